@@ -127,8 +127,10 @@ func (m *Manager) create(ctx context.Context, full string, ns paging.NamespaceID
 	if err != nil {
 		return err
 	}
+	// Namespace IDs can be computed, so knowing one proves nothing. Another tenant's namespace
+	// must look exactly like an unknown one.
 	known, ok := m.tier.Namespace(ns)
-	if !ok {
+	if !ok || known.Tenant != r.GetTenant() {
 		return fmt.Errorf("session %q: namespace %s is not registered at this node: %w", r.GetSession(), ns.Short(), paging.ErrUnknownNamespace)
 	}
 	ctx, cancel := context.WithTimeout(ctx, announceWithin)

@@ -1,0 +1,25 @@
+package sessions
+
+import (
+	"errors"
+	"testing"
+
+	"github.com/kvtier/kvtier/paging"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+)
+
+// A session on another tenant's namespace would let its owner probe, retain and migrate that
+// tenant's blocks.
+func TestOpenRejectsForeignNamespace(t *testing.T) {
+	inWorld(t, 1, nil, func(t *testing.T, w *world) {
+		node := w.nodes[0]
+		node.mustOpen("existing", nil)
+
+		for _, session := range []string{"existing", "new"} {
+			_, err := node.open(session, func(r *kvtierv1.OpenSessionRequest) { r.Tenant = "intruder" })
+			if !errors.Is(err, paging.ErrUnknownNamespace) {
+				t.Errorf("Open(%q) on a foreign namespace = %v, want ErrUnknownNamespace", session, err)
+			}
+		}
+	})
+}
