@@ -12,7 +12,7 @@ LINTER  := $(GO) tool -modfile=.ci/lint/go.mod golangci-lint
 SEED    ?= 0
 ROUNDS  ?= 200
 
-.PHONY: build static gpu-check ptx ptx-check attn attn-check demo demo-engine test-engines test unit race sabotage python torture lint proto proto-python proto-check bench clean engines
+.PHONY: build static gpu-check ptx ptx-check attn attn-check demo demo-engine test-engines test unit race failpoint python torture lint proto proto-python proto-check bench clean engines
 
 build: ## bin/kvtier, one binary: finds a CUDA driver at run time, so it needs glibc's loader (docs/adr/0013)
 	CGO_ENABLED=0 $(GO) build -trimpath -ldflags '$(LDFLAGS)' -o bin/kvtier ./cmd/kvtier
@@ -48,7 +48,7 @@ ptx-check: $(PTXAS)/ready ## assembles all kernels for sm_80 and sm_90 without a
 demo: build ## the main job on this machine, nothing else needed
 	bin/kvtier demo
 
-test: race unit sabotage python ## every test that needs no engine
+test: race unit failpoint python ## every test that needs no engine
 
 # Clusters in fake time. Go 1.26 keeps one state of the race detector for the timers of a bubble, which two threads that
 # look at timers at once destroy: now and then the process ends with SIGSEGV. So these run on one.
@@ -61,8 +61,8 @@ race: ## all packages under the race detector, which also turns on internal chec
 unit: ## all packages without the race detector: allocation guards count exactly here, and histories and random runs have their full length
 	$(GO) test -timeout 10m ./...
 
-sabotage: ## breaking what a zero guards must make it non-zero
-	$(GO) test -timeout 10m -tags sabotage -run 'Sabotage' ./...
+failpoint: ## breaking what a zero guards must make it non-zero
+	$(GO) test -timeout 10m -tags failpoint -run 'Failpoint' ./...
 
 # $(PYENV)/ready: the package with what its tests need, in an environment of its own.
 $(PYENV)/ready: client/python/pyproject.toml

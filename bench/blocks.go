@@ -11,11 +11,11 @@ import (
 // TraceBlock is the name of the block that a trace calls id. Ids of a trace are
 // prefix-chained (equal ids mean an equal whole prefix), so the id alone names
 // the block.
-func TraceBlock(id uint64) paging.BlockName {
+func TraceBlock(id uint64) paging.BlockHash {
 	var b [16]byte
 	copy(b[:], "trace id")
 	binary.LittleEndian.PutUint64(b[8:], id)
-	return paging.BlockName(sha256.Sum256(b[:]))
+	return paging.BlockHash(sha256.Sum256(b[:]))
 }
 
 // namespaceOf is the namespace of a workload: blocks of so many tokens with one

@@ -100,7 +100,7 @@ func (b *commits) run(ctx context.Context) (*CommitReport, error) {
 }
 
 func (b *commits) commit(ctx context.Context) error {
-	names := make([]paging.BlockName, b.pages)
+	names := make([]paging.BlockHash, b.pages)
 	for i := range names {
 		names[i] = TraceBlock(b.next)
 		b.next++

@@ -153,10 +153,10 @@ func (c *crashes) round(ctx context.Context, round int) error {
 // write stores chains until the node dies: some as durable, some filled and left
 // open for a while before they are aborted.
 func (c *crashes) write(ctx context.Context, e *engine, rng *rand.Rand, first uint64) {
-	var left *client.Attempt
+	var left *client.Reservation
 	most := uint64(c.cfg.Node.NVMe / crashWritten / crashBlockSize / crashWriters)
 	for end := first + most; first+crashChain <= end; first += crashChain {
-		ch := &chain{names: make([]paging.BlockName, crashChain), blockTokens: 16, tokens: 16 * crashChain}
+		ch := &chain{names: make([]paging.BlockHash, crashChain), blockTokens: 16, tokens: 16 * crashChain}
 		for i := range ch.names {
 			ch.names[i] = TraceBlock(first + uint64(i))
 		}
@@ -164,7 +164,7 @@ func (c *crashes) write(ctx context.Context, e *engine, rng *rand.Rand, first ui
 		m := c.node.mark()
 		switch rng.IntN(8) {
 		case 0, 1:
-			if left != nil { // staging comes back when an attempt ends, not before
+			if left != nil { // staging comes back when a reservation ends, not before
 				err = left.Abort(ctx)
 			}
 			if err == nil {
@@ -189,7 +189,7 @@ func (c *crashes) write(ctx context.Context, e *engine, rng *rand.Rand, first ui
 
 // abandon fills blocks that are never committed. Their ledger has no entry: if
 // the node ever serves one it is a phantom.
-func (e *engine) abandon(ctx context.Context, names []paging.BlockName) (*client.Attempt, error) {
+func (e *engine) abandon(ctx context.Context, names []paging.BlockHash) (*client.Reservation, error) {
 	a, err := e.client.Reserve(ctx, client.ReserveRequest{Namespace: e.ns, Names: names, Timeout: reserveTime, TTL: time.Second})
 	if err != nil {
 		return nil, err
@@ -210,7 +210,7 @@ func (c *crashes) dropOldest(ctx context.Context) error {
 	return c.drop(ctx, names)
 }
 
-func (c *crashes) drop(ctx context.Context, names []paging.BlockName) error {
+func (c *crashes) drop(ctx context.Context, names []paging.BlockHash) error {
 	for some := range slices.Chunk(names, 4096) {
 		if _, err := c.engines[0].client.Drop(ctx, c.engines[0].ns, some); err != nil {
 			return err

@@ -100,10 +100,10 @@ func (d *Daemon) args() []string {
 // SocketIn is the path of the socket of a node that was started in dir.
 func SocketIn(dir string) string { return filepath.Join(dir, "kvtier.sock") }
 
-// cleanEnv drops settings of the user; the sabotage switches stay.
+// cleanEnv drops settings of the user; the failpoint switches stay.
 func cleanEnv(env []string) []string {
 	return slices.DeleteFunc(slices.Clone(env), func(e string) bool {
-		return strings.HasPrefix(e, "KVTIER_") && !strings.HasPrefix(e, "KVTIER_SABOTAGE=")
+		return strings.HasPrefix(e, "KVTIER_") && !strings.HasPrefix(e, "KVTIER_FAILPOINTS=")
 	})
 }
 

@@ -10,7 +10,7 @@ import (
 	"github.com/kvtier/kvtier/gpu"
 	"github.com/kvtier/kvtier/gpu/host"
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/paging/check/sabotage"
+	"github.com/kvtier/kvtier/paging/check/failpoint"
 )
 
 // The attention that the demo decodes with: pages of 64 KiB hold the keys and
@@ -99,7 +99,7 @@ func (d *decoder) attention(p *client.Pool, lease *client.Lease, rows int) (*gpu
 		}
 		a.Table = append(a.Table, int32(p.Offset(slot)/p.UnitBytes))
 	}
-	if sabotage.On("wrong-block-table") && rows > 1 {
+	if failpoint.On("wrong-block-table") && rows > 1 {
 		a.Table[0] = a.Table[1]
 	}
 	a.Q, a.Out, a.Pool = d.own.Addr(), d.own.Addr()+decoderBytes/2, d.pool.Addr()
@@ -131,7 +131,7 @@ func (d *decoder) decode(ctx context.Context, p *client.Pool, lease *client.Leas
 }
 
 // decodeLease decodes over what a lease granted and judges the result.
-func (e *engine) decodeLease(ctx context.Context, lease *client.Lease, names []paging.BlockName) error {
+func (e *engine) decodeLease(ctx context.Context, lease *client.Lease, names []paging.BlockHash) error {
 	rows := min(len(names), decodeBlocks)
 	if rows == 0 {
 		return nil

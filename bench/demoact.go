@@ -110,13 +110,13 @@ func (a *act) close(ctx context.Context) error {
 // device of the node where it is, in place.
 func (a *act) decode(ctx context.Context, e *movingEngine) error {
 	c := a.nodes[e.at]
-	for _, names := range [][]paging.BlockName{e.names[:decodeBlocks], e.names[len(e.names)-decodeBlocks:]} {
+	for _, names := range [][]paging.BlockHash{e.names[:decodeBlocks], e.names[len(e.names)-decodeBlocks:]} {
 		lease, err := c.Fetch(ctx, client.FetchRequest{Namespace: a.ns, Names: names, Mode: client.ModeSet, Wanted: client.TierHBM, Timeout: fetchTime})
 		if err != nil {
 			return err
 		}
 		if lease.Usable != len(names) {
-			return errors.Join(fmt.Errorf("%d of %d blocks to decode over: %+v: %w", lease.Usable, len(names), lease.Shortfalls, paging.ErrUnavailable), lease.Release(ctx))
+			return errors.Join(fmt.Errorf("%d of %d blocks to decode over: %+v: %w", lease.Usable, len(names), lease.Misses, paging.ErrUnavailable), lease.Release(ctx))
 		}
 		pool, err := c.Pool()
 		if err != nil {
@@ -198,7 +198,7 @@ func (a *act) goOn(ctx context.Context, e *movingEngine) error {
 
 // landed is nil if blocks that moved are on the device of the new node, where the move was to
 // bring them, before anybody asked for them there. Those that did not come at all are counted later.
-func (a *act) landed(ctx context.Context, names []paging.BlockName) error {
+func (a *act) landed(ctx context.Context, names []paging.BlockHash) error {
 	lease, err := a.nodes[1].Fetch(ctx, client.FetchRequest{Namespace: a.ns, Names: names, Mode: client.ModeSet, Wanted: client.TierHBM}) // no time to bring any up
 	if err != nil {
 		return err
@@ -215,7 +215,7 @@ func (a *act) landed(ctx context.Context, names []paging.BlockName) error {
 func (a *act) drain(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, drainTime)
 	defer cancel()
-	var own []paging.BlockName
+	var own []paging.BlockHash
 	for i := range actOwnBytes / a.cfg.PageBytes {
 		own = append(own, TraceBlock(2<<40+uint64(i)))
 	}
@@ -259,7 +259,7 @@ func (a *act) drain(ctx context.Context) error {
 
 // known waits until the second node has heard that the first has these blocks: until then
 // they are misses there, whatever is drained.
-func (a *act) known(ctx context.Context, names []paging.BlockName) error {
+func (a *act) known(ctx context.Context, names []paging.BlockHash) error {
 	tick := time.NewTicker(10 * time.Millisecond)
 	defer tick.Stop()
 	for {
@@ -276,7 +276,7 @@ func (a *act) known(ctx context.Context, names []paging.BlockName) error {
 
 // load fetches blocks at the second node until loading ends. What is not granted is a
 // failed fetch: the blocks are there all the time.
-func (a *act) load(ctx, loading context.Context, names []paging.BlockName) error {
+func (a *act) load(ctx, loading context.Context, names []paging.BlockHash) error {
 	for first := 0; loading.Err() == nil; first = (first + actFetch) % len(names) {
 		some := names[first:min(first+actFetch, len(names))]
 		lease, err := a.nodes[1].Fetch(ctx, client.FetchRequest{Namespace: a.ns, Names: some, Mode: client.ModeSet, Timeout: fetchTime})
@@ -295,7 +295,7 @@ func (a *act) load(ctx, loading context.Context, names []paging.BlockName) error
 }
 
 // checkSome compares every byte of what a lease granted, and releases it.
-func (a *act) checkSome(ctx context.Context, lease *client.Lease, names []paging.BlockName) error {
+func (a *act) checkSome(ctx context.Context, lease *client.Lease, names []paging.BlockHash) error {
 	for row := range lease.Rows {
 		v, ok := lease.Page(row, 0)
 		if !ok {

@@ -145,8 +145,8 @@ func (r *DrainReport) audit(ctx context.Context, b *transfer, told func(read int
 		if err != nil {
 			return err
 		}
-		if short := int64(len(names) - lease.Rows); short > 0 || len(lease.Shortfalls) > 0 {
-			for _, s := range lease.Shortfalls {
+		if short := int64(len(names) - lease.Rows); short > 0 || len(lease.Misses) > 0 {
+			for _, s := range lease.Misses {
 				r.LostBlocks += int64(s.Count)
 			}
 			if err := lease.Release(ctx); err != nil {
@@ -195,14 +195,14 @@ func startDrainLoad(ctx context.Context, b *transfer) *drainLoad {
 			case <-tick.C:
 			}
 			name := b.names[i*7919%len(b.names)] // spread over all of them
-			lease, err := b.reader.Fetch(ctx, client.FetchRequest{Namespace: b.ns, Names: []paging.BlockName{name}, Mode: client.ModeSet, Timeout: fetchTime})
+			lease, err := b.reader.Fetch(ctx, client.FetchRequest{Namespace: b.ns, Names: []paging.BlockHash{name}, Mode: client.ModeSet, Timeout: fetchTime})
 			if ctx.Err() != nil {
 				if err == nil {
 					_ = lease.Release(context.WithoutCancel(ctx)) // the run has ended
 				}
 				return
 			}
-			bad := err != nil || len(lease.Shortfalls) > 0
+			bad := err != nil || len(lease.Misses) > 0
 			if err == nil {
 				bad = lease.Release(ctx) != nil || bad
 			}

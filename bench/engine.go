@@ -42,16 +42,16 @@ type engine struct {
 	private bool               // pages come in a stream, not in place
 	wanted  client.Tier        // that pages are fetched to
 	decoder *decoder           // nil: nothing is decoded
-	stored  []paging.BlockName // that were committed through it
+	stored  []paging.BlockHash // that were committed through it
 }
 
-func (e *engine) page(name paging.BlockName, part int) paging.PageID {
+func (e *engine) page(name paging.BlockHash, part int) paging.PageID {
 	return paging.PageID{BlockID: paging.BlockID{Namespace: e.ns, Name: name}, Part: part}
 }
 
 // chain is the blocks of one request.
 type chain struct {
-	names       []paging.BlockName
+	names       []paging.BlockHash
 	tokens      int64 // of the request
 	blockTokens int64
 	durable     bool // commit as durable
@@ -127,19 +127,19 @@ func (e *engine) serve(ctx context.Context, c *chain) error {
 	return nil
 }
 
-func (e *engine) fetch(ctx context.Context, names []paging.BlockName) (*client.Lease, error) {
+func (e *engine) fetch(ctx context.Context, names []paging.BlockHash) (*client.Lease, error) {
 	start := time.Now()
 	lease, err := e.client.Fetch(ctx, client.FetchRequest{Namespace: e.ns, Names: names, Wanted: e.wanted, Timeout: fetchTime})
 	if err != nil {
 		return nil, err
 	}
 	e.tally.fetch.Add(time.Since(start))
-	e.countShortfalls(lease)
+	e.countMisses(lease)
 	return lease, nil
 }
 
-func (e *engine) countShortfalls(lease *client.Lease) {
-	for _, s := range lease.Shortfalls {
+func (e *engine) countMisses(lease *client.Lease) {
+	for _, s := range lease.Misses {
 		if s.Reason == client.ReasonCorrupt || s.Reason == client.ReasonIdentity {
 			e.tally.corrupt.Add(int64(s.Count))
 		}
@@ -148,7 +148,7 @@ func (e *engine) countShortfalls(lease *client.Lease) {
 
 // check compares the granted prefix with what it must be and returns how many
 // leading blocks are right.
-func (e *engine) check(lease *client.Lease, names []paging.BlockName) int {
+func (e *engine) check(lease *client.Lease, names []paging.BlockHash) int {
 	for row := range lease.Usable {
 		if !e.checkBlock(lease, row, names[row]) {
 			return row
@@ -158,7 +158,7 @@ func (e *engine) check(lease *client.Lease, names []paging.BlockName) int {
 }
 
 // checkBlock compares the pages of one row.
-func (e *engine) checkBlock(lease *client.Lease, row int, name paging.BlockName) bool {
+func (e *engine) checkBlock(lease *client.Lease, row int, name paging.BlockHash) bool {
 	for part := range e.parts {
 		view, ok := lease.Page(row, part)
 		if !ok {
@@ -183,7 +183,7 @@ func (e *engine) checkBlock(lease *client.Lease, row int, name paging.BlockName)
 }
 
 // judgePage reads one page and closes its view.
-func (e *engine) judgePage(view client.View, name paging.BlockName, part int) bool {
+func (e *engine) judgePage(view client.View, name paging.BlockHash, part int) bool {
 	at := e.content.Check(view.Bytes(), e.page(name, part))
 	if err := view.Close(); err != nil {
 		// A leased page is never reused under an attachment that lives.
@@ -201,7 +201,7 @@ func (e *engine) judgePage(view client.View, name paging.BlockName, part int) bo
 
 // recheck reads the verified pages once more before they are given back. A lease
 // that ended meanwhile has no views and nothing to say.
-func (e *engine) recheck(lease *client.Lease, names []paging.BlockName) {
+func (e *engine) recheck(lease *client.Lease, names []paging.BlockHash) {
 	for row, name := range names {
 		for part := range e.parts {
 			view, ok := lease.Page(row, part)
@@ -274,7 +274,7 @@ func settled(o client.Outcome) bool {
 	}
 }
 
-func (e *engine) fill(a *client.Attempt, names []paging.BlockName) (bytes int64) {
+func (e *engine) fill(a *client.Reservation, names []paging.BlockHash) (bytes int64) {
 	for row := range a.Rows() {
 		name := names[a.Block(row)]
 		for part := range e.parts {
@@ -288,7 +288,7 @@ func (e *engine) fill(a *client.Attempt, names []paging.BlockName) (bytes int64)
 }
 
 // judge enters what a commit answered.
-func (e *engine) judge(a *client.Attempt, names []paging.BlockName, outcomes []client.Outcome, durable bool) error {
+func (e *engine) judge(a *client.Reservation, names []paging.BlockHash, outcomes []client.Outcome, durable bool) error {
 	for row, o := range outcomes {
 		name := names[a.Block(row)]
 		switch o {
@@ -313,7 +313,7 @@ func (e *engine) judge(a *client.Attempt, names []paging.BlockName, outcomes []c
 // audit fetches each block by itself, after a restart, and returns how
 // many are there and right, and how many durable ones are absent without having
 // been found corrupt.
-func (e *engine) audit(ctx context.Context, names []paging.BlockName, batch int) (recovered, lostDurable int64, err error) {
+func (e *engine) audit(ctx context.Context, names []paging.BlockHash, batch int) (recovered, lostDurable int64, err error) {
 	for len(names) > 0 && err == nil {
 		n := min(batch, len(names))
 		var r, l int64
@@ -323,15 +323,15 @@ func (e *engine) audit(ctx context.Context, names []paging.BlockName, batch int)
 	return recovered, lostDurable, err
 }
 
-func (e *engine) auditBatch(ctx context.Context, names []paging.BlockName) (recovered, lostDurable int64, err error) {
+func (e *engine) auditBatch(ctx context.Context, names []paging.BlockHash) (recovered, lostDurable int64, err error) {
 	lease, err := e.client.Fetch(ctx, client.FetchRequest{Namespace: e.ns, Names: names, Mode: client.ModeSet, Timeout: fetchTime})
 	if err != nil {
 		return 0, 0, err
 	}
 	defer func() { err = errors.Join(err, lease.Release(ctx)) }()
-	e.countShortfalls(lease)
+	e.countMisses(lease)
 	why := make([]client.Reason, len(names))
-	for _, s := range lease.Shortfalls {
+	for _, s := range lease.Misses {
 		for i := range s.Count {
 			why[s.Block+i] = s.Reason
 		}

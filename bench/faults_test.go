@@ -253,7 +253,7 @@ func (c *faultCluster) mourn() (resumed, mended time.Duration) {
 // nodes have what any had on its disk.
 func (c *faultCluster) roll() (resumed, mended time.Duration) {
 	ctx := c.t.Context()
-	var own []paging.BlockName
+	var own []paging.BlockHash
 	for i := range c.fleet.nodes {
 		names, err := c.plant(ctx, i, ownBlocks, true)
 		c.check(err)

@@ -124,7 +124,7 @@ func (b *indexed) fill(ctx context.Context, dir string) error {
 }
 
 func (b *indexed) fillChain(ctx context.Context, t *tiers, i int) error {
-	names := make([]paging.BlockName, min(indexChain, b.cfg.Pages-i*indexChain))
+	names := make([]paging.BlockHash, min(indexChain, b.cfg.Pages-i*indexChain))
 	for j := range names {
 		names[j] = TraceBlock(uint64(i*indexChain + j))
 	}

@@ -12,30 +12,30 @@ import (
 // so that what the node serves can be judged. Safe for concurrent use.
 type ledger struct {
 	mu        sync.Mutex
-	tried     map[paging.BlockName]struct{} // a commit was asked for: may be stored
-	committed map[paging.BlockName]struct{} // the node said that it is stored
-	durable   map[paging.BlockName]struct{} // the node said that it is on disk
-	doubtful  map[paging.BlockName]struct{} // a commit was asked for and not answered
-	order     []paging.BlockName            // committed and alive, in order
-	abandoned []paging.BlockName            // filled and never committed
+	tried     map[paging.BlockHash]struct{} // a commit was asked for: may be stored
+	committed map[paging.BlockHash]struct{} // the node said that it is stored
+	durable   map[paging.BlockHash]struct{} // the node said that it is on disk
+	doubtful  map[paging.BlockHash]struct{} // a commit was asked for and not answered
+	order     []paging.BlockHash            // committed and alive, in order
+	abandoned []paging.BlockHash            // filled and never committed
 }
 
 func newLedger() *ledger {
 	return &ledger{
-		tried: map[paging.BlockName]struct{}{}, committed: map[paging.BlockName]struct{}{},
-		durable: map[paging.BlockName]struct{}{}, doubtful: map[paging.BlockName]struct{}{},
+		tried: map[paging.BlockHash]struct{}{}, committed: map[paging.BlockHash]struct{}{},
+		durable: map[paging.BlockHash]struct{}{}, doubtful: map[paging.BlockHash]struct{}{},
 	}
 }
 
 // willCommit is called before the commit of a block is asked for.
-func (l *ledger) willCommit(name paging.BlockName) {
+func (l *ledger) willCommit(name paging.BlockHash) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.tried[name] = struct{}{}
 	l.doubtful[name] = struct{}{}
 }
 
-func (l *ledger) didCommit(name paging.BlockName, durable bool) {
+func (l *ledger) didCommit(name paging.BlockHash, durable bool) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	delete(l.doubtful, name)
@@ -50,14 +50,14 @@ func (l *ledger) didCommit(name paging.BlockName, durable bool) {
 
 // phantom reports whether the node cannot have this block: nobody asked for its
 // commit.
-func (l *ledger) phantom(name paging.BlockName) bool {
+func (l *ledger) phantom(name paging.BlockHash) bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	_, tried := l.tried[name]
 	return !tried
 }
 
-func (l *ledger) isDurable(name paging.BlockName) bool {
+func (l *ledger) isDurable(name paging.BlockHash) bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	_, ok := l.durable[name]
@@ -66,14 +66,14 @@ func (l *ledger) isDurable(name paging.BlockName) bool {
 
 // all returns the committed blocks in order of their first commit, and how many
 // of them are durable.
-func (l *ledger) all() (names []paging.BlockName, durable int) {
+func (l *ledger) all() (names []paging.BlockHash, durable int) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return append(names, l.order...), len(l.durable)
 }
 
 // abandon notes blocks that were filled and will never be committed.
-func (l *ledger) abandon(names []paging.BlockName) {
+func (l *ledger) abandon(names []paging.BlockHash) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.abandoned = append(l.abandoned, names...)
@@ -81,7 +81,7 @@ func (l *ledger) abandon(names []paging.BlockName) {
 
 // forgetAll takes everything off the books and returns all names that were ever to be
 // stored: of what was dropped, a crash right after that may have kept some.
-func (l *ledger) forgetAll() []paging.BlockName {
+func (l *ledger) forgetAll() []paging.BlockHash {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.order = nil
@@ -91,21 +91,21 @@ func (l *ledger) forgetAll() []paging.BlockName {
 }
 
 // neverCommitted returns the last n abandoned blocks.
-func (l *ledger) neverCommitted(n int) []paging.BlockName {
+func (l *ledger) neverCommitted(n int) []paging.BlockHash {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	return append([]paging.BlockName(nil), l.abandoned[max(0, len(l.abandoned)-n):]...)
+	return append([]paging.BlockHash(nil), l.abandoned[max(0, len(l.abandoned)-n):]...)
 }
 
 // forgetAbove takes all but the n newest blocks off the books, because they are
 // to be dropped, and returns them. With them go those of which nobody knows whether
 // they are stored, as the node was killed before it said so: they take room too.
-func (l *ledger) forgetAbove(n int) []paging.BlockName {
+func (l *ledger) forgetAbove(n int) []paging.BlockHash {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	cut := max(0, len(l.order)-n)
-	old := append([]paging.BlockName(nil), l.order[:cut]...)
-	l.order = append([]paging.BlockName(nil), l.order[cut:]...)
+	old := append([]paging.BlockHash(nil), l.order[:cut]...)
+	l.order = append([]paging.BlockHash(nil), l.order[cut:]...)
 	for _, name := range old {
 		delete(l.durable, name)
 	}

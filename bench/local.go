@@ -103,7 +103,7 @@ type local struct {
 	unary   *client.Client
 	ns      paging.NamespaceID
 	content Content
-	chains  [][]paging.BlockName
+	chains  [][]paging.BlockHash
 	maps    sharedReadOnly
 
 	fetch, empty, unaryFetch, unaryEmpty, release Latency
@@ -137,7 +137,7 @@ func (l *local) close() {
 // fill makes every chain resident.
 func (l *local) fill(ctx context.Context) error {
 	for i := range l.cfg.Chains {
-		names := make([]paging.BlockName, fetchPages)
+		names := make([]paging.BlockHash, fetchPages)
 		for j := range names {
 			names[j] = TraceBlock(uint64(i*fetchPages + j))
 		}
@@ -167,7 +167,7 @@ func copiedBytes(ctx context.Context, socket string) (int64, error) {
 	return sumOfCounters(ctx, socket, copyCounters...)
 }
 
-func (l *local) page(name paging.BlockName, part int) paging.PageID {
+func (l *local) page(name paging.BlockHash, part int) paging.PageID {
 	return paging.PageID{BlockID: paging.BlockID{Namespace: l.ns, Name: name}, Part: part}
 }
 
@@ -220,7 +220,7 @@ func (l *local) timedFetch(ctx context.Context, c *client.Client, times *Latency
 
 // look opens every view and asserts that it lies in the mapping; if asked, it
 // also reads every byte.
-func (l *local) look(lease *client.Lease, names []paging.BlockName, whole bool) error {
+func (l *local) look(lease *client.Lease, names []paging.BlockHash, whole bool) error {
 	for row, name := range names {
 		view, ok := lease.Page(row, 0)
 		if !ok {
@@ -302,7 +302,7 @@ func (l *local) redis(ctx context.Context, dir string, rep *LocalReport) error {
 	return nil
 }
 
-func (l *local) redisGets(ctx context.Context, r *redis, chains [][]paging.BlockName, dst []byte, depth int) (Quantiles, error) {
+func (l *local) redisGets(ctx context.Context, r *redis, chains [][]paging.BlockHash, dst []byte, depth int) (Quantiles, error) {
 	var times Latency
 	for i := range redisRepeats {
 		if ctx.Err() != nil {

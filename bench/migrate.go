@@ -157,7 +157,7 @@ func (b *migration) close(ctx context.Context) error {
 }
 
 // write stores blocks at a node.
-func (b *migration) write(ctx context.Context, node int, first int, names []paging.BlockName) error {
+func (b *migration) write(ctx context.Context, node int, first int, names []paging.BlockHash) error {
 	outcomes, err := b.nodes[node].WriteBlocks(ctx, client.ReserveRequest{Namespace: b.ns, Names: names, First: first, Timeout: reserveTime}, client.CommitOptions{},
 		func(row, part int, dst []byte) error {
 			b.content.Fill(dst, b.page(names[row], part))
@@ -175,7 +175,7 @@ func (b *migration) write(ctx context.Context, node int, first int, names []pagi
 }
 
 // drop forgets blocks at a node, so that a move has to bring them again.
-func (b *migration) drop(ctx context.Context, node int, names []paging.BlockName) error {
+func (b *migration) drop(ctx context.Context, node int, names []paging.BlockHash) error {
 	for step := range slices.Chunk(names, 4096) {
 		if _, err := b.nodes[node].Drop(ctx, b.ns, step); err != nil {
 			return err
@@ -326,7 +326,7 @@ type movingEngine struct {
 	chain     uint64
 	first, at int // node where it began, and is
 	s         *client.Session
-	names     []paging.BlockName
+	names     []paging.BlockHash
 }
 
 func (e *movingEngine) begin(ctx context.Context, blocks int) (err error) {

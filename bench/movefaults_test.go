@@ -153,7 +153,7 @@ func (c *faultCluster) owner(ctx context.Context, session string) (owner int) {
 }
 
 // goesOn opens a session where it is, appends to it and reads all of it.
-func (c *faultCluster) goesOn(ctx context.Context, at int, session string, names []paging.BlockName) {
+func (c *faultCluster) goesOn(ctx context.Context, at int, session string, names []paging.BlockHash) {
 	c.t.Helper()
 	e := c.engines[at]
 	more, err := c.plant(ctx, at, 1, false)

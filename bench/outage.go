@@ -44,7 +44,7 @@ func (r *clusterRun) killPoints() map[int]killed {
 type outage struct {
 	victim int
 	leader bool
-	own    []paging.BlockName // that the victim alone has
+	own    []paging.BlockHash // that the victim alone has
 }
 
 // Bounds of an outage.
@@ -143,9 +143,9 @@ func (r *clusterRun) ownership(ctx context.Context, writer, reader int) error {
 const firstProbe = 1 << 62
 
 // plant stores a chain of new blocks on a node.
-func (r *clusterRun) plant(ctx context.Context, node, count int, durable bool) ([]paging.BlockName, error) {
+func (r *clusterRun) plant(ctx context.Context, node, count int, durable bool) ([]paging.BlockHash, error) {
 	e := r.engines[node]
-	names := make([]paging.BlockName, count)
+	names := make([]paging.BlockHash, count)
 	for i := range names {
 		r.probes++
 		names[i] = TraceBlock(firstProbe + r.probes)
@@ -168,7 +168,7 @@ func (r *clusterRun) plant(ctx context.Context, node, count int, durable bool) (
 }
 
 // see waits until a node knows where the blocks are.
-func (r *clusterRun) see(ctx context.Context, node int, names []paging.BlockName) error {
+func (r *clusterRun) see(ctx context.Context, node int, names []paging.BlockHash) error {
 	e := r.engines[node]
 	err := poll(ctx, func() (bool, error) {
 		p, err := e.client.Lookup(ctx, e.ns, names, 0)
@@ -181,7 +181,7 @@ func (r *clusterRun) see(ctx context.Context, node int, names []paging.BlockName
 }
 
 // find waits until a node has fetched the blocks, whose bytes are checked.
-func (r *clusterRun) find(ctx context.Context, node int, names []paging.BlockName) error {
+func (r *clusterRun) find(ctx context.Context, node int, names []paging.BlockHash) error {
 	ctx, cancel := context.WithTimeout(ctx, findWithin)
 	defer cancel()
 	e := r.engines[node]

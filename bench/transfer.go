@@ -123,7 +123,7 @@ type transfer struct {
 	pair    bool // two nodes: what is written at the source is on its disk, and the reader's node drops what was fetched after each round
 	ns      paging.NamespaceID
 	content Content
-	names   []paging.BlockName
+	names   []paging.BlockHash
 	plain   *tcpCopy
 	link    *slowLink         // between source and reader; nil: loopback
 	filled  func(bytes int64) // is told how much fill has written; nil: nobody
@@ -252,7 +252,7 @@ func (b *transfer) fill(ctx context.Context) error {
 	}
 }
 
-func (b *transfer) page(name paging.BlockName, part int) paging.PageID {
+func (b *transfer) page(name paging.BlockHash, part int) paging.PageID {
 	return paging.PageID{BlockID: paging.BlockID{Namespace: b.ns, Name: name}, Part: part}
 }
 
@@ -353,7 +353,7 @@ func (b *transfer) fetch(ctx context.Context) error {
 }
 
 // fetchCalls fetches with callsInFlight calls at once, and checks when all are done.
-func (b *transfer) fetchCalls(ctx context.Context, calls [][]paging.BlockName) error {
+func (b *transfer) fetchCalls(ctx context.Context, calls [][]paging.BlockHash) error {
 	cpu, err := b.allCPU()
 	if err != nil {
 		return err
@@ -383,9 +383,9 @@ func (b *transfer) fetchCalls(ctx context.Context, calls [][]paging.BlockName) e
 }
 
 // check compares every byte of a lease and releases it.
-func (b *transfer) check(ctx context.Context, lease *client.Lease, names []paging.BlockName) error {
-	if len(lease.Shortfalls) > 0 || lease.Rows != len(names) {
-		return errors.Join(fmt.Errorf("%d of %d blocks came, the first shortfall: %+v: %w", lease.Rows, len(names), lease.Shortfalls, paging.ErrUnavailable), lease.Release(ctx))
+func (b *transfer) check(ctx context.Context, lease *client.Lease, names []paging.BlockHash) error {
+	if len(lease.Misses) > 0 || lease.Rows != len(names) {
+		return errors.Join(fmt.Errorf("%d of %d blocks came, the first shortfall: %+v: %w", lease.Rows, len(names), lease.Misses, paging.ErrUnavailable), lease.Release(ctx))
 	}
 	for row := range lease.Rows {
 		v, ok := lease.Page(row, 0)

@@ -46,21 +46,21 @@ func (a *Admin) Close() error { return a.conn.Close() }
 
 // Status is how a node is.
 type Status struct {
-	Node          string             `json:"node"` // id, hex
-	Incarnation   uint64             `json:"incarnation"`
-	Version       string             `json:"version"`
-	Started       time.Time          `json:"started"`
-	State         string             `json:"state"`    // "starting", "ready", "degraded" or "stopping"
-	Problems      []string           `json:"problems"` // a line each, with what to do
-	Attachments   uint32             `json:"attachments"`
-	OrphanTethers uint32             `json:"orphan_tethers"` // open without a stream
-	Leases        uint64             `json:"leases"`
-	OverdueLeases uint64             `json:"overdue_leases"`
-	Attempts      uint64             `json:"attempts"` // writes in progress
-	Tiers         []TierStatus       `json:"tiers"`
-	Config        []ConfigValue      `json:"config"`
-	Counters      map[string]float64 `json:"counters"` // by Prometheus name, since the start
-	Cluster       *ClusterStatus     `json:"cluster"`  // nil: the node is alone
+	Node            string             `json:"node"` // id, hex
+	Incarnation     uint64             `json:"incarnation"`
+	Version         string             `json:"version"`
+	Started         time.Time          `json:"started"`
+	State           string             `json:"state"`    // "starting", "ready", "degraded" or "stopping"
+	Problems        []string           `json:"problems"` // a line each, with what to do
+	Attachments     uint32             `json:"attachments"`
+	OrphanedClients uint32             `json:"orphaned_clients"` // open without a stream
+	Leases          uint64             `json:"leases"`
+	OverdueLeases   uint64             `json:"overdue_leases"`
+	Reservations    uint64             `json:"reservations"` // writes in progress
+	Tiers           []TierStatus       `json:"tiers"`
+	Config          []ConfigValue      `json:"config"`
+	Counters        map[string]float64 `json:"counters"` // by Prometheus name, since the start
+	Cluster         *ClusterStatus     `json:"cluster"`  // nil: the node is alone
 }
 
 // ConfigValue is one setting in force.
@@ -134,8 +134,8 @@ func (a *Admin) Status(ctx context.Context) (*Status, error) {
 	s := &Status{
 		Node: hex.EncodeToString(resp.GetNode()), Incarnation: resp.GetIncarnation(), Version: resp.GetVersion(),
 		Started: resp.GetStarted().AsTime(), State: resp.GetState(), Problems: append([]string{}, resp.GetProblems()...),
-		Attachments: resp.GetAttachments(), OrphanTethers: resp.GetOrphanTethers(),
-		Leases: resp.GetLeases(), OverdueLeases: resp.GetOverdueLeases(), Attempts: resp.GetAttempts(),
+		Attachments: resp.GetAttachments(), OrphanedClients: resp.GetOrphanedClients(),
+		Leases: resp.GetLeases(), OverdueLeases: resp.GetOverdueLeases(), Reservations: resp.GetReservations(),
 		Tiers: tiersOf(resp.GetTiers()), Counters: resp.GetCounters(), Cluster: clusterOf(resp.GetCluster()),
 	}
 	for _, c := range resp.GetConfig() {

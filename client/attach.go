@@ -151,7 +151,7 @@ func (l *link) attach(ctx context.Context) error {
 			return fmt.Errorf("attach: %w", err)
 		}
 	}
-	l.extents = newExtentSet(pool, func() { endTether(tether, pool != nil) }) //nolint:contextcheck // it ends long after this call
+	l.extents = newExtentSet(pool, func() { endFDConn(tether, pool != nil) }) //nolint:contextcheck // it ends long after this call
 	if err := tether.SendHello(ctx, shm.AttachmentID(w.GetAttachment())); err != nil {
 		return fmt.Errorf("attach: %w: %v", paging.ErrUnavailable, err) //nolint:errorlint // as above
 	}
@@ -176,10 +176,10 @@ func (l *link) attach(ctx context.Context) error {
 // finishWithin bounds the last word to a node.
 const finishWithin = time.Second
 
-// endTether closes a tether when nothing that it brought is mapped any more. The
+// endFDConn closes a tether when nothing that it brought is mapped any more. The
 // node of an engine with a device is told that it is over: leases were ended when the
 // device had read them, or with a fence that tells.
-func endTether(tether *shm.Tether, device bool) {
+func endFDConn(tether *shm.FDConn, device bool) {
 	if !device {
 		_ = tether.Close() // fails only when closed twice
 		return

@@ -8,15 +8,15 @@ import (
 	"github.com/kvtier/kvtier/paging"
 )
 
-// writing reports whether attempts are open or being reserved.
+// writing reports whether reservations are open or being reserved.
 func (l *link) writing() bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	return len(l.attempts)+l.reserving > 0
+	return len(l.reservations)+l.reserving > 0
 }
 
 // stagingPoll bounds the wait for staging that this process gives back: another
-// process cannot use it, so the wait is for this one's own attempts.
+// process cannot use it, so the wait is for this one's own reservations.
 const stagingPoll = 20 * time.Millisecond
 
 // WriteBlocks writes blocks in as many rounds as the staging needs: reserve,
@@ -108,8 +108,8 @@ func (w *blockWriter) round(ctx context.Context, r ReserveRequest) error {
 	return nil
 }
 
-// write fills and commits the rows of one attempt.
-func (w *blockWriter) write(ctx context.Context, r *ReserveRequest, a *Attempt) error {
+// write fills and commits the rows of one reservation.
+func (w *blockWriter) write(ctx context.Context, r *ReserveRequest, a *Reservation) error {
 	if a.Rows() == 0 {
 		return nil
 	}
@@ -134,7 +134,7 @@ func (w *blockWriter) write(ctx context.Context, r *ReserveRequest, a *Attempt) 
 
 // reserveSome reserves, and returns what is closed when staging is given back
 // after the moment that it was asked for.
-func (c *Client) reserveSome(ctx context.Context, r ReserveRequest) (*Attempt, <-chan struct{}, error) {
+func (c *Client) reserveSome(ctx context.Context, r ReserveRequest) (*Reservation, <-chan struct{}, error) {
 	l, err := c.up()
 	if err != nil {
 		return nil, nil, fmt.Errorf("reserve: %w", err)
@@ -146,7 +146,7 @@ func (c *Client) reserveSome(ctx context.Context, r ReserveRequest) (*Attempt, <
 	return a, freed, err
 }
 
-// await waits until another attempt of this client gives staging back. Writers
+// await waits until another reservation of this client gives staging back. Writers
 // take turns: one waits and asks, the others wait for it.
 func (w *blockWriter) await(ctx context.Context, l *link, freed <-chan struct{}) error {
 	if w.turn != l.turn {

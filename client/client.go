@@ -31,7 +31,7 @@ type Client struct {
 	link    atomic.Pointer[link] // nil: none is up
 	private atomic.Int64         // bytes of streamed leases
 	spare   spare                // memory of those that ended
-	staged  atomic.Int64         // bytes of streamed attempts
+	staged  atomic.Int64         // bytes of streamed reservations
 	local   atomic.Uint64        // numbers of streamed leases
 	counts  counts
 
@@ -295,10 +295,10 @@ func (l *link) detached(err error) error {
 	return err
 }
 
-// Close ends the attachment and with it every lease, attempt and ticket. It
+// Close ends the attachment and with it every lease, reservation and ticket. It
 // joins the goroutines of the client, unmaps what is not used, and is
 // idempotent. Views that are still open stay readable, and their extents mapped,
-// until they are closed; the same holds for the staging of attempts that were
+// until they are closed; the same holds for the staging of reservations that were
 // neither committed nor aborted. The error (ErrInvalid) names both.
 func (c *Client) Close() error {
 	c.mu.Lock()
@@ -321,7 +321,7 @@ func (c *Client) Close() error {
 			errs = append(errs, fmt.Errorf("client closed with %d views open of leases %d: %w", n, leases, paging.ErrInvalid))
 		}
 		if n := l.filling(); n > 0 {
-			errs = append(errs, fmt.Errorf("client closed with %d attempts open: %w", n, paging.ErrInvalid))
+			errs = append(errs, fmt.Errorf("client closed with %d reservations open: %w", n, paging.ErrInvalid))
 		}
 	}
 	c.closing = errors.Join(errs...)

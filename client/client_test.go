@@ -26,8 +26,8 @@ func TestWriteAndReadInPlace(t *testing.T) {
 		t.Errorf("lookup: %d blocks, %d tokens, tiers %v %v", prefix.Usable, prefix.UsableTokens, prefix.Tiers[99], prefix.Tiers[100])
 	}
 	lease := fetch(t, c, ns, chain(1, 120))
-	if lease.Usable != 100 || lease.Rows != 100 || len(lease.Shortfalls) != 1 || lease.Shortfalls[0].Reason != client.ReasonNotFound {
-		t.Errorf("fetch: %d usable, %d rows, shortfalls %v", lease.Usable, lease.Rows, lease.Shortfalls)
+	if lease.Usable != 100 || lease.Rows != 100 || len(lease.Misses) != 1 || lease.Misses[0].Reason != client.ReasonNotFound {
+		t.Errorf("fetch: %d usable, %d rows, misses %v", lease.Usable, lease.Rows, lease.Misses)
 	}
 	if err := readAll(lease, names, 2); err != nil {
 		t.Error(err)
@@ -165,7 +165,7 @@ func TestArgumentsAreChecked(t *testing.T) {
 	}{
 		"no names": {func() error { _, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns}); return err }, paging.ErrInvalid},
 		"65,537 names": {func() error {
-			_, err := c.Lookup(t.Context(), ns, make([]paging.BlockName, 65537), 0)
+			_, err := c.Lookup(t.Context(), ns, make([]paging.BlockHash, 65537), 0)
 			return err
 		}, paging.ErrInvalid},
 		"unknown namespace": {func() error {
@@ -190,7 +190,7 @@ func TestArgumentsAreChecked(t *testing.T) {
 			t.Errorf("%s: got %v, want %v", what, err, tt.want)
 		}
 	}
-	if _, err := c.Lookup(t.Context(), ns, make([]paging.BlockName, 65537), 0); err == nil || !strings.Contains(err.Error(), "65536") {
+	if _, err := c.Lookup(t.Context(), ns, make([]paging.BlockHash, 65537), 0); err == nil || !strings.Contains(err.Error(), "65536") {
 		t.Errorf("the error does not name the limit: %v", err)
 	}
 }

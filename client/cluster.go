@@ -108,7 +108,7 @@ func (a *Admin) Nodes(ctx context.Context) ([]NodeStatus, error) {
 // the hash algorithm of the namespace.
 type ExplainRequest struct {
 	Namespace paging.NamespaceID // zero: the one that has the first block
-	Names     []paging.BlockName // in chain order
+	Names     []paging.BlockHash // in chain order
 	Tokens    []uint32
 }
 
@@ -159,7 +159,7 @@ func (a *Admin) Explain(ctx context.Context, r ExplainRequest) (*Explanation, er
 		req.NamespaceId = r.Namespace[:]
 	}
 	for i := range r.Names {
-		req.BlockNames = append(req.BlockNames, r.Names[i][:]...)
+		req.BlockHashes = append(req.BlockHashes, r.Names[i][:]...)
 	}
 	for _, t := range r.Tokens {
 		req.Tokens = binary.LittleEndian.AppendUint32(req.Tokens, t)
@@ -245,7 +245,7 @@ type NodePrefix struct {
 // Locate tells how much of a chain each node of the cluster has, the longest first,
 // and how long the prefix is that a Fetch could serve: what a router needs to choose
 // a node. With claimsOnly nobody is asked. At most 4,096 blocks.
-func (c *Client) Locate(ctx context.Context, ns paging.NamespaceID, names []paging.BlockName, claimsOnly bool) (nodes []NodePrefix, usable int, err error) {
+func (c *Client) Locate(ctx context.Context, ns paging.NamespaceID, names []paging.BlockHash, claimsOnly bool) (nodes []NodePrefix, usable int, err error) {
 	packed, err := pack(names)
 	if err != nil {
 		return nil, 0, fmt.Errorf("locate: %w", err)
@@ -256,7 +256,7 @@ func (c *Client) Locate(ctx context.Context, ns paging.NamespaceID, names []pagi
 	}
 	var resp *kvtierv1.LocateResponse
 	err = l.unary(ctx, "locate", c.cfg.CallTimeout, func(ctx context.Context) (err error) {
-		resp, err = kvtierv1.NewClusterServiceClient(l.conn).Locate(ctx, &kvtierv1.LocateRequest{NamespaceId: ns[:], BlockNames: packed, ClaimsOnly: claimsOnly})
+		resp, err = kvtierv1.NewClusterServiceClient(l.conn).Locate(ctx, &kvtierv1.LocateRequest{NamespaceId: ns[:], BlockHashes: packed, ClaimsOnly: claimsOnly})
 		return err
 	})
 	if err != nil {

@@ -187,7 +187,7 @@ func (e *cudaEngine) put(s paging.Slot, page []byte) {
 }
 
 // check reads every page of a lease on the engine's device.
-func (e *cudaEngine) check(lease *client.Lease, names []paging.BlockName) {
+func (e *cudaEngine) check(lease *client.Lease, names []paging.BlockHash) {
 	e.t.Helper()
 	for row, name := range names {
 		for part := range 2 {
@@ -213,7 +213,7 @@ func (e *cudaEngine) check(lease *client.Lease, names []paging.BlockName) {
 // fenced commits pages that the device has not written when Commit is called, and
 // releases a lease of which the device still reads a page. The fence slots are
 // registered with the engine's device, which alone orders its part.
-func (e *cudaEngine) fenced(ns paging.NamespaceID, names []paging.BlockName) {
+func (e *cudaEngine) fenced(ns paging.NamespaceID, names []paging.BlockHash) {
 	e.t.Helper()
 	fences, err := e.c.Fences(e.t.Context())
 	if err != nil {
@@ -301,7 +301,7 @@ func (e *cudaEngine) foreign(ns paging.NamespaceID) {
 
 // region commits pages from an allocation of the engine and fetches them into other
 // blocks of it: part 0 in two pieces, part 1 in one.
-func (e *cudaEngine) region(ns paging.NamespaceID, names []paging.BlockName) {
+func (e *cudaEngine) region(ns paging.NamespaceID, names []paging.BlockHash) {
 	e.t.Helper()
 	const blocks, page0, page1 = 16, 16 << 10, 4096
 	mem, err := e.device.Alloc(blocks*(page0+page1), gpu.Shared)
@@ -388,7 +388,7 @@ func (e *cudaEngine) region(ns paging.NamespaceID, names []paging.BlockName) {
 }
 
 // tensors is region with memory of cudaMalloc, which leaves its process by a handle only.
-func (e *cudaEngine) tensors(library string, ns paging.NamespaceID, names []paging.BlockName) {
+func (e *cudaEngine) tensors(library string, ns paging.NamespaceID, names []paging.BlockHash) {
 	e.t.Helper()
 	driver, err := os.ReadFile(library)
 	if err != nil {

@@ -57,8 +57,8 @@ func TestDaemonNearAndFar(t *testing.T) {
 			t.Errorf("streamed=%v: lookup: %+v, %v", streamed, prefix, err)
 		}
 		lease := fetch(t, c, ns, chain(1, 70))
-		if lease.Usable != 60 || len(lease.Shortfalls) == 0 || lease.Shortfalls[0].Block != 60 {
-			t.Errorf("streamed=%v: %d blocks, shortfalls %v", streamed, lease.Usable, lease.Shortfalls)
+		if lease.Usable != 60 || len(lease.Misses) == 0 || lease.Misses[0].Block != 60 {
+			t.Errorf("streamed=%v: %d blocks, misses %v", streamed, lease.Usable, lease.Misses)
 		}
 		if err := errors.Join(c.Renew(t.Context(), 0), c.Renew(t.Context(), time.Minute, lease)); err != nil {
 			t.Errorf("streamed=%v: %v", streamed, err)
@@ -66,11 +66,11 @@ func TestDaemonNearAndFar(t *testing.T) {
 		if err := errors.Join(readAll(lease, names, 2), lease.Release(t.Context())); err != nil {
 			t.Errorf("streamed=%v: %v", streamed, err)
 		}
-		set, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Names: []paging.BlockName{names[50], chain(9, 1)[0], names[3]}, Mode: client.ModeSet})
+		set, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Names: []paging.BlockHash{names[50], chain(9, 1)[0], names[3]}, Mode: client.ModeSet})
 		if err != nil || set.Usable != 2 || set.Rows != 3 {
 			t.Fatalf("streamed=%v: set: %+v, %v", streamed, set, err)
 		}
-		for row, name := range map[int]paging.BlockName{0: names[50], 2: names[3]} {
+		for row, name := range map[int]paging.BlockHash{0: names[50], 2: names[3]} {
 			view, ok := set.Page(row, 1)
 			if !ok {
 				t.Errorf("streamed=%v: row %d of the set has no page", streamed, row)

@@ -139,17 +139,17 @@ func TestNodeThatHangsUnderStreamsOfPages(t *testing.T) {
 		}
 
 		// A commit may find out only by standing still; those after it know.
-		attempts := make([]*client.Attempt, 3)
-		for i := range attempts {
+		reservations := make([]*client.Reservation, 3)
+		for i := range reservations {
 			var err error
-			if attempts[i], err = c.Reserve(t.Context(), client.ReserveRequest{Namespace: ns, Names: chain(2+i, 4)}); err != nil {
+			if reservations[i], err = c.Reserve(t.Context(), client.ReserveRequest{Namespace: ns, Names: chain(2+i, 4)}); err != nil {
 				t.Fatal(err)
 			}
 		}
 		n.frozen.close()
 		began = time.Now()
 		for i, want := range []error{paging.ErrExpired, paging.ErrUnavailable, paging.ErrUnavailable} {
-			if _, err := attempts[i].Commit(t.Context(), client.CommitOptions{}); !errors.Is(err, want) {
+			if _, err := reservations[i].Commit(t.Context(), client.CommitOptions{}); !errors.Is(err, want) {
 				t.Errorf("commit %d to a silent node: %v, want %v", i, err, want)
 			}
 		}
@@ -179,14 +179,14 @@ func TestStreamsThatGoOnHideNoNodeThatHangs(t *testing.T) {
 	inDistance(t, distance{}, func(t *testing.T, n *testNode, cfg client.Config) {
 		c := open(t, cfg)
 		ns := register(t, c)
-		attempts := make([]*client.Attempt, 3)
-		for i := range attempts {
+		reservations := make([]*client.Reservation, 3)
+		for i := range reservations {
 			var err error
-			if attempts[i], err = c.Reserve(t.Context(), client.ReserveRequest{Namespace: ns, Names: chain(i, 1)}); err != nil {
+			if reservations[i], err = c.Reserve(t.Context(), client.ReserveRequest{Namespace: ns, Names: chain(i, 1)}); err != nil {
 				t.Fatal(err)
 			}
 		}
-		commit := func(a *client.Attempt, durable bool) <-chan error {
+		commit := func(a *client.Reservation, durable bool) <-chan error {
 			done := make(chan error, 1)
 			go func() { // owner: the test; ends with the commit
 				ctx, cancel := context.WithTimeout(t.Context(), 20*time.Second)
@@ -197,7 +197,7 @@ func TestStreamsThatGoOnHideNoNodeThatHangs(t *testing.T) {
 			return done
 		}
 		n.frozen.close()
-		durable := commit(attempts[0], true)
+		durable := commit(reservations[0], true)
 		time.Sleep(7 * time.Second)
 		n.frozen.open()
 		if err := <-durable; err != nil {
@@ -206,8 +206,8 @@ func TestStreamsThatGoOnHideNoNodeThatHangs(t *testing.T) {
 
 		n.frozen.close()
 		began := time.Now()
-		durable = commit(attempts[1], true)
-		if err := <-commit(attempts[2], false); !errors.Is(err, paging.ErrExpired) {
+		durable = commit(reservations[1], true)
+		if err := <-commit(reservations[2], false); !errors.Is(err, paging.ErrExpired) {
 			t.Errorf("commit to a silent node: %v", err)
 		}
 		if err := <-durable; !errors.Is(err, paging.ErrUnavailable) {

@@ -21,8 +21,8 @@
 //
 // # Writing
 //
-// Reserve gives an Attempt: memory for a leading part of the blocks asked for.
-// Fill Attempt.Page for each row and part, then Commit. WriteBlocks does this in
+// Reserve gives a Reservation: memory for a leading part of the blocks asked for.
+// Fill Reservation.Page for each row and part, then Commit. WriteBlocks does this in
 // as many rounds as the staging needs.
 //
 // # Sessions

@@ -34,7 +34,7 @@ func Example() {
 	if err != nil {
 		panic(err)
 	}
-	names := []paging.BlockName{{1}, {2}, {3}} // the engine's chain hashes
+	names := []paging.BlockHash{{1}, {2}, {3}} // the engine's chain hashes
 
 	_, err = c.WriteBlocks(ctx, client.ReserveRequest{Namespace: ns, Names: names}, client.CommitOptions{},
 		func(row, _ int, dst []byte) error {

@@ -45,7 +45,7 @@ func (m *mapping) page(s paging.Slot) []byte {
 }
 
 // extentSet holds the mappings of one attachment. Each has one reference of the
-// set until the set is retired, and one of each lease or attempt that uses it.
+// set until the set is retired, and one of each lease or reservation that uses it.
 type extentSet struct {
 	byID atomic.Pointer[map[paging.ExtentID]*mapping] // replaced, never changed
 	pool *poolRange                                   // nil: none
@@ -229,7 +229,7 @@ func (s *extentSet) drop(ms []*mapping) {
 	s.release(ms)
 }
 
-// retire gives back the set's own references: mappings that no lease or attempt
+// retire gives back the set's own references: mappings that no lease or reservation
 // uses go now, the others with their last user.
 func (s *extentSet) retire() {
 	s.mu.Lock()

@@ -237,19 +237,19 @@ func TestWhatEndsAtASilentNodeIsToldLater(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	attempts := make([]*client.Attempt, 2)
-	for i := range attempts {
+	reservations := make([]*client.Reservation, 2)
+	for i := range reservations {
 		eventually(t, "reserve", func() bool {
-			attempts[i], err = c.Reserve(t.Context(), client.ReserveRequest{Namespace: ns, Names: chain(i+1, 4)})
+			reservations[i], err = c.Reserve(t.Context(), client.ReserveRequest{Namespace: ns, Names: chain(i+1, 4)})
 			return err == nil
 		})
 	}
 	n.frozen.close()
-	if err := attempts[0].Abort(t.Context()); err != nil { // it trips the breaker
+	if err := reservations[0].Abort(t.Context()); err != nil { // it trips the breaker
 		t.Errorf("abort at a silent node: %v", err)
 	}
 	eventually(t, "the breaker", func() bool { return errors.Is(c.Renew(t.Context(), 0), paging.ErrUnavailable) })
-	if err := attempts[1].Abort(t.Context()); err != nil {
+	if err := reservations[1].Abort(t.Context()); err != nil {
 		t.Errorf("abort while the breaker is open: %v", err)
 	}
 	token := bytes.Repeat([]byte{7}, kvstatus.AttachmentBytes)
@@ -257,12 +257,12 @@ func TestWhatEndsAtASilentNodeIsToldLater(t *testing.T) {
 		t.Errorf("drop a decision while the breaker is open: %v", err)
 	}
 	n.frozen.open()
-	eventually(t, "the end of both attempts and of the decision", func() bool {
+	eventually(t, "the end of both reservations and of the decision", func() bool {
 		n.mu.Lock()
 		defer n.mu.Unlock()
 		open := 0
 		for _, a := range n.attachments {
-			open += len(a.attempts)
+			open += len(a.reservations)
 		}
 		return open == 0 && slices.ContainsFunc(n.dropped, func(t []byte) bool { return bytes.Equal(t, token) })
 	})
@@ -487,7 +487,7 @@ func TestCloseLeavesNothingBehind(t *testing.T) {
 			}
 			register(t, c)
 			lease := fetch(t, c, ns, names)
-			attempt, err := c.Reserve(t.Context(), client.ReserveRequest{Namespace: ns, Names: chain(2, 2)})
+			reservation, err := c.Reserve(t.Context(), client.ReserveRequest{Namespace: ns, Names: chain(2, 2)})
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -495,9 +495,9 @@ func TestCloseLeavesNothingBehind(t *testing.T) {
 				t.Errorf("%d blocks", lease.Usable)
 			}
 			if err := c.Close(); errors.Is(err, paging.ErrInvalid) == streamed {
-				t.Errorf("streamed=%v: close with an attempt open: %v", streamed, err)
+				t.Errorf("streamed=%v: close with a reservation open: %v", streamed, err)
 			}
-			if err := attempt.Abort(t.Context()); err != nil {
+			if err := reservation.Abort(t.Context()); err != nil {
 				t.Error(err)
 			}
 		}

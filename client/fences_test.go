@@ -112,7 +112,7 @@ func (e *fencedEngine) close() {
 func (e *fencedEngine) slot(i int) gpu.Addr { return e.slots.Addr() + gpu.Addr(8*i) }
 
 // pages are what the blocks hold when they are right.
-func (e *fencedEngine) pages(names []paging.BlockName) []byte {
+func (e *fencedEngine) pages(names []paging.BlockHash) []byte {
 	all := make([]byte, 0, len(names)*fencedPage)
 	for _, name := range names {
 		page := make([]byte, fencedPage)
@@ -122,7 +122,7 @@ func (e *fencedEngine) pages(names []paging.BlockName) []byte {
 	return all
 }
 
-func (e *fencedEngine) write(names []paging.BlockName) {
+func (e *fencedEngine) write(names []paging.BlockHash) {
 	e.t.Helper()
 	_, err := e.WriteBlocks(e.t.Context(), client.ReserveRequest{Namespace: e.ns, Names: names}, client.CommitOptions{}, func(row, part int, dst []byte) error {
 		fillPage(names[row], part, dst)
@@ -131,7 +131,7 @@ func (e *fencedEngine) write(names []paging.BlockName) {
 	e.ok(err)
 }
 
-func (e *fencedEngine) fetchInto(names []paging.BlockName, wait, signal *client.Fence) (*client.Copied, error) {
+func (e *fencedEngine) fetchInto(names []paging.BlockHash, wait, signal *client.Fence) (*client.Copied, error) {
 	return e.FetchInto(e.t.Context(), client.FetchIntoRequest{Namespace: e.ns, Names: names, Region: e.region, Blocks: []int{0, 1, 2, 3}[:len(names)],
 		Timeout: 20 * time.Second, Wait: wait, Signal: signal})
 }
@@ -265,7 +265,7 @@ func TestEngineThatNeverSignals(t *testing.T) {
 		other.write(mine)
 		up := fetchUp(t, other.Client, other.ns, mine)
 		if up.Usable == 0 {
-			t.Fatalf("round %d: %+v", i, up.Shortfalls)
+			t.Fatalf("round %d: %+v", i, up.Misses)
 		}
 		e.ok(up.Release(t.Context()))
 		got, err := other.fetchInto(mine[:fencedBlocks], nil, nil)
@@ -555,7 +555,7 @@ func TestPrefixLongerThanRAM(t *testing.T) {
 		where[i] = i
 	}
 	got, err := c.FetchInto(t.Context(), client.FetchIntoRequest{Namespace: ns, Names: names, Region: region, Blocks: where, Timeout: 30 * time.Second})
-	if err != nil || got.Usable != blocks || len(got.Tiers) != blocks || len(got.Shortfalls) != 0 || got.UsableTokens != 16*blocks {
+	if err != nil || got.Usable != blocks || len(got.Tiers) != blocks || len(got.Misses) != 0 || got.UsableTokens != 16*blocks {
 		t.Fatalf("%+v, %v", got, err)
 	}
 	for row, name := range names {

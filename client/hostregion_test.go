@@ -62,7 +62,7 @@ func (h hostRows) pieces(row, part int) []*io.SectionReader {
 	return []*io.SectionReader{io.NewSectionReader(h, at, part0/2), io.NewSectionReader(h, at+hostRow/2, part0/2)}
 }
 
-func (h hostRows) fill(row int, name paging.BlockName) {
+func (h hostRows) fill(row int, name paging.BlockHash) {
 	h.t.Helper()
 	for part, size := range []int{part0, part1} {
 		page := make([]byte, size)
@@ -77,7 +77,7 @@ func (h hostRows) fill(row int, name paging.BlockName) {
 	}
 }
 
-func (h hostRows) check(row int, name paging.BlockName) {
+func (h hostRows) check(row int, name paging.BlockHash) {
 	h.t.Helper()
 	for part := range 2 {
 		var page []byte
@@ -95,7 +95,7 @@ func (h hostRows) check(row int, name paging.BlockName) {
 }
 
 // store commits rows that hold the blocks.
-func (h hostRows) store(c *client.Client, ns paging.NamespaceID, region *client.Region, names []paging.BlockName, rows []int, o client.CommitOptions) []client.Outcome {
+func (h hostRows) store(c *client.Client, ns paging.NamespaceID, region *client.Region, names []paging.BlockHash, rows []int, o client.CommitOptions) []client.Outcome {
 	h.t.Helper()
 	a, err := c.Reserve(h.t.Context(), client.ReserveRequest{Namespace: ns, Names: names, Region: region, Blocks: rows})
 	if err != nil {
@@ -133,7 +133,7 @@ func TestHostRegion(t *testing.T) {
 	}
 	back := []int{4, 5, 6, 9, 10, 2, 0}
 	got, err := c.FetchInto(t.Context(), client.FetchIntoRequest{Namespace: ns, Names: chain(1, 7), Region: region, Blocks: back, Timeout: 20 * time.Second})
-	if err != nil || got.Usable != 6 || len(got.Shortfalls) != 1 {
+	if err != nil || got.Usable != 6 || len(got.Misses) != 1 {
 		t.Fatalf("%+v, %v", got, err)
 	}
 	for i, name := range names {
@@ -171,7 +171,7 @@ func TestHostRegion(t *testing.T) {
 		t.Fatal(err)
 	}
 	got, err = c.FetchInto(t.Context(), client.FetchIntoRequest{Namespace: ns, Names: names, Region: region, Blocks: back[:6]})
-	if err != nil || got.Usable != 2 || len(got.Tiers) != 2 || len(got.Shortfalls) != 1 || got.Shortfalls[0] != (client.Shortfall{Block: 2, Count: 4, Reason: client.ReasonIO}) {
+	if err != nil || got.Usable != 2 || len(got.Tiers) != 2 || len(got.Misses) != 1 || got.Misses[0] != (client.MissRange{Block: 2, Count: 4, Reason: client.ReasonIO}) {
 		t.Errorf("into a file that was cut: %+v, %v", got, err)
 	}
 	h.check(back[0], names[0])

@@ -32,7 +32,7 @@ type Lease struct {
 	Rows         int            // rows of pages: the granted blocks, or with ModeSet the named ones
 	Parts        paging.PartSet // parts that there are pages of
 	Tiers        []Tier         // one a row: where it was served from
-	Shortfalls   []Shortfall    // why blocks are missing
+	Misses       []MissRange    // why blocks are missing
 	AdoptToken   []byte         // for Adopt by the group; nil unless ForGroup
 	TTL          time.Duration
 

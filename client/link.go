@@ -26,7 +26,7 @@ type link struct {
 	lanes    [2]lane    // for streams of pages
 	mux      *mux       // nil: streamed
 	extents  *extentSet // nil: streamed
-	tether   *shm.Tether
+	tether   *shm.FDConn
 	fences   paging.ExtentID // 0: none
 	handles  atomic.Uint32   // of regions
 	id       []byte          // of the attachment
@@ -49,33 +49,33 @@ type link struct {
 	nudge    chan struct{} // capacity 1
 	turn     chan struct{} // capacity 1: full while a writer waits for staging
 
-	mu        sync.Mutex
-	leases    map[uint64]*Lease
-	renewDue  time.Time     // of the lease that is due first; zero: none
-	wakeAt    time.Time     // when watch looks at the clock next
-	early     [16]uint64    // leases that were revoked before they were known
-	earlyAt   atomic.Uint64 // how many there were; changed under mu
-	attempts  map[*Attempt]struct{}
-	reserving int           // Reserve calls in flight
-	freed     chan struct{} // closed and replaced when staging is given back
-	tickets   map[uint64]*Ticket
-	asking    int                                     // Prefetch calls in flight
-	untold    map[uint64][]*kvtierv1.PrefetchProgress // events of tickets that no call has returned yet
-	tripped   context.Context                         // ends when the breaker opens; replaced when it closes
-	trip      context.CancelCauseFunc
-	gone      bool
+	mu           sync.Mutex
+	leases       map[uint64]*Lease
+	renewDue     time.Time     // of the lease that is due first; zero: none
+	wakeAt       time.Time     // when watch looks at the clock next
+	early        [16]uint64    // leases that were revoked before they were known
+	earlyAt      atomic.Uint64 // how many there were; changed under mu
+	reservations map[*Reservation]struct{}
+	reserving    int           // Reserve calls in flight
+	freed        chan struct{} // closed and replaced when staging is given back
+	tickets      map[uint64]*Ticket
+	asking       int                                     // Prefetch calls in flight
+	untold       map[uint64][]*kvtierv1.PrefetchProgress // events of tickets that no call has returned yet
+	tripped      context.Context                         // ends when the breaker opens; replaced when it closes
+	trip         context.CancelCauseFunc
+	gone         bool
 }
 
 func newLink(c *Client, conn *grpc.ClientConn) *link {
 	l := &link{
 		client: c, conn: conn, pages: kvtierv1.NewPagesServiceClient(conn), since: time.Now(), stall: c.cfg.StallTimeout,
-		nudge:    make(chan struct{}, 1),
-		turn:     make(chan struct{}, 1),
-		leases:   map[uint64]*Lease{},
-		attempts: map[*Attempt]struct{}{},
-		freed:    make(chan struct{}),
-		tickets:  map[uint64]*Ticket{},
-		untold:   map[uint64][]*kvtierv1.PrefetchProgress{},
+		nudge:        make(chan struct{}, 1),
+		turn:         make(chan struct{}, 1),
+		leases:       map[uint64]*Lease{},
+		reservations: map[*Reservation]struct{}{},
+		freed:        make(chan struct{}),
+		tickets:      map[uint64]*Ticket{},
+		untold:       map[uint64][]*kvtierv1.PrefetchProgress{},
 	}
 	l.lanes[0].conn, l.lanes[0].pages = conn, l.pages
 	l.ctx, l.cancel = context.WithCancelCause(c.ctx)
@@ -245,9 +245,9 @@ func (l *link) close(why error) {
 	for _, lease := range l.leases {
 		leases = append(leases, lease)
 	}
-	var attempts []*Attempt
-	for a := range l.attempts {
-		attempts = append(attempts, a)
+	var reservations []*Reservation
+	for a := range l.reservations {
+		reservations = append(reservations, a)
 	}
 	tickets := l.tickets
 	l.tickets = map[uint64]*Ticket{}
@@ -255,7 +255,7 @@ func (l *link) close(why error) {
 	for _, lease := range leases {
 		lease.end(stateDead)
 	}
-	for _, a := range attempts {
+	for _, a := range reservations {
 		a.orphan()
 	}
 	for _, t := range tickets {
@@ -266,11 +266,11 @@ func (l *link) close(why error) {
 	}
 }
 
-// filling is the number of attempts that hold staging.
+// filling is the number of reservations that hold staging.
 func (l *link) filling() int {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	return len(l.attempts)
+	return len(l.reservations)
 }
 
 // held lists the leases that still have views.

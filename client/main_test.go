@@ -30,8 +30,8 @@ func testNamespace() paging.Namespace {
 }
 
 // chain names n blocks of the chain with this number.
-func chain(number, n int) []paging.BlockName {
-	names := make([]paging.BlockName, n)
+func chain(number, n int) []paging.BlockHash {
+	names := make([]paging.BlockHash, n)
 	for i := range names {
 		binary.LittleEndian.PutUint64(names[i][:], uint64(number))
 		binary.LittleEndian.PutUint64(names[i][8:], uint64(i))
@@ -40,7 +40,7 @@ func chain(number, n int) []paging.BlockName {
 }
 
 // fillPage writes the content that the page of a block and part must have.
-func fillPage(name paging.BlockName, part int, dst []byte) {
+func fillPage(name paging.BlockHash, part int, dst []byte) {
 	seed := binary.LittleEndian.Uint64(name[:])<<32 ^ binary.LittleEndian.Uint64(name[8:])<<8 ^ uint64(part)
 	const period = 1016 // divides neither slots nor pieces of a stream: shifted bytes differ
 	for i := 0; i+8 <= min(period, len(dst)); i += 8 {
@@ -52,7 +52,7 @@ func fillPage(name paging.BlockName, part int, dst []byte) {
 	}
 }
 
-func checkPage(name paging.BlockName, part int, page []byte) error {
+func checkPage(name paging.BlockHash, part int, page []byte) error {
 	want := make([]byte, len(page))
 	fillPage(name, part, want)
 	if string(want) != string(page) {
@@ -96,14 +96,14 @@ func register(t testing.TB, c *client.Client) paging.NamespaceID {
 }
 
 // write stores blocks and fails the test if one is not stored.
-func write(t testing.TB, c *client.Client, ns paging.NamespaceID, names []paging.BlockName) {
+func write(t testing.TB, c *client.Client, ns paging.NamespaceID, names []paging.BlockHash) {
 	t.Helper()
 	if err := tryWrite(t.Context(), c, ns, names); err != nil {
 		t.Fatal(err)
 	}
 }
 
-func tryWrite(ctx context.Context, c *client.Client, ns paging.NamespaceID, names []paging.BlockName) error {
+func tryWrite(ctx context.Context, c *client.Client, ns paging.NamespaceID, names []paging.BlockHash) error {
 	outcomes, err := c.WriteBlocks(ctx, client.ReserveRequest{Namespace: ns, Names: names}, client.CommitOptions{},
 		func(row, part int, dst []byte) error {
 			fillPage(names[row], part, dst)
@@ -120,7 +120,7 @@ func tryWrite(ctx context.Context, c *client.Client, ns paging.NamespaceID, name
 	return nil
 }
 
-func fetch(t testing.TB, c *client.Client, ns paging.NamespaceID, names []paging.BlockName) *client.Lease {
+func fetch(t testing.TB, c *client.Client, ns paging.NamespaceID, names []paging.BlockHash) *client.Lease {
 	t.Helper()
 	lease, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Names: names})
 	if err != nil {
@@ -130,7 +130,7 @@ func fetch(t testing.TB, c *client.Client, ns paging.NamespaceID, names []paging
 }
 
 // readAll compares every page of the usable prefix with what it must be.
-func readAll(lease *client.Lease, names []paging.BlockName, parts int) error {
+func readAll(lease *client.Lease, names []paging.BlockHash, parts int) error {
 	for row := range lease.Usable {
 		for part := range parts {
 			view, ok := lease.Page(row, part)

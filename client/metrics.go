@@ -28,7 +28,7 @@ type Metrics struct {
 	Leases        int64 // held now, not counting streamed ones
 	Views         int64 // open now, of those
 	MappedBytes   int64 // mapped now, of the current attachment
-	PrivateBytes  int64 // of streamed leases and attempts now
+	PrivateBytes  int64 // of streamed leases and reservations now
 }
 
 // Metrics returns a snapshot. It may be called after Close.

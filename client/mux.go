@@ -45,20 +45,20 @@ type mux struct {
 	outbox  outbox
 }
 
-// maxAbandoned bounds the attempts that the node is yet to be told of: as many
+// maxAbandoned bounds the reservations that the node is yet to be told of: as many
 // as it lets one attachment have. Beyond it the link ends, and they with it.
 const maxAbandoned = 1024
 
 // outbox is what the client tells without waiting for an answer. It is bounded
 // by the leases that are held, and by maxAbandoned.
 type outbox struct {
-	releases []uint64
-	tokens   [][]byte
-	attempts [][]byte
-	revoked  []uint64
-	renewals []renewal
-	fenced   []fencedRelease
-	pings    int // 0 or 1
+	releases     []uint64
+	tokens       [][]byte
+	reservations [][]byte
+	revoked      []uint64
+	renewals     []renewal
+	fenced       []fencedRelease
+	pings        int // 0 or 1
 }
 
 // renewal extends leases of one time to live.
@@ -68,7 +68,7 @@ type renewal struct {
 }
 
 func (o *outbox) empty() bool {
-	return len(o.releases) == 0 && len(o.tokens) == 0 && len(o.attempts) == 0 && len(o.revoked) == 0 && len(o.renewals) == 0 && len(o.fenced) == 0 && o.pings == 0
+	return len(o.releases) == 0 && len(o.tokens) == 0 && len(o.reservations) == 0 && len(o.revoked) == 0 && len(o.renewals) == 0 && len(o.fenced) == 0 && o.pings == 0
 }
 
 // call waits for the answer to one request.
@@ -249,8 +249,8 @@ func (m *mux) sendBatch(b *outbox) error {
 			return err
 		}
 	}
-	for _, token := range b.attempts {
-		abort := &kvtierv1.AbortRequest{Attempt: token}
+	for _, token := range b.reservations {
+		abort := &kvtierv1.AbortRequest{Reservation: token}
 		if err := m.stream.Send(&kvtierv1.AttachRequest{Message: &kvtierv1.AttachRequest_Abort{Abort: abort}}); err != nil {
 			return err
 		}

@@ -27,7 +27,7 @@ import (
 const testTenant = "default"
 
 // testNode is a small working node: it keeps pages in sealed extents, grants
-// leases and attempts, and hands descriptors over, as the protocol says. Unlike a
+// leases and reservations, and hands descriptors over, as the protocol says. Unlike a
 // real one it has no tiers, never evicts, and lets a test break its promises.
 type testNode struct {
 	kvtierv1.UnimplementedPagesServiceServer
@@ -76,7 +76,7 @@ type testNode struct {
 
 type testKey struct {
 	ns   paging.NamespaceID
-	name paging.BlockName
+	name paging.BlockHash
 	part int
 }
 
@@ -96,17 +96,17 @@ type testAttachment struct {
 	node    *testNode
 	stream  grpc.BidiStreamingServer[kvtierv1.AttachRequest, kvtierv1.AttachResponse]
 	sendMu  sync.Mutex
-	tether  *shm.Tether
+	tether  *shm.FDConn
 	staging *testExtent
 
 	// guarded by node.mu
-	sent     int // extents of the node handed over
-	leases   map[uint64][]testKey
-	lost     map[uint64]bool
-	attempts map[string]*testAttempt
+	sent         int // extents of the node handed over
+	leases       map[uint64][]testKey
+	lost         map[uint64]bool
+	reservations map[string]*testReservation
 }
 
-type testAttempt struct {
+type testReservation struct {
 	keys  [][]testKey // per row
 	slots [][]paging.Slot
 	open  []bool
@@ -182,7 +182,7 @@ func (n *testNode) run() error {
 	}
 	n.serving.Go(func() { n.server.Serve(testListener{unix, n}) })
 	n.serving.Go(func() { n.server.Serve(testListener{tcp, n}) })
-	n.serving.Go(n.acceptTethers)
+	n.serving.Go(n.acceptFDConns)
 	return nil
 }
 
@@ -212,17 +212,17 @@ func (n *testNode) stop() {
 	n.extents, n.server = nil, nil
 }
 
-func (n *testNode) acceptTethers() {
+func (n *testNode) acceptFDConns() {
 	for {
 		tether, err := n.handoff.Accept()
 		if err != nil {
 			return
 		}
-		n.serving.Go(func() { n.serveTether(tether) })
+		n.serving.Go(func() { n.serveFDConn(tether) })
 	}
 }
 
-func (n *testNode) serveTether(tether *shm.Tether) {
+func (n *testNode) serveFDConn(tether *shm.FDConn) {
 	defer tether.Close()
 	id, err := tether.RecvHello(n.base, time.Minute)
 	if err != nil {
@@ -339,7 +339,7 @@ func (n *testNode) Attach(stream grpc.BidiStreamingServer[kvtierv1.AttachRequest
 	}
 	a := &testAttachment{
 		node: n, stream: stream,
-		leases: map[uint64][]testKey{}, lost: map[uint64]bool{}, attempts: map[string]*testAttempt{},
+		leases: map[uint64][]testKey{}, lost: map[uint64]bool{}, reservations: map[string]*testReservation{},
 	}
 	rand.Read(a.id[:])
 	bytes := n.stagingBytes
@@ -407,7 +407,7 @@ func (a *testAttachment) serve(m *kvtierv1.AttachRequest) error {
 	case *kvtierv1.AttachRequest_Renew:
 		out.Message = &kvtierv1.AttachResponse_Renew{Renew: a.renew(msg.Renew)}
 	case *kvtierv1.AttachRequest_Abort:
-		a.abort(msg.Abort.GetAttempt())
+		a.abort(msg.Abort.GetReservation())
 	case *kvtierv1.AttachRequest_Revoked:
 		a.node.mu.Lock()
 		a.node.revoked = append(a.node.revoked, msg.Revoked.GetLeaseIds()...)

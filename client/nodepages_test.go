@@ -44,10 +44,10 @@ func (n *testNode) RegisterNamespace(_ context.Context, r *kvtierv1.RegisterName
 	return &kvtierv1.RegisterNamespaceResponse{NamespaceId: id[:]}, nil
 }
 
-func unpack(b []byte) []paging.BlockName {
-	var names []paging.BlockName
+func unpack(b []byte) []paging.BlockHash {
+	var names []paging.BlockHash
 	for ; len(b) >= 32; b = b[32:] {
-		names = append(names, paging.BlockName(b))
+		names = append(names, paging.BlockHash(b))
 	}
 	return names
 }
@@ -65,7 +65,7 @@ func (n *testNode) namespaceLocked(id []byte, parts uint64) (paging.NamespaceID,
 	return nsid, &ns.Layout, paging.PartSet(parts), nil
 }
 
-func (n *testNode) haveLocked(ns paging.NamespaceID, name paging.BlockName) paging.PartSet {
+func (n *testNode) haveLocked(ns paging.NamespaceID, name paging.BlockHash) paging.PartSet {
 	var have paging.PartSet
 	for part := range n.namespaces[ns].Layout.Parts {
 		if n.pages[testKey{ns, name, part}] != nil {
@@ -82,7 +82,7 @@ func (n *testNode) Lookup(_ context.Context, r *kvtierv1.LookupRequest) (*kvtier
 	if err != nil {
 		return nil, kvstatus.Status(err)
 	}
-	names := unpack(r.GetBlockNames())
+	names := unpack(r.GetBlockHashes())
 	usable := layout.UsablePrefix(0, len(names), parts, func(i int) paging.PartSet { return n.haveLocked(ns, names[i]) })
 	tiers := make([]byte, len(names))
 	for i, name := range names {
@@ -137,7 +137,7 @@ func (n *testNode) fetch(a *testAttachment, r *kvtierv1.FetchRequest) (*kvtierv1
 	if err != nil {
 		return nil, err
 	}
-	names, first := unpack(r.GetBlockNames()), int(r.GetFirstBlock())
+	names, first := unpack(r.GetBlockHashes()), int(r.GetFirstBlock())
 	resp, keys := n.chooseLocked(ns, layout, parts, names, first, r.GetMode())
 	if len(keys) == 0 {
 		resp.Slots, resp.Tiers = nil, nil
@@ -156,7 +156,7 @@ func (n *testNode) fetch(a *testAttachment, r *kvtierv1.FetchRequest) (*kvtierv1
 }
 
 // chooseLocked decides which pages a fetch gets.
-func (n *testNode) chooseLocked(ns paging.NamespaceID, layout *paging.Layout, parts paging.PartSet, names []paging.BlockName, first int, mode kvtierv1.FetchMode) (*kvtierv1.FetchResponse, []testKey) {
+func (n *testNode) chooseLocked(ns paging.NamespaceID, layout *paging.Layout, parts paging.PartSet, names []paging.BlockHash, first int, mode kvtierv1.FetchMode) (*kvtierv1.FetchResponse, []testKey) {
 	have := func(row int) paging.PartSet { return n.haveLocked(ns, names[row]) }
 	set := mode == kvtierv1.FetchMode_FETCH_MODE_SET
 	resp := &kvtierv1.FetchResponse{Parts: uint64(parts)}
@@ -167,7 +167,7 @@ func (n *testNode) chooseLocked(ns paging.NamespaceID, layout *paging.Layout, pa
 	} else {
 		resp.UsableBlocks, resp.UsableTokens = uint32(rows), uint64(rows)*uint64(layout.BlockTokens)
 		if rows < len(names) {
-			resp.Shortfalls = []*kvtierv1.Shortfall{{Block: uint32(rows), Count: uint32(len(names) - rows), Reason: kvtierv1.Reason_REASON_NOT_FOUND}}
+			resp.Misses = []*kvtierv1.MissRange{{Block: uint32(rows), Count: uint32(len(names) - rows), Reason: kvtierv1.Reason_REASON_NOT_FOUND}}
 		}
 	}
 	var keys []testKey
@@ -212,14 +212,14 @@ func (n *testNode) Reserve(ctx context.Context, r *kvtierv1.ReserveRequest) (out
 	if err != nil {
 		return nil, kvstatus.Status(err)
 	}
-	names := unpack(r.GetBlockNames())
+	names := unpack(r.GetBlockHashes())
 	resp := &kvtierv1.ReserveResponse{Outcomes: make([]byte, len(names)), Parts: uint64(parts)}
-	ttl := kvstatus.DefaultAttemptTTL
+	ttl := kvstatus.DefaultReservationTTL
 	if r.GetTtl() != nil {
 		ttl = r.GetTtl().AsDuration()
 	}
-	at := &testAttempt{until: time.Now().Add(ttl)}
-	seen := map[paging.BlockName]bool{}
+	at := &testReservation{until: time.Now().Add(ttl)}
+	seen := map[paging.BlockHash]bool{}
 	for i, name := range names {
 		pages := layout.PagesAt(int(r.GetFirstBlock())+i, parts)
 		switch {
@@ -239,15 +239,15 @@ func (n *testNode) Reserve(ctx context.Context, r *kvtierv1.ReserveRequest) (out
 		resp.Slots = at.grant(a, layout, parts, pages, testKey{ns: ns, name: name}, resp.Slots)
 	}
 	if len(at.open) > 0 {
-		token := r.GetAttempt()
-		resp.Attempt = token
-		a.attempts[string(token)] = at
+		token := r.GetReservation()
+		resp.Reservation = token
+		a.reservations[string(token)] = at
 	}
 	return resp, nil
 }
 
-// grant adds a row to the attempt and its slot references to refs.
-func (at *testAttempt) grant(a *testAttachment, layout *paging.Layout, parts, pages paging.PartSet, key testKey, refs []byte) []byte {
+// grant adds a row to the reservation and its slot references to refs.
+func (at *testReservation) grant(a *testAttachment, layout *paging.Layout, parts, pages paging.PartSet, key testKey, refs []byte) []byte {
 	var keys []testKey
 	var slots []paging.Slot
 	for part := range layout.Parts {
@@ -277,10 +277,10 @@ func (n *testNode) Commit(_ context.Context, r *kvtierv1.CommitRequest) (*kvtier
 		return nil, err
 	}
 	n.mu.Lock()
-	at := a.attempts[string(r.GetAttempt())]
+	at := a.reservations[string(r.GetReservation())]
 	if at == nil {
 		n.mu.Unlock()
-		return nil, kvstatus.Status(fmt.Errorf("attempt: %w", paging.ErrClosed))
+		return nil, kvstatus.Status(fmt.Errorf("reservation: %w", paging.ErrClosed))
 	}
 	var rows []int
 	for b := r.GetRows(); len(b) >= 4; b = b[4:] {
@@ -336,14 +336,14 @@ func (n *testNode) Abort(_ context.Context, r *kvtierv1.AbortRequest) (*kvtierv1
 	if err != nil {
 		return nil, err
 	}
-	a.abort(r.GetAttempt())
+	a.abort(r.GetReservation())
 	return &kvtierv1.AbortResponse{}, nil
 }
 
 func (a *testAttachment) abort(token []byte) {
 	a.node.mu.Lock()
 	defer a.node.mu.Unlock()
-	if at := a.attempts[string(token)]; at != nil {
+	if at := a.reservations[string(token)]; at != nil {
 		for row, open := range at.open {
 			for _, s := range at.slots[row] {
 				if open {
@@ -351,7 +351,7 @@ func (a *testAttachment) abort(token []byte) {
 				}
 			}
 		}
-		delete(a.attempts, string(token))
+		delete(a.reservations, string(token))
 	}
 }
 
@@ -366,7 +366,7 @@ func (n *testNode) Prefetch(_ context.Context, r *kvtierv1.PrefetchRequest) (*kv
 	n.lastTicket++
 	ticket := n.lastTicket
 	n.mu.Unlock()
-	names := len(unpack(r.GetBlockNames()))
+	names := len(unpack(r.GetBlockHashes()))
 	var ready []byte
 	for i := range names {
 		ready = binary.LittleEndian.AppendUint32(ready, uint32(i))
@@ -397,7 +397,7 @@ func (n *testNode) Drop(_ context.Context, r *kvtierv1.DropRequest) (*kvtierv1.D
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	resp := &kvtierv1.DropResponse{}
-	for _, name := range unpack(r.GetBlockNames()) {
+	for _, name := range unpack(r.GetBlockHashes()) {
 		outcome := kvtierv1.ItemOutcome_ITEM_OUTCOME_MISSING
 		for part := range 64 {
 			if key := (testKey{paging.NamespaceID(r.GetNamespaceId()), name, part}); n.pages[key] != nil {
@@ -420,7 +420,7 @@ func (n *testNode) ReadPages(r *kvtierv1.ReadPagesRequest, stream grpc.ServerStr
 		n.mu.Unlock()
 		return kvstatus.Status(err)
 	}
-	names, first := unpack(r.GetBlockNames()), int(r.GetFirstBlock())
+	names, first := unpack(r.GetBlockHashes()), int(r.GetFirstBlock())
 	if of := r.GetSessionRange(); of != nil && len(names) == 0 {
 		names, first = n.sessions.rangeOf(of), int(of.GetFromBlock())
 	}
@@ -435,7 +435,7 @@ func (n *testNode) ReadPages(r *kvtierv1.ReadPagesRequest, stream grpc.ServerStr
 	n.mu.Unlock()
 	err = stream.Send(&kvtierv1.ReadPagesResponse{Message: &kvtierv1.ReadPagesResponse_Header{Header: &kvtierv1.ReadPagesHeader{
 		UsableBlocks: resp.GetUsableBlocks(), UsableTokens: resp.GetUsableTokens(), Tiers: resp.GetTiers(),
-		Shortfalls: resp.GetShortfalls(), Parts: uint64(parts),
+		Misses: resp.GetMisses(), Parts: uint64(parts),
 	}}})
 	for block, name := range names {
 		for part := range layout.Parts {
@@ -457,7 +457,7 @@ func (n *testNode) WritePages(stream grpc.ClientStreamingServer[kvtierv1.WritePa
 		return err
 	}
 	h := first.GetHeader()
-	names := unpack(h.GetBlockNames())
+	names := unpack(h.GetBlockHashes())
 	resp := &kvtierv1.WritePagesResponse{Outcomes: make([]byte, len(names))}
 	var page []byte
 	for {

@@ -32,7 +32,7 @@ func openPool(t *testing.T) (*servertest.Node, *client.Client) {
 	return n, open(t, cfg)
 }
 
-func fetchUp(t *testing.T, c *client.Client, ns paging.NamespaceID, names []paging.BlockName) *client.Lease {
+func fetchUp(t *testing.T, c *client.Client, ns paging.NamespaceID, names []paging.BlockHash) *client.Lease {
 	t.Helper()
 	lease, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Names: names, Wanted: client.TierHBM, Timeout: 20 * time.Second})
 	if err != nil {
@@ -98,7 +98,7 @@ func fillKV(r *rand.Rand, page []byte) {
 }
 
 // writeKV writes blocks of keys and values, and returns their pages one after another.
-func writeKV(t *testing.T, c *client.Client, names []paging.BlockName) (pages []byte) {
+func writeKV(t *testing.T, c *client.Client, names []paging.BlockHash) (pages []byte) {
 	t.Helper()
 	ns, err := c.RegisterNamespace(t.Context(), kvNamespace())
 	if err != nil {
@@ -122,7 +122,7 @@ func writeKV(t *testing.T, c *client.Client, names []paging.BlockName) (pages []
 // attend has a device attend to fetched pages, where they lie, and to a working page
 // that it has just written: one block table names all, in units from one address. at
 // is where the device sees a slot, own is 64 KiB of registered memory.
-func attend(t *testing.T, c *client.Client, names []paging.BlockName, pages []byte, s gpu.Stream, own gpu.Mem, at func(paging.Slot, gpu.Access) gpu.Addr) {
+func attend(t *testing.T, c *client.Client, names []paging.BlockHash, pages []byte, s gpu.Stream, own gpu.Mem, at func(paging.Slot, gpu.Access) gpu.Addr) {
 	t.Helper()
 	ns, err := c.RegisterNamespace(t.Context(), kvNamespace())
 	if err != nil {
@@ -404,7 +404,7 @@ func TestRegion(t *testing.T) {
 		t.Fatal(err)
 	}
 	if err := region.Drop(t.Context()); !errors.Is(err, paging.ErrUnavailable) {
-		t.Errorf("drop under an open attempt: %v", err)
+		t.Errorf("drop under an open reservation: %v", err)
 	}
 	if out, err := a.Commit(t.Context(), client.CommitOptions{}); err != nil || out[5] != client.OutcomeCommitted {
 		t.Fatalf("%v, %v", out, err)
@@ -416,7 +416,7 @@ func TestRegion(t *testing.T) {
 	}
 	back := []int{4, 5, 6, 9, 10, 11, 12}
 	got, err := c.FetchInto(t.Context(), client.FetchIntoRequest{Namespace: ns, Names: chain(1, 7), Region: region, Blocks: back, Timeout: 20 * time.Second})
-	if err != nil || got.Usable != 6 || len(got.Shortfalls) != 1 {
+	if err != nil || got.Usable != 6 || len(got.Misses) != 1 {
 		t.Fatalf("%+v, %v", got, err)
 	}
 	for i, name := range names {
@@ -434,7 +434,7 @@ func TestRegion(t *testing.T) {
 	clear(mem.Bytes())
 	device.Bytes(device.gathered[2*2], page0)[100] ^= 1 // part 0 of the third block
 	if got, err = c.FetchInto(t.Context(), client.FetchIntoRequest{Namespace: ns, Names: names, Region: region, Blocks: back[:6], Timeout: 20 * time.Second}); err != nil ||
-		got.Usable != 6 || got.Tiers[1] != client.TierHBM || got.Tiers[2] != client.TierRAM || len(got.Shortfalls) != 0 {
+		got.Usable != 6 || got.Tiers[1] != client.TierHBM || got.Tiers[2] != client.TierRAM || len(got.Misses) != 0 {
 		t.Fatalf("%+v, %v", got, err)
 	}
 	for i, name := range names {
@@ -481,7 +481,7 @@ func TestRegion(t *testing.T) {
 }
 
 // What an engine had on the device goes back when its client is closed: its leases, its
-// attempts, its working pages.
+// reservations, its working pages.
 func TestDeviceMemoryGoesBack(t *testing.T) {
 	n := startDaemon(t, func(cfg *server.Config) { cfg.HBMBytes = 32 << 20 })
 	eventually(t, "the pool has grown", func() bool { return !n.Metrics().HBM.Growing })
@@ -503,10 +503,10 @@ func TestDeviceMemoryGoesBack(t *testing.T) {
 	if held := n.Metrics().HBM.HeldBytes; held != before+1<<20 {
 		t.Errorf("held %d with working pages, before %d", held, before)
 	}
-	_ = c.Close() // with a lease and an attempt open, as a process that dies
+	_ = c.Close() // with a lease and a reservation open, as a process that dies
 	eventually(t, "everything is back", func() bool {
 		m := n.Metrics()
-		return m.Leases == 0 && m.Attempts == 0 && m.HBM.HeldBytes == before && m.Attachments == 0
+		return m.Leases == 0 && m.Reservations == 0 && m.HBM.HeldBytes == before && m.Attachments == 0
 	})
 	other := open(t, daemonFaces(n)[false])
 	write(t, other, register(t, other), chain(2, 4))

@@ -18,7 +18,7 @@ const maxUntold = 1024
 // PrefetchRequest names pages to bring up.
 type PrefetchRequest struct {
 	Namespace paging.NamespaceID
-	Names     []paging.BlockName
+	Names     []paging.BlockHash
 	Parts     paging.PartSet // 0: all parts of the layout
 	Tier      Tier           // where to; TierNone: RAM
 	Priority  int            // 0 to 100, higher goes first
@@ -61,7 +61,7 @@ func (c *Client) Prefetch(ctx context.Context, r PrefetchRequest) (*Ticket, erro
 		return nil, err
 	}
 	req := &kvtierv1.PrefetchRequest{
-		Attachment: l.id, BlockNames: packed, Parts: uint64(r.Parts),
+		Attachment: l.id, BlockHashes: packed, Parts: uint64(r.Parts),
 		Tier: kvtierv1.Tier(r.Tier), Priority: uint32(r.Priority), Timeout: span(r.Timeout),
 		SessionRange: (&SessionRange{r.Session, r.From, r.To}).wire(),
 	}

@@ -10,7 +10,7 @@ import (
 	"github.com/kvtier/kvtier/server"
 )
 
-func openSession(t *testing.T, c *client.Client, ns paging.NamespaceID, names []paging.BlockName) {
+func openSession(t *testing.T, c *client.Client, ns paging.NamespaceID, names []paging.BlockHash) {
 	t.Helper()
 	s, err := c.OpenSession(t.Context(), client.SessionOptions{Name: "s", Namespace: ns})
 	if err != nil {
@@ -75,15 +75,15 @@ func TestStreamedRanges(t *testing.T) {
 		if err != nil {
 			t.Fatalf("blocks %d to %d: %v", x.from, x.to, err)
 		}
-		short := client.Shortfall{}
-		for _, s := range lease.Shortfalls {
+		short := client.MissRange{}
+		for _, s := range lease.Misses {
 			short.Count += s.Count
 			if short.Block == 0 || s.Block < short.Block {
 				short.Block = s.Block
 			}
 		}
 		if lease.Usable != x.usable || short.Count != x.short || short.Block != x.from0 {
-			t.Errorf("blocks %d to %d: %d usable, %v", x.from, x.to, lease.Usable, lease.Shortfalls)
+			t.Errorf("blocks %d to %d: %d usable, %v", x.from, x.to, lease.Usable, lease.Misses)
 		}
 		if err := errors.Join(readAll(lease, names[x.from:], 2), lease.Release(t.Context())); err != nil {
 			t.Error(err)

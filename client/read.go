@@ -37,7 +37,7 @@ const (
 // FetchRequest asks for a lease on pages.
 type FetchRequest struct {
 	Namespace paging.NamespaceID
-	Names     []paging.BlockName // in chain order; with PrefixLease: the blocks after it
+	Names     []paging.BlockHash // in chain order; with PrefixLease: the blocks after it
 	First     int                // position of the first name in its chain
 	// PrefixLease is a held lease whose blocks come before Names. 0: none.
 	PrefixLease uint64
@@ -56,12 +56,12 @@ type FetchRequest struct {
 
 // Lookup tells the usable prefix of a chain for some parts (0: all) and the tier
 // of each block. It pins nothing and promises nothing.
-func (c *Client) Lookup(ctx context.Context, ns paging.NamespaceID, names []paging.BlockName, parts paging.PartSet) (Prefix, error) {
+func (c *Client) Lookup(ctx context.Context, ns paging.NamespaceID, names []paging.BlockHash, parts paging.PartSet) (Prefix, error) {
 	packed, err := pack(names)
 	if err != nil {
 		return Prefix{}, fmt.Errorf("lookup: %w", err)
 	}
-	p, err := c.lookup(ctx, &kvtierv1.LookupRequest{NamespaceId: ns[:], BlockNames: packed, Parts: uint64(parts)})
+	p, err := c.lookup(ctx, &kvtierv1.LookupRequest{NamespaceId: ns[:], BlockHashes: packed, Parts: uint64(parts)})
 	if err == nil && (len(p.Tiers) != len(names) || p.Usable > len(names)) {
 		return Prefix{}, fmt.Errorf("lookup: answer of %d tiers, %d usable for %d blocks: %w", len(p.Tiers), p.Usable, len(names), paging.ErrInvalid)
 	}
@@ -162,7 +162,7 @@ func (l *link) fetch(ctx context.Context, r *FetchRequest, packed []byte, rows i
 		timeout = max(min(timeout, time.Until(deadline)-answerTime), 0)
 	}
 	req := &kvtierv1.FetchRequest{
-		NamespaceId: r.Namespace[:], BlockNames: packed, FirstBlock: uint32(r.First), PrefixLease: r.PrefixLease,
+		NamespaceId: r.Namespace[:], BlockHashes: packed, FirstBlock: uint32(r.First), PrefixLease: r.PrefixLease,
 		Parts: uint64(r.Parts), Mode: r.Mode.wire(), WantedTier: kvtierv1.Tier(r.Wanted),
 		Timeout: span(timeout), LeaseTtl: span(r.TTL), ForGroup: r.ForGroup, SessionRange: r.sessionRange(),
 	}
@@ -188,7 +188,7 @@ func (l *link) fetch(ctx context.Context, r *FetchRequest, packed []byte, rows i
 	}
 	lease := &Lease{
 		ID: resp.GetLeaseId(), Usable: int(resp.GetUsableBlocks()), UsableTokens: int64(resp.GetUsableTokens()),
-		Tiers: octets[Tier](resp.GetTiers()), Shortfalls: shortfalls(resp.GetShortfalls()),
+		Tiers: octets[Tier](resp.GetTiers()), Misses: misses(resp.GetMisses()),
 		AdoptToken: resp.GetAdoptToken(), TTL: resp.GetLeaseTtl().AsDuration(),
 		Parts: paging.PartSet(resp.GetParts()), link: l, slots: resp.GetSlots(), early: early,
 	}

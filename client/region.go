@@ -80,7 +80,7 @@ func (c *Client) RegisterRegion(ctx context.Context, r RegionRequest) (*Region, 
 }
 
 // Drop ends the region: when it returns the node uses the memory no more. The
-// attempts that name it have to be over. Idempotent.
+// reservations that name it have to be over. Idempotent.
 func (r *Region) Drop(ctx context.Context) error {
 	return r.link.unary(ctx, "drop region", r.link.client.cfg.CallTimeout, func(ctx context.Context) error {
 		_, err := r.link.pages.DropRegion(ctx, &kvtierv1.DropRegionRequest{Attachment: r.link.id, RegionId: r.ID})
@@ -91,7 +91,7 @@ func (r *Region) Drop(ctx context.Context) error {
 // FetchIntoRequest asks for pages in blocks of a region.
 type FetchIntoRequest struct {
 	Namespace paging.NamespaceID
-	Names     []paging.BlockName
+	Names     []paging.BlockHash
 	First     int
 	Parts     paging.PartSet // 0: those of the region
 	Region    *Region
@@ -111,7 +111,7 @@ type Copied struct {
 	Usable       int // leading blocks that are in the region now
 	UsableTokens int64
 	Tiers        []Tier
-	Shortfalls   []Shortfall
+	Misses       []MissRange
 }
 
 // FetchInto copies the pages of the usable prefix into blocks of a region, on the
@@ -133,7 +133,7 @@ func (c *Client) FetchInto(ctx context.Context, r FetchIntoRequest) (*Copied, er
 	}
 	if r.Session != "" {
 		req.SessionRange = (&SessionRange{r.Session, r.From, r.From + uint64(len(r.Blocks))}).wire()
-	} else if req.BlockNames, err = pack(r.Names); err != nil {
+	} else if req.BlockHashes, err = pack(r.Names); err != nil {
 		return nil, fmt.Errorf("fetch into: %w", err)
 	} else {
 		req.NamespaceId, req.FirstBlock = r.Namespace[:], uint32(r.First)
@@ -147,7 +147,7 @@ func (c *Client) FetchInto(ctx context.Context, r FetchIntoRequest) (*Copied, er
 	if err != nil {
 		return nil, err
 	}
-	return &Copied{Usable: int(resp.GetUsableBlocks()), UsableTokens: int64(resp.GetUsableTokens()), Tiers: octets[Tier](resp.GetTiers()), Shortfalls: shortfalls(resp.GetShortfalls())}, nil
+	return &Copied{Usable: int(resp.GetUsableBlocks()), UsableTokens: int64(resp.GetUsableTokens()), Tiers: octets[Tier](resp.GetTiers()), Misses: misses(resp.GetMisses())}, nil
 }
 
 func packBlocks(blocks []int) []byte {

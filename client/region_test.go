@@ -58,7 +58,7 @@ func TestRegionEndsBeforeAPageOfSeveralBlocks(t *testing.T) {
 	eventually(t, "the blocks are on the device only", func() bool {
 		write(t, c, plain, chain(number, 200))
 		number++
-		return !slices.ContainsFunc(names, func(name paging.BlockName) bool {
+		return !slices.ContainsFunc(names, func(name paging.BlockHash) bool {
 			b, _, err := admin.Block(t.Context(), name.String(), false)
 			if err != nil {
 				t.Fatal(err)
@@ -114,7 +114,7 @@ func TestRegionEndsBeforeADamagedPage(t *testing.T) {
 	into := client.FetchIntoRequest{Namespace: ns, Names: names, Region: region, Blocks: []int{0, 1, 2, 3, 4, 5}}
 	for _, why := range []client.Reason{client.ReasonCorrupt, client.ReasonNotFound} {
 		got, err := c.FetchInto(t.Context(), into)
-		if err != nil || got.Usable != 3 || got.Shortfalls[0].Reason != why || got.Shortfalls[0].Block != 3 {
+		if err != nil || got.Usable != 3 || got.Misses[0].Reason != why || got.Misses[0].Block != 3 {
 			t.Errorf("%+v, %v; want 3 blocks, then %v", got, err, why)
 		}
 	}

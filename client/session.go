@@ -35,7 +35,7 @@ type SessionOptions struct {
 	Retention *Retention // nil: priority 0 without an end; unchanged for a session that exists
 	// Names is the chain as the engine has it: what a session whose owner is down is
 	// taken over with where the nodes have lost it. nil: not known. Borrowed until return.
-	Names []paging.BlockName
+	Names []paging.BlockHash
 	// Bring has the session moved here first if another node owns it. Without it that is
 	// paging.ErrMoved.
 	Bring bool
@@ -73,7 +73,7 @@ type Session struct {
 	taken   bool // over, from an owner that is down
 	lost    uint64
 	blocks  uint64 // that a quorum has
-	waiting []paging.BlockName
+	waiting []paging.BlockHash
 	opened  *link         // where it was opened last
 	running bool          // work does
 	doubt   bool          // an event says that it is gone
@@ -111,7 +111,7 @@ func (c *Client) OpenSession(ctx context.Context, o SessionOptions) (*Session, e
 }
 
 // open opens the session at the node, as after each attachment.
-func (s *Session) open(ctx context.Context, l *link, names []paging.BlockName) error {
+func (s *Session) open(ctx context.Context, l *link, names []paging.BlockHash) error {
 	req := &kvtierv1.OpenSessionRequest{Session: s.opts.Name, NamespaceId: s.opts.Namespace[:]}
 	if l.mux != nil {
 		req.Attachment = l.id // gets the events
@@ -127,7 +127,7 @@ func (s *Session) open(ctx context.Context, l *link, names []paging.BlockName) e
 		}
 		req.Retention = retention
 		for i := range names {
-			req.BlockNames = append(req.BlockNames, names[i][:]...)
+			req.BlockHashes = append(req.BlockHashes, names[i][:]...)
 		}
 		if s.opts.Bring {
 			req.Elsewhere, budget = kvtierv1.Elsewhere_ELSEWHERE_BRING, bringAtMost
@@ -196,7 +196,7 @@ func (s *Session) Blocks() (appended, waiting uint64) {
 // Append says which blocks come next, from position first on: at most where the chain
 // ends. It returns at once. Errors: paging.ErrNoSpace if 65,536 blocks wait already;
 // paging.ErrInvalid for a gap; why nothing more is appended (Err).
-func (s *Session) Append(first uint64, names []paging.BlockName) error {
+func (s *Session) Append(first uint64, names []paging.BlockHash) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	end := s.blocks + uint64(len(s.waiting))
@@ -247,7 +247,7 @@ func (s *Session) Err() error {
 
 // Rest is the blocks that were not appended, and the position of the first: what an
 // engine at the new owner appends after it has opened the session there.
-func (s *Session) Rest() (first uint64, names []paging.BlockName) {
+func (s *Session) Rest() (first uint64, names []paging.BlockHash) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.blocks, slices.Clone(s.waiting)
@@ -385,9 +385,9 @@ func (s *Session) step() error {
 	}
 	s.doubt = false
 	n := min(len(s.waiting), flushAtMost)
-	req := &kvtierv1.AppendSessionRequest{Session: s.opts.Name, FirstBlock: s.blocks, Epoch: s.info.Epoch, BlockNames: make([]byte, 0, 32*n)}
+	req := &kvtierv1.AppendSessionRequest{Session: s.opts.Name, FirstBlock: s.blocks, Epoch: s.info.Epoch, BlockHashes: make([]byte, 0, 32*n)}
 	for i := range s.waiting[:n] {
-		req.BlockNames = append(req.BlockNames, s.waiting[i][:]...)
+		req.BlockHashes = append(req.BlockHashes, s.waiting[i][:]...)
 	}
 	s.mu.Unlock()
 	switch {

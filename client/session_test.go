@@ -53,7 +53,7 @@ func withSessions(n *testNode) *testSessions {
 }
 
 // rangeOf is the names of a range, which is counted.
-func (s *testSessions) rangeOf(r *kvtierv1.SessionRange) []paging.BlockName {
+func (s *testSessions) rangeOf(r *kvtierv1.SessionRange) []paging.BlockHash {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.ranges++
@@ -120,7 +120,7 @@ func (s *testSessions) AppendSession(_ context.Context, r *kvtierv1.AppendSessio
 	case at > len(x.names):
 		return nil, kvstatus.Status(fmt.Errorf("gap: %w", paging.ErrInvalid))
 	}
-	x.names = append(x.names[:at], r.GetBlockNames()...)
+	x.names = append(x.names[:at], r.GetBlockHashes()...)
 	return &kvtierv1.AppendSessionResponse{Blocks: uint64(len(x.names) / 32)}, nil
 }
 
@@ -196,7 +196,7 @@ func (s *testSessions) has(name string) []byte {
 	return slices.Clone(s.byName[name].names)
 }
 
-func pack(names []paging.BlockName) (b []byte) {
+func pack(names []paging.BlockHash) (b []byte) {
 	for i := range names {
 		b = append(b, names[i][:]...)
 	}

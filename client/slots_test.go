@@ -82,7 +82,7 @@ func FuzzSlots(f *testing.F) {
 			set.drop(lease.maps)
 		}
 
-		a := &Attempt{Parts: paging.PartSet(parts), cols: paging.PartSet(parts).Len(), slots: table, link: l, token: make([]byte, 16)}
+		a := &Reservation{Parts: paging.PartSet(parts), cols: paging.PartSet(parts).Len(), slots: table, link: l, token: make([]byte, 16)}
 		maps, err := set.resolve(past, table, true, nil)
 		if err != nil || a.cols == 0 || len(table)%(a.cols*paging.SlotBytes) != 0 {
 			return

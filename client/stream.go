@@ -144,7 +144,7 @@ func (l *link) fetchBytes(ctx context.Context, r *FetchRequest, rows int) (*Leas
 	n, bytes := ns.fit(rows, first, parts, &l.client.private, l.client.cfg.PrivateBytes)
 	lease := &Lease{Parts: parts, link: l, cols: parts.Len(), bytes: bytes}
 	if n < rows {
-		lease.Shortfalls = []Shortfall{{Block: n, Count: rows - n, Reason: ReasonNoSpace}}
+		lease.Misses = []MissRange{{Block: n, Count: rows - n, Reason: ReasonNoSpace}}
 	}
 	if n == 0 {
 		lease.finish()
@@ -232,7 +232,7 @@ func (in *incoming) receive(ctx context.Context, r *FetchRequest) error {
 	var err error
 	if r.Session != "" {
 		req.SessionRange = (&SessionRange{r.Session, r.From, r.From + uint64(in.names)}).wire()
-	} else if req.BlockNames, err = pack(r.Names[:in.names]); err != nil {
+	} else if req.BlockHashes, err = pack(r.Names[:in.names]); err != nil {
 		return err
 	} else {
 		req.FirstBlock = uint32(r.First)
@@ -268,7 +268,7 @@ func (in *incoming) header(h *kvtierv1.ReadPagesHeader) error {
 	}
 	l.Usable, l.UsableTokens, l.Rows = usable, int64(h.GetUsableTokens()), rows
 	l.Tiers = octets[Tier](h.GetTiers())
-	l.Shortfalls = append(shortfalls(h.GetShortfalls()), l.Shortfalls...)
+	l.Misses = append(misses(h.GetMisses()), l.Misses...)
 	l.own = make([]private, rows*l.cols)
 	if rows > 0 {
 		l.ID = l.link.client.local.Add(1)
@@ -326,7 +326,7 @@ func (in *incoming) end() error {
 	}
 	l := in.lease
 	for _, block := range in.corrupt {
-		l.Shortfalls = append(l.Shortfalls, Shortfall{Block: block, Count: 1, Reason: ReasonCorrupt})
+		l.Misses = append(l.Misses, MissRange{Block: block, Count: 1, Reason: ReasonCorrupt})
 	}
 	if in.set {
 		l.Usable = 0

@@ -36,8 +36,8 @@ func TestStreamedPages(t *testing.T) {
 		if lease.Usable != 40 || lease.UsableTokens != 640 || lease.Tiers[39] != client.TierRAM {
 			t.Errorf("%s: %d blocks, %d tokens", what, lease.Usable, lease.UsableTokens)
 		}
-		if len(lease.Shortfalls) != 1 || lease.Shortfalls[0].Block != 40 {
-			t.Errorf("%s: shortfalls %v", what, lease.Shortfalls)
+		if len(lease.Misses) != 1 || lease.Misses[0].Block != 40 {
+			t.Errorf("%s: misses %v", what, lease.Misses)
 		}
 		if err := readAll(lease, names, 2); err != nil {
 			t.Errorf("%s: %v", what, err)
@@ -73,8 +73,8 @@ func TestStreamedPageWithWrongBytes(t *testing.T) {
 	if lease.Usable != 6 || lease.UsableTokens != 96 || len(lease.Tiers) != 6 {
 		t.Errorf("%d blocks, %d tokens usable", lease.Usable, lease.UsableTokens)
 	}
-	if len(lease.Shortfalls) != 1 || lease.Shortfalls[0].Block != 6 || lease.Shortfalls[0].Reason != client.ReasonCorrupt {
-		t.Errorf("shortfalls %v", lease.Shortfalls)
+	if len(lease.Misses) != 1 || lease.Misses[0].Block != 6 || lease.Misses[0].Reason != client.ReasonCorrupt {
+		t.Errorf("misses %v", lease.Misses)
 	}
 	if _, ok := lease.Page(6, 1); ok {
 		t.Error("a view of a corrupt page")
@@ -113,7 +113,7 @@ func TestStreamedMissHoldsNothing(t *testing.T) {
 	}
 	first, second := fetch(t, c, ns, names), fetch(t, c, ns, names)
 	if first.Usable != 2 || second.Usable != 2 {
-		t.Errorf("%d and %d blocks beside each other, want 2 and 2: %v", first.Usable, second.Usable, second.Shortfalls)
+		t.Errorf("%d and %d blocks beside each other, want 2 and 2: %v", first.Usable, second.Usable, second.Misses)
 	}
 	if err := errors.Join(readAll(first, names, 2), readAll(second, names, 2), first.Release(t.Context()), second.Release(t.Context())); err != nil {
 		t.Error(err)
@@ -164,8 +164,8 @@ func TestStreamedFetchIsCutToItsMemory(t *testing.T) {
 	names := chain(1, 10)
 	write(t, c, ns, names)
 	first := fetch(t, c, ns, names)
-	if first.Usable != 3 || len(first.Shortfalls) != 1 || first.Shortfalls[0] != (client.Shortfall{Block: 3, Count: 7, Reason: client.ReasonNoSpace}) {
-		t.Errorf("%d blocks, shortfalls %v", first.Usable, first.Shortfalls)
+	if first.Usable != 3 || len(first.Misses) != 1 || first.Misses[0] != (client.MissRange{Block: 3, Count: 7, Reason: client.ReasonNoSpace}) {
+		t.Errorf("%d blocks, misses %v", first.Usable, first.Misses)
 	}
 	second := fetch(t, c, ns, names)
 	if second.ID != 0 || second.Usable != 0 {

@@ -15,10 +15,10 @@ import (
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
-// ownPages is the memory of an attempt whose pages will be streamed.
+// ownPages is the memory of a reservation whose pages will be streamed.
 type ownPages struct {
 	id    paging.NamespaceID
-	names []paging.BlockName // of the request
+	names []paging.BlockHash // of the request
 	first int                // position of the first name
 	pages [][]byte           // rows × parts; nil where the part has no page
 	parts []int              // the parts, rising
@@ -26,9 +26,9 @@ type ownPages struct {
 }
 
 // reserveOwn is Reserve for a client that is not co-located: the room is in this
-// process, up to Config.StagingBytes for all its attempts. What the node has
+// process, up to Config.StagingBytes for all its reservations. What the node has
 // already is not asked for again, where Lookup can tell.
-func (l *link) reserveOwn(ctx context.Context, r *ReserveRequest) (*Attempt, error) {
+func (l *link) reserveOwn(ctx context.Context, r *ReserveRequest) (*Reservation, error) {
 	c := l.client
 	ns := c.namespace(r.Namespace)
 	if ns == nil {
@@ -41,7 +41,7 @@ func (l *link) reserveOwn(ctx context.Context, r *ReserveRequest) (*Attempt, err
 	if !ns.Layout.AllParts().Contains(parts) || parts == 0 {
 		return nil, fmt.Errorf("reserve: part set %#x of a layout of %d parts: %w", uint64(parts), len(ns.pageBytes), paging.ErrInvalid)
 	}
-	a := &Attempt{Outcomes: make([]Outcome, len(r.Names)), Parts: parts, link: l, cols: parts.Len()}
+	a := &Reservation{Outcomes: make([]Outcome, len(r.Names)), Parts: parts, link: l, cols: parts.Len()}
 	if err := l.markExisting(ctx, r, ns, a); err != nil {
 		return nil, err
 	}
@@ -51,7 +51,7 @@ func (l *link) reserveOwn(ctx context.Context, r *ReserveRequest) (*Attempt, err
 			own.parts = append(own.parts, part)
 		}
 	}
-	seen := make(map[paging.BlockName]struct{}, len(r.Names))
+	seen := make(map[paging.BlockHash]struct{}, len(r.Names))
 	for i, name := range r.Names {
 		if _, twice := seen[name]; twice {
 			a.Outcomes[i] = OutcomeRepeated
@@ -88,7 +88,7 @@ func (o *ownPages) grant(ns *namespace, position int) {
 // markExisting marks the blocks that the node has. Lookup tells that for certain
 // only where each block has a page of each part, and not whether it is on disk; elsewhere
 // the node's answer to WritePages does.
-func (l *link) markExisting(ctx context.Context, r *ReserveRequest, ns *namespace, a *Attempt) error {
+func (l *link) markExisting(ctx context.Context, r *ReserveRequest, ns *namespace, a *Reservation) error {
 	for part := range ns.Layout.Parts {
 		if p := &ns.Layout.Parts[part]; r.Durable || a.Parts.Has(part) && (p.BlocksPerPage > 1 || p.LastBlocks > 0) {
 			return nil
@@ -108,7 +108,7 @@ func (l *link) markExisting(ctx context.Context, r *ReserveRequest, ns *namespac
 
 // writePages streams the pages of rows, a call for each run of consecutive
 // blocks, and returns an outcome per row.
-func (a *Attempt) writePages(ctx context.Context, rows []int, durable bool, retention *kvtierv1.Retention) ([]byte, error) {
+func (a *Reservation) writePages(ctx context.Context, rows []int, durable bool, retention *kvtierv1.Retention) ([]byte, error) {
 	var outcomes []byte
 	for from := 0; from < len(rows); {
 		to := from + 1
@@ -128,7 +128,7 @@ func (a *Attempt) writePages(ctx context.Context, rows []int, durable bool, rete
 	return outcomes, nil
 }
 
-func (a *Attempt) writeRun(ctx context.Context, rows []int, durable bool, retention *kvtierv1.Retention) ([]byte, error) {
+func (a *Reservation) writeRun(ctx context.Context, rows []int, durable bool, retention *kvtierv1.Retention) ([]byte, error) {
 	l, own := a.link, a.own
 	first := a.blocks[rows[0]]
 	packed, err := pack(own.names[first : first+len(rows)])
@@ -147,7 +147,7 @@ func (a *Attempt) writeRun(ctx context.Context, rows []int, durable bool, retent
 		return nil, s.err(ctx, err)
 	}
 	header := &kvtierv1.WritePagesHeader{
-		NamespaceId: own.id[:], BlockNames: packed, FirstBlock: uint32(own.first + first),
+		NamespaceId: own.id[:], BlockHashes: packed, FirstBlock: uint32(own.first + first),
 		Parts: uint64(a.Parts), Durable: durable, Retention: retention,
 	}
 	err = stream.Send(&kvtierv1.WritePagesRequest{Message: &kvtierv1.WritePagesRequest_Header{Header: header}})
@@ -166,7 +166,7 @@ func (a *Attempt) writeRun(ctx context.Context, rows []int, durable bool, retent
 }
 
 // sendRow sends the pages of one row, which is the block'th of the call.
-func (a *Attempt) sendRow(s *pageStream, stream grpc.ClientStream, row, block int) error {
+func (a *Reservation) sendRow(s *pageStream, stream grpc.ClientStream, row, block int) error {
 	for col, part := range a.own.parts {
 		page := a.own.pages[row*a.cols+col]
 		if page == nil {

@@ -120,21 +120,21 @@ func word(name, prefix string) string {
 	return strings.ToLower(strings.TrimPrefix(name, prefix))
 }
 
-// Shortfall says why Count consecutive blocks from Block (counted from the first
+// MissRange says why Count consecutive blocks from Block (counted from the first
 // named one) were not granted.
-type Shortfall struct {
+type MissRange struct {
 	Block, Count int
 	Reason       Reason
 	RetryAfter   time.Duration // 0: unknown
 }
 
-func shortfalls(in []*kvtierv1.Shortfall) []Shortfall {
+func misses(in []*kvtierv1.MissRange) []MissRange {
 	if len(in) == 0 {
 		return nil
 	}
-	out := make([]Shortfall, len(in))
+	out := make([]MissRange, len(in))
 	for i, s := range in {
-		out[i] = Shortfall{
+		out[i] = MissRange{
 			Block: int(s.GetBlock()), Count: int(s.GetCount()), Reason: Reason(s.GetReason()), //nolint:gosec // reasons fit a byte
 			RetryAfter: s.GetRetryAfter().AsDuration(),
 		}
@@ -176,12 +176,12 @@ func octets[T ~uint8](in []byte) []T {
 	return out
 }
 
-// pack concatenates block names. ErrInvalid for none or too many.
-func pack(names []paging.BlockName) ([]byte, error) {
+// pack concatenates block hashes. ErrInvalid for none or too many.
+func pack(names []paging.BlockHash) ([]byte, error) {
 	if len(names) == 0 || len(names) > paging.MaxCallBlocks {
-		return nil, fmt.Errorf("%d block names, want 1 to %d: %w", len(names), paging.MaxCallBlocks, paging.ErrInvalid)
+		return nil, fmt.Errorf("%d block hashes, want 1 to %d: %w", len(names), paging.MaxCallBlocks, paging.ErrInvalid)
 	}
-	b := make([]byte, 0, len(names)*len(paging.BlockName{}))
+	b := make([]byte, 0, len(names)*len(paging.BlockHash{}))
 	for i := range names {
 		b = append(b, names[i][:]...)
 	}

@@ -17,10 +17,10 @@ import (
 // ReserveRequest asks for room to write blocks.
 type ReserveRequest struct {
 	Namespace paging.NamespaceID
-	Names     []paging.BlockName // in chain order
+	Names     []paging.BlockHash // in chain order
 	First     int                // position of the first name in its chain
 	Parts     paging.PartSet     // parts that this writer brings; 0: those of Config.Ranks
-	TTL       time.Duration      // after it the attempt cannot be committed any more; 0: 60 s, at most 10 min
+	TTL       time.Duration      // after it the reservation cannot be committed any more; 0: 60 s, at most 10 min
 	Timeout   time.Duration      // time that the node may take to make room; 0: 1 s
 	// Durable says that the pages will be committed with CommitOptions.Durable: a block that
 	// is stored already is OutcomeExists only if it is on disk, for which the node takes up
@@ -30,14 +30,14 @@ type ReserveRequest struct {
 	// the working pages on the device (Config.WorkingBytes).
 	Tier Tier
 	// Region holds the pages already, in these of its blocks, one per name; the
-	// Attempt has no memory to fill. nil: they are to be written.
+	// Reservation has no memory to fill. nil: they are to be written.
 	Region *Region
 	Blocks []int
 }
 
 // CommitOptions says what to commit and how.
 type CommitOptions struct {
-	Rows      []int      // rows of the attempt; nil: all that are open
+	Rows      []int      // rows of the reservation; nil: all that are open
 	Durable   bool       // answer only when the pages are on disk
 	Retention *Retention // of the new blocks; nil: the namespace's default
 	// Wait is the fence behind the work that writes the pages: if it is not reached in
@@ -52,12 +52,12 @@ type CommitOptions struct {
 	Unless *Fence
 }
 
-// Attempt is room for some blocks, to be filled and committed: row by row or all
+// Reservation is room for some blocks, to be filled and committed: row by row or all
 // at once, by any goroutine, each row by one. It ends with the commit of its
 // last row or with Abort, which may always be deferred: after that it does
 // nothing. The memory that Page returned is not to be touched once its row was
 // handed to Commit, or after Abort: it is given to other blocks.
-type Attempt struct {
+type Reservation struct {
 	// Outcomes has one entry per block of the request: OutcomeGranted for those
 	// that have a row here, else why there is none.
 	Outcomes []Outcome
@@ -77,24 +77,24 @@ type Attempt struct {
 	mu    sync.Mutex
 	open  []bool // rows not committed yet
 	left  int
-	state attemptState
+	state reservationState
 	busy  int  // commits in flight
-	late  bool // a row had expired: only Abort ends the attempt
+	late  bool // a row had expired: only Abort ends the reservation
 }
 
-type attemptState uint8
+type reservationState uint8
 
 const (
-	attemptOpen     attemptState = iota
-	attemptEnded                 // committed or aborted
-	attemptOrphaned              // its attachment is gone
+	reservationOpen     reservationState = iota
+	reservationEnded                     // committed or aborted
+	reservationOrphaned                  // its attachment is gone
 )
 
 // Reserve asks for staging for a leading part of the blocks and sets aside their
 // destination, so that Commit cannot fail for room. Blocks without a row are
-// told by Outcomes; if none has a row the attempt is over already. The caller
-// ends the attempt.
-func (c *Client) Reserve(ctx context.Context, r ReserveRequest) (*Attempt, error) {
+// told by Outcomes; if none has a row the reservation is over already. The caller
+// ends the reservation.
+func (c *Client) Reserve(ctx context.Context, r ReserveRequest) (*Reservation, error) {
 	packed, err := pack(r.Names)
 	if err != nil {
 		return nil, fmt.Errorf("reserve: %w", err)
@@ -113,9 +113,9 @@ func (c *Client) Reserve(ctx context.Context, r ReserveRequest) (*Attempt, error
 		budget += kvstatus.DefaultReserveTime
 	}
 	req := &kvtierv1.ReserveRequest{
-		Attachment: l.id, NamespaceId: r.Namespace[:], BlockNames: packed, FirstBlock: uint32(r.First),
+		Attachment: l.id, NamespaceId: r.Namespace[:], BlockHashes: packed, FirstBlock: uint32(r.First),
 		Parts: uint64(r.Parts), Ttl: span(r.TTL), Timeout: span(r.Timeout),
-		Attempt: make([]byte, kvstatus.AttachmentBytes), Tier: kvtierv1.Tier(r.Tier), Durable: r.Durable,
+		Reservation: make([]byte, kvstatus.AttachmentBytes), Tier: kvtierv1.Tier(r.Tier), Durable: r.Durable,
 	}
 	if r.Region != nil {
 		if len(r.Blocks) != len(r.Names) || r.Region.link != l {
@@ -123,7 +123,7 @@ func (c *Client) Reserve(ctx context.Context, r ReserveRequest) (*Attempt, error
 		}
 		req.RegionId, req.RegionBlocks = r.Region.ID, packBlocks(r.Blocks)
 	}
-	_, _ = rand.Read(req.Attempt) // never fails
+	_, _ = rand.Read(req.Reservation) // never fails
 	var resp *kvtierv1.ReserveResponse
 	lost := false
 	err = l.unary(ctx, "reserve", budget, func(ctx context.Context) (err error) {
@@ -132,14 +132,14 @@ func (c *Client) Reserve(ctx context.Context, r ReserveRequest) (*Attempt, error
 		return err
 	})
 	if err != nil && lost {
-		l.abandonAttempt(req.GetAttempt())
+		l.abandonReservation(req.GetReservation())
 	}
 	if err != nil {
 		return nil, err
 	}
-	a := &Attempt{
+	a := &Reservation{
 		Outcomes: octets[Outcome](resp.GetOutcomes()), InFlightFor: resp.GetInFlightFor().AsDuration(),
-		Parts: paging.PartSet(resp.GetParts()), link: l, token: resp.GetAttempt(), slots: resp.GetSlots(),
+		Parts: paging.PartSet(resp.GetParts()), link: l, token: resp.GetReservation(), slots: resp.GetSlots(),
 	}
 	if err := a.accept(ctx, c.namespace(r.Namespace), len(r.Names)); err != nil {
 		a.tellAbort()
@@ -148,8 +148,8 @@ func (c *Client) Reserve(ctx context.Context, r ReserveRequest) (*Attempt, error
 	return a, nil
 }
 
-// accept checks what the node granted and puts the attempt on the books.
-func (a *Attempt) accept(ctx context.Context, ns *namespace, names int) error {
+// accept checks what the node granted and puts the reservation on the books.
+func (a *Reservation) accept(ctx context.Context, ns *namespace, names int) error {
 	if len(a.Outcomes) != names {
 		return fmt.Errorf("%d outcomes for %d blocks: %w", len(a.Outcomes), names, paging.ErrInvalid)
 	}
@@ -172,11 +172,11 @@ func (a *Attempt) accept(ctx context.Context, ns *namespace, names int) error {
 	return a.begin(maps)
 }
 
-// begin puts the attempt on the books of its link, holding the staging.
-func (a *Attempt) begin(maps []*mapping) error {
+// begin puts the reservation on the books of its link, holding the staging.
+func (a *Reservation) begin(maps []*mapping) error {
 	a.left = len(a.blocks)
 	if a.left == 0 {
-		a.state = attemptEnded
+		a.state = reservationEnded
 		return nil
 	}
 	a.open = make([]bool, a.left)
@@ -191,7 +191,7 @@ func (a *Attempt) begin(maps []*mapping) error {
 	l.mu.Lock()
 	gone := l.gone
 	if !gone {
-		l.attempts[a] = struct{}{}
+		l.reservations[a] = struct{}{}
 	}
 	l.mu.Unlock()
 	if gone {
@@ -202,21 +202,21 @@ func (a *Attempt) begin(maps []*mapping) error {
 }
 
 // Rows is the number of blocks granted.
-func (a *Attempt) Rows() int { return len(a.blocks) }
+func (a *Reservation) Rows() int { return len(a.blocks) }
 
 // Block is the index in the request of the block of a row.
-func (a *Attempt) Block(row int) int { return a.blocks[row] }
+func (a *Reservation) Block(row int) int { return a.blocks[row] }
 
 // Page is the memory to fill with the page of one part of a row: writable, of
 // exactly the page's length, with unspecified content. nil: the part has no page
-// at this block, or the row or the attempt is over.
-func (a *Attempt) Page(row, part int) []byte {
+// at this block, or the row or the reservation is over.
+func (a *Reservation) Page(row, part int) []byte {
 	if row < 0 || row >= len(a.blocks) || part < 0 || part >= paging.MaxParts || !a.Parts.Has(part) {
 		return nil
 	}
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	if a.state == attemptEnded || !a.open[row] {
+	if a.state == reservationEnded || !a.open[row] {
 		return nil
 	}
 	at := row*a.cols + (a.Parts & paging.AllParts(part)).Len()
@@ -237,7 +237,7 @@ func (a *Attempt) Page(row, part int) []byte {
 
 // Slot is the place of the memory of Page, for those who hand it to a device;
 // false: there is none, or it is private.
-func (a *Attempt) Slot(row, part int) (paging.Slot, bool) {
+func (a *Reservation) Slot(row, part int) (paging.Slot, bool) {
 	if row < 0 || row >= len(a.blocks) || part < 0 || part >= paging.MaxParts || !a.Parts.Has(part) || a.own != nil {
 		return paging.Slot{}, false
 	}
@@ -251,9 +251,9 @@ func (a *Attempt) Slot(row, part int) (paging.Slot, bool) {
 // the order of the request. If it fails, rows of a client with Address, and those for whose
 // fence the node waited in vain (ErrExpired) or that it had no time for (ErrUnavailable, with
 // kvstatus.RetryAfter), stay as they were. All others are over, as the
-// node may have taken them and given their memory to another block: Abort the attempt, and
-// Reserve what is missing anew. ErrClosed: a row, or the attempt, is over.
-func (a *Attempt) Commit(ctx context.Context, o CommitOptions) ([]Outcome, error) {
+// node may have taken them and given their memory to another block: Abort the reservation, and
+// Reserve what is missing anew. ErrClosed: a row, or the reservation, is over.
+func (a *Reservation) Commit(ctx context.Context, o CommitOptions) ([]Outcome, error) {
 	retention, err := o.Retention.wire()
 	if err != nil {
 		return nil, fmt.Errorf("commit: %w", err)
@@ -271,7 +271,7 @@ func (a *Attempt) Commit(ctx context.Context, o CommitOptions) ([]Outcome, error
 		outcomes, err = a.writePages(ctx, rows, o.Durable, retention)
 	} else {
 		req := &kvtierv1.CommitRequest{
-			Attachment: a.link.id, Attempt: a.token, Rows: packRows(rows), Durable: o.Durable, Retention: retention,
+			Attachment: a.link.id, Reservation: a.token, Rows: packRows(rows), Durable: o.Durable, Retention: retention,
 			Wait: wait, Signal: signal, Unless: unless,
 		}
 		err = a.link.unary(ctx, "commit", o.Wait.patience()+a.link.client.cfg.CallTimeout, func(ctx context.Context) error {
@@ -303,14 +303,14 @@ func (o *CommitOptions) fences(l *link) (wait, signal, unless *kvtierv1.Fence, e
 }
 
 // take marks rows as being committed; nil: all that are open.
-func (a *Attempt) take(rows []int) ([]int, error) {
+func (a *Reservation) take(rows []int) ([]int, error) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	if a.state == attemptOrphaned {
+	if a.state == reservationOrphaned {
 		return nil, fmt.Errorf("its attachment ended: %w", a.link.cause())
 	}
-	if a.state == attemptEnded {
-		return nil, fmt.Errorf("the attempt is over: %w", paging.ErrClosed)
+	if a.state == reservationEnded {
+		return nil, fmt.Errorf("the reservation is over: %w", paging.ErrClosed)
 	}
 	if rows == nil {
 		for row, open := range a.open {
@@ -338,10 +338,10 @@ func (a *Attempt) take(rows []int) ([]int, error) {
 	return rows, nil
 }
 
-// settle ends the rows that were committed, and the attempt with its last one.
-// A row whose time had passed, or whose commit failed, ends with the attempt only: its
+// settle ends the rows that were committed, and the reservation with its last one.
+// A row whose time had passed, or whose commit failed, ends with the reservation only: its
 // staging is not given back before the node is told.
-func (a *Attempt) settle(rows []int, outcomes []byte, err error) {
+func (a *Reservation) settle(rows []int, outcomes []byte, err error) {
 	c := &a.link.client.counts
 	a.mu.Lock()
 	a.busy--
@@ -350,7 +350,7 @@ func (a *Attempt) settle(rows []int, outcomes []byte, err error) {
 	for i, row := range rows {
 		switch {
 		case err != nil && untouched:
-			a.open[row] = a.state == attemptOpen
+			a.open[row] = a.state == reservationOpen
 			continue
 		case err != nil || Outcome(outcomes[i]) == OutcomeExpired:
 			a.late = true
@@ -359,9 +359,9 @@ func (a *Attempt) settle(rows []int, outcomes []byte, err error) {
 		}
 		a.left--
 	}
-	over := a.left == 0 && a.busy == 0 && a.state == attemptOpen && !a.late
+	over := a.left == 0 && a.busy == 0 && a.state == reservationOpen && !a.late
 	if over {
-		a.state = attemptEnded
+		a.state = reservationEnded
 	}
 	a.mu.Unlock()
 	if over {
@@ -373,25 +373,25 @@ func (a *Attempt) settle(rows []int, outcomes []byte, err error) {
 	}
 }
 
-// Abort ends the attempt without publishing what is not committed. Idempotent;
+// Abort ends the reservation without publishing what is not committed. Idempotent;
 // a node that does not answer is told as soon as it hears again.
-func (a *Attempt) Abort(ctx context.Context) error {
+func (a *Reservation) Abort(ctx context.Context) error {
 	a.mu.Lock()
 	was := a.state
-	a.state = attemptEnded
+	a.state = reservationEnded
 	a.mu.Unlock()
-	if was == attemptEnded {
+	if was == reservationEnded {
 		return nil
 	}
 	a.leave()
-	if was == attemptOrphaned || a.own != nil {
+	if was == reservationOrphaned || a.own != nil {
 		return nil
 	}
 	return a.abort(ctx)
 }
 
-func (a *Attempt) abort(ctx context.Context) error {
-	req := &kvtierv1.AbortRequest{Attachment: a.link.id, Attempt: a.token}
+func (a *Reservation) abort(ctx context.Context) error {
+	req := &kvtierv1.AbortRequest{Attachment: a.link.id, Reservation: a.token}
 	lost := false
 	err := a.link.unary(ctx, "abort", a.link.client.cfg.CallTimeout, func(ctx context.Context) error {
 		_, err := a.link.pages.Abort(ctx, req)
@@ -399,60 +399,60 @@ func (a *Attempt) abort(ctx context.Context) error {
 		return err
 	})
 	if lost {
-		a.link.abandonAttempt(a.token)
+		a.link.abandonReservation(a.token)
 		return nil
 	}
 	a.link.stagingFreed()
 	if a.link.ctx.Err() != nil {
-		return nil //nolint:nilerr // the attempt ended with its attachment
+		return nil //nolint:nilerr // the reservation ended with its attachment
 	}
 	return err
 }
 
 // tellAbort gives back a grant that could not be accepted.
-func (a *Attempt) tellAbort() {
+func (a *Reservation) tellAbort() {
 	if len(a.token) == kvstatus.AttachmentBytes {
-		_ = a.abort(a.link.ctx) // the attempt's deadline ends it otherwise
+		_ = a.abort(a.link.ctx) // the reservation's deadline ends it otherwise
 	}
 }
 
-// abandonAttempt ends an attempt of which the node has not answered the last call,
+// abandonReservation ends a reservation of which the node has not answered the last call,
 // and may not have heard: the one that asked for it, or that was to end it. It
 // follows the call on its connection, so that the node has seen that the call is
 // over before it sees this.
-func (l *link) abandonAttempt(token []byte) {
+func (l *link) abandonReservation(token []byte) {
 	full := false
 	l.mux.post(func(o *outbox) {
-		if full = len(o.attempts) >= maxAbandoned; !full {
-			o.attempts = append(o.attempts, token)
+		if full = len(o.reservations) >= maxAbandoned; !full {
+			o.reservations = append(o.reservations, token)
 		}
 	})
 	if full {
-		l.fail(fmt.Errorf("%d given up attempts that the node cannot be told of: %w", maxAbandoned, paging.ErrUnavailable))
+		l.fail(fmt.Errorf("%d given up reservations that the node cannot be told of: %w", maxAbandoned, paging.ErrUnavailable))
 	}
 	l.stagingFreed()
 }
 
 // orphan is called when the attachment ends: what is being filled stays mapped
 // until Abort, but can only be thrown away.
-func (a *Attempt) orphan() {
+func (a *Reservation) orphan() {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	if a.state == attemptOpen && a.own == nil {
-		a.state = attemptOrphaned
+	if a.state == reservationOpen && a.own == nil {
+		a.state = reservationOrphaned
 	}
 }
 
-// leave takes the attempt off the books and gives its memory back.
-func (a *Attempt) leave() {
+// leave takes the reservation off the books and gives its memory back.
+func (a *Reservation) leave() {
 	a.link.mu.Lock()
-	delete(a.link.attempts, a)
+	delete(a.link.reservations, a)
 	a.link.mu.Unlock()
 	a.unhold()
 	a.link.stagingFreed()
 }
 
-func (a *Attempt) unhold() {
+func (a *Reservation) unhold() {
 	a.mu.Lock()
 	maps, own := a.maps, a.own
 	a.maps = nil

@@ -12,7 +12,7 @@ import (
 	"github.com/kvtier/kvtier/paging"
 )
 
-func reserve(t testing.TB, c *client.Client, r client.ReserveRequest) *client.Attempt {
+func reserve(t testing.TB, c *client.Client, r client.ReserveRequest) *client.Reservation {
 	t.Helper()
 	a, err := c.Reserve(t.Context(), r)
 	if err != nil {
@@ -22,7 +22,7 @@ func reserve(t testing.TB, c *client.Client, r client.ReserveRequest) *client.At
 	return a
 }
 
-func fillRow(a *client.Attempt, row int, names []paging.BlockName) {
+func fillRow(a *client.Reservation, row int, names []paging.BlockHash) {
 	for part := range 2 {
 		if dst := a.Page(row, part); dst != nil {
 			fillPage(names[a.Block(row)], part, dst)
@@ -30,7 +30,7 @@ func fillRow(a *client.Attempt, row int, names []paging.BlockName) {
 	}
 }
 
-func TestAttemptRowByRow(t *testing.T) {
+func TestReservationRowByRow(t *testing.T) {
 	for _, streamed := range []bool{false, true} {
 		t.Run(fmt.Sprintf("streamed=%v", streamed), func(t *testing.T) {
 			n := startTestNode(t)
@@ -100,7 +100,7 @@ func TestAbortPublishesNothing(t *testing.T) {
 		t.Fatal(err)
 	}
 	if a.Page(0, 0) != nil {
-		t.Error("memory of an aborted attempt")
+		t.Error("memory of an aborted reservation")
 	}
 	if _, err := a.Commit(t.Context(), client.CommitOptions{}); !errors.Is(err, paging.ErrClosed) {
 		t.Errorf("commit after abort: %v", err)
@@ -138,8 +138,8 @@ func TestCommitAfterTheDeadline(t *testing.T) {
 	}
 	n.mu.Lock()
 	for _, at := range n.attachments {
-		if len(at.attempts) != 1 {
-			t.Errorf("%d attempts open: its staging must stay until the client ends it", len(at.attempts))
+		if len(at.reservations) != 1 {
+			t.Errorf("%d reservations open: its staging must stay until the client ends it", len(at.reservations))
 		}
 	}
 	n.mu.Unlock()
@@ -149,13 +149,13 @@ func TestCommitAfterTheDeadline(t *testing.T) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	for _, at := range n.attachments {
-		if len(at.attempts) != 0 {
-			t.Errorf("%d attempts open after abort", len(at.attempts))
+		if len(at.reservations) != 0 {
+			t.Errorf("%d reservations open after abort", len(at.reservations))
 		}
 	}
 }
 
-func TestAttemptOverARestart(t *testing.T) {
+func TestReservationOverARestart(t *testing.T) {
 	n := startTestNode(t)
 	c := open(t, patient(n))
 	ns := register(t, c)
@@ -282,7 +282,7 @@ func TestReserveThatIsGivenUp(t *testing.T) {
 }
 
 // The same of a real node, whose caller gives up at any instant: in the end no
-// attempt is open.
+// reservation is open.
 func TestDaemonReserveGivenUpAtAnyInstant(t *testing.T) {
 	n := startDaemon(t, nil)
 	c := open(t, daemonFaces(n)[false])
@@ -309,5 +309,5 @@ func TestDaemonReserveGivenUpAtAnyInstant(t *testing.T) {
 	if held == 0 {
 		t.Error("no reserve was answered in time")
 	}
-	eventually(t, "no attempt left", func() bool { return n.Metrics().Attempts == 0 })
+	eventually(t, "no reservation left", func() bool { return n.Metrics().Reservations == 0 })
 }

@@ -218,7 +218,7 @@ func appendCBORBytes(b, s []byte) []byte {
 // engine with this layout makes them, with extra keys of the first block, as a salt is.
 // ErrInvalid for a hash algorithm that this package cannot reproduce, or with extra keys
 // that it does not have.
-func NamesOfTokens(l *Layout, tokens []uint32, first ...ExtraKey) (names []BlockName, err error) {
+func NamesOfTokens(l *Layout, tokens []uint32, first ...ExtraKey) (names []BlockHash, err error) {
 	step := int(l.BlockTokens)
 	var next func([]uint32) []byte
 	switch {

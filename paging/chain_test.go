@@ -126,7 +126,7 @@ func testVLLMChain(t *testing.T, v *hashVector) {
 		}
 		hashes = append(hashes, hex.EncodeToString(digest))
 		events = append(events, strconv.FormatUint(VLLMEventHash(digest), 10))
-		if name, err := NameFromEngineHash(digest); err != nil || len(digest) == 32 != (name == BlockName(pad(digest))) {
+		if name, err := NameFromEngineHash(digest); err != nil || len(digest) == 32 != (name == BlockHash(pad(digest))) {
 			t.Errorf("%s: block name %s, %v", v.Name, name, err)
 		}
 	}

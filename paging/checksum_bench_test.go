@@ -93,7 +93,7 @@ func BenchmarkHasher(b *testing.B) {
 }
 
 func BenchmarkStorageKey(b *testing.B) {
-	ns, name := example().ID(), BlockName{1}
+	ns, name := example().ID(), BlockHash{1}
 	b.ReportAllocs()
 	for b.Loop() {
 		StorageKey(ns, name, 3)

@@ -1,5 +1,5 @@
 // Package paging defines the nouns of kvtier: layouts and their parts,
-// namespaces, block names, storage keys, slots, page checksums, the slab
+// namespaces, block hashes, storage keys, slots, page checksums, the slab
 // allocator and the hash chains of engines. It is pure: no goroutine, lock,
 // clock, randomness, I/O or map-order dependence.
 //

@@ -50,3 +50,30 @@ func (*identityError) Error() string { return "identity mismatch" }
 
 // Is makes every identity mismatch a corruption too.
 func (*identityError) Is(target error) bool { return target == ErrCorrupt }
+
+// PendingIOError reports that a call returned while its disk or device I/O was still running. That
+// I/O still owns the caller's buffer: the caller must not modify, reuse or free it until Done is
+// closed.
+type PendingIOError struct {
+	Err  error
+	Done <-chan struct{}
+}
+
+func (e *PendingIOError) Error() string { return e.Err.Error() }
+
+// Unwrap returns the reason why the call stopped waiting.
+func (e *PendingIOError) Unwrap() error { return e.Err }
+
+// WithPendingIO wraps err in a PendingIOError.
+func WithPendingIO(err error, done <-chan struct{}) error {
+	return &PendingIOError{Err: err, Done: done}
+}
+
+// PendingIO returns the Done channel of the PendingIOError in err's chain. It returns nil if there
+// is none, in which case the caller owns its buffer again.
+func PendingIO(err error) <-chan struct{} {
+	if pending, ok := errors.AsType[*PendingIOError](err); ok {
+		return pending.Done
+	}
+	return nil
+}

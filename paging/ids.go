@@ -2,16 +2,19 @@ package paging
 
 import (
 	"encoding/hex"
+	"fmt"
+	"iter"
 	"math/bits"
+	"slices"
 )
 
 // NamespaceID names one layout + tenant + salt: the BLAKE3-256 of the canonical
 // encoding of a Namespace. Pages of different namespaces are never interchangeable.
 type NamespaceID [32]byte
 
-// BlockName names a block inside a namespace: the engine's chain hash, see
+// BlockHash names a block inside a namespace: the engine's chain hash, see
 // NameFromEngineHash.
-type BlockName [32]byte
+type BlockHash [32]byte
 
 // Key is the storage key of one page, see StorageKey.
 type Key [32]byte
@@ -20,13 +23,13 @@ type Key [32]byte
 func (id NamespaceID) String() string { return hex.EncodeToString(id[:]) }
 
 // String is lower-case hex.
-func (n BlockName) String() string { return hex.EncodeToString(n[:]) }
+func (n BlockHash) String() string { return hex.EncodeToString(n[:]) }
 
 // String is lower-case hex.
 func (k Key) String() string { return hex.EncodeToString(k[:]) }
 
 // Short is the first 12 hex digits, for people.
-func (n BlockName) Short() string { return hex.EncodeToString(n[:6]) }
+func (n BlockHash) Short() string { return hex.EncodeToString(n[:6]) }
 
 // Short is the first 12 hex digits, for people.
 func (id NamespaceID) Short() string { return hex.EncodeToString(id[:6]) }
@@ -34,7 +37,7 @@ func (id NamespaceID) Short() string { return hex.EncodeToString(id[:6]) }
 // BlockID names a block on a node.
 type BlockID struct {
 	Namespace NamespaceID
-	Name      BlockName
+	Name      BlockHash
 }
 
 // PageID names a page on a node.
@@ -71,3 +74,46 @@ func (s PartSet) Len() int { return bits.OnesCount64(uint64(s)) }
 
 // Contains reports whether every part of t is in s.
 func (s PartSet) Contains(t PartSet) bool { return t&^s == 0 }
+
+// All iterates over the set in ascending order. It yields each part's column (its index within the
+// set) and its part number.
+func (s PartSet) All() iter.Seq2[int, int] {
+	return func(yield func(column, part int) bool) {
+		for column, rest := 0, s; rest != 0; column, rest = column+1, rest&(rest-1) {
+			if !yield(column, bits.TrailingZeros64(uint64(rest))) {
+				return
+			}
+		}
+	}
+}
+
+// HashBytes is the length of a BlockHash.
+const HashBytes = len(BlockHash{})
+
+// PackHashes concatenates block hashes into their wire format.
+func PackHashes(hashes []BlockHash) []byte {
+	packed := make([]byte, 0, len(hashes)*HashBytes)
+	for i := range hashes {
+		packed = append(packed, hashes[i][:]...)
+	}
+	return packed
+}
+
+// UnpackHashes is the inverse of PackHashes. It returns ErrInvalid if the length of packed is not a
+// multiple of HashBytes. Limiting the number of hashes is up to the caller.
+func UnpackHashes(packed []byte) ([]BlockHash, error) {
+	return AppendUnpackedHashes(nil, packed)
+}
+
+// AppendUnpackedHashes is like UnpackHashes, but appends to dst so that hot paths can reuse it.
+func AppendUnpackedHashes(dst []BlockHash, packed []byte) ([]BlockHash, error) {
+	if len(packed)%HashBytes != 0 {
+		return nil, fmt.Errorf("block_hashes has %d bytes, want a multiple of %d: %w", len(packed), HashBytes, ErrInvalid)
+	}
+
+	dst = slices.Grow(dst, len(packed)/HashBytes)
+	for ; len(packed) > 0; packed = packed[HashBytes:] {
+		dst = append(dst, BlockHash(packed))
+	}
+	return dst, nil
+}

@@ -217,7 +217,7 @@ func DiffLayouts(a, b *Layout) string {
 
 // StorageKey is the BLAKE3-256 of a domain, the namespace, the block name and
 // the part number (32 bits, little-endian).
-func StorageKey(ns NamespaceID, name BlockName, part int) Key {
+func StorageKey(ns NamespaceID, name BlockHash, part int) Key {
 	var b [len(keyDomain) + 32 + 32 + 4]byte
 	n := copy(b[:], keyDomain)
 	n += copy(b[n:], ns[:])
@@ -229,12 +229,12 @@ func StorageKey(ns NamespaceID, name BlockName, part int) Key {
 // NameFromEngineHash makes a block name of an engine's chain hash: 32 bytes are
 // taken as they are, other lengths from 16 to 64 are hashed as
 // BLAKE3(length as 32 bits little-endian ‖ hash). ErrInvalid otherwise.
-func NameFromEngineHash(h []byte) (BlockName, error) {
+func NameFromEngineHash(h []byte) (BlockHash, error) {
 	switch n := len(h); {
 	case n == 32:
-		return BlockName(h), nil
+		return BlockHash(h), nil
 	case n < 16 || n > 64:
-		return BlockName{}, fmt.Errorf("%w: engine hash of %d bytes, want 16 to 64", ErrInvalid, n)
+		return BlockHash{}, fmt.Errorf("%w: engine hash of %d bytes, want 16 to 64", ErrInvalid, n)
 	}
 	var b [4 + 64]byte
 	binary.LittleEndian.PutUint32(b[:], uint32(len(h)))

@@ -168,7 +168,7 @@ func TestNamespaceGolden(t *testing.T) {
 	window := plain()
 	window.Layout.Attention, window.Layout.Parts[0].LastBlocks = "window", 128
 	for i, n := range []*Namespace{example(), plain(), window} {
-		name := BlockName{0: byte(i), 31: 0xff}
+		name := BlockHash{0: byte(i), 31: 0xff}
 		id := n.ID()
 		got.Vectors = append(got.Vectors, namespaceVector{
 			Name: []string{"every field", "only what is needed", "sliding window"}[i], Namespace: *n,
@@ -187,13 +187,13 @@ func TestNamespaceGolden(t *testing.T) {
 }
 
 func TestStorageKeysDiffer(t *testing.T) {
-	ns, name := example().ID(), BlockName{1}
+	ns, name := example().ID(), BlockHash{1}
 	seen := map[Key]bool{}
 	for part := range MaxParts {
 		seen[StorageKey(ns, name, part)] = true
 	}
 	seen[StorageKey(plain().ID(), name, 0)] = true
-	seen[StorageKey(ns, BlockName{2}, 0)] = true
+	seen[StorageKey(ns, BlockHash{2}, 0)] = true
 	if len(seen) != MaxParts+2 {
 		t.Errorf("%d keys of %d", len(seen), MaxParts+2)
 	}
@@ -204,13 +204,13 @@ func TestStorageKeysDiffer(t *testing.T) {
 
 func TestNameFromEngineHash(t *testing.T) {
 	h := pattern(65)
-	seen := map[BlockName]int{}
+	seen := map[BlockHash]int{}
 	for n := range 66 {
 		name, err := NameFromEngineHash(h[:n])
 		if ok := n >= 16 && n <= 64; ok != (err == nil) || !ok && !errors.Is(err, ErrInvalid) {
 			t.Errorf("%d bytes: %v", n, err)
 		}
-		if n == 32 && name != BlockName(h[:32]) {
+		if n == 32 && name != BlockHash(h[:32]) {
 			t.Error("32 bytes are changed")
 		}
 		if err == nil {

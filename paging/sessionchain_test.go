@@ -8,8 +8,8 @@ import (
 	"github.com/zeebo/blake3"
 )
 
-func sessionNames(n int) []BlockName {
-	names := make([]BlockName, n)
+func sessionNames(n int) []BlockHash {
+	names := make([]BlockHash, n)
 	for i := range names {
 		binary.LittleEndian.PutUint64(names[i][:], uint64(i)+1)
 	}
@@ -45,17 +45,17 @@ func TestProveSession(t *testing.T) {
 	names := sessionNames(2*SegmentBlocks + 5)
 	c := NewSessionChain()
 	end := c.Append(names, 1)
-	wrong := func(at int) []BlockName {
-		out := append([]BlockName(nil), names...)
+	wrong := func(at int) []BlockHash {
+		out := append([]BlockHash(nil), names...)
 		out[at][31]++
 		return out
 	}
 	for what, x := range map[string]struct {
-		names []BlockName
+		names []BlockHash
 		want  uint64
 	}{
 		"all":                         {names, 2*SegmentBlocks + 5},
-		"more than all":               {append(names[:len(names):len(names)], BlockName{9}), 2*SegmentBlocks + 5},
+		"more than all":               {append(names[:len(names):len(names)], BlockHash{9}), 2*SegmentBlocks + 5},
 		"the open segment is lost":    {names[:2*SegmentBlocks], 2 * SegmentBlocks},
 		"half of the open segment":    {names[:2*SegmentBlocks+2], 2 * SegmentBlocks},
 		"a full segment is lost":      {names[:2*SegmentBlocks-1], 0},

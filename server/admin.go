@@ -29,8 +29,8 @@ func (s *admin) GetStatus(context.Context, *kvtierv1.GetStatusRequest) (*kvtierv
 	out := &kvtierv1.GetStatusResponse{
 		Node: n.identity.node[:], Incarnation: n.identity.incarnation, Version: n.version, Started: timestamppb.New(n.started),
 		State: n.state(), Problems: n.problems(),
-		Attachments: uint32(m.Attachments), OrphanTethers: uint32(m.OrphanTethers),
-		Leases: uint64(m.Leases), OverdueLeases: uint64(m.OverdueLeases), Attempts: uint64(m.Attempts),
+		Attachments: uint32(m.Attachments), OrphanedClients: uint32(m.OrphanedClients),
+		Leases: uint64(m.Leases), OverdueLeases: uint64(m.OverdueLeases), Reservations: uint64(m.Reservations),
 		Counters: counterValues(&m), Tiers: n.tierStatus(&m), Cluster: n.clusterStatus(),
 	}
 	for _, f := range n.cfg.Fields() {
@@ -136,7 +136,7 @@ func parsePageToken(token string) (*paging.BlockID, error) {
 	if err != nil || len(b) != 64 {
 		return nil, wrongRequest("page_token was not made by this service")
 	}
-	return &paging.BlockID{Namespace: paging.NamespaceID(b), Name: paging.BlockName(b[32:])}, nil
+	return &paging.BlockID{Namespace: paging.NamespaceID(b), Name: paging.BlockHash(b[32:])}, nil
 }
 
 func encodeBlock(b *tier.BlockInfo) *kvtierv1.BlockInfo {

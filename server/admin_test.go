@@ -26,7 +26,7 @@ func TestAdmin(t *testing.T) {
 	n := startNode(t, cfg)
 	e := n.raw(t, "", &kvtierv1.Hello{Engine: "vllm", EngineVersion: "1.2", GroupId: "g", GroupSecret: secret})
 	ns := e.register(4096, 1)
-	names := blockNames(0, 30)
+	names := blockHashes(0, 30)
 	e.put(ns, names)
 	l := e.fetch(ns, names[:3], time.Minute)
 	admin := kvtierv1.NewAdminServiceClient(e.conn)
@@ -104,7 +104,7 @@ func TestCountersObeyTheirIdentities(t *testing.T) {
 	}
 	requested, hits := 0, 0
 	for i := range 10 {
-		names := blockNames(0, 4*(i+1)) // each request extends the one before it
+		names := blockHashes(0, 4*(i+1)) // each request extends the one before it
 		l, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Names: names})
 		if err != nil || l.Usable != 4*i {
 			t.Fatalf("request %d: %d usable, %v", i, l.Usable, err)
@@ -116,16 +116,16 @@ func TestCountersObeyTheirIdentities(t *testing.T) {
 		write(t, c, ns, names)
 		m := scrape(t, "http://"+n.HTTPAddr().String()+"/metrics")
 		for name, want := range map[string]int{
-			"kvtier_tier_requested_blocks_total":                       requested,
-			`kvtier_tier_hit_blocks_total{tier="ram"}`:                 hits,
-			"kvtier_tier_missed_blocks_total":                          requested - hits,
-			"kvtier_tier_requested_tokens_total":                       16 * requested,
-			`kvtier_tier_hit_tokens_total{tier="ram"}`:                 16 * hits,
-			"kvtier_tier_missed_tokens_total":                          16 * (requested - hits),
-			"kvtier_tier_committed_blocks_total":                       4 * (i + 1),
-			"kvtier_server_leases":                                     0,
-			"kvtier_server_attempts":                                   0,
-			"kvtier_tier_shortfall_blocks_total{reason=\"not_found\"}": requested - hits,
+			"kvtier_tier_requested_blocks_total":                    requested,
+			`kvtier_tier_hit_blocks_total{tier="ram"}`:              hits,
+			"kvtier_tier_missed_blocks_total":                       requested - hits,
+			"kvtier_tier_requested_tokens_total":                    16 * requested,
+			`kvtier_tier_hit_tokens_total{tier="ram"}`:              16 * hits,
+			"kvtier_tier_missed_tokens_total":                       16 * (requested - hits),
+			"kvtier_tier_committed_blocks_total":                    4 * (i + 1),
+			"kvtier_server_leases":                                  0,
+			"kvtier_server_reservations":                            0,
+			"kvtier_tier_missed_blocks_total{reason=\"not_found\"}": requested - hits,
 		} {
 			if m[name] != fmt.Sprint(want) {
 				t.Errorf("request %d: %s is %q, want %d", i, name, m[name], want)
@@ -214,11 +214,11 @@ func TestPrefixesOfIDs(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			write(t, c, id, blockNames(0, 1))
+			write(t, c, id, blockHashes(0, 1))
 			ids = append(ids, id.String())
 		}
 	}
-	name := blockNames(0, 1)[0].String()
+	name := blockHashes(0, 1)[0].String()
 	for _, id := range ids {
 		for _, prefix := range []string{id, id[:16], strings.ToUpper(id[:17])} {
 			if got, err := a.Namespace(t.Context(), prefix); err != nil || got.String() != id {

@@ -31,8 +31,8 @@ func (s attachState) String() string {
 // errDetached is what calls get after the stream has ended.
 var errDetached = fmt.Errorf("its stream has ended: attach again: %w", paging.ErrUnknownAttachment)
 
-// errTetherClosed is why the stream of a process ends that let go of its tether.
-var errTetherClosed = fmt.Errorf("the hand-off socket was closed: %w", paging.ErrUnknownAttachment)
+// errFDConnClosed is why the stream of a process ends that let go of its tether.
+var errFDConnClosed = fmt.Errorf("the hand-off socket was closed: %w", paging.ErrUnknownAttachment)
 
 // attachment is one engine process. Its life: attached while its stream is held;
 // then quarantined while its tether is open, its leases kept; then gone. It
@@ -58,22 +58,22 @@ type attachment struct {
 	growing sync.Mutex // held while staging memory is added; taken before mu
 	handing sync.Mutex // held while descriptors are sent; taken before mu
 
-	mu          sync.Mutex
-	state       attachState
-	err         error // why ended was closed
-	streamEnded time.Time
-	tethers     int
-	forgotten   bool          // the client said that no view is left: the tether does not matter any more
-	deliver     chan struct{} // signals the tether that extents were added; nil: no tether
-	leases      leases
-	attempts    map[rpc.ID]*attempt
-	staging     staging
-	device      deviceMemory
-	fences      fences
-	prefetches  map[uint64]*prefetch
-	outbox      outbox
-	namespaces  []paging.NamespaceID // that it registered: they stay known while it is attached
-	watched     *sessions.Watch      // of those opened with this attachment; nil: none was
+	mu           sync.Mutex
+	state        attachState
+	err          error // why ended was closed
+	streamEnded  time.Time
+	tethers      int
+	forgotten    bool          // the client said that no view is left: the tether does not matter any more
+	deliver      chan struct{} // signals the tether that extents were added; nil: no tether
+	leases       leases
+	reservations map[rpc.ID]*reservation
+	staging      staging
+	device       deviceMemory
+	fences       fences
+	prefetches   map[uint64]*prefetch
+	outbox       outbox
+	namespaces   []paging.NamespaceID // that it registered: they stay known while it is attached
+	watched      *sessions.Watch      // of those opened with this attachment; nil: none was
 }
 
 // maxKept bounds the namespaces that an attachment keeps known. Those that it registers
@@ -150,11 +150,11 @@ func (a *attachment) Detach() {
 	if a.err == nil {
 		a.err = errDetached
 	}
-	attempts, prefetches := a.attempts, a.prefetches
-	a.attempts, a.prefetches = nil, nil
+	reservations, prefetches := a.reservations, a.prefetches
+	a.reservations, a.prefetches = nil, nil
 	watched, namespaces := a.watched, a.namespaces
 	a.watched, a.namespaces = nil, nil
-	for _, t := range attempts {
+	for _, t := range reservations {
 		a.leaveRegionLocked(t)
 	}
 	a.mu.Unlock()
@@ -162,7 +162,7 @@ func (a *attachment) Detach() {
 		watched.Close()
 	}
 
-	for _, t := range attempts {
+	for _, t := range reservations {
 		t.tier.Abort()
 	}
 	for _, p := range prefetches {
@@ -259,7 +259,7 @@ func (a *attachment) tethered() (<-chan struct{}, error) {
 		return nil, fmt.Errorf("the attachment has its tether already: %w", paging.ErrInvalid)
 	}
 	a.tethers++
-	a.countTether(1)
+	a.countFDConn(1)
 	a.deliver = make(chan struct{}, 1)
 	a.deliver <- struct{}{}
 	return a.deliver, nil
@@ -272,8 +272,8 @@ func (a *attachment) untethered() {
 	a.tethers--
 	a.deliver = nil
 	a.mu.Unlock()
-	a.countTether(-1)
-	a.end(errTetherClosed)
+	a.countFDConn(-1)
+	a.end(errFDConnClosed)
 	a.free()
 }
 
@@ -303,7 +303,7 @@ func (a *attachment) stopping(within time.Duration) {
 	a.notifyLocked()
 }
 
-// sweep revokes what is overdue and expires attempts.
+// sweep revokes what is overdue and expires reservations.
 func (a *attachment) sweep(now time.Time) {
 	a.mu.Lock()
 	due := a.leases.sweep(now)
@@ -313,8 +313,8 @@ func (a *attachment) sweep(now time.Time) {
 		}
 		a.notifyLocked()
 	}
-	var late []*attempt
-	for _, t := range a.attempts {
+	var late []*reservation
+	for _, t := range a.reservations {
 		if !t.expired && !now.Before(t.deadline) {
 			t.expired = true
 			late = append(late, t)
@@ -325,7 +325,7 @@ func (a *attachment) sweep(now time.Time) {
 	a.node.counters.leasesOverdue.Add(uint64(len(due)))
 	for _, t := range late {
 		t.tier.Abort()
-		a.node.counters.attemptsExpired.Add(1)
+		a.node.counters.reservationsExpired.Add(1)
 	}
 }
 
@@ -440,7 +440,7 @@ func (n *node) Attach(ctx context.Context, c rpc.Caller, h *rpc.Hello) (rpc.Atta
 	a := &attachment{
 		node: n, id: randomID(), caller: c, engine: h.Engine, version: h.EngineVersion, ranks: h.Ranks, pool: h.DevicePool && n.hbm != nil,
 		since: time.Now(), signal: make(chan struct{}, 1), ended: make(chan struct{}),
-		attempts: map[rpc.ID]*attempt{}, prefetches: map[uint64]*prefetch{}, leases: leases{books: books{n.groups.leased, c.Tenant}},
+		reservations: map[rpc.ID]*reservation{}, prefetches: map[uint64]*prefetch{}, leases: leases{books: books{n.groups.leased, c.Tenant}},
 	}
 	if h.Group != "" {
 		g, err := n.groups.join(groupKey{c.Tenant, h.Group}, h.GroupSecret, h.Ranks)

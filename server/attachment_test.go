@@ -66,7 +66,7 @@ func TestStagingIsClosedWhileNothingIsHanded(t *testing.T) {
 	if over := a.staging.take(); over != nil {
 		t.Fatal("taken from a commit")
 	}
-	a.endCommit(rpc.ID{}, &attempt{open: 1}, nil)
+	a.endCommit(rpc.ID{}, &reservation{open: 1}, nil)
 	if !gone {
 		t.Error("the staging stays")
 	}

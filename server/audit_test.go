@@ -63,7 +63,7 @@ func TestEveryVerbIsRememberedWithItsCaller(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	names := blockNames(0, 100)
+	names := blockHashes(0, 100)
 	write(t, near, ns, names)
 	open := func(name string, n int) {
 		t.Helper()

@@ -30,7 +30,7 @@ func benchmarkFetch(b *testing.B, unary bool) {
 	if err != nil {
 		b.Fatal(err)
 	}
-	names := blockNames(0, 10240)
+	names := blockHashes(0, 10240)
 	for at := 0; at < len(names); at += 64 {
 		for _, o := range write(b, c, ns, names[at:at+64]) {
 			if o != client.OutcomeCommitted {

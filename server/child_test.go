@@ -115,7 +115,7 @@ func runChild(what string) error {
 	if err != nil {
 		return err
 	}
-	names := blockNames(0, 16)
+	names := blockHashes(0, 16)
 	var lease *client.Lease
 	var views []client.View
 	switch mode {
@@ -132,7 +132,7 @@ func runChild(what string) error {
 			views = append(views, v)
 		}
 	case "filling":
-		a, err := c.Reserve(ctx, client.ReserveRequest{Namespace: ns, Names: blockNames(1000, 4)})
+		a, err := c.Reserve(ctx, client.ReserveRequest{Namespace: ns, Names: blockHashes(1000, 4)})
 		if err != nil || a.Rows() != 4 {
 			return fmt.Errorf("reserved %d rows: %w", a.Rows(), err)
 		}
@@ -224,21 +224,21 @@ func TestEngineKilled(t *testing.T) {
 	n := startNode(t, servertest.Config(t))
 	e := n.raw(t, "", &kvtierv1.Hello{})
 	ns := e.register(childPage, 1)
-	e.put(ns, blockNames(0, 16))
+	e.put(ns, blockHashes(0, 16))
 	base, maps := n.Metrics(), stagingMaps(t)
 	for round := range rounds(t, 3) {
 		for _, mode := range []string{"reading", "filling", "mapped"} {
 			c := n.child(t, mode)
 			held := n.Metrics()
-			if mode == "reading" && held.Leases == 0 || mode == "filling" && held.Attempts == 0 || held.Attachments != 2 {
-				t.Errorf("%s: %d leases, %d attempts, %d attachments before the kill", mode, held.Leases, held.Attempts, held.Attachments)
+			if mode == "reading" && held.Leases == 0 || mode == "filling" && held.Reservations == 0 || held.Attachments != 2 {
+				t.Errorf("%s: %d leases, %d reservations, %d attachments before the kill", mode, held.Leases, held.Reservations, held.Attachments)
 			}
 			start := time.Now()
 			c.signal(t, syscall.SIGKILL)
 			eventually(t, mode+" leaves nothing", func() bool {
 				m := n.Metrics()
-				return m.Attachments == 1 && m.OrphanTethers == 0 && m.Leases == 0 && m.Attempts == 0 &&
-					m.StagingBytes == base.StagingBytes && m.Hierarchy.LeasedBytes == 0 && m.Hierarchy.Attempts == 0
+				return m.Attachments == 1 && m.OrphanedClients == 0 && m.Leases == 0 && m.Reservations == 0 &&
+					m.StagingBytes == base.StagingBytes && m.Hierarchy.LeasedBytes == 0 && m.Hierarchy.Reservations == 0
 			})
 			if d := time.Since(start); d > slack*2*time.Second {
 				t.Errorf("round %d, %s: gone after %v", round, mode, d)
@@ -246,7 +246,7 @@ func TestEngineKilled(t *testing.T) {
 		}
 	}
 	eventually(t, "no staging of theirs is mapped", func() bool { return stagingMaps(t) == maps })
-	if o := e.put(ns, blockNames(1000, 4)); !bytes.Equal(o, bytes.Repeat([]byte{committed}, 4)) {
+	if o := e.put(ns, blockHashes(1000, 4)); !bytes.Equal(o, bytes.Repeat([]byte{committed}, 4)) {
 		t.Errorf("the blocks that were being filled: %v", o)
 	}
 }
@@ -267,7 +267,7 @@ func TestEngineStopped(t *testing.T) {
 	n := startNode(t, servertest.Config(t))
 	e := n.raw(t, "", &kvtierv1.Hello{})
 	ns := e.register(childPage, 1)
-	e.put(ns, blockNames(0, 16))
+	e.put(ns, blockHashes(0, 16))
 	c := n.child(t, "stopped")
 	c.signal(t, syscall.SIGSTOP)
 	eventually(t, "its lease is overdue", func() bool { return n.Metrics().OverdueLeases == 1 })
@@ -289,7 +289,7 @@ func TestReaderOfAReusedSlotFindsOut(t *testing.T) {
 	n := startNode(t, servertest.Config(t))
 	e, other := n.raw(t, "", &kvtierv1.Hello{}), n.raw(t, "", &kvtierv1.Hello{})
 	ns := e.register(childPage, 1)
-	names := blockNames(0, 16)
+	names := blockHashes(0, 16)
 	e.put(ns, names)
 	slots := e.slots(e.fetch(ns, names, time.Minute).GetSlots())
 	e.at(slots[0])

@@ -86,14 +86,14 @@ func newUUID() string {
 type latePeers struct{ cluster atomic.Pointer[cluster.Node] }
 
 // Locate implements tier.Peers.
-func (p *latePeers) Locate(ns paging.NamespaceID, names []paging.BlockName, elsewhere []paging.PartSet) {
+func (p *latePeers) Locate(ns paging.NamespaceID, names []paging.BlockHash, elsewhere []paging.PartSet) {
 	if c := p.cluster.Load(); c != nil {
 		c.Locate(ns, names, elsewhere)
 	}
 }
 
 // Away implements tier.Peers.
-func (p *latePeers) Away(ns paging.NamespaceID, name paging.BlockName) bool {
+func (p *latePeers) Away(ns paging.NamespaceID, name paging.BlockHash) bool {
 	c := p.cluster.Load()
 	return c != nil && c.Away(ns, name)
 }

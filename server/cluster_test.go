@@ -32,7 +32,7 @@ func clusterConfig(t testing.TB, join string) server.Config {
 }
 
 // prefix fetches a prefix, checks every byte, and returns how long it was.
-func prefix(t testing.TB, c *client.Client, ns paging.NamespaceID, names []paging.BlockName, parts int) int {
+func prefix(t testing.TB, c *client.Client, ns paging.NamespaceID, names []paging.BlockHash, parts int) int {
 	t.Helper()
 	l, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Names: names, Timeout: 20 * time.Second})
 	if err != nil {
@@ -57,11 +57,11 @@ func TestThreeNodesAreOneCache(t *testing.T) {
 		}
 	}
 	for i, c := range clients {
-		write(t, c, ns, blockNames(100*i, 20))
+		write(t, c, ns, blockHashes(100*i, 20))
 	}
 	for i, c := range clients {
 		for j := range clients {
-			names := blockNames(100*j, 20)
+			names := blockHashes(100*j, 20)
 			eventually(t, "every node sees every block", func() bool { return prefix(t, c, ns, names, 2) == 20 })
 		}
 		if m := nodes[i].Metrics(); m.Hierarchy.RemotePages != 80 {
@@ -70,7 +70,7 @@ func TestThreeNodesAreOneCache(t *testing.T) {
 	}
 
 	// The second node alone has these, on its disk.
-	own := blockNames(5000, 20)
+	own := blockHashes(5000, 20)
 	write(t, clients[1], ns, own)
 	if _, err := clients[1].Demote(t.Context(), ns, own, client.TierRAM); err != nil {
 		t.Fatal(err)
@@ -137,7 +137,7 @@ func TestExplain(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	names := blockNames(0, 7)
+	names := blockHashes(0, 7)
 	write(t, c1, ns, names[:1])
 	write(t, c1, ns, names[1:2])
 	write(t, c2, ns, names[2:3])
@@ -186,15 +186,15 @@ func TestExplain(t *testing.T) {
 		at, usable, err := c2.Locate(t.Context(), ns, names[:3], false)
 		return err == nil && usable == 3 && len(at) == 2 && at[0].Usable == 2 && at[0].Tiers[client.TierRAM] == 1 && at[0].Tiers[client.TierNVMe] == 2
 	})
-	verdict := func(name paging.BlockName) string {
-		x, err := a.Explain(t.Context(), client.ExplainRequest{Namespace: ns, Names: []paging.BlockName{name}})
+	verdict := func(name paging.BlockHash) string {
+		x, err := a.Explain(t.Context(), client.ExplainRequest{Namespace: ns, Names: []paging.BlockHash{name}})
 		if err != nil {
 			t.Fatal(err)
 		}
 		return x.Blocks[0].Verdict
 	}
 	for i, seen := 0, false; !seen; i++ { // a claim is given up some milliseconds after its block
-		left := blockNames(1000+i, 1)
+		left := blockHashes(1000+i, 1)
 		write(t, c2, ns, left)
 		eventually(t, "the block is claimed", func() bool { return verdict(left[0]) == "hit_remote" })
 		if _, err := c2.Drop(t.Context(), ns, left); err != nil {
@@ -216,8 +216,8 @@ func TestExplain(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if len(l.Shortfalls) != 1 || l.Shortfalls[0].Reason != client.ReasonUnreachable && verdict(names[2]) == "owner_unreachable" {
-			t.Errorf("what only a node has that is away: %+v, want unreachable", l.Shortfalls)
+		if len(l.Misses) != 1 || l.Misses[0].Reason != client.ReasonUnreachable && verdict(names[2]) == "owner_unreachable" {
+			t.Errorf("what only a node has that is away: %+v, want unreachable", l.Misses)
 		}
 		l.ReleaseAsync()
 	}
@@ -247,7 +247,7 @@ func TestExplainWhereOneNodeServesTheModel(t *testing.T) {
 	for name, n := range map[string]testNode{"the node that serves it": first, "the other": second} {
 		a := n.asker(t)
 		eventually(t, name+" knows", func() bool {
-			x, err := a.Explain(t.Context(), client.ExplainRequest{Namespace: ns, Names: blockNames(0, 1)})
+			x, err := a.Explain(t.Context(), client.ExplainRequest{Namespace: ns, Names: blockHashes(0, 1)})
 			return err == nil && x.Blocks[0].Verdict == "never_stored"
 		})
 	}
@@ -268,7 +268,7 @@ func TestExplainWhatIsNotClaimed(t *testing.T) {
 	if _, err := c2.RegisterNamespace(t.Context(), testNamespace(10000, 2)); err != nil {
 		t.Fatal(err)
 	}
-	names := blockNames(0, 60)
+	names := blockHashes(0, 60)
 	write(t, c2, ns, names)
 	a := first.asker(t)
 	eventually(t, "the directory is full, and every block is explained", func() bool {
@@ -292,7 +292,7 @@ func TestExplainWhatIsGone(t *testing.T) {
 	e, other := n.raw(t, tokenA, &kvtierv1.Hello{}), n.raw(t, tokenB, &kvtierv1.Hello{})
 	const size = 64 << 10
 	ns := e.register(size, 1)
-	names := blockNames(0, 4)
+	names := blockHashes(0, 4)
 	e.put(ns, names[:2])
 	e.fetch(ns, names[1:2], time.Millisecond)
 	var revoked []uint64
@@ -339,7 +339,7 @@ func TestSnapshotOfTheDirectory(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	names := blockNames(0, 20)
+	names := blockHashes(0, 20)
 	write(t, c1, ns, names[:10])
 	eventually(t, "the second node sees them", func() bool { return prefix(t, c2, ns, names[:10], 1) == 10 })
 	var saved bytes.Buffer
@@ -524,7 +524,7 @@ func TestCopiedDataDirectoryIsRefused(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	names := blockNames(0, 20)
+	names := blockHashes(0, 20)
 	write(t, c, ns, names)
 	if _, err := c.Demote(t.Context(), ns, names, client.TierRAM); err != nil {
 		t.Fatal(err)

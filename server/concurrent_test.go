@@ -40,7 +40,7 @@ func rounds(t testing.TB, n int) int {
 func TestSameBlocksFromManyClients(t *testing.T) {
 	n := startNode(t, servertest.Config(t))
 	const writers, readers = 6, 6
-	names := blockNames(0, 3)
+	names := blockHashes(0, 3)
 	var all sync.WaitGroup
 	errs := make(chan error, writers+readers)
 	hits := make(chan int, readers)
@@ -111,8 +111,8 @@ func TestSameBlocksFromManyClients(t *testing.T) {
 	if total == 0 {
 		t.Error("no reader ever found a page: the test shows nothing")
 	}
-	if m := n.Metrics(); m.Leases != 0 || m.Attempts != 0 || m.Hierarchy.Holds != 0 || m.Hierarchy.Attempts != 0 || m.Hierarchy.LeasedBytes != 0 {
-		t.Errorf("left: %d leases, %d attempts, %d holds", m.Leases, m.Attempts, m.Hierarchy.Holds)
+	if m := n.Metrics(); m.Leases != 0 || m.Reservations != 0 || m.Hierarchy.Holds != 0 || m.Hierarchy.Reservations != 0 || m.Hierarchy.LeasedBytes != 0 {
+		t.Errorf("left: %d leases, %d reservations, %d holds", m.Leases, m.Reservations, m.Hierarchy.Holds)
 	}
 }
 
@@ -124,7 +124,7 @@ func TestParallelPageStreams(t *testing.T) {
 	e := n.raw(t, "", &kvtierv1.Hello{StagingBytes: 2 << 20})
 	const pageBytes = 300 << 10
 	ns := e.register(pageBytes, 1)
-	names := blockNames(0, 8)
+	names := blockHashes(0, 8)
 	for i := range names {
 		e.put(ns, names[i:i+1])
 	}
@@ -135,7 +135,7 @@ func TestParallelPageStreams(t *testing.T) {
 	errs := make(chan error, 32)
 	for range cap(errs) {
 		all.Go(func() {
-			s, err := pages.ReadPages(ctx, &kvtierv1.ReadPagesRequest{NamespaceId: ns, BlockNames: packNames(names)})
+			s, err := pages.ReadPages(ctx, &kvtierv1.ReadPagesRequest{NamespaceId: ns, BlockHashes: packNames(names)})
 			if err != nil {
 				errs <- err
 				return
@@ -191,12 +191,12 @@ func TestNodeKilled(t *testing.T) {
 		if err != nil {
 			t.Fatalf("round %d: %v", round, err)
 		}
-		write(t, c, ns, blockNames(0, 8))
+		write(t, c, ns, blockHashes(0, 8))
 		node.signal(t, syscall.SIGKILL)
 		if err := node.cmd.Wait(); err == nil {
 			t.Error("the node was not killed")
 		}
-		if _, err := c.Lookup(t.Context(), ns, blockNames(0, 1), 0); !errors.Is(err, paging.ErrUnavailable) {
+		if _, err := c.Lookup(t.Context(), ns, blockHashes(0, 1), 0); !errors.Is(err, paging.ErrUnavailable) {
 			t.Errorf("round %d: a call to a node that is gone: %v", round, err)
 		}
 		if err := c.Close(); err != nil {

@@ -11,35 +11,35 @@ import (
 
 // counters count events since the start.
 type counters struct {
-	leasesOverdue, leasesLost       atomic.Uint64
-	attemptsExpired, tokensExpired  atomic.Uint64
-	tethersRefused, httpRefused     atomic.Uint64
-	fencesExpired                   atomic.Uint64
-	readPageBytes, writtenPageBytes atomic.Uint64
-	corruptUploads                  atomic.Uint64
-	diskEmptied                     atomic.Uint64
+	leasesOverdue, leasesLost          atomic.Uint64
+	reservationsExpired, tokensExpired atomic.Uint64
+	tethersRefused, httpRefused        atomic.Uint64
+	fencesExpired                      atomic.Uint64
+	readPageBytes, writtenPageBytes    atomic.Uint64
+	corruptUploads                     atomic.Uint64
+	diskEmptied                        atomic.Uint64
 }
 
 // Metrics is the state of a node and what it has counted since its start.
 type Metrics struct {
-	Uptime         time.Duration
-	Attachments    int   // whose stream is held
-	OrphanTethers  int   // tethers open without a stream
-	Leases         int   // held, overdue ones included
-	OverdueLeases  int   // past their deadline
-	FencedLeases   int   // released, and kept until a fence is reached
-	LeasedBytes    int64 // of the pages of all leases, counted once per lease
-	Attempts       int   // write attempts open
-	StagingBytes   int64
-	AdoptTokens    int
-	Prefetches     int    // tickets running
-	LeasesOverdue  uint64 // leases that became overdue
-	LeasesLost     uint64 // leases whose slots were reused
-	FencesExpired  uint64 // fences that a call waited for in vain
-	AttemptsLate   uint64 // attempts that expired
-	TokensExpired  uint64 // adopt tokens that nobody wanted in time
-	TethersRefused uint64
-	HTTPRefused    uint64 // connections to the HTTP port that sent something, and no request
+	Uptime           time.Duration
+	Attachments      int   // whose stream is held
+	OrphanedClients  int   // tethers open without a stream
+	Leases           int   // held, overdue ones included
+	OverdueLeases    int   // past their deadline
+	FencedLeases     int   // released, and kept until a fence is reached
+	LeasedBytes      int64 // of the pages of all leases, counted once per lease
+	Reservations     int   // write reservations open
+	StagingBytes     int64
+	AdoptTokens      int
+	Prefetches       int    // tickets running
+	LeasesOverdue    uint64 // leases that became overdue
+	LeasesLost       uint64 // leases whose slots were reused
+	FencesExpired    uint64 // fences that a call waited for in vain
+	ReservationsLate uint64 // reservations that expired
+	TokensExpired    uint64 // adopt tokens that nobody wanted in time
+	FDConnsRefused   uint64
+	HTTPRefused      uint64 // connections to the HTTP port that sent something, and no request
 	// Bytes streamed to and from clients that are not co-located.
 	ReadPageBytes, WrittenPageBytes uint64
 	CorruptUploads                  uint64 // pages that did not match their sender's checksum
@@ -63,8 +63,8 @@ func (n *node) metrics() Metrics {
 	m := Metrics{
 		Uptime:        time.Since(n.started),
 		LeasesOverdue: c.leasesOverdue.Load(), LeasesLost: c.leasesLost.Load(),
-		AttemptsLate: c.attemptsExpired.Load(), TokensExpired: c.tokensExpired.Load(),
-		TethersRefused: c.tethersRefused.Load(), HTTPRefused: c.httpRefused.Load(), FencesExpired: c.fencesExpired.Load(),
+		ReservationsLate: c.reservationsExpired.Load(), TokensExpired: c.tokensExpired.Load(),
+		FDConnsRefused: c.tethersRefused.Load(), HTTPRefused: c.httpRefused.Load(), FencesExpired: c.fencesExpired.Load(),
 		ReadPageBytes: c.readPageBytes.Load(), WrittenPageBytes: c.writtenPageBytes.Load(),
 		CorruptUploads: c.corruptUploads.Load(), DiskEmptied: c.diskEmptied.Load(),
 		RPC: n.rpcMetrics(), Hierarchy: n.hier.Metrics(), RAM: n.ram.Usage(),
@@ -103,13 +103,13 @@ func (a *attachment) addTo(m *Metrics) {
 	case a.state == attached:
 		m.Attachments++
 	case a.tethers > 0:
-		m.OrphanTethers++
+		m.OrphanedClients++
 	}
 	m.Leases += len(a.leases.held)
 	m.OverdueLeases += a.leases.overdue
 	m.FencedLeases += len(a.leases.fenced)
 	m.LeasedBytes += a.leases.bytes
-	m.Attempts += len(a.attempts)
+	m.Reservations += len(a.reservations)
 	m.StagingBytes += a.staging.bytes
 	m.Prefetches += len(a.prefetches)
 }

@@ -77,8 +77,8 @@ func TestRegionThatCannotBeClosed(t *testing.T) {
 	}
 	<-over // that one goes at once
 	other := n.raw(t, "", &kvtierv1.Hello{})
-	other.reserve(other.register(4096, 1), blockNames(0, 4), 50*time.Millisecond)
-	eventually(t, "the attempt of another engine expires", func() bool { return n.Metrics().AttemptsLate == 1 })
+	other.reserve(other.register(4096, 1), blockHashes(0, 4), 50*time.Millisecond)
+	eventually(t, "the reservation of another engine expires", func() bool { return n.Metrics().ReservationsLate == 1 })
 	if err := n.Stop(); err != nil {
 		t.Error(err)
 	}

@@ -38,14 +38,14 @@ func decodedNamespace() paging.Namespace {
 }
 
 // fillKV writes finite keys and values that follow from the block's name.
-func fillKV(page []byte, name paging.BlockName) {
+func fillKV(page []byte, name paging.BlockHash) {
 	r := rand.New(rand.NewPCG(uint64(name[0]), uint64(name[31])))
 	for i := 0; i < len(page); i += 2 {
 		gpu.BF16.Store(page[i:], float32(r.NormFloat64()))
 	}
 }
 
-func writeKV(ctx context.Context, c *client.Client, ns paging.NamespaceID, names []paging.BlockName) error {
+func writeKV(ctx context.Context, c *client.Client, ns paging.NamespaceID, names []paging.BlockHash) error {
 	_, err := c.WriteBlocks(ctx, client.ReserveRequest{Namespace: ns, Names: names}, client.CommitOptions{},
 		func(row, _ int, dst []byte) error {
 			fillKV(dst, names[row])
@@ -87,7 +87,7 @@ type held struct {
 	views []client.View
 }
 
-func hold(ctx context.Context, c *client.Client, names []paging.BlockName) (*held, error) {
+func hold(ctx context.Context, c *client.Client, names []paging.BlockHash) (*held, error) {
 	ns, err := c.RegisterNamespace(ctx, decodedNamespace())
 	if err != nil {
 		return nil, err
@@ -113,7 +113,7 @@ func hold(ctx context.Context, c *client.Client, names []paging.BlockName) (*hel
 
 // decode attends to the pages many times, and compares each outcome with float64
 // over what was written.
-func (d *decoder) decode(ctx context.Context, h *held, names []paging.BlockName) error {
+func (d *decoder) decode(ctx context.Context, h *held, names []paging.BlockHash) error {
 	mapped, err := d.device.Register(h.pool.Memory)
 	if err != nil {
 		return err
@@ -159,14 +159,14 @@ func (e *decodingEngine) obey(ctx context.Context, line string) error {
 		if err := e.Ready(ctx); err != nil {
 			return err
 		}
-		h, err := hold(ctx, e.Client, blockNames(0, decodedBlocks))
+		h, err := hold(ctx, e.Client, blockHashes(0, decodedBlocks))
 		if err != nil {
 			return err
 		}
 		e.holds = append(e.holds, h)
 	}
 	for i, h := range e.holds {
-		if err := e.decode(ctx, h, blockNames(0, decodedBlocks)); err != nil {
+		if err := e.decode(ctx, h, blockHashes(0, decodedBlocks)); err != nil {
 			return fmt.Errorf("pool %d: %w", i, err)
 		}
 		for _, v := range h.views {
@@ -191,7 +191,7 @@ func runDecoding(socket string) error {
 	if err != nil {
 		return err
 	}
-	h, err := hold(ctx, c, blockNames(0, decodedBlocks))
+	h, err := hold(ctx, c, blockHashes(0, decodedBlocks))
 	if err != nil {
 		return err
 	}
@@ -221,7 +221,7 @@ func runFenced(mode, socket string) error {
 		return err
 	}
 	defer c.Close()
-	h, err := hold(ctx, c, blockNames(0, decodedBlocks))
+	h, err := hold(ctx, c, blockHashes(0, decodedBlocks))
 	if err != nil {
 		return err
 	}
@@ -291,7 +291,7 @@ func TestNodeKilledUnderItsDevicePool(t *testing.T) {
 	}
 	var engines []*child
 	for range 2 {
-		if err := writeKV(t.Context(), writer, ns, blockNames(0, decodedBlocks)); err != nil {
+		if err := writeKV(t.Context(), writer, ns, blockHashes(0, decodedBlocks)); err != nil {
 			t.Fatal(err)
 		}
 		engines = append(engines, startChild(t, "decoding", cfg.Socket))
@@ -310,7 +310,7 @@ func TestNodeKilledUnderItsDevicePool(t *testing.T) {
 		if _, err := writer.RegisterNamespace(t.Context(), decodedNamespace()); err != nil {
 			t.Fatal(err)
 		}
-		if err := writeKV(t.Context(), writer, ns, blockNames(0, decodedBlocks)); err != nil {
+		if err := writeKV(t.Context(), writer, ns, blockHashes(0, decodedBlocks)); err != nil {
 			t.Fatal(err)
 		}
 		say(t, "attach", fmt.Sprint("right ", round+2), engines...)
@@ -329,7 +329,7 @@ func TestTwoEnginesOnOnePool(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if err := writeKV(t.Context(), c, ns, blockNames(0, decodedBlocks)); err != nil {
+	if err := writeKV(t.Context(), c, ns, blockHashes(0, decodedBlocks)); err != nil {
 		t.Fatal(err)
 	}
 	dies, stays := n.child(t, "decoding"), n.child(t, "decoding")
@@ -337,7 +337,7 @@ func TestTwoEnginesOnOnePool(t *testing.T) {
 	pass := func(from int) { // more than the pool takes
 		t.Helper()
 		for at := from; at < from+2*devicePool/int(decodedLayout.PageStride); at += 256 {
-			names := blockNames(at, 256)
+			names := blockHashes(at, 256)
 			if err := writeKV(t.Context(), c, ns, names); err != nil {
 				t.Fatal(err)
 			}
@@ -364,7 +364,7 @@ func TestTwoEnginesOnOnePool(t *testing.T) {
 	dies.signal(t, syscall.SIGKILL)
 	eventually(t, "the lease of the dead engine ends", func() bool {
 		m := n.Metrics()
-		return m.Leases == 1 && m.Attachments == 2 && m.OrphanTethers == 0
+		return m.Leases == 1 && m.Attachments == 2 && m.OrphanedClients == 0
 	})
 	fmt.Fprintln(stays.in, "decode")
 	pass(10000)
@@ -385,16 +385,16 @@ func TestPagesStayUntilTheProcessHasGone(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if err := writeKV(t.Context(), c, ns, blockNames(0, decodedBlocks)); err != nil {
+	if err := writeKV(t.Context(), c, ns, blockHashes(0, decodedBlocks)); err != nil {
 		t.Fatal(err)
 	}
 	for mode, waits := range map[string]func(m *server.Metrics) bool{
-		"unfinished": func(m *server.Metrics) bool { return m.OrphanTethers == 1 },
+		"unfinished": func(m *server.Metrics) bool { return m.OrphanedClients == 1 },
 		"fenced":     func(m *server.Metrics) bool { return m.FencedLeases == 1 },
 	} {
 		engine := n.child(t, mode)
 		eventually(t, mode+": it waits", func() bool { m := n.Metrics(); return waits(&m) })
-		names := blockNames(1000, 256)
+		names := blockHashes(1000, 256)
 		for range 5 { // time in which the pages could go
 			if err := writeKV(t.Context(), c, ns, names); err != nil {
 				t.Fatal(err)
@@ -406,7 +406,7 @@ func TestPagesStayUntilTheProcessHasGone(t *testing.T) {
 		engine.signal(t, syscall.SIGKILL)
 		eventually(t, mode+": its lease ends", func() bool {
 			m := n.Metrics()
-			return m.Leases == 0 && m.Attachments == 1 && m.OrphanTethers == 0
+			return m.Leases == 0 && m.Attachments == 1 && m.OrphanedClients == 0
 		})
 	}
 }

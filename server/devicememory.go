@@ -439,14 +439,14 @@ func (a *attachment) endUse(r *region) {
 	}
 }
 
-// DropRegion implements rpc.Writer. Attempts that name the region are the client's
+// DropRegion implements rpc.Writer. Reservations that name the region are the client's
 // to end first; calls that copy are waited for by whoever made them.
 func (a *attachment) DropRegion(id uint32) error {
 	a.mu.Lock()
 	r := a.device.regions[id]
 	if r != nil && r.busy > 0 {
 		a.mu.Unlock()
-		return fmt.Errorf("region %d is used by %d calls or attempts: end them first: %w", id, r.busy, paging.ErrUnavailable)
+		return fmt.Errorf("region %d is used by %d calls or reservations: end them first: %w", id, r.busy, paging.ErrUnavailable)
 	}
 	delete(a.device.regions, id)
 	a.mu.Unlock()

@@ -94,9 +94,9 @@ func TestCommitWithoutAnAnswer(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	names := blockNames(0, 2)
-	reserve := func(name paging.BlockName) *client.Attempt {
-		a, err := c.Reserve(t.Context(), client.ReserveRequest{Namespace: ns, Names: []paging.BlockName{name}})
+	names := blockHashes(0, 2)
+	reserve := func(name paging.BlockHash) *client.Reservation {
+		a, err := c.Reserve(t.Context(), client.ReserveRequest{Namespace: ns, Names: []paging.BlockHash{name}})
 		if err != nil || a.Rows() != 1 {
 			t.Fatalf("reserve: %+v, %v", a, err)
 		}
@@ -117,7 +117,7 @@ func TestCommitWithoutAnAnswer(t *testing.T) {
 	}
 	second := reserve(names[1])
 	if p := first.Page(0, 0); p != nil {
-		t.Error("the first attempt still gives its page out")
+		t.Error("the first reservation still gives its page out")
 		fillPage(p, names[0], 0)
 	}
 	if _, err := first.Commit(t.Context(), client.CommitOptions{}); !errors.Is(err, paging.ErrInvalid) {
@@ -252,7 +252,7 @@ func TestStopDoesNotWaitForADiskThatHangs(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	write(t, c, ns, blockNames(0, 4))
+	write(t, c, ns, blockHashes(0, 4))
 	eventually(t, "a write hangs", hangs.Load)
 	began := time.Now()
 	stop()
@@ -370,7 +370,7 @@ func TestStartOnAFullDisk(t *testing.T) {
 	if again, err := c.RegisterNamespace(t.Context(), testNamespace(diskPage, 1)); err != nil || again != ns {
 		t.Fatal(again, err)
 	}
-	more := blockNames(1000, 4)
+	more := blockHashes(1000, 4)
 	write(t, c, ns, more)
 	l, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Names: more, Timeout: 10 * time.Second})
 	if err != nil || l.Usable != 4 {

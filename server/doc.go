@@ -17,7 +17,7 @@
 // still charged, asked back. It ends by Release, by the answer to that, or with
 // the attachment.
 //
-// attempt: staging slots, and room for them in RAM. The deadline gives the room
+// reservation: staging slots, and room for them in RAM. The deadline gives the room
 // back; the staging only when the client commits or aborts, or with the
 // attachment, so that a late write reaches nobody else's bytes.
 //
@@ -30,7 +30,7 @@
 // # Who sees what
 //
 // The tenant of a caller comes from its user id or its token, never from a
-// message. A namespace, attachment, lease, attempt, token or ticket of another
+// message. A namespace, attachment, lease, reservation, token or ticket of another
 // tenant is unknown, in the words used for one that does not exist. Memory that
 // is handed to a process holds pages of its tenant only.
 //

@@ -22,7 +22,7 @@ import (
 // again when they are old, and forgotten when nobody asks any more.
 type eventNames struct {
 	mu     sync.Mutex
-	names  map[paging.NamespaceID]map[uint64]paging.BlockName
+	names  map[paging.NamespaceID]map[uint64]paging.BlockHash
 	made   time.Time
 	took   time.Duration // to make them
 	asked  time.Time
@@ -46,15 +46,15 @@ func (x *eventNames) sweep(now time.Time) {
 }
 
 // readEventNames returns the names of all blocks that have an event hash.
-func (n *node) readEventNames() map[paging.NamespaceID]map[uint64]paging.BlockName {
+func (n *node) readEventNames() map[paging.NamespaceID]map[uint64]paging.BlockHash {
 	type space struct {
 		layout *paging.Layout
-		names  map[uint64]paging.BlockName
+		names  map[uint64]paging.BlockHash
 	}
 	spaces := map[paging.NamespaceID]*space{}
-	out := map[paging.NamespaceID]map[uint64]paging.BlockName{}
+	out := map[paging.NamespaceID]map[uint64]paging.BlockHash{}
 	for _, ns := range n.hier.Namespaces() {
-		id, names := ns.ID(), map[uint64]paging.BlockName{}
+		id, names := ns.ID(), map[uint64]paging.BlockHash{}
 		spaces[id], out[id] = &space{&ns.Layout, names}, names
 	}
 	n.hier.HeldBlocks(func(b tier.HeldBlock) {
@@ -69,7 +69,7 @@ func (n *node) readEventNames() map[paging.NamespaceID]map[uint64]paging.BlockNa
 
 // eventHash is the hash by which the events of an engine name a block; false: its
 // names do not hold it.
-func eventHash(l *paging.Layout, name *paging.BlockName) (uint64, bool) {
+func eventHash(l *paging.Layout, name *paging.BlockHash) (uint64, bool) {
 	switch l.HashAlgorithm {
 	case paging.HashVLLMSHA256:
 		return paging.VLLMEventHash(name[:]), true
@@ -81,7 +81,7 @@ func eventHash(l *paging.Layout, name *paging.BlockName) (uint64, bool) {
 
 // namesHere finds the names of blocks of this node by their event hashes; the zero
 // name where it has none.
-func (n *node) namesHere(id paging.NamespaceID, hashes []uint64) []paging.BlockName {
+func (n *node) namesHere(id paging.NamespaceID, hashes []uint64) []paging.BlockHash {
 	x := &n.eventNames
 	x.mu.Lock()
 	now := time.Now()
@@ -103,7 +103,7 @@ func (n *node) namesHere(id paging.NamespaceID, hashes []uint64) []paging.BlockN
 	x.mu.Lock()
 	of := x.names[id] // never changed once it is made
 	x.mu.Unlock()
-	names := make([]paging.BlockName, len(hashes))
+	names := make([]paging.BlockHash, len(hashes))
 	for i, h := range hashes {
 		names[i] = of[h]
 	}
@@ -147,20 +147,20 @@ func (n *node) answerNames(_ context.Context, _ placement.NodeID, argument []byt
 
 // namesOfHashes finds names by event hashes on all nodes, up to the first that nobody
 // has.
-func (n *node) namesOfHashes(ctx context.Context, id paging.NamespaceID, hashes []uint64) []paging.BlockName {
+func (n *node) namesOfHashes(ctx context.Context, id paging.NamespaceID, hashes []uint64) []paging.BlockHash {
 	names := n.namesHere(id, hashes)
 	if n.cluster != nil {
 		n.namesElsewhere(ctx, id, hashes, names)
 	}
 	for i, name := range names {
-		if name == (paging.BlockName{}) {
+		if name == (paging.BlockHash{}) {
 			return names[:i]
 		}
 	}
 	return names
 }
 
-func (n *node) namesElsewhere(ctx context.Context, id paging.NamespaceID, hashes []uint64, names []paging.BlockName) {
+func (n *node) namesElsewhere(ctx context.Context, id paging.NamespaceID, hashes []uint64, names []paging.BlockHash) {
 	ctx, cancel := context.WithTimeout(ctx, askWithin)
 	defer cancel()
 	var mu sync.Mutex
@@ -177,12 +177,12 @@ func (n *node) namesElsewhere(ctx context.Context, id paging.NamespaceID, hashes
 					argument = binary.LittleEndian.AppendUint64(argument, h)
 				}
 				b, err := n.cluster.Call(ctx, info.ID, methodNames, argument)
-				if err != nil || len(b) != len(step)*len(paging.BlockName{}) {
+				if err != nil || len(b) != len(step)*len(paging.BlockHash{}) {
 					return
 				}
 				mu.Lock()
 				for i := range step {
-					if name := &names[first+i]; *name == (paging.BlockName{}) {
+					if name := &names[first+i]; *name == (paging.BlockHash{}) {
 						copy(name[:], b[i*len(name):])
 					}
 				}

@@ -50,7 +50,7 @@ func (n *node) answerHistory(_ context.Context, _ placement.NodeID, argument []b
 	if err := proto.Unmarshal(argument, &q); err != nil {
 		return nil, fmt.Errorf("history: %w: %w", paging.ErrInvalid, err)
 	}
-	ns, names, err := namedBlocks(q.GetNamespaceId(), q.GetBlockNames())
+	ns, names, err := namedBlocks(q.GetNamespaceId(), q.GetBlockHashes())
 	if err != nil {
 		return nil, err
 	}
@@ -62,7 +62,7 @@ func (n *node) answerHistory(_ context.Context, _ placement.NodeID, argument []b
 }
 
 // history is what became of blocks on this node.
-func (n *node) history(ns paging.NamespaceID, names []paging.BlockName) (*kvtierv1.HistoryAnswer, error) {
+func (n *node) history(ns paging.NamespaceID, names []paging.BlockHash) (*kvtierv1.HistoryAnswer, error) {
 	gone, complete, err := n.hier.History(ns, names)
 	if err != nil {
 		return nil, err
@@ -86,15 +86,15 @@ func (n *node) history(ns paging.NamespaceID, names []paging.BlockName) (*kvtier
 const maxExplained = 4096
 
 // namedBlocks reads a namespace id and packed names.
-func namedBlocks(id, packed []byte) (ns paging.NamespaceID, names []paging.BlockName, err error) {
+func namedBlocks(id, packed []byte) (ns paging.NamespaceID, names []paging.BlockHash, err error) {
 	if len(id) != len(ns) {
 		return ns, nil, wrongRequest("namespace_id has %d bytes, want 32", len(id))
 	}
-	if len(packed) == 0 || len(packed)%len(paging.BlockName{}) != 0 || len(packed)/len(paging.BlockName{}) > maxExplained {
-		return ns, nil, wrongRequest("block_names has %d bytes, want 32 for each of 1 to %d blocks", len(packed), maxExplained)
+	if len(packed) == 0 || len(packed)%len(paging.BlockHash{}) != 0 || len(packed)/len(paging.BlockHash{}) > maxExplained {
+		return ns, nil, wrongRequest("block_hashes has %d bytes, want 32 for each of 1 to %d blocks", len(packed), maxExplained)
 	}
-	for at := 0; at < len(packed); at += len(paging.BlockName{}) {
-		names = append(names, paging.BlockName(packed[at:]))
+	for at := 0; at < len(packed); at += len(paging.BlockHash{}) {
+		names = append(names, paging.BlockHash(packed[at:]))
 	}
 	return paging.NamespaceID(id), names, nil
 }
@@ -109,18 +109,18 @@ func (s *admin) Explain(ctx context.Context, m *kvtierv1.ExplainRequest) (*kvtie
 			return nil, err
 		}
 		id = found[:]
-		if len(m.GetBlockNames())+len(m.GetTokens()) == 0 {
+		if len(m.GetBlockHashes())+len(m.GetTokens()) == 0 {
 			return &kvtierv1.ExplainResponse{NamespaceId: id}, nil
 		}
 	}
-	if len(id) == 0 && len(m.GetBlockNames()) >= len(paging.BlockName{}) {
-		found, err := n.namespaceOf(paging.BlockName(m.GetBlockNames()))
+	if len(id) == 0 && len(m.GetBlockHashes()) >= len(paging.BlockHash{}) {
+		found, err := n.namespaceOf(paging.BlockHash(m.GetBlockHashes()))
 		if err != nil {
 			return nil, err
 		}
 		id = found[:]
 	}
-	packed := m.GetBlockNames()
+	packed := m.GetBlockHashes()
 	if len(m.GetTokens()) > 0 {
 		var err error
 		if packed, err = n.namesOfTokens(id, m.GetTokens()); err != nil {
@@ -153,10 +153,10 @@ func (s *admin) Explain(ctx context.Context, m *kvtierv1.ExplainRequest) (*kvtie
 
 // namespaceOf finds the namespace that has a block: here, else by the claims of the
 // cluster.
-func (n *node) namespaceOf(name paging.BlockName) (id paging.NamespaceID, err error) {
+func (n *node) namespaceOf(name paging.BlockHash) (id paging.NamespaceID, err error) {
 	all := n.namespaces()
 	for id := range all {
-		if held, _, err := n.hier.Held(id, []paging.BlockName{name}, 0); err == nil && held[0] != 0 {
+		if held, _, err := n.hier.Held(id, []paging.BlockHash{name}, 0); err == nil && held[0] != 0 {
 			return id, nil
 		}
 	}
@@ -189,9 +189,9 @@ func (n *node) namespaceBy(digits string) (paging.NamespaceID, error) {
 	return paging.NamespaceID{}, several(digits, "namespaces", found, paging.NamespaceID.String)
 }
 
-func (n *node) isClaimed(id paging.NamespaceID, name paging.BlockName) (claimed bool) {
+func (n *node) isClaimed(id paging.NamespaceID, name paging.BlockHash) (claimed bool) {
 	if n.cluster != nil {
-		n.cluster.Holders(id, []paging.BlockName{name}, func(_ int, holders []directory.Holder) { claimed = len(holders) > 0 })
+		n.cluster.Holders(id, []paging.BlockHash{name}, func(_ int, holders []directory.Holder) { claimed = len(holders) > 0 })
 	}
 	return claimed
 }
@@ -217,7 +217,7 @@ func (n *node) namespaces() map[paging.NamespaceID]*paging.Namespace {
 	return out
 }
 
-// namesOfTokens makes block names of tokens by the hash algorithm of a namespace.
+// namesOfTokens makes block hashes of tokens by the hash algorithm of a namespace.
 func (n *node) namesOfTokens(id, tokens []byte) ([]byte, error) {
 	if len(id) != len(paging.NamespaceID{}) {
 		return nil, wrongRequest("tokens without a namespace_id: which hash algorithm makes names of them?")
@@ -252,7 +252,7 @@ type explanation struct {
 	node  *node
 	id    paging.NamespaceID
 	ns    *paging.Namespace
-	names []paging.BlockName
+	names []paging.BlockHash
 
 	here      []paging.PartSet
 	tiers     []tier.Kind
@@ -320,7 +320,7 @@ func (x *explanation) look(ctx context.Context) {
 // lookInOthers finds in which other namespaces there are blocks of these names, for those that this one does not have.
 func (x *explanation) lookInOthers(ctx context.Context) {
 	var at []int // in x.names
-	var names []paging.BlockName
+	var names []paging.BlockHash
 	for i, name := range x.names {
 		if len(x.holders[i]) == 0 && x.untold[i].parts == 0 && x.stale[i] == "" && x.gone[i] == nil {
 			at, names = append(at, i), append(names, name)
@@ -394,7 +394,7 @@ func (x *explanation) askHistory(ctx context.Context) {
 	for i := range x.names {
 		packed = append(packed, x.names[i][:]...)
 	}
-	argument, err := proto.Marshal(&kvtierv1.HistoryQuery{NamespaceId: x.id[:], BlockNames: packed})
+	argument, err := proto.Marshal(&kvtierv1.HistoryQuery{NamespaceId: x.id[:], BlockHashes: packed})
 	if err != nil {
 		x.complete = false
 		return

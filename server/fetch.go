@@ -168,7 +168,7 @@ func fillFetch(c *fetchCall, h *tier.Hold, res *rpc.FetchResult) {
 	}
 	res.Short = res.Short[:0]
 	for _, s := range h.Short {
-		res.Short = append(res.Short, rpc.Shortfall{Block: s.Block, Count: s.Count, Reason: uint8(s.Reason)})
+		res.Short = append(res.Short, rpc.MissRange{Block: s.Block, Count: s.Count, Reason: uint8(s.Reason)})
 	}
 }
 

@@ -145,7 +145,7 @@ func (x *into) onDevice() (int, error) {
 
 // fetch fetches the blocks after those that are done by way of a tier and copies
 // them; usable tells how many are there. A damaged page on the device ends them.
-func (x *into) fetch(ctx context.Context, by tier.Kind, names []paging.BlockName, res *rpc.FetchResult) (usable int, err error) {
+func (x *into) fetch(ctx context.Context, by tier.Kind, names []paging.BlockHash, res *rpc.FetchResult) (usable int, err error) {
 	bounded := ctx
 	if x.request.Timeout > 0 {
 		var cancel context.CancelFunc
@@ -230,7 +230,7 @@ func (x *into) cut(res *rpc.FetchResult, bad int, why tier.Reason) (usable int) 
 		bad = 0
 	}
 	res.Usable, res.Tiers = bad, res.Tiers[:bad]
-	res.Short = []rpc.Shortfall{{Reason: uint8(why), Block: bad, Count: len(x.request.Blocks) - x.done - bad}}
+	res.Short = []rpc.MissRange{{Reason: uint8(why), Block: bad, Count: len(x.request.Blocks) - x.done - bad}}
 	return bad
 }
 

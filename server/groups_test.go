@@ -40,7 +40,7 @@ func TestAdopt(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	names := blockNames(0, 4)
+	names := blockHashes(0, 4)
 	for _, w := range []*client.Client{w0, w1} {
 		if id, err := w.RegisterNamespace(t.Context(), layout); err != nil || id != ns {
 			t.Fatal(id, err)
@@ -106,7 +106,7 @@ func TestAdoptByARankThatCameLater(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	names := blockNames(0, 4)
+	names := blockHashes(0, 4)
 	write(t, writer, ns, names[:2])
 	scheduler := group()
 	for _, c := range []*client.Client{scheduler, group(0)} {
@@ -143,8 +143,8 @@ func TestReplicatedPartIsAdoptedByEachRank(t *testing.T) {
 	if _, err := w1.RegisterNamespace(t.Context(), layout); err != nil {
 		t.Fatal(err)
 	}
-	write(t, w0, ns, blockNames(0, 2))
-	l, err := w0.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Names: blockNames(0, 2), ForGroup: true})
+	write(t, w0, ns, blockHashes(0, 2))
+	l, err := w0.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Names: blockHashes(0, 2), ForGroup: true})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -153,7 +153,7 @@ func TestReplicatedPartIsAdoptedByEachRank(t *testing.T) {
 		if err != nil {
 			t.Fatalf("rank %d: %v", rank, err)
 		}
-		checkLease(t, al, blockNames(0, 2), 1)
+		checkLease(t, al, blockHashes(0, 2), 1)
 	}
 	l.ReleaseAsync()
 	eventually(t, "nothing is pinned", func() bool { return n.Metrics().Hierarchy.LeasedBytes == 0 })
@@ -164,10 +164,10 @@ func TestTokenEndsWithItsSchedulerOrGroup(t *testing.T) {
 	hello := func() *kvtierv1.Hello { return &kvtierv1.Hello{GroupId: "g", GroupSecret: secret} }
 	e := n.raw(t, "", hello())
 	ns := e.register(4096, 1)
-	names := blockNames(0, 2)
+	names := blockHashes(0, 2)
 	e.put(ns, names)
 	decide := func() *kvtierv1.FetchResponse {
-		res, err := e.pages.Fetch(e.ctx, &kvtierv1.FetchRequest{Attachment: e.id, NamespaceId: ns, BlockNames: packNames(names), ForGroup: true})
+		res, err := e.pages.Fetch(e.ctx, &kvtierv1.FetchRequest{Attachment: e.id, NamespaceId: ns, BlockHashes: packNames(names), ForGroup: true})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -213,10 +213,10 @@ func TestFetchAfterALease(t *testing.T) {
 	n := startNode(t, servertest.Config(t))
 	e := n.raw(t, "", &kvtierv1.Hello{})
 	ns := e.register(4096, 1)
-	names := blockNames(0, 8)
+	names := blockHashes(0, 8)
 	e.put(ns, names)
 	l := e.fetch(ns, names[:5], time.Minute)
-	res, err := e.pages.Fetch(e.ctx, &kvtierv1.FetchRequest{Attachment: e.id, NamespaceId: ns, BlockNames: packNames(names[5:]), PrefixLease: l.GetLeaseId()})
+	res, err := e.pages.Fetch(e.ctx, &kvtierv1.FetchRequest{Attachment: e.id, NamespaceId: ns, BlockHashes: packNames(names[5:]), PrefixLease: l.GetLeaseId()})
 	if err != nil || res.GetUsableBlocks() != 3 {
 		t.Fatalf("%v, %v", res, err)
 	}

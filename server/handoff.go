@@ -18,9 +18,9 @@ const (
 	acceptAgainAfter  = 100 * time.Millisecond
 )
 
-// acceptTethers serves the hand-off socket until it is closed. Owner: the node;
+// acceptFDConns serves the hand-off socket until it is closed. Owner: the node;
 // exits when the listener is closed; one.
-func (n *node) acceptTethers(l *shm.Listener) {
+func (n *node) acceptFDConns(l *shm.Listener) {
 	for {
 		t, err := l.Accept()
 		if errors.Is(err, paging.ErrClosed) {
@@ -38,19 +38,19 @@ func (n *node) acceptTethers(l *shm.Listener) {
 		tenant := n.accounts.OfUser(uint32(t.Peer().UID))
 		if n.greeting.Take(tenant, 1) != nil {
 			n.counters.tethersRefused.Add(1)
-			n.closeTether(t)
+			n.closeFDConn(t)
 			continue
 		}
 		// Owner: the node. Exit: with the tether or the node. Bound: greeting and tethers.
-		n.workers.Go(func() { n.serveTether(t, func() { n.greeting.Give(tenant, 1) }) })
+		n.workers.Go(func() { n.serveFDConn(t, func() { n.greeting.Give(tenant, 1) }) })
 	}
 }
 
-// serveTether hands descriptors to one process until it is gone. It calls greeted when it
+// serveFDConn hands descriptors to one process until it is gone. It calls greeted when it
 // knows whose it is.
-func (n *node) serveTether(t *shm.Tether, greeted func()) {
-	defer n.closeTether(t)
-	a, deliver, err := n.greetTether(t)
+func (n *node) serveFDConn(t *shm.FDConn, greeted func()) {
+	defer n.closeFDConn(t)
+	a, deliver, err := n.greetFDConn(t)
 	greeted()
 	if err != nil {
 		n.counters.tethersRefused.Add(1)
@@ -91,14 +91,14 @@ func (n *node) serveTether(t *shm.Tether, greeted func()) {
 	}
 }
 
-func (n *node) closeTether(t *shm.Tether) {
+func (n *node) closeFDConn(t *shm.FDConn) {
 	if err := t.Close(); err != nil {
 		n.log.Error("close of a hand-off connection", "error", err)
 	}
 }
 
-// greetTether finds out whose tether it is, and takes a place of tethers for it.
-func (n *node) greetTether(t *shm.Tether) (*attachment, <-chan struct{}, error) {
+// greetFDConn finds out whose tether it is, and takes a place of tethers for it.
+func (n *node) greetFDConn(t *shm.FDConn) (*attachment, <-chan struct{}, error) {
 	id, err := t.RecvHello(n.ctx, tetherHelloWithin)
 	if err != nil {
 		return nil, nil, err
@@ -119,7 +119,7 @@ func (n *node) greetTether(t *shm.Tether) (*attachment, <-chan struct{}, error) 
 
 // deliverExtents sends what the engine does not have yet, now and whenever
 // something was added.
-func (n *node) deliverExtents(ctx context.Context, a *attachment, t *shm.Tether, deliver <-chan struct{}) {
+func (n *node) deliverExtents(ctx context.Context, a *attachment, t *shm.FDConn, deliver <-chan struct{}) {
 	have := map[handed]bool{}
 	for {
 		select {
@@ -142,7 +142,7 @@ type handed struct {
 	kind shm.Kind
 }
 
-func (n *node) deliverOnce(ctx context.Context, a *attachment, t *shm.Tether, have map[handed]bool) error {
+func (n *node) deliverOnce(ctx context.Context, a *attachment, t *shm.FDConn, have map[handed]bool) error {
 	ctx, cancel := context.WithTimeout(ctx, tetherSendWithin)
 	defer cancel()
 	a.handing.Lock()

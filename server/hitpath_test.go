@@ -19,7 +19,7 @@ func TestHitPathAllocations(t *testing.T) {
 	n := startNode(t, servertest.Config(t))
 	e := n.raw(t, "", &kvtierv1.Hello{})
 	ns := paging.NamespaceID(e.register(4096, 1))
-	names := blockNames(0, 64)
+	names := blockHashes(0, 64)
 	e.put(ns[:], names)
 	caller := rpc.Caller{Tenant: rpc.DefaultTenant, Role: rpc.RoleEngine, Local: true}
 	att, _, err := n.Server.Node().Attach(t.Context(), caller, &rpc.Hello{StagingBytes: 4096})

@@ -23,7 +23,7 @@ func TestReleaseIsIdempotent(t *testing.T) {
 	n := startNode(t, servertest.Config(t))
 	e := n.raw(t, "", &kvtierv1.Hello{})
 	ns := e.register(4096, 1)
-	names := blockNames(0, 8)
+	names := blockHashes(0, 8)
 	e.put(ns, names)
 	l := e.fetch(ns, names, time.Minute)
 	for round := range 3 {
@@ -42,7 +42,7 @@ func TestOverdueLeaseIsRevokedNotFreed(t *testing.T) {
 	n := startNode(t, servertest.Config(t))
 	e := n.raw(t, "", &kvtierv1.Hello{})
 	ns := e.register(4096, 1)
-	names := blockNames(0, 1)
+	names := blockHashes(0, 1)
 	e.put(ns, names)
 	l := e.fetch(ns, names, time.Millisecond)
 	var revoked []uint64
@@ -67,7 +67,7 @@ func TestOverdueLeaseIsRevokedNotFreed(t *testing.T) {
 func fill(t testing.TB, e *rawEngine, ns []byte, bytesPerBlock, total int) {
 	t.Helper()
 	for at := 0; at < total/bytesPerBlock; at += 8 {
-		names := blockNames(1<<20+at, 8)
+		names := blockHashes(1<<20+at, 8)
 		for len(names) > 0 {
 			o := e.put(ns, names)
 			done := len(o)
@@ -85,18 +85,18 @@ func TestStreamBreaksWhileProcessLives(t *testing.T) {
 	n := startNode(t, servertest.Config(t))
 	e, other := n.raw(t, "", &kvtierv1.Hello{Engine: "broken"}), n.raw(t, "", &kvtierv1.Hello{})
 	ns := e.register(64<<10, 1)
-	names := blockNames(0, 16)
+	names := blockHashes(0, 16)
 	e.put(ns, names)
-	r := e.reserve(ns, blockNames(100, 1), time.Minute)
+	r := e.reserve(ns, blockHashes(100, 1), time.Minute)
 	l := e.fetch(ns, names, time.Millisecond)
 	slots := e.slots(l.GetSlots())
 	e.at(slots[0])
 	e.conn.Close()
-	eventually(t, "the stream's end is seen", func() bool { return n.Metrics().OrphanTethers == 1 })
-	if m := n.Metrics(); m.Leases != 1 || m.Attempts != 0 {
-		t.Errorf("%d leases and %d attempts in quarantine, want 1 and 0", m.Leases, m.Attempts)
+	eventually(t, "the stream's end is seen", func() bool { return n.Metrics().OrphanedClients == 1 })
+	if m := n.Metrics(); m.Leases != 1 || m.Reservations != 0 {
+		t.Errorf("%d leases and %d reservations in quarantine, want 1 and 0", m.Leases, m.Reservations)
 	}
-	eventually(t, "others can write its half-written block", func() bool { return bytes.Equal(other.put(ns, blockNames(100, 1)), []byte{committed}) })
+	eventually(t, "others can write its half-written block", func() bool { return bytes.Equal(other.put(ns, blockHashes(100, 1)), []byte{committed}) })
 	fill(t, other, ns, 64<<10, 64<<20)
 	for i, s := range slots {
 		if !bytes.Equal(e.at(s), wantPage(64<<10, names[i], 0)) {
@@ -105,13 +105,13 @@ func TestStreamBreaksWhileProcessLives(t *testing.T) {
 	}
 	// Calls that name it are refused, also over a new connection.
 	again := kvtierv1.NewPagesServiceClient(dialRaw(t, n.Config.Socket, ""))
-	if _, err := again.Fetch(t.Context(), &kvtierv1.FetchRequest{Attachment: e.id, NamespaceId: ns, BlockNames: packNames(names)}); !errors.Is(kvstatus.Err(err), paging.ErrUnknownAttachment) {
+	if _, err := again.Fetch(t.Context(), &kvtierv1.FetchRequest{Attachment: e.id, NamespaceId: ns, BlockHashes: packNames(names)}); !errors.Is(kvstatus.Err(err), paging.ErrUnknownAttachment) {
 		t.Errorf("fetch by an attachment without stream: %v", err)
 	}
 	_ = r
 	start := time.Now()
 	e.tether.Close()
-	eventually(t, "the quarantine ends", func() bool { m := n.Metrics(); return m.Leases == 0 && m.OrphanTethers == 0 })
+	eventually(t, "the quarantine ends", func() bool { m := n.Metrics(); return m.Leases == 0 && m.OrphanedClients == 0 })
 	if d := time.Since(start); d > slack*2*time.Second {
 		t.Errorf("the quarantine ended %v after its tether", d)
 	}
@@ -128,12 +128,12 @@ func TestAttachAnewEndsQuarantine(t *testing.T) {
 	n := startNode(t, cfg)
 	e := n.raw(t, tokenA, &kvtierv1.Hello{})
 	ns := e.register(4096, 1)
-	e.put(ns, blockNames(0, 1))
-	e.fetch(ns, blockNames(0, 1), time.Minute)
+	e.put(ns, blockHashes(0, 1))
+	e.fetch(ns, blockHashes(0, 1), time.Minute)
 	if err := e.stream.CloseSend(); err != nil {
 		t.Fatal(err)
 	}
-	eventually(t, "quarantine", func() bool { return n.Metrics().OrphanTethers == 1 })
+	eventually(t, "quarantine", func() bool { return n.Metrics().OrphanedClients == 1 })
 	n.raw(t, tokenB, &kvtierv1.Hello{PreviousAttachment: e.id})
 	if m := n.Metrics(); m.Leases != 1 {
 		t.Errorf("another tenant ended the quarantine: %d leases", m.Leases)
@@ -144,12 +144,12 @@ func TestAttachAnewEndsQuarantine(t *testing.T) {
 
 // A process that lets go of its tether while its stream is held has promised that
 // it reads nothing: its attachment ends.
-func TestTetherClosedUnderTheStream(t *testing.T) {
+func TestFDConnClosedUnderTheStream(t *testing.T) {
 	n := startNode(t, servertest.Config(t))
 	e := n.raw(t, "", &kvtierv1.Hello{})
 	ns := e.register(4096, 1)
-	e.put(ns, blockNames(0, 1))
-	e.fetch(ns, blockNames(0, 1), time.Minute)
+	e.put(ns, blockHashes(0, 1))
+	e.fetch(ns, blockHashes(0, 1), time.Minute)
 	e.tether.Close()
 	var err error
 	for err == nil {
@@ -169,7 +169,7 @@ func TestRAMFullOfLeases(t *testing.T) {
 	var leases []uint64
 	full := false
 	for at := 0; !full && at < 1000; at++ {
-		names := blockNames(at, 1)
+		names := blockHashes(at, 1)
 		switch o := e.put(ns, names)[0]; o {
 		case committed:
 			leases = append(leases, e.fetch(ns, names, time.Minute).GetLeaseId())
@@ -183,7 +183,7 @@ func TestRAMFullOfLeases(t *testing.T) {
 		t.Fatal("RAM did not fill up")
 	}
 	// Told at once, not when its time is over.
-	r := &kvtierv1.ReserveRequest{Attachment: e.id, NamespaceId: ns, BlockNames: packNames(blockNames(5000, 3)), Timeout: durationpb.New(time.Minute)}
+	r := &kvtierv1.ReserveRequest{Attachment: e.id, NamespaceId: ns, BlockHashes: packNames(blockHashes(5000, 3)), Timeout: durationpb.New(time.Minute)}
 	start := time.Now()
 	res, err := e.pages.Reserve(e.ctx, r)
 	if err != nil || res.GetOutcomes()[0] != noSpace || res.GetOutcomes()[1] != 0 {
@@ -193,7 +193,7 @@ func TestRAMFullOfLeases(t *testing.T) {
 		t.Errorf("reserve took %v", d)
 	}
 	e.release(leases...)
-	if o := e.put(ns, blockNames(5000, 1)); !bytes.Equal(o, []byte{committed}) {
+	if o := e.put(ns, blockHashes(5000, 1)); !bytes.Equal(o, []byte{committed}) {
 		t.Errorf("after the leases ended: %v", o)
 	}
 }
@@ -240,7 +240,7 @@ func TestStopEndsStreams(t *testing.T) {
 	n := startNode(t, cfg)
 	e := n.raw(t, "", &kvtierv1.Hello{StagingBytes: 2 << 20})
 	ns := e.register(1<<20, 1)
-	names := blockNames(0, 10)
+	names := blockHashes(0, 10)
 	for i := range names {
 		e.put(ns, names[i:i+1])
 	}
@@ -249,7 +249,7 @@ func TestStopEndsStreams(t *testing.T) {
 	var streams []grpc.ServerStreamingClient[kvtierv1.ReadPagesResponse]
 	for range 10 {
 		pages := kvtierv1.NewPagesServiceClient(dialTCP(t, n, insecure.NewCredentials(), ""))
-		s, err := pages.ReadPages(ctx, &kvtierv1.ReadPagesRequest{NamespaceId: ns, BlockNames: packNames(names)})
+		s, err := pages.ReadPages(ctx, &kvtierv1.ReadPagesRequest{NamespaceId: ns, BlockHashes: packNames(names)})
 		if err == nil {
 			_, err = s.Recv() // and no more: the node waits for room to send
 		}
@@ -285,7 +285,7 @@ func TestClientSurvivesRestart(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	write(t, c, ns, blockNames(0, 4))
+	write(t, c, ns, blockHashes(0, 4))
 	if err := n.Stop(); err != nil {
 		t.Fatal(err)
 	}
@@ -296,11 +296,11 @@ func TestClientSurvivesRestart(t *testing.T) {
 	if err := c.Ready(ctx); err != nil {
 		t.Fatal(err)
 	}
-	l, err := c.Fetch(ctx, client.FetchRequest{Namespace: ns, Names: blockNames(0, 4)})
+	l, err := c.Fetch(ctx, client.FetchRequest{Namespace: ns, Names: blockHashes(0, 4)})
 	if err != nil || l.Usable != 0 {
 		t.Errorf("RAM of the node before: %d usable, %v", l.Usable, err)
 	}
-	write(t, c, ns, blockNames(0, 4))
+	write(t, c, ns, blockHashes(0, 4))
 }
 
 func TestTwoNodesOnOneSocketOrDirectory(t *testing.T) {

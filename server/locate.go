@@ -106,7 +106,7 @@ func (n *node) self() placement.NodeInfo {
 
 // whoHas lists the nodes that have some of these blocks and can be reached, this one
 // first. With ask they are asked; else claims are believed.
-func (n *node) whoHas(ctx context.Context, ns paging.NamespaceID, names []paging.BlockName, ask bool) []*nodeParts {
+func (n *node) whoHas(ctx context.Context, ns paging.NamespaceID, names []paging.BlockHash, ask bool) []*nodeParts {
 	var out []*nodeParts
 	if held, kinds, err := n.hier.Held(ns, names, 0); err == nil {
 		x := &nodeParts{info: n.self(), parts: held, tiers: make([]uint8, len(kinds))}
@@ -130,7 +130,7 @@ func (n *node) whoHas(ctx context.Context, ns paging.NamespaceID, names []paging
 }
 
 // claimed lists the other nodes that claim some of these blocks and can be reached.
-func (n *node) claimed(ns paging.NamespaceID, names []paging.BlockName) []*nodeParts {
+func (n *node) claimed(ns paging.NamespaceID, names []paging.BlockHash) []*nodeParts {
 	byNode := map[placement.NodeID]*nodeParts{}
 	view := n.cluster.Members().View()
 	n.cluster.Holders(ns, names, func(i int, holders []directory.Holder) {
@@ -156,7 +156,7 @@ func (n *node) claimed(ns paging.NamespaceID, names []paging.BlockName) []*nodeP
 }
 
 // askHolders replaces what nodes claim by what they say they have.
-func (n *node) askHolders(ctx context.Context, ns paging.NamespaceID, names []paging.BlockName, claimed []*nodeParts) (answered []*nodeParts) {
+func (n *node) askHolders(ctx context.Context, ns paging.NamespaceID, names []paging.BlockHash, claimed []*nodeParts) (answered []*nodeParts) {
 	ctx, cancel := context.WithTimeout(ctx, askWithin)
 	defer cancel()
 	ok := make([]bool, len(claimed))

@@ -31,21 +31,21 @@ func number[T int | int64 | uint64](n T) float64 { return float64(n) }
 var values = []value{
 	{"node_uptime_seconds", "Time since the start.", func(m *Metrics) float64 { return m.Uptime.Seconds() }},
 	{"server_attachments", "Engines whose attachment stream is held.", func(m *Metrics) float64 { return number(m.Attachments) }},
-	{"server_orphan_tethers", "Processes that keep their hand-off socket without a stream.", func(m *Metrics) float64 { return number(m.OrphanTethers) }},
+	{"server_orphaned_clients", "Processes that keep their hand-off socket without a stream.", func(m *Metrics) float64 { return number(m.OrphanedClients) }},
 	{"server_leases", "Leases held.", func(m *Metrics) float64 { return number(m.Leases) }},
 	{"server_overdue_leases", "Leases held past their deadline.", func(m *Metrics) float64 { return number(m.OverdueLeases) }},
 	{"server_fenced_leases", "Leases that were released and wait for a fence of their engine.", func(m *Metrics) float64 { return number(m.FencedLeases) }},
 	{"server_leased_bytes", "Bytes of the pages of all leases, counted once per lease.", func(m *Metrics) float64 { return number(m.LeasedBytes) }},
-	{"server_attempts", "Write attempts open.", func(m *Metrics) float64 { return number(m.Attempts) }},
+	{"server_reservations", "Write reservations open.", func(m *Metrics) float64 { return number(m.Reservations) }},
 	{"server_staging_bytes", "Staging memory of all attachments.", func(m *Metrics) float64 { return number(m.StagingBytes) }},
 	{"server_adopt_tokens", "Decisions of groups that not everybody has adopted.", func(m *Metrics) float64 { return number(m.AdoptTokens) }},
 	{"server_prefetches", "Prefetches whose time is not over.", func(m *Metrics) float64 { return number(m.Prefetches) }},
 	{"server_leases_overdue_total", "Leases that passed their deadline.", func(m *Metrics) float64 { return number(m.LeasesOverdue) }},
 	{"server_fences_expired_total", "Fences that a call waited for in vain.", func(m *Metrics) float64 { return number(m.FencesExpired) }},
 	{"server_leases_lost_total", "Leases whose slots were reused while they were held.", func(m *Metrics) float64 { return number(m.LeasesLost) }},
-	{"server_attempts_expired_total", "Write attempts that passed their deadline.", func(m *Metrics) float64 { return number(m.AttemptsLate) }},
+	{"server_reservations_expired_total", "Write reservations that passed their deadline.", func(m *Metrics) float64 { return number(m.ReservationsLate) }},
 	{"server_adopt_tokens_expired_total", "Adopt tokens that nobody wanted in time.", func(m *Metrics) float64 { return number(m.TokensExpired) }},
-	{"server_tethers_refused_total", "Hand-off connections refused.", func(m *Metrics) float64 { return number(m.TethersRefused) }},
+	{"server_tethers_refused_total", "Hand-off connections refused.", func(m *Metrics) float64 { return number(m.FDConnsRefused) }},
 	{"server_read_page_bytes_total", "Bytes streamed to clients that are not co-located.", func(m *Metrics) float64 { return number(m.ReadPageBytes) }},
 	{"server_written_page_bytes_total", "Bytes streamed from clients that are not co-located.", func(m *Metrics) float64 { return number(m.WrittenPageBytes) }},
 	{"server_corrupt_uploads_total", "Streamed pages that did not match their sender's checksum.", func(m *Metrics) float64 { return number(m.CorruptUploads) }},
@@ -208,7 +208,7 @@ var (
 	hitBlocksDesc     = prometheus.NewDesc("kvtier_tier_hit_blocks_total", "Blocks granted, by the tier that they came from.", []string{"tier"}, nil)
 	hitTokensDesc     = prometheus.NewDesc("kvtier_tier_hit_tokens_total", "Tokens of the blocks granted, by the tier that they came from.", []string{"tier"}, nil)
 	evictedBlocksDesc = prometheus.NewDesc("kvtier_tier_evicted_blocks_total", "Blocks that left a tier for others.", []string{"tier"}, nil)
-	shortfallDesc     = prometheus.NewDesc("kvtier_tier_shortfall_blocks_total", "Blocks not granted, by reason.", []string{"reason"}, nil)
+	shortfallDesc     = prometheus.NewDesc("kvtier_tier_missed_blocks_total", "Blocks not granted, by reason.", []string{"reason"}, nil)
 	usageDesc         = prometheus.NewDesc("kvtier_tier_bytes", "Bytes of a tier: budget, held, used, page, in_flight, dead.", []string{"tier", "what"}, nil)
 	readyDesc         = prometheus.NewDesc("kvtier_tier_ready", "1 if the tier stores pages, 0 if it is bypassed or closed.", []string{"tier"}, nil)
 	tenantDesc        = prometheus.NewDesc("kvtier_tenant_bytes", "Slots that a tenant's pages take of a tier.", []string{"tenant", "tier"}, nil)
@@ -272,7 +272,7 @@ func (e *exporter) Collect(ch chan<- prometheus.Metric) {
 			counter(portRefusedDesc, n, reason)
 		}
 	}
-	for r, n := range h.Shortfalls {
+	for r, n := range h.Misses {
 		if reason := tier.Reason(r); reason != tier.NoReason {
 			counter(shortfallDesc, n, reason.String())
 		}

@@ -84,7 +84,7 @@ func TestStreamedClient(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	names := blockNames(0, 3)
+	names := blockHashes(0, 3)
 	for i, o := range write(t, far, ns, names) {
 		if o != client.OutcomeCommitted {
 			t.Errorf("block %d: %v", i, o)
@@ -95,8 +95,8 @@ func TestStreamedClient(t *testing.T) {
 			t.Errorf("block %d again: %v", i, o)
 		}
 	}
-	l, err := far.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Names: append(names, blockNames(50, 1)...)})
-	if err != nil || l.Usable != 3 || len(l.Shortfalls) != 1 {
+	l, err := far.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Names: append(names, blockHashes(50, 1)...)})
+	if err != nil || l.Usable != 3 || len(l.Misses) != 1 {
 		t.Fatalf("fetch: %+v, %v", l, err)
 	}
 	checkLease(t, l, names, 2)
@@ -137,7 +137,7 @@ func TestWhoIsLetInOverTCP(t *testing.T) {
 	n := startNode(t, cfg)
 	secure := credentials.NewTLS(&tls.Config{RootCAs: pool})
 	lookup := func(conn *grpc.ClientConn) error {
-		_, err := kvtierv1.NewPagesServiceClient(conn).Lookup(t.Context(), &kvtierv1.LookupRequest{NamespaceId: make([]byte, 32), BlockNames: make([]byte, 32)})
+		_, err := kvtierv1.NewPagesServiceClient(conn).Lookup(t.Context(), &kvtierv1.LookupRequest{NamespaceId: make([]byte, 32), BlockHashes: make([]byte, 32)})
 		return kvstatus.Err(err)
 	}
 	status := func(conn *grpc.ClientConn) error {
@@ -217,14 +217,14 @@ func TestSlowReaderIsCutAtItsDeadline(t *testing.T) {
 	n := startNode(t, cfg)
 	e := n.raw(t, "", &kvtierv1.Hello{StagingBytes: 4 << 20})
 	ns := e.register(1<<20, 1)
-	names := blockNames(0, 12)
+	names := blockHashes(0, 12)
 	for at := range names {
 		e.put(ns, names[at:at+1])
 	}
 	conn := dialTCP(t, n, insecure.NewCredentials(), "")
 	ctx, cancel := context.WithTimeout(t.Context(), 3*time.Second)
 	defer cancel()
-	s, err := kvtierv1.NewPagesServiceClient(conn).ReadPages(ctx, &kvtierv1.ReadPagesRequest{NamespaceId: ns, BlockNames: packNames(names)})
+	s, err := kvtierv1.NewPagesServiceClient(conn).ReadPages(ctx, &kvtierv1.ReadPagesRequest{NamespaceId: ns, BlockHashes: packNames(names)})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -259,12 +259,12 @@ func TestBrokenUploads(t *testing.T) {
 			Block: block, Part: part, Offset: offset, Data: data, PageBytes: pageBytes, Checksum: sum,
 		}}}
 	}
-	upload := func(names []paging.BlockName, chunks ...*kvtierv1.WritePagesRequest) ([]byte, error) {
+	upload := func(names []paging.BlockHash, chunks ...*kvtierv1.WritePagesRequest) ([]byte, error) {
 		s, err := pages.WritePages(ctx)
 		if err != nil {
 			return nil, err
 		}
-		header := &kvtierv1.WritePagesHeader{NamespaceId: ns, BlockNames: packNames(names)}
+		header := &kvtierv1.WritePagesHeader{NamespaceId: ns, BlockHashes: packNames(names)}
 		if err := s.Send(&kvtierv1.WritePagesRequest{Message: &kvtierv1.WritePagesRequest_Header{Header: header}}); err != nil {
 			return nil, err
 		}
@@ -276,7 +276,7 @@ func TestBrokenUploads(t *testing.T) {
 		res, err := s.CloseAndRecv()
 		return res.GetOutcomes(), kvstatus.Err(err)
 	}
-	names := blockNames(0, 3)
+	names := blockHashes(0, 3)
 	good := func(i int) []byte { return wantPage(pageBytes, names[i], 0) }
 	sum := func(i int) uint64 { return paging.Checksum(good(i)) }
 
@@ -285,7 +285,7 @@ func TestBrokenUploads(t *testing.T) {
 	if err != nil || !bytes.Equal(got, []byte{committed, corrupt, committed}) {
 		t.Errorf("one page with a wrong sum: %v, %v", got, err)
 	}
-	more := blockNames(10, 2)
+	more := blockHashes(10, 2)
 	for name, chunks := range map[string][]*kvtierv1.WritePagesRequest{
 		"cut page":         {chunk(0, 0, 0, good(0)[:100], 0)},
 		"gap":              {chunk(0, 0, 0, good(0)[:100], 0), chunk(0, 0, 200, good(0)[200:], 0)},
@@ -301,10 +301,10 @@ func TestBrokenUploads(t *testing.T) {
 			t.Errorf("%s: %v, want invalid", name, err)
 		}
 	}
-	if m := n.Metrics(); m.Hierarchy.Attempts != 0 || m.CorruptUploads != 1 {
-		t.Errorf("%d attempts open, %d corrupt uploads", m.Hierarchy.Attempts, m.CorruptUploads)
+	if m := n.Metrics(); m.Hierarchy.Reservations != 0 || m.CorruptUploads != 1 {
+		t.Errorf("%d reservations open, %d corrupt uploads", m.Hierarchy.Reservations, m.CorruptUploads)
 	}
-	res, err := e.pages.Lookup(e.ctx, &kvtierv1.LookupRequest{NamespaceId: ns, BlockNames: packNames(append(names, more[0]))})
+	res, err := e.pages.Lookup(e.ctx, &kvtierv1.LookupRequest{NamespaceId: ns, BlockHashes: packNames(append(names, more[0]))})
 	if err != nil || !bytes.Equal(res.GetTiers(), []byte{2, 0, 2, 0}) {
 		t.Errorf("stored: %v, %v", res.GetTiers(), err)
 	}

@@ -58,8 +58,8 @@ func testNamespace(pageBytes uint64, parts int) paging.Namespace {
 	return ns
 }
 
-func blockNames(from, n int) []paging.BlockName {
-	names := make([]paging.BlockName, n)
+func blockHashes(from, n int) []paging.BlockHash {
+	names := make([]paging.BlockHash, n)
 	for i := range names {
 		binary.LittleEndian.PutUint64(names[i][:], uint64(from+i)*0x9e3779b97f4a7c15+1)
 		names[i][31] = byte(from + i)
@@ -68,7 +68,7 @@ func blockNames(from, n int) []paging.BlockName {
 }
 
 // fillPage writes the content that a page of this block and part must have.
-func fillPage(dst []byte, name paging.BlockName, part int) {
+func fillPage(dst []byte, name paging.BlockHash, part int) {
 	seed := binary.LittleEndian.Uint64(name[:]) + uint64(part)*7919
 	for i := range dst {
 		if i%8 == 0 {
@@ -78,13 +78,13 @@ func fillPage(dst []byte, name paging.BlockName, part int) {
 	}
 }
 
-func wantPage(n int, name paging.BlockName, part int) []byte {
+func wantPage(n int, name paging.BlockHash, part int) []byte {
 	b := make([]byte, n)
 	fillPage(b, name, part)
 	return b
 }
 
-func write(t testing.TB, c *client.Client, ns paging.NamespaceID, names []paging.BlockName) []client.Outcome {
+func write(t testing.TB, c *client.Client, ns paging.NamespaceID, names []paging.BlockHash) []client.Outcome {
 	t.Helper()
 	outcomes, err := c.WriteBlocks(t.Context(), client.ReserveRequest{Namespace: ns, Names: names}, client.CommitOptions{},
 		func(row, part int, dst []byte) error {
@@ -98,7 +98,7 @@ func write(t testing.TB, c *client.Client, ns paging.NamespaceID, names []paging
 }
 
 // checkLease compares every page of a lease in place and releases it.
-func checkLease(t testing.TB, l *client.Lease, names []paging.BlockName, parts int) {
+func checkLease(t testing.TB, l *client.Lease, names []paging.BlockHash, parts int) {
 	t.Helper()
 	for row := range l.Rows {
 		for part := range parts {
@@ -126,7 +126,7 @@ func TestWriteAndReadInPlace(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	names := blockNames(0, 64)
+	names := blockHashes(0, 64)
 	for i, o := range write(t, c, ns, names) {
 		if o != client.OutcomeCommitted {
 			t.Errorf("block %d: %v", i, o)
@@ -144,8 +144,8 @@ func TestWriteAndReadInPlace(t *testing.T) {
 		t.Errorf("metrics while leased: %+v", m)
 	}
 	checkLease(t, l, names, 2)
-	if m := n.Metrics(); m.Leases != 0 || m.LeasedBytes != 0 || m.Attempts != 0 {
-		t.Errorf("metrics after release: leases %d, bytes %d, attempts %d", m.Leases, m.LeasedBytes, m.Attempts)
+	if m := n.Metrics(); m.Leases != 0 || m.LeasedBytes != 0 || m.Reservations != 0 {
+		t.Errorf("metrics after release: leases %d, bytes %d, reservations %d", m.Leases, m.LeasedBytes, m.Reservations)
 	}
 	if _, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: paging.NamespaceID{1}, Names: names}); !errors.Is(err, paging.ErrUnknownNamespace) {
 		t.Errorf("fetch from an unknown namespace: %v", err)

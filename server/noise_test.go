@@ -124,7 +124,7 @@ func TestRandomBytesIntoEveryListener(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	names := blockNames(0, 20)
+	names := blockHashes(0, 20)
 	write(t, c, ns, names)
 	eventually(t, "the other node sees them", func() bool { return prefix(t, far, ns, names, 2) == len(names) })
 	var record struct{ Cluster string }
@@ -142,7 +142,7 @@ func TestRandomBytesIntoEveryListener(t *testing.T) {
 			fmt.Fprintln(&out, x.Name, x.Node, x.State, x.Incarnation, x.Seen, x.PeerAddress, x.Claims)
 		}
 		m := n.Metrics()
-		fmt.Fprintln(&out, m.Attachments, m.Leases, m.Attempts, m.Hierarchy.Namespaces, m.Cluster.NodesSeen)
+		fmt.Fprintln(&out, m.Attachments, m.Leases, m.Reservations, m.Hierarchy.Namespaces, m.Cluster.NodesSeen)
 		return out.String()
 	}
 	var before string
@@ -156,7 +156,7 @@ func TestRandomBytesIntoEveryListener(t *testing.T) {
 	label := "\xf4" + string(rune(len(record.Cluster))) + record.Cluster
 	rpc := func() uint64 { return n.Metrics().RPC.RefusedPeers }
 	http := func() uint64 { return n.Metrics().HTTPRefused }
-	tethers := func() uint64 { return n.Metrics().TethersRefused }
+	tethers := func() uint64 { return n.Metrics().FDConnsRefused }
 	gossip := func() uint64 { return uint64(n.Metrics().Cluster.GossipRefused) }
 	peers := func() (sum uint64) {
 		for _, x := range n.Metrics().Cluster.Port.Refused {
@@ -218,10 +218,10 @@ func TestRandomBytesIntoEveryListener(t *testing.T) {
 	t.Logf("the cluster was\n%s\nand is\n%s", before, state())
 	eventually(t, "the cluster is as before", func() bool { return state() == before }) // a busy node may be out of sight for a moment
 	e := n.raw(t, "", &kvtierv1.Hello{})
-	if o := e.put(e.register(4096, 1), blockNames(0, 1)); !bytes.Equal(o, []byte{committed}) {
+	if o := e.put(e.register(4096, 1), blockHashes(0, 1)); !bytes.Equal(o, []byte{committed}) {
 		t.Errorf("after the noise: %v", o)
 	}
-	more := blockNames(100, 10)
+	more := blockHashes(100, 10)
 	write(t, c, ns, more)
 	eventually(t, "the other node sees what came later", func() bool { return prefix(t, far, ns, more, 2) == len(more) })
 }

@@ -27,13 +27,13 @@ func twoTiers(t testing.TB) server.Config {
 const diskPage = 64 << 10
 
 // manyBlocks writes more than RAM holds and waits until all is on disk.
-func manyBlocks(t testing.TB, n testNode, c *client.Client, blocks int) (paging.NamespaceID, []paging.BlockName) {
+func manyBlocks(t testing.TB, n testNode, c *client.Client, blocks int) (paging.NamespaceID, []paging.BlockHash) {
 	t.Helper()
 	ns, err := c.RegisterNamespace(t.Context(), testNamespace(diskPage, 1))
 	if err != nil {
 		t.Fatal(err)
 	}
-	names := blockNames(0, blocks)
+	names := blockHashes(0, blocks)
 	for i, o := range write(t, c, ns, names) {
 		if o != client.OutcomeCommitted {
 			t.Fatalf("block %d: %v", i, o)
@@ -98,8 +98,8 @@ func TestFetchFromDiskOnTheStream(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if l.Usable == 0 || l.Usable == len(names) || l.Shortfalls[0].Reason != client.ReasonTimeout {
-		t.Errorf("without time: %d usable, %v", l.Usable, l.Shortfalls)
+	if l.Usable == 0 || l.Usable == len(names) || l.Misses[0].Reason != client.ReasonTimeout {
+		t.Errorf("without time: %d usable, %v", l.Usable, l.Misses)
 	}
 	for _, tier := range l.Tiers {
 		if tier == client.TierNVMe {
@@ -131,7 +131,7 @@ func TestDurableCommit(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	names := blockNames(0, 5)
+	names := blockHashes(0, 5)
 	outcomes, err := c.WriteBlocks(t.Context(), client.ReserveRequest{Namespace: ns, Names: names}, client.CommitOptions{Durable: true},
 		func(row, part int, dst []byte) error { fillPage(dst, names[row], part); return nil })
 	if err != nil {
@@ -163,7 +163,7 @@ func TestDurableWriteOfWhatIsStored(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		names := blockNames(100*i, 5)
+		names := blockHashes(100*i, 5)
 		write := func(durable bool, want client.Outcome) {
 			t.Helper()
 			out, err := c.WriteBlocks(t.Context(), client.ReserveRequest{Namespace: ns, Names: names, Timeout: 10 * time.Second}, client.CommitOptions{Durable: durable},
@@ -183,13 +183,13 @@ func TestDurableWriteOfWhatIsStored(t *testing.T) {
 
 // makeRoom drops the blocks that are in RAM: a prefetch takes no room from what
 // was used just now.
-func makeRoom(t testing.TB, c *client.Client, ns paging.NamespaceID, names []paging.BlockName) {
+func makeRoom(t testing.TB, c *client.Client, ns paging.NamespaceID, names []paging.BlockHash) {
 	t.Helper()
 	p, err := c.Lookup(t.Context(), ns, names, 0)
 	if err != nil {
 		t.Fatal(err)
 	}
-	var resident []paging.BlockName
+	var resident []paging.BlockHash
 	for i, tier := range p.Tiers {
 		if tier == client.TierRAM {
 			resident = append(resident, names[i])
@@ -236,7 +236,7 @@ func TestPrefetchEnds(t *testing.T) {
 	makeRoom(t, c, ns, names)
 	e := n.raw(t, "", &kvtierv1.Hello{})
 	begin := func() uint64 {
-		res, err := e.pages.Prefetch(e.ctx, &kvtierv1.PrefetchRequest{Attachment: e.id, NamespaceId: ns[:], BlockNames: packNames(names[:10])})
+		res, err := e.pages.Prefetch(e.ctx, &kvtierv1.PrefetchRequest{Attachment: e.id, NamespaceId: ns[:], BlockHashes: packNames(names[:10])})
 		if err != nil || res.GetTicket() == 0 {
 			t.Fatal(res, err)
 		}
@@ -264,7 +264,7 @@ func TestRetentionVerbs(t *testing.T) {
 	n := startNode(t, twoTiers(t))
 	c := n.client(t, client.Config{})
 	ns, names := manyBlocks(t, n, c, 20)
-	absent := blockNames(9000, 1)
+	absent := blockHashes(9000, 1)
 	check := func(what string, got []client.ItemOutcome, err error, want ...client.ItemOutcome) {
 		t.Helper()
 		if err != nil || len(got) != len(want) {
@@ -276,7 +276,7 @@ func TestRetentionVerbs(t *testing.T) {
 			}
 		}
 	}
-	two := []paging.BlockName{names[0], absent[0]}
+	two := []paging.BlockHash{names[0], absent[0]}
 	got, err := c.Retain(t.Context(), ns, two, client.Retention{Priority: 80, TTL: time.Minute})
 	check("retain", got, err, client.ItemAccepted, client.ItemMissing)
 	got, err = c.Pin(t.Context(), ns, two, time.Minute)
@@ -326,7 +326,7 @@ func TestFetchIntoFullRAM(t *testing.T) {
 	}
 	start := time.Now()
 	l, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Names: names[395:], Mode: client.ModeSet, Timeout: 10 * time.Second})
-	if err != nil || l.Usable != 0 || l.Shortfalls[0].Reason != client.ReasonNoSpace {
+	if err != nil || l.Usable != 0 || l.Misses[0].Reason != client.ReasonNoSpace {
 		t.Errorf("fetch into full RAM: %+v, %v", l, err)
 	}
 	if d := time.Since(start); d > slack*time.Second {
@@ -351,7 +351,7 @@ func TestSaltsAndLayoutsAreApart(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	names := blockNames(0, 40)
+	names := blockHashes(0, 40)
 	write(t, c, ns, names)
 	otherSalt, otherLayout := salted, salted
 	otherSalt.Salt = []byte("s2")

@@ -13,7 +13,7 @@ const hotBlocks = 16
 
 // onlyOnDevice starts two nodes, of which the first has some blocks on its device and
 // nowhere else: an engine kept a lease on them while others passed through RAM and disk.
-func onlyOnDevice(t *testing.T) (nodes [2]testNode, clients [2]*client.Client, ns paging.NamespaceID, hot []paging.BlockName) {
+func onlyOnDevice(t *testing.T) (nodes [2]testNode, clients [2]*client.Client, ns paging.NamespaceID, hot []paging.BlockHash) {
 	t.Helper()
 	cfg := clusterConfig(t, "")
 	cfg.Name, cfg.HBMBytes, cfg.NVMeBytes = "first", 16<<20, 32<<20
@@ -29,7 +29,7 @@ func onlyOnDevice(t *testing.T) (nodes [2]testNode, clients [2]*client.Client, n
 		}
 	}
 	c, admin := clients[0], nodes[0].asker(t)
-	hot = blockNames(0, hotBlocks)
+	hot = blockHashes(0, hotBlocks)
 	write(t, c, ns, hot)
 	lease, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Names: hot, Wanted: client.TierHBM, Timeout: 10 * time.Second})
 	if err != nil || lease.Usable != hotBlocks {
@@ -37,10 +37,10 @@ func onlyOnDevice(t *testing.T) (nodes [2]testNode, clients [2]*client.Client, n
 	}
 	from := 1000
 	eventually(t, "RAM and disk are full of others", func() bool {
-		others := blockNames(from, 500)
+		others := blockHashes(from, 500)
 		from += len(others)
 		write(t, c, ns, others)
-		return !slices.ContainsFunc(hot, func(name paging.BlockName) bool {
+		return !slices.ContainsFunc(hot, func(name paging.BlockHash) bool {
 			b, _, err := admin.Block(t.Context(), name.String(), false)
 			if err != nil {
 				t.Fatal(err)
@@ -49,7 +49,7 @@ func onlyOnDevice(t *testing.T) (nodes [2]testNode, clients [2]*client.Client, n
 		})
 	})
 	for ; from > 1000; from -= 500 { // there is room again
-		if _, err := c.Drop(t.Context(), ns, blockNames(from-500, 500)); err != nil {
+		if _, err := c.Drop(t.Context(), ns, blockHashes(from-500, 500)); err != nil {
 			t.Fatal(err)
 		}
 	}

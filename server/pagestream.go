@@ -88,13 +88,13 @@ type writing struct {
 	charged  int64    // bytes taken from the RAM budget for the tenant
 	memory   [][]byte // by part; nil: not written, or not allocated yet
 
-	block   int // the one being received; -1: none
-	attempt *tier.Attempt
-	want    paging.PartSet // of the block: set aside
-	have    paging.PartSet // received and right
-	corrupt bool
-	part    int    // the page being received
-	page    []byte // its memory
+	block       int // the one being received; -1: none
+	reservation *tier.Reservation
+	want        paging.PartSet // of the block: set aside
+	have        paging.PartSet // received and right
+	corrupt     bool
+	part        int    // the page being received
+	page        []byte // its memory
 }
 
 // Write implements rpc.Pages.
@@ -113,7 +113,7 @@ func (n *node) Write(ctx context.Context, c rpc.Caller, r *rpc.WriteRequest) (rp
 	if pages := len(r.Names) * w.request.Parts.Len(); pages > paging.MaxCallPages {
 		return nil, fmt.Errorf("%d blocks of %d parts are %d pages, at most %d in a call: %w", len(r.Names), w.request.Parts.Len(), pages, paging.MaxCallPages, paging.ErrInvalid)
 	}
-	w.request.Names = append([]paging.BlockName(nil), r.Names...)
+	w.request.Names = append([]paging.BlockHash(nil), r.Names...)
 	w.deadline, _ = ctx.Deadline()
 	for i := range layout.Parts {
 		if w.request.Parts.Has(i) {
@@ -179,26 +179,26 @@ func (w *writing) begin(ctx context.Context, block int) error {
 	}
 	w.outcomes[block] = byte(outcomes[0])
 	if ta != nil {
-		w.attempt, w.want = ta, ta.Parts(0)
+		w.reservation, w.want = ta, ta.Parts(0)
 	}
 	return nil
 }
 
 // finish commits the block that was received, if it is whole and right.
 func (w *writing) finish(ctx context.Context) error {
-	attempt, block := w.attempt, w.block
+	reservation, block := w.reservation, w.block
 	whole := w.have == w.want && !w.corrupt
 	corrupt := w.corrupt
-	w.attempt, w.want, w.have, w.corrupt = nil, 0, 0, false
+	w.reservation, w.want, w.have, w.corrupt = nil, 0, 0, false
 	switch {
-	case attempt == nil:
+	case reservation == nil:
 		return nil
 	case corrupt:
-		attempt.Abort()
+		reservation.Abort()
 		w.outcomes[block] = outcomeCorrupt
 		return nil
 	case !whole:
-		attempt.Abort()
+		reservation.Abort()
 		w.outcomes[block] = byte(tier.NotReached)
 		return nil
 	}
@@ -207,8 +207,8 @@ func (w *writing) finish(ctx context.Context) error {
 		src = append(src, w.memory[bits.TrailingZeros64(uint64(s))])
 	}
 	opt := commitOptions(w.request.Durable, w.request.Retention)
-	got, err := attempt.Commit(ctx, []tier.CommitRow{{Row: 0, Src: src}}, opt)
-	attempt.Abort() // a committed row stays
+	got, err := reservation.Commit(ctx, []tier.CommitRow{{Row: 0, Src: src}}, opt)
+	reservation.Abort() // a committed row stays
 	if err != nil {
 		return err
 	}
@@ -223,8 +223,8 @@ const outcomeCorrupt = 12
 func (w *writing) Close(ctx context.Context) ([]byte, error) {
 	defer w.node.giveBack(w.tenant, w.charged)
 	if err := ctx.Err(); err != nil {
-		if w.attempt != nil {
-			w.attempt.Abort()
+		if w.reservation != nil {
+			w.reservation.Abort()
 		}
 		return nil, err
 	}

@@ -28,7 +28,7 @@ func TestDrainByAnOperator(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	names := blockNames(0, 200)
+	names := blockHashes(0, 200)
 	write(t, far, ns, names)
 	s, err := far.OpenSession(t.Context(), client.SessionOptions{Name: "s", Namespace: ns})
 	if err != nil {

@@ -19,10 +19,10 @@ type HBM interface {
 	tier.Device
 	// Pool describes what engines map.
 	Pool() tier.Pool
-	// Extents and Tethered are as for RAM. An extent comes as two descriptors: the
+	// Extents and HasFDConn are as for RAM. An extent comes as two descriptors: the
 	// table of its generations, then its memory.
 	Extents(tenant string) []shm.Extent
-	Tethered(tenant string, change int)
+	HasFDConn(tenant string, change int)
 	// NewWorking makes memory that an engine writes, inside the budget:
 	// paging.ErrNoSpace at once.
 	NewWorking(bytes int64) (tier.Shared, error)
@@ -49,11 +49,11 @@ func (n *node) extentsOf(a *attachment) []shm.Extent {
 	return all
 }
 
-// countTether tells the arenas whose memory this attachment may map.
-func (a *attachment) countTether(change int) {
-	a.node.ram.Tethered(a.caller.Tenant, change)
+// countFDConn tells the arenas whose memory this attachment may map.
+func (a *attachment) countFDConn(change int) {
+	a.node.ram.HasFDConn(a.caller.Tenant, change)
 	if a.pool {
-		a.node.hbm.Tethered(a.caller.Tenant, change)
+		a.node.hbm.HasFDConn(a.caller.Tenant, change)
 	}
 }
 
@@ -65,8 +65,8 @@ const fencesAgain = 10 * time.Millisecond
 // pages any more: until the fences of its leases are reached and the engine has said
 // that it has done with the pool, if it had that, or its process has gone. One that is
 // killed closes its socket while its device may still run.
-func (a *attachment) awaitDevice(t *shm.Tether) error {
-	a.end(errTetherClosed)
+func (a *attachment) awaitDevice(t *shm.FDConn) error {
+	a.end(errFDConnClosed)
 	for {
 		ctx, cancel := a.life, context.CancelFunc(func() {})
 		if !a.pool || t.Finished() {

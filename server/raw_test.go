@@ -25,7 +25,7 @@ type rawEngine struct {
 	pages  kvtierv1.PagesServiceClient
 	stream grpc.BidiStreamingClient[kvtierv1.AttachRequest, kvtierv1.AttachResponse]
 	id     []byte
-	tether *shm.Tether
+	tether *shm.FDConn
 	mapped map[paging.ExtentID]*shm.Memory
 }
 
@@ -149,7 +149,7 @@ func wireLayout(pageBytes uint64, parts int) *kvtierv1.Layout {
 	return out
 }
 
-func packNames(names []paging.BlockName) []byte {
+func packNames(names []paging.BlockHash) []byte {
 	var b []byte
 	for _, n := range names {
 		b = append(b, n[:]...)
@@ -157,10 +157,10 @@ func packNames(names []paging.BlockName) []byte {
 	return b
 }
 
-func (e *rawEngine) reserve(ns []byte, names []paging.BlockName, ttl time.Duration) *kvtierv1.ReserveResponse {
+func (e *rawEngine) reserve(ns []byte, names []paging.BlockHash, ttl time.Duration) *kvtierv1.ReserveResponse {
 	e.t.Helper()
 	res, err := e.pages.Reserve(e.ctx, &kvtierv1.ReserveRequest{
-		Attachment: e.id, NamespaceId: ns, BlockNames: packNames(names), Ttl: durationpb.New(ttl), Timeout: durationpb.New(10 * time.Millisecond),
+		Attachment: e.id, NamespaceId: ns, BlockHashes: packNames(names), Ttl: durationpb.New(ttl), Timeout: durationpb.New(10 * time.Millisecond),
 	})
 	if err != nil {
 		e.t.Fatal(err)
@@ -168,9 +168,9 @@ func (e *rawEngine) reserve(ns []byte, names []paging.BlockName, ttl time.Durati
 	return res
 }
 
-func (e *rawEngine) commit(attempt []byte) []byte {
+func (e *rawEngine) commit(reservation []byte) []byte {
 	e.t.Helper()
-	res, err := e.pages.Commit(e.ctx, &kvtierv1.CommitRequest{Attachment: e.id, Attempt: attempt})
+	res, err := e.pages.Commit(e.ctx, &kvtierv1.CommitRequest{Attachment: e.id, Reservation: reservation})
 	if err != nil {
 		e.t.Fatal(err)
 	}
@@ -178,10 +178,10 @@ func (e *rawEngine) commit(attempt []byte) []byte {
 }
 
 // put writes blocks of one part and returns their outcomes.
-func (e *rawEngine) put(ns []byte, names []paging.BlockName) []byte {
+func (e *rawEngine) put(ns []byte, names []paging.BlockHash) []byte {
 	e.t.Helper()
 	r := e.reserve(ns, names, time.Minute)
-	if len(r.GetAttempt()) == 0 {
+	if len(r.GetReservation()) == 0 {
 		return r.GetOutcomes()
 	}
 	row := 0
@@ -192,12 +192,12 @@ func (e *rawEngine) put(ns []byte, names []paging.BlockName) []byte {
 			row++
 		}
 	}
-	return e.commit(r.GetAttempt())
+	return e.commit(r.GetReservation())
 }
 
-func (e *rawEngine) fetch(ns []byte, names []paging.BlockName, ttl time.Duration) *kvtierv1.FetchResponse {
+func (e *rawEngine) fetch(ns []byte, names []paging.BlockHash, ttl time.Duration) *kvtierv1.FetchResponse {
 	e.t.Helper()
-	res, err := e.pages.Fetch(e.ctx, &kvtierv1.FetchRequest{Attachment: e.id, NamespaceId: ns, BlockNames: packNames(names), LeaseTtl: durationpb.New(ttl)})
+	res, err := e.pages.Fetch(e.ctx, &kvtierv1.FetchRequest{Attachment: e.id, NamespaceId: ns, BlockHashes: packNames(names), LeaseTtl: durationpb.New(ttl)})
 	if err != nil {
 		e.t.Fatal(err)
 	}

@@ -16,12 +16,12 @@ import (
 type trio struct {
 	nodes [3]testNode
 	ns    paging.NamespaceID
-	names []paging.BlockName // 10 of each node
+	names []paging.BlockHash // 10 of each node
 }
 
 func startTrio(t *testing.T) *trio {
 	t.Helper()
-	w := &trio{names: blockNames(0, 30)}
+	w := &trio{names: blockHashes(0, 30)}
 	join := ""
 	for i := range w.nodes {
 		w.nodes[i] = startNode(t, clusterConfig(t, join))

@@ -28,7 +28,7 @@ func runRegion(socket string) error {
 		return err
 	}
 	defer c.Close()
-	if _, err := hold(ctx, c, blockNames(0, decodedBlocks)); err != nil {
+	if _, err := hold(ctx, c, blockHashes(0, decodedBlocks)); err != nil {
 		return err
 	}
 	ns, err := c.RegisterNamespace(ctx, decodedNamespace())
@@ -50,7 +50,7 @@ func runRegion(socket string) error {
 	if err != nil {
 		return err
 	}
-	got, err := c.FetchInto(ctx, client.FetchIntoRequest{Namespace: ns, Names: blockNames(0, 1), Region: region, Blocks: []int{3}, Timeout: 20 * time.Second})
+	got, err := c.FetchInto(ctx, client.FetchIntoRequest{Namespace: ns, Names: blockHashes(0, 1), Region: region, Blocks: []int{3}, Timeout: 20 * time.Second})
 	if err != nil || got.Usable != 1 {
 		return fmt.Errorf("fetched into the region: %+v: %w", got, err)
 	}
@@ -67,7 +67,7 @@ func TestDeviceMemoryOfAKilledEngine(t *testing.T) {
 	n := startNode(t, cfg)
 	c := n.client(t, client.Config{DevicePool: true})
 	ns, err := c.RegisterNamespace(t.Context(), decodedNamespace())
-	if err := errors.Join(err, writeKV(t.Context(), c, ns, blockNames(0, decodedBlocks))); err != nil {
+	if err := errors.Join(err, writeKV(t.Context(), c, ns, blockHashes(0, decodedBlocks))); err != nil {
 		t.Fatal(err)
 	}
 	eventually(t, "the pool has grown", func() bool { return !n.Metrics().HBM.Growing })
@@ -86,6 +86,6 @@ func TestDeviceMemoryOfAKilledEngine(t *testing.T) {
 	engine.signal(t, syscall.SIGKILL)
 	eventually(t, "everything is back", func() bool {
 		m := n.Metrics()
-		return m.Leases == 0 && m.Attachments == 1 && m.OrphanTethers == 0 && m.HBM.HeldBytes == before && !mapped()
+		return m.Leases == 0 && m.Attachments == 1 && m.OrphanedClients == 0 && m.HBM.HeldBytes == before && !mapped()
 	})
 }

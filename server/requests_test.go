@@ -21,12 +21,12 @@ func TestWrongRequests(t *testing.T) {
 	n := startNode(t, servertest.Config(t))
 	e := n.raw(t, "", &kvtierv1.Hello{})
 	ns := e.register(4096, 2)
-	names := packNames(blockNames(0, 3))
+	names := packNames(blockHashes(0, 3))
 	tooMany := make([]byte, 65537*32)
 	twice := append(append([]byte(nil), names...), names[:32]...)
 	other := append([]byte(nil), ns...)
 	other[0] ^= 1
-	half := packNames(blockNames(0, 40000))
+	half := packNames(blockHashes(0, 40000))
 
 	fetch := func(m *kvtierv1.FetchRequest) func(context.Context) error {
 		m.Attachment = e.id
@@ -42,27 +42,27 @@ func TestWrongRequests(t *testing.T) {
 		want error
 		text string
 	}{
-		{"unknown namespace", fetch(&kvtierv1.FetchRequest{NamespaceId: other, BlockNames: names}), paging.ErrUnknownNamespace, "register"},
-		{"short namespace", fetch(&kvtierv1.FetchRequest{NamespaceId: ns[:31], BlockNames: names}), paging.ErrInvalid, "namespace_id"},
-		{"wrong part", fetch(&kvtierv1.FetchRequest{NamespaceId: ns, BlockNames: names, Parts: 4}), paging.ErrInvalid, "2 parts"},
+		{"unknown namespace", fetch(&kvtierv1.FetchRequest{NamespaceId: other, BlockHashes: names}), paging.ErrUnknownNamespace, "register"},
+		{"short namespace", fetch(&kvtierv1.FetchRequest{NamespaceId: ns[:31], BlockHashes: names}), paging.ErrInvalid, "namespace_id"},
+		{"wrong part", fetch(&kvtierv1.FetchRequest{NamespaceId: ns, BlockHashes: names, Parts: 4}), paging.ErrInvalid, "2 parts"},
 		{"no block", fetch(&kvtierv1.FetchRequest{NamespaceId: ns}), paging.ErrInvalid, "at least one"},
-		{"65,537 blocks", fetch(&kvtierv1.FetchRequest{NamespaceId: ns, BlockNames: tooMany}), paging.ErrInvalid, "65536"},
-		{"80,000 pages", fetch(&kvtierv1.FetchRequest{NamespaceId: ns, BlockNames: half}), paging.ErrInvalid, "65536"},
-		{"duplicate", fetch(&kvtierv1.FetchRequest{NamespaceId: ns, BlockNames: twice}), paging.ErrInvalid, "block 3 repeats block 0"},
-		{"unknown lease", fetch(&kvtierv1.FetchRequest{NamespaceId: ns, BlockNames: names, PrefixLease: 12}), paging.ErrNotFound, "prefix_lease"},
-		{"no group", fetch(&kvtierv1.FetchRequest{NamespaceId: ns, BlockNames: names, ForGroup: true}), paging.ErrInvalid, "group"},
-		{"nvme slots", fetch(&kvtierv1.FetchRequest{NamespaceId: ns, BlockNames: names, WantedTier: kvtierv1.Tier_TIER_NVME}), paging.ErrInvalid, "wanted_tier"},
-		{"negative time", fetch(&kvtierv1.FetchRequest{NamespaceId: ns, BlockNames: names, Timeout: durationpb.New(-time.Second)}), paging.ErrInvalid, "timeout"},
-		{"reserve, wrong part", reserve(&kvtierv1.ReserveRequest{NamespaceId: ns, BlockNames: names, Parts: 8}), paging.ErrInvalid, "2 parts"},
-		{"reserve, long ttl", reserve(&kvtierv1.ReserveRequest{NamespaceId: ns, BlockNames: names, Ttl: durationpb.New(time.Hour)}), paging.ErrInvalid, "10m"},
+		{"65,537 blocks", fetch(&kvtierv1.FetchRequest{NamespaceId: ns, BlockHashes: tooMany}), paging.ErrInvalid, "65536"},
+		{"80,000 pages", fetch(&kvtierv1.FetchRequest{NamespaceId: ns, BlockHashes: half}), paging.ErrInvalid, "65536"},
+		{"duplicate", fetch(&kvtierv1.FetchRequest{NamespaceId: ns, BlockHashes: twice}), paging.ErrInvalid, "block 3 repeats block 0"},
+		{"unknown lease", fetch(&kvtierv1.FetchRequest{NamespaceId: ns, BlockHashes: names, PrefixLease: 12}), paging.ErrNotFound, "prefix_lease"},
+		{"no group", fetch(&kvtierv1.FetchRequest{NamespaceId: ns, BlockHashes: names, ForGroup: true}), paging.ErrInvalid, "group"},
+		{"nvme slots", fetch(&kvtierv1.FetchRequest{NamespaceId: ns, BlockHashes: names, WantedTier: kvtierv1.Tier_TIER_NVME}), paging.ErrInvalid, "wanted_tier"},
+		{"negative time", fetch(&kvtierv1.FetchRequest{NamespaceId: ns, BlockHashes: names, Timeout: durationpb.New(-time.Second)}), paging.ErrInvalid, "timeout"},
+		{"reserve, wrong part", reserve(&kvtierv1.ReserveRequest{NamespaceId: ns, BlockHashes: names, Parts: 8}), paging.ErrInvalid, "2 parts"},
+		{"reserve, long ttl", reserve(&kvtierv1.ReserveRequest{NamespaceId: ns, BlockHashes: names, Ttl: durationpb.New(time.Hour)}), paging.ErrInvalid, "10m"},
 		{"other attachment", func(ctx context.Context) error {
-			_, err := e.pages.Fetch(ctx, &kvtierv1.FetchRequest{Attachment: make([]byte, 16), NamespaceId: ns, BlockNames: names})
+			_, err := e.pages.Fetch(ctx, &kvtierv1.FetchRequest{Attachment: make([]byte, 16), NamespaceId: ns, BlockHashes: names})
 			return err
 		}, paging.ErrUnknownAttachment, "attachment"},
-		{"unknown attempt", func(ctx context.Context) error {
-			_, err := e.pages.Commit(ctx, &kvtierv1.CommitRequest{Attachment: e.id, Attempt: make([]byte, 16)})
+		{"unknown reservation", func(ctx context.Context) error {
+			_, err := e.pages.Commit(ctx, &kvtierv1.CommitRequest{Attachment: e.id, Reservation: make([]byte, 16)})
 			return err
-		}, paging.ErrNotFound, "attempt"},
+		}, paging.ErrNotFound, "reservation"},
 		{"long salt", func(ctx context.Context) error {
 			_, err := e.pages.RegisterNamespace(ctx, &kvtierv1.RegisterNamespaceRequest{Layout: wireLayout(4096, 1), Salt: make([]byte, 257)})
 			return err
@@ -80,7 +80,7 @@ func TestWrongRequests(t *testing.T) {
 			return err
 		}, paging.ErrInvalid, "layout"},
 		{"stream without deadline", func(ctx context.Context) error {
-			s, err := e.pages.ReadPages(ctx, &kvtierv1.ReadPagesRequest{NamespaceId: ns, BlockNames: names})
+			s, err := e.pages.ReadPages(ctx, &kvtierv1.ReadPagesRequest{NamespaceId: ns, BlockHashes: names})
 			if err == nil {
 				_, err = s.Recv()
 			}
@@ -92,8 +92,8 @@ func TestWrongRequests(t *testing.T) {
 			t.Errorf("%s: got %v, want %v naming %q", c.name, err, c.want, c.text)
 		}
 	}
-	if m := n.Metrics(); m.Leases+m.Attempts != 0 || m.Hierarchy.Holds+m.Hierarchy.Attempts != 0 {
-		t.Errorf("wrong requests left %d leases, %d attempts, %d holds", m.Leases, m.Attempts, m.Hierarchy.Holds)
+	if m := n.Metrics(); m.Leases+m.Reservations != 0 || m.Hierarchy.Holds+m.Hierarchy.Reservations != 0 {
+		t.Errorf("wrong requests left %d leases, %d reservations, %d holds", m.Leases, m.Reservations, m.Hierarchy.Holds)
 	}
 }
 
@@ -102,10 +102,10 @@ func TestExpiredDeadline(t *testing.T) {
 	n := startNode(t, servertest.Config(t))
 	e := n.raw(t, "", &kvtierv1.Hello{})
 	ns := e.register(4096, 1)
-	e.put(ns, blockNames(0, 1))
+	e.put(ns, blockHashes(0, 1))
 	ctx, cancel := context.WithTimeout(t.Context(), time.Nanosecond)
 	defer cancel()
-	_, err := e.pages.Fetch(ctx, &kvtierv1.FetchRequest{Attachment: e.id, NamespaceId: ns, BlockNames: packNames(blockNames(0, 1))})
+	_, err := e.pages.Fetch(ctx, &kvtierv1.FetchRequest{Attachment: e.id, NamespaceId: ns, BlockHashes: packNames(blockHashes(0, 1))})
 	if err := kvstatus.Err(err); !errors.Is(err, paging.ErrExpired) {
 		t.Errorf("got %v, want expired", err)
 	}

@@ -157,12 +157,12 @@ func (n *node) matches(ctx context.Context, c rpc.Caller, q *routerQuery, byHash
 
 // chains are the names that the blocks of a prompt may have in a namespace. vLLM mixes a
 // request's salt into them, by releases in two ways; other salts are those of namespaces.
-func (n *node) chains(ctx context.Context, id paging.NamespaceID, ns *paging.Namespace, q *routerQuery, byHash bool) (chains [][]paging.BlockName, err error) {
+func (n *node) chains(ctx context.Context, id paging.NamespaceID, ns *paging.Namespace, q *routerQuery, byHash bool) (chains [][]paging.BlockHash, err error) {
 	salted := q.Salt != "" && len(ns.Salt) == 0 && ns.Layout.HashAlgorithm != paging.HashSGLang
 	if string(ns.Salt) != q.Salt && !salted {
 		return nil, nil
 	}
-	add := func(names []paging.BlockName) {
+	add := func(names []paging.BlockHash) {
 		if names = names[:min(len(names), maxQueryNames)]; len(names) > 0 {
 			chains = append(chains, names)
 		}

@@ -21,7 +21,7 @@ const rowsFile = "kvtier-test-rows"
 
 // copyRows has the node copy pages into rows of a file and out of them, and goes on with
 // that after it returns.
-func copyRows(ctx context.Context, c *client.Client, ns paging.NamespaceID, names []paging.BlockName) error {
+func copyRows(ctx context.Context, c *client.Client, ns paging.NamespaceID, names []paging.BlockHash) error {
 	f, err := os.CreateTemp("/dev/shm", rowsFile)
 	if err != nil {
 		return err
@@ -43,7 +43,7 @@ func copyRows(ctx context.Context, c *client.Client, ns paging.NamespaceID, name
 		if err != nil || got.Usable != len(names) {
 			return fmt.Errorf("copied %+v: %w", got, err)
 		}
-		a, err := c.Reserve(ctx, client.ReserveRequest{Namespace: ns, Names: blockNames(os.Getpid()<<20+round*len(names), len(names)), Region: region, Blocks: blocks})
+		a, err := c.Reserve(ctx, client.ReserveRequest{Namespace: ns, Names: blockHashes(os.Getpid()<<20+round*len(names), len(names)), Region: region, Blocks: blocks})
 		if err != nil {
 			return err
 		}
@@ -83,7 +83,7 @@ func TestEngineKilledWhileRowsAreCopied(t *testing.T) {
 	n := startNode(t, servertest.Config(t))
 	e := n.raw(t, "", &kvtierv1.Hello{})
 	ns := e.register(childPage, 1)
-	e.put(ns, blockNames(0, 16))
+	e.put(ns, blockHashes(0, 16))
 	for range rounds(t, 5) {
 		c := n.child(t, "copying")
 		if rowsOpen(t) != 1 {
@@ -95,7 +95,7 @@ func TestEngineKilledWhileRowsAreCopied(t *testing.T) {
 		c.signal(t, syscall.SIGKILL)
 		eventually(t, "nothing is left", func() bool {
 			m := n.Metrics()
-			return m.Attachments == 1 && m.OrphanTethers == 0 && m.Attempts == 0 && m.Hierarchy.Attempts == 0 && m.Hierarchy.LeasedBytes == 0 && rowsOpen(t) == 0
+			return m.Attachments == 1 && m.OrphanedClients == 0 && m.Reservations == 0 && m.Hierarchy.Reservations == 0 && m.Hierarchy.LeasedBytes == 0 && rowsOpen(t) == 0
 		})
 		if d := time.Since(start); d > slack*2*time.Second {
 			t.Errorf("gone after %v", d)

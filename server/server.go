@@ -22,11 +22,11 @@ type RAM interface {
 	// MaxPageBytes is the longest page that it can hold.
 	MaxPageBytes() int64
 	// Extents lists the memory of a tenant. The descriptors stay valid while a
-	// process of the tenant is counted by Tethered.
+	// process of the tenant is counted by HasFDConn.
 	Extents(tenant string) []shm.Extent
-	// Tethered counts the processes that may have mapped a tenant's memory: it is
+	// HasFDConn counts the processes that may have mapped a tenant's memory: it is
 	// given to no other tenant meanwhile.
-	Tethered(tenant string, change int)
+	HasFDConn(tenant string, change int)
 	// SetAside takes bytes of the budget for memory that lies elsewhere:
 	// paging.ErrNoSpace at once. GiveBack returns them.
 	// RoomAside is how much it would give now.
@@ -296,7 +296,7 @@ func (s *Server) Serve(ctx context.Context) error {
 	if s.http != nil {
 		serve("http listener", s.http.serve)
 	}
-	n.workers.Go(func() { n.acceptTethers(s.handoff) }) //nolint:contextcheck // bounded by the life of the node
+	n.workers.Go(func() { n.acceptFDConns(s.handoff) }) //nolint:contextcheck // bounded by the life of the node
 	n.workers.Go(n.sweep)
 	s.rpc.SetServing(true)
 	n.log.Info("node serves", "node", shortID(n.identity.node), "incarnation", n.identity.incarnation, "socket", n.cfg.Socket)

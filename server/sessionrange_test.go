@@ -23,7 +23,7 @@ func TestSessionRangeOfAMillionTokens(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	names := blockNames(0, blocks)
+	names := blockHashes(0, blocks)
 	write(t, c, ns, names[:stored])
 	s, err := c.OpenSession(t.Context(), client.SessionOptions{Name: "long", Namespace: ns})
 	if err != nil {
@@ -103,11 +103,11 @@ func TestWrongSessionRanges(t *testing.T) {
 	e := n.raw(t, "", &kvtierv1.Hello{})
 	ns := e.register(4096, 1)
 	c := kvtierv1.NewSessionsServiceClient(e.conn)
-	names := packNames(blockNames(0, 10))
+	names := packNames(blockHashes(0, 10))
 	if _, err := c.OpenSession(e.ctx, &kvtierv1.OpenSessionRequest{Session: "s", NamespaceId: ns}); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := c.AppendSession(e.ctx, &kvtierv1.AppendSessionRequest{Session: "s", BlockNames: names}); err != nil {
+	if _, err := c.AppendSession(e.ctx, &kvtierv1.AppendSessionRequest{Session: "s", BlockHashes: names}); err != nil {
 		t.Fatal(err)
 	}
 	other := slices.Clone(ns)
@@ -119,7 +119,7 @@ func TestWrongSessionRanges(t *testing.T) {
 		request *kvtierv1.FetchRequest
 		want    error
 	}{
-		"names and a range":   {&kvtierv1.FetchRequest{NamespaceId: ns, BlockNames: names, SessionRange: of("s", 0, 0)}, paging.ErrInvalid},
+		"names and a range":   {&kvtierv1.FetchRequest{NamespaceId: ns, BlockHashes: names, SessionRange: of("s", 0, 0)}, paging.ErrInvalid},
 		"another namespace":   {&kvtierv1.FetchRequest{NamespaceId: other, SessionRange: of("s", 0, 0)}, paging.ErrInvalid},
 		"past its end":        {&kvtierv1.FetchRequest{NamespaceId: ns, SessionRange: of("s", 0, 11)}, paging.ErrInvalid},
 		"turned round":        {&kvtierv1.FetchRequest{NamespaceId: ns, SessionRange: of("s", 5, 4)}, paging.ErrInvalid},

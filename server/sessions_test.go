@@ -32,7 +32,7 @@ func TestSessionOfAnEngine(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	names := blockNames(0, 300)
+	names := blockHashes(0, 300)
 	write(t, engines["first"], ns, names[:200])
 	s, err := engines["first"].OpenSession(t.Context(), client.SessionOptions{Name: "s", Namespace: ns, Retention: &client.Retention{Priority: 50}})
 	if err != nil {
@@ -159,7 +159,7 @@ func withTimeout(r client.FetchRequest) client.FetchRequest {
 	return r
 }
 
-func appendAll(t *testing.T, s *client.Session, names []paging.BlockName) {
+func appendAll(t *testing.T, s *client.Session, names []paging.BlockHash) {
 	t.Helper()
 	if err := s.Append(0, names); err != nil {
 		t.Fatal(err)
@@ -232,14 +232,14 @@ func TestSessionFace(t *testing.T) {
 	if gone, known := seen["s"]; gone || !known || !seen["other"] {
 		t.Errorf("first events: %v, want s to be there and other to be gone", seen)
 	}
-	names := blockNames(0, 40)
-	r, err := c.AppendSession(t.Context(), &kvtierv1.AppendSessionRequest{Session: "s", BlockNames: packNames(names), Epoch: 1})
+	names := blockHashes(0, 40)
+	r, err := c.AppendSession(t.Context(), &kvtierv1.AppendSessionRequest{Session: "s", BlockHashes: packNames(names), Epoch: 1})
 	if err != nil || r.GetBlocks() != 40 || r.GetTokens() != 640 {
 		t.Fatalf("append: %v, %v", r, err)
 	}
 	e.sessionEvent("what was appended", func(ev *kvtierv1.SessionEvent) bool { return ev.GetBlocks() == 40 })
 	got, err := c.GetSession(t.Context(), &kvtierv1.GetSessionRequest{Session: "s", FromBlock: 10, ToBlock: 20, Usage: true, Placement: true})
-	if err != nil || string(got.GetBlockNames()) != string(packNames(names[10:20])) || got.GetSession().GetAbsentBlocks() != 40 {
+	if err != nil || string(got.GetBlockHashes()) != string(packNames(names[10:20])) || got.GetSession().GetAbsentBlocks() != 40 {
 		t.Errorf("get: %v, %v", got, err)
 	}
 	list, err := c.ListSessions(t.Context(), &kvtierv1.ListSessionsRequest{})

@@ -40,13 +40,13 @@ func TestSpareEngineKeepsItsNamespaces(t *testing.T) {
 			ids = append(ids, r.ID)
 		}
 		known := func(id paging.NamespaceID) error {
-			_, err := s.Node().Lookup(t.Context(), caller, &rpc.LookupRequest{Namespace: id, Names: blockNames(0, 1)})
+			_, err := s.Node().Lookup(t.Context(), caller, &rpc.LookupRequest{Namespace: id, Names: blockHashes(0, 1)})
 			return err
 		}
 		time.Sleep(75 * time.Hour)
 		s.Sweep()
 		var res rpc.ReserveResult
-		if err := att.Reserve(t.Context(), &rpc.ReserveRequest{Namespace: ids[0], Names: blockNames(0, 1), TTL: time.Minute}, &res); err != nil {
+		if err := att.Reserve(t.Context(), &rpc.ReserveRequest{Namespace: ids[0], Names: blockHashes(0, 1), TTL: time.Minute}, &res); err != nil {
 			t.Errorf("reserve after three days: %v", err)
 		}
 		if err := errors.Join(known(ids[1]), known(ids[server.MaxKept-1])); err != nil {

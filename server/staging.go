@@ -19,7 +19,7 @@ const pagesOfStaging = 4
 
 // staging is the memory that an engine writes pages into before they are
 // committed. Its slots are used again only after the client has ended the write
-// or the attachment is gone: a late write can never reach another attempt.
+// or the attachment is gone: a late write can never reach another reservation.
 //
 // Guarded by the attachment's mu.
 type staging struct {

@@ -41,7 +41,7 @@ func TestTracesReachTheCollector(t *testing.T) {
 	cfg.OTLPEndpoint = l.Addr().String()
 	n := startNode(t, cfg)
 	e := n.raw(t, "", &kvtierv1.Hello{})
-	e.put(e.register(4096, 1), blockNames(0, 1))
+	e.put(e.register(4096, 1), blockHashes(0, 1))
 	if err := n.Stop(); err != nil {
 		t.Fatal(err)
 	}
@@ -56,7 +56,7 @@ func TestNoCollector(t *testing.T) {
 	cfg.OTLPEndpoint = "127.0.0.1:1"
 	n := startNode(t, cfg)
 	e := n.raw(t, "", &kvtierv1.Hello{})
-	e.put(e.register(4096, 1), blockNames(0, 1))
+	e.put(e.register(4096, 1), blockHashes(0, 1))
 	start := time.Now()
 	if err := n.Stop(); err != nil {
 		t.Errorf("stop: %v", err)

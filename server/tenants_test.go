@@ -37,7 +37,7 @@ func twoTenants(t testing.TB) server.Config {
 }
 
 // Tenant B learns nothing of A: not A's namespace, not its blocks, not its
-// leases, attempts or tokens, and no byte of it in anything B can map.
+// leases, reservations or tokens, and no byte of it in anything B can map.
 func TestTenantsSeeNothingOfEachOther(t *testing.T) {
 	n := startNode(t, twoTenants(t))
 	a, b := n.raw(t, tokenA, &kvtierv1.Hello{}), n.raw(t, tokenB, &kvtierv1.Hello{})
@@ -45,16 +45,16 @@ func TestTenantsSeeNothingOfEachOther(t *testing.T) {
 	if bytes.Equal(nsA, nsB) {
 		t.Fatal("two tenants share a namespace")
 	}
-	names := blockNames(0, 64)
+	names := blockHashes(0, 64)
 	a.put(nsA, names)
 	lease := a.fetch(nsA, names, time.Minute)
-	attempt := a.reserve(nsA, blockNames(1000, 1), time.Minute)
-	b.put(nsB, blockNames(2000, 64))
+	reservation := a.reserve(nsA, blockHashes(1000, 1), time.Minute)
+	b.put(nsB, blockHashes(2000, 64))
 
 	// A's namespace and one that nobody has are the same to B.
 	random := bytes.Repeat([]byte{7}, 32)
 	say := func(ns []byte) string {
-		_, err := b.pages.Lookup(b.ctx, &kvtierv1.LookupRequest{NamespaceId: ns, BlockNames: packNames(names)})
+		_, err := b.pages.Lookup(b.ctx, &kvtierv1.LookupRequest{NamespaceId: ns, BlockHashes: packNames(names)})
 		if err := kvstatus.Err(err); !errors.Is(err, paging.ErrUnknownNamespace) {
 			t.Errorf("lookup: %v, want unknown namespace", err)
 		}
@@ -64,28 +64,28 @@ func TestTenantsSeeNothingOfEachOther(t *testing.T) {
 		t.Errorf("A's namespace: %q, nobody's: %q", own, other)
 	}
 	// The same names in B's own namespace are not there.
-	res, err := b.pages.Lookup(b.ctx, &kvtierv1.LookupRequest{NamespaceId: nsB, BlockNames: packNames(names)})
+	res, err := b.pages.Lookup(b.ctx, &kvtierv1.LookupRequest{NamespaceId: nsB, BlockHashes: packNames(names)})
 	if err != nil || res.GetUsableBlocks() != 0 || bytes.Contains(res.GetTiers(), []byte{2}) {
 		t.Errorf("A's names in B's namespace: %v, %v", res, err)
 	}
 	for what, ns := range map[string][]byte{"read": nsA, "drop": nsA} {
-		if _, err := b.pages.Drop(b.ctx, &kvtierv1.DropRequest{NamespaceId: ns, BlockNames: packNames(names)}); !errors.Is(kvstatus.Err(err), paging.ErrUnknownNamespace) {
+		if _, err := b.pages.Drop(b.ctx, &kvtierv1.DropRequest{NamespaceId: ns, BlockHashes: packNames(names)}); !errors.Is(kvstatus.Err(err), paging.ErrUnknownNamespace) {
 			t.Errorf("%s of A's blocks: %v", what, err)
 		}
 	}
-	// A's attachment, lease and attempt in B's hands.
-	if _, err := b.pages.Fetch(b.ctx, &kvtierv1.FetchRequest{Attachment: a.id, NamespaceId: nsA, BlockNames: packNames(names)}); !errors.Is(kvstatus.Err(err), paging.ErrUnknownAttachment) {
+	// A's attachment, lease and reservation in B's hands.
+	if _, err := b.pages.Fetch(b.ctx, &kvtierv1.FetchRequest{Attachment: a.id, NamespaceId: nsA, BlockHashes: packNames(names)}); !errors.Is(kvstatus.Err(err), paging.ErrUnknownAttachment) {
 		t.Errorf("fetch with A's attachment: %v", err)
 	}
 	b.release(lease.GetLeaseId())
 	if m := n.Metrics(); m.Leases != 1 {
 		t.Errorf("B released A's lease: %d held", m.Leases)
 	}
-	if _, err := b.pages.Commit(b.ctx, &kvtierv1.CommitRequest{Attachment: b.id, Attempt: attempt.GetAttempt()}); !errors.Is(kvstatus.Err(err), paging.ErrNotFound) {
-		t.Errorf("commit of A's attempt: %v", err)
+	if _, err := b.pages.Commit(b.ctx, &kvtierv1.CommitRequest{Attachment: b.id, Reservation: reservation.GetReservation()}); !errors.Is(kvstatus.Err(err), paging.ErrNotFound) {
+		t.Errorf("commit of A's reservation: %v", err)
 	}
 	scanFor(t, b, wantPage(4096, names[0], 0)[:64])
-	scanFor(t, a, wantPage(4096, blockNames(2000, 1)[0], 0)[:64])
+	scanFor(t, a, wantPage(4096, blockHashes(2000, 1)[0], 0)[:64])
 	if !bytes.Contains(allMapped(t, a), wantPage(4096, names[0], 0)[:64]) {
 		t.Error("A does not find its own bytes: the scan sees nothing")
 	}
@@ -94,7 +94,7 @@ func TestTenantsSeeNothingOfEachOther(t *testing.T) {
 // allMapped is all memory that an engine was given.
 func allMapped(t testing.TB, e *rawEngine) []byte {
 	t.Helper()
-	e.at(e.slots(e.fetch(e.register(4096, 1), blockNames(lastWritten(e), 1), time.Minute).GetSlots())[0])
+	e.at(e.slots(e.fetch(e.register(4096, 1), blockHashes(lastWritten(e), 1), time.Minute).GetSlots())[0])
 	var all []byte
 	for _, m := range e.mapped {
 		all = append(all, m.Bytes()...)
@@ -118,7 +118,7 @@ func scanFor(t testing.TB, e *rawEngine, secret []byte) {
 }
 
 // A tether in the hands of another user is refused; so is one for nobody.
-func TestTetherNeedsTheAttachment(t *testing.T) {
+func TestFDConnNeedsTheAttachment(t *testing.T) {
 	n := startNode(t, servertest.Config(t))
 	tether, err := shm.DialHandoff(t.Context(), n.Config.HandoffSocket)
 	if err != nil {
@@ -131,7 +131,7 @@ func TestTetherNeedsTheAttachment(t *testing.T) {
 	if _, err := tether.RecvExtents(t.Context()); !errors.Is(err, paging.ErrClosed) {
 		t.Errorf("a tether for no attachment: %v, want it closed", err)
 	}
-	eventually(t, "the refusal is counted", func() bool { return n.Metrics().TethersRefused == 1 })
+	eventually(t, "the refusal is counted", func() bool { return n.Metrics().FDConnsRefused == 1 })
 }
 
 func TestQuotaOfATenant(t *testing.T) {
@@ -140,7 +140,7 @@ func TestQuotaOfATenant(t *testing.T) {
 	nsA, nsB := a.register(256<<10, 1), b.register(256<<10, 1)
 	var outcome byte
 	for at := 0; at < 100 && outcome == 0; at++ {
-		names := blockNames(at, 1)
+		names := blockHashes(at, 1)
 		if o := a.put(nsA, names)[0]; o != committed {
 			outcome = o
 			break
@@ -150,7 +150,7 @@ func TestQuotaOfATenant(t *testing.T) {
 	if want := byte(kvtierv1.WriteOutcome_WRITE_OUTCOME_OVER_QUOTA); outcome != want {
 		t.Errorf("a tenant at its quota, all leased: outcome %d, want %d", outcome, want)
 	}
-	if o := b.put(nsB, blockNames(0, 1)); !bytes.Equal(o, []byte{committed}) {
+	if o := b.put(nsB, blockHashes(0, 1)); !bytes.Equal(o, []byte{committed}) {
 		t.Errorf("another tenant meanwhile: %v", o)
 	}
 }
@@ -191,13 +191,13 @@ func TestTenantCannotTakeAllAttachments(t *testing.T) {
 				t.Errorf("tenant A attaches for ever: %v, want %v", err, c.want)
 			}
 			b := n.raw(t, tokenB, &kvtierv1.Hello{})
-			b.put(b.register(4096, 1), blockNames(0, 4))
+			b.put(b.register(4096, 1), blockHashes(0, 4))
 		})
 	}
 }
 
 // Calls of a tenant that wait for fences which nobody signals leave places for those of
-// another; one that names no attempt does not wait at all.
+// another; one that names no reservation does not wait at all.
 func TestTenantCannotTakeAllCalls(t *testing.T) {
 	cfg := twoTenants(t)
 	cfg.MaxCallsInFlight = 12
@@ -206,23 +206,23 @@ func TestTenantCannotTakeAllCalls(t *testing.T) {
 	nsA, nsB := a.register(4096, 1), b.register(4096, 1)
 	never := &kvtierv1.Fence{Value: 1, Timeout: durationpb.New(time.Minute)}
 	began := time.Now()
-	_, err := a.pages.Commit(a.ctx, &kvtierv1.CommitRequest{Attachment: a.id, Attempt: make([]byte, 16), Wait: never})
+	_, err := a.pages.Commit(a.ctx, &kvtierv1.CommitRequest{Attachment: a.id, Reservation: make([]byte, 16), Wait: never})
 	if d := time.Since(began); !errors.Is(kvstatus.Err(err), paging.ErrNotFound) || d > 30*time.Second {
-		t.Errorf("commit of no attempt behind a fence: %v after %v", err, d)
+		t.Errorf("commit of no reservation behind a fence: %v after %v", err, d)
 	}
-	attempt := a.reserve(nsA, blockNames(0, 1), time.Minute).GetAttempt()
+	reservation := a.reserve(nsA, blockHashes(0, 1), time.Minute).GetReservation()
 	ctx, cancel := context.WithCancel(t.Context())
 	var calls sync.WaitGroup
 	defer calls.Wait()
 	defer cancel()
 	for range 2 * cfg.MaxCallsInFlight {
 		calls.Go(func() {
-			_, _ = a.pages.Commit(ctx, &kvtierv1.CommitRequest{Attachment: a.id, Attempt: attempt, Wait: never}) // cancelled, or refused
+			_, _ = a.pages.Commit(ctx, &kvtierv1.CommitRequest{Attachment: a.id, Reservation: reservation, Wait: never}) // cancelled, or refused
 		})
 	}
 	eventually(t, "tenant A has all the calls that it can have", func() bool { return n.Metrics().RPC.Refused > 0 })
 	for range 20 {
-		if _, err := b.pages.Lookup(b.ctx, &kvtierv1.LookupRequest{NamespaceId: nsB, BlockNames: packNames(blockNames(0, 4))}); err != nil {
+		if _, err := b.pages.Lookup(b.ctx, &kvtierv1.LookupRequest{NamespaceId: nsB, BlockHashes: packNames(blockHashes(0, 4))}); err != nil {
 			t.Fatalf("lookup of tenant B: %v", err)
 		}
 	}

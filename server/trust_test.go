@@ -143,7 +143,7 @@ func TestWhoIsLetInByCertificate(t *testing.T) {
 }
 
 func lookupNobody(t testing.TB, conn *grpc.ClientConn) error {
-	_, err := kvtierv1.NewPagesServiceClient(conn).Lookup(t.Context(), &kvtierv1.LookupRequest{NamespaceId: make([]byte, 32), BlockNames: make([]byte, 32)})
+	_, err := kvtierv1.NewPagesServiceClient(conn).Lookup(t.Context(), &kvtierv1.LookupRequest{NamespaceId: make([]byte, 32), BlockHashes: make([]byte, 32)})
 	return kvstatus.Err(err)
 }
 
@@ -239,7 +239,7 @@ func TestClusterByCertificate(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	names := blockNames(0, 10)
+	names := blockHashes(0, 10)
 	write(t, near, ns, names)
 	eventually(t, "the other node sees every block", func() bool { return prefix(t, far, ns, names, 2) == len(names) })
 
@@ -281,7 +281,7 @@ func TestClusterByCertificate(t *testing.T) {
 	// Certificates are renewed, and the nodes go on.
 	ca.node(first.Config.TLS, "one")
 	ca.node(second.Config.TLS, "two")
-	more := blockNames(100, 10)
+	more := blockHashes(100, 10)
 	write(t, near, ns, more)
 	eventually(t, "the other node sees what came later", func() bool { return prefix(t, far, ns, more, 2) == len(more) })
 }

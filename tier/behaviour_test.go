@@ -37,7 +37,7 @@ func inRAM(t *testing.T, test func(t *testing.T, k *kit)) {
 const ramPages = 63
 
 // toDisk stores a chain and leaves it on disk only.
-func (k *kit) toDisk(names []paging.BlockName) {
+func (k *kit) toDisk(names []paging.BlockHash) {
 	k.t.Helper()
 	if out := k.put(names, 0, 0, tier.CommitOptions{Durable: true}); !all(out, tier.Committed) {
 		k.t.Fatalf("store: %v", out)
@@ -53,7 +53,7 @@ func (k *kit) toDisk(names []paging.BlockName) {
 }
 
 // where tells whether all parts of a block are in RAM and on disk.
-func (k *kit) where(name paging.BlockName) (inRAM, onDisk bool) {
+func (k *kit) where(name paging.BlockHash) (inRAM, onDisk bool) {
 	ram, disk := k.Resident(paging.BlockID{Namespace: k.id, Name: name})
 	all := k.ns.Layout.AllParts()
 	return ram == all, disk == all
@@ -100,8 +100,8 @@ func TestFetchDeadline(t *testing.T) {
 		if d := time.Since(began); d != 2*time.Second || hold.Usable != 0 {
 			t.Errorf("usable %d after %v", hold.Usable, d)
 		}
-		if want := []tier.Shortfall{{Block: 0, Count: 20, Reason: tier.Timeout}}; !slices.Equal(hold.Short, want) {
-			t.Errorf("shortfalls %+v, want %+v", hold.Short, want)
+		if want := []tier.MissRange{{Block: 0, Count: 20, Reason: tier.Timeout}}; !slices.Equal(hold.Short, want) {
+			t.Errorf("misses %+v, want %+v", hold.Short, want)
 		}
 		hold.Release()
 		if got, want := k.Metrics().InFlightBytes, int64(8*pageBytes); got != want {
@@ -130,8 +130,8 @@ func TestExpiredFetchGrantsWhatIsResident(t *testing.T) {
 		ctx, cancel := context.WithCancel(t.Context())
 		cancel()
 		hold := k.fetch(ctx, tier.FetchRequest{Names: names})
-		if hold.Usable != 3 || len(hold.Short) != 1 || hold.Short[0] != (tier.Shortfall{Block: 3, Count: 3, Reason: tier.Cancelled}) {
-			t.Errorf("usable %d, shortfalls %+v", hold.Usable, hold.Short)
+		if hold.Usable != 3 || len(hold.Short) != 1 || hold.Short[0] != (tier.MissRange{Block: 3, Count: 3, Reason: tier.Cancelled}) {
+			t.Errorf("usable %d, misses %+v", hold.Usable, hold.Short)
 		}
 		hold.Release()
 	})
@@ -182,8 +182,8 @@ func TestPrefixLongerThanRAM(t *testing.T) {
 			if hold.Usable < ramPages-3 {
 				t.Errorf("usable %d of %d that fit RAM: %+v", hold.Usable, ramPages, hold.Short)
 			}
-			if want := (tier.Shortfall{Block: hold.Usable, Count: 100 - hold.Usable, Reason: tier.NoSpace}); hold.Short[0] != want {
-				t.Errorf("shortfalls %+v, want %+v", hold.Short, want)
+			if want := (tier.MissRange{Block: hold.Usable, Count: 100 - hold.Usable, Reason: tier.NoSpace}); hold.Short[0] != want {
+				t.Errorf("misses %+v, want %+v", hold.Short, want)
 			}
 			hold.Release()
 			if got := disk.Loads.Load() - before; got > int64(hold.Usable) {
@@ -219,7 +219,7 @@ func TestPrefixWaitsForOthersToBeWritten(t *testing.T) {
 		names := chain(1, 0, 40)
 		k.toDisk(names[:20])
 		for _, x := range []struct {
-			names []paging.BlockName
+			names []paging.BlockHash
 			first int
 		}{{chain(2, 0, 35), 0}, {names[20:], 20}} {
 			if out := k.put(x.names, x.first, 0, tier.CommitOptions{}); !all(out, tier.Committed) {
@@ -255,7 +255,7 @@ func TestFailedLoads(t *testing.T) {
 				return nil
 			})
 			hold := k.fetch(within(t, time.Second), tier.FetchRequest{Names: names})
-			if hold.Usable != 6 || hold.Short[0] != (tier.Shortfall{Block: 6, Count: 1, Reason: test.reason}) {
+			if hold.Usable != 6 || hold.Short[0] != (tier.MissRange{Block: 6, Count: 1, Reason: test.reason}) {
 				t.Errorf("%v: usable %d, %+v", test.err, hold.Usable, hold.Short)
 			}
 			hold.Release()
@@ -300,7 +300,7 @@ func TestCommitTwice(t *testing.T) {
 		}
 		_, out, wait, err := k.Reserve(t.Context(), tier.ReserveRequest{Namespace: k.id, Names: append(chain(1, 0, 2), names...), Deadline: time.Now().Add(time.Second)})
 		if err != nil || !slices.Equal(out, []tier.Outcome{tier.Exists, tier.BeingWritten, tier.Exists, tier.BeingWritten}) || wait != time.Minute {
-			t.Errorf("another attempt: %v, wait %v, %v", out, wait, err)
+			t.Errorf("another reservation: %v, wait %v, %v", out, wait, err)
 		}
 		if _, err := a.Commit(t.Context(), []tier.CommitRow{{Row: 1, Src: [][]byte{make([]byte, 3)}}}, tier.CommitOptions{}); !errors.Is(err, paging.ErrInvalid) {
 			t.Errorf("a page of the wrong length: %v", err)
@@ -313,12 +313,12 @@ func TestCommitTwice(t *testing.T) {
 	})
 }
 
-// What an attempt set aside is free at its deadline, without a Tick, and it can
+// What a reservation set aside is free at its deadline, without a Tick, and it can
 // no longer be committed.
-func TestAttemptExpires(t *testing.T) {
+func TestReservationExpires(t *testing.T) {
 	inRAM(t, func(t *testing.T, k *kit) {
 		names := chain(1, 0, ramPages)
-		reserve := func() (*tier.Attempt, []tier.Outcome) {
+		reserve := func() (*tier.Reservation, []tier.Outcome) {
 			a, out, _, err := k.Reserve(t.Context(), tier.ReserveRequest{Namespace: k.id, Names: names, Deadline: time.Now().Add(time.Minute)})
 			if err != nil {
 				t.Fatal(err)
@@ -345,8 +345,8 @@ func TestAttemptExpires(t *testing.T) {
 			t.Errorf("a late commit: %v, %v", out, err)
 		}
 		second.Abort()
-		if m := k.Metrics(); m.InFlightBytes != 0 || m.ExpiredAttempts != 1 {
-			t.Errorf("%d bytes in flight, %d attempts expired", m.InFlightBytes, m.ExpiredAttempts)
+		if m := k.Metrics(); m.InFlightBytes != 0 || m.ExpiredReservations != 1 {
+			t.Errorf("%d bytes in flight, %d reservations expired", m.InFlightBytes, m.ExpiredReservations)
 		}
 	})
 }
@@ -356,9 +356,9 @@ func TestAttemptExpires(t *testing.T) {
 func TestIncompleteBlocks(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		k := open(t, layouts()["ranks"], 1<<20, tier.Config{})
-		commit := func(name paging.BlockName, part int) tier.Outcome {
+		commit := func(name paging.BlockHash, part int) tier.Outcome {
 			parts := paging.PartSet(0).With(part)
-			a, out, _, err := k.Reserve(t.Context(), tier.ReserveRequest{Namespace: k.id, Names: []paging.BlockName{name}, Parts: parts, Want: 3, Deadline: time.Now().Add(time.Minute)})
+			a, out, _, err := k.Reserve(t.Context(), tier.ReserveRequest{Namespace: k.id, Names: []paging.BlockHash{name}, Parts: parts, Want: 3, Deadline: time.Now().Add(time.Minute)})
 			if err != nil || a == nil {
 				t.Fatalf("reserve part %d: %v, %v", part, out, err)
 			}
@@ -482,12 +482,12 @@ func TestSetLongerThanRAM(t *testing.T) {
 		names := chain(1, 0, 100)
 		k.toDisk(names[:50])
 		k.toDisk(chain(1, 50, 50))
-		hold := k.fetch(within(t, time.Second), tier.FetchRequest{Names: append([]paging.BlockName{{1}}, names...), Mode: tier.ModeSet})
+		hold := k.fetch(within(t, time.Second), tier.FetchRequest{Names: append([]paging.BlockHash{{1}}, names...), Mode: tier.ModeSet})
 		if hold.Usable < ramPages-3 || hold.Usable > ramPages || len(hold.Tiers) != 101 {
 			t.Errorf("%d of %d blocks that fit RAM, %d rows", hold.Usable, ramPages, len(hold.Tiers))
 		}
-		if hold.Short[0] != (tier.Shortfall{Block: 0, Count: 1, Reason: tier.NotFound}) || hold.Short[1].Reason != tier.NoSpace {
-			t.Errorf("shortfalls %+v", hold.Short)
+		if hold.Short[0] != (tier.MissRange{Block: 0, Count: 1, Reason: tier.NotFound}) || hold.Short[1].Reason != tier.NoSpace {
+			t.Errorf("misses %+v", hold.Short)
 		}
 		hold.Release()
 	})
@@ -507,7 +507,7 @@ func TestHungReadsLeaveTheOthers(t *testing.T) {
 			<-hang
 			return nil
 		})
-		usable := func(names []paging.BlockName) int {
+		usable := func(names []paging.BlockHash) int {
 			hold := k.fetch(within(t, 2*time.Second), tier.FetchRequest{Names: names})
 			defer hold.Release()
 			return hold.Usable
@@ -527,14 +527,14 @@ func TestHungReadsLeaveTheOthers(t *testing.T) {
 }
 
 // endingReader is a source that fails, and whose engine ends meanwhile.
-type endingReader struct{ a **tier.Attempt }
+type endingReader struct{ a **tier.Reservation }
 
 func (r endingReader) ReadAt([]byte, int64) (int, error) {
 	(*r.a).Abort()
 	return 0, errors.New("cut off")
 }
 
-func TestAttemptEndsWhileARowFails(t *testing.T) {
+func TestReservationEndsWhileARowFails(t *testing.T) {
 	k := open(t, plain(pageBytes), 1<<20, tier.Config{})
 	a, _, _, err := k.Reserve(t.Context(), tier.ReserveRequest{Namespace: k.id, Names: chain(1, 0, 2), Deadline: time.Now().Add(time.Minute)})
 	if err != nil {

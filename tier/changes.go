@@ -21,7 +21,7 @@ type changeLog struct {
 }
 
 type changedBlock struct {
-	name paging.BlockName
+	name paging.BlockHash
 	ns   *namespace
 }
 
@@ -35,7 +35,7 @@ type HeldBlock struct {
 }
 
 // noteChange notes that what the node holds of a block has changed.
-func (h *Hierarchy) noteChange(n *namespace, name *paging.BlockName) {
+func (h *Hierarchy) noteChange(n *namespace, name *paging.BlockHash) {
 	if !h.cfg.Observed {
 		return
 	}
@@ -204,7 +204,7 @@ const historyStep = 1 << 16
 // where that is not known. complete: everything that left since the start is known,
 // so that what is not is here or never was. Of a namespace that is not known nothing ever
 // was, unless one was forgotten since the start. Errors: paging.ErrClosed.
-func (h *Hierarchy) History(ns paging.NamespaceID, names []paging.BlockName) (gone []Gone, complete bool, err error) {
+func (h *Hierarchy) History(ns paging.NamespaceID, names []paging.BlockHash) (gone []Gone, complete bool, err error) {
 	h.mu.Lock()
 	n, err := h.namespaceLocked(ns)
 	forgot := h.mu.forgot

@@ -19,7 +19,7 @@ import (
 // Expired, NotDurable, NotReached (the row is not open). With Durable it waits
 // until the disk has the pages, at most until ctx ends. Errors: paging.ErrInvalid
 // (a row or a length is wrong; nothing was committed), paging.ErrClosed.
-func (a *Attempt) Commit(ctx context.Context, rows []CommitRow, opt CommitOptions) ([]Outcome, error) {
+func (a *Reservation) Commit(ctx context.Context, rows []CommitRow, opt CommitOptions) ([]Outcome, error) {
 	h := a.h
 	out := make([]Outcome, len(rows))
 	if err := a.begin(rows, out, time.Now()); err != nil {
@@ -51,7 +51,7 @@ func (a *Attempt) Commit(ctx context.Context, rows []CommitRow, opt CommitOption
 }
 
 // checkRows requires Hierarchy.mu.
-func (a *Attempt) checkRows(rows []CommitRow) error {
+func (a *Reservation) checkRows(rows []CommitRow) error {
 	for _, r := range rows {
 		if r.Row < 0 || r.Row >= len(a.rows) {
 			return fmt.Errorf("row %d of %d: %w", r.Row, len(a.rows), paging.ErrInvalid)
@@ -85,7 +85,7 @@ func (a *Attempt) checkRows(rows []CommitRow) error {
 
 // begin claims the rows that can be committed: Granted, to be copied; Duplicate,
 // to be compared.
-func (a *Attempt) begin(rows []CommitRow, out []Outcome, now time.Time) error {
+func (a *Reservation) begin(rows []CommitRow, out []Outcome, now time.Time) error {
 	a.h.mu.Lock()
 	defer a.h.mu.Unlock()
 	if a.h.mu.closed {
@@ -97,7 +97,7 @@ func (a *Attempt) begin(rows []CommitRow, out []Outcome, now time.Time) error {
 	if !a.ended && !a.deadline.After(now) {
 		a.expired = true
 		a.end()
-		a.h.mu.metrics.ExpiredAttempts++
+		a.h.mu.metrics.ExpiredReservations++
 	}
 	for i, r := range rows {
 		switch row := &a.rows[r.Row]; {
@@ -120,7 +120,7 @@ func (a *Attempt) begin(rows []CommitRow, out []Outcome, now time.Time) error {
 const spreadBytes = 2 << 20
 
 // copyRows copies the rows that are Granted.
-func (a *Attempt) copyRows(rows []CommitRow, out []Outcome) {
+func (a *Reservation) copyRows(rows []CommitRow, out []Outcome) {
 	a.h.spread(len(rows), a.bytesOf(rows, out), func(i int) {
 		if out[i] == Granted && rows[i].Device == nil && a.copyRow(rows[i]) != nil {
 			a.reopen(rows[i:i+1], out[i:i+1])
@@ -155,7 +155,7 @@ func (h *Hierarchy) spread(n int, bytes int64, do func(i int)) {
 }
 
 // bytesOf is how much copyRows copies.
-func (a *Attempt) bytesOf(rows []CommitRow, out []Outcome) (n int64) {
+func (a *Reservation) bytesOf(rows []CommitRow, out []Outcome) (n int64) {
 	for i, r := range rows {
 		if out[i] == Granted {
 			n += a.ns.bytesOf(a.rows[r.Row].parts)
@@ -166,7 +166,7 @@ func (a *Attempt) bytesOf(rows []CommitRow, out []Outcome) (n int64) {
 
 // reopen gives up on rows that were Granted and whose pages could not be read, or may have
 // changed meanwhile.
-func (a *Attempt) reopen(rows []CommitRow, out []Outcome) {
+func (a *Reservation) reopen(rows []CommitRow, out []Outcome) {
 	a.h.mu.Lock()
 	defer a.h.mu.Unlock()
 	for i, r := range rows {
@@ -189,7 +189,7 @@ func (a *Attempt) reopen(rows []CommitRow, out []Outcome) {
 }
 
 // copyRow copies and sums the pages of a row that is claimed.
-func (a *Attempt) copyRow(r CommitRow) (err error) {
+func (a *Reservation) copyRow(r CommitRow) (err error) {
 	row := &a.rows[r.Row]
 	at, col := row.at, 0
 	for s := a.parts; s != 0; s &= s - 1 {
@@ -209,7 +209,7 @@ func (a *Attempt) copyRow(r CommitRow) (err error) {
 
 // compareRow compares the pages of a row that was committed before. What cannot be read
 // counts as equal.
-func (a *Attempt) compareRow(r CommitRow) Outcome {
+func (a *Reservation) compareRow(r CommitRow) Outcome {
 	row := &a.rows[r.Row]
 	at, col := row.at, 0
 	for s := a.parts; s != 0; s &= s - 1 {
@@ -233,7 +233,7 @@ func (a *Attempt) compareRow(r CommitRow) Outcome {
 // publish makes the copied rows visible, in the order that the RAM policy wants:
 // mostly from the tail, so that the head of the chain is the last to be evicted. Requires Hierarchy.mu. w ends when the disk
 // has what is to be durable; nil if nothing is.
-func (a *Attempt) publish(rows []CommitRow, out []Outcome, opt CommitOptions) (w *waiter) {
+func (a *Reservation) publish(rows []CommitRow, out []Outcome, opt CommitOptions) (w *waiter) {
 	h := a.h
 	order := make([]int, len(rows))
 	for i := range order {
@@ -265,7 +265,7 @@ func (a *Attempt) publish(rows []CommitRow, out []Outcome, opt CommitOptions) (w
 	return w
 }
 
-func (a *Attempt) publishRow(row *attemptRow, opt CommitOptions, now uint32, w *waiter) {
+func (a *Reservation) publishRow(row *reservationRow, opt CommitOptions, now uint32, w *waiter) {
 	h := a.h
 	b := h.mu.index.at(row.id)
 	h.pin(b)
@@ -309,7 +309,7 @@ const hastenPriority = 50
 
 // awaitDurable waits for the disk and corrects the outcomes of rows that it did
 // not take in time.
-func (a *Attempt) awaitDurable(ctx context.Context, w *waiter, rows []CommitRow, out []Outcome) {
+func (a *Reservation) awaitDurable(ctx context.Context, w *waiter, rows []CommitRow, out []Outcome) {
 	h := a.h
 	h.mu.Lock()
 	waiting := w.left > 0

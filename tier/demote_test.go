@@ -15,7 +15,7 @@ import (
 )
 
 // onDisk counts blocks that are on disk.
-func (k *kit) onDisk(names []paging.BlockName) (n int) {
+func (k *kit) onDisk(names []paging.BlockHash) (n int) {
 	for _, name := range names {
 		if _, disk := k.where(name); disk {
 			n++
@@ -524,7 +524,7 @@ func TestDurableBlockThatLeavesRAM(t *testing.T) {
 		defer disk.Close()
 		k := open(t, layouts()["ranks"], 1<<20, tier.Config{Durable: disk})
 		name, busy := chain(1, 0, 1), chain(2, 0, 1)
-		reserve := func(names []paging.BlockName, parts paging.PartSet, durable bool) []tier.Outcome {
+		reserve := func(names []paging.BlockHash, parts paging.PartSet, durable bool) []tier.Outcome {
 			a, out, _, err := k.Reserve(within(t, 20*time.Second), tier.ReserveRequest{
 				Namespace: k.id, Names: names, Parts: parts, Deadline: time.Now().Add(time.Minute), Durable: durable})
 			if err != nil {

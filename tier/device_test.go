@@ -53,7 +53,7 @@ func withDevice(t *testing.T, cfg tier.Config, f func(t *testing.T, k *kit, devi
 	})
 }
 
-func (k *kit) up(names []paging.BlockName) *tier.Hold {
+func (k *kit) up(names []paging.BlockHash) *tier.Hold {
 	k.t.Helper()
 	ctx, cancel := context.WithTimeout(k.t.Context(), time.Minute)
 	defer cancel()
@@ -202,7 +202,7 @@ func TestDeviceHasTheLastCopy(t *testing.T) {
 		k.put(names, 0, 0, tier.CommitOptions{})
 		k.up(names).Release()
 		k.put(chain(2, 0, 60), 0, 0, tier.CommitOptions{}) // RAM is full of others
-		last := slices.IndexFunc(names, func(name paging.BlockName) bool {
+		last := slices.IndexFunc(names, func(name paging.BlockHash) bool {
 			ram, disk := k.Resident(paging.BlockID{Namespace: k.id, Name: name})
 			return ram|disk == 0
 		})
@@ -276,7 +276,7 @@ func TestRAMCopyIsDamaged(t *testing.T) {
 func TestRetentionOnTheDevice(t *testing.T) {
 	withDevice(t, tier.Config{}, func(t *testing.T, k *kit, _ *hbm.Arena) {
 		dear, plain, more := chain(1, 0, 16), chain(2, 0, 16), chain(3, 0, 8)
-		for _, names := range [][]paging.BlockName{dear, plain, more} {
+		for _, names := range [][]paging.BlockHash{dear, plain, more} {
 			k.put(names, 0, 0, tier.CommitOptions{})
 		}
 		k.up(dear).Release()
@@ -405,7 +405,7 @@ func (k *kit) mapWorking(s tier.Shared) []byte {
 }
 
 // deviceRows are the pages of names in working pages, one after another.
-func (k *kit) deviceRows(working tier.Shared, memory []byte, names []paging.BlockName, variant byte) (rows []tier.CommitRow) {
+func (k *kit) deviceRows(working tier.Shared, memory []byte, names []paging.BlockHash, variant byte) (rows []tier.CommitRow) {
 	for i, name := range names {
 		page := k.content(name, 0)
 		at := copy(memory[i*devicePage:], page) - 1 + i*devicePage
@@ -415,7 +415,7 @@ func (k *kit) deviceRows(working tier.Shared, memory []byte, names []paging.Bloc
 	return rows
 }
 
-func (k *kit) reserveOnDevice(names []paging.BlockName, ttl time.Duration) (*tier.Attempt, []tier.Outcome) {
+func (k *kit) reserveOnDevice(names []paging.BlockHash, ttl time.Duration) (*tier.Reservation, []tier.Outcome) {
 	k.t.Helper()
 	a, out, _, err := k.Reserve(k.t.Context(), tier.ReserveRequest{Namespace: k.id, Names: names, Device: true, Deadline: time.Now().Add(ttl)})
 	if err != nil {
@@ -426,7 +426,7 @@ func (k *kit) reserveOnDevice(names []paging.BlockName, ttl time.Duration) (*tie
 
 // Room on the device is set aside by Reserve: leased copies that fill it are told
 // then, and a commit cannot fail for room, whatever comes in between. What was not
-// committed goes back when the attempt ends, by itself or at its deadline.
+// committed goes back when the reservation ends, by itself or at its deadline.
 func TestReserveOnTheDevice(t *testing.T) {
 	withDevice(t, tier.Config{}, func(t *testing.T, k *kit, device *hbm.Arena) {
 		working, err := device.NewWorking(8 * devicePage)

@@ -34,10 +34,10 @@ func (d *gated) Load(ctx context.Context, p tier.Page, r tier.Ref, dst []byte) e
 }
 
 // onlyOnDevice leaves one of some blocks nowhere but on the device.
-func (k *kit) onlyOnDevice(names []paging.BlockName) paging.BlockName {
+func (k *kit) onlyOnDevice(names []paging.BlockHash) paging.BlockHash {
 	k.t.Helper()
 	k.put(chain(99, 0, 60), 0, 0, tier.CommitOptions{}) // RAM is full of others
-	last := slices.IndexFunc(names, func(name paging.BlockName) bool {
+	last := slices.IndexFunc(names, func(name paging.BlockHash) bool {
 		ram, _ := k.Resident(paging.BlockID{Namespace: k.id, Name: name})
 		return ram == 0
 	})
@@ -55,7 +55,7 @@ func TestDemoteAgainWhileItComesDown(t *testing.T) {
 		names := chain(1, 0, 8)
 		k.put(names, 0, 0, tier.CommitOptions{})
 		k.up(names).Release()
-		last := []paging.BlockName{k.onlyOnDevice(names)}
+		last := []paging.BlockHash{k.onlyOnDevice(names)}
 		for range 2 {
 			out, err := k.Demote(k.id, last, tier.HBM)
 			outcomes(t, out, err, tier.ItemDeferred)
@@ -97,7 +97,7 @@ func TestCommitBesideADamagedCopy(t *testing.T) {
 		names := chain(1, 0, 8)
 		k.put(names, 0, 0, tier.CommitOptions{})
 		k.up(names).Release()
-		last := []paging.BlockName{k.onlyOnDevice(names)}
+		last := []paging.BlockHash{k.onlyOnDevice(names)}
 		hold := k.up(last)
 		hold.Damaged(0, 0)
 		k.Drop(k.id, chain(99, 0, 60))
@@ -188,7 +188,7 @@ func TestLoadThatIsNotSettled(t *testing.T) {
 		names := chain(1, 0, 8)
 		k.put(names, 0, 0, tier.CommitOptions{})
 		k.up(names).Release()
-		last := []paging.BlockName{k.onlyOnDevice(names)}
+		last := []paging.BlockHash{k.onlyOnDevice(names)}
 		device.fail = true
 		began := time.Now()
 		if k.usable(last) != 0 || time.Since(began) > 0 || len(device.copies) != 1 {

@@ -35,7 +35,7 @@ func TestFullDiskLosesWhatComes(t *testing.T) {
 			for i := range 4 {
 				k.put(chain(1, i*per, per), i*per, part, tier.CommitOptions{Durable: true})
 			}
-			var names []paging.BlockName
+			var names []paging.BlockHash
 			for i := range 3 * budget / (80 << 10) / per {
 				was := k.onDisk(names)
 				next := chain(2+i, 0, per)
@@ -59,7 +59,7 @@ func TestFullRAMLosesWhatComes(t *testing.T) {
 	for i := range 8 {
 		k.put(chain(1, i*per, per), i*per, 2, tier.CommitOptions{})
 	}
-	present := func(names []paging.BlockName) (n int) {
+	present := func(names []paging.BlockHash) (n int) {
 		for _, name := range names {
 			if ram, _ := k.where(name); ram {
 				n++
@@ -67,7 +67,7 @@ func TestFullRAMLosesWhatComes(t *testing.T) {
 		}
 		return n
 	}
-	var names []paging.BlockName
+	var names []paging.BlockHash
 	for i := range 2 * budget / (80 << 10) / per {
 		was := present(names)
 		next := chain(2+i, 0, per)

@@ -13,9 +13,9 @@
 // summed, nothing is called back and nothing waits while it is held. A Fetch of
 // resident blocks takes it once.
 //
-// A block is used through a Hold (Fetch) or an Attempt (Reserve). Both keep
+// A block is used through a Hold (Fetch) or a Reservation (Reserve). Both keep
 // what they have where it is, for as long as the caller likes: time never ends
-// a Hold, and ends an Attempt only where no copy runs. A page that Fetch grants
+// a Hold, and ends a Reservation only where no copy runs. A page that Fetch grants
 // was summed when its bytes were copied to where they lie, or compared with that
 // sum after the last copy.
 //

@@ -9,7 +9,7 @@ import (
 	"github.com/kvtier/kvtier/paging"
 )
 
-// Pages in memory of an engine that is no Config.Device are read by Attempt.Commit and
+// Pages in memory of an engine that is no Config.Device are read by Reservation.Commit and
 // written by Hold.WriteTo. Memory that fails costs its rows and nothing else.
 
 // readPage fills dst from the start of src and returns the checksum of what dst then holds.
@@ -21,8 +21,8 @@ func readPage(dst []byte, src io.ReaderAt) (uint64, error) {
 }
 
 // expireRead gives up on rows that were read from an engine's memory until after the
-// deadline of the attempt: an engine that lost the answer may change them from then on.
-func (a *Attempt) expireRead(rows []CommitRow, out []Outcome) {
+// deadline of the reservation: an engine that lost the answer may change them from then on.
+func (a *Reservation) expireRead(rows []CommitRow, out []Outcome) {
 	if a.deadline.After(time.Now()) {
 		return
 	}

@@ -56,7 +56,7 @@ func (r *engineRows) page(row int) []byte { return r.b[row*rowPage:][:rowPage] }
 func (r *engineRows) to(row, _ int) io.WriterAt { return rowOf{r, row} }
 
 // reserveRows grants rows that lie in an engine's memory.
-func (k *kit) reserveRows(names []paging.BlockName, r *engineRows, ttl time.Duration) (*tier.Attempt, []tier.CommitRow) {
+func (k *kit) reserveRows(names []paging.BlockHash, r *engineRows, ttl time.Duration) (*tier.Reservation, []tier.CommitRow) {
 	k.t.Helper()
 	a, out, _, err := k.Reserve(k.t.Context(), tier.ReserveRequest{Namespace: k.id, Names: names, Deadline: time.Now().Add(ttl)})
 	if err != nil || !all(out, tier.Granted) {

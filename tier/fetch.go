@@ -7,7 +7,7 @@ import (
 
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/paging/check"
-	"github.com/kvtier/kvtier/paging/check/sabotage"
+	"github.com/kvtier/kvtier/paging/check/failpoint"
 )
 
 // Hold is what Fetch gives: pages that stay where they are until Release. Its
@@ -21,7 +21,7 @@ type Hold struct {
 	// slots each; the zero Slot where there is no page.
 	Slots []paging.Slot
 	Tiers []Kind // per row: where it was served from; None: not granted
-	Short []Shortfall
+	Short []MissRange
 
 	h     *Hierarchy
 	arena Arena     // where the slots are
@@ -32,7 +32,7 @@ type Hold struct {
 // Lookup tells how much of a chain could be served and from where. It pins
 // nothing and promises nothing. parts 0: all of the layout. Errors:
 // paging.ErrUnknownNamespace, paging.ErrInvalid, paging.ErrClosed.
-func (h *Hierarchy) Lookup(ns paging.NamespaceID, names []paging.BlockName, parts paging.PartSet) (Prefix, error) {
+func (h *Hierarchy) Lookup(ns paging.NamespaceID, names []paging.BlockHash, parts paging.PartSet) (Prefix, error) {
 	f := h.getFetch()
 	defer h.putFetch(f)
 	f.req = FetchRequest{Namespace: ns, Names: names, Parts: parts}
@@ -430,7 +430,7 @@ func (f *fetch) grant() *Hold {
 			if f.from[i] == NVMe {
 				h.hitDisk(id, b, f.chain(), f.now)
 			}
-			if hold.ids[i] = id; sabotage.On("reuse-leased-slot") {
+			if hold.ids[i] = id; failpoint.On("reuse-leased-slot") {
 				h.settleUses()
 				hold.ids[i] = 0
 				h.unpin(id, b)
@@ -469,7 +469,7 @@ func (f *fetch) grant() *Hold {
 		m.MissedBlocks += int64(len(f.req.Names) - hold.Usable)
 		m.addTokens(int64(f.ns.ns.Layout.BlockTokens), len(f.req.Names), hold.Tiers)
 	}
-	hold.Short = f.shortfalls(hold.Tiers)
+	hold.Short = f.misses(hold.Tiers)
 	return hold
 }
 
@@ -486,19 +486,19 @@ func (f *fetch) grantRow(b *block, parts paging.PartSet, slots []paging.Slot, re
 	}
 }
 
-// shortfalls says why rows were not granted, in runs of one reason.
-func (f *fetch) shortfalls(tiers []Kind) (short []Shortfall) {
+// misses says why rows were not granted, in runs of one reason.
+func (f *fetch) misses(tiers []Kind) (short []MissRange) {
 	for i := range f.req.Names {
 		if i < len(tiers) && tiers[i] != None {
 			continue
 		}
 		r := f.reasonOf(i)
-		f.h.mu.metrics.Shortfalls[r]++
+		f.h.mu.metrics.Misses[r]++
 		if n := len(short); n > 0 && short[n-1].Reason == r && short[n-1].Block+short[n-1].Count == i {
 			short[n-1].Count++
 			continue
 		}
-		short = append(short, Shortfall{Block: i, Count: 1, Reason: r})
+		short = append(short, MissRange{Block: i, Count: 1, Reason: r})
 	}
 	return short
 }

@@ -10,7 +10,7 @@ import (
 
 // checkDevice checks the pages of a row that lie on the device. Requires
 // Hierarchy.mu.
-func (a *Attempt) checkDevice(r CommitRow) error {
+func (a *Reservation) checkDevice(r CommitRow) error {
 	switch {
 	case a.h.cfg.Device == nil:
 		return fmt.Errorf("row %d lies on a device, and there is none: %w", r.Row, paging.ErrInvalid)
@@ -38,7 +38,7 @@ func spanBytes(spans []Span) (n int64) {
 // gathering is the pages of a commit that come from the device, in one batch.
 type gathering struct {
 	rows  []int // index of the row of each page, in the call
-	at    []int // its place in Attempt.refs
+	at    []int // its place in Reservation.refs
 	pages []Page
 	from  [][]Span
 	refs  []Ref // on the device; 0: there was no room
@@ -50,7 +50,7 @@ type gathering struct {
 // the device, if it has room for them, and to their slots in RAM. A row of which a
 // page fails stays open, and its outcome is NotReached. A device that goes on after an
 // error is waited for until ctx ends; then the rows that it may still write are given up.
-func (a *Attempt) gatherRows(ctx context.Context, rows []CommitRow, out []Outcome) {
+func (a *Reservation) gatherRows(ctx context.Context, rows []CommitRow, out []Outcome) {
 	h := a.h
 	var g gathering
 	h.mu.Lock()
@@ -110,7 +110,7 @@ func (a *Attempt) gatherRows(ctx context.Context, rows []CommitRow, out []Outcom
 
 // inUse takes the slots that the device may still write to from their rows, which are
 // lost with them. Requires Hierarchy.mu.
-func (a *Attempt) inUse(g *gathering, rows []CommitRow) (lost map[int]bool) {
+func (a *Reservation) inUse(g *gathering, rows []CommitRow) (lost map[int]bool) {
 	var u inUse
 	lost = map[int]bool{}
 	for i, at := range g.at {
@@ -130,7 +130,7 @@ func (a *Attempt) inUse(g *gathering, rows []CommitRow) (lost map[int]bool) {
 
 // gatherRow sets slots on the device aside for the pages of a row. Requires
 // Hierarchy.mu.
-func (a *Attempt) gatherRow(g *gathering, i int, r CommitRow) {
+func (a *Reservation) gatherRow(g *gathering, i int, r CommitRow) {
 	row := &a.rows[r.Row]
 	at, col := row.at, 0
 	for s := a.parts; s != 0; s &= s - 1 {
@@ -152,7 +152,7 @@ func (a *Attempt) gatherRow(g *gathering, i int, r CommitRow) {
 
 // compareDevice is compareRow for a row that lies on the device: its pages come
 // down one at a time. What cannot be read counts as equal.
-func (a *Attempt) compareDevice(r CommitRow) Outcome {
+func (a *Reservation) compareDevice(r CommitRow) Outcome {
 	row := &a.rows[r.Row]
 	at, col := row.at, 0
 	for s := a.parts; s != 0; s &= s - 1 {
@@ -176,7 +176,7 @@ func (a *Attempt) compareDevice(r CommitRow) Outcome {
 }
 
 // partAt is the part whose page lies at a place of refs.
-func (a *Attempt) partAt(row, at int) int {
+func (a *Reservation) partAt(row, at int) int {
 	parts := a.rows[row].parts
 	for range at - a.rows[row].at {
 		parts &= parts - 1
@@ -185,7 +185,7 @@ func (a *Attempt) partAt(row, at int) int {
 }
 
 // ungather gives a slot on the device back. Requires Hierarchy.mu.
-func (a *Attempt) ungather(ref Ref, part int) {
+func (a *Reservation) ungather(ref Ref, part int) {
 	if ref != 0 {
 		a.h.cfg.Device.Free(ref)
 		a.ns.tenant.deviceAside -= a.ns.slot[part]

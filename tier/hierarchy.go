@@ -119,13 +119,13 @@ type Hierarchy struct {
 		tenants    map[string]*tenant
 		tenantList []*tenant
 
-		inflight   map[blockID]*inflight
-		incomplete map[blockID]assembly
-		retained   map[blockID]retained
-		pinned     notes // by Pin
-		foreseen   notes // by prefetches
-		attempts   map[*Attempt]struct{}
-		durable    map[blockID][]*waiter // waiters of durable commits
+		inflight     map[blockID]*inflight
+		incomplete   map[blockID]assembly
+		retained     map[blockID]retained
+		pinned       notes // by Pin
+		foreseen     notes // by prefetches
+		reservations map[*Reservation]struct{}
+		durable      map[blockID][]*waiter // waiters of durable commits
 
 		loads         loadQueue
 		work          *sync.Cond    // a load was queued, or the workers are to end
@@ -171,7 +171,7 @@ func Open(ctx context.Context, cfg Config) (*Hierarchy, error) {
 	m.retained = make(map[blockID]retained)
 	m.pinned.of = make(map[blockID]note)
 	m.foreseen.of = make(map[blockID]note)
-	m.attempts = make(map[*Attempt]struct{})
+	m.reservations = make(map[*Reservation]struct{})
 	m.durable = make(map[blockID][]*waiter)
 	m.serving = make(map[blockID]int)
 	m.work = sync.NewCond(&h.mu)
@@ -209,7 +209,7 @@ func (h *Hierarchy) RAMBytes() int64 { return h.cfg.Arena.Usage().BudgetBytes }
 // Close stops the Hierarchy: new calls are refused, what waits is answered with
 // Stopping, and until ctx ends blocks that are in memory only are written down,
 // hottest first. It joins every goroutine. Idempotent. The tiers stay open. An
-// error says that holds or attempts were not ended.
+// error says that holds or reservations were not ended.
 func (h *Hierarchy) Close(ctx context.Context) error {
 	h.lowerAll(ctx)
 	h.mu.Lock()
@@ -239,8 +239,8 @@ func (h *Hierarchy) leaksLocked() error {
 	if n := h.mu.metrics.Holds; n > 0 {
 		errs = append(errs, fmt.Errorf("tier: closed with %d holds that were not released", n))
 	}
-	if n := len(h.mu.attempts); n > 0 {
-		errs = append(errs, fmt.Errorf("tier: closed with %d write attempts that were not ended", n))
+	if n := len(h.mu.reservations); n > 0 {
+		errs = append(errs, fmt.Errorf("tier: closed with %d write reservations that were not ended", n))
 	}
 	return errors.Join(errs...)
 }

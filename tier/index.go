@@ -14,7 +14,7 @@ type blockID = uint32
 // block is what the index knows of one block. It holds no pointer, so that the
 // garbage collector never looks at it.
 type block struct {
-	name     paging.BlockName
+	name     paging.BlockHash
 	ram      paging.PartSet // parts resident in the arena
 	disk     paging.PartSet // parts on the durable tier
 	ns       uint32         // number of its namespace
@@ -98,7 +98,7 @@ func newIndex() *index {
 	return &index{seed: maphash.MakeSeed(), next: 1}
 }
 
-func (x *index) hash(ns uint32, name *paging.BlockName) uint64 {
+func (x *index) hash(ns uint32, name *paging.BlockHash) uint64 {
 	// Names may be chosen by an attacker: the seed is secret.
 	h := maphash.Bytes(x.seed, name[:])
 	return bits.RotateLeft64(h+uint64(ns)*0x9e3779b97f4a7c15, 29)
@@ -110,7 +110,7 @@ func (x *index) at(id blockID) *block {
 }
 
 // find is the block of that name, 0 if there is none.
-func (x *index) find(ns uint32, name *paging.BlockName) blockID {
+func (x *index) find(ns uint32, name *paging.BlockHash) blockID {
 	h := x.hash(ns, name)
 	s := &x.shards[h%shardCount]
 	if s.used == 0 {
@@ -132,7 +132,7 @@ func (x *index) find(ns uint32, name *paging.BlockName) blockID {
 }
 
 // insert adds a block that is not there, with page records for parts pages.
-func (x *index) insert(ns uint32, name *paging.BlockName, parts int) blockID {
+func (x *index) insert(ns uint32, name *paging.BlockHash, parts int) blockID {
 	id := x.free
 	if id != 0 {
 		x.free = x.at(id).run

@@ -15,7 +15,7 @@ func TestIndexAgainstMap(t *testing.T) {
 	x := newIndex()
 	type key struct {
 		ns   uint32
-		name paging.BlockName
+		name paging.BlockHash
 	}
 	model := map[key]blockID{}
 	parts := func(k key) int { return int(k.ns)%paging.MaxParts + 1 }

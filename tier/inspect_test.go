@@ -20,7 +20,7 @@ func TestListing(t *testing.T) {
 	inBubble(t, func(t *testing.T, k *kit, disk *tiertest.Faulty) {
 		k.toDisk(chain(1, 0, 30))
 		k.put(chain(2, 0, 10), 0, 0, tier.CommitOptions{})
-		var seen []paging.BlockName
+		var seen []paging.BlockHash
 		for q := (tier.BlockQuery{Limit: 7}); ; {
 			blocks, err := k.Blocks(q)
 			if err != nil {
@@ -35,7 +35,7 @@ func TestListing(t *testing.T) {
 			q.After = &blocks[len(blocks)-1].ID
 		}
 		want := append(chain(1, 0, 30), chain(2, 0, 10)...)
-		slices.SortFunc(want, func(a, b paging.BlockName) int { return slices.Compare(a[:], b[:]) })
+		slices.SortFunc(want, func(a, b paging.BlockHash) int { return slices.Compare(a[:], b[:]) })
 		if !slices.Equal(seen, want) {
 			t.Errorf("listed %d blocks, want %d in order", len(seen), len(want))
 		}
@@ -62,7 +62,7 @@ func TestListing(t *testing.T) {
 func TestVerify(t *testing.T) {
 	inBubble(t, func(t *testing.T, k *kit, disk *tiertest.Faulty) {
 		name := chain(1, 5, 1)[0]
-		k.put([]paging.BlockName{name}, 5, 0, tier.CommitOptions{Durable: true})
+		k.put([]paging.BlockHash{name}, 5, 0, tier.CommitOptions{Durable: true})
 		id := paging.BlockID{Namespace: k.id, Name: name}
 		info, pages, err := k.Block(t.Context(), id, true)
 		if err != nil || len(pages) != 2 || pages[0].Verdict != "ok" || pages[1].Verdict != "ok" {
@@ -146,7 +146,7 @@ func TestWrongArguments(t *testing.T) {
 			{"unknown namespace", fetch(tier.FetchRequest{Names: names}), paging.ErrUnknownNamespace},
 			{"lookup there", lookup, paging.ErrUnknownNamespace},
 			{"no names", fetch(tier.FetchRequest{Namespace: k.id}), paging.ErrInvalid},
-			{"65,537 names", fetch(tier.FetchRequest{Namespace: k.id, Names: make([]paging.BlockName, 65537)}), paging.ErrInvalid},
+			{"65,537 names", fetch(tier.FetchRequest{Namespace: k.id, Names: make([]paging.BlockHash, 65537)}), paging.ErrInvalid},
 			{"unknown part", fetch(tier.FetchRequest{Namespace: k.id, Names: names, Parts: 2}), paging.ErrInvalid},
 			{"negative position", fetch(tier.FetchRequest{Namespace: k.id, Names: names, First: -1}), paging.ErrInvalid},
 			{"another arena", fetch(tier.FetchRequest{Namespace: k.id, Names: names, Wanted: tier.HBM}), paging.ErrInvalid},

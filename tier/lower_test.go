@@ -15,7 +15,7 @@ import (
 
 // serve reads blocks as another node does, compares every byte, and returns how many
 // pages there were.
-func (k *kit) serve(names []paging.BlockName) (pages int) {
+func (k *kit) serve(names []paging.BlockHash) (pages int) {
 	k.t.Helper()
 	blocks := make([]tier.BlockParts, len(names))
 	for i := range names {
@@ -90,7 +90,7 @@ func TestOnlyOnTheDeviceIsHeld(t *testing.T) {
 		names := chain(1, 0, 8)
 		k.put(names, 0, 0, tier.CommitOptions{})
 		hold := k.up(names)
-		last := []paging.BlockName{k.onlyOnDevice(names)}
+		last := []paging.BlockHash{k.onlyOnDevice(names)}
 		id := paging.BlockID{Namespace: k.id, Name: last[0]}
 		told := func() (parts paging.PartSet) {
 			t.Helper()
@@ -157,7 +157,7 @@ func TestBlockIsCompletedBesideTheDevice(t *testing.T) {
 
 // bypassed opens a Hierarchy that has some blocks on the device only, as its disk took
 // nothing for a while.
-func bypassed(t *testing.T, names []paging.BlockName) (*kit, *tiertest.Map) {
+func bypassed(t *testing.T, names []paging.BlockHash) (*kit, *tiertest.Map) {
 	t.Helper()
 	disk := tiertest.NewMap(tier.NVMe, 16<<20)
 	faulty := &tiertest.Faulty{Durable: disk}
@@ -166,7 +166,7 @@ func bypassed(t *testing.T, names []paging.BlockName) (*kit, *tiertest.Map) {
 	k := open(t, plain(devicePage), 1<<20+4096*4, tier.Config{Durable: faulty, Device: openDevice(t, 2*32*devicePage)})
 	k.put(names, 0, 0, tier.CommitOptions{})
 	k.up(names).Release()
-	inRAM := func(name paging.BlockName) bool { ram, _ := k.where(name); return ram }
+	inRAM := func(name paging.BlockHash) bool { ram, _ := k.where(name); return ram }
 	for c := 100; slices.ContainsFunc(names, inRAM); c++ {
 		k.put(chain(c, 0, 70), 0, 0, tier.CommitOptions{Durable: true}) // others, until RAM is full of them
 	}

@@ -28,7 +28,7 @@ type Metrics struct {
 	DiskHitTokens     int64
 	RemoteHitTokens   int64
 	MissedTokens      int64
-	Shortfalls        [reasonsCount]int64 // blocks not granted, by Reason
+	Misses            [reasonsCount]int64 // blocks not granted, by Reason
 	LoadWaits         int64               // times that a Fetch waited for loads
 	LoadWaitTime      time.Duration       // for which they waited
 	CleanWaits        int64               // times that a Fetch or Reserve waited for blocks to be written down
@@ -46,16 +46,16 @@ type Metrics struct {
 	DroppedCopies     int64               // disk copies dropped after a failed load, pages
 
 	// Writes.
-	Reserves         int64 // calls
-	ReservedBlocks   int64 // blocks granted
-	ExpiredAttempts  int64 // attempts that reached their deadline
-	CommittedBlocks  int64 // blocks
-	CommittedPages   int64 // pages
-	CommittedBytes   int64 // bytes of pages: copied once, from staging to RAM
-	DuplicateBlocks  int64 // blocks committed again with the same bytes
-	DivergentBlocks  int64 // blocks committed again with other bytes
-	NotDurableBlocks int64 // blocks that a durable commit could not bring to disk
-	IncompleteBlocks int64 // blocks dropped because parts did not come in time
+	Reserves            int64 // calls
+	ReservedBlocks      int64 // blocks granted
+	ExpiredReservations int64 // reservations that reached their deadline
+	CommittedBlocks     int64 // blocks
+	CommittedPages      int64 // pages
+	CommittedBytes      int64 // bytes of pages: copied once, from staging to RAM
+	DuplicateBlocks     int64 // blocks committed again with the same bytes
+	DivergentBlocks     int64 // blocks committed again with other bytes
+	NotDurableBlocks    int64 // blocks that a durable commit could not bring to disk
+	IncompleteBlocks    int64 // blocks dropped because parts did not come in time
 
 	// Between the tiers.
 	FilledPages         int64 // copied from RAM to the device
@@ -88,7 +88,7 @@ type Metrics struct {
 	IndexBytes     int64 // memory of the index, policies not included
 	Namespaces     int64
 	Holds          int64 // not released
-	Attempts       int64 // open
+	Reservations   int64 // open
 	DeviceBytes    int64 // slots on the device
 	DeviceBlocks   int64 // blocks with a copy on the device
 	DeviceInFlight int64 // slots on the device that are being filled
@@ -138,7 +138,7 @@ func (h *Hierarchy) Metrics() Metrics {
 	m.Blocks = int64(h.mu.index.live)
 	m.IndexBytes = h.mu.index.bytes()
 	m.Namespaces = int64(len(h.mu.byID))
-	m.Attempts = int64(len(h.mu.attempts))
+	m.Reservations = int64(len(h.mu.reservations))
 	m.RAMLimitBytes = h.mu.ramBytes
 	m.DeviceBlocks = int64(len(h.mu.device.of))
 	m.QueueMoves = int64(h.mu.device.moves.len())

@@ -124,7 +124,7 @@ const maxPosition = 1 << 30
 func (n *namespace) check(blocks, first int, parts paging.PartSet) error {
 	switch {
 	case blocks == 0 || blocks > paging.MaxCallBlocks:
-		return fmt.Errorf("%d block names, want 1 to %d: %w", blocks, paging.MaxCallBlocks, paging.ErrInvalid)
+		return fmt.Errorf("%d block hashes, want 1 to %d: %w", blocks, paging.MaxCallBlocks, paging.ErrInvalid)
 	case !n.all.Contains(parts):
 		return fmt.Errorf("part set %#x of a layout with %d parts: %w", uint64(parts), n.parts, paging.ErrInvalid)
 	case blocks*parts.Len() > paging.MaxCallPages:

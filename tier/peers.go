@@ -14,10 +14,10 @@ import (
 type Peers interface {
 	// Locate sets elsewhere[i] to the parts of names[i] that other nodes which can
 	// be reached are said to hold. It reads memory only.
-	Locate(ns paging.NamespaceID, names []paging.BlockName, elsewhere []paging.PartSet)
+	Locate(ns paging.NamespaceID, names []paging.BlockHash, elsewhere []paging.PartSet)
 	// Away reports whether a node that cannot be reached now is said to hold some of a
 	// block. It reads memory only.
-	Away(ns paging.NamespaceID, name paging.BlockName) bool
+	Away(ns paging.NamespaceID, name paging.BlockHash) bool
 	// Bring fills Dst of each page with a copy from another node and calls done once
 	// for each, from any goroutine: the checksum of the copy, compared after the last
 	// copy, or why it did not come. Nothing touches Dst of a page after its done. It
@@ -27,7 +27,7 @@ type Peers interface {
 
 // RemotePage is one page that is wanted from another node.
 type RemotePage struct {
-	Name paging.BlockName
+	Name paging.BlockHash
 	Part int
 	Dst  []byte // its slot
 }

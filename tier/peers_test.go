@@ -25,7 +25,7 @@ type neighbour struct {
 }
 
 // Locate implements tier.Peers.
-func (n *neighbour) Locate(ns paging.NamespaceID, names []paging.BlockName, elsewhere []paging.PartSet) {
+func (n *neighbour) Locate(ns paging.NamespaceID, names []paging.BlockHash, elsewhere []paging.PartSet) {
 	held, _, err := n.Held(ns, names, 0)
 	if err == nil {
 		copy(elsewhere, held)
@@ -33,7 +33,7 @@ func (n *neighbour) Locate(ns paging.NamespaceID, names []paging.BlockName, else
 }
 
 // Away implements tier.Peers.
-func (n *neighbour) Away(paging.NamespaceID, paging.BlockName) bool { return false }
+func (n *neighbour) Away(paging.NamespaceID, paging.BlockHash) bool { return false }
 
 // Bring implements tier.Peers.
 func (n *neighbour) Bring(ctx context.Context, ns paging.NamespaceID, pages []tier.RemotePage, done func(int, uint64, error)) {
@@ -147,7 +147,7 @@ func TestLocalFetchAsksNobody(t *testing.T) {
 	})
 }
 
-func TestShortfallsOfOtherNodes(t *testing.T) {
+func TestMissesOfOtherNodes(t *testing.T) {
 	for want, err := range map[tier.Reason]error{
 		tier.NotFound: paging.ErrNotFound, tier.Corrupt: paging.ErrCorrupt, tier.Unreachable: paging.ErrUnavailable,
 		tier.IOError: paging.ErrIO, tier.Stopping: paging.ErrClosed,
@@ -349,7 +349,7 @@ func TestCloseEndsPrefetchesFromOtherNodes(t *testing.T) {
 // What a node tells of its changes is, in the end, what it holds.
 func TestChangesFollowWhatIsHeld(t *testing.T) {
 	inPair(t, func(t *testing.T, k *kit, far *neighbour) {
-		told := map[paging.BlockName]paging.PartSet{}
+		told := map[paging.BlockHash]paging.PartSet{}
 		drain := func() {
 			synctest.Wait()
 			ctx, cancel := context.WithTimeout(t.Context(), time.Millisecond)
@@ -378,7 +378,7 @@ func TestChangesFollowWhatIsHeld(t *testing.T) {
 			}
 			drain()
 		}
-		have := map[paging.BlockName]paging.PartSet{}
+		have := map[paging.BlockHash]paging.PartSet{}
 		k.HeldBlocks(func(x tier.HeldBlock) { have[x.ID.Name] = x.Parts })
 		for name, parts := range told {
 			if parts != have[name] {
@@ -388,7 +388,7 @@ func TestChangesFollowWhatIsHeld(t *testing.T) {
 		if len(have) == 0 || len(have) >= len(told) {
 			t.Errorf("%d blocks held, %d told: nothing was evicted", len(have), len(told))
 		}
-		gone, complete, err := k.History(k.id, []paging.BlockName{chain(0, 12, 1)[0], chain(0, 0, 1)[0], chain(9999, 0, 1)[0]})
+		gone, complete, err := k.History(k.id, []paging.BlockHash{chain(0, 12, 1)[0], chain(0, 0, 1)[0], chain(9999, 0, 1)[0]})
 		if err != nil || !complete || gone[0].Cause != tier.Dropped || gone[1].Cause != tier.Evicted || gone[2].Cause != tier.StillUnknown {
 			t.Errorf("history: %v, %v", gone, err)
 		}
@@ -549,7 +549,7 @@ func TestOthersGiveUpWhileABringerIsBusy(t *testing.T) {
 		k.faulty.SetLoad(func(context.Context, tier.Page) error { time.Sleep(time.Second); return nil })
 		var wg sync.WaitGroup
 		defer wg.Wait()
-		fetch := func(names []paging.BlockName, patience time.Duration, want int) {
+		fetch := func(names []paging.BlockHash, patience time.Duration, want int) {
 			wg.Go(func() {
 				hold := k.fetch(within(t, patience), tier.FetchRequest{Names: names})
 				defer hold.Release()
@@ -571,7 +571,7 @@ type forgetful struct {
 	lose func()
 }
 
-func (f *forgetful) Locate(ns paging.NamespaceID, names []paging.BlockName, elsewhere []paging.PartSet) {
+func (f *forgetful) Locate(ns paging.NamespaceID, names []paging.BlockHash, elsewhere []paging.PartSet) {
 	f.lose()
 	f.neighbour.Locate(ns, names, elsewhere)
 }

@@ -14,7 +14,7 @@ import (
 
 // longPrefix runs f with a chain of blocks on disk that is longer than RAM, and a
 // device that holds so many of them.
-func longPrefix(t *testing.T, pages int64, f func(t *testing.T, k *kit, disk *tiertest.Faulty, names []paging.BlockName)) {
+func longPrefix(t *testing.T, pages int64, f func(t *testing.T, k *kit, disk *tiertest.Faulty, names []paging.BlockHash)) {
 	synctest.Test(t, func(t *testing.T) {
 		disk := &tiertest.Faulty{Durable: tiertest.NewMap(tier.NVMe, 8<<20)}
 		t.Cleanup(func() { disk.Close() })
@@ -29,7 +29,7 @@ func longPrefix(t *testing.T, pages int64, f func(t *testing.T, k *kit, disk *ti
 }
 
 // toDiskAt is toDisk for a part of a chain.
-func (k *kit) toDiskAt(names []paging.BlockName, first int) {
+func (k *kit) toDiskAt(names []paging.BlockHash, first int) {
 	k.t.Helper()
 	if out := k.put(names, first, 0, tier.CommitOptions{Durable: true}); !all(out, tier.Committed) {
 		k.t.Fatalf("durable: %v", out)
@@ -40,7 +40,7 @@ func (k *kit) toDiskAt(names []paging.BlockName, first int) {
 }
 
 func TestPrefixLongerThanRAMComesUpInPieces(t *testing.T) {
-	longPrefix(t, 200, func(t *testing.T, k *kit, _ *tiertest.Faulty, names []paging.BlockName) {
+	longPrefix(t, 200, func(t *testing.T, k *kit, _ *tiertest.Faulty, names []paging.BlockHash) {
 		before := k.Metrics()
 		hold := k.up(names)
 		if hold.Usable != len(names) || len(hold.Tiers) != len(names) || len(hold.Short) != 0 {
@@ -68,7 +68,7 @@ func TestPrefixLongerThanRAMComesUpInPieces(t *testing.T) {
 // The head is granted where the device, the disk or the time ends; no row is lost or
 // counted twice.
 func TestPiecesEnd(t *testing.T) {
-	longPrefix(t, 100, func(t *testing.T, k *kit, _ *tiertest.Faulty, names []paging.BlockName) {
+	longPrefix(t, 100, func(t *testing.T, k *kit, _ *tiertest.Faulty, names []paging.BlockHash) {
 		before := k.Metrics()
 		hold := k.up(names)
 		if hold.Usable < 90 || hold.Usable > 100 || hold.Short[0].Reason != tier.NoSpace {
@@ -77,7 +77,7 @@ func TestPiecesEnd(t *testing.T) {
 		k.counted(hold, before)
 		hold.Release()
 	})
-	longPrefix(t, 200, func(t *testing.T, k *kit, disk *tiertest.Faulty, names []paging.BlockName) {
+	longPrefix(t, 200, func(t *testing.T, k *kit, disk *tiertest.Faulty, names []paging.BlockHash) {
 		if out, err := k.Drop(k.id, names[70:71]); err != nil || out[0] != tier.ItemAccepted {
 			t.Fatal(out, err)
 		}
@@ -89,7 +89,7 @@ func TestPiecesEnd(t *testing.T) {
 		k.counted(hold, before)
 		hold.Release()
 	})
-	longPrefix(t, 200, func(t *testing.T, k *kit, _ *tiertest.Faulty, names []paging.BlockName) {
+	longPrefix(t, 200, func(t *testing.T, k *kit, _ *tiertest.Faulty, names []paging.BlockHash) {
 		before := k.Metrics()
 		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 		cancel()
@@ -102,19 +102,19 @@ func TestPiecesEnd(t *testing.T) {
 	})
 }
 
-// counted checks that the shortfalls cover the rows that were not granted, once, and
+// counted checks that the misses cover the rows that were not granted, once, and
 // that each row was asked for once.
 func (k *kit) counted(hold *tier.Hold, before tier.Metrics) {
 	k.t.Helper()
 	at := hold.Usable
 	for _, s := range hold.Short {
 		if s.Block != at {
-			k.t.Errorf("shortfalls %v after %d blocks", hold.Short, hold.Usable)
+			k.t.Errorf("misses %v after %d blocks", hold.Short, hold.Usable)
 		}
 		at += s.Count
 	}
 	m := k.Metrics()
 	if asked, missed := m.RequestedBlocks-before.RequestedBlocks, m.MissedBlocks-before.MissedBlocks; at != 150 || asked != 150 || missed != int64(150-hold.Usable) {
-		k.t.Errorf("shortfalls end at %d; %d blocks were asked for, %d missed", at, asked, missed)
+		k.t.Errorf("misses end at %d; %d blocks were asked for, %d missed", at, asked, missed)
 	}
 }

@@ -14,7 +14,7 @@ const foreseenShare = 4
 // PromoteRequest names blocks that will be wanted in RAM.
 type PromoteRequest struct {
 	Namespace paging.NamespaceID
-	Names     []paging.BlockName // in chain order, 1 to paging.MaxCallBlocks; borrowed until return
+	Names     []paging.BlockHash // in chain order, 1 to paging.MaxCallBlocks; borrowed until return
 	First     int                // position of Names[0] in its chain
 	Parts     paging.PartSet     // 0: all of the layout
 	Priority  uint8              // 0 to MaxPriority: higher is loaded first, and may take room of blocks up to its own priority

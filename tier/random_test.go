@@ -42,7 +42,7 @@ type world struct {
 	ample  bool
 	faulty *tiertest.Faulty
 	device *hbm.Arena // nil: none
-	stored map[paging.BlockName]paging.PartSet
+	stored map[paging.BlockHash]paging.PartSet
 	holds  []held
 	tries  []try
 	ahead  []*tier.Promotion
@@ -50,15 +50,15 @@ type world struct {
 
 type held struct {
 	hold  *tier.Hold
-	names []paging.BlockName
+	names []paging.BlockHash
 }
 
 type try struct {
-	a     *tier.Attempt
-	names []paging.BlockName
+	a     *tier.Reservation
+	names []paging.BlockHash
 	out   []tier.Outcome
 	parts paging.PartSet
-	gone  map[paging.BlockName]bool // dropped since: what it commits of them goes with them
+	gone  map[paging.BlockHash]bool // dropped since: what it commits of them goes with them
 }
 
 const (
@@ -101,7 +101,7 @@ func random(t *testing.T, ns *paging.Namespace, budget int64, disk func(*testing
 func randomDevice(t *testing.T, ns *paging.Namespace, budget, device int64, disk func(*testing.T) tier.Durable) {
 	seed := tiertest.Seed(t)
 	synctest.Test(t, func(t *testing.T) {
-		w := &world{rng: rand.New(rand.NewPCG(seed, 3)), ample: budget == large, stored: map[paging.BlockName]paging.PartSet{}}
+		w := &world{rng: rand.New(rand.NewPCG(seed, 3)), ample: budget == large, stored: map[paging.BlockHash]paging.PartSet{}}
 		cfg := tier.Config{IncompleteAfter: time.Hour, FlushAfter: time.Second}
 		if disk != nil {
 			d := disk(t)
@@ -135,7 +135,7 @@ func randomDevice(t *testing.T, ns *paging.Namespace, budget, device int64, disk
 		w.Tick()
 		synctest.Wait()
 		w.CheckInvariants()
-		if m := w.Metrics(); m.Holds != 0 || m.Attempts != 0 || m.LeasedBytes != 0 || m.InFlightBytes != 0 {
+		if m := w.Metrics(); m.Holds != 0 || m.Reservations != 0 || m.LeasedBytes != 0 || m.InFlightBytes != 0 {
 			t.Errorf("something is held after everything was given back: %+v", m)
 		}
 	})
@@ -167,7 +167,7 @@ func (w *world) step() {
 }
 
 // pick names a piece of a chain.
-func (w *world) pick() (names []paging.BlockName, first int) {
+func (w *world) pick() (names []paging.BlockHash, first int) {
 	first = 0
 	if w.rng.IntN(3) == 0 {
 		first = w.rng.IntN(chainLen)
@@ -193,7 +193,7 @@ func (w *world) store() {
 }
 
 // judge takes an outcome of a write into the model.
-func (w *world) judge(name paging.BlockName, position int, parts paging.PartSet, o tier.Outcome) {
+func (w *world) judge(name paging.BlockHash, position int, parts paging.PartSet, o tier.Outcome) {
 	w.t.Helper()
 	at := w.ns.Layout.PagesAt(position, parts)
 	switch o {
@@ -236,7 +236,7 @@ func (w *world) read() {
 	}
 }
 
-// checkGrant compares a grant with the model, and its shortfalls with itself.
+// checkGrant compares a grant with the model, and its misses with itself.
 func (w *world) checkGrant(hold *tier.Hold, req tier.FetchRequest) {
 	w.t.Helper()
 	l := &w.ns.Layout
@@ -271,7 +271,7 @@ func (w *world) checkGrant(hold *tier.Hold, req tier.FetchRequest) {
 	short := 0
 	for i, s := range hold.Short {
 		if s.Reason == tier.NoReason || s.Count < 1 || i > 0 && s.Block < hold.Short[i-1].Block+hold.Short[i-1].Count {
-			w.t.Fatalf("shortfalls %+v", hold.Short)
+			w.t.Fatalf("misses %+v", hold.Short)
 		}
 		short += s.Count
 	}
@@ -309,11 +309,11 @@ func (w *world) reserve() {
 		w.t.Fatal(err)
 	}
 	if a != nil {
-		w.tries = append(w.tries, try{a, names, out, parts, map[paging.BlockName]bool{}})
+		w.tries = append(w.tries, try{a, names, out, parts, map[paging.BlockHash]bool{}})
 	}
 }
 
-// finish commits some rows of an attempt, and then ends it or not.
+// finish commits some rows of a reservation, and then ends it or not.
 func (w *world) finish(i int) {
 	x := w.tries[i]
 	var rows []tier.CommitRow
@@ -382,8 +382,8 @@ func (w *world) retention() {
 	}
 }
 
-// dropped takes a block out of the model, and what open attempts have of it.
-func (w *world) dropped(name paging.BlockName, o tier.ItemOutcome) {
+// dropped takes a block out of the model, and what open reservations have of it.
+func (w *world) dropped(name paging.BlockHash, o tier.ItemOutcome) {
 	delete(w.stored, name)
 	for _, x := range w.tries {
 		x.gone[name] = x.gone[name] || o != tier.ItemMissing

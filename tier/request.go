@@ -51,7 +51,7 @@ func (r Reason) String() string {
 // FetchRequest asks for pages in an arena.
 type FetchRequest struct {
 	Namespace paging.NamespaceID
-	Names     []paging.BlockName // in chain order, 1 to paging.MaxCallBlocks; borrowed until return
+	Names     []paging.BlockHash // in chain order, 1 to paging.MaxCallBlocks; borrowed until return
 	First     int                // position of Names[0] in its chain; blocks before it are taken as present
 	Parts     paging.PartSet     // wanted parts; 0: all of the layout
 	Mode      Mode
@@ -67,8 +67,8 @@ type FetchRequest struct {
 	Moved bool
 }
 
-// Shortfall says why consecutive blocks were not granted.
-type Shortfall struct {
+// MissRange says why consecutive blocks were not granted.
+type MissRange struct {
 	Block  int // index in Names of the first
 	Count  int
 	Reason Reason
@@ -84,14 +84,14 @@ type Prefix struct {
 // ReserveRequest asks for room to write blocks.
 type ReserveRequest struct {
 	Namespace paging.NamespaceID
-	Names     []paging.BlockName // in chain order, 1 to paging.MaxCallBlocks; borrowed until return
+	Names     []paging.BlockHash // in chain order, 1 to paging.MaxCallBlocks; borrowed until return
 	First     int                // position of Names[0] in its chain
 	Parts     paging.PartSet     // parts that the writer brings; 0: all of the layout
 	Want      paging.PartSet     // parts without which a block is incomplete and is dropped IncompleteAfter its first; 0: Parts
 	Device    bool               // sets room on the device aside too; Commit takes rows that lie there
 	Durable   bool               // what exists is to be on disk, as what Commit is to make durable
 	MaxRows   int                // most rows to grant, the rest is StagingFull; 0: no bound
-	Deadline  time.Time          // when the attempt expires; not zero
+	Deadline  time.Time          // when the reservation expires; not zero
 }
 
 // Outcome is what happened to one block of a write. The numbers are those of
@@ -103,7 +103,7 @@ const (
 	NotReached         Outcome = 0 // Reserve: no room was left before it. Commit: the row was not open
 	Granted            Outcome = 1 // Reserve: room is set aside
 	Exists             Outcome = 2 // Reserve: stored already
-	BeingWritten       Outcome = 3 // Reserve: another attempt is writing it
+	BeingWritten       Outcome = 3 // Reserve: another reservation is writing it
 	StagingFull        Outcome = 4 // Reserve: MaxRows were granted before it
 	WriteNoSpace       Outcome = 5 // Reserve: RAM is full of pages that cannot be evicted in time
 	WriteOverQuota     Outcome = 6 // Reserve: so is the tenant's quota
@@ -134,11 +134,11 @@ type CommitOptions struct {
 // CommitRow names the bytes of one row.
 type CommitRow struct {
 	Row int      // index in Names of the Reserve
-	Src [][]byte // one per part of the request's Parts in rising order; nil where Attempt.Parts(Row) has none; borrowed until return
+	Src [][]byte // one per part of the request's Parts in rising order; nil where Reservation.Parts(Row) has none; borrowed until return
 	// Device is, instead of Src, where the pages lie on Config.Device.
 	Device [][]Span
 	// From is, instead of Src, what the pages are read from, each of its length. What was
-	// read after the deadline of the Attempt is not committed, whatever became of the call.
+	// read after the deadline of the Reservation is not committed, whatever became of the call.
 	From []io.ReaderAt
 }
 

@@ -9,9 +9,9 @@ import (
 	"github.com/kvtier/kvtier/paging"
 )
 
-// Attempt is room set aside for blocks that somebody is writing. It ends with
+// Reservation is room set aside for blocks that somebody is writing. It ends with
 // Abort or at its deadline; what was committed by then stays.
-type Attempt struct {
+type Reservation struct {
 	// Immutable.
 	h        *Hierarchy
 	ns       *namespace
@@ -22,7 +22,7 @@ type Attempt struct {
 	onDevice bool // slots are set aside on the device too
 
 	// Guarded by Hierarchy.mu.
-	rows    []attemptRow
+	rows    []reservationRow
 	refs    []Ref    // slots set aside, in the order of rows and parts
 	sums    []uint64 // what was committed to them
 	device  []Ref    // as refs: slots on the device of rows that come from there; nil: none did
@@ -31,8 +31,8 @@ type Attempt struct {
 	ended   bool
 }
 
-// attemptRow is one named block.
-type attemptRow struct {
+// reservationRow is one named block.
+type reservationRow struct {
 	id    blockID
 	epoch uint32         // of the block, when it was committed
 	parts paging.PartSet // set aside for it
@@ -58,14 +58,14 @@ const (
 // Durable it waits, at most until ctx ends, for the disk to have the blocks that
 // exist; they are NotDurable where it has not.
 //
-// retryAfter is how long the blocks that are BeingWritten may take. The Attempt
+// retryAfter is how long the blocks that are BeingWritten may take. The Reservation
 // is nil if nothing was granted. Errors: paging.ErrUnknownNamespace,
 // paging.ErrInvalid, paging.ErrExpired (Deadline has passed), paging.ErrClosed.
-func (h *Hierarchy) Reserve(ctx context.Context, req ReserveRequest) (a *Attempt, out []Outcome, retryAfter time.Duration, err error) {
+func (h *Hierarchy) Reserve(ctx context.Context, req ReserveRequest) (a *Reservation, out []Outcome, retryAfter time.Duration, err error) {
 	now := time.Now()
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	a, err = h.newAttempt(req, now)
+	a, err = h.newReservation(req, now)
 	if err != nil {
 		return nil, nil, 0, err
 	}
@@ -94,7 +94,7 @@ func (h *Hierarchy) Reserve(ctx context.Context, req ReserveRequest) (a *Attempt
 	m.ReservedBlocks += int64(granted)
 	if granted > 0 {
 		a.sums = make([]uint64, len(a.refs))
-		h.mu.attempts[a] = struct{}{}
+		h.mu.reservations[a] = struct{}{}
 	}
 	if req.Durable {
 		a.awaitExisting(ctx, req.Names, out)
@@ -107,7 +107,7 @@ func (h *Hierarchy) Reserve(ctx context.Context, req ReserveRequest) (a *Attempt
 
 // awaitExisting has the blocks that Exist written down, waits for the disk, and corrects the
 // outcomes of those that it does not have. It unlocks while it waits.
-func (a *Attempt) awaitExisting(ctx context.Context, names []paging.BlockName, out []Outcome) {
+func (a *Reservation) awaitExisting(ctx context.Context, names []paging.BlockHash, out []Outcome) {
 	h, w := a.h, newWaiter()
 	var late []int
 	for i := range names {
@@ -139,7 +139,7 @@ func (a *Attempt) awaitExisting(ctx context.Context, names []paging.BlockName, o
 
 // notOnDisk is the pages of a named block that the disk does not have. id is 0 for one that
 // is not stored, or no more.
-func (a *Attempt) notOnDisk(i int, name *paging.BlockName) (id blockID, missing paging.PartSet) {
+func (a *Reservation) notOnDisk(i int, name *paging.BlockHash) (id blockID, missing paging.PartSet) {
 	missing = a.ns.pagesAt(a.first+i, a.parts)
 	if id = a.h.mu.index.find(a.ns.num, name); id != 0 {
 		missing &^= a.h.mu.index.at(id).disk
@@ -147,7 +147,7 @@ func (a *Attempt) notOnDisk(i int, name *paging.BlockName) (id blockID, missing 
 	return id, missing
 }
 
-func (h *Hierarchy) newAttempt(req ReserveRequest, now time.Time) (*Attempt, error) {
+func (h *Hierarchy) newReservation(req ReserveRequest, now time.Time) (*Reservation, error) {
 	n, err := h.namespaceLocked(req.Namespace)
 	if err != nil {
 		return nil, err
@@ -164,15 +164,15 @@ func (h *Hierarchy) newAttempt(req ReserveRequest, now time.Time) (*Attempt, err
 		return nil, fmt.Errorf("wanted part set %#x of a layout with %d parts: %w", uint64(req.Want), n.parts, paging.ErrInvalid)
 	}
 	if !req.Deadline.After(now) {
-		return nil, fmt.Errorf("deadline of the attempt: %w", paging.ErrExpired)
+		return nil, fmt.Errorf("deadline of the reservation: %w", paging.ErrExpired)
 	}
 	n.used = uint32(now.Unix())
-	return &Attempt{h: h, ns: n, first: req.First, parts: req.Parts, want: req.Want | req.Parts,
-		deadline: req.Deadline, onDevice: req.Device, rows: make([]attemptRow, len(req.Names))}, nil
+	return &Reservation{h: h, ns: n, first: req.First, parts: req.Parts, want: req.Want | req.Parts,
+		deadline: req.Deadline, onDevice: req.Device, rows: make([]reservationRow, len(req.Names))}, nil
 }
 
 // refusal is why a row is not reserved whatever room there is, else otherwise.
-func (a *Attempt) refusal(i int, name *paging.BlockName, otherwise Outcome, now time.Time, retryAfter *time.Duration) Outcome {
+func (a *Reservation) refusal(i int, name *paging.BlockHash, otherwise Outcome, now time.Time, retryAfter *time.Duration) Outcome {
 	at := a.ns.pagesAt(a.first+i, a.parts)
 	if at == 0 {
 		return Exists // no page lies at this position
@@ -200,7 +200,7 @@ func (a *Attempt) refusal(i int, name *paging.BlockName, otherwise Outcome, now 
 	if f.by == a {
 		return Repeated
 	}
-	if !f.until.After(now) && a.h.expireAttempts(now) {
+	if !f.until.After(now) && a.h.expireReservations(now) {
 		return a.refusal(i, name, otherwise, now, retryAfter)
 	}
 	*retryAfter = max(*retryAfter, f.until.Sub(now))
@@ -211,7 +211,7 @@ func (a *Attempt) refusal(i int, name *paging.BlockName, otherwise Outcome, now 
 const arrivesWithin = 20 * time.Millisecond
 
 // reserveRow sets the pages of one row aside that are not stored yet.
-func (a *Attempt) reserveRow(i int, name *paging.BlockName, now time.Time, retryAfter *time.Duration) Outcome {
+func (a *Reservation) reserveRow(i int, name *paging.BlockHash, now time.Time, retryAfter *time.Duration) Outcome {
 	if out := a.refusal(i, name, Granted, now, retryAfter); out != Granted {
 		return out
 	}
@@ -220,7 +220,7 @@ func (a *Attempt) reserveRow(i int, name *paging.BlockName, now time.Time, retry
 	b := h.mu.index.at(id)
 	parts := a.ns.pagesAt(a.first+i, a.parts) &^ h.readable(id, b)
 	row := &a.rows[i]
-	*row = attemptRow{id: id, parts: parts, at: len(a.refs), state: open}
+	*row = reservationRow{id: id, parts: parts, at: len(a.refs), state: open}
 	f := h.inflightOf(id, b)
 	f.reserved |= parts
 	f.by = a
@@ -232,7 +232,7 @@ func (a *Attempt) reserveRow(i int, name *paging.BlockName, now time.Time, retry
 			a.free(row)
 			a.refs = a.refs[:row.at]
 			a.device = a.device[:min(row.at, len(a.device))]
-			*row = attemptRow{}
+			*row = reservationRow{}
 			if r == OverQuota {
 				return WriteOverQuota
 			}
@@ -243,7 +243,7 @@ func (a *Attempt) reserveRow(i int, name *paging.BlockName, now time.Time, retry
 }
 
 // setAside allocates the slots of one page.
-func (a *Attempt) setAside(part int, id blockID) Reason {
+func (a *Reservation) setAside(part int, id blockID) Reason {
 	ref, r := a.h.allocRAM(a.ns, part, id, nil)
 	if r != NoReason {
 		return r
@@ -259,7 +259,7 @@ func (a *Attempt) setAside(part int, id blockID) Reason {
 }
 
 // free gives back what a row set aside. Requires Hierarchy.mu.
-func (a *Attempt) free(row *attemptRow) {
+func (a *Reservation) free(row *reservationRow) {
 	h := a.h
 	b := h.mu.index.at(row.id)
 	refs := a.refs[row.at:]
@@ -277,7 +277,7 @@ func (a *Attempt) free(row *attemptRow) {
 	row.state = freed
 }
 
-func (a *Attempt) unreserve(row *attemptRow, b *block) {
+func (a *Reservation) unreserve(row *reservationRow, b *block) {
 	f := a.h.mu.inflight[row.id]
 	f.reserved &^= row.parts
 	a.h.endInflight(row.id, b, f)
@@ -285,17 +285,17 @@ func (a *Attempt) unreserve(row *attemptRow, b *block) {
 
 // awaitRoom is whether to try again. It unlocks while it waits for RAM; the device
 // is not waited for.
-func (a *Attempt) awaitRoom(ctx context.Context) bool {
+func (a *Reservation) awaitRoom(ctx context.Context) bool {
 	if a.short {
 		a.short = false
-		return a.h.expireAttempts(time.Now())
+		return a.h.expireReservations(time.Now())
 	}
 	return a.h.awaitRoom(ctx, a.ns.tenant)
 }
 
 // awaitRoom unlocks until blocks became clean; false if none can, or ctx ended.
 func (h *Hierarchy) awaitRoom(ctx context.Context, t *tenant) bool {
-	if h.expireAttempts(time.Now()) {
+	if h.expireReservations(time.Now()) {
 		return true
 	}
 	if !h.cleanable(t) || ctx.Err() != nil {
@@ -319,14 +319,14 @@ func (h *Hierarchy) awaitRoom(ctx context.Context, t *tenant) bool {
 
 // Parts is the set of parts that were set aside for a row: those whose bytes
 // Commit takes. 0: the row was not granted.
-func (a *Attempt) Parts(row int) paging.PartSet {
+func (a *Reservation) Parts(row int) paging.PartSet {
 	a.h.mu.Lock()
 	defer a.h.mu.Unlock()
 	return a.rows[row].parts
 }
 
 // GiveBack gives up one row that is not being committed.
-func (a *Attempt) GiveBack(row int) {
+func (a *Reservation) GiveBack(row int) {
 	a.h.mu.Lock()
 	defer a.h.mu.Unlock()
 	if r := &a.rows[row]; r.state == open {
@@ -334,34 +334,34 @@ func (a *Attempt) GiveBack(row int) {
 	}
 }
 
-// Abort ends the attempt: rows that were not committed are given up. Idempotent.
-func (a *Attempt) Abort() {
+// Abort ends the reservation: rows that were not committed are given up. Idempotent.
+func (a *Reservation) Abort() {
 	a.h.mu.Lock()
 	defer a.h.mu.Unlock()
 	a.end()
 }
 
 // end requires Hierarchy.mu.
-func (a *Attempt) end() {
+func (a *Reservation) end() {
 	for i := range a.rows {
 		if r := &a.rows[i]; r.state == open {
 			a.free(r)
 		}
 	}
 	a.ended = true
-	delete(a.h.mu.attempts, a)
+	delete(a.h.mu.reservations, a)
 }
 
-// expireAttempts ends the attempts whose deadline has passed; false if there
+// expireReservations ends the reservations whose deadline has passed; false if there
 // are none. Requires Hierarchy.mu.
-func (h *Hierarchy) expireAttempts(now time.Time) (some bool) {
-	for a := range h.mu.attempts {
+func (h *Hierarchy) expireReservations(now time.Time) (some bool) {
+	for a := range h.mu.reservations {
 		if a.deadline.After(now) {
 			continue
 		}
 		a.expired = true
 		a.end()
-		h.mu.metrics.ExpiredAttempts++
+		h.mu.metrics.ExpiredReservations++
 		some = true
 	}
 	return some

@@ -67,7 +67,7 @@ func secondsOf(d time.Duration) uint32 {
 
 // each calls do for every named block that is in the index, and sets the
 // outcome of the others to ItemMissing.
-func (h *Hierarchy) each(ns paging.NamespaceID, names []paging.BlockName, do func(n *namespace, id blockID, b *block) ItemOutcome) ([]ItemOutcome, error) {
+func (h *Hierarchy) each(ns paging.NamespaceID, names []paging.BlockHash, do func(n *namespace, id blockID, b *block) ItemOutcome) ([]ItemOutcome, error) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	n, err := h.namespaceLocked(ns)
@@ -91,7 +91,7 @@ func (h *Hierarchy) each(ns paging.NamespaceID, names []paging.BlockName, do fun
 
 // Retain sets the priority and time to live of blocks. A priority above
 // MaxPriority is clipped. Errors as Lookup.
-func (h *Hierarchy) Retain(ns paging.NamespaceID, names []paging.BlockName, r Retention) ([]ItemOutcome, error) {
+func (h *Hierarchy) Retain(ns paging.NamespaceID, names []paging.BlockHash, r Retention) ([]ItemOutcome, error) {
 	now := h.nowSeconds()
 	return h.each(ns, names, func(_ *namespace, id blockID, b *block) ItemOutcome {
 		h.retain(id, b, r, now)
@@ -179,7 +179,7 @@ func (h *Hierarchy) forgetNotes(id blockID, b *block) {
 // quota, is pinned already. ItemRejected: there is no room to bring it up. Parts
 // that come later are pinned too; where they exceed that quarter the block's pin
 // ends. Errors as Lookup.
-func (h *Hierarchy) Pin(ns paging.NamespaceID, names []paging.BlockName, ttl time.Duration) ([]ItemOutcome, error) {
+func (h *Hierarchy) Pin(ns paging.NamespaceID, names []paging.BlockHash, ttl time.Duration) ([]ItemOutcome, error) {
 	now := h.nowSeconds()
 	until := now + secondsOf(min(ttl, MaxPin))
 	vain := 0 // blocks for which no room was found
@@ -274,7 +274,7 @@ func (h *Hierarchy) endPin(id blockID, b *block) {
 // one. ItemDeferred: as soon as a lower one has them and no lease holds them.
 // ItemRejected: there is no lower tier, or it has no room. Errors as Lookup, and
 // paging.ErrInvalid for another tier.
-func (h *Hierarchy) Demote(ns paging.NamespaceID, names []paging.BlockName, from Kind) ([]ItemOutcome, error) {
+func (h *Hierarchy) Demote(ns paging.NamespaceID, names []paging.BlockHash, from Kind) ([]ItemOutcome, error) {
 	if from != None && from != RAM && from != HBM {
 		return nil, fmt.Errorf("demote from tier %v: only HBM and RAM have one below that a block can be moved to: %w", from, paging.ErrInvalid)
 	}
@@ -306,7 +306,7 @@ func (h *Hierarchy) Demote(ns paging.NamespaceID, names []paging.BlockName, from
 
 // Drop forgets blocks in every tier. ItemDeferred: nobody finds the block any
 // more, but a lease still holds its RAM. Errors as Lookup.
-func (h *Hierarchy) Drop(ns paging.NamespaceID, names []paging.BlockName) ([]ItemOutcome, error) {
+func (h *Hierarchy) Drop(ns paging.NamespaceID, names []paging.BlockHash) ([]ItemOutcome, error) {
 	return h.each(ns, names, func(_ *namespace, id blockID, b *block) ItemOutcome {
 		h.mu.metrics.DroppedBlocks++
 		if h.drop(id, b) {
@@ -353,9 +353,9 @@ func (h *Hierarchy) dropIncomplete(now uint32) {
 	}
 }
 
-// Tick does what is due: attempts, incomplete blocks, pins and prefetches whose
+// Tick does what is due: reservations, incomplete blocks, pins and prefetches whose
 // time is over, namespaces that nobody uses. The caller calls it a few times a
-// second; deadlines of attempts are kept without it too.
+// second; deadlines of reservations are kept without it too.
 func (h *Hierarchy) Tick() {
 	t := time.Now()
 	now := uint32(t.Unix())
@@ -364,7 +364,7 @@ func (h *Hierarchy) Tick() {
 		h.mu.Unlock()
 		return
 	}
-	h.expireAttempts(t)
+	h.expireReservations(t)
 	h.dropIncomplete(now)
 	for _, id := range h.mu.pinned.due(now) {
 		h.endPin(id, h.mu.index.at(id))

@@ -158,7 +158,7 @@ func TestRefreshOnHit(t *testing.T) {
 func TestHitAfterTTL(t *testing.T) {
 	retained := tier.CommitOptions{Durable: true, Retention: &tier.Retention{Priority: 9, TTL: time.Minute, RefreshOnHit: true}}
 	plain := tier.CommitOptions{Durable: true}
-	late := func(k *kit, names []paging.BlockName) {
+	late := func(k *kit, names []paging.BlockHash) {
 		time.Sleep(2 * time.Minute)
 		if got := k.usable(names); got != len(names) {
 			k.t.Fatalf("usable %d of %d", got, len(names))
@@ -202,7 +202,7 @@ func TestHitAfterTTL(t *testing.T) {
 			hit, other := chain(1, 0, 10), chain(2, 0, 10)
 			k.put(other, 0, 0, plain)
 			k.put(hit, 0, 0, retained)
-			for _, names := range [][]paging.BlockName{hit, other} {
+			for _, names := range [][]paging.BlockHash{hit, other} {
 				if _, err := k.Demote(k.id, names, tier.RAM); err != nil {
 					t.Fatal(err)
 				}
@@ -227,7 +227,7 @@ func TestDemote(t *testing.T) {
 		k.put(leased, 0, 0, tier.CommitOptions{Durable: true})
 		hold := k.fetch(t.Context(), tier.FetchRequest{Names: leased})
 		for _, x := range []struct {
-			names []paging.BlockName
+			names []paging.BlockHash
 			want  tier.ItemOutcome
 		}{{clean, tier.ItemAccepted}, {dirty, tier.ItemDeferred}, {leased, tier.ItemDeferred}, {chain(4, 0, 1), tier.ItemMissing}} {
 			out, err := k.Demote(k.id, x.names, tier.RAM)
@@ -236,7 +236,7 @@ func TestDemote(t *testing.T) {
 		synctest.Wait()
 		k.verify(hold, leased)
 		hold.Release()
-		for _, names := range [][]paging.BlockName{clean, dirty, leased} {
+		for _, names := range [][]paging.BlockHash{clean, dirty, leased} {
 			if ram, disk := k.where(names[1]); ram || !disk {
 				t.Errorf("block %x: in RAM %v, on disk %v", number(names[1]), ram, disk)
 			}
@@ -263,7 +263,7 @@ func TestPrefetch(t *testing.T) {
 	inBubble(t, func(t *testing.T, k *kit, disk *tiertest.Faulty) {
 		names := chain(1, 0, 10)
 		k.toDisk(names)
-		promote := func(names []paging.BlockName) *tier.Promotion {
+		promote := func(names []paging.BlockHash) *tier.Promotion {
 			p, err := k.Promote(tier.PromoteRequest{Namespace: k.id, Names: names, Deadline: time.Now().Add(time.Minute)})
 			if err != nil {
 				t.Fatal(err)

@@ -9,7 +9,7 @@ import (
 
 // BlockParts names some pages of one block.
 type BlockParts struct {
-	Name  paging.BlockName
+	Name  paging.BlockHash
 	Parts paging.PartSet
 }
 
@@ -24,7 +24,7 @@ type Served struct {
 }
 
 type servedRow struct {
-	name   paging.BlockName
+	name   paging.BlockHash
 	id     blockID // 0: not there
 	busy   bool    // somebody writes it, or brings it
 	ram    paging.PartSet
@@ -172,17 +172,17 @@ func (s *Served) Close() {
 
 // Held tells which parts of some blocks are here, and the slowest tier that they
 // are in; None: nothing is.
-func (h *Hierarchy) Held(ns paging.NamespaceID, names []paging.BlockName, parts paging.PartSet) (held []paging.PartSet, tiers []Kind, err error) {
+func (h *Hierarchy) Held(ns paging.NamespaceID, names []paging.BlockHash, parts paging.PartSet) (held []paging.PartSet, tiers []Kind, err error) {
 	return h.heldAs(h.stored, ns, names, parts)
 }
 
 // Readable is Held without what only a disk has that answered the last reader that it
 // answers none.
-func (h *Hierarchy) Readable(ns paging.NamespaceID, names []paging.BlockName, parts paging.PartSet) (held []paging.PartSet, tiers []Kind, err error) {
+func (h *Hierarchy) Readable(ns paging.NamespaceID, names []paging.BlockHash, parts paging.PartSet) (held []paging.PartSet, tiers []Kind, err error) {
 	return h.heldAs(h.readable, ns, names, parts)
 }
 
-func (h *Hierarchy) heldAs(here func(blockID, *block) paging.PartSet, ns paging.NamespaceID, names []paging.BlockName, parts paging.PartSet) (held []paging.PartSet, tiers []Kind, err error) {
+func (h *Hierarchy) heldAs(here func(blockID, *block) paging.PartSet, ns paging.NamespaceID, names []paging.BlockHash, parts paging.PartSet) (held []paging.PartSet, tiers []Kind, err error) {
 	h.mu.lockForHit()
 	defer h.mu.Unlock()
 	n, err := h.namespaceLocked(ns)
@@ -204,7 +204,7 @@ func (h *Hierarchy) heldAs(here func(blockID, *block) paging.PartSet, ns paging.
 // Save has what is only in memory of some blocks written to disk at once, and tells which
 // parts of each are there by now; without a disk, which are here at all. Whoever waits
 // for them asks again.
-func (h *Hierarchy) Save(ns paging.NamespaceID, names []paging.BlockName) (saved []paging.PartSet, err error) {
+func (h *Hierarchy) Save(ns paging.NamespaceID, names []paging.BlockHash) (saved []paging.PartSet, err error) {
 	if h.cfg.Durable == nil {
 		saved, _, err = h.Held(ns, names, 0)
 		return saved, err

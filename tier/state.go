@@ -10,7 +10,7 @@ import (
 )
 
 // A block is, part by part, absent, resident in the arena, on disk, or both.
-// Beside that a part may be set aside by an attempt or being loaded: then the
+// Beside that a part may be set aside by a reservation or being loaded: then the
 // block has an entry in inflight, and the part is invisible until it is
 // published. This file holds every change of those states. All of it requires
 // Hierarchy.mu.
@@ -52,8 +52,8 @@ type tenant struct {
 
 // inflight is what is going on with a block besides being resident.
 type inflight struct {
-	reserved paging.PartSet // set aside by attempts
-	by       *Attempt       // the last of those
+	reserved paging.PartSet // set aside by reservations
+	by       *Reservation   // the last of those
 	until    time.Time      // latest deadline of those
 	loads    []*load
 }
@@ -100,7 +100,7 @@ func (h *Hierarchy) pagesOf(b *block) []page {
 }
 
 // blockFor finds a block, or makes one without pages.
-func (h *Hierarchy) blockFor(n *namespace, name *paging.BlockName, position int, now uint32) blockID {
+func (h *Hierarchy) blockFor(n *namespace, name *paging.BlockHash, position int, now uint32) blockID {
 	id := h.mu.index.find(n.num, name)
 	if id == 0 {
 		id = h.mu.index.insert(n.num, name, n.parts)

@@ -104,7 +104,7 @@ func (u *user) step() {
 	}
 }
 
-func (u *user) write(ctx context.Context, names []paging.BlockName, first int) {
+func (u *user) write(ctx context.Context, names []paging.BlockHash, first int) {
 	a, out, _, err := u.Reserve(ctx, tier.ReserveRequest{Namespace: u.id, Names: names, First: first, Deadline: time.Now().Add(time.Minute)})
 	if err != nil {
 		u.t.Error(err)

@@ -82,8 +82,8 @@ func (k *kit) start(cfg tier.Config) {
 }
 
 // chain names blocks number first to first+n of chain c.
-func chain(c, first, n int) []paging.BlockName {
-	names := make([]paging.BlockName, n)
+func chain(c, first, n int) []paging.BlockHash {
+	names := make([]paging.BlockHash, n)
 	for i := range names {
 		binary.LittleEndian.PutUint64(names[i][:], uint64(c)<<32|uint64(first+i))
 		names[i][31] = 1
@@ -91,17 +91,17 @@ func chain(c, first, n int) []paging.BlockName {
 	return names
 }
 
-func number(name paging.BlockName) uint64 { return binary.LittleEndian.Uint64(name[:]) }
+func number(name paging.BlockHash) uint64 { return binary.LittleEndian.Uint64(name[:]) }
 
 // content is what the page of a block holds.
-func (k *kit) content(name paging.BlockName, part int) []byte {
+func (k *kit) content(name paging.BlockHash, part int) []byte {
 	b := make([]byte, k.ns.Layout.Parts[part].PageBytes)
 	tiertest.FillPage(b, k.id, number(name)<<8|uint64(part))
 	return b
 }
 
 // put stores blocks and returns the outcome of each.
-func (k *kit) put(names []paging.BlockName, first int, parts paging.PartSet, opt tier.CommitOptions) []tier.Outcome {
+func (k *kit) put(names []paging.BlockHash, first int, parts paging.PartSet, opt tier.CommitOptions) []tier.Outcome {
 	k.t.Helper()
 	if parts == 0 {
 		parts = k.ns.Layout.AllParts()
@@ -132,8 +132,8 @@ func (k *kit) put(names []paging.BlockName, first int, parts paging.PartSet, opt
 	return out
 }
 
-// row is row i of an attempt with its right content.
-func (k *kit) row(a *tier.Attempt, i int, name paging.BlockName, parts paging.PartSet) tier.CommitRow {
+// row is row i of a reservation with its right content.
+func (k *kit) row(a *tier.Reservation, i int, name paging.BlockHash, parts paging.PartSet) tier.CommitRow {
 	r := tier.CommitRow{Row: i}
 	for part := range k.ns.Layout.Parts {
 		if !parts.Has(part) {
@@ -160,7 +160,7 @@ func (k *kit) fetch(ctx context.Context, req tier.FetchRequest) *tier.Hold {
 	return hold
 }
 
-func (k *kit) verify(hold *tier.Hold, names []paging.BlockName) {
+func (k *kit) verify(hold *tier.Hold, names []paging.BlockHash) {
 	k.t.Helper()
 	for row := range hold.Tiers {
 		col := 0
@@ -185,7 +185,7 @@ func (k *kit) verify(hold *tier.Hold, names []paging.BlockName) {
 }
 
 // usable fetches a prefix, gives it back and returns its length.
-func (k *kit) usable(names []paging.BlockName) int {
+func (k *kit) usable(names []paging.BlockHash) int {
 	k.t.Helper()
 	hold := k.fetch(k.t.Context(), tier.FetchRequest{Names: names})
 	defer hold.Release()

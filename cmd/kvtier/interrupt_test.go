@@ -95,9 +95,9 @@ func startPair(t *testing.T) *pair {
 	if err != nil {
 		t.Fatal(err)
 	}
-	names := make([]paging.BlockName, 400)
+	names := make([]paging.BlockHash, 400)
 	for i := range names {
-		names[i] = paging.BlockName{byte(i), byte(1 + i>>8)}
+		names[i] = paging.BlockHash{byte(i), byte(1 + i>>8)}
 	}
 	if _, err := c.WriteBlocks(t.Context(), client.ReserveRequest{Namespace: ns, Names: names}, client.CommitOptions{}, func(_, _ int, dst []byte) error { clear(dst); return nil }); err != nil {
 		t.Fatal(err)

@@ -136,8 +136,8 @@ func store(t *testing.T, socket string) string {
 	if err != nil {
 		t.Fatal(err)
 	}
-	name := paging.BlockName{0xab, 0xcd, 0xef, 0x01}
-	out, err := c.WriteBlocks(t.Context(), client.ReserveRequest{Namespace: ns, Names: []paging.BlockName{name}}, client.CommitOptions{},
+	name := paging.BlockHash{0xab, 0xcd, 0xef, 0x01}
+	out, err := c.WriteBlocks(t.Context(), client.ReserveRequest{Namespace: ns, Names: []paging.BlockHash{name}}, client.CommitOptions{},
 		func(_, _ int, dst []byte) error { clear(dst); return nil })
 	if err != nil || out[0] != client.OutcomeCommitted {
 		t.Fatalf("%v, %v", out, err)

@@ -121,7 +121,7 @@ func TestSessionCommands(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer s.Close()
-	if err := s.Append(0, []paging.BlockName{{1}, {2}, {3}}); err != nil {
+	if err := s.Append(0, []paging.BlockHash{{1}, {2}, {3}}); err != nil {
 		t.Fatal(err)
 	}
 	if err := s.Wait(t.Context()); err != nil {

@@ -53,8 +53,8 @@ func printStatus(out *output, s *client.Status, attached []client.AttachmentInfo
 		{"version", s.Version},
 		{"up", time.Since(s.Started).Round(time.Second).String()},
 		{"leases", fmt.Sprintf("%d, %d overdue", s.Leases, s.OverdueLeases)},
-		{"writes", fmt.Sprintf("%d in progress", s.Attempts)},
-		{"attachments", fmt.Sprintf("%d, and %d tethers without a stream", s.Attachments, s.OrphanTethers)},
+		{"writes", fmt.Sprintf("%d in progress", s.Reservations)},
+		{"attachments", fmt.Sprintf("%d, and %d tethers without a stream", s.Attachments, s.OrphanedClients)},
 	}
 	rows = append(rows, clusterRows(s.Cluster)...)
 	for _, p := range s.Problems {

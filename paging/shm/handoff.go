@@ -102,12 +102,12 @@ func (l *Listener) publish(temporary string, mode fs.FileMode, gid int) error {
 
 // Accept waits for a client. The tether that it returns belongs to the caller.
 // ErrClosed after Close.
-func (l *Listener) Accept() (*Tether, error) {
+func (l *Listener) Accept() (*FDConn, error) {
 	conn, err := l.listener.AcceptUnix()
 	if err != nil {
 		return nil, ioError("accept on "+l.path, err)
 	}
-	t, err := newTether(conn)
+	t, err := newFDConn(conn)
 	if err != nil {
 		return nil, fmt.Errorf("accept on %s: %w: %w", l.path, paging.ErrIO, err)
 	}
@@ -115,7 +115,7 @@ func (l *Listener) Accept() (*Tether, error) {
 }
 
 // Close stops listening and removes the socket, unless another listener has put
-// its own there. Tethers stay. Idempotent.
+// its own there. FDConns stay. Idempotent.
 func (l *Listener) Close() error {
 	var st unix.Stat_t
 	if unix.Lstat(l.path, &st) == nil && st.Ino == l.inode {
@@ -129,7 +129,7 @@ func (l *Listener) Close() error {
 
 // DialHandoff connects to the hand-off socket of a daemon. ErrUnavailable if
 // nobody listens, ErrDenied if this process may not.
-func DialHandoff(ctx context.Context, path string) (*Tether, error) {
+func DialHandoff(ctx context.Context, path string) (*FDConn, error) {
 	var d net.Dialer
 	conn, err := d.DialContext(ctx, "unixpacket", path)
 	switch {
@@ -141,7 +141,7 @@ func DialHandoff(ctx context.Context, path string) (*Tether, error) {
 	default:
 		return nil, fmt.Errorf("dial %s: %w: %w", path, paging.ErrUnavailable, err)
 	}
-	t, err := newTether(conn.(*net.UnixConn))
+	t, err := newFDConn(conn.(*net.UnixConn))
 	if err != nil {
 		return nil, fmt.Errorf("dial %s: %w: %w", path, paging.ErrIO, err)
 	}

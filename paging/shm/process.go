@@ -16,14 +16,14 @@ import (
 // WatchProcess has AwaitProcess wait. The daemon calls it while the client that
 // connected is there, which it is when its hello has come. ErrIO if the system does
 // not let it, as before Linux 5.3.
-func (t *Tether) WatchProcess() (err error) {
+func (t *FDConn) WatchProcess() (err error) {
 	t.process, err = t.OpenProcess()
 	return err
 }
 
 // OpenProcess is a descriptor of the process at the other end, for ProcessEnded. The
 // caller closes it. Errors as of WatchProcess.
-func (t *Tether) OpenProcess() (*os.File, error) {
+func (t *FDConn) OpenProcess() (*os.File, error) {
 	raw, err := t.conn.SyscallConn()
 	if err != nil {
 		return nil, ioError("watch the process of a tether", err)
@@ -61,13 +61,13 @@ func ProcessEnded(process *os.File) bool {
 
 // Finished says, after Wait returned nil, that the client's devices read the memory
 // no more, but for leases that end with a fence.
-func (t *Tether) Finished() bool { return t.finished }
+func (t *FDConn) Finished() bool { return t.finished }
 
 // AwaitProcess waits until the process that connected has ended. All its files are
 // closed then, those of its devices too, which the end of the tether does not say:
 // a process that is killed closes one after another. It returns at once if the
 // process is not watched.
-func (t *Tether) AwaitProcess(ctx context.Context) error {
+func (t *FDConn) AwaitProcess(ctx context.Context) error {
 	if t.process == nil {
 		return nil
 	}

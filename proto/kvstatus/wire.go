@@ -22,7 +22,7 @@ const (
 	MaxSecretBytes = 64
 	// MaxSaltBytes bounds the cache salt of a namespace.
 	MaxSaltBytes = 256
-	// AttachmentBytes is the length of an attachment id, an attempt token and an
+	// AttachmentBytes is the length of an attachment id, a reservation token and an
 	// adopt token.
 	AttachmentBytes = 16
 	// MaxReleases bounds the leases of one Release.
@@ -31,11 +31,11 @@ const (
 
 // Bounds of the times that a call may name.
 const (
-	MaxAttemptTTL      = 10 * time.Minute
-	DefaultAttemptTTL  = time.Minute
-	DefaultReserveTime = time.Second
-	MaxPrefetchTime    = 10 * time.Minute
-	DefaultPrefetch    = 30 * time.Second
+	MaxReservationTTL     = 10 * time.Minute
+	DefaultReservationTTL = time.Minute
+	DefaultReserveTime    = time.Second
+	MaxPrefetchTime       = 10 * time.Minute
+	DefaultPrefetch       = 30 * time.Second
 	// MaxPageStream bounds the deadline of ReadPages and WritePages, which must
 	// have one: a slow peer is cut when it passes.
 	MaxPageStream = 10 * time.Minute

@@ -245,7 +245,7 @@ func (n *Node) Claims() directory.ClaimerMetrics { return n.claimer.Load().Metri
 
 // Holders calls f with the nodes that claim each block, as the local replica has it,
 // whether they can be reached or not.
-func (n *Node) Holders(ns paging.NamespaceID, names []paging.BlockName, f func(i int, holders []directory.Holder)) {
+func (n *Node) Holders(ns paging.NamespaceID, names []paging.BlockHash, f func(i int, holders []directory.Holder)) {
 	n.holders(ns, names, func(i int, _ placement.BlockKey, holders []directory.Holder) { f(i, holders) })
 }
 

@@ -343,8 +343,8 @@ func (w *world) settle() {
 }
 
 // chain names blocks first to first+n of chain c.
-func chain(c, first, n int) []paging.BlockName {
-	names := make([]paging.BlockName, n)
+func chain(c, first, n int) []paging.BlockHash {
+	names := make([]paging.BlockHash, n)
 	for i := range names {
 		binary.LittleEndian.PutUint64(names[i][:], uint64(c)<<32|uint64(first+i))
 		names[i][31] = 1
@@ -354,18 +354,18 @@ func chain(c, first, n int) []paging.BlockName {
 
 // page is what a writer's copy of a page holds: every writer computes other bytes,
 // and all are right.
-func (w *world) page(ns paging.NamespaceID, name paging.BlockName, part, writer int) []byte {
+func (w *world) page(ns paging.NamespaceID, name paging.BlockHash, part, writer int) []byte {
 	b := make([]byte, pageBytes)
 	tiertest.FillPage(b, ns, pageNumber(name, part, writer))
 	return b
 }
 
-func pageNumber(name paging.BlockName, part, writer int) uint64 {
+func pageNumber(name paging.BlockHash, part, writer int) uint64 {
 	return binary.LittleEndian.Uint64(name[:])<<8 | uint64(part)<<4 | uint64(writer)
 }
 
 // right checks that bytes are one writer's whole copy of a page.
-func (w *world) right(ns paging.NamespaceID, name paging.BlockName, part int, b []byte) error {
+func (w *world) right(ns paging.NamespaceID, name paging.BlockHash, part int, b []byte) error {
 	if len(b) != pageBytes {
 		return fmt.Errorf("%d bytes", len(b))
 	}
@@ -378,7 +378,7 @@ func (w *world) right(ns paging.NamespaceID, name paging.BlockName, part int, b 
 
 // put stores a chain's blocks at a node, by the node itself as their writer. It
 // returns how many are stored there now.
-func (m *machine) put(ns paging.NamespaceID, names []paging.BlockName, first int, parts paging.PartSet) int {
+func (m *machine) put(ns paging.NamespaceID, names []paging.BlockHash, first int, parts paging.PartSet) int {
 	h, leave, ok := m.enter()
 	if !ok {
 		return 0
@@ -431,7 +431,7 @@ func (m *machine) put(ns paging.NamespaceID, names []paging.BlockName, first int
 type fetched struct {
 	usable int
 	tiers  []tier.Kind
-	short  []tier.Shortfall
+	short  []tier.MissRange
 	took   time.Duration
 }
 
@@ -476,13 +476,13 @@ func (m *machine) fetch(req tier.FetchRequest, within time.Duration) (fetched, b
 }
 
 // usable is the prefix that a node gets.
-func (m *machine) usable(ns paging.NamespaceID, names []paging.BlockName) int {
+func (m *machine) usable(ns paging.NamespaceID, names []paging.BlockHash) int {
 	got, _ := m.fetch(tier.FetchRequest{Namespace: ns, Names: names}, 5*time.Second)
 	return got.usable
 }
 
 // union is the usable prefix over what all nodes hold that are up.
-func (w *world) union(ns paging.NamespaceID, names []paging.BlockName, all paging.PartSet) int {
+func (w *world) union(ns paging.NamespaceID, names []paging.BlockHash, all paging.PartSet) int {
 	parts := make([]paging.PartSet, len(names))
 	for _, m := range w.up() {
 		held, _, err := m.h.Held(ns, names, 0)

@@ -91,7 +91,7 @@ func TestDamagedCopies(t *testing.T) {
 			}
 			return nil
 		})
-		for _, names := range [][]paging.BlockName{inRAM, onDisk} {
+		for _, names := range [][]paging.BlockHash{inRAM, onDisk} {
 			got, _ := me.fetch(tier.FetchRequest{Namespace: w.id, Names: names}, time.Second)
 			if got.usable != 1 || len(got.short) == 0 || got.short[0].Reason != tier.Corrupt {
 				t.Errorf("%d blocks before a damaged one, %v", got.usable, got.short)
@@ -189,7 +189,7 @@ func TestDiskHangsUnderARemoteRead(t *testing.T) {
 	inWorld(t, 3, nil, func(t *testing.T, w *world) {
 		me, owner := w.nodes[0], w.nodes[1]
 		hung, fine := chain(1, 0, 6), chain(2, 0, 6)
-		for _, names := range [][]paging.BlockName{hung, fine} {
+		for _, names := range [][]paging.BlockHash{hung, fine} {
 			owner.put(w.id, names, 0, onePart)
 			owner.change(func(h *tier.Hierarchy) error { _, err := h.Demote(w.id, names, tier.RAM); return err })
 		}

@@ -24,7 +24,7 @@ const (
 type pull struct {
 	h      *tier.Hierarchy
 	id     paging.NamespaceID
-	names  []paging.BlockName
+	names  []paging.BlockHash
 	at     []uint32 // positions
 	parts  paging.PartSet
 	wanted tier.Kind
@@ -90,7 +90,7 @@ func (p *pull) bring(ctx context.Context, rows []int) (full tier.Reason, err err
 // fetch brings what fits of some blocks, and returns those for which there is no room, and
 // why not.
 func (p *pull) fetch(ctx context.Context, rows []int) (refused []int, full tier.Reason, err error) {
-	names, at := make([]paging.BlockName, len(rows)), make([]uint32, len(rows))
+	names, at := make([]paging.BlockHash, len(rows)), make([]uint32, len(rows))
 	for k, i := range rows {
 		names[k], at[k] = p.names[i], p.at[i]
 		p.why[i] = byte(tier.NoReason)

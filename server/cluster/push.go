@@ -22,7 +22,7 @@ const MaxPushBlocks = 8192
 
 // Block is what this node has of a block that is to be elsewhere too.
 type Block struct {
-	Name     paging.BlockName
+	Name     paging.BlockHash
 	Parts    paging.PartSet
 	Position uint32 // in its chain
 }
@@ -45,9 +45,9 @@ func (n *Node) lacks(ctx context.Context, node placement.NodeID, ns *paging.Name
 	encoded := paging.EncodeNamespace(ns)
 	for first := 0; first < len(blocks); first += MaxPushBlocks {
 		step := blocks[first:min(first+MaxPushBlocks, len(blocks))]
-		q := &kvtierv1.BlockQuery{Namespace: encoded, Tier: kvtierv1.Tier(in), BlockNames: make([]byte, 0, 32*len(step)), Parts: make([]byte, 0, 8*len(step))}
+		q := &kvtierv1.BlockQuery{Namespace: encoded, Tier: kvtierv1.Tier(in), BlockHashes: make([]byte, 0, 32*len(step)), Parts: make([]byte, 0, 8*len(step))}
 		for i := range step {
-			q.BlockNames = append(q.BlockNames, step[i].Name[:]...)
+			q.BlockHashes = append(q.BlockHashes, step[i].Name[:]...)
 			q.Parts = binary.LittleEndian.AppendUint64(q.Parts, uint64(step[i].Parts))
 		}
 		var a kvtierv1.BlockLacks
@@ -72,7 +72,7 @@ func (n *Node) lacks(ctx context.Context, node placement.NodeID, ns *paging.Name
 func (n *Node) Push(ctx context.Context, node placement.NodeID, ns *paging.Namespace, blocks []Block, parts paging.PartSet, wanted tier.Kind) (bytes int64, why []tier.Reason, err error) {
 	q := &kvtierv1.PullBlocks{Namespace: paging.EncodeNamespace(ns), Parts: uint64(parts), Tier: kvtierv1.Tier(wanted)}
 	for i := range blocks {
-		q.BlockNames = append(q.BlockNames, blocks[i].Name[:]...)
+		q.BlockHashes = append(q.BlockHashes, blocks[i].Name[:]...)
 		q.Positions = binary.LittleEndian.AppendUint32(q.Positions, blocks[i].Position)
 	}
 	var a kvtierv1.PulledBlocks
@@ -104,7 +104,7 @@ func (n *Node) question(ctx context.Context, node placement.NodeID, method uint8
 }
 
 // receiver is what this node needs to be a target: the namespace, known here.
-func (n *Node) receiver(encoded, packed []byte) (*tier.Hierarchy, *paging.Namespace, paging.NamespaceID, []paging.BlockName, error) {
+func (n *Node) receiver(encoded, packed []byte) (*tier.Hierarchy, *paging.Namespace, paging.NamespaceID, []paging.BlockHash, error) {
 	h := n.tier.Load()
 	if h == nil {
 		return nil, nil, paging.NamespaceID{}, nil, fmt.Errorf("this node is starting: %w", paging.ErrUnavailable)
@@ -122,7 +122,7 @@ func (n *Node) receiver(encoded, packed []byte) (*tier.Hierarchy, *paging.Namesp
 	} else if err != nil {
 		return nil, nil, id, nil, err
 	}
-	names := make([]paging.BlockName, len(packed)/32)
+	names := make([]paging.BlockHash, len(packed)/32)
 	for i := range names {
 		copy(names[i][:], packed[32*i:])
 	}
@@ -134,7 +134,7 @@ func (n *Node) answerLacks(argument []byte) ([]byte, error) {
 	if err := proto.Unmarshal(argument, &q); err != nil {
 		return nil, fmt.Errorf("question about blocks: %w: %w", paging.ErrInvalid, err)
 	}
-	h, _, id, names, err := n.receiver(q.GetNamespace(), q.GetBlockNames())
+	h, _, id, names, err := n.receiver(q.GetNamespace(), q.GetBlockHashes())
 	if err != nil {
 		return nil, err
 	}
@@ -163,7 +163,7 @@ func (n *Node) answerPull(ctx context.Context, from placement.NodeID, argument [
 	if err := proto.Unmarshal(argument, &q); err != nil {
 		return nil, fmt.Errorf("blocks to copy: %w: %w", paging.ErrInvalid, err)
 	}
-	h, ns, id, names, err := n.receiver(q.GetNamespace(), q.GetBlockNames())
+	h, ns, id, names, err := n.receiver(q.GetNamespace(), q.GetBlockHashes())
 	if err != nil {
 		return nil, err
 	}
@@ -215,7 +215,7 @@ type expectations struct {
 // add has blocks expected at a holder until forget is called. alone says of each that no
 // other call brings it: of several that do, as for sessions that share blocks, it comes once
 // and counts for the first.
-func (e *expectations) add(ns paging.NamespaceID, names []paging.BlockName, h directory.Holder) (alone []bool, forget func()) {
+func (e *expectations) add(ns paging.NamespaceID, names []paging.BlockHash, h directory.Holder) (alone []bool, forget func()) {
 	keys := make([]placement.BlockKey, len(names))
 	alone = make([]bool, len(names))
 	e.mu.Lock()

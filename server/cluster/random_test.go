@@ -254,6 +254,6 @@ func (w *world) checkUnion(r *rand.Rand) {
 	}
 }
 
-func noRoom(short []tier.Shortfall) bool {
-	return slices.ContainsFunc(short, func(s tier.Shortfall) bool { return s.Reason == tier.NoSpace })
+func noRoom(short []tier.MissRange) bool {
+	return slices.ContainsFunc(short, func(s tier.MissRange) bool { return s.Reason == tier.NoSpace })
 }

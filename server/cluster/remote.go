@@ -14,7 +14,7 @@ import (
 
 // ClaimKey names a block in the directory: the first half of the storage key of its
 // first part.
-func ClaimKey(ns paging.NamespaceID, name paging.BlockName) placement.BlockKey {
+func ClaimKey(ns paging.NamespaceID, name paging.BlockHash) placement.BlockKey {
 	k := paging.StorageKey(ns, name, 0)
 	return placement.BlockKey(k[:16])
 }
@@ -48,7 +48,7 @@ func (n *Node) Reachable(id placement.NodeID) bool {
 }
 
 // Locate implements tier.Peers: it reads the local replica of the directory.
-func (n *Node) Locate(ns paging.NamespaceID, names []paging.BlockName, elsewhere []paging.PartSet) {
+func (n *Node) Locate(ns paging.NamespaceID, names []paging.BlockHash, elsewhere []paging.PartSet) {
 	r := reach{n: n}
 	n.holders(ns, names, func(i int, k placement.BlockKey, holders []directory.Holder) {
 		for _, h := range holders {
@@ -60,7 +60,7 @@ func (n *Node) Locate(ns paging.NamespaceID, names []paging.BlockName, elsewhere
 }
 
 // Away implements tier.Peers.
-func (n *Node) Away(ns paging.NamespaceID, name paging.BlockName) (away bool) {
+func (n *Node) Away(ns paging.NamespaceID, name paging.BlockHash) (away bool) {
 	k := ClaimKey(ns, name)
 	var holders []directory.Holder
 	n.replica().Read(func(s *directory.State) {
@@ -78,7 +78,7 @@ func (n *Node) Away(ns paging.NamespaceID, name paging.BlockName) (away bool) {
 const locateStep = 512
 
 // holders calls f with those who claim each block.
-func (n *Node) holders(ns paging.NamespaceID, names []paging.BlockName, f func(i int, k placement.BlockKey, holders []directory.Holder)) {
+func (n *Node) holders(ns paging.NamespaceID, names []paging.BlockHash, f func(i int, k placement.BlockKey, holders []directory.Holder)) {
 	keys := make([]placement.BlockKey, len(names))
 	for i := range names {
 		keys[i] = ClaimKey(ns, names[i])
@@ -99,7 +99,7 @@ func (n *Node) holders(ns paging.NamespaceID, names []paging.BlockName, f func(i
 // Bring implements tier.Peers.
 func (n *Node) Bring(ctx context.Context, ns paging.NamespaceID, pages []tier.RemotePage, done func(i int, sum uint64, err error)) {
 	// The pages of a block follow one another: its name is hashed once.
-	var names []paging.BlockName
+	var names []paging.BlockHash
 	firsts := make([]int, 0, len(pages)+1) // index of each name's first page
 	for i := range pages {
 		if i == 0 || pages[i].Name != pages[i-1].Name {

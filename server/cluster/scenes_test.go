@@ -169,7 +169,7 @@ func TestMinority(t *testing.T) {
 		m := side[0]
 		for _, x := range []struct {
 			what  string
-			names []paging.BlockName
+			names []paging.BlockHash
 			want  int
 		}{{"its own", own, 8}, {"of a node that it reaches", known, 8}, {"of a node that it does not reach", far, 0}} {
 			got, _ := m.fetch(tier.FetchRequest{Namespace: w.id, Names: x.names}, time.Second)

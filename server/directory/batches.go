@@ -5,7 +5,7 @@ import (
 	"slices"
 
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/paging/check/sabotage"
+	"github.com/kvtier/kvtier/paging/check/failpoint"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/placement"
 )
@@ -55,7 +55,7 @@ func (s *State) claimBatch(c *kvtierv1.ClaimBatch) Result {
 	}
 	switch n.sequenced(c.GetSequence()) {
 	case Stale:
-		if sabotage.On("apply-older-sequences") {
+		if failpoint.On("apply-older-sequences") {
 			return s.change(n, changes)
 		}
 		return OK
@@ -83,7 +83,7 @@ func (s *State) change(n *Node, changes []byte) Result {
 				result = Full
 				continue
 			}
-			if parts == 0 && sabotage.On("drop-claim-releases") {
+			if parts == 0 && failpoint.On("drop-claim-releases") {
 				continue
 			}
 			s.set(n, k, parts)

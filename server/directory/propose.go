@@ -11,7 +11,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/paging/check/sabotage"
+	"github.com/kvtier/kvtier/paging/check/failpoint"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
@@ -251,7 +251,7 @@ func raftError(err error) error {
 // it afterwards: reading first and confirming then leaves no moment in which
 // another leader had already changed what was read.
 func (d *Directory) ReadLatest(ctx context.Context, see func(*State)) error {
-	if sabotage.On("read-cut-off") && d.now.Load().raft.State() == raft.Leader {
+	if failpoint.On("read-cut-off") && d.now.Load().raft.State() == raft.Leader {
 		d.Read(see)
 		return nil
 	}

@@ -12,7 +12,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/paging/check/sabotage"
+	"github.com/kvtier/kvtier/paging/check/failpoint"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/placement"
 )
@@ -251,7 +251,7 @@ func stay(x *Session) {
 // owns checks that a node acts as the owner that it is.
 func owns(x *Session, c *kvtierv1.SessionCommand, node placement.NodeID) Result {
 	switch {
-	case sabotage.On("drop-epoch-check"):
+	case failpoint.On("drop-epoch-check"):
 		return OK
 	case c.GetEpoch() < x.GetEpoch():
 		return Stale
@@ -328,7 +328,7 @@ func (s *State) appendSession(x, next *Session, c *kvtierv1.AppendSession) Resul
 		return Stale
 	case c.GetSequence() > x.GetSequence()+1:
 		return Gap
-	case x.GetState() == frozen && !sabotage.On("drop-freeze"):
+	case x.GetState() == frozen && !failpoint.On("drop-freeze"):
 		return Frozen
 	case c.GetChain().GetBlocks() < x.GetChain().GetBlocks() || c.GetChain().GetTokens() < x.GetChain().GetTokens():
 		return Invalid

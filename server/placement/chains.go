@@ -43,7 +43,7 @@ type ChainRun struct {
 
 // Add enters a session with the names of its blocks. bytes tells what the node has of those
 // from position from to to.
-func (c *Chains) Add(session string, ns paging.NamespaceID, names []paging.BlockName, bytes func(from, to int) TierBytes) {
+func (c *Chains) Add(session string, ns paging.NamespaceID, names []paging.BlockHash, bytes func(from, to int) TierBytes) {
 	if c.at == nil {
 		c.at, c.room = map[paging.NamespaceID]map[uint64]int{}, maxChainBlocks
 	}

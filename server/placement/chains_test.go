@@ -11,13 +11,13 @@ import (
 )
 
 // blockBytes is what a node has of a block, by its name.
-func blockBytes(name paging.BlockName) (b TierBytes) {
+func blockBytes(name paging.BlockHash) (b TierBytes) {
 	n := binary.LittleEndian.Uint64(name[:])
 	b[n%3] = int64((n >> 8) % 1000)
 	return b
 }
 
-func sumOf(names []paging.BlockName) (sum TierBytes) {
+func sumOf(names []paging.BlockHash) (sum TierBytes) {
 	for _, name := range names {
 		sum = sum.plus(blockBytes(name))
 	}
@@ -26,15 +26,15 @@ func sumOf(names []paging.BlockName) (sum TierBytes) {
 
 // randomChains are sessions of two namespaces, most of which go on from some position of an
 // earlier one, as forks do.
-func randomChains(r *rand.Rand, sessions int) (spaces []paging.NamespaceID, chains [][]paging.BlockName) {
+func randomChains(r *rand.Rand, sessions int) (spaces []paging.NamespaceID, chains [][]paging.BlockHash) {
 	for i := range sessions {
 		ns := paging.NamespaceID{byte(r.IntN(2))}
-		var names []paging.BlockName
+		var names []paging.BlockHash
 		if j := r.IntN(i + 1); j < i && r.IntN(4) > 0 {
 			ns, names = spaces[j], slices.Clone(chains[j][:r.IntN(len(chains[j])+1)])
 		}
 		for range r.IntN(30) * r.IntN(3) {
-			var name paging.BlockName
+			var name paging.BlockHash
 			binary.LittleEndian.PutUint64(name[:], r.Uint64())
 			names = append(names, name)
 		}
@@ -107,7 +107,7 @@ func TestChains(t *testing.T) {
 // Blocks for which there is no memory count for each session that has them, and those that
 // came before them once.
 func TestChainsAreBounded(t *testing.T) {
-	names := make([]paging.BlockName, 100)
+	names := make([]paging.BlockHash, 100)
 	for i := range names {
 		binary.LittleEndian.PutUint64(names[i][:], uint64(i+1))
 	}
@@ -130,7 +130,7 @@ func TestChainsOfBadNames(t *testing.T) {
 		r := rand.New(rand.NewPCG(seed, 2))
 		c := &Chains{}
 		for i := range 10 {
-			names := make([]paging.BlockName, r.IntN(12))
+			names := make([]paging.BlockHash, r.IntN(12))
 			for k := range names {
 				names[k][0] = byte(r.IntN(20))
 			}

@@ -15,7 +15,7 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/paging/check/sabotage"
+	"github.com/kvtier/kvtier/paging/check/failpoint"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/cluster"
 	"github.com/kvtier/kvtier/server/directory"
@@ -167,7 +167,7 @@ func (e *evacuation) wanted() bool {
 // run copies until other nodes have all that this one had when it looked last, or a pass
 // gets nowhere. What engines write meanwhile is theirs to lose: there is always a last block.
 func (e *evacuation) run(ctx context.Context) {
-	if sabotage.On("drain-copies-nothing") {
+	if failpoint.On("drain-copies-nothing") {
 		e.change(func(a *kvtierv1.EvacuateAnswer) { a.Ended = true })
 		return
 	}

@@ -200,8 +200,8 @@ func (m *machine) state(other *machine) (state kvtierv1.NodeState) {
 	return state
 }
 
-func chain(c, n int) []paging.BlockName {
-	names := make([]paging.BlockName, n)
+func chain(c, n int) []paging.BlockHash {
+	names := make([]paging.BlockHash, n)
 	for i := range names {
 		binary.LittleEndian.PutUint64(names[i][:], uint64(c)<<32|uint64(i))
 		names[i][31] = 1
@@ -209,7 +209,7 @@ func chain(c, n int) []paging.BlockName {
 	return names
 }
 
-func pageOf(ns paging.NamespaceID, name paging.BlockName) []byte {
+func pageOf(ns paging.NamespaceID, name paging.BlockHash) []byte {
 	b := make([]byte, pageBytes)
 	tiertest.FillPage(b, ns, binary.LittleEndian.Uint64(name[:]))
 	return b
@@ -296,7 +296,7 @@ func (m *machine) session(name string, c, n int) {
 	for _, x := range chain(c, n) {
 		packed = append(packed, x[:]...)
 	}
-	if _, err := m.m.Append(ctx, &kvtierv1.AppendSessionRequest{Session: name, Tenant: "t", BlockNames: packed}); err != nil {
+	if _, err := m.m.Append(ctx, &kvtierv1.AppendSessionRequest{Session: name, Tenant: "t", BlockHashes: packed}); err != nil {
 		m.w.t.Fatal(err)
 	}
 }

@@ -197,7 +197,7 @@ func TestDrainOfADiskThatReadsNothing(t *testing.T) {
 
 // Blocks that could not be read, and that the node has still, are told as lost once it has them no more.
 func TestLostAfterALaterTry(t *testing.T) {
-	a, b := paging.BlockID{Name: paging.BlockName{1}}, paging.BlockID{Name: paging.BlockName{2}}
+	a, b := paging.BlockID{Name: paging.BlockHash{1}}, paging.BlockID{Name: paging.BlockHash{2}}
 	e := &evacuation{unread: map[paging.BlockID]int64{a: pageBytes, b: pageBytes}}
 	for _, c := range []struct {
 		left []soleBlock

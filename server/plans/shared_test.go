@@ -31,7 +31,7 @@ func (m *machine) grow(name string, c, first, of, n int) {
 	for _, x := range names[has:] {
 		packed = append(packed, x[:]...)
 	}
-	if _, err := m.m.Append(ctx, &kvtierv1.AppendSessionRequest{Session: name, Tenant: "t", FirstBlock: has, BlockNames: packed}); err != nil {
+	if _, err := m.m.Append(ctx, &kvtierv1.AppendSessionRequest{Session: name, Tenant: "t", FirstBlock: has, BlockHashes: packed}); err != nil {
 		m.w.t.Fatal(err)
 	}
 }
@@ -140,7 +140,7 @@ func TestRebalanceOfForks(t *testing.T) {
 
 // shareAll is what a plan is made from where a node has sessions with these chains, of blocks
 // of one byte, and what the node tells of them.
-func shareAll(chains [][]paging.BlockName) (*placement.Usage, []*kvtierv1.SharedRun) {
+func shareAll(chains [][]paging.BlockHash) (*placement.Usage, []*kvtierv1.SharedRun) {
 	c, node := &placement.Chains{}, placement.NodeID{1}
 	u := &placement.Usage{Nodes: []placement.NodeUsage{{ID: node}}}
 	for i, names := range chains {
@@ -156,7 +156,7 @@ func shareAll(chains [][]paging.BlockName) (*placement.Usage, []*kvtierv1.Shared
 // However much the sessions of a node have in common, what it tells fits into an answer, and
 // what was left out counts for each session.
 func TestSharedIsBounded(t *testing.T) {
-	var families, generations [][]paging.BlockName
+	var families, generations [][]paging.BlockHash
 	for i := range 2 * maxSharing {
 		families = append(families, chain(i/4, 10))
 	}

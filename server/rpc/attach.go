@@ -303,7 +303,7 @@ func (s *attachStream) serveFetch(request uint64, m *kvtierv1.FetchRequest) erro
 func (s *attachStream) fill(m *kvtierv1.FetchRequest) error {
 	ctx, cancel := context.WithTimeout(s.stream.Context(), rangeWithin)
 	defer cancel()
-	return fill(ctx, s.node, s.tenant, m.GetSessionRange(), chainFields{&m.NamespaceId, &m.BlockNames, &m.FirstBlock, m.GetTimeout()})
+	return fill(ctx, s.node, s.tenant, m.GetSessionRange(), chainFields{&m.NamespaceId, &m.BlockHashes, &m.FirstBlock, m.GetTimeout()})
 }
 
 // rangeWithin bounds the wait for the names of a session.
@@ -384,9 +384,9 @@ func (s *attachStream) serveRelease(request uint64, m *kvtierv1.ReleaseRequest) 
 }
 
 func (s *attachStream) serveAbort(request uint64, m *kvtierv1.AbortRequest) error {
-	attempt, err := id("attempt", m.GetAttempt())
+	reservation, err := id("reservation", m.GetReservation())
 	if err == nil {
-		err = s.att.Abort(attempt)
+		err = s.att.Abort(reservation)
 	}
 	switch {
 	case err != nil:

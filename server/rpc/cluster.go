@@ -11,7 +11,7 @@ import (
 // LocateRequest asks where a chain is.
 type LocateRequest struct {
 	Namespace  paging.NamespaceID
-	Names      []paging.BlockName
+	Names      []paging.BlockHash
 	Parts      paging.PartSet // 0: all
 	ClaimsOnly bool
 }
@@ -55,7 +55,7 @@ func (s *clusterService) Locate(ctx context.Context, m *kvtierv1.LocateRequest) 
 	if r.Namespace, err = namespaceID(m.GetNamespaceId()); err != nil {
 		return nil, err
 	}
-	if r.Names, err = new(scratch).packed(m.GetBlockNames()); err != nil {
+	if r.Names, err = new(scratch).packed(m.GetBlockHashes()); err != nil {
 		return nil, err
 	}
 	res, err := s.node.Locate(ctx, caller, &r)

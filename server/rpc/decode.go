@@ -27,7 +27,7 @@ func namespaceID(b []byte) (paging.NamespaceID, error) {
 	return paging.NamespaceID(b), nil
 }
 
-// id decodes the 16 bytes of an attachment, attempt or adopt token.
+// id decodes the 16 bytes of an attachment, reservation or adopt token.
 func id(field string, b []byte) (ID, error) {
 	if len(b) != kvstatus.AttachmentBytes {
 		return ID{}, invalid("%s has %d bytes, want %d", field, len(b), kvstatus.AttachmentBytes)
@@ -46,19 +46,19 @@ func optionalID(field string, b []byte) (*ID, error) {
 
 // appendNames appends the names packed in b to dst: at least one, at most
 // paging.MaxCallBlocks.
-func appendNames(dst []paging.BlockName, b []byte) ([]paging.BlockName, error) {
-	const size = len(paging.BlockName{})
+func appendNames(dst []paging.BlockHash, b []byte) ([]paging.BlockHash, error) {
+	const size = len(paging.BlockHash{})
 	n := len(b) / size
 	switch {
 	case len(b)%size != 0:
-		return dst, invalid("block_names has %d bytes, which is no multiple of %d", len(b), size)
+		return dst, invalid("block_hashes has %d bytes, which is no multiple of %d", len(b), size)
 	case n == 0:
-		return dst, invalid("block_names is empty: name at least one block")
+		return dst, invalid("block_hashes is empty: name at least one block")
 	case n > paging.MaxCallBlocks:
-		return dst, invalid("block_names has %d blocks, at most %d in a call", n, paging.MaxCallBlocks)
+		return dst, invalid("block_hashes has %d blocks, at most %d in a call", n, paging.MaxCallBlocks)
 	}
 	for ; len(b) > 0; b = b[size:] {
-		dst = append(dst, paging.BlockName(b))
+		dst = append(dst, paging.BlockHash(b))
 	}
 	return dst, nil
 }
@@ -74,7 +74,7 @@ type repeats struct {
 const maxProbes = 8
 
 // find returns the indexes of the first repetition, or ok false.
-func (r *repeats) find(names []paging.BlockName) (first, second int, ok bool) {
+func (r *repeats) find(names []paging.BlockHash) (first, second int, ok bool) {
 	size := 4
 	for size < 2*len(names) {
 		size *= 2
@@ -83,11 +83,11 @@ func (r *repeats) find(names []paging.BlockName) (first, second int, ok bool) {
 		r.table = make([]int32, size)
 	}
 	// Names are hashes: their own bits spread them, unless somebody made them up.
-	plain := func(name *paging.BlockName) uint64 { return binary.LittleEndian.Uint64(name[8:]) }
+	plain := func(name *paging.BlockHash) uint64 { return binary.LittleEndian.Uint64(name[8:]) }
 	first, second, ok, gaveUp := search(r.table[:size], names, plain, maxProbes*len(names))
 	if gaveUp {
 		seed := maphash.MakeSeed()
-		seeded := func(name *paging.BlockName) uint64 { return maphash.Bytes(seed, name[:]) }
+		seeded := func(name *paging.BlockHash) uint64 { return maphash.Bytes(seed, name[:]) }
 		first, second, ok, _ = search(r.table[:size], names, seeded, math.MaxInt)
 	}
 	return first, second, ok
@@ -95,7 +95,7 @@ func (r *repeats) find(names []paging.BlockName) (first, second int, ok bool) {
 
 // search fills table, whose length is a power of two, until a name stands twice or
 // the probes are used up.
-func search(table []int32, names []paging.BlockName, hash func(*paging.BlockName) uint64, probes int) (first, second int, ok, gaveUp bool) {
+func search(table []int32, names []paging.BlockHash, hash func(*paging.BlockHash) uint64, probes int) (first, second int, ok, gaveUp bool) {
 	clear(table)
 	mask := uint64(len(table) - 1)
 	for i := range names {
@@ -117,9 +117,9 @@ func search(table []int32, names []paging.BlockName, hash func(*paging.BlockName
 }
 
 // check is find as an error.
-func (r *repeats) check(names []paging.BlockName) error {
+func (r *repeats) check(names []paging.BlockHash) error {
 	if first, second, ok := r.find(names); ok {
-		return invalid("block_names: block %d repeats block %d (%s)", second, first, names[first].Short())
+		return invalid("block_hashes: block %d repeats block %d (%s)", second, first, names[first].Short())
 	}
 	return nil
 }
@@ -220,13 +220,13 @@ func hello(h *kvtierv1.Hello) (*Hello, error) {
 // scratch is the memory that decoding a call needs, kept between the calls of
 // one goroutine.
 type scratch struct {
-	names   []paging.BlockName
+	names   []paging.BlockHash
 	repeats repeats
 	tokens  []ID
 }
 
-// packed decodes and checks block names into the scratch.
-func (s *scratch) packed(b []byte) ([]paging.BlockName, error) {
+// packed decodes and checks block hashes into the scratch.
+func (s *scratch) packed(b []byte) ([]paging.BlockHash, error) {
 	names, err := appendNames(s.names[:0], b)
 	if err != nil {
 		return nil, err
@@ -265,7 +265,7 @@ func (s *scratch) fetch(m *kvtierv1.FetchRequest, r *FetchRequest) (err error) {
 	default:
 		return invalid("wanted_tier is %v: nodes hand out slots of TIER_RAM and TIER_HBM", m.GetWantedTier())
 	}
-	r.Names, err = s.packed(m.GetBlockNames())
+	r.Names, err = s.packed(m.GetBlockHashes())
 	return err
 }
 

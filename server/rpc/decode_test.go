@@ -163,7 +163,7 @@ func FuzzFetchRequest(f *testing.F) {
 	f.Add(packedNames(2), packedNames(1)[:31], int64(-5), int32(7), uint32(9))
 	f.Fuzz(func(t *testing.T, ns, names []byte, timeout int64, nanos int32, mode uint32) {
 		m := &kvtierv1.FetchRequest{
-			NamespaceId: ns, BlockNames: names, Timeout: &durationpb.Duration{Seconds: timeout, Nanos: nanos},
+			NamespaceId: ns, BlockHashes: names, Timeout: &durationpb.Duration{Seconds: timeout, Nanos: nanos},
 			Mode: kvtierv1.FetchMode(mode), WantedTier: kvtierv1.Tier(mode >> 8),
 		}
 		var s scratch

@@ -26,7 +26,7 @@ func encodeFetch(res *FetchResult, out *kvtierv1.FetchResponse) {
 	out.Slots = res.Slots
 	out.Parts = uint64(res.Parts)
 	out.Tiers = res.Tiers
-	out.Shortfalls = encodeShort(res.Short)
+	out.Misses = encodeShort(res.Short)
 	out.AdoptToken = nil
 	if res.Token != nil {
 		out.AdoptToken = res.Token[:]
@@ -47,13 +47,13 @@ func encodeTTL(ttl time.Duration, out *kvtierv1.FetchResponse) {
 	}
 }
 
-func encodeShort(short []Shortfall) []*kvtierv1.Shortfall {
+func encodeShort(short []MissRange) []*kvtierv1.MissRange {
 	if len(short) == 0 {
 		return nil
 	}
-	out := make([]*kvtierv1.Shortfall, len(short))
+	out := make([]*kvtierv1.MissRange, len(short))
 	for i, s := range short {
-		out[i] = &kvtierv1.Shortfall{
+		out[i] = &kvtierv1.MissRange{
 			Block: uint32(s.Block), Count: uint32(s.Count), Reason: kvtierv1.Reason(s.Reason),
 			RetryAfter: optionalDuration(s.RetryAfter),
 		}

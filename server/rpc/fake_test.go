@@ -105,10 +105,10 @@ func (a *fakeAttachment) Fetch(ctx context.Context, r *FetchRequest, res *FetchR
 	select {
 	case <-a.node.slow:
 	case <-ctx.Done():
-		res.Short = []Shortfall{{Count: len(r.Names), Reason: 5}}
+		res.Short = []MissRange{{Count: len(r.Names), Reason: 5}}
 		return nil
 	}
-	names := append([]paging.BlockName(nil), r.Names...)
+	names := append([]paging.BlockHash(nil), r.Names...)
 	names[0][0] = 0
 	fast := *r
 	fast.Names = names
@@ -225,7 +225,7 @@ func recv(t testing.TB, s clientStream) *kvtierv1.AttachResponse {
 
 func fetchMessage(names []byte, timeout time.Duration) *kvtierv1.AttachRequest {
 	return &kvtierv1.AttachRequest{Message: &kvtierv1.AttachRequest_Fetch{Fetch: &kvtierv1.FetchRequest{
-		NamespaceId: make([]byte, 32), BlockNames: names, Timeout: durationpb.New(timeout),
+		NamespaceId: make([]byte, 32), BlockHashes: names, Timeout: durationpb.New(timeout),
 	}}}
 }
 
@@ -325,7 +325,7 @@ func TestSlowFetchesAreBoundedAndEndAtTheirTimeout(t *testing.T) {
 	_, c = serveFake(t)
 	s = attachFake(t, c)
 	send(t, s, 2, fetchMessage(slowNames(), time.Millisecond))
-	if m := recv(t, s); len(m.GetFetch().GetShortfalls()) != 1 || m.GetFetch().GetLeaseId() != 0 {
+	if m := recv(t, s); len(m.GetFetch().GetMisses()) != 1 || m.GetFetch().GetLeaseId() != 0 {
 		t.Errorf("after its timeout: %v", m)
 	}
 }

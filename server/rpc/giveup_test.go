@@ -34,12 +34,12 @@ func (a *lateAttachment) Fetch(context.Context, *FetchRequest, *FetchResult) err
 
 func (a *lateAttachment) Reserve(_ context.Context, _ *ReserveRequest, res *ReserveResult) error {
 	a.giveUp()
-	res.Attempt = &ID{5}
+	res.Reservation = &ID{5}
 	return nil
 }
 
-func (a *lateAttachment) Abort(attempt ID) error {
-	a.aborted = append(a.aborted, attempt)
+func (a *lateAttachment) Abort(reservation ID) error {
+	a.aborted = append(a.aborted, reservation)
 	return nil
 }
 
@@ -58,12 +58,12 @@ func TestAnswersThatNobodyWaitsFor(t *testing.T) {
 	att := &lateAttachment{fakeAttachment: fakeAttachment{leases: map[uint64]bool{}}, giveUp: cancel}
 	p := newPagesService(&lateNode{att: att}, accounts, newCalls(1, accounts))
 	id := make([]byte, 16)
-	_, err := p.Fetch(ctx, &kvtierv1.FetchRequest{Attachment: id, NamespaceId: make([]byte, 32), BlockNames: packedNames(2), Timeout: durationpb.New(time.Second)})
+	_, err := p.Fetch(ctx, &kvtierv1.FetchRequest{Attachment: id, NamespaceId: make([]byte, 32), BlockHashes: packedNames(2), Timeout: durationpb.New(time.Second)})
 	if !errors.Is(err, context.Canceled) || len(att.leases) != 0 || len(att.released) != 1 {
 		t.Errorf("fetch: %v, %d leases held, released %v", err, len(att.leases), att.released)
 	}
 	ctx, att.giveUp = context.WithCancel(call(accounts.local(1, 1), ""))
-	_, err = p.Reserve(ctx, &kvtierv1.ReserveRequest{Attachment: id, NamespaceId: make([]byte, 32), BlockNames: packedNames(2)})
+	_, err = p.Reserve(ctx, &kvtierv1.ReserveRequest{Attachment: id, NamespaceId: make([]byte, 32), BlockHashes: packedNames(2)})
 	if !errors.Is(err, context.Canceled) || len(att.aborted) != 1 || att.aborted[0] != (ID{5}) {
 		t.Errorf("reserve: %v, aborted %v", err, att.aborted)
 	}

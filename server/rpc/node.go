@@ -8,7 +8,7 @@ import (
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
-// ID is an attachment id, an attempt token or an adopt token: 16 random bytes.
+// ID is an attachment id, a reservation token or an adopt token: 16 random bytes.
 type ID [16]byte
 
 // Node is what the services call. Its methods are safe for concurrent use; a
@@ -118,8 +118,8 @@ type Writer interface {
 	Reserve(ctx context.Context, r *ReserveRequest, res *ReserveResult) error
 	// Commit publishes rows and returns an outcome for each.
 	Commit(ctx context.Context, r *CommitRequest) ([]byte, error)
-	// Abort ends an attempt.
-	Abort(attempt ID) error
+	// Abort ends a reservation.
+	Abort(reservation ID) error
 	// RegisterRegion makes memory of the engine known and returns its number.
 	RegisterRegion(ctx context.Context, r *RegionRequest) (uint32, error)
 	// DropRegion ends a region.
@@ -215,7 +215,7 @@ type RegisterResult struct {
 // LookupRequest asks for the usable prefix.
 type LookupRequest struct {
 	Namespace paging.NamespaceID
-	Names     []paging.BlockName
+	Names     []paging.BlockHash
 	Parts     paging.PartSet // 0: all
 }
 
@@ -229,7 +229,7 @@ type LookupResult struct {
 // FetchRequest asks for a lease on pages.
 type FetchRequest struct {
 	Namespace   paging.NamespaceID
-	Names       []paging.BlockName
+	Names       []paging.BlockHash
 	First       int
 	PrefixLease uint64
 	Parts       paging.PartSet // 0: all
@@ -249,7 +249,7 @@ type FetchResult struct {
 	Parts  paging.PartSet
 	Slots  []byte // packed, paging.AppendSlot
 	Tiers  []byte
-	Short  []Shortfall
+	Short  []MissRange
 	Token  *ID
 	TTL    time.Duration
 }
@@ -259,8 +259,8 @@ func (res *FetchResult) Reset() {
 	*res = FetchResult{Slots: res.Slots[:0], Tiers: res.Tiers[:0], Short: res.Short[:0]}
 }
 
-// Shortfall says why blocks were not granted.
-type Shortfall struct {
+// MissRange says why blocks were not granted.
+type MissRange struct {
 	Block, Count int
 	Reason       uint8 // as on the wire
 	RetryAfter   time.Duration
@@ -268,17 +268,17 @@ type Shortfall struct {
 
 // ReserveRequest asks for room to write blocks.
 type ReserveRequest struct {
-	Namespace paging.NamespaceID
-	Names     []paging.BlockName
-	First     int
-	Parts     paging.PartSet // 0: the parts of the attachment's ranks
-	TTL       time.Duration
-	Timeout   time.Duration
-	Attempt   *ID      // token that the client chose; nil: the node does
-	Tier      uint8    // where the pages are written, as on the wire; 0: RAM
-	Region    uint32   // that they lie in already; 0: none
-	Blocks    []uint32 // of the region, per name
-	Durable   bool     // what is stored already is to be on disk
+	Namespace   paging.NamespaceID
+	Names       []paging.BlockHash
+	First       int
+	Parts       paging.PartSet // 0: the parts of the attachment's ranks
+	TTL         time.Duration
+	Timeout     time.Duration
+	Reservation *ID      // token that the client chose; nil: the node does
+	Tier        uint8    // where the pages are written, as on the wire; 0: RAM
+	Region      uint32   // that they lie in already; 0: none
+	Blocks      []uint32 // of the region, per name
+	Durable     bool     // what is stored already is to be on disk
 }
 
 // RegionRequest describes memory of an engine.
@@ -301,7 +301,7 @@ type RegionPart struct {
 // FetchIntoRequest asks for pages in a region.
 type FetchIntoRequest struct {
 	Namespace paging.NamespaceID
-	Names     []paging.BlockName
+	Names     []paging.BlockHash
 	First     int
 	Parts     paging.PartSet // 0: those of the region
 	Region    uint32
@@ -320,22 +320,22 @@ type Fence struct {
 
 // ReserveResult grants a leading part of it.
 type ReserveResult struct {
-	Attempt  *ID
-	Outcomes []byte // as on the wire, one a block
-	Slots    []byte // packed
-	InFlight time.Duration
-	Parts    paging.PartSet
+	Reservation *ID
+	Outcomes    []byte // as on the wire, one a block
+	Slots       []byte // packed
+	InFlight    time.Duration
+	Parts       paging.PartSet
 }
 
-// CommitRequest publishes rows of an attempt.
+// CommitRequest publishes rows of a reservation.
 type CommitRequest struct {
-	Attempt   ID
-	Rows      []uint32 // empty: all
-	Durable   bool
-	Retention *Retention
-	Wait      *Fence // before the pages are read; nil: none
-	Signal    *Fence // when the call is over; nil: none
-	Unless    *Fence // reached when the pages may have changed; nil: they hold still
+	Reservation ID
+	Rows        []uint32 // empty: all
+	Durable     bool
+	Retention   *Retention
+	Wait        *Fence // before the pages are read; nil: none
+	Signal      *Fence // when the call is over; nil: none
+	Unless      *Fence // reached when the pages may have changed; nil: they hold still
 }
 
 // Retention says how long blocks are worth keeping.
@@ -348,7 +348,7 @@ type Retention struct {
 // PrefetchRequest names pages to bring up.
 type PrefetchRequest struct {
 	Namespace paging.NamespaceID
-	Names     []paging.BlockName
+	Names     []paging.BlockHash
 	First     int
 	Parts     paging.PartSet
 	Tier      uint8
@@ -377,7 +377,7 @@ const (
 type KeepRequest struct {
 	Verb      Verb
 	Namespace paging.NamespaceID
-	Names     []paging.BlockName
+	Names     []paging.BlockHash
 	Retention Retention     // VerbRetain
 	From      uint8         // VerbDemote
 	TTL       time.Duration // VerbPin; 0: unpin
@@ -386,7 +386,7 @@ type KeepRequest struct {
 // WriteRequest opens a stream of pages to store.
 type WriteRequest struct {
 	Namespace paging.NamespaceID
-	Names     []paging.BlockName
+	Names     []paging.BlockHash
 	First     int
 	Parts     paging.PartSet
 	Durable   bool

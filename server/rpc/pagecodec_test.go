@@ -132,7 +132,7 @@ func TestPagesOfASocketThatNobodyReads(t *testing.T) {
 	defer conn.Close()
 	ctx, cancel := context.WithTimeout(t.Context(), 5*time.Second)
 	defer cancel()
-	s, err := kvtierv1.NewPagesServiceClient(conn).ReadPages(ctx, &kvtierv1.ReadPagesRequest{NamespaceId: make([]byte, 32), BlockNames: packedNames(1)})
+	s, err := kvtierv1.NewPagesServiceClient(conn).ReadPages(ctx, &kvtierv1.ReadPagesRequest{NamespaceId: make([]byte, 32), BlockHashes: packedNames(1)})
 	if err != nil {
 		t.Fatal(err)
 	}

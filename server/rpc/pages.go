@@ -89,7 +89,7 @@ func (p *pagesService) Lookup(ctx context.Context, m *kvtierv1.LookupRequest) (*
 	if m.GetSessionRange().GetFromBlock() != 0 {
 		return nil, invalid("session_range begins at block %d: a lookup begins at block 0", m.GetSessionRange().GetFromBlock())
 	}
-	if err := p.fill(ctx, m.GetSessionRange(), chainFields{&m.NamespaceId, &m.BlockNames, nil, nil}); err != nil {
+	if err := p.fill(ctx, m.GetSessionRange(), chainFields{&m.NamespaceId, &m.BlockHashes, nil, nil}); err != nil {
 		return nil, err
 	}
 	s := p.scratch.Get().(*scratch)
@@ -98,7 +98,7 @@ func (p *pagesService) Lookup(ctx context.Context, m *kvtierv1.LookupRequest) (*
 	if r.Namespace, err = namespaceID(m.GetNamespaceId()); err != nil {
 		return nil, err
 	}
-	if r.Names, err = s.packed(m.GetBlockNames()); err != nil {
+	if r.Names, err = s.packed(m.GetBlockHashes()); err != nil {
 		return nil, err
 	}
 	res, err := p.node.Lookup(ctx, caller, &r)
@@ -114,7 +114,7 @@ func (p *pagesService) Fetch(ctx context.Context, m *kvtierv1.FetchRequest) (*kv
 	if err != nil {
 		return nil, err
 	}
-	if err := p.fill(ctx, m.GetSessionRange(), chainFields{&m.NamespaceId, &m.BlockNames, &m.FirstBlock, m.GetTimeout()}); err != nil {
+	if err := p.fill(ctx, m.GetSessionRange(), chainFields{&m.NamespaceId, &m.BlockHashes, &m.FirstBlock, m.GetTimeout()}); err != nil {
 		return nil, err
 	}
 	s := p.scratch.Get().(*scratch)
@@ -221,16 +221,16 @@ func (p *pagesService) Reserve(ctx context.Context, m *kvtierv1.ReserveRequest) 
 	if r.Namespace, err = namespaceID(m.GetNamespaceId()); err != nil {
 		return nil, err
 	}
-	if r.TTL, err = duration("ttl", m.GetTtl(), kvstatus.DefaultAttemptTTL, kvstatus.MaxAttemptTTL); err != nil {
+	if r.TTL, err = duration("ttl", m.GetTtl(), kvstatus.DefaultReservationTTL, kvstatus.MaxReservationTTL); err != nil {
 		return nil, err
 	}
 	if r.Timeout, err = duration("timeout", m.GetTimeout(), kvstatus.DefaultReserveTime, maxFetchTime); err != nil {
 		return nil, err
 	}
-	if r.Attempt, err = optionalID("attempt", m.GetAttempt()); err != nil {
+	if r.Reservation, err = optionalID("reservation", m.GetReservation()); err != nil {
 		return nil, err
 	}
-	if r.Names, err = appendNames(s.names[:0], m.GetBlockNames()); err != nil {
+	if r.Names, err = appendNames(s.names[:0], m.GetBlockHashes()); err != nil {
 		return nil, err
 	}
 	if r.Tier, err = writeTier(m.GetTier()); err != nil {
@@ -247,19 +247,19 @@ func (p *pagesService) Reserve(ctx context.Context, m *kvtierv1.ReserveRequest) 
 	if err := att.Reserve(bounded, &r, &res); err != nil {
 		return nil, err
 	}
-	// Nobody learns of an attempt whose caller gave up before now. Who gives up
+	// Nobody learns of a reservation whose caller gave up before now. Who gives up
 	// after it aborts by the token it chose.
 	if err := expired(ctx); err != nil {
-		if res.Attempt != nil {
-			err = errors.Join(err, att.Abort(*res.Attempt))
+		if res.Reservation != nil {
+			err = errors.Join(err, att.Abort(*res.Reservation))
 		}
 		return nil, err
 	}
 	out := &kvtierv1.ReserveResponse{
 		Outcomes: res.Outcomes, Slots: res.Slots, InFlightFor: optionalDuration(res.InFlight), Parts: uint64(res.Parts),
 	}
-	if res.Attempt != nil {
-		out.Attempt = res.Attempt[:]
+	if res.Reservation != nil {
+		out.Reservation = res.Reservation[:]
 	}
 	return out, nil
 }
@@ -271,7 +271,7 @@ func (p *pagesService) Commit(ctx context.Context, m *kvtierv1.CommitRequest) (*
 		return nil, err
 	}
 	r := CommitRequest{Durable: m.GetDurable()}
-	if r.Attempt, err = id("attempt", m.GetAttempt()); err != nil {
+	if r.Reservation, err = id("reservation", m.GetReservation()); err != nil {
 		return nil, err
 	}
 	if r.Rows, err = rows(m.GetRows()); err != nil {
@@ -293,17 +293,17 @@ func (p *pagesService) Commit(ctx context.Context, m *kvtierv1.CommitRequest) (*
 	return &kvtierv1.CommitResponse{Outcomes: outcomes}, nil
 }
 
-// Abort ends an attempt.
+// Abort ends a reservation.
 func (p *pagesService) Abort(ctx context.Context, m *kvtierv1.AbortRequest) (*kvtierv1.AbortResponse, error) {
 	att, err := p.attachment(ctx, m.GetAttachment())
 	if err != nil {
 		return nil, err
 	}
-	attempt, err := id("attempt", m.GetAttempt())
+	reservation, err := id("reservation", m.GetReservation())
 	if err != nil {
 		return nil, err
 	}
-	return &kvtierv1.AbortResponse{}, att.Abort(attempt)
+	return &kvtierv1.AbortResponse{}, att.Abort(reservation)
 }
 
 // Prefetch starts bringing pages up.
@@ -312,7 +312,7 @@ func (p *pagesService) Prefetch(ctx context.Context, m *kvtierv1.PrefetchRequest
 	if err != nil {
 		return nil, err
 	}
-	if err := p.fill(ctx, m.GetSessionRange(), chainFields{&m.NamespaceId, &m.BlockNames, &m.FirstBlock, m.GetTimeout()}); err != nil {
+	if err := p.fill(ctx, m.GetSessionRange(), chainFields{&m.NamespaceId, &m.BlockHashes, &m.FirstBlock, m.GetTimeout()}); err != nil {
 		return nil, err
 	}
 	s := p.scratch.Get().(*scratch)
@@ -330,7 +330,7 @@ func (p *pagesService) Prefetch(ctx context.Context, m *kvtierv1.PrefetchRequest
 	if r.Timeout, err = duration("timeout", m.GetTimeout(), kvstatus.DefaultPrefetch, kvstatus.MaxPrefetchTime); err != nil {
 		return nil, err
 	}
-	if r.Names, err = s.packed(m.GetBlockNames()); err != nil {
+	if r.Names, err = s.packed(m.GetBlockHashes()); err != nil {
 		return nil, err
 	}
 	res, err := att.Prefetch(ctx, &r)
@@ -361,10 +361,10 @@ func (p *pagesService) Retain(ctx context.Context, m *kvtierv1.RetainRequest) (*
 		return nil, invalid("retention is missing")
 	}
 	r.Retention = *ret
-	if err := p.fill(ctx, m.GetSessionRange(), chainFields{&m.NamespaceId, &m.BlockNames, nil, nil}); err != nil {
+	if err := p.fill(ctx, m.GetSessionRange(), chainFields{&m.NamespaceId, &m.BlockHashes, nil, nil}); err != nil {
 		return nil, err
 	}
-	outcomes, err := p.keep(ctx, &r, m.GetNamespaceId(), m.GetBlockNames())
+	outcomes, err := p.keep(ctx, &r, m.GetNamespaceId(), m.GetBlockHashes())
 	if err != nil {
 		return nil, err
 	}
@@ -373,10 +373,10 @@ func (p *pagesService) Retain(ctx context.Context, m *kvtierv1.RetainRequest) (*
 
 // Demote moves blocks down.
 func (p *pagesService) Demote(ctx context.Context, m *kvtierv1.DemoteRequest) (*kvtierv1.DemoteResponse, error) {
-	if err := p.fill(ctx, m.GetSessionRange(), chainFields{&m.NamespaceId, &m.BlockNames, nil, nil}); err != nil {
+	if err := p.fill(ctx, m.GetSessionRange(), chainFields{&m.NamespaceId, &m.BlockHashes, nil, nil}); err != nil {
 		return nil, err
 	}
-	outcomes, err := p.keep(ctx, &KeepRequest{Verb: VerbDemote, From: uint8(m.GetFrom())}, m.GetNamespaceId(), m.GetBlockNames())
+	outcomes, err := p.keep(ctx, &KeepRequest{Verb: VerbDemote, From: uint8(m.GetFrom())}, m.GetNamespaceId(), m.GetBlockHashes())
 	if err != nil {
 		return nil, err
 	}
@@ -385,10 +385,10 @@ func (p *pagesService) Demote(ctx context.Context, m *kvtierv1.DemoteRequest) (*
 
 // Drop forgets blocks.
 func (p *pagesService) Drop(ctx context.Context, m *kvtierv1.DropRequest) (*kvtierv1.DropResponse, error) {
-	if err := p.fill(ctx, m.GetSessionRange(), chainFields{&m.NamespaceId, &m.BlockNames, nil, nil}); err != nil {
+	if err := p.fill(ctx, m.GetSessionRange(), chainFields{&m.NamespaceId, &m.BlockHashes, nil, nil}); err != nil {
 		return nil, err
 	}
-	outcomes, err := p.keep(ctx, &KeepRequest{Verb: VerbDrop}, m.GetNamespaceId(), m.GetBlockNames())
+	outcomes, err := p.keep(ctx, &KeepRequest{Verb: VerbDrop}, m.GetNamespaceId(), m.GetBlockHashes())
 	if err != nil {
 		return nil, err
 	}
@@ -401,10 +401,10 @@ func (p *pagesService) Pin(ctx context.Context, m *kvtierv1.PinRequest) (*kvtier
 	if err != nil {
 		return nil, err
 	}
-	if err := p.fill(ctx, m.GetSessionRange(), chainFields{&m.NamespaceId, &m.BlockNames, nil, nil}); err != nil {
+	if err := p.fill(ctx, m.GetSessionRange(), chainFields{&m.NamespaceId, &m.BlockHashes, nil, nil}); err != nil {
 		return nil, err
 	}
-	outcomes, err := p.keep(ctx, &KeepRequest{Verb: VerbPin, TTL: ttl}, m.GetNamespaceId(), m.GetBlockNames())
+	outcomes, err := p.keep(ctx, &KeepRequest{Verb: VerbPin, TTL: ttl}, m.GetNamespaceId(), m.GetBlockHashes())
 	if err != nil {
 		return nil, err
 	}

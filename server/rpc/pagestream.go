@@ -32,7 +32,7 @@ func (p *pagesService) ReadPages(m *kvtierv1.ReadPagesRequest, stream grpc.Serve
 	res := reading.Result()
 	header := &kvtierv1.ReadPagesHeader{
 		UsableBlocks: uint32(res.Usable), UsableTokens: res.Tokens, Tiers: res.Tiers,
-		Shortfalls: encodeShort(res.Short), Parts: uint64(res.Parts),
+		Misses: encodeShort(res.Short), Parts: uint64(res.Parts),
 	}
 	if err := stream.Send(&kvtierv1.ReadPagesResponse{Message: &kvtierv1.ReadPagesResponse_Header{Header: header}}); err != nil {
 		return err
@@ -49,7 +49,7 @@ func (p *pagesService) open(ctx context.Context, caller Caller, m *kvtierv1.Read
 	s := p.scratch.Get().(*scratch)
 	defer p.scratch.Put(s)
 	r := FetchRequest{Parts: paging.PartSet(m.GetParts())}
-	err := fill(ctx, p.node, caller.Tenant, m.GetSessionRange(), chainFields{&m.NamespaceId, &m.BlockNames, &m.FirstBlock, nil})
+	err := fill(ctx, p.node, caller.Tenant, m.GetSessionRange(), chainFields{&m.NamespaceId, &m.BlockHashes, &m.FirstBlock, nil})
 	if err != nil {
 		return nil, err
 	}
@@ -60,7 +60,7 @@ func (p *pagesService) open(ctx context.Context, caller Caller, m *kvtierv1.Read
 	if r.Set, err = setMode(m.GetMode()); err != nil {
 		return nil, err
 	}
-	if r.Names, err = s.packed(m.GetBlockNames()); err != nil {
+	if r.Names, err = s.packed(m.GetBlockHashes()); err != nil {
 		return nil, err
 	}
 	return p.node.Read(ctx, caller, &r)
@@ -122,7 +122,7 @@ func (p *pagesService) begin(ctx context.Context, caller Caller, h *kvtierv1.Wri
 	if r.Retention, err = retention(h.GetRetention()); err != nil {
 		return nil, err
 	}
-	if r.Names, err = s.packed(h.GetBlockNames()); err != nil {
+	if r.Names, err = s.packed(h.GetBlockHashes()); err != nil {
 		return nil, err
 	}
 	return p.node.Write(ctx, caller, &r)

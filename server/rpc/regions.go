@@ -57,7 +57,7 @@ func (p *pagesService) FetchInto(ctx context.Context, m *kvtierv1.FetchIntoReque
 	if err != nil {
 		return nil, err
 	}
-	if err := p.fill(ctx, m.GetSessionRange(), chainFields{&m.NamespaceId, &m.BlockNames, &m.FirstBlock, m.GetTimeout()}); err != nil {
+	if err := p.fill(ctx, m.GetSessionRange(), chainFields{&m.NamespaceId, &m.BlockHashes, &m.FirstBlock, m.GetTimeout()}); err != nil {
 		return nil, err
 	}
 	s := p.scratch.Get().(*scratch)
@@ -72,7 +72,7 @@ func (p *pagesService) FetchInto(ctx context.Context, m *kvtierv1.FetchIntoReque
 	if r.Blocks, err = rows(m.GetRegionBlocks()); err != nil {
 		return nil, err
 	}
-	if r.Names, err = s.packed(m.GetBlockNames()); err != nil {
+	if r.Names, err = s.packed(m.GetBlockHashes()); err != nil {
 		return nil, err
 	}
 	if r.Wait, r.Signal, err = fences(m.GetWait(), m.GetSignal()); err != nil {
@@ -82,7 +82,7 @@ func (p *pagesService) FetchInto(ctx context.Context, m *kvtierv1.FetchIntoReque
 	if err := att.FetchInto(ctx, &r, &res); err != nil {
 		return nil, err
 	}
-	return &kvtierv1.FetchIntoResponse{UsableBlocks: uint32(res.Usable), UsableTokens: res.Tokens, Tiers: res.Tiers, Shortfalls: encodeShort(res.Short)}, nil
+	return &kvtierv1.FetchIntoResponse{UsableBlocks: uint32(res.Usable), UsableTokens: res.Tokens, Tiers: res.Tiers, Misses: encodeShort(res.Short)}, nil
 }
 
 // Waits for fences.

@@ -30,7 +30,7 @@ type Sessions interface {
 	Migrate(ctx context.Context, r *kvtierv1.MigrateSessionRequest, send func(*kvtierv1.MigrateSessionResponse) error) error
 	WatchSessions(ctx context.Context, r *kvtierv1.WatchSessionsRequest, send func(*kvtierv1.SessionEvent) error) error
 	// Names returns names of a session and its namespace; to 0: up to its end.
-	Names(ctx context.Context, tenant, session string, from, to uint64) (paging.NamespaceID, []paging.BlockName, error)
+	Names(ctx context.Context, tenant, session string, from, to uint64) (paging.NamespaceID, []paging.BlockHash, error)
 }
 
 // sessionsService is the SessionsService.
@@ -236,7 +236,7 @@ func fill(ctx context.Context, node Node, tenant string, r *kvtierv1.SessionRang
 		return nil
 	}
 	if len(*f.names) > 0 {
-		return invalid("block_names and session_range: give one of them")
+		return invalid("block_hashes and session_range: give one of them")
 	}
 	sessions, err := node.Sessions()
 	if err != nil {

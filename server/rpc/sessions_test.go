@@ -71,7 +71,7 @@ func (f *fakeSessions) CancelMigration(_ context.Context, r *kvtierv1.CancelMigr
 }
 
 // Names finds none before the caller's time is over.
-func (f *fakeSessions) Names(ctx context.Context, _, _ string, _, _ uint64) (ns paging.NamespaceID, _ []paging.BlockName, err error) {
+func (f *fakeSessions) Names(ctx context.Context, _, _ string, _, _ uint64) (ns paging.NamespaceID, _ []paging.BlockHash, err error) {
 	<-ctx.Done()
 	return ns, nil, paging.ErrExpired
 }

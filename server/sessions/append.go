@@ -9,7 +9,7 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/paging/check/sabotage"
+	"github.com/kvtier/kvtier/paging/check/failpoint"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/directory"
 	"github.com/kvtier/kvtier/server/placement"
@@ -22,7 +22,7 @@ import (
 // paging.ErrInvalid if the chain is another one or has a gap, paging.ErrLost,
 // paging.ErrOverQuota (the session, or the tenant, has as many blocks as it may).
 func (m *Manager) Append(ctx context.Context, r *kvtierv1.AppendSessionRequest) (*kvtierv1.AppendSessionResponse, error) {
-	full, names, err := m.named(r.GetTenant(), r.GetSession(), r.GetBlockNames())
+	full, names, err := m.named(r.GetTenant(), r.GetSession(), r.GetBlockHashes())
 	if err != nil {
 		return nil, err
 	}
@@ -43,7 +43,7 @@ func (m *Manager) Append(ctx context.Context, r *kvtierv1.AppendSessionRequest) 
 		return nil, fmt.Errorf("session %q: %w", r.GetSession(), err)
 	}
 	if len(fresh) > 0 {
-		if x.GetState() == kvtierv1.SessionState_SESSION_STATE_FROZEN && !sabotage.On("drop-freeze") {
+		if x.GetState() == kvtierv1.SessionState_SESSION_STATE_FROZEN && !failpoint.On("drop-freeze") {
 			return nil, fmt.Errorf("session %q is being handed over: %w", r.GetSession(), paging.ErrFrozen)
 		}
 		if err := m.room(full, had, uint64(len(fresh))); err != nil {
@@ -110,7 +110,7 @@ func secondBytes(l *live) []byte {
 }
 
 // named is the full name of a session and the names of blocks of a call.
-func (m *Manager) named(tenant, session string, packed []byte) (full string, names []paging.BlockName, err error) {
+func (m *Manager) named(tenant, session string, packed []byte) (full string, names []paging.BlockHash, err error) {
 	if err := m.ready(); err != nil {
 		return "", nil, err
 	}
@@ -123,7 +123,7 @@ func (m *Manager) named(tenant, session string, packed []byte) (full string, nam
 
 // overlap compares names from position first on with those of the chain and returns
 // what comes after it.
-func overlap(c *paging.SessionChain, first uint64, names []paging.BlockName) ([]paging.BlockName, error) {
+func overlap(c *paging.SessionChain, first uint64, names []paging.BlockHash) ([]paging.BlockHash, error) {
 	end := c.End().Blocks
 	if first > end {
 		return nil, fmt.Errorf("blocks from %d on, but it has %d: append from there: %w", first, end, paging.ErrInvalid)
@@ -203,14 +203,14 @@ func (m *Manager) takeBack(full string, l *live) (err error) {
 }
 
 // retain has new blocks of a session kept as it says, where they are here.
-func (m *Manager) retain(x *directory.Session, names []paging.BlockName) {
+func (m *Manager) retain(x *directory.Session, names []paging.BlockHash) {
 	if r := x.GetRetention(); r.GetPriority() != 0 || r.GetTtlMs() != 0 {
 		m.retainAs(x, r, names)
 	}
 }
 
 // retainAs has blocks of a session kept so, where they are here.
-func (m *Manager) retainAs(x *directory.Session, r *kvtierv1.RetainSession, names []paging.BlockName) {
+func (m *Manager) retainAs(x *directory.Session, r *kvtierv1.RetainSession, names []paging.BlockHash) {
 	for step := range slices.Chunk(names, retainStep) {
 		// A namespace that is gone from here has no blocks here.
 		_, _ = m.tier.Retain(namespaceOf(x), step, retentionOf(r))

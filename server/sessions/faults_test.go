@@ -50,7 +50,7 @@ func (s *states) Handle(_ context.Context, r slog.Record) error {
 // ended checks that a session has one owner on which all nodes agree, that its chain is
 // as it was acknowledged, every byte that its owner has right, and that nothing is left
 // of its moves. taker opens it if its owner is gone.
-func (w *world) ended(session string, taker *machine, want []paging.BlockName) *machine {
+func (w *world) ended(session string, taker *machine, want []paging.BlockHash) *machine {
 	w.t.Helper()
 	var owner *machine
 	agreed := func() bool {
@@ -122,7 +122,7 @@ func (w *world) idleWithin(d time.Duration) {
 			m.m.moves.mu.Lock()
 			running := len(m.m.moves.running)
 			m.m.moves.mu.Unlock()
-			if held := m.h.Metrics(); running != 0 || len(m.m.moves.slots) != 0 || held.Holds != 0 || held.LeasedBytes != 0 || held.Attempts != 0 || held.InFlightBytes != 0 {
+			if held := m.h.Metrics(); running != 0 || len(m.m.moves.slots) != 0 || held.Holds != 0 || held.LeasedBytes != 0 || held.Reservations != 0 || held.InFlightBytes != 0 {
 				return false
 			}
 		}

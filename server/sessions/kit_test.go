@@ -199,8 +199,8 @@ func (w *world) eventually(within time.Duration, what string, ok func() bool) {
 }
 
 // chain names blocks of chain c.
-func chain(c, first, n int) []paging.BlockName {
-	names := make([]paging.BlockName, n)
+func chain(c, first, n int) []paging.BlockHash {
+	names := make([]paging.BlockHash, n)
 	for i := range names {
 		binary.LittleEndian.PutUint64(names[i][:], uint64(c)<<32|uint64(first+i))
 		names[i][31] = 1
@@ -208,16 +208,16 @@ func chain(c, first, n int) []paging.BlockName {
 	return names
 }
 
-func pageOf(ns paging.NamespaceID, name paging.BlockName) []byte {
+func pageOf(ns paging.NamespaceID, name paging.BlockHash) []byte {
 	b := make([]byte, pageBytes)
 	tiertest.FillPage(b, ns, binary.LittleEndian.Uint64(name[:]))
 	return b
 }
 
 // put stores blocks of a chain at a node.
-func (m *machine) put(names []paging.BlockName, first int) { m.storeBytes(names, first, pageOf) }
+func (m *machine) put(names []paging.BlockHash, first int) { m.storeBytes(names, first, pageOf) }
 
-func (m *machine) storeBytes(names []paging.BlockName, first int, bytesOf func(paging.NamespaceID, paging.BlockName) []byte) {
+func (m *machine) storeBytes(names []paging.BlockHash, first int, bytesOf func(paging.NamespaceID, paging.BlockHash) []byte) {
 	m.w.t.Helper()
 	for len(names) > 0 {
 		step := names[:min(len(names), 256)]
@@ -244,7 +244,7 @@ func (m *machine) storeBytes(names []paging.BlockName, first int, bytesOf func(p
 }
 
 // local is how many of a chain's blocks a node has itself, every byte of them checked.
-func (m *machine) local(names []paging.BlockName) int {
+func (m *machine) local(names []paging.BlockHash) int {
 	m.w.t.Helper()
 	ctx, cancel := context.WithTimeout(context.Background(), 5*time.Second)
 	defer cancel()
@@ -262,7 +262,7 @@ func (m *machine) local(names []paging.BlockName) int {
 }
 
 // hold leases blocks at a node until it is called.
-func (m *machine) hold(names []paging.BlockName) (release func()) {
+func (m *machine) hold(names []paging.BlockHash) (release func()) {
 	m.w.t.Helper()
 	ctx, cancel := context.WithTimeout(context.Background(), 5*time.Second)
 	defer cancel()
@@ -292,10 +292,10 @@ func (m *machine) mustOpen(session string, change func(*kvtierv1.OpenSessionRequ
 	return a
 }
 
-func (m *machine) append(session string, first int, names []paging.BlockName) (*kvtierv1.AppendSessionResponse, error) {
+func (m *machine) append(session string, first int, names []paging.BlockHash) (*kvtierv1.AppendSessionResponse, error) {
 	ctx, cancel := context.WithTimeout(context.Background(), 5*time.Second)
 	defer cancel()
-	return m.m.Append(ctx, &kvtierv1.AppendSessionRequest{Session: session, Tenant: "t", FirstBlock: uint64(first), BlockNames: packNames(names)})
+	return m.m.Append(ctx, &kvtierv1.AppendSessionRequest{Session: session, Tenant: "t", FirstBlock: uint64(first), BlockHashes: packNames(names)})
 }
 
 // grow stores blocks at a node and appends them to a session.

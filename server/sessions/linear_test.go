@@ -209,7 +209,7 @@ func hashOf(blocks string) [32]byte {
 	return h
 }
 
-func namesOfTags(first int, blocks string) (names []paging.BlockName) {
+func namesOfTags(first int, blocks string) (names []paging.BlockHash) {
 	for i := 0; i < len(blocks); i += tagBytes {
 		names = append(names, chain(int(binary.BigEndian.Uint32([]byte(blocks[i:i+tagBytes]))), first+i/tagBytes, 1)[0])
 	}
@@ -217,7 +217,7 @@ func namesOfTags(first int, blocks string) (names []paging.BlockName) {
 }
 
 // tagsOf is the inverse of namesOfTags.
-func tagsOf(names []paging.BlockName) string {
+func tagsOf(names []paging.BlockHash) string {
 	b := make([]byte, 0, tagBytes*len(names))
 	for i := range names {
 		b = binary.BigEndian.AppendUint32(b, uint32(binary.LittleEndian.Uint64(names[i][:])>>32))

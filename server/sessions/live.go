@@ -129,7 +129,7 @@ func (l *live) publish() {
 // committedNames are the names of a session of this node as a quorum has them, if they are
 // in memory; whole says that they are all that it has. They must not be changed. It waits for nobody: whoever appends has l.lock for as
 // long as disks, the second node and the quorum take.
-func (m *Manager) committedNames(x *directory.Session) (names []paging.BlockName, whole bool) {
+func (m *Manager) committedNames(x *directory.Session) (names []paging.BlockHash, whole bool) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	l := m.mu.live[x.GetSession()]
@@ -157,7 +157,7 @@ func (m *Manager) tokensOf(x *directory.Session, blocks int) (uint64, error) {
 // that are recorded to keep them, and any other: a former owner has them too, and one that
 // is recorded as down may just be back. silent is a node that serves, or is heard of, and
 // did not answer, if not all were found: it may have the rest.
-func (m *Manager) find(ctx context.Context, x *directory.Session) (names []paging.BlockName, silent placement.NodeID, err error) {
+func (m *Manager) find(ctx context.Context, x *directory.Session) (names []paging.BlockHash, silent placement.NodeID, err error) {
 	end := endOf(x.GetChain())
 	found, proven, err := m.cfg.Store.best(x.GetSession(), end)
 	if err != nil {
@@ -227,7 +227,7 @@ func (m *Manager) mayHave(x *directory.Session, silent placement.NodeID) error {
 const namesStep = 16 << 10
 
 // fetchNames asks another node for the names of a session.
-func (m *Manager) fetchNames(ctx context.Context, from placement.NodeID, x *directory.Session) (out []paging.BlockName, err error) {
+func (m *Manager) fetchNames(ctx context.Context, from placement.NodeID, x *directory.Session) (out []paging.BlockHash, err error) {
 	for first, to := uint64(0), x.GetChain().GetBlocks(); first < to; {
 		ctx, cancel := context.WithTimeout(ctx, askWithin)
 		var a kvtierv1.SessionNames
@@ -236,7 +236,7 @@ func (m *Manager) fetchNames(ctx context.Context, from placement.NodeID, x *dire
 		if err != nil {
 			return nil, err
 		}
-		some, err := unpackNames(a.GetBlockNames())
+		some, err := unpackNames(a.GetBlockHashes())
 		if err != nil {
 			return nil, err
 		}
@@ -249,10 +249,10 @@ func (m *Manager) fetchNames(ctx context.Context, from placement.NodeID, x *dire
 }
 
 // sendNames has another node keep names of a session from position first on.
-func (m *Manager) sendNames(ctx context.Context, to placement.NodeID, full string, epoch, first uint64, names []paging.BlockName) error {
+func (m *Manager) sendNames(ctx context.Context, to placement.NodeID, full string, epoch, first uint64, names []paging.BlockHash) error {
 	for len(names) > 0 {
 		n := min(len(names), namesStep)
-		q := &kvtierv1.SessionNames{Session: full, Epoch: epoch, FirstBlock: first, BlockNames: packNames(names[:n])}
+		q := &kvtierv1.SessionNames{Session: full, Epoch: epoch, FirstBlock: first, BlockHashes: packNames(names[:n])}
 		if err := m.call(ctx, to, methodKeepNames, q, nil); err != nil {
 			return err
 		}
@@ -307,7 +307,7 @@ func (m *Manager) keep(ctx context.Context, l *live, full string, first uint64) 
 			defer cancel()
 			err := m.sendNames(ctx, second, full, l.epoch, from, names)
 			if errors.Is(err, paging.ErrNotFound) && from > 0 { // it has not those before
-				var all []paging.BlockName
+				var all []paging.BlockHash
 				if all, err = l.chain.Names(0, end.Blocks); err == nil {
 					err = m.sendNames(ctx, second, full, l.epoch, 0, all)
 				}

@@ -26,7 +26,7 @@ func (m *machine) closeSession(session string) {
 }
 
 // names are those of a session, as a node tells them.
-func (m *machine) names(session string) ([]paging.BlockName, error) {
+func (m *machine) names(session string) ([]paging.BlockHash, error) {
 	ctx, cancel := context.WithTimeout(context.Background(), 15*time.Second)
 	defer cancel()
 	_, names, err := m.m.Names(ctx, "t", session, 0, 0)
@@ -267,10 +267,10 @@ func TestNamesAreLost(t *testing.T) {
 		if _, err := a.append("s", 1501, chain(1, 1501, 1)); !errors.Is(err, paging.ErrLost) {
 			t.Fatalf("lost at both: %v", err)
 		}
-		if _, err := a.open("s", func(r *kvtierv1.OpenSessionRequest) { r.BlockNames = packNames(chain(2, 0, 1501)) }); !errors.Is(err, paging.ErrLost) {
+		if _, err := a.open("s", func(r *kvtierv1.OpenSessionRequest) { r.BlockHashes = packNames(chain(2, 0, 1501)) }); !errors.Is(err, paging.ErrLost) {
 			t.Fatalf("given another chain: %v", err)
 		}
-		if got, err := a.open("s", func(r *kvtierv1.OpenSessionRequest) { r.BlockNames = packNames(chain(1, 0, 1501)) }); err != nil || got.GetSession().GetBlocks() != 1501 {
+		if got, err := a.open("s", func(r *kvtierv1.OpenSessionRequest) { r.BlockHashes = packNames(chain(1, 0, 1501)) }); err != nil || got.GetSession().GetBlocks() != 1501 {
 			t.Fatalf("given by the engine: %v, %v", got, err)
 		}
 		a.grow("s", 1, 1501, 1)
@@ -281,7 +281,7 @@ func TestNamesAreLost(t *testing.T) {
 		second.back("s")
 		a.crash()
 		w.eventually(30*time.Second, "the owner is down", func() bool { return !other.m.serves(a.id) })
-		got := other.mustOpen("s", func(r *kvtierv1.OpenSessionRequest) { r.BlockNames = packNames(chain(1, 0, 1100)) })
+		got := other.mustOpen("s", func(r *kvtierv1.OpenSessionRequest) { r.BlockHashes = packNames(chain(1, 0, 1100)) })
 		if !got.GetTakenOver() || got.GetLostBlocks() != 1502-1024 || got.GetSession().GetBlocks() != 1024 {
 			t.Errorf("%v", got)
 		}
@@ -435,7 +435,7 @@ func TestCallsAtTheSameTime(t *testing.T) {
 		}
 		calls.Wait()
 		// What the former owner sends late changes nothing.
-		q, err := marshal(&kvtierv1.SessionNames{Session: "t/s", Epoch: b.m.record("t/s").GetEpoch(), BlockNames: packNames(chain(9, 0, 2))})
+		q, err := marshal(&kvtierv1.SessionNames{Session: "t/s", Epoch: b.m.record("t/s").GetEpoch(), BlockHashes: packNames(chain(9, 0, 2))})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -455,7 +455,7 @@ func TestLateNamesShortenNothing(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer s.Close()
-	keep := func(first uint64, names []paging.BlockName, want []paging.BlockName) {
+	keep := func(first uint64, names []paging.BlockHash, want []paging.BlockHash) {
 		t.Helper()
 		if err := s.Keep("s", 1, first, names); err != nil {
 			t.Fatal(err)

@@ -119,7 +119,7 @@ type live struct {
 // committed is what a quorum has of a session's chain. It never changes.
 type committed struct {
 	epoch, sequence uint64
-	names           []paging.BlockName
+	names           []paging.BlockHash
 }
 
 // New returns a Manager whose Answers can be given to a cluster.
@@ -375,7 +375,7 @@ func (m *Manager) call(ctx context.Context, to placement.NodeID, method uint8, q
 	return nil
 }
 
-func packNames(names []paging.BlockName) []byte {
+func packNames(names []paging.BlockHash) []byte {
 	b := make([]byte, 0, 32*len(names))
 	for i := range names {
 		b = append(b, names[i][:]...)
@@ -383,11 +383,11 @@ func packNames(names []paging.BlockName) []byte {
 	return b
 }
 
-func unpackNames(b []byte) ([]paging.BlockName, error) {
+func unpackNames(b []byte) ([]paging.BlockHash, error) {
 	if len(b)%32 != 0 || len(b) > 32*maxCallNames {
-		return nil, fmt.Errorf("block names of %d bytes, want a multiple of 32 up to %d names: %w", len(b), maxCallNames, paging.ErrInvalid)
+		return nil, fmt.Errorf("block hashes of %d bytes, want a multiple of 32 up to %d names: %w", len(b), maxCallNames, paging.ErrInvalid)
 	}
-	names := make([]paging.BlockName, len(b)/32)
+	names := make([]paging.BlockHash, len(b)/32)
 	for i := range names {
 		copy(names[i][:], b[32*i:])
 	}

@@ -14,7 +14,7 @@ import (
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/paging/check/sabotage"
+	"github.com/kvtier/kvtier/paging/check/failpoint"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/cluster"
 	"github.com/kvtier/kvtier/server/directory"
@@ -291,7 +291,7 @@ type lack struct {
 
 // lacking asks a node what it lacks of blocks that are one chain. With unread, what cannot
 // be read here at present counts as absent.
-func (m *Manager) lacking(ctx context.Context, ns *paging.Namespace, names []paging.BlockName, to placement.NodeID, unread bool) (l lack, err error) {
+func (m *Manager) lacking(ctx context.Context, ns *paging.Namespace, names []paging.BlockHash, to placement.NodeID, unread bool) (l lack, err error) {
 	id := ns.ID()
 	l.blocks = make([]cluster.Block, len(names))
 	l.parts = make([]paging.PartSet, len(names))
@@ -383,7 +383,7 @@ func (v *move) askTarget(ctx context.Context, epoch uint64) (l lack, end paging.
 	if err != nil {
 		return l, end, err
 	}
-	if sabotage.On("skip-target-check") {
+	if failpoint.On("skip-target-check") {
 		return l, end, nil
 	}
 	m.moves.mu.Lock()
@@ -394,7 +394,7 @@ func (v *move) askTarget(ctx context.Context, epoch uint64) (l lack, end paging.
 }
 
 // keepNames has the target keep the names that it was not sent yet.
-func (v *move) keepNames(ctx context.Context, epoch uint64, names []paging.BlockName) error {
+func (v *move) keepNames(ctx context.Context, epoch uint64, names []paging.BlockHash) error {
 	m := v.m
 	m.moves.mu.Lock()
 	sent := v.sent
@@ -415,7 +415,7 @@ func (v *move) keepNames(ctx context.Context, epoch uint64, names []paging.Block
 }
 
 // committed is the chain of the session as far as a quorum has it.
-func (v *move) committed(ctx context.Context) (names []paging.BlockName, end paging.SessionEnd, err error) {
+func (v *move) committed(ctx context.Context) (names []paging.BlockHash, end paging.SessionEnd, err error) {
 	for range 2 { // what a freeze refused is no part of it
 		_, l, release, err := v.m.own(ctx, v.full)
 		if err != nil {

@@ -110,7 +110,7 @@ func TestNamesDuringAnAppend(t *testing.T) {
 			appended <- err
 		}()
 		w.sleep(100 * time.Millisecond)
-		names := func(from, to uint64) ([]paging.BlockName, error) {
+		names := func(from, to uint64) ([]paging.BlockHash, error) {
 			ctx, cancel := context.WithTimeout(t.Context(), 50*time.Millisecond)
 			defer cancel()
 			_, names, err := a.m.Names(ctx, "t", "s", from, to)

@@ -27,7 +27,7 @@ const readingTick = 5 * time.Millisecond
 // paging.ErrUnavailable, paging.ErrLost (the names are nowhere, and r does not give
 // them), paging.ErrInvalid.
 func (m *Manager) Open(ctx context.Context, r *kvtierv1.OpenSessionRequest) (*kvtierv1.OpenSessionResponse, error) {
-	full, given, err := m.named(r.GetTenant(), r.GetSession(), r.GetBlockNames())
+	full, given, err := m.named(r.GetTenant(), r.GetSession(), r.GetBlockHashes())
 	if err != nil {
 		return nil, err
 	}
@@ -171,7 +171,7 @@ func (m *Manager) noMore(session string) error {
 }
 
 // openHere opens a session again that this node owns.
-func (m *Manager) openHere(ctx context.Context, x *directory.Session, given []paging.BlockName, r *kvtierv1.OpenSessionRequest) (*kvtierv1.OpenSessionResponse, error) {
+func (m *Manager) openHere(ctx context.Context, x *directory.Session, given []paging.BlockHash, r *kvtierv1.OpenSessionRequest) (*kvtierv1.OpenSessionResponse, error) {
 	full := x.GetSession()
 	x, l, release, err := m.own(ctx, full)
 	if errors.Is(err, paging.ErrLost) {
@@ -207,7 +207,7 @@ func (m *Manager) openHere(ctx context.Context, x *directory.Session, given []pa
 
 // giveNames keeps the names of a session of this node as its engine has them, if they
 // are all of it; else it returns why.
-func (m *Manager) giveNames(ctx context.Context, full string, given []paging.BlockName, why error) error {
+func (m *Manager) giveNames(ctx context.Context, full string, given []paging.BlockHash, why error) error {
 	_, release, err := m.hold(ctx, full)
 	if err != nil {
 		return err
@@ -232,7 +232,7 @@ func sameChain(x, y *directory.Session) bool {
 // does not take less than a node may have that serves and did not answer. paging.ErrMoved:
 // x is not how the session is any more. who asked is remembered; "": this node. With whole it
 // takes all blocks only, as long as a node that is down may come back with the names.
-func (m *Manager) takeOver(ctx context.Context, x *directory.Session, given []paging.BlockName, who string, whole bool) error {
+func (m *Manager) takeOver(ctx context.Context, x *directory.Session, given []paging.BlockHash, who string, whole bool) error {
 	full := x.GetSession()
 	l, release, err := m.hold(ctx, full)
 	if err != nil {
@@ -357,7 +357,7 @@ func (m *Manager) Share(ctx context.Context, r *kvtierv1.ShareSessionRequest) (*
 }
 
 // forked is the chain with which a fork begins, and its names. Requires l.lock.
-func (m *Manager) forked(x *directory.Session, l *live, r *kvtierv1.ShareSessionRequest) ([]paging.BlockName, *paging.SessionChain, error) {
+func (m *Manager) forked(x *directory.Session, l *live, r *kvtierv1.ShareSessionRequest) ([]paging.BlockHash, *paging.SessionChain, error) {
 	end := endOf(x.GetChain()) // what a quorum has
 	blocks := r.GetBlocks()
 	if blocks == 0 {
@@ -379,7 +379,7 @@ func (m *Manager) forked(x *directory.Session, l *live, r *kvtierv1.ShareSession
 }
 
 // openFork opens a fork of x.
-func (m *Manager) openFork(ctx context.Context, x *directory.Session, r *kvtierv1.ShareSessionRequest, names []paging.BlockName, c *paging.SessionChain) (*kvtierv1.SessionInfo, error) {
+func (m *Manager) openFork(ctx context.Context, x *directory.Session, r *kvtierv1.ShareSessionRequest, names []paging.BlockHash, c *paging.SessionChain) (*kvtierv1.SessionInfo, error) {
 	fork, _ := fullName(r.GetTenant(), r.GetFork())
 	exists := fmt.Errorf("session %q exists: %w", r.GetFork(), paging.ErrInvalid)
 	l, release, err := m.hold(ctx, fork)

@@ -61,7 +61,7 @@ func (m *Manager) answerKeepNames(ctx context.Context, _ placement.NodeID, argum
 	if err := unmarshal(argument, &q); err != nil {
 		return nil, err
 	}
-	names, err := unpackNames(q.GetBlockNames())
+	names, err := unpackNames(q.GetBlockHashes())
 	if err != nil {
 		return nil, err
 	}
@@ -112,7 +112,7 @@ func (m *Manager) answerNames(_ context.Context, _ placement.NodeID, argument []
 	if to < from || to-from > namesStep {
 		return nil, fmt.Errorf("names %d to %d: %w", from, to, paging.ErrInvalid)
 	}
-	return proto.Marshal(&kvtierv1.SessionNames{Session: q.GetSession(), FirstBlock: from, BlockNames: packNames(names[from:to])})
+	return proto.Marshal(&kvtierv1.SessionNames{Session: q.GetSession(), FirstBlock: from, BlockHashes: packNames(names[from:to])})
 }
 
 // answerOwned is told by the former owner that this node owns a session now.

@@ -81,7 +81,7 @@ func (m *Manager) Get(ctx context.Context, r *kvtierv1.GetSessionRequest) (*kvti
 		if to = min(to, uint64(len(names))); from > to || to-from > maxCallNames {
 			return nil, fmt.Errorf("names of blocks %d to %d of %d of session %q: %w", from, to, len(names), r.GetSession(), paging.ErrInvalid)
 		}
-		out.BlockNames = packNames(names[from:to])
+		out.BlockHashes = packNames(names[from:to])
 	}
 	if r.GetUsage() && ownerOf(x) == m.cfg.Self {
 		u := m.usage(namespaceOf(x), names)
@@ -95,7 +95,7 @@ func (m *Manager) Get(ctx context.Context, r *kvtierv1.GetSessionRequest) (*kvti
 
 // namesOf returns all names of a session, from this node or, if it keeps none, from
 // those who do.
-func (m *Manager) namesOf(ctx context.Context, x *directory.Session) ([]paging.BlockName, error) {
+func (m *Manager) namesOf(ctx context.Context, x *directory.Session) ([]paging.BlockHash, error) {
 	if ownerOf(x) == m.cfg.Self {
 		_, l, release, err := m.own(ctx, x.GetSession())
 		if err != nil {
@@ -107,7 +107,7 @@ func (m *Manager) namesOf(ctx context.Context, x *directory.Session) ([]paging.B
 	}
 	names, _, err := m.find(ctx, x)
 	if err == nil && uint64(len(names)) < x.GetChain().GetBlocks() {
-		err = fmt.Errorf("%d of %d block names of session %q can be had at present: %w", len(names), x.GetChain().GetBlocks(), x.GetSession(), paging.ErrUnavailable)
+		err = fmt.Errorf("%d of %d block hashes of session %q can be had at present: %w", len(names), x.GetChain().GetBlocks(), x.GetSession(), paging.ErrUnavailable)
 	}
 	return names, err
 }
@@ -116,7 +116,7 @@ func (m *Manager) namesOf(ctx context.Context, x *directory.Session) ([]paging.B
 // session that this node owns counts as used by that, and what a quorum has of it is read
 // without a wait. The names must not be changed. Errors: paging.ErrNotFound,
 // paging.ErrInvalid, paging.ErrUnavailable.
-func (m *Manager) Names(ctx context.Context, tenant, session string, from, to uint64) (ns paging.NamespaceID, names []paging.BlockName, err error) {
+func (m *Manager) Names(ctx context.Context, tenant, session string, from, to uint64) (ns paging.NamespaceID, names []paging.BlockHash, err error) {
 	full, _, err := m.named(tenant, session, nil)
 	if err != nil {
 		return ns, nil, err
@@ -137,7 +137,7 @@ func (m *Manager) Names(ctx context.Context, tenant, session string, from, to ui
 // namesIn is Names of a session that is known. Of a session of this node, which is in
 // memory, no more than the range is touched: it is asked for by every call that an engine
 // makes, and the chain may be a thousand times as long.
-func (m *Manager) namesIn(ctx context.Context, x *directory.Session, from, to uint64) ([]paging.BlockName, error) {
+func (m *Manager) namesIn(ctx context.Context, x *directory.Session, from, to uint64) ([]paging.BlockHash, error) {
 	within := func(length uint64) error {
 		if to == 0 {
 			to = length
@@ -183,12 +183,12 @@ func (m *Manager) namesIn(ctx context.Context, x *directory.Session, from, to ui
 const usageStep = 4096
 
 // held calls f with what this node has of blocks, in order.
-func (m *Manager) held(ns paging.NamespaceID, names []paging.BlockName, f func(i int, parts paging.PartSet, kind tier.Kind)) {
+func (m *Manager) held(ns paging.NamespaceID, names []paging.BlockHash, f func(i int, parts paging.PartSet, kind tier.Kind)) {
 	eachHeld(m.tier.Held, ns, names, f)
 }
 
 // eachHeld is held by Held or Readable of the tiers.
-func eachHeld(look func(paging.NamespaceID, []paging.BlockName, paging.PartSet) ([]paging.PartSet, []tier.Kind, error), ns paging.NamespaceID, names []paging.BlockName, f func(i int, parts paging.PartSet, kind tier.Kind)) {
+func eachHeld(look func(paging.NamespaceID, []paging.BlockHash, paging.PartSet) ([]paging.PartSet, []tier.Kind, error), ns paging.NamespaceID, names []paging.BlockHash, f func(i int, parts paging.PartSet, kind tier.Kind)) {
 	first := 0
 	for step := range slices.Chunk(names, usageStep) {
 		parts, kinds, err := look(ns, step, 0)
@@ -204,7 +204,7 @@ func eachHeld(look func(paging.NamespaceID, []paging.BlockName, paging.PartSet) 
 }
 
 // usage tells in which tiers blocks are here.
-func (m *Manager) usage(ns paging.NamespaceID, names []paging.BlockName) *kvtierv1.SessionUsage {
+func (m *Manager) usage(ns paging.NamespaceID, names []paging.BlockHash) *kvtierv1.SessionUsage {
 	u := &kvtierv1.SessionUsage{}
 	layout, err := m.layout(ns)
 	if err != nil {
@@ -234,7 +234,7 @@ func (m *Manager) usage(ns paging.NamespaceID, names []paging.BlockName) *kvtier
 }
 
 // runs tells where the blocks of a session are, over the cluster.
-func (m *Manager) runs(x *directory.Session, names []paging.BlockName) (out []*kvtierv1.SessionRun) {
+func (m *Manager) runs(x *directory.Session, names []paging.BlockHash) (out []*kvtierv1.SessionRun) {
 	ns := namespaceOf(x)
 	nodes := map[placement.NodeID]string{}
 	m.directory().Read(func(s *directory.State) {
@@ -450,7 +450,7 @@ func (m *Manager) Chains(ctx context.Context, sessions []string) (*placement.Cha
 		}
 		ns := namespaceOf(x)
 		layout, err := m.layout(ns)
-		var names []paging.BlockName
+		var names []paging.BlockHash
 		if err == nil && ctx.Err() == nil {
 			names, err = m.namesOf(ctx, x)
 		}

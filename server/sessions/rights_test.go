@@ -98,7 +98,7 @@ func TestManyTimesEnd(t *testing.T) {
 }
 
 // otherBytes are right bytes of a block too, as another machine computes them.
-func otherBytes(ns paging.NamespaceID, name paging.BlockName) []byte {
+func otherBytes(ns paging.NamespaceID, name paging.BlockHash) []byte {
 	b := pageOf(ns, name)
 	for i := range b {
 		b[i] ^= 0x40
@@ -139,7 +139,7 @@ func TestBothHaveRightBytes(t *testing.T) {
 }
 
 // has is how many blocks a node has itself, whatever is missing between them.
-func (m *machine) has(names []paging.BlockName) (n int) {
+func (m *machine) has(names []paging.BlockHash) (n int) {
 	m.w.t.Helper()
 	parts, _, err := m.h.Held(m.w.id, names, 0)
 	if err != nil {

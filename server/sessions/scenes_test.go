@@ -46,7 +46,7 @@ func TestSessionGrows(t *testing.T) {
 			t.Errorf("names at another node: %d, %v", len(names), err)
 		}
 		got, err := b.m.Get(t.Context(), &kvtierv1.GetSessionRequest{Session: "s", Tenant: "t", Usage: true, Placement: true, FromBlock: 3, ToBlock: 5})
-		if err != nil || got.GetSession().GetAbsentBlocks() != 50 || len(got.GetRuns()) != 2 || !slices.Equal(got.GetBlockNames(), packNames(chain(1, 3, 2))) {
+		if err != nil || got.GetSession().GetAbsentBlocks() != 50 || len(got.GetRuns()) != 2 || !slices.Equal(got.GetBlockHashes(), packNames(chain(1, 3, 2))) {
 			t.Errorf("%v, %v", got, err)
 		}
 		// A restart finds it, with what was appended last.

@@ -14,11 +14,11 @@ import (
 	"github.com/cockroachdb/pebble/v2/vfs"
 
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/paging/check/sabotage"
-	"github.com/kvtier/kvtier/tier/database"
+	"github.com/kvtier/kvtier/paging/check/failpoint"
+	"github.com/kvtier/kvtier/tier/pebbledb"
 )
 
-// Store keeps the block names of sessions, by session and epoch. Names are kept in
+// Store keeps the block hashes of sessions, by session and epoch. Names are kept in
 // pieces: full segments of paging.SegmentBlocks names, and after them what was appended
 // since. All methods may be called at the same time from many goroutines; Put and Drop
 // of one session and epoch only one at a time.
@@ -29,7 +29,7 @@ import (
 // Value: names, 32 bytes each.
 //
 // While its disk takes no writes, a Store says so to each, and can be read.
-type Store struct{ db *database.DB }
+type Store struct{ db *pebbledb.DB }
 
 // storeCacheBytes is small beside what a node has: names are read again only when a
 // session was not used for long.
@@ -43,7 +43,7 @@ var errGap = fmt.Errorf("names before these are not kept: %w", paging.ErrNotFoun
 // full, fails or does not answer within a minute is an error (ErrIO, of a full one also
 // the ENOSPC).
 func OpenStore(dir string, fs vfs.FS, log *slog.Logger) (*Store, error) {
-	db, err := database.Open(nil, database.Config{FS: fs, Dir: dir, CacheBytes: storeCacheBytes, Log: log})
+	db, err := pebbledb.Open(nil, pebbledb.Config{FS: fs, Dir: dir, CacheBytes: storeCacheBytes, Log: log})
 	if err != nil {
 		return nil, fmt.Errorf("names of sessions: %w: %w", paging.ErrIO, err)
 	}
@@ -73,14 +73,14 @@ func parseKey(k []byte) (session string, epoch, first uint64, ok bool) {
 
 // Put keeps names from position first on, in place of what was kept from there on, and
 // returns when they are on disk. errGap if there are none before them.
-func (s *Store) Put(session string, epoch, first uint64, names []paging.BlockName) error {
+func (s *Store) Put(session string, epoch, first uint64, names []paging.BlockHash) error {
 	names = slices.Clone(names)
 	return s.write(session, func(p pieces) error { return p.put(session, epoch, first, names) })
 }
 
 // Keep is Put of names that somebody else sends, perhaps late or twice: if they are kept
 // already, with others after them, it changes nothing.
-func (s *Store) Keep(session string, epoch, first uint64, names []paging.BlockName) error {
+func (s *Store) Keep(session string, epoch, first uint64, names []paging.BlockHash) error {
 	names = slices.Clone(names)
 	return s.write(session, func(p pieces) error {
 		from := first / paging.SegmentBlocks * paging.SegmentBlocks
@@ -127,7 +127,7 @@ func storeError(session string, err error) error {
 
 // Names returns what is kept of a session's names from its first on; none is no error.
 // The last may be of a Put that failed, and not be on disk.
-func (s *Store) Names(session string, epoch uint64) ([]paging.BlockName, error) {
+func (s *Store) Names(session string, epoch uint64) ([]paging.BlockHash, error) {
 	names, err := pieces{s.db.Pebble()}.read(session, epoch, 0, math.MaxUint64)
 	if err != nil {
 		return nil, storeError(session, err)
@@ -173,7 +173,7 @@ func (s *Store) each(lower, upper []byte, f func(session string, epoch uint64)) 
 }
 
 // best returns the names that are kept of a session which prove most of it, and how many.
-func (s *Store) best(session string, end paging.SessionEnd) (names []paging.BlockName, proven uint64, err error) {
+func (s *Store) best(session string, end paging.SessionEnd) (names []paging.BlockHash, proven uint64, err error) {
 	epochs, err := s.Epochs(session)
 	if err != nil {
 		return nil, 0, err
@@ -196,8 +196,8 @@ func (s *Store) best(session string, end paging.SessionEnd) (names []paging.Bloc
 // pieces are the names in one instance of the database.
 type pieces struct{ *pebble.DB }
 
-func (p pieces) put(session string, epoch, first uint64, names []paging.BlockName) error {
-	if sabotage.On("lose-segment") && first/paging.SegmentBlocks < (first+uint64(len(names)))/paging.SegmentBlocks {
+func (p pieces) put(session string, epoch, first uint64, names []paging.BlockHash) error {
+	if failpoint.On("lose-segment") && first/paging.SegmentBlocks < (first+uint64(len(names)))/paging.SegmentBlocks {
 		return nil
 	}
 	from := first / paging.SegmentBlocks * paging.SegmentBlocks
@@ -216,7 +216,7 @@ func (p pieces) put(session string, epoch, first uint64, names []paging.BlockNam
 
 // replace keeps names from position from on, which begins a piece, and no others there. It
 // returns when that is on disk.
-func (p pieces) replace(session string, epoch, from uint64, names []paging.BlockName) error {
+func (p pieces) replace(session string, epoch, from uint64, names []paging.BlockHash) error {
 	b := p.NewBatch()
 	if over, err := p.any(session, epoch, from); err != nil {
 		return err
@@ -259,7 +259,7 @@ func (p pieces) has(session string, epoch, at uint64) bool {
 }
 
 // read returns the names from position from, which begins a piece, up to to.
-func (p pieces) read(session string, epoch, from, to uint64) (names []paging.BlockName, err error) {
+func (p pieces) read(session string, epoch, from, to uint64) (names []paging.BlockHash, err error) {
 	if from == to {
 		return nil, nil
 	}
@@ -276,7 +276,7 @@ func (p pieces) read(session string, epoch, from, to uint64) (names []paging.Blo
 		}
 		names = names[:first-from]
 		for ; len(v) > 0; v = v[32:] {
-			names = append(names, paging.BlockName(v[:32]))
+			names = append(names, paging.BlockHash(v[:32]))
 		}
 	}
 	return names[:min(uint64(len(names)), to-from)], it.Error()

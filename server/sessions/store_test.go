@@ -21,9 +21,9 @@ import (
 	"github.com/kvtier/kvtier/paging"
 )
 
-func names(salt byte, from, to int) (out []paging.BlockName) {
+func names(salt byte, from, to int) (out []paging.BlockHash) {
 	for i := from; i < to; i++ {
-		out = append(out, paging.BlockName{salt, byte(i >> 16), byte(i >> 8), byte(i)})
+		out = append(out, paging.BlockHash{salt, byte(i >> 16), byte(i >> 8), byte(i)})
 	}
 	return out
 }
@@ -49,7 +49,7 @@ func TestStoreKeepsNames(t *testing.T) {
 		session string
 		epoch   uint64
 	}
-	want := map[key][]paging.BlockName{}
+	want := map[key][]paging.BlockHash{}
 	for step := range 400 {
 		k := key{fmt.Sprintf("t/s%d", rng.IntN(3)), 1 + rng.Uint64N(2)}
 		kept := want[k]
@@ -121,7 +121,7 @@ func TestBestNames(t *testing.T) {
 	defer s.Close()
 	c := paging.NewSessionChain()
 	end := c.Append(names(1, 0, 2000), 2000)
-	for epoch, kept := range [][]paging.BlockName{names(1, 0, 1500), names(1, 0, 2100), names(2, 0, 2000)} {
+	for epoch, kept := range [][]paging.BlockHash{names(1, 0, 1500), names(1, 0, 2100), names(2, 0, 2000)} {
 		if err := s.Put("t/s", uint64(epoch+1), 0, kept); err != nil {
 			t.Fatal(err)
 		}

@@ -193,13 +193,13 @@ func (c *client) append(at int, p *process) {
 	fresh := namesOfTags(q.first, q.blocks)
 	c.w.nodes[at].storeSome(p, fresh, q.first)
 	_, _ = c.try(1+c.random.IntN(3), q, func(ctx context.Context, p *process) (told, error) {
-		a, err := p.m.Append(ctx, &kvtierv1.AppendSessionRequest{Session: c.name, Tenant: "t", FirstBlock: uint64(q.first), BlockNames: packNames(fresh)})
+		a, err := p.m.Append(ctx, &kvtierv1.AppendSessionRequest{Session: c.name, Tenant: "t", FirstBlock: uint64(q.first), BlockHashes: packNames(fresh)})
 		return told{sure: true, blocks: int(a.GetBlocks()), epoch: a.GetEpoch()}, err
 	})
 }
 
 // storeSome stores blocks at a node that may be stopped meanwhile.
-func (m *machine) storeSome(p *process, names []paging.BlockName, first int) {
+func (m *machine) storeSome(p *process, names []paging.BlockHash, first int) {
 	ctx, cancel := context.WithTimeout(context.Background(), time.Second)
 	defer cancel()
 	a, out, _, err := p.h.Reserve(ctx, tier.ReserveRequest{Namespace: m.w.id, Names: names, First: first, Deadline: time.Now().Add(time.Second)})
@@ -377,7 +377,7 @@ func (r *recorder) finish(t *testing.T) {
 			c.read()
 		}
 		var m *machine
-		var names []paging.BlockName
+		var names []paging.BlockHash
 		r.w.eventually(40*time.Second, "the names of "+name, func() (ok bool) {
 			x := r.w.nodes[0].m.record("t/" + name)
 			if m = nil; x.GetChain().GetBlocks() == 0 {

@@ -51,7 +51,7 @@ func (p *rackPages) Page(i int) Content {
 func (p *rackPages) Load(context.Context, int, []byte) (uint64, error) { return 0, paging.ErrIO }
 func (p *rackPages) Close()                                            {}
 
-func numberOf(n paging.BlockName) int { return int(uint64(n[0])|uint64(n[1])<<8|uint64(n[2])<<16) - 1 }
+func numberOf(n paging.BlockHash) int { return int(uint64(n[0])|uint64(n[1])<<8|uint64(n[2])<<16) - 1 }
 
 // desk is a Sink of slots in an arena.
 type desk struct {

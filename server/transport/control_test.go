@@ -18,7 +18,7 @@ func TestHave(t *testing.T) {
 	on(t, func(t *testing.T, c *cluster) {
 		a, me := c.add(1, nil), c.add(2, nil)
 		const n = maxHaveBlocks + 100
-		names := make([]paging.BlockName, n)
+		names := make([]paging.BlockHash, n)
 		for i := range names {
 			names[i] = nameOf(i)
 		}
@@ -188,7 +188,7 @@ func TestControlIsNotBehindPages(t *testing.T) {
 		wg.Go(func() { fetch(t, me, tr) })
 		synctest.Wait()
 		start := time.Now()
-		held, err := me.Have(t.Context(), a.id, &HaveRequest{Namespace: ns, Names: []paging.BlockName{nameOf(0)}})
+		held, err := me.Have(t.Context(), a.id, &HaveRequest{Namespace: ns, Names: []paging.BlockHash{nameOf(0)}})
 		if err != nil || held[0].Parts != 1 || time.Since(start) > 0 {
 			t.Errorf("%+v, %v after %v", held, err, time.Since(start))
 		}

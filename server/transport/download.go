@@ -9,7 +9,7 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/paging/check/sabotage"
+	"github.com/kvtier/kvtier/paging/check/failpoint"
 )
 
 // readStep is the most that is read before it is summed: what is still in the
@@ -318,7 +318,7 @@ func (d *download) complete(l *lot, p *lotPage) {
 	if d.isCancelled(l) {
 		return
 	}
-	if sum != p.sum && !sabotage.On("skip-receive-verify") {
+	if sum != p.sum && !failpoint.On("skip-receive-verify") {
 		d.t.metrics.pagesCorrupt.Add(1)
 		d.p.doubt(l.call.id(p.index))
 		l.call.failed(p.index, Corrupt, d.p.id)

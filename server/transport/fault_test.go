@@ -68,7 +68,7 @@ func TestFlippedBit(t *testing.T) {
 	a.src.put(nameOf(0), 0, size, false)
 	a.src.put(nameOf(1), 0, size, false)
 	b.src.put(nameOf(1), 0, size, false)
-	if _, err := me.Have(t.Context(), a.id, &HaveRequest{Namespace: ns, Names: []paging.BlockName{nameOf(0)}}); err != nil {
+	if _, err := me.Have(t.Context(), a.id, &HaveRequest{Namespace: ns, Names: []paging.BlockHash{nameOf(0)}}); err != nil {
 		t.Fatal(err) // a control connection, for doubts
 	}
 	for _, at := range []int64{headerBytes, 65535, 200000, headerBytes + size - 1} {

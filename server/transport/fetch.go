@@ -13,7 +13,7 @@ import (
 
 // WantedPage is one page that a Fetch asks for.
 type WantedPage struct {
-	Name   paging.BlockName
+	Name   paging.BlockHash
 	Part   int
 	Bytes  uint32             // its length
 	Owners []placement.NodeID // that are said to have it, the preferred first; may be shared with other pages, and is not changed

@@ -225,7 +225,7 @@ func TestReasonsAreSentinels(t *testing.T) {
 func seeds(f *testing.F) {
 	f.Add([]byte{})
 	f.Add(requestOf([3]int{0, 1, 4096}, [3]int{0, 2, 77}, [3]int{1, 1, 4096}).encode(time.Second))
-	f.Add((&HaveRequest{Namespace: ns, Names: []paging.BlockName{nameOf(1), nameOf(2)}, Parts: 5}).encode())
+	f.Add((&HaveRequest{Namespace: ns, Names: []paging.BlockHash{nameOf(1), nameOf(2)}, Parts: 5}).encode())
 	f.Add((&hello{kind: Bulk, speaks: versions{1, 1}, from: placement.NodeID{1}, to: placement.NodeID{2}, cluster: "c"}).encode())
 	f.Add((&welcome{version: 1, node: placement.NodeID{2}}).encode())
 	f.Add(encodeDoubt(&paging.PageID{BlockID: paging.BlockID{Namespace: ns, Name: nameOf(1)}, Part: 63}))

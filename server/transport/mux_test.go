@@ -320,7 +320,7 @@ func TestNextVersion(t *testing.T) {
 		tr := newTray(t, want(i, 0, 300000, from), want(i, 1, 70000, from))
 		fetch(t, to, tr)
 		tr.allGood()
-		held, err := to.Have(t.Context(), from.id, &HaveRequest{Namespace: ns, Names: []paging.BlockName{nameOf(i)}})
+		held, err := to.Have(t.Context(), from.id, &HaveRequest{Namespace: ns, Names: []paging.BlockHash{nameOf(i)}})
 		if err != nil || held[0].Parts != 3 {
 			t.Errorf("held: %v, %v", held, err)
 		}

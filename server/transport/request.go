@@ -11,7 +11,7 @@ import (
 
 // BlockParts names some pages of one block.
 type BlockParts struct {
-	Name  paging.BlockName
+	Name  paging.BlockHash
 	Parts paging.PartSet
 }
 
@@ -44,7 +44,7 @@ func (r *PageRequest) At(i int) (block, part int, length uint32) {
 // fits reports whether a page can be appended. Pages of one block must follow
 // one another, their parts rising, all pages of a part must have one length, and
 // more than one page must not have more than lotBytes.
-func (r *PageRequest) fits(name paging.BlockName, part int, length uint32, lotBytes int64) bool {
+func (r *PageRequest) fits(name paging.BlockHash, part int, length uint32, lotBytes int64) bool {
 	n := len(r.Blocks)
 	same := n > 0 && r.Blocks[n-1].Name == name
 	switch {
@@ -60,7 +60,7 @@ func (r *PageRequest) fits(name paging.BlockName, part int, length uint32, lotBy
 }
 
 // add appends a page that fits.
-func (r *PageRequest) add(name paging.BlockName, part int, length uint32) {
+func (r *PageRequest) add(name paging.BlockHash, part int, length uint32) {
 	if n := len(r.Blocks); n == 0 || r.Blocks[n-1].Name != name {
 		r.Blocks = append(r.Blocks, BlockParts{Name: name})
 	}
@@ -138,7 +138,7 @@ func (r *PageRequest) decodeBlocks(b []byte) error {
 	}
 	r.Blocks = make([]BlockParts, 0, len(b)/requestBlockBytes)
 	for ; len(b) > 0; b = b[requestBlockBytes:] {
-		p := BlockParts{Name: paging.BlockName(b[:32]), Parts: paging.PartSet(binary.LittleEndian.Uint64(b[32:]))}
+		p := BlockParts{Name: paging.BlockHash(b[:32]), Parts: paging.PartSet(binary.LittleEndian.Uint64(b[32:]))}
 		if p.Parts == 0 || !declared.Contains(p.Parts) || len(r.rows)+p.Parts.Len() > maxRequestPages {
 			return fmt.Errorf("page request with parts %x of %x, %d pages: %w", uint64(p.Parts), uint64(declared), len(r.rows)+p.Parts.Len(), paging.ErrInvalid)
 		}
@@ -189,7 +189,7 @@ func eachMissing(b []byte, do func(missingPage) error) error {
 // HaveRequest asks which parts of some blocks a node holds.
 type HaveRequest struct {
 	Namespace paging.NamespaceID
-	Names     []paging.BlockName // at most 4,096
+	Names     []paging.BlockHash // at most 4,096
 	Parts     paging.PartSet     // that matter; 0: all
 }
 
@@ -216,9 +216,9 @@ func decodeHave(b []byte) (*HaveRequest, error) {
 	}
 	q := &HaveRequest{Namespace: paging.NamespaceID(b[:32]), Parts: paging.PartSet(binary.LittleEndian.Uint64(b[32:]))}
 	b = b[40:]
-	q.Names = make([]paging.BlockName, len(b)/32)
+	q.Names = make([]paging.BlockHash, len(b)/32)
 	for i := range q.Names {
-		q.Names[i] = paging.BlockName(b[32*i:])
+		q.Names[i] = paging.BlockHash(b[32*i:])
 	}
 	return q, nil
 }
@@ -254,7 +254,7 @@ func decodeDoubt(b []byte) (p paging.PageID, err error) {
 	if len(b) != doubtBytes || binary.LittleEndian.Uint64(b[64:]) >= paging.MaxParts {
 		return p, fmt.Errorf("doubt of %d bytes: %w", len(b), paging.ErrInvalid)
 	}
-	p.Namespace, p.Name = paging.NamespaceID(b[:32]), paging.BlockName(b[32:64])
+	p.Namespace, p.Name = paging.NamespaceID(b[:32]), paging.BlockHash(b[32:64])
 	p.Part = int(b[64])
 	return p, nil
 }

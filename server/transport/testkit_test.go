@@ -278,14 +278,14 @@ func (c *cluster) add(id byte, change func(*MuxConfig, *Config)) *node {
 // ns is the namespace of the tests.
 var ns = paging.NamespaceID{1, 2, 3}
 
-func nameOf(i int) (n paging.BlockName) {
+func nameOf(i int) (n paging.BlockHash) {
 	binary.LittleEndian.PutUint64(n[:], uint64(i)+1)
 	return n
 }
 
 // pattern fills a page with bytes that no other page, and no other node's copy
 // of it, has in any 4 KiB.
-func pattern(b []byte, node byte, name paging.BlockName, part int) {
+func pattern(b []byte, node byte, name paging.BlockHash, part int) {
 	x := binary.LittleEndian.Uint64(name[:])*0x9e3779b97f4a7c15 + uint64(part)<<32 + uint64(node)<<56
 	var unit [4096]byte
 	for i := 0; i < len(unit); i += 8 {
@@ -301,7 +301,7 @@ func pattern(b []byte, node byte, name paging.BlockName, part int) {
 }
 
 type pageKey struct {
-	name paging.BlockName
+	name paging.BlockHash
 	part int
 }
 
@@ -329,7 +329,7 @@ func newShelf(node byte) *shelf {
 	return &shelf{node: node, pages: map[pageKey]*stored{}, doubts: make(chan paging.PageID, 16)}
 }
 
-func (s *shelf) put(name paging.BlockName, part, bytes int, disk bool) *stored {
+func (s *shelf) put(name paging.BlockHash, part, bytes int, disk bool) *stored {
 	p := &stored{bytes: make([]byte, bytes), disk: disk}
 	pattern(p.bytes, s.node, name, part)
 	p.sum = paging.Checksum(p.bytes)
@@ -339,7 +339,7 @@ func (s *shelf) put(name paging.BlockName, part, bytes int, disk bool) *stored {
 	return p
 }
 
-func (s *shelf) get(name paging.BlockName, part int) *stored {
+func (s *shelf) get(name paging.BlockHash, part int) *stored {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.pages[pageKey{name, part}]

@@ -10,7 +10,7 @@ import (
 	"sync/atomic"
 
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/paging/check/sabotage"
+	"github.com/kvtier/kvtier/paging/check/failpoint"
 	"github.com/kvtier/kvtier/paging/shm"
 	"github.com/kvtier/kvtier/tier"
 )
@@ -176,7 +176,7 @@ func (a *Arena[M]) Alloc(name string, bytes, owner uint32) (tier.Ref, error) {
 	}
 	r := refOf(p)
 	// No reader knows the slot: nothing of it is published until it is filled.
-	if !sabotage.On("reuse-leased-slot") {
+	if !failpoint.On("reuse-leased-slot") {
 		a.extentOf(r).raise(p.Offset, SlotSize(bytes))
 	}
 	return r, nil

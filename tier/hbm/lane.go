@@ -12,7 +12,7 @@ import (
 
 	"github.com/kvtier/kvtier/gpu"
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/paging/check/sabotage"
+	"github.com/kvtier/kvtier/paging/check/failpoint"
 	"github.com/kvtier/kvtier/tier"
 )
 
@@ -184,7 +184,7 @@ func (l *lane) copyIn(find finder, items []item) error {
 		if it.src == nil {
 			continue
 		}
-		if sabotage.On("skip-device-copy") {
+		if failpoint.On("skip-device-copy") {
 			it.any = true
 			continue
 		}

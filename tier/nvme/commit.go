@@ -6,7 +6,7 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/paging/check/sabotage"
+	"github.com/kvtier/kvtier/paging/check/failpoint"
 	"github.com/kvtier/kvtier/tier"
 )
 
@@ -129,7 +129,7 @@ func (t *Tier) committer(clock *ioClock) {
 func (t *Tier) commitGroup(runs []*run, removes []tier.Ref) {
 	began := time.Now()
 	runs = t.dropAbandoned(runs)
-	if !sabotage.On("publish-first") {
+	if !failpoint.On("publish-first") {
 		runs = t.syncSegments(runs)
 	}
 	if len(runs) == 0 && len(removes) == 0 {

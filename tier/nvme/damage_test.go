@@ -424,7 +424,7 @@ func TestRefusedDirectories(t *testing.T) {
 			cfg := diskConfig(t)
 			onDisk(t, cfg, 3, 5000)
 			spoil(t, cfg.Dir)
-			if err := os.Remove(filepath.Join(cfg.Dir, lockName)); err != nil { // as in a copy: it is not made anew
+			if err := os.Remove(filepath.Join(cfg.Dir, lockHash)); err != nil { // as in a copy: it is not made anew
 				t.Fatal(err)
 			}
 			before := snapshot(t, cfg.Dir)
@@ -464,8 +464,8 @@ func write(t *testing.T, name, content string) {
 func TestInterruptedCreation(t *testing.T) {
 	for name, files := range map[string][]string{
 		"nothing":             {},
-		"lock":                {lockName},
-		"format half written": {lockName, formatName + tmpSuffix},
+		"lock":                {lockHash},
+		"format half written": {lockHash, formatName + tmpSuffix},
 		"lost+found":          {"lost+found"},
 	} {
 		t.Run(name, func(t *testing.T) {

@@ -16,7 +16,7 @@ import (
 // The directory of a tier (docs/formats.md). Created in this order, so that
 // each state that a crash leaves is told from a directory of somebody else.
 const (
-	lockName   = "LOCK"
+	lockHash   = "LOCK"
 	formatName = "FORMAT"
 	indexName  = "index"
 	segmentDir = "segments"
@@ -47,7 +47,7 @@ func openDirectory(vol volume, path string) (*directory, error) {
 	if err := vol.Mkdir(""); err != nil {
 		return nil, fmt.Errorf("create %s: %w", path, err)
 	}
-	lock, err := vol.Lock(lockName)
+	lock, err := vol.Lock(lockHash)
 	if err != nil {
 		return nil, fmt.Errorf("lock %s: %w", path, err)
 	}
@@ -109,7 +109,7 @@ func checkDirectory(vol volume, path string) (formatted bool, err error) {
 	formatted = contains(entries, formatName)
 	for _, e := range entries {
 		switch e.name {
-		case lockName, formatName, formatName + tmpSuffix, "lost+found":
+		case lockHash, formatName, formatName + tmpSuffix, "lost+found":
 			continue
 		case indexName, segmentDir:
 			if formatted {

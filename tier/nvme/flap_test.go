@@ -48,7 +48,7 @@ func TestReadsFailForAWhile(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	names, rows := make([]paging.BlockName, 100), make([]tier.CommitRow, 100)
+	names, rows := make([]paging.BlockHash, 100), make([]tier.CommitRow, 100)
 	for i := range names {
 		binary.LittleEndian.PutUint64(names[i][:], uint64(i+1))
 		rows[i] = tier.CommitRow{Row: i, Src: [][]byte{make([]byte, 4096)}}

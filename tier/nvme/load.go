@@ -8,7 +8,7 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/paging/check/sabotage"
+	"github.com/kvtier/kvtier/paging/check/failpoint"
 	"github.com/kvtier/kvtier/tier"
 )
 
@@ -37,7 +37,7 @@ func (t *Tier) Load(ctx context.Context, p tier.Page, r tier.Ref, dst []byte) er
 	if err := t.beginRead(rd, p); err != nil {
 		return err
 	}
-	if sabotage.On("neighbour-page") {
+	if failpoint.On("neighbour-page") {
 		rd.offset = t.neighbour(rd)
 	}
 	if rd.here {
@@ -179,7 +179,7 @@ func (t *Tier) reader() {
 
 // verify compares what was read with what was stored.
 func (t *Tier) verify(ctx context.Context, p tier.Page, dst []byte) error {
-	if sabotage.On("skip-verify") || sabotage.On("neighbour-page") {
+	if failpoint.On("skip-verify") || failpoint.On("neighbour-page") {
 		return nil
 	}
 	sum := paging.Checksum(dst)
@@ -248,7 +248,7 @@ func (m *manifest) find(ctx context.Context, sum uint64, bytes uint32) *record {
 	return &found
 }
 
-// neighbour is the sabotage of that name: the offset of the slot beside.
+// neighbour is the failpoint of that name: the offset of the slot beside.
 func (t *Tier) neighbour(rd *read) int64 {
 	size := int64(roundUp(len(rd.dst)))
 	if rd.offset >= size {

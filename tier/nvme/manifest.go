@@ -12,19 +12,19 @@ import (
 
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/tier"
-	"github.com/kvtier/kvtier/tier/database"
+	"github.com/kvtier/kvtier/tier/pebbledb"
 )
 
 // manifest is the durable list of pages and namespaces.
-type manifest struct{ *database.DB }
+type manifest struct{ *pebbledb.DB }
 
 // indexCacheBytes is small: the cache of the index only serves the scan at start.
 const indexCacheBytes = 2 << 20
 
-// openManifest opens the index or creates it, with errors as of database.Open.
-func openManifest(stop <-chan struct{}, cfg database.Config) (*manifest, error) {
+// openManifest opens the index or creates it, with errors as of pebbledb.Open.
+func openManifest(stop <-chan struct{}, cfg pebbledb.Config) (*manifest, error) {
 	cfg.CacheBytes = indexCacheBytes
-	db, err := database.Open(stop, cfg)
+	db, err := pebbledb.Open(stop, cfg)
 	if errors.Is(err, paging.ErrNotFound) {
 		return nil, fmt.Errorf("index %s is missing beside its segments: %w", cfg.Dir, paging.ErrIncompatible)
 	} else if err != nil {
@@ -79,7 +79,7 @@ func (m *manifest) scan(ctx context.Context, stop <-chan struct{}, each func(key
 			n++
 			mu.Lock()
 			if over {
-				err = database.ErrStopped
+				err = pebbledb.ErrStopped
 			} else {
 				err = each(it.Key(), value)
 			}
@@ -90,7 +90,7 @@ func (m *manifest) scan(ctx context.Context, stop <-chan struct{}, each func(key
 	mu.Lock()
 	defer mu.Unlock()
 	over = true
-	if errors.Is(err, database.ErrStopped) && ctx.Err() != nil {
+	if errors.Is(err, pebbledb.ErrStopped) && ctx.Err() != nil {
 		return ctx.Err()
 	}
 	return err

@@ -6,7 +6,7 @@ import (
 
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/tier"
-	"github.com/kvtier/kvtier/tier/database"
+	"github.com/kvtier/kvtier/tier/pebbledb"
 )
 
 // namespace is a registered namespace with its id, which costs a hash.
@@ -56,7 +56,7 @@ func (t *Tier) writeNamespace(bypassed <-chan struct{}, write func() error) erro
 		case err := <-done:
 			return err
 		case <-bypassed:
-			return database.ErrStopped
+			return pebbledb.ErrStopped
 		case <-t.closing:
 			return paging.ErrClosed
 		case <-late.C:

@@ -15,7 +15,7 @@ import (
 
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/tier"
-	"github.com/kvtier/kvtier/tier/database"
+	"github.com/kvtier/kvtier/tier/pebbledb"
 )
 
 // Tier is a tier.Durable on a local disk.
@@ -127,7 +127,7 @@ func (t *Tier) openContents(ctx context.Context, dir *directory, heard *atomic.I
 	}
 	known, err := m.namespaces(ctx.Done(), heard)
 	if err != nil {
-		return fmt.Errorf("read namespaces: %w", database.Mark(err))
+		return fmt.Errorf("read namespaces: %w", pebbledb.Mark(err))
 	}
 	t.setNamespaces(known)
 	return nil
@@ -156,8 +156,8 @@ func (t *Tier) openSegments(entries []entry, heard *atomic.Int64) error {
 	return nil
 }
 
-func (t *Tier) indexConfig(create bool) database.Config {
-	return database.Config{
+func (t *Tier) indexConfig(create bool) pebbledb.Config {
+	return pebbledb.Config{
 		FS: t.cfg.index, Dir: filepath.Join(t.cfg.Dir, indexName), MustExist: !create, Log: t.log,
 		RoomBytes: (t.cfg.roomBytes + 1) / 2, // less than segments leave free
 		Stall:     func() { t.bypass("disk full: the index cannot be written") },

@@ -30,7 +30,7 @@ var castagnoli = crc32.MakeTable(crc32.Castagnoli)
 type record struct {
 	ref       tier.Ref
 	namespace uint32 // short number
-	name      paging.BlockName
+	name      paging.BlockHash
 	part      uint16
 	bytes     uint32
 	sum       uint64

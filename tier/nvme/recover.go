@@ -9,7 +9,7 @@ import (
 
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/tier"
-	"github.com/kvtier/kvtier/tier/database"
+	"github.com/kvtier/kvtier/tier/pebbledb"
 )
 
 // progressEvery is how many records lie between two reports.
@@ -57,7 +57,7 @@ func (t *Tier) recover(ctx context.Context, keep func(tier.Record) (uint32, bool
 		return nil
 	})
 	if err != nil {
-		return database.Mark(err)
+		return pebbledb.Mark(err)
 	}
 	progress(done, done)
 	t.recovered(r.removes)
@@ -153,7 +153,7 @@ func (t *Tier) fitBudget(ctx context.Context, heard *atomic.Int64) error {
 			return nil
 		})
 		if err != nil {
-			return database.Mark(err)
+			return pebbledb.Mark(err)
 		}
 		slices.SortFunc(segments, func(a, b *segment) int {
 			if d := live[a.id] - live[b.id]; d != 0 {

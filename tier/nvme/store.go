@@ -9,9 +9,9 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/paging/check/sabotage"
+	"github.com/kvtier/kvtier/paging/check/failpoint"
 	"github.com/kvtier/kvtier/tier"
-	"github.com/kvtier/kvtier/tier/database"
+	"github.com/kvtier/kvtier/tier/pebbledb"
 )
 
 // runBytes bounds the pages that are written together because they lie side by
@@ -268,7 +268,7 @@ func (t *Tier) writer(clock *ioClock) {
 		switch {
 		case err == nil:
 			t.queue.add(r)
-		case errors.Is(err, paging.ErrClosed), database.IsFull(err):
+		case errors.Is(err, paging.ErrClosed), pebbledb.IsFull(err):
 			t.giveUp(r, err)
 		default:
 			t.spoil(r, err)
@@ -279,7 +279,7 @@ func (t *Tier) writer(clock *ioClock) {
 func (t *Tier) writeRun(clock *ioClock, r *run) error {
 	r.lost = r.seg.lost.Load()
 	bufs := r.call.src[r.first:r.end]
-	if sabotage.On("publish-first") {
+	if failpoint.On("publish-first") {
 		t.writeLater(r, bufs)
 		return nil
 	}
@@ -334,13 +334,13 @@ func (t *Tier) writeFailed(s *segment, err error) error {
 	}
 	t.counters.writeErrors.Add(1)
 	err = mediumError("write", s.id, err)
-	if database.IsFull(err) || t.writesFailing.Add(1) >= maxWriteFailures {
+	if pebbledb.IsFull(err) || t.writesFailing.Add(1) >= maxWriteFailures {
 		t.bypass(err.Error())
 	}
 	return err
 }
 
-// writeLater is the sabotage publish-first: the bytes follow long after the
+// writeLater is the failpoint publish-first: the bytes follow long after the
 // record.
 func (t *Tier) writeLater(r *run, bufs [][]byte) {
 	late := make([][]byte, len(bufs))
@@ -352,7 +352,7 @@ func (t *Tier) writeLater(r *run, bufs [][]byte) {
 		case <-t.closing:
 		case <-time.After(50 * time.Millisecond):
 			if err := r.seg.file.WriteAt(late, r.offset); err != nil {
-				t.log.Warn("sabotaged write", "error", err)
+				t.log.Warn("withFailpoint write", "error", err)
 			}
 		}
 	})

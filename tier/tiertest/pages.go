@@ -35,7 +35,7 @@ func Page(ns paging.NamespaceID, n uint64, bytes uint32) (tier.Page, []byte) {
 
 // Identity describes b as page number n of a namespace.
 func Identity(ns paging.NamespaceID, n uint64, b []byte) tier.Page {
-	var name paging.BlockName
+	var name paging.BlockHash
 	binary.LittleEndian.PutUint64(name[:], n)
 	return tier.Page{
 		ID:    paging.PageID{BlockID: paging.BlockID{Namespace: ns, Name: name}},

@@ -248,17 +248,17 @@ def test_a_store_waits_for_staging(adapter: Any, monkeypatch: pytest.MonkeyPatch
     """Others hold it, perhaps for longer than a write without a timeout waits."""
     waits, wait_for = [], _writing.Writer._wait
 
-    def waited(writer: _writing.Writer, attempt: kvtier.Attempt) -> None:
-        waits.append(attempt)
-        wait_for(writer, attempt)
+    def waited(writer: _writing.Writer, reservation: kvtier.Reservation) -> None:
+        waits.append(reservation)
+        wait_for(writer, reservation)
 
     monkeypatch.setattr(_writing, "_HELD_SECONDS", 0.0)
     monkeypatch.setattr(_writing.Writer, "_wait", waited)
     one, names = adapter(), keys(1, seed=34)
     assert store(one, names, memory(1, seed=34)).is_successful()
     ns = next(iter(one._spaces.values()))
-    with one._client.reserve(ns, chain(35, 1000)) as attempt:
-        assert 0 < attempt.rows < 1000
+    with one._client.reserve(ns, chain(35, 1000)) as reservation:
+        assert 0 < reservation.rows < 1000
         task = one.submit_store_task(keys(1, seed=36), memory(1, seed=36))
         eventually("it waits, or has given up", lambda: len(waits) > 3 or one._done["store"])
     wait(one.get_store_event_fd())

@@ -431,7 +431,7 @@ def test_rows_are_free_again_although_the_node_hangs(
         raise kvtier.UnavailableError("the node does not answer")
 
     monkeypatch.setattr(Link, "unary", hang)
-    monkeypatch.setattr(Link, "abandon_attempt", lambda *_: None)  # which may come first, or last
+    monkeypatch.setattr(Link, "abandon_reservation", lambda *_: None)  # which may come first, or last
     prepared = one.manager.prepare_store([key], context)
     (row,) = prepared.store_spec.chunk_ids
     one.rows[row] = content(key)

@@ -42,8 +42,8 @@ def test_write_lookup_fetch(client: kvtier.Client) -> None:
     assert (prefix.usable_blocks, prefix.usable_tokens, prefix.tiers[0]) == (60, 960, kvtier.Tier.RAM)
     with client.fetch(ns, longer) as lease:
         assert (lease.usable_blocks, lease.usable_tokens, lease.rows) == (60, 960, 60)
-        assert lease.shortfalls[0].block == 60
-        assert lease.shortfalls[0].reason is kvtier.Reason.NOT_FOUND
+        assert lease.misses[0].block == 60
+        assert lease.misses[0].reason is kvtier.Reason.NOT_FOUND
         right(lease, longer)
     with client.fetch(ns, longer, parts=0b10) as lease:
         assert np.array_equal(lease.page(3, 1), content(longer[3], 1, 4096))
@@ -69,7 +69,7 @@ def test_nothing_stored(client: kvtier.Client) -> None:
     ns = client.register(LAYOUT)
     with client.fetch(ns, chain(77, 3)) as lease:
         assert (lease.id, lease.usable_blocks, lease.rows) == (0, 0, 0)
-        assert [(s.block, s.count) for s in lease.shortfalls] == [(0, 3)]
+        assert [(s.block, s.count) for s in lease.misses] == [(0, 3)]
 
 
 def test_shapes_and_types(client: kvtier.Client) -> None:
@@ -212,21 +212,21 @@ def test_rounds_of_a_small_staging(nodes: Nodes) -> None:
 def test_reserve_fill_commit_by_rows(client: kvtier.Client) -> None:
     names = chain(60 + client.streamed, 5)
     ns = client.register(LAYOUT)
-    with client.reserve(ns, names) as attempt:
-        assert attempt.blocks == [0, 1, 2, 3, 4]
+    with client.reserve(ns, names) as reservation:
+        assert reservation.blocks == [0, 1, 2, 3, 4]
         for row in range(5):
             for part in range(2):
-                page = attempt.page(row, part)
+                page = reservation.page(row, part)
                 page[:] = content(names[row], part, page.size)
-        assert attempt.commit([1, 0]) == [kvtier.WriteOutcome.COMMITTED] * 2
+        assert reservation.commit([1, 0]) == [kvtier.WriteOutcome.COMMITTED] * 2
         with pytest.raises(kvtier.ClosedError):
-            attempt.page(1)
+            reservation.page(1)
         with pytest.raises(kvtier.ClosedError):
-            attempt.commit([1])
-        assert attempt.commit([2]) == [kvtier.WriteOutcome.COMMITTED]
-    attempt.abort()
+            reservation.commit([1])
+        assert reservation.commit([2]) == [kvtier.WriteOutcome.COMMITTED]
+    reservation.abort()
     with pytest.raises(kvtier.ClosedError):
-        attempt.commit()
+        reservation.commit()
     with client.fetch(ns, names) as lease:
         assert lease.usable_blocks == 3, "what was not committed is not there"
         right(lease, names)
@@ -243,7 +243,7 @@ def test_a_fill_that_fails_aborts(client: kvtier.Client) -> None:
 
     with pytest.raises(RuntimeError, match="engine's own"):
         client.write(ns, chain(62 + client.streamed, 2), fill)
-    assert not client._keeper.link.attempts
+    assert not client._keeper.link.reservations
     write(client, ns, chain(62 + client.streamed, 2))
 
 
@@ -350,7 +350,7 @@ def test_streamed_fetch_is_cut_to_its_budget(shared_node: Node) -> None:
         write(client, ns, names)
         lease = client.fetch(ns, names)
         assert lease.usable_blocks == 5
-        assert lease.shortfalls[-1].reason is kvtier.Reason.NO_SPACE
+        assert lease.misses[-1].reason is kvtier.Reason.NO_SPACE
         right(lease, names)
         page = lease.page(4)
         lease.release()

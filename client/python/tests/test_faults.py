@@ -30,7 +30,7 @@ def test_restart_serves_from_nvme_and_old_views_stay(nodes: Nodes) -> None:
         write(client, ns, names, durable=True)
         lease = client.fetch(ns, names)
         page = lease.page(3)
-        attempt = client.reserve(ns, chain(2, 1))
+        reservation = client.reserve(ns, chain(2, 1))
         node.stop()
         eventually("loss", lambda: not client.attached)
         began = time.monotonic()
@@ -41,8 +41,8 @@ def test_restart_serves_from_nvme_and_old_views_stay(nodes: Nodes) -> None:
         with pytest.raises(kvtier.UnavailableError):
             lease.page(4)
         with pytest.raises(kvtier.UnavailableError, match="reserve again"):
-            attempt.commit()
-        attempt.abort()
+            reservation.commit()
+        reservation.abort()
         node.start()
         client.wait_ready(30)
         with client.fetch(ns, names, timeout=20) as again:
@@ -324,8 +324,8 @@ def test_a_reserve_that_was_given_up_holds_nothing(nodes: Nodes) -> None:
         eventually("mend", lambda: client.attached)
 
         def granted() -> bool:
-            with client.reserve(ns, chain(1, 8)) as attempt:
-                return attempt.rows == 8
+            with client.reserve(ns, chain(1, 8)) as reservation:
+                return reservation.rows == 8
 
         eventually("room", granted)
 
@@ -335,22 +335,22 @@ def test_a_node_killed_under_many_calls_raises_our_errors_only(nodes: Nodes, mon
     node = nodes(listen="127.0.0.1:0")
     with patient(node) as client, far(node) as remote:
         held = [(each, each._up(), each.register(LAYOUT)) for each in (client, remote)]
-        attempts = [client.reserve(held[0][2], chain(i, 1)) for i in range(32)]
+        reservations = [client.reserve(held[0][2], chain(i, 1)) for i in range(32)]
         own = [remote.reserve(held[1][2], chain(100 + i, 1)) for i in range(4)]
         wrong: list[BaseException] = []
-        start = threading.Barrier(len(attempts) + len(own) + 1)
+        start = threading.Barrier(len(reservations) + len(own) + 1)
 
-        def commit(attempt: kvtier.Attempt) -> None:
+        def commit(reservation: kvtier.Reservation) -> None:
             start.wait()
             try:
-                with attempt:
-                    attempt.commit()
+                with reservation:
+                    reservation.commit()
             except kvtier.KvtierError:
                 pass
             except BaseException as e:
                 wrong.append(e)
 
-        threads = [threading.Thread(target=commit, args=(attempt,)) for attempt in attempts + own]
+        threads = [threading.Thread(target=commit, args=(reservation,)) for reservation in reservations + own]
         for thread in threads:
             thread.start()
         start.wait()
@@ -380,13 +380,13 @@ def test_what_ends_at_a_silent_node_is_told_later(nodes: Nodes) -> None:
         ns, names = client.register(LAYOUT), chain(1, 2)
         write(client, ns, names)
         lease = client.fetch(ns, names, for_group=True)
-        attempts = [client.reserve(ns, chain(2 + i, 4)) for i in range(2)]
+        reservations = [client.reserve(ns, chain(2 + i, 4)) for i in range(2)]
         attachment = client.attachment
         node.freeze()
         try:
-            attempts[0].abort()  # trips the breaker
+            reservations[0].abort()  # trips the breaker
             assert not client.attached
-            attempts[1].abort()
+            reservations[1].abort()
             client.drop_decision(lease.adopt_token)
             lease.release(wait=False)
         finally:
@@ -409,21 +409,21 @@ def test_rows_of_a_commit_without_an_answer_are_over(nodes: Nodes) -> None:
     with kvtier.Client(node.socket, stall_timeout=1, dial_timeout=30, staging_bytes=256 << 10) as client:
         client.wait_ready(30)
         ns, name = client.register(LAYOUT), chain(1, 1)
-        attempt = client.reserve(ns, name)
+        reservation = client.reserve(ns, name)
         for part in range(2):
-            attempt.page(0, part)[:] = 1
+            reservation.page(0, part)[:] = 1
         node.freeze()
         try:
             with pytest.raises(kvtier.UnavailableError):
-                attempt.commit()
+                reservation.commit()
         finally:
             node.thaw()
         client.wait_ready(30)
         with pytest.raises(kvtier.ClosedError):
-            attempt.page(0)
+            reservation.page(0)
         with pytest.raises(kvtier.InvalidError, match="no row"):
-            attempt.commit()
-        attempt.abort()
+            reservation.commit()
+        reservation.abort()
         write(client, ns, name)
 
 
@@ -431,10 +431,10 @@ def test_a_commit_that_the_node_has_no_time_for_is_tried_again(nodes: Nodes, mon
     with patient(nodes()) as client:
         client.wait_ready(30)
         ns, names = client.register(LAYOUT), chain(1, 2)
-        attempt = client.reserve(ns, names)
+        reservation = client.reserve(ns, names)
         for row in range(2):
             for part in range(2):
-                page = attempt.page(row, part)
+                page = reservation.page(row, part)
                 page[:] = content(names[row], part, page.size)
 
         def refuse(*_: object) -> bytes:
@@ -443,10 +443,10 @@ def test_a_commit_that_the_node_has_no_time_for_is_tried_again(nodes: Nodes, mon
             raise busy
 
         with monkeypatch.context() as patch:
-            patch.setattr(attempt._sink, "commit", refuse)
+            patch.setattr(reservation._sink, "commit", refuse)
             with pytest.raises(kvtier.UnavailableError):
-                attempt.commit()
-        assert attempt.commit() == [kvtier.WriteOutcome.COMMITTED] * 2
+                reservation.commit()
+        assert reservation.commit() == [kvtier.WriteOutcome.COMMITTED] * 2
 
 
 def test_waiting_for_a_node_is_woken_and_polls_nothing(nodes: Nodes) -> None:

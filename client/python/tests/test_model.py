@@ -47,15 +47,15 @@ class Machine(RuleBasedStateMachine):
     @rule(number=st.integers(0, CHAINS - 1), blocks=st.integers(1, BLOCKS), rows=st.sets(st.integers(0, BLOCKS - 1)))
     def reserve_fill_some_and_abort(self, number: int, blocks: int, rows: set[int]) -> None:
         names = chain(number, blocks)
-        with self.near.reserve(self.ns[self.near], names) as attempt:
-            mine = [row for row in sorted(rows) if row < attempt.rows]
+        with self.near.reserve(self.ns[self.near], names) as reservation:
+            mine = [row for row in sorted(rows) if row < reservation.rows]
             for row in mine:
                 for part in range(2):
-                    page = attempt.page(row, part)
-                    page[:] = content(names[attempt.blocks[row]], part, page.size)
+                    page = reservation.page(row, part)
+                    page[:] = content(names[reservation.blocks[row]], part, page.size)
             if mine:
-                assert set(attempt.commit(mine)) == {kvtier.WriteOutcome.COMMITTED}
-            self.stored |= {(number, attempt.blocks[row]) for row in mine}
+                assert set(reservation.commit(mine)) == {kvtier.WriteOutcome.COMMITTED}
+            self.stored |= {(number, reservation.blocks[row]) for row in mine}
 
     @rule(number=st.integers(0, CHAINS - 1), blocks=st.integers(1, BLOCKS), streamed=st.booleans())
     def fetch(self, number: int, blocks: int, streamed: bool) -> None:
@@ -112,7 +112,7 @@ class Machine(RuleBasedStateMachine):
         self.leases.clear()
         gc.collect()
         assert not self.near._keeper.link.leases, "a lease outlived its arrays"
-        assert not self.near._keeper.link.attempts
+        assert not self.near._keeper.link.reservations
         assert self.remote.private.used == 0
 
 

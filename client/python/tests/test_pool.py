@@ -153,7 +153,7 @@ def test_a_fork_does_not_speak_for_its_parent(tmp_path: Path) -> None:
     with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as listener:
         listener.bind(path)
         listener.listen()
-        tether = _handoff.Tether(path, bytes(16), 5)
+        tether = _handoff.FDConn(path, bytes(16), 5)
         tether.device = True
         node, _ = listener.accept()
     with node:

@@ -24,7 +24,7 @@ lease = client.fetch(ns, chain(310, 4))
 page = lease.page(0)
 other = client.fetch(ns, chain(310, 4))
 ticket = client.prefetch(ns, chain(310, 4))
-attempt = client.reserve(ns, chain(311, 2))
+reservation = client.reserve(ns, chain(311, 2))
 told = kvtier.watch(client)
 locked, forked = threading.Event(), threading.Event()
 def hold():
@@ -49,8 +49,8 @@ if pid == 0:
         lambda: ticket.ready,
         ticket.cancel,
         lambda: list(ticket),
-        lambda: attempt.page(0),
-        attempt.commit,
+        lambda: reservation.page(0),
+        reservation.commit,
     ):
         try:
             call()
@@ -59,7 +59,7 @@ if pid == 0:
             if "after the fork" not in str(e):
                 os._exit(4)
     total = int(page.sum())  # what was mapped before the fork stays readable
-    attempt.abort()
+    reservation.abort()
     told.close()
     del told
     del lease, page, other
@@ -75,8 +75,8 @@ assert status == 0, status
 assert client.fetch(ns, chain(310, 4)).usable_blocks == 4, "the parent goes on"
 for part in range(2):
     for row in range(2):
-        attempt.page(row, part)[:] = 1
-assert all(outcome.stored for outcome in attempt.commit())
+        reservation.page(row, part)[:] = 1
+assert all(outcome.stored for outcome in reservation.commit())
 other.release()
 del page
 lease.release()

@@ -80,7 +80,7 @@ def test_checksum_sees_every_byte(size: int, flip: int) -> None:
 
 
 @given(st.binary(min_size=0, max_size=80))
-def test_block_names(engine_hash: bytes) -> None:
+def test_block_hashes(engine_hash: bytes) -> None:
     if not 16 <= len(engine_hash) <= 64:
         with pytest.raises(kvtier.InvalidError):
             chain.block_name(engine_hash)
@@ -320,7 +320,7 @@ def test_a_streamed_page_with_a_wrong_checksum_ends_the_prefix(
     lease = made.lease(_stream._Private(_stream.Budget(0), 0))
     hit = damaged is not None and damaged[0] < blocks
     assert lease.usable_blocks == (damaged[0] if hit else blocks)
-    assert [(s.block, s.reason) for s in lease.shortfalls] == ([(damaged[0], words.Reason.CORRUPT)] if hit else [])
+    assert [(s.block, s.reason) for s in lease.misses] == ([(damaged[0], words.Reason.CORRUPT)] if hit else [])
     for row in range(lease.rows):
         assert (lease.page(row) == row + 1).all()
         assert (lease.page(row, 1) == row + 1).all()

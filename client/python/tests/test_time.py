@@ -98,7 +98,7 @@ def test_a_streamed_fetch_gives_what_came_in_time(
         have = lease.usable_blocks
         assert 0 < have < 60
         assert lease.rows == (have if mode is kvtier.Mode.PREFIX else 60)
-        assert sum(s.count for s in lease.shortfalls if s.reason is kvtier.Reason.TIMEOUT) == 60 - have
+        assert sum(s.count for s in lease.misses if s.reason is kvtier.Reason.TIMEOUT) == 60 - have
         assert client.private.used == have << 20, "the rest of the room is given back"
         for row in range(have):
             page = lease.page(row)
@@ -110,7 +110,7 @@ def test_a_node_that_hangs_under_streamed_pages_costs_its_time_once(nodes: Nodes
     with far(node, stall_timeout=1.0) as client:
         eventually("a link", lambda: client.attached)
         ns = client.register(LAYOUT)
-        attempts = [client.reserve(ns, chain(i, 1)) for i in range(8)]
+        reservations = [client.reserve(ns, chain(i, 1)) for i in range(8)]
         link = client._up()
         link.times = dataclasses.replace(link.times, call=3.0)
         node.freeze()
@@ -118,7 +118,7 @@ def test_a_node_that_hangs_under_streamed_pages_costs_its_time_once(nodes: Nodes
         try:
             while kvtier.UnavailableError not in errors:
                 with pytest.raises((kvtier.ExpiredError, kvtier.UnavailableError)) as failed:
-                    attempts.pop().commit()
+                    reservations.pop().commit()
                 errors.append(failed.type)
             assert errors[0] is kvtier.ExpiredError
         finally:
@@ -160,11 +160,11 @@ def test_a_stream_that_stood_still_keeps_its_time(nodes: Nodes) -> None:
     node = nodes(listen="127.0.0.1:0")
     with far(node, stall_timeout=600.0) as client:
         ns, ended = client.register(LAYOUT), []
-        attempt, link = client.reserve(ns, chain(1, 1)), client._up()
+        reservation, link = client.reserve(ns, chain(1, 1)), client._up()
 
         def commit() -> None:
             try:
-                attempt.commit()
+                reservation.commit()
             except kvtier.KvtierError as e:
                 ended.append(type(e))
 
@@ -272,8 +272,8 @@ def test_a_write_does_not_wait_for_its_own_thread(
     node = nodes(listen="127.0.0.1:0")
     with (far if streamed else patient)(node, staging_bytes=256 << 10) as client:
         ns = client.register(LAYOUT)
-        with client.reserve(ns, chain(1, 100)) as attempt:
-            assert 0 < attempt.rows < 100
+        with client.reserve(ns, chain(1, 100)) as reservation:
+            assert 0 < reservation.rows < 100
             with pytest.raises(kvtier.NoSpaceError, match="abort them first"):
                 write(client, ns, chain(2, 100))
             with pytest.raises(kvtier.ExpiredError):
@@ -392,13 +392,13 @@ def test_a_durable_commit_gives_the_disk_the_time_it_was_told(nodes: Nodes) -> N
     node = nodes(listen="127.0.0.1:0", nvme="128MiB")
     with far(node) as client:
         ns, names = client.register(LAYOUT), chain(1, 2)
-        with client.reserve(ns, names, durable=True) as attempt:
+        with client.reserve(ns, names, durable=True) as reservation:
             link = client._up()
             link.times = dataclasses.replace(link.times, call=0.5)
             node.freeze()
             thaw = threading.Timer(2, node.thaw)
             thaw.start()
-            outcomes = attempt.commit(durable=True, timeout=120)
+            outcomes = reservation.commit(durable=True, timeout=120)
             thaw.join()
         assert outcomes == [kvtier.WriteOutcome.COMMITTED] * 2
 
@@ -407,7 +407,7 @@ def test_a_stream_without_a_thread_is_a_miss(shared_node: Node, monkeypatch: pyt
     with far(shared_node) as client:
         ns, names = client.register(LAYOUT), chain(720, 2)
         write(client, ns, names)
-        attempt, start = client.reserve(ns, chain(721, 1)), threading.Thread.start
+        reservation, start = client.reserve(ns, chain(721, 1)), threading.Thread.start
 
         def refuse(thread: threading.Thread) -> None:
             if thread.name == "kvtier-progress":
@@ -416,10 +416,10 @@ def test_a_stream_without_a_thread_is_a_miss(shared_node: Node, monkeypatch: pyt
 
         with monkeypatch.context() as patch:
             patch.setattr(threading.Thread, "start", refuse)
-            for call in (lambda: client.fetch(ns, names), attempt.commit):
+            for call in (lambda: client.fetch(ns, names), reservation.commit):
                 with pytest.raises(kvtier.UnavailableError, match="thread"):
                     call()
-        attempt.abort()
+        reservation.abort()
         link = client._up()
         assert not link._calls
         assert not link._carrying
@@ -483,12 +483,12 @@ def test_what_nobody_waits_for_does_not_end_on_the_loop(shared_node: Node, monke
         eventually("the end of the client", lambda: ended)
         async with await AsyncClient.open(shared_node.socket, **settings) as client:
             ns = await client.register(LAYOUT)
-            noted(kvtier.Attempt, "abort")
+            noted(kvtier.Reservation, "abort")
             await give_up(client.reserve(ns, chain(730, 1)))
-            eventually("the end of the attempt", lambda: len(ended) > 1)
+            eventually("the end of the reservation", lambda: len(ended) > 1)
 
     asyncio.run(run())
-    assert ended[:2] == [(kvtier.Client, False), (kvtier.Attempt, False)]
+    assert ended[:2] == [(kvtier.Client, False), (kvtier.Reservation, False)]
 
 
 @pytest.mark.parametrize("last", [False, True])

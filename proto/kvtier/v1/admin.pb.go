@@ -184,14 +184,14 @@ type GetStatusResponse struct {
 	Problems []string `protobuf:"bytes,6,rep,name=problems,proto3" json:"problems,omitempty"`
 	// Attachments whose stream is held.
 	Attachments uint32 `protobuf:"varint,7,opt,name=attachments,proto3" json:"attachments,omitempty"`
-	// Tethers open without a stream.
-	OrphanTethers uint32 `protobuf:"varint,8,opt,name=orphan_tethers,json=orphanTethers,proto3" json:"orphan_tethers,omitempty"`
+	// FDConns open without a stream.
+	OrphanedClients uint32 `protobuf:"varint,8,opt,name=orphaned_clients,json=orphanedClients,proto3" json:"orphaned_clients,omitempty"`
 	// Leases held.
 	Leases uint64 `protobuf:"varint,9,opt,name=leases,proto3" json:"leases,omitempty"`
 	// Leases past their deadline.
 	OverdueLeases uint64 `protobuf:"varint,10,opt,name=overdue_leases,json=overdueLeases,proto3" json:"overdue_leases,omitempty"`
-	// Write attempts open.
-	Attempts uint64 `protobuf:"varint,11,opt,name=attempts,proto3" json:"attempts,omitempty"`
+	// Write reservations open.
+	Reservations uint64 `protobuf:"varint,11,opt,name=reservations,proto3" json:"reservations,omitempty"`
 	// Counters by name (the Prometheus names without labels), since the start.
 	Counters map[string]float64 `protobuf:"bytes,12,rep,name=counters,proto3" json:"counters,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"fixed64,2,opt,name=value"`
 	// Configuration in force: name, value, origin.
@@ -283,9 +283,9 @@ func (x *GetStatusResponse) GetAttachments() uint32 {
 	return 0
 }
 
-func (x *GetStatusResponse) GetOrphanTethers() uint32 {
+func (x *GetStatusResponse) GetOrphanedClients() uint32 {
 	if x != nil {
-		return x.OrphanTethers
+		return x.OrphanedClients
 	}
 	return 0
 }
@@ -304,9 +304,9 @@ func (x *GetStatusResponse) GetOverdueLeases() uint64 {
 	return 0
 }
 
-func (x *GetStatusResponse) GetAttempts() uint64 {
+func (x *GetStatusResponse) GetReservations() uint64 {
 	if x != nil {
-		return x.Attempts
+		return x.Reservations
 	}
 	return 0
 }
@@ -1991,8 +1991,8 @@ type ExplainRequest struct {
 	// cluster, that has the first block.
 	NamespaceId []byte `protobuf:"bytes,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
 	// Block names in chain order, 32 bytes each, at most 4,096.
-	BlockNames []byte `protobuf:"bytes,2,opt,name=block_names,json=blockNames,proto3" json:"block_names,omitempty"`
-	// Instead of block_names: tokens, 4 bytes little-endian each, of which the names are
+	BlockHashes []byte `protobuf:"bytes,2,opt,name=block_hashes,json=blockHashes,proto3" json:"block_hashes,omitempty"`
+	// Instead of block_hashes: tokens, 4 bytes little-endian each, of which the names are
 	// made by the hash algorithm of the namespace. Needs namespace_id.
 	Tokens        []byte `protobuf:"bytes,3,opt,name=tokens,proto3" json:"tokens,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -2036,9 +2036,9 @@ func (x *ExplainRequest) GetNamespaceId() []byte {
 	return nil
 }
 
-func (x *ExplainRequest) GetBlockNames() []byte {
+func (x *ExplainRequest) GetBlockHashes() []byte {
 	if x != nil {
-		return x.BlockNames
+		return x.BlockHashes
 	}
 	return nil
 }
@@ -3644,7 +3644,7 @@ var File_kvtier_v1_admin_proto protoreflect.FileDescriptor
 const file_kvtier_v1_admin_proto_rawDesc = "" +
 	"\n" +
 	"\x15kvtier/v1/admin.proto\x12\tkvtier.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x19kvtier/v1/directory.proto\x1a\x15kvtier/v1/types.proto\"\x12\n" +
-	"\x10GetStatusRequest\"\x85\x05\n" +
+	"\x10GetStatusRequest\"\x91\x05\n" +
 	"\x11GetStatusResponse\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\fR\x04node\x12 \n" +
 	"\vincarnation\x18\x02 \x01(\x04R\vincarnation\x12\x18\n" +
@@ -3652,12 +3652,12 @@ const file_kvtier_v1_admin_proto_rawDesc = "" +
 	"\astarted\x18\x04 \x01(\v2\x1a.google.protobuf.TimestampR\astarted\x12\x14\n" +
 	"\x05state\x18\x05 \x01(\tR\x05state\x12\x1a\n" +
 	"\bproblems\x18\x06 \x03(\tR\bproblems\x12 \n" +
-	"\vattachments\x18\a \x01(\rR\vattachments\x12%\n" +
-	"\x0eorphan_tethers\x18\b \x01(\rR\rorphanTethers\x12\x16\n" +
+	"\vattachments\x18\a \x01(\rR\vattachments\x12)\n" +
+	"\x10orphaned_clients\x18\b \x01(\rR\x0forphanedClients\x12\x16\n" +
 	"\x06leases\x18\t \x01(\x04R\x06leases\x12%\n" +
 	"\x0eoverdue_leases\x18\n" +
-	" \x01(\x04R\roverdueLeases\x12\x1a\n" +
-	"\battempts\x18\v \x01(\x04R\battempts\x12F\n" +
+	" \x01(\x04R\roverdueLeases\x12\"\n" +
+	"\freservations\x18\v \x01(\x04R\freservations\x12F\n" +
 	"\bcounters\x18\f \x03(\v2*.kvtier.v1.GetStatusResponse.CountersEntryR\bcounters\x12.\n" +
 	"\x06config\x18\r \x03(\v2\x16.kvtier.v1.ConfigValueR\x06config\x12+\n" +
 	"\x05tiers\x18\x0e \x03(\v2\x15.kvtier.v1.TierStatusR\x05tiers\x122\n" +
@@ -3805,11 +3805,10 @@ const file_kvtier_v1_admin_proto_rawDesc = "" +
 	"\afetches\x18\x03 \x01(\x04R\afetches\x12)\n" +
 	"\x10requested_blocks\x18\x04 \x01(\x04R\x0frequestedBlocks\x12#\n" +
 	"\rmissed_blocks\x18\x05 \x01(\x04R\fmissedBlocks\x12!\n" +
-	"\fremote_bytes\x18\x06 \x01(\x04R\vremoteBytes\"l\n" +
+	"\fremote_bytes\x18\x06 \x01(\x04R\vremoteBytes\"n\n" +
 	"\x0eExplainRequest\x12!\n" +
-	"\fnamespace_id\x18\x01 \x01(\fR\vnamespaceId\x12\x1f\n" +
-	"\vblock_names\x18\x02 \x01(\fR\n" +
-	"blockNames\x12\x16\n" +
+	"\fnamespace_id\x18\x01 \x01(\fR\vnamespaceId\x12!\n" +
+	"\fblock_hashes\x18\x02 \x01(\fR\vblockHashes\x12\x16\n" +
 	"\x06tokens\x18\x03 \x01(\fR\x06tokens\"\xbc\x01\n" +
 	"\x0fExplainResponse\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\fR\vnamespaceId\x12\x16\n" +

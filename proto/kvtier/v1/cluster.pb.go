@@ -95,7 +95,7 @@ type LocateRequest struct {
 	// Namespace id, 32 bytes.
 	NamespaceId []byte `protobuf:"bytes,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
 	// Block names in chain order, 32 bytes each, 1 to 65,536.
-	BlockNames []byte `protobuf:"bytes,2,opt,name=block_names,json=blockNames,proto3" json:"block_names,omitempty"`
+	BlockHashes []byte `protobuf:"bytes,2,opt,name=block_hashes,json=blockHashes,proto3" json:"block_hashes,omitempty"`
 	// Part set that a reader needs. 0: all parts of the layout.
 	Parts uint64 `protobuf:"varint,3,opt,name=parts,proto3" json:"parts,omitempty"`
 	// Answer from claims alone: nobody is asked, and the tiers of other nodes are not
@@ -142,9 +142,9 @@ func (x *LocateRequest) GetNamespaceId() []byte {
 	return nil
 }
 
-func (x *LocateRequest) GetBlockNames() []byte {
+func (x *LocateRequest) GetBlockHashes() []byte {
 	if x != nil {
-		return x.BlockNames
+		return x.BlockHashes
 	}
 	return nil
 }
@@ -372,7 +372,7 @@ type HistoryQuery struct {
 	// Namespace id, 32 bytes.
 	NamespaceId []byte `protobuf:"bytes,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
 	// Block names, 32 bytes each, at most 4,096.
-	BlockNames    []byte `protobuf:"bytes,2,opt,name=block_names,json=blockNames,proto3" json:"block_names,omitempty"`
+	BlockHashes   []byte `protobuf:"bytes,2,opt,name=block_hashes,json=blockHashes,proto3" json:"block_hashes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -414,9 +414,9 @@ func (x *HistoryQuery) GetNamespaceId() []byte {
 	return nil
 }
 
-func (x *HistoryQuery) GetBlockNames() []byte {
+func (x *HistoryQuery) GetBlockHashes() []byte {
 	if x != nil {
-		return x.BlockNames
+		return x.BlockHashes
 	}
 	return nil
 }
@@ -553,11 +553,10 @@ var File_kvtier_v1_cluster_proto protoreflect.FileDescriptor
 
 const file_kvtier_v1_cluster_proto_rawDesc = "" +
 	"\n" +
-	"\x17kvtier/v1/cluster.proto\x12\tkvtier.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x15kvtier/v1/types.proto\"\x8a\x01\n" +
+	"\x17kvtier/v1/cluster.proto\x12\tkvtier.v1\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x15kvtier/v1/types.proto\"\x8c\x01\n" +
 	"\rLocateRequest\x12!\n" +
-	"\fnamespace_id\x18\x01 \x01(\fR\vnamespaceId\x12\x1f\n" +
-	"\vblock_names\x18\x02 \x01(\fR\n" +
-	"blockNames\x12\x14\n" +
+	"\fnamespace_id\x18\x01 \x01(\fR\vnamespaceId\x12!\n" +
+	"\fblock_hashes\x18\x02 \x01(\fR\vblockHashes\x12\x14\n" +
 	"\x05parts\x18\x03 \x01(\x04R\x05parts\x12\x1f\n" +
 	"\vclaims_only\x18\x04 \x01(\bR\n" +
 	"claimsOnly\"b\n" +
@@ -576,11 +575,10 @@ const file_kvtier_v1_cluster_proto_rawDesc = "" +
 	"\n" +
 	"TierBlocks\x12#\n" +
 	"\x04tier\x18\x01 \x01(\x0e2\x0f.kvtier.v1.TierR\x04tier\x12\x16\n" +
-	"\x06blocks\x18\x02 \x01(\rR\x06blocks\"R\n" +
+	"\x06blocks\x18\x02 \x01(\rR\x06blocks\"T\n" +
 	"\fHistoryQuery\x12!\n" +
-	"\fnamespace_id\x18\x01 \x01(\fR\vnamespaceId\x12\x1f\n" +
-	"\vblock_names\x18\x02 \x01(\fR\n" +
-	"blockNames\"r\n" +
+	"\fnamespace_id\x18\x01 \x01(\fR\vnamespaceId\x12!\n" +
+	"\fblock_hashes\x18\x02 \x01(\fR\vblockHashes\"r\n" +
 	"\rHistoryAnswer\x12/\n" +
 	"\x06blocks\x18\x01 \x03(\v2\x17.kvtier.v1.BlockHistoryR\x06blocks\x120\n" +
 	"\x05since\x18\x02 \x01(\v2\x1a.google.protobuf.TimestampR\x05since\"\x9a\x01\n" +

@@ -1867,7 +1867,7 @@ type SessionChain struct {
 	Tokens uint64 `protobuf:"varint,2,opt,name=tokens,proto3" json:"tokens,omitempty"`
 	// Name of the last block, 32 bytes. Empty: no block.
 	Tip []byte `protobuf:"bytes,3,opt,name=tip,proto3" json:"tip,omitempty"`
-	// Running BLAKE3 of all block names, 32 bytes. Empty: no block.
+	// Running BLAKE3 of all block hashes, 32 bytes. Empty: no block.
 	Hash []byte `protobuf:"bytes,4,opt,name=hash,proto3" json:"hash,omitempty"`
 	// Running hash at the end of the last full segment of 1,024 names, 32 bytes. Empty:
 	// none is full.

@@ -4,7 +4,7 @@
 //
 // Conventions of every message in this package:
 //   - a list of fixed-size things that may be long is packed into one bytes
-//     field (block names: 32 bytes each; slot references: 32 bytes each;
+//     field (block hashes: 32 bytes each; slot references: 32 bytes each;
 //     per-block outcomes: 1 byte each), so that no message needs a raised limit;
 //   - "part set" is a bit mask: bit i stands for part i of the layout;
 //   - an absent (zero) field has the meaning its comment gives, never "unknown";
@@ -151,7 +151,7 @@ const (
 	WriteOutcome_WRITE_OUTCOME_GRANTED WriteOutcome = 1
 	// The block is stored already; nothing to do.
 	WriteOutcome_WRITE_OUTCOME_EXISTS WriteOutcome = 2
-	// Another attempt is writing it.
+	// Another reservation is writing it.
 	WriteOutcome_WRITE_OUTCOME_IN_FLIGHT WriteOutcome = 3
 	// The attachment's staging is full: commit or abort, then go on.
 	WriteOutcome_WRITE_OUTCOME_STAGING_FULL WriteOutcome = 4
@@ -165,7 +165,7 @@ const (
 	WriteOutcome_WRITE_OUTCOME_DUPLICATE WriteOutcome = 8
 	// Commit: the block was stored with other bytes before; the first stay.
 	WriteOutcome_WRITE_OUTCOME_DUPLICATE_DIVERGENT WriteOutcome = 9
-	// Commit: the attempt's deadline had passed.
+	// Commit: the reservation's deadline had passed.
 	WriteOutcome_WRITE_OUTCOME_EXPIRED WriteOutcome = 10
 	// Commit or Reserve with durable: the page is in RAM, but the disk did not take it
 	// (in time).
@@ -467,8 +467,8 @@ type AttachRequest_Revoked struct {
 }
 
 type AttachRequest_Abort struct {
-	// As the unary call, for an attempt of this attachment, whose id is not
-	// repeated. With request_id 0 it is one-way, which suits an attempt whose
+	// As the unary call, for a reservation of this attachment, whose id is not
+	// repeated. With request_id 0 it is one-way, which suits a reservation whose
 	// Reserve was given up: sent after the call was, it cannot overtake it.
 	Abort *AbortRequest `protobuf:"bytes,8,opt,name=abort,proto3,oneof"`
 }
@@ -1826,10 +1826,10 @@ type LookupRequest struct {
 	// Namespace id, 32 bytes.
 	NamespaceId []byte `protobuf:"bytes,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
 	// Block names in chain order from the first block, 32 bytes each, at most 65,536.
-	BlockNames []byte `protobuf:"bytes,2,opt,name=block_names,json=blockNames,proto3" json:"block_names,omitempty"`
+	BlockHashes []byte `protobuf:"bytes,2,opt,name=block_hashes,json=blockHashes,proto3" json:"block_hashes,omitempty"`
 	// Part set that must be present. 0: all parts of the layout.
 	Parts uint64 `protobuf:"varint,3,opt,name=parts,proto3" json:"parts,omitempty"`
-	// Blocks of a session, from its first, in place of block_names. Absent: block_names is
+	// Blocks of a session, from its first, in place of block_hashes. Absent: block_hashes is
 	// read.
 	SessionRange  *SessionRange `protobuf:"bytes,4,opt,name=session_range,json=sessionRange,proto3" json:"session_range,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -1873,9 +1873,9 @@ func (x *LookupRequest) GetNamespaceId() []byte {
 	return nil
 }
 
-func (x *LookupRequest) GetBlockNames() []byte {
+func (x *LookupRequest) GetBlockHashes() []byte {
 	if x != nil {
-		return x.BlockNames
+		return x.BlockHashes
 	}
 	return nil
 }
@@ -1967,8 +1967,8 @@ type FetchRequest struct {
 	NamespaceId []byte `protobuf:"bytes,2,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
 	// Block names in chain order, 32 bytes each. With prefix_lease: the blocks
 	// after it. At most 65,536 pages in all.
-	BlockNames []byte `protobuf:"bytes,3,opt,name=block_names,json=blockNames,proto3" json:"block_names,omitempty"`
-	// A lease of this attachment whose blocks come before block_names. 0: none.
+	BlockHashes []byte `protobuf:"bytes,3,opt,name=block_hashes,json=blockHashes,proto3" json:"block_hashes,omitempty"`
+	// A lease of this attachment whose blocks come before block_hashes. 0: none.
 	PrefixLease uint64 `protobuf:"varint,4,opt,name=prefix_lease,json=prefixLease,proto3" json:"prefix_lease,omitempty"`
 	// Part set wanted. 0: all parts of the layout.
 	Parts uint64 `protobuf:"varint,5,opt,name=parts,proto3" json:"parts,omitempty"`
@@ -1986,7 +1986,7 @@ type FetchRequest struct {
 	ForGroup bool `protobuf:"varint,10,opt,name=for_group,json=forGroup,proto3" json:"for_group,omitempty"`
 	// Position of the first named block in its chain. 0: it is the first.
 	FirstBlock uint32 `protobuf:"varint,11,opt,name=first_block,json=firstBlock,proto3" json:"first_block,omitempty"`
-	// Blocks of a session in place of block_names, and of first_block. Absent: block_names is read.
+	// Blocks of a session in place of block_hashes, and of first_block. Absent: block_hashes is read.
 	SessionRange  *SessionRange `protobuf:"bytes,12,opt,name=session_range,json=sessionRange,proto3" json:"session_range,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2036,9 +2036,9 @@ func (x *FetchRequest) GetNamespaceId() []byte {
 	return nil
 }
 
-func (x *FetchRequest) GetBlockNames() []byte {
+func (x *FetchRequest) GetBlockHashes() []byte {
 	if x != nil {
-		return x.BlockNames
+		return x.BlockHashes
 	}
 	return nil
 }
@@ -2121,7 +2121,7 @@ type FetchResponse struct {
 	// One byte per row: the Tier that the block was served from. 0: not served.
 	Tiers []byte `protobuf:"bytes,5,opt,name=tiers,proto3" json:"tiers,omitempty"`
 	// Why blocks are missing; at most one per block, in rising order.
-	Shortfalls []*Shortfall `protobuf:"bytes,6,rep,name=shortfalls,proto3" json:"shortfalls,omitempty"`
+	Misses []*MissRange `protobuf:"bytes,6,rep,name=misses,proto3" json:"misses,omitempty"`
 	// Token for Adopt, 16 bytes. Empty unless for_group.
 	AdoptToken []byte `protobuf:"bytes,7,opt,name=adopt_token,json=adoptToken,proto3" json:"adopt_token,omitempty"`
 	// Time to live of the lease.
@@ -2197,9 +2197,9 @@ func (x *FetchResponse) GetTiers() []byte {
 	return nil
 }
 
-func (x *FetchResponse) GetShortfalls() []*Shortfall {
+func (x *FetchResponse) GetMisses() []*MissRange {
 	if x != nil {
-		return x.Shortfalls
+		return x.Misses
 	}
 	return nil
 }
@@ -2225,8 +2225,8 @@ func (x *FetchResponse) GetParts() uint64 {
 	return 0
 }
 
-// Shortfall says why blocks were not granted.
-type Shortfall struct {
+// MissRange says why blocks were not granted.
+type MissRange struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Index of the first block, counted from the first named one.
 	Block uint32 `protobuf:"varint,1,opt,name=block,proto3" json:"block,omitempty"`
@@ -2240,20 +2240,20 @@ type Shortfall struct {
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *Shortfall) Reset() {
-	*x = Shortfall{}
+func (x *MissRange) Reset() {
+	*x = MissRange{}
 	mi := &file_kvtier_v1_pages_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *Shortfall) String() string {
+func (x *MissRange) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*Shortfall) ProtoMessage() {}
+func (*MissRange) ProtoMessage() {}
 
-func (x *Shortfall) ProtoReflect() protoreflect.Message {
+func (x *MissRange) ProtoReflect() protoreflect.Message {
 	mi := &file_kvtier_v1_pages_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -2265,33 +2265,33 @@ func (x *Shortfall) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use Shortfall.ProtoReflect.Descriptor instead.
-func (*Shortfall) Descriptor() ([]byte, []int) {
+// Deprecated: Use MissRange.ProtoReflect.Descriptor instead.
+func (*MissRange) Descriptor() ([]byte, []int) {
 	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{19}
 }
 
-func (x *Shortfall) GetBlock() uint32 {
+func (x *MissRange) GetBlock() uint32 {
 	if x != nil {
 		return x.Block
 	}
 	return 0
 }
 
-func (x *Shortfall) GetCount() uint32 {
+func (x *MissRange) GetCount() uint32 {
 	if x != nil {
 		return x.Count
 	}
 	return 0
 }
 
-func (x *Shortfall) GetReason() Reason {
+func (x *MissRange) GetReason() Reason {
 	if x != nil {
 		return x.Reason
 	}
 	return Reason_REASON_UNSPECIFIED
 }
 
-func (x *Shortfall) GetRetryAfter() *durationpb.Duration {
+func (x *MissRange) GetRetryAfter() *durationpb.Duration {
 	if x != nil {
 		return x.RetryAfter
 	}
@@ -2675,19 +2675,19 @@ type ReserveRequest struct {
 	// Namespace id, 32 bytes.
 	NamespaceId []byte `protobuf:"bytes,2,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
 	// Block names in chain order, 32 bytes each.
-	BlockNames []byte `protobuf:"bytes,3,opt,name=block_names,json=blockNames,proto3" json:"block_names,omitempty"`
+	BlockHashes []byte `protobuf:"bytes,3,opt,name=block_hashes,json=blockHashes,proto3" json:"block_hashes,omitempty"`
 	// Position of the first named block in its chain. 0: it is the first.
 	FirstBlock uint32 `protobuf:"varint,4,opt,name=first_block,json=firstBlock,proto3" json:"first_block,omitempty"`
 	// Part set that this writer brings. 0: the parts of the attachment's ranks.
 	Parts uint64 `protobuf:"varint,5,opt,name=parts,proto3" json:"parts,omitempty"`
-	// Time until the attempt can no longer be committed. 0: 60 s. At most 10 min.
+	// Time until the reservation can no longer be committed. 0: 60 s. At most 10 min.
 	Ttl *durationpb.Duration `protobuf:"bytes,6,opt,name=ttl,proto3" json:"ttl,omitempty"`
 	// Time that the node may take to make room. 0: 1 s.
 	Timeout *durationpb.Duration `protobuf:"bytes,7,opt,name=timeout,proto3" json:"timeout,omitempty"`
-	// Attempt token that the client chose at random, 16 bytes, not of an attempt
+	// Reservation token that the client chose at random, 16 bytes, not of a reservation
 	// that is open. A client that gives up the call, or loses its answer, can end
 	// what was granted by this name. Empty: the node chooses.
-	Attempt []byte `protobuf:"bytes,8,opt,name=attempt,proto3" json:"attempt,omitempty"`
+	Reservation []byte `protobuf:"bytes,8,opt,name=reservation,proto3" json:"reservation,omitempty"`
 	// Where the pages are written: RAM (staging), or HBM (working pages on the device).
 	// Unspecified: RAM.
 	Tier Tier `protobuf:"varint,9,opt,name=tier,proto3,enum=kvtier.v1.Tier" json:"tier,omitempty"`
@@ -2748,9 +2748,9 @@ func (x *ReserveRequest) GetNamespaceId() []byte {
 	return nil
 }
 
-func (x *ReserveRequest) GetBlockNames() []byte {
+func (x *ReserveRequest) GetBlockHashes() []byte {
 	if x != nil {
-		return x.BlockNames
+		return x.BlockHashes
 	}
 	return nil
 }
@@ -2783,9 +2783,9 @@ func (x *ReserveRequest) GetTimeout() *durationpb.Duration {
 	return nil
 }
 
-func (x *ReserveRequest) GetAttempt() []byte {
+func (x *ReserveRequest) GetReservation() []byte {
 	if x != nil {
-		return x.Attempt
+		return x.Reservation
 	}
 	return nil
 }
@@ -2821,8 +2821,8 @@ func (x *ReserveRequest) GetDurable() bool {
 // ReserveResponse grants a leading part of the request.
 type ReserveResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Attempt token, 16 bytes. Empty: nothing was granted.
-	Attempt []byte `protobuf:"bytes,1,opt,name=attempt,proto3" json:"attempt,omitempty"`
+	// Reservation token, 16 bytes. Empty: nothing was granted.
+	Reservation []byte `protobuf:"bytes,1,opt,name=reservation,proto3" json:"reservation,omitempty"`
 	// One byte per named block: a WriteOutcome.
 	Outcomes []byte `protobuf:"bytes,2,opt,name=outcomes,proto3" json:"outcomes,omitempty"`
 	// Staging slots, 32 bytes each: a row per block with outcome GRANTED, in it one
@@ -2866,9 +2866,9 @@ func (*ReserveResponse) Descriptor() ([]byte, []int) {
 	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{27}
 }
 
-func (x *ReserveResponse) GetAttempt() []byte {
+func (x *ReserveResponse) GetReservation() []byte {
 	if x != nil {
-		return x.Attempt
+		return x.Reservation
 	}
 	return nil
 }
@@ -2901,15 +2901,15 @@ func (x *ReserveResponse) GetParts() uint64 {
 	return 0
 }
 
-// CommitRequest publishes filled pages of an attempt.
+// CommitRequest publishes filled pages of a reservation.
 type CommitRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Attachment, 16 bytes.
 	Attachment []byte `protobuf:"bytes,1,opt,name=attachment,proto3" json:"attachment,omitempty"`
-	// Attempt token.
-	Attempt []byte `protobuf:"bytes,2,opt,name=attempt,proto3" json:"attempt,omitempty"`
+	// Reservation token.
+	Reservation []byte `protobuf:"bytes,2,opt,name=reservation,proto3" json:"reservation,omitempty"`
 	// Rows of the grant to commit, as 32-bit little-endian numbers. Empty: all.
-	// Rows not named stay open until the attempt ends.
+	// Rows not named stay open until the reservation ends.
 	Rows []byte `protobuf:"bytes,3,opt,name=rows,proto3" json:"rows,omitempty"`
 	// Answer only when the pages are on disk.
 	Durable bool `protobuf:"varint,4,opt,name=durable,proto3" json:"durable,omitempty"`
@@ -2967,9 +2967,9 @@ func (x *CommitRequest) GetAttachment() []byte {
 	return nil
 }
 
-func (x *CommitRequest) GetAttempt() []byte {
+func (x *CommitRequest) GetReservation() []byte {
 	if x != nil {
-		return x.Attempt
+		return x.Reservation
 	}
 	return nil
 }
@@ -3062,13 +3062,13 @@ func (x *CommitResponse) GetOutcomes() []byte {
 	return nil
 }
 
-// AbortRequest ends an attempt.
+// AbortRequest ends a reservation.
 type AbortRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Attachment, 16 bytes.
 	Attachment []byte `protobuf:"bytes,1,opt,name=attachment,proto3" json:"attachment,omitempty"`
-	// Attempt token. One that is not open is success.
-	Attempt       []byte `protobuf:"bytes,2,opt,name=attempt,proto3" json:"attempt,omitempty"`
+	// Reservation token. One that is not open is success.
+	Reservation   []byte `protobuf:"bytes,2,opt,name=reservation,proto3" json:"reservation,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3110,9 +3110,9 @@ func (x *AbortRequest) GetAttachment() []byte {
 	return nil
 }
 
-func (x *AbortRequest) GetAttempt() []byte {
+func (x *AbortRequest) GetReservation() []byte {
 	if x != nil {
-		return x.Attempt
+		return x.Reservation
 	}
 	return nil
 }
@@ -3162,7 +3162,7 @@ type PrefetchRequest struct {
 	// Namespace id, 32 bytes.
 	NamespaceId []byte `protobuf:"bytes,2,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
 	// Block names in chain order, 32 bytes each.
-	BlockNames []byte `protobuf:"bytes,3,opt,name=block_names,json=blockNames,proto3" json:"block_names,omitempty"`
+	BlockHashes []byte `protobuf:"bytes,3,opt,name=block_hashes,json=blockHashes,proto3" json:"block_hashes,omitempty"`
 	// Part set wanted. 0: all parts of the layout.
 	Parts uint64 `protobuf:"varint,4,opt,name=parts,proto3" json:"parts,omitempty"`
 	// Tier to bring them to. Unspecified: RAM.
@@ -3171,8 +3171,8 @@ type PrefetchRequest struct {
 	Priority uint32 `protobuf:"varint,6,opt,name=priority,proto3" json:"priority,omitempty"`
 	// Time after which the pages are no longer wanted. 0: 30 s. At most 10 min.
 	Timeout *durationpb.Duration `protobuf:"bytes,7,opt,name=timeout,proto3" json:"timeout,omitempty"`
-	// Blocks of a session in place of block_names, and of first_block. Absent:
-	// block_names is read.
+	// Blocks of a session in place of block_hashes, and of first_block. Absent:
+	// block_hashes is read.
 	SessionRange *SessionRange `protobuf:"bytes,8,opt,name=session_range,json=sessionRange,proto3" json:"session_range,omitempty"`
 	// Position of the first named block in its chain. 0: it is the first.
 	FirstBlock    uint32 `protobuf:"varint,9,opt,name=first_block,json=firstBlock,proto3" json:"first_block,omitempty"`
@@ -3224,9 +3224,9 @@ func (x *PrefetchRequest) GetNamespaceId() []byte {
 	return nil
 }
 
-func (x *PrefetchRequest) GetBlockNames() []byte {
+func (x *PrefetchRequest) GetBlockHashes() []byte {
 	if x != nil {
-		return x.BlockNames
+		return x.BlockHashes
 	}
 	return nil
 }
@@ -3574,10 +3574,10 @@ type RetainRequest struct {
 	// Namespace id, 32 bytes.
 	NamespaceId []byte `protobuf:"bytes,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
 	// Block names, 32 bytes each.
-	BlockNames []byte `protobuf:"bytes,2,opt,name=block_names,json=blockNames,proto3" json:"block_names,omitempty"`
+	BlockHashes []byte `protobuf:"bytes,2,opt,name=block_hashes,json=blockHashes,proto3" json:"block_hashes,omitempty"`
 	// What to set.
 	Retention *Retention `protobuf:"bytes,3,opt,name=retention,proto3" json:"retention,omitempty"`
-	// Blocks of a session in place of block_names. Absent: block_names is read.
+	// Blocks of a session in place of block_hashes. Absent: block_hashes is read.
 	SessionRange  *SessionRange `protobuf:"bytes,4,opt,name=session_range,json=sessionRange,proto3" json:"session_range,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3620,9 +3620,9 @@ func (x *RetainRequest) GetNamespaceId() []byte {
 	return nil
 }
 
-func (x *RetainRequest) GetBlockNames() []byte {
+func (x *RetainRequest) GetBlockHashes() []byte {
 	if x != nil {
-		return x.BlockNames
+		return x.BlockHashes
 	}
 	return nil
 }
@@ -3693,10 +3693,10 @@ type DemoteRequest struct {
 	// Namespace id, 32 bytes.
 	NamespaceId []byte `protobuf:"bytes,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
 	// Block names, 32 bytes each.
-	BlockNames []byte `protobuf:"bytes,2,opt,name=block_names,json=blockNames,proto3" json:"block_names,omitempty"`
+	BlockHashes []byte `protobuf:"bytes,2,opt,name=block_hashes,json=blockHashes,proto3" json:"block_hashes,omitempty"`
 	// Tier they leave. Unspecified: RAM.
 	From Tier `protobuf:"varint,3,opt,name=from,proto3,enum=kvtier.v1.Tier" json:"from,omitempty"`
-	// Blocks of a session in place of block_names. Absent: block_names is read.
+	// Blocks of a session in place of block_hashes. Absent: block_hashes is read.
 	SessionRange  *SessionRange `protobuf:"bytes,4,opt,name=session_range,json=sessionRange,proto3" json:"session_range,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3739,9 +3739,9 @@ func (x *DemoteRequest) GetNamespaceId() []byte {
 	return nil
 }
 
-func (x *DemoteRequest) GetBlockNames() []byte {
+func (x *DemoteRequest) GetBlockHashes() []byte {
 	if x != nil {
-		return x.BlockNames
+		return x.BlockHashes
 	}
 	return nil
 }
@@ -3812,8 +3812,8 @@ type DropRequest struct {
 	// Namespace id, 32 bytes.
 	NamespaceId []byte `protobuf:"bytes,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
 	// Block names, 32 bytes each.
-	BlockNames []byte `protobuf:"bytes,2,opt,name=block_names,json=blockNames,proto3" json:"block_names,omitempty"`
-	// Blocks of a session in place of block_names. Absent: block_names is read.
+	BlockHashes []byte `protobuf:"bytes,2,opt,name=block_hashes,json=blockHashes,proto3" json:"block_hashes,omitempty"`
+	// Blocks of a session in place of block_hashes. Absent: block_hashes is read.
 	SessionRange  *SessionRange `protobuf:"bytes,3,opt,name=session_range,json=sessionRange,proto3" json:"session_range,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3856,9 +3856,9 @@ func (x *DropRequest) GetNamespaceId() []byte {
 	return nil
 }
 
-func (x *DropRequest) GetBlockNames() []byte {
+func (x *DropRequest) GetBlockHashes() []byte {
 	if x != nil {
-		return x.BlockNames
+		return x.BlockHashes
 	}
 	return nil
 }
@@ -3922,10 +3922,10 @@ type PinRequest struct {
 	// Namespace id, 32 bytes.
 	NamespaceId []byte `protobuf:"bytes,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
 	// Block names, 32 bytes each.
-	BlockNames []byte `protobuf:"bytes,2,opt,name=block_names,json=blockNames,proto3" json:"block_names,omitempty"`
+	BlockHashes []byte `protobuf:"bytes,2,opt,name=block_hashes,json=blockHashes,proto3" json:"block_hashes,omitempty"`
 	// For how long. 0: unpin. At most 24 h.
 	Ttl *durationpb.Duration `protobuf:"bytes,3,opt,name=ttl,proto3" json:"ttl,omitempty"`
-	// Blocks of a session in place of block_names. Absent: block_names is read.
+	// Blocks of a session in place of block_hashes. Absent: block_hashes is read.
 	SessionRange  *SessionRange `protobuf:"bytes,4,opt,name=session_range,json=sessionRange,proto3" json:"session_range,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3968,9 +3968,9 @@ func (x *PinRequest) GetNamespaceId() []byte {
 	return nil
 }
 
-func (x *PinRequest) GetBlockNames() []byte {
+func (x *PinRequest) GetBlockHashes() []byte {
 	if x != nil {
-		return x.BlockNames
+		return x.BlockHashes
 	}
 	return nil
 }
@@ -4041,14 +4041,14 @@ type ReadPagesRequest struct {
 	// Namespace id, 32 bytes.
 	NamespaceId []byte `protobuf:"bytes,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
 	// Block names in chain order, 32 bytes each.
-	BlockNames []byte `protobuf:"bytes,2,opt,name=block_names,json=blockNames,proto3" json:"block_names,omitempty"`
+	BlockHashes []byte `protobuf:"bytes,2,opt,name=block_hashes,json=blockHashes,proto3" json:"block_hashes,omitempty"`
 	// Part set wanted. 0: all parts of the layout.
 	Parts uint64 `protobuf:"varint,3,opt,name=parts,proto3" json:"parts,omitempty"`
 	// Which blocks.
 	Mode FetchMode `protobuf:"varint,4,opt,name=mode,proto3,enum=kvtier.v1.FetchMode" json:"mode,omitempty"`
 	// Position of the first named block in its chain. 0: it is the first.
 	FirstBlock uint32 `protobuf:"varint,5,opt,name=first_block,json=firstBlock,proto3" json:"first_block,omitempty"`
-	// Blocks of a session in place of block_names, and of first_block. Absent: block_names is read.
+	// Blocks of a session in place of block_hashes, and of first_block. Absent: block_hashes is read.
 	SessionRange  *SessionRange `protobuf:"bytes,6,opt,name=session_range,json=sessionRange,proto3" json:"session_range,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -4091,9 +4091,9 @@ func (x *ReadPagesRequest) GetNamespaceId() []byte {
 	return nil
 }
 
-func (x *ReadPagesRequest) GetBlockNames() []byte {
+func (x *ReadPagesRequest) GetBlockHashes() []byte {
 	if x != nil {
-		return x.BlockNames
+		return x.BlockHashes
 	}
 	return nil
 }
@@ -4223,7 +4223,7 @@ type ReadPagesHeader struct {
 	// As in FetchResponse.
 	Tiers []byte `protobuf:"bytes,3,opt,name=tiers,proto3" json:"tiers,omitempty"`
 	// As in FetchResponse.
-	Shortfalls []*Shortfall `protobuf:"bytes,4,rep,name=shortfalls,proto3" json:"shortfalls,omitempty"`
+	Misses []*MissRange `protobuf:"bytes,4,rep,name=misses,proto3" json:"misses,omitempty"`
 	// Part set that will be sent of each block.
 	Parts         uint64 `protobuf:"varint,5,opt,name=parts,proto3" json:"parts,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -4281,9 +4281,9 @@ func (x *ReadPagesHeader) GetTiers() []byte {
 	return nil
 }
 
-func (x *ReadPagesHeader) GetShortfalls() []*Shortfall {
+func (x *ReadPagesHeader) GetMisses() []*MissRange {
 	if x != nil {
-		return x.Shortfalls
+		return x.Misses
 	}
 	return nil
 }
@@ -4479,7 +4479,7 @@ type WritePagesHeader struct {
 	// Namespace id, 32 bytes.
 	NamespaceId []byte `protobuf:"bytes,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
 	// Block names in chain order, 32 bytes each.
-	BlockNames []byte `protobuf:"bytes,2,opt,name=block_names,json=blockNames,proto3" json:"block_names,omitempty"`
+	BlockHashes []byte `protobuf:"bytes,2,opt,name=block_hashes,json=blockHashes,proto3" json:"block_hashes,omitempty"`
 	// Position of the first named block in its chain. 0: it is the first.
 	FirstBlock uint32 `protobuf:"varint,3,opt,name=first_block,json=firstBlock,proto3" json:"first_block,omitempty"`
 	// Part set that is written. 0: all parts of the layout.
@@ -4529,9 +4529,9 @@ func (x *WritePagesHeader) GetNamespaceId() []byte {
 	return nil
 }
 
-func (x *WritePagesHeader) GetBlockNames() []byte {
+func (x *WritePagesHeader) GetBlockHashes() []byte {
 	if x != nil {
-		return x.BlockNames
+		return x.BlockHashes
 	}
 	return nil
 }
@@ -4922,7 +4922,7 @@ type FetchIntoRequest struct {
 	// Namespace id, 32 bytes.
 	NamespaceId []byte `protobuf:"bytes,2,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
 	// Block names in chain order, 32 bytes each.
-	BlockNames []byte `protobuf:"bytes,3,opt,name=block_names,json=blockNames,proto3" json:"block_names,omitempty"`
+	BlockHashes []byte `protobuf:"bytes,3,opt,name=block_hashes,json=blockHashes,proto3" json:"block_hashes,omitempty"`
 	// Position of the first named block in its chain. 0: it is the first.
 	FirstBlock uint32 `protobuf:"varint,4,opt,name=first_block,json=firstBlock,proto3" json:"first_block,omitempty"`
 	// Part set wanted. 0: all parts of the region.
@@ -4935,7 +4935,7 @@ type FetchIntoRequest struct {
 	// Time that the node may take to bring pages up. 0: only what is in RAM or on the
 	// device now.
 	Timeout *durationpb.Duration `protobuf:"bytes,8,opt,name=timeout,proto3" json:"timeout,omitempty"`
-	// Blocks of a session in place of block_names, and of first_block. Absent: block_names is read.
+	// Blocks of a session in place of block_hashes, and of first_block. Absent: block_hashes is read.
 	SessionRange *SessionRange `protobuf:"bytes,9,opt,name=session_range,json=sessionRange,proto3" json:"session_range,omitempty"`
 	// Fence behind the work that still uses the blocks: they are written after it. If it
 	// is not reached in time the call ends with EXPIRED and nothing was written. Absent:
@@ -4991,9 +4991,9 @@ func (x *FetchIntoRequest) GetNamespaceId() []byte {
 	return nil
 }
 
-func (x *FetchIntoRequest) GetBlockNames() []byte {
+func (x *FetchIntoRequest) GetBlockHashes() []byte {
 	if x != nil {
-		return x.BlockNames
+		return x.BlockHashes
 	}
 	return nil
 }
@@ -5065,7 +5065,7 @@ type FetchIntoResponse struct {
 	// One byte per block copied: the Tier that it was served from.
 	Tiers []byte `protobuf:"bytes,3,opt,name=tiers,proto3" json:"tiers,omitempty"`
 	// Why blocks are missing; at most one per block, in rising order.
-	Shortfalls    []*Shortfall `protobuf:"bytes,4,rep,name=shortfalls,proto3" json:"shortfalls,omitempty"`
+	Misses        []*MissRange `protobuf:"bytes,4,rep,name=misses,proto3" json:"misses,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -5121,9 +5121,9 @@ func (x *FetchIntoResponse) GetTiers() []byte {
 	return nil
 }
 
-func (x *FetchIntoResponse) GetShortfalls() []*Shortfall {
+func (x *FetchIntoResponse) GetMisses() []*MissRange {
 	if x != nil {
-		return x.Shortfalls
+		return x.Misses
 	}
 	return nil
 }
@@ -5250,24 +5250,22 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\x19RegisterNamespaceResponse\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\fR\vnamespaceId\x12%\n" +
 	"\x0estaging_extent\x18\x02 \x01(\rR\rstagingExtent\x12#\n" +
-	"\rstaging_bytes\x18\x03 \x01(\x04R\fstagingBytes\"\xa7\x01\n" +
+	"\rstaging_bytes\x18\x03 \x01(\x04R\fstagingBytes\"\xa9\x01\n" +
 	"\rLookupRequest\x12!\n" +
-	"\fnamespace_id\x18\x01 \x01(\fR\vnamespaceId\x12\x1f\n" +
-	"\vblock_names\x18\x02 \x01(\fR\n" +
-	"blockNames\x12\x14\n" +
+	"\fnamespace_id\x18\x01 \x01(\fR\vnamespaceId\x12!\n" +
+	"\fblock_hashes\x18\x02 \x01(\fR\vblockHashes\x12\x14\n" +
 	"\x05parts\x18\x03 \x01(\x04R\x05parts\x12<\n" +
 	"\rsession_range\x18\x04 \x01(\v2\x17.kvtier.v1.SessionRangeR\fsessionRange\"p\n" +
 	"\x0eLookupResponse\x12#\n" +
 	"\rusable_blocks\x18\x01 \x01(\rR\fusableBlocks\x12#\n" +
 	"\rusable_tokens\x18\x02 \x01(\x04R\fusableTokens\x12\x14\n" +
-	"\x05tiers\x18\x03 \x01(\fR\x05tiers\"\xf0\x03\n" +
+	"\x05tiers\x18\x03 \x01(\fR\x05tiers\"\xf2\x03\n" +
 	"\fFetchRequest\x12\x1e\n" +
 	"\n" +
 	"attachment\x18\x01 \x01(\fR\n" +
 	"attachment\x12!\n" +
-	"\fnamespace_id\x18\x02 \x01(\fR\vnamespaceId\x12\x1f\n" +
-	"\vblock_names\x18\x03 \x01(\fR\n" +
-	"blockNames\x12!\n" +
+	"\fnamespace_id\x18\x02 \x01(\fR\vnamespaceId\x12!\n" +
+	"\fblock_hashes\x18\x03 \x01(\fR\vblockHashes\x12!\n" +
 	"\fprefix_lease\x18\x04 \x01(\x04R\vprefixLease\x12\x14\n" +
 	"\x05parts\x18\x05 \x01(\x04R\x05parts\x12(\n" +
 	"\x04mode\x18\x06 \x01(\x0e2\x14.kvtier.v1.FetchModeR\x04mode\x120\n" +
@@ -5279,21 +5277,19 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	" \x01(\bR\bforGroup\x12\x1f\n" +
 	"\vfirst_block\x18\v \x01(\rR\n" +
 	"firstBlock\x12<\n" +
-	"\rsession_range\x18\f \x01(\v2\x17.kvtier.v1.SessionRangeR\fsessionRange\"\xc5\x02\n" +
+	"\rsession_range\x18\f \x01(\v2\x17.kvtier.v1.SessionRangeR\fsessionRange\"\xbd\x02\n" +
 	"\rFetchResponse\x12\x19\n" +
 	"\blease_id\x18\x01 \x01(\x04R\aleaseId\x12#\n" +
 	"\rusable_blocks\x18\x02 \x01(\rR\fusableBlocks\x12#\n" +
 	"\rusable_tokens\x18\x03 \x01(\x04R\fusableTokens\x12\x14\n" +
 	"\x05slots\x18\x04 \x01(\fR\x05slots\x12\x14\n" +
-	"\x05tiers\x18\x05 \x01(\fR\x05tiers\x124\n" +
-	"\n" +
-	"shortfalls\x18\x06 \x03(\v2\x14.kvtier.v1.ShortfallR\n" +
-	"shortfalls\x12\x1f\n" +
+	"\x05tiers\x18\x05 \x01(\fR\x05tiers\x12,\n" +
+	"\x06misses\x18\x06 \x03(\v2\x14.kvtier.v1.MissRangeR\x06misses\x12\x1f\n" +
 	"\vadopt_token\x18\a \x01(\fR\n" +
 	"adoptToken\x126\n" +
 	"\tlease_ttl\x18\b \x01(\v2\x19.google.protobuf.DurationR\bleaseTtl\x12\x14\n" +
 	"\x05parts\x18\t \x01(\x04R\x05parts\"\x9e\x01\n" +
-	"\tShortfall\x12\x14\n" +
+	"\tMissRange\x12\x14\n" +
 	"\x05block\x18\x01 \x01(\rR\x05block\x12\x14\n" +
 	"\x05count\x18\x02 \x01(\rR\x05count\x12)\n" +
 	"\x06reason\x18\x03 \x01(\x0e2\x11.kvtier.v1.ReasonR\x06reason\x12:\n" +
@@ -5327,36 +5323,35 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\tlease_ids\x18\x02 \x03(\x04R\bleaseIds\x126\n" +
 	"\tlease_ttl\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\bleaseTtl\")\n" +
 	"\rRenewResponse\x12\x18\n" +
-	"\aunknown\x18\x01 \x03(\x04R\aunknown\"\xa8\x03\n" +
+	"\aunknown\x18\x01 \x03(\x04R\aunknown\"\xb2\x03\n" +
 	"\x0eReserveRequest\x12\x1e\n" +
 	"\n" +
 	"attachment\x18\x01 \x01(\fR\n" +
 	"attachment\x12!\n" +
-	"\fnamespace_id\x18\x02 \x01(\fR\vnamespaceId\x12\x1f\n" +
-	"\vblock_names\x18\x03 \x01(\fR\n" +
-	"blockNames\x12\x1f\n" +
+	"\fnamespace_id\x18\x02 \x01(\fR\vnamespaceId\x12!\n" +
+	"\fblock_hashes\x18\x03 \x01(\fR\vblockHashes\x12\x1f\n" +
 	"\vfirst_block\x18\x04 \x01(\rR\n" +
 	"firstBlock\x12\x14\n" +
 	"\x05parts\x18\x05 \x01(\x04R\x05parts\x12+\n" +
 	"\x03ttl\x18\x06 \x01(\v2\x19.google.protobuf.DurationR\x03ttl\x123\n" +
-	"\atimeout\x18\a \x01(\v2\x19.google.protobuf.DurationR\atimeout\x12\x18\n" +
-	"\aattempt\x18\b \x01(\fR\aattempt\x12#\n" +
+	"\atimeout\x18\a \x01(\v2\x19.google.protobuf.DurationR\atimeout\x12 \n" +
+	"\vreservation\x18\b \x01(\fR\vreservation\x12#\n" +
 	"\x04tier\x18\t \x01(\x0e2\x0f.kvtier.v1.TierR\x04tier\x12\x1b\n" +
 	"\tregion_id\x18\n" +
 	" \x01(\rR\bregionId\x12#\n" +
 	"\rregion_blocks\x18\v \x01(\fR\fregionBlocks\x12\x18\n" +
-	"\adurable\x18\f \x01(\bR\adurable\"\xb2\x01\n" +
-	"\x0fReserveResponse\x12\x18\n" +
-	"\aattempt\x18\x01 \x01(\fR\aattempt\x12\x1a\n" +
+	"\adurable\x18\f \x01(\bR\adurable\"\xba\x01\n" +
+	"\x0fReserveResponse\x12 \n" +
+	"\vreservation\x18\x01 \x01(\fR\vreservation\x12\x1a\n" +
 	"\boutcomes\x18\x02 \x01(\fR\boutcomes\x12\x14\n" +
 	"\x05slots\x18\x03 \x01(\fR\x05slots\x12=\n" +
 	"\rin_flight_for\x18\x04 \x01(\v2\x19.google.protobuf.DurationR\vinFlightFor\x12\x14\n" +
-	"\x05parts\x18\x05 \x01(\x04R\x05parts\"\xa5\x02\n" +
+	"\x05parts\x18\x05 \x01(\x04R\x05parts\"\xad\x02\n" +
 	"\rCommitRequest\x12\x1e\n" +
 	"\n" +
 	"attachment\x18\x01 \x01(\fR\n" +
-	"attachment\x12\x18\n" +
-	"\aattempt\x18\x02 \x01(\fR\aattempt\x12\x12\n" +
+	"attachment\x12 \n" +
+	"\vreservation\x18\x02 \x01(\fR\vreservation\x12\x12\n" +
 	"\x04rows\x18\x03 \x01(\fR\x04rows\x12\x18\n" +
 	"\adurable\x18\x04 \x01(\bR\adurable\x122\n" +
 	"\tretention\x18\x05 \x01(\v2\x14.kvtier.v1.RetentionR\tretention\x12$\n" +
@@ -5364,20 +5359,19 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\x06signal\x18\a \x01(\v2\x10.kvtier.v1.FenceR\x06signal\x12(\n" +
 	"\x06unless\x18\b \x01(\v2\x10.kvtier.v1.FenceR\x06unless\",\n" +
 	"\x0eCommitResponse\x12\x1a\n" +
-	"\boutcomes\x18\x01 \x01(\fR\boutcomes\"H\n" +
+	"\boutcomes\x18\x01 \x01(\fR\boutcomes\"P\n" +
 	"\fAbortRequest\x12\x1e\n" +
 	"\n" +
 	"attachment\x18\x01 \x01(\fR\n" +
-	"attachment\x12\x18\n" +
-	"\aattempt\x18\x02 \x01(\fR\aattempt\"\x0f\n" +
-	"\rAbortResponse\"\xe0\x02\n" +
+	"attachment\x12 \n" +
+	"\vreservation\x18\x02 \x01(\fR\vreservation\"\x0f\n" +
+	"\rAbortResponse\"\xe2\x02\n" +
 	"\x0fPrefetchRequest\x12\x1e\n" +
 	"\n" +
 	"attachment\x18\x01 \x01(\fR\n" +
 	"attachment\x12!\n" +
-	"\fnamespace_id\x18\x02 \x01(\fR\vnamespaceId\x12\x1f\n" +
-	"\vblock_names\x18\x03 \x01(\fR\n" +
-	"blockNames\x12\x14\n" +
+	"\fnamespace_id\x18\x02 \x01(\fR\vnamespaceId\x12!\n" +
+	"\fblock_hashes\x18\x03 \x01(\fR\vblockHashes\x12\x14\n" +
 	"\x05parts\x18\x04 \x01(\x04R\x05parts\x12#\n" +
 	"\x04tier\x18\x05 \x01(\x0e2\x0f.kvtier.v1.TierR\x04tier\x12\x1a\n" +
 	"\bpriority\x18\x06 \x01(\rR\bpriority\x123\n" +
@@ -5403,43 +5397,38 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\tRetention\x12\x1a\n" +
 	"\bpriority\x18\x01 \x01(\rR\bpriority\x12+\n" +
 	"\x03ttl\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\x03ttl\x12$\n" +
-	"\x0erefresh_on_hit\x18\x03 \x01(\bR\frefreshOnHit\"\xc5\x01\n" +
+	"\x0erefresh_on_hit\x18\x03 \x01(\bR\frefreshOnHit\"\xc7\x01\n" +
 	"\rRetainRequest\x12!\n" +
-	"\fnamespace_id\x18\x01 \x01(\fR\vnamespaceId\x12\x1f\n" +
-	"\vblock_names\x18\x02 \x01(\fR\n" +
-	"blockNames\x122\n" +
+	"\fnamespace_id\x18\x01 \x01(\fR\vnamespaceId\x12!\n" +
+	"\fblock_hashes\x18\x02 \x01(\fR\vblockHashes\x122\n" +
 	"\tretention\x18\x03 \x01(\v2\x14.kvtier.v1.RetentionR\tretention\x12<\n" +
 	"\rsession_range\x18\x04 \x01(\v2\x17.kvtier.v1.SessionRangeR\fsessionRange\",\n" +
 	"\x0eRetainResponse\x12\x1a\n" +
-	"\boutcomes\x18\x01 \x01(\fR\boutcomes\"\xb6\x01\n" +
+	"\boutcomes\x18\x01 \x01(\fR\boutcomes\"\xb8\x01\n" +
 	"\rDemoteRequest\x12!\n" +
-	"\fnamespace_id\x18\x01 \x01(\fR\vnamespaceId\x12\x1f\n" +
-	"\vblock_names\x18\x02 \x01(\fR\n" +
-	"blockNames\x12#\n" +
+	"\fnamespace_id\x18\x01 \x01(\fR\vnamespaceId\x12!\n" +
+	"\fblock_hashes\x18\x02 \x01(\fR\vblockHashes\x12#\n" +
 	"\x04from\x18\x03 \x01(\x0e2\x0f.kvtier.v1.TierR\x04from\x12<\n" +
 	"\rsession_range\x18\x04 \x01(\v2\x17.kvtier.v1.SessionRangeR\fsessionRange\",\n" +
 	"\x0eDemoteResponse\x12\x1a\n" +
-	"\boutcomes\x18\x01 \x01(\fR\boutcomes\"\x8f\x01\n" +
+	"\boutcomes\x18\x01 \x01(\fR\boutcomes\"\x91\x01\n" +
 	"\vDropRequest\x12!\n" +
-	"\fnamespace_id\x18\x01 \x01(\fR\vnamespaceId\x12\x1f\n" +
-	"\vblock_names\x18\x02 \x01(\fR\n" +
-	"blockNames\x12<\n" +
+	"\fnamespace_id\x18\x01 \x01(\fR\vnamespaceId\x12!\n" +
+	"\fblock_hashes\x18\x02 \x01(\fR\vblockHashes\x12<\n" +
 	"\rsession_range\x18\x03 \x01(\v2\x17.kvtier.v1.SessionRangeR\fsessionRange\"*\n" +
 	"\fDropResponse\x12\x1a\n" +
-	"\boutcomes\x18\x01 \x01(\fR\boutcomes\"\xbb\x01\n" +
+	"\boutcomes\x18\x01 \x01(\fR\boutcomes\"\xbd\x01\n" +
 	"\n" +
 	"PinRequest\x12!\n" +
-	"\fnamespace_id\x18\x01 \x01(\fR\vnamespaceId\x12\x1f\n" +
-	"\vblock_names\x18\x02 \x01(\fR\n" +
-	"blockNames\x12+\n" +
+	"\fnamespace_id\x18\x01 \x01(\fR\vnamespaceId\x12!\n" +
+	"\fblock_hashes\x18\x02 \x01(\fR\vblockHashes\x12+\n" +
 	"\x03ttl\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\x03ttl\x12<\n" +
 	"\rsession_range\x18\x04 \x01(\v2\x17.kvtier.v1.SessionRangeR\fsessionRange\")\n" +
 	"\vPinResponse\x12\x1a\n" +
-	"\boutcomes\x18\x01 \x01(\fR\boutcomes\"\xf5\x01\n" +
+	"\boutcomes\x18\x01 \x01(\fR\boutcomes\"\xf7\x01\n" +
 	"\x10ReadPagesRequest\x12!\n" +
-	"\fnamespace_id\x18\x01 \x01(\fR\vnamespaceId\x12\x1f\n" +
-	"\vblock_names\x18\x02 \x01(\fR\n" +
-	"blockNames\x12\x14\n" +
+	"\fnamespace_id\x18\x01 \x01(\fR\vnamespaceId\x12!\n" +
+	"\fblock_hashes\x18\x02 \x01(\fR\vblockHashes\x12\x14\n" +
 	"\x05parts\x18\x03 \x01(\x04R\x05parts\x12(\n" +
 	"\x04mode\x18\x04 \x01(\x0e2\x14.kvtier.v1.FetchModeR\x04mode\x12\x1f\n" +
 	"\vfirst_block\x18\x05 \x01(\rR\n" +
@@ -5448,14 +5437,12 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\x11ReadPagesResponse\x124\n" +
 	"\x06header\x18\x01 \x01(\v2\x1a.kvtier.v1.ReadPagesHeaderH\x00R\x06header\x12,\n" +
 	"\x05chunk\x18\x02 \x01(\v2\x14.kvtier.v1.PageChunkH\x00R\x05chunkB\t\n" +
-	"\amessage\"\xbd\x01\n" +
+	"\amessage\"\xb5\x01\n" +
 	"\x0fReadPagesHeader\x12#\n" +
 	"\rusable_blocks\x18\x01 \x01(\rR\fusableBlocks\x12#\n" +
 	"\rusable_tokens\x18\x02 \x01(\x04R\fusableTokens\x12\x14\n" +
-	"\x05tiers\x18\x03 \x01(\fR\x05tiers\x124\n" +
-	"\n" +
-	"shortfalls\x18\x04 \x03(\v2\x14.kvtier.v1.ShortfallR\n" +
-	"shortfalls\x12\x14\n" +
+	"\x05tiers\x18\x03 \x01(\fR\x05tiers\x12,\n" +
+	"\x06misses\x18\x04 \x03(\v2\x14.kvtier.v1.MissRangeR\x06misses\x12\x14\n" +
 	"\x05parts\x18\x05 \x01(\x04R\x05parts\"\x9c\x01\n" +
 	"\tPageChunk\x12\x14\n" +
 	"\x05block\x18\x01 \x01(\rR\x05block\x12\x12\n" +
@@ -5468,11 +5455,10 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\x11WritePagesRequest\x125\n" +
 	"\x06header\x18\x01 \x01(\v2\x1b.kvtier.v1.WritePagesHeaderH\x00R\x06header\x12,\n" +
 	"\x05chunk\x18\x02 \x01(\v2\x14.kvtier.v1.PageChunkH\x00R\x05chunkB\t\n" +
-	"\amessage\"\xdb\x01\n" +
+	"\amessage\"\xdd\x01\n" +
 	"\x10WritePagesHeader\x12!\n" +
-	"\fnamespace_id\x18\x01 \x01(\fR\vnamespaceId\x12\x1f\n" +
-	"\vblock_names\x18\x02 \x01(\fR\n" +
-	"blockNames\x12\x1f\n" +
+	"\fnamespace_id\x18\x01 \x01(\fR\vnamespaceId\x12!\n" +
+	"\fblock_hashes\x18\x02 \x01(\fR\vblockHashes\x12\x1f\n" +
 	"\vfirst_block\x18\x03 \x01(\rR\n" +
 	"firstBlock\x12\x14\n" +
 	"\x05parts\x18\x04 \x01(\x04R\x05parts\x12\x18\n" +
@@ -5502,14 +5488,13 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"attachment\x18\x01 \x01(\fR\n" +
 	"attachment\x12\x1b\n" +
 	"\tregion_id\x18\x02 \x01(\rR\bregionId\"\x14\n" +
-	"\x12DropRegionResponse\"\xb2\x03\n" +
+	"\x12DropRegionResponse\"\xb4\x03\n" +
 	"\x10FetchIntoRequest\x12\x1e\n" +
 	"\n" +
 	"attachment\x18\x01 \x01(\fR\n" +
 	"attachment\x12!\n" +
-	"\fnamespace_id\x18\x02 \x01(\fR\vnamespaceId\x12\x1f\n" +
-	"\vblock_names\x18\x03 \x01(\fR\n" +
-	"blockNames\x12\x1f\n" +
+	"\fnamespace_id\x18\x02 \x01(\fR\vnamespaceId\x12!\n" +
+	"\fblock_hashes\x18\x03 \x01(\fR\vblockHashes\x12\x1f\n" +
 	"\vfirst_block\x18\x04 \x01(\rR\n" +
 	"firstBlock\x12\x14\n" +
 	"\x05parts\x18\x05 \x01(\x04R\x05parts\x12\x1b\n" +
@@ -5519,14 +5504,12 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\rsession_range\x18\t \x01(\v2\x17.kvtier.v1.SessionRangeR\fsessionRange\x12$\n" +
 	"\x04wait\x18\n" +
 	" \x01(\v2\x10.kvtier.v1.FenceR\x04wait\x12(\n" +
-	"\x06signal\x18\v \x01(\v2\x10.kvtier.v1.FenceR\x06signal\"\xa9\x01\n" +
+	"\x06signal\x18\v \x01(\v2\x10.kvtier.v1.FenceR\x06signal\"\xa1\x01\n" +
 	"\x11FetchIntoResponse\x12#\n" +
 	"\rusable_blocks\x18\x01 \x01(\rR\fusableBlocks\x12#\n" +
 	"\rusable_tokens\x18\x02 \x01(\x04R\fusableTokens\x12\x14\n" +
-	"\x05tiers\x18\x03 \x01(\fR\x05tiers\x124\n" +
-	"\n" +
-	"shortfalls\x18\x04 \x03(\v2\x14.kvtier.v1.ShortfallR\n" +
-	"shortfalls*t\n" +
+	"\x05tiers\x18\x03 \x01(\fR\x05tiers\x12,\n" +
+	"\x06misses\x18\x04 \x03(\v2\x14.kvtier.v1.MissRangeR\x06misses*t\n" +
 	"\x10RevocationReason\x12!\n" +
 	"\x1dREVOCATION_REASON_UNSPECIFIED\x10\x00\x12\x1d\n" +
 	"\x19REVOCATION_REASON_OVERDUE\x10\x01\x12\x1e\n" +
@@ -5621,7 +5604,7 @@ var file_kvtier_v1_pages_proto_goTypes = []any{
 	(*LookupResponse)(nil),            // 20: kvtier.v1.LookupResponse
 	(*FetchRequest)(nil),              // 21: kvtier.v1.FetchRequest
 	(*FetchResponse)(nil),             // 22: kvtier.v1.FetchResponse
-	(*Shortfall)(nil),                 // 23: kvtier.v1.Shortfall
+	(*MissRange)(nil),                 // 23: kvtier.v1.MissRange
 	(*AdoptRequest)(nil),              // 24: kvtier.v1.AdoptRequest
 	(*AdoptResponse)(nil),             // 25: kvtier.v1.AdoptResponse
 	(*ReleaseRequest)(nil),            // 26: kvtier.v1.ReleaseRequest
@@ -5704,10 +5687,10 @@ var file_kvtier_v1_pages_proto_depIdxs = []int32{
 	64, // 31: kvtier.v1.FetchRequest.timeout:type_name -> google.protobuf.Duration
 	64, // 32: kvtier.v1.FetchRequest.lease_ttl:type_name -> google.protobuf.Duration
 	9,  // 33: kvtier.v1.FetchRequest.session_range:type_name -> kvtier.v1.SessionRange
-	23, // 34: kvtier.v1.FetchResponse.shortfalls:type_name -> kvtier.v1.Shortfall
+	23, // 34: kvtier.v1.FetchResponse.misses:type_name -> kvtier.v1.MissRange
 	64, // 35: kvtier.v1.FetchResponse.lease_ttl:type_name -> google.protobuf.Duration
-	69, // 36: kvtier.v1.Shortfall.reason:type_name -> kvtier.v1.Reason
-	64, // 37: kvtier.v1.Shortfall.retry_after:type_name -> google.protobuf.Duration
+	69, // 36: kvtier.v1.MissRange.reason:type_name -> kvtier.v1.Reason
+	64, // 37: kvtier.v1.MissRange.retry_after:type_name -> google.protobuf.Duration
 	6,  // 38: kvtier.v1.ReleaseRequest.wait:type_name -> kvtier.v1.Fence
 	64, // 39: kvtier.v1.RenewRequest.lease_ttl:type_name -> google.protobuf.Duration
 	64, // 40: kvtier.v1.ReserveRequest.ttl:type_name -> google.protobuf.Duration
@@ -5734,7 +5717,7 @@ var file_kvtier_v1_pages_proto_depIdxs = []int32{
 	9,  // 61: kvtier.v1.ReadPagesRequest.session_range:type_name -> kvtier.v1.SessionRange
 	52, // 62: kvtier.v1.ReadPagesResponse.header:type_name -> kvtier.v1.ReadPagesHeader
 	53, // 63: kvtier.v1.ReadPagesResponse.chunk:type_name -> kvtier.v1.PageChunk
-	23, // 64: kvtier.v1.ReadPagesHeader.shortfalls:type_name -> kvtier.v1.Shortfall
+	23, // 64: kvtier.v1.ReadPagesHeader.misses:type_name -> kvtier.v1.MissRange
 	55, // 65: kvtier.v1.WritePagesRequest.header:type_name -> kvtier.v1.WritePagesHeader
 	53, // 66: kvtier.v1.WritePagesRequest.chunk:type_name -> kvtier.v1.PageChunk
 	41, // 67: kvtier.v1.WritePagesHeader.retention:type_name -> kvtier.v1.Retention
@@ -5743,7 +5726,7 @@ var file_kvtier_v1_pages_proto_depIdxs = []int32{
 	9,  // 70: kvtier.v1.FetchIntoRequest.session_range:type_name -> kvtier.v1.SessionRange
 	6,  // 71: kvtier.v1.FetchIntoRequest.wait:type_name -> kvtier.v1.Fence
 	6,  // 72: kvtier.v1.FetchIntoRequest.signal:type_name -> kvtier.v1.Fence
-	23, // 73: kvtier.v1.FetchIntoResponse.shortfalls:type_name -> kvtier.v1.Shortfall
+	23, // 73: kvtier.v1.FetchIntoResponse.misses:type_name -> kvtier.v1.MissRange
 	4,  // 74: kvtier.v1.PagesService.Attach:input_type -> kvtier.v1.AttachRequest
 	17, // 75: kvtier.v1.PagesService.RegisterNamespace:input_type -> kvtier.v1.RegisterNamespaceRequest
 	19, // 76: kvtier.v1.PagesService.Lookup:input_type -> kvtier.v1.LookupRequest

@@ -4,7 +4,7 @@
 //
 // Conventions of every message in this package:
 //   - a list of fixed-size things that may be long is packed into one bytes
-//     field (block names: 32 bytes each; slot references: 32 bytes each;
+//     field (block hashes: 32 bytes each; slot references: 32 bytes each;
 //     per-block outcomes: 1 byte each), so that no message needs a raised limit;
 //   - "part set" is a bit mask: bit i stands for part i of the layout;
 //   - an absent (zero) field has the meaning its comment gives, never "unknown";
@@ -90,7 +90,7 @@ type PagesServiceClient interface {
 	Reserve(ctx context.Context, in *ReserveRequest, opts ...grpc.CallOption) (*ReserveResponse, error)
 	// Commit publishes filled pages: copied, summed, immutable from then on.
 	Commit(ctx context.Context, in *CommitRequest, opts ...grpc.CallOption) (*CommitResponse, error)
-	// Abort ends an attempt; its staging slots may be reused at once.
+	// Abort ends a reservation; its staging slots may be reused at once.
 	Abort(ctx context.Context, in *AbortRequest, opts ...grpc.CallOption) (*AbortResponse, error)
 	// Prefetch starts bringing pages into a tier and returns a ticket at once.
 	// Readiness is reported on the attachment stream.
@@ -391,7 +391,7 @@ type PagesServiceServer interface {
 	Reserve(context.Context, *ReserveRequest) (*ReserveResponse, error)
 	// Commit publishes filled pages: copied, summed, immutable from then on.
 	Commit(context.Context, *CommitRequest) (*CommitResponse, error)
-	// Abort ends an attempt; its staging slots may be reused at once.
+	// Abort ends a reservation; its staging slots may be reused at once.
 	Abort(context.Context, *AbortRequest) (*AbortResponse, error)
 	// Prefetch starts bringing pages into a tier and returns a ticket at once.
 	// Readiness is reported on the attachment stream.

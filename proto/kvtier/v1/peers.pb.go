@@ -25,7 +25,7 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
-// SessionNames are block names of a session, to be kept by the receiver, or as they
+// SessionNames are block hashes of a session, to be kept by the receiver, or as they
 // are kept there. The session is "tenant/name" in all of these messages.
 type SessionNames struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -36,7 +36,7 @@ type SessionNames struct {
 	// Position of the first one. What is kept from there on is replaced.
 	FirstBlock uint64 `protobuf:"varint,3,opt,name=first_block,json=firstBlock,proto3" json:"first_block,omitempty"`
 	// Names, 32 bytes each.
-	BlockNames    []byte `protobuf:"bytes,4,opt,name=block_names,json=blockNames,proto3" json:"block_names,omitempty"`
+	BlockHashes   []byte `protobuf:"bytes,4,opt,name=block_hashes,json=blockHashes,proto3" json:"block_hashes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -92,9 +92,9 @@ func (x *SessionNames) GetFirstBlock() uint64 {
 	return 0
 }
 
-func (x *SessionNames) GetBlockNames() []byte {
+func (x *SessionNames) GetBlockHashes() []byte {
 	if x != nil {
-		return x.BlockNames
+		return x.BlockHashes
 	}
 	return nil
 }
@@ -658,7 +658,7 @@ type BlockQuery struct {
 	// Namespace: its canonical encoding.
 	Namespace []byte `protobuf:"bytes,1,opt,name=namespace,proto3" json:"namespace,omitempty"`
 	// Names, 32 bytes each, at most 8,192.
-	BlockNames []byte `protobuf:"bytes,2,opt,name=block_names,json=blockNames,proto3" json:"block_names,omitempty"`
+	BlockHashes []byte `protobuf:"bytes,2,opt,name=block_hashes,json=blockHashes,proto3" json:"block_hashes,omitempty"`
 	// Part set that the asker has of each block, 8 bytes little-endian each.
 	Parts []byte `protobuf:"bytes,3,opt,name=parts,proto3" json:"parts,omitempty"`
 	// NVMe: what a node with a disk has in memory only is lacking too, and it writes that to
@@ -705,9 +705,9 @@ func (x *BlockQuery) GetNamespace() []byte {
 	return nil
 }
 
-func (x *BlockQuery) GetBlockNames() []byte {
+func (x *BlockQuery) GetBlockHashes() []byte {
 	if x != nil {
-		return x.BlockNames
+		return x.BlockHashes
 	}
 	return nil
 }
@@ -778,7 +778,7 @@ type PullBlocks struct {
 	// Namespace: its canonical encoding.
 	Namespace []byte `protobuf:"bytes,1,opt,name=namespace,proto3" json:"namespace,omitempty"`
 	// Names, 32 bytes each, at most 8,192.
-	BlockNames []byte `protobuf:"bytes,2,opt,name=block_names,json=blockNames,proto3" json:"block_names,omitempty"`
+	BlockHashes []byte `protobuf:"bytes,2,opt,name=block_hashes,json=blockHashes,proto3" json:"block_hashes,omitempty"`
 	// Position of each block in its chain, 4 bytes little-endian each.
 	Positions []byte `protobuf:"bytes,3,opt,name=positions,proto3" json:"positions,omitempty"`
 	// Part set wanted of each block.
@@ -826,9 +826,9 @@ func (x *PullBlocks) GetNamespace() []byte {
 	return nil
 }
 
-func (x *PullBlocks) GetBlockNames() []byte {
+func (x *PullBlocks) GetBlockHashes() []byte {
 	if x != nil {
-		return x.BlockNames
+		return x.BlockHashes
 	}
 	return nil
 }
@@ -1518,14 +1518,13 @@ var File_kvtier_v1_peers_proto protoreflect.FileDescriptor
 
 const file_kvtier_v1_peers_proto_rawDesc = "" +
 	"\n" +
-	"\x15kvtier/v1/peers.proto\x12\tkvtier.v1\x1a\x19kvtier/v1/directory.proto\x1a\x18kvtier/v1/sessions.proto\x1a\x15kvtier/v1/types.proto\"\x80\x01\n" +
+	"\x15kvtier/v1/peers.proto\x12\tkvtier.v1\x1a\x19kvtier/v1/directory.proto\x1a\x18kvtier/v1/sessions.proto\x1a\x15kvtier/v1/types.proto\"\x82\x01\n" +
 	"\fSessionNames\x12\x18\n" +
 	"\asession\x18\x01 \x01(\tR\asession\x12\x14\n" +
 	"\x05epoch\x18\x02 \x01(\x04R\x05epoch\x12\x1f\n" +
 	"\vfirst_block\x18\x03 \x01(\x04R\n" +
-	"firstBlock\x12\x1f\n" +
-	"\vblock_names\x18\x04 \x01(\fR\n" +
-	"blockNames\"\x96\x01\n" +
+	"firstBlock\x12!\n" +
+	"\fblock_hashes\x18\x04 \x01(\fR\vblockHashes\"\x96\x01\n" +
 	"\x11SessionNamesQuery\x12\x18\n" +
 	"\asession\x18\x01 \x01(\tR\asession\x12\x1d\n" +
 	"\n" +
@@ -1556,22 +1555,20 @@ const file_kvtier_v1_peers_proto_rawDesc = "" +
 	"\x05tiers\x18\x01 \x03(\v2\x15.kvtier.v1.TierAmountR\x05tiers\x12#\n" +
 	"\rabsent_blocks\x18\x02 \x01(\x04R\fabsentBlocks\x12\x14\n" +
 	"\x05known\x18\x03 \x01(\bR\x05known\x12+\n" +
-	"\x04move\x18\x04 \x01(\v2\x17.kvtier.v1.MoveProgressR\x04move\"\x86\x01\n" +
+	"\x04move\x18\x04 \x01(\v2\x17.kvtier.v1.MoveProgressR\x04move\"\x88\x01\n" +
 	"\n" +
 	"BlockQuery\x12\x1c\n" +
-	"\tnamespace\x18\x01 \x01(\fR\tnamespace\x12\x1f\n" +
-	"\vblock_names\x18\x02 \x01(\fR\n" +
-	"blockNames\x12\x14\n" +
+	"\tnamespace\x18\x01 \x01(\fR\tnamespace\x12!\n" +
+	"\fblock_hashes\x18\x02 \x01(\fR\vblockHashes\x12\x14\n" +
 	"\x05parts\x18\x03 \x01(\fR\x05parts\x12#\n" +
 	"\x04tier\x18\x04 \x01(\x0e2\x0f.kvtier.v1.TierR\x04tier\"\"\n" +
 	"\n" +
 	"BlockLacks\x12\x14\n" +
-	"\x05parts\x18\x01 \x01(\fR\x05parts\"\xa4\x01\n" +
+	"\x05parts\x18\x01 \x01(\fR\x05parts\"\xa6\x01\n" +
 	"\n" +
 	"PullBlocks\x12\x1c\n" +
-	"\tnamespace\x18\x01 \x01(\fR\tnamespace\x12\x1f\n" +
-	"\vblock_names\x18\x02 \x01(\fR\n" +
-	"blockNames\x12\x1c\n" +
+	"\tnamespace\x18\x01 \x01(\fR\tnamespace\x12!\n" +
+	"\fblock_hashes\x18\x02 \x01(\fR\vblockHashes\x12\x1c\n" +
 	"\tpositions\x18\x03 \x01(\fR\tpositions\x12\x14\n" +
 	"\x05parts\x18\x04 \x01(\x04R\x05parts\x12#\n" +
 	"\x04tier\x18\x05 \x01(\x0e2\x0f.kvtier.v1.TierR\x04tier\">\n" +

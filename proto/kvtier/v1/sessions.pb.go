@@ -407,7 +407,7 @@ type OpenSessionRequest struct {
 	// The chain as the engine has it, 32 bytes each, from the first block. It is what a
 	// session whose owner is down is taken over with if the names kept by the nodes are
 	// lost, as far as it proves to be the session's. Empty: not known.
-	BlockNames []byte `protobuf:"bytes,5,opt,name=block_names,json=blockNames,proto3" json:"block_names,omitempty"`
+	BlockHashes []byte `protobuf:"bytes,5,opt,name=block_hashes,json=blockHashes,proto3" json:"block_hashes,omitempty"`
 	// What to do if another node owns it.
 	Elsewhere Elsewhere `protobuf:"varint,6,opt,name=elsewhere,proto3,enum=kvtier.v1.Elsewhere" json:"elsewhere,omitempty"`
 	// Attachment, 16 bytes, whose stream gets the events of the session from now on.
@@ -478,9 +478,9 @@ func (x *OpenSessionRequest) GetRetention() *Retention {
 	return nil
 }
 
-func (x *OpenSessionRequest) GetBlockNames() []byte {
+func (x *OpenSessionRequest) GetBlockHashes() []byte {
 	if x != nil {
-		return x.BlockNames
+		return x.BlockHashes
 	}
 	return nil
 }
@@ -581,7 +581,7 @@ type AppendSessionRequest struct {
 	// Position of the first named block, at most the number of blocks of the session.
 	FirstBlock uint64 `protobuf:"varint,3,opt,name=first_block,json=firstBlock,proto3" json:"first_block,omitempty"`
 	// Block names in chain order, 32 bytes each, 1 to 65,536.
-	BlockNames []byte `protobuf:"bytes,4,opt,name=block_names,json=blockNames,proto3" json:"block_names,omitempty"`
+	BlockHashes []byte `protobuf:"bytes,4,opt,name=block_hashes,json=blockHashes,proto3" json:"block_hashes,omitempty"`
 	// Epoch under which the engine opened it: an older one is ERROR_CODE_MOVED. 0: any.
 	Epoch         uint64 `protobuf:"varint,5,opt,name=epoch,proto3" json:"epoch,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -639,9 +639,9 @@ func (x *AppendSessionRequest) GetFirstBlock() uint64 {
 	return 0
 }
 
-func (x *AppendSessionRequest) GetBlockNames() []byte {
+func (x *AppendSessionRequest) GetBlockHashes() []byte {
 	if x != nil {
-		return x.BlockNames
+		return x.BlockHashes
 	}
 	return nil
 }
@@ -814,7 +814,7 @@ type GetSessionResponse struct {
 	// The session.
 	Session *SessionInfo `protobuf:"bytes,1,opt,name=session,proto3" json:"session,omitempty"`
 	// Names of the blocks asked for, 32 bytes each.
-	BlockNames []byte `protobuf:"bytes,2,opt,name=block_names,json=blockNames,proto3" json:"block_names,omitempty"`
+	BlockHashes []byte `protobuf:"bytes,2,opt,name=block_hashes,json=blockHashes,proto3" json:"block_hashes,omitempty"`
 	// With placement: runs of blocks that are at the same places, in order.
 	Runs          []*SessionRun `protobuf:"bytes,3,rep,name=runs,proto3" json:"runs,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -858,9 +858,9 @@ func (x *GetSessionResponse) GetSession() *SessionInfo {
 	return nil
 }
 
-func (x *GetSessionResponse) GetBlockNames() []byte {
+func (x *GetSessionResponse) GetBlockHashes() []byte {
 	if x != nil {
-		return x.BlockNames
+		return x.BlockHashes
 	}
 	return nil
 }
@@ -2154,14 +2154,13 @@ const file_kvtier_v1_sessions_proto_rawDesc = "" +
 	"TierAmount\x12#\n" +
 	"\x04tier\x18\x01 \x01(\x0e2\x0f.kvtier.v1.TierR\x04tier\x12\x16\n" +
 	"\x06blocks\x18\x02 \x01(\x04R\x06blocks\x12\x14\n" +
-	"\x05bytes\x18\x03 \x01(\x04R\x05bytes\"\xa8\x02\n" +
+	"\x05bytes\x18\x03 \x01(\x04R\x05bytes\"\xaa\x02\n" +
 	"\x12OpenSessionRequest\x12\x18\n" +
 	"\asession\x18\x01 \x01(\tR\asession\x12\x16\n" +
 	"\x06tenant\x18\x02 \x01(\tR\x06tenant\x12!\n" +
 	"\fnamespace_id\x18\x03 \x01(\fR\vnamespaceId\x122\n" +
-	"\tretention\x18\x04 \x01(\v2\x14.kvtier.v1.RetentionR\tretention\x12\x1f\n" +
-	"\vblock_names\x18\x05 \x01(\fR\n" +
-	"blockNames\x122\n" +
+	"\tretention\x18\x04 \x01(\v2\x14.kvtier.v1.RetentionR\tretention\x12!\n" +
+	"\fblock_hashes\x18\x05 \x01(\fR\vblockHashes\x122\n" +
 	"\telsewhere\x18\x06 \x01(\x0e2\x14.kvtier.v1.ElsewhereR\telsewhere\x12\x1e\n" +
 	"\n" +
 	"attachment\x18\a \x01(\fR\n" +
@@ -2172,14 +2171,13 @@ const file_kvtier_v1_sessions_proto_rawDesc = "" +
 	"\n" +
 	"taken_over\x18\x02 \x01(\bR\ttakenOver\x12\x1f\n" +
 	"\vlost_blocks\x18\x03 \x01(\x04R\n" +
-	"lostBlocks\"\xa0\x01\n" +
+	"lostBlocks\"\xa2\x01\n" +
 	"\x14AppendSessionRequest\x12\x18\n" +
 	"\asession\x18\x01 \x01(\tR\asession\x12\x16\n" +
 	"\x06tenant\x18\x02 \x01(\tR\x06tenant\x12\x1f\n" +
 	"\vfirst_block\x18\x03 \x01(\x04R\n" +
-	"firstBlock\x12\x1f\n" +
-	"\vblock_names\x18\x04 \x01(\fR\n" +
-	"blockNames\x12\x14\n" +
+	"firstBlock\x12!\n" +
+	"\fblock_hashes\x18\x04 \x01(\fR\vblockHashes\x12\x14\n" +
 	"\x05epoch\x18\x05 \x01(\x04R\x05epoch\"]\n" +
 	"\x15AppendSessionResponse\x12\x16\n" +
 	"\x06blocks\x18\x01 \x01(\x04R\x06blocks\x12\x16\n" +
@@ -2192,11 +2190,10 @@ const file_kvtier_v1_sessions_proto_rawDesc = "" +
 	"from_block\x18\x03 \x01(\x04R\tfromBlock\x12\x19\n" +
 	"\bto_block\x18\x04 \x01(\x04R\atoBlock\x12\x14\n" +
 	"\x05usage\x18\x05 \x01(\bR\x05usage\x12\x1c\n" +
-	"\tplacement\x18\x06 \x01(\bR\tplacement\"\x92\x01\n" +
+	"\tplacement\x18\x06 \x01(\bR\tplacement\"\x94\x01\n" +
 	"\x12GetSessionResponse\x120\n" +
-	"\asession\x18\x01 \x01(\v2\x16.kvtier.v1.SessionInfoR\asession\x12\x1f\n" +
-	"\vblock_names\x18\x02 \x01(\fR\n" +
-	"blockNames\x12)\n" +
+	"\asession\x18\x01 \x01(\v2\x16.kvtier.v1.SessionInfoR\asession\x12!\n" +
+	"\fblock_hashes\x18\x02 \x01(\fR\vblockHashes\x12)\n" +
 	"\x04runs\x18\x03 \x03(\v2\x15.kvtier.v1.SessionRunR\x04runs\"]\n" +
 	"\n" +
 	"SessionRun\x12\x1f\n" +

@@ -395,7 +395,7 @@ type Layout struct {
 	ContextParallel uint32 `protobuf:"varint,13,opt,name=context_parallel,json=contextParallel,proto3" json:"context_parallel,omitempty"`
 	// CPU instruction set where bytes depend on it. Empty: they do not.
 	Isa string `protobuf:"bytes,14,opt,name=isa,proto3" json:"isa,omitempty"`
-	// Name of the hash that block names come from, such as "vllm/sha256_cbor". Not empty.
+	// Name of the hash that block hashes come from, such as "vllm/sha256_cbor". Not empty.
 	HashAlgorithm string `protobuf:"bytes,15,opt,name=hash_algorithm,json=hashAlgorithm,proto3" json:"hash_algorithm,omitempty"`
 	// Seed of that hash. Empty: it has none.
 	HashSeed string `protobuf:"bytes,16,opt,name=hash_seed,json=hashSeed,proto3" json:"hash_seed,omitempty"`

@@ -11,7 +11,7 @@ import logging
 
 from kvtier._pool import Pool
 from kvtier._rpc import default_socket
-from kvtier.attempt import Attempt
+from kvtier.reservation import Reservation
 from kvtier.client import Client
 from kvtier.errors import (
     BadLayoutError,
@@ -59,7 +59,7 @@ from kvtier.words import (
     Prefix,
     Reason,
     Retention,
-    Shortfall,
+    MissRange,
     Tier,
     WriteOutcome,
 )
@@ -69,7 +69,7 @@ logging.getLogger("kvtier").addHandler(logging.NullHandler())
 __version__ = "0.1.0"
 
 __all__ = [
-    "Attempt",
+    "Reservation",
     "BadLayoutError",
     "Client",
     "ClosedError",
@@ -101,7 +101,7 @@ __all__ = [
     "Session",
     "SessionEvent",
     "SessionInfo",
-    "Shortfall",
+    "MissRange",
     "StorageError",
     "Ticket",
     "Tier",

@@ -83,7 +83,7 @@ def decode_extents(packet: bytes) -> tuple[int, list[tuple[int, int, int]]]:
     return sequence, entries
 
 
-class Tether:
+class FDConn:
     """The client's end of the hand-off socket.
 
     The node takes this process's memory for unread only once the socket is closed, which happens when the

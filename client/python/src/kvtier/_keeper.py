@@ -10,7 +10,7 @@ import weakref
 from collections.abc import Callable
 
 from kvtier import _fork
-from kvtier._handoff import Tether
+from kvtier._handoff import FDConn
 from kvtier._link import Link, Times
 from kvtier._rpc import Target
 from kvtier.errors import (
@@ -39,7 +39,7 @@ class Keeper:
         self._target, self._times, self._hello, self._restore = target, times, hello, restore
         self._forks = _fork.count()
         self._changed = threading.Condition()  # a link is there, is heard again, or will never be
-        self._previous: tuple[bytes, weakref.ref[Tether]] | None = None  # the attachment that ended last
+        self._previous: tuple[bytes, weakref.ref[FDConn]] | None = None  # the attachment that ended last
         self.link: Link | None = None
         self._making: Link | None = None  # not attached yet, or not restored
         self._why: KvtierError = UnavailableError("not attached yet")

@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any, TypeVar
 import grpc
 
 from kvtier import _fork
-from kvtier._handoff import Tether
+from kvtier._handoff import FDConn
 from kvtier._memory import ExtentSet
 from kvtier._mux import RELEASE, REVOKED, Mux
 from kvtier._pool import open_range
@@ -46,7 +46,7 @@ from kvtier.v1 import pages_pb2 as pb
 from kvtier.words import PROTOCOL_VERSION, Reason, seconds, span
 
 if TYPE_CHECKING:
-    from kvtier.attempt import Attempt
+    from kvtier.reservation import Reservation
     from kvtier.ticket import Ticket
 
 log = logging.getLogger("kvtier")
@@ -82,7 +82,7 @@ class Link:
         self.heard = 0  # messages and answers received
         self.named = time.monotonic()  # when all namespaces of the client were registered
         self.leases: dict[int, weakref.ref[Hold]] = {}
-        self.attempts: set[Attempt] = set()
+        self.reservations: set[Reservation] = set()
         self.tickets: dict[int, Ticket] = {}
         self.lock = threading.Lock()  # of the three above where more than one step is taken, and of what follows
         self.freed = threading.Condition(self.lock)  # staging was given back
@@ -104,7 +104,7 @@ class Link:
         self.methods = Methods(self._channel)
         self.mux = Mux(self._event)
         self.extents: ExtentSet | None = None
-        self._tether: Tether | None = None
+        self._tether: FDConn | None = None
         self._stream: Any = None
         self._reader: threading.Thread | None = None
         self._was_ready = False
@@ -113,7 +113,7 @@ class Link:
 
     # Connecting.
 
-    def attach(self, hello: pb.Hello) -> weakref.ref[Tether]:
+    def attach(self, hello: pb.Hello) -> weakref.ref[FDConn]:
         """Opens the attachment stream and the tether, within Times.dial."""
         welcomed = threading.Event()
         welcome: list[pb.AttachResponse] = []
@@ -160,7 +160,7 @@ class Link:
             raise VersionError(f"attach: the node speaks protocol {w.protocol_version}, this client {PROTOCOL_VERSION}")
         self.attachment, self.tenant = w.attachment, w.tenant
         self.ttl = seconds(w.lease_ttl) or _DEFAULT_TTL
-        self._tether = Tether(w.handoff_socket, w.attachment, self.times.dial)
+        self._tether = FDConn(w.handoff_socket, w.attachment, self.times.dial)
         self.extents = ExtentSet(self._tether, open_range(w.arenas, self._tether) if device_pool else None)
 
     def greet(self, address: str) -> None:
@@ -331,10 +331,10 @@ class Link:
         if adopt_token:
             self.mux.send(pb.AttachRequest(release=pb.ReleaseRequest(adopt_tokens=[adopt_token])), answered=False)
 
-    def abandon_attempt(self, token: bytes) -> None:
-        """Ends an attempt of which the node has not answered the last call, and may not have heard. It is told in the
+    def abandon_reservation(self, token: bytes) -> None:
+        """Ends a reservation of which the node has not answered the last call, and may not have heard. It is told in the
         order of the stream, as soon as it hears again."""
-        abort = pb.AbortRequest(attachment=self.attachment, attempt=token)
+        abort = pb.AbortRequest(attachment=self.attachment, reservation=token)
         self.mux.send(pb.AttachRequest(abort=abort), answered=False)
 
     def _revoke(self, ids: list[int]) -> None:
@@ -446,7 +446,7 @@ class Link:
             return 1
         return self.mux.waiting + len(self._calls) if not self._carrying else 0
 
-    def _receive(self, tether: Tether) -> None:
+    def _receive(self, tether: FDConn) -> None:
         try:
             assert self.extents is not None
             self.extents.add(tether.receive())
@@ -519,14 +519,14 @@ class Link:
             self._reader.join(self.times.dial)
         with self.lock:
             holds = [ref() for ref in list(self.leases.values())]
-            attempts, tickets = list(self.attempts), list(self.tickets.values())
+            reservations, tickets = list(self.reservations), list(self.tickets.values())
             self.tickets.clear()
             self.freed.notify_all()
         for hold in holds:
             if hold is not None:
                 hold.end(dead_error(hold.id), "")
-        for attempt in attempts:
-            attempt.orphan()
+        for reservation in reservations:
+            reservation.orphan()
         for ticket in tickets:
             ticket.finish(Reason.ATTACHMENT_ENDED)
         if self.extents is not None:

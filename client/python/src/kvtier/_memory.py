@@ -21,7 +21,7 @@ from kvtier._handoff import (
     KIND_STAGING,
     STAGING_SEALS,
     Extent,
-    Tether,
+    FDConn,
 )
 from kvtier._pool import Range
 from kvtier.errors import InvalidError, StorageError, UnavailableError
@@ -42,7 +42,7 @@ class Mapping:
 
     pool: Range | None = None  # that it lies in
 
-    def __init__(self, extent: Extent, tether: Tether | None) -> None:
+    def __init__(self, extent: Extent, tether: FDConn | None) -> None:
         """Maps extent, whose descriptor stays the caller's."""
         self.id = extent.id
         self.staging = extent.kind == KIND_STAGING
@@ -85,10 +85,10 @@ class Placed(Mapping):
 
 
 class ExtentSet:
-    """The mappings of one attachment. Leases and attempts hold those they use themselves."""
+    """The mappings of one attachment. Leases and reservations hold those they use themselves."""
 
-    def __init__(self, tether: Tether, pool: Range | None) -> None:
-        self._tether: Tether | None = tether
+    def __init__(self, tether: FDConn, pool: Range | None) -> None:
+        self._tether: FDConn | None = tether
         self.pool = pool  # None: not asked for, or the node has none
         self._tables: dict[int, Mapping] = {}  # that came before their extents
         self._by_id: dict[int, Mapping] = {}

@@ -19,7 +19,7 @@ import numpy as np
 import numpy.typing as npt
 
 from kvtier._cuda import CudaError, Device
-from kvtier._handoff import EXTENT_SEALS, Extent, Tether
+from kvtier._handoff import EXTENT_SEALS, Extent, FDConn
 from kvtier.errors import IncompatibleError, InvalidError, UnavailableError, VersionError
 from kvtier.v1 import pages_pb2 as pb
 from kvtier.v1 import types_pb2
@@ -119,7 +119,7 @@ class Range(ABC):
 class HostRange(Range):
     """Memory of this machine that behaves like a device."""
 
-    def __init__(self, arena: pb.Arena, tether: Tether) -> None:
+    def __init__(self, arena: pb.Arena, tether: FDConn) -> None:
         self._tether = tether
         size = _size(arena)
         try:  # readable where no extent is: who prints an array of the whole range finds zeros there, and no fault
@@ -208,7 +208,7 @@ class CudaRange(Range):
     that first waits for the device.
     """
 
-    def __init__(self, arena: pb.Arena, tether: Tether) -> None:
+    def __init__(self, arena: pb.Arena, tether: FDConn) -> None:
         size = _size(arena)
         try:
             self._device = Device(arena.device_uuid)
@@ -265,7 +265,7 @@ def _settle(
     ended: queue.SimpleQueue[Callable[[], None] | None],
     mapped: list[int],
     pool: Pool,
-    tether: Tether,  # held until nothing of it is mapped
+    tether: FDConn,  # held until nothing of it is mapped
 ) -> None:
     """The thread of a CudaRange, which ends with it."""
     batch: list[Callable[[], None] | None] = []
@@ -302,7 +302,7 @@ def _settled(device: Device) -> bool:
     return False
 
 
-def open_range(arenas: Any, tether: Tether) -> Range | None:
+def open_range(arenas: Any, tether: FDConn) -> Range | None:
     """Room for the pool that a node announced. None: it has no HBM tier."""
     for arena in arenas:
         if arena.tier != types_pb2.TIER_HBM:

@@ -14,7 +14,7 @@ import grpc
 import numpy as np
 
 from kvtier._memory import Bytes
-from kvtier.attempt import Attempt
+from kvtier.reservation import Reservation
 from kvtier.checksum import page_checksum
 from kvtier.errors import UNANSWERED, ExpiredError, InvalidError, KvtierError, UnavailableError, from_rpc
 from kvtier.lease import Lease
@@ -26,13 +26,13 @@ from kvtier.words import (
     Mode,
     Namespace,
     Reason,
-    Shortfall,
+    MissRange,
     Tier,
     WriteOutcome,
     number,
     pack,
     part_numbers,
-    shortfalls,
+    misses,
     span,
     tiers,
 )
@@ -160,7 +160,7 @@ def fetch(
     count, taken = client.private.take([block_bytes(ns.layout, first + i, parts) for i in range(len(names))])
     incoming = _Incoming(ns.layout, first, count, parts, mode)
     if count < len(names):
-        incoming.shortfalls.append(Shortfall(count, len(names) - count, Reason.NO_SPACE))
+        incoming.misses.append(MissRange(count, len(names) - count, Reason.NO_SPACE))
     try:
         if count:
             _receive(link, incoming, ns, names[:count], within)
@@ -186,7 +186,7 @@ class _Private:
 def _receive(link: Link, incoming: _Incoming, ns: Namespace, names: Sequence[bytes], within: float) -> None:
     request = pb.ReadPagesRequest(
         namespace_id=ns.id,
-        block_names=pack(names),
+        block_hashes=pack(names),
         parts=incoming.parts,
         mode=number(incoming.mode),
         first_block=incoming.first,
@@ -214,7 +214,7 @@ class _Incoming:
     def __init__(self, layout: Layout, first: int, names: int, parts: int, mode: Mode) -> None:
         self.layout, self.first, self.names, self.parts, self.mode = layout, first, names, parts, mode
         self.columns = part_numbers(parts)
-        self.shortfalls: list[Shortfall] = []
+        self.misses: list[MissRange] = []
         self.usable, self.rows, self.tiers = 0, 0, b""
         self.own: list[Bytes | None] | None = None
         self._page: Bytes | None = None
@@ -238,7 +238,7 @@ class _Incoming:
             raise InvalidError(
                 f"fetch: header of {h.usable_blocks} blocks, {len(h.tiers)} tiers, part set {h.parts:#x}"
             )
-        self.shortfalls = shortfalls(h.shortfalls) + self.shortfalls
+        self.misses = misses(h.misses) + self.misses
         self.own = [None] * (self.rows * len(self.columns))
 
     def _index(self, block: int, part: int) -> int:
@@ -275,19 +275,19 @@ class _Incoming:
             page.flags.writeable = False
             self.own[self._index(block, part)] = page
         else:
-            self.shortfalls.append(Shortfall(block, 1, Reason.CORRUPT))
+            self.misses.append(MissRange(block, 1, Reason.CORRUPT))
         self._page = None
 
     def late(self) -> None:
         """Cuts the lease to what arrived in time."""
         self._page, rows = None, self.rows
-        told = {block for s in self.shortfalls for block in range(s.block, s.block + s.count)}
+        told = {block for s in self.misses for block in range(s.block, s.block + s.count)}
         self.end()
         if self.mode is Mode.PREFIX and self.rows < rows:
-            self.shortfalls.append(Shortfall(self.rows, rows - self.rows, Reason.TIMEOUT))
+            self.misses.append(MissRange(self.rows, rows - self.rows, Reason.TIMEOUT))
         elif self.mode is Mode.SET:
             late = (row for row in range(rows) if row not in told and not self._whole(row))
-            self.shortfalls += [Shortfall(row, 1, Reason.TIMEOUT) for row in late]
+            self.misses += [MissRange(row, 1, Reason.TIMEOUT) for row in late]
 
     def end(self) -> None:
         """Cuts the lease to what arrived whole."""
@@ -318,7 +318,7 @@ class _Incoming:
             usable_tokens=self.usable * self.layout.block_tokens if self.mode is Mode.PREFIX else 0,
             rows=self.rows,
             tiers=tuple(tiers(self.tiers)) or (Tier.NONE,) * self.rows,
-            shortfalls=self.shortfalls,
+            misses=self.misses,
             own=keep,
         )
 
@@ -337,7 +337,7 @@ def _kept(page: Bytes, private: _Private) -> Bytes:
 
 
 class _OwnPages:
-    """Memory of this process for the pages of an attempt, streamed at commit."""
+    """Memory of this process for the pages of a reservation, streamed at commit."""
 
     def __init__(
         self, link: Link, ns: Namespace, names: Sequence[bytes], first: int, parts: int, budget: Budget
@@ -386,7 +386,7 @@ class _OwnPages:
         first = self.blocks[rows[0]]
         header = pb.WritePagesHeader(
             namespace_id=self._ns.id,
-            block_names=pack(self._names[first : first + len(rows)]),
+            block_hashes=pack(self._names[first : first + len(rows)]),
             first_block=self._first + first,
             parts=self._parts,
             durable=durable,
@@ -448,7 +448,7 @@ def reserve(
     parts: int,
     durable: bool,
     call_timeout: float | None,
-) -> Attempt:
+) -> Reservation:
     """Client.reserve where the room is in this process. What the node has already is not asked for again."""
     layout = ns.layout
     parts = parts or layout.parts_of_ranks(client.ranks)
@@ -475,7 +475,7 @@ def reserve(
             outcomes[i] = WriteOutcome.STAGING_FULL
             break
         outcomes[i] = WriteOutcome.GRANTED
-    attempt = Attempt(link, outcomes, parts)
-    if attempt.rows:
-        attempt.begin(own)
-    return attempt
+    reservation = Reservation(link, outcomes, parts)
+    if reservation.rows:
+        reservation.begin(own)
+    return reservation

@@ -20,7 +20,7 @@ from kvtier._memory import Bytes
 from kvtier._threads import pool
 from kvtier._vllm_blocks import Blocks
 from kvtier._vllm_scheduler import Ended, SaveJob, merge
-from kvtier.attempt import Attempt
+from kvtier.reservation import Reservation
 from kvtier.client import Client
 from kvtier.errors import KvtierError
 from kvtier.words import Namespace
@@ -49,9 +49,9 @@ class _Save:
 class _Piece:
     """Blocks that have staging."""
 
-    attempt: Attempt
+    reservation: Reservation
     save: _Save
-    start: int  # position in the job's names of what the attempt names first
+    start: int  # position in the job's names of what the reservation names first
     pages: list[tuple[int, int, Bytes]]  # group, block of vLLM, memory, which lives as long as this
     broken: bool = False  # a copy failed: its pages are not what their names say
 
@@ -158,32 +158,32 @@ class Saver:
         for g, group in enumerate(job.blocks):
             for block in group[start : start + len(names)]:
                 self._blocks.check(g, block)
-        attempt = self._client.reserve(
+        reservation = self._client.reserve(
             self._namespace(),
             names,
             first=job.first + start,
             parts=sum(1 << part for part in self._parts),
             timeout=_ROOM_SECONDS,
         )
-        words = [outcome.name for outcome in attempt.outcomes]
+        words = [outcome.name for outcome in reservation.outcomes]
         decided = next((i for i, word in enumerate(words) if word not in _DECIDED), len(names))
         step.full = decided < len(names) and words[decided] in _FULL
         with self._lock:
             save.stored |= sum(1 << start + i for i in range(decided) if words[i] in _THERE)
         save.done += decided
-        if not attempt.rows:
+        if not reservation.rows:
             return None, decided == len(names)
         try:
-            return _Piece(attempt, save, start, self._pages(attempt, job, start)), decided == len(names)
+            return _Piece(reservation, save, start, self._pages(reservation, job, start)), decided == len(names)
         except BaseException:
-            attempt.abort()
+            reservation.abort()
             raise
 
-    def _pages(self, attempt: Attempt, job: SaveJob, start: int) -> list[tuple[int, int, Bytes]]:
+    def _pages(self, reservation: Reservation, job: SaveJob, start: int) -> list[tuple[int, int, Bytes]]:
         out = []
-        for row, index in enumerate(attempt.blocks):
+        for row, index in enumerate(reservation.blocks):
             for g, part in enumerate(self._parts):
-                page = attempt.page(row, part)
+                page = reservation.page(row, part)
                 if page is not None:
                     self._blocks.check_page(g, page)
                     out.append((g, job.blocks[g][start + index], page))
@@ -260,18 +260,18 @@ class Saver:
     # The committing thread.
 
     def _publish(self, piece: _Piece) -> None:
-        stored, attempt = 0, piece.attempt
+        stored, reservation = 0, piece.reservation
         try:
-            with attempt:
+            with reservation:
                 if piece.broken:
-                    self.skipped_blocks += attempt.rows
+                    self.skipped_blocks += reservation.rows
                     return
-                outcomes = attempt.commit(retention=piece.save.job.retention)
-            for index, outcome in zip(attempt.blocks, outcomes, strict=True):
+                outcomes = reservation.commit(retention=piece.save.job.retention)
+            for index, outcome in zip(reservation.blocks, outcomes, strict=True):
                 stored |= outcome.stored << piece.start + index
             self.saved_blocks += stored.bit_count()
         except Exception as e:  # vLLM's thread waits for commits: nothing may leave them
-            self.skipped_blocks += attempt.rows
+            self.skipped_blocks += reservation.rows
             (log.debug if isinstance(e, KvtierError) else log.exception)("commit: %s", e)
         finally:
             self._end(piece.save, stored)

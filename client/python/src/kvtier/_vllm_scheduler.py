@@ -272,7 +272,7 @@ class Scheduler:
         if ns is None:  # is registered by the thread that fetches
             return False
         lease = self._client.fetch(ns, names, first=first, for_group=True, call_timeout=patience)
-        short = next((s.reason for s in lease.shortfalls if s.block == lease.usable_blocks), None)
+        short = next((s.reason for s in lease.misses if s.block == lease.usable_blocks), None)
         later = short is Reason.TIMEOUT
         try:
             if short is not None and not later:  # other nodes are not asked about what has to be there now

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING, Any
 
 from kvtier._memory import Bytes
 from kvtier._shapes import put
-from kvtier.attempt import Attempt
+from kvtier.reservation import Reservation
 from kvtier.errors import ExpiredError, NoSpaceError, OverQuotaError, UnavailableError
 from kvtier.words import Namespace, Retention, WriteOutcome, part_numbers
 
@@ -96,24 +96,24 @@ class Writer:
             timeout=self._patience(left),
             durable=self._durable,
             call_timeout=left,
-        ) as attempt:
-            decided = len(attempt.outcomes)
-            for i, outcome in enumerate(attempt.outcomes):
+        ) as reservation:
+            decided = len(reservation.outcomes)
+            for i, outcome in enumerate(reservation.outcomes):
                 if outcome in _UNDECIDED:
                     decided = i
                     break
-            for i in range(min(decided + 1, len(attempt.outcomes))):
-                if attempt.outcomes[i] is not WriteOutcome.GRANTED and (i < decided or attempt.outcomes[i] in _FULL):
-                    self._outcomes[self._next + i] = attempt.outcomes[i]
-            if attempt.rows:
+            for i in range(min(decided + 1, len(reservation.outcomes))):
+                if reservation.outcomes[i] is not WriteOutcome.GRANTED and (i < decided or reservation.outcomes[i] in _FULL):
+                    self._outcomes[self._next + i] = reservation.outcomes[i]
+            if reservation.rows:
                 try:
-                    self._write(attempt)
+                    self._write(reservation)
                 except ExpiredError:
-                    attempt.abort(wait=False)  # there is no time left to wait for its end
+                    reservation.abort(wait=False)  # there is no time left to wait for its end
                     raise
             elif not decided:
-                if attempt.outcomes[0] not in _FULL:
-                    self._wait(attempt)
+                if reservation.outcomes[0] not in _FULL:
+                    self._wait(reservation)
                 return
         self._next += decided
         self._ask = max(2 * decided, _ASK_LEAST)
@@ -122,35 +122,35 @@ class Writer:
         """Seconds that the node may take to answer a Reserve."""
         return min(self._client.times.call if left is None else left, _DISK_SECONDS if self._durable else _ROOM_SECONDS)
 
-    def _write(self, attempt: Attempt) -> None:
-        parts = part_numbers(attempt.parts)
-        for row, block in enumerate(attempt.blocks):
+    def _write(self, reservation: Reservation) -> None:
+        parts = part_numbers(reservation.parts)
+        for row, block in enumerate(reservation.blocks):
             for part in parts:
-                page = attempt.page(row, part)
+                page = reservation.page(row, part)
                 if page is None:
                     continue
                 self._left()  # raises where nobody waits any more
                 value = self._fill(self._next + block, part, page)
                 if value is not None:
                     put(page, value, f"block {self._next + block} part {part}")
-        outcomes = attempt.commit(durable=self._durable, retention=self._retention, timeout=self._left())
-        for block, outcome in zip(attempt.blocks, outcomes, strict=True):
+        outcomes = reservation.commit(durable=self._durable, retention=self._retention, timeout=self._left())
+        for block, outcome in zip(reservation.blocks, outcomes, strict=True):
             self._outcomes[self._next + block] = outcome
 
-    def _wait(self, attempt: Attempt) -> None:
-        """Waits until another attempt of this client gives staging back."""
-        link = attempt.link
+    def _wait(self, reservation: Reservation) -> None:
+        """Waits until another reservation of this client gives staging back."""
+        link = reservation.link
         with link.lock:
-            alone = not link.attempts and not link.reserving
+            alone = not link.reservations and not link.reserving
             link.freed.wait(_STAGING_POLL)
-            if alone and not link.attempts and not link.reserving:
+            if alone and not link.reservations and not link.reserving:
                 raise NoSpaceError("the staging has no room for one block: raise staging_bytes")
             given, now = link.given, time.monotonic()
         if given != self._freed[0]:
             self._freed = given, now
         elif self._deadline is None and now - self._freed[1] > _HELD_SECONDS:
             raise NoSpaceError(
-                f"write: open attempts hold all of the staging, and gave nothing back for {_HELD_SECONDS:g} s: commit "
+                f"write: open reservations hold all of the staging, and gave nothing back for {_HELD_SECONDS:g} s: commit "
                 "or abort them first, raise staging_bytes, or give write a timeout to wait for them"
             )
 

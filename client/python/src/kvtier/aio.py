@@ -1,7 +1,7 @@
 """The client for asyncio.
 
 Calls run on a few threads of their own, so that the event loop never waits for a node or for a copy. Leases,
-attempts and tickets are those of `kvtier`: reading an array in place needs no await.
+reservations and tickets are those of `kvtier`: reading an array in place needs no await.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from kvtier._changed import Changed
 from kvtier._memory import Bytes
 from kvtier._threads import pool
 from kvtier._writing import Writer
-from kvtier.attempt import Attempt
+from kvtier.reservation import Reservation
 from kvtier.client import Client
 from kvtier.errors import ClosedError, ExpiredError, KvtierError
 from kvtier.lease import Lease
@@ -122,14 +122,14 @@ class AsyncClient:
         """`Lease.release`, which asks the node."""
         await self._run(lease.release)
 
-    async def reserve(self, ns: Namespace, names: Sequence[bytes], **options: Any) -> Attempt:
-        return await self._run(lambda: self.client.reserve(ns, names, **options), Attempt.abort)
+    async def reserve(self, ns: Namespace, names: Sequence[bytes], **options: Any) -> Reservation:
+        return await self._run(lambda: self.client.reserve(ns, names, **options), Reservation.abort)
 
-    async def commit(self, attempt: Attempt, **options: Any) -> list[WriteOutcome]:
-        return await self._run(lambda: attempt.commit(**options))
+    async def commit(self, reservation: Reservation, **options: Any) -> list[WriteOutcome]:
+        return await self._run(lambda: reservation.commit(**options))
 
-    async def abort(self, attempt: Attempt) -> None:
-        await self._run(attempt.abort)
+    async def abort(self, reservation: Reservation) -> None:
+        await self._run(reservation.abort)
 
     async def write(
         self, ns: Namespace, names: Sequence[bytes], fill: Callable[[int, int, Bytes], Any], **options: Any

@@ -195,7 +195,7 @@ def _fetch_into(client: Client, ns: Namespace, lent: HostRows, names: Sequence[b
     request = pb.FetchIntoRequest(
         attachment=link.attachment,
         namespace_id=ns.id,
-        block_names=pack(names),
+        block_hashes=pack(names),
         region_id=lent._regions[ns.id],
         region_blocks=struct.pack(f"<{len(rows)}I", *rows),
     )

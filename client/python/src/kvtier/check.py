@@ -144,7 +144,7 @@ def _use(steps: _Steps, client: Client) -> None:
         with client.fetch(spaces[0], [name]) as lease:
             got = lease.page(0) if lease.rows else None
             if got is None or not np.array_equal(got, page):
-                raise KvtierError(f"the page that was written is not found: {lease.shortfalls}")
+                raise KvtierError(f"the page that was written is not found: {lease.misses}")
             del got
         return "streamed, verified" if client.streamed else f"in place; {client.mapped_bytes >> 20} MiB mapped"
 
@@ -170,7 +170,7 @@ def _device(attach: Callable[[], Client]) -> None:
         try:
             with client.fetch(ns, [name], wanted=Tier.HBM, timeout=client.times.call) as lease:
                 if not lease.rows:
-                    raise KvtierError(f"the page that was written does not come up: {lease.shortfalls}")
+                    raise KvtierError(f"the page that was written does not come up: {lease.misses}")
                 if link.extents.pool.read(4096 * int(lease.block_table()[0]), len(page)) != page:
                     raise KvtierError("the device holds other bytes than were written")
         finally:

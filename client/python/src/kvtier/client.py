@@ -24,7 +24,7 @@ from kvtier._memory import SLOT, Bytes
 from kvtier._pool import CAPTURES, Pool
 from kvtier._retaining import Retaining
 from kvtier._rpc import Target, default_socket
-from kvtier.attempt import Attempt, accept, check_lengths
+from kvtier.reservation import Reservation, accept, check_lengths
 from kvtier.errors import (
     ClosedError,
     ExpiredError,
@@ -50,7 +50,7 @@ from kvtier.words import (
     pack,
     part_numbers,
     seconds,
-    shortfalls,
+    misses,
     span,
     tiers,
 )
@@ -236,7 +236,7 @@ class Client(Retaining):
         self._keeper.wait_ready(timeout)
 
     def close(self) -> None:
-        """Ends the attachment and with it every lease, attempt and ticket. Idempotent.
+        """Ends the attachment and with it every lease, reservation and ticket. Idempotent.
 
         Arrays that exist stay readable, and the node does not reuse their memory before they are gone.
         """
@@ -276,7 +276,7 @@ class Client(Retaining):
         self, ns: Namespace, names: Sequence[bytes], parts: int = 0, call_timeout: float | None = None
     ) -> Prefix:
         """Tells the usable prefix of a chain and the tier of each block. It pins nothing."""
-        request = pb.LookupRequest(namespace_id=ns.id, block_names=pack(names), parts=parts)
+        request = pb.LookupRequest(namespace_id=ns.id, block_hashes=pack(names), parts=parts)
         link = self._up()
         answer = link.unary(link.methods.lookup, request, "lookup", call_timeout or self.times.call)
         if len(answer.tiers) != len(names) or answer.usable_blocks > len(names):
@@ -314,7 +314,7 @@ class Client(Retaining):
         budget, timeout = self._share(timeout, call_timeout, 0)
         request = pb.FetchRequest(
             namespace_id=ns.id,
-            block_names=pack(names),
+            block_hashes=pack(names),
             prefix_lease=prefix.id if prefix is not None else 0,
             parts=parts,
             mode=number(mode),
@@ -346,9 +346,9 @@ class Client(Retaining):
     ) -> Lease:
         """Checks what the node granted, maps it, and puts it on the books."""
         fetched = got if isinstance(got, pb.FetchResponse) else None
-        short = shortfalls(fetched.shortfalls) if fetched is not None else []
+        short = misses(fetched.misses) if fetched is not None else []
         if not got.lease_id:
-            return Lease(parts=parts, shortfalls=short)
+            return Lease(parts=parts, misses=short)
         columns = part_numbers(parts or ns.layout.all_parts)
         slots = np.frombuffer(got.slots, SLOT)
         if not slots.size or slots.size % len(columns):
@@ -368,7 +368,7 @@ class Client(Retaining):
             usable_tokens=fetched.usable_tokens if fetched is not None else 0,
             rows=rows,
             tiers=tiers(levels),
-            shortfalls=short,
+            misses=short,
             adopt_token=fetched.adopt_token if fetched is not None else b"",
             hold=hold,
         )
@@ -421,8 +421,8 @@ class Client(Retaining):
         durable: bool = False,
         tier: Tier = Tier.RAM,
         call_timeout: float | None = None,
-    ) -> Attempt:
-        """Memory to fill for a leading part of the blocks; Attempt.outcomes says why the rest has none.
+    ) -> Reservation:
+        """Memory to fill for a leading part of the blocks; Reservation.outcomes says why the rest has none.
 
         ttl: seconds after which it cannot be committed any more; 0: 60. timeout: seconds that the node may
         take to make room; 0: 1. durable: it will be committed as durable, so that a block which is stored
@@ -441,12 +441,12 @@ class Client(Retaining):
         request = pb.ReserveRequest(
             attachment=link.attachment,
             namespace_id=ns.id,
-            block_names=pack(names),
+            block_hashes=pack(names),
             first_block=first,
             parts=parts,
             ttl=span(ttl),
             timeout=span(timeout),
-            attempt=os.urandom(16),
+            reservation=os.urandom(16),
             durable=durable,
         )
         with link.lock:
@@ -455,7 +455,7 @@ class Client(Retaining):
             answer = link.unary(link.methods.reserve, request, "reserve", budget)
             return accept(link, ns, len(names), answer)
         except BaseException:
-            link.abandon_attempt(request.attempt)  # whatever was granted nobody will use; the name was ours
+            link.abandon_reservation(request.reservation)  # whatever was granted nobody will use; the name was ours
             raise
         finally:
             with link.lock:
@@ -480,7 +480,7 @@ class Client(Retaining):
         names: it fills page to its end, or returns an array or tensor of as many bytes. NO_SPACE and
         OVER_QUOTA end the call with the rest NOT_REACHED; with require they are raised, as whatever else
         keeps a block from being stored. timeout bounds it all, in seconds; without one it is NoSpaceError where
-        open attempts hold all of the staging and give nothing back for 5 s.
+        open reservations hold all of the staging and give nothing back for 5 s.
         """
         return _writing.Writer(
             self,
@@ -514,7 +514,7 @@ class Client(Retaining):
         request = pb.PrefetchRequest(
             attachment=link.attachment,
             namespace_id=ns.id,
-            block_names=pack(names),
+            block_hashes=pack(names),
             parts=parts,
             tier=number(tier),
             priority=priority,

@@ -47,7 +47,7 @@ class HostRows:
     def store(
         self, ns: Namespace, names: Sequence[bytes], rows: Sequence[int], timeout: float = 0.0
     ) -> list[WriteOutcome]:
-        """Stores rows[i] as the block names[i]. timeout: seconds that the node may take to make room, for all
+        """Stores rows[i] as the block hashes[i]. timeout: seconds that the node may take to make room, for all
         rows; 0: 1. What has room is copied, however long that takes.
 
         Once it returns or raises the rows are the caller's again: what a node still reads then it does not store.
@@ -69,13 +69,13 @@ class HostRows:
         link, region, fences, slot = self._begin(ns)
         until = int(fences[slot]) + 1
         call = self._client.times.call
-        attempt = os.urandom(16)
+        reservation = os.urandom(16)
         reserve = pb.ReserveRequest(
             attachment=link.attachment,
             namespace_id=ns.id,
-            block_names=pack(names),
+            block_hashes=pack(names),
             timeout=span(timeout),
-            attempt=attempt,
+            reservation=reservation,
             region_id=region,
             region_blocks=struct.pack(f"<{len(rows)}I", *rows),
         )
@@ -85,7 +85,7 @@ class HostRows:
             granted = [i for i, outcome in enumerate(out) if outcome is WriteOutcome.GRANTED]
             if granted:
                 commit = pb.CommitRequest(
-                    attachment=link.attachment, attempt=attempt, unless=pb.Fence(slot=slot, value=until)
+                    attachment=link.attachment, reservation=reservation, unless=pb.Fence(slot=slot, value=until)
                 )
                 done = link.unary(link.methods.commit, commit, "commit", call)
                 for i, outcome in zip(granted, write_outcomes(done.outcomes), strict=True):
@@ -93,7 +93,7 @@ class HostRows:
             return out
         except BaseException:
             fences[slot] = until  # from here on the rows may change
-            link.abandon_attempt(attempt)
+            link.abandon_reservation(reservation)
             raise
         finally:
             with self._lock:

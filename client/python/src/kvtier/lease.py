@@ -27,7 +27,7 @@ from kvtier.errors import (
     ViewsInUseError,
     again,
 )
-from kvtier.words import UNIT_BYTES, Shortfall, Tier, part_numbers
+from kvtier.words import UNIT_BYTES, MissRange, Tier, part_numbers
 
 if TYPE_CHECKING:
     import torch
@@ -189,14 +189,14 @@ class Lease:
         usable_tokens: int = 0,
         rows: int = 0,
         tiers: tuple[Tier, ...] = (),
-        shortfalls: Sequence[Shortfall] = (),
+        misses: Sequence[MissRange] = (),
         adopt_token: bytes = b"",
         hold: Hold | None = None,
         own: list[Bytes | None] | None = None,
     ) -> None:
         self.usable_blocks, self.usable_tokens, self.rows = usable_blocks, usable_tokens, rows
         self.parts, self.tiers, self.adopt_token = parts, tiers, adopt_token
-        self.shortfalls = list(shortfalls)
+        self.misses = list(misses)
         self._columns = {part: i for i, part in enumerate(part_numbers(parts))}
         self._hold, self._own = hold, own
         self._released = False

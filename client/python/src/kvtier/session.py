@@ -100,7 +100,7 @@ class Session:
         request = pb.OpenSessionRequest(
             session=name,
             namespace_id=ns.id,
-            block_names=pack(names) if names else b"",
+            block_hashes=pack(names) if names else b"",
             elsewhere=pb.ELSEWHERE_BRING if bring else pb.ELSEWHERE_REFUSE,
         )
         if retention is not None:
@@ -336,7 +336,7 @@ def pb_state(state: int) -> str:
 def append_session(client: Client, session: str, first: int, names: Sequence[bytes]) -> None:
     """Appends blocks in one call, where Session does not. Names that the session has are compared: InvalidError if it
     is another chain."""
-    request = pb.AppendSessionRequest(session=session, first_block=first, block_names=pack(names))
+    request = pb.AppendSessionRequest(session=session, first_block=first, block_hashes=pack(names))
     _call(client, "AppendSession", request, pb.AppendSessionResponse, client.times.call)
 
 

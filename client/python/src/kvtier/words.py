@@ -229,7 +229,7 @@ class Namespace:
 
 
 @dataclass(frozen=True)
-class Shortfall:
+class MissRange:
     """Why consecutive blocks were not granted."""
 
     block: int
@@ -317,8 +317,8 @@ def item_outcomes(octets: Iterable[int]) -> list[ItemOutcome]:
     return [ItemOutcome(o) if o in known else ItemOutcome.UNKNOWN for o in octets]
 
 
-def shortfalls(wire: Iterable[pages_pb2.Shortfall]) -> list[Shortfall]:
-    return [Shortfall(s.block, s.count, reason(s.reason), seconds(s.retry_after)) for s in wire]
+def misses(wire: Iterable[pages_pb2.MissRange]) -> list[MissRange]:
+    return [MissRange(s.block, s.count, reason(s.reason), seconds(s.retry_after)) for s in wire]
 
 
 def part_numbers(parts: int) -> list[int]:

@@ -305,16 +305,16 @@ class RegisterNamespaceResponse(_message.Message):
     def __init__(self, namespace_id: _Optional[bytes] = ..., staging_extent: _Optional[int] = ..., staging_bytes: _Optional[int] = ...) -> None: ...
 
 class LookupRequest(_message.Message):
-    __slots__ = ("namespace_id", "block_names", "parts", "session_range")
+    __slots__ = ("namespace_id", "block_hashes", "parts", "session_range")
     NAMESPACE_ID_FIELD_NUMBER: _ClassVar[int]
-    BLOCK_NAMES_FIELD_NUMBER: _ClassVar[int]
+    BLOCK_HASHES_FIELD_NUMBER: _ClassVar[int]
     PARTS_FIELD_NUMBER: _ClassVar[int]
     SESSION_RANGE_FIELD_NUMBER: _ClassVar[int]
     namespace_id: bytes
-    block_names: bytes
+    block_hashes: bytes
     parts: int
     session_range: SessionRange
-    def __init__(self, namespace_id: _Optional[bytes] = ..., block_names: _Optional[bytes] = ..., parts: _Optional[int] = ..., session_range: _Optional[_Union[SessionRange, _Mapping]] = ...) -> None: ...
+    def __init__(self, namespace_id: _Optional[bytes] = ..., block_hashes: _Optional[bytes] = ..., parts: _Optional[int] = ..., session_range: _Optional[_Union[SessionRange, _Mapping]] = ...) -> None: ...
 
 class LookupResponse(_message.Message):
     __slots__ = ("usable_blocks", "usable_tokens", "tiers")
@@ -327,10 +327,10 @@ class LookupResponse(_message.Message):
     def __init__(self, usable_blocks: _Optional[int] = ..., usable_tokens: _Optional[int] = ..., tiers: _Optional[bytes] = ...) -> None: ...
 
 class FetchRequest(_message.Message):
-    __slots__ = ("attachment", "namespace_id", "block_names", "prefix_lease", "parts", "mode", "wanted_tier", "timeout", "lease_ttl", "for_group", "first_block", "session_range")
+    __slots__ = ("attachment", "namespace_id", "block_hashes", "prefix_lease", "parts", "mode", "wanted_tier", "timeout", "lease_ttl", "for_group", "first_block", "session_range")
     ATTACHMENT_FIELD_NUMBER: _ClassVar[int]
     NAMESPACE_ID_FIELD_NUMBER: _ClassVar[int]
-    BLOCK_NAMES_FIELD_NUMBER: _ClassVar[int]
+    BLOCK_HASHES_FIELD_NUMBER: _ClassVar[int]
     PREFIX_LEASE_FIELD_NUMBER: _ClassVar[int]
     PARTS_FIELD_NUMBER: _ClassVar[int]
     MODE_FIELD_NUMBER: _ClassVar[int]
@@ -342,7 +342,7 @@ class FetchRequest(_message.Message):
     SESSION_RANGE_FIELD_NUMBER: _ClassVar[int]
     attachment: bytes
     namespace_id: bytes
-    block_names: bytes
+    block_hashes: bytes
     prefix_lease: int
     parts: int
     mode: FetchMode
@@ -352,16 +352,16 @@ class FetchRequest(_message.Message):
     for_group: bool
     first_block: int
     session_range: SessionRange
-    def __init__(self, attachment: _Optional[bytes] = ..., namespace_id: _Optional[bytes] = ..., block_names: _Optional[bytes] = ..., prefix_lease: _Optional[int] = ..., parts: _Optional[int] = ..., mode: _Optional[_Union[FetchMode, str]] = ..., wanted_tier: _Optional[_Union[_types_pb2.Tier, str]] = ..., timeout: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., lease_ttl: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., for_group: bool = ..., first_block: _Optional[int] = ..., session_range: _Optional[_Union[SessionRange, _Mapping]] = ...) -> None: ...
+    def __init__(self, attachment: _Optional[bytes] = ..., namespace_id: _Optional[bytes] = ..., block_hashes: _Optional[bytes] = ..., prefix_lease: _Optional[int] = ..., parts: _Optional[int] = ..., mode: _Optional[_Union[FetchMode, str]] = ..., wanted_tier: _Optional[_Union[_types_pb2.Tier, str]] = ..., timeout: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., lease_ttl: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., for_group: bool = ..., first_block: _Optional[int] = ..., session_range: _Optional[_Union[SessionRange, _Mapping]] = ...) -> None: ...
 
 class FetchResponse(_message.Message):
-    __slots__ = ("lease_id", "usable_blocks", "usable_tokens", "slots", "tiers", "shortfalls", "adopt_token", "lease_ttl", "parts")
+    __slots__ = ("lease_id", "usable_blocks", "usable_tokens", "slots", "tiers", "misses", "adopt_token", "lease_ttl", "parts")
     LEASE_ID_FIELD_NUMBER: _ClassVar[int]
     USABLE_BLOCKS_FIELD_NUMBER: _ClassVar[int]
     USABLE_TOKENS_FIELD_NUMBER: _ClassVar[int]
     SLOTS_FIELD_NUMBER: _ClassVar[int]
     TIERS_FIELD_NUMBER: _ClassVar[int]
-    SHORTFALLS_FIELD_NUMBER: _ClassVar[int]
+    MISSES_FIELD_NUMBER: _ClassVar[int]
     ADOPT_TOKEN_FIELD_NUMBER: _ClassVar[int]
     LEASE_TTL_FIELD_NUMBER: _ClassVar[int]
     PARTS_FIELD_NUMBER: _ClassVar[int]
@@ -370,13 +370,13 @@ class FetchResponse(_message.Message):
     usable_tokens: int
     slots: bytes
     tiers: bytes
-    shortfalls: _containers.RepeatedCompositeFieldContainer[Shortfall]
+    misses: _containers.RepeatedCompositeFieldContainer[MissRange]
     adopt_token: bytes
     lease_ttl: _duration_pb2.Duration
     parts: int
-    def __init__(self, lease_id: _Optional[int] = ..., usable_blocks: _Optional[int] = ..., usable_tokens: _Optional[int] = ..., slots: _Optional[bytes] = ..., tiers: _Optional[bytes] = ..., shortfalls: _Optional[_Iterable[_Union[Shortfall, _Mapping]]] = ..., adopt_token: _Optional[bytes] = ..., lease_ttl: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., parts: _Optional[int] = ...) -> None: ...
+    def __init__(self, lease_id: _Optional[int] = ..., usable_blocks: _Optional[int] = ..., usable_tokens: _Optional[int] = ..., slots: _Optional[bytes] = ..., tiers: _Optional[bytes] = ..., misses: _Optional[_Iterable[_Union[MissRange, _Mapping]]] = ..., adopt_token: _Optional[bytes] = ..., lease_ttl: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., parts: _Optional[int] = ...) -> None: ...
 
-class Shortfall(_message.Message):
+class MissRange(_message.Message):
     __slots__ = ("block", "count", "reason", "retry_after")
     BLOCK_FIELD_NUMBER: _ClassVar[int]
     COUNT_FIELD_NUMBER: _ClassVar[int]
@@ -445,51 +445,51 @@ class RenewResponse(_message.Message):
     def __init__(self, unknown: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class ReserveRequest(_message.Message):
-    __slots__ = ("attachment", "namespace_id", "block_names", "first_block", "parts", "ttl", "timeout", "attempt", "tier", "region_id", "region_blocks", "durable")
+    __slots__ = ("attachment", "namespace_id", "block_hashes", "first_block", "parts", "ttl", "timeout", "reservation", "tier", "region_id", "region_blocks", "durable")
     ATTACHMENT_FIELD_NUMBER: _ClassVar[int]
     NAMESPACE_ID_FIELD_NUMBER: _ClassVar[int]
-    BLOCK_NAMES_FIELD_NUMBER: _ClassVar[int]
+    BLOCK_HASHES_FIELD_NUMBER: _ClassVar[int]
     FIRST_BLOCK_FIELD_NUMBER: _ClassVar[int]
     PARTS_FIELD_NUMBER: _ClassVar[int]
     TTL_FIELD_NUMBER: _ClassVar[int]
     TIMEOUT_FIELD_NUMBER: _ClassVar[int]
-    ATTEMPT_FIELD_NUMBER: _ClassVar[int]
+    RESERVATION_FIELD_NUMBER: _ClassVar[int]
     TIER_FIELD_NUMBER: _ClassVar[int]
     REGION_ID_FIELD_NUMBER: _ClassVar[int]
     REGION_BLOCKS_FIELD_NUMBER: _ClassVar[int]
     DURABLE_FIELD_NUMBER: _ClassVar[int]
     attachment: bytes
     namespace_id: bytes
-    block_names: bytes
+    block_hashes: bytes
     first_block: int
     parts: int
     ttl: _duration_pb2.Duration
     timeout: _duration_pb2.Duration
-    attempt: bytes
+    reservation: bytes
     tier: _types_pb2.Tier
     region_id: int
     region_blocks: bytes
     durable: bool
-    def __init__(self, attachment: _Optional[bytes] = ..., namespace_id: _Optional[bytes] = ..., block_names: _Optional[bytes] = ..., first_block: _Optional[int] = ..., parts: _Optional[int] = ..., ttl: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., timeout: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., attempt: _Optional[bytes] = ..., tier: _Optional[_Union[_types_pb2.Tier, str]] = ..., region_id: _Optional[int] = ..., region_blocks: _Optional[bytes] = ..., durable: bool = ...) -> None: ...
+    def __init__(self, attachment: _Optional[bytes] = ..., namespace_id: _Optional[bytes] = ..., block_hashes: _Optional[bytes] = ..., first_block: _Optional[int] = ..., parts: _Optional[int] = ..., ttl: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., timeout: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., reservation: _Optional[bytes] = ..., tier: _Optional[_Union[_types_pb2.Tier, str]] = ..., region_id: _Optional[int] = ..., region_blocks: _Optional[bytes] = ..., durable: bool = ...) -> None: ...
 
 class ReserveResponse(_message.Message):
-    __slots__ = ("attempt", "outcomes", "slots", "in_flight_for", "parts")
-    ATTEMPT_FIELD_NUMBER: _ClassVar[int]
+    __slots__ = ("reservation", "outcomes", "slots", "in_flight_for", "parts")
+    RESERVATION_FIELD_NUMBER: _ClassVar[int]
     OUTCOMES_FIELD_NUMBER: _ClassVar[int]
     SLOTS_FIELD_NUMBER: _ClassVar[int]
     IN_FLIGHT_FOR_FIELD_NUMBER: _ClassVar[int]
     PARTS_FIELD_NUMBER: _ClassVar[int]
-    attempt: bytes
+    reservation: bytes
     outcomes: bytes
     slots: bytes
     in_flight_for: _duration_pb2.Duration
     parts: int
-    def __init__(self, attempt: _Optional[bytes] = ..., outcomes: _Optional[bytes] = ..., slots: _Optional[bytes] = ..., in_flight_for: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., parts: _Optional[int] = ...) -> None: ...
+    def __init__(self, reservation: _Optional[bytes] = ..., outcomes: _Optional[bytes] = ..., slots: _Optional[bytes] = ..., in_flight_for: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., parts: _Optional[int] = ...) -> None: ...
 
 class CommitRequest(_message.Message):
-    __slots__ = ("attachment", "attempt", "rows", "durable", "retention", "wait", "signal", "unless")
+    __slots__ = ("attachment", "reservation", "rows", "durable", "retention", "wait", "signal", "unless")
     ATTACHMENT_FIELD_NUMBER: _ClassVar[int]
-    ATTEMPT_FIELD_NUMBER: _ClassVar[int]
+    RESERVATION_FIELD_NUMBER: _ClassVar[int]
     ROWS_FIELD_NUMBER: _ClassVar[int]
     DURABLE_FIELD_NUMBER: _ClassVar[int]
     RETENTION_FIELD_NUMBER: _ClassVar[int]
@@ -497,14 +497,14 @@ class CommitRequest(_message.Message):
     SIGNAL_FIELD_NUMBER: _ClassVar[int]
     UNLESS_FIELD_NUMBER: _ClassVar[int]
     attachment: bytes
-    attempt: bytes
+    reservation: bytes
     rows: bytes
     durable: bool
     retention: Retention
     wait: Fence
     signal: Fence
     unless: Fence
-    def __init__(self, attachment: _Optional[bytes] = ..., attempt: _Optional[bytes] = ..., rows: _Optional[bytes] = ..., durable: bool = ..., retention: _Optional[_Union[Retention, _Mapping]] = ..., wait: _Optional[_Union[Fence, _Mapping]] = ..., signal: _Optional[_Union[Fence, _Mapping]] = ..., unless: _Optional[_Union[Fence, _Mapping]] = ...) -> None: ...
+    def __init__(self, attachment: _Optional[bytes] = ..., reservation: _Optional[bytes] = ..., rows: _Optional[bytes] = ..., durable: bool = ..., retention: _Optional[_Union[Retention, _Mapping]] = ..., wait: _Optional[_Union[Fence, _Mapping]] = ..., signal: _Optional[_Union[Fence, _Mapping]] = ..., unless: _Optional[_Union[Fence, _Mapping]] = ...) -> None: ...
 
 class CommitResponse(_message.Message):
     __slots__ = ("outcomes",)
@@ -513,22 +513,22 @@ class CommitResponse(_message.Message):
     def __init__(self, outcomes: _Optional[bytes] = ...) -> None: ...
 
 class AbortRequest(_message.Message):
-    __slots__ = ("attachment", "attempt")
+    __slots__ = ("attachment", "reservation")
     ATTACHMENT_FIELD_NUMBER: _ClassVar[int]
-    ATTEMPT_FIELD_NUMBER: _ClassVar[int]
+    RESERVATION_FIELD_NUMBER: _ClassVar[int]
     attachment: bytes
-    attempt: bytes
-    def __init__(self, attachment: _Optional[bytes] = ..., attempt: _Optional[bytes] = ...) -> None: ...
+    reservation: bytes
+    def __init__(self, attachment: _Optional[bytes] = ..., reservation: _Optional[bytes] = ...) -> None: ...
 
 class AbortResponse(_message.Message):
     __slots__ = ()
     def __init__(self) -> None: ...
 
 class PrefetchRequest(_message.Message):
-    __slots__ = ("attachment", "namespace_id", "block_names", "parts", "tier", "priority", "timeout", "session_range", "first_block")
+    __slots__ = ("attachment", "namespace_id", "block_hashes", "parts", "tier", "priority", "timeout", "session_range", "first_block")
     ATTACHMENT_FIELD_NUMBER: _ClassVar[int]
     NAMESPACE_ID_FIELD_NUMBER: _ClassVar[int]
-    BLOCK_NAMES_FIELD_NUMBER: _ClassVar[int]
+    BLOCK_HASHES_FIELD_NUMBER: _ClassVar[int]
     PARTS_FIELD_NUMBER: _ClassVar[int]
     TIER_FIELD_NUMBER: _ClassVar[int]
     PRIORITY_FIELD_NUMBER: _ClassVar[int]
@@ -537,14 +537,14 @@ class PrefetchRequest(_message.Message):
     FIRST_BLOCK_FIELD_NUMBER: _ClassVar[int]
     attachment: bytes
     namespace_id: bytes
-    block_names: bytes
+    block_hashes: bytes
     parts: int
     tier: _types_pb2.Tier
     priority: int
     timeout: _duration_pb2.Duration
     session_range: SessionRange
     first_block: int
-    def __init__(self, attachment: _Optional[bytes] = ..., namespace_id: _Optional[bytes] = ..., block_names: _Optional[bytes] = ..., parts: _Optional[int] = ..., tier: _Optional[_Union[_types_pb2.Tier, str]] = ..., priority: _Optional[int] = ..., timeout: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., session_range: _Optional[_Union[SessionRange, _Mapping]] = ..., first_block: _Optional[int] = ...) -> None: ...
+    def __init__(self, attachment: _Optional[bytes] = ..., namespace_id: _Optional[bytes] = ..., block_hashes: _Optional[bytes] = ..., parts: _Optional[int] = ..., tier: _Optional[_Union[_types_pb2.Tier, str]] = ..., priority: _Optional[int] = ..., timeout: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., session_range: _Optional[_Union[SessionRange, _Mapping]] = ..., first_block: _Optional[int] = ...) -> None: ...
 
 class PrefetchResponse(_message.Message):
     __slots__ = ("ticket", "admitted_blocks", "refused_blocks")
@@ -591,16 +591,16 @@ class Retention(_message.Message):
     def __init__(self, priority: _Optional[int] = ..., ttl: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., refresh_on_hit: bool = ...) -> None: ...
 
 class RetainRequest(_message.Message):
-    __slots__ = ("namespace_id", "block_names", "retention", "session_range")
+    __slots__ = ("namespace_id", "block_hashes", "retention", "session_range")
     NAMESPACE_ID_FIELD_NUMBER: _ClassVar[int]
-    BLOCK_NAMES_FIELD_NUMBER: _ClassVar[int]
+    BLOCK_HASHES_FIELD_NUMBER: _ClassVar[int]
     RETENTION_FIELD_NUMBER: _ClassVar[int]
     SESSION_RANGE_FIELD_NUMBER: _ClassVar[int]
     namespace_id: bytes
-    block_names: bytes
+    block_hashes: bytes
     retention: Retention
     session_range: SessionRange
-    def __init__(self, namespace_id: _Optional[bytes] = ..., block_names: _Optional[bytes] = ..., retention: _Optional[_Union[Retention, _Mapping]] = ..., session_range: _Optional[_Union[SessionRange, _Mapping]] = ...) -> None: ...
+    def __init__(self, namespace_id: _Optional[bytes] = ..., block_hashes: _Optional[bytes] = ..., retention: _Optional[_Union[Retention, _Mapping]] = ..., session_range: _Optional[_Union[SessionRange, _Mapping]] = ...) -> None: ...
 
 class RetainResponse(_message.Message):
     __slots__ = ("outcomes",)
@@ -609,15 +609,15 @@ class RetainResponse(_message.Message):
     def __init__(self, outcomes: _Optional[bytes] = ...) -> None: ...
 
 class DemoteRequest(_message.Message):
-    __slots__ = ("namespace_id", "block_names", "session_range")
+    __slots__ = ("namespace_id", "block_hashes", "session_range")
     NAMESPACE_ID_FIELD_NUMBER: _ClassVar[int]
-    BLOCK_NAMES_FIELD_NUMBER: _ClassVar[int]
+    BLOCK_HASHES_FIELD_NUMBER: _ClassVar[int]
     FROM_FIELD_NUMBER: _ClassVar[int]
     SESSION_RANGE_FIELD_NUMBER: _ClassVar[int]
     namespace_id: bytes
-    block_names: bytes
+    block_hashes: bytes
     session_range: SessionRange
-    def __init__(self, namespace_id: _Optional[bytes] = ..., block_names: _Optional[bytes] = ..., session_range: _Optional[_Union[SessionRange, _Mapping]] = ..., **kwargs) -> None: ...
+    def __init__(self, namespace_id: _Optional[bytes] = ..., block_hashes: _Optional[bytes] = ..., session_range: _Optional[_Union[SessionRange, _Mapping]] = ..., **kwargs) -> None: ...
 
 class DemoteResponse(_message.Message):
     __slots__ = ("outcomes",)
@@ -626,14 +626,14 @@ class DemoteResponse(_message.Message):
     def __init__(self, outcomes: _Optional[bytes] = ...) -> None: ...
 
 class DropRequest(_message.Message):
-    __slots__ = ("namespace_id", "block_names", "session_range")
+    __slots__ = ("namespace_id", "block_hashes", "session_range")
     NAMESPACE_ID_FIELD_NUMBER: _ClassVar[int]
-    BLOCK_NAMES_FIELD_NUMBER: _ClassVar[int]
+    BLOCK_HASHES_FIELD_NUMBER: _ClassVar[int]
     SESSION_RANGE_FIELD_NUMBER: _ClassVar[int]
     namespace_id: bytes
-    block_names: bytes
+    block_hashes: bytes
     session_range: SessionRange
-    def __init__(self, namespace_id: _Optional[bytes] = ..., block_names: _Optional[bytes] = ..., session_range: _Optional[_Union[SessionRange, _Mapping]] = ...) -> None: ...
+    def __init__(self, namespace_id: _Optional[bytes] = ..., block_hashes: _Optional[bytes] = ..., session_range: _Optional[_Union[SessionRange, _Mapping]] = ...) -> None: ...
 
 class DropResponse(_message.Message):
     __slots__ = ("outcomes",)
@@ -642,16 +642,16 @@ class DropResponse(_message.Message):
     def __init__(self, outcomes: _Optional[bytes] = ...) -> None: ...
 
 class PinRequest(_message.Message):
-    __slots__ = ("namespace_id", "block_names", "ttl", "session_range")
+    __slots__ = ("namespace_id", "block_hashes", "ttl", "session_range")
     NAMESPACE_ID_FIELD_NUMBER: _ClassVar[int]
-    BLOCK_NAMES_FIELD_NUMBER: _ClassVar[int]
+    BLOCK_HASHES_FIELD_NUMBER: _ClassVar[int]
     TTL_FIELD_NUMBER: _ClassVar[int]
     SESSION_RANGE_FIELD_NUMBER: _ClassVar[int]
     namespace_id: bytes
-    block_names: bytes
+    block_hashes: bytes
     ttl: _duration_pb2.Duration
     session_range: SessionRange
-    def __init__(self, namespace_id: _Optional[bytes] = ..., block_names: _Optional[bytes] = ..., ttl: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., session_range: _Optional[_Union[SessionRange, _Mapping]] = ...) -> None: ...
+    def __init__(self, namespace_id: _Optional[bytes] = ..., block_hashes: _Optional[bytes] = ..., ttl: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., session_range: _Optional[_Union[SessionRange, _Mapping]] = ...) -> None: ...
 
 class PinResponse(_message.Message):
     __slots__ = ("outcomes",)
@@ -660,20 +660,20 @@ class PinResponse(_message.Message):
     def __init__(self, outcomes: _Optional[bytes] = ...) -> None: ...
 
 class ReadPagesRequest(_message.Message):
-    __slots__ = ("namespace_id", "block_names", "parts", "mode", "first_block", "session_range")
+    __slots__ = ("namespace_id", "block_hashes", "parts", "mode", "first_block", "session_range")
     NAMESPACE_ID_FIELD_NUMBER: _ClassVar[int]
-    BLOCK_NAMES_FIELD_NUMBER: _ClassVar[int]
+    BLOCK_HASHES_FIELD_NUMBER: _ClassVar[int]
     PARTS_FIELD_NUMBER: _ClassVar[int]
     MODE_FIELD_NUMBER: _ClassVar[int]
     FIRST_BLOCK_FIELD_NUMBER: _ClassVar[int]
     SESSION_RANGE_FIELD_NUMBER: _ClassVar[int]
     namespace_id: bytes
-    block_names: bytes
+    block_hashes: bytes
     parts: int
     mode: FetchMode
     first_block: int
     session_range: SessionRange
-    def __init__(self, namespace_id: _Optional[bytes] = ..., block_names: _Optional[bytes] = ..., parts: _Optional[int] = ..., mode: _Optional[_Union[FetchMode, str]] = ..., first_block: _Optional[int] = ..., session_range: _Optional[_Union[SessionRange, _Mapping]] = ...) -> None: ...
+    def __init__(self, namespace_id: _Optional[bytes] = ..., block_hashes: _Optional[bytes] = ..., parts: _Optional[int] = ..., mode: _Optional[_Union[FetchMode, str]] = ..., first_block: _Optional[int] = ..., session_range: _Optional[_Union[SessionRange, _Mapping]] = ...) -> None: ...
 
 class ReadPagesResponse(_message.Message):
     __slots__ = ("header", "chunk")
@@ -684,18 +684,18 @@ class ReadPagesResponse(_message.Message):
     def __init__(self, header: _Optional[_Union[ReadPagesHeader, _Mapping]] = ..., chunk: _Optional[_Union[PageChunk, _Mapping]] = ...) -> None: ...
 
 class ReadPagesHeader(_message.Message):
-    __slots__ = ("usable_blocks", "usable_tokens", "tiers", "shortfalls", "parts")
+    __slots__ = ("usable_blocks", "usable_tokens", "tiers", "misses", "parts")
     USABLE_BLOCKS_FIELD_NUMBER: _ClassVar[int]
     USABLE_TOKENS_FIELD_NUMBER: _ClassVar[int]
     TIERS_FIELD_NUMBER: _ClassVar[int]
-    SHORTFALLS_FIELD_NUMBER: _ClassVar[int]
+    MISSES_FIELD_NUMBER: _ClassVar[int]
     PARTS_FIELD_NUMBER: _ClassVar[int]
     usable_blocks: int
     usable_tokens: int
     tiers: bytes
-    shortfalls: _containers.RepeatedCompositeFieldContainer[Shortfall]
+    misses: _containers.RepeatedCompositeFieldContainer[MissRange]
     parts: int
-    def __init__(self, usable_blocks: _Optional[int] = ..., usable_tokens: _Optional[int] = ..., tiers: _Optional[bytes] = ..., shortfalls: _Optional[_Iterable[_Union[Shortfall, _Mapping]]] = ..., parts: _Optional[int] = ...) -> None: ...
+    def __init__(self, usable_blocks: _Optional[int] = ..., usable_tokens: _Optional[int] = ..., tiers: _Optional[bytes] = ..., misses: _Optional[_Iterable[_Union[MissRange, _Mapping]]] = ..., parts: _Optional[int] = ...) -> None: ...
 
 class PageChunk(_message.Message):
     __slots__ = ("block", "part", "offset", "data", "page_bytes", "checksum")
@@ -722,20 +722,20 @@ class WritePagesRequest(_message.Message):
     def __init__(self, header: _Optional[_Union[WritePagesHeader, _Mapping]] = ..., chunk: _Optional[_Union[PageChunk, _Mapping]] = ...) -> None: ...
 
 class WritePagesHeader(_message.Message):
-    __slots__ = ("namespace_id", "block_names", "first_block", "parts", "durable", "retention")
+    __slots__ = ("namespace_id", "block_hashes", "first_block", "parts", "durable", "retention")
     NAMESPACE_ID_FIELD_NUMBER: _ClassVar[int]
-    BLOCK_NAMES_FIELD_NUMBER: _ClassVar[int]
+    BLOCK_HASHES_FIELD_NUMBER: _ClassVar[int]
     FIRST_BLOCK_FIELD_NUMBER: _ClassVar[int]
     PARTS_FIELD_NUMBER: _ClassVar[int]
     DURABLE_FIELD_NUMBER: _ClassVar[int]
     RETENTION_FIELD_NUMBER: _ClassVar[int]
     namespace_id: bytes
-    block_names: bytes
+    block_hashes: bytes
     first_block: int
     parts: int
     durable: bool
     retention: Retention
-    def __init__(self, namespace_id: _Optional[bytes] = ..., block_names: _Optional[bytes] = ..., first_block: _Optional[int] = ..., parts: _Optional[int] = ..., durable: bool = ..., retention: _Optional[_Union[Retention, _Mapping]] = ...) -> None: ...
+    def __init__(self, namespace_id: _Optional[bytes] = ..., block_hashes: _Optional[bytes] = ..., first_block: _Optional[int] = ..., parts: _Optional[int] = ..., durable: bool = ..., retention: _Optional[_Union[Retention, _Mapping]] = ...) -> None: ...
 
 class WritePagesResponse(_message.Message):
     __slots__ = ("outcomes",)
@@ -790,10 +790,10 @@ class DropRegionResponse(_message.Message):
     def __init__(self) -> None: ...
 
 class FetchIntoRequest(_message.Message):
-    __slots__ = ("attachment", "namespace_id", "block_names", "first_block", "parts", "region_id", "region_blocks", "timeout", "session_range", "wait", "signal")
+    __slots__ = ("attachment", "namespace_id", "block_hashes", "first_block", "parts", "region_id", "region_blocks", "timeout", "session_range", "wait", "signal")
     ATTACHMENT_FIELD_NUMBER: _ClassVar[int]
     NAMESPACE_ID_FIELD_NUMBER: _ClassVar[int]
-    BLOCK_NAMES_FIELD_NUMBER: _ClassVar[int]
+    BLOCK_HASHES_FIELD_NUMBER: _ClassVar[int]
     FIRST_BLOCK_FIELD_NUMBER: _ClassVar[int]
     PARTS_FIELD_NUMBER: _ClassVar[int]
     REGION_ID_FIELD_NUMBER: _ClassVar[int]
@@ -804,7 +804,7 @@ class FetchIntoRequest(_message.Message):
     SIGNAL_FIELD_NUMBER: _ClassVar[int]
     attachment: bytes
     namespace_id: bytes
-    block_names: bytes
+    block_hashes: bytes
     first_block: int
     parts: int
     region_id: int
@@ -813,16 +813,16 @@ class FetchIntoRequest(_message.Message):
     session_range: SessionRange
     wait: Fence
     signal: Fence
-    def __init__(self, attachment: _Optional[bytes] = ..., namespace_id: _Optional[bytes] = ..., block_names: _Optional[bytes] = ..., first_block: _Optional[int] = ..., parts: _Optional[int] = ..., region_id: _Optional[int] = ..., region_blocks: _Optional[bytes] = ..., timeout: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., session_range: _Optional[_Union[SessionRange, _Mapping]] = ..., wait: _Optional[_Union[Fence, _Mapping]] = ..., signal: _Optional[_Union[Fence, _Mapping]] = ...) -> None: ...
+    def __init__(self, attachment: _Optional[bytes] = ..., namespace_id: _Optional[bytes] = ..., block_hashes: _Optional[bytes] = ..., first_block: _Optional[int] = ..., parts: _Optional[int] = ..., region_id: _Optional[int] = ..., region_blocks: _Optional[bytes] = ..., timeout: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., session_range: _Optional[_Union[SessionRange, _Mapping]] = ..., wait: _Optional[_Union[Fence, _Mapping]] = ..., signal: _Optional[_Union[Fence, _Mapping]] = ...) -> None: ...
 
 class FetchIntoResponse(_message.Message):
-    __slots__ = ("usable_blocks", "usable_tokens", "tiers", "shortfalls")
+    __slots__ = ("usable_blocks", "usable_tokens", "tiers", "misses")
     USABLE_BLOCKS_FIELD_NUMBER: _ClassVar[int]
     USABLE_TOKENS_FIELD_NUMBER: _ClassVar[int]
     TIERS_FIELD_NUMBER: _ClassVar[int]
-    SHORTFALLS_FIELD_NUMBER: _ClassVar[int]
+    MISSES_FIELD_NUMBER: _ClassVar[int]
     usable_blocks: int
     usable_tokens: int
     tiers: bytes
-    shortfalls: _containers.RepeatedCompositeFieldContainer[Shortfall]
-    def __init__(self, usable_blocks: _Optional[int] = ..., usable_tokens: _Optional[int] = ..., tiers: _Optional[bytes] = ..., shortfalls: _Optional[_Iterable[_Union[Shortfall, _Mapping]]] = ...) -> None: ...
+    misses: _containers.RepeatedCompositeFieldContainer[MissRange]
+    def __init__(self, usable_blocks: _Optional[int] = ..., usable_tokens: _Optional[int] = ..., tiers: _Optional[bytes] = ..., misses: _Optional[_Iterable[_Union[MissRange, _Mapping]]] = ...) -> None: ...

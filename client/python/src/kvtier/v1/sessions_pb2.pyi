@@ -84,12 +84,12 @@ class TierAmount(_message.Message):
     def __init__(self, tier: _Optional[_Union[_types_pb2.Tier, str]] = ..., blocks: _Optional[int] = ..., bytes: _Optional[int] = ...) -> None: ...
 
 class OpenSessionRequest(_message.Message):
-    __slots__ = ("session", "tenant", "namespace_id", "retention", "block_names", "elsewhere", "attachment", "asker")
+    __slots__ = ("session", "tenant", "namespace_id", "retention", "block_hashes", "elsewhere", "attachment", "asker")
     SESSION_FIELD_NUMBER: _ClassVar[int]
     TENANT_FIELD_NUMBER: _ClassVar[int]
     NAMESPACE_ID_FIELD_NUMBER: _ClassVar[int]
     RETENTION_FIELD_NUMBER: _ClassVar[int]
-    BLOCK_NAMES_FIELD_NUMBER: _ClassVar[int]
+    BLOCK_HASHES_FIELD_NUMBER: _ClassVar[int]
     ELSEWHERE_FIELD_NUMBER: _ClassVar[int]
     ATTACHMENT_FIELD_NUMBER: _ClassVar[int]
     ASKER_FIELD_NUMBER: _ClassVar[int]
@@ -97,11 +97,11 @@ class OpenSessionRequest(_message.Message):
     tenant: str
     namespace_id: bytes
     retention: _pages_pb2.Retention
-    block_names: bytes
+    block_hashes: bytes
     elsewhere: Elsewhere
     attachment: bytes
     asker: str
-    def __init__(self, session: _Optional[str] = ..., tenant: _Optional[str] = ..., namespace_id: _Optional[bytes] = ..., retention: _Optional[_Union[_pages_pb2.Retention, _Mapping]] = ..., block_names: _Optional[bytes] = ..., elsewhere: _Optional[_Union[Elsewhere, str]] = ..., attachment: _Optional[bytes] = ..., asker: _Optional[str] = ...) -> None: ...
+    def __init__(self, session: _Optional[str] = ..., tenant: _Optional[str] = ..., namespace_id: _Optional[bytes] = ..., retention: _Optional[_Union[_pages_pb2.Retention, _Mapping]] = ..., block_hashes: _Optional[bytes] = ..., elsewhere: _Optional[_Union[Elsewhere, str]] = ..., attachment: _Optional[bytes] = ..., asker: _Optional[str] = ...) -> None: ...
 
 class OpenSessionResponse(_message.Message):
     __slots__ = ("session", "taken_over", "lost_blocks")
@@ -114,18 +114,18 @@ class OpenSessionResponse(_message.Message):
     def __init__(self, session: _Optional[_Union[SessionInfo, _Mapping]] = ..., taken_over: bool = ..., lost_blocks: _Optional[int] = ...) -> None: ...
 
 class AppendSessionRequest(_message.Message):
-    __slots__ = ("session", "tenant", "first_block", "block_names", "epoch")
+    __slots__ = ("session", "tenant", "first_block", "block_hashes", "epoch")
     SESSION_FIELD_NUMBER: _ClassVar[int]
     TENANT_FIELD_NUMBER: _ClassVar[int]
     FIRST_BLOCK_FIELD_NUMBER: _ClassVar[int]
-    BLOCK_NAMES_FIELD_NUMBER: _ClassVar[int]
+    BLOCK_HASHES_FIELD_NUMBER: _ClassVar[int]
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     session: str
     tenant: str
     first_block: int
-    block_names: bytes
+    block_hashes: bytes
     epoch: int
-    def __init__(self, session: _Optional[str] = ..., tenant: _Optional[str] = ..., first_block: _Optional[int] = ..., block_names: _Optional[bytes] = ..., epoch: _Optional[int] = ...) -> None: ...
+    def __init__(self, session: _Optional[str] = ..., tenant: _Optional[str] = ..., first_block: _Optional[int] = ..., block_hashes: _Optional[bytes] = ..., epoch: _Optional[int] = ...) -> None: ...
 
 class AppendSessionResponse(_message.Message):
     __slots__ = ("blocks", "tokens", "epoch")
@@ -154,14 +154,14 @@ class GetSessionRequest(_message.Message):
     def __init__(self, session: _Optional[str] = ..., tenant: _Optional[str] = ..., from_block: _Optional[int] = ..., to_block: _Optional[int] = ..., usage: bool = ..., placement: bool = ...) -> None: ...
 
 class GetSessionResponse(_message.Message):
-    __slots__ = ("session", "block_names", "runs")
+    __slots__ = ("session", "block_hashes", "runs")
     SESSION_FIELD_NUMBER: _ClassVar[int]
-    BLOCK_NAMES_FIELD_NUMBER: _ClassVar[int]
+    BLOCK_HASHES_FIELD_NUMBER: _ClassVar[int]
     RUNS_FIELD_NUMBER: _ClassVar[int]
     session: SessionInfo
-    block_names: bytes
+    block_hashes: bytes
     runs: _containers.RepeatedCompositeFieldContainer[SessionRun]
-    def __init__(self, session: _Optional[_Union[SessionInfo, _Mapping]] = ..., block_names: _Optional[bytes] = ..., runs: _Optional[_Iterable[_Union[SessionRun, _Mapping]]] = ...) -> None: ...
+    def __init__(self, session: _Optional[_Union[SessionInfo, _Mapping]] = ..., block_hashes: _Optional[bytes] = ..., runs: _Optional[_Iterable[_Union[SessionRun, _Mapping]]] = ...) -> None: ...
 
 class SessionRun(_message.Message):
     __slots__ = ("first_block", "blocks", "places")

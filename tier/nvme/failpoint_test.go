@@ -1,4 +1,4 @@
-//go:build sabotage
+//go:build failpoint
 
 package nvme
 
@@ -11,22 +11,22 @@ import (
 	"github.com/cockroachdb/pebble/v2/vfs"
 
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/paging/check/sabotage"
+	"github.com/kvtier/kvtier/paging/check/failpoint"
 	"github.com/kvtier/kvtier/tier"
 	"github.com/kvtier/kvtier/tier/tiertest"
 )
 
-func sabotaged(t *testing.T, name string) {
-	sabotage.Set(name)
-	t.Cleanup(func() { sabotage.Set() })
+func withFailpoint(t *testing.T, name string) {
+	failpoint.Set(name)
+	t.Cleanup(func() { failpoint.Set() })
 }
 
-// TestSabotageSkipVerify: a flipped bit reaches the caller.
-func TestSabotageSkipVerify(t *testing.T) {
+// TestFailpointSkipVerify: a flipped bit reaches the caller.
+func TestFailpointSkipVerify(t *testing.T) {
 	cfg := diskConfig(t)
 	pages, refs := onDisk(t, cfg, 1, 10_000)
 	editSegment(t, cfg, refs[0], func(f *os.File, offset int64) { f.WriteAt([]byte("x"), offset+77) })
-	sabotaged(t, "skip-verify")
+	withFailpoint(t, "skip-verify")
 	tr, found := reopen(t, cfg)
 	dst, err := load(t.Context(), tr, pages[0], found[pages[0]])
 	if err != nil || tiertest.Identity(testNS, 0, dst) == pages[0] {
@@ -34,11 +34,11 @@ func TestSabotageSkipVerify(t *testing.T) {
 	}
 }
 
-// TestSabotageNeighbourPage: another page's bytes reach the caller.
-func TestSabotageNeighbourPage(t *testing.T) {
+// TestFailpointNeighbourPage: another page's bytes reach the caller.
+func TestFailpointNeighbourPage(t *testing.T) {
 	tr := mustOpen(t, memConfig(vfs.NewMem(), nil))
 	wrong := 0
-	sabotaged(t, "neighbour-page")
+	withFailpoint(t, "neighbour-page")
 	for n := range uint64(4) {
 		p, r := mustStore(t, tr, n, 4096)
 		if dst, err := load(t.Context(), tr, p, r); err == nil && tiertest.Identity(testNS, n, dst) != p {
@@ -50,10 +50,10 @@ func TestSabotageNeighbourPage(t *testing.T) {
 	}
 }
 
-// TestSabotagePublishFirst: the crash test finds what it is there to find, and
+// TestFailpointPublishFirst: the crash test finds what it is there to find, and
 // so does a load that comes at once.
-func TestSabotagePublishFirst(t *testing.T) {
-	sabotaged(t, "publish-first")
+func TestFailpointPublishFirst(t *testing.T) {
+	withFailpoint(t, "publish-first")
 	tr := mustOpen(t, memConfig(vfs.NewMem(), nil))
 	p, r := mustStore(t, tr, 1, 20_000)
 	if _, err := load(t.Context(), tr, p, r); !errors.Is(err, paging.ErrCorrupt) {

@@ -1,4 +1,4 @@
-//go:build sabotage
+//go:build failpoint
 
 package bench
 
@@ -16,12 +16,12 @@ import (
 // smallArgs is the demo with pages of 4 KiB and tiers in proportion.
 const smallArgs = "bench replay -o json --block-bytes 4KiB --ram 4MiB --nvme 64MiB"
 
-// runSabotaged runs a command line of the program that was built with the
-// sabotage tag, with some switches on, decodes its report and returns its exit code.
-func runSabotaged(t *testing.T, switches, args string, report any) int {
+// runWithFailpoint runs a command line of the program that was built with the
+// failpoint tag, with some switches on, decodes its report and returns its exit code.
+func runWithFailpoint(t *testing.T, switches, args string, report any) int {
 	t.Helper()
-	cmd := exec.CommandContext(t.Context(), program(t, "sabotage"), append(strings.Fields(args), "--temp-dir", clusterTempDir(t))...)
-	cmd.Env = append(os.Environ(), "KVTIER_SABOTAGE="+switches)
+	cmd := exec.CommandContext(t.Context(), program(t, "failpoint"), append(strings.Fields(args), "--temp-dir", clusterTempDir(t))...)
+	cmd.Env = append(os.Environ(), "KVTIER_FAILPOINTS="+switches)
 	var stdout, stderr bytes.Buffer
 	cmd.Stdout, cmd.Stderr = &stdout, &stderr
 	err := cmd.Run()
@@ -35,8 +35,8 @@ func runSabotaged(t *testing.T, switches, args string, report any) int {
 	return cmd.ProcessState.ExitCode()
 }
 
-// TestSabotageIsFound shows that the zeros of a report can be other than zero.
-func TestSabotageIsFound(t *testing.T) {
+// TestFailpointIsFound shows that the zeros of a report can be other than zero.
+func TestFailpointIsFound(t *testing.T) {
 	for _, c := range []struct {
 		name, switches, args string
 		count                func(r *ReplayReport) int64
@@ -52,36 +52,36 @@ func TestSabotageIsFound(t *testing.T) {
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			var r, zero ReplayReport
-			code := runSabotaged(t, c.switches, c.args, &r)
+			code := runWithFailpoint(t, c.switches, c.args, &r)
 			if n := c.count(&r); n == 0 || code != 1 {
 				t.Errorf("%d found, exit %d: want some, and 1\n%+v", n, code, r)
 			}
-			if code := runSabotaged(t, "", c.args, &zero); code != 0 || c.count(&zero) != 0 {
+			if code := runWithFailpoint(t, "", c.args, &zero); code != 0 || c.count(&zero) != 0 {
 				t.Errorf("without the switch: %d found, exit %d\n%+v", c.count(&zero), code, zero)
 			}
 		})
 	}
 }
 
-// TestSabotagePublishFirst needs a kill between the record and the bytes of a
+// TestFailpointPublishFirst needs a kill between the record and the bytes of a
 // page: many kills under load meet one.
-func TestSabotagePublishFirst(t *testing.T) {
+func TestFailpointPublishFirst(t *testing.T) {
 	const crash = "bench crash -o json --seed 1 --rounds "
 	found := func(r *CrashReport) int64 { return r.CorruptPages + r.WrongPages + r.LostDurableBlocks }
 	var r, zero CrashReport
-	code := runSabotaged(t, "publish-first", crash+"10", &r)
+	code := runWithFailpoint(t, "publish-first", crash+"10", &r)
 	if found(&r) == 0 || code != 1 {
 		t.Errorf("%d found, exit %d: want some, and 1\n%+v", found(&r), code, r)
 	}
-	if code := runSabotaged(t, "", crash+"2", &zero); code != 0 || found(&zero) != 0 {
+	if code := runWithFailpoint(t, "", crash+"2", &zero); code != 0 || found(&zero) != 0 {
 		t.Errorf("without the switch: %d found, exit %d\n%+v", found(&zero), code, zero)
 	}
 }
 
-// TestSabotageDropClaimReleases: claims that were released stay.
-func TestSabotageDropClaimReleases(t *testing.T) {
-	t.Setenv("KVTIER_SABOTAGE", "drop-claim-releases")
-	r, err := Directory(t.Context(), DirectoryConfig{Claims: 3000, More: 600, Within: 20 * time.Second, Program: program(t, "sabotage"), TempDir: t.TempDir()})
+// TestFailpointDropClaimReleases: claims that were released stay.
+func TestFailpointDropClaimReleases(t *testing.T) {
+	t.Setenv("KVTIER_FAILPOINTS", "drop-claim-releases")
+	r, err := Directory(t.Context(), DirectoryConfig{Claims: 3000, More: 600, Within: 20 * time.Second, Program: program(t, "failpoint"), TempDir: t.TempDir()})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -92,9 +92,9 @@ func TestSabotageDropClaimReleases(t *testing.T) {
 
 // A move whose target is not asked what it lacks leaves the session's blocks behind, and
 // the act of the demo counts them.
-func TestSabotagedMoveIsFound(t *testing.T) {
+func TestWithFailpointMoveIsFound(t *testing.T) {
 	var r ClusterReport
-	if code := runSabotaged(t, "skip-target-check", "demo --nodes 3 -o json", &r); code != 1 || r.Session == nil || r.Session.Recomputed == 0 {
+	if code := runWithFailpoint(t, "skip-target-check", "demo --nodes 3 -o json", &r); code != 1 || r.Session == nil || r.Session.Recomputed == 0 {
 		t.Errorf("exit %d, %+v", code, r.Session)
 	}
 }

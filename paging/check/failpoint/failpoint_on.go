@@ -1,6 +1,6 @@
-//go:build sabotage
+//go:build failpoint
 
-package sabotage
+package failpoint
 
 import (
 	"os"
@@ -15,7 +15,7 @@ var active atomic.Pointer[[]string]
 func On(name string) bool {
 	names := active.Load()
 	if names == nil {
-		list := strings.Split(os.Getenv("KVTIER_SABOTAGE"), ",")
+		list := strings.Split(os.Getenv("KVTIER_FAILPOINTS"), ",")
 		names = &list
 		active.Store(names)
 	}

@@ -12,26 +12,26 @@ import (
 	"github.com/kvtier/kvtier/tier"
 )
 
-// maxAttempts bounds the open write attempts of one attachment.
-const maxAttempts = 1024
+// maxReservations bounds the open write reservations of one attachment.
+const maxReservations = 1024
 
-// attempt is a two-phase write under way: staging slots given to the client, and
+// reservation is a two-phase write under way: staging slots given to the client, and
 // room set aside for them. Guarded by its attachment's mu.
-type attempt struct {
+type reservation struct {
 	parts    paging.PartSet
 	deadline time.Time
 	expired  bool
-	rows     []attemptRow
+	rows     []reservationRow
 	open     int // rows that were neither committed nor given up
-	tier     *tier.Attempt
+	tier     *tier.Reservation
 	working  bool     // its staging is working pages on the device
 	region   *region  // its pages lie there already; nil: they are staged
 	blocks   []uint32 // of the region, per named block
 	left     bool     // let go of the region
 }
 
-// attemptRow is one granted block.
-type attemptRow struct {
+// reservationRow is one granted block.
+type reservationRow struct {
 	stagedRow
 	row   int // index of the block in the Reserve
 	state rowState
@@ -110,8 +110,8 @@ func (r *stagedRow) bytes(i int) uint32 {
 	return uint32(len(r.src[i]))
 }
 
-// source finds out where the pages of an attempt are written. endSource follows.
-func (a *attachment) source(t *attempt, r *rpc.ReserveRequest) (err error) {
+// source finds out where the pages of a reservation are written. endSource follows.
+func (a *attachment) source(t *reservation, r *rpc.ReserveRequest) (err error) {
 	if r.Region != 0 {
 		t.blocks = r.Blocks
 		t.region, err = a.useRegion(r.Region, r.Namespace, t.parts, r.Blocks, len(r.Names))
@@ -133,14 +133,14 @@ func (a *attachment) source(t *attempt, r *rpc.ReserveRequest) (err error) {
 	return nil
 }
 
-func (a *attachment) endSource(t *attempt) {
+func (a *attachment) endSource(t *reservation) {
 	if t.region != nil {
 		a.endUse(t.region)
 	}
 }
 
-// leaveRegionLocked lets go of the region of an attempt that has ended.
-func (a *attachment) leaveRegionLocked(t *attempt) {
+// leaveRegionLocked lets go of the region of a reservation that has ended.
+func (a *attachment) leaveRegionLocked(t *reservation) {
 	if t.region != nil && !t.left {
 		t.left = true
 		t.region.busy--
@@ -148,7 +148,7 @@ func (a *attachment) leaveRegionLocked(t *attempt) {
 }
 
 // stageLocked finds where the pages of a granted row go.
-func (a *attachment) stageLocked(l *paging.Layout, t *attempt, row int) (stagedRow, bool) {
+func (a *attachment) stageLocked(l *paging.Layout, t *reservation, row int) (stagedRow, bool) {
 	switch parts := t.tier.Parts(row); {
 	case t.region != nil:
 		return t.region.stage(t.blocks[row], t.parts, parts), true
@@ -172,7 +172,7 @@ func (a *attachment) Reserve(ctx context.Context, r *rpc.ReserveRequest, res *rp
 	if err != nil {
 		return err
 	}
-	t := &attempt{parts: parts, deadline: time.Now().Add(r.TTL)}
+	t := &reservation{parts: parts, deadline: time.Now().Add(r.TTL)}
 	if err := a.source(t, r); err != nil {
 		return err
 	}
@@ -191,7 +191,7 @@ func (a *attachment) Reserve(ctx context.Context, r *rpc.ReserveRequest, res *rp
 	res.Parts, res.InFlight = parts, retry
 	if ta != nil {
 		t.tier = ta
-		if res.Attempt, err = a.openAttempt(layout, t, r.Attempt, outcomes); err != nil {
+		if res.Reservation, err = a.openReservation(layout, t, r.Reservation, outcomes); err != nil {
 			ta.Abort()
 			return err
 		}
@@ -206,16 +206,16 @@ func (a *attachment) Reserve(ctx context.Context, r *rpc.ReserveRequest, res *rp
 	return nil
 }
 
-// mayReserve refuses what can have no attempt, and tells how many rows staging
+// mayReserve refuses what can have no reservation, and tells how many rows staging
 // can take about now.
-func (a *attachment) mayReserve(l *paging.Layout, t *attempt) (int, error) {
+func (a *attachment) mayReserve(l *paging.Layout, t *reservation) (int, error) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	switch {
 	case a.state != attached || a.err != nil:
 		return 0, errDetached
-	case len(a.attempts) >= maxAttempts:
-		return 0, fmt.Errorf("%d write attempts are open, the most at once: commit or abort some: %w", maxAttempts, paging.ErrUnavailable)
+	case len(a.reservations) >= maxReservations:
+		return 0, fmt.Errorf("%d write reservations are open, the most at once: commit or abort some: %w", maxReservations, paging.ErrUnavailable)
 	}
 	switch {
 	case t.region != nil:
@@ -226,10 +226,10 @@ func (a *attachment) mayReserve(l *paging.Layout, t *attempt) (int, error) {
 	return rowsIn(a.staging.slots, l, t.parts), nil
 }
 
-// openAttempt finds staging for the granted rows and makes the attempt known. A
+// openReservation finds staging for the granted rows and makes the reservation known. A
 // row without staging, and the granted ones after it, are given back. The token
 // is chosen, or random without; nil if no row is left.
-func (a *attachment) openAttempt(l *paging.Layout, t *attempt, chosen *rpc.ID, outcomes []tier.Outcome) (*rpc.ID, error) {
+func (a *attachment) openReservation(l *paging.Layout, t *reservation, chosen *rpc.ID, outcomes []tier.Outcome) (*rpc.ID, error) {
 	token := randomID()
 	if chosen != nil {
 		token = *chosen
@@ -239,8 +239,8 @@ func (a *attachment) openAttempt(l *paging.Layout, t *attempt, chosen *rpc.ID, o
 	if a.state != attached || a.err != nil {
 		return nil, errDetached
 	}
-	if _, open := a.attempts[token]; open {
-		return nil, fmt.Errorf("attempt %s is open already: choose another token: %w", shortID(token), paging.ErrInvalid)
+	if _, open := a.reservations[token]; open {
+		return nil, fmt.Errorf("reservation %s is open already: choose another token: %w", shortID(token), paging.ErrInvalid)
 	}
 	full := false
 	for i, o := range outcomes {
@@ -258,7 +258,7 @@ func (a *attachment) openAttempt(l *paging.Layout, t *attempt, chosen *rpc.ID, o
 			outcomes[i] = tier.StagingFull
 			continue
 		}
-		t.rows = append(t.rows, attemptRow{stagedRow: staged, row: i})
+		t.rows = append(t.rows, reservationRow{stagedRow: staged, row: i})
 	}
 	if len(t.rows) == 0 {
 		t.tier.Abort()
@@ -266,14 +266,14 @@ func (a *attachment) openAttempt(l *paging.Layout, t *attempt, chosen *rpc.ID, o
 	}
 	t.open = len(t.rows)
 	if t.region != nil {
-		t.region.busy++ // until the attempt has ended
+		t.region.busy++ // until the reservation has ended
 	}
-	a.attempts[token] = t
+	a.reservations[token] = t
 	return &token, nil
 }
 
 // appendSlots packs the staging slots of a row.
-func (r *attemptRow) appendSlots(b []byte) []byte {
+func (r *reservationRow) appendSlots(b []byte) []byte {
 	for i, p := range r.places {
 		b = paging.AppendSlot(b, paging.Slot{Extent: p.Extent, Offset: p.Offset, Bytes: r.bytes(i)})
 	}
@@ -296,7 +296,7 @@ func (a *attachment) Commit(ctx context.Context, r *rpc.CommitRequest) ([]byte, 
 		return nil, err
 	}
 	defer fence.end()
-	if err := a.known(r.Attempt); err != nil { // before a wait for nothing
+	if err := a.known(r.Reservation); err != nil { // before a wait for nothing
 		return nil, err
 	}
 	if err := fence.await(ctx); err != nil {
@@ -323,7 +323,7 @@ func (a *attachment) Commit(ctx context.Context, r *rpc.CommitRequest) ([]byte, 
 		commits[i] = tier.CommitRow{Row: t.rows[row].row, Src: t.rows[row].src, Device: t.rows[row].spans, From: t.rows[row].from}
 	}
 	got, err := t.tier.Commit(ctx, commits, opt)
-	a.endCommit(r.Attempt, t, rows)
+	a.endCommit(r.Reservation, t, rows)
 	if err != nil {
 		return nil, err
 	}
@@ -333,32 +333,32 @@ func (a *attachment) Commit(ctx context.Context, r *rpc.CommitRequest) ([]byte, 
 	return outcomes, nil
 }
 
-// known is nil for an attempt of the attachment that has not ended.
+// known is nil for a reservation of the attachment that has not ended.
 func (a *attachment) known(token rpc.ID) error {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	if a.state != attached {
 		return errDetached
 	}
-	if _, ok := a.attempts[token]; !ok {
-		return errAttempt
+	if _, ok := a.reservations[token]; !ok {
+		return errReservation
 	}
 	return nil
 }
 
-var errAttempt = fmt.Errorf("attempt: it was ended, or is another attachment's: %w", paging.ErrNotFound)
+var errReservation = fmt.Errorf("reservation: it was ended, or is another attachment's: %w", paging.ErrNotFound)
 
-// beginCommit marks the rows as being committed. A nil attempt with rows is one
+// beginCommit marks the rows as being committed. A nil reservation with rows is one
 // whose deadline has passed: its rows were given up.
-func (a *attachment) beginCommit(r *rpc.CommitRequest) (*attempt, []uint32, error) {
+func (a *attachment) beginCommit(r *rpc.CommitRequest) (*reservation, []uint32, error) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	if a.state != attached {
 		return nil, nil, errDetached
 	}
-	t, ok := a.attempts[r.Attempt]
+	t, ok := a.reservations[r.Reservation]
 	if !ok {
-		return nil, nil, errAttempt
+		return nil, nil, errReservation
 	}
 	rows := r.Rows
 	if len(rows) == 0 {
@@ -368,7 +368,7 @@ func (a *attachment) beginCommit(r *rpc.CommitRequest) (*attempt, []uint32, erro
 		return nil, nil, err
 	}
 	if t.expired || !time.Now().Before(t.deadline) {
-		a.doneLocked(r.Attempt, t, rows)
+		a.doneLocked(r.Reservation, t, rows)
 		return nil, rows, nil
 	}
 	for _, row := range rows {
@@ -378,7 +378,7 @@ func (a *attachment) beginCommit(r *rpc.CommitRequest) (*attempt, []uint32, erro
 	return t, rows, nil
 }
 
-func (t *attempt) openRows() []uint32 {
+func (t *reservation) openRows() []uint32 {
 	rows := make([]uint32, 0, len(t.rows))
 	for i := range t.rows {
 		if t.rows[i].state == rowOpen {
@@ -389,12 +389,12 @@ func (t *attempt) openRows() []uint32 {
 }
 
 // checkRows refuses rows that are not open, and those named twice.
-func (t *attempt) checkRows(rows []uint32) error {
+func (t *reservation) checkRows(rows []uint32) error {
 	named := make([]bool, len(t.rows))
 	for _, row := range rows {
 		switch {
 		case int(row) >= len(t.rows):
-			return fmt.Errorf("row %d: the attempt has %d: %w", row, len(t.rows), paging.ErrInvalid)
+			return fmt.Errorf("row %d: the reservation has %d: %w", row, len(t.rows), paging.ErrInvalid)
 		case t.rows[row].state != rowOpen || named[row]:
 			return fmt.Errorf("row %d was committed already: %w", row, paging.ErrInvalid)
 		}
@@ -404,7 +404,7 @@ func (t *attempt) checkRows(rows []uint32) error {
 }
 
 // endCommit gives back the staging of rows whose write has ended.
-func (a *attachment) endCommit(token rpc.ID, t *attempt, rows []uint32) {
+func (a *attachment) endCommit(token rpc.ID, t *reservation, rows []uint32) {
 	a.mu.Lock()
 	a.staging.busy--
 	a.doneLocked(token, t, rows)
@@ -422,9 +422,9 @@ func (a *attachment) endCommit(token rpc.ID, t *attempt, rows []uint32) {
 	}
 }
 
-// doneLocked ends rows: their staging may be used again. The attempt ends with
+// doneLocked ends rows: their staging may be used again. The reservation ends with
 // its last row. Requires mu.
-func (a *attachment) doneLocked(token rpc.ID, t *attempt, rows []uint32) {
+func (a *attachment) doneLocked(token rpc.ID, t *reservation, rows []uint32) {
 	for _, row := range rows {
 		r := &t.rows[row]
 		if r.state == rowDone {
@@ -441,8 +441,8 @@ func (a *attachment) doneLocked(token rpc.ID, t *attempt, rows []uint32) {
 	if t.open == 0 {
 		t.tier.Abort() // what was committed stays
 		a.leaveRegionLocked(t)
-		if a.attempts[token] == t {
-			delete(a.attempts, token)
+		if a.reservations[token] == t {
+			delete(a.reservations, token)
 		}
 	}
 }
@@ -450,9 +450,9 @@ func (a *attachment) doneLocked(token rpc.ID, t *attempt, rows []uint32) {
 // Abort implements rpc.Writer.
 func (a *attachment) Abort(token rpc.ID) error {
 	a.mu.Lock()
-	t, ok := a.attempts[token]
+	t, ok := a.reservations[token]
 	if ok {
-		delete(a.attempts, token)
+		delete(a.reservations, token)
 		a.doneLocked(token, t, t.openRows())
 	}
 	a.mu.Unlock()

@@ -1,4 +1,4 @@
-//go:build sabotage
+//go:build failpoint
 
 package tier_test
 
@@ -6,15 +6,15 @@ import (
 	"bytes"
 	"testing"
 
-	"github.com/kvtier/kvtier/paging/check/sabotage"
+	"github.com/kvtier/kvtier/paging/check/failpoint"
 	"github.com/kvtier/kvtier/tier"
 )
 
 // What Release answers and what a reader compares must be able to go wrong: with
 // slots reused under a lease, the bytes under it change.
-func TestSabotageReusedSlots(t *testing.T) {
-	sabotage.Set("reuse-leased-slot")
-	defer sabotage.Set()
+func TestFailpointReusedSlots(t *testing.T) {
+	failpoint.Set("reuse-leased-slot")
+	defer failpoint.Set()
 	inRAM(t, func(t *testing.T, k *kit) {
 		names := chain(1, 0, 20)
 		k.put(names, 0, 0, tier.CommitOptions{})

@@ -1,6 +1,6 @@
-//go:build !sabotage
+//go:build !failpoint
 
-package sabotage
+package failpoint
 
 // On is false: the compiler drops every branch that asks.
 func On(string) bool { return false }

@@ -1,18 +1,18 @@
-//go:build sabotage
+//go:build failpoint
 
 package plans
 
 import (
 	"testing"
 
-	"github.com/kvtier/kvtier/paging/check/sabotage"
+	"github.com/kvtier/kvtier/paging/check/failpoint"
 )
 
-// TestSabotageIsFound: a drain that copies nothing shows as blocks that nobody has when
+// TestFailpointIsFound: a drain that copies nothing shows as blocks that nobody has when
 // the node is gone.
-func TestSabotageIsFound(t *testing.T) {
-	sabotage.Set("drain-copies-nothing")
-	t.Cleanup(func() { sabotage.Set() })
+func TestFailpointIsFound(t *testing.T) {
+	failpoint.Set("drain-copies-nothing")
+	t.Cleanup(func() { failpoint.Set() })
 	inWorld(t, 3, func(t *testing.T, w *world) {
 		x := w.follower()
 		rest := w.others(x)

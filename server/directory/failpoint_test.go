@@ -1,20 +1,20 @@
-//go:build sabotage
+//go:build failpoint
 
 package directory
 
 import (
 	"testing"
 
-	"github.com/kvtier/kvtier/paging/check/sabotage"
+	"github.com/kvtier/kvtier/paging/check/failpoint"
 )
 
-// TestSabotageIsFound: what is switched off shows as blocks whose history is not
+// TestFailpointIsFound: what is switched off shows as blocks whose history is not
 // linearizable.
-func TestSabotageIsFound(t *testing.T) {
+func TestFailpointIsFound(t *testing.T) {
 	for _, name := range []string{"drop-claim-releases", "apply-older-sequences", "read-cut-off"} {
 		t.Run(name, func(t *testing.T) {
-			sabotage.Set(name)
-			t.Cleanup(func() { sabotage.Set() })
+			failpoint.Set(name)
+			t.Cleanup(func() { failpoint.Set() })
 			n := 0
 			for range 10 { // one history in 60 shows nothing of a read that is cut off
 				if n = violations(linearHistory(t, linearOps)); n > 0 {
@@ -27,7 +27,7 @@ func TestSabotageIsFound(t *testing.T) {
 			}
 		})
 	}
-	sabotage.Set()
+	failpoint.Set()
 	if n := violations(linearHistory(t, linearOps/4)); n != 0 {
 		t.Errorf("%d violations with nothing switched off", n)
 	}

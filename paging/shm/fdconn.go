@@ -27,9 +27,9 @@ type Peer struct {
 	UID, GID int
 }
 
-// Tether is one connection of the hand-off socket. One goroutine may receive
+// FDConn is one connection of the hand-off socket. One goroutine may receive
 // (RecvHello, RecvExtents, Wait) while others send.
-type Tether struct {
+type FDConn struct {
 	conn *net.UnixConn
 	peer Peer
 
@@ -48,7 +48,7 @@ type Tether struct {
 // handoff is a frame of extents whose acknowledgement is expected.
 type handoff struct{ seq, count uint32 }
 
-func newTether(conn *net.UnixConn) (*Tether, error) {
+func newFDConn(conn *net.UnixConn) (*FDConn, error) {
 	raw, err := conn.SyscallConn()
 	if err != nil {
 		_ = conn.Close()
@@ -63,19 +63,19 @@ func newTether(conn *net.UnixConn) (*Tether, error) {
 		_ = conn.Close()
 		return nil, err
 	}
-	return &Tether{
+	return &FDConn{
 		conn: conn, peer: Peer{PID: int(cred.Pid), UID: int(cred.Uid), GID: int(cred.Gid)},
 		sending: make(chan struct{}, 1),
 	}, nil
 }
 
 // Peer is who is at the other end.
-func (t *Tether) Peer() Peer { return t.peer }
+func (t *FDConn) Peer() Peer { return t.peer }
 
 // Close closes this end. A client that closes its tether says that no process of
 // its kind reads the memory any more; of its devices only Finish says so.
 // Idempotent; calls that wait return ErrClosed.
-func (t *Tether) Close() error {
+func (t *FDConn) Close() error {
 	var errs []error
 	if t.process != nil {
 		errs = append(errs, t.process.Close())
@@ -91,19 +91,19 @@ func (t *Tether) Close() error {
 // Finish closes a client's end, and says before that its devices read the memory no
 // more either, but for leases that end with a fence. A process that is killed says
 // nothing, and its socket may be closed before its device has stopped.
-func (t *Tether) Finish(ctx context.Context) error {
+func (t *FDConn) Finish(ctx context.Context) error {
 	_ = t.send(ctx, &frame{kind: frameDone}, nil) // if it does not arrive, the daemon waits for the end of the process
 	return t.Close()
 }
 
 // SendHello names the attachment; the first frame of a client.
-func (t *Tether) SendHello(ctx context.Context, id AttachmentID) error {
+func (t *FDConn) SendHello(ctx context.Context, id AttachmentID) error {
 	return t.send(ctx, &frame{kind: frameHello, attachment: id}, nil)
 }
 
 // RecvHello waits so long for the first frame of a client. ErrClosed if it went away,
 // ErrInvalid or ErrIncompatible if it sent something else.
-func (t *Tether) RecvHello(ctx context.Context, within time.Duration) (AttachmentID, error) {
+func (t *FDConn) RecvHello(ctx context.Context, within time.Duration) (AttachmentID, error) {
 	bounded, cancel := context.WithTimeout(ctx, within)
 	defer cancel()
 	f, fds, err := t.recv(bounded)
@@ -121,7 +121,7 @@ func (t *Tether) RecvHello(ctx context.Context, within time.Duration) (Attachmen
 // from then on. It does not wait until they are received: Wait sees that each
 // descriptor arrived. It blocks while the client lets too many frames lie unread,
 // until ctx ends. May be called from several goroutines.
-func (t *Tether) SendExtents(ctx context.Context, extents []Extent) error {
+func (t *FDConn) SendExtents(ctx context.Context, extents []Extent) error {
 	for len(extents) > 0 {
 		n := min(len(extents), MaxExtents)
 		if err := t.sendExtents(ctx, extents[:n]); err != nil {
@@ -132,7 +132,7 @@ func (t *Tether) SendExtents(ctx context.Context, extents []Extent) error {
 	return nil
 }
 
-func (t *Tether) sendExtents(ctx context.Context, extents []Extent) error {
+func (t *FDConn) sendExtents(ctx context.Context, extents []Extent) error {
 	fds := make([]int, len(extents))
 	for i, e := range extents {
 		fds[i] = e.FD
@@ -156,7 +156,7 @@ func (t *Tether) sendExtents(ctx context.Context, extents []Extent) error {
 
 // expected takes a frame off the list of those unacknowledged and returns how
 // many descriptors it had, 0 if it is not there.
-func (t *Tether) expected(seq uint32) uint32 {
+func (t *FDConn) expected(seq uint32) uint32 {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	for i, h := range t.unacked {
@@ -173,7 +173,7 @@ func (t *Tether) expected(seq uint32) uint32 {
 // On an error every descriptor that came is closed. ErrClosed if the daemon went
 // away. After another error than that of ctx the tether is of no use but to be
 // held.
-func (t *Tether) RecvExtents(ctx context.Context) ([]Extent, error) {
+func (t *FDConn) RecvExtents(ctx context.Context) ([]Extent, error) {
 	f, fds, err := t.recv(ctx)
 	if err != nil {
 		closeAll(ctx, fds)
@@ -198,7 +198,7 @@ func (t *Tether) RecvExtents(ctx context.Context) ([]Extent, error) {
 // the protocol: its process may live and read on, so call Wait again to wait for
 // its end; nothing more is read then. received is given the regions that the
 // client hands over, and owns their descriptors; nil: none may come.
-func (t *Tether) Wait(ctx context.Context, received func(Extent)) error {
+func (t *FDConn) Wait(ctx context.Context, received func(Extent)) error {
 	for !t.violated {
 		f, fds, err := t.recv(ctx)
 		if err == nil && f.kind == frameDone && len(fds) == 0 {
@@ -247,12 +247,12 @@ func (f *frame) regions(fds []int) bool {
 
 // SendRegion hands memory of this process to the daemon, KindRegion or KindFile, which
 // has copies of the descriptor from then on.
-func (t *Tether) SendRegion(ctx context.Context, e Extent) error {
+func (t *FDConn) SendRegion(ctx context.Context, e Extent) error {
 	return t.send(ctx, &frame{kind: frameExtents, extents: []Extent{e}}, []int{e.FD})
 }
 
 // acked judges a frame that came from the client after hello.
-func (t *Tether) acked(f *frame, fds int) error {
+func (t *FDConn) acked(f *frame, fds int) error {
 	if f.kind != frameAck || fds > 0 {
 		return fmt.Errorf("%w: frame of kind %d with %d descriptors on a tether", paging.ErrInvalid, f.kind, fds)
 	}
@@ -265,7 +265,7 @@ func (t *Tether) acked(f *frame, fds int) error {
 // hungUp tells whether the other end is closed altogether. A zero-length read
 // alone would not tell: an empty packet and a shutdown of one direction look the
 // same.
-func (t *Tether) hungUp() bool {
+func (t *FDConn) hungUp() bool {
 	raw, err := t.conn.SyscallConn()
 	if err != nil {
 		return true
@@ -291,7 +291,7 @@ func poll(fd int, events int16) bool {
 
 // waitHangup waits for the end without reading, so that a client that writes on
 // and on fills its own buffer and blocks.
-func (t *Tether) waitHangup(ctx context.Context) error {
+func (t *FDConn) waitHangup(ctx context.Context) error {
 	raw, err := t.conn.SyscallConn()
 	if err == nil {
 		err = withContext(ctx, t.conn.SetReadDeadline, func() error {
@@ -301,7 +301,7 @@ func (t *Tether) waitHangup(ctx context.Context) error {
 	return ioError("wait for the end of the tether", err)
 }
 
-func (t *Tether) send(ctx context.Context, f *frame, fds []int) error {
+func (t *FDConn) send(ctx context.Context, f *frame, fds []int) error {
 	var rights []byte
 	if len(fds) > 0 {
 		rights = unix.UnixRights(fds...)
@@ -321,7 +321,7 @@ func (t *Tether) send(ctx context.Context, f *frame, fds []int) error {
 
 // recv receives one frame. The descriptors that come with it, also with an error,
 // belong to the caller.
-func (t *Tether) recv(ctx context.Context) (*frame, []int, error) {
+func (t *FDConn) recv(ctx context.Context) (*frame, []int, error) {
 	packet := make([]byte, maxFrame+1)
 	control := make([]byte, unix.CmsgSpace(4*MaxExtents))
 	var n, controlled, flags int

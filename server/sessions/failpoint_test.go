@@ -1,4 +1,4 @@
-//go:build sabotage
+//go:build failpoint
 
 package sessions
 
@@ -7,14 +7,14 @@ import (
 	"testing"
 	"time"
 
-	"github.com/kvtier/kvtier/paging/check/sabotage"
+	"github.com/kvtier/kvtier/paging/check/failpoint"
 	"github.com/kvtier/kvtier/tier"
 )
 
-// TestSabotageIsFound: what is switched off shows as blocks that a session lost, as wrong
+// TestFailpointIsFound: what is switched off shows as blocks that a session lost, as wrong
 // bytes at its new node, or as appends of somebody who does not own it.
-func TestSabotageIsFound(t *testing.T) {
-	t.Cleanup(func() { sabotage.Set() })
+func TestFailpointIsFound(t *testing.T) {
+	t.Cleanup(func() { failpoint.Set() })
 	for name, measure := range map[string]func(*testing.T) int{
 		"skip-target-check":   blocksAbsentAfterMove,
 		"skip-receive-verify": wrongPagesAfterMove,
@@ -22,11 +22,11 @@ func TestSabotageIsFound(t *testing.T) {
 		"drop-epoch-check":    staleAppends,
 		"lose-segment":        namesLostByTakeOver,
 	} {
-		sabotage.Set()
+		failpoint.Set()
 		if n := measure(t); n != 0 {
 			t.Errorf("%d with nothing switched off", n)
 		}
-		sabotage.Set(name)
+		failpoint.Set(name)
 		n := measure(t)
 		t.Logf("%s: %d", name, n)
 		if n == 0 {

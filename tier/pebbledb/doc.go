@@ -1,4 +1,4 @@
-// Package database keeps a Pebble database in use on a disk that may be full, fail or
+// Package pebbledb keeps a Pebble database in use on a disk that may be full, fail or
 // hang. Pebble by itself ends the process when its log cannot be written, repeats a flush
 // that fails for ever, and waits for a disk however long that takes.
 //
@@ -9,4 +9,4 @@
 //
 // The caller has locked a directory around that of the database. All methods of a DB may be
 // called at the same time from many goroutines.
-package database
+package pebbledb

@@ -21,7 +21,7 @@ if TYPE_CHECKING:
 
 
 class Sink(Protocol):
-    """Where the pages of an attempt go: the node's staging, or memory of this process that is streamed."""
+    """Where the pages of a reservation go: the node's staging, or memory of this process that is streamed."""
 
     def page(self, at: int) -> Bytes | None: ...
     def commit(
@@ -31,7 +31,7 @@ class Sink(Protocol):
     def free(self) -> None: ...
 
 
-class Attempt:
+class Reservation:
     """Room for some blocks, to be filled and committed, all at once or row by row.
 
     It ends with the commit of its last row or with `abort`; leaving a `with` block aborts what is open. An
@@ -50,15 +50,15 @@ class Attempt:
         self._lock = threading.Lock()
         self._open = set(range(len(self.blocks)))
         self._busy = 0
-        self._late = False  # a row had expired, or its commit failed: only abort ends the attempt
+        self._late = False  # a row had expired, or its commit failed: only abort ends the reservation
         self._orphaned = False
 
     def begin(self, sink: Sink) -> None:
-        """Puts the attempt on the books of its link."""
+        """Puts the reservation on the books of its link."""
         self._sink = sink
         with self.link.lock:
             if self.link.failed is None:
-                self.link.attempts.add(self)
+                self.link.reservations.add(self)
                 return
         sink.free()
         raise UnavailableError(f"reserve: {self.link.failed}")
@@ -74,10 +74,10 @@ class Attempt:
         """The writable memory of one page, with unspecified content. None: the part has no page there."""
         column = self._columns.get(part)
         if column is None or not 0 <= row < self.rows:
-            raise InvalidError(f"no row {row} part {part} in an attempt of {self.rows} rows, part set {self.parts:#x}")
+            raise InvalidError(f"no row {row} part {part} in a reservation of {self.rows} rows, part set {self.parts:#x}")
         if self._sink is None or row not in self._open:
-            raise ClosedError(f"row {row} was committed, or the attempt is over")
-        self.link.own("the attempt")  # both would write to the same memory
+            raise ClosedError(f"row {row} was committed, or the reservation is over")
+        self.link.own("the reservation")  # both would write to the same memory
         page = self._sink.page(row * len(self._columns) + column)
         return shaped(page, dtype, shape) if page is not None else None
 
@@ -91,10 +91,10 @@ class Attempt:
         """Publishes filled rows (None: all that are open). One outcome a row, in the order asked.
 
         If it fails the rows are over, as the node may have taken them and given their memory to others: abort the
-        attempt, and reserve what is missing anew. Only where the node had no time for the call (UnavailableError with
+        reservation, and reserve what is missing anew. Only where the node had no time for the call (UnavailableError with
         `retry_after`) they stay as they were.
         """
-        self.link.own("the attempt")
+        self.link.own("the reservation")
         wire = retention.to_wire() if retention is not None else None
         sink, taken = self._take(rows)
         try:
@@ -111,9 +111,9 @@ class Attempt:
     def _take(self, rows: Sequence[int] | None) -> tuple[Sink, list[int]]:
         with self._lock:
             if self._orphaned:
-                raise UnavailableError("commit: the attachment of this attempt ended: reserve again")
+                raise UnavailableError("commit: the attachment of this reservation ended: reserve again")
             if self._sink is None:
-                raise ClosedError("commit: the attempt is over")
+                raise ClosedError("commit: the reservation is over")
             taken = sorted(self._open) if rows is None else list(rows)
             if not taken:
                 raise InvalidError("commit: no row to commit")
@@ -143,12 +143,12 @@ class Attempt:
     def _freed(self) -> None:
         with self.link.lock:
             if self._sink is None:
-                self.link.attempts.discard(self)
+                self.link.reservations.discard(self)
             self.link.given += 1
             self.link.freed.notify_all()
 
     def abort(self, wait: bool = True) -> None:
-        """Ends the attempt without publishing what is not committed. Idempotent; it never fails.
+        """Ends the reservation without publishing what is not committed. Idempotent; it never fails.
 
         With wait its memory can be reserved again afterwards; else the node is told one-way.
         """
@@ -169,14 +169,14 @@ class Attempt:
         with self._lock:
             self._orphaned = True
 
-    def __enter__(self) -> Attempt:
+    def __enter__(self) -> Reservation:
         return self
 
     def __exit__(self, *_: object) -> None:
         self.abort()
 
     def __repr__(self) -> str:
-        return f"Attempt({self.rows} rows, {len(self._open)} open)"
+        return f"Reservation({self.rows} rows, {len(self._open)} open)"
 
 
 class Staging:
@@ -199,7 +199,7 @@ class Staging:
     ) -> Sequence[int]:
         request = pb.CommitRequest(
             attachment=self.link.attachment,
-            attempt=self._token,
+            reservation=self._token,
             durable=durable,
             retention=retention,
             rows=struct.pack(f"<{len(rows)}I", *rows),
@@ -208,41 +208,41 @@ class Staging:
 
     def abort(self, timeout: float) -> None:
         """timeout 0: the node is told, and not waited for."""
-        request = pb.AbortRequest(attachment=self.link.attachment, attempt=self._token)
+        request = pb.AbortRequest(attachment=self.link.attachment, reservation=self._token)
         try:
             if timeout:
                 self.link.unary(self.link.methods.abort, request, "abort", timeout)
                 return
         except KvtierError:
             pass
-        self.link.abandon_attempt(self._token)
+        self.link.abandon_reservation(self._token)
 
     def free(self) -> None:
         self._maps = {}
 
 
-def accept(link: Link, ns: Namespace, names: int, answer: pb.ReserveResponse) -> Attempt:
-    """Checks what the node granted and makes an attempt of it."""
-    attempt = Attempt(link, answer.outcomes, answer.parts, seconds(answer.in_flight_for))
+def accept(link: Link, ns: Namespace, names: int, answer: pb.ReserveResponse) -> Reservation:
+    """Checks what the node granted and makes a reservation of it."""
+    reservation = Reservation(link, answer.outcomes, answer.parts, seconds(answer.in_flight_for))
     columns = part_numbers(answer.parts)
-    want = attempt.rows * len(columns) * SLOT.itemsize
-    granted = attempt.rows > 0
+    want = reservation.rows * len(columns) * SLOT.itemsize
+    granted = reservation.rows > 0
     if (
         len(answer.outcomes) != names
         or len(answer.slots) != want
-        or (granted and (not want or len(answer.attempt) != 16))
+        or (granted and (not want or len(answer.reservation) != 16))
     ):
         raise InvalidError(
             f"reserve: {len(answer.outcomes)} outcomes and {len(answer.slots)} bytes of slots for {names} blocks"
         )
     if not granted:
-        return attempt
+        return reservation
     slots = np.frombuffer(answer.slots, SLOT)
     check_lengths(slots, columns, ns)
     assert link.extents is not None
-    staging = Staging(link, answer.attempt, slots, link.extents.resolve(slots, staging=True))
-    attempt.begin(staging)
-    return attempt
+    staging = Staging(link, answer.reservation, slots, link.extents.resolve(slots, staging=True))
+    reservation.begin(staging)
+    return reservation
 
 
 def check_lengths(slots: SlotTable, columns: list[int], ns: Namespace) -> None:

@@ -1,5 +1,5 @@
-// Package sabotage breaks, on purpose, what a zero in a result guards: with
-// the build tag "sabotage" and KVTIER_SABOTAGE naming switches (separated by
+// Package failpoint breaks, on purpose, what a zero in a result guards: with
+// the build tag "failpoint" and KVTIER_FAILPOINTS naming switches (separated by
 // commas), the demo and the benches must report non-zero counts. Without the
 // tag every switch is the constant false and its code is not in the binary.
 //
@@ -21,4 +21,4 @@
 //   - drain-copies-nothing: a drain says that nothing was left to copy
 //
 // Safe for concurrent use.
-package sabotage
+package failpoint

@@ -19,7 +19,7 @@ import (
 )
 
 // pair is a listener and the two ends of a connection to it.
-func pair(t testing.TB) (daemon, client *Tether) {
+func pair(t testing.TB) (daemon, client *FDConn) {
 	t.Helper()
 	path := filepath.Join(t.TempDir(), "fd.sock")
 	l, err := ListenHandoff(path, 0o660, -1)
@@ -34,7 +34,7 @@ func pair(t testing.TB) (daemon, client *Tether) {
 }
 
 // rawPacket sends a packet as no honest peer would.
-func rawPacket(t *testing.T, from *Tether, packet []byte, fds ...int) {
+func rawPacket(t *testing.T, from *FDConn, packet []byte, fds ...int) {
 	t.Helper()
 	var rights []byte
 	if len(fds) > 0 {
@@ -47,7 +47,7 @@ func rawPacket(t *testing.T, from *Tether, packet []byte, fds ...int) {
 
 func TestHandOff(t *testing.T) {
 	daemon, client := pair(t)
-	for _, end := range []*Tether{daemon, client} {
+	for _, end := range []*FDConn{daemon, client} {
 		if got, want := end.Peer(), (Peer{PID: os.Getpid(), UID: os.Getuid(), GID: os.Getgid()}); got != want {
 			t.Errorf("peer %+v, want %+v", got, want)
 		}
@@ -130,7 +130,7 @@ func TestHandOffOfManyExtents(t *testing.T) {
 
 // The tether ends when the last holder is gone, not with the process that
 // attached.
-func TestTetherEndsWithItsLastHolder(t *testing.T) {
+func TestFDConnEndsWithItsLastHolder(t *testing.T) {
 	daemon, client := pair(t)
 	raw, err := client.conn.SyscallConn()
 	mustNil(t, err)
@@ -147,7 +147,7 @@ func TestTetherEndsWithItsLastHolder(t *testing.T) {
 	mustNil(t, daemon.Wait(t.Context(), nil))
 }
 
-func TestTetherEndsWithAKilledClient(t *testing.T) {
+func TestFDConnEndsWithAKilledClient(t *testing.T) {
 	daemon, client := pair(t)
 	raw, err := client.conn.SyscallConn()
 	mustNil(t, err)
@@ -165,14 +165,14 @@ func TestTetherEndsWithAKilledClient(t *testing.T) {
 
 // What looks like an end and is none must not end a quarantine.
 func TestFalseEnds(t *testing.T) {
-	for what, pretend := range map[string]func(*Tether) error{
-		"an empty packet":           func(c *Tether) error { _, err := c.conn.Write(nil); return err },
-		"a shutdown of one way":     func(c *Tether) error { return c.conn.CloseWrite() },
-		"a frame nobody asked for":  func(c *Tether) error { return c.send(context.Background(), &frame{kind: frameAck, seq: 1}, nil) },
-		"a second hello":            func(c *Tether) error { return c.SendHello(context.Background(), AttachmentID{}) },
-		"bytes that are no frame":   func(c *Tether) error { _, err := c.conn.Write([]byte("GET / HTTP/1.1\r\n")); return err },
-		"a packet that is too long": func(c *Tether) error { _, err := c.conn.Write(make([]byte, 2*maxFrame)); return err },
-		"an acknowledgement too low": func(c *Tether) error {
+	for what, pretend := range map[string]func(*FDConn) error{
+		"an empty packet":           func(c *FDConn) error { _, err := c.conn.Write(nil); return err },
+		"a shutdown of one way":     func(c *FDConn) error { return c.conn.CloseWrite() },
+		"a frame nobody asked for":  func(c *FDConn) error { return c.send(context.Background(), &frame{kind: frameAck, seq: 1}, nil) },
+		"a second hello":            func(c *FDConn) error { return c.SendHello(context.Background(), AttachmentID{}) },
+		"bytes that are no frame":   func(c *FDConn) error { _, err := c.conn.Write([]byte("GET / HTTP/1.1\r\n")); return err },
+		"a packet that is too long": func(c *FDConn) error { _, err := c.conn.Write(make([]byte, 2*maxFrame)); return err },
+		"an acknowledgement too low": func(c *FDConn) error {
 			return c.send(context.Background(), &frame{kind: frameAck, seq: 1, count: 2}, nil)
 		},
 	} {
@@ -198,7 +198,7 @@ func TestFalseEnds(t *testing.T) {
 }
 
 // flood writes until the socket takes no more: after a violation nobody reads.
-func flood(t *testing.T, c *Tether) {
+func flood(t *testing.T, c *FDConn) {
 	t.Helper()
 	mustNil(t, c.conn.SetWriteDeadline(time.Now().Add(20*time.Millisecond)))
 	for range 1 << 20 {

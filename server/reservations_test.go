@@ -34,22 +34,22 @@ func TestCommitAfterDeadline(t *testing.T) {
 	n := startNode(t, servertest.Config(t))
 	a, b := n.raw(t, "", &kvtierv1.Hello{}), n.raw(t, "", &kvtierv1.Hello{})
 	ns := a.register(4096, 1)
-	written := blockNames(10, 4)
+	written := blockHashes(10, 4)
 	a.reserve(ns, written, time.Minute)
 	if o := b.reserve(ns, written, time.Minute); !bytes.Equal(o.GetOutcomes(), bytes.Repeat([]byte{inFlight}, 4)) || o.GetInFlightFor().AsDuration() <= 0 {
 		t.Errorf("while another writes: %v, in flight for %v", o.GetOutcomes(), o.GetInFlightFor().AsDuration())
 	}
-	names := blockNames(0, 4)
+	names := blockHashes(0, 4)
 	r := a.reserve(ns, names, 50*time.Millisecond)
 	// What was set aside is free at once: another client can write the blocks.
 	eventually(t, "the blocks are free again", func() bool {
 		return bytes.Equal(b.put(ns, names), bytes.Repeat([]byte{committed}, 4))
 	})
-	if got := a.commit(r.GetAttempt()); !bytes.Equal(got, bytes.Repeat([]byte{expired}, 4)) {
+	if got := a.commit(r.GetReservation()); !bytes.Equal(got, bytes.Repeat([]byte{expired}, 4)) {
 		t.Errorf("late commit: %v, want all expired", got)
 	}
-	if _, err := a.pages.Commit(a.ctx, &kvtierv1.CommitRequest{Attachment: a.id, Attempt: r.GetAttempt()}); !errors.Is(kvstatus.Err(err), paging.ErrNotFound) {
-		t.Errorf("the attempt goes on after it was answered: %v", err)
+	if _, err := a.pages.Commit(a.ctx, &kvtierv1.CommitRequest{Attachment: a.id, Reservation: r.GetReservation()}); !errors.Is(kvstatus.Err(err), paging.ErrNotFound) {
+		t.Errorf("the reservation goes on after it was answered: %v", err)
 	}
 	l := a.fetch(ns, names, time.Minute)
 	for i, s := range a.slots(l.GetSlots()) {
@@ -58,8 +58,8 @@ func TestCommitAfterDeadline(t *testing.T) {
 		}
 	}
 	a.release(l.GetLeaseId())
-	if m := n.Metrics(); m.AttemptsLate+uint64(m.Hierarchy.ExpiredAttempts) == 0 || m.Attempts != 1 {
-		t.Errorf("late attempts %d, open %d, want the one in flight", m.AttemptsLate, m.Attempts)
+	if m := n.Metrics(); m.ReservationsLate+uint64(m.Hierarchy.ExpiredReservations) == 0 || m.Reservations != 1 {
+		t.Errorf("late reservations %d, open %d, want the one in flight", m.ReservationsLate, m.Reservations)
 	}
 }
 
@@ -67,15 +67,15 @@ func TestCommitByAnotherAttachment(t *testing.T) {
 	n := startNode(t, servertest.Config(t))
 	a, b := n.raw(t, "", &kvtierv1.Hello{}), n.raw(t, "", &kvtierv1.Hello{})
 	ns := a.register(4096, 1)
-	r := a.reserve(ns, blockNames(0, 1), time.Minute)
-	_, err := b.pages.Commit(b.ctx, &kvtierv1.CommitRequest{Attachment: b.id, Attempt: r.GetAttempt()})
+	r := a.reserve(ns, blockHashes(0, 1), time.Minute)
+	_, err := b.pages.Commit(b.ctx, &kvtierv1.CommitRequest{Attachment: b.id, Reservation: r.GetReservation()})
 	if !errors.Is(kvstatus.Err(err), paging.ErrNotFound) {
 		t.Errorf("commit by another attachment: %v, want not found", err)
 	}
-	if _, err := b.pages.Abort(b.ctx, &kvtierv1.AbortRequest{Attachment: b.id, Attempt: r.GetAttempt()}); err != nil {
-		t.Errorf("abort of an unknown attempt: %v, want success", err)
+	if _, err := b.pages.Abort(b.ctx, &kvtierv1.AbortRequest{Attachment: b.id, Reservation: r.GetReservation()}); err != nil {
+		t.Errorf("abort of an unknown reservation: %v, want success", err)
 	}
-	if got := a.commit(r.GetAttempt()); !bytes.Equal(got, []byte{committed}) {
+	if got := a.commit(r.GetReservation()); !bytes.Equal(got, []byte{committed}) {
 		t.Errorf("own commit: %v", got)
 	}
 }
@@ -88,7 +88,7 @@ func TestWriteIntoStagingDuringAndAfterCommit(t *testing.T) {
 	const pageBytes = 256 << 10
 	ns := e.register(pageBytes, 1)
 	for round := range 20 {
-		names := blockNames(round, 1)
+		names := blockHashes(round, 1)
 		r := e.reserve(ns, names, time.Minute)
 		staging := e.at(e.slots(r.GetSlots())[0])
 		stop := make(chan struct{})
@@ -103,7 +103,7 @@ func TestWriteIntoStagingDuringAndAfterCommit(t *testing.T) {
 				}
 			}
 		})
-		if got := e.commit(r.GetAttempt()); !bytes.Equal(got, []byte{committed}) {
+		if got := e.commit(r.GetReservation()); !bytes.Equal(got, []byte{committed}) {
 			t.Fatalf("round %d: %v", round, got)
 		}
 		l := e.fetch(ns, names, time.Minute)
@@ -122,14 +122,14 @@ func TestWriteIntoStagingDuringAndAfterCommit(t *testing.T) {
 	}
 }
 
-// Bytes that a client writes late, into staging of an attempt that expired, reach
-// no other attempt: the slots are given to nobody until the client ends it.
-func TestLateFillOfAnExpiredAttempt(t *testing.T) {
+// Bytes that a client writes late, into staging of a reservation that expired, reach
+// no other reservation: the slots are given to nobody until the client ends it.
+func TestLateFillOfAnExpiredReservation(t *testing.T) {
 	n := startNode(t, servertest.Config(t))
 	e := n.raw(t, "", &kvtierv1.Hello{})
 	ns := e.register(64<<10, 1)
-	late := e.reserve(ns, blockNames(0, 2), 20*time.Millisecond)
-	eventually(t, "the attempt expires", func() bool { return n.Metrics().AttemptsLate == 1 })
+	late := e.reserve(ns, blockHashes(0, 2), 20*time.Millisecond)
+	eventually(t, "the reservation expires", func() bool { return n.Metrics().ReservationsLate == 1 })
 
 	seen := map[paging.Slot]bool{}
 	lateSlots := e.slots(late.GetSlots())
@@ -137,18 +137,18 @@ func TestLateFillOfAnExpiredAttempt(t *testing.T) {
 		seen[s] = true
 	}
 	for round := 1; round < 30; round++ {
-		names := blockNames(10*round, 2)
+		names := blockHashes(10*round, 2)
 		r := e.reserve(ns, names, time.Minute)
 		for i, s := range e.slots(r.GetSlots()) {
 			if seen[s] {
-				t.Fatalf("round %d: staging of the expired attempt was given out again", round)
+				t.Fatalf("round %d: staging of the expired reservation was given out again", round)
 			}
 			fillPage(e.at(s), names[i], 0)
 		}
 		for _, s := range lateSlots { // the late fill
 			scribble(e.at(s), byte(round))
 		}
-		e.commit(r.GetAttempt())
+		e.commit(r.GetReservation())
 		l := e.fetch(ns, names, time.Minute)
 		for i, s := range e.slots(l.GetSlots()) {
 			if !bytes.Equal(e.at(s), wantPage(64<<10, names[i], 0)) {
@@ -157,22 +157,22 @@ func TestLateFillOfAnExpiredAttempt(t *testing.T) {
 		}
 		e.release(l.GetLeaseId())
 	}
-	if got := e.commit(late.GetAttempt()); !bytes.Equal(got, []byte{expired, expired}) {
+	if got := e.commit(late.GetReservation()); !bytes.Equal(got, []byte{expired, expired}) {
 		t.Errorf("late commit: %v", got)
 	}
 	// Now that the client ended it the staging is used again.
 	var again bool
 	for round := 100; round < 130 && !again; round++ {
-		r := e.reserve(ns, blockNames(10*round, 16), time.Minute)
+		r := e.reserve(ns, blockHashes(10*round, 16), time.Minute)
 		for _, s := range e.slots(r.GetSlots()) {
 			again = again || seen[s]
 		}
-		if _, err := e.pages.Abort(e.ctx, &kvtierv1.AbortRequest{Attachment: e.id, Attempt: r.GetAttempt()}); err != nil {
+		if _, err := e.pages.Abort(e.ctx, &kvtierv1.AbortRequest{Attachment: e.id, Reservation: r.GetReservation()}); err != nil {
 			t.Fatal(err)
 		}
 	}
 	if !again {
-		t.Error("staging of an attempt that the client ended is never used again")
+		t.Error("staging of a reservation that the client ended is never used again")
 	}
 }
 
@@ -207,7 +207,7 @@ func TestStagingOfOnePage(t *testing.T) {
 	for k := range clients {
 		c := n.client(t, client.Config{StagingBytes: pageBytes})
 		all.Go(func() {
-			errs <- writeInRounds(t, c, pageBytes, append(blockNames(0, shared), blockNames(10000*(k+1), own)...))
+			errs <- writeInRounds(t, c, pageBytes, append(blockHashes(0, shared), blockHashes(10000*(k+1), own)...))
 		})
 	}
 	all.Wait()
@@ -222,9 +222,9 @@ func TestStagingOfOnePage(t *testing.T) {
 		t.Fatal(err)
 	}
 	for k := range clients + 1 {
-		names := blockNames(10000*k, own)
+		names := blockHashes(10000*k, own)
 		if k == 0 {
-			names = blockNames(0, shared)
+			names = blockHashes(0, shared)
 		}
 		l, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Names: names})
 		if err != nil || l.Usable != len(names) {
@@ -232,12 +232,12 @@ func TestStagingOfOnePage(t *testing.T) {
 		}
 		checkLease(t, l, names, 1)
 	}
-	if m := n.Metrics(); m.Hierarchy.CommittedBlocks != shared+clients*own || m.Attempts != 0 {
-		t.Errorf("%d blocks were committed, want %d; %d attempts open", m.Hierarchy.CommittedBlocks, shared+clients*own, m.Attempts)
+	if m := n.Metrics(); m.Hierarchy.CommittedBlocks != shared+clients*own || m.Reservations != 0 {
+		t.Errorf("%d blocks were committed, want %d; %d reservations open", m.Hierarchy.CommittedBlocks, shared+clients*own, m.Reservations)
 	}
 }
 
-func writeInRounds(t testing.TB, c *client.Client, pageBytes uint64, names []paging.BlockName) error {
+func writeInRounds(t testing.TB, c *client.Client, pageBytes uint64, names []paging.BlockHash) error {
 	ns, err := c.RegisterNamespace(t.Context(), testNamespace(pageBytes, 1))
 	if err != nil {
 		return err
@@ -264,10 +264,10 @@ func TestReserveNamesWhyNot(t *testing.T) {
 	n := startNode(t, servertest.Config(t))
 	e := n.raw(t, "", &kvtierv1.Hello{StagingBytes: 32 << 10})
 	ns := e.register(4096, 1)
-	stored := blockNames(0, 2)
+	stored := blockHashes(0, 2)
 	e.put(ns, stored)
-	names := append(append([]paging.BlockName{}, stored...), blockNames(10, 12)...)
-	names = append(names[:4], append([]paging.BlockName{names[2]}, names[4:]...)...)
+	names := append(append([]paging.BlockHash{}, stored...), blockHashes(10, 12)...)
+	names = append(names[:4], append([]paging.BlockHash{names[2]}, names[4:]...)...)
 	r := e.reserve(ns, names, time.Minute)
 	o := r.GetOutcomes()
 	if o[0] != exists || o[1] != exists || o[2] != granted || o[4] != repeated || o[len(o)-1] != stagingFull {
@@ -278,18 +278,18 @@ func TestReserveNamesWhyNot(t *testing.T) {
 	}
 	// Rows may be committed one by one.
 	for row := range len(r.GetSlots()) / paging.SlotBytes {
-		res, err := e.pages.Commit(e.ctx, &kvtierv1.CommitRequest{Attachment: e.id, Attempt: r.GetAttempt(), Rows: []byte{byte(row), 0, 0, 0}})
+		res, err := e.pages.Commit(e.ctx, &kvtierv1.CommitRequest{Attachment: e.id, Reservation: r.GetReservation(), Rows: []byte{byte(row), 0, 0, 0}})
 		if err != nil || !bytes.Equal(res.GetOutcomes(), []byte{committed}) {
 			t.Fatalf("row %d: %v, %v", row, res.GetOutcomes(), err)
 		}
 	}
-	_, err := e.pages.Commit(e.ctx, &kvtierv1.CommitRequest{Attachment: e.id, Attempt: r.GetAttempt(), Rows: []byte{0, 0, 0, 0}})
+	_, err := e.pages.Commit(e.ctx, &kvtierv1.CommitRequest{Attachment: e.id, Reservation: r.GetReservation(), Rows: []byte{0, 0, 0, 0}})
 	if !errors.Is(kvstatus.Err(err), paging.ErrNotFound) {
-		t.Errorf("after the last row: %v (%v), want the attempt over", err, status.Code(err))
+		t.Errorf("after the last row: %v (%v), want the reservation over", err, status.Code(err))
 	}
 }
 
-// A client that lost the answer to Reserve ends the attempt by the token it
+// A client that lost the answer to Reserve ends the reservation by the token it
 // chose, on the stream, with an answer or one-way.
 func TestAbortOnTheStream(t *testing.T) {
 	n := startNode(t, servertest.Config(t))
@@ -298,20 +298,20 @@ func TestAbortOnTheStream(t *testing.T) {
 	token := []byte("0123456789abcdef")
 	reserve := func(token []byte) (*kvtierv1.ReserveResponse, error) {
 		return e.pages.Reserve(e.ctx, &kvtierv1.ReserveRequest{
-			Attachment: e.id, NamespaceId: ns, BlockNames: packNames(blockNames(0, 4)), Attempt: token,
+			Attachment: e.id, NamespaceId: ns, BlockHashes: packNames(blockHashes(0, 4)), Reservation: token,
 		})
 	}
 	for request := range uint64(2) {
-		if r, err := reserve(token); err != nil || !bytes.Equal(r.GetAttempt(), token) {
-			t.Fatalf("reserve with a token of the client: %x, %v", r.GetAttempt(), err)
+		if r, err := reserve(token); err != nil || !bytes.Equal(r.GetReservation(), token) {
+			t.Fatalf("reserve with a token of the client: %x, %v", r.GetReservation(), err)
 		}
 		other, err := e.pages.Reserve(e.ctx, &kvtierv1.ReserveRequest{
-			Attachment: e.id, NamespaceId: ns, BlockNames: packNames(blockNames(9, 1)), Attempt: token,
+			Attachment: e.id, NamespaceId: ns, BlockHashes: packNames(blockHashes(9, 1)), Reservation: token,
 		})
 		if !errors.Is(kvstatus.Err(err), paging.ErrInvalid) {
-			t.Errorf("a second attempt of one token: %v, %v", other, err)
+			t.Errorf("a second reservation of one token: %v, %v", other, err)
 		}
-		abort := &kvtierv1.AttachRequest{RequestId: request * 7, Message: &kvtierv1.AttachRequest_Abort{Abort: &kvtierv1.AbortRequest{Attempt: token}}}
+		abort := &kvtierv1.AttachRequest{RequestId: request * 7, Message: &kvtierv1.AttachRequest_Abort{Abort: &kvtierv1.AbortRequest{Reservation: token}}}
 		if err := e.stream.Send(abort); err != nil {
 			t.Fatal(err)
 		}
@@ -324,12 +324,12 @@ func TestAbortOnTheStream(t *testing.T) {
 				break
 			}
 		}
-		eventually(t, "no attempt", func() bool { return n.Metrics().Attempts == 0 })
+		eventually(t, "no reservation", func() bool { return n.Metrics().Reservations == 0 })
 	}
 	if _, err := reserve(token[:15]); !errors.Is(kvstatus.Err(err), paging.ErrInvalid) {
 		t.Errorf("a token of 15 bytes: %v", err)
 	}
-	if got := e.put(ns, blockNames(0, 4)); !bytes.Equal(got, bytes.Repeat([]byte{committed}, 4)) {
+	if got := e.put(ns, blockHashes(0, 4)); !bytes.Equal(got, bytes.Repeat([]byte{committed}, 4)) {
 		t.Errorf("the blocks afterwards: %v", got)
 	}
 }

@@ -1,16 +1,16 @@
-//go:build sabotage
+//go:build failpoint
 
 package transport
 
 import (
 	"testing"
 
-	"github.com/kvtier/kvtier/paging/check/sabotage"
+	"github.com/kvtier/kvtier/paging/check/failpoint"
 )
 
-// TestSabotageSkipReceiveVerify: without the comparison at the receiver a bit
+// TestFailpointSkipReceiveVerify: without the comparison at the receiver a bit
 // that flips in flight makes a wrong page.
-func TestSabotageSkipReceiveVerify(t *testing.T) {
+func TestFailpointSkipReceiveVerify(t *testing.T) {
 	m, a, _, me := inMemory(t, nil)
 	a.src.put(nameOf(0), 0, 300000, false)
 	wrong := func() int {
@@ -25,8 +25,8 @@ func TestSabotageSkipReceiveVerify(t *testing.T) {
 	if n := wrong(); n != 0 {
 		t.Errorf("%d wrong pages with nothing switched off", n)
 	}
-	sabotage.Set("skip-receive-verify")
-	t.Cleanup(func() { sabotage.Set() })
+	failpoint.Set("skip-receive-verify")
+	t.Cleanup(func() { failpoint.Set() })
 	if n := wrong(); n != 1 {
 		t.Errorf("%d wrong pages, want 1: the switch does nothing", n)
 	}
