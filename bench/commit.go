@@ -114,7 +114,7 @@ func (b *commits) commit(ctx context.Context) error {
 		return fmt.Errorf("no block granted (%v): %w", a.Outcomes[0], paging.ErrNoSpace)
 	}
 	for row := range a.Rows() {
-		b.content.Fill(a.Page(row, 0), paging.PageID{BlockID: paging.BlockID{Namespace: b.ns, Name: names[row]}})
+		b.content.Fill(a.Page(row, 0), paging.PageID{BlockID: paging.BlockID{Namespace: b.ns, Hash: names[row]}})
 	}
 	start := time.Now()
 	outcomes, err := a.Commit(ctx, client.CommitOptions{})

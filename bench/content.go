@@ -59,7 +59,7 @@ func (c Content) start(id paging.PageID) (state, mask uint64) {
 		h = mix(h ^ binary.LittleEndian.Uint64(id.Namespace[i:]))
 	}
 	for i := 0; i < 32; i += 8 {
-		h = mix(h ^ binary.LittleEndian.Uint64(id.Name[i:]))
+		h = mix(h ^ binary.LittleEndian.Uint64(id.Hash[i:]))
 	}
 	h = mix(h ^ uint64(id.Part)*mixStep)
 	return h, mix(h + mixA)

@@ -10,7 +10,7 @@ import (
 func testPage(block, part int) paging.PageID {
 	var id paging.PageID
 	id.Namespace[0] = 7
-	id.Name = TraceBlock(uint64(block))
+	id.Hash = TraceBlock(uint64(block))
 	id.Part = part
 	return id
 }

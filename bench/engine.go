@@ -46,7 +46,7 @@ type engine struct {
 }
 
 func (e *engine) page(name paging.BlockHash, part int) paging.PageID {
-	return paging.PageID{BlockID: paging.BlockID{Namespace: e.ns, Name: name}, Part: part}
+	return paging.PageID{BlockID: paging.BlockID{Namespace: e.ns, Hash: name}, Part: part}
 }
 
 // chain is the blocks of one request.

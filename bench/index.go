@@ -130,14 +130,14 @@ func (b *indexed) fillChain(ctx context.Context, t *tiers, i int) error {
 	}
 	for first := 0; first < len(names); {
 		a, outcomes, _, err := t.hier.Reserve(ctx, tier.ReserveRequest{
-			Namespace: b.ns.ID(), Names: names[first:], First: first, MaxRows: 1024, Deadline: time.Now().Add(time.Minute),
+			Namespace: b.ns.ID(), Hashes: names[first:], First: first, MaxRows: 1024, Deadline: time.Now().Add(time.Minute),
 		})
 		if err != nil {
 			return err
 		}
 		var rows []tier.CommitRow
 		for j, o := range outcomes {
-			if o == tier.Granted {
+			if o == paging.OutcomeGranted {
 				rows = append(rows, tier.CommitRow{Row: j, Src: [][]byte{b.page}})
 			}
 		}

@@ -168,7 +168,7 @@ func copiedBytes(ctx context.Context, socket string) (int64, error) {
 }
 
 func (l *local) page(name paging.BlockHash, part int) paging.PageID {
-	return paging.PageID{BlockID: paging.BlockID{Namespace: l.ns, Name: name}, Part: part}
+	return paging.PageID{BlockID: paging.BlockID{Namespace: l.ns, Hash: name}, Part: part}
 }
 
 // measure alternates the four calls; which comes first changes with each round,

@@ -100,10 +100,10 @@ func (b *disk) newStore(ctx context.Context, name string, page int, bytes int64)
 	// An eighth more than what is kept: a freed slot is free again only once its
 	// record is gone, and nobody shall wait for that.
 	budget := bytes + bytes/8
-	s.config = nvme.Config{Dir: filepath.Join(b.dir, name), BudgetBytes: budget, AheadBytes: budget}
+	s.config = nvme.Config{Dir: filepath.Join(b.dir, name), BudgetBytes: budget, PreallocateBytes: budget}
 	for i := range int(bytes) / page {
-		id := paging.PageID{BlockID: paging.BlockID{Namespace: s.id, Name: TraceBlock(uint64(i))}}
-		s.pages = append(s.pages, tier.Page{ID: id, Key: paging.StorageKey(s.id, id.Name, 0), Bytes: uint32(page)})
+		id := paging.PageID{BlockID: paging.BlockID{Namespace: s.id, Hash: TraceBlock(uint64(i))}}
+		s.pages = append(s.pages, tier.Page{ID: id, Key: paging.StorageKey(s.id, id.Hash, 0), Bytes: uint32(page)})
 	}
 	s.refs = make([]tier.Ref, len(s.pages))
 	if err := s.open(ctx); err != nil {

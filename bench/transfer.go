@@ -253,7 +253,7 @@ func (b *transfer) fill(ctx context.Context) error {
 }
 
 func (b *transfer) page(name paging.BlockHash, part int) paging.PageID {
-	return paging.PageID{BlockID: paging.BlockID{Namespace: b.ns, Name: name}, Part: part}
+	return paging.PageID{BlockID: paging.BlockID{Namespace: b.ns, Hash: name}, Part: part}
 }
 
 // iperfEvery is after how many rounds iperf3 has its second.

@@ -136,7 +136,7 @@ func (l *link) attach(ctx context.Context) error {
 	case w.GetProtocolVersion() != kvstatus.ProtocolVersion:
 		return fmt.Errorf("attach: the node speaks protocol %d, this client %d: %w", w.GetProtocolVersion(), kvstatus.ProtocolVersion, paging.ErrIncompatible)
 	}
-	tether, err := shm.DialHandoff(ctx, w.GetHandoffSocket())
+	tether, err := shm.DialFD(ctx, w.GetHandoffSocket())
 	if errors.Is(err, paging.ErrDenied) {
 		return fmt.Errorf("attach: %w", err)
 	}

@@ -117,7 +117,7 @@ func (s *extentSet) addTable(e *shm.Extent) error {
 
 // open maps an extent as its kind says.
 func (s *extentSet) open(e *shm.Extent) (m *mapping, err error) {
-	m = &mapping{id: e.ID, staging: e.Kind == shm.KindStaging || e.Kind == shm.KindWorking || e.Kind == shm.KindFences, refs: 1, size: uint64(e.Bytes)}
+	m = &mapping{id: e.ID, staging: e.Kind == shm.KindStaging || e.Kind == shm.KindDeviceStaging || e.Kind == shm.KindFences, refs: 1, size: uint64(e.Bytes)}
 	if e.Kind == shm.KindFences {
 		m.file = e.File()
 		return m, nil
@@ -125,7 +125,7 @@ func (s *extentSet) open(e *shm.Extent) (m *mapping, err error) {
 	if e.Kind == shm.KindPool {
 		return m, s.openPool(m, e)
 	}
-	if e.Kind == shm.KindWorking && s.pool != nil {
+	if e.Kind == shm.KindDeviceStaging && s.pool != nil {
 		if err := s.pool.addWorking(m, e); err != nil {
 			return nil, err
 		}
@@ -139,7 +139,7 @@ func (s *extentSet) open(e *shm.Extent) (m *mapping, err error) {
 	}
 	m.bytes = m.mem.Bytes()
 	if !m.staging {
-		m.gens = shm.Of(m.bytes)
+		m.gens = shm.GenerationsOf(m.bytes)
 		m.first = uint64(shm.GenTableBytes(m.mem.Size()))
 	}
 	return m, nil

@@ -90,7 +90,7 @@ func (f *Fences) At(slot int, value uint64) *Fence {
 func (f *Fences) Load(slot int) uint64 { return f.slots.Load(slot) }
 
 // Raise makes a slot at least value, from the CPU.
-func (f *Fences) Raise(slot int, value uint64) { f.slots.Raise(slot, value) }
+func (f *Fences) Raise(slot int, value uint64) { f.slots.Advance(slot, value) }
 
 // Await waits until a slot has at least value, on the CPU. ErrExpired if ctx ends
 // before.
@@ -126,7 +126,7 @@ func (f *Fence) raise() {
 	f.Fences.mu.Lock()
 	defer f.Fences.mu.Unlock()
 	if !f.Fences.closed {
-		f.Fences.slots.Raise(f.Slot, f.Value)
+		f.Fences.slots.Advance(f.Slot, f.Value)
 	}
 }
 

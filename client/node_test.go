@@ -177,7 +177,7 @@ func (n *testNode) run() error {
 		return err
 	}
 	n.address = tcp.Addr().String()
-	if n.handoff, err = shm.ListenHandoff(filepath.Join(n.dir, "fd"), 0o600, -1); err != nil {
+	if n.handoff, err = shm.ListenFD(filepath.Join(n.dir, "fd"), 0o600, -1); err != nil {
 		return err
 	}
 	n.serving.Go(func() { n.server.Serve(testListener{unix, n}) })
@@ -305,7 +305,7 @@ func (n *testNode) reuse(key testKey) {
 	defer n.mu.Unlock()
 	p := n.pages[key]
 	e := n.extentOf(p.slot.Extent)
-	shm.Of(e.mem.Bytes()).Raise(p.slot.Offset)
+	shm.GenerationsOf(e.mem.Bytes()).Increment(p.slot.Offset)
 	for i := range p.mem {
 		p.mem[i] ^= 0xff
 	}

@@ -326,7 +326,7 @@ func (n *testNode) storeLocked(key testKey, src []byte) (kvtierv1.WriteOutcome, 
 	mem := e.mem.Bytes()[offset : offset+uint64(len(src))]
 	sum := paging.CopyChecksum(mem, src)
 	n.pages[key] = &testPage{mem: mem, slot: paging.Slot{
-		Extent: e.id, Bytes: uint32(len(src)), Offset: offset, Sum: sum, Generation: shm.Of(e.mem.Bytes()).Load(offset),
+		Extent: e.id, Bytes: uint32(len(src)), Offset: offset, Sum: sum, Generation: shm.GenerationsOf(e.mem.Bytes()).Load(offset),
 	}}
 	return kvtierv1.WriteOutcome_WRITE_OUTCOME_COMMITTED, nil
 }

@@ -69,8 +69,8 @@ func TestPagesOnTheDevice(t *testing.T) {
 			t.Error(err)
 		}
 	}
-	if m := n.Metrics(); m.Hierarchy.DeviceHitBlocks != 20 || m.Hierarchy.FilledPages != 40 || m.HBM.Pages != 40 {
-		t.Errorf("device hits %d, filled %d, pages %d", m.Hierarchy.DeviceHitBlocks, m.Hierarchy.FilledPages, m.HBM.Pages)
+	if m := n.Metrics(); m.Hierarchy.DeviceHitBlocks != 20 || m.Hierarchy.PromotedPages != 40 || m.HBM.Pages != 40 {
+		t.Errorf("device hits %d, filled %d, pages %d", m.Hierarchy.DeviceHitBlocks, m.Hierarchy.PromotedPages, m.HBM.Pages)
 	}
 	plain := open(t, daemonFaces(n)[false])
 	if _, err := plain.Fetch(t.Context(), client.FetchRequest{Namespace: register(t, plain), Names: names, Wanted: client.TierHBM}); !errors.Is(err, paging.ErrInvalid) {
@@ -308,8 +308,8 @@ func TestWriteOnTheDevice(t *testing.T) {
 	if err := errors.Join(readAll(lease, names, 2), lease.Release(t.Context()), readAll(down, names, 2), down.Release(t.Context())); err != nil {
 		t.Error(err)
 	}
-	if m := n.Metrics(); m.Hierarchy.FilledPages != 0 || m.Hierarchy.GatherErrors != 0 {
-		t.Errorf("filled %d pages, %d rows failed", m.Hierarchy.FilledPages, m.Hierarchy.GatherErrors)
+	if m := n.Metrics(); m.Hierarchy.PromotedPages != 0 || m.Hierarchy.GatherErrors != 0 {
+		t.Errorf("filled %d pages, %d rows failed", m.Hierarchy.PromotedPages, m.Hierarchy.GatherErrors)
 	}
 	if out, err := c.Demote(t.Context(), ns, names, client.TierHBM); err != nil || out[0] != client.ItemAccepted || n.Metrics().Hierarchy.DeviceBlocks != 0 {
 		t.Errorf("demote from the device: %v, %v, %d blocks stay", out, err, n.Metrics().Hierarchy.DeviceBlocks)

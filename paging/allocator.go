@@ -13,9 +13,9 @@ import (
 // 64 KiB of an extent, so that what is left between them is of use again.
 const grainUnits = 16
 
-// Place is where a slot begins: an extent, and a byte offset in it that is a
+// Location is where a slot begins: an extent, and a byte offset in it that is a
 // multiple of UnitBytes.
-type Place struct {
+type Location struct {
 	Extent ExtentID
 	Offset uint64
 }
@@ -198,14 +198,14 @@ func unitsOf(size uint64) uint32 {
 
 // Alloc finds a slot for a page of size bytes and notes its owner. false if no
 // slot is free and none can be made, or if size is 0.
-func (a *Allocator) Alloc(size uint64, owner uint32) (Place, bool) {
+func (a *Allocator) Alloc(size uint64, owner uint32) (Location, bool) {
 	units := unitsOf(size)
 	if units == 0 {
-		return Place{}, false
+		return Location{}, false
 	}
 	s, ok := a.slabWithRoom(a.class(units))
 	if !ok {
-		return Place{}, false
+		return Location{}, false
 	}
 	i := a.slabs[s].take()
 	a.occupy(s, i, size, owner)
@@ -261,15 +261,15 @@ func (a *Allocator) occupy(s int32, i uint32, size uint64, owner uint32) {
 	a.usage.PageBytes += size
 }
 
-func (a *Allocator) place(s int32, i uint32) Place {
+func (a *Allocator) place(s int32, i uint32) Location {
 	sl := &a.slabs[s]
 	e := &a.extents[sl.extent]
 	unit := uint64(sl.first)*uint64(e.grain) + uint64(i)*uint64(a.classes[sl.class].units)
-	return Place{Extent: e.id, Offset: e.start + unit*UnitBytes}
+	return Location{Extent: e.id, Offset: e.start + unit*UnitBytes}
 }
 
 // locate finds the slot in use that begins at p.
-func (a *Allocator) locate(p Place) (s int32, i uint32, ok bool) {
+func (a *Allocator) locate(p Location) (s int32, i uint32, ok bool) {
 	x, ok := a.byID[p.Extent]
 	if !ok {
 		return 0, 0, false
@@ -292,7 +292,7 @@ func (a *Allocator) locate(p Place) (s int32, i uint32, ok bool) {
 
 // Free gives a slot back. To free what is not in use is a fault of the caller:
 // it changes nothing, and panics in checked builds.
-func (a *Allocator) Free(p Place) {
+func (a *Allocator) Free(p Location) {
 	s, i, ok := a.locate(p)
 	if check.Enabled {
 		check.That(ok, "free of %+v, where no slot in use begins", p)
@@ -325,7 +325,7 @@ func (a *Allocator) Free(p Place) {
 }
 
 // Owner is who owns the slot that begins at p; false if none in use does.
-func (a *Allocator) Owner(p Place) (uint32, bool) {
+func (a *Allocator) Owner(p Location) (uint32, bool) {
 	s, i, ok := a.locate(p)
 	if !ok {
 		return 0, false
@@ -334,7 +334,7 @@ func (a *Allocator) Owner(p Place) (uint32, bool) {
 }
 
 // SetOwner changes who owns the slot in use that begins at p; false if none does.
-func (a *Allocator) SetOwner(p Place, owner uint32) bool {
+func (a *Allocator) SetOwner(p Location, owner uint32) bool {
 	s, i, ok := a.locate(p)
 	if ok {
 		a.slabs[s].note(i, owner, a.slabs[s].slack(i))
@@ -344,7 +344,7 @@ func (a *Allocator) SetOwner(p Place, owner uint32) bool {
 
 // PageSize is the size of the page in the slot in use that begins at p, without
 // rounding; 0 if there is none.
-func (a *Allocator) PageSize(p Place) uint64 {
+func (a *Allocator) PageSize(p Location) uint64 {
 	s, i, ok := a.locate(p)
 	if !ok {
 		return 0
@@ -353,7 +353,7 @@ func (a *Allocator) PageSize(p Place) uint64 {
 }
 
 // SlotSize is the bytes of the slot in use that begins at p, 0 if there is none.
-func (a *Allocator) SlotSize(p Place) uint64 {
+func (a *Allocator) SlotSize(p Location) uint64 {
 	s, _, ok := a.locate(p)
 	if !ok {
 		return 0
@@ -365,7 +365,7 @@ func (a *Allocator) SlotSize(p Place) uint64 {
 // the same extents: one that held the same pages before a restart. Only with
 // WholeExtents. ErrInvalid if no slot of that size can begin there, or if the
 // place is taken.
-func (a *Allocator) Restore(p Place, size uint64, owner uint32) error {
+func (a *Allocator) Restore(p Location, size uint64, owner uint32) error {
 	units := unitsOf(size)
 	x, ok := a.byID[p.Extent]
 	if !a.whole || !ok || units == 0 || units > a.extents[x].units || p.Offset < a.extents[x].start || (p.Offset-a.extents[x].start)%UnitBytes != 0 {

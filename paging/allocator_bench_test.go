@@ -19,7 +19,7 @@ func BenchmarkAllocFree(b *testing.B) {
 				}
 			}
 			r := rand.New(rand.NewPCG(1, 1))
-			live := make([]Place, 20_000)
+			live := make([]Location, 20_000)
 			for i := range live {
 				live[i], _ = a.Alloc(c.sizes[i%len(c.sizes)], uint32(i))
 			}

@@ -16,9 +16,9 @@ type model struct {
 	start   uint64
 	bytes   map[ExtentID]uint64
 	taken   map[ExtentID][]bool
-	pages   map[Place]modelPage
-	order   []Place
-	byOwner map[uint32][]Place
+	pages   map[Location]modelPage
+	order   []Location
+	byOwner map[uint32][]Location
 }
 
 type modelPage struct {
@@ -28,7 +28,7 @@ type modelPage struct {
 }
 
 func newModel(t *testing.T, c AllocatorConfig, r *rand.Rand, start uint64) *model {
-	return &model{t: t, a: NewAllocator(c), r: r, start: start, bytes: map[ExtentID]uint64{}, taken: map[ExtentID][]bool{}, pages: map[Place]modelPage{}, byOwner: map[uint32][]Place{}}
+	return &model{t: t, a: NewAllocator(c), r: r, start: start, bytes: map[ExtentID]uint64{}, taken: map[ExtentID][]bool{}, pages: map[Location]modelPage{}, byOwner: map[uint32][]Location{}}
 }
 
 func (m *model) addExtent(id ExtentID, bytes uint64) {
@@ -49,7 +49,7 @@ func (m *model) alloc(size uint64, owner uint32) bool {
 }
 
 // note checks that a place is aligned, inside its extent and free, and takes it.
-func (m *model) note(p Place, size uint64, owner uint32) {
+func (m *model) note(p Location, size uint64, owner uint32) {
 	m.t.Helper()
 	slot := (size + UnitBytes - 1) / UnitBytes * UnitBytes
 	if p.Offset%UnitBytes != 0 || p.Offset < m.start || p.Offset-m.start+slot > m.bytes[p.Extent] {
@@ -87,7 +87,7 @@ func (m *model) noRoom(size uint64) {
 	}
 }
 
-func (m *model) free(p Place) {
+func (m *model) free(p Location) {
 	page := m.pages[p]
 	m.a.Free(p)
 	taken := m.taken[p.Extent][(p.Offset-m.start)/UnitBytes:][:page.class/UnitBytes]
@@ -95,11 +95,11 @@ func (m *model) free(p Place) {
 		taken[i] = false
 	}
 	delete(m.pages, p)
-	m.byOwner[page.owner] = slices.DeleteFunc(m.byOwner[page.owner], func(q Place) bool { return q == p })
+	m.byOwner[page.owner] = slices.DeleteFunc(m.byOwner[page.owner], func(q Location) bool { return q == p })
 	if len(m.byOwner[page.owner]) == 0 {
 		delete(m.byOwner, page.owner)
 	}
-	m.order = slices.DeleteFunc(m.order, func(q Place) bool { return q == p })
+	m.order = slices.DeleteFunc(m.order, func(q Location) bool { return q == p })
 }
 
 func (m *model) freeRandom() {

@@ -152,7 +152,7 @@ func TestAllocatorWaste(t *testing.T) {
 // Room that one class leaves can be used by another, whole and in time.
 func TestAllocatorClassesGrowAndShrink(t *testing.T) {
 	a := extents(t, AllocatorConfig{}, 0, 64*mib, 64*mib)
-	fill := func(size uint64) (places []Place) {
+	fill := func(size uint64) (places []Location) {
 		for {
 			p, ok := a.Alloc(size, 1)
 			if !ok {
@@ -195,7 +195,7 @@ func TestAllocatorRefuses(t *testing.T) {
 	if !ok {
 		t.Fatal("no room")
 	}
-	for _, q := range []Place{{}, {2, p.Offset}, {1, p.Offset + 4096}, {1, p.Offset + 1}, {1, 0}, {1, mib + 8192}, {1, 1 << 63}} {
+	for _, q := range []Location{{}, {2, p.Offset}, {1, p.Offset + 4096}, {1, p.Offset + 1}, {1, 0}, {1, mib + 8192}, {1, 1 << 63}} {
 		if owner, ok := a.Owner(q); ok || a.SlotSize(q) != 0 {
 			t.Errorf("%+v has owner %d and %d bytes", q, owner, a.SlotSize(q))
 		}
@@ -242,11 +242,11 @@ func TestAllocatorRestore(t *testing.T) {
 	size := m.pages[p].size
 	for what, try := range map[string]func() error{
 		"a taken place":      func() error { return m.a.Restore(p, size, 1) },
-		"another size":       func() error { return m.a.Restore(Place{p.Extent, 4096}, size+UnitBytes, 1) },
-		"an unknown extent":  func() error { return m.a.Restore(Place{99, 4096}, size, 1) },
-		"before the extent":  func() error { return m.a.Restore(Place{p.Extent, 0}, size, 1) },
-		"beyond the extent":  func() error { return m.a.Restore(Place{p.Extent, 4096 + 4*mib}, size, 1) },
-		"an unaligned place": func() error { return m.a.Restore(Place{p.Extent, p.Offset + 1}, size, 1) },
+		"another size":       func() error { return m.a.Restore(Location{p.Extent, 4096}, size+UnitBytes, 1) },
+		"an unknown extent":  func() error { return m.a.Restore(Location{99, 4096}, size, 1) },
+		"before the extent":  func() error { return m.a.Restore(Location{p.Extent, 0}, size, 1) },
+		"beyond the extent":  func() error { return m.a.Restore(Location{p.Extent, 4096 + 4*mib}, size, 1) },
+		"an unaligned place": func() error { return m.a.Restore(Location{p.Extent, p.Offset + 1}, size, 1) },
 		"no size":            func() error { return m.a.Restore(p, 0, 1) },
 	} {
 		if err := try(); !errors.Is(err, ErrInvalid) {
@@ -266,10 +266,10 @@ func TestAllocatorRestoreOverSpare(t *testing.T) {
 	a := extents(t, AllocatorConfig{WholeExtents: true}, 0, mib)
 	p, _ := a.Alloc(8192, 1)
 	a.Free(p)
-	if err := a.Restore(Place{1, 65536}, 65536, 2); err != nil {
+	if err := a.Restore(Location{1, 65536}, 65536, 2); err != nil {
 		t.Fatal(err)
 	}
-	if o, ok := a.Owner(Place{1, 65536}); !ok || o != 2 {
+	if o, ok := a.Owner(Location{1, 65536}); !ok || o != 2 {
 		t.Errorf("owner %d, %v", o, ok)
 	}
 	a.verify(t)

@@ -214,11 +214,11 @@ func appendCBORBytes(b, s []byte) []byte {
 	return append(appendCBORHead(b, cborBytes, uint64(len(s))), s...)
 }
 
-// NamesOfTokens makes the names of the whole blocks of a sequence of tokens, as an
+// HashTokens makes the names of the whole blocks of a sequence of tokens, as an
 // engine with this layout makes them, with extra keys of the first block, as a salt is.
 // ErrInvalid for a hash algorithm that this package cannot reproduce, or with extra keys
 // that it does not have.
-func NamesOfTokens(l *Layout, tokens []uint32, first ...ExtraKey) (names []BlockHash, err error) {
+func HashTokens(l *Layout, tokens []uint32, first ...ExtraKey) (names []BlockHash, err error) {
 	step := int(l.BlockTokens)
 	var next func([]uint32) []byte
 	switch {
@@ -244,7 +244,7 @@ func NamesOfTokens(l *Layout, tokens []uint32, first ...ExtraKey) (names []Block
 			l.HashAlgorithm, HashVLLMSHA256, HashVLLMXXHash, HashSGLang, ErrInvalid)
 	}
 	for ; step > 0 && len(tokens) >= step; tokens = tokens[step:] {
-		name, err := NameFromEngineHash(next(tokens[:step]))
+		name, err := FromEngineHash(next(tokens[:step]))
 		if err != nil {
 			return nil, err
 		}

@@ -126,7 +126,7 @@ func testVLLMChain(t *testing.T, v *hashVector) {
 		}
 		hashes = append(hashes, hex.EncodeToString(digest))
 		events = append(events, strconv.FormatUint(VLLMEventHash(digest), 10))
-		if name, err := NameFromEngineHash(digest); err != nil || len(digest) == 32 != (name == BlockHash(pad(digest))) {
+		if name, err := FromEngineHash(digest); err != nil || len(digest) == 32 != (name == BlockHash(pad(digest))) {
 			t.Errorf("%s: block name %s, %v", v.Name, name, err)
 		}
 	}
@@ -235,7 +235,7 @@ func TestSaltedNames(t *testing.T) {
 		{ExtraTagged("cache_salt", "salt"), []string{"737c70bd98dc63b69b3951bbb0dbbdb2b431d1d966906e25761c0dc3bb3bf8a6", "7d9cb4755f4733a51102d8436c64e89a58e49d659ca6f9b029f161b7c5cb5a99"}},
 		{ExtraText("salt"), []string{"165e432c5c158dc6a6de19504b1e4c272fbbf0c75f813dd8370b7f22cffe6783", "c3e730a2a5e95b1cb019354dd40da78931f71f00fb9c463808d25ab3d484df04"}},
 	} {
-		names, err := NamesOfTokens(&l, tokens, x.salt)
+		names, err := HashTokens(&l, tokens, x.salt)
 		if err != nil || len(names) != len(x.want) {
 			t.Fatal(names, err)
 		}
@@ -246,7 +246,7 @@ func TestSaltedNames(t *testing.T) {
 		}
 	}
 	l.HashAlgorithm = HashSGLang
-	if _, err := NamesOfTokens(&l, tokens, ExtraText("salt")); !errors.Is(err, ErrInvalid) {
+	if _, err := HashTokens(&l, tokens, ExtraText("salt")); !errors.Is(err, ErrInvalid) {
 		t.Errorf("a salt in names that know none: %v", err)
 	}
 }

@@ -89,10 +89,10 @@ func copyInto(sums, dst, src []byte) uint64 {
 	return sum
 }
 
-// SumPieces calls each for the pieces of page one after another, with the byte at which
+// ChecksumInSteps calls each for the pieces of page one after another, with the byte at which
 // a piece begins, and returns the Checksum of page. A piece is summed when each has
 // filled it, or has passed it on, and is still in the cache. The first error ends it.
-func SumPieces(page []byte, each func(piece []byte, at int) error) (uint64, error) {
+func ChecksumInSteps(page []byte, each func(piece []byte, at int) error) (uint64, error) {
 	return sumPieces(make([]byte, 8*((len(page)+ChunkBytes-1)/ChunkBytes)), page, copyStep, each)
 }
 

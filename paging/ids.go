@@ -37,7 +37,7 @@ func (id NamespaceID) Short() string { return hex.EncodeToString(id[:6]) }
 // BlockID names a block on a node.
 type BlockID struct {
 	Namespace NamespaceID
-	Name      BlockHash
+	Hash      BlockHash
 }
 
 // PageID names a page on a node.

@@ -226,10 +226,10 @@ func StorageKey(ns NamespaceID, name BlockHash, part int) Key {
 	return blake3.Sum256(b[:])
 }
 
-// NameFromEngineHash makes a block name of an engine's chain hash: 32 bytes are
+// FromEngineHash makes a block name of an engine's chain hash: 32 bytes are
 // taken as they are, other lengths from 16 to 64 are hashed as
 // BLAKE3(length as 32 bits little-endian ‖ hash). ErrInvalid otherwise.
-func NameFromEngineHash(h []byte) (BlockHash, error) {
+func FromEngineHash(h []byte) (BlockHash, error) {
 	switch n := len(h); {
 	case n == 32:
 		return BlockHash(h), nil

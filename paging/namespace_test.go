@@ -159,7 +159,7 @@ func TestNamespaceGolden(t *testing.T) {
 	const path = "testdata/namespace_vectors.json"
 	got := namespaceVectors{About: "Namespace ids and storage keys. encoded_hex is the canonical encoding; id is BLAKE3-256(\"kvtier namespace\" then encoding); storage_key is BLAKE3-256(\"kvtier page key.\" then id, block name, part as 32 bits little-endian). A block name is the engine's hash if that has 32 bytes, else BLAKE3-256(length as 32 bits little-endian, then hash)."}
 	for _, n := range []int{16, 31, 32, 33, 64} {
-		name, err := NameFromEngineHash(pattern(n))
+		name, err := FromEngineHash(pattern(n))
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -206,7 +206,7 @@ func TestNameFromEngineHash(t *testing.T) {
 	h := pattern(65)
 	seen := map[BlockHash]int{}
 	for n := range 66 {
-		name, err := NameFromEngineHash(h[:n])
+		name, err := FromEngineHash(h[:n])
 		if ok := n >= 16 && n <= 64; ok != (err == nil) || !ok && !errors.Is(err, ErrInvalid) {
 			t.Errorf("%d bytes: %v", n, err)
 		}
@@ -221,8 +221,8 @@ func TestNameFromEngineHash(t *testing.T) {
 		t.Errorf("%d names of 49 hashes", len(seen))
 	}
 	// A shorter hash is not the longer one with zeros behind.
-	a, _ := NameFromEngineHash(make([]byte, 16))
-	b, _ := NameFromEngineHash(make([]byte, 17))
+	a, _ := FromEngineHash(make([]byte, 16))
+	b, _ := FromEngineHash(make([]byte, 17))
 	if a == b {
 		t.Error("the length is not hashed")
 	}

@@ -10,8 +10,8 @@ func all(uint32) bool  { return true }
 func none(uint32) bool { return false }
 
 // fill allocates pages of one size until there is no room; owners count up.
-func fill(a *Allocator, size uint64, owner uint32) []Place {
-	var places []Place
+func fill(a *Allocator, size uint64, owner uint32) []Location {
+	var places []Location
 	for {
 		p, ok := a.Alloc(size, owner)
 		if !ok {
@@ -104,7 +104,7 @@ func TestReclaimFindsTheCheapest(t *testing.T) {
 	for _, seed := range seeds(t, 30) {
 		r := rand.New(rand.NewPCG(seed, 5))
 		a := extents(t, AllocatorConfig{}, 8192, 4*mib, 4*mib-12*UnitBytes, 6*mib)
-		places := map[uint32]Place{}
+		places := map[uint32]Location{}
 		owner := uint32(0)
 		for range 3000 {
 			if p, ok := a.Alloc(sizes[r.IntN(len(sizes))], owner); ok {

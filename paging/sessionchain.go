@@ -53,9 +53,9 @@ func (c *SessionChain) sum() (sum [32]byte) {
 // End is where the chain ends.
 func (c *SessionChain) End() SessionEnd { return c.end }
 
-// Names are the names of blocks from to to. They must not be changed. ErrInvalid for
+// Hashes are the names of blocks from to to. They must not be changed. ErrInvalid for
 // a range that is not in the chain.
-func (c *SessionChain) Names(from, to uint64) ([]BlockHash, error) {
+func (c *SessionChain) Hashes(from, to uint64) ([]BlockHash, error) {
 	if from > to || to > uint64(len(c.names)) {
 		return nil, fmt.Errorf("blocks %d to %d of a session of %d: %w", from, to, len(c.names), ErrInvalid)
 	}
@@ -64,7 +64,7 @@ func (c *SessionChain) Names(from, to uint64) ([]BlockHash, error) {
 
 // Fork is a chain that begins with the first blocks of c, of so many tokens.
 func (c *SessionChain) Fork(blocks, tokens uint64) (*SessionChain, error) {
-	names, err := c.Names(0, blocks)
+	names, err := c.Hashes(0, blocks)
 	if err != nil {
 		return nil, err
 	}
@@ -73,10 +73,10 @@ func (c *SessionChain) Fork(blocks, tokens uint64) (*SessionChain, error) {
 	return fork, nil
 }
 
-// ProveSession tells how many of these names are those of a session that ends so: all
+// VerifiedPrefix tells how many of these names are those of a session that ends so: all
 // of them up to its end, else up to its last full segment, else none. Names beyond the
 // end are not looked at. What it proves may be taken over; the rest is lost.
-func ProveSession(names []BlockHash, end SessionEnd) (blocks uint64) {
+func VerifiedPrefix(names []BlockHash, end SessionEnd) (blocks uint64) {
 	full := end.Blocks / SegmentBlocks * SegmentBlocks
 	c := NewSessionChain()
 	if n := uint64(len(names)); full > 0 && n >= full {

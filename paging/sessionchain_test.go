@@ -63,22 +63,22 @@ func TestProveSession(t *testing.T) {
 		"another block in the open":   {wrong(2*SegmentBlocks + 1), 2 * SegmentBlocks},
 		"another block in a full one": {wrong(3), 0},
 	} {
-		if got := ProveSession(x.names, end); got != x.want {
+		if got := VerifiedPrefix(x.names, end); got != x.want {
 			t.Errorf("%s: %d blocks proved, want %d", what, got, x.want)
 		}
 	}
 	short := NewSessionChain()
-	if got := ProveSession(names[:3], short.Append(names[:3], 1)); got != 3 {
+	if got := VerifiedPrefix(names[:3], short.Append(names[:3], 1)); got != 3 {
 		t.Errorf("a short session: %d", got)
 	}
 	fork, err := c.Fork(SegmentBlocks+1, 9)
-	if err != nil || fork.End().Blocks != SegmentBlocks+1 || ProveSession(names, fork.End()) != SegmentBlocks+1 {
+	if err != nil || fork.End().Blocks != SegmentBlocks+1 || VerifiedPrefix(names, fork.End()) != SegmentBlocks+1 {
 		t.Errorf("fork: %+v, %v", fork, err)
 	}
 	if _, err := c.Fork(end.Blocks+1, 0); !errors.Is(err, ErrInvalid) {
 		t.Errorf("a fork longer than the chain: %v", err)
 	}
-	if got, err := c.Names(1, 3); err != nil || len(got) != 2 || got[0] != names[1] {
+	if got, err := c.Hashes(1, 3); err != nil || len(got) != 2 || got[0] != names[1] {
 		t.Errorf("names: %v, %v", got, err)
 	}
 }

@@ -136,6 +136,6 @@ type Retention struct {
 
 // BlockParts selects some parts of one block.
 type BlockParts struct {
-	Name  BlockHash
+	Hash  BlockHash
 	Parts PartSet
 }

@@ -95,7 +95,7 @@ func wrongRequest(format string, args ...any) error {
 // ListBlocks lists blocks in order of namespace and name. The page token is the
 // last block of the page before, in hex.
 func (s *admin) ListBlocks(_ context.Context, m *kvtierv1.ListBlocksRequest) (*kvtierv1.ListBlocksResponse, error) {
-	q := tier.BlockQuery{Tier: tier.Kind(m.GetTier()), Limit: int(m.GetPageSize())}
+	q := tier.BlockQuery{Tier: paging.Tier(m.GetTier()), Limit: int(m.GetPageSize())}
 	if b := m.GetNamespaceId(); len(b) > 0 {
 		if len(b) != len(paging.NamespaceID{}) {
 			return nil, wrongRequest("namespace_id has %d bytes, want 32", len(b))
@@ -123,7 +123,7 @@ func (s *admin) ListBlocks(_ context.Context, m *kvtierv1.ListBlocksRequest) (*k
 	}
 	if len(blocks) == q.Limit {
 		last := blocks[len(blocks)-1].ID
-		out.NextPageToken = last.Namespace.String() + last.Name.String()
+		out.NextPageToken = last.Namespace.String() + last.Hash.String()
 	}
 	return out, nil
 }
@@ -136,12 +136,12 @@ func parsePageToken(token string) (*paging.BlockID, error) {
 	if err != nil || len(b) != 64 {
 		return nil, wrongRequest("page_token was not made by this service")
 	}
-	return &paging.BlockID{Namespace: paging.NamespaceID(b), Name: paging.BlockHash(b[32:])}, nil
+	return &paging.BlockID{Namespace: paging.NamespaceID(b), Hash: paging.BlockHash(b[32:])}, nil
 }
 
 func encodeBlock(b *tier.BlockInfo) *kvtierv1.BlockInfo {
 	out := &kvtierv1.BlockInfo{
-		NamespaceId: b.ID.Namespace[:], Name: b.ID.Name[:], Tenant: b.Tenant, Model: b.Model,
+		NamespaceId: b.ID.Namespace[:], Name: b.ID.Hash[:], Tenant: b.Tenant, Model: b.Model,
 		Parts: uint64(b.RAM | b.Disk | b.Device), Bytes: uint64(b.Bytes), Position: uint32(b.Position), Hits: uint32(b.Hits),
 		Priority: uint32(b.Priority), Leases: uint32(b.Leases), Idle: durationpb.New(b.Idle),
 	}
@@ -199,7 +199,7 @@ func (s *admin) findBlock(name string) (paging.BlockID, error) {
 	}
 	found := blocks[:0]
 	for _, b := range blocks {
-		if strings.HasPrefix(b.ID.Name.String(), strings.ToLower(name)) {
+		if strings.HasPrefix(b.ID.Hash.String(), strings.ToLower(name)) {
 			found = append(found, b)
 		}
 	}
@@ -207,7 +207,7 @@ func (s *admin) findBlock(name string) (paging.BlockID, error) {
 	case len(found) == 0:
 		return paging.BlockID{}, fmt.Errorf("no block's name begins with %s: %w", name, paging.ErrNotFound)
 	case len(found) > 1:
-		return paging.BlockID{}, several(name, "blocks", found, func(b tier.BlockInfo) string { return b.ID.Namespace.String()[:16] + "/" + b.ID.Name.String()[:16] })
+		return paging.BlockID{}, several(name, "blocks", found, func(b tier.BlockInfo) string { return b.ID.Namespace.String()[:16] + "/" + b.ID.Hash.String()[:16] })
 	}
 	return found[0].ID, nil
 }
@@ -233,13 +233,13 @@ func (n *node) tierStatus(m *Metrics) []*kvtierv1.TierStatus {
 	ram := usageStatus(kvtierv1.Tier_TIER_RAM, &m.RAM)
 	ram.LeasedBytes, ram.HitBlocks, ram.EvictedBlocks = uint64(h.LeasedBytes), uint64(h.RAMHitBlocks), uint64(h.EvictedBlocks)
 	ram.InFlightBytes += uint64(m.StagingBytes)
-	ram.Blocks, ram.Policy, ram.Queue = uint64(h.RAMBlocks), h.RAMPolicy, uint64(h.QueueLoads)
+	ram.Blocks, ram.Policy, ram.Queue = uint64(h.RAMBlocks), h.RAMPolicy, uint64(h.LoadQueuePages)
 	var all []*kvtierv1.TierStatus
 	if m.HBM != nil {
 		hbm := usageStatus(kvtierv1.Tier_TIER_HBM, m.HBM)
 		hbm.Device = n.hbm.Pool().Driver
 		hbm.HitBlocks, hbm.EvictedBlocks = uint64(h.DeviceHitBlocks), uint64(h.DeviceEvictedBlocks)
-		hbm.Blocks, hbm.Policy, hbm.Queue = uint64(h.DeviceBlocks), h.RAMPolicy, uint64(h.QueueMoves)
+		hbm.Blocks, hbm.Policy, hbm.Queue = uint64(h.DeviceBlocks), h.RAMPolicy, uint64(h.DeviceQueuePages)
 		all = append(all, hbm)
 	}
 	all = append(all, ram)
@@ -248,7 +248,7 @@ func (n *node) tierStatus(m *Metrics) []*kvtierv1.TierStatus {
 	}
 	nvme := usageStatus(kvtierv1.Tier_TIER_NVME, m.NVMe)
 	nvme.HitBlocks, nvme.EvictedBlocks = uint64(h.DiskHitBlocks), uint64(h.DiskEvictedBlocks)
-	nvme.Blocks, nvme.Policy, nvme.Queue = uint64(h.DiskBlocks), h.DiskPolicy, uint64(h.QueueBlocks)
+	nvme.Blocks, nvme.Policy, nvme.Queue = uint64(h.DiskBlocks), h.DiskPolicy, uint64(h.WritebackQueueBlocks)
 	nvme.CorruptPages = uint64(h.CorruptPages + h.IdentityPages)
 	nvme.IoErrors = uint64(h.LoadErrors + h.StoreErrors)
 	return append(all, nvme)

@@ -18,7 +18,7 @@ const minTokenLife = 10 * time.Minute
 
 // sharedHold is a hold with several owners: the pages go back with the last.
 type sharedHold struct {
-	*tier.Hold
+	*tier.PinnedPages
 	owners atomic.Int32
 }
 
@@ -32,7 +32,7 @@ func (s *sharedHold) share() *sharedHold {
 func (s *sharedHold) Release() (intact bool) {
 	intact = s.Intact()
 	if s.owners.Add(-1) == 0 {
-		s.Hold.Release()
+		s.PinnedPages.Release()
 	}
 	return intact
 }

@@ -215,7 +215,7 @@ func (a *attachment) free() {
 // takeMemoryLocked closes the lists of the engine's memory and returns what is to
 // be given back, unless a commit reads from it: that one does when it ends.
 // Requires mu.
-func (a *attachment) takeMemoryLocked() ([]stagingExtent, []tier.Shared) {
+func (a *attachment) takeMemoryLocked() ([]stagingExtent, []tier.SharedMemory) {
 	over := a.staging.take()
 	if a.staging.busy > 0 {
 		return nil, nil

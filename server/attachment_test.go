@@ -44,7 +44,7 @@ type watched struct {
 	gone func()
 }
 
-func (w *watched) GiveBack(int64) { w.gone() }
+func (w *watched) ReleaseStaging(int64) { w.gone() }
 
 // Staging that a commit outlives is closed when no descriptor of it is on its way: its
 // number may be another's at once.

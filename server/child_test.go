@@ -299,7 +299,7 @@ func TestReaderOfAReusedSlotFindsOut(t *testing.T) {
 	lost := 0
 	for i, s := range slots {
 		right := bytes.Equal(e.at(s), wantPage(childPage, names[i], 0))
-		same := shm.Of(e.map1(uint32(s.Extent)).Bytes()).Load(s.Offset) == s.Generation
+		same := shm.GenerationsOf(e.map1(uint32(s.Extent)).Bytes()).Load(s.Offset) == s.Generation
 		if !same {
 			lost++
 		} else if !right {

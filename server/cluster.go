@@ -92,16 +92,16 @@ func (p *latePeers) Locate(ns paging.NamespaceID, names []paging.BlockHash, else
 	}
 }
 
-// Away implements tier.Peers.
-func (p *latePeers) Away(ns paging.NamespaceID, name paging.BlockHash) bool {
+// HasUnreachableHolder implements tier.Peers.
+func (p *latePeers) HasUnreachableHolder(ns paging.NamespaceID, name paging.BlockHash) bool {
 	c := p.cluster.Load()
-	return c != nil && c.Away(ns, name)
+	return c != nil && c.HasUnreachableHolder(ns, name)
 }
 
-// Bring implements tier.Peers.
-func (p *latePeers) Bring(ctx context.Context, ns paging.NamespaceID, pages []tier.RemotePage, done func(int, uint64, error)) {
+// FetchRemote implements tier.Peers.
+func (p *latePeers) FetchRemote(ctx context.Context, ns paging.NamespaceID, pages []tier.RemotePage, done func(int, uint64, error)) {
 	if c := p.cluster.Load(); c != nil {
-		c.Bring(ctx, ns, pages, done)
+		c.FetchRemote(ctx, ns, pages, done)
 		return
 	}
 	for i := range pages {

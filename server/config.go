@@ -209,7 +209,7 @@ func (c Config) WithDefaults() Config {
 	}
 	orDefault(&c.Device, DeviceAuto)
 	orDefault(&c.Policy, tier.DefaultPolicy)
-	orDefault(&c.FlushAfter, tier.DefaultFlushAfter)
+	orDefault(&c.FlushAfter, tier.DefaultFlushDelay)
 	orDefault(&c.StagingBytes, max(min(defaultStagingBytes, c.RAMBytes/stagingShare), paging.UnitBytes))
 	orDefault(&c.LeaseTTL, defaultLeaseTTL)
 	orDefault(&c.StopWithin, defaultStopWithin)

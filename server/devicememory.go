@@ -33,7 +33,7 @@ const (
 
 // deviceMemory is guarded by the attachment's mu.
 type deviceMemory struct {
-	working tier.Shared // nil: none
+	working tier.SharedMemory // nil: none
 	id      paging.ExtentID
 	slots   *paging.Allocator
 	regions map[uint32]*region
@@ -52,7 +52,7 @@ type arrival struct {
 // region is memory of an engine with pages of one namespace at places that it
 // chose.
 type region struct {
-	mem       tier.Shared
+	mem       tier.SharedMemory
 	file      *shm.File // mem as such; nil: it is on the device
 	namespace paging.NamespaceID
 	layout    *paging.Layout
@@ -83,7 +83,7 @@ func (a *attachment) addWorking(wanted uint64) error {
 	}
 	bytes := int64(min(roundUnit(wanted), 1<<46))
 	for {
-		mem, err := a.node.hbm.NewWorking(bytes)
+		mem, err := a.node.hbm.NewStaging(bytes)
 		if errors.Is(err, paging.ErrNoSpace) && bytes > paging.UnitBytes {
 			bytes = roundUnit(bytes / 2)
 			continue
@@ -106,11 +106,11 @@ func (d *deviceMemory) extents() []shm.Extent {
 	if d.working == nil {
 		return nil
 	}
-	return []shm.Extent{{ID: d.id, Kind: shm.KindWorking, Bytes: d.working.Bytes(), FD: d.working.FD()}}
+	return []shm.Extent{{ID: d.id, Kind: shm.KindDeviceStaging, Bytes: d.working.Bytes(), FD: d.working.FD()}}
 }
 
 // take returns what is to be closed. Nothing uses it any more.
-func (d *deviceMemory) take() (all []tier.Shared) {
+func (d *deviceMemory) take() (all []tier.SharedMemory) {
 	if d.working != nil {
 		all = append(all, d.working)
 	}
@@ -121,7 +121,7 @@ func (d *deviceMemory) take() (all []tier.Shared) {
 	return all
 }
 
-func (n *node) freeDevice(all []tier.Shared) {
+func (n *node) freeDevice(all []tier.SharedMemory) {
 	for _, m := range all {
 		if err := m.Close(); err != nil {
 			n.log.Error("memory of an engine on the device stays", "bytes", m.Bytes(), "error", err)
@@ -131,7 +131,7 @@ func (n *node) freeDevice(all []tier.Shared) {
 
 // stageDevice is stage in working pages.
 func (d *deviceMemory) stage(l *paging.Layout, columns, parts paging.PartSet) (stagedRow, bool) {
-	row := stagedRow{places: make([]paging.Place, columns.Len()), spans: make([][]tier.Span, columns.Len())}
+	row := stagedRow{places: make([]paging.Location, columns.Len()), spans: make([][]tier.Span, columns.Len())}
 	column := 0
 	for p := columns; p != 0; p &= p - 1 {
 		if part := bits.TrailingZeros64(uint64(p)); parts.Has(part) {
@@ -149,7 +149,7 @@ func (d *deviceMemory) stage(l *paging.Layout, columns, parts paging.PartSet) (s
 	return row, true
 }
 
-func (d *deviceMemory) unstage(places []paging.Place) {
+func (d *deviceMemory) unstage(places []paging.Location) {
 	for _, p := range places {
 		if p.Extent != 0 && p.Extent == d.id {
 			d.slots.Free(p)
@@ -159,7 +159,7 @@ func (d *deviceMemory) unstage(places []paging.Place) {
 
 // stageRegion is where a row lies in a region already.
 func (r *region) stage(block uint32, columns, parts paging.PartSet) stagedRow {
-	row := stagedRow{places: make([]paging.Place, columns.Len())}
+	row := stagedRow{places: make([]paging.Location, columns.Len())}
 	if r.file != nil {
 		row.from = make([]io.ReaderAt, columns.Len())
 	} else {
@@ -208,7 +208,7 @@ func (a *attachment) received(e shm.Extent) {
 // letGo closes a file that the engine sent: not under a lock (see shm.LetGo). A stop of the
 // node, which waits for the calls that are in it, does not wait for that.
 func (a *attachment) letGo(f *os.File) {
-	shm.LetGo(a.node.intake, func() { _ = f.Close() }) // nothing was written to it
+	shm.CloseUntrusted(a.node.intake, func() { _ = f.Close() }) // nothing was written to it
 }
 
 // keepArrival keeps the descriptor of a region for RegisterRegion, and returns one to close, if
@@ -435,7 +435,7 @@ func (a *attachment) endUse(r *region) {
 	goes := r.dropped && r.busy == 0
 	a.mu.Unlock()
 	if goes {
-		a.node.freeDevice([]tier.Shared{r.mem})
+		a.node.freeDevice([]tier.SharedMemory{r.mem})
 	}
 }
 
@@ -451,7 +451,7 @@ func (a *attachment) DropRegion(id uint32) error {
 	delete(a.device.regions, id)
 	a.mu.Unlock()
 	if r != nil {
-		a.node.freeDevice([]tier.Shared{r.mem})
+		a.node.freeDevice([]tier.SharedMemory{r.mem})
 	}
 	return nil
 }

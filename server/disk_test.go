@@ -52,8 +52,8 @@ func TestPrefetchEndsAtItsDeadline(t *testing.T) {
 	}
 	// Those that eight readers had begun go on.
 	eventually(t, "the others are given up", func() bool { return n.Metrics().Hierarchy.InFlightBytes <= 8*diskPage })
-	if m := n.Metrics().Hierarchy; m.PrefetchWasted != int64(ticket.Admitted) || m.ForeseenBytes != 0 {
-		t.Errorf("wasted %d of %d, %d bytes held", m.PrefetchWasted, ticket.Admitted, m.ForeseenBytes)
+	if m := n.Metrics().Hierarchy; m.PrefetchWasted != int64(ticket.Admitted) || m.PrefetchPinnedBytes != 0 {
+		t.Errorf("wasted %d of %d, %d bytes held", m.PrefetchWasted, ticket.Admitted, m.PrefetchPinnedBytes)
 	}
 }
 

@@ -59,8 +59,8 @@ func (n *node) readEventNames() map[paging.NamespaceID]map[uint64]paging.BlockHa
 	}
 	n.hier.HeldBlocks(func(b tier.HeldBlock) {
 		if s := spaces[b.ID.Namespace]; s != nil {
-			if h, ok := eventHash(s.layout, &b.ID.Name); ok {
-				s.names[h] = b.ID.Name
+			if h, ok := eventHash(s.layout, &b.ID.Hash); ok {
+				s.names[h] = b.ID.Hash
 			}
 		}
 	})

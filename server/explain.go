@@ -72,9 +72,9 @@ func (n *node) history(ns paging.NamespaceID, names []paging.BlockHash) (*kvtier
 		a.Since = timestamppb.New(n.started)
 	}
 	for _, g := range gone {
-		h := &kvtierv1.BlockHistory{Cause: kvtierv1.GoneCause(g.Cause), Parts: uint64(g.Held.Parts)}
+		h := &kvtierv1.BlockHistory{Cause: kvtierv1.GoneCause(g.Reason), Parts: uint64(g.Held.Parts)}
 		h.Unclaimed = n.cluster != nil && !n.cluster.WouldClaim(&g.Held)
-		if g.Cause != tier.StillUnknown {
+		if g.Reason != tier.RemovalUnknown {
 			h.At = timestamppb.New(g.At)
 		}
 		a.Blocks = append(a.Blocks, h)
@@ -233,7 +233,7 @@ func (n *node) namesOfTokens(id, tokens []byte) ([]byte, error) {
 	for i := range list {
 		list[i] = binary.LittleEndian.Uint32(tokens[4*i:])
 	}
-	names, err := paging.NamesOfTokens(&ns.Layout, list)
+	names, err := paging.HashTokens(&ns.Layout, list)
 	if err != nil {
 		return nil, err
 	}
@@ -255,7 +255,7 @@ type explanation struct {
 	names []paging.BlockHash
 
 	here      []paging.PartSet
-	tiers     []tier.Kind
+	tiers     []paging.Tier
 	reachable []paging.PartSet            // on nodes that can be reached, this one included
 	holders   [][]string                  // by block, names of nodes that have something of it
 	claims    [][]directory.Holder        // by block
@@ -293,7 +293,7 @@ func (x *explanation) nameOf(id placement.NodeID) string {
 // look asks this node, the directory and the other nodes.
 func (x *explanation) look(ctx context.Context) {
 	n, count := x.node, len(x.names)
-	x.here, x.tiers = make([]paging.PartSet, count), make([]tier.Kind, count)
+	x.here, x.tiers = make([]paging.PartSet, count), make([]paging.Tier, count)
 	if held, tiers, err := n.hier.Held(x.id, x.names, 0); err == nil {
 		x.here, x.tiers = held, tiers
 	}
@@ -481,7 +481,7 @@ func (x *explanation) explain(i int) *kvtierv1.BlockExplanation {
 		return b
 	}
 	switch {
-	case x.here[i].Contains(at) && x.here[i] != 0 && x.tiers[i] == tier.NVMe:
+	case x.here[i].Contains(at) && x.here[i] != 0 && x.tiers[i] == paging.TierNVMe:
 		return say(kvtierv1.Verdict_VERDICT_HIT_DISK, "it is on this node's disk")
 	case x.here[i].Contains(at) && x.here[i] != 0:
 		return say(kvtierv1.Verdict_VERDICT_HIT_HERE, "it is in this node's %v", x.tiers[i])

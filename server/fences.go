@@ -160,7 +160,7 @@ func (f *fenced) end() {
 		return
 	}
 	if f.signal != nil {
-		f.slots.Raise(int(f.signal.Slot), f.signal.Value)
+		f.slots.Advance(int(f.signal.Slot), f.signal.Value)
 	}
 	f.a.endCall()
 }

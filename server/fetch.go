@@ -115,13 +115,13 @@ func (c *fetchCall) tierRequest() tier.FetchRequest {
 		mode = tier.ModeSet
 	}
 	return tier.FetchRequest{
-		Namespace: c.request.Namespace, Names: c.request.Names, First: c.first, Parts: c.pinned,
-		Mode: mode, Wanted: tier.Kind(c.request.Wanted),
+		Namespace: c.request.Namespace, Hashes: c.request.Names, First: c.first, Parts: c.pinned,
+		Mode: mode, Target: paging.Tier(c.request.Wanted),
 	}
 }
 
 // grant turns a hold into a lease of the attachment and fills res. It owns h.
-func (a *attachment) grant(c *fetchCall, h *tier.Hold, res *rpc.FetchResult) error {
+func (a *attachment) grant(c *fetchCall, h *tier.PinnedPages, res *rpc.FetchResult) error {
 	fillFetch(c, h, res)
 	if len(h.Slots) == 0 {
 		h.Release()
@@ -129,7 +129,7 @@ func (a *attachment) grant(c *fetchCall, h *tier.Hold, res *rpc.FetchResult) err
 	}
 	var pins hold = h
 	if c.request.ForGroup {
-		shared := &sharedHold{Hold: h}
+		shared := &sharedHold{PinnedPages: h}
 		pins = shared.share()
 		if err := a.decide(c, shared.share(), res); err != nil {
 			pins.Release()
@@ -155,7 +155,7 @@ func (a *attachment) grant(c *fetchCall, h *tier.Hold, res *rpc.FetchResult) err
 }
 
 // fillFetch packs what was decided.
-func fillFetch(c *fetchCall, h *tier.Hold, res *rpc.FetchResult) {
+func fillFetch(c *fetchCall, h *tier.PinnedPages, res *rpc.FetchResult) {
 	res.Usable = h.Usable
 	res.Parts = c.parts
 	if !c.request.Set {
@@ -167,7 +167,7 @@ func fillFetch(c *fetchCall, h *tier.Hold, res *rpc.FetchResult) {
 		res.Tiers = append(res.Tiers, byte(t))
 	}
 	res.Short = res.Short[:0]
-	for _, s := range h.Short {
+	for _, s := range h.Misses {
 		res.Short = append(res.Short, rpc.MissRange{Block: s.Block, Count: s.Count, Reason: uint8(s.Reason)})
 	}
 }
@@ -321,8 +321,8 @@ func (a *attachment) Revoked(ids []uint64) {
 	}
 	a.mu.Unlock()
 	for _, h := range ended {
-		if taken, ok := h.(*tier.Hold); ok {
-			taken.TakenBack()
+		if taken, ok := h.(*tier.PinnedPages); ok {
+			taken.MarkRevoked()
 		}
 		if !h.Release() {
 			a.node.counters.leasesLost.Add(1)

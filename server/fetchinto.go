@@ -45,7 +45,7 @@ func (a *attachment) FetchInto(ctx context.Context, r *rpc.FetchIntoRequest, res
 	}
 	done := 0
 	if near > 0 {
-		if done, err = x.fetch(ctx, tier.HBM, r.Names[:near], res); err != nil {
+		if done, err = x.fetch(ctx, paging.TierHBM, r.Names[:near], res); err != nil {
 			return err
 		}
 	}
@@ -55,7 +55,7 @@ func (a *attachment) FetchInto(ctx context.Context, r *rpc.FetchIntoRequest, res
 	x.done = done
 	for {
 		var rest rpc.FetchResult
-		got, err := x.fetch(ctx, tier.RAM, r.Names[x.done:], &rest)
+		got, err := x.fetch(ctx, paging.TierRAM, r.Names[x.done:], &rest)
 		if err != nil {
 			return err
 		}
@@ -95,7 +95,7 @@ func (x *into) add(rest, res *rpc.FetchResult) {
 // fetch: a prefix that is longer than RAM passes through it in pieces, where the rest
 // does not depend on how far it goes.
 func (x *into) goesOn(got *rpc.FetchResult) bool {
-	return x.plain() && len(got.Short) > 0 && tier.Reason(got.Short[0].Reason) == tier.NoSpace
+	return x.plain() && len(got.Short) > 0 && paging.Reason(got.Short[0].Reason) == paging.ReasonNoSpace
 }
 
 // plain says whether the pages that a prefix needs do not depend on how far it goes.
@@ -137,7 +137,7 @@ func (x *into) onDevice() (int, error) {
 		return 0, err
 	}
 	n := 0
-	for n < p.Usable && p.Tiers[n] == tier.HBM {
+	for n < p.Usable && p.Tiers[n] == paging.TierHBM {
 		n++
 	}
 	return n, nil
@@ -145,15 +145,15 @@ func (x *into) onDevice() (int, error) {
 
 // fetch fetches the blocks after those that are done by way of a tier and copies
 // them; usable tells how many are there. A damaged page on the device ends them.
-func (x *into) fetch(ctx context.Context, by tier.Kind, names []paging.BlockHash, res *rpc.FetchResult) (usable int, err error) {
+func (x *into) fetch(ctx context.Context, by paging.Tier, names []paging.BlockHash, res *rpc.FetchResult) (usable int, err error) {
 	bounded := ctx
 	if x.request.Timeout > 0 {
 		var cancel context.CancelFunc
 		bounded, cancel = context.WithDeadline(ctx, x.deadline)
 		defer cancel()
 	}
-	h, err := x.node.hier.Fetch(bounded, tier.FetchRequest{Namespace: x.request.Namespace, Names: names, First: x.request.First + x.done, Parts: x.call.parts,
-		Wanted: by, Resident: by == tier.HBM || x.request.Timeout <= 0})
+	h, err := x.node.hier.Fetch(bounded, tier.FetchRequest{Namespace: x.request.Namespace, Hashes: names, First: x.request.First + x.done, Parts: x.call.parts,
+		Target: by, Resident: by == paging.TierHBM || x.request.Timeout <= 0})
 	if err != nil {
 		return 0, err
 	}
@@ -166,16 +166,16 @@ func (x *into) fetch(ctx context.Context, by tier.Kind, names []paging.BlockHash
 	if x.region.file != nil {
 		return x.write(ctx, h, res), nil
 	}
-	bad, err := x.scatter(h, by == tier.HBM)
+	bad, err := x.scatter(h, by == paging.TierHBM)
 	if bad < h.Usable {
-		return x.cut(res, bad, tier.Corrupt), err // what was on the device comes through RAM then
+		return x.cut(res, bad, paging.ReasonCorrupt), err // what was on the device comes through RAM then
 	}
 	return h.Usable, err
 }
 
 // scatter copies what a hold has into blocks of the region. bad is the first row of
 // which a page was damaged here.
-func (x *into) scatter(h *tier.Hold, device bool) (bad int, err error) {
+func (x *into) scatter(h *tier.PinnedPages, device bool) (bad int, err error) {
 	var b scattering
 	for i, s := range h.Slots {
 		row, column := i/h.Columns, i%h.Columns
@@ -196,7 +196,7 @@ func (x *into) scatter(h *tier.Hold, device bool) (bad int, err error) {
 	}
 	bad = len(h.Tiers)
 	for j, err := range errs {
-		if done := tier.Unsettled(err); done != nil {
+		if done := paging.PendingIO(err); done != nil {
 			select { // the device may still write: nothing is given back before
 			case <-done:
 			case <-x.node.intake.Done():
@@ -212,11 +212,11 @@ func (x *into) scatter(h *tier.Hold, device bool) (bad int, err error) {
 
 // write is scatter into a file of the engine. The first row that is not there whole ends
 // the prefix.
-func (x *into) write(ctx context.Context, h *tier.Hold, res *rpc.FetchResult) (usable int) {
+func (x *into) write(ctx context.Context, h *tier.PinnedPages, res *rpc.FetchResult) (usable int) {
 	why := h.WriteTo(ctx, func(row, part int) io.WriterAt {
 		return hostPage{x.region.file, x.region.spans(x.request.Blocks[x.done+row], part)}
 	})
-	bad := slices.IndexFunc(why, func(r tier.Reason) bool { return r != tier.NoReason })
+	bad := slices.IndexFunc(why, func(r paging.Reason) bool { return r != paging.ReasonNone })
 	if bad < 0 {
 		return h.Usable
 	}
@@ -225,7 +225,7 @@ func (x *into) write(ctx context.Context, h *tier.Hold, res *rpc.FetchResult) (u
 
 // cut ends what a fetch brought before row bad, and returns how many blocks are left. None are
 // where other pages belong to a shorter prefix than were fetched, or one page to several blocks.
-func (x *into) cut(res *rpc.FetchResult, bad int, why tier.Reason) (usable int) {
+func (x *into) cut(res *rpc.FetchResult, bad int, why paging.Reason) (usable int) {
 	if !x.plain() {
 		bad = 0
 	}

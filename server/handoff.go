@@ -184,7 +184,7 @@ func arenaOf(k shm.Kind) uint32 {
 		return stagingArena
 	case shm.KindPool:
 		return poolArena
-	case shm.KindWorking:
+	case shm.KindDeviceStaging:
 		return workingArena
 	}
 	return ramArena

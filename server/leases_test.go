@@ -238,7 +238,7 @@ func TestLeasedPagesOfANodeAreBounded(t *testing.T) {
 		t.Errorf("11 pages of 10: %v", err)
 	}
 	decide := func() error {
-		_, err := g.decide(&decision{pins: &sharedHold{Hold: &tier.Hold{Slots: make([]paging.Slot, 2)}}, layout: &paging.Layout{Parts: make([]paging.Part, 1)}}, 1)
+		_, err := g.decide(&decision{pins: &sharedHold{PinnedPages: &tier.PinnedPages{Slots: make([]paging.Slot, 2)}}, layout: &paging.Layout{Parts: make([]paging.Part, 1)}}, 1)
 		return err
 	}
 	if err := decide(); !errors.Is(err, paging.ErrUnavailable) {
@@ -295,7 +295,7 @@ func TestRefusedAdoptionKeepsTheDecision(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	pins := &sharedHold{Hold: &tier.Hold{Parts: 1, Columns: 1, Slots: make([]paging.Slot, 1)}}
+	pins := &sharedHold{PinnedPages: &tier.PinnedPages{Parts: 1, Columns: 1, Slots: make([]paging.Slot, 1)}}
 	pins.share() // that of the token
 	token, err := g.decide(&decision{pins: pins, layout: &paging.Layout{Parts: make([]paging.Part, 1)}, deadline: time.Now().Add(time.Minute)}, 1)
 	if err != nil {

@@ -13,7 +13,6 @@ import (
 	"github.com/kvtier/kvtier/server/placement"
 	"github.com/kvtier/kvtier/server/rpc"
 	"github.com/kvtier/kvtier/server/transport"
-	"github.com/kvtier/kvtier/tier"
 )
 
 // askWithin bounds a question to other nodes that an answer to a person or a router
@@ -83,7 +82,7 @@ func (n *node) Locate(ctx context.Context, c rpc.Caller, r *rpc.LocateRequest) (
 // in a slower tier.
 func prefixByTier(slowest []uint8) map[uint8]int {
 	out := map[uint8]int{}
-	for t := uint8(tier.HBM); t <= uint8(tier.NVMe); t++ {
+	for t := uint8(paging.TierHBM); t <= uint8(paging.TierNVMe); t++ {
 		n := slices.IndexFunc(slowest, func(s uint8) bool { return s > t })
 		if n < 0 {
 			n = len(slowest)

@@ -5,6 +5,7 @@ import (
 
 	"github.com/prometheus/client_golang/prometheus"
 
+	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server/rpc"
 	"github.com/kvtier/kvtier/tier"
 )
@@ -61,21 +62,21 @@ var values = []value{
 	{"tier_fetches_total", "Fetches.", func(m *Metrics) float64 { return number(m.Hierarchy.Fetches) }},
 	{"tier_requested_blocks_total", "Blocks named by fetches: hits and misses.", func(m *Metrics) float64 { return number(m.Hierarchy.RequestedBlocks) }},
 	{"tier_missed_blocks_total", "Blocks not granted.", func(m *Metrics) float64 { return number(m.Hierarchy.MissedBlocks) }},
-	{"tier_moved_blocks_total", "Blocks brought here because they move to this node; in no other count.", func(m *Metrics) float64 { return number(m.Hierarchy.MovedBlocks) }},
+	{"tier_moved_blocks_total", "Blocks brought here because they move to this node; in no other count.", func(m *Metrics) float64 { return number(m.Hierarchy.MigratedBlocks) }},
 	{"tier_requested_tokens_total", "Tokens of the blocks named by fetches.", func(m *Metrics) float64 { return number(m.Hierarchy.RequestedTokens) }},
 	{"tier_missed_tokens_total", "Tokens of the blocks not granted.", func(m *Metrics) float64 { return number(m.Hierarchy.MissedTokens) }},
 	{"tier_load_waits_total", "Times that a fetch waited for the disk.", func(m *Metrics) float64 { return number(m.Hierarchy.LoadWaits) }},
-	{"tier_clean_waits_total", "Times that a fetch or reserve waited for pages to be written down.", func(m *Metrics) float64 { return number(m.Hierarchy.CleanWaits) }},
+	{"tier_clean_waits_total", "Times that a fetch or reserve waited for pages to be written down.", func(m *Metrics) float64 { return number(m.Hierarchy.WritebackStalls) }},
 	{"tier_load_wait_seconds_total", "Time that fetches waited for the disk: engines stood still meanwhile.", func(m *Metrics) float64 { return m.Hierarchy.LoadWaitTime.Seconds() }},
-	{"tier_clean_wait_seconds_total", "Time that fetches and reserves waited for pages to be written down.", func(m *Metrics) float64 { return m.Hierarchy.CleanWaitTime.Seconds() }},
+	{"tier_clean_wait_seconds_total", "Time that fetches and reserves waited for pages to be written down.", func(m *Metrics) float64 { return m.Hierarchy.WritebackStallTime.Seconds() }},
 	{"tier_loaded_pages_total", "Pages loaded from disk.", func(m *Metrics) float64 { return number(m.Hierarchy.LoadedPages) }},
 	{"tier_loaded_bytes_total", "Bytes of pages loaded from disk.", func(m *Metrics) float64 { return number(m.Hierarchy.LoadedBytes) }},
-	{"tier_filled_pages_total", "Pages copied from RAM to the device.", func(m *Metrics) float64 { return number(m.Hierarchy.FilledPages) }},
-	{"tier_filled_bytes_total", "Bytes of pages copied from RAM to the device.", func(m *Metrics) float64 { return number(m.Hierarchy.FilledBytes) }},
-	{"tier_lowered_pages_total", "Pages copied from the device to RAM.", func(m *Metrics) float64 { return number(m.Hierarchy.LoweredPages) }},
-	{"tier_lowered_bytes_total", "Bytes of pages copied from the device to RAM.", func(m *Metrics) float64 { return number(m.Hierarchy.LoweredBytes) }},
+	{"tier_filled_pages_total", "Pages copied from RAM to the device.", func(m *Metrics) float64 { return number(m.Hierarchy.PromotedPages) }},
+	{"tier_filled_bytes_total", "Bytes of pages copied from RAM to the device.", func(m *Metrics) float64 { return number(m.Hierarchy.PromotedBytes) }},
+	{"tier_lowered_pages_total", "Pages copied from the device to RAM.", func(m *Metrics) float64 { return number(m.Hierarchy.OffloadedPages) }},
+	{"tier_lowered_bytes_total", "Bytes of pages copied from the device to RAM.", func(m *Metrics) float64 { return number(m.Hierarchy.OffloadedBytes) }},
 	{"tier_gather_errors_total", "Rows of commits that could not be read on the device, or in memory of an engine.", func(m *Metrics) float64 { return number(m.Hierarchy.GatherErrors) }},
-	{"tier_queue_moves", "Pages that wait for the device.", func(m *Metrics) float64 { return number(m.Hierarchy.QueueMoves) }},
+	{"tier_queue_moves", "Pages that wait for the device.", func(m *Metrics) float64 { return number(m.Hierarchy.DeviceQueuePages) }},
 	{"tier_corrupt_pages_total", "Loads that failed their checksum.", func(m *Metrics) float64 { return number(m.Hierarchy.CorruptPages) }},
 	{"tier_identity_mismatch_pages_total", "Loads that found another page's bytes.", func(m *Metrics) float64 { return number(m.Hierarchy.IdentityPages) }},
 	{"tier_load_errors_total", "Loads that failed otherwise.", func(m *Metrics) float64 { return number(m.Hierarchy.LoadErrors) }},
@@ -106,8 +107,8 @@ var values = []value{
 	{"tier_clean_bytes", "Slots in RAM that can be evicted.", func(m *Metrics) float64 { return number(m.Hierarchy.CleanBytes) }},
 	{"tier_in_flight_bytes", "Slots in RAM set aside or being loaded.", func(m *Metrics) float64 { return number(m.Hierarchy.InFlightBytes) }},
 	{"tier_pinned_bytes", "Slots of pinned blocks.", func(m *Metrics) float64 { return number(m.Hierarchy.PinnedBytes) }},
-	{"tier_queue_blocks", "Blocks that wait to be written down.", func(m *Metrics) float64 { return number(m.Hierarchy.QueueBlocks) }},
-	{"tier_queue_loads", "Pages that wait to be loaded.", func(m *Metrics) float64 { return number(m.Hierarchy.QueueLoads) }},
+	{"tier_queue_blocks", "Blocks that wait to be written down.", func(m *Metrics) float64 { return number(m.Hierarchy.WritebackQueueBlocks) }},
+	{"tier_queue_loads", "Pages that wait to be loaded.", func(m *Metrics) float64 { return number(m.Hierarchy.LoadQueuePages) }},
 
 	{"nvme_reads_total", "Reads of pages.", func(m *Metrics) float64 { return number(m.NVMeIO.Reads) }},
 	{"nvme_read_bytes_total", "Bytes of pages read.", func(m *Metrics) float64 { return number(m.NVMeIO.ReadBytes) }},
@@ -273,7 +274,7 @@ func (e *exporter) Collect(ch chan<- prometheus.Metric) {
 		}
 	}
 	for r, n := range h.Misses {
-		if reason := tier.Reason(r); reason != tier.NoReason {
+		if reason := paging.Reason(r); reason != paging.ReasonNone {
 			counter(shortfallDesc, n, reason.String())
 		}
 	}

@@ -169,13 +169,13 @@ func (n *node) Keep(ctx context.Context, c rpc.Caller, r *rpc.KeepRequest) ([]by
 	if _, err := n.namespace(c.Tenant, r.Namespace); err != nil {
 		return nil, err
 	}
-	var items []tier.ItemOutcome
+	var items []paging.ItemOutcome
 	var err error
 	switch r.Verb {
 	case rpc.VerbRetain:
-		items, err = n.hier.Retain(r.Namespace, r.Names, tier.Retention{Priority: r.Retention.Priority, TTL: r.Retention.TTL, RefreshOnHit: r.Retention.RefreshOnHit})
+		items, err = n.hier.Retain(r.Namespace, r.Names, paging.Retention{Priority: r.Retention.Priority, TTL: r.Retention.TTL, RefreshOnHit: r.Retention.RefreshOnHit})
 	case rpc.VerbDemote:
-		items, err = n.hier.Demote(r.Namespace, r.Names, tier.Kind(r.From))
+		items, err = n.hier.Demote(r.Namespace, r.Names, paging.Tier(r.From))
 	case rpc.VerbDrop:
 		items, err = n.hier.Drop(r.Namespace, r.Names)
 	case rpc.VerbPin:
@@ -196,12 +196,12 @@ func (n *node) Keep(ctx context.Context, c rpc.Caller, r *rpc.KeepRequest) ([]by
 // arenas are those whose slots this node hands out.
 func (n *node) arenas() []rpc.Arena {
 	all := []rpc.Arena{
-		{ID: ramArena, Tier: uint8(tier.RAM), Device: "host", SlotAlign: paging.UnitBytes},
-		{ID: stagingArena, Tier: uint8(tier.None), Device: "host", SlotAlign: paging.UnitBytes},
+		{ID: ramArena, Tier: uint8(paging.TierRAM), Device: "host", SlotAlign: paging.UnitBytes},
+		{ID: stagingArena, Tier: uint8(paging.TierNone), Device: "host", SlotAlign: paging.UnitBytes},
 	}
 	if n.hbm != nil {
 		pool := poolArenaOf(n.hbm.Pool())
-		all = append(all, pool, rpc.Arena{ID: workingArena, Tier: uint8(tier.None), Device: pool.Device, SlotAlign: paging.UnitBytes, DeviceUUID: pool.DeviceUUID, DeviceName: pool.DeviceName})
+		all = append(all, pool, rpc.Arena{ID: workingArena, Tier: uint8(paging.TierNone), Device: pool.Device, SlotAlign: paging.UnitBytes, DeviceUUID: pool.DeviceUUID, DeviceName: pool.DeviceName})
 	}
 	return all
 }

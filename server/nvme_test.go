@@ -246,7 +246,7 @@ func TestPrefetchEnds(t *testing.T) {
 	if _, err := e.pages.Cancel(e.ctx, &kvtierv1.CancelRequest{Attachment: e.id, Ticket: ticket}); err != nil {
 		t.Fatal(err)
 	}
-	eventually(t, "nothing is held after the cancel", func() bool { return n.Metrics().Hierarchy.ForeseenBytes == 0 })
+	eventually(t, "nothing is held after the cancel", func() bool { return n.Metrics().Hierarchy.PrefetchPinnedBytes == 0 })
 	eventually(t, "they are cold again", func() bool {
 		if _, err := c.Demote(t.Context(), ns, names[:10], client.TierNone); err != nil { // a load that had begun may end after the first
 			t.Fatal(err)
@@ -257,7 +257,7 @@ func TestPrefetchEnds(t *testing.T) {
 	begin()
 	e.conn.Close()
 	e.tether.Close()
-	eventually(t, "nothing is held after the attachment", func() bool { m := n.Metrics(); return m.Hierarchy.ForeseenBytes == 0 && m.Prefetches == 0 })
+	eventually(t, "nothing is held after the attachment", func() bool { m := n.Metrics(); return m.Hierarchy.PrefetchPinnedBytes == 0 && m.Prefetches == 0 })
 }
 
 func TestRetentionVerbs(t *testing.T) {

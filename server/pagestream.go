@@ -14,7 +14,7 @@ import (
 // reading is a pinned set of pages that is streamed. It implements rpc.Reading.
 type reading struct {
 	node   *node
-	hold   *tier.Hold
+	hold   *tier.PinnedPages
 	result rpc.FetchResult
 	row    int
 	left   paging.PartSet // parts of the row that were not stepped over
@@ -171,7 +171,7 @@ func (w *writing) Received(_ context.Context, sum uint64) error {
 func (w *writing) begin(ctx context.Context, block int) error {
 	w.block = block
 	ta, outcomes, _, err := w.node.hier.Reserve(ctx, tier.ReserveRequest{
-		Namespace: w.request.Namespace, Names: w.request.Names[block : block+1], First: w.request.First + block,
+		Namespace: w.request.Namespace, Hashes: w.request.Names[block : block+1], First: w.request.First + block,
 		Parts: w.request.Parts, Deadline: w.deadline, Durable: w.request.Durable,
 	})
 	if err != nil {
@@ -199,7 +199,7 @@ func (w *writing) finish(ctx context.Context) error {
 		return nil
 	case !whole:
 		reservation.Abort()
-		w.outcomes[block] = byte(tier.NotReached)
+		w.outcomes[block] = byte(paging.OutcomeNotReached)
 		return nil
 	}
 	src := make([][]byte, 0, w.request.Parts.Len())
@@ -234,7 +234,7 @@ func (w *writing) Close(ctx context.Context) ([]byte, error) {
 func commitOptions(durable bool, r *rpc.Retention) tier.CommitOptions {
 	opt := tier.CommitOptions{Durable: durable}
 	if r != nil {
-		opt.Retention = &tier.Retention{Priority: r.Priority, TTL: r.TTL, RefreshOnHit: r.RefreshOnHit}
+		opt.Retention = &paging.Retention{Priority: r.Priority, TTL: r.TTL, RefreshOnHit: r.RefreshOnHit}
 	}
 	return opt
 }

@@ -23,17 +23,17 @@ type HBM interface {
 	// table of its generations, then its memory.
 	Extents(tenant string) []shm.Extent
 	HasFDConn(tenant string, change int)
-	// NewWorking makes memory that an engine writes, inside the budget:
+	// NewStaging makes memory that an engine writes, inside the budget:
 	// paging.ErrNoSpace at once.
-	NewWorking(bytes int64) (tier.Shared, error)
+	NewStaging(bytes int64) (tier.SharedMemory, error)
 	// NewRegion takes memory that an engine exported; f is borrowed.
-	NewRegion(f *os.File, bytes int64) (tier.Shared, error)
+	NewRegion(f *os.File, bytes int64) (tier.SharedMemory, error)
 }
 
 // poolArena describes the device pool in the answer to hello.
 func poolArenaOf(p tier.Pool) rpc.Arena {
-	a := rpc.Arena{ID: poolArena, Tier: uint8(tier.HBM), Device: p.Driver, SlotAlign: paging.UnitBytes,
-		ExtentBytes: uint64(p.ExtentBytes), Places: uint32(p.Places), DeviceName: p.Name}
+	a := rpc.Arena{ID: poolArena, Tier: uint8(paging.TierHBM), Device: p.Driver, SlotAlign: paging.UnitBytes,
+		ExtentBytes: uint64(p.ExtentBytes), Places: uint32(p.MaxExtents), DeviceName: p.Name}
 	if p.UUID != ([16]byte{}) {
 		a.DeviceUUID = p.UUID[:]
 	}
@@ -95,7 +95,7 @@ func (a *attachment) fencedLeases() int {
 // checkWanted refuses a tier whose memory the engine has not got.
 func (a *attachment) checkWanted(wanted uint8) error {
 	switch {
-	case tier.Kind(wanted) != tier.HBM:
+	case paging.Tier(wanted) != paging.TierHBM:
 		return nil
 	case a.node.hbm == nil:
 		return fmt.Errorf("wanted tier hbm: this node has none (hbm): %w", paging.ErrInvalid)

@@ -19,7 +19,7 @@ const maxPrefetches = 1024
 // they are used or its deadline; one goroutine tells the engine what is ready.
 // Guarded by its attachment's mu, except promotion and cancel.
 type prefetch struct {
-	promotion *tier.Promotion
+	promotion *tier.PrefetchHandle
 	cancel    context.CancelFunc
 	deadline  time.Time
 	quiet     bool // the client was told that there is nothing to wait for
@@ -62,7 +62,7 @@ func (a *attachment) Prefetch(_ context.Context, r *rpc.PrefetchRequest) (rpc.Pr
 	left := int64(len(names)) * rowBytes // what is still taken of the budget
 	defer func() { a.node.prefetching.Add(-left) }()
 	deadline := time.Now().Add(r.Timeout)
-	promotion, err := a.node.hier.Promote(tier.PromoteRequest{Namespace: r.Namespace, Names: names, First: r.First, Parts: parts, Priority: r.Priority, Deadline: deadline}) //nolint:contextcheck // what it brings outlives the call, bounded by the deadline
+	promotion, err := a.node.hier.Prefetch(tier.PrefetchRequest{Namespace: r.Namespace, Hashes: names, First: r.First, Parts: parts, Priority: r.Priority, Deadline: deadline}) //nolint:contextcheck // what it brings outlives the call, bounded by the deadline
 	if err != nil {
 		return rpc.PrefetchResult{}, err
 	}
@@ -122,9 +122,9 @@ func (a *attachment) watch(ctx context.Context, p *prefetch) {
 		ready, done, reason, err := p.promotion.Next(ctx)
 		if err != nil { // its time is over: what no reader began is not brought up any more
 			p.promotion.Cancel()
-			done, reason = true, tier.Cancelled
+			done, reason = true, paging.ReasonCancelled
 			if ctx.Err() == context.DeadlineExceeded {
-				reason = tier.Timeout
+				reason = paging.ReasonTimeout
 			}
 		}
 		a.mu.Lock()

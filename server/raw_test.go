@@ -70,7 +70,7 @@ func (n testNode) raw(t testing.TB, token string, hello *kvtierv1.Hello) *rawEng
 		t.Fatal(err)
 	}
 	e.id = m.GetWelcome().GetAttachment()
-	if e.tether, err = shm.DialHandoff(e.ctx, m.GetWelcome().GetHandoffSocket()); err != nil {
+	if e.tether, err = shm.DialFD(e.ctx, m.GetWelcome().GetHandoffSocket()); err != nil {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() {

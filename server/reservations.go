@@ -47,16 +47,16 @@ const (
 
 // stagedRow is staging set aside for one block, one entry per part of the write.
 type stagedRow struct {
-	places []paging.Place // Extent 0: no page there
-	src    [][]byte       // the memory at places; nil: no page there
-	spans  [][]tier.Span  // instead of src: where the pages are on the device
-	from   []io.ReaderAt  // instead of src: pages in a file of the engine
+	places []paging.Location // Extent 0: no page there
+	src    [][]byte          // the memory at places; nil: no page there
+	spans  [][]tier.Span     // instead of src: where the pages are on the device
+	from   []io.ReaderAt     // instead of src: pages in a file of the engine
 }
 
 // stage sets staging aside for the pages of these parts, in columns of the parts
 // of the write, or for none.
 func (s *staging) stage(l *paging.Layout, columns, parts paging.PartSet) (stagedRow, bool) {
-	row := stagedRow{places: make([]paging.Place, columns.Len()), src: make([][]byte, columns.Len())}
+	row := stagedRow{places: make([]paging.Location, columns.Len()), src: make([][]byte, columns.Len())}
 	column := 0
 	for p := columns; p != 0; p &= p - 1 {
 		if part := bits.TrailingZeros64(uint64(p)); parts.Has(part) {
@@ -73,7 +73,7 @@ func (s *staging) stage(l *paging.Layout, columns, parts paging.PartSet) (staged
 }
 
 // unstage gives staging slots back.
-func (s *staging) unstage(places []paging.Place) {
+func (s *staging) unstage(places []paging.Location) {
 	if s.slots == nil {
 		return
 	}
@@ -115,13 +115,13 @@ func (a *attachment) source(t *reservation, r *rpc.ReserveRequest) (err error) {
 	if r.Region != 0 {
 		t.blocks = r.Blocks
 		t.region, err = a.useRegion(r.Region, r.Namespace, t.parts, r.Blocks, len(r.Names))
-		if err == nil && t.region.file != nil && tier.Kind(r.Tier) == tier.HBM {
+		if err == nil && t.region.file != nil && paging.Tier(r.Tier) == paging.TierHBM {
 			a.endUse(t.region)
 			err = fmt.Errorf("reserve in tier hbm for region %d, which is not on the device: %w", r.Region, paging.ErrInvalid)
 		}
 		return err
 	}
-	if tier.Kind(r.Tier) != tier.HBM {
+	if paging.Tier(r.Tier) != paging.TierHBM {
 		return nil
 	}
 	t.working = true
@@ -182,8 +182,8 @@ func (a *attachment) Reserve(ctx context.Context, r *rpc.ReserveRequest, res *rp
 		return err
 	}
 	ta, outcomes, retry, err := a.node.hier.Reserve(ctx, tier.ReserveRequest{
-		Namespace: r.Namespace, Names: r.Names, First: r.First, Parts: parts,
-		Want: a.wants(layout, parts), Device: tier.Kind(r.Tier) == tier.HBM, MaxRows: rows, Deadline: t.deadline, Durable: r.Durable,
+		Namespace: r.Namespace, Hashes: r.Names, First: r.First, Parts: parts,
+		Want: a.wants(layout, parts), Device: paging.Tier(r.Tier) == paging.TierHBM, MaxRows: rows, Deadline: t.deadline, Durable: r.Durable,
 	})
 	if err != nil {
 		return err
@@ -229,7 +229,7 @@ func (a *attachment) mayReserve(l *paging.Layout, t *reservation) (int, error) {
 // openReservation finds staging for the granted rows and makes the reservation known. A
 // row without staging, and the granted ones after it, are given back. The token
 // is chosen, or random without; nil if no row is left.
-func (a *attachment) openReservation(l *paging.Layout, t *reservation, chosen *rpc.ID, outcomes []tier.Outcome) (*rpc.ID, error) {
+func (a *attachment) openReservation(l *paging.Layout, t *reservation, chosen *rpc.ID, outcomes []paging.Outcome) (*rpc.ID, error) {
 	token := randomID()
 	if chosen != nil {
 		token = *chosen
@@ -244,7 +244,7 @@ func (a *attachment) openReservation(l *paging.Layout, t *reservation, chosen *r
 	}
 	full := false
 	for i, o := range outcomes {
-		if o != tier.Granted {
+		if o != paging.OutcomeGranted {
 			continue
 		}
 		var staged stagedRow
@@ -254,8 +254,8 @@ func (a *attachment) openReservation(l *paging.Layout, t *reservation, chosen *r
 			full = !ok
 		}
 		if full {
-			t.tier.GiveBack(i)
-			outcomes[i] = tier.StagingFull
+			t.tier.ReleaseRow(i)
+			outcomes[i] = paging.OutcomeStagingFull
 			continue
 		}
 		t.rows = append(t.rows, reservationRow{stagedRow: staged, row: i})
@@ -309,14 +309,14 @@ func (a *attachment) Commit(ctx context.Context, r *rpc.CommitRequest) ([]byte, 
 	outcomes := make([]byte, len(rows))
 	if t == nil { // it expired
 		for i := range outcomes {
-			outcomes[i] = byte(tier.Expired)
+			outcomes[i] = byte(paging.OutcomeExpired)
 		}
 		return outcomes, nil
 	}
 	opt := commitOptions(r.Durable, r.Retention)
-	opt.Still = fence.still(r.Unless)
+	opt.SourceUnchanged = fence.still(r.Unless)
 	if t.region != nil && t.region.file == nil {
-		opt.Still = a.stillLent(opt.Still)
+		opt.SourceUnchanged = a.stillLent(opt.SourceUnchanged)
 	}
 	commits := make([]tier.CommitRow, len(rows))
 	for i, row := range rows {
@@ -409,7 +409,7 @@ func (a *attachment) endCommit(token rpc.ID, t *reservation, rows []uint32) {
 	a.staging.busy--
 	a.doneLocked(token, t, rows)
 	var over []stagingExtent
-	var device []tier.Shared
+	var device []tier.SharedMemory
 	if a.staging.closing {
 		over, device = a.takeMemoryLocked()
 	}

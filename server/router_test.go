@@ -95,7 +95,7 @@ func TestRouterFace(t *testing.T) {
 	for i := range tokens {
 		tokens[i] = uint32(i * 7919)
 	}
-	names, err := paging.NamesOfTokens(&layout.Layout, tokens)
+	names, err := paging.HashTokens(&layout.Layout, tokens)
 	if err != nil || len(names) != 6 {
 		t.Fatal(len(names), err)
 	}
@@ -195,7 +195,7 @@ func TestRouterKnowsEngines(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		names, err := paging.NamesOfTokens(&layout.Layout, tokens, spice...)
+		names, err := paging.HashTokens(&layout.Layout, tokens, spice...)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -207,7 +207,7 @@ func TestRouterKnowsEngines(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	names, err := paging.NamesOfTokens(&layout.Layout, tokens)
+	names, err := paging.HashTokens(&layout.Layout, tokens)
 	if err != nil {
 		t.Fatal(err)
 	}

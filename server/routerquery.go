@@ -12,7 +12,6 @@ import (
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server/placement"
 	"github.com/kvtier/kvtier/server/rpc"
-	"github.com/kvtier/kvtier/tier"
 )
 
 const maxQueryNames = paging.MaxCallBlocks
@@ -114,8 +113,8 @@ func enter(out map[string]*match, x *instance, has *rpc.NodePrefix, q *routerQue
 	if has != nil {
 		longest = has.Tokens
 		tokens := longest / uint64(has.Usable)
-		m.GPU = max(m.GPU, uint64(has.Tiers[uint8(tier.HBM)])*tokens)
-		m.CPU = max(m.CPU, uint64(has.Tiers[uint8(tier.RAM)])*tokens)
+		m.GPU = max(m.GPU, uint64(has.Tiers[uint8(paging.TierHBM)])*tokens)
+		m.CPU = max(m.CPU, uint64(has.Tiers[uint8(paging.TierRAM)])*tokens)
 		m.Disk = max(m.Disk, longest)
 	}
 	m.Longest, m.DP[x.rank()] = max(m.Longest, longest), max(m.DP[x.rank()], longest)
@@ -183,7 +182,7 @@ func (n *node) chains(ctx context.Context, id paging.NamespaceID, ns *paging.Nam
 		spices = [][]paging.ExtraKey{{paging.ExtraTagged("cache_salt", q.Salt)}, {paging.ExtraText(q.Salt)}}
 	}
 	for _, first := range spices {
-		names, err := paging.NamesOfTokens(&ns.Layout, q.TokenIDs, first...)
+		names, err := paging.HashTokens(&ns.Layout, q.TokenIDs, first...)
 		if err != nil {
 			return nil, err
 		}

@@ -27,12 +27,12 @@ type RAM interface {
 	// HasFDConn counts the processes that may have mapped a tenant's memory: it is
 	// given to no other tenant meanwhile.
 	HasFDConn(tenant string, change int)
-	// SetAside takes bytes of the budget for memory that lies elsewhere:
+	// ReserveStaging takes bytes of the budget for memory that lies elsewhere:
 	// paging.ErrNoSpace at once. GiveBack returns them.
 	// RoomAside is how much it would give now.
-	SetAside(bytes int64) error
-	RoomAside() int64
-	GiveBack(bytes int64)
+	ReserveStaging(bytes int64) error
+	StagingAvailable() int64
+	ReleaseStaging(bytes int64)
 }
 
 // Drivers open the tiers; whoever starts a node chooses them. A node closes what
@@ -152,14 +152,14 @@ func (s *Server) openNode(ctx context.Context, cfg Config, o Options, clustered 
 	}
 	conf := tier.Config{
 		Arena: n.ram, RAMPolicy: cfg.Policy, DiskPolicy: cfg.Policy, Quotas: quotas(cfg.Tenants),
-		MaxPageBytes: n.ram.MaxPageBytes(), FlushAfter: cfg.FlushAfter, Logger: o.Logger, Progress: o.Progress,
+		MaxPageBytes: n.ram.MaxPageBytes(), FlushDelay: cfg.FlushAfter, Logger: o.Logger, Progress: o.Progress,
 	}
 	if n.hbm != nil {
 		conf.Device = n.hbm
 	}
 	if clustered {
 		n.peers = &latePeers{}
-		conf.Peers, conf.Observed = n.peers, true
+		conf.Peers, conf.TrackChanges = n.peers, true
 	}
 	if err := s.openTiers(ctx, o, conf); err != nil {
 		return fmt.Errorf("tiers: %w", err)
@@ -212,7 +212,7 @@ func (s *Server) openFaces(ctx context.Context) (err error) {
 	n.groups.leased = n.accounts.Shares(maxNodePages)
 	n.greeting = n.accounts.Shares(int64(cfg.MaxAttachments), "")
 	n.tethers = n.accounts.Shares(2 * int64(cfg.MaxAttachments))
-	n.aside = n.accounts.Shares(n.ram.RoomAside())
+	n.aside = n.accounts.Shares(n.ram.StagingAvailable())
 	n.instances.places = n.accounts.Shares(maxInstances, defaultTenant)
 	conf := rpc.Config{
 		Node: n, Admin: &admin{node: n}, Accounts: n.accounts,
@@ -226,7 +226,7 @@ func (s *Server) openFaces(ctx context.Context) (err error) {
 	if s.unix, err = listenUnix(cfg.Socket, gid); err != nil {
 		return err
 	}
-	if s.handoff, err = shm.ListenHandoff(cfg.HandoffSocket, socketMode, gid); err != nil { //nolint:contextcheck // does not wait
+	if s.handoff, err = shm.ListenFD(cfg.HandoffSocket, socketMode, gid); err != nil { //nolint:contextcheck // does not wait
 		return err
 	}
 	if cfg.HTTPListen != Off {

@@ -45,7 +45,7 @@ func (s *staging) newest() paging.ExtentID {
 }
 
 // memory is n bytes at a place.
-func (s *staging) memory(p paging.Place, n uint64) []byte {
+func (s *staging) memory(p paging.Location, n uint64) []byte {
 	for _, e := range s.extents {
 		if e.id == p.Extent {
 			return e.mem.Bytes()[p.Offset : p.Offset+n : p.Offset+n]
@@ -104,7 +104,7 @@ func (n *node) setAside(tenant string, bytes int64) error {
 	if err := n.aside.Take(tenant, bytes); err != nil {
 		return fmt.Errorf("%v of the part of the RAM budget for staging: %v: %w", Size(bytes), err, paging.ErrNoSpace) //nolint:errorlint // not ErrUnavailable too
 	}
-	err := n.ram.SetAside(bytes)
+	err := n.ram.ReserveStaging(bytes)
 	if err != nil {
 		n.aside.Give(tenant, bytes)
 	}
@@ -112,7 +112,7 @@ func (n *node) setAside(tenant string, bytes int64) error {
 }
 
 func (n *node) giveBack(tenant string, bytes int64) {
-	n.ram.GiveBack(bytes)
+	n.ram.ReleaseStaging(bytes)
 	n.aside.Give(tenant, bytes)
 }
 

@@ -120,7 +120,7 @@ func scanFor(t testing.TB, e *rawEngine, secret []byte) {
 // A tether in the hands of another user is refused; so is one for nobody.
 func TestFDConnNeedsTheAttachment(t *testing.T) {
 	n := startNode(t, servertest.Config(t))
-	tether, err := shm.DialHandoff(t.Context(), n.Config.HandoffSocket)
+	tether, err := shm.DialFD(t.Context(), n.Config.HandoffSocket)
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -20,7 +20,7 @@ import (
 func resident(tb testing.TB, blocks int) *kit {
 	k := open(tb, plain(4096), int64(blocks)*4096*9/8+1<<20, tier.Config{})
 	for c := range blocks / 64 {
-		if out := k.put(chain(c, 0, 64), 0, 0, tier.CommitOptions{}); !all(out, tier.Committed) {
+		if out := k.put(chain(c, 0, 64), 0, 0, tier.CommitOptions{}); !all(out, paging.OutcomeCommitted) {
 			tb.Fatalf("chain %d: %v", c, out)
 		}
 	}
@@ -34,7 +34,7 @@ func BenchmarkFetch64(b *testing.B) {
 			chains := blocks / 64
 			reqs := make([]tier.FetchRequest, chains)
 			for c := range reqs {
-				reqs[c] = tier.FetchRequest{Namespace: k.id, Names: chain(c, 0, 64)}
+				reqs[c] = tier.FetchRequest{Namespace: k.id, Hashes: chain(c, 0, 64)}
 			}
 			i := 0
 			b.ReportAllocs()
@@ -57,15 +57,15 @@ func BenchmarkDeviceFetch64(b *testing.B) {
 	k := open(b, plain(4096), blocks*4096*9/8+1<<20, tier.Config{Device: openDevice(b, 2*blocks*4096+4<<20)})
 	reqs := make([]tier.FetchRequest, blocks/64)
 	for c := range reqs {
-		reqs[c] = tier.FetchRequest{Namespace: k.id, Names: chain(c, 0, 64), Wanted: tier.HBM}
-		k.put(reqs[c].Names, 0, 0, tier.CommitOptions{})
-		k.up(reqs[c].Names).Release()
+		reqs[c] = tier.FetchRequest{Namespace: k.id, Hashes: chain(c, 0, 64), Target: paging.TierHBM}
+		k.put(reqs[c].Hashes, 0, 0, tier.CommitOptions{})
+		k.up(reqs[c].Hashes).Release()
 	}
 	i := 0
 	b.ReportAllocs()
 	for b.Loop() {
 		hold, err := k.Fetch(b.Context(), reqs[i*7919%len(reqs)])
-		if err != nil || hold.Usable != 64 || hold.Tiers[0] != tier.HBM {
+		if err != nil || hold.Usable != 64 || hold.Tiers[0] != paging.TierHBM {
 			b.Fatal(err)
 		}
 		hold.Release()
@@ -93,7 +93,7 @@ func TestHitPathAllocations(t *testing.T) {
 	k := resident(t, 1024)
 	before := k.Metrics()
 	allocs := func(n int) float64 {
-		req := tier.FetchRequest{Namespace: k.id, Names: chain(1, 0, n)}
+		req := tier.FetchRequest{Namespace: k.id, Hashes: chain(1, 0, n)}
 		return testing.AllocsPerRun(200, func() {
 			hold, err := k.Fetch(t.Context(), req)
 			if err != nil || hold.Usable != n {
@@ -127,7 +127,7 @@ func (d *emptyDisk) Recover(ctx context.Context, keep func(tier.Record) (uint32,
 		r := tier.Record{Ref: tier.Ref(i + 1)}
 		r.ID.Namespace = id
 		for j := range 4 {
-			binary.LittleEndian.PutUint64(r.ID.Name[8*j:], rng.Uint64())
+			binary.LittleEndian.PutUint64(r.ID.Hash[8*j:], rng.Uint64())
 		}
 		r.Bytes = uint32(d.ns.Layout.Parts[0].PageBytes)
 		r.Meta = rng.Uint64() >> 8
@@ -147,7 +147,7 @@ func BenchmarkIndex(b *testing.B) {
 		runtime.GC()
 		runtime.ReadMemStats(&before)
 		d := &emptyDisk{ns: plain(256 << 10), pages: pages}
-		d.Durable = tiertest.NewMap(tier.NVMe, 1<<50)
+		d.Durable = tiertest.NewMap(paging.TierNVMe, 1<<50)
 		began := time.Now()
 		k := open(b, d.ns, 1<<20, tier.Config{Durable: d})
 		b.ReportMetric(float64(time.Since(began).Nanoseconds())/pages, "ns/page")
@@ -174,7 +174,7 @@ func BenchmarkDisk(b *testing.B) {
 		for b.Loop() {
 			for i := 0; i < blocks; i += 64 {
 				names := chain(c, i, 64)
-				a, _, _, err := k.Reserve(b.Context(), tier.ReserveRequest{Namespace: k.id, Names: names, First: i, Deadline: time.Now().Add(time.Minute)})
+				a, _, _, err := k.Reserve(b.Context(), tier.ReserveRequest{Namespace: k.id, Hashes: names, First: i, Deadline: time.Now().Add(time.Minute)})
 				if err != nil || a == nil {
 					b.Fatal(err)
 				}
@@ -182,7 +182,7 @@ func BenchmarkDisk(b *testing.B) {
 				for j := range rows {
 					rows[j] = tier.CommitRow{Row: j, Src: [][]byte{page}}
 				}
-				if out, err := a.Commit(b.Context(), rows, tier.CommitOptions{}); err != nil || !all(out, tier.Committed) {
+				if out, err := a.Commit(b.Context(), rows, tier.CommitOptions{}); err != nil || !all(out, paging.OutcomeCommitted) {
 					b.Fatal(out, err)
 				}
 				a.Abort()
@@ -194,7 +194,7 @@ func BenchmarkDisk(b *testing.B) {
 		b.SetBytes(bytes * 64)
 		i := 0
 		for b.Loop() {
-			hold, err := k.Fetch(b.Context(), tier.FetchRequest{Namespace: k.id, Names: chain(c-1, i*64%blocks, 64), First: i * 64 % blocks})
+			hold, err := k.Fetch(b.Context(), tier.FetchRequest{Namespace: k.id, Hashes: chain(c-1, i*64%blocks, 64), First: i * 64 % blocks})
 			if err != nil || hold.Usable != 64 {
 				b.Fatal(err, hold.Usable)
 			}

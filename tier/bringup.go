@@ -17,7 +17,7 @@ import (
 func (f *fetch) bringUp(ctx context.Context) {
 	for {
 		if f.req.Resident {
-			f.giveUp(Timeout)
+			f.giveUp(paging.ReasonTimeout)
 			return
 		}
 		if err := ctx.Err(); err != nil {
@@ -39,7 +39,7 @@ func (f *fetch) bringUp(ctx context.Context) {
 		if len(f.waits) > 0 || stalled {
 			f.await(ctx, stalled)
 			if f.h.mu.closed {
-				f.giveUp(Stopping)
+				f.giveUp(paging.ReasonStopping)
 				return
 			}
 			f.replan()
@@ -50,11 +50,11 @@ func (f *fetch) bringUp(ctx context.Context) {
 	}
 }
 
-func reasonOfContext(err error) Reason {
+func reasonOfContext(err error) paging.Reason {
 	if errors.Is(err, context.Canceled) {
-		return Cancelled
+		return paging.ReasonCancelled
 	}
-	return Timeout
+	return paging.ReasonTimeout
 }
 
 // replan decides again after blocks changed or rows were given up.
@@ -66,7 +66,7 @@ func (f *fetch) replan() {
 
 // giveUp keeps what can be granted from what is resident, and gives the reason
 // for the rest.
-func (f *fetch) giveUp(r Reason) {
+func (f *fetch) giveUp(r paging.Reason) {
 	if f.req.Mode == ModeSet {
 		for i := range f.usable {
 			if f.missing(i) != 0 || f.up && f.absent(i) != 0 {
@@ -80,7 +80,7 @@ func (f *fetch) giveUp(r Reason) {
 	f.req.Resident = true
 	f.replan()
 	for i := f.usable; i < before; i++ {
-		if f.reasons[i] == NoReason {
+		if f.reasons[i] == paging.ReasonNone {
 			f.reasons[i] = r
 		}
 	}
@@ -102,8 +102,8 @@ func (f *fetch) startLoads() (stalled bool) {
 		}
 		r := f.loadRow(i, missing)
 		switch {
-		case r == NoReason:
-		case r == InFlight:
+		case r == paging.ReasonNone:
+		case r == paging.ReasonInFlight:
 			f.refuse(i, r)
 		case f.spilled && f.h.cleanable(f.ns.tenant):
 			return true // that room first
@@ -130,9 +130,9 @@ const maxVain = 16
 
 // inVain notes that a row is refused because a tier has no room for what it lacks there. What
 // is here of it is given up too, and may be the room for the next.
-func (f *fetch) inVain(r Reason, here paging.PartSet) {
+func (f *fetch) inVain(r paging.Reason, here paging.PartSet) {
 	switch {
-	case f.req.Mode == ModePrefix || r != NoSpace && r != OverQuota:
+	case f.req.Mode == ModePrefix || r != paging.ReasonNoSpace && r != paging.ReasonOverQuota:
 	case here != 0:
 		f.vain = 0
 	default:
@@ -141,7 +141,7 @@ func (f *fetch) inVain(r Reason, here paging.PartSet) {
 }
 
 // refuse gives up row i, and with ModePrefix all that follow.
-func (f *fetch) refuse(i int, r Reason) {
+func (f *fetch) refuse(i int, r paging.Reason) {
 	if f.req.Mode == ModeSet {
 		f.reasons[i] = r
 		f.pins[i] = false
@@ -171,7 +171,7 @@ func (f *fetch) shrink(i int) bool {
 	if f.shrinks++; room == 0 || f.shrinks > maxShrinks {
 		return false
 	}
-	f.refuse(end, NoSpace)
+	f.refuse(end, paging.ReasonNoSpace)
 	return true
 }
 
@@ -185,7 +185,7 @@ func (f *fetch) spill(i int) bool {
 	}
 	f.spilled = true
 	given := slices.Clone(f.ids[end:f.usable])
-	f.refuse(end, NoSpace)
+	f.refuse(end, paging.ReasonNoSpace)
 	for _, id := range given {
 		if id != 0 { // else it is elsewhere
 			f.h.hasten(id, f.h.mu.index.at(id))
@@ -228,13 +228,13 @@ func (h *Hierarchy) unstarted(id blockID, parts paging.PartSet) paging.PartSet {
 }
 
 // loadRow starts or joins the loads of some parts of a row; NoReason if that is done.
-func (f *fetch) loadRow(i int, parts paging.PartSet) Reason {
+func (f *fetch) loadRow(i int, parts paging.PartSet) paging.Reason {
 	h := f.h
 	id := f.ids[i]
 	b := h.mu.index.at(id)
 	f.from[i] = max(f.from[i], h.nearest(id, b, parts))
 	if f.afar(i, b, parts) != 0 {
-		f.from[i] = Remote
+		f.from[i] = paging.TierRemote
 	}
 	if b.flags.has(busy) {
 		for _, l := range h.mu.inflight[id].loads {
@@ -251,10 +251,10 @@ func (f *fetch) loadRow(i int, parts paging.PartSet) Reason {
 		}
 	}
 	if parts == 0 {
-		return NoReason
+		return paging.ReasonNone
 	}
 	l, r := h.startLoad(id, b, parts, f.afar(i, b, parts), nil)
-	if r == NoReason {
+	if r == paging.ReasonNone {
 		f.waits = append(f.waits, wait{i, l, false})
 		for _, it := range l.items {
 			if it.disk == 0 && it.device == 0 {
@@ -288,7 +288,7 @@ func (f *fetch) await(ctx context.Context, stalled bool) {
 		f.wait(ctx, w, stalled)
 	}
 	for _, x := range f.waits {
-		if x.l.reason != NoReason && x.row >= 0 {
+		if x.l.reason != paging.ReasonNone && x.row >= 0 {
 			f.reasons[x.row] = x.failed()
 		}
 		if x.l.open == 0 {
@@ -300,8 +300,8 @@ func (f *fetch) await(ctx context.Context, stalled bool) {
 		}
 	}
 	for _, x := range f.waits {
-		if x.row >= 0 && x.l.readsDisk() && f.reasons[x.row].ofDisk() && f.retryElsewhere(x.row) {
-			f.reasons[x.row] = NoReason
+		if x.row >= 0 && x.l.readsDisk() && isDiskFault(f.reasons[x.row]) && f.retryElsewhere(x.row) {
+			f.reasons[x.row] = paging.ReasonNone
 		}
 	}
 }
@@ -315,7 +315,7 @@ func (f *fetch) wait(ctx context.Context, w *waiter, stalled bool) {
 	}
 	waits, waited := &h.mu.metrics.LoadWaits, &h.mu.metrics.LoadWaitTime
 	if stalled {
-		waits, waited = &h.mu.metrics.CleanWaits, &h.mu.metrics.CleanWaitTime
+		waits, waited = &h.mu.metrics.WritebackStalls, &h.mu.metrics.WritebackStallTime
 		f.ns.tenant.starving++
 		defer func() { f.ns.tenant.starving-- }()
 	} else {
@@ -339,23 +339,25 @@ func (f *fetch) wait(ctx context.Context, w *waiter, stalled bool) {
 
 // failed is why a load did not bring its row; NoReason if whoever brought it gave
 // up: it is worth another try.
-func (x wait) failed() Reason {
-	if r := x.l.reason; !x.joined || r != Cancelled && r != Timeout {
+func (x wait) failed() paging.Reason {
+	if r := x.l.reason; !x.joined || r != paging.ReasonCancelled && r != paging.ReasonTimeout {
 		return r
 	}
-	return NoReason
+	return paging.ReasonNone
 }
 
 // ofDisk reports whether the copy on disk is to blame.
-func (r Reason) ofDisk() bool { return r == Corrupt || r == Identity || r == IOError }
+func isDiskFault(r paging.Reason) bool {
+	return r == paging.ReasonCorrupt || r == paging.ReasonIdentity || r == paging.ReasonIO
+}
 
 // startLoad sets slots aside for parts of a block and queues the loads of those
 // that are on disk; afar is the subset that comes from other nodes, which the
 // caller brings. by is the prefetch that wants them, nil if a call does.
-func (h *Hierarchy) startLoad(id blockID, b *block, parts, afar paging.PartSet, by *Promotion) (*load, Reason) {
+func (h *Hierarchy) startLoad(id blockID, b *block, parts, afar paging.PartSet, by *PrefetchHandle) (*load, paging.Reason) {
 	n := h.of(b)
 	if b.flags.has(busy) && h.mu.inflight[id].reserved&parts != 0 {
-		return nil, InFlight
+		return nil, paging.ReasonInFlight
 	}
 	l := &load{id: id, parts: parts, open: parts, taken: afar, demanded: by == nil}
 	// The block itself must not be what makes room.
@@ -363,7 +365,7 @@ func (h *Hierarchy) startLoad(id blockID, b *block, parts, afar paging.PartSet, 
 	for s := parts; s != 0; s &= s - 1 {
 		part := bits.TrailingZeros64(uint64(s))
 		ref, r := h.allocRAM(n, part, id, by)
-		if r != NoReason {
+		if r != paging.ReasonNone {
 			for _, it := range l.items {
 				h.freeAside(n, it.part, it.ram)
 			}
@@ -386,5 +388,5 @@ func (h *Hierarchy) startLoad(id blockID, b *block, parts, afar paging.PartSet, 
 	for range h.mu.loads.push(l, by) {
 		h.mu.work.Signal()
 	}
-	return l, NoReason
+	return l, paging.ReasonNone
 }

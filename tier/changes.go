@@ -36,7 +36,7 @@ type HeldBlock struct {
 
 // noteChange notes that what the node holds of a block has changed.
 func (h *Hierarchy) noteChange(n *namespace, name *paging.BlockHash) {
-	if !h.cfg.Observed {
+	if !h.cfg.TrackChanges {
 		return
 	}
 	c := &h.mu.changes
@@ -95,7 +95,7 @@ const changeStep = 1024
 
 // heldNow is what is held of a block that changed. Requires h.mu.
 func (h *Hierarchy) heldNow(x *changedBlock) HeldBlock {
-	held := HeldBlock{ID: paging.BlockID{Namespace: x.ns.id, Name: x.name}}
+	held := HeldBlock{ID: paging.BlockID{Namespace: x.ns.id, Hash: x.name}}
 	if id := h.mu.index.find(x.ns.num, &x.name); id != 0 && h.of(h.mu.index.at(id)) == x.ns {
 		held = h.held(id, h.mu.index.at(id))
 	}
@@ -125,32 +125,32 @@ func (h *Hierarchy) HeldBlocks(f func(HeldBlock)) {
 }
 
 func (h *Hierarchy) held(id blockID, b *block) HeldBlock {
-	return HeldBlock{ID: paging.BlockID{Namespace: h.of(b).id, Name: b.name}, Parts: h.stored(id, b), Disk: b.disk, Used: b.used, Position: b.position}
+	return HeldBlock{ID: paging.BlockID{Namespace: h.of(b).id, Hash: b.name}, Parts: h.stored(id, b), Disk: b.disk, Used: b.used, Position: b.position}
 }
 
-// Cause says why a block is not here any more.
-type Cause uint8
+// RemovalReason says why a block is not here any more.
+type RemovalReason uint8
 
 // Causes.
 const (
-	StillUnknown Cause = iota // it is not in the history
-	Evicted                   // its room was wanted
-	Dropped                   // by request, or damaged
-	Unfinished                // parts did not come in time
-	LeaseLost                 // its room was wanted after a lease on it was taken back
-	NotYet                    // it is being written
+	RemovalUnknown RemovalReason = iota // it is not in the history
+	Evicted                             // its room was wanted
+	Dropped                             // by request, or damaged
+	Unfinished                          // parts did not come in time
+	LeaseLost                           // its room was wanted after a lease on it was taken back
+	NotYet                              // it is being written
 )
 
 // String is the name used in tables.
-func (c Cause) String() string {
+func (c RemovalReason) String() string {
 	return [...]string{"unknown", "evicted", "dropped", "unfinished", "lease lost", "being written"}[c]
 }
 
-// Gone says when and why a block left this node for good, and what is there now.
-type Gone struct {
-	Cause Cause
-	At    time.Time
-	Held  HeldBlock
+// RemovalRecord says when and why a block left this node for good, and what is there now.
+type RemovalRecord struct {
+	Reason RemovalReason
+	At     time.Time
+	Held   HeldBlock
 }
 
 // historySize is how many blocks that are gone are remembered.
@@ -166,7 +166,7 @@ type history struct {
 type goneEntry struct {
 	key   uint64 // as of index.hash
 	at    uint32 // Unix seconds
-	cause Cause
+	cause RemovalReason
 }
 
 // remember notes that a block is gone, if it is; evicted says that its room was
@@ -186,7 +186,7 @@ func (h *Hierarchy) remember(b *block, evicted bool) {
 }
 
 // note adds to the history of a block.
-func (h *Hierarchy) note(b *block, cause Cause) {
+func (h *Hierarchy) note(b *block, cause RemovalReason) {
 	x := &h.mu.history
 	e := goneEntry{key: h.mu.index.hash(b.ns, &b.name), at: h.nowSeconds(), cause: cause}
 	if len(x.entries) < historySize {
@@ -204,13 +204,13 @@ const historyStep = 1 << 16
 // where that is not known. complete: everything that left since the start is known,
 // so that what is not is here or never was. Of a namespace that is not known nothing ever
 // was, unless one was forgotten since the start. Errors: paging.ErrClosed.
-func (h *Hierarchy) History(ns paging.NamespaceID, names []paging.BlockHash) (gone []Gone, complete bool, err error) {
+func (h *Hierarchy) History(ns paging.NamespaceID, names []paging.BlockHash) (gone []RemovalRecord, complete bool, err error) {
 	h.mu.Lock()
 	n, err := h.namespaceLocked(ns)
 	forgot := h.mu.forgot
 	h.mu.Unlock()
 	if errors.Is(err, paging.ErrUnknownNamespace) {
-		return make([]Gone, len(names)), !forgot, nil
+		return make([]RemovalRecord, len(names)), !forgot, nil
 	}
 	if err != nil {
 		return nil, false, err
@@ -230,13 +230,13 @@ func (h *Hierarchy) History(ns paging.NamespaceID, names []paging.BlockHash) (go
 		}
 		h.mu.Unlock()
 	}
-	out := make([]Gone, len(names))
+	out := make([]RemovalRecord, len(names))
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	for i := range names {
 		out[i] = wanted[h.mu.index.hash(n.num, &names[i])].gone()
 		if id := h.mu.index.find(n.num, &names[i]); id != 0 && h.stored(id, h.mu.index.at(id)) == 0 && h.mu.index.at(id).flags.has(busy) {
-			out[i] = Gone{Cause: NotYet, At: time.Unix(int64(h.nowSeconds()), 0)}
+			out[i] = RemovalRecord{Reason: NotYet, At: time.Unix(int64(h.nowSeconds()), 0)}
 		} else if id != 0 {
 			out[i].Held = h.held(id, h.mu.index.at(id))
 		}
@@ -247,7 +247,7 @@ func (h *Hierarchy) History(ns paging.NamespaceID, names []paging.BlockHash) (go
 // past is what the history has of one block: when it left last and before that, and
 // when a lease on it was taken back last. Unix seconds; 0: never.
 type past struct {
-	cause               Cause
+	cause               RemovalReason
 	left, before, taken uint32
 }
 
@@ -263,13 +263,13 @@ func (p *past) add(e goneEntry) {
 	}
 }
 
-func (p *past) gone() Gone {
-	if p.cause == StillUnknown {
-		return Gone{}
+func (p *past) gone() RemovalRecord {
+	if p.cause == RemovalUnknown {
+		return RemovalRecord{}
 	}
 	cause := p.cause
 	if cause == Evicted && p.taken >= p.before && p.taken > 0 {
 		cause = LeaseLost
 	}
-	return Gone{Cause: cause, At: time.Unix(int64(p.left), 0)}
+	return RemovalRecord{Reason: cause, At: time.Unix(int64(p.left), 0)}
 }

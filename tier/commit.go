@@ -19,21 +19,21 @@ import (
 // Expired, NotDurable, NotReached (the row is not open). With Durable it waits
 // until the disk has the pages, at most until ctx ends. Errors: paging.ErrInvalid
 // (a row or a length is wrong; nothing was committed), paging.ErrClosed.
-func (a *Reservation) Commit(ctx context.Context, rows []CommitRow, opt CommitOptions) ([]Outcome, error) {
+func (a *Reservation) Commit(ctx context.Context, rows []CommitRow, opt CommitOptions) ([]paging.Outcome, error) {
 	h := a.h
-	out := make([]Outcome, len(rows))
+	out := make([]paging.Outcome, len(rows))
 	if err := a.begin(rows, out, time.Now()); err != nil {
 		return nil, err
 	}
 	a.copyRows(rows, out)
 	a.gatherRows(ctx, rows, out)
-	if opt.Still != nil && !opt.Still() {
+	if opt.SourceUnchanged != nil && !opt.SourceUnchanged() {
 		a.reopen(rows, out)
 	}
 	a.expireRead(rows, out)
 	for i, r := range rows {
 		switch {
-		case out[i] != Duplicate:
+		case out[i] != paging.OutcomeDuplicate:
 		case r.Device != nil:
 			out[i] = a.compareDevice(r)
 		default:
@@ -85,7 +85,7 @@ func (a *Reservation) checkRows(rows []CommitRow) error {
 
 // begin claims the rows that can be committed: Granted, to be copied; Duplicate,
 // to be compared.
-func (a *Reservation) begin(rows []CommitRow, out []Outcome, now time.Time) error {
+func (a *Reservation) begin(rows []CommitRow, out []paging.Outcome, now time.Time) error {
 	a.h.mu.Lock()
 	defer a.h.mu.Unlock()
 	if a.h.mu.closed {
@@ -103,13 +103,13 @@ func (a *Reservation) begin(rows []CommitRow, out []Outcome, now time.Time) erro
 		switch row := &a.rows[r.Row]; {
 		case row.state == open:
 			row.state = copying
-			out[i] = Granted
+			out[i] = paging.OutcomeGranted
 		case row.state == committed:
-			out[i] = Duplicate
+			out[i] = paging.OutcomeDuplicate
 		case a.expired && row.state == freed:
-			out[i] = Expired
+			out[i] = paging.OutcomeExpired
 		default:
-			out[i] = NotReached
+			out[i] = paging.OutcomeNotReached
 		}
 	}
 	return nil
@@ -120,9 +120,9 @@ func (a *Reservation) begin(rows []CommitRow, out []Outcome, now time.Time) erro
 const spreadBytes = 2 << 20
 
 // copyRows copies the rows that are Granted.
-func (a *Reservation) copyRows(rows []CommitRow, out []Outcome) {
+func (a *Reservation) copyRows(rows []CommitRow, out []paging.Outcome) {
 	a.h.spread(len(rows), a.bytesOf(rows, out), func(i int) {
-		if out[i] == Granted && rows[i].Device == nil && a.copyRow(rows[i]) != nil {
+		if out[i] == paging.OutcomeGranted && rows[i].Device == nil && a.copyRow(rows[i]) != nil {
 			a.reopen(rows[i:i+1], out[i:i+1])
 		}
 	})
@@ -155,9 +155,9 @@ func (h *Hierarchy) spread(n int, bytes int64, do func(i int)) {
 }
 
 // bytesOf is how much copyRows copies.
-func (a *Reservation) bytesOf(rows []CommitRow, out []Outcome) (n int64) {
+func (a *Reservation) bytesOf(rows []CommitRow, out []paging.Outcome) (n int64) {
 	for i, r := range rows {
-		if out[i] == Granted {
+		if out[i] == paging.OutcomeGranted {
 			n += a.ns.bytesOf(a.rows[r.Row].parts)
 		}
 	}
@@ -166,15 +166,15 @@ func (a *Reservation) bytesOf(rows []CommitRow, out []Outcome) (n int64) {
 
 // reopen gives up on rows that were Granted and whose pages could not be read, or may have
 // changed meanwhile.
-func (a *Reservation) reopen(rows []CommitRow, out []Outcome) {
+func (a *Reservation) reopen(rows []CommitRow, out []paging.Outcome) {
 	a.h.mu.Lock()
 	defer a.h.mu.Unlock()
 	for i, r := range rows {
-		if out[i] != Granted {
+		if out[i] != paging.OutcomeGranted {
 			continue
 		}
 		row := &a.rows[r.Row]
-		out[i], row.state = NotReached, open
+		out[i], row.state = paging.OutcomeNotReached, open
 		a.h.mu.metrics.GatherErrors++
 		for n := range row.parts.Len() {
 			if at := row.at + n; r.Device != nil && !a.onDevice { // slots that the gather had found there
@@ -209,7 +209,7 @@ func (a *Reservation) copyRow(r CommitRow) (err error) {
 
 // compareRow compares the pages of a row that was committed before. What cannot be read
 // counts as equal.
-func (a *Reservation) compareRow(r CommitRow) Outcome {
+func (a *Reservation) compareRow(r CommitRow) paging.Outcome {
 	row := &a.rows[r.Row]
 	at, col := row.at, 0
 	for s := a.parts; s != 0; s &= s - 1 {
@@ -221,19 +221,19 @@ func (a *Reservation) compareRow(r CommitRow) Outcome {
 				sum = got
 			}
 			if sum != a.sums[at] {
-				return DuplicateDivergent
+				return paging.OutcomeDuplicateDivergent
 			}
 			at++
 		}
 		col++
 	}
-	return Duplicate
+	return paging.OutcomeDuplicate
 }
 
 // publish makes the copied rows visible, in the order that the RAM policy wants:
 // mostly from the tail, so that the head of the chain is the last to be evicted. Requires Hierarchy.mu. w ends when the disk
 // has what is to be durable; nil if nothing is.
-func (a *Reservation) publish(rows []CommitRow, out []Outcome, opt CommitOptions) (w *waiter) {
+func (a *Reservation) publish(rows []CommitRow, out []paging.Outcome, opt CommitOptions) (w *waiter) {
 	h := a.h
 	order := make([]int, len(rows))
 	for i := range order {
@@ -249,16 +249,16 @@ func (a *Reservation) publish(rows []CommitRow, out []Outcome, opt CommitOptions
 	}
 	for _, i := range order {
 		switch out[i] {
-		case Granted:
-			out[i] = Committed
+		case paging.OutcomeGranted:
+			out[i] = paging.OutcomeCommitted
 			a.publishRow(&a.rows[rows[i].Row], opt, now, w)
-		case Duplicate:
+		case paging.OutcomeDuplicate:
 			h.mu.metrics.DuplicateBlocks++
 			row := &a.rows[rows[i].Row]
 			if b := h.mu.index.at(row.id); w != nil && b.epoch == row.epoch && !b.disk.Contains(row.parts) && h.awaitDisk(row.id, b, w) {
 				h.hasten(row.id, b)
 			}
-		case DuplicateDivergent:
+		case paging.OutcomeDuplicateDivergent:
 			h.mu.metrics.DivergentBlocks++
 		}
 	}
@@ -309,7 +309,7 @@ const hastenPriority = 50
 
 // awaitDurable waits for the disk and corrects the outcomes of rows that it did
 // not take in time.
-func (a *Reservation) awaitDurable(ctx context.Context, w *waiter, rows []CommitRow, out []Outcome) {
+func (a *Reservation) awaitDurable(ctx context.Context, w *waiter, rows []CommitRow, out []paging.Outcome) {
 	h := a.h
 	h.mu.Lock()
 	waiting := w.left > 0
@@ -323,13 +323,13 @@ func (a *Reservation) awaitDurable(ctx context.Context, w *waiter, rows []Commit
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	for i, r := range rows {
-		if out[i] != Committed && out[i] != Duplicate {
+		if out[i] != paging.OutcomeCommitted && out[i] != paging.OutcomeDuplicate {
 			continue
 		}
 		row := &a.rows[r.Row]
 		h.forgetWaiter(row.id, w)
 		if b := h.mu.index.at(row.id); b.epoch != row.epoch || !b.disk.Contains(row.parts) {
-			out[i] = NotDurable
+			out[i] = paging.OutcomeNotDurable
 			h.mu.metrics.NotDurableBlocks++
 		}
 	}

@@ -148,7 +148,7 @@ func (h *Hierarchy) fillIdle(b *batch, now time.Time) (pause time.Duration) {
 
 // flushIn is how long a block that waits since then stays in RAM only.
 func (h *Hierarchy) flushIn(since uint32, now time.Time) time.Duration {
-	return h.opened.Add(time.Duration(since)*time.Second + h.cfg.FlushAfter).Sub(now)
+	return h.opened.Add(time.Duration(since)*time.Second + h.cfg.FlushDelay).Sub(now)
 }
 
 // shortOfClean reports whether a tenant has less room that is free, clean or
@@ -208,7 +208,7 @@ func (h *Hierarchy) take(b *batch, id blockID) {
 	for s := parts; s != 0; s &= s - 1 {
 		part := bits.TrailingZeros64(uint64(s))
 		p := Page{Bytes: n.bytes[part], Sum: pages[part].sum, Meta: meta}
-		p.ID = paging.PageID{BlockID: paging.BlockID{Namespace: n.id, Name: blk.name}, Part: part}
+		p.ID = paging.PageID{BlockID: paging.BlockID{Namespace: n.id, Hash: blk.name}, Part: part}
 		b.pages = append(b.pages, p)
 		b.src = append(b.src, h.cfg.Arena.Bytes(pages[part].ram, p.Bytes))
 		b.owners = append(b.owners, id)
@@ -220,7 +220,7 @@ func (h *Hierarchy) take(b *batch, id blockID) {
 func (h *Hierarchy) write(b *batch) {
 	for i := range b.pages {
 		p := &b.pages[i]
-		p.Key = paging.StorageKey(p.ID.Namespace, p.ID.Name, p.ID.Part)
+		p.Key = paging.StorageKey(p.ID.Namespace, p.ID.Hash, p.ID.Part)
 	}
 	b.refs = append(b.refs, make([]Ref, len(b.pages))...)
 	err := h.store(b)
@@ -263,7 +263,7 @@ func (h *Hierarchy) store(b *batch) error {
 	}
 	err := h.cfg.Durable.Store(h.ctx, b.pages, b.src, b.owners, b.refs)
 	for range spaceTries {
-		if err == nil || Unsettled(err) != nil {
+		if err == nil || paging.PendingIO(err) != nil {
 			return err
 		}
 		switch {

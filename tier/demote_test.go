@@ -31,7 +31,7 @@ func TestWriteBehind(t *testing.T) {
 		quiet, hit, dear, sure := chain(1, 0, 1), chain(2, 0, 1), chain(3, 0, 1), chain(4, 0, 1)
 		k.put(quiet, 0, 0, tier.CommitOptions{})
 		k.put(hit, 0, 0, tier.CommitOptions{})
-		k.put(dear, 0, 0, tier.CommitOptions{Retention: &tier.Retention{Priority: 50}})
+		k.put(dear, 0, 0, tier.CommitOptions{Retention: &paging.Retention{Priority: 50}})
 		k.put(sure, 0, 0, tier.CommitOptions{Durable: true})
 		k.usable(hit)
 		time.Sleep(time.Second)
@@ -59,19 +59,19 @@ func TestSave(t *testing.T) {
 		names := chain(1, 0, 3)
 		k.put(names[:2], 0, 0, tier.CommitOptions{})
 		for round, want := range [][]paging.PartSet{{0, 0, 0}, {1, 1, 0}} {
-			saved, err := k.Save(k.id, names)
+			saved, err := k.RequestFlush(k.id, names)
 			if err != nil || !slices.Equal(saved, want) {
 				t.Errorf("asked %d times before: %v, %v", round, saved, err)
 			}
 			time.Sleep(time.Second)
 		}
-		if _, err := k.Save(paging.NamespaceID{9}, names); !errors.Is(err, paging.ErrUnknownNamespace) {
+		if _, err := k.RequestFlush(paging.NamespaceID{9}, names); !errors.Is(err, paging.ErrUnknownNamespace) {
 			t.Errorf("%v", err)
 		}
 	})
 	k := open(t, plain(pageBytes), 1<<20, tier.Config{})
 	k.put(chain(1, 0, 1), 0, 0, tier.CommitOptions{})
-	if saved, err := k.Save(k.id, chain(1, 0, 2)); err != nil || !slices.Equal(saved, []paging.PartSet{1, 0}) {
+	if saved, err := k.RequestFlush(k.id, chain(1, 0, 2)); err != nil || !slices.Equal(saved, []paging.PartSet{1, 0}) {
 		t.Errorf("without a disk: %v, %v", saved, err)
 	}
 }
@@ -82,7 +82,7 @@ func TestIdleFlushYieldsToLoads(t *testing.T) {
 		k.toDisk(chain(1, 0, 1))
 		k.put(chain(2, 0, 1), 0, 0, tier.CommitOptions{})
 		disk.SetLoad(func(context.Context, tier.Page) error { time.Sleep(30 * time.Second); return nil })
-		hold := k.fetch(within(t, time.Second), tier.FetchRequest{Names: chain(1, 0, 1)})
+		hold := k.fetch(within(t, time.Second), tier.FetchRequest{Hashes: chain(1, 0, 1)})
 		hold.Release()
 		time.Sleep(20 * time.Second)
 		if k.onDisk(chain(2, 0, 1)) != 0 {
@@ -101,7 +101,7 @@ func TestWritePressure(t *testing.T) {
 		disk.SetStore(func(context.Context, []tier.Page) error { time.Sleep(10 * time.Millisecond); return nil })
 		names := chain(1, 0, 200)
 		for i := 0; i < 200; i += 20 {
-			if out := k.put(names[i:i+20], i, 0, tier.CommitOptions{}); !all(out, tier.Committed) {
+			if out := k.put(names[i:i+20], i, 0, tier.CommitOptions{}); !all(out, paging.OutcomeCommitted) {
 				t.Fatalf("blocks from %d: %v", i, out)
 			}
 		}
@@ -120,8 +120,8 @@ func TestReserveWaitsForCleaningAtMostUntilItsDeadline(t *testing.T) {
 		disk.SetStore(func(context.Context, []tier.Page) error { time.Sleep(time.Minute); return nil })
 		k.put(chain(1, 0, ramPages), 0, 0, tier.CommitOptions{})
 		began := time.Now()
-		a, out, _, err := k.Reserve(within(t, time.Second), tier.ReserveRequest{Namespace: k.id, Names: chain(2, 0, 1), Deadline: time.Now().Add(time.Minute)})
-		if err != nil || a != nil || out[0] != tier.WriteNoSpace || time.Since(began) != time.Second {
+		a, out, _, err := k.Reserve(within(t, time.Second), tier.ReserveRequest{Namespace: k.id, Hashes: chain(2, 0, 1), Deadline: time.Now().Add(time.Minute)})
+		if err != nil || a != nil || out[0] != paging.OutcomeNoSpace || time.Since(began) != time.Second {
 			t.Errorf("%v, %v after %v", out, err, time.Since(began))
 		}
 	})
@@ -134,7 +134,7 @@ func TestBypass(t *testing.T) {
 		disk.SetUsage(func(u tier.Usage) tier.Usage { u.State = tier.Bypass; return u })
 		names := chain(1, 0, 200)
 		for i := 0; i < 200; i += 20 {
-			if out := k.put(names[i:i+20], i, 0, tier.CommitOptions{Durable: i == 100}); !all(out, map[bool]tier.Outcome{false: tier.Committed, true: tier.NotDurable}[i == 100]) {
+			if out := k.put(names[i:i+20], i, 0, tier.CommitOptions{Durable: i == 100}); !all(out, map[bool]paging.Outcome{false: paging.OutcomeCommitted, true: paging.OutcomeNotDurable}[i == 100]) {
 				t.Fatalf("blocks from %d: %v", i, out)
 			}
 		}
@@ -155,7 +155,7 @@ func TestBypass(t *testing.T) {
 func TestStoreErrors(t *testing.T) {
 	inBubble(t, func(t *testing.T, k *kit, disk *tiertest.Faulty) {
 		disk.SetStore(func(context.Context, []tier.Page) error { return paging.ErrIO })
-		if out := k.put(chain(1, 0, 3), 0, 0, tier.CommitOptions{Durable: true}); !all(out, tier.NotDurable) {
+		if out := k.put(chain(1, 0, 3), 0, 0, tier.CommitOptions{Durable: true}); !all(out, paging.OutcomeNotDurable) {
 			t.Errorf("durable on a broken disk: %v", out)
 		}
 		time.Sleep(30 * time.Second)
@@ -197,11 +197,11 @@ func TestDiskThatIsReadyForNothing(t *testing.T) {
 // The disk evicts by its own policy; what is in RAM stays there.
 func TestDiskEviction(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		disk := &tiertest.Faulty{Durable: tiertest.NewMap(tier.NVMe, 100*pageBytes)}
+		disk := &tiertest.Faulty{Durable: tiertest.NewMap(paging.TierNVMe, 100*pageBytes)}
 		defer disk.Close()
 		k := open(t, plain(pageBytes), 1<<20, tier.Config{Durable: disk})
 		k.toDisk(chain(1, 0, 40))
-		kept := k.fetch(t.Context(), tier.FetchRequest{Names: chain(1, 0, 10)})
+		kept := k.fetch(t.Context(), tier.FetchRequest{Hashes: chain(1, 0, 10)})
 		for c := 2; c < 6; c++ {
 			k.toDisk(chain(c, 0, 40))
 		}
@@ -226,7 +226,7 @@ func TestDiskEviction(t *testing.T) {
 // it is used again.
 func TestShedBlocks(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		disk := &tiertest.Faulty{Durable: tiertest.NewMap(tier.NVMe, 10*pageBytes)}
+		disk := &tiertest.Faulty{Durable: tiertest.NewMap(paging.TierNVMe, 10*pageBytes)}
 		defer disk.Close()
 		k := open(t, plain(pageBytes), 1<<20, tier.Config{Durable: disk})
 		k.put(chain(1, 0, 10), 0, 0, tier.CommitOptions{Durable: true})
@@ -265,11 +265,11 @@ func TestTailsGoFirst(t *testing.T) {
 func TestCloseWritesTheHottestFirst(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const pageBytes, batch = 128 << 10, 128 // 16 MiB
-		m := tiertest.NewMap(tier.NVMe, 64<<20)
+		m := tiertest.NewMap(paging.TierNVMe, 64<<20)
 		disk := &tiertest.Faulty{Durable: m}
 		arena := openRAM(t, 40<<20, ram.Config{})
 		k := &kit{t: t, ns: plain(pageBytes), ram: arena}
-		k.start(tier.Config{Arena: arena, Durable: disk, FlushAfter: time.Hour})
+		k.start(tier.Config{Arena: arena, Durable: disk, FlushDelay: time.Hour})
 		names := chain(1, 0, 240)
 		for i := range 6 {
 			k.put(names[40*i:40*i+40], 40*i, 0, tier.CommitOptions{})
@@ -289,7 +289,7 @@ func TestCloseWritesTheHottestFirst(t *testing.T) {
 		if d := time.Since(began); d > 4*time.Second {
 			t.Errorf("closed after %v", d)
 		}
-		if _, err := k.Fetch(t.Context(), tier.FetchRequest{Namespace: k.id, Names: names}); !errors.Is(err, paging.ErrClosed) {
+		if _, err := k.Fetch(t.Context(), tier.FetchRequest{Namespace: k.id, Hashes: names}); !errors.Is(err, paging.ErrClosed) {
 			t.Errorf("fetch after close: %v", err)
 		}
 		if got := k.onDisk(names[:40]); got != 40 {
@@ -305,7 +305,7 @@ func TestCloseWritesTheHottestFirst(t *testing.T) {
 // their last use.
 func TestRestart(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		m := tiertest.NewMap(tier.NVMe, 100*pageBytes)
+		m := tiertest.NewMap(paging.TierNVMe, 100*pageBytes)
 		arena := openRAM(t, 1<<20, ram.Config{})
 		k := &kit{t: t, ns: plain(pageBytes), ram: arena}
 		k.start(tier.Config{Arena: arena, Durable: m})
@@ -344,7 +344,7 @@ func TestNamespaceWhileBypassed(t *testing.T) {
 		if err := disk.DropNamespace(k.id)(); err != nil {
 			t.Fatal(err)
 		}
-		if out := k.put(chain(1, 0, 2), 0, 0, tier.CommitOptions{Durable: true}); !all(out, tier.Committed) {
+		if out := k.put(chain(1, 0, 2), 0, 0, tier.CommitOptions{Durable: true}); !all(out, paging.OutcomeCommitted) {
 			t.Errorf("durable commit: %v", out)
 		}
 	})
@@ -353,13 +353,13 @@ func TestNamespaceWhileBypassed(t *testing.T) {
 // A dirty block is passed over as long as clean ones can go, however old it is.
 func TestDirtyBlocksStay(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		disk := tiertest.NewMap(tier.NVMe, 4<<20)
+		disk := tiertest.NewMap(paging.TierNVMe, 4<<20)
 		defer disk.Close()
-		k := open(t, plain(pageBytes), 1<<20, tier.Config{Durable: disk, FlushAfter: time.Hour})
+		k := open(t, plain(pageBytes), 1<<20, tier.Config{Durable: disk, FlushDelay: time.Hour})
 		old := chain(1, 0, 5)
 		k.put(old, 0, 0, tier.CommitOptions{})
 		for c := 2; c < 10; c++ {
-			if out := k.put(chain(c, 0, 20), 0, 0, tier.CommitOptions{Durable: true}); !all(out, tier.Committed) {
+			if out := k.put(chain(c, 0, 20), 0, 0, tier.CommitOptions{Durable: true}); !all(out, paging.OutcomeCommitted) {
 				t.Fatalf("chain %d: %v", c, out)
 			}
 		}
@@ -376,14 +376,14 @@ func TestDirtyBlocksStay(t *testing.T) {
 // leaves RAM.
 func TestHitsInRAMCountOnDisk(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		disk := tiertest.NewMap(tier.NVMe, 100*pageBytes)
+		disk := tiertest.NewMap(paging.TierNVMe, 100*pageBytes)
 		defer disk.Close()
 		k := open(t, plain(pageBytes), 1<<20, tier.Config{Durable: disk, DiskPolicy: "lru_rev"})
 		hot := chain(1, 0, 10)
 		k.put(hot, 0, 0, tier.CommitOptions{Durable: true})
 		k.toDisk(chain(2, 0, 40))
 		k.usable(hot)
-		if _, err := k.Demote(k.id, hot, tier.RAM); err != nil {
+		if _, err := k.Demote(k.id, hot, paging.TierRAM); err != nil {
 			t.Fatal(err)
 		}
 		k.toDisk(chain(3, 0, 40))
@@ -399,28 +399,28 @@ func TestHitsInRAMCountOnDisk(t *testing.T) {
 func TestDurableCommitOfWhatIsNeverWritten(t *testing.T) {
 	inBubble(t, func(t *testing.T, k *kit, disk *tiertest.Faulty) {
 		disk.SetStore(func(context.Context, []tier.Page) error { time.Sleep(time.Minute); return nil })
-		k.put(chain(1, 0, 1), 0, 0, tier.CommitOptions{Retention: &tier.Retention{Priority: 50}})
+		k.put(chain(1, 0, 1), 0, 0, tier.CommitOptions{Retention: &paging.Retention{Priority: 50}})
 		synctest.Wait() // the disk is busy with that
 		name, began := chain(2, 0, 1), time.Now()
-		stored := make(chan []tier.Outcome)
+		stored := make(chan []paging.Outcome)
 		go func() { stored <- k.put(name, 0, 0, tier.CommitOptions{Durable: true}) }()
 		synctest.Wait()
-		hold := k.fetch(t.Context(), tier.FetchRequest{Names: name})
+		hold := k.fetch(t.Context(), tier.FetchRequest{Hashes: name})
 		defer hold.Release()
 		if _, err := k.Drop(k.id, name); err != nil {
 			t.Fatal(err)
 		}
-		if out := <-stored; out[0] != tier.NotDurable || time.Since(began) > 0 {
+		if out := <-stored; out[0] != paging.OutcomeNotDurable || time.Since(began) > 0 {
 			t.Errorf("dropped: %v after %v", out, time.Since(began))
 		}
 	})
 	synctest.Test(t, func(t *testing.T) {
-		disk := tiertest.NewMap(tier.NVMe, 4<<20)
+		disk := tiertest.NewMap(paging.TierNVMe, 4<<20)
 		defer disk.Close()
 		ns := plain(pageBytes)
 		k := open(t, ns, 1<<20, tier.Config{Durable: disk, Quotas: map[string]tier.Quota{ns.Tenant: {DiskBytes: pageBytes / 2}}})
 		began := time.Now()
-		if out := k.put(chain(1, 0, 1), 0, 0, tier.CommitOptions{Durable: true}); out[0] != tier.NotDurable || time.Since(began) > 0 {
+		if out := k.put(chain(1, 0, 1), 0, 0, tier.CommitOptions{Durable: true}); out[0] != paging.OutcomeNotDurable || time.Since(began) > 0 {
 			t.Errorf("over the quota: %v after %v", out, time.Since(began))
 		}
 	})
@@ -452,11 +452,11 @@ func TestHungWriteIsABypass(t *testing.T) {
 	inBubble(t, func(t *testing.T, k *kit, disk *tiertest.Faulty) {
 		hang := make(chan struct{})
 		defer close(hang)
-		disk.SetStore(func(context.Context, []tier.Page) error { return tier.NotSettled(paging.ErrUnavailable, hang) })
+		disk.SetStore(func(context.Context, []tier.Page) error { return paging.WithPendingIO(paging.ErrUnavailable, hang) })
 		disk.SetUsage(func(u tier.Usage) tier.Usage { u.State = tier.Bypass; return u })
 		names := chain(1, 0, 200)
 		for i := 0; i < 200; i += 20 {
-			if out := k.put(names[i:i+20], i, 0, tier.CommitOptions{Durable: i == 0}); !all(out, map[bool]tier.Outcome{false: tier.Committed, true: tier.NotDurable}[i == 0]) {
+			if out := k.put(names[i:i+20], i, 0, tier.CommitOptions{Durable: i == 0}); !all(out, map[bool]paging.Outcome{false: paging.OutcomeCommitted, true: paging.OutcomeNotDurable}[i == 0]) {
 				t.Fatalf("blocks from %d: %v", i, out)
 			}
 		}
@@ -471,7 +471,7 @@ func TestHungWriteIsABypass(t *testing.T) {
 func TestDurableDuplicateWaits(t *testing.T) {
 	inBubble(t, func(t *testing.T, k *kit, _ *tiertest.Faulty) {
 		names := chain(1, 0, 1)
-		a, _, _, err := k.Reserve(t.Context(), tier.ReserveRequest{Namespace: k.id, Names: names, Deadline: time.Now().Add(time.Minute)})
+		a, _, _, err := k.Reserve(t.Context(), tier.ReserveRequest{Namespace: k.id, Hashes: names, Deadline: time.Now().Add(time.Minute)})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -479,8 +479,8 @@ func TestDurableDuplicateWaits(t *testing.T) {
 		rows := []tier.CommitRow{k.row(a, 0, names[0], k.ns.Layout.AllParts())}
 		for _, c := range []struct {
 			durable bool
-			want    tier.Outcome
-		}{{false, tier.Committed}, {true, tier.Duplicate}} {
+			want    paging.Outcome
+		}{{false, paging.OutcomeCommitted}, {true, paging.OutcomeDuplicate}} {
 			if out, err := a.Commit(t.Context(), rows, tier.CommitOptions{Durable: c.durable}); err != nil || out[0] != c.want {
 				t.Fatalf("durable %v: %v, %v", c.durable, out, err)
 			}
@@ -496,9 +496,9 @@ func TestReserveOfWhatIsNotOnDisk(t *testing.T) {
 	inBubble(t, func(t *testing.T, k *kit, disk *tiertest.Faulty) {
 		names := chain(1, 0, 4)
 		k.put(names[:3], 0, 0, tier.CommitOptions{})
-		reserve := func() []tier.Outcome {
+		reserve := func() []paging.Outcome {
 			t.Helper()
-			a, out, _, err := k.Reserve(within(t, time.Second), tier.ReserveRequest{Namespace: k.id, Names: names, Deadline: time.Now().Add(time.Minute), Durable: true})
+			a, out, _, err := k.Reserve(within(t, time.Second), tier.ReserveRequest{Namespace: k.id, Hashes: names, Deadline: time.Now().Add(time.Minute), Durable: true})
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -506,11 +506,11 @@ func TestReserveOfWhatIsNotOnDisk(t *testing.T) {
 			return out
 		}
 		disk.SetStore(func(context.Context, []tier.Page) error { return paging.ErrNoSpace })
-		if out := reserve(); !all(out[:3], tier.NotDurable) || out[3] != tier.Granted {
+		if out := reserve(); !all(out[:3], paging.OutcomeNotDurable) || out[3] != paging.OutcomeGranted {
 			t.Errorf("on a disk that takes nothing: %v", out)
 		}
 		disk.SetStore(nil)
-		if out := reserve(); !all(out[:3], tier.Exists) || out[3] != tier.Granted || k.onDisk(names) != 3 {
+		if out := reserve(); !all(out[:3], paging.OutcomeExists) || out[3] != paging.OutcomeGranted || k.onDisk(names) != 3 {
 			t.Errorf("%v, and %d of 3 are on disk", out, k.onDisk(names))
 		}
 	})
@@ -520,13 +520,13 @@ func TestReserveOfWhatIsNotOnDisk(t *testing.T) {
 // waited for, also while somebody writes another part of it.
 func TestDurableBlockThatLeavesRAM(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		disk := &tiertest.Faulty{Durable: tiertest.NewMap(tier.NVMe, 4<<20)}
+		disk := &tiertest.Faulty{Durable: tiertest.NewMap(paging.TierNVMe, 4<<20)}
 		defer disk.Close()
 		k := open(t, layouts()["ranks"], 1<<20, tier.Config{Durable: disk})
 		name, busy := chain(1, 0, 1), chain(2, 0, 1)
-		reserve := func(names []paging.BlockHash, parts paging.PartSet, durable bool) []tier.Outcome {
+		reserve := func(names []paging.BlockHash, parts paging.PartSet, durable bool) []paging.Outcome {
 			a, out, _, err := k.Reserve(within(t, 20*time.Second), tier.ReserveRequest{
-				Namespace: k.id, Names: names, Parts: parts, Deadline: time.Now().Add(time.Minute), Durable: durable})
+				Namespace: k.id, Hashes: names, Parts: parts, Deadline: time.Now().Add(time.Minute), Durable: durable})
 			if err != nil {
 				t.Error(err)
 			}
@@ -543,13 +543,13 @@ func TestDurableBlockThatLeavesRAM(t *testing.T) {
 		reserve(name, 2, false)
 		began := time.Now()
 		go func() {
-			if out := reserve(name, 1, true); out[0] != tier.NotDurable || time.Since(began) > 2*time.Second {
+			if out := reserve(name, 1, true); out[0] != paging.OutcomeNotDurable || time.Since(began) > 2*time.Second {
 				t.Errorf("%v after %v", out, time.Since(began))
 			}
 		}()
 		synctest.Wait()
 		reserve(chain(3, 0, 2*ramPages), 1, false)
-		if ram, _ := k.Resident(paging.BlockID{Namespace: k.id, Name: name[0]}); ram != 0 {
+		if ram, _ := k.Resident(paging.BlockID{Namespace: k.id, Hash: name[0]}); ram != 0 {
 			t.Fatal("it is still in RAM")
 		}
 		time.Sleep(30 * time.Second)

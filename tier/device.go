@@ -158,15 +158,15 @@ func (h *Hierarchy) dropDevice(id blockID, b *block, part int) {
 
 // allocDevice sets a slot on the device aside, evicting what the policy names. It
 // answers at once; lowering are the loads after which there may be more room.
-func (h *Hierarchy) allocDevice(n *namespace, part int, id blockID) (ref Ref, lowering []*load, r Reason) {
+func (h *Hierarchy) allocDevice(n *namespace, part int, id blockID) (ref Ref, lowering []*load, r paging.Reason) {
 	for range evictTries {
 		ref, err := h.cfg.Device.Alloc(n.tenant.name, n.bytes[part], id)
 		if err == nil {
 			n.tenant.deviceAside += n.slot[part]
-			return ref, nil, NoReason
+			return ref, nil, paging.ReasonNone
 		}
-		if r = NoSpace; errors.Is(err, paging.ErrOverQuota) {
-			r = OverQuota
+		if r = paging.ReasonNoSpace; errors.Is(err, paging.ErrOverQuota) {
+			r = paging.ReasonOverQuota
 		}
 		made, l := h.makeDeviceRoom(n, part)
 		if len(l) > 0 {
@@ -241,11 +241,11 @@ func (h *Hierarchy) deviceVictim(t *tenant) blockID {
 
 // startFill sets slots on the device aside for parts of a block that are in RAM
 // and queues the copies.
-func (h *Hierarchy) startFill(id blockID, b *block, parts paging.PartSet) (l *load, lowering []*load, r Reason) {
+func (h *Hierarchy) startFill(id blockID, b *block, parts paging.PartSet) (l *load, lowering []*load, r paging.Reason) {
 	n := h.of(b)
 	d := h.copyOf(id, b)
 	if d.bad&parts != 0 {
-		return nil, nil, Corrupt // until the last reader of the damaged copy is gone
+		return nil, nil, paging.ReasonCorrupt // until the last reader of the damaged copy is gone
 	}
 	l = &load{id: id, parts: parts, open: parts, demanded: true, fill: true}
 	h.pin(b)
@@ -253,7 +253,7 @@ func (h *Hierarchy) startFill(id blockID, b *block, parts paging.PartSet) (l *lo
 	for s := parts; s != 0; s &= s - 1 {
 		part := bits.TrailingZeros64(uint64(s))
 		var ref Ref
-		if ref, lowering, r = h.allocDevice(n, part, id); r != NoReason {
+		if ref, lowering, r = h.allocDevice(n, part, id); r != paging.ReasonNone {
 			for _, it := range l.items {
 				h.freeDeviceAside(n, it)
 			}
@@ -265,7 +265,7 @@ func (h *Hierarchy) startFill(id blockID, b *block, parts paging.PartSet) (l *lo
 	}
 	d.fills = append(d.fills, l)
 	h.pushMoves(l)
-	return l, nil, NoReason
+	return l, nil, paging.ReasonNone
 }
 
 func (h *Hierarchy) freeDeviceAside(n *namespace, it loadItem) {
@@ -312,7 +312,7 @@ func (b *moveBatch) take(h *Hierarchy) {
 		it.l.taken = it.l.taken.With(it.part)
 		blk := h.mu.index.at(it.l.id)
 		n := h.of(blk)
-		p := Page{ID: paging.PageID{BlockID: paging.BlockID{Namespace: n.id, Name: blk.name}, Part: it.part},
+		p := Page{ID: paging.PageID{BlockID: paging.BlockID{Namespace: n.id, Hash: blk.name}, Part: it.part},
 			Bytes: n.bytes[it.part], Sum: h.pagesOf(blk)[it.part].sum}
 		b.items, b.pages, b.refs, b.errs = append(b.items, it), append(b.pages, p), append(b.refs, it.device), append(b.errs, nil)
 		b.host = append(b.host, h.cfg.Arena.Bytes(it.ram, p.Bytes))
@@ -397,8 +397,8 @@ func (h *Hierarchy) moved(b *moveBatch) {
 			h.endFill(it, b.errs[i])
 		} else {
 			if b.errs[i] == nil {
-				h.mu.metrics.LoweredPages++
-				h.mu.metrics.LoweredBytes += int64(b.pages[i].Bytes)
+				h.mu.metrics.OffloadedPages++
+				h.mu.metrics.OffloadedBytes += int64(b.pages[i].Bytes)
 			}
 			h.endLoad(it, b.errs[i])
 		}
@@ -417,20 +417,20 @@ func (h *Hierarchy) endFill(it loadItem, err error) {
 		d.parts = d.parts.With(it.part)
 		n.tenant.deviceAside -= n.slot[it.part]
 		n.tenant.device += n.slot[it.part]
-		m.FilledPages++
-		m.FilledBytes += int64(n.bytes[it.part])
+		m.PromotedPages++
+		m.PromotedBytes += int64(n.bytes[it.part])
 	} else {
 		h.freeDeviceAside(n, it)
 		switch {
 		case err == nil:
-			l.reason = NotFound
+			l.reason = paging.ReasonNotFound
 		case errors.Is(err, paging.ErrCorrupt):
-			l.reason = Corrupt
+			l.reason = paging.ReasonCorrupt
 			m.CorruptPages++
 		case errors.Is(err, paging.ErrClosed):
-			l.reason = Stopping
+			l.reason = paging.ReasonStopping
 		default:
-			l.reason = IOError
+			l.reason = paging.ReasonIO
 			m.LoadErrors++
 		}
 	}
@@ -454,7 +454,7 @@ func (h *Hierarchy) finishFill(l *load) {
 // cancelFill gives a fill up that no mover has begun.
 func (h *Hierarchy) cancelFill(l *load) {
 	n := h.of(h.mu.index.at(l.id))
-	l.taken, l.reason, l.open = l.parts, Cancelled, 0
+	l.taken, l.reason, l.open = l.parts, paging.ReasonCancelled, 0
 	for _, it := range l.items {
 		h.freeDeviceAside(n, it)
 	}
@@ -513,11 +513,11 @@ func (h *Hierarchy) newDeviceOrder(t *tenant) (err error) {
 
 // nearest is the tier of this node that parts of a block which are not in RAM come
 // from: the device if it has them, its bus is faster than a disk.
-func (h *Hierarchy) nearest(id blockID, b *block, parts paging.PartSet) Kind {
+func (h *Hierarchy) nearest(id blockID, b *block, parts paging.PartSet) paging.Tier {
 	if h.deviceParts(id, b).Contains(parts) {
-		return HBM
+		return paging.TierHBM
 	}
-	return NVMe
+	return paging.TierNVMe
 }
 
 // readDevice makes the device the source of an item, if it has the page.

@@ -24,7 +24,7 @@ func openDevice(t testing.TB, budget int64) *hbm.Arena {
 		t.Fatal(err)
 	}
 	budget = max(budget, 1<<20)
-	a, err := hbm.Open(t.Context(), hbm.Config{Device: d, BudgetBytes: budget, WorkingBytes: budget/2 - budget/2%4096, MaxPageBytes: 4096, ExtentBytes: budget / 2})
+	a, err := hbm.Open(t.Context(), hbm.Config{Device: d, BudgetBytes: budget, StagingBytes: budget/2 - budget/2%4096, MaxPageBytes: 4096, ExtentBytes: budget / 2})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -53,14 +53,14 @@ func withDevice(t *testing.T, cfg tier.Config, f func(t *testing.T, k *kit, devi
 	})
 }
 
-func (k *kit) up(names []paging.BlockHash) *tier.Hold {
+func (k *kit) up(names []paging.BlockHash) *tier.PinnedPages {
 	k.t.Helper()
 	ctx, cancel := context.WithTimeout(k.t.Context(), time.Minute)
 	defer cancel()
-	return k.fetch(ctx, tier.FetchRequest{Names: names, Wanted: tier.HBM})
+	return k.fetch(ctx, tier.FetchRequest{Hashes: names, Target: paging.TierHBM})
 }
 
-func (k *kit) served(hold *tier.Hold, want tier.Kind) {
+func (k *kit) served(hold *tier.PinnedPages, want paging.Tier) {
 	k.t.Helper()
 	for i, got := range hold.Tiers {
 		if got != want {
@@ -80,7 +80,7 @@ type slowGather struct {
 func (d *slowGather) Gather(pages []tier.Page, from [][]tier.Span, refs []tier.Ref, host [][]byte, errs []error) {
 	d.taken = append(d.taken, refs...)
 	for i := range errs {
-		errs[i] = tier.NotSettled(paging.ErrUnavailable, d.done)
+		errs[i] = paging.WithPendingIO(paging.ErrUnavailable, d.done)
 	}
 }
 
@@ -99,12 +99,12 @@ func TestGatherThatIsNotSettled(t *testing.T) {
 			k.leaky = stops // what is never given back is counted by nobody
 			before := k.ram.Usage().UsedBytes
 			names := chain(1, 0, 2)
-			a, _, _, err := k.Reserve(t.Context(), tier.ReserveRequest{Namespace: k.id, Names: names, Deadline: time.Now().Add(time.Minute), Device: true})
+			a, _, _, err := k.Reserve(t.Context(), tier.ReserveRequest{Namespace: k.id, Hashes: names, Deadline: time.Now().Add(time.Minute), Device: true})
 			if err != nil {
 				t.Fatal(err)
 			}
 			rows := []tier.CommitRow{{Row: 1, Device: [][]tier.Span{{{Addr: 4096, Bytes: devicePage}}}}}
-			outcome := make(chan tier.Outcome, 1)
+			outcome := make(chan paging.Outcome, 1)
 			go func() { // ends with the call
 				out, err := a.Commit(t.Context(), rows, tier.CommitOptions{})
 				if err != nil {
@@ -129,7 +129,7 @@ func TestGatherThatIsNotSettled(t *testing.T) {
 			} else {
 				close(device.done)
 			}
-			if o := <-outcome; o != tier.NotReached {
+			if o := <-outcome; o != paging.OutcomeNotReached {
 				t.Errorf("outcome %v", o)
 			}
 			if freed := slices.Contains(device.freed, device.taken[0]); freed == stops {
@@ -148,29 +148,29 @@ func TestDevicePromotes(t *testing.T) {
 	withDevice(t, tier.Config{}, func(t *testing.T, k *kit, device *hbm.Arena) {
 		names := chain(1, 0, 8)
 		k.put(names, 0, 0, tier.CommitOptions{})
-		if near, err := k.Fetch(k.t.Context(), tier.FetchRequest{Namespace: k.id, Names: names, Wanted: tier.HBM, NoWait: true}); near != nil || err != nil {
+		if near, err := k.Fetch(k.t.Context(), tier.FetchRequest{Namespace: k.id, Hashes: names, Target: paging.TierHBM, NoWait: true}); near != nil || err != nil {
 			t.Fatalf("pages that are in RAM only were granted on the device at once: %v", err)
 		}
 		first := k.up(names)
-		k.served(first, tier.RAM)
+		k.served(first, paging.TierRAM)
 		if first.Usable != 8 || first.Slots[0].Extent != device.Extents(k.ns.Tenant)[0].ID {
 			t.Fatalf("usable %d, slot %+v", first.Usable, first.Slots[0])
 		}
-		if m := k.Metrics(); m.FilledPages != 8 || m.DeviceBytes != 8*devicePage || m.DeviceBlocks != 8 || m.LeasedBytes != 0 {
+		if m := k.Metrics(); m.PromotedPages != 8 || m.DeviceBytes != 8*devicePage || m.DeviceBlocks != 8 || m.LeasedBytes != 0 {
 			t.Errorf("after the first: %+v", m)
 		}
-		near, err := k.Fetch(k.t.Context(), tier.FetchRequest{Namespace: k.id, Names: names, Wanted: tier.HBM, NoWait: true})
+		near, err := k.Fetch(k.t.Context(), tier.FetchRequest{Namespace: k.id, Hashes: names, Target: paging.TierHBM, NoWait: true})
 		if err != nil || near == nil {
 			t.Fatalf("pages on the device were not granted at once: %v", err)
 		}
-		k.served(near, tier.HBM)
-		if ram, _ := k.Resident(paging.BlockID{Namespace: k.id, Name: names[0]}); ram == 0 {
+		k.served(near, paging.TierHBM)
+		if ram, _ := k.Resident(paging.BlockID{Namespace: k.id, Hash: names[0]}); ram == 0 {
 			t.Error("the lower copy went")
 		}
 		if !first.Release() || !near.Release() {
 			t.Error("a slot was reused under its lease")
 		}
-		if m := k.Metrics(); m.DeviceHitBlocks != 8 || m.RAMHitBlocks != 8 || m.FilledPages != 8 {
+		if m := k.Metrics(); m.DeviceHitBlocks != 8 || m.RAMHitBlocks != 8 || m.PromotedPages != 8 {
 			t.Errorf("after the second: %+v", m)
 		}
 	})
@@ -187,7 +187,7 @@ func TestDeviceIsSmallerThanThePrefix(t *testing.T) {
 		if hold.Usable < 20 || hold.Usable > 32 {
 			t.Errorf("%d of 50 blocks on a device for 32", hold.Usable)
 		}
-		if last := hold.Short[len(hold.Short)-1]; last.Reason != tier.NoSpace {
+		if last := hold.Misses[len(hold.Misses)-1]; last.Reason != paging.ReasonNoSpace {
 			t.Errorf("shortfall %+v", last)
 		}
 		hold.Release()
@@ -203,21 +203,21 @@ func TestDeviceHasTheLastCopy(t *testing.T) {
 		k.up(names).Release()
 		k.put(chain(2, 0, 60), 0, 0, tier.CommitOptions{}) // RAM is full of others
 		last := slices.IndexFunc(names, func(name paging.BlockHash) bool {
-			ram, disk := k.Resident(paging.BlockID{Namespace: k.id, Name: name})
+			ram, disk := k.Resident(paging.BlockID{Namespace: k.id, Hash: name})
 			return ram|disk == 0
 		})
-		if last < 0 || k.OnDevice(paging.BlockID{Namespace: k.id, Name: names[last]}) == 0 {
+		if last < 0 || k.OnDevice(paging.BlockID{Namespace: k.id, Hash: names[last]}) == 0 {
 			t.Fatalf("block %d: RAM is full and every copy is there, or that on the device went too", last)
 		}
-		hold := k.fetch(k.t.Context(), tier.FetchRequest{Names: names[last : last+1], First: last})
-		k.served(hold, tier.HBM)
-		if m := k.Metrics(); m.LoweredPages != 1 {
-			t.Errorf("%d pages came down", m.LoweredPages)
+		hold := k.fetch(k.t.Context(), tier.FetchRequest{Hashes: names[last : last+1], First: last})
+		k.served(hold, paging.TierHBM)
+		if m := k.Metrics(); m.OffloadedPages != 1 {
+			t.Errorf("%d pages came down", m.OffloadedPages)
 		}
 		hold.Release()
-		lowered := k.Metrics().LoweredPages
+		lowered := k.Metrics().OffloadedPages
 		k.up(chain(2, 0, 32)).Release() // the device is full of others
-		if m := k.Metrics(); m.LoweredPages == lowered {
+		if m := k.Metrics(); m.OffloadedPages == lowered {
 			t.Error("nothing came down before it was evicted")
 		}
 		if got := k.usable(names); got != 8 {
@@ -229,24 +229,24 @@ func TestDeviceHasTheLastCopy(t *testing.T) {
 // A page that somebody wrote to on the device is found when it leaves, and another
 // copy is taken.
 func TestDeviceCopyIsDamaged(t *testing.T) {
-	withDevice(t, tier.Config{Durable: tiertest.NewMap(tier.NVMe, 16<<20)}, func(t *testing.T, k *kit, device *hbm.Arena) {
+	withDevice(t, tier.Config{Durable: tiertest.NewMap(paging.TierNVMe, 16<<20)}, func(t *testing.T, k *kit, device *hbm.Arena) {
 		names := chain(1, 0, 4)
 		k.put(names, 0, 0, tier.CommitOptions{Durable: true})
 		hold := k.up(names)
 		hold.Page(2, 0)[100] ^= 1
 		hold.Release()
-		if _, err := k.Demote(k.id, names, tier.RAM); err != nil {
+		if _, err := k.Demote(k.id, names, paging.TierRAM); err != nil {
 			t.Fatal(err)
 		}
-		down := k.fetch(t.Context(), tier.FetchRequest{Names: names}) // compares every byte
+		down := k.fetch(t.Context(), tier.FetchRequest{Hashes: names}) // compares every byte
 		if down.Usable != 4 {
 			t.Errorf("usable %d", down.Usable)
 		}
 		down.Release()
-		if m := k.Metrics(); m.CorruptPages != 1 || m.LoweredPages != 3 || m.LoadedPages != 1 || m.DroppedCopies != 1 {
-			t.Errorf("corrupt %d, lowered %d, loaded %d, dropped %d", m.CorruptPages, m.LoweredPages, m.LoadedPages, m.DroppedCopies)
+		if m := k.Metrics(); m.CorruptPages != 1 || m.OffloadedPages != 3 || m.LoadedPages != 1 || m.DroppedCopies != 1 {
+			t.Errorf("corrupt %d, lowered %d, loaded %d, dropped %d", m.CorruptPages, m.OffloadedPages, m.LoadedPages, m.DroppedCopies)
 		}
-		if k.OnDevice(paging.BlockID{Namespace: k.id, Name: names[2]}) != 0 {
+		if k.OnDevice(paging.BlockID{Namespace: k.id, Hash: names[2]}) != 0 {
 			t.Error("the damaged copy is still there")
 		}
 	})
@@ -258,12 +258,12 @@ func TestRAMCopyIsDamaged(t *testing.T) {
 	withDevice(t, tier.Config{}, func(t *testing.T, k *kit, _ *hbm.Arena) {
 		names := chain(1, 0, 3)
 		k.put(names, 0, 0, tier.CommitOptions{})
-		hold := k.fetch(t.Context(), tier.FetchRequest{Names: names})
+		hold := k.fetch(t.Context(), tier.FetchRequest{Hashes: names})
 		hold.Page(1, 0)[100] ^= 1
 		hold.Release()
 		hold = k.up(names)
-		if hold.Usable != 1 || hold.Short[0].Reason != tier.Corrupt {
-			t.Errorf("%d usable on the device, %+v", hold.Usable, hold.Short)
+		if hold.Usable != 1 || hold.Misses[0].Reason != paging.ReasonCorrupt {
+			t.Errorf("%d usable on the device, %+v", hold.Usable, hold.Misses)
 		}
 		hold.Release()
 		if n := k.usable(names); n != 1 { // compares every byte
@@ -281,12 +281,12 @@ func TestRetentionOnTheDevice(t *testing.T) {
 		}
 		k.up(dear).Release()
 		k.up(plain).Release()
-		if _, err := k.Retain(k.id, dear, tier.Retention{Priority: 90}); err != nil {
+		if _, err := k.Retain(k.id, dear, paging.Retention{Priority: 90}); err != nil {
 			t.Fatal(err)
 		}
 		k.up(more).Release()
 		for i, name := range dear {
-			if k.OnDevice(paging.BlockID{Namespace: k.id, Name: name}) == 0 {
+			if k.OnDevice(paging.BlockID{Namespace: k.id, Hash: name}) == 0 {
 				t.Errorf("block %d left the device before others", i)
 			}
 		}
@@ -301,7 +301,7 @@ func TestDeviceDropUnderLease(t *testing.T) {
 		k.put(names, 0, 0, tier.CommitOptions{})
 		hold := k.up(names)
 		out, err := k.Drop(k.id, names)
-		if err != nil || out[0] != tier.ItemDeferred {
+		if err != nil || out[0] != paging.ItemDeferred {
 			t.Errorf("drop of a leased block: %v, %v", out, err)
 		}
 		if k.usable(names) != 0 {
@@ -322,13 +322,13 @@ func TestDeviceDropUnderLease(t *testing.T) {
 // know is refused, and the other rows are not.
 func TestCommitFromTheDevice(t *testing.T) {
 	withDevice(t, tier.Config{}, func(t *testing.T, k *kit, device *hbm.Arena) {
-		working, err := device.NewWorking(8 * devicePage)
+		working, err := device.NewStaging(8 * devicePage)
 		if err != nil {
 			t.Fatal(err)
 		}
 		memory := k.mapWorking(working)
 		names := chain(1, 0, 5)
-		a, _, _, err := k.Reserve(t.Context(), tier.ReserveRequest{Namespace: k.id, Names: names, Deadline: time.Now().Add(time.Minute)})
+		a, _, _, err := k.Reserve(t.Context(), tier.ReserveRequest{Namespace: k.id, Hashes: names, Deadline: time.Now().Add(time.Minute)})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -345,11 +345,11 @@ func TestCommitFromTheDevice(t *testing.T) {
 		}
 		rows[3].Device[0][0].Addr = 0x1000
 		out, err := a.Commit(t.Context(), rows, tier.CommitOptions{})
-		if err != nil || out[0] != tier.Committed || out[3] != tier.NotReached || out[4] != tier.Committed {
+		if err != nil || out[0] != paging.OutcomeCommitted || out[3] != paging.OutcomeNotReached || out[4] != paging.OutcomeCommitted {
 			t.Fatalf("outcomes %v, %v", out, err)
 		}
 		rows[3].Device[0][0].Addr = working.Addr() + 3*devicePage + devicePage/2
-		if out, err = a.Commit(t.Context(), rows[3:4], tier.CommitOptions{}); err != nil || out[0] != tier.Committed {
+		if out, err = a.Commit(t.Context(), rows[3:4], tier.CommitOptions{}); err != nil || out[0] != paging.OutcomeCommitted {
 			t.Fatalf("again: %v, %v", out, err)
 		}
 		clear(memory)
@@ -357,10 +357,10 @@ func TestCommitFromTheDevice(t *testing.T) {
 			t.Error("not all blocks are in RAM")
 		}
 		hold := k.up(names)
-		k.served(hold, tier.HBM)
+		k.served(hold, paging.TierHBM)
 		hold.Release()
-		if m := k.Metrics(); m.FilledPages != 0 || m.DeviceBlocks != 5 {
-			t.Errorf("filled %d pages, %d blocks on the device", m.FilledPages, m.DeviceBlocks)
+		if m := k.Metrics(); m.PromotedPages != 0 || m.DeviceBlocks != 5 {
+			t.Errorf("filled %d pages, %d blocks on the device", m.PromotedPages, m.DeviceBlocks)
 		}
 		if _, err := a.Commit(t.Context(), []tier.CommitRow{{Row: 0, Device: [][]tier.Span{{{Addr: working.Addr(), Bytes: 100}}}}}, tier.CommitOptions{}); !errors.Is(err, paging.ErrInvalid) {
 			t.Errorf("a page of another length: %v", err)
@@ -373,11 +373,11 @@ func TestCommitFromTheDevice(t *testing.T) {
 }
 
 // scatter brings pages back into an engine's memory, from the device and from RAM.
-func (k *kit) scatter(_ *tier.Hold, device *hbm.Arena, working tier.Shared, memory []byte) {
+func (k *kit) scatter(_ *tier.PinnedPages, device *hbm.Arena, working tier.SharedMemory, memory []byte) {
 	k.t.Helper()
 	names := chain(1, 0, 2)
 	up := k.up(names[:1])
-	down := k.fetch(k.t.Context(), tier.FetchRequest{Names: names[1:], First: 1})
+	down := k.fetch(k.t.Context(), tier.FetchRequest{Hashes: names[1:], First: 1})
 	defer up.Release()
 	defer down.Release()
 	errs := make([]error, 2)
@@ -394,7 +394,7 @@ func (k *kit) scatter(_ *tier.Hold, device *hbm.Arena, working tier.Shared, memo
 }
 
 // mapWorking maps working pages as an engine does.
-func (k *kit) mapWorking(s tier.Shared) []byte {
+func (k *kit) mapWorking(s tier.SharedMemory) []byte {
 	k.t.Helper()
 	m, err := shm.MapReadWrite(s.FD(), s.Bytes())
 	if err != nil {
@@ -405,7 +405,7 @@ func (k *kit) mapWorking(s tier.Shared) []byte {
 }
 
 // deviceRows are the pages of names in working pages, one after another.
-func (k *kit) deviceRows(working tier.Shared, memory []byte, names []paging.BlockHash, variant byte) (rows []tier.CommitRow) {
+func (k *kit) deviceRows(working tier.SharedMemory, memory []byte, names []paging.BlockHash, variant byte) (rows []tier.CommitRow) {
 	for i, name := range names {
 		page := k.content(name, 0)
 		at := copy(memory[i*devicePage:], page) - 1 + i*devicePage
@@ -415,9 +415,9 @@ func (k *kit) deviceRows(working tier.Shared, memory []byte, names []paging.Bloc
 	return rows
 }
 
-func (k *kit) reserveOnDevice(names []paging.BlockHash, ttl time.Duration) (*tier.Reservation, []tier.Outcome) {
+func (k *kit) reserveOnDevice(names []paging.BlockHash, ttl time.Duration) (*tier.Reservation, []paging.Outcome) {
 	k.t.Helper()
-	a, out, _, err := k.Reserve(k.t.Context(), tier.ReserveRequest{Namespace: k.id, Names: names, Device: true, Deadline: time.Now().Add(ttl)})
+	a, out, _, err := k.Reserve(k.t.Context(), tier.ReserveRequest{Namespace: k.id, Hashes: names, Device: true, Deadline: time.Now().Add(ttl)})
 	if err != nil {
 		k.t.Fatal(err)
 	}
@@ -429,7 +429,7 @@ func (k *kit) reserveOnDevice(names []paging.BlockHash, ttl time.Duration) (*tie
 // committed goes back when the reservation ends, by itself or at its deadline.
 func TestReserveOnTheDevice(t *testing.T) {
 	withDevice(t, tier.Config{}, func(t *testing.T, k *kit, device *hbm.Arena) {
-		working, err := device.NewWorking(8 * devicePage)
+		working, err := device.NewStaging(8 * devicePage)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -438,7 +438,7 @@ func TestReserveOnTheDevice(t *testing.T) {
 		before := device.Usage().UsedBytes
 		names := chain(1, 0, 5)
 		a, out := k.reserveOnDevice(names, time.Minute)
-		if out[4] != tier.Granted || device.Usage().UsedBytes != before+5*devicePage || k.Metrics().DeviceInFlight != 5*devicePage {
+		if out[4] != paging.OutcomeGranted || device.Usage().UsedBytes != before+5*devicePage || k.Metrics().DeviceInFlight != 5*devicePage {
 			t.Fatalf("outcomes %v, %d bytes set aside on the device", out, device.Usage().UsedBytes-before)
 		}
 		others := chain(2, 0, 40)
@@ -447,7 +447,7 @@ func TestReserveOnTheDevice(t *testing.T) {
 		if full.Usable != 32-5 {
 			t.Errorf("%d of the 27 pages that are left were granted", full.Usable)
 		}
-		if none, out := k.reserveOnDevice(chain(3, 0, 1), time.Minute); none != nil || out[0] != tier.WriteNoSpace {
+		if none, out := k.reserveOnDevice(chain(3, 0, 1), time.Minute); none != nil || out[0] != paging.OutcomeNoSpace {
 			t.Errorf("reserve on a full device: %v", out)
 		}
 		rows := k.deviceRows(working, memory, names, 0)
@@ -456,24 +456,24 @@ func TestReserveOnTheDevice(t *testing.T) {
 		}
 		good := rows[1].Device[0][0].Addr
 		rows[1].Device[0][0].Addr = 0x1000
-		if out, err := a.Commit(t.Context(), rows[:3], tier.CommitOptions{}); err != nil || out[0] != tier.Committed || out[1] != tier.NotReached {
+		if out, err := a.Commit(t.Context(), rows[:3], tier.CommitOptions{}); err != nil || out[0] != paging.OutcomeCommitted || out[1] != paging.OutcomeNotReached {
 			t.Fatalf("commit: %v, %v", out, err)
 		}
 		rows[1].Device[0][0].Addr = good
-		if out, err := a.Commit(t.Context(), rows[1:2], tier.CommitOptions{}); err != nil || out[0] != tier.Committed {
+		if out, err := a.Commit(t.Context(), rows[1:2], tier.CommitOptions{}); err != nil || out[0] != paging.OutcomeCommitted {
 			t.Fatalf("the row that failed, again: %v, %v", out, err)
 		}
 		hold := k.up(names[:3])
-		k.served(hold, tier.HBM)
+		k.served(hold, paging.TierHBM)
 		hold.Release()
 		full.Release()
 		a.Abort()
-		if m := k.Metrics(); m.DeviceInFlight != 0 || m.FilledPages != 27 {
-			t.Errorf("%d bytes stay set aside, %d pages were copied up", m.DeviceInFlight, m.FilledPages)
+		if m := k.Metrics(); m.DeviceInFlight != 0 || m.PromotedPages != 27 {
+			t.Errorf("%d bytes stay set aside, %d pages were copied up", m.DeviceInFlight, m.PromotedPages)
 		}
 		late, _ := k.reserveOnDevice(chain(4, 0, 2), time.Second)
 		time.Sleep(2 * time.Second)
-		if out, err := late.Commit(t.Context(), k.deviceRows(working, memory, chain(4, 0, 2), 0), tier.CommitOptions{}); err != nil || out[0] != tier.Expired {
+		if out, err := late.Commit(t.Context(), k.deviceRows(working, memory, chain(4, 0, 2), 0), tier.CommitOptions{}); err != nil || out[0] != paging.OutcomeExpired {
 			t.Errorf("after the deadline: %v, %v", out, err)
 		}
 		if m := k.Metrics(); m.DeviceInFlight != 0 {
@@ -485,7 +485,7 @@ func TestReserveOnTheDevice(t *testing.T) {
 // A row on the device that is committed twice is compared with what is stored.
 func TestDuplicateFromTheDevice(t *testing.T) {
 	withDevice(t, tier.Config{}, func(t *testing.T, k *kit, device *hbm.Arena) {
-		working, err := device.NewWorking(8 * devicePage)
+		working, err := device.NewStaging(8 * devicePage)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -494,7 +494,7 @@ func TestDuplicateFromTheDevice(t *testing.T) {
 		names := chain(1, 0, 2)
 		a, _ := k.reserveOnDevice(names, time.Minute)
 		defer a.Abort()
-		for i, want := range []tier.Outcome{tier.Committed, tier.Duplicate, tier.DuplicateDivergent} {
+		for i, want := range []paging.Outcome{paging.OutcomeCommitted, paging.OutcomeDuplicate, paging.OutcomeDuplicateDivergent} {
 			rows := k.deviceRows(working, memory, names, byte(i/2))
 			out, err := a.Commit(t.Context(), rows, tier.CommitOptions{})
 			if err != nil || out[0] != want || out[1] != want {
@@ -513,38 +513,38 @@ func TestDuplicateFromTheDevice(t *testing.T) {
 // Demote from the device leaves RAM alone, waits for leases, and brings down what
 // is nowhere else.
 func TestDemoteFromTheDevice(t *testing.T) {
-	withDevice(t, tier.Config{Durable: tiertest.NewMap(tier.NVMe, 16<<20)}, func(t *testing.T, k *kit, _ *hbm.Arena) {
+	withDevice(t, tier.Config{Durable: tiertest.NewMap(paging.TierNVMe, 16<<20)}, func(t *testing.T, k *kit, _ *hbm.Arena) {
 		names := chain(1, 0, 4)
 		k.put(names, 0, 0, tier.CommitOptions{Durable: true})
-		on := func(i int) paging.PartSet { return k.OnDevice(paging.BlockID{Namespace: k.id, Name: names[i]}) }
-		demote := func(from tier.Kind, want tier.ItemOutcome) {
+		on := func(i int) paging.PartSet { return k.OnDevice(paging.BlockID{Namespace: k.id, Hash: names[i]}) }
+		demote := func(from paging.Tier, want paging.ItemOutcome) {
 			t.Helper()
 			out, err := k.Demote(k.id, names, from)
-			if err != nil || slices.ContainsFunc(out, func(o tier.ItemOutcome) bool { return o != want }) {
+			if err != nil || slices.ContainsFunc(out, func(o paging.ItemOutcome) bool { return o != want }) {
 				t.Errorf("demote from %v: %v, %v, want %v", from, out, err, want)
 			}
 		}
 		hold := k.up(names)
-		demote(tier.HBM, tier.ItemDeferred)
+		demote(paging.TierHBM, paging.ItemDeferred)
 		k.verify(hold, names)
 		if on(0) == 0 {
 			t.Error("a leased copy went")
 		}
 		hold.Release()
-		if ram, _ := k.Resident(paging.BlockID{Namespace: k.id, Name: names[0]}); on(0) != 0 || ram == 0 {
+		if ram, _ := k.Resident(paging.BlockID{Namespace: k.id, Hash: names[0]}); on(0) != 0 || ram == 0 {
 			t.Errorf("after the lease: %#x on the device, %#x in RAM", on(0), ram)
 		}
-		demote(tier.HBM, tier.ItemAccepted)
+		demote(paging.TierHBM, paging.ItemAccepted)
 		k.up(names).Release()
-		demote(tier.RAM, tier.ItemAccepted)
-		if ram, _ := k.Resident(paging.BlockID{Namespace: k.id, Name: names[0]}); on(0) == 0 || ram != 0 {
+		demote(paging.TierRAM, paging.ItemAccepted)
+		if ram, _ := k.Resident(paging.BlockID{Namespace: k.id, Hash: names[0]}); on(0) == 0 || ram != 0 {
 			t.Errorf("demoted from RAM: %#x on the device, %#x in RAM", on(0), ram)
 		}
-		demote(tier.HBM, tier.ItemAccepted)
+		demote(paging.TierHBM, paging.ItemAccepted)
 		if on(0) != 0 || k.usable(names) != 4 {
 			t.Errorf("%#x on the device, usable %d", on(0), k.usable(names))
 		}
-		if _, err := k.Demote(k.id, names, tier.NVMe); !errors.Is(err, paging.ErrInvalid) {
+		if _, err := k.Demote(k.id, names, paging.TierNVMe); !errors.Is(err, paging.ErrInvalid) {
 			t.Errorf("demote from the disk: %v", err)
 		}
 	})

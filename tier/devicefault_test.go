@@ -38,7 +38,7 @@ func (k *kit) onlyOnDevice(names []paging.BlockHash) paging.BlockHash {
 	k.t.Helper()
 	k.put(chain(99, 0, 60), 0, 0, tier.CommitOptions{}) // RAM is full of others
 	last := slices.IndexFunc(names, func(name paging.BlockHash) bool {
-		ram, _ := k.Resident(paging.BlockID{Namespace: k.id, Name: name})
+		ram, _ := k.Resident(paging.BlockID{Namespace: k.id, Hash: name})
 		return ram == 0
 	})
 	if last < 0 {
@@ -57,13 +57,13 @@ func TestDemoteAgainWhileItComesDown(t *testing.T) {
 		k.up(names).Release()
 		last := []paging.BlockHash{k.onlyOnDevice(names)}
 		for range 2 {
-			out, err := k.Demote(k.id, last, tier.HBM)
-			outcomes(t, out, err, tier.ItemDeferred)
+			out, err := k.Demote(k.id, last, paging.TierHBM)
+			outcomes(t, out, err, paging.ItemDeferred)
 		}
 		close(device.open)
 		synctest.Wait()
-		if m := k.Metrics(); m.LoweredPages != 1 {
-			t.Errorf("%d pages came down for one", m.LoweredPages)
+		if m := k.Metrics(); m.OffloadedPages != 1 {
+			t.Errorf("%d pages came down for one", m.OffloadedPages)
 		}
 	})
 }
@@ -79,7 +79,7 @@ func TestVerifyWhatIsDamagedMeanwhile(t *testing.T) {
 		hold := k.up(names)
 		defer hold.Release()
 		device.load = func() { device.load = nil; hold.Damaged(0, 1) }
-		_, copies, err := k.Block(t.Context(), paging.BlockID{Namespace: k.id, Name: names[0]}, true)
+		_, copies, err := k.Block(t.Context(), paging.BlockID{Namespace: k.id, Hash: names[0]}, true)
 		if err != nil || len(copies) != 3 || copies[1].Verdict != "ok" || copies[2].Verdict != "ok" {
 			t.Errorf("%+v, %v", copies, err)
 		}
@@ -89,7 +89,7 @@ func TestVerifyWhatIsDamagedMeanwhile(t *testing.T) {
 // A block is written again while somebody still reads its damaged copy on the device.
 func TestCommitBesideADamagedCopy(t *testing.T) {
 	withDevice(t, tier.Config{}, func(t *testing.T, k *kit, device *hbm.Arena) {
-		working, err := device.NewWorking(devicePage)
+		working, err := device.NewStaging(devicePage)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -103,11 +103,11 @@ func TestCommitBesideADamagedCopy(t *testing.T) {
 		k.Drop(k.id, chain(99, 0, 60))
 		k.Tick()
 		a, out := k.reserveOnDevice(last, time.Minute)
-		if out[0] != tier.Granted {
+		if out[0] != paging.OutcomeGranted {
 			t.Fatalf("reserve: %v", out)
 		}
 		defer a.Abort()
-		if out, err := a.Commit(t.Context(), k.deviceRows(working, k.mapWorking(working), last, 0), tier.CommitOptions{}); err != nil || out[0] != tier.Committed {
+		if out, err := a.Commit(t.Context(), k.deviceRows(working, k.mapWorking(working), last, 0), tier.CommitOptions{}); err != nil || out[0] != paging.OutcomeCommitted {
 			t.Fatalf("commit: %v, %v", out, err)
 		}
 		k.CheckInvariants()
@@ -130,8 +130,8 @@ func TestFetchToAFailedDevice(t *testing.T) {
 		k.onlyOnDevice(names)
 		device.failed = true
 		hold := k.up(chain(99, 50, 1))
-		if hold.Usable != 0 || hold.Short[0].Reason != tier.NoSpace {
-			t.Errorf("usable %d, %+v", hold.Usable, hold.Short)
+		if hold.Usable != 0 || hold.Misses[0].Reason != paging.ReasonNoSpace {
+			t.Errorf("usable %d, %+v", hold.Usable, hold.Misses)
 		}
 		hold.Release()
 	})
@@ -175,7 +175,7 @@ func (d *slowLoad) LoadAll(pages []tier.Page, refs []tier.Ref, dst [][]byte, err
 	}
 	d.copies = append(d.copies, dst...)
 	for i := range errs {
-		errs[i] = tier.NotSettled(paging.ErrUnavailable, d.done)
+		errs[i] = paging.WithPendingIO(paging.ErrUnavailable, d.done)
 	}
 }
 
@@ -197,7 +197,7 @@ func TestLoadThatIsNotSettled(t *testing.T) {
 		others := chain(2, 0, 80) // more than there is room for
 		k.put(others, 0, 0, tier.CommitOptions{})
 		clear(device.copies[0])
-		hold := k.fetch(t.Context(), tier.FetchRequest{Names: others, Resident: true})
+		hold := k.fetch(t.Context(), tier.FetchRequest{Hashes: others, Resident: true})
 		if hold.Usable == 0 {
 			t.Error("nothing is there")
 		}

@@ -58,8 +58,8 @@ func (r *engineRows) to(row, _ int) io.WriterAt { return rowOf{r, row} }
 // reserveRows grants rows that lie in an engine's memory.
 func (k *kit) reserveRows(names []paging.BlockHash, r *engineRows, ttl time.Duration) (*tier.Reservation, []tier.CommitRow) {
 	k.t.Helper()
-	a, out, _, err := k.Reserve(k.t.Context(), tier.ReserveRequest{Namespace: k.id, Names: names, Deadline: time.Now().Add(ttl)})
-	if err != nil || !all(out, tier.Granted) {
+	a, out, _, err := k.Reserve(k.t.Context(), tier.ReserveRequest{Namespace: k.id, Hashes: names, Deadline: time.Now().Add(ttl)})
+	if err != nil || !all(out, paging.OutcomeGranted) {
 		k.t.Fatal(out, err)
 	}
 	k.t.Cleanup(a.Abort)
@@ -81,15 +81,15 @@ func TestCommitFromAnEngine(t *testing.T) {
 	r.b = r.b[:4*rowPage+100] // cut in the middle of the fifth row
 	a, rows := k.reserveRows(names, r, time.Minute)
 	out, err := a.Commit(t.Context(), rows, tier.CommitOptions{})
-	if err != nil || !all(out[:4], tier.Committed) || !all(out[4:], tier.NotReached) || k.usable(names) != 4 {
+	if err != nil || !all(out[:4], paging.OutcomeCommitted) || !all(out[4:], paging.OutcomeNotReached) || k.usable(names) != 4 {
 		t.Fatalf("outcomes %v, %v, %d blocks are there", out, err, k.usable(names))
 	}
 	r.b = whole
-	if out, err = a.Commit(t.Context(), rows[4:], tier.CommitOptions{}); err != nil || !all(out, tier.Committed) || k.usable(names) != 6 {
+	if out, err = a.Commit(t.Context(), rows[4:], tier.CommitOptions{}); err != nil || !all(out, paging.OutcomeCommitted) || k.usable(names) != 6 {
 		t.Errorf("again: %v, %v", out, err)
 	}
 	r.b[0] ^= 1
-	if out, err = a.Commit(t.Context(), rows[:2], tier.CommitOptions{}); err != nil || out[0] != tier.DuplicateDivergent || out[1] != tier.Duplicate {
+	if out, err = a.Commit(t.Context(), rows[:2], tier.CommitOptions{}); err != nil || out[0] != paging.OutcomeDuplicateDivergent || out[1] != paging.OutcomeDuplicate {
 		t.Errorf("a second commit: %v, %v", out, err)
 	}
 }
@@ -110,10 +110,10 @@ func TestCommitFromAnEngineThatTookTooLong(t *testing.T) {
 		}
 	}
 	out, err := a.Commit(t.Context(), rows, tier.CommitOptions{})
-	if err != nil || !all(out, tier.Expired) || k.usable(names) != 0 {
+	if err != nil || !all(out, paging.OutcomeExpired) || k.usable(names) != 0 {
 		t.Errorf("%v, %v, %d blocks are there", out, err, k.usable(names))
 	}
-	if out := k.put(names, 0, 0, tier.CommitOptions{}); !all(out, tier.Committed) {
+	if out := k.put(names, 0, 0, tier.CommitOptions{}); !all(out, paging.OutcomeCommitted) {
 		t.Errorf("the blocks can be written by others: %v", out)
 	}
 }
@@ -123,10 +123,10 @@ func TestHoldToAnEngine(t *testing.T) {
 	names := chain(1, 0, 8)
 	k.put(names, 0, 0, tier.CommitOptions{})
 	r := &engineRows{b: make([]byte, len(names)*rowPage)}
-	hold := k.fetch(t.Context(), tier.FetchRequest{Names: names})
+	hold := k.fetch(t.Context(), tier.FetchRequest{Hashes: names})
 	defer hold.Release()
 
-	if why := hold.WriteTo(t.Context(), r.to); slices.Max(why) != tier.NoReason {
+	if why := hold.WriteTo(t.Context(), r.to); slices.Max(why) != paging.ReasonNone {
 		t.Errorf("%v", why)
 	}
 	for i, name := range names {
@@ -142,7 +142,7 @@ func TestHoldToAnEngine(t *testing.T) {
 		return nil
 	}
 	for i, why := range hold.WriteTo(t.Context(), r.to) {
-		if (why == tier.IOError) != (i == 5) {
+		if (why == paging.ReasonIO) != (i == 5) {
 			t.Errorf("row %d of memory that does not take row 5: %v", i, why)
 		}
 	}
@@ -157,7 +157,7 @@ func TestHoldToAnEngine(t *testing.T) {
 	why := hold.WriteTo(ctx, r.to)
 	pieces := r.pieces.Load()
 	clear(r.b) // the engine's again
-	if why[0] != tier.NoReason || why[7] != tier.Cancelled {
+	if why[0] != paging.ReasonNone || why[7] != paging.ReasonCancelled {
 		t.Errorf("cancelled in the middle: %v", why)
 	}
 	if hold.Release(); r.pieces.Load() != pieces || slices.Max(r.b) != 0 {
@@ -167,14 +167,14 @@ func TestHoldToAnEngine(t *testing.T) {
 
 // A page that is damaged in RAM is not told as copied, and reaches nobody after that.
 func TestDamagedPageToAnEngine(t *testing.T) {
-	k := open(t, plain(rowPage), 4<<20, tier.Config{Durable: tiertest.NewMap(tier.NVMe, 16<<20)})
+	k := open(t, plain(rowPage), 4<<20, tier.Config{Durable: tiertest.NewMap(paging.TierNVMe, 16<<20)})
 	names := chain(1, 0, 3)
 	k.put(names, 0, 0, tier.CommitOptions{Durable: true})
 	r := &engineRows{b: make([]byte, len(names)*rowPage)}
-	hold := k.fetch(t.Context(), tier.FetchRequest{Names: names})
+	hold := k.fetch(t.Context(), tier.FetchRequest{Hashes: names})
 	hold.Page(1, 0)[7000] ^= 4
 	for range 2 { // the second time it is dropped already
-		if why := hold.WriteTo(t.Context(), r.to); !slices.Equal(why, []tier.Reason{tier.NoReason, tier.Corrupt, tier.NoReason}) {
+		if why := hold.WriteTo(t.Context(), r.to); !slices.Equal(why, []paging.Reason{paging.ReasonNone, paging.ReasonCorrupt, paging.ReasonNone}) {
 			t.Errorf("%v", why)
 		}
 	}

@@ -13,17 +13,17 @@ const evictTries = 64
 // allocRAM sets a slot aside for one part of a block, evicting what the policy
 // names. It answers at once. For a prefetch, by, only room that is worth less is
 // taken.
-func (h *Hierarchy) allocRAM(n *namespace, part int, id blockID, by *Promotion) (Ref, Reason) {
-	var r Reason
+func (h *Hierarchy) allocRAM(n *namespace, part int, id blockID, by *PrefetchHandle) (Ref, paging.Reason) {
+	var r paging.Reason
 	for try := range evictTries {
 		ref, err := h.cfg.Arena.Alloc(n.tenant.name, n.bytes[part], id)
 		if err == nil {
 			n.tenant.aside += n.slot[part]
-			return ref, NoReason
+			return ref, paging.ReasonNone
 		}
-		r = NoSpace
+		r = paging.ReasonNoSpace
 		if errors.Is(err, paging.ErrOverQuota) {
-			r = OverQuota
+			r = paging.ReasonOverQuota
 		}
 		if !h.makeRoom(n, part, by, try < evictTries/2) {
 			break
@@ -41,7 +41,7 @@ func (h *Hierarchy) freeAside(n *namespace, part int, ref Ref) {
 // makeRoom evicts something from RAM, so that it is worth trying again to
 // allocate a page of this part; false if nothing may go. patient: several calls may
 // go by until there is room.
-func (h *Hierarchy) makeRoom(n *namespace, part int, by *Promotion, patient bool) bool {
+func (h *Hierarchy) makeRoom(n *namespace, part int, by *PrefetchHandle, patient bool) bool {
 	t := n.tenant
 	id := blockID(0)
 	if h.evictable() == 0 {
@@ -101,7 +101,7 @@ func (h *Hierarchy) mayNotLeaveRAM(id blockID) bool {
 const spareSeconds = 10
 
 // worthLess reports whether a block may go for what a prefetch expects.
-func (h *Hierarchy) worthLess(id blockID, by *Promotion) bool {
+func (h *Hierarchy) worthLess(id blockID, by *PrefetchHandle) bool {
 	b := h.mu.index.at(id)
 	now := h.nowSeconds()
 	return h.priorityOf(id, b, now) <= by.priority && b.used+spareSeconds <= now

@@ -158,7 +158,7 @@ func (h *Hierarchy) Resident(id paging.BlockID) (ram, disk paging.PartSet) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	n := h.mu.byID[id.Namespace]
-	if b := h.mu.index.find(n.num, &id.Name); b != 0 {
+	if b := h.mu.index.find(n.num, &id.Hash); b != 0 {
 		return h.mu.index.at(b).ram, h.mu.index.at(b).disk
 	}
 	return 0, 0
@@ -168,7 +168,7 @@ func (h *Hierarchy) Resident(id paging.BlockID) (ram, disk paging.PartSet) {
 func (h *Hierarchy) OnDevice(id paging.BlockID) paging.PartSet {
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	if b := h.mu.index.find(h.mu.byID[id.Namespace].num, &id.Name); b != 0 {
+	if b := h.mu.index.find(h.mu.byID[id.Namespace].num, &id.Hash); b != 0 {
 		return h.deviceParts(b, h.mu.index.at(b))
 	}
 	return 0

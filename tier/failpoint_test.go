@@ -18,7 +18,7 @@ func TestFailpointReusedSlots(t *testing.T) {
 	inRAM(t, func(t *testing.T, k *kit) {
 		names := chain(1, 0, 20)
 		k.put(names, 0, 0, tier.CommitOptions{})
-		hold := k.fetch(t.Context(), tier.FetchRequest{Names: names})
+		hold := k.fetch(t.Context(), tier.FetchRequest{Hashes: names})
 		for c := 2; c < 6; c++ {
 			k.put(chain(c, 0, 40), 0, 0, tier.CommitOptions{})
 		}

@@ -10,18 +10,18 @@ import (
 	"github.com/kvtier/kvtier/paging/check/failpoint"
 )
 
-// Hold is what Fetch gives: pages that stay where they are until Release. Its
+// PinnedPages is what Fetch gives: pages that stay where they are until Release. Its
 // fields must not be changed.
-type Hold struct {
+type PinnedPages struct {
 	Usable  int            // blocks granted: the usable prefix; ModeSet: the number of complete blocks
 	Tokens  uint64         // tokens of the usable prefix; 0 with ModeSet
 	Parts   paging.PartSet // what the columns stand for, in rising order
 	Columns int            // number of Parts
 	// Slots has a row per granted block (ModeSet: per named block) of Columns
 	// slots each; the zero Slot where there is no page.
-	Slots []paging.Slot
-	Tiers []Kind // per row: where it was served from; None: not granted
-	Short []MissRange
+	Slots  []paging.Slot
+	Tiers  []paging.Tier // per row: where it was served from; None: not granted
+	Misses []paging.MissRange
 
 	h     *Hierarchy
 	arena Arena     // where the slots are
@@ -35,7 +35,7 @@ type Hold struct {
 func (h *Hierarchy) Lookup(ns paging.NamespaceID, names []paging.BlockHash, parts paging.PartSet) (Prefix, error) {
 	f := h.getFetch()
 	defer h.putFetch(f)
-	f.req = FetchRequest{Namespace: ns, Names: names, Parts: parts}
+	f.req = FetchRequest{Namespace: ns, Hashes: names, Parts: parts}
 	h.mu.lockForHit()
 	defer h.mu.Unlock()
 	if err := f.resolve(); err != nil {
@@ -44,12 +44,12 @@ func (h *Hierarchy) Lookup(ns paging.NamespaceID, names []paging.BlockHash, part
 	f.findAll()
 	f.usable = f.plan()
 	f.locate()
-	p := Prefix{Usable: f.usable, Tiers: make([]Kind, len(names))}
+	p := Prefix{Usable: f.usable, Tiers: make([]paging.Tier, len(names))}
 	p.Tokens = uint64(p.Usable) * uint64(f.ns.ns.Layout.BlockTokens)
 	for i, id := range f.ids {
 		parts := f.ns.pagesAt(i, f.parts)
-		if p.Tiers[i] = h.kindOf(id, parts); p.Tiers[i] == None && parts != 0 && f.have(i).Contains(parts) {
-			p.Tiers[i] = Remote
+		if p.Tiers[i] = h.kindOf(id, parts); p.Tiers[i] == paging.TierNone && parts != 0 && f.have(i).Contains(parts) {
+			p.Tiers[i] = paging.TierRemote
 		}
 	}
 	h.mu.metrics.Lookups++
@@ -57,21 +57,21 @@ func (h *Hierarchy) Lookup(ns paging.NamespaceID, names []paging.BlockHash, part
 }
 
 // kindOf is the slowest tier that the parts of a block would come from.
-func (h *Hierarchy) kindOf(id blockID, parts paging.PartSet) Kind {
+func (h *Hierarchy) kindOf(id blockID, parts paging.PartSet) paging.Tier {
 	if id == 0 {
-		return None
+		return paging.TierNone
 	}
 	b := h.mu.index.at(id)
 	device := h.deviceParts(id, b)
 	switch {
 	case device != 0 && device.Contains(parts):
-		return HBM
+		return paging.TierHBM
 	case b.ram.Contains(parts) && b.ram != 0:
-		return RAM
+		return paging.TierRAM
 	case b.ram|b.disk|device != 0 && (b.ram | b.disk | device).Contains(parts):
-		return NVMe
+		return paging.TierNVMe
 	}
-	return None
+	return paging.TierNone
 }
 
 // Fetch makes the pages of the usable prefix, or of a set, present in RAM and
@@ -82,8 +82,8 @@ func (h *Hierarchy) kindOf(id blockID, parts paging.PartSet) Kind {
 // Pages that are resident are granted without I/O, without reading their bytes
 // and without waiting. The Hold is nil only with NoWait. Errors:
 // paging.ErrUnknownNamespace, paging.ErrInvalid, paging.ErrClosed.
-func (h *Hierarchy) Fetch(ctx context.Context, req FetchRequest) (*Hold, error) {
-	if req.Wanted == HBM {
+func (h *Hierarchy) Fetch(ctx context.Context, req FetchRequest) (*PinnedPages, error) {
+	if req.Target == paging.TierHBM {
 		if rows, blockTokens := h.pieces(&req); rows > 0 {
 			return h.fetchPieces(ctx, req, rows, blockTokens)
 		}
@@ -92,7 +92,7 @@ func (h *Hierarchy) Fetch(ctx context.Context, req FetchRequest) (*Hold, error) 
 }
 
 // fetch is Fetch in one piece.
-func (h *Hierarchy) fetch(ctx context.Context, req FetchRequest) (*Hold, error) {
+func (h *Hierarchy) fetch(ctx context.Context, req FetchRequest) (*PinnedPages, error) {
 	f := h.getFetch()
 	defer h.putFetch(f)
 	f.req = req
@@ -137,7 +137,7 @@ func (h *Hierarchy) fetch(ctx context.Context, req FetchRequest) (*Hold, error) 
 
 // Page is the bytes of one page, nil where there is none. They must not be
 // changed and are valid until Release.
-func (hold *Hold) Page(row, column int) []byte {
+func (hold *PinnedPages) Page(row, column int) []byte {
 	i := row*hold.Columns + column
 	if hold.refs[i] == 0 {
 		return nil
@@ -147,11 +147,11 @@ func (hold *Hold) Page(row, column int) []byte {
 
 // Ref is where one page lies in the tier that was wanted; 0: there is none. Valid
 // until Release.
-func (hold *Hold) Ref(row, column int) Ref { return hold.refs[row*hold.Columns+column] }
+func (hold *PinnedPages) Ref(row, column int) Ref { return hold.refs[row*hold.Columns+column] }
 
 // Release gives the pages up and tells whether none of their slots was reused
 // while they were held. A second call does nothing and answers the same.
-func (hold *Hold) Release() (intact bool) {
+func (hold *PinnedPages) Release() (intact bool) {
 	h := hold.h
 	intact = hold.Intact()
 	h.mu.Lock()
@@ -175,9 +175,9 @@ func (hold *Hold) Release() (intact bool) {
 	return intact
 }
 
-// TakenBack notes that the lease on these pages is taken back from its engine: if they
+// MarkRevoked notes that the lease on these pages is taken back from its engine: if they
 // leave before they are stored again, that is why. Release follows.
-func (hold *Hold) TakenBack() {
+func (hold *PinnedPages) MarkRevoked() {
 	h := hold.h
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -190,7 +190,7 @@ func (hold *Hold) TakenBack() {
 
 // Intact tells whether no slot was reused since Fetch. After Release it means
 // nothing.
-func (hold *Hold) Intact() bool {
+func (hold *PinnedPages) Intact() bool {
 	for i, r := range hold.refs {
 		if r != 0 && hold.arena.Slot(r, hold.Slots[i].Bytes, 0).Generation != hold.Slots[i].Generation {
 			return false
@@ -207,22 +207,22 @@ type fetch struct {
 	ns      *namespace
 	parts   paging.PartSet
 	now     uint32
-	limit   int       // rows below it are considered
-	usable  int       // rows below it are wanted; ModeSet: the limit
-	ids     []blockID // per row; 0: not there
-	pins    []bool    // per row: pinned by this fetch
-	reasons []Reason  // per row: why it was given up
-	from    []Kind    // per row: the slowest tier that pages came from; None: none had to come
-	remote  []bool    // per row: what this node has was tried and is no use
+	limit   int             // rows below it are considered
+	usable  int             // rows below it are wanted; ModeSet: the limit
+	ids     []blockID       // per row; 0: not there
+	pins    []bool          // per row: pinned by this fetch
+	reasons []paging.Reason // per row: why it was given up
+	from    []paging.Tier   // per row: the slowest tier that pages came from; None: none had to come
+	remote  []bool          // per row: what this node has was tried and is no use
 	// per row: parts that other nodes are said to have; nil: nobody was asked
 	elsewhere []paging.PartSet
 	away      int        // one more than the row whose block only a node has that cannot be reached; 0: none is known
 	bring     []loadItem // to be copied from other nodes by this fetch
 	waits     []wait
 	shrinks   int
-	vain      int    // rows of a set, since room was given up last, for which none was found
-	noRoom    Reason // why, of the last of them
-	spilled   bool   // rows were given up that are being written down
+	vain      int           // rows of a set, since room was given up last, for which none was found
+	noRoom    paging.Reason // why, of the last of them
+	spilled   bool          // rows were given up that are being written down
 
 	up        bool       // wanted on the device
 	deviceIDs deviceRows // pinned there by this fetch
@@ -254,7 +254,7 @@ func (f *fetch) resolve() (err error) {
 	if f.ns, err = f.h.namespaceLocked(f.req.Namespace); err != nil {
 		return err
 	}
-	n := len(f.req.Names)
+	n := len(f.req.Hashes)
 	if f.parts = f.req.Parts; f.parts == 0 {
 		f.parts = f.ns.all
 	}
@@ -262,25 +262,25 @@ func (f *fetch) resolve() (err error) {
 		return err
 	}
 	switch {
-	case f.req.Wanted > RAM || f.req.Wanted == HBM && f.h.cfg.Device == nil:
-		return fmt.Errorf("wanted tier %v, which this node has not or does not hand out: %w", f.req.Wanted, paging.ErrInvalid)
+	case f.req.Target > paging.TierRAM || f.req.Target == paging.TierHBM && f.h.cfg.Device == nil:
+		return fmt.Errorf("wanted tier %v, which this node has not or does not hand out: %w", f.req.Target, paging.ErrInvalid)
 	case f.req.Mode > ModeSet:
 		return fmt.Errorf("mode %d: %w", f.req.Mode, paging.ErrInvalid)
-	case f.req.At != nil && (len(f.req.At) != n || f.req.Mode != ModeSet):
-		return fmt.Errorf("%d positions of %d blocks: %w", len(f.req.At), n, paging.ErrInvalid)
+	case f.req.Positions != nil && (len(f.req.Positions) != n || f.req.Mode != ModeSet):
+		return fmt.Errorf("%d positions of %d blocks: %w", len(f.req.Positions), n, paging.ErrInvalid)
 	}
-	for _, at := range f.req.At {
+	for _, at := range f.req.Positions {
 		if err := f.ns.check(1, int(at), f.parts); err != nil {
 			return err
 		}
 	}
-	f.up = f.req.Wanted == HBM
+	f.up = f.req.Target == paging.TierHBM
 	f.now = f.h.nowSeconds()
 	f.ns.used = f.now
 	f.limit = n
 	f.pins = append(f.pins[:0], make([]bool, n)...)
-	f.reasons = append(f.reasons[:0], make([]Reason, n)...)
-	f.from = append(f.from[:0], make([]Kind, n)...)
+	f.reasons = append(f.reasons[:0], make([]paging.Reason, n)...)
+	f.from = append(f.from[:0], make([]paging.Tier, n)...)
 	f.remote = append(f.remote[:0], make([]bool, n)...)
 	return nil
 }
@@ -288,26 +288,26 @@ func (f *fetch) resolve() (err error) {
 // findAll looks up the rows that are not pinned.
 func (f *fetch) findAll() {
 	if len(f.ids) == 0 {
-		for i := range f.req.Names {
-			f.ids = append(f.ids, f.h.mu.index.find(f.ns.num, &f.req.Names[i]))
+		for i := range f.req.Hashes {
+			f.ids = append(f.ids, f.h.mu.index.find(f.ns.num, &f.req.Hashes[i]))
 		}
 		return
 	}
-	f.find(0, len(f.req.Names))
+	f.find(0, len(f.req.Hashes))
 }
 
 // find looks up some rows anew that are not pinned.
 func (f *fetch) find(from, to int) {
 	for i := from; i < to; i++ {
 		if !f.pins[i] {
-			f.ids[i] = f.h.mu.index.find(f.ns.num, &f.req.Names[i])
+			f.ids[i] = f.h.mu.index.find(f.ns.num, &f.req.Hashes[i])
 		}
 	}
 }
 
 // have is the set of parts that row i could be served with.
 func (f *fetch) have(i int) paging.PartSet {
-	if f.reasons[i] != NoReason {
+	if f.reasons[i] != paging.ReasonNone {
 		return 0
 	}
 	var have paging.PartSet
@@ -331,12 +331,12 @@ func (f *fetch) have(i int) paging.PartSet {
 }
 
 // chain is the number of blocks in the chain of the request.
-func (f *fetch) chain() int { return f.req.First + len(f.req.Names) }
+func (f *fetch) chain() int { return f.req.First + len(f.req.Hashes) }
 
 // at is the position of row i in its chain.
 func (f *fetch) at(i int) int {
-	if f.req.At != nil {
-		return int(f.req.At[i])
+	if f.req.Positions != nil {
+		return int(f.req.Positions[i])
 	}
 	return f.req.First + i
 }
@@ -370,7 +370,7 @@ func (f *fetch) pinRows() {
 		f.pins[i] = want
 		if want {
 			if id == 0 { // it comes from another node
-				id = f.h.blockFor(f.ns, &f.req.Names[i], f.at(i), f.now)
+				id = f.h.blockFor(f.ns, &f.req.Hashes[i], f.at(i), f.now)
 				f.ids[i] = id
 			}
 			f.h.pin(f.h.mu.index.at(id))
@@ -403,11 +403,11 @@ func (f *fetch) resident() bool {
 }
 
 // grant makes the Hold of the rows that are pinned and counts.
-func (f *fetch) grant() *Hold {
+func (f *fetch) grant() *PinnedPages {
 	h := f.h
 	rows := f.usable
 	cols := f.parts.Len()
-	hold := &Hold{h: h, arena: h.cfg.Arena, Parts: f.parts, Columns: cols, Slots: make([]paging.Slot, rows*cols), Tiers: make([]Kind, rows),
+	hold := &PinnedPages{h: h, arena: h.cfg.Arena, Parts: f.parts, Columns: cols, Slots: make([]paging.Slot, rows*cols), Tiers: make([]paging.Tier, rows),
 		ids: make([]blockID, rows), refs: make([]Ref, rows*cols)}
 	if f.up {
 		hold.arena = h.cfg.Device
@@ -424,10 +424,10 @@ func (f *fetch) grant() *Hold {
 			id := f.ids[i]
 			b := h.mu.index.at(id)
 			f.grantRow(b, f.wanted(i), hold.Slots[i*cols:(i+1)*cols], hold.refs[i*cols:])
-			if !f.req.Moved {
+			if !f.req.Migration {
 				h.mu.uses = append(h.mu.uses, use{id: id, now: f.now, length: int32(f.chain())})
 			}
-			if f.from[i] == NVMe {
+			if f.from[i] == paging.TierNVMe {
 				h.hitDisk(id, b, f.chain(), f.now)
 			}
 			if hold.ids[i] = id; failpoint.On("reuse-leased-slot") {
@@ -439,21 +439,21 @@ func (f *fetch) grant() *Hold {
 			continue
 		}
 		hold.Usable++
-		if hold.Tiers[i] == None {
-			if hold.Tiers[i] = f.from[i]; hold.Tiers[i] == None {
-				hold.Tiers[i] = RAM
+		if hold.Tiers[i] == paging.TierNone {
+			if hold.Tiers[i] = f.from[i]; hold.Tiers[i] == paging.TierNone {
+				hold.Tiers[i] = paging.TierRAM
 			}
 		}
-		if f.req.Moved {
-			m.MovedBlocks++
+		if f.req.Migration {
+			m.MigratedBlocks++
 			continue
 		}
 		switch hold.Tiers[i] {
-		case HBM:
+		case paging.TierHBM:
 			m.DeviceHitBlocks++
-		case NVMe:
+		case paging.TierNVMe:
 			m.DiskHitBlocks++
-		case Remote:
+		case paging.TierRemote:
 			m.RemoteHitBlocks++
 		default:
 			m.RAMHitBlocks++
@@ -463,13 +463,13 @@ func (f *fetch) grant() *Hold {
 		hold.Tokens = uint64(rows) * uint64(f.ns.ns.Layout.BlockTokens)
 	}
 	m.Holds++
-	if !f.req.Moved {
+	if !f.req.Migration {
 		m.Fetches++
-		m.RequestedBlocks += int64(len(f.req.Names))
-		m.MissedBlocks += int64(len(f.req.Names) - hold.Usable)
-		m.addTokens(int64(f.ns.ns.Layout.BlockTokens), len(f.req.Names), hold.Tiers)
+		m.RequestedBlocks += int64(len(f.req.Hashes))
+		m.MissedBlocks += int64(len(f.req.Hashes) - hold.Usable)
+		m.addTokens(int64(f.ns.ns.Layout.BlockTokens), len(f.req.Hashes), hold.Tiers)
 	}
-	hold.Short = f.misses(hold.Tiers)
+	hold.Misses = f.misses(hold.Tiers)
 	return hold
 }
 
@@ -487,9 +487,9 @@ func (f *fetch) grantRow(b *block, parts paging.PartSet, slots []paging.Slot, re
 }
 
 // misses says why rows were not granted, in runs of one reason.
-func (f *fetch) misses(tiers []Kind) (short []MissRange) {
-	for i := range f.req.Names {
-		if i < len(tiers) && tiers[i] != None {
+func (f *fetch) misses(tiers []paging.Tier) (short []paging.MissRange) {
+	for i := range f.req.Hashes {
+		if i < len(tiers) && tiers[i] != paging.TierNone {
 			continue
 		}
 		r := f.reasonOf(i)
@@ -498,19 +498,19 @@ func (f *fetch) misses(tiers []Kind) (short []MissRange) {
 			short[n-1].Count++
 			continue
 		}
-		short = append(short, MissRange{Block: i, Count: 1, Reason: r})
+		short = append(short, paging.MissRange{Block: i, Count: 1, Reason: r})
 	}
 	return short
 }
 
-func (f *fetch) reasonOf(i int) Reason {
-	if f.reasons[i] != NoReason {
+func (f *fetch) reasonOf(i int) paging.Reason {
+	if f.reasons[i] != paging.ReasonNone {
 		return f.reasons[i]
 	}
-	id := f.h.mu.index.find(f.ns.num, &f.req.Names[i])
-	absent := NotFound
+	id := f.h.mu.index.find(f.ns.num, &f.req.Hashes[i])
+	absent := paging.ReasonNotFound
 	if f.away == i+1 {
-		absent = Unreachable
+		absent = paging.ReasonUnreachable
 	}
 	if id == 0 {
 		return absent
@@ -520,11 +520,11 @@ func (f *fetch) reasonOf(i int) Reason {
 	stored := f.h.stored(id, b)
 	switch {
 	case stored == 0 && b.flags.has(busy):
-		return InFlight
+		return paging.ReasonInFlight
 	case stored == 0:
 		return absent
 	case f.req.Resident && stored.Contains(at):
-		return Timeout
+		return paging.ReasonTimeout
 	}
-	return PartMissing
+	return paging.ReasonPartMissing
 }

@@ -43,13 +43,13 @@ func TestLargeSetFindsNoRoom(t *testing.T) {
 	k := open(t, plain(4096), 1<<20, tier.Config{Device: device})
 	names := chain(1, 0, 129)
 	k.put(names, 0, 0, tier.CommitOptions{})
-	full := k.fetch(t.Context(), tier.FetchRequest{Names: names[:128], Wanted: tier.HBM})
+	full := k.fetch(t.Context(), tier.FetchRequest{Hashes: names[:128], Target: paging.TierHBM})
 	defer full.Release()
 	began := time.Now()
-	hold := k.fetch(t.Context(), tier.FetchRequest{Names: slices.Repeat(names[128:], paging.MaxCallBlocks), Mode: tier.ModeSet, Wanted: tier.HBM})
+	hold := k.fetch(t.Context(), tier.FetchRequest{Hashes: slices.Repeat(names[128:], paging.MaxCallBlocks), Mode: tier.ModeSet, Target: paging.TierHBM})
 	defer hold.Release()
-	if took := time.Since(began); full.Usable != 128 || hold.Usable != 0 || len(hold.Short) != 1 || hold.Short[0].Reason != tier.NoSpace || took > 5*time.Second {
-		t.Errorf("%d and %d blocks on a device for 128, %v, after %v", full.Usable, hold.Usable, hold.Short, took)
+	if took := time.Since(began); full.Usable != 128 || hold.Usable != 0 || len(hold.Misses) != 1 || hold.Misses[0].Reason != paging.ReasonNoSpace || took > 5*time.Second {
+		t.Errorf("%d and %d blocks on a device for 128, %v, after %v", full.Usable, hold.Usable, hold.Misses, took)
 	}
 	if device.searches > 32 {
 		t.Errorf("%d searches for room", device.searches)
@@ -59,16 +59,16 @@ func TestLargeSetFindsNoRoom(t *testing.T) {
 // A set that is longer than RAM, on its way to the device, gets there what RAM had room for.
 func TestSetLongerThanRAMToTheDevice(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		disk := tiertest.NewMap(tier.NVMe, 4<<20)
+		disk := tiertest.NewMap(paging.TierNVMe, 4<<20)
 		defer disk.Close()
 		k := open(t, plain(4096), 1<<20, tier.Config{Device: openDevice(t, 1<<20), Durable: disk})
 		names := chain(1, 0, 400)
 		k.toDisk(names[:200])
 		k.toDisk(names[200:])
-		hold := k.fetch(t.Context(), tier.FetchRequest{Names: names, Mode: tier.ModeSet, Wanted: tier.HBM})
+		hold := k.fetch(t.Context(), tier.FetchRequest{Hashes: names, Mode: tier.ModeSet, Target: paging.TierHBM})
 		defer hold.Release()
 		if hold.Usable < 100 {
-			t.Errorf("%d blocks are on a device for 256: %v", hold.Usable, hold.Short)
+			t.Errorf("%d blocks are on a device for 256: %v", hold.Usable, hold.Misses)
 		}
 	})
 }
@@ -83,7 +83,7 @@ func TestLargeSetIsOverQuota(t *testing.T) {
 		}
 		defer arena.Close()
 		synctest.Wait() // it has grown
-		disk := tiertest.NewMap(tier.NVMe, 1<<20)
+		disk := tiertest.NewMap(paging.TierNVMe, 1<<20)
 		defer disk.Close()
 		searched := &searchedRAM{Arena: arena}
 		a, b := &kit{t: t, ns: plain(4096), ram: arena}, &kit{t: t, ns: plain(4096), ram: arena}
@@ -98,21 +98,21 @@ func TestLargeSetIsOverQuota(t *testing.T) {
 		a.put(cold, 0, 0, tier.CommitOptions{})
 		a.up(cold).Release()
 		a.put(hot, 0, 0, tier.CommitOptions{}) // now only the device has the cold one
-		full := a.fetch(t.Context(), tier.FetchRequest{Names: hot})
+		full := a.fetch(t.Context(), tier.FetchRequest{Hashes: hot})
 		defer full.Release()
 		many := slices.Repeat(cold, 1000)
 		for what, call := range map[string]func() error{
 			"fetch": func() error {
-				hold := a.fetch(t.Context(), tier.FetchRequest{Names: many, Mode: tier.ModeSet})
+				hold := a.fetch(t.Context(), tier.FetchRequest{Hashes: many, Mode: tier.ModeSet})
 				defer hold.Release()
-				if full.Usable != 20 || hold.Usable != 0 || len(hold.Short) != 1 || hold.Short[0].Reason != tier.OverQuota {
-					t.Errorf("%d and %d blocks of a quota for 20, %v", full.Usable, hold.Usable, hold.Short)
+				if full.Usable != 20 || hold.Usable != 0 || len(hold.Misses) != 1 || hold.Misses[0].Reason != paging.ReasonOverQuota {
+					t.Errorf("%d and %d blocks of a quota for 20, %v", full.Usable, hold.Usable, hold.Misses)
 				}
 				return nil
 			},
 			"pin":    func() error { return rejected(a.Pin(a.id, many, time.Hour)) },
-			"demote": func() error { return rejected(a.Demote(a.id, many, tier.HBM)) },
-			"save":   func() error { _, err := a.Save(a.id, many); return err },
+			"demote": func() error { return rejected(a.Demote(a.id, many, paging.TierHBM)) },
+			"save":   func() error { _, err := a.RequestFlush(a.id, many); return err },
 		} {
 			searched.searches = 0
 			if err := call(); err != nil || searched.searches == 0 || searched.searches > 32 {
@@ -122,8 +122,8 @@ func TestLargeSetIsOverQuota(t *testing.T) {
 	})
 }
 
-func rejected(out []tier.ItemOutcome, err error) error {
-	if i := slices.IndexFunc(out, func(o tier.ItemOutcome) bool { return o != tier.ItemRejected }); err == nil && i >= 0 {
+func rejected(out []paging.ItemOutcome, err error) error {
+	if i := slices.IndexFunc(out, func(o paging.ItemOutcome) bool { return o != paging.ItemRejected }); err == nil && i >= 0 {
 		return fmt.Errorf("outcome %d is %d", i, out[i])
 	}
 	return err

@@ -50,12 +50,12 @@ type gathering struct {
 // the device, if it has room for them, and to their slots in RAM. A row of which a
 // page fails stays open, and its outcome is NotReached. A device that goes on after an
 // error is waited for until ctx ends; then the rows that it may still write are given up.
-func (a *Reservation) gatherRows(ctx context.Context, rows []CommitRow, out []Outcome) {
+func (a *Reservation) gatherRows(ctx context.Context, rows []CommitRow, out []paging.Outcome) {
 	h := a.h
 	var g gathering
 	h.mu.Lock()
 	for i, r := range rows {
-		if r.Device != nil && out[i] == Granted {
+		if r.Device != nil && out[i] == paging.OutcomeGranted {
 			a.gatherRow(&g, i, r)
 		}
 	}
@@ -70,7 +70,7 @@ func (a *Reservation) gatherRows(ctx context.Context, rows []CommitRow, out []Ou
 	for _, err := range g.errs {
 		if late(err) {
 			select {
-			case <-Unsettled(err):
+			case <-paging.PendingIO(err):
 			case <-ctx.Done():
 			}
 		}
@@ -97,7 +97,7 @@ func (a *Reservation) gatherRows(ctx context.Context, rows []CommitRow, out []Ou
 	}
 	for row := range failed {
 		if failed[row] {
-			out[row] = NotReached
+			out[row] = paging.OutcomeNotReached
 			r := &a.rows[rows[row].Row]
 			r.state = open
 			if a.ended || lost[row] { // meanwhile, or with its slots: nobody else gives it back
@@ -138,7 +138,7 @@ func (a *Reservation) gatherRow(g *gathering, i int, r CommitRow) {
 			var ref Ref
 			if a.onDevice {
 				ref = a.device[at]
-			} else if got, _, why := a.h.allocDevice(a.ns, part, row.id); why == NoReason {
+			} else if got, _, why := a.h.allocDevice(a.ns, part, row.id); why == paging.ReasonNone {
 				ref = got
 			}
 			g.rows, g.at, g.refs = append(g.rows, i), append(g.at, at), append(g.refs, ref)
@@ -152,7 +152,7 @@ func (a *Reservation) gatherRow(g *gathering, i int, r CommitRow) {
 
 // compareDevice is compareRow for a row that lies on the device: its pages come
 // down one at a time. What cannot be read counts as equal.
-func (a *Reservation) compareDevice(r CommitRow) Outcome {
+func (a *Reservation) compareDevice(r CommitRow) paging.Outcome {
 	row := &a.rows[r.Row]
 	at, col := row.at, 0
 	for s := a.parts; s != 0; s &= s - 1 {
@@ -166,13 +166,13 @@ func (a *Reservation) compareDevice(r CommitRow) Outcome {
 				a.h.mu.Unlock()
 			}
 			if errs[0] == nil && pages[0].Sum != a.sums[at] {
-				return DuplicateDivergent
+				return paging.OutcomeDuplicateDivergent
 			}
 			at++
 		}
 		col++
 	}
-	return Duplicate
+	return paging.OutcomeDuplicate
 }
 
 // partAt is the part whose page lies at a place of refs.

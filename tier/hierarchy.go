@@ -19,8 +19,8 @@ type Config struct {
 	Durable Durable // disk; nil: RAM only. Not closed by the Hierarchy
 	Device  Device  // above RAM; nil: none. Not closed by the Hierarchy
 	Peers   Peers   // other nodes; nil: there are none
-	// Observed says that somebody calls Changes: what becomes of blocks is noted.
-	Observed bool
+	// TrackChanges says that somebody calls Changes: what becomes of blocks is noted.
+	TrackChanges bool
 
 	RAMPolicy  string // eviction policy of RAM; empty: DefaultPolicy
 	DiskPolicy string // eviction policy of the disk; empty: DefaultPolicy
@@ -36,12 +36,12 @@ type Config struct {
 	// that was not named for 24 h, and that nobody keeps, is forgotten.
 	MaxNamespaces int
 
-	// FlushAfter is the age at which a block that is only in RAM is written down
+	// FlushDelay is the age at which a block that is only in RAM is written down
 	// while the disk is idle. 0: 10 s.
-	FlushAfter time.Duration
-	// IncompleteAfter is the time within which the wanted parts of a block must
+	FlushDelay time.Duration
+	// IncompleteTimeout is the time within which the wanted parts of a block must
 	// follow its first. 0: 60 s.
-	IncompleteAfter time.Duration
+	IncompleteTimeout time.Duration
 	// LoadWorkers is the number of pages that are loaded at the same time. 0: 8.
 	LoadWorkers int
 
@@ -60,21 +60,21 @@ type Quota struct {
 // Defaults of Config that a program may want to show.
 const (
 	DefaultPolicy     = policy.Default
-	DefaultFlushAfter = 10 * time.Second
+	DefaultFlushDelay = 10 * time.Second
 )
 
 func (c Config) withDefaults() (Config, error) {
 	if c.Arena == nil {
 		return c, fmt.Errorf("tier: Config.Arena is nil: %w", paging.ErrInvalid)
 	}
-	if c.FlushAfter < 0 || c.IncompleteAfter < 0 || c.LoadWorkers < 0 || c.MaxNamespaces < 0 {
+	if c.FlushDelay < 0 || c.IncompleteTimeout < 0 || c.LoadWorkers < 0 || c.MaxNamespaces < 0 {
 		return c, fmt.Errorf("tier: a negative time or number in Config: %w", paging.ErrInvalid)
 	}
 	setDefault(&c.RAMPolicy, DefaultPolicy)
 	setDefault(&c.DiskPolicy, DefaultPolicy)
 	setDefault(&c.MaxNamespaces, 65536)
-	setDefault(&c.FlushAfter, DefaultFlushAfter)
-	setDefault(&c.IncompleteAfter, time.Minute)
+	setDefault(&c.FlushDelay, DefaultFlushDelay)
+	setDefault(&c.IncompleteTimeout, time.Minute)
 	setDefault(&c.LoadWorkers, 8)
 	if c.Logger == nil {
 		c.Logger = slog.New(slog.DiscardHandler)

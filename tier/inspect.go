@@ -29,16 +29,16 @@ type BlockInfo struct {
 }
 
 // Tiers lists the tiers that hold the whole of what is stored, fastest first.
-func (b BlockInfo) Tiers() (kinds []Kind) {
+func (b BlockInfo) Tiers() (kinds []paging.Tier) {
 	all := b.RAM | b.Disk | b.Device
 	if b.Device == all && all != 0 {
-		kinds = append(kinds, HBM)
+		kinds = append(kinds, paging.TierHBM)
 	}
 	if b.RAM == all && all != 0 {
-		kinds = append(kinds, RAM)
+		kinds = append(kinds, paging.TierRAM)
 	}
 	if b.Disk == all && all != 0 {
-		kinds = append(kinds, NVMe)
+		kinds = append(kinds, paging.TierNVMe)
 	}
 	return kinds
 }
@@ -50,7 +50,7 @@ type PageInfo struct {
 	Key      paging.Key
 	Bytes    int64
 	Sum      uint64
-	Tier     Kind
+	Tier     paging.Tier
 	Place    string
 	Verdict  string // with verify: "ok" or what is wrong
 }
@@ -59,7 +59,7 @@ type PageInfo struct {
 type BlockQuery struct {
 	Namespace *paging.NamespaceID
 	Tenant    string
-	Tier      Kind            // blocks with a page in RAM, or on NVMe
+	Tier      paging.Tier     // blocks with a page in RAM, or on NVMe
 	After     *paging.BlockID // only blocks after it, in order of namespace and name
 	Prefix    []byte          // only names that begin with these bytes
 	Limit     int             // 1 to 10,000
@@ -102,19 +102,19 @@ func compareIDs(a, b *paging.BlockID) int {
 	if c := bytes.Compare(a.Namespace[:], b.Namespace[:]); c != 0 {
 		return c
 	}
-	return bytes.Compare(a.Name[:], b.Name[:])
+	return bytes.Compare(a.Hash[:], b.Hash[:])
 }
 
 func (h *Hierarchy) matches(q *BlockQuery, number blockID, b *block) bool {
 	n := h.of(b)
-	id := paging.BlockID{Namespace: n.id, Name: b.name}
+	id := paging.BlockID{Namespace: n.id, Hash: b.name}
 	switch {
 	case q.Namespace != nil && n.id != *q.Namespace,
 		q.Tenant != "" && n.tenant.name != q.Tenant,
-		q.Tier == RAM && b.ram == 0,
-		q.Tier == NVMe && b.disk == 0,
-		q.Tier == HBM && h.deviceParts(number, b) == 0,
-		q.Tier > NVMe,
+		q.Tier == paging.TierRAM && b.ram == 0,
+		q.Tier == paging.TierNVMe && b.disk == 0,
+		q.Tier == paging.TierHBM && h.deviceParts(number, b) == 0,
+		q.Tier > paging.TierNVMe,
 		!bytes.HasPrefix(b.name[:], q.Prefix),
 		q.After != nil && compareIDs(&id, q.After) <= 0:
 		return false
@@ -125,7 +125,7 @@ func (h *Hierarchy) matches(q *BlockQuery, number blockID, b *block) bool {
 func (h *Hierarchy) info(id blockID, b *block, now uint32) BlockInfo {
 	n := h.of(b)
 	i := BlockInfo{
-		ID: paging.BlockID{Namespace: n.id, Name: b.name}, Tenant: n.tenant.name, Model: n.ns.Layout.Model,
+		ID: paging.BlockID{Namespace: n.id, Hash: b.name}, Tenant: n.tenant.name, Model: n.ns.Layout.Model,
 		RAM: b.ram, Disk: b.disk, Device: h.deviceParts(id, b), Bytes: n.bytesOf(h.stored(id, b)), Position: int(b.position),
 		Hits: int(b.hits), Priority: int(h.priorityOf(id, b, now)), Leases: int(b.pins),
 		Idle: time.Duration(now-min(now, b.used)) * time.Second,
@@ -146,9 +146,9 @@ func (h *Hierarchy) Block(ctx context.Context, id paging.BlockID, verify bool) (
 	if err != nil {
 		return BlockInfo{}, nil, err
 	}
-	bid := h.mu.index.find(n.num, &id.Name)
+	bid := h.mu.index.find(n.num, &id.Hash)
 	if bid == 0 {
-		return BlockInfo{}, nil, fmt.Errorf("block %s: %w", id.Name.Short(), paging.ErrNotFound)
+		return BlockInfo{}, nil, fmt.Errorf("block %s: %w", id.Hash.Short(), paging.ErrNotFound)
 	}
 	b := h.mu.index.at(bid)
 	h.workers.Add(1) // Close waits: the pages lie in memory that goes after it
@@ -169,22 +169,22 @@ func (h *Hierarchy) Block(ctx context.Context, id paging.BlockID, verify bool) (
 		c := PageInfo{Part: part, PartName: n.ns.Layout.Parts[part].Name, Bytes: int64(n.bytes[part]), Sum: p.sum}
 		if b.ram.Has(part) {
 			s := h.cfg.Arena.Slot(p.ram, n.bytes[part], p.sum)
-			c.Tier, c.Place = RAM, fmt.Sprintf("extent %d offset %d", s.Extent, s.Offset)
+			c.Tier, c.Place = paging.TierRAM, fmt.Sprintf("extent %d offset %d", s.Extent, s.Offset)
 			copies = append(copies, c)
 		}
 		if ref := h.deviceRef(bid, b, part); ref != 0 {
 			s := h.cfg.Device.Slot(ref, n.bytes[part], p.sum)
-			c.Tier, c.Place = HBM, fmt.Sprintf("extent %d offset %d", s.Extent, s.Offset)
+			c.Tier, c.Place = paging.TierHBM, fmt.Sprintf("extent %d offset %d", s.Extent, s.Offset)
 			copies = append(copies, c)
 		}
 		if b.disk.Has(part) {
-			c.Tier, c.Place = NVMe, fmt.Sprintf("segment %d unit %d", p.disk>>32, uint32(p.disk))
+			c.Tier, c.Place = paging.TierNVMe, fmt.Sprintf("segment %d unit %d", p.disk>>32, uint32(p.disk))
 			copies = append(copies, c)
 		}
 	}
 	for i := range copies {
 		c := &copies[i]
-		c.Key = paging.StorageKey(id.Namespace, id.Name, c.Part)
+		c.Key = paging.StorageKey(id.Namespace, id.Hash, c.Part)
 		if verify {
 			c.Verdict = h.verify(ctx, n, bid, b, c)
 		}
@@ -195,7 +195,7 @@ func (h *Hierarchy) Block(ctx context.Context, id paging.BlockID, verify bool) (
 // verify reads one copy of a pinned block; it unlocks meanwhile. "": it went before.
 func (h *Hierarchy) verify(ctx context.Context, n *namespace, id blockID, b *block, c *PageInfo) string {
 	p := h.pagesOf(b)[c.Part]
-	if c.Tier == RAM {
+	if c.Tier == paging.TierRAM {
 		h.mu.Unlock()
 		sum := paging.Checksum(h.cfg.Arena.Bytes(p.ram, n.bytes[c.Part]))
 		h.mu.Lock()
@@ -205,18 +205,18 @@ func (h *Hierarchy) verify(ctx context.Context, n *namespace, id blockID, b *blo
 		return "ok"
 	}
 	device := Ref(0)
-	if c.Tier == HBM {
+	if c.Tier == paging.TierHBM {
 		device = h.deviceRef(id, b, c.Part)
 	}
-	if c.Tier == HBM && device == 0 || c.Tier == NVMe && p.disk == 0 {
+	if c.Tier == paging.TierHBM && device == 0 || c.Tier == paging.TierNVMe && p.disk == 0 {
 		return ""
 	}
 	ref, r := h.allocRAM(n, c.Part, id, nil)
-	if r != NoReason {
+	if r != paging.ReasonNone {
 		return "not read: no room in RAM"
 	}
 	h.mu.Unlock()
-	page := Page{ID: paging.PageID{BlockID: paging.BlockID{Namespace: n.id, Name: b.name}, Part: c.Part}, Key: c.Key, Bytes: n.bytes[c.Part], Sum: p.sum}
+	page := Page{ID: paging.PageID{BlockID: paging.BlockID{Namespace: n.id, Hash: b.name}, Part: c.Part}, Key: c.Key, Bytes: n.bytes[c.Part], Sum: p.sum}
 	var err error
 	if device != 0 {
 		err = h.cfg.Device.Load(ctx, page, device, h.cfg.Arena.Bytes(ref, page.Bytes))
@@ -224,7 +224,7 @@ func (h *Hierarchy) verify(ctx context.Context, n *namespace, id blockID, b *blo
 		err = h.cfg.Durable.Load(ctx, page, p.disk, h.cfg.Arena.Bytes(ref, page.Bytes))
 	}
 	h.mu.Lock()
-	if Unsettled(err) == nil {
+	if paging.PendingIO(err) == nil {
 		h.freeAside(n, c.Part, ref)
 	} else {
 		// Owner: the Hierarchy. Exit: when the disk answers, or Close. Bound: one per

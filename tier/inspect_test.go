@@ -30,7 +30,7 @@ func TestListing(t *testing.T) {
 				break
 			}
 			for _, b := range blocks {
-				seen = append(seen, b.ID.Name)
+				seen = append(seen, b.ID.Hash)
 			}
 			q.After = &blocks[len(blocks)-1].ID
 		}
@@ -44,7 +44,7 @@ func TestListing(t *testing.T) {
 			q    tier.BlockQuery
 			want int
 		}{
-			{tier.BlockQuery{Tier: tier.NVMe}, 30}, {tier.BlockQuery{Tier: tier.RAM}, 10}, {tier.BlockQuery{Tier: tier.HBM}, 0},
+			{tier.BlockQuery{Tier: paging.TierNVMe}, 30}, {tier.BlockQuery{Tier: paging.TierRAM}, 10}, {tier.BlockQuery{Tier: paging.TierHBM}, 0},
 			{tier.BlockQuery{Namespace: &k.id, Tenant: k.ns.Tenant}, 40}, {tier.BlockQuery{Namespace: &other}, 0},
 			{tier.BlockQuery{Tenant: "nobody"}, 0}, {tier.BlockQuery{Prefix: want[5][:]}, 1},
 		} {
@@ -63,15 +63,15 @@ func TestVerify(t *testing.T) {
 	inBubble(t, func(t *testing.T, k *kit, disk *tiertest.Faulty) {
 		name := chain(1, 5, 1)[0]
 		k.put([]paging.BlockHash{name}, 5, 0, tier.CommitOptions{Durable: true})
-		id := paging.BlockID{Namespace: k.id, Name: name}
+		id := paging.BlockID{Namespace: k.id, Hash: name}
 		info, pages, err := k.Block(t.Context(), id, true)
 		if err != nil || len(pages) != 2 || pages[0].Verdict != "ok" || pages[1].Verdict != "ok" {
 			t.Fatalf("%+v, %v", pages, err)
 		}
-		if info.Position != 5 || info.Leases != 0 || info.Bytes != pageBytes || !slices.Equal(info.Tiers(), []tier.Kind{tier.RAM, tier.NVMe}) {
+		if info.Position != 5 || info.Leases != 0 || info.Bytes != pageBytes || !slices.Equal(info.Tiers(), []paging.Tier{paging.TierRAM, paging.TierNVMe}) {
 			t.Errorf("%+v", info)
 		}
-		time.Sleep(tier.DefaultFlushAfter + time.Second) // the demotion writer has forgotten the block
+		time.Sleep(tier.DefaultFlushDelay + time.Second) // the demotion writer has forgotten the block
 		disk.SetLoad(func(context.Context, tier.Page) error { return paging.ErrCorrupt })
 		if _, pages, err = k.Block(t.Context(), id, true); err != nil || pages[1].Verdict != "corrupt" {
 			t.Errorf("%+v, %v", pages, err)
@@ -79,7 +79,7 @@ func TestVerify(t *testing.T) {
 		if ram, onDisk := k.where(name); !ram || onDisk {
 			t.Errorf("after a bad copy was found: in RAM %v, on disk %v", ram, onDisk)
 		}
-		time.Sleep(tier.DefaultFlushAfter + 2*time.Second)
+		time.Sleep(tier.DefaultFlushDelay + 2*time.Second)
 		if _, onDisk := k.where(name); !onDisk {
 			t.Error("the good copy in RAM was not written again")
 		}
@@ -99,7 +99,7 @@ func TestCloseDuringVerify(t *testing.T) {
 		disk.SetLoad(func(ctx context.Context, _ tier.Page) error { <-ctx.Done(); <-settled; return ctx.Err() })
 		var verified, closed atomic.Bool
 		go func() {
-			_, _, _ = k.Block(t.Context(), paging.BlockID{Namespace: k.id, Name: names[0]}, true)
+			_, _, _ = k.Block(t.Context(), paging.BlockID{Namespace: k.id, Hash: names[0]}, true)
 			verified.Store(true)
 		}()
 		synctest.Wait()
@@ -143,17 +143,17 @@ func TestWrongArguments(t *testing.T) {
 			err  error
 			want error
 		}{
-			{"unknown namespace", fetch(tier.FetchRequest{Names: names}), paging.ErrUnknownNamespace},
+			{"unknown namespace", fetch(tier.FetchRequest{Hashes: names}), paging.ErrUnknownNamespace},
 			{"lookup there", lookup, paging.ErrUnknownNamespace},
 			{"no names", fetch(tier.FetchRequest{Namespace: k.id}), paging.ErrInvalid},
-			{"65,537 names", fetch(tier.FetchRequest{Namespace: k.id, Names: make([]paging.BlockHash, 65537)}), paging.ErrInvalid},
-			{"unknown part", fetch(tier.FetchRequest{Namespace: k.id, Names: names, Parts: 2}), paging.ErrInvalid},
-			{"negative position", fetch(tier.FetchRequest{Namespace: k.id, Names: names, First: -1}), paging.ErrInvalid},
-			{"another arena", fetch(tier.FetchRequest{Namespace: k.id, Names: names, Wanted: tier.HBM}), paging.ErrInvalid},
-			{"unknown mode", fetch(tier.FetchRequest{Namespace: k.id, Names: names, Mode: 2}), paging.ErrInvalid},
+			{"65,537 names", fetch(tier.FetchRequest{Namespace: k.id, Hashes: make([]paging.BlockHash, 65537)}), paging.ErrInvalid},
+			{"unknown part", fetch(tier.FetchRequest{Namespace: k.id, Hashes: names, Parts: 2}), paging.ErrInvalid},
+			{"negative position", fetch(tier.FetchRequest{Namespace: k.id, Hashes: names, First: -1}), paging.ErrInvalid},
+			{"another arena", fetch(tier.FetchRequest{Namespace: k.id, Hashes: names, Target: paging.TierHBM}), paging.ErrInvalid},
+			{"unknown mode", fetch(tier.FetchRequest{Namespace: k.id, Hashes: names, Mode: 2}), paging.ErrInvalid},
 			{"reserve nothing", reserve(tier.ReserveRequest{Namespace: k.id, Deadline: soon}), paging.ErrInvalid},
-			{"unknown wanted part", reserve(tier.ReserveRequest{Namespace: k.id, Names: names, Want: 2, Deadline: soon}), paging.ErrInvalid},
-			{"deadline has passed", reserve(tier.ReserveRequest{Namespace: k.id, Names: names, Deadline: time.Now()}), paging.ErrExpired},
+			{"unknown wanted part", reserve(tier.ReserveRequest{Namespace: k.id, Hashes: names, Want: 2, Deadline: soon}), paging.ErrInvalid},
+			{"deadline has passed", reserve(tier.ReserveRequest{Namespace: k.id, Hashes: names, Deadline: time.Now()}), paging.ErrExpired},
 			{"bad layout", badLayout, paging.ErrBadLayout},
 		} {
 			if !errors.Is(x.err, x.want) {
@@ -167,7 +167,7 @@ func TestWrongArguments(t *testing.T) {
 	for name, cfg := range map[string]tier.Config{
 		"no arena":       {},
 		"unknown policy": {Arena: openRAM(t, 1<<20, ram.Config{}), RAMPolicy: "clairvoyant"},
-		"negative time":  {Arena: openRAM(t, 1<<20, ram.Config{}), FlushAfter: -1},
+		"negative time":  {Arena: openRAM(t, 1<<20, ram.Config{}), FlushDelay: -1},
 	} {
 		if _, err := tier.Open(t.Context(), cfg); !errors.Is(err, paging.ErrInvalid) {
 			t.Errorf("%s: got %v, want %v", name, err, paging.ErrInvalid)
@@ -176,7 +176,7 @@ func TestWrongArguments(t *testing.T) {
 }
 
 func TestMetricsAreSpelledOut(t *testing.T) {
-	for r := tier.NoReason; r <= tier.Cancelled; r++ {
+	for r := paging.ReasonNone; r <= paging.ReasonCancelled; r++ {
 		if s := r.String(); s == "" || s == "unknown" || strings.ToLower(s) != s {
 			t.Errorf("reason %d is %q", r, s)
 		}

@@ -19,7 +19,7 @@ type load struct {
 	open     paging.PartSet // items that have not ended
 	demanded bool           // a Fetch wants it, not only a prefetch
 	taken    paging.PartSet // items that a worker took
-	reason   Reason         // why an item failed
+	reason   paging.Reason  // why an item failed
 	waiters  []*waiter
 	ahead    []ahead // prefetches that wait for it
 	fill     bool    // brings parts from RAM to the device instead
@@ -60,7 +60,7 @@ type loadQueue struct {
 
 // push queues what the workers have to read of a load, and returns how many pages
 // that is.
-func (q *loadQueue) push(l *load, by *Promotion) (pages int) {
+func (q *loadQueue) push(l *load, by *PrefetchHandle) (pages int) {
 	for _, it := range l.items {
 		if it.disk == 0 {
 			continue // of another node: whoever started the load brings it
@@ -146,7 +146,7 @@ func (h *Hierarchy) loadPage(it loadItem) (replaced bool) {
 	b := h.mu.index.at(it.l.id)
 	n := h.of(b)
 	p := Page{Bytes: n.bytes[it.part], Sum: h.pagesOf(b)[it.part].sum,
-		ID: paging.PageID{BlockID: paging.BlockID{Namespace: n.id, Name: b.name}, Part: it.part}}
+		ID: paging.PageID{BlockID: paging.BlockID{Namespace: n.id, Hash: b.name}, Part: it.part}}
 	h.mu.loads.running++
 	h.mu.Unlock()
 	done := false
@@ -159,7 +159,7 @@ func (h *Hierarchy) loadPage(it loadItem) (replaced bool) {
 			h.workers.Go(h.loadPages)
 		}
 	})
-	p.Key = paging.StorageKey(n.id, p.ID.Name, it.part)
+	p.Key = paging.StorageKey(n.id, p.ID.Hash, it.part)
 	err := h.cfg.Durable.Load(h.ctx, p, it.disk, h.cfg.Arena.Bytes(it.ram, p.Bytes))
 	settled := h.awaitSettled(err)
 	h.mu.Lock()
@@ -195,7 +195,7 @@ func (h *Hierarchy) endLoad(it loadItem, err error) {
 		if err != nil {
 			l.reason = h.loadFailed(b, it, err)
 		} else {
-			l.reason = NotFound
+			l.reason = paging.ReasonNotFound
 		}
 	}
 	h.endItem(it)
@@ -231,30 +231,30 @@ func (h *Hierarchy) finishLoad(l *load) {
 }
 
 // loadFailed counts a failed load and drops the copy unless it may be good.
-func (h *Hierarchy) loadFailed(b *block, it loadItem, err error) Reason {
+func (h *Hierarchy) loadFailed(b *block, it loadItem, err error) paging.Reason {
 	m := &h.mu.metrics
-	r := IOError
+	r := paging.ReasonIO
 	switch {
 	case errors.Is(err, paging.ErrIdentity):
-		r = Identity
+		r = paging.ReasonIdentity
 		m.IdentityPages++
 	case errors.Is(err, paging.ErrCorrupt):
-		r = Corrupt
+		r = paging.ReasonCorrupt
 		m.CorruptPages++
 	case errors.Is(err, paging.ErrClosed), errors.Is(err, paging.ErrExpired):
-		return Stopping
+		return paging.ReasonStopping
 	case errors.Is(err, paging.ErrUnavailable) && it.device == 0, // a disk comes back, a device that failed does not
 		errors.Is(err, paging.ErrNoSpace) && it.device != 0: // the device had no memory for the copy: the page is as it was
 		h.mu.unreadable = h.mu.unreadable || it.device == 0
 		m.LoadErrors++
-		return IOError
+		return paging.ReasonIO
 	default:
 		m.LoadErrors++
 	}
 	if it.device != 0 {
 		h.dropDevice(it.l.id, b, it.part)
 		if b.disk.Has(it.part) {
-			return NoReason // that copy is tried next
+			return paging.ReasonNone // that copy is tried next
 		}
 	}
 	if it.disk != 0 && h.pagesOf(b)[it.part].disk == it.disk {
@@ -285,7 +285,7 @@ func (h *Hierarchy) cancelLoad(l *load) {
 	}
 	n := h.of(h.mu.index.at(l.id))
 	l.taken = l.parts
-	l.reason = Cancelled
+	l.reason = paging.ReasonCancelled
 	l.open = 0
 	for _, it := range l.items {
 		h.freeAside(n, it.part, it.ram)

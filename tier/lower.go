@@ -23,7 +23,7 @@ func (h *Hierarchy) lower(id blockID, b *block) (coming []*load, ok bool) {
 		return nil, true
 	}
 	if missing := h.unstarted(id, parts); missing != 0 {
-		if _, r := h.startLoad(id, b, missing, 0, nil); r != NoReason {
+		if _, r := h.startLoad(id, b, missing, 0, nil); r != paging.ReasonNone {
 			return nil, false
 		}
 	}
@@ -33,20 +33,20 @@ func (h *Hierarchy) lower(id blockID, b *block) (coming []*load, ok bool) {
 
 // demoteDevice takes the copy of a block off the device, at once or when its last
 // reader is gone. What is nowhere else is brought down first.
-func (h *Hierarchy) demoteDevice(id blockID, b *block) ItemOutcome {
+func (h *Hierarchy) demoteDevice(id blockID, b *block) paging.ItemOutcome {
 	if !b.flags.has(onDevice) {
-		return ItemAccepted
+		return paging.ItemAccepted
 	}
 	coming, ok := h.lower(id, b)
 	if !ok {
-		return ItemRejected
+		return paging.ItemRejected
 	}
 	if d := h.mu.device.of[id]; d.pins > 0 || len(coming) > 0 {
 		d.leave = true
-		return ItemDeferred
+		return paging.ItemDeferred
 	}
 	h.evictDevice(id, b, false)
-	return ItemAccepted
+	return paging.ItemAccepted
 }
 
 // lowerAll brings down what is only on the device, the most valuable first, so that Close

@@ -17,11 +17,11 @@ import (
 // pages there were.
 func (k *kit) serve(names []paging.BlockHash) (pages int) {
 	k.t.Helper()
-	blocks := make([]tier.BlockParts, len(names))
+	blocks := make([]paging.BlockParts, len(names))
 	for i := range names {
-		blocks[i] = tier.BlockParts{Name: names[i], Parts: k.ns.Layout.AllParts()}
+		blocks[i] = paging.BlockParts{Hash: names[i], Parts: k.ns.Layout.AllParts()}
 	}
-	s, err := k.Serve(k.id, blocks)
+	s, err := k.OpenPeerReader(k.id, blocks)
 	if err != nil {
 		k.t.Fatal(err)
 	}
@@ -34,7 +34,7 @@ func (k *kit) serve(names []paging.BlockHash) (pages int) {
 				if _, err := s.Load(k.t.Context(), i, part, b); err != nil {
 					continue // its tier fails
 				}
-			} else if why != tier.NoReason {
+			} else if why != paging.ReasonNone {
 				continue
 			}
 			if pages++; string(b) != string(k.content(name, part)) {
@@ -48,36 +48,36 @@ func (k *kit) serve(names []paging.BlockHash) (pages int) {
 // Blocks that the device serves again and again keep their copy below, in RAM and on
 // disk, while that is full of others which were used once.
 func TestHitsOnTheDeviceCountBelow(t *testing.T) {
-	for _, below := range []tier.Kind{tier.RAM, tier.NVMe} {
+	for _, below := range []paging.Tier{paging.TierRAM, paging.TierNVMe} {
 		t.Run(below.String(), func(t *testing.T) {
 			cfg := tier.Config{}
-			if below == tier.NVMe {
-				cfg.Durable = tiertest.NewMap(tier.NVMe, 100*devicePage)
+			if below == paging.TierNVMe {
+				cfg.Durable = tiertest.NewMap(paging.TierNVMe, 100*devicePage)
 			}
 			withDevice(t, cfg, func(t *testing.T, k *kit, _ *hbm.Arena) { hitsCountBelow(t, k, below) })
 		})
 	}
 }
 
-func hitsCountBelow(t *testing.T, k *kit, below tier.Kind) {
-	durable := tier.CommitOptions{Durable: below == tier.NVMe}
+func hitsCountBelow(t *testing.T, k *kit, below paging.Tier) {
+	durable := tier.CommitOptions{Durable: below == paging.TierNVMe}
 	hot := chain(1, 0, 8)
 	k.put(hot, 0, 0, durable)
 	k.up(hot).Release()
 	if durable.Durable {
-		if _, err := k.Demote(k.id, hot, tier.RAM); err != nil {
+		if _, err := k.Demote(k.id, hot, paging.TierRAM); err != nil {
 			t.Fatal(err)
 		}
 	}
 	for i := range 30 {
 		time.Sleep(time.Second)
 		hold := k.up(hot)
-		k.served(hold, tier.HBM)
+		k.served(hold, paging.TierHBM)
 		hold.Release()
 		k.put(chain(2, 10*i, 10), 10*i, 0, durable)
 	}
 	for i, name := range hot {
-		if ram, disk := k.where(name); ram != (below == tier.RAM) || disk != (below == tier.NVMe) {
+		if ram, disk := k.where(name); ram != (below == paging.TierRAM) || disk != (below == paging.TierNVMe) {
 			t.Errorf("block %d: in RAM %v, on disk %v, want it in %v", i, ram, disk, below)
 		}
 	}
@@ -86,12 +86,12 @@ func hitsCountBelow(t *testing.T, k *kit, below tier.Kind) {
 // What is on the device only is held: it is told to the directory, found, and read by
 // other nodes without displacing anything.
 func TestOnlyOnTheDeviceIsHeld(t *testing.T) {
-	withDevice(t, tier.Config{Observed: true}, func(t *testing.T, k *kit, _ *hbm.Arena) {
+	withDevice(t, tier.Config{TrackChanges: true}, func(t *testing.T, k *kit, _ *hbm.Arena) {
 		names := chain(1, 0, 8)
 		k.put(names, 0, 0, tier.CommitOptions{})
 		hold := k.up(names)
 		last := []paging.BlockHash{k.onlyOnDevice(names)}
-		id := paging.BlockID{Namespace: k.id, Name: last[0]}
+		id := paging.BlockID{Namespace: k.id, Hash: last[0]}
 		told := func() (parts paging.PartSet) {
 			t.Helper()
 			changed, _, err := k.Changes(t.Context(), nil)
@@ -112,7 +112,7 @@ func TestOnlyOnTheDeviceIsHeld(t *testing.T) {
 		listed := false
 		k.HeldBlocks(func(b tier.HeldBlock) { listed = listed || b.ID == id && b.Parts == 1 && b.Disk == 0 })
 		held, tiers, err := k.Held(k.id, last, 0)
-		if err != nil || !listed || held[0] != 1 || tiers[0] != tier.HBM {
+		if err != nil || !listed || held[0] != 1 || tiers[0] != paging.TierHBM {
 			t.Errorf("listed %v, parts %b in %v, %v", listed, held[0], tiers[0], err)
 		}
 		gone, _, err := k.History(k.id, last)
@@ -123,8 +123,8 @@ func TestOnlyOnTheDeviceIsHeld(t *testing.T) {
 		if k.serve(last) != 1 {
 			t.Error("other nodes do not get it")
 		}
-		if m := k.Metrics(); m.LoweredPages != before.LoweredPages+1 || m.EvictedBlocks != before.EvictedBlocks {
-			t.Errorf("%d pages came down, %d blocks left RAM for them", m.LoweredPages-before.LoweredPages, m.EvictedBlocks-before.EvictedBlocks)
+		if m := k.Metrics(); m.OffloadedPages != before.OffloadedPages+1 || m.EvictedBlocks != before.EvictedBlocks {
+			t.Errorf("%d pages came down, %d blocks left RAM for them", m.OffloadedPages-before.OffloadedPages, m.EvictedBlocks-before.EvictedBlocks)
 		}
 		hold.Damaged(int(number(last[0])&0xff), 0)
 		if parts := told(); parts != 0 || k.serve(last) != 0 {
@@ -140,9 +140,9 @@ func TestBlockIsCompletedBesideTheDevice(t *testing.T) {
 		k := open(t, layouts()["ranks"], 1<<20, tier.Config{Device: openDevice(t, 2*32*devicePage)})
 		names := chain(1, 0, 8)
 		k.put(names, 0, 1, tier.CommitOptions{})
-		hold := k.fetch(t.Context(), tier.FetchRequest{Names: names, Parts: 1, Wanted: tier.HBM})
+		hold := k.fetch(t.Context(), tier.FetchRequest{Hashes: names, Parts: 1, Target: paging.TierHBM})
 		k.put(chain(99, 0, 70), 0, 0, tier.CommitOptions{}) // RAM is full of others
-		if ram, _ := k.Resident(paging.BlockID{Namespace: k.id, Name: names[7]}); ram != 0 {
+		if ram, _ := k.Resident(paging.BlockID{Namespace: k.id, Hash: names[7]}); ram != 0 {
 			t.Fatal("RAM is full and every copy is there")
 		}
 		hold.Release()
@@ -159,7 +159,7 @@ func TestBlockIsCompletedBesideTheDevice(t *testing.T) {
 // nothing for a while.
 func bypassed(t *testing.T, names []paging.BlockHash) (*kit, *tiertest.Map) {
 	t.Helper()
-	disk := tiertest.NewMap(tier.NVMe, 16<<20)
+	disk := tiertest.NewMap(paging.TierNVMe, 16<<20)
 	faulty := &tiertest.Faulty{Durable: disk}
 	faulty.SetStore(func(context.Context, []tier.Page) error { return paging.ErrUnavailable })
 	faulty.SetUsage(func(u tier.Usage) tier.Usage { u.State = tier.Bypass; return u })
@@ -171,7 +171,7 @@ func bypassed(t *testing.T, names []paging.BlockHash) (*kit, *tiertest.Map) {
 		k.put(chain(c, 0, 70), 0, 0, tier.CommitOptions{Durable: true}) // others, until RAM is full of them
 	}
 	for _, name := range names {
-		if _, onDisk := k.where(name); onDisk || k.OnDevice(paging.BlockID{Namespace: k.id, Name: name}) == 0 {
+		if _, onDisk := k.where(name); onDisk || k.OnDevice(paging.BlockID{Namespace: k.id, Hash: name}) == 0 {
 			t.Fatalf("block %x is not on the device only", number(name))
 		}
 	}
@@ -205,7 +205,7 @@ func TestSaveWhatIsOnTheDevice(t *testing.T) {
 		k, _ := bypassed(t, names)
 		saved := 0
 		for range 10 {
-			parts, err := k.Save(k.id, names)
+			parts, err := k.RequestFlush(k.id, names)
 			if err != nil {
 				t.Fatal(err)
 			}

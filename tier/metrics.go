@@ -1,6 +1,10 @@
 package tier
 
-import "time"
+import (
+	"time"
+
+	"github.com/kvtier/kvtier/paging"
+)
 
 // Metrics counts what a Hierarchy did since Open, and says what it holds. These
 // hold at every moment:
@@ -13,37 +17,37 @@ import "time"
 // copied, LoadedBytes what disk hits and prefetches read.
 type Metrics struct {
 	// Reads, counted at the end of each Fetch.
-	Lookups           int64 // calls
-	Fetches           int64 // calls
-	RequestedBlocks   int64 // blocks named by Fetch
-	DeviceHitBlocks   int64 // granted on the device without a copy, or brought to RAM from there
-	RAMHitBlocks      int64 // granted without I/O, or copied from RAM to the device
-	DiskHitBlocks     int64 // granted after a page was loaded
-	RemoteHitBlocks   int64 // granted after a page came from another node
-	MissedBlocks      int64 // not granted
-	MovedBlocks       int64 // brought here, or found here, because they move to this node; in no other count
-	RequestedTokens   int64 // tokens of the blocks above
-	DeviceHitTokens   int64
-	RAMHitTokens      int64
-	DiskHitTokens     int64
-	RemoteHitTokens   int64
-	MissedTokens      int64
-	Misses            [reasonsCount]int64 // blocks not granted, by Reason
-	LoadWaits         int64               // times that a Fetch waited for loads
-	LoadWaitTime      time.Duration       // for which they waited
-	CleanWaits        int64               // times that a Fetch or Reserve waited for blocks to be written down
-	CleanWaitTime     time.Duration       // for which they waited
-	LoadedPages       int64               // pages
-	LoadedBytes       int64               // bytes of pages
-	RemotePages       int64               // pages that came from other nodes
-	RemoteBytes       int64               // bytes of those
-	RemoteFailedPages int64               // pages that other nodes were asked for and did not come
-	ServedPages       int64               // pages that others asked this node for and it has
-	ServedAbsentPages int64               // pages that others asked this node for and it has not
-	CorruptPages      int64               // loads that failed their checksum
-	IdentityPages     int64               // loads that found another page's bytes
-	LoadErrors        int64               // loads that failed otherwise
-	DroppedCopies     int64               // disk copies dropped after a failed load, pages
+	Lookups            int64 // calls
+	Fetches            int64 // calls
+	RequestedBlocks    int64 // blocks named by Fetch
+	DeviceHitBlocks    int64 // granted on the device without a copy, or brought to RAM from there
+	RAMHitBlocks       int64 // granted without I/O, or copied from RAM to the device
+	DiskHitBlocks      int64 // granted after a page was loaded
+	RemoteHitBlocks    int64 // granted after a page came from another node
+	MissedBlocks       int64 // not granted
+	MigratedBlocks     int64 // brought here, or found here, because they move to this node; in no other count
+	RequestedTokens    int64 // tokens of the blocks above
+	DeviceHitTokens    int64
+	RAMHitTokens       int64
+	DiskHitTokens      int64
+	RemoteHitTokens    int64
+	MissedTokens       int64
+	Misses             [paging.NumReasons]int64 // blocks not granted, by Reason
+	LoadWaits          int64                    // times that a Fetch waited for loads
+	LoadWaitTime       time.Duration            // for which they waited
+	WritebackStalls    int64                    // times that a Fetch or Reserve waited for blocks to be written down
+	WritebackStallTime time.Duration            // for which they waited
+	LoadedPages        int64                    // pages
+	LoadedBytes        int64                    // bytes of pages
+	RemotePages        int64                    // pages that came from other nodes
+	RemoteBytes        int64                    // bytes of those
+	RemoteFailedPages  int64                    // pages that other nodes were asked for and did not come
+	ServedPages        int64                    // pages that others asked this node for and it has
+	ServedAbsentPages  int64                    // pages that others asked this node for and it has not
+	CorruptPages       int64                    // loads that failed their checksum
+	IdentityPages      int64                    // loads that found another page's bytes
+	LoadErrors         int64                    // loads that failed otherwise
+	DroppedCopies      int64                    // disk copies dropped after a failed load, pages
 
 	// Writes.
 	Reserves            int64 // calls
@@ -58,10 +62,10 @@ type Metrics struct {
 	IncompleteBlocks    int64 // blocks dropped because parts did not come in time
 
 	// Between the tiers.
-	FilledPages         int64 // copied from RAM to the device
-	FilledBytes         int64 // bytes of pages
-	LoweredPages        int64 // copied from the device to RAM
-	LoweredBytes        int64 // bytes of pages
+	PromotedPages       int64 // copied from RAM to the device
+	PromotedBytes       int64 // bytes of pages
+	OffloadedPages      int64 // copied from the device to RAM
+	OffloadedBytes      int64 // bytes of pages
 	GatherErrors        int64 // rows of commits that could not be read on the device, or in memory of an engine
 	DeviceEvictedBlocks int64 // copies that left the device for others
 	DeviceEvictedBytes  int64 // bytes of their slots
@@ -84,45 +88,45 @@ type Metrics struct {
 	PrefetchWasted      int64 // of these, not used before the deadline, the cancel or a drop
 
 	// Now.
-	Blocks         int64 // blocks in the index
-	IndexBytes     int64 // memory of the index, policies not included
-	Namespaces     int64
-	Holds          int64 // not released
-	Reservations   int64 // open
-	DeviceBytes    int64 // slots on the device
-	DeviceBlocks   int64 // blocks with a copy on the device
-	DeviceInFlight int64 // slots on the device that are being filled
-	QueueMoves     int64 // pages that wait for the device
-	RAMLimitBytes  int64 // what pages may take
-	LeasedBytes    int64 // slots in RAM that somebody uses
-	DirtyBytes     int64 // slots in RAM that have to be written down before they can go
-	CleanBytes     int64 // slots in RAM that can be evicted
-	InFlightBytes  int64 // slots in RAM set aside or being loaded
-	PinnedBytes    int64 // slots of blocks held by Pin
-	ForeseenBytes  int64 // slots of blocks held by prefetches
-	DiskBytes      int64 // slots on disk
-	RAMBlocks      int64 // blocks with a page in RAM, those brought up and never granted not included
-	DiskBlocks     int64 // blocks with a page on disk
-	QueueBlocks    int64 // blocks that wait to be written down
-	QueueLoads     int64 // pages that wait to be loaded
-	Bypassed       bool  // the disk takes nothing at present
-	RAMPolicy      string
-	DiskPolicy     string
-	IncompleteOpen int64 // blocks that wait for parts
+	Blocks               int64 // blocks in the index
+	IndexBytes           int64 // memory of the index, policies not included
+	Namespaces           int64
+	Holds                int64 // not released
+	Reservations         int64 // open
+	DeviceBytes          int64 // slots on the device
+	DeviceBlocks         int64 // blocks with a copy on the device
+	DeviceInFlight       int64 // slots on the device that are being filled
+	DeviceQueuePages     int64 // pages that wait for the device
+	RAMLimitBytes        int64 // what pages may take
+	LeasedBytes          int64 // slots in RAM that somebody uses
+	DirtyBytes           int64 // slots in RAM that have to be written down before they can go
+	CleanBytes           int64 // slots in RAM that can be evicted
+	InFlightBytes        int64 // slots in RAM set aside or being loaded
+	PinnedBytes          int64 // slots of blocks held by Pin
+	PrefetchPinnedBytes  int64 // slots of blocks held by prefetches
+	DiskBytes            int64 // slots on disk
+	RAMBlocks            int64 // blocks with a page in RAM, those brought up and never granted not included
+	DiskBlocks           int64 // blocks with a page on disk
+	WritebackQueueBlocks int64 // blocks that wait to be written down
+	LoadQueuePages       int64 // pages that wait to be loaded
+	Bypassed             bool  // the disk takes nothing at present
+	RAMPolicy            string
+	DiskPolicy           string
+	IncompleteOpen       int64 // blocks that wait for parts
 }
 
-func (m *Metrics) addTokens(blockTokens int64, requested int, tiers []Kind) {
+func (m *Metrics) addTokens(blockTokens int64, requested int, tiers []paging.Tier) {
 	m.RequestedTokens += blockTokens * int64(requested)
 	m.MissedTokens += blockTokens * int64(requested-len(tiers))
 	for _, k := range tiers {
 		switch k {
-		case HBM:
+		case paging.TierHBM:
 			m.DeviceHitTokens += blockTokens
-		case RAM:
+		case paging.TierRAM:
 			m.RAMHitTokens += blockTokens
-		case NVMe:
+		case paging.TierNVMe:
 			m.DiskHitTokens += blockTokens
-		case Remote:
+		case paging.TierRemote:
 			m.RemoteHitTokens += blockTokens
 		default:
 			m.MissedTokens += blockTokens
@@ -141,7 +145,7 @@ func (h *Hierarchy) Metrics() Metrics {
 	m.Reservations = int64(len(h.mu.reservations))
 	m.RAMLimitBytes = h.mu.ramBytes
 	m.DeviceBlocks = int64(len(h.mu.device.of))
-	m.QueueMoves = int64(h.mu.device.moves.len())
+	m.DeviceQueuePages = int64(h.mu.device.moves.len())
 	for _, t := range h.mu.tenantList {
 		m.DeviceBytes += t.device
 		m.DeviceInFlight += t.deviceAside
@@ -150,14 +154,14 @@ func (h *Hierarchy) Metrics() Metrics {
 		m.CleanBytes += t.ram[clean]
 		m.InFlightBytes += t.aside
 		m.PinnedBytes += t.pinned
-		m.ForeseenBytes += t.foreseen
+		m.PrefetchPinnedBytes += t.foreseen
 		m.DiskBytes += t.disk
 		m.RAMBlocks += int64(t.ramOrder.Len())
 		m.DiskBlocks += int64(t.diskOrder.Len())
-		m.QueueBlocks += int64(t.dirtyq.live)
+		m.WritebackQueueBlocks += int64(t.dirtyq.live)
 	}
-	m.QueueBlocks += int64(h.mu.urgent.live)
-	m.QueueLoads = int64(h.mu.loads.waiting)
+	m.WritebackQueueBlocks += int64(h.mu.urgent.live)
+	m.LoadQueuePages = int64(h.mu.loads.waiting)
 	m.Bypassed = h.mu.bypass
 	m.RAMPolicy = h.cfg.RAMPolicy
 	if h.cfg.Durable != nil {

@@ -15,19 +15,19 @@ type Peers interface {
 	// Locate sets elsewhere[i] to the parts of names[i] that other nodes which can
 	// be reached are said to hold. It reads memory only.
 	Locate(ns paging.NamespaceID, names []paging.BlockHash, elsewhere []paging.PartSet)
-	// Away reports whether a node that cannot be reached now is said to hold some of a
+	// HasUnreachableHolder reports whether a node that cannot be reached now is said to hold some of a
 	// block. It reads memory only.
-	Away(ns paging.NamespaceID, name paging.BlockHash) bool
-	// Bring fills Dst of each page with a copy from another node and calls done once
+	HasUnreachableHolder(ns paging.NamespaceID, name paging.BlockHash) bool
+	// FetchRemote fills Dst of each page with a copy from another node and calls done once
 	// for each, from any goroutine: the checksum of the copy, compared after the last
 	// copy, or why it did not come. Nothing touches Dst of a page after its done. It
 	// returns when all are done; soon, when ctx ends.
-	Bring(ctx context.Context, ns paging.NamespaceID, pages []RemotePage, done func(i int, sum uint64, err error))
+	FetchRemote(ctx context.Context, ns paging.NamespaceID, pages []RemotePage, done func(i int, sum uint64, err error))
 }
 
 // RemotePage is one page that is wanted from another node.
 type RemotePage struct {
-	Name paging.BlockHash
+	Hash paging.BlockHash
 	Part int
 	Dst  []byte // its slot
 }
@@ -42,15 +42,15 @@ func (f *fetch) locate() {
 	if h.cfg.Peers == nil || f.req.Resident || f.req.Local || f.complete() {
 		return
 	}
-	f.elsewhere = append(f.elsewhere[:0], make([]paging.PartSet, len(f.req.Names))...)
+	f.elsewhere = append(f.elsewhere[:0], make([]paging.PartSet, len(f.req.Hashes))...)
 	stop := f.ns.plain && f.req.Mode == ModePrefix
 	at := 0
 	if stop {
 		at = f.usable // what is before is there
 	}
 	absent := false
-	for end := false; at < len(f.req.Names) && !end; at += locateStep {
-		names := f.req.Names[at:min(at+locateStep, len(f.req.Names))]
+	for end := false; at < len(f.req.Hashes) && !end; at += locateStep {
+		names := f.req.Hashes[at:min(at+locateStep, len(f.req.Hashes))]
 		f.find(at, at+len(names)) // what was found before the lock was let go of may be gone
 		local := make([]paging.PartSet, len(names))
 		for i := range names {
@@ -62,7 +62,7 @@ func (f *fetch) locate() {
 		if !absent { // why the first one is missing is what is asked for
 			for i := range there {
 				if absent = there[i]|local[i] == 0; absent {
-					if h.cfg.Peers.Away(f.req.Namespace, names[i]) {
+					if h.cfg.Peers.HasUnreachableHolder(f.req.Namespace, names[i]) {
 						f.away = at + i + 1
 					}
 					break
@@ -83,7 +83,7 @@ func (f *fetch) complete() bool {
 	if f.req.Mode == ModePrefix {
 		return f.usable == f.limit
 	}
-	for i := range f.req.Names {
+	for i := range f.req.Hashes {
 		if !f.have(i).Contains(f.ns.pagesAt(f.at(i), f.parts)) {
 			return false
 		}
@@ -101,10 +101,10 @@ func (f *fetch) retryElsewhere(i int) bool {
 	f.remote[i] = true
 	var there [1]paging.PartSet
 	h.mu.Unlock()
-	h.cfg.Peers.Locate(f.req.Namespace, f.req.Names[i:i+1], there[:])
+	h.cfg.Peers.Locate(f.req.Namespace, f.req.Hashes[i:i+1], there[:])
 	h.mu.Lock()
 	if f.elsewhere == nil {
-		f.elsewhere = make([]paging.PartSet, len(f.req.Names))
+		f.elsewhere = make([]paging.PartSet, len(f.req.Hashes))
 	}
 	f.elsewhere[i] = there[0]
 	return there[0]&f.parts != 0
@@ -115,11 +115,11 @@ func (h *Hierarchy) bring(ctx context.Context, n *namespace, items []loadItem) {
 	pages := make([]RemotePage, len(items))
 	for i, it := range items {
 		b := h.mu.index.at(it.l.id)
-		pages[i] = RemotePage{Name: b.name, Part: it.part, Dst: h.cfg.Arena.Bytes(it.ram, n.bytes[it.part])}
+		pages[i] = RemotePage{Hash: b.name, Part: it.part, Dst: h.cfg.Arena.Bytes(it.ram, n.bytes[it.part])}
 	}
 	h.mu.loads.bringing += len(items)
 	h.mu.Unlock()
-	h.cfg.Peers.Bring(ctx, n.id, pages, func(i int, sum uint64, err error) {
+	h.cfg.Peers.FetchRemote(ctx, n.id, pages, func(i int, sum uint64, err error) {
 		h.mu.Lock()
 		defer h.mu.Unlock()
 		h.mu.loads.bringing--
@@ -143,7 +143,7 @@ func (h *Hierarchy) brought(it loadItem, sum uint64, err error) {
 	h.outdate(it.l.id, b, it.part, sum)
 	if b.flags.has(dropped) {
 		h.freeAside(n, it.part, it.ram)
-		it.l.reason = NotFound
+		it.l.reason = paging.ReasonNotFound
 	} else {
 		n.tenant.aside -= n.slot[it.part]
 		h.publish(b, it.part, it.ram, sum)
@@ -154,22 +154,22 @@ func (h *Hierarchy) brought(it loadItem, sum uint64, err error) {
 	h.endItem(it)
 }
 
-func reasonOfRemote(err error) Reason {
+func reasonOfRemote(err error) paging.Reason {
 	switch {
 	case errors.Is(err, paging.ErrCorrupt):
-		return Corrupt
+		return paging.ReasonCorrupt
 	case errors.Is(err, paging.ErrNotFound):
-		return NotFound
+		return paging.ReasonNotFound
 	case errors.Is(err, paging.ErrExpired), errors.Is(err, context.DeadlineExceeded):
-		return Timeout
+		return paging.ReasonTimeout
 	case errors.Is(err, context.Canceled):
-		return Cancelled
+		return paging.ReasonCancelled
 	case errors.Is(err, paging.ErrClosed):
-		return Stopping
+		return paging.ReasonStopping
 	case errors.Is(err, paging.ErrIO):
-		return IOError
+		return paging.ReasonIO
 	}
-	return Unreachable
+	return paging.ReasonUnreachable
 }
 
 // maxAfar bounds the prefetches that bring pages from other nodes at a time.

@@ -32,11 +32,11 @@ func (n *neighbour) Locate(ns paging.NamespaceID, names []paging.BlockHash, else
 	}
 }
 
-// Away implements tier.Peers.
-func (n *neighbour) Away(paging.NamespaceID, paging.BlockHash) bool { return false }
+// HasUnreachableHolder implements tier.Peers.
+func (n *neighbour) HasUnreachableHolder(paging.NamespaceID, paging.BlockHash) bool { return false }
 
-// Bring implements tier.Peers.
-func (n *neighbour) Bring(ctx context.Context, ns paging.NamespaceID, pages []tier.RemotePage, done func(int, uint64, error)) {
+// FetchRemote implements tier.Peers.
+func (n *neighbour) FetchRemote(ctx context.Context, ns paging.NamespaceID, pages []tier.RemotePage, done func(int, uint64, error)) {
 	for i, p := range pages {
 		sum, err := n.copy(ctx, ns, p)
 		n.brought.Add(1)
@@ -50,7 +50,7 @@ func (n *neighbour) copy(ctx context.Context, ns paging.NamespaceID, p tier.Remo
 			return 0, err
 		}
 	}
-	s, err := n.Serve(ns, []tier.BlockParts{{Name: p.Name, Parts: paging.PartSet(0).With(p.Part)}})
+	s, err := n.OpenPeerReader(ns, []paging.BlockParts{{Hash: p.Hash, Parts: paging.PartSet(0).With(p.Part)}})
 	if err != nil {
 		return 0, err
 	}
@@ -59,7 +59,7 @@ func (n *neighbour) copy(ctx context.Context, ns paging.NamespaceID, p tier.Remo
 	switch {
 	case disk:
 		return s.Load(ctx, 0, p.Part, p.Dst)
-	case why != tier.NoReason:
+	case why != paging.ReasonNone:
 		return 0, paging.ErrNotFound
 	}
 	copy(p.Dst, b)
@@ -72,7 +72,7 @@ func inPair(t *testing.T, test func(t *testing.T, k *kit, far *neighbour)) {
 	t.Helper()
 	synctest.Test(t, func(t *testing.T) {
 		node := func(cfg tier.Config) *kit {
-			disk := &tiertest.Faulty{Durable: tiertest.NewMap(tier.NVMe, 4<<20)}
+			disk := &tiertest.Faulty{Durable: tiertest.NewMap(paging.TierNVMe, 4<<20)}
 			t.Cleanup(func() { disk.Close() })
 			cfg.Durable = disk
 			k := open(t, plain(pageBytes), 1<<20, cfg)
@@ -80,7 +80,7 @@ func inPair(t *testing.T, test func(t *testing.T, k *kit, far *neighbour)) {
 			return k
 		}
 		far := &neighbour{kit: node(tier.Config{})}
-		test(t, node(tier.Config{Peers: far, Observed: true}), far)
+		test(t, node(tier.Config{Peers: far, TrackChanges: true}), far)
 	})
 }
 
@@ -90,8 +90,8 @@ func TestBroughtPagesReachTheDisk(t *testing.T) {
 		names := chain(1, 0, 3)
 		far.put(names, 0, 0, tier.CommitOptions{})
 		synctest.Wait() // the demotion writer sleeps
-		k.fetch(t.Context(), tier.FetchRequest{Names: names}).Release()
-		time.Sleep(tier.DefaultFlushAfter + 2*time.Second)
+		k.fetch(t.Context(), tier.FetchRequest{Hashes: names}).Release()
+		time.Sleep(tier.DefaultFlushDelay + 2*time.Second)
 		if n := k.onDisk(names); n != len(names) {
 			t.Errorf("%d of %d blocks are on disk", n, len(names))
 		}
@@ -106,18 +106,18 @@ func TestFetchFromAnotherNode(t *testing.T) {
 		far.toDisk(names[4:6])
 
 		p, err := k.Lookup(k.id, names, 0)
-		if err != nil || p.Usable != 6 || !slices.Equal(p.Tiers, []tier.Kind{tier.RAM, tier.RAM, tier.Remote, tier.Remote, tier.Remote, tier.Remote, 0, 0}) {
+		if err != nil || p.Usable != 6 || !slices.Equal(p.Tiers, []paging.Tier{paging.TierRAM, paging.TierRAM, paging.TierRemote, paging.TierRemote, paging.TierRemote, paging.TierRemote, 0, 0}) {
 			t.Fatalf("lookup: %+v, %v", p, err)
 		}
-		hold := k.fetch(t.Context(), tier.FetchRequest{Names: names})
-		if hold.Usable != 6 || !slices.Equal(hold.Tiers, []tier.Kind{tier.RAM, tier.RAM, tier.Remote, tier.Remote, tier.Remote, tier.Remote}) {
+		hold := k.fetch(t.Context(), tier.FetchRequest{Hashes: names})
+		if hold.Usable != 6 || !slices.Equal(hold.Tiers, []paging.Tier{paging.TierRAM, paging.TierRAM, paging.TierRemote, paging.TierRemote, paging.TierRemote, paging.TierRemote}) {
 			t.Fatalf("usable %d from %v", hold.Usable, hold.Tiers)
 		}
 		hold.Release()
 		if ram, _ := far.where(names[4]); ram {
 			t.Error("a page was brought up at its source to be sent")
 		}
-		hold = k.fetch(t.Context(), tier.FetchRequest{Names: names[:6], Resident: true})
+		hold = k.fetch(t.Context(), tier.FetchRequest{Hashes: names[:6], Resident: true})
 		if hold.Usable != 6 || far.brought.Load() != 4 {
 			t.Errorf("the second time: usable %d, %d pages brought in all", hold.Usable, far.brought.Load())
 		}
@@ -137,7 +137,7 @@ func TestLocalFetchAsksNobody(t *testing.T) {
 	inPair(t, func(t *testing.T, k *kit, far *neighbour) {
 		names := chain(1, 0, 2)
 		far.put(names, 0, 0, tier.CommitOptions{})
-		for _, req := range []tier.FetchRequest{{Names: names, Local: true}, {Names: names, Resident: true}} {
+		for _, req := range []tier.FetchRequest{{Hashes: names, Local: true}, {Hashes: names, Resident: true}} {
 			hold := k.fetch(t.Context(), req)
 			hold.Release()
 			if hold.Usable != 0 || far.brought.Load() != 0 {
@@ -148,23 +148,23 @@ func TestLocalFetchAsksNobody(t *testing.T) {
 }
 
 func TestMissesOfOtherNodes(t *testing.T) {
-	for want, err := range map[tier.Reason]error{
-		tier.NotFound: paging.ErrNotFound, tier.Corrupt: paging.ErrCorrupt, tier.Unreachable: paging.ErrUnavailable,
-		tier.IOError: paging.ErrIO, tier.Stopping: paging.ErrClosed,
+	for want, err := range map[paging.Reason]error{
+		paging.ReasonNotFound: paging.ErrNotFound, paging.ReasonCorrupt: paging.ErrCorrupt, paging.ReasonUnreachable: paging.ErrUnavailable,
+		paging.ReasonIO: paging.ErrIO, paging.ReasonStopping: paging.ErrClosed,
 	} {
 		inPair(t, func(t *testing.T, k *kit, far *neighbour) {
 			names := chain(1, 0, 4)
 			far.put(names, 0, 0, tier.CommitOptions{})
 			far.before = func(_ context.Context, p tier.RemotePage) error {
-				if p.Name == names[2] {
+				if p.Hash == names[2] {
 					return err
 				}
 				return nil
 			}
-			hold := k.fetch(within(t, time.Second), tier.FetchRequest{Names: names})
+			hold := k.fetch(within(t, time.Second), tier.FetchRequest{Hashes: names})
 			hold.Release()
-			if hold.Usable != 2 || len(hold.Short) == 0 || hold.Short[0].Block != 2 || hold.Short[0].Reason != want {
-				t.Errorf("%v: usable %d, short %v", err, hold.Usable, hold.Short)
+			if hold.Usable != 2 || len(hold.Misses) == 0 || hold.Misses[0].Block != 2 || hold.Misses[0].Reason != want {
+				t.Errorf("%v: usable %d, short %v", err, hold.Usable, hold.Misses)
 			}
 			if in, _ := k.where(names[3]); !in {
 				t.Errorf("%v: the page that came is not kept", err)
@@ -181,15 +181,15 @@ func TestDamagedCopyIsReplacedFromAnotherNode(t *testing.T) {
 		k.toDisk(names)
 		far.put(names, 0, 0, tier.CommitOptions{})
 		k.faulty.SetLoad(func(_ context.Context, p tier.Page) error {
-			if p.ID.Name == names[1] {
+			if p.ID.Hash == names[1] {
 				return paging.ErrCorrupt
 			}
 			return nil
 		})
-		hold := k.fetch(within(t, time.Second), tier.FetchRequest{Names: names})
+		hold := k.fetch(within(t, time.Second), tier.FetchRequest{Hashes: names})
 		hold.Release()
-		if hold.Usable != 3 || !slices.Equal(hold.Tiers, []tier.Kind{tier.NVMe, tier.Remote, tier.NVMe}) {
-			t.Fatalf("usable %d from %v, short %v", hold.Usable, hold.Tiers, hold.Short)
+		if hold.Usable != 3 || !slices.Equal(hold.Tiers, []paging.Tier{paging.TierNVMe, paging.TierRemote, paging.TierNVMe}) {
+			t.Fatalf("usable %d from %v, short %v", hold.Usable, hold.Tiers, hold.Misses)
 		}
 		if m := k.Metrics(); m.CorruptPages != 1 || m.DroppedCopies != 1 {
 			t.Errorf("corrupt %d, dropped %d", m.CorruptPages, m.DroppedCopies)
@@ -204,10 +204,10 @@ func TestDeadDiskIsReplacedByAnotherNode(t *testing.T) {
 		k.toDisk(names)
 		far.put(names, 0, 0, tier.CommitOptions{})
 		k.faulty.SetLoad(func(context.Context, tier.Page) error { return paging.ErrUnavailable })
-		hold := k.fetch(within(t, time.Second), tier.FetchRequest{Names: names})
+		hold := k.fetch(within(t, time.Second), tier.FetchRequest{Hashes: names})
 		hold.Release()
 		if hold.Usable != 3 {
-			t.Fatalf("usable %d, short %v", hold.Usable, hold.Short)
+			t.Fatalf("usable %d, short %v", hold.Usable, hold.Misses)
 		}
 		if _, onDisk := k.where(names[0]); !onDisk {
 			t.Error("the same bytes on disk were given up")
@@ -230,18 +230,18 @@ func TestBringerGivesUp(t *testing.T) {
 		}
 		var wg sync.WaitGroup
 		wg.Go(func() {
-			hold := k.fetch(within(t, time.Second), tier.FetchRequest{Names: names})
+			hold := k.fetch(within(t, time.Second), tier.FetchRequest{Hashes: names})
 			defer hold.Release()
-			if hold.Usable != 0 || hold.Short[0].Reason != tier.Timeout {
-				t.Errorf("who gave up: usable %d, %v", hold.Usable, hold.Short)
+			if hold.Usable != 0 || hold.Misses[0].Reason != paging.ReasonTimeout {
+				t.Errorf("who gave up: usable %d, %v", hold.Usable, hold.Misses)
 			}
 		})
 		synctest.Wait()
 		wg.Go(func() {
-			hold := k.fetch(within(t, time.Minute), tier.FetchRequest{Names: names})
+			hold := k.fetch(within(t, time.Minute), tier.FetchRequest{Hashes: names})
 			defer hold.Release()
 			if hold.Usable != 2 {
-				t.Errorf("who waited: usable %d, %v", hold.Usable, hold.Short)
+				t.Errorf("who waited: usable %d, %v", hold.Usable, hold.Misses)
 			}
 		})
 		wg.Wait()
@@ -256,10 +256,10 @@ func TestConcurrentFetchesBringOnce(t *testing.T) {
 		var wg sync.WaitGroup
 		for range 8 {
 			wg.Go(func() {
-				hold := k.fetch(within(t, time.Second), tier.FetchRequest{Names: names})
+				hold := k.fetch(within(t, time.Second), tier.FetchRequest{Hashes: names})
 				defer hold.Release()
 				if hold.Usable != 4 {
-					t.Errorf("usable %d, %v", hold.Usable, hold.Short)
+					t.Errorf("usable %d, %v", hold.Usable, hold.Misses)
 				}
 			})
 		}
@@ -276,14 +276,14 @@ func TestWritersAndBringersOfOneBlock(t *testing.T) {
 	inPair(t, func(t *testing.T, k *kit, far *neighbour) {
 		names := chain(1, 0, 2)
 		far.put(names, 0, 0, tier.CommitOptions{})
-		a, out, _, err := k.Reserve(t.Context(), tier.ReserveRequest{Namespace: k.id, Names: names[:1], Deadline: time.Now().Add(time.Minute)})
-		if err != nil || out[0] != tier.Granted {
+		a, out, _, err := k.Reserve(t.Context(), tier.ReserveRequest{Namespace: k.id, Hashes: names[:1], Deadline: time.Now().Add(time.Minute)})
+		if err != nil || out[0] != paging.OutcomeGranted {
 			t.Fatal(out, err)
 		}
-		hold := k.fetch(within(t, time.Second), tier.FetchRequest{Names: names[:1]})
+		hold := k.fetch(within(t, time.Second), tier.FetchRequest{Hashes: names[:1]})
 		hold.Release()
-		if hold.Usable != 0 || hold.Short[0].Reason != tier.InFlight {
-			t.Errorf("being written: usable %d, %v", hold.Usable, hold.Short)
+		if hold.Usable != 0 || hold.Misses[0].Reason != paging.ReasonInFlight {
+			t.Errorf("being written: usable %d, %v", hold.Usable, hold.Misses)
 		}
 		a.Abort()
 
@@ -292,13 +292,13 @@ func TestWritersAndBringersOfOneBlock(t *testing.T) {
 		var wg sync.WaitGroup
 		wg.Go(func() { k.usable(names) })
 		synctest.Wait()
-		_, out, retry, err := k.Reserve(t.Context(), tier.ReserveRequest{Namespace: k.id, Names: names, Deadline: time.Now().Add(time.Minute)})
-		if err != nil || !all(out, tier.BeingWritten) || retry <= 0 {
+		_, out, retry, err := k.Reserve(t.Context(), tier.ReserveRequest{Namespace: k.id, Hashes: names, Deadline: time.Now().Add(time.Minute)})
+		if err != nil || !all(out, paging.OutcomeInFlight) || retry <= 0 {
 			t.Errorf("being brought: %v, again in %v, %v", out, retry, err)
 		}
 		close(gate)
 		wg.Wait()
-		if got := k.put(names, 0, 0, tier.CommitOptions{}); !all(got, tier.Exists) {
+		if got := k.put(names, 0, 0, tier.CommitOptions{}); !all(got, paging.OutcomeExists) {
 			t.Errorf("brought: %v", got)
 		}
 	})
@@ -308,18 +308,18 @@ func TestPrefetchFromAnotherNode(t *testing.T) {
 	inPair(t, func(t *testing.T, k *kit, far *neighbour) {
 		names := chain(1, 0, 4)
 		far.put(names, 0, 0, tier.CommitOptions{})
-		p, err := k.Promote(tier.PromoteRequest{Namespace: k.id, Names: names, Deadline: time.Now().Add(time.Minute)})
+		p, err := k.Prefetch(tier.PrefetchRequest{Namespace: k.id, Hashes: names, Deadline: time.Now().Add(time.Minute)})
 		if err != nil || p.Admitted != 4 {
 			t.Fatalf("%+v, %v", p, err)
 		}
 		defer p.Cancel()
 		for done := false; !done; {
-			var reason tier.Reason
-			if _, done, reason, err = p.Next(within(t, time.Second)); err != nil || reason != tier.NoReason {
+			var reason paging.Reason
+			if _, done, reason, err = p.Next(within(t, time.Second)); err != nil || reason != paging.ReasonNone {
 				t.Fatal(reason, err)
 			}
 		}
-		hold := k.fetch(t.Context(), tier.FetchRequest{Names: names, Resident: true})
+		hold := k.fetch(t.Context(), tier.FetchRequest{Hashes: names, Resident: true})
 		hold.Release()
 		if hold.Usable != 4 {
 			t.Errorf("usable %d", hold.Usable)
@@ -333,7 +333,7 @@ func TestCloseEndsPrefetchesFromOtherNodes(t *testing.T) {
 		names := chain(1, 0, 4)
 		far.put(names, 0, 0, tier.CommitOptions{})
 		far.before = func(ctx context.Context, _ tier.RemotePage) error { <-ctx.Done(); return ctx.Err() }
-		if _, err := k.Promote(tier.PromoteRequest{Namespace: k.id, Names: names, Deadline: time.Now().Add(time.Hour)}); err != nil {
+		if _, err := k.Prefetch(tier.PrefetchRequest{Namespace: k.id, Hashes: names, Deadline: time.Now().Add(time.Hour)}); err != nil {
 			t.Fatal(err)
 		}
 		began := time.Now()
@@ -363,7 +363,7 @@ func TestChangesFollowWhatIsHeld(t *testing.T) {
 					t.Fatal(missed, err)
 				}
 				for _, x := range held {
-					told[x.ID.Name] = x.Parts
+					told[x.ID.Hash] = x.Parts
 				}
 			}
 		}
@@ -379,7 +379,7 @@ func TestChangesFollowWhatIsHeld(t *testing.T) {
 			drain()
 		}
 		have := map[paging.BlockHash]paging.PartSet{}
-		k.HeldBlocks(func(x tier.HeldBlock) { have[x.ID.Name] = x.Parts })
+		k.HeldBlocks(func(x tier.HeldBlock) { have[x.ID.Hash] = x.Parts })
 		for name, parts := range told {
 			if parts != have[name] {
 				t.Errorf("block %x: told %v, holds %v", number(name), parts, have[name])
@@ -389,7 +389,7 @@ func TestChangesFollowWhatIsHeld(t *testing.T) {
 			t.Errorf("%d blocks held, %d told: nothing was evicted", len(have), len(told))
 		}
 		gone, complete, err := k.History(k.id, []paging.BlockHash{chain(0, 12, 1)[0], chain(0, 0, 1)[0], chain(9999, 0, 1)[0]})
-		if err != nil || !complete || gone[0].Cause != tier.Dropped || gone[1].Cause != tier.Evicted || gone[2].Cause != tier.StillUnknown {
+		if err != nil || !complete || gone[0].Reason != tier.Dropped || gone[1].Reason != tier.Evicted || gone[2].Reason != tier.RemovalUnknown {
 			t.Errorf("history: %v, %v", gone, err)
 		}
 	})
@@ -402,30 +402,30 @@ func TestServe(t *testing.T) {
 		k.put(names[:1], 0, 0, tier.CommitOptions{})
 		k.toDisk(names[1:2])
 		one := paging.PartSet(0).With(0)
-		s, err := k.Serve(k.id, []tier.BlockParts{{Name: names[0], Parts: one}, {Name: names[1], Parts: one}, {Name: names[2], Parts: one}})
+		s, err := k.OpenPeerReader(k.id, []paging.BlockParts{{Hash: names[0], Parts: one}, {Hash: names[1], Parts: one}, {Hash: names[2], Parts: one}})
 		if err != nil {
 			t.Fatal(err)
 		}
 		b, sum, disk, why := s.Page(0, 0)
-		if disk || why != tier.NoReason || paging.Checksum(b) != sum || string(b) != string(k.content(names[0], 0)) {
+		if disk || why != paging.ReasonNone || paging.Checksum(b) != sum || string(b) != string(k.content(names[0], 0)) {
 			t.Error("the page in RAM is not served right")
 		}
-		if _, _, disk, why = s.Page(1, 0); !disk || why != tier.NoReason {
+		if _, _, disk, why = s.Page(1, 0); !disk || why != paging.ReasonNone {
 			t.Errorf("the page on disk: disk %v, %v", disk, why)
 		}
 		dst := make([]byte, pageBytes)
 		if sum, err = s.Load(t.Context(), 1, 0, dst); err != nil || paging.Checksum(dst) != sum || string(dst) != string(k.content(names[1], 0)) {
 			t.Errorf("load: %v", err)
 		}
-		if _, _, _, why = s.Page(2, 0); why != tier.NotFound {
+		if _, _, _, why = s.Page(2, 0); why != paging.ReasonNotFound {
 			t.Errorf("the page that is not there: %v", why)
 		}
 		s.Close()
 		s.Close()
-		if _, err := k.Serve(paging.NamespaceID{1}, []tier.BlockParts{{}}); !errors.Is(err, paging.ErrUnknownNamespace) {
+		if _, err := k.OpenPeerReader(paging.NamespaceID{1}, []paging.BlockParts{{}}); !errors.Is(err, paging.ErrUnknownNamespace) {
 			t.Errorf("another namespace: %v", err)
 		}
-		if _, err := k.Serve(k.id, nil); !errors.Is(err, paging.ErrInvalid) {
+		if _, err := k.OpenPeerReader(k.id, nil); !errors.Is(err, paging.ErrInvalid) {
 			t.Errorf("no block: %v", err)
 		}
 	})
@@ -438,11 +438,11 @@ func TestServedPagesStayOnDisk(t *testing.T) {
 		names := chain(1, 0, 8)
 		k.toDisk(names)
 		one := paging.PartSet(0).With(0)
-		var blocks []tier.BlockParts
+		var blocks []paging.BlockParts
 		for _, name := range names {
-			blocks = append(blocks, tier.BlockParts{Name: name, Parts: one})
+			blocks = append(blocks, paging.BlockParts{Hash: name, Parts: one})
 		}
-		s, err := k.Serve(k.id, blocks)
+		s, err := k.OpenPeerReader(k.id, blocks)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -483,11 +483,11 @@ func TestServingDisplacesNothing(t *testing.T) {
 		if !slices.Contains(before, true) {
 			t.Fatal("RAM is empty")
 		}
-		var blocks []tier.BlockParts
+		var blocks []paging.BlockParts
 		for _, name := range names {
-			blocks = append(blocks, tier.BlockParts{Name: name, Parts: 1})
+			blocks = append(blocks, paging.BlockParts{Hash: name, Parts: 1})
 		}
-		s, err := k.Serve(k.id, blocks)
+		s, err := k.OpenPeerReader(k.id, blocks)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -518,7 +518,7 @@ func TestMissingPartFromAnotherNode(t *testing.T) {
 		k := open(t, layouts()["ranks"], 1<<20, tier.Config{Peers: far})
 		names := chain(1, 0, 1)
 		far.put(names, 0, 0, tier.CommitOptions{})
-		a, _, _, err := k.Reserve(t.Context(), tier.ReserveRequest{Namespace: k.id, Names: names, Parts: 1, Want: 3, Deadline: time.Now().Add(time.Minute)})
+		a, _, _, err := k.Reserve(t.Context(), tier.ReserveRequest{Namespace: k.id, Hashes: names, Parts: 1, Want: 3, Deadline: time.Now().Add(time.Minute)})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -551,10 +551,10 @@ func TestOthersGiveUpWhileABringerIsBusy(t *testing.T) {
 		defer wg.Wait()
 		fetch := func(names []paging.BlockHash, patience time.Duration, want int) {
 			wg.Go(func() {
-				hold := k.fetch(within(t, patience), tier.FetchRequest{Names: names})
+				hold := k.fetch(within(t, patience), tier.FetchRequest{Hashes: names})
 				defer hold.Release()
 				if hold.Usable != want {
-					t.Errorf("usable %d of %d, %v", hold.Usable, want, hold.Short)
+					t.Errorf("usable %d of %d, %v", hold.Usable, want, hold.Misses)
 				}
 			})
 			synctest.Wait()

@@ -2,6 +2,8 @@ package tier
 
 import (
 	"context"
+
+	"github.com/kvtier/kvtier/paging"
 )
 
 // A prefix that is wanted on the device passes through RAM, where all of it would
@@ -15,7 +17,7 @@ const pieceShare = 4
 
 // pieces is how many rows of a request are brought up at a time; 0: all of them.
 func (h *Hierarchy) pieces(req *FetchRequest) (rows int, blockTokens int64) {
-	if req.Wanted != HBM || req.Mode != ModePrefix || req.Resident || req.NoWait {
+	if req.Target != paging.TierHBM || req.Mode != ModePrefix || req.Resident || req.NoWait {
 		return 0, 0
 	}
 	h.mu.Lock()
@@ -28,27 +30,27 @@ func (h *Hierarchy) pieces(req *FetchRequest) (rows int, blockTokens int64) {
 	if parts == 0 {
 		parts = n.all
 	}
-	if n.check(len(req.Names), req.First, parts) != nil {
+	if n.check(len(req.Hashes), req.First, parts) != nil {
 		return 0, 0
 	}
 	rows = int(max(1, h.ramLimit(n.tenant)/pieceShare/max(1, n.slotsOf(parts))))
-	if len(req.Names) <= rows {
+	if len(req.Hashes) <= rows {
 		return 0, 0
 	}
 	return rows, int64(n.ns.Layout.BlockTokens)
 }
 
 // fetchPieces is fetch for a prefix that is brought up in pieces of so many rows.
-func (h *Hierarchy) fetchPieces(ctx context.Context, req FetchRequest, rows int, blockTokens int64) (*Hold, error) {
+func (h *Hierarchy) fetchPieces(ctx context.Context, req FetchRequest, rows int, blockTokens int64) (*PinnedPages, error) {
 	near := req
 	near.NoWait = true
 	whole, err := h.fetch(ctx, near)
 	if whole != nil || err != nil { // nothing has to be brought up
 		return whole, err
 	}
-	for done := 0; done < len(req.Names); {
+	for done := 0; done < len(req.Hashes); {
 		piece := req
-		piece.Names, piece.First = req.Names[done:min(len(req.Names), done+rows)], req.First+done
+		piece.Hashes, piece.First = req.Hashes[done:min(len(req.Hashes), done+rows)], req.First+done
 		hold, err := h.fetch(ctx, piece)
 		if err != nil {
 			if whole != nil {
@@ -61,9 +63,9 @@ func (h *Hierarchy) fetchPieces(ctx context.Context, req FetchRequest, rows int,
 		} else {
 			whole.join(hold, done)
 		}
-		done += len(piece.Names)
-		if hold.Usable < len(piece.Names) {
-			whole.endAt(done, len(req.Names), blockTokens)
+		done += len(piece.Hashes)
+		if hold.Usable < len(piece.Hashes) {
+			whole.endAt(done, len(req.Hashes), blockTokens)
 			break
 		}
 	}
@@ -71,16 +73,16 @@ func (h *Hierarchy) fetchPieces(ctx context.Context, req FetchRequest, rows int,
 }
 
 // join adds the rows of a hold that go on where hold ends.
-func (hold *Hold) join(next *Hold, at int) {
+func (hold *PinnedPages) join(next *PinnedPages, at int) {
 	hold.Usable += next.Usable
 	hold.Tokens += next.Tokens
 	hold.Slots = append(hold.Slots, next.Slots...)
 	hold.Tiers = append(hold.Tiers, next.Tiers...)
 	hold.ids = append(hold.ids, next.ids...)
 	hold.refs = append(hold.refs, next.refs...)
-	for _, s := range next.Short {
+	for _, s := range next.Misses {
 		s.Block += at
-		hold.Short = append(hold.Short, s)
+		hold.Misses = append(hold.Misses, s)
 	}
 	h := hold.h
 	h.mu.Lock()
@@ -91,10 +93,10 @@ func (hold *Hold) join(next *Hold, at int) {
 
 // endAt says that the rows from done to n were not tried: what ended the piece before
 // them is their reason too.
-func (hold *Hold) endAt(done, n int, blockTokens int64) {
+func (hold *PinnedPages) endAt(done, n int, blockTokens int64) {
 	if rest := n - done; rest > 0 {
-		if last := len(hold.Short) - 1; last >= 0 {
-			hold.Short[last].Count += rest
+		if last := len(hold.Misses) - 1; last >= 0 {
+			hold.Misses[last].Count += rest
 		}
 		h := hold.h
 		h.mu.Lock()

@@ -16,7 +16,7 @@ import (
 // device that holds so many of them.
 func longPrefix(t *testing.T, pages int64, f func(t *testing.T, k *kit, disk *tiertest.Faulty, names []paging.BlockHash)) {
 	synctest.Test(t, func(t *testing.T) {
-		disk := &tiertest.Faulty{Durable: tiertest.NewMap(tier.NVMe, 8<<20)}
+		disk := &tiertest.Faulty{Durable: tiertest.NewMap(paging.TierNVMe, 8<<20)}
 		t.Cleanup(func() { disk.Close() })
 		k := open(t, plain(pageBytes), 1<<20, tier.Config{Durable: disk, Device: openDevice(t, 2*pages*devicePage)})
 		names := chain(1, 0, 150)
@@ -31,10 +31,10 @@ func longPrefix(t *testing.T, pages int64, f func(t *testing.T, k *kit, disk *ti
 // toDiskAt is toDisk for a part of a chain.
 func (k *kit) toDiskAt(names []paging.BlockHash, first int) {
 	k.t.Helper()
-	if out := k.put(names, first, 0, tier.CommitOptions{Durable: true}); !all(out, tier.Committed) {
+	if out := k.put(names, first, 0, tier.CommitOptions{Durable: true}); !all(out, paging.OutcomeCommitted) {
 		k.t.Fatalf("durable: %v", out)
 	}
-	if out, err := k.Demote(k.id, names, tier.RAM); err != nil || len(out) != len(names) {
+	if out, err := k.Demote(k.id, names, paging.TierRAM); err != nil || len(out) != len(names) {
 		k.t.Fatalf("demote: %v, %v", out, err)
 	}
 }
@@ -43,10 +43,10 @@ func TestPrefixLongerThanRAMComesUpInPieces(t *testing.T) {
 	longPrefix(t, 200, func(t *testing.T, k *kit, _ *tiertest.Faulty, names []paging.BlockHash) {
 		before := k.Metrics()
 		hold := k.up(names)
-		if hold.Usable != len(names) || len(hold.Tiers) != len(names) || len(hold.Short) != 0 {
-			t.Fatalf("%d of %d blocks, %v", hold.Usable, len(names), hold.Short)
+		if hold.Usable != len(names) || len(hold.Tiers) != len(names) || len(hold.Misses) != 0 {
+			t.Fatalf("%d of %d blocks, %v", hold.Usable, len(names), hold.Misses)
 		}
-		k.served(hold, tier.NVMe)
+		k.served(hold, paging.TierNVMe)
 		for row, name := range names {
 			if !bytes.Equal(hold.Page(row, 0), k.content(name, 0)) {
 				t.Fatalf("row %d has other bytes", row)
@@ -58,7 +58,7 @@ func TestPrefixLongerThanRAMComesUpInPieces(t *testing.T) {
 				m.RequestedBlocks-before.RequestedBlocks, m.DiskHitBlocks-before.DiskHitBlocks, m.LeasedBytes)
 		}
 		again := k.up(names) // in one piece: nothing is to be brought up
-		k.served(again, tier.HBM)
+		k.served(again, paging.TierHBM)
 		if !hold.Release() || !again.Release() || k.Metrics().Holds != before.Holds {
 			t.Errorf("%d holds are left", k.Metrics().Holds)
 		}
@@ -71,20 +71,20 @@ func TestPiecesEnd(t *testing.T) {
 	longPrefix(t, 100, func(t *testing.T, k *kit, _ *tiertest.Faulty, names []paging.BlockHash) {
 		before := k.Metrics()
 		hold := k.up(names)
-		if hold.Usable < 90 || hold.Usable > 100 || hold.Short[0].Reason != tier.NoSpace {
-			t.Errorf("%d blocks on a device for 100: %v", hold.Usable, hold.Short)
+		if hold.Usable < 90 || hold.Usable > 100 || hold.Misses[0].Reason != paging.ReasonNoSpace {
+			t.Errorf("%d blocks on a device for 100: %v", hold.Usable, hold.Misses)
 		}
 		k.counted(hold, before)
 		hold.Release()
 	})
 	longPrefix(t, 200, func(t *testing.T, k *kit, disk *tiertest.Faulty, names []paging.BlockHash) {
-		if out, err := k.Drop(k.id, names[70:71]); err != nil || out[0] != tier.ItemAccepted {
+		if out, err := k.Drop(k.id, names[70:71]); err != nil || out[0] != paging.ItemAccepted {
 			t.Fatal(out, err)
 		}
 		before := k.Metrics()
 		hold := k.up(names)
-		if hold.Usable != 70 || hold.Short[0].Reason != tier.NotFound {
-			t.Errorf("%d blocks before one that is not there: %v", hold.Usable, hold.Short)
+		if hold.Usable != 70 || hold.Misses[0].Reason != paging.ReasonNotFound {
+			t.Errorf("%d blocks before one that is not there: %v", hold.Usable, hold.Misses)
 		}
 		k.counted(hold, before)
 		hold.Release()
@@ -93,9 +93,9 @@ func TestPiecesEnd(t *testing.T) {
 		before := k.Metrics()
 		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 		cancel()
-		hold := k.fetch(ctx, tier.FetchRequest{Names: names, Wanted: tier.HBM})
-		if hold.Usable != 0 || hold.Short[0].Reason != tier.Cancelled {
-			t.Errorf("%d blocks of a call that was cancelled: %v", hold.Usable, hold.Short)
+		hold := k.fetch(ctx, tier.FetchRequest{Hashes: names, Target: paging.TierHBM})
+		if hold.Usable != 0 || hold.Misses[0].Reason != paging.ReasonCancelled {
+			t.Errorf("%d blocks of a call that was cancelled: %v", hold.Usable, hold.Misses)
 		}
 		k.counted(hold, before)
 		hold.Release()
@@ -104,12 +104,12 @@ func TestPiecesEnd(t *testing.T) {
 
 // counted checks that the misses cover the rows that were not granted, once, and
 // that each row was asked for once.
-func (k *kit) counted(hold *tier.Hold, before tier.Metrics) {
+func (k *kit) counted(hold *tier.PinnedPages, before tier.Metrics) {
 	k.t.Helper()
 	at := hold.Usable
-	for _, s := range hold.Short {
+	for _, s := range hold.Misses {
 		if s.Block != at {
-			k.t.Errorf("misses %v after %d blocks", hold.Short, hold.Usable)
+			k.t.Errorf("misses %v after %d blocks", hold.Misses, hold.Usable)
 		}
 		at += s.Count
 	}

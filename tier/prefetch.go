@@ -11,19 +11,19 @@ import (
 // not used yet may take.
 const foreseenShare = 4
 
-// PromoteRequest names blocks that will be wanted in RAM.
-type PromoteRequest struct {
+// PrefetchRequest names blocks that will be wanted in RAM.
+type PrefetchRequest struct {
 	Namespace paging.NamespaceID
-	Names     []paging.BlockHash // in chain order, 1 to paging.MaxCallBlocks; borrowed until return
+	Hashes    []paging.BlockHash // in chain order, 1 to paging.MaxCallBlocks; borrowed until return
 	First     int                // position of Names[0] in its chain
 	Parts     paging.PartSet     // 0: all of the layout
 	Priority  uint8              // 0 to MaxPriority: higher is loaded first, and may take room of blocks up to its own priority
 	Deadline  time.Time          // the pages are not wanted after it; not zero
 }
 
-// Promotion is a prefetch that runs. It holds what it brought up, so that it is
+// PrefetchHandle is a prefetch that runs. It holds what it brought up, so that it is
 // still there when it is used, until then or until its deadline.
-type Promotion struct {
+type PrefetchHandle struct {
 	Admitted int // blocks that are being brought up
 	Refused  int // blocks of the usable prefix that there is no room for
 	Resident int // blocks that were there
@@ -36,29 +36,29 @@ type Promotion struct {
 	ready  []int // rows that Next has not told yet
 	left   int   // loads that have not ended
 	loads  []*load
-	held   []blockID // of which it made the note; others may have their numbers by now
-	reason Reason    // why rows did not come
+	held   []blockID     // of which it made the note; others may have their numbers by now
+	reason paging.Reason // why rows did not come
 	ended  bool
 }
 
 // ahead is a row of a Promotion that waits for a load.
 type ahead struct {
-	p   *Promotion
+	p   *PrefetchHandle
 	row int
 }
 
-// Promote starts to bring the usable prefix into RAM and returns at once. It
+// Prefetch starts to bring the usable prefix into RAM and returns at once. It
 // takes free room and room of blocks that are worth less than what is expected:
 // of no higher priority and not used for ten seconds; blocks brought up ahead and not
 // used yet take a quarter of the tenant's RAM at most. Errors as Lookup, and
 // paging.ErrExpired.
-func (h *Hierarchy) Promote(req PromoteRequest) (*Promotion, error) {
+func (h *Hierarchy) Prefetch(req PrefetchRequest) (*PrefetchHandle, error) {
 	if !req.Deadline.After(time.Now()) {
 		return nil, paging.ErrExpired
 	}
 	f := h.getFetch()
 	defer h.putFetch(f)
-	f.req = FetchRequest{Namespace: req.Namespace, Names: req.Names, First: req.First, Parts: req.Parts}
+	f.req = FetchRequest{Namespace: req.Namespace, Hashes: req.Hashes, First: req.First, Parts: req.Parts}
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	if err := f.resolve(); err != nil {
@@ -71,7 +71,7 @@ func (h *Hierarchy) Promote(req PromoteRequest) (*Promotion, error) {
 		return nil, paging.ErrClosed
 	}
 	f.pinRows()
-	p := &Promotion{h: h, priority: min(req.Priority, MaxPriority), signal: make(chan struct{}, 1)}
+	p := &PrefetchHandle{h: h, priority: min(req.Priority, MaxPriority), signal: make(chan struct{}, 1)}
 	until := uint32(req.Deadline.Unix()) + 1
 	for i := range f.usable {
 		if f.pins[i] {
@@ -86,7 +86,7 @@ func (h *Hierarchy) Promote(req PromoteRequest) (*Promotion, error) {
 }
 
 // row admits one row.
-func (p *Promotion) row(f *fetch, i int, until uint32) {
+func (p *PrefetchHandle) row(f *fetch, i int, until uint32) {
 	h := p.h
 	id := f.ids[i]
 	b := h.mu.index.at(id)
@@ -100,7 +100,7 @@ func (p *Promotion) row(f *fetch, i int, until uint32) {
 	}
 	if missing != 0 {
 		l, r := h.startLoad(id, b, missing, afar, p)
-		if r != NoReason {
+		if r != paging.ReasonNone {
 			p.Refused++
 			h.wasteForesight(id, b)
 			return
@@ -126,7 +126,7 @@ func (p *Promotion) row(f *fetch, i int, until uint32) {
 }
 
 // foresee pins a block for a prefetch; false if its share is used up.
-func (h *Hierarchy) foresee(p *Promotion, n *namespace, id blockID, b *block, parts paging.PartSet, until uint32) bool {
+func (h *Hierarchy) foresee(p *PrefetchHandle, n *namespace, id blockID, b *block, parts paging.PartSet, until uint32) bool {
 	if b.flags.has(foreseen) {
 		x := h.mu.foreseen.of[id]
 		x.until = max(x.until, until)
@@ -179,7 +179,7 @@ func (h *Hierarchy) wasteForesight(id blockID, b *block) {
 func (l *load) loadEnded() {
 	for _, a := range l.ahead {
 		a.p.left--
-		if l.reason == NoReason {
+		if l.reason == paging.ReasonNone {
 			a.p.ready = append(a.p.ready, a.row)
 		} else {
 			a.p.reason = l.reason
@@ -195,7 +195,7 @@ func (l *load) loadEnded() {
 // Next waits for rows to become ready and returns them, as indexes into Names.
 // done says that no more will come; reason then says why some did not, if so.
 // One goroutine calls Next at a time. The error is that of ctx.
-func (p *Promotion) Next(ctx context.Context) (ready []int, done bool, reason Reason, err error) {
+func (p *PrefetchHandle) Next(ctx context.Context) (ready []int, done bool, reason paging.Reason, err error) {
 	for {
 		p.h.mu.Lock()
 		ready, p.ready = p.ready, nil
@@ -208,14 +208,14 @@ func (p *Promotion) Next(ctx context.Context) (ready []int, done bool, reason Re
 		select {
 		case <-p.signal:
 		case <-ctx.Done():
-			return nil, false, NoReason, ctx.Err()
+			return nil, false, paging.ReasonNone, ctx.Err()
 		}
 	}
 }
 
 // Cancel ends the prefetch: loads that no worker began are given up, and what it
 // holds and nobody used may be evicted. Idempotent.
-func (p *Promotion) Cancel() {
+func (p *PrefetchHandle) Cancel() {
 	h := p.h
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -224,7 +224,7 @@ func (p *Promotion) Cancel() {
 	}
 	p.ended = true
 	if p.left > 0 {
-		p.reason = Cancelled
+		p.reason = paging.ReasonCancelled
 	}
 	for _, l := range p.loads {
 		l.forget(p)
@@ -243,7 +243,7 @@ func (p *Promotion) Cancel() {
 }
 
 // forget takes a prefetch off those that wait for a load.
-func (l *load) forget(p *Promotion) {
+func (l *load) forget(p *PrefetchHandle) {
 	kept := l.ahead[:0]
 	for _, a := range l.ahead {
 		if a.p != p {

@@ -5,6 +5,7 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/tier"
 	"github.com/kvtier/kvtier/tier/tiertest"
 )
@@ -15,7 +16,7 @@ import (
 func TestPromotedPagesAreUsed(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const requests, blocks, page = 50, 60, 4096
-		disk := &tiertest.Faulty{Durable: tiertest.NewMap(tier.NVMe, 64<<20)}
+		disk := &tiertest.Faulty{Durable: tiertest.NewMap(paging.TierNVMe, 64<<20)}
 		t.Cleanup(func() { disk.Close() })
 		k := open(t, plain(page), 256*page, tier.Config{Durable: disk})
 		for c := range requests {
@@ -29,16 +30,16 @@ func TestPromotedPagesAreUsed(t *testing.T) {
 				names = names[:blocks/2]
 			}
 			if step%2 == 0 {
-				p, err := k.Promote(tier.PromoteRequest{Namespace: k.id, Names: names, Deadline: time.Now().Add(time.Minute)})
+				p, err := k.Prefetch(tier.PrefetchRequest{Namespace: k.id, Hashes: names, Deadline: time.Now().Add(time.Minute)})
 				if err != nil {
 					t.Fatal(err)
 				}
 				synctest.Wait()
 				defer p.Cancel()
 			}
-			hold := k.fetch(within(t, 10*time.Second), tier.FetchRequest{Names: names})
+			hold := k.fetch(within(t, 10*time.Second), tier.FetchRequest{Hashes: names})
 			if hold.Usable != len(names) {
-				t.Fatalf("request %d: %d of %d blocks, %v", step, hold.Usable, len(names), hold.Short)
+				t.Fatalf("request %d: %d of %d blocks, %v", step, hold.Usable, len(names), hold.Misses)
 			}
 			hold.Release()
 		}

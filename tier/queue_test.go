@@ -9,7 +9,7 @@ import (
 // TestFlushAfterTheClockIsSet: blocks do not stay in RAM only because the machine's clock was
 // set back.
 func TestFlushAfterTheClockIsSet(t *testing.T) {
-	h := &Hierarchy{opened: time.Now(), cfg: Config{FlushAfter: time.Minute}}
+	h := &Hierarchy{opened: time.Now(), cfg: Config{FlushDelay: time.Minute}}
 	now := h.opened.Add(time.Hour)
 	set := now
 	*(*int64)(unsafe.Pointer(&set)) -= 7200 << 30 // the seconds beside a monotonic time

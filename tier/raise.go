@@ -84,7 +84,7 @@ func (f *fetch) raise(ctx context.Context) {
 	f.vain = 0 // that RAM had no room for some says nothing of the device
 	for !f.raised() {
 		if err := ctx.Err(); err != nil || f.req.Resident {
-			r := Timeout
+			r := paging.ReasonTimeout
 			if err != nil {
 				r = reasonOfContext(err)
 			}
@@ -101,7 +101,7 @@ func (f *fetch) raise(ctx context.Context) {
 		}
 		f.await(ctx, false)
 		if f.h.mu.closed {
-			f.giveUp(Stopping)
+			f.giveUp(paging.ReasonStopping)
 			return
 		}
 		f.replan()
@@ -127,7 +127,7 @@ func (f *fetch) startFills() {
 		}
 		r := f.fillRow(i, absent)
 		switch {
-		case r == NoReason:
+		case r == paging.ReasonNone:
 		case len(f.waits) > 0:
 			return // first see what those bring
 		case f.req.Mode == ModePrefix && f.usable > i+1 && f.shrinks < maxShrinks:
@@ -152,7 +152,7 @@ func (f *fetch) unfilled(i int, parts paging.PartSet) paging.PartSet {
 }
 
 // fillRow starts or joins the copies of some parts of a row.
-func (f *fetch) fillRow(i int, parts paging.PartSet) Reason {
+func (f *fetch) fillRow(i int, parts paging.PartSet) paging.Reason {
 	h := f.h
 	id := f.ids[i]
 	b := h.mu.index.at(id)
@@ -166,13 +166,13 @@ func (f *fetch) fillRow(i int, parts paging.PartSet) Reason {
 		}
 	}
 	if parts == 0 {
-		return NoReason
+		return paging.ReasonNone
 	}
 	l, lowering, r := h.startFill(id, b, parts)
 	for _, x := range lowering {
 		f.waits = append(f.waits, wait{-1, x, true})
 	}
-	if r == NoReason {
+	if r == paging.ReasonNone {
 		f.waits = append(f.waits, wait{i, l, false})
 	}
 	f.pinDeviceRow(i)
@@ -181,7 +181,7 @@ func (f *fetch) fillRow(i int, parts paging.PartSet) Reason {
 
 // grantDevice hands a row over on the device and lets its RAM go; it reports from
 // where it was served.
-func (f *fetch) grantDevice(hold *Hold, i int) Kind {
+func (f *fetch) grantDevice(hold *PinnedPages, i int) paging.Tier {
 	h := f.h
 	id := f.ids[i]
 	b := h.mu.index.at(id)
@@ -197,25 +197,25 @@ func (f *fetch) grantDevice(hold *Hold, i int) Kind {
 		at++
 	}
 	h.touchDevice(id, b, d, f.chain(), f.now)
-	if f.from[i] == NVMe {
+	if f.from[i] == paging.TierNVMe {
 		h.hitDisk(id, b, f.chain(), f.now)
 	}
 	hold.ids[i] = id
 	f.deviceIDs[i] = 0 // the pin is the Hold's now
 	h.unpin(id, b)
 	switch {
-	case f.from[i] > RAM:
+	case f.from[i] > paging.TierRAM:
 		return f.from[i]
 	case f.filled.has(i):
-		return RAM
+		return paging.TierRAM
 	}
-	return HBM
+	return paging.TierHBM
 }
 
 // Damaged says that a page of the hold, which must not be released yet, reached an engine
 // damaged, and tells whether the copy here is to blame: nobody else gets that. On the device it
 // always is; in RAM it is summed again, as the device may have spoilt what it copied.
-func (hold *Hold) Damaged(row, column int) bool {
+func (hold *PinnedPages) Damaged(row, column int) bool {
 	h := hold.h
 	if hold.arena == h.cfg.Arena {
 		bad := paging.Checksum(hold.Page(row, column)) != hold.Slots[row*hold.Columns+column].Sum
@@ -239,7 +239,7 @@ func (hold *Hold) Damaged(row, column int) bool {
 }
 
 // releaseDevice gives up what a Hold has on the device.
-func (hold *Hold) releaseDevice() {
+func (hold *PinnedPages) releaseDevice() {
 	for _, id := range hold.ids {
 		if id != 0 {
 			hold.h.unpinDevice(id)

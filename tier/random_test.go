@@ -45,18 +45,18 @@ type world struct {
 	stored map[paging.BlockHash]paging.PartSet
 	holds  []held
 	tries  []try
-	ahead  []*tier.Promotion
+	ahead  []*tier.PrefetchHandle
 }
 
 type held struct {
-	hold  *tier.Hold
+	hold  *tier.PinnedPages
 	names []paging.BlockHash
 }
 
 type try struct {
 	a     *tier.Reservation
 	names []paging.BlockHash
-	out   []tier.Outcome
+	out   []paging.Outcome
 	parts paging.PartSet
 	gone  map[paging.BlockHash]bool // dropped since: what it commits of them goes with them
 }
@@ -75,11 +75,11 @@ func TestRandomOperations(t *testing.T) {
 		t.Run("device/"+name, func(t *testing.T) { randomDevice(t, ns, small, small/2, nil) })
 		t.Run("device-large/"+name, func(t *testing.T) { randomDevice(t, ns, small, large, nil) })
 		t.Run("device-map/"+name, func(t *testing.T) {
-			randomDevice(t, ns, small, small/2, func(t *testing.T) tier.Durable { return tiertest.NewMap(tier.NVMe, 3*small/2) })
+			randomDevice(t, ns, small, small/2, func(t *testing.T) tier.Durable { return tiertest.NewMap(paging.TierNVMe, 3*small/2) })
 		})
 		t.Run("ample/"+name, func(t *testing.T) { random(t, ns, large, nil) })
 		t.Run("map/"+name, func(t *testing.T) {
-			random(t, ns, small, func(t *testing.T) tier.Durable { return tiertest.NewMap(tier.NVMe, 3*small/2) })
+			random(t, ns, small, func(t *testing.T) tier.Durable { return tiertest.NewMap(paging.TierNVMe, 3*small/2) })
 		})
 		t.Run("nvme/"+name, func(t *testing.T) {
 			random(t, ns, small, func(t *testing.T) tier.Durable {
@@ -102,7 +102,7 @@ func randomDevice(t *testing.T, ns *paging.Namespace, budget, device int64, disk
 	seed := tiertest.Seed(t)
 	synctest.Test(t, func(t *testing.T) {
 		w := &world{rng: rand.New(rand.NewPCG(seed, 3)), ample: budget == large, stored: map[paging.BlockHash]paging.PartSet{}}
-		cfg := tier.Config{IncompleteAfter: time.Hour, FlushAfter: time.Second}
+		cfg := tier.Config{IncompleteTimeout: time.Hour, FlushDelay: time.Second}
 		if disk != nil {
 			d := disk(t)
 			t.Cleanup(func() { d.Close() })
@@ -193,38 +193,38 @@ func (w *world) store() {
 }
 
 // judge takes an outcome of a write into the model.
-func (w *world) judge(name paging.BlockHash, position int, parts paging.PartSet, o tier.Outcome) {
+func (w *world) judge(name paging.BlockHash, position int, parts paging.PartSet, o paging.Outcome) {
 	w.t.Helper()
 	at := w.ns.Layout.PagesAt(position, parts)
 	switch o {
-	case tier.Committed, tier.NotDurable:
+	case paging.OutcomeCommitted, paging.OutcomeNotDurable:
 		w.stored[name] |= at
-	case tier.Exists:
+	case paging.OutcomeExists:
 		if !w.stored[name].Contains(at) {
 			w.t.Fatalf("block %x exists with parts %b, stored were %b", number(name), at, w.stored[name])
 		}
-	case tier.WriteNoSpace, tier.NotReached:
+	case paging.OutcomeNoSpace, paging.OutcomeNotReached:
 		if w.ample {
 			w.t.Fatalf("outcome %d with room for everything", o)
 		}
-	case tier.BeingWritten:
+	case paging.OutcomeInFlight:
 	default:
 		w.t.Fatalf("outcome %d", o)
 	}
 }
 
-func (w *world) someRetention() *tier.Retention {
+func (w *world) someRetention() *paging.Retention {
 	if w.rng.IntN(4) > 0 {
 		return nil
 	}
-	return &tier.Retention{Priority: uint8(w.rng.IntN(101)), TTL: time.Duration(w.rng.IntN(5)) * time.Second, RefreshOnHit: w.rng.IntN(2) == 0}
+	return &paging.Retention{Priority: uint8(w.rng.IntN(101)), TTL: time.Duration(w.rng.IntN(5)) * time.Second, RefreshOnHit: w.rng.IntN(2) == 0}
 }
 
 func (w *world) read() {
 	names, first := w.pick()
-	req := tier.FetchRequest{Names: names, First: first, Parts: w.someParts(), Mode: tier.Mode(w.rng.IntN(2)), Resident: w.rng.IntN(5) == 0}
+	req := tier.FetchRequest{Hashes: names, First: first, Parts: w.someParts(), Mode: tier.Mode(w.rng.IntN(2)), Resident: w.rng.IntN(5) == 0}
 	if w.device != nil && w.rng.IntN(3) > 0 {
-		req.Wanted = tier.HBM
+		req.Target = paging.TierHBM
 	}
 	ctx, cancel := context.WithTimeout(w.t.Context(), time.Duration(w.rng.IntN(100))*time.Millisecond)
 	defer cancel()
@@ -237,13 +237,13 @@ func (w *world) read() {
 }
 
 // checkGrant compares a grant with the model, and its misses with itself.
-func (w *world) checkGrant(hold *tier.Hold, req tier.FetchRequest) {
+func (w *world) checkGrant(hold *tier.PinnedPages, req tier.FetchRequest) {
 	w.t.Helper()
 	l := &w.ns.Layout
-	have := func(i int) paging.PartSet { return w.stored[req.Names[i]] }
+	have := func(i int) paging.PartSet { return w.stored[req.Hashes[i]] }
 	granted := 0
 	for row, k := range hold.Tiers {
-		if k == tier.None {
+		if k == paging.TierNone {
 			continue
 		}
 		granted++
@@ -269,17 +269,17 @@ func (w *world) checkGrant(hold *tier.Hold, req tier.FetchRequest) {
 		w.t.Fatalf("%d rows granted, usable %d", granted, hold.Usable)
 	}
 	short := 0
-	for i, s := range hold.Short {
-		if s.Reason == tier.NoReason || s.Count < 1 || i > 0 && s.Block < hold.Short[i-1].Block+hold.Short[i-1].Count {
-			w.t.Fatalf("misses %+v", hold.Short)
+	for i, s := range hold.Misses {
+		if s.Reason == paging.ReasonNone || s.Count < 1 || i > 0 && s.Block < hold.Misses[i-1].Block+hold.Misses[i-1].Count {
+			w.t.Fatalf("misses %+v", hold.Misses)
 		}
 		short += s.Count
 	}
-	if short+granted != len(req.Names) {
-		w.t.Fatalf("%d rows granted and %d short of %d", granted, short, len(req.Names))
+	if short+granted != len(req.Hashes) {
+		w.t.Fatalf("%d rows granted and %d short of %d", granted, short, len(req.Hashes))
 	}
 	if w.ample && req.Mode == tier.ModePrefix {
-		if best := l.UsablePrefix(req.First, len(req.Names), req.Parts, have); hold.Usable != best {
+		if best := l.UsablePrefix(req.First, len(req.Hashes), req.Parts, have); hold.Usable != best {
 			w.t.Fatalf("usable %d, want %d", hold.Usable, best)
 		}
 	}
@@ -303,7 +303,7 @@ func (w *world) reserve() {
 	parts := w.someParts()
 	ctx, cancel := context.WithTimeout(w.t.Context(), 10*time.Millisecond)
 	defer cancel()
-	a, out, _, err := w.Reserve(ctx, tier.ReserveRequest{Namespace: w.id, Names: names, First: first, Parts: parts,
+	a, out, _, err := w.Reserve(ctx, tier.ReserveRequest{Namespace: w.id, Hashes: names, First: first, Parts: parts,
 		MaxRows: w.rng.IntN(6), Deadline: time.Now().Add(time.Duration(1+w.rng.IntN(4000)) * time.Millisecond)})
 	if err != nil {
 		w.t.Fatal(err)
@@ -320,10 +320,10 @@ func (w *world) finish(i int) {
 	for row, o := range x.out {
 		switch w.rng.IntN(4) {
 		case 0:
-			x.a.GiveBack(row)
+			x.a.ReleaseRow(row)
 		case 1:
 		default:
-			if o == tier.Granted {
+			if o == paging.OutcomeGranted {
 				rows = append(rows, w.row(x.a, row, x.names[row], x.parts))
 			}
 		}
@@ -334,11 +334,11 @@ func (w *world) finish(i int) {
 	}
 	for j, o := range got {
 		switch name := x.names[rows[j].Row]; o {
-		case tier.Committed:
+		case paging.OutcomeCommitted:
 			if !x.gone[name] {
 				w.stored[name] |= x.a.Parts(rows[j].Row)
 			}
-		case tier.Duplicate, tier.Expired, tier.NotReached:
+		case paging.OutcomeDuplicate, paging.OutcomeExpired, paging.OutcomeNotReached:
 		default:
 			w.t.Fatalf("commit: outcome %d", o)
 		}
@@ -352,7 +352,7 @@ func (w *world) finish(i int) {
 func (w *world) retention() {
 	names, _ := w.pick()
 	names = names[:1+w.rng.IntN(len(names))]
-	var out []tier.ItemOutcome
+	var out []paging.ItemOutcome
 	var err error
 	switch w.rng.IntN(6) {
 	case 0:
@@ -362,11 +362,11 @@ func (w *world) retention() {
 			}
 		}
 	case 1:
-		out, err = w.Demote(w.id, names, []tier.Kind{tier.RAM, tier.HBM}[w.rng.IntN(2)])
+		out, err = w.Demote(w.id, names, []paging.Tier{paging.TierRAM, paging.TierHBM}[w.rng.IntN(2)])
 	case 2:
 		out, err = w.Pin(w.id, names, time.Duration(w.rng.IntN(4))*time.Second)
 	case 3:
-		out, err = w.Retain(w.id, names, tier.Retention{Priority: uint8(w.rng.IntN(120)), TTL: time.Duration(w.rng.IntN(3)) * time.Second})
+		out, err = w.Retain(w.id, names, paging.Retention{Priority: uint8(w.rng.IntN(120)), TTL: time.Duration(w.rng.IntN(3)) * time.Second})
 	case 4:
 		_, err = w.Lookup(w.id, names, 0)
 	case 5:
@@ -376,17 +376,17 @@ func (w *world) retention() {
 		w.t.Fatal(err)
 	}
 	for i, o := range out {
-		if o == tier.ItemMissing && w.ample && w.stored[names[i]] != 0 {
+		if o == paging.ItemMissing && w.ample && w.stored[names[i]] != 0 {
 			w.t.Fatalf("block %x is missing", number(names[i]))
 		}
 	}
 }
 
 // dropped takes a block out of the model, and what open reservations have of it.
-func (w *world) dropped(name paging.BlockHash, o tier.ItemOutcome) {
+func (w *world) dropped(name paging.BlockHash, o paging.ItemOutcome) {
 	delete(w.stored, name)
 	for _, x := range w.tries {
-		x.gone[name] = x.gone[name] || o != tier.ItemMissing
+		x.gone[name] = x.gone[name] || o != paging.ItemMissing
 	}
 }
 
@@ -396,7 +396,7 @@ func (w *world) prefetch() {
 		w.ahead = w.ahead[1:]
 	}
 	names, first := w.pick()
-	p, err := w.Promote(tier.PromoteRequest{Namespace: w.id, Names: names, First: first, Priority: uint8(w.rng.IntN(101)),
+	p, err := w.Prefetch(tier.PrefetchRequest{Namespace: w.id, Hashes: names, First: first, Priority: uint8(w.rng.IntN(101)),
 		Deadline: time.Now().Add(time.Duration(1+w.rng.IntN(3)) * time.Second)})
 	if err != nil {
 		w.t.Fatal(err)

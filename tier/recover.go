@@ -58,7 +58,7 @@ func (h *Hierarchy) keep(r Record) (owner uint32, ok bool) {
 	if n == nil || r.ID.Part < 0 || r.ID.Part >= n.parts || r.Bytes != n.bytes[r.ID.Part] {
 		return 0, false
 	}
-	id := h.blockFor(n, &r.ID.Name, 0, 0)
+	id := h.blockFor(n, &r.ID.Hash, 0, 0)
 	b := h.mu.index.at(id)
 	if b.disk.Has(r.ID.Part) {
 		return 0, false // a second copy: the first stays

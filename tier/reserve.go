@@ -61,7 +61,7 @@ const (
 // retryAfter is how long the blocks that are BeingWritten may take. The Reservation
 // is nil if nothing was granted. Errors: paging.ErrUnknownNamespace,
 // paging.ErrInvalid, paging.ErrExpired (Deadline has passed), paging.ErrClosed.
-func (h *Hierarchy) Reserve(ctx context.Context, req ReserveRequest) (a *Reservation, out []Outcome, retryAfter time.Duration, err error) {
+func (h *Hierarchy) Reserve(ctx context.Context, req ReserveRequest) (a *Reservation, out []paging.Outcome, retryAfter time.Duration, err error) {
 	now := time.Now()
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -69,23 +69,23 @@ func (h *Hierarchy) Reserve(ctx context.Context, req ReserveRequest) (a *Reserva
 	if err != nil {
 		return nil, nil, 0, err
 	}
-	out = make([]Outcome, len(req.Names))
+	out = make([]paging.Outcome, len(req.Hashes))
 	granted := 0
-	for i := range req.Names {
+	for i := range req.Hashes {
 		if req.MaxRows > 0 && granted == req.MaxRows {
-			out[i] = a.refusal(i, &req.Names[i], StagingFull, now, &retryAfter)
+			out[i] = a.refusal(i, &req.Hashes[i], paging.OutcomeStagingFull, now, &retryAfter)
 			continue
 		}
 		for {
-			out[i] = a.reserveRow(i, &req.Names[i], now, &retryAfter)
-			if out[i] != WriteNoSpace && out[i] != WriteOverQuota || !a.awaitRoom(ctx) {
+			out[i] = a.reserveRow(i, &req.Hashes[i], now, &retryAfter)
+			if out[i] != paging.OutcomeNoSpace && out[i] != paging.OutcomeOverQuota || !a.awaitRoom(ctx) {
 				break
 			}
 		}
-		if out[i] == Granted {
+		if out[i] == paging.OutcomeGranted {
 			granted++
 		}
-		if out[i] == WriteNoSpace || out[i] == WriteOverQuota {
+		if out[i] == paging.OutcomeNoSpace || out[i] == paging.OutcomeOverQuota {
 			break
 		}
 	}
@@ -97,7 +97,7 @@ func (h *Hierarchy) Reserve(ctx context.Context, req ReserveRequest) (a *Reserva
 		h.mu.reservations[a] = struct{}{}
 	}
 	if req.Durable {
-		a.awaitExisting(ctx, req.Names, out)
+		a.awaitExisting(ctx, req.Hashes, out)
 	}
 	if granted == 0 {
 		return nil, out, retryAfter, nil
@@ -107,12 +107,12 @@ func (h *Hierarchy) Reserve(ctx context.Context, req ReserveRequest) (a *Reserva
 
 // awaitExisting has the blocks that Exist written down, waits for the disk, and corrects the
 // outcomes of those that it does not have. It unlocks while it waits.
-func (a *Reservation) awaitExisting(ctx context.Context, names []paging.BlockHash, out []Outcome) {
+func (a *Reservation) awaitExisting(ctx context.Context, names []paging.BlockHash, out []paging.Outcome) {
 	h, w := a.h, newWaiter()
 	var late []int
 	for i := range names {
 		id, missing := a.notOnDisk(i, &names[i])
-		if out[i] != Exists || missing == 0 {
+		if out[i] != paging.OutcomeExists || missing == 0 {
 			continue
 		}
 		late = append(late, i)
@@ -131,7 +131,7 @@ func (a *Reservation) awaitExisting(ctx context.Context, names []paging.BlockHas
 	for _, i := range late {
 		if id, missing := a.notOnDisk(i, &names[i]); missing != 0 {
 			h.forgetWaiter(id, w)
-			out[i] = NotDurable
+			out[i] = paging.OutcomeNotDurable
 			h.mu.metrics.NotDurableBlocks++
 		}
 	}
@@ -157,7 +157,7 @@ func (h *Hierarchy) newReservation(req ReserveRequest, now time.Time) (*Reservat
 	}
 	setDefault(&req.Parts, n.all)
 	setDefault(&req.Want, req.Parts)
-	if err := n.check(len(req.Names), req.First, req.Parts); err != nil {
+	if err := n.check(len(req.Hashes), req.First, req.Parts); err != nil {
 		return nil, err
 	}
 	if !n.all.Contains(req.Want) {
@@ -168,14 +168,14 @@ func (h *Hierarchy) newReservation(req ReserveRequest, now time.Time) (*Reservat
 	}
 	n.used = uint32(now.Unix())
 	return &Reservation{h: h, ns: n, first: req.First, parts: req.Parts, want: req.Want | req.Parts,
-		deadline: req.Deadline, onDevice: req.Device, rows: make([]reservationRow, len(req.Names))}, nil
+		deadline: req.Deadline, onDevice: req.Device, rows: make([]reservationRow, len(req.Hashes))}, nil
 }
 
 // refusal is why a row is not reserved whatever room there is, else otherwise.
-func (a *Reservation) refusal(i int, name *paging.BlockHash, otherwise Outcome, now time.Time, retryAfter *time.Duration) Outcome {
+func (a *Reservation) refusal(i int, name *paging.BlockHash, otherwise paging.Outcome, now time.Time, retryAfter *time.Duration) paging.Outcome {
 	at := a.ns.pagesAt(a.first+i, a.parts)
 	if at == 0 {
-		return Exists // no page lies at this position
+		return paging.OutcomeExists // no page lies at this position
 	}
 	id := a.h.mu.index.find(a.ns.num, name)
 	if id == 0 {
@@ -184,7 +184,7 @@ func (a *Reservation) refusal(i int, name *paging.BlockHash, otherwise Outcome, 
 	b := a.h.mu.index.at(id)
 	missing := at &^ a.h.readable(id, b)
 	if missing == 0 {
-		return Exists
+		return paging.OutcomeExists
 	}
 	f := a.h.mu.inflight[id]
 	if f == nil {
@@ -192,27 +192,27 @@ func (a *Reservation) refusal(i int, name *paging.BlockHash, otherwise Outcome, 
 	}
 	if f.filling()&missing != 0 { // another node's copy is on its way
 		*retryAfter = max(*retryAfter, arrivesWithin)
-		return BeingWritten
+		return paging.OutcomeInFlight
 	}
 	if f.reserved&missing == 0 {
 		return otherwise
 	}
 	if f.by == a {
-		return Repeated
+		return paging.OutcomeRepeated
 	}
 	if !f.until.After(now) && a.h.expireReservations(now) {
 		return a.refusal(i, name, otherwise, now, retryAfter)
 	}
 	*retryAfter = max(*retryAfter, f.until.Sub(now))
-	return BeingWritten
+	return paging.OutcomeInFlight
 }
 
 // arrivesWithin is when to ask again for a page that another node is sending.
 const arrivesWithin = 20 * time.Millisecond
 
 // reserveRow sets the pages of one row aside that are not stored yet.
-func (a *Reservation) reserveRow(i int, name *paging.BlockHash, now time.Time, retryAfter *time.Duration) Outcome {
-	if out := a.refusal(i, name, Granted, now, retryAfter); out != Granted {
+func (a *Reservation) reserveRow(i int, name *paging.BlockHash, now time.Time, retryAfter *time.Duration) paging.Outcome {
+	if out := a.refusal(i, name, paging.OutcomeGranted, now, retryAfter); out != paging.OutcomeGranted {
 		return out
 	}
 	h := a.h
@@ -228,32 +228,32 @@ func (a *Reservation) reserveRow(i int, name *paging.BlockHash, now time.Time, r
 		f.until = a.deadline
 	}
 	for s := parts; s != 0; s &= s - 1 {
-		if r := a.setAside(bits.TrailingZeros64(uint64(s)), id); r != NoReason {
+		if r := a.setAside(bits.TrailingZeros64(uint64(s)), id); r != paging.ReasonNone {
 			a.free(row)
 			a.refs = a.refs[:row.at]
 			a.device = a.device[:min(row.at, len(a.device))]
 			*row = reservationRow{}
-			if r == OverQuota {
-				return WriteOverQuota
+			if r == paging.ReasonOverQuota {
+				return paging.OutcomeOverQuota
 			}
-			return WriteNoSpace
+			return paging.OutcomeNoSpace
 		}
 	}
-	return Granted
+	return paging.OutcomeGranted
 }
 
 // setAside allocates the slots of one page.
-func (a *Reservation) setAside(part int, id blockID) Reason {
+func (a *Reservation) setAside(part int, id blockID) paging.Reason {
 	ref, r := a.h.allocRAM(a.ns, part, id, nil)
-	if r != NoReason {
+	if r != paging.ReasonNone {
 		return r
 	}
 	a.refs = append(a.refs, ref)
 	if !a.onDevice {
-		return NoReason
+		return paging.ReasonNone
 	}
 	ref, _, r = a.h.allocDevice(a.ns, part, id)
-	a.short = r != NoReason
+	a.short = r != paging.ReasonNone
 	a.device = append(a.device, ref)
 	return r
 }
@@ -302,7 +302,7 @@ func (h *Hierarchy) awaitRoom(ctx context.Context, t *tenant) bool {
 		return false
 	}
 	cleaned := h.mu.cleaned
-	h.mu.metrics.CleanWaits++
+	h.mu.metrics.WritebackStalls++
 	t.starving++
 	began := time.Now()
 	h.mu.Unlock()
@@ -312,7 +312,7 @@ func (h *Hierarchy) awaitRoom(ctx context.Context, t *tenant) bool {
 	case <-ctx.Done():
 	}
 	h.mu.Lock()
-	h.mu.metrics.CleanWaitTime += time.Since(began)
+	h.mu.metrics.WritebackStallTime += time.Since(began)
 	t.starving--
 	return !h.mu.closed && ctx.Err() == nil
 }
@@ -325,8 +325,8 @@ func (a *Reservation) Parts(row int) paging.PartSet {
 	return a.rows[row].parts
 }
 
-// GiveBack gives up one row that is not being committed.
-func (a *Reservation) GiveBack(row int) {
+// ReleaseRow gives up one row that is not being committed.
+func (a *Reservation) ReleaseRow(row int) {
 	a.h.mu.Lock()
 	defer a.h.mu.Unlock()
 	if r := &a.rows[row]; r.state == open {

@@ -32,9 +32,9 @@ type notes struct {
 
 type note struct {
 	until   uint32
-	bytes   int64      // counted against the share
-	by      *Promotion // of a prefetch
-	counted bool       // the prefetch brought it up: useful, late or wasted in the end
+	bytes   int64           // counted against the share
+	by      *PrefetchHandle // of a prefetch
+	counted bool            // the prefetch brought it up: useful, late or wasted in the end
 }
 
 func (n *notes) set(id blockID, x note) {
@@ -67,7 +67,7 @@ func secondsOf(d time.Duration) uint32 {
 
 // each calls do for every named block that is in the index, and sets the
 // outcome of the others to ItemMissing.
-func (h *Hierarchy) each(ns paging.NamespaceID, names []paging.BlockHash, do func(n *namespace, id blockID, b *block) ItemOutcome) ([]ItemOutcome, error) {
+func (h *Hierarchy) each(ns paging.NamespaceID, names []paging.BlockHash, do func(n *namespace, id blockID, b *block) paging.ItemOutcome) ([]paging.ItemOutcome, error) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	n, err := h.namespaceLocked(ns)
@@ -77,9 +77,9 @@ func (h *Hierarchy) each(ns paging.NamespaceID, names []paging.BlockHash, do fun
 	if err := n.check(len(names), 0, 1); err != nil {
 		return nil, err
 	}
-	out := make([]ItemOutcome, len(names))
+	out := make([]paging.ItemOutcome, len(names))
 	for i := range names {
-		out[i] = ItemMissing
+		out[i] = paging.ItemMissing
 		if id := h.mu.index.find(n.num, &names[i]); id != 0 {
 			if b := h.mu.index.at(id); h.stored(id, b) != 0 {
 				out[i] = do(n, id, b)
@@ -91,19 +91,19 @@ func (h *Hierarchy) each(ns paging.NamespaceID, names []paging.BlockHash, do fun
 
 // Retain sets the priority and time to live of blocks. A priority above
 // MaxPriority is clipped. Errors as Lookup.
-func (h *Hierarchy) Retain(ns paging.NamespaceID, names []paging.BlockHash, r Retention) ([]ItemOutcome, error) {
+func (h *Hierarchy) Retain(ns paging.NamespaceID, names []paging.BlockHash, r paging.Retention) ([]paging.ItemOutcome, error) {
 	now := h.nowSeconds()
-	return h.each(ns, names, func(_ *namespace, id blockID, b *block) ItemOutcome {
+	return h.each(ns, names, func(_ *namespace, id blockID, b *block) paging.ItemOutcome {
 		h.retain(id, b, r, now)
 		if r.Priority > MaxPriority {
-			return ItemClipped
+			return paging.ItemClipped
 		}
-		return ItemAccepted
+		return paging.ItemAccepted
 	})
 }
 
 // retain requires Hierarchy.mu.
-func (h *Hierarchy) retain(id blockID, b *block, r Retention, now uint32) {
+func (h *Hierarchy) retain(id blockID, b *block, r paging.Retention, now uint32) {
 	b.priority = min(r.Priority, MaxPriority)
 	delete(h.mu.retained, id)
 	b.flags &^= timed
@@ -179,50 +179,50 @@ func (h *Hierarchy) forgetNotes(id blockID, b *block) {
 // quota, is pinned already. ItemRejected: there is no room to bring it up. Parts
 // that come later are pinned too; where they exceed that quarter the block's pin
 // ends. Errors as Lookup.
-func (h *Hierarchy) Pin(ns paging.NamespaceID, names []paging.BlockHash, ttl time.Duration) ([]ItemOutcome, error) {
+func (h *Hierarchy) Pin(ns paging.NamespaceID, names []paging.BlockHash, ttl time.Duration) ([]paging.ItemOutcome, error) {
 	now := h.nowSeconds()
 	until := now + secondsOf(min(ttl, MaxPin))
 	vain := 0 // blocks for which no room was found
-	return h.each(ns, names, func(n *namespace, id blockID, b *block) ItemOutcome {
+	return h.each(ns, names, func(n *namespace, id blockID, b *block) paging.ItemOutcome {
 		if ttl <= 0 {
 			h.endPin(id, b)
-			return ItemAccepted
+			return paging.ItemAccepted
 		}
 		if vain >= maxVain && !b.flags.has(held) && h.unstarted(id, h.stored(id, b)&^b.ram) != 0 {
-			return ItemRejected
+			return paging.ItemRejected
 		}
 		out := h.pinUntil(n, id, b, until)
 		switch {
-		case out == ItemRejected:
+		case out == paging.ItemRejected:
 			vain++
-		case out == ItemAccepted && ttl > MaxPin:
-			return ItemClipped
+		case out == paging.ItemAccepted && ttl > MaxPin:
+			return paging.ItemClipped
 		}
 		return out
 	})
 }
 
-func (h *Hierarchy) pinUntil(n *namespace, id blockID, b *block, until uint32) ItemOutcome {
+func (h *Hierarchy) pinUntil(n *namespace, id blockID, b *block, until uint32) paging.ItemOutcome {
 	if b.flags.has(held) {
 		x := h.mu.pinned.of[id]
 		x.until = until
 		h.mu.pinned.set(id, x)
-		return ItemAccepted
+		return paging.ItemAccepted
 	}
 	stored := h.stored(id, b)
 	bytes := n.slotsOf(stored)
 	if !h.mayPin(n, bytes) {
-		return ItemClipped
+		return paging.ItemClipped
 	}
-	out := ItemAccepted
+	out := paging.ItemAccepted
 	if missing := stored &^ b.ram; missing != 0 {
 		if missing = h.unstarted(id, missing); missing != 0 {
-			if _, r := h.startLoad(id, b, missing, 0, nil); r != NoReason {
-				return ItemRejected
+			if _, r := h.startLoad(id, b, missing, 0, nil); r != paging.ReasonNone {
+				return paging.ItemRejected
 			}
 		}
 		h.keepLoads(id)
-		out = ItemDeferred
+		out = paging.ItemDeferred
 	}
 	h.pin(b)
 	b.flags |= held
@@ -274,45 +274,45 @@ func (h *Hierarchy) endPin(id blockID, b *block) {
 // one. ItemDeferred: as soon as a lower one has them and no lease holds them.
 // ItemRejected: there is no lower tier, or it has no room. Errors as Lookup, and
 // paging.ErrInvalid for another tier.
-func (h *Hierarchy) Demote(ns paging.NamespaceID, names []paging.BlockHash, from Kind) ([]ItemOutcome, error) {
-	if from != None && from != RAM && from != HBM {
+func (h *Hierarchy) Demote(ns paging.NamespaceID, names []paging.BlockHash, from paging.Tier) ([]paging.ItemOutcome, error) {
+	if from != paging.TierNone && from != paging.TierRAM && from != paging.TierHBM {
 		return nil, fmt.Errorf("demote from tier %v: only HBM and RAM have one below that a block can be moved to: %w", from, paging.ErrInvalid)
 	}
 	vain := 0 // blocks for which RAM had no room
-	return h.each(ns, names, func(_ *namespace, id blockID, b *block) ItemOutcome {
+	return h.each(ns, names, func(_ *namespace, id blockID, b *block) paging.ItemOutcome {
 		switch {
-		case from == HBM && vain >= maxVain && h.unstarted(id, h.onlyOnDevice(id, b)) != 0:
-			return ItemRejected
-		case from == HBM:
+		case from == paging.TierHBM && vain >= maxVain && h.unstarted(id, h.onlyOnDevice(id, b)) != 0:
+			return paging.ItemRejected
+		case from == paging.TierHBM:
 			out := h.demoteDevice(id, b)
-			if out == ItemRejected {
+			if out == paging.ItemRejected {
 				vain++
 			}
 			return out
 		case h.cfg.Durable == nil:
-			return ItemRejected
+			return paging.ItemRejected
 		case b.ram == 0:
-			return ItemAccepted
+			return paging.ItemAccepted
 		}
 		b.flags |= leaveRAM
 		h.hasten(id, b)
 		if b.pins > 0 || b.ram&^b.disk != 0 {
-			return ItemDeferred
+			return paging.ItemDeferred
 		}
 		h.settle(id, b)
-		return ItemAccepted
+		return paging.ItemAccepted
 	})
 }
 
 // Drop forgets blocks in every tier. ItemDeferred: nobody finds the block any
 // more, but a lease still holds its RAM. Errors as Lookup.
-func (h *Hierarchy) Drop(ns paging.NamespaceID, names []paging.BlockHash) ([]ItemOutcome, error) {
-	return h.each(ns, names, func(_ *namespace, id blockID, b *block) ItemOutcome {
+func (h *Hierarchy) Drop(ns paging.NamespaceID, names []paging.BlockHash) ([]paging.ItemOutcome, error) {
+	return h.each(ns, names, func(_ *namespace, id blockID, b *block) paging.ItemOutcome {
 		h.mu.metrics.DroppedBlocks++
 		if h.drop(id, b) {
-			return ItemAccepted
+			return paging.ItemAccepted
 		}
-		return ItemDeferred
+		return paging.ItemDeferred
 	})
 }
 
@@ -346,7 +346,7 @@ func (h *Hierarchy) assemble(id blockID, b *block, want paging.PartSet, now uint
 func (h *Hierarchy) dropIncomplete(now uint32) {
 	for id, a := range h.mu.incomplete {
 		b := h.mu.index.at(id)
-		if a.since+secondsOf(h.cfg.IncompleteAfter) <= now && !b.flags.has(dropped) { // else a lease keeps it
+		if a.since+secondsOf(h.cfg.IncompleteTimeout) <= now && !b.flags.has(dropped) { // else a lease keeps it
 			h.mu.metrics.IncompleteBlocks++
 			h.drop(id, b)
 		}

@@ -17,7 +17,7 @@ import (
 	"github.com/kvtier/kvtier/tier/tiertest"
 )
 
-func outcomes(t *testing.T, out []tier.ItemOutcome, err error, want tier.ItemOutcome) {
+func outcomes(t *testing.T, out []paging.ItemOutcome, err error, want paging.ItemOutcome) {
 	t.Helper()
 	if err != nil {
 		t.Fatal(err)
@@ -35,10 +35,10 @@ func TestPin(t *testing.T) {
 		pinned := chain(1, 0, 10)
 		k.put(pinned, 0, 0, tier.CommitOptions{})
 		out, err := k.Pin(k.id, pinned, time.Hour)
-		outcomes(t, out, err, tier.ItemAccepted)
+		outcomes(t, out, err, paging.ItemAccepted)
 		k.put(chain(2, 0, 10), 0, 0, tier.CommitOptions{Durable: true})
 		out, err = k.Pin(k.id, chain(2, 0, 10), 48*time.Hour)
-		if err != nil || !all16(out[:6], tier.ItemClipped) || !all16(out[6:], tier.ItemClipped) {
+		if err != nil || !all16(out[:6], paging.ItemClipped) || !all16(out[6:], paging.ItemClipped) {
 			t.Errorf("pin beyond the share, and for too long: %v, %v", out, err)
 		}
 		if got, want := k.Metrics().PinnedBytes, int64(16*pageBytes); got != want {
@@ -47,13 +47,13 @@ func TestPin(t *testing.T) {
 		for c := 3; c < 6; c++ {
 			k.put(chain(c, 0, 40), 0, 0, tier.CommitOptions{})
 		}
-		if hold := k.fetch(t.Context(), tier.FetchRequest{Names: pinned, Resident: true}); hold.Usable != 10 {
+		if hold := k.fetch(t.Context(), tier.FetchRequest{Hashes: pinned, Resident: true}); hold.Usable != 10 {
 			t.Errorf("%d of 10 pinned blocks are in RAM", hold.Usable)
 		} else {
 			hold.Release()
 		}
 		out, err = k.Pin(k.id, pinned[:1], 0)
-		outcomes(t, out, err, tier.ItemAccepted)
+		outcomes(t, out, err, paging.ItemAccepted)
 		time.Sleep(time.Hour)
 		k.Tick()
 		if got, want := k.Metrics().PinnedBytes, int64(6*pageBytes); got != want {
@@ -75,7 +75,7 @@ func TestPinCountsLaterParts(t *testing.T) {
 		names := chain(1, 0, 20)
 		k.put(names, 0, 1, tier.CommitOptions{})
 		out, err := k.Pin(k.id, names, time.Hour)
-		outcomes(t, out, err, tier.ItemAccepted)
+		outcomes(t, out, err, paging.ItemAccepted)
 		if got := k.Metrics().PinnedBytes; got != 20*8192 {
 			t.Errorf("%d bytes pinned of the first parts, want %d", got, 20*8192)
 		}
@@ -85,7 +85,7 @@ func TestPinCountsLaterParts(t *testing.T) {
 			t.Errorf("%d bytes pinned with the second parts, want whole blocks of nearly %d", got, most)
 		}
 		k.CheckInvariants()
-		if out, err = k.Pin(k.id, names, 0); err != nil || !all16(out, tier.ItemAccepted) {
+		if out, err = k.Pin(k.id, names, 0); err != nil || !all16(out, paging.ItemAccepted) {
 			t.Errorf("unpin: %v, %v", out, err)
 		}
 		if got := k.Metrics().PinnedBytes; got != 0 {
@@ -94,15 +94,15 @@ func TestPinCountsLaterParts(t *testing.T) {
 	})
 }
 
-func all16(out []tier.ItemOutcome, want tier.ItemOutcome) bool {
-	return !slices.ContainsFunc(out, func(o tier.ItemOutcome) bool { return o != want })
+func all16(out []paging.ItemOutcome, want paging.ItemOutcome) bool {
+	return !slices.ContainsFunc(out, func(o paging.ItemOutcome) bool { return o != want })
 }
 
 func TestPinBringsUp(t *testing.T) {
 	inBubble(t, func(t *testing.T, k *kit, _ *tiertest.Faulty) {
 		k.toDisk(chain(1, 0, 3))
 		out, err := k.Pin(k.id, chain(1, 0, 3), time.Minute)
-		outcomes(t, out, err, tier.ItemDeferred)
+		outcomes(t, out, err, paging.ItemDeferred)
 		synctest.Wait()
 		if ram, _ := k.where(chain(1, 2, 1)[0]); !ram {
 			t.Error("a pinned block was not brought up")
@@ -114,10 +114,10 @@ func TestPinBringsUp(t *testing.T) {
 func TestRetainOrdersEviction(t *testing.T) {
 	inRAM(t, func(t *testing.T, k *kit) {
 		dear, passing := chain(1, 0, 10), chain(2, 0, 10)
-		k.put(dear, 0, 0, tier.CommitOptions{Retention: &tier.Retention{Priority: 90}})
+		k.put(dear, 0, 0, tier.CommitOptions{Retention: &paging.Retention{Priority: 90}})
 		k.put(passing, 0, 0, tier.CommitOptions{})
-		out, err := k.Retain(k.id, passing, tier.Retention{Priority: 90, TTL: time.Minute})
-		outcomes(t, out, err, tier.ItemAccepted)
+		out, err := k.Retain(k.id, passing, paging.Retention{Priority: 90, TTL: time.Minute})
+		outcomes(t, out, err, paging.ItemAccepted)
 		for c := 3; c < 6; c++ {
 			k.put(chain(c, 0, 40), 0, 0, tier.CommitOptions{})
 		}
@@ -131,22 +131,22 @@ func TestRetainOrdersEviction(t *testing.T) {
 		if a, b := k.usable(dear), k.usable(passing); a != 10 || b != 0 {
 			t.Errorf("usable %d and %d after the time of the second", a, b)
 		}
-		out, err = k.Retain(k.id, dear, tier.Retention{Priority: 101})
-		outcomes(t, out, err, tier.ItemClipped)
-		out, err = k.Demote(k.id, dear, tier.RAM)
-		outcomes(t, out, err, tier.ItemRejected) // no disk
+		out, err = k.Retain(k.id, dear, paging.Retention{Priority: 101})
+		outcomes(t, out, err, paging.ItemClipped)
+		out, err = k.Demote(k.id, dear, paging.TierRAM)
+		outcomes(t, out, err, paging.ItemRejected) // no disk
 	})
 }
 
 func TestRefreshOnHit(t *testing.T) {
 	inRAM(t, func(t *testing.T, k *kit) {
 		names := chain(1, 0, 1)
-		k.put(names, 0, 0, tier.CommitOptions{Retention: &tier.Retention{Priority: 7, TTL: time.Minute, RefreshOnHit: true}})
+		k.put(names, 0, 0, tier.CommitOptions{Retention: &paging.Retention{Priority: 7, TTL: time.Minute, RefreshOnHit: true}})
 		for range 5 {
 			time.Sleep(40 * time.Second)
 			k.usable(names)
 		}
-		info, _, err := k.Block(t.Context(), paging.BlockID{Namespace: k.id, Name: names[0]}, false)
+		info, _, err := k.Block(t.Context(), paging.BlockID{Namespace: k.id, Hash: names[0]}, false)
 		if err != nil || info.Priority != 7 || info.Retained != time.Minute || info.Hits != 5 {
 			t.Errorf("%+v, %v", info, err)
 		}
@@ -156,14 +156,14 @@ func TestRefreshOnHit(t *testing.T) {
 // A block whose time to live is over is an ordinary one from then on, in RAM and
 // on disk: hit again it stays, left alone it goes before those with a priority.
 func TestHitAfterTTL(t *testing.T) {
-	retained := tier.CommitOptions{Durable: true, Retention: &tier.Retention{Priority: 9, TTL: time.Minute, RefreshOnHit: true}}
+	retained := tier.CommitOptions{Durable: true, Retention: &paging.Retention{Priority: 9, TTL: time.Minute, RefreshOnHit: true}}
 	plain := tier.CommitOptions{Durable: true}
 	late := func(k *kit, names []paging.BlockHash) {
 		time.Sleep(2 * time.Minute)
 		if got := k.usable(names); got != len(names) {
 			k.t.Fatalf("usable %d of %d", got, len(names))
 		}
-		info, _, err := k.Block(k.t.Context(), paging.BlockID{Namespace: k.id, Name: names[0]}, false)
+		info, _, err := k.Block(k.t.Context(), paging.BlockID{Namespace: k.id, Hash: names[0]}, false)
 		if err != nil || info.Priority != 0 || info.Retained != 0 {
 			k.t.Errorf("after the hit: %+v, %v", info, err)
 		}
@@ -183,7 +183,7 @@ func TestHitAfterTTL(t *testing.T) {
 	t.Run("ram without a refresh", func(t *testing.T) {
 		inRAM(t, func(t *testing.T, k *kit) {
 			old, other := chain(1, 0, 10), chain(2, 0, 10)
-			k.put(other, 0, 0, tier.CommitOptions{Retention: &tier.Retention{Priority: 1}})
+			k.put(other, 0, 0, tier.CommitOptions{Retention: &paging.Retention{Priority: 1}})
 			k.put(old, 0, 0, retained)
 			time.Sleep(2 * time.Minute)
 			for c := 3; c < 6; c++ {
@@ -196,19 +196,19 @@ func TestHitAfterTTL(t *testing.T) {
 	})
 	t.Run("disk", func(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
-			disk := tiertest.NewMap(tier.NVMe, 40*pageBytes)
+			disk := tiertest.NewMap(paging.TierNVMe, 40*pageBytes)
 			defer disk.Close()
 			k := open(t, layouts()["plain"], 1<<20, tier.Config{Durable: disk})
 			hit, other := chain(1, 0, 10), chain(2, 0, 10)
 			k.put(other, 0, 0, plain)
 			k.put(hit, 0, 0, retained)
 			for _, names := range [][]paging.BlockHash{hit, other} {
-				if _, err := k.Demote(k.id, names, tier.RAM); err != nil {
+				if _, err := k.Demote(k.id, names, paging.TierRAM); err != nil {
 					t.Fatal(err)
 				}
 			}
 			late(k, hit)
-			if _, err := k.Demote(k.id, hit, tier.RAM); err != nil { // its hits are told to the disk's policy
+			if _, err := k.Demote(k.id, hit, paging.TierRAM); err != nil { // its hits are told to the disk's policy
 				t.Fatal(err)
 			}
 			k.put(chain(3, 0, 25), 0, 0, plain)
@@ -225,12 +225,12 @@ func TestDemote(t *testing.T) {
 		k.put(clean, 0, 0, tier.CommitOptions{Durable: true})
 		k.put(dirty, 0, 0, tier.CommitOptions{})
 		k.put(leased, 0, 0, tier.CommitOptions{Durable: true})
-		hold := k.fetch(t.Context(), tier.FetchRequest{Names: leased})
+		hold := k.fetch(t.Context(), tier.FetchRequest{Hashes: leased})
 		for _, x := range []struct {
 			names []paging.BlockHash
-			want  tier.ItemOutcome
-		}{{clean, tier.ItemAccepted}, {dirty, tier.ItemDeferred}, {leased, tier.ItemDeferred}, {chain(4, 0, 1), tier.ItemMissing}} {
-			out, err := k.Demote(k.id, x.names, tier.RAM)
+			want  paging.ItemOutcome
+		}{{clean, paging.ItemAccepted}, {dirty, paging.ItemDeferred}, {leased, paging.ItemDeferred}, {chain(4, 0, 1), paging.ItemMissing}} {
+			out, err := k.Demote(k.id, x.names, paging.TierRAM)
 			outcomes(t, out, err, x.want)
 		}
 		synctest.Wait()
@@ -245,7 +245,7 @@ func TestDemote(t *testing.T) {
 }
 
 // ready waits for the end of a prefetch.
-func ready(t *testing.T, p *tier.Promotion) (rows []int, reason tier.Reason) {
+func ready(t *testing.T, p *tier.PrefetchHandle) (rows []int, reason paging.Reason) {
 	t.Helper()
 	for {
 		got, done, why, err := p.Next(t.Context())
@@ -263,15 +263,15 @@ func TestPrefetch(t *testing.T) {
 	inBubble(t, func(t *testing.T, k *kit, disk *tiertest.Faulty) {
 		names := chain(1, 0, 10)
 		k.toDisk(names)
-		promote := func(names []paging.BlockHash) *tier.Promotion {
-			p, err := k.Promote(tier.PromoteRequest{Namespace: k.id, Names: names, Deadline: time.Now().Add(time.Minute)})
+		promote := func(names []paging.BlockHash) *tier.PrefetchHandle {
+			p, err := k.Prefetch(tier.PrefetchRequest{Namespace: k.id, Hashes: names, Deadline: time.Now().Add(time.Minute)})
 			if err != nil {
 				t.Fatal(err)
 			}
 			return p
 		}
 		p := promote(names)
-		if rows, reason := ready(t, p); p.Admitted != 10 || len(rows) != 10 || reason != tier.NoReason {
+		if rows, reason := ready(t, p); p.Admitted != 10 || len(rows) != 10 || reason != paging.ReasonNone {
 			t.Errorf("admitted %d, ready %v, %v", p.Admitted, rows, reason)
 		}
 		for c := 2; c < 5; c++ { // what was brought up is still there when it is wanted
@@ -281,8 +281,8 @@ func TestPrefetch(t *testing.T) {
 		if got := k.usable(names); got != 10 || disk.Loads.Load() != before {
 			t.Errorf("usable %d with %d loads", got, disk.Loads.Load()-before)
 		}
-		if m := k.Metrics(); m.PrefetchUseful != 10 || m.PrefetchWasted != 0 || m.ForeseenBytes != 0 {
-			t.Errorf("useful %d, wasted %d, held %d", m.PrefetchUseful, m.PrefetchWasted, m.ForeseenBytes)
+		if m := k.Metrics(); m.PrefetchUseful != 10 || m.PrefetchWasted != 0 || m.PrefetchPinnedBytes != 0 {
+			t.Errorf("useful %d, wasted %d, held %d", m.PrefetchUseful, m.PrefetchWasted, m.PrefetchPinnedBytes)
 		}
 
 		k.toDisk(chain(5, 0, 30))
@@ -293,10 +293,10 @@ func TestPrefetch(t *testing.T) {
 		}
 		time.Sleep(2 * time.Minute)
 		k.Tick()
-		if m := k.Metrics(); m.PrefetchWasted != 16 || m.ForeseenBytes != 0 {
-			t.Errorf("wasted %d, held %d after the deadline", m.PrefetchWasted, m.ForeseenBytes)
+		if m := k.Metrics(); m.PrefetchWasted != 16 || m.PrefetchPinnedBytes != 0 {
+			t.Errorf("wasted %d, held %d after the deadline", m.PrefetchWasted, m.PrefetchPinnedBytes)
 		}
-		if _, err := k.Promote(tier.PromoteRequest{Namespace: k.id, Names: names, Deadline: time.Now()}); !errors.Is(err, paging.ErrExpired) {
+		if _, err := k.Prefetch(tier.PrefetchRequest{Namespace: k.id, Hashes: names, Deadline: time.Now()}); !errors.Is(err, paging.ErrExpired) {
 			t.Errorf("a prefetch too late: %v", err)
 		}
 	})
@@ -308,17 +308,17 @@ func TestPrefetchGivesWay(t *testing.T) {
 		names := chain(1, 0, 12)
 		k.toDisk(names)
 		k.put(chain(2, 0, ramPages), 0, 0, tier.CommitOptions{Durable: true})
-		req := tier.PromoteRequest{Namespace: k.id, Names: names, Deadline: time.Now().Add(time.Hour)}
-		if p, err := k.Promote(req); err != nil || p.Admitted != 0 || p.Refused != 12 {
+		req := tier.PrefetchRequest{Namespace: k.id, Hashes: names, Deadline: time.Now().Add(time.Hour)}
+		if p, err := k.Prefetch(req); err != nil || p.Admitted != 0 || p.Refused != 12 {
 			t.Errorf("beside blocks just used: %+v, %v", p, err)
 		}
 		time.Sleep(11 * time.Second)
 		disk.SetLoad(func(context.Context, tier.Page) error { time.Sleep(time.Second); return nil })
-		p, err := k.Promote(req)
+		p, err := k.Prefetch(req)
 		if err != nil || p.Admitted != 12 {
 			t.Fatalf("beside blocks not used for 11 s: %+v, %v", p, err)
 		}
-		hold := k.fetch(within(t, 5*time.Second), tier.FetchRequest{Names: names})
+		hold := k.fetch(within(t, 5*time.Second), tier.FetchRequest{Hashes: names})
 		if m := k.Metrics(); hold.Usable != 12 || m.PrefetchBlocks != 12 || m.PrefetchLate != 12 || m.PrefetchUseful+m.PrefetchWasted != 0 {
 			t.Errorf("usable %d; prefetched %d, late %d, useful %d, wasted %d", hold.Usable, m.PrefetchBlocks, m.PrefetchLate, m.PrefetchUseful, m.PrefetchWasted)
 		} else if m.LoadWaits == 0 || m.LoadWaitTime < time.Second || m.LoadWaitTime > 3*time.Second {
@@ -327,7 +327,7 @@ func TestPrefetchGivesWay(t *testing.T) {
 		hold.Release()
 		p.Cancel()
 		p.Cancel()
-		if _, reason := ready(t, p); reason != tier.NoReason {
+		if _, reason := ready(t, p); reason != paging.ReasonNone {
 			t.Errorf("ended for %v", reason)
 		}
 	})
@@ -338,7 +338,7 @@ func TestPrefetchCancel(t *testing.T) {
 		names := chain(1, 0, 12)
 		k.toDisk(names)
 		disk.SetLoad(func(context.Context, tier.Page) error { time.Sleep(time.Second); return nil })
-		p, err := k.Promote(tier.PromoteRequest{Namespace: k.id, Names: names, Deadline: time.Now().Add(time.Hour)})
+		p, err := k.Prefetch(tier.PrefetchRequest{Namespace: k.id, Hashes: names, Deadline: time.Now().Add(time.Hour)})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -347,12 +347,12 @@ func TestPrefetchCancel(t *testing.T) {
 		if got, want := k.Metrics().InFlightBytes, int64(8*pageBytes); got != want {
 			t.Errorf("%d bytes in flight after the cancel, want those of the 8 workers, %d", got, want)
 		}
-		if rows, reason := ready(t, p); len(rows) != 0 || reason != tier.Cancelled {
+		if rows, reason := ready(t, p); len(rows) != 0 || reason != paging.ReasonCancelled {
 			t.Errorf("ready %v, %v", rows, reason)
 		}
 		time.Sleep(2 * time.Second)
-		if m := k.Metrics(); m.LeasedBytes != 0 || m.ForeseenBytes != 0 || m.PrefetchWasted != 12 {
-			t.Errorf("leased %d, held %d, wasted %d", m.LeasedBytes, m.ForeseenBytes, m.PrefetchWasted)
+		if m := k.Metrics(); m.LeasedBytes != 0 || m.PrefetchPinnedBytes != 0 || m.PrefetchWasted != 12 {
+			t.Errorf("leased %d, held %d, wasted %d", m.LeasedBytes, m.PrefetchPinnedBytes, m.PrefetchWasted)
 		}
 	})
 }
@@ -368,7 +368,7 @@ func TestTenants(t *testing.T) {
 		}
 		defer arena.Close()
 		synctest.Wait() // it has grown
-		disk := tiertest.NewMap(tier.NVMe, 100*pageBytes)
+		disk := tiertest.NewMap(paging.TierNVMe, 100*pageBytes)
 		defer disk.Close()
 		a, b := &kit{t: t, ns: plain(pageBytes), ram: arena}, &kit{t: t, ns: plain(pageBytes), ram: arena}
 		a.ns.Tenant, b.ns.Tenant = "a", "b"
@@ -382,7 +382,7 @@ func TestTenants(t *testing.T) {
 			t.Errorf("tenant a sees %d blocks of b", got)
 		}
 		for c := range 4 {
-			if out := a.put(chain(c, 0, 20), 0, 0, tier.CommitOptions{Durable: true}); !all(out, tier.Committed) {
+			if out := a.put(chain(c, 0, 20), 0, 0, tier.CommitOptions{Durable: true}); !all(out, paging.OutcomeCommitted) {
 				t.Errorf("chain %d of tenant a: %v", c, out)
 			}
 		}
@@ -394,8 +394,8 @@ func TestTenants(t *testing.T) {
 		if got := b.usable(chain(1, 0, 40)); got != 40 {
 			t.Errorf("tenant b has %d of its 40 blocks", got)
 		}
-		hold := a.fetch(t.Context(), tier.FetchRequest{Names: chain(3, 0, 20)})
-		if out := a.put(chain(9, 0, 1), 0, 0, tier.CommitOptions{}); out[0] != tier.WriteOverQuota {
+		hold := a.fetch(t.Context(), tier.FetchRequest{Hashes: chain(3, 0, 20)})
+		if out := a.put(chain(9, 0, 1), 0, 0, tier.CommitOptions{}); out[0] != paging.OutcomeOverQuota {
 			t.Errorf("beyond a quota full of leases: %v", out)
 		}
 		hold.Release()
@@ -462,17 +462,17 @@ func TestFetchThatGivesUp(t *testing.T) {
 		k.toDisk(names)
 		k.toDisk(pinned)
 		disk.SetLoad(func(context.Context, tier.Page) error { time.Sleep(time.Second); return nil })
-		p, err := k.Promote(tier.PromoteRequest{Namespace: k.id, Names: names, Deadline: time.Now().Add(time.Hour)})
+		p, err := k.Prefetch(tier.PrefetchRequest{Namespace: k.id, Hashes: names, Deadline: time.Now().Add(time.Hour)})
 		if err != nil {
 			t.Fatal(err)
 		}
-		k.fetch(within(t, time.Millisecond), tier.FetchRequest{Names: names}).Release()
-		if rows, reason := ready(t, p); len(rows) != 12 || reason != tier.NoReason {
+		k.fetch(within(t, time.Millisecond), tier.FetchRequest{Hashes: names}).Release()
+		if rows, reason := ready(t, p); len(rows) != 12 || reason != paging.ReasonNone {
 			t.Errorf("prefetched %v, %v", rows, reason)
 		}
 		out, err := k.Pin(k.id, pinned, time.Hour)
-		outcomes(t, out, err, tier.ItemDeferred)
-		k.fetch(within(t, time.Millisecond), tier.FetchRequest{Names: pinned}).Release()
+		outcomes(t, out, err, paging.ItemDeferred)
+		k.fetch(within(t, time.Millisecond), tier.FetchRequest{Hashes: pinned}).Release()
 		time.Sleep(5 * time.Second)
 		for i, name := range pinned {
 			if ram, _ := k.where(name); !ram {
@@ -500,7 +500,7 @@ func (d *slowToForget) DropNamespace(id paging.NamespaceID) func() error {
 // stores from then on.
 func TestNamespaceComesBackWhileItIsForgotten(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		disk := &slowToForget{Map: tiertest.NewMap(tier.NVMe, 4<<20)}
+		disk := &slowToForget{Map: tiertest.NewMap(paging.TierNVMe, 4<<20)}
 		k := open(t, plain(pageBytes), 1<<20, tier.Config{Durable: disk})
 		for i := range 3 { // others are forgotten before it and after
 			if _, err := k.RegisterNamespace(tiertest.Namespace(10 + i)); err != nil {
@@ -515,7 +515,7 @@ func TestNamespaceComesBackWhileItIsForgotten(t *testing.T) {
 			if _, err := k.RegisterNamespace(k.ns); err != nil {
 				t.Error(err)
 			}
-			if out := k.put(names, 0, 0, tier.CommitOptions{Durable: true}); !all(out, tier.Committed) {
+			if out := k.put(names, 0, 0, tier.CommitOptions{Durable: true}); !all(out, paging.OutcomeCommitted) {
 				t.Errorf("durable commit: %v", out)
 			}
 		}

@@ -7,17 +7,11 @@ import (
 	"github.com/kvtier/kvtier/paging"
 )
 
-// BlockParts names some pages of one block.
-type BlockParts struct {
-	Name  paging.BlockHash
-	Parts paging.PartSet
-}
-
-// Served is a set of pages that is read for another node: they stay where they
+// PeerReader is a set of pages that is read for another node: they stay where they
 // are until Close. Pages that are not in RAM are read from where they are and not
 // brought there, so that what is cold here displaces nothing that is hot. Its methods
 // may be called from many goroutines.
-type Served struct {
+type PeerReader struct {
 	h    *Hierarchy
 	ns   *namespace
 	rows []servedRow
@@ -34,11 +28,11 @@ type servedRow struct {
 	refs   []Ref          // the same, on the device
 }
 
-// Serve pins what is here of some blocks. It waits for nothing and counts no hit
+// OpenPeerReader pins what is here of some blocks. It waits for nothing and counts no hit
 // or miss of this node. The caller must Close. Errors:
 // paging.ErrUnknownNamespace, paging.ErrInvalid (more blocks than a call may
 // name), paging.ErrClosed.
-func (h *Hierarchy) Serve(ns paging.NamespaceID, blocks []BlockParts) (*Served, error) {
+func (h *Hierarchy) OpenPeerReader(ns paging.NamespaceID, blocks []paging.BlockParts) (*PeerReader, error) {
 	if len(blocks) == 0 || len(blocks) > paging.MaxCallBlocks {
 		return nil, fmt.Errorf("%d blocks, want 1 to %d: %w", len(blocks), paging.MaxCallBlocks, paging.ErrInvalid)
 	}
@@ -48,13 +42,13 @@ func (h *Hierarchy) Serve(ns paging.NamespaceID, blocks []BlockParts) (*Served, 
 	if err != nil {
 		return nil, err
 	}
-	s := &Served{h: h, ns: n, rows: make([]servedRow, len(blocks))}
+	s := &PeerReader{h: h, ns: n, rows: make([]servedRow, len(blocks))}
 	now := h.nowSeconds()
 	n.used = now
 	for i, want := range blocks {
 		row := &s.rows[i]
-		row.name = want.Name
-		id := h.mu.index.find(n.num, &want.Name)
+		row.name = want.Hash
+		id := h.mu.index.find(n.num, &want.Hash)
 		if id == 0 {
 			h.mu.metrics.ServedAbsentPages += int64(want.Parts.Len())
 			continue
@@ -92,41 +86,41 @@ func (h *Hierarchy) Serve(ns paging.NamespaceID, blocks []BlockParts) (*Served, 
 }
 
 // Layout is the layout of the pages. It must not be changed.
-func (s *Served) Layout() *paging.Layout { return &s.ns.ns.Layout }
+func (s *PeerReader) Layout() *paging.Layout { return &s.ns.ns.Layout }
 
 // Page is where the page of a part of block i is: its bytes and their checksum,
 // or that Load reads it, or why it is not there. The bytes must not be changed and
 // stay valid until Close.
-func (s *Served) Page(i, part int) (bytes []byte, sum uint64, load bool, why Reason) {
+func (s *PeerReader) Page(i, part int) (bytes []byte, sum uint64, load bool, why paging.Reason) {
 	row := &s.rows[i]
 	switch {
 	case row.ram.Has(part):
 		p := &row.pages[part]
-		return s.h.cfg.Arena.Bytes(p.ram, s.ns.bytes[part]), p.sum, false, NoReason
+		return s.h.cfg.Arena.Bytes(p.ram, s.ns.bytes[part]), p.sum, false, paging.ReasonNone
 	case (row.disk | row.device).Has(part):
-		return nil, row.pages[part].sum, true, NoReason
+		return nil, row.pages[part].sum, true, paging.ReasonNone
 	case row.busy:
-		return nil, 0, false, InFlight
+		return nil, 0, false, paging.ReasonInFlight
 	}
-	return nil, 0, false, NotFound
+	return nil, 0, false, paging.ReasonNotFound
 }
 
 // Load reads a page that is on disk, or on the device only, into dst, which is aligned
 // to paging.UnitBytes. Errors as of Tier.Load, Unsettled ones too: then the medium may
 // still write to dst. A copy that is found bad is dropped.
-func (s *Served) Load(ctx context.Context, i, part int, dst []byte) (sum uint64, err error) {
+func (s *PeerReader) Load(ctx context.Context, i, part int, dst []byte) (sum uint64, err error) {
 	h, row := s.h, &s.rows[i]
 	if !(row.disk | row.device).Has(part) {
 		return 0, fmt.Errorf("part %d of block %s: %w", part, row.name.Short(), paging.ErrNotFound)
 	}
 	c := row.pages[part]
 	p := Page{Bytes: s.ns.bytes[part], Sum: c.sum, Key: paging.StorageKey(s.ns.id, row.name, part),
-		ID: paging.PageID{BlockID: paging.BlockID{Namespace: s.ns.id, Name: row.name}, Part: part}}
+		ID: paging.PageID{BlockID: paging.BlockID{Namespace: s.ns.id, Hash: row.name}, Part: part}}
 	it := loadItem{l: &load{id: row.id}, part: part, disk: c.disk}
 	pages, bytes := &h.mu.metrics.LoadedPages, &h.mu.metrics.LoadedBytes
 	if row.device.Has(part) {
 		it.disk, it.device = 0, row.refs[part]
-		pages, bytes = &h.mu.metrics.LoweredPages, &h.mu.metrics.LoweredBytes
+		pages, bytes = &h.mu.metrics.OffloadedPages, &h.mu.metrics.OffloadedBytes
 		err = h.cfg.Device.Load(ctx, p, it.device, dst)
 	} else {
 		err = h.cfg.Durable.Load(ctx, p, it.disk, dst)
@@ -146,7 +140,7 @@ func (s *Served) Load(ctx context.Context, i, part int, dst []byte) (sum uint64,
 }
 
 // Close gives the pages up. A second call does nothing.
-func (s *Served) Close() {
+func (s *PeerReader) Close() {
 	h := s.h
 	h.mu.Lock()
 	defer h.mu.Unlock()
@@ -172,17 +166,17 @@ func (s *Served) Close() {
 
 // Held tells which parts of some blocks are here, and the slowest tier that they
 // are in; None: nothing is.
-func (h *Hierarchy) Held(ns paging.NamespaceID, names []paging.BlockHash, parts paging.PartSet) (held []paging.PartSet, tiers []Kind, err error) {
+func (h *Hierarchy) Held(ns paging.NamespaceID, names []paging.BlockHash, parts paging.PartSet) (held []paging.PartSet, tiers []paging.Tier, err error) {
 	return h.heldAs(h.stored, ns, names, parts)
 }
 
 // Readable is Held without what only a disk has that answered the last reader that it
 // answers none.
-func (h *Hierarchy) Readable(ns paging.NamespaceID, names []paging.BlockHash, parts paging.PartSet) (held []paging.PartSet, tiers []Kind, err error) {
+func (h *Hierarchy) Readable(ns paging.NamespaceID, names []paging.BlockHash, parts paging.PartSet) (held []paging.PartSet, tiers []paging.Tier, err error) {
 	return h.heldAs(h.readable, ns, names, parts)
 }
 
-func (h *Hierarchy) heldAs(here func(blockID, *block) paging.PartSet, ns paging.NamespaceID, names []paging.BlockHash, parts paging.PartSet) (held []paging.PartSet, tiers []Kind, err error) {
+func (h *Hierarchy) heldAs(here func(blockID, *block) paging.PartSet, ns paging.NamespaceID, names []paging.BlockHash, parts paging.PartSet) (held []paging.PartSet, tiers []paging.Tier, err error) {
 	h.mu.lockForHit()
 	defer h.mu.Unlock()
 	n, err := h.namespaceLocked(ns)
@@ -190,7 +184,7 @@ func (h *Hierarchy) heldAs(here func(blockID, *block) paging.PartSet, ns paging.
 		return nil, nil, err
 	}
 	setDefault(&parts, n.all)
-	held, tiers = make([]paging.PartSet, len(names)), make([]Kind, len(names))
+	held, tiers = make([]paging.PartSet, len(names)), make([]paging.Tier, len(names))
 	for i := range names {
 		if id := h.mu.index.find(n.num, &names[i]); id != 0 {
 			b := h.mu.index.at(id)
@@ -201,10 +195,10 @@ func (h *Hierarchy) heldAs(here func(blockID, *block) paging.PartSet, ns paging.
 	return held, tiers, nil
 }
 
-// Save has what is only in memory of some blocks written to disk at once, and tells which
+// RequestFlush has what is only in memory of some blocks written to disk at once, and tells which
 // parts of each are there by now; without a disk, which are here at all. Whoever waits
 // for them asks again.
-func (h *Hierarchy) Save(ns paging.NamespaceID, names []paging.BlockHash) (saved []paging.PartSet, err error) {
+func (h *Hierarchy) RequestFlush(ns paging.NamespaceID, names []paging.BlockHash) (saved []paging.PartSet, err error) {
 	if h.cfg.Durable == nil {
 		saved, _, err = h.Held(ns, names, 0)
 		return saved, err
@@ -232,19 +226,19 @@ func (h *Hierarchy) Save(ns paging.NamespaceID, names []paging.BlockHash) (saved
 	return saved, nil
 }
 
-// Doubt checks the copy of a page that another node received damaged, and gives
+// VerifyPage checks the copy of a page that another node received damaged, and gives
 // it up if it is bad here. It reads the page.
-func (h *Hierarchy) Doubt(ctx context.Context, id paging.PageID) {
+func (h *Hierarchy) VerifyPage(ctx context.Context, id paging.PageID) {
 	_, copies, err := h.Block(ctx, id.BlockID, true)
 	if err != nil {
 		return
 	}
 	for _, c := range copies {
-		if c.Part == id.Part && c.Tier == RAM && c.Verdict != "ok" {
-			h.log.Error("a page in RAM is damaged and given up", "block", id.Name.Short(), "part", c.PartName, "verdict", c.Verdict)
+		if c.Part == id.Part && c.Tier == paging.TierRAM && c.Verdict != "ok" {
+			h.log.Error("a page in RAM is damaged and given up", "block", id.Hash.Short(), "part", c.PartName, "verdict", c.Verdict)
 			h.mu.Lock()
 			if n, err := h.namespaceLocked(id.Namespace); err == nil {
-				if at := h.mu.index.find(n.num, &id.Name); at != 0 { // gone already is as good
+				if at := h.mu.index.find(n.num, &id.Hash); at != 0 { // gone already is as good
 					h.loseRAM(at, h.mu.index.at(at))
 				}
 			}

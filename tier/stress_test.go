@@ -27,7 +27,7 @@ func TestConcurrentUse(t *testing.T) {
 				t.Fatal(err)
 			}
 			t.Cleanup(func() { d.Close() })
-			k := open(t, ns, 2<<20, tier.Config{Durable: d, FlushAfter: 10 * time.Millisecond})
+			k := open(t, ns, 2<<20, tier.Config{Durable: d, FlushDelay: 10 * time.Millisecond})
 			var wg sync.WaitGroup
 			for g := range 8 {
 				wg.Go(func() {
@@ -80,7 +80,7 @@ func (u *user) step() {
 			u.t.Error(err)
 		}
 	case 4:
-		p, err := u.Promote(tier.PromoteRequest{Namespace: u.id, Names: names, First: first, Deadline: time.Now().Add(time.Second)})
+		p, err := u.Prefetch(tier.PrefetchRequest{Namespace: u.id, Hashes: names, First: first, Deadline: time.Now().Add(time.Second)})
 		if err != nil {
 			u.t.Error(err)
 			return
@@ -88,11 +88,11 @@ func (u *user) step() {
 		p.Next(ctx)
 		p.Cancel()
 	case 5:
-		if _, err := u.Demote(u.id, names, tier.RAM); err != nil {
+		if _, err := u.Demote(u.id, names, paging.TierRAM); err != nil {
 			u.t.Error(err)
 		}
 	default:
-		hold, err := u.Fetch(ctx, tier.FetchRequest{Namespace: u.id, Names: names, First: first, Mode: tier.Mode(u.rng.IntN(2))})
+		hold, err := u.Fetch(ctx, tier.FetchRequest{Namespace: u.id, Hashes: names, First: first, Mode: tier.Mode(u.rng.IntN(2))})
 		if err != nil {
 			u.t.Error(err)
 			return
@@ -105,7 +105,7 @@ func (u *user) step() {
 }
 
 func (u *user) write(ctx context.Context, names []paging.BlockHash, first int) {
-	a, out, _, err := u.Reserve(ctx, tier.ReserveRequest{Namespace: u.id, Names: names, First: first, Deadline: time.Now().Add(time.Minute)})
+	a, out, _, err := u.Reserve(ctx, tier.ReserveRequest{Namespace: u.id, Hashes: names, First: first, Deadline: time.Now().Add(time.Minute)})
 	if err != nil {
 		u.t.Error(err)
 		return
@@ -116,7 +116,7 @@ func (u *user) write(ctx context.Context, names []paging.BlockHash, first int) {
 	defer a.Abort()
 	var rows []tier.CommitRow
 	for i, o := range out {
-		if o == tier.Granted && u.rng.IntN(8) > 0 {
+		if o == paging.OutcomeGranted && u.rng.IntN(8) > 0 {
 			rows = append(rows, u.row(a, i, names[i], u.ns.Layout.AllParts()))
 		}
 	}
@@ -133,23 +133,23 @@ type hungDisk struct {
 
 func (d *hungDisk) Load(ctx context.Context, _ tier.Page, _ tier.Ref, _ []byte) error {
 	<-ctx.Done()
-	return tier.NotSettled(errors.Join(ctx.Err(), paging.ErrExpired), d.hang)
+	return paging.WithPendingIO(errors.Join(ctx.Err(), paging.ErrExpired), d.hang)
 }
 
 // Close is bounded even if the disk never answers; what it may still write to is
 // never given to anybody.
 func TestCloseWhileTheDiskHangs(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		disk := &hungDisk{Faulty: &tiertest.Faulty{Durable: tiertest.NewMap(tier.NVMe, 4<<20)}, hang: make(chan struct{})}
+		disk := &hungDisk{Faulty: &tiertest.Faulty{Durable: tiertest.NewMap(paging.TierNVMe, 4<<20)}, hang: make(chan struct{})}
 		arena := openRAM(t, 1<<20, ram.Config{})
 		k := &kit{t: t, ns: plain(pageBytes), ram: arena, leaky: true}
 		k.start(tier.Config{Arena: arena, Durable: disk})
 		k.toDisk(chain(1, 0, 20))
 		var wg sync.WaitGroup
 		wg.Go(func() {
-			hold := k.fetch(within(t, time.Hour), tier.FetchRequest{Names: chain(1, 0, 20)})
-			if hold.Usable != 0 || hold.Short[0].Reason != tier.Stopping {
-				t.Errorf("fetch while stopping: usable %d, %+v", hold.Usable, hold.Short)
+			hold := k.fetch(within(t, time.Hour), tier.FetchRequest{Hashes: chain(1, 0, 20)})
+			if hold.Usable != 0 || hold.Misses[0].Reason != paging.ReasonStopping {
+				t.Errorf("fetch while stopping: usable %d, %+v", hold.Usable, hold.Misses)
 			}
 			hold.Release()
 		})

@@ -101,14 +101,14 @@ func (k *kit) content(name paging.BlockHash, part int) []byte {
 }
 
 // put stores blocks and returns the outcome of each.
-func (k *kit) put(names []paging.BlockHash, first int, parts paging.PartSet, opt tier.CommitOptions) []tier.Outcome {
+func (k *kit) put(names []paging.BlockHash, first int, parts paging.PartSet, opt tier.CommitOptions) []paging.Outcome {
 	k.t.Helper()
 	if parts == 0 {
 		parts = k.ns.Layout.AllParts()
 	}
 	ctx, cancel := context.WithTimeout(k.t.Context(), 20*time.Second)
 	defer cancel()
-	a, out, _, err := k.Reserve(ctx, tier.ReserveRequest{Namespace: k.id, Names: names, First: first, Parts: parts, Deadline: time.Now().Add(time.Minute)})
+	a, out, _, err := k.Reserve(ctx, tier.ReserveRequest{Namespace: k.id, Hashes: names, First: first, Parts: parts, Deadline: time.Now().Add(time.Minute)})
 	if err != nil {
 		k.t.Fatal(err)
 	}
@@ -118,7 +118,7 @@ func (k *kit) put(names []paging.BlockHash, first int, parts paging.PartSet, opt
 	defer a.Abort()
 	var rows []tier.CommitRow
 	for i, o := range out {
-		if o == tier.Granted {
+		if o == paging.OutcomeGranted {
 			rows = append(rows, k.row(a, i, names[i], parts))
 		}
 	}
@@ -149,18 +149,18 @@ func (k *kit) row(a *tier.Reservation, i int, name paging.BlockHash, parts pagin
 }
 
 // fetch fetches, compares every byte that it got, and returns the hold.
-func (k *kit) fetch(ctx context.Context, req tier.FetchRequest) *tier.Hold {
+func (k *kit) fetch(ctx context.Context, req tier.FetchRequest) *tier.PinnedPages {
 	k.t.Helper()
 	req.Namespace = k.id
 	hold, err := k.Fetch(ctx, req)
 	if err != nil {
 		k.t.Fatal(err)
 	}
-	k.verify(hold, req.Names)
+	k.verify(hold, req.Hashes)
 	return hold
 }
 
-func (k *kit) verify(hold *tier.Hold, names []paging.BlockHash) {
+func (k *kit) verify(hold *tier.PinnedPages, names []paging.BlockHash) {
 	k.t.Helper()
 	for row := range hold.Tiers {
 		col := 0
@@ -187,12 +187,12 @@ func (k *kit) verify(hold *tier.Hold, names []paging.BlockHash) {
 // usable fetches a prefix, gives it back and returns its length.
 func (k *kit) usable(names []paging.BlockHash) int {
 	k.t.Helper()
-	hold := k.fetch(k.t.Context(), tier.FetchRequest{Names: names})
+	hold := k.fetch(k.t.Context(), tier.FetchRequest{Hashes: names})
 	defer hold.Release()
 	return hold.Usable
 }
 
-func all(out []tier.Outcome, want tier.Outcome) bool {
+func all(out []paging.Outcome, want paging.Outcome) bool {
 	for _, o := range out {
 		if o != want {
 			return false

@@ -2,41 +2,11 @@ package tier
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"time"
 
 	"github.com/kvtier/kvtier/paging"
 )
-
-// Kind names a medium. The numbers are those of the wire enum Tier.
-type Kind uint8
-
-// The media, nearest to the engine first.
-const (
-	None   Kind = 0
-	HBM    Kind = 1
-	RAM    Kind = 2
-	NVMe   Kind = 3
-	Remote Kind = 4
-)
-
-// String is the lower-case name used in metrics and tables.
-func (k Kind) String() string {
-	switch k {
-	case None:
-		return "none"
-	case HBM:
-		return "hbm"
-	case RAM:
-		return "ram"
-	case NVMe:
-		return "nvme"
-	case Remote:
-		return "remote"
-	}
-	return fmt.Sprintf("kind(%d)", uint8(k))
-}
 
 // Page identifies one stored copy of a page.
 type Page struct {
@@ -60,7 +30,7 @@ type Ref uint64
 // the state Closed.
 type Tier interface {
 	// Kind names the medium.
-	Kind() Kind
+	Kind() paging.Tier
 
 	// Store writes pages[i] from src[i] and sets refs[i] to where it lies, for
 	// as many pages as it can, in any order; refs[i] stays 0 for the others and
@@ -222,42 +192,13 @@ type IO struct {
 	Segments                    int64 // files
 }
 
-// unsettledError is an error after which the medium still uses the caller's memory.
-type unsettledError struct {
-	err  error
-	done <-chan struct{}
-}
-
-func (e *unsettledError) Error() string { return e.err.Error() }
-
-func (e *unsettledError) Unwrap() error { return e.err }
-
-// NotSettled wraps the error of a Store or Load that returns although the
-// medium still uses the caller's memory; done is closed when it no longer does.
-func NotSettled(err error, done <-chan struct{}) error {
-	return &unsettledError{err: err, done: done}
-}
-
-// Unsettled is nil if the call that returned err has let go of the caller's
-// memory, as it has in all cases but one: the call gave up, because ctx ended,
-// the tier was closed or went into bypass, while the medium worked.
-// Then the caller keeps src or dst untouched, and does not reuse it, until the
-// channel is closed.
-func Unsettled(err error) <-chan struct{} {
-	var e *unsettledError
-	if errors.As(err, &e) {
-		return e.done
-	}
-	return nil
-}
-
 // Device is an arena in the memory of a device, which engines map or read by its
 // address. Bytes of a slot is nil where the CPU cannot reach it; Slot and
 // generations are as for RAM. Whenever a page comes into the device or leaves it,
 // its checksum is computed there and compared.
 type Device interface {
 	Arena
-	Engines
+	ScatterGatherer
 
 	// Fill copies page i from src[i] to the slot refs[i], of Alloc, and sets
 	// errs[i] to what became of it: nil, paging.ErrCorrupt (the bytes in the slot
@@ -276,9 +217,9 @@ type Pool struct {
 	Name        string   // of the device, for people
 	UUID        [16]byte // of the device; 0: none
 	ExtentBytes int64    // of every extent
-	// Places is the number of extents when grown. The place of an extent is its
+	// MaxExtents is the number of extents when grown. The place of an extent is its
 	// number modulo 1,024, and below Places.
-	Places int
+	MaxExtents int
 }
 
 // Span is a piece of device memory, by an address that only its Device knows.
@@ -287,11 +228,11 @@ type Span struct {
 	Bytes int64
 }
 
-// Engines is what a Device does with the memory of engines on the same device.
+// ScatterGatherer is what a Device does with the memory of engines on the same device.
 // The spans of a page hold it in order; all have to lie in memory that the device
 // knows, else the errors are paging.ErrInvalid. Each call returns when the device
 // has let go of everything, or Unsettled of an error says when it will have.
-type Engines interface {
+type ScatterGatherer interface {
 	// Gather copies page i from its spans to the slot refs[i], where that is not 0,
 	// and to host[i], and sets its Sum to that of the bytes in host[i].
 	Gather(pages []Page, from [][]Span, refs []Ref, host [][]byte, errs []error)
@@ -303,9 +244,9 @@ type Engines interface {
 	Scatter(pages []Page, refs []Ref, host [][]byte, to [][]Span, errs []error)
 }
 
-// Shared is memory on a device that an engine maps too: working pages that the
+// SharedMemory is memory on a device that an engine maps too: working pages that the
 // device made, or a region that the engine brought.
-type Shared interface {
+type SharedMemory interface {
 	Addr() uint64 // for Span
 	Bytes() int64
 	FD() int // to hand over; it belongs to the Shared. -1: it is the engine's

@@ -1,11 +1,15 @@
 package tier
 
-import "runtime"
+import (
+	"runtime"
+
+	"github.com/kvtier/kvtier/paging"
+)
 
 // awaitSettled waits until a tier has let go of memory; false if it has not when
 // the time to stop is up.
 func (h *Hierarchy) awaitSettled(err error) bool {
-	done := Unsettled(err)
+	done := paging.PendingIO(err)
 	if done == nil {
 		return true
 	}
@@ -19,13 +23,13 @@ func (h *Hierarchy) awaitSettled(err error) bool {
 
 // freeWhenSettled gives back a slot that a medium may still write to. A disk is waited for until the time to stop is up; a
 // device until Close begins, as it may never tell.
-func (h *Hierarchy) freeWhenSettled(n *namespace, part int, ref Ref, from Kind, err error) {
+func (h *Hierarchy) freeWhenSettled(n *namespace, part int, ref Ref, from paging.Tier, err error) {
 	until := h.ctx
-	if from == HBM {
+	if from == paging.TierHBM {
 		until = h.intake
 	}
 	select {
-	case <-Unsettled(err):
+	case <-paging.PendingIO(err):
 		h.mu.Lock()
 		defer h.mu.Unlock()
 		h.freeAside(n, part, ref)
@@ -35,7 +39,7 @@ func (h *Hierarchy) freeWhenSettled(n *namespace, part int, ref Ref, from Kind, 
 
 // late reports whether a medium still uses memory though its call has returned, with err.
 func late(err error) bool {
-	done := Unsettled(err)
+	done := paging.PendingIO(err)
 	if done == nil {
 		return false
 	}
@@ -67,7 +71,7 @@ func (h *Hierarchy) keepFor(u inUse) {
 	h.workers.Go(func() {
 		for _, err := range u.errs {
 			select {
-			case <-Unsettled(err):
+			case <-paging.PendingIO(err):
 			case <-h.intake.Done():
 				return
 			}

@@ -25,7 +25,7 @@ func TestClusterCommands(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	names, err := paging.NamesOfTokens(&layout, []uint32{1, 2, 3, 4})
+	names, err := paging.HashTokens(&layout, []uint32{1, 2, 3, 4})
 	if err != nil {
 		t.Fatal(err)
 	}

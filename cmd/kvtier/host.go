@@ -56,7 +56,7 @@ func thisHost() *host {
 			err := unix.Uname(&u)
 			return unix.ByteSliceToString(u.Release[:]), err
 		},
-		statDir: statDir, direct: tryDirect, diskSpeed: measureDisk, seals: trySeals, joins: shm.JoinsPages, probe: probe,
+		statDir: statDir, direct: tryDirect, diskSpeed: measureDisk, seals: trySeals, joins: shm.CanCollapseHugePages, probe: probe,
 	}
 }
 

@@ -45,7 +45,7 @@ func BenchmarkGenerationLoad(b *testing.B) {
 		b.Fatal(err)
 	}
 	defer m.Close()
-	g := Of(m.Bytes())
+	g := GenerationsOf(m.Bytes())
 	b.ReportAllocs()
 	off := uint64(0)
 	for b.Loop() {

@@ -368,17 +368,17 @@ func closeAll(ctx context.Context, fds []int) {
 	if len(fds) == 0 {
 		return
 	}
-	LetGo(ctx, func() {
+	CloseUntrusted(ctx, func() {
 		for _, fd := range fds {
 			_ = unix.Close(fd)
 		}
 	})
 }
 
-// LetGo closes what another process sent. That can last as long as it likes: it may serve
+// CloseUntrusted closes what another process sent. That can last as long as it likes: it may serve
 // the file itself, or have the other end of a socket. The caller holds no lock, and waits,
 // so that nobody has many such closes run, but for the end of ctx.
-func LetGo(ctx context.Context, closes func()) {
+func CloseUntrusted(ctx context.Context, closes func()) {
 	closed := make(chan struct{})
 	go func() { // owner: the caller; exits with the close; bound: 1 a caller
 		defer close(closed)
@@ -394,7 +394,7 @@ func LetGo(ctx context.Context, closes func()) {
 // on an error.
 func (e *Extent) Map() (*Memory, error) {
 	defer e.Discard()
-	if e.Kind == KindStaging || e.Kind == KindWorking || e.Kind == KindFences {
+	if e.Kind == KindStaging || e.Kind == KindDeviceStaging || e.Kind == KindFences {
 		return MapReadWrite(e.FD, e.Bytes)
 	}
 	return MapReadOnly(e.FD, e.Bytes)

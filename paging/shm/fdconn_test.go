@@ -22,10 +22,10 @@ import (
 func pair(t testing.TB) (daemon, client *FDConn) {
 	t.Helper()
 	path := filepath.Join(t.TempDir(), "fd.sock")
-	l, err := ListenHandoff(path, 0o660, -1)
+	l, err := ListenFD(path, 0o660, -1)
 	mustNil(t, err)
 	defer l.Close()
-	client, err = DialHandoff(t.Context(), path)
+	client, err = DialFD(t.Context(), path)
 	mustNil(t, err)
 	daemon, err = l.Accept()
 	mustNil(t, err)
@@ -392,17 +392,17 @@ func TestASenderThatGivesUpIsAlone(t *testing.T) {
 func TestListenHandoff(t *testing.T) {
 	dir := t.TempDir()
 	path := filepath.Join(dir, "fd.sock")
-	_, err := DialHandoff(t.Context(), path)
+	_, err := DialFD(t.Context(), path)
 	wantError(t, "dial without a daemon", err, paging.ErrUnavailable)
 
-	l, err := ListenHandoff(path, 0o660, os.Getgid())
+	l, err := ListenFD(path, 0o660, os.Getgid())
 	mustNil(t, err)
 	info, err := os.Stat(path)
 	mustNil(t, err)
 	if info.Mode().Perm() != 0o660 {
 		t.Errorf("permissions %v", info.Mode().Perm())
 	}
-	_, err = ListenHandoff(path, 0o660, -1)
+	_, err = ListenFD(path, 0o660, -1)
 	wantError(t, "a second listener", err, paging.ErrUnavailable)
 	mustNil(t, l.Close())
 	mustNil(t, l.Close())
@@ -417,35 +417,35 @@ func TestListenHandoff(t *testing.T) {
 	mustNil(t, err)
 	dead.SetUnlinkOnClose(false)
 	dead.Close()
-	l, err = ListenHandoff(path, 0o600, -1)
+	l, err = ListenFD(path, 0o600, -1)
 	mustNil(t, err)
 	defer l.Close()
-	_, err = DialHandoff(canceled, path)
+	_, err = DialFD(canceled, path)
 	wantError(t, "dial under an ended context", err, context.Canceled)
 
 	mustNil(t, os.WriteFile(filepath.Join(dir, "file"), []byte("mine"), 0o600))
-	_, err = ListenHandoff(filepath.Join(dir, "file"), 0o660, -1)
+	_, err = ListenFD(filepath.Join(dir, "file"), 0o660, -1)
 	wantError(t, "over a file", err, paging.ErrInvalid)
 	if b, _ := os.ReadFile(filepath.Join(dir, "file")); string(b) != "mine" {
 		t.Error("the file was touched")
 	}
-	_, err = ListenHandoff(filepath.Join(dir, strings.Repeat("x", 120)), 0o660, -1)
+	_, err = ListenFD(filepath.Join(dir, strings.Repeat("x", 120)), 0o660, -1)
 	wantError(t, "a long path", err, paging.ErrInvalid)
-	_, err = ListenHandoff(filepath.Join(dir, "missing", "x"), 0o660, -1)
+	_, err = ListenFD(filepath.Join(dir, "missing", "x"), 0o660, -1)
 	wantError(t, "a missing directory", err, paging.ErrIO)
 }
 
 // A listener that was replaced by another one does not remove its socket.
 func TestCloseKeepsTheSuccessor(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "fd.sock")
-	old, err := ListenHandoff(path, 0o600, -1)
+	old, err := ListenFD(path, 0o600, -1)
 	mustNil(t, err)
 	mustNil(t, os.Remove(path))
-	successor, err := ListenHandoff(path, 0o600, -1)
+	successor, err := ListenFD(path, 0o600, -1)
 	mustNil(t, err)
 	defer successor.Close()
 	mustNil(t, old.Close())
-	c, err := DialHandoff(t.Context(), path)
+	c, err := DialFD(t.Context(), path)
 	mustNil(t, err)
 	c.Close()
 }

@@ -41,7 +41,7 @@ func (f Fences) Slots() int { return max(0, len(f.b)/fenceBytes-1) }
 
 // End says that the daemon has ended every call of the attachment that could touch
 // memory of its engine, and begins none. The daemon calls it, once the stream is over.
-func (f Fences) End() { f.Raise(f.Slots(), 1) }
+func (f Fences) End() { f.Advance(f.Slots(), 1) }
 
 // Ended reports whether End was called.
 func (f Fences) Ended() bool { return f.Load(f.Slots()) > 0 }
@@ -51,8 +51,8 @@ func (f Fences) slot(slot int) *uint64 { return (*uint64)(unsafe.Pointer(&f.b[sl
 // Load is the value of a slot. What was written before it was raised is seen after it.
 func (f Fences) Load(slot int) uint64 { return atomic.LoadUint64(f.slot(slot)) }
 
-// Raise makes a slot at least value.
-func (f Fences) Raise(slot int, value uint64) {
+// Advance makes a slot at least value.
+func (f Fences) Advance(slot int, value uint64) {
 	p := f.slot(slot)
 	for old := atomic.LoadUint64(p); old < value; old = atomic.LoadUint64(p) {
 		if atomic.CompareAndSwapUint64(p, old, value) {

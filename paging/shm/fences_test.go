@@ -29,7 +29,7 @@ func TestFencesOfTwoMappings(t *testing.T) {
 	for by := range 4 {
 		raisers.Go(func() {
 			for v := range uint64(1000) {
-				ours.Raise(510, 4*v+uint64(by))
+				ours.Advance(510, 4*v+uint64(by))
 			}
 		})
 	}
@@ -42,7 +42,7 @@ func TestFencesOfTwoMappings(t *testing.T) {
 		last = v
 	}
 	raisers.Wait()
-	theirs.Raise(510, 7)
+	theirs.Advance(510, 7)
 	if v := ours.Load(510); v != 3999 || ours.Load(509) != 0 {
 		t.Errorf("slots are %d and %d", ours.Load(509), v)
 	}
@@ -60,8 +60,8 @@ func TestFenceIsAwaited(t *testing.T) {
 		if err := f.Await(ctx, 1, 0); err != nil || time.Since(start) != 0 {
 			t.Errorf("reached before: %v after %v", err, time.Since(start))
 		}
-		time.AfterFunc(time.Second, func() { f.Raise(1, 4) })
-		time.AfterFunc(2*time.Second, func() { f.Raise(1, 6) })
+		time.AfterFunc(time.Second, func() { f.Advance(1, 4) })
+		time.AfterFunc(2*time.Second, func() { f.Advance(1, 6) })
 		if err := f.Await(ctx, 1, 5); err != nil || time.Since(start) < 2*time.Second || time.Since(start) > 2*time.Second+fencePollMost {
 			t.Errorf("%v after %v", err, time.Since(start))
 		}

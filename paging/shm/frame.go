@@ -19,14 +19,14 @@ type Kind uint32
 
 // Kinds of memory.
 const (
-	KindRAM       Kind = 1 // an extent with a generation table; read-only
-	KindStaging   Kind = 2 // staging; written by the receiver
-	KindPool      Kind = 3 // an extent of a device pool, all of it slots; read-only
-	KindPoolTable Kind = 4 // the generation table of the pool extent of the same number; read-only
-	KindWorking   Kind = 5 // working pages on a device; written by the receiver
-	KindRegion    Kind = 6 // memory of an engine that it hands to the daemon; its number is the engine's choice
-	KindFences    Kind = 7 // a page of fence slots; written by both sides
-	KindFile      Kind = 8 // as KindRegion, for memory that could be resized: the daemon reads and writes it by its descriptor
+	KindRAM           Kind = 1 // an extent with a generation table; read-only
+	KindStaging       Kind = 2 // staging; written by the receiver
+	KindPool          Kind = 3 // an extent of a device pool, all of it slots; read-only
+	KindPoolTable     Kind = 4 // the generation table of the pool extent of the same number; read-only
+	KindDeviceStaging Kind = 5 // working pages on a device; written by the receiver
+	KindRegion        Kind = 6 // memory of an engine that it hands to the daemon; its number is the engine's choice
+	KindFences        Kind = 7 // a page of fence slots; written by both sides
+	KindFile          Kind = 8 // as KindRegion, for memory that could be resized: the daemon reads and writes it by its descriptor
 )
 
 // Extent is a piece of memory that is handed off.

@@ -17,9 +17,9 @@ func GenTableBytes(extentBytes int64) int64 {
 	return (extentBytes/paging.UnitBytes*8 + paging.UnitBytes - 1) / paging.UnitBytes * paging.UnitBytes
 }
 
-// Of is the table of the mapped extent m, which must have 4096 bytes or more.
+// GenerationsOf is the table of the mapped extent m, which must have 4096 bytes or more.
 // It is not to be used after the extent was unmapped.
-func Of(m []byte) Generations {
+func GenerationsOf(m []byte) Generations {
 	return Generations{unsafe.Slice((*uint64)(unsafe.Pointer(unsafe.SliceData(m))), len(m)/paging.UnitBytes)}
 }
 
@@ -34,8 +34,8 @@ func (g Generations) Load(offset uint64) paging.Generation {
 	return paging.Generation(atomic.LoadUint64(&g.table[offset/paging.UnitBytes]))
 }
 
-// Raise makes all references to the slot stale and returns its new generation.
+// Increment makes all references to the slot stale and returns its new generation.
 // Only the process that created the extent can: elsewhere it is a memory fault.
-func (g Generations) Raise(offset uint64) paging.Generation {
+func (g Generations) Increment(offset uint64) paging.Generation {
 	return paging.Generation(atomic.AddUint64(&g.table[offset/paging.UnitBytes], 1))
 }

@@ -27,11 +27,11 @@ type Listener struct {
 	inode    uint64
 }
 
-// ListenHandoff makes the socket at path with the given permissions and group
+// ListenFD makes the socket at path with the given permissions and group
 // (-1: the group of the process); it is never reachable with others. A socket
 // that nobody listens on is replaced. ErrUnavailable if somebody does, ErrInvalid
 // if the path is too long or something else lies there, ErrIO.
-func ListenHandoff(path string, mode fs.FileMode, gid int) (*Listener, error) {
+func ListenFD(path string, mode fs.FileMode, gid int) (*Listener, error) {
 	if path == "" || len(path) > maxSocketPath {
 		return nil, fmt.Errorf("listen on %q: %w: socket path of %d bytes, want 1 to %d", path, paging.ErrInvalid, len(path), maxSocketPath)
 	}
@@ -127,9 +127,9 @@ func (l *Listener) Close() error {
 	return nil
 }
 
-// DialHandoff connects to the hand-off socket of a daemon. ErrUnavailable if
+// DialFD connects to the hand-off socket of a daemon. ErrUnavailable if
 // nobody listens, ErrDenied if this process may not.
-func DialHandoff(ctx context.Context, path string) (*FDConn, error) {
+func DialFD(ctx context.Context, path string) (*FDConn, error) {
 	var d net.Dialer
 	conn, err := d.DialContext(ctx, "unixpacket", path)
 	switch {

@@ -76,10 +76,10 @@ func collapse(b []byte) bool {
 	return false
 }
 
-// JoinsPages tries whether the kernel of this machine puts huge pages under memory that is
+// CanCollapseHugePages tries whether the kernel of this machine puts huge pages under memory that is
 // populated, as Populate asks for: since Linux 6.1 whatever it gives to shared memory by
 // itself.
-func JoinsPages() bool {
+func CanCollapseHugePages() bool {
 	m, err := memfd("kvtier-probe", hugeBytes, 0)
 	if err != nil {
 		return false

@@ -205,7 +205,7 @@ func TestPopulate(t *testing.T) {
 // gives none to shared memory by itself, and sealed as before.
 func TestPopulateFindsHugePages(t *testing.T) {
 	const size = 20<<20 + 8192 // more than a step, and an end that is less than a huge page
-	if !JoinsPages() {
+	if !CanCollapseHugePages() {
 		t.Skip("this kernel puts no huge pages under shared memory on request")
 	}
 	m := extent(t, size)
@@ -305,7 +305,7 @@ func TestGenerations(t *testing.T) {
 	r, err := MapReadOnly(m.FD(), size)
 	mustNil(t, err)
 	defer r.Close()
-	own, theirs := Of(m.Bytes()), Of(r.Bytes())
+	own, theirs := GenerationsOf(m.Bytes()), GenerationsOf(r.Bytes())
 	first := GenTableBytes(size)
 	if first%paging.UnitBytes != 0 || first < size/paging.UnitBytes*8 || first >= size/paging.UnitBytes*8+paging.UnitBytes {
 		t.Fatalf("table of %d bytes for %d", first, size)
@@ -314,7 +314,7 @@ func TestGenerations(t *testing.T) {
 		if got := theirs.Load(off); got != 0 {
 			t.Errorf("a new slot has generation %d", got)
 		}
-		if got := own.Raise(off); got != 1 || theirs.Load(off) != 1 || theirs.Load(off+100) != 1 {
+		if got := own.Increment(off); got != 1 || theirs.Load(off) != 1 || theirs.Load(off+100) != 1 {
 			t.Errorf("generation %d, the reader sees %d", got, theirs.Load(off))
 		}
 	}
@@ -339,14 +339,14 @@ func TestGenerationsConcurrently(t *testing.T) {
 	off := uint64(GenTableBytes(size))
 	var wg sync.WaitGroup
 	wg.Go(func() { // owner: this test; ends after its rounds
-		own := Of(m.Bytes())
+		own := GenerationsOf(m.Bytes())
 		for range rounds {
-			own.Raise(off)
+			own.Increment(off)
 		}
 	})
 	last := paging.Generation(0)
 	for last < rounds {
-		g := Of(r.Bytes()).Load(off)
+		g := GenerationsOf(r.Bytes()).Load(off)
 		if g < last {
 			t.Fatalf("generation went from %d to %d", last, g)
 		}

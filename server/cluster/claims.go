@@ -25,7 +25,7 @@ func (v *inventory) Held(buckets *directory.Buckets, f func(placement.BlockKey, 
 		if !n.worthClaiming(&b) {
 			return
 		}
-		k := ClaimKey(b.ID.Namespace, b.ID.Name)
+		k := ClaimKey(b.ID.Namespace, b.ID.Hash)
 		if bucket, _ := directory.ClaimDigest(k, b.Parts); buckets[bucket] {
 			f(k, b.Parts)
 		}
@@ -53,7 +53,7 @@ func (n *Node) claim() {
 			if !n.worthClaiming(&b) {
 				b.Parts = 0
 			}
-			claimer.Set(ClaimKey(b.ID.Namespace, b.ID.Name), b.Parts)
+			claimer.Set(ClaimKey(b.ID.Namespace, b.ID.Hash), b.Parts)
 		}
 		if missed {
 			claimer.Suspect()

@@ -80,7 +80,7 @@ func newWorld(t *testing.T, nodes int, change func(*world)) *world {
 	w.g = clustertest.NewGossip(w.f, 1)
 	for i := range nodes {
 		w.nodes = append(w.nodes, &machine{
-			w: w, i: i, id: placement.NodeID{byte(i + 1)}, log: directory.NewMemory(), disk: tiertest.NewMap(tier.NVMe, w.diskMiB<<20),
+			w: w, i: i, id: placement.NodeID{byte(i + 1)}, log: directory.NewMemory(), disk: tiertest.NewMap(paging.TierNVMe, w.diskMiB<<20),
 		})
 	}
 	t.Cleanup(func() {
@@ -138,7 +138,7 @@ func (m *machine) start() {
 	if err != nil {
 		m.w.t.Fatal(err)
 	}
-	h, err := tier.Open(context.Background(), tier.Config{Arena: arena, Durable: m.faulty, Peers: n, Observed: true})
+	h, err := tier.Open(context.Background(), tier.Config{Arena: arena, Durable: m.faulty, Peers: n, TrackChanges: true})
 	if err != nil {
 		m.w.t.Fatal(err)
 	}
@@ -296,8 +296,8 @@ func (m *machine) differs(owner *machine) (difference string) {
 			return
 		}
 		for _, b := range held {
-			if claimed := claimOf(s, ClaimKey(b.ID.Namespace, b.ID.Name), owner.id); claimed != b.Parts {
-				difference = fmt.Sprintf("node %d has parts %b of block %s claimed by node %d, which holds %b", m.i, claimed, b.ID.Name.Short(), owner.i, b.Parts)
+			if claimed := claimOf(s, ClaimKey(b.ID.Namespace, b.ID.Hash), owner.id); claimed != b.Parts {
+				difference = fmt.Sprintf("node %d has parts %b of block %s claimed by node %d, which holds %b", m.i, claimed, b.ID.Hash.Short(), owner.i, b.Parts)
 				return
 			}
 		}
@@ -386,10 +386,10 @@ func (m *machine) put(ns paging.NamespaceID, names []paging.BlockHash, first int
 	defer leave()
 	ctx, cancel := context.WithTimeout(context.Background(), 5*time.Second)
 	defer cancel()
-	a, out, _, err := h.Reserve(ctx, tier.ReserveRequest{Namespace: ns, Names: names, First: first, Parts: parts, Deadline: time.Now().Add(time.Minute)})
+	a, out, _, err := h.Reserve(ctx, tier.ReserveRequest{Namespace: ns, Hashes: names, First: first, Parts: parts, Deadline: time.Now().Add(time.Minute)})
 	stored := 0
 	for _, o := range out {
-		if o == tier.Exists {
+		if o == paging.OutcomeExists {
 			stored++
 		}
 	}
@@ -399,7 +399,7 @@ func (m *machine) put(ns paging.NamespaceID, names []paging.BlockHash, first int
 	defer a.Abort()
 	var rows []tier.CommitRow
 	for i, o := range out {
-		if o != tier.Granted {
+		if o != paging.OutcomeGranted {
 			continue
 		}
 		r := tier.CommitRow{Row: i}
@@ -420,7 +420,7 @@ func (m *machine) put(ns paging.NamespaceID, names []paging.BlockHash, first int
 		return stored
 	}
 	for _, o := range got {
-		if o == tier.Committed || o == tier.Duplicate || o == tier.DuplicateDivergent {
+		if o == paging.OutcomeCommitted || o == paging.OutcomeDuplicate || o == paging.OutcomeDuplicateDivergent {
 			stored++
 		}
 	}
@@ -430,8 +430,8 @@ func (m *machine) put(ns paging.NamespaceID, names []paging.BlockHash, first int
 // fetched is what a fetch gave.
 type fetched struct {
 	usable int
-	tiers  []tier.Kind
-	short  []tier.MissRange
+	tiers  []paging.Tier
+	short  []paging.MissRange
 	took   time.Duration
 }
 
@@ -462,7 +462,7 @@ func (m *machine) fetch(req tier.FetchRequest, within time.Duration) (fetched, b
 				continue
 			}
 			if b := hold.Page(row, col); b != nil {
-				if err := m.w.right(req.Namespace, req.Names[row], part, b); err != nil {
+				if err := m.w.right(req.Namespace, req.Hashes[row], part, b); err != nil {
 					m.w.t.Errorf("node %d, row %d: %v", m.i, row, err)
 				}
 				if slot := hold.Slots[row*hold.Columns+col]; slot.Sum != paging.Checksum(b) {
@@ -472,12 +472,12 @@ func (m *machine) fetch(req tier.FetchRequest, within time.Duration) (fetched, b
 			col++
 		}
 	}
-	return fetched{hold.Usable, hold.Tiers, hold.Short, took}, true
+	return fetched{hold.Usable, hold.Tiers, hold.Misses, took}, true
 }
 
 // usable is the prefix that a node gets.
 func (m *machine) usable(ns paging.NamespaceID, names []paging.BlockHash) int {
-	got, _ := m.fetch(tier.FetchRequest{Namespace: ns, Names: names}, 5*time.Second)
+	got, _ := m.fetch(tier.FetchRequest{Namespace: ns, Hashes: names}, 5*time.Second)
 	return got.usable
 }
 

@@ -77,23 +77,23 @@ func TestDamagedCopies(t *testing.T) {
 		inRAM, onDisk := chain(1, 0, 3), chain(2, 0, 3)
 		owner.put(w.id, inRAM, 0, onePart)
 		owner.put(w.id, onDisk, 0, onePart)
-		owner.change(func(h *tier.Hierarchy) error { _, err := h.Demote(w.id, onDisk, tier.RAM); return err })
+		owner.change(func(h *tier.Hierarchy) error { _, err := h.Demote(w.id, onDisk, paging.TierRAM); return err })
 		w.settle()
-		hold, err := owner.h.Fetch(context.Background(), tier.FetchRequest{Namespace: w.id, Names: inRAM})
+		hold, err := owner.h.Fetch(context.Background(), tier.FetchRequest{Namespace: w.id, Hashes: inRAM})
 		if err != nil {
 			t.Fatal(err)
 		}
 		hold.Page(1, 0)[100] ^= 1
 		hold.Release()
 		owner.faulty.SetLoad(func(_ context.Context, p tier.Page) error {
-			if p.ID.Name == onDisk[1] {
+			if p.ID.Hash == onDisk[1] {
 				return paging.ErrCorrupt
 			}
 			return nil
 		})
 		for _, names := range [][]paging.BlockHash{inRAM, onDisk} {
-			got, _ := me.fetch(tier.FetchRequest{Namespace: w.id, Names: names}, time.Second)
-			if got.usable != 1 || len(got.short) == 0 || got.short[0].Reason != tier.Corrupt {
+			got, _ := me.fetch(tier.FetchRequest{Namespace: w.id, Hashes: names}, time.Second)
+			if got.usable != 1 || len(got.short) == 0 || got.short[0].Reason != paging.ReasonCorrupt {
 				t.Errorf("%d blocks before a damaged one, %v", got.usable, got.short)
 			}
 			w.eventually(2*time.Second, "the damaged copy is dropped, and no other", func() bool {
@@ -112,17 +112,17 @@ func TestDamagedInRAMAndWholeOnDisk(t *testing.T) {
 		me, owner := w.nodes[0], w.nodes[1]
 		names := chain(1, 0, 3)
 		owner.put(w.id, names, 0, onePart)
-		owner.change(func(h *tier.Hierarchy) error { _, err := h.Demote(w.id, names, tier.RAM); return err })
+		owner.change(func(h *tier.Hierarchy) error { _, err := h.Demote(w.id, names, paging.TierRAM); return err })
 		w.settle()
-		hold, err := owner.h.Fetch(context.Background(), tier.FetchRequest{Namespace: w.id, Names: names})
+		hold, err := owner.h.Fetch(context.Background(), tier.FetchRequest{Namespace: w.id, Hashes: names})
 		if err != nil || hold.Usable != 3 {
 			t.Fatal(hold.Usable, err)
 		}
 		hold.Page(1, 0)[100] ^= 1
 		hold.Release()
-		me.fetch(tier.FetchRequest{Namespace: w.id, Names: names}, time.Second)
+		me.fetch(tier.FetchRequest{Namespace: w.id, Hashes: names}, time.Second)
 		w.eventually(2*time.Second, "the page comes from the disk", func() bool {
-			got, _ := me.fetch(tier.FetchRequest{Namespace: w.id, Names: names}, time.Second)
+			got, _ := me.fetch(tier.FetchRequest{Namespace: w.id, Hashes: names}, time.Second)
 			return got.usable == 3
 		})
 	})
@@ -135,13 +135,13 @@ func TestDamagedPartBesideOneThatIsElsewhere(t *testing.T) {
 		me := w.nodes[0]
 		names := chain(1, 0, 4)
 		me.put(w.tpID, names, 0, rank0)
-		me.change(func(h *tier.Hierarchy) error { _, err := h.Demote(w.tpID, names, tier.RAM); return err })
+		me.change(func(h *tier.Hierarchy) error { _, err := h.Demote(w.tpID, names, paging.TierRAM); return err })
 		w.nodes[1].put(w.tpID, names, 0, rank0)
 		w.nodes[2].put(w.tpID, names, 0, rank1)
 		w.settle()
 		me.faulty.SetLoad(func(context.Context, tier.Page) error { return paging.ErrCorrupt })
-		got, _ := me.fetch(tier.FetchRequest{Namespace: w.tpID, Names: names}, time.Second)
-		if got.usable != 4 || got.tiers[0] != tier.Remote {
+		got, _ := me.fetch(tier.FetchRequest{Namespace: w.tpID, Hashes: names}, time.Second)
+		if got.usable != 4 || got.tiers[0] != paging.TierRemote {
 			t.Errorf("%d blocks from %v: %v", got.usable, got.tiers, got.short)
 		}
 		w.settle()
@@ -166,7 +166,7 @@ func TestCallsWhileClosing(t *testing.T) {
 				done := 0
 				dst := make([]byte, pageBytes)
 				for i := range 50 {
-					me.n.Bring(context.Background(), w.id, []tier.RemotePage{{Name: names[i], Dst: dst}}, func(int, uint64, error) { done++ })
+					me.n.FetchRemote(context.Background(), w.id, []tier.RemotePage{{Hash: names[i], Dst: dst}}, func(int, uint64, error) { done++ })
 				}
 				if done != 50 {
 					t.Errorf("%d of 50 pages have an outcome", done)
@@ -191,20 +191,20 @@ func TestDiskHangsUnderARemoteRead(t *testing.T) {
 		hung, fine := chain(1, 0, 6), chain(2, 0, 6)
 		for _, names := range [][]paging.BlockHash{hung, fine} {
 			owner.put(w.id, names, 0, onePart)
-			owner.change(func(h *tier.Hierarchy) error { _, err := h.Demote(w.id, names, tier.RAM); return err })
+			owner.change(func(h *tier.Hierarchy) error { _, err := h.Demote(w.id, names, paging.TierRAM); return err })
 		}
 		w.settle()
 		letGo := make(chan struct{})
 		defer close(letGo)
 		owner.faulty.SetLoad(func(ctx context.Context, p tier.Page) error {
-			if p.ID.Name[4] != 1 {
+			if p.ID.Hash[4] != 1 {
 				return nil
 			}
 			<-ctx.Done()
-			return tier.NotSettled(paging.ErrExpired, letGo)
+			return paging.WithPendingIO(paging.ErrExpired, letGo)
 		})
 		for range 3 {
-			if got, _ := me.fetch(tier.FetchRequest{Namespace: w.id, Names: hung}, 500*time.Millisecond); got.usable != 0 || got.took > 600*time.Millisecond {
+			if got, _ := me.fetch(tier.FetchRequest{Namespace: w.id, Hashes: hung}, 500*time.Millisecond); got.usable != 0 || got.took > 600*time.Millisecond {
 				t.Errorf("%d blocks from a disk that hangs, in %v", got.usable, got.took)
 			}
 		}

@@ -27,7 +27,7 @@ type pull struct {
 	names  []paging.BlockHash
 	at     []uint32 // positions
 	parts  paging.PartSet
-	wanted tier.Kind
+	wanted paging.Tier
 	why    []byte // for each block, why it is not here
 }
 
@@ -37,7 +37,7 @@ func (p *pull) all(ctx context.Context, size func(i int) int64) error {
 	most := p.h.RAMBytes() / pullShare
 	var step []int
 	var bytes int64
-	full := tier.NoReason
+	full := paging.ReasonNone
 	for i := range p.names {
 		if len(step) > 0 && bytes+size(i) > most {
 			var err error
@@ -46,7 +46,7 @@ func (p *pull) all(ctx context.Context, size func(i int) int64) error {
 			}
 			step, bytes = step[:0], 0
 		}
-		if full != tier.NoReason {
+		if full != paging.ReasonNone {
 			p.why[i] = byte(full)
 			continue
 		}
@@ -61,7 +61,7 @@ func (p *pull) all(ctx context.Context, size func(i int) int64) error {
 
 // bring brings some blocks, and waits for room as long as there comes some. full is why
 // there is none.
-func (p *pull) bring(ctx context.Context, rows []int) (full tier.Reason, err error) {
+func (p *pull) bring(ctx context.Context, rows []int) (full paging.Reason, err error) {
 	var refused []int
 	until := time.Now().Add(roomWithin)
 	for {
@@ -70,7 +70,7 @@ func (p *pull) bring(ctx context.Context, rows []int) (full tier.Reason, err err
 		case err != nil:
 			return full, err
 		case len(refused) == 0:
-			return tier.NoReason, nil
+			return paging.ReasonNone, nil
 		case len(refused) < len(rows):
 			until = time.Now().Add(roomWithin)
 		case time.Now().After(until):
@@ -89,21 +89,21 @@ func (p *pull) bring(ctx context.Context, rows []int) (full tier.Reason, err err
 
 // fetch brings what fits of some blocks, and returns those for which there is no room, and
 // why not.
-func (p *pull) fetch(ctx context.Context, rows []int) (refused []int, full tier.Reason, err error) {
+func (p *pull) fetch(ctx context.Context, rows []int) (refused []int, full paging.Reason, err error) {
 	names, at := make([]paging.BlockHash, len(rows)), make([]uint32, len(rows))
 	for k, i := range rows {
 		names[k], at[k] = p.names[i], p.at[i]
-		p.why[i] = byte(tier.NoReason)
+		p.why[i] = byte(paging.ReasonNone)
 	}
-	hold, err := p.h.Fetch(ctx, tier.FetchRequest{Namespace: p.id, Names: names, Parts: p.parts, Mode: tier.ModeSet, Wanted: p.wanted, At: at, Moved: true})
+	hold, err := p.h.Fetch(ctx, tier.FetchRequest{Namespace: p.id, Hashes: names, Parts: p.parts, Mode: tier.ModeSet, Target: p.wanted, Positions: at, Migration: true})
 	if err != nil {
 		return nil, 0, err
 	}
 	defer hold.Release()
-	for _, s := range hold.Short {
+	for _, s := range hold.Misses {
 		for k := s.Block; k < s.Block+s.Count; k++ {
 			p.why[rows[k]] = byte(s.Reason)
-			if s.Reason == tier.NoSpace || s.Reason == tier.OverQuota {
+			if s.Reason == paging.ReasonNoSpace || s.Reason == paging.ReasonOverQuota {
 				refused, full = append(refused, rows[k]), s.Reason
 			}
 		}

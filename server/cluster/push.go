@@ -32,16 +32,16 @@ type Block struct {
 // or why the node cannot hold such pages (paging.ErrBadLayout among them as
 // paging.ErrInvalid).
 func (n *Node) Lacks(ctx context.Context, node placement.NodeID, ns *paging.Namespace, blocks []Block, lacks []paging.PartSet) error {
-	return n.lacks(ctx, node, ns, blocks, tier.None, lacks)
+	return n.lacks(ctx, node, ns, blocks, paging.TierNone, lacks)
 }
 
 // Unsaved is Lacks for blocks that are to outlive the process of the other node: what it
 // has in memory only, though it has a disk, is lacking too. It writes that down at once.
 func (n *Node) Unsaved(ctx context.Context, node placement.NodeID, ns *paging.Namespace, blocks []Block, lacks []paging.PartSet) error {
-	return n.lacks(ctx, node, ns, blocks, tier.NVMe, lacks)
+	return n.lacks(ctx, node, ns, blocks, paging.TierNVMe, lacks)
 }
 
-func (n *Node) lacks(ctx context.Context, node placement.NodeID, ns *paging.Namespace, blocks []Block, in tier.Kind, lacks []paging.PartSet) error {
+func (n *Node) lacks(ctx context.Context, node placement.NodeID, ns *paging.Namespace, blocks []Block, in paging.Tier, lacks []paging.PartSet) error {
 	encoded := paging.EncodeNamespace(ns)
 	for first := 0; first < len(blocks); first += MaxPushBlocks {
 		step := blocks[first:min(first+MaxPushBlocks, len(blocks))]
@@ -69,7 +69,7 @@ func (n *Node) lacks(ctx context.Context, node placement.NodeID, ns *paging.Name
 // once to its disk, if it has one. It returns the bytes that arrived there by this call and
 // were verified, and for each block why it is not there (tier.NoReason: it is). Blocks that have not all
 // these parts are not asked for. It takes until ctx ends at most. Errors as of Lacks.
-func (n *Node) Push(ctx context.Context, node placement.NodeID, ns *paging.Namespace, blocks []Block, parts paging.PartSet, wanted tier.Kind) (bytes int64, why []tier.Reason, err error) {
+func (n *Node) Push(ctx context.Context, node placement.NodeID, ns *paging.Namespace, blocks []Block, parts paging.PartSet, wanted paging.Tier) (bytes int64, why []paging.Reason, err error) {
 	q := &kvtierv1.PullBlocks{Namespace: paging.EncodeNamespace(ns), Parts: uint64(parts), Tier: kvtierv1.Tier(wanted)}
 	for i := range blocks {
 		q.BlockHashes = append(q.BlockHashes, blocks[i].Name[:]...)
@@ -82,9 +82,9 @@ func (n *Node) Push(ctx context.Context, node placement.NodeID, ns *paging.Names
 	if len(a.GetReasons()) != len(blocks) {
 		return 0, nil, fmt.Errorf("node %s answers of %d blocks with %d reasons: %w", node.Short(), len(blocks), len(a.GetReasons()), paging.ErrIncompatible)
 	}
-	why = make([]tier.Reason, len(blocks))
+	why = make([]paging.Reason, len(blocks))
 	for i, r := range a.GetReasons() {
-		why[i] = tier.Reason(r)
+		why[i] = paging.Reason(r)
 	}
 	return int64(a.GetBytes()), why, nil
 }
@@ -142,8 +142,8 @@ func (n *Node) answerLacks(argument []byte) ([]byte, error) {
 		return nil, fmt.Errorf("%d bytes of parts for %d blocks: %w", len(q.GetParts()), len(names), paging.ErrInvalid)
 	}
 	var held []paging.PartSet
-	if tier.Kind(q.GetTier()) == tier.NVMe {
-		held, err = h.Save(id, names)
+	if paging.Tier(q.GetTier()) == paging.TierNVMe {
+		held, err = h.RequestFlush(id, names)
 	} else {
 		held, _, err = h.Held(id, names, 0)
 	}
@@ -170,9 +170,9 @@ func (n *Node) answerPull(ctx context.Context, from placement.NodeID, argument [
 	if len(names) == 0 || len(q.GetPositions()) != 4*len(names) {
 		return nil, fmt.Errorf("%d bytes of positions for %d blocks: %w", len(q.GetPositions()), len(names), paging.ErrInvalid)
 	}
-	p := &pull{h: h, id: id, names: names, at: make([]uint32, len(names)), parts: paging.PartSet(q.GetParts()), wanted: tier.Kind(q.GetTier()), why: make([]byte, len(names))}
-	if p.wanted == tier.NVMe {
-		p.wanted = tier.RAM // on the way
+	p := &pull{h: h, id: id, names: names, at: make([]uint32, len(names)), parts: paging.PartSet(q.GetParts()), wanted: paging.Tier(q.GetTier()), why: make([]byte, len(names))}
+	if p.wanted == paging.TierNVMe {
+		p.wanted = paging.TierRAM // on the way
 	}
 	for i := range p.at {
 		p.at[i] = binary.LittleEndian.Uint32(q.GetPositions()[4*i:])
@@ -191,8 +191,8 @@ func (n *Node) answerPull(ctx context.Context, from placement.NodeID, argument [
 	if err := p.all(ctx, size); err != nil {
 		return nil, err
 	}
-	if tier.Kind(q.GetTier()) == tier.NVMe {
-		if _, err := h.Save(id, names); err != nil {
+	if paging.Tier(q.GetTier()) == paging.TierNVMe {
+		if _, err := h.RequestFlush(id, names); err != nil {
 			return nil, err
 		}
 	}

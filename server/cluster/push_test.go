@@ -35,21 +35,21 @@ func TestPush(t *testing.T) {
 			}
 		}
 		before := target.h.Metrics()
-		bytes, why, err := source.Push(t.Context(), target.id, w.tp, blocks[1:], bothTwo, tier.RAM)
+		bytes, why, err := source.Push(t.Context(), target.id, w.tp, blocks[1:], bothTwo, paging.TierRAM)
 		if err != nil || bytes != 5*pageBytes {
 			t.Fatalf("%d bytes, %v", bytes, err)
 		}
-		for i, want := range []tier.Reason{tier.NoReason, tier.NoReason, tier.NoReason, tier.NotFound, tier.NotFound} {
-			if got := why[i]; got != want && (want == tier.NoReason || got == tier.NoReason) {
+		for i, want := range []paging.Reason{paging.ReasonNone, paging.ReasonNone, paging.ReasonNone, paging.ReasonNotFound, paging.ReasonNotFound} {
+			if got := why[i]; got != want && (want == paging.ReasonNone || got == paging.ReasonNone) {
 				t.Errorf("block %d: %v, want %v", i+1, got, want)
 			}
 		}
-		if m := target.h.Metrics(); m.MovedBlocks != 3 || m.RequestedBlocks != before.RequestedBlocks || m.Fetches != before.Fetches || m.Holds != 0 {
+		if m := target.h.Metrics(); m.MigratedBlocks != 3 || m.RequestedBlocks != before.RequestedBlocks || m.Fetches != before.Fetches || m.Holds != 0 {
 			t.Errorf("%+v", m)
 		}
 		target.h.HeldBlocks(func(b tier.HeldBlock) {
 			for i := range names {
-				if names[i] == b.ID.Name && b.Position != uint32(i) {
+				if names[i] == b.ID.Hash && b.Position != uint32(i) {
 					t.Errorf("block %d has position %d", i, b.Position)
 				}
 			}

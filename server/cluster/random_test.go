@@ -104,14 +104,14 @@ func (m *machine) load(r *rand.Rand, stop <-chan struct{}) {
 			m.put(ns, chain(c, from, n-from), from, parts)
 		case 3:
 			m.change(func(h *tier.Hierarchy) error {
-				_, err := h.Demote(ns, chain(c, r.IntN(chainBlocks), 6), tier.RAM)
+				_, err := h.Demote(ns, chain(c, r.IntN(chainBlocks), 6), paging.TierRAM)
 				return err
 			})
 		case 4:
 			m.change(func(h *tier.Hierarchy) error { _, err := h.Drop(ns, chain(c, r.IntN(chainBlocks), 3)); return err })
 		case 5:
 			m.change(func(h *tier.Hierarchy) error {
-				p, err := h.Promote(tier.PromoteRequest{Namespace: ns, Names: chain(c, 0, chainBlocks), Deadline: time.Now().Add(2 * time.Second)})
+				p, err := h.Prefetch(tier.PrefetchRequest{Namespace: ns, Hashes: chain(c, 0, chainBlocks), Deadline: time.Now().Add(2 * time.Second)})
 				if err == nil {
 					defer p.Cancel()
 				}
@@ -125,7 +125,7 @@ func (m *machine) load(r *rand.Rand, stop <-chan struct{}) {
 
 // load1 fetches a chain, or a set of its blocks, within a time that is kept.
 func (m *machine) load1(r *rand.Rand, ns paging.NamespaceID, c int) {
-	req := tier.FetchRequest{Namespace: ns, Names: chain(c, 0, 1+r.IntN(chainBlocks))}
+	req := tier.FetchRequest{Namespace: ns, Hashes: chain(c, 0, 1+r.IntN(chainBlocks))}
 	if r.IntN(4) == 0 {
 		req.Mode = tier.ModeSet
 	}
@@ -238,12 +238,12 @@ func (w *world) checkUnion(r *rand.Rand) {
 			all paging.PartSet
 		}{{w.id, onePart}, {w.tpID, bothTwo}} {
 			want := w.union(x.ns, names, x.all)
-			got, ok := m.fetch(tier.FetchRequest{Namespace: x.ns, Names: names}, 5*time.Second)
+			got, ok := m.fetch(tier.FetchRequest{Namespace: x.ns, Hashes: names}, 5*time.Second)
 			// Where RAM is full of what is not on disk yet, a Fetch is granted from its head
 			// at once: there is room when that was written.
 			for start := time.Now(); ok && noRoom(got.short) && time.Since(start) < 20*time.Second; {
 				time.Sleep(time.Second)
-				got, ok = m.fetch(tier.FetchRequest{Namespace: x.ns, Names: names}, 5*time.Second)
+				got, ok = m.fetch(tier.FetchRequest{Namespace: x.ns, Hashes: names}, 5*time.Second)
 			}
 			// What is brought here may be at the cost of what was here.
 			after := w.union(x.ns, names, x.all)
@@ -254,6 +254,6 @@ func (w *world) checkUnion(r *rand.Rand) {
 	}
 }
 
-func noRoom(short []tier.MissRange) bool {
-	return slices.ContainsFunc(short, func(s tier.MissRange) bool { return s.Reason == tier.NoSpace })
+func noRoom(short []paging.MissRange) bool {
+	return slices.ContainsFunc(short, func(s paging.MissRange) bool { return s.Reason == paging.ReasonNoSpace })
 }

@@ -59,8 +59,8 @@ func (n *Node) Locate(ns paging.NamespaceID, names []paging.BlockHash, elsewhere
 	})
 }
 
-// Away implements tier.Peers.
-func (n *Node) Away(ns paging.NamespaceID, name paging.BlockHash) (away bool) {
+// HasUnreachableHolder implements tier.Peers.
+func (n *Node) HasUnreachableHolder(ns paging.NamespaceID, name paging.BlockHash) (away bool) {
 	k := ClaimKey(ns, name)
 	var holders []directory.Holder
 	n.replica().Read(func(s *directory.State) {
@@ -96,14 +96,14 @@ func (n *Node) holders(ns paging.NamespaceID, names []paging.BlockHash, f func(i
 	}
 }
 
-// Bring implements tier.Peers.
-func (n *Node) Bring(ctx context.Context, ns paging.NamespaceID, pages []tier.RemotePage, done func(i int, sum uint64, err error)) {
+// FetchRemote implements tier.Peers.
+func (n *Node) FetchRemote(ctx context.Context, ns paging.NamespaceID, pages []tier.RemotePage, done func(i int, sum uint64, err error)) {
 	// The pages of a block follow one another: its name is hashed once.
 	var names []paging.BlockHash
 	firsts := make([]int, 0, len(pages)+1) // index of each name's first page
 	for i := range pages {
-		if i == 0 || pages[i].Name != pages[i-1].Name {
-			names, firsts = append(names, pages[i].Name), append(firsts, i)
+		if i == 0 || pages[i].Hash != pages[i-1].Hash {
+			names, firsts = append(names, pages[i].Hash), append(firsts, i)
 		}
 	}
 	firsts = append(firsts, len(pages))
@@ -116,7 +116,7 @@ func (n *Node) Bring(ctx context.Context, ns paging.NamespaceID, pages []tier.Re
 			p := &pages[i]
 			s.keys[i] = k
 			w := &req.Pages[i]
-			*w = transport.WantedPage{Name: p.Name, Part: p.Part, Bytes: uint32(len(p.Dst))}
+			*w = transport.WantedPage{Name: p.Hash, Part: p.Part, Bytes: uint32(len(p.Dst))}
 			for _, h := range holders {
 				if h.Parts.Has(p.Part) {
 					w.Owners = append(w.Owners, h.Node)

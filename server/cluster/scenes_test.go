@@ -106,13 +106,13 @@ func TestBrokenDataPort(t *testing.T) {
 					if time.Since(start) > 2*time.Second {
 						t.Fatal("still asked after 2 s")
 					}
-					me.fetch(tier.FetchRequest{Namespace: w.id, Names: alone[i : i+1], First: i}, 200*time.Millisecond)
+					me.fetch(tier.FetchRequest{Namespace: w.id, Hashes: alone[i : i+1], First: i}, 200*time.Millisecond)
 				}
-				got, _ := me.fetch(tier.FetchRequest{Namespace: w.id, Names: alone}, time.Second)
+				got, _ := me.fetch(tier.FetchRequest{Namespace: w.id, Hashes: alone}, time.Second)
 				if got.took > 50*time.Millisecond {
 					t.Errorf("a node that is left out costs %v", got.took)
 				}
-				if got, _ := me.fetch(tier.FetchRequest{Namespace: w.id, Names: both}, time.Second); got.usable != len(both) || got.took > 50*time.Millisecond {
+				if got, _ := me.fetch(tier.FetchRequest{Namespace: w.id, Hashes: both}, time.Second); got.usable != len(both) || got.took > 50*time.Millisecond {
 					t.Errorf("%d of %d blocks that another node has, in %v: %v", got.usable, len(both), got.took, got.short)
 				}
 				w.f.Heal()
@@ -133,7 +133,7 @@ func TestDivergentCopies(t *testing.T) {
 			w.settle()
 			w.f.SetDelay(1, 0, time.Duration(c)*time.Millisecond)
 			time.AfterFunc(time.Duration(c)*time.Millisecond+100*time.Microsecond, func() { w.f.Reset(0, 1+c%2) })
-			if got, _ := w.nodes[0].fetch(tier.FetchRequest{Namespace: w.id, Names: names}, 5*time.Second); got.usable != 20 {
+			if got, _ := w.nodes[0].fetch(tier.FetchRequest{Namespace: w.id, Hashes: names}, 5*time.Second); got.usable != 20 {
 				t.Errorf("chain %d: %d blocks, %v", c, got.usable, got.short)
 			}
 			w.sleep(500 * time.Millisecond) // the node that failed is looked for
@@ -172,7 +172,7 @@ func TestMinority(t *testing.T) {
 			names []paging.BlockHash
 			want  int
 		}{{"its own", own, 8}, {"of a node that it reaches", known, 8}, {"of a node that it does not reach", far, 0}} {
-			got, _ := m.fetch(tier.FetchRequest{Namespace: w.id, Names: x.names}, time.Second)
+			got, _ := m.fetch(tier.FetchRequest{Namespace: w.id, Hashes: x.names}, time.Second)
 			if got.usable != x.want || got.took > 100*time.Millisecond {
 				t.Errorf("blocks %s: %d in %v, want %d", x.what, got.usable, got.took, x.want)
 			}
@@ -209,7 +209,10 @@ func TestRollingRestart(t *testing.T) {
 		kept := chain(500, 0, 60)
 		for i, m := range w.nodes {
 			m.put(w.id, kept[20*i:20*i+20], 20*i, onePart)
-			m.change(func(h *tier.Hierarchy) error { _, err := h.Demote(w.id, kept[20*i:20*i+20], tier.RAM); return err })
+			m.change(func(h *tier.Hierarchy) error {
+				_, err := h.Demote(w.id, kept[20*i:20*i+20], paging.TierRAM)
+				return err
+			})
 			m.change(func(h *tier.Hierarchy) error { _, err := h.Pin(w.id, kept[20*i:20*i+20], time.Hour); return err })
 		}
 		w.settle()
@@ -224,7 +227,7 @@ func TestRollingRestart(t *testing.T) {
 			w.leader(20 * time.Second)
 			w.eventually(repairPeriod, "the blocks of all nodes are seen by all", func() bool {
 				for _, x := range w.nodes {
-					if got, ok := x.fetch(tier.FetchRequest{Namespace: w.id, Names: kept}, time.Second); !ok || got.usable != len(kept) {
+					if got, ok := x.fetch(tier.FetchRequest{Namespace: w.id, Hashes: kept}, time.Second); !ok || got.usable != len(kept) {
 						return false
 					}
 				}
@@ -270,7 +273,7 @@ func TestGraceTime(t *testing.T) {
 		}
 		gone.crash()
 		w.sleep(clustertest.LostAfter + clustertest.GossipEvery)
-		if got, _ := me.fetch(tier.FetchRequest{Namespace: w.id, Names: names}, time.Second); got.usable != 0 || got.took > time.Millisecond {
+		if got, _ := me.fetch(tier.FetchRequest{Namespace: w.id, Hashes: names}, time.Second); got.usable != 0 || got.took > time.Millisecond {
 			t.Errorf("%d blocks of a node that is gone, in %v", got.usable, got.took)
 		}
 		w.eventually(10*time.Second, "the leader says that it is down", func() bool {

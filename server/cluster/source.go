@@ -18,15 +18,15 @@ type source Node
 // Open implements transport.Source.
 func (s *source) Open(_ context.Context, _ placement.NodeID, r *transport.PageRequest) (transport.Pages, error) {
 	n := (*Node)(s)
-	blocks := make([]tier.BlockParts, len(r.Blocks))
+	blocks := make([]paging.BlockParts, len(r.Blocks))
 	for i, b := range r.Blocks {
-		blocks[i] = tier.BlockParts{Name: b.Name, Parts: b.Parts}
+		blocks[i] = paging.BlockParts{Hash: b.Name, Parts: b.Parts}
 	}
 	h := n.tier.Load()
 	if h == nil {
 		return nil, fmt.Errorf("this node is starting: %w", paging.ErrUnavailable)
 	}
-	served, err := h.Serve(r.Namespace, blocks)
+	served, err := h.OpenPeerReader(r.Namespace, blocks)
 	if err != nil {
 		return nil, err
 	}
@@ -100,7 +100,7 @@ func (n *Node) check() {
 		case <-n.ctx.Done():
 			return
 		case p := <-n.doubts:
-			n.tier.Load().Doubt(n.ctx, p)
+			n.tier.Load().VerifyPage(n.ctx, p)
 		}
 	}
 }
@@ -108,7 +108,7 @@ func (n *Node) check() {
 // pages are the pages of one request.
 type pages struct {
 	request *transport.PageRequest
-	served  *tier.Served
+	served  *tier.PeerReader
 }
 
 // Page implements transport.Pages.
@@ -128,7 +128,7 @@ func (p *pages) Load(ctx context.Context, i int, dst []byte) (uint64, error) {
 		return 0, fmt.Errorf("%d bytes for a page of %d: %w", len(dst), length, paging.ErrInvalid)
 	}
 	sum, err := p.served.Load(ctx, block, part, dst)
-	if done := tier.Unsettled(err); done != nil {
+	if done := paging.PendingIO(err); done != nil {
 		err = transport.StillUsed(err, done)
 	}
 	return sum, err

@@ -56,11 +56,11 @@ func (c *Chains) Add(session string, ns paging.NamespaceID, names []paging.Block
 	common := sort.Search(len(names), func(i int) bool { _, known := at[key(i)]; return !known })
 	x := ChainRun{Before: -1, first: common, end: len(names)}
 	if common > 0 {
-		x.Before = c.part(at[key(common-1)], common, paging.BlockID{Namespace: ns, Name: names[common-1]}, bytes)
+		x.Before = c.part(at[key(common-1)], common, paging.BlockID{Namespace: ns, Hash: names[common-1]}, bytes)
 	}
 	x.Bytes = bytes(common, len(names))
 	if len(names) > 0 {
-		x.Tip = paging.BlockID{Namespace: ns, Name: names[len(names)-1]}
+		x.Tip = paging.BlockID{Namespace: ns, Hash: names[len(names)-1]}
 	}
 	c.ends = append(c.ends, chainEnd{session, len(c.runs)})
 	for i := common; i < len(names) && c.room > 0; i++ {

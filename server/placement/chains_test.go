@@ -55,12 +55,12 @@ func TestChains(t *testing.T) {
 		for i, names := range chains {
 			c.Add(fmt.Sprint(i), spaces[i], names, func(from, to int) TierBytes { return sumOf(names[from:to]) })
 			for _, name := range names {
-				users[paging.BlockID{Namespace: spaces[i], Name: name}]++
+				users[paging.BlockID{Namespace: spaces[i], Hash: name}]++
 			}
 		}
 		var all TierBytes
 		for id := range users {
-			all = all.plus(blockBytes(id.Name))
+			all = all.plus(blockBytes(id.Hash))
 		}
 		if got := c.Bytes(); got != all {
 			t.Fatalf("seed %d: %v in all, want %v", seed, got, all)
@@ -77,14 +77,14 @@ func TestChains(t *testing.T) {
 				for at := k; at >= 0; at = runs[at].Before {
 					got[i] = got[i].plus(runs[at].Bytes)
 				}
-				if n := slices.Index(chains[i], x.Tip.Name); n < 0 || spaces[i] != x.Tip.Namespace {
+				if n := slices.Index(chains[i], x.Tip.Hash); n < 0 || spaces[i] != x.Tip.Namespace {
 					t.Errorf("seed %d: session %d has not the tip of its run", seed, i)
 				}
 			}
 		}
 		for i, names := range chains {
 			n := 0
-			for n < len(names) && users[paging.BlockID{Namespace: spaces[i], Name: names[n]}] > 1 {
+			for n < len(names) && users[paging.BlockID{Namespace: spaces[i], Hash: names[n]}] > 1 {
 				n++
 			}
 			if want := sumOf(names[:n]); got[i] != want {

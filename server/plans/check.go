@@ -32,7 +32,7 @@ type blockSet struct {
 }
 
 func (s *blockSet) key(id *paging.BlockID) uint64 {
-	k := cluster.ClaimKey(id.Namespace, id.Name)
+	k := cluster.ClaimKey(id.Namespace, id.Hash)
 	return binary.LittleEndian.Uint64(k[:])
 }
 
@@ -105,7 +105,7 @@ func (h *holdings) ask(ctx context.Context, blocks []tier.HeldBlock) (waits, gon
 			for i := first; i < min(first+soleStep, len(blocks)); i++ {
 				b := &blocks[i]
 				open[i] = b.Parts
-				holders = s.Locate(cluster.ClaimKey(b.ID.Namespace, b.ID.Name), holders[:0])
+				holders = s.Locate(cluster.ClaimKey(b.ID.Namespace, b.ID.Hash), holders[:0])
 				for _, x := range holders {
 					if h.holds[x.Node] && x.Parts&b.Parts != 0 {
 						claimed[i] |= x.Parts
@@ -152,7 +152,7 @@ func (h *holdings) askNode(ctx context.Context, node placement.NodeID, blocks []
 		}
 		some, lacks := make([]cluster.Block, len(rows)), make([]paging.PartSet, len(rows))
 		for j, i := range rows {
-			some[j] = cluster.Block{Name: blocks[i].ID.Name, Parts: open[i], Position: blocks[i].Position}
+			some[j] = cluster.Block{Name: blocks[i].ID.Hash, Parts: open[i], Position: blocks[i].Position}
 		}
 		within, cancel := context.WithTimeout(ctx, askWithin)
 		ask := h.r.cluster.Lacks
@@ -174,7 +174,7 @@ func (h *holdings) askNode(ctx context.Context, node placement.NodeID, blocks []
 func (e *evacuation) doubtDisks(h *holdings, blocks []tier.HeldBlock) {
 	h.r.directory().Read(func(s *directory.State) {
 		for i := range blocks[:min(len(blocks), soleStep)] {
-			for _, x := range s.Locate(cluster.ClaimKey(blocks[i].ID.Namespace, blocks[i].ID.Name), nil) {
+			for _, x := range s.Locate(cluster.ClaimKey(blocks[i].ID.Namespace, blocks[i].ID.Hash), nil) {
 				if h.holds[x.Node] {
 					e.noDisk[x.Node] = true
 				}

@@ -177,7 +177,7 @@ func (e *evacuation) run(ctx context.Context) {
 		todo, h := e.inventory(ctx)
 		todo = merge(todo, left)
 		slices.SortFunc(todo, func(a, b soleBlock) int {
-			return cmp.Or(cmp.Compare(b.used, a.used), cmp.Compare(a.at, b.at), bytes.Compare(a.id.Name[:], b.id.Name[:]))
+			return cmp.Or(cmp.Compare(b.used, a.used), cmp.Compare(a.at, b.at), bytes.Compare(a.id.Hash[:], b.id.Hash[:]))
 		})
 		if e.room == nil && len(todo) > 0 {
 			e.room = e.rooms(ctx, h)
@@ -391,7 +391,7 @@ func (e *evacuation) pass(ctx context.Context, todo []soleBlock, h *holdings) (c
 func (e *evacuation) push(ctx context.Context, c call, h *holdings) (got []soleBlock, sent int64, why string) {
 	blocks := make([]cluster.Block, len(c.blocks))
 	for i, b := range c.blocks {
-		blocks[i] = cluster.Block{Name: b.id.Name, Parts: c.parts, Position: b.at}
+		blocks[i] = cluster.Block{Name: b.id.Hash, Parts: c.parts, Position: b.at}
 	}
 	full := map[placement.NodeID]bool{}
 	for range pushTries {
@@ -410,7 +410,7 @@ func (e *evacuation) push(ctx context.Context, c call, h *holdings) (got []soleB
 			continue
 		}
 		within, cancel := context.WithTimeout(ctx, pushWithin)
-		n, reasons, err := e.r.cluster.Push(within, to, c.ns, blocks, c.parts, tier.NVMe)
+		n, reasons, err := e.r.cluster.Push(within, to, c.ns, blocks, c.parts, paging.TierNVMe)
 		cancel()
 		if err != nil {
 			full[to], why = true, err.Error()
@@ -421,15 +421,15 @@ func (e *evacuation) push(ctx context.Context, c call, h *holdings) (got []soleB
 		room := true
 		for i, reason := range reasons {
 			switch reason {
-			case tier.NoReason:
+			case paging.ReasonNone:
 				got = append(got, c.blocks[i])
 				delete(e.unread, c.blocks[i].id)
-			case tier.Corrupt, tier.Identity, tier.IOError:
+			case paging.ReasonCorrupt, paging.ReasonIdentity, paging.ReasonIO:
 				e.unread[c.blocks[i].id] = c.blocks[i].bytes
 				fallthrough
 			default:
 				why = fmt.Sprintf("node %s: %s", to.Short(), reason)
-				room = room && reason != tier.NoSpace
+				room = room && reason != paging.ReasonNoSpace
 			}
 		}
 		if _, known := e.room[to]; known {

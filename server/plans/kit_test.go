@@ -78,7 +78,7 @@ func inWorld(t *testing.T, nodes int, test func(t *testing.T, w *world)) {
 		w.g = clustertest.NewGossip(w.f, 1)
 		for i := range nodes {
 			w.nodes = append(w.nodes, &machine{
-				w: w, i: i, id: placement.NodeID{byte(i + 1)}, log: directory.NewMemory(), disk: tiertest.NewMap(tier.NVMe, diskBytes), fs: vfs.NewMem(),
+				w: w, i: i, id: placement.NodeID{byte(i + 1)}, log: directory.NewMemory(), disk: tiertest.NewMap(paging.TierNVMe, diskBytes), fs: vfs.NewMem(),
 			})
 		}
 		t.Cleanup(func() {
@@ -149,7 +149,7 @@ func (m *machine) start() {
 	must(err)
 	disk := &tiertest.Faulty{Durable: m.disk}
 	disk.SetLoad(m.read)
-	m.h, err = tier.Open(context.Background(), tier.Config{Arena: m.ram, Durable: disk, Peers: m.n, Observed: true})
+	m.h, err = tier.Open(context.Background(), tier.Config{Arena: m.ram, Durable: disk, Peers: m.n, TrackChanges: true})
 	must(err)
 	_, err = m.h.RegisterNamespace(m.w.ns)
 	must(err)
@@ -242,7 +242,7 @@ func (m *machine) write(c, from, n int) {
 	names := chain(c, from+n)
 	for first := from; first < from+n; first += 256 {
 		step := names[first:min(from+n, first+256)]
-		a, out, _, err := m.h.Reserve(context.Background(), tier.ReserveRequest{Namespace: m.w.id, Names: step, First: first, Deadline: time.Now().Add(time.Minute)})
+		a, out, _, err := m.h.Reserve(context.Background(), tier.ReserveRequest{Namespace: m.w.id, Hashes: step, First: first, Deadline: time.Now().Add(time.Minute)})
 		if err != nil {
 			m.w.t.Error(err)
 			return
@@ -252,7 +252,7 @@ func (m *machine) write(c, from, n int) {
 		}
 		var rows []tier.CommitRow
 		for i, o := range out {
-			if o == tier.Granted {
+			if o == paging.OutcomeGranted {
 				rows = append(rows, tier.CommitRow{Row: i, Src: [][]byte{pageOf(m.w.id, step[i])}})
 			}
 		}
@@ -270,7 +270,7 @@ func (m *machine) fetch(c, n int) int {
 	ctx, cancel := context.WithTimeout(context.Background(), 5*time.Second)
 	defer cancel()
 	names := chain(c, n)
-	hold, err := m.h.Fetch(ctx, tier.FetchRequest{Namespace: m.w.id, Names: names})
+	hold, err := m.h.Fetch(ctx, tier.FetchRequest{Namespace: m.w.id, Hashes: names})
 	if err != nil {
 		m.w.t.Fatal(err)
 	}

@@ -18,7 +18,7 @@ import (
 func (m *machine) withDisk(bytes int64) {
 	m.w.t.Helper()
 	m.crash()
-	m.disk = tiertest.NewMap(tier.NVMe, bytes)
+	m.disk = tiertest.NewMap(paging.TierNVMe, bytes)
 	m.start()
 	m.w.eventually(time.Minute, "the node is back", func() bool {
 		for _, other := range m.w.others(m) {
@@ -149,7 +149,7 @@ func TestDrainOfABrokenDisk(t *testing.T) {
 		x.crash()                 // so that it has them on disk only
 		broken := slices.Concat(chain(3, 300)[100:110], chain(1, 40)[20:23])
 		x.read = func(_ context.Context, p tier.Page) error {
-			if slices.Contains(broken, p.ID.Name) {
+			if slices.Contains(broken, p.ID.Hash) {
 				return paging.ErrIO
 			}
 			return nil
@@ -197,7 +197,7 @@ func TestDrainOfADiskThatReadsNothing(t *testing.T) {
 
 // Blocks that could not be read, and that the node has still, are told as lost once it has them no more.
 func TestLostAfterALaterTry(t *testing.T) {
-	a, b := paging.BlockID{Name: paging.BlockHash{1}}, paging.BlockID{Name: paging.BlockHash{2}}
+	a, b := paging.BlockID{Hash: paging.BlockHash{1}}, paging.BlockID{Hash: paging.BlockHash{2}}
 	e := &evacuation{unread: map[paging.BlockID]int64{a: pageBytes, b: pageBytes}}
 	for _, c := range []struct {
 		left []soleBlock

@@ -28,7 +28,7 @@ func sessionHash(full string) uint64 {
 func tellShared(c *placement.Chains) (out []*kvtierv1.SharedRun) {
 	sessions := 0
 	for _, x := range c.Shared(maxSharedRuns) {
-		tip := cluster.ClaimKey(x.Tip.Namespace, x.Tip.Name)
+		tip := cluster.ClaimKey(x.Tip.Namespace, x.Tip.Hash)
 		run := &kvtierv1.SharedRun{
 			Before: uint32(x.Before + 1), Tip: binary.LittleEndian.Uint64(tip[:]), //nolint:gosec // at most maxSharedRuns
 			HbmBytes: uint64(x.Bytes[placement.HBM]), RamBytes: uint64(x.Bytes[placement.RAM]), NvmeBytes: uint64(x.Bytes[placement.NVMe]),

@@ -145,7 +145,7 @@ func (h *holdings) lacking(blocks []tier.HeldBlock) (out []soleBlock) {
 				continue // came this moment: the next look finds it
 			}
 			parts := b.Parts
-			holders = s.Locate(cluster.ClaimKey(b.ID.Namespace, b.ID.Name), holders[:0])
+			holders = s.Locate(cluster.ClaimKey(b.ID.Namespace, b.ID.Hash), holders[:0])
 			for _, x := range holders {
 				if h.holds[x.Node] {
 					parts &^= x.Parts

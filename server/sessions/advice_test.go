@@ -40,7 +40,7 @@ func TestAdviceBeforeAMove(t *testing.T) {
 		if p := ask(slow); p.GetCopyTime().AsDuration() != n/100*time.Second || !p.GetRecomputeIsCheaper() {
 			t.Errorf("with a limit: %v", p)
 		}
-		if got := b.h.Metrics(); got.RemotePages != 0 || got.MovedBlocks != 0 {
+		if got := b.h.Metrics(); got.RemotePages != 0 || got.MigratedBlocks != 0 {
 			t.Errorf("a dry run copied %d pages", got.RemotePages)
 		}
 		p, _, err := a.move("s", b, func(r *kvtierv1.MigrateSessionRequest) { r.MaxBytesPerSecond = slow })

@@ -13,7 +13,6 @@ import (
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/directory"
 	"github.com/kvtier/kvtier/server/placement"
-	"github.com/kvtier/kvtier/tier"
 )
 
 // Append says which blocks of a session come next; the tenant in r is whose it is. It
@@ -128,7 +127,7 @@ func overlap(c *paging.SessionChain, first uint64, names []paging.BlockHash) ([]
 	if first > end {
 		return nil, fmt.Errorf("blocks from %d on, but it has %d: append from there: %w", first, end, paging.ErrInvalid)
 	}
-	known, err := c.Names(first, min(end, first+uint64(len(names))))
+	known, err := c.Hashes(first, min(end, first+uint64(len(names))))
 	if err != nil {
 		return nil, err
 	}
@@ -231,6 +230,6 @@ func fading(r *kvtierv1.RetainSession) *kvtierv1.RetainSession {
 	return &kvtierv1.RetainSession{Priority: r.GetPriority(), TtlMs: uint64(fadeWithin.Milliseconds()), Refresh: true}
 }
 
-func retentionOf(r *kvtierv1.RetainSession) tier.Retention {
-	return tier.Retention{Priority: uint8(r.GetPriority()), TTL: millis(r.GetTtlMs()), RefreshOnHit: r.GetRefresh()}
+func retentionOf(r *kvtierv1.RetainSession) paging.Retention {
+	return paging.Retention{Priority: uint8(r.GetPriority()), TTL: millis(r.GetTtlMs()), RefreshOnHit: r.GetRefresh()}
 }

@@ -11,7 +11,6 @@ import (
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server/cluster"
 	"github.com/kvtier/kvtier/server/migrate"
-	"github.com/kvtier/kvtier/tier"
 )
 
 // Calls by which the target copies. They grow as long as they are answered soon: the more
@@ -82,7 +81,7 @@ func (v *move) copy(ctx context.Context, a migrate.Action, arrived *atomic.Int64
 		switch {
 		case errors.Is(err, errUnreadable):
 			e.Failure = migrate.Unreadable
-		case v.opts.wanted == tier.HBM && e.Failure == migrate.Incompatible: // the layout suited it when it was asked what it lacks
+		case v.opts.wanted == paging.TierHBM && e.Failure == migrate.Incompatible: // the layout suited it when it was asked what it lacks
 			e.Failure = migrate.NoTier
 		}
 	}
@@ -108,8 +107,8 @@ func (v *move) push(ctx context.Context, l *lack, arrived *atomic.Int64) (sent i
 		return 0, err
 	}
 	wanted := v.opts.wanted
-	if wanted == tier.None {
-		wanted = tier.RAM
+	if wanted == paging.TierNone {
+		wanted = paging.TierRAM
 	}
 	var mu sync.Mutex
 	var calls sync.WaitGroup
@@ -159,15 +158,15 @@ func (v *move) push(ctx context.Context, l *lack, arrived *atomic.Int64) (sent i
 }
 
 // pushError is why a block did not arrive.
-func pushError(r tier.Reason) error {
+func pushError(r paging.Reason) error {
 	switch r {
-	case tier.NoReason:
+	case paging.ReasonNone:
 		return nil
-	case tier.NoSpace:
+	case paging.ReasonNoSpace:
 		return paging.ErrNoSpace
-	case tier.OverQuota:
+	case paging.ReasonOverQuota:
 		return paging.ErrOverQuota
-	case tier.NotFound, tier.PartMissing, tier.Corrupt, tier.Identity, tier.IOError:
+	case paging.ReasonNotFound, paging.ReasonPartMissing, paging.ReasonCorrupt, paging.ReasonIdentity, paging.ReasonIO:
 		return errUnreadable
 	}
 	return errUnread

@@ -55,8 +55,8 @@ func wrongPagesAfterMove(t *testing.T) (wrong int) {
 		names := chain(1, 0, 100)
 		a.mustOpen("s", nil)
 		a.grow("s", 1, 0, 100)
-		fetch := func(m *machine) *tier.Hold {
-			hold, err := m.h.Fetch(t.Context(), tier.FetchRequest{Namespace: w.id, Names: names, Local: true, Mode: tier.ModeSet})
+		fetch := func(m *machine) *tier.PinnedPages {
+			hold, err := m.h.Fetch(t.Context(), tier.FetchRequest{Namespace: w.id, Hashes: names, Local: true, Mode: tier.ModeSet})
 			if err != nil {
 				t.Fatal(err)
 			}

@@ -86,7 +86,7 @@ func inWorld(t *testing.T, nodes int, change func(*world), test func(t *testing.
 		w.g = clustertest.NewGossip(w.f, 1)
 		for i := range nodes {
 			w.nodes = append(w.nodes, &machine{
-				w: w, i: i, id: placement.NodeID{byte(i + 1)}, log: directory.NewMemory(), disk: tiertest.NewMap(tier.NVMe, 16<<20), fs: vfs.NewMem(),
+				w: w, i: i, id: placement.NodeID{byte(i + 1)}, log: directory.NewMemory(), disk: tiertest.NewMap(paging.TierNVMe, 16<<20), fs: vfs.NewMem(),
 			})
 		}
 		t.Cleanup(func() {
@@ -158,7 +158,7 @@ func (m *machine) start() {
 	})
 	must(err)
 	m.faulty = &tiertest.Faulty{Durable: m.disk}
-	m.h, err = tier.Open(context.Background(), tier.Config{Arena: m.ram, Durable: m.faulty, Peers: m.n, Observed: true})
+	m.h, err = tier.Open(context.Background(), tier.Config{Arena: m.ram, Durable: m.faulty, Peers: m.n, TrackChanges: true})
 	must(err)
 	_, err = m.h.RegisterNamespace(m.w.ns)
 	must(err)
@@ -222,7 +222,7 @@ func (m *machine) storeBytes(names []paging.BlockHash, first int, bytesOf func(p
 	for len(names) > 0 {
 		step := names[:min(len(names), 256)]
 		names = names[len(step):]
-		a, out, _, err := m.h.Reserve(context.Background(), tier.ReserveRequest{Namespace: m.w.id, Names: step, First: first, Deadline: time.Now().Add(time.Minute)})
+		a, out, _, err := m.h.Reserve(context.Background(), tier.ReserveRequest{Namespace: m.w.id, Hashes: step, First: first, Deadline: time.Now().Add(time.Minute)})
 		first += len(step)
 		if err != nil {
 			m.w.t.Fatal(err)
@@ -232,7 +232,7 @@ func (m *machine) storeBytes(names []paging.BlockHash, first int, bytesOf func(p
 		}
 		var rows []tier.CommitRow
 		for i, o := range out {
-			if o == tier.Granted {
+			if o == paging.OutcomeGranted {
 				rows = append(rows, tier.CommitRow{Row: i, Src: [][]byte{bytesOf(m.w.id, step[i])}})
 			}
 		}
@@ -248,7 +248,7 @@ func (m *machine) local(names []paging.BlockHash) int {
 	m.w.t.Helper()
 	ctx, cancel := context.WithTimeout(context.Background(), 5*time.Second)
 	defer cancel()
-	hold, err := m.h.Fetch(ctx, tier.FetchRequest{Namespace: m.w.id, Names: names, Local: true})
+	hold, err := m.h.Fetch(ctx, tier.FetchRequest{Namespace: m.w.id, Hashes: names, Local: true})
 	if err != nil {
 		m.w.t.Fatal(err)
 	}
@@ -266,7 +266,7 @@ func (m *machine) hold(names []paging.BlockHash) (release func()) {
 	m.w.t.Helper()
 	ctx, cancel := context.WithTimeout(context.Background(), 5*time.Second)
 	defer cancel()
-	hold, err := m.h.Fetch(ctx, tier.FetchRequest{Namespace: m.w.id, Names: names, Local: true})
+	hold, err := m.h.Fetch(ctx, tier.FetchRequest{Namespace: m.w.id, Hashes: names, Local: true})
 	if err != nil {
 		m.w.t.Fatal(err)
 	}

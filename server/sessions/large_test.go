@@ -24,7 +24,7 @@ func TestTargetBecomesFullHalfWay(t *testing.T) {
 		}
 		w.eventually(10*time.Second, "half of it is copied", func() bool {
 			p, err := a.m.MoveProgress(t.Context(), a.id, "t/s")
-			return err == nil && !p.GetEnded() && b.h.Metrics().MovedBlocks >= n/2
+			return err == nil && !p.GetEnded() && b.h.Metrics().MigratedBlocks >= n/2
 		})
 		holds := []func(){b.hold(chain(1, 0, n/2))}
 		for c, size := 2, 256; size > 0; c++ { // its engines use all that is left

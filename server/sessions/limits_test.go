@@ -13,7 +13,6 @@ import (
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/directory"
 	"github.com/kvtier/kvtier/server/migrate"
-	"github.com/kvtier/kvtier/tier"
 )
 
 // Names of blocks cost memory and disk whether there are such blocks or not: a session has
@@ -103,7 +102,7 @@ func TestMoveKeepsItsLimits(t *testing.T) {
 			}
 			return v != nil
 		})
-		if off := o.until.Sub(begun.Add(40 * time.Second)).Abs(); o.rate != 1 || o.wanted != tier.HBM || o.who != "maria" || off > 2*time.Second {
+		if off := o.until.Sub(begun.Add(40 * time.Second)).Abs(); o.rate != 1 || o.wanted != paging.TierHBM || o.who != "maria" || off > 2*time.Second {
 			t.Errorf("%+v, %v off its deadline", o, off)
 		}
 		w.eventually(time.Minute, "it ends", func() bool { return !a.m.moves.drives("t/s") })

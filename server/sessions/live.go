@@ -79,7 +79,7 @@ func (m *Manager) load(ctx context.Context, l *live, x *directory.Session) error
 	if err != nil {
 		return err
 	}
-	if paging.ProveSession(kept, end) < end.Blocks {
+	if paging.VerifiedPrefix(kept, end) < end.Blocks {
 		var silent placement.NodeID
 		if kept, silent, err = m.find(ctx, x); err != nil {
 			return err
@@ -122,7 +122,7 @@ func (m *Manager) load(ctx context.Context, l *live, x *directory.Session) error
 
 // publish shows to those who only read what is applied. Requires l.lock.
 func (l *live) publish() {
-	names, _ := l.chain.Names(0, l.applied.Blocks) // never fails: the chain has them
+	names, _ := l.chain.Hashes(0, l.applied.Blocks) // never fails: the chain has them
 	l.committed.Store(&committed{l.epoch, l.sequence, names})
 }
 
@@ -177,7 +177,7 @@ func (m *Manager) find(ctx context.Context, x *directory.Session) (names []pagin
 			silent = id
 			continue // another may have them
 		}
-		if n := paging.ProveSession(more, end); n > proven {
+		if n := paging.VerifiedPrefix(more, end); n > proven {
 			found, proven = more[:n], n
 		}
 	}
@@ -297,7 +297,7 @@ func (m *Manager) keep(ctx context.Context, l *live, full string, first uint64) 
 		sent <- nil
 	} else {
 		from := min(first, l.kept)
-		names, err := l.chain.Names(from, end.Blocks)
+		names, err := l.chain.Hashes(from, end.Blocks)
 		if err != nil {
 			return err
 		}
@@ -308,14 +308,14 @@ func (m *Manager) keep(ctx context.Context, l *live, full string, first uint64) 
 			err := m.sendNames(ctx, second, full, l.epoch, from, names)
 			if errors.Is(err, paging.ErrNotFound) && from > 0 { // it has not those before
 				var all []paging.BlockHash
-				if all, err = l.chain.Names(0, end.Blocks); err == nil {
+				if all, err = l.chain.Hashes(0, end.Blocks); err == nil {
 					err = m.sendNames(ctx, second, full, l.epoch, 0, all)
 				}
 			}
 			sent <- err
 		}()
 	}
-	names, err := l.chain.Names(first, end.Blocks)
+	names, err := l.chain.Hashes(first, end.Blocks)
 	if err == nil {
 		err = m.cfg.Store.Put(full, l.epoch, first, names)
 	}

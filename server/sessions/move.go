@@ -20,7 +20,6 @@ import (
 	"github.com/kvtier/kvtier/server/directory"
 	"github.com/kvtier/kvtier/server/migrate"
 	"github.com/kvtier/kvtier/server/placement"
-	"github.com/kvtier/kvtier/tier"
 )
 
 const moveTick = 50 * time.Millisecond
@@ -301,7 +300,7 @@ func (m *Manager) lacking(ctx context.Context, ns *paging.Namespace, names []pag
 	if unread {
 		look = m.tier.Readable
 	}
-	eachHeld(look, id, names, func(i int, parts paging.PartSet, _ tier.Kind) {
+	eachHeld(look, id, names, func(i int, parts paging.PartSet, _ paging.Tier) {
 		here[i] = parts
 		if parts == 0 { // perhaps another node has it
 			parts = ns.Layout.PagesAt(i, all)
@@ -423,7 +422,7 @@ func (v *move) committed(ctx context.Context) (names []paging.BlockHash, end pag
 		}
 		if err = v.m.settle(ctx, v.full, l); err == nil {
 			end = l.chain.End()
-			names, err = l.chain.Names(0, end.Blocks)
+			names, err = l.chain.Hashes(0, end.Blocks)
 		}
 		release()
 		if !errors.Is(err, paging.ErrFrozen) {

@@ -18,7 +18,6 @@ import (
 	"github.com/kvtier/kvtier/server/directory"
 	"github.com/kvtier/kvtier/server/migrate"
 	"github.com/kvtier/kvtier/server/placement"
-	"github.com/kvtier/kvtier/tier"
 )
 
 // Bounds of moves.
@@ -117,10 +116,10 @@ func (v *moves) finish(x *move, p *kvtierv1.MoveProgress) {
 
 // options of one move.
 type moveOptions struct {
-	rate   int64     // bytes a second; 0: no limit of its own
-	until  time.Time // given up then, wherever it is but at its commit
-	wanted tier.Kind // of the target
-	who    string    // asked for it; "": nobody, or a plan
+	rate   int64       // bytes a second; 0: no limit of its own
+	until  time.Time   // given up then, wherever it is but at its commit
+	wanted paging.Tier // of the target
+	who    string      // asked for it; "": nobody, or a plan
 }
 
 // left is the time that is left for the move; never 0, which would be the default.
@@ -416,8 +415,8 @@ func (m *Manager) migrateHere(ctx context.Context, full string, q *kvtierv1.Migr
 		return nil, fmt.Errorf("node %q to move session %q to: %w", q.GetTo(), full, paging.ErrInvalid)
 	}
 	within := cmp.Or(q.GetDeadline().AsDuration(), defaultMove)
-	o := moveOptions{rate: int64(q.GetMaxBytesPerSecond()), until: time.Now().Add(within), wanted: tier.Kind(q.GetTier()), who: q.GetAsker()}
-	if within < 0 || within > maxMove || o.rate < 0 || o.wanted != tier.None && o.wanted != tier.RAM && o.wanted != tier.HBM {
+	o := moveOptions{rate: int64(q.GetMaxBytesPerSecond()), until: time.Now().Add(within), wanted: paging.Tier(q.GetTier()), who: q.GetAsker()}
+	if within < 0 || within > maxMove || o.rate < 0 || o.wanted != paging.TierNone && o.wanted != paging.TierRAM && o.wanted != paging.TierHBM {
 		return nil, fmt.Errorf("a move within %v to tier %v: it may take up to %v and goes to RAM or HBM: %w", within, o.wanted, maxMove, paging.ErrInvalid)
 	}
 	rec, ok := m.node(to)
@@ -536,7 +535,7 @@ func (m *Manager) optionsOf(x *directory.Session) moveOptions {
 	if until := x.GetMoveUntilUnixMs(); until != 0 {
 		m.directory().Read(func(s *directory.State) { within = time.Duration(until-s.NowMillis()) * time.Millisecond })
 	}
-	return moveOptions{rate: int64(x.GetMoveBytesPerSecond()), until: time.Now().Add(within), wanted: tier.Kind(x.GetMoveTier()), who: x.GetMover()}
+	return moveOptions{rate: int64(x.GetMoveBytesPerSecond()), until: time.Now().Add(within), wanted: paging.Tier(x.GetMoveTier()), who: x.GetMover()}
 }
 
 // resume goes on with a move that the directory tells of and that no one drives: of a

@@ -215,7 +215,7 @@ func (m *Manager) giveNames(ctx context.Context, full string, given []paging.Blo
 	defer release()
 	x := m.record(full)
 	end := endOf(x.GetChain())
-	if x == nil || ownerOf(x) != m.cfg.Self || end.Blocks == 0 || paging.ProveSession(given, end) != end.Blocks {
+	if x == nil || ownerOf(x) != m.cfg.Self || end.Blocks == 0 || paging.VerifiedPrefix(given, end) != end.Blocks {
 		return why
 	}
 	return m.cfg.Store.Put(full, x.GetEpoch(), 0, given[:end.Blocks])
@@ -252,7 +252,7 @@ func (m *Manager) takeOver(ctx context.Context, x *directory.Session, given []pa
 	if err != nil {
 		return err
 	}
-	if n := paging.ProveSession(given, end); n > uint64(len(found)) {
+	if n := paging.VerifiedPrefix(given, end); n > uint64(len(found)) {
 		found = given[:n]
 	}
 	if uint64(len(found)) < end.Blocks {
@@ -374,7 +374,7 @@ func (m *Manager) forked(x *directory.Session, l *live, r *kvtierv1.ShareSession
 	if err != nil {
 		return nil, nil, err
 	}
-	names, err := c.Names(0, blocks)
+	names, err := c.Hashes(0, blocks)
 	return names, c, err
 }
 
@@ -447,7 +447,7 @@ func (m *Manager) Retain(ctx context.Context, r *kvtierv1.RetainSessionRequest) 
 	if err != nil {
 		return nil, err
 	}
-	names, err := l.chain.Names(0, l.chain.End().Blocks)
+	names, err := l.chain.Hashes(0, l.chain.End().Blocks)
 	if err == nil {
 		m.retainAs(x, retention, names)
 	}

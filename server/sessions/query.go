@@ -17,7 +17,6 @@ import (
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/directory"
 	"github.com/kvtier/kvtier/server/placement"
-	"github.com/kvtier/kvtier/tier"
 )
 
 // info is a session for those who ask.
@@ -102,7 +101,7 @@ func (m *Manager) namesOf(ctx context.Context, x *directory.Session) ([]paging.B
 			return nil, err
 		}
 		defer release()
-		names, err := l.chain.Names(0, l.chain.End().Blocks)
+		names, err := l.chain.Hashes(0, l.chain.End().Blocks)
 		return slices.Clone(names), err
 	}
 	names, _, err := m.find(ctx, x)
@@ -175,7 +174,7 @@ func (m *Manager) namesIn(ctx context.Context, x *directory.Session, from, to ui
 	if err := within(l.chain.End().Blocks); err != nil {
 		return nil, err
 	}
-	names, err := l.chain.Names(from, to)
+	names, err := l.chain.Hashes(from, to)
 	return slices.Clone(names), err
 }
 
@@ -183,18 +182,18 @@ func (m *Manager) namesIn(ctx context.Context, x *directory.Session, from, to ui
 const usageStep = 4096
 
 // held calls f with what this node has of blocks, in order.
-func (m *Manager) held(ns paging.NamespaceID, names []paging.BlockHash, f func(i int, parts paging.PartSet, kind tier.Kind)) {
+func (m *Manager) held(ns paging.NamespaceID, names []paging.BlockHash, f func(i int, parts paging.PartSet, kind paging.Tier)) {
 	eachHeld(m.tier.Held, ns, names, f)
 }
 
 // eachHeld is held by Held or Readable of the tiers.
-func eachHeld(look func(paging.NamespaceID, []paging.BlockHash, paging.PartSet) ([]paging.PartSet, []tier.Kind, error), ns paging.NamespaceID, names []paging.BlockHash, f func(i int, parts paging.PartSet, kind tier.Kind)) {
+func eachHeld(look func(paging.NamespaceID, []paging.BlockHash, paging.PartSet) ([]paging.PartSet, []paging.Tier, error), ns paging.NamespaceID, names []paging.BlockHash, f func(i int, parts paging.PartSet, kind paging.Tier)) {
 	first := 0
 	for step := range slices.Chunk(names, usageStep) {
 		parts, kinds, err := look(ns, step, 0)
 		for i := range step {
 			if err != nil { // the namespace is not known here: nothing is
-				f(first+i, 0, tier.None)
+				f(first+i, 0, paging.TierNone)
 			} else {
 				f(first+i, parts[i], kinds[i])
 			}
@@ -211,9 +210,9 @@ func (m *Manager) usage(ns paging.NamespaceID, names []paging.BlockHash) *kvtier
 		u.AbsentBlocks = uint64(len(names))
 		return u
 	}
-	amounts := map[tier.Kind]*kvtierv1.TierAmount{}
-	m.held(ns, names, func(_ int, parts paging.PartSet, kind tier.Kind) {
-		if kind == tier.None {
+	amounts := map[paging.Tier]*kvtierv1.TierAmount{}
+	m.held(ns, names, func(_ int, parts paging.PartSet, kind paging.Tier) {
+		if kind == paging.TierNone {
 			u.AbsentBlocks++
 			return
 		}
@@ -225,7 +224,7 @@ func (m *Manager) usage(ns paging.NamespaceID, names []paging.BlockHash) *kvtier
 		a.Blocks++
 		a.Bytes += layout.Layout.BytesOf(parts)
 	})
-	for _, kind := range []tier.Kind{tier.HBM, tier.RAM, tier.NVMe} {
+	for _, kind := range []paging.Tier{paging.TierHBM, paging.TierRAM, paging.TierNVMe} {
 		if a := amounts[kind]; a != nil {
 			u.Tiers = append(u.Tiers, a)
 		}
@@ -242,12 +241,12 @@ func (m *Manager) runs(x *directory.Session, names []paging.BlockHash) (out []*k
 			nodes[n.ID] = n.Name
 		}
 	})
-	here := make([]tier.Kind, len(names))
-	m.held(ns, names, func(i int, _ paging.PartSet, kind tier.Kind) { here[i] = kind })
+	here := make([]paging.Tier, len(names))
+	m.held(ns, names, func(i int, _ paging.PartSet, kind paging.Tier) { here[i] = kind })
 	var places []string
 	m.cluster.Holders(ns, names, func(i int, holders []directory.Holder) {
 		places = places[:0]
-		if here[i] != tier.None {
+		if here[i] != paging.TierNone {
 			places = append(places, nodes[m.cfg.Self]+" "+strings.ToUpper(here[i].String()))
 		}
 		for _, h := range holders {
@@ -464,9 +463,9 @@ func (m *Manager) Chains(ctx context.Context, sessions []string) (*placement.Cha
 			continue
 		}
 		out.Add(full, ns, names, func(from, to int) (b placement.TierBytes) {
-			m.held(ns, names[from:to], func(_ int, parts paging.PartSet, kind tier.Kind) {
-				if kind != tier.None {
-					b[kind-tier.HBM] += int64(layout.Layout.BytesOf(parts))
+			m.held(ns, names[from:to], func(_ int, parts paging.PartSet, kind paging.Tier) {
+				if kind != paging.TierNone {
+					b[kind-paging.TierHBM] += int64(layout.Layout.BytesOf(parts))
 				}
 			})
 			return b

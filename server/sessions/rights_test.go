@@ -120,7 +120,7 @@ func TestBothHaveRightBytes(t *testing.T) {
 		}
 		for _, m := range []*machine{b, c, a} { // c has it all from the others
 			ctx, cancel := context.WithTimeout(t.Context(), 5*time.Second)
-			hold, err := m.h.Fetch(ctx, tier.FetchRequest{Namespace: w.id, Names: names})
+			hold, err := m.h.Fetch(ctx, tier.FetchRequest{Namespace: w.id, Hashes: names})
 			cancel()
 			if err != nil || hold.Usable != 100 {
 				t.Fatalf("node %d: %v", m.i, err)
@@ -158,7 +158,7 @@ func (m *machine) has(names []paging.BlockHash) (n int) {
 func TestDiskFailsAtTheSource(t *testing.T) {
 	for what, load := range map[string]func(context.Context, tier.Page) error{
 		"places": func(_ context.Context, p tier.Page) error {
-			if p.ID.Name[0]%10 == 3 {
+			if p.ID.Hash[0]%10 == 3 {
 				return paging.ErrIO
 			}
 			return nil

@@ -242,7 +242,7 @@ func TestShare(t *testing.T) {
 			t.Errorf("%v, %v", got, err)
 		}
 		a.grow("s", 1, 30, 1)
-		if after := a.h.Metrics(); after.MovedBlocks != before.MovedBlocks {
+		if after := a.h.Metrics(); after.MigratedBlocks != before.MigratedBlocks {
 			t.Error("blocks were copied")
 		}
 		// The prefix that both have is sent once.

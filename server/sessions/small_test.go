@@ -8,7 +8,6 @@ import (
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/placement"
-	"github.com/kvtier/kvtier/tier"
 )
 
 // A target whose RAM is a fraction of the session takes it in steps, through RAM to its
@@ -51,7 +50,7 @@ func TestMoveToASmallTarget(t *testing.T) {
 		}
 		w.owner("s", b)
 		have := 0
-		b.m.held(w.id, chain(1, 0, n), func(_ int, parts paging.PartSet, _ tier.Kind) {
+		b.m.held(w.id, chain(1, 0, n), func(_ int, parts paging.PartSet, _ paging.Tier) {
 			if parts != 0 {
 				have++
 			}

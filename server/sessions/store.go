@@ -183,7 +183,7 @@ func (s *Store) best(session string, end paging.SessionEnd) (names []paging.Bloc
 		if err != nil {
 			return nil, 0, err
 		}
-		if n := paging.ProveSession(kept, end); n > proven {
+		if n := paging.VerifiedPrefix(kept, end); n > proven {
 			names, proven = kept[:n], n
 		}
 		if proven == end.Blocks {

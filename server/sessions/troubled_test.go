@@ -202,14 +202,14 @@ func (c *client) append(at int, p *process) {
 func (m *machine) storeSome(p *process, names []paging.BlockHash, first int) {
 	ctx, cancel := context.WithTimeout(context.Background(), time.Second)
 	defer cancel()
-	a, out, _, err := p.h.Reserve(ctx, tier.ReserveRequest{Namespace: m.w.id, Names: names, First: first, Deadline: time.Now().Add(time.Second)})
+	a, out, _, err := p.h.Reserve(ctx, tier.ReserveRequest{Namespace: m.w.id, Hashes: names, First: first, Deadline: time.Now().Add(time.Second)})
 	if err != nil || a == nil {
 		return
 	}
 	defer a.Abort()
 	var rows []tier.CommitRow
 	for i, o := range out {
-		if o == tier.Granted {
+		if o == paging.OutcomeGranted {
 			rows = append(rows, tier.CommitRow{Row: i, Src: [][]byte{pageOf(m.w.id, names[i])}})
 		}
 	}

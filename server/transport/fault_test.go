@@ -78,7 +78,7 @@ func TestFlippedBit(t *testing.T) {
 		if r := alone.result(0); !errors.Is(r.Err, paging.ErrCorrupt) {
 			t.Errorf("bit of byte %d flipped: %v, want %v", at, r.Err, paging.ErrCorrupt)
 		}
-		if p := <-a.src.doubts; p.Name != nameOf(0) || p.Part != 0 || p.Namespace != ns {
+		if p := <-a.src.doubts; p.Hash != nameOf(0) || p.Part != 0 || p.Namespace != ns {
 			t.Errorf("the source is told of %+v", p)
 		}
 		flip(m, a, at)

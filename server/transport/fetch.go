@@ -126,7 +126,7 @@ func newCall(ctx context.Context, t *Transport, r *FetchRequest) *call {
 // id is the identity of page i.
 func (c *call) id(i int) paging.PageID {
 	w := &c.req.Pages[i]
-	return paging.PageID{BlockID: paging.BlockID{Namespace: c.req.Namespace, Name: w.Name}, Part: w.Part}
+	return paging.PageID{BlockID: paging.BlockID{Namespace: c.req.Namespace, Hash: w.Name}, Part: w.Part}
 }
 
 func (c *call) flight(i int) flight { return flight{c.id(i), c.req.Pages[i].Bytes} }

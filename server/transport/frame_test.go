@@ -228,7 +228,7 @@ func seeds(f *testing.F) {
 	f.Add((&HaveRequest{Namespace: ns, Names: []paging.BlockHash{nameOf(1), nameOf(2)}, Parts: 5}).encode())
 	f.Add((&hello{kind: Bulk, speaks: versions{1, 1}, from: placement.NodeID{1}, to: placement.NodeID{2}, cluster: "c"}).encode())
 	f.Add((&welcome{version: 1, node: placement.NodeID{2}}).encode())
-	f.Add(encodeDoubt(&paging.PageID{BlockID: paging.BlockID{Namespace: ns, Name: nameOf(1)}, Part: 63}))
+	f.Add(encodeDoubt(&paging.PageID{BlockID: paging.BlockID{Namespace: ns, Hash: nameOf(1)}, Part: 63}))
 	f.Add(appendMissing(appendMissing(nil, missingPage{0, NotFound}), missingPage{4095, IOError}))
 	f.Add(encodeHeld([]Held{{5, 2}, {0, 0}}))
 	f.Add(appendFrame(nil, header{kind: frameCancel, request: 1}, nil))

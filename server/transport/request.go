@@ -246,7 +246,7 @@ func decodeHeld(held []Held, b []byte, n int) ([]Held, error) {
 // encodeDoubt is namespace, name, part.
 func encodeDoubt(p *paging.PageID) []byte {
 	b := make([]byte, 0, doubtBytes)
-	b = append(append(b, p.Namespace[:]...), p.Name[:]...)
+	b = append(append(b, p.Namespace[:]...), p.Hash[:]...)
 	return binary.LittleEndian.AppendUint64(b, uint64(p.Part))
 }
 
@@ -254,7 +254,7 @@ func decodeDoubt(b []byte) (p paging.PageID, err error) {
 	if len(b) != doubtBytes || binary.LittleEndian.Uint64(b[64:]) >= paging.MaxParts {
 		return p, fmt.Errorf("doubt of %d bytes: %w", len(b), paging.ErrInvalid)
 	}
-	p.Namespace, p.Name = paging.NamespaceID(b[:32]), paging.BlockHash(b[32:64])
+	p.Namespace, p.Hash = paging.NamespaceID(b[:32]), paging.BlockHash(b[32:64])
 	p.Part = int(b[64])
 	return p, nil
 }

@@ -29,7 +29,7 @@ type Memory interface {
 
 // Config of an Arena. All of it is required but where it says otherwise.
 type Config[M Memory] struct {
-	Kind tier.Kind
+	Kind paging.Tier
 	Name string // of the tier, for people: "RAM tier"
 
 	// BudgetBytes is the hard bound of extents and of what is set aside.
@@ -145,19 +145,19 @@ func newTenant[M Memory](name string, quota int64) *tenant[M] {
 }
 
 // Kind implements tier.Tier.
-func (a *Arena[M]) Kind() tier.Kind { return a.cfg.Kind }
+func (a *Arena[M]) Kind() paging.Tier { return a.cfg.Kind }
 
 // MaxPageBytes is the longest page that an extent holds.
 func (a *Arena[M]) MaxPageBytes() int64 { return a.cfg.ExtentBytes - a.first }
 
 // A Ref is the number of an extent and, in the lower half, the unit at which the
 // slot begins in it. Neither is 0: the table lies before the first slot.
-func refOf(p paging.Place) tier.Ref {
+func refOf(p paging.Location) tier.Ref {
 	return tier.Ref(p.Extent)<<32 | tier.Ref(p.Offset/paging.UnitBytes)
 }
 
-func placeOf(r tier.Ref) paging.Place {
-	return paging.Place{Extent: paging.ExtentID(r >> 32), Offset: uint64(uint32(r)) * paging.UnitBytes}
+func placeOf(r tier.Ref) paging.Location {
+	return paging.Location{Extent: paging.ExtentID(r >> 32), Offset: uint64(uint32(r)) * paging.UnitBytes}
 }
 
 func (a *Arena[M]) extentOf(r tier.Ref) *extent[M] { return (*a.table.Load())[r>>32] }
@@ -186,7 +186,7 @@ func (a *Arena[M]) Alloc(name string, bytes, owner uint32) (tier.Ref, error) {
 // may have begun at any of them.
 func (e *extent[M]) raise(offset uint64, bytes int64) {
 	for end := offset + uint64(bytes); offset < end; offset += paging.UnitBytes {
-		e.gens.Raise(offset)
+		e.gens.Increment(offset)
 	}
 }
 
@@ -199,17 +199,17 @@ func (a *Arena[M]) tenantLocked(name string) *tenant[M] {
 	return t
 }
 
-func (a *Arena[M]) allocLocked(t *tenant[M], bytes, owner uint32) (paging.Place, error) {
+func (a *Arena[M]) allocLocked(t *tenant[M], bytes, owner uint32) (paging.Location, error) {
 	size := SlotSize(bytes)
 	if t.quota > 0 && t.used+size > t.quota {
-		return paging.Place{}, paging.ErrOverQuota
+		return paging.Location{}, paging.ErrOverQuota
 	}
 	p, ok := t.alloc.Alloc(uint64(bytes), owner)
 	if !ok && int64(bytes) <= a.MaxPageBytes() && a.feedLocked(t) {
 		p, ok = t.alloc.Alloc(uint64(bytes), owner)
 	}
 	if !ok {
-		return paging.Place{}, paging.ErrNoSpace
+		return paging.Location{}, paging.ErrNoSpace
 	}
 	t.used += size
 	(*a.table.Load())[p.Extent].slots++

@@ -264,10 +264,10 @@ func (a *Arena[M]) HasFDConn(name string, change int) {
 	}
 }
 
-// SetAside takes bytes of the budget for memory that lies elsewhere:
+// ReserveStaging takes bytes of the budget for memory that lies elsewhere:
 // paging.ErrNoSpace at once if the part kept for that is used up. GiveBack
 // returns them.
-func (a *Arena[M]) SetAside(bytes int64) error {
+func (a *Arena[M]) ReserveStaging(bytes int64) error {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	room := a.roomAsideLocked()
@@ -278,8 +278,8 @@ func (a *Arena[M]) SetAside(bytes int64) error {
 	return nil
 }
 
-// RoomAside is how much SetAside would give now.
-func (a *Arena[M]) RoomAside() int64 {
+// StagingAvailable is how much SetAside would give now.
+func (a *Arena[M]) StagingAvailable() int64 {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	return a.roomAsideLocked()
@@ -289,8 +289,8 @@ func (a *Arena[M]) roomAsideLocked() int64 {
 	return a.cfg.BudgetBytes - int64(a.planned)*a.cfg.ExtentBytes - a.mu.aside
 }
 
-// GiveBack returns what SetAside took.
-func (a *Arena[M]) GiveBack(bytes int64) {
+// ReleaseStaging returns what SetAside took.
+func (a *Arena[M]) ReleaseStaging(bytes int64) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	a.mu.aside -= bytes
@@ -342,7 +342,7 @@ func (e *extent[M]) owners(movable func(owner uint32) bool) ([]uint32, bool) {
 	seen := map[uint32]bool{}
 	var list []uint32
 	for at := e.mem.FirstOffset(); at < e.mem.Size(); {
-		p := paging.Place{Extent: paging.ExtentID(e.number), Offset: uint64(at)}
+		p := paging.Location{Extent: paging.ExtentID(e.number), Offset: uint64(at)}
 		owner, used := e.tenant.alloc.Owner(p)
 		if !used {
 			at += paging.UnitBytes

@@ -22,9 +22,9 @@ type Config struct {
 	// allocates. 0: 1 GiB, or an eighth of the budget if that is less, but never
 	// shorter than the longest page.
 	ExtentBytes int64
-	// WorkingBytes is the part of the budget that is kept for the working pages of
+	// StagingBytes is the part of the budget that is kept for the working pages of
 	// engines. 0: an eighth of the budget. Negative: nothing.
-	WorkingBytes int64
+	StagingBytes int64
 	// Quotas bound the bytes of slots of tenants; those with a quota are sure of
 	// one extent. A tenant that is not named, or has 0, has no bound but the budget.
 	Quotas map[string]int64
@@ -69,20 +69,20 @@ func (c Config) withDefaults() (Config, error) {
 		c.MaxPageBytes = min(c.BudgetBytes/pageShare, paging.MaxPageBytes)
 	}
 	switch {
-	case c.WorkingBytes == 0:
-		c.WorkingBytes = c.BudgetBytes / workingShare
-	case c.WorkingBytes < 0:
-		c.WorkingBytes = 0
+	case c.StagingBytes == 0:
+		c.StagingBytes = c.BudgetBytes / workingShare
+	case c.StagingBytes < 0:
+		c.StagingBytes = 0
 	}
 	if c.ExtentBytes == 0 {
-		c.ExtentBytes = max(min(extentBytes, (c.BudgetBytes-c.WorkingBytes)/extentsOfAll), c.MaxPageBytes)
+		c.ExtentBytes = max(min(extentBytes, (c.BudgetBytes-c.StagingBytes)/extentsOfAll), c.MaxPageBytes)
 	}
 	granule := max(c.Device.Info().GranuleBytes, paging.UnitBytes)
 	c.ExtentBytes = (c.ExtentBytes + granule - 1) / granule * granule
-	if c.ExtentBytes < c.MaxPageBytes || c.ExtentBytes > c.BudgetBytes-c.WorkingBytes {
+	if c.ExtentBytes < c.MaxPageBytes || c.ExtentBytes > c.BudgetBytes-c.StagingBytes {
 		bad("ExtentBytes is %d, must hold a page of MaxPageBytes (%d) and fit BudgetBytes less WorkingBytes (%d); this device allocates multiples of %d",
-			c.ExtentBytes, c.MaxPageBytes, c.BudgetBytes-c.WorkingBytes, granule)
-	} else if places := (c.BudgetBytes - c.WorkingBytes) / max(c.ExtentBytes, 1); places > maxPlaces {
+			c.ExtentBytes, c.MaxPageBytes, c.BudgetBytes-c.StagingBytes, granule)
+	} else if places := (c.BudgetBytes - c.StagingBytes) / max(c.ExtentBytes, 1); places > maxPlaces {
 		bad("BudgetBytes holds %d extents, at most %d: raise ExtentBytes", places, maxPlaces)
 	}
 	if c.Tenant == "" {

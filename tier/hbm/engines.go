@@ -109,22 +109,22 @@ type shared struct {
 	bytes int64    // of the budget
 }
 
-// NewWorking makes memory that both sides write, inside the part of the budget
+// NewStaging makes memory that both sides write, inside the part of the budget
 // that is kept for it. paging.ErrNoSpace if that is used up.
-func (a *Arena) NewWorking(bytes int64) (tier.Shared, error) {
+func (a *Arena) NewStaging(bytes int64) (tier.SharedMemory, error) {
 	granule := max(a.cfg.Device.Info().GranuleBytes, paging.UnitBytes)
 	bytes = (bytes + granule - 1) / granule * granule
-	if err := a.SetAside(bytes); err != nil {
+	if err := a.ReserveStaging(bytes); err != nil {
 		return nil, err
 	}
 	m, err := a.cfg.Device.Alloc(bytes, gpu.Shared)
 	if err != nil {
-		a.GiveBack(bytes)
+		a.ReleaseStaging(bytes)
 		return nil, fmt.Errorf("working pages: %w", deviceError(err))
 	}
 	f, err := m.Export()
 	if err != nil {
-		a.GiveBack(bytes)
+		a.ReleaseStaging(bytes)
 		return nil, fmt.Errorf("working pages: %w", errors.Join(deviceError(err), m.Free()))
 	}
 	return &shared{arena: a, mem: m, file: f, bytes: bytes}, nil
@@ -133,7 +133,7 @@ func (a *Arena) NewWorking(bytes int64) (tier.Shared, error) {
 // NewRegion takes memory of an engine on this device, of exactly bytes bytes, that
 // it exported; f is borrowed. It stays valid when its engine is gone. paging.ErrInvalid
 // if it cannot be mapped for writing or could be resized.
-func (a *Arena) NewRegion(f *os.File, bytes int64) (tier.Shared, error) {
+func (a *Arena) NewRegion(f *os.File, bytes int64) (tier.SharedMemory, error) {
 	m, err := a.cfg.Device.Import(f, bytes, gpu.ReadWrite)
 	if err != nil {
 		return nil, fmt.Errorf("import a region of %d bytes, which has to be exported memory of this node's device (%s): %w", bytes, a.cfg.Device.Info().Name, deviceError(err))
@@ -162,6 +162,6 @@ func (s *shared) Close() error {
 		err = s.file.Close()
 	}
 	err = errors.Join(err, s.mem.Free())
-	s.arena.GiveBack(s.bytes)
+	s.arena.ReleaseStaging(s.bytes)
 	return err
 }

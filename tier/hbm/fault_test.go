@@ -143,7 +143,7 @@ func TestCopiesAfterAFailure(t *testing.T) {
 					t.Fatal(err)
 				}
 				a := grown(t, open(t, Config{Device: d, BudgetBytes: 64 << 20}))
-				engine, err := a.NewWorking(65536)
+				engine, err := a.NewStaging(65536)
 				if err != nil {
 					t.Fatal(err)
 				}
@@ -162,7 +162,7 @@ func TestCopiesAfterAFailure(t *testing.T) {
 				if b.errs[len(to)-1] == nil {
 					t.Error("no error")
 				}
-				done := tier.Unsettled(b.errs[0])
+				done := paging.PendingIO(b.errs[0])
 				if (done != nil) != c.late {
 					t.Errorf("settled %v: %v", done == nil, b.errs[0])
 				}
@@ -220,7 +220,7 @@ func TestOutOfMemoryAtEachAllocation(t *testing.T) {
 	if u := a.Usage(); u.Reason == "" || u.State != tier.Ready || u.HeldBytes >= u.BudgetBytes {
 		t.Errorf("%+v", u)
 	}
-	if _, err := a.NewWorking(4096); !errors.Is(err, paging.ErrNoSpace) {
+	if _, err := a.NewStaging(4096); !errors.Is(err, paging.ErrNoSpace) {
 		t.Errorf("working pages without memory: %v", err)
 	}
 	b := newBatch(t, a, nil, 4096)
@@ -230,13 +230,13 @@ func TestOutOfMemoryAtEachAllocation(t *testing.T) {
 
 // Working pages have a bound of their own, and go back with their memory.
 func TestWorkingPagesAreBounded(t *testing.T) {
-	a := grown(t, open(t, Config{Device: hostDevice(t, false), BudgetBytes: 64 << 20, WorkingBytes: 1 << 20}))
+	a := grown(t, open(t, Config{Device: hostDevice(t, false), BudgetBytes: 64 << 20, StagingBytes: 1 << 20}))
 	before := a.Usage().HeldBytes
-	w, err := a.NewWorking(1 << 20)
+	w, err := a.NewStaging(1 << 20)
 	if err != nil {
 		t.Fatal(err)
 	}
-	if _, err := a.NewWorking(4096); !errors.Is(err, paging.ErrNoSpace) {
+	if _, err := a.NewStaging(4096); !errors.Is(err, paging.ErrNoSpace) {
 		t.Errorf("more than the part for working pages: %v", err)
 	}
 	if u := a.Usage(); u.HeldBytes != before+1<<20 || u.HeldBytes > u.BudgetBytes {

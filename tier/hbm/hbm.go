@@ -63,7 +63,7 @@ func Open(ctx context.Context, cfg Config) (_ *Arena, err error) {
 		a.lanes <- l
 	}
 	a.Arena, err = arena.Open(ctx, arena.Config[*memory]{
-		Kind: tier.HBM, Name: "HBM tier", BudgetBytes: cfg.BudgetBytes, ExtentBytes: cfg.ExtentBytes, ReservedBytes: cfg.WorkingBytes,
+		Kind: paging.TierHBM, Name: "HBM tier", BudgetBytes: cfg.BudgetBytes, ExtentBytes: cfg.ExtentBytes, ReservedBytes: cfg.StagingBytes,
 		Quotas: cfg.Quotas, Create: cfg.create, Check: cfg.check, ID: extentID, Handed: handed, Added: cfg.Added, Logger: cfg.Logger,
 	})
 	return a, err
@@ -73,7 +73,7 @@ func Open(ctx context.Context, cfg Config) (_ *Arena, err error) {
 func (a *Arena) Pool() tier.Pool {
 	i := a.cfg.Device.Info()
 	return tier.Pool{Driver: i.Driver, Name: i.Name, UUID: i.UUID, ExtentBytes: a.cfg.ExtentBytes,
-		Places: int((a.cfg.BudgetBytes - a.cfg.WorkingBytes) / a.cfg.ExtentBytes)}
+		MaxExtents: int((a.cfg.BudgetBytes - a.cfg.StagingBytes) / a.cfg.ExtentBytes)}
 }
 
 // Register makes host memory from mmap, all of it, reachable for copies
@@ -190,7 +190,7 @@ func (a *Arena) move(ctx context.Context, items []item, errs []error) {
 		}
 		if err := l.run(a.addrOf, items); err != nil { //nolint:contextcheck // bounded by the life of the tier
 			// An engine named memory that is not its, or has just filled the device: both are over with this batch.
-			if err = l.drain(err); !errors.Is(err, paging.ErrInvalid) && !errors.Is(err, paging.ErrNoSpace) || tier.Unsettled(err) != nil { //nolint:contextcheck // as run
+			if err = l.drain(err); !errors.Is(err, paging.ErrInvalid) && !errors.Is(err, paging.ErrNoSpace) || paging.PendingIO(err) != nil { //nolint:contextcheck // as run
 				a.breakDown(err)
 			}
 			all(err)
@@ -258,7 +258,7 @@ func (a *Arena) Store(ctx context.Context, pages []tier.Page, src [][]byte, owne
 	a.move(ctx, items, errs)
 	for j, i := range at {
 		if errs[j] != nil {
-			if tier.Unsettled(errs[j]) == nil {
+			if paging.PendingIO(errs[j]) == nil {
 				a.Free(refs[i])
 			}
 			refs[i], failed = 0, errs[j]

@@ -65,7 +65,7 @@ func grown(t *testing.T, a *Arena) *Arena {
 // conformance runs the suite of tiers on devices that open makes.
 func conformance(t *testing.T, device func(t *testing.T) gpu.Device) {
 	tiertest.Run(t, tiertest.Subject{Open: func(t *testing.T, budget int64, namespaces ...*paging.Namespace) tier.Tier {
-		a, err := Open(t.Context(), Config{Device: device(t), BudgetBytes: budget, WorkingBytes: -1, MaxPageBytes: 4 << 20, Tenant: namespaces[0].Tenant})
+		a, err := Open(t.Context(), Config{Device: device(t), BudgetBytes: budget, StagingBytes: -1, MaxPageBytes: 4 << 20, Tenant: namespaces[0].Tenant})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -89,13 +89,13 @@ func TestConfig(t *testing.T) {
 		"long pages":     {Device: d, BudgetBytes: 8 << 20, MaxPageBytes: 8 << 20},
 		"short extents":  {Device: d, BudgetBytes: 64 << 20, MaxPageBytes: 4 << 20, ExtentBytes: 2 << 20},
 		"many extents":   {Device: d, BudgetBytes: 64 << 20, MaxPageBytes: 4096, ExtentBytes: 4096},
-		"working is all": {Device: d, BudgetBytes: 64 << 20, WorkingBytes: 64 << 20},
+		"working is all": {Device: d, BudgetBytes: 64 << 20, StagingBytes: 64 << 20},
 	} {
 		if _, err := Open(t.Context(), bad); !errors.Is(err, paging.ErrInvalid) {
 			t.Errorf("%s: got %v, want %v", name, err, paging.ErrInvalid)
 		}
 	}
-	if _, err := Open(t.Context(), Config{Device: d, BudgetBytes: 2 << 30, WorkingBytes: -1, ExtentBytes: 2 << 30}); !errors.Is(err, paging.ErrNoSpace) {
+	if _, err := Open(t.Context(), Config{Device: d, BudgetBytes: 2 << 30, StagingBytes: -1, ExtentBytes: 2 << 30}); !errors.Is(err, paging.ErrNoSpace) {
 		t.Errorf("an extent that the device has not the memory for: %v", err)
 	}
 	noSums, err := host.Open(host.Config{MemoryBytes: 64 << 20})

@@ -292,11 +292,11 @@ func (l *lane) pieces(at gpu.Addr, n int64, use func(b []byte)) error {
 // drain waits for what a batch had queued before it failed with err, and returns err. If
 // the device cannot say that it is done, the error is that, and not settled.
 func (l *lane) drain(err error) error {
-	if tier.Unsettled(err) != nil {
+	if paging.PendingIO(err) != nil {
 		return err
 	}
 	if late := l.sync(); late != nil {
-		return tier.NotSettled(fmt.Errorf("%w, after %s", late, err.Error()), tier.Unsettled(late))
+		return paging.WithPendingIO(fmt.Errorf("%w, after %s", late, err.Error()), paging.PendingIO(late))
 	}
 	return err
 }
@@ -308,7 +308,7 @@ func (l *lane) sync() error {
 	done := make(chan struct{})
 	fence, err := l.stream.Record()
 	if err != nil {
-		return tier.NotSettled(deviceError(err), done)
+		return paging.WithPendingIO(deviceError(err), done)
 	}
 	ctx, cancel := context.WithTimeout(l.life, answerWithin)
 	defer cancel()
@@ -316,14 +316,14 @@ func (l *lane) sync() error {
 		return nil
 	}
 	if ctx.Err() == nil {
-		return tier.NotSettled(deviceError(err), done)
+		return paging.WithPendingIO(deviceError(err), done)
 	}
 	l.waits.Go(func() { // owner: the lane; exits with the fence or close; one: a device that failed gets no more batches
 		if fence.Wait(l.life) == nil {
 			close(done)
 		}
 	})
-	return tier.NotSettled(fmt.Errorf("the device did not answer within %v: %w", answerWithin, paging.ErrUnavailable), done)
+	return paging.WithPendingIO(fmt.Errorf("the device did not answer within %v: %w", answerWithin, paging.ErrUnavailable), done)
 }
 
 // gatherPlain copies pages that have no slot straight to the host.

@@ -66,7 +66,7 @@ func TestStrayWriteWhilePagesLeave(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		engine, err := a.NewWorking(int64(size))
+		engine, err := a.NewStaging(int64(size))
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -80,7 +80,7 @@ type rawBench struct {
 func newRawBench(b *testing.B, bytes uint32, writers int) *rawBench {
 	dir := benchDir(b)
 	n := benchSet / int(bytes)
-	tr := mustOpen(b, Config{Dir: filepath.Join(dir, "tier"), BudgetBytes: benchSet + benchSet/4, AheadBytes: benchSet + benchSet/4})
+	tr := mustOpen(b, Config{Dir: filepath.Join(dir, "tier"), BudgetBytes: benchSet + benchSet/4, PreallocateBytes: benchSet + benchSet/4})
 	until(b, "segments pre-written", func() bool { return tr.Metrics().PrewrittenBytes >= benchSet+benchSet/8 })
 	v := &diskVolume{dir: dir, direct: true, bounces: &bouncePool{}}
 	f, err := v.Create("raw", benchSet)
@@ -216,12 +216,12 @@ func (s *rawBench) report(b *testing.B) {
 // BenchmarkRecover reads an index of 200,000 pages.
 func BenchmarkRecover(b *testing.B) {
 	const pages = 200_000
-	cfg := Config{Dir: filepath.Join(benchDir(b), "tier"), BudgetBytes: 1 << 30, AheadBytes: 1}
+	cfg := Config{Dir: filepath.Join(benchDir(b), "tier"), BudgetBytes: 1 << 30, PreallocateBytes: 1}
 	tr := mustOpen(b, cfg)
 	// Records alone: nothing is loaded.
 	var put []record
 	for n := range uint32(pages) {
-		put = append(put, record{ref: refOf(paging.Place{Extent: 1, Offset: uint64(n) * paging.UnitBytes}), namespace: 1, bytes: 4096})
+		put = append(put, record{ref: refOf(paging.Location{Extent: 1, Offset: uint64(n) * paging.UnitBytes}), namespace: 1, bytes: 4096})
 		if len(put) == 4096 {
 			if err := tr.manifest.commit(put, nil); err != nil {
 				b.Fatal(err)

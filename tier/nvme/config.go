@@ -23,18 +23,18 @@ type Config struct {
 	// sixteenth of the budget if that is less, or a 4,096th if that is more (a
 	// file stays open for each). It is raised to the largest page in use.
 	SegmentBytes int64
-	// AheadBytes is how much pre-written empty space is kept ready beyond what
+	// PreallocateBytes is how much pre-written empty space is kept ready beyond what
 	// is used. 0: a quarter of the budget, at most 1 GiB. Space that stays empty
 	// beyond it is given back to the file system.
-	AheadBytes int64
+	PreallocateBytes int64
 	// Readers is how many reads run at once. 0: 16.
 	Readers int
 	// WriteBytesPerSecond caps what is written to segments, pre-writing
 	// included. 0: no cap.
 	WriteBytesPerSecond int64
-	// HangAfter is how long an I/O may run before the disk is said not to
+	// HangTimeout is how long an I/O may run before the disk is said not to
 	// answer. 0: 10 s.
-	HangAfter time.Duration
+	HangTimeout time.Duration
 	// Logger is told of changes of state. nil: nothing is logged.
 	Logger *slog.Logger
 
@@ -82,8 +82,8 @@ func (c Config) withDefaults() (Config, error) {
 	if c.SegmentBytes < paging.UnitBytes || c.SegmentBytes > max(c.BudgetBytes, paging.UnitBytes) {
 		bad("SegmentBytes is %d, must be %d to BudgetBytes (%d)", c.SegmentBytes, paging.UnitBytes, c.BudgetBytes)
 	}
-	if c.AheadBytes == 0 {
-		c.AheadBytes = min(c.BudgetBytes/4, maxAheadBytes)
+	if c.PreallocateBytes == 0 {
+		c.PreallocateBytes = min(c.BudgetBytes/4, maxAheadBytes)
 	}
 	if c.Readers == 0 {
 		c.Readers = defaultReaders
@@ -91,11 +91,11 @@ func (c Config) withDefaults() (Config, error) {
 	if c.Readers < 1 || c.Readers > maxReaders {
 		bad("Readers is %d, must be 1 to %d", c.Readers, maxReaders)
 	}
-	if c.WriteBytesPerSecond < 0 || c.AheadBytes < 0 || c.HangAfter < 0 {
+	if c.WriteBytesPerSecond < 0 || c.PreallocateBytes < 0 || c.HangTimeout < 0 {
 		bad("WriteBytesPerSecond, AheadBytes and HangAfter must not be negative")
 	}
-	if c.HangAfter == 0 {
-		c.HangAfter = defaultHangAfter
+	if c.HangTimeout == 0 {
+		c.HangTimeout = defaultHangAfter
 	}
 	if c.Logger == nil {
 		c.Logger = slog.New(slog.DiscardHandler)

@@ -125,7 +125,7 @@ func (c *crashes) recoverAll(t *testing.T, tr *Tier) {
 	var dropped []tier.Page
 	err := tr.Recover(t.Context(), func(rec tier.Record) (uint32, bool) {
 		if _, twice := refs[rec.Page]; twice {
-			c.report("page %x recovered twice", rec.ID.Name[:8])
+			c.report("page %x recovered twice", rec.ID.Hash[:8])
 		}
 		if c.rng.IntN(10) == 0 {
 			dropped = append(dropped, rec.Page)
@@ -143,7 +143,7 @@ func (c *crashes) recoverAll(t *testing.T, tr *Tier) {
 	}
 	for p := range c.durable {
 		if refs[p] == 0 {
-			c.report("durable page %x of %d bytes is gone", p.ID.Name[:8], p.Bytes)
+			c.report("durable page %x of %d bytes is gone", p.ID.Hash[:8], p.Bytes)
 		}
 	}
 	if n := tr.Metrics().RecordsDropped; n > 0 {
@@ -162,9 +162,9 @@ func (c *crashes) loadAll(t *testing.T, tr *Tier) {
 	for p, r := range c.refs {
 		bytes += int64(p.Bytes)
 		if dst, err := load(t.Context(), tr, p, r); err != nil {
-			c.report("page %x: %v", p.ID.Name[:8], err)
+			c.report("page %x: %v", p.ID.Hash[:8], err)
 		} else if tiertest.Identity(testNS, nameNumber(p), dst) != p {
-			c.report("page %x: wrong bytes", p.ID.Name[:8])
+			c.report("page %x: wrong bytes", p.ID.Hash[:8])
 		}
 	}
 	if u := tr.Usage(); u.Pages != int64(len(c.refs)) || u.PageBytes != bytes || u.HeldBytes > u.BudgetBytes {

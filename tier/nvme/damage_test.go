@@ -27,7 +27,7 @@ import (
 
 // diskConfig is a small tier in a new directory.
 func diskConfig(t testing.TB) Config {
-	return Config{Dir: filepath.Join(t.TempDir(), "tier"), BudgetBytes: testBudget, SegmentBytes: testSegment, AheadBytes: testSegment}
+	return Config{Dir: filepath.Join(t.TempDir(), "tier"), BudgetBytes: testBudget, SegmentBytes: testSegment, PreallocateBytes: testSegment}
 }
 
 // onDisk stores n pages of these bytes, closes the tier and returns them with
@@ -326,11 +326,11 @@ func TestForeignRecords(t *testing.T) {
 	tr := mustOpen(t, memConfig(mem, nil))
 	p, r := mustStore(t, tr, 1, 4096)
 	m := tr.manifest
-	good := record{ref: refOf(paging.Place{Extent: 1, Offset: 4096}), namespace: 1, bytes: 4096}
+	good := record{ref: refOf(paging.Location{Extent: 1, Offset: 4096}), namespace: 1, bytes: 4096}
 	taken, unknown, outside, inside, confused := good, good, good, good, good
 	taken.ref, taken.bytes = r+100, 8192 // another size in the same segment
 	unknown.namespace, unknown.ref = 99, r+2
-	outside.ref = refOf(paging.Place{Extent: 1, Offset: 1 << 30})
+	outside.ref = refOf(paging.Location{Extent: 1, Offset: 1 << 30})
 	inside.ref, inside.bytes = r+5, 4096*4
 	confused.ref, confused.key = r+4, p.Key // the key of another page
 	if err := m.commit([]record{taken, unknown, outside, inside, confused}, nil); err != nil {
@@ -511,7 +511,7 @@ func TestTwoOpeners(t *testing.T) {
 }
 
 func TestConfig(t *testing.T) {
-	_, err := Open(t.Context(), Config{BudgetBytes: 1, SegmentBytes: 100, Readers: -1, HangAfter: -1})
+	_, err := Open(t.Context(), Config{BudgetBytes: 1, SegmentBytes: 100, Readers: -1, HangTimeout: -1})
 	if !errors.Is(err, paging.ErrInvalid) {
 		t.Fatalf("open: %v, want %v", err, paging.ErrInvalid)
 	}
@@ -526,7 +526,7 @@ func TestConfig(t *testing.T) {
 // the same bytes.
 func FuzzRecord(f *testing.F) {
 	page, _ := tiertest.Page(testNS, 3, 5000)
-	good := record{ref: 1<<32 | 7, namespace: 2, name: page.ID.Name, part: 5, bytes: 5000, sum: page.Sum, key: page.Key, meta: 9}
+	good := record{ref: 1<<32 | 7, namespace: 2, name: page.ID.Hash, part: 5, bytes: 5000, sum: page.Sum, key: page.Key, meta: 9}
 	f.Add(appendPageKey(nil, good.ref), appendRecord(nil, &good))
 	f.Add([]byte("p"), []byte{recordV1})
 	f.Fuzz(func(t *testing.T, key, value []byte) {
@@ -546,7 +546,7 @@ func FuzzRecord(f *testing.F) {
 // TestRecordDamage flips each bit of a record: none goes unnoticed.
 func TestRecordDamage(t *testing.T) {
 	page, _ := tiertest.Page(testNS, 3, 5000)
-	good := record{ref: 1<<32 | 7, namespace: 2, name: page.ID.Name, part: 5, bytes: 5000, sum: page.Sum, key: page.Key, meta: 9}
+	good := record{ref: 1<<32 | 7, namespace: 2, name: page.ID.Hash, part: 5, bytes: 5000, sum: page.Sum, key: page.Key, meta: 9}
 	key, value := appendPageKey(nil, good.ref), appendRecord(nil, &good)
 	if rec, err := decodeRecord(key, value); err != nil || rec != good {
 		t.Fatalf("decoded %+v, %v, want %+v", rec, err, good)

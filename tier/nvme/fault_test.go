@@ -41,7 +41,7 @@ func wantBypass(t *testing.T, tr *Tier, page tier.Page, r tier.Ref, reason strin
 func TestHungRead(t *testing.T) {
 	f := &faults{}
 	cfg := memConfig(vfs.NewMem(), f)
-	cfg.HangAfter = 2 * time.Second
+	cfg.HangTimeout = 2 * time.Second
 	tr := mustOpen(t, cfg)
 	hung, hungRef := mustStore(t, tr, 1, 70_000)
 	good, goodRef := mustStore(t, tr, 2, 4096) // in another segment
@@ -67,7 +67,7 @@ func TestHungRead(t *testing.T) {
 	if !errors.Is(err, paging.ErrExpired) {
 		t.Fatalf("load of a page that hangs: got %v, want %v", err, paging.ErrExpired)
 	}
-	settled := tier.Unsettled(err)
+	settled := paging.PendingIO(err)
 	if settled == nil {
 		t.Fatal("the read runs on, but Unsettled is nil")
 	}
@@ -102,7 +102,7 @@ func TestHungRead(t *testing.T) {
 func TestAllReadersHang(t *testing.T) {
 	f := &faults{}
 	cfg := memConfig(vfs.NewMem(), f)
-	cfg.HangAfter = 2 * time.Second
+	cfg.HangTimeout = 2 * time.Second
 	tr := mustOpen(t, cfg)
 	p, r := mustStore(t, tr, 1, 4096)
 	release := make(chan struct{})
@@ -128,7 +128,7 @@ func TestAllReadersHang(t *testing.T) {
 func TestHungWrite(t *testing.T) {
 	f := &faults{}
 	cfg := memConfig(vfs.NewMem(), f)
-	cfg.HangAfter = 2 * time.Second
+	cfg.HangTimeout = 2 * time.Second
 	tr := mustOpen(t, cfg)
 	p, r := mustStore(t, tr, 1, 4096)
 	release, begun := make(chan struct{}), make(chan struct{})
@@ -156,7 +156,7 @@ func TestHungWrite(t *testing.T) {
 	if !errors.Is(err, paging.ErrExpired) || refs[0] != 0 {
 		t.Fatalf("store that hangs: ref %d, %v, want %v", refs[0], err, paging.ErrExpired)
 	}
-	settled := tier.Unsettled(err)
+	settled := paging.PendingIO(err)
 	if settled == nil {
 		t.Fatal("the write runs on, but Unsettled is nil")
 	}
@@ -245,7 +245,7 @@ func TestBatchWithAnError(t *testing.T) {
 	if err == nil {
 		t.Fatal("a batch with a full disk: no error")
 	}
-	if c := tier.Unsettled(err); c != nil {
+	if c := paging.PendingIO(err); c != nil {
 		<-c
 	}
 	if err := tr.Close(); err != nil {
@@ -395,7 +395,7 @@ func storeBatch(t *testing.T, tr *Tier, first uint64, n int, bytes uint32) ([]ti
 	if err != nil && !errors.Is(err, paging.ErrUnavailable) {
 		t.Fatal(err)
 	}
-	if c := tier.Unsettled(err); c != nil {
+	if c := paging.PendingIO(err); c != nil {
 		<-c
 	}
 	return pages, refs

@@ -38,7 +38,7 @@ func TestFixtures(t *testing.T) {
 
 func makeFixture(t *testing.T, name string) {
 	t.Helper()
-	cfg := Config{Dir: filepath.Join(t.TempDir(), "tier"), BudgetBytes: 96 << 10, SegmentBytes: 16 << 10, AheadBytes: 1}
+	cfg := Config{Dir: filepath.Join(t.TempDir(), "tier"), BudgetBytes: 96 << 10, SegmentBytes: 16 << 10, PreallocateBytes: 1}
 	tr := mustOpen(t, cfg)
 	for n, bytes := range fixturePages {
 		mustStore(t, tr, uint64(n), bytes)

@@ -53,7 +53,7 @@ func TestReadsFailForAWhile(t *testing.T) {
 		binary.LittleEndian.PutUint64(names[i][:], uint64(i+1))
 		rows[i] = tier.CommitRow{Row: i, Src: [][]byte{make([]byte, 4096)}}
 	}
-	a, _, _, err := h.Reserve(t.Context(), tier.ReserveRequest{Namespace: ns, Names: names, Deadline: time.Now().Add(time.Minute)})
+	a, _, _, err := h.Reserve(t.Context(), tier.ReserveRequest{Namespace: ns, Hashes: names, Deadline: time.Now().Add(time.Minute)})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -61,17 +61,17 @@ func TestReadsFailForAWhile(t *testing.T) {
 		t.Fatal(err)
 	}
 	a.Abort()
-	if _, err := h.Demote(ns, names, tier.RAM); err != nil {
+	if _, err := h.Demote(ns, names, paging.TierRAM); err != nil {
 		t.Fatal(err)
 	}
 	want := func(usable int) {
 		t.Helper()
-		hold, err := h.Fetch(t.Context(), tier.FetchRequest{Namespace: ns, Names: names, Mode: tier.ModeSet})
+		hold, err := h.Fetch(t.Context(), tier.FetchRequest{Namespace: ns, Hashes: names, Mode: tier.ModeSet})
 		if err != nil {
 			t.Fatal(err)
 		}
 		if hold.Usable != usable {
-			t.Errorf("%d blocks are usable, want %d: %+v", hold.Usable, usable, hold.Short)
+			t.Errorf("%d blocks are usable, want %d: %+v", hold.Usable, usable, hold.Misses)
 		}
 		hold.Release()
 	}

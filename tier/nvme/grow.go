@@ -45,7 +45,7 @@ func (t *Tier) growWanted() bool {
 		return false
 	}
 	empty := t.alloc.EmptyExtents()
-	if t.waiting == 0 && len(empty) > 0 && t.emptyBytesLocked()+t.segmentSize > t.cfg.AheadBytes {
+	if t.waiting == 0 && len(empty) > 0 && t.emptyBytesLocked()+t.segmentSize > t.cfg.PreallocateBytes {
 		return false
 	}
 	t.growing = true

@@ -200,7 +200,7 @@ func TestNamespaceOnHungIndex(t *testing.T) {
 	mem := vfs.NewMem()
 	index := &hungWrites{release: make(chan struct{})}
 	cfg := memConfig(mem, nil)
-	cfg.HangAfter = 2 * time.Second
+	cfg.HangTimeout = 2 * time.Second
 	cfg.index = errorfs.Wrap(mem, index)
 	tr := mustOpen(t, cfg)
 	let := sync.OnceFunc(func() { close(index.release) })

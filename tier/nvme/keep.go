@@ -158,13 +158,13 @@ func (t *Tier) keeper() {
 func (t *Tier) watch(now time.Time) {
 	hungReads, hungReaders, hungWrites := 0, 0, 0
 	for i := range t.busy {
-		if t.busy[i].hangs(now, t.cfg.HangAfter) {
+		if t.busy[i].hangs(now, t.cfg.HangTimeout) {
 			hungWrites++
 		}
 	}
 	t.mu.Lock()
 	for rd := range t.running {
-		if rd.clock.hangs(now, t.cfg.HangAfter) {
+		if rd.clock.hangs(now, t.cfg.HangTimeout) {
 			hungReads++
 			if !rd.here {
 				hungReaders++
@@ -177,7 +177,7 @@ func (t *Tier) watch(now time.Time) {
 	t.counters.hungReads.Store(int64(hungReads))
 	t.counters.hungWrites.Store(int64(hungWrites))
 	if hungWrites > 0 {
-		t.bypass(fmt.Sprintf("the disk has not answered a write for %v", t.cfg.HangAfter))
+		t.bypass(fmt.Sprintf("the disk has not answered a write for %v", t.cfg.HangTimeout))
 	}
 	if err := t.manifest.Failed(); err != nil {
 		t.bypass("index: " + err.Error())

@@ -89,7 +89,7 @@ func runAndKill(t *testing.T, dir string, first uint64, lines int) map[uint64]bo
 
 // killMe stores and frees pages until it is killed.
 func killMe(t *testing.T) {
-	tr, found := reopen(t, Config{Dir: os.Getenv(killDirEnv), BudgetBytes: testBudget, SegmentBytes: testSegment, AheadBytes: testSegment})
+	tr, found := reopen(t, Config{Dir: os.Getenv(killDirEnv), BudgetBytes: testBudget, SegmentBytes: testSegment, PreallocateBytes: testSegment})
 	var live []tier.Page
 	refs := map[tier.Page]tier.Ref{}
 	for p, r := range found {

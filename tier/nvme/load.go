@@ -159,9 +159,9 @@ func (t *Tier) handRead(ctx context.Context, rd *read) error {
 		return nil
 	case <-ctx.Done():
 		t.counters.readsLeft.Add(1)
-		return tier.NotSettled(fmt.Errorf("read: %w: %w", context.Cause(ctx), paging.ErrExpired), rd.done)
+		return paging.WithPendingIO(fmt.Errorf("read: %w: %w", context.Cause(ctx), paging.ErrExpired), rd.done)
 	case <-t.closing:
-		return tier.NotSettled(paging.ErrClosed, rd.done)
+		return paging.WithPendingIO(paging.ErrClosed, rd.done)
 	}
 }
 
@@ -189,9 +189,9 @@ func (t *Tier) verify(ctx context.Context, p tier.Page, dst []byte) error {
 	t.counters.corrupt.Add(1)
 	if other, ok := t.identify(ctx, sum, p.Bytes); ok {
 		t.counters.identity.Add(1)
-		return fmt.Errorf("part %d of %s holds the bytes of part %d of %s: %w", p.ID.Part, p.ID.Name.Short(), other.part, other.name.Short(), paging.ErrIdentity)
+		return fmt.Errorf("part %d of %s holds the bytes of part %d of %s: %w", p.ID.Part, p.ID.Hash.Short(), other.part, other.name.Short(), paging.ErrIdentity)
 	}
-	return fmt.Errorf("part %d of %s fails its checksum: %w", p.ID.Part, p.ID.Name.Short(), paging.ErrCorrupt)
+	return fmt.Errorf("part %d of %s fails its checksum: %w", p.ID.Part, p.ID.Hash.Short(), paging.ErrCorrupt)
 }
 
 // Bounds of the search for the page that misplaced bytes belong to. One runs at

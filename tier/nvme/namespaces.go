@@ -37,7 +37,7 @@ func (t *Tier) addNamespaceLocked(number uint32, id paging.NamespaceID, ns *pagi
 // time; if the disk does not answer it within Config.HangAfter it is left alone, and
 // no other begins before it has ended.
 func (t *Tier) writeNamespace(bypassed <-chan struct{}, write func() error) error {
-	late := time.NewTimer(t.cfg.HangAfter)
+	late := time.NewTimer(t.cfg.HangTimeout)
 	defer late.Stop()
 	done := make(chan error, 1)
 	begin := t.naming
@@ -60,7 +60,7 @@ func (t *Tier) writeNamespace(bypassed <-chan struct{}, write func() error) erro
 		case <-t.closing:
 			return paging.ErrClosed
 		case <-late.C:
-			return fmt.Errorf("the disk has not answered a write for %v", t.cfg.HangAfter)
+			return fmt.Errorf("the disk has not answered a write for %v", t.cfg.HangTimeout)
 		}
 	}
 }

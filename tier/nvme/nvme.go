@@ -127,7 +127,7 @@ func (t *Tier) openContents(ctx context.Context, dir *directory, heard *atomic.I
 	}
 	known, err := m.namespaces(ctx.Done(), heard)
 	if err != nil {
-		return fmt.Errorf("read namespaces: %w", pebbledb.Mark(err))
+		return fmt.Errorf("read namespaces: %w", pebbledb.ClassifyError(err))
 	}
 	t.setNamespaces(known)
 	return nil
@@ -159,8 +159,8 @@ func (t *Tier) openSegments(entries []entry, heard *atomic.Int64) error {
 func (t *Tier) indexConfig(create bool) pebbledb.Config {
 	return pebbledb.Config{
 		FS: t.cfg.index, Dir: filepath.Join(t.cfg.Dir, indexName), MustExist: !create, Log: t.log,
-		RoomBytes: (t.cfg.roomBytes + 1) / 2, // less than segments leave free
-		Stall:     func() { t.bypass("disk full: the index cannot be written") },
+		HeadroomBytes: (t.cfg.roomBytes + 1) / 2, // less than segments leave free
+		Stall:         func() { t.bypass("disk full: the index cannot be written") },
 	}
 }
 
@@ -178,7 +178,7 @@ func (t *Tier) start() {
 }
 
 // Kind is tier.NVMe.
-func (t *Tier) Kind() tier.Kind { return tier.NVMe }
+func (t *Tier) Kind() paging.Tier { return paging.TierNVMe }
 
 // closeBound is how long Close waits for I/O that runs.
 const (

@@ -57,7 +57,7 @@ func memConfig(fs vfs.FS, f *faults) Config {
 		f = &faults{}
 	}
 	return Config{
-		Dir: "tier", BudgetBytes: testBudget, SegmentBytes: testSegment, AheadBytes: 2 * testSegment, Readers: 4,
+		Dir: "tier", BudgetBytes: testBudget, SegmentBytes: testSegment, PreallocateBytes: 2 * testSegment, Readers: 4,
 		volume: &memVolume{fs: fs, dir: "tier", faults: f}, index: fs,
 		keepEvery: 5 * time.Millisecond, roomBytes: 1,
 	}
@@ -93,7 +93,7 @@ func store(ctx context.Context, tr *Tier, n uint64, bytes uint32) (tier.Page, ti
 	p, b := tiertest.Page(testNS, n, bytes)
 	refs := make([]tier.Ref, 1)
 	err := tr.Store(ctx, []tier.Page{p}, [][]byte{b}, []uint32{uint32(n)}, refs)
-	if c := tier.Unsettled(err); c != nil {
+	if c := paging.PendingIO(err); c != nil {
 		<-c
 	}
 	return p, refs[0], err
@@ -111,7 +111,7 @@ func mustStore(t testing.TB, tr *Tier, n uint64, bytes uint32) (tier.Page, tier.
 func load(ctx context.Context, tr *Tier, p tier.Page, r tier.Ref) ([]byte, error) {
 	dst := make([]byte, p.Bytes)
 	err := tr.Load(ctx, p, r, dst)
-	if c := tier.Unsettled(err); c != nil {
+	if c := paging.PendingIO(err); c != nil {
 		<-c
 	}
 	return dst, err
@@ -149,7 +149,7 @@ func TestConformanceInMemory(t *testing.T) {
 	budget := int64(0)
 	config := func() Config {
 		cfg := memConfig(fs, nil)
-		cfg.BudgetBytes, cfg.SegmentBytes, cfg.AheadBytes = budget, 0, 0
+		cfg.BudgetBytes, cfg.SegmentBytes, cfg.PreallocateBytes = budget, 0, 0
 		return cfg
 	}
 	tiertest.Run(t, subject(func(_ *testing.T, b int64) { fs, budget = vfs.NewMem(), b }, config))
@@ -229,7 +229,7 @@ func TestShortBypass(t *testing.T) {
 		if !errors.Is(err, paging.ErrUnavailable) || refs[0] != 0 {
 			t.Errorf("ref %d, not %v", refs[0], paging.ErrUnavailable)
 		}
-		if settled := tier.Unsettled(err); settled != nil {
+		if settled := paging.PendingIO(err); settled != nil {
 			<-settled
 		}
 	})

@@ -40,12 +40,12 @@ type record struct {
 
 // refOf is the Ref of a place: segment in the upper half, the offset in units
 // in the lower. Segments are numbered from 1, so no place is 0.
-func refOf(p paging.Place) tier.Ref {
+func refOf(p paging.Location) tier.Ref {
 	return tier.Ref(uint64(p.Extent)<<32 | p.Offset/paging.UnitBytes)
 }
 
-func placeOf(r tier.Ref) paging.Place {
-	return paging.Place{Extent: paging.ExtentID(r >> 32), Offset: uint64(uint32(r)) * paging.UnitBytes}
+func placeOf(r tier.Ref) paging.Location {
+	return paging.Location{Extent: paging.ExtentID(r >> 32), Offset: uint64(uint32(r)) * paging.UnitBytes}
 }
 
 func appendPageKey(b []byte, r tier.Ref) []byte {

@@ -57,7 +57,7 @@ func (t *Tier) recover(ctx context.Context, keep func(tier.Record) (uint32, bool
 		return nil
 	})
 	if err != nil {
-		return pebbledb.Mark(err)
+		return pebbledb.ClassifyError(err)
 	}
 	progress(done, done)
 	t.recovered(r.removes)
@@ -113,7 +113,7 @@ func (r *recovery) record(key, value []byte) {
 		return
 	}
 	page := tier.Page{
-		ID:  paging.PageID{BlockID: paging.BlockID{Namespace: id, Name: rec.name}, Part: int(rec.part)},
+		ID:  paging.PageID{BlockID: paging.BlockID{Namespace: id, Hash: rec.name}, Part: int(rec.part)},
 		Key: rec.key, Bytes: rec.bytes, Sum: rec.sum, Meta: rec.meta,
 	}
 	owner, ok := r.keep(tier.Record{Page: page, Ref: rec.ref})
@@ -153,7 +153,7 @@ func (t *Tier) fitBudget(ctx context.Context, heard *atomic.Int64) error {
 			return nil
 		})
 		if err != nil {
-			return pebbledb.Mark(err)
+			return pebbledb.ClassifyError(err)
 		}
 		slices.SortFunc(segments, func(a, b *segment) int {
 			if d := live[a.id] - live[b.id]; d != 0 {

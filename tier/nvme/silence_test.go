@@ -122,14 +122,14 @@ func TestHungDirectory(t *testing.T) {
 					return nil
 				}}
 				cfg := memConfig(vfs.NewMem(), f)
-				cfg.AheadBytes, cfg.idleAfter = 1, time.Second // more than one segment without a page is removed
+				cfg.PreallocateBytes, cfg.idleAfter = 1, time.Second // more than one segment without a page is removed
 				tr := mustOpen(t, cfg)
 				if op == "remove" {
 					tr.Free(fill(t, tr, 0, 65_536)...)
 				}
 				began := time.Now()
 				wantState(t, tr, tier.Bypass)
-				if d, reason := time.Since(began), tr.Usage().Reason; d > 2*tr.cfg.HangAfter || !strings.Contains(reason, "not answered") {
+				if d, reason := time.Since(began), tr.Usage().Reason; d > 2*tr.cfg.HangTimeout || !strings.Contains(reason, "not answered") {
 					t.Errorf("bypass after %v for the reason %q", d, reason)
 				}
 				close(answer)

@@ -50,8 +50,8 @@ type space struct {
 	ended   map[tier.Ref]struct{} // removed durably, but still pinned
 	waiting int                   // stores that wait for room
 
-	spoiled      []paging.Place // slots of spoiledOwner
-	spoiledBytes int64          // of the pages that were to be there
+	spoiled      []paging.Location // slots of spoiledOwner
+	spoiledBytes int64             // of the pages that were to be there
 
 	growing   bool // a segment is being pre-written
 	growID    paging.ExtentID
@@ -106,7 +106,7 @@ func (t *Tier) mayGrowLocked() bool {
 // place takes a slot for a page. It waits while room is about to appear: a
 // freed slot whose record is being removed, a segment being pre-written.
 // before, if not nil, is called before each wait.
-func (t *Tier) place(ctx context.Context, bytes, owner uint32, before func()) (paging.Place, *segment, error) {
+func (t *Tier) place(ctx context.Context, bytes, owner uint32, before func()) (paging.Location, *segment, error) {
 	waited := false
 	defer func() {
 		if waited {
@@ -119,7 +119,7 @@ func (t *Tier) place(ctx context.Context, bytes, owner uint32, before func()) (p
 		t.mu.Lock()
 		if err := t.stateErrorLocked(); err != nil {
 			t.mu.Unlock()
-			return paging.Place{}, nil, err
+			return paging.Location{}, nil, err
 		}
 		if p, ok := t.alloc.Alloc(uint64(bytes), owner); ok {
 			s := t.segments[p.Extent]
@@ -135,7 +135,7 @@ func (t *Tier) place(ctx context.Context, bytes, owner uint32, before func()) (p
 		t.raiseSegmentLocked(int64(bytes))
 		if int64(bytes) > t.segmentSize || t.deadBytes == 0 && !t.mayGrowLocked() {
 			t.mu.Unlock()
-			return paging.Place{}, nil, fmt.Errorf("no slot of %d bytes in %d of %d: %w", bytes, t.heldBytes, t.cfg.BudgetBytes, paging.ErrNoSpace)
+			return paging.Location{}, nil, fmt.Errorf("no slot of %d bytes in %d of %d: %w", bytes, t.heldBytes, t.cfg.BudgetBytes, paging.ErrNoSpace)
 		}
 		if !waited {
 			waited = true
@@ -154,7 +154,7 @@ func (t *Tier) place(ctx context.Context, bytes, owner uint32, before func()) (p
 		case <-bypassed:
 		case <-t.closing:
 		case <-ctx.Done():
-			return paging.Place{}, nil, fmt.Errorf("wait for a slot: %w: %w", context.Cause(ctx), paging.ErrExpired)
+			return paging.Location{}, nil, fmt.Errorf("wait for a slot: %w: %w", context.Cause(ctx), paging.ErrExpired)
 		}
 	}
 }
@@ -175,7 +175,7 @@ func wake(c chan struct{}) {
 }
 
 // returnLocked gives back a slot that never got a record.
-func (t *Tier) returnLocked(p paging.Place, bytes uint32) {
+func (t *Tier) returnLocked(p paging.Location, bytes uint32) {
 	t.flightBytes -= int64(bytes)
 	t.alloc.Free(p)
 	t.roomLocked()
@@ -376,7 +376,7 @@ func (t *Tier) dropEmptyLocked(now time.Time) {
 	over := t.heldBytes + t.segmentSize - t.cfg.BudgetBytes
 	for _, id := range empty {
 		s := t.segments[id]
-		idle := total-s.bytes >= t.cfg.AheadBytes && now.Sub(seen[id]) >= t.cfg.idleAfter
+		idle := total-s.bytes >= t.cfg.PreallocateBytes && now.Sub(seen[id]) >= t.cfg.idleAfter
 		short := t.waiting > 0 && over > 0 && s.bytes < t.segmentSize
 		if !idle && !short {
 			continue

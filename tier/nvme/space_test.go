@@ -41,7 +41,7 @@ func TestGivesSpaceBack(t *testing.T) {
 		t.Errorf("a full tier holds %d bytes, %d in files, want the budget of %d", u.HeldBytes, files(), testBudget)
 	}
 	tr.Free(refs...)
-	until(t, "segments given back", func() bool { return tr.Usage().HeldBytes == cfg.AheadBytes && files() == cfg.AheadBytes })
+	until(t, "segments given back", func() bool { return tr.Usage().HeldBytes == cfg.PreallocateBytes && files() == cfg.PreallocateBytes })
 	if m := tr.Metrics(); m.SegmentsAdded-m.SegmentsRemoved != 1 {
 		t.Errorf("%d segments added, %d removed, want one more", m.SegmentsAdded, m.SegmentsRemoved)
 	}

@@ -81,7 +81,7 @@ func (t *Tier) newCall(pages []tier.Page, src [][]byte, owners []uint32, refs []
 			return nil, fmt.Errorf("store into %s: %w", p.ID.Namespace.Short(), paging.ErrUnknownNamespace)
 		}
 		records[i] = record{
-			namespace: number, name: p.ID.Name, part: uint16(p.ID.Part),
+			namespace: number, name: p.ID.Hash, part: uint16(p.ID.Part),
 			bytes: p.Bytes, sum: p.Sum, key: p.Key, meta: p.Meta,
 		}
 	}
@@ -172,7 +172,7 @@ func (t *Tier) await(ctx context.Context, call *storeCall, refs []tier.Ref) erro
 		return why
 	}
 	call.settled = make(chan struct{})
-	return tier.NotSettled(why, call.settled)
+	return paging.WithPendingIO(why, call.settled)
 }
 
 // fail notes that pages[first:end] were not stored.

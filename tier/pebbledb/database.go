@@ -16,13 +16,13 @@ import (
 
 // Config says where a database lies.
 type Config struct {
-	FS         vfs.FS // nil: that of the machine
-	Dir        string
-	MustExist  bool         // false: it is made if it does not exist
-	CacheBytes int64        // of blocks that were read
-	RoomBytes  int64        // must be free before it is opened again. 0: 16 MiB
-	Log        *slog.Logger // is told when it fails and when it is back. nil: nobody
-	Stall      func()       // called when a write begins to wait for room. nil: nobody
+	FS            vfs.FS // nil: that of the machine
+	Dir           string
+	MustExist     bool         // false: it is made if it does not exist
+	CacheBytes    int64        // of blocks that were read
+	HeadroomBytes int64        // must be free before it is opened again. 0: 16 MiB
+	Log           *slog.Logger // is told when it fails and when it is back. nil: nobody
+	Stall         func()       // called when a write begins to wait for room. nil: nobody
 
 	longest time.Duration // between two openings. 0: lastWait; a seam of tests
 }
@@ -63,8 +63,8 @@ func Open(stop <-chan struct{}, cfg Config) (*DB, error) {
 	if cfg.Stall == nil {
 		cfg.Stall = func() {}
 	}
-	if cfg.RoomBytes == 0 {
-		cfg.RoomBytes = defaultRoomBytes
+	if cfg.HeadroomBytes == 0 {
+		cfg.HeadroomBytes = defaultRoomBytes
 	}
 	if cfg.longest == 0 {
 		cfg.longest = lastWait
@@ -223,28 +223,28 @@ func (d *DB) tryDisk() error {
 	fs, name := d.cfg.FS, d.cfg.FS.PathJoin(d.cfg.Dir, "probe")
 	usage, err := fs.GetDiskUsage(d.cfg.Dir)
 	if err != nil && !errors.Is(err, vfs.ErrUnsupported) {
-		return Mark(err)
+		return ClassifyError(err)
 	}
-	if err == nil && int64(usage.AvailBytes) < d.cfg.RoomBytes {
-		return fmt.Errorf("disk full: %d bytes are free, %d are needed: %w", usage.AvailBytes, d.cfg.RoomBytes, paging.ErrNoSpace)
+	if err == nil && int64(usage.AvailBytes) < d.cfg.HeadroomBytes {
+		return fmt.Errorf("disk full: %d bytes are free, %d are needed: %w", usage.AvailBytes, d.cfg.HeadroomBytes, paging.ErrNoSpace)
 	}
 	f, err := fs.Create(name, vfs.WriteCategoryUnspecified)
 	if err != nil {
-		return Mark(err)
+		return ClassifyError(err)
 	}
 	_, err = f.Write(make([]byte, 4096))
 	if err == nil {
 		err = f.Sync()
 	}
 	if err = errors.Join(err, f.Close(), fs.Remove(name)); err != nil {
-		return Mark(err)
+		return ClassifyError(err)
 	}
 	return nil
 }
 
-// Mark adds to an error of the database which kind it is: paging.ErrNoSpace,
+// ClassifyError adds to an error of the database which kind it is: paging.ErrNoSpace,
 // paging.ErrCorrupt or else paging.ErrIO.
-func Mark(err error) error {
+func ClassifyError(err error) error {
 	kind := paging.ErrIO
 	if IsFull(err) {
 		kind = paging.ErrNoSpace

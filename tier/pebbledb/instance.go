@@ -96,9 +96,9 @@ func (d *DB) open(stop <-chan struct{}) (in *instance, left bool, err error) {
 	case errors.Is(err, ErrStopped):
 		left, err = true, paging.ErrExpired
 	case err == nil || errors.Is(err, errFenced):
-		left, err = true, Mark(in.why())
+		left, err = true, ClassifyError(in.why())
 	default:
-		err = Mark(err)
+		err = ClassifyError(err)
 	}
 	in.fs.fence()
 	return nil, left, fmt.Errorf("open database %s: %w", d.cfg.Dir, err)

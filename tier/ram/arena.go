@@ -31,7 +31,7 @@ type memory struct {
 func (m *memory) FirstOffset() int64 { return shm.GenTableBytes(m.Size()) }
 
 // Generations implements arena.Memory.
-func (m *memory) Generations() shm.Generations { return shm.Of(m.Bytes()) }
+func (m *memory) Generations() shm.Generations { return shm.GenerationsOf(m.Bytes()) }
 
 // Close implements arena.Memory.
 func (m *memory) Close() error {
@@ -50,7 +50,7 @@ func Open(ctx context.Context, cfg Config) (*Arena, error) {
 		return nil, err
 	}
 	inner, err := arena.Open(ctx, arena.Config[*memory]{
-		Kind: tier.RAM, Name: "RAM tier", BudgetBytes: cfg.BudgetBytes, ExtentBytes: cfg.ExtentBytes, ReservedBytes: cfg.StagingBytes,
+		Kind: paging.TierRAM, Name: "RAM tier", BudgetBytes: cfg.BudgetBytes, ExtentBytes: cfg.ExtentBytes, ReservedBytes: cfg.StagingBytes,
 		Quotas: cfg.Quotas, Create: cfg.create, Check: cfg.checkMemory, Added: cfg.Added, Logger: cfg.Logger,
 		ID: func(number uint32, _ int) paging.ExtentID { return paging.ExtentID(number) },
 		Handed: func(id paging.ExtentID, m *memory) []shm.Extent {

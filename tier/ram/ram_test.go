@@ -75,16 +75,16 @@ func TestBudget(t *testing.T) {
 	free := int64(1 << 30)
 	cfg := Config{BudgetBytes: 64 << 20, MarginBytes: 1 << 20, FreeMemory: func() (int64, error) { return free, nil }}
 	a := grown(t, open(t, cfg))
-	if err := a.SetAside(16 << 20); err != nil {
+	if err := a.ReserveStaging(16 << 20); err != nil {
 		t.Errorf("a quarter of the budget for staging: %v", err)
 	}
-	if err := a.SetAside(4096); !errors.Is(err, paging.ErrNoSpace) {
+	if err := a.ReserveStaging(4096); !errors.Is(err, paging.ErrNoSpace) {
 		t.Errorf("more than the part for staging: got %v, want %v", err, paging.ErrNoSpace)
 	}
 	if u := a.Usage(); u.HeldBytes != u.BudgetBytes || u.UsedBytes > u.HeldBytes {
 		t.Errorf("held %d, used %d of %d", u.HeldBytes, u.UsedBytes, u.BudgetBytes)
 	}
-	a.GiveBack(16 << 20)
+	a.ReleaseStaging(16 << 20)
 	if got, want := a.Usage().HeldBytes, int64(48<<20); got != want {
 		t.Errorf("held %d after giving back, want %d", got, want)
 	}

@@ -14,7 +14,7 @@ import (
 // and a fast stand-in for a disk. It counts pages in whole units against a
 // budget. Its pages survive in what Reopen returns.
 type Map struct {
-	kind   tier.Kind
+	kind   paging.Tier
 	budget int64
 
 	mu         sync.Mutex
@@ -35,7 +35,7 @@ type mapPage struct {
 var _ tier.Durable = (*Map)(nil)
 
 // NewMap returns an empty Map of this kind and budget, in the state Loading.
-func NewMap(kind tier.Kind, budgetBytes int64) *Map {
+func NewMap(kind paging.Tier, budgetBytes int64) *Map {
 	return &Map{
 		kind: kind, budget: budgetBytes, next: 1,
 		pages: map[tier.Ref]*mapPage{}, namespaces: map[paging.NamespaceID]*paging.Namespace{},
@@ -54,7 +54,7 @@ func (m *Map) Reopen() *Map {
 }
 
 // Kind implements tier.Tier.
-func (m *Map) Kind() tier.Kind { return m.kind }
+func (m *Map) Kind() paging.Tier { return m.kind }
 
 func (m *Map) readyLocked() error {
 	switch m.state {

@@ -38,7 +38,7 @@ func Identity(ns paging.NamespaceID, n uint64, b []byte) tier.Page {
 	var name paging.BlockHash
 	binary.LittleEndian.PutUint64(name[:], n)
 	return tier.Page{
-		ID:    paging.PageID{BlockID: paging.BlockID{Namespace: ns, Name: name}},
+		ID:    paging.PageID{BlockID: paging.BlockID{Namespace: ns, Hash: name}},
 		Key:   paging.StorageKey(ns, name, 0),
 		Bytes: uint32(len(b)),
 		Sum:   paging.Checksum(b),

@@ -388,7 +388,7 @@ func (s Subject) endedContext(t *testing.T) {
 
 // settle waits until the medium has let go of memory.
 func settle(err error) {
-	if c := tier.Unsettled(err); c != nil {
+	if c := paging.PendingIO(err); c != nil {
 		<-c
 	}
 }

@@ -13,7 +13,7 @@ func TestMap(t *testing.T) {
 	var last *tiertest.Map
 	tiertest.Run(t, tiertest.Subject{
 		Open: func(t *testing.T, budget int64, namespaces ...*paging.Namespace) tier.Tier {
-			last = tiertest.NewMap(tier.NVMe, budget)
+			last = tiertest.NewMap(paging.TierNVMe, budget)
 			for _, ns := range namespaces {
 				if err := last.PutNamespace(ns); err != nil {
 					t.Fatal(err)
