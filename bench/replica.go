@@ -19,13 +19,14 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/kvtier/kvtier/server/peer"
+
 	"golang.org/x/sys/unix"
 
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/directory"
 	"github.com/kvtier/kvtier/server/placement"
-	"github.com/kvtier/kvtier/server/transport"
 )
 
 // ReplicaConfig describes one process of "bench directory".
@@ -96,9 +97,12 @@ func benchNode(node int) placement.NodeID { return placement.NodeID{0: byte(node
 // replica is one process of "bench directory": the product's directory and
 // claimer over the product's peer port.
 type replica struct {
+	kvtierv1.UnimplementedPeerServiceServer
+
 	cfg     ReplicaConfig
-	mux     *transport.Mux
-	pages   *transport.Transport
+	mux     *peer.Mux
+	server  *peer.Server
+	clients *peer.Clients
 	dir     *directory.Directory
 	claimer *directory.Claimer
 	held    atomic.Int64
@@ -119,7 +123,7 @@ type replica struct {
 func RunReplica(ctx context.Context, cfg ReplicaConfig, in io.Reader, out io.Writer) (err error) {
 	r := &replica{cfg: cfg, addresses: map[placement.NodeID]string{}}
 	r.held.Store(cfg.Held)
-	r.mux, err = transport.OpenMux(transport.MuxConfig{ID: benchNode(cfg.Node), Cluster: "bench", Listen: "127.0.0.1:0", Resolve: r.resolve})
+	r.mux, err = peer.OpenMux(peer.MuxConfig{ID: benchNode(cfg.Node), Cluster: "bench", Listen: "127.0.0.1:0", Resolve: r.resolve})
 	if err != nil {
 		return err
 	}
@@ -130,10 +134,8 @@ func RunReplica(ctx context.Context, cfg ReplicaConfig, in io.Reader, out io.Wri
 	defer bystander.Wait()
 	defer cancel()
 	bystander.Go(func() { r.bystand(ctx) }) // owner: this call; exits within a nap of its end
-	r.pages, err = transport.Open(transport.Config{Mux: r.mux, Source: noPages{}, Answer: r.forwarded})
-	if err != nil {
-		return err
-	}
+	r.clients = peer.NewClients(r.mux, nil)
+	r.server = peer.Serve(r.mux, r)
 	enc := json.NewEncoder(out)
 	if err := enc.Encode(answer{Address: r.mux.Addr().String()}); err != nil {
 		return err
@@ -163,9 +165,8 @@ func (r *replica) close() error {
 	if r.dir != nil {
 		errs = append(errs, r.dir.Close())
 	}
-	if r.pages != nil {
-		errs = append(errs, r.pages.Close())
-	}
+	r.clients.Close()
+	r.server.Close()
 	return errors.Join(append(errs, r.mux.Close())...)
 }
 
@@ -184,26 +185,22 @@ func (r *replica) Dial(ctx context.Context, id placement.NodeID) (net.Conn, erro
 	return r.mux.Dial(ctx, id)
 }
 
-const methodPropose = 1
-
 // Forward implements directory.Peers.
 func (r *replica) Forward(ctx context.Context, leader placement.NodeID, command []byte) (directory.Result, error) {
-	b, err := r.pages.Call(ctx, leader, methodPropose, command)
+	resp, err := r.clients.For(leader).Propose(ctx, &kvtierv1.ProposeRequest{Command: command})
 	if err != nil {
 		return directory.Invalid, err
 	}
-	if len(b) != 1 {
-		return directory.Invalid, fmt.Errorf("answer of %d bytes: %w", len(b), paging.ErrInvalid)
-	}
-	return directory.Result(b[0]), nil
+	return directory.Result(resp.GetResult()), nil
 }
 
-func (r *replica) forwarded(ctx context.Context, _ placement.NodeID, method uint8, command []byte) ([]byte, error) {
-	if method != methodPropose || r.dir == nil {
+// Propose implements the PeerService.
+func (r *replica) Propose(ctx context.Context, req *kvtierv1.ProposeRequest) (*kvtierv1.ProposeResponse, error) {
+	if r.dir == nil {
 		return nil, paging.ErrUnavailable
 	}
-	res, err := r.dir.ProposeHere(ctx, command)
-	return []byte{byte(res)}, err
+	res, err := r.dir.ProposeHere(ctx, req.GetCommand())
+	return &kvtierv1.ProposeResponse{Result: uint32(res)}, err
 }
 
 // Members implements directory.Peers: all nodes, whether they live or not, so that
@@ -561,16 +558,3 @@ func (r *replica) bystand(ctx context.Context) {
 		}
 	}
 }
-
-// noPages is the source of a process that has no pages.
-type noPages struct{}
-
-func (noPages) Open(context.Context, placement.NodeID, *transport.PageRequest) (transport.Pages, error) {
-	return nil, paging.ErrUnknownNamespace
-}
-
-func (noPages) Have(context.Context, placement.NodeID, *transport.HaveRequest) ([]transport.Held, error) {
-	return nil, paging.ErrUnknownNamespace
-}
-
-func (noPages) Doubt(placement.NodeID, paging.PageID) {}

@@ -14,6 +14,8 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/kvtier/kvtier/server/peer"
+
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/cluster"
@@ -21,7 +23,6 @@ import (
 	"github.com/kvtier/kvtier/server/placement"
 	"github.com/kvtier/kvtier/server/plans"
 	"github.com/kvtier/kvtier/server/sessions"
-	"github.com/kvtier/kvtier/server/transport"
 	"github.com/kvtier/kvtier/server/trust"
 	"github.com/kvtier/kvtier/tier"
 )
@@ -212,7 +213,7 @@ func (n *node) newCluster(record *clusterRecord, dir string, told advertised, rp
 	return cluster.New(cluster.Config{
 		ID: id, Incarnation: placement.Incarnation(n.identity.incarnation), Name: name, Cluster: record.Cluster, Dir: dir, Bootstrap: cfg.Bootstrap && record.alone(),
 		PeerListen: cfg.PeerListen, PeerAdvertise: told.peer, RPCAddress: rpcAddress, TLS: n.peerTLS(), Insecure: cfg.Insecure,
-		Capacity: capacity, MaxClaims: int64(cfg.MaxClaims), MoveBandwidth: int64(cfg.MoveBandwidth), GraceTime: cfg.ClaimsGrace, Answers: n.answers(), Logger: n.log,
+		Capacity: capacity, MaxClaims: int64(cfg.MaxClaims), MoveBandwidth: int64(cfg.MoveBandwidth), GraceTime: cfg.ClaimsGrace, PeerService: n.plans.PeerService(n.sessions.PeerService(peerService{node: n})), Logger: n.log,
 		Gossip: func(peerAddress string) (cluster.Members, error) {
 			foreign := &placement.Seldom{Every: foreignEvery}
 			m, err := member.Open(member.Config{
@@ -240,7 +241,7 @@ func nodeName(name string) string {
 }
 
 // peerTLS is what the node shows to other nodes; nil: nothing.
-func (n *node) peerTLS() *transport.TLS {
+func (n *node) peerTLS() *peer.TLS {
 	if n.trust == nil || n.cfg.TLS.CA == "" {
 		return nil
 	}
@@ -300,8 +301,8 @@ func (n *node) checkKnown(ctx context.Context, record *clusterRecord, dir string
 	ctx, cancel := context.WithTimeout(ctx, checkWithin)
 	defer cancel()
 	for _, a := range n.askAll(ctx, append(n.cfg.seeds(), record.Peers...)) {
-		var refused *transport.RefusedError
-		if errors.As(a.err, &refused) && refused.Why == transport.SameNode {
+		var refused *peer.RefusedError
+		if errors.As(a.err, &refused) && refused.Why == peer.SameNode {
 			return copied(dir, &cluster.TwinError{Address: a.seed})
 		}
 	}
@@ -317,7 +318,7 @@ func copied(dir string, err error) error {
 // answer is what a node says when it is asked which cluster it is of.
 type answer struct {
 	seed string
-	transport.Introduction
+	peer.Introduction
 	err error
 }
 
@@ -335,8 +336,8 @@ func (n *node) askAll(ctx context.Context, seeds []string) []answer {
 	return answers
 }
 
-func (n *node) ask(ctx context.Context, seed string) (transport.Introduction, error) {
-	return transport.Discover(ctx, transport.DiscoverConfig{
+func (n *node) ask(ctx context.Context, seed string) (peer.Introduction, error) {
+	return peer.Discover(ctx, peer.DiscoverConfig{
 		ID: placement.NodeID(n.identity.node), Address: seed, TLS: n.peerTLS(), Insecure: n.cfg.Insecure,
 	})
 }

@@ -2,11 +2,11 @@ package server
 
 import (
 	"context"
-	"encoding/binary"
 	"fmt"
-	"slices"
 	"sync"
 	"time"
+
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server/placement"
@@ -123,26 +123,15 @@ func (n *node) makeEventNames(done chan struct{}, began time.Time) {
 // maxNamesAsked bounds the hashes of one question to another node: the answer is a call's.
 const maxNamesAsked = 16384
 
-// answerNames tells another node the names of blocks: a namespace id and hashes of 8
-// bytes each come in, names go out.
-func (n *node) answerNames(_ context.Context, _ placement.NodeID, argument []byte) ([]byte, error) {
-	var id paging.NamespaceID
-	if len(argument) < len(id) || (len(argument)-len(id))%8 != 0 || (len(argument)-len(id))/8 > maxNamesAsked {
-		return nil, fmt.Errorf("question of %d bytes: %w", len(argument), paging.ErrInvalid)
+func (s peerService) ResolveEventHashes(_ context.Context, req *kvtierv1.ResolveEventHashesRequest) (*kvtierv1.ResolveEventHashesResponse, error) {
+	if len(req.GetNamespaceId()) != len(paging.NamespaceID{}) || len(req.GetEventHashes()) > maxNamesAsked {
+		return nil, fmt.Errorf("malformed namespace ID or too many event hashes: %w", paging.ErrInvalid)
 	}
-	copy(id[:], argument)
-	if _, ok := n.hier.Namespace(id); !ok {
+	id := paging.NamespaceID(req.GetNamespaceId())
+	if _, ok := s.node.hier.Namespace(id); !ok {
 		return nil, paging.ErrUnknownNamespace
 	}
-	hashes := make([]uint64, (len(argument)-len(id))/8)
-	for i := range hashes {
-		hashes[i] = binary.LittleEndian.Uint64(argument[len(id)+8*i:])
-	}
-	var out []byte
-	for _, name := range n.namesHere(id, hashes) {
-		out = append(out, name[:]...)
-	}
-	return out, nil
+	return &kvtierv1.ResolveEventHashesResponse{BlockHashes: paging.PackHashes(s.node.namesHere(id, req.GetEventHashes()))}, nil
 }
 
 // namesOfHashes finds names by event hashes on all nodes, up to the first that nobody
@@ -172,11 +161,8 @@ func (n *node) namesElsewhere(ctx context.Context, id paging.NamespaceID, hashes
 		asked.Go(func() { // owner: this call; exits with ctx; bound: the nodes of a cluster
 			for first := 0; first < len(hashes); first += maxNamesAsked {
 				step := hashes[first:min(first+maxNamesAsked, len(hashes))]
-				argument := slices.Clone(id[:])
-				for _, h := range step {
-					argument = binary.LittleEndian.AppendUint64(argument, h)
-				}
-				b, err := n.cluster.Call(ctx, info.ID, methodNames, argument)
+				resp, err := n.cluster.Peer(info.ID).ResolveEventHashes(ctx, &kvtierv1.ResolveEventHashesRequest{NamespaceId: id[:], EventHashes: step})
+				b := resp.GetBlockHashes()
 				if err != nil || len(b) != len(step)*len(paging.BlockHash{}) {
 					return
 				}

@@ -6,13 +6,11 @@ import (
 	"encoding/binary"
 	"encoding/hex"
 	"fmt"
-	"maps"
 	"slices"
 	"strings"
 	"sync"
 	"time"
 
-	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/timestamppb"
 
 	"github.com/kvtier/kvtier/paging"
@@ -23,42 +21,24 @@ import (
 	"github.com/kvtier/kvtier/tier"
 )
 
-// Calls of other nodes.
-const (
-	methodHistory   = cluster.MethodFree + iota // HistoryQuery, HistoryAnswer
-	methodUse                                   // nothing, NodeStatus with tiers and traffic
-	methodInstances                             // nothing, JSON of instances
-	methodNames                                 // namespace and event hashes, names
-)
-
-// answers are the calls of other nodes that this one answers.
-func (n *node) answers() map[uint8]cluster.Answer {
-	all := map[uint8]cluster.Answer{methodHistory: n.answerHistory, methodUse: n.answerUse, methodInstances: n.answerInstances, methodNames: n.answerNames}
-	maps.Copy(all, n.sessions.Answers())
-	maps.Copy(all, n.plans.Answers())
-	return all
+// peerService implements the admin and router methods of the PeerService.
+type peerService struct {
+	kvtierv1.UnimplementedPeerServiceServer
+	node *node
 }
 
-func (n *node) answerUse(context.Context, placement.NodeID, []byte) ([]byte, error) {
-	var x kvtierv1.NodeStatus
-	n.use(&x)
-	return proto.Marshal(&x)
+func (s peerService) GetNodeStatus(context.Context, *kvtierv1.GetNodeStatusRequest) (*kvtierv1.NodeStatus, error) {
+	status := &kvtierv1.NodeStatus{}
+	s.node.use(status)
+	return status, nil
 }
 
-func (n *node) answerHistory(_ context.Context, _ placement.NodeID, argument []byte) ([]byte, error) {
-	var q kvtierv1.HistoryQuery
-	if err := proto.Unmarshal(argument, &q); err != nil {
-		return nil, fmt.Errorf("history: %w: %w", paging.ErrInvalid, err)
-	}
-	ns, names, err := namedBlocks(q.GetNamespaceId(), q.GetBlockHashes())
+func (s peerService) GetBlockHistory(_ context.Context, req *kvtierv1.HistoryQuery) (*kvtierv1.HistoryAnswer, error) {
+	ns, hashes, err := namedBlocks(req.GetNamespaceId(), req.GetBlockHashes())
 	if err != nil {
 		return nil, err
 	}
-	a, err := n.history(ns, names)
-	if err != nil {
-		return nil, err
-	}
-	return proto.Marshal(a)
+	return s.node.history(ns, hashes)
 }
 
 // history is what became of blocks on this node.
@@ -394,11 +374,7 @@ func (x *explanation) askHistory(ctx context.Context) {
 	for i := range x.names {
 		packed = append(packed, x.names[i][:]...)
 	}
-	argument, err := proto.Marshal(&kvtierv1.HistoryQuery{NamespaceId: x.id[:], BlockHashes: packed})
-	if err != nil {
-		x.complete = false
-		return
-	}
+	req := &kvtierv1.HistoryQuery{NamespaceId: x.id[:], BlockHashes: packed}
 	ctx, cancel := context.WithTimeout(ctx, askWithin)
 	defer cancel()
 	var others []placement.NodeInfo
@@ -411,10 +387,9 @@ func (x *explanation) askHistory(ctx context.Context) {
 	var asked sync.WaitGroup
 	for k, info := range others {
 		asked.Go(func() { // owner: this call; exits with ctx; bound: the nodes of a cluster
-			b, err := n.cluster.Call(ctx, info.ID, methodHistory, argument)
-			var a kvtierv1.HistoryAnswer
-			if err == nil && proto.Unmarshal(b, &a) == nil && len(a.GetBlocks()) == len(x.names) {
-				answers[k] = &a
+			a, err := n.cluster.Peer(info.ID).GetBlockHistory(ctx, req)
+			if err == nil && len(a.GetBlocks()) == len(x.names) {
+				answers[k] = a
 			}
 		})
 	}

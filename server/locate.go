@@ -12,7 +12,6 @@ import (
 	"github.com/kvtier/kvtier/server/directory"
 	"github.com/kvtier/kvtier/server/placement"
 	"github.com/kvtier/kvtier/server/rpc"
-	"github.com/kvtier/kvtier/server/transport"
 )
 
 // askWithin bounds a question to other nodes that an answer to a person or a router
@@ -162,13 +161,13 @@ func (n *node) askHolders(ctx context.Context, ns paging.NamespaceID, names []pa
 	var asked sync.WaitGroup
 	for k, x := range claimed {
 		asked.Go(func() { // owner: this call; exits with ctx; bound: the nodes of a cluster
-			held, err := n.cluster.Pages().Have(ctx, x.info.ID, &transport.HaveRequest{Namespace: ns, Names: names})
+			held, tiers, err := n.cluster.HeldBy(ctx, x.info.ID, ns, names)
 			if err != nil {
 				return
 			}
 			x.tiers = make([]uint8, len(x.parts))
 			for i, h := range held {
-				x.parts[i], x.tiers[i] = h.Parts, h.Tier
+				x.parts[i], x.tiers[i] = h, uint8(tiers[i])
 			}
 			ok[k] = true
 		})

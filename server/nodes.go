@@ -10,7 +10,8 @@ import (
 	"sync"
 	"time"
 
-	"google.golang.org/protobuf/proto"
+	"github.com/kvtier/kvtier/server/peer"
+
 	"google.golang.org/protobuf/types/known/durationpb"
 	"google.golang.org/protobuf/types/known/timestamppb"
 
@@ -175,9 +176,7 @@ func (n *node) askUse(ctx context.Context, nodes map[placement.NodeID]*kvtierv1.
 			continue
 		}
 		asked.Go(func() { // owner: this call; exits with ctx; bound: the nodes of a cluster
-			b, err := n.cluster.Call(ctx, id, methodUse, nil)
-			var a kvtierv1.NodeStatus
-			if err == nil && proto.Unmarshal(b, &a) == nil {
+			if a, err := n.cluster.Peer(id).GetNodeStatus(ctx, &kvtierv1.GetNodeStatusRequest{}); err == nil {
 				x.Tiers, x.Traffic, x.Problems = a.GetTiers(), a.GetTraffic(), a.GetProblems()
 			}
 		})
@@ -196,7 +195,7 @@ type ClusterMetrics struct {
 	Directory       directory.Status
 	Claims          directory.ClaimerMetrics
 	Pages           transport.Metrics
-	Port            transport.MuxMetrics
+	Port            peer.MuxMetrics
 	Sessions        sessions.Metrics
 }
 

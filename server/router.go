@@ -11,8 +11,9 @@ import (
 	"sync"
 	"time"
 
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/server/placement"
 	"github.com/kvtier/kvtier/server/rpc"
 )
 
@@ -106,8 +107,41 @@ func (x *instance) serves(q *routerQuery) bool {
 		(x.BlockSize == 0 || q.BlockSize == 0 || x.BlockSize == q.BlockSize)
 }
 
-func (n *node) answerInstances(context.Context, placement.NodeID, []byte) ([]byte, error) {
-	return json.Marshal(n.instances.list())
+func (s peerService) ListInstances(context.Context, *kvtierv1.ListInstancesRequest) (*kvtierv1.ListInstancesResponse, error) {
+	resp := &kvtierv1.ListInstancesResponse{}
+	for _, x := range s.node.instances.list() {
+		resp.Instances = append(resp.Instances, &kvtierv1.EngineInstance{
+			Id:             x.ID,
+			Model:          x.Model,
+			Lora:           x.LoRA,
+			Tenant:         x.Tenant,
+			BlockSize:      x.BlockSize,
+			DpRank:         x.DPRank,
+			Salt:           x.Salt,
+			Type:           x.Type,
+			Endpoint:       x.Endpoint,
+			ReplayEndpoint: x.ReplayFrom,
+		})
+	}
+	return resp, nil
+}
+
+func decodeInstances(resp *kvtierv1.ListInstancesResponse) (all []*instance) {
+	for _, x := range resp.GetInstances() {
+		all = append(all, &instance{
+			ID:         x.Id,
+			Model:      x.Model,
+			LoRA:       x.Lora,
+			Tenant:     x.Tenant,
+			BlockSize:  x.BlockSize,
+			DPRank:     x.DpRank,
+			Salt:       x.Salt,
+			Type:       x.Type,
+			Endpoint:   x.Endpoint,
+			ReplayFrom: x.ReplayEndpoint,
+		})
+	}
+	return all
 }
 
 // routerFace adds the router's calls to the HTTP face.

@@ -9,6 +9,8 @@ import (
 	"strconv"
 	"sync"
 
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server/placement"
 	"github.com/kvtier/kvtier/server/rpc"
@@ -217,9 +219,8 @@ func (n *node) engines(ctx context.Context, q *routerQuery) map[placement.NodeID
 			continue
 		}
 		asked.Go(func() { // owner: this call; exits with ctx; bound: the nodes of a cluster
-			var all []*instance
-			if b, err := n.cluster.Call(ctx, info.ID, methodInstances, nil); err == nil && json.Unmarshal(b, &all) == nil {
-				add(info.ID, all)
+			if resp, err := n.cluster.Peer(info.ID).ListInstances(ctx, &kvtierv1.ListInstancesRequest{}); err == nil {
+				add(info.ID, decodeInstances(resp))
 			}
 		})
 	}

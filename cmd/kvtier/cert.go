@@ -10,11 +10,12 @@ import (
 	"strings"
 	"time"
 
+	"github.com/kvtier/kvtier/server/peer"
+
 	"github.com/spf13/cobra"
 
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server/placement"
-	"github.com/kvtier/kvtier/server/transport"
 	"github.com/kvtier/kvtier/server/trust"
 )
 
@@ -144,7 +145,7 @@ func newCertIssue(out *output) *cobra.Command {
 				if err != nil || len(raw) != len(placement.NodeID{}) || node == "" {
 					return usagef("--id: want the 32 hex digits of a node's id, with --node")
 				}
-				r.Names = []string{transport.NodeName(placement.NodeID(raw))}
+				r.Names = []string{peer.NodeName(placement.NodeID(raw))}
 			}
 			made, err := issue(dir, to, force, &r)
 			if err != nil {

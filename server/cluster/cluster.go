@@ -1,14 +1,16 @@
 package cluster
 
 import (
+	"cmp"
 	"context"
 	"errors"
-	"fmt"
 	"log/slog"
 	"net"
 	"sync"
 	"sync/atomic"
 	"time"
+
+	"github.com/kvtier/kvtier/server/peer"
 
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
@@ -57,9 +59,9 @@ type Config struct {
 	PeerListen    string // host:port of the peer port; port 0: any
 	PeerAdvertise string // host:port told to others, port 0: that of PeerListen; "": where it listens
 	RPCAddress    string // host:port of gRPC, told to others; "": none
-	TLS           *transport.TLS
+	TLS           *peer.TLS
 	Insecure      bool
-	Network       transport.Network // nil: TCP
+	Network       peer.Network // nil: TCP
 
 	// Gossip starts gossip when the peer port is open. The Node closes what it
 	// returns.
@@ -67,9 +69,9 @@ type Config struct {
 	// Capacity is the budget of each tier.
 	Capacity []*kvtierv1.TierCapacity
 
-	// Answers are the calls of other nodes that are answered here, by method, from
-	// MethodFree on.
-	Answers map[uint8]Answer
+	// PeerService handles the PeerService methods that this package does not implement. If nil,
+	// they fail with paging.ErrIncompatible.
+	PeerService kvtierv1.PeerServiceServer
 
 	// MoveBandwidth is the most bytes a second that Pace lets go. 0: no limit.
 	MoveBandwidth int64
@@ -85,11 +87,10 @@ type Config struct {
 }
 
 func (c Config) withDefaults() Config {
-	if c.DownAfter == 0 {
-		c.DownAfter = 5 * time.Second
-	}
-	if c.GraceTime == 0 {
-		c.GraceTime = 10 * time.Minute
+	c.DownAfter = cmp.Or(c.DownAfter, 5*time.Second)
+	c.GraceTime = cmp.Or(c.GraceTime, 10*time.Minute)
+	if c.PeerService == nil {
+		c.PeerService = kvtierv1.UnimplementedPeerServiceServer{}
 	}
 	if c.Logger == nil {
 		c.Logger = slog.New(slog.DiscardHandler)
@@ -104,15 +105,17 @@ type Node struct {
 	log  *slog.Logger
 	tier atomic.Pointer[tier.Hierarchy] // set by Start
 
-	mux       *transport.Mux
-	members   Members
-	gossip    atomic.Pointer[Members] // members, for those who may ask before it is there
-	directory atomic.Pointer[directory.Directory]
-	pages     *transport.Transport
-	claimer   atomic.Pointer[directory.Claimer] // set by Start; others may ask for pages before
-	hints     *hints
-	expected  expectations
-	pace      Pace
+	mux        *peer.Mux
+	rpcServer  *peer.Server
+	rpcClients *peer.Clients
+	members    Members
+	gossip     atomic.Pointer[Members] // members, for those who may ask before it is there
+	directory  atomic.Pointer[directory.Directory]
+	pages      *transport.Transport
+	claimer    atomic.Pointer[directory.Claimer] // set by Start; others may ask for pages before
+	hints      *hints
+	expected   expectations
+	pace       Pace
 
 	opened time.Time
 	ctx    context.Context // ends with Close
@@ -127,9 +130,6 @@ type Node struct {
 	drained   atomic.Bool // this node was emptied and has left: nothing is claimed
 	shared    time.Time   // when shareClaims acted last; owned by tend
 }
-
-// Answer answers a call of another node.
-type Answer func(ctx context.Context, from placement.NodeID, argument []byte) ([]byte, error)
 
 // New opens the peer port, gossip and this node's replica of the directory. Nothing
 // is claimed and no page is served before Start. On error nothing is held. Errors: a
@@ -148,7 +148,7 @@ func New(cfg Config) (_ *Node, err error) {
 	if n.hints, err = newHints(); err != nil {
 		return nil, err
 	}
-	if n.mux, err = transport.OpenMux(transport.MuxConfig{
+	if n.mux, err = peer.OpenMux(peer.MuxConfig{
 		ID: cfg.ID, Cluster: cfg.Cluster, Listen: cfg.PeerListen, TLS: cfg.TLS, Insecure: cfg.Insecure,
 		Resolve: n.resolve, Gossip: n.gossipAddress, Network: cfg.Network, Logger: cfg.Logger,
 	}); err != nil {
@@ -161,9 +161,12 @@ func New(cfg Config) (_ *Node, err error) {
 	if err = n.refuseTwin(); err != nil {
 		return nil, err
 	}
-	if n.pages, err = transport.Open(transport.Config{Mux: n.mux, Source: (*source)(n), Answer: n.answer, Logger: n.log}); err != nil {
+	if n.pages, err = transport.Open(transport.Config{Mux: n.mux, Source: (*source)(n), Logger: n.log}); err != nil {
 		return nil, err
 	}
+	n.rpcClients = peer.NewClients(n.mux, n.pages.Monitor)
+	n.rpcServer = peer.Serve(n.mux, peerService{PeerServiceServer: cfg.PeerService, node: n})
+
 	d, err := directory.Open(directory.Config{
 		ID: cfg.ID, Dir: cfg.Dir, Peers: (*peers)(n), Bootstrap: cfg.Bootstrap, MaxClaims: cfg.MaxClaims, Memory: cfg.Memory, Clock: cfg.Clock, Logger: cfg.Logger,
 	})
@@ -238,7 +241,7 @@ func (n *Node) Directory() *directory.Directory { return n.replica() }
 func (n *Node) Pages() *transport.Transport { return n.pages }
 
 // Port is the peer port.
-func (n *Node) Port() *transport.Mux { return n.mux }
+func (n *Node) Port() *peer.Mux { return n.mux }
 
 // Claims counts what became of this node's claims.
 func (n *Node) Claims() directory.ClaimerMetrics { return n.claimer.Load().Metrics() }
@@ -270,7 +273,9 @@ func (n *Node) Close() error {
 		errs = append(errs, d.Close())
 	}
 	if n.pages != nil {
+		n.rpcClients.Close()
 		errs = append(errs, n.pages.Close())
+		n.rpcServer.Close()
 	}
 	if drained && n.members != nil {
 		if err := n.members.Leave(); err != nil { // the others find out by themselves
@@ -323,54 +328,8 @@ func (n *Node) record(id placement.NodeID) (rec directory.Node, ok bool) {
 	return rec, ok
 }
 
-// Methods of calls between nodes.
-const (
-	methodPropose uint8 = 1
-	methodLacks   uint8 = 2
-	methodPull    uint8 = 3
-	methodSpeed   uint8 = 4
-	// MethodFree is the first that Config.Answers may name, MethodSessions the first of
-	// those about sessions, MethodPlans of those about plans.
-	MethodFree     uint8 = 16
-	MethodSessions uint8 = 32
-	MethodPlans    uint8 = 48
-)
-
-func (n *Node) answer(ctx context.Context, from placement.NodeID, method uint8, argument []byte) ([]byte, error) {
-	switch method {
-	case methodPropose:
-		return n.proposeHere(ctx, argument)
-	case methodLacks:
-		return n.answerLacks(argument)
-	case methodPull:
-		return n.answerPull(ctx, from, argument)
-	case methodSpeed:
-		return n.answerSpeed(from), nil
-	}
-	a := n.cfg.Answers[method]
-	if a == nil {
-		return nil, fmt.Errorf("method %d of another node's call: %w", method, paging.ErrInvalid)
-	}
-	return a(ctx, from, argument)
-}
-
-func (n *Node) proposeHere(ctx context.Context, command []byte) ([]byte, error) {
-	d := n.replica()
-	if d == nil {
-		return nil, fmt.Errorf("this node is starting: %w", paging.ErrUnavailable)
-	}
-	r, err := d.ProposeHere(ctx, command)
-	if err != nil {
-		return nil, err
-	}
-	return []byte{byte(r)}, nil
-}
-
-// Call gives an argument to another node's Answers, and returns its answer. Errors as
-// of transport.Call.
-func (n *Node) Call(ctx context.Context, to placement.NodeID, method uint8, argument []byte) ([]byte, error) {
-	return n.pages.Call(ctx, to, method, argument)
-}
+// Peer returns a PeerService client for another node. See peer.Clients.For for its errors.
+func (n *Node) Peer(id placement.NodeID) kvtierv1.PeerServiceClient { return n.rpcClients.For(id) }
 
 // peers is what the directory needs of a Node.
 type peers Node
@@ -385,14 +344,11 @@ func (p *peers) Dial(ctx context.Context, node placement.NodeID) (net.Conn, erro
 
 // Forward implements directory.Peers.
 func (p *peers) Forward(ctx context.Context, leader placement.NodeID, command []byte) (directory.Result, error) {
-	b, err := p.pages.Call(ctx, leader, methodPropose, command)
+	resp, err := p.rpcClients.For(leader).Propose(ctx, &kvtierv1.ProposeRequest{Command: command})
 	if err != nil {
 		return directory.Invalid, err
 	}
-	if len(b) != 1 {
-		return directory.Invalid, fmt.Errorf("answer of %d bytes to a forwarded command: %w", len(b), paging.ErrIncompatible)
-	}
-	return directory.Result(b[0]), nil
+	return directory.Result(resp.GetResult()), nil
 }
 
 // Members implements directory.Peers.

@@ -2,19 +2,14 @@ package cluster
 
 import (
 	"context"
-	"encoding/binary"
-	"errors"
 	"fmt"
 	"slices"
 	"sync"
-
-	"google.golang.org/protobuf/proto"
 
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/directory"
 	"github.com/kvtier/kvtier/server/placement"
-	"github.com/kvtier/kvtier/tier"
 )
 
 // MaxPushBlocks bounds the blocks of one Push; Lacks cuts what it is given.
@@ -45,20 +40,20 @@ func (n *Node) lacks(ctx context.Context, node placement.NodeID, ns *paging.Name
 	encoded := paging.EncodeNamespace(ns)
 	for first := 0; first < len(blocks); first += MaxPushBlocks {
 		step := blocks[first:min(first+MaxPushBlocks, len(blocks))]
-		q := &kvtierv1.BlockQuery{Namespace: encoded, Tier: kvtierv1.Tier(in), BlockHashes: make([]byte, 0, 32*len(step)), Parts: make([]byte, 0, 8*len(step))}
+		req := &kvtierv1.GetMissingPartsRequest{Namespace: encoded, Tier: kvtierv1.Tier(in)}
 		for i := range step {
-			q.BlockHashes = append(q.BlockHashes, step[i].Name[:]...)
-			q.Parts = binary.LittleEndian.AppendUint64(q.Parts, uint64(step[i].Parts))
+			req.BlockHashes = append(req.BlockHashes, step[i].Name[:]...)
+			req.Parts = append(req.Parts, uint64(step[i].Parts))
 		}
-		var a kvtierv1.BlockLacks
-		if err := n.question(ctx, node, methodLacks, q, &a); err != nil {
-			return fmt.Errorf("ask node %s what it lacks: %w", node.Short(), err)
+		resp, err := n.Peer(node).GetMissingParts(ctx, req)
+		if err != nil {
+			return fmt.Errorf("query missing blocks on node %s: %w", node.Short(), err)
 		}
-		if len(a.GetParts()) != 8*len(step) {
-			return fmt.Errorf("node %s answers of %d blocks with %d bytes: %w", node.Short(), len(step), len(a.GetParts()), paging.ErrIncompatible)
+		if len(resp.GetParts()) != len(step) {
+			return resultCountError(node, len(resp.GetParts()), len(step))
 		}
-		for i := range step {
-			lacks[first+i] = paging.PartSet(binary.LittleEndian.Uint64(a.GetParts()[8*i:])) & step[i].Parts
+		for i, parts := range resp.GetParts() {
+			lacks[first+i] = paging.PartSet(parts) & step[i].Parts
 		}
 	}
 	return nil
@@ -70,17 +65,17 @@ func (n *Node) lacks(ctx context.Context, node placement.NodeID, ns *paging.Name
 // were verified, and for each block why it is not there (tier.NoReason: it is). Blocks that have not all
 // these parts are not asked for. It takes until ctx ends at most. Errors as of Lacks.
 func (n *Node) Push(ctx context.Context, node placement.NodeID, ns *paging.Namespace, blocks []Block, parts paging.PartSet, wanted paging.Tier) (bytes int64, why []paging.Reason, err error) {
-	q := &kvtierv1.PullBlocks{Namespace: paging.EncodeNamespace(ns), Parts: uint64(parts), Tier: kvtierv1.Tier(wanted)}
+	q := &kvtierv1.PullBlocksRequest{Namespace: paging.EncodeNamespace(ns), Parts: uint64(parts), Tier: kvtierv1.Tier(wanted)}
 	for i := range blocks {
 		q.BlockHashes = append(q.BlockHashes, blocks[i].Name[:]...)
-		q.Positions = binary.LittleEndian.AppendUint32(q.Positions, blocks[i].Position)
+		q.Positions = append(q.Positions, blocks[i].Position)
 	}
-	var a kvtierv1.PulledBlocks
-	if err := n.question(ctx, node, methodPull, q, &a); err != nil {
+	a, err := n.Peer(node).PullBlocks(ctx, q)
+	if err != nil {
 		return 0, nil, fmt.Errorf("copy %d blocks to node %s: %w", len(blocks), node.Short(), err)
 	}
 	if len(a.GetReasons()) != len(blocks) {
-		return 0, nil, fmt.Errorf("node %s answers of %d blocks with %d reasons: %w", node.Short(), len(blocks), len(a.GetReasons()), paging.ErrIncompatible)
+		return 0, nil, resultCountError(node, len(a.GetReasons()), len(blocks))
 	}
 	why = make([]paging.Reason, len(blocks))
 	for i, r := range a.GetReasons() {
@@ -89,120 +84,27 @@ func (n *Node) Push(ctx context.Context, node placement.NodeID, ns *paging.Names
 	return int64(a.GetBytes()), why, nil
 }
 
-func (n *Node) question(ctx context.Context, node placement.NodeID, method uint8, q, a proto.Message) error {
-	b, err := proto.Marshal(q)
-	if err != nil {
-		return err
-	}
-	if b, err = n.pages.Call(ctx, node, method, b); err != nil {
-		return err
-	}
-	if err := proto.Unmarshal(b, a); err != nil {
-		return fmt.Errorf("%w: %w", paging.ErrIncompatible, err)
-	}
-	return nil
-}
-
-// receiver is what this node needs to be a target: the namespace, known here.
-func (n *Node) receiver(encoded, packed []byte) (*tier.Hierarchy, *paging.Namespace, paging.NamespaceID, []paging.BlockHash, error) {
-	h := n.tier.Load()
-	if h == nil {
-		return nil, nil, paging.NamespaceID{}, nil, fmt.Errorf("this node is starting: %w", paging.ErrUnavailable)
-	}
-	if len(packed)%32 != 0 || len(packed) > 32*MaxPushBlocks {
-		return nil, nil, paging.NamespaceID{}, nil, fmt.Errorf("names of %d bytes: %w", len(packed), paging.ErrInvalid)
-	}
-	ns, err := paging.DecodeNamespace(encoded)
-	if err != nil {
-		return nil, nil, paging.NamespaceID{}, nil, err
-	}
-	id, err := h.RegisterNamespace(ns)
-	if errors.Is(err, paging.ErrBadLayout) {
-		return nil, nil, id, nil, fmt.Errorf("%w: %w", paging.ErrIncompatible, err) // the wire knows no such error
-	} else if err != nil {
-		return nil, nil, id, nil, err
-	}
-	names := make([]paging.BlockHash, len(packed)/32)
-	for i := range names {
-		copy(names[i][:], packed[32*i:])
-	}
-	return h, ns, id, names, nil
-}
-
-func (n *Node) answerLacks(argument []byte) ([]byte, error) {
-	var q kvtierv1.BlockQuery
-	if err := proto.Unmarshal(argument, &q); err != nil {
-		return nil, fmt.Errorf("question about blocks: %w: %w", paging.ErrInvalid, err)
-	}
-	h, _, id, names, err := n.receiver(q.GetNamespace(), q.GetBlockHashes())
-	if err != nil {
-		return nil, err
-	}
-	if len(q.GetParts()) != 8*len(names) {
-		return nil, fmt.Errorf("%d bytes of parts for %d blocks: %w", len(q.GetParts()), len(names), paging.ErrInvalid)
-	}
-	var held []paging.PartSet
-	if paging.Tier(q.GetTier()) == paging.TierNVMe {
-		held, err = h.RequestFlush(id, names)
-	} else {
-		held, _, err = h.Held(id, names, 0)
-	}
-	if err != nil {
-		return nil, err
-	}
-	a := &kvtierv1.BlockLacks{Parts: make([]byte, 0, 8*len(names))}
-	for i := range names {
-		asker := paging.PartSet(binary.LittleEndian.Uint64(q.GetParts()[8*i:]))
-		a.Parts = binary.LittleEndian.AppendUint64(a.Parts, uint64(asker&^held[i]))
-	}
-	return proto.Marshal(a)
-}
-
-func (n *Node) answerPull(ctx context.Context, from placement.NodeID, argument []byte) ([]byte, error) {
-	var q kvtierv1.PullBlocks
-	if err := proto.Unmarshal(argument, &q); err != nil {
-		return nil, fmt.Errorf("blocks to copy: %w: %w", paging.ErrInvalid, err)
-	}
-	h, ns, id, names, err := n.receiver(q.GetNamespace(), q.GetBlockHashes())
-	if err != nil {
-		return nil, err
-	}
-	if len(names) == 0 || len(q.GetPositions()) != 4*len(names) {
-		return nil, fmt.Errorf("%d bytes of positions for %d blocks: %w", len(q.GetPositions()), len(names), paging.ErrInvalid)
-	}
-	p := &pull{h: h, id: id, names: names, at: make([]uint32, len(names)), parts: paging.PartSet(q.GetParts()), wanted: paging.Tier(q.GetTier()), why: make([]byte, len(names))}
-	if p.wanted == paging.TierNVMe {
-		p.wanted = paging.TierRAM // on the way
-	}
-	for i := range p.at {
-		p.at[i] = binary.LittleEndian.Uint32(q.GetPositions()[4*i:])
-	}
-	if !n.Reachable(from) {
-		return nil, fmt.Errorf("this node does not reach node %s yet, which has the blocks: %w", from.Short(), paging.ErrUnavailable)
-	}
-	// What the asker has may be too new for the directory to tell of it.
-	alone, forget := n.expected.add(id, names, directory.Holder{Node: from, Parts: p.parts})
-	defer forget()
-	before, _, err := h.Held(id, names, p.parts) // after it: a call that ended since has brought what is here now
-	if err != nil {
-		return nil, err
-	}
-	size := func(i int) int64 { return int64(ns.Layout.BytesOf(ns.Layout.PagesAt(int(p.at[i]), p.parts))) } //nolint:gosec // a page fits memory
-	if err := p.all(ctx, size); err != nil {
-		return nil, err
-	}
-	if paging.Tier(q.GetTier()) == paging.TierNVMe {
-		if _, err := h.RequestFlush(id, names); err != nil {
-			return nil, err
+// HeldBy asks a peer which parts of each block it holds, and the slowest tier that they are in.
+func (n *Node) HeldBy(ctx context.Context, node placement.NodeID, ns paging.NamespaceID, hashes []paging.BlockHash) (parts []paging.PartSet, tiers []paging.Tier, err error) {
+	for chunk := range slices.Chunk(hashes, MaxPushBlocks) {
+		req := &kvtierv1.GetHeldBlocksRequest{NamespaceId: ns[:], BlockHashes: paging.PackHashes(chunk)}
+		resp, err := n.Peer(node).GetHeldBlocks(ctx, req)
+		if err != nil {
+			return nil, nil, fmt.Errorf("query blocks on node %s: %w", node.Short(), err)
+		}
+		if len(resp.GetParts()) != len(chunk) || len(resp.GetTiers()) != len(chunk) {
+			return nil, nil, resultCountError(node, len(resp.GetParts()), len(chunk))
+		}
+		for i := range chunk {
+			parts = append(parts, paging.PartSet(resp.GetParts()[i]))
+			tiers = append(tiers, paging.Tier(resp.GetTiers()[i]))
 		}
 	}
-	a := &kvtierv1.PulledBlocks{Reasons: p.why}
-	for i, r := range a.GetReasons() {
-		if r == 0 && alone[i] {
-			a.Bytes += ns.Layout.BytesOf(ns.Layout.PagesAt(int(p.at[i]), p.parts) &^ before[i])
-		}
-	}
-	return proto.Marshal(a)
+	return parts, tiers, nil
+}
+
+func resultCountError(node placement.NodeID, got, want int) error {
+	return fmt.Errorf("node %s returned %d results for %d blocks: %w", node.Short(), got, want, paging.ErrIncompatible)
 }
 
 // expectations are holders that told of themselves what the directory may not know yet.

@@ -63,3 +63,39 @@ func TestPush(t *testing.T) {
 		w.settle()
 	})
 }
+
+func TestHeldBy(t *testing.T) {
+	inWorld(t, 2, nil, func(t *testing.T, w *world) {
+		holder, caller := w.nodes[0], w.nodes[1]
+		hashes := chain(1, 0, MaxPushBlocks+100) // needs two calls
+		stored := map[int]paging.PartSet{1: 0b01, len(hashes) - 1: 0b10}
+		for i, parts := range stored {
+			holder.put(w.tpID, hashes[i:i+1], i, parts)
+		}
+		w.settle()
+
+		parts, tiers, err := caller.n.HeldBy(t.Context(), holder.id, w.tpID, hashes)
+		if err != nil || len(parts) != len(hashes) {
+			t.Fatalf("got %d results, %v", len(parts), err)
+		}
+		for i := range hashes {
+			wantTier := paging.TierNone
+			if stored[i] != 0 {
+				wantTier = paging.TierRAM
+			}
+			if parts[i] != stored[i] || tiers[i] != wantTier {
+				t.Errorf("block %d: parts %b in %v, want %b in %v", i, parts[i], tiers[i], stored[i], wantTier)
+			}
+		}
+
+		if _, _, err := caller.n.HeldBy(t.Context(), holder.id, paging.NamespaceID{}, hashes); !errors.Is(err, paging.ErrUnknownNamespace) {
+			t.Errorf("unknown namespace: %v", err)
+		}
+		if parts, _, err := caller.n.HeldBy(t.Context(), holder.id, w.tpID, nil); err != nil || len(parts) != 0 {
+			t.Errorf("no hashes: %v, %v", parts, err)
+		}
+		if _, _, err := caller.n.HeldBy(t.Context(), placement.NodeID{88}, w.tpID, hashes); !errors.Is(err, paging.ErrUnavailable) {
+			t.Errorf("unknown node: %v", err)
+		}
+	})
+}

@@ -145,10 +145,10 @@ func (s *sink) Slot(i int) ([]byte, error) { return s.pages[i].Dst, nil }
 // Done implements transport.Sink.
 func (s *sink) Done(i int, r transport.Result) {
 	if r.Err == nil && r.Elsewhere { // the Hierarchy asks for a page once at a time
-		r.Err = &transport.PageError{Reason: transport.InFlight, From: r.From}
+		r.Err = &transport.PageError{Reason: paging.ReasonInFlight, From: r.From}
 	}
 	var why *transport.PageError
-	if errors.As(r.Err, &why) && (why.Reason == transport.NotFound || why.Reason == transport.Mismatch) {
+	if errors.As(r.Err, &why) && (why.Reason == paging.ReasonNotFound || why.Reason == transport.ReasonMismatch) {
 		s.n.hints.refuse(s.keys[i], why.From)
 	}
 	s.done(i, r.Sum, r.Err)

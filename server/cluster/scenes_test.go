@@ -9,12 +9,13 @@ import (
 	"testing"
 	"time"
 
+	"github.com/kvtier/kvtier/server/peer"
+
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/cluster/clustertest"
 	"github.com/kvtier/kvtier/server/directory"
 	"github.com/kvtier/kvtier/server/placement"
-	"github.com/kvtier/kvtier/server/transport"
 	"github.com/kvtier/kvtier/tier"
 	"github.com/kvtier/kvtier/tier/tiertest"
 )
@@ -427,7 +428,7 @@ func TestTwinThatShowsUpLater(t *testing.T) {
 				t.Fatalf("told of %s: %v", harmless, err)
 			}
 		}
-		twin, err := transport.OpenMux(transport.MuxConfig{
+		twin, err := peer.OpenMux(peer.MuxConfig{
 			ID: leader.id, Cluster: "test", Listen: at, Network: w.f.Port(8), Resolve: func(placement.NodeID) (string, bool) { return "", false },
 			Gossip: func() string { return "gossip" },
 		})

@@ -18,15 +18,11 @@ type source Node
 // Open implements transport.Source.
 func (s *source) Open(_ context.Context, _ placement.NodeID, r *transport.PageRequest) (transport.Pages, error) {
 	n := (*Node)(s)
-	blocks := make([]paging.BlockParts, len(r.Blocks))
-	for i, b := range r.Blocks {
-		blocks[i] = paging.BlockParts{Hash: b.Name, Parts: b.Parts}
-	}
 	h := n.tier.Load()
 	if h == nil {
-		return nil, fmt.Errorf("this node is starting: %w", paging.ErrUnavailable)
+		return nil, errStarting
 	}
-	served, err := h.OpenPeerReader(r.Namespace, blocks)
+	served, err := h.OpenPeerReader(r.Namespace, r.Blocks)
 	if err != nil {
 		return nil, err
 	}
@@ -45,11 +41,11 @@ func (n *Node) checkClaims(r *transport.PageRequest, p *pages) {
 	now := time.Now()
 	for i, last := 0, -1; i < r.Len(); i++ {
 		block, _, _ := r.At(i)
-		if block == last || p.Page(i).Reason != transport.NotFound {
+		if block == last || p.Page(i).Reason != paging.ReasonNotFound {
 			continue
 		}
 		last = block
-		k := ClaimKey(r.Namespace, r.Blocks[block].Name)
+		k := ClaimKey(r.Namespace, r.Blocks[block].Hash)
 		if !n.hints.absent(k, now) {
 			continue
 		}
@@ -62,23 +58,6 @@ func (n *Node) checkClaims(r *transport.PageRequest, p *pages) {
 			}
 		}
 	}
-}
-
-// Have implements transport.Source.
-func (s *source) Have(_ context.Context, _ placement.NodeID, q *transport.HaveRequest) ([]transport.Held, error) {
-	h := s.tier.Load()
-	if h == nil {
-		return nil, fmt.Errorf("this node is starting: %w", paging.ErrUnavailable)
-	}
-	held, tiers, err := h.Held(q.Namespace, q.Names, q.Parts)
-	if err != nil {
-		return nil, err
-	}
-	out := make([]transport.Held, len(held))
-	for i := range held {
-		out[i] = transport.Held{Parts: held[i], Tier: uint8(tiers[i])}
-	}
-	return out, nil
 }
 
 // maxDoubts bounds the copies that wait to be checked; more are forgotten: whoever
@@ -115,10 +94,10 @@ type pages struct {
 func (p *pages) Page(i int) transport.Content {
 	block, part, length := p.request.At(i)
 	if l := p.served.Layout(); part >= len(l.Parts) || l.Parts[part].PageBytes != uint64(length) {
-		return transport.Content{Reason: transport.Mismatch}
+		return transport.Content{Reason: transport.ReasonMismatch}
 	}
 	b, sum, disk, why := p.served.Page(block, part)
-	return transport.Content{Bytes: b, Sum: sum, Stored: disk, Reason: transport.Reason(why)}
+	return transport.Content{Bytes: b, Sum: sum, Stored: disk, Reason: why}
 }
 
 // Load implements transport.Pages.
@@ -127,11 +106,7 @@ func (p *pages) Load(ctx context.Context, i int, dst []byte) (uint64, error) {
 	if len(dst) != int(length) {
 		return 0, fmt.Errorf("%d bytes for a page of %d: %w", len(dst), length, paging.ErrInvalid)
 	}
-	sum, err := p.served.Load(ctx, block, part, dst)
-	if done := paging.PendingIO(err); done != nil {
-		err = transport.StillUsed(err, done)
-	}
-	return sum, err
+	return p.served.Load(ctx, block, part, dst)
 }
 
 // Close implements transport.Pages.

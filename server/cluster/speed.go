@@ -2,14 +2,12 @@ package cluster
 
 import (
 	"context"
-	"encoding/binary"
-	"errors"
-	"fmt"
-	"math"
-	"sync"
+	"slices"
 	"time"
 
-	"github.com/kvtier/kvtier/paging"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"golang.org/x/sync/errgroup"
+
 	"github.com/kvtier/kvtier/server/placement"
 )
 
@@ -44,36 +42,19 @@ func (n *Node) Speed(ctx context.Context, to placement.NodeID) (speed float64) {
 
 // tryOut sends bytes to a node, which says how fast it got pages of this one of late.
 func (n *Node) tryOut(ctx context.Context, to placement.NodeID, bytes int) (known float64, err error) {
-	argument := make([]byte, min(bytes, tryCall))
-	var mu sync.Mutex
-	var calls sync.WaitGroup
-	for left := bytes; left > 0; left -= tryCall {
-		calls.Go(func() { // owner: this call; exits with the answer, or ctx; bound: tryMost/tryCall
-			a, e := n.pages.Call(ctx, to, methodSpeed, argument[:min(left, len(argument))])
-			if e == nil && len(a) != 8 {
-				e = fmt.Errorf("node %s tells its speed in %d bytes: %w", to.Short(), len(a), paging.ErrIncompatible)
+	padding := make([]byte, min(bytes, tryCall))
+	rates := make([]float64, (bytes+tryCall-1)/tryCall)
+	var calls errgroup.Group
+	for i := range rates {
+		calls.Go(func() error {
+			size := min(bytes-i*tryCall, tryCall)
+			resp, err := n.Peer(to).ProbeBandwidth(ctx, &kvtierv1.ProbeBandwidthRequest{Padding: padding[:size]})
+			if rate := resp.GetBytesPerSecond(); rate > 0 { // also rejects NaN
+				rates[i] = rate
 			}
-			mu.Lock()
-			defer mu.Unlock()
-			if err = errors.Join(err, e); err == nil {
-				known = math.Float64frombits(binary.LittleEndian.Uint64(a))
-			}
+			return err
 		})
 	}
-	calls.Wait()
-	if err != nil || !(known >= 0) {
-		return 0, err
-	}
-	return known, nil
-}
-
-// answerSpeed tells another node how fast its pages arrived here of late; 0: not known.
-func (n *Node) answerSpeed(from placement.NodeID) []byte {
-	var speed float64
-	for _, p := range n.pages.Peers() {
-		if p.Node == from {
-			speed = p.BytesPerSecond
-		}
-	}
-	return binary.LittleEndian.AppendUint64(nil, math.Float64bits(speed))
+	err = calls.Wait()
+	return slices.Max(rates), err
 }

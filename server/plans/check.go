@@ -193,11 +193,10 @@ func (e *evacuation) rooms(ctx context.Context, h *holdings) map[placement.NodeI
 	rooms := map[placement.NodeID]int64{}
 	for id := range h.up {
 		asked.Go(func() { // owner: this call; exits within usageWithin; bound: the nodes of a cluster
-			var a kvtierv1.NodeUsageAnswer
-			if e.r.ask(ctx, id, methodUsage, &kvtierv1.NodeUsageQuery{HotWithinMs: uint64(since.Milliseconds())}, &a) == nil {
+			if usage, err := e.r.usageAt(ctx, id, &kvtierv1.GetNodeUsageRequest{HotWithinMs: uint64(since.Milliseconds())}); err == nil {
 				mu.Lock()
 				defer mu.Unlock()
-				rooms[id] = roomOf(&a)
+				rooms[id] = roomOf(usage)
 			}
 		})
 	}
@@ -206,7 +205,7 @@ func (e *evacuation) rooms(ctx context.Context, h *holdings) map[placement.NodeI
 }
 
 // roomOf is the room of the tier that blocks stay in: the disk, where there is one.
-func roomOf(a *kvtierv1.NodeUsageAnswer) (room int64) {
+func roomOf(a *kvtierv1.GetNodeUsageResponse) (room int64) {
 	for _, use := range a.GetTiers() { // in order, RAM before NVMe
 		if use.GetBudgetBytes() > 0 && use.GetTier() != kvtierv1.Tier_TIER_HBM {
 			room = int64(roomFill*float64(use.GetBudgetBytes())) - int64(min(use.GetSessionBytes()+a.GetSoleHotBytes(), math.MaxInt64))

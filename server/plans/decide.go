@@ -42,7 +42,7 @@ type seen struct {
 	// sessions are those that hold a drain up.
 	sessions sessionCount
 	// evacuated is how the last try to copy is; nil: none was begun, or nobody tells.
-	evacuated *kvtierv1.EvacuateAnswer
+	evacuated *kvtierv1.EvacuateResponse
 	stalls    int    // rounds and tries that got nowhere
 	reason    string // why a move failed in a round before this one
 	// held is for how long sessions.named and stranded have not become less.
@@ -333,7 +333,7 @@ func (d *decision) awaitNames(v *seen) {
 }
 
 // settleCopies says what became of the copies and drops of a round.
-func (d *decision) settleCopies(p *directory.Plan, e *kvtierv1.EvacuateAnswer) {
+func (d *decision) settleCopies(p *directory.Plan, e *kvtierv1.EvacuateResponse) {
 	took := map[placement.NodeID]uint64{}
 	for _, t := range e.GetTargets() {
 		took[idOf(t.GetNode())] += t.GetBytes()

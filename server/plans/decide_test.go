@@ -91,7 +91,7 @@ func TestNamesHoldADrainUp(t *testing.T) {
 	} {
 		d := decide(p, &seen{
 			node:     func(placement.NodeID) (kvtierv1.NodeState, string, time.Duration) { return nodeUp, "n", time.Hour },
-			sessions: c.sessions, held: c.stall, evacuated: &kvtierv1.EvacuateAnswer{Ended: true},
+			sessions: c.sessions, held: c.stall, evacuated: &kvtierv1.EvacuateResponse{Ended: true},
 		})
 		if d.turn != c.turn || !strings.Contains(d.why, c.why) || d.again || d.evacuate {
 			t.Errorf("%+v after %v: %+v", c.sessions, c.stall, d)

@@ -1,6 +1,7 @@
 package plans
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -9,7 +10,6 @@ import (
 	"sync"
 	"time"
 
-	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	"github.com/kvtier/kvtier/paging"
@@ -46,7 +46,7 @@ type driver struct {
 	least   uint64    // blocks that a try to copy left, of all tries
 	copied  int64     // by earlier tries of this round
 	asked   time.Time // when the node was to give its vote; zero: not yet
-	last    *kvtierv1.EvacuateAnswer
+	last    *kvtierv1.EvacuateResponse
 	told    time.Time // when the node told of its copies last; zero: not of a try that this driver saw going on
 	marks   []mark
 	count   sessionCount
@@ -195,8 +195,7 @@ func (d *driver) emptied(ctx context.Context, p *directory.Plan) bool {
 // the node itself knows.
 func (r *Runner) left(ctx context.Context, p *directory.Plan) (sessions, bytes uint64, known bool) {
 	node := idOf(p.GetNode())
-	var a kvtierv1.NodeUsageAnswer
-	if err := r.ask(ctx, node, methodUsage, &kvtierv1.NodeUsageQuery{HotWithinMs: p.GetOptions().GetHotWithinMs()}, &a); err == nil {
+	if a, err := r.usageAt(ctx, node, &kvtierv1.GetNodeUsageRequest{HotWithinMs: p.GetOptions().GetHotWithinMs()}); err == nil {
 		known, bytes = true, a.GetSoleHotBytes()
 		if !p.GetOptions().GetDropCold() {
 			bytes += a.GetSoleColdBytes()
@@ -454,7 +453,7 @@ func (d *driver) evacuate(ctx context.Context, p *directory.Plan) {
 		d.r.directory().Relieve(idOf(p.GetNode())) // else its vote is given back
 	}
 	o := p.GetOptions()
-	q := &kvtierv1.EvacuateQuery{Plan: d.plan, Attempt: d.attempt, BytesPerSecond: o.GetNodeBytesPerSecond(), DropCold: o.GetDropCold(), HotWithinMs: o.GetHotWithinMs()}
+	q := &kvtierv1.EvacuateRequest{Plan: d.plan, Attempt: d.attempt, BytesPerSecond: o.GetNodeBytesPerSecond(), DropCold: o.GetDropCold(), HotWithinMs: o.GetHotWithinMs()}
 	if total := o.GetTotalBytesPerSecond(); total > 0 && (q.BytesPerSecond == 0 || total < q.BytesPerSecond) {
 		q.BytesPerSecond = total
 	}
@@ -463,8 +462,7 @@ func (d *driver) evacuate(ctx context.Context, p *directory.Plan) {
 			q.Targets = append(q.Targets, &kvtierv1.EvacuateTarget{Node: x.GetTo(), Bytes: x.GetBytes()})
 		}
 	}
-	a := &kvtierv1.EvacuateAnswer{}
-	if err := d.r.ask(ctx, idOf(p.GetNode()), methodEvacuate, q, a); err == nil {
+	if a, err := d.r.evacuateAt(ctx, idOf(p.GetNode()), q); err == nil {
 		if a.GetAttempt() > d.attempt { // of a leader before this one, or the bounds were changed
 			d.copied += int64(d.last.GetCopiedBytes())
 			d.attempt = a.GetAttempt()
@@ -516,13 +514,9 @@ func (d *driver) publish(p *directory.Plan, v *seen, what *decision) {
 	d.live = live
 }
 
-// answerLive tells how a plan that this node drives is going.
-func (r *Runner) answerLive(_ context.Context, _ placement.NodeID, argument []byte) ([]byte, error) {
+// localProgress returns the progress of a plan that this node drives.
+func (r *Runner) localProgress(q *kvtierv1.GetPlanProgressRequest) (*kvtierv1.PlanLive, error) {
 	if err := r.ready(); err != nil {
-		return nil, err
-	}
-	var q kvtierv1.PlanLiveQuery
-	if err := unmarshal(argument, &q); err != nil {
 		return nil, err
 	}
 	r.mu.Lock()
@@ -533,5 +527,5 @@ func (r *Runner) answerLive(_ context.Context, _ placement.NodeID, argument []by
 	}
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	return proto.Marshal(d.live)
+	return cmp.Or(d.live, &kvtierv1.PlanLive{}), nil
 }

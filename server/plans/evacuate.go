@@ -41,7 +41,7 @@ type evacuation struct {
 	r       *Runner
 	plan    []byte
 	attempt uint32
-	query   *kvtierv1.EvacuateQuery
+	query   *kvtierv1.EvacuateRequest
 	pace    *cluster.Pace
 	cancel  context.CancelFunc
 	ended   chan struct{}
@@ -54,29 +54,25 @@ type evacuation struct {
 	unread  map[paging.BlockID]int64   // bytes of what could not be read here, of earlier tries too
 
 	mu     sync.Mutex
-	answer *kvtierv1.EvacuateAnswer
+	answer *kvtierv1.EvacuateResponse
 	sent   map[placement.NodeID]int64
 }
 
-// answerEvacuate begins a try, goes on with it, and tells how far it is.
-func (r *Runner) answerEvacuate(ctx context.Context, _ placement.NodeID, argument []byte) ([]byte, error) {
+// evacuateLocal starts the requested attempt if necessary and returns its progress.
+func (r *Runner) evacuateLocal(ctx context.Context, q *kvtierv1.EvacuateRequest) (*kvtierv1.EvacuateResponse, error) {
 	if err := r.ready(); err != nil {
-		return nil, err
-	}
-	q := &kvtierv1.EvacuateQuery{}
-	if err := unmarshal(argument, q); err != nil {
 		return nil, err
 	}
 	job, err := r.evacuation(ctx, q)
 	if err != nil {
 		return nil, err
 	}
-	return proto.Marshal(job.told())
+	return job.told(), nil
 }
 
 // evacuation is the try that is asked for: the one that is known, if it goes on or has an
 // end, or a new one, after the one before has ended.
-func (r *Runner) evacuation(ctx context.Context, q *kvtierv1.EvacuateQuery) (*evacuation, error) { //nolint:contextcheck // the try outlives the call
+func (r *Runner) evacuation(ctx context.Context, q *kvtierv1.EvacuateRequest) (*evacuation, error) { //nolint:contextcheck // the try outlives the call
 	if p := r.plan(q.GetPlan()); p == nil || directory.PlanEnded(p) || idOf(p.GetNode()) != r.cfg.Self {
 		return nil, fmt.Errorf("this node's replica knows of no drain of it that runs: %w", paging.ErrUnavailable)
 	}
@@ -111,7 +107,7 @@ func (r *Runner) evacuation(ctx context.Context, q *kvtierv1.EvacuateQuery) (*ev
 	}
 	job = &evacuation{
 		r: r, plan: q.GetPlan(), attempt: attempt, query: q, pace: cluster.NewPace(int64(q.GetBytesPerSecond())), ended: make(chan struct{}),
-		answer: &kvtierv1.EvacuateAnswer{Attempt: attempt}, sent: map[placement.NodeID]int64{}, noDisk: map[placement.NodeID]bool{}, unread: unread,
+		answer: &kvtierv1.EvacuateResponse{Attempt: attempt}, sent: map[placement.NodeID]int64{}, noDisk: map[placement.NodeID]bool{}, unread: unread,
 	}
 	run, cancel := context.WithCancel(r.ctx)
 	job.cancel = cancel
@@ -126,7 +122,7 @@ func (r *Runner) evacuation(ctx context.Context, q *kvtierv1.EvacuateQuery) (*ev
 
 // keeps reports whether a try has the bounds that are asked for: a leader that is new does
 // not know which it had.
-func (e *evacuation) keeps(q *kvtierv1.EvacuateQuery) bool {
+func (e *evacuation) keeps(q *kvtierv1.EvacuateRequest) bool {
 	return e.query.GetBytesPerSecond() == q.GetBytesPerSecond() && e.query.GetDropCold() == q.GetDropCold() && e.query.GetHotWithinMs() == q.GetHotWithinMs()
 }
 
@@ -140,7 +136,7 @@ func (e *evacuation) broken() bool {
 	}
 }
 
-func (e *evacuation) told() *kvtierv1.EvacuateAnswer {
+func (e *evacuation) told() *kvtierv1.EvacuateResponse {
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	a := proto.CloneOf(e.answer)
@@ -151,7 +147,7 @@ func (e *evacuation) told() *kvtierv1.EvacuateAnswer {
 	return a
 }
 
-func (e *evacuation) change(f func(a *kvtierv1.EvacuateAnswer)) {
+func (e *evacuation) change(f func(a *kvtierv1.EvacuateResponse)) {
 	e.mu.Lock()
 	defer e.mu.Unlock()
 	f(e.answer)
@@ -168,7 +164,7 @@ func (e *evacuation) wanted() bool {
 // gets nowhere. What engines write meanwhile is theirs to lose: there is always a last block.
 func (e *evacuation) run(ctx context.Context) {
 	if failpoint.On("drain-copies-nothing") {
-		e.change(func(a *kvtierv1.EvacuateAnswer) { a.Ended = true })
+		e.change(func(a *kvtierv1.EvacuateResponse) { a.Ended = true })
 		return
 	}
 	why, left := "", []soleBlock(nil)
@@ -211,7 +207,7 @@ func (e *evacuation) run(ctx context.Context) {
 	if lost := e.lost(left); lost != "" {
 		why = strings.TrimSuffix(lost+"; "+why, "; ")
 	}
-	e.change(func(a *kvtierv1.EvacuateAnswer) { a.Ended, a.Why = true, why })
+	e.change(func(a *kvtierv1.EvacuateResponse) { a.Ended, a.Why = true, why })
 }
 
 // lost tells of blocks that could not be read here, but for those that are left: these may be
@@ -258,7 +254,7 @@ func (e *evacuation) leave(left []soleBlock) {
 	for i := range left {
 		bytes += uint64(left[i].bytes) //nolint:gosec // lengths
 	}
-	e.change(func(a *kvtierv1.EvacuateAnswer) { a.LeftBlocks, a.LeftBytes = uint64(len(left)), bytes })
+	e.change(func(a *kvtierv1.EvacuateResponse) { a.LeftBlocks, a.LeftBytes = uint64(len(left)), bytes })
 }
 
 // inventory is what is to be copied, as the tiers of this node and the directory have it now.
@@ -279,7 +275,7 @@ func (e *evacuation) inventory(ctx context.Context) ([]soleBlock, *holdings) {
 		leftBytes += uint64(b.bytes)
 		todo = append(todo, b)
 	})
-	e.change(func(a *kvtierv1.EvacuateAnswer) {
+	e.change(func(a *kvtierv1.EvacuateResponse) {
 		a.LeftBlocks, a.LeftBytes, a.DroppedBlocks, a.DroppedBytes = left, leftBytes, dropped, droppedBytes
 	})
 	return todo, h

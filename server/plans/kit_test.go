@@ -135,13 +135,10 @@ func (m *machine) start() {
 	m.r = New(Config{Self: m.id, Mover: m.m, Logger: log, Tiers: func() (budget, used placement.TierBytes) {
 		return placement.TierBytes{0, ramBytes, m.disk.Usage().BudgetBytes}, placement.TierBytes{0, m.ram.Usage().PageBytes, m.disk.Usage().PageBytes}
 	}})
-	answers := m.m.Answers()
-	for k, a := range m.r.Answers() {
-		answers[k] = a
-	}
+	service := m.r.PeerService(m.m.PeerService(kvtierv1.UnimplementedPeerServiceServer{}))
 	m.n, err = cluster.New(cluster.Config{
 		ID: m.id, Incarnation: m.incarnation, Name: fmt.Sprint("node", m.i), Cluster: "test", Bootstrap: m.i == 0, Memory: m.log,
-		PeerListen: fmt.Sprintf("10.0.0.%d:7441", m.i+1), Network: m.w.f.Port(m.i), Answers: answers, MoveBandwidth: m.w.moveBandwidth, Logger: log,
+		PeerListen: fmt.Sprintf("10.0.0.%d:7441", m.i+1), Network: m.w.f.Port(m.i), PeerService: service, MoveBandwidth: m.w.moveBandwidth, Logger: log,
 		Gossip: func(peer string) (cluster.Members, error) {
 			return m.w.g.Join(m.i, placement.NodeInfo{ID: m.id, Incarnation: m.incarnation, Name: fmt.Sprint("node", m.i), PeerAddress: peer}), nil
 		},

@@ -298,8 +298,7 @@ func (r *Runner) Status(ctx context.Context, id []byte) (*kvtierv1.PlanStatus, e
 		return out, nil
 	}
 	if leader, ok := r.directory().Leader(); ok {
-		live := &kvtierv1.PlanLive{}
-		if err := r.ask(ctx, leader, methodLive, &kvtierv1.PlanLiveQuery{Plan: p.GetPlan()}, live); err == nil {
+		if live, err := r.progressAt(ctx, leader, &kvtierv1.GetPlanProgressRequest{Plan: p.GetPlan()}); err == nil {
 			out.Live = live
 		}
 	}

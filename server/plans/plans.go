@@ -7,8 +7,6 @@ import (
 	"sync"
 	"time"
 
-	"google.golang.org/protobuf/proto"
-
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/cluster"
@@ -122,18 +120,6 @@ func (r *Runner) ready() error {
 
 func (r *Runner) directory() *directory.Directory { return r.cluster.Directory() }
 
-// Methods of calls between nodes.
-const (
-	methodUsage = cluster.MethodPlans + iota
-	methodEvacuate
-	methodLive
-)
-
-// Answers are this node's answers to the calls of others about plans.
-func (r *Runner) Answers() map[uint8]cluster.Answer {
-	return map[uint8]cluster.Answer{methodUsage: r.answerUsage, methodEvacuate: r.answerEvacuate, methodLive: r.answerLive}
-}
-
 // look drives the plans that run while this node leads.
 func (r *Runner) look() {
 	tick := time.NewTicker(lookEvery)
@@ -192,39 +178,6 @@ func (r *Runner) propose(ctx context.Context, c *kvtierv1.DirectoryCommand) (dir
 	ctx, cancel := context.WithTimeout(ctx, proposeWithin)
 	defer cancel()
 	return r.directory().Propose(ctx, c)
-}
-
-// ask puts a question to a node, this one included.
-func (r *Runner) ask(ctx context.Context, node placement.NodeID, method uint8, q, a proto.Message) error {
-	b, err := proto.Marshal(q)
-	if err != nil {
-		return err
-	}
-	within := askWithin
-	if method == methodUsage {
-		within = usageWithin // it looks at all that it holds
-	}
-	ctx, cancel := context.WithTimeout(ctx, within)
-	defer cancel()
-	if node == r.cfg.Self {
-		b, err = r.Answers()[method](ctx, node, b)
-	} else {
-		b, err = r.cluster.Call(ctx, node, method, b)
-	}
-	if err != nil {
-		return err
-	}
-	if err := proto.Unmarshal(b, a); err != nil {
-		return fmt.Errorf("answer of node %s: %w: %w", node.Short(), paging.ErrIncompatible, err)
-	}
-	return nil
-}
-
-func unmarshal(argument []byte, q proto.Message) error {
-	if err := proto.Unmarshal(argument, q); err != nil {
-		return fmt.Errorf("call of another node: %w: %w", paging.ErrInvalid, err)
-	}
-	return nil
 }
 
 // plan is a plan as the replica has it; nil: it is not known.

@@ -410,6 +410,14 @@ func TestRebalance(t *testing.T) {
 				t.Errorf("step %d: %v", i, s)
 			}
 		}
+
+		// Claims are published asynchronously. Until the targets' claims arrive, the source counts its
+		// copies of the migrated blocks as unreplicated and so still looks overloaded.
+		w.eventually(time.Second, "the source to see the targets' claims", func() bool {
+			unreplicated := 0
+			x.r.holdings().sole(func(soleBlock) { unreplicated++ })
+			return unreplicated == 20*(len(x.r.sessionsOf(x.id))+1) // its sessions and the closed one
+		})
 		if again, err := rest[0].r.ProposeRebalance(t.Context(), q); err != nil || len(again.GetSteps()) > 2 {
 			t.Errorf("the next plan, two steps of the first having been skipped: %v, %v", again, err)
 		}
@@ -439,7 +447,7 @@ func TestStopBeginsNoEvacuation(t *testing.T) {
 		id := rest[0].drain(x, slow)
 		w.eventually(5*time.Second, "the node knows of its drain", func() bool { return x.r.plan(id) != nil })
 		x.r.Close()
-		if _, err := x.r.evacuation(t.Context(), &kvtierv1.EvacuateQuery{Plan: id, Attempt: 100}); !errors.Is(err, paging.ErrClosed) {
+		if _, err := x.r.evacuation(t.Context(), &kvtierv1.EvacuateRequest{Plan: id, Attempt: 100}); !errors.Is(err, paging.ErrClosed) {
 			t.Errorf("%v, want %v", err, paging.ErrClosed)
 		}
 	})

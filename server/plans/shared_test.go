@@ -50,8 +50,8 @@ func (m *machine) fork(name, fork string, blocks uint64) {
 // sessionBytes is what a node says that its sessions have.
 func (m *machine) sessionBytes() (sum int64) {
 	m.w.t.Helper()
-	var a kvtierv1.NodeUsageAnswer
-	if err := m.r.ask(m.w.t.Context(), m.id, methodUsage, &kvtierv1.NodeUsageQuery{}, &a); err != nil {
+	a, err := m.r.usageAt(m.w.t.Context(), m.id, &kvtierv1.GetNodeUsageRequest{})
+	if err != nil {
 		m.w.t.Fatal(err)
 	}
 	for _, use := range a.GetTiers() {
@@ -164,7 +164,7 @@ func TestSharedIsBounded(t *testing.T) {
 	for _, x := range told { // as large as they can be
 		x.HbmBytes, x.RamBytes, x.NvmeBytes = 1<<48, 1<<48, 1<<48
 	}
-	if n := proto.Size(&kvtierv1.NodeUsageAnswer{Shared: told}); n > 900<<10 || len(told) != maxSharedRuns {
+	if n := proto.Size(&kvtierv1.GetNodeUsageResponse{Shared: told}); n > 900<<10 || len(told) != maxSharedRuns {
 		t.Errorf("%d runs in %d bytes", len(told), n)
 	}
 	sharing := 0

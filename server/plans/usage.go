@@ -9,8 +9,6 @@ import (
 	"sync"
 	"time"
 
-	"google.golang.org/protobuf/proto"
-
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/cluster"
@@ -84,7 +82,7 @@ func (h *holdings) doubt(ctx context.Context) {
 	defer cancel()
 	for id := range h.up {
 		asked.Go(func() { // owner: this call; exits with ctx; bound: the nodes of a cluster
-			err := h.r.ask(ctx, id, methodLive, &kvtierv1.PlanLiveQuery{}, &kvtierv1.PlanLive{})
+			_, err := h.r.progressAt(ctx, id, &kvtierv1.GetPlanProgressRequest{})
 			if err != nil && !errors.Is(err, paging.ErrNotFound) { // it drives no plan of that name, and answers
 				mu.Lock()
 				defer mu.Unlock()
@@ -159,13 +157,9 @@ func (h *holdings) lacking(blocks []tier.HeldBlock) (out []soleBlock) {
 	return out
 }
 
-// answerUsage tells what a planner needs to know of this node.
-func (r *Runner) answerUsage(ctx context.Context, _ placement.NodeID, argument []byte) ([]byte, error) {
+// localUsage computes the planner's input for this node.
+func (r *Runner) localUsage(ctx context.Context, q *kvtierv1.GetNodeUsageRequest) (*kvtierv1.GetNodeUsageResponse, error) {
 	if err := r.ready(); err != nil {
-		return nil, err
-	}
-	var q kvtierv1.NodeUsageQuery
-	if err := unmarshal(argument, &q); err != nil {
 		return nil, err
 	}
 	within, cancel := context.WithTimeout(ctx, usageWithin/2) // the rest is for what no session has
@@ -175,7 +169,7 @@ func (r *Runner) answerUsage(ctx context.Context, _ placement.NodeID, argument [
 		return nil, err
 	}
 	sessions := own.Bytes()
-	a := &kvtierv1.NodeUsageAnswer{Shared: tellShared(own)}
+	a := &kvtierv1.GetNodeUsageResponse{Shared: tellShared(own)}
 	hot := time.Now().Add(-hotWithin(q.GetHotWithinMs())).Unix()
 	r.holdings().sole(func(b soleBlock) {
 		if int64(b.used) >= hot {
@@ -196,7 +190,7 @@ func (r *Runner) answerUsage(ctx context.Context, _ placement.NodeID, argument [
 	r.mu.Lock()
 	a.HitBytesPerSecond = uint64(max(0, r.mu.traffic.bytesPerSecond))
 	r.mu.Unlock()
-	return proto.Marshal(a)
+	return a, nil
 }
 
 func tierIndex(t kvtierv1.Tier) (placement.Tier, bool) {
@@ -261,10 +255,9 @@ func (r *Runner) gather(ctx context.Context, o *kvtierv1.PlanOptions, only ...pl
 			continue
 		}
 		asked.Go(func() { // owner: this call; exits with ctx; bound: the nodes of a cluster
-			var a kvtierv1.NodeUsageAnswer
-			err := r.ask(ctx, n.ID, methodUsage, &kvtierv1.NodeUsageQuery{HotWithinMs: o.GetHotWithinMs()}, &a)
+			a, err := r.usageAt(ctx, n.ID, &kvtierv1.GetNodeUsageRequest{HotWithinMs: o.GetHotWithinMs()})
 			x := placement.NodeUsage{ID: n.ID, Name: n.Name, Status: placement.NodeStatus(n.State)}
-			fill(&x, &a)
+			fill(&x, a)
 			mu.Lock()
 			defer mu.Unlock()
 			if err != nil {
@@ -294,7 +287,7 @@ func silence(n *directory.Node, drained bool) placement.Unplaced {
 }
 
 // fill enters what a node told of itself.
-func fill(x *placement.NodeUsage, a *kvtierv1.NodeUsageAnswer) {
+func fill(x *placement.NodeUsage, a *kvtierv1.GetNodeUsageResponse) {
 	x.SoleHotBytes, x.SoleColdBytes, x.HitBytesPerSecond = int64(a.GetSoleHotBytes()), int64(a.GetSoleColdBytes()), int64(a.GetHitBytesPerSecond())
 	hot := x.SoleHotBytes
 	for _, use := range a.GetTiers() {

@@ -7,10 +7,7 @@ import (
 	"testing"
 	"time"
 
-	"google.golang.org/protobuf/proto"
-
 	"github.com/kvtier/kvtier/paging"
-	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/placement"
 )
 
@@ -125,14 +122,6 @@ func TestTakeOverFromAKeeperThatIsBehind(t *testing.T) {
 		}
 		if got, err := taker.open(session, nil); got.GetLostBlocks() != 0 || err != nil && !errors.Is(err, paging.ErrUnavailable) {
 			t.Errorf("%v, %v", got, err)
-		}
-		// One of an earlier version asks for names without saying where they end.
-		q, err := proto.Marshal(&kvtierv1.SessionNamesQuery{Session: "t/" + session, ToBlock: 20})
-		if err != nil {
-			t.Fatal(err)
-		}
-		if _, err := keeper.m.answerNames(t.Context(), taker.id, q); !errors.Is(err, paging.ErrUnavailable) {
-			t.Errorf("asked for more than it can prove: %v", err)
 		}
 	})
 }

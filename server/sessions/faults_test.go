@@ -390,7 +390,7 @@ func TestMovesThatAreRefused(t *testing.T) {
 		down.mustOpen("lost", nil)
 		down.crash()
 		w.eventually(30*time.Second, "one is down", func() bool { return !a.m.serves(down.id) && !b.m.serves(down.id) })
-		if err := a.m.BeginMove(t.Context(), "t/lost", b.id, 0, time.Minute); !errors.Is(err, paging.ErrUnavailable) || !strings.Contains(err.Error(), "is down: the node at which its engine opens it") {
+		if err := a.m.BeginMove(t.Context(), "t/lost", b.id, 0, time.Minute); !errors.Is(err, paging.ErrUnavailable) || !strings.Contains(err.Error(), "is down; open the session on another node") {
 			t.Errorf("a session whose owner is down: %v", err)
 		}
 		for _, c := range []struct {

@@ -151,7 +151,7 @@ func (m *machine) start() {
 	m.n, err = cluster.New(cluster.Config{
 		ID: m.id, Incarnation: m.incarnation, Name: fmt.Sprint("node", m.i), Cluster: "test", Bootstrap: m.i == 0, Memory: m.log,
 		Clock:      func() time.Time { return time.Now().Add(m.w.skew[m.i]) },
-		PeerListen: address, Network: m.w.f.Port(m.i), Answers: m.m.Answers(), Logger: log,
+		PeerListen: address, Network: m.w.f.Port(m.i), PeerService: m.m.PeerService(kvtierv1.UnimplementedPeerServiceServer{}), Logger: log,
 		Gossip: func(peer string) (cluster.Members, error) {
 			return m.w.g.Join(m.i, placement.NodeInfo{ID: m.id, Incarnation: m.incarnation, Name: fmt.Sprint("node", m.i), PeerAddress: peer}), nil
 		},

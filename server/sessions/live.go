@@ -230,8 +230,7 @@ const namesStep = 16 << 10
 func (m *Manager) fetchNames(ctx context.Context, from placement.NodeID, x *directory.Session) (out []paging.BlockHash, err error) {
 	for first, to := uint64(0), x.GetChain().GetBlocks(); first < to; {
 		ctx, cancel := context.WithTimeout(ctx, askWithin)
-		var a kvtierv1.SessionNames
-		err := m.call(ctx, from, methodNames, &kvtierv1.SessionNamesQuery{Session: x.GetSession(), FromBlock: first, ToBlock: min(to, first+namesStep), Chain: x.GetChain()}, &a)
+		a, err := m.cluster.Peer(from).GetSessionHashes(ctx, &kvtierv1.GetSessionHashesRequest{Session: x.GetSession(), FromBlock: first, ToBlock: min(to, first+namesStep), Chain: x.GetChain()})
 		cancel()
 		if err != nil {
 			return nil, err
@@ -252,8 +251,8 @@ func (m *Manager) fetchNames(ctx context.Context, from placement.NodeID, x *dire
 func (m *Manager) sendNames(ctx context.Context, to placement.NodeID, full string, epoch, first uint64, names []paging.BlockHash) error {
 	for len(names) > 0 {
 		n := min(len(names), namesStep)
-		q := &kvtierv1.SessionNames{Session: full, Epoch: epoch, FirstBlock: first, BlockHashes: packNames(names[:n])}
-		if err := m.call(ctx, to, methodKeepNames, q, nil); err != nil {
+		q := &kvtierv1.PutSessionHashesRequest{Session: full, Epoch: epoch, FirstBlock: first, BlockHashes: packNames(names[:n])}
+		if _, err := m.cluster.Peer(to).PutSessionHashes(ctx, q); err != nil {
 			return err
 		}
 		first, names = first+uint64(n), names[n:]

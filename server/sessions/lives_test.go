@@ -435,11 +435,8 @@ func TestCallsAtTheSameTime(t *testing.T) {
 		}
 		calls.Wait()
 		// What the former owner sends late changes nothing.
-		q, err := marshal(&kvtierv1.SessionNames{Session: "t/s", Epoch: b.m.record("t/s").GetEpoch(), BlockHashes: packNames(chain(9, 0, 2))})
-		if err != nil {
-			t.Fatal(err)
-		}
-		if _, err := b.m.answerKeepNames(t.Context(), a.id, q); err != nil {
+		q := &kvtierv1.PutSessionHashesRequest{Session: "t/s", Epoch: b.m.record("t/s").GetEpoch(), BlockHashes: packNames(chain(9, 0, 2))}
+		if err := b.m.storeBackup(t.Context(), q); err != nil {
 			t.Error(err)
 		}
 		if names, err := b.m.cfg.Store.Names("t/s", b.m.record("t/s").GetEpoch()); err != nil || !slices.Equal(names, chain(1, 0, 63)) {

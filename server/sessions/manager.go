@@ -9,8 +9,6 @@ import (
 	"sync/atomic"
 	"time"
 
-	"google.golang.org/protobuf/proto"
-
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/cluster"
@@ -355,24 +353,6 @@ func (m *Manager) await(ctx context.Context, full string, wanted func(*directory
 			return x, fmt.Errorf("this node stops: %w", paging.ErrClosed)
 		}
 	}
-}
-
-// call asks another node, and itself without the network.
-func (m *Manager) call(ctx context.Context, to placement.NodeID, method uint8, q, a proto.Message) error {
-	b, err := proto.Marshal(q)
-	if err != nil {
-		return err
-	}
-	if b, err = m.cluster.Call(ctx, to, method, b); err != nil {
-		return err
-	}
-	if a == nil {
-		return nil
-	}
-	if err := proto.Unmarshal(b, a); err != nil {
-		return fmt.Errorf("answer of node %s: %w: %w", to.Short(), paging.ErrIncompatible, err)
-	}
-	return nil
 }
 
 func packNames(names []paging.BlockHash) []byte {

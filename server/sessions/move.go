@@ -274,7 +274,8 @@ func (v *move) handOver(epoch uint64) {
 	}
 	ctx, cancel := context.WithTimeout(v.m.ctx, time.Second)
 	defer cancel()
-	_ = v.m.call(ctx, v.to, methodOwned, &kvtierv1.SessionOwned{Record: y}, nil) // else it hears from its replica
+	// Best effort: if this fails, the target learns it from its replica.
+	_, _ = v.m.cluster.Peer(v.to).NotifyOwner(ctx, &kvtierv1.NotifyOwnerRequest{Record: y})
 	v.m.foresee(y)
 	v.m.forget(v.full)
 }
@@ -437,7 +438,7 @@ func failureOf(err error) migrate.Failure {
 	switch {
 	case errors.Is(err, paging.ErrNoSpace), errors.Is(err, paging.ErrOverQuota):
 		return migrate.NoRoom
-	case errors.Is(err, paging.ErrInvalid), errors.Is(err, paging.ErrIncompatible), errors.Is(err, paging.ErrDenied), errors.Is(err, paging.ErrUnknownNamespace):
+	case errors.Is(err, paging.ErrInvalid), errors.Is(err, paging.ErrIncompatible), errors.Is(err, paging.ErrBadLayout), errors.Is(err, paging.ErrDenied), errors.Is(err, paging.ErrUnknownNamespace):
 		return migrate.Incompatible
 	}
 	return migrate.Unreachable

@@ -135,15 +135,8 @@ func (m *Manager) BeginMove(ctx context.Context, full string, to placement.NodeI
 		return err
 	}
 	q := &kvtierv1.MigrateSessionRequest{To: to.String(), MaxBytesPerSecond: uint64(max(0, rate)), Deadline: durationpb.New(within)}
-	x := m.lookup(ctx, full)
-	switch {
-	case x == nil:
-		return m.absent(full)
-	case ownerOf(x) == m.cfg.Self:
-		_, err := m.migrateHere(ctx, full, q)
-		return err
-	}
-	return m.ask(ctx, ownerOf(x), full, &kvtierv1.SessionCall{Call: &kvtierv1.SessionCall_Migrate{Migrate: q}}, &kvtierv1.MigrateSessionResponse{})
+	_, _, err := m.migrateAt(ctx, full, q)
+	return err
 }
 
 // MoveProgress tells how the last move of a session is that a node ran, which owned it
@@ -172,11 +165,8 @@ func (m *Manager) moveAt(ctx context.Context, at placement.NodeID, full string, 
 		}
 		return m.moveHere(full)
 	}
-	a := &kvtierv1.MigrateSessionResponse{}
-	if err := m.ask(ctx, at, full, &kvtierv1.SessionCall{Call: &kvtierv1.SessionCall_Move{Move: &kvtierv1.SessionMoveQuery{AwaitEnd: awaitEnd}}}, a); err != nil {
-		return nil, err
-	}
-	return a.GetProgress(), nil
+	progress, err := m.cluster.Peer(at).GetMigration(ctx, &kvtierv1.GetMigrationRequest{Session: full, AwaitEnd: awaitEnd})
+	return progress, m.forwardError(at, full, err)
 }
 
 // awaitEnd waits until the move of a session that this node runs has ended, for pollEvery
@@ -217,7 +207,9 @@ func (m *Manager) CancelMove(ctx context.Context, full string) error {
 		m.cancelHere(full)
 		return nil
 	}
-	return m.ask(ctx, ownerOf(x), full, &kvtierv1.SessionCall{Call: &kvtierv1.SessionCall_Cancel{Cancel: &kvtierv1.CancelMigrationRequest{}}}, &kvtierv1.CancelMigrationResponse{})
+	tenant, name := splitName(full)
+	_, err := m.cluster.Peer(ownerOf(x)).CancelMigration(ctx, &kvtierv1.CancelMigrationRequest{Tenant: tenant, Session: name})
+	return m.forwardError(ownerOf(x), full, err)
 }
 
 // CancelMigration is CancelMove for callers of the service, who are remembered.
@@ -285,7 +277,7 @@ func (m *Manager) Migrate(ctx context.Context, r *kvtierv1.MigrateSessionRequest
 	}
 	to, err := m.FindNode(r.GetTo())
 	var source placement.NodeID
-	var plan *kvtierv1.MigrateSessionResponse
+	var plan *kvtierv1.MovePlan
 	if err == nil {
 		q := proto.CloneOf(r)
 		q.To = to.String()
@@ -297,11 +289,12 @@ func (m *Manager) Migrate(ctx context.Context, r *kvtierv1.MigrateSessionRequest
 		}
 		return err
 	}
-	if err := send(plan); err != nil || r.GetDryRun() {
+	first := &kvtierv1.MigrateSessionResponse{Message: &kvtierv1.MigrateSessionResponse_Plan{Plan: plan}}
+	if err := send(first); err != nil || r.GetDryRun() {
 		return err
 	}
 	begun, heard, last := time.Now(), time.Now(), time.Time{}
-	epoch := plan.GetPlan().GetSession().GetEpoch()
+	epoch := plan.GetSession().GetEpoch()
 	var before *kvtierv1.MoveProgress
 	for {
 		asked := time.Now()
@@ -356,7 +349,7 @@ func (m *Manager) toldByRecord(ctx context.Context, full string, epoch uint64, t
 }
 
 // migrateAt has the owner begin a move, or tell what it would take, and says who that is.
-func (m *Manager) migrateAt(ctx context.Context, full string, q *kvtierv1.MigrateSessionRequest) (placement.NodeID, *kvtierv1.MigrateSessionResponse, error) {
+func (m *Manager) migrateAt(ctx context.Context, full string, q *kvtierv1.MigrateSessionRequest) (placement.NodeID, *kvtierv1.MovePlan, error) {
 	x := m.lookup(ctx, full)
 	if x == nil {
 		return placement.NodeID{}, nil, m.absent(full)
@@ -366,8 +359,9 @@ func (m *Manager) migrateAt(ctx context.Context, full string, q *kvtierv1.Migrat
 		a, err := m.migrateHere(ctx, full, q)
 		return owner, a, err
 	}
-	a := &kvtierv1.MigrateSessionResponse{}
-	return owner, a, m.ask(ctx, owner, full, &kvtierv1.SessionCall{Call: &kvtierv1.SessionCall_Migrate{Migrate: q}}, a)
+	q.Tenant, q.Session = splitName(full)
+	plan, err := m.cluster.Peer(owner).StartMigration(ctx, q)
+	return owner, plan, m.forwardError(owner, full, err)
 }
 
 // bring moves a session to this node.
@@ -378,8 +372,9 @@ func (m *Manager) bring(ctx context.Context, x *directory.Session, who string) e
 	if deadline, ok := ctx.Deadline(); ok {
 		q.Deadline = durationpb.New(max(time.Second, time.Until(deadline)))
 	}
-	if err := m.ask(ctx, owner, full, &kvtierv1.SessionCall{Call: &kvtierv1.SessionCall_Migrate{Migrate: q}}, &kvtierv1.MigrateSessionResponse{}); err != nil && targetOf(x) != m.cfg.Self {
-		return err
+	q.Tenant, q.Session = splitName(full)
+	if _, err := m.cluster.Peer(owner).StartMigration(ctx, q); err != nil && targetOf(x) != m.cfg.Self {
+		return m.forwardError(owner, full, err)
 	}
 	for {
 		wait, cancel := context.WithTimeout(ctx, pollEvery)
@@ -409,7 +404,7 @@ func (m *Manager) bring(ctx context.Context, x *directory.Session, who string) e
 
 // migrateHere begins a move of a session that this node owns, or tells what it would
 // take. The answer is the plan.
-func (m *Manager) migrateHere(ctx context.Context, full string, q *kvtierv1.MigrateSessionRequest) (*kvtierv1.MigrateSessionResponse, error) {
+func (m *Manager) migrateHere(ctx context.Context, full string, q *kvtierv1.MigrateSessionRequest) (*kvtierv1.MovePlan, error) {
 	var to placement.NodeID
 	if b, err := hex.DecodeString(q.GetTo()); err != nil || copy(to[:], b) != len(to) {
 		return nil, fmt.Errorf("node %q to move session %q to: %w", q.GetTo(), full, paging.ErrInvalid)
@@ -449,7 +444,7 @@ func (m *Manager) migrateHere(ctx context.Context, full string, q *kvtierv1.Migr
 			return nil, err
 		}
 	}
-	return &kvtierv1.MigrateSessionResponse{Message: &kvtierv1.MigrateSessionResponse_Plan{Plan: plan}}, nil
+	return plan, nil
 }
 
 // errSilent is a target that does not answer.

@@ -6,6 +6,8 @@ import (
 	"fmt"
 	"time"
 
+	"github.com/kvtier/kvtier/proto/kvstatus"
+
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	"github.com/kvtier/kvtier/paging"
@@ -109,7 +111,8 @@ func (m *Manager) arrives(ctx context.Context, x *directory.Session) bool {
 	}
 	within, cancel := context.WithTimeout(ctx, time.Second)
 	defer cancel()
-	err := m.ask(within, ownerOf(x), x.GetSession(), &kvtierv1.SessionCall{Call: &kvtierv1.SessionCall_Get{Get: &kvtierv1.GetSessionRequest{}}}, &kvtierv1.GetSessionResponse{})
+	tenant, name := splitName(x.GetSession())
+	_, err := m.cluster.Peer(ownerOf(x)).GetSession(within, &kvtierv1.GetSessionRequest{Tenant: tenant, Session: name})
 	return errors.Is(err, paging.ErrMoved) && comes(announceWithin)
 }
 
@@ -338,10 +341,13 @@ func (m *Manager) Share(ctx context.Context, r *kvtierv1.ShareSessionRequest) (*
 	if _, err := fullName(r.GetTenant(), r.GetFork()); err != nil {
 		return nil, err
 	}
-	a := &kvtierv1.ShareSessionResponse{}
-	here, err := m.atOwner(ctx, full, &kvtierv1.SessionCall{Call: &kvtierv1.SessionCall_Share{Share: r}}, a)
-	if !here {
-		return a, err
+	owner, err := m.findOwner(ctx, full)
+	if err != nil {
+		return nil, err
+	}
+	if owner != m.cfg.Self {
+		resp, err := m.cluster.Peer(owner).ShareSession(ctx, r)
+		return resp, m.forwardError(owner, full, err)
 	}
 	x, l, release, err := m.own(ctx, full)
 	if err != nil {
@@ -352,8 +358,8 @@ func (m *Manager) Share(ctx context.Context, r *kvtierv1.ShareSessionRequest) (*
 	if err != nil {
 		return nil, err
 	}
-	a.Session, err = m.openFork(ctx, x, r, names, c)
-	return a, err
+	info, err := m.openFork(ctx, x, r, names, c)
+	return &kvtierv1.ShareSessionResponse{Session: info}, err
 }
 
 // forked is the chain with which a fork begins, and its names. Requires l.lock.
@@ -430,10 +436,13 @@ func (m *Manager) Retain(ctx context.Context, r *kvtierv1.RetainSessionRequest) 
 	if err != nil {
 		return nil, err
 	}
-	a := &kvtierv1.RetainSessionResponse{}
-	here, err := m.atOwner(ctx, full, &kvtierv1.SessionCall{Call: &kvtierv1.SessionCall_Retain{Retain: r}}, a)
-	if !here {
-		return a, err
+	owner, err := m.findOwner(ctx, full)
+	if err != nil {
+		return nil, err
+	}
+	if owner != m.cfg.Self {
+		resp, err := m.cluster.Peer(owner).RetainSession(ctx, r)
+		return resp, m.forwardError(owner, full, err)
 	}
 	x, l, release, err := m.own(ctx, full)
 	if err != nil {
@@ -456,7 +465,7 @@ func (m *Manager) Retain(ctx context.Context, r *kvtierv1.RetainSessionRequest) 
 			return nil, fmt.Errorf("the retention of session %q is changed, but the audit trail does not say so: %w", r.GetSession(), err)
 		}
 	}
-	return a, err
+	return &kvtierv1.RetainSessionResponse{}, err
 }
 
 // CloseSession ends a session. One that is not known is success. Who asks is remembered,
@@ -505,27 +514,23 @@ func (m *Manager) hears(ctx context.Context, full string, epoch uint64) {
 	_, _ = m.await(ctx, full, func(x *directory.Session) bool { return x.GetEpoch() > epoch })
 }
 
-// atOwner has the owner of a session answer a call: here says that this node is it.
-func (m *Manager) atOwner(ctx context.Context, full string, q *kvtierv1.SessionCall, a answer) (here bool, err error) {
+// findOwner returns the node that owns a session.
+func (m *Manager) findOwner(ctx context.Context, full string) (placement.NodeID, error) {
 	x := m.lookup(ctx, full)
-	switch {
-	case x == nil:
-		return false, m.absent(full)
-	case ownerOf(x) == m.cfg.Self:
-		return true, nil
+	if x == nil {
+		return placement.NodeID{}, m.absent(full)
 	}
-	return false, m.ask(ctx, ownerOf(x), full, q, a)
+	return ownerOf(x), nil
 }
 
-func (m *Manager) ask(ctx context.Context, owner placement.NodeID, full string, q *kvtierv1.SessionCall, a answer) error {
-	q.Session = full
-	var reply kvtierv1.SessionReply
-	if err := m.call(ctx, owner, methodCall, q, &reply); err != nil {
-		rec, _ := m.node(owner)
-		if !m.serves(owner) {
-			return fmt.Errorf("the owner of session %q, node %s, is down: the node at which its engine opens it takes it over: %w", full, rec.Name, paging.ErrUnavailable)
-		}
-		return fmt.Errorf("the owner of session %q, node %s, does not answer: %w", full, rec.Name, err)
+// forwardError explains why a call did not reach a session's owner. It returns nil and the owner's own errors unchanged.
+func (m *Manager) forwardError(owner placement.NodeID, full string, err error) error {
+	if err == nil || kvstatus.Told(err) {
+		return err
 	}
-	return readReply(&reply, a)
+	rec, _ := m.node(owner)
+	if !m.serves(owner) {
+		return fmt.Errorf("the owner of session %q, node %s, is down; open the session on another node to take it over: %w", full, rec.Name, paging.ErrUnavailable)
+	}
+	return fmt.Errorf("the owner of session %q, node %s, does not answer: %w", full, rec.Name, err)
 }

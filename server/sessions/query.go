@@ -61,8 +61,7 @@ func (m *Manager) Get(ctx context.Context, r *kvtierv1.GetSessionRequest) (*kvti
 		return nil, m.absent(full)
 	}
 	if owner := ownerOf(x); owner != m.cfg.Self && m.cluster.Reachable(owner) && (r.GetPlacement() || r.GetUsage()) {
-		a := &kvtierv1.GetSessionResponse{}
-		if err := m.ask(ctx, owner, full, &kvtierv1.SessionCall{Call: &kvtierv1.SessionCall_Get{Get: r}}, a); err == nil {
+		if a, err := m.cluster.Peer(owner).GetSession(ctx, r); err == nil {
 			return a, nil
 		}
 		// It does not answer: what is known without it is told.
@@ -407,8 +406,8 @@ func (m *Manager) usageAt(ctx context.Context, owner placement.NodeID, sessions 
 	case owner == m.cfg.Self:
 		return m.usagesHere(ctx, sessions)
 	}
-	var a kvtierv1.SessionUsages
-	if m.call(ctx, owner, methodUsage, &kvtierv1.SessionUsageQuery{Sessions: sessions}, &a) != nil || len(a.GetSessions()) != len(sessions) {
+	a, err := m.cluster.Peer(owner).GetSessionUsage(ctx, &kvtierv1.GetSessionUsageRequest{Sessions: sessions})
+	if err != nil || len(a.GetSessions()) != len(sessions) {
 		return nil
 	}
 	return a.GetSessions()
@@ -486,20 +485,6 @@ func (m *Manager) usageHere(ctx context.Context, full string) *kvtierv1.SessionU
 	u := m.usage(namespaceOf(x), names)
 	u.Known, u.Move = true, m.underWay(full)
 	return u
-}
-
-func (m *Manager) answerUsage(ctx context.Context, _ placement.NodeID, argument []byte) ([]byte, error) {
-	if err := m.ready(); err != nil {
-		return nil, err
-	}
-	var q kvtierv1.SessionUsageQuery
-	if err := unmarshal(argument, &q); err != nil {
-		return nil, err
-	}
-	if len(q.GetSessions()) > maxList {
-		return nil, fmt.Errorf("%d sessions: %w", len(q.GetSessions()), paging.ErrInvalid)
-	}
-	return marshal(&kvtierv1.SessionUsages{Sessions: m.usagesHere(ctx, q.GetSessions())})
 }
 
 // usagesHere is usageHere of several sessions, in their order.

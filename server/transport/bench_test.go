@@ -6,6 +6,9 @@ import (
 	"testing"
 	"time"
 
+	"github.com/kvtier/kvtier/server/peer"
+	"github.com/kvtier/kvtier/server/peer/peertest"
+
 	"github.com/zeebo/xxh3"
 	"golang.org/x/sys/unix"
 
@@ -33,9 +36,6 @@ type rack struct {
 func (r *rack) Open(_ context.Context, _ placement.NodeID, q *PageRequest) (Pages, error) {
 	return &rackPages{r, q}, nil
 }
-func (r *rack) Have(context.Context, placement.NodeID, *HaveRequest) ([]Held, error) {
-	return nil, paging.ErrUnavailable
-}
 func (r *rack) Doubt(placement.NodeID, paging.PageID) {}
 
 type rackPages struct {
@@ -45,7 +45,7 @@ type rackPages struct {
 
 func (p *rackPages) Page(i int) Content {
 	row, _, length := p.q.At(i)
-	n := numberOf(p.q.Blocks[row].Name)
+	n := numberOf(p.q.Blocks[row].Hash)
 	return Content{Bytes: p.r.mem[n*p.r.page:][:length], Sum: p.r.sums[n]}
 }
 func (p *rackPages) Load(context.Context, int, []byte) (uint64, error) { return 0, paging.ErrIO }
@@ -86,16 +86,16 @@ func BenchmarkPages(b *testing.B) {
 				pattern(src[i*page:][:page], 1, nameOf(i), 0)
 				r.sums[i] = paging.Checksum(src[i*page:][:page])
 			}
-			ca := newAuthority(b)
+			ca := peertest.NewAuthority(b)
 			addrs := map[placement.NodeID]string{}
 			var nodes [2]*Transport
 			for k := range nodes {
 				id := placement.NodeID{byte(k + 1)}
-				conf := MuxConfig{ID: id, Cluster: "bench", Listen: "127.0.0.1:0", Resolve: func(id placement.NodeID) (string, bool) { return addrs[id], true }}
+				conf := peer.MuxConfig{ID: id, Cluster: "bench", Listen: "127.0.0.1:0", Resolve: func(id placement.NodeID) (string, bool) { return addrs[id], true }}
 				if c.tls {
-					conf.TLS = ca.issue(NodeName(id), nil)
+					conf.TLS = issueTLS(ca, peer.NodeName(id), nil)
 				}
-				m, err := OpenMux(conf)
+				m, err := peer.OpenMux(conf)
 				if err != nil {
 					b.Fatal(err)
 				}
@@ -160,7 +160,7 @@ func newPlainCopy(b *testing.B, src []byte, page int) *plainCopy {
 	for rest := src; len(rest) > 0; rest = rest[paging.ChunkBytes:] {
 		p.sums = append(p.sums, xxh3.Hash(rest[:paging.ChunkBytes]))
 	}
-	var n tcp
+	var n peer.TCP
 	l, err := n.Listen(b.Context(), "127.0.0.1:0")
 	if err != nil {
 		b.Fatal(err)

@@ -11,6 +11,9 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/kvtier/kvtier/paging/testutil"
+	"github.com/kvtier/kvtier/server/peer"
+
 	"github.com/kvtier/kvtier/paging"
 )
 
@@ -68,8 +71,8 @@ func TestBudget(t *testing.T) {
 func TestInFlightIsBounded(t *testing.T) {
 	c := newCluster(t, newMemory())
 	a, b := c.add(1, nil), c.add(2, nil)
-	const page, peer, total = 64 << 10, 300 << 10, 500 << 10
-	me := c.add(3, func(_ *MuxConfig, cfg *Config) { cfg.PeerBytes, cfg.TotalBytes = peer, total })
+	const page, perPeer, total = 64 << 10, 300 << 10, 500 << 10
+	me := c.add(3, func(_ *peer.MuxConfig, cfg *Config) { cfg.PeerBytes, cfg.TotalBytes = perPeer, total })
 	var pages []WantedPage
 	for i := range 60 {
 		for _, n := range []*node{a, b} {
@@ -88,10 +91,10 @@ func TestInFlightIsBounded(t *testing.T) {
 	}
 	fetch(t, me, tr)
 	tr.allGood()
-	if most.Load() > total || mostOfOne.Load() > peer {
-		t.Errorf("%d bytes in flight, %d of one peer, more than %d and %d", most.Load(), mostOfOne.Load(), total, peer)
+	if most.Load() > total || mostOfOne.Load() > perPeer {
+		t.Errorf("%d bytes in flight, %d of one peer, more than %d and %d", most.Load(), mostOfOne.Load(), total, perPeer)
 	}
-	if most.Load() < peer {
+	if most.Load() < perPeer {
 		t.Errorf("only %d bytes were ever in flight", most.Load())
 	}
 }
@@ -109,7 +112,7 @@ func storeMost(a *atomic.Int64, n int64) {
 func TestServingIsBounded(t *testing.T) {
 	c := newCluster(t, newMemory())
 	const page, serve, load = 64 << 10, 200 << 10, 256 << 10
-	a := c.add(1, func(_ *MuxConfig, cfg *Config) { cfg.ServeBytes, cfg.LoadBytes = serve, load })
+	a := c.add(1, func(_ *peer.MuxConfig, cfg *Config) { cfg.ServeBytes, cfg.LoadBytes = serve, load })
 	var mostPinned, mostBuffered, loading, mostLoading atomic.Int64
 	a.src.load = func(context.Context, *stored) error {
 		storeMost(&mostLoading, loading.Add(1))
@@ -127,7 +130,7 @@ func TestServingIsBounded(t *testing.T) {
 	}
 	var wg sync.WaitGroup
 	for id := range byte(3) {
-		n := c.add(10+id, func(_ *MuxConfig, cfg *Config) { cfg.PeerBytes = 2 * page })
+		n := c.add(10+id, func(_ *peer.MuxConfig, cfg *Config) { cfg.PeerBytes = 2 * page })
 		wg.Go(func() {
 			tr := newTray(t, pages...)
 			fetch(t, n, tr)
@@ -143,7 +146,7 @@ func TestServingIsBounded(t *testing.T) {
 	tr := newTray(t, want(99, 0, 1<<20, a), want(1, 0, page-1, a))
 	fetch(t, c.add(20, nil), tr)
 	tr.allGood()
-	waitFor(t, "the source to let go", func() bool { m := a.Metrics(); return m.PinnedBytes == 0 && m.OwedBytes == 0 })
+	testutil.Eventually(t, "the source to let go", func() bool { m := a.Metrics(); return m.PinnedBytes == 0 && m.OwedBytes == 0 })
 }
 
 // TestServingInOrder: a long page waits for those that were asked for before it, and not
@@ -151,7 +154,7 @@ func TestServingIsBounded(t *testing.T) {
 func TestServingInOrder(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const short, long = 64 << 10, 1 << 20
-		_, a, b, me := inMemory(t, func(_ *MuxConfig, cfg *Config) { cfg.ServeBytes = long })
+		_, a, b, me := inMemory(t, func(_ *peer.MuxConfig, cfg *Config) { cfg.ServeBytes = long })
 		a.src.put(nameOf(0), 0, long, false)
 		a.src.put(nameOf(1), 0, short, true)
 		loads := make(chan struct{})
@@ -198,7 +201,7 @@ func TestServingInOrder(t *testing.T) {
 func TestSlowDiskReaderHasItsShare(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const page, load = 64 << 10, 512 << 10
-		_, a, b, me := inMemory(t, func(_ *MuxConfig, cfg *Config) { cfg.LoadBytes = load })
+		_, a, b, me := inMemory(t, func(_ *peer.MuxConfig, cfg *Config) { cfg.LoadBytes = load })
 		var asked [][3]int
 		var pages []WantedPage
 		for i := range 20 {
@@ -207,7 +210,7 @@ func TestSlowDiskReaderHasItsShare(t *testing.T) {
 			pages = append(pages, want(i, 0, page, a))
 		}
 		slow := rawBulk(t, b, a)
-		slow.request(t, 1, requestOf(asked...))
+		sendRequest(t, slow, 1, requestOf(asked...))
 		synctest.Wait()
 		if got := a.Metrics(); got.BufferedBytes > load/4 || got.PagesLoaded != load/4/page {
 			t.Errorf("%d pages were loaded for a node that takes none, %d bytes are buffered", got.PagesLoaded, got.BufferedBytes)
@@ -231,13 +234,13 @@ func TestTooManyRequests(t *testing.T) {
 		a.src.load = func(ctx context.Context, _ *stored) error { <-ctx.Done(); return ctx.Err() }
 		greedy := rawBulk(t, b, a)
 		for i := range maxOpenLots {
-			greedy.request(t, uint64(i), requestOf([3]int{0, 0, 4096}))
+			sendRequest(t, greedy, uint64(i), requestOf([3]int{0, 0, 4096}))
 		}
 		synctest.Wait()
 		if got := a.Metrics(); got.Violations != 0 || got.OwedBytes != maxOpenLots*4096 {
 			t.Fatalf("%d violations, %d bytes owed", got.Violations, got.OwedBytes)
 		}
-		greedy.request(t, maxOpenLots, requestOf([3]int{0, 0, 4096}))
+		sendRequest(t, greedy, maxOpenLots, requestOf([3]int{0, 0, 4096}))
 		synctest.Wait()
 		if got := a.Metrics(); got.Violations != 1 || got.OwedBytes != 0 || a.src.pins.Load() != 0 {
 			t.Errorf("%d violations, %d bytes owed, %d pins", got.Violations, got.OwedBytes, a.src.pins.Load())
@@ -267,10 +270,10 @@ func TestManySmallRequests(t *testing.T) {
 // TestFullOutbox: what does not fit is refused, and nobody waits.
 func TestFullOutbox(t *testing.T) {
 	o := newOutbox(feedLink(nil), time.Second) // nobody runs it
-	argument := make([]byte, MaxCallBytes)
+	argument := make([]byte, maxOutboxBytes/4)
 	var err error
 	for n := 0; n < 10 && err == nil; n++ {
-		err = o.send(header{kind: frameCall}, argument)
+		err = o.send(header{kind: frameRequest}, argument)
 	}
 	if !errors.Is(err, paging.ErrUnavailable) || len(o.buf) > maxOutboxBytes {
 		t.Errorf("%v with %d bytes waiting, want %v", err, len(o.buf), paging.ErrUnavailable)

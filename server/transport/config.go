@@ -1,25 +1,21 @@
 package transport
 
 import (
-	"context"
+	"cmp"
 	"errors"
 	"fmt"
 	"log/slog"
 	"time"
 
+	"github.com/kvtier/kvtier/server/peer"
+
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/server/placement"
 )
 
 // Config of a Transport. Zero values mean the documented default.
 type Config struct {
-	Mux    *Mux
+	Mux    *peer.Mux
 	Source Source
-	// Answer answers the Calls of other nodes. Its errors travel as their
-	// sentinels. nil: calls are refused. It runs on a goroutine of its own, at
-	// most 64 at a time, and 64 whose callers wait for more than 5 s; ctx ends with
-	// the caller's patience.
-	Answer func(ctx context.Context, from placement.NodeID, method uint8, argument []byte) ([]byte, error)
 
 	PeerBytes  int64 // asked of one peer and not yet arrived. 0: 64 MiB
 	TotalBytes int64 // asked of all peers and not yet arrived. 0: 256 MiB
@@ -45,8 +41,6 @@ type Config struct {
 const (
 	loadWorkers   = 4               // reads from disk at a time: what a disk needs to be busy
 	maxOpenLots   = 64              // requests of a bulk connection that have not ended
-	maxCalls      = 64              // of other nodes at a time, and as many whose callers wait for long
-	briefCall     = 5 * time.Second // a longer one is long: copies of pages must not keep commands of the directory out
 	maxServeTime  = 2 * time.Minute // of one request
 	maxPeers      = 256
 	maxProbes     = 4 // at a time
@@ -70,25 +64,18 @@ func (c Config) withDefaults() (Config, error) {
 	if len(problems) > 0 {
 		return c, fmt.Errorf("transport: %w: %w", paging.ErrInvalid, errors.Join(problems...))
 	}
-	orDefault(&c.PeerBytes, 64<<20)
-	orDefault(&c.TotalBytes, 256<<20)
-	orDefault(&c.ServeBytes, 256<<20)
-	orDefault(&c.LoadBytes, 32<<20)
-	orDefault(&c.BulkConns, 2)
-	orDefault(&c.IOTimeout, 5*time.Second)
-	orDefault(&c.StallAfter, 1200*time.Millisecond)
-	orDefault(&c.IdleAfter, time.Minute)
+	c.PeerBytes = cmp.Or(c.PeerBytes, 64<<20)
+	c.TotalBytes = cmp.Or(c.TotalBytes, 256<<20)
+	c.ServeBytes = cmp.Or(c.ServeBytes, 256<<20)
+	c.LoadBytes = cmp.Or(c.LoadBytes, 32<<20)
+	c.BulkConns = cmp.Or(c.BulkConns, 2)
+	c.IOTimeout = cmp.Or(c.IOTimeout, 5*time.Second)
+	c.StallAfter = cmp.Or(c.StallAfter, 1200*time.Millisecond)
+	c.IdleAfter = cmp.Or(c.IdleAfter, time.Minute)
 	if c.Logger == nil {
 		c.Logger = slog.New(slog.DiscardHandler)
 	}
 	return c, nil
-}
-
-func orDefault[T comparable](v *T, def T) {
-	var zero T
-	if *v == zero {
-		*v = def
-	}
 }
 
 // Times that follow from StallAfter.

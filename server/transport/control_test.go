@@ -2,171 +2,63 @@ package transport
 
 import (
 	"context"
+	"crypto/tls"
+	"crypto/x509"
 	"errors"
-	"fmt"
-	"strings"
 	"sync"
 	"testing"
 	"testing/synctest"
 	"time"
 
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/server/peer"
+	"github.com/kvtier/kvtier/server/peer/peertest"
+
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server/placement"
 )
 
-func TestHave(t *testing.T) {
-	on(t, func(t *testing.T, c *cluster) {
-		a, me := c.add(1, nil), c.add(2, nil)
-		const n = maxHaveBlocks + 100
-		names := make([]paging.BlockHash, n)
-		for i := range names {
-			names[i] = nameOf(i)
-		}
-		a.src.put(names[1], 3, 10, false)
-		a.src.put(names[n-1], 63, 10, false)
-		held, err := me.Have(t.Context(), a.id, &HaveRequest{Namespace: ns, Names: names})
-		if err != nil || len(held) != n {
-			t.Fatalf("%d answers, %v", len(held), err)
-		}
-		for i, h := range held {
-			want := Held{}
-			switch i {
-			case 1:
-				want = Held{1 << 3, 2}
-			case n - 1:
-				want = Held{1 << 63, 2}
-			}
-			if h != want {
-				t.Errorf("block %d: %+v, want %+v", i, h, want)
-			}
-		}
-		if _, err := me.Have(t.Context(), a.id, &HaveRequest{Names: names[:1]}); !errors.Is(err, paging.ErrUnknownNamespace) {
-			t.Errorf("unknown namespace: %v", err)
-		}
-		if held, err := me.Have(t.Context(), a.id, &HaveRequest{}); err != nil || len(held) != 0 {
-			t.Errorf("no names: %v, %v", held, err)
-		}
-		if _, err := me.Have(t.Context(), placement.NodeID{88}, &HaveRequest{Names: names[:1]}); !errors.Is(err, paging.ErrUnavailable) {
-			t.Errorf("unknown node: %v", err)
-		}
-	})
+// stubService answers ProbeBandwidth immediately and never answers Propose.
+type stubService struct {
+	kvtierv1.UnimplementedPeerServiceServer
 }
 
-// TestCalls: arguments and answers of every length, and every sentinel.
-func TestCalls(t *testing.T) {
-	on(t, func(t *testing.T, c *cluster) {
-		errs := []error{paging.ErrNotFound, paging.ErrDenied, paging.ErrUnavailable, paging.ErrClosed, paging.ErrInvalid, paging.ErrExpired, paging.ErrNoSpace}
-		a := c.add(1, func(_ *MuxConfig, cfg *Config) {
-			cfg.Answer = func(_ context.Context, from placement.NodeID, method uint8, argument []byte) ([]byte, error) {
-				switch {
-				case from != placement.NodeID{2}:
-					return nil, paging.ErrDenied
-				case method == 0:
-					return append([]byte("re: "), argument...), nil
-				case method == 99:
-					return make([]byte, MaxCallBytes+1), nil
-				}
-				return nil, fmt.Errorf("method %d: %w", method, errs[method-1])
-			}
-		})
-		me := c.add(2, nil)
-		for _, n := range []int{0, 1, 5000, MaxCallBytes - 5} {
-			argument := strings.Repeat("x", n)
-			got, err := me.Call(t.Context(), a.id, 0, []byte(argument))
-			if n == MaxCallBytes-5 {
-				argument = argument[:min(n, len(argument))]
-			}
-			if err != nil || string(got) != "re: "+argument {
-				t.Errorf("argument of %d bytes: answer of %d bytes, %v", n, len(got), err)
-			}
-		}
-		if _, err := me.Call(t.Context(), a.id, 0, make([]byte, MaxCallBytes-4)); !errors.Is(err, paging.ErrInvalid) {
-			t.Errorf("argument too long: %v", err)
-		}
-		if _, err := me.Call(t.Context(), a.id, 99, nil); err == nil {
-			t.Error("an answer that is too long arrived")
-		}
-		for i, want := range errs {
-			_, err := me.Call(t.Context(), a.id, uint8(i+1), nil)
-			if errors.Is(want, paging.ErrInvalid) {
-				want = paging.ErrUnknownNamespace // one code stands for both
-			}
-			if !errors.Is(err, want) || !strings.Contains(err.Error(), fmt.Sprintf("method %d", i+1)) {
-				t.Errorf("method %d: %v, want %v", i+1, err, want)
-			}
-		}
-		if _, err := a.Call(t.Context(), me.id, 0, nil); !errors.Is(err, paging.ErrUnavailable) {
-			t.Errorf("a node that answers no calls: %v", err)
-		}
-	})
+func (stubService) ProbeBandwidth(context.Context, *kvtierv1.ProbeBandwidthRequest) (*kvtierv1.ProbeBandwidthResponse, error) {
+	return &kvtierv1.ProbeBandwidthResponse{}, nil
 }
 
-// TestTooManyCalls: the bound of calls at a time refuses the next, and waits for
-// nobody; the caller's patience ends the call at the other node.
-func TestTooManyCalls(t *testing.T) {
+func (stubService) Propose(ctx context.Context, _ *kvtierv1.ProposeRequest) (*kvtierv1.ProposeResponse, error) {
+	<-ctx.Done()
+	return nil, ctx.Err()
+}
+
+// callPeer makes one RPC round trip.
+func (n *node) callPeer(ctx context.Context, to *node) error {
+	_, err := n.clients.For(to.id).ProbeBandwidth(ctx, &kvtierv1.ProbeBandwidthRequest{})
+	return err
+}
+
+func TestSilentPeerFailsCallsUntilItRecovers(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := newCluster(t, newMemory())
-		a := c.add(1, func(_ *MuxConfig, cfg *Config) {
-			cfg.Answer = func(ctx context.Context, _ placement.NodeID, _ uint8, _ []byte) ([]byte, error) {
-				<-ctx.Done()
-				return nil, ctx.Err()
-			}
-		})
-		me := c.add(2, nil)
-		ctx, cancel := context.WithTimeout(t.Context(), 3*time.Second)
-		defer cancel()
-		var wg sync.WaitGroup
-		for range maxCalls {
-			wg.Go(func() {
-				if _, err := me.Call(ctx, a.id, 1, nil); !errors.Is(err, context.DeadlineExceeded) && !errors.Is(err, paging.ErrExpired) {
-					t.Errorf("%v", err)
-				}
-			})
+		m, a, _, me := inMemory(t, real)
+		if err := me.callPeer(t.Context(), a); err != nil {
+			t.Fatal(err)
 		}
-		synctest.Wait()
-		start := time.Now()
-		if _, err := me.Call(ctx, a.id, 1, nil); !errors.Is(err, paging.ErrUnavailable) || time.Since(start) > 0 {
-			t.Errorf("%v after %v, want %v at once", err, time.Since(start), paging.ErrUnavailable)
-		}
-		wg.Wait()
-		synctest.Wait()
-		if len(a.calls) != 0 {
-			t.Errorf("%d calls still run after their callers gave up", len(a.calls))
-		}
-	})
-}
 
-// TestLongCallsLeaveRoom: as many long calls as there may be, such as copies of pages, do
-// not keep a short one out.
-func TestLongCallsLeaveRoom(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		c := newCluster(t, newMemory())
-		const long, short = 1, 2
-		a := c.add(1, func(_ *MuxConfig, cfg *Config) {
-			cfg.Answer = func(ctx context.Context, _ placement.NodeID, method uint8, _ []byte) ([]byte, error) {
-				if method == long {
-					<-ctx.Done()
-				}
-				return nil, ctx.Err()
+		// The first call waits for the failure detector. The second fails immediately.
+		m.hole(a.address()).Store(true)
+		for _, limit := range []time.Duration{2 * time.Second, 0} {
+			start := time.Now()
+			if err := me.callPeer(t.Context(), a); !errors.Is(err, paging.ErrUnavailable) || time.Since(start) > limit {
+				t.Errorf("got %v after %v, want ErrUnavailable within %v", err, time.Since(start), limit)
 			}
-		})
-		me := c.add(2, nil)
-		patient, cancel := context.WithTimeout(t.Context(), 30*time.Second)
-		var wg sync.WaitGroup
-		for range maxCalls {
-			wg.Go(func() { _, _ = me.Call(patient, a.id, long, nil) })
 		}
-		synctest.Wait()
-		brief, done := context.WithTimeout(t.Context(), time.Second)
-		defer done()
-		if _, err := me.Call(brief, a.id, short, nil); err != nil {
-			t.Errorf("a short call: %v", err)
+
+		m.hole(a.address()).Store(false)
+		time.Sleep(5 * time.Second)
+		if err := me.callPeer(t.Context(), a); err != nil {
+			t.Errorf("call after recovery: %v", err)
 		}
-		if _, err := me.Call(patient, a.id, long, nil); !errors.Is(err, paging.ErrUnavailable) {
-			t.Errorf("one long call too many: %v", err)
-		}
-		cancel()
-		wg.Wait()
 	})
 }
 
@@ -178,7 +70,7 @@ func TestControlIsNotBehindPages(t *testing.T) {
 		a.src.put(nameOf(0), 0, 4<<20, false)
 		hold := make(chan struct{})
 		m.onRead(func(_ string, k *tap, _ []byte) error {
-			if k.kind == Bulk && k.read.Load() > 1<<20 {
+			if k.kind == peer.Bulk && k.read.Load() > 1<<20 {
 				<-hold
 			}
 			return nil
@@ -188,9 +80,8 @@ func TestControlIsNotBehindPages(t *testing.T) {
 		wg.Go(func() { fetch(t, me, tr) })
 		synctest.Wait()
 		start := time.Now()
-		held, err := me.Have(t.Context(), a.id, &HaveRequest{Namespace: ns, Names: []paging.BlockHash{nameOf(0)}})
-		if err != nil || held[0].Parts != 1 || time.Since(start) > 0 {
-			t.Errorf("%+v, %v after %v", held, err, time.Since(start))
+		if err := me.callPeer(t.Context(), a); err != nil || time.Since(start) > 0 {
+			t.Errorf("got %v after %v, want immediate success", err, time.Since(start))
 		}
 		m.onRead(nil)
 		close(hold)
@@ -203,20 +94,84 @@ func TestControlIsNotBehindPages(t *testing.T) {
 func TestLostConnectionEndsQuestions(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t, newMemory())
-		a := c.add(1, func(_ *MuxConfig, cfg *Config) {
-			cfg.Answer = func(ctx context.Context, _ placement.NodeID, _ uint8, _ []byte) ([]byte, error) {
-				<-ctx.Done()
-				return nil, ctx.Err()
-			}
-		})
+		a := c.add(1, nil)
 		me := c.add(2, nil)
-		me.mux.running.Go(func() { time.Sleep(time.Second); _ = a.Close() })
+		time.AfterFunc(time.Second, func() { _ = a.Close() })
 		start := time.Now()
-		if _, err := me.Call(t.Context(), a.id, 1, nil); !errors.Is(err, paging.ErrUnavailable) && !errors.Is(err, paging.ErrClosed) {
+		if _, err := me.clients.For(a.id).Propose(t.Context(), &kvtierv1.ProposeRequest{}); !errors.Is(err, paging.ErrUnavailable) && !errors.Is(err, paging.ErrClosed) {
 			t.Errorf("%v, want %v", err, paging.ErrUnavailable)
 		}
 		if took := time.Since(start); took != time.Second {
 			t.Errorf("after %v", took)
 		}
 	})
+}
+
+// TestNextVersion lets a node of version N and one of N-1 do everything with
+// each other, both ways.
+func TestNextVersion(t *testing.T) {
+	c := newCluster(t, newMemory())
+	next := func(m *peer.MuxConfig, _ *Config) {
+		m.Versions = peer.Versions{Oldest: peer.Version, Newest: peer.Version + 1}
+	}
+	a, b := c.add(1, next), c.add(2, nil)
+	for i, pair := range [][2]*node{{a, b}, {b, a}} {
+		from, to := pair[0], pair[1]
+		from.src.put(nameOf(i), 0, 300000, false)
+		from.src.put(nameOf(i), 1, 70000, true)
+		tr := newTray(t, want(i, 0, 300000, from), want(i, 1, 70000, from))
+		fetch(t, to, tr)
+		tr.allGood()
+		if err := to.callPeer(t.Context(), from); err != nil {
+			t.Errorf("RPC across versions: %v", err)
+		}
+		l, err := to.mux.DialKind(t.Context(), from.id, peer.Control)
+		if err != nil {
+			t.Fatal(err)
+		}
+		if l.Version != peer.Version {
+			t.Errorf("they speak version %d, want %d", l.Version, peer.Version)
+		}
+		closeQuietly(l)
+	}
+}
+
+// TestCertificatesReload replaces the authority of a running cluster.
+func TestCertificatesReload(t *testing.T) {
+	c := newCluster(t, newMemory())
+	var mu sync.Mutex
+	now := peertest.NewAuthority(t)
+	current := func(id placement.NodeID) func() *peer.TLS {
+		issued := map[*peertest.Authority]*peer.TLS{}
+		return func() *peer.TLS {
+			mu.Lock()
+			defer mu.Unlock()
+			if issued[now] == nil {
+				issued[now] = issueTLS(now, peer.NodeName(id), nil)
+			}
+			return issued[now]
+		}
+	}
+	tlsOf := func(m *peer.MuxConfig, _ *Config) {
+		of := current(m.ID)
+		m.TLS = &peer.TLS{
+			Certificate: func() (*tls.Certificate, error) { return of().Certificate() },
+			Roots:       func() (*x509.CertPool, error) { return of().Roots() },
+		}
+	}
+	a, b := c.add(1, tlsOf), c.add(2, tlsOf)
+	for round := range 2 {
+		a.src.put(nameOf(round), 0, 100000, false)
+		tr := newTray(t, want(round, 0, 100000, a))
+		fetch(t, b, tr)
+		tr.allGood()
+		conn, err := b.mux.Dial(t.Context(), a.id)
+		if err != nil {
+			t.Fatal(err)
+		}
+		closeQuietly(conn)
+		mu.Lock()
+		now = peertest.NewAuthority(t)
+		mu.Unlock()
+	}
 }

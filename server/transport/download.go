@@ -8,6 +8,8 @@ import (
 	"sync"
 	"time"
 
+	"github.com/kvtier/kvtier/server/peer"
+
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/paging/check/failpoint"
 )
@@ -26,8 +28,8 @@ const readStep = 4 * paging.ChunkBytes
 type download struct {
 	// Immutable.
 	t    *Transport
-	p    *peer
-	l    *link
+	p    *remote
+	l    *peer.Conn
 	out  *outbox
 	lots *budget // requests that have not ended, at most maxOpenLots
 
@@ -78,7 +80,7 @@ type lotPage struct {
 	over   bool // arrived, or known not to
 }
 
-func newDownload(p *peer, l *link) *download {
+func newDownload(p *remote, l *peer.Conn) *download {
 	d := &download{t: p.t, p: p, l: l, in: newScatter(l.Conn), out: newOutbox(l.Conn, p.t.cfg.IOTimeout), lots: newBudget(maxOpenLots)}
 	d.mu.open = map[uint64]*lot{}
 	d.mu.letGo = sync.NewCond(&d.mu)
@@ -106,7 +108,7 @@ func (d *download) ask(l *lot, timeout time.Duration) bool {
 		d.armLocked(l.asked)
 	}
 	if err := d.out.send(header{kind: frameRequest, request: l.id}, request); err != nil {
-		hangUp(d.l) // the reader sees it, and ends the lot with the others
+		closeQuietly(d.l) // the reader sees it, and ends the lot with the others
 	}
 	return true
 }
@@ -119,7 +121,7 @@ func (d *download) cancel(l *lot) {
 	l.cancelled = true
 	if d.mu.open[l.id] == l && !d.mu.ended {
 		if err := d.out.send(header{kind: frameCancel, request: l.id}, nil); err != nil {
-			hangUp(d.l)
+			closeQuietly(d.l)
 		}
 	}
 	for d.mu.held == l {
@@ -138,7 +140,7 @@ func (d *download) armLocked(now time.Time) {
 		wait = d.t.cfg.StallAfter
 	}
 	if d.l.SetReadDeadline(now.Add(wait)) != nil {
-		hangUp(d.l)
+		closeQuietly(d.l)
 	}
 }
 
@@ -182,7 +184,7 @@ func (d *download) goesOn(err error) bool {
 // run reads until the connection ends.
 func (d *download) run() {
 	err := d.read()
-	hangUp(d.l)
+	closeQuietly(d.l)
 	d.out.close()
 	d.end(err)
 }
@@ -321,7 +323,7 @@ func (d *download) complete(l *lot, p *lotPage) {
 	if sum != p.sum && !failpoint.On("skip-receive-verify") {
 		d.t.metrics.pagesCorrupt.Add(1)
 		d.p.doubt(l.call.id(p.index))
-		l.call.failed(p.index, Corrupt, d.p.id)
+		l.call.failed(p.index, paging.ReasonCorrupt, d.p.id)
 		return
 	}
 	d.t.metrics.pagesReceived.Add(1)
@@ -391,7 +393,7 @@ func (d *download) missing(h *header) (err error) {
 	})
 }
 
-func (d *download) giveUp(l *lot, p *lotPage, why Reason) {
+func (d *download) giveUp(l *lot, p *lotPage, why paging.Reason) {
 	d.over(l, p)
 	if !d.isCancelled(l) {
 		l.call.failed(p.index, why, d.p.id)
@@ -418,12 +420,12 @@ func (d *download) lotEnds(h *header) error {
 	cancelled, asked := l.cancelled, l.asked
 	if h.index != 0 && !cancelled { // the source keeps the pages until it hears that they are read
 		if err := d.out.send(header{kind: frameCancel, request: l.id}, nil); err != nil {
-			hangUp(d.l)
+			closeQuietly(d.l)
 		}
 	}
 	d.mu.Unlock()
 	if left > 0 && h.flags == 0 && !cancelled {
-		d.drop(l, Unreachable)
+		d.drop(l, paging.ReasonUnreachable)
 		return fmt.Errorf("request ended with %d pages not answered: %w", left, paging.ErrInvalid)
 	}
 	now := time.Now()
@@ -431,13 +433,13 @@ func (d *download) lotEnds(h *header) error {
 		asked = d.since
 	}
 	d.since = now
-	d.drop(l, Reason(h.flags))
+	d.drop(l, paging.Reason(h.flags))
 	d.p.served(bytes, now.Sub(asked), int64(h.value))
 	return nil
 }
 
 // drop ends a lot that is not open any more: pages that did not come failed.
-func (d *download) drop(l *lot, why Reason) {
+func (d *download) drop(l *lot, why paging.Reason) {
 	for i := range l.pages {
 		if p := &l.pages[i]; !p.over {
 			d.giveUp(l, p, why)
@@ -459,9 +461,9 @@ func (d *download) end(err error) {
 	silent := isTimeout(err) && time.Since(d.mu.armed) >= d.t.cfg.StallAfter
 	again := d.mu.rested && !isProtocol(err) && !silent
 	d.mu.Unlock()
-	why := Unreachable
+	why := paging.ReasonUnreachable
 	if d.t.ctx.Err() != nil {
-		why, again = Stopping, false
+		why, again = paging.ReasonStopping, false
 	}
 	d.p.lost(d, err, len(open) > 0 && !again)
 	for _, l := range open {

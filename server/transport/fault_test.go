@@ -10,6 +10,8 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/kvtier/kvtier/server/peer"
+
 	"github.com/kvtier/kvtier/paging"
 )
 
@@ -17,7 +19,7 @@ var errCutHere = errors.New("cut")
 
 // inMemory is a cluster of three nodes over pipes: two sources with different
 // bytes for the same page, both right, and one that fetches.
-func inMemory(t *testing.T, change func(*MuxConfig, *Config)) (m *memory, a, b, me *node) {
+func inMemory(t *testing.T, change func(*peer.MuxConfig, *Config)) (m *memory, a, b, me *node) {
 	m = newMemory()
 	c := newCluster(t, m)
 	return m, c.add(1, change), c.add(2, change), c.add(3, change)
@@ -35,7 +37,7 @@ func TestCutMidPage(t *testing.T) {
 		}
 		for _, at := range []int64{welcomeBytes + 1, welcomeBytes + headerBytes + 100000, welcomeBytes + 1<<20 + headerBytes + 20, 3 << 20} {
 			m.onRead(func(address string, k *tap, _ []byte) error {
-				if address == a.address() && k.kind == Bulk && k.read.Load() > at {
+				if address == a.address() && k.kind == peer.Bulk && k.read.Load() > at {
 					return errCutHere
 				}
 				return nil
@@ -68,7 +70,7 @@ func TestFlippedBit(t *testing.T) {
 	a.src.put(nameOf(0), 0, size, false)
 	a.src.put(nameOf(1), 0, size, false)
 	b.src.put(nameOf(1), 0, size, false)
-	if _, err := me.Have(t.Context(), a.id, &HaveRequest{Namespace: ns, Names: []paging.BlockHash{nameOf(0)}}); err != nil {
+	if _, err := me.Monitor(t.Context(), a.id); err != nil {
 		t.Fatal(err) // a control connection, for doubts
 	}
 	for _, at := range []int64{headerBytes, 65535, 200000, headerBytes + size - 1} {
@@ -83,9 +85,9 @@ func TestFlippedBit(t *testing.T) {
 		}
 		flip(m, a, at)
 		both := newTray(t, want(1, 0, size, a, b))
-		me.peer(b.id).assigned.Add(1 << 30) // so that the other is chosen first
+		me.remote(b.id).assigned.Add(1 << 30) // so that the other is chosen first
 		fetch(t, me, both)
-		me.peer(b.id).assigned.Add(-1 << 30)
+		me.remote(b.id).assigned.Add(-1 << 30)
 		both.good(0)
 		if r := both.result(0); r.From != b.id {
 			t.Errorf("bit of byte %d flipped: the page came from %s", at, r.From.Short())
@@ -98,9 +100,9 @@ func TestFlippedBit(t *testing.T) {
 	// In a frame's header the same is the end of the connection.
 	flip(m, a, 20)
 	both := newTray(t, want(1, 0, size, a, b))
-	me.peer(b.id).assigned.Add(1 << 30)
+	me.remote(b.id).assigned.Add(1 << 30)
 	fetch(t, me, both)
-	me.peer(b.id).assigned.Add(-1 << 30)
+	me.remote(b.id).assigned.Add(-1 << 30)
 	both.good(0)
 	if got := me.Metrics().Violations; got != 1 {
 		t.Errorf("%d violations counted, want 1", got)
@@ -117,7 +119,7 @@ func flip(m *memory, n *node, at int64) {
 	m.onRead(func(address string, k *tap, b []byte) error {
 		mu.Lock()
 		defer mu.Unlock()
-		if address != n.address() || k.kind != Bulk || done {
+		if address != n.address() || k.kind != peer.Bulk || done {
 			return nil
 		}
 		begin := k.read.Load() - int64(len(b))
@@ -140,7 +142,7 @@ func TestSourceChanges(t *testing.T) {
 	b.src.put(nameOf(0), 0, size, false)
 	var changed atomic.Bool
 	m.onRead(func(address string, k *tap, _ []byte) error {
-		if address == a.address() && k.kind == Bulk && k.read.Load() > 2<<20 && !changed.Swap(true) {
+		if address == a.address() && k.kind == peer.Bulk && k.read.Load() > 2<<20 && !changed.Swap(true) {
 			pattern(page.bytes, 77, nameOf(0), 0) // a pipe copies in the reader's goroutine, this one
 		}
 		return nil
@@ -156,17 +158,17 @@ func TestSourceChanges(t *testing.T) {
 }
 
 // rawBulk is a bulk connection of a node that does as the test says.
-func rawBulk(t *testing.T, from *node, to *node) *link {
+func rawBulk(t *testing.T, from *node, to *node) *peer.Conn {
 	t.Helper()
-	l, err := from.mux.dial(t.Context(), to.id, Bulk)
+	l, err := from.mux.DialKind(t.Context(), to.id, peer.Bulk)
 	if err != nil {
 		t.Fatal(err)
 	}
-	t.Cleanup(func() { hangUp(l) })
+	t.Cleanup(func() { closeQuietly(l) })
 	return l
 }
 
-func (l *link) request(t *testing.T, id uint64, r *PageRequest) {
+func sendRequest(t *testing.T, l *peer.Conn, id uint64, r *PageRequest) {
 	t.Helper()
 	if _, err := l.Write(appendFrame(nil, header{kind: frameRequest, request: id}, r.encode(time.Minute))); err != nil {
 		t.Fatal(err)
@@ -177,11 +179,11 @@ func (l *link) request(t *testing.T, id uint64, r *PageRequest) {
 // the deadline of a write, its pins end, and others are served meanwhile.
 func TestSlowReaderIsCut(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		_, a, b, me := inMemory(t, func(_ *MuxConfig, c *Config) { c.IOTimeout = 5 * time.Second })
+		_, a, b, me := inMemory(t, func(_ *peer.MuxConfig, c *Config) { c.IOTimeout = 5 * time.Second })
 		a.src.put(nameOf(0), 0, 1<<20, false)
 		a.src.put(nameOf(1), 0, 1<<20, true)
 		slow := rawBulk(t, b, a)
-		slow.request(t, 1, requestOf([3]int{0, 0, 1 << 20}, [3]int{1, 0, 1 << 20}))
+		sendRequest(t, slow, 1, requestOf([3]int{0, 0, 1 << 20}, [3]int{1, 0, 1 << 20}))
 		synctest.Wait()
 		if a.src.pins.Load() != 1 {
 			t.Fatal("the source has no pins")
@@ -225,9 +227,9 @@ func TestCancel(t *testing.T) {
 		hold := make(chan struct{})
 		var once sync.Once
 		m.onRead(func(address string, k *tap, _ []byte) error {
-			if address == a.address() && k.kind == Bulk && k.read.Load() > 1<<20+300000 {
+			if address == a.address() && k.kind == peer.Bulk && k.read.Load() > 1<<20+300000 {
 				once.Do(func() {
-					me.mux.running.Go(func() { time.Sleep(time.Second); cancel() })
+					time.AfterFunc(time.Second, func() { cancel() })
 					<-hold
 				})
 			}
@@ -276,7 +278,7 @@ func TestCancelOfSilence(t *testing.T) {
 		m, a, _, me := inMemory(t, nil)
 		a.src.put(nameOf(0), 0, 4<<20, false)
 		m.onRead(func(address string, k *tap, _ []byte) error {
-			if k.kind == Bulk && k.read.Load() > 1<<20+300000 {
+			if k.kind == peer.Bulk && k.read.Load() > 1<<20+300000 {
 				k.hole.Store(true)
 			}
 			return nil
@@ -298,7 +300,7 @@ func TestCancelOfSilence(t *testing.T) {
 }
 
 // real are the times of a real node.
-func real(_ *MuxConfig, c *Config) { c.StallAfter, c.IOTimeout = 0, 0 }
+func real(_ *peer.MuxConfig, c *Config) { c.StallAfter, c.IOTimeout = 0, 0 }
 
 // TestSlowDiskIsNoStall: a source whose disk is slow says that it lives.
 func TestSlowDiskIsNoStall(t *testing.T) {
@@ -354,7 +356,7 @@ func TestBlackHole(t *testing.T) {
 			b.src.put(nameOf(i), 0, 2<<20, false)
 		}
 		m.onRead(func(address string, k *tap, _ []byte) error {
-			if address == a.address() && k.kind == Bulk && k.read.Load() > 3<<20 {
+			if address == a.address() && k.kind == peer.Bulk && k.read.Load() > 3<<20 {
 				k.hole.Store(true)
 			}
 			return nil
@@ -443,7 +445,7 @@ func TestReachedButUseless(t *testing.T) {
 		m, a, _, me := inMemory(t, real)
 		a.src.put(nameOf(0), 0, 70000, false)
 		m.onRead(func(address string, k *tap, b []byte) error {
-			k.deaf = k.kind == Bulk // large packets do not pass
+			k.deaf = k.kind == peer.Bulk // large packets do not pass
 			return nil
 		})
 		var stalls, calls int
@@ -474,7 +476,7 @@ func TestManyWaitForASilentConnection(t *testing.T) {
 			a.src.put(nameOf(i), 0, 70000, false)
 		}
 		m.onRead(func(address string, k *tap, b []byte) error {
-			k.deaf = k.kind == Bulk
+			k.deaf = k.kind == peer.Bulk
 			return nil
 		})
 		var calls sync.WaitGroup
@@ -540,7 +542,7 @@ func TestRestedConnectionEnds(t *testing.T) {
 		m.onWrite(func(k *tap) bool {
 			mu.Lock()
 			defer mu.Unlock()
-			cut := k.kind == Bulk && !known[k] && k.read.Load() > welcomeBytes // it was used before
+			cut := k.kind == peer.Bulk && !known[k] && k.read.Load() > welcomeBytes // it was used before
 			known[k] = true
 			if cut {
 				cuts++
@@ -550,7 +552,7 @@ func TestRestedConnectionEnds(t *testing.T) {
 		if r := again(); r.Err != nil || cuts != 2 || me.Metrics().PeerFailures != 0 || !me.Reachable(a.id) {
 			t.Errorf("%v after %d connections ended, %d failures of peers", r.Err, cuts, me.Metrics().PeerFailures)
 		}
-		m.onWrite(func(k *tap) bool { return k.kind == Bulk })
+		m.onWrite(func(k *tap) bool { return k.kind == peer.Bulk })
 		if r := again(); !errors.Is(r.Err, paging.ErrUnavailable) || me.Metrics().PeerFailures != 1 {
 			t.Errorf("%v where every connection ends, %d failures of peers", r.Err, me.Metrics().PeerFailures)
 		}
@@ -570,7 +572,7 @@ func TestRestartOfASource(t *testing.T) {
 		if err := errors.Join(a.Close(), a.mux.Close()); err != nil {
 			t.Fatal(err)
 		}
-		again := c.add(1, func(m *MuxConfig, cfg *Config) { real(m, cfg); m.Listen = "10.0.0.77:7441" })
+		again := c.add(1, func(m *peer.MuxConfig, cfg *Config) { real(m, cfg); m.Listen = "10.0.0.77:7441" })
 		again.src.put(nameOf(0), 0, 70000, false)
 		time.Sleep(2 * time.Second)
 		tr = newTray(t, want(0, 0, 70000, again))

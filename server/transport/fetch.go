@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"slices"
 	"sync"
+	"time"
 
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server/placement"
@@ -68,7 +69,7 @@ func (t *Transport) Fetch(ctx context.Context, r *FetchRequest) error {
 	case <-ctx.Done():
 		c.end(reasonOf(ctx.Err()))
 	case <-t.ctx.Done():
-		c.end(Stopping)
+		c.end(paging.ReasonStopping)
 	}
 	<-c.done
 	cancel()
@@ -89,23 +90,23 @@ type call struct {
 		pages  []callPage
 		queues map[placement.NodeID]*sourceQueue
 		lots   map[*lot]struct{}
-		open   int    // pages whose Sink.Done has not returned
-		ended  Reason // why nothing more is asked for
+		open   int           // pages whose Sink.Done has not returned
+		ended  paging.Reason // why nothing more is asked for
 	}
 }
 
 // callPage is one page of a call. Guarded by call.mu.
 type callPage struct {
 	slot    []byte
-	tried   uint64 // owners that were tried, by index
-	why     Reason // why the last one failed
+	tried   uint64        // owners that were tried, by index
+	why     paging.Reason // why the last one failed
 	from    placement.NodeID
 	leads   bool // in Transport.flights as the one who brings it
 	settled bool
 	asking  bool    // the sink is being asked for its slot
 	late    *Result // its outcome, if it was settled meanwhile
 	again   int     // how often it was asked for anew, see call.again
-	queued  *peer   // whose assigned bytes it counts in
+	queued  *remote // whose assigned bytes it counts in
 }
 
 // sourceQueue is the pages of a call that wait for one source.
@@ -155,14 +156,14 @@ func (c *call) start(i int) {
 // owners did not have it if others are known here.
 func (c *call) heard(i int, owners []placement.NodeID, r Result) {
 	why := reasonOf(r.Err)
-	if why == NoReason {
+	if why == paging.ReasonNone {
 		r.Elsewhere = true
 		c.settle(i, r)
 		return
 	}
 	c.mu.Lock()
-	over := c.mu.pages[i].settled || c.mu.ended != NoReason // if settled, the request is its caller's again
-	again := !over && (why == Cancelled || why == Timeout || why == NoSpace || why == OverQuota || !slices.Equal(owners, c.req.Pages[i].Owners))
+	over := c.mu.pages[i].settled || c.mu.ended != paging.ReasonNone // if settled, the request is its caller's again
+	again := !over && (why == paging.ReasonCancelled || why == paging.ReasonTimeout || why == paging.ReasonNoSpace || why == paging.ReasonOverQuota || !slices.Equal(owners, c.req.Pages[i].Owners))
 	c.mu.Unlock()
 	switch {
 	case over:
@@ -174,7 +175,7 @@ func (c *call) heard(i int, owners []placement.NodeID, r Result) {
 }
 
 // failed notes that page i did not come from a source, and goes on to the next.
-func (c *call) failed(i int, why Reason, from placement.NodeID) {
+func (c *call) failed(i int, why paging.Reason, from placement.NodeID) {
 	c.mu.Lock()
 	c.mu.pages[i].why, c.mu.pages[i].from = why, from
 	c.mu.Unlock()
@@ -184,7 +185,7 @@ func (c *call) failed(i int, why Reason, from placement.NodeID) {
 
 // again asks for page i anew, at the same source too, because a connection ended when
 // it was used again. false: that has happened with every connection that there may be.
-func (c *call) again(i int, source *peer) bool {
+func (c *call) again(i int, source *remote) bool {
 	c.mu.Lock()
 	p := &c.mu.pages[i]
 	if p.settled || p.again >= c.t.cfg.BulkConns {
@@ -208,7 +209,7 @@ func (c *call) next(i int) {
 	p := &c.mu.pages[i]
 	c.unassignLocked(i)
 	why := c.mu.ended
-	if why == NoReason && !p.settled {
+	if why == paging.ReasonNone && !p.settled {
 		if source := c.chooseLocked(i); source != nil {
 			p.queued = source
 			source.assigned.Add(int64(c.req.Pages[i].Bytes))
@@ -216,8 +217,8 @@ func (c *call) next(i int) {
 			c.mu.Unlock()
 			return
 		}
-		if why = p.why; why == NoReason {
-			why = Unreachable
+		if why = p.why; why == paging.ReasonNone {
+			why = paging.ReasonUnreachable
 		}
 	}
 	from := p.from
@@ -233,16 +234,16 @@ func (c *call) unassignLocked(i int) {
 }
 
 // chooseLocked is the source to try next for page i; nil: none is left.
-func (c *call) chooseLocked(i int) *peer {
+func (c *call) chooseLocked(i int) *remote {
 	p, w := &c.mu.pages[i], &c.req.Pages[i]
 	var copies [8]placement.Copy
-	var peers [8]*peer
+	var peers [8]*remote
 	list, at := copies[:0], peers[:0]
 	for k, owner := range w.Owners[:min(len(w.Owners), maxOwners)] {
 		if p.tried>>k&1 == 1 || owner == c.t.self() {
 			continue
 		}
-		source := c.t.peer(owner)
+		source := c.t.remote(owner)
 		if source == nil {
 			continue
 		}
@@ -260,7 +261,7 @@ func (c *call) chooseLocked(i int) *peer {
 	return at[best]
 }
 
-func (c *call) queueLocked(source *peer, i int) {
+func (c *call) queueLocked(source *remote, i int) {
 	q := c.mu.queues[source.id]
 	if q == nil {
 		q = &sourceQueue{}
@@ -308,9 +309,9 @@ func (c *call) deliver(i int, r Result, leads bool) {
 }
 
 // end gives up what has not arrived.
-func (c *call) end(why Reason) {
+func (c *call) end(why paging.Reason) {
 	c.mu.Lock()
-	if c.mu.ended == NoReason {
+	if c.mu.ended == paging.ReasonNone {
 		c.mu.ended = why
 	}
 	lots := make([]*lot, 0, len(c.mu.lots))
@@ -334,7 +335,7 @@ func (c *call) lotEnded(l *lot) {
 }
 
 // drive asks one source for the pages that are queued for it.
-func (c *call) drive(source *peer, q *sourceQueue) {
+func (c *call) drive(source *remote, q *sourceQueue) {
 	for {
 		l := c.nextLot(q)
 		if l == nil {
@@ -420,24 +421,24 @@ func (c *call) slot(i int, w *WantedPage) []byte {
 }
 
 // ask sends a lot to its source, when the budgets allow.
-func (c *call) ask(source *peer, l *lot) {
+func (c *call) ask(source *remote, l *lot) {
 	if err := c.reserve(source, l); err != nil {
 		if c.ctx.Err() != nil {
 			return // end settles the pages
 		}
 		for i := range l.pages {
-			c.failed(l.pages[i].index, Unreachable, source.id)
+			c.failed(l.pages[i].index, paging.ReasonUnreachable, source.id)
 		}
 		return
 	}
 	c.mu.Lock()
-	ended := c.mu.ended != NoReason
+	ended := c.mu.ended != paging.ReasonNone
 	if !ended {
 		c.mu.lots[l] = struct{}{}
 	}
 	c.mu.Unlock()
 	deadline, _ := c.ctx.Deadline()
-	if !ended && l.d.ask(l, until(deadline)) {
+	if !ended && l.d.ask(l, time.Until(deadline)) {
 		return
 	}
 	l.d.lots.release(1)
@@ -445,13 +446,13 @@ func (c *call) ask(source *peer, l *lot) {
 	c.lotEnded(l)
 	for i := range l.pages {
 		if !c.again(l.pages[i].index, source) { // the connection ended just before
-			c.failed(l.pages[i].index, Unreachable, source.id)
+			c.failed(l.pages[i].index, paging.ReasonUnreachable, source.id)
 		}
 	}
 }
 
 // reserve finds the connection for a lot and room in all budgets.
-func (c *call) reserve(source *peer, l *lot) error {
+func (c *call) reserve(source *remote, l *lot) error {
 	var charge int64
 	for i := range l.pages {
 		charge += c.t.charge(int64(len(l.pages[i].slot)))

@@ -9,6 +9,9 @@ import (
 	"testing"
 	"testing/synctest"
 
+	"github.com/kvtier/kvtier/paging/testutil"
+	"github.com/kvtier/kvtier/server/peer"
+
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server/placement"
 )
@@ -30,8 +33,8 @@ func TestPagesArrive(t *testing.T) {
 		fetch(t, b, tr)
 		tr.allGood()
 		// Both count what a write or a request was after it is over, which the fetch does not wait for.
-		waitFor(t, "the bytes to be accounted for", func() bool { return b.Metrics().InFlightBytes == 0 })
-		waitFor(t, "the source to let go", func() bool { m := a.Metrics(); return m.PinnedBytes == 0 && m.OwedBytes == 0 })
+		testutil.Eventually(t, "the bytes to be accounted for", func() bool { return b.Metrics().InFlightBytes == 0 })
+		testutil.Eventually(t, "the source to let go", func() bool { m := a.Metrics(); return m.PinnedBytes == 0 && m.OwedBytes == 0 })
 		m, s := b.Metrics(), a.Metrics()
 		if m.PagesReceived != int64(len(pages)) || s.PagesLoaded != 7 || s.BytesSent != m.BytesReceived {
 			t.Errorf("received %+v, sent %+v", m, s)
@@ -43,7 +46,7 @@ func TestPagesArrive(t *testing.T) {
 // that requests wait for budgets, take turns on connections and fall through.
 func TestManyAtOnce(t *testing.T) {
 	on(t, func(t *testing.T, c *cluster) {
-		tight := func(_ *MuxConfig, cfg *Config) {
+		tight := func(_ *peer.MuxConfig, cfg *Config) {
 			cfg.PeerBytes, cfg.TotalBytes, cfg.ServeBytes, cfg.LoadBytes, cfg.BulkConns = 512<<10, 768<<10, 512<<10, 256<<10, 2
 		}
 		nodes := []*node{c.add(1, tight), c.add(2, tight), c.add(3, tight)}
@@ -83,11 +86,11 @@ func TestManyAtOnce(t *testing.T) {
 		}
 		wg.Wait()
 		for _, n := range nodes {
-			waitFor(t, "the bytes to be accounted for", func() bool { return n.Metrics().InFlightBytes == 0 })
+			testutil.Eventually(t, "the bytes to be accounted for", func() bool { return n.Metrics().InFlightBytes == 0 })
 			if m := n.Metrics(); m.PeerFailures != 0 || m.PagesCorrupt != 0 {
 				t.Errorf("node %s: %+v", n.id.Short(), m)
 			}
-			waitFor(t, "the source to let go", func() bool { return n.Metrics().PinnedBytes == 0 })
+			testutil.Eventually(t, "the source to let go", func() bool { return n.Metrics().PinnedBytes == 0 })
 		}
 	})
 }
@@ -113,21 +116,21 @@ func TestWhyPagesDoNotCome(t *testing.T) {
 	}
 	fetch(t, me, tr)
 	for i, want := range []struct {
-		why  Reason
+		why  paging.Reason
 		is   error
 		from *node
 	}{
-		{NotFound, paging.ErrNotFound, a},
-		{Mismatch, paging.ErrUnknownNamespace, a},
-		{IOError, paging.ErrIO, a},
-		{NoReason, nil, b}, // not at a, but at b
-		{Unreachable, paging.ErrUnavailable, nil},
-		{Unreachable, paging.ErrUnavailable, nil},
-		{Unreachable, paging.ErrUnavailable, nil},
-		{NoSpace, paging.ErrNoSpace, nil},
+		{paging.ReasonNotFound, paging.ErrNotFound, a},
+		{ReasonMismatch, paging.ErrUnknownNamespace, a},
+		{paging.ReasonIO, paging.ErrIO, a},
+		{paging.ReasonNone, nil, b}, // not at a, but at b
+		{paging.ReasonUnreachable, paging.ErrUnavailable, nil},
+		{paging.ReasonUnreachable, paging.ErrUnavailable, nil},
+		{paging.ReasonUnreachable, paging.ErrUnavailable, nil},
+		{paging.ReasonNoSpace, paging.ErrNoSpace, nil},
 	} {
 		r := tr.result(i)
-		if want.why == NoReason {
+		if want.why == paging.ReasonNone {
 			tr.good(i)
 			continue
 		}
@@ -194,7 +197,7 @@ func TestSpreads(t *testing.T) {
 	fetch(t, me, tr)
 	tr.allGood()
 	for _, n := range []*node{a, b} {
-		waitFor(t, "the source to let go", func() bool { return n.Metrics().PinnedBytes == 0 })
+		testutil.Eventually(t, "the source to let go", func() bool { return n.Metrics().PinnedBytes == 0 })
 		if sent := n.Metrics().PagesSent; sent < 16 {
 			t.Errorf("node %s sent %d of 64 pages", n.id.Short(), sent)
 		}
@@ -216,7 +219,7 @@ func TestOneFetchForOnePage(t *testing.T) {
 		trays[i] = newTray(t, want(0, 0, 300000, a))
 		wg.Go(func() { fetch(t, me, trays[i]) })
 	}
-	waitFor(t, "the others to join", func() bool { return me.Metrics().PagesJoined == calls-1 })
+	testutil.Eventually(t, "the others to join", func() bool { return me.Metrics().PagesJoined == calls-1 })
 	close(hold)
 	wg.Wait()
 	var own int
@@ -228,7 +231,7 @@ func TestOneFetchForOnePage(t *testing.T) {
 			t.Error("a call that only heard of its page set a slot aside")
 		}
 	}
-	waitFor(t, "the source to count", func() bool { return a.Metrics().PagesSent > 0 }) // after its write, which may return late
+	testutil.Eventually(t, "the source to count", func() bool { return a.Metrics().PagesSent > 0 }) // after its write, which may return late
 	if sent := a.Metrics().PagesSent; own != 1 || sent != 1 {
 		t.Errorf("%d calls got the page themselves, it was sent %d times", own, sent)
 	}
@@ -256,12 +259,12 @@ func TestJoinedCallGoesOn(t *testing.T) {
 	ctx, cancel := context.WithCancel(t.Context())
 	var wg sync.WaitGroup
 	wg.Go(func() { _ = me.Fetch(ctx, first.req) })
-	waitFor(t, "the first to ask", func() bool { return a.src.opened.Load() == 1 })
+	testutil.Eventually(t, "the first to ask", func() bool { return a.src.opened.Load() == 1 })
 	wg.Go(func() { fetch(t, me, second) })
 	wg.Go(func() { fetch(t, me, third) })
-	waitFor(t, "the others to join", func() bool { return me.Metrics().PagesJoined == 3 })
+	testutil.Eventually(t, "the others to join", func() bool { return me.Metrics().PagesJoined == 3 })
 	cancel()
-	waitFor(t, "one of them to ask", func() bool { return a.src.opened.Load() == 2 })
+	testutil.Eventually(t, "one of them to ask", func() bool { return a.src.opened.Load() == 2 })
 	close(hold)
 	wg.Wait()
 	if r := first.result(0); !errors.Is(r.Err, context.Canceled) {
@@ -288,7 +291,7 @@ func TestEndedCallLeadsNobody(t *testing.T) {
 		page := want(0, 0, 4096, a)
 		a.src.put(nameOf(0), 0, 4096, false)
 		ended := newCall(t.Context(), me.Transport, newTray(t, page).req)
-		ended.end(Cancelled)
+		ended.end(paging.ReasonCancelled)
 		ended.start(0)
 		tr := newTray(t, page)
 		fetch(t, me, tr)
@@ -305,7 +308,7 @@ func TestClosedTransport(t *testing.T) {
 		tr := newTray(t, want(0, 0, 300000, a))
 		var wg sync.WaitGroup
 		wg.Go(func() { fetch(t, me, tr) })
-		waitFor(t, "the request", func() bool { return a.src.opened.Load() == 1 })
+		testutil.Eventually(t, "the request", func() bool { return a.src.opened.Load() == 1 })
 		for range 2 {
 			if err := me.Close(); err != nil {
 				t.Fatal(err)
@@ -318,9 +321,9 @@ func TestClosedTransport(t *testing.T) {
 		if err := me.Fetch(t.Context(), tr.req); !errors.Is(err, paging.ErrClosed) {
 			t.Errorf("a fetch after: %v, want %v", err, paging.ErrClosed)
 		}
-		if _, err := me.Call(t.Context(), a.id, 1, nil); !errors.Is(err, paging.ErrClosed) {
+		if err := me.callPeer(t.Context(), a); !errors.Is(err, paging.ErrClosed) {
 			t.Errorf("a call after: %v, want %v", err, paging.ErrClosed)
 		}
-		waitFor(t, "the source to let go", func() bool { return a.src.pins.Load() == 0 })
+		testutil.Eventually(t, "the source to let go", func() bool { return a.src.pins.Load() == 0 })
 	})
 }

@@ -9,12 +9,6 @@ import (
 	"github.com/kvtier/kvtier/paging"
 )
 
-// The protocol's versions. A node speaks its own and the one before.
-const (
-	Version       = 1
-	oldestVersion = 1
-)
-
 // frameKind says what a frame is.
 type frameKind uint8
 
@@ -31,10 +25,6 @@ const (
 
 // Frames of control connections.
 const (
-	frameHave  frameKind = 16 // payload: HaveRequest
-	frameHeld  frameKind = 17 // payload: parts held, per block
-	frameCall  frameKind = 18 // payload: a method byte and its argument
-	frameReply frameKind = 19 // payload: the answer, or the text of an error; flags: its code
 	framePing  frameKind = 20
 	framePong  frameKind = 21 // value: bytes that the source owes
 	frameDoubt frameKind = 22 // payload: a page whose copy failed its checksum; not answered
@@ -48,14 +38,8 @@ const (
 	maxRequestBlocks = 1024     // of a request
 	maxRequestPages  = 4096     // of a request
 	maxRequestBytes  = 64 << 10 // of its payload
-	maxHaveBlocks    = 4096     // of one question
-	maxHaveBytes     = 40 + 32*maxHaveBlocks
-	maxHeldBytes     = 9 * maxHaveBlocks
 	maxMissingBytes  = 8 * maxRequestPages
 	doubtBytes       = 32 + 32 + 8
-
-	// MaxCallBytes bounds the argument and the answer of a Call.
-	MaxCallBytes = 1 << 20
 )
 
 // header is the fixed part of every frame.
@@ -133,24 +117,13 @@ func (r role) most(k frameKind) (bytes uint32, ok bool) {
 		}
 	case controlSource:
 		switch k {
-		case frameHave:
-			return maxHaveBytes, true
-		case frameCall:
-			return 1 + MaxCallBytes, true
 		case frameDoubt:
 			return doubtBytes, true
 		case framePing:
 			return 0, true
 		}
 	case controlTarget:
-		switch k {
-		case frameHeld:
-			return maxHeldBytes, true
-		case frameReply:
-			return MaxCallBytes, true
-		case framePong:
-			return 0, true
-		}
+		return 0, k == framePong
 	}
 	return 0, false
 }

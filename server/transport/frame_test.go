@@ -8,6 +8,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/kvtier/kvtier/server/peer"
+
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server/placement"
 )
@@ -33,8 +35,8 @@ func TestFrameBounds(t *testing.T) {
 	takes := map[role][]frameKind{
 		bulkSource:    {frameRequest, frameCancel},
 		bulkTarget:    {framePage, frameMissing, frameEnd, frameBeat},
-		controlSource: {frameHave, frameCall, framePing, frameDoubt},
-		controlTarget: {frameHeld, frameReply, framePong},
+		controlSource: {framePing, frameDoubt},
+		controlTarget: {framePong},
 	}
 	var scratch [headerBytes]byte
 	for as, kinds := range takes {
@@ -65,7 +67,7 @@ func put(h header) []byte {
 }
 
 func TestPayloadIsChecked(t *testing.T) {
-	b := appendFrame(nil, header{kind: frameCall}, []byte("argument"))
+	b := appendFrame(nil, header{kind: frameRequest}, []byte("argument"))
 	h, err := parseHeader(b)
 	if err != nil {
 		t.Fatal(err)
@@ -174,37 +176,15 @@ func TestRequestRefused(t *testing.T) {
 	}
 }
 
-func TestVersionsMeet(t *testing.T) {
-	for _, c := range []struct {
-		a, b versions
-		want uint16 // 0: they do not meet
-	}{
-		{versions{1, 1}, versions{1, 1}, 1},
-		{versions{1, 2}, versions{2, 3}, 2},
-		{versions{1, 2}, versions{1, 2}, 2},
-		{versions{1, 2}, versions{3, 4}, 0},
-		{versions{4, 5}, versions{1, 9}, 5},
-		{versions{0, 0}, versions{0, 1}, 0},
-		{versions{2, 1}, versions{1, 2}, 0},
-	} {
-		for _, pair := range [][2]versions{{c.a, c.b}, {c.b, c.a}} {
-			got, ok := pair[0].meet(pair[1])
-			if ok != (c.want > 0) || ok && got != c.want {
-				t.Errorf("%v and %v: %d, %v, want %d", pair[0], pair[1], got, ok, c.want)
-			}
-		}
-	}
-}
-
 func TestReasonsAreSentinels(t *testing.T) {
 	for _, c := range []struct {
-		reason Reason
+		reason paging.Reason
 		want   error
 	}{
-		{NotFound, paging.ErrNotFound}, {NoSpace, paging.ErrNoSpace}, {OverQuota, paging.ErrOverQuota}, {Timeout, paging.ErrExpired},
-		{Corrupt, paging.ErrCorrupt}, {Identity, paging.ErrIdentity}, {Identity, paging.ErrCorrupt}, {IOError, paging.ErrIO},
-		{Stopping, paging.ErrClosed}, {Unreachable, paging.ErrUnavailable}, {InFlight, paging.ErrUnavailable}, {Denied, paging.ErrDenied},
-		{Mismatch, paging.ErrUnknownNamespace}, {Reason(200), paging.ErrUnavailable},
+		{paging.ReasonNotFound, paging.ErrNotFound}, {paging.ReasonNoSpace, paging.ErrNoSpace}, {paging.ReasonOverQuota, paging.ErrOverQuota}, {paging.ReasonTimeout, paging.ErrExpired},
+		{paging.ReasonCorrupt, paging.ErrCorrupt}, {paging.ReasonIdentity, paging.ErrIdentity}, {paging.ReasonIdentity, paging.ErrCorrupt}, {paging.ReasonIO, paging.ErrIO},
+		{paging.ReasonStopping, paging.ErrClosed}, {paging.ReasonUnreachable, paging.ErrUnavailable}, {paging.ReasonInFlight, paging.ErrUnavailable}, {ReasonDenied, paging.ErrDenied},
+		{ReasonMismatch, paging.ErrUnknownNamespace}, {paging.Reason(200), paging.ErrUnavailable},
 	} {
 		err := error(&PageError{Reason: c.reason})
 		if !errors.Is(err, c.want) {
@@ -214,10 +194,10 @@ func TestReasonsAreSentinels(t *testing.T) {
 			t.Errorf("reason of %v is %v", err, got)
 		}
 	}
-	if errors.Is(&PageError{Reason: Corrupt}, paging.ErrIdentity) {
+	if errors.Is(&PageError{Reason: paging.ReasonCorrupt}, paging.ErrIdentity) {
 		t.Error("every corruption is an identity mismatch")
 	}
-	if got := reasonOf(paging.ErrIdentity); got != Identity {
+	if got := reasonOf(paging.ErrIdentity); got != paging.ReasonIdentity {
 		t.Errorf("reason of %v is %v", paging.ErrIdentity, got)
 	}
 }
@@ -225,12 +205,9 @@ func TestReasonsAreSentinels(t *testing.T) {
 func seeds(f *testing.F) {
 	f.Add([]byte{})
 	f.Add(requestOf([3]int{0, 1, 4096}, [3]int{0, 2, 77}, [3]int{1, 1, 4096}).encode(time.Second))
-	f.Add((&HaveRequest{Namespace: ns, Names: []paging.BlockHash{nameOf(1), nameOf(2)}, Parts: 5}).encode())
-	f.Add((&hello{kind: Bulk, speaks: versions{1, 1}, from: placement.NodeID{1}, to: placement.NodeID{2}, cluster: "c"}).encode())
-	f.Add((&welcome{version: 1, node: placement.NodeID{2}}).encode())
+	f.Add(appendFrame(nil, header{kind: framePing}, nil))
 	f.Add(encodeDoubt(&paging.PageID{BlockID: paging.BlockID{Namespace: ns, Hash: nameOf(1)}, Part: 63}))
-	f.Add(appendMissing(appendMissing(nil, missingPage{0, NotFound}), missingPage{4095, IOError}))
-	f.Add(encodeHeld([]Held{{5, 2}, {0, 0}}))
+	f.Add(appendMissing(appendMissing(nil, missingPage{0, paging.ReasonNotFound}), missingPage{4095, paging.ReasonIO}))
 	f.Add(appendFrame(nil, header{kind: frameCancel, request: 1}, nil))
 	f.Add(appendFrame(appendFrame(nil, header{kind: frameRequest}, requestOf([3]int{0, 0, 64}).encode(time.Second)), header{kind: frameCancel}, nil))
 	f.Add(append(put(header{kind: framePage, length: 64, value: paging.Checksum(make([]byte, 64))}), make([]byte, 64)...))
@@ -246,23 +223,13 @@ func FuzzDecoders(f *testing.F) {
 				t.Errorf("request of %x encodes to %x", b, r.encode(r.timeout))
 			}
 		}
-		if q, err := decodeHave(b); err == nil && !bytes.Equal(q.encode(), b) {
-			t.Errorf("question %x encodes to %x", b, q.encode())
-		}
 		if p, err := decodeDoubt(b); err == nil && !bytes.Equal(encodeDoubt(&p), b) {
 			t.Errorf("doubt %x encodes to %x", b, encodeDoubt(&p))
-		}
-		if held, err := decodeHeld(nil, b, len(b)/9); err == nil && !bytes.Equal(encodeHeld(held), b) {
-			t.Errorf("answer %x encodes to %x", b, encodeHeld(held))
 		}
 		var again []byte
 		if eachMissing(b, func(m missingPage) error { again = appendMissing(again, m); return nil }) == nil && len(again) != len(b) {
 			t.Errorf("list %x encodes to %x", b, again)
 		}
-		if h, err := readHello(bytes.NewReader(b)); err == nil && !bytes.HasPrefix(b, h.encode()[:4]) {
-			t.Errorf("hello %x encodes to %x", b, h.encode())
-		}
-		_, _ = readWelcome(bytes.NewReader(b))
 		if len(b) >= headerBytes {
 			if h, err := parseHeader(b); err == nil && !bytes.Equal(put(h), b[:headerBytes]) {
 				t.Errorf("header %x encodes to %x", b[:headerBytes], put(h))
@@ -280,12 +247,13 @@ type feed struct {
 func (f *feed) Read(b []byte) (int, error)       { return f.in.Read(b) }
 func (f *feed) Write(b []byte) (int, error)      { return len(b), nil }
 func (f *feed) Close() error                     { return nil }
+func (f *feed) SetDeadline(time.Time) error      { return nil }
 func (f *feed) SetReadDeadline(time.Time) error  { return nil }
 func (f *feed) SetWriteDeadline(time.Time) error { return nil }
 
-func feedLink(b []byte) *link {
+func feedLink(b []byte) *peer.Conn {
 	c := &feed{in: bytes.NewReader(b)}
-	return &link{Conn: c, raw: c, peer: placement.NodeID{9}, version: Version}
+	return &peer.Conn{Conn: c, Node: placement.NodeID{9}}
 }
 
 // seal makes frames of bytes, one after another, with the checksums that they

@@ -8,6 +8,9 @@ import (
 	"sync/atomic"
 	"testing"
 
+	"github.com/kvtier/kvtier/server/peer"
+	"github.com/kvtier/kvtier/server/peer/peertest"
+
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server/placement"
 )
@@ -53,7 +56,7 @@ func TestFetchAllocations(t *testing.T) {
 			r.sums = append(r.sums, paging.Checksum(r.mem[i*page:][:page]))
 		}
 		c := newCluster(t, nil)
-		c.add(1, func(_ *MuxConfig, cfg *Config) { cfg.Source = r })
+		c.add(1, func(_ *peer.MuxConfig, cfg *Config) { cfg.Source = r })
 		me := c.add(2, nil)
 		d := &desk{mem: make([]byte, most*page), page: page}
 		owners := []placement.NodeID{{1}}
@@ -100,20 +103,20 @@ func (c *countingConn) Write(p []byte) (int, error) {
 // Under TLS a batch goes out in a few writes, whole and in order, and an error
 // below is an error of the batch.
 func TestBatchUnderTLS(t *testing.T) {
-	ca := newAuthority(t)
+	ca := peertest.NewAuthority(t)
 	conf := func(id placement.NodeID) *tls.Config {
-		c, roots, err := ca.issue(NodeName(id), nil).config()
+		cert, err := ca.Issue(peer.NodeName(id), nil)()
 		if err != nil {
 			t.Fatal(err)
 		}
-		c.RootCAs, c.ServerName = roots, NodeName(id)
-		return c
+		roots, _ := ca.Roots()
+		return &tls.Config{Certificates: []tls.Certificate{*cert}, RootCAs: roots, ServerName: peer.NodeName(id), SessionTicketsDisabled: true}
 	}
 	here, there := net.Pipe()
 	defer here.Close()
 	defer there.Close()
 	raw := &countingConn{Conn: here}
-	server := tls.Server(&cork{Conn: raw}, conf(placement.NodeID{1}))
+	server := tls.Server(&peer.Cork{Conn: raw}, conf(placement.NodeID{1}))
 	client := tls.Client(there, conf(placement.NodeID{1}))
 	page := make([]byte, 16<<10)
 	pattern(page, 1, nameOf(0), 0)
@@ -142,7 +145,7 @@ func TestBatchUnderTLS(t *testing.T) {
 	}
 	fill()
 	before := raw.writes.Load()
-	if err := b.writeTo(server, corkOf(server)); err != nil {
+	if err := b.writeTo(server, peer.CorkOf(server)); err != nil {
 		t.Fatal(err)
 	}
 	if err := <-read; err != nil {
@@ -154,7 +157,7 @@ func TestBatchUnderTLS(t *testing.T) {
 	b.reset()
 	fill()
 	raw.fail.Store(true)
-	if err := b.writeTo(server, corkOf(server)); !errors.Is(err, errTorn) {
+	if err := b.writeTo(server, peer.CorkOf(server)); !errors.Is(err, errTorn) {
 		t.Errorf("a batch that could not be written: %v", err)
 	}
 	if _, err := server.Write(page); !errors.Is(err, errTorn) {

@@ -6,6 +6,9 @@ import (
 	"io"
 	"testing"
 	"time"
+
+	"github.com/kvtier/kvtier/paging/testutil"
+	"github.com/kvtier/kvtier/server/peer"
 )
 
 // Long pages in memory are lent to a socket: the other side reads what they hold then.
@@ -17,11 +20,11 @@ func TestLentPagesAreKeptUntilRead(t *testing.T) {
 	page := a.src.put(nameOf(0), 0, size, false)
 	a.src.put(nameOf(1), 0, size, true) // on disk: its buffer is used for others at once, so it is copied
 	unpinned := func() bool { return a.src.pins.Load() == 0 }
-	ask := func(id uint64) *link {
+	ask := func(id uint64) *peer.Conn {
 		sent := a.Metrics().PagesSent
 		l := rawBulk(t, me, a)
-		l.request(t, id, requestOf([3]int{0, 0, size}))
-		waitFor(t, "the page to be sent", func() bool { return a.Metrics().PagesSent > sent })
+		sendRequest(t, l, id, requestOf([3]int{0, 0, size}))
+		testutil.Eventually(t, "the page to be sent", func() bool { return a.Metrics().PagesSent > sent })
 		if unpinned() {
 			t.Fatal("a page that nobody has read is not pinned")
 		}
@@ -43,16 +46,16 @@ func TestLentPagesAreKeptUntilRead(t *testing.T) {
 	if _, err := l.Write(appendFrame(nil, header{kind: frameCancel, request: 7}, nil)); err != nil {
 		t.Fatal(err)
 	}
-	waitFor(t, "the pins to end with what the reader says", unpinned)
+	testutil.Eventually(t, "the pins to end with what the reader says", unpinned)
 
-	hangUp(ask(8))
-	waitFor(t, "the pins to end with the connection", unpinned)
+	closeQuietly(ask(8))
+	testutil.Eventually(t, "the pins to end with the connection", unpinned)
 
 	a.src.put(nameOf(0), 0, size, false)
 	tr := newTray(t, want(0, 0, size, a), want(1, 0, size, a))
 	fetch(t, me, tr)
 	tr.allGood()
-	waitFor(t, "the pins of a fetch to end", unpinned)
+	testutil.Eventually(t, "the pins of a fetch to end", unpinned)
 	if a.Metrics().Timeouts != 0 {
 		t.Error("they ended only because the reader did not say that it had read")
 	}
@@ -63,21 +66,21 @@ func TestLentPagesAreKeptUntilRead(t *testing.T) {
 func TestLentPagesOfAReaderThatStops(t *testing.T) {
 	const size, patience = lendBytes, 20 * time.Millisecond
 	c := newCluster(t, nil)
-	a := c.add(1, func(_ *MuxConfig, c *Config) { c.IOTimeout = 500 * time.Millisecond })
+	a := c.add(1, func(_ *peer.MuxConfig, c *Config) { c.IOTimeout = 500 * time.Millisecond })
 	a.src.put(nameOf(0), 0, size, false)
 	l := rawBulk(t, c.add(2, nil), a)
 	r := requestOf([3]int{0, 0, size})
 	if _, err := l.Write(appendFrame(nil, header{kind: frameRequest, request: 1}, r.encode(patience))); err != nil {
 		t.Fatal(err)
 	}
-	waitFor(t, "the page to be sent", func() bool { return a.Metrics().PagesSent > 0 })
+	testutil.Eventually(t, "the page to be sent", func() bool { return a.Metrics().PagesSent > 0 })
 	over, cancel := context.WithTimeout(t.Context(), 2*patience)
 	defer cancel()
 	<-over.Done()
 	if a.src.pins.Load() == 0 {
 		t.Error("the pins ended with the reader's patience, before it had read")
 	}
-	waitFor(t, "the pins to end", func() bool { return a.src.pins.Load() == 0 })
+	testutil.Eventually(t, "the pins to end", func() bool { return a.src.pins.Load() == 0 })
 	if a.Metrics().Timeouts == 0 {
 		t.Error("a reader that was cut is not counted")
 	}

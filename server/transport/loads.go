@@ -1,7 +1,6 @@
 package transport
 
 import (
-	"errors"
 	"fmt"
 	"slices"
 	"sync"
@@ -133,9 +132,9 @@ func (l *loads) run() {
 		p := loadedPage{index: it.index, buf: buf, err: err}
 		if err == nil {
 			p.sum, p.err = it.s.pages.Load(it.s.ctx, it.index, buf[:length])
-			if used := (*stillUsedError)(nil); errors.As(p.err, &used) {
+			if done := paging.PendingIO(p.err); done != nil {
 				p.buf = nil
-				l.leave(u, buf, used.done)
+				l.leave(u, buf, done)
 			}
 			u.t.metrics.loaded(int64(length), p.err)
 		}

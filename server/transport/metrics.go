@@ -1,6 +1,10 @@
 package transport
 
-import "sync/atomic"
+import (
+	"sync/atomic"
+
+	"github.com/kvtier/kvtier/paging"
+)
 
 // counters are what Metrics is made of.
 type counters struct {
@@ -27,7 +31,7 @@ type counters struct {
 	cuts       atomic.Int64
 }
 
-func (c *counters) settled(why Reason) { c.outcomes[why].Add(1) }
+func (c *counters) settled(why paging.Reason) { c.outcomes[why].Add(1) }
 
 // loaded counts a page read from disk for another node.
 func (c *counters) loaded(bytes int64, err error) {
@@ -97,7 +101,7 @@ func (t *Transport) Metrics() Metrics {
 		Violations: c.violations.Load(), Timeouts: c.timeouts.Load(), Cuts: c.cuts.Load(),
 	}
 	for _, s := range sentinels {
-		m.PagesFailed[s.reason.String()] = c.outcomes[s.reason].Load()
+		m.PagesFailed[reasonName(s.reason)] = c.outcomes[s.reason].Load()
 	}
 	for _, p := range t.peers() {
 		if p.out() {

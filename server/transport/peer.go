@@ -8,12 +8,14 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/kvtier/kvtier/server/peer"
+
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server/placement"
 )
 
 // peer is another node as this one uses it.
-type peer struct {
+type remote struct {
 	// Immutable.
 	t        *Transport
 	id       placement.NodeID
@@ -38,8 +40,8 @@ type peer struct {
 	}
 }
 
-func newPeer(t *Transport, id placement.NodeID) *peer {
-	p := &peer{t: t, id: id, inflight: newBudget(min(t.cfg.PeerBytes, t.cfg.TotalBytes)), dialing: make(chan struct{}, 1)}
+func newPeer(t *Transport, id placement.NodeID) *remote {
+	p := &remote{t: t, id: id, inflight: newBudget(min(t.cfg.PeerBytes, t.cfg.TotalBytes)), dialing: make(chan struct{}, 1)}
 	p.mu.bulk = make([]*download, t.cfg.BulkConns)
 	p.mu.used = time.Now()
 	return p
@@ -54,7 +56,7 @@ func smooth[T time.Duration | float64](average, sample T) T {
 }
 
 // copy is the peer as a source to choose.
-func (p *peer) copy() placement.Copy {
+func (p *remote) copy() placement.Copy {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	return placement.Copy{
@@ -63,23 +65,23 @@ func (p *peer) copy() placement.Copy {
 	}
 }
 
-func (p *peer) out() bool {
+func (p *remote) out() bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	return p.mu.health.Out()
 }
 
 // giveBack returns bytes to both budgets.
-func (p *peer) giveBack(charge int64) {
+func (p *remote) giveBack(charge int64) {
 	p.inflight.release(charge)
 	p.t.inflight.release(charge)
 }
 
 // owes notes what the peer says that it owes in all.
-func (p *peer) owesLocked(owed int64) { p.mu.others = max(owed-p.assigned.Load(), 0) }
+func (p *remote) owesLocked(owed int64) { p.mu.others = max(owed-p.assigned.Load(), 0) }
 
 // served notes that the peer answered a request.
-func (p *peer) served(bytes int64, took time.Duration, owed int64) {
+func (p *remote) served(bytes int64, took time.Duration, owed int64) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.mu.health = p.mu.health.Served()
@@ -97,7 +99,7 @@ func (p *peer) served(bytes int64, took time.Duration, owed int64) {
 }
 
 // ponged notes the answer to a ping.
-func (p *peer) ponged(took time.Duration, owed int64) {
+func (p *remote) ponged(took time.Duration, owed int64) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.mu.rtt = smooth(p.mu.rtt, max(took, 1))
@@ -105,7 +107,7 @@ func (p *peer) ponged(took time.Duration, owed int64) {
 }
 
 // failed leaves the peer out and closes its connections.
-func (p *peer) failed(err error) {
+func (p *remote) failed(err error) {
 	p.mu.Lock()
 	was := p.mu.health.Out()
 	p.mu.health = p.mu.health.Failed(time.Now())
@@ -121,19 +123,19 @@ func (p *peer) failed(err error) {
 	}
 }
 
-func (p *peer) close(control *control, bulk []*download) {
+func (p *remote) close(control *control, bulk []*download) {
 	if control != nil {
-		hangUp(control.l)
+		closeQuietly(control.l)
 	}
 	for _, d := range bulk {
 		if d != nil {
-			hangUp(d.l)
+			closeQuietly(d.l)
 		}
 	}
 }
 
 // closeAll closes the connections of a peer that is forgotten.
-func (p *peer) closeAll() {
+func (p *remote) closeAll() {
 	p.mu.Lock()
 	control := p.mu.control
 	bulk := append([]*download(nil), p.mu.bulk...)
@@ -143,7 +145,7 @@ func (p *peer) closeAll() {
 
 // lost notes that a bulk connection has ended. One that nobody used is not a
 // failure: it was idle for long, or the peer started anew.
-func (p *peer) lost(d *download, err error, used bool) {
+func (p *remote) lost(d *download, err error, used bool) {
 	p.mu.Lock()
 	mine := false
 	for i := range p.mu.bulk {
@@ -159,7 +161,7 @@ func (p *peer) lost(d *download, err error, used bool) {
 }
 
 // download is a bulk connection to the peer, made if there is none.
-func (p *peer) download(ctx context.Context) (*download, error) {
+func (p *remote) download(ctx context.Context) (*download, error) {
 	p.mu.Lock()
 	p.mu.turn = (p.mu.turn + 1) % len(p.mu.bulk)
 	turn := p.mu.turn
@@ -175,7 +177,7 @@ func (p *peer) download(ctx context.Context) (*download, error) {
 	if d, err = p.connected(turn); d != nil || err != nil { // meanwhile
 		return d, err
 	}
-	l, err := p.dial(ctx, Bulk)
+	l, err := p.dial(ctx, peer.Bulk)
 	if err != nil {
 		return nil, err
 	}
@@ -183,13 +185,13 @@ func (p *peer) download(ctx context.Context) (*download, error) {
 	p.mu.Lock()
 	p.mu.bulk[turn] = d
 	p.mu.Unlock()
-	if !p.t.run(l, func() { _ = d.out.run(); hangUp(l) }, d.run) {
+	if !p.t.run(l, func() { _ = d.out.run(); closeQuietly(l) }, d.run) {
 		return nil, fmt.Errorf("node %s: %w", p.id.Short(), paging.ErrClosed)
 	}
 	return d, nil
 }
 
-func (p *peer) connected(turn int) (*download, error) {
+func (p *remote) connected(turn int) (*download, error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	if p.mu.health.Out() {
@@ -199,7 +201,7 @@ func (p *peer) connected(turn int) (*download, error) {
 	return p.mu.bulk[turn], nil
 }
 
-func (p *peer) token(ctx context.Context) error {
+func (p *remote) token(ctx context.Context) error {
 	select {
 	case p.dialing <- struct{}{}:
 		return nil
@@ -210,10 +212,10 @@ func (p *peer) token(ctx context.Context) error {
 
 // dial connects to the peer. That it cannot be reached in StallAfter is a
 // failure of the peer; that ctx ends before is not.
-func (p *peer) dial(ctx context.Context, kind Kind) (*link, error) {
+func (p *remote) dial(ctx context.Context, kind peer.Kind) (*peer.Conn, error) {
 	limited, cancel := context.WithTimeout(ctx, p.t.cfg.StallAfter)
 	defer cancel()
-	l, err := p.t.cfg.Mux.dial(limited, p.id, kind)
+	l, err := p.t.cfg.Mux.DialKind(limited, p.id, kind)
 	if err != nil && ctx.Err() == nil && !errors.Is(err, paging.ErrClosed) {
 		p.failed(err)
 	}
@@ -230,7 +232,7 @@ type PeerState struct {
 	InFlightBytes  int64         // asked of it and not arrived
 }
 
-func (p *peer) state() PeerState {
+func (p *remote) state() PeerState {
 	in := p.inflight.inUse()
 	p.mu.Lock()
 	defer p.mu.Unlock()

@@ -3,24 +3,17 @@ package transport
 import (
 	"encoding/binary"
 	"fmt"
-	"math/bits"
 	"time"
 
 	"github.com/kvtier/kvtier/paging"
 )
-
-// BlockParts names some pages of one block.
-type BlockParts struct {
-	Name  paging.BlockHash
-	Parts paging.PartSet
-}
 
 // PageRequest names pages of one namespace and the length that the node which
 // asks expects of them. Pages are numbered block by block, and inside a block in
 // the order of their parts. It is immutable.
 type PageRequest struct {
 	Namespace paging.NamespaceID
-	Blocks    []BlockParts
+	Blocks    []paging.BlockParts
 
 	lengths [paging.MaxParts]uint32 // by part; 0: not asked for
 	rows    []uint16                // block of each page
@@ -46,7 +39,7 @@ func (r *PageRequest) At(i int) (block, part int, length uint32) {
 // more than one page must not have more than lotBytes.
 func (r *PageRequest) fits(name paging.BlockHash, part int, length uint32, lotBytes int64) bool {
 	n := len(r.Blocks)
-	same := n > 0 && r.Blocks[n-1].Name == name
+	same := n > 0 && r.Blocks[n-1].Hash == name
 	switch {
 	case len(r.rows) == 0:
 		return true
@@ -61,8 +54,8 @@ func (r *PageRequest) fits(name paging.BlockHash, part int, length uint32, lotBy
 
 // add appends a page that fits.
 func (r *PageRequest) add(name paging.BlockHash, part int, length uint32) {
-	if n := len(r.Blocks); n == 0 || r.Blocks[n-1].Name != name {
-		r.Blocks = append(r.Blocks, BlockParts{Name: name})
+	if n := len(r.Blocks); n == 0 || r.Blocks[n-1].Hash != name {
+		r.Blocks = append(r.Blocks, paging.BlockParts{Hash: name})
 	}
 	b := &r.Blocks[len(r.Blocks)-1]
 	b.Parts = b.Parts.With(part)
@@ -99,7 +92,7 @@ func (r *PageRequest) encode(timeout time.Duration) []byte {
 	binary.LittleEndian.PutUint16(b[at:], n)
 	binary.LittleEndian.PutUint16(b[at+2:], uint16(len(r.Blocks)))
 	for i := range r.Blocks {
-		b = append(b, r.Blocks[i].Name[:]...)
+		b = append(b, r.Blocks[i].Hash[:]...)
 		b = binary.LittleEndian.AppendUint64(b, uint64(r.Blocks[i].Parts))
 	}
 	return b
@@ -136,15 +129,14 @@ func (r *PageRequest) decodeBlocks(b []byte) error {
 			declared = declared.With(part)
 		}
 	}
-	r.Blocks = make([]BlockParts, 0, len(b)/requestBlockBytes)
+	r.Blocks = make([]paging.BlockParts, 0, len(b)/requestBlockBytes)
 	for ; len(b) > 0; b = b[requestBlockBytes:] {
-		p := BlockParts{Name: paging.BlockHash(b[:32]), Parts: paging.PartSet(binary.LittleEndian.Uint64(b[32:]))}
+		p := paging.BlockParts{Hash: paging.BlockHash(b[:32]), Parts: paging.PartSet(binary.LittleEndian.Uint64(b[32:]))}
 		if p.Parts == 0 || !declared.Contains(p.Parts) || len(r.rows)+p.Parts.Len() > maxRequestPages {
 			return fmt.Errorf("page request with parts %x of %x, %d pages: %w", uint64(p.Parts), uint64(declared), len(r.rows)+p.Parts.Len(), paging.ErrInvalid)
 		}
 		asked |= p.Parts
-		for s := p.Parts; s != 0; s &= s - 1 {
-			part := bits.TrailingZeros64(uint64(s))
+		for _, part := range p.Parts.All() {
 			r.rows = append(r.rows, uint16(len(r.Blocks)))
 			r.parts = append(r.parts, uint8(part))
 			r.bytes += int64(r.lengths[part])
@@ -160,7 +152,7 @@ func (r *PageRequest) decodeBlocks(b []byte) error {
 // missingPage is one page that does not come.
 type missingPage struct {
 	index  uint32
-	reason Reason
+	reason paging.Reason
 }
 
 // appendMissing appends the index, the reason and three zeros.
@@ -175,8 +167,8 @@ func eachMissing(b []byte, do func(missingPage) error) error {
 		return fmt.Errorf("list of missing pages of %d bytes: %w", len(b), paging.ErrInvalid)
 	}
 	for ; len(b) > 0; b = b[8:] {
-		m := missingPage{binary.LittleEndian.Uint32(b), Reason(b[4])}
-		if m.reason == NoReason {
+		m := missingPage{binary.LittleEndian.Uint32(b), paging.Reason(b[4])}
+		if m.reason == paging.ReasonNone {
 			return fmt.Errorf("missing page without a reason: %w", paging.ErrInvalid)
 		}
 		if err := do(m); err != nil {
@@ -184,63 +176,6 @@ func eachMissing(b []byte, do func(missingPage) error) error {
 		}
 	}
 	return nil
-}
-
-// HaveRequest asks which parts of some blocks a node holds.
-type HaveRequest struct {
-	Namespace paging.NamespaceID
-	Names     []paging.BlockHash // at most 4,096
-	Parts     paging.PartSet     // that matter; 0: all
-}
-
-// Held says what a node holds of one block.
-type Held struct {
-	Parts paging.PartSet
-	Tier  uint8 // the slowest tier that they are in, as the wire enum Tier; 0: nothing is held
-}
-
-// encode is: namespace, set of parts, the names.
-func (q *HaveRequest) encode() []byte {
-	b := make([]byte, 0, 40+32*len(q.Names))
-	b = append(b, q.Namespace[:]...)
-	b = binary.LittleEndian.AppendUint64(b, uint64(q.Parts))
-	for i := range q.Names {
-		b = append(b, q.Names[i][:]...)
-	}
-	return b
-}
-
-func decodeHave(b []byte) (*HaveRequest, error) {
-	if len(b) <= 40 || (len(b)-40)%32 != 0 {
-		return nil, fmt.Errorf("question of %d bytes: %w", len(b), paging.ErrInvalid)
-	}
-	q := &HaveRequest{Namespace: paging.NamespaceID(b[:32]), Parts: paging.PartSet(binary.LittleEndian.Uint64(b[32:]))}
-	b = b[40:]
-	q.Names = make([]paging.BlockHash, len(b)/32)
-	for i := range q.Names {
-		q.Names[i] = paging.BlockHash(b[32*i:])
-	}
-	return q, nil
-}
-
-// encodeHeld is, per block, the set of parts and the tier.
-func encodeHeld(held []Held) []byte {
-	b := make([]byte, 0, 9*len(held))
-	for _, h := range held {
-		b = append(binary.LittleEndian.AppendUint64(b, uint64(h.Parts)), h.Tier)
-	}
-	return b
-}
-
-// decodeHeld appends n answers to held.
-func decodeHeld(held []Held, b []byte, n int) ([]Held, error) {
-	if len(b) != 9*n {
-		return held, fmt.Errorf("answer of %d bytes for %d blocks: %w", len(b), n, paging.ErrInvalid)
-	}
-	for ; len(b) > 0; b = b[9:] {
-		held = append(held, Held{paging.PartSet(binary.LittleEndian.Uint64(b)), b[8]})
-	}
-	return held, nil
 }
 
 // encodeDoubt is namespace, name, part.

@@ -6,12 +6,14 @@ import (
 	"os"
 	"testing"
 	"time"
+
+	"github.com/kvtier/kvtier/server/peer"
 )
 
 // One read takes the rest of a frame and what has come behind it; a deadline and the
 // end of the connection show as they do without it.
 func TestScatter(t *testing.T) {
-	n := tcp{}
+	n := peer.TCP{}
 	l, err := n.Listen(t.Context(), "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)

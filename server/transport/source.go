@@ -16,9 +16,6 @@ type Source interface {
 	// sentinel becomes their reason: paging.ErrUnknownNamespace, ErrDenied,
 	// ErrUnavailable, ErrClosed. ctx ends with the request.
 	Open(ctx context.Context, from placement.NodeID, r *PageRequest) (Pages, error)
-	// Have tells, for each block of q, which of its parts are held. It waits for
-	// nothing.
-	Have(ctx context.Context, from placement.NodeID, q *HaveRequest) ([]Held, error)
 	// Doubt tells that a copy of a page was sent from here and failed its
 	// checksum where it arrived: the copy may be damaged. It must not block.
 	Doubt(from placement.NodeID, p paging.PageID)
@@ -41,10 +38,10 @@ type Pages interface {
 
 // Content says where one page is.
 type Content struct {
-	Bytes  []byte // the page, in memory; it stays as it is until Pages.Close
-	Sum    uint64 // its checksum
-	Stored bool   // it is on disk or a device: Load brings it
-	Reason Reason // why it is not there; the other fields are not read
+	Bytes  []byte        // the page, in memory; it stays as it is until Pages.Close
+	Sum    uint64        // its checksum
+	Stored bool          // it is on disk or a device: Load brings it
+	Reason paging.Reason // why it is not there; the other fields are not read
 }
 
 // Sink is where the pages of one Fetch go. Its methods may be called from
@@ -72,17 +69,3 @@ type Result struct {
 	// got the page into its own slot: there was no slot of this call.
 	Elsewhere bool
 }
-
-// stillUsedError is the error of a Load that gave up while the disk worked.
-type stillUsedError struct {
-	err  error
-	done <-chan struct{}
-}
-
-func (e *stillUsedError) Error() string { return e.err.Error() }
-
-func (e *stillUsedError) Unwrap() error { return e.err }
-
-// StillUsed wraps the error of a Load that ended although the disk may still write
-// to dst; done is closed when it no longer does.
-func StillUsed(err error, done <-chan struct{}) error { return &stillUsedError{err, done} }

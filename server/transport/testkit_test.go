@@ -2,14 +2,17 @@ package transport
 
 import (
 	"context"
+	"crypto/x509"
 	"encoding/binary"
-	"errors"
 	"fmt"
 	"net"
 	"sync"
 	"sync/atomic"
 	"testing"
 	"time"
+
+	"github.com/kvtier/kvtier/server/peer"
+	"github.com/kvtier/kvtier/server/peer/peertest"
 
 	"go.uber.org/goleak"
 
@@ -22,8 +25,8 @@ func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 // memory is a Network of pipes: what is written is read in the same moment, or
 // not at all.
 type memory struct {
-	mu    sync.Mutex
-	at    map[string]*pipeListener
+	mu sync.Mutex
+	peertest.Pipes
 	dials map[string]int
 	holes map[string]*atomic.Bool                      // addresses from which nothing comes, and nothing arrives
 	seen  func(address string, k *tap, b []byte) error // what came in, after the welcome; may change it, or cut the connection
@@ -36,20 +39,20 @@ type tap struct {
 	address string
 	m       *memory
 	hole    *atomic.Bool
-	kind    Kind         // from the hello
+	kind    peer.Kind    // from the hello
 	read    atomic.Int64 // bytes that came in, the welcome included
 	deaf    bool         // nothing more comes in; set by seen
 }
 
 func (k *tap) Write(b []byte) (int, error) {
 	if k.kind == 0 && len(b) >= helloBytes {
-		k.kind = Kind(b[4])
+		k.kind = peer.Kind(b[4])
 	} else {
 		k.m.mu.Lock()
 		sent := k.m.sent
 		k.m.mu.Unlock()
 		if sent != nil && sent(k) {
-			hangUp(k.Conn)
+			closeQuietly(k.Conn)
 			return len(b), nil
 		}
 	}
@@ -72,7 +75,7 @@ func (k *tap) Read(b []byte) (int, error) {
 		if seen != nil && k.read.Load() > welcomeBytes && n > 0 {
 			switch cut := seen(k.address, k, b[:n]); {
 			case cut != nil:
-				hangUp(k.Conn)
+				closeQuietly(k.Conn)
 				return 0, cut
 			case k.deaf:
 				continue
@@ -112,83 +115,37 @@ func (m *memory) dialed(address string) int {
 	return m.dials[address]
 }
 
-type pipeListener struct {
-	m       *memory
-	address string
-	conns   chan net.Conn
-	done    chan struct{}
-	once    sync.Once
-}
-
-type pipeAddr string
-
-func (a pipeAddr) Network() string { return "pipe" }
-func (a pipeAddr) String() string  { return string(a) }
-
 func newMemory() *memory {
-	return &memory{at: map[string]*pipeListener{}, dials: map[string]int{}, holes: map[string]*atomic.Bool{}}
-}
-
-func (m *memory) Listen(_ context.Context, address string) (net.Listener, error) {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	l := &pipeListener{m: m, address: address, conns: make(chan net.Conn), done: make(chan struct{})}
-	m.at[address] = l
-	return l, nil
+	return &memory{dials: map[string]int{}, holes: map[string]*atomic.Bool{}}
 }
 
 func (m *memory) Dial(ctx context.Context, address string) (net.Conn, error) {
 	hole := m.hole(address)
 	m.mu.Lock()
-	l := m.at[address]
 	m.dials[address]++
 	m.mu.Unlock()
 	if hole.Load() {
 		<-ctx.Done()
 		return nil, ctx.Err()
 	}
-	if l == nil {
-		return nil, errors.New("connection refused")
+	conn, err := m.Pipes.Dial(ctx, address)
+	if err != nil {
+		return nil, err
 	}
-	here, there := net.Pipe()
-	select {
-	case l.conns <- there:
-		return &tap{Conn: here, address: address, m: m, hole: hole}, nil
-	case <-l.done:
-		return nil, errors.New("connection refused")
-	case <-ctx.Done():
-		return nil, ctx.Err()
-	}
+	return &tap{Conn: conn, address: address, m: m, hole: hole}, nil
 }
 
-func (l *pipeListener) Accept() (net.Conn, error) {
-	select {
-	case c := <-l.conns:
-		return c, nil
-	case <-l.done:
-		return nil, net.ErrClosed
-	}
-}
-
-func (l *pipeListener) Close() error {
-	l.once.Do(func() {
-		close(l.done)
-		l.m.mu.Lock()
-		defer l.m.mu.Unlock()
-		if l.m.at[l.address] == l {
-			delete(l.m.at, l.address)
-		}
-	})
-	return nil
-}
-
-func (l *pipeListener) Addr() net.Addr { return pipeAddr(l.address) }
+// Sizes of the handshake messages, which taps skip. The format is frozen.
+const (
+	helloBytes   = 56
+	welcomeBytes = 40
+)
 
 // cluster is some nodes in one process.
 type cluster struct {
 	t   *testing.T
-	net Network    // nil: TCP
-	ca  *authority // nil: no TLS
+	net peer.Network        // nil: TCP
+	ca  *peertest.Authority // nil: no TLS
 
 	mu    sync.Mutex
 	addrs map[placement.NodeID]string
@@ -201,12 +158,12 @@ func on(t *testing.T, test func(t *testing.T, c *cluster)) {
 	t.Run("tcp", func(t *testing.T) { test(t, newCluster(t, nil)) })
 	t.Run("tls", func(t *testing.T) {
 		c := newCluster(t, nil)
-		c.ca = newAuthority(t)
+		c.ca = peertest.NewAuthority(t)
 		test(t, c)
 	})
 }
 
-func newCluster(t *testing.T, network Network) *cluster {
+func newCluster(t *testing.T, network peer.Network) *cluster {
 	return &cluster{t: t, net: network, addrs: map[placement.NodeID]string{}}
 }
 
@@ -226,15 +183,16 @@ func (c *cluster) place(id placement.NodeID, address string) {
 // node is one of them.
 type node struct {
 	*Transport
-	mux *Mux
-	id  placement.NodeID
-	src *shelf
+	mux     *peer.Mux
+	clients *peer.Clients
+	id      placement.NodeID
+	src     *shelf
 }
 
-func (c *cluster) muxConfig(id placement.NodeID) MuxConfig {
-	cfg := MuxConfig{ID: id, Cluster: "test", Listen: "127.0.0.1:0", Resolve: c.resolve, Network: c.net, HandshakeTimeout: 10 * time.Second}
+func (c *cluster) muxConfig(id placement.NodeID) peer.MuxConfig {
+	cfg := peer.MuxConfig{ID: id, Cluster: "test", Listen: "127.0.0.1:0", Resolve: c.resolve, Network: c.net, HandshakeTimeout: 10 * time.Second}
 	if c.ca != nil {
-		cfg.TLS = c.ca.issue(NodeName(id), nil)
+		cfg.TLS = issueTLS(c.ca, peer.NodeName(id), nil)
 	}
 	if c.net != nil {
 		cfg.Listen = fmt.Sprintf("10.0.0.%d:7441", id[0])
@@ -243,7 +201,7 @@ func (c *cluster) muxConfig(id placement.NodeID) MuxConfig {
 }
 
 // add starts a node; change may be nil. It is closed with the test.
-func (c *cluster) add(id byte, change func(*MuxConfig, *Config)) *node {
+func (c *cluster) add(id byte, change func(*peer.MuxConfig, *Config)) *node {
 	c.t.Helper()
 	n := &node{id: placement.NodeID{id}, src: newShelf(id)}
 	mc := c.muxConfig(n.id)
@@ -253,7 +211,7 @@ func (c *cluster) add(id byte, change func(*MuxConfig, *Config)) *node {
 		change(&mc, &cfg)
 	}
 	var err error
-	if n.mux, err = OpenMux(mc); err != nil {
+	if n.mux, err = peer.OpenMux(mc); err != nil {
 		c.t.Fatal(err)
 	}
 	c.t.Cleanup(func() {
@@ -271,6 +229,9 @@ func (c *cluster) add(id byte, change func(*MuxConfig, *Config)) *node {
 		}
 		n.src.check(c.t)
 	})
+	n.clients = peer.NewClients(n.mux, n.Monitor)
+	c.t.Cleanup(n.clients.Close)
+	c.t.Cleanup(peer.Serve(n.mux, stubService{}).Close)
 	c.place(n.id, n.mux.Addr().String())
 	return n
 }
@@ -369,22 +330,6 @@ func (s *shelf) Open(_ context.Context, _ placement.NodeID, r *PageRequest) (Pag
 	return &shelfPages{s: s, r: r}, nil
 }
 
-func (s *shelf) Have(_ context.Context, _ placement.NodeID, q *HaveRequest) ([]Held, error) {
-	if q.Namespace != ns {
-		return nil, paging.ErrUnknownNamespace
-	}
-	out := make([]Held, len(q.Names))
-	for i, name := range q.Names {
-		for part := range paging.MaxParts {
-			if p := s.get(name, part); p != nil {
-				out[i].Parts = out[i].Parts.With(part)
-				out[i].Tier = 2
-			}
-		}
-	}
-	return out, nil
-}
-
 func (s *shelf) Doubt(_ placement.NodeID, p paging.PageID) {
 	select {
 	case s.doubts <- p:
@@ -399,12 +344,12 @@ type shelfPages struct {
 
 func (p *shelfPages) Page(i int) Content {
 	row, part, length := p.r.At(i)
-	got := p.s.get(p.r.Blocks[row].Name, part)
+	got := p.s.get(p.r.Blocks[row].Hash, part)
 	switch {
 	case got == nil:
-		return Content{Reason: NotFound}
+		return Content{Reason: paging.ReasonNotFound}
 	case len(got.bytes) != int(length):
-		return Content{Reason: Mismatch}
+		return Content{Reason: ReasonMismatch}
 	case got.disk:
 		return Content{Stored: true}
 	}
@@ -413,7 +358,7 @@ func (p *shelfPages) Page(i int) Content {
 
 func (p *shelfPages) Load(ctx context.Context, i int, dst []byte) (uint64, error) {
 	row, part, _ := p.r.At(i)
-	got := p.s.get(p.r.Blocks[row].Name, part)
+	got := p.s.get(p.r.Blocks[row].Hash, part)
 	p.s.mu.Lock()
 	load := p.s.load
 	p.s.mu.Unlock()
@@ -533,4 +478,9 @@ func fetch(t *testing.T, n *node, tr *tray) {
 	if err := n.Fetch(t.Context(), tr.req); err != nil {
 		t.Fatal(err)
 	}
+}
+
+// issueTLS returns the TLS settings of a node whose certificate has the given DNS name.
+func issueTLS(ca *peertest.Authority, name string, change func(*x509.Certificate)) *peer.TLS {
+	return &peer.TLS{Certificate: ca.Issue(name, change), Roots: ca.Roots}
 }

@@ -9,6 +9,8 @@ import (
 	"sync"
 	"time"
 
+	"github.com/kvtier/kvtier/server/peer"
+
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server/placement"
 )
@@ -25,16 +27,14 @@ type Transport struct {
 	serving  *budget        // bytes pinned for others
 	loads    *loads
 	flights  *flights
-	calls    chan struct{} // a token per call that is answered
-	long     chan struct{} // likewise, of callers that wait for longer than briefCall
 	probes   chan struct{} // a token per probe
 	metrics  counters
 
 	mu struct {
 		sync.Mutex
 		closed bool
-		peers  map[placement.NodeID]*peer
-		links  map[*link]struct{} // in use
+		peers  map[placement.NodeID]*remote
+		links  map[*peer.Conn]struct{} // in use
 	}
 }
 
@@ -47,14 +47,14 @@ func Open(cfg Config) (*Transport, error) {
 	t := &Transport{
 		cfg: cfg, log: cfg.Logger, inflight: newBudget(cfg.TotalBytes), serving: newBudget(cfg.ServeBytes),
 		loads: newLoads(cfg.LoadBytes), flights: newFlights(),
-		calls: make(chan struct{}, maxCalls), long: make(chan struct{}, maxCalls), probes: make(chan struct{}, maxProbes),
+		probes: make(chan struct{}, maxProbes),
 	}
 	t.ctx, t.cancel = context.WithCancel(context.Background())
-	t.mu.peers = map[placement.NodeID]*peer{}
-	t.mu.links = map[*link]struct{}{}
+	t.mu.peers = map[placement.NodeID]*remote{}
+	t.mu.links = map[*peer.Conn]struct{}{}
 	t.running.Go(t.probe) // owner: Transport; exits at Close
-	cfg.Mux.handle(Control, t.serveControl)
-	cfg.Mux.handle(Bulk, t.serveBulk)
+	cfg.Mux.Handle(peer.Control, t.serveControl)
+	cfg.Mux.Handle(peer.Bulk, t.serveBulk)
 	return t, nil
 }
 
@@ -68,19 +68,22 @@ func (t *Transport) Close() error {
 	t.mu.closed = true
 	t.cancel() // before the connections end, so that what ends with them knows why
 	for l := range t.mu.links {
-		hangUp(l)
+		closeQuietly(l)
 	}
 	t.mu.Unlock()
 	if !first {
 		return nil
 	}
-	t.cfg.Mux.handle(Control, nil)
-	t.cfg.Mux.handle(Bulk, nil)
+	t.cfg.Mux.Handle(peer.Control, nil)
+	t.cfg.Mux.Handle(peer.Bulk, nil)
 	t.running.Wait()
 	return t.loads.close()
 }
 
-func (t *Transport) self() placement.NodeID { return t.cfg.Mux.cfg.ID }
+func (t *Transport) self() placement.NodeID { return t.cfg.Mux.ID() }
+
+// closeQuietly closes a connection that is being abandoned. Its reader and writer see the error.
+func closeQuietly(c io.Closer) { _ = c.Close() }
 
 // charge is what n bytes count in the budgets of what is in flight.
 func (t *Transport) charge(n int64) int64 { return min(n, t.cfg.PeerBytes, t.cfg.TotalBytes) }
@@ -105,7 +108,7 @@ func (t *Transport) begin() bool {
 }
 
 // enter notes a connection that another node made; leave ends it.
-func (t *Transport) enter(l *link) bool {
+func (t *Transport) enter(l *peer.Conn) bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if t.mu.closed {
@@ -116,7 +119,7 @@ func (t *Transport) enter(l *link) bool {
 	return true
 }
 
-func (t *Transport) leave(l *link) {
+func (t *Transport) leave(l *peer.Conn) {
 	t.mu.Lock()
 	delete(t.mu.links, l)
 	t.mu.Unlock()
@@ -125,9 +128,9 @@ func (t *Transport) leave(l *link) {
 
 // run starts the writer and the reader of a connection made here. false: the
 // Transport is closed, and so is the connection.
-func (t *Transport) run(l *link, writer, reader func()) bool {
+func (t *Transport) run(l *peer.Conn, writer, reader func()) bool {
 	if !t.enter(l) {
-		hangUp(l)
+		closeQuietly(l)
 		return false
 	}
 	// Owner: the peer. Exit: the end of the connection. Bound: BulkConns and one
@@ -142,7 +145,7 @@ func (t *Transport) run(l *link, writer, reader func()) bool {
 
 // peer is another node, made known if it is not; nil: it is this node, too many
 // are known, or the Transport is closed.
-func (t *Transport) peer(id placement.NodeID) *peer {
+func (t *Transport) remote(id placement.NodeID) *remote {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	p := t.mu.peers[id]
@@ -172,10 +175,10 @@ func (t *Transport) Peers() []PeerState {
 	return out
 }
 
-func (t *Transport) peers() []*peer {
+func (t *Transport) peers() []*remote {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	out := make([]*peer, 0, len(t.mu.peers))
+	out := make([]*remote, 0, len(t.mu.peers))
 	for _, p := range t.mu.peers {
 		out = append(out, p)
 	}
@@ -199,7 +202,7 @@ func (t *Transport) probe() {
 	}
 }
 
-func (t *Transport) look(p *peer, now time.Time) {
+func (t *Transport) look(p *remote, now time.Time) {
 	p.mu.Lock()
 	c, health, idle := p.mu.control, p.mu.health, now.Sub(p.mu.used)
 	probe := c == nil && !p.mu.probing && (!health.Out() || health.Due(now))
@@ -223,7 +226,7 @@ func (t *Transport) look(p *peer, now time.Time) {
 }
 
 // reach looks whether a peer can be reached. dialControl notes the outcome.
-func (t *Transport) reach(p *peer) {
+func (t *Transport) reach(p *remote) {
 	_, _ = p.dialControl(t.ctx)
 	p.mu.Lock()
 	p.mu.probing = false
@@ -231,7 +234,7 @@ func (t *Transport) reach(p *peer) {
 	<-t.probes
 }
 
-func (t *Transport) forget(p *peer) {
+func (t *Transport) forget(p *remote) {
 	t.mu.Lock()
 	delete(t.mu.peers, p.id)
 	t.mu.Unlock()

@@ -10,6 +10,8 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/kvtier/kvtier/server/peer"
+
 	"github.com/kvtier/kvtier/paging"
 )
 
@@ -19,11 +21,11 @@ import (
 type upload struct {
 	// Immutable.
 	t      *Transport
-	l      *link
+	l      *peer.Conn
 	ctx    context.Context // ends with the connection
 	cancel context.CancelFunc
 	wake   chan struct{} // capacity 1: there may be something to write
-	cork   *cork         // below TLS; nil: none
+	cork   *peer.Cork    // below TLS; nil: none
 
 	// Guarded by loads.mu.
 	loads struct {
@@ -60,8 +62,8 @@ type serving struct {
 	wasRead context.CancelFunc // ends unread; nil: it is not set
 
 	// The writer's.
-	room     *claim // for its pins; nil: not asked for yet, or pages has it
-	end      Reason // of the whole request
+	room     *claim        // for its pins; nil: not asked for yet, or pages has it
+	end      paging.Reason // of the whole request
 	resident []uint16
 	missing  []byte // frame of pages that do not come, not yet written
 	loading  int    // pages that have not landed
@@ -81,8 +83,8 @@ type sending struct {
 }
 
 // serveBulk is the life of a bulk connection that another node made.
-func (t *Transport) serveBulk(l *link) {
-	u := &upload{t: t, l: l, wake: make(chan struct{}, 1), cork: corkOf(l.Conn)}
+func (t *Transport) serveBulk(l *peer.Conn) {
+	u := &upload{t: t, l: l, wake: make(chan struct{}, 1), cork: peer.CorkOf(l.Conn)}
 	u.ctx, u.cancel = context.WithCancel(t.ctx)
 	u.mu.open = map[uint64]*serving{}
 	defer u.cancel()
@@ -97,7 +99,7 @@ func (t *Transport) serveBulk(l *link) {
 	writer.Go(u.write) // owner: serveBulk; exits when the connection ends
 	t.metrics.ended(u.read())
 	u.cancel()
-	hangUp(l)
+	closeQuietly(l)
 	writer.Wait()
 }
 
@@ -210,7 +212,7 @@ func (u *upload) write() {
 		}
 		if err := u.flush(); err != nil {
 			u.t.metrics.ended(err)
-			hangUp(u.l)
+			closeQuietly(u.l)
 			return
 		}
 		beat.Reset(u.t.cfg.beatEvery())
@@ -269,7 +271,7 @@ func (u *upload) admit() (waiting bool) {
 
 // open asks the source for the pages of a request, and sorts them.
 func (u *upload) open(s *serving) {
-	pages, err := u.t.cfg.Source.Open(s.ctx, u.l.peer, s.req)
+	pages, err := u.t.cfg.Source.Open(s.ctx, u.l.Node, s.req)
 	if err != nil {
 		u.t.serving.release(u.t.serving.charge(s.req.bytes))
 		s.end = reasonOf(err)
@@ -280,12 +282,12 @@ func (u *upload) open(s *serving) {
 	for i := range s.req.Len() {
 		_, _, length := s.req.At(i)
 		switch c := pages.Page(i); {
-		case c.Reason != NoReason:
+		case c.Reason != paging.ReasonNone:
 			s.missing = appendMissing(s.missing, missingPage{uint32(i), c.Reason})
 		case c.Stored:
 			items = append(items, loadItem{s, i})
 		case len(c.Bytes) != int(length):
-			s.missing = appendMissing(s.missing, missingPage{uint32(i), Mismatch})
+			s.missing = appendMissing(s.missing, missingPage{uint32(i), ReasonMismatch})
 		default:
 			s.resident = append(s.resident, uint16(i))
 		}
@@ -325,7 +327,7 @@ func (u *upload) gather() {
 // its last.
 func (u *upload) step(s *serving) (sent, over bool) {
 	if err := s.ctx.Err(); err != nil || s.pages == nil {
-		if s.end == NoReason {
+		if s.end == paging.ReasonNone {
 			s.end = reasonOf(err)
 		}
 		return true, u.finish(s)
@@ -441,7 +443,7 @@ func (u *upload) drop(s *serving) {
 		defer u.t.running.Done()
 		if err := s.unread.Err(); errors.Is(err, context.DeadlineExceeded) {
 			u.t.metrics.ended(err)
-			hangUp(u.l)
+			closeQuietly(u.l)
 		}
 		u.unref(s)
 	})
@@ -537,7 +539,7 @@ func (b *batch) page(s *serving) {
 
 // writeTo writes the batch: by one call of the kernel without TLS, by one for
 // each corkBytes with it, by a few for each page that is lent.
-func (b *batch) writeTo(w io.Writer, below *cork) error {
+func (b *batch) writeTo(w io.Writer, below *peer.Cork) error {
 	if b.lends {
 		return b.lender.write(b.out, b.lent[:])
 	}
@@ -545,9 +547,9 @@ func (b *batch) writeTo(w io.Writer, below *cork) error {
 		_, err := b.out.WriteTo(w)
 		return err
 	}
-	below.hold()
+	below.Hold()
 	_, err := b.out.WriteTo(w)
-	return errors.Join(err, below.release())
+	return errors.Join(err, below.Release())
 }
 
 func (b *batch) reset() {

@@ -95,7 +95,7 @@ type Request struct {
 	Identity Identity // Cluster is the authority's
 	// Hosts are the DNS names and IP addresses that clients reach a node by.
 	Hosts []string
-	// Names are further DNS names, such as transport.NodeName of the one node that
+	// Names are further DNS names, such as peer.NodeName of the one node that
 	// may use it.
 	Names []string
 	Life  time.Duration // 0: CertificateLife; cut to that of the authority

@@ -24,5 +24,5 @@
 // called from many goroutines.
 //
 //	src, err := trust.Open(trust.Files{Cert: "node.pem", Key: "node-key.pem", CA: "ca.pem"}, log)
-//	mux, err := transport.OpenMux(transport.MuxConfig{TLS: src.Peers(), ...})
+//	mux, err := peer.OpenMux(peer.MuxConfig{TLS: src.Peers(), ...})
 package trust

@@ -7,8 +7,9 @@ import (
 	"testing"
 	"time"
 
+	"github.com/kvtier/kvtier/server/peer"
+
 	"github.com/kvtier/kvtier/server/placement"
-	"github.com/kvtier/kvtier/server/transport"
 )
 
 func pemOf(der []byte) []byte {
@@ -16,9 +17,9 @@ func pemOf(der []byte) []byte {
 }
 
 // port is the peer port of a node.
-func port(t *testing.T, id placement.NodeID, s *transport.TLS, resolve map[placement.NodeID]string) *transport.Mux {
+func port(t *testing.T, id placement.NodeID, s *peer.TLS, resolve map[placement.NodeID]string) *peer.Mux {
 	t.Helper()
-	m, err := transport.OpenMux(transport.MuxConfig{
+	m, err := peer.OpenMux(peer.MuxConfig{
 		ID: id, Cluster: "c", Listen: "127.0.0.1:0", TLS: s,
 		Resolve: func(id placement.NodeID) (string, bool) { a, ok := resolve[id]; return a, ok },
 	})
@@ -58,16 +59,16 @@ func TestPeersAreNodesOfTheCluster(t *testing.T) {
 		with    *Pair // the authority that it believes
 		request Request
 		past    time.Duration // issued so long ago
-		refusal transport.Refusal
+		refusal peer.Refusal
 		dialed  bool // by node one
 	}{
-		{"a node", ca, caPair, Request{Identity: Identity{Kind: Node, Name: "two"}}, 0, transport.NotRefused, true},
-		{"its id", ca, caPair, Request{Identity: Identity{Kind: Node, Name: "two"}, Names: []string{transport.NodeName(two)}}, 0, transport.NotRefused, true},
-		{"another's id", ca, caPair, Request{Identity: Identity{Kind: Node, Name: "two"}, Names: []string{transport.NodeName(placement.NodeID{3})}}, 0, transport.WrongName, false},
-		{"a client", ca, caPair, Request{Identity: Identity{Kind: Client, Name: "two", Role: RoleOperator}}, 0, transport.WrongName, false},
-		{"expired", ca, caPair, Request{Identity: Identity{Kind: Node, Name: "two"}, Life: time.Hour}, 2 * time.Hour, transport.NoTLS, false},
-		{"another authority", foreign, caPair, Request{Identity: Identity{Kind: Node, Name: "two"}}, 0, transport.NoTLS, false},
-		{"another cluster", elsewhere, elsewherePair, Request{Identity: Identity{Kind: Node, Name: "two"}}, 0, transport.NoTLS, false},
+		{"a node", ca, caPair, Request{Identity: Identity{Kind: Node, Name: "two"}}, 0, peer.NotRefused, true},
+		{"its id", ca, caPair, Request{Identity: Identity{Kind: Node, Name: "two"}, Names: []string{peer.NodeName(two)}}, 0, peer.NotRefused, true},
+		{"another's id", ca, caPair, Request{Identity: Identity{Kind: Node, Name: "two"}, Names: []string{peer.NodeName(placement.NodeID{3})}}, 0, peer.WrongName, false},
+		{"a client", ca, caPair, Request{Identity: Identity{Kind: Client, Name: "two", Role: RoleOperator}}, 0, peer.WrongName, false},
+		{"expired", ca, caPair, Request{Identity: Identity{Kind: Node, Name: "two"}, Life: time.Hour}, 2 * time.Hour, peer.NoTLS, false},
+		{"another authority", foreign, caPair, Request{Identity: Identity{Kind: Node, Name: "two"}}, 0, peer.NoTLS, false},
+		{"another cluster", elsewhere, elsewherePair, Request{Identity: Identity{Kind: Node, Name: "two"}}, 0, peer.NoTLS, false},
 	} {
 		t.Run(c.what, func(t *testing.T) {
 			f := newFixture(t)
@@ -83,7 +84,7 @@ func TestPeersAreNodesOfTheCluster(t *testing.T) {
 			a, b := port(t, one, ours.open().Peers(), addresses), port(t, two, careless, addresses)
 			addresses[one], addresses[two] = a.Addr().String(), b.Addr().String()
 			conn, err := b.Dial(t.Context(), one)
-			if (err == nil) != (c.refusal == transport.NotRefused) {
+			if (err == nil) != (c.refusal == peer.NotRefused) {
 				t.Fatalf("dials: %v", err)
 			}
 			if err == nil {
@@ -127,7 +128,7 @@ func TestOneAuthorityTwoClusters(t *testing.T) {
 	a, b := port(t, one, f.open().Peers(), addresses), port(t, two, g.open().Peers(), addresses)
 	addresses[one], addresses[two] = a.Addr().String(), b.Addr().String()
 	for _, d := range []struct {
-		mux *transport.Mux
+		mux *peer.Mux
 		to  placement.NodeID
 	}{{a, two}, {b, one}} {
 		if conn, err := d.mux.Dial(t.Context(), d.to); err == nil {
@@ -146,7 +147,7 @@ func TestAuthorityChangesWhileConnected(t *testing.T) {
 	ids := []placement.NodeID{{1}, {2}}
 	addresses := map[placement.NodeID]string{}
 	var files []*fixture
-	var ports []*transport.Mux
+	var ports []*peer.Mux
 	for i, id := range ids {
 		f := newFixture(t)
 		f.issue(old, oldPair, Request{Identity: Identity{Kind: Node, Name: "n" + string(rune('a'+i))}})

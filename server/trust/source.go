@@ -13,8 +13,9 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/kvtier/kvtier/server/peer"
+
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/server/transport"
 )
 
 // CheckEvery is how often, at most, the files are looked at.
@@ -269,8 +270,8 @@ func (s *Source) Server(require bool) *tls.Config {
 // Peers is the TLS of the connections between nodes, in both directions: this
 // node shows its certificate, and the other side has to be a node of the same
 // cluster.
-func (s *Source) Peers() *transport.TLS {
-	return &transport.TLS{Certificate: s.Certificate, Roots: s.Roots, IsNode: s.isNode}
+func (s *Source) Peers() *peer.TLS {
+	return &peer.TLS{Certificate: s.Certificate, Roots: s.Roots, IsNode: s.isNode}
 }
 
 // isNode says whether a verified certificate is a node's of this cluster:

@@ -10,7 +10,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/kvtier/kvtier/server/transport"
+	"github.com/kvtier/kvtier/server/peer"
 )
 
 // Fabric is a network in memory between the nodes of a test: bytes take time, each
@@ -102,7 +102,7 @@ func (f *Fabric) Joined(a, b int) bool {
 }
 
 // Port is the network as one node sees it.
-func (f *Fabric) Port(node int) transport.Network { return port{f, node} }
+func (f *Fabric) Port(node int) peer.Network { return port{f, node} }
 
 type port struct {
 	f    *Fabric

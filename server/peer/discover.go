@@ -1,4 +1,4 @@
-package transport
+package peer
 
 import (
 	"context"
@@ -56,7 +56,7 @@ func readIntroduction(r io.Reader) (n Introduction, err error) {
 }
 
 // introduce answers a node that does not know the cluster yet.
-func (m *Mux) introduce(l *link) {
+func (m *Mux) introduce(l *Conn) {
 	_ = l.SetDeadline(time.Now().Add(m.cfg.HandshakeTimeout)) // a connection that takes none fails at the write
 	n := Introduction{Cluster: m.cfg.Cluster, Gossip: m.cfg.Gossip()}
 	_, _ = l.Write(n.encode()) // who asked sees it
@@ -77,13 +77,13 @@ type DiscoverConfig struct {
 // certificate of the cluster, or refuses this one; one of the two has no TLS; what answers is
 // no peer port; a *RefusedError for SameNode if it has this node's identity), paging.ErrInvalid.
 func Discover(ctx context.Context, cfg DiscoverConfig) (Introduction, error) {
-	m := &Mux{cfg: MuxConfig{ID: cfg.ID, TLS: cfg.TLS, Network: cfg.Network, versions: versions{oldestVersion, Version}}}
+	m := &Mux{cfg: MuxConfig{ID: cfg.ID, TLS: cfg.TLS, Network: cfg.Network, Versions: Versions{oldestVersion, Version}}}
 	if m.cfg.Network == nil {
 		local, err := loopback(cfg.Address)
 		if err != nil {
 			return Introduction{}, fmt.Errorf("%w: %w", err, paging.ErrInvalid)
 		}
-		m.cfg.Network = &tcp{open: local || cfg.TLS != nil || cfg.Insecure}
+		m.cfg.Network = &TCP{open: local || cfg.TLS != nil || cfg.Insecure}
 	}
 	ctx, cancel := context.WithTimeout(ctx, discoverWithin)
 	defer cancel()
@@ -114,8 +114,8 @@ func (m *Mux) ask(ctx context.Context, address string) (n Introduction, err erro
 	if err != nil {
 		return n, err
 	}
-	defer hangUp(raw)
-	stop := context.AfterFunc(ctx, func() { hangUp(raw) })
+	defer closeQuietly(raw)
+	stop := context.AfterFunc(ctx, func() { closeQuietly(raw) })
 	defer stop()
 	conn := raw
 	if m.cfg.TLS != nil {
@@ -123,7 +123,7 @@ func (m *Mux) ask(ctx context.Context, address string) (n Introduction, err erro
 			return n, m.misfit(err)
 		}
 	}
-	h := hello{kind: discover, speaks: m.cfg.versions, from: m.cfg.ID}
+	h := hello{kind: discover, speaks: m.cfg.Versions, from: m.cfg.ID}
 	if _, err := conn.Write(h.encode()); err != nil {
 		return n, m.misfit(err)
 	}

@@ -1,4 +1,4 @@
-package transport
+package peer
 
 import (
 	"bytes"
@@ -7,27 +7,18 @@ import (
 	"io"
 	"math/rand/v2"
 	"net"
-	"runtime"
 	"strings"
 	"sync"
 	"testing"
 	"testing/synctest"
 	"time"
 
+	"github.com/kvtier/kvtier/paging/testutil"
+	"github.com/kvtier/kvtier/server/peer/peertest"
+
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server/placement"
 )
-
-// waitFor yields until a condition holds that other goroutines bring about.
-func waitFor(t *testing.T, what string, ok func() bool) {
-	t.Helper()
-	for !ok() {
-		if t.Context().Err() != nil {
-			t.Fatalf("gave up waiting for %s", what)
-		}
-		runtime.Gosched()
-	}
-}
 
 func TestMuxConfigIsValidated(t *testing.T) {
 	_, err := OpenMux(MuxConfig{Cluster: strings.Repeat("x", 256), Listen: "nowhere", MaxConns: -1, TLS: &TLS{}})
@@ -52,7 +43,7 @@ func TestRaftConnections(t *testing.T) {
 				t.Error(err)
 				return
 			}
-			defer hangUp(conn)
+			defer closeQuietly(conn)
 			if _, err := io.CopyN(conn, conn, 5); err != nil {
 				t.Error(err)
 			}
@@ -61,7 +52,7 @@ func TestRaftConnections(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		defer hangUp(conn)
+		defer closeQuietly(conn)
 		if _, err := conn.Write([]byte("hello")); err != nil {
 			t.Fatal(err)
 		}
@@ -70,7 +61,7 @@ func TestRaftConnections(t *testing.T) {
 			t.Errorf("%q, %v", got, err)
 		}
 		wg.Wait()
-		waitFor(t, "the connection to be forgotten", func() bool { return a.mux.Metrics().Conns == 0 })
+		testutil.Eventually(t, "the connection to be forgotten", func() bool { return a.mux.Metrics().Conns == 0 })
 		ctx, cancel := context.WithCancel(t.Context())
 		cancel()
 		if _, err := a.mux.Accept(ctx); !errors.Is(err, context.Canceled) {
@@ -80,7 +71,7 @@ func TestRaftConnections(t *testing.T) {
 }
 
 func TestClosedMux(t *testing.T) {
-	c := newCluster(t, newMemory())
+	c := newCluster(t, new(peertest.Pipes))
 	a, b := c.add(1, nil), c.add(2, nil)
 	waiting, err := b.mux.Dial(t.Context(), a.id) // nobody accepts it
 	if err != nil {
@@ -110,7 +101,7 @@ func TestClosedMux(t *testing.T) {
 
 // TestRefusals dials node 1 in every wrong way.
 func TestRefusals(t *testing.T) {
-	right := hello{kind: Raft, speaks: versions{oldestVersion, Version}, from: placement.NodeID{2}, to: placement.NodeID{1}, cluster: "test"}
+	right := hello{kind: Raft, speaks: Versions{oldestVersion, Version}, from: placement.NodeID{2}, to: placement.NodeID{1}, cluster: "test"}
 	for _, c := range []struct {
 		why    Refusal
 		change func(h *hello)
@@ -118,14 +109,14 @@ func TestRefusals(t *testing.T) {
 	}{
 		{WrongCluster, func(h *hello) { h.cluster = "another" }, paging.ErrDenied},
 		{WrongCluster, func(h *hello) { h.cluster = "" }, paging.ErrDenied},
-		{WrongVersion, func(h *hello) { h.speaks = versions{Version + 1, Version + 2} }, paging.ErrIncompatible},
-		{WrongVersion, func(h *hello) { h.speaks = versions{} }, paging.ErrIncompatible},
+		{WrongVersion, func(h *hello) { h.speaks = Versions{Version + 1, Version + 2} }, paging.ErrIncompatible},
+		{WrongVersion, func(h *hello) { h.speaks = Versions{} }, paging.ErrIncompatible},
 		{WrongNode, func(h *hello) { h.to = placement.NodeID{3} }, paging.ErrDenied},
 		{WrongName, func(h *hello) { h.from = placement.NodeID{} }, paging.ErrDenied},
 		{SameNode, func(h *hello) { h.from = placement.NodeID{1} }, paging.ErrDenied},
 		{WrongKind, func(h *hello) { h.kind = 77 }, paging.ErrUnavailable},
 	} {
-		cl := newCluster(t, newMemory())
+		cl := newCluster(t, new(peertest.Pipes))
 		n := cl.add(1, nil)
 		h := right
 		c.change(&h)
@@ -152,18 +143,18 @@ func TestRefusals(t *testing.T) {
 		if _, err := conn.Read(make([]byte, 1)); err == nil {
 			t.Errorf("%s: the connection stays open", c.why)
 		}
-		waitFor(t, "the refusal to be counted", func() bool { return n.mux.Metrics().Refused[c.why.String()] == 1 })
-		hangUp(conn)
+		testutil.Eventually(t, "the refusal to be counted", func() bool { return n.mux.Metrics().Refused[c.why.String()] == 1 })
+		closeQuietly(conn)
 	}
 }
 
 // TestDialerSeesRefusals: what the dialer makes of a refusal, and that it does
 // not take another node for the one it means.
 func TestDialerSeesRefusals(t *testing.T) {
-	c := newCluster(t, newMemory())
+	c := newCluster(t, new(peertest.Pipes))
 	a := c.add(1, nil)
-	stranger := c.add(2, func(m *MuxConfig, _ *Config) { m.Cluster = "another" })
-	newer := c.add(3, func(m *MuxConfig, _ *Config) { m.versions = versions{Version + 1, Version + 2} })
+	stranger := c.add(2, func(m *MuxConfig) { m.Cluster = "another" })
+	newer := c.add(3, func(m *MuxConfig) { m.Versions = Versions{Version + 1, Version + 2} })
 	c.place(placement.NodeID{4}, a.mux.Addr().String()) // node 4 is not there: node 1 stands at its address
 	b := c.add(5, nil)
 	var refused *RefusedError
@@ -176,7 +167,7 @@ func TestDialerSeesRefusals(t *testing.T) {
 	if _, err := b.mux.Dial(t.Context(), placement.NodeID{4}); !errors.As(err, &refused) || refused.Why != WrongNode || !errors.Is(err, paging.ErrDenied) {
 		t.Errorf("a stolen address: %v", err)
 	}
-	waitFor(t, "the refusals to be counted", func() bool {
+	testutil.Eventually(t, "the refusals to be counted", func() bool {
 		got := a.mux.Metrics().Refused
 		return got["wrong_cluster"] == 1 && got["wrong_version"] == 1 && got["wrong_node"] == 1
 	})
@@ -214,10 +205,10 @@ func TestForeignBytes(t *testing.T) {
 				if got, _ := io.ReadAll(conn); len(got) != 0 && c.ca == nil {
 					t.Errorf("%.20q is answered with %q", in, got)
 				}
-				hangUp(conn)
+				closeQuietly(conn)
 			}
 		}
-		waitFor(t, "every connection to be counted", func() bool {
+		testutil.Eventually(t, "every connection to be counted", func() bool {
 			return n.mux.Metrics().Refused[counted] == rounds*int64(len(inputs)) && n.mux.Metrics().Conns == 0
 		})
 	})
@@ -226,8 +217,8 @@ func TestForeignBytes(t *testing.T) {
 // TestSlowHandshake says nothing, or only half of a hello.
 func TestSlowHandshake(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := newCluster(t, newMemory())
-		n := c.add(1, func(m *MuxConfig, _ *Config) { m.HandshakeTimeout = 3 * time.Second })
+		c := newCluster(t, new(peertest.Pipes))
+		n := c.add(1, func(m *MuxConfig) { m.HandshakeTimeout = 3 * time.Second })
 		for _, said := range []string{"", "kvtp", "kvtp\x02"} {
 			start := time.Now()
 			conn, err := c.net.Dial(t.Context(), n.mux.Addr().String())
@@ -243,7 +234,7 @@ func TestSlowHandshake(t *testing.T) {
 			if took := time.Since(start); took != 3*time.Second {
 				t.Errorf("%q was given up after %v", said, took)
 			}
-			hangUp(conn)
+			closeQuietly(conn)
 		}
 		synctest.Wait()
 		if got := n.mux.Metrics().Refused["slow"]; got != 3 {
@@ -256,14 +247,14 @@ func TestSlowHandshake(t *testing.T) {
 // of connections that Accept did not take.
 func TestTooManyConnections(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := newCluster(t, newMemory())
-		n := c.add(1, func(m *MuxConfig, _ *Config) { m.MaxConns = maxHandshakes + 40 })
+		c := newCluster(t, new(peertest.Pipes))
+		n := c.add(1, func(m *MuxConfig) { m.MaxConns = maxHandshakes + 40 })
 		open := func(say []byte) net.Conn {
 			conn, err := c.net.Dial(t.Context(), n.mux.Addr().String())
 			if err != nil {
 				t.Fatal(err)
 			}
-			t.Cleanup(func() { hangUp(conn) })
+			t.Cleanup(func() { closeQuietly(conn) })
 			if say != nil {
 				_, _ = conn.Write(say)
 			}
@@ -276,13 +267,13 @@ func TestTooManyConnections(t *testing.T) {
 		if got := n.mux.Metrics(); got.Conns != maxHandshakes || got.Refused["overloaded"] != 1 {
 			t.Errorf("%d connections in their handshakes, %d refused", got.Conns, got.Refused["overloaded"])
 		}
-		if w, err := readWelcome(open((&hello{kind: Control, speaks: versions{1, 1}, from: placement.NodeID{2}, to: n.id, cluster: "test"}).encode())); err != nil || w.refusal != NotRefused {
+		if w, err := readWelcome(open((&hello{kind: Control, speaks: Versions{1, 1}, from: placement.NodeID{2}, to: n.id, cluster: "test"}).encode())); err != nil || w.refusal != NotRefused {
 			t.Errorf("beside silent connections: %+v, %v", w, err)
 		}
 		time.Sleep(n.mux.cfg.HandshakeTimeout)
 		synctest.Wait()
 
-		raft := (&hello{kind: Raft, speaks: versions{1, 1}, from: placement.NodeID{2}, to: n.id, cluster: "test"}).encode()
+		raft := (&hello{kind: Raft, speaks: Versions{1, 1}, from: placement.NodeID{2}, to: n.id, cluster: "test"}).encode()
 		for range raftBacklog {
 			if w, err := readWelcome(open(raft)); err != nil || w.refusal != NotRefused {
 				t.Fatalf("%+v, %v", w, err)
@@ -292,7 +283,7 @@ func TestTooManyConnections(t *testing.T) {
 		if w, err := readWelcome(open(raft)); err != nil || w.refusal != WrongKind {
 			t.Errorf("one more than Accept has room for: %+v, %v", w, err)
 		}
-		control := (&hello{kind: Control, speaks: versions{1, 1}, from: placement.NodeID{2}, to: n.id, cluster: "test"}).encode()
+		control := (&hello{kind: Control, speaks: Versions{1, 1}, from: placement.NodeID{2}, to: n.id, cluster: "test"}).encode()
 		for synctest.Wait(); n.mux.Metrics().Conns < int64(n.mux.cfg.MaxConns); synctest.Wait() {
 			if w, err := readWelcome(open(control)); err != nil || w.refusal != NotRefused {
 				t.Fatalf("%+v, %v", w, err)
@@ -307,37 +298,9 @@ func TestTooManyConnections(t *testing.T) {
 	})
 }
 
-// TestNextVersion lets a node of version N and one of N-1 do everything with
-// each other, both ways.
-func TestNextVersion(t *testing.T) {
-	c := newCluster(t, newMemory())
-	next := func(m *MuxConfig, _ *Config) { m.versions = versions{Version, Version + 1} }
-	a, b := c.add(1, next), c.add(2, nil)
-	for i, pair := range [][2]*node{{a, b}, {b, a}} {
-		from, to := pair[0], pair[1]
-		from.src.put(nameOf(i), 0, 300000, false)
-		from.src.put(nameOf(i), 1, 70000, true)
-		tr := newTray(t, want(i, 0, 300000, from), want(i, 1, 70000, from))
-		fetch(t, to, tr)
-		tr.allGood()
-		held, err := to.Have(t.Context(), from.id, &HaveRequest{Namespace: ns, Names: []paging.BlockHash{nameOf(i)}})
-		if err != nil || held[0].Parts != 3 {
-			t.Errorf("held: %v, %v", held, err)
-		}
-		l, err := to.mux.dial(t.Context(), from.id, Control)
-		if err != nil {
-			t.Fatal(err)
-		}
-		if l.version != Version {
-			t.Errorf("they speak version %d, want %d", l.version, Version)
-		}
-		hangUp(l)
-	}
-}
-
 // TestHelloIsStable: the encoding that every version must be able to read.
 func TestHelloIsStable(t *testing.T) {
-	h := hello{kind: Bulk, speaks: versions{1, 2}, from: placement.NodeID{0xaa}, to: placement.NodeID{0xbb}, cluster: "c1"}
+	h := hello{kind: Bulk, speaks: Versions{1, 2}, from: placement.NodeID{0xaa}, to: placement.NodeID{0xbb}, cluster: "c1"}
 	b := h.encode()
 	want := append([]byte("kvtp\x03\x02\x01\x00\x02\x00\x00\x00\x00\x00\x00\x00\xaa"), make([]byte, 15)...)
 	want = append(append(want, 0xbb), make([]byte, 15)...)
@@ -348,4 +311,38 @@ func TestHelloIsStable(t *testing.T) {
 	if b := w.encode(); string(b[:17]) != "kvtw\x03\x00\x02\x00\x00\x00\x00\x00\x00\x00\x00\x00\xcc" || len(b) != welcomeBytes {
 		t.Errorf("welcome encodes to %x", b)
 	}
+}
+
+func TestVersionsMeet(t *testing.T) {
+	for _, c := range []struct {
+		a, b Versions
+		want uint16 // 0: they do not meet
+	}{
+		{Versions{1, 1}, Versions{1, 1}, 1},
+		{Versions{1, 2}, Versions{2, 3}, 2},
+		{Versions{1, 2}, Versions{1, 2}, 2},
+		{Versions{1, 2}, Versions{3, 4}, 0},
+		{Versions{4, 5}, Versions{1, 9}, 5},
+		{Versions{0, 0}, Versions{0, 1}, 0},
+		{Versions{2, 1}, Versions{1, 2}, 0},
+	} {
+		for _, pair := range [][2]Versions{{c.a, c.b}, {c.b, c.a}} {
+			got, ok := pair[0].meet(pair[1])
+			if ok != (c.want > 0) || ok && got != c.want {
+				t.Errorf("%v and %v: %d, %v, want %d", pair[0], pair[1], got, ok, c.want)
+			}
+		}
+	}
+}
+
+// FuzzHandshake checks that the handshake decoders never panic and accept only their own magic.
+func FuzzHandshake(f *testing.F) {
+	f.Add((&hello{kind: Bulk, speaks: Versions{1, 1}, from: placement.NodeID{1}, to: placement.NodeID{2}, cluster: "c"}).encode())
+	f.Add((&welcome{version: 1, node: placement.NodeID{2}}).encode())
+	f.Fuzz(func(t *testing.T, b []byte) {
+		if h, err := readHello(bytes.NewReader(b)); err == nil && !bytes.HasPrefix(b, h.encode()[:4]) {
+			t.Errorf("hello %x encodes to %x", b, h.encode())
+		}
+		_, _ = readWelcome(bytes.NewReader(b))
+	})
 }

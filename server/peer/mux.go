@@ -1,6 +1,7 @@
-package transport
+package peer
 
 import (
+	"cmp"
 	"context"
 	"crypto/rand"
 	"errors"
@@ -48,7 +49,7 @@ type MuxConfig struct {
 	Network          Network      // nil: TCP
 	Logger           *slog.Logger // state changes only; nil: none
 
-	versions versions // for tests
+	Versions Versions // for tests
 }
 
 func (c MuxConfig) withDefaults() (MuxConfig, error) {
@@ -76,17 +77,13 @@ func (c MuxConfig) withDefaults() (MuxConfig, error) {
 	if len(problems) > 0 {
 		return c, fmt.Errorf("peer port: %w: %w", paging.ErrInvalid, errors.Join(problems...))
 	}
-	if c.MaxConns == 0 {
-		c.MaxConns = 1024
-	}
-	if c.HandshakeTimeout == 0 {
-		c.HandshakeTimeout = 3 * time.Second
-	}
+	c.MaxConns = cmp.Or(c.MaxConns, 1024)
+	c.HandshakeTimeout = cmp.Or(c.HandshakeTimeout, 3*time.Second)
 	if c.Logger == nil {
 		c.Logger = slog.New(slog.DiscardHandler)
 	}
-	if c.versions == (versions{}) {
-		c.versions = versions{oldestVersion, Version}
+	if c.Versions == (Versions{}) {
+		c.Versions = Versions{oldestVersion, Version}
 	}
 	return c, nil
 }
@@ -112,7 +109,7 @@ type Mux struct {
 	log      *slog.Logger
 	run      placement.NodeID // random: tells this Mux from another of the same node
 	listener net.Listener
-	tcp      *tcp // nil: Network is the caller's
+	tcp      *TCP // nil: Network is the caller's
 	ctx      context.Context
 	cancel   context.CancelFunc
 	running  sync.WaitGroup
@@ -132,24 +129,25 @@ type Mux struct {
 		// nobody else out: a new one takes the place of any of them, so that most of those who
 		// speak are done before it is theirs, however many come.
 		shaking []net.Conn
-		serve   map[Kind]func(*link)
+		serve   map[Kind]func(*Conn)
 	}
 }
 
 // link is a connection after its handshake.
-type link struct {
+type Conn struct {
 	net.Conn
-	raw     net.Conn // below TLS; its Close never waits
-	peer    placement.NodeID
-	version uint16
+	Node    placement.NodeID // the node at the other end
+	Version uint16           // negotiated protocol version
+
+	raw net.Conn // the connection below TLS, whose Close never blocks
 }
 
 // Close ends the connection at once, whatever runs on it.
-func (l *link) Close() error { return l.raw.Close() }
+func (l *Conn) Close() error { return cmp.Or(l.raw, l.Conn).Close() }
 
 // hangUp closes a connection that is not used any more. Whoever still reads or
 // writes sees it; an error of Close has nobody to tell.
-func hangUp(c io.Closer) { _ = c.Close() }
+func closeQuietly(c io.Closer) { _ = c.Close() }
 
 // OpenMux listens. Raft connections wait for Accept from now on, the others are
 // refused until a Transport is opened. Errors: paging.ErrInvalid for a wrong
@@ -162,9 +160,9 @@ func OpenMux(cfg MuxConfig) (*Mux, error) {
 	m := &Mux{cfg: cfg, log: cfg.Logger, raft: make(chan net.Conn, raftBacklog)}
 	_, _ = rand.Read(m.run[:]) // never fails: crypto/rand aborts the process instead
 	m.mu.conns = map[net.Conn]struct{}{}
-	m.mu.serve = map[Kind]func(*link){}
+	m.mu.serve = map[Kind]func(*Conn){}
 	if m.cfg.Network == nil {
-		m.tcp = &tcp{open: cfg.TLS != nil || cfg.Insecure}
+		m.tcp = &TCP{open: cfg.TLS != nil || cfg.Insecure}
 		m.cfg.Network = m.tcp
 	}
 	m.ctx, m.cancel = context.WithCancel(context.Background())
@@ -179,7 +177,10 @@ func OpenMux(cfg MuxConfig) (*Mux, error) {
 	return m, nil
 }
 
-// Addr is where the Mux listens.
+// ID returns the local node's ID.
+func (m *Mux) ID() placement.NodeID { return m.cfg.ID }
+
+// Addr returns the address that the Mux listens on.
 func (m *Mux) Addr() net.Addr { return m.listener.Addr() }
 
 // Close stops listening, closes what others made and joins every goroutine.
@@ -190,7 +191,7 @@ func (m *Mux) Close() error {
 	first := !m.mu.closed
 	m.mu.closed = true
 	for c := range m.mu.conns {
-		hangUp(c)
+		closeQuietly(c)
 	}
 	m.mu.Unlock()
 	if !first {
@@ -221,7 +222,7 @@ func (m *Mux) Accept(ctx context.Context) (net.Conn, error) {
 // paging.ErrUnavailable (its address is not known, or it does not answer),
 // paging.ErrDenied (somebody else answers), paging.ErrClosed.
 func (m *Mux) Dial(ctx context.Context, node placement.NodeID) (net.Conn, error) {
-	l, err := m.dial(ctx, node, Raft)
+	l, err := m.DialKind(ctx, node, Raft)
 	if err != nil {
 		return nil, err
 	}
@@ -230,7 +231,7 @@ func (m *Mux) Dial(ctx context.Context, node placement.NodeID) (net.Conn, error)
 
 // handle says who serves connections of a kind; nil: nobody. The connection is
 // closed when serve returns.
-func (m *Mux) handle(kind Kind, serve func(*link)) {
+func (m *Mux) Handle(kind Kind, serve func(*Conn)) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	m.mu.serve[kind] = serve
@@ -243,7 +244,7 @@ func (m *Mux) takes(kind Kind) bool {
 }
 
 // dial connects to a node for one kind of use, within ctx and HandshakeTimeout.
-func (m *Mux) dial(ctx context.Context, node placement.NodeID, kind Kind) (*link, error) {
+func (m *Mux) DialKind(ctx context.Context, node placement.NodeID, kind Kind) (*Conn, error) {
 	if m.ctx.Err() != nil {
 		return nil, fmt.Errorf("peer port: %w", paging.ErrClosed)
 	}
@@ -266,13 +267,13 @@ func (m *Mux) dial(ctx context.Context, node placement.NodeID, kind Kind) (*link
 	return nil, fmt.Errorf("%s connection to node %s at %s: %w: %w", kind, node.Short(), address, paging.ErrUnavailable, err)
 }
 
-func (m *Mux) connect(ctx context.Context, address string, node placement.NodeID, kind Kind) (*link, error) {
+func (m *Mux) connect(ctx context.Context, address string, node placement.NodeID, kind Kind) (*Conn, error) {
 	raw, err := m.cfg.Network.Dial(ctx, address)
 	if err != nil {
 		return nil, err
 	}
-	l := &link{Conn: raw, raw: raw, peer: node}
-	stop := context.AfterFunc(ctx, func() { hangUp(raw) })
+	l := &Conn{Conn: raw, raw: raw, Node: node}
+	stop := context.AfterFunc(ctx, func() { closeQuietly(raw) })
 	if m.cfg.TLS != nil {
 		l.Conn, err = m.cfg.TLS.dial(ctx, raw, node)
 		if errors.Is(err, errNotNamed) {
@@ -280,13 +281,13 @@ func (m *Mux) connect(ctx context.Context, address string, node placement.NodeID
 		}
 	}
 	if err == nil {
-		l.version, err = m.greet(l.Conn, kind, node)
+		l.Version, err = m.greet(l.Conn, kind, node)
 	}
 	if !stop() && err == nil { // ctx ended, and closed it
 		err = ctx.Err()
 	}
 	if err != nil {
-		hangUp(raw)
+		closeQuietly(raw)
 		return nil, errors.Join(err, ctx.Err())
 	}
 	return l, nil
@@ -298,7 +299,7 @@ func (m *Mux) acceptAll() {
 		switch {
 		case m.ctx.Err() != nil || errors.Is(err, net.ErrClosed):
 			if err == nil {
-				hangUp(c)
+				closeQuietly(c)
 			}
 			return
 		case err != nil: // out of descriptors or memory
@@ -308,7 +309,7 @@ func (m *Mux) acceptAll() {
 		}
 		if !m.track(c) {
 			m.refused[Overloaded].Add(1)
-			hangUp(c)
+			closeQuietly(c)
 			continue
 		}
 		m.running.Go(func() { m.take(c) }) // owner: Mux; exits with the connection; bound: MaxConns
@@ -334,7 +335,7 @@ func (m *Mux) track(c net.Conn) bool {
 	}
 	if len(m.mu.shaking) == maxHandshakes {
 		i := mathrand.IntN(maxHandshakes)
-		hangUp(m.mu.shaking[i])
+		closeQuietly(m.mu.shaking[i])
 		m.mu.shaking = slices.Delete(m.mu.shaking, i, i+1)
 	}
 	m.mu.shaking = append(m.mu.shaking, c)
@@ -369,7 +370,7 @@ func (m *Mux) take(raw net.Conn) {
 	}
 	if why != NotRefused {
 		m.refused[why].Add(1)
-		hangUp(raw)
+		closeQuietly(raw)
 		m.untrack(raw)
 		return
 	}
@@ -384,38 +385,38 @@ func (m *Mux) take(raw net.Conn) {
 	if serve != nil {
 		serve(l)
 	}
-	hangUp(raw)
+	closeQuietly(raw)
 	m.untrack(raw)
 }
 
 // queue hands a connection to whoever calls Accept.
-func (m *Mux) queue(l *link) {
+func (m *Mux) queue(l *Conn) {
 	select {
-	case m.raft <- &tracked{link: l, mux: m}:
+	case m.raft <- &tracked{Conn: l, mux: m}:
 	default:
 		m.refused[Overloaded].Add(1)
-		hangUp(l)
+		closeQuietly(l)
 		m.untrack(l.raw)
 	}
 }
 
 // tracked is a connection that somebody else closes.
 type tracked struct {
-	*link
+	*Conn
 	mux *Mux
 }
 
 // Close implements net.Conn.
 func (t *tracked) Close() error {
 	t.mux.untrack(t.raw)
-	return t.link.Close()
+	return t.Conn.Close()
 }
 
 // shake is the listener's half of the handshake.
-func (m *Mux) shake(ctx context.Context, raw net.Conn) (*link, Kind, Refusal) {
-	stop := context.AfterFunc(ctx, func() { hangUp(raw) })
+func (m *Mux) shake(ctx context.Context, raw net.Conn) (*Conn, Kind, Refusal) {
+	stop := context.AfterFunc(ctx, func() { closeQuietly(raw) })
 	defer stop()
-	l := &link{Conn: raw, raw: raw}
+	l := &Conn{Conn: raw, raw: raw}
 	named := func(placement.NodeID) bool { return true }
 	if m.cfg.TLS != nil {
 		var err error
@@ -437,7 +438,7 @@ func (m *Mux) shake(ctx context.Context, raw net.Conn) (*link, Kind, Refusal) {
 	if !stop() {
 		return nil, 0, TooSlow
 	}
-	l.peer, l.version = h.from, w.version
+	l.Node, l.Version = h.from, w.version
 	return l, h.kind, NotRefused
 }
 

@@ -1,4 +1,4 @@
-package transport
+package peer
 
 import (
 	"crypto/tls"
@@ -13,7 +13,7 @@ const corkBytes = 256 << 10
 // cork is a connection below TLS whose writer can hold small writes back until
 // a batch is whole. Without that every record, and every frame header as a record
 // of its own, is a call of the kernel.
-type cork struct {
+type Cork struct {
 	net.Conn
 
 	mu   sync.Mutex // the reader's side of TLS writes too, now and then
@@ -23,9 +23,9 @@ type cork struct {
 }
 
 // corkOf is the cork below a connection; nil: it has none.
-func corkOf(c net.Conn) *cork {
+func CorkOf(c net.Conn) *Cork {
 	if t, ok := c.(*tls.Conn); ok {
-		below, _ := t.NetConn().(*cork)
+		below, _ := t.NetConn().(*Cork)
 		return below
 	}
 	return nil
@@ -33,7 +33,7 @@ func corkOf(c net.Conn) *cork {
 
 // Write implements net.Conn. While the connection is held an error shows at a
 // later Write or at release.
-func (c *cork) Write(p []byte) (int, error) {
+func (c *Cork) Write(p []byte) (int, error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if !c.held || c.err != nil {
@@ -49,7 +49,7 @@ func (c *cork) Write(p []byte) (int, error) {
 	return len(p), c.err
 }
 
-func (c *cork) flushLocked() {
+func (c *Cork) flushLocked() {
 	if len(c.buf) > 0 && c.err == nil {
 		_, c.err = c.Conn.Write(c.buf)
 	}
@@ -57,7 +57,7 @@ func (c *cork) flushLocked() {
 }
 
 // hold gathers what is written from now on.
-func (c *cork) hold() {
+func (c *Cork) Hold() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.buf == nil {
@@ -67,7 +67,7 @@ func (c *cork) hold() {
 }
 
 // release writes what was gathered.
-func (c *cork) release() error {
+func (c *Cork) Release() error {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.flushLocked()

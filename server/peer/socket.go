@@ -1,4 +1,4 @@
-package transport
+package peer
 
 import (
 	"context"
@@ -27,26 +27,26 @@ type Network interface {
 const congestion = "cubic"
 
 // tcp is the Network of a real node.
-type tcp struct {
+type TCP struct {
 	open  bool         // addresses beyond this machine are allowed
 	set   atomic.Int64 // sockets with the congestion control wanted
 	unset atomic.Int64 // sockets where it is not permitted
 }
 
 // Listen implements Network.
-func (n *tcp) Listen(ctx context.Context, address string) (net.Listener, error) {
+func (n *TCP) Listen(ctx context.Context, address string) (net.Listener, error) {
 	lc := net.ListenConfig{Control: n.control}
 	return lc.Listen(ctx, "tcp", address)
 }
 
 // Dial implements Network.
-func (n *tcp) Dial(ctx context.Context, address string) (net.Conn, error) {
+func (n *TCP) Dial(ctx context.Context, address string) (net.Conn, error) {
 	d := net.Dialer{Control: n.control}
 	return d.DialContext(ctx, "tcp", address)
 }
 
 // control sees the address after names were resolved: that is the one to judge.
-func (n *tcp) control(_, address string, c syscall.RawConn) error {
+func (n *TCP) control(_, address string, c syscall.RawConn) error {
 	if host, _, err := net.SplitHostPort(address); !n.open && (err != nil || !net.ParseIP(host).IsLoopback()) {
 		return fmt.Errorf("%s is beyond this machine, and there is no TLS: %w", address, paging.ErrDenied)
 	}

@@ -1,4 +1,4 @@
-package transport
+package peer
 
 import (
 	"bytes"
@@ -12,16 +12,22 @@ import (
 	"github.com/kvtier/kvtier/server/placement"
 )
 
-// Kind is what a connection is for.
+// Peer protocol versions. A node supports its own version and the previous one.
+const (
+	Version       = 1
+	oldestVersion = 1
+)
+
+// Kind is the purpose of a connection.
 type Kind uint8
 
 // Kinds of connections.
 const (
-	Raft    Kind = 1 // the directory's
-	Control Kind = 2
-	Bulk    Kind = 3
-
-	discover Kind = 4 // of a node that does not know the cluster yet
+	Raft     Kind = 1 // directory replication
+	Control  Kind = 2 // pings and corruption reports
+	Bulk     Kind = 3 // page bytes
+	discover Kind = 4 // a joining node asks for the cluster ID
+	RPC      Kind = 5 // the gRPC PeerService
 )
 
 // String is the name used in metrics.
@@ -33,6 +39,8 @@ func (k Kind) String() string {
 		return "control"
 	case Bulk:
 		return "bulk"
+	case RPC:
+		return "rpc"
 	case discover:
 		return "discover"
 	}
@@ -95,12 +103,12 @@ func (e *RefusedError) Unwrap() error {
 }
 
 // versions is the range that a node speaks.
-type versions struct{ oldest, newest uint16 }
+type Versions struct{ Oldest, Newest uint16 }
 
 // meet is the newest version that both speak.
-func (v versions) meet(w versions) (uint16, bool) {
-	n := min(v.newest, w.newest)
-	return n, n >= v.oldest && n >= w.oldest && n > 0
+func (v Versions) meet(w Versions) (uint16, bool) {
+	n := min(v.Newest, w.Newest)
+	return n, n >= v.Oldest && n >= w.Oldest && n > 0
 }
 
 // hello is how a dialer begins. Its encoding is the same in all versions:
@@ -109,7 +117,7 @@ func (v versions) meet(w versions) (uint16, bool) {
 //	16 who dials, 32 who is meant, 48 checksum of the 48 bytes before and the label, 56 label
 type hello struct {
 	kind     Kind
-	speaks   versions
+	speaks   Versions
 	from, to placement.NodeID
 	cluster  string
 }
@@ -126,8 +134,8 @@ func (h *hello) encode() []byte {
 	b := make([]byte, helloBytes, helloBytes+len(h.cluster))
 	copy(b, helloMagic)
 	b[4], b[5] = byte(h.kind), byte(len(h.cluster))
-	binary.LittleEndian.PutUint16(b[6:], h.speaks.oldest)
-	binary.LittleEndian.PutUint16(b[8:], h.speaks.newest)
+	binary.LittleEndian.PutUint16(b[6:], h.speaks.Oldest)
+	binary.LittleEndian.PutUint16(b[8:], h.speaks.Newest)
 	copy(b[16:], h.from[:])
 	copy(b[32:], h.to[:])
 	b = append(b, h.cluster...)
@@ -167,7 +175,7 @@ func readHello(r io.Reader) (hello, error) {
 	}
 	h := hello{
 		kind:    Kind(b[4]),
-		speaks:  versions{binary.LittleEndian.Uint16(b[6:]), binary.LittleEndian.Uint16(b[8:])},
+		speaks:  Versions{binary.LittleEndian.Uint16(b[6:]), binary.LittleEndian.Uint16(b[8:])},
 		cluster: string(b[helloBytes:]),
 	}
 	copy(h.from[:], b[16:])
@@ -213,7 +221,7 @@ func readWelcome(r io.Reader) (welcome, error) {
 // named reports whether the certificate of the dialer, if there is TLS, names a node.
 func (m *Mux) judge(h *hello, named func(placement.NodeID) bool) welcome {
 	w := welcome{node: m.cfg.ID}
-	version, meet := m.cfg.versions.meet(h.speaks)
+	version, meet := m.cfg.Versions.meet(h.speaks)
 	joins := h.kind == discover && h.cluster == ""
 	switch {
 	case h.cluster != m.cfg.Cluster && !joins:
@@ -236,7 +244,7 @@ func (m *Mux) judge(h *hello, named func(placement.NodeID) bool) welcome {
 
 // greet is the dialer's half of the handshake.
 func (m *Mux) greet(c net.Conn, kind Kind, to placement.NodeID) (version uint16, err error) {
-	h := hello{kind: kind, speaks: m.cfg.versions, from: m.cfg.ID, to: to, cluster: m.cfg.Cluster}
+	h := hello{kind: kind, speaks: m.cfg.Versions, from: m.cfg.ID, to: to, cluster: m.cfg.Cluster}
 	if _, err := c.Write(h.encode()); err != nil {
 		return 0, err
 	}
@@ -248,7 +256,7 @@ func (m *Mux) greet(c net.Conn, kind Kind, to placement.NodeID) (version uint16,
 		return 0, &RefusedError{Why: w.refusal, Node: to}
 	case w.node != to:
 		return 0, fmt.Errorf("node %s answers: %w", w.node.Short(), paging.ErrDenied)
-	case w.version < m.cfg.versions.oldest || w.version > m.cfg.versions.newest:
+	case w.version < m.cfg.Versions.Oldest || w.version > m.cfg.Versions.Newest:
 		return 0, fmt.Errorf("node %s chose version %d: %w", w.node.Short(), w.version, paging.ErrIncompatible)
 	}
 	return w.version, nil

@@ -1,16 +1,19 @@
-package transport
+package peer
 
 import (
 	"bytes"
 	"errors"
 	"testing"
 
+	"github.com/kvtier/kvtier/paging/testutil"
+	"github.com/kvtier/kvtier/server/peer/peertest"
+
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server/placement"
 )
 
 func TestDiscover(t *testing.T) {
-	net := newMemory()
+	net := new(peertest.Pipes)
 	open := func(at string, gossip func() string) *Mux {
 		m, err := OpenMux(MuxConfig{ID: placement.NodeID{1}, Cluster: "the-cluster", Listen: at, Network: net, Gossip: gossip,
 			Resolve: func(placement.NodeID) (string, bool) { return "", false }})
@@ -40,7 +43,7 @@ func TestDiscover(t *testing.T) {
 
 // A node that reaches itself is no twin, nor is another node, nor nobody.
 func TestTwin(t *testing.T) {
-	net := newMemory()
+	net := new(peertest.Pipes)
 	open := func(id byte, at string) *Mux {
 		m, err := OpenMux(MuxConfig{ID: placement.NodeID{id}, Cluster: "the-cluster", Listen: at, Network: net, Gossip: func() string { return at },
 			Resolve: func(placement.NodeID) (string, bool) { return "", false }})
@@ -62,7 +65,7 @@ func TestTwin(t *testing.T) {
 		}
 	}
 	// Itself, and the copy. A refusal is counted after it was sent.
-	waitFor(t, "both refusals are counted", func() bool { return one.Metrics().Refused["same_node"] >= 2 })
+	testutil.Eventually(t, "both refusals are counted", func() bool { return one.Metrics().Refused["same_node"] >= 2 })
 	if n := one.Metrics().Refused["same_node"]; n != 2 {
 		t.Errorf("%d refusals are counted, want 2", n)
 	}

@@ -1,0 +1,177 @@
+package cluster
+
+import (
+	"context"
+	"fmt"
+
+	"github.com/kvtier/kvtier/paging"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/server/directory"
+	"github.com/kvtier/kvtier/server/peer"
+	"github.com/kvtier/kvtier/tier"
+)
+
+// errStarting is returned to peers that call before the node is ready.
+var errStarting = fmt.Errorf("this node is starting: %w", paging.ErrUnavailable)
+
+// peerService implements the directory and block methods of the PeerService. The embedded server,
+// Config.PeerService, handles all others.
+type peerService struct {
+	kvtierv1.PeerServiceServer
+	node *Node
+}
+
+func (s peerService) Propose(ctx context.Context, req *kvtierv1.ProposeRequest) (*kvtierv1.ProposeResponse, error) {
+	d := s.node.Directory()
+	if d == nil {
+		return nil, errStarting
+	}
+	result, err := d.ProposeHere(ctx, req.GetCommand())
+	return &kvtierv1.ProposeResponse{Result: uint32(result)}, err
+}
+
+func (s peerService) ProbeBandwidth(ctx context.Context, _ *kvtierv1.ProbeBandwidthRequest) (*kvtierv1.ProbeBandwidthResponse, error) {
+	resp := &kvtierv1.ProbeBandwidthResponse{}
+	for _, p := range s.node.pages.Peers() {
+		if p.Node == peer.Caller(ctx) {
+			resp.BytesPerSecond = p.BytesPerSecond
+		}
+	}
+	return resp, nil
+}
+
+func (s peerService) GetHeldBlocks(_ context.Context, req *kvtierv1.GetHeldBlocksRequest) (*kvtierv1.GetHeldBlocksResponse, error) {
+	h := s.node.tier.Load()
+	if h == nil {
+		return nil, errStarting
+	}
+	if n := len(req.GetNamespaceId()); n != len(paging.NamespaceID{}) {
+		return nil, fmt.Errorf("namespace ID has %d bytes: %w", n, paging.ErrInvalid)
+	}
+	hashes, err := decodeHashes(req.GetBlockHashes())
+	if err != nil {
+		return nil, err
+	}
+
+	held, tiers, err := h.Held(paging.NamespaceID(req.GetNamespaceId()), hashes, 0)
+	if err != nil {
+		return nil, err
+	}
+	resp := &kvtierv1.GetHeldBlocksResponse{}
+	for i := range held {
+		resp.Parts = append(resp.Parts, uint64(held[i]))
+		resp.Tiers = append(resp.Tiers, kvtierv1.Tier(tiers[i]))
+	}
+	return resp, nil
+}
+
+func (s peerService) GetMissingParts(_ context.Context, req *kvtierv1.GetMissingPartsRequest) (*kvtierv1.GetMissingPartsResponse, error) {
+	hashes, err := decodeHashes(req.GetBlockHashes())
+	if err != nil {
+		return nil, err
+	}
+	if len(req.GetParts()) != len(hashes) {
+		return nil, fmt.Errorf("got %d part sets for %d blocks: %w", len(req.GetParts()), len(hashes), paging.ErrInvalid)
+	}
+	h, ns, err := s.registerNamespace(req.GetNamespace())
+	if err != nil {
+		return nil, err
+	}
+
+	var held []paging.PartSet
+	if req.GetTier() == kvtierv1.Tier_TIER_NVME {
+		held, err = h.RequestFlush(ns.ID(), hashes)
+	} else {
+		held, _, err = h.Held(ns.ID(), hashes, 0)
+	}
+	if err != nil {
+		return nil, err
+	}
+
+	resp := &kvtierv1.GetMissingPartsResponse{Parts: make([]uint64, len(hashes))}
+	for i, offered := range req.GetParts() {
+		resp.Parts[i] = offered &^ uint64(held[i])
+	}
+	return resp, nil
+}
+
+func (s peerService) PullBlocks(ctx context.Context, req *kvtierv1.PullBlocksRequest) (*kvtierv1.PullBlocksResponse, error) {
+	hashes, err := decodeHashes(req.GetBlockHashes())
+	if err != nil {
+		return nil, err
+	}
+	if len(hashes) == 0 || len(req.GetPositions()) != len(hashes) {
+		return nil, fmt.Errorf("got %d positions for %d blocks: %w", len(req.GetPositions()), len(hashes), paging.ErrInvalid)
+	}
+	h, ns, err := s.registerNamespace(req.GetNamespace())
+	if err != nil {
+		return nil, err
+	}
+	source := peer.Caller(ctx)
+	if !s.node.Reachable(source) {
+		return nil, fmt.Errorf("target cannot reach source node %s yet: %w", source.Short(), paging.ErrUnavailable)
+	}
+
+	p := &pull{
+		h:      h,
+		id:     ns.ID(),
+		names:  hashes,
+		at:     req.GetPositions(),
+		parts:  paging.PartSet(req.GetParts()),
+		wanted: paging.Tier(req.GetTier()),
+		why:    make([]byte, len(hashes)),
+	}
+	flush := p.wanted == paging.TierNVMe
+	if flush {
+		p.wanted = paging.TierRAM // pages reach the disk through RAM
+	}
+
+	// The source's blocks may be too new to be in the directory, so register it as a holder for the
+	// duration of the call. Only then look at what is already here: otherwise a concurrent pull that
+	// finishes in between would be counted twice.
+	firstPull, unregister := s.node.expected.add(p.id, hashes, directory.Holder{Node: source, Parts: p.parts})
+	defer unregister()
+	heldBefore, _, err := h.Held(p.id, hashes, p.parts)
+	if err != nil {
+		return nil, err
+	}
+
+	pagesOf := func(i int) paging.PartSet { return ns.Layout.PagesAt(int(p.at[i]), p.parts) }
+	if err := p.all(ctx, func(i int) int64 { return int64(ns.Layout.BytesOf(pagesOf(i))) }); err != nil {
+		return nil, err
+	}
+	if flush {
+		if _, err := h.RequestFlush(p.id, hashes); err != nil {
+			return nil, err
+		}
+	}
+
+	resp := &kvtierv1.PullBlocksResponse{Reasons: p.why}
+	for i, reason := range p.why {
+		if reason == 0 && firstPull[i] {
+			resp.Bytes += ns.Layout.BytesOf(pagesOf(i) &^ heldBefore[i])
+		}
+	}
+	return resp, nil
+}
+
+// registerNamespace decodes a namespace and registers it, so that this node can store its blocks.
+func (s peerService) registerNamespace(encoded []byte) (*tier.Hierarchy, *paging.Namespace, error) {
+	h := s.node.tier.Load()
+	if h == nil {
+		return nil, nil, errStarting
+	}
+	ns, err := paging.DecodeNamespace(encoded)
+	if err != nil {
+		return nil, nil, err
+	}
+	_, err = h.RegisterNamespace(ns)
+	return h, ns, err
+}
+
+func decodeHashes(packed []byte) ([]paging.BlockHash, error) {
+	if len(packed) > MaxPushBlocks*len(paging.BlockHash{}) {
+		return nil, fmt.Errorf("request has more than %d block hashes: %w", MaxPushBlocks, paging.ErrInvalid)
+	}
+	return paging.UnpackHashes(packed)
+}

@@ -1,0 +1,99 @@
+package peer
+
+import (
+	"crypto/x509"
+	"fmt"
+	"io"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/kvtier/kvtier/server/peer/peertest"
+	"github.com/kvtier/kvtier/server/placement"
+	"go.uber.org/goleak"
+)
+
+func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
+
+// cluster is some nodes in one process.
+type cluster struct {
+	t   *testing.T
+	net Network             // nil: TCP
+	ca  *peertest.Authority // nil: no TLS
+
+	mu    sync.Mutex
+	addrs map[placement.NodeID]string
+}
+
+// on runs a test over pipes in memory, and over TCP on this machine without and
+// with TLS.
+func on(t *testing.T, test func(t *testing.T, c *cluster)) {
+	t.Run("memory", func(t *testing.T) { test(t, newCluster(t, new(peertest.Pipes))) })
+	t.Run("tcp", func(t *testing.T) { test(t, newCluster(t, nil)) })
+	t.Run("tls", func(t *testing.T) {
+		c := newCluster(t, nil)
+		c.ca = peertest.NewAuthority(t)
+		test(t, c)
+	})
+}
+
+func newCluster(t *testing.T, network Network) *cluster {
+	return &cluster{t: t, net: network, addrs: map[placement.NodeID]string{}}
+}
+
+func (c *cluster) resolve(id placement.NodeID) (string, bool) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	a, ok := c.addrs[id]
+	return a, ok
+}
+
+func (c *cluster) place(id placement.NodeID, address string) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	c.addrs[id] = address
+}
+
+// node is one member of a test cluster.
+type node struct {
+	id  placement.NodeID
+	mux *Mux
+}
+
+func (c *cluster) muxConfig(id placement.NodeID) MuxConfig {
+	cfg := MuxConfig{ID: id, Cluster: "test", Listen: "127.0.0.1:0", Resolve: c.resolve, Network: c.net, HandshakeTimeout: 10 * time.Second}
+	if c.ca != nil {
+		cfg.TLS = issueTLS(c.ca, NodeName(id), nil)
+	}
+	if c.net != nil {
+		cfg.Listen = fmt.Sprintf("10.0.0.%d:7441", id[0])
+	}
+	return cfg
+}
+
+// add starts a node that is closed when the test ends. configure may be nil.
+func (c *cluster) add(id byte, configure func(*MuxConfig)) *node {
+	c.t.Helper()
+	cfg := c.muxConfig(placement.NodeID{id})
+	if configure != nil {
+		configure(&cfg)
+	}
+
+	mux, err := OpenMux(cfg)
+	if err != nil {
+		c.t.Fatal(err)
+	}
+	c.t.Cleanup(func() {
+		if err := mux.Close(); err != nil {
+			c.t.Error(err)
+		}
+	})
+	mux.Handle(Control, func(conn *Conn) { _, _ = io.Copy(io.Discard, conn) })
+	c.place(cfg.ID, mux.Addr().String())
+	return &node{id: cfg.ID, mux: mux}
+}
+
+// issueTLS returns the TLS settings of a node whose certificate has the given DNS name.
+func issueTLS(ca *peertest.Authority, name string, change func(*x509.Certificate)) *TLS {
+	return &TLS{Certificate: ca.Issue(name, change), Roots: ca.Roots}
+}
