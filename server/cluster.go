@@ -171,7 +171,7 @@ func (s *Server) openCluster(ctx context.Context, record *clusterRecord) (err er
 	})
 	n.plans = plans.New(plans.Config{Self: placement.NodeID(n.identity.node), Mover: n.sessions, Tiers: n.tierBytes, Logger: n.log})
 	n.cluster, err = n.newCluster(record, s.dir.sub(directoryDir), s.told, s.rpcAddress())
-	if twin := (*cluster.TwinError)(nil); errors.As(err, &twin) {
+	if twin := (*cluster.DuplicateNodeIDError)(nil); errors.As(err, &twin) {
 		return copied(s.dir.path, err)
 	} else if err != nil {
 		return fmt.Errorf("cluster: %w", err)
@@ -303,7 +303,7 @@ func (n *node) checkKnown(ctx context.Context, record *clusterRecord, dir string
 	for _, a := range n.askAll(ctx, append(n.cfg.seeds(), record.Peers...)) {
 		var refused *peer.RefusedError
 		if errors.As(a.err, &refused) && refused.Why == peer.SameNode {
-			return copied(dir, &cluster.TwinError{Address: a.seed})
+			return copied(dir, &cluster.DuplicateNodeIDError{Address: a.seed})
 		}
 	}
 	return nil

@@ -76,7 +76,7 @@ func (n *node) clusterProblems() []string {
 		more := (st.Voters+1)/2 - len(away)
 		out = append(out, fmt.Sprintf("directory: %s of its %d voters cannot be reached: when %d more cannot, ownership cannot change", strings.Join(away, " and "), st.Voters, more))
 	}
-	if n.cluster.Members().Unheard() {
+	if n.cluster.Members().GossipBlocked() {
 		out = append(out, "gossip: nodes answer on their peer port, and none of them to gossip: is gossip-key the same there, and are UDP and TCP of gossip-listen open both ways?")
 	}
 	if n.cluster.Claims().Refused > 0 {

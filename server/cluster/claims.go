@@ -12,17 +12,20 @@ import (
 	"github.com/kvtier/kvtier/tier"
 )
 
-// inventory is what a Node holds, as its claims are compared with it.
+// inventory adapts a Node to directory.Inventory.
 type inventory Node
 
 // Held implements directory.Inventory.
 func (v *inventory) Held(buckets *directory.Buckets, f func(placement.BlockKey, paging.PartSet)) {
 	n := (*Node)(v)
+
+	// A full reconciliation is the time to recompute which blocks fit the claim budget.
 	if *buckets == allBuckets {
-		n.ration()
+		n.applyClaimBudget()
 	}
+
 	v.tier.Load().HeldBlocks(func(b tier.HeldBlock) {
-		if !n.worthClaiming(&b) {
+		if !n.shouldClaim(&b) {
 			return
 		}
 		k := ClaimKey(b.ID.Namespace, b.ID.Hash)
@@ -32,15 +35,15 @@ func (v *inventory) Held(buckets *directory.Buckets, f func(placement.BlockKey, 
 	})
 }
 
-// claimPause is the time after a look at what has changed before the next one. While
-// pages arrive one by one, each look is a wake-up of a thread, which costs as much as
-// the page, and each batch of claims is a commit of the directory, which costs two nodes
-// a millisecond of processor time. The first change after a silence does not wait.
-const claimPause = 16 * time.Millisecond
+// claimBatchDelay is the pause between reads of the change feed. Without it, every stored page
+// would cost a thread wake-up and a Raft commit. The first change after an idle period is not
+// delayed.
+const claimBatchDelay = 16 * time.Millisecond
 
-// claim tells the claimer what the tiers tell.
-func (n *Node) claim() {
-	h, claimer := n.tier.Load(), n.claimer.Load()
+// publishClaimsLoop forwards the tiers' change feed to the claimer.
+func (n *Node) publishClaimsLoop() {
+	h := n.tier.Load()
+	claimer := n.claimer.Load()
 	var held []tier.HeldBlock
 	for {
 		var missed bool
@@ -49,19 +52,25 @@ func (n *Node) claim() {
 		if err != nil {
 			return
 		}
+
 		for _, b := range held {
-			if !n.worthClaiming(&b) {
+			if !n.shouldClaim(&b) {
 				b.Parts = 0
 			}
 			claimer.Set(ClaimKey(b.ID.Namespace, b.ID.Hash), b.Parts)
 		}
+
+		// The feed overflowed, so only a reconciliation can find what changed.
 		if missed {
 			claimer.Suspect()
 		}
+
+		// Do not keep the memory of a burst.
 		if cap(held) > 1<<16 {
 			held = nil
 		}
-		timer := time.NewTimer(claimPause)
+
+		timer := time.NewTimer(claimBatchDelay)
 		select {
 		case <-timer.C:
 		case <-n.ctx.Done():
@@ -77,35 +86,41 @@ var allBuckets = func() (b directory.Buckets) {
 	return b
 }()
 
-// warmth orders blocks by how long ago they were used, and the leaves of a chain
-// after its head: what a reader misses least is the coldest.
-func warmth(b *tier.HeldBlock) uint64 {
+// recencyRank ranks blocks by last use. On a tie, the start of a chain ranks above its end.
+func recencyRank(b *tier.HeldBlock) uint64 {
 	return uint64(b.Used)<<32 | uint64(math.MaxUint32-b.Position)
 }
 
-// ration works out which blocks are claimed: all, or the warmest that fit what this node
-// may claim of the directory's budget.
-func (n *Node) ration() {
+// applyClaimBudget sets the rank below which blocks are not claimed, so that the rest fit this
+// node's share of the directory.
+func (n *Node) applyClaimBudget() {
 	share := n.claimShare()
-	var all []uint64
-	n.tier.Load().HeldBlocks(func(b tier.HeldBlock) { all = append(all, warmth(&b)) })
-	if int64(len(all)) <= share {
-		n.coldest.Store(0)
+	var ranks []uint64
+	n.tier.Load().HeldBlocks(func(b tier.HeldBlock) { ranks = append(ranks, recencyRank(&b)) })
+	if int64(len(ranks)) <= share {
+		n.minClaimRank.Store(0)
 		n.unclaimed.Store(0)
 		return
 	}
-	slices.Sort(all)
-	cut := int64(len(all)) - share
-	if n.unclaimed.Swap(cut) == 0 {
-		n.log.Warn("the directory has no room for all blocks of this node: the coldest are not claimed", "blocks", len(all), "share", share)
+
+	slices.Sort(ranks)
+	excess := int64(len(ranks)) - share
+	if n.unclaimed.Swap(excess) == 0 {
+		n.log.Warn(
+			"claim budget exceeded; the coldest blocks are not visible to peers",
+			"blocks",
+			len(ranks),
+			"share",
+			share,
+		)
 	}
-	n.coldest.Store(all[cut])
+	n.minClaimRank.Store(ranks[excess])
 }
 
 func (n *Node) claimShare() int64 {
 	var budget int64
 	var others []int64
-	n.replica().Read(func(s *directory.State) {
+	n.Directory().Read(func(s *directory.State) {
 		budget = s.MaxClaims()
 		for _, x := range s.Nodes() {
 			if x.ID != n.cfg.ID && x.State != kvtierv1.NodeState_NODE_STATE_LEFT {
@@ -113,21 +128,22 @@ func (n *Node) claimShare() int64 {
 			}
 		}
 	})
-	return shareOf(budget, others)
+	return fairShare(budget, others)
 }
 
-// growth is the part of an equal share by which a node that has less may grow until the
-// others have worked out theirs anew.
-const growth = 4
+// headroomDivisor reserves a fraction of an equal share for each node that is below its share, so
+// that it can grow until the others recompute theirs.
+const headroomDivisor = 4
 
-// shareOf is what a node may claim where others hold so many claims: an equal share, and an
-// equal part of what those leave that have less than theirs. It sorts others.
-func shareOf(budget int64, others []int64) int64 {
+// fairShare returns this node's max-min fair share of budget, given the other nodes' claim counts.
+// It sorts others.
+func fairShare(budget int64, others []int64) int64 {
 	slices.Sort(others)
 	share := budget / int64(len(others)+1)
-	spare := share / growth
+	headroom := share / headroomDivisor
 	for i, claims := range others {
-		if claims += spare; claims >= share {
+		claims += headroom
+		if claims >= share {
 			break
 		}
 		budget -= claims
@@ -136,13 +152,12 @@ func shareOf(budget int64, others []int64) int64 {
 	return share
 }
 
-func (n *Node) worthClaiming(b *tier.HeldBlock) bool {
-	return b.Parts == 0 || !n.drained.Load() && warmth(b) >= n.coldest.Load()
+func (n *Node) shouldClaim(b *tier.HeldBlock) bool {
+	return b.Parts == 0 || (!n.drained.Load() && recencyRank(b) >= n.minClaimRank.Load())
 }
 
-// WouldClaim reports whether this node tells the directory of a block that it holds.
-func (n *Node) WouldClaim(b *tier.HeldBlock) bool { return n.worthClaiming(b) }
+// WouldClaim reports whether this node publishes a claim for a local block.
+func (n *Node) WouldClaim(b *tier.HeldBlock) bool { return n.shouldClaim(b) }
 
-// Unclaimed is how many blocks of this node the others do not know of, because the
-// directory has no room for them.
+// Unclaimed returns the number of local blocks that do not fit the claim budget.
 func (n *Node) Unclaimed() int64 { return n.unclaimed.Load() }

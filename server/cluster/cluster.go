@@ -10,61 +10,58 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/kvtier/kvtier/server/peer"
-
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/directory"
+	"github.com/kvtier/kvtier/server/peer"
 	"github.com/kvtier/kvtier/server/placement"
 	"github.com/kvtier/kvtier/server/transport"
 	"github.com/kvtier/kvtier/tier"
 )
 
-// Members is gossip: hints about who is alive and where.
+// Members is the gossip layer, which provides hints about node liveness and addresses.
 type Members interface {
 	View() *placement.View
-	// Changed is closed at the next new view.
+	// Changed returns a channel that is closed when the view next changes.
 	Changed() <-chan struct{}
-	// Address is the gossip address that others reach this node at.
+	// Address returns this node's advertised gossip address.
 	Address() string
-	// Tried is closed after the first try to reach others.
-	Tried() <-chan struct{}
-	// Conflicts counts what was said of nodes at another address than the one known.
+	// JoinAttempted returns a channel that is closed after the first attempt to join.
+	JoinAttempted() <-chan struct{}
+	// Conflicts counts gossip that placed a known node at a different address.
 	Conflicts() int64
-	// Unheard reports that others answer on their peer port, and none of them to gossip.
-	Unheard() bool
-	// Refused counts what came in and was no gossip of this cluster.
+	// GossipBlocked reports whether other nodes respond on their peer port but not to gossip.
+	GossipBlocked() bool
+	// Refused counts packets that were not valid gossip of this cluster.
 	Refused() int64
-	// Twins tells the peer address of a node with this one's identity that others see.
-	Twins() <-chan string
-	// Leave tells the others that this node does not come back, within a bounded time, and
-	// closes.
+	// Duplicates delivers other peer addresses at which this node's ID has been seen.
+	Duplicates() <-chan string
+	// Leave announces a permanent departure, with a timeout, and then closes.
 	Leave() error
 	Close() error
 }
 
-// Config of a Node. Zero values mean the documented default.
+// Config configures a Node. Zero values select the defaults.
 type Config struct {
 	ID          placement.NodeID
 	Incarnation placement.Incarnation
-	Name        string // for people, at most 64 bytes
+	Name        string // display name, at most 64 bytes
 	Cluster     string // the cluster's UUID
-	Dir         string // of the directory's log and snapshots
-	Bootstrap   bool   // this node is the first of a new cluster, if Dir is empty
+	Dir         string // holds the Raft log and snapshots
+	Bootstrap   bool   // create a new cluster if Dir is empty
 
-	// Memory and Clock are those of directory.Config, for clusters inside one process.
-	Memory *directory.Memory
-	Clock  func() time.Time
+	// OpenStores and Clock are passed on to directory.Config.
+	OpenStores func(dir string) (*directory.Stores, error)
+	Clock      func() time.Time
 
-	PeerListen    string // host:port of the peer port; port 0: any
-	PeerAdvertise string // host:port told to others, port 0: that of PeerListen; "": where it listens
-	RPCAddress    string // host:port of gRPC, told to others; "": none
+	PeerListen    string // host:port of the peer port; port 0 picks a free port
+	PeerAdvertise string // advertised peer address; see Advertised
+	RPCAddress    string // advertised client gRPC address, if any
 	TLS           *peer.TLS
 	Insecure      bool
-	Network       peer.Network // nil: TCP
+	Network       peer.Network // nil means TCP
 
-	// Gossip starts gossip when the peer port is open. The Node closes what it
-	// returns.
+	// Gossip starts the gossip layer once the peer port is open. The Node closes the result.
 	Gossip func(peerAddress string) (Members, error)
 	// Capacity is the budget of each tier.
 	Capacity []*kvtierv1.TierCapacity
@@ -73,17 +70,17 @@ type Config struct {
 	// they fail with paging.ErrIncompatible.
 	PeerService kvtierv1.PeerServiceServer
 
-	// MoveBandwidth is the most bytes a second that Pace lets go. 0: no limit.
+	// MoveBandwidth limits migration and drain traffic, in bytes per second. 0 means unlimited.
 	MoveBandwidth int64
 
-	MaxClaims int64 // claim budget of the directory; 0: its default
-	// DownAfter is how long a node may be out of sight before the leader records it
-	// as down. 0: 5 s.
+	MaxClaims int64 // the directory's claim budget
+	// DownAfter is how long a node must be unreachable before the leader marks it down. The default
+	// is 5 s.
 	DownAfter time.Duration
-	// GraceTime is how long the claims of a node that is down are kept. 0: 10 min.
+	// GraceTime is how long a down node's claims are kept. The default is 10 minutes.
 	GraceTime time.Duration
 
-	Logger *slog.Logger // state changes only; nil: none
+	Logger *slog.Logger // nil disables logging
 }
 
 func (c Config) withDefaults() Config {
@@ -98,8 +95,7 @@ func (c Config) withDefaults() Config {
 	return c
 }
 
-// Node is a node's part in a cluster. All methods may be called at the same time
-// from many goroutines.
+// Node is the local member of a cluster. It is safe for concurrent use.
 type Node struct {
 	cfg  Config
 	log  *slog.Logger
@@ -109,42 +105,42 @@ type Node struct {
 	rpcServer  *peer.Server
 	rpcClients *peer.Clients
 	members    Members
-	gossip     atomic.Pointer[Members] // members, for those who may ask before it is there
+	gossip     atomic.Pointer[Members] // same as members, for callbacks that can run during New
 	directory  atomic.Pointer[directory.Directory]
 	pages      *transport.Transport
-	claimer    atomic.Pointer[directory.Claimer] // set by Start; others may ask for pages before
+	claimer    atomic.Pointer[directory.Claimer] // set by Start; peers may request pages earlier
 	hints      *hints
-	expected   expectations
-	pace       Pace
+	expected   pullSources
+	limiter    *RateLimiter
 
-	opened time.Time
-	ctx    context.Context // ends with Close
-	cancel context.CancelFunc
-	loops  sync.WaitGroup
-	doubts chan paging.PageID
-	names  announcer
-	looked time.Time // at all namespaces; owned by tend
+	opened            time.Time
+	ctx               context.Context // ends with Close
+	cancel            context.CancelFunc
+	loops             sync.WaitGroup
+	suspectPages      chan paging.PageID
+	announcer         announcer
+	lastNamespaceScan time.Time // owned by maintenanceLoop
 
-	coldest   atomic.Uint64 // warmth below which blocks are not claimed
-	unclaimed atomic.Int64
-	drained   atomic.Bool // this node was emptied and has left: nothing is claimed
-	shared    time.Time   // when shareClaims acted last; owned by tend
+	minClaimRank    atomic.Uint64 // blocks with a lower recencyRank are not claimed
+	unclaimed       atomic.Int64
+	drained         atomic.Bool // a drained node claims nothing
+	lastShareUpdate time.Time   // owned by maintenanceLoop
 }
 
-// New opens the peer port, gossip and this node's replica of the directory. Nothing
-// is claimed and no page is served before Start. On error nothing is held. Errors: a
-// *TwinError, or those of what is opened.
+// New opens the peer port, gossip and the local directory replica. The node serves no pages until
+// Start. New returns a *DuplicateNodeIDError if another process has the same ID.
 func New(cfg Config) (_ *Node, err error) {
 	cfg = cfg.withDefaults()
-	n := &Node{cfg: cfg, log: cfg.Logger, opened: time.Now(), doubts: make(chan paging.PageID, maxDoubts)}
-	n.pace.rate = n.moveRate
-	n.names.fresh = make(chan *paging.Namespace, maxAnnounced)
+	n := &Node{cfg: cfg, log: cfg.Logger, opened: time.Now(), suspectPages: make(chan paging.PageID, maxSuspectPages)}
+	n.limiter = newDynamicLimiter(n.migrationRate)
+	n.announcer.pending = make(chan *paging.Namespace, maxPendingNamespaces)
 	n.ctx, n.cancel = context.WithCancel(context.Background())
 	defer func() {
 		if err != nil {
 			err = errors.Join(err, n.Close())
 		}
 	}()
+
 	if n.hints, err = newHints(); err != nil {
 		return nil, err
 	}
@@ -154,21 +150,33 @@ func New(cfg Config) (_ *Node, err error) {
 	}); err != nil {
 		return nil, err
 	}
+
 	if n.members, err = cfg.Gossip(n.PeerAddress()); err != nil {
 		return nil, err
 	}
+
 	n.gossip.Store(&n.members)
-	if err = n.refuseTwin(); err != nil {
+
+	// Check before Raft starts, so that a duplicate never votes.
+	if err = n.checkDuplicateID(); err != nil {
 		return nil, err
 	}
 	if n.pages, err = transport.Open(transport.Config{Mux: n.mux, Source: (*source)(n), Logger: n.log}); err != nil {
 		return nil, err
 	}
+
 	n.rpcClients = peer.NewClients(n.mux, n.pages.Monitor)
 	n.rpcServer = peer.Serve(n.mux, peerService{PeerServiceServer: cfg.PeerService, node: n})
 
 	d, err := directory.Open(directory.Config{
-		ID: cfg.ID, Dir: cfg.Dir, Peers: (*peers)(n), Bootstrap: cfg.Bootstrap, MaxClaims: cfg.MaxClaims, Memory: cfg.Memory, Clock: cfg.Clock, Logger: cfg.Logger,
+		ID:         cfg.ID,
+		Dir:        cfg.Dir,
+		Peers:      (*directoryPeers)(n),
+		Bootstrap:  cfg.Bootstrap,
+		MaxClaims:  cfg.MaxClaims,
+		OpenStores: cfg.OpenStores,
+		Clock:      cfg.Clock,
+		Logger:     cfg.Logger,
 	})
 	if err != nil {
 		return nil, err
@@ -177,33 +185,30 @@ func New(cfg Config) (_ *Node, err error) {
 	return n, nil
 }
 
-// replica is this node's replica of the directory; nil while it is opened.
-func (n *Node) replica() *directory.Directory { return n.directory.Load() }
-
-// PeerAddress is where other nodes reach this one.
+// PeerAddress returns the advertised address of the peer port.
 func (n *Node) PeerAddress() string {
 	return Advertised(n.cfg.PeerAdvertise, n.mux.Addr())
 }
 
-// Advertised is what others are told of a port that listens at an address: advertise, with
-// that port in place of port 0, or the address itself where advertise is empty.
+// Advertised returns the address to advertise for a listener. An empty advertise means the
+// listener's own address, and port 0 means the listener's port.
 func Advertised(advertise string, at net.Addr) string {
 	host, port, err := net.SplitHostPort(advertise)
 	if err != nil {
 		return at.String()
 	}
 	if port == "0" {
-		_, port, _ = net.SplitHostPort(at.String()) // an address of a listener has one
+		_, port, _ = net.SplitHostPort(at.String()) // a listener's address always has a port
 	}
 	return net.JoinHostPort(host, port)
 }
 
-// Start begins to serve pages of h, which was opened with this Node as its Peers
-// and Observed, and to claim them. It is called once, before any Fetch of h.
+// Start begins serving and claiming the pages of h, which must have been opened with this Node as
+// its Peers and with TrackChanges. Call it once, before any Fetch on h.
 func (n *Node) Start(h *tier.Hierarchy) error {
 	n.tier.Store(h)
 	claimer, err := directory.NewClaimer(directory.ClaimerConfig{
-		Directory: n.replica(), Inventory: (*inventory)(n), Logger: n.log,
+		Directory: n.Directory(), Inventory: (*inventory)(n), Logger: n.log,
 		Self: &kvtierv1.JoinNode{
 			Node: n.cfg.ID[:], Incarnation: uint64(n.cfg.Incarnation), Name: n.cfg.Name,
 			PeerAddress: n.PeerAddress(), RpcAddress: n.cfg.RPCAddress, Capacity: n.cfg.Capacity,
@@ -212,63 +217,63 @@ func (n *Node) Start(h *tier.Hierarchy) error {
 	if err != nil {
 		return err
 	}
+
 	n.claimer.Store(claimer)
-	// Owner: the Node. Exit: Close.
-	n.loops.Go(n.claim)
-	n.loops.Go(n.check)
-	n.loops.Go(n.tend)
-	n.loops.Go(n.watchTwins)
+	n.loops.Go(n.publishClaimsLoop)
+	n.loops.Go(n.verifyLoop)
+	n.loops.Go(n.maintenanceLoop)
+	n.loops.Go(n.watchDuplicateID)
 	return nil
 }
 
-// CaughtUp reports whether the replica of the directory here shows all that was committed
-// before this start of the node: it does once it shows that start.
+// CaughtUp reports whether the local replica has applied everything committed before this process
+// started. That is the case once it contains this incarnation's join.
 func (n *Node) CaughtUp() bool {
-	rec, ok := n.record(n.cfg.ID)
+	rec, ok := n.nodeRecord(n.cfg.ID)
 	return ok && rec.Incarnation == n.cfg.Incarnation
 }
 
-// ID is the cluster's UUID.
+// ID returns the cluster's UUID.
 func (n *Node) ID() string { return n.cfg.Cluster }
 
-// GraceTime is how long the claims of a node that is down are kept.
+// GraceTime returns how long a down node's claims are kept.
 func (n *Node) GraceTime() time.Duration { return n.cfg.GraceTime }
 
-// Directory is this node's replica of the directory.
-func (n *Node) Directory() *directory.Directory { return n.replica() }
+// Directory returns the local directory replica. It is nil only while New is running.
+func (n *Node) Directory() *directory.Directory { return n.directory.Load() }
 
-// Pages is the transport of pages.
+// Pages returns the page transport.
 func (n *Node) Pages() *transport.Transport { return n.pages }
 
-// Port is the peer port.
+// Port returns the peer port.
 func (n *Node) Port() *peer.Mux { return n.mux }
 
-// Claims counts what became of this node's claims.
+// Claims returns the claimer's metrics.
 func (n *Node) Claims() directory.ClaimerMetrics { return n.claimer.Load().Metrics() }
 
-// Holders calls f with the nodes that claim each block, as the local replica has it,
-// whether they can be reached or not.
-func (n *Node) Holders(ns paging.NamespaceID, names []paging.BlockHash, f func(i int, holders []directory.Holder)) {
-	n.holders(ns, names, func(i int, _ placement.BlockKey, holders []directory.Holder) { f(i, holders) })
+// Holders calls f with the nodes that claim each block in the local replica, including unreachable
+// ones.
+func (n *Node) Holders(ns paging.NamespaceID, hashes []paging.BlockHash, f func(i int, holders []directory.Holder)) {
+	n.forEachHolders(ns, hashes, func(i int, _ placement.BlockKey, holders []directory.Holder) { f(i, holders) })
 }
 
-// Members is gossip, for those who show it.
+// Members returns the gossip layer.
 func (n *Node) Members() Members { return n.members }
 
-// Close takes the node out of the cluster without a word, as a crash would: its
-// claims stay for the grace time, so that a restart finds them. A node that was drained
-// says that it leaves: nobody waits for it. The Hierarchy that it serves is closed after
-// it. Idempotent.
+// Close stops the node. To its peers this looks like a crash, so its claims survive a restart
+// within the grace time. Only a drained node announces its departure. Close the Hierarchy
+// afterwards. Close is idempotent.
 func (n *Node) Close() error {
 	n.cancel()
 	n.loops.Wait()
 	if c := n.claimer.Load(); c != nil {
 		c.Close()
 	}
+
 	var errs []error
 	drained := false
-	if d := n.replica(); d != nil {
-		rec, known := n.record(n.cfg.ID)
+	if d := n.Directory(); d != nil {
+		rec, known := n.nodeRecord(n.cfg.ID)
 		drained = known && rec.State == kvtierv1.NodeState_NODE_STATE_LEFT
 		errs = append(errs, d.Close())
 	}
@@ -277,14 +282,16 @@ func (n *Node) Close() error {
 		errs = append(errs, n.pages.Close())
 		n.rpcServer.Close()
 	}
+
 	if drained && n.members != nil {
-		if err := n.members.Leave(); err != nil { // the others find out by themselves
-			n.log.Info("the other nodes may not know yet that this one leaves", "err", err)
+		if err := n.members.Leave(); err != nil { // peers will detect the departure anyway
+			n.log.Info("could not announce departure to peers", "err", err)
 		}
 	}
 	if n.members != nil {
 		errs = append(errs, n.members.Close())
 	}
+
 	if n.mux != nil {
 		errs = append(errs, n.mux.Close())
 	}
@@ -294,16 +301,15 @@ func (n *Node) Close() error {
 	return errors.Join(errs...)
 }
 
-// resolve tells where a node's peer port is: as gossip says, else as the directory
-// has it.
+// resolve returns a node's peer address from gossip, falling back to the directory.
 func (n *Node) resolve(id placement.NodeID) (string, bool) {
 	if m := n.gossip.Load(); m != nil {
 		if info, ok := (*m).View().Find(id); ok && info.PeerAddress != "" {
 			return info.PeerAddress, true
 		}
 	}
-	if n.replica() != nil {
-		if rec, ok := n.record(id); ok && rec.PeerAddress != "" {
+	if n.Directory() != nil {
+		if rec, ok := n.nodeRecord(id); ok && rec.PeerAddress != "" {
 			return rec.PeerAddress, true
 		}
 	}
@@ -317,33 +323,31 @@ func (n *Node) gossipAddress() string {
 	return ""
 }
 
-func (n *Node) record(id placement.NodeID) (rec directory.Node, ok bool) {
-	n.replica().Read(func(s *directory.State) {
-		for _, x := range s.Nodes() {
-			if x.ID == id {
-				rec, ok = x, true
-			}
-		}
-	})
+func (n *Node) nodeRecord(id placement.NodeID) (rec directory.Node, ok bool) {
+	n.Directory().Read(func(s *directory.State) { rec, ok = s.Node(id) })
 	return rec, ok
 }
 
 // Peer returns a PeerService client for another node. See peer.Clients.For for its errors.
 func (n *Node) Peer(id placement.NodeID) kvtierv1.PeerServiceClient { return n.rpcClients.For(id) }
 
-// peers is what the directory needs of a Node.
-type peers Node
+// directoryPeers adapts a Node to directory.Peers.
+type directoryPeers Node
 
 // Accept implements directory.Peers.
-func (p *peers) Accept(ctx context.Context) (net.Conn, error) { return p.mux.Accept(ctx) }
+func (p *directoryPeers) Accept(ctx context.Context) (net.Conn, error) { return p.mux.Accept(ctx) }
 
 // Dial implements directory.Peers.
-func (p *peers) Dial(ctx context.Context, node placement.NodeID) (net.Conn, error) {
+func (p *directoryPeers) Dial(ctx context.Context, node placement.NodeID) (net.Conn, error) {
 	return p.mux.Dial(ctx, node)
 }
 
 // Forward implements directory.Peers.
-func (p *peers) Forward(ctx context.Context, leader placement.NodeID, command []byte) (directory.Result, error) {
+func (p *directoryPeers) Forward(
+	ctx context.Context,
+	leader placement.NodeID,
+	command []byte,
+) (directory.Result, error) {
 	resp, err := p.rpcClients.For(leader).Propose(ctx, &kvtierv1.ProposeRequest{Command: command})
 	if err != nil {
 		return directory.Invalid, err
@@ -352,4 +356,4 @@ func (p *peers) Forward(ctx context.Context, leader placement.NodeID, command []
 }
 
 // Members implements directory.Peers.
-func (p *peers) Members() []placement.Member { return p.members.View().Members(time.Now()) }
+func (p *directoryPeers) Members() []placement.Member { return p.members.View().Members(time.Now()) }

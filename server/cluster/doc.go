@@ -1,19 +1,13 @@
-// Package cluster is a node's part in a cluster: it joins the tiers of the node
-// with the directory of who holds what and with the transport of pages.
+// Package cluster connects a node's local tiers to the rest of the cluster.
 //
-// To package tier it is what other nodes hold (tier.Peers): where a Fetch falls
-// short of what this node has, the local replica of the directory says who claims
-// the rest, and the transport brings it from there. To the other nodes it is what
-// this node holds: it claims what the tiers tell of their changes, and serves pages
-// from where they lie.
+// Node implements tier.Peers: on a local miss, it looks the blocks up in its directory replica and
+// fetches them through the transport. In the other direction, it publishes claims (block location
+// records) for local blocks and serves their pages to peers.
 //
-// A claim is a hint. Its owner is asked, and may say no; a node that has just said
-// no is not asked for the same block again for a while (hints.go), and an owner that
-// is asked for what it does not have compares its claims with its inventory.
+// Claims are only hints. A peer that turns out not to have a block is briefly skipped for that
+// block (hints.go), and a node that is repeatedly asked for a block it lacks reconciles its claims
+// with its inventory.
 //
-// # Goroutines
-//
-// One that tells changes to the claimer, one that checks copies that arrived
-// damaged elsewhere, one that looks after nodes and namespaces and, on the leader,
-// after the states of all nodes. Close joins them.
+// Background goroutines publish claims, verify pages reported as corrupt, watch for duplicate node
+// IDs and run periodic maintenance. Close waits for them.
 package cluster

@@ -11,34 +11,48 @@ import (
 	"github.com/kvtier/kvtier/server/placement"
 )
 
-// Times of hints.
 const (
-	refusedFor = 2 * time.Second  // a node that had not a block is not asked for it again
-	askedFor   = 10 * time.Second // a claim of this node that was found wrong
-	wrongAfter = 2 * time.Second  // it takes less for a release to be seen everywhere
-	maxHints   = 1 << 16
+	peerMissTTL     = 2 * time.Second  // how long to skip a peer that lacked a block
+	localMissTTL    = 10 * time.Second // how long to remember a request for a block that is not here
+	staleClaimDelay = 2 * time.Second  // longer than a claim's release takes to propagate
+	maxHints        = 1 << 16
 )
 
-// hints are what may be forgotten at any time: the cache drops entries in bursts
-// and has no read-your-writes. A hint that is lost costs one question.
+// hints caches recent misses. Ristretto may drop or delay writes, which is fine: a lost hint costs
+// one extra request.
 type hints struct {
-	mu      sync.RWMutex // use of a cache while it is closed panics
-	closed  bool
-	refused *ristretto.Cache[uint64, struct{}]  // by block and node
-	asked   *ristretto.Cache[uint64, time.Time] // by block: when this node was first asked for what it has not
+	mu          sync.RWMutex // Ristretto panics if used during Close
+	closed      bool
+	peerMisses  *ristretto.Cache[uint64, struct{}]  // by block and node
+	localMisses *ristretto.Cache[uint64, time.Time] // by block: time of the first request that missed
 }
 
 func newHints() (*hints, error) {
-	refused, err := ristretto.NewCache(&ristretto.Config[uint64, struct{}]{NumCounters: 10 * maxHints, MaxCost: maxHints, BufferItems: 64, IgnoreInternalCost: true})
+	peerMisses, err := ristretto.NewCache(
+		&ristretto.Config[uint64, struct{}]{
+			NumCounters:        10 * maxHints,
+			MaxCost:            maxHints,
+			BufferItems:        64,
+			IgnoreInternalCost: true,
+		},
+	)
 	if err != nil {
 		return nil, fmt.Errorf("hints: %w", err)
 	}
-	asked, err := ristretto.NewCache(&ristretto.Config[uint64, time.Time]{NumCounters: 10 * maxHints, MaxCost: maxHints, BufferItems: 64, IgnoreInternalCost: true})
+
+	localMisses, err := ristretto.NewCache(
+		&ristretto.Config[uint64, time.Time]{
+			NumCounters:        10 * maxHints,
+			MaxCost:            maxHints,
+			BufferItems:        64,
+			IgnoreInternalCost: true,
+		},
+	)
 	if err != nil {
-		refused.Close()
+		peerMisses.Close()
 		return nil, fmt.Errorf("hints: %w", err)
 	}
-	return &hints{refused: refused, asked: asked}, nil
+	return &hints{peerMisses: peerMisses, localMisses: localMisses}, nil
 }
 
 func (h *hints) close() {
@@ -48,47 +62,49 @@ func (h *hints) close() {
 		return
 	}
 	h.closed = true
-	h.refused.Close()
-	h.asked.Close()
+	h.peerMisses.Close()
+	h.localMisses.Close()
 }
 
 func hintKey(k placement.BlockKey, node placement.NodeID) uint64 {
 	return binary.LittleEndian.Uint64(k[:]) ^ binary.LittleEndian.Uint64(node[:])*0x9e3779b97f4a7c15
 }
 
-// refuse notes that a node had not a block.
-func (h *hints) refuse(k placement.BlockKey, node placement.NodeID) {
+// recordPeerMiss remembers that a node did not have a block.
+func (h *hints) recordPeerMiss(k placement.BlockKey, node placement.NodeID) {
 	h.mu.RLock()
 	defer h.mu.RUnlock()
 	if h.closed {
 		return
 	}
-	h.refused.SetWithTTL(hintKey(k, node), struct{}{}, 1, refusedFor)
+	h.peerMisses.SetWithTTL(hintKey(k, node), struct{}{}, 1, peerMissTTL)
 }
 
-func (h *hints) refuses(k placement.BlockKey, node placement.NodeID) bool {
+func (h *hints) hasPeerMiss(k placement.BlockKey, node placement.NodeID) bool {
 	h.mu.RLock()
 	defer h.mu.RUnlock()
 	if h.closed {
 		return false
 	}
-	_, no := h.refused.Get(hintKey(k, node))
-	return no
+	_, found := h.peerMisses.Get(hintKey(k, node))
+	return found
 }
 
-// absent notes that this node was asked for a block that it has not, and reports
-// whether it has been asked for long enough for its claim to be wrong.
-func (h *hints) absent(k placement.BlockKey, now time.Time) bool {
+// recordLocalMiss remembers that a peer requested a block that is not here. It reports whether such
+// requests have gone on long enough to suggest a stale claim.
+func (h *hints) recordLocalMiss(k placement.BlockKey, now time.Time) bool {
 	h.mu.RLock()
 	defer h.mu.RUnlock()
+
 	if h.closed {
 		return false
 	}
+
 	key := binary.LittleEndian.Uint64(k[:])
-	since, ok := h.asked.Get(key)
+	since, ok := h.localMisses.Get(key)
 	if !ok {
-		h.asked.SetWithTTL(key, now, 1, askedFor)
+		h.localMisses.SetWithTTL(key, now, 1, localMissTTL)
 		return false
 	}
-	return now.Sub(since) >= wrongAfter
+	return now.Sub(since) >= staleClaimDelay
 }

@@ -30,7 +30,10 @@ func (s peerService) Propose(ctx context.Context, req *kvtierv1.ProposeRequest) 
 	return &kvtierv1.ProposeResponse{Result: uint32(result)}, err
 }
 
-func (s peerService) ProbeBandwidth(ctx context.Context, _ *kvtierv1.ProbeBandwidthRequest) (*kvtierv1.ProbeBandwidthResponse, error) {
+func (s peerService) ProbeBandwidth(
+	ctx context.Context,
+	_ *kvtierv1.ProbeBandwidthRequest,
+) (*kvtierv1.ProbeBandwidthResponse, error) {
 	resp := &kvtierv1.ProbeBandwidthResponse{}
 	for _, p := range s.node.pages.Peers() {
 		if p.Node == peer.Caller(ctx) {
@@ -40,7 +43,10 @@ func (s peerService) ProbeBandwidth(ctx context.Context, _ *kvtierv1.ProbeBandwi
 	return resp, nil
 }
 
-func (s peerService) GetHeldBlocks(_ context.Context, req *kvtierv1.GetHeldBlocksRequest) (*kvtierv1.GetHeldBlocksResponse, error) {
+func (s peerService) GetHeldBlocks(
+	_ context.Context,
+	req *kvtierv1.GetHeldBlocksRequest,
+) (*kvtierv1.GetHeldBlocksResponse, error) {
 	h := s.node.tier.Load()
 	if h == nil {
 		return nil, errStarting
@@ -48,6 +54,7 @@ func (s peerService) GetHeldBlocks(_ context.Context, req *kvtierv1.GetHeldBlock
 	if n := len(req.GetNamespaceId()); n != len(paging.NamespaceID{}) {
 		return nil, fmt.Errorf("namespace ID has %d bytes: %w", n, paging.ErrInvalid)
 	}
+
 	hashes, err := decodeHashes(req.GetBlockHashes())
 	if err != nil {
 		return nil, err
@@ -57,6 +64,7 @@ func (s peerService) GetHeldBlocks(_ context.Context, req *kvtierv1.GetHeldBlock
 	if err != nil {
 		return nil, err
 	}
+
 	resp := &kvtierv1.GetHeldBlocksResponse{}
 	for i := range held {
 		resp.Parts = append(resp.Parts, uint64(held[i]))
@@ -65,14 +73,23 @@ func (s peerService) GetHeldBlocks(_ context.Context, req *kvtierv1.GetHeldBlock
 	return resp, nil
 }
 
-func (s peerService) GetMissingParts(_ context.Context, req *kvtierv1.GetMissingPartsRequest) (*kvtierv1.GetMissingPartsResponse, error) {
+func (s peerService) GetMissingParts(
+	_ context.Context,
+	req *kvtierv1.GetMissingPartsRequest,
+) (*kvtierv1.GetMissingPartsResponse, error) {
 	hashes, err := decodeHashes(req.GetBlockHashes())
 	if err != nil {
 		return nil, err
 	}
 	if len(req.GetParts()) != len(hashes) {
-		return nil, fmt.Errorf("got %d part sets for %d blocks: %w", len(req.GetParts()), len(hashes), paging.ErrInvalid)
+		return nil, fmt.Errorf(
+			"got %d part sets for %d blocks: %w",
+			len(req.GetParts()),
+			len(hashes),
+			paging.ErrInvalid,
+		)
 	}
+
 	h, ns, err := s.registerNamespace(req.GetNamespace())
 	if err != nil {
 		return nil, err
@@ -95,59 +112,71 @@ func (s peerService) GetMissingParts(_ context.Context, req *kvtierv1.GetMissing
 	return resp, nil
 }
 
-func (s peerService) PullBlocks(ctx context.Context, req *kvtierv1.PullBlocksRequest) (*kvtierv1.PullBlocksResponse, error) {
+func (s peerService) PullBlocks(
+	ctx context.Context,
+	req *kvtierv1.PullBlocksRequest,
+) (*kvtierv1.PullBlocksResponse, error) {
 	hashes, err := decodeHashes(req.GetBlockHashes())
 	if err != nil {
 		return nil, err
 	}
 	if len(hashes) == 0 || len(req.GetPositions()) != len(hashes) {
-		return nil, fmt.Errorf("got %d positions for %d blocks: %w", len(req.GetPositions()), len(hashes), paging.ErrInvalid)
+		return nil, fmt.Errorf(
+			"got %d positions for %d blocks: %w",
+			len(req.GetPositions()),
+			len(hashes),
+			paging.ErrInvalid,
+		)
 	}
+
 	h, ns, err := s.registerNamespace(req.GetNamespace())
 	if err != nil {
 		return nil, err
 	}
+
 	source := peer.Caller(ctx)
 	if !s.node.Reachable(source) {
 		return nil, fmt.Errorf("target cannot reach source node %s yet: %w", source.Short(), paging.ErrUnavailable)
 	}
 
 	p := &pull{
-		h:      h,
-		id:     ns.ID(),
-		names:  hashes,
-		at:     req.GetPositions(),
-		parts:  paging.PartSet(req.GetParts()),
-		wanted: paging.Tier(req.GetTier()),
-		why:    make([]byte, len(hashes)),
+		h:         h,
+		namespace: ns.ID(),
+		hashes:    hashes,
+		positions: req.GetPositions(),
+		parts:     paging.PartSet(req.GetParts()),
+		target:    paging.Tier(req.GetTier()),
+		reasons:   make([]byte, len(hashes)),
 	}
-	flush := p.wanted == paging.TierNVMe
+
+	flush := p.target == paging.TierNVMe
 	if flush {
-		p.wanted = paging.TierRAM // pages reach the disk through RAM
+		p.target = paging.TierRAM // pages reach the disk through RAM
 	}
 
 	// The source's blocks may be too new to be in the directory, so register it as a holder for the
 	// duration of the call. Only then look at what is already here: otherwise a concurrent pull that
 	// finishes in between would be counted twice.
-	firstPull, unregister := s.node.expected.add(p.id, hashes, directory.Holder{Node: source, Parts: p.parts})
+	firstPull, unregister := s.node.expected.add(p.namespace, hashes, directory.Holder{Node: source, Parts: p.parts})
 	defer unregister()
-	heldBefore, _, err := h.Held(p.id, hashes, p.parts)
+
+	heldBefore, _, err := h.Held(p.namespace, hashes, p.parts)
 	if err != nil {
 		return nil, err
 	}
 
-	pagesOf := func(i int) paging.PartSet { return ns.Layout.PagesAt(int(p.at[i]), p.parts) }
-	if err := p.all(ctx, func(i int) int64 { return int64(ns.Layout.BytesOf(pagesOf(i))) }); err != nil {
+	pagesOf := func(i int) paging.PartSet { return ns.Layout.PagesAt(int(p.positions[i]), p.parts) }
+	if err := p.run(ctx, func(i int) int64 { return int64(ns.Layout.BytesOf(pagesOf(i))) }); err != nil {
 		return nil, err
 	}
 	if flush {
-		if _, err := h.RequestFlush(p.id, hashes); err != nil {
+		if _, err := h.RequestFlush(p.namespace, hashes); err != nil {
 			return nil, err
 		}
 	}
 
-	resp := &kvtierv1.PullBlocksResponse{Reasons: p.why}
-	for i, reason := range p.why {
+	resp := &kvtierv1.PullBlocksResponse{Reasons: p.reasons}
+	for i, reason := range p.reasons {
 		if reason == 0 && firstPull[i] {
 			resp.Bytes += ns.Layout.BytesOf(pagesOf(i) &^ heldBefore[i])
 		}
@@ -170,8 +199,8 @@ func (s peerService) registerNamespace(encoded []byte) (*tier.Hierarchy, *paging
 }
 
 func decodeHashes(packed []byte) ([]paging.BlockHash, error) {
-	if len(packed) > MaxPushBlocks*len(paging.BlockHash{}) {
-		return nil, fmt.Errorf("request has more than %d block hashes: %w", MaxPushBlocks, paging.ErrInvalid)
+	if len(packed) > MaxCallBlocks*len(paging.BlockHash{}) {
+		return nil, fmt.Errorf("request has more than %d block hashes: %w", MaxCallBlocks, paging.ErrInvalid)
 	}
 	return paging.UnpackHashes(packed)
 }

@@ -8,103 +8,120 @@ import (
 	"github.com/kvtier/kvtier/tier"
 )
 
-// Bounds of how a node takes in what another one pushes to it.
 const (
-	// pullShare is which part of RAM, one in so many, the pages of one call hold at a time:
-	// a node with little takes them in small steps, and its engines find room meanwhile. The
-	// eight calls of four moves at a time hold half of it.
-	pullShare = 16
-	// roomWithin is how long room is waited for that nothing is gained in: what was taken
-	// in before leaves RAM once the disk has it.
-	roomWithin = 2 * time.Second
-	roomEvery  = 20 * time.Millisecond
+	// pullRAMDivisor limits the pages that one pull pins to this fraction of RAM, leaving room for
+	// local engines. Four migrations with two calls each pin at most half.
+	pullRAMDivisor = 16
+	// spaceTimeout is how long a pull waits for space without progress. Space appears as earlier
+	// pages are flushed to disk.
+	spaceTimeout       = 2 * time.Second
+	spaceRetryInterval = 20 * time.Millisecond
 )
 
-// pull is blocks that this node copies to itself.
+// pull is the target's side of ReplicateTo.
 type pull struct {
-	h      *tier.Hierarchy
-	id     paging.NamespaceID
-	names  []paging.BlockHash
-	at     []uint32 // positions
-	parts  paging.PartSet
-	wanted paging.Tier
-	why    []byte // for each block, why it is not here
+	h         *tier.Hierarchy
+	namespace paging.NamespaceID
+	hashes    []paging.BlockHash
+	positions []uint32
+	parts     paging.PartSet
+	target    paging.Tier
+	reasons   []byte // a paging.Reason per block
 }
 
-// all brings all blocks, as many at a time as this node has room for, whatever the asker
-// has put into one call, until one step finds no room at all.
-func (p *pull) all(ctx context.Context, size func(i int) int64) error {
-	most := p.h.RAMBytes() / pullShare
-	var step []int
+// run fetches the blocks in chunks that fit this node's RAM. Once a chunk runs out of space, the
+// remaining blocks fail with the same reason.
+func (p *pull) run(ctx context.Context, size func(i int) int64) error {
+	limit := p.h.RAMBytes() / pullRAMDivisor
+	var chunk []int
 	var bytes int64
 	full := paging.ReasonNone
-	for i := range p.names {
-		if len(step) > 0 && bytes+size(i) > most {
+	for i := range p.hashes {
+		if len(chunk) > 0 && bytes+size(i) > limit {
 			var err error
-			if full, err = p.bring(ctx, step); err != nil {
+			if full, err = p.fetchChunk(ctx, chunk); err != nil {
 				return err
 			}
-			step, bytes = step[:0], 0
+			chunk = chunk[:0]
+			bytes = 0
 		}
+
 		if full != paging.ReasonNone {
-			p.why[i] = byte(full)
+			p.reasons[i] = byte(full)
 			continue
 		}
-		step, bytes = append(step, i), bytes+size(i)
+		chunk = append(chunk, i)
+		bytes = bytes + size(i)
 	}
-	if len(step) == 0 {
+
+	if len(chunk) == 0 {
 		return nil
 	}
-	_, err := p.bring(ctx, step)
+	_, err := p.fetchChunk(ctx, chunk)
 	return err
 }
 
-// bring brings some blocks, and waits for room as long as there comes some. full is why
-// there is none.
-func (p *pull) bring(ctx context.Context, rows []int) (full paging.Reason, err error) {
+// fetchChunk fetches the given blocks, retrying as long as space keeps appearing. If it gives up,
+// full is the reason.
+func (p *pull) fetchChunk(ctx context.Context, rows []int) (full paging.Reason, err error) {
 	var refused []int
-	until := time.Now().Add(roomWithin)
+	deadline := time.Now().Add(spaceTimeout)
 	for {
-		refused, full, err = p.fetch(ctx, rows)
+		refused, full, err = p.tryFetch(ctx, rows)
 		switch {
 		case err != nil:
 			return full, err
 		case len(refused) == 0:
 			return paging.ReasonNone, nil
 		case len(refused) < len(rows):
-			until = time.Now().Add(roomWithin)
-		case time.Now().After(until):
+			deadline = time.Now().Add(spaceTimeout)
+		case time.Now().After(deadline):
 			return full, nil
 		}
+
 		rows = refused
-		timer := time.NewTimer(roomEvery)
+		timer := time.NewTimer(spaceRetryInterval)
 		select {
 		case <-timer.C:
 		case <-ctx.Done():
 			timer.Stop()
-			return full, nil // what is here is told
+			return full, nil // report the partial result
 		}
 	}
 }
 
-// fetch brings what fits of some blocks, and returns those for which there is no room, and
-// why not.
-func (p *pull) fetch(ctx context.Context, rows []int) (refused []int, full paging.Reason, err error) {
-	names, at := make([]paging.BlockHash, len(rows)), make([]uint32, len(rows))
+// tryFetch makes one attempt and returns the blocks that did not fit.
+func (p *pull) tryFetch(ctx context.Context, rows []int) (refused []int, full paging.Reason, err error) {
+	hashes := make([]paging.BlockHash, len(rows))
+	positions := make([]uint32, len(rows))
 	for k, i := range rows {
-		names[k], at[k] = p.names[i], p.at[i]
-		p.why[i] = byte(paging.ReasonNone)
+		hashes[k], positions[k] = p.hashes[i], p.positions[i]
+		p.reasons[i] = byte(paging.ReasonNone)
 	}
-	hold, err := p.h.Fetch(ctx, tier.FetchRequest{Namespace: p.id, Hashes: names, Parts: p.parts, Mode: tier.ModeSet, Target: p.wanted, Positions: at, Migration: true})
+
+	pinned, err := p.h.Fetch(
+		ctx,
+		tier.FetchRequest{
+			Namespace: p.namespace,
+			Hashes:    hashes,
+			Parts:     p.parts,
+			Mode:      tier.ModeSet,
+			Target:    p.target,
+			Positions: positions,
+			Migration: true,
+		},
+	)
 	if err != nil {
 		return nil, 0, err
 	}
-	defer hold.Release()
-	for _, s := range hold.Misses {
+	defer pinned.Release()
+
+	for _, s := range pinned.Misses {
 		for k := s.Block; k < s.Block+s.Count; k++ {
-			p.why[rows[k]] = byte(s.Reason)
+			p.reasons[rows[k]] = byte(s.Reason)
 			if s.Reason == paging.ReasonNoSpace || s.Reason == paging.ReasonOverQuota {
-				refused, full = append(refused, rows[k]), s.Reason
+				refused = append(refused, rows[k])
+				full = s.Reason
 			}
 		}
 	}

@@ -194,7 +194,7 @@ func (w *network) start(t *testing.T, id placement.NodeID, bootstrap bool) {
 	w.mu.Unlock()
 	d, err := Open(Config{
 		ID: id, Dir: t.TempDir(), Peers: n, Bootstrap: bootstrap, snapshotBytes: w.bytes,
-		openStores: func(string) (*stores, error) {
+		OpenStores: func(string) (*Stores, error) {
 			return n.disk.open()
 		},
 	})

@@ -43,8 +43,8 @@ type Config struct {
 	Bootstrap bool  // this node is the first voter of a new cluster, if Dir is empty
 	MaxClaims int64 // claim budget; 0: 16 M (about 800 MiB)
 
-	// Memory keeps what else is kept in Dir, for clusters inside one process. nil: Dir.
-	Memory *Memory
+	// OpenStores opens Raft's storage. The default keeps it in files under Dir.
+	OpenStores func(dir string) (*Stores, error)
 	// Clock is this node's, which the time of the commands that it commits follows; see clock.
 	// nil: time.Now.
 	Clock func() time.Time
@@ -66,7 +66,6 @@ type Config struct {
 	Logger *slog.Logger // state changes only; nil: none
 
 	// For tests.
-	openStores    func(dir string) (*stores, error)
 	snapshotBytes int64 // 0: the constant
 }
 
@@ -78,7 +77,7 @@ func (c Config) withDefaults() (Config, error) {
 	if c.ID == (placement.NodeID{}) {
 		problems = append(problems, errors.New("no ID"))
 	}
-	if c.Dir == "" && c.Memory == nil {
+	if c.Dir == "" && c.OpenStores == nil {
 		problems = append(problems, errors.New("no Dir"))
 	}
 	if c.Peers == nil {
@@ -114,30 +113,27 @@ func (c Config) withDefaults() (Config, error) {
 	if c.Clock == nil {
 		c.Clock = time.Now
 	}
-	if c.openStores == nil && c.Memory != nil {
-		c.openStores = func(string) (*stores, error) { return c.Memory.stores(), nil }
-	}
-	if c.openStores == nil {
-		c.openStores = openStores
+	if c.OpenStores == nil {
+		c.OpenStores = openStores
 	}
 	return c, nil
 }
 
 // stores are where Raft keeps its log, its term and its snapshots.
-type stores struct {
-	log       raft.LogStore
-	stable    raft.StableStore
-	snapshots raft.SnapshotStore
-	close     func() error
+type Stores struct {
+	Log       raft.LogStore
+	Stable    raft.StableStore
+	Snapshots raft.SnapshotStore
+	Close     func() error
 }
 
 // retainedSnapshots is the number of snapshots kept: the last, and the one
 // before it in case the last cannot be read.
 const retainedSnapshots = 2
 
-func openStores(dir string) (*stores, error) { return openStoresOn(fs.New(), dir) }
+func openStores(dir string) (*Stores, error) { return openStoresOn(fs.New(), dir) }
 
-func openStoresOn(files types.VFS, dir string) (*stores, error) {
+func openStoresOn(files types.VFS, dir string) (*Stores, error) {
 	if err := os.MkdirAll(filepath.Join(dir, "log"), 0o700); err != nil {
 		return nil, fmt.Errorf("directory log: %w", err)
 	}
@@ -159,7 +155,7 @@ func openStoresOn(files types.VFS, dir string) (*stores, error) {
 	if err != nil {
 		return nil, errors.Join(fmt.Errorf("directory snapshots in %s: %w", dir, err), done())
 	}
-	return &stores{log: log, stable: log, snapshots: snapshots, close: done}, nil
+	return &Stores{Log: log, Stable: log, Snapshots: snapshots, Close: done}, nil
 }
 
 // Raft's own limits. BatchApplyCh is worth 14 times as many entries a second.

@@ -49,7 +49,7 @@ type replica struct {
 	raft   *raft.Raft
 	fsm    *fsm
 	link   *link
-	stores *stores
+	stores *Stores
 	disk   *watched
 	opened time.Time
 	had    uint64 // last entry of the log then
@@ -178,7 +178,7 @@ func (d *Directory) openWithin(bootstrap bool) (*replica, error) {
 }
 
 func (d *Directory) openFirst(bootstrap bool) (*replica, error) {
-	if d.cfg.Memory == nil {
+	if d.cfg.Dir != "" {
 		if err := os.MkdirAll(d.cfg.Dir, 0o700); err != nil {
 			return nil, fmt.Errorf("directory: %w", err)
 		}
@@ -191,7 +191,7 @@ func (d *Directory) openFirst(bootstrap bool) (*replica, error) {
 }
 
 func (d *Directory) open(bootstrap bool) (*replica, error) {
-	st, err := d.cfg.openStores(d.cfg.Dir)
+	st, err := d.cfg.OpenStores(d.cfg.Dir)
 	if err != nil {
 		return nil, err
 	}
@@ -207,16 +207,16 @@ func (d *Directory) open(bootstrap bool) (*replica, error) {
 		if failure := r.disk.failure(); failure != nil {
 			err = failure // whatever Raft makes of it
 		}
-		return nil, errors.Join(fmt.Errorf("directory in %s: %w", d.cfg.Dir, errors.Join(err, r.fsm.unread)), r.link.Close(), st.close())
+		return nil, errors.Join(fmt.Errorf("directory in %s: %w", d.cfg.Dir, errors.Join(err, r.fsm.unread)), r.link.Close(), st.Close())
 	}
 	return r, nil
 }
 
 func (d *Directory) start(r *replica, bootstrap bool) error {
 	conf := d.cfg.raft()
-	log := &recentLog{watchedLog: watchedLog{r.stores.log, r.disk}}
-	stable := watchedStable{r.stores.stable, r.disk}
-	snapshots := watchedSnapshots{r.stores.snapshots, r.disk, r.fsm}
+	log := &recentLog{watchedLog: watchedLog{r.stores.Log, r.disk}}
+	stable := watchedStable{r.stores.Stable, r.disk}
+	snapshots := watchedSnapshots{r.stores.Snapshots, r.disk, r.fsm}
 	if bootstrap {
 		known, err := raft.HasExistingState(log, stable, snapshots)
 		if err != nil {
@@ -260,7 +260,7 @@ func (r *replica) close(within time.Duration) error {
 	r.restoring <- struct{}{} // for good
 	stopped := r.raft.Shutdown()
 	err := r.link.Close() // what is on the way to another replica ends now, not at its timeout
-	return errors.Join(stopped.Error(), err, r.stores.close())
+	return errors.Join(stopped.Error(), err, r.stores.Close())
 }
 
 // stateReplaced tells who wants to know that the state came from a snapshot.

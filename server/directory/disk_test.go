@@ -32,14 +32,14 @@ func newTestDisk() *testDisk {
 }
 
 // open is what a replica does with the disk when it starts.
-func (s *testDisk) open() (*stores, error) {
+func (s *testDisk) open() (*Stores, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.shut > 0 {
 		s.shut--
 		return nil, errors.New("open refused by the test")
 	}
-	return &stores{log: s, stable: s, snapshots: s.snapshots, close: func() error { return nil }}, nil
+	return &Stores{Log: s, Stable: s, Snapshots: s.snapshots, Close: func() error { return nil }}, nil
 }
 
 // write is what all writes begin with.

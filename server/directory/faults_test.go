@@ -134,7 +134,7 @@ func TestStartOnABrokenDisk(t *testing.T) {
 			"no reads":  func() { n.disk.failRead(3) },
 		} {
 			fault()
-			d, err := Open(Config{ID: id, Dir: t.TempDir(), Peers: n, openStores: func(string) (*stores, error) { return n.disk.open() }})
+			d, err := Open(Config{ID: id, Dir: t.TempDir(), Peers: n, OpenStores: func(string) (*Stores, error) { return n.disk.open() }})
 			if err == nil {
 				t.Errorf("%s: opened, closed with %v", what, d.Close())
 			} else if !strings.Contains(err.Error(), "start the node again") {
@@ -157,7 +157,7 @@ func TestRealLogAfterAFailedWrite(t *testing.T) {
 		files := &cachedFiles{files: map[string]*cachedFile{}}
 		open := func(dir string) *Directory {
 			t.Helper()
-			d, err := Open(Config{ID: id, Dir: dir, Peers: w.nodes[id], Bootstrap: true, openStores: func(dir string) (*stores, error) { return openStoresOn(files, dir) }})
+			d, err := Open(Config{ID: id, Dir: dir, Peers: w.nodes[id], Bootstrap: true, OpenStores: func(dir string) (*Stores, error) { return openStoresOn(files, dir) }})
 			if err != nil {
 				t.Fatal(err)
 			}

@@ -46,8 +46,8 @@ func TestFailDuringARestart(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		w := newCluster(t, 1)
 		d := w.node(nodeID(1))
-		open := d.cfg.openStores
-		d.cfg.openStores = func(dir string) (*stores, error) {
+		open := d.cfg.OpenStores
+		d.cfg.OpenStores = func(dir string) (*Stores, error) {
 			d.Fail(errors.New("its identity runs elsewhere"))
 			return open(dir)
 		}

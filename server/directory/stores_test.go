@@ -26,14 +26,14 @@ func TestStoresAreOpenedAgain(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		last, err := st.log.LastIndex()
+		last, err := st.Log.LastIndex()
 		if err != nil || last != i {
 			t.Errorf("opened %d times: last entry %d, %v", i, last, err)
 		}
-		if err := st.log.StoreLog(&raft.Log{Index: i + 1, Term: 1}); err != nil {
+		if err := st.Log.StoreLog(&raft.Log{Index: i + 1, Term: 1}); err != nil {
 			t.Fatal(err)
 		}
-		if err := st.close(); err != nil {
+		if err := st.Close(); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -50,19 +50,19 @@ func TestTruncatedLogIsReadAfterARestart(t *testing.T) {
 	}
 	store := func(index, term uint64) {
 		t.Helper()
-		if err := st.log.StoreLog(&raft.Log{Index: index, Term: term, Data: []byte{byte(index)}}); err != nil {
+		if err := st.Log.StoreLog(&raft.Log{Index: index, Term: term, Data: []byte{byte(index)}}); err != nil {
 			t.Fatal(err)
 		}
 	}
 	for i := uint64(1); i <= truncated; i++ {
 		store(i, 1)
 	}
-	if err := st.log.DeleteRange(kept+1, truncated); err != nil {
+	if err := st.Log.DeleteRange(kept+1, truncated); err != nil {
 		t.Fatal(err)
 	}
 	store(kept+1, 2)
 	for range 2 {
-		if err := st.close(); err != nil {
+		if err := st.Close(); err != nil {
 			t.Fatal(err)
 		}
 		if st, err = openStores(dir); err != nil {
@@ -70,15 +70,15 @@ func TestTruncatedLogIsReadAfterARestart(t *testing.T) {
 		}
 		for i := uint64(1); i <= kept+1; i++ {
 			var l raft.Log
-			if err := st.log.GetLog(i, &l); err != nil || l.Index != i || l.Term != 1+i/(kept+1) || l.Data[0] != byte(i) {
+			if err := st.Log.GetLog(i, &l); err != nil || l.Index != i || l.Term != 1+i/(kept+1) || l.Data[0] != byte(i) {
 				t.Errorf("entry %d: %+v, %v", i, l, err)
 			}
 		}
-		if last, err := st.log.LastIndex(); err != nil || last != kept+1 {
+		if last, err := st.Log.LastIndex(); err != nil || last != kept+1 {
 			t.Errorf("last entry %d, %v", last, err)
 		}
 	}
-	if err := st.close(); err != nil {
+	if err := st.Close(); err != nil {
 		t.Error(err)
 	}
 }
@@ -99,7 +99,7 @@ func TestFullSegmentIsReplacedAfterARestart(t *testing.T) {
 		{"all is torn", 4, true, true, 0},
 	} {
 		files, dir := &cachedFiles{files: map[string]*cachedFile{}}, t.TempDir()
-		open := func() *stores {
+		open := func() *Stores {
 			t.Helper()
 			st, err := openStoresOn(files, dir)
 			if err != nil {
@@ -113,7 +113,7 @@ func TestFullSegmentIsReplacedAfterARestart(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
-		closed(open().close())
+		closed(open().Close())
 		meta, at := &metadb.BoltMetaDB{}, filepath.Join(dir, "log")
 		state, err := meta.Load(at)
 		if err != nil {
@@ -129,11 +129,11 @@ func TestFullSegmentIsReplacedAfterARestart(t *testing.T) {
 			if last && c.fails {
 				files.failSyncs(1)
 			}
-			if err := st.log.StoreLogs(batch); (err != nil) != (last && c.fails) {
+			if err := st.Log.StoreLogs(batch); (err != nil) != (last && c.fails) {
 				t.Fatalf("%s: entry %d: %v", c.what, batch[0].Index, err)
 			}
 		}
-		closed(st.close()) // before the segment is replaced, perhaps
+		closed(st.Close()) // before the segment is replaced, perhaps
 		for _, f := range files.files {
 			if c.torn {
 				f.cache[len(f.cache)-100]++ // in the last entry
@@ -141,19 +141,19 @@ func TestFullSegmentIsReplacedAfterARestart(t *testing.T) {
 		}
 		for last := c.kept; last < c.kept+2; last++ {
 			st := open()
-			if now, err := st.log.LastIndex(); err != nil || now != last {
+			if now, err := st.Log.LastIndex(); err != nil || now != last {
 				t.Errorf("%s: last entry %d, want %d, %v", c.what, now, last, err)
 			}
-			if err := st.log.StoreLog(entry(last + 1)); err != nil {
+			if err := st.Log.StoreLog(entry(last + 1)); err != nil {
 				t.Fatalf("%s: entry %d: %v", c.what, last+1, err)
 			}
 			for i := range last {
 				var l raft.Log
-				if err := st.log.GetLog(i+1, &l); err != nil || l.Index != i+1 {
+				if err := st.Log.GetLog(i+1, &l); err != nil || l.Index != i+1 {
 					t.Errorf("%s: entry %d: %v, %v", c.what, i+1, l.Index, err)
 				}
 			}
-			closed(st.close())
+			closed(st.Close())
 			files.losePower()
 		}
 	}
@@ -177,14 +177,14 @@ func TestOpenOnAHungDiskIsBounded(t *testing.T) {
 			}
 			dir := t.TempDir()
 			start := time.Now()
-			d, err := Open(Config{ID: n.id, Dir: dir, Peers: n, Bootstrap: true, openStores: func(string) (*stores, error) {
+			d, err := Open(Config{ID: n.id, Dir: dir, Peers: n, Bootstrap: true, OpenStores: func(string) (*Stores, error) {
 				switch at {
 				case slow:
 					time.Sleep(takes)
 				case opening:
 					<-answers
 				}
-				return &stores{log: n.disk, stable: n.disk.InmemStore, snapshots: n.disk.snapshots, close: func() error {
+				return &Stores{Log: n.disk, Stable: n.disk.InmemStore, Snapshots: n.disk.snapshots, Close: func() error {
 					closed.Add(1)
 					return nil
 				}}, nil

@@ -431,20 +431,20 @@ func (m *Members) Changed() <-chan struct{} {
 	return m.changed
 }
 
-// Tried is closed when this node has tried for the first time to join others: what they
+// JoinAttempted is closed when this node has tried for the first time to join others: what they
 // know of it has been heard.
-func (m *Members) Tried() <-chan struct{} { return m.tried }
+func (m *Members) JoinAttempted() <-chan struct{} { return m.tried }
 
-// Twins tells the peer address at which others see a node of this node's id: itself, as
+// Duplicates tells the peer address at which others see a node of this node's id: itself, as
 // it was before it restarted elsewhere, or another process with its identity.
-func (m *Members) Twins() <-chan string { return m.others.twins }
+func (m *Members) Duplicates() <-chan string { return m.others.twins }
 
 // Conflicts counts what was said of nodes at another address than the one they are known
 // at: they restarted elsewhere, or two have one identity.
 func (m *Members) Conflicts() int64 { return m.others.count.Load() }
 
-// Unheard reports that other nodes answer on their peer port, and none of them to gossip.
-func (m *Members) Unheard() bool { return m.unheard.Load() }
+// GossipBlocked reports that other nodes answer on their peer port, and none of them to gossip.
+func (m *Members) GossipBlocked() bool { return m.unheard.Load() }
 
 // Refused counts what came in and was dropped: gossip of another cluster or key, or none.
 func (m *Members) Refused() int64 { return m.lines.refused.Load() }

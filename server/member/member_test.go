@@ -321,9 +321,9 @@ func TestTwinChangesNothing(t *testing.T) {
 		before, _ := third.View().Find(placement.NodeID{1})
 		for range 2 { // it is started again
 			twin, _ := open(t, f, 1, "c", 9, other)
-			<-twin.Tried()
+			<-twin.JoinAttempted()
 			select {
-			case at := <-twin.Twins():
+			case at := <-twin.Duplicates():
 				if at != addr {
 					t.Errorf("the twin is said to be at %s, want %s", at, addr)
 				}
@@ -344,8 +344,8 @@ func TestTwinChangesNothing(t *testing.T) {
 		if after, _ := third.View().Find(placement.NodeID{1}); after != before {
 			t.Errorf("%+v, was %+v", after, before)
 		}
-		if third.Conflicts() == 0 || len(first.Twins()) != 0 {
-			t.Errorf("%d conflicts at another node, %d twins at the first", third.Conflicts(), len(first.Twins()))
+		if third.Conflicts() == 0 || len(first.Duplicates()) != 0 {
+			t.Errorf("%d conflicts at another node, %d twins at the first", third.Conflicts(), len(first.Duplicates()))
 		}
 	})
 }
@@ -382,8 +382,8 @@ func TestWrongGossipKey(t *testing.T) {
 		if seen(a) != 1 || seen(b) != 1 || a.Refused() == 0 {
 			t.Errorf("nodes with different keys see %d and %d nodes; %d were refused", seen(a), seen(b), a.Refused())
 		}
-		if a.Unheard() || !b.Unheard() {
-			t.Errorf("that others do not hear it: the first says %v, the second, which looks for it, %v", a.Unheard(), b.Unheard())
+		if a.GossipBlocked() || !b.GossipBlocked() {
+			t.Errorf("that others do not hear it: the first says %v, the second, which looks for it, %v", a.GossipBlocked(), b.GossipBlocked())
 		}
 	})
 }

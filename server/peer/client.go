@@ -8,16 +8,16 @@ import (
 	"sync"
 	"time"
 
-	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/server/placement"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/backoff"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/status"
 
+	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/proto/kvstatus"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/server/placement"
 )
 
 // Monitor is a failure detector. It returns an error if node is unreachable, and otherwise a
@@ -83,6 +83,7 @@ func (c *Clients) connFor(ctx context.Context, node placement.NodeID) (*clientCo
 
 	c.mu.Lock()
 	defer c.mu.Unlock()
+
 	if c.closed {
 		return nil, fmt.Errorf("call node %s: %w", node.Short(), paging.ErrClosed)
 	}
@@ -96,6 +97,7 @@ func (c *Clients) connFor(ctx context.Context, node placement.NodeID) (*clientCo
 		conn.cancel()
 		return nil, err
 	}
+
 	c.conns[node] = conn
 
 	c.closers.Go(func() {
@@ -128,7 +130,11 @@ func (c *Clients) newGRPCClient(alive context.Context, node placement.NodeID) (*
 		grpc.WithContextDialer(dial),
 		grpc.WithTransportCredentials(insecure.NewCredentials()), // the Mux provides TLS
 		grpc.WithConnectParams(grpc.ConnectParams{
-			Backoff:           backoff.Config{BaseDelay: 10 * time.Millisecond, Multiplier: 2, MaxDelay: 200 * time.Millisecond},
+			Backoff: backoff.Config{
+				BaseDelay:  10 * time.Millisecond,
+				Multiplier: 2,
+				MaxDelay:   200 * time.Millisecond,
+			},
 			MinConnectTimeout: c.mux.cfg.HandshakeTimeout,
 		}),
 		grpc.WithKeepaliveParams(kvstatus.ClientKeepalive()),

@@ -6,23 +6,21 @@ import (
 	"sync"
 )
 
-// corkBytes is what is gathered under TLS before it is written. The library
-// writes each record of 16 KiB by itself.
+// corkBytes is the size of a Cork's buffer.
 const corkBytes = 256 << 10
 
-// cork is a connection below TLS whose writer can hold small writes back until
-// a batch is whole. Without that every record, and every frame header as a record
-// of its own, is a call of the kernel.
+// Cork is a connection below TLS that can buffer writes until a batch is complete. Without it,
+// every 16 KiB TLS record and every frame header would cost a system call.
 type Cork struct {
 	net.Conn
 
-	mu   sync.Mutex // the reader's side of TLS writes too, now and then
+	mu   sync.Mutex // a TLS reader occasionally writes too
 	held bool
 	buf  []byte
-	err  error // of an earlier write
+	err  error // sticky error from an earlier write
 }
 
-// corkOf is the cork below a connection; nil: it has none.
+// CorkOf returns the Cork below a TLS connection, or nil for a plaintext connection.
 func CorkOf(c net.Conn) *Cork {
 	if t, ok := c.(*tls.Conn); ok {
 		below, _ := t.NetConn().(*Cork)
@@ -31,15 +29,16 @@ func CorkOf(c net.Conn) *Cork {
 	return nil
 }
 
-// Write implements net.Conn. While the connection is held an error shows at a
-// later Write or at release.
+// Write implements net.Conn. Between Hold and Release, errors may be deferred to a later Write or
+// to Release.
 func (c *Cork) Write(p []byte) (int, error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if !c.held || c.err != nil {
-		if c.err != nil {
-			return 0, c.err
-		}
+
+	if c.err != nil {
+		return 0, c.err
+	}
+	if !c.held {
 		return c.Conn.Write(p)
 	}
 	if len(c.buf)+len(p) > corkBytes {
@@ -56,7 +55,7 @@ func (c *Cork) flushLocked() {
 	c.buf = c.buf[:0]
 }
 
-// hold gathers what is written from now on.
+// Hold starts buffering writes.
 func (c *Cork) Hold() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
@@ -66,7 +65,7 @@ func (c *Cork) Hold() {
 	c.held = true
 }
 
-// release writes what was gathered.
+// Release flushes the buffer and stops buffering.
 func (c *Cork) Release() error {
 	c.mu.Lock()
 	defer c.mu.Unlock()

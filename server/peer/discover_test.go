@@ -5,66 +5,99 @@ import (
 	"errors"
 	"testing"
 
+	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/paging/testutil"
 	"github.com/kvtier/kvtier/server/peer/peertest"
-
-	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server/placement"
 )
 
 func TestDiscover(t *testing.T) {
 	net := new(peertest.Pipes)
 	open := func(at string, gossip func() string) *Mux {
-		m, err := OpenMux(MuxConfig{ID: placement.NodeID{1}, Cluster: "the-cluster", Listen: at, Network: net, Gossip: gossip,
-			Resolve: func(placement.NodeID) (string, bool) { return "", false }})
+		m, err := OpenMux(MuxConfig{
+			ID:      placement.NodeID{1},
+			Cluster: "the-cluster",
+			Listen:  at,
+			Network: net,
+			Gossip:  gossip,
+			Resolve: func(placement.NodeID) (string, bool) { return "", false },
+		})
 		if err != nil {
 			t.Fatal(err)
 		}
 		t.Cleanup(func() { m.Close() })
 		return m
 	}
+
 	open("one:1", func() string { return "one:2" })
 	got, err := Discover(t.Context(), DiscoverConfig{ID: placement.NodeID{9}, Address: "one:1", Network: net})
 	if want := (Introduction{"the-cluster", placement.NodeID{1}, "one:2"}); err != nil || got != want {
 		t.Errorf("got %+v, %v, want %+v", got, err, want)
 	}
-	if _, err := Discover(t.Context(), DiscoverConfig{ID: placement.NodeID{9}, Address: "nobody:1", Network: net}); !errors.Is(err, paging.ErrUnavailable) {
-		t.Errorf("nobody there: %v", err)
+	if _, err := Discover(
+		t.Context(),
+		DiscoverConfig{ID: placement.NodeID{9}, Address: "nobody:1", Network: net},
+	); !errors.Is(
+		err,
+		paging.ErrUnavailable,
+	) {
+		t.Errorf("no listener: %v", err)
 	}
+
 	var refused *RefusedError
-	if _, err := Discover(t.Context(), DiscoverConfig{ID: placement.NodeID{1}, Address: "one:1", Network: net}); !errors.As(err, &refused) || refused.Why != SameNode || !errors.Is(err, paging.ErrDenied) {
+	if _, err := Discover(
+		t.Context(),
+		DiscoverConfig{ID: placement.NodeID{1}, Address: "one:1", Network: net},
+	); !errors.As(err, &refused) || refused.Why != SameNode ||
+		!errors.Is(err, paging.ErrDenied) {
 		t.Errorf("the node itself: %v", err)
 	}
+
 	open("closed:1", nil)
-	if _, err := Discover(t.Context(), DiscoverConfig{ID: placement.NodeID{9}, Address: "closed:1", Network: net}); !errors.Is(err, paging.ErrUnavailable) {
-		t.Errorf("nobody can join there: %v", err)
+	if _, err := Discover(
+		t.Context(),
+		DiscoverConfig{ID: placement.NodeID{9}, Address: "closed:1", Network: net},
+	); !errors.Is(
+		err,
+		paging.ErrUnavailable,
+	) {
+		t.Errorf("discovery disabled: %v", err)
 	}
 }
 
-// A node that reaches itself is no twin, nor is another node, nor nobody.
-func TestTwin(t *testing.T) {
+// Only a different process with the same ID is a duplicate.
+func TestIsDuplicate(t *testing.T) {
 	net := new(peertest.Pipes)
 	open := func(id byte, at string) *Mux {
-		m, err := OpenMux(MuxConfig{ID: placement.NodeID{id}, Cluster: "the-cluster", Listen: at, Network: net, Gossip: func() string { return at },
-			Resolve: func(placement.NodeID) (string, bool) { return "", false }})
+		m, err := OpenMux(MuxConfig{
+			ID:      placement.NodeID{id},
+			Cluster: "the-cluster",
+			Listen:  at,
+			Network: net,
+			Gossip:  func() string { return at },
+			Resolve: func(placement.NodeID) (string, bool) { return "", false },
+		})
 		if err != nil {
 			t.Fatal(err)
 		}
 		t.Cleanup(func() { m.Close() })
 		return m
 	}
-	one, copied := open(1, "one:1"), open(1, "copy:1")
+
+	one := open(1, "one:1")
+	copied := open(1, "copy:1")
 	open(2, "two:1")
 	for _, c := range []struct {
 		m       *Mux
 		address string
 		want    bool
 	}{{one, "one:1", false}, {one, "copy:1", true}, {copied, "one:1", true}, {one, "two:1", false}, {one, "nobody:1", false}} {
-		if got := c.m.Twin(t.Context(), c.address); got != c.want {
+		if got := c.m.IsDuplicate(t.Context(), c.address); got != c.want {
 			t.Errorf("%s asks %s: %v, want %v", c.m.Addr(), c.address, got, c.want)
 		}
 	}
-	// Itself, and the copy. A refusal is counted after it was sent.
+
+	// One refusal each for the node itself and its duplicate. They are counted asynchronously.
 	testutil.Eventually(t, "both refusals are counted", func() bool { return one.Metrics().Refused["same_node"] >= 2 })
 	if n := one.Metrics().Refused["same_node"]; n != 2 {
 		t.Errorf("%d refusals are counted, want 2", n)

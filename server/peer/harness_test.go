@@ -8,14 +8,15 @@ import (
 	"testing"
 	"time"
 
+	"go.uber.org/goleak"
+
 	"github.com/kvtier/kvtier/server/peer/peertest"
 	"github.com/kvtier/kvtier/server/placement"
-	"go.uber.org/goleak"
 )
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
-// cluster is some nodes in one process.
+// cluster is a set of in-process nodes.
 type cluster struct {
 	t   *testing.T
 	net Network             // nil: TCP
@@ -25,9 +26,8 @@ type cluster struct {
 	addrs map[placement.NodeID]string
 }
 
-// on runs a test over pipes in memory, and over TCP on this machine without and
-// with TLS.
-func on(t *testing.T, test func(t *testing.T, c *cluster)) {
+// forEachNetwork runs a test over in-memory pipes, loopback TCP and TLS.
+func forEachNetwork(t *testing.T, test func(t *testing.T, c *cluster)) {
 	t.Run("memory", func(t *testing.T) { test(t, newCluster(t, new(peertest.Pipes))) })
 	t.Run("tcp", func(t *testing.T) { test(t, newCluster(t, nil)) })
 	t.Run("tls", func(t *testing.T) {
@@ -48,7 +48,7 @@ func (c *cluster) resolve(id placement.NodeID) (string, bool) {
 	return a, ok
 }
 
-func (c *cluster) place(id placement.NodeID, address string) {
+func (c *cluster) setAddress(id placement.NodeID, address string) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	c.addrs[id] = address
@@ -61,7 +61,15 @@ type node struct {
 }
 
 func (c *cluster) muxConfig(id placement.NodeID) MuxConfig {
-	cfg := MuxConfig{ID: id, Cluster: "test", Listen: "127.0.0.1:0", Resolve: c.resolve, Network: c.net, HandshakeTimeout: 10 * time.Second}
+	cfg := MuxConfig{
+		ID:               id,
+		Cluster:          "test",
+		Listen:           "127.0.0.1:0",
+		Resolve:          c.resolve,
+		Network:          c.net,
+		HandshakeTimeout: 10 * time.Second,
+	}
+
 	if c.ca != nil {
 		cfg.TLS = issueTLS(c.ca, NodeName(id), nil)
 	}
@@ -83,13 +91,15 @@ func (c *cluster) add(id byte, configure func(*MuxConfig)) *node {
 	if err != nil {
 		c.t.Fatal(err)
 	}
+
 	c.t.Cleanup(func() {
 		if err := mux.Close(); err != nil {
 			c.t.Error(err)
 		}
 	})
+
 	mux.Handle(Control, func(conn *Conn) { _, _ = io.Copy(io.Discard, conn) })
-	c.place(cfg.ID, mux.Addr().String())
+	c.setAddress(cfg.ID, mux.Addr().String())
 	return &node{id: cfg.ID, mux: mux}
 }
 

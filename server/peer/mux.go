@@ -20,36 +20,34 @@ import (
 	"github.com/kvtier/kvtier/server/placement"
 )
 
-// Bounds of a Mux.
 const (
-	maxHandshakes = 64 // at a time; one more, and one of them is closed
-	raftBacklog   = 16 // connections that Accept has not taken; one more is closed
-	acceptPause   = 50 * time.Millisecond
+	maxHandshakes    = 64 // concurrent incoming handshakes
+	raftBacklog      = 16 // Raft connections waiting for Accept
+	acceptRetryDelay = 50 * time.Millisecond
 )
 
-// MuxConfig of a Mux. Zero values mean the documented default.
+// MuxConfig configures a Mux.
 type MuxConfig struct {
 	ID      placement.NodeID
-	Cluster string // the cluster's UUID, 1 to 255 bytes: connections of another cluster are refused
-	Listen  string // host:port; port 0: any
-	// TLS of all connections, in and out. nil: none, and then only addresses of
-	// this machine may be listened on and dialed, unless Insecure.
+	Cluster string // cluster UUID, 1 to 255 bytes; other clusters are refused
+	Listen  string // host:port; port 0 picks a free port
+	// TLS secures all connections. If it is nil, only loopback addresses may be used, unless
+	// Insecure is set.
 	TLS      *TLS
 	Insecure bool
-	// Resolve tells where a node's peer port is now. It may be called from many
-	// goroutines and must not block.
+	// Resolve returns a node's current peer address. It must be safe for concurrent use and must
+	// not block.
 	Resolve func(placement.NodeID) (address string, known bool)
-	// Gossip tells a node that joins where this one gossips. nil: nobody can join
-	// here.
+	// Gossip returns this node's gossip address for joining nodes. If nil, discovery is disabled.
 	Gossip func() string
-	// MaxConns bounds the connections that others made, Raft's included. 0: 1,024.
+	// MaxConns limits incoming connections of all kinds. The default is 1,024.
 	MaxConns int
-	// HandshakeTimeout bounds the time from a connection to its welcome. 0: 3 s.
+	// HandshakeTimeout limits the time from connect to welcome. The default is 3 s.
 	HandshakeTimeout time.Duration
-	Network          Network      // nil: TCP
-	Logger           *slog.Logger // state changes only; nil: none
+	Network          Network      // nil means TCP
+	Logger           *slog.Logger // nil disables logging
 
-	Versions Versions // for tests
+	Versions Versions // protocol versions to offer; the default is all supported ones
 }
 
 func (c MuxConfig) withDefaults() (MuxConfig, error) {
@@ -61,22 +59,31 @@ func (c MuxConfig) withDefaults() (MuxConfig, error) {
 		problems = append(problems, fmt.Errorf("cluster id of %d bytes, want 1 to %d", len(c.Cluster), maxClusterBytes))
 	}
 	if c.Resolve == nil {
-		problems = append(problems, errors.New("no Resolve"))
+		problems = append(problems, errors.New("Resolve is nil"))
 	}
+
 	if c.TLS != nil && (c.TLS.Certificate == nil || c.TLS.Roots == nil) {
-		problems = append(problems, errors.New("TLS without a certificate or without roots"))
+		problems = append(problems, errors.New("TLS needs both a certificate and roots"))
 	}
 	if c.MaxConns < 0 || c.HandshakeTimeout < 0 {
-		problems = append(problems, errors.New("a bound or time is negative"))
+		problems = append(problems, errors.New("a limit or timeout is negative"))
 	}
-	if local, err := loopback(c.Listen); err != nil {
+	if local, err := isLoopback(c.Listen); err != nil {
 		problems = append(problems, err)
 	} else if !local && c.TLS == nil && !c.Insecure && c.Network == nil {
-		problems = append(problems, fmt.Errorf("peer port %s can be reached from other machines without TLS: configure TLS, listen on 127.0.0.1, or allow it as insecure", c.Listen))
+		problems = append(
+			problems,
+			fmt.Errorf(
+				"peer port %s can be reached from other machines without TLS: configure TLS, listen on 127.0.0.1, or allow it as insecure",
+				c.Listen,
+			),
+		)
 	}
+
 	if len(problems) > 0 {
 		return c, fmt.Errorf("peer port: %w: %w", paging.ErrInvalid, errors.Join(problems...))
 	}
+
 	c.MaxConns = cmp.Or(c.MaxConns, 1024)
 	c.HandshakeTimeout = cmp.Or(c.HandshakeTimeout, 3*time.Second)
 	if c.Logger == nil {
@@ -88,8 +95,8 @@ func (c MuxConfig) withDefaults() (MuxConfig, error) {
 	return c, nil
 }
 
-// loopback reports whether only this machine can reach an address.
-func loopback(address string) (bool, error) {
+// isLoopback reports whether a host:port address is reachable only from this machine.
+func isLoopback(address string) (bool, error) {
 	host, port, err := net.SplitHostPort(address)
 	if err == nil {
 		_, err = strconv.ParseUint(port, 10, 16)
@@ -98,42 +105,39 @@ func loopback(address string) (bool, error) {
 		return false, fmt.Errorf("peer address %q is not host:port", address)
 	}
 	ip := net.ParseIP(host)
-	return host == "localhost" || ip != nil && ip.IsLoopback(), nil
+	return host == "localhost" || (ip != nil && ip.IsLoopback()), nil
 }
 
-// Mux is a node's peer port: it takes and makes the connections of Raft and of
-// the page transport. All methods may be called at the same time from many
-// goroutines.
+// Mux is a node's peer port. It accepts and dials connections of every Kind. It is safe for
+// concurrent use.
 type Mux struct {
-	cfg      MuxConfig
-	log      *slog.Logger
-	run      placement.NodeID // random: tells this Mux from another of the same node
-	listener net.Listener
-	tcp      *TCP // nil: Network is the caller's
-	ctx      context.Context
-	cancel   context.CancelFunc
-	running  sync.WaitGroup
+	cfg       MuxConfig
+	log       *slog.Logger
+	processID placement.NodeID // random; distinguishes processes that share a node ID
+	listener  net.Listener
+	tcp       *TCP // nil if the caller supplied a Network
+	ctx       context.Context
+	cancel    context.CancelFunc
+	running   sync.WaitGroup
 
-	raft chan net.Conn // not yet taken by Accept
+	raft chan net.Conn // waiting for Accept
 
-	accepted atomic.Int64
-	dialed   atomic.Int64
-	failed   atomic.Int64 // dials
-	refused  [refusals]atomic.Int64
+	accepted    atomic.Int64
+	dialed      atomic.Int64
+	dialsFailed atomic.Int64
+	refused     [numRefusals]atomic.Int64
 
 	mu struct {
 		sync.Mutex
 		closed bool
-		conns  map[net.Conn]struct{} // that others made
-		// shaking are those whose handshake goes on. Who only connects and is silent must keep
-		// nobody else out: a new one takes the place of any of them, so that most of those who
-		// speak are done before it is theirs, however many come.
-		shaking []net.Conn
-		serve   map[Kind]func(*Conn)
+		conns  map[net.Conn]struct{} // incoming
+		// Connections that have not finished their handshake.
+		handshaking []net.Conn
+		serve       map[Kind]func(*Conn)
 	}
 }
 
-// link is a connection after its handshake.
+// Conn is a connection that has completed the handshake.
 type Conn struct {
 	net.Conn
 	Node    placement.NodeID // the node at the other end
@@ -142,38 +146,38 @@ type Conn struct {
 	raw net.Conn // the connection below TLS, whose Close never blocks
 }
 
-// Close ends the connection at once, whatever runs on it.
-func (l *Conn) Close() error { return cmp.Or(l.raw, l.Conn).Close() }
+// Close closes the connection immediately, without a TLS shutdown.
+func (conn *Conn) Close() error { return cmp.Or(conn.raw, conn.Conn).Close() }
 
-// hangUp closes a connection that is not used any more. Whoever still reads or
-// writes sees it; an error of Close has nobody to tell.
+// closeQuietly closes a connection that is being abandoned. Its reader and writer see the error.
 func closeQuietly(c io.Closer) { _ = c.Close() }
 
-// OpenMux listens. Raft connections wait for Accept from now on, the others are
-// refused until a Transport is opened. Errors: paging.ErrInvalid for a wrong
-// MuxConfig, or that of the listener.
+// OpenMux starts listening. Raft connections queue up for Accept; other kinds are refused until
+// they have a handler. An invalid config returns paging.ErrInvalid.
 func OpenMux(cfg MuxConfig) (*Mux, error) {
 	cfg, err := cfg.withDefaults()
 	if err != nil {
 		return nil, err
 	}
+
 	m := &Mux{cfg: cfg, log: cfg.Logger, raft: make(chan net.Conn, raftBacklog)}
-	_, _ = rand.Read(m.run[:]) // never fails: crypto/rand aborts the process instead
+	_, _ = rand.Read(m.processID[:]) // never fails: crypto/rand aborts the process instead
 	m.mu.conns = map[net.Conn]struct{}{}
 	m.mu.serve = map[Kind]func(*Conn){}
 	if m.cfg.Network == nil {
-		m.tcp = &TCP{open: cfg.TLS != nil || cfg.Insecure}
+		m.tcp = &TCP{allowRemote: cfg.TLS != nil || cfg.Insecure}
 		m.cfg.Network = m.tcp
 	}
+
 	m.ctx, m.cancel = context.WithCancel(context.Background())
 	if m.listener, err = m.cfg.Network.Listen(m.ctx, cfg.Listen); err != nil {
 		m.cancel()
 		return nil, fmt.Errorf("peer port on %s: %w", cfg.Listen, err)
 	}
 	if cfg.Gossip != nil {
-		m.mu.serve[discover] = m.introduce
+		m.mu.serve[discover] = m.serveDiscovery
 	}
-	m.running.Go(m.acceptAll) // owner: Mux; exits when the listener closes
+	m.running.Go(m.acceptLoop)
 	return m, nil
 }
 
@@ -183,9 +187,8 @@ func (m *Mux) ID() placement.NodeID { return m.cfg.ID }
 // Addr returns the address that the Mux listens on.
 func (m *Mux) Addr() net.Addr { return m.listener.Addr() }
 
-// Close stops listening, closes what others made and joins every goroutine.
-// Accept and Dial answer paging.ErrClosed from now on. Close what was opened on
-// the Mux first. A second call does nothing.
+// Close stops listening, closes incoming connections and waits for their handlers. Afterwards
+// Accept and Dial return paging.ErrClosed. Close the Mux's users first. It is idempotent.
 func (m *Mux) Close() error {
 	m.mu.Lock()
 	first := !m.mu.closed
@@ -194,18 +197,20 @@ func (m *Mux) Close() error {
 		closeQuietly(c)
 	}
 	m.mu.Unlock()
+
 	if !first {
 		return nil
 	}
+
 	m.cancel()
 	err := m.listener.Close()
 	m.running.Wait()
 	return err
 }
 
-// Accept returns the next connection of another node's Raft.
+// Accept returns the next incoming Raft connection.
 func (m *Mux) Accept(ctx context.Context) (net.Conn, error) {
-	if m.ctx.Err() != nil { // a connection that waits is closed too
+	if m.ctx.Err() != nil { // queued connections are already closed
 		return nil, fmt.Errorf("peer port: %w", paging.ErrClosed)
 	}
 	select {
@@ -218,53 +223,65 @@ func (m *Mux) Accept(ctx context.Context) (net.Conn, error) {
 	}
 }
 
-// Dial connects to the Raft of another node. Errors: *RefusedError,
-// paging.ErrUnavailable (its address is not known, or it does not answer),
-// paging.ErrDenied (somebody else answers), paging.ErrClosed.
+// Dial opens a Raft connection. See DialKind for its errors.
 func (m *Mux) Dial(ctx context.Context, node placement.NodeID) (net.Conn, error) {
-	l, err := m.DialKind(ctx, node, Raft)
+	conn, err := m.DialKind(ctx, node, Raft)
 	if err != nil {
 		return nil, err
 	}
-	return l, nil
+	return conn, nil
 }
 
-// handle says who serves connections of a kind; nil: nobody. The connection is
-// closed when serve returns.
+// Handle sets the handler for a kind of connection; nil removes it. The Mux closes each connection
+// when its handler returns.
 func (m *Mux) Handle(kind Kind, serve func(*Conn)) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	m.mu.serve[kind] = serve
 }
 
-func (m *Mux) takes(kind Kind) bool {
+func (m *Mux) acceptsKind(kind Kind) bool {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	return kind == Raft && len(m.raft) < raftBacklog || m.mu.serve[kind] != nil
+	return (kind == Raft && len(m.raft) < raftBacklog) || m.mu.serve[kind] != nil
 }
 
-// dial connects to a node for one kind of use, within ctx and HandshakeTimeout.
+// DialKind connects to a node within HandshakeTimeout. It returns a *RefusedError,
+// paging.ErrUnavailable if the address is unknown or nothing responds, paging.ErrDenied if a
+// different node responds, or paging.ErrClosed.
 func (m *Mux) DialKind(ctx context.Context, node placement.NodeID, kind Kind) (*Conn, error) {
 	if m.ctx.Err() != nil {
 		return nil, fmt.Errorf("peer port: %w", paging.ErrClosed)
 	}
+
 	address, known := m.cfg.Resolve(node)
 	if !known {
-		return nil, fmt.Errorf("address of node %s: %w", node.Short(), paging.ErrUnavailable)
+		return nil, fmt.Errorf("resolve address of node %s: %w", node.Short(), paging.ErrUnavailable)
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, m.cfg.HandshakeTimeout)
 	defer cancel()
-	l, err := m.connect(ctx, address, node, kind)
+
+	conn, err := m.connect(ctx, address, node, kind)
 	if err == nil {
 		m.dialed.Add(1)
-		return l, nil
+		return conn, nil
 	}
-	m.failed.Add(1)
+
+	m.dialsFailed.Add(1)
 	var refused *RefusedError
 	if errors.As(err, &refused) || errors.Is(err, paging.ErrDenied) || errors.Is(err, paging.ErrIncompatible) {
 		return nil, fmt.Errorf("%s connection to %s: %w", kind, address, err)
 	}
-	return nil, fmt.Errorf("%s connection to node %s at %s: %w: %w", kind, node.Short(), address, paging.ErrUnavailable, err)
+
+	return nil, fmt.Errorf(
+		"%s connection to node %s at %s: %w: %w",
+		kind,
+		node.Short(),
+		address,
+		paging.ErrUnavailable,
+		err,
+	)
 }
 
 func (m *Mux) connect(ctx context.Context, address string, node placement.NodeID, kind Kind) (*Conn, error) {
@@ -272,28 +289,32 @@ func (m *Mux) connect(ctx context.Context, address string, node placement.NodeID
 	if err != nil {
 		return nil, err
 	}
-	l := &Conn{Conn: raw, raw: raw, Node: node}
+
+	conn := &Conn{Conn: raw, raw: raw, Node: node}
+
+	// The handshake uses blocking I/O; closing the socket is how ctx interrupts it.
 	stop := context.AfterFunc(ctx, func() { closeQuietly(raw) })
 	if m.cfg.TLS != nil {
-		l.Conn, err = m.cfg.TLS.dial(ctx, raw, node)
-		if errors.Is(err, errNotNamed) {
+		conn.Conn, err = m.cfg.TLS.dial(ctx, raw, node)
+		if errors.Is(err, errCertMismatch) {
 			err = fmt.Errorf("%w: %w", err, paging.ErrDenied)
 		}
 	}
 	if err == nil {
-		l.Version, err = m.greet(l.Conn, kind, node)
+		conn.Version, err = m.clientHandshake(conn.Conn, kind, node)
 	}
-	if !stop() && err == nil { // ctx ended, and closed it
+
+	if !stop() && err == nil { // ctx ended and closed the socket
 		err = ctx.Err()
 	}
 	if err != nil {
 		closeQuietly(raw)
 		return nil, errors.Join(err, ctx.Err())
 	}
-	return l, nil
+	return conn, nil
 }
 
-func (m *Mux) acceptAll() {
+func (m *Mux) acceptLoop() {
 	for {
 		c, err := m.listener.Accept()
 		switch {
@@ -303,21 +324,22 @@ func (m *Mux) acceptAll() {
 			}
 			return
 		case err != nil: // out of descriptors or memory
-			m.log.Warn("peer port cannot accept", "err", err)
-			pause(m.ctx, acceptPause)
+			m.log.Warn("accept on the peer port failed", "err", err)
+			sleep(m.ctx, acceptRetryDelay)
 			continue
 		}
+
 		if !m.track(c) {
 			m.refused[Overloaded].Add(1)
 			closeQuietly(c)
 			continue
 		}
-		m.running.Go(func() { m.take(c) }) // owner: Mux; exits with the connection; bound: MaxConns
+		m.running.Go(func() { m.serveConn(c) })
 	}
 }
 
-// pause waits for d, or until ctx ends.
-func pause(ctx context.Context, d time.Duration) {
+// sleep waits for d, or until ctx ends.
+func sleep(ctx context.Context, d time.Duration) {
 	timer := time.NewTimer(d)
 	defer timer.Stop()
 	select {
@@ -326,30 +348,35 @@ func pause(ctx context.Context, d time.Duration) {
 	}
 }
 
-// track notes a connection that came in; false: there are too many.
+// track registers an incoming connection. It returns false if the Mux is full or closed.
 func (m *Mux) track(c net.Conn) bool {
 	m.mu.Lock()
 	defer m.mu.Unlock()
+
 	if m.mu.closed || len(m.mu.conns) >= m.cfg.MaxConns {
 		return false
 	}
-	if len(m.mu.shaking) == maxHandshakes {
+
+	// Idle connections must not lock out real peers. Evicting a random handshake lets most prompt
+	// dialers finish, however many idle connections arrive.
+	if len(m.mu.handshaking) == maxHandshakes {
 		i := mathrand.IntN(maxHandshakes)
-		closeQuietly(m.mu.shaking[i])
-		m.mu.shaking = slices.Delete(m.mu.shaking, i, i+1)
+		closeQuietly(m.mu.handshaking[i])
+		m.mu.handshaking = slices.Delete(m.mu.handshaking, i, i+1)
 	}
-	m.mu.shaking = append(m.mu.shaking, c)
+
+	m.mu.handshaking = append(m.mu.handshaking, c)
 	m.mu.conns[c] = struct{}{}
 	return true
 }
 
-// shaken notes the end of a handshake; false: it was ended for another one.
-func (m *Mux) shaken(c net.Conn) bool {
+// finishHandshake unregisters a handshake. It returns false if the connection was evicted.
+func (m *Mux) finishHandshake(c net.Conn) bool {
 	m.mu.Lock()
 	defer m.mu.Unlock()
-	i := slices.Index(m.mu.shaking, c)
+	i := slices.Index(m.mu.handshaking, c)
 	if i >= 0 {
-		m.mu.shaking = slices.Delete(m.mu.shaking, i, i+1)
+		m.mu.handshaking = slices.Delete(m.mu.handshaking, i, i+1)
 	}
 	return i >= 0
 }
@@ -360,12 +387,12 @@ func (m *Mux) untrack(c net.Conn) {
 	delete(m.mu.conns, c)
 }
 
-// take is the life of a connection that came in.
-func (m *Mux) take(raw net.Conn) {
+// serveConn runs the handshake on an incoming connection and dispatches it by kind.
+func (m *Mux) serveConn(raw net.Conn) {
 	ctx, cancel := context.WithTimeout(m.ctx, m.cfg.HandshakeTimeout)
-	l, kind, why := m.shake(ctx, raw)
+	conn, kind, why := m.serverHandshake(ctx, raw)
 	cancel()
-	if !m.shaken(raw) {
+	if !m.finishHandshake(raw) {
 		why = Overloaded
 	}
 	if why != NotRefused {
@@ -374,63 +401,69 @@ func (m *Mux) take(raw net.Conn) {
 		m.untrack(raw)
 		return
 	}
+
 	m.accepted.Add(1)
 	if kind == Raft {
-		m.queue(l)
+		m.enqueueRaft(conn)
 		return
 	}
+
 	m.mu.Lock()
 	serve := m.mu.serve[kind]
 	m.mu.Unlock()
+
 	if serve != nil {
-		serve(l)
+		serve(conn)
 	}
 	closeQuietly(raw)
 	m.untrack(raw)
 }
 
-// queue hands a connection to whoever calls Accept.
-func (m *Mux) queue(l *Conn) {
+// enqueueRaft passes a connection to Accept, or closes it if the backlog is full.
+func (m *Mux) enqueueRaft(conn *Conn) {
 	select {
-	case m.raft <- &tracked{Conn: l, mux: m}:
+	case m.raft <- &trackedConn{Conn: conn, mux: m}:
 	default:
 		m.refused[Overloaded].Add(1)
-		closeQuietly(l)
-		m.untrack(l.raw)
+		closeQuietly(conn)
+		m.untrack(conn.raw)
 	}
 }
 
-// tracked is a connection that somebody else closes.
-type tracked struct {
+// trackedConn is an incoming connection that the caller of Accept must close.
+type trackedConn struct {
 	*Conn
 	mux *Mux
 }
 
 // Close implements net.Conn.
-func (t *tracked) Close() error {
+func (t *trackedConn) Close() error {
 	t.mux.untrack(t.raw)
 	return t.Conn.Close()
 }
 
-// shake is the listener's half of the handshake.
-func (m *Mux) shake(ctx context.Context, raw net.Conn) (*Conn, Kind, Refusal) {
+// serverHandshake accepts TLS, reads the hello and sends the welcome.
+func (m *Mux) serverHandshake(ctx context.Context, raw net.Conn) (*Conn, Kind, Refusal) {
 	stop := context.AfterFunc(ctx, func() { closeQuietly(raw) })
 	defer stop()
-	l := &Conn{Conn: raw, raw: raw}
-	named := func(placement.NodeID) bool { return true }
+
+	conn := &Conn{Conn: raw, raw: raw}
+	certMatches := func(placement.NodeID) bool { return true }
 	if m.cfg.TLS != nil {
 		var err error
-		if l.Conn, named, err = m.cfg.TLS.accept(ctx, raw); err != nil {
-			return nil, 0, m.because(ctx, NoTLS)
+		if conn.Conn, certMatches, err = m.cfg.TLS.accept(ctx, raw); err != nil {
+			return nil, 0, m.timeoutOr(ctx, NoTLS)
 		}
 	}
-	h, err := readHello(l.Conn)
+
+	h, err := readHello(conn.Conn)
 	if err != nil {
-		return nil, 0, m.because(ctx, Malformed)
+		return nil, 0, m.timeoutOr(ctx, Malformed)
 	}
-	w := m.judge(&h, named)
-	if _, err := l.Write(w.encode()); err != nil && w.refusal == NotRefused {
-		return nil, 0, m.because(ctx, Malformed)
+
+	w := m.validateHello(&h, certMatches)
+	if _, err := conn.Write(w.encode()); err != nil && w.refusal == NotRefused {
+		return nil, 0, m.timeoutOr(ctx, Malformed)
 	}
 	if w.refusal != NotRefused {
 		return nil, 0, w.refusal
@@ -438,39 +471,49 @@ func (m *Mux) shake(ctx context.Context, raw net.Conn) (*Conn, Kind, Refusal) {
 	if !stop() {
 		return nil, 0, TooSlow
 	}
-	l.Node, l.Version = h.from, w.version
-	return l, h.kind, NotRefused
+
+	conn.Node = h.from
+	conn.Version = w.version
+	return conn, h.kind, NotRefused
 }
 
-// because is why, unless time ran out.
-func (m *Mux) because(ctx context.Context, why Refusal) Refusal {
+// timeoutOr returns TooSlow if ctx has ended, and otherwise why.
+func (m *Mux) timeoutOr(ctx context.Context, why Refusal) Refusal {
 	if ctx.Err() != nil {
 		return TooSlow
 	}
 	return why
 }
 
-// MuxMetrics counts what happened at the peer port.
+// MuxMetrics holds the peer port's counters.
 type MuxMetrics struct {
-	Conns       int64            // that others made and are open
-	Accepted    int64            // handshakes of others that succeeded
-	Refused     map[string]int64 // connections by Refusal; all of them, also those at 0
-	Dialed      int64            // connections made
-	DialsFailed int64            // connections that could not be made
-	// Sockets with the congestion control that the transport asks for, and those
-	// where the system does not permit it.
+	Conns       int64            // open incoming connections
+	Accepted    int64            // successful incoming handshakes
+	Refused     map[string]int64 // rejected connections for every Refusal, including zero counts
+	Dialed      int64            // successful outgoing connections
+	DialsFailed int64
+	// Sockets on which setting the congestion control algorithm succeeded and failed.
 	CongestionSet, CongestionUnset int64
 }
 
-// Metrics is a snapshot.
+// Metrics returns a snapshot of the counters.
 func (m *Mux) Metrics() MuxMetrics {
-	out := MuxMetrics{Accepted: m.accepted.Load(), Dialed: m.dialed.Load(), DialsFailed: m.failed.Load(), Refused: map[string]int64{}}
-	for r := NotRefused + 1; r < refusals; r++ {
+	out := MuxMetrics{
+		Accepted:    m.accepted.Load(),
+		Dialed:      m.dialed.Load(),
+		DialsFailed: m.dialsFailed.Load(),
+		Refused:     map[string]int64{},
+	}
+
+	for r := NotRefused + 1; r < numRefusals; r++ {
 		out.Refused[r.String()] = m.refused[r].Load()
 	}
+
 	if m.tcp != nil {
-		out.CongestionSet, out.CongestionUnset = m.tcp.set.Load(), m.tcp.unset.Load()
+		out.CongestionSet = m.tcp.congestionSet.Load()
+		out.CongestionUnset = m.tcp.congestionUnset.Load()
 	}
+
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	out.Conns = int64(len(m.mu.conns))

@@ -13,10 +13,9 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/paging/testutil"
 	"github.com/kvtier/kvtier/server/peer/peertest"
-
-	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server/placement"
 )
 
@@ -32,9 +31,8 @@ func TestMuxConfigIsValidated(t *testing.T) {
 	}
 }
 
-// TestRaftConnections carries bytes both ways between what Dial and Accept gave.
 func TestRaftConnections(t *testing.T) {
-	on(t, func(t *testing.T, c *cluster) {
+	forEachNetwork(t, func(t *testing.T, c *cluster) {
 		a, b := c.add(1, nil), c.add(2, nil)
 		var wg sync.WaitGroup
 		wg.Go(func() {
@@ -48,18 +46,22 @@ func TestRaftConnections(t *testing.T) {
 				t.Error(err)
 			}
 		})
+
 		conn, err := b.mux.Dial(t.Context(), a.id)
 		if err != nil {
 			t.Fatal(err)
 		}
 		defer closeQuietly(conn)
+
 		if _, err := conn.Write([]byte("hello")); err != nil {
 			t.Fatal(err)
 		}
+
 		var got [5]byte
 		if _, err := io.ReadFull(conn, got[:]); err != nil || string(got[:]) != "hello" {
 			t.Errorf("%q, %v", got, err)
 		}
+
 		wg.Wait()
 		testutil.Eventually(t, "the connection to be forgotten", func() bool { return a.mux.Metrics().Conns == 0 })
 		ctx, cancel := context.WithCancel(t.Context())
@@ -73,17 +75,19 @@ func TestRaftConnections(t *testing.T) {
 func TestClosedMux(t *testing.T) {
 	c := newCluster(t, new(peertest.Pipes))
 	a, b := c.add(1, nil), c.add(2, nil)
-	waiting, err := b.mux.Dial(t.Context(), a.id) // nobody accepts it
+	waiting, err := b.mux.Dial(t.Context(), a.id) // never accepted
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	for range 2 {
 		if err := a.mux.Close(); err != nil {
 			t.Fatal(err)
 		}
 	}
+
 	if _, err := waiting.Read(make([]byte, 1)); err == nil {
-		t.Error("a connection that nobody accepted is open")
+		t.Error("a queued connection survived Close")
 	}
 	if _, err := a.mux.Accept(t.Context()); !errors.Is(err, paging.ErrClosed) {
 		t.Errorf("accept: %v, want %v", err, paging.ErrClosed)
@@ -91,6 +95,7 @@ func TestClosedMux(t *testing.T) {
 	if _, err := a.mux.Dial(t.Context(), b.id); !errors.Is(err, paging.ErrClosed) {
 		t.Errorf("dial: %v, want %v", err, paging.ErrClosed)
 	}
+
 	if _, err := b.mux.Dial(t.Context(), a.id); !errors.Is(err, paging.ErrUnavailable) {
 		t.Errorf("dial a closed one: %v, want %v", err, paging.ErrUnavailable)
 	}
@@ -101,7 +106,14 @@ func TestClosedMux(t *testing.T) {
 
 // TestRefusals dials node 1 in every wrong way.
 func TestRefusals(t *testing.T) {
-	right := hello{kind: Raft, speaks: Versions{oldestVersion, Version}, from: placement.NodeID{2}, to: placement.NodeID{1}, cluster: "test"}
+	right := hello{
+		kind:     Raft,
+		versions: Versions{oldestVersion, Version},
+		from:     placement.NodeID{2},
+		to:       placement.NodeID{1},
+		cluster:  "test",
+	}
+
 	for _, c := range []struct {
 		why    Refusal
 		change func(h *hello)
@@ -109,8 +121,8 @@ func TestRefusals(t *testing.T) {
 	}{
 		{WrongCluster, func(h *hello) { h.cluster = "another" }, paging.ErrDenied},
 		{WrongCluster, func(h *hello) { h.cluster = "" }, paging.ErrDenied},
-		{WrongVersion, func(h *hello) { h.speaks = Versions{Version + 1, Version + 2} }, paging.ErrIncompatible},
-		{WrongVersion, func(h *hello) { h.speaks = Versions{} }, paging.ErrIncompatible},
+		{WrongVersion, func(h *hello) { h.versions = Versions{Version + 1, Version + 2} }, paging.ErrIncompatible},
+		{WrongVersion, func(h *hello) { h.versions = Versions{} }, paging.ErrIncompatible},
 		{WrongNode, func(h *hello) { h.to = placement.NodeID{3} }, paging.ErrDenied},
 		{WrongName, func(h *hello) { h.from = placement.NodeID{} }, paging.ErrDenied},
 		{SameNode, func(h *hello) { h.from = placement.NodeID{1} }, paging.ErrDenied},
@@ -124,76 +136,101 @@ func TestRefusals(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		if _, err := conn.Write(h.encode()); err != nil {
 			t.Fatal(err)
 		}
+
 		w, err := readWelcome(conn)
 		if err != nil || w.refusal != c.why {
 			t.Errorf("%s: %+v, %v", c.why, w, err)
 		}
 		if c.why == WrongCluster && w.node != (placement.NodeID{}) {
-			t.Errorf("node %s says its name to another cluster", w.node)
+			t.Errorf("node %s revealed its ID to another cluster", w.node)
 		}
-		if c.why == SameNode && w.node != n.mux.run {
-			t.Errorf("run %s, want %s", w.node, n.mux.run)
+		if c.why == SameNode && w.node != n.mux.processID {
+			t.Errorf("process ID %s, want %s", w.node, n.mux.processID)
 		}
+
 		if e := (&RefusedError{Why: w.refusal}); !errors.Is(e, c.want) {
 			t.Errorf("%s: %v, want %v", c.why, e, c.want)
 		}
 		if _, err := conn.Read(make([]byte, 1)); err == nil {
 			t.Errorf("%s: the connection stays open", c.why)
 		}
-		testutil.Eventually(t, "the refusal to be counted", func() bool { return n.mux.Metrics().Refused[c.why.String()] == 1 })
+
+		testutil.Eventually(
+			t,
+			"the refusal to be counted",
+			func() bool { return n.mux.Metrics().Refused[c.why.String()] == 1 },
+		)
 		closeQuietly(conn)
 	}
 }
 
-// TestDialerSeesRefusals: what the dialer makes of a refusal, and that it does
-// not take another node for the one it means.
 func TestDialerSeesRefusals(t *testing.T) {
 	c := newCluster(t, new(peertest.Pipes))
 	a := c.add(1, nil)
 	stranger := c.add(2, func(m *MuxConfig) { m.Cluster = "another" })
 	newer := c.add(3, func(m *MuxConfig) { m.Versions = Versions{Version + 1, Version + 2} })
-	c.place(placement.NodeID{4}, a.mux.Addr().String()) // node 4 is not there: node 1 stands at its address
+	c.setAddress(placement.NodeID{4}, a.mux.Addr().String()) // node 1 now has node 4's address
 	b := c.add(5, nil)
 	var refused *RefusedError
-	if _, err := stranger.mux.Dial(t.Context(), a.id); !errors.As(err, &refused) || refused.Why != WrongCluster || !errors.Is(err, paging.ErrDenied) {
+	if _, err := stranger.mux.Dial(
+		t.Context(),
+		a.id,
+	); !errors.As(err, &refused) || refused.Why != WrongCluster ||
+		!errors.Is(err, paging.ErrDenied) {
 		t.Errorf("another cluster: %v", err)
 	}
-	if _, err := newer.mux.Dial(t.Context(), a.id); !errors.As(err, &refused) || refused.Why != WrongVersion || !errors.Is(err, paging.ErrIncompatible) {
+
+	if _, err := newer.mux.Dial(
+		t.Context(),
+		a.id,
+	); !errors.As(err, &refused) || refused.Why != WrongVersion ||
+		!errors.Is(err, paging.ErrIncompatible) {
 		t.Errorf("another version: %v", err)
 	}
-	if _, err := b.mux.Dial(t.Context(), placement.NodeID{4}); !errors.As(err, &refused) || refused.Why != WrongNode || !errors.Is(err, paging.ErrDenied) {
+	if _, err := b.mux.Dial(
+		t.Context(),
+		placement.NodeID{4},
+	); !errors.As(err, &refused) || refused.Why != WrongNode ||
+		!errors.Is(err, paging.ErrDenied) {
 		t.Errorf("a stolen address: %v", err)
 	}
+
 	testutil.Eventually(t, "the refusals to be counted", func() bool {
 		got := a.mux.Metrics().Refused
 		return got["wrong_cluster"] == 1 && got["wrong_version"] == 1 && got["wrong_node"] == 1
 	})
 }
 
-// TestForeignBytes sends what is no hello to the peer port: it is closed before
-// anything was read beyond the first bytes, counted, and costs no memory.
+// Connections that speak another protocol are closed without a reply and counted.
 func TestForeignBytes(t *testing.T) {
-	on(t, func(t *testing.T, c *cluster) {
+	forEachNetwork(t, func(t *testing.T, c *cluster) {
 		n := c.add(1, nil)
 		counted := "malformed"
 		if c.ca != nil {
 			counted = "tls"
 		}
+
 		network := n.mux.cfg.Network
 		r := rand.New(rand.NewPCG(1, 2))
 		random := make([]byte, 1<<16)
 		for i := range random {
 			random[i] = byte(r.Uint32())
 		}
+
 		hello := (&hello{kind: Bulk, from: placement.NodeID{2}, to: n.id, cluster: "test"}).encode()
 		hello[20] ^= 1
 		inputs := [][]byte{random, []byte("GET / HTTP/1.1\r\n\r\n"), []byte("\x80\x04\x95\x10\x00\x00\x00"), hello}
 		if c.ca == nil {
-			inputs = append(inputs, []byte{0x16, 3, 1, 2, 0, 1}) // the beginning of a TLS handshake, which TLS waits for
+			inputs = append(
+				inputs,
+				[]byte{0x16, 3, 1, 2, 0, 1},
+			) // the beginning of a TLS handshake, which TLS waits for
 		}
+
 		const rounds = 20
 		for range rounds {
 			for _, in := range inputs {
@@ -208,13 +245,14 @@ func TestForeignBytes(t *testing.T) {
 				closeQuietly(conn)
 			}
 		}
+
 		testutil.Eventually(t, "every connection to be counted", func() bool {
 			return n.mux.Metrics().Refused[counted] == rounds*int64(len(inputs)) && n.mux.Metrics().Conns == 0
 		})
 	})
 }
 
-// TestSlowHandshake says nothing, or only half of a hello.
+// An incomplete hello times out.
 func TestSlowHandshake(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t, new(peertest.Pipes))
@@ -228,14 +266,16 @@ func TestSlowHandshake(t *testing.T) {
 			if _, err := conn.Write([]byte(said)); err != nil {
 				t.Fatal(err)
 			}
+
 			if _, err := conn.Read(make([]byte, 1)); err == nil {
 				t.Error("answered")
 			}
 			if took := time.Since(start); took != 3*time.Second {
-				t.Errorf("%q was given up after %v", said, took)
+				t.Errorf("%q timed out after %v", said, took)
 			}
 			closeQuietly(conn)
 		}
+
 		synctest.Wait()
 		if got := n.mux.Metrics().Refused["slow"]; got != 3 {
 			t.Errorf("%d counted, want 3", got)
@@ -243,8 +283,7 @@ func TestSlowHandshake(t *testing.T) {
 	})
 }
 
-// TestTooManyConnections overflows the bounds of connections, of handshakes, and
-// of connections that Accept did not take.
+// Exceeds the limits on connections, concurrent handshakes and the Raft backlog.
 func TestTooManyConnections(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		c := newCluster(t, new(peertest.Pipes))
@@ -260,36 +299,47 @@ func TestTooManyConnections(t *testing.T) {
 			}
 			return conn
 		}
+
 		for range maxHandshakes + 1 {
 			open(nil)
 		}
+
 		synctest.Wait()
 		if got := n.mux.Metrics(); got.Conns != maxHandshakes || got.Refused["overloaded"] != 1 {
 			t.Errorf("%d connections in their handshakes, %d refused", got.Conns, got.Refused["overloaded"])
 		}
-		if w, err := readWelcome(open((&hello{kind: Control, speaks: Versions{1, 1}, from: placement.NodeID{2}, to: n.id, cluster: "test"}).encode())); err != nil || w.refusal != NotRefused {
-			t.Errorf("beside silent connections: %+v, %v", w, err)
+		if w, err := readWelcome(
+			open(
+				(&hello{kind: Control, versions: Versions{1, 1}, from: placement.NodeID{2}, to: n.id, cluster: "test"}).encode(),
+			),
+		); err != nil ||
+			w.refusal != NotRefused {
+			t.Errorf("dial while idle connections fill the handshake limit: %+v, %v", w, err)
 		}
+
 		time.Sleep(n.mux.cfg.HandshakeTimeout)
 		synctest.Wait()
 
-		raft := (&hello{kind: Raft, speaks: Versions{1, 1}, from: placement.NodeID{2}, to: n.id, cluster: "test"}).encode()
+		raft := (&hello{kind: Raft, versions: Versions{1, 1}, from: placement.NodeID{2}, to: n.id, cluster: "test"}).encode()
 		for range raftBacklog {
 			if w, err := readWelcome(open(raft)); err != nil || w.refusal != NotRefused {
 				t.Fatalf("%+v, %v", w, err)
 			}
 			synctest.Wait()
 		}
+
 		if w, err := readWelcome(open(raft)); err != nil || w.refusal != WrongKind {
-			t.Errorf("one more than Accept has room for: %+v, %v", w, err)
+			t.Errorf("Raft backlog overflow: %+v, %v", w, err)
 		}
-		control := (&hello{kind: Control, speaks: Versions{1, 1}, from: placement.NodeID{2}, to: n.id, cluster: "test"}).encode()
+
+		control := (&hello{kind: Control, versions: Versions{1, 1}, from: placement.NodeID{2}, to: n.id, cluster: "test"}).encode()
 		for synctest.Wait(); n.mux.Metrics().Conns < int64(n.mux.cfg.MaxConns); synctest.Wait() {
 			if w, err := readWelcome(open(control)); err != nil || w.refusal != NotRefused {
 				t.Fatalf("%+v, %v", w, err)
 			}
 		}
-		if got, err := io.ReadAll(open(nil)); err != nil && !errors.Is(err, io.ErrClosedPipe) || len(got) > 0 {
+
+		if got, err := io.ReadAll(open(nil)); (err != nil && !errors.Is(err, io.ErrClosedPipe)) || len(got) > 0 {
 			t.Errorf("one connection too many: %q, %v", got, err)
 		}
 		if got := n.mux.Metrics().Refused["overloaded"]; got != 3 {
@@ -298,25 +348,34 @@ func TestTooManyConnections(t *testing.T) {
 	})
 }
 
-// TestHelloIsStable: the encoding that every version must be able to read.
+// The handshake encoding must never change.
 func TestHelloIsStable(t *testing.T) {
-	h := hello{kind: Bulk, speaks: Versions{1, 2}, from: placement.NodeID{0xaa}, to: placement.NodeID{0xbb}, cluster: "c1"}
+	h := hello{
+		kind:     Bulk,
+		versions: Versions{1, 2},
+		from:     placement.NodeID{0xaa},
+		to:       placement.NodeID{0xbb},
+		cluster:  "c1",
+	}
+
 	b := h.encode()
 	want := append([]byte("kvtp\x03\x02\x01\x00\x02\x00\x00\x00\x00\x00\x00\x00\xaa"), make([]byte, 15)...)
 	want = append(append(want, 0xbb), make([]byte, 15)...)
 	if !bytes.Equal(b[:48], want) || string(b[helloBytes:]) != "c1" {
 		t.Errorf("hello encodes to %x, want %x", b, want)
 	}
+
 	w := welcome{refusal: WrongNode, version: 2, node: placement.NodeID{0xcc}}
-	if b := w.encode(); string(b[:17]) != "kvtw\x03\x00\x02\x00\x00\x00\x00\x00\x00\x00\x00\x00\xcc" || len(b) != welcomeBytes {
+	if b := w.encode(); string(b[:17]) != "kvtw\x03\x00\x02\x00\x00\x00\x00\x00\x00\x00\x00\x00\xcc" ||
+		len(b) != welcomeBytes {
 		t.Errorf("welcome encodes to %x", b)
 	}
 }
 
-func TestVersionsMeet(t *testing.T) {
+func TestVersionNegotiation(t *testing.T) {
 	for _, c := range []struct {
 		a, b Versions
-		want uint16 // 0: they do not meet
+		want uint16 // 0 means incompatible
 	}{
 		{Versions{1, 1}, Versions{1, 1}, 1},
 		{Versions{1, 2}, Versions{2, 3}, 2},
@@ -327,8 +386,8 @@ func TestVersionsMeet(t *testing.T) {
 		{Versions{2, 1}, Versions{1, 2}, 0},
 	} {
 		for _, pair := range [][2]Versions{{c.a, c.b}, {c.b, c.a}} {
-			got, ok := pair[0].meet(pair[1])
-			if ok != (c.want > 0) || ok && got != c.want {
+			got, ok := pair[0].negotiate(pair[1])
+			if ok != (c.want > 0) || (ok && got != c.want) {
 				t.Errorf("%v and %v: %d, %v, want %d", pair[0], pair[1], got, ok, c.want)
 			}
 		}
@@ -337,7 +396,9 @@ func TestVersionsMeet(t *testing.T) {
 
 // FuzzHandshake checks that the handshake decoders never panic and accept only their own magic.
 func FuzzHandshake(f *testing.F) {
-	f.Add((&hello{kind: Bulk, speaks: Versions{1, 1}, from: placement.NodeID{1}, to: placement.NodeID{2}, cluster: "c"}).encode())
+	f.Add(
+		(&hello{kind: Bulk, versions: Versions{1, 1}, from: placement.NodeID{1}, to: placement.NodeID{2}, cluster: "c"}).encode(),
+	)
 	f.Add((&welcome{version: 1, node: placement.NodeID{2}}).encode())
 	f.Fuzz(func(t *testing.T, b []byte) {
 		if h, err := readHello(bytes.NewReader(b)); err == nil && !bytes.HasPrefix(b, h.encode()[:4]) {

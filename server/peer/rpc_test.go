@@ -24,7 +24,10 @@ type stubService struct {
 	handle handlerFunc
 }
 
-func (s stubService) PullBlocks(ctx context.Context, req *kvtierv1.PullBlocksRequest) (*kvtierv1.PullBlocksResponse, error) {
+func (s stubService) PullBlocks(
+	ctx context.Context,
+	req *kvtierv1.PullBlocksRequest,
+) (*kvtierv1.PullBlocksResponse, error) {
 	out, err := s.handle(ctx, req.GetNamespace())
 	return &kvtierv1.PullBlocksResponse{Reasons: out}, err
 }
@@ -49,7 +52,8 @@ func TestCallKeepsSentinel(t *testing.T) {
 		paging.ErrUnknownAttachment, paging.ErrDenied, paging.ErrIncompatible, paging.ErrUnavailable,
 		paging.ErrLost, paging.ErrIO, paging.ErrFrozen, paging.ErrMoved,
 	}
-	on(t, func(t *testing.T, c *cluster) {
+
+	forEachNetwork(t, func(t *testing.T, c *cluster) {
 		_, call := c.serveRPC(func(_ context.Context, index []byte) ([]byte, error) {
 			if len(index) == 0 {
 				return nil, errors.New("no sentinel")
@@ -68,6 +72,7 @@ func TestCallKeepsSentinel(t *testing.T) {
 				}
 			}
 		}
+
 		if _, err := call(t.Context(), nil); !errors.Is(err, paging.ErrUnavailable) {
 			t.Errorf("error without a sentinel: got %v, want ErrUnavailable", err)
 		}
@@ -75,7 +80,7 @@ func TestCallKeepsSentinel(t *testing.T) {
 }
 
 func TestCallIdentifiesCallerAndLimitsSize(t *testing.T) {
-	on(t, func(t *testing.T, c *cluster) {
+	forEachNetwork(t, func(t *testing.T, c *cluster) {
 		server, call := c.serveRPC(func(ctx context.Context, payload []byte) ([]byte, error) {
 			if Caller(ctx) != (placement.NodeID{2}) {
 				return nil, paging.ErrDenied
@@ -89,6 +94,7 @@ func TestCallIdentifiesCallerAndLimitsSize(t *testing.T) {
 				t.Errorf("echo of %d bytes: got %d bytes, %v", size, len(got), err)
 			}
 		}
+
 		for name, size := range map[string]int{"request": maxMessageBytes, "response": maxMessageBytes - 5} {
 			if _, err := call(t.Context(), make([]byte, size)); !errors.Is(err, paging.ErrInvalid) {
 				t.Errorf("oversized %s: got %v, want ErrInvalid", name, err)
@@ -105,15 +111,21 @@ func TestCallIdentifiesCallerAndLimitsSize(t *testing.T) {
 func TestShortAndLongCallsHaveSeparateLimits(t *testing.T) {
 	for _, timeouts := range [][2]time.Duration{{shortCallTimeout, time.Minute}, {time.Minute, time.Second}} {
 		synctest.Test(t, func(t *testing.T) {
-			server, call := newCluster(t, new(peertest.Pipes)).serveRPC(func(ctx context.Context, block []byte) ([]byte, error) {
-				if len(block) > 0 {
-					<-ctx.Done()
-				}
-				return nil, ctx.Err()
-			})
+			server, call := newCluster(
+				t,
+				new(peertest.Pipes),
+			).serveRPC(
+				func(ctx context.Context, block []byte) ([]byte, error) {
+					if len(block) > 0 {
+						<-ctx.Done()
+					}
+					return nil, ctx.Err()
+				},
+			)
 
 			saturated, cancel := context.WithTimeout(t.Context(), timeouts[0])
 			defer cancel()
+
 			var calls sync.WaitGroup
 			for range maxCalls {
 				calls.Go(func() {
@@ -123,14 +135,17 @@ func TestShortAndLongCallsHaveSeparateLimits(t *testing.T) {
 					}
 				})
 			}
+
 			synctest.Wait()
 
 			start := time.Now()
 			if _, err := call(saturated, nil); !errors.Is(err, paging.ErrUnavailable) || time.Since(start) > 0 {
 				t.Errorf("call over the limit: got %v after %v, want ErrUnavailable at once", err, time.Since(start))
 			}
+
 			other, cancel := context.WithTimeout(t.Context(), timeouts[1])
 			defer cancel()
+
 			if _, err := call(other, nil); err != nil {
 				t.Errorf("call of the other class: %v", err)
 			}

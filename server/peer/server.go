@@ -7,13 +7,13 @@ import (
 	"sync"
 	"time"
 
-	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/server/placement"
 	"google.golang.org/grpc"
 	grpcpeer "google.golang.org/grpc/peer"
 
+	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/proto/kvstatus"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/server/placement"
 )
 
 const (
@@ -50,6 +50,7 @@ func Serve(mux *Mux, service kvtierv1.PeerServiceServer) *Server {
 		shortCalls: make(chan struct{}, maxCalls),
 		longCalls:  make(chan struct{}, maxCalls),
 	}
+
 	s.grpc = grpc.NewServer(
 		grpc.UnaryInterceptor(s.intercept),
 		grpc.ConnectionTimeout(mux.cfg.HandshakeTimeout),
@@ -76,11 +77,17 @@ func (s *Server) Close() {
 }
 
 // intercept applies the concurrency and time limits to a call and encodes its error.
-func (s *Server) intercept(ctx context.Context, req any, _ *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (any, error) {
+func (s *Server) intercept(
+	ctx context.Context,
+	req any,
+	_ *grpc.UnaryServerInfo,
+	handler grpc.UnaryHandler,
+) (any, error) {
 	permits := s.longCalls
 	if deadline, ok := ctx.Deadline(); ok && time.Until(deadline) <= shortCallTimeout {
 		permits = s.shortCalls
 	}
+
 	select {
 	case permits <- struct{}{}:
 		defer func() { <-permits }()

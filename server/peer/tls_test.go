@@ -6,27 +6,29 @@ import (
 	"testing"
 	"time"
 
+	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/paging/testutil"
 	"github.com/kvtier/kvtier/server/peer/peertest"
-
-	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server/placement"
 )
 
 // TestCertificates lets a node with good and bad certificates dial and be dialed.
 func TestCertificates(t *testing.T) {
-	ca, other := peertest.NewAuthority(t), peertest.NewAuthority(t)
+	ca := peertest.NewAuthority(t)
+	other := peertest.NewAuthority(t)
 	two := placement.NodeID{2}
 	expired := func(c *x509.Certificate) {
-		c.NotBefore, c.NotAfter = time.Now().Add(-2*time.Hour), time.Now().Add(-time.Hour)
+		c.NotBefore = time.Now().Add(-2 * time.Hour)
+		c.NotAfter = time.Now().Add(-time.Hour)
 	}
+
 	onlyServer := func(c *x509.Certificate) { c.ExtKeyUsage = []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth} }
 	foreign := issueTLS(other, NodeName(two), nil)
 	foreign.Roots = ca.Roots
 	for _, c := range []struct {
 		what    string
 		tls     *TLS
-		refusal Refusal // of node 1, when node 2 dials; NotRefused: taken
+		refusal Refusal // node 1's response when node 2 dials
 		dialed  bool    // node 1 can dial node 2
 	}{
 		{"good", issueTLS(ca, NodeName(two), nil), NotRefused, true},
@@ -38,7 +40,7 @@ func TestCertificates(t *testing.T) {
 		{"none", nil, NoTLS, false},
 	} {
 		t.Run(c.what, func(t *testing.T) {
-			cl := newCluster(t, nil) // a pipe has no room for the alert that one side writes while the other writes its hello
+			cl := newCluster(t, nil) // use TCP: on an unbuffered pipe, the TLS alert and the hello would deadlock
 			a := cl.add(1, func(m *MuxConfig) { m.TLS = issueTLS(ca, NodeName(placement.NodeID{1}), nil) })
 			b := cl.add(2, func(m *MuxConfig) { m.TLS = c.tls })
 			conn, err := b.mux.Dial(t.Context(), a.id)
@@ -48,8 +50,13 @@ func TestCertificates(t *testing.T) {
 			if err == nil {
 				closeQuietly(conn)
 			} else {
-				testutil.Eventually(t, "the refusal to be counted", func() bool { return a.mux.Metrics().Refused[c.refusal.String()] == 1 })
+				testutil.Eventually(
+					t,
+					"the refusal to be counted",
+					func() bool { return a.mux.Metrics().Refused[c.refusal.String()] == 1 },
+				)
 			}
+
 			conn, err = a.mux.Dial(t.Context(), b.id)
 			if (err == nil) != c.dialed {
 				t.Fatalf("was dialed: %v", err)
@@ -61,8 +68,7 @@ func TestCertificates(t *testing.T) {
 	}
 }
 
-// TestNothingBeyondThisMachineWithoutTLS: neither listened on nor dialed.
-func TestNothingBeyondThisMachineWithoutTLS(t *testing.T) {
+func TestPlaintextIsLoopbackOnly(t *testing.T) {
 	resolve := func(placement.NodeID) (string, bool) { return "192.0.2.1:7441", true }
 	for _, listen := range []string{"0.0.0.0:0", ":0", "[::]:0", "192.0.2.1:0", "example.org:0"} {
 		cfg := MuxConfig{ID: placement.NodeID{1}, Cluster: "c", Listen: listen, Resolve: resolve}
@@ -73,15 +79,20 @@ func TestNothingBeyondThisMachineWithoutTLS(t *testing.T) {
 			}
 		}
 	}
+
 	m, err := OpenMux(MuxConfig{ID: placement.NodeID{1}, Cluster: "c", Listen: "127.0.0.1:0", Resolve: resolve})
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer m.Close()
+
 	if _, err := m.Dial(t.Context(), placement.NodeID{2}); !errors.Is(err, paging.ErrDenied) {
 		t.Errorf("dial: %v, want %v", err, paging.ErrDenied)
 	}
-	open, err := OpenMux(MuxConfig{ID: placement.NodeID{1}, Cluster: "c", Listen: "0.0.0.0:0", Resolve: resolve, Insecure: true})
+
+	open, err := OpenMux(
+		MuxConfig{ID: placement.NodeID{1}, Cluster: "c", Listen: "0.0.0.0:0", Resolve: resolve, Insecure: true},
+	)
 	if err != nil {
 		t.Fatalf("insecure: %v", err)
 	}

@@ -16,16 +16,16 @@ import (
 // it had where none is.
 func TestBoundsOfADrainThatRuns(t *testing.T) {
 	inWorld(t, 3, func(t *testing.T, w *world) {
-		x := w.follower()
-		rest := w.others(x)
+		x := w.Follower()
+		rest := w.Running(x)
 		x.put(3, 1000)
 		begun := time.Now()
 		id := rest[0].drain(x, &kvtierv1.PlanOptions{NodeBytesPerSecond: 20 << 10, DeadlineMs: 600_000}) // takes 200 s
-		w.sleep(10 * time.Second)
+		time.Sleep(10 * time.Second)
 		if again := rest[1].drain(x, nil); string(again) != string(id) || rest[0].r.plan(id).GetOptions().GetNodeBytesPerSecond() != 20<<10 {
 			t.Errorf("who only looks changes it: %v", rest[0].r.plan(id))
 		}
-		_, err := rest[0].r.Drain(t.Context(), x.id, nil, &kvtierv1.PlanOptions{DeadlineMs: 5000}, "operator")
+		_, err := rest[0].r.Drain(t.Context(), x.ID, nil, &kvtierv1.PlanOptions{DeadlineMs: 5000}, "operator")
 		if !errors.Is(err, paging.ErrInvalid) {
 			t.Errorf("a deadline that has passed: %v", err)
 		}
@@ -43,13 +43,13 @@ func TestBoundsOfADrainThatRuns(t *testing.T) {
 // What is cold is given up from the moment on that this is asked for.
 func TestDropColdOfADrainThatRuns(t *testing.T) {
 	inWorld(t, 3, func(t *testing.T, w *world) {
-		x := w.follower()
-		rest := w.others(x)
+		x := w.Follower()
+		rest := w.Running(x)
 		x.put(3, 1000)
-		w.sleep(2 * time.Minute)
+		time.Sleep(2 * time.Minute)
 		id := rest[0].drain(x, &kvtierv1.PlanOptions{NodeBytesPerSecond: 20 << 10})
-		w.sleep(10 * time.Second)
-		if _, err := rest[0].r.Drain(context.Background(), x.id, nil, &kvtierv1.PlanOptions{DropCold: true}, "operator"); err != nil {
+		time.Sleep(10 * time.Second)
+		if _, err := rest[0].r.Drain(context.Background(), x.ID, nil, &kvtierv1.PlanOptions{DropCold: true}, "operator"); err != nil {
 			t.Fatal(err)
 		}
 		begun := time.Now()
@@ -64,17 +64,17 @@ func TestDropColdOfADrainThatRuns(t *testing.T) {
 // begun to copy was known to the leader before.
 func TestBoundsAfterAChangeOfLeader(t *testing.T) {
 	inWorld(t, 4, func(t *testing.T, w *world) {
-		leader := w.leader()
-		x := w.follower()
-		rest := w.others(x, leader)
+		leader := w.Leader()
+		x := w.Follower()
+		rest := w.Running(x, leader)
 		x.put(3, 1000)
 		id := rest[0].drain(x, &kvtierv1.PlanOptions{NodeBytesPerSecond: 19 << 10})
-		w.sleep(5 * time.Second)
+		time.Sleep(5 * time.Second)
 		rest[0].drain(x, &kvtierv1.PlanOptions{NodeBytesPerSecond: 20 << 10})
-		w.sleep(5 * time.Second)
-		leader.crash()
-		w.leader()
-		w.sleep(5 * time.Second)
+		time.Sleep(5 * time.Second)
+		leader.Crash()
+		w.Leader()
+		time.Sleep(5 * time.Second)
 		begun := time.Now()
 		rest[0].drain(x, &kvtierv1.PlanOptions{NodeBytesPerSecond: 1 << 20})
 		rest[0].mustEnd(id, done)
@@ -87,17 +87,17 @@ func TestBoundsAfterAChangeOfLeader(t *testing.T) {
 // Who asks again for the drain of a node that went down in the middle is told of it, and it ends once the node is back.
 func TestDrainOfANodeThatWentDown(t *testing.T) {
 	inWorld(t, 3, func(t *testing.T, w *world) {
-		x := w.follower()
-		rest := w.others(x)
+		x := w.Follower()
+		rest := w.Running(x)
 		x.put(3, 300)
 		id := rest[0].drain(x, &kvtierv1.PlanOptions{NodeBytesPerSecond: 64 << 10})
-		w.sleep(time.Second)
-		x.crash()
-		w.eventually(20*time.Second, "the node is recorded as down", func() bool { return rest[0].state(x) == nodeDown })
+		time.Sleep(time.Second)
+		x.Crash()
+		w.Eventually(20*time.Second, "the node is recorded as down", func() bool { return rest[0].StateOf(x.ID) == nodeDown })
 		if again := rest[0].drain(x, &kvtierv1.PlanOptions{}); !bytes.Equal(again, id) {
 			t.Errorf("plan %x, want %x", again, id)
 		}
-		x.start()
+		x.Start()
 		rest[0].mustEnd(id, done)
 	})
 }
@@ -106,12 +106,12 @@ func TestDrainOfANodeThatWentDown(t *testing.T) {
 // others have no room for it, the drain says so.
 func TestDropColdOfALongDrain(t *testing.T) {
 	inWorld(t, 2, func(t *testing.T, w *world) {
-		x := w.follower()
-		y := w.others(x)[0]
-		x.withDisk(diskBytes)
+		x := w.Follower()
+		y := w.Running(x)[0]
+		x.withDisk((w.DiskMiB << 20))
 		y.withDisk(4 << 20)
 		x.put(3, 3000)
-		w.sleep(20 * time.Second) // written down
+		time.Sleep(20 * time.Second) // written down
 		p := y.ended(y.drain(x, &kvtierv1.PlanOptions{DropCold: true, HotWithinMs: 25_000, NodeBytesPerSecond: 30 * pageBytes}), 10*time.Minute)
 		if p.GetState() != failed || !strings.Contains(p.GetWhy(), "room") {
 			t.Errorf("%v: %s; the other node has %d of 3000", p.GetState(), p.GetWhy(), y.has(3, 3000))

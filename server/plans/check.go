@@ -152,12 +152,12 @@ func (h *holdings) askNode(ctx context.Context, node placement.NodeID, blocks []
 		}
 		some, lacks := make([]cluster.Block, len(rows)), make([]paging.PartSet, len(rows))
 		for j, i := range rows {
-			some[j] = cluster.Block{Name: blocks[i].ID.Hash, Parts: open[i], Position: blocks[i].Position}
+			some[j] = cluster.Block{Hash: blocks[i].ID.Hash, Parts: open[i], Position: blocks[i].Position}
 		}
 		within, cancel := context.WithTimeout(ctx, askWithin)
-		ask := h.r.cluster.Lacks
+		ask := h.r.cluster.MissingParts
 		if k.disk {
-			ask = h.r.cluster.Unsaved
+			ask = h.r.cluster.UnflushedParts
 		}
 		if ask(within, node, ns, some, lacks) == nil {
 			for j, i := range rows {

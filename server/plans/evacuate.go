@@ -42,7 +42,7 @@ type evacuation struct {
 	plan    []byte
 	attempt uint32
 	query   *kvtierv1.EvacuateRequest
-	pace    *cluster.Pace
+	pace    *cluster.RateLimiter
 	cancel  context.CancelFunc
 	ended   chan struct{}
 
@@ -106,7 +106,7 @@ func (r *Runner) evacuation(ctx context.Context, q *kvtierv1.EvacuateRequest) (*
 		return r.mu.job, nil
 	}
 	job = &evacuation{
-		r: r, plan: q.GetPlan(), attempt: attempt, query: q, pace: cluster.NewPace(int64(q.GetBytesPerSecond())), ended: make(chan struct{}),
+		r: r, plan: q.GetPlan(), attempt: attempt, query: q, pace: cluster.NewRateLimiter(int64(q.GetBytesPerSecond())), ended: make(chan struct{}),
 		answer: &kvtierv1.EvacuateResponse{Attempt: attempt}, sent: map[placement.NodeID]int64{}, noDisk: map[placement.NodeID]bool{}, unread: unread,
 	}
 	run, cancel := context.WithCancel(r.ctx)
@@ -341,7 +341,7 @@ func calls(h *holdings, todo []soleBlock, most, part int64) (out []call) {
 		for _, b := range blocks {
 			k := kind{b.id.Namespace, b.parts}
 			i, some := open[k]
-			if !some || out[i].bytes+b.bytes > most || len(out[i].blocks) == cluster.MaxPushBlocks {
+			if !some || out[i].bytes+b.bytes > most || len(out[i].blocks) == cluster.MaxCallBlocks {
 				i = len(out)
 				out = append(out, call{ns: h.spaces[b.id.Namespace], parts: b.parts, anew: len(open) == 0})
 				open[k] = i
@@ -356,12 +356,12 @@ func calls(h *holdings, todo []soleBlock, most, part int64) (out []call) {
 // pass copies blocks, and returns how many arrived and why others did not.
 func (e *evacuation) pass(ctx context.Context, todo []soleBlock, h *holdings) (copied int, why string) {
 	var arrived []soleBlock
-	all := e.r.cluster.Pace()
+	all := e.r.cluster.RateLimiter()
 	part := int64(maxPushBytes)
 	if rooms := slices.Collect(maps.Values(e.room)); len(rooms) > 0 {
 		part = slices.Max(rooms)/roomShare + 1
 	}
-	most := min(part, e.pace.Step(maxPushBytes), all.Step(maxPushBytes))
+	most := min(part, e.pace.ChunkBytes(maxPushBytes), all.ChunkBytes(maxPushBytes))
 	for _, c := range calls(h, todo, most, part) {
 		if !e.wanted() || e.refused != "" { // what comes next is less hot
 			break
@@ -387,7 +387,7 @@ func (e *evacuation) pass(ctx context.Context, todo []soleBlock, h *holdings) (c
 func (e *evacuation) push(ctx context.Context, c call, h *holdings) (got []soleBlock, sent int64, why string) {
 	blocks := make([]cluster.Block, len(c.blocks))
 	for i, b := range c.blocks {
-		blocks[i] = cluster.Block{Name: b.id.Hash, Parts: c.parts, Position: b.at}
+		blocks[i] = cluster.Block{Hash: b.id.Hash, Parts: c.parts, Position: b.at}
 	}
 	full := map[placement.NodeID]bool{}
 	for range pushTries {
@@ -406,7 +406,7 @@ func (e *evacuation) push(ctx context.Context, c call, h *holdings) (got []soleB
 			continue
 		}
 		within, cancel := context.WithTimeout(ctx, pushWithin)
-		n, reasons, err := e.r.cluster.Push(within, to, c.ns, blocks, c.parts, paging.TierNVMe)
+		n, reasons, err := e.r.cluster.ReplicateTo(within, to, c.ns, blocks, c.parts, paging.TierNVMe)
 		cancel()
 		if err != nil {
 			full[to], why = true, err.Error()

@@ -14,11 +14,11 @@ func TestFailpointIsFound(t *testing.T) {
 	failpoint.Set("drain-copies-nothing")
 	t.Cleanup(func() { failpoint.Set() })
 	inWorld(t, 3, func(t *testing.T, w *world) {
-		x := w.follower()
-		rest := w.others(x)
+		x := w.Follower()
+		rest := w.Running(x)
 		x.put(3, 100)
 		rest[0].mustEnd(rest[0].drain(x, nil), done)
-		x.crash()
+		x.Crash()
 		if got := rest[0].fetch(3, 100); got == 100 {
 			t.Error("no block is lost: the switch does nothing, or nothing looks")
 		}

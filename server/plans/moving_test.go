@@ -18,17 +18,17 @@ import (
 func TestDrainOfManySmallSessions(t *testing.T) {
 	for _, o := range []*kvtierv1.PlanOptions{nil, {NodeBytesPerSecond: 1 << 30}} {
 		inWorld(t, 3, func(t *testing.T, w *world) {
-			x := w.follower()
+			x := w.Follower()
 			for i := range 200 {
 				x.session(fmt.Sprint("s", i), 10+i, 2)
 			}
 			begun := time.Now()
-			id := w.others(x)[0].drain(x, o)
-			w.eventually(time.Minute, "all sessions have moved", func() bool { return w.leader().r.countSessions(x.id, false).owned == 0 })
+			id := w.Running(x)[0].drain(x, o)
+			w.Eventually(time.Minute, "all sessions have moved", func() bool { return w.Leader().r.countSessions(x.ID, false).owned == 0 })
 			if took := time.Since(begun); took > 3*time.Second {
 				t.Errorf("options %v: 200 sessions moved in %v", o, took)
 			}
-			w.others(x)[0].mustEnd(id, done)
+			w.Running(x)[0].mustEnd(id, done)
 		})
 	}
 }
@@ -69,16 +69,16 @@ func TestMovesAtATime(t *testing.T) {
 // others meanwhile, and waits.
 func TestDrainWhileASessionLeaves(t *testing.T) {
 	inWorld(t, 3, func(t *testing.T, w *world) {
-		x := w.follower()
-		rest := w.others(x)
+		x := w.Follower()
+		rest := w.Running(x)
 		x.session("slow", 1, 400)
 		x.session("other", 2, 40)
-		if err := x.m.BeginMove(t.Context(), "t/slow", rest[1].id, 40<<10, 10*time.Minute); err != nil { // 40 s
+		if err := x.m.BeginMove(t.Context(), "t/slow", rest[1].ID, 40<<10, 10*time.Minute); err != nil { // 40 s
 			t.Fatal(err)
 		}
-		w.sleep(time.Second)
+		time.Sleep(time.Second)
 		id := rest[0].drain(x, nil)
-		w.eventually(10*time.Second, "the other session has moved", func() bool { return rest[0].owner("other") != x })
+		w.Eventually(10*time.Second, "the other session has moved", func() bool { return rest[0].owner("other") != x })
 		if rest[0].owner("slow") != x {
 			t.Error("what was slow has moved already")
 		}
@@ -93,17 +93,17 @@ func TestDrainWhileASessionLeaves(t *testing.T) {
 // drain moves it on.
 func TestDrainOfATargetWhoseSourceDied(t *testing.T) {
 	inWorld(t, 4, func(t *testing.T, w *world) {
-		lead, x := w.leader(), w.follower()
-		y := w.others(x, lead)[0]
+		lead, x := w.Leader(), w.Follower()
+		y := w.Running(x, lead)[0]
 		x.session("a", 1, 400)
-		if err := x.m.BeginMove(t.Context(), "t/a", y.id, 40<<10, 10*time.Minute); err != nil {
+		if err := x.m.BeginMove(t.Context(), "t/a", y.ID, 40<<10, 10*time.Minute); err != nil {
 			t.Fatal(err)
 		}
-		w.sleep(time.Second)
-		x.crash()
+		time.Sleep(time.Second)
+		x.Crash()
 		lead.mustEnd(lead.drain(y, nil), done)
 		if o := lead.owner("a"); o == x || o == y {
-			t.Errorf("the session is at node %d", o.i)
+			t.Errorf("the session is at node %d", o.Index)
 		}
 	})
 }
@@ -112,22 +112,22 @@ func TestDrainOfATargetWhoseSourceDied(t *testing.T) {
 // that were to go there go elsewhere.
 func TestDrainWhileATargetIsOutOfReach(t *testing.T) {
 	inWorld(t, 4, func(t *testing.T, w *world) {
-		lead, x := w.leader(), w.follower()
-		rest := w.others(lead, x)
+		lead, x := w.Leader(), w.Follower()
+		rest := w.Running(lead, x)
 		for i := range 9 {
 			x.session(fmt.Sprint("s", i), 10+i, 20)
 		}
-		w.f.SetCut(x.i, rest[0].i, true)
-		w.f.SetCut(rest[0].i, x.i, true)
+		w.Net.SetCut(x.Index, rest[0].Index, true)
+		w.Net.SetCut(rest[0].Index, x.Index, true)
 		id := lead.drain(x, nil)
-		if !slices.ContainsFunc(lead.r.plan(id).GetSteps(), func(s *kvtierv1.PlanStep) bool { return s.GetKind() == moveKind && idOf(s.GetTo()) == rest[0].id }) {
+		if !slices.ContainsFunc(lead.r.plan(id).GetSteps(), func(s *kvtierv1.PlanStep) bool { return s.GetKind() == moveKind && idOf(s.GetTo()) == rest[0].ID }) {
 			t.Fatal("no session is to go there")
 		}
 		p := lead.mustEnd(id, done)
 		t.Logf("%v: %q", time.Duration(p.GetEndedUnixMs()-p.GetStartedUnixMs())*time.Millisecond, p.GetWhy())
 		for i := range 9 {
 			if o := lead.owner(fmt.Sprint("s", i)); o == x || o == rest[0] {
-				t.Errorf("session %d is at node %d", i, o.i)
+				t.Errorf("session %d is at node %d", i, o.Index)
 			}
 		}
 	})
@@ -137,20 +137,20 @@ func TestDrainWhileATargetIsOutOfReach(t *testing.T) {
 // the names of its blocks and does not answer it: the drain does not wait for that for ever.
 func TestDrainOfATargetThatTakesNothingOver(t *testing.T) {
 	inWorld(t, 4, func(t *testing.T, w *world) {
-		lead, x := w.leader(), w.follower()
+		lead, x := w.Leader(), w.Follower()
 		x.session("a", 1, 400)
-		y := w.others(x, lead)[0]
-		if err := x.m.BeginMove(t.Context(), "t/a", y.id, 40<<10, 10*time.Minute); err != nil {
+		y := w.Running(x, lead)[0]
+		if err := x.m.BeginMove(t.Context(), "t/a", y.ID, 40<<10, 10*time.Minute); err != nil {
 			t.Fatal(err)
 		}
-		w.sleep(time.Second)
-		for _, m := range w.others(x, y, lead) {
-			w.f.SetCut(m.i, y.i, true)
+		time.Sleep(time.Second)
+		for _, m := range w.Running(x, y, lead) {
+			w.Net.SetCut(m.Index, y.Index, true)
 		}
 		if err := y.store.Drop("t/a", math.MaxUint64); err != nil {
 			t.Fatal(err)
 		}
-		x.crash()
+		x.Crash()
 		if p := lead.mustEnd(lead.drain(y, nil), failed); !strings.Contains(p.GetWhy(), "does not take over 1 session") {
 			t.Errorf("it ended with %q", p.GetWhy())
 		}

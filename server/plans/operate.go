@@ -118,7 +118,7 @@ func (r *Runner) copySpeed(ctx context.Context, u *placement.Usage, node placeme
 		}
 	}
 	if node != r.cfg.Self {
-		speed = int64(r.cluster.Speed(ctx, node))
+		speed = int64(r.cluster.EstimateBandwidth(ctx, node))
 	}
 	for _, limit := range []uint64{o.GetNodeBytesPerSecond(), o.GetTotalBytesPerSecond()} {
 		if limit > 0 && (speed == 0 || int64(limit) < speed) { //nolint:gosec // checked

@@ -19,7 +19,7 @@ type flow struct {
 func watchFlow(nodes []*machine) *flow {
 	f := &flow{nodes: nodes}
 	for _, m := range nodes {
-		f.base = append(f.base, m.h.Metrics().RemoteBytes)
+		f.base = append(f.base, m.Tiers.Metrics().RemoteBytes)
 	}
 	f.look()
 	return f
@@ -28,15 +28,15 @@ func watchFlow(nodes []*machine) *flow {
 func (f *flow) look() {
 	row := make([]int64, len(f.nodes))
 	for i, m := range f.nodes {
-		row[i] = m.h.Metrics().RemoteBytes - f.base[i]
+		row[i] = m.Tiers.Metrics().RemoteBytes - f.base[i]
 	}
 	f.at, f.bytes = append(f.at, time.Now()), append(f.bytes, row)
 }
 
 // until looks often until something holds.
 func (f *flow) until(w *world, what string, ok func() bool) {
-	w.t.Helper()
-	w.eventually(10*time.Minute, what, func() bool { f.look(); return ok() })
+	w.T.Helper()
+	w.Eventually(10*time.Minute, what, func() bool { f.look(); return ok() })
 	f.look()
 }
 
@@ -80,9 +80,9 @@ func (f *flow) keeps(t *testing.T, what string, node int, limit float64) {
 // sessions move, and afterwards; when one drain is over, the other has all of it.
 func TestTwoDrainsKeepOneLimit(t *testing.T) {
 	inWorld(t, 4, func(t *testing.T, w *world) {
-		a := w.follower()
-		b := w.others(a, w.leader())[0]
-		rest := w.others(a, b)
+		a := w.Follower()
+		b := w.Running(a, w.Leader())[0]
+		rest := w.Running(a, b)
 		for i := range 8 {
 			a.session(fmt.Sprint("a", i), 100+i, 120)
 			b.session(fmt.Sprint("b", i), 200+i, 80)
@@ -95,7 +95,7 @@ func TestTwoDrainsKeepOneLimit(t *testing.T) {
 		first, second := rest[0].drain(a, o), rest[1].drain(b, o)
 		ended := func(id []byte) bool { p := rest[0].r.plan(id); return p.GetState() == done || p.GetState() == failed }
 		f.until(w, "the sessions have moved", func() bool {
-			return rest[0].r.countSessions(a.id, false).owned+rest[0].r.countSessions(b.id, false).owned == 0
+			return rest[0].r.countSessions(a.ID, false).owned+rest[0].r.countSessions(b.ID, false).owned == 0
 		})
 		f.keeps(t, "moves of sessions of two drains", -1, limit)
 		f.until(w, "both are drained", func() bool { return ended(first) && ended(second) })
@@ -109,8 +109,8 @@ func TestTwoDrainsKeepOneLimit(t *testing.T) {
 // A node that two drains send to gets no more than one may: the limit of a node.
 func TestTwoDrainsToOneNode(t *testing.T) {
 	inWorld(t, 3, func(t *testing.T, w *world) {
-		target := w.leader()
-		rest := w.others(target)
+		target := w.Leader()
+		rest := w.Running(target)
 		a, b := rest[0], rest[1]
 		for i := range 4 {
 			a.session(fmt.Sprint("a", i), 100+i, 60)
@@ -134,12 +134,12 @@ func TestTwoDrainsToOneNode(t *testing.T) {
 func TestMoveBandwidthIsForAll(t *testing.T) {
 	inWorld(t, 3, func(t *testing.T, w *world) {
 		const limit = 100 << 10
-		x := w.follower()
-		x.crash()
-		w.moveBandwidth = limit
-		x.start()
-		w.eventually(20*time.Second, "it is back", func() bool { return w.leader().state(x) == nodeUp && x.n.Reachable(w.leader().id) })
-		rest := w.others(x)
+		x := w.Follower()
+		x.Crash()
+		w.MoveBandwidth = limit
+		x.Start()
+		w.Eventually(20*time.Second, "it is back", func() bool { return w.Leader().StateOf(x.ID) == nodeUp && x.Cluster.Reachable(w.Leader().ID) })
+		rest := w.Running(x)
 		var names []string
 		for i := range 8 {
 			names = append(names, fmt.Sprint("s", i))
@@ -147,7 +147,7 @@ func TestMoveBandwidthIsForAll(t *testing.T) {
 		}
 		x.put(3, 300)
 		f := watchFlow(rest)
-		to := rest[0].id
+		to := rest[0].ID
 		for _, name := range names[:6] {
 			if err := x.m.BeginMove(t.Context(), "t/"+name, to, 0, 10*time.Minute); err != nil {
 				t.Fatal(err)
@@ -166,7 +166,7 @@ func TestMoveBandwidthIsForAll(t *testing.T) {
 		id := rest[0].drain(x, nil)
 		f.until(w, "it is drained", func() bool { return rest[0].r.plan(id).GetState() == done })
 		f.keeps(t, "moves of sessions and a drain", -1, limit)
-		if rate := w.nodes[0].n.Pace().Step(1 << 30); x.n.Pace().Step(1<<30) != limit/10 || w.nodes[0] != x && rate != 1<<30 {
+		if rate := w.Nodes[0].Cluster.RateLimiter().ChunkBytes(1 << 30); x.Cluster.RateLimiter().ChunkBytes(1<<30) != limit/10 || w.Nodes[0] != x && rate != 1<<30 {
 			t.Errorf("steps of %d bytes at a node without a limit", rate)
 		}
 	})

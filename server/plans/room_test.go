@@ -16,13 +16,13 @@ import (
 
 // withDisk starts a node anew with an empty disk of another size.
 func (m *machine) withDisk(bytes int64) {
-	m.w.t.Helper()
-	m.crash()
-	m.disk = tiertest.NewMap(paging.TierNVMe, bytes)
-	m.start()
-	m.w.eventually(time.Minute, "the node is back", func() bool {
-		for _, other := range m.w.others(m) {
-			if other.state(m) != nodeUp || !other.n.Reachable(m.id) || !m.n.Reachable(other.id) {
+	m.w.T.Helper()
+	m.Crash()
+	m.Disk = tiertest.NewMap(paging.TierNVMe, bytes)
+	m.Start()
+	m.w.Eventually(time.Minute, "the node is back", func() bool {
+		for _, other := range m.w.Running(m) {
+			if other.StateOf(m.ID) != nodeUp || !other.Cluster.Reachable(m.ID) || !m.Cluster.Reachable(other.ID) {
 				return false
 			}
 		}
@@ -32,10 +32,10 @@ func (m *machine) withDisk(bytes int64) {
 
 // has is how many of the first blocks of a chain a node has itself, in whatever tier.
 func (m *machine) has(c, n int) (held int) {
-	m.w.t.Helper()
-	parts, _, err := m.h.Held(m.w.id, chain(c, n), 0)
+	m.w.T.Helper()
+	parts, _, err := m.Tiers.Held(m.w.NamespaceID, chain(c, n), 0)
 	if err != nil {
-		m.w.t.Fatal(err)
+		m.w.T.Fatal(err)
 	}
 	for _, p := range parts {
 		if p != 0 {
@@ -49,18 +49,18 @@ func (m *machine) has(c, n int) (held int) {
 // has no room, and the node goes on to have all of it.
 func TestDrainWithoutRoom(t *testing.T) {
 	inWorld(t, 2, func(t *testing.T, w *world) {
-		x := w.follower()
-		y := w.others(x)[0]
-		x.withDisk(diskBytes)
+		x := w.Follower()
+		y := w.Running(x)[0]
+		x.withDisk((w.DiskMiB << 20))
 		y.withDisk(4 << 20)
 		x.put(3, 3000)
-		w.sleep(20 * time.Second) // written down
+		time.Sleep(20 * time.Second) // written down
 		p := y.ended(y.drain(x, nil), 10*time.Minute)
-		if p.GetState() != failed || !strings.Contains(p.GetWhy(), "room") || p.GetLeftBytes() < 3000*pageBytes-(4<<20)-ramBytes {
+		if p.GetState() != failed || !strings.Contains(p.GetWhy(), "room") || p.GetLeftBytes() < 3000*pageBytes-(4<<20)-uint64(w.RAMMiB<<20) {
 			t.Errorf("the drain is %v, %d bytes are left: %s", p.GetState(), p.GetLeftBytes(), p.GetWhy())
 		}
 		t.Logf("%v: %s; the other node has %d", p.GetState(), p.GetWhy(), y.has(3, 3000))
-		if s, n := y.state(x), x.has(3, 3000); s != draining || n != 3000 {
+		if s, n := y.StateOf(x.ID), x.has(3, 3000); s != draining || n != 3000 {
 			t.Errorf("the node is %v, and has %d blocks", s, n)
 		}
 	})
@@ -69,18 +69,18 @@ func TestDrainWithoutRoom(t *testing.T) {
 // What was on the disk of a drained node is on that of another one when the drain is done.
 func TestDrainWaitsForDisks(t *testing.T) {
 	inWorld(t, 2, func(t *testing.T, w *world) {
-		x := w.follower()
-		y := w.others(x)[0]
+		x := w.Follower()
+		y := w.Running(x)[0]
 		x.session("a", 1, 40)
 		x.put(3, 300)
-		w.sleep(20 * time.Second) // written down
+		time.Sleep(20 * time.Second) // written down
 		x.put(4, 100)
 		y.fetch(4, 100) // has them in memory only, and so has the other
-		w.sleep(9 * time.Second)
+		time.Sleep(9 * time.Second)
 		y.mustEnd(y.drain(x, nil), done)
-		x.crash()
-		y.crash()
-		y.start()
+		x.Crash()
+		y.Crash()
+		y.Start()
 		for c, n := range map[int]int{1: 40, 3: 300} {
 			if got := y.has(c, n); got != n {
 				t.Errorf("%d of %d blocks of chain %d outlived both nodes", got, n, c)
@@ -93,22 +93,22 @@ func TestDrainWaitsForDisks(t *testing.T) {
 // owner of a session, who may be lost next.
 func TestDrainOfTheSecondNode(t *testing.T) {
 	inWorld(t, 3, func(t *testing.T, w *world) {
-		a := w.leader()
+		a := w.Leader()
 		for _, name := range []string{"s0", "s1", "s2", "s3", "s4", "s5"} {
 			a.session(name, 10+int(name[1]), 20)
 		}
 		second := func(name string) (id [16]byte) {
-			a.n.Directory().Read(func(s *directory.State) {
+			a.Cluster.Directory().Read(func(s *directory.State) {
 				rec, _ := s.Session("t/" + name)
 				id = idOf(rec.GetSecond())
 			})
 			return id
 		}
-		w.sleep(40 * time.Second)
-		x := w.nodes[second("s0")[0]-1]
+		time.Sleep(40 * time.Second)
+		x := w.Nodes[second("s0")[0]-1]
 		a.mustEnd(a.drain(x, &kvtierv1.PlanOptions{}), done)
 		for _, name := range []string{"s0", "s1", "s2", "s3", "s4", "s5"} {
-			if id := second(name); id == x.id || id == ([16]byte{}) {
+			if id := second(name); id == x.ID || id == ([16]byte{}) {
 				t.Errorf("the names of %s are kept by node %x", name, id[:1])
 			}
 		}
@@ -119,17 +119,17 @@ func TestDrainOfTheSecondNode(t *testing.T) {
 // brings: that stays, and the other goes.
 func TestDrainToAFullNode(t *testing.T) {
 	inWorld(t, 2, func(t *testing.T, w *world) {
-		x := w.follower()
-		y := w.others(x)[0]
+		x := w.Follower()
+		y := w.Running(x)[0]
 		for c := range 10 { // each was hit, as what is moved was not
 			y.put(10+c, 400)
 			for range 3 {
-				w.sleep(20 * time.Second)
+				time.Sleep(20 * time.Second)
 				y.fetch(10+c, 400)
 			}
 		}
 		x.put(3, 2500)
-		w.sleep(5 * time.Minute)
+		time.Sleep(5 * time.Minute)
 		p := y.ended(y.drain(x, nil), 10*time.Minute)
 		t.Logf("%v: %s; y has %d", p.GetState(), p.GetWhy(), y.has(3, 2500))
 		if p.GetState() != done || y.has(3, 2500) != 2500 {
@@ -141,24 +141,24 @@ func TestDrainToAFullNode(t *testing.T) {
 // What cannot be read from the disk of a node that is drained, and is nowhere else, is told of.
 func TestDrainOfABrokenDisk(t *testing.T) {
 	inWorld(t, 3, func(t *testing.T, w *world) {
-		x := w.follower()
-		rest := w.others(x)
+		x := w.Follower()
+		rest := w.Running(x)
 		x.session("a", 1, 40)
 		x.put(3, 300)
-		w.sleep(20 * time.Second) // written down
-		x.crash()                 // so that it has them on disk only
+		time.Sleep(20 * time.Second) // written down
+		x.Crash()                    // so that it has them on disk only
 		broken := slices.Concat(chain(3, 300)[100:110], chain(1, 40)[20:23])
-		x.read = func(_ context.Context, p tier.Page) error {
+		x.LoadFault = func(_ context.Context, p tier.Page) error {
 			if slices.Contains(broken, p.ID.Hash) {
 				return paging.ErrIO
 			}
 			return nil
 		}
-		x.start()
-		w.eventually(time.Minute, "the node is back", func() bool {
-			return rest[0].state(x) == nodeUp && rest[0].n.Reachable(x.id) && x.n.Reachable(rest[0].id)
+		x.Start()
+		w.Eventually(time.Minute, "the node is back", func() bool {
+			return rest[0].StateOf(x.ID) == nodeUp && rest[0].Cluster.Reachable(x.ID) && x.Cluster.Reachable(rest[0].ID)
 		})
-		w.sleep(5 * time.Second)
+		time.Sleep(5 * time.Second)
 		p := rest[0].mustEnd(rest[0].drain(x, nil), done)
 		for _, want := range []string{"blocks of 1 session could not be read", "10 blocks (40.0 KiB) could not be read"} {
 			if !strings.Contains(p.GetWhy(), want) {
@@ -175,22 +175,22 @@ func TestDrainOfABrokenDisk(t *testing.T) {
 // is given up where that is asked for.
 func TestDrainOfADiskThatReadsNothing(t *testing.T) {
 	inWorld(t, 3, func(t *testing.T, w *world) {
-		x := w.follower()
-		rest := w.others(x)
+		x := w.Follower()
+		rest := w.Running(x)
 		x.session("a", 1, 40)
-		w.sleep(20 * time.Second) // written down
-		x.crash()                 // so that it has them on disk only
-		x.read = func(context.Context, tier.Page) error { return paging.ErrUnavailable }
-		x.start()
-		w.eventually(time.Minute, "the node is back", func() bool {
-			return rest[0].state(x) == nodeUp && rest[0].n.Reachable(x.id) && x.n.Reachable(rest[0].id)
+		time.Sleep(20 * time.Second) // written down
+		x.Crash()                    // so that it has them on disk only
+		x.LoadFault = func(context.Context, tier.Page) error { return paging.ErrUnavailable }
+		x.Start()
+		w.Eventually(time.Minute, "the node is back", func() bool {
+			return rest[0].StateOf(x.ID) == nodeUp && rest[0].Cluster.Reachable(x.ID) && x.Cluster.Reachable(rest[0].ID)
 		})
-		w.sleep(5 * time.Second)
+		time.Sleep(5 * time.Second)
 		p := rest[0].mustEnd(rest[0].drain(x, nil), failed)
 		if !strings.Contains(p.GetWhy(), "40 blocks (160 KiB) could not be copied") || rest[0].owner("a") == x {
-			t.Errorf("the drain ended with %q, the session is at node %d", p.GetWhy(), rest[0].owner("a").i)
+			t.Errorf("the drain ended with %q, the session is at node %d", p.GetWhy(), rest[0].owner("a").Index)
 		}
-		w.sleep(2 * time.Minute) // cold
+		time.Sleep(2 * time.Minute) // cold
 		rest[0].mustEnd(rest[0].drain(x, &kvtierv1.PlanOptions{DropCold: true}), done)
 	})
 }

@@ -40,7 +40,7 @@ func mustHave(t *testing.T, nodes []*machine) {
 	for _, m := range nodes {
 		for c, n := range chains {
 			if got := m.fetch(c, n); got != n {
-				t.Errorf("node %d gets %d of %d blocks of chain %d", m.i, got, n, c)
+				t.Errorf("node %d gets %d of %d blocks of chain %d", m.Index, got, n, c)
 			}
 		}
 	}
@@ -78,24 +78,24 @@ func load(w *world, nodes []*machine) (stop func() (fetches, failed int)) {
 // its claims are gone, it serves what it has, and the others have everything without it.
 func drained(t *testing.T, w *world, x *machine) {
 	t.Helper()
-	rest := w.others(x)
-	w.eventually(10*time.Second, "the node has left", func() bool { return rest[0].state(x) == left })
-	if n := rest[0].r.countSessions(x.id, false).owned; n != 0 {
+	rest := w.Running(x)
+	w.Eventually(10*time.Second, "the node has left", func() bool { return rest[0].StateOf(x.ID) == left })
+	if n := rest[0].r.countSessions(x.ID, false).owned; n != 0 {
 		t.Errorf("%d sessions are left", n)
 	}
-	w.eventually(20*time.Second, "the claims of the node are gone", func() bool {
+	w.Eventually(20*time.Second, "the claims of the node are gone", func() bool {
 		var claims int64
-		rest[0].n.Directory().Read(func(s *directory.State) { n, _ := s.Node(x.id); claims = n.Claims })
+		rest[0].Cluster.Directory().Read(func(s *directory.State) { n, _ := s.Node(x.ID); claims = n.Claims })
 		return claims == 0
 	})
-	x.crash()
+	x.Crash()
 	mustHave(t, rest)
 }
 
 func TestDrain(t *testing.T) {
 	inWorld(t, 3, func(t *testing.T, w *world) {
-		x := w.follower()
-		rest := w.others(x)
+		x := w.Follower()
+		rest := w.Running(x)
 		filled(x, rest[0])
 		stop := load(w, rest)
 		id := rest[0].drain(x, nil)
@@ -113,7 +113,7 @@ func TestDrain(t *testing.T) {
 		}
 		mustHave(t, []*machine{x}) // it serves on
 		var trail []string
-		rest[0].n.Directory().Read(func(s *directory.State) {
+		rest[0].Cluster.Directory().Read(func(s *directory.State) {
 			s.Audit(func(r *directory.AuditRecord) { trail = append(trail, r.GetWho()+": "+r.GetWhat()) })
 		})
 		for _, want := range []string{"operator: drain started", "operator: session moved", "cluster: drain done", "cluster: node left"} {
@@ -122,21 +122,21 @@ func TestDrain(t *testing.T) {
 			}
 		}
 		drained(t, w, x)
-		w.eventually(10*time.Second, "the others know that it does not come back", func() bool {
-			info, _ := rest[0].n.Members().View().Find(x.id)
+		w.Eventually(10*time.Second, "the others know that it does not come back", func() bool {
+			info, _ := rest[0].Cluster.Members().View().Find(x.ID)
 			return info.Left
 		})
-		x.start()
-		w.eventually(20*time.Second, "the node is seen again", func() bool { return rest[0].n.Reachable(x.id) })
-		if s := rest[0].state(x); s != left {
+		x.Start()
+		w.Eventually(20*time.Second, "the node is seen again", func() bool { return rest[0].Cluster.Reachable(x.ID) })
+		if s := rest[0].StateOf(x.ID); s != left {
 			t.Errorf("a node that was emptied is %v when it is back", s)
 		}
-		if err := rest[0].r.Undrain(context.Background(), x.id, "operator"); err != nil {
+		if err := rest[0].r.Undrain(context.Background(), x.ID, "operator"); err != nil {
 			t.Fatal(err)
 		}
-		w.eventually(20*time.Second, "the node is up and claims", func() bool {
+		w.Eventually(20*time.Second, "the node is up and claims", func() bool {
 			var n directory.Node
-			rest[0].n.Directory().Read(func(s *directory.State) { n, _ = s.Node(x.id) })
+			rest[0].Cluster.Directory().Read(func(s *directory.State) { n, _ = s.Node(x.ID) })
 			return n.State == nodeUp && n.Claims > 0
 		})
 	})
@@ -144,37 +144,37 @@ func TestDrain(t *testing.T) {
 
 func TestDrainOfTheLeader(t *testing.T) {
 	inWorld(t, 3, func(t *testing.T, w *world) {
-		x := w.leader()
-		filled(x, w.others(x)[0])
-		w.others(x)[0].mustEnd(x.drain(x, nil), done)
+		x := w.Leader()
+		filled(x, w.Running(x)[0])
+		w.Running(x)[0].mustEnd(x.drain(x, nil), done)
 		drained(t, w, x)
 	})
 }
 
 func TestDrainOfTwoNodes(t *testing.T) {
 	inWorld(t, 4, func(t *testing.T, w *world) {
-		x := w.follower()
-		y := w.others(x, w.leader())[0]
+		x := w.Follower()
+		y := w.Running(x, w.Leader())[0]
 		filled(x, y)
 		y.fetch(3, 100) // each holds what the other has
-		rest := w.others(x, y)
+		rest := w.Running(x, y)
 		one, two := rest[0].drain(x, nil), rest[0].drain(y, nil)
 		rest[0].mustEnd(one, done)
 		rest[0].mustEnd(two, done)
-		y.crash()
+		y.Crash()
 		drained(t, w, x)
 	})
 }
 
 func TestDrainOfTheLastNode(t *testing.T) {
 	inWorld(t, 2, func(t *testing.T, w *world) {
-		a, b := w.nodes[0], w.nodes[1]
+		a, b := w.Nodes[0], w.Nodes[1]
 		a.mustEnd(a.drain(b, nil), done) // nothing to do
-		_, err := a.r.ProposeDrain(t.Context(), a.id, nil)
+		_, err := a.r.ProposeDrain(t.Context(), a.ID, nil)
 		if !errors.Is(err, paging.ErrUnavailable) {
 			t.Fatalf("drain of the last node: %v", err)
 		}
-		if s := b.state(a); s != nodeUp {
+		if s := b.StateOf(a.ID); s != nodeUp {
 			t.Errorf("a drain that was refused made the node %v", s)
 		}
 	})
@@ -185,39 +185,39 @@ var slow = &kvtierv1.PlanOptions{NodeBytesPerSecond: 100 << 10}
 
 func TestUndrainInTheMiddle(t *testing.T) {
 	inWorld(t, 3, func(t *testing.T, w *world) {
-		x := w.follower()
-		rest := w.others(x)
+		x := w.Follower()
+		rest := w.Running(x)
 		filled(x, rest[0])
 		id := rest[0].drain(x, slow)
-		w.eventually(10*time.Second, "the drain is under way", func() bool {
+		w.Eventually(10*time.Second, "the drain is under way", func() bool {
 			s, err := rest[0].r.Status(context.Background(), id)
 			return err == nil && s.GetLive().GetDoneBytes() > 0
 		})
-		if err := rest[0].r.Undrain(t.Context(), x.id, "operator"); err != nil {
+		if err := rest[0].r.Undrain(t.Context(), x.ID, "operator"); err != nil {
 			t.Fatal(err)
 		}
 		rest[0].mustEnd(id, cancelled)
-		w.eventually(10*time.Second, "nothing moves", func() bool {
+		w.Eventually(10*time.Second, "nothing moves", func() bool {
 			still := true
 			for _, name := range []string{"t/a", "t/b"} {
-				rest[0].n.Directory().Read(func(s *directory.State) {
+				rest[0].Cluster.Directory().Read(func(s *directory.State) {
 					rec, _ := s.Session(name)
 					still = still && rec.GetState() == kvtierv1.SessionState_SESSION_STATE_ACTIVE
 				})
 			}
-			return still && rest[0].state(x) == nodeUp
+			return still && rest[0].StateOf(x.ID) == nodeUp
 		})
-		mustHave(t, w.nodes)
+		mustHave(t, w.Nodes)
 	})
 }
 
 func TestCancelInTheMiddle(t *testing.T) {
 	inWorld(t, 3, func(t *testing.T, w *world) {
-		x := w.follower()
-		rest := w.others(x)
+		x := w.Follower()
+		rest := w.Running(x)
 		filled(x, rest[0])
 		id := rest[0].drain(x, slow)
-		w.eventually(time.Minute, "blocks of no session are copied", func() bool {
+		w.Eventually(time.Minute, "blocks of no session are copied", func() bool {
 			x.r.mu.Lock()
 			job := x.r.mu.job
 			x.r.mu.Unlock()
@@ -226,13 +226,13 @@ func TestCancelInTheMiddle(t *testing.T) {
 		if _, err := rest[0].r.Cancel(t.Context(), id, "operator"); err != nil {
 			t.Fatal(err)
 		}
-		if s := rest[0].state(x); s != draining {
+		if s := rest[0].StateOf(x.ID); s != draining {
 			t.Errorf("the node is %v after its drain was cancelled", s)
 		}
 		x.r.mu.Lock()
 		job := x.r.mu.job
 		x.r.mu.Unlock()
-		w.eventually(10*time.Second, "the copying ends", func() bool {
+		w.Eventually(10*time.Second, "the copying ends", func() bool {
 			select {
 			case <-job.ended:
 				return true
@@ -240,7 +240,7 @@ func TestCancelInTheMiddle(t *testing.T) {
 				return false
 			}
 		})
-		mustHave(t, w.nodes)
+		mustHave(t, w.Nodes)
 		// It can be drained again.
 		rest[0].mustEnd(rest[0].drain(x, nil), done)
 		drained(t, w, x)
@@ -249,23 +249,23 @@ func TestCancelInTheMiddle(t *testing.T) {
 
 func TestLeaderDiesInTheMiddle(t *testing.T) {
 	inWorld(t, 5, func(t *testing.T, w *world) {
-		leader := w.leader()
-		x := w.follower()
-		rest := w.others(x, leader)
+		leader := w.Leader()
+		x := w.Follower()
+		rest := w.Running(x, leader)
 		filled(x, rest[0])
 		id := rest[0].drain(x, slow)
-		w.eventually(time.Minute, "a session has moved", func() bool {
+		w.Eventually(time.Minute, "a session has moved", func() bool {
 			return rest[0].owner("a") != x || rest[0].owner("b") != x
 		})
-		leader.crash()
+		leader.Crash()
 		p := rest[0].ended(id, 10*time.Minute)
 		if p.GetState() != done {
 			t.Fatalf("%v", p)
 		}
-		w.eventually(10*time.Second, "the node has left", func() bool { return rest[0].state(x) == left })
-		leader.start()
-		w.eventually(20*time.Second, "it is back, and knows the others", func() bool {
-			return rest[0].state(leader) == nodeUp && !slices.ContainsFunc(rest, func(m *machine) bool { return !leader.n.Reachable(m.id) })
+		w.Eventually(10*time.Second, "the node has left", func() bool { return rest[0].StateOf(x.ID) == left })
+		leader.Start()
+		w.Eventually(20*time.Second, "it is back, and knows the others", func() bool {
+			return rest[0].StateOf(leader.ID) == nodeUp && !slices.ContainsFunc(rest, func(m *machine) bool { return !leader.Cluster.Reachable(m.ID) })
 		})
 		drained(t, w, x)
 	})
@@ -273,20 +273,20 @@ func TestLeaderDiesInTheMiddle(t *testing.T) {
 
 func TestTargetDiesInTheMiddle(t *testing.T) {
 	inWorld(t, 4, func(t *testing.T, w *world) {
-		x := w.follower()
-		rest := w.others(x, w.leader())
-		filled(x, w.leader())
+		x := w.Follower()
+		rest := w.Running(x, w.Leader())
+		filled(x, w.Leader())
 		id := rest[0].drain(x, slow)
 		var victim *machine
 		for _, s := range rest[0].r.plan(id).GetSteps() {
-			if to := w.nodes[s.GetTo()[0]-1]; s.GetKind() == moveKind && to != w.leader() && to != rest[0] {
+			if to := w.Nodes[s.GetTo()[0]-1]; s.GetKind() == moveKind && to != w.Leader() && to != rest[0] {
 				victim = to
 			}
 		}
 		if victim == nil {
 			victim = rest[1]
 		}
-		victim.crash()
+		victim.Crash()
 		stop := load(w, []*machine{rest[0]})
 		rest[0].mustEnd(id, done)
 		if fetches, bad := stop(); bad > 0 {
@@ -298,8 +298,8 @@ func TestTargetDiesInTheMiddle(t *testing.T) {
 
 func TestDeadline(t *testing.T) {
 	inWorld(t, 3, func(t *testing.T, w *world) {
-		x := w.follower()
-		rest := w.others(x)
+		x := w.Follower()
+		rest := w.Running(x)
 		filled(x, rest[0])
 		id := rest[0].drain(x, &kvtierv1.PlanOptions{NodeBytesPerSecond: 20 << 10, DeadlineMs: 6000})
 		begun := time.Now()
@@ -310,18 +310,18 @@ func TestDeadline(t *testing.T) {
 		if p.GetLeftSessions() == 0 && p.GetLeftBytes() == 0 || !strings.Contains(p.GetWhy(), "deadline") {
 			t.Errorf("%v", p)
 		}
-		if s := rest[0].state(x); s != draining {
+		if s := rest[0].StateOf(x.ID); s != draining {
 			t.Errorf("the node is %v", s)
 		}
-		mustHave(t, w.nodes)
+		mustHave(t, w.Nodes)
 	})
 }
 
 // What a drain copied before its deadline is told at its end.
 func TestDeadlineWhileItCopies(t *testing.T) {
 	inWorld(t, 3, func(t *testing.T, w *world) {
-		x := w.follower()
-		rest := w.others(x)
+		x := w.Follower()
+		rest := w.Running(x)
 		x.put(3, 500)
 		p := rest[0].mustEnd(rest[0].drain(x, &kvtierv1.PlanOptions{NodeBytesPerSecond: 50 * pageBytes, DeadlineMs: 6000}), failed)
 		if copied := p.GetCopiedBytes(); copied < 100*pageBytes || copied+p.GetLeftBytes() > 520*pageBytes || copied+p.GetLeftBytes() < 480*pageBytes {
@@ -332,10 +332,10 @@ func TestDeadlineWhileItCopies(t *testing.T) {
 
 func TestDropCold(t *testing.T) {
 	inWorld(t, 3, func(t *testing.T, w *world) {
-		x := w.follower()
-		rest := w.others(x)
+		x := w.Follower()
+		rest := w.Running(x)
 		x.put(5, 50)
-		w.sleep(10 * time.Second)
+		time.Sleep(10 * time.Second)
 		filled(x, rest[0])
 		p := rest[0].mustEnd(rest[0].drain(x, &kvtierv1.PlanOptions{DropCold: true, HotWithinMs: 5000}), done)
 		if !strings.Contains(p.GetWhy(), "50 cold blocks were given up") {
@@ -351,8 +351,8 @@ func TestDropCold(t *testing.T) {
 // A limit of bandwidth is kept within 5 %.
 func TestBandwidth(t *testing.T) {
 	inWorld(t, 3, func(t *testing.T, w *world) {
-		x := w.follower()
-		rest := w.others(x)
+		x := w.Follower()
+		rest := w.Running(x)
 		x.put(3, 500)
 		const rate = 200 << 10
 		begun := time.Now()
@@ -369,8 +369,8 @@ func TestBandwidth(t *testing.T) {
 
 func TestRebalance(t *testing.T) {
 	inWorld(t, 3, func(t *testing.T, w *world) {
-		x := w.follower()
-		rest := w.others(x)
+		x := w.Follower()
+		rest := w.Running(x)
 		for i := range 12 {
 			x.session(fmt.Sprint("s", i), 10+i, 20)
 		}
@@ -384,14 +384,14 @@ func TestRebalance(t *testing.T) {
 			steps = append(steps, s.GetStep())
 		}
 		// A session that moves meanwhile, and one that is closed, are left alone.
-		if err := x.m.BeginMove(t.Context(), steps[0].GetSession(), other(rest, steps[0]).id, 0, time.Minute); err != nil {
+		if err := x.m.BeginMove(t.Context(), steps[0].GetSession(), other(rest, steps[0]).ID, 0, time.Minute); err != nil {
 			t.Fatal(err)
 		}
 		_, closed, _ := strings.Cut(steps[1].GetSession(), "/")
 		if _, err := x.m.CloseSession(t.Context(), &kvtierv1.CloseSessionRequest{Tenant: "t", Session: closed}); err != nil {
 			t.Fatal(err)
 		}
-		w.eventually(10*time.Second, "it has moved", func() bool { at, _ := rest[0].r.session(steps[0].GetSession()); return at.epoch == 2 })
+		w.Eventually(10*time.Second, "it has moved", func() bool { at, _ := rest[0].r.session(steps[0].GetSession()); return at.epoch == 2 })
 		id, err := rest[0].r.Apply(t.Context(), steps, nil, "operator")
 		if err != nil {
 			t.Fatal(err)
@@ -413,15 +413,15 @@ func TestRebalance(t *testing.T) {
 
 		// Claims are published asynchronously. Until the targets' claims arrive, the source counts its
 		// copies of the migrated blocks as unreplicated and so still looks overloaded.
-		w.eventually(time.Second, "the source to see the targets' claims", func() bool {
+		w.Eventually(time.Second, "the source to see the targets' claims", func() bool {
 			unreplicated := 0
 			x.r.holdings().sole(func(soleBlock) { unreplicated++ })
-			return unreplicated == 20*(len(x.r.sessionsOf(x.id))+1) // its sessions and the closed one
+			return unreplicated == 20*(len(x.r.sessionsOf(x.ID))+1) // its sessions and the closed one
 		})
 		if again, err := rest[0].r.ProposeRebalance(t.Context(), q); err != nil || len(again.GetSteps()) > 2 {
 			t.Errorf("the next plan, two steps of the first having been skipped: %v, %v", again, err)
 		}
-		w.eventually(5*time.Second, "another node knows of it", func() bool {
+		w.Eventually(5*time.Second, "another node knows of it", func() bool {
 			st, err := rest[1].r.Status(context.Background(), nil)
 			return err == nil && st.GetRecord().GetState() == done
 		})
@@ -431,7 +431,7 @@ func TestRebalance(t *testing.T) {
 // other is a node that a step does not name.
 func other(nodes []*machine, s *kvtierv1.PlanStep) *machine {
 	for _, m := range nodes {
-		if m.id != idOf(s.GetTo()) && m.id != idOf(s.GetFrom()) {
+		if m.ID != idOf(s.GetTo()) && m.ID != idOf(s.GetFrom()) {
 			return m
 		}
 	}
@@ -441,11 +441,11 @@ func other(nodes []*machine, s *kvtierv1.PlanStep) *machine {
 // A node that stops begins no copies, whoever asked in that moment.
 func TestStopBeginsNoEvacuation(t *testing.T) {
 	inWorld(t, 3, func(t *testing.T, w *world) {
-		x := w.follower()
-		rest := w.others(x)
+		x := w.Follower()
+		rest := w.Running(x)
 		filled(x, rest[0])
 		id := rest[0].drain(x, slow)
-		w.eventually(5*time.Second, "the node knows of its drain", func() bool { return x.r.plan(id) != nil })
+		w.Eventually(5*time.Second, "the node knows of its drain", func() bool { return x.r.plan(id) != nil })
 		x.r.Close()
 		if _, err := x.r.evacuation(t.Context(), &kvtierv1.EvacuateRequest{Plan: id, Attempt: 100}); !errors.Is(err, paging.ErrClosed) {
 			t.Errorf("%v, want %v", err, paging.ErrClosed)
@@ -457,8 +457,8 @@ func TestStopBeginsNoEvacuation(t *testing.T) {
 // moment, begins again.
 func TestDrainGoesOnWhereItBroke(t *testing.T) {
 	inWorld(t, 3, func(t *testing.T, w *world) {
-		x := w.follower()
-		rest := w.others(x)
+		x := w.Follower()
+		rest := w.Running(x)
 		x.put(3, 300)
 		id := rest[0].drain(x, &kvtierv1.PlanOptions{NodeBytesPerSecond: 64 << 10})
 		job := func() *evacuation {
@@ -466,12 +466,12 @@ func TestDrainGoesOnWhereItBroke(t *testing.T) {
 			defer x.r.mu.Unlock()
 			return x.r.mu.job
 		}
-		w.eventually(10*time.Second, "the node copies", func() bool { return job() != nil })
+		w.Eventually(10*time.Second, "the node copies", func() bool { return job() != nil })
 		broken := job()
 		broken.cancel()
 		<-broken.ended
 		rest[0].mustEnd(id, done)
-		x.crash()
+		x.Crash()
 		if n := rest[0].fetch(3, 300); n != 300 {
 			t.Errorf("the others have %d of 300 blocks", n)
 		}
@@ -485,8 +485,8 @@ func TestDrainGoesOnWhereItBroke(t *testing.T) {
 // elsewhere, and what came in the last moment is told.
 func TestDrainWhileItsEnginesWrite(t *testing.T) {
 	inWorld(t, 3, func(t *testing.T, w *world) {
-		x := w.follower()
-		rest := w.others(x)
+		x := w.Follower()
+		rest := w.Running(x)
 		filled(x, rest[0])
 		stop, ended := make(chan struct{}), make(chan struct{})
 		var written atomic.Int32
@@ -521,19 +521,19 @@ func TestDrainWhileItsEnginesWrite(t *testing.T) {
 // The node that is drained dies while it is: the plan waits for it, and ends when it is back.
 func TestDrainedNodeDies(t *testing.T) {
 	inWorld(t, 3, func(t *testing.T, w *world) {
-		x := w.follower()
-		rest := w.others(x)
+		x := w.Follower()
+		rest := w.Running(x)
 		filled(x, rest[0])
 		id := rest[0].drain(x, slow)
-		w.eventually(time.Minute, "a session has moved", func() bool { return rest[0].owner("a") != x || rest[0].owner("b") != x })
-		x.crash()
-		w.eventually(time.Minute, "the plan waits", func() bool {
+		w.Eventually(time.Minute, "a session has moved", func() bool { return rest[0].owner("a") != x || rest[0].owner("b") != x })
+		x.Crash()
+		w.Eventually(time.Minute, "the plan waits", func() bool {
 			p := rest[0].r.plan(id)
 			return p.GetState() == paused && strings.Contains(p.GetWhy(), "is down")
 		})
-		x.start()
+		x.Start()
 		rest[0].mustEnd(id, done)
-		if s := rest[0].state(x); s != left || rest[0].owner("a") == x || rest[0].owner("b") == x {
+		if s := rest[0].StateOf(x.ID); s != left || rest[0].owner("a") == x || rest[0].owner("b") == x {
 			t.Errorf("the node is %v, or owns sessions", s)
 		}
 	})

@@ -17,13 +17,13 @@ import (
 // grow opens a session that has the first blocks of a chain and then n of another one, or
 // goes on with one that has those.
 func (m *machine) grow(name string, c, first, of, n int) {
-	m.w.t.Helper()
+	m.w.T.Helper()
 	ctx, cancel := context.WithTimeout(context.Background(), 15*time.Second)
 	defer cancel()
 	m.write(of, first, n)
-	a, err := m.m.Open(ctx, &kvtierv1.OpenSessionRequest{Session: name, Tenant: "t", NamespaceId: m.w.id[:]})
+	a, err := m.m.Open(ctx, &kvtierv1.OpenSessionRequest{Session: name, Tenant: "t", NamespaceId: m.w.NamespaceID[:]})
 	if err != nil {
-		m.w.t.Fatal(err)
+		m.w.T.Fatal(err)
 	}
 	names := append(chain(c, first), chain(of, first+n)[first:]...)
 	var packed []byte
@@ -32,27 +32,27 @@ func (m *machine) grow(name string, c, first, of, n int) {
 		packed = append(packed, x[:]...)
 	}
 	if _, err := m.m.Append(ctx, &kvtierv1.AppendSessionRequest{Session: name, Tenant: "t", FirstBlock: has, BlockHashes: packed}); err != nil {
-		m.w.t.Fatal(err)
+		m.w.T.Fatal(err)
 	}
 }
 
 func (m *machine) fork(name, fork string, blocks uint64) {
-	m.w.t.Helper()
-	m.w.eventually(10*time.Second, "the session has so many blocks", func() (has bool) {
-		m.n.Directory().Read(func(s *directory.State) { x, _ := s.Session("t/" + name); has = x.GetChain().GetBlocks() >= blocks })
+	m.w.T.Helper()
+	m.w.Eventually(10*time.Second, "the session has so many blocks", func() (has bool) {
+		m.Cluster.Directory().Read(func(s *directory.State) { x, _ := s.Session("t/" + name); has = x.GetChain().GetBlocks() >= blocks })
 		return has
 	})
-	if _, err := m.m.Share(m.w.t.Context(), &kvtierv1.ShareSessionRequest{Session: name, Tenant: "t", Fork: fork, Blocks: blocks}); err != nil {
-		m.w.t.Fatal(err)
+	if _, err := m.m.Share(m.w.T.Context(), &kvtierv1.ShareSessionRequest{Session: name, Tenant: "t", Fork: fork, Blocks: blocks}); err != nil {
+		m.w.T.Fatal(err)
 	}
 }
 
 // sessionBytes is what a node says that its sessions have.
 func (m *machine) sessionBytes() (sum int64) {
-	m.w.t.Helper()
-	a, err := m.r.usageAt(m.w.t.Context(), m.id, &kvtierv1.GetNodeUsageRequest{})
+	m.w.T.Helper()
+	a, err := m.r.usageAt(m.w.T.Context(), m.ID, &kvtierv1.GetNodeUsageRequest{})
 	if err != nil {
-		m.w.t.Fatal(err)
+		m.w.T.Fatal(err)
 	}
 	for _, use := range a.GetTiers() {
 		sum += int64(use.GetSessionBytes())
@@ -72,7 +72,7 @@ func family(x *machine) (blocks int64) {
 	x.fork("a", "g", 100)
 	x.grow("g", 1, 100, 20, 30)
 	x.grow("h", 1, 200, 21, 20) // begins as they do, and is no fork
-	x.w.sleep(5 * time.Second)
+	time.Sleep(5 * time.Second)
 	return 300 + 4*20 + 30 + 20
 }
 
@@ -80,19 +80,19 @@ func family(x *machine) (blocks int64) {
 // a drain, which is what is copied then.
 func TestDrainOfForks(t *testing.T) {
 	inWorld(t, 2, func(t *testing.T, w *world) {
-		x := w.follower()
-		y := w.others(x)[0]
+		x := w.Follower()
+		y := w.Running(x)[0]
 		want := family(x) * pageBytes
 		if got := x.sessionBytes(); got != want {
 			t.Errorf("sessions have %d bytes, want %d", got, want)
 		}
-		plan, err := y.r.ProposeDrain(t.Context(), x.id, nil)
+		plan, err := y.r.ProposeDrain(t.Context(), x.ID, nil)
 		if err != nil || int64(plan.GetBytes()) != want || len(plan.GetSteps()) != 8 {
 			t.Errorf("a plan of %d bytes, want %d: %v, %v", plan.GetBytes(), want, plan, err)
 		}
-		before := y.h.Metrics().RemoteBytes
+		before := y.Tiers.Metrics().RemoteBytes
 		y.mustEnd(y.drain(x, &kvtierv1.PlanOptions{NodeBytesPerSecond: 1 << 20}), done) // one session after another
-		if got := y.h.Metrics().RemoteBytes - before; got != want {
+		if got := y.Tiers.Metrics().RemoteBytes - before; got != want {
 			t.Errorf("%d bytes were copied, want %d", got, want)
 		}
 		if got := y.sessionBytes(); got != want {
@@ -104,15 +104,15 @@ func TestDrainOfForks(t *testing.T) {
 // What sessions of the target have already is not copied, and no plan says so.
 func TestRebalanceOfForks(t *testing.T) {
 	inWorld(t, 2, func(t *testing.T, w *world) {
-		x := w.follower()
-		y := w.others(x)[0]
+		x := w.Follower()
+		y := w.Running(x)[0]
 		y.session("y0", 1, 100)
 		y.grow("y1", 1, 100, 30, 10)
 		for i := range 8 {
 			x.write(1, 0, 100)
 			x.grow("x"+string(rune('0'+i)), 1, 100, 40+i, 50)
 		}
-		w.sleep(5 * time.Second)
+		time.Sleep(5 * time.Second)
 		plan, err := y.r.ProposeRebalance(t.Context(), &kvtierv1.PlanRebalanceRequest{WeightBytes: 1})
 		if err != nil || len(plan.GetSteps()) == 0 {
 			t.Fatalf("%v, %v", plan, err)
@@ -123,13 +123,13 @@ func TestRebalanceOfForks(t *testing.T) {
 				t.Errorf("%v", s)
 			}
 		}
-		before := y.h.Metrics().RemoteBytes
+		before := y.Tiers.Metrics().RemoteBytes
 		id, err := y.r.Apply(t.Context(), steps, slow, "operator")
 		if err != nil {
 			t.Fatal(err)
 		}
 		y.mustEnd(id, done)
-		if got := y.h.Metrics().RemoteBytes - before; got != int64(plan.GetBytes()) {
+		if got := y.Tiers.Metrics().RemoteBytes - before; got != int64(plan.GetBytes()) {
 			t.Errorf("%d bytes were copied, the plan said %d", got, plan.GetBytes())
 		}
 		if again, err := y.r.ProposeRebalance(t.Context(), &kvtierv1.PlanRebalanceRequest{WeightBytes: 1}); err != nil || len(again.GetSteps()) != 0 {

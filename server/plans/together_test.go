@@ -43,14 +43,14 @@ func TestTogether(t *testing.T) {
 // its part.
 func TestDrainKeepsPromptsWhole(t *testing.T) {
 	inWorld(t, 3, func(t *testing.T, w *world) {
-		x := w.follower()
-		rest := w.others(x)
+		x := w.Follower()
+		rest := w.Running(x)
 		const prompts, blocks = 12, 30
 		for c := range prompts {
 			x.put(10+c, blocks)
 		}
 		for c := range prompts {
-			w.sleep(time.Second)
+			time.Sleep(time.Second)
 			x.fetch(10+c, blocks)
 		}
 		rest[0].mustEnd(rest[0].drain(x, slow), done)

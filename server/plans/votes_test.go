@@ -13,24 +13,24 @@ import (
 func (m *machine) commits(within time.Duration) bool {
 	ctx, cancel := context.WithTimeout(context.Background(), within)
 	defer cancel()
-	return m.n.Directory().Audit(ctx, "test", "looked", "", "") == nil
+	return m.Cluster.Directory().Audit(ctx, "test", "looked", "", "") == nil
 }
 
 // stopped stops nodes at the same moment, which is that of the end of their drain, and has the others decide on: who leads before that
 // leads after it, so nobody waits for an election.
 func (w *world) stopped(nodes ...*machine) {
-	w.t.Helper()
-	rest := w.others(nodes...)
-	leader, _ := rest[0].n.Directory().Leader()
+	w.T.Helper()
+	rest := w.Running(nodes...)
+	leader, _ := rest[0].Cluster.Directory().Leader()
 	for _, x := range nodes {
-		x.crash()
+		x.Crash()
 	}
 	for _, m := range rest {
 		if !m.commits(time.Second) {
-			w.t.Errorf("node %d: the directory takes nothing after drained nodes were stopped", m.i)
+			w.T.Errorf("node %d: the directory takes nothing after drained nodes were stopped", m.Index)
 		}
-		if now, ok := m.n.Directory().Leader(); !ok || now != leader {
-			w.t.Errorf("node %d: another node leads after drained nodes were stopped", m.i)
+		if now, ok := m.Cluster.Directory().Leader(); !ok || now != leader {
+			w.T.Errorf("node %d: another node leads after drained nodes were stopped", m.Index)
 		}
 	}
 }
@@ -39,21 +39,21 @@ func (w *world) stopped(nodes ...*machine) {
 // no quorum and no election.
 func TestDrainedLeaderGivesItsVote(t *testing.T) {
 	inWorld(t, 4, func(t *testing.T, w *world) {
-		x := w.leader()
-		if !x.n.Directory().Status().Voter {
+		x := w.Leader()
+		if !x.Cluster.Directory().Status().Voter {
 			t.Fatal("the leader has no vote")
 		}
-		rest := w.others(x)
+		rest := w.Running(x)
 		rest[0].mustEnd(rest[0].drain(x, nil), done)
-		w.eventually(10*time.Second, "another node has its vote", func() bool {
-			s := rest[0].n.Directory().Status()
-			return s.Voters == 3 && !x.n.Directory().Status().Voter
+		w.Eventually(10*time.Second, "another node has its vote", func() bool {
+			s := rest[0].Cluster.Directory().Status()
+			return s.Voters == 3 && !x.Cluster.Directory().Status().Voter
 		})
 		w.stopped(x)
-		x.start()
-		w.eventually(20*time.Second, "the node is seen again", func() bool { return rest[0].n.Reachable(x.id) })
-		w.sleep(15 * time.Second)
-		if s := x.n.Directory().Status(); s.Voter {
+		x.Start()
+		w.Eventually(20*time.Second, "the node is seen again", func() bool { return rest[0].Cluster.Reachable(x.ID) })
+		time.Sleep(15 * time.Second)
+		if s := x.Cluster.Directory().Status(); s.Voter {
 			t.Error("a drained node that is back has a vote again")
 		}
 	})
@@ -62,8 +62,8 @@ func TestDrainedLeaderGivesItsVote(t *testing.T) {
 // Of two nodes the one that decides alone is drained: the other decides alone.
 func TestDrainOfTheOnlyVoter(t *testing.T) {
 	inWorld(t, 2, func(t *testing.T, w *world) {
-		x := w.leader()
-		rest := w.others(x)
+		x := w.Leader()
+		rest := w.Running(x)
 		x.session("a", 1, 40)
 		x.put(3, 100)
 		rest[0].mustEnd(rest[0].drain(x, nil), done)
@@ -80,20 +80,20 @@ func TestDrainOfTheOnlyVoter(t *testing.T) {
 // the last one decides alone. Undrained, they vote again.
 func TestDrainOfTwoVotersAtOnce(t *testing.T) {
 	inWorld(t, 3, func(t *testing.T, w *world) {
-		x := w.leader()
-		y := w.others(x)[0]
-		last := w.others(x, y)[0]
+		x := w.Leader()
+		y := w.Running(x)[0]
+		last := w.Running(x, y)[0]
 		one, two := last.drain(x, nil), last.drain(y, nil)
 		last.mustEnd(one, done)
 		last.mustEnd(two, done)
 		w.stopped(x, y)
 		for _, m := range []*machine{x, y} {
-			m.start()
-			if err := last.r.Undrain(t.Context(), m.id, "operator"); err != nil {
+			m.Start()
+			if err := last.r.Undrain(t.Context(), m.ID, "operator"); err != nil {
 				t.Fatal(err)
 			}
 		}
-		w.eventually(30*time.Second, "all three vote", func() bool { return last.n.Directory().Status().Voters == 3 })
+		w.Eventually(30*time.Second, "all three vote", func() bool { return last.Cluster.Directory().Status().Voters == 3 })
 	})
 }
 
@@ -101,14 +101,14 @@ func TestDrainOfTwoVotersAtOnce(t *testing.T) {
 // keeps it until it is stopped; then nobody waits for it.
 func TestDrainedVoterThatNobodyReplaces(t *testing.T) {
 	inWorld(t, 3, func(t *testing.T, w *world) {
-		x := w.leader()
-		rest := w.others(x)
+		x := w.Leader()
+		rest := w.Running(x)
 		rest[0].mustEnd(rest[0].drain(x, nil), done)
-		if s := rest[0].n.Directory().Status(); s.Voters != 3 {
+		if s := rest[0].Cluster.Directory().Status(); s.Voters != 3 {
 			t.Errorf("%d voters while all run", s.Voters)
 		}
 		w.stopped(x)
-		w.eventually(60*time.Second, "one decides alone, as of two nodes", func() bool { return w.leader().n.Directory().Status().Voters == 1 })
+		w.Eventually(60*time.Second, "one decides alone, as of two nodes", func() bool { return w.Leader().Cluster.Directory().Status().Voters == 1 })
 	})
 }
 
@@ -116,19 +116,19 @@ func TestDrainedVoterThatNobodyReplaces(t *testing.T) {
 // would be gone when the drained one is stopped. Those that are back vote again.
 func TestDrainWhileAnotherVoterIsDown(t *testing.T) {
 	inWorld(t, 3, func(t *testing.T, w *world) {
-		last, x := w.leader(), w.follower()
-		y := w.others(last, x)[0]
-		y.crash()
-		w.eventually(time.Minute, "a node is down", func() bool { return last.state(y) == nodeDown })
+		last, x := w.Leader(), w.Follower()
+		y := w.Running(last, x)[0]
+		y.Crash()
+		w.Eventually(time.Minute, "a node is down", func() bool { return last.StateOf(y.ID) == nodeDown })
 		last.mustEnd(last.drain(x, nil), done)
 		w.stopped(x)
 		for _, m := range []*machine{x, y} {
-			m.start()
+			m.Start()
 		}
-		if err := last.r.Undrain(t.Context(), x.id, "operator"); err != nil {
+		if err := last.r.Undrain(t.Context(), x.ID, "operator"); err != nil {
 			t.Fatal(err)
 		}
-		w.eventually(30*time.Second, "all three vote", func() bool { return last.n.Directory().Status().Voters == 3 })
+		w.Eventually(30*time.Second, "all three vote", func() bool { return last.Cluster.Directory().Status().Voters == 3 })
 	})
 }
 
@@ -136,13 +136,13 @@ func TestDrainWhileAnotherVoterIsDown(t *testing.T) {
 // says what stopping the node would cost.
 func TestDrainOfAVoterThatIsNeeded(t *testing.T) {
 	inWorld(t, 2, func(t *testing.T, w *world) {
-		x := w.leader()
-		y := w.others(x)[0]
-		y.log.Hang(true)
-		w.sleep(5 * time.Second) // it does not answer the leader
-		defer y.log.Hang(false)
+		x := w.Leader()
+		y := w.Running(x)[0]
+		y.Raft.Hang(true)
+		time.Sleep(5 * time.Second) // it does not answer the leader
+		defer y.Raft.Hang(false)
 		id := x.drain(x, nil)
-		w.sleep(relievePatience / 2)
+		time.Sleep(relievePatience / 2)
 		x.write(9, 0, 50)
 		p := x.mustEnd(id, done)
 		if took := time.Duration(p.GetEndedUnixMs()-p.GetStartedUnixMs()) * time.Millisecond; took < relievePatience || !strings.Contains(p.GetWhy(), "quorum") {
@@ -157,11 +157,11 @@ func TestDrainOfAVoterThatIsNeeded(t *testing.T) {
 // The deadline of a drain that waits for nothing but its node's vote does not make it fail.
 func TestDeadlineWhileAVoteIsNeeded(t *testing.T) {
 	inWorld(t, 2, func(t *testing.T, w *world) {
-		x := w.leader()
-		y := w.others(x)[0]
-		y.log.Hang(true)
-		w.sleep(5 * time.Second)
-		defer y.log.Hang(false)
+		x := w.Leader()
+		y := w.Running(x)[0]
+		y.Raft.Hang(true)
+		time.Sleep(5 * time.Second)
+		defer y.Raft.Hang(false)
 		if p := x.mustEnd(x.drain(x, &kvtierv1.PlanOptions{DeadlineMs: 12_000}), done); !strings.Contains(p.GetWhy(), "quorum") {
 			t.Errorf("it ended with %q", p.GetWhy())
 		}
@@ -173,21 +173,21 @@ func TestDeadlineWhileAVoteIsNeeded(t *testing.T) {
 func TestVoteIsWaitedForAnew(t *testing.T) {
 	for _, cut := range []bool{false, true} {
 		inWorld(t, 2, func(t *testing.T, w *world) {
-			x := w.leader()
-			y := w.others(x)[0]
-			y.log.Hang(true)
-			defer y.log.Hang(false)
-			w.sleep(5 * time.Second)
+			x := w.Leader()
+			y := w.Running(x)[0]
+			y.Raft.Hang(true)
+			defer y.Raft.Hang(false)
+			time.Sleep(5 * time.Second)
 			id := x.drain(x, &kvtierv1.PlanOptions{NodeBytesPerSecond: 16 << 10})
-			w.sleep(relievePatience - time.Second)
+			time.Sleep(relievePatience - time.Second)
 			x.write(1, 0, 40) // takes 10 s
-			w.f.Isolate(x.i, 2, cut)
-			w.sleep(4 * time.Second)
-			w.f.Heal()
+			w.Net.Isolate(x.Index, 2, cut)
+			time.Sleep(4 * time.Second)
+			w.Net.Heal()
 			if cut {
-				w.sleep(relievePatience)
+				time.Sleep(relievePatience)
 			}
-			y.log.Hang(false)
+			y.Raft.Hang(false)
 			if p := y.mustEnd(id, done); p.GetWhy() != "" {
 				t.Errorf("cut %v: it ended with %q", cut, p.GetWhy())
 			}

@@ -16,22 +16,22 @@ func TestAdviceBeforeAMove(t *testing.T) {
 	inWorld(t, 3, func(w *world) {
 		w.change = func(c *Config) { c.PrefillRate = func(paging.NamespaceID) float64 { return prefill } }
 	}, func(t *testing.T, w *world) {
-		a, b := w.nodes[0], w.nodes[1]
+		a, b := w.Nodes[0], w.Nodes[1]
 		const n = 500
 		a.mustOpen("s", nil)
 		a.grow("s", 1, 0, n)
 		for _, x := range [][2]int{{0, 1}, {1, 0}} {
-			w.f.SetDelay(x[0], x[1], time.Millisecond)
+			w.Net.SetDelay(x[0], x[1], time.Millisecond)
 		}
 		ask := func(limit uint64) *kvtierv1.MovePlan {
 			t.Helper()
-			_, plan, err := w.nodes[2].move("s", b, func(r *kvtierv1.MigrateSessionRequest) { r.DryRun, r.MaxBytesPerSecond = true, limit })
+			_, plan, err := w.Nodes[2].move("s", b, func(r *kvtierv1.MigrateSessionRequest) { r.DryRun, r.MaxBytesPerSecond = true, limit })
 			if err != nil {
 				t.Fatal(err)
 			}
 			return plan
 		}
-		recompute := time.Duration(n*w.ns.Layout.BlockTokens) * time.Second / prefill
+		recompute := time.Duration(n*w.Namespace.Layout.BlockTokens) * time.Second / prefill
 		first := ask(0)
 		if first.GetCopyTime().AsDuration() <= 0 || first.GetCopyTime().AsDuration() > time.Second || first.GetRecomputeTime().AsDuration() != recompute || first.GetRecomputeIsCheaper() {
 			t.Errorf("before anything was copied: %v", first)
@@ -40,7 +40,7 @@ func TestAdviceBeforeAMove(t *testing.T) {
 		if p := ask(slow); p.GetCopyTime().AsDuration() != n/100*time.Second || !p.GetRecomputeIsCheaper() {
 			t.Errorf("with a limit: %v", p)
 		}
-		if got := b.h.Metrics(); got.RemotePages != 0 || got.MigratedBlocks != 0 {
+		if got := b.Tiers.Metrics(); got.RemotePages != 0 || got.MigratedBlocks != 0 {
 			t.Errorf("a dry run copied %d pages", got.RemotePages)
 		}
 		p, _, err := a.move("s", b, func(r *kvtierv1.MigrateSessionRequest) { r.MaxBytesPerSecond = slow })
@@ -48,7 +48,7 @@ func TestAdviceBeforeAMove(t *testing.T) {
 			t.Fatalf("%v, %v", p, err)
 		}
 		w.owner("s", b)
-		if _, err := b.h.Drop(w.id, chain(1, 0, n)); err != nil {
+		if _, err := b.Tiers.Drop(w.NamespaceID, chain(1, 0, n)); err != nil {
 			t.Fatal(err)
 		}
 		b.mustMove("s", a)

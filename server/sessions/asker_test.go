@@ -13,12 +13,12 @@ import (
 // node that is down, and of ending it.
 func TestWhoAskedIsRemembered(t *testing.T) {
 	inWorld(t, 3, nil, func(t *testing.T, w *world) {
-		a, b, c := w.nodes[0], w.nodes[1], w.nodes[2]
+		a, b, c := w.Nodes[0], w.Nodes[1], w.Nodes[2]
 		by := func(what string) string {
 			t.Helper()
 			var who string
-			w.eventually(10*time.Second, what, func() bool {
-				a.n.Directory().Read(func(s *directory.State) {
+			w.Eventually(10*time.Second, what, func() bool {
+				a.Cluster.Directory().Read(func(s *directory.State) {
 					s.Audit(func(r *directory.AuditRecord) {
 						if r.GetWhat() == what {
 							who = r.GetWho()
@@ -31,7 +31,7 @@ func TestWhoAskedIsRemembered(t *testing.T) {
 		}
 		want := func(what, who string) {
 			t.Helper()
-			w.eventually(10*time.Second, what+" by "+who, func() bool { return by(what) == who })
+			w.Eventually(10*time.Second, what+" by "+who, func() bool { return by(what) == who })
 		}
 		b.mustOpen("s", nil)
 		b.grow("s", 1, 0, 20)
@@ -44,8 +44,8 @@ func TestWhoAskedIsRemembered(t *testing.T) {
 		})
 		want("session moved", "engine of t")
 		w.owner("s", b)
-		b.crash()
-		w.eventually(30*time.Second, "it is taken over", func() bool {
+		b.Crash()
+		w.Eventually(30*time.Second, "it is taken over", func() bool {
 			_, err := c.open("s", func(r *kvtierv1.OpenSessionRequest) { r.Asker = "another engine of t" })
 			return err == nil
 		})

@@ -15,13 +15,13 @@ import (
 // read its log again: an engine would give the session up.
 func TestNothingIsAbsentBeforeTheLogIsRead(t *testing.T) {
 	inWorld(t, 1, nil, func(t *testing.T, w *world) {
-		a := w.nodes[0]
+		a := w.Nodes[0]
 		a.mustOpen("s", nil)
 		a.grow("s", 1, 0, 10)
-		a.crash()
-		a.start()
+		a.Crash()
+		a.Start()
 		refused := 0
-		for ; ; w.sleep(time.Millisecond) {
+		for ; ; time.Sleep(time.Millisecond) {
 			_, err := a.append("s", 10, chain(1, 10, 1))
 			if err == nil {
 				break
@@ -39,15 +39,15 @@ func TestNothingIsAbsentBeforeTheLogIsRead(t *testing.T) {
 // An owner that has not heard that its session was closed does not say that it has blocks which it had before.
 func TestRepeatedAppendToAClosedSession(t *testing.T) {
 	inWorld(t, 3, nil, func(t *testing.T, w *world) {
-		owner := w.nodes[2]
-		if w.leader() != w.nodes[0] {
+		owner := w.Nodes[2]
+		if w.Leader() != w.Nodes[0] {
 			t.Fatal("another node leads: this test shows nothing")
 		}
 		owner.mustOpen("s", nil)
 		owner.grow("s", 1, 0, 10)
-		w.f.SetCut(0, 2, true)
-		w.f.SetCut(2, 0, true)
-		w.nodes[1].closeSession("s")
+		w.Net.SetCut(0, 2, true)
+		w.Net.SetCut(2, 0, true)
+		w.Nodes[1].closeSession("s")
 		if a, err := owner.append("s", 0, chain(1, 0, 10)); err == nil {
 			t.Errorf("it has %d blocks", a.GetBlocks())
 		}
@@ -58,8 +58,8 @@ func TestRepeatedAppendToAClosedSession(t *testing.T) {
 // one's replica hears of it much later.
 func TestOpenWhereItMovedBeforeTheReplicaShowsIt(t *testing.T) {
 	cut := func(w *world, yes bool) {
-		w.f.SetCut(0, 2, yes)
-		w.f.SetCut(2, 0, yes)
+		w.Net.SetCut(0, 2, yes)
+		w.Net.SetCut(2, 0, yes)
 	}
 	inWorld(t, 3, func(w *world) {
 		w.change = func(c *Config) {
@@ -70,8 +70,8 @@ func TestOpenWhereItMovedBeforeTheReplicaShowsIt(t *testing.T) {
 			}})
 		}
 	}, func(t *testing.T, w *world) {
-		a, b := w.nodes[1], w.nodes[2]
-		if w.leader() != w.nodes[0] {
+		a, b := w.Nodes[1], w.Nodes[2]
+		if w.Leader() != w.Nodes[0] {
 			t.Fatal("another node leads: this test shows nothing")
 		}
 		a.mustOpen("s", nil)
@@ -84,7 +84,7 @@ func TestOpenWhereItMovedBeforeTheReplicaShowsIt(t *testing.T) {
 			t.Fatal("the replica shows it already: this test shows nothing")
 		}
 		go func() {
-			w.sleep(2 * hearWithin)
+			time.Sleep(2 * hearWithin)
 			cut(w, false)
 		}()
 		if _, err := b.open("s", nil); err != nil {
@@ -98,25 +98,25 @@ func TestOpenWhereItMovedBeforeTheReplicaShowsIt(t *testing.T) {
 // over, also if its replica does not show the last append yet.
 func TestTakeOverFromAKeeperThatIsBehind(t *testing.T) {
 	inWorld(t, 5, nil, func(t *testing.T, w *world) {
-		leader, taker, a, keeper := w.nodes[0], w.nodes[1], w.nodes[3], w.nodes[4]
-		if w.leader() != leader {
+		leader, taker, a, keeper := w.Nodes[0], w.Nodes[1], w.Nodes[3], w.Nodes[4]
+		if w.Leader() != leader {
 			t.Fatal("another node leads: this test shows nothing")
 		}
 		session := ""
 		for i := 0; session == ""; i++ {
 			name := fmt.Sprint("s", i)
 			a.mustOpen(name, nil)
-			if a.m.chooseSecond("t/"+name, placement.NodeID{}) == keeper.id {
+			if a.m.chooseSecond("t/"+name, placement.NodeID{}) == keeper.ID {
 				session = name
 			}
 		}
 		a.grow(session, 1, 0, 10)
-		w.eventually(time.Second, "the keeper shows the first append", func() bool { return keeper.m.record("t/"+session).GetSequence() == 1 })
-		w.f.SetCut(leader.i, keeper.i, true)
-		w.f.SetCut(keeper.i, leader.i, true)
+		w.Eventually(time.Second, "the keeper shows the first append", func() bool { return keeper.m.record("t/"+session).GetSequence() == 1 })
+		w.Net.SetCut(leader.Index, keeper.Index, true)
+		w.Net.SetCut(keeper.Index, leader.Index, true)
 		a.grow(session, 1, 10, 10)
-		a.crash()
-		w.eventually(30*time.Second, "the owner is down", func() bool { return !taker.m.serves(a.id) })
+		a.Crash()
+		w.Eventually(30*time.Second, "the owner is down", func() bool { return !taker.m.serves(a.ID) })
 		if keeper.m.record("t/"+session).GetSequence() != 1 {
 			t.Fatal("the keeper is not behind: this test shows nothing")
 		}

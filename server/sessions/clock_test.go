@@ -12,20 +12,20 @@ import (
 // A node whose clock is a day ahead, and which has come to lead, ends no session that was used
 // a moment ago.
 func TestLeaderWithAWrongClock(t *testing.T) {
-	inWorld(t, 3, func(w *world) { w.skew = map[int]time.Duration{1: 24 * time.Hour} }, func(t *testing.T, w *world) {
-		a, wrong := w.nodes[2], w.nodes[1]
+	inWorld(t, 3, func(w *world) { w.ClockSkew = map[int]time.Duration{1: 24 * time.Hour} }, func(t *testing.T, w *world) {
+		a, wrong := w.Nodes[2], w.Nodes[1]
 		a.mustOpen("s", func(r *kvtierv1.OpenSessionRequest) {
 			r.Retention = &kvtierv1.Retention{Ttl: durationpb.New(time.Hour)}
 		})
 		a.grow("s", 1, 0, 10)
-		w.eventually(time.Minute, "the node with the wrong clock leads", func() bool {
-			leader := w.leader()
+		w.Eventually(time.Minute, "the node with the wrong clock leads", func() bool {
+			leader := w.Leader()
 			if leader != wrong {
-				leader.n.Directory().Relieve(leader.id)
+				leader.Cluster.Directory().Relieve(leader.ID)
 			}
 			return leader == wrong
 		})
-		w.sleep(20 * time.Second)
+		time.Sleep(20 * time.Second)
 		if names, err := a.names("s"); err != nil || len(names) != 10 {
 			t.Errorf("%d names, %v", len(names), err)
 		}

@@ -113,7 +113,7 @@ func (v *move) push(ctx context.Context, l *lack, arrived *atomic.Int64) (sent i
 	var mu sync.Mutex
 	var calls sync.WaitGroup
 	slots := make(chan struct{}, pushesAhead)
-	all := m.cluster.Pace()
+	all := m.cluster.RateLimiter()
 	most := int64(pushFirst)
 	for rows := l.rows; len(rows) > 0; {
 		slots <- struct{}{} // whoever has it ends within pushWithin
@@ -124,7 +124,7 @@ func (v *move) push(ctx context.Context, l *lack, arrived *atomic.Int64) (sent i
 			break
 		}
 		var b batch
-		b, rows = l.cut(ns, rows, min(v.pace.Step(step), all.Step(step)))
+		b, rows = l.cut(ns, rows, min(v.pace.ChunkBytes(step), all.ChunkBytes(step)))
 		if v.pace.Wait(ctx, b.bytes) != nil || all.Wait(ctx, b.bytes) != nil {
 			break
 		}
@@ -133,15 +133,15 @@ func (v *move) push(ctx context.Context, l *lack, arrived *atomic.Int64) (sent i
 			within, cancel := context.WithTimeout(ctx, pushWithin)
 			defer cancel()
 			begun := time.Now()
-			bytes, why, e := m.cluster.Push(within, v.to, ns, b.blocks, b.parts, wanted)
+			bytes, why, e := m.cluster.ReplicateTo(within, v.to, ns, b.blocks, b.parts, wanted)
 			for i := range why {
 				if e == nil {
 					e = pushError(why[i])
 				}
 			}
 			if e == nil { // another move brought the rest: sessions share blocks
-				v.pace.Back(b.bytes - bytes)
-				all.Back(b.bytes - bytes)
+				v.pace.Refund(b.bytes - bytes)
+				all.Refund(b.bytes - bytes)
 			}
 			arrived.Add(bytes)
 			mu.Lock()

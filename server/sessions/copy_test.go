@@ -60,8 +60,8 @@ func TestCallsOfACopy(t *testing.T) {
 // together they sent what went to the target.
 func TestForksMoveTogether(t *testing.T) {
 	inWorld(t, 2, nil, func(t *testing.T, w *world) {
-		a, b := w.nodes[0], w.nodes[1]
-		w.f.SetDelay(a.i, b.i, 5*time.Millisecond)
+		a, b := w.Nodes[0], w.Nodes[1]
+		w.Net.SetDelay(a.Index, b.Index, 5*time.Millisecond)
 		a.mustOpen("s", nil)
 		a.grow("s", 1, 0, 300)
 		all := []string{"s", "f1", "f2", "f3"}

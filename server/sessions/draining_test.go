@@ -14,18 +14,18 @@ import (
 // with those that it has.
 func TestDrainingNodeTakesNoSession(t *testing.T) {
 	inWorld(t, 2, nil, func(t *testing.T, w *world) {
-		a, b := w.nodes[0], w.nodes[1]
+		a, b := w.Nodes[0], w.Nodes[1]
 		a.mustOpen("s", nil)
 		a.grow("s", 1, 0, 10)
 		b.mustOpen("own", nil)
 		draining := &kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_SetNodeState{SetNodeState: &kvtierv1.SetNodeState{
-			Node: b.id[:], Incarnation: uint64(b.incarnation), State: kvtierv1.NodeState_NODE_STATE_DRAINING}}}
-		if r, err := a.n.Directory().Propose(t.Context(), draining); err != nil || r != kvtierv1.DirectoryResult_DIRECTORY_RESULT_OK {
+			Node: b.ID[:], Incarnation: uint64(b.Incarnation), State: kvtierv1.NodeState_NODE_STATE_DRAINING}}}
+		if r, err := a.Cluster.Directory().Propose(t.Context(), draining); err != nil || r != kvtierv1.DirectoryResult_DIRECTORY_RESULT_OK {
 			t.Fatalf("%v, %v", r, err)
 		}
-		w.eventually(time.Second, "both know of it", func() bool {
-			for _, m := range w.nodes {
-				if rec, _ := m.m.node(b.id); !rec.Withdrawn() {
+		w.Eventually(time.Second, "both know of it", func() bool {
+			for _, m := range w.Nodes {
+				if rec, _ := m.m.node(b.ID); !rec.Withdrawn() {
 					return false
 				}
 			}

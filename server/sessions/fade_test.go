@@ -12,10 +12,10 @@ import (
 // them, whichever node is asked to close it.
 func TestPrioritiesEndWithTheirSession(t *testing.T) {
 	inWorld(t, 3, nil, func(t *testing.T, w *world) {
-		a, b := w.nodes[0], w.nodes[1]
+		a, b := w.Nodes[0], w.Nodes[1]
 		kept := func(m *machine, priority int, fades bool) func() bool {
 			return func() bool {
-				all, err := m.h.Blocks(tier.BlockQuery{Limit: 100})
+				all, err := m.Tiers.Blocks(tier.BlockQuery{Limit: 100})
 				if err != nil || len(all) != 10 {
 					t.Fatalf("%d blocks: %v", len(all), err)
 				}
@@ -29,19 +29,19 @@ func TestPrioritiesEndWithTheirSession(t *testing.T) {
 		}
 		a.mustOpen("s", func(r *kvtierv1.OpenSessionRequest) { r.Retention = &kvtierv1.Retention{Priority: 70} })
 		a.grow("s", 1, 0, 10)
-		w.eventually(time.Second, "blocks with the priority of their session", kept(a, 70, false))
+		w.Eventually(time.Second, "blocks with the priority of their session", kept(a, 70, false))
 		a.mustMove("s", b)
-		w.eventually(5*time.Second, "the same at the new owner", kept(b, 70, false))
-		w.eventually(5*time.Second, "an end of it at the old one", kept(a, 70, true))
-		w.nodes[2].closeSession("s")
-		w.eventually(time.Second, "an end of it at the last owner", kept(b, 70, true))
+		w.Eventually(5*time.Second, "the same at the new owner", kept(b, 70, false))
+		w.Eventually(5*time.Second, "an end of it at the old one", kept(a, 70, true))
+		w.Nodes[2].closeSession("s")
+		w.Eventually(time.Second, "an end of it at the last owner", kept(b, 70, true))
 
 		b.mustOpen("other", func(r *kvtierv1.OpenSessionRequest) { r.Retention = &kvtierv1.Retention{Priority: 60} })
 		b.grow("other", 1, 0, 10)
-		w.eventually(time.Second, "a priority again", kept(b, 60, false))
+		w.Eventually(time.Second, "a priority again", kept(b, 60, false))
 		if _, err := b.m.Retain(t.Context(), &kvtierv1.RetainSessionRequest{Session: "other", Tenant: "t", Retention: &kvtierv1.Retention{}}); err != nil {
 			t.Fatal(err)
 		}
-		w.eventually(time.Second, "none, as its session says", kept(b, 0, false))
+		w.Eventually(time.Second, "none, as its session says", kept(b, 0, false))
 	})
 }

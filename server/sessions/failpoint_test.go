@@ -7,6 +7,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/kvtier/kvtier/server/cluster/clustertest"
+
 	"github.com/kvtier/kvtier/paging/check/failpoint"
 	"github.com/kvtier/kvtier/tier"
 )
@@ -38,11 +40,11 @@ func TestFailpointIsFound(t *testing.T) {
 // blocksAbsentAfterMove counts blocks that a target lacks of a session that it owns.
 func blocksAbsentAfterMove(t *testing.T) (n int) {
 	inWorld(t, 3, nil, func(t *testing.T, w *world) {
-		a, b := w.nodes[0], w.nodes[1]
+		a, b := w.Nodes[0], w.Nodes[1]
 		a.mustOpen("s", nil)
 		a.grow("s", 1, 0, 100)
 		a.mustMove("s", b)
-		n = 100 - b.local(chain(1, 0, 100))
+		n = 100 - b.ReadLocal(chain(1, 0, 100))
 	})
 	return n
 }
@@ -51,12 +53,12 @@ func blocksAbsentAfterMove(t *testing.T) (n int) {
 // some pages were damaged in the memory of its source.
 func wrongPagesAfterMove(t *testing.T) (wrong int) {
 	inWorld(t, 3, nil, func(t *testing.T, w *world) {
-		a, b := w.nodes[0], w.nodes[1]
+		a, b := w.Nodes[0], w.Nodes[1]
 		names := chain(1, 0, 100)
 		a.mustOpen("s", nil)
 		a.grow("s", 1, 0, 100)
 		fetch := func(m *machine) *tier.PinnedPages {
-			hold, err := m.h.Fetch(t.Context(), tier.FetchRequest{Namespace: w.id, Hashes: names, Local: true, Mode: tier.ModeSet})
+			hold, err := m.Tiers.Fetch(t.Context(), tier.FetchRequest{Namespace: w.NamespaceID, Hashes: names, Local: true, Mode: tier.ModeSet})
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -71,7 +73,7 @@ func wrongPagesAfterMove(t *testing.T) (wrong int) {
 		hold = fetch(b)
 		defer hold.Release()
 		for row := range names {
-			if p := hold.Page(row, 0); p != nil && !bytes.Equal(p, pageOf(w.id, names[row])) {
+			if p := hold.Page(row, 0); p != nil && !bytes.Equal(p, clustertest.Page(w.NamespaceID, names[row])) {
 				wrong++
 			}
 		}
@@ -82,12 +84,12 @@ func wrongPagesAfterMove(t *testing.T) (wrong int) {
 // namesLostByTakeOver counts the blocks that are lost with an owner.
 func namesLostByTakeOver(t *testing.T) (lost int) {
 	inWorld(t, 3, nil, func(t *testing.T, w *world) {
-		a, b := w.nodes[2], w.nodes[1]
+		a, b := w.Nodes[2], w.Nodes[1]
 		a.mustOpen("s", nil)
 		a.grow("s", 1, 0, 600)
 		a.grow("s", 1, 600, 600) // a segment becomes full
-		a.crash()
-		w.eventually(30*time.Second, "the owner is down", func() bool { return !b.m.serves(a.id) })
+		a.Crash()
+		w.Eventually(30*time.Second, "the owner is down", func() bool { return !b.m.serves(a.ID) })
 		lost = int(b.mustOpen("s", nil).GetLostBlocks())
 	})
 	return lost

@@ -51,54 +51,54 @@ func (s *states) Handle(_ context.Context, r slog.Record) error {
 // as it was acknowledged, every byte that its owner has right, and that nothing is left
 // of its moves. taker opens it if its owner is gone.
 func (w *world) ended(session string, taker *machine, want []paging.BlockHash) *machine {
-	w.t.Helper()
+	w.T.Helper()
 	var owner *machine
 	agreed := func() bool {
 		var x *machine
 		epoch := uint64(0)
-		for _, m := range w.nodes {
-			if !m.up {
+		for _, m := range w.Nodes {
+			if !m.IsUp() {
 				continue
 			}
 			r := m.m.record("t/" + session)
-			if r.GetState() != kvtierv1.SessionState_SESSION_STATE_ACTIVE || epoch != 0 && (epoch != r.GetEpoch() || ownerOf(r) != x.id) {
+			if r.GetState() != kvtierv1.SessionState_SESSION_STATE_ACTIVE || epoch != 0 && (epoch != r.GetEpoch() || ownerOf(r) != x.ID) {
 				return false
 			}
 			epoch = r.GetEpoch()
-			for _, o := range w.nodes {
-				if o.id == ownerOf(r) {
+			for _, o := range w.Nodes {
+				if o.ID == ownerOf(r) {
 					x = o
 				}
 			}
 		}
 		owner = x
-		return x.up || !taker.m.serves(x.id)
+		return x.IsUp() || !taker.m.serves(x.ID)
 	}
-	w.eventually(40*time.Second, "one owner of "+session, agreed)
-	if !owner.up {
-		w.eventually(40*time.Second, session+" is taken over", func() bool {
+	w.Eventually(40*time.Second, "one owner of "+session, agreed)
+	if !owner.IsUp() {
+		w.Eventually(40*time.Second, session+" is taken over", func() bool {
 			a, err := taker.open(session, nil)
 			if err == nil && a.GetLostBlocks() != 0 {
-				w.t.Errorf("%s: %d blocks are lost", session, a.GetLostBlocks())
+				w.T.Errorf("%s: %d blocks are lost", session, a.GetLostBlocks())
 			}
 			return err == nil
 		})
-		w.eventually(40*time.Second, "one owner of "+session, agreed)
+		w.Eventually(40*time.Second, "one owner of "+session, agreed)
 	}
-	w.eventually(40*time.Second, "the chain of "+session, func() bool { n, err := owner.names(session); return err == nil && slices.Equal(n, want) })
-	owner.local(want)
+	w.Eventually(40*time.Second, "the chain of "+session, func() bool { n, err := owner.names(session); return err == nil && slices.Equal(n, want) })
+	owner.ReadLocal(want)
 	var err error
 	for range 20 {
 		if _, err = owner.append(session, len(want), chain(77, len(want), 1)); err == nil {
 			break
 		}
-		w.sleep(time.Second)
+		time.Sleep(time.Second)
 	}
 	if err != nil {
-		w.t.Errorf("%s cannot be appended to at node %d: %v", session, owner.i, err)
-		for _, m := range w.nodes {
-			if m.up {
-				w.t.Logf("node %d: %v; %+v", m.i, m.m.record("t/"+session), m.n.Directory().Status())
+		w.T.Errorf("%s cannot be appended to at node %d: %v", session, owner.Index, err)
+		for _, m := range w.Nodes {
+			if m.IsUp() {
+				w.T.Logf("node %d: %v; %+v", m.Index, m.m.record("t/"+session), m.Cluster.Directory().Status())
 			}
 		}
 	}
@@ -108,39 +108,26 @@ func (w *world) ended(session string, taker *machine, want []paging.BlockHash) *
 
 // idle checks that nothing is held for moves any more: no lease, slot or reservation.
 func (w *world) idle() {
-	w.t.Helper()
+	w.T.Helper()
 	w.idleWithin(40 * time.Second)
 }
 
 func (w *world) idleWithin(d time.Duration) {
-	w.t.Helper()
-	w.eventually(d, "nothing is held", func() bool {
-		for _, m := range w.nodes {
-			if !m.up {
+	w.T.Helper()
+	w.Eventually(d, "nothing is held", func() bool {
+		for _, m := range w.Nodes {
+			if !m.IsUp() {
 				continue
 			}
 			m.m.moves.mu.Lock()
 			running := len(m.m.moves.running)
 			m.m.moves.mu.Unlock()
-			if held := m.h.Metrics(); running != 0 || len(m.m.moves.slots) != 0 || held.Holds != 0 || held.LeasedBytes != 0 || held.Reservations != 0 || held.InFlightBytes != 0 {
+			if held := m.Tiers.Metrics(); running != 0 || len(m.m.moves.slots) != 0 || held.Holds != 0 || held.LeasedBytes != 0 || held.Reservations != 0 || held.InFlightBytes != 0 {
 				return false
 			}
 		}
 		return true
 	})
-}
-
-func (w *world) leader() (leader *machine) {
-	w.t.Helper()
-	w.eventually(20*time.Second, "a leader", func() bool {
-		for _, m := range w.nodes {
-			if m.up && m.n.Directory().Status().Role == "leader" {
-				leader = m
-			}
-		}
-		return leader != nil && leader.up
-	})
-	return leader
 }
 
 var allStates = []string{"preparing", "asking", "copying", "freezing", "final", "final copy", "committing", "aborting"}
@@ -171,7 +158,7 @@ func killedAtStates(t *testing.T, victim string, comesBack bool, which []string)
 		w, hits = x, make(chan hit, 256)
 		x.change = func(c *Config) {
 			c.Logger = slog.New(&states{hook: func(session, state string) {
-				source := w.nodes[slices.IndexFunc(w.nodes, func(m *machine) bool { return m.id == c.Self })]
+				source := w.Nodes[slices.IndexFunc(w.Nodes, func(m *machine) bool { return m.ID == c.Self })]
 				at, _, _ := strings.Cut(strings.TrimPrefix(session, "at-"), ".")
 				switch {
 				case at == "final-copy" && state == "freezing" && appended[session] == 0:
@@ -196,9 +183,9 @@ func killedAtStates(t *testing.T, victim string, comesBack bool, which []string)
 				continue
 			}
 			state = strings.ReplaceAll(state, " ", "-")
-			leader := w.leader()
+			leader := w.Leader()
 			var free []*machine
-			for _, m := range w.nodes {
+			for _, m := range w.Nodes {
 				if m != leader {
 					free = append(free, m)
 				}
@@ -207,8 +194,8 @@ func killedAtStates(t *testing.T, victim string, comesBack bool, which []string)
 			session := "at-" + state
 			source.mustOpen(session, nil)
 			source.grow(session, 1+i, 0, 80) // "final copy" is the sixth
-			w.eventually(10*time.Second, "all know it", func() bool {
-				return !slices.ContainsFunc(w.nodes, func(m *machine) bool { return m.m.record("t/"+session).GetChain().GetBlocks() != 80 })
+			w.Eventually(10*time.Second, "all know it", func() bool {
+				return !slices.ContainsFunc(w.Nodes, func(m *machine) bool { return m.m.record("t/"+session).GetChain().GetBlocks() != 80 })
 			})
 			told := make(chan error, 1)
 			go func() {
@@ -221,21 +208,21 @@ func killedAtStates(t *testing.T, victim string, comesBack bool, which []string)
 				case h := <-hits:
 					reached = h.session == session && h.state == state
 				case <-deadline:
-					p, err := source.m.MoveProgress(t.Context(), source.id, "t/"+session)
+					p, err := source.m.MoveProgress(t.Context(), source.ID, "t/"+session)
 					t.Fatalf("the move is never %s: %v, %v", state, p, err)
 				}
 			}
 			dead := map[string]*machine{"source": source, "target": target, "leader": leader, "asking node": asking}[victim]
-			dead.crash()
+			dead.Crash()
 			if comesBack {
-				w.sleep(300 * time.Millisecond)
-				dead.start()
+				time.Sleep(300 * time.Millisecond)
+				dead.Start()
 				dead.back(session)
 			}
 			w.ended(session, taker, chain(1+i, 0, 80+appended[session]))
 			<-told
 			if !comesBack {
-				dead.start()
+				dead.Start()
 				dead.back(session)
 			}
 		}
@@ -257,7 +244,7 @@ func absentAfterLateAppend(t *testing.T) (absent int) {
 					return
 				}
 				seen[state] = true
-				a := w.nodes[0]
+				a := w.Nodes[0]
 				a.put(chain(1, n, 1), n)
 				if _, err := a.append(session, n, chain(1, n, 1)); err == nil {
 					n++
@@ -267,12 +254,12 @@ func absentAfterLateAppend(t *testing.T) (absent int) {
 			}})
 		}
 	}, func(t *testing.T, w *world) {
-		a, b := w.nodes[0], w.nodes[1]
+		a, b := w.Nodes[0], w.Nodes[1]
 		a.mustOpen("s", nil)
 		a.grow("s", 1, 0, n)
 		a.mustMove("s", b)
 		w.owner("s", b)
-		absent = n - b.local(chain(1, 0, n))
+		absent = n - b.ReadLocal(chain(1, 0, n))
 	})
 	for _, err := range late {
 		if !errors.Is(err, paging.ErrFrozen) {
@@ -294,7 +281,7 @@ func TestAppendInEachState(t *testing.T) {
 // that it is not theirs, and counts what is taken of that.
 func staleAppends(t *testing.T) (taken int) {
 	inWorld(t, 3, nil, func(t *testing.T, w *world) {
-		a, b, c := w.nodes[0], w.nodes[1], w.nodes[2]
+		a, b, c := w.Nodes[0], w.Nodes[1], w.Nodes[2]
 		a.mustOpen("s", nil)
 		a.grow("s", 1, 0, 20)
 		a.mustMove("s", b)
@@ -306,8 +293,8 @@ func staleAppends(t *testing.T) (taken int) {
 			x := late.m.record("t/s")
 			more := paging.NewSessionChain()
 			more.Append(chain(1, 0, 21), x.GetChain().GetTokens())
-			end := more.Append(chain(9, 21, 1), uint64(w.ns.Layout.BlockTokens))
-			_, err := late.m.propose(t.Context(), "t/s", late.id, uint64(1+late.i), &kvtierv1.SessionCommand{Change: &kvtierv1.SessionCommand_Append{
+			end := more.Append(chain(9, 21, 1), uint64(w.Namespace.Layout.BlockTokens))
+			_, err := late.m.propose(t.Context(), "t/s", late.ID, uint64(1+late.Index), &kvtierv1.SessionCommand{Change: &kvtierv1.SessionCommand_Append{
 				Append: &kvtierv1.AppendSession{Sequence: x.GetSequence() + 1, Chain: chainOf(end)}}})
 			if err == nil {
 				taken++
@@ -335,10 +322,10 @@ func fast(w *world) {
 
 // endOfMove waits until a move has ended and tells how.
 func (m *machine) endOfMove(session string) (p *kvtierv1.MoveProgress) {
-	m.w.t.Helper()
-	m.w.eventually(2*time.Minute, "the move of "+session+" ended", func() bool {
+	m.w.T.Helper()
+	m.w.Eventually(2*time.Minute, "the move of "+session+" ended", func() bool {
 		var err error
-		p, err = m.m.MoveProgress(context.Background(), m.id, "t/"+session)
+		p, err = m.m.MoveProgress(context.Background(), m.ID, "t/"+session)
 		return err == nil && p.GetEnded()
 	})
 	return p
@@ -348,35 +335,35 @@ func (m *machine) endOfMove(session string) (p *kvtierv1.MoveProgress) {
 // nothing else.
 func TestLinkDuringCopy(t *testing.T) {
 	inWorld(t, 3, fast, func(t *testing.T, w *world) {
-		a, b := w.nodes[1], w.nodes[2]
+		a, b := w.Nodes[1], w.Nodes[2]
 		n := 200
 		a.mustOpen("s", nil)
 		a.grow("s", 1, 0, n)
 		begin := func(from, to *machine) {
 			t.Helper()
-			if err := from.m.BeginMove(t.Context(), "t/s", to.id, 100*pageBytes, 20*time.Second); err != nil {
+			if err := from.m.BeginMove(t.Context(), "t/s", to.ID, 100*pageBytes, 20*time.Second); err != nil {
 				t.Fatal(err)
 			}
-			w.sleep(300 * time.Millisecond)
+			time.Sleep(300 * time.Millisecond)
 		}
 		begin(a, b) // cut for longer than it may take
-		w.f.SetCut(1, 2, true)
-		w.f.SetCut(2, 1, true)
+		w.Net.SetCut(1, 2, true)
+		w.Net.SetCut(2, 1, true)
 		p := a.endOfMove("s")
 		if p.GetState() != migrate.Aborted.String() || p.GetWhy() == "" {
 			t.Errorf("%v", p)
 		}
-		w.f.Heal()
-		w.eventually(30*time.Second, "joined", func() bool {
-			return a.n.Reachable(b.id) && b.n.Reachable(a.id) && a.m.serves(b.id) && b.m.serves(a.id)
+		w.Net.Heal()
+		w.Eventually(30*time.Second, "joined", func() bool {
+			return a.Cluster.Reachable(b.ID) && b.Cluster.Reachable(a.ID) && a.m.serves(b.ID) && b.m.serves(a.ID)
 		})
 		w.owner("s", a)
 		begin(a, b) // slow, and reset
-		w.f.SetDelay(1, 2, 30*time.Millisecond)
-		w.f.SetDelay(2, 1, 30*time.Millisecond)
-		w.f.Reset(1, 2)
+		w.Net.SetDelay(1, 2, 30*time.Millisecond)
+		w.Net.SetDelay(2, 1, 30*time.Millisecond)
+		w.Net.Reset(1, 2)
 		a.endOfMove("s")
-		w.f.Heal()
+		w.Net.Heal()
 		w.ended("s", a, chain(1, 0, n))
 	})
 }
@@ -384,22 +371,22 @@ func TestLinkDuringCopy(t *testing.T) {
 // Requests to move that cannot be are refused, and change nothing.
 func TestMovesThatAreRefused(t *testing.T) {
 	inWorld(t, 4, nil, func(t *testing.T, w *world) {
-		a, b, down := w.nodes[0], w.nodes[1], w.nodes[3]
+		a, b, down := w.Nodes[0], w.Nodes[1], w.Nodes[3]
 		a.mustOpen("s", nil)
 		a.grow("s", 1, 0, 20)
 		down.mustOpen("lost", nil)
-		down.crash()
-		w.eventually(30*time.Second, "one is down", func() bool { return !a.m.serves(down.id) && !b.m.serves(down.id) })
-		if err := a.m.BeginMove(t.Context(), "t/lost", b.id, 0, time.Minute); !errors.Is(err, paging.ErrUnavailable) || !strings.Contains(err.Error(), "is down; open the session on another node") {
+		down.Crash()
+		w.Eventually(30*time.Second, "one is down", func() bool { return !a.m.serves(down.ID) && !b.m.serves(down.ID) })
+		if err := a.m.BeginMove(t.Context(), "t/lost", b.ID, 0, time.Minute); !errors.Is(err, paging.ErrUnavailable) || !strings.Contains(err.Error(), "is down; open the session on another node") {
 			t.Errorf("a session whose owner is down: %v", err)
 		}
 		for _, c := range []struct {
 			to   placement.NodeID
 			want error
-		}{{a.id, paging.ErrInvalid}, {down.id, paging.ErrUnavailable}, {placement.NodeID{9}, paging.ErrNotFound}} {
+		}{{a.ID, paging.ErrInvalid}, {down.ID, paging.ErrUnavailable}, {placement.NodeID{9}, paging.ErrNotFound}} {
 			for _, asked := range []*machine{a, b} {
 				if err := asked.m.BeginMove(t.Context(), "t/s", c.to, 0, time.Minute); !errors.Is(err, c.want) {
-					t.Errorf("to %s, asked at node %d: %v, want %v", c.to.Short(), asked.i, err, c.want)
+					t.Errorf("to %s, asked at node %d: %v, want %v", c.to.Short(), asked.Index, err, c.want)
 				}
 			}
 		}
@@ -411,14 +398,14 @@ func TestMovesThatAreRefused(t *testing.T) {
 // holds for the move goes.
 func TestTargetIsFull(t *testing.T) {
 	inWorld(t, 3, nil, func(t *testing.T, w *world) {
-		a, b := w.nodes[0], w.nodes[1]
+		a, b := w.Nodes[0], w.Nodes[1]
 		a.mustOpen("s", nil)
 		a.grow("s", 1, 0, 400)
 		var holds []func()
 		for c, n := range []int{1022, 2} { // every page
 			other := chain(2+c, 0, n)
 			b.put(other, 0)
-			holds = append(holds, b.hold(other))
+			holds = append(holds, b.pin(other))
 		}
 		p, _, err := a.move("s", b, nil)
 		if err != nil || p.GetState() != migrate.Aborted.String() || p.GetWhy() != "the target has no room" {
@@ -435,7 +422,7 @@ func TestTargetIsFull(t *testing.T) {
 // A session that is closed while it moves is gone, and so is its move.
 func TestClosedWhileItMoves(t *testing.T) {
 	inWorld(t, 3, nil, func(t *testing.T, w *world) {
-		a, b := w.nodes[0], w.nodes[1]
+		a, b := w.Nodes[0], w.Nodes[1]
 		for i, pause := range []time.Duration{0, 500 * time.Microsecond, time.Millisecond, 2 * time.Millisecond, 300 * time.Millisecond} {
 			session := fmt.Sprint("s", i)
 			a.mustOpen(session, nil)
@@ -444,14 +431,14 @@ func TestClosedWhileItMoves(t *testing.T) {
 			if pause > 100*time.Millisecond {
 				rate = 100 * pageBytes
 			}
-			if err := a.m.BeginMove(t.Context(), "t/"+session, b.id, rate, time.Minute); err != nil {
+			if err := a.m.BeginMove(t.Context(), "t/"+session, b.ID, rate, time.Minute); err != nil {
 				t.Fatal(err)
 			}
-			w.sleep(pause)
-			w.nodes[2].closeSession(session)
+			time.Sleep(pause)
+			w.Nodes[2].closeSession(session)
 			w.idle()
-			w.eventually(5*time.Second, "it is gone everywhere", func() bool {
-				return !slices.ContainsFunc(w.nodes, func(m *machine) bool { return m.m.record("t/"+session) != nil })
+			w.Eventually(5*time.Second, "it is gone everywhere", func() bool {
+				return !slices.ContainsFunc(w.Nodes, func(m *machine) bool { return m.m.record("t/"+session) != nil })
 			})
 			if _, err := a.append(session, 100, chain(1+i, 100, 1)); !errors.Is(err, paging.ErrNotFound) {
 				t.Errorf("closed after %v: an append: %v", pause, err)
@@ -471,7 +458,7 @@ func TestQuorumIsLost(t *testing.T) {
 				w.change = func(c *Config) {
 					c.Logger = slog.New(&states{hook: func(_, s string) {
 						if s == state {
-							w.f.Isolate(1, 3, true)
+							w.Net.Isolate(1, 3, true)
 							select {
 							case reached <- struct{}{}:
 							default:
@@ -480,28 +467,28 @@ func TestQuorumIsLost(t *testing.T) {
 					}})
 				}
 			}, func(t *testing.T, w *world) {
-				a, b := w.nodes[1], w.nodes[2]
+				a, b := w.Nodes[1], w.Nodes[2]
 				a.mustOpen("s", nil)
 				a.grow("s", 1, 0, 50)
 				n := 50
 				if state == "append" {
-					w.f.Isolate(1, 3, true)
+					w.Net.Isolate(1, 3, true)
 					if _, err := a.append("s", 50, chain(1, 50, 2)); !errors.Is(err, paging.ErrUnavailable) {
 						t.Errorf("without a quorum: %v", err)
 					}
 					n = 52 // it was not refused: it comes first of what comes
 				} else {
-					if err := a.m.BeginMove(t.Context(), "t/s", b.id, 0, time.Minute); err != nil {
+					if err := a.m.BeginMove(t.Context(), "t/s", b.ID, 0, time.Minute); err != nil {
 						t.Fatal(err)
 					}
 					<-reached
-					w.sleep(2 * time.Second)
+					time.Sleep(2 * time.Second)
 				}
-				w.f.Heal()
-				w.eventually(30*time.Second, "joined", func() bool {
-					for _, m := range w.nodes {
-						for _, o := range w.nodes {
-							if !m.m.serves(o.id) || m != o && !m.n.Reachable(o.id) {
+				w.Net.Heal()
+				w.Eventually(30*time.Second, "joined", func() bool {
+					for _, m := range w.Nodes {
+						for _, o := range w.Nodes {
+							if !m.m.serves(o.ID) || m != o && !m.Cluster.Reachable(o.ID) {
 								return false
 							}
 						}
@@ -509,7 +496,7 @@ func TestQuorumIsLost(t *testing.T) {
 					return true
 				})
 				if state == "append" {
-					w.eventually(10*time.Second, "the append", func() bool { r, err := a.append("s", 50, chain(1, 50, 2)); return err == nil && r.GetBlocks() == 52 })
+					w.Eventually(10*time.Second, "the append", func() bool { r, err := a.append("s", 50, chain(1, 50, 2)); return err == nil && r.GetBlocks() == 52 })
 				}
 				w.ended("s", b, chain(1, 0, n))
 			})
@@ -525,30 +512,30 @@ func TestAbortWithoutAQuorum(t *testing.T) {
 		w.change = func(c *Config) {
 			c.Logger = slog.New(&states{hook: func(_, s string) {
 				if s == "aborting" && !isolated.Swap(true) {
-					w.f.Isolate(1, 3, true)
+					w.Net.Isolate(1, 3, true)
 				}
 			}})
 		}
 	}, func(t *testing.T, w *world) {
-		a, b := w.nodes[1], w.nodes[2]
+		a, b := w.Nodes[1], w.Nodes[2]
 		a.mustOpen("s", nil)
 		a.grow("s", 1, 0, 50)
-		if err := a.m.BeginMove(t.Context(), "t/s", b.id, pageBytes, time.Minute); err != nil {
+		if err := a.m.BeginMove(t.Context(), "t/s", b.ID, pageBytes, time.Minute); err != nil {
 			t.Fatal(err)
 		}
-		w.eventually(5*time.Second, "it moves", func() bool { return a.m.record("t/s").GetState() == kvtierv1.SessionState_SESSION_STATE_MIGRATING })
-		if _, err := a.n.Directory().Propose(t.Context(), &kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_SetNodeState{
-			SetNodeState: &kvtierv1.SetNodeState{Node: b.id[:], Incarnation: uint64(b.incarnation), State: kvtierv1.NodeState_NODE_STATE_DRAINING}}}); err != nil {
+		w.Eventually(5*time.Second, "it moves", func() bool { return a.m.record("t/s").GetState() == kvtierv1.SessionState_SESSION_STATE_MIGRATING })
+		if _, err := a.Cluster.Directory().Propose(t.Context(), &kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_SetNodeState{
+			SetNodeState: &kvtierv1.SetNodeState{Node: b.ID[:], Incarnation: uint64(b.Incarnation), State: kvtierv1.NodeState_NODE_STATE_DRAINING}}}); err != nil {
 			t.Fatal(err)
 		}
-		w.eventually(5*time.Second, "it is to end", isolated.Load)
-		b.crash() // before it takes the session over from a node that seems down
-		w.sleep(2 * askWithin)
+		w.Eventually(5*time.Second, "it is to end", isolated.Load)
+		b.Crash() // before it takes the session over from a node that seems down
+		time.Sleep(2 * askWithin)
 		if a.m.record("t/s").GetState() == kvtierv1.SessionState_SESSION_STATE_ACTIVE {
 			t.Fatal("the move was not ended while there was no quorum: this test shows nothing")
 		}
-		w.f.Reset(a.i, 0) // what was on the way is lost
-		w.f.Heal()
+		w.Net.Reset(a.Index, 0) // what was on the way is lost
+		w.Net.Heal()
 		w.owner("s", a)
 	})
 }
@@ -562,26 +549,26 @@ func TestBringFromANodeThatRestarts(t *testing.T) {
 		w.change = func(c *Config) {
 			c.Logger = slog.New(&states{hook: func(_, s string) {
 				if s == "preparing" && len(reached) == 0 {
-					w.f.SetCut(1, 0, true) // the way to the leader
+					w.Net.SetCut(1, 0, true) // the way to the leader
 					reached <- struct{}{}
 				}
 			}})
 		}
 	}, func(t *testing.T, w *world) {
-		a, b := w.nodes[1], w.nodes[2]
+		a, b := w.Nodes[1], w.Nodes[2]
 		a.mustOpen("s", nil)
 		a.grow("s", 1, 0, 50)
 		ended := make(chan error, 1)
 		go func() {
-			_, err := b.m.Open(context.Background(), &kvtierv1.OpenSessionRequest{Session: "s", Tenant: "t", NamespaceId: w.id[:], Elsewhere: kvtierv1.Elsewhere_ELSEWHERE_BRING})
+			_, err := b.m.Open(context.Background(), &kvtierv1.OpenSessionRequest{Session: "s", Tenant: "t", NamespaceId: w.NamespaceID[:], Elsewhere: kvtierv1.Elsewhere_ELSEWHERE_BRING})
 			ended <- err
 		}()
-		w.eventually(5*time.Second, "the move begins", func() bool { return len(reached) > 0 })
-		w.sleep(300 * time.Millisecond) // its node has said so
-		a.crash()
-		w.f.Reset(a.i, 0) // what was on the way is lost
-		w.f.Heal()
-		a.start()
+		w.Eventually(5*time.Second, "the move begins", func() bool { return len(reached) > 0 })
+		time.Sleep(300 * time.Millisecond) // its node has said so
+		a.Crash()
+		w.Net.Reset(a.Index, 0) // what was on the way is lost
+		w.Net.Heal()
+		a.Start()
 		select {
 		case err := <-ended:
 			if err != nil && !errors.Is(err, paging.ErrUnavailable) {
@@ -589,7 +576,7 @@ func TestBringFromANodeThatRestarts(t *testing.T) {
 			}
 		case <-time.After(time.Minute):
 			t.Error("it waits for ever")
-			a.crash()
+			a.Crash()
 			<-ended
 		}
 		w.ended("s", b, chain(1, 0, 50))

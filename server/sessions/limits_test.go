@@ -20,7 +20,7 @@ import (
 // it keeps, and goes on with once there is room.
 func TestNamesAreBounded(t *testing.T) {
 	inWorld(t, 1, func(w *world) { w.change = func(c *Config) { c.MaxPerTenant = 3 } }, func(t *testing.T, w *world) {
-		a := w.nodes[0]
+		a := w.Nodes[0]
 		a.mustOpen("long", nil)
 		a.mustOpen("short", nil)
 		names := chain(1, 0, maxBlocks)
@@ -56,7 +56,7 @@ func TestLongCopy(t *testing.T) {
 	inWorld(t, 2, func(w *world) {
 		w.change = func(c *Config) { c.Limits.CopyWithin = time.Second }
 	}, func(t *testing.T, w *world) {
-		a, b := w.nodes[0], w.nodes[1]
+		a, b := w.Nodes[0], w.Nodes[1]
 		a.mustOpen("s", nil)
 		a.grow("s", 1, 0, 900)
 		begun := time.Now()
@@ -73,27 +73,27 @@ func TestLongCopy(t *testing.T) {
 
 // begin starts a move at the owner.
 func (m *machine) begin(session string, to *machine, q *kvtierv1.MigrateSessionRequest) {
-	m.w.t.Helper()
-	q.To = to.id.String()
-	if _, err := m.m.migrateHere(m.w.t.Context(), "t/"+session, q); err != nil {
-		m.w.t.Fatal(err)
+	m.w.T.Helper()
+	q.To = to.ID.String()
+	if _, err := m.m.migrateHere(m.w.T.Context(), "t/"+session, q); err != nil {
+		m.w.T.Fatal(err)
 	}
 }
 
 // A move whose source starts again keeps its bandwidth, tier, deadline and who asked for it.
 func TestMoveKeepsItsLimits(t *testing.T) {
-	inWorld(t, 3, func(w *world) { w.ramMiB = 1 }, func(t *testing.T, w *world) {
-		a, b := w.nodes[1], w.nodes[2]
+	inWorld(t, 3, func(w *world) { w.RAMMiB = 1 }, func(t *testing.T, w *world) {
+		a, b := w.Nodes[1], w.Nodes[2]
 		a.mustOpen("s", nil)
 		a.grow("s", 1, 0, 600) // most of it is on disk
 		begun := time.Now()
 		// So slow that no page gets there, which has no HBM.
 		a.begin("s", b, &kvtierv1.MigrateSessionRequest{MaxBytesPerSecond: 1, Tier: kvtierv1.Tier_TIER_HBM, Deadline: durationpb.New(40 * time.Second), Asker: "maria"})
-		w.sleep(2 * time.Second)
-		a.crash()
-		a.start()
+		time.Sleep(2 * time.Second)
+		a.Crash()
+		a.Start()
 		var o moveOptions
-		w.eventually(10*time.Second, "it goes on", func() bool {
+		w.Eventually(10*time.Second, "it goes on", func() bool {
 			a.m.moves.mu.Lock()
 			defer a.m.moves.mu.Unlock()
 			v := a.m.moves.running["t/s"]
@@ -105,7 +105,7 @@ func TestMoveKeepsItsLimits(t *testing.T) {
 		if off := o.until.Sub(begun.Add(40 * time.Second)).Abs(); o.rate != 1 || o.wanted != paging.TierHBM || o.who != "maria" || off > 2*time.Second {
 			t.Errorf("%+v, %v off its deadline", o, off)
 		}
-		w.eventually(time.Minute, "it ends", func() bool { return !a.m.moves.drives("t/s") })
+		w.Eventually(time.Minute, "it ends", func() bool { return !a.m.moves.drives("t/s") })
 		if took := time.Since(begun); took < 38*time.Second || took > 43*time.Second {
 			t.Errorf("it was given up after %v, not 40 s", took)
 		}
@@ -116,7 +116,7 @@ func TestMoveKeepsItsLimits(t *testing.T) {
 // A move to the HBM of a node that has none says so.
 func TestMoveToATierThatIsNotThere(t *testing.T) {
 	inWorld(t, 2, nil, func(t *testing.T, w *world) {
-		a, b := w.nodes[0], w.nodes[1]
+		a, b := w.Nodes[0], w.Nodes[1]
 		a.mustOpen("s", nil)
 		a.grow("s", 1, 0, 10)
 		p, _, err := a.move("s", b, func(r *kvtierv1.MigrateSessionRequest) { r.Tier = kvtierv1.Tier_TIER_HBM })
@@ -132,7 +132,7 @@ func TestDeadlineCountsTheWait(t *testing.T) {
 	inWorld(t, 2, func(w *world) {
 		w.change = func(c *Config) { c.MaxMoves = 1 }
 	}, func(t *testing.T, w *world) {
-		a, b := w.nodes[0], w.nodes[1]
+		a, b := w.Nodes[0], w.Nodes[1]
 		for i, s := range []string{"first", "second"} {
 			a.mustOpen(s, nil)
 			a.grow(s, 1+i, 0, 300)
@@ -140,7 +140,7 @@ func TestDeadlineCountsTheWait(t *testing.T) {
 		begun := time.Now()
 		a.begin("first", b, &kvtierv1.MigrateSessionRequest{MaxBytesPerSecond: 15 * pageBytes})
 		a.begin("second", b, &kvtierv1.MigrateSessionRequest{MaxBytesPerSecond: pageBytes, Deadline: durationpb.New(30 * time.Second)})
-		w.eventually(2*time.Minute, "both end", func() bool { return !a.m.moves.drives("t/first") && !a.m.moves.drives("t/second") })
+		w.Eventually(2*time.Minute, "both end", func() bool { return !a.m.moves.drives("t/first") && !a.m.moves.drives("t/second") })
 		if took := time.Since(begun); took < 29*time.Second || took > 32*time.Second {
 			t.Errorf("the second was given up after %v, not 30 s", took)
 		}
@@ -153,9 +153,9 @@ func TestDeadlineCountsTheWait(t *testing.T) {
 // of one asker at most; a dry run is nothing that anybody did.
 func TestFailedMovesAreRemembered(t *testing.T) {
 	inWorld(t, 3, nil, func(t *testing.T, w *world) {
-		a, b, c := w.nodes[0], w.nodes[1], w.nodes[2]
+		a, b, c := w.Nodes[0], w.Nodes[1], w.Nodes[2]
 		trail := func() (lines []string) {
-			a.n.Directory().Read(func(s *directory.State) {
+			a.Cluster.Directory().Read(func(s *directory.State) {
 				s.Audit(func(r *directory.AuditRecord) {
 					if strings.HasPrefix(r.GetWhat(), "session") {
 						lines = append(lines, fmt.Sprintf("%s: %s %s %s", r.GetWho(), r.GetWhat(), r.GetSubject(), r.GetOutcome()))
@@ -166,7 +166,7 @@ func TestFailedMovesAreRemembered(t *testing.T) {
 		}
 		want := func(n int, line string) {
 			t.Helper()
-			w.eventually(time.Second, line, func() bool { return len(trail()) >= n })
+			w.Eventually(time.Second, line, func() bool { return len(trail()) >= n })
 			if got := trail(); len(got) != n || !strings.HasPrefix(got[n-1], line) {
 				t.Errorf("%q, want %d, the last %q", got, n, line)
 			}

@@ -6,11 +6,12 @@ import (
 	"fmt"
 	"os"
 	"slices"
-	"strconv"
 	"strings"
 	"sync"
 	"testing"
 	"time"
+
+	"github.com/kvtier/kvtier/server/cluster/clustertest"
 
 	"github.com/anishathalye/porcupine"
 
@@ -299,25 +300,11 @@ func stuckAt(history []porcupine.Operation, info porcupine.LinearizationInfo) st
 	return out.String()
 }
 
-// seedsOf are those of a random test: n, or what KVTIER_TORTURE says from KVTIER_SEED on.
-func seedsOf(n int) (first uint64, rounds int) {
-	first, rounds = 1, n
-	if torture, err := strconv.Atoi(os.Getenv("KVTIER_TORTURE")); err == nil && torture > 0 {
-		first, rounds = uint64(time.Now().UnixNano()), torture
-	}
-	if s, err := strconv.ParseUint(os.Getenv("KVTIER_SEED"), 10, 64); err == nil && s != 0 {
-		if first = s; os.Getenv("KVTIER_TORTURE") == "" {
-			rounds = 1
-		}
-	}
-	return first, rounds
-}
-
 // Sessions behave as if calls came one after another, while nodes are killed, links are
 // cut and disks hang: one owner at each epoch, nothing that was acknowledged is lost,
 // nothing that was refused is there.
 func TestOwnershipIsLinearizable(t *testing.T) {
-	first, _ := seedsOf(1)
+	first, _ := clustertest.Seeds(1, 1)
 	operations := 2000
 	if os.Getenv("KVTIER_TORTURE") != "" {
 		operations = 10_000
@@ -331,7 +318,7 @@ func TestOwnershipIsLinearizable(t *testing.T) {
 
 // Many short lives, each with other troubles.
 func TestRandomSessions(t *testing.T) {
-	first, rounds := seedsOf(20)
+	first, rounds := clustertest.Seeds(2, 20)
 	for seed := first; seed < first+uint64(rounds); seed++ {
 		if n := violations(t, linearHistory(t, seed, 120)); n != 0 {
 			t.Errorf("seed %d: %d of %d sessions are not linearizable", seed, n, linearSessions)

@@ -19,9 +19,9 @@ import (
 )
 
 func (m *machine) closeSession(session string) {
-	m.w.t.Helper()
+	m.w.T.Helper()
 	if _, err := m.m.CloseSession(context.Background(), &kvtierv1.CloseSessionRequest{Session: session, Tenant: "t"}); err != nil {
-		m.w.t.Fatal(err)
+		m.w.T.Fatal(err)
 	}
 }
 
@@ -35,13 +35,13 @@ func (m *machine) names(session string) ([]paging.BlockHash, error) {
 
 // back waits until a node that was started again has what the others have.
 func (m *machine) back(session string) {
-	m.w.t.Helper()
-	m.w.eventually(30*time.Second, "a node is back", func() bool {
-		if _, ok := m.n.Directory().Leader(); !ok {
+	m.w.T.Helper()
+	m.w.Eventually(30*time.Second, "a node is back", func() bool {
+		if _, ok := m.Cluster.Directory().Leader(); !ok {
 			return false
 		}
-		for _, o := range m.w.nodes {
-			if o.up && (o.m.record("t/"+session).GetEpoch() != m.m.record("t/"+session).GetEpoch() || !o.m.serves(m.id) || !m.m.serves(o.id) || o != m && (!o.n.Reachable(m.id) || !m.n.Reachable(o.id))) {
+		for _, o := range m.w.Nodes {
+			if o.IsUp() && (o.m.record("t/"+session).GetEpoch() != m.m.record("t/"+session).GetEpoch() || !o.m.serves(m.ID) || !m.m.serves(o.ID) || o != m && (!o.Cluster.Reachable(m.ID) || !m.Cluster.Reachable(o.ID))) {
 				return false
 			}
 		}
@@ -52,8 +52,8 @@ func (m *machine) back(session string) {
 // A session that is opened under a name that was closed begins empty, at this node or
 // another, after a restart too, and no epoch has two owners.
 func TestNameIsUsedAgain(t *testing.T) {
-	inWorld(t, 3, func(w *world) { w.ramMiB = 16 }, func(t *testing.T, w *world) {
-		a, b := w.nodes[0], w.nodes[1]
+	inWorld(t, 3, func(w *world) { w.RAMMiB = 16 }, func(t *testing.T, w *world) {
+		a, b := w.Nodes[0], w.Nodes[1]
 		epoch := uint64(0)
 		for i, at := range []*machine{a, a, b, a} {
 			got := at.mustOpen("s", nil).GetSession()
@@ -61,8 +61,8 @@ func TestNameIsUsedAgain(t *testing.T) {
 				t.Fatalf("opened for the %d. time: %v", i+1, got)
 			}
 			if i == 1 {
-				at.crash()
-				at.start()
+				at.Crash()
+				at.Start()
 				at.back("s")
 				if got = at.mustOpen("s", nil).GetSession(); got.GetBlocks() != 0 {
 					t.Fatalf("after a restart: %v", got)
@@ -76,8 +76,8 @@ func TestNameIsUsedAgain(t *testing.T) {
 				at = a
 			}
 			at.closeSession("s")
-			w.eventually(time.Second, "all know that it was closed", func() bool {
-				return !slices.ContainsFunc(w.nodes, func(m *machine) bool { return m.m.record("t/s") != nil })
+			w.Eventually(time.Second, "all know that it was closed", func() bool {
+				return !slices.ContainsFunc(w.Nodes, func(m *machine) bool { return m.m.record("t/s") != nil })
 			})
 		}
 	})
@@ -87,19 +87,19 @@ func TestNameIsUsedAgain(t *testing.T) {
 // opened under its name where it was to go.
 func TestClosedMoveLeavesNothing(t *testing.T) {
 	inWorld(t, 3, nil, func(t *testing.T, w *world) {
-		a, b := w.nodes[0], w.nodes[1]
+		a, b := w.Nodes[0], w.Nodes[1]
 		a.mustOpen("s", nil)
 		a.grow("s", 1, 0, 100)
-		if err := a.m.BeginMove(t.Context(), "t/s", b.id, 50*pageBytes, time.Minute); err != nil {
+		if err := a.m.BeginMove(t.Context(), "t/s", b.ID, 50*pageBytes, time.Minute); err != nil {
 			t.Fatal(err)
 		}
-		w.eventually(5*time.Second, "it is copied", func() bool {
-			p, err := a.m.MoveProgress(t.Context(), a.id, "t/s")
+		w.Eventually(5*time.Second, "it is copied", func() bool {
+			p, err := a.m.MoveProgress(t.Context(), a.ID, "t/s")
 			return err == nil && p.GetState() == migrate.Copying.String()
 		})
-		w.sleep(300 * time.Millisecond)
+		time.Sleep(300 * time.Millisecond)
 		a.closeSession("s")
-		w.eventually(time.Second, "all know that it was closed", func() bool { return b.m.record("t/s") == nil })
+		w.Eventually(time.Second, "all know that it was closed", func() bool { return b.m.record("t/s") == nil })
 		b.mustOpen("s", nil)
 		b.grow("s", 2, 0, 3)
 		if names, err := b.names("s"); err != nil || !slices.Equal(names, chain(2, 0, 3)) {
@@ -112,20 +112,20 @@ func TestClosedMoveLeavesNothing(t *testing.T) {
 // one whose node has not heard of the session closes it.
 func TestLateClose(t *testing.T) {
 	inWorld(t, 3, nil, func(t *testing.T, w *world) {
-		a, b := w.nodes[0], w.nodes[1]
+		a, b := w.Nodes[0], w.Nodes[1]
 		a.mustOpen("s", nil)
 		late := a.m.record("t/s").GetEpoch()
 		a.closeSession("s")
-		w.eventually(time.Second, "all know that it was closed", func() bool { return b.m.record("t/s") == nil })
+		w.Eventually(time.Second, "all know that it was closed", func() bool { return b.m.record("t/s") == nil })
 		b.mustOpen("s", nil)
-		if r, _ := a.m.propose(t.Context(), "t/s", a.id, late, &kvtierv1.SessionCommand{Change: &kvtierv1.SessionCommand_Close{Close: &kvtierv1.CloseSession{Forced: true}}}); r != directory.Stale {
+		if r, _ := a.m.propose(t.Context(), "t/s", a.ID, late, &kvtierv1.SessionCommand{Change: &kvtierv1.SessionCommand_Close{Close: &kvtierv1.CloseSession{Forced: true}}}); r != directory.Stale {
 			t.Errorf("a late close: %v", r)
 		}
 		b.grow("s", 1, 0, 1)
-		far := w.nodes[2]
-		w.eventually(time.Second, "all know it", func() bool { return far.m.record("t/s") != nil })
-		for _, m := range w.nodes[:2] {
-			w.f.SetDelay(m.i, far.i, 300*time.Millisecond)
+		far := w.Nodes[2]
+		w.Eventually(time.Second, "all know it", func() bool { return far.m.record("t/s") != nil })
+		for _, m := range w.Nodes[:2] {
+			w.Net.SetDelay(m.Index, far.Index, 300*time.Millisecond)
 		}
 		b.mustOpen("new", nil)
 		if far.m.record("t/new") != nil {
@@ -141,14 +141,14 @@ func TestLateClose(t *testing.T) {
 // What an append that was refused would have added is no part of the session later.
 func TestRefusedAppendIsNotKept(t *testing.T) {
 	inWorld(t, 3, nil, func(t *testing.T, w *world) {
-		a, b := w.nodes[0], w.nodes[1]
+		a, b := w.Nodes[0], w.Nodes[1]
 		a.mustOpen("s", nil)
 		a.grow("s", 1, 0, 1020)
 		x := a.m.record("t/s")
 		id := make([]byte, 16)
 		command := func(c *kvtierv1.SessionCommand) {
 			t.Helper()
-			if _, err := a.m.propose(t.Context(), "t/s", a.id, x.GetEpoch(), c); err != nil {
+			if _, err := a.m.propose(t.Context(), "t/s", a.ID, x.GetEpoch(), c); err != nil {
 				t.Fatal(err)
 			}
 		}
@@ -162,15 +162,15 @@ func TestRefusedAppendIsNotKept(t *testing.T) {
 			t.Fatal(err)
 		}
 		l.proposes(nil)
-		command(&kvtierv1.SessionCommand{Change: &kvtierv1.SessionCommand_Prepare{Prepare: &kvtierv1.PrepareMove{Move: id, Target: b.id[:]}}})
+		command(&kvtierv1.SessionCommand{Change: &kvtierv1.SessionCommand_Prepare{Prepare: &kvtierv1.PrepareMove{Move: id, Target: b.ID[:]}}})
 		command(&kvtierv1.SessionCommand{Change: &kvtierv1.SessionCommand_Freeze{Freeze: &kvtierv1.FreezeMove{Move: id}}})
 		if err := a.m.settle(t.Context(), "t/s", l); !errors.Is(err, paging.ErrFrozen) {
 			t.Fatalf("an append of a frozen session: %v", err)
 		}
 		release()
 		w.owner("s", a) // a move that nobody drives ends
-		a.crash()
-		a.start()
+		a.Crash()
+		a.Start()
 		a.back("s")
 		a.grow("s", 1, 1020, 10)
 		if names, err := a.names("s"); err != nil || !slices.Equal(names, chain(1, 0, 1030)) {
@@ -183,14 +183,14 @@ func TestRefusedAppendIsNotKept(t *testing.T) {
 // the owner, and does not change what is told of the move that somebody asked for.
 func TestLatePrepare(t *testing.T) {
 	inWorld(t, 3, nil, func(t *testing.T, w *world) {
-		a, b, c := w.nodes[0], w.nodes[1], w.nodes[2]
+		a, b, c := w.Nodes[0], w.Nodes[1], w.Nodes[2]
 		a.mustOpen("s", nil)
 		a.grow("s", 1, 0, 50)
 		late := func(to *machine) {
 			t.Helper()
 			x := a.m.record("t/s")
-			if _, err := a.m.propose(t.Context(), "t/s", a.id, x.GetEpoch(), &kvtierv1.SessionCommand{Change: &kvtierv1.SessionCommand_Prepare{
-				Prepare: &kvtierv1.PrepareMove{Move: make([]byte, 16), Target: to.id[:]}}}); err != nil {
+			if _, err := a.m.propose(t.Context(), "t/s", a.ID, x.GetEpoch(), &kvtierv1.SessionCommand{Change: &kvtierv1.SessionCommand_Prepare{
+				Prepare: &kvtierv1.PrepareMove{Move: make([]byte, 16), Target: to.ID[:]}}}); err != nil {
 				t.Fatal(err)
 			}
 		}
@@ -201,17 +201,17 @@ func TestLatePrepare(t *testing.T) {
 		for range cap(a.m.moves.slots) {
 			a.m.moves.slots <- struct{}{}
 		}
-		if err := a.m.BeginMove(t.Context(), "t/s", b.id, 0, time.Minute); err != nil {
+		if err := a.m.BeginMove(t.Context(), "t/s", b.ID, 0, time.Minute); err != nil {
 			t.Fatal(err)
 		}
 		late(c)
-		w.sleep(100 * time.Millisecond)
+		time.Sleep(100 * time.Millisecond)
 		for range cap(a.m.moves.slots) {
 			<-a.m.moves.slots
 		}
-		w.eventually(10*time.Second, "the move ended", func() bool { p, err := a.m.MoveProgress(t.Context(), a.id, "t/s"); return err == nil && p.GetEnded() })
+		w.Eventually(10*time.Second, "the move ended", func() bool { p, err := a.m.MoveProgress(t.Context(), a.ID, "t/s"); return err == nil && p.GetEnded() })
 		w.owner("s", a)
-		if p, err := a.m.MoveProgress(t.Context(), a.id, "t/s"); err != nil || p.GetState() == migrate.Done.String() || p.GetWhy() == "nobody drives it any more" {
+		if p, err := a.m.MoveProgress(t.Context(), a.ID, "t/s"); err != nil || p.GetState() == migrate.Done.String() || p.GetWhy() == "nobody drives it any more" {
 			t.Errorf("%v, %v", p, err)
 		}
 		a.mustMove("s", b)
@@ -226,27 +226,27 @@ func (m *machine) lose() { m.fs = vfs.NewMem() }
 // gives, and what nobody has is told.
 func TestNamesAreLost(t *testing.T) {
 	inWorld(t, 3, nil, func(t *testing.T, w *world) {
-		a := w.nodes[2]
+		a := w.Nodes[2]
 		a.mustOpen("s", nil)
 		a.grow("s", 1, 0, 1500)
 		var second *machine
-		w.eventually(time.Second, "a second node", func() bool {
-			for _, m := range w.nodes {
-				if a.get("s").GetSecondName() == "node"+string(rune('0'+m.i)) {
+		w.Eventually(time.Second, "a second node", func() bool {
+			for _, m := range w.Nodes {
+				if a.get("s").GetSecondName() == "node"+string(rune('0'+m.Index)) {
 					second = m
 				}
 			}
 			return second != nil
 		})
-		other := w.nodes[1-second.i]
+		other := w.Nodes[1-second.Index]
 		restart := func(ms ...*machine) {
 			t.Helper()
 			for _, m := range ms {
-				m.crash()
+				m.Crash()
 				m.lose()
 			}
 			for _, m := range ms {
-				m.start()
+				m.Start()
 				m.back("s")
 			}
 		}
@@ -256,9 +256,9 @@ func TestNamesAreLost(t *testing.T) {
 		}
 		restart(second)
 		a.grow("s", 1, 1500, 1)
-		a.crash()
+		a.Crash()
 		a.lose()
-		a.start()
+		a.Start()
 		a.back("s")
 		if names, err := a.names("s"); err != nil || len(names) != 1501 {
 			t.Fatalf("lost at the second, then at the owner: %d, %v", len(names), err)
@@ -275,12 +275,12 @@ func TestNamesAreLost(t *testing.T) {
 		}
 		a.grow("s", 1, 1501, 1)
 		// The owner is gone for good, and the engine has a part.
-		second.crash()
+		second.Crash()
 		second.lose()
-		second.start()
+		second.Start()
 		second.back("s")
-		a.crash()
-		w.eventually(30*time.Second, "the owner is down", func() bool { return !other.m.serves(a.id) })
+		a.Crash()
+		w.Eventually(30*time.Second, "the owner is down", func() bool { return !other.m.serves(a.ID) })
 		got := other.mustOpen("s", func(r *kvtierv1.OpenSessionRequest) { r.BlockHashes = packNames(chain(1, 0, 1100)) })
 		if !got.GetTakenOver() || got.GetLostBlocks() != 1502-1024 || got.GetSession().GetBlocks() != 1024 {
 			t.Errorf("%v", got)
@@ -292,17 +292,17 @@ func TestNamesAreLost(t *testing.T) {
 // A session that has just moved, and whose new owner dies, is had from the former one.
 func TestFormerOwnerKeepsNames(t *testing.T) {
 	inWorld(t, 4, nil, func(t *testing.T, w *world) {
-		a, b, c := w.nodes[1], w.nodes[3], w.nodes[2]
+		a, b, c := w.Nodes[1], w.Nodes[3], w.Nodes[2]
 		a.mustOpen("s", nil)
 		a.grow("s", 1, 0, 700)
-		for _, m := range w.nodes {
+		for _, m := range w.Nodes {
 			if m != a && m.m.cfg.Store.Drop("t/s", ^uint64(0)) != nil {
 				t.Fatal("drop")
 			}
 		}
 		a.mustMove("s", b)
-		b.crash()
-		w.eventually(30*time.Second, "the owner is down", func() bool { return !c.m.serves(b.id) })
+		b.Crash()
+		w.Eventually(30*time.Second, "the owner is down", func() bool { return !c.m.serves(b.ID) })
 		if got := c.mustOpen("s", nil); !got.GetTakenOver() || got.GetLostBlocks() != 0 || got.GetSession().GetBlocks() != 700 {
 			t.Errorf("%v", got)
 		}
@@ -312,12 +312,12 @@ func TestFormerOwnerKeepsNames(t *testing.T) {
 // Names that only a node has which is cut off are waited for, not given up.
 func TestTakeOverWaitsForNames(t *testing.T) {
 	inWorld(t, 4, nil, func(t *testing.T, w *world) {
-		a := w.nodes[3]
+		a := w.Nodes[3]
 		a.mustOpen("s", nil)
 		a.grow("s", 1, 0, 100)
 		var second, taker *machine
-		w.eventually(time.Second, "a second node", func() bool { return a.get("s").GetSecondName() != "" })
-		for _, m := range w.nodes[:3] {
+		w.Eventually(time.Second, "a second node", func() bool { return a.get("s").GetSecondName() != "" })
+		for _, m := range w.Nodes[:3] {
 			switch n, _ := m.m.cfg.Store.Names("t/s", 1); {
 			case len(n) == 100:
 				second = m
@@ -325,14 +325,14 @@ func TestTakeOverWaitsForNames(t *testing.T) {
 				taker = m
 			}
 		}
-		a.crash()
-		w.eventually(30*time.Second, "the owner is down", func() bool { return !taker.m.serves(a.id) })
-		w.f.SetCut(taker.i, second.i, true)
+		a.Crash()
+		w.Eventually(30*time.Second, "the owner is down", func() bool { return !taker.m.serves(a.ID) })
+		w.Net.SetCut(taker.Index, second.Index, true)
 		if _, err := taker.open("s", nil); !errors.Is(err, paging.ErrUnavailable) && !errors.Is(err, paging.ErrExpired) {
 			t.Errorf("while the other keeper is cut off: %v", err)
 		}
-		w.f.Heal()
-		w.eventually(30*time.Second, "joined", func() bool { return taker.n.Reachable(second.id) && taker.m.serves(second.id) })
+		w.Net.Heal()
+		w.Eventually(30*time.Second, "joined", func() bool { return taker.Cluster.Reachable(second.ID) && taker.m.serves(second.ID) })
 		if got := taker.mustOpen("s", nil); got.GetLostBlocks() != 0 || got.GetSession().GetBlocks() != 100 {
 			t.Errorf("%v", got)
 		}
@@ -343,18 +343,18 @@ func TestTakeOverWaitsForNames(t *testing.T) {
 // node which takes the session over by what it read before.
 func TestTakeOverFromAnOwnerThatIsBack(t *testing.T) {
 	inWorld(t, 4, nil, func(t *testing.T, w *world) {
-		a, b := w.nodes[3], w.nodes[1]
+		a, b := w.Nodes[3], w.Nodes[1]
 		a.mustOpen("s", nil)
 		a.grow("s", 1, 0, 10)
 		w.owner("s", a)
-		w.f.Isolate(a.i, len(w.nodes), true)
-		w.eventually(30*time.Second, "the owner is recorded as down", func() bool { return !b.m.serves(a.id) })
+		w.Net.Isolate(a.Index, len(w.Nodes), true)
+		w.Eventually(30*time.Second, "the owner is recorded as down", func() bool { return !b.m.serves(a.ID) })
 		before := b.m.record("t/s")
-		w.g.Freeze(true) // nobody hears of it yet
-		w.f.Heal()
-		w.eventually(10*time.Second, "it appends", func() bool { _, err := a.append("s", 10, chain(1, 10, 3)); return err == nil })
-		w.eventually(time.Second, "that is known", func() bool { return b.m.record("t/s").GetChain().GetBlocks() == 13 })
-		if b.m.serves(a.id) {
+		w.Gossip.Freeze(true) // nobody hears of it yet
+		w.Net.Heal()
+		w.Eventually(10*time.Second, "it appends", func() bool { _, err := a.append("s", 10, chain(1, 10, 3)); return err == nil })
+		w.Eventually(time.Second, "that is known", func() bool { return b.m.record("t/s").GetChain().GetBlocks() == 13 })
+		if b.m.serves(a.ID) {
 			t.Fatal("the owner is recorded as up: this tests nothing")
 		}
 		if err := b.m.takeOver(t.Context(), before, nil, "", false); !errors.Is(err, paging.ErrMoved) {
@@ -363,8 +363,8 @@ func TestTakeOverFromAnOwnerThatIsBack(t *testing.T) {
 		if got, err := b.open("s", nil); !errors.Is(err, paging.ErrUnavailable) {
 			t.Errorf("taken over from an owner that is back: %v, %v", got, err)
 		}
-		w.g.Freeze(false)
-		w.eventually(10*time.Second, "it is recorded as up", func() bool { _, err := b.open("s", nil); return errors.Is(err, paging.ErrMoved) })
+		w.Gossip.Freeze(false)
+		w.Eventually(10*time.Second, "it is recorded as up", func() bool { _, err := b.open("s", nil); return errors.Is(err, paging.ErrMoved) })
 		a.grow("s", 1, 13, 1)
 	})
 }
@@ -373,18 +373,18 @@ func TestTakeOverFromAnOwnerThatIsBack(t *testing.T) {
 // append was not answered: the engine would forget them, and they may never be applied.
 func TestOpenTellsWhatIsAcknowledged(t *testing.T) {
 	inWorld(t, 3, nil, func(t *testing.T, w *world) {
-		a := w.nodes[2]
+		a := w.Nodes[2]
 		a.mustOpen("s", nil)
 		a.grow("s", 1, 0, 10)
-		w.f.Isolate(a.i, len(w.nodes), true)
+		w.Net.Isolate(a.Index, len(w.Nodes), true)
 		if _, err := a.append("s", 10, chain(1, 10, 3)); err == nil {
 			t.Fatal("an append without a quorum is acknowledged")
 		}
 		if got := a.mustOpen("s", nil); got.GetSession().GetBlocks() != 10 || got.GetSession().GetTokens() != 10*16 {
 			t.Errorf("%v", got)
 		}
-		w.f.Heal()
-		w.eventually(30*time.Second, "it is appended", func() bool {
+		w.Net.Heal()
+		w.Eventually(30*time.Second, "it is appended", func() bool {
 			got, err := a.append("s", 10, chain(1, 10, 4))
 			return err == nil && got.GetBlocks() == 14
 		})
@@ -394,7 +394,7 @@ func TestOpenTellsWhatIsAcknowledged(t *testing.T) {
 // Calls at the same time do not undo one another.
 func TestCallsAtTheSameTime(t *testing.T) {
 	inWorld(t, 3, nil, func(t *testing.T, w *world) {
-		a, b := w.nodes[2], w.nodes[1]
+		a, b := w.Nodes[2], w.Nodes[1]
 		a.mustOpen("s", nil)
 		a.grow("s", 1, 0, 60)
 		a.mustOpen("p", nil)
@@ -415,14 +415,14 @@ func TestCallsAtTheSameTime(t *testing.T) {
 				won = i
 			}
 		}
-		a.crash()
-		a.start()
+		a.Crash()
+		a.Start()
 		a.back("f")
 		if names, err := a.names("f"); err != nil || !slices.Equal(names, chain(1+won%2, 0, 30+won)) {
 			t.Errorf("fork %d: %d names, %v", won, len(names), err)
 		}
-		a.crash()
-		w.eventually(30*time.Second, "the owner is down", func() bool { return !b.m.serves(a.id) })
+		a.Crash()
+		w.Eventually(30*time.Second, "the owner is down", func() bool { return !b.m.serves(a.ID) })
 		for range 5 {
 			calls.Go(func() {
 				if _, err := b.open("s", nil); err != nil {
@@ -473,19 +473,19 @@ func TestLateNamesShortenNothing(t *testing.T) {
 // keeps their names.
 func TestNamesOutliveTheQuorum(t *testing.T) {
 	inWorld(t, 3, nil, func(t *testing.T, w *world) {
-		a := w.nodes[2]
+		a := w.Nodes[2]
 		a.mustOpen("s", nil)
 		a.grow("s", 1, 0, 100)
-		for _, m := range w.nodes {
-			m.crash()
+		for _, m := range w.Nodes {
+			m.Crash()
 		}
-		a.start()
-		w.sleep(10 * time.Minute)
+		a.Start()
+		time.Sleep(10 * time.Minute)
 		if kept, err := a.store.Names("t/s", 1); err != nil || len(kept) != 100 {
 			t.Errorf("%d names are kept, %v", len(kept), err)
 		}
-		for _, m := range w.nodes[:2] {
-			m.start()
+		for _, m := range w.Nodes[:2] {
+			m.Start()
 		}
 		a.back("s")
 		a.grow("s", 1, 100, 1)
@@ -496,7 +496,7 @@ func TestNamesOutliveTheQuorum(t *testing.T) {
 // under its name in that moment.
 func TestNamesAreForgotten(t *testing.T) {
 	inWorld(t, 1, nil, func(t *testing.T, w *world) {
-		a := w.nodes[0]
+		a := w.Nodes[0]
 		kept := func() int {
 			epochs, err := a.store.Epochs("t/s")
 			if err != nil {
@@ -514,7 +514,7 @@ func TestNamesAreForgotten(t *testing.T) {
 		}
 		a.grow("s", 2, 5, 5)
 		a.closeSession("s")
-		w.eventually(3*time.Minute, "the names are gone", func() bool { return kept() == 0 })
+		w.Eventually(3*time.Minute, "the names are gone", func() bool { return kept() == 0 })
 	})
 }
 
@@ -522,17 +522,17 @@ func TestNamesAreForgotten(t *testing.T) {
 // costs an entry of the log, and counts as a use of the session.
 func TestSecondTakesNoNames(t *testing.T) {
 	inWorld(t, 2, nil, func(t *testing.T, w *world) {
-		a, b := w.nodes[0], w.nodes[1]
+		a, b := w.Nodes[0], w.Nodes[1]
 		b.m.Close()
 		for i := range repairStep + 1 {
 			name := fmt.Sprint("s", i)
 			a.mustOpen(name, nil)
 			a.grow(name, i, 0, 1)
 		}
-		w.sleep(sweepEvery + 5*time.Second)
-		before := a.n.Directory().Status().Applied
-		w.sleep(sweepEvery)
-		if more := a.n.Directory().Status().Applied - before; more > repairStep/2 {
+		time.Sleep(sweepEvery + 5*time.Second)
+		before := a.Cluster.Directory().Status().Applied
+		time.Sleep(sweepEvery)
+		if more := a.Cluster.Directory().Status().Applied - before; more > repairStep/2 {
 			t.Errorf("%d entries of the log in %v, while nothing was done", more, sweepEvery)
 		}
 	})
@@ -541,18 +541,18 @@ func TestSecondTakesNoNames(t *testing.T) {
 // Each use of a session makes its time begin anew; one that nobody uses ends with it.
 func TestUseKeepsASession(t *testing.T) {
 	inWorld(t, 1, nil, func(t *testing.T, w *world) { // no second node keeps its names
-		a := w.nodes[0]
+		a := w.Nodes[0]
 		a.mustOpen("s", func(r *kvtierv1.OpenSessionRequest) {
 			r.Retention = &kvtierv1.Retention{Ttl: durationpb.New(20 * time.Second), RefreshOnHit: true}
 		})
 		a.grow("s", 1, 0, 3)
 		for range 18 {
-			w.sleep(5 * time.Second)
+			time.Sleep(5 * time.Second)
 			if names, err := a.names("s"); err != nil || len(names) != 3 {
 				t.Fatalf("a session that is used: %d names, %v", len(names), err)
 			}
 		}
-		w.sleep(20*time.Second + 2*expireEvery)
+		time.Sleep(20*time.Second + 2*expireEvery)
 		if names, err := a.names("s"); !errors.Is(err, paging.ErrNotFound) {
 			t.Errorf("a session that nobody used: %d names, %v", len(names), err)
 		}

@@ -31,7 +31,7 @@ type move struct {
 	id    placement.MoveID
 	to    placement.NodeID
 	opts  moveOptions
-	pace  *cluster.Pace
+	pace  *cluster.RateLimiter
 	stray bool // of an earlier run or a late command: it is to be ended, and nobody asks how
 
 	changed chan struct{} // has a token after the record changed
@@ -59,7 +59,7 @@ type move struct {
 
 func newMove(m *Manager, full string, to placement.NodeID, o moveOptions) *move {
 	v := &move{
-		m: m, full: full, to: to, opts: o, pace: cluster.NewPace(o.rate), changed: make(chan struct{}, 1), events: make(chan migrate.Event, 16), cancel: make(chan string, 1), over: make(chan struct{}), ended: make(chan struct{}),
+		m: m, full: full, to: to, opts: o, pace: cluster.NewRateLimiter(o.rate), changed: make(chan struct{}, 1), events: make(chan migrate.Event, 16), cancel: make(chan string, 1), over: make(chan struct{}), ended: make(chan struct{}),
 		progress: &kvtierv1.MoveProgress{State: "waiting"}, arrived: new(atomic.Int64),
 	}
 	_, _ = rand.Read(v.id[:]) // never fails
@@ -306,9 +306,9 @@ func (m *Manager) lacking(ctx context.Context, ns *paging.Namespace, names []pag
 		if parts == 0 { // perhaps another node has it
 			parts = ns.Layout.PagesAt(i, all)
 		}
-		l.blocks[i] = cluster.Block{Name: names[i], Parts: parts, Position: uint32(i)}
+		l.blocks[i] = cluster.Block{Hash: names[i], Parts: parts, Position: uint32(i)}
 	})
-	if err := m.cluster.Lacks(ctx, to, ns, l.blocks, l.parts); err != nil {
+	if err := m.cluster.MissingParts(ctx, to, ns, l.blocks, l.parts); err != nil {
 		return l, err
 	}
 	var absent []int

@@ -470,9 +470,9 @@ func (m *Manager) planMove(ctx context.Context, x *directory.Session, to placeme
 	tokens := int64(len(lack.rows)) * int64(ns.Layout.BlockTokens)
 	var speed float64
 	if dry {
-		speed = m.cluster.Speed(ctx, to)
+		speed = m.cluster.EstimateBandwidth(ctx, to)
 	}
-	for _, limit := range []int64{rate, m.cluster.Pace().Rate()} {
+	for _, limit := range []int64{rate, m.cluster.RateLimiter().Rate()} {
 		if limit > 0 && (speed == 0 || float64(limit) < speed) {
 			speed = float64(limit)
 		}

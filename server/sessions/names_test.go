@@ -20,29 +20,29 @@ func (m *machine) second(session string) *machine {
 	if copy(id[:], m.m.record("t/"+session).GetSecond()) == 0 {
 		return nil
 	}
-	return m.w.nodes[id[0]-1]
+	return m.w.Nodes[id[0]-1]
 }
 
 // The names of sessions are kept by all nodes alike, however little their own names differ;
 // those of a fork too, soon.
 func TestSecondNodes(t *testing.T) {
 	inWorld(t, 4, nil, func(t *testing.T, w *world) {
-		a, kept := w.nodes[0], map[*machine]int{}
+		a, kept := w.Nodes[0], map[*machine]int{}
 		for i := range 60 {
 			name := fmt.Sprint("chat-", i)
 			a.mustOpen(name, nil)
 			a.grow(name, i, 0, 2)
 			kept[a.second(name)]++
 		}
-		for _, m := range w.nodes[1:] {
+		for _, m := range w.Nodes[1:] {
 			if kept[m] < 8 {
-				t.Errorf("node %d keeps the names of %d of 60 sessions", m.i, kept[m])
+				t.Errorf("node %d keeps the names of %d of 60 sessions", m.Index, kept[m])
 			}
 		}
 		if _, err := a.m.Share(t.Context(), &kvtierv1.ShareSessionRequest{Tenant: "t", Session: "chat-1", Fork: "fork"}); err != nil {
 			t.Fatal(err)
 		}
-		w.eventually(3*time.Second, "another node keeps the names of a fork", func() bool { return a.second("fork") != nil })
+		w.Eventually(3*time.Second, "another node keeps the names of a fork", func() bool { return a.second("fork") != nil })
 	})
 }
 
@@ -50,7 +50,7 @@ func TestSecondNodes(t *testing.T) {
 // node, and one that has to read the names from its disk, name the same.
 func TestNamesOfARange(t *testing.T) {
 	inWorld(t, 2, nil, func(t *testing.T, w *world) {
-		a, b := w.nodes[0], w.nodes[1]
+		a, b := w.Nodes[0], w.Nodes[1]
 		const blocks = 60_000
 		all := chain(1, 0, blocks)
 		a.mustOpen("s", nil)
@@ -59,18 +59,18 @@ func TestNamesOfARange(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
-		w.eventually(10*time.Second, "both know of all", func() bool {
+		w.Eventually(10*time.Second, "both know of all", func() bool {
 			return a.m.record("t/s").GetChain().GetBlocks() == blocks && b.m.record("t/s").GetChain().GetBlocks() == blocks
 		})
 		for _, x := range []struct{ from, to, want uint64 }{{0, 10, 10}, {59_990, 0, 10}, {30_000, 30_001, 1}, {0, 0, blocks}, {blocks, 0, 0}} {
-			for _, m := range w.nodes {
+			for _, m := range w.Nodes {
 				ns, names, err := m.m.Names(t.Context(), "t", "s", x.from, x.to)
-				if err != nil || ns != w.id || uint64(len(names)) != x.want {
-					t.Fatalf("node %d, blocks %d to %d: %d names, %v", m.i, x.from, x.to, len(names), err)
+				if err != nil || ns != w.NamespaceID || uint64(len(names)) != x.want {
+					t.Fatalf("node %d, blocks %d to %d: %d names, %v", m.Index, x.from, x.to, len(names), err)
 				}
 				for i := range names {
 					if names[i] != all[x.from+uint64(i)] {
-						t.Fatalf("node %d, blocks %d to %d: another name at %d", m.i, x.from, x.to, i)
+						t.Fatalf("node %d, blocks %d to %d: another name at %d", m.Index, x.from, x.to, i)
 					}
 				}
 			}
@@ -78,7 +78,7 @@ func TestNamesOfARange(t *testing.T) {
 		for _, m := range []*machine{a, b} {
 			for _, x := range [][2]uint64{{0, blocks + 1}, {5, 4}, {blocks + 1, 0}} {
 				if _, _, err := m.m.Names(t.Context(), "t", "s", x[0], x[1]); !errors.Is(err, paging.ErrInvalid) {
-					t.Errorf("node %d, blocks %d to %d: %v", m.i, x[0], x[1], err)
+					t.Errorf("node %d, blocks %d to %d: %v", m.Index, x[0], x[1], err)
 				}
 			}
 		}
@@ -100,16 +100,16 @@ func TestNamesOfARange(t *testing.T) {
 // What a quorum has of a session is named at once, while an append waits for a quorum.
 func TestNamesDuringAnAppend(t *testing.T) {
 	inWorld(t, 3, nil, func(t *testing.T, w *world) {
-		a := w.nodes[1]
+		a := w.Nodes[1]
 		a.mustOpen("s", nil)
 		a.grow("s", 1, 0, 50)
-		w.f.Isolate(1, 3, true)
+		w.Net.Isolate(1, 3, true)
 		appended := make(chan error, 1)
 		go func() { // ends within the time of an append
 			_, err := a.append("s", 50, chain(1, 50, 2))
 			appended <- err
 		}()
-		w.sleep(100 * time.Millisecond)
+		time.Sleep(100 * time.Millisecond)
 		names := func(from, to uint64) ([]paging.BlockHash, error) {
 			ctx, cancel := context.WithTimeout(t.Context(), 50*time.Millisecond)
 			defer cancel()
@@ -127,8 +127,8 @@ func TestNamesDuringAnAppend(t *testing.T) {
 		if err := <-appended; !errors.Is(err, paging.ErrUnavailable) {
 			t.Errorf("the append: %v", err)
 		}
-		w.f.Heal()
-		w.eventually(30*time.Second, "the append", func() bool { _, err := a.append("s", 50, chain(1, 50, 2)); return err == nil })
+		w.Net.Heal()
+		w.Eventually(30*time.Second, "the append", func() bool { _, err := a.append("s", 50, chain(1, 50, 2)); return err == nil })
 		if got, err := names(0, 0); err != nil || !slices.Equal(got, chain(1, 0, 52)) {
 			t.Errorf("%d names, %v", len(got), err)
 		}
@@ -139,19 +139,19 @@ func TestNamesDuringAnAppend(t *testing.T) {
 // that one, of which no record spoke, had forgotten them.
 func TestSecondNodeAfterALongSplit(t *testing.T) {
 	inWorld(t, 5, nil, func(t *testing.T, w *world) {
-		a, b := w.nodes[3], w.nodes[4]
-		if l := w.leader(); l == a || l == b {
+		a, b := w.Nodes[3], w.Nodes[4]
+		if l := w.Leader(); l == a || l == b {
 			t.Fatal("the part that is cut off leads: this test shows nothing")
 		}
 		a.mustOpen("s", nil)
-		w.eventually(time.Second, "b has applied its log", func() bool { return b.m.record("t/s") != nil && b.n.Directory().Status().Behind == 0 })
-		for _, m := range w.nodes[:3] {
+		w.Eventually(time.Second, "b has applied its log", func() bool { return b.m.record("t/s") != nil && b.Cluster.Directory().Status().Behind == 0 })
+		for _, m := range w.Nodes[:3] {
 			for _, cut := range []*machine{a, b} {
-				w.f.SetCut(m.i, cut.i, true)
-				w.f.SetCut(cut.i, m.i, true)
+				w.Net.SetCut(m.Index, cut.Index, true)
+				w.Net.SetCut(cut.Index, m.Index, true)
 			}
 		}
-		w.eventually(30*time.Second, "a sees b alone", func() bool { return a.m.chooseSecond("t/s", placement.NodeID{}) == b.id })
+		w.Eventually(30*time.Second, "a sees b alone", func() bool { return a.m.chooseSecond("t/s", placement.NodeID{}) == b.ID })
 		kept := func() int {
 			names, err := b.store.Names("t/s", 1)
 			if err != nil {
@@ -162,16 +162,16 @@ func TestSecondNodeAfterALongSplit(t *testing.T) {
 		if _, err := a.append("s", 0, chain(1, 0, 10)); !errors.Is(err, paging.ErrUnavailable) || kept() != 10 {
 			t.Fatalf("without a quorum: %v, %d names at the second node", err, kept())
 		}
-		w.sleep(3 * time.Minute)
+		time.Sleep(3 * time.Minute)
 		if kept() != 0 {
 			t.Fatal("the second node has the names still: this test shows nothing")
 		}
-		w.f.Heal()
-		w.eventually(30*time.Second, "an append", func() bool { _, err := a.append("s", 0, chain(1, 0, 10)); return err == nil })
+		w.Net.Heal()
+		w.Eventually(30*time.Second, "an append", func() bool { _, err := a.append("s", 0, chain(1, 0, 10)); return err == nil })
 		if second := a.second("s"); second == nil {
 			t.Error("no second node")
 		} else if names, err := second.store.Names("t/s", 1); err != nil || len(names) != 10 {
-			t.Errorf("node %d is named, and has %d names, %v", second.i, len(names), err)
+			t.Errorf("node %d is named, and has %d names, %v", second.Index, len(names), err)
 		}
 	})
 }

@@ -7,7 +7,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/kvtier/kvtier/server/directory"
+	"github.com/kvtier/kvtier/server/cluster/clustertest"
 )
 
 // Where the quorum is lost for good a survivor begins a directory anew, which knows of no
@@ -15,26 +15,26 @@ import (
 // are there.
 func TestNamesOutliveTheDirectory(t *testing.T) {
 	inWorld(t, 3, nil, func(t *testing.T, w *world) {
-		a := w.nodes[0]
+		a := w.Nodes[0]
 		a.mustOpen("closed", nil)
 		a.grow("closed", 2, 0, 10)
 		a.closeSession("closed") // the epochs of those that follow are above its own
 		a.mustOpen("s", nil)
 		a.grow("s", 1, 0, 100)
 		var saved bytes.Buffer
-		if err := a.n.Directory().SaveSnapshot(&saved); err != nil {
+		if err := a.Cluster.Directory().SaveSnapshot(&saved); err != nil {
 			t.Fatal(err)
 		}
-		for _, m := range w.nodes {
-			m.crash()
+		for _, m := range w.Nodes {
+			m.Crash()
 		}
-		a.log = directory.NewMemory()
-		a.start()
-		w.sleep(2 * time.Minute)
+		a.Raft = clustertest.NewRaftStorage()
+		a.Start()
+		time.Sleep(2 * time.Minute)
 		if a.m.record("t/s") != nil {
 			t.Fatal("the directory did not begin anew: this test shows nothing")
 		}
-		if err := a.n.Directory().RestoreSnapshot(t.Context(), &saved); err != nil {
+		if err := a.Cluster.Directory().RestoreSnapshot(t.Context(), &saved); err != nil {
 			t.Fatal(err)
 		}
 		if got := a.mustOpen("s", nil); got.GetSession().GetBlocks() != 100 || got.GetLostBlocks() != 0 {
@@ -47,18 +47,18 @@ func TestNamesOutliveTheDirectory(t *testing.T) {
 // Appends go on after the directory went back to a snapshot, with all that was appended since.
 func TestAppendAfterARestore(t *testing.T) {
 	inWorld(t, 3, nil, func(t *testing.T, w *world) {
-		for _, owner := range w.nodes[:2] { // one that leads, and one that does not
-			session := fmt.Sprint("s", owner.i)
+		for _, owner := range w.Nodes[:2] { // one that leads, and one that does not
+			session := fmt.Sprint("s", owner.Index)
 			owner.mustOpen(session, nil)
 			owner.grow(session, 1, 0, 10)
 			var saved bytes.Buffer
-			if err := w.leader().n.Directory().SaveSnapshot(&saved); err != nil {
+			if err := w.Leader().Cluster.Directory().SaveSnapshot(&saved); err != nil {
 				t.Fatal(err)
 			}
 			for i := range 3 {
 				owner.grow(session, 1, 10+i, 1)
 			}
-			if err := w.leader().n.Directory().RestoreSnapshot(t.Context(), &saved); err != nil {
+			if err := w.Leader().Cluster.Directory().RestoreSnapshot(t.Context(), &saved); err != nil {
 				t.Fatal(err)
 			}
 			start := time.Now()
@@ -69,7 +69,7 @@ func TestAppendAfterARestore(t *testing.T) {
 			if names, err := owner.names(session); err != nil || !slices.Equal(names, chain(1, 0, 14)) {
 				t.Errorf("%d names, %v", len(names), err)
 			}
-			w.eventually(time.Second, "all blocks in the directory", func() bool { return owner.get(session).GetBlocks() == 14 })
+			w.Eventually(time.Second, "all blocks in the directory", func() bool { return owner.get(session).GetBlocks() == 14 })
 		}
 	})
 }

@@ -16,14 +16,14 @@ import (
 )
 
 func TestSessionGrows(t *testing.T) {
-	inWorld(t, 3, func(w *world) { w.ramMiB = 8 }, func(t *testing.T, w *world) {
-		a, b := w.nodes[0], w.nodes[1]
+	inWorld(t, 3, func(w *world) { w.RAMMiB = 8 }, func(t *testing.T, w *world) {
+		a, b := w.Nodes[0], w.Nodes[1]
 		if got := a.mustOpen("s", nil).GetSession(); got.GetEpoch() != 1 || got.GetBlocks() != 0 || got.GetOwnerName() != "node0" {
 			t.Errorf("%v", got)
 		}
 		a.grow("s", 1, 0, 100)
 		a.grow("s", 1, 100, 1000) // a segment becomes full
-		if r, err := a.append("s", 50, chain(1, 50, 1100)); err != nil || r.GetBlocks() != 1150 || r.GetTokens() != 1150*uint64(w.ns.Layout.BlockTokens) {
+		if r, err := a.append("s", 50, chain(1, 50, 1100)); err != nil || r.GetBlocks() != 1150 || r.GetTokens() != 1150*uint64(w.Namespace.Layout.BlockTokens) {
 			t.Errorf("an append that overlaps: %v, %v", r, err)
 		}
 		if r, err := a.append("s", 0, chain(1, 0, 1150)); err != nil || r.GetBlocks() != 1150 {
@@ -41,8 +41,8 @@ func TestSessionGrows(t *testing.T) {
 		if _, err := b.open("s", nil); !errors.Is(err, paging.ErrMoved) {
 			t.Errorf("opened at another node: %v", err)
 		}
-		w.eventually(time.Second, "the second node is told of", func() bool { return b.get("s").GetSecondName() != "" && b.get("s").GetBlocks() == 1150 })
-		if ns, names, err := b.m.Names(t.Context(), "t", "s", 1000, 1100); err != nil || ns != w.id || !slices.Equal(names, chain(1, 1000, 100)) {
+		w.Eventually(time.Second, "the second node is told of", func() bool { return b.get("s").GetSecondName() != "" && b.get("s").GetBlocks() == 1150 })
+		if ns, names, err := b.m.Names(t.Context(), "t", "s", 1000, 1100); err != nil || ns != w.NamespaceID || !slices.Equal(names, chain(1, 1000, 100)) {
 			t.Errorf("names at another node: %d, %v", len(names), err)
 		}
 		got, err := b.m.Get(t.Context(), &kvtierv1.GetSessionRequest{Session: "s", Tenant: "t", Usage: true, Placement: true, FromBlock: 3, ToBlock: 5})
@@ -50,9 +50,9 @@ func TestSessionGrows(t *testing.T) {
 			t.Errorf("%v, %v", got, err)
 		}
 		// A restart finds it, with what was appended last.
-		a.crash()
-		a.start()
-		w.eventually(20*time.Second, "the owner is back", func() bool { return a.m.record("t/s") != nil && a.m.serves(a.id) })
+		a.Crash()
+		a.Start()
+		w.Eventually(20*time.Second, "the owner is back", func() bool { return a.m.record("t/s") != nil && a.m.serves(a.ID) })
 		if got := a.mustOpen("s", nil).GetSession(); got.GetBlocks() != 1150 || got.GetEpoch() != 1 {
 			t.Errorf("after a restart: %v", got)
 		}
@@ -68,22 +68,22 @@ func TestSessionGrows(t *testing.T) {
 
 func TestSessionMoves(t *testing.T) {
 	inWorld(t, 3, nil, func(t *testing.T, w *world) {
-		a, b := w.nodes[0], w.nodes[1]
+		a, b := w.Nodes[0], w.Nodes[1]
 		a.mustOpen("s", func(r *kvtierv1.OpenSessionRequest) { r.Retention = &kvtierv1.Retention{Priority: 70} })
 		a.grow("s", 1, 0, 300)
 		b.put(chain(1, 0, 100), 0)
-		_, plan, err := w.nodes[2].move("s", b, func(r *kvtierv1.MigrateSessionRequest) { r.DryRun = true })
+		_, plan, err := w.Nodes[2].move("s", b, func(r *kvtierv1.MigrateSessionRequest) { r.DryRun = true })
 		if err != nil || plan.GetLackingBlocks() != 200 || plan.GetLackingBytes() != 200*pageBytes {
 			t.Fatalf("%v, %v", plan, err)
 		}
-		p := w.nodes[2].mustMove("s", b)
+		p := w.Nodes[2].mustMove("s", b)
 		if p.GetSentBytes() != 200*pageBytes || p.GetLackedBytes() != p.GetSentBytes() {
 			t.Errorf("%v", p)
 		}
 		if epoch := w.owner("s", b); epoch != 2 {
 			t.Errorf("epoch %d", epoch)
 		}
-		if got := b.local(chain(1, 0, 300)); got != 300 {
+		if got := b.ReadLocal(chain(1, 0, 300)); got != 300 {
 			t.Errorf("%d of 300 blocks are at the target", got)
 		}
 		if _, err := a.append("s", 300, chain(1, 300, 1)); !errors.Is(err, paging.ErrMoved) {
@@ -113,7 +113,7 @@ func TestSessionMoves(t *testing.T) {
 // none is lost.
 func TestAppendsWhileItMoves(t *testing.T) {
 	inWorld(t, 3, nil, func(t *testing.T, w *world) {
-		a, b := w.nodes[0], w.nodes[1]
+		a, b := w.Nodes[0], w.Nodes[1]
 		a.mustOpen("s", nil)
 		a.grow("s", 1, 0, 200)
 		done := make(chan *kvtierv1.MoveProgress)
@@ -134,7 +134,7 @@ func TestAppendsWhileItMoves(t *testing.T) {
 			case !errors.Is(err, paging.ErrFrozen):
 				t.Fatal(err)
 			}
-			w.sleep(5 * time.Millisecond)
+			time.Sleep(5 * time.Millisecond)
 		}
 		p := <-done
 		if at != b {
@@ -145,7 +145,7 @@ func TestAppendsWhileItMoves(t *testing.T) {
 			t.Errorf("%v without an append", longest)
 		}
 		w.owner("s", b)
-		if got := b.local(chain(1, 0, n)); got != n {
+		if got := b.ReadLocal(chain(1, 0, n)); got != n {
 			t.Errorf("%d of %d blocks", got, n)
 		}
 	})
@@ -153,23 +153,23 @@ func TestAppendsWhileItMoves(t *testing.T) {
 
 func TestTakeOver(t *testing.T) {
 	inWorld(t, 3, nil, func(t *testing.T, w *world) {
-		a, b := w.nodes[2], w.nodes[1]
+		a, b := w.Nodes[2], w.Nodes[1]
 		a.mustOpen("s", nil)
 		a.grow("s", 1, 0, 1500)
-		second := w.nodes[0].get("s").GetSecondName()
-		w.eventually(time.Second, "the second node is told of", func() bool { second = w.nodes[0].get("s").GetSecondName(); return second != "" })
-		a.crash()
+		second := w.Nodes[0].get("s").GetSecondName()
+		w.Eventually(time.Second, "the second node is told of", func() bool { second = w.Nodes[0].get("s").GetSecondName(); return second != "" })
+		a.Crash()
 		if _, err := b.open("s", nil); !errors.Is(err, paging.ErrMoved) {
 			t.Errorf("while its owner is not known to be down: %v", err)
 		}
-		w.eventually(30*time.Second, "the owner is down", func() bool { return !b.m.serves(a.id) })
+		w.Eventually(30*time.Second, "the owner is down", func() bool { return !b.m.serves(a.ID) })
 		got := b.mustOpen("s", nil)
 		if !got.GetTakenOver() || got.GetLostBlocks() != 0 || got.GetSession().GetBlocks() != 1500 || got.GetSession().GetEpoch() != 2 {
 			t.Errorf("%v", got)
 		}
 		b.grow("s", 1, 1500, 3)
-		a.start()
-		w.eventually(30*time.Second, "it is back", func() bool { return a.m.record("t/s").GetEpoch() == 2 && b.m.serves(a.id) && b.n.Reachable(a.id) })
+		a.Start()
+		w.Eventually(30*time.Second, "it is back", func() bool { return a.m.record("t/s").GetEpoch() == 2 && b.m.serves(a.ID) && b.Cluster.Reachable(a.ID) })
 		if _, err := a.append("s", 1500, chain(9, 1500, 1)); !errors.Is(err, paging.ErrMoved) {
 			t.Errorf("the former owner: %v", err)
 		}
@@ -187,33 +187,33 @@ func TestTakenOverByTheTarget(t *testing.T) {
 	for _, what := range []string{"the owner comes back", "it stays away", "an engine asks"} {
 		t.Run(what, func(t *testing.T) {
 			inWorld(t, 3, nil, func(t *testing.T, w *world) {
-				a, b := w.nodes[2], w.nodes[1]
+				a, b := w.Nodes[2], w.Nodes[1]
 				a.mustOpen("s", nil)
 				a.grow("s", 1, 0, 300)
-				if err := a.m.BeginMove(t.Context(), "t/s", b.id, 5*pageBytes, time.Minute); err != nil {
+				if err := a.m.BeginMove(t.Context(), "t/s", b.ID, 5*pageBytes, time.Minute); err != nil {
 					t.Fatal(err)
 				}
-				w.sleep(2 * time.Second)
-				a.crash()
-				for _, m := range w.nodes[:2] {
+				time.Sleep(2 * time.Second)
+				a.Crash()
+				for _, m := range w.Nodes[:2] {
 					if err := m.store.Drop("t/s", math.MaxUint64); err != nil {
 						t.Fatal(err)
 					}
 				}
-				w.eventually(20*time.Second, "the owner is down", func() bool { return !b.m.serves(a.id) })
+				w.Eventually(20*time.Second, "the owner is down", func() bool { return !b.m.serves(a.ID) })
 				switch what {
 				case "the owner comes back":
-					w.sleep(time.Minute)
-					a.start()
+					time.Sleep(time.Minute)
+					a.Start()
 					a.back("s")
 					w.ended("s", b, chain(1, 0, 300))
 					return
 				case "it stays away":
-					w.sleep(9 * time.Minute)
-					if x := b.m.record("t/s"); ownerOf(x) != a.id || x.GetChain().GetBlocks() != 300 {
+					time.Sleep(9 * time.Minute)
+					if x := b.m.record("t/s"); ownerOf(x) != a.ID || x.GetChain().GetBlocks() != 300 {
 						t.Errorf("taken over without its names: %v", x)
 					}
-					w.sleep(time.Minute)
+					time.Sleep(time.Minute)
 					w.owner("s", b)
 				}
 				if got := b.mustOpen("s", nil); !got.GetTakenOver() || got.GetLostBlocks() != 300 || got.GetSession().GetBlocks() != 0 {
@@ -229,10 +229,10 @@ func TestTakenOverByTheTarget(t *testing.T) {
 
 func TestShare(t *testing.T) {
 	inWorld(t, 2, nil, func(t *testing.T, w *world) {
-		a, b := w.nodes[0], w.nodes[1]
+		a, b := w.Nodes[0], w.Nodes[1]
 		a.mustOpen("s", nil)
 		a.grow("s", 1, 0, 30)
-		before := a.h.Metrics()
+		before := a.Tiers.Metrics()
 		r, err := b.m.Share(t.Context(), &kvtierv1.ShareSessionRequest{Session: "s", Tenant: "t", Fork: "f", Blocks: 20})
 		if err != nil || r.GetSession().GetBlocks() != 20 || r.GetSession().GetParent() != "s" || r.GetSession().GetOwnerName() != "node0" {
 			t.Fatalf("%v, %v", r, err)
@@ -242,7 +242,7 @@ func TestShare(t *testing.T) {
 			t.Errorf("%v, %v", got, err)
 		}
 		a.grow("s", 1, 30, 1)
-		if after := a.h.Metrics(); after.MigratedBlocks != before.MigratedBlocks {
+		if after := a.Tiers.Metrics(); after.MigratedBlocks != before.MigratedBlocks {
 			t.Error("blocks were copied")
 		}
 		// The prefix that both have is sent once.
@@ -257,7 +257,7 @@ func TestShare(t *testing.T) {
 
 func TestTimeEnds(t *testing.T) {
 	inWorld(t, 2, func(w *world) { w.change = func(c *Config) { c.MaxPerTenant = 2 } }, func(t *testing.T, w *world) {
-		a := w.nodes[0]
+		a := w.Nodes[0]
 		a.mustOpen("short", func(r *kvtierv1.OpenSessionRequest) {
 			r.Retention = &kvtierv1.Retention{Ttl: durationpb.New(20 * time.Second)}
 		})
@@ -266,7 +266,7 @@ func TestTimeEnds(t *testing.T) {
 			t.Errorf("more than a tenant may have: %v", err)
 		}
 		w.owner("short", a)
-		watch, err := w.nodes[1].m.Watch("t", []string{"short"})
+		watch, err := w.Nodes[1].m.Watch("t", []string{"short"})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -282,11 +282,11 @@ func TestTimeEnds(t *testing.T) {
 		}
 		a.mustOpen("more", nil)
 		w.owner("more", a)
-		list, err := w.nodes[1].m.List(t.Context(), &kvtierv1.ListSessionsRequest{Tenant: "t", PageSize: 1})
+		list, err := w.Nodes[1].m.List(t.Context(), &kvtierv1.ListSessionsRequest{Tenant: "t", PageSize: 1})
 		if err != nil || len(list.GetSessions()) != 1 || list.GetSessions()[0].GetSession() != "long" || list.GetNextPageToken() == "" {
 			t.Fatalf("%v, %v", list, err)
 		}
-		list, err = w.nodes[1].m.List(t.Context(), &kvtierv1.ListSessionsRequest{Node: "node0", PageToken: list.GetNextPageToken(), Usage: true})
+		list, err = w.Nodes[1].m.List(t.Context(), &kvtierv1.ListSessionsRequest{Node: "node0", PageToken: list.GetNextPageToken(), Usage: true})
 		if err != nil || len(list.GetSessions()) != 1 || list.GetSessions()[0].GetSession() != "more" || list.GetNextPageToken() != "" {
 			t.Fatalf("%v, %v", list, err)
 		}
@@ -297,34 +297,34 @@ func TestTimeEnds(t *testing.T) {
 // silent: the node that it came from may be stopped next.
 func TestNamesAreKeptTwiceAfterAMove(t *testing.T) {
 	inWorld(t, 3, nil, func(t *testing.T, w *world) {
-		a, b := w.nodes[0], w.nodes[1]
+		a, b := w.Nodes[0], w.Nodes[1]
 		a.mustOpen("s", nil)
 		a.grow("s", 1, 0, 5)
 		a.mustMove("s", b)
-		w.eventually(4*time.Second, "a second node keeps the names", func() bool { return b.get("s").GetSecondName() != "" })
+		w.Eventually(4*time.Second, "a second node keeps the names", func() bool { return b.get("s").GetSecondName() != "" })
 	})
 }
 
 func TestMoveIsCancelled(t *testing.T) {
 	inWorld(t, 2, nil, func(t *testing.T, w *world) {
-		a, b := w.nodes[0], w.nodes[1]
+		a, b := w.Nodes[0], w.Nodes[1]
 		a.mustOpen("s", nil)
 		a.grow("s", 1, 0, 500)
-		if err := a.m.BeginMove(t.Context(), "t/s", b.id, 100*pageBytes, time.Minute); err != nil {
+		if err := a.m.BeginMove(t.Context(), "t/s", b.ID, 100*pageBytes, time.Minute); err != nil {
 			t.Fatal(err)
 		}
-		if err := b.m.BeginMove(t.Context(), "t/s", b.id, 0, time.Minute); !errors.Is(err, paging.ErrInvalid) {
+		if err := b.m.BeginMove(t.Context(), "t/s", b.ID, 0, time.Minute); !errors.Is(err, paging.ErrInvalid) {
 			t.Errorf("a second move of it: %v", err)
 		}
-		w.sleep(time.Second)
-		p, err := b.m.MoveProgress(t.Context(), a.id, "t/s")
+		time.Sleep(time.Second)
+		p, err := b.m.MoveProgress(t.Context(), a.ID, "t/s")
 		if err != nil || p.GetState() != migrate.Copying.String() || p.GetSentBytes() == 0 || p.GetSentBytes()+p.GetLeftBytes() != 500*pageBytes || p.GetBytesPerSecond() == 0 {
 			t.Errorf("%v, %v", p, err)
 		}
 		if err := b.m.CancelMove(t.Context(), "t/s"); err != nil {
 			t.Fatal(err)
 		}
-		w.eventually(5*time.Second, "it ended", func() bool { p, err = b.m.MoveProgress(t.Context(), a.id, "t/s"); return err == nil && p.GetEnded() })
+		w.Eventually(5*time.Second, "it ended", func() bool { p, err = b.m.MoveProgress(t.Context(), a.ID, "t/s"); return err == nil && p.GetEnded() })
 		if p.GetState() != migrate.Aborted.String() || p.GetWhy() != "cancelled" {
 			t.Errorf("%v", p)
 		}
@@ -339,10 +339,10 @@ func TestMoveIsCancelled(t *testing.T) {
 // Who asked for a move hears of its end when it ends, whichever node was asked.
 func TestEndOfAMoveIsToldAtOnce(t *testing.T) {
 	inWorld(t, 3, nil, func(t *testing.T, w *world) {
-		source := w.nodes[0]
+		source := w.Nodes[0]
 		source.mustOpen("s", nil)
 		source.grow("s", 1, 0, 128)
-		for _, asked := range []*machine{w.nodes[2], source} {
+		for _, asked := range []*machine{w.Nodes[2], source} {
 			ended := make(chan time.Time, 1)
 			go func() { // owner: this test; exits with the move, or with the test
 				for t.Context().Err() == nil {
@@ -354,20 +354,20 @@ func TestEndOfAMoveIsToldAtOnce(t *testing.T) {
 						ended <- time.Now()
 						return
 					}
-					w.sleep(time.Millisecond)
+					time.Sleep(time.Millisecond)
 				}
 			}()
-			p, _, err := asked.move("s", w.nodes[1], func(r *kvtierv1.MigrateSessionRequest) { r.MaxBytesPerSecond = 300 << 10 })
+			p, _, err := asked.move("s", w.Nodes[1], func(r *kvtierv1.MigrateSessionRequest) { r.MaxBytesPerSecond = 300 << 10 })
 			if err != nil || p.GetState() != migrate.Done.String() {
-				t.Fatalf("move asked of node %d: %v, %v", asked.i, p, err)
+				t.Fatalf("move asked of node %d: %v, %v", asked.Index, p, err)
 			}
 			if late := time.Since(<-ended); late > time.Millisecond {
-				t.Errorf("node %d tells the end %v late", asked.i, late)
+				t.Errorf("node %d tells the end %v late", asked.Index, late)
 			}
-			w.owner("s", w.nodes[1])
-			w.nodes[1].mustMove("s", source)
+			w.owner("s", w.Nodes[1])
+			w.Nodes[1].mustMove("s", source)
 			w.owner("s", source)
-			if _, err := w.nodes[1].h.Drop(w.id, chain(1, 0, 128)); err != nil {
+			if _, err := w.Nodes[1].Tiers.Drop(w.NamespaceID, chain(1, 0, 128)); err != nil {
 				t.Fatal(err)
 			}
 		}

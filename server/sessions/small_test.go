@@ -14,17 +14,17 @@ import (
 // disk, also when most of that RAM is in use; what its engine writes meanwhile finds room.
 func TestMoveToASmallTarget(t *testing.T) {
 	inWorld(t, 3, nil, func(t *testing.T, w *world) {
-		a, b := w.nodes[0], w.nodes[2]
-		b.crash()
-		w.ramMiB = 1 // 256 pages
-		b.start()
-		w.eventually(20*time.Second, "the small node is back", func() bool { return a.m.serves(b.id) && a.n.Reachable(b.id) && b.n.Reachable(a.id) })
+		a, b := w.Nodes[0], w.Nodes[2]
+		b.Crash()
+		w.RAMMiB = 1 // 256 pages
+		b.Start()
+		w.Eventually(20*time.Second, "the small node is back", func() bool { return a.m.serves(b.ID) && a.Cluster.Reachable(b.ID) && b.Cluster.Reachable(a.ID) })
 		const n = 900
 		a.mustOpen("s", nil)
 		a.grow("s", 1, 0, n)
 		used := chain(2, 0, 200)
 		b.put(used, 0)
-		release := b.hold(used)
+		release := b.pin(used)
 		defer release()
 		stop, ended := make(chan struct{}), make(chan struct{})
 		written := 0
@@ -50,7 +50,7 @@ func TestMoveToASmallTarget(t *testing.T) {
 		}
 		w.owner("s", b)
 		have := 0
-		b.m.held(w.id, chain(1, 0, n), func(_ int, parts paging.PartSet, _ paging.Tier) {
+		b.m.held(w.NamespaceID, chain(1, 0, n), func(_ int, parts paging.PartSet, _ paging.Tier) {
 			if parts != 0 {
 				have++
 			}
@@ -58,7 +58,7 @@ func TestMoveToASmallTarget(t *testing.T) {
 		if have != n {
 			t.Errorf("%d of %d blocks are at the target", have, n)
 		}
-		if m := b.h.Metrics(); m.Holds != 1 {
+		if m := b.Tiers.Metrics(); m.Holds != 1 {
 			t.Errorf("%d holds, want the one of this test", m.Holds)
 		}
 	})
@@ -67,7 +67,7 @@ func TestMoveToASmallTarget(t *testing.T) {
 // A session that no other node keeps the names of names none.
 func TestAloneThereIsNoSecondNode(t *testing.T) {
 	inWorld(t, 1, nil, func(t *testing.T, w *world) {
-		a := w.nodes[0]
+		a := w.Nodes[0]
 		a.mustOpen("s", nil)
 		a.grow("s", 1, 0, 3)
 		if second := a.get("s").GetSecondName(); second != "" {
@@ -105,7 +105,7 @@ func TestEndsOfMovesAreRemembered(t *testing.T) {
 // directory at each of them.
 func TestHitsOfASessionWithoutATime(t *testing.T) {
 	inWorld(t, 1, nil, func(t *testing.T, w *world) {
-		a := w.nodes[0]
+		a := w.Nodes[0]
 		a.mustOpen("s", func(r *kvtierv1.OpenSessionRequest) {
 			r.Retention = &kvtierv1.Retention{Priority: 60, RefreshOnHit: true}
 		})
@@ -115,7 +115,7 @@ func TestHitsOfASessionWithoutATime(t *testing.T) {
 			if _, err := a.names("s"); err != nil {
 				t.Fatal(err)
 			}
-			w.sleep(100 * time.Millisecond)
+			time.Sleep(100 * time.Millisecond)
 		}
 		if after := a.m.record("t/s").GetSequence(); after > before+1 {
 			t.Errorf("%d commands for 600 hits in a minute", after-before)

@@ -12,7 +12,7 @@ import (
 // tenant's blocks.
 func TestOpenRejectsForeignNamespace(t *testing.T) {
 	inWorld(t, 1, nil, func(t *testing.T, w *world) {
-		node := w.nodes[0]
+		node := w.Nodes[0]
 		node.mustOpen("existing", nil)
 
 		for _, session := range []string{"existing", "new"} {

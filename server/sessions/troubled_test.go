@@ -12,6 +12,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/kvtier/kvtier/server/cluster/clustertest"
+
 	"github.com/anishathalye/porcupine"
 
 	"github.com/kvtier/kvtier/paging"
@@ -118,7 +120,7 @@ func (c *client) try(n int, q ask, do func(ctx context.Context, p *process) (tol
 			return a, err
 		}
 		c.open = append(c.open, pending{call, q})
-		c.w.sleep(time.Duration(c.random.IntN(300)) * time.Millisecond)
+		time.Sleep(time.Duration(c.random.IntN(300)) * time.Millisecond)
 	}
 	return a, err
 }
@@ -127,7 +129,7 @@ func (c *client) try(n int, q ask, do func(ctx context.Context, p *process) (tol
 func (c *client) run() {
 	at := c.random.IntN(linearNodes)
 	for !c.done() {
-		c.w.sleep(time.Duration(c.random.IntN(400)) * time.Millisecond)
+		time.Sleep(time.Duration(c.random.IntN(400)) * time.Millisecond)
 		c.read()
 		if c.random.IntN(8) == 0 {
 			at = c.random.IntN(linearNodes)
@@ -191,7 +193,7 @@ func (c *client) append(at int, p *process) {
 		q.blocks = tagsOf(names[q.first:]) + q.blocks
 	}
 	fresh := namesOfTags(q.first, q.blocks)
-	c.w.nodes[at].storeSome(p, fresh, q.first)
+	c.w.Nodes[at].storeSome(p, fresh, q.first)
 	_, _ = c.try(1+c.random.IntN(3), q, func(ctx context.Context, p *process) (told, error) {
 		a, err := p.m.Append(ctx, &kvtierv1.AppendSessionRequest{Session: c.name, Tenant: "t", FirstBlock: uint64(q.first), BlockHashes: packNames(fresh)})
 		return told{sure: true, blocks: int(a.GetBlocks()), epoch: a.GetEpoch()}, err
@@ -202,7 +204,7 @@ func (c *client) append(at int, p *process) {
 func (m *machine) storeSome(p *process, names []paging.BlockHash, first int) {
 	ctx, cancel := context.WithTimeout(context.Background(), time.Second)
 	defer cancel()
-	a, out, _, err := p.h.Reserve(ctx, tier.ReserveRequest{Namespace: m.w.id, Hashes: names, First: first, Deadline: time.Now().Add(time.Second)})
+	a, out, _, err := p.h.Reserve(ctx, tier.ReserveRequest{Namespace: m.w.NamespaceID, Hashes: names, First: first, Deadline: time.Now().Add(time.Second)})
 	if err != nil || a == nil {
 		return
 	}
@@ -210,7 +212,7 @@ func (m *machine) storeSome(p *process, names []paging.BlockHash, first int) {
 	var rows []tier.CommitRow
 	for i, o := range out {
 		if o == paging.OutcomeGranted {
-			rows = append(rows, tier.CommitRow{Row: i, Src: [][]byte{pageOf(m.w.id, names[i])}})
+			rows = append(rows, tier.CommitRow{Row: i, Src: [][]byte{clustertest.Page(m.w.NamespaceID, names[i])}})
 		}
 	}
 	_, _ = a.Commit(ctx, rows, tier.CommitOptions{}) // what is not stored is absent
@@ -222,7 +224,7 @@ func (c *client) openAt(at int, v verb) {
 		return
 	}
 	_, _ = c.try(2, q, func(ctx context.Context, p *process) (told, error) {
-		r := &kvtierv1.OpenSessionRequest{Session: c.name, Tenant: "t", NamespaceId: c.w.id[:]}
+		r := &kvtierv1.OpenSessionRequest{Session: c.name, Tenant: "t", NamespaceId: c.w.NamespaceID[:]}
 		if v == brings {
 			r.Elsewhere = kvtierv1.Elsewhere_ELSEWHERE_BRING
 		}
@@ -292,48 +294,48 @@ func (w *world) indexOf(x *directory.Session) int { return int(x.GetOwner()[0]) 
 // time.
 func (r *recorder) disturb() {
 	random := rand.New(rand.NewPCG(r.seed, 300))
-	pause := func(least, more int) { r.w.sleep(time.Duration(least+random.IntN(more)) * time.Millisecond) }
+	pause := func(least, more int) { time.Sleep(time.Duration(least+random.IntN(more)) * time.Millisecond) }
 	for round := random.IntN(5); !r.done(); round++ {
 		pause(500, 1500)
 		victim := random.IntN(linearNodes)
-		if l := r.w.leader(); random.IntN(2) == 0 {
-			victim = l.i
+		if l := r.w.Leader(); random.IntN(2) == 0 {
+			victim = l.Index
 		}
-		m := r.w.nodes[victim]
+		m := r.w.Nodes[victim]
 		switch round % 5 {
 		case 0:
 			r.runs[victim].Store(nil)
-			m.crash()
+			m.Crash()
 			if random.IntN(2) == 0 {
 				pause(12_000, 4_000) // it is taken for dead
 			} else {
 				pause(100, 1000)
 			}
-			m.start()
-			r.runs[victim].Store(&process{m.m, m.n, m.h})
+			m.Start()
+			r.runs[victim].Store(&process{m.m, m.Cluster, m.Tiers})
 		case 1:
-			r.w.f.Isolate(victim, linearNodes, true)
+			r.w.Net.Isolate(victim, linearNodes, true)
 			pause(500, 1500)
 		case 2:
 			other := (victim + 1 + random.IntN(linearNodes-1)) % linearNodes
-			r.w.f.SetCut(victim, other, true)
+			r.w.Net.SetCut(victim, other, true)
 			pause(500, 3000)
 		case 3:
-			m.log.Hang(true)
+			m.Raft.Hang(true)
 			pause(500, 4000)
-			m.log.Hang(false)
+			m.Raft.Hang(false)
 		default:
 			other := (victim + 1 + random.IntN(linearNodes-1)) % linearNodes
-			r.w.f.SetDelay(victim, other, 50*time.Millisecond)
+			r.w.Net.SetDelay(victim, other, 50*time.Millisecond)
 			pause(200, 1000)
-			r.w.f.Reset(victim, other)
+			r.w.Net.Reset(victim, other)
 			pause(200, 1000)
 		}
-		r.w.f.Heal()
-		r.w.eventually(40*time.Second, "all is well again", func() bool {
-			for _, m := range r.w.nodes {
-				for _, o := range r.w.nodes {
-					if !m.m.serves(o.id) || m != o && !m.n.Reachable(o.id) {
+		r.w.Net.Heal()
+		r.w.Eventually(40*time.Second, "all is well again", func() bool {
+			for _, m := range r.w.Nodes {
+				for _, o := range r.w.Nodes {
+					if !m.m.serves(o.ID) || m != o && !m.Cluster.Reachable(o.ID) {
 						return false
 					}
 				}
@@ -346,10 +348,10 @@ func (r *recorder) disturb() {
 // linearHistory runs a troubled cluster until a history of so many operations was made,
 // and checks what is left of it.
 func linearHistory(t *testing.T, seed uint64, operations int) (history []porcupine.Operation) {
-	inWorld(t, linearNodes, func(w *world) { w.ramMiB = 8 }, func(t *testing.T, w *world) {
+	inWorld(t, linearNodes, func(w *world) { w.RAMMiB = 8 }, func(t *testing.T, w *world) {
 		r := &recorder{w: w, seed: seed, until: operations}
-		for i, m := range w.nodes {
-			r.runs[i].Store(&process{m.m, m.n, m.h})
+		for i, m := range w.Nodes {
+			r.runs[i].Store(&process{m.m, m.Cluster, m.Tiers})
 		}
 		var clients sync.WaitGroup
 		for i := range linearSessions * linearClients {
@@ -378,12 +380,12 @@ func (r *recorder) finish(t *testing.T) {
 		}
 		var m *machine
 		var names []paging.BlockHash
-		r.w.eventually(40*time.Second, "the names of "+name, func() (ok bool) {
-			x := r.w.nodes[0].m.record("t/" + name)
+		r.w.Eventually(40*time.Second, "the names of "+name, func() (ok bool) {
+			x := r.w.Nodes[0].m.record("t/" + name)
 			if m = nil; x.GetChain().GetBlocks() == 0 {
 				return true
 			}
-			m = r.w.nodes[r.w.indexOf(x)]
+			m = r.w.Nodes[r.w.indexOf(x)]
 			n, err := m.names(name)
 			names = n
 			return err == nil && uint64(len(n)) == x.GetChain().GetBlocks() && hashOf(tagsOf(n)) == endOf(x.GetChain()).Hash

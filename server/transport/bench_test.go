@@ -6,17 +6,16 @@ import (
 	"testing"
 	"time"
 
-	"github.com/kvtier/kvtier/server/peer"
-	"github.com/kvtier/kvtier/server/peer/peertest"
-
 	"github.com/zeebo/xxh3"
 	"golang.org/x/sys/unix"
 
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/server/peer"
+	"github.com/kvtier/kvtier/server/peer/peertest"
 	"github.com/kvtier/kvtier/server/placement"
 )
 
-// arena is anonymous memory of a benchmark: pages of one size, one after another.
+// arena maps anonymous memory for a benchmark.
 func arena(b *testing.B, bytes int) []byte {
 	m, err := unix.Mmap(-1, 0, bytes, unix.PROT_READ|unix.PROT_WRITE, unix.MAP_PRIVATE|unix.MAP_ANON|unix.MAP_POPULATE)
 	if err != nil {
@@ -26,42 +25,42 @@ func arena(b *testing.B, bytes int) []byte {
 	return m
 }
 
-// rack is a Source of resident pages.
-type rack struct {
+// arenaSource is a Source of equally sized pages in an arena.
+type arenaSource struct {
 	mem  []byte
 	page int
 	sums []uint64
 }
 
-func (r *rack) Open(_ context.Context, _ placement.NodeID, q *PageRequest) (Pages, error) {
-	return &rackPages{r, q}, nil
+func (r *arenaSource) Open(_ context.Context, _ placement.NodeID, q *PageRequest) (Pages, error) {
+	return &arenaPages{r, q}, nil
 }
-func (r *rack) Doubt(placement.NodeID, paging.PageID) {}
+func (r *arenaSource) ReportCorruption(placement.NodeID, paging.PageID) {}
 
-type rackPages struct {
-	r *rack
+type arenaPages struct {
+	r *arenaSource
 	q *PageRequest
 }
 
-func (p *rackPages) Page(i int) Content {
+func (p *arenaPages) Page(i int) Content {
 	row, _, length := p.q.At(i)
 	n := numberOf(p.q.Blocks[row].Hash)
 	return Content{Bytes: p.r.mem[n*p.r.page:][:length], Sum: p.r.sums[n]}
 }
-func (p *rackPages) Load(context.Context, int, []byte) (uint64, error) { return 0, paging.ErrIO }
-func (p *rackPages) Close()                                            {}
+func (p *arenaPages) Load(context.Context, int, []byte) (uint64, error) { return 0, paging.ErrIO }
+func (p *arenaPages) Close()                                            {}
 
 func numberOf(n paging.BlockHash) int { return int(uint64(n[0])|uint64(n[1])<<8|uint64(n[2])<<16) - 1 }
 
-// desk is a Sink of slots in an arena.
-type desk struct {
+// arenaSink is a Sink whose slots are in an arena.
+type arenaSink struct {
 	mem    []byte
 	page   int
 	failed int
 }
 
-func (d *desk) Slot(i int) ([]byte, error) { return d.mem[i*d.page:][:d.page], nil }
-func (d *desk) Done(_ int, r Result) {
+func (d *arenaSink) Slot(i int) ([]byte, error) { return d.mem[i*d.page:][:d.page], nil }
+func (d *arenaSink) Done(_ int, r Result) {
 	if r.Err != nil {
 		d.failed++
 	}
@@ -79,39 +78,51 @@ func BenchmarkPages(b *testing.B) {
 	}{{"256KiB", 256 << 10, false}, {"2MiB", 2 << 20, false}, {"tls/16KiB", 16 << 10, true}, {"tls/256KiB", 256 << 10, true}} {
 		page := c.page
 		b.Run(c.name, func(b *testing.B) {
-			src, dst := arena(b, benchArena), arena(b, benchArena)
+			src := arena(b, benchArena)
+			dst := arena(b, benchArena)
 			n := benchArena / page
-			r := &rack{mem: src, page: page, sums: make([]uint64, n)}
+			r := &arenaSource{mem: src, page: page, sums: make([]uint64, n)}
 			for i := range n {
-				pattern(src[i*page:][:page], 1, nameOf(i), 0)
+				pattern(src[i*page:][:page], 1, hashOf(i), 0)
 				r.sums[i] = paging.Checksum(src[i*page:][:page])
 			}
+
 			ca := peertest.NewAuthority(b)
 			addrs := map[placement.NodeID]string{}
 			var nodes [2]*Transport
 			for k := range nodes {
 				id := placement.NodeID{byte(k + 1)}
-				conf := peer.MuxConfig{ID: id, Cluster: "bench", Listen: "127.0.0.1:0", Resolve: func(id placement.NodeID) (string, bool) { return addrs[id], true }}
+				conf := peer.MuxConfig{
+					ID:      id,
+					Cluster: "bench",
+					Listen:  "127.0.0.1:0",
+					Resolve: func(id placement.NodeID) (string, bool) { return addrs[id], true },
+				}
+
 				if c.tls {
 					conf.TLS = issueTLS(ca, peer.NodeName(id), nil)
 				}
+
 				m, err := peer.OpenMux(conf)
 				if err != nil {
 					b.Fatal(err)
 				}
+
 				addrs[id] = m.Addr().String()
-				if nodes[k], err = Open(Config{Mux: m, Source: r, StallAfter: 20 * time.Second}); err != nil {
+				if nodes[k], err = Open(Config{Mux: m, Source: r, StallTimeout: 20 * time.Second}); err != nil {
 					b.Fatal(err)
 				}
 				b.Cleanup(func() { nodes[k].Close(); m.Close() })
 			}
+
 			plain := newPlainCopy(b, src, page)
-			d := &desk{mem: dst, page: page}
+			d := &arenaSink{mem: dst, page: page}
 			req := &FetchRequest{Namespace: ns, Sink: d}
 			owners := []placement.NodeID{{1}}
 			for i := range n {
-				req.Pages = append(req.Pages, WantedPage{Name: nameOf(i), Bytes: uint32(page), Owners: owners})
+				req.Pages = append(req.Pages, WantedPage{Hash: hashOf(i), Bytes: uint32(page), Owners: owners})
 			}
+
 			b.SetBytes(2 * benchArena)
 			var mine, theirs, mineCPU, theirsCPU time.Duration
 			first := true
@@ -122,14 +133,19 @@ func BenchmarkPages(b *testing.B) {
 				if err := nodes[1].Fetch(b.Context(), req); err != nil || d.failed > 0 {
 					b.Fatal(err, d.failed)
 				}
+
 				t2, c2 := time.Now(), cpuTime()
 				if first {
 					first = false
 					continue
 				}
-				theirs, mine = theirs+t1.Sub(t0), mine+t2.Sub(t1)
-				theirsCPU, mineCPU = theirsCPU+c1-c0, mineCPU+c2-c1
+
+				theirs = theirs + t1.Sub(t0)
+				mine = mine + t2.Sub(t1)
+				theirsCPU = theirsCPU + c1 - c0
+				mineCPU = mineCPU + c2 - c1
 			}
+
 			rounds := float64(b.N-1) * benchArena / 1e9
 			b.ReportMetric(rounds/mine.Seconds(), "GB/s")
 			b.ReportMetric(rounds/theirs.Seconds(), "plain-GB/s")
@@ -146,8 +162,8 @@ func cpuTime() time.Duration {
 	return time.Duration(r.Utime.Nano() + r.Stime.Nano())
 }
 
-// plainCopy is the bound: four pages a write from an arena, each page read
-// straight into another and summed by 64 KiB.
+// plainCopy is the baseline: it writes four pages at a time, reads them directly into an arena and
+// hashes them in 64 KiB chunks.
 type plainCopy struct {
 	page int
 	conn net.Conn
@@ -160,26 +176,31 @@ func newPlainCopy(b *testing.B, src []byte, page int) *plainCopy {
 	for rest := src; len(rest) > 0; rest = rest[paging.ChunkBytes:] {
 		p.sums = append(p.sums, xxh3.Hash(rest[:paging.ChunkBytes]))
 	}
+
 	var n peer.TCP
 	l, err := n.Listen(b.Context(), "127.0.0.1:0")
 	if err != nil {
 		b.Fatal(err)
 	}
+
 	done := make(chan struct{})
 	go func() {
 		defer close(done)
+
 		c, err := l.Accept()
 		l.Close()
 		if err != nil {
 			return
 		}
 		defer c.Close()
+
 		for range p.ask {
 			for rest := src; len(rest) > 0; {
 				var out net.Buffers
 				for range 4 {
 					if len(rest) > 0 {
-						out, rest = append(out, rest[:page]), rest[page:]
+						out = append(out, rest[:page])
+						rest = rest[page:]
 					}
 				}
 				if _, err := out.WriteTo(c); err != nil {
@@ -188,6 +209,7 @@ func newPlainCopy(b *testing.B, src []byte, page int) *plainCopy {
 			}
 		}
 	}()
+
 	if p.conn, err = n.Dial(b.Context(), l.Addr().String()); err != nil {
 		b.Fatal(err)
 	}

@@ -6,46 +6,46 @@ import (
 	"sync"
 )
 
-// budget bounds bytes in flight. Who waits is served in order, so that a large
-// claim is not starved by small ones. All methods may be called from many
-// goroutines.
+// budget is a weighted FIFO semaphore, so large requests are not starved by small ones. Unlike
+// x/sync/semaphore, it lets a caller join the queue without blocking. It is safe for concurrent
+// use.
 type budget struct {
 	limit int64
 
 	mu      sync.Mutex
 	used    int64
-	waiting []*claim
+	waiting []*ticket
 }
 
-// claim is bytes that were asked for.
-type claim struct {
+// ticket is a place in a budget's queue.
+type ticket struct {
 	bytes   int64
-	granted chan struct{}   // closed when it is
-	poke    chan<- struct{} // likewise sent to, without waiting; nil: nobody
+	granted chan struct{}   // closed once granted
+	notify  chan<- struct{} // optional; signalled without blocking once granted
 }
 
 func newBudget(limit int64) *budget { return &budget{limit: limit} }
 
-// charge is what n bytes count: what is larger than the whole budget takes all of it.
+// charge caps n at the limit, so that an oversized request can still run alone.
 func (b *budget) charge(n int64) int64 { return min(n, b.limit) }
 
-// acquire takes n bytes, at most limit, or fails with the error of ctx.
+// acquire blocks until n bytes are available or ctx ends. n must not exceed the limit.
 func (b *budget) acquire(ctx context.Context, n int64) error {
-	if b.take(n) {
+	if b.tryAcquire(n) {
 		return nil
 	}
-	c := b.claim(n, nil)
+	c := b.enqueue(n, nil)
 	select {
 	case <-c.granted:
 		return nil
 	case <-ctx.Done():
-		b.withdraw(c) // if it was granted in the same moment, the next has it
+		b.withdraw(c) // also handles a concurrent grant
 		return ctx.Err()
 	}
 }
 
-// take takes n bytes if nobody has to wait for that.
-func (b *budget) take(n int64) bool {
+// tryAcquire takes n bytes if they are available and the queue is empty.
+func (b *budget) tryAcquire(n int64) bool {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	if len(b.waiting) > 0 || b.used+n > b.limit {
@@ -55,9 +55,9 @@ func (b *budget) take(n int64) bool {
 	return true
 }
 
-// claim asks for n bytes, at most limit, after all who asked before. It does not wait.
-func (b *budget) claim(n int64, poke chan<- struct{}) *claim {
-	c := &claim{bytes: n, granted: make(chan struct{}), poke: poke}
+// enqueue requests n bytes without blocking. n must not exceed the limit.
+func (b *budget) enqueue(n int64, notify chan<- struct{}) *ticket {
+	c := &ticket{bytes: n, granted: make(chan struct{}), notify: notify}
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	b.waiting = append(b.waiting, c)
@@ -65,7 +65,7 @@ func (b *budget) claim(n int64, poke chan<- struct{}) *claim {
 	return c
 }
 
-func (c *claim) isGranted() bool {
+func (c *ticket) isGranted() bool {
 	select {
 	case <-c.granted:
 		return true
@@ -74,19 +74,19 @@ func (c *claim) isGranted() bool {
 	}
 }
 
-// withdraw ends a claim, granted or not.
-func (b *budget) withdraw(c *claim) {
+// withdraw cancels a ticket, releasing its bytes if it was granted.
+func (b *budget) withdraw(c *ticket) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	if c.isGranted() {
 		b.used -= c.bytes
 	} else {
-		b.waiting = slices.DeleteFunc(b.waiting, func(w *claim) bool { return w == c })
+		b.waiting = slices.DeleteFunc(b.waiting, func(w *ticket) bool { return w == c })
 	}
 	b.grantLocked()
 }
 
-// release gives n bytes back.
+// release returns n bytes to the budget.
 func (b *budget) release(n int64) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
@@ -99,22 +99,22 @@ func (b *budget) grantLocked() {
 		c := b.waiting[0]
 		b.used += c.bytes
 		close(c.granted)
-		if c.poke != nil {
-			wake(c.poke)
+		if c.notify != nil {
+			wake(c.notify)
 		}
 		b.waiting[0] = nil
 		b.waiting = b.waiting[1:]
 	}
 }
 
-// inUse is the number of bytes taken.
+// inUse returns the number of bytes acquired.
 func (b *budget) inUse() int64 {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	return b.used
 }
 
-// wake sends to a channel of capacity 1 that nobody may have read yet.
+// wake signals a channel of capacity 1 without blocking.
 func wake(c chan<- struct{}) {
 	select {
 	case c <- struct{}{}:

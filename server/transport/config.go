@@ -7,46 +7,45 @@ import (
 	"log/slog"
 	"time"
 
-	"github.com/kvtier/kvtier/server/peer"
-
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/server/peer"
 )
 
-// Config of a Transport. Zero values mean the documented default.
+// Config configures a Transport. Zero values select the defaults.
 type Config struct {
 	Mux    *peer.Mux
 	Source Source
 
-	PeerBytes  int64 // asked of one peer and not yet arrived. 0: 64 MiB
-	TotalBytes int64 // asked of all peers and not yet arrived. 0: 256 MiB
-	ServeBytes int64 // pinned here for others. 0: 256 MiB
-	LoadBytes  int64 // buffers for pages that others get from disk. 0: 32 MiB; one page if that is longer
-	BulkConns  int   // connections for page bytes per peer, which take requests in turn: one reader cannot keep up with a fast link. 0: 2
+	PeerBytes  int64 // bytes in flight from one peer; default 64 MiB
+	TotalBytes int64 // bytes in flight from all peers; default 256 MiB
+	ServeBytes int64 // bytes pinned for peers; default 256 MiB
+	LoadBytes  int64 // buffers for serving pages from disk; default 32 MiB, at least one page
+	// BulkConns is the number of bulk connections per peer. The default is 2, because one reader
+	// cannot saturate a fast link.
+	BulkConns int
 
-	// IOTimeout is the time in which the other side must take a write of up to
-	// 1 MiB, or finish a frame that it began. 0: 5 s.
+	// IOTimeout limits a write of up to 1 MiB, and reading the rest of a started frame. The default
+	// is 5 s.
 	IOTimeout time.Duration
-	// StallAfter is the time after which a peer that owes something and sends
-	// nothing is given up. 0: 1.2 s, so that a broken peer is out of the choice
-	// in 2 s.
-	StallAfter time.Duration
-	// IdleAfter is the time after which a connection that nothing uses is closed.
-	// 0: 1 minute.
-	IdleAfter time.Duration
+	// StallTimeout is how long a peer with outstanding requests may stay silent. The default of 1.2
+	// s detects a broken peer within 2 s.
+	StallTimeout time.Duration
+	// IdleTimeout is how long an unused connection stays open. The default is 1 minute.
+	IdleTimeout time.Duration
 
-	Logger *slog.Logger // state changes only; nil: none
+	Logger *slog.Logger // nil disables logging
 }
 
-// Bounds that are not configured.
+// Fixed limits.
 const (
-	loadWorkers   = 4               // reads from disk at a time: what a disk needs to be busy
-	maxOpenLots   = 64              // requests of a bulk connection that have not ended
-	maxServeTime  = 2 * time.Minute // of one request
-	maxPeers      = 256
-	maxProbes     = 4 // at a time
-	forgetPeer    = 5 * time.Minute
-	maxOwners     = 64 // of one page that are considered
-	maxFetchPages = paging.MaxCallPages
+	loadWorkers     = 4               // concurrent disk reads; enough to keep a drive busy
+	maxOpenRequests = 64              // open requests per bulk connection
+	maxServeTime    = 2 * time.Minute // per request
+	maxPeers        = 256
+	maxProbes       = 4 // concurrent reconnection attempts
+	peerIdleTimeout = 5 * time.Minute
+	maxOwners       = 64 // sources considered per page
+	maxFetchPages   = paging.MaxCallPages
 )
 
 func (c Config) withDefaults() (Config, error) {
@@ -58,33 +57,33 @@ func (c Config) withDefaults() (Config, error) {
 		problems = append(problems, errors.New("Source is nil"))
 	}
 	if c.PeerBytes < 0 || c.TotalBytes < 0 || c.ServeBytes < 0 || c.LoadBytes < 0 || c.BulkConns < 0 ||
-		c.IOTimeout < 0 || c.StallAfter < 0 || c.IdleAfter < 0 {
-		problems = append(problems, errors.New("a bound or time is negative"))
+		c.IOTimeout < 0 || c.StallTimeout < 0 || c.IdleTimeout < 0 {
+		problems = append(problems, errors.New("a limit or timeout is negative"))
 	}
+
 	if len(problems) > 0 {
 		return c, fmt.Errorf("transport: %w: %w", paging.ErrInvalid, errors.Join(problems...))
 	}
+
 	c.PeerBytes = cmp.Or(c.PeerBytes, 64<<20)
 	c.TotalBytes = cmp.Or(c.TotalBytes, 256<<20)
 	c.ServeBytes = cmp.Or(c.ServeBytes, 256<<20)
 	c.LoadBytes = cmp.Or(c.LoadBytes, 32<<20)
 	c.BulkConns = cmp.Or(c.BulkConns, 2)
 	c.IOTimeout = cmp.Or(c.IOTimeout, 5*time.Second)
-	c.StallAfter = cmp.Or(c.StallAfter, 1200*time.Millisecond)
-	c.IdleAfter = cmp.Or(c.IdleAfter, time.Minute)
+	c.StallTimeout = cmp.Or(c.StallTimeout, 1200*time.Millisecond)
+	c.IdleTimeout = cmp.Or(c.IdleTimeout, time.Minute)
 	if c.Logger == nil {
 		c.Logger = slog.New(slog.DiscardHandler)
 	}
 	return c, nil
 }
 
-// Times that follow from StallAfter.
+// heartbeatInterval is how often a source with open requests but no data sends a heartbeat.
+func (c *Config) heartbeatInterval() time.Duration { return c.StallTimeout / 4 }
 
-// beatEvery is how often a source that has nothing to send says that it lives.
-func (c *Config) beatEvery() time.Duration { return c.StallAfter / 4 }
+// pingInterval is how often each peer is pinged.
+func (c *Config) pingInterval() time.Duration { return c.StallTimeout / 3 }
 
-// pingEvery is how often a peer is asked whether it lives.
-func (c *Config) pingEvery() time.Duration { return c.StallAfter / 3 }
-
-// lookEvery is how often the prober looks.
-func (c *Config) lookEvery() time.Duration { return c.StallAfter / 6 }
+// probeInterval is the period of the probe loop.
+func (c *Config) probeInterval() time.Duration { return c.StallTimeout / 6 }

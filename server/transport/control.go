@@ -14,9 +14,9 @@ import (
 // control is the dialing side of a control connection. It sends pings and corruption reports, and
 // reads pongs.
 type control struct {
-	p   *remote
-	l   *peer.Conn
-	out *outbox
+	remote *remote
+	conn   *peer.Conn
+	out    *outbox
 
 	alive  context.Context // ends with the connection
 	cancel context.CancelFunc
@@ -28,8 +28,8 @@ type control struct {
 	}
 }
 
-func newControl(p *remote, l *peer.Conn) *control {
-	c := &control{p: p, l: l, out: newOutbox(l.Conn, p.t.cfg.IOTimeout)}
+func newControl(p *remote, conn *peer.Conn) *control {
+	c := &control{remote: p, conn: conn, out: newOutbox(conn.Conn, p.t.cfg.IOTimeout)}
 	c.alive, c.cancel = context.WithCancel(p.t.ctx)
 	return c
 }
@@ -38,15 +38,20 @@ func newControl(p *remote, l *peer.Conn) *control {
 // ends when the node stops responding. It fails immediately with paging.ErrUnavailable while the
 // node is marked unhealthy.
 func (t *Transport) Monitor(ctx context.Context, node placement.NodeID) (context.Context, error) {
-	if !t.begin() {
+	if !t.beginWork() {
 		return nil, fmt.Errorf("connect to node %s: %w", node.Short(), paging.ErrClosed)
 	}
 	defer t.running.Done()
 
 	p := t.remote(node)
 	if p == nil {
-		return nil, fmt.Errorf("connect to node %s: it is the local node, or there are too many peers: %w", node.Short(), paging.ErrUnavailable)
+		return nil, fmt.Errorf(
+			"connect to node %s: it is the local node, or there are too many peers: %w",
+			node.Short(),
+			paging.ErrUnavailable,
+		)
 	}
+
 	c, err := p.controlConn(ctx)
 	if err != nil {
 		return nil, err
@@ -58,12 +63,12 @@ func (t *Transport) Monitor(ctx context.Context, node placement.NodeID) (context
 func (p *remote) controlConn(ctx context.Context) (*control, error) {
 	p.mu.Lock()
 	c := p.mu.control
-	p.mu.used = time.Now()
+	p.mu.lastUsed = time.Now()
 	p.mu.Unlock()
 	if c != nil {
 		return c, nil
 	}
-	if p.out() {
+	if p.unhealthy() {
 		return nil, fmt.Errorf("node %s failed lately: %w", p.id.Short(), paging.ErrUnavailable)
 	}
 	return p.dialControl(ctx)
@@ -71,26 +76,31 @@ func (p *remote) controlConn(ctx context.Context) (*control, error) {
 
 // dialControl opens the control connection, unless a concurrent caller already has.
 func (p *remote) dialControl(ctx context.Context) (*control, error) {
-	if err := p.token(ctx); err != nil {
+	if err := p.lockDial(ctx); err != nil {
 		return nil, err
 	}
 	defer func() { <-p.dialing }()
+
 	p.mu.Lock()
 	c := p.mu.control
 	p.mu.Unlock()
+
 	if c != nil {
 		return c, nil
 	}
-	l, err := p.dial(ctx, peer.Control)
+
+	conn, err := p.dial(ctx, peer.Control)
 	if err != nil {
 		return nil, err
 	}
-	c = newControl(p, l)
+
+	c = newControl(p, conn)
 	p.mu.Lock()
 	p.mu.control = c
 	p.mu.health = p.mu.health.Reached()
 	p.mu.Unlock()
-	if !p.t.run(l, func() { _ = c.out.run(); closeQuietly(l) }, c.run) {
+
+	if !p.t.startConn(conn, func() { _ = c.out.run(); closeQuietly(conn) }, c.run) {
 		return nil, fmt.Errorf("node %s: %w", p.id.Short(), paging.ErrClosed)
 	}
 	return c, nil
@@ -100,21 +110,21 @@ func (p *remote) dialControl(ctx context.Context) (*control, error) {
 func (c *control) ping(now time.Time) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if c.mu.awaitingPong || now.Sub(c.mu.lastPing) < c.p.t.cfg.pingEvery() {
+	if c.mu.awaitingPong || now.Sub(c.mu.lastPing) < c.remote.t.cfg.pingInterval() {
 		return
 	}
 
 	c.mu.awaitingPong = true
 	c.mu.lastPing = now
 	if c.out.send(header{kind: framePing}, nil) != nil {
-		closeQuietly(c.l)
+		closeQuietly(c.conn)
 	}
 }
 
 // run reads pongs until the connection ends.
 func (c *control) run() {
 	err := c.readPongs()
-	closeQuietly(c.l)
+	closeQuietly(c.conn)
 	c.out.close()
 
 	c.mu.Lock()
@@ -122,19 +132,22 @@ func (c *control) run() {
 	c.mu.Unlock()
 
 	// Update the peer's health first, so that a caller who retries does not get this connection.
-	c.p.lostControl(c, err, unanswered)
+	c.remote.onControlClosed(c, err, unanswered)
 	c.cancel()
 }
 
 func (c *control) readPongs() error {
 	var scratch [headerBytes]byte
-	cfg := &c.p.t.cfg
+	cfg := &c.remote.t.cfg
 	for {
 		// Pings go out continuously, so silence means that the peer or the network is broken.
-		if err := c.l.SetReadDeadline(time.Now().Add(cfg.StallAfter + cfg.pingEvery() + cfg.lookEvery())); err != nil {
+		if err := c.conn.SetReadDeadline(
+			time.Now().Add(cfg.StallTimeout + cfg.pingInterval() + cfg.probeInterval()),
+		); err != nil {
 			return err
 		}
-		h, err := readHeader(c.l, controlTarget, scratch[:], 0)
+
+		h, err := readHeader(c.conn, controlTarget, scratch[:], 0)
 		if err != nil {
 			return err
 		}
@@ -144,83 +157,91 @@ func (c *control) readPongs() error {
 		rtt := time.Since(c.mu.lastPing)
 		c.mu.awaitingPong = false
 		c.mu.Unlock()
+
 		if !expected {
 			return fmt.Errorf("pong without a ping: %w", paging.ErrInvalid)
 		}
-		c.p.ponged(rtt, int64(h.value))
+		c.remote.recordPong(rtt, int64(h.value))
 	}
 }
 
-// lostControl records the end of a control connection. It counts as a peer failure only if a ping
+// onControlClosed records the end of a control connection. It counts as a peer failure only if a ping
 // was outstanding.
-func (p *remote) lostControl(c *control, err error, used bool) {
+func (p *remote) onControlClosed(c *control, err error, pingOutstanding bool) {
 	p.mu.Lock()
 	mine := p.mu.control == c
 	if mine {
 		p.mu.control = nil
 	}
 	p.mu.Unlock()
-	if mine && used && p.t.ctx.Err() == nil {
-		p.t.metrics.ended(err)
-		p.failed(err)
+	if mine && pingOutstanding && p.t.ctx.Err() == nil {
+		p.t.metrics.recordClose(err)
+		p.markUnhealthy(err)
 	}
 }
 
-// doubt notifies the peer that a page it sent failed its checksum. Delivery is best effort.
-func (p *remote) doubt(id paging.PageID) {
+// reportCorruption notifies the peer that a page it sent failed its checksum. Delivery is best
+// effort.
+func (p *remote) reportCorruption(id paging.PageID) {
 	p.mu.Lock()
 	c := p.mu.control
 	p.mu.Unlock()
 	if c != nil {
-		_ = c.out.send(header{kind: frameDoubt}, encodeDoubt(&id)) // if too much waits, the next receiver will tell
+		_ = c.out.send(
+			header{kind: frameCorruptionReport},
+			encodeCorruptionReport(&id),
+		) // if too much waits, the next receiver will tell
 	}
 }
 
 // serveControl serves an incoming control connection until it ends.
-func (t *Transport) serveControl(l *peer.Conn) {
-	if !t.enter(l) {
+func (t *Transport) serveControl(conn *peer.Conn) {
+	if !t.trackConn(conn) {
 		return
 	}
-	defer t.leave(l)
+	defer t.untrackConn(conn)
 
 	for {
-		if err := t.handleControlFrame(l); err != nil {
-			t.metrics.ended(err)
+		if err := t.handleControlFrame(conn); err != nil {
+			t.metrics.recordClose(err)
 			return
 		}
 	}
 }
 
 // handleControlFrame reads and handles one ping or corruption report.
-func (t *Transport) handleControlFrame(l *peer.Conn) error {
-	if err := l.SetReadDeadline(time.Now().Add(t.serveIdle())); err != nil {
+func (t *Transport) handleControlFrame(conn *peer.Conn) error {
+	if err := conn.SetReadDeadline(time.Now().Add(t.serverIdleTimeout())); err != nil {
 		return err
 	}
+
 	var scratch [headerBytes]byte
-	h, err := readHeader(l, controlSource, scratch[:], 0)
+	h, err := readHeader(conn, controlSource, scratch[:], 0)
 	if err != nil {
 		return err
 	}
-	if err := l.SetDeadline(time.Now().Add(t.cfg.IOTimeout)); err != nil {
+	if err := conn.SetDeadline(time.Now().Add(t.cfg.IOTimeout)); err != nil {
 		return err
 	}
 
 	if h.kind == framePing {
 		// The pong carries this node's backlog, which peers use to choose between sources.
-		pong := header{kind: framePong, value: uint64(max(t.metrics.owed.Load(), 0))}
-		_, err := l.Write(appendFrame(scratch[:0], pong, nil))
+		pong := header{kind: framePong, value: uint64(max(t.metrics.backlog.Load(), 0))}
+		_, err := conn.Write(appendFrame(scratch[:0], pong, nil))
 		return err
 	}
 
-	payload, err := readPayload(l, &h, nil)
+	payload, err := readPayload(conn, &h, nil)
 	if err != nil {
 		return err
 	}
-	page, err := decodeDoubt(payload)
+
+	page, err := decodeCorruptionReport(payload)
 	if err != nil {
 		return err
 	}
-	t.metrics.doubts.Add(1)
-	t.cfg.Source.Doubt(l.Node, page)
+
+	t.metrics.corruptionReports.Add(1)
+	t.cfg.Source.ReportCorruption(conn.Node, page)
 	return nil
 }

@@ -10,11 +10,10 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/peer"
 	"github.com/kvtier/kvtier/server/peer/peertest"
-
-	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server/placement"
 )
 
@@ -23,7 +22,10 @@ type stubService struct {
 	kvtierv1.UnimplementedPeerServiceServer
 }
 
-func (stubService) ProbeBandwidth(context.Context, *kvtierv1.ProbeBandwidthRequest) (*kvtierv1.ProbeBandwidthResponse, error) {
+func (stubService) ProbeBandwidth(
+	context.Context,
+	*kvtierv1.ProbeBandwidthRequest,
+) (*kvtierv1.ProbeBandwidthResponse, error) {
 	return &kvtierv1.ProbeBandwidthResponse{}, nil
 }
 
@@ -40,8 +42,8 @@ func (n *node) callPeer(ctx context.Context, to *node) error {
 
 func TestSilentPeerFailsCallsUntilItRecovers(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		m, a, _, me := inMemory(t, real)
-		if err := me.callPeer(t.Context(), a); err != nil {
+		m, a, _, local := inMemory(t, defaultTimeouts)
+		if err := local.callPeer(t.Context(), a); err != nil {
 			t.Fatal(err)
 		}
 
@@ -49,25 +51,27 @@ func TestSilentPeerFailsCallsUntilItRecovers(t *testing.T) {
 		m.hole(a.address()).Store(true)
 		for _, limit := range []time.Duration{2 * time.Second, 0} {
 			start := time.Now()
-			if err := me.callPeer(t.Context(), a); !errors.Is(err, paging.ErrUnavailable) || time.Since(start) > limit {
+			if err := local.callPeer(
+				t.Context(),
+				a,
+			); !errors.Is(err, paging.ErrUnavailable) ||
+				time.Since(start) > limit {
 				t.Errorf("got %v after %v, want ErrUnavailable within %v", err, time.Since(start), limit)
 			}
 		}
 
 		m.hole(a.address()).Store(false)
 		time.Sleep(5 * time.Second)
-		if err := me.callPeer(t.Context(), a); err != nil {
+		if err := local.callPeer(t.Context(), a); err != nil {
 			t.Errorf("call after recovery: %v", err)
 		}
 	})
 }
 
-// TestControlIsNotBehindPages: a question is answered while the bulk connection
-// of the same two nodes stands still.
-func TestControlIsNotBehindPages(t *testing.T) {
+func TestRPCIsNotBlockedByBulkTransfer(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		m, a, _, me := inMemory(t, nil)
-		a.src.put(nameOf(0), 0, 4<<20, false)
+		m, a, _, local := inMemory(t, nil)
+		a.src.put(hashOf(0), 0, 4<<20, false)
 		hold := make(chan struct{})
 		m.onRead(func(_ string, k *tap, _ []byte) error {
 			if k.kind == peer.Bulk && k.read.Load() > 1<<20 {
@@ -75,62 +79,71 @@ func TestControlIsNotBehindPages(t *testing.T) {
 			}
 			return nil
 		})
-		tr := newTray(t, want(0, 0, 4<<20, a))
+
+		sink := newSink(t, want(0, 0, 4<<20, a))
 		var wg sync.WaitGroup
-		wg.Go(func() { fetch(t, me, tr) })
+		wg.Go(func() { fetch(t, local, sink) })
 		synctest.Wait()
 		start := time.Now()
-		if err := me.callPeer(t.Context(), a); err != nil || time.Since(start) > 0 {
+		if err := local.callPeer(t.Context(), a); err != nil || time.Since(start) > 0 {
 			t.Errorf("got %v after %v, want immediate success", err, time.Since(start))
 		}
+
 		m.onRead(nil)
 		close(hold)
 		wg.Wait()
-		tr.allGood()
+		sink.checkAllPages()
 	})
 }
 
-// TestLostConnectionEndsQuestions: they do not wait for their contexts.
-func TestLostConnectionEndsQuestions(t *testing.T) {
+func TestLostConnectionFailsPendingCalls(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		c := newCluster(t, newMemory())
+		c := newCluster(t, newFaultyNetwork())
 		a := c.add(1, nil)
-		me := c.add(2, nil)
+		local := c.add(2, nil)
 		time.AfterFunc(time.Second, func() { _ = a.Close() })
 		start := time.Now()
-		if _, err := me.clients.For(a.id).Propose(t.Context(), &kvtierv1.ProposeRequest{}); !errors.Is(err, paging.ErrUnavailable) && !errors.Is(err, paging.ErrClosed) {
+		if _, err := local.clients.For(
+			a.id,
+		).Propose(
+			t.Context(),
+			&kvtierv1.ProposeRequest{},
+		); !errors.Is(err, paging.ErrUnavailable) &&
+			!errors.Is(err, paging.ErrClosed) {
 			t.Errorf("%v, want %v", err, paging.ErrUnavailable)
 		}
+
 		if took := time.Since(start); took != time.Second {
 			t.Errorf("after %v", took)
 		}
 	})
 }
 
-// TestNextVersion lets a node of version N and one of N-1 do everything with
-// each other, both ways.
+// Nodes with protocol versions N and N-1 interoperate in both directions.
 func TestNextVersion(t *testing.T) {
-	c := newCluster(t, newMemory())
+	c := newCluster(t, newFaultyNetwork())
 	next := func(m *peer.MuxConfig, _ *Config) {
 		m.Versions = peer.Versions{Oldest: peer.Version, Newest: peer.Version + 1}
 	}
+
 	a, b := c.add(1, next), c.add(2, nil)
 	for i, pair := range [][2]*node{{a, b}, {b, a}} {
 		from, to := pair[0], pair[1]
-		from.src.put(nameOf(i), 0, 300000, false)
-		from.src.put(nameOf(i), 1, 70000, true)
-		tr := newTray(t, want(i, 0, 300000, from), want(i, 1, 70000, from))
-		fetch(t, to, tr)
-		tr.allGood()
+		from.src.put(hashOf(i), 0, 300000, false)
+		from.src.put(hashOf(i), 1, 70000, true)
+		sink := newSink(t, want(i, 0, 300000, from), want(i, 1, 70000, from))
+		fetch(t, to, sink)
+		sink.checkAllPages()
 		if err := to.callPeer(t.Context(), from); err != nil {
 			t.Errorf("RPC across versions: %v", err)
 		}
+
 		l, err := to.mux.DialKind(t.Context(), from.id, peer.Control)
 		if err != nil {
 			t.Fatal(err)
 		}
 		if l.Version != peer.Version {
-			t.Errorf("they speak version %d, want %d", l.Version, peer.Version)
+			t.Errorf("negotiated version %d, want %d", l.Version, peer.Version)
 		}
 		closeQuietly(l)
 	}
@@ -138,7 +151,7 @@ func TestNextVersion(t *testing.T) {
 
 // TestCertificatesReload replaces the authority of a running cluster.
 func TestCertificatesReload(t *testing.T) {
-	c := newCluster(t, newMemory())
+	c := newCluster(t, newFaultyNetwork())
 	var mu sync.Mutex
 	now := peertest.NewAuthority(t)
 	current := func(id placement.NodeID) func() *peer.TLS {
@@ -152,6 +165,7 @@ func TestCertificatesReload(t *testing.T) {
 			return issued[now]
 		}
 	}
+
 	tlsOf := func(m *peer.MuxConfig, _ *Config) {
 		of := current(m.ID)
 		m.TLS = &peer.TLS{
@@ -159,16 +173,19 @@ func TestCertificatesReload(t *testing.T) {
 			Roots:       func() (*x509.CertPool, error) { return of().Roots() },
 		}
 	}
-	a, b := c.add(1, tlsOf), c.add(2, tlsOf)
+
+	a := c.add(1, tlsOf)
+	b := c.add(2, tlsOf)
 	for round := range 2 {
-		a.src.put(nameOf(round), 0, 100000, false)
-		tr := newTray(t, want(round, 0, 100000, a))
-		fetch(t, b, tr)
-		tr.allGood()
+		a.src.put(hashOf(round), 0, 100000, false)
+		sink := newSink(t, want(round, 0, 100000, a))
+		fetch(t, b, sink)
+		sink.checkAllPages()
 		conn, err := b.mux.Dial(t.Context(), a.id)
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		closeQuietly(conn)
 		mu.Lock()
 		now = peertest.NewAuthority(t)

@@ -1,62 +1,40 @@
-// Package transport moves pages between the nodes of a cluster: from the slot
-// of one node's arena straight into a slot that another node set aside. It owns
-// the peer port. It decides nothing about who holds what: the directory's claims
-// come in with each call, and the owner of a page has the last word.
+// Package transport copies pages between nodes, from a slot in one node's arena directly into a
+// reserved slot in another's, and monitors the liveness of peers. It does not track block
+// locations: the caller lists the candidate sources of each page. Connections come from package
+// peer.
 //
-// # The port
+// # Connections
 //
-// Mux owns the listener. A connection begins, after TLS where configured, with a
-// hello: what it is for (raft, control or bulk), the versions that the dialer
-// speaks, the cluster's label, who dials and whom it means to reach. The
-// listener answers with a welcome or with a typed refusal: another cluster,
-// another node, a version that is neither its own nor the one before, a
-// certificate that does not name the dialer. Raft connections are then the
-// directory's, by Mux.Accept and Mux.Dial. Whatever does not begin with a hello
-// is closed, counted, and has cost a few dozen bytes of memory.
+// Every frame starts with a checksummed 40-byte header (frame.go).
 //
-// # Pages
+//   - On a bulk connection, the fetching node sends requests of up to 1,024 blocks and
+//     cancellations. The source interleaves the page frames of all open requests. Requests flow
+//     against the page data, so they never queue behind it.
+//   - A control connection carries pings and corruption reports.
 //
-// Transport fetches pages and serves them. All frames have one header of 40
-// bytes (frame.go) with a checksum of its own. Page bytes have connections of
-// their own, so that no small question waits behind them.
+// # Integrity
 //
-//   - Bulk: the fetching node sends requests of up to 1,024 blocks and cancels, and
-//     the source answers with frames of page bytes, of many requests in turn. A
-//     frame of page bytes names the request, the page, the offset and the
-//     checksum of the whole copy. Requests and cancels travel against the
-//     stream of bytes, hence never behind them.
-//   - Control: "do you have these", small calls of other parts of the node, doubts
-//     about a copy, and the pings by which a peer is known to be alive.
+// The source sends the checksum that it computed when it stored the page. The receiver hashes the
+// data in its final slot as it arrives. On a mismatch it discards the whole page and starts again
+// with the next source: two nodes may hold different but equally valid bytes for a page, so copies
+// are never mixed.
 //
-// The checksum of a page is that of its 64 KiB chunks (paging.Checksum). It
-// belongs to the source's copy, which the source has summed when it stored it:
-// the source reads no byte for it, the receiver sums each chunk as it arrives
-// and compares at the end, after the last copy. A mismatch is ErrCorrupt for
-// that copy, nothing of it is used, and the next source starts at byte 0.
+// Without TLS, large pages are sent with vmsplice (splice.go). The kernel may read that memory long
+// after the write returns, so the pages stay pinned until the receiver acknowledges the request
+// with a cancel frame. A receiver that does not do so within three IOTimeouts is disconnected. Data
+// still in its socket may then change, which the checksum detects.
 //
-// Without TLS the source copies no long page either: the kernel sends the memory it
-// lies in (lend.go). The other side may read it long after it was written, so the pins
-// of such a request end when that says that it has read all, by a cancel. One that does
-// not within three IOTimeouts is cut. What a cut connection still holds may change:
-// then it does not match its sum.
+// # Backpressure
 //
-// # Bounds
+// A fetching node has at most PeerBytes in flight per peer and TotalBytes overall. A source pins at
+// most ServeBytes. It reads pages on disk into LoadBytes of buffers outside the arena, so that
+// serving a cold page never evicts a hot one.
 //
-// A fetching node asks for no more than PeerBytes of one peer and TotalBytes of
-// all at a time, first come, first served; that is what bounds the bytes in
-// flight. A source pins no more than ServeBytes, and reads pages from disk into
-// LoadBytes of buffers that are no part of its arena, so that serving a cold
-// page displaces no hot one. Each read and each write has a deadline: a peer
-// that takes nothing for IOTimeout is cut, a source that is silent for
-// StallAfter while it owes something is given up, left out of the choice, and
-// taken back when a probe reaches it.
+// All I/O has a deadline. A source that stays silent for StallTimeout while it has open requests is
+// marked unhealthy and skipped until a probe reaches it.
 //
 // # Goroutines
 //
-// Mux: one that accepts; one per connection, which begins with the handshake, at
-// most MaxConns, of which at most 64 in their handshakes. Transport: one prober;
-// loadWorkers that read from disk; a reader and a writer per connection; one per
-// call and source while a Fetch asks several sources; one per call of
-// Config.Answer, at most 128; one, for a moment, per request whose pages were lent, when
-// they are read or the connection ends. None per page. Close joins them all.
+// There is one prober, a fixed pool of disk loaders, a reader and a writer per connection, and one
+// worker per Fetch and source. None is started per page. Close waits for all of them.
 package transport

@@ -8,209 +8,228 @@ import (
 	"sync"
 	"time"
 
-	"github.com/kvtier/kvtier/server/peer"
-
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/paging/check/failpoint"
+	"github.com/kvtier/kvtier/server/peer"
 )
 
-// readStep is the most that is read before it is summed: what is still in the
-// core's cache then.
+// readStep is the most data read before hashing it, so that it is still in the CPU cache.
 const readStep = 4 * paging.ChunkBytes
 
-// download is a bulk connection at the node that fetches. Its reader puts page
-// bytes where they belong; its outbox sends requests and cancels.
+// download is the fetching side of a bulk connection. Its reader writes page data into the
+// destination slots, and its outbox sends requests and cancellations.
 //
-// Whoever cancels a lot must know that its slots are not written to any more
-// when it returns. So the reader holds a lot while it reads into one of its
-// slots, step by step, and lets go between the steps; a cancel that finds the
-// lot held interrupts the read.
+// Once cancel returns, the batch's slots must never be written again. The reader therefore holds a
+// batch only for one read at a time. If cancel finds the batch held, it interrupts the read with an
+// expired deadline and waits for the reader to let go.
 type download struct {
 	// Immutable.
-	t    *Transport
-	p    *remote
-	l    *peer.Conn
-	out  *outbox
-	lots *budget // requests that have not ended, at most maxOpenLots
+	t       *Transport
+	remote  *remote
+	conn    *peer.Conn
+	out     *outbox
+	permits *budget // one permit per open request
 
 	mu struct {
 		sync.Mutex
-		open   map[uint64]*lot
-		next   uint64
-		held   *lot       // whose slot the reader works on
-		letGo  *sync.Cond // held changed
-		kicked bool       // the read deadline lies in the past because of a cancel
-		armed  time.Time  // when the read deadline was set
-		rested bool       // nothing was open before what is open now, and nothing has come since
-		ended  bool
+		open          map[uint64]*pageBatch
+		next          uint64
+		held          *pageBatch // the batch whose slot the reader is writing
+		released      *sync.Cond // signalled when held is cleared
+		interrupted   bool       // cancel has expired the read deadline
+		deadlineSetAt time.Time  // when the read deadline was set
+		reusedIdle    bool       // the connection was reused after being idle and has received nothing since
+		ended         bool
 	}
 
-	// The reader's.
-	in      *scatter
-	scratch [headerBytes]byte // the next header
-	ahead   int               // of its bytes, that came with the frame before
-	payload []byte
-	trash   []byte // where bytes go that nobody wants
-	sums    []*paging.Hasher
-	since   time.Time // when the last lot ended
-	arrived int64     // bytes of budgets that are to be given back
+	// Owned by the reader.
+	in           *scatterReader
+	scratch      [headerBytes]byte // the next header
+	headerRead   int               // bytes of it that were read along with the previous frame
+	payload      []byte
+	discard      []byte // receives the data of cancelled batches
+	freeHashers  []*paging.Hasher
+	lastBatchEnd time.Time // when the previous batch ended
+	unreleased   int64     // budget bytes waiting to be released
 }
 
-// lot is one request: some pages of one call, of one source.
-type lot struct {
-	call  *call
+// pageBatch is one request: some pages of one Fetch, from one source.
+type pageBatch struct {
+	call  *fetchCall
 	req   *PageRequest
-	pages []lotPage
+	pages []batchPage
 
-	d         *download
+	download  *download
 	id        uint64    // guarded by download.mu
 	cancelled bool      // guarded by download.mu
-	charged   int64     // bytes of budgets not given back; guarded by download.mu
-	asked     time.Time // guarded by download.mu
+	charged   int64     // budget bytes still held; guarded by download.mu
+	sentAt    time.Time // guarded by download.mu
 }
 
-// lotPage is one page of a lot. The fields below slot are the reader's.
-type lotPage struct {
-	index  int // in the call
-	slot   []byte
-	got    uint32 // bytes that arrived
-	summed uint32 // of them
-	sum    uint64 // what the source says
-	hasher *paging.Hasher
-	over   bool // arrived, or known not to
+// batchPage is one page of a pageBatch. The reader owns the fields after slot.
+type batchPage struct {
+	index    int // index in the FetchRequest
+	slot     []byte
+	received uint32
+	hashed   uint32
+	sum      uint64 // expected checksum
+	hasher   *paging.Hasher
+	done     bool // received or failed
 }
 
-func newDownload(p *remote, l *peer.Conn) *download {
-	d := &download{t: p.t, p: p, l: l, in: newScatter(l.Conn), out: newOutbox(l.Conn, p.t.cfg.IOTimeout), lots: newBudget(maxOpenLots)}
-	d.mu.open = map[uint64]*lot{}
-	d.mu.letGo = sync.NewCond(&d.mu)
-	d.since = time.Now()
+func newDownload(p *remote, conn *peer.Conn) *download {
+	d := &download{
+		t:       p.t,
+		remote:  p,
+		conn:    conn,
+		in:      newScatterReader(conn.Conn),
+		out:     newOutbox(conn.Conn, p.t.cfg.IOTimeout),
+		permits: newBudget(maxOpenRequests),
+	}
+
+	d.mu.open = map[uint64]*pageBatch{}
+	d.mu.released = sync.NewCond(&d.mu)
+	d.lastBatchEnd = time.Now()
 	return d
 }
 
-// ask sends the request of a lot. If it was cancelled before, or the connection
-// has ended, it answers false and the lot is the caller's.
-func (d *download) ask(l *lot, timeout time.Duration) bool {
-	request := l.req.encode(timeout)
+// sendRequest sends a batch's request. If the batch was cancelled or the connection has ended, it
+// returns false and the caller keeps ownership of the batch.
+func (d *download) sendRequest(b *pageBatch, timeout time.Duration) bool {
+	request := b.req.encode(timeout)
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	if l.cancelled || d.mu.ended {
+
+	if b.cancelled || d.mu.ended {
 		return false
 	}
-	l.id, l.asked = d.mu.next, time.Now()
+
+	b.id = d.mu.next
+	b.sentAt = time.Now()
 	first := len(d.mu.open) == 0
 	if first {
-		d.mu.rested = d.mu.next > 0
+		d.mu.reusedIdle = d.mu.next > 0
 	}
+
 	d.mu.next++
-	d.mu.open[l.id] = l
-	if first { // else something is owed already: more requests bring it no time
-		d.armLocked(l.asked)
+	d.mu.open[b.id] = b
+
+	// Later requests must not extend the deadline of a source that is already stalled.
+	if first {
+		d.resetDeadlineLocked(b.sentAt)
 	}
-	if err := d.out.send(header{kind: frameRequest, request: l.id}, request); err != nil {
-		closeQuietly(d.l) // the reader sees it, and ends the lot with the others
+	if err := d.out.send(header{kind: frameRequest, request: b.id}, request); err != nil {
+		closeQuietly(d.conn) // the reader then fails all open batches
 	}
 	return true
 }
 
-// cancel makes the source stop sending a lot, and returns when its slots are not
-// touched any more.
-func (d *download) cancel(l *lot) {
+// cancel asks the source to stop sending a batch. When it returns, the batch's slots are no longer
+// written.
+func (d *download) cancel(b *pageBatch) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	l.cancelled = true
-	if d.mu.open[l.id] == l && !d.mu.ended {
-		if err := d.out.send(header{kind: frameCancel, request: l.id}, nil); err != nil {
-			closeQuietly(d.l)
+
+	b.cancelled = true
+	if d.mu.open[b.id] == b && !d.mu.ended {
+		if err := d.out.send(header{kind: frameCancel, request: b.id}, nil); err != nil {
+			closeQuietly(d.conn)
 		}
 	}
-	for d.mu.held == l {
-		if !d.mu.kicked {
-			d.mu.kicked = d.l.SetReadDeadline(time.Unix(1, 0)) == nil
+
+	for d.mu.held == b {
+		if !d.mu.interrupted {
+			d.mu.interrupted = d.conn.SetReadDeadline(time.Unix(1, 0)) == nil
 		}
-		d.mu.letGo.Wait()
+		d.mu.released.Wait()
 	}
 }
 
-// armLocked sets the read deadline: while something is owed, bytes must come.
-func (d *download) armLocked(now time.Time) {
-	d.mu.armed = now
-	wait := d.t.cfg.IdleAfter
+// resetDeadlineLocked sets the read deadline: short while requests are open, long when idle.
+func (d *download) resetDeadlineLocked(now time.Time) {
+	d.mu.deadlineSetAt = now
+	wait := d.t.cfg.IdleTimeout
 	if len(d.mu.open) > 0 {
-		wait = d.t.cfg.StallAfter
+		wait = d.t.cfg.StallTimeout
 	}
-	if d.l.SetReadDeadline(now.Add(wait)) != nil {
-		closeQuietly(d.l)
+	if d.conn.SetReadDeadline(now.Add(wait)) != nil {
+		closeQuietly(d.conn)
 	}
 }
 
-// hold makes the lot the reader's, unless it was cancelled.
-func (d *download) hold(l *lot) bool {
+// holdBatch gives the reader access to a batch's slots. It returns false if the batch was
+// cancelled.
+func (d *download) holdBatch(b *pageBatch) bool {
 	now := time.Now()
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	if d.mu.kicked || now.Sub(d.mu.armed) > d.t.cfg.StallAfter/8 {
-		d.mu.kicked = false
-		d.armLocked(now)
+
+	// Setting a deadline is not free, so refresh it only now and then.
+	if d.mu.interrupted || now.Sub(d.mu.deadlineSetAt) > d.t.cfg.StallTimeout/8 {
+		d.mu.interrupted = false
+		d.resetDeadlineLocked(now)
 	}
-	if l.cancelled {
+	if b.cancelled {
 		return false
 	}
-	d.mu.held = l
+	d.mu.held = b
 	return true
 }
 
-func (d *download) release() {
+func (d *download) releaseBatch() {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	if d.mu.held != nil {
 		d.mu.held = nil
-		d.mu.letGo.Broadcast()
+		d.mu.released.Broadcast()
 	}
 }
 
-// goesOn reports whether a read failed only because a cancel interrupted it.
-func (d *download) goesOn(err error) bool {
+// resumeAfterInterrupt reports whether err was caused only by a cancellation, and if so restores
+// the deadline.
+func (d *download) resumeAfterInterrupt(err error) bool {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	if !d.mu.kicked || !errors.Is(err, os.ErrDeadlineExceeded) {
+	if !d.mu.interrupted || !errors.Is(err, os.ErrDeadlineExceeded) {
 		return false
 	}
-	d.mu.kicked = false
-	d.armLocked(time.Now())
+	d.mu.interrupted = false
+	d.resetDeadlineLocked(time.Now())
 	return true
 }
 
 // run reads until the connection ends.
 func (d *download) run() {
-	err := d.read()
-	closeQuietly(d.l)
+	err := d.readFrames()
+	closeQuietly(d.conn)
 	d.out.close()
-	d.end(err)
+	d.failOpenBatches(err)
 }
 
-func (d *download) read() error {
+func (d *download) readFrames() error {
 	for {
 		d.mu.Lock()
-		if d.mu.kicked || len(d.mu.open) == 0 || time.Since(d.mu.armed) > d.t.cfg.StallAfter/8 {
-			d.mu.kicked = false
-			d.armLocked(time.Now())
+		if d.mu.interrupted || len(d.mu.open) == 0 || time.Since(d.mu.deadlineSetAt) > d.t.cfg.StallTimeout/8 {
+			d.mu.interrupted = false
+			d.resetDeadlineLocked(time.Now())
 		}
 		d.mu.Unlock()
-		h, err := readHeader(d.l, bulkTarget, d.scratch[:], d.ahead)
+
+		h, err := readHeader(d.conn, bulkTarget, d.scratch[:], d.headerRead)
 		if err != nil {
 			return err
 		}
-		d.ahead = 0
-		d.hears()
+
+		d.headerRead = 0
+		d.markActive()
 		switch h.kind {
 		case framePage:
-			err = d.page(&h)
+			err = d.handlePageFrame(&h)
 		case frameMissing:
-			err = d.missing(&h)
+			err = d.handleMissingFrame(&h)
 		case frameEnd:
-			err = d.lotEnds(&h)
-		case frameBeat:
+			err = d.handleEndFrame(&h)
+		case frameHeartbeat:
 		}
 		if err != nil {
 			return err
@@ -218,80 +237,99 @@ func (d *download) read() error {
 	}
 }
 
-// hears notes that a frame came.
-func (d *download) hears() {
+// markActive records that a frame arrived.
+func (d *download) markActive() {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	d.mu.rested = false
+	d.mu.reusedIdle = false
 }
 
-func (d *download) lotOf(id uint64) (*lot, error) {
+func (d *download) lookupBatch(id uint64) (*pageBatch, error) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	l := d.mu.open[id]
-	if l == nil {
-		return nil, fmt.Errorf("frame of request %d, which is not open: %w", id, paging.ErrInvalid)
+	b := d.mu.open[id]
+	if b == nil {
+		return nil, fmt.Errorf("frame for unknown request %d: %w", id, paging.ErrInvalid)
 	}
-	return l, nil
+	return b, nil
 }
 
-// page takes a piece of a page.
-func (d *download) page(h *header) error {
-	l, err := d.lotOf(h.request)
+// handlePageFrame receives one fragment of a page.
+func (d *download) handlePageFrame(h *header) error {
+	b, err := d.lookupBatch(h.request)
 	if err != nil {
 		return err
 	}
-	if int(h.index) >= len(l.pages) {
-		return fmt.Errorf("page %d of %d: %w", h.index, len(l.pages), paging.ErrInvalid)
+	if int(h.index) >= len(b.pages) {
+		return fmt.Errorf("page index %d out of range (%d pages): %w", h.index, len(b.pages), paging.ErrInvalid)
 	}
-	p := &l.pages[h.index]
-	if p.over || h.length == 0 || h.offset != p.got || h.length > uint32(len(p.slot))-p.got || p.got > 0 && p.sum != h.value {
-		return fmt.Errorf("piece of page %d at %d with %d bytes, want offset %d of %d: %w", h.index, h.offset, h.length, p.got, len(p.slot), paging.ErrInvalid)
+
+	p := &b.pages[h.index]
+
+	// Fragments must be contiguous, fit the slot and come from the same copy of the page.
+	fits := h.length > 0 && h.offset == p.received && h.length <= uint32(len(p.slot))-p.received
+	sameCopy := p.received == 0 || p.sum == h.value
+	if p.done || !fits || !sameCopy {
+		return fmt.Errorf(
+			"bad fragment of page %d: offset %d, %d bytes; want offset %d of %d: %w",
+			h.index,
+			h.offset,
+			h.length,
+			p.received,
+			len(p.slot),
+			paging.ErrInvalid,
+		)
 	}
-	if p.sum = h.value; p.hasher == nil {
-		p.hasher = d.hasher()
+
+	p.sum = h.value
+	if p.hasher == nil {
+		p.hasher = d.getHasher()
 	}
-	if err := d.fill(l, p, h.length); err != nil {
+	if err := d.readIntoSlot(b, p, h.length); err != nil {
 		return err
 	}
-	if int(p.got) == len(p.slot) {
-		d.complete(l, p)
+	if int(p.received) == len(p.slot) {
+		d.verifyPage(b, p)
 	}
 	return nil
 }
 
-// fill reads n bytes into a slot, and sums them while they are near. What comes
-// for a lot that was cancelled goes to the trash. The last read takes what has come
-// of the next header along.
-func (d *download) fill(l *lot, p *lotPage, n uint32) error {
+// readIntoSlot reads and hashes n bytes of a page. Data for a cancelled batch is discarded.
+func (d *download) readIntoSlot(b *pageBatch, p *batchPage, n uint32) error {
 	for n > 0 {
-		mine := d.hold(l)
+		held := d.holdBatch(b)
 		var to []byte
-		if mine {
-			to = p.slot[p.got:]
+		if held {
+			to = p.slot[p.received:]
 		} else {
-			if d.trash == nil {
-				d.trash = make([]byte, readStep)
+			if d.discard == nil {
+				d.discard = make([]byte, readStep)
 			}
-			to = d.trash
+			to = d.discard
 		}
+
 		to = to[:min(len(to), int(n), readStep)]
+
+		// The last read also picks up the next header, which saves a system call per frame.
 		var header []byte
 		if len(to) == int(n) {
 			header = d.scratch[:]
 		}
-		got, err := d.in.into(to, header)
+
+		got, err := d.in.readInto(to, header)
 		if got > len(to) {
-			got, d.ahead = len(to), got-len(to)
+			got, d.headerRead = len(to), got-len(to)
 		}
-		p.got += uint32(got)
+
+		p.received += uint32(got)
 		n -= uint32(got)
-		if mine {
-			p.add()
-			d.release()
+		if held {
+			p.hashReceived()
+			d.releaseBatch()
 		}
+
 		switch {
-		case err == nil || n == 0 || d.goesOn(err):
+		case err == nil || n == 0 || d.resumeAfterInterrupt(err):
 		case errors.Is(err, io.EOF):
 			return io.ErrUnexpectedEOF
 		default:
@@ -301,184 +339,202 @@ func (d *download) fill(l *lot, p *lotPage, n uint32) error {
 	return nil
 }
 
-// add sums what has arrived, in whole chunks until the page is complete.
-func (p *lotPage) add() {
-	end := p.got
+// hashReceived hashes newly received data, in whole chunks until the page is complete.
+func (p *batchPage) hashReceived() {
+	end := p.received
 	if int(end) < len(p.slot) {
 		end &^= paging.ChunkBytes - 1
 	}
-	if end > p.summed {
-		_, _ = p.hasher.Write(p.slot[p.summed:end]) // never fails
-		p.summed = end
+	if end > p.hashed {
+		_, _ = p.hasher.Write(p.slot[p.hashed:end]) // never fails
+		p.hashed = end
 	}
 }
 
-// complete judges a page that is complete.
-func (d *download) complete(l *lot, p *lotPage) {
+// verifyPage checks a fully received page and reports the result.
+func (d *download) verifyPage(b *pageBatch, p *batchPage) {
 	sum := p.hasher.Sum64()
-	d.over(l, p)
-	if d.isCancelled(l) {
+	d.finishPage(b, p)
+	if d.isCancelled(b) {
 		return
 	}
 	if sum != p.sum && !failpoint.On("skip-receive-verify") {
 		d.t.metrics.pagesCorrupt.Add(1)
-		d.p.doubt(l.call.id(p.index))
-		l.call.failed(p.index, paging.ReasonCorrupt, d.p.id)
+		d.remote.reportCorruption(b.call.pageID(p.index))
+		b.call.failOver(p.index, paging.ReasonCorrupt, d.remote.id)
 		return
 	}
+
 	d.t.metrics.pagesReceived.Add(1)
 	d.t.metrics.bytesReceived.Add(int64(len(p.slot)))
-	l.call.settle(p.index, Result{Sum: p.sum, From: d.p.id})
+	b.call.finishPage(p.index, Result{Sum: p.sum, From: d.remote.id})
 }
 
-func (d *download) isCancelled(l *lot) bool {
+func (d *download) isCancelled(b *pageBatch) bool {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	return l.cancelled
+	return b.cancelled
 }
 
-// over ends a page, and gives its share of the budgets back.
-func (d *download) over(l *lot, p *lotPage) {
-	p.over = true
+// finishPage marks a page as done and releases its hasher and its share of the budgets.
+func (d *download) finishPage(b *pageBatch, p *batchPage) {
+	p.done = true
 	if p.hasher != nil {
 		p.hasher.Reset()
-		d.sums = append(d.sums, p.hasher)
+		d.freeHashers = append(d.freeHashers, p.hasher)
 		p.hasher = nil
 	}
+
 	charge := d.t.charge(int64(len(p.slot)))
 	d.mu.Lock()
-	l.charged -= charge
+	b.charged -= charge
 	d.mu.Unlock()
-	if d.arrived += charge; d.arrived >= giveBackStep {
-		d.giveBack()
+
+	d.unreleased += charge
+	if d.unreleased >= budgetReleaseBytes {
+		d.releaseBudget()
 	}
 }
 
-// giveBackStep is how many bytes arrive before the budgets hear of it: who waits for
-// them waits for a lot.
-const giveBackStep = maxLotBytes / 4
+// budgetReleaseBytes batches budget releases. Waiters need room for a whole request anyway.
+const budgetReleaseBytes = maxBatchBytes / 4
 
-func (d *download) giveBack() {
-	if d.arrived > 0 {
-		d.p.giveBack(d.arrived)
-		d.arrived = 0
+func (d *download) releaseBudget() {
+	if d.unreleased > 0 {
+		d.remote.releaseBudget(d.unreleased)
+		d.unreleased = 0
 	}
 }
 
-// hasher is one that is not in use. There are as many as pages arrive at once.
-func (d *download) hasher() *paging.Hasher {
-	if n := len(d.sums); n > 0 {
-		h := d.sums[n-1]
-		d.sums = d.sums[:n-1]
+// getHasher returns a hasher from the free list, or a new one.
+func (d *download) getHasher() *paging.Hasher {
+	if n := len(d.freeHashers); n > 0 {
+		h := d.freeHashers[n-1]
+		d.freeHashers = d.freeHashers[:n-1]
 		return h
 	}
 	return new(paging.Hasher)
 }
 
-// missing takes the news that some pages do not come.
-func (d *download) missing(h *header) (err error) {
-	if d.payload, err = readPayload(d.l, h, d.payload); err != nil {
+// handleMissingFrame fails the pages that the source cannot send.
+func (d *download) handleMissingFrame(h *header) (err error) {
+	if d.payload, err = readPayload(d.conn, h, d.payload); err != nil {
 		return err
 	}
-	l, err := d.lotOf(h.request)
+
+	b, err := d.lookupBatch(h.request)
 	if err != nil {
 		return err
 	}
+
 	return eachMissing(d.payload, func(m missingPage) error {
-		if int(m.index) >= len(l.pages) || l.pages[m.index].over {
-			return fmt.Errorf("missing page %d of %d: %w", m.index, len(l.pages), paging.ErrInvalid)
+		if int(m.index) >= len(b.pages) || b.pages[m.index].done {
+			return fmt.Errorf("missing page %d of %d: %w", m.index, len(b.pages), paging.ErrInvalid)
 		}
-		d.giveUp(l, &l.pages[m.index], m.reason)
+		d.failPage(b, &b.pages[m.index], m.reason)
 		return nil
 	})
 }
 
-func (d *download) giveUp(l *lot, p *lotPage, why paging.Reason) {
-	d.over(l, p)
-	if !d.isCancelled(l) {
-		l.call.failed(p.index, why, d.p.id)
+func (d *download) failPage(b *pageBatch, p *batchPage, reason paging.Reason) {
+	d.finishPage(b, p)
+	if !d.isCancelled(b) {
+		b.call.failOver(p.index, reason, d.remote.id)
 	}
 }
 
-// lotEnds takes the end of a request.
-func (d *download) lotEnds(h *header) error {
-	l, err := d.lotOf(h.request)
+// handleEndFrame completes a request.
+func (d *download) handleEndFrame(h *header) error {
+	b, err := d.lookupBatch(h.request)
 	if err != nil {
 		return err
 	}
+
 	var bytes int64
 	left := 0
-	for i := range l.pages {
-		if p := &l.pages[i]; !p.over {
+	for i := range b.pages {
+		if p := &b.pages[i]; !p.done {
 			left++
-		} else if int(p.got) == len(p.slot) {
-			bytes += int64(p.got)
+		} else if int(p.received) == len(p.slot) {
+			bytes += int64(p.received)
 		}
 	}
+
 	d.mu.Lock()
-	delete(d.mu.open, l.id)
-	cancelled, asked := l.cancelled, l.asked
-	if h.index != 0 && !cancelled { // the source keeps the pages until it hears that they are read
-		if err := d.out.send(header{kind: frameCancel, request: l.id}, nil); err != nil {
-			closeQuietly(d.l)
+	delete(d.mu.open, b.id)
+	cancelled := b.cancelled
+	sentAt := b.sentAt
+
+	// The source spliced these pages and keeps them pinned until we acknowledge them.
+	if h.index != 0 && !cancelled {
+		if err := d.out.send(header{kind: frameCancel, request: b.id}, nil); err != nil {
+			closeQuietly(d.conn)
 		}
 	}
 	d.mu.Unlock()
+
 	if left > 0 && h.flags == 0 && !cancelled {
-		d.drop(l, paging.ReasonUnreachable)
+		d.closeBatch(b, paging.ReasonUnreachable)
 		return fmt.Errorf("request ended with %d pages not answered: %w", left, paging.ErrInvalid)
 	}
+
+	// Requests are pipelined. For the throughput estimate, exclude time spent on the previous one.
 	now := time.Now()
-	if d.since.After(asked) {
-		asked = d.since
+	if d.lastBatchEnd.After(sentAt) {
+		sentAt = d.lastBatchEnd
 	}
-	d.since = now
-	d.drop(l, paging.Reason(h.flags))
-	d.p.served(bytes, now.Sub(asked), int64(h.value))
+
+	d.lastBatchEnd = now
+	d.closeBatch(b, paging.Reason(h.flags))
+	d.remote.recordResponse(bytes, now.Sub(sentAt), int64(h.value))
 	return nil
 }
 
-// drop ends a lot that is not open any more: pages that did not come failed.
-func (d *download) drop(l *lot, why paging.Reason) {
-	for i := range l.pages {
-		if p := &l.pages[i]; !p.over {
-			d.giveUp(l, p, why)
+// closeBatch fails the outstanding pages of a batch that is no longer open and frees its permit.
+func (d *download) closeBatch(b *pageBatch, reason paging.Reason) {
+	for i := range b.pages {
+		if p := &b.pages[i]; !p.done {
+			d.failPage(b, p, reason)
 		}
 	}
-	d.giveBack()
-	l.call.lotEnded(l)
-	d.lots.release(1)
+	d.releaseBudget()
+	b.call.removeBatch(b)
+	d.permits.release(1)
 }
 
-// end ends what is open when the connection has ended.
-func (d *download) end(err error) {
+// failOpenBatches cleans up after the connection has ended.
+func (d *download) failOpenBatches(err error) {
 	d.mu.Lock()
 	d.mu.ended = true
 	open := d.mu.open
-	d.mu.open = map[uint64]*lot{}
-	// What ended a connection that had rested was mostly on its way before it was used
-	// again, and says nothing of the peer. One that is silent for StallAfter does.
-	silent := isTimeout(err) && time.Since(d.mu.armed) >= d.t.cfg.StallAfter
-	again := d.mu.rested && !isProtocol(err) && !silent
+	d.mu.open = map[uint64]*pageBatch{}
+
+	// If an idle connection breaks as soon as it is reused, it was probably closed earlier and the
+	// peer is fine: retry on a new one. Protocol errors and stalls do count against the peer.
+	stalled := isTimeout(err) && time.Since(d.mu.deadlineSetAt) >= d.t.cfg.StallTimeout
+	retry := d.mu.reusedIdle && !isProtocolError(err) && !stalled
 	d.mu.Unlock()
-	why := paging.ReasonUnreachable
+
+	reason := paging.ReasonUnreachable
 	if d.t.ctx.Err() != nil {
-		why, again = paging.ReasonStopping, false
+		reason = paging.ReasonStopping
+		retry = false
 	}
-	d.p.lost(d, err, len(open) > 0 && !again)
-	for _, l := range open {
-		if again {
-			d.askAgain(l)
+
+	d.remote.onBulkClosed(d, err, len(open) > 0 && !retry)
+	for _, b := range open {
+		if retry {
+			d.retryBatch(b)
 		}
-		d.drop(l, why)
+		d.closeBatch(b, reason)
 	}
 }
 
-// askAgain has pages of a lot asked for on another connection.
-func (d *download) askAgain(l *lot) {
-	for i := range l.pages {
-		if p := &l.pages[i]; !d.isCancelled(l) && l.call.again(p.index, d.p) {
-			d.over(l, p)
+// retryBatch requests a batch's pages again on another connection.
+func (d *download) retryBatch(b *pageBatch) {
+	for i := range b.pages {
+		if p := &b.pages[i]; !d.isCancelled(b) && b.call.retrySameSource(p.index, d.remote) {
+			d.finishPage(b, p)
 		}
 	}
 }

@@ -7,50 +7,47 @@ import (
 	"github.com/kvtier/kvtier/server/placement"
 )
 
-// flights is the pages that are being fetched: the first call that wants a page
-// brings it, the others hear of it.
-type flights struct {
-	mu  sync.Mutex
-	out map[flight][]listener
+// flightGroup deduplicates concurrent fetches of a page. The first call leads and the others wait
+// for its result.
+type flightGroup struct {
+	mu        sync.Mutex
+	followers map[flight][]follower
 }
 
-// flight is a page and the length that is expected of it.
+// flight identifies a page and its expected length.
 type flight struct {
 	page  paging.PageID
 	bytes uint32
 }
 
-// listener is a page of a call that waits for another call. The first of a page
-// is the one that brings it.
-type listener struct {
-	c *call
+// follower is page i of a call that waits for the leader.
+type follower struct {
+	c *fetchCall
 	i int
 }
 
-func newFlights() *flights { return &flights{out: map[flight][]listener{}} }
+func newFlightGroup() *flightGroup { return &flightGroup{followers: map[flight][]follower{}} }
 
-// lead makes page i of c the one that brings the page, or, if another does, has
-// c.heard called when that has ended.
-func (f *flights) lead(id flight, c *call, i int) bool {
+// lead reports whether c is the first to fetch the page. Otherwise it registers c for onLeaderDone.
+func (f *flightGroup) lead(id flight, c *fetchCall, i int) bool {
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	waiting, flying := f.out[id]
-	if flying {
-		f.out[id] = append(waiting, listener{c, i})
+	waiting, inFlight := f.followers[id]
+	if inFlight {
+		f.followers[id] = append(waiting, follower{c, i})
 		return false
 	}
-	f.out[id] = nil
+	f.followers[id] = nil
 	return true
 }
 
-// landed tells those who wait what became of a page that was looked for at
-// these owners.
-func (f *flights) landed(id flight, owners []placement.NodeID, r Result) {
+// finish passes the leader's result, and the sources that it tried, to the followers.
+func (f *flightGroup) finish(id flight, owners []placement.NodeID, r Result) {
 	f.mu.Lock()
-	waiting := f.out[id]
-	delete(f.out, id)
+	waiting := f.followers[id]
+	delete(f.followers, id)
 	f.mu.Unlock()
 	for _, w := range waiting {
-		w.c.heard(w.i, owners, r)
+		w.c.onLeaderDone(w.i, owners, r)
 	}
 }

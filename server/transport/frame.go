@@ -9,48 +9,49 @@ import (
 	"github.com/kvtier/kvtier/paging"
 )
 
-// frameKind says what a frame is.
+// frameKind is a frame's type.
 type frameKind uint8
 
-// Frames of bulk connections; requests and cancels come from the node that
-// fetches, the others from the source.
+// Bulk frames. The fetching node sends requests and cancellations; the source sends the rest.
 const (
 	frameRequest frameKind = 1 // payload: PageRequest
-	frameCancel  frameKind = 2 // the rest of the request is not wanted, or its end asked for this
-	framePage    frameKind = 3 // payload: bytes of page index at offset; value: checksum of the page
-	frameMissing frameKind = 4 // payload: pages that do not come, and why
-	frameEnd     frameKind = 5 // nothing more of this request; flags: why, for the pages not answered; index 1: cancel it when all is read; value: bytes that the source owes
-	frameBeat    frameKind = 6 // the source is alive and owes something
+	frameCancel  frameKind = 2 // cancels a request, or acknowledges its spliced pages
+	framePage    frameKind = 3 // payload: a page fragment; value: the whole page's checksum
+	frameMissing frameKind = 4 // payload: unavailable pages with reasons
+	// frameEnd ends a request. flags is the reason for unanswered pages, index is 1 if the source
+	// wants an acknowledgement, and value is the source's backlog in bytes.
+	frameEnd       frameKind = 5
+	frameHeartbeat frameKind = 6 // the source is still working
 )
 
-// Frames of control connections.
+// Control frames.
 const (
-	framePing  frameKind = 20
-	framePong  frameKind = 21 // value: bytes that the source owes
-	frameDoubt frameKind = 22 // payload: a page whose copy failed its checksum; not answered
+	framePing             frameKind = 20
+	framePong             frameKind = 21 // value: the source's backlog in bytes
+	frameCorruptionReport frameKind = 22 // payload: a page that failed its checksum; no reply
 )
 
-// Bounds of the protocol.
+// Protocol limits.
 const (
-	headerBytes      = 40
-	framePageBytes   = 1 << 20  // of page bytes in a frame; a multiple of paging.ChunkBytes
-	maxLotBytes      = 8 << 20  // page bytes of a request, unless it asks for one page
-	maxRequestBlocks = 1024     // of a request
-	maxRequestPages  = 4096     // of a request
-	maxRequestBytes  = 64 << 10 // of its payload
-	maxMissingBytes  = 8 * maxRequestPages
-	doubtBytes       = 32 + 32 + 8
+	headerBytes           = 40
+	framePageBytes        = 1 << 20 // page data per frame; a multiple of paging.ChunkBytes
+	maxBatchBytes         = 8 << 20 // page data per request, except for a single larger page
+	maxRequestBlocks      = 1024
+	maxRequestPages       = 4096
+	maxRequestBytes       = 64 << 10 // encoded size
+	maxMissingBytes       = 8 * maxRequestPages
+	corruptionReportBytes = 32 + 32 + 8
 )
 
 // header is the fixed part of every frame.
 type header struct {
 	kind    frameKind
 	flags   uint8
-	length  uint32 // of the payload that follows
+	length  uint32 // payload length
 	request uint64
-	index   uint32 // page in the request
-	offset  uint32 // in the page
-	value   uint64 // page frames: checksum of the page; other frames with a payload: of the payload
+	index   uint32 // page index within the request
+	offset  uint32 // byte offset within the page
+	value   uint64 // page checksum in page frames; payload checksum in other frames with a payload
 }
 
 // put encodes h into the first headerBytes of b:
@@ -67,8 +68,8 @@ func (h *header) put(b []byte) {
 	binary.LittleEndian.PutUint64(b[32:], paging.Checksum(b[:32]))
 }
 
-// parseHeader decodes the first headerBytes of b. paging.ErrCorrupt if their
-// checksum is wrong.
+// parseHeader decodes the first headerBytes of b. It returns paging.ErrCorrupt on a checksum
+// mismatch.
 func parseHeader(b []byte) (header, error) {
 	h := header{
 		kind:    frameKind(b[0]),
@@ -79,13 +80,14 @@ func parseHeader(b []byte) (header, error) {
 		offset:  binary.LittleEndian.Uint32(b[20:]),
 		value:   binary.LittleEndian.Uint64(b[24:]),
 	}
+
 	if binary.LittleEndian.Uint64(b[32:]) != paging.Checksum(b[:32]) || b[2]|b[3] != 0 {
 		return h, fmt.Errorf("frame header: %w", paging.ErrCorrupt)
 	}
 	return h, nil
 }
 
-// role is one end of a kind of connection: it says which frames may arrive.
+// role identifies one end of a connection and determines which frames it accepts.
 type role uint8
 
 const (
@@ -95,9 +97,9 @@ const (
 	controlTarget
 )
 
-// most is the longest payload that a frame of this kind may have for a reader
-// in this role; false: it may not arrive at all.
-func (r role) most(k frameKind) (bytes uint32, ok bool) {
+// maxPayload returns the payload limit for a frame kind, or false if the role does not accept the
+// kind.
+func (r role) maxPayload(k frameKind) (bytes uint32, ok bool) {
 	switch r {
 	case bulkSource:
 		switch k {
@@ -112,13 +114,13 @@ func (r role) most(k frameKind) (bytes uint32, ok bool) {
 			return framePageBytes, true
 		case frameMissing:
 			return maxMissingBytes, true
-		case frameEnd, frameBeat:
+		case frameEnd, frameHeartbeat:
 			return 0, true
 		}
 	case controlSource:
 		switch k {
-		case frameDoubt:
-			return doubtBytes, true
+		case frameCorruptionReport:
+			return corruptionReportBytes, true
 		case framePing:
 			return 0, true
 		}
@@ -128,32 +130,38 @@ func (r role) most(k frameKind) (bytes uint32, ok bool) {
 	return 0, false
 }
 
-// readHeader reads a header that may arrive in this role, with scratch of
-// headerBytes, of which the first have been read already. What it returns is checked
-// against the bounds of the protocol.
-func readHeader(r io.Reader, as role, scratch []byte, have int) (header, error) {
+// readHeader reads a header and validates it for a role. scratch holds headerBytes, of which the
+// first have bytes are already filled.
+func readHeader(r io.Reader, reader role, scratch []byte, have int) (header, error) {
 	if _, err := io.ReadFull(r, scratch[have:headerBytes]); err != nil {
 		if have > 0 && errors.Is(err, io.EOF) {
 			err = io.ErrUnexpectedEOF
 		}
 		return header{}, err
 	}
+
 	h, err := parseHeader(scratch)
 	if err != nil {
 		return h, err
 	}
-	most, ok := as.most(h.kind)
+
+	limit, ok := reader.maxPayload(h.kind)
 	switch {
 	case !ok:
-		return h, fmt.Errorf("frame of kind %d does not belong here: %w", h.kind, paging.ErrInvalid)
-	case h.length > most:
-		return h, fmt.Errorf("frame of kind %d with %d bytes, more than %d: %w", h.kind, h.length, most, paging.ErrInvalid)
+		return h, fmt.Errorf("unexpected frame of kind %d: %w", h.kind, paging.ErrInvalid)
+	case h.length > limit:
+		return h, fmt.Errorf(
+			"frame of kind %d with %d bytes, more than %d: %w",
+			h.kind,
+			h.length,
+			limit,
+			paging.ErrInvalid,
+		)
 	}
 	return h, nil
 }
 
-// readPayload reads and checks the payload of a frame that is not a page's. It
-// reuses buf if that is long enough.
+// readPayload reads and verifies the payload of a non-page frame, reusing buf if possible.
 func readPayload(r io.Reader, h *header, buf []byte) ([]byte, error) {
 	if uint32(cap(buf)) < h.length {
 		buf = make([]byte, h.length)
@@ -168,7 +176,7 @@ func readPayload(r io.Reader, h *header, buf []byte) ([]byte, error) {
 	return buf, nil
 }
 
-// appendFrame appends a frame that is not a page's; with a payload it sets h.value.
+// appendFrame appends a non-page frame. If there is a payload, h.value is set to its checksum.
 func appendFrame(b []byte, h header, payload []byte) []byte {
 	h.length = uint32(len(payload))
 	if len(payload) > 0 {

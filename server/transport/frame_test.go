@@ -8,19 +8,28 @@ import (
 	"testing"
 	"time"
 
-	"github.com/kvtier/kvtier/server/peer"
-
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/server/peer"
 	"github.com/kvtier/kvtier/server/placement"
 )
 
 func TestHeader(t *testing.T) {
-	h := header{kind: framePage, flags: 3, length: 1 << 20, request: 1<<63 + 7, index: 4095, offset: 127 << 20, value: 1<<64 - 1}
+	h := header{
+		kind:    framePage,
+		flags:   3,
+		length:  1 << 20,
+		request: 1<<63 + 7,
+		index:   4095,
+		offset:  127 << 20,
+		value:   1<<64 - 1,
+	}
+
 	var b [headerBytes]byte
 	h.put(b[:])
 	if got, err := parseHeader(b[:]); err != nil || got != h {
 		t.Errorf("%+v, %v, want %+v", got, err, h)
 	}
+
 	for bit := range headerBytes * 8 {
 		b[bit/8] ^= 1 << (bit % 8)
 		if _, err := parseHeader(b[:]); !errors.Is(err, paging.ErrCorrupt) {
@@ -32,35 +41,46 @@ func TestHeader(t *testing.T) {
 
 // TestFrameBounds offers every kind of frame to every end of a connection.
 func TestFrameBounds(t *testing.T) {
-	takes := map[role][]frameKind{
+	accepts := map[role][]frameKind{
 		bulkSource:    {frameRequest, frameCancel},
-		bulkTarget:    {framePage, frameMissing, frameEnd, frameBeat},
-		controlSource: {framePing, frameDoubt},
+		bulkTarget:    {framePage, frameMissing, frameEnd, frameHeartbeat},
+		controlSource: {framePing, frameCorruptionReport},
 		controlTarget: {framePong},
 	}
+
 	var scratch [headerBytes]byte
-	for as, kinds := range takes {
+	for as, kinds := range accepts {
 		for kind := range frameKind(64) {
-			most, ok := as.most(kind)
+			most, ok := as.maxPayload(kind)
 			if ok != slices.Contains(kinds, kind) {
 				t.Errorf("role %d takes frames of kind %d: %v", as, kind, ok)
 			}
 			if !ok {
 				continue
 			}
+
 			h := header{kind: kind, length: most}
-			if _, err := readHeader(bytes.NewReader(put(h)), as, scratch[:], 0); err != nil {
+			if _, err := readHeader(bytes.NewReader(encodeHeader(h)), as, scratch[:], 0); err != nil {
 				t.Errorf("role %d, kind %d, %d bytes: %v", as, kind, most, err)
 			}
+
 			h.length++
-			if _, err := readHeader(bytes.NewReader(put(h)), as, scratch[:], 0); !errors.Is(err, paging.ErrInvalid) {
+			if _, err := readHeader(
+				bytes.NewReader(encodeHeader(h)),
+				as,
+				scratch[:],
+				0,
+			); !errors.Is(
+				err,
+				paging.ErrInvalid,
+			) {
 				t.Errorf("role %d, kind %d, %d bytes: %v, want %v", as, kind, h.length, err, paging.ErrInvalid)
 			}
 		}
 	}
 }
 
-func put(h header) []byte {
+func encodeHeader(h header) []byte {
 	b := make([]byte, headerBytes)
 	h.put(b)
 	return b
@@ -75,6 +95,7 @@ func TestPayloadIsChecked(t *testing.T) {
 	if got, err := readPayload(bytes.NewReader(b[headerBytes:]), &h, nil); err != nil || string(got) != "argument" {
 		t.Errorf("%q, %v", got, err)
 	}
+
 	b[headerBytes+3] ^= 8
 	if _, err := readPayload(bytes.NewReader(b[headerBytes:]), &h, nil); !errors.Is(err, paging.ErrCorrupt) {
 		t.Errorf("flipped: %v, want %v", err, paging.ErrCorrupt)
@@ -85,10 +106,10 @@ func TestPayloadIsChecked(t *testing.T) {
 func requestOf(pages ...[3]int) *PageRequest {
 	r := &PageRequest{Namespace: ns}
 	for _, p := range pages {
-		if !r.fits(nameOf(p[0]), p[1], uint32(p[2]), maxLotBytes) {
+		if !r.fits(hashOf(p[0]), p[1], uint32(p[2]), maxBatchBytes) {
 			return nil
 		}
-		r.add(nameOf(p[0]), p[1], uint32(p[2]))
+		r.add(hashOf(p[0]), p[1], uint32(p[2]))
 	}
 	return r
 }
@@ -100,11 +121,25 @@ func TestRequest(t *testing.T) {
 		t.Fatal(err)
 	}
 	if got.Namespace != r.Namespace || !slices.Equal(got.Blocks, r.Blocks) || !slices.Equal(got.rows, r.rows) ||
-		!slices.Equal(got.parts, r.parts) || got.lengths != r.lengths || got.bytes != r.bytes || got.timeout != 1500*time.Millisecond {
+		!slices.Equal(
+			got.parts,
+			r.parts,
+		) || got.lengths != r.lengths || got.bytes != r.bytes || got.timeout != 1500*time.Millisecond {
 		t.Errorf("got %+v, want %+v", got, r)
 	}
-	if block, part, length := got.At(3); block != 1 || part != 5 || length != 77 || got.Len() != 5 || got.Bytes() != 2*(4096+77)+1<<20 {
-		t.Errorf("page 3 is block %d part %d with %d bytes of %d pages, %d bytes", block, part, length, got.Len(), got.Bytes())
+
+	if block, part, length := got.At(
+		3,
+	); block != 1 || part != 5 || length != 77 || got.Len() != 5 ||
+		got.Bytes() != 2*(4096+77)+1<<20 {
+		t.Errorf(
+			"page 3 is block %d part %d with %d bytes of %d pages, %d bytes",
+			block,
+			part,
+			length,
+			got.Len(),
+			got.Bytes(),
+		)
 	}
 }
 
@@ -120,23 +155,27 @@ func TestRequestFits(t *testing.T) {
 		{"a part before", 0, 2, 9, false},
 		{"the same page", 0, 3, 4096, false},
 		{"another length of the part", 1, 3, 4097, false},
-		{"more than a lot", 1, 4, maxLotBytes, false},
+		{"over the batch limit", 1, 4, maxBatchBytes, false},
 	} {
-		if got := one.fits(nameOf(c.block), c.part, uint32(c.size), maxLotBytes); got != c.fits {
+		if got := one.fits(hashOf(c.block), c.part, uint32(c.size), maxBatchBytes); got != c.fits {
 			t.Errorf("%s fits: %v, want %v", c.what, got, c.fits)
 		}
 	}
+
 	if big := requestOf([3]int{0, 0, paging.MaxPageBytes}); big == nil {
-		t.Error("one page longer than a lot does not fit into a request of its own")
+		t.Error("an oversized page does not fit into an empty request")
 	} else if _, err := decodeRequest(big.encode(time.Second)); err != nil {
-		t.Errorf("one page longer than a lot: %v", err)
+		t.Errorf("oversized page: %v", err)
 	}
+
 	full := &PageRequest{}
 	for i := range maxRequestBlocks {
-		full.add(nameOf(i), 0, 1)
+		full.add(hashOf(i), 0, 1)
 	}
-	if full.fits(nameOf(maxRequestBlocks), 0, 1, maxLotBytes) || !full.fits(nameOf(maxRequestBlocks-1), 1, 1, maxLotBytes) {
-		t.Error("a request is full after another number of blocks")
+
+	if full.fits(hashOf(maxRequestBlocks), 0, 1, maxBatchBytes) ||
+		!full.fits(hashOf(maxRequestBlocks-1), 1, 1, maxBatchBytes) {
+		t.Error("wrong block limit")
 	}
 	if n := len(full.encode(time.Second)); n > maxRequestBytes {
 		t.Errorf("a full request has %d bytes, more than %d", n, maxRequestBytes)
@@ -149,6 +188,7 @@ func TestRequestRefused(t *testing.T) {
 	good := func() []byte {
 		return requestOf([3]int{0, 1, 4096}, [3]int{0, 2, 77}, [3]int{1, 1, 4096}).encode(time.Second)
 	}
+
 	const parts, blocks = requestFixedBytes, requestFixedBytes + 2*requestPartBytes
 	for what, change := range map[string]func(b []byte) []byte{
 		"short":               func(b []byte) []byte { return b[:requestFixedBytes-1] },
@@ -158,19 +198,20 @@ func TestRequestRefused(t *testing.T) {
 		"65 parts":            func(b []byte) []byte { b[36] = 65; return b },
 		"no blocks":           func(b []byte) []byte { b[38] = 0; return b },
 		"part 64":             func(b []byte) []byte { b[parts+requestPartBytes] = 64; return b },
-		"parts not rising":    func(b []byte) []byte { b[parts+requestPartBytes] = 1; return b },
-		"zeros that are not":  func(b []byte) []byte { b[parts+1] = 1; return b },
+		"parts out of order":  func(b []byte) []byte { b[parts+requestPartBytes] = 1; return b },
+		"non-zero padding":    func(b []byte) []byte { b[parts+1] = 1; return b },
 		"no length":           func(b []byte) []byte { clear(b[parts+4 : parts+8]); return b },
 		"too long":            func(b []byte) []byte { b[parts+7] = 0x80; return b },
-		"a lot too large":     func(b []byte) []byte { b[parts+6] = 0x70; return b },
-		"a block of nothing":  func(b []byte) []byte { clear(b[blocks+32 : blocks+40]); return b },
+		"batch too large":     func(b []byte) []byte { b[parts+6] = 0x70; return b },
+		"empty part set":      func(b []byte) []byte { clear(b[blocks+32 : blocks+40]); return b },
 		"a part not declared": func(b []byte) []byte { b[blocks+32] |= 8; return b },
-		"a part not asked":    func(b []byte) []byte { b[blocks+32] &^= 4; return b },
+		"unused part":         func(b []byte) []byte { b[blocks+32] &^= 4; return b },
 	} {
 		if _, err := decodeRequest(change(good())); !errors.Is(err, paging.ErrInvalid) {
 			t.Errorf("%s: %v, want %v", what, err, paging.ErrInvalid)
 		}
 	}
+
 	if _, err := decodeRequest(good()); err != nil {
 		t.Errorf("unchanged: %v", err)
 	}
@@ -194,6 +235,7 @@ func TestReasonsAreSentinels(t *testing.T) {
 			t.Errorf("reason of %v is %v", err, got)
 		}
 	}
+
 	if errors.Is(&PageError{Reason: paging.ReasonCorrupt}, paging.ErrIdentity) {
 		t.Error("every corruption is an identity mismatch")
 	}
@@ -206,15 +248,25 @@ func seeds(f *testing.F) {
 	f.Add([]byte{})
 	f.Add(requestOf([3]int{0, 1, 4096}, [3]int{0, 2, 77}, [3]int{1, 1, 4096}).encode(time.Second))
 	f.Add(appendFrame(nil, header{kind: framePing}, nil))
-	f.Add(encodeDoubt(&paging.PageID{BlockID: paging.BlockID{Namespace: ns, Hash: nameOf(1)}, Part: 63}))
+	f.Add(encodeCorruptionReport(&paging.PageID{BlockID: paging.BlockID{Namespace: ns, Hash: hashOf(1)}, Part: 63}))
 	f.Add(appendMissing(appendMissing(nil, missingPage{0, paging.ReasonNotFound}), missingPage{4095, paging.ReasonIO}))
 	f.Add(appendFrame(nil, header{kind: frameCancel, request: 1}, nil))
-	f.Add(appendFrame(appendFrame(nil, header{kind: frameRequest}, requestOf([3]int{0, 0, 64}).encode(time.Second)), header{kind: frameCancel}, nil))
-	f.Add(append(put(header{kind: framePage, length: 64, value: paging.Checksum(make([]byte, 64))}), make([]byte, 64)...))
-	f.Add(append(put(header{kind: frameBeat}), put(header{kind: frameEnd, flags: 9})...))
+	f.Add(
+		appendFrame(
+			appendFrame(nil, header{kind: frameRequest}, requestOf([3]int{0, 0, 64}).encode(time.Second)),
+			header{kind: frameCancel},
+			nil,
+		),
+	)
+	f.Add(
+		append(
+			encodeHeader(header{kind: framePage, length: 64, value: paging.Checksum(make([]byte, 64))}),
+			make([]byte, 64)...),
+	)
+	f.Add(append(encodeHeader(header{kind: frameHeartbeat}), encodeHeader(header{kind: frameEnd, flags: 9})...))
 }
 
-// FuzzDecoders: what is decoded encodes to the same bytes, and nothing panics.
+// FuzzDecoders checks that decoding round-trips and never panics.
 func FuzzDecoders(f *testing.F) {
 	seeds(f)
 	f.Fuzz(func(t *testing.T, b []byte) {
@@ -223,41 +275,42 @@ func FuzzDecoders(f *testing.F) {
 				t.Errorf("request of %x encodes to %x", b, r.encode(r.timeout))
 			}
 		}
-		if p, err := decodeDoubt(b); err == nil && !bytes.Equal(encodeDoubt(&p), b) {
-			t.Errorf("doubt %x encodes to %x", b, encodeDoubt(&p))
+		if p, err := decodeCorruptionReport(b); err == nil && !bytes.Equal(encodeCorruptionReport(&p), b) {
+			t.Errorf("report %x encodes to %x", b, encodeCorruptionReport(&p))
 		}
+
 		var again []byte
-		if eachMissing(b, func(m missingPage) error { again = appendMissing(again, m); return nil }) == nil && len(again) != len(b) {
+		if eachMissing(b, func(m missingPage) error { again = appendMissing(again, m); return nil }) == nil &&
+			len(again) != len(b) {
 			t.Errorf("list %x encodes to %x", b, again)
 		}
 		if len(b) >= headerBytes {
-			if h, err := parseHeader(b); err == nil && !bytes.Equal(put(h), b[:headerBytes]) {
-				t.Errorf("header %x encodes to %x", b[:headerBytes], put(h))
+			if h, err := parseHeader(b); err == nil && !bytes.Equal(encodeHeader(h), b[:headerBytes]) {
+				t.Errorf("header %x encodes to %x", b[:headerBytes], encodeHeader(h))
 			}
 		}
 	})
 }
 
-// feed is a connection that has received some bytes and takes everything.
-type feed struct {
+// scriptedConn reads fixed bytes and discards writes.
+type scriptedConn struct {
 	net.Conn
 	in *bytes.Reader
 }
 
-func (f *feed) Read(b []byte) (int, error)       { return f.in.Read(b) }
-func (f *feed) Write(b []byte) (int, error)      { return len(b), nil }
-func (f *feed) Close() error                     { return nil }
-func (f *feed) SetDeadline(time.Time) error      { return nil }
-func (f *feed) SetReadDeadline(time.Time) error  { return nil }
-func (f *feed) SetWriteDeadline(time.Time) error { return nil }
+func (f *scriptedConn) Read(b []byte) (int, error)       { return f.in.Read(b) }
+func (f *scriptedConn) Write(b []byte) (int, error)      { return len(b), nil }
+func (f *scriptedConn) Close() error                     { return nil }
+func (f *scriptedConn) SetDeadline(time.Time) error      { return nil }
+func (f *scriptedConn) SetReadDeadline(time.Time) error  { return nil }
+func (f *scriptedConn) SetWriteDeadline(time.Time) error { return nil }
 
-func feedLink(b []byte) *peer.Conn {
-	c := &feed{in: bytes.NewReader(b)}
+func connWithInput(b []byte) *peer.Conn {
+	c := &scriptedConn{in: bytes.NewReader(b)}
 	return &peer.Conn{Conn: c, Node: placement.NodeID{9}}
 }
 
-// seal makes frames of bytes, one after another, with the checksums that they
-// ought to have, so that a fuzzer reaches what lies behind them.
+// seal fixes up the frame checksums in b, so that the fuzzer gets past them.
 func seal(b []byte) []byte {
 	b = bytes.Clone(b)
 	for at := 0; at+headerBytes <= len(b); {
@@ -273,48 +326,51 @@ func seal(b []byte) []byte {
 	return b
 }
 
-// FuzzStreams gives bytes to the readers of all connections: they end, nothing
-// stays pinned, and no page is called good that was not sent whole.
+// FuzzStreams feeds arbitrary bytes to every connection reader. They must terminate, release their
+// pins and accept only intact pages.
 func FuzzStreams(f *testing.F) {
 	seeds(f)
 	f.Fuzz(func(t *testing.T, b []byte) {
 		if len(b)%2 == 1 {
 			b = seal(b)
 		}
-		c := newCluster(t, newMemory())
-		n := c.add(1, nil)
-		n.src.put(nameOf(0), 0, 64, false)
-		n.src.put(nameOf(1), 1, 4096, true)
-		n.serveBulk(feedLink(b))
-		n.serveControl(feedLink(b))
 
-		p := newPeer(n.Transport, placement.NodeID{9})
-		d := newDownload(p, feedLink(b))
-		tr := newTray(t, want(0, 0, 64), want(1, 0, 64))
-		call := newCall(t.Context(), n.Transport, tr.req)
-		l := &lot{call: call, req: requestOf([3]int{0, 0, 64}, [3]int{1, 0, 64}), d: d}
-		for i := range tr.req.Pages {
+		c := newCluster(t, newFaultyNetwork())
+		n := c.add(1, nil)
+		n.src.put(hashOf(0), 0, 64, false)
+		n.src.put(hashOf(1), 1, 4096, true)
+		n.serveBulk(connWithInput(b))
+		n.serveControl(connWithInput(b))
+
+		p := newRemote(n.Transport, placement.NodeID{9})
+		d := newDownload(p, connWithInput(b))
+		sink := newSink(t, want(0, 0, 64), want(1, 0, 64))
+		call := newCall(t.Context(), n.Transport, sink.req)
+		l := &pageBatch{call: call, req: requestOf([3]int{0, 0, 64}, [3]int{1, 0, 64}), download: d}
+		for i := range sink.req.Pages {
 			call.mu.pages[i].leads = n.flights.lead(call.flight(i), call, i)
-			slot, _ := tr.Slot(i)
-			l.pages = append(l.pages, lotPage{index: i, slot: slot})
+			slot, _ := sink.Slot(i)
+			l.pages = append(l.pages, batchPage{index: i, slot: slot})
 		}
+
 		l.charged = 128
 		_ = p.inflight.acquire(t.Context(), 128)
 		_ = n.inflight.acquire(t.Context(), 128)
-		_ = d.lots.acquire(t.Context(), 1)
-		d.ask(l, time.Second)
+		_ = d.permits.acquire(t.Context(), 1)
+		d.sendRequest(l, time.Second)
 		d.run()
 		<-call.done
 		call.workers.Wait()
-		for i := range tr.req.Pages {
-			if r := tr.result(i); r.Err == nil && paging.Checksum(tr.slots[i]) != r.Sum {
-				t.Errorf("page %d was called good", i)
+		for i := range sink.req.Pages {
+			if r := sink.result(i); r.Err == nil && paging.Checksum(sink.slots[i]) != r.Sum {
+				t.Errorf("corrupt page %d was accepted", i)
 			}
 		}
+
 		if in := n.inflight.inUse(); in != 0 {
-			t.Errorf("%d bytes are in flight for ever", in)
+			t.Errorf("leaked %d in-flight bytes", in)
 		}
-		ctl := newControl(p, feedLink(b))
+		ctl := newControl(p, connWithInput(b))
 		ctl.run()
 	})
 }

@@ -8,10 +8,9 @@ import (
 	"sync/atomic"
 	"testing"
 
+	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server/peer"
 	"github.com/kvtier/kvtier/server/peer/peertest"
-
-	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server/placement"
 )
 
@@ -20,19 +19,23 @@ func TestSendingPagesAllocatesNothing(t *testing.T) {
 	if raceEnabled {
 		t.Skip("counts only without the race detector")
 	}
+
 	page := make([]byte, 16<<10)
-	var b batch
-	s := &serving{id: 7}
+	var b writeBatch
+	s := &servedRequest{id: 7}
 	var scratch [headerBytes]byte
 	if n := testing.AllocsPerRun(100, func() {
 		for !b.full() {
-			s.current, s.sends = sending{index: 1, bytes: page, sum: 9}, true
-			b.page(s)
+			s.current = outgoingPage{index: 1, bytes: page, sum: 9}
+			s.sending = true
+			b.addPageFragment(s)
 		}
-		copy(scratch[:], b.heads[:])
+
+		copy(scratch[:], b.headers[:])
 		if err := b.writeTo(io.Discard, nil); err != nil {
 			t.Fatal(err)
 		}
+
 		b.reset()
 		if h, err := parseHeader(scratch[:]); err != nil || h.kind != framePage {
 			t.Fatal(h, err)
@@ -42,66 +45,75 @@ func TestSendingPagesAllocatesNothing(t *testing.T) {
 	}
 }
 
-// A fetch allocates by the request and not by the byte: a page that is 64 times
-// as long costs nothing more, and a page more costs little, both ends together.
+// Allocations do not depend on page size, and grow only slightly with the page count.
 func TestFetchAllocations(t *testing.T) {
 	if raceEnabled {
 		t.Skip("counts only without the race detector")
 	}
+
 	const most = 1024
 	fetches := func(page int) func(pages int) float64 {
-		r := &rack{mem: make([]byte, page*8), page: page}
+		r := &arenaSource{mem: make([]byte, page*8), page: page}
 		for i := range 8 {
-			pattern(r.mem[i*page:][:page], 1, nameOf(i), 0)
+			pattern(r.mem[i*page:][:page], 1, hashOf(i), 0)
 			r.sums = append(r.sums, paging.Checksum(r.mem[i*page:][:page]))
 		}
+
 		c := newCluster(t, nil)
 		c.add(1, func(_ *peer.MuxConfig, cfg *Config) { cfg.Source = r })
-		me := c.add(2, nil)
-		d := &desk{mem: make([]byte, most*page), page: page}
+		local := c.add(2, nil)
+		d := &arenaSink{mem: make([]byte, most*page), page: page}
 		owners := []placement.NodeID{{1}}
 		return func(pages int) float64 {
 			req := &FetchRequest{Namespace: ns, Sink: d}
 			for i := range pages {
-				req.Pages = append(req.Pages, WantedPage{Name: nameOf(i % 8), Part: i / 8 % paging.MaxParts, Bytes: uint32(page), Owners: owners})
+				req.Pages = append(
+					req.Pages,
+					WantedPage{Hash: hashOf(i % 8), Part: i / 8 % paging.MaxParts, Bytes: uint32(page), Owners: owners},
+				)
 			}
+
 			return testing.AllocsPerRun(5, func() {
-				if err := me.Fetch(t.Context(), req); err != nil || d.failed > 0 {
+				if err := local.Fetch(t.Context(), req); err != nil || d.failed > 0 {
 					t.Fatal(err, d.failed)
 				}
 			})
 		}
 	}
-	short, long := fetches(4<<10), fetches(256<<10)
-	few, many, bytes := short(64), short(512), long(64)
+
+	short := fetches(4 << 10)
+	long := fetches(256 << 10)
+	few := short(64)
+	many := short(512)
+	bytes := long(64)
 	t.Logf("%v allocations for 64 pages of 4 KiB, %v for 512, %v for 64 of 256 KiB", few, many, bytes)
 	if perPage := (many - few) / (512 - 64); perPage > 4 {
-		t.Errorf("%.1f allocations for each page more", perPage)
+		t.Errorf("%.1f allocations per additional page", perPage)
 	}
+
 	if bytes > few+64 {
 		t.Errorf("%v allocations for long pages, %v for short ones", bytes, few)
 	}
 }
 
-// countingConn counts the calls of the kernel that writes would be.
+// countingConn counts writes and can make them fail.
 type countingConn struct {
 	net.Conn
 	writes atomic.Int64
 	fail   atomic.Bool
 }
 
-var errTorn = errors.New("torn by the test")
+var errInjected = errors.New("injected write failure")
 
 func (c *countingConn) Write(p []byte) (int, error) {
 	c.writes.Add(1)
 	if c.fail.Load() {
-		return 0, errTorn
+		return 0, errInjected
 	}
 	return c.Conn.Write(p)
 }
 
-// Under TLS a batch goes out in a few writes, whole and in order, and an error
-// below is an error of the batch.
+// Under TLS, a batch is written intact in a few system calls, and socket errors are reported.
 func TestBatchUnderTLS(t *testing.T) {
 	ca := peertest.NewAuthority(t)
 	conf := func(id placement.NodeID) *tls.Config {
@@ -110,39 +122,52 @@ func TestBatchUnderTLS(t *testing.T) {
 			t.Fatal(err)
 		}
 		roots, _ := ca.Roots()
-		return &tls.Config{Certificates: []tls.Certificate{*cert}, RootCAs: roots, ServerName: peer.NodeName(id), SessionTicketsDisabled: true}
+		return &tls.Config{
+			Certificates:           []tls.Certificate{*cert},
+			RootCAs:                roots,
+			ServerName:             peer.NodeName(id),
+			SessionTicketsDisabled: true,
+		}
 	}
+
 	here, there := net.Pipe()
 	defer here.Close()
 	defer there.Close()
+
 	raw := &countingConn{Conn: here}
 	server := tls.Server(&peer.Cork{Conn: raw}, conf(placement.NodeID{1}))
 	client := tls.Client(there, conf(placement.NodeID{1}))
 	page := make([]byte, 16<<10)
-	pattern(page, 1, nameOf(0), 0)
+	pattern(page, 1, hashOf(0), 0)
 	const pages = maxBatchFrames
 	read := make(chan error, 1)
-	go func() { // owner: the test; exits with the pages, or the pipe
+	go func() {
 		got := make([]byte, pages*(headerBytes+len(page)))
 		_, err := io.ReadFull(client, got)
 		for i := 0; i < pages && err == nil; i++ {
 			part := got[i*(headerBytes+len(page)):]
-			if h, bad := parseHeader(part); bad != nil || h.index != uint32(i) || paging.Checksum(part[headerBytes:][:len(page)]) != paging.Checksum(page) {
+			if h, bad := parseHeader(
+				part,
+			); bad != nil || h.index != uint32(i) ||
+				paging.Checksum(part[headerBytes:][:len(page)]) != paging.Checksum(page) {
 				err = errors.Join(bad, errors.New("wrong frame"))
 			}
 		}
 		read <- err
 	}()
+
 	if err := server.HandshakeContext(t.Context()); err != nil {
 		t.Fatal(err)
 	}
-	var b batch
+
+	var b writeBatch
 	fill := func() {
 		for i := range pages {
-			s := &serving{id: 7, current: sending{index: uint32(i), bytes: page, sum: 9}, sends: true}
-			b.page(s)
+			s := &servedRequest{id: 7, current: outgoingPage{index: uint32(i), bytes: page, sum: 9}, sending: true}
+			b.addPageFragment(s)
 		}
 	}
+
 	fill()
 	before := raw.writes.Load()
 	if err := b.writeTo(server, peer.CorkOf(server)); err != nil {
@@ -151,16 +176,18 @@ func TestBatchUnderTLS(t *testing.T) {
 	if err := <-read; err != nil {
 		t.Fatal(err)
 	}
+
 	if n := raw.writes.Load() - before; n > 6 {
 		t.Errorf("%d writes for a batch of %d pages", n, pages)
 	}
+
 	b.reset()
 	fill()
 	raw.fail.Store(true)
-	if err := b.writeTo(server, peer.CorkOf(server)); !errors.Is(err, errTorn) {
+	if err := b.writeTo(server, peer.CorkOf(server)); !errors.Is(err, errInjected) {
 		t.Errorf("a batch that could not be written: %v", err)
 	}
-	if _, err := server.Write(page); !errors.Is(err, errTorn) {
+	if _, err := server.Write(page); !errors.Is(err, errInjected) {
 		t.Errorf("a write after it: %v", err)
 	}
 }

@@ -6,35 +6,35 @@ import (
 	"github.com/kvtier/kvtier/paging"
 )
 
-// counters are what Metrics is made of.
+// counters backs Metrics.
 type counters struct {
-	fetches       atomic.Int64
-	pagesReceived atomic.Int64
-	bytesReceived atomic.Int64
-	pagesCorrupt  atomic.Int64
-	pagesJoined   atomic.Int64
-	fellThrough   atomic.Int64
-	outcomes      [256]atomic.Int64 // pages by Reason
-	peerFailures  atomic.Int64
+	fetches         atomic.Int64
+	pagesReceived   atomic.Int64
+	bytesReceived   atomic.Int64
+	pagesCorrupt    atomic.Int64
+	pagesJoined     atomic.Int64
+	sourceFailovers atomic.Int64
+	outcomes        [256]atomic.Int64 // pages by Reason
+	peerFailures    atomic.Int64
 
-	pagesSent    atomic.Int64
-	bytesSent    atomic.Int64
-	pagesMissing atomic.Int64
-	pagesLoaded  atomic.Int64
-	bytesLoaded  atomic.Int64
-	loadsFailed  atomic.Int64
-	doubts       atomic.Int64
-	owed         atomic.Int64 // page bytes of requests that have not ended
+	pagesSent         atomic.Int64
+	bytesSent         atomic.Int64
+	pagesMissing      atomic.Int64
+	pagesLoaded       atomic.Int64
+	bytesLoaded       atomic.Int64
+	loadsFailed       atomic.Int64
+	corruptionReports atomic.Int64
+	backlog           atomic.Int64 // page bytes of open incoming requests
 
-	violations atomic.Int64
-	timeouts   atomic.Int64
-	cuts       atomic.Int64
+	violations      atomic.Int64
+	timeouts        atomic.Int64
+	truncatedFrames atomic.Int64
 }
 
-func (c *counters) settled(why paging.Reason) { c.outcomes[why].Add(1) }
+func (c *counters) recordOutcome(why paging.Reason) { c.outcomes[why].Add(1) }
 
-// loaded counts a page read from disk for another node.
-func (c *counters) loaded(bytes int64, err error) {
+// recordLoad counts a disk read on behalf of a peer.
+func (c *counters) recordLoad(bytes int64, err error) {
 	if err != nil {
 		c.loadsFailed.Add(1)
 		return
@@ -43,68 +43,85 @@ func (c *counters) loaded(bytes int64, err error) {
 	c.bytesLoaded.Add(bytes)
 }
 
-// ended counts why a connection ended, if it was not closed in good order.
-func (c *counters) ended(err error) {
+// recordClose counts a connection that ended abnormally.
+func (c *counters) recordClose(err error) {
 	switch {
 	case err == nil:
-	case isProtocol(err):
+	case isProtocolError(err):
 		c.violations.Add(1)
 	case isTimeout(err):
 		c.timeouts.Add(1)
-	case isCut(err):
-		c.cuts.Add(1)
+	case isTruncated(err):
+		c.truncatedFrames.Add(1)
 	}
 }
 
-// Metrics counts what a Transport did.
+// Metrics holds a Transport's counters and gauges.
 type Metrics struct {
 	// Fetching.
 	Fetches       int64            // calls
 	PagesReceived int64            // verified
-	BytesReceived int64            // of them
-	PagesCorrupt  int64            // copies that failed their checksum and were not used
-	PagesJoined   int64            // that another Fetch was bringing already
-	FellThrough   int64            // times that a page did not come from a source and went to the next
-	PagesFailed   map[string]int64 // pages that came from no source, by Reason
-	InFlightBytes int64            // asked of peers and not arrived
-	PeerFailures  int64            // times that a peer was left out
-	PeersOut      int64            // peers left out now
+	BytesReceived int64            // size of the verified pages
+	PagesCorrupt  int64            // discarded after a checksum mismatch
+	PagesJoined   int64            // deduplicated with a concurrent Fetch
+	FellThrough   int64            // times a source failed to deliver a page
+	PagesFailed   map[string]int64 // pages that no source delivered, by reason
+	InFlightBytes int64            // requested and not yet received
+	PeerFailures  int64            // times a peer was marked unhealthy
+	PeersOut      int64            // peers currently marked unhealthy
 
 	// Serving.
-	PagesSent     int64 // whole
-	BytesSent     int64 // of pages, whole or not
-	PagesMissing  int64 // asked for and not there, or not readable
-	PagesLoaded   int64 // read from disk for others
+	PagesSent     int64 // complete pages
+	BytesSent     int64 // including partial pages
+	PagesMissing  int64 // requested but absent or unreadable
+	PagesLoaded   int64 // read from disk for peers
 	BytesLoaded   int64
 	LoadsFailed   int64
-	Doubts        int64 // copies sent from here that failed their checksum where they arrived
-	OwedBytes     int64 // of requests that have not ended
-	PinnedBytes   int64 // of requests that have been opened
-	BufferedBytes int64 // memory of the buffers for pages from disk
+	Doubts        int64 // sent pages that failed their checksum at the receiver
+	OwedBytes     int64 // page bytes of open requests
+	PinnedBytes   int64 // page bytes of admitted requests
+	BufferedBytes int64 // size of the disk load buffers
 
-	// Connections, both ways.
-	Violations int64 // ended because of a frame that may not be
-	Timeouts   int64 // cut by a deadline: slow, silent, or idle for long
+	// Connections in both directions.
+	Violations int64 // closed after a protocol error
+	Timeouts   int64 // closed because the peer was slow, silent or idle
 	Cuts       int64 // ended in the middle of a frame
 }
 
-// Metrics is a snapshot.
+// Metrics returns a snapshot of the counters.
 func (t *Transport) Metrics() Metrics {
 	c := &t.metrics
 	m := Metrics{
-		Fetches: c.fetches.Load(), PagesReceived: c.pagesReceived.Load(), BytesReceived: c.bytesReceived.Load(),
-		PagesCorrupt: c.pagesCorrupt.Load(), PagesJoined: c.pagesJoined.Load(), FellThrough: c.fellThrough.Load(),
-		PagesFailed: map[string]int64{}, InFlightBytes: t.inflight.inUse(), PeerFailures: c.peerFailures.Load(),
-		PagesSent: c.pagesSent.Load(), BytesSent: c.bytesSent.Load(), PagesMissing: c.pagesMissing.Load(),
-		PagesLoaded: c.pagesLoaded.Load(), BytesLoaded: c.bytesLoaded.Load(), LoadsFailed: c.loadsFailed.Load(),
-		Doubts: c.doubts.Load(), OwedBytes: c.owed.Load(), PinnedBytes: t.serving.inUse(), BufferedBytes: t.loads.heldBytes(),
-		Violations: c.violations.Load(), Timeouts: c.timeouts.Load(), Cuts: c.cuts.Load(),
+		Fetches:       c.fetches.Load(),
+		PagesReceived: c.pagesReceived.Load(),
+		BytesReceived: c.bytesReceived.Load(),
+		PagesCorrupt:  c.pagesCorrupt.Load(),
+		PagesJoined:   c.pagesJoined.Load(),
+		FellThrough:   c.sourceFailovers.Load(),
+		PagesFailed:   map[string]int64{},
+		InFlightBytes: t.inflight.inUse(),
+		PeerFailures:  c.peerFailures.Load(),
+		PagesSent:     c.pagesSent.Load(),
+		BytesSent:     c.bytesSent.Load(),
+		PagesMissing:  c.pagesMissing.Load(),
+		PagesLoaded:   c.pagesLoaded.Load(),
+		BytesLoaded:   c.bytesLoaded.Load(),
+		LoadsFailed:   c.loadsFailed.Load(),
+		Doubts:        c.corruptionReports.Load(),
+		OwedBytes:     c.backlog.Load(),
+		PinnedBytes:   t.serving.inUse(),
+		BufferedBytes: t.loader.heldBytes(),
+		Violations:    c.violations.Load(),
+		Timeouts:      c.timeouts.Load(),
+		Cuts:          c.truncatedFrames.Load(),
 	}
+
 	for _, s := range sentinels {
 		m.PagesFailed[reasonName(s.reason)] = c.outcomes[s.reason].Load()
 	}
+
 	for _, p := range t.peers() {
-		if p.out() {
+		if p.unhealthy() {
 			m.PeersOut++
 		}
 	}

@@ -9,15 +9,14 @@ import (
 	"github.com/kvtier/kvtier/paging"
 )
 
-// maxOutboxBytes bounds the frames that wait to be written: a few of the
-// longest, which a peer that reads takes in milliseconds.
+// maxOutboxBytes limits queued frames. A healthy peer drains this much in milliseconds.
 const maxOutboxBytes = 4 << 20
 
-// outbox gathers the small frames of one connection, which one goroutine
-// writes: whoever sends one never waits for the network.
+// outbox queues a connection's small frames for one writer goroutine, so that senders never block
+// on the network.
 type outbox struct {
 	conn    net.Conn
-	timeout time.Duration // for a write
+	timeout time.Duration // per write
 	wake    chan struct{} // capacity 1
 
 	mu     sync.Mutex
@@ -29,13 +28,12 @@ func newOutbox(c net.Conn, timeout time.Duration) *outbox {
 	return &outbox{conn: c, timeout: timeout, wake: make(chan struct{}, 1)}
 }
 
-// send queues a frame. paging.ErrUnavailable if too much waits already, or the
-// connection has ended.
+// send queues a frame. It returns paging.ErrUnavailable if the outbox is full or closed.
 func (o *outbox) send(h header, payload []byte) error {
 	o.mu.Lock()
 	defer o.mu.Unlock()
 	if o.closed || len(o.buf)+len(payload) > maxOutboxBytes {
-		return fmt.Errorf("%d bytes wait to be sent already: %w", len(o.buf), paging.ErrUnavailable)
+		return fmt.Errorf("outbox is full or closed (%d bytes queued): %w", len(o.buf), paging.ErrUnavailable)
 	}
 	o.buf = appendFrame(o.buf, h, payload)
 	wake(o.wake)
@@ -50,6 +48,7 @@ func (o *outbox) run() error {
 		out, closed := o.buf, o.closed
 		o.buf = spare[:0]
 		o.mu.Unlock()
+
 		if closed {
 			return nil
 		}
@@ -61,14 +60,17 @@ func (o *outbox) run() error {
 				return err
 			}
 		}
-		if spare = out; cap(spare) > maxOutboxBytes/4 {
+
+		// Reuse the buffer, unless a burst made it large.
+		spare = out
+		if cap(spare) > maxOutboxBytes/4 {
 			spare = nil
 		}
 	}
 	return nil
 }
 
-// close ends run; what waits is not written.
+// close stops run and discards queued frames.
 func (o *outbox) close() {
 	o.mu.Lock()
 	defer o.mu.Unlock()

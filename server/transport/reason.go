@@ -30,8 +30,7 @@ func reasonName(r paging.Reason) string {
 	}
 }
 
-// sentinels maps reasons and the codes of replies to the errors that callers
-// branch on. Several reasons may stand for one error; the first is its code.
+// sentinels maps between page failure reasons and errors. The first match wins in both directions.
 var sentinels = []struct {
 	reason paging.Reason
 	err    error
@@ -40,7 +39,7 @@ var sentinels = []struct {
 	{paging.ReasonNoSpace, paging.ErrNoSpace},
 	{paging.ReasonOverQuota, paging.ErrOverQuota},
 	{paging.ReasonTimeout, paging.ErrExpired},
-	{paging.ReasonIdentity, paging.ErrIdentity}, // before ErrCorrupt, which it is too
+	{paging.ReasonIdentity, paging.ErrIdentity}, // also matches ErrCorrupt, so it comes first
 	{paging.ReasonCorrupt, paging.ErrCorrupt},
 	{paging.ReasonIO, paging.ErrIO},
 	{paging.ReasonStopping, paging.ErrClosed},
@@ -54,7 +53,7 @@ var sentinels = []struct {
 	{paging.ReasonCancelled, context.Canceled},
 }
 
-// sentinel is the error that callers branch on for r.
+// sentinelOf returns the sentinel error for r.
 func sentinelOf(r paging.Reason) error {
 	for _, s := range sentinels {
 		if s.reason == r {
@@ -64,7 +63,7 @@ func sentinelOf(r paging.Reason) error {
 	return paging.ErrUnavailable
 }
 
-// reasonOf is the reason for which something failed with err.
+// reasonOf classifies an error.
 func reasonOf(err error) paging.Reason {
 	var p *PageError
 	switch {
@@ -75,6 +74,7 @@ func reasonOf(err error) paging.Reason {
 	case errors.Is(err, context.DeadlineExceeded):
 		return paging.ReasonTimeout
 	}
+
 	for _, s := range sentinels {
 		if errors.Is(err, s.err) {
 			return s.reason
@@ -83,20 +83,19 @@ func reasonOf(err error) paging.Reason {
 	return paging.ReasonUnreachable
 }
 
-// PageError says why a page did not come. It unwraps to the sentinel of its
-// reason: Corrupt is paging.ErrCorrupt, NotFound paging.ErrNotFound, and so on.
+// PageError reports why a page could not be fetched. It unwraps to the sentinel for its reason.
 type PageError struct {
 	Reason paging.Reason
-	From   placement.NodeID // the source that was tried last; zero: none was
+	From   placement.NodeID // the last source tried, or zero
 }
 
 // Error implements error.
 func (e *PageError) Error() string {
 	if e.From == (placement.NodeID{}) {
-		return "page did not come: " + reasonName(e.Reason)
+		return "fetch page: " + reasonName(e.Reason)
 	}
-	return fmt.Sprintf("page did not come from node %s: %s", e.From.Short(), reasonName(e.Reason))
+	return fmt.Sprintf("fetch page from node %s: %s", e.From.Short(), reasonName(e.Reason))
 }
 
-// Unwrap is the sentinel of the reason.
+// Unwrap returns the sentinel for the reason.
 func (e *PageError) Unwrap() error { return sentinelOf(e.Reason) }

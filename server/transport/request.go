@@ -8,42 +8,40 @@ import (
 	"github.com/kvtier/kvtier/paging"
 )
 
-// PageRequest names pages of one namespace and the length that the node which
-// asks expects of them. Pages are numbered block by block, and inside a block in
-// the order of their parts. It is immutable.
+// PageRequest lists pages of one namespace with their expected lengths. Pages are numbered by
+// block, then by part. It is immutable once sent.
 type PageRequest struct {
 	Namespace paging.NamespaceID
 	Blocks    []paging.BlockParts
 
-	lengths [paging.MaxParts]uint32 // by part; 0: not asked for
+	lengths [paging.MaxParts]uint32 // by part; 0 if not requested
 	rows    []uint16                // block of each page
 	parts   []uint8                 // part of each page
 	bytes   int64                   // sum of the lengths
-	timeout time.Duration           // that the node which asks waits
+	timeout time.Duration           // the requester's remaining time
 }
 
-// Len is the number of pages.
+// Len returns the number of pages.
 func (r *PageRequest) Len() int { return len(r.rows) }
 
-// Bytes is the sum of the lengths of all pages.
+// Bytes returns the total length of all pages.
 func (r *PageRequest) Bytes() int64 { return r.bytes }
 
-// At is page i: the index of its block, its part, and its expected length.
+// At returns the block index, part and expected length of page i.
 func (r *PageRequest) At(i int) (block, part int, length uint32) {
 	part = int(r.parts[i])
 	return int(r.rows[i]), part, r.lengths[part]
 }
 
-// fits reports whether a page can be appended. Pages of one block must follow
-// one another, their parts rising, all pages of a part must have one length, and
-// more than one page must not have more than lotBytes.
-func (r *PageRequest) fits(name paging.BlockHash, part int, length uint32, lotBytes int64) bool {
+// fits reports whether a page can be appended. A block's parts must be in ascending order, all
+// pages of a part must have the same length, and only a single page may exceed maxBytes.
+func (r *PageRequest) fits(hash paging.BlockHash, part int, length uint32, maxBytes int64) bool {
 	n := len(r.Blocks)
-	same := n > 0 && r.Blocks[n-1].Hash == name
+	same := n > 0 && r.Blocks[n-1].Hash == hash
 	switch {
 	case len(r.rows) == 0:
 		return true
-	case len(r.rows) == maxRequestPages, r.bytes+int64(length) > lotBytes,
+	case len(r.rows) == maxRequestPages, r.bytes+int64(length) > maxBytes,
 		r.lengths[part] != 0 && r.lengths[part] != length,
 		same && r.Blocks[n-1].Parts>>uint(part) != 0,
 		!same && n == maxRequestBlocks:
@@ -53,9 +51,9 @@ func (r *PageRequest) fits(name paging.BlockHash, part int, length uint32, lotBy
 }
 
 // add appends a page that fits.
-func (r *PageRequest) add(name paging.BlockHash, part int, length uint32) {
-	if n := len(r.Blocks); n == 0 || r.Blocks[n-1].Hash != name {
-		r.Blocks = append(r.Blocks, paging.BlockParts{Hash: name})
+func (r *PageRequest) add(hash paging.BlockHash, part int, length uint32) {
+	if n := len(r.Blocks); n == 0 || r.Blocks[n-1].Hash != hash {
+		r.Blocks = append(r.Blocks, paging.BlockParts{Hash: hash})
 	}
 	b := &r.Blocks[len(r.Blocks)-1]
 	b.Parts = b.Parts.With(part)
@@ -72,9 +70,8 @@ const (
 	requestBlockBytes = 32 + 8
 )
 
-// encode is: namespace, timeout in milliseconds, number of parts and of blocks;
-// per part its number, three zeros, its length; per block its name and the set
-// of its parts.
+// encode serializes the request: namespace, timeout in milliseconds, part count and block count;
+// then each part's number, three zero bytes and length; then each block's hash and part set.
 func (r *PageRequest) encode(timeout time.Duration) []byte {
 	b := make([]byte, 0, requestFixedBytes+requestPartBytes*4+requestBlockBytes*len(r.Blocks))
 	b = append(b, r.Namespace[:]...)
@@ -89,6 +86,7 @@ func (r *PageRequest) encode(timeout time.Duration) []byte {
 			n++
 		}
 	}
+
 	binary.LittleEndian.PutUint16(b[at:], n)
 	binary.LittleEndian.PutUint16(b[at+2:], uint16(len(r.Blocks)))
 	for i := range r.Blocks {
@@ -98,23 +96,34 @@ func (r *PageRequest) encode(timeout time.Duration) []byte {
 	return b
 }
 
-// decodeRequest reads what encode wrote. paging.ErrInvalid for anything else.
+// decodeRequest is the inverse of encode. It returns paging.ErrInvalid for malformed input.
 func decodeRequest(b []byte) (*PageRequest, error) {
 	if len(b) < requestFixedBytes {
 		return nil, fmt.Errorf("page request of %d bytes: %w", len(b), paging.ErrInvalid)
 	}
+
 	r := &PageRequest{timeout: time.Duration(binary.LittleEndian.Uint32(b[32:])) * time.Millisecond}
 	copy(r.Namespace[:], b)
-	parts, blocks := int(binary.LittleEndian.Uint16(b[36:])), int(binary.LittleEndian.Uint16(b[38:]))
+	parts := int(binary.LittleEndian.Uint16(b[36:]))
+	blocks := int(binary.LittleEndian.Uint16(b[38:]))
 	b = b[requestFixedBytes:]
 	if parts == 0 || parts > paging.MaxParts || blocks == 0 || blocks > maxRequestBlocks ||
 		len(b) != parts*requestPartBytes+blocks*requestBlockBytes {
-		return nil, fmt.Errorf("page request of %d parts and %d blocks with %d bytes: %w", parts, blocks, len(b), paging.ErrInvalid)
+		return nil, fmt.Errorf(
+			"page request of %d parts and %d blocks with %d bytes: %w",
+			parts,
+			blocks,
+			len(b),
+			paging.ErrInvalid,
+		)
 	}
+
 	last := -1
 	for ; parts > 0; parts-- {
-		part, length := int(b[0]), binary.LittleEndian.Uint32(b[4:])
-		if part >= paging.MaxParts || part <= last || b[1]|b[2]|b[3] != 0 || length < paging.MinPageBytes || length > paging.MaxPageBytes {
+		part := int(b[0])
+		length := binary.LittleEndian.Uint32(b[4:])
+		if part >= paging.MaxParts || part <= last || b[1]|b[2]|b[3] != 0 || length < paging.MinPageBytes ||
+			length > paging.MaxPageBytes {
 			return nil, fmt.Errorf("page request with part %d of %d bytes: %w", part, length, paging.ErrInvalid)
 		}
 		r.lengths[part], last, b = length, part, b[requestPartBytes:]
@@ -123,19 +132,31 @@ func decodeRequest(b []byte) (*PageRequest, error) {
 }
 
 func (r *PageRequest) decodeBlocks(b []byte) error {
-	var declared, asked paging.PartSet
+	var declared, requested paging.PartSet
 	for part, length := range r.lengths {
 		if length != 0 {
 			declared = declared.With(part)
 		}
 	}
+
 	r.Blocks = make([]paging.BlockParts, 0, len(b)/requestBlockBytes)
 	for ; len(b) > 0; b = b[requestBlockBytes:] {
-		p := paging.BlockParts{Hash: paging.BlockHash(b[:32]), Parts: paging.PartSet(binary.LittleEndian.Uint64(b[32:]))}
-		if p.Parts == 0 || !declared.Contains(p.Parts) || len(r.rows)+p.Parts.Len() > maxRequestPages {
-			return fmt.Errorf("page request with parts %x of %x, %d pages: %w", uint64(p.Parts), uint64(declared), len(r.rows)+p.Parts.Len(), paging.ErrInvalid)
+		p := paging.BlockParts{
+			Hash:  paging.BlockHash(b[:32]),
+			Parts: paging.PartSet(binary.LittleEndian.Uint64(b[32:])),
 		}
-		asked |= p.Parts
+
+		if p.Parts == 0 || !declared.Contains(p.Parts) || len(r.rows)+p.Parts.Len() > maxRequestPages {
+			return fmt.Errorf(
+				"page request with parts %x of %x, %d pages: %w",
+				uint64(p.Parts),
+				uint64(declared),
+				len(r.rows)+p.Parts.Len(),
+				paging.ErrInvalid,
+			)
+		}
+
+		requested |= p.Parts
 		for _, part := range p.Parts.All() {
 			r.rows = append(r.rows, uint16(len(r.Blocks)))
 			r.parts = append(r.parts, uint8(part))
@@ -143,13 +164,14 @@ func (r *PageRequest) decodeBlocks(b []byte) error {
 		}
 		r.Blocks = append(r.Blocks, p)
 	}
-	if asked != declared || len(r.rows) > 1 && r.bytes > maxLotBytes {
+
+	if requested != declared || (len(r.rows) > 1 && r.bytes > maxBatchBytes) {
 		return fmt.Errorf("page request for %d pages of %d bytes: %w", len(r.rows), r.bytes, paging.ErrInvalid)
 	}
 	return nil
 }
 
-// missingPage is one page that does not come.
+// missingPage is a page that the source cannot send.
 type missingPage struct {
 	index  uint32
 	reason paging.Reason
@@ -161,11 +183,13 @@ func appendMissing(b []byte, m missingPage) []byte {
 	return append(b, byte(m.reason), 0, 0, 0)
 }
 
-// eachMissing calls do for the pages of a list. paging.ErrInvalid if it is none.
+// eachMissing calls do for every entry of an encoded list. It returns paging.ErrInvalid for
+// malformed input.
 func eachMissing(b []byte, do func(missingPage) error) error {
 	if len(b) == 0 || len(b)%8 != 0 {
 		return fmt.Errorf("list of missing pages of %d bytes: %w", len(b), paging.ErrInvalid)
 	}
+
 	for ; len(b) > 0; b = b[8:] {
 		m := missingPage{binary.LittleEndian.Uint32(b), paging.Reason(b[4])}
 		if m.reason == paging.ReasonNone {
@@ -178,18 +202,19 @@ func eachMissing(b []byte, do func(missingPage) error) error {
 	return nil
 }
 
-// encodeDoubt is namespace, name, part.
-func encodeDoubt(p *paging.PageID) []byte {
-	b := make([]byte, 0, doubtBytes)
+// encodeCorruptionReport serializes a page's namespace, block hash and part.
+func encodeCorruptionReport(p *paging.PageID) []byte {
+	b := make([]byte, 0, corruptionReportBytes)
 	b = append(append(b, p.Namespace[:]...), p.Hash[:]...)
 	return binary.LittleEndian.AppendUint64(b, uint64(p.Part))
 }
 
-func decodeDoubt(b []byte) (p paging.PageID, err error) {
-	if len(b) != doubtBytes || binary.LittleEndian.Uint64(b[64:]) >= paging.MaxParts {
-		return p, fmt.Errorf("doubt of %d bytes: %w", len(b), paging.ErrInvalid)
+func decodeCorruptionReport(b []byte) (p paging.PageID, err error) {
+	if len(b) != corruptionReportBytes || binary.LittleEndian.Uint64(b[64:]) >= paging.MaxParts {
+		return p, fmt.Errorf("malformed corruption report of %d bytes: %w", len(b), paging.ErrInvalid)
 	}
-	p.Namespace, p.Hash = paging.NamespaceID(b[:32]), paging.BlockHash(b[32:64])
+	p.Namespace = paging.NamespaceID(b[:32])
+	p.Hash = paging.BlockHash(b[32:64])
 	p.Part = int(b[64])
 	return p, nil
 }

@@ -10,8 +10,7 @@ import (
 	"github.com/kvtier/kvtier/server/peer"
 )
 
-// One read takes the rest of a frame and what has come behind it; a deadline and the
-// end of the connection show as they do without it.
+// One read fills both buffers. Deadlines and EOF behave as with a plain Read.
 func TestScatter(t *testing.T) {
 	n := peer.TCP{}
 	l, err := n.Listen(t.Context(), "127.0.0.1:0")
@@ -19,42 +18,50 @@ func TestScatter(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer l.Close()
+
 	there, err := n.Dial(t.Context(), l.Addr().String())
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer there.Close()
+
 	here, err := l.Accept()
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer here.Close()
-	s := newScatter(here)
+
+	s := newScatterReader(here)
 	if s.raw == nil {
-		t.Fatal("a TCP connection is read by one buffer at a time")
+		t.Fatal("readv is not used on a TCP connection")
 	}
-	a, b := make([]byte, 6), make([]byte, 4)
+
+	a := make([]byte, 6)
+	b := make([]byte, 4)
 	if _, err := there.Write([]byte("framehead")); err != nil {
 		t.Fatal(err)
 	}
+
 	got := 0
 	for got < 6 { // the kernel may give them in pieces
-		k, err := s.into(a[got:], b)
+		k, err := s.readInto(a[got:], b)
 		if err != nil {
 			t.Fatal(err)
 		}
 		got += k
 	}
+
 	if string(a)+string(b[:got-6]) != "framehead"[:got] {
 		t.Errorf("read %q and %q, %d bytes", a, b, got)
 	}
 	if s.to[0] != nil || s.to[1] != nil {
-		t.Error("the buffers are kept")
+		t.Error("the reader retains the buffers")
 	}
 	if err := here.SetReadDeadline(time.Unix(1, 0)); err != nil {
 		t.Fatal(err)
 	}
-	if k, err := s.into(a, b); k != 0 || !errors.Is(err, os.ErrDeadlineExceeded) || !isTimeout(err) {
+
+	if k, err := s.readInto(a, b); k != 0 || !errors.Is(err, os.ErrDeadlineExceeded) || !isTimeout(err) {
 		t.Errorf("past the deadline: %d bytes, %v", k, err)
 	}
 	if err := here.SetReadDeadline(time.Time{}); err != nil {
@@ -63,14 +70,16 @@ func TestScatter(t *testing.T) {
 	if err := there.Close(); err != nil {
 		t.Fatal(err)
 	}
+
 	for got < 9 {
-		k, err := s.into(a, b)
+		k, err := s.readInto(a, b)
 		if err != nil {
 			t.Fatal(err)
 		}
 		got += k
 	}
-	if k, err := s.into(a, b); k != 0 || !errors.Is(err, io.EOF) {
+
+	if k, err := s.readInto(a, b); k != 0 || !errors.Is(err, io.EOF) {
 		t.Errorf("at the end: %d bytes, %v", k, err)
 	}
 }

@@ -7,65 +7,57 @@ import (
 	"github.com/kvtier/kvtier/server/placement"
 )
 
-// Source is what a node serves to others. Its methods may be called from many
-// goroutines.
+// Source provides the pages that a node serves to peers. It must be safe for concurrent use.
 type Source interface {
-	// Open pins what is there of the pages that another node asks for. It reads no
-	// disk and waits for nothing: the claim that brought the request here is a
-	// hint, and this is where it is checked. An error stands for all pages; its
-	// sentinel becomes their reason: paging.ErrUnknownNamespace, ErrDenied,
-	// ErrUnavailable, ErrClosed. ctx ends with the request.
+	// Open pins those of the requested pages that exist. It must not block or read from disk. An
+	// error fails all pages with the matching reason. ctx ends with the request.
 	Open(ctx context.Context, from placement.NodeID, r *PageRequest) (Pages, error)
-	// Doubt tells that a copy of a page was sent from here and failed its
-	// checksum where it arrived: the copy may be damaged. It must not block.
-	Doubt(from placement.NodeID, p paging.PageID)
+	// ReportCorruption is called when a page sent from this node failed its checksum at the
+	// receiver, so the local copy may be damaged. It must not block.
+	ReportCorruption(from placement.NodeID, p paging.PageID)
 }
 
-// Pages are the pages of one request. The methods may be called from several
-// goroutines at once, until Close.
+// Pages holds the pinned pages of one request. It must be safe for concurrent use until Close.
 type Pages interface {
-	// Page tells where page i of the request is. It waits for nothing, and answers
-	// the same until Close.
+	// Page locates page i. It must not block, and must return the same result until Close.
 	Page(i int) Content
-	// Load fills dst, which begins at a multiple of paging.UnitBytes, with a page
-	// whose Content is Stored, and returns its checksum. When it returns, whatever
-	// it returns, nothing uses dst any more, but for an error of StillUsed. It waits no
-	// longer than ctx. Errors as of tier.Tier's Load.
+	// Load reads a Stored page into dst, which is aligned to paging.UnitBytes, and returns its
+	// checksum. It must return when ctx ends. Afterwards dst is no longer used, unless the error
+	// carries paging.PendingIO.
 	Load(ctx context.Context, i int, dst []byte) (sum uint64, err error)
-	// Close ends the pins. It is called once, after the last use.
+	// Close unpins the pages. It is called exactly once, after all other calls.
 	Close()
 }
 
-// Content says where one page is.
+// Content describes where a page is.
 type Content struct {
-	Bytes  []byte        // the page, in memory; it stays as it is until Pages.Close
+	Bytes  []byte        // the page, if it is in RAM; valid until Pages.Close
 	Sum    uint64        // its checksum
-	Stored bool          // it is on disk or a device: Load brings it
-	Reason paging.Reason // why it is not there; the other fields are not read
+	Stored bool          // the page is on a disk or device and must be loaded
+	Reason paging.Reason // if set, the page is unavailable and the other fields are ignored
 }
 
-// Sink is where the pages of one Fetch go. Its methods may be called from
-// several goroutines at once, and must not block.
+// Sink receives the pages of one Fetch. Its methods are called concurrently and must not block.
 type Sink interface {
-	// Slot is the memory set aside for page i, as long as the page. It is called at
-	// most once for a page, when it is about to be asked for. It fails with
-	// paging.ErrNoSpace or ErrOverQuota: then the page is left out.
+	// Slot returns the destination of page i, which must have exactly the page's length. It is
+	// called at most once per page, just before the request. An error, such as paging.ErrNoSpace,
+	// fails only that page.
 	Slot(i int) ([]byte, error)
-	// Done tells what became of page i, once for each page of the Fetch that
-	// returned no error. Nothing of the transport touches its slot from now on.
+	// Done is called once with the result of page i. The transport does not touch the slot
+	// afterwards.
 	Done(i int, r Result)
 }
 
-// Result is what became of one page.
+// Result is the outcome of fetching one page.
 type Result struct {
-	// Err is nil if the slot holds the page, verified; else a *PageError. Then
-	// the content of the slot, if there is one, is undefined.
+	// Err is nil if the page was received and verified. Otherwise it is a *PageError and the slot's
+	// contents are undefined.
 	Err error
-	// Sum is the checksum of the copy.
+	// Sum is the page's checksum.
 	Sum uint64
-	// From is the node that it came from.
+	// From is the node that sent the page.
 	From placement.NodeID
-	// Elsewhere says that another Fetch of this node, which ran at the same time,
-	// got the page into its own slot: there was no slot of this call.
-	Elsewhere bool
+	// Joined means that a concurrent Fetch received the page into its own slot. This call's sink
+	// has no copy.
+	Joined bool
 }

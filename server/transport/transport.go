@@ -9,75 +9,75 @@ import (
 	"sync"
 	"time"
 
-	"github.com/kvtier/kvtier/server/peer"
-
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/server/peer"
 	"github.com/kvtier/kvtier/server/placement"
 )
 
-// Transport fetches pages from other nodes and serves this node's. All methods
-// may be called at the same time from many goroutines.
+// Transport fetches pages from peers and serves local pages to them. It is safe for concurrent use.
 type Transport struct {
 	cfg      Config
 	log      *slog.Logger
 	ctx      context.Context // ends with Close
 	cancel   context.CancelFunc
 	running  sync.WaitGroup // calls, connections, the prober
-	inflight *budget        // bytes asked of all peers and not arrived
-	serving  *budget        // bytes pinned for others
-	loads    *loads
-	flights  *flights
-	probes   chan struct{} // a token per probe
+	inflight *budget        // bytes requested from all peers and not yet received
+	serving  *budget        // bytes pinned for peers
+	loader   *loader
+	flights  *flightGroup
+	probes   chan struct{} // one permit per running probe
 	metrics  counters
 
 	mu struct {
 		sync.Mutex
 		closed bool
 		peers  map[placement.NodeID]*remote
-		links  map[*peer.Conn]struct{} // in use
+		conns  map[*peer.Conn]struct{}
 	}
 }
 
-// Open starts to serve at the Mux. On error nothing runs.
+// Open starts serving control and bulk connections on cfg.Mux.
 func Open(cfg Config) (*Transport, error) {
 	cfg, err := cfg.withDefaults()
 	if err != nil {
 		return nil, err
 	}
+
 	t := &Transport{
 		cfg: cfg, log: cfg.Logger, inflight: newBudget(cfg.TotalBytes), serving: newBudget(cfg.ServeBytes),
-		loads: newLoads(cfg.LoadBytes), flights: newFlights(),
+		loader: newLoader(cfg.LoadBytes), flights: newFlightGroup(),
 		probes: make(chan struct{}, maxProbes),
 	}
+
 	t.ctx, t.cancel = context.WithCancel(context.Background())
 	t.mu.peers = map[placement.NodeID]*remote{}
-	t.mu.links = map[*peer.Conn]struct{}{}
-	t.running.Go(t.probe) // owner: Transport; exits at Close
+	t.mu.conns = map[*peer.Conn]struct{}{}
+	t.running.Go(t.probeLoop)
 	cfg.Mux.Handle(peer.Control, t.serveControl)
 	cfg.Mux.Handle(peer.Bulk, t.serveBulk)
 	return t, nil
 }
 
-// Close refuses new work, ends what runs and joins every goroutine: Fetches
-// return with paging.ErrClosed for what has not arrived. It waits for reads of
-// Pages.Load, so the source is closed after it or ends them when ctx ends. A
-// second call does nothing.
+// Close fails outstanding pages with paging.ErrClosed and waits for all goroutines, including
+// running Pages.Load calls. Close the Source afterwards. It is idempotent.
 func (t *Transport) Close() error {
 	t.mu.Lock()
 	first := !t.mu.closed
 	t.mu.closed = true
-	t.cancel() // before the connections end, so that what ends with them knows why
-	for l := range t.mu.links {
-		closeQuietly(l)
+	t.cancel() // first, so that the closed connections are not mistaken for peer failures
+	for conn := range t.mu.conns {
+		closeQuietly(conn)
 	}
 	t.mu.Unlock()
+
 	if !first {
 		return nil
 	}
+
 	t.cfg.Mux.Handle(peer.Control, nil)
 	t.cfg.Mux.Handle(peer.Bulk, nil)
 	t.running.Wait()
-	return t.loads.close()
+	return t.loader.close()
 }
 
 func (t *Transport) self() placement.NodeID { return t.cfg.Mux.ID() }
@@ -85,19 +85,18 @@ func (t *Transport) self() placement.NodeID { return t.cfg.Mux.ID() }
 // closeQuietly closes a connection that is being abandoned. Its reader and writer see the error.
 func closeQuietly(c io.Closer) { _ = c.Close() }
 
-// charge is what n bytes count in the budgets of what is in flight.
+// charge returns the cost of n bytes in the in-flight budgets.
 func (t *Transport) charge(n int64) int64 { return min(n, t.cfg.PeerBytes, t.cfg.TotalBytes) }
 
-// lotBytes is the most page bytes of a request for several pages.
-func (t *Transport) lotBytes() int64 { return t.charge(maxLotBytes) }
+// batchLimit returns the size limit of a multi-page request.
+func (t *Transport) batchLimit() int64 { return t.charge(maxBatchBytes) }
 
-// serveIdle is the time after which a connection that another node made and
-// does not use is closed: longer than that node keeps it, so that it does not
-// send a request into a connection that is being closed.
-func (t *Transport) serveIdle() time.Duration { return 2 * t.cfg.IdleAfter }
+// serverIdleTimeout is the idle timeout of incoming connections. It is longer than the dialer's, so
+// that a request never races with the server closing the connection.
+func (t *Transport) serverIdleTimeout() time.Duration { return 2 * t.cfg.IdleTimeout }
 
-// begin notes something that Close must wait for; false: it is closed.
-func (t *Transport) begin() bool {
+// beginWork registers work that Close must wait for. It returns false after Close.
+func (t *Transport) beginWork() bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if t.mu.closed {
@@ -107,66 +106,63 @@ func (t *Transport) begin() bool {
 	return true
 }
 
-// enter notes a connection that another node made; leave ends it.
-func (t *Transport) enter(l *peer.Conn) bool {
+// trackConn registers a connection until untrackConn. It returns false after Close.
+func (t *Transport) trackConn(conn *peer.Conn) bool {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if t.mu.closed {
 		return false
 	}
 	t.running.Add(1)
-	t.mu.links[l] = struct{}{}
+	t.mu.conns[conn] = struct{}{}
 	return true
 }
 
-func (t *Transport) leave(l *peer.Conn) {
+func (t *Transport) untrackConn(conn *peer.Conn) {
 	t.mu.Lock()
-	delete(t.mu.links, l)
+	delete(t.mu.conns, conn)
 	t.mu.Unlock()
 	t.running.Done()
 }
 
-// run starts the writer and the reader of a connection made here. false: the
-// Transport is closed, and so is the connection.
-func (t *Transport) run(l *peer.Conn, writer, reader func()) bool {
-	if !t.enter(l) {
-		closeQuietly(l)
+// startConn starts the writer and reader of an outgoing connection. After Close, it closes the
+// connection and returns false.
+func (t *Transport) startConn(conn *peer.Conn, writer, reader func()) bool {
+	if !t.trackConn(conn) {
+		closeQuietly(conn)
 		return false
 	}
-	// Owner: the peer. Exit: the end of the connection. Bound: BulkConns and one
-	// control connection per peer, maxPeers.
 	t.running.Go(writer)
 	t.running.Go(func() {
 		reader()
-		t.leave(l)
+		t.untrackConn(conn)
 	})
 	return true
 }
 
-// peer is another node, made known if it is not; nil: it is this node, too many
-// are known, or the Transport is closed.
+// remote returns the state of a peer, creating it if necessary. It returns nil for the local node,
+// beyond maxPeers, and for new peers after Close.
 func (t *Transport) remote(id placement.NodeID) *remote {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	p := t.mu.peers[id]
 	if p == nil && !t.mu.closed && id != t.self() && len(t.mu.peers) < maxPeers {
-		p = newPeer(t, id)
+		p = newRemote(t, id)
 		t.mu.peers[id] = p
 	}
 	return p
 }
 
-// Reachable reports whether a node would be asked for pages: it is false from a
-// node's first failure until a probe has reached it. A node that was never used
-// is reachable.
+// Reachable reports whether a node is eligible as a source. It is false from a failure until a
+// probe succeeds, and true for a node that was never contacted.
 func (t *Transport) Reachable(id placement.NodeID) bool {
 	t.mu.Lock()
 	p := t.mu.peers[id]
 	t.mu.Unlock()
-	return p == nil || !p.out()
+	return p == nil || !p.unhealthy()
 }
 
-// Peers is what is known of the nodes that were used lately, in no order.
+// Peers returns the state of recently used peers, in no particular order.
 func (t *Transport) Peers() []PeerState {
 	var out []PeerState
 	for _, p := range t.peers() {
@@ -185,48 +181,51 @@ func (t *Transport) peers() []*remote {
 	return out
 }
 
-// probe keeps an eye on the peers until Close: it pings those that answer, looks
-// for those that did not, and forgets those that nobody uses.
-func (t *Transport) probe() {
-	tick := time.NewTicker(t.cfg.lookEvery())
+// probeLoop pings healthy peers, redials unhealthy ones and forgets unused ones until Close.
+func (t *Transport) probeLoop() {
+	tick := time.NewTicker(t.cfg.probeInterval())
 	defer tick.Stop()
+
 	for {
 		select {
 		case <-t.ctx.Done():
 			return
 		case now := <-tick.C:
 			for _, p := range t.peers() {
-				t.look(p, now)
+				t.checkPeer(p, now)
 			}
 		}
 	}
 }
 
-func (t *Transport) look(p *remote, now time.Time) {
+func (t *Transport) checkPeer(p *remote, now time.Time) {
 	p.mu.Lock()
-	c, health, idle := p.mu.control, p.mu.health, now.Sub(p.mu.used)
+	c := p.mu.control
+	health := p.mu.health
+	idle := now.Sub(p.mu.lastUsed)
 	probe := c == nil && !p.mu.probing && (!health.Out() || health.Due(now))
 	if probe {
 		select {
 		case t.probes <- struct{}{}:
 			p.mu.probing = true
-		default: // others are being looked for; the next turn
+		default: // too many probes are running; retry on the next tick
 			probe = false
 		}
 	}
 	p.mu.Unlock()
+
 	switch {
-	case idle > forgetPeer && !probe && p.inflight.inUse() == 0:
-		t.forget(p)
+	case idle > peerIdleTimeout && !probe && p.inflight.inUse() == 0:
+		t.removePeer(p)
 	case probe:
-		t.running.Go(func() { t.reach(p) }) // owner: probe; exits in StallAfter; bound: maxProbes
+		t.running.Go(func() { t.redial(p) })
 	case c != nil:
 		c.ping(now)
 	}
 }
 
-// reach looks whether a peer can be reached. dialControl notes the outcome.
-func (t *Transport) reach(p *remote) {
+// redial tries to reconnect to a peer. dialControl records the outcome.
+func (t *Transport) redial(p *remote) {
 	_, _ = p.dialControl(t.ctx)
 	p.mu.Lock()
 	p.mu.probing = false
@@ -234,23 +233,23 @@ func (t *Transport) reach(p *remote) {
 	<-t.probes
 }
 
-func (t *Transport) forget(p *remote) {
+func (t *Transport) removePeer(p *remote) {
 	t.mu.Lock()
 	delete(t.mu.peers, p.id)
 	t.mu.Unlock()
 	p.closeAll()
 }
 
-// isProtocol reports whether a connection ended because of what came over it.
-func isProtocol(err error) bool {
+// isProtocolError reports whether err was caused by invalid data from the peer.
+func isProtocolError(err error) bool {
 	return errors.Is(err, paging.ErrInvalid) || errors.Is(err, paging.ErrCorrupt)
 }
 
-// isTimeout reports whether a deadline ended a connection.
+// isTimeout reports whether err is an I/O timeout.
 func isTimeout(err error) bool {
 	var timeout net.Error
 	return errors.As(err, &timeout) && timeout.Timeout()
 }
 
-// isCut reports whether a connection ended in the middle of a frame.
-func isCut(err error) bool { return errors.Is(err, io.ErrUnexpectedEOF) }
+// isTruncated reports whether a connection ended in the middle of a frame.
+func isTruncated(err error) bool { return errors.Is(err, io.ErrUnexpectedEOF) }

@@ -10,121 +10,127 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/kvtier/kvtier/server/peer"
-
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/server/peer"
 )
 
-// upload is a bulk connection at the source. One goroutine reads requests and
-// cancels, one opens requests and writes what they ask for: requests take turns
-// frame by frame, so that a large one does not hold up a small one.
+// upload is the serving side of a bulk connection. One goroutine reads requests and cancellations.
+// Another pins the pages and writes them, interleaving requests frame by frame so that a large
+// request does not delay a small one.
 type upload struct {
 	// Immutable.
 	t      *Transport
-	l      *peer.Conn
+	conn   *peer.Conn
 	ctx    context.Context // ends with the connection
 	cancel context.CancelFunc
 	wake   chan struct{} // capacity 1: there may be something to write
-	cork   *peer.Cork    // below TLS; nil: none
+	cork   *peer.Cork    // nil without TLS
 
-	// Guarded by loads.mu.
+	// Guarded by loader.mu.
 	loads struct {
 		queue []loadItem
-		bytes int64 // of its buffers
+		bytes int64 // size of this connection's buffers
 	}
 
 	mu struct {
 		sync.Mutex
-		queue []*serving          // not opened; at most maxOpenLots with open
-		open  map[uint64]*serving // that have not ended, queued ones included, or whose lent pages are not read yet
+		queue []*servedRequest          // waiting for admission
+		open  map[uint64]*servedRequest // queued, active, or awaiting the acknowledgement of spliced pages
 	}
 
-	// The writer's.
-	active []*serving
+	// Owned by the writer.
+	active []*servedRequest
 	turn   int
-	batch  batch
+	batch  writeBatch
 }
 
-// serving is one request under way.
-type serving struct {
-	// Immutable after admit.
+// servedRequest is the state of one incoming request.
+type servedRequest struct {
+	// Immutable after admission.
 	id     uint64
 	req    *PageRequest
 	ctx    context.Context
 	cancel context.CancelFunc
-	pages  Pages // nil: Open failed
+	pages  Pages // nil if Source.Open failed
 
-	refs      atomic.Int32 // the writer, and each load
-	cancelled atomic.Bool  // by the other side
+	refs      atomic.Int32 // one for the writer and one per load
+	cancelled atomic.Bool  // by the peer
 
 	// Guarded by upload.mu.
-	landed  []loadedPage       // read from disk and not yet written
-	wasRead context.CancelFunc // ends unread; nil: it is not set
+	loaded []loadedPage       // read from disk and not yet written
+	ack    context.CancelFunc // ends awaitAck, if set
 
-	// The writer's.
-	room     *claim        // for its pins; nil: not asked for yet, or pages has it
-	end      paging.Reason // of the whole request
-	resident []uint16
-	missing  []byte // frame of pages that do not come, not yet written
-	loading  int    // pages that have not landed
-	current  sending
-	sends    bool            // current is set
-	lent     bool            // the connection has memory of its pages
-	unread   context.Context // until the other side says that it has read them; nil: it need not
+	// Owned by the writer.
+	ticket    *ticket       // place in the pin budget's queue; nil once admitted
+	endReason paging.Reason // why the whole request failed
+	resident  []uint16
+	missing   []byte // unsent frameMissing payload
+	loading   int    // outstanding loads
+	current   outgoingPage
+	sending   bool            // current is set
+	spliced   bool            // the kernel references this request's pages
+	awaitAck  context.Context // if set, the pages stay pinned until it ends
 }
 
-// sending is the page being written.
-type sending struct {
+// outgoingPage is the page being written.
+type outgoingPage struct {
 	index  uint32
 	bytes  []byte
 	offset uint32
 	sum    uint64
-	buf    []byte // to be released when it is written; nil: in the arena
+	buf    []byte // load buffer to release afterwards; nil for pages in the arena
 }
 
-// serveBulk is the life of a bulk connection that another node made.
-func (t *Transport) serveBulk(l *peer.Conn) {
-	u := &upload{t: t, l: l, wake: make(chan struct{}, 1), cork: peer.CorkOf(l.Conn)}
+// serveBulk serves an incoming bulk connection until it ends.
+func (t *Transport) serveBulk(conn *peer.Conn) {
+	u := &upload{t: t, conn: conn, wake: make(chan struct{}, 1), cork: peer.CorkOf(conn.Conn)}
 	u.ctx, u.cancel = context.WithCancel(t.ctx)
-	u.mu.open = map[uint64]*serving{}
+	u.mu.open = map[uint64]*servedRequest{}
 	defer u.cancel()
-	if !t.enter(l) {
+
+	if !t.trackConn(conn) {
 		return
 	}
-	defer t.leave(l)
-	if u.batch.lender = newLender(l.Conn); u.batch.lender != nil {
-		defer u.batch.lender.close()
+	defer t.untrackConn(conn)
+
+	u.batch.splicer = newSpliceWriter(conn.Conn)
+	if u.batch.splicer != nil {
+		defer u.batch.splicer.close()
 	}
+
 	var writer sync.WaitGroup
-	writer.Go(u.write) // owner: serveBulk; exits when the connection ends
-	t.metrics.ended(u.read())
+	writer.Go(u.writeLoop)
+	t.metrics.recordClose(u.readRequests())
 	u.cancel()
-	closeQuietly(l)
+	closeQuietly(conn)
 	writer.Wait()
 }
 
-// read takes requests until the connection ends.
-func (u *upload) read() error {
+// readRequests reads requests and cancellations until the connection ends.
+func (u *upload) readRequests() error {
 	var scratch [headerBytes]byte
 	var payload []byte
 	for {
-		if err := u.l.SetReadDeadline(time.Now().Add(u.t.serveIdle())); err != nil {
+		if err := u.conn.SetReadDeadline(time.Now().Add(u.t.serverIdleTimeout())); err != nil {
 			return err
 		}
-		h, err := readHeader(u.l, bulkSource, scratch[:], 0)
+
+		h, err := readHeader(u.conn, bulkSource, scratch[:], 0)
 		if err != nil {
 			return err
 		}
 		if h.kind == frameCancel {
-			u.cancelled(h.request)
+			u.handleCancel(h.request)
 			continue
 		}
-		if err := u.l.SetReadDeadline(time.Now().Add(u.t.cfg.IOTimeout)); err != nil {
+
+		if err := u.conn.SetReadDeadline(time.Now().Add(u.t.cfg.IOTimeout)); err != nil {
 			return err
 		}
-		if payload, err = readPayload(u.l, &h, payload); err != nil {
+		if payload, err = readPayload(u.conn, &h, payload); err != nil {
 			return err
 		}
+
 		req, err := decodeRequest(payload)
 		if err != nil {
 			return err
@@ -136,31 +142,39 @@ func (u *upload) read() error {
 }
 
 func (u *upload) enqueue(id uint64, req *PageRequest) error {
-	s := &serving{id: id, req: req}
+	s := &servedRequest{id: id, req: req}
 	s.refs.Store(1)
 	u.mu.Lock()
 	defer u.mu.Unlock()
-	if _, twice := u.mu.open[id]; twice || len(u.mu.open) >= maxOpenLots {
-		return fmt.Errorf("request %d, %d are open: %w", id, len(u.mu.open), paging.ErrInvalid)
+
+	if _, duplicate := u.mu.open[id]; duplicate || len(u.mu.open) >= maxOpenRequests {
+		return fmt.Errorf(
+			"request %d is a duplicate or over the limit (%d open): %w",
+			id,
+			len(u.mu.open),
+			paging.ErrInvalid,
+		)
 	}
+
 	u.mu.open[id] = s
 	u.mu.queue = append(u.mu.queue, s)
-	u.t.metrics.owed.Add(req.bytes)
+	u.t.metrics.backlog.Add(req.bytes)
 	s.ctx, s.cancel = context.WithTimeout(u.ctx, min(req.timeout, maxServeTime))
 	wake(u.wake)
 	return nil
 }
 
-// cancelled ends a request early, or the pins of one whose pages were lent and are read
-// now. One that has ended is not an error: the cancel crossed its end.
-func (u *upload) cancelled(id uint64) {
+// handleCancel cancels a request or acknowledges its spliced pages. An unknown ID is fine: the
+// cancellation may have crossed the end frame.
+func (u *upload) handleCancel(id uint64) {
 	u.mu.Lock()
 	defer u.mu.Unlock()
+
 	if s := u.mu.open[id]; s != nil {
 		s.cancelled.Store(true)
 		s.cancel()
-		if s.wasRead != nil {
-			s.wasRead()
+		if s.ack != nil {
+			s.ack()
 			delete(u.mu.open, id)
 			return
 		}
@@ -168,60 +182,65 @@ func (u *upload) cancelled(id uint64) {
 	}
 }
 
-// landed takes a page that was read from disk, and ends the load's use of the
-// request.
-func (u *upload) landed(s *serving, p loadedPage) {
+// onLoaded queues a loaded page for the writer and drops the load's reference.
+func (u *upload) onLoaded(s *servedRequest, p loadedPage) {
 	u.mu.Lock()
-	s.landed = append(s.landed, p)
+	s.loaded = append(s.loaded, p)
 	u.mu.Unlock()
 	wake(u.wake)
 	u.unref(s)
 }
 
-// unref ends one use of a request; the last one ends its pins.
-func (u *upload) unref(s *serving) {
+// unref drops a reference to a request. The last one unpins its pages.
+func (u *upload) unref(s *servedRequest) {
 	if s.refs.Add(-1) > 0 {
 		return
 	}
-	for _, p := range s.landed { // nobody else has it any more
+
+	for _, p := range s.loaded { // no lock needed: this was the last reference
 		if p.buf != nil {
-			u.t.loads.release(u, p.buf)
+			u.t.loader.release(u, p.buf)
 		}
 	}
-	s.landed = nil
+
+	s.loaded = nil
 	if s.pages != nil {
 		s.pages.Close()
 		u.t.serving.release(u.t.serving.charge(s.req.bytes))
 	}
 }
 
-// write serves until the connection ends.
-func (u *upload) write() {
-	defer u.abandon()
-	beat := time.NewTimer(u.t.cfg.beatEvery())
-	defer beat.Stop()
+// writeLoop sends responses until the connection ends.
+func (u *upload) writeLoop() {
+	defer u.abortAll()
+
+	heartbeat := time.NewTimer(u.t.cfg.heartbeatInterval())
+	defer heartbeat.Stop()
+
 	for u.ctx.Err() == nil {
-		waiting := u.admit()
-		if u.gather(); u.batch.empty() {
-			if !u.rest(beat, waiting) {
+		waiting := u.admitRequests()
+		u.fillBatch()
+		if u.batch.empty() {
+			if !u.waitForWork(heartbeat, waiting) {
 				return
 			}
 			if u.batch.empty() {
-				continue // the next beat is due as before, however often others wake it
+				continue // a spurious wake-up must not postpone the heartbeat
 			}
 		}
+
 		if err := u.flush(); err != nil {
-			u.t.metrics.ended(err)
-			closeQuietly(u.l)
+			u.t.metrics.recordClose(err)
+			closeQuietly(u.conn)
 			return
 		}
-		beat.Reset(u.t.cfg.beatEvery())
+		heartbeat.Reset(u.t.cfg.heartbeatInterval())
 	}
 }
 
-// rest waits for something to do, and adds a beat to the batch when it has been
-// silent for long while something is owed. false: the connection ended.
-func (u *upload) rest(beat *time.Timer, waiting bool) bool {
+// waitForWork blocks until there may be something to send. While requests are open, it adds a
+// heartbeat to the batch when one is due. It returns false once the connection has ended.
+func (u *upload) waitForWork(heartbeat *time.Timer, waiting bool) bool {
 	if len(u.active) == 0 && !waiting {
 		select {
 		case <-u.wake:
@@ -230,53 +249,59 @@ func (u *upload) rest(beat *time.Timer, waiting bool) bool {
 			return false
 		}
 	}
+
 	select {
 	case <-u.wake:
-	case <-beat.C:
-		u.batch.frame(header{kind: frameBeat}, nil)
+	case <-heartbeat.C:
+		u.batch.addFrame(header{kind: frameHeartbeat}, nil)
 	case <-u.ctx.Done():
 		return false
 	}
 	return true
 }
 
-// admit opens the requests that came in, as there is room for their pins: first
-// come, first served, whatever their connection. It reports whether some have to wait.
-func (u *upload) admit() (waiting bool) {
+// admitRequests opens queued requests as the pin budget allows, in arrival order across all
+// connections. It reports whether any are still waiting.
+func (u *upload) admitRequests() (waiting bool) {
 	for {
 		u.mu.Lock()
 		if len(u.mu.queue) == 0 {
 			u.mu.Unlock()
 			return false
 		}
+
 		s := u.mu.queue[0]
 		alive := s.ctx.Err() == nil
-		if alive && s.room == nil {
-			s.room = u.t.serving.claim(u.t.serving.charge(s.req.bytes), u.wake)
+		if alive && s.ticket == nil {
+			s.ticket = u.t.serving.enqueue(u.t.serving.charge(s.req.bytes), u.wake)
 		}
-		if alive && !s.room.isGranted() {
+		if alive && !s.ticket.isGranted() {
 			u.mu.Unlock()
 			return true
 		}
+
 		u.mu.queue[0] = nil
 		u.mu.queue = u.mu.queue[1:]
 		u.mu.Unlock()
+
+		// An expired request also becomes active, but only to send its end frame.
 		if alive {
-			s.room = nil
-			u.open(s)
+			s.ticket = nil
+			u.pinPages(s)
 		}
 		u.active = append(u.active, s)
 	}
 }
 
-// open asks the source for the pages of a request, and sorts them.
-func (u *upload) open(s *serving) {
-	pages, err := u.t.cfg.Source.Open(s.ctx, u.l.Node, s.req)
+// pinPages opens a request at the Source and sorts its pages into resident, stored and missing.
+func (u *upload) pinPages(s *servedRequest) {
+	pages, err := u.t.cfg.Source.Open(s.ctx, u.conn.Node, s.req)
 	if err != nil {
 		u.t.serving.release(u.t.serving.charge(s.req.bytes))
-		s.end = reasonOf(err)
+		s.endReason = reasonOf(err)
 		return
 	}
+
 	s.pages = pages
 	var items []loadItem
 	for i := range s.req.Len() {
@@ -292,26 +317,28 @@ func (u *upload) open(s *serving) {
 			s.resident = append(s.resident, uint16(i))
 		}
 	}
+
 	u.t.metrics.pagesMissing.Add(int64(len(s.missing) / 8))
 	if len(items) > 0 {
 		s.loading = len(items)
 		s.refs.Add(int32(len(items)))
-		u.t.loads.add(u, items)
+		u.t.loader.enqueue(u, items)
 	}
 }
 
-// gather fills the batch with what the active requests have to send, in turn.
-func (u *upload) gather() {
+// fillBatch adds frames from the active requests, round-robin.
+func (u *upload) fillBatch() {
 	for idle := 0; len(u.active) > 0 && idle < len(u.active) && !u.batch.full(); {
 		if u.turn >= len(u.active) {
 			u.turn = 0
 		}
+
 		s := u.active[u.turn]
-		sent, over := u.step(s)
+		sent, done := u.addNextFrame(s)
 		switch {
-		case over:
+		case done:
 			u.active = append(u.active[:u.turn], u.active[u.turn+1:]...)
-			u.batch.over = append(u.batch.over, s)
+			u.batch.done = append(u.batch.done, s)
 			idle = 0
 		case sent:
 			u.turn++
@@ -323,180 +350,194 @@ func (u *upload) gather() {
 	}
 }
 
-// step adds one frame of a request to the batch, if it has one; over: that was
-// its last.
-func (u *upload) step(s *serving) (sent, over bool) {
+// addNextFrame adds a request's next frame to the batch, if one is ready. done reports that it was
+// the last.
+func (u *upload) addNextFrame(s *servedRequest) (sent, done bool) {
 	if err := s.ctx.Err(); err != nil || s.pages == nil {
-		if s.end == paging.ReasonNone {
-			s.end = reasonOf(err)
+		if s.endReason == paging.ReasonNone {
+			s.endReason = reasonOf(err)
 		}
-		return true, u.finish(s)
+		return true, u.addEndFrame(s)
 	}
-	if !s.sends {
+	if !s.sending {
 		u.nextPage(s)
 	}
+
 	switch {
 	case len(s.missing) > 0:
-		u.batch.frame(header{kind: frameMissing, request: s.id}, s.missing)
+		u.batch.addFrame(header{kind: frameMissing, request: s.id}, s.missing)
 		s.missing = nil
-	case s.sends:
-		u.batch.page(s)
+	case s.sending:
+		u.batch.addPageFragment(s)
 	case s.loading > 0:
 		return false, false
 	default:
-		return true, u.finish(s)
+		return true, u.addEndFrame(s)
 	}
 	return true, false
 }
 
-// finish adds the last frame of a request to the batch.
-func (u *upload) finish(s *serving) bool {
-	end := header{kind: frameEnd, flags: uint8(s.end), request: s.id}
+// addEndFrame adds the last frame of a request to the batch.
+func (u *upload) addEndFrame(s *servedRequest) bool {
+	end := header{kind: frameEnd, flags: uint8(s.endReason), request: s.id}
 	u.mu.Lock()
-	if s.lent && !s.cancelled.Load() {
-		s.unread, s.wasRead = context.WithTimeout(u.ctx, unreadTimeouts*u.t.cfg.IOTimeout)
+
+	// Spliced pages must stay pinned until the peer has read them. Ask for an acknowledgement.
+	if s.spliced && !s.cancelled.Load() {
+		s.awaitAck, s.ack = context.WithTimeout(u.ctx, ackTimeouts*u.t.cfg.IOTimeout)
 		end.index = 1
 	} else {
 		delete(u.mu.open, s.id)
 	}
 	u.mu.Unlock()
-	end.value = uint64(max(u.t.metrics.owed.Add(-s.req.bytes), 0))
-	u.batch.frame(end, nil)
+
+	end.value = uint64(max(u.t.metrics.backlog.Add(-s.req.bytes), 0))
+	u.batch.addFrame(end, nil)
 	return true
 }
 
-// nextPage sets the page to be written next, if there is one now.
-func (u *upload) nextPage(s *serving) {
+// nextPage selects the next page to send. Loaded pages go first, to free their buffers.
+func (u *upload) nextPage(s *servedRequest) {
 	u.mu.Lock()
 	var p loadedPage
-	landed := len(s.landed) > 0
-	if landed {
-		p = s.landed[0]
-		s.landed = s.landed[1:]
+	loaded := len(s.loaded) > 0
+	if loaded {
+		p = s.loaded[0]
+		s.loaded = s.loaded[1:]
 	}
 	u.mu.Unlock()
+
 	switch {
-	case landed && p.err != nil:
+	case loaded && p.err != nil:
 		s.loading--
 		s.missing = appendMissing(s.missing, missingPage{uint32(p.index), reasonOf(p.err)})
 		u.t.metrics.pagesMissing.Add(1)
 		if p.buf != nil {
-			u.t.loads.release(u, p.buf)
+			u.t.loader.release(u, p.buf)
 		}
-	case landed:
+	case loaded:
 		s.loading--
 		_, _, length := s.req.At(p.index)
-		s.current, s.sends = sending{index: uint32(p.index), bytes: p.buf[:length], sum: p.sum, buf: p.buf}, true
+		s.current = outgoingPage{index: uint32(p.index), bytes: p.buf[:length], sum: p.sum, buf: p.buf}
+		s.sending = true
 	case len(s.resident) > 0:
 		i := int(s.resident[0])
 		s.resident = s.resident[1:]
 		c := s.pages.Page(i)
-		s.current, s.sends = sending{index: uint32(i), bytes: c.Bytes, sum: c.Sum}, true
+		s.current = outgoingPage{index: uint32(i), bytes: c.Bytes, sum: c.Sum}
+		s.sending = true
 	}
 }
 
-// flush writes the batch and lets go of what it held.
+// flush writes the batch and releases its resources.
 func (u *upload) flush() error {
-	if err := u.l.SetWriteDeadline(time.Now().Add(u.t.cfg.IOTimeout)); err != nil {
+	if err := u.conn.SetWriteDeadline(time.Now().Add(u.t.cfg.IOTimeout)); err != nil {
 		return err
 	}
-	pages, bytes := u.batch.pages, u.batch.pageBytes
-	if err := u.batch.writeTo(u.l.Conn, u.cork); err != nil {
+
+	pages := u.batch.pages
+	bytes := u.batch.pageBytes
+	if err := u.batch.writeTo(u.conn.Conn, u.cork); err != nil {
 		return err
 	}
+
 	u.t.metrics.pagesSent.Add(int64(pages))
 	u.t.metrics.bytesSent.Add(bytes)
-	u.letGo()
+	u.releaseBatch()
 	return nil
 }
 
-// letGo ends what the batch held, written or not.
-func (u *upload) letGo() {
+// releaseBatch releases the batch's buffers and finished requests, whether or not it was written.
+func (u *upload) releaseBatch() {
 	for _, buf := range u.batch.bufs {
-		u.t.loads.release(u, buf)
+		u.t.loader.release(u, buf)
 	}
-	for _, s := range u.batch.over {
-		u.drop(s)
+	for _, s := range u.batch.done {
+		u.releaseRequest(s)
 	}
 	u.batch.reset()
 }
 
-// drop ends the writer's use of a request.
-func (u *upload) drop(s *serving) {
+// releaseRequest drops the writer's reference to a request.
+func (u *upload) releaseRequest(s *servedRequest) {
 	s.cancel()
 	if s.loading > 0 {
-		u.t.loads.poke()
+		u.t.loader.wakeWorkers()
 	}
-	if s.sends && s.current.buf != nil {
-		u.t.loads.release(u, s.current.buf)
+	if s.sending && s.current.buf != nil {
+		u.t.loader.release(u, s.current.buf)
 	}
-	if s.room != nil { // it ended before there was any
-		u.t.serving.withdraw(s.room)
+	if s.ticket != nil { // it was never admitted
+		u.t.serving.withdraw(s.ticket)
 	}
-	s.current, s.sends, s.room = sending{}, false, nil
-	if s.unread == nil {
+
+	s.current = outgoingPage{}
+	s.sending = false
+	s.ticket = nil
+	if s.awaitAck == nil {
 		u.unref(s)
 		return
 	}
+
+	// Keep the pins until the acknowledgement arrives. On a timeout, close the connection before
+	// unpinning.
 	u.t.running.Add(1)
-	context.AfterFunc(s.unread, func() { // owner: Transport; exits at once; bound: maxOpenLots of a connection
+	context.AfterFunc(s.awaitAck, func() {
 		defer u.t.running.Done()
-		if err := s.unread.Err(); errors.Is(err, context.DeadlineExceeded) {
-			u.t.metrics.ended(err)
-			closeQuietly(u.l)
+		if err := s.awaitAck.Err(); errors.Is(err, context.DeadlineExceeded) {
+			u.t.metrics.recordClose(err)
+			closeQuietly(u.conn)
 		}
 		u.unref(s)
 	})
 }
 
-// abandon ends what is under way when the connection has ended.
-func (u *upload) abandon() {
+// abortAll releases all requests after the connection has ended.
+func (u *upload) abortAll() {
 	u.cancel()
-	u.letGo()
+	u.releaseBatch()
 	u.mu.Lock()
 	rest := u.mu.queue
 	u.mu.queue = nil
 	u.mu.Unlock()
 	for _, s := range append(u.active, rest...) {
-		u.t.metrics.owed.Add(-s.req.bytes)
-		u.drop(s)
+		u.t.metrics.backlog.Add(-s.req.bytes)
+		u.releaseRequest(s)
 	}
 	u.active = nil
 }
 
-// unreadTimeouts is how many IOTimeouts the other side has to read the pages that were lent for
-// a request: one for the last write, the others for what the sockets hold before it.
-const unreadTimeouts = 3
+// ackTimeouts is the time, in IOTimeouts, that a peer has to acknowledge spliced pages: one for the
+// last write and two for data in the socket buffers.
+const ackTimeouts = 3
 
-// Bounds of a batch.
+// Limits of a writeBatch.
 const (
 	maxBatchFrames = 64
-	batchBytes     = 1 << 20
+	maxWriteBytes  = 1 << 20
 )
 
-// batch is what one write takes to the network: frames whose page bytes lie
-// where the pages do.
-type batch struct {
-	heads     [maxBatchFrames * headerBytes]byte
-	frames    int
-	vec       [2 * maxBatchFrames][]byte
-	out       net.Buffers
-	lender    *lender                  // nil: everything is copied
-	lent      [2 * maxBatchFrames]bool // pieces of out that are not
-	lends     bool                     // there are some
-	pages     int                      // whole pages, by their last frame
-	pageBytes int64
-	bufs      [][]byte   // to be released once written
-	over      []*serving // ended with this batch
+// writeBatch collects frames for one vectored write. It references page data in place.
+type writeBatch struct {
+	headers    [maxBatchFrames * headerBytes]byte
+	frames     int
+	vec        [2 * maxBatchFrames][]byte
+	out        net.Buffers
+	splicer    *spliceWriter            // nil if splicing is unavailable
+	spliced    [2 * maxBatchFrames]bool // which elements of out to splice
+	anySpliced bool
+	pages      int // pages whose last fragment is in this batch
+	pageBytes  int64
+	bufs       [][]byte         // to be released once written
+	done       []*servedRequest // requests that end with this batch
 }
 
-func (b *batch) empty() bool { return b.frames == 0 }
+func (b *writeBatch) empty() bool { return b.frames == 0 }
 
-func (b *batch) full() bool { return b.frames == maxBatchFrames || b.pageBytes >= batchBytes }
+func (b *writeBatch) full() bool { return b.frames == maxBatchFrames || b.pageBytes >= maxWriteBytes }
 
-// head adds a header.
-func (b *batch) head(h *header) {
-	at := b.heads[b.frames*headerBytes:][:headerBytes]
+func (b *writeBatch) addHeader(h *header) {
+	at := b.headers[b.frames*headerBytes:][:headerBytes]
 	h.put(at)
 	if b.frames == 0 {
 		b.out = b.vec[:0]
@@ -505,57 +546,76 @@ func (b *batch) head(h *header) {
 	b.frames++
 }
 
-// frame adds a frame that is not a page's.
-func (b *batch) frame(h header, payload []byte) {
+// addFrame adds a non-page frame.
+func (b *writeBatch) addFrame(h header, payload []byte) {
 	h.length = uint32(len(payload))
 	if len(payload) > 0 {
 		h.value = paging.Checksum(payload)
 	}
-	b.head(&h)
+	b.addHeader(&h)
 	if len(payload) > 0 {
 		b.out = append(b.out, payload)
 	}
 }
 
-// page adds the next piece of the page that s is sending.
-func (b *batch) page(s *serving) {
+// addPageFragment adds the next fragment of the page that s is sending.
+func (b *writeBatch) addPageFragment(s *servedRequest) {
 	c := &s.current
 	piece := c.bytes[c.offset:]
 	piece = piece[:min(len(piece), framePageBytes)]
-	b.head(&header{kind: framePage, length: uint32(len(piece)), request: s.id, index: c.index, offset: c.offset, value: c.sum})
-	if b.lender != nil && c.buf == nil && len(piece) >= lendBytes {
-		b.lent[len(b.out)], b.lends, s.lent = true, true, true
+	b.addHeader(
+		&header{
+			kind:    framePage,
+			length:  uint32(len(piece)),
+			request: s.id,
+			index:   c.index,
+			offset:  c.offset,
+			value:   c.sum,
+		},
+	)
+
+	// Load buffers are reused right after the write, so only arena pages can be spliced.
+	if b.splicer != nil && c.buf == nil && len(piece) >= minSpliceBytes {
+		b.spliced[len(b.out)], b.anySpliced, s.spliced = true, true, true
 	}
+
 	b.out = append(b.out, piece)
 	b.pageBytes += int64(len(piece))
-	if c.offset += uint32(len(piece)); int(c.offset) == len(c.bytes) {
+	c.offset += uint32(len(piece))
+	if int(c.offset) == len(c.bytes) {
 		b.pages++
 		if c.buf != nil {
 			b.bufs = append(b.bufs, c.buf)
 		}
-		s.current, s.sends = sending{}, false
+		s.current = outgoingPage{}
+		s.sending = false
 	}
 }
 
-// writeTo writes the batch: by one call of the kernel without TLS, by one for
-// each corkBytes with it, by a few for each page that is lent.
-func (b *batch) writeTo(w io.Writer, below *peer.Cork) error {
-	if b.lends {
-		return b.lender.write(b.out, b.lent[:])
+// writeTo writes the batch with as few system calls as the connection allows.
+func (b *writeBatch) writeTo(w io.Writer, cork *peer.Cork) error {
+	if b.anySpliced {
+		return b.splicer.write(b.out, b.spliced[:])
 	}
-	if below == nil {
+	if cork == nil {
 		_, err := b.out.WriteTo(w)
 		return err
 	}
-	below.Hold()
+	cork.Hold()
 	_, err := b.out.WriteTo(w)
-	return errors.Join(err, below.Release())
+	return errors.Join(err, cork.Release())
 }
 
-func (b *batch) reset() {
+func (b *writeBatch) reset() {
 	clear(b.vec[:])
 	clear(b.bufs)
-	clear(b.over)
-	clear(b.lent[:])
-	b.out, b.frames, b.pages, b.pageBytes, b.bufs, b.over, b.lends = nil, 0, 0, 0, b.bufs[:0], b.over[:0], false
+	clear(b.done)
+	clear(b.spliced[:])
+	b.out = nil
+	b.frames = 0
+	b.pages = 0
+	b.pageBytes = 0
+	b.bufs = b.bufs[:0]
+	b.done = b.done[:0]
+	b.anySpliced = false
 }

@@ -1,4 +1,4 @@
-// Package clustertest has what whole clusters in one process, in fake time, stand on: a
-// network in memory whose ways can be cut, slowed and broken, and gossip that follows it.
-// For tests only.
+// Package clustertest runs whole clusters in one process and in fake time (testing/synctest). It
+// provides a network with fault injection, simulated gossip, in-memory Raft storage, and a harness
+// that starts, crashes and restarts nodes.
 package clustertest

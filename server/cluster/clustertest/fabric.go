@@ -13,12 +13,11 @@ import (
 	"github.com/kvtier/kvtier/server/peer"
 )
 
-// Fabric is a network in memory between the nodes of a test: bytes take time, each
-// direction of each pair can be cut and is joined again with nothing lost, as with
-// TCP, and connections can be reset.
+// Fabric is an in-memory network with latency. Each direction of each link can be cut; as with TCP,
+// no data is lost if it is restored. Connections can also be reset.
 type Fabric struct {
 	mu        sync.Mutex
-	listeners map[string]*inlet
+	listeners map[string]*listener
 	cut       map[[2]int]bool // from, to
 	delays    map[[2]int]time.Duration
 	flows     map[*flow]struct{}
@@ -26,19 +25,19 @@ type Fabric struct {
 }
 
 const (
-	usualDelay = 200 * time.Microsecond
-	flowBytes  = 256 << 10 // on the way in one direction of a connection
+	baseDelay = 200 * time.Microsecond
+	flowBytes = 256 << 10 // buffer size per direction of a connection
 )
 
-// NewFabric returns a network in which everything reaches everything.
+// NewFabric returns a fully connected network.
 func NewFabric() *Fabric {
 	return &Fabric{
-		listeners: map[string]*inlet{}, cut: map[[2]int]bool{}, delays: map[[2]int]time.Duration{},
+		listeners: map[string]*listener{}, cut: map[[2]int]bool{}, delays: map[[2]int]time.Duration{},
 		flows: map[*flow]struct{}{}, changed: make(chan struct{}),
 	}
 }
 
-// SetCut cuts or joins what one node sends to another.
+// SetCut cuts or restores one direction of a link.
 func (f *Fabric) SetCut(from, to int, cut bool) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -48,7 +47,7 @@ func (f *Fabric) SetCut(from, to int, cut bool) {
 	f.wakeLocked()
 }
 
-// Isolate cuts or joins all that goes between a node and the others.
+// Isolate cuts or restores all links of a node.
 func (f *Fabric) Isolate(node, nodes int, cut bool) {
 	for i := range nodes {
 		if i != node {
@@ -58,7 +57,7 @@ func (f *Fabric) Isolate(node, nodes int, cut bool) {
 	}
 }
 
-// Heal joins everything and makes it fast.
+// Heal removes all cuts and added delays.
 func (f *Fabric) Heal() {
 	f.mu.Lock()
 	clear(f.cut)
@@ -69,7 +68,7 @@ func (f *Fabric) Heal() {
 	f.mu.Unlock()
 }
 
-// SetDelay sets how long a byte takes from one node to another.
+// SetDelay sets the one-way latency of a link.
 func (f *Fabric) SetDelay(from, to int, d time.Duration) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -81,7 +80,7 @@ func (f *Fabric) Reset(a, b int) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	for w := range f.flows {
-		if w.from == a && w.to == b || w.from == b && w.to == a {
+		if (w.from == a && w.to == b) || (w.from == b && w.to == a) {
 			w.broken = true
 		}
 	}
@@ -94,14 +93,14 @@ func (f *Fabric) wakeLocked() {
 	}
 }
 
-// Joined reports whether two nodes hear each other.
-func (f *Fabric) Joined(a, b int) bool {
+// Connected reports whether the link between two nodes works in both directions.
+func (f *Fabric) Connected(a, b int) bool {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	return !f.cut[[2]int{a, b}] && !f.cut[[2]int{b, a}]
 }
 
-// Port is the network as one node sees it.
+// Port returns a node's view of the network.
 func (f *Fabric) Port(node int) peer.Network { return port{f, node} }
 
 type port struct {
@@ -109,8 +108,7 @@ type port struct {
 	self int
 }
 
-// inlet is a listener.
-type inlet struct {
+type listener struct {
 	p       port
 	address string
 	conns   chan net.Conn
@@ -129,34 +127,35 @@ func (p port) Listen(_ context.Context, address string) (net.Listener, error) {
 	if p.f.listeners[address] != nil {
 		return nil, errors.New("address in use")
 	}
-	l := &inlet{p: p, address: address, conns: make(chan net.Conn, 64), done: make(chan struct{})}
+	l := &listener{p: p, address: address, conns: make(chan net.Conn, 64), done: make(chan struct{})}
 	p.f.listeners[address] = l
 	return l, nil
 }
 
-// Dial waits while the way there or back is cut, as a handshake that is repeated
-// would.
+// Dial blocks while either direction is cut, like a retransmitted SYN.
 func (p port) Dial(ctx context.Context, address string) (net.Conn, error) {
 	f := p.f
 	for {
 		f.mu.Lock()
-		l, changed := f.listeners[address], f.changed
+		l := f.listeners[address]
+		changed := f.changed
 		if l == nil {
 			f.mu.Unlock()
 			return nil, errors.New("connection refused")
 		}
 		if !f.cut[[2]int{p.self, l.p.self}] && !f.cut[[2]int{l.p.self, p.self}] {
-			here, there := f.connectLocked(p.self, l.p.self, address)
+			client, server := f.connectLocked(p.self, l.p.self, address)
 			f.mu.Unlock()
 			select {
-			case l.conns <- there:
-				return here, nil
+			case l.conns <- server:
+				return client, nil
 			default:
-				_ = here.Close()
+				_ = client.Close()
 				return nil, errors.New("connection refused: backlog is full")
 			}
 		}
 		f.mu.Unlock()
+
 		select {
 		case <-changed:
 		case <-ctx.Done():
@@ -165,12 +164,13 @@ func (p port) Dial(ctx context.Context, address string) (net.Conn, error) {
 	}
 }
 
-func (f *Fabric) connectLocked(from, to int, address string) (here, there *wire) {
-	out, in := f.flowLocked(from, to), f.flowLocked(to, from)
-	return &wire{address: address, in: in, out: out}, &wire{address: address, in: out, out: in}
+func (f *Fabric) connectLocked(from, to int, address string) (client, server *fabricConn) {
+	out := f.flowLocked(from, to)
+	in := f.flowLocked(to, from)
+	return &fabricConn{address: address, in: in, out: out}, &fabricConn{address: address, in: out, out: in}
 }
 
-func (l *inlet) Accept() (net.Conn, error) {
+func (l *listener) Accept() (net.Conn, error) {
 	select {
 	case c := <-l.conns:
 		return c, nil
@@ -179,13 +179,14 @@ func (l *inlet) Accept() (net.Conn, error) {
 	}
 }
 
-func (l *inlet) Addr() net.Addr { return plainAddr(l.address) }
+func (l *listener) Addr() net.Addr { return plainAddr(l.address) }
 
-func (l *inlet) Close() error {
+func (l *listener) Close() error {
 	l.once.Do(func() {
 		l.p.f.mu.Lock()
 		delete(l.p.f.listeners, l.address)
 		l.p.f.mu.Unlock()
+
 		close(l.done)
 		for {
 			select {
@@ -202,20 +203,20 @@ func (l *inlet) Close() error {
 
 // flow is one direction of a connection. Guarded by fabric.mu.
 type flow struct {
-	f        *Fabric
-	from, to int
-	changed  *sync.Cond
-	queue    []parcel
-	bytes    int
-	last     time.Time // when the last parcel arrives
-	closed   bool      // the sender sends no more
-	gone     bool      // the receiver reads no more
-	broken   bool      // reset
-	readBy   time.Time
-	writeBy  time.Time
+	f             *Fabric
+	from, to      int
+	changed       *sync.Cond
+	queue         []packet
+	bytes         int
+	last          time.Time // arrival time of the last packet
+	writeClosed   bool      // by the sender
+	readClosed    bool      // by the receiver
+	broken        bool      // reset
+	readDeadline  time.Time
+	writeDeadline time.Time
 }
 
-type parcel struct {
+type packet struct {
 	at time.Time
 	b  []byte
 }
@@ -227,7 +228,7 @@ func (f *Fabric) flowLocked(from, to int) *flow {
 	return w
 }
 
-// waitLocked waits for a change, or for the earliest of some times.
+// waitLocked blocks until the flow changes or the earliest non-zero time arrives.
 func (w *flow) waitLocked(times ...time.Time) {
 	var first time.Time
 	for _, t := range times {
@@ -235,10 +236,12 @@ func (w *flow) waitLocked(times ...time.Time) {
 			first = t
 		}
 	}
+
 	if first.IsZero() {
 		w.changed.Wait()
 		return
 	}
+
 	timer := time.AfterFunc(time.Until(first), func() {
 		w.f.mu.Lock()
 		defer w.f.mu.Unlock()
@@ -253,32 +256,34 @@ var errReset = errors.New("connection reset by peer")
 func (w *flow) read(b []byte) (int, error) {
 	w.f.mu.Lock()
 	defer w.f.mu.Unlock()
+
 	for {
 		now := time.Now()
 		cut := w.f.cut[[2]int{w.from, w.to}]
 		var next time.Time
 		switch {
-		case w.gone:
+		case w.readClosed:
 			return 0, net.ErrClosed
 		case w.broken:
 			return 0, errReset
-		case !w.readBy.IsZero() && !now.Before(w.readBy):
+		case !w.readDeadline.IsZero() && !now.Before(w.readDeadline):
 			return 0, os.ErrDeadlineExceeded
 		case cut:
 		case len(w.queue) > 0 && !now.Before(w.queue[0].at):
-			return w.takeLocked(b), nil
+			return w.dequeueLocked(b), nil
 		case len(w.queue) > 0:
 			next = w.queue[0].at
-		case w.closed:
+		case w.writeClosed:
 			return 0, io.EOF
 		}
-		w.waitLocked(w.readBy, next)
+		w.waitLocked(w.readDeadline, next)
 	}
 }
 
-func (w *flow) takeLocked(b []byte) int {
+func (w *flow) dequeueLocked(b []byte) int {
 	n := copy(b, w.queue[0].b)
-	if w.queue[0].b = w.queue[0].b[n:]; len(w.queue[0].b) == 0 {
+	w.queue[0].b = w.queue[0].b[n:]
+	if len(w.queue[0].b) == 0 {
 		w.queue = w.queue[1:]
 	}
 	w.bytes -= n
@@ -289,25 +294,31 @@ func (w *flow) takeLocked(b []byte) int {
 func (w *flow) write(b []byte) (n int, err error) {
 	w.f.mu.Lock()
 	defer w.f.mu.Unlock()
+
 	for len(b) > 0 {
 		now := time.Now()
 		switch {
-		case w.closed:
+		case w.writeClosed:
 			return n, net.ErrClosed
-		case w.broken || w.gone && !w.f.cut[[2]int{w.to, w.from}]:
+		case w.broken || (w.readClosed && !w.f.cut[[2]int{w.to, w.from}]):
 			return n, errReset
-		case !w.writeBy.IsZero() && !now.Before(w.writeBy):
+		case !w.writeDeadline.IsZero() && !now.Before(w.writeDeadline):
 			return n, os.ErrDeadlineExceeded
 		case w.bytes == flowBytes:
-			w.waitLocked(w.writeBy)
+			w.waitLocked(w.writeDeadline)
 			continue
 		}
+
 		step := min(len(b), flowBytes-w.bytes)
-		delay := max(w.f.delays[[2]int{w.from, w.to}], usualDelay)
-		if w.last = now.Add(delay); len(w.queue) > 0 && w.queue[len(w.queue)-1].at.After(w.last) {
+		delay := max(w.f.delays[[2]int{w.from, w.to}], baseDelay)
+
+		// Keep packets in order when the delay shrinks.
+		w.last = now.Add(delay)
+		if len(w.queue) > 0 && w.queue[len(w.queue)-1].at.After(w.last) {
 			w.last = w.queue[len(w.queue)-1].at
 		}
-		w.queue = append(w.queue, parcel{w.last, slices.Clone(b[:step])})
+
+		w.queue = append(w.queue, packet{w.last, slices.Clone(b[:step])})
 		w.bytes += step
 		n += step
 		b = b[step:]
@@ -316,49 +327,52 @@ func (w *flow) write(b []byte) (n int, err error) {
 	return n, nil
 }
 
-// wire is one end of a connection.
-type wire struct {
+// fabricConn is one end of a connection.
+type fabricConn struct {
 	address string
 	in, out *flow
 }
 
-func (c *wire) Read(b []byte) (int, error)  { return c.in.read(b) }
-func (c *wire) Write(b []byte) (int, error) { return c.out.write(b) }
-func (c *wire) LocalAddr() net.Addr         { return plainAddr(c.address) }
-func (c *wire) RemoteAddr() net.Addr        { return plainAddr(c.address) }
+func (c *fabricConn) Read(b []byte) (int, error)  { return c.in.read(b) }
+func (c *fabricConn) Write(b []byte) (int, error) { return c.out.write(b) }
+func (c *fabricConn) LocalAddr() net.Addr         { return plainAddr(c.address) }
+func (c *fabricConn) RemoteAddr() net.Addr        { return plainAddr(c.address) }
 
-func (c *wire) Close() error {
+func (c *fabricConn) Close() error {
 	f := c.in.f
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	c.out.closed, c.in.gone = true, true
-	c.in.queue, c.in.bytes = nil, 0
+
+	c.out.writeClosed = true
+	c.in.readClosed = true
+	c.in.queue = nil
+	c.in.bytes = 0
 	c.in.changed.Broadcast()
 	c.out.changed.Broadcast()
 	for _, w := range []*flow{c.in, c.out} {
-		if w.closed && w.gone {
+		if w.writeClosed && w.readClosed {
 			delete(f.flows, w)
 		}
 	}
 	return nil
 }
 
-func (c *wire) SetDeadline(t time.Time) error {
+func (c *fabricConn) SetDeadline(t time.Time) error {
 	return errors.Join(c.SetReadDeadline(t), c.SetWriteDeadline(t))
 }
 
-func (c *wire) SetReadDeadline(t time.Time) error {
+func (c *fabricConn) SetReadDeadline(t time.Time) error {
 	c.in.f.mu.Lock()
 	defer c.in.f.mu.Unlock()
-	c.in.readBy = t
+	c.in.readDeadline = t
 	c.in.changed.Broadcast()
 	return nil
 }
 
-func (c *wire) SetWriteDeadline(t time.Time) error {
+func (c *fabricConn) SetWriteDeadline(t time.Time) error {
 	c.out.f.mu.Lock()
 	defer c.out.f.mu.Unlock()
-	c.out.writeBy = t
+	c.out.writeDeadline = t
 	c.out.changed.Broadcast()
 	return nil
 }

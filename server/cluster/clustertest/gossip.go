@@ -8,41 +8,39 @@ import (
 	"github.com/kvtier/kvtier/server/placement"
 )
 
-// Gossip makes the views of all nodes of a test follow the network: a node is seen
-// by those that reach it, if only through others, and what changes is known some
-// seconds later, at each node at another time.
+// Gossip simulates membership on a Fabric. A node sees the nodes that it can reach, directly or
+// through others, and learns of each change after a random delay.
 type Gossip struct {
 	f    *Fabric
 	seed uint64
 
-	mu    sync.Mutex
-	nodes map[int]placement.NodeInfo // that were ever started
-	up    map[int]bool
-	mute  map[int]bool
-	fixed bool // views stay as they are
+	mu     sync.Mutex
+	nodes  map[int]placement.NodeInfo // every node ever started
+	up     map[int]bool
+	mute   map[int]bool
+	frozen bool
 }
 
-// Times of gossip.
+// The gossip period and the longest delays before a failure or a recovery is noticed.
 const (
-	GossipEvery = 200 * time.Millisecond
-	LostAfter   = 4 * time.Second // at most
-	FoundAfter  = time.Second     // at most
+	GossipInterval   = 200 * time.Millisecond
+	MaxFailureDelay  = 4 * time.Second
+	MaxRecoveryDelay = time.Second
 )
 
-// NewGossip returns gossip over a network; seed decides when changes become known.
+// NewGossip returns simulated gossip on f. seed determines the delays.
 func NewGossip(f *Fabric, seed uint64) *Gossip {
 	return &Gossip{f: f, seed: seed, nodes: map[int]placement.NodeInfo{}, up: map[int]bool{}, mute: map[int]bool{}}
 }
 
-// Freeze keeps every view as it is, whatever happens, or lets them follow again.
-func (g *Gossip) Freeze(fixed bool) {
+// Freeze stops or resumes updates of all views.
+func (g *Gossip) Freeze(frozen bool) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	g.fixed = fixed
+	g.frozen = frozen
 }
 
-// Mute has a node's gossip reach nobody, and nobody's reach it, while its other
-// connections go on; or ends that.
+// Mute blocks or unblocks a node's gossip without affecting its other traffic.
 func (g *Gossip) Mute(i int, mute bool) {
 	g.mu.Lock()
 	defer g.mu.Unlock()
@@ -55,12 +53,12 @@ func (g *Gossip) set(i int, up bool) {
 	g.up[i] = up
 }
 
-// reached is the nodes that a message of node i gets to.
-func (g *Gossip) reached(i int) map[int]bool {
+// reachableLocked returns the nodes that gossip from node i can reach.
+func (g *Gossip) reachableLocked(i int) map[int]bool {
 	seen := map[int]bool{i: true}
 	for todo := []int{i}; len(todo) > 0; todo = todo[1:] {
 		for j, up := range g.up {
-			if up && !seen[j] && !g.mute[todo[0]] && !g.mute[j] && g.f.Joined(todo[0], j) {
+			if up && !seen[j] && !g.mute[todo[0]] && !g.mute[j] && g.f.Connected(todo[0], j) {
 				seen[j] = true
 				todo = append(todo, j)
 			}
@@ -71,18 +69,18 @@ func (g *Gossip) reached(i int) map[int]bool {
 
 // Member is one node's gossip; it implements cluster.Members.
 type Member struct {
-	g     *Gossip
-	self  int
-	rng   *rand.Rand
-	stop  chan struct{}
-	loop  sync.WaitGroup
-	close sync.Once
-	twins chan string
+	g          *Gossip
+	self       int
+	rng        *rand.Rand
+	stop       chan struct{}
+	loop       sync.WaitGroup
+	close      sync.Once
+	duplicates chan string
 
 	mu      sync.Mutex
 	view    *placement.View
 	changed chan struct{}
-	due     map[int]time.Time // when a change of a node becomes known here
+	due     map[int]time.Time // when this member will notice each pending change
 }
 
 // Join starts node i's gossip.
@@ -91,48 +89,61 @@ func (g *Gossip) Join(i int, info placement.NodeInfo) *Member {
 	g.mu.Lock()
 	g.nodes[i], g.up[i] = info, true
 	g.mu.Unlock()
+
 	m := &Member{
-		g: g, self: i, rng: rand.New(rand.NewPCG(g.seed, uint64(i)<<32|uint64(info.Incarnation))), stop: make(chan struct{}), twins: make(chan string, 1),
-		view: &placement.View{}, changed: make(chan struct{}), due: map[int]time.Time{},
+		g:          g,
+		self:       i,
+		rng:        rand.New(rand.NewPCG(g.seed, uint64(i)<<32|uint64(info.Incarnation))),
+		stop:       make(chan struct{}),
+		duplicates: make(chan string, 1),
+		view:       &placement.View{},
+		changed:    make(chan struct{}),
+		due:        map[int]time.Time{},
 	}
-	m.look()
+
+	m.updateView()
 	m.loop.Go(m.run)
 	return m
 }
 
 func (m *Member) run() {
-	tick := time.NewTicker(GossipEvery)
+	tick := time.NewTicker(GossipInterval)
 	defer tick.Stop()
 	for {
 		select {
 		case <-m.stop:
 			return
 		case <-tick.C:
-			m.look()
+			m.updateView()
 		}
 	}
 }
 
-// look lets the view follow.
-func (m *Member) look() {
+// updateView applies the changes that are due.
+func (m *Member) updateView() {
 	m.g.mu.Lock()
 	defer m.g.mu.Unlock()
-	if m.g.fixed {
+
+	if m.g.frozen {
 		return
 	}
+
 	now := time.Now()
-	reached := m.g.reached(m.self)
+	reached := m.g.reachableLocked(m.self)
 	m.mu.Lock()
 	defer m.mu.Unlock()
+
 	next := &placement.View{Version: m.view.Version + 1}
 	change := false
-	for i := range len(m.g.nodes) + 16 { // numbers are in order of id
+	for i := range len(m.g.nodes) + 16 { // index order is also ID order
 		info, known := m.g.nodes[i]
 		if !known {
 			continue
 		}
+
 		before, had := m.view.Find(info.ID)
-		info.Seen, info.Since = m.g.up[i] && reached[i], now
+		info.Seen = m.g.up[i] && reached[i]
+		info.Since = now
 		switch {
 		case i == m.self && !had:
 			change = true
@@ -140,11 +151,11 @@ func (m *Member) look() {
 			delete(m.due, i)
 			info = before
 		case m.due[i].IsZero():
-			most := FoundAfter
+			maxDelay := MaxRecoveryDelay
 			if !info.Seen {
-				most = LostAfter
+				maxDelay = MaxFailureDelay
 			}
-			m.due[i] = now.Add(time.Duration(m.rng.Int64N(int64(most))))
+			m.due[i] = now.Add(time.Duration(m.rng.Int64N(int64(maxDelay))))
 			info = before
 		case now.Before(m.due[i]):
 			info = before
@@ -152,10 +163,12 @@ func (m *Member) look() {
 			delete(m.due, i)
 			change = true
 		}
+
 		if info.ID != (placement.NodeID{}) {
 			next.Nodes = append(next.Nodes, info)
 		}
 	}
+
 	if change {
 		m.view = next
 		close(m.changed)
@@ -180,27 +193,27 @@ func (m *Member) Changed() <-chan struct{} {
 // Address implements cluster.Members.
 func (m *Member) Address() string { return "gossip" }
 
-// Tried implements cluster.Members.
-func (*Member) Tried() <-chan struct{} {
+// JoinAttempted implements cluster.Members.
+func (*Member) JoinAttempted() <-chan struct{} {
 	tried := make(chan struct{})
 	close(tried)
 	return tried
 }
 
-// Conflicts implements cluster.Members: there are none.
+// Conflicts implements cluster.Members.
 func (*Member) Conflicts() int64 { return 0 }
 
-// Refused implements cluster.Members: nothing is.
+// Refused implements cluster.Members.
 func (*Member) Refused() int64 { return 0 }
 
-// Unheard implements cluster.Members.
-func (*Member) Unheard() bool { return false }
+// GossipBlocked implements cluster.Members.
+func (*Member) GossipBlocked() bool { return false }
 
-// Twins implements cluster.Members: those that SeeTwin was told of.
-func (m *Member) Twins() <-chan string { return m.twins }
+// Duplicates implements cluster.Members.
+func (m *Member) Duplicates() <-chan string { return m.duplicates }
 
-// SeeTwin has others see this node at another peer address too.
-func (m *Member) SeeTwin(address string) { m.twins <- address }
+// ReportDuplicate simulates gossip that places this node at another address.
+func (m *Member) ReportDuplicate(address string) { m.duplicates <- address }
 
 // Leave implements cluster.Members.
 func (m *Member) Leave() error {

@@ -24,7 +24,10 @@ type Authority struct {
 func NewAuthority(t testing.TB) *Authority {
 	a := &Authority{t: t, pool: x509.NewCertPool()}
 	a.cert, a.key = a.sign(&x509.Certificate{
-		Subject: pkix.Name{CommonName: "test"}, IsCA: true, BasicConstraintsValid: true, KeyUsage: x509.KeyUsageCertSign,
+		Subject:               pkix.Name{CommonName: "test"},
+		IsCA:                  true,
+		BasicConstraintsValid: true,
+		KeyUsage:              x509.KeyUsageCertSign,
 	}, nil, nil)
 	a.pool.AddCert(a.cert)
 	return a
@@ -37,16 +40,21 @@ func (a *Authority) sign(cert, parent *x509.Certificate, by *ecdsa.PrivateKey) (
 		a.t.Fatal(err)
 	}
 	if parent == nil {
-		parent, by = cert, key
+		parent = cert
+		by = key
 	}
+
 	cert.SerialNumber = big.NewInt(time.Now().UnixNano())
 	if cert.NotAfter.IsZero() {
-		cert.NotBefore, cert.NotAfter = time.Now().Add(-time.Hour), time.Now().Add(time.Hour)
+		cert.NotBefore = time.Now().Add(-time.Hour)
+		cert.NotAfter = time.Now().Add(time.Hour)
 	}
+
 	der, err := x509.CreateCertificate(rand.Reader, cert, parent, &key.PublicKey, by)
 	if err != nil {
 		a.t.Fatal(err)
 	}
+
 	signed, err := x509.ParseCertificate(der)
 	if err != nil {
 		a.t.Fatal(err)

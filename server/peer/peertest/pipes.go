@@ -32,9 +32,11 @@ func (m *Pipes) Dial(ctx context.Context, address string) (net.Conn, error) {
 	m.mu.Lock()
 	l := m.at[address]
 	m.mu.Unlock()
+
 	if l == nil {
 		return nil, errors.New("connection refused")
 	}
+
 	here, there := net.Pipe()
 	select {
 	case l.conns <- there:

@@ -10,56 +10,59 @@ import (
 	"time"
 )
 
-// paced takes steps of bytes from a Pace until stop, and counts them.
-func paced(ctx context.Context, p *Pace, bytes int64, sum *atomic.Int64) {
+// consume takes bytes from a limiter until ctx ends, adding them to sum.
+func consume(ctx context.Context, p *RateLimiter, bytes int64, sum *atomic.Int64) {
 	for p.Wait(ctx, bytes) == nil {
 		sum.Add(bytes)
 	}
 }
 
-// Several at once keep one rate, also when it changes, and none goes above it after a rest.
-func TestPaceOfSeveral(t *testing.T) {
+// Concurrent callers share one rate, follow its changes and get no large burst after idling.
+func TestRateLimiterIsShared(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var rate, sum atomic.Int64
-		p := &Pace{rate: rate.Load}
+		p := newDynamicLimiter(rate.Load)
 		rate.Store(1000)
 		ctx, cancel := context.WithCancel(t.Context())
 		var all sync.WaitGroup
 		for i := range 4 {
-			all.Go(func() { paced(ctx, p, int64(30+i), &sum) })
+			all.Go(func() { consume(ctx, p, int64(30+i), &sum) })
 		}
+
 		for _, x := range []struct {
 			rate int64
 			took time.Duration
 		}{{1000, 20 * time.Second}, {100_000, 20 * time.Second}, {500, 60 * time.Second}} {
 			rate.Store(x.rate)
-			time.Sleep(time.Second) // until all have seen it
+			time.Sleep(time.Second) // let the change take effect
 			before := sum.Load()
 			time.Sleep(x.took)
-			got, want := float64(sum.Load()-before)/x.took.Seconds(), float64(x.rate)
+			got := float64(sum.Load()-before) / x.took.Seconds()
+			want := float64(x.rate)
 			if got < 0.95*want || got > 1.05*want {
-				t.Errorf("%.0f bytes a second, the rate is %.0f", got, want)
+				t.Errorf("got %.0f B/s, want %.0f", got, want)
 			}
 		}
+
 		cancel()
 		all.Wait()
 		time.Sleep(time.Hour)
 		sum.Store(0)
 		ctx, cancel = context.WithTimeout(t.Context(), 10*time.Second)
 		defer cancel()
-		paced(ctx, p, 10, &sum)
+
+		consume(ctx, p, 10, &sum)
 		if got := sum.Load(); got > 500*11 || got < 500*10 {
-			t.Errorf("%d bytes in 10 s after a rest, the rate is 500", got)
+			t.Errorf("got %d bytes in 10 s after idling at 500 B/s", got)
 		}
 	})
 }
 
-// Who waits for long at a rate that has changed, or who gives up, does not hold up those
-// who come after.
-func TestPaceForgetsWhatDoesNotGo(t *testing.T) {
+// A cancelled waiter, or one that queued at a lower rate, does not delay later callers.
+func TestRateLimiterCancelAndRateChange(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var rate atomic.Int64
-		p := &Pace{rate: rate.Load}
+		p := newDynamicLimiter(rate.Load)
 		wait := func(within time.Duration, bytes int64) (time.Duration, error) {
 			ctx, cancel := context.WithTimeout(t.Context(), within)
 			defer cancel()
@@ -67,48 +70,57 @@ func TestPaceForgetsWhatDoesNotGo(t *testing.T) {
 			err := p.Wait(ctx, bytes)
 			return time.Since(begun), err
 		}
+
 		rate.Store(1)
 		if _, err := wait(2*time.Second, 1<<20); !errors.Is(err, context.DeadlineExceeded) {
-			t.Errorf("a MiB at a byte a second: %v", err)
+			t.Errorf("1 MiB at 1 B/s: %v", err)
 		}
 		if took, err := wait(time.Minute, 10); err != nil || took > 11*time.Second {
-			t.Errorf("ten bytes after what was given up: %v, %v", took, err)
+			t.Errorf("10 bytes after a cancellation: %v, %v", took, err)
 		}
+
 		time.AfterFunc(3*time.Second, func() { rate.Store(1 << 20) })
 		if took, err := wait(time.Minute, 1<<20); err != nil || took < 3*time.Second || took > 5*time.Second {
 			t.Errorf("a MiB at a rate that rises after 3 s: %v, %v", took, err)
 		}
+
 		rate.Store(1)
 		time.AfterFunc(3*time.Second, func() { rate.Store(0) })
 		if took, err := wait(time.Minute, 1<<20); err != nil || took > 4*time.Second {
 			t.Errorf("a MiB while the limit is taken away: %v, %v", took, err)
 		}
+
 		rate.Store(1000)
-		if took, err := wait(time.Minute, 1000); err != nil || took < 500*time.Millisecond || took > 1100*time.Millisecond {
+		if took, err := wait(
+			time.Minute,
+			1000,
+		); err != nil || took < 500*time.Millisecond ||
+			took > 1100*time.Millisecond {
 			t.Errorf("a second's worth after that: %v, %v", took, err)
 		}
-		var none *Pace
-		if err := none.Wait(t.Context(), 1<<40); err != nil || none.Step(5) != 5 {
+
+		var none *RateLimiter
+		if err := none.Wait(t.Context(), 1<<40); err != nil || none.ChunkBytes(5) != 5 {
 			t.Errorf("without a limit: %v", err)
 		}
 	})
 }
 
-// What was waited for and did not go may go after all, at once; no more than that.
-func TestPaceGivesBack(t *testing.T) {
+func TestRateLimiterRefund(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		p := NewPace(100)
+		p := NewRateLimiter(100)
 		begun := time.Now()
 		for _, bytes := range []int64{100, 50, 100} {
 			if err := p.Wait(t.Context(), bytes); err != nil {
 				t.Fatal(err)
 			}
 			if bytes == 100 {
-				p.Back(50)
+				p.Refund(50)
 			}
 		}
+
 		if took := time.Since(begun); took < 1950*time.Millisecond || took > 2050*time.Millisecond {
-			t.Errorf("200 of 250 bytes went at 100 a second in %v", took)
+			t.Errorf("net 200 bytes at 100 B/s took %v", took)
 		}
 	})
 }

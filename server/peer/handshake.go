@@ -21,7 +21,7 @@ const (
 // Kind is the purpose of a connection.
 type Kind uint8
 
-// Kinds of connections.
+// Connection kinds. The values are part of the wire format.
 const (
 	Raft     Kind = 1 // directory replication
 	Control  Kind = 2 // pings and corruption reports
@@ -30,7 +30,7 @@ const (
 	RPC      Kind = 5 // the gRPC PeerService
 )
 
-// String is the name used in metrics.
+// String returns the kind's metric label.
 func (k Kind) String() string {
 	switch k {
 	case Raft:
@@ -47,51 +47,64 @@ func (k Kind) String() string {
 	return fmt.Sprintf("kind(%d)", uint8(k))
 }
 
-// Refusal says why a connection was not taken.
+// Refusal is the reason a connection was rejected.
 type Refusal uint8
 
-// Refusals. Those below Malformed are told to the dialer.
+// Refusals up to SameNode are sent to the dialer. The rest are only counted.
 const (
 	NotRefused   Refusal = iota
-	WrongCluster         // the label is another cluster's
-	WrongVersion         // the versions do not meet
-	WrongNode            // another node is meant: this one stands at its address
-	WrongName            // the certificate does not name the node that dials
-	WrongKind            // nothing here takes this kind of connection
+	WrongCluster         // the dialer belongs to another cluster
+	WrongVersion         // no common protocol version
+	WrongNode            // the dialer expected a different node at this address
+	WrongName            // the certificate does not match the dialer's node ID
+	WrongKind            // no handler for this kind of connection
 	Overloaded           // too many connections
-	SameNode             // the node that dials says that it is this one
-	Malformed            // what came was no hello
+	SameNode             // the dialer has this node's ID
+	Malformed            // invalid hello
 	NoTLS                // the TLS handshake failed
-	TooSlow              // the handshake did not end in time
-	refusals
+	TooSlow              // the handshake timed out
+	numRefusals
 )
 
-// String is the name used in metrics.
+// String returns the refusal's metric label.
 func (r Refusal) String() string {
-	names := [refusals]string{"none", "wrong_cluster", "wrong_version", "wrong_node", "wrong_name", "wrong_kind", "overloaded", "same_node", "malformed", "tls", "slow"}
-	if r < refusals {
+	names := [numRefusals]string{
+		"none",
+		"wrong_cluster",
+		"wrong_version",
+		"wrong_node",
+		"wrong_name",
+		"wrong_kind",
+		"overloaded",
+		"same_node",
+		"malformed",
+		"tls",
+		"slow",
+	}
+
+	if r < numRefusals {
 		return names[r]
 	}
 	return fmt.Sprintf("refusal(%d)", uint8(r))
 }
 
-// RefusedError says that a node did not take a connection. It unwraps to
-// paging.ErrIncompatible for versions, to paging.ErrUnavailable if there were too
-// many connections or nobody takes the kind, else to paging.ErrDenied.
+// RefusedError reports that a node rejected a connection. It unwraps to paging.ErrIncompatible for
+// WrongVersion, to paging.ErrUnavailable for Overloaded and WrongKind, and otherwise to
+// paging.ErrDenied.
 type RefusedError struct {
 	Why  Refusal
-	Node placement.NodeID // that refused; of a SameNode it is its run
+	Node placement.NodeID // the refusing node; for SameNode, its process ID
 }
 
 // Error implements error.
 func (e *RefusedError) Error() string {
 	if e.Why == SameNode {
-		return "the node that answers has the identity of the one that asks"
+		return "the remote node has the same node ID as this one"
 	}
 	return fmt.Sprintf("node %s refused the connection: %s", e.Node.Short(), e.Why)
 }
 
-// Unwrap is the sentinel of the refusal.
+// Unwrap returns the sentinel for the refusal.
 func (e *RefusedError) Unwrap() error {
 	switch e.Why {
 	case WrongVersion:
@@ -102,22 +115,30 @@ func (e *RefusedError) Unwrap() error {
 	return paging.ErrDenied
 }
 
-// versions is the range that a node speaks.
+// Versions is an inclusive range of protocol versions.
 type Versions struct{ Oldest, Newest uint16 }
 
-// meet is the newest version that both speak.
-func (v Versions) meet(w Versions) (uint16, bool) {
+// negotiate returns the newest version in both ranges.
+func (v Versions) negotiate(w Versions) (uint16, bool) {
 	n := min(v.Newest, w.Newest)
 	return n, n >= v.Oldest && n >= w.Oldest && n > 0
 }
 
-// hello is how a dialer begins. Its encoding is the same in all versions:
+// hello is the dialer's first message. Its layout is the same in all protocol versions:
 //
-//	0 magic, 4 kind, 5 length of the label, 6 oldest and 8 newest version, 10 zeros,
-//	16 who dials, 32 who is meant, 48 checksum of the 48 bytes before and the label, 56 label
+//	0   magic
+//	4   kind
+//	5   length of the cluster ID
+//	6   oldest version
+//	8   newest version
+//	10  zeros
+//	16  dialer's node ID
+//	32  expected listener's node ID
+//	48  checksum of bytes 0-47 and the cluster ID
+//	56  cluster ID
 type hello struct {
 	kind     Kind
-	speaks   Versions
+	versions Versions
 	from, to placement.NodeID
 	cluster  string
 }
@@ -125,7 +146,7 @@ type hello struct {
 const (
 	helloMagic      = "kvtp"
 	welcomeMagic    = "kvtw"
-	helloBytes      = 56 // without the label
+	helloBytes      = 56 // excluding the cluster ID
 	welcomeBytes    = 40
 	maxClusterBytes = 255
 )
@@ -134,8 +155,8 @@ func (h *hello) encode() []byte {
 	b := make([]byte, helloBytes, helloBytes+len(h.cluster))
 	copy(b, helloMagic)
 	b[4], b[5] = byte(h.kind), byte(len(h.cluster))
-	binary.LittleEndian.PutUint16(b[6:], h.speaks.Oldest)
-	binary.LittleEndian.PutUint16(b[8:], h.speaks.Newest)
+	binary.LittleEndian.PutUint16(b[6:], h.versions.Oldest)
+	binary.LittleEndian.PutUint16(b[8:], h.versions.Newest)
 	copy(b[16:], h.from[:])
 	copy(b[32:], h.to[:])
 	b = append(b, h.cluster...)
@@ -150,46 +171,50 @@ func helloSum(b []byte) uint64 {
 	return paging.Checksum(whole[:n])
 }
 
-// errNoHello: the other side does not speak this protocol.
-var errNoHello = errors.New("no hello of a node")
+// errBadHandshake means that the other side does not speak the peer protocol.
+var errBadHandshake = errors.New("not a kvtier peer handshake")
 
-// readHello reads a hello. It takes four bytes before it decides that this is
-// no node, and at most helloBytes and 255 in all.
+// readHello reads a hello into a fixed-size buffer. Other protocols are rejected after four bytes.
 func readHello(r io.Reader) (hello, error) {
 	var buf [helloBytes + maxClusterBytes]byte
 	if _, err := io.ReadFull(r, buf[:4]); err != nil {
 		return hello{}, err
 	}
 	if string(buf[:4]) != helloMagic {
-		return hello{}, errNoHello
+		return hello{}, errBadHandshake
 	}
 	if _, err := io.ReadFull(r, buf[4:helloBytes]); err != nil {
 		return hello{}, err
 	}
+
 	b := buf[:helloBytes+int(buf[5])]
 	if _, err := io.ReadFull(r, b[helloBytes:]); err != nil {
 		return hello{}, err
 	}
 	if binary.LittleEndian.Uint64(b[48:]) != helloSum(b) {
-		return hello{}, errNoHello
+		return hello{}, errBadHandshake
 	}
+
 	h := hello{
-		kind:    Kind(b[4]),
-		speaks:  Versions{binary.LittleEndian.Uint16(b[6:]), binary.LittleEndian.Uint16(b[8:])},
-		cluster: string(b[helloBytes:]),
+		kind:     Kind(b[4]),
+		versions: Versions{binary.LittleEndian.Uint16(b[6:]), binary.LittleEndian.Uint16(b[8:])},
+		cluster:  string(b[helloBytes:]),
 	}
+
 	copy(h.from[:], b[16:])
 	copy(h.to[:], b[32:])
 	return h, nil
 }
 
-// welcome is how a listener answers. Its encoding is the same in all versions:
+// welcome is the listener's reply. Its layout is the same in all protocol versions:
 //
-//	0 magic, 4 refusal, 5 zero, 6 version chosen, 8 zeros, 16 who answers, 32 checksum of the 32 bytes before
-//
-// To another cluster a node does not say who it is. One that says it is the same node
-// knows: it is told the run of this one instead, so that a node that reaches itself can
-// tell.
+//	0   magic
+//	4   refusal
+//	5   zero
+//	6   negotiated version
+//	8   zeros
+//	16  listener's node ID
+//	32  checksum of bytes 0-31
 type welcome struct {
 	refusal Refusal
 	version uint16
@@ -212,29 +237,31 @@ func readWelcome(r io.Reader) (welcome, error) {
 		return welcome{}, err
 	}
 	if !bytes.Equal(b[:4], []byte(welcomeMagic)) || binary.LittleEndian.Uint64(b[32:]) != paging.Checksum(b[:32]) {
-		return welcome{}, errNoHello
+		return welcome{}, errBadHandshake
 	}
 	return welcome{Refusal(b[4]), binary.LittleEndian.Uint16(b[6:]), placement.NodeID(b[16:32])}, nil
 }
 
-// judge is the answer to a hello: what refuses it, or the version to speak.
-// named reports whether the certificate of the dialer, if there is TLS, names a node.
-func (m *Mux) judge(h *hello, named func(placement.NodeID) bool) welcome {
+// validateHello returns the reply to a hello. certMatches reports whether the dialer's certificate
+// is valid for a node ID.
+func (m *Mux) validateHello(h *hello, certMatches func(placement.NodeID) bool) welcome {
 	w := welcome{node: m.cfg.ID}
-	version, meet := m.cfg.Versions.meet(h.speaks)
-	joins := h.kind == discover && h.cluster == ""
+	version, compatible := m.cfg.Versions.negotiate(h.versions)
+	joining := h.kind == discover && h.cluster == ""
 	switch {
-	case h.cluster != m.cfg.Cluster && !joins:
+	case h.cluster != m.cfg.Cluster && !joining:
+		// Do not reveal this node's ID to another cluster.
 		return welcome{refusal: WrongCluster}
-	case !meet:
+	case !compatible:
 		w.refusal = WrongVersion
-	case h.to != m.cfg.ID && !joins:
+	case h.to != m.cfg.ID && !joining:
 		w.refusal = WrongNode
 	case h.from == m.cfg.ID:
-		return welcome{refusal: SameNode, node: m.run}
-	case h.from == (placement.NodeID{}) || !named(h.from):
+		// Send the process ID, so that the dialer can tell a duplicate from a connection to itself.
+		return welcome{refusal: SameNode, node: m.processID}
+	case h.from == (placement.NodeID{}) || !certMatches(h.from):
 		w.refusal = WrongName
-	case !m.takes(h.kind):
+	case !m.acceptsKind(h.kind):
 		w.refusal = WrongKind
 	default:
 		w.version = version
@@ -242,12 +269,13 @@ func (m *Mux) judge(h *hello, named func(placement.NodeID) bool) welcome {
 	return w
 }
 
-// greet is the dialer's half of the handshake.
-func (m *Mux) greet(c net.Conn, kind Kind, to placement.NodeID) (version uint16, err error) {
-	h := hello{kind: kind, speaks: m.cfg.Versions, from: m.cfg.ID, to: to, cluster: m.cfg.Cluster}
+// clientHandshake sends a hello and checks the welcome.
+func (m *Mux) clientHandshake(c net.Conn, kind Kind, to placement.NodeID) (version uint16, err error) {
+	h := hello{kind: kind, versions: m.cfg.Versions, from: m.cfg.ID, to: to, cluster: m.cfg.Cluster}
 	if _, err := c.Write(h.encode()); err != nil {
 		return 0, err
 	}
+
 	w, err := readWelcome(c)
 	switch {
 	case err != nil:
@@ -255,7 +283,7 @@ func (m *Mux) greet(c net.Conn, kind Kind, to placement.NodeID) (version uint16,
 	case w.refusal != NotRefused:
 		return 0, &RefusedError{Why: w.refusal, Node: to}
 	case w.node != to:
-		return 0, fmt.Errorf("node %s answers: %w", w.node.Short(), paging.ErrDenied)
+		return 0, fmt.Errorf("reached node %s instead: %w", w.node.Short(), paging.ErrDenied)
 	case w.version < m.cfg.Versions.Oldest || w.version > m.cfg.Versions.Newest:
 		return 0, fmt.Errorf("node %s chose version %d: %w", w.node.Short(), w.version, paging.ErrIncompatible)
 	}

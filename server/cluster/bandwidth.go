@@ -1,0 +1,61 @@
+package cluster
+
+import (
+	"context"
+	"slices"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/server/placement"
+)
+
+// A bandwidth probe is sized to take about probeDuration, so that it barely delays other calls.
+const (
+	probeDuration  = 50 * time.Millisecond
+	minProbeBytes  = 128 << 10
+	probeCallBytes = 256 << 10
+	maxProbeBytes  = 2 << 20
+)
+
+// EstimateBandwidth returns the bandwidth to a peer in bytes per second, or 0 if unknown. It takes
+// the higher of a fresh probe and the recent page throughput, which is too low after small
+// requests.
+func (n *Node) EstimateBandwidth(ctx context.Context, to placement.NodeID) (speed float64) {
+	bytes := minProbeBytes
+
+	// The first probe sizes the second.
+	for range 2 {
+		start := time.Now()
+		reported, err := n.probeBandwidth(ctx, to, bytes)
+		if err != nil {
+			break
+		}
+		speed = max(speed, reported)
+		if took := time.Since(start).Seconds(); took > 0 {
+			speed = max(speed, float64(bytes)/took)
+		}
+		bytes = int(min(max(speed*probeDuration.Seconds(), minProbeBytes), maxProbeBytes))
+	}
+	return speed
+}
+
+// probeBandwidth sends padding to a peer and returns the page throughput that the peer reports.
+func (n *Node) probeBandwidth(ctx context.Context, to placement.NodeID, bytes int) (reported float64, err error) {
+	padding := make([]byte, min(bytes, probeCallBytes))
+	rates := make([]float64, (bytes+probeCallBytes-1)/probeCallBytes)
+	var calls errgroup.Group
+	for i := range rates {
+		calls.Go(func() error {
+			size := min(bytes-i*probeCallBytes, probeCallBytes)
+			resp, err := n.Peer(to).ProbeBandwidth(ctx, &kvtierv1.ProbeBandwidthRequest{Padding: padding[:size]})
+			if rate := resp.GetBytesPerSecond(); rate > 0 { // also rejects NaN
+				rates[i] = rate
+			}
+			return err
+		})
+	}
+	err = calls.Wait()
+	return slices.Max(rates), err
+}

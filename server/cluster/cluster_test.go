@@ -1,0 +1,591 @@
+package cluster_test
+
+import (
+	"context"
+	"errors"
+	"math/rand/v2"
+	"slices"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/kvtier/kvtier/paging"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/server/cluster"
+	"github.com/kvtier/kvtier/server/cluster/clustertest"
+	"github.com/kvtier/kvtier/server/directory"
+	"github.com/kvtier/kvtier/server/peer"
+	"github.com/kvtier/kvtier/server/placement"
+	"github.com/kvtier/kvtier/tier"
+	"github.com/kvtier/kvtier/tier/tiertest"
+)
+
+const (
+	onePart = paging.PartSet(1)
+	rank0   = paging.PartSet(1)
+	rank1   = paging.PartSet(2)
+	bothTwo = rank0 | rank1
+)
+
+func TestNodesAreOneCache(t *testing.T) {
+	inWorld(t, 3, nil, func(t *testing.T, w *world) {
+		names := chain(1, 0, 20)
+		for i := range names {
+			w.Nodes[i%3].put(w.NamespaceID, names[i:i+1], i, onePart)
+			w.Nodes[i%2].put(w.tpID, names[i:i+1], i, rank0)
+			w.Nodes[2].put(w.tpID, names[i:i+1], i, rank1)
+		}
+
+		w.waitForClaims()
+		for _, m := range w.Nodes {
+			if got := m.usable(w.NamespaceID, names); got != 20 {
+				t.Errorf("node %d: %d of a chain on three nodes", m.Index, got)
+			}
+			if got := m.usable(w.tpID, names); got != 20 {
+				t.Errorf("node %d: %d of a chain whose parts are on different nodes", m.Index, got)
+			}
+		}
+		w.waitForClaims()
+	})
+}
+
+// An isolated leader closes promptly and fails its pending proposals, which Raft itself would never
+// answer.
+func TestCloseIsolatedLeader(t *testing.T) {
+	inWorld(t, 3, nil, func(t *testing.T, w *world) {
+		leader := w.LeaderWithin(5 * time.Second)
+		w.Net.Isolate(leader.Index, len(w.Nodes), true)
+		var waiting sync.WaitGroup
+		for range 20 {
+			waiting.Go(func() {
+				ctx, cancel := context.WithTimeout(context.Background(), 10*time.Second)
+				defer cancel()
+				if _, err := leader.Cluster.Directory().Propose(
+					ctx,
+					joinCommand(9),
+				); !errors.Is(err, paging.ErrUnavailable) &&
+					!errors.Is(err, paging.ErrClosed) {
+					t.Errorf("proposed to a leader that is closed: %v", err)
+				}
+			})
+		}
+
+		time.Sleep(20 * time.Millisecond)
+		start := time.Now()
+		if err := leader.Cluster.Close(); err != nil {
+			t.Error(err)
+		}
+		if took := time.Since(start); took > 2*time.Second {
+			t.Errorf("Close took %v", took)
+		}
+		waiting.Wait()
+	})
+}
+
+func joinCommand(id byte) *kvtierv1.DirectoryCommand {
+	node := placement.NodeID{id}
+	return &kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_JoinNode{JoinNode: &kvtierv1.JoinNode{
+		Node: node[:], Incarnation: 1, Name: "n", PeerAddress: "10.0.0.9:1",
+	}}}
+}
+
+// A node whose peer port breaks while gossip still works is skipped within two seconds, even if no
+// caller waits that long.
+func TestBrokenDataPort(t *testing.T) {
+	for _, way := range []struct {
+		name     string
+		to, from bool
+	}{{"both ways", true, true}, {"outbound", false, true}, {"inbound", true, false}} {
+		t.Run(way.name, func(t *testing.T) {
+			inWorld(t, 3, nil, func(t *testing.T, w *world) {
+				me := w.Nodes[0]
+				broken := w.Nodes[1]
+				other := w.Nodes[2]
+				alone := chain(1, 0, 60)
+				both := chain(2, 0, 60)
+				broken.put(w.NamespaceID, alone, 0, onePart)
+				broken.put(w.NamespaceID, both, 0, onePart)
+				other.put(w.NamespaceID, both, 0, onePart)
+				w.waitForClaims()
+				me.usable(w.NamespaceID, alone[:1])
+				w.Gossip.Freeze(true)
+				w.Net.SetCut(me.Index, broken.Index, way.to)
+				w.Net.SetCut(broken.Index, me.Index, way.from)
+				start := time.Now()
+				for i := 1; me.Cluster.Reachable(broken.ID); i++ {
+					if time.Since(start) > 2*time.Second {
+						t.Fatal("the node is still used after 2 s")
+					}
+					me.fetch(
+						tier.FetchRequest{Namespace: w.NamespaceID, Hashes: alone[i : i+1], First: i},
+						200*time.Millisecond,
+					)
+				}
+
+				got, _ := me.fetch(tier.FetchRequest{Namespace: w.NamespaceID, Hashes: alone}, time.Second)
+				if got.took > 50*time.Millisecond {
+					t.Errorf("an unhealthy node delayed a fetch by %v", got.took)
+				}
+				if got, _ := me.fetch(
+					tier.FetchRequest{Namespace: w.NamespaceID, Hashes: both},
+					time.Second,
+				); got.usable != len(both) ||
+					got.took > 50*time.Millisecond {
+					t.Errorf(
+						"%d of %d blocks that another node has, in %v: %v",
+						got.usable,
+						len(both),
+						got.took,
+						got.misses,
+					)
+				}
+
+				w.Net.Heal()
+				w.Eventually(
+					10*time.Second,
+					"the node is used again",
+					func() bool { return me.usable(w.NamespaceID, alone) == len(alone) },
+				)
+			})
+		})
+	}
+}
+
+// Two nodes hold different, equally valid bytes for the same blocks. Interrupted transfers must
+// never mix them.
+func TestDivergentCopies(t *testing.T) {
+	inWorld(t, 3, nil, func(t *testing.T, w *world) {
+		for c := range 30 {
+			names := chain(c, 0, 20)
+			w.Nodes[1].put(w.NamespaceID, names, 0, onePart)
+			w.Nodes[2].put(w.NamespaceID, names, 0, onePart)
+			w.waitForClaims()
+			w.Net.SetDelay(1, 0, time.Duration(c)*time.Millisecond)
+			time.AfterFunc(time.Duration(c)*time.Millisecond+100*time.Microsecond, func() { w.Net.Reset(0, 1+c%2) })
+			if got, _ := w.Nodes[0].fetch(
+				tier.FetchRequest{Namespace: w.NamespaceID, Hashes: names},
+				5*time.Second,
+			); got.usable != 20 {
+				t.Errorf("chain %d: %d blocks, %v", c, got.usable, got.misses)
+			}
+			time.Sleep(500 * time.Millisecond) // let the prober reconnect
+		}
+	})
+}
+
+// The minority side of a partition keeps serving reachable blocks but cannot update the directory.
+func TestMinority(t *testing.T) {
+	inWorld(t, 5, nil, func(t *testing.T, w *world) {
+		var side, rest []*machine // side has one voter and one non-voter
+		for _, m := range w.Nodes {
+			voter := m.Cluster.Directory().Status().Voter
+			if have := len(side); (have == 0 && voter) || (have == 1 && !voter) {
+				side = append(side, m)
+			} else {
+				rest = append(rest, m)
+			}
+		}
+
+		own := chain(1, 0, 8)
+		known := chain(2, 0, 8)
+		far := chain(3, 0, 8)
+		fresh := chain(4, 0, 8)
+		side[0].put(w.NamespaceID, own, 0, onePart)
+		side[1].put(w.NamespaceID, known, 0, onePart)
+		rest[2].put(w.NamespaceID, far, 0, onePart)
+		w.waitForClaims()
+		for _, a := range side {
+			for _, b := range rest {
+				w.Net.SetCut(a.Index, b.Index, true)
+				w.Net.SetCut(b.Index, a.Index, true)
+			}
+		}
+
+		time.Sleep(2 * clustertest.MaxFailureDelay)
+		m := side[0]
+		for _, x := range []struct {
+			what  string
+			names []paging.BlockHash
+			want  int
+		}{{"its own", own, 8}, {"of a node that it reaches", known, 8}, {"of a node that it does not reach", far, 0}} {
+			got, _ := m.fetch(tier.FetchRequest{Namespace: w.NamespaceID, Hashes: x.names}, time.Second)
+			if got.usable != x.want || got.took > 100*time.Millisecond {
+				t.Errorf("blocks %s: %d in %v, want %d", x.what, got.usable, got.took, x.want)
+			}
+		}
+
+		ctx, cancel := context.WithTimeout(context.Background(), time.Second)
+		defer cancel()
+
+		if _, err := m.Cluster.Directory().Propose(ctx, joinCommand(9)); !errors.Is(err, paging.ErrUnavailable) {
+			t.Errorf("proposal in the minority: %v", err)
+		}
+		if err := m.Cluster.Directory().ReadLatest(
+			ctx,
+			func(*directory.State) {},
+		); !errors.Is(
+			err,
+			paging.ErrUnavailable,
+		) {
+			t.Errorf("linearizable read in the minority: %v", err)
+		}
+
+		m.put(w.NamespaceID, fresh, 0, onePart)
+		if got := m.usable(w.NamespaceID, fresh); got != 8 {
+			t.Errorf("%d of 8 blocks that were stored without a quorum", got)
+		}
+		if got := rest[0].usable(w.NamespaceID, far); got != 8 {
+			t.Errorf("majority: got %d of 8 blocks", got)
+		}
+
+		w.Net.Heal()
+		w.waitForClaims()
+		w.Eventually(
+			10*time.Second,
+			"the minority's new blocks to become visible",
+			func() bool { return rest[2].usable(w.NamespaceID, fresh) == 8 },
+		)
+	})
+}
+
+// A rolling restart under load loses no claim of a page that is on disk or replicated.
+func TestRollingRestart(t *testing.T) {
+	inWorld(t, 3, nil, func(t *testing.T, w *world) {
+		stop := make(chan struct{})
+		var load sync.WaitGroup
+		defer load.Wait()
+		defer close(stop)
+
+		kept := chain(500, 0, 60)
+		for i, m := range w.Nodes {
+			m.put(w.NamespaceID, kept[20*i:20*i+20], 20*i, onePart)
+			m.change(func(h *tier.Hierarchy) error {
+				_, err := h.Demote(w.NamespaceID, kept[20*i:20*i+20], paging.TierRAM)
+				return err
+			})
+			m.change(func(h *tier.Hierarchy) error {
+				_, err := h.Pin(w.NamespaceID, kept[20*i:20*i+20], time.Hour)
+				return err
+			})
+		}
+
+		w.waitForClaims()
+		for _, m := range w.Nodes {
+			rng := rand.New(rand.NewPCG(7, uint64(m.Index)))
+			load.Go(func() { m.runLoad(rng, stop) })
+		}
+
+		for _, m := range w.Nodes {
+			m.Shutdown()
+			time.Sleep(time.Second)
+			m.Start()
+			w.Leader()
+			w.Eventually(repairPeriod, "the blocks of all nodes are seen by all", func() bool {
+				for _, x := range w.Nodes {
+					if got, ok := x.fetch(
+						tier.FetchRequest{Namespace: w.NamespaceID, Hashes: kept},
+						time.Second,
+					); !ok ||
+						got.usable != len(kept) {
+						return false
+					}
+				}
+				return true
+			})
+		}
+	})
+}
+
+// A failed node is skipped as soon as gossip notices, but its claims stay for the grace time. A
+// restart within that time keeps them throughout.
+func TestGraceTime(t *testing.T) {
+	inWorld(t, 3, func(w *world) { w.GraceTime = time.Minute }, func(t *testing.T, w *world) {
+		me, gone := w.Nodes[0], w.Nodes[2]
+		names := chain(1, 0, 50)
+		gone.put(w.NamespaceID, names, 0, onePart)
+		w.waitForClaims()
+		claims := func() (n int64, state kvtierv1.NodeState) {
+			me.Cluster.Directory().Read(func(s *directory.State) {
+				for _, x := range s.Nodes() {
+					if x.ID == gone.ID {
+						n = x.Claims
+						state = x.State
+					}
+				}
+			})
+			return n, state
+		}
+
+		never := func(what string, d time.Duration, bad func() bool) {
+			t.Helper()
+			for end := time.Now().Add(d); time.Now().Before(end); time.Sleep(10 * time.Millisecond) {
+				if bad() {
+					t.Fatal(what)
+				}
+			}
+		}
+
+		gone.Shutdown()
+		time.Sleep(10 * time.Second)
+		gone.Start()
+		never(
+			"claims were dropped despite a timely restart",
+			20*time.Second,
+			func() bool { n, _ := claims(); return n != 50 },
+		)
+		if m := gone.Cluster.Claimer().Metrics(); m.Compares == 0 || m.RepairedBuckets > 0 {
+			t.Errorf("after a restart: %+v", m)
+		}
+
+		gone.Crash()
+		time.Sleep(clustertest.MaxFailureDelay + clustertest.GossipInterval)
+		if got, _ := me.fetch(
+			tier.FetchRequest{Namespace: w.NamespaceID, Hashes: names},
+			time.Second,
+		); got.usable != 0 ||
+			got.took > time.Millisecond {
+			t.Errorf("%d blocks of a node that is gone, in %v", got.usable, got.took)
+		}
+
+		w.Eventually(10*time.Second, "the node to be marked down", func() bool {
+			_, state := claims()
+			return state == kvtierv1.NodeState_NODE_STATE_DOWN
+		})
+
+		never(
+			"claims were dropped before the grace time",
+			55*time.Second,
+			func() bool { n, _ := claims(); return n != 50 },
+		)
+		w.Eventually(15*time.Second, "its claims are dropped", func() bool { n, _ := claims(); return n == 0 })
+		gone.Start()
+		w.waitForClaims()
+	})
+}
+
+// A node is marked down only if both gossip and Raft lose it. A firewall that blocks only gossip
+// must not trigger takeovers.
+func TestGossipFailureAloneDoesNotMarkDown(t *testing.T) {
+	inWorld(t, 3, nil, func(t *testing.T, w *world) {
+		leader := w.Leader()
+		x := w.Nodes[2]
+		if x.ID == leader.ID {
+			x = w.Nodes[1]
+		}
+
+		state := func() kvtierv1.NodeState {
+			n, _ := leader.Cluster.NodeRecord(x.ID)
+			return n.State
+		}
+
+		w.Gossip.Mute(x.Index, true)
+		time.Sleep(time.Minute)
+		if info, _ := leader.Cluster.Members().View().Find(
+			x.ID,
+		); info.Seen ||
+			state() != kvtierv1.NodeState_NODE_STATE_UP {
+			t.Errorf("seen by gossip: %v, recorded as %v", info.Seen, state())
+		}
+
+		x.Crash()
+		w.Eventually(
+			8*time.Second,
+			"it is recorded as down",
+			func() bool { return state() == kvtierv1.NodeState_NODE_STATE_DOWN },
+		)
+	})
+}
+
+// An idle node rejoins by itself after a partition so long that its claims or its record were
+// removed.
+func TestRemovedNodeRejoins(t *testing.T) {
+	for _, x := range []struct {
+		name string
+		jump time.Duration
+	}{{"claims dropped", 2 * time.Minute}, {"record removed", 25 * time.Hour}} {
+		t.Run(x.name, func(t *testing.T) {
+			inWorld(t, 3, func(w *world) { w.GraceTime = time.Minute }, func(t *testing.T, w *world) {
+				lost := w.Nodes[2]
+				lost.put(w.NamespaceID, chain(1, 0, 50), 0, onePart)
+				w.waitForClaims()
+				w.Net.Isolate(lost.Index, 3, true)
+				time.Sleep(15 * time.Second)
+				for range 2 { // first the claims go, then the record
+					for _, m := range w.Nodes {
+						m.SetSkew(time.Until(m.Now()) + x.jump)
+					}
+					time.Sleep(15 * time.Second)
+				}
+
+				if x.jump > 24*time.Hour {
+					w.Nodes[0].Cluster.Directory().Read(func(s *directory.State) {
+						if n := len(s.Nodes()); n != 2 {
+							t.Errorf("%d nodes are known", n)
+						}
+					})
+				}
+
+				w.Net.Heal()
+				w.Leader()
+				w.waitForClaims()
+				w.Eventually(
+					10*time.Second,
+					"its blocks are found",
+					func() bool { return w.Nodes[0].usable(w.NamespaceID, chain(1, 0, 50)) == 50 },
+				)
+			})
+		})
+	}
+}
+
+// A permanently lost node is removed from the directory and from Raft.
+func TestLostNodeIsRemoved(t *testing.T) {
+	inWorld(t, 4, func(w *world) { w.GraceTime = time.Minute }, func(t *testing.T, w *world) {
+		w.waitForClaims()
+		i := slices.IndexFunc(w.Nodes, func(m *machine) bool { return !m.Cluster.Directory().Status().Voter })
+		w.Nodes[i].Crash()
+		time.Sleep(15 * time.Second)
+		for range 2 { // first its claims go, then the record
+			for _, m := range w.Running() {
+				m.SetSkew(time.Until(m.Now()) + 25*time.Hour)
+			}
+			time.Sleep(15 * time.Second)
+		}
+
+		known := 0
+		leader := w.Leader()
+		leader.Cluster.Directory().Read(func(s *directory.State) { known = len(s.Nodes()) })
+		if st := leader.Cluster.Directory().Status(); known != 3 || st.Replicas != 3 || st.Voters != 3 {
+			t.Errorf("%d nodes are known, %d replicas, %d voters, want 3 of each", known, st.Replicas, st.Voters)
+		}
+	})
+}
+
+// A namespace expires a day after its last announcement. An announcement that fails without a
+// quorum is retried.
+func TestNamespaceExpiry(t *testing.T) {
+	inWorld(t, 3, nil, func(t *testing.T, w *world) {
+		known := func(ns *paging.Namespace) (ok bool) {
+			w.Nodes[0].Cluster.Directory().Read(func(s *directory.State) { _, ok = s.Namespace(ns.ID()) })
+			return ok
+		}
+
+		w.Eventually(
+			5*time.Second,
+			"namespaces are announced",
+			func() bool { return known(w.Namespace) && known(w.tp) },
+		)
+		unused := tiertest.Namespace(8)
+		late := tiertest.Namespace(9)
+		w.Nodes[0].Cluster.Announce(unused)
+		w.Eventually(5*time.Second, "the third is announced", func() bool { return known(unused) })
+
+		w.Net.Isolate(0, 3, true)
+		time.Sleep(5 * time.Second)
+		if _, err := w.Nodes[0].Tiers.RegisterNamespace(late); err != nil {
+			t.Fatal(err)
+		}
+
+		w.Nodes[0].Cluster.Announce(late)
+		time.Sleep(10 * time.Second)
+		w.Net.Heal()
+		w.Eventually(30*time.Second, "the announcement to be retried", func() bool { return known(late) })
+
+		for range 13 { // two hours each
+			for _, m := range w.Nodes {
+				m.SetSkew(time.Until(m.Now()) + 2*time.Hour)
+			}
+			for _, m := range w.Nodes {
+				m.Cluster.Announce(w.Namespace)
+			}
+			time.Sleep(2 * time.Second)
+		}
+
+		w.Eventually(
+			2*cluster.NamespaceScanInterval,
+			"the unused namespace to expire",
+			func() bool { return !known(unused) },
+		)
+		if !known(w.Namespace) {
+			t.Error("a namespace in use was removed")
+		}
+
+		w.Eventually(
+			2*cluster.NamespaceScanInterval,
+			"a namespace in use to be announced again",
+			func() bool { return known(w.tp) },
+		)
+	})
+}
+
+// A leader that discovers a duplicate of itself leaves the directory with an error but keeps
+// serving local blocks. Reports of its own address or of a dead one are ignored.
+func TestDuplicateIDAfterStartup(t *testing.T) {
+	inWorld(t, 3, nil, func(t *testing.T, w *world) {
+		leader := w.LeaderWithin(5 * time.Second)
+		names := chain(1, 0, 8)
+		leader.put(w.NamespaceID, names, 0, onePart)
+		w.waitForClaims()
+		const at = "10.0.0.9:7441"
+		see := leader.Cluster.Members().(*clustertest.Member).ReportDuplicate
+		for _, harmless := range []string{leader.Cluster.PeerAddress(), at} {
+			see(harmless)
+			time.Sleep(10 * time.Second)
+			if err := leader.Cluster.Directory().Err(); err != nil {
+				t.Fatalf("duplicate reported at %s: %v", harmless, err)
+			}
+		}
+
+		duplicate, err := peer.OpenMux(peer.MuxConfig{
+			ID:      leader.ID,
+			Cluster: "test",
+			Listen:  at,
+			Network: w.Net.Port(8),
+			Resolve: func(placement.NodeID) (string, bool) { return "", false },
+			Gossip:  func() string { return "gossip" },
+		})
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer duplicate.Close()
+
+		see(at)
+		w.Eventually(
+			5*time.Second,
+			"the replica to stop",
+			func() bool { return leader.Cluster.Directory().Err() != nil },
+		)
+		var why *cluster.DuplicateNodeIDError
+		if err := leader.Cluster.Directory().Err(); !errors.As(err, &why) || why.Address != at {
+			t.Errorf("replica error: %v", err)
+		}
+
+		if n := duplicate.Metrics().Refused["same_node"]; n != 1 {
+			t.Errorf("%d refusals, want 1", n)
+		}
+
+		rest := slices.DeleteFunc(w.Running(), func(m *machine) bool { return m == leader })
+		w.Eventually(10*time.Second, "a new leader", func() bool {
+			next, ok := rest[0].Cluster.Directory().Leader()
+			return ok && next != leader.ID
+		})
+
+		ctx, cancel := context.WithTimeout(context.Background(), 5*time.Second)
+		defer cancel()
+
+		if _, err := rest[0].Cluster.Directory().Propose(ctx, joinCommand(9)); err != nil {
+			t.Errorf("a command of another node: %v", err)
+		}
+		if _, err := leader.Cluster.Directory().Propose(
+			ctx,
+			joinCommand(10),
+		); !errors.Is(err, paging.ErrUnavailable) ||
+			!errors.As(err, &why) {
+			t.Errorf("proposal on the duplicate: %v", err)
+		}
+
+		if got := leader.usable(w.NamespaceID, names); got != len(names) {
+			t.Errorf("%d of its own blocks, want %d", got, len(names))
+		}
+	})
+}

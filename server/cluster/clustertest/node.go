@@ -1,0 +1,255 @@
+package clustertest
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"os"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/kvtier/kvtier/paging"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/server/cluster"
+	"github.com/kvtier/kvtier/server/directory"
+	"github.com/kvtier/kvtier/server/placement"
+	"github.com/kvtier/kvtier/tier"
+	"github.com/kvtier/kvtier/tier/ram"
+	"github.com/kvtier/kvtier/tier/tiertest"
+)
+
+// Service is a component that runs on top of a node, such as the session service.
+type Service interface {
+	Start(*cluster.Node, *tier.Hierarchy)
+	Close()
+}
+
+// Node is one machine of a test cluster. Set KVTIER_TEST_LOG to see its log.
+type Node struct {
+	env   *Env
+	Index int
+	ID    placement.NodeID
+
+	// NewServices, if set, is called on every start and may modify cfg. The services are started in
+	// order and closed in reverse. cleanup runs after the node has stopped.
+	NewServices func(cfg *cluster.Config) (services []Service, cleanup func() error)
+
+	// State that survives a restart. Tests may replace it while the node is down.
+	Incarnation placement.Incarnation
+	Raft        *RaftStorage
+	Disk        *tiertest.Map
+	LoadFault   func(context.Context, tier.Page) error // injected into disk reads from the next start on
+
+	// The current process.
+	RAM        *ram.Arena
+	FaultyDisk *tiertest.Faulty // wraps Disk
+	Tiers      *tier.Hierarchy
+	Cluster    *cluster.Node
+
+	services  []Service
+	cleanup   func() error
+	stopTicks context.CancelFunc
+	users     sync.WaitGroup // of Tiers; see Acquire
+	skew      atomic.Int64
+
+	mu sync.Mutex
+	up bool
+}
+
+func newNode(env *Env, index int) *Node {
+	n := &Node{
+		env:   env,
+		Index: index,
+		ID:    placement.NodeID{byte(index + 1)},
+		Raft:  NewRaftStorage(),
+		Disk:  tiertest.NewMap(paging.TierNVMe, env.DiskMiB<<20),
+	}
+	n.SetSkew(env.ClockSkew[index])
+	return n
+}
+
+func (n *Node) base() *Node { return n }
+
+// Start starts the node's process, which must be down.
+func (n *Node) Start() {
+	n.env.T.Helper()
+	if err := n.open(); err != nil {
+		n.env.T.Fatalf("start node %d: %v", n.Index, err)
+	}
+
+	ctx, cancel := context.WithCancel(context.Background())
+	n.stopTicks = cancel
+	if n.env.TickTiers {
+		n.users.Go(func() { tickLoop(ctx, n.Tiers) })
+	}
+
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	n.up = true
+}
+
+func (n *Node) open() (err error) {
+	ctx := context.Background()
+	n.Incarnation++
+	n.Raft.Hang(false) // otherwise startup would block
+	if n.Disk.Usage().State == tier.Closed {
+		n.Disk = n.Disk.Reopen()
+	}
+
+	n.FaultyDisk = &tiertest.Faulty{Durable: n.Disk}
+	n.FaultyDisk.SetLoad(n.LoadFault)
+
+	budget := n.env.RAMMiB << 20
+	n.RAM, err = ram.Open(
+		ctx,
+		ram.Config{BudgetBytes: budget, ExtentBytes: budget, StagingBytes: -1, MaxPageBytes: PageBytes},
+	)
+	if err != nil {
+		return err
+	}
+
+	cfg := n.clusterConfig()
+	if n.NewServices != nil {
+		n.services, n.cleanup = n.NewServices(&cfg)
+	}
+	if n.Cluster, err = cluster.New(cfg); err != nil {
+		return err
+	}
+
+	n.Tiers, err = tier.Open(
+		ctx,
+		tier.Config{Arena: n.RAM, Durable: n.FaultyDisk, Peers: n.Cluster, TrackChanges: true},
+	)
+	if err != nil {
+		return err
+	}
+
+	for _, ns := range append([]*paging.Namespace{n.env.Namespace}, n.env.ExtraNamespaces...) {
+		if _, err := n.Tiers.RegisterNamespace(ns); err != nil {
+			return err
+		}
+		n.Cluster.Announce(ns)
+	}
+
+	if err := n.Cluster.Start(n.Tiers); err != nil {
+		return err
+	}
+
+	for _, s := range n.services {
+		s.Start(n.Cluster, n.Tiers)
+	}
+	return nil
+}
+
+func (n *Node) clusterConfig() cluster.Config {
+	name := fmt.Sprint("node", n.Index)
+	cfg := cluster.Config{
+		ID:            n.ID,
+		Incarnation:   n.Incarnation,
+		Name:          name,
+		Cluster:       "test",
+		Bootstrap:     n.Index == 0,
+		OpenStores:    n.Raft.Open,
+		Clock:         n.Now,
+		PeerListen:    fmt.Sprintf("10.0.0.%d:7441", n.Index+1),
+		Network:       n.env.Net.Port(n.Index),
+		PeerService:   kvtierv1.UnimplementedPeerServiceServer{},
+		GraceTime:     n.env.GraceTime,
+		MoveBandwidth: n.env.MoveBandwidth,
+		Gossip: func(address string) (cluster.Members, error) {
+			info := placement.NodeInfo{ID: n.ID, Incarnation: n.Incarnation, Name: name, PeerAddress: address}
+			return n.env.Gossip.Join(n.Index, info), nil
+		},
+	}
+
+	if os.Getenv("KVTIER_TEST_LOG") != "" {
+		cfg.Logger = slog.New(slog.NewTextHandler(os.Stderr, nil)).With("at", n.Index)
+	}
+	return cfg
+}
+
+func tickLoop(ctx context.Context, h *tier.Hierarchy) {
+	for {
+		select {
+		case <-time.After(500 * time.Millisecond):
+			h.Tick()
+		case <-ctx.Done():
+			return
+		}
+	}
+}
+
+// Crash stops the node, losing its dirty pages. It does nothing if the node is down.
+func (n *Node) Crash() { n.stop(0) }
+
+// Shutdown stops the node after flushing its dirty pages.
+func (n *Node) Shutdown() { n.stop(10 * time.Second) }
+
+func (n *Node) stop(flushTimeout time.Duration) {
+	n.mu.Lock()
+	wasUp := n.up
+	n.up = false
+	n.mu.Unlock()
+
+	if !wasUp {
+		return
+	}
+
+	for _, s := range slices.Backward(n.services) {
+		s.Close()
+	}
+
+	err := n.Cluster.Close()
+	if errors.Is(err, paging.ErrIO) {
+		err = nil // the test made the Raft storage hang
+	}
+
+	n.stopTicks()
+	n.users.Wait()
+
+	ctx, cancel := context.WithTimeout(context.Background(), flushTimeout)
+	defer cancel()
+
+	err = errors.Join(err, n.Tiers.Close(ctx), n.Disk.Close(), n.RAM.Close())
+	if n.cleanup != nil {
+		err = errors.Join(err, n.cleanup())
+	}
+	if err != nil {
+		n.env.T.Errorf("stop node %d: %v", n.Index, err)
+	}
+}
+
+// IsUp reports whether the node is running.
+func (n *Node) IsUp() bool {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	return n.up
+}
+
+// Acquire keeps the tiers open until release is called, for goroutines that race with Crash. It
+// returns false if the node is down.
+func (n *Node) Acquire() (h *tier.Hierarchy, release func(), ok bool) {
+	n.mu.Lock()
+	defer n.mu.Unlock()
+	if !n.up {
+		return nil, nil, false
+	}
+	n.users.Add(1)
+	return n.Tiers, n.users.Done, true
+}
+
+// Now returns the time on the node's skewed clock.
+func (n *Node) Now() time.Time { return time.Now().Add(time.Duration(n.skew.Load())) }
+
+// SetSkew offsets the clock that the node's directory replica uses.
+func (n *Node) SetSkew(d time.Duration) { n.skew.Store(int64(d)) }
+
+// StateOf returns the state of a node according to this node's replica.
+func (n *Node) StateOf(id placement.NodeID) kvtierv1.NodeState {
+	var rec directory.Node
+	n.Cluster.Directory().Read(func(s *directory.State) { rec, _ = s.Node(id) })
+	return rec.State
+}

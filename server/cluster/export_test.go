@@ -1,0 +1,23 @@
+package cluster
+
+import (
+	"github.com/kvtier/kvtier/server/directory"
+	"github.com/kvtier/kvtier/server/placement"
+)
+
+// Tests that use clustertest must be external, because it imports this package.
+
+const (
+	PeerMissTTL           = peerMissTTL
+	NamespaceScanInterval = namespaceScanInterval
+)
+
+func (n *Node) Claimer() *directory.Claimer { return n.claimer.Load() }
+
+func (n *Node) NodeRecord(id placement.NodeID) (directory.Node, bool) { return n.nodeRecord(id) }
+
+func (n *Node) PullSourceCount() int {
+	n.expected.mu.RLock()
+	defer n.expected.mu.RUnlock()
+	return len(n.expected.holders)
+}

@@ -1,0 +1,318 @@
+package cluster_test
+
+import (
+	"context"
+	"encoding/binary"
+	"fmt"
+	"math/rand/v2"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"go.uber.org/goleak"
+
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/server/cluster"
+	"github.com/kvtier/kvtier/server/cluster/clustertest"
+	"github.com/kvtier/kvtier/server/directory"
+	"github.com/kvtier/kvtier/server/placement"
+	"github.com/kvtier/kvtier/tier"
+	"github.com/kvtier/kvtier/tier/tiertest"
+)
+
+func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
+
+const pageBytes = clustertest.PageBytes
+
+var chain = clustertest.Chain
+
+// testCluster is a cluster with two namespaces.
+type world struct {
+	*clustertest.Cluster[*machine]
+	tp   *paging.Namespace // has two parts, which different nodes write
+	tpID paging.NamespaceID
+}
+
+type machine struct {
+	*clustertest.Node
+	w *world
+}
+
+// startCluster starts a cluster without waiting for it to converge. configure may be nil.
+func newWorld(t *testing.T, nodes int, configure func(*world)) *world {
+	t.Helper()
+	w := &world{Cluster: clustertest.New[*machine](t), tp: tiertest.Namespace(2)}
+	w.tp.Layout.TP = 2
+	w.tp.Layout.Parts = []paging.Part{
+		{Name: "rank0", PageBytes: pageBytes, BlocksPerPage: 1},
+		{Name: "rank1", PageBytes: pageBytes, BlocksPerPage: 1},
+	}
+
+	w.tpID = w.tp.ID()
+	w.ExtraNamespaces = []*paging.Namespace{w.tp}
+	w.RAMMiB = 1
+	w.DiskMiB = 4
+	w.TickTiers = true
+	if configure != nil {
+		configure(w)
+	}
+	w.Start(nodes, func(n *clustertest.Node) *machine { return &machine{Node: n, w: w} })
+	return w
+}
+
+// withCluster runs a test against a converged cluster in fake time.
+func inWorld(t *testing.T, nodes int, configure func(*world), test func(t *testing.T, w *world)) {
+	t.Helper()
+	synctest.Test(t, func(t *testing.T) {
+		w := newWorld(t, nodes, configure)
+		w.WaitReady()
+		test(t, w)
+	})
+}
+
+// claimDiff describes how this node's replica differs from what owner holds, or returns "".
+func (m *machine) claimDiff(owner *machine) (difference string) {
+	var held []tier.HeldBlock
+	owner.Tiers.HeldBlocks(func(b tier.HeldBlock) { held = append(held, b) })
+	m.Cluster.Directory().Read(func(s *directory.State) {
+		var rec directory.Node
+		for _, x := range s.Nodes() {
+			if x.ID == owner.ID {
+				rec = x
+			}
+		}
+
+		if rec.Claims != int64(len(held)) || rec.Incarnation != owner.Incarnation {
+			difference = fmt.Sprintf(
+				"node %d has %d claims of node %d in incarnation %d, which holds %d in incarnation %d",
+				m.Index,
+				rec.Claims,
+				owner.Index,
+				rec.Incarnation,
+				len(held),
+				owner.Incarnation,
+			)
+			return
+		}
+
+		for _, b := range held {
+			if claimed := claimOf(s, cluster.ClaimKey(b.ID.Namespace, b.ID.Hash), owner.ID); claimed != b.Parts {
+				difference = fmt.Sprintf(
+					"node %d has parts %b of block %s claimed by node %d, which holds %b",
+					m.Index,
+					claimed,
+					b.ID.Hash.Short(),
+					owner.Index,
+					b.Parts,
+				)
+				return
+			}
+		}
+	})
+	return difference
+}
+
+func claimOf(s *directory.State, k placement.BlockKey, node placement.NodeID) paging.PartSet {
+	for _, h := range s.Locate(k, nil) {
+		if h.Node == node {
+			return h.Parts
+		}
+	}
+	return 0
+}
+
+// repairPeriod bounds the directory's convergence time: an election, gossip and a reconciliation.
+const repairPeriod = 20 * time.Second
+
+// waitForClaims waits until every replica matches what the nodes hold.
+func (w *world) waitForClaims() {
+	w.T.Helper()
+	var last string
+	start := time.Now()
+	for {
+		last = ""
+		for _, m := range w.Running() {
+			for _, owner := range w.Running() {
+				if d := m.claimDiff(owner); d != "" {
+					last = d
+				}
+			}
+		}
+
+		if last == "" {
+			return
+		}
+		if time.Since(start) > repairPeriod {
+			w.T.Fatalf("claims did not converge within %v: %s", repairPeriod, last)
+		}
+		time.Sleep(50 * time.Millisecond)
+	}
+}
+
+// page returns one writer's copy of a page. Each writer produces different, equally valid bytes.
+func (w *world) page(ns paging.NamespaceID, name paging.BlockHash, part, writer int) []byte {
+	b := make([]byte, pageBytes)
+	tiertest.FillPage(b, ns, pageNumber(name, part, writer))
+	return b
+}
+
+func pageNumber(name paging.BlockHash, part, writer int) uint64 {
+	return binary.LittleEndian.Uint64(name[:])<<8 | uint64(part)<<4 | uint64(writer)
+}
+
+// verifyPage checks that b is a complete copy from a single writer.
+func (w *world) verifyPage(ns paging.NamespaceID, name paging.BlockHash, part int, b []byte) error {
+	if len(b) != pageBytes {
+		return fmt.Errorf("%d bytes", len(b))
+	}
+	writer := int(binary.LittleEndian.Uint64(b) & 15)
+	if string(b) != string(w.page(ns, name, part, writer)) {
+		return fmt.Errorf("wrong bytes of part %d of block %s", part, name.Short())
+	}
+	return nil
+}
+
+// put writes blocks with this node as the writer and returns how many it now holds.
+func (m *machine) put(ns paging.NamespaceID, names []paging.BlockHash, first int, parts paging.PartSet) int {
+	h, leave, ok := m.Acquire()
+	if !ok {
+		return 0
+	}
+	defer leave()
+
+	ctx, cancel := context.WithTimeout(context.Background(), 5*time.Second)
+	defer cancel()
+
+	a, out, _, err := h.Reserve(
+		ctx,
+		tier.ReserveRequest{
+			Namespace: ns,
+			Hashes:    names,
+			First:     first,
+			Parts:     parts,
+			Deadline:  time.Now().Add(time.Minute),
+		},
+	)
+	stored := 0
+	for _, o := range out {
+		if o == paging.OutcomeExists {
+			stored++
+		}
+	}
+	if err != nil || a == nil {
+		return stored
+	}
+	defer a.Abort()
+
+	var rows []tier.CommitRow
+	for i, o := range out {
+		if o != paging.OutcomeGranted {
+			continue
+		}
+
+		r := tier.CommitRow{Row: i}
+		for part := range 2 {
+			if !parts.Has(part) {
+				continue
+			}
+			var b []byte
+			if a.Parts(i).Has(part) {
+				b = m.w.page(ns, names[i], part, m.Index)
+			}
+			r.Src = append(r.Src, b)
+		}
+		rows = append(rows, r)
+	}
+
+	got, err := a.Commit(ctx, rows, tier.CommitOptions{})
+	if err != nil {
+		return stored
+	}
+
+	for _, o := range got {
+		if o == paging.OutcomeCommitted || o == paging.OutcomeDuplicate || o == paging.OutcomeDuplicateDivergent {
+			stored++
+		}
+	}
+	return stored
+}
+
+// fetchResult summarizes a fetch.
+type fetchResult struct {
+	usable int
+	tiers  []paging.Tier
+	misses []paging.MissRange
+	took   time.Duration
+}
+
+// fetch fetches, verifies and releases blocks. It returns false if the node is down.
+func (m *machine) fetch(req tier.FetchRequest, within time.Duration) (fetchResult, bool) {
+	h, leave, ok := m.Acquire()
+	if !ok {
+		return fetchResult{}, false
+	}
+	defer leave()
+
+	ctx, cancel := context.WithTimeout(context.Background(), within)
+	defer cancel()
+
+	start := time.Now()
+	hold, err := h.Fetch(ctx, req)
+	took := time.Since(start)
+	if err != nil {
+		if m.IsUp() {
+			m.w.T.Errorf("a Fetch at node %d failed: %v", m.Index, err)
+		}
+		return fetchResult{}, false
+	}
+	defer hold.Release()
+
+	for row := range hold.Tiers {
+		col := 0
+		for part := range 2 {
+			if !hold.Parts.Has(part) {
+				continue
+			}
+			if b := hold.Page(row, col); b != nil {
+				if err := m.w.verifyPage(req.Namespace, req.Hashes[row], part, b); err != nil {
+					m.w.T.Errorf("node %d, row %d: %v", m.Index, row, err)
+				}
+				if slot := hold.Slots[row*hold.Columns+col]; slot.Sum != paging.Checksum(b) {
+					m.w.T.Errorf("node %d, row %d: the slot's checksum is not that of its page", m.Index, row)
+				}
+			}
+			col++
+		}
+	}
+	return fetchResult{hold.Usable, hold.Tiers, hold.Misses, took}, true
+}
+
+// usable returns the length of the prefix that the node can fetch.
+func (m *machine) usable(ns paging.NamespaceID, names []paging.BlockHash) int {
+	got, _ := m.fetch(tier.FetchRequest{Namespace: ns, Hashes: names}, 5*time.Second)
+	return got.usable
+}
+
+// union returns the length of the prefix that the running nodes hold together.
+func (w *world) union(ns paging.NamespaceID, names []paging.BlockHash, all paging.PartSet) int {
+	parts := make([]paging.PartSet, len(names))
+	for _, m := range w.Running() {
+		held, _, err := m.Tiers.Held(ns, names, 0)
+		if err != nil {
+			w.T.Fatal(err)
+		}
+		for i := range held {
+			parts[i] |= held[i]
+		}
+	}
+
+	for i := range parts {
+		if parts[i] != all {
+			return i
+		}
+	}
+	return len(names)
+}
+
+// pick returns a random element.
+func pick[T any](r *rand.Rand, list []T) T { return list[r.IntN(len(list))] }

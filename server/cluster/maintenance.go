@@ -1,0 +1,231 @@
+package cluster
+
+import (
+	"context"
+	"errors"
+	"time"
+
+	"github.com/kvtier/kvtier/paging"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/server/directory"
+	"github.com/kvtier/kvtier/server/placement"
+)
+
+const (
+	maintenanceInterval   = time.Second
+	claimShareInterval    = 30 * time.Second
+	proposeTimeout        = 5 * time.Second
+	nodeRecordTTL         = 24 * time.Hour
+	announceInterval      = 6 * time.Hour
+	announceRetryDelay    = 10 * time.Second
+	namespaceScanInterval = time.Minute
+	namespaceTTL          = 24 * time.Hour // since the last announcement by any node
+	dropShards            = 16             // per log entry, to keep each Apply short
+	maxPendingNamespaces  = 1024
+)
+
+// announcer schedules namespace announcements. Every node periodically renews its namespaces in the
+// directory, and the leader removes those that are no longer renewed.
+type announcer struct {
+	pending chan *paging.Namespace
+	next    time.Time // when to renew all namespaces
+
+	lastCheck time.Time // last check for namespaces missing from the directory
+}
+
+// scheduleRetry moves the next full announcement forward to at most delay from now.
+func (a *announcer) scheduleRetry(now time.Time, delay time.Duration) {
+	if next := now.Add(delay); next.Before(a.next) {
+		a.next = next
+	}
+}
+
+// Announce queues a namespace for publication in the directory. It never blocks: if the queue is
+// full, the periodic check picks the namespace up.
+func (n *Node) Announce(ns *paging.Namespace) {
+	select {
+	case n.announcer.pending <- ns:
+	default:
+	}
+}
+
+// maintenanceLoop runs periodic work until Close.
+func (n *Node) maintenanceLoop() {
+	tick := time.NewTicker(maintenanceInterval)
+	defer tick.Stop()
+
+	for {
+		select {
+		case <-n.ctx.Done():
+			return
+		case ns := <-n.announcer.pending:
+			if !n.announce(ns) {
+				n.announcer.scheduleRetry(time.Now(), announceRetryDelay)
+			}
+		case now := <-tick.C:
+			if !now.Before(n.announcer.next) ||
+				(now.Sub(n.announcer.lastCheck) >= namespaceScanInterval && n.hasUnannounced()) {
+				n.announcer.next = now.Add(announceInterval)
+				if !n.announceAll() {
+					n.announcer.scheduleRetry(time.Now(), announceRetryDelay)
+				}
+			}
+
+			n.refreshClaimShare(now)
+			n.syncDrained()
+			if leader, ok := n.Directory().Leader(); ok && leader == n.cfg.ID {
+				n.runLeaderTasks(now)
+			}
+		}
+	}
+}
+
+// refreshClaimShare recomputes this node's share while the directory is at least 95% full.
+// Otherwise the nodes that came first would keep the whole budget.
+func (n *Node) refreshClaimShare(now time.Time) {
+	var claims, budget int64
+	n.Directory().Read(func(s *directory.State) {
+		claims = s.Claims()
+		budget = s.MaxClaims()
+	})
+	if claims*20 >= budget*19 && now.Sub(n.lastShareUpdate) >= claimShareInterval {
+		n.lastShareUpdate = now
+		n.claimer.Load().Suspect()
+	}
+}
+
+// syncDrained withdraws this node's claims once it is drained and restores them after an undrain.
+func (n *Node) syncDrained() {
+	var drained bool
+	n.Directory().Read(func(s *directory.State) { _, drained = s.NodeWithdrawn(n.cfg.ID) })
+	if n.drained.Swap(drained) != drained {
+		n.claimer.Load().Suspect()
+	}
+}
+
+func (n *Node) propose(c *kvtierv1.DirectoryCommand) (directory.Result, error) {
+	ctx, cancel := context.WithTimeout(n.ctx, proposeTimeout)
+	defer cancel()
+	return n.Directory().Propose(ctx, c)
+}
+
+func (n *Node) announce(ns *paging.Namespace) bool {
+	r, err := n.propose(&kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_PutNamespace{
+		PutNamespace: &kvtierv1.PutNamespace{Namespace: paging.EncodeNamespace(ns)}}})
+	if err != nil || r != directory.OK {
+		if n.ctx.Err() == nil && !errors.Is(err, paging.ErrUnavailable) {
+			n.log.Warn("failed to announce namespace", "namespace", ns.ID().Short(), "result", r.String(), "err", err)
+		}
+		return false
+	}
+	return true
+}
+
+// hasUnannounced reports whether a local namespace is missing from the directory, for example after
+// a clock jump expired it.
+func (n *Node) hasUnannounced() (found bool) {
+	n.announcer.lastCheck = time.Now()
+	all := n.tier.Load().Namespaces()
+	n.Directory().Read(func(s *directory.State) {
+		for _, ns := range all {
+			_, known := s.Namespace(ns.ID())
+			found = found || !known
+		}
+	})
+	return found
+}
+
+func (n *Node) announceAll() bool {
+	for _, ns := range n.tier.Load().Namespaces() {
+		if !n.announce(ns) {
+			return false
+		}
+	}
+	return true
+}
+
+// runLeaderTasks updates node states and removes expired namespaces.
+func (n *Node) runLeaderTasks(now time.Time) {
+	var records []placement.NodeRecord
+	var stale []paging.NamespaceID
+	var before int64
+	n.Directory().Read(func(s *directory.State) {
+		clock := s.NowMillis()
+		for _, x := range s.Nodes() {
+			records = append(records, placement.NodeRecord{
+				ID: x.ID, Incarnation: x.Incarnation, Status: placement.NodeStatus(x.State),
+				For: time.Duration(clock-x.SinceMillis) * time.Millisecond, Claims: x.Claims, Drained: x.Drained(),
+				Answers: now.Sub(n.Directory().Heard(x.ID)) < n.cfg.DownAfter,
+			})
+		}
+
+		if now.Sub(n.lastNamespaceScan) < namespaceScanInterval {
+			return // too expensive for every tick
+		}
+
+		n.lastNamespaceScan = now
+		before = clock - namespaceTTL.Milliseconds()
+		s.Namespaces(func(id paging.NamespaceID, _ []byte, put int64) {
+			if put < before && len(stale) < maxPendingNamespaces {
+				stale = append(stale, id)
+			}
+		})
+	})
+
+	timeouts := placement.Patience{DownAfter: n.cfg.DownAfter, GraceTime: n.cfg.GraceTime, ForgetIn: nodeRecordTTL}
+	for _, action := range placement.NextTends(records, n.members.View().Members(now), n.cfg.ID, now.Sub(n.opened), timeouts) {
+		if !n.applyNodeAction(action) {
+			return
+		}
+	}
+
+	for _, id := range stale {
+		if _, err := n.propose(&kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_RemoveNamespace{
+			RemoveNamespace: &kvtierv1.RemoveNamespace{NamespaceId: id[:], PutBeforeUnixMs: before}}}); err != nil {
+			return
+		}
+	}
+}
+
+// applyNodeAction proposes the commands for an action and reports whether they were committed.
+func (n *Node) applyNodeAction(action placement.Tend) bool {
+	id := action.Node.ID
+	inc := uint64(action.Node.Incarnation)
+	setState := func(s kvtierv1.NodeState) []*kvtierv1.DirectoryCommand {
+		return []*kvtierv1.DirectoryCommand{{Command: &kvtierv1.DirectoryCommand_SetNodeState{
+			SetNodeState: &kvtierv1.SetNodeState{Node: id[:], Incarnation: inc, State: s}}}}
+	}
+
+	var commands []*kvtierv1.DirectoryCommand
+	switch action.Kind {
+	case placement.MarkUp:
+		commands = setState(kvtierv1.NodeState_NODE_STATE_UP)
+	case placement.MarkDown:
+		commands = setState(kvtierv1.NodeState_NODE_STATE_DOWN)
+	case placement.MarkDeparted:
+		commands = setState(kvtierv1.NodeState_NODE_STATE_LEFT)
+	case placement.DropClaims:
+		for from := uint32(0); from < directory.Shards; from += dropShards {
+			commands = append(commands, &kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_DropClaims{
+				DropClaims: &kvtierv1.DropClaims{
+					Node:        id[:],
+					Incarnation: inc,
+					FromShard:   from,
+					ToShard:     from + dropShards,
+				},
+			}})
+		}
+	case placement.Forget:
+		commands = []*kvtierv1.DirectoryCommand{
+			{Command: &kvtierv1.DirectoryCommand_RemoveNode{RemoveNode: &kvtierv1.RemoveNode{Node: id[:]}}},
+		}
+	}
+
+	for _, c := range commands {
+		if _, err := n.propose(c); err != nil {
+			return false
+		}
+	}
+	n.log.Info("node record changed", "node", id.Short(), "action", action.Kind.String())
+	return true
+}

@@ -1,0 +1,139 @@
+package cluster
+
+import (
+	"context"
+	"sync"
+	"time"
+
+	"github.com/cockroachdb/tokenbucket"
+
+	"github.com/kvtier/kvtier/server/directory"
+)
+
+// RateLimiter limits bytes per second, serving waiters in order. It starts empty, so even a short
+// transfer stays within the rate, and rate changes apply to callers that are already waiting. A nil
+// RateLimiter is unlimited. It is safe for concurrent use.
+type RateLimiter struct {
+	rate func() int64  // current bytes per second; 0 means unlimited
+	turn chan struct{} // held by the caller at the head of the queue
+
+	mu     sync.Mutex
+	bucket tokenbucket.TokenBucket
+}
+
+const (
+	// burstWindow is how much unused rate can accumulate. It covers the duration of a normal call.
+	burstWindow = 500 * time.Millisecond
+	// ratePollInterval is how often a waiter checks for a rate change.
+	ratePollInterval = 250 * time.Millisecond
+)
+
+// NewRateLimiter returns a limiter with a fixed rate, or nil if the rate is not positive.
+func NewRateLimiter(bytesPerSecond int64) *RateLimiter {
+	if bytesPerSecond <= 0 {
+		return nil
+	}
+	return newDynamicLimiter(func() int64 { return bytesPerSecond })
+}
+
+func newDynamicLimiter(rate func() int64) *RateLimiter {
+	l := &RateLimiter{rate: rate, turn: make(chan struct{}, 1)}
+	l.bucket.Init(0, 0)
+	return l
+}
+
+// Rate returns the current limit in bytes per second, or 0 if there is none.
+func (l *RateLimiter) Rate() int64 {
+	if l == nil {
+		return 0
+	}
+	return max(0, l.rate())
+}
+
+// ChunkBytes returns how much to send at once: 100 ms worth of data, up to limit.
+func (l *RateLimiter) ChunkBytes(limit int64) int64 {
+	rate := l.Rate()
+	if rate == 0 {
+		return limit
+	}
+	return max(1, min(limit, rate/10))
+}
+
+// Wait blocks until bytes may be sent. If ctx ends first, it returns ctx's error and consumes
+// nothing.
+func (l *RateLimiter) Wait(ctx context.Context, bytes int64) error {
+	if l == nil || bytes <= 0 || ctx.Err() != nil {
+		return ctx.Err()
+	}
+
+	select {
+	case l.turn <- struct{}{}:
+		defer func() { <-l.turn }()
+	case <-ctx.Done():
+		return ctx.Err()
+	}
+
+	// Go into debt and wait until it is paid off. This also works for amounts above the burst.
+	l.adjust(-bytes)
+	for {
+		left := l.adjust(0)
+		if left <= 0 {
+			return nil
+		}
+
+		timer := time.NewTimer(min(left, ratePollInterval))
+		select {
+		case <-timer.C:
+		case <-ctx.Done():
+			timer.Stop()
+			l.Refund(bytes) // later callers must not pay for these bytes
+			return ctx.Err()
+		}
+	}
+}
+
+// Refund returns bytes that were waited for but not sent.
+func (l *RateLimiter) Refund(bytes int64) {
+	if l == nil || bytes <= 0 {
+		return
+	}
+	l.adjust(bytes)
+}
+
+// adjust applies the current rate, adds delta tokens and returns the time until any debt is paid.
+func (l *RateLimiter) adjust(delta int64) time.Duration {
+	rate := float64(l.Rate())
+	l.mu.Lock()
+	defer l.mu.Unlock()
+
+	if rate == 0 {
+		l.bucket.Init(0, 0)
+		return 0
+	}
+
+	// UpdateConfig credits any increase of the burst. Undo that, so that the bucket starts empty.
+	l.bucket.Update()
+	balance := l.bucket.Available() + tokenbucket.Tokens(delta)
+	l.bucket.UpdateConfig(tokenbucket.TokensPerSecond(rate), tokenbucket.Tokens(rate*burstWindow.Seconds()))
+	l.bucket.Adjust(balance - l.bucket.Available())
+
+	_, wait := l.bucket.TryToFulfill(0)
+	return wait
+}
+
+// RateLimiter returns the limiter shared by all migrations and drains leaving this node. Its rate
+// is the lower of Config.MoveBandwidth and the node's share of the running plans' limits. Each node
+// computes that from its own replica, so the limit survives a leader change.
+func (n *Node) RateLimiter() *RateLimiter { return n.limiter }
+
+func (n *Node) migrationRate() int64 {
+	rate := n.cfg.MoveBandwidth
+	if d := n.Directory(); d != nil {
+		var share int64
+		d.Read(func(s *directory.State) { share = s.MoveRate(n.cfg.ID) })
+		if share > 0 && (rate == 0 || share < rate) {
+			rate = share
+		}
+	}
+	return rate
+}

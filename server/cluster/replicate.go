@@ -1,0 +1,221 @@
+package cluster
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"sync"
+
+	"github.com/kvtier/kvtier/paging"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/server/directory"
+	"github.com/kvtier/kvtier/server/placement"
+)
+
+// MaxCallBlocks is the most blocks in one ReplicateTo call. The query methods split larger inputs
+// themselves.
+const MaxCallBlocks = 8192
+
+// Block describes a local block to replicate.
+type Block struct {
+	Hash     paging.BlockHash
+	Parts    paging.PartSet
+	Position uint32 // in its chain
+}
+
+// MissingParts sets missing[i] to the parts of blocks[i] that a peer does not hold. It also
+// registers the namespace there, and returns paging.ErrBadLayout if the peer cannot store such
+// pages.
+func (n *Node) MissingParts(
+	ctx context.Context,
+	node placement.NodeID,
+	ns *paging.Namespace,
+	blocks []Block,
+	missing []paging.PartSet,
+) error {
+	return n.queryMissing(ctx, node, ns, blocks, paging.TierNone, missing)
+}
+
+// UnflushedParts is like MissingParts, but on a peer with a disk it also reports parts that are
+// only in memory. The peer starts flushing them.
+func (n *Node) UnflushedParts(
+	ctx context.Context,
+	node placement.NodeID,
+	ns *paging.Namespace,
+	blocks []Block,
+	missing []paging.PartSet,
+) error {
+	return n.queryMissing(ctx, node, ns, blocks, paging.TierNVMe, missing)
+}
+
+func (n *Node) queryMissing(
+	ctx context.Context,
+	node placement.NodeID,
+	ns *paging.Namespace,
+	blocks []Block,
+	in paging.Tier,
+	missing []paging.PartSet,
+) error {
+	encoded := paging.EncodeNamespace(ns)
+	for first := 0; first < len(blocks); first += MaxCallBlocks {
+		chunk := blocks[first:min(first+MaxCallBlocks, len(blocks))]
+		req := &kvtierv1.GetMissingPartsRequest{Namespace: encoded, Tier: kvtierv1.Tier(in)}
+		for i := range chunk {
+			req.BlockHashes = append(req.BlockHashes, chunk[i].Hash[:]...)
+			req.Parts = append(req.Parts, uint64(chunk[i].Parts))
+		}
+
+		resp, err := n.Peer(node).GetMissingParts(ctx, req)
+		if err != nil {
+			return fmt.Errorf("query missing blocks on node %s: %w", node.Short(), err)
+		}
+		if len(resp.GetParts()) != len(chunk) {
+			return resultCountError(node, len(resp.GetParts()), len(chunk))
+		}
+
+		for i, parts := range resp.GetParts() {
+			missing[first+i] = paging.PartSet(parts) & chunk[i].Parts
+		}
+	}
+	return nil
+}
+
+// ReplicateTo makes a peer fetch the given parts of up to MaxCallBlocks blocks into the target
+// tier. For paging.TierNVMe, the peer fetches into RAM and starts a flush.
+//
+// It returns the verified bytes that this call transferred and a reason per block, which is
+// paging.ReasonNone if the peer now holds the block.
+func (n *Node) ReplicateTo(
+	ctx context.Context,
+	node placement.NodeID,
+	ns *paging.Namespace,
+	blocks []Block,
+	parts paging.PartSet,
+	target paging.Tier,
+) (bytes int64, reasons []paging.Reason, err error) {
+	req := &kvtierv1.PullBlocksRequest{
+		Namespace: paging.EncodeNamespace(ns),
+		Parts:     uint64(parts),
+		Tier:      kvtierv1.Tier(target),
+	}
+
+	for i := range blocks {
+		req.BlockHashes = append(req.BlockHashes, blocks[i].Hash[:]...)
+		req.Positions = append(req.Positions, blocks[i].Position)
+	}
+
+	resp, err := n.Peer(node).PullBlocks(ctx, req)
+	if err != nil {
+		return 0, nil, fmt.Errorf("copy %d blocks to node %s: %w", len(blocks), node.Short(), err)
+	}
+	if len(resp.GetReasons()) != len(blocks) {
+		return 0, nil, resultCountError(node, len(resp.GetReasons()), len(blocks))
+	}
+
+	reasons = make([]paging.Reason, len(blocks))
+	for i, r := range resp.GetReasons() {
+		reasons[i] = paging.Reason(r)
+	}
+	return int64(resp.GetBytes()), reasons, nil
+}
+
+// HeldBy asks a peer which parts of each block it holds, and the slowest tier that they are in.
+func (n *Node) HeldBy(
+	ctx context.Context,
+	node placement.NodeID,
+	ns paging.NamespaceID,
+	hashes []paging.BlockHash,
+) (parts []paging.PartSet, tiers []paging.Tier, err error) {
+	for chunk := range slices.Chunk(hashes, MaxCallBlocks) {
+		req := &kvtierv1.GetHeldBlocksRequest{NamespaceId: ns[:], BlockHashes: paging.PackHashes(chunk)}
+		resp, err := n.Peer(node).GetHeldBlocks(ctx, req)
+		if err != nil {
+			return nil, nil, fmt.Errorf("query blocks on node %s: %w", node.Short(), err)
+		}
+		if len(resp.GetParts()) != len(chunk) || len(resp.GetTiers()) != len(chunk) {
+			return nil, nil, resultCountError(node, len(resp.GetParts()), len(chunk))
+		}
+
+		for i := range chunk {
+			parts = append(parts, paging.PartSet(resp.GetParts()[i]))
+			tiers = append(tiers, paging.Tier(resp.GetTiers()[i]))
+		}
+	}
+	return parts, tiers, nil
+}
+
+func resultCountError(node placement.NodeID, got, want int) error {
+	return fmt.Errorf("node %s returned %d results for %d blocks: %w", node.Short(), got, want, paging.ErrIncompatible)
+}
+
+// pullSources records the sources of running pulls as block holders, because their claims may not
+// have reached the local replica yet.
+type pullSources struct {
+	mu      sync.RWMutex
+	holders map[placement.BlockKey][]directory.Holder
+}
+
+// add registers h as a holder until remove is called. first[i] reports that no other running pull
+// covers block i, so that a block shared by concurrent migrations is counted once.
+func (e *pullSources) add(
+	ns paging.NamespaceID,
+	hashes []paging.BlockHash,
+	h directory.Holder,
+) (first []bool, remove func()) {
+	keys := make([]placement.BlockKey, len(hashes))
+	first = make([]bool, len(hashes))
+	e.mu.Lock()
+	defer e.mu.Unlock()
+
+	if e.holders == nil {
+		e.holders = map[placement.BlockKey][]directory.Holder{}
+	}
+
+	for i := range hashes {
+		keys[i] = ClaimKey(ns, hashes[i])
+		first[i] = !slices.ContainsFunc(
+			e.holders[keys[i]],
+			func(o directory.Holder) bool { return o.Parts.Contains(h.Parts) },
+		)
+		e.holders[keys[i]] = append(e.holders[keys[i]], h)
+	}
+
+	return first, func() {
+		e.mu.Lock()
+		defer e.mu.Unlock()
+
+		for _, k := range keys {
+			rest := e.holders[k]
+			if i := slices.Index(rest, h); i >= 0 {
+				rest = slices.Delete(slices.Clone(rest), i, i+1)
+			}
+			if len(rest) == 0 {
+				delete(e.holders, k)
+			} else {
+				e.holders[k] = rest
+			}
+		}
+	}
+}
+
+// prepend returns a block's pull sources followed by holders, which it does not modify.
+func (e *pullSources) prepend(k placement.BlockKey, holders []directory.Holder) []directory.Holder {
+	e.mu.RLock()
+	defer e.mu.RUnlock()
+
+	sources := e.holders[k]
+	if len(sources) == 0 {
+		return holders
+	}
+
+	out := slices.Clone(sources)
+	for _, h := range holders {
+		if !slices.ContainsFunc(
+			sources,
+			func(m directory.Holder) bool { return m.Node == h.Node && m.Parts.Contains(h.Parts) },
+		) {
+			out = append(out, h)
+		}
+	}
+	return out
+}

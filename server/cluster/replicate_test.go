@@ -1,0 +1,141 @@
+package cluster_test
+
+import (
+	"errors"
+	"testing"
+
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/server/cluster"
+	"github.com/kvtier/kvtier/server/placement"
+	"github.com/kvtier/kvtier/tier"
+)
+
+// Replication works before the blocks are claimed, copies only missing parts, keeps chain
+// positions, reports blocks that the source lacks, and does not count as a read.
+func TestReplicateTo(t *testing.T) {
+	inWorld(t, 2, nil, func(t *testing.T, w *world) {
+		names := chain(1, 0, 6)
+		for i := range names[:4] {
+			w.Nodes[0].put(w.tpID, names[i:i+1], i, bothTwo)
+		}
+
+		w.Nodes[1].put(w.tpID, names[:1], 0, bothTwo)
+		w.Nodes[1].put(w.tpID, names[1:2], 1, rank0)
+		blocks := make([]cluster.Block, len(names))
+		for i := range blocks {
+			blocks[i] = cluster.Block{Hash: names[i], Parts: bothTwo, Position: uint32(i)}
+		}
+
+		source := w.Nodes[0].Cluster
+		target := w.Nodes[1]
+		lacks := make([]paging.PartSet, len(blocks))
+		if err := source.MissingParts(t.Context(), target.ID, w.tp, blocks, lacks); err != nil {
+			t.Fatal(err)
+		}
+
+		for i, want := range []paging.PartSet{0, rank1, bothTwo, bothTwo, bothTwo, bothTwo} {
+			if lacks[i] != want {
+				t.Errorf("block %d: lacks %b, want %b", i, lacks[i], want)
+			}
+		}
+
+		before := target.Tiers.Metrics()
+		bytes, why, err := source.ReplicateTo(t.Context(), target.ID, w.tp, blocks[1:], bothTwo, paging.TierRAM)
+		if err != nil || bytes != 5*pageBytes {
+			t.Fatalf("%d bytes, %v", bytes, err)
+		}
+
+		for i, want := range []paging.Reason{paging.ReasonNone, paging.ReasonNone, paging.ReasonNone, paging.ReasonNotFound, paging.ReasonNotFound} {
+			if got := why[i]; got != want && (want == paging.ReasonNone || got == paging.ReasonNone) {
+				t.Errorf("block %d: %v, want %v", i+1, got, want)
+			}
+		}
+
+		if m := target.Tiers.Metrics(); m.MigratedBlocks != 3 || m.RequestedBlocks != before.RequestedBlocks ||
+			m.Fetches != before.Fetches ||
+			m.Holds != 0 {
+			t.Errorf("%+v", m)
+		}
+
+		target.Tiers.HeldBlocks(func(b tier.HeldBlock) {
+			for i := range names {
+				if names[i] == b.ID.Hash && b.Position != uint32(i) {
+					t.Errorf("block %d has position %d", i, b.Position)
+				}
+			}
+		})
+
+		if target.Cluster.PullSourceCount() != 0 {
+			t.Error("pull sources leaked")
+		}
+		if err := source.MissingParts(
+			t.Context(),
+			placement.NodeID{77},
+			w.tp,
+			blocks,
+			lacks,
+		); !errors.Is(
+			err,
+			paging.ErrUnavailable,
+		) {
+			t.Errorf("unknown node: %v", err)
+		}
+		w.waitForClaims()
+	})
+}
+
+func TestHeldBy(t *testing.T) {
+	inWorld(t, 2, nil, func(t *testing.T, w *world) {
+		holder := w.Nodes[0]
+		caller := w.Nodes[1]
+		hashes := chain(1, 0, cluster.MaxCallBlocks+100) // needs two calls
+		stored := map[int]paging.PartSet{1: 0b01, len(hashes) - 1: 0b10}
+		for i, parts := range stored {
+			holder.put(w.tpID, hashes[i:i+1], i, parts)
+		}
+
+		w.waitForClaims()
+
+		parts, tiers, err := caller.Cluster.HeldBy(t.Context(), holder.ID, w.tpID, hashes)
+		if err != nil || len(parts) != len(hashes) {
+			t.Fatalf("got %d results, %v", len(parts), err)
+		}
+
+		for i := range hashes {
+			wantTier := paging.TierNone
+			if stored[i] != 0 {
+				wantTier = paging.TierRAM
+			}
+			if parts[i] != stored[i] || tiers[i] != wantTier {
+				t.Errorf("block %d: parts %b in %v, want %b in %v", i, parts[i], tiers[i], stored[i], wantTier)
+			}
+		}
+
+		if _, _, err := caller.Cluster.HeldBy(
+			t.Context(),
+			holder.ID,
+			paging.NamespaceID{},
+			hashes,
+		); !errors.Is(
+			err,
+			paging.ErrUnknownNamespace,
+		) {
+			t.Errorf("unknown namespace: %v", err)
+		}
+
+		if parts, _, err := caller.Cluster.HeldBy(t.Context(), holder.ID, w.tpID, nil); err != nil || len(parts) != 0 {
+			t.Errorf("no hashes: %v, %v", parts, err)
+		}
+		if _, _, err := caller.Cluster.HeldBy(
+			t.Context(),
+			placement.NodeID{88},
+			w.tpID,
+			hashes,
+		); !errors.Is(
+			err,
+			paging.ErrUnavailable,
+		) {
+			t.Errorf("unknown node: %v", err)
+		}
+	})
+}

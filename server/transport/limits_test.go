@@ -1,0 +1,329 @@
+package transport
+
+import (
+	"context"
+	"errors"
+	"runtime"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/paging/testutil"
+	"github.com/kvtier/kvtier/server/peer"
+)
+
+func TestBudget(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		b := newBudget(100)
+		if err := b.acquire(t.Context(), 60); err != nil {
+			t.Fatal(err)
+		}
+
+		var mu sync.Mutex
+		var order []int64
+		var wg sync.WaitGroup
+		take := func(ctx context.Context, n int64) {
+			wg.Go(func() {
+				if b.acquire(ctx, n) == nil {
+					mu.Lock()
+					order = append(order, n)
+					mu.Unlock()
+				}
+			})
+			synctest.Wait()
+		}
+
+		gaveUp, cancel := context.WithCancel(t.Context())
+		take(t.Context(), 80)
+		take(gaveUp, 90)
+		take(t.Context(), 10) // fits, but must wait its turn
+		poke := make(chan struct{}, 1)
+		last := b.enqueue(10, poke)
+		gone := b.enqueue(10, nil)
+		if last.isGranted() {
+			t.Error("a small request overtook earlier ones")
+		}
+
+		b.withdraw(gone)
+		cancel()
+		synctest.Wait()
+		b.release(60)
+		synctest.Wait()
+		if (!slices.Equal(order, []int64{80, 10}) && !slices.Equal(order, []int64{10, 80})) || !last.isGranted() ||
+			b.inUse() != 100 {
+			t.Errorf("grant order %v, in use: %d", order, b.inUse())
+		}
+
+		select {
+		case <-poke:
+		default:
+			t.Error("the ticket holder was not notified")
+		}
+
+		b.withdraw(last)
+		b.release(90)
+		wg.Wait()
+		if b.charge(1000) != 100 || b.charge(7) != 7 || !b.enqueue(100, nil).isGranted() {
+			t.Error("an oversized request is not charged the whole budget")
+		}
+	})
+}
+
+func TestInFlightIsBounded(t *testing.T) {
+	c := newCluster(t, newFaultyNetwork())
+	a, b := c.add(1, nil), c.add(2, nil)
+	const page, perPeer, total = 64 << 10, 300 << 10, 500 << 10
+	local := c.add(3, func(_ *peer.MuxConfig, cfg *Config) {
+		cfg.PeerBytes = perPeer
+		cfg.TotalBytes = total
+	})
+
+	var pages []WantedPage
+	for i := range 60 {
+		for _, n := range []*node{a, b} {
+			n.src.put(hashOf(i), int(n.id[0]), page, i%7 == 0)
+			pages = append(pages, want(i, int(n.id[0]), page, n))
+		}
+	}
+
+	a.src.put(hashOf(0), 9, 1<<20, false) // larger than both limits
+	sink := newSink(t, append(pages, want(0, 9, 1<<20, a))...)
+	var peak, peakPerPeer atomic.Int64
+	sink.arrived = func(int, Result) {
+		storeMax(&peak, local.Metrics().InFlightBytes)
+		for _, p := range local.Peers() {
+			storeMax(&peakPerPeer, p.InFlightBytes)
+		}
+	}
+
+	fetch(t, local, sink)
+	sink.checkAllPages()
+	if peak.Load() > total || peakPerPeer.Load() > perPeer {
+		t.Errorf(
+			"%d bytes in flight, %d of one peer, more than %d and %d",
+			peak.Load(),
+			peakPerPeer.Load(),
+			total,
+			perPeer,
+		)
+	}
+
+	if peak.Load() < perPeer {
+		t.Errorf("only %d bytes were ever in flight", peak.Load())
+	}
+}
+
+func storeMax(a *atomic.Int64, n int64) {
+	for {
+		old := a.Load()
+		if n <= old || a.CompareAndSwap(old, n) {
+			return
+		}
+	}
+}
+
+// A source under heavy load stays within its pin and buffer limits.
+func TestServingIsBounded(t *testing.T) {
+	c := newCluster(t, newFaultyNetwork())
+	const page, serve, load = 64 << 10, 200 << 10, 256 << 10
+	a := c.add(1, func(_ *peer.MuxConfig, cfg *Config) {
+		cfg.ServeBytes = serve
+		cfg.LoadBytes = load
+	})
+
+	var mostPinned, mostBuffered, loading, mostLoading atomic.Int64
+	a.src.load = func(context.Context, *storedPage) error {
+		storeMax(&mostLoading, loading.Add(1))
+		runtime.Gosched()
+		m := a.Metrics()
+		storeMax(&mostPinned, m.PinnedBytes)
+		storeMax(&mostBuffered, m.BufferedBytes)
+		loading.Add(-1)
+		return nil
+	}
+
+	var pages []WantedPage
+	for i := range 40 {
+		a.src.put(hashOf(i), 0, page-i, true)
+		pages = append(pages, want(i, 0, page-i, a))
+	}
+
+	var wg sync.WaitGroup
+	for id := range byte(3) {
+		n := c.add(10+id, func(_ *peer.MuxConfig, cfg *Config) { cfg.PeerBytes = 2 * page })
+		wg.Go(func() {
+			sink := newSink(t, pages...)
+			fetch(t, n, sink)
+			sink.checkAllPages()
+		})
+	}
+
+	wg.Wait()
+	if mostPinned.Load() > serve || mostBuffered.Load() > load || mostLoading.Load() > loadWorkers {
+		t.Errorf("%d bytes pinned, %d buffered, %d loads at a time, more than %d, %d and %d",
+			mostPinned.Load(), mostBuffered.Load(), mostLoading.Load(), serve, load, loadWorkers)
+	}
+
+	a.src.put(hashOf(99), 0, 1<<20, true) // larger than both limits
+	sink := newSink(t, want(99, 0, 1<<20, a), want(1, 0, page-1, a))
+	fetch(t, c.add(20, nil), sink)
+	sink.checkAllPages()
+	testutil.Eventually(
+		t,
+		"the source to unpin its pages",
+		func() bool { m := a.Metrics(); return m.PinnedBytes == 0 && m.OwedBytes == 0 },
+	)
+}
+
+// A large page is not starved by small requests that arrive after it.
+func TestServingInOrder(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const short, long = 64 << 10, 1 << 20
+		_, a, b, local := inMemory(t, func(_ *peer.MuxConfig, cfg *Config) { cfg.ServeBytes = long })
+		a.src.put(hashOf(0), 0, long, false)
+		a.src.put(hashOf(1), 0, short, true)
+		loads := make(chan struct{})
+		a.src.load = func(ctx context.Context, _ *storedPage) error { <-loads; return nil }
+		first := newSink(t, want(1, 0, short, a))
+		waits := newSink(t, want(0, 0, long, a))
+		last := newSink(t, want(1, 0, short, a))
+		var order []string
+		var mu sync.Mutex
+		var calls sync.WaitGroup
+		for _, call := range []struct {
+			name string
+			from *node
+			sink *testSink
+		}{{"short", b, first}, {"long", local, waits}, {"short again", b, last}} {
+			call.sink.arrived = func(int, Result) {
+				mu.Lock()
+				defer mu.Unlock()
+				order = append(order, call.name)
+			}
+			if call.sink == last { // identical concurrent requests would be deduplicated
+				a.src.put(hashOf(2), 0, short, true)
+				last.req.Pages[0].Hash = hashOf(2)
+			}
+			calls.Go(func() { fetch(t, call.from, call.sink) })
+			synctest.Wait()
+		}
+
+		if got := a.src.opened.Load(); got != 1 {
+			t.Errorf("%d requests were admitted, want 1", got)
+		}
+
+		for range 2 {
+			loads <- struct{}{}
+		}
+
+		calls.Wait()
+		if !slices.Equal(order, []string{"short", "long", "short again"}) {
+			t.Errorf("served: %v", order)
+		}
+
+		for _, sink := range []*testSink{first, waits, last} {
+			sink.checkAllPages()
+		}
+	})
+}
+
+// A peer that stops reading holds only its share of the load buffers.
+func TestSlowDiskReaderHasItsShare(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		const page, load = 64 << 10, 512 << 10
+		_, a, b, local := inMemory(t, func(_ *peer.MuxConfig, cfg *Config) { cfg.LoadBytes = load })
+		var asked [][3]int
+		var pages []WantedPage
+		for i := range 20 {
+			a.src.put(hashOf(i), 0, page, true)
+			asked = append(asked, [3]int{i, 0, page})
+			pages = append(pages, want(i, 0, page, a))
+		}
+
+		slow := rawBulk(t, b, a)
+		sendRequest(t, slow, 1, requestOf(asked...))
+		synctest.Wait()
+		if got := a.Metrics(); got.BufferedBytes > load/4 || got.PagesLoaded != load/4/page {
+			t.Errorf("loaded %d pages and buffered %d bytes for a stalled peer", got.PagesLoaded, got.BufferedBytes)
+		}
+
+		start := time.Now()
+		sink := newSink(t, pages...)
+		fetch(t, local, sink)
+		sink.checkAllPages()
+		if took := time.Since(start); took != 0 {
+			t.Errorf("another node waited %v", took)
+		}
+	})
+}
+
+// A peer that exceeds the limit of open requests is disconnected.
+func TestTooManyRequests(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		_, a, b, _ := inMemory(t, nil)
+		a.src.put(hashOf(0), 0, 4096, true)
+		a.src.load = func(ctx context.Context, _ *storedPage) error { <-ctx.Done(); return ctx.Err() }
+		greedy := rawBulk(t, b, a)
+		for i := range maxOpenRequests {
+			sendRequest(t, greedy, uint64(i), requestOf([3]int{0, 0, 4096}))
+		}
+
+		synctest.Wait()
+		if got := a.Metrics(); got.Violations != 0 || got.OwedBytes != maxOpenRequests*4096 {
+			t.Fatalf("%d violations, %d bytes owed", got.Violations, got.OwedBytes)
+		}
+
+		sendRequest(t, greedy, maxOpenRequests, requestOf([3]int{0, 0, 4096}))
+		synctest.Wait()
+		if got := a.Metrics(); got.Violations != 1 || got.OwedBytes != 0 || a.src.pins.Load() != 0 {
+			t.Errorf("%d violations, %d bytes owed, %d pins", got.Violations, got.OwedBytes, a.src.pins.Load())
+		}
+	})
+}
+
+// Concurrent fetches can outnumber a connection's request limit.
+func TestManySmallRequests(t *testing.T) {
+	c := newCluster(t, newFaultyNetwork())
+	a := c.add(1, nil)
+	local := c.add(2, nil)
+	var wg sync.WaitGroup
+	for i := range 3 * maxOpenRequests {
+		a.src.put(hashOf(i), 0, 100+i, i%3 == 0)
+		wg.Go(func() {
+			sink := newSink(t, want(i, 0, 100+i, a))
+			fetch(t, local, sink)
+			sink.checkAllPages()
+		})
+	}
+
+	wg.Wait()
+	if got := a.Metrics(); got.Violations != 0 || local.Metrics().PeerFailures != 0 {
+		t.Errorf("%d violations", got.Violations)
+	}
+}
+
+// A full outbox rejects frames without blocking.
+func TestFullOutbox(t *testing.T) {
+	o := newOutbox(connWithInput(nil), time.Second) // no writer is running
+	argument := make([]byte, maxOutboxBytes/4)
+	var err error
+	for n := 0; n < 10 && err == nil; n++ {
+		err = o.send(header{kind: frameRequest}, argument)
+	}
+
+	if !errors.Is(err, paging.ErrUnavailable) || len(o.buf) > maxOutboxBytes {
+		t.Errorf("%v with %d bytes waiting, want %v", err, len(o.buf), paging.ErrUnavailable)
+	}
+
+	o.close()
+	if err := o.run(); err != nil {
+		t.Error(err)
+	}
+	if err := o.send(header{kind: framePing}, nil); !errors.Is(err, paging.ErrUnavailable) {
+		t.Errorf("after close: %v", err)
+	}
+}

@@ -1,0 +1,242 @@
+package transport
+
+import (
+	"fmt"
+	"slices"
+	"sync"
+
+	"golang.org/x/sys/unix"
+
+	"github.com/kvtier/kvtier/paging"
+)
+
+// loader reads pages from disk for peers, using a fixed pool of workers and a bounded set of
+// buffers outside the arena. It serves connections round-robin and caps the buffers of each, so
+// that a slow peer cannot starve the others.
+type loader struct {
+	limit   int64 // total buffer bytes
+	perConn int64 // buffer bytes per connection
+	workers sync.WaitGroup
+
+	mu          sync.Mutex
+	ready       *sync.Cond // signalled on new work, freed buffers and close
+	closed      bool
+	ring        []*upload // connections with queued loads
+	turn        int
+	held        int64 // bytes of all buffers
+	quarantined int64 // bytes that abandoned disk reads may still write to
+	closing     chan struct{}
+	free        map[int][][]byte // free buffers by length
+}
+
+// loadItem is one page to load.
+type loadItem struct {
+	s     *servedRequest
+	index int
+}
+
+// loadedPage is the result of a load.
+type loadedPage struct {
+	index int
+	buf   []byte // the whole buffer; may be nil on error
+	sum   uint64
+	err   error
+}
+
+func newLoader(limit int64) *loader {
+	l := &loader{limit: limit, perConn: max(limit/4, 1), free: map[int][][]byte{}, closing: make(chan struct{})}
+	l.ready = sync.NewCond(&l.mu)
+	for range loadWorkers {
+		l.workers.Go(l.run)
+	}
+	return l
+}
+
+// enqueue adds loads for a connection.
+func (l *loader) enqueue(u *upload, items []loadItem) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	if len(u.loads.queue) == 0 {
+		l.ring = append(l.ring, u)
+	}
+	u.loads.queue = append(u.loads.queue, items...)
+	l.ready.Broadcast()
+}
+
+// release returns a connection's buffer to the pool.
+func (l *loader) release(u *upload, buf []byte) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	u.loads.bytes -= int64(len(buf))
+	l.free[len(buf)] = append(l.free[len(buf)], buf)
+	l.ready.Broadcast()
+}
+
+// quarantine keeps a buffer out of use until done signals that an abandoned read has finished. The
+// buffer still counts against the total limit, but not against the connection.
+func (l *loader) quarantine(u *upload, buf []byte, done <-chan struct{}) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+
+	u.loads.bytes -= int64(len(buf))
+	l.quarantined += int64(len(buf))
+	l.ready.Broadcast()
+	l.workers.Go(func() {
+		select {
+		case <-done:
+		case <-l.closing:
+			return // the memory stays mapped: the disk may write to it until the process ends
+		}
+		l.mu.Lock()
+		defer l.mu.Unlock()
+		l.quarantined -= int64(len(buf))
+		l.free[len(buf)] = append(l.free[len(buf)], buf)
+		l.ready.Broadcast()
+	})
+}
+
+// wakeWorkers lets the workers discard the loads of a request that has ended.
+func (l *loader) wakeWorkers() {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.ready.Broadcast()
+}
+
+// close waits for running loads and frees the buffers. All connections must have ended.
+func (l *loader) close() error {
+	l.mu.Lock()
+	l.closed = true
+	close(l.closing)
+	l.ready.Broadcast()
+	l.mu.Unlock()
+
+	l.workers.Wait()
+	l.mu.Lock()
+	defer l.mu.Unlock()
+
+	if err := l.trimLocked(0); err != nil {
+		return err
+	}
+	if l.held != l.quarantined {
+		return fmt.Errorf("transport: leaked %d bytes of load buffers", l.held-l.quarantined)
+	}
+	return nil
+}
+
+func (l *loader) run() {
+	for {
+		u, it, buf, err := l.nextLoad()
+		if u == nil {
+			return
+		}
+
+		_, _, length := it.s.req.At(it.index)
+		p := loadedPage{index: it.index, buf: buf, err: err}
+		if err == nil {
+			p.sum, p.err = it.s.pages.Load(it.s.ctx, it.index, buf[:length])
+			if done := paging.PendingIO(p.err); done != nil {
+				p.buf = nil
+				l.quarantine(u, buf, done)
+			}
+			u.t.metrics.recordLoad(int64(length), p.err)
+		}
+		u.onLoaded(it.s, p)
+	}
+}
+
+// nextLoad blocks until a load and a buffer for it are available. It returns a nil upload after
+// close, and an error if the allocation failed or the request has ended.
+func (l *loader) nextLoad() (*upload, loadItem, []byte, error) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+
+	for {
+		for range l.ring {
+			l.turn = (l.turn + 1) % len(l.ring)
+			u := l.ring[l.turn]
+			it := u.loads.queue[0]
+			_, _, length := it.s.req.At(it.index)
+			size := int64(length+paging.UnitBytes-1) &^ (paging.UnitBytes - 1)
+
+			// Loads of ended requests need no buffer and are returned immediately.
+			err := it.s.ctx.Err()
+			if err == nil && u.loads.bytes > 0 && u.loads.bytes+size > l.perConn {
+				continue
+			}
+
+			var buf []byte
+			if err == nil {
+				if buf, err = l.allocLocked(size); buf == nil && err == nil {
+					continue
+				}
+			}
+			if err == nil {
+				u.loads.bytes += size
+			}
+			l.popLocked(u)
+			return u, it, buf, err
+		}
+
+		if l.closed && len(l.ring) == 0 {
+			return nil, loadItem{}, nil, nil
+		}
+		l.ready.Wait()
+	}
+}
+
+func (l *loader) popLocked(u *upload) {
+	u.loads.queue[0] = loadItem{}
+	u.loads.queue = u.loads.queue[1:]
+	if len(u.loads.queue) == 0 {
+		u.loads.queue = nil
+		l.ring = slices.Delete(l.ring, l.turn, l.turn+1)
+		l.turn = max(l.turn-1, 0)
+	}
+}
+
+// allocLocked returns a buffer aligned to paging.UnitBytes, or nil without an error if there is no
+// room yet. A page larger than the limit gets a buffer once no other exists.
+func (l *loader) allocLocked(size int64) ([]byte, error) {
+	if free := l.free[int(size)]; len(free) > 0 {
+		l.free[int(size)] = free[:len(free)-1]
+		return free[len(free)-1], nil
+	}
+	if err := l.trimLocked(max(l.limit-size, 0)); err != nil {
+		return nil, err
+	}
+	if l.held > 0 && l.held+size > l.limit {
+		return nil, nil
+	}
+
+	buf, err := unix.Mmap(-1, 0, int(size), unix.PROT_READ|unix.PROT_WRITE, unix.MAP_PRIVATE|unix.MAP_ANON)
+	if err != nil {
+		return nil, fmt.Errorf("map %d-byte buffer: %w: %w", size, paging.ErrNoSpace, err)
+	}
+	l.held += size
+	return buf, nil
+}
+
+// trimLocked unmaps free buffers until at most target bytes are mapped.
+func (l *loader) trimLocked(target int64) error {
+	for size, free := range l.free {
+		for l.held > target && len(free) > 0 {
+			if err := unix.Munmap(free[len(free)-1]); err != nil {
+				return fmt.Errorf("unmap %d-byte buffer: %w", size, err)
+			}
+			free = free[:len(free)-1]
+			l.held -= int64(size)
+		}
+		l.free[size] = free
+		if len(free) == 0 {
+			delete(l.free, size)
+		}
+	}
+	return nil
+}
+
+// heldBytes returns the total size of all buffers.
+func (l *loader) heldBytes() int64 {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	return l.held
+}

@@ -1,0 +1,256 @@
+package transport
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/server/peer"
+	"github.com/kvtier/kvtier/server/placement"
+)
+
+// remote holds the connections to one peer and its health and throughput estimates.
+type remote struct {
+	// Immutable.
+	t        *Transport
+	id       placement.NodeID
+	inflight *budget // bytes requested and not yet received
+
+	assigned atomic.Int64  // bytes of pages currently assigned to this source
+	dialing  chan struct{} // held while dialing; capacity 1
+
+	mu struct {
+		sync.Mutex
+		health   placement.Health
+		rtt      time.Duration
+		speed    float64 // bytes per second over all connections
+		arrived  int64   // bytes since sampled
+		sampled  time.Time
+		backlog  int64 // the peer's reported backlog for other nodes, in bytes
+		control  *control
+		bulk     []*download
+		turn     int
+		lastUsed time.Time
+		probing  bool
+	}
+}
+
+func newRemote(t *Transport, id placement.NodeID) *remote {
+	p := &remote{
+		t:        t,
+		id:       id,
+		inflight: newBudget(min(t.cfg.PeerBytes, t.cfg.TotalBytes)),
+		dialing:  make(chan struct{}, 1),
+	}
+	p.mu.bulk = make([]*download, t.cfg.BulkConns)
+	p.mu.lastUsed = time.Now()
+	return p
+}
+
+// smooth updates an exponential moving average with weight 1/8.
+func smooth[T time.Duration | float64](average, sample T) T {
+	if average == 0 {
+		return sample
+	}
+	return average + (sample-average)/8
+}
+
+// candidate describes the peer for source selection.
+func (p *remote) candidate() placement.Copy {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	return placement.Copy{
+		Node: p.id, Distance: p.mu.rtt, QueuedBytes: p.assigned.Load() + p.mu.backlog,
+		BytesPerSecond: p.mu.speed, Out: p.mu.health.Out(),
+	}
+}
+
+func (p *remote) unhealthy() bool {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	return p.mu.health.Out()
+}
+
+// releaseBudget returns bytes to the per-peer and global budgets.
+func (p *remote) releaseBudget(charge int64) {
+	p.inflight.release(charge)
+	p.t.inflight.release(charge)
+}
+
+// setBacklogLocked records the peer's reported backlog, minus this node's own share.
+func (p *remote) setBacklogLocked(backlog int64) { p.mu.backlog = max(backlog-p.assigned.Load(), 0) }
+
+// recordResponse updates the estimates after a completed request.
+func (p *remote) recordResponse(bytes int64, took time.Duration, backlog int64) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+
+	p.mu.health = p.mu.health.Served()
+	now := time.Now()
+	p.mu.lastUsed = now
+	p.mu.arrived += bytes
+
+	// Requests on parallel connections may finish almost together. Such a short interval would
+	// inflate the rate, so its bytes carry over to the next sample.
+	since := min(took, now.Sub(p.mu.sampled))
+	if p.mu.arrived > 0 && since > 0 && since >= took/2 {
+		p.mu.speed = smooth(p.mu.speed, float64(p.mu.arrived)/since.Seconds())
+		p.mu.arrived = 0
+		p.mu.sampled = now
+	}
+	p.setBacklogLocked(backlog)
+}
+
+// recordPong updates the estimates after a ping.
+func (p *remote) recordPong(took time.Duration, backlog int64) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.mu.rtt = smooth(p.mu.rtt, max(took, 1))
+	p.setBacklogLocked(backlog)
+}
+
+// markUnhealthy excludes the peer from source selection and closes its connections.
+func (p *remote) markUnhealthy(err error) {
+	p.mu.Lock()
+	wasUnhealthy := p.mu.health.Out()
+	p.mu.health = p.mu.health.Failed(time.Now())
+	control := p.mu.control
+	bulk := append([]*download(nil), p.mu.bulk...)
+	p.mu.control = nil
+	clear(p.mu.bulk)
+	p.mu.Unlock()
+
+	p.close(control, bulk)
+	p.t.metrics.peerFailures.Add(1)
+	if !wasUnhealthy {
+		p.t.log.Warn("peer marked unhealthy", "node", p.id.Short(), "err", err)
+	}
+}
+
+func (p *remote) close(control *control, bulk []*download) {
+	if control != nil {
+		closeQuietly(control.conn)
+	}
+	for _, d := range bulk {
+		if d != nil {
+			closeQuietly(d.conn)
+		}
+	}
+}
+
+// closeAll closes all connections to the peer.
+func (p *remote) closeAll() {
+	p.mu.Lock()
+	control := p.mu.control
+	bulk := append([]*download(nil), p.mu.bulk...)
+	p.mu.Unlock()
+	p.close(control, bulk)
+}
+
+// onBulkClosed records the end of a bulk connection. Losing an unused connection is not a failure:
+// it timed out, or the peer restarted.
+func (p *remote) onBulkClosed(d *download, err error, used bool) {
+	p.mu.Lock()
+	current := false
+	for i := range p.mu.bulk {
+		if p.mu.bulk[i] == d {
+			p.mu.bulk[i], current = nil, true
+		}
+	}
+	p.mu.Unlock()
+
+	if used && current && p.t.ctx.Err() == nil {
+		p.t.metrics.recordClose(err)
+		p.markUnhealthy(err)
+	}
+}
+
+// bulkConn returns the next bulk connection in round-robin order, dialing if necessary.
+func (p *remote) bulkConn(ctx context.Context) (*download, error) {
+	p.mu.Lock()
+	p.mu.turn = (p.mu.turn + 1) % len(p.mu.bulk)
+	turn := p.mu.turn
+	p.mu.Unlock()
+
+	d, err := p.existingBulkConn(turn)
+	if d != nil || err != nil {
+		return d, err
+	}
+	if err := p.lockDial(ctx); err != nil {
+		return nil, err
+	}
+	defer func() { <-p.dialing }()
+
+	if d, err = p.existingBulkConn(turn); d != nil || err != nil { // a concurrent caller dialed first
+		return d, err
+	}
+
+	conn, err := p.dial(ctx, peer.Bulk)
+	if err != nil {
+		return nil, err
+	}
+
+	d = newDownload(p, conn)
+	p.mu.Lock()
+	p.mu.bulk[turn] = d
+	p.mu.Unlock()
+
+	if !p.t.startConn(conn, func() { _ = d.out.run(); closeQuietly(conn) }, d.run) {
+		return nil, fmt.Errorf("node %s: %w", p.id.Short(), paging.ErrClosed)
+	}
+	return d, nil
+}
+
+func (p *remote) existingBulkConn(turn int) (*download, error) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if p.mu.health.Out() {
+		return nil, fmt.Errorf("node %s is marked unhealthy: %w", p.id.Short(), paging.ErrUnavailable)
+	}
+	p.mu.lastUsed = time.Now()
+	return p.mu.bulk[turn], nil
+}
+
+func (p *remote) lockDial(ctx context.Context) error {
+	select {
+	case p.dialing <- struct{}{}:
+		return nil
+	case <-ctx.Done():
+		return ctx.Err()
+	}
+}
+
+// dial connects to the peer. A failure marks the peer unhealthy, unless it was caused by ctx.
+func (p *remote) dial(ctx context.Context, kind peer.Kind) (*peer.Conn, error) {
+	limited, cancel := context.WithTimeout(ctx, p.t.cfg.StallTimeout)
+	defer cancel()
+	conn, err := p.t.cfg.Mux.DialKind(limited, p.id, kind)
+	if err != nil && ctx.Err() == nil && !errors.Is(err, paging.ErrClosed) {
+		p.markUnhealthy(err)
+	}
+	return conn, err
+}
+
+// PeerState is a Transport's view of a peer.
+type PeerState struct {
+	Node           placement.NodeID
+	Out            bool          // excluded from source selection after a failure
+	Failures       int           // consecutive failures
+	Distance       time.Duration // round-trip time; 0 if unknown
+	BytesPerSecond float64       // 0 if unknown
+	InFlightBytes  int64         // requested and not yet received
+}
+
+func (p *remote) state() PeerState {
+	in := p.inflight.inUse()
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	return PeerState{
+		Node: p.id, Out: p.mu.health.Out(), Failures: p.mu.health.Failures, Distance: p.mu.rtt,
+		BytesPerSecond: p.mu.speed, InFlightBytes: in,
+	}
+}

@@ -1,0 +1,107 @@
+package transport
+
+import (
+	"bytes"
+	"context"
+	"io"
+	"testing"
+	"time"
+
+	"github.com/kvtier/kvtier/paging/testutil"
+	"github.com/kvtier/kvtier/server/peer"
+)
+
+// The receiver of a spliced page sees the memory as it is at read time. The source must keep it
+// pinned until the acknowledgement or the end of the connection.
+func TestSplicedPagesStayPinnedUntilAcked(t *testing.T) {
+	const size = minSpliceBytes // fits into the socket buffer
+	c := newCluster(t, nil)
+	a := c.add(1, nil)
+	local := c.add(2, nil)
+	page := a.src.put(hashOf(0), 0, size, false)
+	a.src.put(hashOf(1), 0, size, true) // pages from disk are copied, not spliced
+	unpinned := func() bool { return a.src.pins.Load() == 0 }
+	request := func(id uint64) *peer.Conn {
+		sent := a.Metrics().PagesSent
+		l := rawBulk(t, local, a)
+		sendRequest(t, l, id, requestOf([3]int{0, 0, size}))
+		testutil.Eventually(t, "the page to be sent", func() bool { return a.Metrics().PagesSent > sent })
+		if unpinned() {
+			t.Fatal("an unread page is not pinned")
+		}
+		return l
+	}
+
+	l := request(7)
+	pattern(page.bytes, 77, hashOf(0), 0)
+	var scratch [headerBytes]byte
+	got := make([]byte, size)
+	if h, err := readHeader(l, bulkTarget, scratch[:], 0); err != nil || h.kind != framePage || h.length != size {
+		t.Fatal(h, err)
+	}
+	if _, err := io.ReadFull(l, got); err != nil || !bytes.Equal(got, page.bytes) {
+		t.Errorf("the page was not spliced (read error: %v)", err)
+	}
+
+	if h, err := readHeader(
+		l,
+		bulkTarget,
+		scratch[:],
+		0,
+	); err != nil || h.kind != frameEnd || h.index != 1 ||
+		unpinned() {
+		t.Fatal(h, err, "pinned:", !unpinned())
+	}
+
+	if _, err := l.Write(appendFrame(nil, header{kind: frameCancel, request: 7}, nil)); err != nil {
+		t.Fatal(err)
+	}
+
+	testutil.Eventually(t, "the acknowledgement to unpin the page", unpinned)
+
+	closeQuietly(request(8))
+	testutil.Eventually(t, "the disconnect to unpin the page", unpinned)
+
+	a.src.put(hashOf(0), 0, size, false)
+	sink := newSink(t, want(0, 0, size, a), want(1, 0, size, a))
+	fetch(t, local, sink)
+	sink.checkAllPages()
+	testutil.Eventually(t, "the fetched pages to be unpinned", unpinned)
+	if a.Metrics().Timeouts != 0 {
+		t.Error("pages were unpinned by a timeout, not by an acknowledgement")
+	}
+}
+
+// Spliced pages stay pinned past the request's deadline, so a late read is still correct. They are
+// unpinned only after the receiver is disconnected.
+func TestSplicedPagesWithStalledReceiver(t *testing.T) {
+	const size, timeout = minSpliceBytes, 20 * time.Millisecond
+	c := newCluster(t, nil)
+	a := c.add(1, func(_ *peer.MuxConfig, c *Config) { c.IOTimeout = 500 * time.Millisecond })
+	a.src.put(hashOf(0), 0, size, false)
+	l := rawBulk(t, c.add(2, nil), a)
+	r := requestOf([3]int{0, 0, size})
+	if _, err := l.Write(appendFrame(nil, header{kind: frameRequest, request: 1}, r.encode(timeout))); err != nil {
+		t.Fatal(err)
+	}
+
+	testutil.Eventually(t, "the page to be sent", func() bool { return a.Metrics().PagesSent > 0 })
+	over, cancel := context.WithTimeout(t.Context(), 2*timeout)
+	defer cancel()
+
+	<-over.Done()
+	if a.src.pins.Load() == 0 && a.Metrics().Timeouts == 0 {
+		t.Error("the page was unpinned at the request deadline")
+	}
+
+	testutil.Eventually(t, "the page to be unpinned", func() bool { return a.src.pins.Load() == 0 })
+	if a.Metrics().Timeouts == 0 {
+		t.Error("the disconnect was not counted")
+	}
+	if err := l.SetReadDeadline(time.Now().Add(10 * time.Second)); err != nil {
+		t.Fatal(err)
+	}
+	if n, err := io.Copy(io.Discard, l); err != nil || n != 2*headerBytes+size {
+		t.Errorf("read %d bytes, %v; want the page, the end frame and EOF", n, err)
+	}
+}
