@@ -1,4 +1,4 @@
-"""What the demos of engines share: nodes that live as long as the demo, and the table of times to first token."""
+"""Helpers for the engine demos: temporary nodes and a table of times to first token."""
 
 from __future__ import annotations
 
@@ -20,29 +20,30 @@ WAIT_SECONDS = 30.0
 
 
 def parser(description: str | None) -> argparse.ArgumentParser:
-    """What every demo takes."""
-    made = argparse.ArgumentParser(description=description, formatter_class=argparse.RawDescriptionHelpFormatter)
-    made.add_argument("model", nargs="?", default="", help=f"name or directory; default: {NAME}")
-    made.add_argument("--kvtier", default="bin/kvtier", help="the binary")
-    made.add_argument("--tokens", type=int, default=2048, help="of the prompt")
-    made.add_argument("--rounds", type=int, default=3, help="of what can be repeated; the median is shown")
-    return made
+    """Return a parser with the arguments common to all demos."""
+    result = argparse.ArgumentParser(description=description, formatter_class=argparse.RawDescriptionHelpFormatter)
+    result.add_argument("model", nargs="?", default="", help=f"model name or directory (default: {NAME})")
+    result.add_argument("--kvtier", default="bin/kvtier", help="path of the kvtier binary")
+    result.add_argument("--tokens", type=int, default=2048, help="prompt length in tokens")
+    result.add_argument("--rounds", type=int, default=3, help="repetitions per measurement; the median is shown")
+    return result
 
 
 class Node:
-    """A daemon of a cluster. join: an address of another one."""
+    """A kvtier daemon that joins the cluster at the peer address `join`, or starts a new one."""
 
     def __init__(self, binary: str, directory: Path, name: str, join: str = "") -> None:
-        at = directory / name
-        at.mkdir(exist_ok=True)
-        self.socket, self.peers = str(at / "k.sock"), ""
+        node_dir = directory / name
+        node_dir.mkdir(exist_ok=True)
+        self.socket = str(node_dir / "k.sock")
+        self.peers = ""
         self._args = [
             binary,
             "serve",
             f"--name={name}",
             f"--join={join}" if join else "--bootstrap",
             f"--socket={self.socket}",
-            f"--dir={at / 'data'}",
+            f"--dir={node_dir / 'data'}",
             "--listen=127.0.0.1:0",
             "--peer-listen=127.0.0.1:0",
             "--gossip-listen=127.0.0.1:0",
@@ -63,7 +64,7 @@ class Node:
         self.peers = dict(word.split("=", 1) for word in line.split() if "=" in word)["peers"]
 
     def stop(self) -> None:
-        """Stops within kvtier serve --stop-within, after what is only in RAM was written down."""
+        """Shut down gracefully, which flushes dirty pages to disk."""
         if self._process is not None:
             self._process.terminate()
             self._process.wait(60)
@@ -71,47 +72,48 @@ class Node:
 
 
 def wait(what: str, done: Callable[[], bool]) -> None:
-    until = time.monotonic() + WAIT_SECONDS
+    deadline = time.monotonic() + WAIT_SECONDS
     while not done():
-        if time.monotonic() > until:
-            sys.exit(f"{what}: not within {WAIT_SECONDS:.0f} s")
+        if time.monotonic() > deadline:
+            sys.exit(f"timed out after {WAIT_SECONDS:.0f} s waiting for {what}")
         time.sleep(0.05)
 
 
-def wait_for_blocks(client: kvtier.Client, ns: kvtier.Namespace, names: list[bytes]) -> None:
-    """Until the node knows where all of these blocks are."""
-    wait("the blocks", lambda: client.lookup(ns, names).usable_blocks == len(names))
+def wait_for_blocks(client: kvtier.Client, ns: kvtier.Namespace, hashes: list[bytes]) -> None:
+    """Wait until the node can locate all of the blocks."""
+    wait("the blocks", lambda: client.lookup(ns, hashes).usable_blocks == len(hashes))
 
 
-class Answer(NamedTuple):
+class Result(NamedTuple):
     tokens: list[int]
-    hit: int  # tokens of the prompt that were not computed
-    seconds: float  # to the first token
+    hit: int  # prompt tokens served from the cache
+    seconds: float  # time to first token
 
 
 class Table:
-    """Times to first token, each beside a recompute of the same prompt in the same run."""
+    """Times to first token, compared with recomputing the same prompt."""
 
-    def __init__(self, computed: list[Answer]) -> None:
-        """computed: without a cache."""
+    def __init__(self, computed: list[Result]) -> None:
+        """Start the table with the baseline results, computed without a cache."""
         self._want = computed[0].tokens
         self._rows: list[tuple[str, int, float, bool]] = []
-        self._wrong = False
+        self._failed = False
         self.add("recompute, no cache", computed, 0)
 
-    def add(self, name: str, answers: list[Answer], want_hit: int) -> None:
-        hit, seconds = min(got.hit for got in answers), statistics.median(got.seconds for got in answers)
-        same = all(got.tokens == self._want for got in answers)
+    def add(self, name: str, results: list[Result], want_hit: int) -> None:
+        hit = min(got.hit for got in results)
+        seconds = statistics.median(got.seconds for got in results)
+        same = all(got.tokens == self._want for got in results)
         self._rows.append((name, hit, seconds, same))
-        self._wrong |= not same or hit != want_hit
+        self._failed |= not same or hit != want_hit
 
     def show(self, title: str) -> None:
-        """Ends the process with an error if a cache changed an answer, or did not have what it should."""
+        """Print the table. Exit with an error if the output changed or an expected hit was missing."""
         print(f"\n{title}\n")
         print(f"{'':33} {'tokens hit':>10} {'first token':>12} {'of recompute':>13}  same tokens")
         for name, hit, seconds, same in self._rows:
             ratio = seconds / self._rows[0][2]
             print(f"{name:33} {hit:10} {seconds * 1000:9.1f} ms {ratio:12.3f}x  {'yes' if same else 'NO'}")
         sys.stdout.flush()
-        if self._wrong:
-            sys.exit("the cache changed the answer, or did not have the prefix")
+        if self._failed:
+            sys.exit("the cache changed the output or missed the prefix")

@@ -1,10 +1,10 @@
-"""What leaves LMCache's memory is found again at the node: LMCache's own storage manager, on a CPU, without an engine.
+"""Use kvtier as LMCache's L2 storage. Runs LMCache's storage manager on a CPU, without an engine.
 
     kvtier serve &
     python examples/lmcache_prefix.py
 
-Run it twice: the second process finds what the first has stored. With an engine the same plug-in is named on the
-command line of LMCache's server: docs/engines.md.
+Run it twice: the second run finds the chunks stored by the first. See docs/engines.md for using the
+same plugin with the LMCache server.
 """
 
 from __future__ import annotations
@@ -22,11 +22,12 @@ from lmcache.v1.distributed.storage_manager import StorageManager
 
 import kvtier
 
-CHUNKS, SHAPE = 8, torch.Size([2, 4, 256, 128])  # keys and values of 4 layers, 256 tokens
+CHUNKS = 8
+SHAPE = torch.Size([2, 4, 256, 128])  # keys and values of 4 layers, 256 tokens
 
 
-def found(manager: StorageManager, keys: list[ObjectKey], desc: MemoryLayoutDesc) -> int:
-    """How many chunks LMCache gets from the node."""
+def count_hits(manager: StorageManager, keys: list[ObjectKey], desc: MemoryLayoutDesc) -> int:
+    """Return the number of chunks that LMCache can prefetch from the node."""
     task = manager.submit_prefetch_task(PrefetchTaskSpec([GroupedObjectKeys(keys, 0, desc)]))
     manager.wait_prefetch_status(task, 20)
     result = manager.query_prefetch_status(task)
@@ -52,8 +53,9 @@ def main() -> None:
     desc = MemoryLayoutDesc([SHAPE], [torch.float16])
     rank = ObjectKey.ComputeKVRank(1, 0, 1, 0)
     keys = [ObjectKey(hashlib.sha256(f"chunk {i}".encode()).digest(), "example/model", rank) for i in range(CHUNKS)]
+
     try:
-        hits = found(manager, keys, desc)
+        hits = count_hits(manager, keys, desc)
         print(f"{hits} of {CHUNKS} chunks were found at the node")
         if hits < CHUNKS:
             for key, memory_object in manager.reserve_write(keys[hits:], desc).items():

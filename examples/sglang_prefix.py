@@ -1,10 +1,10 @@
-"""A prompt whose prefix is stored is not prefilled again: SGLang, offline. It needs a GPU, as SGLang does.
+"""Reuse a cached prefix with SGLang's offline engine. Requires a GPU.
 
     kvtier serve &
     python examples/sglang_prefix.py MODEL
 
-The prompt is asked twice; in between SGLang's own caches are emptied, so that the second answer's hits come from the
-node. Run it again and both do.
+The prompt runs twice, with SGLang's own caches flushed in between, so the second request's hits
+come from kvtier. On a second run, both requests hit.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ import kvtier
 
 
 def settings(model: str, socket: str) -> dict[str, Any]:
-    """What SGLang is to be told, as on the command line of its server."""
+    """Return the engine arguments, which mirror the flags of SGLang's server."""
     backend = {
         "backend_name": "kvtier",
         "module_path": "kvtier.sglang",
@@ -41,7 +41,7 @@ def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("model")
     parser.add_argument("--socket", default=kvtier.default_socket())
-    parser.add_argument("--tokens", type=int, default=1000, help="of the prompt")
+    parser.add_argument("--tokens", type=int, default=1000, help="prompt length in tokens")
     args = parser.parse_args()
     import torch
 
@@ -52,11 +52,11 @@ def main() -> None:
     engine = sglang.Engine(**settings(args.model, args.socket))
     prompt = [1 + i * 7 % 400 for i in range(args.tokens)]
     for turn in ("first", "second"):
-        began = time.perf_counter()
+        start = time.perf_counter()
         out = engine.generate(input_ids=prompt, sampling_params={"temperature": 0, "max_new_tokens": 8})
-        taken = time.perf_counter() - began
-        print(f"{turn}: {out['meta_info']['cached_tokens']} of {args.tokens} tokens not computed, {taken:.2f} s")
-        time.sleep(2)  # SGLang writes what it has computed to the node behind the answer
+        elapsed = time.perf_counter() - start
+        print(f"{turn}: {out['meta_info']['cached_tokens']} of {args.tokens} tokens not computed, {elapsed:.2f} s")
+        time.sleep(2)  # SGLang writes to storage in the background
         engine.flush_cache()
     engine.shutdown()
 

@@ -1,10 +1,9 @@
-"""Time to first token of one long prompt through transformers: cold, warm from RAM, from NVMe after a restart, and from
-another node.
+"""Measure time to first token with transformers: cold, from RAM, from NVMe and from another node.
 
     make demo-engine
 
-It starts two nodes of its own, and asks a small chat model to go on with a text. Each time stands beside a recompute
-measured in the same run; the tokens must be those that the model says without a cache.
+The demo starts two nodes and has a small chat model continue a long text. Each result is compared
+with a recompute, and the generated tokens must be identical.
 """
 
 from __future__ import annotations
@@ -17,34 +16,36 @@ from typing import Any
 
 import torch
 import transformers
-from demo import WAIT_SECONDS, Answer, Node, Table, parser, wait_for_blocks
+from demo import WAIT_SECONDS, Node, Result, Table, parser, wait_for_blocks
 from model import checkpoint, long_prompt
 from transformers.generation.streamers import BaseStreamer
 
 import kvtier
 from kvtier.transformers import PrefixCache
 
-BLOCK, NEW = 128, 16
+BLOCK = 128
+NEW = 16
 
 
 class FirstToken(BaseStreamer):
-    """The time of the first token of an answer."""
+    """Records when the first token is generated."""
 
     def __init__(self) -> None:
-        self._told = 0
+        self._calls = 0
         self.seconds = 0.0
 
     def put(self, value: torch.Tensor) -> None:
-        self._told += 1
-        if self._told == 2:  # the prompt is told first
+        self._calls += 1
+        if self._calls == 2:  # the first call delivers the prompt
             self.seconds = time.perf_counter()
 
     def end(self) -> None:
         pass
 
 
-def answer(model: Any, prefixes: PrefixCache | None, ids: torch.Tensor) -> Answer:
-    began, first = time.perf_counter(), FirstToken()
+def generate(model: Any, prefixes: PrefixCache | None, ids: torch.Tensor) -> Result:
+    start = time.perf_counter()
+    first = FirstToken()
     hit = prefixes.restore(ids) if prefixes is not None else None
     out = model.generate(
         ids,
@@ -55,14 +56,14 @@ def answer(model: Any, prefixes: PrefixCache | None, ids: torch.Tensor) -> Answe
         eos_token_id=None,
         attention_mask=torch.ones_like(ids),
     )
-    return Answer(out[0, ids.shape[1] :].tolist(), hit.tokens if hit else 0, first.seconds - began)
+    return Result(out[0, ids.shape[1] :].tolist(), hit.tokens if hit else 0, first.seconds - start)
 
 
 def main() -> None:
     args = parser(__doc__).parse_args()
-    at = checkpoint(args.model)
-    model = transformers.AutoModelForCausalLM.from_pretrained(at, dtype=torch.float32).eval()
-    ids = torch.tensor([long_prompt(at, args.tokens + 1)])
+    weights = checkpoint(args.model)
+    model = transformers.AutoModelForCausalLM.from_pretrained(weights, dtype=torch.float32).eval()
+    ids = torch.tensor([long_prompt(weights, args.tokens + 1)])
     with tempfile.TemporaryDirectory(prefix="kvt") as directory:
         first = Node(args.kvtier, Path(directory), "first")
         second: Node | None = None
@@ -70,33 +71,35 @@ def main() -> None:
         try:
             with kvtier.Client(first.socket, engine="demo", stall_timeout=1.0) as client:
                 client.wait_ready(WAIT_SECONDS)
-                table = one_node(args, model, ids, first, client)
+                table = measure_one_node(args, model, ids, first, client)
             second = Node(args.kvtier, Path(directory), "second", join=first.peers)
             second.start()
             with kvtier.Client(second.socket, engine="demo", stall_timeout=1.0) as client:
                 client.wait_ready(WAIT_SECONDS)
-                there = PrefixCache(client, model, block_tokens=BLOCK, fetch_timeout=10)
-                names = there.names(ids[0].tolist())
-                wait_for_blocks(client, client.register(there.layout), names)
-                table.add("warm, from another node", [answer(model, there, ids)], args.tokens)
+                remote = PrefixCache(client, model, block_tokens=BLOCK, fetch_timeout=10)
+                hashes = remote.hashes(ids[0].tolist())
+                wait_for_blocks(client, client.register(remote.layout), hashes)
+                table.add("warm, from another node", [generate(model, remote, ids)], args.tokens)
         finally:
             for node in (second, first):
                 if node is not None:
                     node.stop()
-    size = sum(part.page_bytes for part in there.layout.parts) * (args.tokens // BLOCK)
+    size = sum(part.page_bytes for part in remote.layout.parts) * (args.tokens // BLOCK)
     table.show(f"transformers, {args.tokens + 1} tokens, {size / 2**20:.0f} MiB of keys and values")
 
 
-def one_node(args: argparse.Namespace, model: Any, ids: torch.Tensor, node: Node, client: kvtier.Client) -> Table:
-    table = Table([answer(model, None, ids) for _ in range(args.rounds)])
+def measure_one_node(
+    args: argparse.Namespace, model: Any, ids: torch.Tensor, node: Node, client: kvtier.Client
+) -> Table:
+    table = Table([generate(model, None, ids) for _ in range(args.rounds)])
     prefixes = PrefixCache(client, model, block_tokens=BLOCK, fetch_timeout=10)
-    table.add("cold: nothing stored", [answer(model, prefixes, ids)], 0)
+    table.add("cold: nothing stored", [generate(model, prefixes, ids)], 0)
     prefixes.generate(ids, max_new_tokens=1, do_sample=False)
-    table.add("warm, from RAM", [answer(model, prefixes, ids) for _ in range(args.rounds)], args.tokens)
+    table.add("warm, from RAM", [generate(model, prefixes, ids) for _ in range(args.rounds)], args.tokens)
     node.stop()
     node.start()
     client.wait_ready(WAIT_SECONDS)
-    table.add("warm, from NVMe, node restarted", [answer(model, prefixes, ids)], args.tokens)
+    table.add("warm, from NVMe, node restarted", [generate(model, prefixes, ids)], args.tokens)
     return table
 
 

@@ -1,4 +1,4 @@
-"""A real daemon for the tests: each is stopped with the test that started it, and none outlives pytest."""
+"""Shared fixtures and helpers. Tests run against real daemons, which are stopped on teardown."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ import subprocess
 import tempfile
 import time
 import urllib.request
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import numpy as np
@@ -19,16 +19,16 @@ import pytest
 
 import kvtier
 
-# Engines and oracles are small models: one thread each. With more they wait for one another at every operation, which
-# on a busy machine takes ten times as long.
+# The test models are tiny. Extra threads only add synchronization, which makes them ten times
+# slower on a busy machine.
 os.environ.setdefault("OMP_NUM_THREADS", "1")
 
 ROOT = Path(__file__).resolve().parents[3]
-BINARY = Path(os.environ.get("KVTIER_BINARY", ROOT / "bin" / "kvtier"))
+BINARY = Path(os.environ.get("KVTIER_BIN", ROOT / "bin" / "kvtier"))
 
 
 class Node:
-    """One daemon in a directory of its own, which outlives a restart."""
+    """A daemon whose data directory survives restarts."""
 
     def __init__(self, directory: Path, **flags: str) -> None:
         self.directory = directory
@@ -49,21 +49,24 @@ class Node:
     def start(self) -> None:
         assert self._process is None
         args = [str(BINARY), "serve", *(f"--{k}={v}" for k, v in self.flags.items())]
-        env = {k: v for k, v in os.environ.items() if not k.startswith("KVTIER_")}  # settings of the daemon
+        # These would configure the daemon.
+        env = {k: v for k, v in os.environ.items() if not k.startswith("KVTIER_")}
         with open(self.directory / "log", "a") as log:
             self._process = subprocess.Popen(
                 args, stdout=subprocess.PIPE, stderr=log, text=True, env=env, start_new_session=True
             )
+
         assert self._process.stdout is not None
         ready, _, _ = select.select([self._process.stdout], [], [], 60)
         line = self._process.stdout.readline() if ready else ""
         if not line.startswith("ready"):
             self.kill()
             raise AssertionError(f"the daemon did not start: {line!r} {(self.directory / 'log').read_text()}")
-        said = dict(word.split("=", 1) for word in line.split() if "=" in word)
-        self.address = said.get("listen", "off")
-        self.peers = said.get("peers", "")
-        self.http_port = int(said["http"].rpartition(":")[2]) if ":" in said.get("http", "") else 0
+
+        fields = dict(word.split("=", 1) for word in line.split() if "=" in word)
+        self.address = fields.get("listen", "off")
+        self.peers = fields.get("peers", "")
+        self.http_port = int(fields["http"].rpartition(":")[2]) if ":" in fields.get("http", "") else 0
 
     @property
     def pid(self) -> int:
@@ -71,7 +74,7 @@ class Node:
         return self._process.pid
 
     def freeze(self) -> None:
-        """Stops every thread of the daemon, as a hung machine would, and waits until they stand."""
+        """Simulate a hang: send SIGSTOP and wait until every thread has stopped."""
         os.kill(self.pid, signal.SIGSTOP)
         tasks = Path(f"/proc/{self.pid}/task")
         deadline = time.monotonic() + 60
@@ -82,10 +85,12 @@ class Node:
     def thaw(self) -> None:
         os.kill(self.pid, signal.SIGCONT)
 
-    def _end(self, number: signal.Signals) -> None:
-        process, self._process = self._process, None
+    def _signal_and_wait(self, number: signal.Signals) -> None:
+        process = self._process
+        self._process = None
         if process is None:
             return
+
         process.send_signal(signal.SIGCONT)
         process.send_signal(number)
         try:
@@ -99,44 +104,44 @@ class Node:
             process.stdout.close()
 
     def stop(self) -> None:
-        self._end(signal.SIGTERM)
+        self._signal_and_wait(signal.SIGTERM)
 
     def kill(self) -> None:
-        self._end(signal.SIGKILL)
+        self._signal_and_wait(signal.SIGKILL)
 
 
 class Nodes:
-    """Makes daemons and stops them all."""
+    """Starts daemons and stops them all on close."""
 
     def __init__(self) -> None:
-        self._made: list[Node] = []
+        self._nodes: list[Node] = []
 
     def __call__(self, **flags: str) -> Node:
-        # A socket's path is short: not pytest's own directory.
+        # pytest's tmp_path can exceed the length limit of a Unix socket path.
         node = Node(Path(tempfile.mkdtemp(prefix="kvt")), **flags)
-        self._made.append(node)
+        self._nodes.append(node)
         node.start()
         return node
 
     def close(self) -> None:
-        for node in self._made:
+        for node in self._nodes:
             node.kill()
             shutil.rmtree(node.directory, ignore_errors=True)
 
 
 @pytest.fixture
 def nodes() -> Iterator[Nodes]:
-    made = Nodes()
-    yield made
-    made.close()
+    factory = Nodes()
+    yield factory
+    factory.close()
 
 
 @pytest.fixture(scope="module")
 def shared_node() -> Iterator[Node]:
-    """A node for tests that leave nothing behind but blocks under names of their own."""
-    made = Nodes()
-    yield made(listen="127.0.0.1:0", nvme="256MiB")
-    made.close()
+    """A node shared by a module's tests, which must use distinct block hashes."""
+    factory = Nodes()
+    yield factory(listen="127.0.0.1:0", nvme="256MiB")
+    factory.close()
 
 
 LAYOUT = kvtier.Layout(
@@ -154,26 +159,36 @@ LAYOUT = kvtier.Layout(
 )
 
 
-def patient(node: Node, **more: object) -> kvtier.Client:
-    """A client whose breaker does not take a loaded machine for a silent node; of the tenant that engines here are."""
+def eventually(what: str, condition: Callable[[], object], timeout: float = 60.0) -> None:
+    """Wait until condition() is true. The timeout only guards against hangs."""
+    deadline = time.monotonic() + timeout
+    while not condition():
+        if time.monotonic() > deadline:
+            pytest.fail(f"timed out waiting for: {what}")
+        time.sleep(0.01)
+
+
+def local_client(node: Node, **overrides: object) -> kvtier.Client:
+    """Connect over the socket, with timeouts long enough for a heavily loaded machine."""
     token = os.environ.get("KVTIER_TOKEN", "")
     settings: dict[str, object] = {
         "stall_timeout": 20.0,
         "call_timeout": 20.0,
         "dial_timeout": 20.0,
         "token": token,
-        **more,
+        **overrides,
     }
     return kvtier.Client(node.socket, **settings)  # type: ignore[arg-type]
 
 
-def far(node: Node, **more: object) -> kvtier.Client:
-    settings: dict[str, object] = {"stall_timeout": 20.0, "call_timeout": 20.0, "dial_timeout": 20.0, **more}
+def remote_client(node: Node, **overrides: object) -> kvtier.Client:
+    """Connect over TCP, with timeouts long enough for a heavily loaded machine."""
+    settings: dict[str, object] = {"stall_timeout": 20.0, "call_timeout": 20.0, "dial_timeout": 20.0, **overrides}
     return kvtier.Client(address=node.address, **settings)  # type: ignore[arg-type]
 
 
 def leases(node: Node) -> int:
-    """How many the node knows of, also of those whose client is gone."""
+    """Return the node's lease count, including leases of disconnected clients."""
     with urllib.request.urlopen(f"http://127.0.0.1:{node.http_port}/metrics") as answer:
         found = re.search(r"^kvtier_server_leases (\d+)$", answer.read().decode(), re.MULTILINE)
     assert found is not None
@@ -181,30 +196,32 @@ def leases(node: Node) -> int:
 
 
 def chain(number: int, blocks: int) -> list[bytes]:
-    """The names of the blocks of the chain with this number."""
+    """Return deterministic block hashes, distinct for each chain number."""
     return [number.to_bytes(8, "little") + i.to_bytes(8, "little") + bytes(16) for i in range(blocks)]
 
 
 def content(name: bytes, part: int, size: int) -> np.ndarray:
-    """What the page of a block and part must hold."""
+    """Return the expected contents of a page."""
     seed = int.from_bytes(name[:8], "little") * 1_000_003 + int.from_bytes(name[8:16], "little") * 97 + part
     words = np.arange(-(-size // 8), dtype=np.uint64) * np.uint64(0x9E3779B97F4A7C15) + np.uint64(seed * 7919 + 1)
     return words.view(np.uint8)[:size]
 
 
-def write(client: kvtier.Client, ns: kvtier.Namespace, names: list[bytes], **more: object) -> list[kvtier.WriteOutcome]:
+def write(
+    client: kvtier.Client, ns: kvtier.Namespace, hashes: list[bytes], **overrides: object
+) -> list[kvtier.WriteOutcome]:
     def fill(block: int, part: int, page: np.ndarray) -> None:
-        page[:] = content(names[block], part, page.size)
+        page[:] = content(hashes[block], part, page.size)
 
-    outcomes = client.write(ns, names, fill, **more)  # type: ignore[arg-type]
+    outcomes = client.write(ns, hashes, fill, **overrides)  # type: ignore[arg-type]
     assert all(o.stored for o in outcomes), outcomes
     return outcomes
 
 
-def right(lease: kvtier.Lease, names: list[bytes], parts: int = 2) -> None:
-    """Every page of the lease is the right one."""
+def assert_pages(lease: kvtier.Lease, hashes: list[bytes], parts: int = 2) -> None:
+    """Assert that every page of the lease has the expected contents."""
     for row in range(lease.rows):
         for part in range(parts):
             page = lease.page(row, part)
             assert page is not None, (row, part)
-            assert np.array_equal(page, content(names[row], part, page.size)), (row, part)
+            assert np.array_equal(page, content(hashes[row], part, page.size)), (row, part)

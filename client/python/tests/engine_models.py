@@ -1,4 +1,4 @@
-"""Small models with random weights whose keys and values matter: no hub, no download."""
+"""Small offline models with random weights, whose output is sensitive to their KV cache."""
 
 from __future__ import annotations
 
@@ -11,21 +11,23 @@ COMMON = {"vocab_size": 512, "max_position_embeddings": 8192, "initializer_range
 ATTENTION = {"hidden_size": 256, "intermediate_size": 512, "num_attention_heads": 8, "head_dim": 32}
 
 
-def llama(kv_heads: int = 2, layers: int = 4, **more: Any) -> Any:
+def llama(kv_heads: int = 2, layers: int = 4, **overrides: Any) -> Any:
     config = hf.LlamaConfig(
-        **{**COMMON, **ATTENTION, "num_key_value_heads": kv_heads, "num_hidden_layers": layers, **more}
+        **{**COMMON, **ATTENTION, "num_key_value_heads": kv_heads, "num_hidden_layers": layers, **overrides}
     )
     return hf.LlamaForCausalLM(config)
 
 
-def turning(kind: str) -> Any:
+def length_dependent_rope(kind: str) -> Any:
     """RoPE whose frequencies change with the length of the prompt, at 96 tokens."""
     factors = {"short_factor": [1.0] * 16, "long_factor": [4.0] * 16, "original_max_position_embeddings": 96}
     if kind == "longrope":
         return llama(layers=2, rope_parameters={"rope_type": kind, "rope_theta": 1e4, "factor": 4.0, **factors})
+
     dynamic = {"rope_type": "dynamic", "rope_theta": 1e4, "factor": 4.0}
     if kind == "dynamic":
         return llama(layers=2, rope_parameters=dynamic, max_position_embeddings=96)
+
     layers = {"sliding_attention": {"rope_type": "default", "rope_theta": 1e4}, "full_attention": dynamic}
     config = hf.Gemma3TextConfig(
         **{**COMMON, "max_position_embeddings": 96},
@@ -94,7 +96,7 @@ def prompt(tokens: int, seed: int = 0, rows: int = 1) -> torch.Tensor:
 
 
 def greedy(model: Any, ids: torch.Tensor, new: int = 24) -> torch.Tensor:
-    """What the model says without any help."""
+    """Generate the reference output without kvtier."""
     out: torch.Tensor = model.generate(ids, attention_mask=torch.ones_like(ids), **options(new))
     return out
 

@@ -1,14 +1,17 @@
-"""PyTorch over the pool of a node's device, as docs/engines-pool.md says; here the device is memory of this machine."""
+"""Runs PyTorch attention over an emulated device pool, as described in docs/engines-pool.md."""
 
 from __future__ import annotations
 
 import pytest
 import torch
-from conftest import Nodes, chain, patient
+from conftest import Nodes, chain, local_client
 
 import kvtier
 
-LAYERS, HEADS, DIM, TOKENS = 3, 2, 64, 16
+LAYERS = 3
+HEADS = 2
+DIM = 64
+TOKENS = 16
 ROW = DIM * 4
 PLANE = ROW * HEADS * TOKENS
 PAGE = 2 * LAYERS * PLANE
@@ -30,21 +33,26 @@ def test_attention_reads_pages_in_place(nodes: Nodes) -> None:
     node = nodes(hbm="64MiB", device="host")
     torch.manual_seed(1)
     blocks = torch.randn(10, LAYERS, 2, TOKENS, HEADS, DIM)
-    with patient(node, device_pool=True) as client:
-        ns, names = client.register(LAYOUT), chain(1, 10)
-        client.write(ns, names, lambda block, part, page: blocks[block], require=True)
-        lease = client.fetch(ns, names, wanted=kvtier.Tier.HBM, timeout=10)
+    with local_client(node, device_pool=True) as client:
+        ns = client.register(LAYOUT)
+        hashes = chain(1, 10)
+        client.write(ns, hashes, lambda block, part, page: blocks[block], require=True)
+        lease = client.fetch(ns, hashes, wanted=kvtier.Tier.HBM, timeout=10)
         assert torch.equal(lease.tensor(7, dtype=torch.float32, shape=blocks.shape[1:]), blocks[7])
-        pool, table = lease.pool_tensor(torch.float32), torch.from_numpy(lease.block_table())
+
+        pool = lease.pool_tensor(torch.float32)
+        table = torch.from_numpy(lease.block_table())
         assert pool.data_ptr() == client.pool().address
         units = (pool.nbytes - PAGE) // 4096 + 1
         query = torch.randn(HEADS, 1, DIM)
         for layer in range(LAYERS):
-            shape, strides = (units, 2, TOKENS, HEADS, DIM), (1024, PLANE // 4, HEADS * DIM, DIM, 1)
+            shape = (units, 2, TOKENS, HEADS, DIM)
+            strides = (1024, PLANE // 4, HEADS * DIM, DIM, 1)
             cache = torch.as_strided(pool, shape, strides, 2 * layer * PLANE // 4)
             assert cache.data_ptr() == pool.data_ptr() + 2 * layer * PLANE
             got, want = (attend(query, kv) for kv in (cache[table], blocks[:, layer]))
             torch.testing.assert_close(got, want)
+
         with pytest.raises(kvtier.ViewsInUseError):
             lease.release()
         del pool, cache

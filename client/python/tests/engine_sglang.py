@@ -1,7 +1,4 @@
-"""kvtier.sglang through SGLang's own factory, host pools and cache controller. Run by `make test-engines`.
-
-SGLang's engine needs a GPU; its storage interface does not.
-"""
+"""Tests kvtier.sglang through SGLang's factory, host pools and cache controller, which need no GPU."""
 
 from __future__ import annotations
 
@@ -16,7 +13,7 @@ from typing import Any
 import psutil
 import pytest
 import torch
-from conftest import Node, Nodes
+from conftest import Node, Nodes, eventually
 from sglang.srt import runtime_context
 from sglang.srt.lora.lora_registry import LoRARef
 from sglang.srt.managers.cache_controller import HiCacheController
@@ -34,21 +31,25 @@ from sglang.srt.mem_cache.pool_host.mha import MHATokenToKVPoolHost
 from sglang.srt.mem_cache.storage.backend_factory import StorageBackendFactory
 from sglang.srt.mem_cache.utils import get_storage_hash_str
 from sglang.srt.server_args import ServerArgs
-from test_client import eventually
-from test_conversations import CLUSTER, info, priorities
+from test_session_tracker import CLUSTER, info, priorities
 
 import kvtier
-from kvtier import _sglang_names, _sglang_sessions
+import kvtier.sglang.keys as sglang_keys
+import kvtier.sglang.sessions as sglang_sessions
 
-PAGE, PAGES, LAYERS, HEADS, DIM = 16, 24, 3, 2, 32
+PAGE = 16
+PAGES = 24
+LAYERS = 3
+HEADS = 2
+DIM = 32
 LAYOUTS = ("page_first", "page_first_direct", "layer_first", "page_head")
 
 
 @pytest.fixture(scope="module")
 def node() -> Iterator[Node]:
-    made = Nodes()
-    yield made(nvme="256MiB", ram="512MiB", flush_after="50ms")
-    made.close()
+    created = Nodes()
+    yield created(nvme="256MiB", ram="512MiB", flush_after="50ms")
+    created.close()
 
 
 def pool(layout: str, dtype: torch.dtype = torch.float16) -> Any:
@@ -72,7 +73,7 @@ def pool(layout: str, dtype: torch.dtype = torch.float16) -> Any:
         dtype=dtype,
         device=torch.device("cpu"),
     )
-    made = MHATokenToKVPoolHost(
+    created = MHATokenToKVPoolHost(
         info,
         0,
         0,
@@ -84,8 +85,8 @@ def pool(layout: str, dtype: torch.dtype = torch.float16) -> Any:
         end_layer=LAYERS,
         host_token_capacity=PAGE * PAGES,
     )
-    made.kv_buffer.copy_(torch.randn(made.kv_buffer.shape, generator=torch.Generator().manual_seed(1)).to(dtype))
-    return made
+    created.kv_buffer.copy_(torch.randn(created.kv_buffer.shape, generator=torch.Generator().manual_seed(1)).to(dtype))
+    return created
 
 
 def config(node: Node, zero_copy: bool, **changes: Any) -> HiCacheStorageConfig:
@@ -117,19 +118,19 @@ def config(node: Node, zero_copy: bool, **changes: Any) -> HiCacheStorageConfig:
 
 @pytest.fixture
 def backend(node: Node) -> Iterator[Any]:
-    """Makes backends as SGLang does: by the factory, then the pool is registered."""
-    made: list[Any] = []
+    """Create backends the way SGLang does: call the factory, then register the pool."""
+    created: list[Any] = []
 
     def make(host: Any, zero_copy: bool = True, **changes: Any) -> Any:
-        one = StorageBackendFactory.create_backend("dynamic", config(node, zero_copy, **changes), host)
-        made.append(one)
-        one.register_mem_pool_host(host)
-        one._client.wait_ready(5)
-        return one
+        storage = StorageBackendFactory.create_backend("dynamic", config(node, zero_copy, **changes), host)
+        created.append(storage)
+        storage.register_mem_pool_host(host)
+        storage._client.wait_ready(5)
+        return storage
 
     yield make
-    for one in made:
-        one.close()
+    for storage in created:
+        storage.close()
 
 
 def keys(tokens: int, seed: int) -> list[str]:
@@ -146,9 +147,9 @@ def page_of(host: Any, page: int) -> torch.Tensor:
     return host.get_data_page(page * PAGE, flat=True).clone()
 
 
-def controller(one: Any, host: Any) -> Any:
-    """What the controller's own transfer functions read of it."""
-    return types.SimpleNamespace(storage_backend=one, storage_host_pool=host, page_size=PAGE)
+def controller(storage: Any, host: Any) -> Any:
+    """Return a stub with the fields that the controller's transfer functions read."""
+    return types.SimpleNamespace(storage_backend=storage, storage_host_pool=host, page_size=PAGE)
 
 
 def operation() -> Any:
@@ -159,66 +160,73 @@ def operation() -> Any:
 @pytest.mark.parametrize("zero_copy", [True, False])
 def test_backup_and_prefetch_as_the_controller_does(backend: Any, layout: str, zero_copy: bool) -> None:
     host = pool(layout)
-    one = backend(host, zero_copy, model_name=f"round/{layout}/{zero_copy}")
-    assert isinstance(one, HiCacheStorage)
-    names, source, target = keys(8, seed=1), list(range(8)), list(range(12, 20))
+    storage = backend(host, zero_copy, model_name=f"round/{layout}/{zero_copy}")
+    assert isinstance(storage, HiCacheStorage)
+    hashes = keys(8, seed=1)
+    source = list(range(8))
+    target = list(range(12, 20))
     want = [page_of(host, page) for page in source]
-    assert one.batch_exists(names) == 0
-    self = controller(one, host)
+    assert storage.batch_exists(hashes) == 0
+
+    self = controller(storage, host)
     save = HiCacheController._page_set_zero_copy if zero_copy else HiCacheController._generic_page_set
     load = HiCacheController._page_get_zero_copy if zero_copy else HiCacheController._generic_page_get
-    assert save(self, names, indices(source)) is True
-    assert one.batch_exists(names) == 8
-    assert one.batch_exists(names[:5]) == 5
-    assert load(self, operation(), names, indices(target)) == 8
+    assert save(self, hashes, indices(source)) is True
+    assert storage.batch_exists(hashes) == 8
+    assert storage.batch_exists(hashes[:5]) == 5
+    assert load(self, operation(), hashes, indices(target)) == 8
+
     for page, content in zip(target, want, strict=True):
         assert torch.equal(page_of(host, page), content)
     other = keys(3, seed=2)
-    assert one.batch_exists(other + names) == 0
-    assert load(self, operation(), [*names[:2], *other], indices(target[:5])) == 2, "up to the first that is not there"
+    assert storage.batch_exists(other + hashes) == 0
+    assert load(self, operation(), [*hashes[:2], *other], indices(target[:5])) == 2, "loading stops at the first miss"
 
 
 @pytest.mark.parametrize("zero_copy", [True, False])
-def test_the_controllers_hit_query(backend: Any, zero_copy: bool) -> None:
+def test_controller_hit_query(backend: Any, zero_copy: bool) -> None:
     host = pool("page_first")
-    one = backend(host, zero_copy, model_name=f"query/{zero_copy}")
+    storage = backend(host, zero_copy, model_name=f"query/{zero_copy}")
     ids = torch.randint(0, 50_000, (10 * PAGE,), generator=torch.Generator().manual_seed(3)).tolist()
-    names = get_storage_hash_str(ids, None, page_size=PAGE)
-    self = controller(one, host)
+    hashes = get_storage_hash_str(ids, None, page_size=PAGE)
+    self = controller(storage, host)
     (HiCacheController._page_set_zero_copy if zero_copy else HiCacheController._generic_page_set)(
-        self, names[:6], indices(list(range(6)))
+        self, hashes[:6], indices(list(range(6)))
     )
     query = types.SimpleNamespace(last_hash=None, token_ids=ids, prefix_keys=None)
-    assert HiCacheController._storage_hit_query(self, query) == (names[:6], 6 * PAGE)
+    assert HiCacheController._storage_hit_query(self, query) == (hashes[:6], 6 * PAGE)
 
 
 def test_single_keys(backend: Any) -> None:
     host = pool("page_first")
-    one = backend(host, zero_copy=False, model_name="single")
+    storage = backend(host, zero_copy=False, model_name="single")
     (name,) = keys(1, seed=4)
     value = page_of(host, 0)
-    assert one.get(name) is None
-    assert not one.exists(name)
-    assert one.set(name, value)
-    assert one.set(name, value), "what exists is success"
-    assert one.exists(name)
-    assert torch.equal(one.get(name), value)
+    assert storage.get(name) is None
+    assert not storage.exists(name)
+    assert storage.set(name, value)
+    assert storage.set(name, value), "storing an existing key succeeds"
+    assert storage.exists(name)
+    assert torch.equal(storage.get(name), value)
+
     into = torch.zeros_like(value)
-    assert one.get(name, into) is into
+    assert storage.get(name, into) is into
     assert torch.equal(into, value)
-    assert one.get(name, torch.zeros(3)) is None, "a place of the wrong size is a miss"
-    assert not one.set(name + "x", value[:-1]), "and so is a page"
-    assert not one.batch_set([name], None)
-    assert one.set("a key of another form", value)
-    assert torch.equal(one.get("a key of another form"), value)
+    assert storage.get(name, torch.zeros(3)) is None, "a destination of the wrong size is a miss"
+    assert not storage.set(name + "x", value[:-1]), "a value of the wrong size is rejected"
+    assert not storage.batch_set([name], None)
+    assert storage.set("a key of another form", value)
+    assert torch.equal(storage.get("a key of another form"), value)
 
 
 def test_nothing_is_shared_between_models_types_layouts_and_ranks(backend: Any) -> None:
-    host, later = pool("page_first"), pool("page_first")
+    host = pool("page_first")
+    later = pool("page_first")
     later.start_layer = 1
-    names = keys(4, seed=5)
-    one = backend(host, model_name="apart")
-    assert all(one.batch_set_v1(names, indices([0, 1, 2, 3])))
+    hashes = keys(4, seed=5)
+    storage = backend(host, model_name="apart")
+    assert all(storage.batch_set_v1(hashes, indices([0, 1, 2, 3])))
+
     others = {
         "model": backend(host, model_name="apart-2"),
         "rank": backend(host, model_name="apart", tp_rank=1, tp_size=2),
@@ -231,117 +239,127 @@ def test_nothing_is_shared_between_models_types_layouts_and_ranks(backend: Any) 
         "revision": backend(host, model_name="apart", extra={"revision": "2"}),
         "interface": backend(host, zero_copy=False, model_name="apart"),
     }
+
     for what, other in others.items():
-        assert other.batch_exists(names) == 0, what
+        assert other.batch_exists(hashes) == 0, what
         if what not in ("layout", "type"):
             continue
-        assert other.batch_get_v1(names, indices([0, 1, 2, 3])) == [False] * 4, what
-    assert backend(host, model_name="apart").batch_exists(names) == 4
+        assert other.batch_get_v1(hashes, indices([0, 1, 2, 3])) == [False] * 4, what
+    assert backend(host, model_name="apart").batch_exists(hashes) == 4
 
 
 @pytest.fixture
 def engine(monkeypatch: pytest.MonkeyPatch) -> Iterator[Callable[..., Any]]:
-    """Has this process be another engine, with these settings."""
-    made: list[Any] = []
+    """Simulate starting a new engine with the given settings in this process."""
+    created: list[Any] = []
 
     def start(**settings: Any) -> Any:
-        while made:
-            made.pop().restore()
+        while created:
+            created.pop().restore()
         name = os.urandom(4).hex()
-        monkeypatch.setattr(_sglang_names, "_engine", lambda: name)
-        monkeypatch.setattr(_sglang_names, "_cleared", 0)
-        monkeypatch.setattr(_sglang_names, "_flushed", 0)
-        made.append(runtime_context.get_context().override_server_args(**{"model_path": "org/none", **settings}))
-        made[0].install()
+        monkeypatch.setattr(sglang_keys, "_engine_id", lambda: name)
+        monkeypatch.setattr(sglang_keys, "_cleared", 0)
+        monkeypatch.setattr(sglang_keys, "_flushed", 0)
+        created.append(runtime_context.get_context().override_server_args(**{"model_path": "org/none", **settings}))
+        created[0].install()
         return runtime_context.get_context()
 
     yield start
-    while made:
-        made.pop().restore()
+    while created:
+        created.pop().restore()
 
 
-def test_cleared_pages_are_found_by_no_rank(backend: Any, engine: Any) -> None:
+def test_clear_hides_pages_from_all_ranks(backend: Any, engine: Any) -> None:
     engine()
-    host, names = pool("page_first"), keys(4, seed=50)
-    one = backend(host, model_name="cleared")
-    assert all(one.batch_set_v1(names, indices([0, 1, 2, 3])))
-    one.clear()
-    assert one.batch_exists(names) == 0
-    assert one.batch_get_v1(names, indices([0, 1, 2, 3])) == [False] * 4
-    assert all(one.batch_set_v1(names[:2], indices([2, 3])))
-    assert backend(host, model_name="cleared").batch_exists(names) == 2, "attached anew"
+    host = pool("page_first")
+    hashes = keys(4, seed=50)
+    storage = backend(host, model_name="cleared")
+    assert all(storage.batch_set_v1(hashes, indices([0, 1, 2, 3])))
+
+    storage.clear()
+    assert storage.batch_exists(hashes) == 0
+    assert storage.batch_get_v1(hashes, indices([0, 1, 2, 3])) == [False] * 4
+    assert all(storage.batch_set_v1(hashes[:2], indices([2, 3])))
+    assert backend(host, model_name="cleared").batch_exists(hashes) == 2, "a re-created backend keeps the salt"
     engine()
-    assert one.batch_exists(names) == 4, "in an engine that was not cleared"
+    assert storage.batch_exists(hashes) == 4, "in an engine that was not cleared"
 
 
-@pytest.mark.parametrize("told", [{"weight_version": "2"}, {"model_path": "org/none", "load_format": "auto"}])
-def test_updated_weights_find_nothing_of_the_former(backend: Any, engine: Any, told: dict[str, str]) -> None:
-    """As SGLang tells it, with each update from disk or of a named version."""
+@pytest.mark.parametrize("reported", [{"weight_version": "2"}, {"model_path": "org/none", "load_format": "auto"}])
+def test_weight_update_hides_old_pages(backend: Any, engine: Any, reported: dict[str, str]) -> None:
+    """SGLang logs every update from disk and every named version."""
     serves = engine()
-    host, names = pool("page_first"), keys(2, seed=52)
-    one = backend(host, model_name=f"updated/{min(told)}")
-    assert one.batch_set_v1(names, indices([0, 1])) == [True] * 2
+    host = pool("page_first")
+    hashes = keys(2, seed=52)
+    storage = backend(host, model_name=f"updated/{min(reported)}")
+    assert storage.batch_set_v1(hashes, indices([0, 1])) == [True] * 2
+
     serves.override("test", schedule_policy="fcfs")
-    assert one.batch_exists(names) == 2, "weights do not depend on this"
-    serves.override("test", **told)
-    assert one.batch_exists(names) == 0
-    assert one.batch_set_v1(names, indices([0, 1])) == [False] * 2, "of former weights"
+    assert storage.batch_exists(hashes) == 2, "unrelated overrides keep the pages"
+    serves.override("test", **reported)
+    assert storage.batch_exists(hashes) == 0
+    assert storage.batch_set_v1(hashes, indices([0, 1])) == [False] * 2, "stores fail until the cache is flushed"
+
     host.clear()  # as SGLang flushes its cache
-    assert one.batch_exists(names) == 0
-    assert one.batch_set_v1(names[:1], indices([2])) == [True]
-    assert one.batch_exists(names) == 1
+    assert storage.batch_exists(hashes) == 0
+    assert storage.batch_set_v1(hashes[:1], indices([2])) == [True]
+    assert storage.batch_exists(hashes) == 1
     engine()
-    assert one.batch_exists(names) == 2, "in an engine with the former weights"
+    assert storage.batch_exists(hashes) == 2, "an engine with the old weights still hits"
 
 
-def test_ranks_agree_on_the_names_after_a_clear() -> None:
+def test_ranks_agree_on_salt_after_clear() -> None:
     torch.distributed.init_process_group("gloo", store=torch.distributed.HashStore(), rank=0, world_size=1)
     try:
-        first, second = (_sglang_names._engine.__wrapped__() for _ in range(2))
+        first, second = (sglang_keys._engine_id.__wrapped__() for _ in range(2))
         assert first == second
     finally:
         torch.distributed.destroy_process_group()
-    assert _sglang_names._engine.__wrapped__() != first
+    assert sglang_keys._engine_id.__wrapped__() != first
 
 
 @pytest.fixture
 def finds(backend: Any, engine: Any) -> Callable[..., bool]:
-    """Whether an engine with these settings finds what others have stored; it stores what it does not find."""
-    host, names = pool("page_first"), keys(1, seed=51)
+    """Report whether an engine with the given settings hits. On a miss it stores the pages."""
+    host = pool("page_first")
+    hashes = keys(1, seed=51)
 
-    def ask(**settings: Any) -> bool:
+    def hits(**settings: Any) -> bool:
         engine(**settings)
-        one = backend(host, model_name="chat")
-        found: bool = one.batch_exists(names) == 1
-        assert one.batch_set_v1(names, indices([0])) == [True]
+        storage = backend(host, model_name="chat")
+        found: bool = storage.batch_exists(hashes) == 1
+        assert storage.batch_set_v1(hashes, indices([0])) == [True]
         return found
 
-    return ask
+    return hits
 
 
 @pytest.fixture
 def started_later(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Engines begin after whatever the test has written."""
+    """Make engines appear to start after the test has written its files."""
     monkeypatch.setattr(psutil.Process, "create_time", lambda _: time.time() + 1)
 
 
 @pytest.mark.usefixtures("started_later")
-def test_other_weights_of_one_name_find_nothing(backend: Any, finds: Any, tmp_path: Path) -> None:
-    """Where the model is served by another name its path is an argument of SGLang's."""
-    host, names, weights = pool("page_first"), keys(2, seed=51), tmp_path / "model.safetensors"
+def test_changed_weights_under_same_name_miss(backend: Any, finds: Any, tmp_path: Path) -> None:
+    """With a served model name, the checkpoint path comes from SGLang's arguments."""
+    host = pool("page_first")
+    hashes = keys(2, seed=51)
+    weights = tmp_path / "model.safetensors"
     weights.write_bytes(b"1" * 10_000)
     by_path = {"model_name": str(tmp_path)}
-    assert all(backend(host, **by_path).batch_set_v1(names, indices([0, 1])))
-    assert backend(host, **by_path).batch_exists(names) == 2
+    assert all(backend(host, **by_path).batch_set_v1(hashes, indices([0, 1])))
+    assert backend(host, **by_path).batch_exists(hashes) == 2
+
     weights.write_bytes(b"2" * 10_000)
-    assert backend(host, **by_path).batch_exists(names) == 0
+    assert backend(host, **by_path).batch_exists(hashes) == 0
     assert [finds(model_path=str(tmp_path)) for _ in range(2)] == [False, True]
     weights.write_bytes(b"3" * 10_000)
     assert not finds(model_path=str(tmp_path))
 
 
-def test_weights_written_since_the_engine_began_are_its_own(finds: Any, tmp_path: Path) -> None:
-    """It may have loaded what was there before."""
+def test_weights_modified_after_start_are_not_shared(finds: Any, tmp_path: Path) -> None:
+    """The engine may have loaded the previous version."""
     assert [finds(model_path=__file__) for _ in range(2)] == [False, True]
     (tmp_path / "model.safetensors").write_bytes(b"1" * 10_000)
     assert [finds(model_path=str(tmp_path)) for _ in range(2)] == [False, False]
@@ -350,7 +368,8 @@ def test_weights_written_since_the_engine_began_are_its_own(finds: Any, tmp_path
 def test_settings_that_change_pages_are_in_the_namespace(
     finds: Any, monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    scales, longer = tmp_path / "scales.json", '{"rope_scaling": {"rope_type": "yarn", "factor": 4.0}}'
+    scales = tmp_path / "scales.json"
+    longer = '{"rope_scaling": {"rope_type": "yarn", "factor": 4.0}}'
     scales.write_text("1")
     settings: list[dict[str, Any]] = [
         {},
@@ -369,9 +388,10 @@ def test_settings_that_change_pages_are_in_the_namespace(
         {"disable_fast_image_processor": True},
         {"enable_precise_embedding_interpolation": True},
     ]
-    found = [[finds(model_path="org/none", **one) for one in settings] for _ in range(2)]
+    found = [[finds(model_path="org/none", **storage) for storage in settings] for _ in range(2)]
     assert found == [[False] * len(settings), [True] * len(settings)]
     assert finds(model_path="org/none", context_length=999, schedule_policy="fcfs"), "pages do not depend on these"
+
     monkeypatch.setenv("SGLANG_RUN_ID", "2")
     monkeypatch.setenv("SGLANG_PORT", "2")
     assert finds(model_path="org/none"), "nor on these"
@@ -388,12 +408,12 @@ def test_settings_that_change_pages_are_in_the_namespace(
 )
 def test_variables_that_change_pages_are_in_the_namespace(engine: Any, monkeypatch: Any, name: str) -> None:
     engine()
-    before = _sglang_names.serves("chat")
+    before = sglang_keys.engine_fingerprint("chat")
     monkeypatch.setenv(name, "1")
-    assert _sglang_names.serves("chat") != before
+    assert sglang_keys.engine_fingerprint("chat") != before
 
 
-def test_weights_of_a_hub_are_those_of_its_cache(finds: Any, tmp_path: Path) -> None:
+def test_hub_weights_are_read_from_hub_cache(finds: Any, tmp_path: Path) -> None:
     cache = tmp_path / "models--org--model"
     (cache / "refs").mkdir(parents=True)
     for at, revision in enumerate(("main", "v2")):
@@ -403,12 +423,12 @@ def test_weights_of_a_hub_are_those_of_its_cache(finds: Any, tmp_path: Path) -> 
     model = {"model_path": "org/model", "download_dir": str(tmp_path)}
     assert [finds(**model), finds(**model), finds(**model, revision="v2")] == [False, True, False]
     (cache / "refs" / "main").write_text(f"{1:040x}")
-    assert finds(**model), "the branch has moved to what v2 is"
+    assert finds(**model), "the branch now points to v2"
 
 
 @pytest.mark.usefixtures("started_later")
-def test_adapters_trained_anew_find_nothing(finds: Any, tmp_path: Path) -> None:
-    """Their keys are those of their name and path."""
+def test_retrained_adapter_misses(finds: Any, tmp_path: Path) -> None:
+    """SGLang's keys cover only an adapter's name and path."""
     (tmp_path / "adapter_model.safetensors").write_bytes(b"1" * 10_000)
     adapter = LoRARef(LoRARef.deterministic_id("a", str(tmp_path)), "a", str(tmp_path))
     settings = {"model_path": "org/none", "enable_lora": True, "lora_paths": [adapter]}
@@ -417,55 +437,60 @@ def test_adapters_trained_anew_find_nothing(finds: Any, tmp_path: Path) -> None:
     assert not finds(**settings)
 
 
-def test_more_pages_than_one_call_may_name(backend: Any) -> None:
-    one, names = backend(pool("page_first"), model_name="long"), [f"{i:064x}" for i in range((1 << 16) + 2)]
-    assert all(one.batch_set_v1([names[0], names[-1]], indices([0, 1])))
-    assert one.batch_exists(names) == 1
-    assert one.batch_exists([*names[-1:], *names]) == 2
+def test_lookup_larger_than_call_limit(backend: Any) -> None:
+    storage = backend(pool("page_first"), model_name="long")
+    hashes = [f"{i:064x}" for i in range((1 << 16) + 2)]
+    assert all(storage.batch_set_v1([hashes[0], hashes[-1]], indices([0, 1])))
+    assert storage.batch_exists(hashes) == 1
+    assert storage.batch_exists([*hashes[-1:], *hashes]) == 2
 
 
 def test_latent_pages_are_written_by_one_rank(backend: Any) -> None:
     host = pool("page_first")
-    names = keys(2, seed=6)
+    hashes = keys(2, seed=6)
     first, second = (backend(host, model_name="latent", is_mla_model=True, tp_rank=r, tp_size=2) for r in (0, 1))
-    assert second.batch_set_v1(names, indices([0, 1])) == [True, True]
-    assert second.batch_exists(names) == 0, "rank 1 leaves the writing to rank 0"
-    assert first.batch_set_v1(names, indices([0, 1])) == [True, True]
-    assert second.batch_exists(names) == 2
+    assert second.batch_set_v1(hashes, indices([0, 1])) == [True, True]
+    assert second.batch_exists(hashes) == 0, "rank 1 leaves the writing to rank 0"
+    assert first.batch_set_v1(hashes, indices([0, 1])) == [True, True]
+    assert second.batch_exists(hashes) == 2
 
 
-def test_a_damaged_page_would_be_seen(backend: Any) -> None:
-    """The control: the comparison of pages can fail."""
+def test_comparison_detects_damaged_page(backend: Any) -> None:
+    """Negative control for the other tests."""
     host = pool("page_first")
-    one = backend(host, model_name="damaged")
-    names, want = keys(1, seed=7), page_of(host, 0)
+    storage = backend(host, model_name="damaged")
+    hashes = keys(1, seed=7)
+    want = page_of(host, 0)
     host.kv_buffer[0, 3].neg_()
-    one.batch_set_v1(names, indices([0]))
-    assert one.batch_get_v1(names, indices([5])) == [True]
+    storage.batch_set_v1(hashes, indices([0]))
+    assert storage.batch_get_v1(hashes, indices([5])) == [True]
     assert not torch.equal(page_of(host, 5), want)
 
 
 def test_node_killed_restarted_and_absent(backend: Any, node: Node) -> None:
     host = pool("page_first")
-    one = backend(host, model_name="killed")
-    names, want = keys(4, seed=8), [page_of(host, page) for page in range(4)]
-    assert one.batch_set_v1(names, indices([0, 1, 2, 3])) == [True] * 4
-    one._client.demote(one._namespace(), [bytes.fromhex(name) for name in names])
+    storage = backend(host, model_name="killed")
+    hashes = keys(4, seed=8)
+    want = [page_of(host, page) for page in range(4)]
+    assert storage.batch_set_v1(hashes, indices([0, 1, 2, 3])) == [True] * 4
+
+    storage._client.demote(storage._namespace(), [bytes.fromhex(name) for name in hashes])
 
     def on_disk() -> bool:
-        found = one._client.lookup(one._namespace(), [bytes.fromhex(name) for name in names])
+        found = storage._client.lookup(storage._namespace(), [bytes.fromhex(name) for name in hashes])
         return set(found.tiers) == {kvtier.Tier.NVME}
 
     eventually("pages on disk", on_disk)
     node.kill()
-    assert one.batch_exists(names) == 0
-    assert one.batch_get_v1(names, indices([4, 5, 6, 7])) == [False] * 4
-    assert one.batch_set_v1(names, indices([0, 1, 2, 3])) == [False] * 4
-    assert one.batch_get(names) == [None] * 4
-    assert not one.batch_set(names, want)
+    assert storage.batch_exists(hashes) == 0
+    assert storage.batch_get_v1(hashes, indices([4, 5, 6, 7])) == [False] * 4
+    assert storage.batch_set_v1(hashes, indices([0, 1, 2, 3])) == [False] * 4
+    assert storage.batch_get(hashes) == [None] * 4
+    assert not storage.batch_set(hashes, want)
+
     node.start()
-    one._client.wait_ready(10)
-    assert one.batch_get_v1(names, indices([4, 5, 6, 7])) == [True] * 4
+    storage._client.wait_ready(10)
+    assert storage.batch_get_v1(hashes, indices([4, 5, 6, 7])) == [True] * 4
     for page, content in enumerate(want):
         assert torch.equal(page_of(host, 4 + page), content)
 
@@ -473,87 +498,101 @@ def test_node_killed_restarted_and_absent(backend: Any, node: Node) -> None:
 class TestSessions:
     @pytest.fixture
     def node(self) -> Iterator[Node]:
-        made = Nodes()
-        yield made(bootstrap="true", name="only", **CLUSTER)
-        made.close()
+        created = Nodes()
+        yield created(bootstrap="true", name="only", **CLUSTER)
+        created.close()
 
-    def info(self, before: list[str] | None, said: Any) -> HiCacheStorageExtraInfo:
-        return HiCacheStorageExtraInfo(prefix_keys=before, extra_info={"kvtier": said})
+    def info(self, before: list[str] | None, message: Any) -> HiCacheStorageExtraInfo:
+        return HiCacheStorageExtraInfo(prefix_keys=before, extra_info={"kvtier": message})
 
     def test_pages_are_appended_as_they_are_stored(self, backend: Any, node: Node) -> None:
         host = pool("page_first")
-        one, names, said = backend(host, model_name="chat"), keys(12, seed=30), {"session": "chat", "priority": 70}
-        assert one.batch_exists(names[:6], self.info([], said)) == 0
-        length = lambda: info(one._client, "chat") and info(one._client, "chat").blocks  # noqa: E731
-        eventually("it is opened when it is seen first", lambda: length() == 0)
-        assert all(one.batch_set_v1(names[:4], indices([0, 1, 2, 3]), self.info([], said)))
+        storage = backend(host, model_name="chat")
+        hashes = keys(12, seed=30)
+        message = {"session": "chat", "priority": 70}
+        assert storage.batch_exists(hashes[:6], self.info([], message)) == 0
+        length = lambda: info(storage._client, "chat") and info(storage._client, "chat").blocks  # noqa: E731
+        eventually("the session to open on first lookup", lambda: length() == 0)
+        assert all(storage.batch_set_v1(hashes[:4], indices([0, 1, 2, 3]), self.info([], message)))
+
         eventually("appends", lambda: length() == 4)
-        assert all(one.batch_set_v1(names[4:8], indices([4, 5, 6, 7]), self.info(names[:4], said)))
+        assert all(storage.batch_set_v1(hashes[4:8], indices([4, 5, 6, 7]), self.info(hashes[:4], message)))
         eventually("appends", lambda: length() == 8)
         assert set(priorities(node).values()) == {70}
-        kv = PoolTransfer(name=PoolName.KV, keys=names[8:10], host_indices=indices([8, 9]))
-        assert one.batch_set_v2([kv], self.info(names[:8], said))[PoolName.KV] == [True, True]
+
+        kv = PoolTransfer(name=PoolName.KV, keys=hashes[8:10], host_indices=indices([8, 9]))
+        assert storage.batch_set_v2([kv], self.info(hashes[:8], message))[PoolName.KV] == [True, True]
         eventually("appends", lambda: length() == 10)
-        two = backend(host, model_name="chat")  # another process of the engine: the next turn
-        assert two.batch_exists(names, self.info([], said)) == 10
-        assert two.batch_get_v1(names[:10], indices(list(range(10, 20))), self.info([], said)) == [True] * 10
-        assert all(two.batch_set_v1(names[10:], indices([10, 11]), self.info(names[:10], said)))
+        second_storage = backend(host, model_name="chat")  # another process of the engine: the next turn
+        assert second_storage.batch_exists(hashes, self.info([], message)) == 10
+        assert (
+            second_storage.batch_get_v1(hashes[:10], indices(list(range(10, 20))), self.info([], message))
+            == [True] * 10
+        )
+        assert all(second_storage.batch_set_v1(hashes[10:], indices([10, 11]), self.info(hashes[:10], message)))
+
         eventually("appends", lambda: length() == 12)
         rank = backend(host, model_name="chat", tp_rank=1, tp_size=2)
-        assert all(rank.batch_set_v1(names[:2], indices([0, 1]), self.info([], said)))
-        eventually("each rank has a session of its own", lambda: info(one._client, "chat.tp1") is not None)
+        assert all(rank.batch_set_v1(hashes[:2], indices([0, 1]), self.info([], message)))
+        eventually("each rank has a session of its own", lambda: info(storage._client, "chat.tp1") is not None)
 
-    def test_a_new_conversation_is_seen_with_its_first_lookup(
-        self, backend: Any, caplog: pytest.LogCaptureFixture
-    ) -> None:
-        """SGLang's lookups have None for no pages before theirs, and where it tells none."""
-        one, names = backend(pool("page_first"), model_name="first"), keys(2, seed=33)
-        assert one.batch_exists(names, self.info(None, {"session": "early"})) == 0
-        assert list(one._sessions._talks) == []
-        assert all(one.batch_set_v1(names, indices([0, 1]), self.info([], {"session": "early"})))
-        assert one.batch_exists(names, self.info(None, {"session": "new"})) == 2
-        assert list(one._sessions._talks) == ["early", "new"]
+    def test_first_lookup_opens_session(self, backend: Any, caplog: pytest.LogCaptureFixture) -> None:
+        """In a lookup, prefix_keys is None both for an empty prefix and when the option is off."""
+        storage = backend(pool("page_first"), model_name="first")
+        hashes = keys(2, seed=33)
+        assert storage.batch_exists(hashes, self.info(None, {"session": "early"})) == 0
+        assert list(storage._sessions._requests) == []
+        assert all(storage.batch_set_v1(hashes, indices([0, 1]), self.info([], {"session": "early"})))
+        assert storage.batch_exists(hashes, self.info(None, {"session": "new"})) == 2
+        assert list(storage._sessions._requests) == ["early", "new"]
         assert [line for line in caplog.messages if "without a session" in line] == []
 
-    def test_what_is_no_session_is_logged_and_served(self, backend: Any, caplog: pytest.LogCaptureFixture) -> None:
+    def test_invalid_session_params_are_logged_and_ignored(
+        self, backend: Any, caplog: pytest.LogCaptureFixture
+    ) -> None:
         host = pool("page_first")
-        one, names = backend(host, model_name="none"), keys(2, seed=31)
+        storage = backend(host, model_name="none")
+        hashes = keys(2, seed=31)
         for _ in range(2):
-            assert one.batch_set_v1(names, indices([0, 1]), self.info([], {"sesion": "x"})) == [True] * 2
-            assert one.batch_set_v1(names, indices([0, 1]), self.info(None, {"session": "x"})) == [True] * 2
-        said = [line for line in caplog.messages if "without a session" in line]
-        assert len(said) == 2
-        assert "hicache_storage_pass_prefix_keys" in said[1]
+            assert storage.batch_set_v1(hashes, indices([0, 1]), self.info([], {"sesion": "x"})) == [True] * 2
+            assert storage.batch_set_v1(hashes, indices([0, 1]), self.info(None, {"session": "x"})) == [True] * 2
+        message = [line for line in caplog.messages if "without a session" in line]
+        assert len(message) == 2
+        assert "hicache_storage_pass_prefix_keys" in message[1]
 
-    def test_sessions_open_here_are_bounded(self, backend: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-        monkeypatch.setattr(_sglang_sessions, "MOST", 2)
-        one, names = backend(pool("page_first"), model_name="many"), keys(1, seed=32)
+    def test_open_sessions_are_bounded(self, backend: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+        monkeypatch.setattr(sglang_sessions, "MAX_SESSIONS", 2)
+        storage = backend(pool("page_first"), model_name="many")
+        hashes = keys(1, seed=32)
         for name in "abc":
-            one.batch_exists(names, self.info([], {"session": name}))
-        assert list(one._sessions._talks) == ["b", "c"]
-        eventually("the others are let go", lambda: sorted(one._sessions._conversations._live) == ["b", "c"])
+            storage.batch_exists(hashes, self.info([], {"session": name}))
+        assert list(storage._sessions._requests) == ["b", "c"]
+        eventually("the oldest session to close", lambda: sorted(storage._sessions._tracker._live) == ["b", "c"])
 
 
-def test_what_is_refused(backend: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    from kvtier.sglang import check_interface
+def test_invalid_config_and_interface_are_rejected(backend: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    from kvtier.sglang.storage import check_interface
 
     host = pool("page_first")
-    for changes, said in (
+    for changes, message in (
         ({"model_name": None}, "model name"),
         ({"extra": {"endpoint": "tcp://x"}}, "unix://"),
         ({"extra": {"endpont": "x"}}, "unknown keys"),
     ):
-        with pytest.raises(kvtier.InvalidError, match=said):
+        with pytest.raises(kvtier.InvalidError, match=message):
             backend(host, **changes)
+
     with pytest.raises(kvtier.IncompatibleError, match="layout"):
         backend(types.SimpleNamespace(layout="spiral"))
     newer = type("Newer", (), {"__abstractmethods__": frozenset({"teleport"})})
     with pytest.raises(kvtier.IncompatibleError, match=r"teleport.*works with SGLang"):
         check_interface(newer)
+
     with monkeypatch.context() as older:
         older.delattr(HostKVCache, "storage_format_tag")
         with pytest.raises(kvtier.IncompatibleError, match="no storage_format_tag in HostKVCache"):
             backend(host)
+
     fields = [name for name in HiCacheStorageConfig.__dataclass_fields__ if name != "attn_cp_rank"]
     newer = dataclasses.make_dataclass("HiCacheStorageConfig", fields)
     monkeypatch.setattr(hicache_storage, "HiCacheStorageConfig", newer)
@@ -561,12 +600,12 @@ def test_what_is_refused(backend: Any, monkeypatch: pytest.MonkeyPatch) -> None:
         backend(host)
 
 
-def test_the_examples_settings_are_sglangs(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_example_settings_are_valid_server_args(monkeypatch: pytest.MonkeyPatch) -> None:
     """The engine itself needs a GPU."""
     monkeypatch.syspath_prepend(str(Path(__file__).parents[3] / "examples"))
     from sglang_prefix import settings
 
-    told = ServerArgs(**settings("/model", "/run/k.sock"))
-    assert told.hicache_storage_backend == "dynamic"
+    reported = ServerArgs(**settings("/model", "/run/k.sock"))
+    assert reported.hicache_storage_backend == "dynamic"
     with pytest.raises(TypeError, match="hicache_storage_bakend"):
         ServerArgs(hicache_storage_bakend="dynamic")

@@ -1,4 +1,4 @@
-"""Tensors of PyTorch as pages, and pages as tensors, in place and streamed."""
+"""Writes and reads pages as PyTorch tensors, with local and remote clients."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from collections.abc import Iterator
 
 import pytest
 import torch
-from conftest import Node, chain, far, patient
+from conftest import Node, chain, local_client, remote_client
 from test_client import changed
 
 import kvtier
@@ -16,21 +16,23 @@ LAYOUT = changed(parts=(kvtier.Part("kv", 4096),))
 SHAPE = (4, 8, 64)
 
 
-@pytest.fixture(params=["near", "far"])
+@pytest.fixture(params=["local", "remote"])
 def client(request: pytest.FixtureRequest, shared_node: Node) -> Iterator[kvtier.Client]:
-    with (patient if request.param == "near" else far)(shared_node) as made:
-        yield made
+    with (local_client if request.param == "local" else remote_client)(shared_node) as created:
+        yield created
 
 
 @pytest.mark.parametrize("dtype", [torch.float16, torch.bfloat16])
-def test_tensors_come_back_without_a_warning(client: kvtier.Client, dtype: torch.dtype) -> None:
-    ns, names = client.register(LAYOUT), chain(800 + 2 * client.streamed + (dtype is torch.float16), 3)
+def test_tensors_round_trip_without_warning(client: kvtier.Client, dtype: torch.dtype) -> None:
+    ns = client.register(LAYOUT)
+    hashes = chain(800 + 2 * client.streamed + (dtype is torch.float16), 3)
     blocks = torch.randn(3, *SHAPE, requires_grad=True).to(dtype)
-    client.write(ns, names, lambda block, part, page: blocks[block], require=True)
+    client.write(ns, hashes, lambda block, part, page: blocks[block], require=True)
     before = torch.is_warn_always_enabled()
     torch.set_warn_always(True)
+
     try:
-        with client.fetch(ns, names) as lease, warnings.catch_warnings():
+        with client.fetch(ns, hashes) as lease, warnings.catch_warnings():
             warnings.simplefilter("error")
             got = [lease.tensor(row, dtype=dtype, shape=SHAPE) for row in range(lease.rows)]
             assert torch.equal(torch.stack(got), blocks)
@@ -40,20 +42,22 @@ def test_tensors_come_back_without_a_warning(client: kvtier.Client, dtype: torch
         torch.set_warn_always(before)
 
 
-def test_tensors_that_are_no_pages(client: kvtier.Client) -> None:
-    """What is not one run of bytes in memory is refused, and not stored in another order."""
-    ns, names = client.register(LAYOUT), chain(810 + client.streamed, 1)
+def test_unsuitable_tensors_are_rejected(client: kvtier.Client) -> None:
+    """A non-contiguous tensor must be rejected, not silently reordered."""
+    ns = client.register(LAYOUT)
+    hashes = chain(810 + client.streamed, 1)
     block = torch.randn(*SHAPE).half()
-    for wrong, says in (
+    for wrong, message in (
         (block.transpose(0, 1), "contiguous"),
         (torch.randn(*SHAPE[:-1], 2 * SHAPE[-1]).half()[..., ::2], "contiguous"),
         (block.to("meta"), "value.cpu"),
         (block.float(), "8192 bytes"),
         (block[0], "1024 bytes"),
     ):
-        with pytest.raises(kvtier.InvalidError, match=says):
-            client.write(ns, names, lambda block, part, page, wrong=wrong: wrong)
-    assert client.lookup(ns, names).usable_blocks == 0
-    client.write(ns, names, lambda *_: block.transpose(0, 1).contiguous(), require=True)
-    with client.fetch(ns, names) as lease:
+        with pytest.raises(kvtier.InvalidError, match=message):
+            client.write(ns, hashes, lambda block, part, page, wrong=wrong: wrong)
+
+    assert client.lookup(ns, hashes).usable_blocks == 0
+    client.write(ns, hashes, lambda *_: block.transpose(0, 1).contiguous(), require=True)
+    with client.fetch(ns, hashes) as lease:
         assert torch.equal(lease.tensor(0, dtype=torch.float16, shape=(8, 4, 64)), block.transpose(0, 1))

@@ -1,4 +1,4 @@
-"""kvtier.transformers: kinds of models and ways to use them that give the keys of a prefix another meaning."""
+"""Tests kvtier.transformers with models and modes in which a prefix's keys depend on more than tokens."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ import engine_models as models
 import pytest
 import torch
 import transformers as hf
-from conftest import Node, patient
+from conftest import Node, local_client
 
 import kvtier
 from kvtier.transformers import PrefixCache
@@ -21,8 +21,8 @@ SMALL = {**models.COMMON, **models.ATTENTION, "num_key_value_heads": 2, "num_hid
 
 @pytest.fixture
 def client(shared_node: Node) -> Iterator[kvtier.Client]:
-    with patient(shared_node) as made:
-        yield made
+    with local_client(shared_node) as created:
+        yield created
 
 
 def seeded(make: Any, seed: int = 0) -> Any:
@@ -31,7 +31,7 @@ def seeded(make: Any, seed: int = 0) -> Any:
 
 
 @pytest.mark.parametrize(
-    ("more", "hit"),
+    ("overrides", "hit"),
     [
         ({"use_cache": True}, 64),
         ({"prefill_chunk_size": 24}, 0),
@@ -39,10 +39,11 @@ def seeded(make: Any, seed: int = 0) -> Any:
     ],
     ids=lambda value: next(iter(value)) if isinstance(value, dict) else "",
 )
-def test_settings_of_generate(client: kvtier.Client, more: dict[str, Any], hit: int) -> None:
-    model, ids = models.make("gqa", seed=200), models.prompt(70, seed=200) % 510
-    prefixes = PrefixCache(client, model, block_tokens=BLOCK, salt=repr(more).encode())
-    options = {**models.options(8), **more}
+def test_generation_settings(client: kvtier.Client, overrides: dict[str, Any], hit: int) -> None:
+    model = models.make("gqa", seed=200)
+    ids = models.prompt(70, seed=200) % 510
+    prefixes = PrefixCache(client, model, block_tokens=BLOCK, salt=repr(overrides).encode())
+    options = {**models.options(8), **overrides}
     want = model.generate(ids, **options)
     assert torch.equal(prefixes.generate(ids, **options), want)
     assert torch.equal(prefixes.generate(inputs=ids, **options), want)
@@ -57,8 +58,9 @@ def qwen2_vl() -> Any:
     return hf.Qwen2VLForConditionalGeneration(hf.Qwen2VLConfig(text_config=text, vision_config=vision, **ids))
 
 
-def test_positions_are_not_those_of_the_image_before(client: kvtier.Client) -> None:
-    model, ids = seeded(qwen2_vl), models.prompt(70, seed=210) % 500
+def test_rope_deltas_of_previous_request_are_reset(client: kvtier.Client) -> None:
+    model = seeded(qwen2_vl)
+    ids = models.prompt(70, seed=210) % 500
     prefixes = PrefixCache(client, model, block_tokens=BLOCK)
     want = models.greedy(model, ids)
     picture = torch.tensor([[7, 510, *[508] * 16, 511, 8]])
@@ -67,6 +69,7 @@ def test_positions_are_not_those_of_the_image_before(client: kvtier.Client) -> N
         "image_grid_thw": torch.tensor([[1, 8, 8]]),
         "mm_token_type_ids": (picture == 508).long(),
     }
+
     for restored in (0, 64):
         prefixes.generate(picture, **image, **models.options(4))
         assert model.model.rope_deltas.item() < 0
@@ -100,7 +103,7 @@ def moshi() -> Any:
 
 
 @pytest.mark.parametrize(
-    ("make", "says"),
+    ("make", "message"),
     [
         (paligemma, "later tokens"),
         (lambda: hf.Gemma3ForCausalLM(hf.Gemma3TextConfig(**SMALL, use_bidirectional_attention=True)), "later tokens"),
@@ -110,71 +113,78 @@ def moshi() -> Any:
     ],
     ids=["paligemma", "gemma3", "llama", "moshi", "t5"],
 )
-def test_models_whose_keys_are_no_prefix_are_refused(client: kvtier.Client, make: Any, says: str) -> None:
-    with pytest.raises(kvtier.IncompatibleError, match=says):
+def test_models_without_reusable_prefixes_are_rejected(client: kvtier.Client, make: Any, message: str) -> None:
+    with pytest.raises(kvtier.IncompatibleError, match=message):
         PrefixCache(client, seeded(make), block_tokens=BLOCK)
 
 
-def test_rounding_after_loading_is_another_model(client: kvtier.Client, tmp_path: Path) -> None:
-    """`to` rounds the frequencies of RoPE too, which are no weights."""
+def test_casting_after_load_changes_namespace(client: kvtier.Client, tmp_path: Path) -> None:
+    """`model.to` also rounds the RoPE frequencies, which are not weights."""
     model = seeded(lambda: models.llama(layers=1))
     model.save_pretrained(tmp_path)
     load = type(model).from_pretrained
-    names = [
-        PrefixCache(client, made, model_id="m").layout.revision
-        for made in (
+    hashes = [
+        PrefixCache(client, created, model_id="m").layout.revision
+        for created in (
             load(tmp_path, dtype=torch.bfloat16),
             load(tmp_path, dtype=torch.bfloat16),
             load(tmp_path, dtype=torch.float32).to(torch.bfloat16),
         )
     ]
-    assert names[0] == names[1] != names[2]
+    assert hashes[0] == hashes[1] != hashes[2]
 
 
-def test_a_word_that_was_trained_is_another_model(client: kvtier.Client) -> None:
-    names = set()
+def test_one_changed_embedding_changes_namespace(client: kvtier.Client) -> None:
+    hashes = set()
     for word in range(300, 304):
         model = seeded(lambda: models.llama(layers=1, vocab_size=2048))
         with torch.no_grad():
             model.model.embed_tokens.weight[word] *= 1.01
-        names.add(PrefixCache(client, model).layout.revision)
-    assert len(names) == 4
+        hashes.add(PrefixCache(client, model).layout.revision)
+    assert len(hashes) == 4
 
 
-def test_a_model_that_is_altered_for_a_while(client: kvtier.Client) -> None:
-    model, ids = models.make("gqa", seed=220), models.prompt(70, seed=220)
+def test_temporarily_altered_model_bypasses_cache(client: kvtier.Client) -> None:
+    model = models.make("gqa", seed=220)
+    ids = models.prompt(70, seed=220)
     prefixes = PrefixCache(client, model, block_tokens=BLOCK)
     prefixes.generate(ids, **models.options(4))
-    model(ids, output_hidden_states=True)  # for which transformers has hooks of its own
+    model(ids, output_hidden_states=True)  # installs transformers' own, harmless hooks
     assert prefixes.restore(ids).tokens == 64
-    other, steer = models.prompt(70, seed=221), torch.randn(256)
+
+    other = models.prompt(70, seed=221)
+    steer = torch.randn(256)
 
     def unused() -> Any:
         hit = prefixes.restore(ids)
-        assert (hit.tokens, hit.why) == (0, "")
+        assert (hit.tokens, hit.error) == (0, "")
         model(other, past_key_values=hit.cache, use_cache=True)
         assert prefixes.save(other, hit.cache) == 0
         return hit.cache
 
-    made = []
+    created = []
     with torch.autocast("cpu", dtype=torch.bfloat16):
-        made.append(unused())
+        created.append(unused())
+
     model.train()
-    made.append(unused())
+    created.append(unused())
     model.eval()
     for hook in (
         model.model.layers[0].register_forward_hook(lambda _, args, out: out + steer),
         model.model.layers[1].register_forward_pre_hook(lambda _, args: (args[0] + steer, *args[1:])),
     ):
-        made.append(unused())
+        created.append(unused())
         assert torch.equal(prefixes.generate(ids, **models.options(8)), models.greedy(model, ids, 8))
         hook.remove()
-    assert [prefixes.save(other, cache) for cache in made] == [0] * 4, "nor afterwards"
+
+    assert [prefixes.save(other, cache) for cache in created] == [0] * 4, (
+        "caches from the altered model are never saved"
+    )
     assert prefixes.restore(other).tokens == 0
     assert (prefixes.restore(ids).tokens, prefixes.stats.failed_saves) == (64, 0)
 
 
-def test_a_model_in_training_mode_is_refused(client: kvtier.Client) -> None:
+def test_model_in_training_mode_is_refused(client: kvtier.Client) -> None:
     """Its dropout would make the keys of any model look as if they depended on later tokens."""
     with pytest.raises(kvtier.InvalidError, match=r"model\.eval\(\)"):
         PrefixCache(client, models.llama(layers=1).train())

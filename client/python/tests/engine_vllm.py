@@ -1,6 +1,6 @@
-"""kvtier.vllm in a real vLLM engine on CPU. Run by `make test-engines`; needs vLLM.
+"""Tests kvtier.vllm in a real vLLM engine on CPU.
 
-The oracle is transformers with the same checkpoint: in fp32 both say the same tokens.
+The reference is transformers with the same checkpoint, which generates the same tokens in fp32.
 """
 
 from __future__ import annotations
@@ -18,15 +18,14 @@ import engine_models as models
 import numpy as np
 import pytest
 import torch
-from conftest import Node, Nodes, patient
+from conftest import Node, Nodes, eventually, local_client
 from engine_vllm_child import BLOCK, engine, generate, rounds, run, sampling
-from test_client import eventually
 
 import kvtier
-from kvtier._vllm_blocks import Blocks, TorchBlocks
-from kvtier._vllm_names import Marks
-from kvtier._vllm_scheduler import LoadJob
 from kvtier.lease import Lease
+from kvtier.vllm.blocks import Blocks, TorchBlocks
+from kvtier.vllm.salts import HashSalts
+from kvtier.vllm.scheduler import LoadJob
 
 NEW = 16
 
@@ -36,14 +35,15 @@ SECRETS = {"ours": "a" * 40, "theirs": "b" * 40}
 
 @pytest.fixture(scope="module")
 def node(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Node]:
-    """With two tenants; the engine and whoever says nothing else is the first."""
+    """A node with two tenants. The engine and the default clients use the first."""
     config = tmp_path_factory.mktemp("node") / "config.yaml"
     lines = [f"  - name: {name}\n    tokens: [{{secret: {secret}}}]" for name, secret in SECRETS.items()]
     config.write_text("\n".join(["tenants:", *lines, ""]))
-    made, before = Nodes(), os.environ.get("KVTIER_TOKEN")
+    created = Nodes()
+    before = os.environ.get("KVTIER_TOKEN")
     os.environ["KVTIER_TOKEN"] = SECRETS["ours"]
-    yield made(nvme="512MiB", ram="512MiB", flush_after="50ms", config=str(config))
-    made.close()
+    yield created(nvme="512MiB", ram="512MiB", flush_after="50ms", config=str(config))
+    created.close()
     os.environ.pop("KVTIER_TOKEN")
     if before is not None:
         os.environ["KVTIER_TOKEN"] = before
@@ -66,17 +66,17 @@ def weights(tmp_path_factory: pytest.TempPathFactory, model: Any) -> str:
 
 @pytest.fixture(scope="module")
 def llm(node: Node, weights: str) -> Iterator[Any]:
-    """Forty blocks: four requests of 250 tokens that generate do not fit."""
-    made = engine(weights, node.socket, num_gpu_blocks_override=40, max_model_len=1088)
-    yield made
-    made.llm_engine.engine_core.shutdown()
+    """An engine with 40 blocks, too few for four 250-token requests."""
+    created = engine(weights, node.socket, num_gpu_blocks_override=40, max_model_len=1088)
+    yield created
+    created.llm_engine.engine_core.shutdown()
 
 
 def scheduler(llm: Any) -> Any:
     return llm.llm_engine.engine_core.engine_core.scheduler
 
 
-def ours(llm: Any) -> Any:
+def connector_scheduler(llm: Any) -> Any:
     """The connector's scheduler side."""
     return scheduler(llm).connector._scheduler
 
@@ -89,16 +89,17 @@ def oracle(model: Any, ids: list[int], new: int = NEW) -> list[int]:
     return models.greedy(model, torch.tensor([ids]), new)[0, len(ids) :].tolist()
 
 
-def fresh(llm: Any) -> None:
-    """vLLM's own cache forgets: what is hit from now on comes from kvtier."""
+def clear_vllm_cache(llm: Any) -> None:
+    """Clear vLLM's prefix cache, so that further hits come from kvtier."""
     assert llm.reset_prefix_cache()
 
 
 def stored(llm: Any, node: Node, ids: list[int]) -> None:
-    """Waits until the prompt's full blocks are committed, which happens after vLLM has answered."""
-    with patient(node, staging_bytes=1 << 20) as client:
-        ns, names = namespace(llm, client), names_of(llm, ids)
-        eventually("commit", lambda: not names or client.lookup(ns, names).usable_blocks == len(names))
+    """Wait for the prompt's full blocks, which are committed after vLLM responds."""
+    with local_client(node, staging_bytes=1 << 20) as client:
+        ns = namespace(llm, client)
+        hashes = vllm_hashes(llm, ids)
+        eventually("commit", lambda: not hashes or client.lookup(ns, hashes).usable_blocks == len(hashes))
 
 
 def restart(llm: Any, node: Node) -> None:
@@ -106,32 +107,33 @@ def restart(llm: Any, node: Node) -> None:
     from vllm.distributed.kv_transfer import get_kv_transfer_group
 
     node.start()
-    ours(llm)._client.wait_ready(20)
+    connector_scheduler(llm)._client.wait_ready(20)
     get_kv_transfer_group()._worker._client.wait_ready(20)
 
 
 def changed(config: Any, **changes: Any) -> Any:
-    """A copy of vLLM's configuration with other fields, each named as part__field."""
-    made = copy.copy(config)
+    """Copy vLLM's configuration with overrides given as section__field."""
+    created = copy.copy(config)
     for path, value in changes.items():
         part, _, name = path.partition("__")
-        inner = copy.copy(getattr(made, part))
+        inner = copy.copy(getattr(created, part))
         object.__setattr__(inner, name, value)
-        object.__setattr__(made, part, inner)
-    return made
+        object.__setattr__(created, part, inner)
+    return created
 
 
 def namespace(llm: Any, client: kvtier.Client) -> kvtier.Namespace:
-    return client.register(ours(llm)._layout)
+    return client.register(connector_scheduler(llm)._layout)
 
 
-def names_of(llm: Any, ids: list[int]) -> list[bytes]:
-    """The names by vLLM's own hash function."""
+def vllm_hashes(llm: Any, ids: list[int]) -> list[bytes]:
+    """Compute block hashes with vLLM's own hash function."""
     from vllm.utils.hashing import get_hash_fn_by_name
     from vllm.v1.core import kv_cache_utils
 
     hash_fn = get_hash_fn_by_name(llm.llm_engine.vllm_config.cache_config.prefix_caching_hash_algo)
-    parent, out = kv_cache_utils.NONE_HASH, []
+    parent = kv_cache_utils.NONE_HASH
+    out = []
     for start in range(0, len(ids) - BLOCK + 1, BLOCK):
         parent = kv_cache_utils.hash_block_tokens(hash_fn, parent, ids[start : start + BLOCK], None)
         out.append(bytes(parent))
@@ -142,19 +144,19 @@ def names_of(llm: Any, ids: list[int]) -> list[bytes]:
 def test_same_tokens_cold_and_warm(llm: Any, node: Node, model: Any, tokens: int) -> None:
     ids = prompt(tokens, seed=tokens)
     want = oracle(model, ids)
-    fresh(llm)
+    clear_vllm_cache(llm)
     assert generate(llm, [ids]) == [(want, 0)]
     stored(llm, node, ids)
-    fresh(llm)
+    clear_vllm_cache(llm)
     assert generate(llm, [ids]) == [(want, (tokens - 1) // BLOCK * BLOCK)]
 
 
-def test_many_at_once_with_shared_prefixes(llm: Any, node: Node, model: Any) -> None:
+def test_concurrent_requests_with_shared_prefixes(llm: Any, node: Node, model: Any) -> None:
     trunk = prompt(150, seed=5000)
     prompts = [trunk[:shared] + prompt(60, seed=5001 + i) for i, shared in enumerate((1, 32, 40, 96, 150, 150))]
     want = [oracle(model, ids) for ids in prompts]
     for _ in range(2):
-        fresh(llm)
+        clear_vllm_cache(llm)
         got = generate(llm, prompts)
         assert [tokens for tokens, _ in got] == want
         for ids in prompts:
@@ -162,13 +164,13 @@ def test_many_at_once_with_shared_prefixes(llm: Any, node: Node, model: Any) -> 
     assert [hit for _, hit in got] == [(len(ids) - 1) // BLOCK * BLOCK for ids in prompts]
 
 
-def test_a_second_turn_hits_the_answer_of_the_first(llm: Any, node: Node, model: Any) -> None:
+def test_second_turn_hits_the_answer_of_the_first(llm: Any, node: Node, model: Any) -> None:
     ids = prompt(50, seed=5500)
-    fresh(llm)
+    clear_vllm_cache(llm)
     ((answer, _),) = generate(llm, [ids], new=80)
     turn = ids + answer + prompt(20, seed=5501)
     stored(llm, node, (ids + answer)[:128])
-    fresh(llm)
+    clear_vllm_cache(llm)
     assert generate(llm, [turn]) == [(oracle(model, turn), 128)]
 
 
@@ -179,14 +181,13 @@ def test_preemption(llm: Any, model: Any, monkeypatch: pytest.MonkeyPatch) -> No
     real = scheduler(llm)._preempt_request
     monkeypatch.setattr(scheduler(llm), "_preempt_request", lambda *a, **k: (preempted.append(1), real(*a, **k))[1])
     for _ in range(2):
-        fresh(llm)
+        clear_vllm_cache(llm)
         assert [tokens for tokens, _ in generate(llm, prompts, new=100)] == want
-    assert preempted, "the test is to make requests wait for blocks"
+    assert preempted, "the test must cause a preemption"
 
 
 def test_blocks_copied_by_torch(llm: Any, node: Node, model: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    """As on a device, but with the cache in host memory: the same tokens cold, warm and with requests that are
-    preempted, and the pages are those that are copied by address."""
+    """The device copy path, run on host memory, gives the same pages and tokens, even with preemption."""
     from vllm.distributed.kv_transfer import get_kv_transfer_group
 
     worker = get_kv_transfer_group()._worker
@@ -204,30 +205,31 @@ def test_blocks_copied_by_torch(llm: Any, node: Node, model: Any, monkeypatch: p
     ):
         ids = prompt(300, seed=seed)
         want = oracle(model, ids)
-        fresh(llm)
+        clear_vllm_cache(llm)
         use(saving)
         assert generate(llm, [ids]) == [(want, 0)]
         stored(llm, node, ids)
-        fresh(llm)
+        clear_vllm_cache(llm)
         use(loading)
         assert generate(llm, [ids]) == [(want, 288)]
+
     use(by_torch)
     prompts = [prompt(250, seed=6510 + i) for i in range(4)]
     answers = [oracle(model, ids, 100) for ids in prompts]
     for _ in range(2):
-        fresh(llm)
+        clear_vllm_cache(llm)
         assert [tokens for tokens, _ in generate(llm, prompts, new=100)] == answers
 
 
-def test_a_load_that_fails_is_recomputed(llm: Any, node: Node, model: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_failed_load_is_recomputed(llm: Any, node: Node, model: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     ids = prompt(200, seed=7000)
     want = oracle(model, ids)
-    fresh(llm)
+    clear_vllm_cache(llm)
     generate(llm, [ids])
     stored(llm, node, ids)
-    fresh(llm)
+    clear_vllm_cache(llm)
     spoiled = []
-    real = ours(llm).jobs
+    real = connector_scheduler(llm).build_jobs
 
     def jobs(output: Any) -> Any:
         loads, saves = real(output)
@@ -236,91 +238,105 @@ def test_a_load_that_fails_is_recomputed(llm: Any, node: Node, model: Any, monke
             spoiled.append(load.request)
         return loads, saves
 
-    monkeypatch.setattr(ours(llm), "jobs", jobs)
+    monkeypatch.setattr(connector_scheduler(llm), "build_jobs", jobs)
     assert generate(llm, [ids])[0][0] == want
     assert spoiled, "the load was tried"
     monkeypatch.undo()
-    fresh(llm)
+    clear_vllm_cache(llm)
     assert generate(llm, [ids]) == [(want, 192)]
-    assert not ours(llm)._decisions, "no lease is left"
+    assert not connector_scheduler(llm)._fetches, "all leases are released"
 
 
-def test_a_page_that_is_missing_costs_what_follows_it(
+def test_missing_page_recomputes_only_the_suffix(
     llm: Any, node: Node, model: Any, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """And it is stored anew."""
+    """The recomputed blocks are stored again."""
     ids = prompt(200, seed=7500)
     want = oracle(model, ids)
-    fresh(llm)
+    clear_vllm_cache(llm)
     generate(llm, [ids])
     stored(llm, node, ids)
-    real, before = Lease.page, ours(llm).loaded_blocks
+    real = Lease.page
+    before = connector_scheduler(llm).loaded_blocks
 
     def page(lease: Lease, row: int, part: int = 0) -> Any:
         if row != 3:
             return real(lease, row, part)
-        with patient(node) as client:  # nobody has it any more
-            client.drop(namespace(llm, client), names_of(llm, ids)[3:4])
+        with local_client(node) as client:  # remove it from the node too
+            client.drop(namespace(llm, client), vllm_hashes(llm, ids)[3:4])
         return None
 
-    fresh(llm)
+    clear_vllm_cache(llm)
     monkeypatch.setattr(Lease, "page", page)
     assert generate(llm, [ids])[0][0] == want
-    assert ours(llm).loaded_blocks - before == 6, "the three blocks before it stay, so that nothing is loaded again"
+    assert connector_scheduler(llm).loaded_blocks - before == 6, (
+        "the three earlier blocks are kept and not loaded again"
+    )
+
     monkeypatch.undo()
     stored(llm, node, ids)
-    fresh(llm)
+    clear_vllm_cache(llm)
     assert generate(llm, [ids]) == [(want, 192)]
 
 
-def test_a_damaged_page_changes_the_tokens(llm: Any, node: Node, model: Any) -> None:
-    """The control of the tests above: if wrong pages gave the same tokens, they would prove nothing."""
+def test_damaged_page_changes_the_tokens(llm: Any, node: Node, model: Any) -> None:
+    """Negative control: the tests above prove nothing unless a wrong page changes the output."""
     ids = prompt(100, seed=8000)
     want = oracle(model, ids)
-    fresh(llm)
+    clear_vllm_cache(llm)
     assert generate(llm, [ids]) == [(want, 0)]
+
     stored(llm, node, ids)
-    with patient(node) as client:
-        ns, names = namespace(llm, client), names_of(llm, ids)
-        with client.fetch(ns, names) as lease:
+    with local_client(node) as client:
+        ns = namespace(llm, client)
+        hashes = vllm_hashes(llm, ids)
+        with client.fetch(ns, hashes) as lease:
             pages = [lease.page(row).view(np.float32).copy() for row in range(3)]
-        client.drop(ns, names)
-        eventually("drop", lambda: client.lookup(ns, names).usable_blocks == 0)
+        client.drop(ns, hashes)
+        eventually("drop", lambda: client.lookup(ns, hashes).usable_blocks == 0)
 
         def fill(block: int, part: int, page: np.ndarray) -> None:
             page[:] = (-pages[block]).view(np.uint8)
 
-        client.write(ns, names, fill)
-    fresh(llm)
+        client.write(ns, hashes, fill)
+
+    clear_vllm_cache(llm)
     ((got, hit),) = generate(llm, [ids])
     assert hit == 96
     assert got != want
 
 
 def test_node_killed_and_restarted(llm: Any, node: Node, model: Any) -> None:
-    ids, other = prompt(300, seed=9000), prompt(300, seed=9001)
+    ids = prompt(300, seed=9000)
+    other = prompt(300, seed=9001)
     want = oracle(model, ids)
-    fresh(llm)
+    clear_vllm_cache(llm)
     generate(llm, [ids])
     stored(llm, node, ids)
-    with patient(node, staging_bytes=1 << 20) as client:
-        ns, names = namespace(llm, client), names_of(llm, ids)
-        client.demote(ns, names)
-        eventually("pages on disk", lambda: set(client.lookup(ns, names).tiers) == {kvtier.Tier.NVME})
-    fresh(llm)
-    assert generate(llm, [ids]) == [(want, 288)], "from NVMe: the decision is made by another thread"
+
+    with local_client(node, staging_bytes=1 << 20) as client:
+        ns = namespace(llm, client)
+        hashes = vllm_hashes(llm, ids)
+        client.demote(ns, hashes)
+        eventually("pages on disk", lambda: set(client.lookup(ns, hashes).tiers) == {kvtier.Tier.NVME})
+
+    clear_vllm_cache(llm)
+    assert generate(llm, [ids]) == [(want, 288)], "from NVMe, through a background fetch"
     node.kill()
-    fresh(llm)
-    assert generate(llm, [ids]) == [(want, 0)], "without the node the engine goes on"
+    clear_vllm_cache(llm)
+    assert generate(llm, [ids]) == [(want, 0)], "the engine works without the node"
     assert generate(llm, [other])[0][0] == oracle(model, other)
+
     restart(llm, node)
-    fresh(llm)
+    clear_vllm_cache(llm)
     assert generate(llm, [ids]) == [(want, 288)], "from NVMe after the restart"
 
 
 def test_node_killed_while_tokens_are_decoded(llm: Any, node: Node, model: Any) -> None:
-    ids, steps, tokens = prompt(100, seed=9200), 0, []
-    fresh(llm)
+    ids = prompt(100, seed=9200)
+    steps = 0
+    tokens = []
+    clear_vllm_cache(llm)
     llm.llm_engine.add_request("under way", {"prompt_token_ids": ids}, sampling(100, None))
     while llm.llm_engine.has_unfinished_requests():
         steps += 1
@@ -328,75 +344,87 @@ def test_node_killed_while_tokens_are_decoded(llm: Any, node: Node, model: Any) 
             node.kill()
         for out in llm.llm_engine.step():
             tokens = list(out.outputs[0].token_ids)
+
     assert steps > 30
     assert tokens == oracle(model, ids, 100)
     restart(llm, node)
 
 
 def drive(llm: Any) -> None:
-    """Steps an idle engine until it has nothing to do any more, as vLLM's own loop does."""
+    """Step the engine until it is idle, as vLLM's main loop does."""
     while scheduler(llm).has_requests():
         llm.llm_engine.step()
 
 
-def test_loads_go_on_when_a_step_is_told_in_part(llm: Any) -> None:
-    """Else their requests wait for ever. What the step writes to is not known then."""
+def test_loads_are_sent_despite_malformed_scheduler_output(llm: Any) -> None:
+    """Otherwise their requests would hang. The step's written blocks are reported as unknown."""
     load = LoadJob("waits", bytes(16), 0, ([1],))
-    ours(llm)._loads.append(load)
-    told = scheduler(llm).connector.build_connector_meta(SimpleNamespace())
-    assert (told.loads, told.saves, told.written) == ([load], [], None)
+    connector_scheduler(llm)._loads.append(load)
+    reported = scheduler(llm).connector.build_connector_meta(SimpleNamespace())
+    assert (reported.loads, reported.saves, reported.written) == ([load], [], None)
 
 
 @pytest.mark.parametrize("event", ["the request is aborted", "the node is killed"])
-def test_in_the_middle_of_a_load(llm: Any, node: Node, model: Any, monkeypatch: pytest.MonkeyPatch, event: str) -> None:
+def test_interruption_during_load(
+    llm: Any, node: Node, model: Any, monkeypatch: pytest.MonkeyPatch, event: str
+) -> None:
     from vllm.distributed.kv_transfer import get_kv_transfer_group
 
     ids = prompt(200, seed=9300 + len(event))
     want = oracle(model, ids)
-    fresh(llm)
+    clear_vllm_cache(llm)
     generate(llm, [ids])
     stored(llm, node, ids)
-    fresh(llm)
-    worker, begun, go_on = get_kv_transfer_group()._worker, threading.Event(), threading.Event()
+    clear_vllm_cache(llm)
+    worker = get_kv_transfer_group()._worker
+    begun = threading.Event()
+    resume = threading.Event()
     real = worker._copy_pages
 
     def copy(*args: Any) -> int:
         begun.set()
-        assert go_on.wait(60)
+        assert resume.wait(60)
         return int(real(*args))
 
     monkeypatch.setattr(worker, "_copy_pages", copy)
-    name, tokens = llm.llm_engine.add_request("loads", {"prompt_token_ids": ids}, sampling(NEW, None)), []
+    name = llm.llm_engine.add_request("loads", {"prompt_token_ids": ids}, sampling(NEW, None))
+    tokens = []
     while not begun.is_set():
-        assert llm.llm_engine.has_unfinished_requests(), "the prompt was to be loaded"
+        assert llm.llm_engine.has_unfinished_requests(), "the request should be waiting for its load"
         llm.llm_engine.step()
+
     if event == "the node is killed":
         node.kill()
     else:
         llm.llm_engine.abort_request([name or "loads"])
-    go_on.set()
+
+    resume.set()
     while llm.llm_engine.has_unfinished_requests():
         for out in llm.llm_engine.step():
             tokens = list(out.outputs[0].token_ids)
+
     drive(llm)
     monkeypatch.undo()
     if event == "the node is killed":
         assert tokens == want
         restart(llm, node)
-    assert not ours(llm)._decisions, "no lease is left"
-    fresh(llm)
+
+    assert not connector_scheduler(llm)._fetches, "all leases are released"
+    clear_vllm_cache(llm)
     assert generate(llm, [ids])[0][0] == want
 
 
 def test_new_weights_in_a_running_engine(llm: Any, node: Node, model: Any) -> None:
-    """As between pausing an engine with clear_cache and resuming it."""
-    core, ids = llm.llm_engine.engine_core.engine_core, prompt(100, seed=9400)
+    """Simulates a weight update between pause(clear_cache) and resume."""
+    core = llm.llm_engine.engine_core.engine_core
+    ids = prompt(100, seed=9400)
     want = oracle(model, ids)
-    fresh(llm)
+    clear_vllm_cache(llm)
     generate(llm, [ids])
     stored(llm, node, ids)
-    fresh(llm)
-    assert generate(llm, [ids]) == [(want, 96)], "the control"
+    clear_vllm_cache(llm)
+    assert generate(llm, [ids]) == [(want, 96)], "control"
+
     try:
         core.pause_scheduler(mode="abort", clear_cache=True)
         llm.apply_model(negate)
@@ -406,15 +434,15 @@ def test_new_weights_in_a_running_engine(llm: Any, node: Node, model: Any) -> No
         assert new != want
 
         def again() -> bool:
-            fresh(llm)
+            clear_vllm_cache(llm)
             return generate(llm, [ids]) == [(new, 96)]
 
         eventually("a hit of the new weights", again)
     finally:
         llm.apply_model(negate)
-        ours(llm)._marks = Marks()
-    fresh(llm)
-    assert generate(llm, [ids]) == [(want, 96)], "an engine with the former weights has its own"
+        connector_scheduler(llm)._salts = HashSalts()
+    clear_vllm_cache(llm)
+    assert generate(llm, [ids]) == [(want, 96)], "the old weights still hit their own pages"
 
 
 def negate(model: Any) -> None:
@@ -422,12 +450,11 @@ def negate(model: Any) -> None:
         model.model.layers[0].input_layernorm.weight.neg_()
 
 
-def test_another_engine_finds_what_is_stored_and_leaves_no_lease_when_it_is_killed(
-    llm: Any, node: Node, model: Any, weights: str
-) -> None:
-    """It also has a prompt of 4,096 tokens, and is killed while it copies pages that it has a lease of."""
-    ids, long = prompt(200, seed=9500), prompt(4096, seed=9501)
-    fresh(llm)
+def test_second_engine_hits_and_leaks_no_lease_when_killed(llm: Any, node: Node, model: Any, weights: str) -> None:
+    """The second engine also runs a 4,096-token prompt, and is killed while copying leased pages."""
+    ids = prompt(200, seed=9500)
+    long = prompt(4096, seed=9501)
+    clear_vllm_cache(llm)
     generate(llm, [ids])
     stored(llm, node, ids)
     done = run(
@@ -439,36 +466,38 @@ def test_another_engine_finds_what_is_stored_and_leaves_no_lease_when_it_is_kill
     assert second[1] == [want, 4096 - BLOCK]
     assert done.returncode == -signal.SIGKILL
     assert "LEASE " in done.stdout, done.stderr[-3000:]
-    with patient(node, staging_bytes=1 << 20) as client:
-        ns, names = namespace(llm, client), names_of(llm, ids)
-        client.drop(ns, names)  # what is leased stays until its lease has ended
-        eventually("the dead engine's lease", lambda: set(client.lookup(ns, names).tiers) == {kvtier.Tier.NONE})
+
+    with local_client(node, staging_bytes=1 << 20) as client:
+        ns = namespace(llm, client)
+        hashes = vllm_hashes(llm, ids)
+        client.drop(ns, hashes)  # deferred until the lease ends
+        eventually("the dead engine's lease", lambda: set(client.lookup(ns, hashes).tiers) == {kvtier.Tier.NONE})
 
 
-def test_another_salt_finds_nothing(llm: Any, node: Node, model: Any) -> None:
+def test_different_salt_misses(llm: Any, node: Node, model: Any) -> None:
     ids = prompt(100, seed=9560)
     want = oracle(model, ids)
-    fresh(llm)
+    clear_vllm_cache(llm)
     generate(llm, [ids])
     stored(llm, node, ids)
-    fresh(llm)
+    clear_vllm_cache(llm)
     (out,) = llm.generate([{"prompt_token_ids": ids, "cache_salt": "other"}], sampling(NEW, None), use_tqdm=False)
     assert (list(out.outputs[0].token_ids), out.num_cached_tokens or 0) == (want, 0)
     assert generate(llm, [ids]) == [(want, 96)]
 
 
 @pytest.mark.parametrize("other", ["tenant", "model", "dtype"])
-def test_others_find_nothing(
+def test_different_tenant_model_or_dtype_misses(
     llm: Any, node: Node, model: Any, monkeypatch: pytest.MonkeyPatch, tmp_path: Path, other: str
 ) -> None:
-    """The same engine, with a connector that vLLM would make of the other tenant, checkpoint or element type."""
+    """Uses the same engine with a second connector built from the changed configuration."""
     from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorRole
 
-    from kvtier.vllm import KvtierConnector
+    from kvtier.vllm.connector import KvtierConnector
 
     ids = prompt(100, seed=9570)
     want = oracle(model, ids)
-    fresh(llm)
+    clear_vllm_cache(llm)
     generate(llm, [ids])
     stored(llm, node, ids)
     config = llm.llm_engine.vllm_config
@@ -478,13 +507,14 @@ def test_others_find_nothing(
         config = changed(config, model_config__model=checkpoint(tmp_path, models.make("gqa", seed=7)))
     else:
         config = changed(config, model_config__dtype=torch.bfloat16)
+
     theirs = KvtierConnector(config, KVConnectorRole.SCHEDULER, scheduler(llm).kv_cache_config)
     theirs._scheduler._client.wait_ready(10)
     assert theirs._scheduler._client.tenant == ("theirs" if other == "tenant" else "ours")
     mine = scheduler(llm).connector
     try:
         for connector, hit in ((theirs, 0), (mine, 96)):
-            fresh(llm)
+            clear_vllm_cache(llm)
             scheduler(llm).connector = connector
             assert generate(llm, [ids]) == [(want, hit)]
     finally:

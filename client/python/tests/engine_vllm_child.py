@@ -1,6 +1,6 @@
-"""One vLLM engine with the connector, for the tests, also in a process of its own: prompts in, tokens and hits out.
+"""A vLLM engine with the connector, for use in process or as a subprocess.
 
-usage: engine_vllm_child.py CHECKPOINT SOCKET JSON-OPTIONS
+Usage: engine_vllm_child.py CHECKPOINT SOCKET JSON-OPTIONS
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ ENVIRONMENT = {
     "VLLM_CPU_CI_ENV": "1",
     "VLLM_NO_USAGE_STATS": "1",
     "VLLM_LOGGING_LEVEL": "ERROR",
-    "VLLM_ENABLE_V1_MULTIPROCESSING": "0",  # the scheduler in this process: tests look into it
+    "VLLM_ENABLE_V1_MULTIPROCESSING": "0",  # keep the scheduler in process, so that tests can inspect it
     "VLLM_WORKER_MULTIPROC_METHOD": "spawn",
     "HF_HUB_OFFLINE": "1",
 }
@@ -27,11 +27,11 @@ ENVIRONMENT = {
 BLOCK = 32
 
 
-def engine(checkpoint: str, socket: str, **more: Any) -> Any:
+def engine(checkpoint: str, socket: str, **overrides: Any) -> Any:
     os.environ.update(ENVIRONMENT)
     from vllm import LLM
 
-    return LLM(**{**options(checkpoint, socket), **more})
+    return LLM(**{**options(checkpoint, socket), **overrides})
 
 
 def options(checkpoint: str, socket: str) -> dict[str, Any]:
@@ -60,17 +60,17 @@ def options(checkpoint: str, socket: str) -> dict[str, Any]:
     }
 
 
-def sampling(new: int, said: Any) -> Any:
-    """Greedy. said: what the request says to kvtier."""
+def sampling(new: int, params: Any) -> Any:
+    """Return greedy sampling settings that carry the given kvtier request parameters."""
     from vllm import SamplingParams
 
-    extra = {"kv_transfer_params": {"kvtier": said}} if said is not None else None
+    extra = {"kv_transfer_params": {"kvtier": params}} if params is not None else None
     return SamplingParams(temperature=0, ignore_eos=True, detokenize=False, max_tokens=new, extra_args=extra)
 
 
-def generate(llm: Any, prompts: list[list[int]], new: int = 16, said: Any = None) -> list[tuple[list[int], int]]:
-    """For each prompt the tokens of the answer, and how many of its own were not computed."""
-    done = llm.generate([{"prompt_token_ids": p} for p in prompts], sampling(new, said), use_tqdm=False)
+def generate(llm: Any, prompts: list[list[int]], new: int = 16, params: Any = None) -> list[tuple[list[int], int]]:
+    """Return the generated tokens and the number of cached tokens for each prompt."""
+    done = llm.generate([{"prompt_token_ids": p} for p in prompts], sampling(new, params), use_tqdm=False)
     return [(list(o.outputs[0].token_ids), int(o.num_cached_tokens or 0)) for o in done]
 
 
@@ -86,13 +86,13 @@ def rounds(done: subprocess.CompletedProcess[str]) -> list[list[list[Any]]]:
 
 
 def child(weights: str, socket: str, prompts: list[list[int]], **options: Any) -> list[list[list[Any]]]:
-    """Two rounds of the prompts in an engine of another process: what it finds, and what it has stored itself."""
+    """Run the prompts twice in a subprocess: first against existing pages, then against its own."""
     return rounds(run(weights, socket, prompts, **options))
 
 
 def die_loading() -> None:
-    """The engine is killed while it copies pages that it has a lease of."""
-    from kvtier._vllm_worker import Worker
+    """Make the engine kill itself while it copies leased pages."""
+    from kvtier.vllm.worker import Worker
 
     def die(self: Worker, job: Any, lease: Any) -> None:
         print(f"LEASE {lease.id}", flush=True)
@@ -106,19 +106,24 @@ def full_hits(prompts: list[list[int]], answers: list[tuple[list[int], int]]) ->
 
 
 def main() -> None:
-    checkpoint, socket, options = sys.argv[1], sys.argv[2], json.loads(sys.argv[3])
-    prompts, said = options.pop("prompts"), options.pop("said", None)
+    checkpoint = sys.argv[1]
+    socket = sys.argv[2]
+    options = json.loads(sys.argv[3])
+    prompts = options.pop("prompts")
+    params = options.pop("params", None)
     die = options.pop("die_loading_at_last", False)
     llm = engine(checkpoint, socket, **options)
 
-    def asked() -> list[tuple[list[int], int]]:
-        out = [generate(llm, [prompt], said=said)[0] for prompt in prompts]
+    def run_round() -> list[tuple[list[int], int]]:
+        out = [generate(llm, [prompt], params=params)[0] for prompt in prompts]
         assert llm.reset_prefix_cache()
         return out
 
-    rounds, until = [asked(), asked()], time.monotonic() + 30
-    while not full_hits(prompts, rounds[1]) and time.monotonic() < until:  # what is stored is committed behind
-        rounds[1] = asked()
+    rounds = [run_round(), run_round()]
+    until = time.monotonic() + 30
+    # Commits finish in the background.
+    while not full_hits(prompts, rounds[1]) and time.monotonic() < until:
+        rounds[1] = run_round()
     print("RESULT " + json.dumps(rounds), flush=True)
     if die:
         die_loading()

@@ -1,5 +1,4 @@
-"""What kvtier.vllm makes of vLLM's configuration: who shares pages with whom, and what is refused. No engine runs. Run
-by `make test-engines`; needs vLLM."""
+"""Tests how vLLM's configuration maps to a namespace, and which settings are rejected. No engine runs."""
 
 from __future__ import annotations
 
@@ -18,9 +17,9 @@ from engine_vllm import changed, checkpoint
 from engine_vllm_child import BLOCK, ENVIRONMENT, options
 
 import kvtier
-from kvtier import _vllm_layout
-from kvtier._vllm_blocks import rows_of
-from kvtier._vllm_names import Marks
+import kvtier.vllm.config as connector_config
+from kvtier.vllm.blocks import block_rows
+from kvtier.vllm.salts import HashSalts
 
 
 @pytest.fixture(scope="module")
@@ -38,7 +37,7 @@ def config(weights: str) -> Any:
 
 @pytest.fixture(scope="module")
 def caches(config: Any) -> Any:
-    """Of the model's layers, as vLLM's core makes it."""
+    """Build the model's KV cache config as vLLM's core does."""
     from vllm.v1.kv_cache_interface import FullAttentionSpec, KVCacheConfig, KVCacheGroupSpec
 
     spec = FullAttentionSpec(block_size=BLOCK, num_kv_heads=2, head_size=32, dtype=torch.float32)
@@ -47,7 +46,7 @@ def caches(config: Any) -> Any:
 
 
 def test_layouts_differ(config: Any, caches: Any) -> None:
-    same = _vllm_layout.layout(config, caches)
+    same = connector_config.layout(config, caches)
     for changes in (
         {"model_config__dtype": torch.bfloat16},
         {"model_config__revision": "2"},
@@ -56,16 +55,16 @@ def test_layouts_differ(config: Any, caches: Any) -> None:
         {"cache_config__prefix_caching_hash_algo": "sha256_cbor"},
         {"parallel_config__tensor_parallel_size": 2},
     ):
-        assert _vllm_layout.layout(changed(config, **changes), caches) != same, changes
+        assert connector_config.layout(changed(config, **changes), caches) != same, changes
 
 
-def test_what_makes_embeddings_of_images_counts(config: Any, caches: Any) -> None:
-    """vLLM's hashes are of an image as it came."""
+def test_image_preprocessing_changes_layout(config: Any, caches: Any) -> None:
+    """vLLM hashes an image before preprocessing."""
     from vllm.config import MultiModalConfig
 
     def space(**media: Any) -> Any:
-        made = MultiModalConfig(**media)
-        return _vllm_layout.layout(changed(config, model_config__multimodal_config=made), caches)
+        created = MultiModalConfig(**media)
+        return connector_config.layout(changed(config, model_config__multimodal_config=created), caches)
 
     seen = [
         space(),
@@ -76,6 +75,7 @@ def test_what_makes_embeddings_of_images_counts(config: Any, caches: Any) -> Non
         space(mm_encoder_attn_dtype="fp8"),
     ]
     assert len(set(seen)) == len(seen)
+
     for alike in (
         {"mm_processor_kwargs": {"device": "cpu"}},
         {"mm_processor_cache_gb": 1},
@@ -85,19 +85,19 @@ def test_what_makes_embeddings_of_images_counts(config: Any, caches: Any) -> Non
         assert space(**alike) == seen[0], alike
 
 
-def test_layers_that_are_quantised_otherwise_count(config: Any, caches: Any) -> None:
+def test_quantization_config_changes_layout(config: Any, caches: Any) -> None:
     from vllm.config.quantization import resolve_quantization_config
 
     seen: Any = []
-    for said in (None, {"ignore": ["re:.*down_proj"]}, {"linear": "int8_per_channel_static"}, None):
-        own = resolve_quantization_config("fp8_per_tensor", said)
+    for message in (None, {"ignore": ["re:.*down_proj"]}, {"linear": "int8_per_channel_static"}, None):
+        own = resolve_quantization_config("fp8_per_tensor", message)
         there = changed(config, model_config__quantization="fp8_per_tensor", model_config__quantization_config=own)
-        seen.append(_vllm_layout.layout(there, caches))
+        seen.append(connector_config.layout(there, caches))
     assert len(set(seen)) == 3
     assert seen[0] == seen[3]
 
 
-def test_what_vllms_hashes_leave_out_under_some_settings(config: Any) -> None:
+def test_salts_cover_media_and_lora_settings(config: Any) -> None:
     from vllm.config import LoRAConfig, MultiModalConfig
 
     image = SimpleNamespace(lora_request=None, mm_features=["0-image-0"])
@@ -107,38 +107,44 @@ def test_what_vllms_hashes_leave_out_under_some_settings(config: Any) -> None:
             model_config__multimodal_config=MultiModalConfig(mm_processor_cache_gb=gigabytes),
             cache_config__enable_prefix_caching=prefixes,
         )
-        assert (Marks.under(there).of(image) is not None) is known
-    assert Marks.under(changed(config, cache_config__enable_prefix_caching=False)).of(image) is not None
+        assert (HashSalts.from_config(there).from_config(image) is not None) is known
+
+    assert (
+        HashSalts.from_config(changed(config, cache_config__enable_prefix_caching=False)).from_config(image) is not None
+    )
     applied = []
     for modules in (None, ["q_proj", "v_proj"], ["v_proj", "q_proj"], ["q_proj"], []):
         there = copy.copy(config)
         object.__setattr__(there, "lora_config", LoRAConfig(target_modules=modules))
-        applied.append(Marks.under(there)._applied)
+        applied.append(HashSalts.from_config(there)._lora_settings)
     assert applied[1] == applied[2]
     assert len(set(applied)) == 4
 
 
-def test_what_divides_a_block_counts(config: Any, caches: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Some attention backends have a slot for all keys and one for all values: as many bytes, in another order."""
+def test_block_shape_and_release_change_layout(config: Any, caches: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Some attention backends separate keys from values, which keeps the size but changes the order."""
     (group,) = caches.kv_cache_groups
     spec = group.kv_cache_spec
     half = spec.num_kv_heads * spec.head_size * spec.dtype.itemsize
     apart = dataclasses.replace(spec, num_head_slots=2, state_content_bytes=half)
     assert apart.page_size_bytes == spec.page_size_bytes
+
     theirs = dataclasses.replace(caches, kv_cache_groups=[dataclasses.replace(group, kv_cache_spec=apart)])
-    mine = _vllm_layout.layout(config, caches)
-    assert _vllm_layout.layout(config, theirs) != mine
+    mine = connector_config.layout(config, caches)
+    assert connector_config.layout(config, theirs) != mine
     monkeypatch.setattr("vllm.__version__", "0.32.9+cpu")
-    assert _vllm_layout.layout(config, caches) == mine
+    assert connector_config.layout(config, caches) == mine
     monkeypatch.setattr("vllm.__version__", "0.33.0")
-    assert _vllm_layout.layout(config, caches) != mine
+    assert connector_config.layout(config, caches) != mine
 
 
 @pytest.mark.parametrize(
     ("model", "lengths"), [("longrope", (512, 1024, 1025, 2048)), ("dynamic", (512, 1024)), ("llama4", (512, 40000))]
 )
-def test_keys_that_depend_on_the_longest_prompt(config: Any, caches: Any, model: str, lengths: tuple[int, ...]) -> None:
-    """vLLM takes other factors for an engine that is to serve longer prompts, also for short ones."""
+def test_max_model_len_changes_layout_for_scaled_rope(
+    config: Any, caches: Any, model: str, lengths: tuple[int, ...]
+) -> None:
+    """An engine configured for longer prompts uses different RoPE factors even for short ones."""
     seen: Any = []
     longrope = {"rope_type": "longrope", "short_factor": [1.0] * 8, "long_factor": [2.0] * 8}
     common = {"hidden_size": 64, "num_attention_heads": 4, "max_position_embeddings": 4096, "pad_token_id": 0}
@@ -147,62 +153,71 @@ def test_keys_that_depend_on_the_longest_prompt(config: Any, caches: Any, model:
         "dynamic": lambda: hf.LlamaConfig(**common, rope_parameters={"rope_type": "dynamic", "factor": 2.0}),
         "llama4": lambda: hf.Llama4TextConfig(**common),
     }[model]()
+
     for longest in lengths:
         there = changed(config, model_config__hf_config=of, model_config__max_model_len=longest)
-        seen.append(_vllm_layout.layout(there, caches))
+        seen.append(connector_config.layout(there, caches))
+
     assert seen[0] != seen[-1]
     assert len(set(seen)) == 2
     if model == "longrope":
         assert (seen[0], seen[2]) == (seen[1], seen[3])
+
     of.max_model_len = longest
     if model == "llama4":
         of.attn_temperature_tuning = not of.attn_temperature_tuning
-    assert _vllm_layout.layout(there, caches) == seen[-1], "workers have this in it once the model is made"
+    assert connector_config.layout(there, caches) == seen[-1], (
+        "keys that workers add while loading must not change the layout"
+    )
 
 
-def test_other_weights_of_one_name_differ(config: Any, caches: Any, tmp_path: Path) -> None:
+def test_changed_weights_under_same_name_change_layout(config: Any, caches: Any, tmp_path: Path) -> None:
     seen: Any = set()
     for seed in (1, 2):
         at = checkpoint(tmp_path / "model", models.make("gqa", seed=seed))
-        seen.add(_vllm_layout.layout(changed(config, model_config__model=at), caches).revision)
+        seen.add(connector_config.layout(changed(config, model_config__model=at), caches).revision)
     assert len(seen) == 2
 
 
-def test_refusals(config: Any, caches: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_unsupported_configs_are_rejected(config: Any, caches: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     from vllm.config import PoolerConfig
 
-    for changes, said in (
+    for changes, message in (
         ({"parallel_config__pipeline_parallel_size": 2}, "works with 1$"),
         ({"model_config__pooler_config": PoolerConfig(seq_pooling_type="MEAN")}, "without this connector$"),
         ({"cache_config__prefix_caching_hash_algo": "xxhash_cbor"}, "PYTHONHASHSEED"),
     ):
-        with pytest.raises(kvtier.IncompatibleError, match=said):
-            _vllm_layout.layout(changed(config, **changes), caches)
+        with pytest.raises(kvtier.IncompatibleError, match=message):
+            connector_config.layout(changed(config, **changes), caches)
+
     last = PoolerConfig(seq_pooling_type="LAST")
-    assert _vllm_layout.layout(changed(config, model_config__pooler_config=last), caches)
+    assert connector_config.layout(changed(config, model_config__pooler_config=last), caches)
     monkeypatch.setenv("PYTHONHASHSEED", "0")
-    assert _vllm_layout.layout(changed(config, cache_config__prefix_caching_hash_algo="xxhash_cbor"), caches)
+    assert connector_config.layout(changed(config, cache_config__prefix_caching_hash_algo="xxhash_cbor"), caches)
+
     wrong = copy.copy(caches)
     object.__setattr__(wrong, "kv_cache_layout", "BHLNC")
     with pytest.raises(kvtier.IncompatibleError, match="BHLNC"):
-        _vllm_layout.groups(config, wrong)
+        connector_config.kv_cache_groups(config, wrong)
+
     (group,) = caches.kv_cache_groups
-    for told, said in (
+    for reported, message in (
         ([{"non_causal": True}], "without this connector$"),  # as a prefix LM
         ([{}, {"dtype": torch.bfloat16, "num_kv_heads": 4}], "several precisions"),
     ):
-        specs = [dataclasses.replace(group.kv_cache_spec, **one) for one in told]
+        specs = [dataclasses.replace(group.kv_cache_spec, **one) for one in reported]
         wrong = dataclasses.replace(
             caches, kv_cache_groups=[dataclasses.replace(group, kv_cache_spec=spec) for spec in specs]
         )
-        with pytest.raises(kvtier.IncompatibleError, match=said):
-            _vllm_layout.groups(config, wrong)
-    for extra, said in (
+        with pytest.raises(kvtier.IncompatibleError, match=message):
+            connector_config.kv_cache_groups(config, wrong)
+
+    for extra, message in (
         ({"kvtier.endpoint": "tcp://x:1"}, "unix://"),
         ({"kvtier.endpint": "unix:///x"}, "unknown keys"),
     ):
-        with pytest.raises(kvtier.InvalidError, match=said):
-            _vllm_layout.Settings.of(changed(config, kv_transfer_config__kv_connector_extra_config=extra))
+        with pytest.raises(kvtier.InvalidError, match=message):
+            connector_config.Settings.from_config(changed(config, kv_transfer_config__kv_connector_extra_config=extra))
 
 
 def test_failure_policy_and_interface(config: Any, caches: Any) -> None:
@@ -210,11 +225,12 @@ def test_failure_policy_and_interface(config: Any, caches: Any) -> None:
     from vllm.distributed.kv_transfer.kv_connector.v1.base import KVConnectorRole
     from vllm.distributed.kv_transfer.kv_connector.v1.multi_connector import MultiConnector
 
-    from kvtier.vllm import KvtierConnector, check_interface
+    from kvtier.vllm.connector import KvtierConnector, check_interface
 
     failing = changed(config, kv_transfer_config__kv_load_failure_policy="fail")
     with pytest.raises(kvtier.IncompatibleError, match="recompute"):
         KvtierConnector(failing, KVConnectorRole.SCHEDULER, caches)
+
     around = changed(
         config,
         kv_transfer_config__kv_connector="MultiConnector",
@@ -230,7 +246,8 @@ def test_failure_policy_and_interface(config: Any, caches: Any) -> None:
             ]
         },
     )
-    with set_current_vllm_config(around), pytest.raises(kvtier.IncompatibleError, match="around this one"):
+
+    with set_current_vllm_config(around), pytest.raises(kvtier.IncompatibleError, match="enclosing connector"):
         MultiConnector(around, KVConnectorRole.WORKER, caches)
     check_interface(KvtierConnector)
     newer = type("Newer", (), {"__abstractmethods__": frozenset({"teleport_kv"})})
@@ -238,74 +255,79 @@ def test_failure_policy_and_interface(config: Any, caches: Any) -> None:
         check_interface(newer)
 
 
-def test_fields_of_another_name_are_told_at_the_start(monkeypatch: pytest.MonkeyPatch) -> None:
+def test_renamed_vllm_fields_are_reported_at_startup(monkeypatch: pytest.MonkeyPatch) -> None:
     from vllm.v1.core.sched import output
 
-    from kvtier.vllm import KvtierConnector, check_interface
+    from kvtier.vllm.connector import KvtierConnector, check_interface
 
-    names = [name for name in output.CachedRequestData.__dataclass_fields__ if name != "resumed_req_ids"]
-    newer = dataclasses.make_dataclass("CachedRequestData", names)
+    hashes = [name for name in output.CachedRequestData.__dataclass_fields__ if name != "resumed_req_ids"]
+    newer = dataclasses.make_dataclass("CachedRequestData", hashes)
     monkeypatch.setattr(output, "CachedRequestData", newer)
     with pytest.raises(kvtier.IncompatibleError, match=r"no resumed_req_ids in CachedRequestData; .*vLLM 0\.32"):
         check_interface(KvtierConnector)
 
 
-def test_a_checkpoint_at_a_url_is_named_by_it(config: Any, caches: Any, weights: str) -> None:
-    """vLLM copies its configuration to a directory of the machine."""
+def test_remote_checkpoint_is_identified_by_url(config: Any, caches: Any, weights: str) -> None:
+    """vLLM replaces the model path with a local copy of the config."""
     seen: Any = set()
     for url in ("s3://models/a", "s3://models/a", "s3://models/b"):
         there = changed(config, model_config__model=weights, model_config__model_weights=url)
-        seen.add(_vllm_layout.layout(there, caches))
+        seen.add(connector_config.layout(there, caches))
     assert {layout.model for layout in seen} == {"s3://models/a", "s3://models/b"}
     assert len(seen) == 2
 
 
-def test_the_commit_of_a_hub_model_counts(config: Any, caches: Any) -> None:
-    """vLLM keeps the name that was asked for, as "main", and the commit that it stood for."""
+def test_hub_commit_changes_layout(config: Any, caches: Any) -> None:
+    """vLLM keeps both the requested revision, such as "main", and the resolved commit."""
     seen: Any = []
     for commit in ("a" * 40, "b" * 40):
         main = type("Resolved", (str,), {"resolved": commit})("main")
-        seen.append(_vllm_layout.layout(changed(config, model_config__revision=main), caches).revision)
+        seen.append(connector_config.layout(changed(config, model_config__revision=main), caches).revision)
     assert [revision.partition("+")[0] for revision in seen] == ["a" * 40, "b" * 40]
 
 
 def test_tensors_of_another_layout_are_refused(config: Any, caches: Any) -> None:
     good = torch.zeros(4, 2, 32, 64)
-    assert rows_of("l", {"l": good}, 2 * 32 * 64 * 4).shape == (4, 2 * 32 * 64 * 4)
+    assert block_rows("l", {"l": good}, 2 * 32 * 64 * 4).shape == (4, 2 * 32 * 64 * 4)
     strided = torch.zeros(4, 3, 2 * 32 * 64)[:, 1, :].view(4, 2, 32, 64)
-    rows = rows_of("l", {"l": strided}, 2 * 32 * 64 * 4)
+    rows = block_rows("l", {"l": strided}, 2 * 32 * 64 * 4)
     rows[2].fill_(7)
     assert strided[2].view(torch.uint8).eq(7).all(), "strided blocks are written in place"
     assert not strided[1].any()
+
     with pytest.raises(kvtier.IncompatibleError, match="unknown KV cache layout"):
-        rows_of("l", {"l": torch.zeros(4, 2, 32, 65)[..., :64]}, 2 * 32 * 64 * 4)
-    with pytest.raises(kvtier.IncompatibleError, match="its group says"):
-        rows_of("l", {"l": good}, 100)
+        block_rows("l", {"l": torch.zeros(4, 2, 32, 65)[..., :64]}, 2 * 32 * 64 * 4)
+    with pytest.raises(kvtier.IncompatibleError, match="its group specifies"):
+        block_rows("l", {"l": good}, 100)
     with pytest.raises(kvtier.IncompatibleError, match="no KV cache"):
-        rows_of("m", {"l": good}, 100)
+        block_rows("m", {"l": good}, 100)
 
 
 @pytest.mark.parametrize("name", ["LBHNC", "LBNHC", "BLHNC", "BLNHC", "LHBNC", "BHLNC"])
-def test_the_layouts_of_vllm(name: str) -> None:
-    """vLLM's own views, also of layouts that only its backends for a GPU choose. Taken are those in which a block
-    is one run of bytes."""
+def test_only_contiguous_vllm_layouts_are_accepted(name: str) -> None:
+    """Uses vLLM's own views, including layouts that only GPU backends select."""
     from vllm.v1 import kv_cache_interface as interface
     from vllm.v1.kv_cache_layout import KVCacheLayout
 
-    layout, layers = KVCacheLayout[name], ["a", "b", "c"]
+    layout = KVCacheLayout[name]
+    layers = ["a", "b", "c"]
     spec = interface.FullAttentionSpec(block_size=32, num_kv_heads=2, head_size=16, dtype=torch.float32)
     page = spec.page_size_bytes
-    sizes, strides, end = (3, 5, 2, 32, page // 64), [0] * 5, 1
+    sizes = (3, 5, 2, 32, page // 64)
+    strides = [0] * 5
+    end = 1
     for dim in reversed(layout.stride_order):
-        strides[dim], end = end, end * sizes[dim]
+        strides[dim] = end
+        end = end * sizes[dim]
+
     memory = torch.zeros(end, dtype=torch.int8)
     tensor = interface.KVCacheTensor(size=end, layers=layers, layer_stride=strides[0], block_stride=strides[1])
     views = interface.create_kv_cache_views(memory, spec, 5, layout, tensor)
     caches = dict(zip(layers, views, strict=True))
-    if name in _vllm_layout._BLOCK_OUTSIDE:
-        rows_of("b", caches, page)[3].fill_(7)
+    if name in connector_config._CONTIGUOUS_LAYOUTS:
+        block_rows("b", caches, page)[3].fill_(7)
         assert (caches["b"][3].view(torch.uint8) == 7).all()
         assert (memory == 7).sum() == page
     else:
         with pytest.raises(kvtier.IncompatibleError, match="unknown KV cache layout"):
-            rows_of("b", caches, page)
+            block_rows("b", caches, page)

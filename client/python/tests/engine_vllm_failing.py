@@ -1,14 +1,14 @@
-"""The connector with loads that fail, for the tests: vLLM makes it by the name of this module."""
+"""A connector with an injected load failure. vLLM imports it by module name."""
 
 from __future__ import annotations
 
 from typing import Any
 
-from kvtier.vllm import KvtierConnector
+from kvtier.vllm.connector import KvtierConnector
 
 
 class FailingConnector(KvtierConnector):
-    """The first load of the engine is of a lease that no node knows."""
+    """Gives the engine's first load an invalid adopt token."""
 
     spoiled = False
 

@@ -1,7 +1,4 @@
-"""kvtier.vllm_tier under vLLM's own spec, shared host region and tiering manager. Run by `make test-engines`.
-
-The engine's offloading needs a GPU; everything between its host region and the tier does not.
-"""
+"""Tests kvtier.vllm_tier with vLLM's spec, host region and tiering manager, which need no GPU."""
 
 from __future__ import annotations
 
@@ -16,8 +13,7 @@ from typing import Any
 import conftest
 import numpy as np
 import pytest
-from conftest import LAYOUT, Node, Nodes, patient
-from test_client import eventually
+from conftest import LAYOUT, Node, Nodes, eventually, local_client
 from vllm.v1.kv_offload.base import (
     LookupResult,
     ReqContext,
@@ -35,16 +31,17 @@ from vllm.v1.kv_offload.tiering.base import SecondaryTierManager
 from vllm.v1.kv_offload.tiering.spec import TieringOffloadingSpec
 
 import kvtier
-import kvtier.chain
+import kvtier.hashing
 
-ROW, ROWS = 16 << 10, 16
+ROW = 16 << 10
+ROWS = 16
 
 
 @pytest.fixture(scope="module")
 def node() -> Iterator[Node]:
-    made = Nodes()
-    yield made(nvme="256MiB", ram="256MiB", flush_after="50ms", http_listen="127.0.0.1:0")
-    made.close()
+    created = Nodes()
+    yield created(nvme="256MiB", ram="256MiB", flush_after="50ms", http_listen="127.0.0.1:0")
+    created.close()
 
 
 def metrics(node: Node) -> str:
@@ -82,25 +79,26 @@ def offloading(node: Node, model: str, events: bool = False, revision: str = "1"
 
 
 class Engine:
-    """What vLLM's scheduler and its workers do with a manager, without the device."""
+    """Drives a tiering manager the way vLLM's scheduler and workers do, without a device."""
 
     def __init__(self, config: OffloadingConfig) -> None:
         TieringOffloadingSpec.build_metric_definitions(dict(config.extra_config))
         self.spec = TieringOffloadingSpec(config)
         self.manager: Any = self.spec.get_manager()
-        self.told: list[Any] = []
+        self.seen_events: list[Any] = []
         (self.tier,) = self.manager.secondary_tiers
         self.tier._client.wait_ready(5)
         self.rows = np.asarray(self.spec._scheduler_mmap.create_kv_memoryview()).view(np.uint8)
 
     def step(self) -> None:
         self.manager.on_schedule_end(ScheduleEndContext([], []))
-        self.told += [event for event in self.manager.take_events() if event.medium.value == "STORAGE"]
+        self.seen_events += [event for event in self.manager.take_events() if event.medium.value == "STORAGE"]
 
     def events(self) -> list[tuple[list[Any], bool]]:
         """Keys, and whether they were removed, since the last call."""
         self.step()
-        out, self.told = [(event.keys, event.removed) for event in self.told], []
+        out = [(event.keys, event.removed) for event in self.seen_events]
+        self.seen_events = []
         return out
 
     def until(self, what: str, done: Callable[[], bool]) -> None:
@@ -111,7 +109,7 @@ class Engine:
             self.step()
             time.sleep(0.002)
 
-    def settle(self) -> None:
+    def run_until_idle(self) -> None:
         self.until("no work is left", lambda: not self.manager.has_pending_work())
 
     def request(self, name: str) -> ReqContext:
@@ -120,29 +118,30 @@ class Engine:
         return context
 
     def store(self, name: str, keys: list[Any]) -> list[np.ndarray]:
-        """A request whose chunks a worker has written to the host region."""
+        """Simulate a worker writing a request's chunks to the host region."""
         context = self.request(name)
         prepared = self.manager.prepare_store(keys, context)
         assert prepared is not None
         assert list(prepared.keys_to_store) == keys
+
         for key, row in zip(keys, prepared.store_spec.chunk_ids, strict=True):
             self.rows[row] = content(key)
         self.manager.complete_store(keys, context)
-        self.settle()
+        self.run_until_idle()
         self.manager.on_request_finished(context)
         self.step()
         return [content(key) for key in keys]
 
     def hits(self, context: ReqContext, keys: list[Any]) -> int:
-        """vLLM's lookup of a prefix: until no answer is open, the leading chunks that are in the host region."""
+        """Repeat vLLM's prefix lookup until it resolves, and return the number of leading hits."""
         seen: list[Any] = []
 
-        def asked() -> bool:
+        def calls() -> bool:
             seen[:] = [self.manager.lookup(key, context) for key in keys]
             return not {LookupResult.RETRY, LookupResult.HIT_PENDING} & set(seen)
 
         deadline = time.monotonic() + 20
-        while not asked():
+        while not calls():
             assert time.monotonic() < deadline, seen
             self.step()
             time.sleep(0.002)
@@ -154,10 +153,10 @@ class Engine:
         self.manager.complete_load(keys, context)
         return out
 
-    def forget(self) -> None:
-        """Empties the host region: what comes next comes from the node."""
+    def clear_host_region(self) -> None:
+        """Empty the host region, so that further hits come from the node."""
         self.manager.reset_cache()
-        self.tier._mark = b""
+        self.tier._hash_salt = b""
         self.rows[:] = 0
 
     def close(self) -> None:
@@ -177,71 +176,80 @@ def content(key: Any) -> np.ndarray:
 
 @pytest.fixture
 def engine(node: Node) -> Iterator[Callable[..., Engine]]:
-    made: list[Engine] = []
+    created: list[Engine] = []
 
-    def make(model: str, **more: Any) -> Engine:
-        made.append(Engine(offloading(node, model, **more)))
-        return made[-1]
+    def make(model: str, **overrides: Any) -> Engine:
+        created.append(Engine(offloading(node, model, **overrides)))
+        return created[-1]
 
     yield make
-    for one in made:
-        one.close()
+    for driver in created:
+        driver.close()
 
 
-def test_chunks_come_back_and_other_engines_find_them(engine: Any) -> None:
-    one = engine("org/round")
-    assert isinstance(one.tier, SecondaryTierManager)
-    names = keys(6, seed=1)
-    want = one.store("a", names)
-    one.forget()
-    context = one.request("b")
-    assert one.hits(context, [*names, *keys(1, seed=99)]) == 6
-    got = one.load(context, names)
+def test_chunks_round_trip_and_are_shared_between_engines(engine: Any) -> None:
+    driver = engine("org/round")
+    assert isinstance(driver.tier, SecondaryTierManager)
+    hashes = keys(6, seed=1)
+    want = driver.store("a", hashes)
+    driver.clear_host_region()
+    context = driver.request("b")
+    assert driver.hits(context, [*hashes, *keys(1, seed=99)]) == 6
+
+    got = driver.load(context, hashes)
     assert all(np.array_equal(a, b) for a, b in zip(got, want, strict=True))
-    assert not np.array_equal(got[0], want[1]), "the comparison can fail"
-    one.manager.on_request_finished(context)
-    one.settle()
-    assert not one.tier._asked
-    assert not one.tier._of_request
+    assert not np.array_equal(got[0], want[1]), "control: different pages must compare unequal"
+    driver.manager.on_request_finished(context)
+    driver.run_until_idle()
+    assert not driver.tier._lookups
+    assert not driver.tier._request_keys
+
     other = engine("org/round")
     context = other.request("c")
-    assert other.hits(context, names) == 6
-    assert all(np.array_equal(a, b) for a, b in zip(other.load(context, names), want, strict=True))
+    assert other.hits(context, hashes) == 6
+    assert all(np.array_equal(a, b) for a, b in zip(other.load(context, hashes), want, strict=True))
 
 
-def test_nothing_is_found_after_vllm_has_cleared_its_caches(engine: Any) -> None:
-    """As it does for new weights."""
-    one, names = engine("org/reset", events=True), keys(3, seed=5)
-    one.store("a", names)
-    waits = one.request("waits")
-    assert one.hits(waits, names) == 3
-    one.events()
-    one.manager.reset_cache()
-    assert one.events() == [(names, True)]
-    assert one.hits(waits, names) == one.hits(one.request("b"), names) == 0
-    one.store("c", names)
+def test_cache_reset_hides_stored_chunks(engine: Any) -> None:
+    """vLLM resets its caches after a weight update."""
+    driver = engine("org/reset", events=True)
+    hashes = keys(3, seed=5)
+    driver.store("a", hashes)
+    waits = driver.request("waits")
+    assert driver.hits(waits, hashes) == 3
+
+    driver.events()
+    driver.manager.reset_cache()
+    assert driver.events() == [(hashes, True)]
+    assert driver.hits(waits, hashes) == driver.hits(driver.request("b"), hashes) == 0
+
+    driver.store("c", hashes)
     other = engine("org/reset")
-    one.manager.reset_cache()
-    one.rows[:] = 0
-    assert one.hits(one.request("d"), names) == 0
-    assert other.hits(other.request("e"), names) == 3, "an engine with the former weights"
+    driver.manager.reset_cache()
+    driver.rows[:] = 0
+    assert driver.hits(driver.request("d"), hashes) == 0
+    assert other.hits(other.request("e"), hashes) == 3, "an engine with the old weights still hits"
 
 
-def test_a_load_does_not_wait_for_stores(engine: Any) -> None:
-    one, names, room = engine("org/busy"), keys(2, seed=6), threading.Event()
-    one.store("a", names)
-    one.forget()
-    waiting = [one.tier._storers.submit(room.wait, 30) for _ in range(8)]
+def test_load_does_not_wait_for_stores(engine: Any) -> None:
+    driver = engine("org/busy")
+    hashes = keys(2, seed=6)
+    room = threading.Event()
+    driver.store("a", hashes)
+    driver.clear_host_region()
+    waiting = [driver.tier._storers.submit(room.wait, 30) for _ in range(8)]
     try:
-        assert one.hits(one.request("b"), names) == 2
-        assert not any(one.done() for one in waiting)
+        assert driver.hits(driver.request("b"), hashes) == 2
+        assert not any(driver.done() for driver in waiting)
     finally:
         room.set()
 
 
-def test_a_machine_that_starts_no_more_threads(engine: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its error would end vLLM's scheduler."""
-    one, names, real = engine("org/threads"), keys(2, seed=7), threading.Thread.start
+def test_thread_exhaustion_fails_only_at_startup(engine: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A later error would crash vLLM's scheduler."""
+    driver = engine("org/threads")
+    hashes = keys(2, seed=7)
+    real = threading.Thread.start
 
     def start(thread: threading.Thread) -> None:
         if thread.name.startswith("kvtier-tier"):
@@ -249,61 +257,65 @@ def test_a_machine_that_starts_no_more_threads(engine: Any, monkeypatch: pytest.
         real(thread)
 
     monkeypatch.setattr(threading.Thread, "start", start)
-    want = one.store("a", names)
-    one.forget()
-    context = one.request("b")
-    assert one.hits(context, names) == 2
-    assert all(np.array_equal(a, b) for a, b in zip(one.load(context, names), want, strict=True))
+    want = driver.store("a", hashes)
+    driver.clear_host_region()
+    context = driver.request("b")
+    assert driver.hits(context, hashes) == 2
+    assert all(np.array_equal(a, b) for a, b in zip(driver.load(context, hashes), want, strict=True))
     with pytest.raises(RuntimeError, match="can't start"):
         engine("org/threads")
 
 
-def test_a_full_node_keeps_no_rows(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
-    """vLLM cannot use them while they wait for room, for which a node with a slow disk takes the time it is given."""
-    from kvtier._link import Link
+def test_full_node_does_not_hold_rows(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
+    """vLLM cannot reuse rows while a store waits for space, so the reserve timeout must be short."""
+    from kvtier._transport.connection import Connection
 
-    node, given, real = nodes(ram="32MiB"), [], Link.unary
+    node = nodes(ram="32MiB")
+    given = []
+    real = Connection.unary
 
-    def unary(self: Any, method: Any, request: Any, verb: str, *more: Any) -> Any:
-        if verb == "reserve":
+    def unary(self: Any, method: Any, request: Any, operation: str, *overrides: Any) -> Any:
+        if operation == "reserve":
             given.append(request.timeout.ToTimedelta().total_seconds())
-        return real(self, method, request, verb, *more)
+        return real(self, method, request, operation, *overrides)
 
-    one = Engine(offloading(node, "org/full"))
+    driver = Engine(offloading(node, "org/full"))
     try:
-        with patient(node, staging_bytes=1 << 20) as other:
-            ns, held = other.register(LAYOUT), []
+        with local_client(node, staging_bytes=1 << 20) as other:
+            ns = other.register(LAYOUT)
+            held = []
             for number in range(15):
-                names = conftest.chain(number, 256)
-                other.write(ns, names, lambda block, part, page: page.fill(1))
-                held.append(other.fetch(ns, names, mode=kvtier.Mode.SET))  # what is leased stays
-            monkeypatch.setattr(Link, "unary", unary)
-            one.store("a", keys(1, seed=8))
-            assert one.tier.failed_jobs == 1
+                hashes = conftest.chain(number, 256)
+                other.write(ns, hashes, lambda block, part, page: page.fill(1))
+                held.append(other.fetch(ns, hashes, mode=kvtier.Mode.SET))  # leased pages cannot be evicted
+            monkeypatch.setattr(Connection, "unary", unary)
+            driver.store("a", keys(1, seed=8))
+            assert driver.tier.failed_jobs == 1
             assert 0 < sum(given) <= 1
             del held
     finally:
-        one.close()
+        driver.close()
 
 
 def test_more_chunks_than_the_host_region_holds(engine: Any) -> None:
-    one = engine("org/evict")
+    driver = engine("org/evict")
     chains = [keys(5, seed=10 + i) for i in range(6)]
-    wants = [one.store(f"s{i}", chain) for i, chain in enumerate(chains)]
+    wants = [driver.store(f"s{i}", chain) for i, chain in enumerate(chains)]
     for i, (chain, want) in enumerate(zip(chains, wants, strict=True)):
-        context = one.request(f"l{i}")
-        assert one.hits(context, chain) == 5
-        assert all(np.array_equal(a, b) for a, b in zip(one.load(context, chain), want, strict=True))
-        one.manager.on_request_finished(context)
+        context = driver.request(f"l{i}")
+        assert driver.hits(context, chain) == 5
+        assert all(np.array_equal(a, b) for a, b in zip(driver.load(context, chain), want, strict=True))
+        driver.manager.on_request_finished(context)
 
 
 def test_nothing_is_shared_between_models_layouts_and_salts(engine: Any, node: Node) -> None:
-    one = engine("org/apart")
-    names = keys(2, seed=20)
-    one.store("a", names)
-    for model, more in (("org/other", {}), ("org/apart", {"salt": "x"}), ("org/apart", {"revision": "2"})):
-        other = engine(model, **more)
-        assert other.hits(other.request("b"), names) == 0, more
+    driver = engine("org/apart")
+    hashes = keys(2, seed=20)
+    driver.store("a", hashes)
+    for model, overrides in (("org/other", {}), ("org/apart", {"salt": "x"}), ("org/apart", {"revision": "2"})):
+        other = engine(model, **overrides)
+        assert other.hits(other.request("b"), hashes) == 0, overrides
+
     config = offloading(node, "org/apart")
     from dataclasses import replace
 
@@ -315,151 +327,173 @@ def test_nothing_is_shared_between_models_layouts_and_salts(engine: Any, node: N
     ):
         other = Engine(replace(config, engine_id=uuid.uuid4().hex, **change))
         try:
-            assert other.hits(other.request("b"), names) == 0, change
+            assert other.hits(other.request("b"), hashes) == 0, change
         finally:
             other.close()
-    assert one.hits(one.request("c"), keys(2, seed=20, group=1)) == 0
+    assert driver.hits(driver.request("c"), keys(2, seed=20, group=1)) == 0
 
 
-def test_a_load_that_fails_is_a_miss_and_keeps_what_succeeded(engine: Any) -> None:
-    one = engine("org/partial")
-    names = keys(4, seed=30)
-    one.store("a", names)
-    one.forget()
-    context = one.request("b")
-    for key in names:
-        one.manager.lookup(key, context)
-    one.step()
-    one.until("the answers", lambda: not one.tier._answers.empty())
-    one.tier._client.drop(one.tier._namespace(), [kvtier.chain.block_name(bytes(names[2]))])
-    assert one.hits(context, names) == 2
-    assert one.tier.failed_jobs == 1
-    assert all(np.array_equal(a, content(k)) for a, k in zip(one.load(context, names[:2]), names, strict=False))
+def test_failed_load_is_partial_miss(engine: Any) -> None:
+    driver = engine("org/partial")
+    hashes = keys(4, seed=30)
+    driver.store("a", hashes)
+    driver.clear_host_region()
+    context = driver.request("b")
+
+    for key in hashes:
+        driver.manager.lookup(key, context)
+    driver.step()
+    driver.until("the lookup results", lambda: not driver.tier._lookup_results.empty())
+    driver.tier._client.drop(driver.tier._namespace(), [kvtier.hashing.block_hash(bytes(hashes[2]))])
+    assert driver.hits(context, hashes) == 2
+    assert driver.tier.failed_jobs == 1
+    assert all(np.array_equal(a, content(k)) for a, k in zip(driver.load(context, hashes[:2]), hashes, strict=False))
 
 
-def test_drain_waits_for_what_runs_and_fails_what_has_not_begun(engine: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    import kvtier.vllm_tier as module
+def test_drain_waits_for_running_jobs_and_fails_queued_ones(engine: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+    import kvtier.vllm.offloading as module
 
-    monkeypatch.setattr(module, "_MOVERS", 1)
-    one = engine("org/drain")
-    go, begun, real = threading.Event(), threading.Event(), one.tier._store
+    monkeypatch.setattr(module, "_TRANSFER_THREADS", 1)
+    driver = engine("org/drain")
+    go = threading.Event()
+    begun = threading.Event()
+    real = driver.tier._store
 
     def slow(*a: Any) -> Any:
         begun.set()
         assert go.wait(20)
         return real(*a)
 
-    monkeypatch.setattr(one.tier, "_store", slow)
+    monkeypatch.setattr(driver.tier, "_store", slow)
     jobs = []
     for i in range(2):
-        context, names = one.request(f"r{i}"), keys(1, seed=40 + i)
-        one.manager.prepare_store(names, context)
-        one.manager.complete_store(names, context)
-        jobs.append((context, names))
-    one.step()
+        context = driver.request(f"r{i}")
+        hashes = keys(1, seed=40 + i)
+        driver.manager.prepare_store(hashes, context)
+        driver.manager.complete_store(hashes, context)
+        jobs.append((context, hashes))
+
+    driver.step()
     assert begun.wait(20)
-    drained = threading.Thread(target=one.tier.drain_jobs)
+    drained = threading.Thread(target=driver.tier.drain_jobs)
     drained.start()
     drained.join(0.05)
-    assert drained.is_alive(), "a copy under way is waited for"
+    assert drained.is_alive(), "drain must wait for a running copy"
+
     go.set()
     drained.join(20)
     assert not drained.is_alive()
-    results = {result.job_id: result.success for result in one.tier.get_finished_jobs()}
+    results = {result.job_id: result.success for result in driver.tier.get_finished_jobs()}
     assert sorted(results.values()) == [False, True]
 
 
-def test_events_name_what_was_stored(engine: Any) -> None:
-    one = engine("org/events", events=True)
-    names = keys(3, seed=50)
-    one.store("a", names)
-    assert [(event.ownership, event.locality.value) for event in one.told] == [("kvtier", "LOCAL")]
-    assert one.events() == [(names, False)]
-    assert one.events() == []
-    client, ns = one.tier._client, one.tier._namespace()
-    client.drop(ns, one.tier._names(names[1:]))
-    eventually("the node is asked", one.manager.has_pending_work)
-    assert one.events() == [(names[1:], True)]
+def test_events_report_stored_chunks(engine: Any) -> None:
+    driver = engine("org/events", events=True)
+    hashes = keys(3, seed=50)
+    driver.store("a", hashes)
+    assert [(event.ownership, event.locality.value) for event in driver.seen_events] == [("kvtier", "LOCAL")]
+    assert driver.events() == [(hashes, False)]
+    assert driver.events() == []
+
+    client = driver.tier._client
+    ns = driver.tier._namespace()
+    client.drop(ns, driver.tier._hashes(hashes[1:]))
+    eventually("the next tier poll", driver.manager.has_pending_work)
+    assert driver.events() == [(hashes[1:], True)]
+
     silent = engine("org/silent")
-    silent.store("a", names)
+    silent.store("a", hashes)
     assert silent.events() == []
 
 
 def test_node_killed_and_restarted(engine: Any, node: Node) -> None:
-    one = engine("org/killed")
-    names = keys(4, seed=60)
-    one.store("a", names)
-    ns, blocks = one.tier._namespace(), [kvtier.chain.block_name(bytes(key)) for key in names]
-    one.tier._client.demote(ns, blocks)
-    eventually("rows on disk", lambda: set(one.tier._client.lookup(ns, blocks).tiers) == {kvtier.Tier.NVME})
+    driver = engine("org/killed")
+    hashes = keys(4, seed=60)
+    driver.store("a", hashes)
+    ns = driver.tier._namespace()
+    blocks = [kvtier.hashing.block_hash(bytes(key)) for key in hashes]
+    driver.tier._client.demote(ns, blocks)
+    eventually("rows on disk", lambda: set(driver.tier._client.lookup(ns, blocks).tiers) == {kvtier.Tier.NVME})
     node.kill()
-    one.forget()
-    assert one.hits(one.request("b"), names) == 0
-    context, more = one.request("c"), keys(2, seed=61)
-    one.manager.prepare_store(more, context)
-    one.manager.complete_store(more, context)
-    one.settle()
-    assert one.tier.failed_jobs == 1
-    assert one.hits(one.request("d"), more) == 2, "the host region still has them"
+    driver.clear_host_region()
+    assert driver.hits(driver.request("b"), hashes) == 0
+
+    context = driver.request("c")
+    overrides = keys(2, seed=61)
+    driver.manager.prepare_store(overrides, context)
+    driver.manager.complete_store(overrides, context)
+    driver.run_until_idle()
+    assert driver.tier.failed_jobs == 1
+    assert driver.hits(driver.request("d"), overrides) == 2, "the host region still has them"
+
     node.start()
-    one.tier._client.wait_ready(10)
-    context = one.request("e")
-    assert one.hits(context, names) == 4, "from NVMe"
-    assert all(np.array_equal(a, content(k)) for a, k in zip(one.load(context, names), names, strict=True))
+    driver.tier._client.wait_ready(10)
+    context = driver.request("e")
+    assert driver.hits(context, hashes) == 4, "from NVMe"
+    assert all(np.array_equal(a, content(k)) for a, k in zip(driver.load(context, hashes), hashes, strict=True))
 
 
 @pytest.mark.parametrize("taken_back", [True, False])
-def test_rows_are_free_again_although_the_node_hangs(
+def test_fence_protects_rows_reused_while_node_hangs(
     engine: Any, node: Node, monkeypatch: pytest.MonkeyPatch, taken_back: bool
 ) -> None:
-    """The node reads rows out of vLLM's region by itself. It hangs before it has read them, the job ends, vLLM uses the
-    rows for something else, and the node goes on: it must not store that. The control: without the fence it does."""
-    from kvtier._link import Link
+    """The node hangs before reading the rows, vLLM overwrites them, and the node resumes.
 
-    one = engine(f"org/hangs-{taken_back}", stall_timeout=0.3)
-    assert one.tier._host is not None, "the region's descriptor was found"
+    It must not store the new contents. As a negative control, it does so without the fence.
+    """
+    from kvtier._transport.connection import Connection
+
+    driver = engine(f"org/hangs-{taken_back}", stall_timeout=0.3)
+    assert driver.tier._host is not None, "the region's descriptor was found"
     (key,) = keys(1, seed=70)
-    context, real, calls = one.request("a"), Link.unary, []
+    context = driver.request("a")
+    real = Connection.unary
+    calls = []
 
-    def hang(self: Any, method: Any, request: Any, verb: str, *more: Any) -> Any:
-        if verb != "commit":
-            return real(self, method, request, verb, *more)
+    def hang(self: Any, method: Any, request: Any, operation: str, *overrides: Any) -> Any:
+        if operation != "commit":
+            return real(self, method, request, operation, *overrides)
         node.freeze()
         if not taken_back:
             request.ClearField("unless")
         calls.append(method.future(request, timeout=30, metadata=self.metadata))
         raise kvtier.UnavailableError("the node does not answer")
 
-    monkeypatch.setattr(Link, "unary", hang)
-    monkeypatch.setattr(Link, "abandon_reservation", lambda *_: None)  # which may come first, or last
-    prepared = one.manager.prepare_store([key], context)
+    monkeypatch.setattr(Connection, "unary", hang)
+    monkeypatch.setattr(Connection, "abandon_reservation", lambda *_: None)  # the abort could race with the commit
+    prepared = driver.manager.prepare_store([key], context)
     (row,) = prepared.store_spec.chunk_ids
-    one.rows[row] = content(key)
+    driver.rows[row] = content(key)
+
     try:
-        one.manager.complete_store([key], context)
-        one.settle()
-        assert one.tier.failed_jobs == 1
-        one.rows[row] = 7
+        driver.manager.complete_store([key], context)
+        driver.run_until_idle()
+        assert driver.tier.failed_jobs == 1
+        driver.rows[row] = 7
     finally:
         node.thaw()
+
     monkeypatch.undo()
-    client, ns, name = one.tier._client, one.tier._namespace(), kvtier.chain.block_name(bytes(key))
+    client = driver.tier._client
+    ns = driver.tier._namespace()
+    name = kvtier.hashing.block_hash(bytes(key))
     client.wait_ready(20)
     if taken_back:
-        eventually("the node has looked", lambda: "kvtier_tier_gather_errors_total 1" in metrics(node))
+        eventually("the node to reject the copy", lambda: "kvtier_tier_gather_errors_total 1" in metrics(node))
         assert client.lookup(ns, [name]).usable_blocks == 0
         return
-    eventually("the node goes on", lambda: client.lookup(ns, [name]).usable_blocks == 1)
+
+    eventually("the node to commit", lambda: client.lookup(ns, [name]).usable_blocks == 1)
     with client.fetch(ns, [name]) as lease:
-        assert int(lease.page(0)[0]) == 7, "a wrong page"
+        assert int(lease.page(0)[0]) == 7, "control: without the fence a wrong page is stored"
 
 
-def test_what_is_refused(engine: Any) -> None:
-    from kvtier.vllm_tier import check_interface
+def test_invalid_config_and_interface_are_rejected(engine: Any) -> None:
+    from kvtier.vllm.offloading import check_interface
 
-    for more, said in (({"endpoint": "tcp://x"}, "unix://"), ({"endpont": "x"}, "unknown keys")):
-        with pytest.raises(kvtier.InvalidError, match=said):
-            engine("org/refused", **more)
+    for overrides, message in (({"endpoint": "tcp://x"}, "unix://"), ({"endpont": "x"}, "unknown keys")):
+        with pytest.raises(kvtier.InvalidError, match=message):
+            engine("org/refused", **overrides)
     newer = type("Newer", (), {"__abstractmethods__": frozenset({"teleport"})})
     with pytest.raises(kvtier.IncompatibleError, match=r"teleport.*works with vLLM"):
         check_interface(newer)

@@ -1,5 +1,4 @@
-"""Who shares rows with whom under vLLM's offloading: its connector, made by its factory of its own configuration, up to
-the namespace at a node. Run by `make test-engines`; needs vLLM."""
+"""Tests which engine configurations share a namespace under vLLM's offloading connector."""
 
 from __future__ import annotations
 
@@ -21,9 +20,9 @@ OURS = "kvtier.vllm_tier"
 
 @pytest.fixture(scope="module")
 def node() -> Iterator[Node]:
-    made = Nodes()
-    yield made(ram="64MiB")
-    made.close()
+    created = Nodes()
+    yield created(ram="64MiB")
+    created.close()
 
 
 @pytest.fixture(scope="module")
@@ -33,7 +32,7 @@ def weights(tmp_path_factory: pytest.TempPathFactory) -> str:
 
 @pytest.fixture(scope="module")
 def configured(node: Node, weights: str) -> Callable[..., Any]:
-    """vLLM's configuration, as its flags make it."""
+    """Build vLLM's configuration from engine flags."""
     os.environ.update(ENVIRONMENT)
     from vllm.engine.arg_utils import EngineArgs
 
@@ -56,12 +55,12 @@ def configured(node: Node, weights: str) -> Callable[..., Any]:
 
 
 def caches(**spec: Any) -> Any:
-    """Of the model's layers, as vLLM's core makes it."""
+    """Build the model's KV cache config as vLLM's core does."""
     from vllm.v1.kv_cache_interface import FullAttentionSpec, KVCacheConfig, KVCacheGroupSpec
 
-    made = FullAttentionSpec(block_size=BLOCK, num_kv_heads=2, head_size=32, dtype=torch.float32, **spec)
+    created = FullAttentionSpec(block_size=BLOCK, num_kv_heads=2, head_size=32, dtype=torch.float32, **spec)
     layers = [f"model.layers.{i}.self_attn.attn" for i in range(4)]
-    return KVCacheConfig(40, [], [KVCacheGroupSpec(layers, made)], kv_cache_layout="LBHNC", hash_block_size=BLOCK)
+    return KVCacheConfig(40, [], [KVCacheGroupSpec(layers, created)], kv_cache_layout="LBHNC", hash_block_size=BLOCK)
 
 
 def connector(config: Any, blocks: Any = None) -> Any:
@@ -72,16 +71,16 @@ def connector(config: Any, blocks: Any = None) -> Any:
 
 
 def namespace(config: Any, blocks: Any = None) -> bytes:
-    made = connector(config, blocks)
+    created = connector(config, blocks)
     try:
-        (tier,) = made.connector_scheduler.manager.secondary_tiers
+        (tier,) = created.connector_scheduler.manager.secondary_tiers
         tier._client.wait_ready(5)
         return bytes(tier._namespace().id)
     finally:
-        made.shutdown()
+        created.shutdown()
 
 
-def test_engines_that_compute_otherwise_share_nothing(configured: Any) -> None:
+def test_settings_that_change_kv_cache_change_namespace(configured: Any) -> None:
     """All of them have the same model, layers and sizes."""
     from vllm.config import LoRAConfig
 
@@ -96,20 +95,21 @@ def test_engines_that_compute_otherwise_share_nothing(configured: Any) -> None:
         "keys and values apart": namespace(plain, caches(num_head_slots=2, state_content_bytes=half)),
         "--revision": namespace(configured(revision="2")),
     }
+
     for modules in (["q_proj"], ["v_proj"]):
         there = changed(plain)
         object.__setattr__(there, "lora_config", LoRAConfig(target_modules=modules))
         seen[f"--lora-target-modules {modules}"] = namespace(there)
     assert len(set(seen.values())) == len(seen), seen
-    assert namespace(configured()) == seen["plain"], "an equal engine"
+    assert namespace(configured()) == seen["plain"], "identical engines share a namespace"
 
 
-def test_vllms_own_connector_tells_too_little(configured: Any) -> None:
+def test_builtin_connector_is_rejected(configured: Any) -> None:
     with pytest.raises(kvtier.IncompatibleError, match=r'add "kv_connector_module_path": "kvtier\.vllm_tier"'):
         connector(configured(module=None))
 
 
-def test_images_that_vllm_does_not_hash(configured: Any) -> None:
+def test_unhashed_media_is_rejected(configured: Any) -> None:
     from vllm.config import MultiModalConfig
 
     def config(gigabytes: float, prefixes: bool) -> Any:
@@ -124,19 +124,22 @@ def test_images_that_vllm_does_not_hash(configured: Any) -> None:
     assert namespace(config(0, True)) == namespace(config(4, False))
 
 
-def test_vllm_takes_the_connector_for_its_own(configured: Any) -> None:
-    """It finds connectors by name, also those within its MultiConnector, whose metrics come from another process."""
+def test_vllm_resolves_connector_by_name(configured: Any) -> None:
+    """This includes connectors inside a MultiConnector, whose metrics come from another process."""
     from vllm.distributed.kv_transfer.kv_connector.factory import KVConnectorFactory
     from vllm.distributed.kv_transfer.kv_connector.v1 import KVConnectorRole
     from vllm.distributed.kv_transfer.kv_connector.v1.multi_connector import MultiConnector
     from vllm.distributed.kv_transfer.kv_connector.v1.offloading_connector import OffloadingConnector
 
     config = configured()
-    ours = KVConnectorFactory.get_connector_class(config.kv_transfer_config)
-    assert ours.__module__ == OURS
-    assert KVConnectorFactory.get_connector_class_by_name(ours.__name__) is OffloadingConnector
+    connector_scheduler = KVConnectorFactory.get_connector_class(config.kv_transfer_config)
+    assert connector_scheduler.__module__ == OURS
+    assert KVConnectorFactory.get_connector_class_by_name(connector_scheduler.__name__) is OffloadingConnector
     assert KVConnectorFactory.supports_hma_config(config.kv_transfer_config)
-    assert ours.get_required_kvcache_layout(config) == OffloadingConnector.get_required_kvcache_layout(config)
+    assert connector_scheduler.get_required_kvcache_layout(config) == OffloadingConnector.get_required_kvcache_layout(
+        config
+    )
+
     child = {
         name: getattr(config.kv_transfer_config, name)
         for name in ("kv_connector", "kv_connector_module_path", "kv_role", "kv_connector_extra_config")
@@ -148,9 +151,10 @@ def test_vllm_takes_the_connector_for_its_own(configured: Any) -> None:
         kv_transfer_config__kv_connector_extra_config={"connectors": [child]},
     )
     multi: Any = KVConnectorFactory.create_connector(around, KVConnectorRole.SCHEDULER, caches())
+
     try:
-        assert [type(inner) for inner in multi.sub_connectors] == [ours]
-        stats = MultiConnector.build_kv_connector_stats({ours.__name__: {}})
+        assert [type(inner) for inner in multi.sub_connectors] == [connector_scheduler]
+        stats = MultiConnector.build_kv_connector_stats({connector_scheduler.__name__: {}})
         assert stats is not None
         assert set(stats.data) == {"OffloadingConnector"}
     finally:

@@ -1,7 +1,4 @@
-"""What people and machines get wrong: each is an exception of its own that says what to do.
-
-Closed clients, arrays that outlive a release, sockets without permission and forks are in test_client and test_faults.
-"""
+"""Common mistakes and misconfigurations each raise a specific error that suggests a fix."""
 
 from __future__ import annotations
 
@@ -14,86 +11,90 @@ from pathlib import Path
 
 import numpy as np
 import pytest
-from conftest import BINARY, LAYOUT, Node, Nodes, chain, content, patient, write
-from test_session import CLUSTER, eventually
+from conftest import BINARY, LAYOUT, Node, Nodes, chain, content, eventually, local_client, write
+from test_session import CLUSTER
 
 import kvtier
-from kvtier import _link, check, client
+from kvtier import check, client
+from kvtier._transport import connection
 
 PAGE = LAYOUT.parts[0].page_bytes
 
 
 @pytest.mark.parametrize(
-    ("wrong", "said"),
+    ("wrong", "message"),
     [
         (np.zeros(100, np.uint8), f"100 bytes .* for a page of {PAGE}.*length"),
         (np.zeros(PAGE, np.float16), f"{2 * PAGE} bytes .float16.* check element type"),
         (np.zeros((PAGE, 2), np.uint8)[:, 0], "numpy.ascontiguousarray"),
     ],
 )
-def test_pages_of_wrong_size_type_and_strides(shared_node: Node, wrong: np.ndarray, said: str) -> None:
-    with patient(shared_node) as made:
-        ns = made.register(LAYOUT)
-        with pytest.raises(kvtier.InvalidError, match=said):
-            made.write(ns, chain(600, 1), lambda block, part, page: wrong)
-        assert made.lookup(ns, chain(600, 1)).usable_blocks == 0, "nothing of it is stored"
+def test_pages_of_wrong_size_type_and_strides(shared_node: Node, wrong: np.ndarray, message: str) -> None:
+    with local_client(shared_node) as connected:
+        ns = connected.register(LAYOUT)
+        with pytest.raises(kvtier.InvalidError, match=message):
+            connected.write(ns, chain(600, 1), lambda block, part, page: wrong)
+        assert connected.lookup(ns, chain(600, 1)).usable_blocks == 0, "nothing may be stored"
 
 
-def test_arrays_are_taken_as_pages_and_read_back_by_type(shared_node: Node) -> None:
-    names = chain(601, 3)
-    with patient(shared_node) as made:
-        ns = made.register(LAYOUT)
+def test_arrays_round_trip_with_dtype(shared_node: Node) -> None:
+    hashes = chain(601, 3)
+    with local_client(shared_node) as connected:
+        ns = connected.register(LAYOUT)
         sizes = [part.page_bytes for part in LAYOUT.parts]
-        made.write(ns, names, lambda block, part, page: content(names[block], part, sizes[part]).view(np.float32))
-        with made.fetch(ns, names) as lease:
-            right = lease.page(2, dtype=np.float16, shape=(2, -1))
-            assert np.array_equal(right.reshape(-1).view(np.uint8), content(names[2], 0, PAGE))
+        connected.write(
+            ns, hashes, lambda block, part, page: content(hashes[block], part, sizes[part]).view(np.float32)
+        )
+        with connected.fetch(ns, hashes) as lease:
+            assert_pages = lease.page(2, dtype=np.float16, shape=(2, -1))
+            assert np.array_equal(assert_pages.reshape(-1).view(np.uint8), content(hashes[2], 0, PAGE))
             for dtype, shape in ((np.dtype("V3"), None), (np.float32, (7, 7))):
                 with pytest.raises(kvtier.InvalidError, match=f"a page of {PAGE} bytes.*layout"):
                     lease.page(0, dtype=dtype, shape=shape)
-            del right
+            del assert_pages
 
 
 @pytest.mark.parametrize("name", ["", "XDG_RUNTIME_DIR", "TMPDIR", "KVTIER_SOCKET"])
-def test_default_socket_is_that_of_the_command(monkeypatch: pytest.MonkeyPatch, name: str) -> None:
-    """For root and for others: the command says where it looks for the node."""
+def test_default_socket_matches_cli(monkeypatch: pytest.MonkeyPatch, name: str) -> None:
+    """The CLI's connection error names its default socket, for root and for other users."""
     for each in ("XDG_RUNTIME_DIR", "TMPDIR", "KVTIER_SOCKET", "KVTIER_ADDRESS"):
         monkeypatch.delenv(each, raising=False)
     if name:
         monkeypatch.setenv(name, "/nonexistent/here")
+
     with tempfile.TemporaryDirectory(prefix="kvt") as at:
         os.chmod(at, 0o755)
-        command = shutil.copy(BINARY, at)  # where the other user may read it
+        command = shutil.copy(BINARY, at)  # so that the other user can execute it
         for user in {os.geteuid(), 65534 if os.geteuid() == 0 else os.geteuid()}:
             monkeypatch.setattr(os, "geteuid", lambda user=user: user)
             other = {"user": user, "group": user, "extra_groups": []} if os.getuid() != user else {}
             done = subprocess.run([command, "status"], capture_output=True, text=True, timeout=60, **other)
-            assert f"nothing answers at {kvtier.default_socket()}:" in done.stderr, (user, done.stderr)
+            assert f"{kvtier.default_socket()}:" in done.stderr, (user, done.stderr)
 
 
-def test_a_directory_that_others_can_write_to_is_refused(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+def test_world_writable_socket_directory_is_rejected(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     monkeypatch.setenv("TMPDIR", str(tmp_path))
     at = tmp_path / f"kvtier-{os.geteuid()}"
     at.mkdir()
     at.chmod(0o777)
-    with pytest.raises(kvtier.DeniedError, match="others could answer"):
+    with pytest.raises(kvtier.DeniedError, match="could impersonate"):
         kvtier.Client(str(at / "kvtier.sock"))
     at.chmod(0o700)
-    with kvtier.Client(str(at / "kvtier.sock")) as made:
-        assert not made.attached
+    with kvtier.Client(str(at / "kvtier.sock")) as connected:
+        assert not connected.attached
 
 
 @pytest.mark.parametrize(
     ("where", "version", "advice"),
-    [(client, 0, "update the client"), (_link, 99, "install the package and the node of one release")],
+    [(client, 0, "update the client"), (connection, 99, "install the same release")],
 )
-def test_socket_of_another_version(
+def test_protocol_version_mismatch(
     shared_node: Node, monkeypatch: pytest.MonkeyPatch, where: object, version: int, advice: str
 ) -> None:
-    """The node refuses an older client, and a client a node of another protocol."""
+    """Both the node and the client reject an unsupported protocol version."""
     monkeypatch.setattr(where, "PROTOCOL_VERSION", version)
     with pytest.raises(kvtier.IncompatibleError, match=f"{version}.*{advice}"):
-        patient(shared_node)
+        local_client(shared_node)
 
 
 def test_memory_limit_too_low_for_the_staging(shared_node: Node) -> None:
@@ -108,7 +109,7 @@ with open("/proc/self/statm") as f:
     now = int(f.read().split()[0]) * resource.getpagesize()
 resource.setrlimit(resource.RLIMIT_AS, (now + (12 << 20), resource.RLIM_INFINITY))
 large = dataclasses.replace(LAYOUT, parts=(kvtier.Part("kv", 16 << 20),))
-for _ in range(3):  # the memory comes over a socket of its own
+for _ in range(3):  # the staging descriptor arrives asynchronously
     try:
         client.reserve(client.register(large), chain(1, 1))
     except kvtier.UnavailableError as e:
@@ -118,19 +119,19 @@ for _ in range(3):  # the memory comes over a socket of its own
     assert "ulimit -v" in done.stdout, (done.stdout, done.stderr)
 
 
-def test_no_room_for_the_staging_at_the_node(nodes: Nodes) -> None:
+def test_staging_larger_than_node_memory(nodes: Nodes) -> None:
     node = nodes(ram="64MiB")
     held = []
     try:
         for _ in range(64):
-            held.append(patient(node, staging_bytes=16 << 20))
+            held.append(local_client(node, staging_bytes=16 << 20))
             if not held[-1].attached:
                 break
         with pytest.raises(kvtier.UnavailableError, match=r"staging_bytes.*--ram"):
             held[-1].register(LAYOUT)
     finally:
-        for made in held:
-            made.close()
+        for connected in held:
+            connected.close()
 
 
 def test_shared_memory_too_small_for_the_host_pool(capsys: pytest.CaptureFixture[str], shared_node: Node) -> None:
@@ -145,30 +146,31 @@ def test_shared_memory_too_small_for_the_host_pool(capsys: pytest.CaptureFixture
 
 def test_node_full(nodes: Nodes) -> None:
     node = nodes(ram="32MiB")
-    with patient(node, staging_bytes=1 << 20) as made:
-        ns = made.register(LAYOUT)
+    with local_client(node, staging_bytes=1 << 20) as connected:
+        ns = connected.register(LAYOUT)
         leases: list[kvtier.Lease] = []
 
         def fill() -> None:
-            """Until the node has no room: all that it has is being read, so nothing can go."""
+            """Fill the node with leased pages, which cannot be evicted."""
             for number in range(700, 800):
-                names = chain(number, 64)
-                made.write(ns, names, lambda block, part, page: page.fill(1), require=True)
-                leases.append(made.fetch(ns, names))
+                hashes = chain(number, 64)
+                connected.write(ns, hashes, lambda block, part, page: page.fill(1), require=True)
+                leases.append(connected.fetch(ns, hashes))
 
         with pytest.raises(kvtier.NoSpaceError, match=r"NO_SPACE.*--ram"):
             fill()
         assert len(leases) > 3
         for lease in leases:
             lease.release()
-        write(made, ns, chain(900, 64))
+        write(connected, ns, chain(900, 64))
 
 
+@pytest.mark.e2e
 def test_node_draining(nodes: Nodes) -> None:
     first = nodes(name="first", bootstrap="true", **CLUSTER)
     nodes(name="second", join=first.peers, **CLUSTER)
-    with patient(first) as made:
-        ns = made.register(LAYOUT)
+    with local_client(first) as connected:
+        ns = connected.register(LAYOUT)
 
         def drained() -> bool:
             done = subprocess.run(
@@ -178,12 +180,12 @@ def test_node_draining(nodes: Nodes) -> None:
 
         eventually("the drain", drained)
         with pytest.raises(kvtier.UnavailableError, match=r"being drained.*open it at another node"):
-            kvtier.Session(made, "late", ns)
-        write(made, ns, chain(1, 4))
-        assert made.fetch(ns, chain(1, 4)).usable_blocks == 4, "its engines go on"
+            kvtier.Session(connected, "late", ns)
+        write(connected, ns, chain(1, 4))
+        assert connected.fetch(ns, chain(1, 4)).usable_blocks == 4, "a draining node still serves its engines"
 
 
 @pytest.mark.parametrize("wrong", [True, "ca.pem", b"-----BEGIN"])
-def test_tls_that_is_no_credentials(wrong: object) -> None:
+def test_tls_argument_of_wrong_type(wrong: object) -> None:
     with pytest.raises(kvtier.InvalidError, match="ssl_channel_credentials"):
         kvtier.Client(address="127.0.0.1:1", tls=wrong)

@@ -1,4 +1,4 @@
-"""Rows of an engine's host pool, which the node reads by itself."""
+"""Tests HostRows, through which the node reads an engine's host pool directly."""
 
 from __future__ import annotations
 
@@ -7,56 +7,58 @@ import os
 import threading
 
 import pytest
-from conftest import LAYOUT, Node, chain, patient
-from test_client import changed, eventually
+from conftest import LAYOUT, Node, chain, eventually, local_client
+from test_client import changed
 
 import kvtier
-from kvtier._link import Link
+from kvtier._transport.connection import Connection
 from kvtier.hostrows import HostRows
 
 
-def test_rows_that_were_closed(shared_node: Node) -> None:
-    with patient(shared_node, fences=True) as made, open(os.memfd_create("rows"), "wb") as file:
+def test_store_after_close_fails(shared_node: Node) -> None:
+    with local_client(shared_node, fences=True) as created, open(os.memfd_create("rows"), "wb") as file:
         file.truncate(4096)
-        rows = HostRows(made, file.fileno(), 4096, 1)
+        rows = HostRows(created, file.fileno(), 4096, 1)
         rows.close()
         with pytest.raises(kvtier.ClosedError):
-            rows.store(made.register(LAYOUT), chain(602, 1), [0])
+            rows.store(created.register(LAYOUT), chain(602, 1), [0])
 
 
-def test_a_late_call_does_not_go_back_to_the_attachment_before(
-    shared_node: Node, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    """Else two calls have one fence, and a page may be stored whose row has changed."""
-    looked, used = threading.Event(), threading.Event()
-    with patient(shared_node, fences=True) as client, open(os.memfd_create("rows"), "wb") as file:
+def test_slow_call_does_not_reinstate_old_attachment(shared_node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Otherwise two calls could share a fence, and an overwritten row could be stored."""
+    looked = threading.Event()
+    used = threading.Event()
+    with local_client(shared_node, fences=True) as client, open(os.memfd_create("rows"), "wb") as file:
         file.truncate(4096)
         ns = client.register(changed(parts=(kvtier.Part("kv", 4096),)))
-        rows, attached = HostRows(client, file.fileno(), 4096, 1), client._attached
+        rows = HostRows(client, file.fileno(), 4096, 1)
+        attached = client._local_connection
         assert rows.store(ns, chain(603, 1), [0])[0].stored
-        lost = client._up()
 
-        def slow(verb: str) -> Link:
-            link = attached(verb)
+        lost = client._connection()
+
+        def slow(operation: str) -> Connection:
+            conn = attached(operation)
             if not looked.is_set():
                 looked.set()
                 used.wait(1)  # the others may have to wait for this call
-            return link
+            return conn
 
         def store() -> None:
             with contextlib.suppress(kvtier.KvtierError):
                 rows.store(ns, chain(604, 1), [0])
 
-        monkeypatch.setattr(client, "_attached", slow)
+        monkeypatch.setattr(client, "_local_connection", slow)
         late = threading.Thread(target=store)
         late.start()
         assert looked.wait(60)
+
         lost.fail(kvtier.UnavailableError("lost"))
-        eventually("another attachment", lambda: client.attached and client._up() is not lost)
-        one = rows._begin(ns)
+        eventually("another attachment", lambda: client.attached and client._connection() is not lost)
+        one = rows._acquire_fence(ns)
         used.set()
         late.join()
-        other = rows._begin(ns)
+        other = rows._acquire_fence(ns)
         assert one[0] is other[0]
         assert one[3] != other[3]
         rows.close()

@@ -1,4 +1,4 @@
-"""What becomes of leases that the node takes back, and of arrays made from them."""
+"""Tests lease renewal and revocation, and the lifetime of arrays made from leases."""
 
 from __future__ import annotations
 
@@ -7,44 +7,47 @@ import time
 
 import numpy as np
 import pytest
-from conftest import LAYOUT, Node, Nodes, chain, content, patient, right, write
-from test_client import eventually
+from conftest import LAYOUT, Node, Nodes, assert_pages, chain, content, eventually, local_client, write
 
 import kvtier
-from kvtier.lease import Hold
+from kvtier.lease import LeaseState
 
 
+@pytest.mark.e2e
 def test_overdue_lease_is_renewed_and_then_revoked(nodes: Nodes) -> None:
     node = nodes()
-    names = chain(1, 4)
-    with patient(node) as client, patient(node, max_hold=0.1) as careless:
+    hashes = chain(1, 4)
+    with local_client(node) as client, local_client(node, max_hold=0.1) as careless:
         for each in (client, careless):
             ns = each.register(LAYOUT)
-        write(client, ns, names)
-        began, ttl = time.monotonic(), 2.0
-        held = client.fetch(ns, names, ttl=ttl)
-        doomed = careless.fetch(ns, names, ttl=0.4)
+        write(client, ns, hashes)
+        start = time.monotonic()
+        ttl = 2.0
+        held = client.fetch(ns, hashes, ttl=ttl)
+        doomed = careless.fetch(ns, hashes, ttl=0.4)
         page = doomed.page(0)
         eventually("revocation", lambda: doomed.ended is not None)
         assert isinstance(doomed.ended, kvtier.ExpiredError)
+
         with pytest.raises(kvtier.ExpiredError, match="fetch again"):
             doomed.page(1)
-        assert np.array_equal(page, content(names[0], 0, page.size)), "a view is never taken away"
+        assert np.array_equal(page, content(hashes[0], 0, page.size)), "existing views stay readable"
         doomed.check()
-        eventually("the end of its time", lambda: time.monotonic() > began + 1.5 * ttl)
-        assert held.ended is None, "a lease that is held is renewed by itself"
+        eventually("the TTL to pass", lambda: time.monotonic() > start + 1.5 * ttl)
+        assert held.ended is None, "a held lease is renewed automatically"
+
         del page
         with held:
-            right(held, names)
+            assert_pages(held, hashes)
 
 
 def test_reused_slot_is_lost(shared_node: Node) -> None:
-    with patient(shared_node) as client:
+    with local_client(shared_node) as client:
         ns = client.register(LAYOUT)
-        names = chain(300, 2)
-        write(client, ns, names)
-        lease = client.fetch(ns, names)
-        # What a reader sees whose slot was reused: another generation than its reference names.
+        hashes = chain(300, 2)
+        write(client, ns, hashes)
+        lease = client.fetch(ns, hashes)
+        # Simulate slot reuse: the generation no longer matches the slot reference.
         reuse(lease, 1)
         with pytest.raises(kvtier.LostError, match="recompute"):
             lease.check()
@@ -53,58 +56,68 @@ def test_reused_slot_is_lost(shared_node: Node) -> None:
 
 
 def reuse(lease: kvtier.Lease, row: int) -> None:
-    slots = lease._hold.slots = lease._hold.slots.copy()
+    slots = lease._state.slots = lease._state.slots.copy()
     slots["generation"][row] += np.uint64(1)
 
 
-def test_a_revoked_lease_tells_what_was_lost_also_after_its_last_array(shared_node: Node) -> None:
-    with patient(shared_node) as client:
-        ns, names = client.register(LAYOUT), chain(301, 2)
-        write(client, ns, names)
-        right_one, lease = client.fetch(ns, names), client.fetch(ns, names)
-        pages = [each.page(0) for each in (right_one, lease)]
+def test_revoked_lease_reports_loss_after_last_array(shared_node: Node) -> None:
+    with local_client(shared_node) as client:
+        ns = client.register(LAYOUT)
+        hashes = chain(301, 2)
+        write(client, ns, hashes)
+        intact = client.fetch(ns, hashes)
+        lease = client.fetch(ns, hashes)
+        pages = [each.page(0) for each in (intact, lease)]
         reuse(lease, 0)
-        client._up()._revoke([right_one.id, lease.id])
+        client._connection()._revoke([intact.id, lease.id])
         del pages[:]
-        right_one.check()
-        right_one.release()
+        intact.check()
+        intact.release()
+
         for ask in (lease.check, lease.release):
             with pytest.raises(kvtier.LostError):
                 ask()
 
 
-def test_many_leases_that_are_revoked_before_they_are_known(shared_node: Node) -> None:
-    """As after a pause of the process with many fetches in flight: the node has all their pages back."""
-    with patient(shared_node) as client:
-        ns, names = client.register(LAYOUT), chain(303, 2)
-        write(client, ns, names)
-        with client.fetch(ns, names) as first:
+def test_many_revocations_before_registration(shared_node: Node) -> None:
+    """This happens when a process pauses with many fetches in flight."""
+    with local_client(shared_node) as client:
+        ns = client.register(LAYOUT)
+        hashes = chain(303, 2)
+        write(client, ns, hashes)
+        with client.fetch(ns, hashes) as first:
             last = first.id + 100
-        client._up()._revoke(list(range(first.id + 1, last + 1)))
-        got = [client.fetch(ns, names) for _ in range(101)]
+        client._connection()._revoke(list(range(first.id + 1, last + 1)))
+        got = [client.fetch(ns, hashes) for _ in range(101)]
         for lease in got:
             assert (lease.ended is None) == (lease.id > last), f"lease {lease.id} of {first.id} to {last}"
             lease.release()
 
 
-def test_no_array_of_another_thread_outlives_the_release(shared_node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Whenever the other thread makes it: the release fails, or it does."""
-    with patient(shared_node) as client:
-        ns, names = client.register(LAYOUT), chain(302, 2)
-        write(client, ns, names)
-        looked = Hold.viewed.fget
+def test_release_is_atomic_with_view_creation(shared_node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    """In every interleaving, either the release or the other thread's view creation fails."""
+    with local_client(shared_node) as client:
+        ns = client.register(LAYOUT)
+        hashes = chain(302, 2)
+        write(client, ns, hashes)
+        looked = LeaseState.has_views.fget
         for moment in range(1, 4):
-            lease, looks, made, failed = client.fetch(ns, names), [], [], []
+            lease = client.fetch(ns, hashes)
+            looks = []
+            created = []
+            failed = []
 
-            def make(lease: kvtier.Lease = lease, made: list = made, failed: list = failed) -> None:
+            def make(lease: kvtier.Lease = lease, created: list = created, failed: list = failed) -> None:
                 try:
-                    made.append(lease.page(0))
+                    created.append(lease.page(0))
                 except kvtier.ClosedError as e:
                     failed.append(e)
 
             other = threading.Thread(target=make)
 
-            def viewed(hold: Hold, looks: list = looks, moment: int = moment, other: threading.Thread = other) -> bool:
+            def viewed(
+                hold: LeaseState, looks: list = looks, moment: int = moment, other: threading.Thread = other
+            ) -> bool:
                 found = looked(hold)
                 looks.append(found)
                 if len(looks) == moment:
@@ -113,12 +126,13 @@ def test_no_array_of_another_thread_outlives_the_release(shared_node: Node, monk
                 return found
 
             with monkeypatch.context() as patch:
-                patch.setattr(Hold, "viewed", property(viewed))
+                patch.setattr(LeaseState, "has_views", property(viewed))
                 try:
                     lease.release()
                     released = True
                 except kvtier.ViewsInUseError:
                     released = False
+
             if len(looks) >= moment:
                 other.join()
-                assert (bool(made), bool(failed)) == (not released, released), moment
+                assert (bool(created), bool(failed)) == (not released, released), moment

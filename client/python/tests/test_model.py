@@ -1,42 +1,43 @@
-"""Random operations on a real node beside a model that is a dictionary."""
+"""Checks random operations on a real node against an in-memory model."""
 
 from __future__ import annotations
 
 import gc
 
 import numpy as np
-from conftest import LAYOUT, Nodes, chain, content, far, patient, write
+from conftest import LAYOUT, Nodes, chain, content, local_client, remote_client, write
 from hypothesis import HealthCheck, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, precondition, rule, run_state_machine_as_test
 
 import kvtier
 
-CHAINS, BLOCKS = 4, 12
+CHAINS = 4
+BLOCKS = 12
 
 
 class Machine(RuleBasedStateMachine):
-    """Committed blocks are found with their bytes, others never, whatever was aborted, leased or dropped between."""
+    """Committed blocks hit with the right bytes and all others miss, under any sequence of operations."""
 
     nodes: Nodes
-    near: kvtier.Client
+    local: kvtier.Client
     remote: kvtier.Client
     runs = 0
 
     def __init__(self) -> None:
         super().__init__()
         Machine.runs += 1
-        self.salt = Machine.runs.to_bytes(4, "little")  # each run is alone in namespaces of its own
-        self.ns = {client: client.register(LAYOUT, self.salt) for client in (self.near, self.remote)}
+        self.salt = Machine.runs.to_bytes(4, "little")  # each run gets its own namespaces
+        self.ns = {client: client.register(LAYOUT, self.salt) for client in (self.local, self.remote)}
         self.stored: set[tuple[int, int]] = set()
         self.leases: list[tuple[kvtier.Lease, list[bytes]]] = []
         self.arrays: list[tuple[np.ndarray, bytes]] = []
 
     def client(self, streamed: bool) -> kvtier.Client:
-        return self.remote if streamed else self.near
+        return self.remote if streamed else self.local
 
-    def prefix(self, number: int, most: int) -> int:
-        return next((i for i in range(most) if (number, i) not in self.stored), most)
+    def prefix(self, number: int, limit: int) -> int:
+        return next((i for i in range(limit) if (number, i) not in self.stored), limit)
 
     @rule(number=st.integers(0, CHAINS - 1), blocks=st.integers(1, BLOCKS), streamed=st.booleans())
     def write(self, number: int, blocks: int, streamed: bool) -> None:
@@ -46,23 +47,24 @@ class Machine(RuleBasedStateMachine):
 
     @rule(number=st.integers(0, CHAINS - 1), blocks=st.integers(1, BLOCKS), rows=st.sets(st.integers(0, BLOCKS - 1)))
     def reserve_fill_some_and_abort(self, number: int, blocks: int, rows: set[int]) -> None:
-        names = chain(number, blocks)
-        with self.near.reserve(self.ns[self.near], names) as reservation:
+        hashes = chain(number, blocks)
+        with self.local.reserve(self.ns[self.local], hashes) as reservation:
             mine = [row for row in sorted(rows) if row < reservation.rows]
             for row in mine:
                 for part in range(2):
                     page = reservation.page(row, part)
-                    page[:] = content(names[reservation.blocks[row]], part, page.size)
+                    page[:] = content(hashes[reservation.blocks[row]], part, page.size)
             if mine:
                 assert set(reservation.commit(mine)) == {kvtier.WriteOutcome.COMMITTED}
             self.stored |= {(number, reservation.blocks[row]) for row in mine}
 
     @rule(number=st.integers(0, CHAINS - 1), blocks=st.integers(1, BLOCKS), streamed=st.booleans())
     def fetch(self, number: int, blocks: int, streamed: bool) -> None:
-        client, names = self.client(streamed), chain(number, blocks)
-        lease = client.fetch(self.ns[client], names)
+        client = self.client(streamed)
+        hashes = chain(number, blocks)
+        lease = client.fetch(self.ns[client], hashes)
         assert lease.usable_blocks == self.prefix(number, blocks)
-        self.leases.append((lease, names))
+        self.leases.append((lease, hashes))
 
     @rule(number=st.integers(0, CHAINS - 1), streamed=st.booleans())
     def lookup(self, number: int, streamed: bool) -> None:
@@ -74,20 +76,20 @@ class Machine(RuleBasedStateMachine):
     @precondition(lambda self: self.leases)
     @rule(data=st.data())
     def view(self, data: st.DataObject) -> None:
-        lease, names = data.draw(st.sampled_from(self.leases))
+        lease, hashes = data.draw(st.sampled_from(self.leases))
         if lease.rows:
             row = data.draw(st.integers(0, lease.rows - 1))
-            self.arrays.append((lease.page(row)[8:-8], names[row]))
+            self.arrays.append((lease.page(row)[8:-8], hashes[row]))
 
     @precondition(lambda self: self.leases)
     @rule(data=st.data(), wait=st.booleans())
     def release(self, data: st.DataObject, wait: bool) -> None:
         at = data.draw(st.integers(0, len(self.leases) - 1))
-        lease, names = self.leases.pop(at)
+        lease, hashes = self.leases.pop(at)
         try:
             lease.release(wait)
         except kvtier.ViewsInUseError:
-            assert any(name in names for _, name in self.arrays)
+            assert any(name in hashes for _, name in self.arrays)
 
     @precondition(lambda self: self.arrays)
     @rule(data=st.data())
@@ -97,9 +99,9 @@ class Machine(RuleBasedStateMachine):
     @precondition(lambda self: not self.leases and not self.arrays)
     @rule(number=st.integers(0, CHAINS - 1), blocks=st.sets(st.integers(0, BLOCKS - 1), min_size=1))
     def drop(self, number: int, blocks: set[int]) -> None:
-        names = chain(number, BLOCKS)
-        self.near.renew()  # one-way releases before it have been taken
-        self.near.drop(self.ns[self.near], [names[i] for i in sorted(blocks)])
+        hashes = chain(number, BLOCKS)
+        self.local.renew()  # a round trip, so that earlier one-way releases are processed
+        self.local.drop(self.ns[self.local], [hashes[i] for i in sorted(blocks)])
         self.stored -= {(number, i) for i in blocks}
 
     @invariant()
@@ -111,15 +113,16 @@ class Machine(RuleBasedStateMachine):
         self.arrays.clear()
         self.leases.clear()
         gc.collect()
-        assert not self.near._keeper.link.leases, "a lease outlived its arrays"
-        assert not self.near._keeper.link.reservations
-        assert self.remote.private.used == 0
+        assert not self.local._reconnector.conn.leases, "a lease outlived its arrays"
+        assert not self.local._reconnector.conn.reservations
+        assert self.remote.read_budget.used == 0
 
 
 def test_random_operations(nodes: Nodes) -> None:
     node = nodes(listen="127.0.0.1:0", ram="256MiB")
-    with patient(node) as near, far(node) as remote:
-        Machine.near, Machine.remote = near, remote
+    with local_client(node) as near, remote_client(node) as remote:
+        Machine.local = near
+        Machine.remote = remote
         run_state_machine_as_test(
             Machine,
             settings=settings(

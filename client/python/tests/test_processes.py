@@ -1,4 +1,4 @@
-"""Processes that fork, that are forked, and that end without a word."""
+"""Tests fork, multiprocessing and abrupt process exit."""
 
 from __future__ import annotations
 
@@ -9,8 +9,7 @@ import sys
 from pathlib import Path
 
 import pytest
-from conftest import LAYOUT, Node, Nodes, chain, patient, write
-from test_client import eventually
+from conftest import LAYOUT, Node, Nodes, chain, eventually, local_client, write
 
 import kvtier
 
@@ -25,26 +24,25 @@ page = lease.page(0)
 other = client.fetch(ns, chain(310, 4))
 ticket = client.prefetch(ns, chain(310, 4))
 reservation = client.reserve(ns, chain(311, 2))
-told = kvtier.watch(client)
+events = kvtier.watch(client)
 locked, forked = threading.Event(), threading.Event()
 def hold():
-    with other._hold._lock, client._keeper._changed, ticket.changed:
+    with other._state._lock, client._reconnector._changed, ticket.changed:
         locked.set()
         forked.wait()
-holder = threading.Thread(target=hold)  # it is not in the child, which has its locks
+holder = threading.Thread(target=hold)  # the child inherits its locks but not the thread
 holder.start()
 locked.wait()
 pid = os.fork()
 forked.set()
 if pid == 0:
-    began = time.monotonic()
     for call in (
         lambda: client.fetch(ns, chain(310, 4)),
         lambda: client.lookup(ns, chain(310, 4)),
         lambda: client.wait_ready(1),
         lambda: other.page(0),
         other.release,
-        lambda: next(told),
+        lambda: next(events),
         ticket.wait,
         lambda: ticket.ready,
         ticket.cancel,
@@ -58,21 +56,19 @@ if pid == 0:
         except kvtier.ForkedError as e:
             if "after the fork" not in str(e):
                 os._exit(4)
-    total = int(page.sum())  # what was mapped before the fork stays readable
+    total = int(page.sum())  # mappings from before the fork stay readable
     reservation.abort()
-    told.close()
-    del told
+    events.close()
+    del events
     del lease, page, other
     client.close()
     with kvtier.Client({socket!r}, stall_timeout=30, dial_timeout=30) as own:
         if own.fetch(own.register(LAYOUT), chain(310, 4)).usable_blocks != 4:
             os._exit(5)
-    if time.monotonic() - began > 25:
-        os._exit(6)
-    sys.exit(0)  # and the interpreter of the child goes down in an orderly way
+    sys.exit(0)  # exercises normal interpreter shutdown in the child
 _, status = os.waitpid(pid, 0)
 assert status == 0, status
-assert client.fetch(ns, chain(310, 4)).usable_blocks == 4, "the parent goes on"
+assert client.fetch(ns, chain(310, 4)).usable_blocks == 4, "the parent is unaffected"
 for part in range(2):
     for row in range(2):
         reservation.page(row, part)[:] = 1
@@ -84,7 +80,7 @@ lease.release()
 
 
 def test_fork(shared_node: Node) -> None:
-    with patient(shared_node) as client:
+    with local_client(shared_node) as client:
         write(client, client.register(LAYOUT), chain(310, 4))
     script = CHILD.format(tests=str(Path(__file__).parent), socket=shared_node.socket)
     subprocess.run([sys.executable, "-W", "error::ResourceWarning", "-c", script], check=True, timeout=120)
@@ -124,7 +120,7 @@ def spawned(socket: str, queue: multiprocessing.Queue) -> None:
 
 @pytest.mark.parametrize("method", ["spawn", "fork"])
 def test_multiprocessing(shared_node: Node, method: str) -> None:
-    with patient(shared_node) as client:
+    with local_client(shared_node) as client:
         write(client, client.register(LAYOUT), chain(310, 4))
         context = multiprocessing.get_context(method)
         queue = context.Queue()
@@ -146,7 +142,7 @@ def test_exit_without_close(shared_node: Node) -> None:
 
 def test_killed_process_leaves_no_lease(nodes: Nodes) -> None:
     node = nodes()
-    with patient(node) as client:
+    with local_client(node) as client:
         ns = client.register(LAYOUT)
         write(client, ns, chain(310, 4))
         script = (

@@ -1,4 +1,4 @@
-"""The installed wheel against a real node: python wheel.py KVTIER. It needs nothing else; run by `make python`."""
+"""Smoke test of the installed wheel against a real node. Usage: python wheel.py KVTIER_BINARY"""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ import numpy as np
 
 import kvtier
 from kvtier import aio, check
-from kvtier.chain import names_of_tokens
+from kvtier.hashing import hash_tokens
 
 LAYOUT = kvtier.Layout(
     model="wheel/model",
@@ -29,20 +29,21 @@ LAYOUT = kvtier.Layout(
 
 
 def use(socket: str, address: str) -> None:
-    names = names_of_tokens(list(range(64)), 16)
+    hashes = hash_tokens(list(range(64)), 16)
     with kvtier.Client(socket, stall_timeout=30, dial_timeout=30) as client:
         ns = client.register(LAYOUT)
-        outcomes = client.write(ns, names, lambda block, part, page: page.fill(block + 1))
+        outcomes = client.write(ns, hashes, lambda block, part, page: page.fill(block + 1))
         assert all(outcome.stored for outcome in outcomes), outcomes
-        with client.fetch(ns, names) as lease:
+        with client.fetch(ns, hashes) as lease:
             assert [int(lease.page(row)[0]) for row in range(lease.usable_blocks)] == [1, 2, 3, 4]
-    with kvtier.Client(address=address, stall_timeout=30, dial_timeout=30) as far:
-        ns = far.register(LAYOUT)
-        assert np.array_equal(far.fetch(ns, names).page(3), np.full(8192, 4, np.uint8))
+
+    with kvtier.Client(address=address, stall_timeout=30, dial_timeout=30) as remote_client:
+        ns = remote_client.register(LAYOUT)
+        assert np.array_equal(remote_client.fetch(ns, hashes).page(3), np.full(8192, 4, np.uint8))
 
     async def awaited() -> None:
         async with await aio.AsyncClient.open(socket, stall_timeout=30, dial_timeout=30) as client:
-            found = await client.lookup(await client.register(LAYOUT), names)
+            found = await client.lookup(await client.register(LAYOUT), hashes)
             assert found.usable_blocks == 4
 
     asyncio.run(awaited())
@@ -62,9 +63,9 @@ def main(binary: str) -> None:
                 assert node.stdout is not None
                 line = node.stdout.readline()
                 assert line.startswith("ready"), f"{binary} serve did not start: {line!r}"
-                said = dict(word.split("=", 1) for word in line.split() if "=" in word)
+                message = dict(word.split("=", 1) for word in line.split() if "=" in word)
                 assert check.main(["--socket", socket]) == 0
-                use(socket, said["listen"])
+                use(socket, message["listen"])
             finally:
                 node.terminate()
                 node.wait(60)

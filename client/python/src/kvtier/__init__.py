@@ -1,17 +1,18 @@
-"""kvtier: the KV cache of LLM inference outside the engine.
+"""Python client for kvtier, a tiered KV cache for LLM inference.
 
-with kvtier.Client() as client:              # the node of `kvtier serve`
-    ns = client.register(layout)
-    client.write(ns, names, fill)            # reserve, fill, commit, in rounds
-    with client.fetch(ns, names) as lease:   # zero copy
-        page = lease.page(0)                 # a numpy array over the node's memory
+Example:
+
+    with kvtier.Client() as client:              # connects to the local `kvtier serve`
+        ns = client.register(layout)
+        client.write(ns, hashes, fill)           # reserve, fill, commit, in rounds
+        with client.fetch(ns, hashes) as lease:  # zero copy
+            page = lease.page(0)                 # a numpy array over the node's memory
 """
 
 import logging
 
-from kvtier._pool import Pool
-from kvtier._rpc import default_socket
-from kvtier.reservation import Reservation
+from kvtier._memory.pool import Pool
+from kvtier._transport.target import default_socket
 from kvtier.client import Client
 from kvtier.errors import (
     BadLayoutError,
@@ -38,8 +39,10 @@ from kvtier.errors import (
     ViewsInUseError,
 )
 from kvtier.lease import Lease
+from kvtier.prefetch import Ticket
+from kvtier.reservation import Reservation
 from kvtier.session import (
-    MoveProgress,
+    MigrationProgress,
     Session,
     SessionEvent,
     SessionInfo,
@@ -49,17 +52,16 @@ from kvtier.session import (
     session_info,
     watch,
 )
-from kvtier.ticket import Ticket
-from kvtier.words import (
+from kvtier.types import (
     ItemOutcome,
     Layout,
+    MissRange,
     Mode,
     Namespace,
     Part,
     Prefix,
     Reason,
     Retention,
-    MissRange,
     Tier,
     WriteOutcome,
 )
@@ -69,7 +71,6 @@ logging.getLogger("kvtier").addHandler(logging.NullHandler())
 __version__ = "0.1.0"
 
 __all__ = [
-    "Reservation",
     "BadLayoutError",
     "Client",
     "ClosedError",
@@ -86,8 +87,9 @@ __all__ = [
     "Layout",
     "Lease",
     "LostError",
+    "MigrationProgress",
+    "MissRange",
     "Mode",
-    "MoveProgress",
     "MovedError",
     "Namespace",
     "NoSpaceError",
@@ -97,11 +99,11 @@ __all__ = [
     "Pool",
     "Prefix",
     "Reason",
+    "Reservation",
     "Retention",
     "Session",
     "SessionEvent",
     "SessionInfo",
-    "MissRange",
     "StorageError",
     "Ticket",
     "Tier",

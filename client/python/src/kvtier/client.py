@@ -1,4 +1,4 @@
-"""The client of one node."""
+"""The synchronous kvtier client."""
 
 from __future__ import annotations
 
@@ -17,27 +17,26 @@ from typing import Any
 import grpc
 import numpy as np
 
-from kvtier import _stream, _writing
-from kvtier._keeper import Keeper
-from kvtier._link import Link, Times
-from kvtier._memory import SLOT, Bytes
-from kvtier._pool import CAPTURES, Pool
-from kvtier._retaining import Retaining
-from kvtier._rpc import Target, default_socket
-from kvtier.reservation import Reservation, accept, check_lengths
+from kvtier import _stream
+from kvtier._memory.extents import SLOT, ByteArray
+from kvtier._memory.pool import CAPTURES, Pool
+from kvtier._transport.connection import Connection, Timeouts
+from kvtier._transport.reconnector import Reconnector
+from kvtier._transport.target import Target, default_socket
 from kvtier.errors import (
     ClosedError,
     ExpiredError,
     InvalidError,
     KvtierError,
     UnavailableError,
-    again,
+    copy_error,
 )
-from kvtier.lease import Hold, Lease
-from kvtier.ticket import Ticket
-from kvtier.v1 import pages_pb2 as pb
-from kvtier.words import (
+from kvtier.lease import Lease, LeaseState
+from kvtier.prefetch import Ticket
+from kvtier.reservation import Reservation, Writer, check_lengths, reservation_from_response
+from kvtier.types import (
     PROTOCOL_VERSION,
+    ItemOutcome,
     Layout,
     Mode,
     Namespace,
@@ -46,39 +45,44 @@ from kvtier.words import (
     Retention,
     Tier,
     WriteOutcome,
-    number,
-    pack,
+    decode_item_outcomes,
+    decode_misses,
+    decode_tiers,
+    enum_value,
+    from_duration,
+    pack_hashes,
     part_numbers,
-    seconds,
-    misses,
-    span,
-    tiers,
+    to_duration,
 )
+from kvtier.v1 import pages_pb2 as pb
 
 log = logging.getLogger("kvtier")
 
-_ANSWER_TIME = 0.002  # kept of a caller's deadline for the answer to travel
-# Seconds. A node forgets a namespace without pages that nobody has named for a day. An attachment keeps it known;
-# without one all are registered again before a call if they were so long ago.
-_REGISTER_EVERY = 6 * 3600.0
-_RESERVE_TIME = 1.0  # what a node takes for room if it is told no time
+_RESPONSE_MARGIN = 0.002  # seconds of the caller's deadline reserved for the response
+# A node drops an empty namespace after a day without use, unless an attachment refers to it. Remote
+# clients have no attachment, so they register again after this many seconds.
+_REGISTER_INTERVAL = 6 * 3600.0
+_DEFAULT_RESERVE_TIMEOUT = 1.0  # matches the node's default
 
-_FAR = (
-    "the pool of a device is mapped by processes on its machine only: make the client with socket=, or leave out "
-    "device_pool and wanted=Tier.HBM, and copy what is streamed to your device"
+_REMOTE_POOL_ERROR = (
+    "the device pool is only available to local clients: create the client with socket=, or "
+    "omit device_pool and wanted=Tier.HBM and copy the streamed pages to your device"
 )
 
 _open_clients: weakref.WeakSet[Client] = weakref.WeakSet()
 
 
-class Client(Retaining):
-    """Uses one node, from any number of threads.
+class Client:
+    """A thread-safe client for one kvtier node.
 
-    With `socket` (default: `default_socket()`) it attaches to a node on this machine, and pages are read and
-    written in place. With `address` (host:port) the bytes of pages are streamed into and out of memory of this process.
+    A local client (`socket`) reads and writes pages in shared memory. A remote client (`address`)
+    streams them over gRPC.
 
-    A node that is absent is no error: calls raise UnavailableError at once, a cache miss, until the client
-    has attached, which it keeps trying. A node that refuses this client is (DeniedError, IncompatibleError).
+    The client reconnects in the background. Besides the errors listed for each method, any call can
+    raise UnavailableError (the node is down or hung), ExpiredError (the call timed out),
+    ClosedError or ForkedError. Engines should treat all of them as cache misses.
+
+    All durations are in seconds. `parts` arguments are bit masks over `Layout.parts`.
     """
 
     def __init__(
@@ -93,17 +97,47 @@ class Client(Retaining):
         group: str = "",
         group_secret: bytes = b"",
         ranks: Sequence[int] = (),
-        staging_bytes: int = 0,  # of pages being written; 0: the node's default, 64 MiB with address
-        private_bytes: int = 1 << 30,  # bound of the pages that streamed leases hold
-        call_timeout: float = 5.0,  # of a call that names none, beside the time that it gives the node
-        stall_timeout: float = 0.048,  # silence of a node that is being asked, beside the way there, until calls fail
+        staging_bytes: int = 0,
+        private_bytes: int = 1 << 30,
+        call_timeout: float = 5.0,
+        stall_timeout: float = 0.048,
         dial_timeout: float = 2.0,
-        max_hold: float = 600.0,  # over which a held lease is renewed by itself
-        fences: bool = False,  # for HostRows
-        device_pool: bool = False,  # maps the pool of the node's HBM tier, if it has one, for fetch(wanted=Tier.HBM)
-        cluster_tls: grpc.ChannelCredentials | None = None,  # for other nodes, where sessions move to
-        prefill_rate: float = 0.0,  # tokens/s that the engine computes, for advice to move or recompute; 0: unknown
+        max_hold: float = 600.0,
+        fences: bool = False,
+        device_pool: bool = False,
+        cluster_tls: grpc.ChannelCredentials | None = None,
+        prefill_rate: float = 0.0,
     ) -> None:
+        """Create a client and try to connect once. An unreachable node is not an error.
+
+        Args:
+            socket: Unix socket of a local node. Defaults to `default_socket()`.
+            address: host:port of a remote node, instead of socket.
+            tls: Credentials for address.
+            token: Bearer token that selects the tenant.
+            engine: Engine name shown in the node's status.
+            engine_version: Engine version shown in the node's status.
+            group: Name shared by the processes of one engine; see `adopt`.
+            group_secret: 16 to 64 bytes shared by the group.
+            ranks: Ranks served by this process. They select the default parts.
+            staging_bytes: Memory for uncommitted pages. 0 means the node's default, or 64 MiB for a
+                remote client.
+            private_bytes: Limit on the memory held by a remote client's leases.
+            call_timeout: Default RPC timeout, added to any time that a call grants the node.
+            stall_timeout: Silence, beyond network latency, after which the node counts as hung.
+            dial_timeout: Timeout of one connection attempt.
+            max_hold: How long a lease is renewed automatically.
+            fences: Request fence counters, which `HostRows` needs.
+            device_pool: Map the node's HBM pool, if any, for `fetch(wanted=Tier.HBM)`.
+            cluster_tls: Credentials for other nodes of the cluster. Defaults to tls.
+            prefill_rate: Engine prefill speed in tokens per second, or 0 if unknown. The node uses
+                it to weigh a transfer against recomputation.
+
+        Raises:
+            InvalidError: An argument is invalid.
+            DeniedError: The node rejected the credentials.
+            IncompatibleError: The node's protocol or device is not supported.
+        """
         if not socket and not address:
             socket = default_socket()
         self._target = Target(socket, address, tls, token)
@@ -112,16 +146,17 @@ class Client(Retaining):
         if bool(group) != bool(group_secret) or (group_secret and not 16 <= len(group_secret) <= 64):
             raise InvalidError("a group needs a name and a secret of 16 to 64 bytes")
         if min(call_timeout, stall_timeout, dial_timeout, max_hold) <= 0 or min(staging_bytes, private_bytes) < 0:
-            raise InvalidError("timeouts are positive, and sizes not negative")
+            raise InvalidError("timeouts must be positive and sizes must not be negative")
         if device_pool and address:
-            raise InvalidError(_FAR)
+            raise InvalidError(_REMOTE_POOL_ERROR)
         if not 0 <= prefill_rate < math.inf:
-            raise InvalidError(f"prefill_rate is {prefill_rate}, want tokens a second, or 0")
+            raise InvalidError(f"prefill_rate is {prefill_rate}, want tokens per second or 0")
+
         self._prefill_rate = prefill_rate
-        self.times = Times(call_timeout, stall_timeout, dial_timeout, max_hold)
+        self.timeouts = Timeouts(call_timeout, stall_timeout, dial_timeout, max_hold)
         self.ranks = tuple(ranks)
-        self.private = _stream.Budget(private_bytes)
-        self.staged = _stream.Budget(staging_bytes or 64 << 20)
+        self.read_budget = _stream.Budget(private_bytes)
+        self.write_budget = _stream.Budget(staging_bytes or 64 << 20)
         hello = pb.Hello(
             protocol_version=PROTOCOL_VERSION,
             engine=engine,
@@ -135,57 +170,64 @@ class Client(Retaining):
         )
         self._lock = threading.Lock()
         self._namespaces: dict[bytes, Namespace] = {}
-        self._keeper = Keeper(self._target, self.times, hello, self._register_all)
-        self._keeper.start()
+        self._reconnector = Reconnector(self._target, self.timeouts, hello, self._register_all)
+        self._reconnector.start()
         _open_clients.add(self)
 
     def beside(self, address: str) -> Client:
-        """A client like this one of another node of the cluster, at host:port. It is the caller's to close."""
+        """Connect to another node of the cluster with the same token and timeouts.
+
+        Args:
+            address: The node's host:port.
+
+        Returns:
+            A remote client, which the caller must close.
+        """
         return Client(
             address=address,
             tls=self._cluster_tls,
             token=self._target.token,
-            call_timeout=self.times.call,
-            stall_timeout=self.times.stall,
-            dial_timeout=self.times.dial,
+            call_timeout=self.timeouts.call,
+            stall_timeout=self.timeouts.stall,
+            dial_timeout=self.timeouts.dial,
         )
 
-    def _up(self) -> Link:
-        link = self._keeper.up()
-        if link.streamed and time.monotonic() - link.named > _REGISTER_EVERY:
-            self._register_all(link)
-        return link
+    def _connection(self) -> Connection:
+        conn = self._reconnector.connection()
+        if conn.streamed and time.monotonic() - conn.registered_at > _REGISTER_INTERVAL:
+            self._register_all(conn)
+        return conn
 
-    def _attached(self, verb: str) -> Link:
-        link = self._up()
-        if link.streamed:
-            raise InvalidError(f"{verb} needs an attachment: make the client with socket=")
-        return link
+    def _local_connection(self, operation: str) -> Connection:
+        conn = self._connection()
+        if conn.streamed:
+            raise InvalidError(f"{operation} needs a local node: create the client with socket=")
+        return conn
 
-    def _share(self, timeout: float, call_timeout: float | None, least: float) -> tuple[float, float]:
-        """Seconds that a call may take, and those of them that are the node's."""
+    def _split_timeout(self, timeout: float, call_timeout: float | None, minimum: float) -> tuple[float, float]:
+        """Return the RPC timeout and the part of it that the node may spend waiting."""
         if call_timeout is None:
-            return timeout + self.times.call, timeout
-        return call_timeout, max(min(timeout, call_timeout - _ANSWER_TIME), least)
+            return timeout + self.timeouts.call, timeout
+        return call_timeout, max(min(timeout, call_timeout - _RESPONSE_MARGIN), minimum)
 
-    def _register_all(self, link: Link) -> None:
+    def _register_all(self, conn: Connection) -> None:
         for ns in list(self._namespaces.values()):
             try:
-                self._register(link, ns.layout, ns.salt)
-            except (UnavailableError, ExpiredError):  # nothing was answered: on a new link it may be
+                self._register(conn, ns.layout, ns.salt)
+            except (UnavailableError, ExpiredError):  # transient: retry on the next connection
                 raise
             except KvtierError as e:
-                log.warning("namespace %s, which was registered, is refused now: %s", ns, e)
-        link.named = time.monotonic()
+                log.warning("cannot register namespace %s again: %s", ns, e)
+        conn.registered_at = time.monotonic()
 
     @property
     def attached(self) -> bool:
-        """Calls have a node to go to."""
-        return self._keeper.attached
+        """Whether the client is connected to a responsive node."""
+        return self._reconnector.attached
 
     @property
     def streamed(self) -> bool:
-        """Pages are copied over the connection and not read in place."""
+        """Whether this is a remote client, which copies pages instead of mapping them."""
         return bool(self._target.address)
 
     @property
@@ -195,52 +237,70 @@ class Client(Retaining):
 
     @property
     def attachment(self) -> bytes:
-        """The id by which the node knows this client now; empty if streamed or not attached."""
-        link = self._keeper.link
-        return link.attachment if link is not None else b""
+        """The current attachment ID; empty if remote or disconnected."""
+        conn = self._reconnector.conn
+        return conn.attachment if conn is not None else b""
 
     @property
     def tenant(self) -> str:
-        """The tenant that the node knows this client by; empty if streamed or not attached."""
-        link = self._keeper.link
-        return link.tenant if link is not None else ""
+        """The client's tenant; empty if remote or disconnected."""
+        conn = self._reconnector.conn
+        return conn.tenant if conn is not None else ""
 
     @property
     def mapped_bytes(self) -> int:
-        """Bytes of the node's memory that this process has mapped for new leases."""
-        link = self._keeper.link
-        return link.extents.mapped_bytes if link is not None and link.extents is not None else 0
+        """Bytes of node memory mapped by the current attachment."""
+        conn = self._reconnector.conn
+        return conn.extents.mapped_bytes if conn is not None and conn.extents is not None else 0
 
     def pool(self) -> Pool:
-        """The pool of the node's device. InvalidError: it has none, or the client was made without device_pool."""
-        link = self._attached("pool")
-        assert link.extents is not None
-        found = link.extents.pool
-        if found is None:
+        """Describe the node's device pool.
+
+        Returns:
+            The device and the address at which the pool is mapped in this process.
+
+        Raises:
+            InvalidError: The node has no HBM tier, or device_pool was not set.
+        """
+        conn = self._local_connection("pool")
+        assert conn.extents is not None
+        mapping = conn.extents.pool
+        if mapping is None:
             raise InvalidError(
-                "no pool of a device is mapped: the node has no HBM tier (kvtier serve --hbm), or this client was made "
-                "without device_pool=True"
+                "no device pool is mapped: the node has no HBM tier (kvtier serve --hbm), or this client "
+                "was created without device_pool=True"
             )
-        return found.pool
+        return mapping.pool
 
     def capturing(self) -> AbstractContextManager[None]:
-        """While this thread captures a CUDA graph: `with client.capturing(), torch.cuda.graph(graph): ...`.
+        """Protect a CUDA graph capture: `with client.capturing(), torch.cuda.graph(graph): ...`.
 
-        The driver ends a capture when any thread waits for its device, as at the end of leases on a GPU. Those of all
-        clients of this process go on after the block; on this thread `Lease.check` and `release` raise InvalidError.
+        Releasing a GPU lease synchronizes the device, which would invalidate the capture.
+
+        Returns:
+            A context manager that defers such releases for every client in the process. Inside it,
+            `Lease.check` and `Lease.release` raise InvalidError on the capturing thread.
         """
-        return CAPTURES.one()
+        return CAPTURES.capturing()
 
     def wait_ready(self, timeout: float) -> None:
-        """Waits until the client is attached; after timeout seconds it raises why it is not."""
-        self._keeper.wait_ready(timeout)
+        """Wait until the client is connected.
+
+        Args:
+            timeout: Maximum time to wait.
+
+        Raises:
+            UnavailableError: Still not connected; the message gives the cause.
+        """
+        self._reconnector.wait_ready(timeout)
 
     def close(self) -> None:
-        """Ends the attachment and with it every lease, reservation and ticket. Idempotent.
+        """Disconnect and end all leases, reservations and prefetches. Idempotent.
 
-        Arrays that exist stay readable, and the node does not reuse their memory before they are gone.
+        Existing arrays stay readable: the node does not reuse their memory until they are
+        collected.
         """
-        self._keeper.close()
+        self._reconnector.close()
         _open_clients.discard(self)
 
     def __enter__(self) -> Client:
@@ -252,41 +312,69 @@ class Client(Retaining):
     # Namespaces.
 
     def register(self, layout: Layout, salt: bytes = b"") -> Namespace:
-        """Makes a namespace known to the node, now and after each restart. BadLayoutError names the field."""
-        ns = self._register(self._up(), layout, salt)
+        """Register a namespace. The client registers it again after every reconnect.
+
+        Args:
+            layout: Describes the pages.
+            salt: Separates namespaces that have the same layout.
+
+        Returns:
+            The namespace to pass to other calls.
+
+        Raises:
+            BadLayoutError: The node rejected the layout.
+        """
+        ns = self._register(self._connection(), layout, salt)
         with self._lock:
             self._namespaces[ns.id] = ns
         return ns
 
-    def _register(self, link: Link, layout: Layout, salt: bytes) -> Namespace:
+    def _register(self, conn: Connection, layout: Layout, salt: bytes) -> Namespace:
         request = pb.RegisterNamespaceRequest(
-            layout=layout.to_wire(),
+            layout=layout.to_proto(),
             salt=salt,
-            attachment=link.attachment,
+            attachment=conn.attachment,
             prefill_tokens_per_second=self._prefill_rate,
         )
-        answer = link.unary(link.methods.register, request, "register namespace", self.times.call)
-        if len(answer.namespace_id) != 32:
-            raise InvalidError(f"register namespace: id of {len(answer.namespace_id)} bytes")
-        return Namespace(answer.namespace_id, layout, salt)
+        response: pb.RegisterNamespaceResponse = conn.unary(
+            conn.pages.RegisterNamespace, request, "register namespace", self.timeouts.call
+        )
+        if len(response.namespace_id) != 32:
+            raise InvalidError(f"register namespace: got an ID of {len(response.namespace_id)} bytes, want 32")
+        return Namespace(response.namespace_id, layout, salt)
 
     # Reading.
 
     def lookup(
-        self, ns: Namespace, names: Sequence[bytes], parts: int = 0, call_timeout: float | None = None
+        self, ns: Namespace, hashes: Sequence[bytes], parts: int = 0, call_timeout: float | None = None
     ) -> Prefix:
-        """Tells the usable prefix of a chain and the tier of each block. It pins nothing."""
-        request = pb.LookupRequest(namespace_id=ns.id, block_hashes=pack(names), parts=parts)
-        link = self._up()
-        answer = link.unary(link.methods.lookup, request, "lookup", call_timeout or self.times.call)
-        if len(answer.tiers) != len(names) or answer.usable_blocks > len(names):
-            raise InvalidError(f"lookup: {len(answer.tiers)} tiers for {len(names)} blocks")
-        return Prefix(answer.usable_blocks, answer.usable_tokens, tiers(answer.tiers))
+        """Report which blocks are cached, without loading or pinning them.
+
+        Args:
+            ns: A registered namespace.
+            hashes: Block hashes from the start of the chain.
+            parts: Required parts, or 0 for all.
+            call_timeout: Overrides the client's RPC timeout.
+
+        Returns:
+            The usable prefix length and the tier of each block.
+
+        Raises:
+            UnknownNamespaceError: ns is not registered on the node.
+        """
+        request = pb.LookupRequest(namespace_id=ns.id, block_hashes=pack_hashes(hashes), parts=parts)
+        conn = self._connection()
+        response: pb.LookupResponse = conn.unary(
+            conn.pages.Lookup, request, "lookup", call_timeout or self.timeouts.call
+        )
+        if len(response.tiers) != len(hashes) or response.usable_blocks > len(hashes):
+            raise InvalidError(f"lookup: {len(response.tiers)} tiers for {len(hashes)} blocks")
+        return Prefix(response.usable_blocks, response.usable_tokens, decode_tiers(response.tiers))
 
     def fetch(
         self,
         ns: Namespace,
-        names: Sequence[bytes],
+        hashes: Sequence[bytes],
         *,
         first: int = 0,
         prefix: Lease | None = None,
@@ -298,112 +386,167 @@ class Client(Retaining):
         for_group: bool = False,
         call_timeout: float | None = None,
     ) -> Lease:
-        """Makes the pages of the usable prefix (or of a set) present, and leases them.
+        """Load cached pages and lease them for reading.
 
-        timeout: seconds that the node may take to bring pages up; 0: only what is there now. Of a streamed client it
-        bounds the transfer too; 0: none but the progress of it. What cannot be had is a shortfall of the lease, not an
-        error. first: position of the first name in its chain; prefix:
-        a held lease of the blocks before it. wanted: RAM (as NONE), or HBM for pages in the pool of the node's device,
-        which a client made with device_pool=True has mapped.
+        Args:
+            ns: A registered namespace.
+            hashes: Block hashes.
+            first: Chain position of hashes[0].
+            prefix: A held lease on the blocks before first.
+            parts: Required parts, or 0 for all.
+            mode: Fetch the longest usable prefix, or each block independently.
+            wanted: RAM (the default), or HBM for a client created with device_pool.
+            timeout: Time allowed for loading from disk or peers; 0 returns only resident pages. On
+                a remote client it also covers the transfer, and 0 means as long as data keeps
+                arriving.
+            ttl: Lease duration between renewals, or 0 for the node's default.
+            for_group: Let the group's other members `adopt` the result.
+            call_timeout: Limit on the whole call.
+
+        Returns:
+            The lease. Blocks that could not be served are listed in `Lease.misses`.
+
+        Raises:
+            InvalidError: An argument is invalid, or HBM is unavailable to this client.
+            UnknownNamespaceError: ns is not registered on the node.
         """
-        link = self._up()
-        if link.streamed:
+        conn = self._connection()
+        if conn.streamed:
             if wanted is Tier.HBM:
-                raise InvalidError(_FAR)
-            return _stream.fetch(self, link, ns, names, first, parts, mode, timeout, call_timeout)
-        budget, timeout = self._share(timeout, call_timeout, 0)
+                raise InvalidError(_REMOTE_POOL_ERROR)
+            return _stream.fetch(self.read_budget, conn, ns, hashes, first, parts, mode, timeout, call_timeout)
+
+        rpc_timeout, timeout = self._split_timeout(timeout, call_timeout, 0)
         request = pb.FetchRequest(
             namespace_id=ns.id,
-            block_hashes=pack(names),
+            block_hashes=pack_hashes(hashes),
             prefix_lease=prefix.id if prefix is not None else 0,
             parts=parts,
-            mode=number(mode),
-            wanted_tier=number(wanted),
-            timeout=span(timeout),
-            lease_ttl=span(ttl),
+            mode=enum_value(mode),
+            wanted_tier=enum_value(wanted),
+            timeout=to_duration(timeout),
+            lease_ttl=to_duration(ttl),
             for_group=for_group,
             first_block=first,
         )
-        answer = link.ask(pb.AttachRequest(fetch=request), budget)
-        if not answer.HasField("fetch"):
-            raise InvalidError("fetch: the node answered something else")
-        got = answer.fetch
+        response = conn.call(pb.AttachRequest(fetch=request), rpc_timeout)
+        if not response.HasField("fetch"):
+            raise InvalidError("fetch: unexpected response type")
+
+        grant = response.fetch
         try:
-            return self._leased(link, ns, got, got.parts or parts, got.tiers, mode, len(names))
+            return self._build_lease(conn, ns, grant, grant.parts or parts, grant.tiers, mode, len(hashes))
         except BaseException:
-            link.abandon(got.lease_id, got.adopt_token)
+            conn.abandon(grant.lease_id, grant.adopt_token)
             raise
 
-    def _leased(
+    def _build_lease(
         self,
-        link: Link,
+        conn: Connection,
         ns: Namespace,
-        got: pb.FetchResponse | pb.AdoptResponse,
+        grant: pb.FetchResponse | pb.AdoptResponse,
         parts: int,
-        levels: bytes,
+        tier_bytes: bytes,
         mode: Mode,
-        most: int,
+        max_rows: int,
     ) -> Lease:
-        """Checks what the node granted, maps it, and puts it on the books."""
-        fetched = got if isinstance(got, pb.FetchResponse) else None
-        short = misses(fetched.misses) if fetched is not None else []
-        if not got.lease_id:
-            return Lease(parts=parts, misses=short)
+        """Validate the node's grant, resolve its slots and register the lease for renewal."""
+        fetched = grant if isinstance(grant, pb.FetchResponse) else None
+        misses = decode_misses(fetched.misses) if fetched is not None else []
+        if not grant.lease_id:
+            return Lease(parts=parts, misses=misses)
+
         columns = part_numbers(parts or ns.layout.all_parts)
-        slots = np.frombuffer(got.slots, SLOT)
+        slots = np.frombuffer(grant.slots, SLOT)
         if not slots.size or slots.size % len(columns):
-            raise InvalidError(f"slot table of {len(got.slots)} bytes for {len(columns)} parts")
+            raise InvalidError(f"malformed slot table: {len(grant.slots)} bytes for {len(columns)} parts")
+
         rows = slots.size // len(columns)
-        if rows > most or got.usable_blocks > rows or (levels and len(levels) != rows):
-            raise InvalidError(f"{got.usable_blocks} usable blocks, {rows} rows, {len(levels)} tiers for {most} blocks")
+        if rows > max_rows or grant.usable_blocks > rows or (tier_bytes and len(tier_bytes) != rows):
+            raise InvalidError(
+                f"malformed grant: {grant.usable_blocks} usable blocks, {rows} rows, {len(tier_bytes)} tiers "
+                f"for {max_rows} blocks"
+            )
+
         check_lengths(slots, columns, ns)
-        assert link.extents is not None
-        maps = link.extents.resolve(slots, staging=False)
-        ttl = (seconds(fetched.lease_ttl) if fetched is not None else 0) or link.ttl
-        hold = Hold(link, got.lease_id, maps, slots, ttl)
-        link.register(hold)
+        assert conn.extents is not None
+        maps = conn.extents.resolve(slots, staging=False)
+        ttl = (from_duration(fetched.lease_ttl) if fetched is not None else 0) or conn.ttl
+        state = LeaseState(conn, grant.lease_id, maps, slots, ttl)
+        conn.register_lease(state)
         return Lease(
             parts=parts or ns.layout.all_parts,
-            usable_blocks=got.usable_blocks,
+            usable_blocks=grant.usable_blocks,
             usable_tokens=fetched.usable_tokens if fetched is not None else 0,
             rows=rows,
-            tiers=tiers(levels),
-            misses=short,
+            tiers=decode_tiers(tier_bytes),
+            misses=misses,
             adopt_token=fetched.adopt_token if fetched is not None else b"",
-            hold=hold,
+            state=state,
         )
 
     def adopt(self, ns: Namespace, token: bytes, parts: int = 0, call_timeout: float | None = None) -> Lease:
-        """The pages of this member's parts (0: those of its ranks) of a fetch that the group decided on."""
-        link = self._attached("adopt")
+        """Lease this member's pages of a group fetch, so that all ranks see the same prefix.
+
+        Args:
+            ns: The namespace of the fetch.
+            token: `Lease.adopt_token` from `fetch(for_group=True)`.
+            parts: Parts to lease, or 0 for those of this client's ranks.
+            call_timeout: Overrides the client's RPC timeout.
+
+        Returns:
+            A new lease.
+
+        Raises:
+            InvalidError: The client is remote.
+            KvtierError: The token is unknown or has expired.
+        """
+        conn = self._local_connection("adopt")
         request = pb.AttachRequest(adopt=pb.AdoptRequest(adopt_token=token, parts=parts))
-        answer = link.ask(request, call_timeout or self.times.call)
-        if not answer.HasField("adopt"):
-            raise InvalidError("adopt: the node answered something else")
-        got = answer.adopt
+        response = conn.call(request, call_timeout or self.timeouts.call)
+        if not response.HasField("adopt"):
+            raise InvalidError("adopt: unexpected response type")
+
+        grant = response.adopt
         try:
-            return self._leased(link, ns, got, got.parts, b"", Mode.SET, 1 << 16)
+            return self._build_lease(conn, ns, grant, grant.parts, b"", Mode.SET, 1 << 16)
         except BaseException:
-            link.abandon(got.lease_id, b"")
+            conn.abandon(grant.lease_id, b"")
             raise
 
     def drop_decision(self, token: bytes) -> None:
-        """Ends a decision that fetch made for the group. It does not wait for the node: one that is silent is told as
-        soon as it hears again, and one that is gone has ended it."""
+        """Release a group fetch without waiting for the node. Adopted leases are not affected.
+
+        Args:
+            token: `Lease.adopt_token` from `fetch(for_group=True)`.
+
+        Raises:
+            InvalidError: The client is remote.
+        """
         if self.streamed:
-            raise InvalidError("drop decision needs an attachment: make the client with socket=")
-        link = self._keeper.link
-        if link is not None:
-            link.abandon(0, token)
+            raise InvalidError("drop_decision needs a local node: create the client with socket=")
+        conn = self._reconnector.conn
+        if conn is not None:
+            conn.abandon(0, token)
 
     def renew(self, leases: Sequence[Lease] = (), ttl: float = 0.0) -> None:
-        """Extends leases to ttl seconds from now (0: the node's default). With no lease it is the cheapest call."""
-        link = self._attached("renew")
+        """Extend leases. With no leases, this is a cheap round trip to the node.
+
+        Args:
+            leases: Leases to extend.
+            ttl: New duration from now, or 0 for the node's default.
+
+        Raises:
+            ClosedError: A lease is no longer held.
+            InvalidError: The client is remote.
+        """
+        conn = self._local_connection("renew")
         for lease in leases:
             if lease.ended is not None:
-                raise again(lease.ended)
-        renew = pb.RenewRequest(lease_ids=[lease.id for lease in leases], lease_ttl=span(ttl))
-        unknown = link.ask(pb.AttachRequest(renew=renew), self.times.call).renew.unknown
+                raise copy_error(lease.ended)
+
+        renew = pb.RenewRequest(lease_ids=[lease.id for lease in leases], lease_ttl=to_duration(ttl))
+        unknown = conn.call(pb.AttachRequest(renew=renew), self.timeouts.call).renew.unknown
         if unknown:
             raise ClosedError(f"renew: leases {list(unknown)} are not held any more")
 
@@ -412,7 +555,7 @@ class Client(Retaining):
     def reserve(
         self,
         ns: Namespace,
-        names: Sequence[bytes],
+        hashes: Sequence[bytes],
         *,
         first: int = 0,
         parts: int = 0,
@@ -422,50 +565,78 @@ class Client(Retaining):
         tier: Tier = Tier.RAM,
         call_timeout: float | None = None,
     ) -> Reservation:
-        """Memory to fill for a leading part of the blocks; Reservation.outcomes says why the rest has none.
+        """Reserve staging memory for as many leading blocks as fit.
 
-        ttl: seconds after which it cannot be committed any more; 0: 60. timeout: seconds that the node may
-        take to make room; 0: 1. durable: it will be committed as durable, so that a block which is stored
-        already is EXISTS only if it is on disk (for which the node takes up to timeout), else NOT_DURABLE.
-        tier: RAM; the memory of a device is written by engines that use the Go client or the protocol.
+        Args:
+            ns: A registered namespace.
+            hashes: Hashes of the blocks to write.
+            first: Chain position of hashes[0].
+            parts: Parts to write, or 0 for those of this client's ranks.
+            ttl: Time allowed until the commit; 0 means 60.
+            timeout: Time that the node may spend freeing space; 0 means 1.
+            durable: The commit will be durable. A stored block is then reported as EXISTS only if
+                it reaches the disk within timeout, and as NOT_DURABLE otherwise.
+            tier: Must be RAM. Only the Go client writes to device memory.
+            call_timeout: Limit on the whole call.
+
+        Returns:
+            The reservation. Its `outcomes` explain the blocks that were not granted.
+
+        Raises:
+            InvalidError: An argument is invalid.
+            UnknownNamespaceError: ns is not registered on the node.
         """
         if tier not in (Tier.NONE, Tier.RAM):
             raise InvalidError(
-                f"reserve: tier is {tier.name}, and this client writes pages in RAM only: write them there, and fetch "
-                "them with wanted=Tier.HBM; the Go client writes on the device (ReserveRequest.Tier)"
+                f"reserve: tier is {tier.name}, but this client writes pages in RAM only: write to RAM "
+                "and fetch with wanted=Tier.HBM, or use the Go client (ReserveRequest.Tier)"
             )
-        link = self._up()
-        if link.streamed:
-            return _stream.reserve(self, link, ns, names, first, parts, durable, call_timeout)
-        budget, timeout = self._share(timeout or _RESERVE_TIME, call_timeout, _ANSWER_TIME)
+
+        conn = self._connection()
+        if conn.streamed:
+            parts = parts or ns.layout.parts_of_ranks(self.ranks)
+            return _stream.reserve(
+                self.write_budget,
+                conn,
+                ns,
+                hashes,
+                first,
+                parts,
+                durable,
+                lambda: self.lookup(ns, hashes, parts, call_timeout),
+            )
+
+        rpc_timeout, timeout = self._split_timeout(timeout or _DEFAULT_RESERVE_TIMEOUT, call_timeout, _RESPONSE_MARGIN)
         request = pb.ReserveRequest(
-            attachment=link.attachment,
+            attachment=conn.attachment,
             namespace_id=ns.id,
-            block_hashes=pack(names),
+            block_hashes=pack_hashes(hashes),
             first_block=first,
             parts=parts,
-            ttl=span(ttl),
-            timeout=span(timeout),
+            ttl=to_duration(ttl),
+            timeout=to_duration(timeout),
             reservation=os.urandom(16),
             durable=durable,
         )
-        with link.lock:
-            link.reserving += 1
+
+        with conn.lock:
+            conn.reserves_in_flight += 1
         try:
-            answer = link.unary(link.methods.reserve, request, "reserve", budget)
-            return accept(link, ns, len(names), answer)
+            response: pb.ReserveResponse = conn.unary(conn.pages.Reserve, request, "reserve", rpc_timeout)
+            return reservation_from_response(conn, ns, len(hashes), response)
         except BaseException:
-            link.abandon_reservation(request.reservation)  # whatever was granted nobody will use; the name was ours
+            # The client chose the ID, so it can abort even if the response never arrived.
+            conn.abandon_reservation(request.reservation)
             raise
         finally:
-            with link.lock:
-                link.reserving -= 1
+            with conn.lock:
+                conn.reserves_in_flight -= 1
 
     def write(
         self,
         ns: Namespace,
-        names: Sequence[bytes],
-        fill: Callable[[int, int, Bytes], Any],
+        hashes: Sequence[bytes],
+        fill: Callable[[int, int, ByteArray], Any],
         *,
         first: int = 0,
         parts: int = 0,
@@ -474,18 +645,33 @@ class Client(Retaining):
         timeout: float | None = None,
         require: bool = False,
     ) -> list[WriteOutcome]:
-        """Writes blocks in as many rounds as the staging needs.
+        """Reserve, fill and commit blocks, in batches that fit the staging area.
 
-        fill(block, part, page) is called for each page that the node wants, with the index of the block in
-        names: it fills page to its end, or returns an array or tensor of as many bytes. NO_SPACE and
-        OVER_QUOTA end the call with the rest NOT_REACHED; with require they are raised, as whatever else
-        keeps a block from being stored. timeout bounds it all, in seconds; without one it is NoSpaceError where
-        open reservations hold all of the staging and give nothing back for 5 s.
+        Args:
+            ns: A registered namespace.
+            hashes: Hashes of the blocks to write.
+            fill: Called as fill(index in hashes, part, page) for each page that the node lacks. It
+                must fill the whole page, or return an array or tensor of the same size.
+            first: Chain position of hashes[0].
+            parts: Parts to write, or 0 for those of this client's ranks.
+            durable: Wait until the blocks are on disk.
+            retention: Eviction hint for the blocks.
+            timeout: Limit on the whole write.
+            require: Raise if any block is not stored.
+
+        Returns:
+            One outcome per block. Blocks after a NO_SPACE or OVER_QUOTA are NOT_REACHED.
+
+        Raises:
+            NoSpaceError: A block exceeds the staging area, open reservations held all of it for 5
+                seconds and no timeout was given, or require is set and the node is full.
+            OverQuotaError: require is set and the tenant's quota is exhausted.
         """
-        return _writing.Writer(
-            self,
+        return Writer(
+            self.reserve,
+            self.timeouts.call,
             ns,
-            names,
+            hashes,
             fill,
             first=first,
             parts=parts,
@@ -495,47 +681,133 @@ class Client(Retaining):
             require=require,
         ).run()
 
-    # Prefetch. Retention is Retaining's.
+    # Prefetch and retention.
 
     def prefetch(
         self,
         ns: Namespace,
-        names: Sequence[bytes],
+        hashes: Sequence[bytes],
         *,
         parts: int = 0,
         tier: Tier = Tier.NONE,
         priority: int = 0,
         timeout: float = 0.0,
     ) -> Ticket:
-        """Starts bringing pages up and returns at once. timeout: seconds after which they are not wanted; 0: 30."""
-        link = self._attached("prefetch")
+        """Start loading pages in the background.
+
+        Args:
+            ns: A registered namespace.
+            hashes: Block hashes.
+            parts: Parts to load, or 0 for all.
+            tier: Target tier. Only RAM, the default, is supported.
+            priority: From 0 (lowest) to 100.
+            timeout: Time after which the prefetch is abandoned; 0 means 30.
+
+        Returns:
+            A ticket that reports progress.
+
+        Raises:
+            InvalidError: An argument is invalid, or the client is remote.
+        """
+        conn = self._local_connection("prefetch")
         if not 0 <= priority <= 100:
             raise InvalidError(f"prefetch: priority {priority}, want 0 to 100")
+
         request = pb.PrefetchRequest(
-            attachment=link.attachment,
+            attachment=conn.attachment,
             namespace_id=ns.id,
-            block_hashes=pack(names),
+            block_hashes=pack_hashes(hashes),
             parts=parts,
-            tier=number(tier),
+            tier=enum_value(tier),
             priority=priority,
-            timeout=span(timeout),
+            timeout=to_duration(timeout),
         )
-        with link.lock:
-            link.asking += 1
+
+        with conn.lock:
+            conn.prefetches_in_flight += 1
         try:
-            answer = link.unary(link.methods.prefetch, request, "prefetch", self.times.call)
-            ticket = Ticket(link, answer.ticket, len(names), answer.admitted_blocks, answer.refused_blocks)
-            if answer.ticket:
-                link.enroll(ticket)
+            response: pb.PrefetchResponse = conn.unary(conn.pages.Prefetch, request, "prefetch", self.timeouts.call)
+            ticket = Ticket(conn, response.ticket, len(hashes), response.admitted_blocks, response.refused_blocks)
+            if response.ticket:
+                conn.register_ticket(ticket)
             else:
                 ticket.finish(Reason.NONE)
             return ticket
         finally:
-            link.asked()
+            conn.end_prefetch_call()
+
+    def retain(self, ns: Namespace, hashes: Sequence[bytes], retention: Retention) -> list[ItemOutcome]:
+        """Set the eviction hint of stored blocks.
+
+        Args:
+            ns: A registered namespace.
+            hashes: Block hashes.
+            retention: The new hint.
+
+        Returns:
+            One outcome per block.
+        """
+        conn = self._connection()
+        request = pb.RetainRequest(namespace_id=ns.id, block_hashes=pack_hashes(hashes), retention=retention.to_proto())
+        return self._call_per_block(conn, conn.pages.Retain, request, "retain", len(hashes))
+
+    def demote(self, ns: Namespace, hashes: Sequence[bytes], leave: Tier = Tier.NONE) -> list[ItemOutcome]:
+        """Evict blocks from a tier once a slower tier has them.
+
+        Args:
+            ns: A registered namespace.
+            hashes: Block hashes.
+            leave: The tier to evict from. Defaults to RAM.
+
+        Returns:
+            One outcome per block.
+        """
+        conn = self._connection()
+        request = pb.DemoteRequest(namespace_id=ns.id, block_hashes=pack_hashes(hashes))
+        setattr(request, "from", int(leave))  # the field name is a Python keyword
+        return self._call_per_block(conn, conn.pages.Demote, request, "demote", len(hashes))
+
+    def drop(self, ns: Namespace, hashes: Sequence[bytes]) -> list[ItemOutcome]:
+        """Remove blocks from every tier. Leased blocks are DEFERRED until they are released.
+
+        Args:
+            ns: A registered namespace.
+            hashes: Block hashes.
+
+        Returns:
+            One outcome per block.
+        """
+        conn = self._connection()
+        request = pb.DropRequest(namespace_id=ns.id, block_hashes=pack_hashes(hashes))
+        return self._call_per_block(conn, conn.pages.Drop, request, "drop", len(hashes))
+
+    def pin(self, ns: Namespace, hashes: Sequence[bytes], ttl: float) -> list[ItemOutcome]:
+        """Keep blocks in RAM. Pins may use a quarter of the tier and of the tenant's quota.
+
+        Args:
+            ns: A registered namespace.
+            hashes: Block hashes.
+            ttl: Duration of the pin, at most 24 hours. 0 unpins.
+
+        Returns:
+            One outcome per block.
+        """
+        conn = self._connection()
+        request = pb.PinRequest(namespace_id=ns.id, block_hashes=pack_hashes(hashes), ttl=to_duration(ttl))
+        return self._call_per_block(conn, conn.pages.Pin, request, "pin", len(hashes))
+
+    def _call_per_block(
+        self, conn: Connection, method: Any, request: Any, operation: str, blocks: int
+    ) -> list[ItemOutcome]:
+        """Call an RPC that returns one outcome per block."""
+        outcomes = conn.unary(method, request, operation, self.timeouts.call).outcomes
+        if len(outcomes) != blocks:
+            raise InvalidError(f"{operation}: got {len(outcomes)} outcomes for {blocks} blocks")
+        return decode_item_outcomes(outcomes)
 
 
 @atexit.register
 def _close_all() -> None:
-    """Threads must not be in gRPC's calls when the interpreter goes down."""
+    """Close all clients, so that no thread is inside gRPC during interpreter shutdown."""
     for client in list(_open_clients):
         client.close()

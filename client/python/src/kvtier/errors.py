@@ -1,7 +1,7 @@
-"""The errors of kvtier: one class per meaning, each with what to do about it.
+"""Exceptions raised by kvtier. Messages end with a suggested fix where one exists.
 
-A cache may never make a request fail: whoever calls from an engine catches `KvtierError` and goes on as
-if nothing were stored.
+A cache failure should never fail an inference request. Engine integrations catch `KvtierError` and
+treat it as a miss.
 """
 
 from __future__ import annotations
@@ -9,15 +9,17 @@ from __future__ import annotations
 from typing import Any
 
 import grpc
+from google.protobuf.message import DecodeError
+from google.rpc import status_pb2
 
 from kvtier.v1 import types_pb2
 
 
 class KvtierError(Exception):
-    """Base of all errors of this package."""
+    """Base class of all kvtier exceptions."""
 
     advice = ""
-    retry_after: float | None = None  # seconds after which trying again may help; None: unknown
+    retry_after: float | None = None  # suggested delay before a retry, in seconds
 
     def __str__(self) -> str:
         text = super().__str__()
@@ -25,23 +27,23 @@ class KvtierError(Exception):
 
 
 class NotFoundError(KvtierError):
-    """Not stored, or not known."""
+    """The block, session or node does not exist."""
 
 
 class NoSpaceError(KvtierError):
-    """No room, and none could be made in time."""
+    """The node could not free enough space before the timeout."""
 
-    advice = "give the node more memory (kvtier serve --ram), or the client more staging"
+    advice = "raise kvtier serve --ram or the client's staging_bytes"
 
 
 class OverQuotaError(KvtierError):
     """The tenant's quota is used up."""
 
-    advice = "raise the tenant's quota in the node's configuration, or drop what it does not need"
+    advice = "raise the tenant's quota in the node's configuration, or drop unused blocks"
 
 
 class CorruptError(KvtierError):
-    """Bytes failed their checksum; that copy is not used."""
+    """A page failed checksum verification."""
 
     advice = "the copy was dropped; recompute the block"
 
@@ -53,7 +55,7 @@ class IdentityMismatchError(CorruptError):
 class ClosedError(KvtierError):
     """The object was closed."""
 
-    advice = "make a new one"
+    advice = "create a new one"
 
 
 class ExpiredError(KvtierError, TimeoutError):
@@ -67,77 +69,78 @@ class UnknownNamespaceError(KvtierError):
 
 
 class InvalidError(KvtierError, ValueError):
-    """An argument is wrong; the message names it."""
+    """An argument is invalid."""
 
 
 class BadLayoutError(InvalidError):
-    """The layout cannot be accepted; the message names the field."""
+    """The node rejected a field of the layout."""
 
 
 class UnknownAttachmentError(KvtierError):
     """The attachment is not known to the node or has ended."""
 
-    advice = "the client attaches again by itself; try again"
+    advice = "the client reconnects automatically; try again"
 
 
 class DeniedError(KvtierError, PermissionError):
-    """The caller may not do this."""
+    """The caller is not authenticated or lacks permission."""
 
 
 class IncompatibleError(KvtierError):
-    """Protocol versions, engines or layouts do not meet; the message says what would."""
+    """A protocol version, engine or layout is not supported."""
 
 
 class VersionError(IncompatibleError):
-    """The node and this package are of releases that do not understand each other."""
+    """The node and this package come from incompatible releases."""
 
-    advice = "install the package and the node of one release"
+    advice = "install the same release of the package and the node"
 
 
 class UnavailableError(KvtierError, ConnectionError):
-    """The node cannot serve now: a miss. The client keeps trying to attach."""
+    """The node is unavailable. Treat this as a miss; the client reconnects in the background."""
 
 
 class LostError(KvtierError):
-    """A slot was reused while it was read: what was computed from it must be thrown away."""
+    """A slot was reused during a read. Discard anything computed from the page."""
 
     advice = "treat the page as a miss and recompute"
 
 
 class StorageError(KvtierError):
-    """The medium failed."""
+    """A storage device reported an I/O error."""
 
-    advice = "look at `kvtier status` and the node's log"
+    advice = "check `kvtier status` and the node's log"
 
 
 class FrozenError(KvtierError):
     """The session is being handed over to another node."""
 
-    advice = "keep what is to be appended and try again: it takes some ten milliseconds"
+    advice = "retry the append; a handover takes tens of milliseconds"
 
 
 class MovedError(KvtierError):
     """Another node owns the session; the message names it."""
 
-    advice = "go on at that node, or open the session here with bring=True"
+    advice = "continue on that node, or open the session here with bring=True"
 
 
 class ViewsInUseError(KvtierError):
     """Arrays made from a lease still exist."""
 
-    advice = "drop every array and tensor made from the lease first, or let the last of them end it"
+    advice = "drop every array and tensor made from the lease first, or let garbage collection release it"
 
 
 class ForkedError(KvtierError):
-    """The client was made before a fork, and this is the child."""
+    """A forked child process used its parent's client."""
 
-    advice = "make a Client of its own in each process, after the fork (or start processes with spawn)"
+    advice = "create a new Client in each process after the fork, or use the spawn start method"
 
 
-def again(error: KvtierError) -> KvtierError:
-    """A copy of an error that several callers get, each with a traceback of its own."""
+def copy_error(error: KvtierError) -> KvtierError:
+    """Copy a stored error so that each caller raises it with its own traceback."""
     copy = type(error)(*error.args)
-    copy.retry_after, copy.__cause__ = error.retry_after, error.__cause__
+    copy.retry_after = error.retry_after
+    copy.__cause__ = error.__cause__
     return copy
 
 
@@ -162,8 +165,8 @@ _BY_CODE: dict[int, type[KvtierError]] = {
     types_pb2.ERROR_CODE_MOVED: MovedError,
 }
 
-# What gRPC itself says, without a detail of the node.
-_BARE: dict[grpc.StatusCode, type[KvtierError]] = {
+# Fallback for statuses that carry no ErrorDetail, such as those generated by gRPC itself.
+_BY_GRPC_STATUS: dict[grpc.StatusCode, type[KvtierError]] = {
     grpc.StatusCode.DEADLINE_EXCEEDED: ExpiredError,
     grpc.StatusCode.INVALID_ARGUMENT: InvalidError,
     grpc.StatusCode.NOT_FOUND: NotFoundError,
@@ -175,81 +178,40 @@ _BARE: dict[grpc.StatusCode, type[KvtierError]] = {
     grpc.StatusCode.ABORTED: LostError,
 }
 
-# Statuses that say nothing of the node: it may not even have seen the call.
-UNANSWERED = frozenset({grpc.StatusCode.CANCELLED, grpc.StatusCode.DEADLINE_EXCEEDED, grpc.StatusCode.UNAVAILABLE})
+# These statuses do not prove that the node is alive: it may never have seen the call.
+NO_RESPONSE_CODES = frozenset(
+    {grpc.StatusCode.CANCELLED, grpc.StatusCode.DEADLINE_EXCEEDED, grpc.StatusCode.UNAVAILABLE}
+)
 
 
-def from_detail(detail: types_pb2.ErrorDetail, verb: str = "") -> KvtierError:
-    """The error that a detail of the wire names. An unknown code is VersionError."""
-    kind = _BY_CODE.get(detail.code, VersionError)
-    error = kind(f"{verb}: {detail.message}" if verb else detail.message)
+def from_detail(detail: types_pb2.ErrorDetail, operation: str = "") -> KvtierError:
+    """Convert an ErrorDetail to an exception. An unknown code becomes VersionError."""
+    error_type = _BY_CODE.get(detail.code, VersionError)
+    error = error_type(f"{operation}: {detail.message}" if operation else detail.message)
     if detail.HasField("retry_after"):
         error.retry_after = detail.retry_after.ToNanoseconds() / 1e9
     return error
 
 
-def from_rpc(rpc: grpc.RpcError, verb: str) -> KvtierError:
-    """The error of a failed gRPC call."""
-    code, text = rpc.code(), rpc.details()
+def from_rpc(rpc: grpc.RpcError, operation: str) -> KvtierError:
+    """Convert a failed gRPC call to an exception."""
+    code = rpc.code()
+    text = rpc.details()
     trailers: Any = rpc.trailing_metadata()
     for key, value in trailers or ():
         if key == "grpc-status-details-bin":
             detail = status_detail(value)
             if detail is not None:
-                return from_detail(detail, verb)
-    kind = _BARE.get(code, UnavailableError)
-    return kind(f"{verb}: {code.name}: {text}")
-
-
-_DETAIL_TYPE = b"/kvtier.v1.ErrorDetail"
+                return from_detail(detail, operation)
+    error_type = _BY_GRPC_STATUS.get(code, UnavailableError)
+    return error_type(f"{operation}: {code.name}: {text}")
 
 
 def status_detail(status: bytes) -> types_pb2.ErrorDetail | None:
-    """The ErrorDetail inside a google.rpc.Status, None if there is none or it is malformed."""
+    """Extract the ErrorDetail from a serialized google.rpc.Status, if it has a valid one."""
+    detail = types_pb2.ErrorDetail()
     try:
-        for number, value in _fields(status):
-            if number == 3 and isinstance(value, bytes):  # details, of type Any
-                any_fields = dict(_fields(value))
-                url, packed = any_fields.get(1), any_fields.get(2)
-                if isinstance(url, bytes) and url.endswith(_DETAIL_TYPE) and isinstance(packed, bytes):
-                    return types_pb2.ErrorDetail.FromString(packed)
-    except Exception:  # whatever is wrong with it, the status code still tells the kind of error
-        return None
-    return None
-
-
-def _fields(message: bytes) -> list[tuple[int, int | bytes]]:
-    """The fields of a message on the wire: numbers as int, the rest as bytes. ValueError if cut off."""
-    out: list[tuple[int, int | bytes]] = []
-    at = 0
-    while at < len(message):
-        tag, at = _varint(message, at)
-        kind = tag & 7
-        if kind == 0:
-            number, at = _varint(message, at)
-            out.append((tag >> 3, number))
-            continue
-        if kind == 2:
-            length, at = _varint(message, at)
-        elif kind in (1, 5):
-            length = 8 if kind == 1 else 4
-        else:
-            raise ValueError(f"wire type {kind}")
-        if length > len(message) - at:
-            raise ValueError("field cut off")
-        out.append((tag >> 3, message[at : at + length]))
-        at += length
-    return out
-
-
-def _varint(message: bytes, at: int) -> tuple[int, int]:
-    value = 0
-    for shift in range(0, 70, 7):
-        if at >= len(message):
-            break
-        byte = message[at]
-        at += 1
-        value |= (byte & 0x7F) << shift
-        if byte < 0x80:
-            return value, at
-    raise ValueError("number cut off")
+        found = any(packed.Unpack(detail) for packed in status_pb2.Status.FromString(status).details)
+    except (DecodeError, UnicodeDecodeError):
+        return None  # the caller falls back to the status code
+    return detail if found else None

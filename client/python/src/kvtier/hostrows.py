@@ -1,4 +1,4 @@
-"""Rows in memory of this process that the node stores by itself: the host pool of an engine."""
+"""Lets the node copy pages directly out of an engine's shared host memory pool."""
 
 from __future__ import annotations
 
@@ -13,140 +13,181 @@ from pathlib import Path
 import numpy as np
 import numpy.typing as npt
 
-from kvtier._link import Link
+from kvtier._transport.connection import Connection
 from kvtier.client import Client
 from kvtier.errors import ClosedError, InvalidError
+from kvtier.types import Namespace, WriteOutcome, decode_write_outcomes, pack_hashes, to_duration
 from kvtier.v1 import pages_pb2 as pb
-from kvtier.words import Namespace, WriteOutcome, pack, span, write_outcomes
 
-_ROUND_BYTES = 64 << 20  # that one call has the node copy: it is to answer soon
-_LEAST = 0.02  # seconds for a node that has room to say so
+_BATCH_BYTES = 64 << 20  # per commit, to keep each call short
+_MIN_RESERVE_TIMEOUT = 0.02  # seconds; enough for a node that has free space
 _FULL = (WriteOutcome.NO_SPACE, WriteOutcome.OVER_QUOTA)
 
 
 class HostRows:
-    """A file in memory, as in /dev/shm, of rows that are a page of a namespace each.
+    """A shared-memory file, such as one in /dev/shm, in which each row is one page. Thread-safe.
 
-    The node reads rows out of it by the descriptor: nothing is copied here, and no staging is needed. It is used from
-    any number of threads. client is made with fences=True.
+    The node reads rows through the file descriptor, so the client needs no copy and no staging.
     """
 
     def __init__(self, client: Client, fd: int, row_bytes: int, rows: int) -> None:
-        """fd stays the caller's."""
+        """Wrap a file.
+
+        Args:
+            client: A local client created with fences=True.
+            fd: The file's descriptor. It is duplicated; the caller keeps ownership.
+            row_bytes: Size of one row.
+            rows: Number of rows.
+
+        Raises:
+            InvalidError: The rows do not fit the file.
+        """
         if row_bytes < 1 or rows < 1 or os.fstat(fd).st_size < row_bytes * rows:
-            raise InvalidError(f"{rows} rows of {row_bytes} bytes in a file of {os.fstat(fd).st_size}")
-        self._client, self._fd = client, os.dup(fd)
-        self._row_bytes, self._rows = row_bytes, rows
+            raise InvalidError(f"{rows} rows of {row_bytes} bytes do not fit a file of {os.fstat(fd).st_size} bytes")
+        self._client = client
+        self._fd = os.dup(fd)
+        self._row_bytes = row_bytes
+        self._rows = rows
         self._lock = threading.Lock()
         self._attachment = b""
-        self._regions: dict[bytes, int] = {}  # of the attachment, by namespace
+        self._regions: dict[bytes, int] = {}  # region ID by namespace, for the current attachment
         self._handles = 0
         self._fences: npt.NDArray[np.uint64] = np.empty(0, np.uint64)
-        self._free: list[int] = []  # fences that no call uses
+        self._free_fences: list[int] = []
 
     def store(
-        self, ns: Namespace, names: Sequence[bytes], rows: Sequence[int], timeout: float = 0.0
+        self, ns: Namespace, hashes: Sequence[bytes], rows: Sequence[int], timeout: float = 0.0
     ) -> list[WriteOutcome]:
-        """Stores rows[i] as the block hashes[i]. timeout: seconds that the node may take to make room, for all
-        rows; 0: 1. What has room is copied, however long that takes.
+        """Store rows as blocks.
 
-        Once it returns or raises the rows are the caller's again: what a node still reads then it does not store.
+        The rows may be overwritten as soon as this returns or raises. A fence makes the node
+        discard anything that it reads afterwards.
+
+        Args:
+            ns: A registered namespace.
+            hashes: Block hashes.
+            rows: The row index of each block.
+            timeout: Total seconds that the node may spend freeing space; 0 means 1. Does not limit
+                copying.
+
+        Returns:
+            One outcome per block.
+
+        Raises:
+            InvalidError: rows does not match hashes or is out of range.
+            ClosedError: `close` was called.
         """
-        if len(rows) != len(names) or any(not 0 <= row < self._rows for row in rows):
-            raise InvalidError(f"{len(rows)} rows of {self._rows} for {len(names)} blocks")
+        if len(rows) != len(hashes) or any(not 0 <= row < self._rows for row in rows):
+            raise InvalidError(
+                f"want one row below {self._rows} for each of {len(hashes)} blocks, got {len(rows)} rows"
+            )
         deadline = time.monotonic() + (timeout or 1.0)
-        out: list[WriteOutcome] = []
-        at_once = max(1, _ROUND_BYTES // self._row_bytes)
-        while len(out) < len(names):
-            left = max(deadline - time.monotonic(), _LEAST)
-            piece = slice(len(out), len(out) + at_once)
-            out += self._store(ns, names[piece], rows[piece], left)
-            if out[-1] in (*_FULL, WriteOutcome.NOT_REACHED):
-                out += [WriteOutcome.NOT_REACHED] * (len(names) - len(out))
-        return out
+        outcomes: list[WriteOutcome] = []
+        batch_rows = max(1, _BATCH_BYTES // self._row_bytes)
 
-    def _store(self, ns: Namespace, names: Sequence[bytes], rows: Sequence[int], timeout: float) -> list[WriteOutcome]:
-        link, region, fences, slot = self._begin(ns)
-        until = int(fences[slot]) + 1
-        call = self._client.times.call
+        while len(outcomes) < len(hashes):
+            remaining = max(deadline - time.monotonic(), _MIN_RESERVE_TIMEOUT)
+            batch = slice(len(outcomes), len(outcomes) + batch_rows)
+            outcomes += self._store_batch(ns, hashes[batch], rows[batch], remaining)
+            if outcomes[-1] in (*_FULL, WriteOutcome.NOT_REACHED):
+                outcomes += [WriteOutcome.NOT_REACHED] * (len(hashes) - len(outcomes))
+        return outcomes
+
+    def _store_batch(
+        self, ns: Namespace, hashes: Sequence[bytes], rows: Sequence[int], timeout: float
+    ) -> list[WriteOutcome]:
+        conn, region, fences, slot = self._acquire_fence(ns)
+        cancel_value = int(fences[slot]) + 1
+        call_timeout = self._client.timeouts.call
         reservation = os.urandom(16)
         reserve = pb.ReserveRequest(
-            attachment=link.attachment,
+            attachment=conn.attachment,
             namespace_id=ns.id,
-            block_hashes=pack(names),
-            timeout=span(timeout),
+            block_hashes=pack_hashes(hashes),
+            timeout=to_duration(timeout),
             reservation=reservation,
             region_id=region,
             region_blocks=struct.pack(f"<{len(rows)}I", *rows),
         )
+
         try:
-            got = link.unary(link.methods.reserve, reserve, "reserve", call + timeout)
-            out = write_outcomes(got.outcomes)
-            granted = [i for i, outcome in enumerate(out) if outcome is WriteOutcome.GRANTED]
+            reserved: pb.ReserveResponse = conn.unary(conn.pages.Reserve, reserve, "reserve", call_timeout + timeout)
+            outcomes = decode_write_outcomes(reserved.outcomes)
+            granted = [i for i, outcome in enumerate(outcomes) if outcome is WriteOutcome.GRANTED]
             if granted:
                 commit = pb.CommitRequest(
-                    attachment=link.attachment, reservation=reservation, unless=pb.Fence(slot=slot, value=until)
+                    attachment=conn.attachment, reservation=reservation, unless=pb.Fence(slot=slot, value=cancel_value)
                 )
-                done = link.unary(link.methods.commit, commit, "commit", call)
-                for i, outcome in zip(granted, write_outcomes(done.outcomes), strict=True):
-                    out[i] = outcome
-            return out
+                committed: pb.CommitResponse = conn.unary(conn.pages.Commit, commit, "commit", call_timeout)
+                for i, outcome in zip(granted, decode_write_outcomes(committed.outcomes), strict=True):
+                    outcomes[i] = outcome
+            return outcomes
         except BaseException:
-            fences[slot] = until  # from here on the rows may change
-            link.abandon_reservation(reservation)
+            fences[slot] = cancel_value  # cancel the commit before the caller can overwrite the rows
+            conn.abandon_reservation(reservation)
             raise
         finally:
             with self._lock:
                 if fences is self._fences:
-                    self._free.append(slot)
+                    self._free_fences.append(slot)
 
-    def _begin(self, ns: Namespace) -> tuple[Link, int, npt.NDArray[np.uint64], int]:
-        """The region at the node that there is now, and a fence for one call."""
+    def _acquire_fence(self, ns: Namespace) -> tuple[Connection, int, npt.NDArray[np.uint64], int]:
+        """Return the current connection, the registered region, the fence array and a free fence."""
         with self._lock:
             if self._fd < 0:
                 raise ClosedError("the rows were closed")
-            link = self._client._attached("store rows")  # in here: none goes back to the attachment before
-            if self._attachment != link.attachment:
-                assert link.extents is not None
-                self._fences = link.extents.fences()
-                self._free, self._regions = list(range(len(self._fences) - 1)), {}
-                self._attachment = link.attachment
-            region = self._regions.get(ns.id) or self._register(link, ns)
-            if not self._free:
-                raise InvalidError(f"more than {len(self._fences) - 1} calls at once")
-            return link, region, self._fences, self._free.pop()
+            # Under the lock, so that a slow caller cannot reinstate an old attachment's fences.
+            conn = self._client._local_connection("store rows")
+            if self._attachment != conn.attachment:
+                assert conn.extents is not None
+                self._fences = conn.extents.fences()
+                self._free_fences = list(range(len(self._fences) - 1))
+                self._regions = {}
+                self._attachment = conn.attachment
 
-    def _register(self, link: Link, ns: Namespace) -> int:
+            region = self._regions.get(ns.id) or self._register(conn, ns)
+            if not self._free_fences:
+                raise InvalidError(f"more than {len(self._fences) - 1} calls at once")
+            return conn, region, self._fences, self._free_fences.pop()
+
+    def _register(self, conn: Connection, ns: Namespace) -> int:
         self._handles += 1
         handle = self._handles
-        link.lend(handle, os.fstat(self._fd).st_size, self._fd)
+        conn.send_memory(handle, os.fstat(self._fd).st_size, self._fd)
         request = pb.RegisterRegionRequest(
-            attachment=link.attachment,
+            attachment=conn.attachment,
             handle=handle,
             namespace_id=ns.id,
             blocks=self._rows,
             parts=[pb.RegionPart(part=0, block_stride=self._row_bytes)],
         )
-        answer = link.unary(link.methods.register_region, request, "register region", self._client.times.call)
-        self._regions[ns.id] = answer.region_id
-        return answer.region_id
+        response: pb.RegisterRegionResponse = conn.unary(
+            conn.pages.RegisterRegion, request, "register region", self._client.timeouts.call
+        )
+        self._regions[ns.id] = response.region_id
+        return response.region_id
 
     def close(self) -> None:
-        """Lets go of the file; the node does when the client is closed. Idempotent."""
+        """Close the descriptor. The node keeps its copy until the client closes. Idempotent."""
         with self._lock:
-            fd, self._fd = self._fd, -1
+            fd = self._fd
+            self._fd = -1
         if fd >= 0:
             os.close(fd)
 
 
-def descriptor_of(address: int) -> int | None:
-    """An open descriptor of the file whose shared mapping begins at an address, also of one that has no name any more.
+def find_mapping_fd(address: int) -> int | None:
+    """Find an open descriptor of a memory-mapped file, even if the file was unlinked.
 
-    None: there is none. It belongs to whoever opened it.
+    Args:
+        address: Start address of a shared mapping of the file.
+
+    Returns:
+        The descriptor, which the caller must not close, or None.
     """
     for line in Path("/proc/self/maps").read_text().splitlines():
-        places, flags, offset, device, inode = line.split()[:5]
-        start, _ = (int(place, 16) for place in places.split("-"))
+        address_range, flags, offset, device, inode = line.split()[:5]
+        start, _ = (int(place, 16) for place in address_range.split("-"))
         if start != address or flags[3] != "s" or int(offset, 16):
             continue
         major, minor = (int(number, 16) for number in device.split(":"))

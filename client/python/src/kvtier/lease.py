@@ -1,4 +1,4 @@
-"""Leases: the right to read pages, which lasts as long as anything made from it."""
+"""Leases, which keep pages pinned for as long as any array refers to them."""
 
 from __future__ import annotations
 
@@ -11,37 +11,35 @@ from typing import TYPE_CHECKING, Any
 import numpy as np
 import numpy.typing as npt
 
-from kvtier import _fork
-from kvtier._cuda import Memory
-from kvtier._memory import Bytes, Mapping, SlotTable
-from kvtier._mux import RELEASE
-from kvtier._pool import HOST, Range
-from kvtier._shapes import shaped, tensor
+from kvtier._memory.arrays import as_array, as_tensor
+from kvtier._memory.cuda import Memory
+from kvtier._memory.extents import ByteArray, Mapping, SlotTable
+from kvtier._memory.pool import HOST, PoolMapping
+from kvtier._transport.connection import Connection
+from kvtier._transport.mux import RELEASE
+from kvtier._util import fork
 from kvtier.errors import (
     ClosedError,
-    ExpiredError,
     InvalidError,
     KvtierError,
     LostError,
-    UnavailableError,
     ViewsInUseError,
-    again,
+    copy_error,
 )
-from kvtier.words import UNIT_BYTES, MissRange, Tier, part_numbers
+from kvtier.types import UNIT_BYTES, MissRange, Tier, part_numbers
 
 if TYPE_CHECKING:
     import torch
 
-    from kvtier._link import Link
 
+class _ViewOwner:
+    """The base object of every array made from a lease. It keeps the lease alive."""
 
-class _Pin:
-    """What every array made from a lease stands on: while one exists, so does the lease."""
+    __slots__ = ("__array_interface__", "_mapping", "_state")
 
-    __slots__ = ("__array_interface__", "_hold", "_mapping")
-
-    def __init__(self, hold: Hold, mapping: Mapping | Range, writable: bool) -> None:
-        self._hold, self._mapping = hold, mapping
+    def __init__(self, state: LeaseState, mapping: Mapping | PoolMapping, writable: bool) -> None:
+        self._state = state
+        self._mapping = mapping
         self.__array_interface__ = {
             "shape": (mapping.size,),
             "typestr": "|u1",
@@ -50,43 +48,50 @@ class _Pin:
         }
 
     def __del__(self) -> None:
-        self._hold.view_gone()
+        self._state.on_view_collected()
 
 
-class Hold:
-    """What a lease and the arrays made from it share. It ends when neither is left, or when it is ended.
+class LeaseState:
+    """State shared by a Lease and its arrays.
 
-    Methods that finalizers call (view_gone, finish) take no lock: a finalizer may run inside any of ours.
+    `on_view_collected` and `finish` take no lock: finalizers call them, and a finalizer can run
+    while its thread holds any lock.
     """
 
-    def __init__(self, link: Link, lease: int, maps: dict[int, Mapping], slots: SlotTable, ttl: float) -> None:
-        self.link, self.id, self.ttl = link, lease, ttl
+    def __init__(self, conn: Connection, lease_id: int, maps: dict[int, Mapping], slots: SlotTable, ttl: float) -> None:
+        self.conn = conn
+        self.id = lease_id
+        self.ttl = ttl
         self.slots = slots
-        self.renew_at = self.held_until = 0.0
-        self.why: KvtierError | None = None  # no new view is given
+        self.renew_at = self.renew_until = 0.0
+        self.end_reason: KvtierError | None = None  # once set, no new views are created
         self.lost = False
         self._maps = maps
-        self.pool = next((m.pool for m in maps.values()), None)  # of a device, where all its pages lie
+        self.pool = next((m.pool for m in maps.values()), None)  # set if the pages are on a device
         self._lock = threading.Lock()
-        self._views: dict[tuple[int, bool], weakref.ref[Bytes | Memory]] = {}
-        self._told = False  # where its pages lie: kernels may read them without an array until it is released
-        self._note = RELEASE  # what the node is told at the end; empty: nothing
+        self._views: dict[tuple[int, bool], weakref.ref[ByteArray | Memory]] = {}
+        self._table_exported = False  # kernels may read through a block table, without any array
+        self._notification = RELEASE  # sent to the node at the end, unless empty
+
+        # list.pop is atomic, which makes this a lock-free once flag.
         self._once = [True]
-        self._compared = False  # for the last time
-        self._forks = _fork.count()
+        self._final_check_done = False
+        self._forks = fork.count()
 
     def view(self, extent: int, writable: bool) -> Any:
-        """Memory of which pages are slices, which pins the lease: an extent, or 0 for the whole pool of a device. It is
-        an array, and on a GPU a Memory."""
-        self.link.own("the lease")  # first: a thread that is not in this process may have the lock
+        """Return a view that pins the lease: an extent, or the whole device pool if extent is 0.
+
+        The view is a numpy array, or a Memory on a GPU.
+        """
+        self.conn.check_not_forked("the lease")  # before locking: a forked child may have inherited a held lock
         key = (extent, writable)
         with self._lock:
-            if self.why is not None:
-                raise again(self.why)
-            made = self._views.get(key)
-            view = made() if made is not None else None
+            if self.end_reason is not None:
+                raise copy_error(self.end_reason)
+            ref = self._views.get(key)
+            view = ref() if ref is not None else None
             if view is None:
-                pin = _Pin(self, self.pool or self._maps[extent], writable)
+                pin = _ViewOwner(self, self.pool or self._maps[extent], writable)
                 if self.pool is None or self.pool.pool.device == HOST:
                     view = np.asarray(pin)
                 else:
@@ -95,90 +100,106 @@ class Hold:
             return view
 
     @property
-    def viewed(self) -> bool:
+    def has_views(self) -> bool:
         return any(ref() is not None for ref in list(self._views.values()))
 
-    def tell(self) -> None:
-        """Where the pages lie is told: they stay until the lease is released, or gone."""
+    def mark_table_exported(self) -> None:
+        """Keep the pages pinned until the lease is released or collected, even if it is revoked."""
         with self._lock:
-            if self.why is not None:
-                raise again(self.why)
-            self._told = True
+            if self.end_reason is not None:
+                raise copy_error(self.end_reason)
+            self._table_exported = True
 
-    def view_gone(self) -> None:
-        if self.why is not None and not self._told and not self.viewed:
+    def on_view_collected(self) -> None:
+        if self.end_reason is not None and not self._table_exported and not self.has_views:
             self.finish()
 
-    def end(self, why: KvtierError, note: str) -> None:
-        """No new views from now on; the node is told with the last one that exists, or with the release of a lease
-        whose pages kernels may read without one."""
+    def end(self, reason: KvtierError, notification: str) -> None:
+        """Stop creating views. The node is notified once nothing can read the pages any more."""
         with self._lock:
-            if self.why is None:
-                self.why, self._note = why, note
-        if not self._told and not self.viewed:
+            if self.end_reason is None:
+                self.end_reason = reason
+                self._notification = notification
+        if not self._table_exported and not self.has_views:
             self.finish()
 
-    def release(self, note: str) -> bool:
-        """Ends the lease, which has been compared, unless a view exists. In one step: other threads make views too."""
+    def release(self, notification: str) -> bool:
+        """End an already checked lease. Returns False, atomically, if a view still exists."""
         with self._lock:
-            if self.viewed:
+            if self.has_views:
                 return False
-            if self.why is None:
-                self.why, self._note = ClosedError("the lease was released"), note
-            self._compared = True
+            if self.end_reason is None:
+                self.end_reason = ClosedError("the lease was released")
+                self._notification = notification
+            self._final_check_done = True
         self.finish()
         return True
 
     def finish(self) -> None:
-        """Gives everything back, once."""
+        """Release the pages once the device is idle. Only the first call has an effect."""
         try:
             self._once.pop()
         except IndexError:
             return
-        if self._forks != _fork.count():
-            return  # the parent's lease: its memory goes with this process
-        pool, over = self.pool, self._over
-        if self._compared:
-            self.pool, self._maps, over = None, {}, partial(self.link.finished, self.id, self._note)
-        if pool is None:
-            over()
-        else:
-            pool.after(over)
 
-    def _over(self) -> None:
-        """Nothing is read any more, and Lease.check may still be asked what that was worth."""
-        self._compare()
-        self.pool, self._maps = None, {}
-        self.link.finished(self.id, self._note)
+        if self._forks != fork.count():
+            return  # the lease belongs to the parent process
+        pool = self.pool
+        on_synced = self._check_and_release
+        if self._final_check_done:
+            self.pool = None
+            self._maps = {}
+            on_synced = partial(self.conn.forget_lease, self.id, self._notification)
+
+        if pool is None:
+            on_synced()
+        else:
+            pool.after_sync(on_synced)
+
+    def _check_and_release(self) -> None:
+        """Record the final generation check for a later `Lease.check`, then release."""
+        self._check_generations()
+        self.pool = None
+        self._maps = {}
+        self.conn.forget_lease(self.id, self._notification)
 
     def __del__(self) -> None:
-        self._compared = True  # nobody asks
+        self._final_check_done = True  # no Lease is left to read the result
         self.finish()
 
-    def stale(self) -> bool:
-        """A generation differs from that of its slot reference, once what was begun has been read."""
+    def is_stale(self) -> bool:
+        """Wait for device reads, then return whether any slot has been reused."""
         pool = self.pool
         if pool is not None:
-            pool.settle()
-        self._compare()
+            pool.synchronize()
+        self._check_generations()
         return self.lost
 
-    def _compare(self) -> None:
+    def _check_generations(self) -> None:
         slots = self.slots
         for extent, mapping in list(self._maps.items()):
-            mine = slots[(slots["extent"] == extent) & (slots["bytes"] != 0)]
-            if (mapping.generations[mine["offset"] >> np.uint64(12)] != mine["generation"]).any():
+            extent_slots = slots[(slots["extent"] == extent) & (slots["bytes"] != 0)]
+            if (mapping.generations[extent_slots["offset"] >> np.uint64(12)] != extent_slots["generation"]).any():
                 self.lost = True
 
 
 class Lease:
-    """A set of pages that may be read in place.
+    """A set of pages that can be read in place.
 
-    The lease ends with `release`, or by itself when this object and every array made from it are gone. It is
-    renewed while it is held. It can end earlier: the node asks for it back, or the attachment ends; then
-    `page` raises, and arrays that exist stay readable.
+    A lease is renewed automatically. It ends on `release`, or when it and all arrays made from it
+    are garbage collected. If the node revokes it or the attachment ends, `page` raises but existing
+    arrays stay readable.
 
-    What was read can be used once `check` (or `release`, or leaving the `with` block) has not raised.
+    Trust what was read only after `check`, `release` or the end of the `with` block has succeeded.
+
+    Attributes:
+        usable_blocks: Length of the reusable prefix, or the number of hits in SET mode.
+        usable_tokens: Length of the reusable prefix in tokens.
+        rows: Number of rows. Row i holds block i of the request.
+        parts: Mask of the leased parts.
+        tiers: The tier in which each row was found.
+        misses: The blocks that missed, with reasons.
+        adopt_token: For a group fetch, the token to pass to `Client.adopt`.
     """
 
     def __init__(
@@ -191,139 +212,196 @@ class Lease:
         tiers: tuple[Tier, ...] = (),
         misses: Sequence[MissRange] = (),
         adopt_token: bytes = b"",
-        hold: Hold | None = None,
-        own: list[Bytes | None] | None = None,
+        state: LeaseState | None = None,
+        private_pages: list[ByteArray | None] | None = None,
     ) -> None:
-        self.usable_blocks, self.usable_tokens, self.rows = usable_blocks, usable_tokens, rows
-        self.parts, self.tiers, self.adopt_token = parts, tiers, adopt_token
+        self.usable_blocks = usable_blocks
+        self.usable_tokens = usable_tokens
+        self.rows = rows
+        self.parts = parts
+        self.tiers = tiers
+        self.adopt_token = adopt_token
         self.misses = list(misses)
         self._columns = {part: i for i, part in enumerate(part_numbers(parts))}
-        self._hold, self._own = hold, own
+        self._state = state
+        self._private_pages = private_pages
         self._released = False
-        pool = hold.pool if hold is not None else None  # of a device, where all pages lie
+        pool = state.pool if state is not None else None
         self._in_pool = pool is not None
         self._on_gpu = pool is not None and pool.pool.device != HOST
-        if hold is not None:
-            slots = hold.slots
+        if state is not None:
+            slots = state.slots
             self._extents = slots["extent"].tolist() if pool is None else [0] * len(slots)
             self._offsets = (slots["offset"] if pool is None else pool.offsets(slots)).tolist()
             self._lengths = slots["bytes"].tolist()
 
     @property
     def id(self) -> int:
-        """The lease's number at the node. 0: nothing is held there."""
-        return self._hold.id if self._hold is not None else 0
+        """The node's ID for the lease, or 0 if nothing is pinned on the node."""
+        return self._state.id if self._state is not None else 0
 
     def __len__(self) -> int:
         return self.rows
 
-    def _at(self, row: int, part: int) -> int:
+    def _slot_index(self, row: int, part: int) -> int:
         column = self._columns.get(part)
         if column is None or not 0 <= row < self.rows:
-            raise InvalidError(f"no row {row} part {part} in a lease of {self.rows} rows, part set {self.parts:#x}")
+            raise InvalidError(f"no row {row} part {part} in a lease of {self.rows} rows, part mask {self.parts:#x}")
         return row * len(self._columns) + column
 
-    def _run(self, row: int, part: int, writable: bool) -> Any:
-        """The bytes of a page: an array, or a tensor where a GPU has them. None: there is no page."""
-        at = self._at(row, part)
-        if self._own is not None:
+    def _page_memory(self, row: int, part: int, writable: bool) -> Any:
+        """Return a page as a byte array, or as a byte tensor on a GPU. None if there is no page."""
+        index = self._slot_index(row, part)
+        if self._private_pages is not None:
             if self._released:
                 raise ClosedError("the lease was released")
-            return self._own[at]
-        if self._hold is None or not self._lengths[at]:
-            return None
-        start = self._offsets[at]
-        whole = self._hold.view(self._extents[at], writable)
-        return (whole.tensor() if self._on_gpu else whole)[start : start + self._lengths[at]]
+            return self._private_pages[index]
 
-    def _bytes(self, row: int, part: int) -> Bytes | None:
+        if self._state is None or not self._lengths[index]:
+            return None
+        start = self._offsets[index]
+        base = self._state.view(self._extents[index], writable)
+        return (base.tensor() if self._on_gpu else base)[start : start + self._lengths[index]]
+
+    def _page_array(self, row: int, part: int) -> ByteArray | None:
         if self._on_gpu:
-            raise InvalidError("the pages of this lease are memory of a GPU, not of numpy: take tensor(), or pool()")
-        page: Bytes | None = self._run(row, part, writable=False)
+            raise InvalidError("this lease is in GPU memory, which numpy cannot view: use tensor() or pool()")
+        page: ByteArray | None = self._page_memory(row, part, writable=False)
         return page
 
     def page(
         self, row: int, part: int = 0, dtype: npt.DTypeLike | None = None, shape: Sequence[int] | None = None
     ) -> npt.NDArray[Any] | None:
-        """The page of one part in one row, in place and read-only. None: there is no page there."""
-        page = self._bytes(row, part)
-        return shaped(page, dtype, shape) if page is not None else None
+        """Return a read-only view of a page without copying.
 
-    def pages(self, part: int = 0) -> list[Bytes | None]:
-        """The pages of one part, a row each."""
-        return [self._bytes(row, part) for row in range(self.rows)]
+        Args:
+            row: Row index, less than `rows`.
+            part: Part number.
+            dtype: Element type of the view. Defaults to uint8.
+            shape: Shape of the view. Defaults to one dimension.
+
+        Returns:
+            The page, or None if the row has no page for this part.
+
+        Raises:
+            InvalidError: An argument does not fit the lease, or the pages are on a GPU.
+            ClosedError: The lease was released.
+            ExpiredError: The node revoked the lease.
+            UnavailableError: The attachment ended.
+        """
+        page = self._page_array(row, part)
+        return as_array(page, dtype, shape) if page is not None else None
+
+    def pages(self, part: int = 0) -> list[ByteArray | None]:
+        """Return `page(row, part)` for every row."""
+        return [self._page_array(row, part) for row in range(self.rows)]
 
     def tensor(
         self, row: int, part: int = 0, dtype: torch.dtype | None = None, shape: Sequence[int] | None = None
     ) -> torch.Tensor | None:
-        """The page as a torch tensor, in place. A write faults: torch knows no read-only tensor. If pages are
-        streamed it changes what others read from the lease."""
-        page = self._run(row, part, writable=True)
-        return tensor(page, dtype, shape) if page is not None else None
+        """Return a page as a torch tensor without copying. Like `page`, but also works on a GPU.
 
-    # For kernels that read pages where they lie in the pool of a device.
+        torch has no read-only tensors. Writing to the tensor faults, or on a remote client modifies
+        the lease's private copy.
+        """
+        page = self._page_memory(row, part, writable=True)
+        return as_tensor(page, dtype, shape) if page is not None else None
+
+    # Access for kernels that read directly from the device pool.
 
     def block_table(self, part: int = 0) -> npt.NDArray[np.int32]:
-        """Where the page of a part lies in the pool, a row each, in units of 4096 bytes. -1: there is no page. The
-        pages stay there until the lease is released, or it and every array made from it are gone."""
+        """Return the position of each row's page in the device pool.
+
+        The pages then stay pinned until the lease is released or collected, even if it is revoked.
+
+        Args:
+            part: Part number.
+
+        Returns:
+            One offset per row in units of 4096 bytes, or -1 where there is no page.
+
+        Raises:
+            InvalidError: The lease was not fetched with wanted=Tier.HBM.
+        """
         if not self.rows:
             return np.empty(0, np.int32)
-        first, columns = self._at(0, part), len(self._columns)
-        self._pooled().tell()
+        first = self._slot_index(0, part)
+        columns = len(self._columns)
+        self._pool_state().mark_table_exported()
         units = np.array(self._offsets[first::columns]) // UNIT_BYTES
         return np.where(np.array(self._lengths[first::columns]), units, -1).astype(np.int32)
 
-    def pool(self) -> Bytes | Memory:
-        """The whole pool, of which the pages of this lease may be read: a read-only array, or what PyTorch, CuPy and
-        Numba take where it lies on a GPU. The lease lasts as long as what was made from it."""
-        whole: Bytes | Memory = self._pooled().view(0, False)
-        return whole
+    def pool(self) -> ByteArray | Memory:
+        """Return a view of the whole device pool that keeps the lease alive. Read only leased
+        pages.
+
+        Returns:
+            A read-only numpy array, or on a GPU an object with __cuda_array_interface__.
+
+        Raises:
+            InvalidError: The lease was not fetched with wanted=Tier.HBM.
+        """
+        base: ByteArray | Memory = self._pool_state().view(0, False)
+        return base
 
     def pool_tensor(self, dtype: torch.dtype | None = None) -> torch.Tensor:
-        """`pool` as a torch tensor, for torch.as_strided."""
-        whole = self._pooled().view(0, True)
-        return tensor(whole.tensor() if self._on_gpu else whole, dtype, None)
+        """Return `pool()` as a torch tensor of the given dtype, for use with torch.as_strided."""
+        base = self._pool_state().view(0, True)
+        return as_tensor(base.tensor() if self._on_gpu else base, dtype, None)
 
-    def _pooled(self) -> Hold:
-        if self._hold is None or not self._in_pool:
-            raise InvalidError("the pages of this lease lie in no pool of a device: fetch them with wanted=Tier.HBM")
-        self._hold.link.own("the lease")
-        if self._hold.why is not None:
-            raise again(self._hold.why)
-        return self._hold
+    def _pool_state(self) -> LeaseState:
+        if self._state is None or not self._in_pool:
+            raise InvalidError("this lease is not in a device pool: fetch with wanted=Tier.HBM")
+        self._state.conn.check_not_forked("the lease")
+        if self._state.end_reason is not None:
+            raise copy_error(self._state.end_reason)
+        return self._state
 
     @property
     def ended(self) -> KvtierError | None:
-        """Why the lease gives no views any more; None: it is held."""
-        return self._hold.why if self._hold is not None else None
+        """The reason why the lease ended, or None while it is held."""
+        return self._state.end_reason if self._state is not None else None
 
     def check(self) -> None:
-        """Raises LostError if a page of this lease was reused. Call it after the last read."""
-        if self._hold is not None and self._hold.stale():
+        """Verify that the pages were intact. Call this after the last read.
+
+        Raises:
+            LostError: A slot was reused. Discard what was read.
+        """
+        if self._state is not None and self._state.is_stale():
             raise LostError(f"lease {self.id}: a slot was reused while it was read")
 
     def release(self, wait: bool = True) -> None:
-        """Ends the lease. LostError: what was read from it is not to be used. Idempotent.
+        """Check and end the lease. Idempotent.
 
-        ViewsInUseError, and nothing is released, while arrays made from it exist. With wait the node is asked
-        for its verdict as well, if it can be; else it is told one-way.
+        Args:
+            wait: Also wait for the node to confirm that the pages were intact, if it is reachable.
+
+        Raises:
+            LostError: A slot was reused. Discard what was read.
+            ViewsInUseError: Arrays made from the lease still exist. Nothing was released.
         """
-        hold = self._hold
-        if hold is None or self._released:
-            self._released, self._own = True, None if hold is None else self._own
+        state = self._state
+        if state is None or self._released:
+            self._released = True
+            self._private_pages = None if state is None else self._private_pages
             return
-        hold.link.own("the lease")
-        if hold.viewed:
+
+        state.conn.check_not_forked("the lease")
+        if state.has_views:
             raise ViewsInUseError(f"lease {self.id}: arrays made from it still exist")
-        stale = hold.stale()  # raises during a capture: nothing is released
-        ask = wait and hold.why is None
-        if not hold.release("" if ask else RELEASE):  # another thread has made one meanwhile
+
+        stale = state.is_stale()  # raises during a graph capture, before anything is released
+        confirm = wait and state.end_reason is None
+        if not state.release("" if confirm else RELEASE):  # another thread created a view in the meantime
             raise ViewsInUseError(f"lease {self.id}: arrays made from it still exist")
+
         self._released = True
-        if ask:
-            stale = hold.link.ask_release(hold.id) or stale
+        if confirm:
+            stale = state.conn.release_lease(state.id) or stale
+
         if stale:
-            hold.lost = True
+            state.lost = True
             raise LostError(f"lease {self.id}: a slot was reused while it was read")
 
     def __enter__(self) -> Lease:
@@ -335,11 +413,3 @@ class Lease:
 
     def __repr__(self) -> str:
         return f"Lease({self.id}, {self.usable_blocks} blocks, {self.rows} rows)"
-
-
-def revoked_error(lease: int) -> ExpiredError:
-    return ExpiredError(f"lease {lease} was revoked by the node: fetch again")
-
-
-def dead_error(lease: int) -> UnavailableError:
-    return UnavailableError(f"lease {lease}: its attachment ended: fetch again")

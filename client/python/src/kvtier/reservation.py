@@ -1,29 +1,36 @@
-"""Writing: room that is reserved, filled and committed."""
+"""The write path: reserve staging memory, fill it and commit it."""
 
 from __future__ import annotations
 
 import struct
 import threading
-from collections.abc import Sequence
-from typing import TYPE_CHECKING, Any, Protocol
+import time
+from collections.abc import Callable, Sequence
+from typing import Any, Protocol
 
 import numpy as np
 import numpy.typing as npt
 
-from kvtier._memory import SLOT, Bytes, Mapping, SlotTable
-from kvtier._shapes import shaped
-from kvtier.errors import ClosedError, InvalidError, KvtierError, UnavailableError
+from kvtier._memory.arrays import as_array, copy_into_page
+from kvtier._memory.extents import SLOT, ByteArray, Mapping, SlotTable
+from kvtier._transport.connection import Connection
+from kvtier.errors import (
+    ClosedError,
+    ExpiredError,
+    InvalidError,
+    KvtierError,
+    NoSpaceError,
+    OverQuotaError,
+    UnavailableError,
+)
+from kvtier.types import Namespace, Retention, WriteOutcome, decode_write_outcomes, from_duration, part_numbers
 from kvtier.v1 import pages_pb2 as pb
-from kvtier.words import Namespace, Retention, WriteOutcome, part_numbers, seconds, write_outcomes
-
-if TYPE_CHECKING:
-    from kvtier._link import Link
 
 
 class Sink(Protocol):
-    """Where the pages of a reservation go: the node's staging, or memory of this process that is streamed."""
+    """Holds a reservation's pages: shared staging memory, or private buffers that are streamed."""
 
-    def page(self, at: int) -> Bytes | None: ...
+    def page(self, index: int) -> ByteArray | None: ...
     def commit(
         self, rows: Sequence[int], durable: bool, retention: pb.Retention | None, timeout: float | None
     ) -> Sequence[int]: ...
@@ -32,54 +39,77 @@ class Sink(Protocol):
 
 
 class Reservation:
-    """Room for some blocks, to be filled and committed, all at once or row by row.
+    """Writable memory for blocks, to be filled and committed all at once or row by row.
 
-    It ends with the commit of its last row or with `abort`; leaving a `with` block aborts what is open. An
-    array from `page` must not be touched once its row was handed to `commit`, whatever came of that, or after the
-    abort: the memory is given to other blocks.
+    A reservation ends when its last row is committed or on `abort`. Leaving a `with` block aborts
+    uncommitted rows. Do not touch an array from `page` after its row was passed to `commit`, even
+    if the commit failed, or after an abort: the memory is reused for other blocks.
+
+    Attributes:
+        outcomes: One per requested block. Each GRANTED block has a row.
+        blocks: For each row, the index of its block in the request.
+        parts: Mask of the parts to fill.
+        in_flight_for: Seconds until the other writers of IN_FLIGHT blocks finish or expire.
     """
 
-    def __init__(self, link: Link, outcomes: Sequence[int], parts: int, in_flight_for: float = 0.0) -> None:
-        self.outcomes = write_outcomes(outcomes)  # one a block of the request; GRANTED: it has a row here
-        self.in_flight_for = in_flight_for  # seconds after which blocks that others write are decided
+    def __init__(self, conn: Connection, outcomes: Sequence[int], parts: int, in_flight_for: float = 0.0) -> None:
+        self.outcomes = decode_write_outcomes(outcomes)
+        self.in_flight_for = in_flight_for
         self.parts = parts
         self.blocks = [i for i, o in enumerate(self.outcomes) if o is WriteOutcome.GRANTED]
         self._columns = {part: i for i, part in enumerate(part_numbers(parts))}
-        self.link = link
+        self.conn = conn
         self._sink: Sink | None = None
         self._lock = threading.Lock()
-        self._open = set(range(len(self.blocks)))
-        self._busy = 0
-        self._late = False  # a row had expired, or its commit failed: only abort ends the reservation
+        self._open_rows = set(range(len(self.blocks)))
+        self._commits_in_flight = 0
+        self._needs_abort = False  # a row expired or a commit failed
         self._orphaned = False
 
-    def begin(self, sink: Sink) -> None:
-        """Puts the reservation on the books of its link."""
+    def activate(self, sink: Sink) -> None:
+        """Attach the pages and register the reservation with its connection. For internal use."""
         self._sink = sink
-        with self.link.lock:
-            if self.link.failed is None:
-                self.link.reservations.add(self)
+        with self.conn.lock:
+            if self.conn.error is None:
+                self.conn.reservations.add(self)
                 return
         sink.free()
-        raise UnavailableError(f"reserve: {self.link.failed}")
+        raise UnavailableError(f"reserve: {self.conn.error}")
 
     @property
     def rows(self) -> int:
-        """The number of blocks granted; `blocks` has the index in the request of each."""
+        """The number of granted blocks."""
         return len(self.blocks)
 
     def page(
         self, row: int, part: int = 0, dtype: npt.DTypeLike | None = None, shape: Sequence[int] | None = None
     ) -> npt.NDArray[Any] | None:
-        """The writable memory of one page, with unspecified content. None: the part has no page there."""
+        """Return the writable, uninitialized memory of one page.
+
+        Args:
+            row: Row index, less than `rows`.
+            part: Part number.
+            dtype: Element type of the view. Defaults to uint8.
+            shape: Shape of the view. Defaults to one dimension.
+
+        Returns:
+            The page, or None if the part has no page at this position.
+
+        Raises:
+            InvalidError: row or part is out of range, or dtype and shape do not fit the page.
+            ClosedError: The row was committed or aborted.
+        """
         column = self._columns.get(part)
         if column is None or not 0 <= row < self.rows:
-            raise InvalidError(f"no row {row} part {part} in a reservation of {self.rows} rows, part set {self.parts:#x}")
-        if self._sink is None or row not in self._open:
-            raise ClosedError(f"row {row} was committed, or the reservation is over")
-        self.link.own("the reservation")  # both would write to the same memory
+            raise InvalidError(
+                f"no row {row} part {part} in a reservation of {self.rows} rows, part mask {self.parts:#x}"
+            )
+        if self._sink is None or row not in self._open_rows:
+            raise ClosedError(f"row {row} was already committed or aborted")
+
+        self.conn.check_not_forked("the reservation")  # parent and child would write to the same memory
         page = self._sink.page(row * len(self._columns) + column)
-        return shaped(page, dtype, shape) if page is not None else None
+        return as_array(page, dtype, shape) if page is not None else None
 
     def commit(
         self,
@@ -88,84 +118,106 @@ class Reservation:
         retention: Retention | None = None,
         timeout: float | None = None,
     ) -> list[WriteOutcome]:
-        """Publishes filled rows (None: all that are open). One outcome a row, in the order asked.
+        """Publish filled rows.
 
-        If it fails the rows are over, as the node may have taken them and given their memory to others: abort the
-        reservation, and reserve what is missing anew. Only where the node had no time for the call (UnavailableError with
-        `retry_after`) they stay as they were.
+        After a failure the rows cannot be reused, because the node may have committed them and
+        reassigned their memory. Abort, then reserve the missing blocks again.
+
+        Args:
+            rows: Rows to commit. Defaults to all open rows.
+            durable: Wait until the blocks are on disk.
+            retention: Eviction hint for the blocks.
+            timeout: Seconds to wait. By default a local commit uses the client's call_timeout, and
+                a remote one continues while it makes progress.
+
+        Returns:
+            One outcome per row, in the order given.
+
+        Raises:
+            ClosedError: A row is not open.
+            ExpiredError: The timeout passed.
+            UnavailableError: The node is unavailable. If `retry_after` is set, it was only
+                overloaded and the same rows can be committed again.
         """
-        self.link.own("the reservation")
-        wire = retention.to_wire() if retention is not None else None
-        sink, taken = self._take(rows)
+        self.conn.check_not_forked("the reservation")
+        retention_proto = retention.to_proto() if retention is not None else None
+        sink, selected = self._begin_commit(rows)
         try:
-            outcomes = sink.commit(taken, durable, wire, timeout)
-            if len(outcomes) != len(taken):
-                raise InvalidError(f"commit: {len(outcomes)} outcomes for {len(taken)} rows")
+            outcomes = sink.commit(selected, durable, retention_proto, timeout)
+            if len(outcomes) != len(selected):
+                raise InvalidError(f"commit: {len(outcomes)} outcomes for {len(selected)} rows")
         except BaseException as e:
-            self._settle(None, taken if isinstance(e, UnavailableError) and e.retry_after else ())
+            self._end_commit(None, selected if isinstance(e, UnavailableError) and e.retry_after else ())
             raise
-        out = write_outcomes(outcomes)
-        self._settle(out)
+
+        out = decode_write_outcomes(outcomes)
+        self._end_commit(out)
         return out
 
-    def _take(self, rows: Sequence[int] | None) -> tuple[Sink, list[int]]:
+    def _begin_commit(self, rows: Sequence[int] | None) -> tuple[Sink, list[int]]:
         with self._lock:
             if self._orphaned:
-                raise UnavailableError("commit: the attachment of this reservation ended: reserve again")
+                raise UnavailableError("commit: the reservation's attachment ended: reserve again")
             if self._sink is None:
-                raise ClosedError("commit: the reservation is over")
-            taken = sorted(self._open) if rows is None else list(rows)
-            if not taken:
-                raise InvalidError("commit: no row to commit")
-            if len(set(taken)) != len(taken) or not self._open.issuperset(taken):
-                raise ClosedError(f"commit: rows {taken} are not all open, or one is named twice")
-            self._open.difference_update(taken)
-            self._busy += 1
-            return self._sink, taken
+                raise ClosedError("commit: the reservation has ended")
 
-    def _settle(self, outcomes: list[WriteOutcome] | None, untouched: Sequence[int] = ()) -> None:
+            selected = sorted(self._open_rows) if rows is None else list(rows)
+            if not selected:
+                raise InvalidError("commit: no row to commit")
+            if len(set(selected)) != len(selected) or not self._open_rows.issuperset(selected):
+                raise ClosedError(f"commit: rows {selected} include a closed or repeated row")
+
+            self._open_rows.difference_update(selected)
+            self._commits_in_flight += 1
+            return self._sink, selected
+
+    def _end_commit(self, outcomes: list[WriteOutcome] | None, untouched: Sequence[int] = ()) -> None:
         with self._lock:
-            self._busy -= 1
+            self._commits_in_flight -= 1
             if untouched and self._sink is not None:
-                self._open.update(untouched)
+                self._open_rows.update(untouched)
             elif outcomes is None or WriteOutcome.EXPIRED in outcomes:
-                self._late = True  # the staging is not given back before the node is told
-            over = not self._open and not self._busy and not self._late
-            sink = self._end() if over else None
+                self._needs_abort = True  # the node holds the staging space until it receives an abort
+            finished = not self._open_rows and not self._commits_in_flight and not self._needs_abort
+            sink = self._detach_sink_locked() if finished else None
+
         if sink is not None:
             sink.free()
-        self._freed()
+        self._notify_staging_freed()
 
-    def _end(self) -> Sink | None:
-        sink, self._sink = self._sink, None
+    def _detach_sink_locked(self) -> Sink | None:
+        sink = self._sink
+        self._sink = None
         return sink
 
-    def _freed(self) -> None:
-        with self.link.lock:
+    def _notify_staging_freed(self) -> None:
+        with self.conn.lock:
             if self._sink is None:
-                self.link.reservations.discard(self)
-            self.link.given += 1
-            self.link.freed.notify_all()
+                self.conn.reservations.discard(self)
+            self.conn.staging_free_count += 1
+            self.conn.staging_freed.notify_all()
 
     def abort(self, wait: bool = True) -> None:
-        """Ends the reservation without publishing what is not committed. Idempotent; it never fails.
+        """Discard all uncommitted rows. Idempotent; never fails.
 
-        With wait its memory can be reserved again afterwards; else the node is told one-way.
+        Args:
+            wait: Wait for the node, so that the space can be reserved again immediately.
         """
-        if self.link.forked:
+        if self.conn.forked:
             return
         with self._lock:
-            sink = self._end()
-            self._open.clear()
+            sink = self._detach_sink_locked()
+            self._open_rows.clear()
+
         if sink is None:
             return
         if not self._orphaned:
-            sink.abort(self.link.times.call if wait else 0)
+            sink.abort(self.conn.timeouts.call if wait else 0)
         sink.free()
-        self._freed()
+        self._notify_staging_freed()
 
     def orphan(self) -> None:
-        """The attachment ended: what is being filled stays mapped until abort, but is only thrown away."""
+        """Record that the attachment ended. Pages stay writable until `abort` but cannot be committed."""
         with self._lock:
             self._orphaned = True
 
@@ -176,81 +228,266 @@ class Reservation:
         self.abort()
 
     def __repr__(self) -> str:
-        return f"Reservation({self.rows} rows, {len(self._open)} open)"
+        return f"Reservation({self.rows} rows, {len(self._open_rows)} open)"
 
 
-class Staging:
+class _SharedMemorySink:
     """Pages in the node's staging memory."""
 
-    def __init__(self, link: Link, token: bytes, slots: SlotTable, maps: dict[int, Mapping]) -> None:
-        self.link, self._token, self._maps = link, token, maps
-        self._extents, self._offsets = slots["extent"].tolist(), slots["offset"].tolist()
+    def __init__(self, conn: Connection, token: bytes, slots: SlotTable, maps: dict[int, Mapping]) -> None:
+        self.conn = conn
+        self._token = token
+        self._maps = maps
+        self._extents = slots["extent"].tolist()
+        self._offsets = slots["offset"].tolist()
         self._lengths = slots["bytes"].tolist()
 
-    def page(self, at: int) -> Bytes | None:
-        length = self._lengths[at]
+    def page(self, index: int) -> ByteArray | None:
+        length = self._lengths[index]
         if not length:
             return None
-        start = self._offsets[at]
-        return self._maps[self._extents[at]].bytes[start : start + length]
+        start = self._offsets[index]
+        return self._maps[self._extents[index]].bytes[start : start + length]
 
     def commit(
         self, rows: Sequence[int], durable: bool, retention: pb.Retention | None, timeout: float | None
     ) -> Sequence[int]:
         request = pb.CommitRequest(
-            attachment=self.link.attachment,
+            attachment=self.conn.attachment,
             reservation=self._token,
             durable=durable,
             retention=retention,
             rows=struct.pack(f"<{len(rows)}I", *rows),
         )
-        return self.link.unary(self.link.methods.commit, request, "commit", timeout or self.link.times.call).outcomes
+        response: pb.CommitResponse = self.conn.unary(
+            self.conn.pages.Commit, request, "commit", timeout or self.conn.timeouts.call
+        )
+        return response.outcomes
 
     def abort(self, timeout: float) -> None:
-        """timeout 0: the node is told, and not waited for."""
-        request = pb.AbortRequest(attachment=self.link.attachment, reservation=self._token)
+        """Abort on the node. With a timeout of 0, or if the call fails, send a one-way abort."""
+        request = pb.AbortRequest(attachment=self.conn.attachment, reservation=self._token)
         try:
             if timeout:
-                self.link.unary(self.link.methods.abort, request, "abort", timeout)
+                self.conn.unary(self.conn.pages.Abort, request, "abort", timeout)
                 return
         except KvtierError:
             pass
-        self.link.abandon_reservation(self._token)
+        self.conn.abandon_reservation(self._token)
 
     def free(self) -> None:
         self._maps = {}
 
 
-def accept(link: Link, ns: Namespace, names: int, answer: pb.ReserveResponse) -> Reservation:
-    """Checks what the node granted and makes a reservation of it."""
-    reservation = Reservation(link, answer.outcomes, answer.parts, seconds(answer.in_flight_for))
-    columns = part_numbers(answer.parts)
+def reservation_from_response(
+    conn: Connection, ns: Namespace, requested: int, response: pb.ReserveResponse
+) -> Reservation:
+    """Validate a Reserve response and build its Reservation."""
+    reservation = Reservation(conn, response.outcomes, response.parts, from_duration(response.in_flight_for))
+    columns = part_numbers(response.parts)
     want = reservation.rows * len(columns) * SLOT.itemsize
     granted = reservation.rows > 0
     if (
-        len(answer.outcomes) != names
-        or len(answer.slots) != want
-        or (granted and (not want or len(answer.reservation) != 16))
+        len(response.outcomes) != requested
+        or len(response.slots) != want
+        or (granted and (not want or len(response.reservation) != 16))
     ):
         raise InvalidError(
-            f"reserve: {len(answer.outcomes)} outcomes and {len(answer.slots)} bytes of slots for {names} blocks"
+            f"reserve: malformed response with {len(response.outcomes)} outcomes and "
+            f"{len(response.slots)} bytes of slots for {requested} blocks"
         )
     if not granted:
         return reservation
-    slots = np.frombuffer(answer.slots, SLOT)
+
+    slots = np.frombuffer(response.slots, SLOT)
     check_lengths(slots, columns, ns)
-    assert link.extents is not None
-    staging = Staging(link, answer.reservation, slots, link.extents.resolve(slots, staging=True))
-    reservation.begin(staging)
+    assert conn.extents is not None
+    staging = _SharedMemorySink(conn, response.reservation, slots, conn.extents.resolve(slots, staging=True))
+    reservation.activate(staging)
     return reservation
 
 
 def check_lengths(slots: SlotTable, columns: list[int], ns: Namespace) -> None:
-    """Compares the length of each page with the layout."""
+    """Raise InvalidError unless every page has the size that the layout specifies."""
     parts = ns.layout.parts
     if columns and columns[-1] >= len(parts):
-        raise InvalidError(f"part {columns[-1]} of a layout of {len(parts)} parts")
+        raise InvalidError(f"part {columns[-1]} is out of range for a layout of {len(parts)} parts")
     want = np.array([parts[part].page_bytes for part in columns], np.uint64)
-    have = slots["bytes"].reshape(-1, len(columns))
-    if ((have != 0) & (have != want)).any():
-        raise InvalidError(f"pages of {np.unique(have).tolist()} bytes, the layout says {want.tolist()}")
+    actual = slots["bytes"].reshape(-1, len(columns))
+    if ((actual != 0) & (actual != want)).any():
+        raise InvalidError(f"got pages of {np.unique(actual).tolist()} bytes, want {want.tolist()}")
+
+
+# Blocks per Reserve call. Batches adapt to the staging size to avoid resending the same hashes.
+_INITIAL_BATCH = 1024
+_MIN_BATCH = 32
+
+# Staging is freed by other writers in this process, which may in turn be waiting for this call. To
+# avoid a deadlock, a write without a timeout fails if nothing is freed for _STAGING_TIMEOUT.
+_STAGING_POLL_INTERVAL = 0.02
+_STAGING_TIMEOUT = 5.0
+
+_MAX_RESERVE_TIMEOUT = 1.0  # seconds that the node may spend on eviction
+_MAX_DURABLE_RESERVE_TIMEOUT = 600.0  # seconds that it may spend flushing existing blocks
+
+_FULL = (WriteOutcome.NO_SPACE, WriteOutcome.OVER_QUOTA)
+_OUTCOME_ERRORS = {
+    WriteOutcome.NO_SPACE: NoSpaceError,
+    WriteOutcome.OVER_QUOTA: OverQuotaError,
+    WriteOutcome.EXPIRED: ExpiredError,
+}
+_UNDECIDED = (WriteOutcome.STAGING_FULL, WriteOutcome.NOT_REACHED, *_FULL)
+
+
+class Writer:
+    """Implements `Client.write`: reserves, fills and commits in batches that fit the staging area."""
+
+    def __init__(
+        self,
+        reserve: Callable[..., Reservation],
+        call_timeout: float,
+        ns: Namespace,
+        hashes: Sequence[bytes],
+        fill: Callable[[int, int, ByteArray], Any],
+        *,
+        first: int = 0,
+        parts: int = 0,
+        durable: bool = False,
+        retention: Retention | None = None,
+        timeout: float | None = None,
+        require: bool = False,
+    ) -> None:
+        self._reserve = reserve
+        self._call_timeout = call_timeout
+        self._ns = ns
+        self._hashes = hashes
+        self._fill = fill
+        self._first = first
+        self._parts = parts
+        self._durable = durable
+        self._retention = retention
+        self._require = require
+        self._deadline = None if timeout is None else time.monotonic() + timeout
+        self._outcomes = [WriteOutcome.NOT_REACHED] * len(hashes)
+        self._next = 0  # first block without a final outcome
+        self._batch_size = _INITIAL_BATCH
+        self._last_freed = (-1, 0.0)  # the last staging_free_count seen, and when
+        self._stopped = False
+
+    def stop(self) -> None:
+        """Cancel the write. Pages filled from now on are not committed, as their source may have
+        changed.
+        """
+        self._stopped = True
+
+    def run(self) -> list[WriteOutcome]:
+        while self._next < len(self._hashes):
+            self._write_batch()
+            if self._next < len(self._hashes) and self._outcomes[self._next] in _FULL:
+                break
+        if self._require:
+            _require_stored(self._outcomes)
+        return self._outcomes
+
+    def _check_deadline(self) -> float | None:
+        """Return the seconds left, or None without a deadline. Raises ExpiredError if expired or
+        stopped.
+        """
+        if self._stopped:
+            raise ExpiredError("write: cancelled")
+        if self._deadline is None:
+            return None
+
+        remaining = self._deadline - time.monotonic()
+        if remaining <= 0:
+            raise ExpiredError(f"write: timed out after {self._next} of {len(self._hashes)} blocks")
+        return remaining
+
+    def _write_batch(self) -> None:
+        """Write the leading blocks that fit the staging area, or wait for space."""
+        remaining = self._check_deadline()
+        hashes = self._hashes[self._next : self._next + self._batch_size]
+        with self._reserve(
+            self._ns,
+            hashes,
+            first=self._first + self._next,
+            parts=self._parts,
+            timeout=self._reserve_timeout(remaining),
+            durable=self._durable,
+            call_timeout=remaining,
+        ) as reservation:
+            decided = len(reservation.outcomes)
+            for i, outcome in enumerate(reservation.outcomes):
+                if outcome in _UNDECIDED:
+                    decided = i
+                    break
+
+            # Record the blocks that need no write, and the one at which the node ran out of space.
+            for i in range(min(decided + 1, len(reservation.outcomes))):
+                if reservation.outcomes[i] is not WriteOutcome.GRANTED and (
+                    i < decided or reservation.outcomes[i] in _FULL
+                ):
+                    self._outcomes[self._next + i] = reservation.outcomes[i]
+
+            if reservation.rows:
+                try:
+                    self._fill_and_commit(reservation)
+                except ExpiredError:
+                    reservation.abort(wait=False)  # the deadline has passed
+                    raise
+            elif not decided:
+                if reservation.outcomes[0] not in _FULL:
+                    self._wait_for_staging(reservation)
+                return
+        self._next += decided
+        self._batch_size = max(2 * decided, _MIN_BATCH)
+
+    def _reserve_timeout(self, remaining: float | None) -> float:
+        """Return the seconds that the node may spend on a Reserve call."""
+        return min(
+            self._call_timeout if remaining is None else remaining,
+            _MAX_DURABLE_RESERVE_TIMEOUT if self._durable else _MAX_RESERVE_TIMEOUT,
+        )
+
+    def _fill_and_commit(self, reservation: Reservation) -> None:
+        parts = part_numbers(reservation.parts)
+        for row, block in enumerate(reservation.blocks):
+            for part in parts:
+                page = reservation.page(row, part)
+                if page is None:
+                    continue
+                self._check_deadline()
+                value = self._fill(self._next + block, part, page)
+                if value is not None:
+                    copy_into_page(page, value, f"block {self._next + block} part {part}")
+
+        outcomes = reservation.commit(durable=self._durable, retention=self._retention, timeout=self._check_deadline())
+        for block, outcome in zip(reservation.blocks, outcomes, strict=True):
+            self._outcomes[self._next + block] = outcome
+
+    def _wait_for_staging(self, reservation: Reservation) -> None:
+        """Wait for another reservation of this client to free staging space."""
+        conn = reservation.conn
+        with conn.lock:
+            no_other_writers = not conn.reservations and not conn.reserves_in_flight
+            conn.staging_freed.wait(_STAGING_POLL_INTERVAL)
+            if no_other_writers and not conn.reservations and not conn.reserves_in_flight:
+                raise NoSpaceError("the staging area is smaller than one block: raise staging_bytes")
+            free_count = conn.staging_free_count
+            now = time.monotonic()
+
+        if free_count != self._last_freed[0]:
+            self._last_freed = free_count, now
+        elif self._deadline is None and now - self._last_freed[1] > _STAGING_TIMEOUT:
+            raise NoSpaceError(
+                f"write: open reservations have held all staging space for {_STAGING_TIMEOUT:g} s: commit or "
+                "abort them first, raise staging_bytes, or pass a timeout to wait longer"
+            )
+
+
+def _require_stored(outcomes: Sequence[WriteOutcome]) -> None:
+    """Raise the error that corresponds to the first block that was not stored."""
+    for i, outcome in enumerate(outcomes):
+        if not outcome.stored:
+            error_type = _OUTCOME_ERRORS.get(outcome, UnavailableError)
+            raise error_type(f"write: stored {i} of {len(outcomes)} blocks, then got {outcome.name}")

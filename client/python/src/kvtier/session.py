@@ -1,10 +1,12 @@
-"""Sessions: conversations that have one owner node, and move with their pages.
+"""Sessions: block chains that are owned by one node and migrate together with their pages.
 
-with kvtier.Session(client, "chat-42", ns, retention=kvtier.Retention(50)) as session:
-    session.append(0, names)      # after their commit; never waits
-    session.wait(5.0)             # a quorum has them
-    for p in kvtier.migrate(client, "chat-42", "gpu-8"):
-        print(p.state, p.sent_bytes)
+Example:
+
+    with kvtier.Session(client, "chat-42", ns, retention=kvtier.Retention(50)) as session:
+        session.append(0, hashes)     # after committing them; does not block
+        session.wait(5.0)             # until a quorum has stored them
+        for p in kvtier.migrate(client, "chat-42", "gpu-8"):
+            print(p.state, p.sent_bytes)
 """
 
 from __future__ import annotations
@@ -19,8 +21,9 @@ from typing import Any, TypeVar
 import grpc
 from google.protobuf.message import Message
 
-from kvtier import _fork
-from kvtier._changed import Changed
+from kvtier._transport.connection import Connection
+from kvtier._util import fork
+from kvtier._util.condition import ObservableCondition
 from kvtier.client import Client
 from kvtier.errors import (
     ClosedError,
@@ -35,55 +38,53 @@ from kvtier.errors import (
     NoSpaceError,
     NotFoundError,
     OverQuotaError,
-    again,
+    copy_error,
     from_rpc,
 )
+from kvtier.types import Namespace, Retention, Tier, from_duration, pack_hashes
 from kvtier.v1 import sessions_pb2 as pb
-from kvtier.words import Namespace, Retention, Tier, pack, seconds
 
 T = TypeVar("T")
 
-_SERVICE = "/kvtier.v1.SessionsService/"
-_MOST_WAITING = 65_536  # blocks
-_AT_ONCE = 4096  # blocks in one call
-_FROZEN_PAUSE = 0.002
-_LEAST_PAUSE, _MOST_PAUSE = 0.01, 1.0
-_BRING_TIME = 600.0
+_MAX_PENDING_BLOCKS = 65_536
+_APPEND_BATCH = 4096  # blocks per call
+_FROZEN_RETRY_DELAY = 0.002
+_MIN_BACKOFF = 0.01
+_MAX_BACKOFF = 1.0
+_MIGRATION_TIMEOUT = 600.0
 
-# What no later try can mend.
-_FINAL = (MovedError, NotFoundError, InvalidError, DeniedError, LostError, OverQuotaError, ClosedError)
-
-
-def _call(client: Client, name: str, request: Message, answer: type[Any], timeout: float) -> Any:
-    link = client._up()
-    method: Any = link._channel.unary_unary(
-        _SERVICE + name, request_serializer=type(request).SerializeToString, response_deserializer=answer.FromString
-    )
-    return link.unary(method, request, name, timeout)
+# Errors that a retry cannot fix.
+_PERMANENT_ERRORS = (MovedError, NotFoundError, InvalidError, DeniedError, LostError, OverQuotaError, ClosedError)
 
 
 @dataclass(frozen=True)
 class SessionInfo:
-    """A session as it was when the node told of it."""
+    """A snapshot of a session's metadata."""
 
     session: str
     tenant: str
     owner: bytes  # node id
     owner_name: str
-    owner_address: str  # of its gRPC port; empty: it has none
+    owner_address: str  # gRPC address; empty if the owner has no TCP listener
     epoch: int
     blocks: int
     tokens: int
 
 
-def _info(m: pb.SessionInfo) -> SessionInfo:
+def _decode_info(m: pb.SessionInfo) -> SessionInfo:
     return SessionInfo(m.session, m.tenant, m.owner, m.owner_name, m.owner_address, m.epoch, m.blocks, m.tokens)
 
 
 class Session:
-    """A session that this process appends to. append never waits: what the node does not take at present (the
-    session is being handed over, there is no quorum, the node restarts) is kept in order and sent as soon as it
-    does. Safe for use from any number of threads.
+    """An open session to which this process appends blocks. Thread-safe.
+
+    Appends are queued and sent in order by a background thread, which retries during a handover, a
+    loss of quorum or a node restart.
+
+    Attributes:
+        info: The session's metadata when it was opened.
+        taken_over: Whether it was taken over from a failed owner.
+        lost_blocks: Number of trailing blocks that were lost with that owner.
     """
 
     def __init__(
@@ -93,90 +94,127 @@ class Session:
         ns: Namespace,
         *,
         retention: Retention | None = None,
-        names: Sequence[bytes] = (),  # the chain as the engine has it, for a takeover where the nodes lost it
-        bring: bool = False,  # have it moved here first if another node owns it
+        hashes: Sequence[bytes] = (),
+        bring: bool = False,
         timeout: float | None = None,
     ) -> None:
+        """Open a session, creating it if necessary.
+
+        Args:
+            client: Client of the node that should own the session.
+            name: Session name, unique within the tenant.
+            ns: Namespace of its blocks.
+            retention: Eviction hint for its blocks.
+            hashes: The engine's copy of the chain, used if a takeover cannot recover it.
+            bring: Migrate the session to this node if another node owns it.
+            timeout: Seconds to wait. Defaults to call_timeout, or 600 with bring.
+
+        Raises:
+            MovedError: Another node owns the session and bring is False.
+            IncompatibleError: The node is not a cluster member.
+        """
         request = pb.OpenSessionRequest(
             session=name,
             namespace_id=ns.id,
-            block_hashes=pack(names) if names else b"",
+            block_hashes=pack_hashes(hashes) if hashes else b"",
             elsewhere=pb.ELSEWHERE_BRING if bring else pb.ELSEWHERE_REFUSE,
         )
         if retention is not None:
-            request.retention.CopyFrom(retention.to_wire())
-        within = timeout or (_BRING_TIME if bring else client.times.call)
-        answer: pb.OpenSessionResponse = _call(client, "OpenSession", request, pb.OpenSessionResponse, within)
-        self.info = _info(answer.session)
-        self.taken_over = answer.taken_over  # from an owner that is down
-        self.lost_blocks = answer.lost_blocks  # at its end, with that owner
-        self._client, self._name, self._forks = client, name, _fork.count()
-        self.changed = Changed()
-        self._blocks = answer.session.blocks
-        self._waiting: list[bytes] = []
+            request.retention.CopyFrom(retention.to_proto())
+
+        call_timeout = timeout or (_MIGRATION_TIMEOUT if bring else client.timeouts.call)
+        conn = client._connection()
+        response: pb.OpenSessionResponse = conn.unary(conn.sessions.OpenSession, request, "open session", call_timeout)
+
+        self.info = _decode_info(response.session)
+        self.taken_over = response.taken_over
+        self.lost_blocks = response.lost_blocks
+        self._client = client
+        self._name = name
+        self._forks = fork.count()
+        self.changed = ObservableCondition()
+        self._blocks = response.session.blocks
+        self._pending: list[bytes] = []
         self._error: KvtierError | None = None
-        self._thread = threading.Thread(target=self._flush, name=f"kvtier-session-{name}", daemon=True)
+        self._thread = threading.Thread(target=self._append_loop, name=f"kvtier-session-{name}", daemon=True)
         self._thread.start()
 
-    def append(self, first: int, names: Sequence[bytes]) -> None:
-        """Says which blocks come next, from position first on: at most where the chain ends. Returns at once.
+    def append(self, first: int, hashes: Sequence[bytes]) -> None:
+        """Queue blocks to be appended, without blocking.
 
-        NoSpaceError if 65,536 blocks wait already, InvalidError for a gap, else why nothing more is appended.
+        Args:
+            first: Chain position of hashes[0]. Positions that were already appended are skipped.
+            hashes: Hashes of committed blocks.
+
+        Raises:
+            InvalidError: first is beyond the end of the chain.
+            NoSpaceError: More than 65,536 blocks would be queued.
+            KvtierError: Appending has stopped; see `error`.
         """
-        self._own()
+        self._check_not_forked()
         with self.changed:
             if self._error is not None:
-                raise again(self._error)
-            end = self._blocks + len(self._waiting)
+                raise copy_error(self._error)
+            end = self._blocks + len(self._pending)
             if first > end:
-                raise InvalidError(f"session {self._name}: blocks from {first} on, it ends at {end}")
-            fresh = names[end - first :]
-            if len(self._waiting) + len(fresh) > _MOST_WAITING:
-                raise NoSpaceError(f"session {self._name}: {len(self._waiting)} blocks wait to be appended")
-            self._waiting.extend(fresh)
+                raise InvalidError(f"session {self._name}: cannot append at position {first}, the chain ends at {end}")
+            new = hashes[end - first :]
+            if len(self._pending) + len(new) > _MAX_PENDING_BLOCKS:
+                raise NoSpaceError(f"session {self._name}: append queue is full ({len(self._pending)} blocks)")
+            self._pending.extend(new)
             self.changed.notify_all()
 
-    def _own(self) -> None:
-        if self._forks != _fork.count():
+    def _check_not_forked(self) -> None:
+        if self._forks != fork.count():
             raise ForkedError(f"session {self._name}")
 
     @property
     def blocks(self) -> int:
-        """Blocks that a quorum has."""
-        self._own()
+        """The number of blocks acknowledged by a quorum."""
+        self._check_not_forked()
         with self.changed:
             return self._blocks
 
     @property
     def error(self) -> KvtierError | None:
-        """Why nothing more is appended: MovedError names the new owner. None: appends go on."""
-        self._own()
+        """The error that stopped appending, or None. A MovedError names the new owner."""
+        self._check_not_forked()
         with self.changed:
             return self._error
 
-    def rest(self) -> tuple[int, list[bytes]]:
-        """What was not appended, and the position of the first: for the engine at the new owner."""
-        self._own()
+    def pending_blocks(self) -> tuple[int, list[bytes]]:
+        """Return the position and hashes of unacknowledged blocks, to resend them to a new owner."""
+        self._check_not_forked()
         with self.changed:
-            return self._blocks, list(self._waiting)
+            return self._blocks, list(self._pending)
 
     def wait(self, timeout: float) -> None:
-        """Waits until nothing waits to be appended; ExpiredError after timeout seconds."""
-        self._own()
+        """Wait until all queued blocks are acknowledged.
+
+        Args:
+            timeout: Seconds to wait.
+
+        Raises:
+            ExpiredError: The timeout passed.
+            KvtierError: Appending has stopped; see `error`.
+        """
+        self._check_not_forked()
         deadline = time.monotonic() + timeout
         with self.changed:
-            while self._waiting and self._error is None:
-                left = deadline - time.monotonic()
-                if left <= 0:
-                    raise ExpiredError(f"session {self._name}: {len(self._waiting)} blocks wait to be appended")
-                self.changed.wait(left)
+            while self._pending and self._error is None:
+                remaining = deadline - time.monotonic()
+                if remaining <= 0:
+                    raise ExpiredError(f"session {self._name}: timed out with {len(self._pending)} blocks still queued")
+                self.changed.wait(remaining)
             if self._error is not None:
-                raise again(self._error)
+                raise copy_error(self._error)
 
     def close(self) -> None:
-        """Ends the appending; the session goes on. What waits is not appended: see wait. Idempotent."""
-        if self._forks == _fork.count():
-            self._end(ClosedError(f"session {self._name}"))
+        """Stop appending, without sending queued blocks. The session remains in the cluster.
+        Idempotent.
+        """
+        if self._forks == fork.count():
+            self._stop(ClosedError(f"session {self._name}"))
             self._thread.join()
 
     def __enter__(self) -> Session:
@@ -185,120 +223,135 @@ class Session:
     def __exit__(self, kind: type[BaseException] | None, e: BaseException | None, tb: TracebackType | None) -> None:
         self.close()
 
-    def _end(self, error: KvtierError) -> None:
+    def _stop(self, error: KvtierError) -> None:
         with self.changed:
             if self._error is None:
                 self._error = error
             self.changed.notify_all()
 
-    def _flush(self) -> None:
-        pause = _LEAST_PAUSE
+    def _append_loop(self) -> None:
+        backoff = _MIN_BACKOFF
         while True:
             with self.changed:
-                while not self._waiting and self._error is None:
+                while not self._pending and self._error is None:
                     self.changed.wait()
                 if self._error is not None:
                     return
-                first, some = self._blocks, self._waiting[:_AT_ONCE]
+                first = self._blocks
+                batch = self._pending[:_APPEND_BATCH]
+
             try:
-                append_session(self._client, self._name, first, some)
+                append_session(self._client, self._name, first, batch)
             except FrozenError:
-                self._rest_for(_FROZEN_PAUSE)
-            except _FINAL as e:
-                self._end(e)
-            except KvtierError:  # the node, or the quorum, is away for a while
-                self._rest_for(pause)
-                pause = min(2 * pause, _MOST_PAUSE)
+                self._sleep(_FROZEN_RETRY_DELAY)
+            except _PERMANENT_ERRORS as e:
+                self._stop(e)
+            except KvtierError:  # the node or the quorum is temporarily unavailable
+                self._sleep(backoff)
+                backoff = min(2 * backoff, _MAX_BACKOFF)
             else:
-                pause = _LEAST_PAUSE
+                backoff = _MIN_BACKOFF
                 with self.changed:
-                    self._blocks += len(some)
-                    del self._waiting[: len(some)]
+                    self._blocks += len(batch)
+                    del self._pending[: len(batch)]
                     self.changed.notify_all()
 
-    def _rest_for(self, pause: float) -> None:
+    def _sleep(self, backoff: float) -> None:
         with self.changed:
-            self.changed.wait_for(lambda: self._error is not None, pause)
+            self.changed.wait_for(lambda: self._error is not None, backoff)
 
 
 @dataclass(frozen=True)
-class MoveProgress:
-    """How far a move is; the last one has ended."""
+class MigrationProgress:
+    """A progress report from `migrate`."""
 
-    state: str  # "done": it moved; "aborted" and "superseded": it did not, why tells
+    state: str  # the final state is "done", "aborted" or "superseded"
     ended: bool
     sent_bytes: int
     left_bytes: int
     pause: float  # seconds that appends were refused
-    why: str
+    reason: str  # why the migration did not complete
 
 
 @dataclass(frozen=True)
 class SessionEvent:
-    """How a session is now. Of several changes in a row only the last may be told."""
+    """The current state of a session. Consecutive changes may be coalesced."""
 
     session: str
-    gone: bool  # it was closed, or its time was over
+    gone: bool  # closed or expired
     state: str  # "active", "migrating" or "frozen"
     owner: bytes  # node id
     owner_address: str
-    epoch: int  # it rises when the session moved
+    epoch: int  # increases with each change of owner
     blocks: int
 
 
-class Told(Iterator[T]):
-    """What a node tells, as it comes. It ends with close, which any thread may call, and when nothing refers to it."""
+class EventStream(Iterator[T]):
+    """An iterator over a server stream. It is cancelled by `close` or by garbage collection."""
 
     def __init__(
         self,
-        client: Client,
+        conn: Connection,
+        method: Any,
         name: str,
         request: Message,
-        answer: type[Any],
-        read: Callable[[Any], T | None],
-        last: Callable[[T], bool],
+        decode: Callable[[Any], T | None],
+        is_last: Callable[[T], bool],
     ) -> None:
-        self._name, self._read, self._last = name, read, last
-        self._over = False
-        self._link = link = client._up()
-        method: Any = link._channel.unary_stream(
-            _SERVICE + name, request_serializer=type(request).SerializeToString, response_deserializer=answer.FromString
-        )
-        self._call: Any = link.begin(name, lambda: method(request, metadata=link.metadata))
+        self._name = name
+        self._decode = decode
+        self._is_last = is_last
+        self._closed = False
+        self._conn = conn
+        self._call: Any = conn.start_rpc(name, lambda: method(request, metadata=conn.metadata))
 
     def __next__(self) -> T:
-        self._link.own("what is told")  # gRPC's threads are the parent's: it would wait for ever
-        while not self._over:
+        self._conn.check_not_forked("the event stream")  # a forked child has no gRPC threads and would hang
+        while not self._closed:
             try:
-                told = self._read(next(self._call))
+                event = self._decode(next(self._call))
             except grpc.RpcError as e:
-                if self._over:
+                if self._closed:
                     break
-                self._over = True
+                self._closed = True
                 raise from_rpc(e, self._name) from None
-            if told is not None:
-                if self._last(told):
+
+            if event is not None:
+                if self._is_last(event):
                     self.close()
-                return told
+                return event
         raise StopIteration
 
     def close(self) -> None:
-        """Idempotent."""
-        self._over = True
-        if not self._link.forked:
+        """Cancel the stream. Idempotent and thread-safe."""
+        self._closed = True
+        if not self._conn.forked:
             self._call.cancel()
 
     def __del__(self) -> None:
         call = getattr(self, "_call", None)
-        if call is not None and not self._link.forked:
+        if call is not None and not self._conn.forked:
             call.cancel()
 
 
 def migrate(
     client: Client, session: str, to: str, *, max_bytes_per_second: int = 0, tier: Tier = Tier.NONE
-) -> Told[MoveProgress]:
-    """Moves a session to a node (name, or digits of its id) and tells how far that is, until it has ended. The move
-    goes on if the iterator is dropped."""
+) -> EventStream[MigrationProgress]:
+    """Start migrating a session to another node.
+
+    Args:
+        client: Client of any node in the cluster.
+        session: Session name.
+        to: Name or ID prefix of the target node.
+        max_bytes_per_second: Bandwidth limit, or 0 for the node's default.
+        tier: Tier that the pages must reach on the target, or NONE for the default.
+
+    Returns:
+        Progress reports until the migration ends. Closing the stream does not cancel it.
+
+    Raises:
+        NotFoundError: The session or the target does not exist (raised during iteration).
+    """
     request = pb.MigrateSessionRequest(
         session=session,
         to=to,
@@ -306,47 +359,87 @@ def migrate(
         tier=int(tier),  # type: ignore[arg-type]
     )
 
-    def read(m: pb.MigrateSessionResponse) -> MoveProgress | None:
+    def decode(m: pb.MigrateSessionResponse) -> MigrationProgress | None:
         p = m.progress
         if not m.HasField("progress"):
             return None
-        return MoveProgress(p.state, p.ended, p.sent_bytes, p.left_bytes, seconds(p.pause), p.why)
+        return MigrationProgress(p.state, p.ended, p.sent_bytes, p.left_bytes, from_duration(p.pause), p.why)
 
-    return Told(client, "MigrateSession", request, pb.MigrateSessionResponse, read, lambda p: p.ended)
+    conn = client._connection()
+    return EventStream(conn, conn.sessions.MigrateSession, "migrate session", request, decode, lambda p: p.ended)
 
 
-def watch(client: Client, sessions: Sequence[str] = ()) -> Told[SessionEvent]:
-    """Tells what becomes of sessions (none: all of the tenant): first how each is, then each change, until the
-    iterator is closed or the connection ends."""
+def watch(client: Client, sessions: Sequence[str] = ()) -> EventStream[SessionEvent]:
+    """Subscribe to session changes.
 
-    def read(m: pb.WatchSessionsResponse) -> SessionEvent:
+    Args:
+        client: Client of any node in the cluster.
+        sessions: Session names. Empty means all of the tenant's sessions.
+
+    Returns:
+        The current state of each session, then each change, until the stream is closed.
+    """
+
+    def decode(m: pb.WatchSessionsResponse) -> SessionEvent:
         e = m.event
-        state = "" if e.gone else pb_state(e.state)
+        state = "" if e.gone else _state_name(e.state)
         return SessionEvent(e.session, e.gone, state, e.owner, e.owner_address, e.epoch, e.blocks)
 
     request = pb.WatchSessionsRequest(sessions=sessions)
-    return Told(client, "WatchSessions", request, pb.WatchSessionsResponse, read, lambda _: False)
+    conn = client._connection()
+    return EventStream(conn, conn.sessions.WatchSessions, "watch sessions", request, decode, lambda _: False)
 
 
-def pb_state(state: int) -> str:
-    """The lower-case name of a state of the wire."""
+def _state_name(state: int) -> str:
     return {1: "active", 2: "migrating", 3: "frozen"}.get(state, "unknown")
 
 
-def append_session(client: Client, session: str, first: int, names: Sequence[bytes]) -> None:
-    """Appends blocks in one call, where Session does not. Names that the session has are compared: InvalidError if it
-    is another chain."""
-    request = pb.AppendSessionRequest(session=session, first_block=first, block_hashes=pack(names))
-    _call(client, "AppendSession", request, pb.AppendSessionResponse, client.times.call)
+def append_session(client: Client, session: str, first: int, hashes: Sequence[bytes]) -> None:
+    """Append blocks synchronously, without the queue and retries of `Session`.
+
+    Args:
+        client: Client of the session's owner.
+        session: Session name.
+        first: Chain position of hashes[0].
+        hashes: Block hashes. Any that overlap the session's chain must match it.
+
+    Raises:
+        InvalidError: The hashes conflict with the chain or leave a gap.
+        FrozenError: A handover is in progress.
+        MovedError: Another node owns the session.
+    """
+    request = pb.AppendSessionRequest(session=session, first_block=first, block_hashes=pack_hashes(hashes))
+    conn = client._connection()
+    conn.unary(conn.sessions.AppendSession, request, "append to session", client.timeouts.call)
 
 
 def session_info(client: Client, session: str) -> SessionInfo:
-    """How a session is now, from any node of its cluster. NotFoundError: it is not known."""
+    """Look up a session.
+
+    Args:
+        client: Client of any node in the cluster.
+        session: Session name.
+
+    Returns:
+        The session's current metadata.
+
+    Raises:
+        NotFoundError: The session does not exist.
+    """
     request = pb.GetSessionRequest(session=session)
-    answer: pb.GetSessionResponse = _call(client, "GetSession", request, pb.GetSessionResponse, client.times.call)
-    return _info(answer.session)
+    conn = client._connection()
+    response: pb.GetSessionResponse = conn.unary(conn.sessions.GetSession, request, "get session", client.timeouts.call)
+    return _decode_info(response.session)
 
 
 def close_session(client: Client, session: str) -> None:
-    """Ends a session. Its blocks stay as any cached block does. One that is not known is success."""
-    _call(client, "CloseSession", pb.CloseSessionRequest(session=session), pb.CloseSessionResponse, client.times.call)
+    """Delete a session if it exists. Its blocks remain as ordinary cache entries.
+
+    Args:
+        client: Client of any node in the cluster.
+        session: Session name.
+    """
+    conn = client._connection()
+    conn.unary(
+        conn.sessions.CloseSession, pb.CloseSessionRequest(session=session), "close session", client.timeouts.call
+    )

@@ -1,1 +1,1 @@
-"""Messages of the wire, generated from proto/kvtier/v1 by `make proto-python`."""
+"""Protobuf messages and gRPC stubs, generated from proto/kvtier/v1 by `make proto-python`."""

@@ -1,10 +1,9 @@
-// Command llmd is llm-d's router as far as KV events go: its subscriber, its decoder and
-// its index. Tests ask it what it knows of a prompt.
+// Command llmd runs the KV event subscriber, decoder and index of llm-d's router for tests.
 //
 //	llmd EVENTS REPLAY BLOCK_TOKENS
 //
-// Each line of standard input is a JSON list of token ids; the answer, a line too, has for
-// each pod the leading blocks that it holds, in all and by medium.
+// Each input line is a JSON list of token IDs. Each output line gives every pod's cached prefix
+// length in blocks, in total and by medium.
 package main
 
 import (

@@ -1,6 +1,5 @@
-// Package controllerruntime stands in for the module of that name, with what llm-d's router
-// asks of it to log and to register metrics. The real one brings a Kubernetes client, whose
-// 500 packages take minutes to compile and no event passes through.
+// Package controllerruntime stubs the logging and metrics APIs that llm-d's router uses. The real
+// module pulls in a Kubernetes client, which takes minutes to compile and is not needed here.
 package controllerruntime
 
 import "github.com/go-logr/logr"

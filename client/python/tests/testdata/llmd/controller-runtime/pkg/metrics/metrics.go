@@ -3,5 +3,5 @@ package metrics
 
 import "github.com/prometheus/client_golang/prometheus"
 
-// Registry is read by nobody.
+// Registry is never scraped.
 var Registry = prometheus.NewRegistry()

@@ -10,7 +10,7 @@ import (
 	"go.uber.org/zap/zapcore"
 )
 
-// Options are controller-runtime's, as far as they are set.
+// Options is the subset of the options that the router sets.
 type Options struct {
 	Development bool
 	Level       zapcore.LevelEnabler
@@ -19,7 +19,7 @@ type Options struct {
 	ZapOpts     []zap.Option
 }
 
-// BindFlags binds none.
+// BindFlags does nothing.
 func (*Options) BindFlags(*flag.FlagSet) {}
 
 // Opts changes options.

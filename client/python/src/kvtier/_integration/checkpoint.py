@@ -1,0 +1,98 @@
+"""Fingerprints a checkpoint by sampling every tensor in its files.
+
+A retrained model often keeps its name or path, and merging an adapter changes only some tensors, so
+each tensor is sampled. A change to just a few embedding rows can go undetected.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import json
+import os
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass
+from itertools import repeat
+from pathlib import Path
+
+import blake3
+
+_WEIGHT_SUFFIXES = (".safetensors", ".bin", ".pt", ".pth", ".gguf")
+_CONFIG_FILES = (
+    *("config.json", "adapter_config.json"),
+    # These affect image embeddings.
+    *("preprocessor_config.json", "processor_config.json", "video_preprocessor_config.json"),
+)
+_SAMPLE_BYTES = 4096
+_MAX_SAMPLES = 4096  # per checkpoint, but at least one per tensor or unindexed file
+_MAX_SAMPLES_PER_TENSOR = 8
+_MAX_HEADER_BYTES = 100 << 20  # the safetensors limit
+_READERS = 8  # parallel readers hide the latency of network filesystems
+
+
+@dataclass(frozen=True)
+class _TensorIndex:
+    """A file's header and tensor byte ranges. Other formats are split into equal ranges."""
+
+    header: bytes
+    tensors: list[tuple[int, int]]
+
+
+def checkpoint_digest(path: str) -> str:
+    """Hash the config and sampled weights of a local file or directory. Returns "" if there are none."""
+    root = Path(path).expanduser()
+    files = _weight_files(root)
+    if not files:
+        return ""
+
+    digest = blake3.blake3()
+    for name in _CONFIG_FILES:
+        config = root / name
+        if config.is_file():
+            digest.update(config.read_bytes())
+
+    parsed = [_read_index(file) for file in files]
+    ranges_per_file = max(_MAX_SAMPLES // max(parsed.count(None), 1), 1)
+    indexes = [found or _uniform_index(file, ranges_per_file) for file, found in zip(files, parsed, strict=True)]
+    samples = min(max(_MAX_SAMPLES // max(sum(len(found.tensors) for found in indexes), 1), 1), _MAX_SAMPLES_PER_TENSOR)
+    with ThreadPoolExecutor(_READERS) as readers:
+        for part in readers.map(_digest, files, indexes, repeat(samples)):
+            digest.update(part)
+    return digest.hexdigest(16)
+
+
+def file_stamps(path: str) -> tuple[tuple[int, str, int, int], ...]:
+    """Return (ctime, name, inode, size) for each weight file, to detect changes cheaply."""
+    found = [(file.name, file.stat()) for file in _weight_files(Path(path).expanduser())]
+    return tuple((stat.st_ctime_ns, name, stat.st_ino, stat.st_size) for name, stat in found)
+
+
+def _weight_files(root: Path) -> list[Path]:
+    if root.is_dir():
+        return sorted(file for file in root.iterdir() if file.suffix in _WEIGHT_SUFFIXES and file.is_file())
+    return [root] if root.is_file() else []
+
+
+def _read_index(file: Path) -> _TensorIndex | None:
+    if file.suffix == ".safetensors":
+        with file.open("rb") as weights, contextlib.suppress(ValueError, KeyError, TypeError):
+            length = int.from_bytes(weights.read(8), "little")
+            header = weights.read(min(length, _MAX_HEADER_BYTES))
+            found = [entry["data_offsets"] for name, entry in json.loads(header).items() if name != "__metadata__"]
+            return _TensorIndex(header, [(8 + length + begin, 8 + length + end) for begin, end in sorted(found)])
+    return None
+
+
+def _uniform_index(file: Path, limit: int) -> _TensorIndex:
+    size = file.stat().st_size
+    step = max(-(-size // limit), _SAMPLE_BYTES)
+    return _TensorIndex(b"", [(begin, min(begin + step, size)) for begin in range(0, size, step)])
+
+
+def _digest(file: Path, found: _TensorIndex, samples: int) -> bytes:
+    digest = blake3.blake3(f"{file.name} {file.stat().st_size} ".encode() + found.header)
+    with file.open("rb", buffering=0) as weights:
+        for begin, end in found.tensors:
+            last = max(end - _SAMPLE_BYTES, begin)
+            for offset in sorted({begin + (last - begin) * (2 * i + 1) // (2 * samples) for i in range(samples)}):
+                digest.update(os.pread(weights.fileno(), min(_SAMPLE_BYTES, end - offset), offset))
+    return digest.digest()

@@ -1,0 +1,127 @@
+"""Startup checks that an installed engine has the classes and fields that the adapters use.
+
+A renamed field would otherwise fail in a running engine, or go unnoticed. For example, two users
+would share pages if the salt were missing from their keys.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+import importlib
+from collections.abc import Sequence
+
+from kvtier.errors import IncompatibleError
+
+Requirements = dict[str, tuple[str, ...]]  # "module:class" to the attributes used
+
+VLLM_CONNECTOR: Requirements = {
+    "vllm.distributed.kv_transfer.kv_connector.v1.base:KVConnectorWorkerMetadata": (),
+    "vllm.distributed.kv_transfer.kv_connector.v1.base:KVConnectorTransferResults": (),
+    "vllm.v1.core.sched.output:SchedulerOutput": (
+        "scheduled_new_reqs",
+        "scheduled_cached_reqs",
+        "num_scheduled_tokens",
+    ),
+    "vllm.v1.core.sched.output:NewRequestData": ("req_id", "block_ids", "num_computed_tokens"),
+    "vllm.v1.core.sched.output:CachedRequestData": (
+        "req_ids",
+        "resumed_req_ids",
+        "new_block_ids",
+        "num_computed_tokens",
+    ),
+    "vllm.v1.outputs:KVConnectorOutput": ("finished_recving", "failed_recving", "kv_connector_worker_meta"),
+    "vllm.v1.request:Request": (
+        *("request_id", "num_tokens", "block_hashes", "kv_transfer_params", "lora_request", "mm_features"),
+    ),
+    "vllm.lora.request:LoRARequest": ("lora_int_id", "lora_name", "lora_path", "load_inplace"),
+    "vllm.v1.core.kv_cache_manager:KVCacheBlocks": ("get_block_ids",),
+    "vllm.v1.kv_cache_interface:KVCacheConfig": ("kv_cache_groups",),
+    "vllm.v1.kv_cache_interface:KVCacheGroupSpec": ("layer_names", "kv_cache_spec"),
+    "vllm.v1.kv_cache_interface:FullAttentionSpec": (
+        *("block_size", "page_size_bytes", "num_kv_heads", "head_size", "head_size_v"),
+        *("num_head_slots", "state_content_bytes", "kv_quant_mode"),
+    ),
+}
+VLLM_TIER: Requirements = {
+    "vllm.v1.kv_offload.tiering.base:TransferJob": ("job_id", "keys", "is_promotion"),
+    "vllm.v1.kv_offload.base:ReqContext": ("req_id",),
+    "vllm.v1.kv_offload.base:LookupResult": ("HIT", "MISS", "RETRY"),
+    "vllm.v1.kv_offload.base:Medium": ("STORAGE",),
+    "vllm.v1.kv_offload.base:OffloadingEvent": (
+        *("keys", "medium", "removed", "locality", "ownership", "removal_expected"),
+    ),
+    "vllm.v1.kv_offload.base:RequestOffloadingContext": (),
+}
+SGLANG: Requirements = {
+    "sglang.srt.mem_cache.hicache_storage:HiCacheStorageConfig": (
+        *("model_name", "extra_config", "is_mla_model", "is_storage_writer"),
+        *("tp_rank", "tp_size", "pp_rank", "pp_size", "attn_cp_rank", "attn_cp_size", "dcp_rank", "dcp_size"),
+    ),
+    "sglang.srt.mem_cache.hicache_storage:HiCacheStorageExtraInfo": ("prefix_keys", "extra_info"),
+    "sglang.srt.mem_cache.hicache_storage:PoolName": ("KV",),
+    "sglang.srt.mem_cache.hicache_storage:PoolTransfer": ("name", "keys", "host_indices", "hit_policy"),
+    "sglang.srt.mem_cache.hicache_storage:PoolTransferResult": (
+        "kv_hit_pages",
+        "extra_pool_hit_pages",
+        "restorable_prefix_pages",
+    ),
+    "sglang.srt.mem_cache.pool_host.base:HostKVCache": (
+        *("clear", "stores_page_envelope", "storage_format_tag", "layout", "dtype", "page_size", "size_per_token"),
+        *("start_layer", "get_data_page", "get_dummy_flat_data_page", "set_from_flat_data_page"),
+    ),
+    "sglang.srt.mem_cache.pool_host.mha:MHATokenToKVPoolHost": ("get_page_buffer_meta",),
+    "sglang.srt.runtime_context:get_context": (),
+    "sglang.srt.runtime_context:RuntimeContext": ("overrides_log", "resolved_server_args_dict"),
+    "sglang.srt.server_args:ServerArgs": (
+        *("weight_version", "model_path", "revision", "download_dir", "load_format", "context_length"),
+        *("dtype", "quantization", "modelopt_quant", "quantization_param_path", "kv_cache_dtype"),
+        *("json_model_override_args", "enable_lora", "lora_paths", "mamba_ssm_dtype", "mm_process_config"),
+        *("speculative_draft_model_path", "speculative_draft_model_revision"),
+        *("speculative_draft_kv_cache_dtype", "speculative_draft_model_quantization"),
+    ),
+}
+LMCACHE: Requirements = {
+    "lmcache.v1.distributed.api:ObjectKey": ("chunk_hash", "model_name", "kv_rank", "object_group_id", "cache_salt"),
+    "lmcache.v1.distributed.api:MemoryLayoutDesc": ("shapes", "dtypes"),
+    "lmcache.v1.memory_management:MemoryObj": ("get_shapes", "get_dtypes", "get_size", "byte_array"),
+    "lmcache.v1.distributed.l2_adapters.base:L2AdapterInterface": (
+        "_notify_keys_stored",
+        "_notify_keys_accessed",
+        "_notify_keys_deleted",
+    ),
+}
+
+
+def check_engine(adapter: type, required: Requirements, supported: str, other_problems: Sequence[str] = ()) -> None:
+    """Raise IncompatibleError if adapter lacks an abstract method or the engine lacks a requirement."""
+    unimplemented = [f"it wants {name}" for name in sorted(getattr(adapter, "{name} is not implemented", ()))]
+    problems = [*unimplemented, *_find_missing(required), *other_problems]
+    if problems:
+        version = importlib.import_module(next(iter(required)).partition(".")[0]).__version__
+        raise IncompatibleError(
+            f"{supported.split()[0]} {version} is incompatible with {adapter.__name__}: "
+            f"{', '.join(problems)}; this adapter works with {supported}"
+        )
+
+
+def _find_missing(required: Requirements) -> list[str]:
+    """Describe each required class or attribute that the installed engine lacks."""
+    missing = []
+    for path, attributes in required.items():
+        module, _, name = path.partition(":")
+        try:
+            cls = getattr(importlib.import_module(module), name)
+        except (ImportError, AttributeError):
+            missing.append(f"no {module}.{name}")
+            continue
+        missing += [f"no {field} in {name}" for field in attributes if not _has_attribute(cls, field)]
+    return missing
+
+
+def _has_attribute(cls: type, name: str) -> bool:
+    if hasattr(cls, name):
+        return True
+    if dataclasses.is_dataclass(cls):
+        return name in {field.name for field in dataclasses.fields(cls)}
+    code = getattr(cls.__init__, "__code__", None)  # type: ignore[misc]
+    return code is not None and name in code.co_names  # assigned in __init__

@@ -1,0 +1,424 @@
+"""Maintains the sessions named by engine requests, without blocking the engine.
+
+A request carries parameters such as {"session": "chat-42", "priority": 50, "ttl": 3600}. When it
+arrives, its session is opened and its prompt is prefetched. Each block is appended once saved. All
+calls to the node run on background threads, and appends queue up during a migration or a loss of
+quorum.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+import time
+from collections.abc import Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
+from dataclasses import dataclass, field
+from typing import Any
+
+from kvtier.client import Client
+from kvtier.errors import (
+    ExpiredError,
+    FrozenError,
+    InvalidError,
+    KvtierError,
+    LostError,
+    MovedError,
+    NoSpaceError,
+    NotFoundError,
+    UnavailableError,
+)
+from kvtier.session import Session, append_session, close_session, session_info
+from kvtier.types import MAX_CALL_BLOCKS, Namespace, Retention
+
+log = logging.getLogger("kvtier")
+
+MAX_SESSIONS = 1024  # each needs a thread; further requests are served without a session
+_THREADS = 8  # for opening and appending
+_PREFETCHERS = 2
+_MIGRATORS = 4  # matches the node's limit on concurrent migrations
+_MIGRATION_TIMEOUT = 60.0  # on timeout the migration continues, and the next block retries
+_FLUSH_TIMEOUT = 2.0  # for queued appends after a session's last request
+_MAX_OWNER_CLIENTS = 16  # connections to other nodes that own sessions
+_MAX_RECOVERIES = 4  # stops two engines with different histories from restarting a session forever
+_RECOVERY_WINDOW = 60.0  # seconds without a recovery that reset the count
+_MAX_LOGGED = 64
+_RETAIN_BATCH = 4096
+
+# These are retried when the next block is saved.
+_TRANSIENT_ERRORS = (UnavailableError, ExpiredError, FrozenError, NoSpaceError)
+
+
+@dataclass(frozen=True)
+class SessionParams:
+    """The session and retention parameters of a request."""
+
+    session: str = ""  # if empty, only the retention applies
+    retention: Retention | None = None
+    bring: bool = True  # migrate the session to this node if another node owns it
+
+    @classmethod
+    def parse(cls, value: Any) -> SessionParams | None:
+        """Parse a request's "kvtier" field. Returns None if it sets nothing; raises InvalidError if
+        invalid.
+        """
+        if value is None:
+            return None
+        if not isinstance(value, dict) or not set(value) <= {"session", "priority", "ttl", "bring"}:
+            raise InvalidError(
+                f"request field kvtier is {value!r}, want an object with session, priority, ttl or bring"
+            )
+
+        session = value.get("session", "")
+        bring = value.get("bring", True)
+        priority = value.get("priority", 0)
+        ttl = value.get("ttl", 0)
+        if not isinstance(session, str) or not isinstance(bring, bool):
+            raise InvalidError(f"request field kvtier is {value!r}, want a string for session and a boolean for bring")
+        if type(priority) is not int or not 0 <= priority <= 100:
+            raise InvalidError(f"request field kvtier.priority is {priority!r}, want 0 to 100")
+        if type(ttl) not in (int, float) or not 0 <= ttl < 1e9:
+            raise InvalidError(f"request field kvtier.ttl is {ttl!r}, want seconds, at least 0 and less than 1e9")
+        retention = Retention(priority, float(ttl), refresh_on_hit=ttl > 0) if priority or ttl else None
+        return cls(session, retention, bring) if session or retention else None
+
+
+@dataclass(eq=False)
+class _TrackedSession:
+    """A session in use by requests. Guarded by the tracker's lock, except where noted."""
+
+    params: SessionParams
+    prompt: list[bytes]  # the first request's chain, in case a takeover cannot recover it
+    users: int = 0
+    hashes: list[bytes] = field(default_factory=list)  # the chain of saved blocks
+    diverged: bool = False  # hashes no longer extends what was appended
+    busy: bool = False
+    abandoned: bool = False
+    # Owned by the one worker thread that runs while busy is set.
+    session: Session | None = None
+    client: Client | None = None  # connected to the session's owner
+    moved: bool = False  # migrated during a request: follow it instead of bringing it back
+    restart: bool = False  # delete and recreate the session before the next append
+    sent: int = 0  # leading hashes already appended or queued
+    recoveries: int = 0
+    last_recovery: float = 0.0
+
+
+class _MigrationNeededError(Exception):
+    """The session must be migrated here, which is too slow for a regular worker thread."""
+
+
+class SessionRequest:
+    """One request's handle on a session."""
+
+    def __init__(self, tracker: SessionTracker, tracked: _TrackedSession) -> None:
+        self._tracker = tracker
+        self._tracked = tracked
+        self._hashes: list[bytes] = []  # this request's saved blocks
+        self._ended = False
+
+    def saved(self, first: int, hashes: Sequence[bytes]) -> None:
+        """Record saved blocks starting at position first. Ignored if that leaves a gap. Does not
+        block.
+        """
+        with self._tracker.lock:
+            if self._ended or first > len(self._hashes):
+                return
+            if self._hashes[first : first + len(hashes)] != list(hashes):
+                self._hashes[first:] = hashes
+            self._merge_chain_locked()
+        self._tracker.schedule(self._tracked)
+
+    def _merge_chain_locked(self) -> None:
+        """Extend the session with this request's chain. A diverging chain wins only if it is alone."""
+        tracked = self._tracked
+        chain = self._hashes
+        common = min(len(tracked.hashes), len(chain))
+        if tracked.hashes[common - 1 : common] != chain[common - 1 : common]:  # a block hash covers its whole prefix
+            if tracked.users > 1:
+                return
+            tracked.hashes = []
+            tracked.diverged = True
+        tracked.hashes.extend(chain[len(tracked.hashes) :])
+
+    def end(self) -> None:
+        """Finish the request. Its remaining blocks are appended in the background."""
+        with self._tracker.lock:
+            if self._ended:
+                return
+            self._merge_chain_locked()  # conflicting requests may have finished by now
+            self._ended = True
+            self._tracked.users -= 1
+        self._tracker.schedule(self._tracked)
+
+
+class SessionTracker:
+    """Tracks one engine's sessions. `namespace` is called on background threads and may raise."""
+
+    def __init__(self, client: Client, namespace: Callable[[], Namespace]) -> None:
+        self._client = client
+        self._namespace = namespace
+        self.lock = threading.Lock()
+        self._live: dict[str, _TrackedSession] = {}
+        self._owners: dict[str, Client] = {}
+        self._threads = ThreadPoolExecutor(_THREADS, thread_name_prefix="kvtier-sessions")
+        self._prefetchers = ThreadPoolExecutor(_PREFETCHERS, thread_name_prefix="kvtier-prefetch")
+        self._migrators = ThreadPoolExecutor(_MIGRATORS, thread_name_prefix="kvtier-bring")
+        self._closed = False
+        self._logged: set[str] = set()
+        self.refused = 0  # requests rejected because of MAX_SESSIONS
+
+    def begin(self, params: SessionParams, hashes: Sequence[bytes]) -> SessionRequest | None:
+        """Start a request, given its prompt's block hashes. Returns None if closed or at the limit."""
+        with self.lock:
+            if self._closed:
+                return None
+            key = params.session or f"\0{id(params)}"  # retention-only requests get a unique key
+            tracked = self._live.get(key)
+            if tracked is None:
+                if len(self._live) >= MAX_SESSIONS:
+                    self.refused += 1
+                    return None
+                tracked = self._live[key] = _TrackedSession(params, list(hashes[:MAX_CALL_BLOCKS]))
+
+            tracked.users += 1
+            if params.session and hashes:
+                self._prefetchers.submit(self._prefetch, params, list(hashes[:MAX_CALL_BLOCKS]))
+        self.schedule(tracked)
+        return SessionRequest(self, tracked)
+
+    def _prefetch(self, params: SessionParams, hashes: list[bytes]) -> None:
+        try:
+            ns = self._namespace()
+            priority = params.retention.priority if params.retention is not None else 0
+            self._client.prefetch(ns, hashes[: ns.layout.max_call_blocks], priority=priority)
+        except KvtierError as e:
+            log.debug("prefetch of session %s: %s", params.session, e)
+
+    def schedule(self, tracked: _TrackedSession) -> None:
+        """Start a worker for the session unless one is running."""
+        with self.lock:
+            if tracked.busy or self._closed:
+                return
+            tracked.busy = True
+            self._threads.submit(self._sync_session, tracked, False)
+
+    def _sync_session(self, tracked: _TrackedSession, bring: bool) -> None:
+        """Append until the session is up to date. With bring, this thread may wait for a migration."""
+        try:
+            while True:
+                with self.lock:
+                    hashes = list(tracked.hashes)
+                    restart = tracked.diverged
+                    tracked.diverged = False
+                    idle = tracked.users == 0
+
+                if not tracked.abandoned:
+                    self._append_with_recovery(tracked, hashes, restart, bring)
+                if idle:
+                    self._flush(tracked, hashes, bring)
+
+                # Go around again if a request changed the session during the calls above.
+                with self.lock:
+                    if len(tracked.hashes) > len(hashes) or tracked.diverged or (tracked.users == 0) != idle:
+                        continue
+                    tracked.busy = False
+                    if idle:
+                        self._live = {key: other for key, other in self._live.items() if other is not tracked}
+                    return
+        except _MigrationNeededError:  # switch pools, so that other sessions are not delayed
+            with self.lock:
+                if not self._closed:
+                    self._migrators.submit(self._sync_session, tracked, True)
+        except Exception:  # confine the failure to this session
+            log.exception("session %s", tracked.params.session)
+            with self.lock:
+                tracked.abandoned = True
+                tracked.busy = False
+                if not tracked.users:
+                    self._live = {key: other for key, other in self._live.items() if other is not tracked}
+
+    def _append_with_recovery(self, tracked: _TrackedSession, hashes: list[bytes], restart: bool, bring: bool) -> None:
+        """Open the session if necessary and append the new blocks."""
+        if not tracked.params.session:
+            return
+        tracked.restart = tracked.restart or restart
+        while True:
+            try:
+                if tracked.restart:
+                    self._restart(tracked)
+                self._append(tracked, hashes, bring)
+                return
+            except _TRANSIENT_ERRORS as e:
+                log.debug("session %s: %s", tracked.params.session, e)
+                return
+            except KvtierError as e:
+                if not self._prepare_retry(tracked, e):
+                    self._give_up(tracked, e)
+                    return
+
+    def _append(self, tracked: _TrackedSession, hashes: list[bytes], bring: bool) -> None:
+        if tracked.session is None and tracked.moved:
+            self._open_at_owner(tracked)
+        elif tracked.session is None:
+            try:
+                self._open(tracked, self._client, self._namespace(), bring and tracked.params.bring)
+            except MovedError:
+                if tracked.params.bring and not bring:
+                    raise _MigrationNeededError from None
+                raise
+
+        assert tracked.session is not None
+        assert tracked.client is not None
+        existing = tracked.session.info.blocks
+        if tracked.sent < existing and hashes:
+            # Resend the last overlapping hash. If the node accepts it, the whole prefix matches.
+            position = min(existing, len(hashes)) - 1
+            if position >= tracked.sent:
+                append_session(tracked.client, tracked.params.session, position, hashes[position : position + 1])
+                tracked.sent = position + 1
+
+        if tracked.sent >= existing:
+            tracked.session.append(tracked.sent, hashes[tracked.sent :])
+            tracked.sent = max(tracked.sent, len(hashes))
+
+    def _open(self, tracked: _TrackedSession, client: Client, ns: Namespace, bring: bool) -> None:
+        tracked.session = Session(
+            client,
+            tracked.params.session,
+            ns,
+            retention=tracked.params.retention,
+            hashes=tracked.prompt,
+            bring=bring,
+            timeout=_MIGRATION_TIMEOUT if bring else None,
+        )
+        tracked.client = client
+        tracked.sent = 0
+
+    def _prepare_retry(self, tracked: _TrackedSession, error: KvtierError) -> bool:
+        """Update the session's state after an error and return whether to retry."""
+        now = time.monotonic()
+        tracked.recoveries = 1 if now - tracked.last_recovery > _RECOVERY_WINDOW else tracked.recoveries + 1
+        tracked.last_recovery = now
+        if tracked.recoveries > _MAX_RECOVERIES:
+            return False
+
+        if isinstance(error, (MovedError, NotFoundError, LostError)):
+            self._close_handle(tracked)
+            tracked.moved = isinstance(error, MovedError)
+            return True
+        tracked.restart = (
+            isinstance(error, InvalidError) and tracked.client is self._client and tracked.session is not None
+        )
+        return tracked.restart
+
+    def _open_at_owner(self, tracked: _TrackedSession) -> None:
+        """Reopen a migrated session on its new owner, which will receive the next request."""
+        ns = self._namespace()
+        try:
+            self._open(tracked, self._client, ns, bring=False)  # it may have migrated back
+        except MovedError:
+            owner = self._owner_client(tracked, session_info(self._client, tracked.params.session).owner_address)
+            self._open(tracked, owner, owner.register(ns.layout, ns.salt), bring=False)
+
+    def _owner_client(self, tracked: _TrackedSession, address: str) -> Client:
+        """Return a cached client for address, evicting an unused one if the cache is full."""
+        if not address:
+            raise KvtierError("the session's owner has no TCP address: start it with kvtier serve --listen")
+        unused = None
+        with self.lock:
+            known = tracked.client = self._owners.get(address)
+            if known is not None:
+                return known
+            if len(self._owners) >= _MAX_OWNER_CLIENTS:
+                used = [each.client for each in self._live.values()]
+                idle = [key for key, client in self._owners.items() if client not in used]
+                if not idle:
+                    raise UnavailableError(f"already appending to sessions on {_MAX_OWNER_CLIENTS} other nodes")
+                unused = self._owners.pop(idle[0])
+
+        if unused is not None:
+            unused.close()
+        client = self._client.beside(address)
+        with self.lock:
+            known = tracked.client = self._owners.setdefault(address, client)
+
+        if known is not client:
+            client.close()
+        return known
+
+    def _restart(self, tracked: _TrackedSession) -> None:
+        """Delete the session so that it can be recreated after a regenerated or edited response."""
+        if tracked.session is not None:
+            if tracked.client is not self._client:
+                raise InvalidError("the history has diverged and another node owns the session")
+            self._close_handle(tracked)
+            close_session(self._client, tracked.params.session)
+        tracked.restart = False
+
+    def _close_handle(self, tracked: _TrackedSession) -> None:
+        session = tracked.session
+        tracked.session = None
+        tracked.client = None
+        tracked.sent = 0
+        tracked.moved = False
+        if session is not None:
+            session.close()
+
+    def _give_up(self, tracked: _TrackedSession, reason: KvtierError) -> None:
+        with self.lock:  # warn once per error: a standalone node rejects every session
+            quiet = self._closed or str(reason) in self._logged or len(self._logged) >= _MAX_LOGGED
+            if not quiet:
+                self._logged.add(str(reason))
+        level = logging.DEBUG if quiet else logging.WARNING
+        log.log(level, "stopped appending to session %s; its blocks remain cached: %s", tracked.params.session, reason)
+        self._close_handle(tracked)
+        tracked.abandoned = True
+
+    def _flush(self, tracked: _TrackedSession, hashes: list[bytes], bring: bool) -> None:
+        """Wait briefly for queued appends after the last request, then close the handle."""
+        deadline = time.monotonic() + _FLUSH_TIMEOUT
+        while tracked.session is not None and tracked.client is not None and tracked.client.attached:
+            try:
+                tracked.session.wait(max(deadline - time.monotonic(), 0))
+                break
+            except _TRANSIENT_ERRORS:
+                break
+            except KvtierError as e:
+                if not self._prepare_retry(tracked, e):
+                    self._give_up(tracked, e)
+                    break
+                self._append_with_recovery(tracked, hashes, False, bring)
+
+        retention = tracked.params.retention
+        if tracked.session is None and retention is not None:  # an open session applies the retention itself
+            self._retain(hashes, retention)
+        self._close_handle(tracked)
+
+    def _retain(self, hashes: list[bytes], retention: Retention) -> None:
+        try:
+            for position in range(0, len(hashes), _RETAIN_BATCH):
+                self._client.retain(self._namespace(), hashes[position : position + _RETAIN_BATCH], retention)
+        except KvtierError as e:
+            log.debug("retain: %s", e)
+
+    def close(self) -> None:
+        """Wait briefly for queued appends, then stop. The sessions remain in the cluster."""
+        with self.lock:
+            self._closed = True
+            live = list(self._live.values())
+
+        for threads in (self._threads, self._prefetchers, self._migrators):
+            threads.shutdown(wait=False, cancel_futures=True)
+        deadline = time.monotonic() + _FLUSH_TIMEOUT
+        for tracked in live:
+            session = tracked.session
+            try:
+                if session is not None:
+                    session.wait(max(deadline - time.monotonic(), 0))
+            except KvtierError as e:
+                log.debug("session %s: %s", tracked.params.session, e)
+            if session is not None:
+                session.close()
+        for client in list(self._owners.values()):
+            client.close()

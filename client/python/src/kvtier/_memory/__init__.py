@@ -1,0 +1,1 @@
+"""Shared memory and device memory: receiving descriptors, mapping extents and viewing pages."""

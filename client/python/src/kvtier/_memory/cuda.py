@@ -1,0 +1,213 @@
+"""Maps CUDA memory exported by another process, using the driver API through ctypes.
+
+This module must not import the rest of kvtier: `make gpu-check` ships it as a standalone file.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+from collections.abc import Iterator
+from functools import partial
+from typing import Any
+
+_LIBRARY = "libcuda.so.1"
+_POSIX_FD = 1
+_DEVICE = 1
+_READ = 1
+_CAPTURING = range(900, 908)  # the CUDA_ERROR_STREAM_CAPTURE_* codes
+_RELAXED = 2  # CU_STREAM_CAPTURE_MODE_RELAXED
+
+
+class CudaError(Exception):
+    """A CUDA driver error. code is the CUresult, or 0 if the error did not come from a driver call."""
+
+    def __init__(self, text: str, code: int = 0) -> None:
+        super().__init__(text)
+        self.code = code
+
+
+class _Access(ctypes.Structure):
+    _fields_ = (("location", ctypes.c_int), ("id", ctypes.c_int), ("flags", ctypes.c_int))
+
+
+# The ABI version requested for each driver function.
+_VERSIONS = {
+    "cuCtxPopCurrent": 4000,
+    "cuCtxPushCurrent": 4000,
+    "cuCtxSynchronize": 2000,
+    "cuDeviceGet": 2000,
+    "cuDeviceGetCount": 2000,
+    "cuDeviceGetUuid": 11040,
+    "cuDevicePrimaryCtxRelease": 11000,
+    "cuDevicePrimaryCtxRetain": 7000,
+    "cuMemAddressFree": 10020,
+    "cuMemAddressReserve": 10020,
+    "cuMemImportFromShareableHandle": 10020,
+    "cuMemMap": 10020,
+    "cuMemRelease": 10020,
+    "cuMemSetAccess": 10020,
+    "cuMemUnmap": 10020,
+    "cuMemcpyDtoH": 3020,
+    "cuThreadExchangeStreamCaptureMode": 10010,
+}
+
+
+class _Driver:
+    def __init__(self, library: str) -> None:
+        try:
+            self._library = ctypes.CDLL(library or _LIBRARY)
+            find = self._library.cuGetProcAddress_v2
+        except OSError as e:
+            raise CudaError(f"cannot load the CUDA driver: {e}") from e
+        except AttributeError as e:
+            raise CudaError("the CUDA driver is older than version 525 (CUDA 12)") from e
+
+        _check("cuInit", self._library.cuInit(0))
+        self._calls = {}
+        for name, version in _VERSIONS.items():
+            pointer = ctypes.c_void_p()
+            status = ctypes.c_int()
+            code = find(
+                name.encode(), ctypes.byref(pointer), version, ctypes.c_uint64(0), ctypes.byref(status)
+            )  # a missing function yields success and a null pointer
+            if code or not pointer.value:
+                raise CudaError(f"the CUDA driver has no {name} of version {version}")
+            self._calls[name] = ctypes.CFUNCTYPE(ctypes.c_int)(pointer.value)
+
+    def __call__(self, name: str, *args: Any) -> None:
+        """Call a driver function. Arguments other than 32-bit integers must be ctypes values."""
+        _check(name, self._calls[name](*args))
+
+
+def _check(name: str, code: int) -> None:
+    if code:
+        raise CudaError(f"{name}: CUDA error {code}", code)
+
+
+class Device:
+    """A CUDA device in its primary context, which PyTorch also uses. Thread-safe."""
+
+    def __init__(self, uuid: bytes = b"", ordinal: int = 0, library: str = "") -> None:
+        """Open the device with the given UUID, or by ordinal if uuid is empty."""
+        self._driver = _Driver(library)
+        self.ordinal = self._find_ordinal(uuid) if uuid else ordinal
+        self._handle = ctypes.c_int()
+        self._context = ctypes.c_void_p()
+        self._driver("cuDeviceGet", ctypes.byref(self._handle), self.ordinal)
+        with self._relaxed():
+            self._driver("cuDevicePrimaryCtxRetain", ctypes.byref(self._context), self._handle)
+
+    def _find_ordinal(self, uuid: bytes) -> int:
+        count = ctypes.c_int()
+        number = ctypes.c_int()
+        found = ctypes.create_string_buffer(16)
+        self._driver("cuDeviceGetCount", ctypes.byref(count))
+        for ordinal in range(count.value):
+            self._driver("cuDeviceGet", ctypes.byref(number), ordinal)
+            self._driver("cuDeviceGetUuid", found, number)
+            if found.raw == uuid:
+                return ordinal
+        raise CudaError(f"device {uuid.hex()} is not among the {count.value} visible devices")
+
+    @contextlib.contextmanager
+    def _current(self) -> Iterator[_Driver]:
+        """Make the device's context current on this thread, then restore the engine's context."""
+        self._driver("cuCtxPushCurrent", self._context)
+        try:
+            with self._relaxed():
+                yield self._driver
+        finally:
+            self._driver("cuCtxPopCurrent", ctypes.byref(ctypes.c_void_p()))
+
+    @contextlib.contextmanager
+    def _relaxed(self) -> Iterator[None]:
+        """Use relaxed capture mode, so that memory calls do not invalidate any thread's graph capture."""
+        mode = ctypes.c_int(_RELAXED)
+        swap = partial(self._driver, "cuThreadExchangeStreamCaptureMode", ctypes.byref(mode))
+        with contextlib.ExitStack() as cleanup:
+            with contextlib.suppress(CudaError):  # the driver may refuse a thread that has no context yet
+                swap()
+                cleanup.callback(swap)
+            yield
+
+    def reserve(self, size: int) -> int:
+        """Reserve size bytes of device address space and return the start address."""
+        address = ctypes.c_uint64()
+        zero = ctypes.c_uint64(0)
+        with self._current() as driver:
+            driver("cuMemAddressReserve", ctypes.byref(address), ctypes.c_size_t(size), ctypes.c_size_t(0), zero, zero)
+        return address.value
+
+    def map(self, fd: int, address: int, size: int) -> None:
+        """Map the memory behind fd read-only into reserved address space."""
+        handle = ctypes.c_uint64()
+        pointer = ctypes.c_uint64(address)
+        length = ctypes.c_size_t(size)
+        access = _Access(_DEVICE, self._handle.value, _READ)
+        with self._current() as driver:
+            driver("cuMemImportFromShareableHandle", ctypes.byref(handle), ctypes.c_void_p(fd), _POSIX_FD)
+            try:
+                driver("cuMemMap", pointer, length, ctypes.c_size_t(0), handle, ctypes.c_uint64(0))
+            finally:
+                driver("cuMemRelease", handle)  # the mapping keeps the allocation alive
+            try:
+                driver("cuMemSetAccess", pointer, length, ctypes.byref(access), ctypes.c_size_t(1))
+            except CudaError:
+                driver("cuMemUnmap", pointer, length)
+                raise
+
+    def unmap(self, address: int, size: int) -> None:
+        with self._current() as driver:
+            driver("cuMemUnmap", ctypes.c_uint64(address), ctypes.c_size_t(size))
+
+    def free(self, address: int, size: int) -> None:
+        """Free reserved address space that has no mappings left."""
+        with self._current() as driver:
+            driver("cuMemAddressFree", ctypes.c_uint64(address), ctypes.c_size_t(size))
+
+    def read(self, address: int, size: int) -> bytes:
+        """Copy device memory to the host."""
+        buffer = ctypes.create_string_buffer(size)
+        with self._current() as driver:
+            driver("cuMemcpyDtoH", buffer, ctypes.c_uint64(address), ctypes.c_size_t(size))
+        return buffer.raw
+
+    def synchronize(self) -> None:
+        """Wait for all queued work. Device failures are ignored, because a failed device reads
+        nothing.
+
+        Raises:
+            CudaError: A graph capture was in progress and is now invalid.
+        """
+        try:
+            with self._current() as driver:
+                driver("cuCtxSynchronize")
+        except CudaError as e:
+            if e.code in _CAPTURING:
+                raise
+
+    def close(self) -> None:
+        with self._relaxed():
+            self._driver("cuDevicePrimaryCtxRelease", self._handle)
+
+
+class Memory:
+    """Device memory exposed to PyTorch, CuPy and Numba through __cuda_array_interface__.
+
+    Arrays created from it keep this object, and therefore its owner, alive.
+    """
+
+    def __init__(self, address: int, size: int, ordinal: int, owner: object = None) -> None:
+        self.address = address
+        self.size = size
+        self.ordinal = ordinal
+        self.owner = owner
+        # PyTorch rejects the read-only flag. The mapping is read-only regardless, so writes fault.
+        self.__cuda_array_interface__ = {"shape": (size,), "typestr": "|u1", "data": (address, False), "version": 3}
+
+    def tensor(self) -> Any:
+        """Return the memory as a torch.uint8 tensor without copying."""
+        import torch
+
+        return torch.as_tensor(self, device=torch.device("cuda", self.ordinal))

@@ -1,0 +1,205 @@
+"""Maps the node's extents into this process and validates slot references into them."""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import mmap
+import os
+import threading
+import time
+
+import numpy as np
+import numpy.typing as npt
+
+from kvtier._memory.fdsocket import (
+    EXTENT_SEALS,
+    KIND_FENCES,
+    KIND_POOL,
+    KIND_POOL_TABLE,
+    KIND_RAM,
+    KIND_STAGING,
+    STAGING_SEALS,
+    Extent,
+    FDConn,
+)
+from kvtier._memory.pool import PoolMapping
+from kvtier.errors import InvalidError, StorageError, UnavailableError
+from kvtier.types import UNIT_BYTES
+
+# A 32-byte slot reference (see docs/formats.md). A length of 0 means that there is no page.
+SLOT = np.dtype([("extent", "<u4"), ("bytes", "<u4"), ("offset", "<u8"), ("generation", "<u8"), ("sum", "<u8")])
+
+SlotTable = npt.NDArray[np.void]
+ByteArray = npt.NDArray[np.uint8]
+
+MAX_MAPPINGS = 1 << 16  # sanity limit on extents per attachment
+_EXTENT_TIMEOUT = 1.0  # seconds; a descriptor can arrive after the response that refers to it
+
+
+class Mapping:
+    """A mapped extent. It is unmapped when this object and all arrays over it are collected."""
+
+    pool: PoolMapping | None = None  # set for extents of a device pool
+
+    def __init__(self, extent: Extent, fd_conn: FDConn | None) -> None:
+        """Map the extent. The caller keeps ownership of its descriptor."""
+        self.id = extent.id
+        self.staging = extent.kind == KIND_STAGING
+        shared = extent.kind in (KIND_RAM, KIND_POOL_TABLE)
+        self.fd_conn = fd_conn if shared else None
+        extent.check(EXTENT_SEALS if shared else STAGING_SEALS)
+        protection = mmap.PROT_READ if shared else mmap.PROT_READ | mmap.PROT_WRITE
+
+        try:
+            memory = mmap.mmap(extent.fd, extent.bytes, flags=mmap.MAP_SHARED, prot=protection)
+        except OSError as e:
+            if e.errno != errno.ENOMEM:
+                raise StorageError(f"map extent {extent.id} of {extent.bytes} bytes: {e}") from e
+            raise UnavailableError(
+                f"cannot map {extent.bytes} more bytes of {'staging' if self.staging else 'pages'}: raise "
+                "the address space limit (ulimit -v) or lower staging_bytes"
+            ) from e
+
+        with contextlib.suppress(OSError):
+            memory.madvise(mmap.MADV_DONTDUMP)
+        self.bytes: ByteArray = np.frombuffer(memory, np.uint8)  # keeps the mmap alive
+        self.size = extent.bytes
+        self.address = self.bytes.ctypes.data
+        self.first_slot = 0  # offset of the first slot
+
+        # A RAM extent starts with a table of generations, 8 bytes per unit.
+        if shared:
+            units = extent.bytes // UNIT_BYTES
+            self.generations = self.bytes[: units * 8].view("<u8")
+            self.first_slot = -(-units * 8 // UNIT_BYTES) * UNIT_BYTES
+
+
+class PoolExtent(Mapping):
+    """An extent of a device pool, mapped at its fixed position in the pool's address range."""
+
+    def __init__(self, extent: Extent, table: Mapping | None, pool: PoolMapping | None) -> None:
+        """Map the extent into pool. table holds its generations, one per unit."""
+        if pool is None or table is None or table.size * UNIT_BYTES < extent.bytes * 8:
+            raise InvalidError(f"device pool extent {extent.id} is unexpected or has no generation table")
+        pool.add(extent)
+        self.id = extent.id
+        self.size = extent.bytes
+        self.pool = pool
+        self.staging = False
+        self.first_slot = 0
+        self.generations = table.bytes.view("<u8")
+
+
+class ExtentSet:
+    """The mappings of one attachment. Leases and reservations keep their own references."""
+
+    def __init__(self, fd_conn: FDConn, pool: PoolMapping | None) -> None:
+        self._fd_conn: FDConn | None = fd_conn
+        self.pool = pool  # None if not requested, or if the node has no HBM tier
+        self._tables: dict[int, Mapping] = {}  # generation tables waiting for their extents
+        self._by_id: dict[int, Mapping] = {}
+        self._fences: npt.NDArray[np.uint64] | None = None
+        self._changed = threading.Condition()
+
+    def add(self, extents: list[Extent]) -> None:
+        """Map received extents. Their descriptors are closed even on failure."""
+        try:
+            for extent in extents:
+                if extent.kind == KIND_POOL:
+                    mapping: Mapping = PoolExtent(extent, self._tables.pop(extent.id, None), self.pool)
+                else:
+                    mapping = Mapping(extent, self._fd_conn)
+
+                if extent.kind == KIND_POOL_TABLE:
+                    self._tables[extent.id] = mapping
+                    continue
+
+                with self._changed:
+                    if self._fd_conn is None:
+                        return
+                    if extent.kind == KIND_FENCES:
+                        self._fences = mapping.bytes.view("<u8")
+                        self._changed.notify_all()
+                        continue
+                    if extent.id in self._by_id or len(self._by_id) >= MAX_MAPPINGS:
+                        raise InvalidError(f"extent {extent.id} is a duplicate or exceeds the limit of {MAX_MAPPINGS}")
+                    self._by_id[extent.id] = mapping
+                    self._changed.notify_all()
+        finally:
+            for extent in extents:
+                os.close(extent.fd)
+
+    def retire(self) -> None:
+        """Drop all mappings. Those still in use are unmapped when their last user is collected."""
+        with self._changed:
+            self._fd_conn = self.pool = None
+            self._by_id = {}
+            self._tables = {}
+            self._changed.notify_all()
+
+    def __len__(self) -> int:
+        return len(self._by_id)
+
+    @property
+    def mapped_bytes(self) -> int:
+        return sum(m.size for m in list(self._by_id.values()))
+
+    def fences(self) -> npt.NDArray[np.uint64]:
+        """Return the attachment's fence counters, waiting briefly for them to arrive."""
+        with self._changed:
+            if not self._changed.wait_for(lambda: self._fences is not None or self._fd_conn is None, _EXTENT_TIMEOUT):
+                raise InvalidError("the node sent no fences")
+            if self._fences is None:
+                raise UnavailableError("the attachment ended")
+            return self._fences
+
+    def _wait_for_extent(self, extent: int) -> Mapping:
+        deadline = time.monotonic() + _EXTENT_TIMEOUT
+        with self._changed:
+            while True:
+                found = self._by_id.get(extent)
+                if found is not None:
+                    return found
+                if self._fd_conn is None:
+                    raise UnavailableError("the attachment ended")
+                remaining = deadline - time.monotonic()
+                if remaining <= 0 or not self._changed.wait(remaining):
+                    raise InvalidError(f"timed out waiting for the descriptor of extent {extent}")
+
+    def resolve(self, slots: SlotTable, staging: bool) -> dict[int, Mapping]:
+        """Validate slot references and return the mappings that they use, by extent ID.
+
+        Each non-empty slot must be aligned and lie inside a mapping of the right kind, past its
+        generation table.
+        """
+        used = slots[slots["bytes"] != 0]
+
+        # Most leases use a single extent; avoid the cost of np.unique for them.
+        if used.size and (used["extent"] == used["extent"][0]).all():
+            extents = [int(used["extent"][0])]
+        else:
+            extents = np.unique(used["extent"]).tolist()
+
+        mappings: dict[int, Mapping] = {}
+        for extent in extents:
+            mapping = self._by_id.get(extent) or self._wait_for_extent(extent)
+            if mapping.staging != staging:
+                raise InvalidError(f"slot in extent {extent}, which is of the wrong kind")
+
+            extent_slots = used if len(extents) == 1 else used[used["extent"] == extent]
+            offset = extent_slots["offset"]
+            length = extent_slots["bytes"]
+            size = np.uint64(mapping.size)
+            if (
+                (offset % np.uint64(UNIT_BYTES)).any()
+                or (offset < np.uint64(mapping.first_slot)).any()
+                or (offset > size).any()
+                or (length > size - offset).any()
+            ):
+                raise InvalidError(f"slot outside extent {extent} of {mapping.size} bytes, or not aligned")
+            mappings[extent] = mapping
+
+        if len({mapping.pool for mapping in mappings.values()}) > 1:
+            raise InvalidError("lease mixes RAM and device slots")
+        return mappings

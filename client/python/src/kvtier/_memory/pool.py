@@ -1,0 +1,327 @@
+"""Maps the node's device pool into one contiguous address range (see docs/engines-pool.md)."""
+
+from __future__ import annotations
+
+import contextlib
+import ctypes
+import logging
+import mmap
+import os
+import queue
+import threading
+import time
+from abc import ABC, abstractmethod
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from typing import Any
+
+import numpy as np
+import numpy.typing as npt
+
+from kvtier._memory.cuda import CudaError, Device
+from kvtier._memory.fdsocket import EXTENT_SEALS, Extent, FDConn
+from kvtier.errors import IncompatibleError, InvalidError, UnavailableError, VersionError
+from kvtier.types import UNIT_BYTES
+from kvtier.v1 import pages_pb2 as pb
+from kvtier.v1 import types_pb2
+
+log = logging.getLogger("kvtier")
+
+_MAX_POOL_EXTENTS = 1024  # an extent's index in the pool is its ID modulo this
+_MAX_BYTES = 1 << 43  # a block table entry is a 31-bit count of 4 KiB units
+HOST = "host"  # a device emulated in host memory
+_LEGACY_IPC_MAGIC = b"KVTIPC1\0"  # prefix of a legacy CUDA IPC handle
+
+_MAP_FIXED = 0x10
+_mmap = ctypes.CDLL(None, use_errno=True).mmap  # the mmap module cannot map at a fixed address
+_mmap.restype = ctypes.c_void_p
+_mmap.argtypes = (ctypes.c_void_p, ctypes.c_size_t, ctypes.c_int, ctypes.c_int, ctypes.c_int, ctypes.c_long)
+
+
+@dataclass(frozen=True)
+class Pool:
+    """The node's device pool, which holds pages fetched with `wanted=Tier.HBM`.
+
+    A page starts at `address + 4096 * lease.block_table()[row]`. The address is valid for one
+    attachment: call `Client.pool` again after a lease ends with UnavailableError.
+    """
+
+    device: str  # kind: "host" or "cuda"
+    name: str  # human-readable device name
+    uuid: bytes  # identifies the device across processes
+    ordinal: int  # device index in this process, as in torch.device("cuda", ordinal)
+    extent_bytes: int
+    max_extents: int  # extent count at full size
+    address: int  # device address of the start of the range
+
+    @property
+    def size(self) -> int:
+        """The size of the address range in bytes. Only leased pages may be read."""
+        return _range_bytes(self.max_extents, self.extent_bytes)
+
+
+def _range_bytes(max_extents: int, extent_bytes: int) -> int:
+    return (1 + max_extents) * extent_bytes  # PoolMapping explains the extra extent
+
+
+class PoolMapping(ABC):
+    """The address range of a pool, freed when the last array over it is collected.
+
+    The range starts with one extra extent. Array libraries query the CUDA driver about an array's
+    first address, so it must be mapped no matter which extents the tenant owns.
+    """
+
+    pool: Pool
+
+    def __init__(self, arena: pb.Arena, ordinal: int, address: int) -> None:
+        self.pool = Pool(
+            arena.device,
+            arena.device_name,
+            arena.device_uuid,
+            ordinal,
+            arena.extent_bytes,
+            arena.places,
+            address,
+        )
+        self.address = address
+        self.size = self.pool.size
+
+    def offsets(self, slots: npt.NDArray[np.void]) -> npt.NDArray[np.int64]:
+        """Return the byte offset of each slot within the range."""
+        indexes = slots["extent"].astype(np.int64) % _MAX_POOL_EXTENTS
+        return (1 + indexes) * self.pool.extent_bytes + slots["offset"].astype(np.int64)
+
+    def add(self, extent: Extent) -> None:
+        """Map an extent at its position. The caller keeps ownership of its descriptor."""
+        index = extent.id % _MAX_POOL_EXTENTS
+        if index >= self.pool.max_extents or extent.bytes != self.pool.extent_bytes:
+            raise InvalidError(
+                f"extent {extent.id} of {extent.bytes} bytes does not fit a pool of {self.pool.max_extents} "
+                f"extents of {self.pool.extent_bytes} bytes"
+            )
+        self._map(extent, self.address + (1 + index) * self.pool.extent_bytes)
+
+    @abstractmethod
+    def _map(self, extent: Extent, address: int) -> None: ...
+
+    @abstractmethod
+    def synchronize(self) -> None:
+        """Wait for all work that this process has queued on the device."""
+
+    @abstractmethod
+    def after_sync(self, callback: Callable[[], None]) -> None:
+        """Run callback once queued work has finished. Takes no lock, so finalizers may call it."""
+
+    @abstractmethod
+    def read(self, offset: int, size: int) -> bytes:
+        """Copy bytes out of the pool."""
+
+
+class HostPoolMapping(PoolMapping):
+    """A pool on a device that is emulated in host memory."""
+
+    def __init__(self, arena: pb.Arena, fd_conn: FDConn) -> None:
+        self._fd_conn = fd_conn
+        size = _range_bytes(arena.places, arena.extent_bytes)
+        try:  # gaps read as zeros, so printing an array over the whole range does not fault
+            self._memory = mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS, prot=mmap.PROT_READ)
+        except OSError as e:
+            raise UnavailableError(
+                f"cannot reserve {size} bytes of address space for the device pool ({e}): raise the limit "
+                "(ulimit -v), or attach without device_pool"
+            ) from e
+        super().__init__(arena, 0, np.frombuffer(self._memory, np.uint8).ctypes.data)
+
+    def _map(self, extent: Extent, address: int) -> None:
+        extent.check(EXTENT_SEALS)
+        flags = mmap.MAP_SHARED | _MAP_FIXED
+        if _mmap(address, extent.bytes, mmap.PROT_READ, flags, extent.fd, 0) != address:
+            raise UnavailableError(f"map extent {extent.id}: {os.strerror(ctypes.get_errno())}")
+        with contextlib.suppress(OSError):
+            self._memory.madvise(mmap.MADV_DONTDUMP, address - self.address, extent.bytes)
+
+    def synchronize(self) -> None:
+        pass
+
+    def after_sync(self, callback: Callable[[], None]) -> None:
+        callback()
+
+    def read(self, offset: int, size: int) -> bytes:
+        return self._memory[offset : offset + size]
+
+
+class _CaptureGuard:
+    """Makes CUDA graph captures and device synchronization mutually exclusive.
+
+    The driver invalidates a capture if any thread synchronizes the device.
+    """
+
+    def __init__(self) -> None:
+        self._changed = threading.Condition()
+        self._threads: list[int] = []  # threads that are capturing
+        self._waits = 0
+
+    @contextlib.contextmanager
+    def capturing(self) -> Iterator[None]:
+        """Mark this thread as capturing, after running synchronizations have finished."""
+        thread = threading.get_ident()
+        with self._changed:
+            self._threads.append(thread)  # blocks new synchronizations
+
+        try:
+            with self._changed:
+                self._changed.wait_for(lambda: not self._waits)
+            yield
+        finally:
+            with self._changed:
+                self._threads.remove(thread)
+                self._changed.notify_all()
+
+    @contextlib.contextmanager
+    def not_capturing(self) -> Iterator[None]:
+        """Wait until no thread is capturing. Raises InvalidError if the calling thread is."""
+        with self._changed:
+            if threading.get_ident() in self._threads:
+                raise InvalidError(
+                    "cannot check or release a GPU lease while capturing a CUDA graph: do it after the "
+                    "Client.capturing() block"
+                )
+            self._changed.wait_for(lambda: not self._threads)
+            self._waits += 1
+
+        try:
+            yield
+        finally:
+            with self._changed:
+                self._waits -= 1
+                self._changed.notify_all()
+
+
+CAPTURES = _CaptureGuard()
+_CAPTURE_INVALIDATED = (
+    "checking or releasing a lease synchronized the device and invalidated a CUDA graph "
+    "capture (%s): capture inside `with client.capturing():`"
+)
+_SYNC_RETRY_DELAYS = (0, 0.1, 1, 10, 60)  # seconds; back off because each try can invalidate a capture
+_SYNC_RETRY_INTERVAL = 60.0  # seconds between rounds of retries
+
+
+class CudaPoolMapping(PoolMapping):
+    """A pool in GPU memory.
+
+    Kernels may still be running when Python drops the last tensor. A background thread therefore
+    synchronizes the device before it releases leases, unmaps memory or closes the fd socket.
+    """
+
+    def __init__(self, arena: pb.Arena, fd_conn: FDConn) -> None:
+        size = _range_bytes(arena.places, arena.extent_bytes)
+        try:
+            self._device = Device(arena.device_uuid)
+            try:
+                address = self._device.reserve(size)
+            except CudaError:
+                self._device.close()
+                raise
+        except CudaError as e:
+            raise IncompatibleError(
+                f"the node's pool is on {arena.device_name}, which this process cannot use: {e}: expose "
+                "the NVIDIA driver and the device (in a container, use the NVIDIA Container Toolkit), or "
+                "attach without device_pool"
+            ) from e
+
+        super().__init__(arena, self._device.ordinal, address)
+        self._mapped: list[int] = []
+        self._callbacks: queue.SimpleQueue[Callable[[], None] | None] = queue.SimpleQueue()
+        args = (self._device, self._callbacks, self._mapped, self.pool, fd_conn)
+        threading.Thread(target=_release_loop, args=args, name="kvtier-device", daemon=True).start()
+
+    def _map(self, extent: Extent, address: int) -> None:
+        with contextlib.suppress(OSError):
+            if os.pread(extent.fd, len(_LEGACY_IPC_MAGIC), 0) == _LEGACY_IPC_MAGIC:
+                raise IncompatibleError(
+                    f"the driver of {self.pool.name} only exports legacy IPC handles, which this client does "
+                    "not support: attach without device_pool, or use the Go client"
+                )
+
+        # The first extent is also mapped at the start of the range; see PoolMapping.
+        for target in (address,) if self._mapped else (self.address, address):
+            try:
+                self._device.map(extent.fd, target, extent.bytes)
+            except CudaError as e:
+                raise UnavailableError(f"map extent {extent.id} of the device pool: {e}") from e
+            self._mapped.append(target)
+
+    def synchronize(self) -> None:
+        with CAPTURES.not_capturing():
+            try:
+                self._device.synchronize()
+            except CudaError as e:
+                raise InvalidError(_CAPTURE_INVALIDATED % e) from e
+
+    def after_sync(self, callback: Callable[[], None]) -> None:
+        self._callbacks.put(callback)
+
+    def read(self, offset: int, size: int) -> bytes:
+        return self._device.read(self.address + offset, size)
+
+    def __del__(self) -> None:
+        with contextlib.suppress(AttributeError):  # __init__ failed
+            self._callbacks.put(None)
+
+
+def _release_loop(
+    device: Device,
+    callbacks: queue.SimpleQueue[Callable[[], None] | None],
+    mapped: list[int],
+    pool: Pool,
+    fd_conn: FDConn,  # kept open until everything is unmapped
+) -> None:
+    """Run queued callbacks after synchronizing. A None entry unmaps the pool and ends the loop."""
+    batch: list[Callable[[], None] | None] = []
+    while True:
+        with contextlib.suppress(queue.Empty):
+            batch.append(callbacks.get(timeout=_SYNC_RETRY_INTERVAL if batch else None))
+        while not callbacks.empty():
+            batch.append(callbacks.get())
+
+        if not _try_synchronize(device):
+            continue  # a capture is still running; keep the pages leased and retry
+        while batch:
+            callback = batch.pop(0)
+            if callback is not None:
+                callback()
+                continue
+            # Errors mean that the device has failed and there is nothing left to free.
+            with contextlib.suppress(CudaError), CAPTURES.not_capturing():
+                for address in mapped:
+                    device.unmap(address, pool.extent_bytes)
+                device.free(pool.address, pool.size)
+                device.close()
+            return
+
+
+def _try_synchronize(device: Device) -> bool:
+    for delay in _SYNC_RETRY_DELAYS:
+        time.sleep(delay)
+        try:
+            with CAPTURES.not_capturing():
+                device.synchronize()
+            return True
+        except CudaError as e:
+            log.warning(_CAPTURE_INVALIDATED, e)
+    return False
+
+
+def map_pool(arenas: Any, fd_conn: FDConn) -> PoolMapping | None:
+    """Reserve address space for the node's device pool. Returns None if it has no HBM tier."""
+    for arena in arenas:
+        if arena.tier != types_pb2.TIER_HBM:
+            continue
+        fits = (
+            0 < arena.places <= _MAX_POOL_EXTENTS and 0 < _range_bytes(arena.places, arena.extent_bytes) <= _MAX_BYTES
+        )
+        if not fits or arena.extent_bytes % UNIT_BYTES:
+            raise VersionError(f"unsupported device pool: {arena.places} extents of {arena.extent_bytes} bytes")
+        fd_conn.device = True
+        return HostPoolMapping(arena, fd_conn) if arena.device == HOST else CudaPoolMapping(arena, fd_conn)
+    return None

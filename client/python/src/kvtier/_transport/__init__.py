@@ -1,0 +1,1 @@
+"""The gRPC connection to a node: multiplexing, circuit breaking and reconnection."""

@@ -1,0 +1,618 @@
+"""One connection to a node, with the leases, reservations and prefetches that depend on it.
+
+A local client opens an attachment; a remote client uses a plain gRPC channel. A failed connection
+is never reused: the Reconnector replaces it.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import logging
+import math
+import os
+import select
+import threading
+import time
+import weakref
+from collections import deque
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Any, Protocol, TypeVar
+
+import grpc
+from google.protobuf.message import Message
+
+from kvtier._memory.extents import ExtentSet
+from kvtier._memory.fdsocket import FDConn
+from kvtier._memory.pool import map_pool
+from kvtier._transport.breaker import STALL_TICKS, BreakerAction, CircuitBreaker
+from kvtier._transport.mux import RELEASE, REVOKED, Mux
+from kvtier._transport.target import Target
+from kvtier._util import fork
+from kvtier.errors import (
+    NO_RESPONSE_CODES,
+    DeniedError,
+    ExpiredError,
+    ForkedError,
+    InvalidError,
+    KvtierError,
+    UnavailableError,
+    UnknownAttachmentError,
+    VersionError,
+    copy_error,
+    from_detail,
+    from_rpc,
+)
+from kvtier.types import PROTOCOL_VERSION, Reason, from_duration, to_duration
+from kvtier.v1 import pages_pb2 as pb
+from kvtier.v1.pages_pb2_grpc import PagesServiceStub
+from kvtier.v1.sessions_pb2_grpc import SessionsServiceStub
+
+log = logging.getLogger("kvtier")
+
+T = TypeVar("T")
+
+_IDLE_TICKS = 128  # ticks without a call before the watchdog sleeps
+_MIN_RENEW_INTERVAL = 0.05  # seconds
+_DEFAULT_TTL = 30.0
+_MAX_EARLY_TICKETS = 1024  # tickets whose progress arrived before the Prefetch response
+
+
+@dataclass(frozen=True)
+class Timeouts:
+    """Client timeouts in seconds."""
+
+    call: float = 5.0
+    stall: float = 0.048
+    dial: float = 2.0
+    max_hold: float = 600.0
+
+
+class TrackedLease(Protocol):
+    """A lease that the connection renews and can revoke."""
+
+    id: int
+    ttl: float
+    renew_at: float
+    renew_until: float
+    end_reason: KvtierError | None
+
+    def end(self, reason: KvtierError, notification: str) -> None: ...
+
+
+class TrackedReservation(Protocol):
+    """A reservation that is invalidated when the connection closes."""
+
+    def orphan(self) -> None: ...
+
+
+class TrackedTicket(Protocol):
+    """A prefetch that receives progress events."""
+
+    id: int
+
+    def update(self, progress: pb.PrefetchProgress) -> None: ...
+    def finish(self, reason: Reason) -> None: ...
+
+
+def _revoked_error(lease_id: int) -> ExpiredError:
+    return ExpiredError(f"lease {lease_id} was revoked by the node: fetch again")
+
+
+def _detached_error(lease_id: int) -> UnavailableError:
+    return UnavailableError(f"lease {lease_id}: its attachment ended: fetch again")
+
+
+class Connection:
+    """Shared by calling threads, the Attach stream's reader thread and the watchdog thread."""
+
+    def __init__(self, target: Target, timeouts: Timeouts, on_recover: Callable[[], None]) -> None:
+        # Called when the breaker closes.
+        self.timeouts = timeouts
+        self.metadata = target.metadata
+        self._on_recover = on_recover
+        self.streamed = not target.socket
+        self._stall_timeout = timeouts.stall  # connect_remote adds the round-trip time
+        self.error: KvtierError | None = None
+        self.breaker_open = False
+        self.attachment = b""
+        self.tenant = ""
+        self.ttl = _DEFAULT_TTL
+        self.responses = 0  # total messages received; the breaker's liveness signal
+        self.registered_at = time.monotonic()  # when the client last registered all namespaces
+
+        # Objects that end with the connection. The lock guards compound updates of this group.
+        self.leases: dict[int, weakref.ref[TrackedLease]] = {}
+        self.reservations: set[TrackedReservation] = set()
+        self.tickets: dict[int, TrackedTicket] = {}
+        self.lock = threading.Lock()
+        self.staging_freed = threading.Condition(self.lock)
+        self.staging_free_count = 0
+        self.reserves_in_flight = 0
+        self.prefetches_in_flight = 0
+        self._early_progress: dict[int, list[pb.PrefetchProgress]] = {}
+        self._early_revocations: deque[int] = deque(maxlen=64)  # IDs revoked before they were registered
+        self._max_dropped_revocation = 0  # highest ID pushed out of that deque
+
+        # Watchdog state.
+        self._calls_started = 0
+        self._suspect_at = -1  # value of self.responses when a page stream stalled
+        self._next_wakeup = math.inf
+        self._idle = self._pinging = False
+        self._calls: set[Any] = set()  # calls waiting for their first response
+        self._transfers: set[Any] = set()  # streams that are transferring pages
+        self._wake_fd = os.eventfd(0, os.EFD_CLOEXEC | os.EFD_NONBLOCK)
+        self._wake_lock = threading.Lock()
+
+        # The channel and, for a local client, the attachment.
+        self._channel = target.channel()
+        self.pages = PagesServiceStub(self._channel)
+        self.sessions = SessionsServiceStub(self._channel)
+        self.mux = Mux(self._handle_event)
+        self.extents: ExtentSet | None = None
+        self._fd_conn: FDConn | None = None
+        self._stream: Any = None
+        self._reader: threading.Thread | None = None
+        self._was_ready = False
+        self._forks = fork.count()
+        fork.keep_after_fork(self)
+
+    # Connecting.
+
+    def attach(self, hello: pb.Hello) -> weakref.ref[FDConn]:
+        """Open the Attach stream and the fd socket within the dial timeout."""
+        welcomed = threading.Event()
+        welcome: list[pb.AttachResponse] = []
+        stream = self.pages.Attach(self.mux.requests(), metadata=self.metadata)
+        self._stream = stream
+        if self.error is not None:  # end() may have run before the stream existed
+            stream.cancel()
+
+        def read() -> None:
+            try:
+                for message in stream:
+                    self.responses += 1
+                    if not welcome:
+                        welcome.append(message)
+                        welcomed.set()
+                        continue
+                    self.mux.deliver(message)
+                self.fail(UnavailableError("the node ended the attachment"))
+            except grpc.RpcError as e:
+                self.fail(from_rpc(e, "attach" if not welcome else "attachment stream"))
+            except Exception as e:  # a protocol violation fails the connection, not the process
+                self.fail(VersionError(f"attachment stream: {e!r}"))
+            finally:
+                welcomed.set()
+
+        self._reader = threading.Thread(target=read, name="kvtier-stream", daemon=True)
+        self._reader.start()
+        self.mux.send(pb.AttachRequest(hello=hello), want_response=True)
+        if not welcomed.wait(self.timeouts.dial):
+            raise UnavailableError(f"attach: no response within {self.timeouts.dial} s")
+        if not welcome:
+            raise copy_error(self.error) if self.error else UnavailableError("attach: the node ended the stream")
+
+        self._handle_welcome(welcome[0], hello.device_pool)
+        assert self._fd_conn is not None
+        return weakref.ref(self._fd_conn)
+
+    def _handle_welcome(self, message: pb.AttachResponse, device_pool: bool) -> None:
+        if message.HasField("error"):
+            raise from_detail(message.error, "attach")
+        welcome = message.welcome
+        if len(welcome.attachment) != 16 or not welcome.handoff_socket:
+            raise VersionError("attach: the node's welcome is malformed")
+        if welcome.protocol_version != PROTOCOL_VERSION:
+            raise VersionError(
+                f"attach: the node speaks protocol {welcome.protocol_version}, this client {PROTOCOL_VERSION}"
+            )
+
+        self.attachment = welcome.attachment
+        self.tenant = welcome.tenant
+        self.ttl = from_duration(welcome.lease_ttl) or _DEFAULT_TTL
+        self._fd_conn = FDConn(welcome.handoff_socket, welcome.attachment, self.timeouts.dial)
+        self.extents = ExtentSet(self._fd_conn, map_pool(welcome.arenas, self._fd_conn) if device_pool else None)
+
+    def connect_remote(self, address: str) -> None:
+        """Check that a node responds at address and measure the round-trip time."""
+        self._channel.subscribe(self._on_connectivity_change)
+        round_trips = []
+        for _ in range(4):  # the first call includes connection setup
+            start = time.monotonic()
+            try:
+                self.unary(self.pages.Renew, pb.RenewRequest(), "connect to " + address, self.timeouts.dial, wait=True)
+            except DeniedError:
+                raise
+            except (UnavailableError, ExpiredError) as e:
+                raise UnavailableError(f"cannot reach a node at {address}: {e}") from e
+            except KvtierError:
+                pass  # any response proves liveness
+            round_trips.append(time.monotonic() - start)
+        self._stall_timeout += 2 * min(round_trips[1:])  # the minimum filters out scheduling noise
+
+    def _on_connectivity_change(self, state: grpc.ChannelConnectivity) -> None:
+        if state is grpc.ChannelConnectivity.READY:
+            self._was_ready = True
+        elif self._was_ready or state is grpc.ChannelConnectivity.TRANSIENT_FAILURE:
+            self.fail(UnavailableError("the connection to the node was lost"))
+
+    # Calls.
+
+    def fail(self, error: KvtierError) -> None:
+        """Mark the connection as failed. The first error wins."""
+        if self.error is None:
+            self.error = copy_error(error)
+            self.error.__cause__ = None  # a traceback would keep mapped memory alive
+        self.wake()
+
+    def wake(self) -> None:
+        """Wake the watchdog."""
+        with self._wake_lock:
+            if self._wake_fd >= 0:
+                with contextlib.suppress(BlockingIOError):
+                    os.eventfd_write(self._wake_fd, 1)
+
+    @property
+    def forked(self) -> bool:
+        """Whether this process is a fork of the one that opened the connection."""
+        return self._forks != fork.count()
+
+    def check_not_forked(self, subject: str) -> None:
+        """Raise ForkedError, naming subject, in a forked child."""
+        if self.forked:
+            raise ForkedError(f"{subject} belongs to the parent process")
+
+    def begin_call(self) -> None:
+        """Count a new call and wake the watchdog if it is idle."""
+        self.check_not_forked("the connection")
+        self._calls_started += 1
+        if self._idle:
+            self._idle = False
+            self.wake()
+
+    def call(self, request: pb.AttachRequest, timeout: float) -> pb.AttachResponse:
+        """Make a call over the Attach stream."""
+        self.begin_call()
+        return self.mux.call(request, timeout)
+
+    def start_rpc(self, operation: str, call: Callable[[], T]) -> T:
+        """Start an RPC, translating the ValueError that gRPC raises for a closed channel."""
+        try:
+            return call()
+        except ValueError:
+            if self.error is None:  # error is always set before the channel closes
+                raise
+            raise UnavailableError(f"{operation}: {self.error}") from None
+
+    def unary(self, method: Any, request: Message, operation: str, timeout: float, wait: bool | None = None) -> Any:
+        """Call a unary stub method under the breaker. operation prefixes error messages."""
+        self.begin_call()
+        call = self.start_rpc(
+            operation, lambda: method.future(request, timeout=timeout, metadata=self.metadata, wait_for_ready=wait)
+        )
+        self.track_call(call)
+
+        try:
+            response = call.result()
+            self.responses += 1
+            return response
+        except grpc.FutureCancelledError:
+            reason = self.error or UnavailableError("the node is not responding")
+            raise UnavailableError(f"{operation}: {reason}") from None
+        except grpc.RpcError as e:
+            if e.code() not in NO_RESPONSE_CODES:
+                self.responses += 1
+            raise self._translate_error(from_rpc(e, operation)) from None
+        except BaseException:
+            call.cancel()
+            raise
+        finally:
+            self._calls.discard(call)
+
+    def track_call(self, call: Any) -> None:
+        """Track a call so that it is cancelled if the breaker opens."""
+        self._calls.add(call)
+        if self.error is not None or self.breaker_open:
+            call.cancel()
+
+    def track_transfer(self, call: Any) -> None:
+        """Suspend the breaker while a stream transfers pages.
+
+        On a slow network other responses queue behind the pages, so silence does not mean that the
+        node hangs. The stream has its own idle timeout.
+        """
+        self._transfers.add(call)
+        self._calls.discard(call)
+
+    def untrack_call(self, call: Any) -> None:
+        """Stop tracking a call, and cancel it if it is still running."""
+        self._calls.discard(call)
+        self._transfers.discard(call)
+        call.cancel()
+
+    def request_liveness_check(self) -> None:
+        """Arm the breaker after a page stream stalled, even if other transfers are running."""
+        self._suspect_at = self.responses
+        self.begin_call()
+
+    def _translate_error(self, error: KvtierError) -> KvtierError:
+        if isinstance(error, UnknownAttachmentError) and not self.streamed:
+            self.fail(UnavailableError(f"the node does not know the attachment: {error}"))
+            return UnavailableError(str(error))
+        return error
+
+    def send_memory(self, handle: int, size: int, fd: int) -> None:
+        """Send a shared-memory file over the fd socket."""
+        fd_conn = self._fd_conn
+        if fd_conn is None:
+            raise UnavailableError("the attachment ended")
+        fd_conn.send_memory(handle, size, fd)
+
+    def release_lease(self, lease_id: int) -> bool:
+        """Release a lease and return whether the node reports its pages as lost."""
+        if self.error is None and not self.breaker_open:
+            request = pb.AttachRequest(release=pb.ReleaseRequest(lease_ids=[lease_id]))
+            try:
+                return lease_id in self.call(request, self.timeouts.call).release.lost
+            except KvtierError:
+                pass  # generations were already checked locally; fall back to a one-way release
+            except BaseException:
+                self.mux.post((RELEASE, lease_id))
+                raise
+        self.mux.post((RELEASE, lease_id))
+        return False
+
+    # Events from the Attach stream. Handlers run on the reader thread and must not block.
+
+    def _handle_event(self, message: pb.AttachResponse) -> None:
+        kind = message.WhichOneof("message")
+        if kind == "revocation":
+            self._revoke(list(message.revocation.lease_ids))
+        elif kind == "prefetch":
+            self._handle_progress(message.prefetch)
+        elif kind == "stopping":
+            log.info("node is stopping within %.1f s", from_duration(message.stopping.within))
+        elif kind == "fetch":
+            self.abandon(message.fetch.lease_id, message.fetch.adopt_token)
+        elif kind == "adopt":
+            self.abandon(message.adopt.lease_id, b"")
+
+    def abandon(self, lease_id: int, adopt_token: bytes) -> None:
+        """Release a lease or group fetch that no caller is waiting for."""
+        if lease_id:
+            self.mux.post((RELEASE, lease_id))
+        if adopt_token:
+            self.mux.send(pb.AttachRequest(release=pb.ReleaseRequest(adopt_tokens=[adopt_token])), want_response=False)
+
+    def abandon_reservation(self, token: bytes) -> None:
+        """Abort a reservation without waiting. A stalled node receives the abort when it recovers."""
+        abort = pb.AbortRequest(attachment=self.attachment, reservation=token)
+        self.mux.send(pb.AttachRequest(abort=abort), want_response=False)
+
+    def _revoke(self, ids: list[int]) -> None:
+        for lease_id in ids:
+            with self.lock:
+                ref = self.leases.get(lease_id)
+
+                # The fetch may not have registered its lease yet; register_lease checks this list.
+                if ref is None:
+                    if len(self._early_revocations) == self._early_revocations.maxlen:
+                        self._max_dropped_revocation = max(self._max_dropped_revocation, self._early_revocations[0])
+                    self._early_revocations.append(lease_id)
+
+            if ref is None:
+                self.mux.post((REVOKED, lease_id))
+            elif (state := ref()) is not None:  # a collected lease is released after the device syncs
+                state.end(_revoked_error(lease_id), REVOKED)
+
+    def register_lease(self, state: TrackedLease) -> None:
+        """Start renewing a lease and accept revocations for it."""
+        now = time.monotonic()
+        state.renew_at = now + max(state.ttl / 2, _MIN_RENEW_INTERVAL)
+        state.renew_until = now + self.timeouts.max_hold
+        with self.lock:
+            if self.error is not None:
+                raise copy_error(self.error)
+            if state.id in self.leases:
+                raise InvalidError(f"the node granted lease {state.id} twice")
+            self.leases[state.id] = weakref.ref(state)
+            # Lease IDs increase, so assume that any ID up to the highest dropped one was revoked.
+            early = state.id in self._early_revocations or state.id <= self._max_dropped_revocation
+
+        if state.renew_at < self._next_wakeup:
+            self.wake()
+        if early:
+            state.end(_revoked_error(state.id), REVOKED)
+
+    def forget_lease(self, lease_id: int, notification: str) -> None:
+        """Unregister a lease that has no readers. Takes no lock, because finalizers call it."""
+        if self.leases.pop(lease_id, None) is not None and notification and self.error is None:
+            self.mux.post((notification, lease_id))
+
+    def _handle_progress(self, progress: pb.PrefetchProgress) -> None:
+        with self.lock:
+            ticket = self.tickets.get(progress.ticket)
+            if ticket is None and self.prefetches_in_flight:
+                self._early_progress.setdefault(progress.ticket, []).append(progress)
+                if len(self._early_progress) > _MAX_EARLY_TICKETS:  # the oldest ticket is finished or abandoned
+                    del self._early_progress[next(iter(self._early_progress))]
+        if ticket is not None:
+            ticket.update(progress)
+
+    def register_ticket(self, ticket: TrackedTicket) -> None:
+        """Register a ticket and replay progress that arrived early."""
+        with self.lock:
+            if self.error is None:
+                self.tickets[ticket.id] = ticket
+            for progress in self._early_progress.pop(ticket.id, ()):  # replay under the lock to preserve order
+                ticket.update(progress)
+        if self.error is not None:
+            ticket.finish(Reason.ATTACHMENT_ENDED)
+
+    def end_prefetch_call(self) -> None:
+        """Record that a Prefetch call returned, and discard unclaimed progress after the last one."""
+        with self.lock:
+            self.prefetches_in_flight -= 1
+            if not self.prefetches_in_flight:
+                self._early_progress.clear()
+
+    # The watchdog.
+
+    def run_watchdog(self) -> None:
+        """Drive the breaker, renew leases and map new extents until the connection fails."""
+        breaker = CircuitBreaker(self._stall_timeout / (STALL_TICKS + 1))
+        poll = select.poll()
+        poll.register(self._wake_fd, select.POLLIN)
+        fd_conn = self._fd_conn
+        if fd_conn is not None:
+            poll.register(fd_conn.fileno(), select.POLLIN)
+
+        idle = 0
+        calls_started = self._calls_started
+        while self.error is None:
+            # Set the flag before rechecking the counter, so that a racing begin_call is not missed.
+            self._idle = idle >= _IDLE_TICKS and not breaker.open
+            if self._idle and self._calls_started != calls_started:
+                self._idle = False
+            if self._idle:
+                breaker.pause()
+
+            for fd, _ in poll.poll(self._poll_timeout_ms(None if self._idle else breaker.interval)):
+                if fd == self._wake_fd:
+                    with contextlib.suppress(BlockingIOError):
+                        os.eventfd_read(self._wake_fd)
+                elif fd_conn is not None:
+                    self._receive_extents(fd_conn)
+
+            busy = self._calls_started != calls_started or self._transfers or self._in_flight()
+            idle = 0 if busy else idle + 1
+            calls_started = self._calls_started
+            self._tick(breaker, time.monotonic())
+
+    def _poll_timeout_ms(self, interval: float | None) -> int:
+        """Return the time until the next tick or lease renewal."""
+        self._next_wakeup = math.inf  # any lease registered during this scan wakes the watchdog
+        due = min((state.renew_at for state in self._renewable_leases()), default=None)
+        wait = 3600.0 if interval is None else interval
+        now = time.monotonic()
+        if due is not None:
+            wait = min(wait, max(due - now, 0))
+        self._next_wakeup = now + wait
+        return int(wait * 1000) + 1
+
+    def _renewable_leases(self) -> list[TrackedLease]:
+        states = (ref() for ref in list(self.leases.values()))
+        return [
+            state
+            for state in states
+            if state is not None and state.end_reason is None and state.renew_at <= state.renew_until
+        ]
+
+    def _in_flight(self) -> int:
+        """Return the number of calls for which the breaker expects a response."""
+        if self._suspect_at == self.responses:
+            return 1
+        return self.mux.waiting + len(self._calls) if not self._transfers else 0
+
+    def _receive_extents(self, fd_conn: FDConn) -> None:
+        try:
+            assert self.extents is not None
+            self.extents.add(fd_conn.receive())
+        except (OSError, KvtierError) as e:
+            self.fail(e if isinstance(e, KvtierError) else UnavailableError(f"fd socket: {e}"))
+
+    def _tick(self, breaker: CircuitBreaker, now: float) -> None:
+        action = breaker.tick(now, self._in_flight(), self.responses)
+        if action is BreakerAction.PING:
+            self._ping()
+        elif action is BreakerAction.TRIP:
+            log.warning("node is not responding; calls fail until it recovers")
+            self.breaker_open = True
+            self.mux.fail_all(
+                UnavailableError(f"the node was silent for {self._stall_timeout * 1000:.0f} ms"), closing=False
+            )
+            # Same order as track_transfer, so no call is missed.
+            for call in (*self._calls.copy(), *self._transfers.copy()):
+                call.cancel()
+        elif action is BreakerAction.RESET:
+            self.mux.resume()
+            self.breaker_open = False
+            log.info("node is responding again")
+            self._on_recover()
+
+        if self.streamed:
+            if breaker.open:  # unary pings expire, unlike a ping queued on the Attach stream
+                self._ping()
+            return
+        self._renew_leases(now)
+
+    def _ping(self) -> None:
+        """Send an empty Renew request as a liveness probe."""
+        if not self.streamed:
+            self.mux.send(pb.AttachRequest(renew=pb.RenewRequest()), want_response=True)
+            return
+        if self._pinging:
+            return
+        self._pinging = True
+        call = self.pages.Renew.future(pb.RenewRequest(), timeout=self.timeouts.call, metadata=self.metadata)
+        call.add_done_callback(self._on_ping_done)
+
+    def _on_ping_done(self, call: Any) -> None:
+        if call.code() not in NO_RESPONSE_CODES:
+            self.responses += 1
+        self._pinging = False
+
+    def _renew_leases(self, now: float) -> None:
+        """Renew leases that have used half of their TTL, until they reach max_hold."""
+        due: dict[float, list[int]] = {}
+        for state in self._renewable_leases():
+            if state.renew_at <= now:
+                due.setdefault(state.ttl, []).append(state.id)
+                state.renew_at = now + max(state.ttl / 2, _MIN_RENEW_INTERVAL)
+        for ttl, ids in due.items():
+            self.mux.send(
+                pb.AttachRequest(renew=pb.RenewRequest(lease_ids=ids, lease_ttl=to_duration(ttl))), want_response=False
+            )
+
+    # Shutdown.
+
+    def end(self, reason: KvtierError) -> None:
+        """Fail the connection and cancel its calls."""
+        self.fail(reason)
+        self.mux.fail_all(copy_error(self.error or reason), closing=True)
+        if self._stream is not None:
+            self._stream.cancel()
+        for call in list(self._calls):
+            call.cancel()
+
+    def close(self, reason: KvtierError) -> None:
+        """Close the connection and end its leases, reservations and tickets. Arrays stay readable."""
+        self.end(reason)
+        self._channel.close()
+        if self._reader is not None:
+            self._reader.join(self.timeouts.dial)
+
+        with self.lock:
+            states = [ref() for ref in list(self.leases.values())]
+            reservations = list(self.reservations)
+            tickets = list(self.tickets.values())
+            self.tickets.clear()
+            self.staging_freed.notify_all()
+
+        for state in states:
+            if state is not None:
+                state.end(_detached_error(state.id), "")
+
+        for reservation in reservations:
+            reservation.orphan()
+        for ticket in tickets:
+            ticket.finish(Reason.ATTACHMENT_ENDED)
+
+        if self.extents is not None:
+            self.extents.retire()
+        self._fd_conn = None
+        with self._wake_lock:
+            os.close(self._wake_fd)
+            self._wake_fd = -1
+        fork.unregister(self)

@@ -1,0 +1,151 @@
+"""Node addresses, credentials and gRPC channel options."""
+
+from __future__ import annotations
+
+import os
+import socket as sockets
+import stat
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Any
+
+import grpc
+
+from kvtier.errors import DeniedError, InvalidError, UnavailableError
+
+KEEPALIVE_SECONDS = 30
+KEEPALIVE_TIMEOUT_SECONDS = 10
+
+_OPTIONS = [
+    ("grpc.keepalive_time_ms", KEEPALIVE_SECONDS * 1000),
+    ("grpc.keepalive_timeout_ms", KEEPALIVE_TIMEOUT_SECONDS * 1000),
+    ("grpc.keepalive_permit_without_calls", 1),
+    ("grpc.http2.max_pings_without_data", 0),
+    ("grpc.enable_retries", 0),
+    ("grpc.enable_http_proxy", 0),
+    ("grpc.use_local_subchannel_pool", 1),  # a new channel must not inherit an old one's backoff
+]
+
+
+Metadata = tuple[tuple[str, str | bytes], ...] | None
+
+
+def default_socket() -> str:
+    """Return the default socket path of `kvtier serve`: $KVTIER_SOCKET, or a per-user location."""
+    if configured := os.environ.get("KVTIER_SOCKET"):
+        return configured
+    if os.geteuid() == 0:
+        return "/run/kvtier/kvtier.sock"
+    runtime = os.environ.get("XDG_RUNTIME_DIR")
+    return str((Path(runtime) / "kvtier" if runtime else _fallback_socket_dir()) / "kvtier.sock")
+
+
+def parse_endpoint(endpoint: str) -> str:
+    """Return the socket path in an adapter's `endpoint` setting, or the default path if it is empty."""
+    if endpoint and not endpoint.startswith("unix://"):
+        raise InvalidError(f"endpoint is {endpoint!r}, want unix://<path of the node's socket>")
+    return endpoint.removeprefix("unix://") or default_socket()
+
+
+def cluster_tls(settings: dict[str, Any]) -> grpc.ChannelCredentials | None:
+    """Pop tls_ca, tls_cert and tls_key from settings and load the PEM files that they name.
+
+    Returns:
+        Credentials for connecting to other nodes, or None if TLS is not configured.
+    """
+    ca = str(settings.pop("tls_ca", "") or os.environ.get("KVTIER_CA", ""))
+    cert = str(settings.pop("tls_cert", ""))
+    key = str(settings.pop("tls_key", ""))
+    if bool(cert) != bool(key):
+        raise InvalidError("tls_cert and tls_key must be set together")
+    if not ca and not cert:
+        return None
+
+    try:
+        pems = [Path(name).read_bytes() if name else None for name in (ca, key, cert)]
+    except OSError as e:
+        raise InvalidError(f"read the PEM files tls_ca, tls_cert and tls_key: {e}") from e
+    return grpc.ssl_channel_credentials(*pems)
+
+
+def _fallback_socket_dir() -> Path:
+    """Return the socket directory used without XDG_RUNTIME_DIR. Any user could have created it."""
+    return Path(os.environ.get("TMPDIR") or "/tmp") / f"kvtier-{os.geteuid()}"
+
+
+def _check_socket_dir(socket: str) -> None:
+    """Reject a directory in which another user could impersonate the node and steal tokens and pages."""
+    directory = _fallback_socket_dir()
+    if Path(socket).parent != directory:
+        return  # an explicitly configured path is trusted
+
+    try:
+        info = directory.lstat()
+    except FileNotFoundError:
+        return
+
+    if not stat.S_ISDIR(info.st_mode) or info.st_uid != os.geteuid() or info.st_mode & 0o022:
+        raise DeniedError(
+            f"{directory} is owned by user {info.st_uid} with mode {stat.S_IMODE(info.st_mode):#o}, so "
+            "another user could impersonate the node: set XDG_RUNTIME_DIR or use a socket in a "
+            "private directory"
+        )
+
+
+@dataclass
+class Target:
+    """The node to connect to. Exactly one of socket and address is set."""
+
+    socket: str = ""
+    address: str = ""
+    tls: grpc.ChannelCredentials | None = None
+    token: str = field(default="", repr=False)
+
+    def validate(self) -> None:
+        if bool(self.socket) == bool(self.address):
+            raise InvalidError("set exactly one of socket (local node) and address (host:port of a remote node)")
+        if self.tls is not None and not isinstance(self.tls, grpc.ChannelCredentials):
+            raise InvalidError(
+                f"tls is {type(self.tls).__name__}, want the result of grpc.ssl_channel_credentials(ca_pem)"
+            )
+        if self.tls is not None and not self.address:
+            raise InvalidError("tls requires address")
+        if self.token and self.address and self.tls is None and not _is_loopback(self.address):
+            raise InvalidError(f"a token for {self.address} needs tls: it would be sent in the clear")
+
+    @property
+    def metadata(self) -> Metadata:
+        return (("authorization", f"Bearer {self.token}"),) if self.token else None
+
+    def channel(self) -> grpc.Channel:
+        """Create a gRPC channel. It connects on first use."""
+        if self.socket:
+            return grpc.insecure_channel(f"unix:{self.socket}", [*_OPTIONS, ("grpc.default_authority", "kvtier")])
+        if self.tls is not None:
+            return grpc.secure_channel(self.address, self.tls, _OPTIONS)
+        return grpc.insecure_channel(self.address, _OPTIONS)
+
+    def probe(self, timeout: float) -> None:
+        """Try the Unix socket directly, which gives a more useful error than a gRPC status."""
+        if not self.socket:
+            return
+        _check_socket_dir(self.socket)
+        with sockets.socket(sockets.AF_UNIX) as probe:
+            probe.settimeout(timeout)
+            try:
+                probe.connect(self.socket)
+            except PermissionError as e:
+                raise DeniedError(
+                    f"socket {self.socket}: {e}: join the group that owns it, or set kvtier serve --socket-group"
+                ) from e
+            except FileNotFoundError as e:
+                raise UnavailableError(
+                    f"socket {self.socket} does not exist: start `kvtier serve`, or pass the path of its --socket"
+                ) from e
+            except OSError as e:
+                raise UnavailableError(f"socket {self.socket}: {e}: is `kvtier serve` running?") from e
+
+
+def _is_loopback(address: str) -> bool:
+    host = address.rsplit(":", 1)[0].strip("[]")
+    return host in ("localhost", "::1") or host.startswith("127.")

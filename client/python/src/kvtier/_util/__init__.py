@@ -1,0 +1,1 @@
+"""Threading and fork helpers that depend on nothing else in kvtier."""

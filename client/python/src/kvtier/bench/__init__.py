@@ -1,0 +1,1 @@
+"""Benchmarks of the Python client. Run them with `python -m kvtier.bench`."""

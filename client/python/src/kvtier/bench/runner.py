@@ -1,0 +1,369 @@
+"""Benchmark the Python client on one node, comparing each result with a baseline from the same run.
+
+Absolute times depend on the machine and its load, so compare the ratios.
+"""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import importlib.util
+import mmap
+import os
+import statistics
+import struct
+import subprocess
+import sys
+import tempfile
+import time
+from collections.abc import Callable, Iterator, Sequence
+from pathlib import Path
+
+import numpy as np
+import xxhash
+
+from kvtier._memory.extents import ByteArray
+from kvtier._transport.target import Target
+from kvtier.client import Client
+from kvtier.errors import KvtierError
+from kvtier.hostrows import HostRows
+from kvtier.types import Layout, Namespace, Part, pack_hashes
+from kvtier.v1 import pages_pb2 as pb
+from kvtier.v1.pages_pb2_grpc import PagesServiceStub
+
+_PAGES = 64
+_CHUNK = 64 << 10
+
+
+@contextlib.contextmanager
+def _temporary_node(binary: str) -> Iterator[str]:
+    """Run a node in a temporary directory and yield its socket path."""
+    with tempfile.TemporaryDirectory(prefix="kvt") as directory:
+        socket = str(Path(directory) / "k.sock")
+        args = [
+            binary,
+            "serve",
+            f"--socket={socket}",
+            "--nvme=0",
+            "--ram=2GiB",
+            "--http-listen=off",
+            "--log-level=error",
+        ]
+        env = {k: v for k, v in os.environ.items() if not k.startswith("KVTIER_")}
+
+        try:
+            process = subprocess.Popen(args, stdout=subprocess.PIPE, text=True, env=env)
+        except OSError as e:
+            sys.exit(f"{binary}: {e.strerror}: pass the binary with --kvtier, or a running node with --socket")
+
+        with process:
+            assert process.stdout is not None
+            try:
+                if not process.stdout.readline().startswith("ready"):
+                    sys.exit(f"{binary} serve did not start")
+                yield socket
+            finally:
+                process.terminate()
+                process.wait(60)
+
+
+def _layout(page_bytes: int) -> Layout:
+    return Layout(
+        model="kvtier/bench",
+        kv_dtype="uint8",
+        attention="mha",
+        layers=1,
+        engine_layout="kvtier/bench",
+        hash_algorithm="kvtier/random",
+        block_tokens=16,
+        parts=(Part("kv", page_bytes),),
+    )
+
+
+_missed_targets: list[str] = []
+
+
+def _percentile(samples: list[float], share: float) -> float:
+    return sorted(samples)[int(len(samples) * share)]
+
+
+def _time_alternating(a: Callable[[], object], b: Callable[[], object], rounds: int) -> tuple[list[float], list[float]]:
+    """Time two functions alternately, so that changes in machine load affect both."""
+    out: tuple[list[float], list[float]] = ([], [])
+    for i in range(-rounds // 10, rounds):
+        for samples, action in zip(out, (a, b), strict=True):
+            start = time.perf_counter()
+            action()
+            if i >= 0:
+                samples.append(time.perf_counter() - start)
+    return out
+
+
+def bench_fetch(client: Client, ns: Namespace, hashes: Sequence[bytes], rounds: int) -> None:
+    """Compare fetching and releasing resident pages with an empty gRPC call."""
+    channel = Target(socket=client.socket).channel()
+    pages = PagesServiceStub(channel)
+    attachment = client.attachment
+
+    def empty() -> None:
+        pages.Renew(pb.RenewRequest(attachment=attachment))
+
+    def get() -> None:
+        lease = client.fetch(ns, hashes)
+        assert lease.usable_blocks == len(hashes)
+        lease.release(wait=False)
+
+    calls, fetches = _time_alternating(empty, get, rounds)
+    channel.close()
+    baseline = statistics.median(calls)
+    measured = statistics.median(fetches)
+    _report(
+        "fetch of 64 local pages, p50",
+        f"{measured * 1e6:.0f} us",
+        f"{measured / baseline:.2f} x",
+        "an empty grpcio call",
+        2.0,
+        True,
+    )
+    _report("  p95", f"{_percentile(fetches, 0.95) * 1e6:.0f} us", "", f"of {_percentile(calls, 0.95) * 1e6:.0f} us")
+
+
+def bench_views(client: Client, ns: Namespace, hashes: Sequence[bytes], rounds: int) -> None:
+    """Measure the cost of creating an array over a page."""
+    samples = []
+    with client.fetch(ns, hashes) as lease:
+        for _ in range(rounds):
+            start = time.perf_counter()
+            arrays = [lease.page(row) for row in range(len(hashes))]
+            samples.append((time.perf_counter() - start) / len(hashes))
+            del arrays
+    each = statistics.median(samples) * 1e6
+    _report("view creation", f"{each:.2f} us a page", f"{each / 5:.2f} x", "5 us", 1.0, True)
+
+
+def _copy_and_sum(into: ByteArray, pages: ByteArray) -> None:
+    """Copy each page and hash it while it is still in the CPU cache."""
+    for to, page in zip(into, pages, strict=True):
+        to[:] = page
+        view = memoryview(to)
+        for offset in range(0, to.size, _CHUNK):
+            xxhash.xxh3_64_intdigest(view[offset : offset + _CHUNK])
+
+
+def bench_store(client: Client, page_bytes: int, pages: int, rounds: int) -> None:
+    """Compare a write with two copies and one XXH3 pass on a single thread."""
+    ns = client.register(_layout(page_bytes))
+    source = np.frombuffer(os.urandom(page_bytes), np.uint8)
+    first, second = np.empty((2, pages, page_bytes), np.uint8)
+    first.fill(1)
+    second.fill(1)
+    stored: list[bytes] = []
+
+    def fill(block: int, part: int, page: ByteArray) -> None:
+        page[:] = source
+
+    def write() -> None:
+        stored[:] = [os.urandom(32) for _ in range(pages)]
+        outcomes = client.write(ns, stored, fill)
+        assert all(o.stored for o in outcomes), outcomes
+
+    def drop() -> None:
+        if stored:
+            client.drop(ns, stored)
+
+    def baseline() -> None:
+        drop()  # kept out of the timed write
+        start = time.perf_counter()
+        for i in range(pages):  # the engine's copy into staging
+            first[i] = source
+        _copy_and_sum(second, first)  # the node's copy into the RAM tier
+        baselines.append(time.perf_counter() - start)
+
+    baselines: list[float] = []
+    _, writes = _time_alternating(baseline, write, rounds)
+    drop()
+    baseline_time = statistics.median(baselines)
+    measured = statistics.median(writes)
+    speed = page_bytes * pages / measured / 1e9
+    _report(
+        f"store, {pages} pages of {page_bytes >> 10} KiB",
+        f"{speed:.2f} GB/s",
+        f"{baseline_time / measured:.2f} x",
+        "2 memcpy and XXH3",
+        0.8,
+    )
+
+
+def _fetch_into(client: Client, ns: Namespace, host: HostRows, hashes: Sequence[bytes], rows: Sequence[int]) -> int:
+    """Have the node copy pages into rows. Adapters avoid this call, since a hung node would hold
+    the rows.
+    """
+    conn = client._connection()
+    request = pb.FetchIntoRequest(
+        attachment=conn.attachment,
+        namespace_id=ns.id,
+        block_hashes=pack_hashes(hashes),
+        region_id=host._regions[ns.id],
+        region_blocks=struct.pack(f"<{len(rows)}I", *rows),
+    )
+    return int(conn.unary(conn.pages.FetchInto, request, "fetch into", client.timeouts.call).usable_blocks)
+
+
+def bench_host_rows(socket: str, page_bytes: int, pages: int, rounds: int) -> None:
+    """Compare the node's direct access to a host pool with one copy and one XXH3 pass."""
+    fd = os.memfd_create("kvtier-bench-rows")
+    os.posix_fallocate(fd, 0, 2 * pages * page_bytes)
+    with (
+        mmap.mmap(fd, 0) as memory,
+        Client(socket, engine="kvtier.bench", stall_timeout=2.0, fences=True) as client,
+    ):
+        client.wait_ready(10)
+        ns = client.register(_layout(page_bytes))
+        host = HostRows(client, fd, page_bytes, 2 * pages)
+        os.close(fd)
+        both = np.frombuffer(memory, np.uint8).reshape(2, pages, page_bytes)
+        both[0] = np.frombuffer(os.urandom(page_bytes), np.uint8)
+        into = np.ones((pages, page_bytes), np.uint8)
+        hashes: list[bytes] = []
+        stored = []
+        loaded = []
+        baselines = []
+
+        for i in range(-2, rounds):  # the first two rounds warm up
+            if hashes:
+                client.drop(ns, hashes)
+            hashes = [os.urandom(32) for _ in range(pages)]
+            start = time.perf_counter()
+            outcomes = host.store(ns, hashes, range(pages))
+            committed = time.perf_counter()
+            usable = _fetch_into(client, ns, host, hashes, range(pages, 2 * pages))
+            fetched = time.perf_counter()
+            _copy_and_sum(into, both[0])
+            if i >= 0:
+                baselines.append(time.perf_counter() - fetched)
+                stored.append(committed - start)
+                loaded.append(fetched - committed)
+
+            assert usable == pages == sum(o.stored for o in outcomes), (usable, outcomes)
+            assert np.array_equal(both[0], both[1])
+            both[1] = 0
+
+        client.drop(ns, hashes)
+        host.close()
+        del both
+
+    for label, samples in (("store", stored), ("FetchInto", loaded)):
+        measured = statistics.median(samples)
+        _report(
+            f"{label}, {pages} host rows of {page_bytes >> 10} KiB",
+            f"{page_bytes * pages / measured / 1e9:.2f} GB/s",
+            f"{statistics.median(baselines) / measured:.2f} x",
+            "1 memcpy and XXH3",
+        )
+
+
+def bench_transformers(client: Client, tokens: int, rounds: int) -> None:
+    if importlib.util.find_spec("torch") is None or importlib.util.find_spec("transformers") is None:
+        print("transformers: not measured, torch and transformers are not installed")
+        return
+
+    from kvtier.bench import transformers_model
+
+    result = transformers_model.measure(client, tokens, rounds)
+    warm = result["warm"]
+    floor = result["floor"]
+    recompute = result["recompute"]
+    _report(
+        "miss overhead, transformers",
+        f"{result['miss_tax']:.3f} x",
+        f"{result['miss_tax']:.3f} x",
+        "first token without kvtier",
+        1.02,
+        True,
+    )
+    _report(
+        f"prefix of {tokens} tokens ({result['mib']:.0f} MiB)",
+        f"{warm * 1e3:.0f} ms",
+        f"{recompute / warm:.1f} x faster",
+        f"recompute, {recompute * 1e3:.0f} ms",
+    )
+    _report(
+        "  one copy and one token alone",
+        f"{floor * 1e3:.0f} ms",
+        f"{recompute / floor:.1f} x faster",
+        "lower bound for a hit",
+    )
+
+
+def bench_vllm(socket: str, tokens: int, rounds: int) -> None:
+    if importlib.util.find_spec("vllm") is None:
+        print("miss overhead of the vLLM connector: not measured, vLLM is not installed")
+        return
+
+    from kvtier.bench import vllm_engine
+
+    result = vllm_engine.measure(socket, tokens, rounds)
+    _report(
+        f"miss overhead, vLLM, {tokens} tokens",
+        f"{result['with'] * 1e3:.1f} ms",
+        f"{result['to none']:.3f} x",
+        f"no connector: {result['none'] * 1e3:.1f} ms",
+        1.02,
+        True,
+    )
+    _report("  vs. connector disabled", "", f"{result['to disabled']:.3f} x", f"{result['disabled'] * 1e3:.1f} ms")
+
+    for kind in ("none", "disabled"):
+        interval = f"{result[f'low {kind}']:.3f} to {result[f'high {kind}']:.3f} x"
+        print(f"  95% interval, {rounds} rounds    {interval} ({kind})", flush=True)
+
+
+def _report(
+    label: str, measured: str, ratio: str, baseline: str, target: float | None = None, at_most: bool = False
+) -> None:
+    verdict = ""
+    if target is not None:
+        value = float(ratio.split()[0])
+        sign, reached = ("<=", value <= target) if at_most else (">=", value >= target)
+        verdict = f"{'ok  ' if reached else 'MISS'} {sign} {target}"
+        _missed_targets.extend([] if reached else [label])
+    print(f"{label:38} {measured:>16}  {ratio:>13} {baseline:28} {verdict}", flush=True)
+
+
+def main(argv: Sequence[str] | None = None) -> int:
+    parser = argparse.ArgumentParser(prog="python -m kvtier.bench", description=__doc__)
+    parser.add_argument("--socket", default="", help="socket of a running node (default: start a temporary node)")
+    parser.add_argument("--kvtier", default="kvtier", help="path of the kvtier binary for the temporary node")
+    parser.add_argument(
+        "--rounds", type=int, default=2000, help="iterations of the shortest benchmark; the others scale with it"
+    )
+    parser.add_argument("--tokens", type=int, default=4096, help="prompt length for the model benchmarks; 0 skips them")
+    args = parser.parse_args(argv)
+
+    try:
+        with contextlib.nullcontext(args.socket) if args.socket else _temporary_node(args.kvtier) as socket:
+            _run(socket, args)
+    except KvtierError as e:
+        sys.exit(f"benchmark failed: {e}")
+    return 1 if _missed_targets else 0
+
+
+def _run(socket: str, args: argparse.Namespace) -> None:
+    with Client(socket, engine="kvtier.bench", stall_timeout=2.0) as client:
+        client.wait_ready(10)
+        ns = client.register(_layout(64 << 10))
+        hashes = [os.urandom(32) for _ in range(_PAGES)]
+
+        def fill(block: int, part: int, page: ByteArray) -> None:
+            page.fill(block)
+
+        client.write(ns, hashes, fill)
+        bench_fetch(client, ns, hashes, args.rounds)
+        bench_views(client, ns, hashes, max(args.rounds // 10, 1))
+        bench_store(client, 256 << 10, 128, max(args.rounds // 100, 2))
+        client.drop(ns, hashes)
+        bench_host_rows(socket, 256 << 10, 128, max(args.rounds // 100, 2))
+        if args.tokens:
+            bench_transformers(client, args.tokens, max(args.rounds // 400, 1))
+    if args.tokens:
+        bench_vllm(socket, min(args.tokens, 1024), max(args.rounds // 50, 4))

@@ -1,0 +1,111 @@
+"""Handles for running prefetches."""
+
+from __future__ import annotations
+
+import struct
+import time
+from collections.abc import Iterator
+
+from kvtier._transport.connection import Connection
+from kvtier._util.condition import ObservableCondition
+from kvtier.errors import ExpiredError
+from kvtier.types import Reason, decode_reason
+from kvtier.v1 import pages_pb2 as pb
+
+
+class Ticket:
+    """Tracks the progress of `Client.prefetch`.
+
+    Attributes:
+        id: The node's ID for the prefetch, or 0 if there was nothing to load.
+        admitted: Number of blocks that will be loaded.
+        refused: Number of blocks skipped for lack of space.
+    """
+
+    def __init__(self, conn: Connection, ticket: int, blocks: int, admitted: int, refused: int) -> None:
+        self.id = ticket
+        self.admitted = admitted
+        self.refused = refused
+        self._conn = conn
+        self._blocks = blocks
+        self.changed = ObservableCondition()
+        self._ready: list[int] = []
+        self._seen: set[int] = set()
+        self._ended: Reason | None = None
+
+    def update(self, progress: pb.PrefetchProgress) -> None:
+        """Apply a progress event from the node. For internal use."""
+        with self.changed:
+            count = len(progress.ready) // 4
+            for block in struct.unpack_from(f"<{count}I", progress.ready):
+                if block < self._blocks and block not in self._seen and self._ended is None:
+                    self._seen.add(block)
+                    self._ready.append(block)
+            self.changed.notify_all()
+        if progress.done:
+            self.finish(decode_reason(progress.reason))
+
+    def finish(self, reason: Reason) -> None:
+        """Mark the prefetch as ended. The first reason wins. For internal use."""
+        with self.changed:
+            if self._ended is None:
+                self._ended = reason
+            self.changed.notify_all()
+        self._conn.tickets.pop(self.id, None)
+
+    @property
+    def ready(self) -> list[int]:
+        """The indexes of the blocks that became ready so far."""
+        self._conn.check_not_forked("the prefetch")
+        with self.changed:
+            return list(self._ready)
+
+    @property
+    def ended(self) -> Reason | None:
+        """None while running, Reason.NONE after completion, or the reason for stopping early."""
+        return self._ended
+
+    def __iter__(self) -> Iterator[int]:
+        """Yield the index of each block as it becomes ready, until the prefetch ends."""
+        index = 0
+        self._conn.check_not_forked("the prefetch")
+        while True:
+            with self.changed:
+                while index >= len(self._ready) and self._ended is None:
+                    self.changed.wait()  # bounded by the node's deadline or the end of the attachment
+                if index >= len(self._ready):
+                    return
+                block = self._ready[index]
+            index += 1
+            yield block
+
+    def wait(self, timeout: float | None = None) -> Reason:
+        """Wait for the prefetch to end.
+
+        Args:
+            timeout: Seconds to wait, or None for no limit.
+
+        Returns:
+            Reason.NONE if it completed, otherwise why it stopped early.
+
+        Raises:
+            ExpiredError: The timeout passed.
+        """
+        self._conn.check_not_forked("the prefetch")
+        deadline = None if timeout is None else time.monotonic() + timeout
+        with self.changed:
+            while self._ended is None:
+                remaining = None if deadline is None else deadline - time.monotonic()
+                if remaining is not None and remaining <= 0:
+                    raise ExpiredError(f"the prefetch has not ended within {timeout} s")
+                self.changed.wait(remaining)
+            return self._ended
+
+    def cancel(self) -> None:
+        """Stop the prefetch. Blocks that are already loaded stay cached. Idempotent."""
+        self._conn.check_not_forked("the prefetch")
+        if self._ended is not None:
+            return
+        request = pb.CancelRequest(attachment=self._conn.attachment, ticket=self.id)
+        self._conn.unary(self._conn.pages.Cancel, request, "cancel", self._conn.timeouts.call)
+        self.finish(Reason.CANCELLED)

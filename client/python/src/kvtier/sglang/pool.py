@@ -1,0 +1,185 @@
+"""Describes an SGLang host pool and copies its pages."""
+
+from __future__ import annotations
+
+import ctypes
+from collections.abc import Callable
+from typing import Any
+
+import torch
+
+from kvtier._memory.extents import ByteArray
+from kvtier.errors import IncompatibleError, InvalidError
+from kvtier.hashing import SGLANG
+from kvtier.types import Layout, Part
+
+KV = "kv"  # SGLang's name for the primary pool
+
+_EPOCH = 1
+_LAYOUTS = ("layer_first", "page_first", "page_first_direct", "page_head")
+
+CopyPage = Callable[[int, ByteArray], None]  # called with the key's index and its page
+Fragments = list[tuple[int, int]]  # address and length of each fragment of a page
+
+
+class HostPool:
+    """One host pool. A `logical` pool has no bytes of its own; its data lives in other pools."""
+
+    def __init__(self, host: Any, name: str, config: Any, revision: str, by_pointer: bool) -> None:
+        self.host = host
+        self.name = name
+        self.order = str(getattr(host, "layout", ""))
+        if self.order not in _LAYOUTS or getattr(host, "stores_page_envelope", False):
+            raise IncompatibleError(f"host pool layout {self.order!r}; this backend works with {', '.join(_LAYOUTS)}")
+        self.page_tokens = int(host.page_size)
+        self.logical = not int(getattr(host, "size_per_token", 1))
+        self.by_pointer = by_pointer and not self.logical
+        self.replicated = bool(config.is_mla_model) and (name == KV or not _differs_per_rank(host, name))
+        self.layout: Layout | None = None
+        if not self.logical:
+            self.layout = self._build_layout(config, revision)
+
+    def _build_layout(self, config: Any, revision: str) -> Layout:
+        pool = self.host
+        size, access = self._page_size()
+        tag = getattr(pool, "storage_format_tag", None)
+        rank = "all" if self.replicated else f"{config.tp_rank}"
+        placement = [
+            f"tp{rank}of{config.tp_size}",
+            f"pp{config.pp_rank}of{config.pp_size}from{getattr(pool, 'start_layer', 0)}",
+            f"cp{config.attn_cp_rank}of{config.attn_cp_size}",
+            f"dcp{config.dcp_rank}of{config.dcp_size}",
+        ]
+        auxiliary = [] if self.name == KV else [self.name, type(pool).__name__, f"page{self.page_tokens}"]
+        return Layout(
+            model=str(config.model_name),
+            revision=revision,
+            kv_dtype=str(pool.dtype).removeprefix("torch."),
+            attention="mla" if config.is_mla_model else "gqa",
+            layers=max(int(getattr(pool, "layer_num", 0) or getattr(pool, "num_mamba_layers", 0)), 1),
+            kv_heads=int(getattr(pool, "head_num", 0) or 0),
+            head_dim=int(getattr(pool, "head_dim", 0) or 0),
+            engine_layout="/".join(
+                ["sglang", *auxiliary, self.order, access, *placement, *([str(tag)] if tag else [])]
+            ),
+            engine_epoch=_EPOCH,
+            tensor_parallel=max(int(config.tp_size), 1),
+            pipeline_parallel=max(int(config.pp_size), 1),
+            hash_algorithm=SGLANG,
+            block_tokens=self.page_tokens,
+            parts=(Part("page", size),),
+        )
+
+    def _page_size(self) -> tuple[int, str]:
+        """Return the page size and the access method, preferring pointers if the pool offers them."""
+        if self.by_pointer:
+            try:
+                _, sizes = self.host.get_page_buffer_meta(torch.arange(self.page_tokens))
+                return sum(sizes), f"pointers/{len(sizes)}"
+            except (NotImplementedError, ValueError, AttributeError):
+                if self.name == KV:
+                    raise
+                self.by_pointer = False
+        flat = self.host.get_dummy_flat_data_page()
+        return flat.numel() * flat.element_size(), "flat"
+
+    def reader(self, keys: list[str], indices: torch.Tensor) -> CopyPage:
+        """Return a function that copies pages into the pool. indices has page_tokens entries per key."""
+        self._check(keys, indices)
+        if self.by_pointer:
+            located = self._locate(keys, indices)
+            return lambda offset, page: _copy_out(page, located[offset])
+
+        starts = indices[:: self.page_tokens].tolist()
+
+        def put(offset: int, page: ByteArray) -> None:
+            into = self.host.get_dummy_flat_data_page()
+            copy_to(into, page)
+            self.host.set_from_flat_data_page(starts[offset], into)
+
+        return put
+
+    def writer(self, keys: list[str], indices: torch.Tensor) -> CopyPage:
+        """Return a function that copies pages out of the pool."""
+        self._check(keys, indices)
+        if self.by_pointer:
+            located = self._locate(keys, indices)
+            return lambda offset, page: _copy_in(page, located[offset])
+        starts = indices[:: self.page_tokens].tolist()
+        return lambda offset, page: copy_from(page, self.host.get_data_page(starts[offset], flat=True))
+
+    def _check(self, keys: list[str], indices: torch.Tensor) -> None:
+        if len(indices) != len(keys) * self.page_tokens:
+            raise InvalidError(
+                f"{len(indices)} indices for {len(keys)} pages of {self.page_tokens} in pool {self.name}"
+            )
+
+    def _locate(self, keys: list[str], indices: torch.Tensor) -> list[Fragments]:
+        pointers, sizes = self.host.get_page_buffer_meta(indices)
+        per_page = len(pointers) // max(len(keys), 1)
+        fragments = list(zip(pointers, sizes, strict=True))
+        return [fragments[offset * per_page : (offset + 1) * per_page] for offset in range(len(keys))]
+
+
+def _differs_per_rank(host: Any, name: str) -> bool:
+    """Return whether the ranks of an MLA model hold different bytes in this pool.
+
+    A grouped-query draft pool differs too, but SGLang stores only the first rank's. Sharing it is
+    safe because the target model verifies every draft.
+    """
+    grouped = any(kind.__name__ == "MHATokenToKVPoolHost" for kind in type(host).__mro__)
+    return name == "mamba" or (grouped and not name.startswith("draft"))
+
+
+def copy_to(into: torch.Tensor, page: ByteArray) -> None:
+    flat = into.view(-1).view(torch.uint8)
+    if flat.numel() != page.size:
+        raise InvalidError(f"destination has {flat.numel()} bytes, the page has {page.size}")
+    flat.numpy()[:] = page
+
+
+def copy_from(page: ByteArray, value: torch.Tensor) -> None:
+    flat = value.contiguous().view(-1).view(torch.uint8)
+    if flat.numel() != page.size:
+        raise InvalidError(f"source has {flat.numel()} bytes, the page has {page.size}")
+    page[:] = flat.numpy()
+
+
+def _copy_out(page: ByteArray, fragments: Fragments) -> None:
+    _check_fragments(page, fragments)
+    offset = page.ctypes.data
+    for pointer, size in fragments:
+        ctypes.memmove(pointer, offset, size)
+        offset += size
+
+
+def _copy_in(page: ByteArray, fragments: Fragments) -> None:
+    _check_fragments(page, fragments)
+    offset = page.ctypes.data
+    for pointer, size in fragments:
+        ctypes.memmove(offset, pointer, size)
+        offset += size
+
+
+def _check_fragments(page: ByteArray, fragments: Fragments) -> None:
+    total = sum(size for _, size in fragments)
+    if total != page.size:
+        raise InvalidError(f"fragments have {total} bytes, the page has {page.size}")
+
+
+def leading_hits(present: list[bool]) -> int:
+    """Return the number of leading True values."""
+    return present.index(False) if False in present else len(present)
+
+
+def restorable_lengths(present: list[bool], trailing: int) -> list[int]:
+    """Return, in ascending order, the prefix lengths whose last `trailing` pages (0: all) are present."""
+    if not trailing:
+        return list(range(1, leading_hits(present) + 1))
+    out = []
+    run = 0
+    for length, hit in enumerate(present, 1):
+        run = run + 1 if hit else 0
+        if run >= min(trailing, length):
+            out.append(length)
+    return out

@@ -1,0 +1,324 @@
+"""An SGLang HiCache storage backend.
+
+    python -m sglang.launch_server --enable-hierarchical-cache --hicache-mem-layout page_first \\
+      --hicache-storage-backend dynamic --hicache-storage-backend-extra-config '{"backend_name": "kvtier",
+        "module_path": "kvtier.sglang", "class_name": "KvtierHiCache", "interface_v1": 1}'
+
+Each SGLang page is one kvtier page. With interface_v1 it is copied once, directly between the host
+pool and shared memory; otherwise it passes through flat tensors. The auxiliary pools of hybrid and
+draft models get their own namespaces. SGLang's keys cover only tokens, so the namespace records the
+model, dtypes, layout, pool and ranks. Storage calls never raise, because that would kill SGLang's
+threads.
+"""
+
+from __future__ import annotations
+
+import logging
+import threading
+from collections.abc import Callable, Sequence
+from typing import Any, TypeVar
+
+import torch
+from sglang.srt.mem_cache import hicache_storage
+
+from kvtier._integration.compat import SGLANG, check_engine
+from kvtier._memory.extents import ByteArray
+from kvtier._transport.target import cluster_tls, parse_endpoint
+from kvtier.client import Client
+from kvtier.errors import InvalidError, KvtierError
+from kvtier.sglang.keys import clear, engine_fingerprint, hash_keys, track_flushes
+from kvtier.sglang.pool import KV, CopyPage, HostPool, copy_from, copy_to, leading_hits, restorable_lengths
+from kvtier.sglang.sessions import Sessions
+from kvtier.types import MAX_CALL_BLOCKS, Mode, Namespace, Retention, Tier
+
+log = logging.getLogger("kvtier")
+
+SUPPORTED_VERSIONS = "SGLang 0.5.23"
+
+_POLICIES = ("all_pages", "trailing_pages")  # which pages of a pool a prefix needs
+# Keys of the extra config that SGLang itself reads.
+_SGLANG_KEYS = {"backend_name", "module_path", "class_name", "interface_v1", "tp_lcm_size"}
+_SGLANG_KEY_PREFIXES = ("hicache_", "prefetch_")
+
+T = TypeVar("T")
+
+
+class KvtierHiCache(hicache_storage.HiCacheStorage):  # type: ignore[misc]
+    """Implements HiCacheStorage. SGLang creates one per rank, then registers its host pools."""
+
+    def __new__(cls, *_: Any, **__: Any) -> KvtierHiCache:
+        check_interface(cls)
+        instance: KvtierHiCache = super().__new__(cls)
+        return instance
+
+    def __init__(self, storage_config: Any, kwargs: dict[str, Any] | None = None) -> None:
+        self._config = storage_config
+        extra = dict(storage_config.extra_config or {})
+        options = {k: v for k, v in extra.items() if k not in _SGLANG_KEYS and not k.startswith(_SGLANG_KEY_PREFIXES)}
+        socket = parse_endpoint(str(options.pop("endpoint", "")))
+        if not storage_config.model_name:
+            raise InvalidError(
+                "a model name is required to keep the pages of different models apart: set --served-model-name"
+            )
+
+        self._fetch_timeout = float(options.pop("fetch_timeout", 2.0))
+        self._salt = str(options.pop("salt", "")).encode()
+        revision = str(options.pop("revision", ""))
+        self._revision = "+".join(filter(None, (revision, engine_fingerprint(str(storage_config.model_name)))))
+        token = str(options.pop("token", ""))
+        stall = float(options.pop("stall_timeout", 0.25))
+        tls = cluster_tls(options)
+        staging = int(options.pop("staging_bytes", 0))
+        rate = float(options.pop("prefill_rate", 0))
+        if options:
+            raise InvalidError(
+                f"unknown keys {sorted(options)} in the extra config; valid keys are endpoint, token, salt, revision, "
+                "stall_timeout, fetch_timeout, staging_bytes, prefill_rate, tls_ca, tls_cert and tls_key"
+            )
+
+        self._zero_copy = bool(extra.get("interface_v1"))
+        self._writer = bool(storage_config.is_storage_writer)
+        self._client = Client(
+            socket,
+            token=token,
+            engine="sglang",
+            stall_timeout=stall,
+            staging_bytes=staging,
+            prefill_rate=rate,
+            cluster_tls=tls,
+        )
+        self._lock = threading.Lock()
+        self._pools: dict[str, HostPool] = {}
+        self._registered: dict[str, Namespace] = {}
+        self._sessions = Sessions(self._client, self._namespace, hash_keys, _rank_suffix(storage_config))
+
+    def register_mem_pool_host(self, mem_pool_host: Any) -> None:
+        """Register the primary host pool. Raises IncompatibleError for an unknown layout."""
+        super().register_mem_pool_host(mem_pool_host)
+        self._pools[KV] = HostPool(mem_pool_host, KV, self._config, self._revision, self._zero_copy)
+        track_flushes(mem_pool_host)
+
+    def register_mem_host_pool_v2(self, host_pool: Any, host_pool_name: Any) -> None:
+        """Register an auxiliary pool of a hybrid or draft model."""
+        super().register_mem_host_pool_v2(host_pool, host_pool_name)
+        name = str(host_pool_name)
+        if name != KV:
+            self._pools[name] = HostPool(host_pool, name, self._config, self._revision, True)
+
+    def _pool(self, name: str = KV) -> HostPool:
+        pool = self._pools.get(name)
+        if pool is None:
+            raise InvalidError(f"host pool {name} is not registered")
+        return pool
+
+    def _namespace(self, name: str = KV) -> Namespace:
+        layout = self._pool(name).layout
+        if layout is None:
+            raise InvalidError(f"host pool {name} holds no bytes")
+        with self._lock:
+            if name not in self._registered:
+                self._registered[name] = self._client.register(layout, self._salt)
+            return self._registered[name]
+
+    def _errors_as_miss(self, operation: str, action: Callable[[], T], fallback: T) -> T:
+        """Run action, returning fallback on any error."""
+        try:
+            return action()
+        except KvtierError as e:
+            log.debug("%s: %s", operation, e)
+        except Exception:  # an exception would stop all later prefetches and backups
+            log.exception("%s", operation)
+        return fallback
+
+    # Lookups.
+
+    def batch_exists(self, keys: list[str], extra_info: Any = None) -> int:
+        """Return the number of leading keys that are stored."""
+        self._notify_session(self._sessions.on_lookup, keys, extra_info)
+        return leading_hits(self._lookup(KV, keys))
+
+    def _lookup(self, name: str, keys: list[str]) -> list[bool]:
+        if not keys:
+            return []
+
+        def lookup() -> list[bool]:
+            if self._pool(name).logical:
+                return [True] * len(keys)
+            ns = self._namespace(name)
+            hashes = hash_keys(keys)
+            calls = range(0, len(hashes), MAX_CALL_BLOCKS)
+            found = (self._client.lookup(ns, hashes[index : index + MAX_CALL_BLOCKS]) for index in calls)
+            return [tier is not Tier.NONE for part in found for tier in part.tiers]
+
+        return self._errors_as_miss("exists", lookup, [False] * len(keys))
+
+    def exists(self, key: str) -> bool:
+        return self.batch_exists([key]) == 1
+
+    # The v1 interface: direct copies to and from the host pool.
+
+    def batch_get_v1(self, keys: list[str], host_indices: torch.Tensor, extra_info: Any = None) -> list[bool]:
+        succeeded = self._load(KV, keys, host_indices)
+        self._notify_session(self._sessions.on_loaded, keys[: leading_hits(succeeded)], extra_info)
+        return succeeded
+
+    def batch_set_v1(self, keys: list[str], host_indices: torch.Tensor, extra_info: Any = None) -> list[bool]:
+        return self._store(KV, keys, host_indices, extra_info)
+
+    def _load(self, name: str, keys: list[str], indices: torch.Tensor) -> list[bool]:
+        return self._errors_as_miss("get", lambda: self._read(name, keys, indices), [False] * len(keys))
+
+    def _store(self, name: str, keys: list[str], indices: torch.Tensor, extra_info: Any) -> list[bool]:
+        params = self._errors_as_miss("session", lambda: self._sessions.params(extra_info), None)
+        retention = params.retention if params is not None else None
+        succeeded = self._errors_as_miss(
+            "set", lambda: self._write(name, keys, indices, retention), [False] * len(keys)
+        )
+        if name == KV:
+            self._notify_session(self._sessions.on_stored, keys[: leading_hits(succeeded)], extra_info)
+        return succeeded
+
+    def _notify_session(self, handler: Callable[[list[str], Any], None], keys: list[str], extra_info: Any) -> None:
+        """Report keys to the call's session, unless this rank does not store these pages."""
+
+        def notify() -> None:
+            if self._writer or not self._pool().replicated:
+                handler(keys, extra_info)
+
+        if keys and extra_info is not None:
+            self._errors_as_miss("session", notify, None)
+
+    def _read(self, name: str, keys: list[str], indices: torch.Tensor) -> list[bool]:
+        pool = self._pool(name)
+        return [True] * len(keys) if pool.logical else self._get(keys, pool.reader(keys, indices), name)
+
+    def _write(
+        self, name: str, keys: list[str], indices: torch.Tensor, retention: Retention | None = None
+    ) -> list[bool]:
+        pool = self._pool(name)
+        return [True] * len(keys) if pool.logical else self._set(keys, pool.writer(keys, indices), name, retention)
+
+    # The v2 interface: auxiliary pools.
+
+    def batch_exists_v2(self, keys: list[str], pool_transfers: Any = None, extra_info: Any = None) -> Any:
+        """Return the longest prefix that every pool can serve, and all other such lengths.
+
+        A pool that stores only trailing pages may not serve shorter prefixes, so SGLang needs each
+        rank's full set of lengths.
+        """
+        kv = self.batch_exists(keys, extra_info)
+        hits: dict[Any, int] = {hicache_storage.PoolName.KV: kv} if kv else {}
+        restorable = set(range(1, kv + 1))
+        for transfer in pool_transfers or ():
+            policy = str(getattr(transfer.hit_policy, "value", transfer.hit_policy))
+            if policy not in _POLICIES:
+                continue  # SGLang does not rely on a pool that is left out of the result
+            trailing = max(1, len(transfer.keys or ())) if policy == "trailing_pages" else 0
+            lengths = restorable_lengths(self._lookup(str(transfer.name), keys[:kv]), trailing)
+            if lengths:
+                hits[transfer.name] = lengths[-1]
+            restorable.intersection_update(lengths)
+        common = sorted(restorable)
+        return hicache_storage.PoolTransferResult(common[-1] if common else 0, hits, restorable_prefix_pages=common)
+
+    def batch_get_v2(self, transfers: Any, extra_info: Any = None) -> dict[str, list[bool]]:
+        return {t.name: self._transfer(t, self._load) for t in transfers}
+
+    def batch_set_v2(self, transfers: Any, extra_info: Any = None) -> dict[str, list[bool]]:
+        def store(name: str, keys: list[str], indices: torch.Tensor) -> list[bool]:
+            return self._store(name, keys, indices, extra_info)
+
+        return {t.name: self._transfer(t, store) for t in transfers}
+
+    def _transfer(self, t: Any, action: Callable[[str, list[str], torch.Tensor], list[bool]]) -> list[bool]:
+        keys = list(t.keys or ())
+        if not keys or t.host_indices is None:
+            return [False] * len(keys)
+        return action(str(t.name), keys, t.host_indices)
+
+    # Flat tensors.
+
+    def batch_get(
+        self, keys: list[str], target_locations: Sequence[torch.Tensor] | None = None, target_sizes: Any = None
+    ) -> list[torch.Tensor | None]:
+        found: list[torch.Tensor | None] = [None] * len(keys)
+
+        def put(index: int, page: ByteArray) -> None:
+            into = (
+                target_locations[index]
+                if target_locations is not None
+                else self.mem_pool_host.get_dummy_flat_data_page()
+            )
+            copy_to(into, page)
+            found[index] = into
+
+        succeeded = self._errors_as_miss("get", lambda: self._get(keys, put), [False] * len(keys))
+        return [tensor if ok else None for tensor, ok in zip(found, succeeded, strict=True)]
+
+    def batch_set(
+        self,
+        keys: list[str],
+        values: Sequence[torch.Tensor] | None = None,
+        target_locations: Any = None,
+        target_sizes: Any = None,
+    ) -> bool:
+        if values is None or len(values) != len(keys):
+            return False
+        tensors = values
+
+        def fill(index: int, page: ByteArray) -> None:
+            copy_from(page, tensors[index])
+
+        return all(self._errors_as_miss("set", lambda: self._set(keys, fill), [False]))
+
+    def get(
+        self, key: str, target_location: torch.Tensor | None = None, target_sizes: Any = None
+    ) -> torch.Tensor | None:
+        return self.batch_get([key], None if target_location is None else [target_location])[0]
+
+    def set(
+        self, key: str, value: torch.Tensor | None = None, target_location: Any = None, target_sizes: Any = None
+    ) -> bool:
+        return value is not None and self.batch_set([key], [value])
+
+    # Shared by all interfaces.
+
+    def _get(self, keys: list[str], put: CopyPage, name: str = KV) -> list[bool]:
+        """Copy each stored page with put. SGLang uses the pages before the first miss."""
+        lease = self._client.fetch(self._namespace(name), hash_keys(keys), mode=Mode.SET, timeout=self._fetch_timeout)
+        out = [False] * len(keys)
+        for row in range(lease.rows):
+            page = lease.page(row)
+            if page is not None:
+                put(row, page)
+                out[row] = True
+            del page
+        lease.release()  # raises LostError if a slot was reused during the copy
+        return out
+
+    def _set(self, keys: list[str], fill: CopyPage, name: str = KV, retention: Retention | None = None) -> list[bool]:
+        if not self._writer and self._pool(name).replicated:
+            return [True] * len(keys)  # another rank stores the same bytes
+        outcomes = self._client.write(
+            self._namespace(name), hash_keys(keys), lambda index, part, page: fill(index, page), retention=retention
+        )
+        return [outcome.stored for outcome in outcomes]
+
+    def clear(self) -> None:
+        """Hide all stored pages from this engine. Other engines still find them."""
+        clear()
+
+    def close(self) -> None:
+        self._sessions.close()
+        self._client.close()
+
+
+def _rank_suffix(config: Any) -> str:
+    """Return the suffix of this rank's session names. It is empty for rank 0."""
+    ranks = {"tp": config.tp_rank, "pp": config.pp_rank, "cp": config.attn_cp_rank}
+    return "".join(f".{name}{rank}" for name, rank in ranks.items() if rank)
+
+
+def check_interface(backend: type) -> None:
+    """Raise IncompatibleError if the installed SGLang's interface does not match the backend."""
+    check_engine(backend, SGLANG, SUPPORTED_VERSIONS)

@@ -1,0 +1,595 @@
+"""A prefix cache for Hugging Face transformers that persists across calls, processes and restarts.
+
+    prefixes = PrefixCache(client, model)
+    hit = prefixes.restore(input_ids)          # hit.tokens need no prefill
+    out = model.generate(input_ids, past_key_values=hit.cache)
+    prefixes.save(out, hit.cache)
+
+`prefixes.generate(input_ids, max_new_tokens=64)` does the same in one call.
+
+A page holds one block's keys and values for all layers of one attention type. A node that is down,
+full or slow never fails a request: it causes a miss, which is counted in `stats`.
+"""
+
+from __future__ import annotations
+
+import inspect
+import logging
+import sys
+import threading
+import time
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import Any
+
+import torch
+import transformers
+from transformers import cache_utils
+
+from kvtier._memory.extents import ByteArray
+from kvtier.client import Client
+from kvtier.errors import IncompatibleError, InvalidError, KvtierError, LostError
+from kvtier.hashing import VLLM_DEFAULT_SEED, VLLM_SHA256, hash_tokens
+from kvtier.lease import Lease
+from kvtier.transformers.fingerprint import ChangeDetector, fingerprint, has_custom_hooks, max_cacheable_tokens
+from kvtier.types import Layout, Namespace, Part, Retention, Tier
+
+log = logging.getLogger("kvtier")
+
+SUPPORTED_VERSIONS = "transformers 5.16 to 5.19"
+
+_EPOCH = 1  # bump when the byte order within a page changes
+
+# Generation settings that bypass the cache, because cache rows would not match prompt rows or the
+# output needs more than keys and values.
+_MUST_BE_ONE = ("num_beams", "num_return_sequences", "num_beam_groups", "guidance_scale", "use_cache")
+_MUST_BE_UNSET = (
+    "assistant_early_exit",
+    "cache_implementation",
+    "constraints",
+    "dola_layers",
+    "force_words_ids",
+    "low_memory",
+    "output_attentions",
+    "output_hidden_states",
+    "penalty_alpha",
+    "prefill_chunk_size",  # chunking ignores a restored prefix
+    "prompt_lookup_num_tokens",
+    "speculation_type",
+    "token_healing",
+    "use_mtp",
+)
+# Other arguments of generate that do not affect keys and values.
+_HARMLESS_ARGUMENTS = (
+    "attention_mask",  # checked separately for padding
+    "generation_config",
+    "logits_processor",
+    "prefix_allowed_tokens_fn",
+    "stopping_criteria",
+    "streamer",
+    "synced_gpus",
+    "tokenizer",
+)
+# Models that rely on the cache, not the mask, to drop tokens outside the sliding window.
+_NEEDS_WINDOW_EVICTION = ("moshi",)
+
+
+@dataclass
+class Hit:
+    """The result of `PrefixCache.restore`: a cache and the number of prompt tokens in it."""
+
+    cache: Any  # a transformers.DynamicCache
+    tokens: int = 0
+    tiers: tuple[Tier, ...] = ()  # source tier of each block in the first row
+    error: str = ""  # the failure that caused a miss, if any
+
+
+@dataclass
+class Stats:
+    """Counters over the lifetime of a PrefixCache."""
+
+    prompt_tokens: int = 0
+    restored_tokens: int = 0
+    saved_blocks: int = 0
+    failed_restores: int = 0
+    failed_saves: int = 0
+    bypassed: int = 0  # generate calls that could not use the cache
+    last_error: str = ""
+
+
+@dataclass
+class _Layer:
+    """The shape of a layer and its offset, in elements, within its part's page."""
+
+    part: int
+    key: tuple[int, int]  # heads, head dimension
+    value: tuple[int, int]
+    window: int  # 0 for full attention
+    device: torch.device
+    offset: int = 0
+
+
+@dataclass
+class _Shape:
+    layers: list[_Layer]
+    dtype: torch.dtype
+    parts: list[tuple[str, int, int]] = field(default_factory=list)  # name, window, elements of a page
+
+
+class PrefixCache:
+    """Saves and restores the prefixes of one model.
+
+    The namespace includes a fingerprint of the config, weights and adapters, which is refreshed
+    when they change. Different models therefore do not share pages, even under the same name.
+    """
+
+    def __init__(
+        self,
+        client: Client,
+        model: Any,
+        *,
+        block_tokens: int = 64,
+        model_id: str = "",
+        revision: str = "",
+        salt: bytes = b"",
+        seed: str = VLLM_DEFAULT_SEED,
+        fetch_timeout: float = 2.0,
+        save_timeout: float = 5.0,
+        retention: Retention | None = None,
+    ) -> None:
+        """Inspect the model with two short forward passes.
+
+        Args:
+            client: The kvtier client. The caller keeps ownership.
+            model: A causal language model in eval mode.
+            block_tokens: Tokens per block. Only full blocks are stored.
+            model_id: Model name. Defaults to the one in the config.
+            revision: Model revision. Defaults to the one in the config.
+            salt: Separates this cache from others for the same model.
+            seed: Seed of the block hash chain.
+            fetch_timeout: Seconds allowed for loading pages from disk or peers.
+            save_timeout: Seconds after which a save skips its remaining blocks.
+            retention: Eviction hint for saved blocks.
+
+        Raises:
+            IncompatibleError: The model or the transformers version is not supported.
+            InvalidError: The model is in training mode, or block_tokens is not positive.
+        """
+        if block_tokens < 1:
+            raise InvalidError(f"block_tokens is {block_tokens}, want at least 1")
+        check_interface()
+        if model.training:  # dropout would make the model look non-causal to _probe
+            raise InvalidError("the model is in training mode: call model.eval() first")
+
+        self.client = client
+        self.model = model
+        self.block_tokens = block_tokens
+        self.stats = Stats()
+        self._salt = salt
+        self._seed = seed
+        self._fetch_timeout = fetch_timeout
+        self._save_timeout = save_timeout
+        self._retention = retention
+        self._model_id = model_id
+        self._revision = revision
+        self._registered: Namespace | None = None
+        self._lock = threading.Lock()
+        self._inspect_model()
+
+    def _inspect_model(self) -> None:
+        detector = ChangeDetector(self.model)  # created first, so that it catches changes during the probe
+        self._shape = _probe(self.model, self.block_tokens)
+        self.layout = _layout(self.model, self._shape, self.block_tokens, self._model_id, self._revision, self._seed)
+        self._registered = None
+        self._detector = detector
+        self._max_tokens = max_cacheable_tokens(self.model.config)
+
+    def _refresh_layout(self) -> None:
+        """Rebuild the layout if the model has changed."""
+        with self._lock:
+            if self._detector.changed():
+                self._inspect_model()
+
+    def _empty_cache(self, known: int = 0) -> Any:
+        """Return an empty cache tagged with the model revision and the tokens that `save` should skip."""
+        cache = _plain_cache()
+        cache.kvtier_revision = self.layout.revision
+        cache.kvtier_known = known
+        return cache
+
+    def _is_altered(self) -> bool:
+        """Return whether training mode, autocast or hooks currently change the model's output."""
+        return self.model.training or torch.is_autocast_enabled(self.model.device.type) or has_custom_hooks(self.model)
+
+    def _namespace(self) -> Namespace:
+        """Register the namespace on first use, since the node may be down at construction."""
+        with self._lock:
+            if self._registered is None:
+                self._registered = self.client.register(self.layout, self._salt)
+            return self._registered
+
+    def hashes(self, tokens: Sequence[int]) -> list[bytes]:
+        """Return the hashes of a prompt's full blocks."""
+        return hash_tokens(tokens, self.block_tokens, self._seed)
+
+    # Restoring.
+
+    def restore(self, input_ids: torch.Tensor) -> Hit:
+        """Load the longest stored prefix, always leaving the last token to be computed.
+
+        Args:
+            input_ids: Token IDs of shape [batch, tokens], without padding.
+
+        Returns:
+            A cache to pass as past_key_values. In a batch, all rows get the shortest row's hit.
+
+        Raises:
+            InvalidError: input_ids has the wrong shape.
+        """
+        rows = _rows(input_ids)
+        if self._is_altered():
+            return Hit(self._empty_cache(known=sys.maxsize))
+
+        cacheable = len(rows[0]) <= self._max_tokens
+        max_blocks = min((len(rows[0]) - 1) // self.block_tokens, self.layout.max_call_blocks) if cacheable else 0
+        self.stats.prompt_tokens += len(rows) * len(rows[0])
+        try:
+            self._refresh_layout()
+            hit = (
+                self._restore([self.hashes(row)[:max_blocks] for row in rows])
+                if max_blocks
+                else Hit(self._empty_cache())
+            )
+        except Exception as e:
+            self.stats.failed_restores += 1
+            self._record_failure("restore", e)
+            return Hit(self._empty_cache(), error=str(e))
+        self.stats.restored_tokens += len(rows) * hit.tokens
+        return hit
+
+    def _restore(self, hashes: list[list[bytes]]) -> Hit:
+        ns = self._namespace()
+        leases: list[Lease] = []
+        for row in hashes:
+            leases.append(self.client.fetch(ns, row, timeout=self._fetch_timeout))
+
+        blocks = min(lease.usable_blocks for lease in leases)
+        if not blocks:
+            return Hit(self._empty_cache())
+
+        for i, lease in enumerate(leases):
+            if lease.usable_blocks > blocks:  # a shorter prefix may need different sliding-window pages
+                leases[i] = self.client.fetch(ns, hashes[i][:blocks], timeout=self._fetch_timeout)
+
+        if any(lease.usable_blocks < blocks for lease in leases):
+            return Hit(self._empty_cache())
+        # The zeros before a sliding window must never be saved.
+        cache = self._empty_cache(known=blocks * self.block_tokens)
+        pages = [[self._pages(lease, part, blocks) for part in range(len(self._shape.parts))] for lease in leases]
+        for index, layer in enumerate(self._shape.layers):
+            part_pages = [row[layer.part] for row in pages]
+            keys, values = self._gather(part_pages, layer)
+            cache.update(keys.to(layer.device), values.to(layer.device), index)
+
+        del pages, part_pages
+        for lease in leases:
+            lease.check()
+
+        tiers = leases[0].tiers
+        for lease in leases:
+            lease.release(wait=False)
+
+        for module in self.model.modules():
+            # Left by the previous request, and reused if the cache is not empty.
+            if vars(module).get("rope_deltas") is not None:
+                module.rope_deltas = None
+        return Hit(cache, blocks * self.block_tokens, tiers)
+
+    def _pages(self, lease: Lease, part: int, blocks: int) -> list[torch.Tensor]:
+        """Return a part's pages as tensors. Pages outside the window become zeros, which the mask
+        hides.
+        """
+        name, _, elements = self._shape.parts[part]
+        last = self.layout.parts[part].last_blocks or blocks
+        out = []
+        for row in range(blocks):
+            page = lease.tensor(row, part, dtype=self._shape.dtype)
+            if page is None and row >= blocks - last:
+                raise LostError(f"the page of block {row} part {name} is missing")
+            out.append(page if page is not None else torch.zeros(elements, dtype=self._shape.dtype))
+        return out
+
+    def _gather(self, rows: list[list[torch.Tensor]], layer: _Layer) -> tuple[torch.Tensor, torch.Tensor]:
+        """Copy one layer's keys and values out of the pages of all rows."""
+        (kh, kd), (vh, vd), n = layer.key, layer.value, self.block_tokens
+        middle = layer.offset + kh * n * kd
+        end = middle + vh * n * vd
+        keys = [torch.cat([page[layer.offset : middle].view(kh, n, kd) for page in pages], dim=1) for pages in rows]
+        values = [torch.cat([page[middle:end].view(vh, n, vd) for page in pages], dim=1) for pages in rows]
+        return torch.stack(keys), torch.stack(values)
+
+    # Saving.
+
+    def save(self, input_ids: torch.Tensor, cache: Any, skip_tokens: int = 0) -> int:
+        """Store the full blocks in a cache. Storage failures are counted in `stats`, not raised.
+
+        Args:
+            input_ids: Token IDs of shape [batch, tokens], including any generated tokens.
+            cache: The cache from `restore`, after a forward pass. Its restored prefix is skipped.
+            skip_tokens: Length of a longer prefix that is known to be stored.
+
+        Returns:
+            The number of newly stored blocks.
+
+        Raises:
+            InvalidError: The cache does not match the model or input_ids.
+        """
+        rows = _rows(input_ids)
+        known = max(skip_tokens, getattr(cache, "kvtier_known", 0))
+        if known > len(rows[0]) or self._is_altered():
+            return 0
+
+        length = self._validate_cache(cache, len(rows))
+        if length > self._max_tokens:
+            return 0
+
+        first = known // self.block_tokens
+        new = 0
+        try:
+            self._refresh_layout()
+            if getattr(cache, "kvtier_revision", self.layout.revision) != self.layout.revision:
+                raise LostError("the model has changed since restore()")
+            ns = self._namespace()
+            deadline = time.monotonic() + self._save_timeout
+            for index, row in enumerate(rows):
+                hashes = self.hashes(row[:length])[first:]
+                if hashes:
+                    new += self._save_row(ns, cache, index, hashes, first, deadline)
+        except Exception as e:
+            self.stats.failed_saves += 1
+            self._record_failure("save", e)
+        self.stats.saved_blocks += new
+        return new
+
+    def _save_row(self, ns: Namespace, cache: Any, row: int, hashes: list[bytes], first: int, deadline: float) -> int:
+        def fill(block: int, part: int, page: ByteArray) -> None:
+            into = torch.from_numpy(page).view(self._shape.dtype)
+            start = (first + block) * self.block_tokens
+            for layer, cached in zip(self._shape.layers, cache.layers, strict=True):
+                if layer.part == part:
+                    self._fill(layer, cached, row, start, into)
+
+        remaining = deadline - time.monotonic()
+        outcomes = self.client.write(ns, hashes, fill, first=first, retention=self._retention, timeout=remaining)
+        return sum(outcome.name == "COMMITTED" for outcome in outcomes)
+
+    def _fill(self, layer: _Layer, cached: Any, row: int, start: int, into: torch.Tensor) -> None:
+        n = self.block_tokens
+        offset = layer.offset
+        for (heads, dim), tensor in ((layer.key, cached.keys), (layer.value, cached.values)):
+            into[offset : offset + heads * n * dim].view(heads, n, dim).copy_(tensor[row, :, start : start + n, :])
+            offset += heads * n * dim
+
+    def _validate_cache(self, cache: Any, rows: int) -> int:
+        """Check the cache's shapes and dtype against the model and return its length in tokens."""
+        layers = list(getattr(cache, "layers", ()))
+        if len(layers) != len(self._shape.layers):
+            raise InvalidError(f"the cache has {len(layers)} layers, the model has {len(self._shape.layers)}")
+
+        length = int(layers[0].get_seq_length())
+        for i, (layer, cached) in enumerate(zip(self._shape.layers, layers, strict=True)):
+            for name, (heads, dim), tensor in (
+                ("keys", layer.key, cached.keys),
+                ("values", layer.value, cached.values),
+            ):
+                want = (rows, heads, length, dim)
+                if tuple(tensor.shape) != want or tensor.dtype != self._shape.dtype:
+                    raise InvalidError(
+                        f"layer {i}: {name} are {tensor.dtype} {tuple(tensor.shape)}, want {self._shape.dtype} {want}: "
+                        "pass the cache that restore() gave to the model"
+                    )
+        return length
+
+    # Generation.
+
+    def _record_failure(self, operation: str, e: Exception) -> None:
+        self.stats.last_error = str(e)
+        (log.debug if isinstance(e, KvtierError) else log.exception)("%s: %s", operation, e)
+
+    def _should_bypass(self, input_ids: torch.Tensor, options: dict[str, Any]) -> bool:
+        """Return whether the KV cache depends on more than the tokens, or generate needs its own
+        cache.
+        """
+        configs = [options.get("generation_config"), self.model.generation_config]
+
+        def setting(name: str) -> Any:
+            candidates = [options.get(name), *(getattr(config, name, None) for config in configs)]
+            return next((value for value in candidates if value is not None), None)
+
+        mask = options.get("attention_mask")
+        if mask is None:  # without a mask, generate infers padding from pad_token_id
+            pad = setting("pad_token_id")
+            eos = setting("eos_token_id")
+            eos = eos.tolist() if isinstance(eos, torch.Tensor) else eos
+            padded = pad is not None and pad not in (eos if isinstance(eos, list) else [eos])
+            masked = padded and bool((input_ids == pad).any())
+        else:
+            masked = mask.shape != input_ids.shape or not bool((mask == 1).all())
+
+        return (
+            masked
+            or input_ids.dim() != 2
+            or input_ids.shape[1] > self._max_tokens
+            or self._is_altered()
+            or any(name not in _HARMLESS_ARGUMENTS and not hasattr(configs[1], name) for name in options)
+            or any(setting(name) not in (None, 1) for name in _MUST_BE_ONE)
+            or any(setting(name) for name in _MUST_BE_UNSET)
+        )
+
+    def generate(self, input_ids: torch.Tensor | None = None, **options: Any) -> Any:
+        """Call `model.generate`, restoring the prefix before and saving new blocks after.
+
+        The cache is bypassed for padding, multimodal inputs, beam search, multiple return
+        sequences, training mode, hooks and length-dependent RoPE. See `stats.bypassed`.
+
+        Args:
+            input_ids: Token IDs of shape [batch, tokens].
+            **options: Passed to `model.generate`.
+
+        Returns:
+            The result of `model.generate`.
+        """
+        if input_ids is None:
+            input_ids = options.pop("inputs", None)
+        if input_ids is None or self._should_bypass(input_ids, options):
+            self.stats.bypassed += 1
+            return self.model.generate(input_ids, **options)
+
+        hit = self.restore(input_ids)
+        options.setdefault("attention_mask", torch.ones_like(input_ids))
+        out = self.model.generate(input_ids, **{**options, "past_key_values": hit.cache, "use_cache": True})
+        sequences = out if isinstance(out, torch.Tensor) else out.sequences
+        try:
+            self.save(sequences, hit.cache, hit.tokens)
+        except Exception as e:  # never lose a finished generation
+            self.stats.failed_saves += 1
+            self._record_failure("save", e)
+        return out
+
+
+def check_interface() -> None:
+    """Raise IncompatibleError if the installed transformers lacks an API that this module uses."""
+    missing = [
+        name
+        for name, found in (
+            ("DynamicCache(config=)", "config" in inspect.signature(cache_utils.DynamicCache.__init__).parameters),
+            ("DynamicLayer", hasattr(cache_utils, "DynamicLayer")),
+            ("DynamicSlidingWindowLayer", hasattr(cache_utils, "DynamicSlidingWindowLayer")),
+            ("DynamicCache.layers", hasattr(cache_utils.DynamicCache(), "layers")),
+            ("DynamicCache.update", hasattr(cache_utils.DynamicCache, "update")),
+        )
+        if not found
+    ]
+    if missing:
+        raise IncompatibleError(
+            f"transformers {transformers.__version__} has no {', '.join(missing)}; this module works "
+            f"with {SUPPORTED_VERSIONS}"
+        )
+
+
+def _plain_cache() -> Any:
+    """Return a cache that keeps all tokens even in sliding-window layers. The mask applies the window."""
+    return cache_utils.DynamicCache()
+
+
+def _rows(input_ids: torch.Tensor) -> list[list[int]]:
+    if input_ids.dim() != 2 or not input_ids.shape[0] or not input_ids.shape[1]:
+        raise InvalidError(f"input_ids of shape {tuple(input_ids.shape)}, want [batch, tokens] without padding")
+    rows: list[list[int]] = input_ids.tolist()
+    return rows
+
+
+def _windows(model: Any) -> list[int]:
+    """Return each layer's window, 0 for full attention. Raises IncompatibleError for other layer
+    types.
+    """
+    out = []
+    for i, layer in enumerate(cache_utils.DynamicCache(config=model.config).layers):
+        if type(layer) is cache_utils.DynamicLayer:
+            out.append(0)
+        elif type(layer) is cache_utils.DynamicSlidingWindowLayer:
+            out.append(int(layer.sliding_window))
+        else:
+            raise IncompatibleError(
+                f"layer {i} of {type(model).__name__} keeps a {type(layer).__name__}: only keys and values of full and "
+                "sliding-window attention can be stored page by page"
+            )
+    return out
+
+
+def _prefill(model: Any, *tokens: int) -> Any:
+    """Run the model on tokens and return the resulting cache."""
+    cache = _plain_cache()
+    ids = torch.tensor([tokens], device=model.device)
+    with torch.no_grad():
+        model(input_ids=ids, past_key_values=cache, use_cache=True)
+    return cache
+
+
+def _probe(model: Any, block_tokens: int) -> _Shape:
+    """Determine the shape of the model's KV cache by running it on two tokens."""
+    kind = type(model).__name__
+    if model.config.is_encoder_decoder:
+        raise IncompatibleError(f"{kind} has an encoder; only decoder-only models are supported")
+    if model.config.model_type in _NEEDS_WINDOW_EVICTION:
+        raise IncompatibleError(f"{kind} needs a cache that drops what is outside its window")
+
+    windows = _windows(model)
+    cache = _prefill(model, 3, 4)
+    other = _prefill(model, 3, 5)
+    kept = [layer for layer in cache.layers if getattr(layer, "is_initialized", True) and layer.keys is not None]
+    if len(kept) != len(windows) or any(type(layer) is not cache_utils.DynamicLayer for layer in kept):
+        raise IncompatibleError(
+            f"{kind} caches {len(kept)} of {len(windows)} layers; layers that share keys are not supported"
+        )
+
+    # In a causal model, the first token's keys are the same in both runs.
+    for layer, second in zip(kept, other.layers, strict=True):
+        first = layer.keys[:, :, 0].float()
+        repeated = second.keys[:, :, 0].float()
+        if (first - repeated).norm() > torch.finfo(layer.keys.dtype).eps ** 0.5 * first.norm():
+            raise IncompatibleError(f"the keys of {kind} depend on later tokens, so prefixes cannot be reused")
+
+    dtypes = {tensor.dtype for layer in kept for tensor in (layer.keys, layer.values)}
+    if len(dtypes) != 1 or any(layer.keys.dim() != 4 or layer.keys.shape[2] != 2 for layer in kept):
+        raise IncompatibleError(f"{kind} keeps {dtypes} of shape {tuple(kept[0].keys.shape)}: unknown layout")
+
+    # Layers with the same window share a part.
+    shape = _Shape([], dtypes.pop())
+    kinds = sorted(set(windows))
+    sizes = [0] * len(kinds)
+    for layer, window in zip(kept, windows, strict=True):
+        (_, kh, _, kd), (_, vh, _, vd) = layer.keys.shape, layer.values.shape
+        part = kinds.index(window)
+        shape.layers.append(_Layer(part, (kh, kd), (vh, vd), window, layer.keys.device, sizes[part]))
+        sizes[part] += (kh * kd + vh * vd) * block_tokens
+    shape.parts = [(f"window-{w}" if w else "full", w, n) for w, n in zip(kinds, sizes, strict=True)]
+    return shape
+
+
+def _layout(model: Any, shape: _Shape, block_tokens: int, model_id: str, revision: str, seed: str) -> Layout:
+    config = model.config
+    first_layer = shape.layers[0]
+    kinds = {layer.window for layer in shape.layers}
+    heads = int(getattr(config.get_text_config(decoder=True), "num_attention_heads", first_layer.key[0]))
+    attention = (
+        "window"
+        if kinds != {0}
+        else "mla"
+        if first_layer.key != first_layer.value
+        else "mha"
+        if first_layer.key[0] == heads
+        else "gqa"
+    )
+    size = shape.dtype.itemsize
+    return Layout(
+        model=model_id or config.name_or_path or type(model).__name__,
+        revision="+".join(filter(None, (revision or getattr(config, "_commit_hash", None), fingerprint(model)))),
+        dtype=str(model.dtype).removeprefix("torch."),
+        kv_dtype=str(shape.dtype).removeprefix("torch."),
+        attention=attention,
+        layers=len(shape.layers),
+        kv_heads=first_layer.key[0],
+        head_dim=first_layer.key[1],
+        engine_layout=f"transformers-{transformers.__version__.split('.')[0]}/LKVHTD/{config._attn_implementation}",
+        engine_epoch=_EPOCH,
+        hash_algorithm=VLLM_SHA256,
+        hash_seed=seed,
+        block_tokens=block_tokens,
+        parts=tuple(
+            Part(
+                name, elements * size, last_blocks=-(-(window - 1) // block_tokens) if window > 1 else int(bool(window))
+            )
+            for name, window, elements in shape.parts
+        ),
+    )

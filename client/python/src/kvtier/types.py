@@ -1,0 +1,340 @@
+"""Value types, enums and protocol limits, with their protobuf conversions."""
+
+from __future__ import annotations
+
+import enum
+import math
+from collections.abc import Callable, Iterable, Sequence
+from dataclasses import dataclass
+from typing import Any
+
+from google.protobuf import duration_pb2
+
+from kvtier.errors import InvalidError
+from kvtier.v1 import pages_pb2, types_pb2
+
+PROTOCOL_VERSION = 1
+BLOCK_HASH_BYTES = 32
+MAX_CALL_BLOCKS = 65536
+MAX_PARTS = 64
+UNIT_BYTES = 4096
+MAX_CHUNK_BYTES = 1 << 20
+MAX_STREAM_TIMEOUT = 600.0  # seconds
+
+
+class Tier(enum.IntEnum):
+    """The storage tier that holds a block."""
+
+    NONE = 0
+    HBM = 1
+    RAM = 2
+    NVME = 3
+    REMOTE = 4
+
+
+class Reason(enum.IntEnum):
+    """The reason for a cache miss."""
+
+    NONE = 0
+    NOT_FOUND = 1
+    PART_MISSING = 2
+    NO_SPACE = 3
+    OVER_QUOTA = 4
+    TIMEOUT = 5
+    CORRUPT = 6
+    IDENTITY_MISMATCH = 7
+    IO_ERROR = 8
+    IN_FLIGHT = 9
+    STOPPING = 10
+    CANCELLED = 11
+    ATTACHMENT_ENDED = 12
+    UNREACHABLE = 13
+    UNKNOWN = 255  # sent by a newer node
+
+
+class WriteOutcome(enum.IntEnum):
+    """The result of writing one block."""
+
+    NOT_REACHED = 0
+    GRANTED = 1
+    EXISTS = 2
+    IN_FLIGHT = 3
+    STAGING_FULL = 4
+    NO_SPACE = 5
+    OVER_QUOTA = 6
+    COMMITTED = 7
+    DUPLICATE = 8
+    DUPLICATE_DIVERGENT = 9
+    EXPIRED = 10
+    NOT_DURABLE = 11
+    CORRUPT = 12
+    REPEATED = 13
+    UNKNOWN = 255
+
+    @property
+    def stored(self) -> bool:
+        """Whether the block is stored, or another writer is storing it."""
+        return self in _STORED
+
+
+_STORED = frozenset(
+    {
+        WriteOutcome.EXISTS,
+        WriteOutcome.IN_FLIGHT,
+        WriteOutcome.COMMITTED,
+        WriteOutcome.DUPLICATE,
+        WriteOutcome.DUPLICATE_DIVERGENT,
+        WriteOutcome.NOT_DURABLE,
+        WriteOutcome.REPEATED,
+    }
+)
+
+
+class ItemOutcome(enum.IntEnum):
+    """The result of retain, demote, drop or pin for one block."""
+
+    NONE = 0
+    ACCEPTED = 1
+    CLIPPED = 2
+    DEFERRED = 3
+    REJECTED = 4
+    MISSING = 5
+    UNKNOWN = 255
+
+
+class Mode(enum.IntEnum):
+    """Whether a fetch returns the longest usable prefix or treats each block independently."""
+
+    PREFIX = pages_pb2.FETCH_MODE_PREFIX
+    SET = pages_pb2.FETCH_MODE_SET
+
+
+@dataclass(frozen=True)
+class Part:
+    """A separately stored slice of a block, such as one tensor-parallel rank's heads."""
+
+    name: str
+    page_bytes: int
+    blocks_per_page: int = 1  # blocks covered by one page, which is stored with the last of them
+    last_blocks: int = 0  # sliding window: reuse needs only the last n blocks; 0 means all
+    ranks: tuple[int, ...] = ()  # ranks that read this part; empty means all
+
+
+@dataclass(frozen=True)
+class Layout:
+    """Describes the contents of pages. Layouts that differ in any field never share pages."""
+
+    model: str
+    kv_dtype: str
+    attention: str  # mha, gqa, mqa, mla, window, ssm or hybrid
+    layers: int
+    engine_layout: str
+    hash_algorithm: str
+    block_tokens: int
+    parts: tuple[Part, ...]
+    revision: str = ""
+    dtype: str = ""
+    kv_heads: int = 0
+    head_dim: int = 0
+    engine_epoch: int = 0
+    tensor_parallel: int = 1
+    pipeline_parallel: int = 1
+    context_parallel: int = 1
+    isa: str = ""
+    hash_seed: str = ""
+
+    @property
+    def all_parts(self) -> int:
+        """The set of all parts, as a bit mask."""
+        return (1 << len(self.parts)) - 1
+
+    @property
+    def max_call_blocks(self) -> int:
+        """The maximum number of blocks in one call."""
+        return max(MAX_CALL_BLOCKS // len(self.parts), 1)
+
+    def parts_of_ranks(self, ranks: Sequence[int]) -> int:
+        """Return the mask of parts read by any of the ranks, or all parts if ranks is empty."""
+        if not ranks:
+            return self.all_parts
+        return sum(1 << i for i, p in enumerate(self.parts) if not p.ranks or set(p.ranks) & set(ranks))
+
+    def pages_at(self, block: int, parts: int) -> int:
+        """Return the subset of the parts mask that has a page at the given chain position."""
+        return sum(
+            1 << i for i, p in enumerate(self.parts) if parts >> i & 1 and (block + 1) % max(p.blocks_per_page, 1) == 0
+        )
+
+    def usable_prefix(self, first: int, blocks: int, parts: int, present_parts: Callable[[int], int]) -> int:
+        """Compute the longest reusable prefix.
+
+        A sliding-window part needs different pages for each prefix length, so a missing page rules
+        out some lengths but not necessarily longer ones.
+
+        Args:
+            first: Chain position of the first block.
+            blocks: Number of blocks to consider.
+            parts: Mask of the required parts.
+            present_parts: Maps a block index, relative to first, to the mask of its stored parts.
+
+        Returns:
+            The prefix length in blocks.
+        """
+        step = math.lcm(*(max(self.parts[part].blocks_per_page, 1) for part in part_numbers(parts)))
+        usable = min_prefix = 0  # min_prefix is the shortest prefix whose windows skip all missing pages
+        for block in range(blocks):
+            position = first + block
+            missing = self.pages_at(position, parts) & ~present_parts(block)
+            for part in part_numbers(missing) if missing else ():
+                last = self.parts[part].last_blocks
+                if not last:
+                    return usable
+                min_prefix = max(min_prefix, block + last + 1)
+            if (position + 1) % step == 0 and block + 1 >= min_prefix:
+                usable = block + 1
+        return usable
+
+    def to_proto(self) -> types_pb2.Layout:
+        out = types_pb2.Layout(
+            model=self.model,
+            revision=self.revision,
+            dtype=self.dtype,
+            kv_dtype=self.kv_dtype,
+            attention=self.attention,
+            layers=self.layers,
+            kv_heads=self.kv_heads,
+            head_dim=self.head_dim,
+            engine_layout=self.engine_layout,
+            engine_epoch=self.engine_epoch,
+            tensor_parallel=self.tensor_parallel,
+            pipeline_parallel=self.pipeline_parallel,
+            context_parallel=self.context_parallel,
+            isa=self.isa,
+            hash_algorithm=self.hash_algorithm,
+            hash_seed=self.hash_seed,
+            block_tokens=self.block_tokens,
+        )
+
+        for part in self.parts:
+            out.parts.add(
+                name=part.name,
+                page_bytes=part.page_bytes,
+                blocks_per_page=part.blocks_per_page,
+                last_blocks=part.last_blocks,
+                ranks=part.ranks,
+            )
+        return out
+
+
+@dataclass(frozen=True)
+class Namespace:
+    """A layout and salt registered for this client's tenant. Returned by `Client.register`."""
+
+    id: bytes
+    layout: Layout
+    salt: bytes = b""
+
+    def __repr__(self) -> str:
+        return f"Namespace({self.id[:6].hex()}, {self.layout.model})"
+
+
+@dataclass(frozen=True)
+class MissRange:
+    """A run of consecutive blocks that missed for the same reason."""
+
+    block: int
+    count: int
+    reason: Reason
+
+
+@dataclass(frozen=True)
+class Prefix:
+    """The result of `Client.lookup`."""
+
+    usable_blocks: int
+    usable_tokens: int
+    tiers: tuple[Tier, ...]  # one per block; NONE means not stored
+
+
+@dataclass(frozen=True)
+class Retention:
+    """An eviction hint for blocks."""
+
+    priority: int  # 0 (evict first) to 100
+    ttl: float = 0.0  # seconds until the priority expires; 0 means never
+    refresh_on_hit: bool = False
+
+    def to_proto(self) -> pages_pb2.Retention:
+        if not 0 <= self.priority <= 100:
+            raise InvalidError(f"retention priority {self.priority}, want 0 to 100")
+        return pages_pb2.Retention(
+            priority=self.priority, ttl=to_duration(self.ttl), refresh_on_hit=self.refresh_on_hit
+        )
+
+
+def enum_value(e: enum.IntEnum) -> Any:
+    """Convert an enum for use in a protobuf field, whose generated type is distinct."""
+    return int(e)
+
+
+def to_duration(seconds: float | None) -> duration_pb2.Duration | None:
+    """Convert seconds to a protobuf Duration. None and 0 leave the field unset."""
+    if not seconds:
+        return None
+    if not 0 < seconds < 1e9:
+        raise InvalidError(f"duration is {seconds} s, want at least 0 and less than 1e9")
+    out = duration_pb2.Duration()
+    out.FromNanoseconds(int(seconds * 1e9))
+    return out
+
+
+def from_duration(d: duration_pb2.Duration) -> float:
+    """Convert a protobuf Duration to seconds."""
+    return d.seconds + d.nanos / 1e9
+
+
+def pack_hashes(hashes: Sequence[bytes]) -> bytes:
+    """Concatenate block hashes for a request.
+
+    Raises:
+        InvalidError: The list is empty or too long, or a hash has the wrong length.
+    """
+    if not hashes:
+        raise InvalidError("no block hashes given")
+    if len(hashes) > MAX_CALL_BLOCKS:
+        raise InvalidError(f"{len(hashes)} blocks in one call, at most {MAX_CALL_BLOCKS} allowed: split the request")
+
+    packed = b"".join(hashes)
+    if len(packed) != BLOCK_HASH_BYTES * len(hashes) or any(len(n) != BLOCK_HASH_BYTES for n in hashes):
+        index = next(i for i, n in enumerate(hashes) if len(n) != BLOCK_HASH_BYTES)
+        raise InvalidError(
+            f"block hash {index} has {len(hashes[index])} bytes, want {BLOCK_HASH_BYTES}: see kvtier.hashing.block_hash"
+        )
+    return packed
+
+
+def decode_tiers(values: bytes) -> tuple[Tier, ...]:
+    return tuple(Tier(o) if o <= Tier.REMOTE else Tier.NONE for o in values)
+
+
+def decode_reason(value: int) -> Reason:
+    return Reason(value) if value in Reason._value2member_map_ else Reason.UNKNOWN
+
+
+def decode_write_outcomes(values: Iterable[int]) -> list[WriteOutcome]:
+    known = WriteOutcome._value2member_map_
+    return [WriteOutcome(o) if o in known else WriteOutcome.UNKNOWN for o in values]
+
+
+def decode_item_outcomes(values: Iterable[int]) -> list[ItemOutcome]:
+    known = ItemOutcome._value2member_map_
+    return [ItemOutcome(o) if o in known else ItemOutcome.UNKNOWN for o in values]
+
+
+def decode_misses(ranges: Iterable[pages_pb2.MissRange]) -> list[MissRange]:
+    return [MissRange(s.block, s.count, decode_reason(s.reason)) for s in ranges]
+
+
+def part_numbers(parts: int) -> list[int]:
+    """Return the part numbers in a mask, in ascending order."""
+    return [i for i in range(MAX_PARTS) if parts >> i & 1]

@@ -1,0 +1,13 @@
+"""The vLLM integrations: a KV connector (`connector`) and an offloading tier (`offloading`)."""
+
+from typing import Any
+
+
+def __getattr__(name: str) -> Any:
+    # vLLM resolves kvtier.vllm.KvtierConnector. It is imported on demand, so that the scheduler
+    # logic in this package can be imported and tested without vLLM installed.
+    if name == "KvtierConnector":
+        from kvtier.vllm.connector import KvtierConnector
+
+        return KvtierConnector
+    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")

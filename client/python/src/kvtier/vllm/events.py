@@ -1,0 +1,220 @@
+"""Reports blocks stored in kvtier as vLLM KV events: medium CPU for memory, STORAGE for the rest.
+
+vLLM publishes and replays these along with its own events. A block is announced once every worker
+has stored it. A background poller then tracks its moves between tiers.
+"""
+
+from __future__ import annotations
+
+import threading
+from collections import OrderedDict, deque
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from itertools import islice
+from typing import Any
+
+import msgspec
+from vllm.distributed import kv_events
+from vllm.v1 import kv_cache_interface
+from vllm.v1.core import kv_cache_utils
+
+from kvtier.client import Client
+from kvtier.types import Namespace, Tier
+from kvtier.vllm.poller import MAX_ANNOUNCED, POLL_BATCH, TierPoller
+
+_MAX_PENDING_CHANGES = 65_536  # polling pauses until vLLM collects them
+_OWNER = "kvtier"
+
+# (medium, locality) by tier. HBM is reported as CPU because it is not the engine's own GPU cache.
+_MEDIA = {
+    Tier.HBM: ("CPU", "LOCAL"),
+    Tier.RAM: ("CPU", "LOCAL"),
+    Tier.NVME: ("STORAGE", "LOCAL"),
+    Tier.REMOTE: ("STORAGE", "REMOTE"),
+}
+_INITIAL_LOCATION = _MEDIA[Tier.RAM]
+
+Location = tuple[str, str]
+
+
+@dataclass(frozen=True)
+class GroupInfo:
+    """The event fields that describe a KV cache group."""
+
+    name: str | None
+    window: int | None
+
+    @classmethod
+    def from_spec(cls, spec: Any) -> GroupInfo:
+        kind = getattr(kv_cache_interface, "get_kv_cache_spec_kind", None)
+        window = getattr(kv_cache_interface, "get_kv_cache_spec_sliding_window", None)
+        return cls(
+            kind(spec).value if kind is not None else None,
+            window(spec) if window is not None else getattr(spec, "sliding_window", None),
+        )
+
+
+@dataclass
+class _Block:
+    """The event fields that describe a block."""
+
+    hash: int | bytes
+    parent: int | bytes | None
+    tokens: list[int]
+    extra: Any
+    lora: tuple[int, str] | None
+    session: str | None
+    location: Location
+
+
+class Announcer:
+    """Generates the connector's KV events. Called from vLLM's scheduler thread."""
+
+    def __init__(
+        self, client: Client, namespace: Callable[[], Namespace], groups: Sequence[GroupInfo], tokens: int
+    ) -> None:
+        self._groups = groups
+        self._tokens = tokens
+        self._lock = threading.Lock()
+        self._announced: OrderedDict[bytes, _Block] = OrderedDict()  # least recently polled first
+        # (block, source, target).
+        self._changes: deque[tuple[_Block, Location | None, Location | None]] = deque()
+        self._poller = TierPoller(client, namespace, self._next_batch, self._update_tiers)
+
+    def stored(self, request: Any, first: int, hashes: Sequence[bytes], stored: int) -> None:
+        """Announce hashes[i], at chain position first + i, for each bit i that is set in stored."""
+        for position, block_hash in enumerate(hashes):
+            if stored >> position & 1:
+                with self._lock:
+                    if block_hash not in self._announced:
+                        self._announce_locked(block_hash, self._describe_block(request, first + position))
+
+    def clear(self) -> None:
+        """Announce the removal of all blocks. vLLM does so only if it also clears its own cache."""
+        with self._lock:
+            self._changes.extend((block, block.location, None) for block in self._announced.values())
+            self._announced.clear()
+
+    def _announce_locked(self, block_hash: bytes, block: _Block) -> None:
+        self._announced[block_hash] = block
+        self._changes.append((block, None, block.location))
+        if len(self._announced) > MAX_ANNOUNCED:
+            old = self._announced.popitem(last=False)[1]
+            self._changes.append((old, old.location, None))
+
+    def _describe_block(self, request: Any, position: int) -> _Block:
+        hashes = request.block_hashes
+        start = position * self._tokens
+        end = (position + 1) * self._tokens
+        lora = request.lora_request
+        extra, _ = kv_cache_utils.generate_block_hash_extra_keys(request, start, end, 0)
+        untag = getattr(kv_cache_utils, "to_event_extra_keys", list)
+        return _Block(
+            kv_cache_utils.maybe_convert_block_hash(hashes[position]),
+            kv_cache_utils.maybe_convert_block_hash(hashes[position - 1]) if position else None,
+            list(request.all_token_ids[start:end]),
+            untag([extra])[0],
+            (lora.adapter_id, lora.name) if lora is not None else None,
+            getattr(request, "session_id", None),
+            _INITIAL_LOCATION,
+        )
+
+    def pending(self) -> bool:
+        """Return whether events are waiting to be collected."""
+        return bool(self._changes)
+
+    def take(self) -> list[Any]:
+        """Return the events since the last call, merging consecutive blocks.
+
+        A move is reported as a store followed by a removal, so routers never see the block as
+        absent.
+        """
+        with self._lock:
+            changes = self._changes
+            self._changes = deque()
+        events: list[Any] = []
+        run: list[_Block] = []
+        move: tuple[Location | None, Location | None] = None, None
+
+        for block, source, target in changes:
+            if run and ((source, target) != move or (target is not None and not _follows(run[-1], block))):
+                events += self._stored_events(run, move[1]) + self._removed_events(run, move[0])
+                run = []
+            run.append(block)
+            move = source, target
+        return events + self._stored_events(run, move[1]) + self._removed_events(run, move[0])
+
+    def _stored_events(self, run: list[_Block], target: Location | None) -> list[Any]:
+        if target is None:
+            return []
+        lora = run[0].lora
+        return [
+            _make_event(
+                kv_events.BlockStored,
+                block_hashes=[block.hash for block in run],
+                parent_block_hash=run[0].parent,
+                token_ids=[token for block in run for token in block.tokens],
+                block_size=self._tokens,
+                lora_id=lora[0] if lora is not None else None,
+                medium=target[0],
+                lora_name=lora[1] if lora is not None else None,
+                extra_keys=[block.extra for block in run],
+                group_idx=group,
+                kv_cache_spec_kind=kind.name,
+                kv_cache_spec_sliding_window=kind.window,
+                locality=target[1],
+                ownership=_OWNER,
+                session_id=run[0].session,
+            )
+            for group, kind in enumerate(self._groups)
+        ]
+
+    def _removed_events(self, run: list[_Block], source: Location | None) -> list[Any]:
+        if source is None:
+            return []
+        return [
+            _make_event(
+                kv_events.BlockRemoved,
+                block_hashes=[block.hash for block in run],
+                medium=source[0],
+                group_idx=group,
+                locality=source[1],
+                ownership=_OWNER,
+            )
+            for group in range(len(self._groups))
+        ]
+
+    def _next_batch(self) -> list[bytes]:
+        """Return the least recently polled blocks."""
+        with self._lock:
+            return list(islice(self._announced, POLL_BATCH)) if len(self._changes) < _MAX_PENDING_CHANGES else []
+
+    def _update_tiers(self, hashes: Sequence[bytes], tiers: Sequence[Tier]) -> None:
+        with self._lock:
+            for block_hash, tier in zip(hashes, tiers, strict=True):
+                block = self._announced.get(block_hash)
+                if block is None:
+                    continue
+
+                location = _MEDIA.get(tier)
+                if location is None:
+                    del self._announced[block_hash]
+                else:
+                    self._announced.move_to_end(block_hash)
+
+                if location != block.location:
+                    self._changes.append((block, block.location, location))
+                    block.location = location or block.location
+
+    def close(self) -> None:
+        self._poller.close()
+
+
+def _follows(previous: _Block, block: _Block) -> bool:
+    return block.parent == previous.hash and block.lora == previous.lora and block.session == previous.session
+
+
+def _make_event(kind: Any, **fields: Any) -> Any:
+    """Build an event from the fields that the installed vLLM supports."""
+    known = {field.name for field in msgspec.structs.fields(kind)}
+    return kind(**{name: value for name, value in fields.items() if name in known})

@@ -1,0 +1,409 @@
+"""A secondary tier for vLLM's offloading connector, which keeps chunks evicted from the host pool.
+
+    --kv-transfer-config '{"kv_connector": "OffloadingConnector", "kv_connector_module_path": "kvtier.vllm_tier",
+      "kv_role": "kv_both", "kv_load_failure_policy": "recompute", "kv_connector_extra_config": {
+        "spec_name": "TieringOffloadingSpec", "cpu_bytes_to_use": 8589934592, "blocks_per_chunk": 4,
+        "secondary_tiers": [{"type": "KvtierTier", "module_path": "kvtier.vllm_tier"}]}}'
+
+Each row of vLLM's host region (one chunk, all ranks) is one page. Lookups and copies run on
+background threads, so vLLM's scheduler never blocks. Every job finishes, and its rows are not
+touched after it is reported. An unavailable node causes misses.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import inspect
+import logging
+import os
+import queue
+import threading
+import time
+from collections.abc import Collection, Iterable
+from concurrent.futures import Future, ThreadPoolExecutor, wait
+from dataclasses import dataclass, field
+from typing import Any
+
+import blake3
+import numpy as np
+from vllm.distributed.kv_transfer.kv_connector.v1 import KVConnectorRole, offloading_connector
+from vllm.v1.kv_offload import base as offload
+from vllm.v1.kv_offload.tiering import base
+
+from kvtier._integration.compat import VLLM_TIER, check_engine
+from kvtier._memory.extents import ByteArray
+from kvtier._transport.target import parse_endpoint
+from kvtier._util.threads import start_pool
+from kvtier.client import Client
+from kvtier.errors import IncompatibleError, InvalidError, KvtierError
+from kvtier.hostrows import HostRows, find_mapping_fd
+from kvtier.types import MAX_CALL_BLOCKS, Layout, Mode, Namespace, Part, Tier, WriteOutcome
+from kvtier.vllm.config import SUPPORTED_VERSIONS, check_causal, engine_identity, vllm_release
+from kvtier.vllm.offloading_events import OffloadingEvents
+from kvtier.vllm.salts import media_is_unhashed, salted_hashes
+
+log = logging.getLogger("kvtier")
+
+_EPOCH = 1
+_TRANSFER_THREADS = 4  # per direction, so that loads never queue behind stores
+_STORE_TIMEOUT = 1.0  # seconds to wait for space; vLLM cannot reuse the rows meanwhile
+_CONFIG_KEYS = ("endpoint", "token", "salt", "stall_timeout", "fetch_timeout", "staging_bytes", "prefill_rate")
+_ENGINE_KEY = "engine"  # config key injected by OffloadingConnector
+
+
+class OffloadingConnector(offloading_connector.OffloadingConnector):  # type: ignore[misc]
+    """vLLM's OffloadingConnector, extended to pass the engine's identity to KvtierTier.
+
+    The class name must not change: vLLM looks up connectors and their metrics by name.
+    """
+
+    def __init__(self, vllm_config: Any, role: Any, kv_cache_config: Any) -> None:
+        if role == KVConnectorRole.SCHEDULER:  # tiers exist only in the scheduler
+            extra = vllm_config.kv_transfer_config.kv_connector_extra_config
+            tiers = [tier for tier in extra.get("secondary_tiers", ()) if tier.get("type") == KvtierTier.__name__]
+            if tiers and media_is_unhashed(vllm_config):
+                raise IncompatibleError(
+                    "vLLM does not hash media with --no-enable-prefix-caching and --mm-processor-cache-gb 0 "
+                    "together, so different inputs would collide: remove one of the two flags"
+                )
+            if tiers:
+                check_causal(vllm_config, kv_cache_config)
+            for tier in tiers:
+                tier[_ENGINE_KEY] = engine_identity(vllm_config, kv_cache_config)
+        super().__init__(vllm_config, role, kv_cache_config)
+
+
+@dataclass
+class _Lookup:
+    """A lookup of one key, shared by requests. `found` is None while it is pending."""
+
+    sequence: int
+    requests: set[str] = field(default_factory=set)
+    found: bool | None = None
+
+
+class KvtierTier(base.SecondaryTierManager):  # type: ignore[misc]
+    """Implements SecondaryTierManager. Created by vLLM in the scheduler process."""
+
+    medium = offload.Medium.STORAGE
+
+    def __new__(cls, *_: Any, **__: Any) -> KvtierTier:
+        check_interface(cls)
+        instance: KvtierTier = super().__new__(cls)
+        return instance
+
+    def __init__(self, offloading_spec: Any, primary_kv_view: memoryview, tier_type: str, **config: Any) -> None:
+        base_params = set(inspect.signature(base.SecondaryTierManager.__init__).parameters)
+        base_config = {k: config.pop(k) for k in list(config) if k in base_params}
+        super().__init__(offloading_spec, primary_kv_view, tier_type, **base_config)
+        locality = config.pop("locality", None)
+        events = bool(config.pop("enable_kv_events", False))
+        if locality is not None:
+            self.locality = offload.Locality(locality)
+
+        engine = config.pop(_ENGINE_KEY, None)
+        if not engine:
+            raise IncompatibleError(
+                "vLLM's built-in connector does not pass the engine configuration to this tier: add "
+                '"kv_connector_module_path": "kvtier.vllm_tier" next to "kv_connector": '
+                '"OffloadingConnector" in --kv-transfer-config'
+            )
+
+        unknown = sorted(set(config) - set(_CONFIG_KEYS))
+        if unknown:
+            raise InvalidError(
+                f"unknown keys {unknown} in the tier's configuration; valid keys are {', '.join(_CONFIG_KEYS)}, "
+                "locality and enable_kv_events"
+            )
+
+        socket = parse_endpoint(str(config.get("endpoint", "")))
+        rows, self._row_bytes = primary_kv_view.shape or (0, 0)
+        self._rows: ByteArray = np.frombuffer(primary_kv_view.cast("B"), np.uint8).reshape(rows, self._row_bytes)
+        self._layout = _build_layout(offloading_spec, self._row_bytes, engine)
+        self._salt = str(config.get("salt", "")).encode()
+        self._fetch_timeout = float(config.get("fetch_timeout", 2.0))
+        self._client = Client(
+            socket,
+            token=str(config.get("token", "")),
+            engine="vllm-tier",
+            stall_timeout=float(config.get("stall_timeout", 0.25)),
+            staging_bytes=int(config.get("staging_bytes", 0)),
+            prefill_rate=float(config.get("prefill_rate", 0)),
+            fences=True,
+        )
+        region = find_mapping_fd(self._rows.ctypes.data)
+        self._host = HostRows(self._client, region, self._row_bytes, rows) if region is not None else None
+        self._registered: Namespace | None = None
+        self._register_lock = threading.Lock()
+        # Used only by the scheduler thread.
+        self._lookups: dict[Any, _Lookup] = {}
+        self._request_keys: dict[str, set[Any]] = {}
+        self._queued_lookups: list[tuple[Any, int]] = []
+        self._batches_in_flight = self._last_sequence = 0
+        self._jobs: dict[int, tuple[Any, Future[Any]]] = {}
+        spec_events = getattr(offloading_spec, "kv_events_config", None)
+        events_enabled = events and bool(getattr(spec_events, "enable_kv_cache_events", False))
+        self._events = (
+            OffloadingEvents(self._client, self._namespace, self.medium, self.locality) if events_enabled else None
+        )
+        # Results from the background threads.
+        self._lookup_results: queue.SimpleQueue[list[tuple[Any, int, bool]]] = queue.SimpleQueue()
+        # (result, newly stored keys, salt at the time).
+        self._finished: queue.SimpleQueue[tuple[Any, list[Any], bytes]] = queue.SimpleQueue()
+        self._hash_salt = b""  # empty until the cache is reset
+        self._lookup_thread = start_pool(1, "kvtier-tier-lookup")
+        self._storers = start_pool(_TRANSFER_THREADS, "kvtier-tier-store")
+        self._loaders = start_pool(_TRANSFER_THREADS, "kvtier-tier-load")
+        self.failed_jobs = 0
+
+    def _namespace(self) -> Namespace:
+        with self._register_lock:
+            if self._registered is None:
+                self._registered = self._client.register(self._layout, self._salt)
+            return self._registered
+
+    def _hashes(self, keys: Collection[Any]) -> list[bytes]:
+        return salted_hashes(keys, self._hash_salt)
+
+    # Lookups are sent at the end of a step and collected in a later one.
+
+    def lookup(self, key: Any, req_context: Any) -> Any:
+        self._collect_lookups()
+        lookup = self._lookups.get(key)
+        if lookup is None or (lookup.found is False and req_context.req_id not in lookup.requests):
+            # A miss is final only for the requests that saw it. A new request looks again.
+            self._last_sequence += 1
+            lookup = self._lookups[key] = _Lookup(self._last_sequence, lookup.requests if lookup is not None else set())
+            self._queued_lookups.append((key, lookup.sequence))
+
+        lookup.requests.add(req_context.req_id)
+        self._request_keys.setdefault(req_context.req_id, set()).add(key)
+        if lookup.found is None:
+            return offload.LookupResult.RETRY
+        return offload.LookupResult.HIT if lookup.found else offload.LookupResult.MISS
+
+    def on_schedule_end(self, context: Any) -> None:
+        self._collect_lookups()
+        batch = [(key, sequence) for key, sequence in self._queued_lookups if self._is_current(key, sequence)]
+        self._queued_lookups = []
+        if batch:
+            self._batches_in_flight += 1
+            self._lookup_thread.submit(self._lookup_batch, batch)
+
+    def _is_current(self, key: Any, sequence: int) -> bool:
+        lookup = self._lookups.get(key)
+        return lookup is not None and lookup.sequence == sequence
+
+    def _lookup_batch(self, batch: list[tuple[Any, int]]) -> None:
+        found = [False] * len(batch)
+        try:
+            hashes = self._hashes([key for key, _ in batch])
+            for index in range(0, len(hashes), MAX_CALL_BLOCKS):
+                tiers = self._client.lookup(self._namespace(), hashes[index : index + MAX_CALL_BLOCKS]).tiers
+                found[index : index + len(tiers)] = [tier is not Tier.NONE for tier in tiers]
+        except KvtierError as e:
+            log.debug("lookup: %s", e)
+        except Exception:  # always deliver a result, because requests wait for it
+            log.exception("lookup")
+        self._lookup_results.put([(key, sequence, hit) for (key, sequence), hit in zip(batch, found, strict=True)])
+
+    def _collect_lookups(self) -> None:
+        with contextlib.suppress(queue.Empty):
+            while True:
+                results = self._lookup_results.get_nowait()
+                self._batches_in_flight -= 1
+                for key, sequence, found in results:
+                    if self._is_current(key, sequence):
+                        self._lookups[key].found = found
+
+    def on_new_request(self, req_context: Any) -> Any:
+        return offload.RequestOffloadingContext()
+
+    def on_request_finished(self, req_context: Any) -> None:
+        for key in self._request_keys.pop(req_context.req_id, ()):
+            lookup = self._lookups.get(key)
+            if lookup is not None:
+                lookup.requests.discard(req_context.req_id)
+                if not lookup.requests:
+                    del self._lookups[key]
+
+    # Transfers.
+
+    def submit_store(self, job_metadata: Any) -> None:
+        self._submit(job_metadata, self._storers, self._store)
+
+    def submit_load(self, job_metadata: Any) -> None:
+        deadline = time.monotonic() + self._fetch_timeout  # includes time queued for a thread
+        self._submit(job_metadata, self._loaders, lambda keys, rows: self._load(keys, rows, deadline))
+
+    def _submit(self, job: Any, threads: ThreadPoolExecutor, transfer: Any) -> None:
+        keys = list(job.keys)
+        rows = _job_rows(job)
+        self._jobs[job.job_id] = job, threads.submit(self._run, job, transfer, keys, rows)
+
+    def _run(self, job: Any, transfer: Any, keys: list[Any], rows: list[int]) -> None:
+        start = time.monotonic()
+        succeeded = [False] * len(keys)
+        new = []
+        try:
+            if len(rows) != len(keys) or any(not 0 <= row < len(self._rows) for row in rows):
+                raise InvalidError(
+                    f"job {job.job_id}: want one row below {len(self._rows)} for each of {len(keys)} keys, "
+                    f"got {len(rows)} rows"
+                )
+            succeeded, new = transfer(keys, rows)
+        except KvtierError as e:
+            log.debug("job %d: %s", job.job_id, e)
+        except Exception:  # an unreported job would hold its rows forever
+            log.exception("job %d", job.job_id)
+        self._finished.put((self._result(job, keys, succeeded, time.monotonic() - start), new, self._hash_salt))
+
+    def _result(self, job: Any, keys: list[Any], succeeded: list[bool], seconds: float) -> Any:
+        done = [key for key, ok in zip(keys, succeeded, strict=True) if ok]
+        optional = {
+            "successful_keys": done if job.is_promotion and len(done) < len(keys) else None,
+            "transfer_time": seconds,
+            "transfer_bytes": len(done) * self._row_bytes,
+        }
+        known = inspect.signature(base.JobResult).parameters
+        return base.JobResult(job.job_id, len(done) == len(keys), **{k: v for k, v in optional.items() if k in known})
+
+    def _store(self, keys: list[Any], rows: list[int]) -> tuple[list[bool], list[Any]]:
+        def fill(index: int, part: int, page: ByteArray) -> None:
+            page[:] = self._rows[rows[index]]
+
+        hashes = self._hashes(keys)
+        if self._host is not None:
+            outcomes = self._host.store(self._namespace(), hashes, rows, timeout=_STORE_TIMEOUT)
+        else:
+            outcomes = self._client.write(self._namespace(), hashes, fill, timeout=_STORE_TIMEOUT)
+        new = [key for key, outcome in zip(keys, outcomes, strict=True) if outcome is WriteOutcome.COMMITTED]
+        return [outcome.stored for outcome in outcomes], new
+
+    def _load(self, keys: list[Any], rows: list[int], deadline: float) -> tuple[list[bool], list[Any]]:
+        hashes = self._hashes(keys)
+        succeeded = [False] * len(keys)
+        remaining = max(deadline - time.monotonic(), 0)  # 0 fetches only resident pages
+        lease = self._client.fetch(self._namespace(), hashes, mode=Mode.SET, timeout=remaining)
+        for index in range(min(lease.rows, len(rows))):
+            page = lease.page(index)
+            if page is not None:
+                self._rows[rows[index]] = page
+                succeeded[index] = True
+            del page
+        lease.release()  # raises LostError, failing the whole job, if a slot was reused
+        return succeeded, []
+
+    def get_finished_jobs(self) -> Iterable[Any]:
+        out = []
+        with contextlib.suppress(queue.Empty):
+            while True:
+                result, new, salt = self._finished.get_nowait()
+                job, _ = self._jobs.pop(result.job_id, (None, None))
+                out.append(result)
+                if not result.success:
+                    self.failed_jobs += 1
+                    self._mark_misses(job, result)
+                if self._events is not None and new and salt == self._hash_salt:
+                    self._events.stored(self._hashes(new), new)
+        return out
+
+    def _mark_misses(self, job: Any, result: Any) -> None:
+        """Turn keys that failed to load into misses for the requests that wait for them."""
+        if job is None or not job.is_promotion:
+            return
+        loaded = set(getattr(result, "successful_keys", None) or ())
+        for key in job.keys:
+            if key not in loaded and key in self._lookups:
+                self._lookups[key].found = False
+
+    def has_pending_work(self) -> bool:
+        has_events = self._events is not None and self._events.pending()
+        return (
+            has_events
+            or bool(self._jobs or self._queued_lookups or self._batches_in_flight)
+            or not self._lookup_results.empty()
+        )
+
+    def take_events(self) -> Iterable[Any]:
+        return self._events.take() if self._events is not None else ()
+
+    def touch(self, keys: Collection[Any], req_context: Any) -> None:
+        """Do nothing: the node tracks recency itself."""
+
+    def drain_jobs(self) -> None:
+        """Wait for running jobs, fail queued ones and hide all previously stored chunks.
+
+        vLLM calls this only when it resets its caches, for example after a weight update.
+        """
+        self._drain()
+        self._hash_salt = os.urandom(16)
+        for key, lookup in self._lookups.items():
+            self._last_sequence += 1
+            self._lookups[key] = _Lookup(self._last_sequence, lookup.requests, found=False)
+        if self._events is not None:
+            self._events.clear()
+
+    def _drain(self) -> None:
+        for job, future in list(self._jobs.values()):
+            if future.cancel():
+                self._finished.put(
+                    (self._result(job, list(job.keys), [False] * len(job.keys), 0.0), [], self._hash_salt)
+                )
+        wait([future for _, future in self._jobs.values() if not future.cancelled()])
+
+    def shutdown(self) -> None:
+        """Stop the threads and disconnect. Idempotent."""
+        self._drain()
+        if self._events is not None:
+            self._events.close()
+        for threads in (self._lookup_thread, self._loaders, self._storers):
+            threads.shutdown()
+        if self._host is not None:
+            self._host.close()
+        self._client.close()
+        self._rows = np.empty((0, 0), np.uint8)  # vLLM unmaps the region next
+
+
+def _job_rows(job: Any) -> list[int]:
+    """Return a job's row indexes. The field name depends on the vLLM version."""
+    ids = job.chunk_ids if hasattr(job, "chunk_ids") else job.block_ids
+    return [int(row) for row in ids]
+
+
+def _build_layout(spec: Any, row_bytes: int, engine: dict[str, str]) -> Layout:
+    """Build the namespace layout. It omits the hash function, since different functions never collide."""
+    config = spec.config
+    parallel = config.parallel
+    cache = config.cache
+    groups = config.groups
+    shape = [
+        f"tp{parallel.tp_size}pp{parallel.pp_size}pcp{parallel.pcp_size}dcp{parallel.dcp_size}",
+        f"world{parallel.world_size}",
+        f"replicated{int(getattr(config, 'replicated_layout', False))}",
+        f"canonical{int(getattr(config, 'canonical_layout', False))}",
+        f"hash{cache.tokens_per_hash}x{cache.blocks_per_chunk}",
+        f"block{config.worker_kv_bytes_per_block}",
+    ]
+    layers = [f"{g.group_id} {g.tokens_per_block}\n" + "\n".join(g.layer_names) for g in groups]
+    blocks = "\n\n".join((engine["blocks"], *layers))
+    order = getattr(config, "kv_cache_layout", None) or "default"
+    return Layout(
+        model=engine["model"],
+        revision=engine["revision"],
+        kv_dtype=str(config.model.dtype).removeprefix("torch."),
+        attention="hybrid" if len(groups) > 1 else "gqa",
+        layers=max(sum(len(g.layer_names) for g in groups), 1),
+        engine_layout=f"vllm-{vllm_release()}-offload/{order}/{'/'.join(shape)}/{blake3.blake3(blocks.encode()).hexdigest(8)}",
+        engine_epoch=_EPOCH,
+        tensor_parallel=max(parallel.tp_size, 1),
+        pipeline_parallel=max(parallel.pp_size, 1),
+        hash_algorithm="vllm/offload-key",
+        block_tokens=max(g.tokens_per_block for g in groups) * cache.blocks_per_chunk,
+        parts=(Part("row", row_bytes),),
+    )
+
+
+def check_interface(tier: type) -> None:
+    """Raise IncompatibleError if the installed vLLM's interface does not match the tier."""
+    check_engine(tier, VLLM_TIER, SUPPORTED_VERSIONS)

@@ -1,0 +1,411 @@
+"""Tests the SessionTracker that engine adapters use, against real nodes."""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import threading
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any
+
+import pytest
+from conftest import BINARY, LAYOUT, Node, Nodes, chain, eventually, local_client, write
+from test_session import CLUSTER
+
+import kvtier
+import kvtier._integration.sessions as tracking
+from kvtier import check
+from kvtier._integration.sessions import SessionParams, SessionRequest, SessionTracker
+from kvtier._transport.target import cluster_tls
+
+RETENTION = kvtier.Retention(70, 3600.0, refresh_on_hit=True)
+
+
+class Engine:
+    """A minimal engine adapter that saves the blocks of requests."""
+
+    def __init__(self, node: Node, **overrides: Any) -> None:
+        self.client = local_client(node, **overrides)
+        self.ns = self.client.register(LAYOUT)
+        self.tracker = SessionTracker(self.client, lambda: self.ns)
+
+    def request(self, params: SessionParams, hashes: list[bytes], saved: int | None = None) -> SessionRequest:
+        session_request = self.tracker.begin(params, hashes)
+        assert session_request is not None
+        self.save(session_request, hashes[:saved])
+        return session_request
+
+    def save(self, session_request: SessionRequest, hashes: list[bytes], first: int = 0) -> None:
+        write(self.client, self.ns, hashes, first=first)
+        session_request.saved(first, hashes)
+
+    def blocks(self, session: str) -> int:
+        known = info(self.client, session)
+        return known.blocks if known is not None else -1
+
+    def wait_for_blocks(self, session: str, blocks: int) -> None:
+        eventually(f"{blocks} blocks of {session}", lambda: self.blocks(session) == blocks)
+
+    def close(self) -> None:
+        self.tracker.close()
+        self.client.close()
+
+
+@pytest.fixture
+def engines() -> Iterator[object]:
+    created: list[Engine] = []
+
+    def make(node: Node, **overrides: Any) -> Engine:
+        created.append(Engine(node, **overrides))
+        return created[-1]
+
+    yield make
+    for tracked in created:
+        tracked.close()
+
+
+def pair(nodes: Nodes) -> tuple[Node, Node]:
+    first = nodes(name="first", bootstrap="true", **CLUSTER)
+    second = nodes(name="second", join=first.peers, **CLUSTER)
+    return first, second
+
+
+def move(client: kvtier.Client, session: str, to: str) -> None:
+    def moved() -> bool:
+        try:  # a node takes a moment to appear in the directory
+            return list(kvtier.migrate(client, session, to))[-1].state == "done"
+        except kvtier.NotFoundError:
+            return False
+
+    eventually("the migration", moved)
+
+
+def info(client: kvtier.Client, session: str) -> kvtier.SessionInfo | None:
+    """Return the session's metadata, or None if the node's directory replica does not have it yet."""
+    try:
+        return kvtier.session_info(client, session)
+    except (kvtier.NotFoundError, kvtier.UnavailableError):
+        return None
+
+
+def priorities(node: Node) -> dict[str, int]:
+    args = [str(BINARY), "blocks", "list", "--socket", node.socket, "-o", "json"]
+    listed = json.loads(subprocess.run(args, capture_output=True, text=True, check=True, timeout=30).stdout)
+    return {tracked["name"]: tracked["priority"] for tracked in listed["blocks"]}
+
+
+def test_conversation_of_two_turns(nodes: Nodes, engines) -> None:
+    node = nodes(name="only", bootstrap="true", **CLUSTER)
+    engine = engines(node)
+    hashes = chain(1, 30)
+    first = engine.request(SessionParams("talk", RETENTION), hashes[:10], saved=8)
+    engine.wait_for_blocks("talk", 8)
+    engine.save(first, hashes[8:12], 8)
+    first.end()
+    engine.wait_for_blocks("talk", 12)
+    assert {priorities(node)[name.hex()] for name in hashes[:12]} == {70}
+
+    eventually("the tracker to drop the session", lambda: not engine.tracker._live)
+    engine.client.demote(engine.ns, hashes[:12])
+    on_disk = lambda: set(engine.client.lookup(engine.ns, hashes[:12]).tiers) == {kvtier.Tier.NVME}  # noqa: E731
+    eventually("pages on disk", on_disk)
+    second = engine.request(SessionParams("talk", RETENTION), hashes[:20], saved=0)
+    in_ram = lambda: set(engine.client.lookup(engine.ns, hashes[:12]).tiers) == {kvtier.Tier.RAM}  # noqa: E731
+    eventually("the prompt is prefetched when the request is first seen", in_ram)
+    engine.save(second, hashes[12:20], 12)  # leaves a gap, so it is ignored
+    assert engine.blocks("talk") == 12
+
+    second.saved(0, hashes[:20])
+    second.end()
+    engine.wait_for_blocks("talk", 20)
+
+
+def test_regenerated_response(nodes: Nodes, engines) -> None:
+    engine = engines(nodes(name="only", bootstrap="true", **CLUSTER))
+    hashes = chain(2, 20)
+    other = chain(3, 20)
+    engine.request(SessionParams("talk"), hashes[:12]).end()
+    engine.wait_for_blocks("talk", 12)
+    again = hashes[:8] + other[8:14]
+    engine.request(SessionParams("talk"), again).end()  # shares the first 8 blocks
+    engine.wait_for_blocks("talk", 14)
+    kvtier.append_session(engine.client, "talk", 0, again)  # raises if the chain differs
+
+    with pytest.raises(kvtier.InvalidError):
+        kvtier.append_session(engine.client, "talk", 0, hashes[:12])
+    shorter = hashes[:3] + other[3:5]
+    engine.request(SessionParams("talk"), shorter).end()
+    engine.wait_for_blocks("talk", 5)
+
+
+def test_concurrent_branches_do_not_restart_session(nodes: Nodes, engines) -> None:
+    engine = engines(nodes(name="only", bootstrap="true", **CLUSTER))
+    hashes = chain(4, 20)
+    other = chain(5, 20)
+    tracked = engine.request(SessionParams("agent"), hashes[:10])
+    two = engine.request(SessionParams("agent"), hashes[:6] + other[6:12])
+    engine.save(tracked, hashes[10:14], 10)
+    two.end()
+    tracked.end()
+    engine.wait_for_blocks("agent", 14)
+    kvtier.append_session(engine.client, "agent", 0, hashes[:14])
+
+
+def test_regeneration_overlapping_with_stopped_request(nodes: Nodes, engines) -> None:
+    engine = engines(nodes(name="only", bootstrap="true", **CLUSTER))
+    hashes = chain(15, 20)
+    other = chain(16, 20)
+    stopped = engine.request(SessionParams("talk"), hashes[:12])
+    again = engine.request(SessionParams("talk"), hashes[:8] + other[8:10])
+    stopped.end()
+    engine.save(again, other[10:14], 10)
+    engine.wait_for_blocks("talk", 14)
+    kvtier.append_session(engine.client, "talk", 0, hashes[:8] + other[8:14])
+    last = engine.request(SessionParams("talk"), hashes[:11])
+    again.end()
+    last.end()  # saves nothing after becoming the only request
+    engine.wait_for_blocks("talk", 11)
+    kvtier.append_session(engine.client, "talk", 0, hashes[:11])
+
+
+def owner(engine: Engine) -> tuple[str, int]:
+    known = kvtier.session_info(engine.client, "talk")
+    return known.owner_name, known.epoch
+
+
+def ended(engine: Engine) -> None:
+    """Wait until the engine notices that its session was closed or migrated."""
+    tracked = engine.tracker._live["talk"]
+    eventually("the session error", lambda: tracked.session is not None and tracked.session.error is not None)
+
+
+def test_migration_during_request(nodes: Nodes, engines, monkeypatch: pytest.MonkeyPatch) -> None:
+    first, second = pair(nodes)
+    here = engines(first)
+    there = engines(second)
+    hashes = chain(6, 40)
+    calls = []
+
+    def flaky_session_info(client: kvtier.Client, session: str) -> kvtier.SessionInfo:
+        calls.append(session)
+        if len(calls) == 1:  # the next save retries the earlier blocks too
+            raise kvtier.UnavailableError("no quorum")
+        return kvtier.session_info(client, session)
+
+    monkeypatch.setattr(tracking, "session_info", flaky_session_info)
+    monkeypatch.setattr(tracking, "_MAX_OWNER_CLIENTS", 1)
+    # Left over from a finished session.
+    unused = here.tracker._owners["another:1"] = here.client.beside(second.address)
+    session_request = here.request(SessionParams("talk", RETENTION), hashes[:20])
+    here.wait_for_blocks("talk", 20)
+    move(here.client, "talk", "second")
+    here.save(session_request, hashes[20:24], 20)
+    ended(here)
+    here.save(session_request, hashes[24:27], 24)
+    eventually("the owner lookup", lambda: calls)
+    here.save(session_request, hashes[27:30], 27)
+    there.wait_for_blocks("talk", 30)
+    assert list(here.tracker._owners) == [second.address]
+
+    with pytest.raises(kvtier.ClosedError):
+        unused.wait_ready(0)
+    session_request.end()
+    there.wait_for_blocks("talk", 30)  # appended at its new owner
+    assert owner(there) == ("second", 2)
+
+    there.request(SessionParams("talk", RETENTION), hashes[:35]).end()
+    there.wait_for_blocks("talk", 35)
+    # The next request arrives at the first node.
+    back = here.request(SessionParams("talk", RETENTION), hashes[:35], saved=35)
+    here.wait_for_blocks("talk", 35)
+    eventually("the session to migrate back", lambda: owner(here) == ("first", 3))
+    back.end()
+
+
+def secured(nodes: Nodes, at: Path) -> tuple[Node, Node, dict[str, str]]:
+    """Start two nodes that require mTLS, and return them with an engine's TLS settings."""
+
+    def cert(*args: str) -> None:
+        subprocess.run([str(BINARY), "cert", *args], check=True, capture_output=True, timeout=30, cwd=at)
+
+    cert("ca", "--dir", ".")
+    cert("gossip-key", "--file", "gossip.key")
+    cert("issue", "--dir", ".", "--client", "engine", "--role", "engine", "--tenant", "default")
+    created: list[Node] = []
+    for name in ("first", "second"):
+        cert("issue", "--dir", ".", "--node", name, "--host", "127.0.0.1")
+        joins = {"join": created[0].peers} if created else {"bootstrap": "true"}
+        files = {
+            "tls_cert": f"node-{name}.pem",
+            "tls_key": f"node-{name}-key.pem",
+            "tls_ca": "ca.pem",
+            "gossip_key": "gossip.key",
+        }
+        flags = {flag: str(at / file) for flag, file in files.items()}
+        created.append(nodes(name=name, tls_client_auth="true", **joins, **flags, **CLUSTER))
+    mine = {"tls_ca": "ca.pem", "tls_cert": "client-engine.pem", "tls_key": "client-engine-key.pem"}
+    return created[0], created[1], {key: str(at / file) for key, file in mine.items()}
+
+
+@pytest.mark.e2e
+def test_migration_during_request_with_mtls(nodes: Nodes, engines, tmp_path: Path) -> None:
+    first, second, files = secured(nodes, tmp_path)
+    shown = [word for key, file in files.items() for word in (f"--{key.replace('_', '-')}", file)]
+    assert check.main(["--address", first.address, *shown]) == 0
+    hashes = chain(12, 20)
+    there = engines(second)
+    for session, has, settings in (
+        ("without", 10, {"dial_timeout": 4.0}),
+        ("with", 20, {"cluster_tls": cluster_tls(dict(files))}),
+    ):
+        here = engines(first, **settings)
+        session_request = here.request(SessionParams(session), hashes[:10])
+        here.wait_for_blocks(session, 10)
+        move(here.client, session, "second")
+        here.save(session_request, hashes[10:], 10)
+        session_request.end()
+        eventually("the tracker to drop the session", lambda here=here: not here.tracker._live)
+        there.wait_for_blocks(session, has)
+
+
+@pytest.mark.e2e
+def test_pending_migration_does_not_block_other_sessions(nodes: Nodes, engines) -> None:
+    first, second = pair(nodes)
+    here = engines(first)
+    there = engines(second)
+    there.request(SessionParams("talk"), chain(13, 5)).end()
+    there.wait_for_blocks("talk", 5)
+    eventually("the session to replicate", lambda: here.blocks("talk") == 5)
+    moves = threading.Event()
+
+    for _ in range(32):
+        here.tracker._migrators.submit(moves.wait, 30)
+    here.request(SessionParams("talk"), chain(13, 8)).end()
+    here.request(SessionParams("another"), chain(14, 5)).end()
+    here.wait_for_blocks("another", 5)
+    assert here.blocks("talk") == 5
+
+    moves.set()
+    here.wait_for_blocks("talk", 8)
+    eventually("the session to migrate back", lambda: owner(here) == ("first", 2))
+
+
+@pytest.mark.e2e
+def test_request_without_bring_appends_at_owner(nodes: Nodes, engines) -> None:
+    first, second = pair(nodes)
+    here = engines(first)
+    there = engines(second)
+    hashes = chain(7, 20)
+    there.request(SessionParams("talk"), hashes[:10]).end()
+    there.wait_for_blocks("talk", 10)
+    eventually("the session to replicate", lambda: here.blocks("talk") == 10)
+    here.request(SessionParams("talk", bring=False), hashes[:15]).end()
+    there.wait_for_blocks("talk", 15)
+    assert owner(there) == ("second", 1)
+
+
+def test_appends_queue_while_node_is_unavailable(nodes: Nodes, engines) -> None:
+    node = nodes(name="only", bootstrap="true", **CLUSTER)
+    engine = engines(node)
+    hashes = chain(8, 30)
+    write(engine.client, engine.ns, hashes)
+    session_request = engine.request(SessionParams("talk"), hashes[:10])
+    engine.wait_for_blocks("talk", 10)
+    node.freeze()
+    session_request.saved(10, hashes[10:15])  # does not block on the frozen node
+    node.thaw()
+    engine.wait_for_blocks("talk", 15)
+    node.kill()
+    session_request.saved(15, hashes[15:20])
+    node.start()
+    engine.client.wait_ready(20)
+    engine.wait_for_blocks("talk", 20)
+    session_request.saved(20, hashes[20:30])
+    session_request.end()
+    engine.wait_for_blocks("talk", 30)
+
+
+def test_closed_session_is_recreated(nodes: Nodes, engines, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(tracking, "_RECOVERY_WINDOW", 0.0)
+    engine = engines(nodes(name="only", bootstrap="true", **CLUSTER))
+    hashes = chain(9, 20)
+    session_request = engine.request(SessionParams("talk"), hashes[:10])
+    engine.wait_for_blocks("talk", 10)
+    for at in range(10, 20, 2):  # more often than the recovery limit, but outside its window
+        kvtier.close_session(engine.client, "talk")
+        engine.save(session_request, hashes[at : at + 1], at)
+        ended(engine)
+        engine.save(session_request, hashes[at + 1 : at + 2], at + 1)
+        engine.wait_for_blocks("talk", at + 2)
+    session_request.end()
+
+
+def test_standalone_node_applies_retention(nodes: Nodes, engines) -> None:
+    node = nodes()
+    engine = engines(node)
+    hashes = chain(10, 10)
+    engine.request(SessionParams("talk", RETENTION), hashes).end()
+    kept = lambda: set(priorities(node).values()) == {70}  # noqa: E731
+    eventually("retention without a session", kept)
+    other = chain(11, 4)
+    engine.request(SessionParams("", kvtier.Retention(30)), other).end()
+    eventually("retention alone", lambda: {priorities(node)[name.hex()] for name in other} == {30})
+    eventually("the tracker to drop the sessions", lambda: not engine.tracker._live)
+
+
+@pytest.mark.e2e
+def test_session_block_quota_exceeded(nodes: Nodes, engines, caplog: pytest.LogCaptureFixture) -> None:
+    node = nodes(name="only", bootstrap="true", max_sessions="2", **CLUSTER)
+    engine = engines(node)
+    hashes = chain(12, 20)
+    limit = 1 << 20
+    step = 1 << 16
+    with kvtier.Session(engine.client, "long", engine.ns):
+        for first in range(0, limit, step):
+            kvtier.append_session(engine.client, "long", first, [(first + i).to_bytes(32, "big") for i in range(step)])
+
+    session_request = engine.request(SessionParams("talk", RETENTION), hashes[:8])
+    engine.save(session_request, hashes[8:12], 8)  # blocks are still stored
+    session_request.end()
+    eventually("the quota warning", lambda: f"may have {limit}" in caplog.text)
+    eventually("retention without a session", lambda: {priorities(node)[name.hex()] for name in hashes[:12]} == {70})
+    assert engine.blocks("talk") == 0
+
+
+def test_concurrent_sessions_are_bounded(nodes: Nodes, engines, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(tracking, "MAX_SESSIONS", 2)
+    engine = engines(nodes(name="only", bootstrap="true", **CLUSTER))
+    requests = [engine.tracker.begin(SessionParams(f"s{i}"), []) for i in range(3)]
+    assert [session_request is None for session_request in requests] == [False, False, True]
+    assert engine.tracker.refused == 1
+    assert engine.tracker.begin(SessionParams("s0"), []) is not None, "an existing session accepts more requests"
+    assert requests[1] is not None
+    requests[1].end()
+    eventually("room", lambda: engine.tracker.begin(SessionParams("s3"), []) is not None)
+
+
+@pytest.mark.parametrize(
+    "value",
+    [
+        "chat",
+        {"sesion": "chat"},
+        {"session": 4},
+        {"session": "s", "priority": 101},
+        {"session": "s", "priority": True},
+        {"session": "s", "ttl": -1},
+        {"session": "s", "ttl": "60"},
+        {"session": "s", "bring": 1},
+    ],
+)
+def test_invalid_session_params(value: object) -> None:
+    with pytest.raises(kvtier.InvalidError, match="request field kvtier"):
+        SessionParams.parse(value)
+
+
+def test_valid_session_params() -> None:
+    assert SessionParams.parse(None) is None
+    assert SessionParams.parse({}) is None
+    assert SessionParams.parse({"session": "s"}) == SessionParams("s")
+    assert SessionParams.parse({"session": "s", "priority": 70, "ttl": 3600}) == SessionParams("s", RETENTION)
+    assert SessionParams.parse({"priority": 1, "bring": False}) == SessionParams("", kvtier.Retention(1), bring=False)

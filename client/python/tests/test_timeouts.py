@@ -1,0 +1,576 @@
+"""Timeouts, cancellation and shutdown: every call is bounded, even if the node hangs."""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+import dataclasses
+import queue
+import signal
+import socket
+import threading
+import time
+from typing import Any
+
+import numpy as np
+import pytest
+from conftest import LAYOUT, Node, Nodes, chain, content, eventually, leases, local_client, remote_client, write
+from test_client import changed
+
+import kvtier
+from kvtier import _stream
+from kvtier._transport.connection import Connection
+from kvtier.aio import AsyncClient
+from kvtier.v1 import pages_pb2 as pb
+
+
+@pytest.mark.parametrize("streamed", [False, True])
+@pytest.mark.e2e
+def test_call_timeout_applies_when_node_hangs(nodes: Nodes, streamed: bool) -> None:
+    """The per-call timeout must cover cleanup too. Any wait for a client default would hang the test."""
+    node = nodes(listen="127.0.0.1:0")
+    with (remote_client if streamed else local_client)(node, stall_timeout=3600.0, call_timeout=3600.0) as client:
+        ns = client.register(LAYOUT)
+        hashes = chain(1, 2)
+
+        def fill(block: int, part: int, page: np.ndarray) -> None:
+            page[:] = content(hashes[block], part, page.size)
+            if (block, part) == (1, 1):
+                node.freeze()
+
+        try:
+            with pytest.raises(kvtier.ExpiredError):
+                client.write(ns, hashes, fill, timeout=5)
+            node.freeze()  # in case the write expired before fill froze the node
+            with pytest.raises(kvtier.ExpiredError):
+                client.write(ns, chain(2, 2), fill, timeout=0.5)
+            with pytest.raises(kvtier.ExpiredError):
+                client.fetch(ns, hashes, timeout=0.5, call_timeout=None if streamed else 0.5)
+        finally:
+            node.thaw()
+
+
+def test_call_racing_with_breaker_fails_fast(nodes: Nodes) -> None:
+    """The call obtained the connection just before the breaker opened."""
+    node = nodes()
+    with local_client(node, stall_timeout=1.0, call_timeout=600.0) as client:
+        ns = client.register(LAYOUT)
+        conn = client._connection()
+        request = pb.AttachRequest(renew=pb.RenewRequest())
+        node.freeze()
+        try:
+            with pytest.raises(kvtier.UnavailableError):
+                client.fetch(ns, chain(1, 1))
+            with pytest.raises(kvtier.UnavailableError, match="silent"):
+                conn.call(request, 5.0)
+        finally:
+            node.thaw()
+        client.wait_ready(60)
+        conn.call(request, 60.0)
+
+
+@pytest.mark.parametrize("mode", [kvtier.Mode.PREFIX, kvtier.Mode.SET])
+@pytest.mark.e2e
+def test_streamed_fetch_returns_partial_result_on_timeout(
+    nodes: Nodes, mode: kvtier.Mode, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    node = nodes(listen="127.0.0.1:0")
+    layout = changed(parts=(kvtier.Part("kv", 1 << 20),))
+    hashes = chain(1, 60)
+    with remote_client(node, call_timeout=120.0) as client:
+        ns = client.register(layout)
+        write(client, ns, hashes)
+        real = _stream.page_checksum
+        received = []
+
+        def checksum(page: np.ndarray) -> int:
+            received.append(page.size)
+            if len(received) == 2:
+                node.freeze()  # pages already sent still arrive, but not all 60
+            return real(page)
+
+        monkeypatch.setattr(_stream, "page_checksum", checksum)
+        for timeout in (2.0, 10.0, 50.0):  # the machine may be busy
+            try:
+                lease = client.fetch(ns, hashes, mode=mode, timeout=timeout)
+            except kvtier.ExpiredError:
+                continue
+            finally:
+                node.thaw()
+            if lease.usable_blocks:
+                break
+
+        have = lease.usable_blocks
+        assert 0 < have < 60
+        assert lease.rows == (have if mode is kvtier.Mode.PREFIX else 60)
+        assert sum(s.count for s in lease.misses if s.reason is kvtier.Reason.TIMEOUT) == 60 - have
+        assert client.read_budget.used == have << 20, "unused budget must be released"
+
+        for row in range(have):
+            page = lease.page(row)
+            assert np.array_equal(page, content(hashes[row], 0, page.size))
+
+
+@pytest.mark.e2e
+def test_stalled_stream_opens_breaker(nodes: Nodes) -> None:
+    node = nodes(listen="127.0.0.1:0")
+    with remote_client(node, stall_timeout=1.0) as client:
+        eventually("the connection", lambda: client.attached)
+        ns = client.register(LAYOUT)
+        reservations = [client.reserve(ns, chain(i, 1)) for i in range(8)]
+        conn = client._connection()
+        conn.timeouts = dataclasses.replace(conn.timeouts, call=3.0)
+        node.freeze()
+        errors: list[type] = []
+
+        try:
+            while kvtier.UnavailableError not in errors:
+                with pytest.raises((kvtier.ExpiredError, kvtier.UnavailableError)) as failed:
+                    reservations.pop().commit()
+                errors.append(failed.type)
+            assert errors[0] is kvtier.ExpiredError
+        finally:
+            node.thaw()
+
+
+@pytest.mark.e2e
+def test_other_transfers_do_not_mask_hung_node(nodes: Nodes) -> None:
+    node = nodes(listen="127.0.0.1:0", nvme="128MiB")
+    with remote_client(node, stall_timeout=1.0) as client:
+        eventually("the connection", lambda: client.attached)
+        ns = client.register(LAYOUT)
+        slow, other = (client.reserve(ns, chain(i, 1), durable=True) for i in range(2))
+        conn = client._connection()
+        ended = []
+
+        def wait() -> None:
+            try:
+                slow.commit(durable=True, timeout=3600)
+            except kvtier.KvtierError as e:
+                ended.append(type(e))
+
+        waiting = threading.Thread(target=wait)
+        node.freeze()
+        try:
+            waiting.start()
+            eventually("the transfer to start", lambda: conn._transfers)
+            conn.timeouts = dataclasses.replace(conn.timeouts, call=3.0)
+            with pytest.raises(kvtier.ExpiredError):
+                other.commit()
+            eventually("the breaker", lambda: conn.breaker_open)
+            waiting.join(60)
+            assert ended == [kvtier.UnavailableError]
+        finally:
+            node.thaw()
+            waiting.join()
+
+
+@pytest.mark.e2e
+def test_stalled_stream_fails_without_waiting_for_breaker(nodes: Nodes) -> None:
+    node = nodes(listen="127.0.0.1:0")
+    with remote_client(node, stall_timeout=600.0) as client:
+        ns = client.register(LAYOUT)
+        ended = []
+        reservation = client.reserve(ns, chain(1, 1))
+        conn = client._connection()
+
+        def commit() -> None:
+            try:
+                reservation.commit()
+            except kvtier.KvtierError as e:
+                ended.append(type(e))
+
+        conn.timeouts = dataclasses.replace(conn.timeouts, call=2.0)
+        committing = threading.Thread(target=commit)
+        node.freeze()
+        try:
+            committing.start()
+            eventually("the transfer to start", lambda: conn._transfers)
+            conn.timeouts = dataclasses.replace(conn.timeouts, call=3600.0)  # affects only later calls
+            eventually("the commit to fail", lambda: ended)
+            assert ended == [kvtier.ExpiredError]
+        finally:
+            node.thaw()
+            committing.join()
+
+
+def test_close_during_reconnect(shared_node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    client = remote_client(shared_node)
+    eventually("the connection", lambda: client.attached)
+    reconnector = client._reconnector
+    lost = client._connection()
+    begun = threading.Event()
+    connect = client._reconnector._connect
+
+    def late() -> Connection:
+        begun.set()
+        assert reconnector._closing.wait(60)
+        return connect()
+
+    monkeypatch.setattr(reconnector, "_connect", late)
+    lost.fail(kvtier.UnavailableError("lost"))
+    assert begun.wait(60)
+    closing = threading.Thread(target=client.close, daemon=True)
+    closing.start()
+    closing.join(60)
+    assert not closing.is_alive()
+
+
+@pytest.mark.parametrize("where", ["_register", "_attach"])
+def test_close_while_reconnecting_to_hung_node(nodes: Nodes, monkeypatch: pytest.MonkeyPatch, where: str) -> None:
+    node = nodes()
+    client = local_client(node, call_timeout=600.0, dial_timeout=600.0)
+    for i in range(3):
+        client.register(changed(model=f"model {i}"))
+
+    hangs = threading.Event()
+    owner = client if where == "_register" else client._reconnector
+    real = getattr(owner, where)
+
+    def hang(*calls: Any) -> Any:
+        node.freeze()
+        hangs.set()
+        return real(*calls)
+
+    monkeypatch.setattr(owner, where, hang)
+    client._connection().fail(kvtier.UnavailableError("lost"))
+    assert hangs.wait(60)
+    closing = threading.Thread(target=client.close, daemon=True)
+    closing.start()
+    closing.join(60)
+    assert not closing.is_alive()
+
+
+def test_reconnect_registers_all_namespaces(nodes: Nodes, monkeypatch: pytest.MonkeyPatch) -> None:
+    """A registration that times out is retried on the next connection."""
+    node = nodes()
+    calls = []
+    with local_client(node) as client:
+        spaces = [client.register(changed(model=f"model {i}")) for i in range(3)]
+        register = client._register
+
+        def hang(*what: Any) -> kvtier.Namespace:
+            calls.append(what)
+            if len(calls) == 2:
+                raise kvtier.ExpiredError("no answer")
+            return register(*what)
+
+        monkeypatch.setattr(client, "_register", hang)
+        node.kill()
+        node.start()
+        eventually("all namespaces are registered again", lambda: len(calls) == 5)
+        client.wait_ready(60)
+        for ns in spaces:
+            assert client.lookup(ns, chain(1, 1)).usable_blocks == 0
+
+
+@pytest.mark.e2e
+def test_round_trip_estimate_ignores_outlier(shared_node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    unary = Connection.unary
+    calls = []
+
+    def slow(conn: Connection, *call: Any, **overrides: Any) -> Any:
+        answer = unary(conn, *call, **overrides)
+        calls.append(call)
+        if len(calls) == 2:
+            time.sleep(2)
+        return answer
+
+    monkeypatch.setattr(Connection, "unary", slow)
+    with remote_client(shared_node, stall_timeout=0.1) as client:
+        conn = client._reconnector.conn
+        assert conn is not None
+        assert conn._stall_timeout < 0.1 + 2 * 2
+
+
+@pytest.mark.parametrize("streamed", [False, True])
+def test_write_does_not_deadlock_on_own_reservation(
+    nodes: Nodes, streamed: bool, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(kvtier.reservation, "_STAGING_TIMEOUT", 0.1)
+    node = nodes(listen="127.0.0.1:0")
+    with (remote_client if streamed else local_client)(node, staging_bytes=256 << 10) as client:
+        ns = client.register(LAYOUT)
+        with client.reserve(ns, chain(1, 100)) as reservation:
+            assert 0 < reservation.rows < 100
+            with pytest.raises(kvtier.NoSpaceError, match="abort them first"):
+                write(client, ns, chain(2, 100))
+            with pytest.raises(kvtier.ExpiredError):
+                write(client, ns, chain(2, 100), timeout=0.5)
+        write(client, ns, chain(2, 100))
+
+
+class _InterruptError(BaseException):
+    """Stands in for KeyboardInterrupt."""
+
+
+def test_interrupted_fetch_leaks_no_lease(nodes: Nodes) -> None:
+    node = nodes(http_listen="127.0.0.1:0")
+    with local_client(node, stall_timeout=600.0, call_timeout=120.0) as client:
+        ns = client.register(LAYOUT)
+        hashes = chain(1, 4)
+        write(client, ns, hashes)
+        mux = client._connection().mux
+
+        def raise_it(*_: object) -> None:
+            raise _InterruptError
+
+        def interrupt() -> None:
+            eventually("the call", lambda: mux.waiting)
+            signal.pthread_kill(threading.main_thread().ident, signal.SIGUSR1)
+
+        before = signal.signal(signal.SIGUSR1, raise_it)
+        node.freeze()
+        thread = threading.Thread(target=interrupt)
+        try:
+            thread.start()
+            with pytest.raises(_InterruptError):
+                client.fetch(ns, hashes, ttl=3600)
+            assert not mux.waiting
+        finally:
+            thread.join()
+            signal.signal(signal.SIGUSR1, before)
+            node.thaw()
+        with client.fetch(ns, hashes):  # ordered after the interrupted fetch on the stream
+            eventually("the end of the lease", lambda: leases(node) == 1)
+
+
+class _Relay:
+    """A TCP proxy that adds latency and, if `slow` is set, throttles data sent to the client."""
+
+    def __init__(self, address: str, delay: float = 0.0) -> None:
+        host, _, port = address.rpartition(":")
+        self._to = (host, int(port))
+        self._delay = delay
+        self._listener = socket.create_server(("127.0.0.1", 0))
+        self.address = f"127.0.0.1:{self._listener.getsockname()[1]}"
+        self.slow = False
+        threading.Thread(target=self._accept, daemon=True).start()
+
+    def _accept(self) -> None:
+        with contextlib.suppress(OSError):
+            while True:
+                near = self._listener.accept()[0]
+                upstream = socket.create_connection(self._to)
+                for one, other in ((near, upstream), (upstream, near)):
+                    pipe: queue.Queue[tuple[float, bytes]] = queue.Queue(1)
+                    threading.Thread(target=self._read, args=(one, pipe), daemon=True).start()
+                    threading.Thread(target=self._write, args=(pipe, other, one is upstream), daemon=True).start()
+
+    def _read(self, one: socket.socket, pipe: queue.Queue[tuple[float, bytes]]) -> None:
+        data = b"?"
+        while data:
+            try:
+                data = one.recv(1 << 16)
+            except OSError:
+                data = b""
+            pipe.put((time.monotonic() + self._delay, data))
+
+    def _write(self, pipe: queue.Queue[tuple[float, bytes]], other: socket.socket, down: bool) -> None:
+        while True:
+            due, data = pipe.get()
+            time.sleep(max(due - time.monotonic(), 0) + (0.1 if down and self.slow else 0))
+            if not data:
+                break
+            with contextlib.suppress(OSError):
+                other.sendall(data)
+        other.close()
+
+    def close(self) -> None:
+        self._listener.close()
+
+
+@pytest.mark.e2e
+def test_high_latency_does_not_open_breaker(shared_node: Node) -> None:
+    relay = _Relay(shared_node.address, delay=0.5)
+    with kvtier.Client(address=relay.address, stall_timeout=0.5, call_timeout=60, dial_timeout=60) as client:
+        eventually("the connection", lambda: client.attached)
+        ns = client.register(LAYOUT)
+        hashes = chain(710, 2)
+        write(client, ns, hashes)
+        assert client.fetch(ns, hashes).usable_blocks == 2
+    relay.close()
+
+
+@pytest.mark.e2e
+def test_slow_transfer_does_not_open_breaker(shared_node: Node) -> None:
+    """Other responses queue behind the pages for longer than the stall timeout."""
+    relay = _Relay(shared_node.address)
+    with kvtier.Client(address=relay.address, stall_timeout=1.0, call_timeout=60, dial_timeout=60) as client:
+        eventually("the connection", lambda: client.attached)
+        ns = client.register(changed(parts=(kvtier.Part("kv", 1 << 20),)))
+        hashes = chain(700, 4)
+        write(client, ns, hashes)
+        conn = client._connection()
+        leases = []
+        relay.slow = True
+        fetching = threading.Thread(target=lambda: leases.append(client.fetch(ns, hashes)))
+        fetching.start()
+        eventually("pages", lambda: conn._transfers)
+        assert client.lookup(ns, hashes).usable_blocks == 4
+        fetching.join()
+        assert leases[0].usable_blocks == 4
+    relay.close()
+
+
+@pytest.mark.e2e
+def test_durable_commit_may_idle_for_its_whole_timeout(nodes: Nodes) -> None:
+    """Other streams are cancelled after call_timeout without progress."""
+    node = nodes(listen="127.0.0.1:0", nvme="128MiB")
+    with remote_client(node) as client:
+        ns = client.register(LAYOUT)
+        hashes = chain(1, 2)
+        with client.reserve(ns, hashes, durable=True) as reservation:
+            conn = client._connection()
+            conn.timeouts = dataclasses.replace(conn.timeouts, call=0.5)
+            node.freeze()
+            thaw = threading.Timer(2, node.thaw)
+            thaw.start()
+            outcomes = reservation.commit(durable=True, timeout=120)
+            thaw.join()
+        assert outcomes == [kvtier.WriteOutcome.COMMITTED] * 2
+
+
+def test_thread_exhaustion_makes_stream_unavailable(shared_node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    with remote_client(shared_node) as client:
+        ns = client.register(LAYOUT)
+        hashes = chain(720, 2)
+        write(client, ns, hashes)
+        reservation = client.reserve(ns, chain(721, 1))
+        start = threading.Thread.start
+
+        def refuse(thread: threading.Thread) -> None:
+            if thread.name == "kvtier-progress":
+                raise RuntimeError("can't start new thread")
+            start(thread)
+
+        with monkeypatch.context() as patch:
+            patch.setattr(threading.Thread, "start", refuse)
+            for call in (lambda: client.fetch(ns, hashes), reservation.commit):
+                with pytest.raises(kvtier.UnavailableError, match="thread"):
+                    call()
+
+        reservation.abort()
+        conn = client._connection()
+        assert not conn._calls
+        assert not conn._transfers
+        assert client.read_budget.used == 0
+
+
+def test_cancelled_async_open_closes_client(nodes: Nodes) -> None:
+    node = nodes()
+    before = set(threading.enumerate())
+
+    def threads(name: str) -> bool:
+        return any(thread.name.startswith(name) for thread in set(threading.enumerate()) - before)
+
+    async def run() -> None:
+        opening = asyncio.ensure_future(AsyncClient.open(node.socket, dial_timeout=120))
+        while not threads("kvtier-stream"):
+            await asyncio.sleep(0.01)
+        opening.cancel()
+        with pytest.raises(asyncio.CancelledError):
+            await opening
+
+    node.freeze()
+    try:
+        asyncio.run(run())
+    finally:
+        node.thaw()
+    eventually("the client to close", lambda: not threads("kvtier"))
+
+
+def test_cleanup_after_cancel_runs_off_event_loop(shared_node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    """This holds even if the result was ready when the caller was cancelled."""
+    futures = []
+    ended = []
+    wrap = asyncio.wrap_future
+
+    def wrapped(future: Any) -> Any:
+        futures.append(future)
+        return wrap(future)
+
+    def record_calls(owner: type, name: str) -> None:
+        end = getattr(owner, name)
+
+        def record(one: Any) -> None:
+            ended.append((owner, threading.current_thread() is threading.main_thread()))
+            end(one)
+
+        monkeypatch.setattr(owner, name, record)
+
+    async def give_up(call: Any) -> None:
+        futures.clear()
+        task = asyncio.ensure_future(call)
+        while not futures:
+            await asyncio.sleep(0)
+        eventually("its result", lambda: futures[0].done())  # the loop does not see it yet
+        task.cancel()
+        with pytest.raises(asyncio.CancelledError):
+            await task
+
+    async def run() -> None:
+        monkeypatch.setattr(asyncio, "wrap_future", wrapped)
+        settings = {"stall_timeout": 30, "dial_timeout": 30}
+        record_calls(kvtier.Client, "close")
+        await give_up(AsyncClient.open(shared_node.socket, **settings))
+        eventually("the client to close", lambda: ended)
+        async with await AsyncClient.open(shared_node.socket, **settings) as client:
+            ns = await client.register(LAYOUT)
+            record_calls(kvtier.Reservation, "abort")
+            await give_up(client.reserve(ns, chain(730, 1)))
+            eventually("the reservation to abort", lambda: len(ended) > 1)
+
+    asyncio.run(run())
+    assert ended[:2] == [(kvtier.Client, False), (kvtier.Reservation, False)]
+
+
+@pytest.mark.parametrize("last", [False, True])
+def test_cancelled_write_discards_pages_filled_later(shared_node: Node, last: bool) -> None:
+    """The caller may already have reused the source memory."""
+    hashes = chain(740 + last, 4)
+    source = np.ones(64 << 10, np.uint8)
+    filled = []
+    reading = threading.Event()
+    overwritten = threading.Event()
+
+    def fill(block: int, part: int, page: np.ndarray) -> np.ndarray:
+        filled.append((block, part))
+        if filled[-1] == ((3, 1) if last else (0, 0)):
+            reading.set()
+            assert overwritten.wait(60)
+        return source[: page.size]
+
+    async def run(client: AsyncClient, ns: kvtier.Namespace) -> None:
+        writing = asyncio.ensure_future(client.write(ns, hashes, fill))
+        assert await asyncio.to_thread(reading.wait, 60)
+        writing.cancel()
+        with pytest.raises(asyncio.CancelledError):
+            await writing
+
+    with local_client(shared_node) as client:
+        ns = client.register(LAYOUT)
+        writer = AsyncClient(client)
+        asyncio.run(run(writer, ns))
+        source[:] = 2
+        overwritten.set()
+        writer._threads.shutdown()
+        assert len(filled) == (8 if last else 1)
+        assert set(client.lookup(ns, hashes).tiers) == {kvtier.Tier.NONE}
+
+
+def test_async_client_starts_all_threads_or_fails(shared_node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    """With lazy thread creation, a call could raise and still run later on another thread."""
+    start = threading.Thread.start
+    before = set(threading.enumerate())
+
+    def refuse(thread: threading.Thread) -> None:
+        if thread.name == "kvtier-aio_1":
+            raise RuntimeError("can't start new thread")
+        start(thread)
+
+    monkeypatch.setattr(threading.Thread, "start", refuse)
+    with pytest.raises(RuntimeError, match="thread"):
+        asyncio.run(AsyncClient.open(shared_node.socket, dial_timeout=30))
+
+    eventually("the client to close", lambda: not any("kvtier" in t.name for t in set(threading.enumerate()) - before))
