@@ -27,7 +27,7 @@ gpu-check: ## bin/gpu-check: a folder to copy to a machine with a GPU; there run
 	CGO_ENABLED=0 $(GO) build -trimpath -ldflags '$(LDFLAGS)' -o $(GPU_CHECK)/check ./gpu/cuda/check
 	CGO_ENABLED=0 $(GO) test -trimpath -ldflags '-s -w' -c -o $(GPU_CHECK)/conformance.test ./gpu/cuda
 	gpu/cuda/testdata/stub/build.sh $(GPU_CHECK)/libcuda-stub.so gpu/cuda/kernels
-	cp gpu/cuda/check/consumer.py gpu/cuda/check/run.sh client/python/src/kvtier/_cuda.py $(GPU_CHECK)/
+	cp gpu/cuda/check/consumer.py gpu/cuda/check/run.sh client/python/src/kvtier/_memory/cuda.py $(GPU_CHECK)/
 	cp gpu/cuda/kernels/*.cu gpu/cuda/kernels/*.h gpu/cuda/kernels/*.ptx.gz $(GPU_CHECK)/kernels/
 	@du -sk $(GPU_CHECK) | awk '$$1 > 65536 { print "the folder has more than 64 MiB"; exit 1 } { print $$1 " KiB in $(GPU_CHECK)" }'
 
@@ -155,6 +155,7 @@ $(PYPROTO)/ready:
 # The generated code works with the protobuf runtime that made it and with all of the next major version.
 proto-python: $(PYPROTO)/ready ## regenerate the Python code of proto/
 	$(PYPROTO)/bin/python -m grpc_tools.protoc -I proto --python_out=client/python/src --pyi_out=client/python/src kvtier/v1/types.proto kvtier/v1/directory.proto kvtier/v1/pages.proto kvtier/v1/sessions.proto
+	$(PYPROTO)/bin/python -m grpc_tools.protoc -I proto --grpc_python_out=client/python/src kvtier/v1/pages.proto kvtier/v1/sessions.proto
 
 proto: proto-python ## regenerate the code of proto/
 	@mkdir -p bin/tools
@@ -172,6 +173,7 @@ proto-check: ## lint the wire format, compare it with the last release, and the 
 	@$(MAKE) -s $(PYPROTO)/ready
 	@set -e; tmp=$$(mktemp -d); trap 'rm -rf "$$tmp"' EXIT; \
 	$(PYPROTO)/bin/python -m grpc_tools.protoc -I proto --python_out="$$tmp" --pyi_out="$$tmp" kvtier/v1/types.proto kvtier/v1/directory.proto kvtier/v1/pages.proto kvtier/v1/sessions.proto; \
+	$(PYPROTO)/bin/python -m grpc_tools.protoc -I proto --grpc_python_out="$$tmp" kvtier/v1/pages.proto kvtier/v1/sessions.proto; \
 	for f in "$$tmp"/kvtier/v1/*; do cmp "$$f" "client/python/src/kvtier/v1/$$(basename $$f)" || { echo "run make proto"; exit 1; }; done
 	@base=$$(git describe --tags --abbrev=0 2>/dev/null) && bin/tools/buf breaking --against ".git#tag=$$base" || test -z "$$base"
 

@@ -9,7 +9,7 @@ import json
 import sys
 import time
 
-from _cuda import Device, Memory  # of the Python client; make gpu-check copies it here
+from cuda import Device, Memory  # of the Python client; make gpu-check copies it here
 
 
 def compare(torch, address, want):

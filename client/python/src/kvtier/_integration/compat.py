@@ -94,7 +94,7 @@ LMCACHE: Requirements = {
 
 def check_engine(adapter: type, required: Requirements, supported: str, other_problems: Sequence[str] = ()) -> None:
     """Raise IncompatibleError if adapter lacks an abstract method or the engine lacks a requirement."""
-    unimplemented = [f"it wants {name}" for name in sorted(getattr(adapter, "{name} is not implemented", ()))]
+    unimplemented = [f"{name} is not implemented" for name in sorted(getattr(adapter, "__abstractmethods__", ()))]
     problems = [*unimplemented, *_find_missing(required), *other_problems]
     if problems:
         version = importlib.import_module(next(iter(required)).partition(".")[0]).__version__
