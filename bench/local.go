@@ -161,7 +161,7 @@ func (l *local) fill(ctx context.Context) error {
 
 // copyCounters count the bytes of pages that the node copied: to a client that is
 // not co-located, from disk, from staging.
-var copyCounters = []string{"kvtier_server_read_page_bytes_total", "kvtier_tier_loaded_bytes_total", "kvtier_tier_committed_bytes_total"}
+var copyCounters = []string{"kvtier_server_read_page_bytes_total", `kvtier_tier_transfer_bytes_total{dst="ram",src="nvme"}`, "kvtier_tier_committed_bytes_total"}
 
 func copiedBytes(ctx context.Context, socket string) (int64, error) {
 	return sumOfCounters(ctx, socket, copyCounters...)

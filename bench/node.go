@@ -132,7 +132,7 @@ func (n *node) close(ctx context.Context) error {
 }
 
 // loadedCounter counts the bytes of pages that a node read from its disk.
-const loadedCounter = "kvtier_tier_loaded_bytes_total"
+const loadedCounter = `kvtier_tier_transfer_bytes_total{dst="ram",src="nvme"}`
 
 // sumOfCounters asks the node on socket for its counters and adds up those named.
 func sumOfCounters(ctx context.Context, socket string, names ...string) (int64, error) {

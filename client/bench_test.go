@@ -7,7 +7,7 @@ import (
 
 	"github.com/kvtier/kvtier/client"
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/server"
+	"github.com/kvtier/kvtier/server/config"
 )
 
 // stored makes a client of a node with one chain of n blocks.
@@ -119,7 +119,7 @@ func cpu() time.Duration {
 // process and a client over loopback TCP, and reports the processor time of both
 // ends per GB beside the rate.
 func streamBench(b *testing.B, bytes int64, move func(c *client.Client, ns paging.NamespaceID) error) {
-	n := startDaemon(b, func(cfg *server.Config) { cfg.Listen, cfg.RAMBytes = "127.0.0.1:0", 128<<20 })
+	n := startDaemon(b, func(cfg *config.Config) { cfg.Listen, cfg.RAMBytes = "127.0.0.1:0", 128<<20 })
 	c := open(b, daemonFaces(n)[true])
 	namespace := testNamespace()
 	namespace.Layout.Parts = namespace.Layout.Parts[:1]

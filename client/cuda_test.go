@@ -18,6 +18,8 @@ import (
 	"github.com/kvtier/kvtier/gpu/cuda"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server"
+	"github.com/kvtier/kvtier/server/attach"
+	"github.com/kvtier/kvtier/server/config"
 	"github.com/kvtier/kvtier/server/servertest"
 	"github.com/kvtier/kvtier/tier/hbm"
 	"github.com/kvtier/kvtier/tier/ram"
@@ -35,7 +37,7 @@ func (t *cudaTier) Close() error { return errors.Join(t.Arena.Close(), t.device.
 func cudaDrivers(library string) server.Drivers {
 	d := servertest.Drivers()
 	var pool *hbm.Arena
-	d.HBM = func(ctx context.Context, cfg server.Config, log *slog.Logger, added func(string)) (server.HBM, error) {
+	d.HBM = func(ctx context.Context, cfg config.Config, log *slog.Logger, added func(string)) (attach.HBM, error) {
 		device, err := cuda.Open(cuda.Config{Library: library})
 		if err != nil {
 			return nil, err
@@ -45,7 +47,7 @@ func cudaDrivers(library string) server.Drivers {
 		}
 		return &cudaTier{pool, device}, nil
 	}
-	d.RAM = func(ctx context.Context, cfg server.Config, log *slog.Logger, added func(string)) (server.RAM, error) {
+	d.RAM = func(ctx context.Context, cfg config.Config, log *slog.Logger, added func(string)) (attach.RAM, error) {
 		return ram.Open(ctx, ram.Config{BudgetBytes: int64(cfg.RAMBytes), Added: added, Logger: log, Mapped: pool.Register})
 	}
 	return d

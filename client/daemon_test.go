@@ -10,13 +10,13 @@ import (
 
 	"github.com/kvtier/kvtier/client"
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/server"
+	"github.com/kvtier/kvtier/server/config"
 	"github.com/kvtier/kvtier/server/servertest"
 )
 
 // The tests of this file run the client against the real daemon.
 
-func startDaemon(t testing.TB, change func(*server.Config)) *servertest.Node {
+func startDaemon(t testing.TB, change func(*config.Config)) *servertest.Node {
 	t.Helper()
 	cfg := servertest.Config(t)
 	if change != nil {
@@ -37,7 +37,7 @@ func daemonFaces(n *servertest.Node) map[bool]client.Config {
 }
 
 func TestDaemonNearAndFar(t *testing.T) {
-	n := startDaemon(t, func(cfg *server.Config) { cfg.Listen = "127.0.0.1:0" })
+	n := startDaemon(t, func(cfg *config.Config) { cfg.Listen = "127.0.0.1:0" })
 	names := chain(1, 60)
 	for streamed, cfg := range daemonFaces(n) {
 		c := open(t, cfg)
@@ -108,7 +108,7 @@ func TestDaemonPrefixLease(t *testing.T) {
 }
 
 func TestDaemonRetentionAndPrefetch(t *testing.T) {
-	n := startDaemon(t, func(cfg *server.Config) {
+	n := startDaemon(t, func(cfg *config.Config) {
 		cfg.Dir, cfg.NVMeBytes = filepath.Join(filepath.Dir(cfg.Socket), "data"), 64<<20
 	})
 	c := open(t, daemonFaces(n)[false])
@@ -171,8 +171,8 @@ func TestDaemonRetentionAndPrefetch(t *testing.T) {
 
 func TestDaemonRestart(t *testing.T) {
 	dir := t.TempDir()
-	var cfg server.Config
-	n := startDaemon(t, func(c *server.Config) {
+	var cfg config.Config
+	n := startDaemon(t, func(c *config.Config) {
 		c.Dir, c.NVMeBytes = filepath.Join(dir, "data"), 64<<20
 		cfg = *c
 	})
@@ -232,7 +232,7 @@ func TestDaemonRestart(t *testing.T) {
 // More is written than RAM takes, while 32 readers read in place: every page
 // that a reader gets is the right one, and none is lost.
 func TestDaemonUnderEvictionPressure(t *testing.T) {
-	n := startDaemon(t, func(cfg *server.Config) { cfg.RAMBytes = 8 << 20 })
+	n := startDaemon(t, func(cfg *config.Config) { cfg.RAMBytes = 8 << 20 })
 	c := open(t, daemonFaces(n)[false])
 	ns := register(t, c)
 	const chains, length = 40, 20 // 16 MiB

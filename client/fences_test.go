@@ -19,7 +19,7 @@ import (
 	"github.com/kvtier/kvtier/gpu/host"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/paging/shm"
-	"github.com/kvtier/kvtier/server"
+	"github.com/kvtier/kvtier/server/config"
 	"github.com/kvtier/kvtier/server/servertest"
 )
 
@@ -137,7 +137,7 @@ func (e *fencedEngine) fetchInto(names []paging.BlockHash, wait, signal *client.
 }
 
 func startFenced(t *testing.T) *servertest.Node {
-	return startDaemon(t, func(cfg *server.Config) { cfg.HBMBytes = 32 << 20 })
+	return startDaemon(t, func(cfg *config.Config) { cfg.HBMBytes = 32 << 20 })
 }
 
 // The engine's device still uses blocks when FetchInto is called, and reads them
@@ -513,7 +513,7 @@ func TestFencesAreRefused(t *testing.T) {
 // A prefix longer than RAM passes through it into a region, piece by piece, and onto
 // the device.
 func TestPrefixLongerThanRAM(t *testing.T) {
-	n := startDaemon(t, func(cfg *server.Config) {
+	n := startDaemon(t, func(cfg *config.Config) {
 		cfg.RAMBytes, cfg.HBMBytes = 8<<20, 32<<20
 		cfg.Dir, cfg.NVMeBytes = filepath.Join(filepath.Dir(cfg.Socket), "data"), 64<<20
 	})

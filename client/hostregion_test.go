@@ -14,7 +14,7 @@ import (
 	"github.com/kvtier/kvtier/client"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/paging/shm"
-	"github.com/kvtier/kvtier/server"
+	"github.com/kvtier/kvtier/server/config"
 	"github.com/kvtier/kvtier/server/servertest"
 )
 
@@ -111,7 +111,7 @@ func (h hostRows) store(c *client.Client, ns paging.NamespaceID, region *client.
 // The host pool of an engine, on a node without a device: rows go in and come out by
 // themselves.
 func TestHostRegion(t *testing.T) {
-	n := startDaemon(t, func(*server.Config) {})
+	n := startDaemon(t, func(*config.Config) {})
 	cfg := daemonFaces(n)[false]
 	cfg.Fences = true
 	c := open(t, cfg)
@@ -193,8 +193,8 @@ func TestHostRegion(t *testing.T) {
 // Rows come back from disk when the node was restarted, into the region that was
 // registered again.
 func TestHostRegionAfterARestart(t *testing.T) {
-	var cfg server.Config
-	n := startDaemon(t, func(c *server.Config) {
+	var cfg config.Config
+	n := startDaemon(t, func(c *config.Config) {
 		c.Dir, c.NVMeBytes = filepath.Join(filepath.Dir(c.Socket), "data"), 64<<20
 		cfg = *c
 	})
@@ -236,7 +236,7 @@ func TestHostRegionAfterARestart(t *testing.T) {
 // The file is cut and mended over and over while rows are copied both ways: the node lives,
 // and no call fails. Then all is as before.
 func TestHostRegionCutWhileItIsCopied(t *testing.T) {
-	n := startDaemon(t, func(*server.Config) {})
+	n := startDaemon(t, func(*config.Config) {})
 	c := open(t, daemonFaces(n)[false])
 	ns, h := register(t, c), newHostRows(t)
 	region, err := c.RegisterRegion(t.Context(), h.request(ns))
@@ -287,7 +287,7 @@ func TestHostRegionCutWhileItIsCopied(t *testing.T) {
 }
 
 func TestHostRegionRefused(t *testing.T) {
-	n := startDaemon(t, func(*server.Config) {})
+	n := startDaemon(t, func(*config.Config) {})
 	c := open(t, daemonFaces(n)[false])
 	ns, h := register(t, c), newHostRows(t)
 	disk, err := os.Create(filepath.Join(t.TempDir(), "rows"))

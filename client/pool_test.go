@@ -17,7 +17,8 @@ import (
 	"github.com/kvtier/kvtier/gpu/host"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/paging/shm"
-	"github.com/kvtier/kvtier/server"
+	"github.com/kvtier/kvtier/server/attach"
+	"github.com/kvtier/kvtier/server/config"
 	"github.com/kvtier/kvtier/server/servertest"
 	"github.com/kvtier/kvtier/tier"
 )
@@ -26,7 +27,7 @@ import (
 // gets its memory.
 func openPool(t *testing.T) (*servertest.Node, *client.Client) {
 	t.Helper()
-	n := startDaemon(t, func(cfg *server.Config) { cfg.HBMBytes = 32 << 20 })
+	n := startDaemon(t, func(cfg *config.Config) { cfg.HBMBytes = 32 << 20 })
 	cfg := daemonFaces(n)[false]
 	cfg.DevicePool = true
 	return n, open(t, cfg)
@@ -272,7 +273,7 @@ func TestSlotWhileTheLeaseEnds(t *testing.T) {
 
 // Pages that are written on the device are committed there.
 func TestWriteOnTheDevice(t *testing.T) {
-	n := startDaemon(t, func(cfg *server.Config) { cfg.HBMBytes = 32 << 20 })
+	n := startDaemon(t, func(cfg *config.Config) { cfg.HBMBytes = 32 << 20 })
 	cfg := daemonFaces(n)[false]
 	cfg.DevicePool, cfg.WorkingBytes = true, 1<<20
 	c := open(t, cfg)
@@ -321,12 +322,12 @@ func TestWriteOnTheDevice(t *testing.T) {
 
 // startWithDevice starts a node whose device tier is device, which has the real one below it,
 // and tells how a client attaches with the pool of it.
-func startWithDevice(t *testing.T, below *server.HBM, device server.HBM) (*servertest.Node, client.Config) {
+func startWithDevice(t *testing.T, below *attach.HBM, device attach.HBM) (*servertest.Node, client.Config) {
 	t.Helper()
 	conf, drivers := servertest.Config(t), servertest.Drivers()
 	conf.HBMBytes = 32 << 20
 	openHBM := drivers.HBM
-	drivers.HBM = func(ctx context.Context, cfg server.Config, log *slog.Logger, added func(string)) (_ server.HBM, err error) {
+	drivers.HBM = func(ctx context.Context, cfg config.Config, log *slog.Logger, added func(string)) (_ attach.HBM, err error) {
 		*below, err = openHBM(ctx, cfg, log, added)
 		return device, err
 	}
@@ -355,7 +356,7 @@ func engineMemory(t *testing.T, bytes int64) (*shm.Memory, *os.File) {
 
 // recorded is a device tier of which the test knows where commits went.
 type recorded struct {
-	server.HBM
+	attach.HBM
 	gathered []tier.Ref
 }
 
@@ -483,7 +484,7 @@ func TestRegion(t *testing.T) {
 // What an engine had on the device goes back when its client is closed: its leases, its
 // reservations, its working pages.
 func TestDeviceMemoryGoesBack(t *testing.T) {
-	n := startDaemon(t, func(cfg *server.Config) { cfg.HBMBytes = 32 << 20 })
+	n := startDaemon(t, func(cfg *config.Config) { cfg.HBMBytes = 32 << 20 })
 	eventually(t, "the pool has grown", func() bool { return !n.Metrics().HBM.Growing })
 	before := n.Metrics().HBM.HeldBytes
 	cfg := daemonFaces(n)[false]

@@ -7,7 +7,7 @@ import (
 
 	"github.com/kvtier/kvtier/client"
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/server"
+	"github.com/kvtier/kvtier/server/config"
 )
 
 func openSession(t *testing.T, c *client.Client, ns paging.NamespaceID, names []paging.BlockHash) {
@@ -48,7 +48,7 @@ func TestStreamedRangeSendsNoNames(t *testing.T) {
 // Ranges of a session over a stream, at a node of a cluster: up to its end, one that the
 // client has no room for, and one that goes past its end.
 func TestStreamedRanges(t *testing.T) {
-	n := startDaemon(t, func(cfg *server.Config) {
+	n := startDaemon(t, func(cfg *config.Config) {
 		cfg.Listen, cfg.Bootstrap, cfg.PeerListen, cfg.GossipListen, cfg.Dir = "127.0.0.1:0", true, "127.0.0.1:0", "127.0.0.1:0", t.TempDir()
 	})
 	near := open(t, daemonFaces(n)[false])
@@ -109,7 +109,7 @@ func TestStreamedRanges(t *testing.T) {
 
 // Blocks of a session go into an engine's own KV cache, named by their range.
 func TestFetchIntoByRange(t *testing.T) {
-	n := startDaemon(t, func(cfg *server.Config) {
+	n := startDaemon(t, func(cfg *config.Config) {
 		cfg.HBMBytes, cfg.Bootstrap, cfg.PeerListen, cfg.GossipListen, cfg.Dir = 32<<20, true, "127.0.0.1:0", "127.0.0.1:0", t.TempDir()
 	})
 	face := daemonFaces(n)[false]

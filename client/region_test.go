@@ -8,7 +8,7 @@ import (
 
 	"github.com/kvtier/kvtier/client"
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/server"
+	"github.com/kvtier/kvtier/server/attach"
 	"github.com/kvtier/kvtier/tier"
 )
 
@@ -87,7 +87,7 @@ func TestRegionEndsBeforeAPageOfSeveralBlocks(t *testing.T) {
 // spoiling is a device tier beside which one page in RAM is damaged when pages are copied from
 // there to an engine.
 type spoiling struct {
-	server.HBM
+	attach.HBM
 	page int // of the batch; -1: none
 }
 

@@ -6,12 +6,12 @@ import (
 	"sync"
 	"testing"
 
-	"google.golang.org/grpc/peer"
-
 	"github.com/kvtier/kvtier/client"
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/server/config"
+	"google.golang.org/grpc/peer"
+
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
-	"github.com/kvtier/kvtier/server"
 )
 
 // faces are the configs of a client in place (false) and of one that streams.
@@ -327,7 +327,7 @@ func (spoilingPool) Put(b *[]byte) {
 }
 
 func TestManyStreamsOverAPoolThatSpoils(t *testing.T) {
-	n := startDaemon(t, func(cfg *server.Config) { cfg.Listen = "127.0.0.1:0" })
+	n := startDaemon(t, func(cfg *config.Config) { cfg.Listen = "127.0.0.1:0" })
 	c := open(t, client.WithPool(daemonFaces(n)[true], spoilingPool{}))
 	ns := register(t, c)
 	const chains, length = 8, 10

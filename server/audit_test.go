@@ -8,8 +8,8 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/client"
-	"github.com/kvtier/kvtier/server"
-	"github.com/kvtier/kvtier/server/trust"
+	"github.com/kvtier/kvtier/server/auth"
+	"github.com/kvtier/kvtier/server/config"
 )
 
 // auditor looks at what every verb leaves in the audit trail.
@@ -50,7 +50,7 @@ func (a *auditor) must(who, what string, do func() error) {
 // its token.
 func TestEveryVerbIsRememberedWithItsCaller(t *testing.T) {
 	tenants := twoTenants(t).Tenants
-	config := func(name, join string) server.Config {
+	config := func(name, join string) config.Config {
 		cfg := clusterConfig(t, join)
 		cfg.Name, cfg.Tenants = name, tenants
 		return cfg
@@ -163,7 +163,7 @@ func TestWhoIsRememberedByCertificate(t *testing.T) {
 	cfg.TLS.ClientAuth = true
 	ca.node(cfg.TLS, "one")
 	n := startNode(t, cfg)
-	shown := ca.issue(trust.Identity{Kind: trust.Client, Name: "maria", Role: trust.RoleOperator, Tenant: "a"}, 0)
+	shown := ca.issue(auth.Identity{Kind: auth.Client, Name: "maria", Role: auth.RoleNameOperator, Tenant: "a"}, 0)
 	cert, err := tls.X509KeyPair(shown.Cert, shown.Key)
 	if err != nil {
 		t.Fatal(err)

@@ -14,11 +14,13 @@ import (
 	"testing"
 	"time"
 
-	"go.uber.org/goleak"
-
 	"github.com/kvtier/kvtier/client"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/paging/shm"
+	"github.com/kvtier/kvtier/paging/units"
+	"github.com/kvtier/kvtier/server/config"
+	"go.uber.org/goleak"
+
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server"
 	"github.com/kvtier/kvtier/server/servertest"
@@ -70,9 +72,9 @@ const (
 
 // runNode serves a node with much RAM, and with a device pool or without, until its
 // input ends.
-func runNode(socket string, device server.Size) error {
+func runNode(socket string, device units.Size) error {
 	ctx, cancel := context.WithCancel(context.Background())
-	cfg := server.Config{Socket: socket, HTTPListen: server.Off, RAMBytes: 256 << 20, HBMBytes: device}
+	cfg := config.Config{Socket: socket, HTTPListen: config.Off, RAMBytes: 256 << 20, HBMBytes: device}
 	s, err := server.Open(ctx, cfg, server.Options{Drivers: servertest.Drivers()})
 	if err != nil {
 		cancel()

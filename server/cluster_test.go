@@ -15,13 +15,15 @@ import (
 
 	"github.com/kvtier/kvtier/client"
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/server/config"
+
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server"
 	"github.com/kvtier/kvtier/server/servertest"
 )
 
 // clusterConfig is a node of a cluster on this machine; join "" is the first.
-func clusterConfig(t testing.TB, join string) server.Config {
+func clusterConfig(t testing.TB, join string) config.Config {
 	t.Helper()
 	cfg := servertest.Config(t)
 	cfg.Dir = filepath.Join(filepath.Dir(cfg.Socket), "data")
@@ -450,11 +452,11 @@ func TestNodeThatCannotListenJoinsNobody(t *testing.T) {
 	cfg := clusterConfig(t, "")
 	cfg.HTTPListen = "127.0.0.1:0"
 	first := startNode(t, cfg)
-	for what, take := range map[string]func(*server.Config){
-		"socket":         func(cfg *server.Config) { cfg.Socket = first.Config.Socket },
-		"handoff-socket": func(cfg *server.Config) { cfg.HandoffSocket = first.Config.HandoffSocket },
-		"listen":         func(cfg *server.Config) { cfg.Listen = first.HTTPAddr().String() },
-		"http-listen":    func(cfg *server.Config) { cfg.HTTPListen = first.HTTPAddr().String() },
+	for what, take := range map[string]func(*config.Config){
+		"socket":         func(cfg *config.Config) { cfg.Socket = first.Config.Socket },
+		"fd-socket": func(cfg *config.Config) { cfg.FDSocket = first.Config.FDSocket },
+		"listen":         func(cfg *config.Config) { cfg.Listen = first.HTTPAddr().String() },
+		"http-listen":    func(cfg *config.Config) { cfg.HTTPListen = first.HTTPAddr().String() },
 	} {
 		cfg := clusterConfig(t, first.PeerAddr())
 		take(&cfg)

@@ -8,13 +8,12 @@ import (
 	"testing"
 	"time"
 
-	"golang.org/x/sys/unix"
-
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/paging/shm"
+	"github.com/kvtier/kvtier/server/auth"
+	"golang.org/x/sys/unix"
+
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
-	"github.com/kvtier/kvtier/server"
-	"github.com/kvtier/kvtier/server/rpc"
 	"github.com/kvtier/kvtier/server/servertest"
 )
 
@@ -64,13 +63,13 @@ func TestRegionThatCannotBeClosed(t *testing.T) {
 		shm.KindRegion, // refused when it comes: there is no device
 		shm.KindFile,   // left over when the engine goes
 	} {
-		a, _, err := n.Server.Node().Attach(t.Context(), rpc.Caller{Tenant: rpc.DefaultTenant, Role: rpc.RoleEngine, Local: true}, &rpc.Hello{StagingBytes: 4096})
+		a, _, err := n.Server.Attachments().Attach(t.Context(), auth.Caller{Tenant: auth.DefaultTenant, Role: auth.RoleEngine, Local: true}, &kvtierv1.Hello{StagingBytes: 4096})
 		if err != nil {
 			t.Fatal(err)
 		}
 		fd := lingering(t)
 		go func() {
-			server.Received(a, shm.Extent{ID: 1, Kind: kind, Bytes: 4096, FD: fd})
+			a.ReceiveRegionFD(shm.Extent{ID: 1, Kind: kind, Bytes: 4096, FD: fd})
 			a.Detach()
 			over <- struct{}{}
 		}()
@@ -78,7 +77,7 @@ func TestRegionThatCannotBeClosed(t *testing.T) {
 	<-over // that one goes at once
 	other := n.raw(t, "", &kvtierv1.Hello{})
 	other.reserve(other.register(4096, 1), blockHashes(0, 4), 50*time.Millisecond)
-	eventually(t, "the reservation of another engine expires", func() bool { return n.Metrics().ReservationsLate == 1 })
+	eventually(t, "the reservation of another engine expires", func() bool { return n.Metrics().ReservationsExpired == 1 })
 	if err := n.Stop(); err != nil {
 		t.Error(err)
 	}
@@ -89,7 +88,7 @@ func TestRegionThatCannotBeClosed(t *testing.T) {
 // later ones need.
 func TestRegionsThatWereNeverRegistered(t *testing.T) {
 	n := startNode(t, servertest.Config(t))
-	a, _, err := n.Server.Node().Attach(t.Context(), rpc.Caller{Tenant: rpc.DefaultTenant, Role: rpc.RoleEngine, Local: true}, &rpc.Hello{StagingBytes: 4096})
+	a, _, err := n.Server.Attachments().Attach(t.Context(), auth.Caller{Tenant: auth.DefaultTenant, Role: auth.RoleEngine, Local: true}, &kvtierv1.Hello{StagingBytes: 4096})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -102,9 +101,9 @@ func TestRegionsThatWereNeverRegistered(t *testing.T) {
 		}
 		ends[i] = os.NewFile(uintptr(fds[0]), "pipe")
 		defer ends[i].Close()
-		server.Received(a, shm.Extent{ID: paging.ExtentID(i + 1), Kind: shm.KindFile, Bytes: 4096, FD: fds[1]})
+		a.ReceiveRegionFD(shm.Extent{ID: paging.ExtentID(i + 1), Kind: shm.KindFile, Bytes: 4096, FD: fds[1]})
 	}
-	if _, err := a.RegisterRegion(t.Context(), &rpc.RegionRequest{Handle: regions}); !errors.Is(err, paging.ErrUnknownNamespace) {
+	if _, err := a.RegisterRegion(t.Context(), paging.NamespaceID{}, &kvtierv1.RegisterRegionRequest{Handle: regions}); !errors.Is(err, paging.ErrUnknownNamespace) {
 		t.Errorf("the last one, for a namespace that is not known: %v", err)
 	}
 	for _, i := range []int{0, regions - 1} {

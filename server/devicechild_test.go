@@ -18,7 +18,7 @@ import (
 	"github.com/kvtier/kvtier/gpu"
 	"github.com/kvtier/kvtier/gpu/host"
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/server"
+	"github.com/kvtier/kvtier/server/metrics"
 	"github.com/kvtier/kvtier/server/servertest"
 )
 
@@ -388,9 +388,9 @@ func TestPagesStayUntilTheProcessHasGone(t *testing.T) {
 	if err := writeKV(t.Context(), c, ns, blockHashes(0, decodedBlocks)); err != nil {
 		t.Fatal(err)
 	}
-	for mode, waits := range map[string]func(m *server.Metrics) bool{
-		"unfinished": func(m *server.Metrics) bool { return m.OrphanedClients == 1 },
-		"fenced":     func(m *server.Metrics) bool { return m.FencedLeases == 1 },
+	for mode, waits := range map[string]func(m *metrics.Snapshot) bool{
+		"unfinished": func(m *metrics.Snapshot) bool { return m.OrphanedClients == 1 },
+		"fenced":     func(m *metrics.Snapshot) bool { return m.FencedLeases == 1 },
 	} {
 		engine := n.child(t, mode)
 		eventually(t, mode+": it waits", func() bool { m := n.Metrics(); return waits(&m) })

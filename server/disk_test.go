@@ -16,14 +16,15 @@ import (
 	"testing"
 	"time"
 
-	"golang.org/x/sys/unix"
-
 	"github.com/kvtier/kvtier/client"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server"
+	"github.com/kvtier/kvtier/server/attach"
+	"github.com/kvtier/kvtier/server/config"
 	"github.com/kvtier/kvtier/server/servertest"
 	"github.com/kvtier/kvtier/tier"
 	"github.com/kvtier/kvtier/tier/tiertest"
+	"golang.org/x/sys/unix"
 )
 
 // A prefetch whose time is over asks the disk for nothing more.
@@ -31,7 +32,7 @@ func TestPrefetchEndsAtItsDeadline(t *testing.T) {
 	var disk *tiertest.Faulty
 	drivers := servertest.Drivers()
 	openDisk := drivers.NVMe
-	drivers.NVMe = func(ctx context.Context, cfg server.Config, dir string, log *slog.Logger) (tier.Durable, error) {
+	drivers.NVMe = func(ctx context.Context, cfg config.Config, dir string, log *slog.Logger) (tier.Durable, error) {
 		d, err := openDisk(ctx, cfg, dir, log)
 		disk = &tiertest.Faulty{Durable: d}
 		return disk, err
@@ -81,7 +82,7 @@ func TestCommitWithoutAnAnswer(t *testing.T) {
 	var disk *tiertest.Faulty
 	drivers := servertest.Drivers()
 	openDisk := drivers.NVMe
-	drivers.NVMe = func(ctx context.Context, cfg server.Config, dir string, log *slog.Logger) (tier.Durable, error) {
+	drivers.NVMe = func(ctx context.Context, cfg config.Config, dir string, log *slog.Logger) (tier.Durable, error) {
 		d, err := openDisk(ctx, cfg, dir, log)
 		disk = &tiertest.Faulty{Durable: d}
 		disk.SetStore(func(context.Context, []tier.Page) error { <-gate; return nil })
@@ -224,12 +225,12 @@ func contentOf(t *testing.T, dir string) map[string]string {
 // its bound and the grace: then the error says so, and the process can end.
 func TestStopDoesNotWaitForADiskThatHangs(t *testing.T) {
 	cfg := twoTiers(t)
-	cfg.StopWithin = 200 * time.Millisecond
+	cfg.ShutdownTimeout = 200 * time.Millisecond
 	answer := make(chan struct{})
 	var hangs atomic.Bool
 	drivers := servertest.Drivers()
 	openDisk := drivers.NVMe
-	drivers.NVMe = func(ctx context.Context, cfg server.Config, dir string, log *slog.Logger) (tier.Durable, error) {
+	drivers.NVMe = func(ctx context.Context, cfg config.Config, dir string, log *slog.Logger) (tier.Durable, error) {
 		d, err := openDisk(ctx, cfg, dir, log)
 		disk := &tiertest.Faulty{Durable: d}
 		disk.SetStore(func(context.Context, []tier.Page) error {
@@ -264,7 +265,7 @@ func TestStopDoesNotWaitForADiskThatHangs(t *testing.T) {
 	if !errors.Is(err, paging.ErrIO) {
 		t.Errorf("stop with a disk that hangs: %v, want an I/O error", err)
 	}
-	if d := time.Since(began); d < cfg.StopWithin {
+	if d := time.Since(began); d < cfg.ShutdownTimeout {
 		t.Errorf("stopped after %v, before its time was over", d)
 	}
 	close(answer) // what hung gives back the rest
@@ -276,7 +277,7 @@ func TestStopDoesNotWaitForADiskThatHangs(t *testing.T) {
 
 // Tiers that a driver could not open.
 type (
-	absentRAM  struct{ server.RAM }
+	absentRAM  struct{ attach.RAM }
 	absentDisk struct{ tier.Durable }
 )
 
@@ -284,12 +285,12 @@ type (
 func TestTierThatCannotBeOpened(t *testing.T) {
 	for _, spoil := range []func(d *server.Drivers){
 		func(d *server.Drivers) {
-			d.RAM = func(context.Context, server.Config, *slog.Logger, func(string)) (server.RAM, error) {
+			d.RAM = func(context.Context, config.Config, *slog.Logger, func(string)) (attach.RAM, error) {
 				return (*absentRAM)(nil), paging.ErrIncompatible
 			}
 		},
 		func(d *server.Drivers) {
-			d.NVMe = func(context.Context, server.Config, string, *slog.Logger) (tier.Durable, error) {
+			d.NVMe = func(context.Context, config.Config, string, *slog.Logger) (tier.Durable, error) {
 				return (*absentDisk)(nil), paging.ErrIncompatible
 			}
 		},
@@ -313,7 +314,7 @@ func (silentDisk) Recover(context.Context, func(tier.Record) (uint32, bool), fun
 func TestStartOnASilentDisk(t *testing.T) {
 	drivers := servertest.Drivers()
 	openDisk := drivers.NVMe
-	drivers.NVMe = func(ctx context.Context, cfg server.Config, dir string, log *slog.Logger) (tier.Durable, error) {
+	drivers.NVMe = func(ctx context.Context, cfg config.Config, dir string, log *slog.Logger) (tier.Durable, error) {
 		d, err := openDisk(ctx, cfg, dir, log)
 		return silentDisk{d}, err
 	}
@@ -420,15 +421,15 @@ func TestStartWithADamagedIndex(t *testing.T) {
 			}
 			n = startNode(t, cfg)
 			c = n.client(t, client.Config{})
-			if m := n.Metrics(); m.NVMe == nil || m.NVMe.State != tier.Ready || m.DiskEmptied != 1 || m.Hierarchy.Blocks != 0 {
-				t.Errorf("disk tier %+v, emptied %d times, %d blocks; want it ready, once and none", m.NVMe, m.DiskEmptied, m.Hierarchy.Blocks)
+			if m := n.Metrics(); m.NVMe == nil || m.NVMe.State != tier.Ready || m.DiskIndexResets != 1 || m.Hierarchy.Blocks != 0 {
+				t.Errorf("disk tier %+v, emptied %d times, %d blocks; want it ready, once and none", m.NVMe, m.DiskIndexResets, m.Hierarchy.Blocks)
 			}
 			_, names := manyBlocks(t, n, c, 100)
 			if err := errors.Join(c.Close(), n.Stop()); err != nil {
 				t.Fatal(err)
 			}
-			if m := startNode(t, cfg).Metrics(); m.DiskEmptied != 0 || m.Hierarchy.DiskBlocks != int64(len(names)) {
-				t.Errorf("the next start: emptied %d times, %d blocks, want none and %d", m.DiskEmptied, m.Hierarchy.DiskBlocks, len(names))
+			if m := startNode(t, cfg).Metrics(); m.DiskIndexResets != 0 || m.Hierarchy.DiskBlocks != int64(len(names)) {
+				t.Errorf("the next start: emptied %d times, %d blocks, want none and %d", m.DiskIndexResets, m.Hierarchy.DiskBlocks, len(names))
 			}
 		})
 	}

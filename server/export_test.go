@@ -3,18 +3,15 @@ package server
 import (
 	"time"
 
-	"github.com/kvtier/kvtier/paging/shm"
-	"github.com/kvtier/kvtier/server/rpc"
+	"github.com/kvtier/kvtier/server/attach"
+	"github.com/kvtier/kvtier/tier"
 )
 
-// Node is what the services call.
-func (s *Server) Node() rpc.Node { return s.node }
+// Attachments returns the node's attachment manager.
+func (s *Server) Attachments() *attach.Manager { return s.attachments.Load() }
 
-// Sweep does what is due by time, as a node that serves does by itself.
-func (s *Server) Sweep() { s.node.sweepOnce(time.Now()) }
+// Hierarchy returns the node's cache.
+func (s *Server) Hierarchy() *tier.Hierarchy { return s.tiers.hier }
 
-// Received takes a descriptor as from the hand-off socket of an attachment.
-func Received(a rpc.Attachment, e shm.Extent) { a.(*attachment).received(e) }
-
-// MaxKept bounds the namespaces that an attachment keeps known.
-const MaxKept = maxKept
+// Sweep enforces deadlines on a node that is not serving.
+func (s *Server) Sweep() { s.sweep(time.Now()) }

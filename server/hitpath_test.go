@@ -5,8 +5,11 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/server/attach"
+	"github.com/kvtier/kvtier/server/auth"
+	"github.com/kvtier/kvtier/tier"
+
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
-	"github.com/kvtier/kvtier/server/rpc"
 	"github.com/kvtier/kvtier/server/servertest"
 )
 
@@ -21,23 +24,22 @@ func TestHitPathAllocations(t *testing.T) {
 	ns := paging.NamespaceID(e.register(4096, 1))
 	names := blockHashes(0, 64)
 	e.put(ns[:], names)
-	caller := rpc.Caller{Tenant: rpc.DefaultTenant, Role: rpc.RoleEngine, Local: true}
-	att, _, err := n.Server.Node().Attach(t.Context(), caller, &rpc.Hello{StagingBytes: 4096})
+	caller := auth.Caller{Tenant: auth.DefaultTenant, Role: auth.RoleEngine, Local: true}
+	att, _, err := n.Server.Attachments().Attach(t.Context(), caller, &kvtierv1.Hello{StagingBytes: 4096})
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer att.Detach()
 	before := n.Metrics().Hierarchy
 	allocs := func(blocks int) float64 {
-		r := rpc.FetchRequest{Namespace: ns, Names: names[:blocks], Timeout: time.Second}
-		var res rpc.FetchResult
+		r := attach.FetchRequest{FetchRequest: tier.FetchRequest{Namespace: ns, Hashes: names[:blocks]}, Timeout: time.Second}
+		var res kvtierv1.FetchResponse
 		var lost []uint64
 		return testing.AllocsPerRun(500, func() {
-			res.Reset()
-			if done, err := att.FetchResident(&r, &res); !done || err != nil || res.Usable != blocks {
-				t.Fatal(done, err, res.Usable)
+			if done, err := att.TryFetch(&r, &res); !done || err != nil || int(res.UsableBlocks) != blocks {
+				t.Fatal(done, err, int(res.UsableBlocks))
 			}
-			lost = att.Release([]uint64{res.Lease}, nil, lost[:0])
+			lost = att.Release([]uint64{res.LeaseId}, nil, lost[:0])
 		})
 	}
 	if one, many := allocs(1), allocs(64); many > one || many > 10 {

@@ -8,42 +8,21 @@ import (
 	"sync"
 	"sync/atomic"
 	"time"
-
-	"github.com/prometheus/client_golang/prometheus"
-	"github.com/prometheus/client_golang/prometheus/promhttp"
 )
 
-// maxScrapes bounds the requests for metrics that are answered at once.
-const maxScrapes = 4
-
-// httpFace serves /metrics, /healthz (the process runs), /readyz (the node serves) and
-// what routers ask.
-type httpFace struct {
+// httpServer serves the metrics, health and router endpoints.
+type httpServer struct {
 	listener net.Listener
 	server   *http.Server
 }
 
-func newHTTP(l net.Listener, n *node) *httpFace {
-	registry := prometheus.NewPedanticRegistry()
-	registry.MustRegister(&exporter{n})
-	mux := http.NewServeMux()
-	mux.Handle("GET /metrics", promhttp.HandlerFor(registry, promhttp.HandlerOpts{MaxRequestsInFlight: maxScrapes}))
-	mux.HandleFunc("GET /healthz", func(w http.ResponseWriter, _ *http.Request) {
-		_, _ = w.Write([]byte("ok\n")) // the client went away: nothing to tell it
-	})
-	mux.HandleFunc("GET /readyz", func(w http.ResponseWriter, _ *http.Request) {
-		if state := n.state(); state == stateStopping {
-			http.Error(w, state, http.StatusServiceUnavailable)
-			return
-		}
-		_, _ = w.Write([]byte("ok\n"))
-	})
-	n.routerFace(mux)
-	seen := &requests{open: map[net.Conn]*talk{}, refused: &n.counters.httpRefused}
-	return &httpFace{l, &http.Server{
-		Handler:           seen.noted(mux),
-		ConnContext:       seen.begin,
-		ConnState:         seen.changed,
+// newHTTPServer takes ownership of l. It counts connections that do not speak HTTP in refused.
+func newHTTPServer(l net.Listener, mux http.Handler, refused *atomic.Uint64) *httpServer {
+	tracker := &httpConnTracker{open: map[net.Conn]*connActivity{}, refused: refused}
+	return &httpServer{l, &http.Server{
+		Handler:           tracker.markRequests(mux),
+		ConnContext:       tracker.onConnect,
+		ConnState:         tracker.onStateChange,
 		ReadHeaderTimeout: 5 * time.Second,
 		ReadTimeout:       10 * time.Second,
 		WriteTimeout:      30 * time.Second,
@@ -52,74 +31,73 @@ func newHTTP(l net.Listener, n *node) *httpFace {
 	}}
 }
 
-// requests tells the connections that sent a request from those that sent something
-// else: the library answers those itself and tells nobody.
-type requests struct {
+// httpConnTracker counts connections that send data but no valid request. net/http rejects those
+// without reporting them.
+type httpConnTracker struct {
 	refused *atomic.Uint64
 
 	mu   sync.Mutex
-	open map[net.Conn]*talk
+	open map[net.Conn]*connActivity
 }
 
-// talk is what came of a connection.
-type talk struct {
-	spoke bool        // it sent something; guarded by requests.mu
-	asked atomic.Bool // that was a request
+// connActivity records what a connection has sent.
+type connActivity struct {
+	sentData    bool // guarded by httpConnTracker.mu
+	sentRequest atomic.Bool
 }
 
-type talkKey struct{}
+type activityKey struct{}
 
-// begin is called for a connection that is new.
-func (r *requests) begin(ctx context.Context, c net.Conn) context.Context {
-	t := new(talk)
+// onConnect starts tracking a connection.
+func (r *httpConnTracker) onConnect(ctx context.Context, c net.Conn) context.Context {
+	t := new(connActivity)
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	r.open[c] = t
-	return context.WithValue(ctx, talkKey{}, t)
+	return context.WithValue(ctx, activityKey{}, t)
 }
 
-// noted is h, and notes that there was a request.
-func (r *requests) noted(h http.Handler) http.Handler {
+// markRequests wraps h to record that a connection delivered a valid request.
+func (r *httpConnTracker) markRequests(h http.Handler) http.Handler {
 	return http.HandlerFunc(func(w http.ResponseWriter, req *http.Request) {
-		if t, ok := req.Context().Value(talkKey{}).(*talk); ok {
-			t.asked.Store(true)
+		if t, ok := req.Context().Value(activityKey{}).(*connActivity); ok {
+			t.sentRequest.Store(true)
 		}
 		h.ServeHTTP(w, req)
 	})
 }
 
-// changed is called with each state of a connection. One that never sent anything
-// looked whether somebody listens.
-func (r *requests) changed(c net.Conn, state http.ConnState) {
+// onStateChange counts a closed connection as refused, unless it was a silent port probe.
+func (r *httpConnTracker) onStateChange(c net.Conn, state http.ConnState) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
 	t := r.open[c]
 	switch {
 	case t == nil:
 	case state == http.StateActive:
-		t.spoke = true
+		t.sentData = true
 	case state == http.StateClosed:
 		delete(r.open, c)
-		if t.spoke && !t.asked.Load() {
+		if t.sentData && !t.sentRequest.Load() {
 			r.refused.Add(1)
 		}
 	}
 }
 
-// serve answers until close.
-func (h *httpFace) serve() error {
+// serve handles requests until close is called.
+func (h *httpServer) serve() error {
 	if err := h.server.Serve(h.listener); !errors.Is(err, http.ErrServerClosed) {
 		return err
 	}
 	return nil
 }
 
-// close waits for answers under way until ctx ends, then cuts them.
-func (h *httpFace) close(ctx context.Context) error {
+// close lets running requests finish until ctx ends, then closes their connections.
+func (h *httpServer) close(ctx context.Context) error {
 	err := h.server.Shutdown(ctx)
 	err = errors.Join(err, h.server.Close())
-	if late := h.listener.Close(); !errors.Is(late, net.ErrClosed) { // the server knows it only once it serves
-		err = errors.Join(err, late)
+	if closeErr := h.listener.Close(); !errors.Is(closeErr, net.ErrClosed) { // needed if serve never ran
+		err = errors.Join(err, closeErr)
 	}
 	return err
 }

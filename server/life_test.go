@@ -7,13 +7,14 @@ import (
 	"testing"
 	"time"
 
+	"github.com/kvtier/kvtier/client"
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/proto/kvstatus"
+	"github.com/kvtier/kvtier/server/config"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/protobuf/types/known/durationpb"
 
-	"github.com/kvtier/kvtier/client"
-	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/proto/kvstatus"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server"
 	"github.com/kvtier/kvtier/server/servertest"
@@ -121,9 +122,9 @@ func TestStreamBreaksWhileProcessLives(t *testing.T) {
 // anew; nobody else may.
 func TestAttachAnewEndsQuarantine(t *testing.T) {
 	cfg := servertest.Config(t)
-	cfg.Tenants = []server.Tenant{
-		{Name: "a", Tokens: []server.Token{{Secret: tokenA}}},
-		{Name: "b", Tokens: []server.Token{{Secret: tokenB}}},
+	cfg.Tenants = []config.Tenant{
+		{Name: "a", Tokens: []config.Token{{Secret: tokenA}}},
+		{Name: "b", Tokens: []config.Token{{Secret: tokenB}}},
 	}
 	n := startNode(t, cfg)
 	e := n.raw(t, tokenA, &kvtierv1.Hello{})
@@ -211,7 +212,7 @@ func TestStopIsBounded(t *testing.T) {
 	if err := n.Stop(); err != nil {
 		t.Errorf("stop: %v", err)
 	}
-	if d := time.Since(start); d > cfg.StopWithin/4 { // then calls that run are ended by force
+	if d := time.Since(start); d > cfg.ShutdownTimeout/4 { // then calls that run are ended by force
 		t.Errorf("stopped after %v: the engines held it up", d)
 	}
 	for i, e := range engines {
@@ -236,7 +237,7 @@ func TestStopIsBounded(t *testing.T) {
 // the bound, and hold nothing.
 func TestStopEndsStreams(t *testing.T) {
 	cfg := servertest.Config(t)
-	cfg.StopWithin, cfg.Listen = 8*time.Second, "127.0.0.1:0"
+	cfg.ShutdownTimeout, cfg.Listen = 8*time.Second, "127.0.0.1:0"
 	n := startNode(t, cfg)
 	e := n.raw(t, "", &kvtierv1.Hello{StagingBytes: 2 << 20})
 	ns := e.register(1<<20, 1)
@@ -262,8 +263,8 @@ func TestStopEndsStreams(t *testing.T) {
 	if err := n.Stop(); err != nil {
 		t.Errorf("stop: %v", err)
 	}
-	if d := time.Since(start); d > cfg.StopWithin {
-		t.Errorf("stopped within %v, want %v", d, cfg.StopWithin)
+	if d := time.Since(start); d > cfg.ShutdownTimeout {
+		t.Errorf("stopped within %v, want %v", d, cfg.ShutdownTimeout)
 	}
 	for i, s := range streams {
 		var err error

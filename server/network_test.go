@@ -18,21 +18,22 @@ import (
 	"testing"
 	"time"
 
+	"github.com/kvtier/kvtier/server/config"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/credentials/insecure"
-	healthv1 "google.golang.org/grpc/health/grpc_health_v1"
 
 	"github.com/kvtier/kvtier/client"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/proto/kvstatus"
+	healthv1 "google.golang.org/grpc/health/grpc_health_v1"
+
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
-	"github.com/kvtier/kvtier/server"
 	"github.com/kvtier/kvtier/server/servertest"
 )
 
 // certificate makes a certificate for 127.0.0.1 that signs itself.
-func certificate(t testing.TB) (server.TLS, *x509.CertPool) {
+func certificate(t testing.TB) (config.TLS, *x509.CertPool) {
 	t.Helper()
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	if err != nil {
@@ -52,7 +53,7 @@ func certificate(t testing.TB) (server.TLS, *x509.CertPool) {
 		t.Fatal(err)
 	}
 	dir := t.TempDir()
-	files := server.TLS{Cert: filepath.Join(dir, "cert.pem"), Key: filepath.Join(dir, "key.pem")}
+	files := config.TLS{Cert: filepath.Join(dir, "cert.pem"), Key: filepath.Join(dir, "key.pem")}
 	certPEM := pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: der})
 	if err := os.WriteFile(files.Cert, certPEM, 0o600); err != nil {
 		t.Fatal(err)
@@ -111,7 +112,7 @@ func TestStreamedClient(t *testing.T) {
 	}
 	checkLease(t, l, names, 2)
 	eventually(t, "nothing is held", func() bool { return n.Metrics().Hierarchy.Holds == 0 }) // after the last page was received
-	if read := n.Metrics().ReadPageBytes; read != 3*2*(1<<20+4096+17) {
+	if read := n.Metrics().RPC.ReadPageBytes; read != 3*2*(1<<20+4096+17) {
 		t.Errorf("%d bytes read", read)
 	}
 }
@@ -301,8 +302,8 @@ func TestBrokenUploads(t *testing.T) {
 			t.Errorf("%s: %v, want invalid", name, err)
 		}
 	}
-	if m := n.Metrics(); m.Hierarchy.Reservations != 0 || m.CorruptUploads != 1 {
-		t.Errorf("%d reservations open, %d corrupt uploads", m.Hierarchy.Reservations, m.CorruptUploads)
+	if m := n.Metrics(); m.Hierarchy.Reservations != 0 || m.RPC.CorruptUploads != 1 {
+		t.Errorf("%d reservations open, %d corrupt uploads", m.Hierarchy.Reservations, m.RPC.CorruptUploads)
 	}
 	res, err := e.pages.Lookup(e.ctx, &kvtierv1.LookupRequest{NamespaceId: ns, BlockHashes: packNames(append(names, more[0]))})
 	if err != nil || !bytes.Equal(res.GetTiers(), []byte{2, 0, 2, 0}) {

@@ -9,7 +9,7 @@ import (
 
 	"github.com/kvtier/kvtier/client"
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/server"
+	"github.com/kvtier/kvtier/server/config"
 	"github.com/kvtier/kvtier/server/servertest"
 )
 
@@ -20,7 +20,7 @@ const slack = 5
 // testNode is a node that serves in this process.
 type testNode struct{ *servertest.Node }
 
-func startNode(t testing.TB, cfg server.Config) testNode {
+func startNode(t testing.TB, cfg config.Config) testNode {
 	t.Helper()
 	return testNode{servertest.Start(t, cfg, servertest.Drivers())}
 }

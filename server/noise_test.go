@@ -176,7 +176,7 @@ func TestRandomBytesIntoEveryListener(t *testing.T) {
 			{"unix", n.Config.Socket, ""}, {"unix", n.Config.Socket, h2}, {"tcp", n.Addr().String(), ""}, {"tcp", n.Addr().String(), h2},
 		}},
 		{"HTTP", http, []target{{"tcp", n.HTTPAddr().String(), ""}, {"tcp", n.HTTPAddr().String(), "GET /metrics HTTP/1.1\r\nHost: x\r\n"}}},
-		{"hand-off", tethers, []target{{"unixpacket", n.Config.HandoffSocket, ""}, {"unixpacket", n.Config.HandoffSocket, "KVTH\x01\x00\x01\x00\x10\x00\x00\x00"}}},
+		{"hand-off", tethers, []target{{"unixpacket", n.Config.FDSocket, ""}, {"unixpacket", n.Config.FDSocket, "KVTH\x01\x00\x01\x00\x10\x00\x00\x00"}}},
 		{"peer port", peers, []target{{"tcp", n.PeerAddr(), ""}, {"tcp", n.PeerAddr(), "kvtp\x01\x24"}}},
 		{"gossip", gossip, []target{
 			{"tcp", n.GossipAddr(), ""}, {"tcp", n.GossipAddr(), label + "\x06"}, {"tcp", n.GossipAddr(), label + "\x09"}, {"tcp", n.GossipAddr(), label + "\x0a"},

@@ -9,13 +9,15 @@ import (
 
 	"github.com/kvtier/kvtier/client"
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/server/config"
+
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server"
 	"github.com/kvtier/kvtier/server/servertest"
 )
 
 // twoTiers is a node whose RAM is much smaller than its disk.
-func twoTiers(t testing.TB) server.Config {
+func twoTiers(t testing.TB) config.Config {
 	t.Helper()
 	cfg := servertest.Config(t)
 	cfg.Dir = filepath.Join(filepath.Dir(cfg.Socket), "data")

@@ -9,7 +9,7 @@ import (
 
 	"github.com/kvtier/kvtier/client"
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/server"
+	"github.com/kvtier/kvtier/server/config"
 )
 
 // trio is three nodes that vote, each with blocks on its disk that it alone has.
@@ -76,7 +76,7 @@ func (w *trio) stop(t *testing.T, nodes ...int) {
 }
 
 // again starts node i as it was, after change.
-func (w *trio) again(t *testing.T, i int, change func(*server.Config)) {
+func (w *trio) again(t *testing.T, i int, change func(*config.Config)) {
 	t.Helper()
 	cfg := w.nodes[i].Config
 	cfg.Bootstrap, cfg.Join = false, ""
@@ -85,7 +85,7 @@ func (w *trio) again(t *testing.T, i int, change func(*server.Config)) {
 }
 
 // forget removes what a node knows of its cluster.
-func forget(t *testing.T, cfg *server.Config) {
+func forget(t *testing.T, cfg *config.Config) {
 	t.Helper()
 	if err := os.Remove(filepath.Join(cfg.Dir, "cluster.json")); err != nil {
 		t.Fatal(err)
@@ -112,12 +112,12 @@ func TestWayBackFromALostQuorum(t *testing.T) {
 		t.Fatal(err)
 	}
 	w.stop(t, 0)
-	w.again(t, 0, func(cfg *server.Config) { forget(t, cfg); cfg.Bootstrap = true })
+	w.again(t, 0, func(cfg *config.Config) { forget(t, cfg); cfg.Bootstrap = true })
 	if nodes, _, err := w.nodes[0].asker(t).RestoreSnapshot(t.Context(), &saved); err != nil || nodes != 3 {
 		t.Fatal(nodes, err)
 	}
 	for _, i := range []int{1, 2} {
-		w.again(t, i, func(cfg *server.Config) { forget(t, cfg); cfg.Join = w.nodes[0].PeerAddr() })
+		w.again(t, i, func(cfg *config.Config) { forget(t, cfg); cfg.Join = w.nodes[0].PeerAddr() })
 	}
 	w.settled(t)
 }
@@ -126,9 +126,9 @@ func TestWayBackFromALostQuorum(t *testing.T) {
 func TestAllAddressesChange(t *testing.T) {
 	w := startTrio(t)
 	w.stop(t, 0, 1, 2)
-	w.again(t, 0, func(*server.Config) {})
+	w.again(t, 0, func(*config.Config) {})
 	for _, i := range []int{1, 2} {
-		w.again(t, i, func(cfg *server.Config) { cfg.Join = w.nodes[0].PeerAddr() })
+		w.again(t, i, func(cfg *config.Config) { cfg.Join = w.nodes[0].PeerAddr() })
 	}
 	w.settled(t)
 }

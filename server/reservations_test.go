@@ -58,8 +58,8 @@ func TestCommitAfterDeadline(t *testing.T) {
 		}
 	}
 	a.release(l.GetLeaseId())
-	if m := n.Metrics(); m.ReservationsLate+uint64(m.Hierarchy.ExpiredReservations) == 0 || m.Reservations != 1 {
-		t.Errorf("late reservations %d, open %d, want the one in flight", m.ReservationsLate, m.Reservations)
+	if m := n.Metrics(); m.ReservationsExpired+uint64(m.Hierarchy.ExpiredReservations) == 0 || m.Reservations != 1 {
+		t.Errorf("late reservations %d, open %d, want the one in flight", m.ReservationsExpired, m.Reservations)
 	}
 }
 
@@ -129,7 +129,7 @@ func TestLateFillOfAnExpiredReservation(t *testing.T) {
 	e := n.raw(t, "", &kvtierv1.Hello{})
 	ns := e.register(64<<10, 1)
 	late := e.reserve(ns, blockHashes(0, 2), 20*time.Millisecond)
-	eventually(t, "the reservation expires", func() bool { return n.Metrics().ReservationsLate == 1 })
+	eventually(t, "the reservation expires", func() bool { return n.Metrics().ReservationsExpired == 1 })
 
 	seen := map[paging.Slot]bool{}
 	lateSlots := e.slots(late.GetSlots())

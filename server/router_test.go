@@ -14,7 +14,7 @@ import (
 
 	"github.com/kvtier/kvtier/client"
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/server"
+	"github.com/kvtier/kvtier/server/config"
 	"github.com/kvtier/kvtier/server/servertest"
 )
 
@@ -266,7 +266,7 @@ func TestRouterFaceNeedsAToken(t *testing.T) {
 	cfg := clusterConfig(t, "")
 	cfg.HTTPListen = "127.0.0.1:0"
 	secret := "a-secret-of-sixteen-or-more"
-	cfg.Tenants = []server.Tenant{{Name: "a", Tokens: []server.Token{{Secret: secret}}}, {Name: "b"}}
+	cfg.Tenants = []config.Tenant{{Name: "a", Tokens: []config.Token{{Secret: secret}}}, {Name: "b"}}
 	n := startNode(t, cfg)
 	query := map[string]any{"model": "m", "tenant_id": "a", "token_ids": []int{1}}
 	if status, _ := n.post(t, "/query", query, ""); status != http.StatusForbidden {

@@ -9,15 +9,16 @@ import (
 	"github.com/kvtier/kvtier/client"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/proto/kvstatus"
+	"github.com/kvtier/kvtier/server/config"
+
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
-	"github.com/kvtier/kvtier/server"
 	"github.com/kvtier/kvtier/server/servertest"
 )
 
 // A session that an engine opened, appended to and lost to another node: its events,
 // what it reads by the session's name there and here, near and streamed.
 func TestSessionOfAnEngine(t *testing.T) {
-	listens := func(name, join string) server.Config {
+	listens := func(name, join string) config.Config {
 		cfg := clusterConfig(t, join)
 		cfg.Name, cfg.Listen = name, "127.0.0.1:0"
 		return cfg
@@ -263,7 +264,7 @@ func TestSessionFace(t *testing.T) {
 	if err := n.Stop(); err != nil {
 		t.Error(err)
 	}
-	if took := time.Since(began); took > n.Config.StopWithin/2 {
+	if took := time.Since(began); took > n.Config.ShutdownTimeout/2 {
 		t.Errorf("a stop took %v: the watches held it up", took)
 	}
 	if _, err := idle.Recv(); !errors.Is(kvstatus.Err(err), paging.ErrUnavailable) {

@@ -12,21 +12,18 @@ import (
 	"strconv"
 	"syscall"
 
-	"golang.org/x/net/netutil"
-
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/server/datadir"
+	"golang.org/x/net/netutil"
 )
-
-// socketLock ends the name of the lock beside a socket.
-const socketLock = ".lock"
 
 // socketMode lets the owner and the group use a socket.
 const socketMode = 0o660
 
-// defaultGroup is the group of the sockets where it exists.
+// defaultGroup owns the sockets if it exists.
 const defaultGroup = "kvtier"
 
-// socketGroup is the group id of the sockets; -1: that of the process.
+// socketGroup returns the group ID for the sockets, or -1 to keep that of the process.
 func socketGroup(name string) (int, error) {
 	wanted := name
 	if wanted == "" {
@@ -37,31 +34,31 @@ func socketGroup(name string) (int, error) {
 		if name == "" {
 			return -1, nil
 		}
-		return -1, fmt.Errorf("socket-group %q: %w: create it, or name another: %w", name, err, paging.ErrInvalid)
+		return -1, fmt.Errorf("socket-group %q: %w; create the group or choose another: %w", name, err, paging.ErrInvalid)
 	}
 	return strconv.Atoi(g.Gid)
 }
 
-// unixSocket is a listening socket that this process alone owns: a lock beside it
-// tells a socket in use from one that a crash left.
+// unixSocket is a listener with a lock file, which distinguishes a socket in use from one left by a
+// crash.
 type unixSocket struct {
 	net.Listener
-	path string // that clients know
-	at   string // where it lies: beside that, until publish
-	lock *os.File
+	path      string // the public path
+	boundPath string // a temporary path until publish is called
+	lock      *os.File
 }
 
-// listenUnix makes the socket, which publish gives its name. Nobody can reach it with other
-// permissions than the final ones.
+// listenUnix binds the socket under a temporary name, so that clients never see it with the wrong
+// permissions or before the node is ready.
 func listenUnix(path string, gid int) (*unixSocket, error) {
 	if err := os.MkdirAll(filepath.Dir(path), 0o755); err != nil {
-		return nil, fmt.Errorf("directory of the socket: %w", err)
+		return nil, fmt.Errorf("create socket directory: %w", err)
 	}
-	lock, err := lockPath(path + socketLock)
+	lock, err := datadir.Lock(path + datadir.SocketLockSuffix)
 	if err != nil {
 		return nil, err
 	}
-	s := &unixSocket{path: path, at: path + "~", lock: lock}
+	s := &unixSocket{path: path, boundPath: path + "~", lock: lock}
 	if err := s.bind(gid); err != nil {
 		lock.Close()
 		return nil, fmt.Errorf("listen on %s: %w", path, err)
@@ -71,62 +68,61 @@ func listenUnix(path string, gid int) (*unixSocket, error) {
 
 func (s *unixSocket) bind(gid int) error {
 	if info, err := os.Lstat(s.path); err == nil && info.Mode().Type() != fs.ModeSocket {
-		return fmt.Errorf("a file that is no socket lies there: %w", paging.ErrInvalid)
+		return fmt.Errorf("path exists and is not a socket: %w", paging.ErrInvalid)
 	}
-	if err := os.Remove(s.at); err != nil && !errors.Is(err, fs.ErrNotExist) {
+	if err := os.Remove(s.boundPath); err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return err
 	}
-	l, err := net.ListenUnix("unix", &net.UnixAddr{Name: s.at, Net: "unix"})
+	l, err := net.ListenUnix("unix", &net.UnixAddr{Name: s.boundPath, Net: "unix"})
 	if err != nil {
 		return err
 	}
 	l.SetUnlinkOnClose(false)
 	s.Listener = l
-	err = os.Chmod(s.at, socketMode)
+	err = os.Chmod(s.boundPath, socketMode)
 	if err == nil && gid >= 0 {
-		err = os.Lchown(s.at, -1, gid)
+		err = os.Lchown(s.boundPath, -1, gid)
 	}
 	if err != nil {
-		os.Remove(s.at)
+		os.Remove(s.boundPath)
 		return errors.Join(err, l.Close())
 	}
 	return nil
 }
 
-// publish lets clients find the socket.
+// publish moves the socket to its public path.
 func (s *unixSocket) publish() error {
-	if err := os.Rename(s.at, s.path); err != nil {
+	if err := os.Rename(s.boundPath, s.path); err != nil {
 		return fmt.Errorf("socket: %w", err)
 	}
-	s.at = s.path
+	s.boundPath = s.path
 	return nil
 }
 
-// Close stops listening and removes the socket. A second call does nothing more.
+// Close stops listening and removes the socket. It is idempotent.
 func (s *unixSocket) Close() error {
 	err := s.Listener.Close()
 	if errors.Is(err, net.ErrClosed) {
 		return nil
 	}
-	os.Remove(s.at)
+	os.Remove(s.boundPath)
 	return errors.Join(err, s.lock.Close())
 }
 
-// listenTCP listens with cubic congestion control where the kernel has it: on
-// loopback and local networks page streams run 1.2 times as fast as with bbr. Anybody may
-// connect and say nothing: at most a quarter of the files that the process may open go to
-// connections of one listener, so that tiers and directory find theirs; more wait.
+// listenTCP opens a TCP listener with a connection limit.
 func listenTCP(ctx context.Context, addr string) (net.Listener, error) {
-	const congestion = 13 // TCP_CONGESTION
+	// On loopback and local networks, page streams are 1.2 times faster with CUBIC than with BBR.
 	lc := net.ListenConfig{Control: func(_, _ string, c syscall.RawConn) error {
 		return c.Control(func(fd uintptr) {
-			_ = syscall.SetsockoptString(int(fd), syscall.IPPROTO_TCP, congestion, "cubic") // advice
+			_ = syscall.SetsockoptString(int(fd), syscall.IPPROTO_TCP, syscall.TCP_CONGESTION, "cubic") // best effort
 		})
 	}}
 	l, err := lc.Listen(ctx, "tcp", addr)
 	if err != nil {
 		return nil, err
 	}
+	// Unauthenticated clients can hold connections open. Keep most descriptors for the tiers and
+	// Raft.
 	var files syscall.Rlimit
 	if err := syscall.Getrlimit(syscall.RLIMIT_NOFILE, &files); err != nil {
 		return nil, errors.Join(err, l.Close())
@@ -134,8 +130,5 @@ func listenTCP(ctx context.Context, addr string) (net.Listener, error) {
 	return netutil.LimitListener(l, int(min(files.Cur/4, maxConns))), nil
 }
 
-// maxConns bounds the connections of a listener however many files there may be.
+// maxConns caps a listener's connections regardless of the descriptor limit.
 const maxConns = 16384
-
-// owner is the uid that owns the sockets of this process.
-func owner() uint32 { return uint32(syscall.Geteuid()) }

@@ -7,9 +7,12 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/paging"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server"
-	"github.com/kvtier/kvtier/server/rpc"
+	"github.com/kvtier/kvtier/server/attach"
+	"github.com/kvtier/kvtier/server/auth"
 	"github.com/kvtier/kvtier/server/servertest"
+	"github.com/kvtier/kvtier/tier"
 	"github.com/kvtier/kvtier/tier/tiertest"
 )
 
@@ -26,33 +29,38 @@ func TestSpareEngineKeepsItsNamespaces(t *testing.T) {
 				t.Error(err)
 			}
 		}()
-		caller := rpc.Caller{Tenant: rpc.DefaultTenant, Role: rpc.RoleEngine, Local: true}
-		att, welcome, err := s.Node().Attach(t.Context(), caller, &rpc.Hello{StagingBytes: 4096})
+		caller := auth.Caller{Tenant: auth.DefaultTenant, Role: auth.RoleEngine, Local: true}
+		att, _, err := s.Attachments().Attach(t.Context(), caller, &kvtierv1.Hello{StagingBytes: 4096})
 		if err != nil {
 			t.Fatal(err)
 		}
 		var ids []paging.NamespaceID
-		for i := range server.MaxKept + 1 {
-			r, err := s.Node().RegisterNamespace(t.Context(), caller, &rpc.RegisterRequest{Namespace: *tiertest.Namespace(i), Attachment: &welcome.Attachment})
+		for i := range attach.MaxKeptNamespaces + 1 {
+			ns := tiertest.Namespace(i)
+			ns.Tenant = caller.Tenant
+			id, err := s.Hierarchy().RegisterNamespace(ns)
+			if err == nil {
+				_, _, err = att.AddNamespace(t.Context(), id, &ns.Layout)
+			}
 			if err != nil {
 				t.Fatal(err)
 			}
-			ids = append(ids, r.ID)
+			ids = append(ids, id)
 		}
 		known := func(id paging.NamespaceID) error {
-			_, err := s.Node().Lookup(t.Context(), caller, &rpc.LookupRequest{Namespace: id, Names: blockHashes(0, 1)})
+			_, err := s.Hierarchy().Lookup(id, blockHashes(0, 1), 0)
 			return err
 		}
 		time.Sleep(75 * time.Hour)
 		s.Sweep()
-		var res rpc.ReserveResult
-		if err := att.Reserve(t.Context(), &rpc.ReserveRequest{Namespace: ids[0], Names: blockHashes(0, 1), TTL: time.Minute}, &res); err != nil {
+		req := tier.ReserveRequest{Namespace: ids[0], Hashes: blockHashes(0, 1), Deadline: time.Now().Add(time.Minute)}
+		if _, err := att.Reserve(t.Context(), &attach.ReserveRequest{ReserveRequest: req}); err != nil {
 			t.Errorf("reserve after three days: %v", err)
 		}
-		if err := errors.Join(known(ids[1]), known(ids[server.MaxKept-1])); err != nil {
+		if err := errors.Join(known(ids[1]), known(ids[attach.MaxKeptNamespaces-1])); err != nil {
 			t.Error(err)
 		}
-		if err := known(ids[server.MaxKept]); !errors.Is(err, paging.ErrUnknownNamespace) {
+		if err := known(ids[attach.MaxKeptNamespaces]); !errors.Is(err, paging.ErrUnknownNamespace) {
 			t.Errorf("one beyond the bound: %v, want %v", err, paging.ErrUnknownNamespace)
 		}
 		att.Detach()

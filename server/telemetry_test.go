@@ -61,7 +61,7 @@ func TestNoCollector(t *testing.T) {
 	if err := n.Stop(); err != nil {
 		t.Errorf("stop: %v", err)
 	}
-	if d := time.Since(start); d > cfg.StopWithin/2 {
+	if d := time.Since(start); d > cfg.ShutdownTimeout/2 {
 		t.Errorf("the stop took %v", d)
 	}
 }

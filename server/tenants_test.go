@@ -9,13 +9,13 @@ import (
 	"testing"
 	"time"
 
-	"google.golang.org/protobuf/types/known/durationpb"
-
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/paging/shm"
 	"github.com/kvtier/kvtier/proto/kvstatus"
+	"github.com/kvtier/kvtier/server/config"
+	"google.golang.org/protobuf/types/known/durationpb"
+
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
-	"github.com/kvtier/kvtier/server"
 	"github.com/kvtier/kvtier/server/servertest"
 )
 
@@ -26,12 +26,12 @@ const (
 	tokenRead = "the-token-to-look-only"
 )
 
-func twoTenants(t testing.TB) server.Config {
+func twoTenants(t testing.TB) config.Config {
 	t.Helper()
 	cfg := servertest.Config(t)
-	cfg.Tenants = []server.Tenant{
-		{Name: "a", Tokens: []server.Token{{Secret: tokenA}}, RAMBytes: 8 << 20},
-		{Name: "b", Tokens: []server.Token{{Secret: tokenB}, {Name: "on-call", Secret: tokenOps, Role: "operator"}, {Secret: tokenRead, Role: "read-only"}}},
+	cfg.Tenants = []config.Tenant{
+		{Name: "a", Tokens: []config.Token{{Secret: tokenA}}, RAMBytes: 8 << 20},
+		{Name: "b", Tokens: []config.Token{{Secret: tokenB}, {Name: "on-call", Secret: tokenOps, Role: "operator"}, {Secret: tokenRead, Role: "read-only"}}},
 	}
 	return cfg
 }
@@ -120,7 +120,7 @@ func scanFor(t testing.TB, e *rawEngine, secret []byte) {
 // A tether in the hands of another user is refused; so is one for nobody.
 func TestFDConnNeedsTheAttachment(t *testing.T) {
 	n := startNode(t, servertest.Config(t))
-	tether, err := shm.DialFD(t.Context(), n.Config.HandoffSocket)
+	tether, err := shm.DialFD(t.Context(), n.Config.FDSocket)
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -12,39 +12,41 @@ import (
 	"testing"
 	"time"
 
+	"github.com/kvtier/kvtier/server/config"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials"
-	healthv1 "google.golang.org/grpc/health/grpc_health_v1"
 
 	"github.com/kvtier/kvtier/client"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/proto/kvstatus"
+	healthv1 "google.golang.org/grpc/health/grpc_health_v1"
+
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server"
+	"github.com/kvtier/kvtier/server/auth"
 	"github.com/kvtier/kvtier/server/servertest"
-	"github.com/kvtier/kvtier/server/trust"
 )
 
 // authority signs for a cluster and writes the files of its nodes.
 type authority struct {
 	t    testing.TB
-	ca   *trust.Authority
-	pair *trust.Pair
+	ca   *auth.Authority
+	pair *auth.KeyPair
 }
 
 func newAuthority(t testing.TB, cluster string) *authority {
 	t.Helper()
-	ca, pair, err := trust.NewAuthority(cluster, time.Now(), 24*time.Hour)
+	ca, pair, err := auth.NewAuthority(cluster, time.Now(), 24*time.Hour)
 	if err != nil {
 		t.Fatal(err)
 	}
 	return &authority{t, ca, pair}
 }
 
-func (a *authority) issue(id trust.Identity, past time.Duration) *trust.Pair {
+func (a *authority) issue(id auth.Identity, past time.Duration) *auth.KeyPair {
 	a.t.Helper()
-	r := trust.Request{Identity: id, Life: time.Hour}
-	if id.Kind == trust.Node {
+	r := auth.CertRequest{Identity: id, Validity: time.Hour}
+	if id.Kind == auth.Node {
 		r.Hosts = []string{"127.0.0.1"}
 	}
 	pair, err := a.ca.Issue(r, time.Now().Add(-past))
@@ -55,17 +57,17 @@ func (a *authority) issue(id trust.Identity, past time.Duration) *trust.Pair {
 }
 
 // node writes the files of a node.
-func (a *authority) node(files server.TLS, name string) {
+func (a *authority) node(files config.TLS, name string) {
 	a.t.Helper()
-	pair := a.issue(trust.Identity{Kind: trust.Node, Name: name}, 0)
-	err := trust.WriteFiles([]trust.File{{Path: files.Key, Bytes: pair.Key}, {Path: files.Cert, Bytes: pair.Cert}, {Path: files.CA, Bytes: a.pair.Cert}}, true)
+	pair := a.issue(auth.Identity{Kind: auth.Node, Name: name}, 0)
+	err := auth.WriteFiles([]auth.File{{Path: files.Key, Bytes: pair.Key}, {Path: files.Cert, Bytes: pair.Cert}, {Path: files.CA, Bytes: a.pair.Cert}}, true)
 	if err != nil {
 		a.t.Fatal(err)
 	}
 }
 
 // creds are those of a client that shows pair; nil: nothing.
-func (a *authority) creds(pair *trust.Pair) credentials.TransportCredentials {
+func (a *authority) creds(pair *auth.KeyPair) credentials.TransportCredentials {
 	a.t.Helper()
 	conf := &tls.Config{RootCAs: x509.NewCertPool()}
 	conf.RootCAs.AddCert(a.pair.Leaf)
@@ -80,9 +82,9 @@ func (a *authority) creds(pair *trust.Pair) credentials.TransportCredentials {
 	return credentials.NewTLS(conf)
 }
 
-func tlsFiles(t testing.TB) server.TLS {
+func tlsFiles(t testing.TB) config.TLS {
 	dir := t.TempDir()
-	return server.TLS{Cert: filepath.Join(dir, "cert"), Key: filepath.Join(dir, "key"), CA: filepath.Join(dir, "ca")}
+	return config.TLS{Cert: filepath.Join(dir, "cert"), Key: filepath.Join(dir, "key"), CA: filepath.Join(dir, "ca")}
 }
 
 // Where a certificate is needed, what it names decides, and a token beside it.
@@ -93,25 +95,25 @@ func TestWhoIsLetInByCertificate(t *testing.T) {
 	cfg.TLS.ClientAuth = true
 	ca.node(cfg.TLS, "one")
 	n := startNode(t, cfg)
-	holder := func(role, tenant string) trust.Identity {
-		return trust.Identity{Kind: trust.Client, Name: "x", Role: role, Tenant: tenant}
+	holder := func(role, tenant string) auth.Identity {
+		return auth.Identity{Kind: auth.Client, Name: "x", Role: role, Tenant: tenant}
 	}
-	engine := holder(trust.RoleEngine, "a")
+	engine := holder(auth.RoleNameEngine, "a")
 	for _, c := range []struct {
 		name         string
-		shown        *trust.Pair
+		shown        *auth.KeyPair
 		token        string
 		pages, admin error // of a Lookup in a namespace that nobody has, and of status
 		refused      bool  // the connection is counted as refused; those that are not come first
 	}{
 		{"engine", ca.issue(engine, 0), "", paging.ErrUnknownNamespace, paging.ErrDenied, false},
-		{"operator", ca.issue(holder(trust.RoleOperator, "a"), 0), "", paging.ErrUnknownNamespace, nil, false},
-		{"operator without a tenant", ca.issue(holder(trust.RoleOperator, ""), 0), "", paging.ErrDenied, nil, false},
-		{"read-only", ca.issue(holder(trust.RoleReadOnly, "a"), 0), "", paging.ErrDenied, nil, false},
+		{"operator", ca.issue(holder(auth.RoleNameOperator, "a"), 0), "", paging.ErrUnknownNamespace, nil, false},
+		{"operator without a tenant", ca.issue(holder(auth.RoleNameOperator, ""), 0), "", paging.ErrDenied, nil, false},
+		{"read-only", ca.issue(holder(auth.RoleNameReadOnly, "a"), 0), "", paging.ErrDenied, nil, false},
 		{"engine with an operator's token", ca.issue(engine, 0), tokenOps, paging.ErrUnknownNamespace, nil, false},
 		{"engine with a wrong token", ca.issue(engine, 0), tokenA + "x", paging.ErrDenied, paging.ErrDenied, false},
-		{"a node", ca.issue(trust.Identity{Kind: trust.Node, Name: "two"}, 0), "", paging.ErrDenied, paging.ErrDenied, false},
-		{"a tenant that is not there", ca.issue(holder(trust.RoleOperator, "z"), 0), tokenOps, paging.ErrDenied, paging.ErrDenied, true},
+		{"a node", ca.issue(auth.Identity{Kind: auth.Node, Name: "two"}, 0), "", paging.ErrDenied, paging.ErrDenied, false},
+		{"a tenant that is not there", ca.issue(holder(auth.RoleNameOperator, "z"), 0), tokenOps, paging.ErrDenied, paging.ErrDenied, true},
 		{"expired", ca.issue(engine, 2*time.Hour), tokenA, paging.ErrUnavailable, paging.ErrUnavailable, true},
 		{"another authority", foreign.issue(engine, 0), tokenA, paging.ErrUnavailable, paging.ErrUnavailable, true},
 		{"another cluster", elsewhere.issue(engine, 0), tokenA, paging.ErrUnavailable, paging.ErrUnavailable, true},
@@ -160,7 +162,7 @@ func TestCertificatesAreReloadedWhileConnected(t *testing.T) {
 	cfg.TLS.ClientAuth = true
 	ca.node(cfg.TLS, "one")
 	n := startNode(t, cfg)
-	operator := trust.Identity{Kind: trust.Client, Name: "x", Role: trust.RoleOperator, Tenant: "a"}
+	operator := auth.Identity{Kind: auth.Client, Name: "x", Role: auth.RoleNameOperator, Tenant: "a"}
 	early := dialTCP(t, n, ca.creds(ca.issue(operator, 0)), "")
 	if err := statusOf(t, early); err != nil {
 		t.Fatal(err)
@@ -220,17 +222,17 @@ func TestRandomBytesIntoTLS(t *testing.T) {
 func TestClusterByCertificate(t *testing.T) {
 	ca, foreign, elsewhere := newAuthority(t, "c"), newAuthority(t, "c"), newAuthority(t, "d")
 	key := filepath.Join(t.TempDir(), "gossip.key")
-	if err := os.WriteFile(key, []byte(trust.NewGossipKey()), 0o600); err != nil {
+	if err := os.WriteFile(key, []byte(auth.NewGossipKey()), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	config := func(by *authority, name, join string) server.Config {
+	nodeConfig := func(by *authority, name, join string) config.Config {
 		cfg := clusterConfig(t, join)
 		cfg.TLS, cfg.GossipKey = tlsFiles(t), key
 		by.node(cfg.TLS, name)
 		return cfg
 	}
-	first := startNode(t, config(ca, "one", ""))
-	second := startNode(t, config(ca, "two", first.PeerAddr()))
+	first := startNode(t, nodeConfig(ca, "one", ""))
+	second := startNode(t, nodeConfig(ca, "two", first.PeerAddr()))
 	near, far := first.client(t, client.Config{Engine: "test"}), second.client(t, client.Config{Engine: "test"})
 	var ns paging.NamespaceID
 	for _, c := range []*client.Client{near, far} {
@@ -243,12 +245,12 @@ func TestClusterByCertificate(t *testing.T) {
 	write(t, near, ns, names)
 	eventually(t, "the other node sees every block", func() bool { return prefix(t, far, ns, names, 2) == len(names) })
 
-	clientCert := config(ca, "three", first.PeerAddr())
-	pair := ca.issue(trust.Identity{Kind: trust.Client, Name: "three", Role: trust.RoleOperator}, 0)
-	if err := trust.WriteFiles([]trust.File{{Path: clientCert.TLS.Key, Bytes: pair.Key}, {Path: clientCert.TLS.Cert, Bytes: pair.Cert}}, true); err != nil {
+	clientCert := nodeConfig(ca, "three", first.PeerAddr())
+	pair := ca.issue(auth.Identity{Kind: auth.Client, Name: "three", Role: auth.RoleNameOperator}, 0)
+	if err := auth.WriteFiles([]auth.File{{Path: clientCert.TLS.Key, Bytes: pair.Key}, {Path: clientCert.TLS.Cert, Bytes: pair.Cert}}, true); err != nil {
 		t.Fatal(err)
 	}
-	half := config(foreign, "three", first.PeerAddr()) // it believes the right authority, and shows another's certificate
+	half := nodeConfig(foreign, "three", first.PeerAddr()) // it believes the right authority, and shows another's certificate
 	if err := os.WriteFile(half.TLS.CA, ca.pair.Cert, 0o600); err != nil {
 		t.Fatal(err)
 	}
@@ -256,16 +258,16 @@ func TestClusterByCertificate(t *testing.T) {
 	bare.GossipKey = key
 	plain := startNode(t, clusterConfig(t, ""))
 	for what, c := range map[string]struct {
-		cfg  server.Config
+		cfg  config.Config
 		want string
 	}{
-		"another authority":            {config(foreign, "three", first.PeerAddr()), "something answers, but its certificate is signed by another authority"},
+		"another authority":            {nodeConfig(foreign, "three", first.PeerAddr()), "something answers, but its certificate is signed by another authority"},
 		"its certificate alone":        {half, "something answers, but it refuses the certificate of this node"},
-		"another cluster":              {config(elsewhere, "three", first.PeerAddr()), "is it of another cluster?"},
+		"another cluster":              {nodeConfig(elsewhere, "three", first.PeerAddr()), "is it of another cluster?"},
 		"no certificate":               {bare, "something answers, but it has TLS and this node has none"},
-		"a certificate, where none is": {config(ca, "three", plain.PeerAddr()), "something answers, but it has no TLS and this node has"},
+		"a certificate, where none is": {nodeConfig(ca, "three", plain.PeerAddr()), "something answers, but it has no TLS and this node has"},
 		"a client's certificate":       {clientCert, "needs one that names a node"},
-		"a port where nobody is":       {config(ca, "three", "127.0.0.1:1"), "no node answers"},
+		"a port where nobody is":       {nodeConfig(ca, "three", "127.0.0.1:1"), "no node answers"},
 	} {
 		c.cfg.NVMeBytes = 0 // the time is for the other nodes, not for a disk
 		ctx, cancel := context.WithTimeout(t.Context(), 2*time.Second)

@@ -10,13 +10,13 @@ import (
 	"syscall"
 	"testing"
 
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/proto/kvstatus"
+	"github.com/kvtier/kvtier/server/config"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials/insecure"
 
-	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/proto/kvstatus"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
-	"github.com/kvtier/kvtier/server"
 	"github.com/kvtier/kvtier/server/servertest"
 )
 
@@ -44,7 +44,7 @@ func TestTenantByUser(t *testing.T) {
 		t.Skip("needs root, to be other users")
 	}
 	cfg := servertest.Config(t)
-	cfg.Tenants = []server.Tenant{{Name: "a", UIDs: []uint32{61001}}, {Name: "b", UIDs: []uint32{61002}}}
+	cfg.Tenants = []config.Tenant{{Name: "a", UIDs: []uint32{61001}}, {Name: "b", UIDs: []uint32{61002}}}
 	n := startNode(t, cfg)
 	if err := os.Chmod(cfg.Socket, 0o666); err != nil {
 		t.Fatal(err)

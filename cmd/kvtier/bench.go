@@ -7,12 +7,11 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/kvtier/kvtier/bench"
+	"github.com/kvtier/kvtier/paging/units"
+	"github.com/kvtier/kvtier/tier/policy"
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
-
-	"github.com/kvtier/kvtier/bench"
-	"github.com/kvtier/kvtier/server"
-	"github.com/kvtier/kvtier/tier/policy"
 )
 
 // workload is one bench command: flags are bound to it, run does it.
@@ -102,7 +101,7 @@ const traceUsage = "`file` with one JSON request a line (.gz: compressed), or " 
 func replayWorkload(node func() bench.NodeConfig, dir *string) workload {
 	var cfg bench.ReplayConfig
 	var trace string
-	blockBytes, hbm, ram, nvme := server.Size(64<<10), server.Size(0), server.Size(256<<20), server.Size(4<<30)
+	blockBytes, hbm, ram, nvme := units.Size(64<<10), units.Size(0), units.Size(256<<20), units.Size(4<<30)
 	var given *pflag.FlagSet
 	var sim simulation
 	return workload{
@@ -194,7 +193,7 @@ func localWorkload(node func() bench.NodeConfig, dir *string) workload {
 }
 
 func commitWorkload(node func() bench.NodeConfig, dir *string) workload {
-	pageBytes := server.Size(256 << 10)
+	pageBytes := units.Size(256 << 10)
 	return workload{
 		use: "commit", short: "Commit of pages against memcpy and checksum of the same bytes",
 		bind: func(cmd *cobra.Command) { cmd.Flags().Var(&pageBytes, "page-bytes", "bytes of a page") },

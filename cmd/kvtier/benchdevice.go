@@ -8,10 +8,10 @@ import (
 	"log/slog"
 	"runtime"
 
-	"github.com/spf13/cobra"
-
 	"github.com/kvtier/kvtier/bench"
-	"github.com/kvtier/kvtier/server"
+	"github.com/kvtier/kvtier/paging/units"
+	"github.com/kvtier/kvtier/server/config"
+	"github.com/spf13/cobra"
 )
 
 func attentionWorkload() workload {
@@ -55,10 +55,10 @@ func deviceWorkload() workload {
 	return workload{
 		use: "device", short: "Copies of pages between the host and a device, beside memcpy",
 		bind: func(cmd *cobra.Command) {
-			cmd.Flags().StringVar(&device, "device", server.DeviceAuto, "`device`: auto (CUDA where there is one), host, cuda:N")
+			cmd.Flags().StringVar(&device, "device", config.DeviceAuto, "`device`: auto (CUDA where there is one), host, cuda:N")
 		},
 		run: func(ctx context.Context, full bool, update func(done, total int64)) (_ bench.Report, err error) {
-			if _, _, err := server.ParseDevice(device); err != nil {
+			if _, _, err := config.ParseDevice(device); err != nil {
 				return nil, usagef("--device: %v", err)
 			}
 			cfg := bench.DeviceConfig{Bytes: 256 << 20, Rounds: 5, Progress: update}
@@ -66,7 +66,7 @@ func deviceWorkload() workload {
 				cfg.Bytes, cfg.Rounds = 1<<30, 20
 			}
 			// Two pools, and what a host device takes beside them.
-			if cfg.Device, err = openDevice(thisHost(), server.Config{Device: device, HBMBytes: server.Size(2*cfg.Bytes) + 64<<20}, slog.New(slog.DiscardHandler)); err != nil {
+			if cfg.Device, err = openDevice(thisHost(), config.Config{Device: device, HBMBytes: units.Size(2*cfg.Bytes) + 64<<20}, slog.New(slog.DiscardHandler)); err != nil {
 				return nil, err
 			}
 			rep, err := bench.Device(ctx, cfg)

@@ -15,8 +15,8 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/server/auth"
 	"github.com/kvtier/kvtier/server/placement"
-	"github.com/kvtier/kvtier/server/trust"
 )
 
 // Names in the directory of an authority.
@@ -97,13 +97,13 @@ func newCertCA(out *output) *cobra.Command {
 			if life < time.Hour {
 				return usagef("--valid-for: %v: want at least an hour", life)
 			}
-			_, pair, err := trust.NewAuthority(cluster, time.Now(), life)
+			_, pair, err := auth.NewAuthority(cluster, time.Now(), life)
 			if err == nil {
 				err = os.MkdirAll(dir, 0o700)
 			}
 			made := &certOut{Cluster: cluster, Certificate: filepath.Join(dir, caFile), Key: filepath.Join(dir, caKeyFile)}
 			if err == nil {
-				err = trust.WriteFiles([]trust.File{{Path: made.Key, Bytes: pair.Key}, {Path: made.Certificate, Bytes: pair.Cert}}, force)
+				err = auth.WriteFiles([]auth.File{{Path: made.Key, Bytes: pair.Key}, {Path: made.Certificate, Bytes: pair.Cert}}, force)
 			}
 			if err != nil {
 				return certError(err)
@@ -115,7 +115,7 @@ func newCertCA(out *output) *cobra.Command {
 	flags := cmd.Flags()
 	flags.StringVar(&dir, "dir", "certs", "`directory` to write ca.pem and ca-key.pem into")
 	flags.StringVar(&cluster, "cluster", "kvtier", "`name` of the cluster, which every certificate carries")
-	flags.DurationVar(&life, "valid-for", trust.AuthorityLife, "time until it expires")
+	flags.DurationVar(&life, "valid-for", auth.AuthorityValidity, "time until it expires")
 	flags.BoolVar(&force, "force", false, "replace existing files: certificates of the old authority are good for nothing then")
 	return cmd
 }
@@ -124,7 +124,7 @@ func newCertIssue(out *output) *cobra.Command {
 	var dir, to, id string
 	var node, client string
 	var force bool
-	r := trust.Request{Life: trust.CertificateLife}
+	r := auth.CertRequest{Validity: auth.CertificateValidity}
 	cmd := &cobra.Command{
 		Use:     "issue",
 		Short:   "Make the certificate of a node or of a client",
@@ -134,11 +134,11 @@ func newCertIssue(out *output) *cobra.Command {
 			if (node == "") == (client == "") {
 				return usagef("name one of --node and --client")
 			}
-			r.Identity.Kind, r.Identity.Name = trust.Client, client
+			r.Identity.Kind, r.Identity.Name = auth.Client, client
 			if node != "" {
-				r.Identity.Kind, r.Identity.Name = trust.Node, node
+				r.Identity.Kind, r.Identity.Name = auth.Node, node
 			} else if r.Identity.Role == "" {
-				r.Identity.Role = trust.RoleEngine
+				r.Identity.Role = auth.RoleNameEngine
 			}
 			if id != "" {
 				raw, err := hex.DecodeString(id)
@@ -163,16 +163,16 @@ func newCertIssue(out *output) *cobra.Command {
 	flags.StringArrayVar(&r.Hosts, "host", nil, "DNS `name` or IP address that clients reach the node by; may be repeated")
 	flags.StringVar(&r.Identity.Role, "role", "", "`role` of a client: engine, operator or read-only; default: engine")
 	flags.StringVar(&r.Identity.Tenant, "tenant", "", "`tenant` of a client")
-	flags.DurationVar(&r.Life, "valid-for", r.Life, "time until it expires, at most until the authority does")
+	flags.DurationVar(&r.Validity, "valid-for", r.Validity, "time until it expires, at most until the authority does")
 	flags.BoolVar(&force, "force", false, "replace existing files")
 	return cmd
 }
 
 // issue signs with the authority in dir and writes KIND-NAME.pem and
 // KIND-NAME-key.pem.
-func issue(dir, to string, force bool, r *trust.Request) (*certOut, error) {
+func issue(dir, to string, force bool, r *auth.CertRequest) (*certOut, error) {
 	made := &certOut{CA: filepath.Join(dir, caFile), Hosts: r.Hosts}
-	authority, err := trust.ReadAuthority(made.CA, filepath.Join(dir, caKeyFile))
+	authority, err := auth.ReadAuthority(made.CA, filepath.Join(dir, caKeyFile))
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil, fmt.Errorf("%w: make an authority with \"kvtier cert ca --dir %s\"", err, dir)
 	}
@@ -192,7 +192,7 @@ func issue(dir, to string, force bool, r *trust.Request) (*certOut, error) {
 	base := filepath.Join(to, string(r.Identity.Kind)+"-"+r.Identity.Name)
 	made.Certificate, made.Key, made.Cluster, made.NotAfter = base+".pem", base+"-key.pem", authority.Cluster(), pair.Leaf.NotAfter
 	made.Identity = pair.Leaf.URIs[0].String()
-	return made, trust.WriteFiles([]trust.File{{Path: made.Key, Bytes: pair.Key}, {Path: made.Certificate, Bytes: pair.Cert}}, force)
+	return made, auth.WriteFiles([]auth.File{{Path: made.Key, Bytes: pair.Key}, {Path: made.Certificate, Bytes: pair.Cert}}, force)
 }
 
 func newCertGossipKey(out *output) *cobra.Command {
@@ -204,14 +204,14 @@ func newCertGossipKey(out *output) *cobra.Command {
 		Example: "  kvtier cert gossip-key --file certs/gossip.key",
 		Args:    noArgs,
 		RunE: func(*cobra.Command, []string) error {
-			key := trust.NewGossipKey()
+			key := auth.NewGossipKey()
 			if file == "" {
 				if out.json() {
 					return out.value(map[string]string{"gossip_key": key})
 				}
 				return out.table(nil, [][]string{{key}})
 			}
-			if err := trust.WriteFiles([]trust.File{{Path: file, Bytes: []byte(key + "\n")}}, force); err != nil {
+			if err := auth.WriteFiles([]auth.File{{Path: file, Bytes: []byte(key + "\n")}}, force); err != nil {
 				return certError(err)
 			}
 			if out.json() {

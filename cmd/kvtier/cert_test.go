@@ -8,7 +8,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/kvtier/kvtier/server/trust"
+	"github.com/kvtier/kvtier/server/auth"
 )
 
 func TestCert(t *testing.T) {
@@ -36,7 +36,7 @@ func TestCert(t *testing.T) {
 	}
 	// What was made is what a node reads.
 	for _, c := range []certOut{node, engine} {
-		src, err := trust.Open(trust.Files{Cert: c.Certificate, Key: c.Key, CA: c.CA}, nil)
+		src, err := auth.LoadCerts(auth.CertFiles{Cert: c.Certificate, Key: c.Key, CA: c.CA}, nil)
 		if err != nil || src.Identity().String() != c.Identity {
 			t.Errorf("%s: %v", c.Certificate, err)
 		}
@@ -79,7 +79,7 @@ func TestCert(t *testing.T) {
 	if after, err := os.ReadFile(node.Key); err != nil || string(after) == string(before) {
 		t.Errorf("--force did not replace the key (%v)", err)
 	}
-	if k, err := trust.ReadGossipKey(key); err != nil || len(k) != trust.GossipKeyBytes {
+	if k, err := auth.ReadGossipKey(key); err != nil || len(k) != auth.GossipKeyBytes {
 		t.Errorf("gossip key: %x, %v", k, err)
 	}
 }

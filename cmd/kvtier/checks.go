@@ -9,9 +9,9 @@ import (
 	"strings"
 	"time"
 
-	"golang.org/x/sys/unix"
-
 	"github.com/kvtier/kvtier/bench"
+	"github.com/kvtier/kvtier/server/config"
+	"golang.org/x/sys/unix"
 )
 
 // Verdicts of a check.
@@ -34,7 +34,7 @@ type check struct {
 	name string
 	// start is set for checks that serve makes before it touches anything.
 	start bool
-	run   func(ctx context.Context, h *host, c *nodeConfig) finding
+	run   func(ctx context.Context, h *host, c *config.Config) finding
 }
 
 func ok(format string, args ...any) finding {
@@ -75,7 +75,7 @@ func checks() []check {
 }
 
 // examine runs checks; all of them, or those of a start.
-func examine(ctx context.Context, h *host, c *nodeConfig, startOnly bool) []finding {
+func examine(ctx context.Context, h *host, c *config.Config, startOnly bool) []finding {
 	var out []finding
 	for _, ch := range checks() {
 		if startOnly && !ch.start {
@@ -88,7 +88,7 @@ func examine(ctx context.Context, h *host, c *nodeConfig, startOnly bool) []find
 	return out
 }
 
-func checkKernel(_ context.Context, h *host, _ *nodeConfig) finding {
+func checkKernel(_ context.Context, h *host, _ *config.Config) finding {
 	release, err := h.kernel()
 	if err != nil {
 		return fail("kvtier runs on Linux 5.1 or newer", "the kernel does not tell its version: %v", err)
@@ -109,7 +109,7 @@ func checkKernel(_ context.Context, h *host, _ *nodeConfig) finding {
 // overheadBytes is what a node needs beside its arenas.
 const overheadBytes = 256 << 20
 
-func checkMemory(_ context.Context, h *host, c *nodeConfig) finding {
+func checkMemory(_ context.Context, h *host, c *config.Config) finding {
 	need := int64(c.RAMBytes) + hostDeviceBytes(h, c) + overheadBytes
 	room, err := h.meminfo("MemAvailable")
 	if err != nil {
@@ -138,7 +138,7 @@ func reservedBytes(h *host) int64 {
 	return free * pageBytes
 }
 
-func checkHugePages(_ context.Context, h *host, c *nodeConfig) finding {
+func checkHugePages(_ context.Context, h *host, c *config.Config) finding {
 	total, err := h.meminfo("HugePages_Total")
 	if err != nil {
 		return warn("", "the kernel has no huge pages: %v", err)
@@ -175,7 +175,7 @@ func sharedTHP(h *host) bool {
 	return false
 }
 
-func checkTHP(_ context.Context, h *host, c *nodeConfig) finding {
+func checkTHP(_ context.Context, h *host, c *config.Config) finding {
 	setting := h.word("sys/kernel/mm/transparent_hugepage/shmem_enabled")
 	switch {
 	case setting == "":
@@ -190,7 +190,7 @@ func checkTHP(_ context.Context, h *host, c *nodeConfig) finding {
 	return warn("echo within_size > /sys/kernel/mm/transparent_hugepage/shmem_enabled", "shared memory gets no huge pages by itself (shmem_enabled: %s)", setting)
 }
 
-func checkLocked(_ context.Context, h *host, c *nodeConfig) finding {
+func checkLocked(_ context.Context, h *host, c *config.Config) finding {
 	limit, err := h.rlimit(unix.RLIMIT_MEMLOCK)
 	if err != nil {
 		return warn("", "the limit of locked memory is unknown: %v", err)
@@ -209,7 +209,7 @@ func checkLocked(_ context.Context, h *host, c *nodeConfig) finding {
 // minFiles covers connections, extents, segments and the manifest.
 const minFiles = 4096
 
-func checkFiles(_ context.Context, h *host, c *nodeConfig) finding {
+func checkFiles(_ context.Context, h *host, c *config.Config) finding {
 	limit, err := h.rlimit(unix.RLIMIT_NOFILE)
 	if err != nil {
 		return warn("", "the limit of open files is unknown: %v", err)
@@ -224,14 +224,14 @@ func checkFiles(_ context.Context, h *host, c *nodeConfig) finding {
 	return ok("%d", limit)
 }
 
-func checkSocketDir(_ context.Context, h *host, c *nodeConfig) finding {
-	if err := ownedByUs(c.Socket); err != nil {
+func checkSocketDir(_ context.Context, h *host, c *config.Config) finding {
+	if err := config.CheckSocketDir(c.Socket); err != nil {
 		return fail("set socket to a directory of yours", "%v", err)
 	}
 	return checkDir(h, filepath.Dir(c.Socket), "socket")
 }
 
-func checkDataDir(_ context.Context, h *host, c *nodeConfig) finding {
+func checkDataDir(_ context.Context, h *host, c *config.Config) finding {
 	if c.Dir == "" {
 		return ok("not needed: the node keeps pages in RAM only")
 	}
@@ -239,7 +239,7 @@ func checkDataDir(_ context.Context, h *host, c *nodeConfig) finding {
 }
 
 // checkAdvertised looks at where other nodes are told to reach this one. Errors name what to set.
-func checkAdvertised(ctx context.Context, _ *host, c *nodeConfig) finding {
+func checkAdvertised(ctx context.Context, _ *host, c *config.Config) finding {
 	peer, gossip, rpc, err := c.Advertised(ctx)
 	switch {
 	case err != nil:
@@ -266,15 +266,15 @@ func checkDir(h *host, dir, setting string) finding {
 	return ok("%s", dir)
 }
 
-func checkDiskSpace(_ context.Context, h *host, c *nodeConfig) finding {
-	if c.nvmeDir() == "" {
+func checkDiskSpace(_ context.Context, h *host, c *config.Config) finding {
+	if c.NVMeDir() == "" {
 		return ok("not needed: there is no NVMe tier")
 	}
-	info, err := h.statDir(c.nvmeDir())
+	info, err := h.statDir(c.NVMeDir())
 	if err != nil {
 		return fail("set dir to a directory on the NVMe disk", "%v", err)
 	}
-	used, _ := h.dirBytes(c.nvmeDir())
+	used, _ := h.dirBytes(c.NVMeDir())
 	if have := info.free + used; have < int64(c.NVMeBytes) {
 		verdict := fail
 		if used > 0 { // a node that comes back works with what there is
@@ -286,11 +286,11 @@ func checkDiskSpace(_ context.Context, h *host, c *nodeConfig) finding {
 	return ok("%s free on %s (%s), nvme is %s", bench.FormatBytes(info.free), info.path, info.fsType, bench.FormatBytes(int64(c.NVMeBytes)))
 }
 
-func checkDirect(_ context.Context, h *host, c *nodeConfig) finding {
-	if c.nvmeDir() == "" {
+func checkDirect(_ context.Context, h *host, c *config.Config) finding {
+	if c.NVMeDir() == "" {
 		return ok("not needed: there is no NVMe tier")
 	}
-	info, err := h.statDir(c.nvmeDir())
+	info, err := h.statDir(c.NVMeDir())
 	if err != nil {
 		return fail("set dir to a directory on the NVMe disk", "%v", err)
 	}
@@ -303,11 +303,11 @@ func checkDirect(_ context.Context, h *host, c *nodeConfig) finding {
 // slowDisk is the read speed under which recomputing may be cheaper than reading.
 const slowDisk = 500e6
 
-func checkDiskSpeed(ctx context.Context, h *host, c *nodeConfig) finding {
-	if c.nvmeDir() == "" {
+func checkDiskSpeed(ctx context.Context, h *host, c *config.Config) finding {
+	if c.NVMeDir() == "" {
 		return ok("not needed: there is no NVMe tier")
 	}
-	info, err := h.statDir(c.nvmeDir())
+	info, err := h.statDir(c.NVMeDir())
 	if err != nil {
 		return fail("set dir to a directory on the NVMe disk", "%v", err)
 	}

@@ -12,10 +12,10 @@ import (
 	"testing"
 	"testing/fstest"
 
-	"golang.org/x/sys/unix"
-
 	"github.com/kvtier/kvtier/gpu"
 	"github.com/kvtier/kvtier/gpu/cuda"
+	"github.com/kvtier/kvtier/server/config"
+	"golang.org/x/sys/unix"
 )
 
 func never() bool { return false }
@@ -52,8 +52,8 @@ func twoGPUs() cuda.Report {
 	return r
 }
 
-func goodConfig() *nodeConfig {
-	c := defaultConfig().withDefaults()
+func goodConfig() *config.Config {
+	c := config.ProcessDefaults().WithDefaults()
 	c.HugePages, c.RAMBytes = true, 1<<30
 	return &c
 }
@@ -70,118 +70,118 @@ func TestDoctorFinds(t *testing.T) {
 	files := func(h *host, name, text string) { h.files.(fstest.MapFS)[name] = &fstest.MapFile{Data: []byte(text)} }
 	for _, c := range []struct {
 		name    string
-		spoil   func(h *host, c *nodeConfig)
+		spoil   func(h *host, c *config.Config)
 		check   string
 		verdict string
 		found   string
 		mend    string
 	}{
-		{"no driver", func(h *host, c *nodeConfig) {
+		{"no driver", func(h *host, c *config.Config) {
 			h.probe = func() (cuda.Report, error) { return cuda.Report{}, gpu.ErrNoDevice }
 			c.HBMBytes, c.Device = 1<<30, "cuda:0"
 		}, "CUDA driver", verdictFail, "no CUDA driver", "set device to host"},
-		{"no driver and none wanted", func(h *host, _ *nodeConfig) {
+		{"no driver and none wanted", func(h *host, _ *config.Config) {
 			h.probe = func() (cuda.Report, error) { return cuda.Report{}, gpu.ErrNoDevice }
 		}, "CUDA driver", verdictOK, "the host device serves", "if this machine has a GPU"},
-		{"old driver", func(h *host, c *nodeConfig) {
+		{"old driver", func(h *host, c *config.Config) {
 			h.probe = func() (cuda.Report, error) {
 				return cuda.Report{DriverVersion: 11080, Missing: []string{"cuGetProcAddress_v2"}}, gpu.ErrDriver
 			}
 			c.HBMBytes, c.Device = 1<<30, "cuda:0"
 		}, "CUDA driver", verdictFail, "CUDA 11.8, which lacks cuGetProcAddress_v2", "525"},
-		{"no such device", func(_ *host, c *nodeConfig) { c.HBMBytes, c.Device = 1<<30, "cuda:2" }, "CUDA devices", verdictFail, "cuda:1 GPU", "cuda:0 to cuda:1"},
-		{"small device", func(_ *host, c *nodeConfig) { c.HBMBytes, c.Device = 90<<30, "cuda:0" }, "CUDA devices", verdictFail, "hbm is 90 GiB", "lower hbm"},
-		{"old device", func(h *host, c *nodeConfig) {
+		{"no such device", func(_ *host, c *config.Config) { c.HBMBytes, c.Device = 1<<30, "cuda:2" }, "CUDA devices", verdictFail, "cuda:1 GPU", "cuda:0 to cuda:1"},
+		{"small device", func(_ *host, c *config.Config) { c.HBMBytes, c.Device = 90<<30, "cuda:0" }, "CUDA devices", verdictFail, "hbm is 90 GiB", "lower hbm"},
+		{"old device", func(h *host, c *config.Config) {
 			h.probe = func() (cuda.Report, error) { r := twoGPUs(); r.Devices[0].Compute = "7.5"; return r, nil }
 			c.HBMBytes, c.Device = 1<<30, "cuda:0"
 		}, "CUDA devices", verdictFail, "compute 7.5", "8.0"},
-		{"no export", func(h *host, c *nodeConfig) {
+		{"no export", func(h *host, c *config.Config) {
 			h.probe = func() (cuda.Report, error) { r := twoGPUs(); r.Devices[0].PosixFD = false; return r, nil }
 			c.HBMBytes, c.Device = 1<<30, "cuda:0"
 		}, "CUDA devices", verdictWarn, "older handles", "POSIX handles"},
-		{"MIG", func(h *host, _ *nodeConfig) {
+		{"MIG", func(h *host, _ *config.Config) {
 			files(h, "proc/driver/nvidia/capabilities/gpu0/mig/gi1/access", "")
 		}, "GPU sharing", verdictWarn, "MIG is on: 1 instances", "CUDA_VISIBLE_DEVICES"},
-		{"MPS", func(h *host, _ *nodeConfig) { files(h, "tmp/nvidia-mps/control", "") }, "GPU sharing", verdictWarn, "MPS", "same MPS server"},
-		{"no peers", func(h *host, _ *nodeConfig) {
+		{"MPS", func(h *host, _ *config.Config) { files(h, "tmp/nvidia-mps/control", "") }, "GPU sharing", verdictWarn, "MPS", "same MPS server"},
+		{"no peers", func(h *host, _ *config.Config) {
 			h.probe = func() (cuda.Report, error) { r := twoGPUs(); r.Devices[0].Peers = []bool{true, false}; return r, nil }
 		}, "peer access", verdictWarn, "cuda:0 to cuda:1", "nvidia-smi topo"},
-		{"a host device in memory", func(h *host, c *nodeConfig) { c.HBMBytes, c.Device = 30<<30, "host" }, "memory", verdictFail, "need", "lower"},
-		{"old kernel", func(h *host, _ *nodeConfig) { h.kernel = func() (string, error) { return "4.19.0", nil } },
+		{"a host device in memory", func(h *host, c *config.Config) { c.HBMBytes, c.Device = 30<<30, "host" }, "memory", verdictFail, "need", "lower"},
+		{"old kernel", func(h *host, _ *config.Config) { h.kernel = func() (string, error) { return "4.19.0", nil } },
 			"kernel", verdictFail, "4.19.0 cannot seal", "Linux 5.1"},
-		{"no seals", func(h *host, _ *nodeConfig) { h.seals = func() error { return unix.EPERM } },
+		{"no seals", func(h *host, _ *config.Config) { h.seals = func() error { return unix.EPERM } },
 			"kernel", verdictFail, "cannot be sealed", "seccomp"},
-		{"little memory", func(h *host, c *nodeConfig) {
+		{"little memory", func(h *host, c *config.Config) {
 			c.HugePages = false
 			files(h, "proc/meminfo", "MemAvailable: 524288 kB\n")
 		},
 			"memory", verdictFail, "512 MiB available", "lower ram to 256MiB"},
-		{"cgroup of 2 GiB, pool of 8 GiB", func(h *host, c *nodeConfig) {
+		{"cgroup of 2 GiB, pool of 8 GiB", func(h *host, c *config.Config) {
 			c.RAMBytes, c.HugePages = 8<<30, false
 			files(h, "sys/fs/cgroup/app/memory.max", "2147483648\n")
 		}, "memory", verdictFail, "/sys/fs/cgroup/app/memory.max leaves 1 GiB", "lower ram to 768MiB"},
-		{"limit of a parent group", func(h *host, c *nodeConfig) {
+		{"limit of a parent group", func(h *host, c *config.Config) {
 			c.HugePages = false
 			files(h, "proc/self/cgroup", "0::/app/inner\n")
 			files(h, "sys/fs/cgroup/app/memory.max", "1073741825\n")
 		}, "memory", verdictFail, "/sys/fs/cgroup/app/memory.max leaves", "lower ram"},
-		{"cgroup version 1", func(h *host, c *nodeConfig) {
+		{"cgroup version 1", func(h *host, c *config.Config) {
 			c.HugePages = false
 			files(h, "proc/self/cgroup", "3:cpu,memory:/old\n")
 			files(h, "sys/fs/cgroup/memory/old/memory.limit_in_bytes", "536870912\n")
 			files(h, "sys/fs/cgroup/memory/old/memory.usage_in_bytes", "0\n")
 		}, "memory", verdictFail, "memory.limit_in_bytes leaves 512 MiB", "lower ram"},
-		{"no huge pages", func(h *host, _ *nodeConfig) {
+		{"no huge pages", func(h *host, _ *config.Config) {
 			h.joins = never
 			files(h, "sys/kernel/mm/transparent_hugepage/shmem_enabled", "always within_size advise [never] deny force\n")
 			files(h, "proc/meminfo", "MemAvailable: 33554432 kB\nHugePages_Total: 0\nHugePages_Free: 0\nHugepagesize: 2048 kB\n")
 		}, "huge pages", verdictFail, "0 of 0 huge pages", "vm.nr_hugepages=512"},
-		{"no huge pages but on request", func(h *host, _ *nodeConfig) {
+		{"no huge pages but on request", func(h *host, _ *config.Config) {
 			files(h, "sys/kernel/mm/transparent_hugepage/shmem_enabled", "always within_size advise [never] deny force\n")
 			files(h, "proc/meminfo", "MemAvailable: 33554432 kB\nHugePages_Total: 0\nHugePages_Free: 0\nHugepagesize: 2048 kB\n")
 		}, "huge pages", verdictOK, "gets transparent ones", ""},
-		{"transparent ones instead", func(h *host, _ *nodeConfig) {
+		{"transparent ones instead", func(h *host, _ *config.Config) {
 			files(h, "proc/meminfo", "MemAvailable: 33554432 kB\nHugePages_Total: 0\nHugePages_Free: 0\nHugepagesize: 2048 kB\n")
 			h.joins = never
 			files(h, "sys/kernel/mm/transparent_hugepage/shmem_enabled", "always within_size [advise] never deny force\n")
 		}, "huge pages", verdictOK, "transparent", ""},
-		{"huge pages not used", func(h *host, c *nodeConfig) { c.HugePages, h.joins = false, never },
+		{"huge pages not used", func(h *host, c *config.Config) { c.HugePages, h.joins = false, never },
 			"huge pages", verdictWarn, "4 KiB", "vm.nr_hugepages"},
-		{"joined on request", func(_ *host, c *nodeConfig) { c.HugePages = false },
+		{"joined on request", func(_ *host, c *config.Config) { c.HugePages = false },
 			"huge pages", verdictOK, "MADV_COLLAPSE", ""},
-		{"shmem_enabled never, joined on request", func(h *host, c *nodeConfig) {
+		{"shmem_enabled never, joined on request", func(h *host, c *config.Config) {
 			c.HugePages = false
 			files(h, "sys/kernel/mm/transparent_hugepage/shmem_enabled", "always within_size advise [never] deny force\n")
 		}, "transparent huge pages", verdictOK, "on request", ""},
-		{"shmem_enabled never", func(h *host, c *nodeConfig) {
+		{"shmem_enabled never", func(h *host, c *config.Config) {
 			c.HugePages, h.joins = false, never
 			files(h, "sys/kernel/mm/transparent_hugepage/shmem_enabled", "always within_size advise [never] deny force\n")
 		}, "transparent huge pages", verdictWarn, "never", "within_size"},
-		{"locked memory 64K", func(h *host, _ *nodeConfig) { h.rlimit = func(int) (uint64, error) { return 64 << 10, nil } },
+		{"locked memory 64K", func(h *host, _ *config.Config) { h.rlimit = func(int) (uint64, error) { return 64 << 10, nil } },
 			"locked memory", verdictWarn, "64 KiB", "LimitMEMLOCK"},
-		{"few files", func(h *host, _ *nodeConfig) { h.rlimit = func(int) (uint64, error) { return 64, nil } },
+		{"few files", func(h *host, _ *config.Config) { h.rlimit = func(int) (uint64, error) { return 64, nil } },
 			"open files", verdictFail, "64 files", "LimitNOFILE"},
-		{"1024 files", func(h *host, _ *nodeConfig) { h.rlimit = func(int) (uint64, error) { return 1024, nil } },
+		{"1024 files", func(h *host, _ *config.Config) { h.rlimit = func(int) (uint64, error) { return 1024, nil } },
 			"open files", verdictWarn, "1024 files", "LimitNOFILE"},
-		{"read-only socket directory", func(h *host, _ *nodeConfig) {
+		{"read-only socket directory", func(h *host, _ *config.Config) {
 			h.statDir = func(dir string) (dirInfo, error) { return dirInfo{path: "/run", free: 100 << 30}, nil }
 		}, "socket directory", verdictFail, "user 1000 cannot write to /run", "install -d"},
-		{"disk too small", func(_ *host, c *nodeConfig) { c.NVMeBytes = 1 << 40 },
+		{"disk too small", func(_ *host, c *config.Config) { c.NVMeBytes = 1 << 40 },
 			"disk space", verdictFail, "nvme is 1 TiB", "lower nvme to 100GiB"},
-		{"disk too small for what is there already", func(h *host, c *nodeConfig) {
+		{"disk too small for what is there already", func(h *host, c *config.Config) {
 			c.NVMeBytes = 1 << 40
-			files(h, strings.TrimPrefix(c.nvmeDir(), "/")+"/segments/1", "pages")
+			files(h, strings.TrimPrefix(c.NVMeDir(), "/")+"/segments/1", "pages")
 		},
 			"disk space", verdictWarn, "in use by it), nvme is 1 TiB", "lower nvme to 100GiB"},
-		{"no O_DIRECT", func(h *host, _ *nodeConfig) { h.direct = func(string) error { return unix.EINVAL } },
+		{"no O_DIRECT", func(h *host, _ *config.Config) { h.direct = func(string) error { return unix.EINVAL } },
 			"direct I/O", verdictWarn, "does not take O_DIRECT", "ext4 or xfs"},
-		{"slow disk", func(h *host, _ *nodeConfig) {
+		{"slow disk", func(h *host, _ *config.Config) {
 			h.diskSpeed = func(context.Context, string) (float64, float64, error) { return 1e8, 1e8, nil }
 		}, "disk speed", verdictWarn, "reads 0.10 GB/s", "local NVMe"},
-		{"disk cannot be measured", func(h *host, _ *nodeConfig) {
+		{"disk cannot be measured", func(h *host, _ *config.Config) {
 			h.diskSpeed = func(context.Context, string) (float64, float64, error) { return 0, 0, errors.New("no luck") }
 		}, "disk speed", verdictWarn, "no luck", ""},
-		{"no /proc", func(h *host, _ *nodeConfig) { delete(h.files.(fstest.MapFS), "proc/meminfo") },
+		{"no /proc", func(h *host, _ *config.Config) { delete(h.files.(fstest.MapFS), "proc/meminfo") },
 			"memory", verdictWarn, "unknown", "mount /proc"},
 	} {
 		t.Run(c.name, func(t *testing.T) {

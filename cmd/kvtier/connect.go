@@ -11,11 +11,11 @@ import (
 	"os"
 	"strings"
 
-	"github.com/spf13/cobra"
-
 	"github.com/kvtier/kvtier/client"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/proto/kvstatus"
+	"github.com/kvtier/kvtier/server/config"
+	"github.com/spf13/cobra"
 )
 
 // target is the node that a command asks: flags, else environment, else the
@@ -47,10 +47,10 @@ func (t *target) config() (client.Config, error) {
 	if cfg.Socket == "" && cfg.Address == "" {
 		cfg.Address = os.Getenv("KVTIER_ADDRESS")
 		if cfg.Address == "" {
-			cfg.Socket = cmp.Or(os.Getenv("KVTIER_SOCKET"), defaultSocket())
+			cfg.Socket = cmp.Or(os.Getenv("KVTIER_SOCKET"), config.DefaultSocket())
 		}
 	}
-	err := ownedByUs(cfg.Socket)
+	err := config.CheckSocketDir(cfg.Socket)
 	if err != nil {
 		return cfg, &usageError{err}
 	}

@@ -7,6 +7,8 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
+
+	"github.com/kvtier/kvtier/server/config"
 )
 
 // A node on a CUDA device, here that of the driver without a GPU
@@ -18,7 +20,7 @@ func TestServeOnCUDA(t *testing.T) {
 	if out, err := build.CombinedOutput(); err != nil {
 		t.Fatalf("build the stub driver (needs g++): %v\n%s", err, out)
 	}
-	t.Setenv(cudaLibraryEnv, library)
+	t.Setenv(config.CUDALibraryEnv, library)
 	socket, log := startLogged(t, "--hbm", "64MiB", "--device", "cuda:0")
 	if !strings.Contains(log.String(), `msg="device opened" driver=cuda name="Stub GPU 0"`) {
 		t.Errorf("the log does not name the device:\n%s", log)
@@ -27,7 +29,7 @@ func TestServeOnCUDA(t *testing.T) {
 		t.Errorf("exit %d, no HBM tier in\n%s%s", code, stdout, stderr)
 	}
 
-	t.Setenv(cudaLibraryEnv, library+".absent")
+	t.Setenv(config.CUDALibraryEnv, library+".absent")
 	dir := t.TempDir()
 	code, stdout, stderr := kvtier(t, "serve", "--dir", filepath.Join(dir, "data"), "--socket", filepath.Join(dir, "k.sock"), "--ram", "16MiB", "--nvme", "32MiB",
 		"--http-listen", "off", "--hbm", "64MiB", "--device", "cuda:0")
@@ -35,7 +37,7 @@ func TestServeOnCUDA(t *testing.T) {
 		t.Errorf("without a driver: exit %d, %s%s", code, stdout, stderr)
 	}
 
-	t.Setenv(cudaLibraryEnv, "libc.so.6") // a library, and no driver that works
+	t.Setenv(config.CUDALibraryEnv, "libc.so.6") // a library, and no driver that works
 	_, log = startLogged(t, "--hbm", "64MiB", "--device", "auto")
 	if !strings.Contains(log.String(), "the CUDA device cannot be used: memory of this machine serves as one") {
 		t.Errorf("with a driver that is not well, the log says:\n%s", log)

@@ -10,15 +10,15 @@ import (
 
 	"github.com/kvtier/kvtier/gpu"
 	"github.com/kvtier/kvtier/gpu/cuda"
+	"github.com/kvtier/kvtier/server/attach"
+	"github.com/kvtier/kvtier/server/config"
+
 	hostdevice "github.com/kvtier/kvtier/gpu/host"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server"
 	"github.com/kvtier/kvtier/tier/hbm"
 	"github.com/kvtier/kvtier/tier/ram"
 )
-
-// cudaLibraryEnv names another driver library than the system's libcuda.so.1.
-const cudaLibraryEnv = "KVTIER_CUDA_LIBRARY"
 
 // deviceSlack is what streams need beside the budget of the tier.
 const deviceSlack = 16 << 20
@@ -41,13 +41,13 @@ type deviceTier struct {
 func (t *deviceTier) Close() error { return errors.Join(t.Arena.Close(), t.device.Close()) }
 
 // openHBM is the driver of the HBM tier.
-func (d *drivers) openHBM(ctx context.Context, c server.Config, log *slog.Logger, added func(tenant string)) (server.HBM, error) {
+func (d *drivers) openHBM(ctx context.Context, c config.Config, log *slog.Logger, added func(tenant string)) (attach.HBM, error) {
 	device, err := openDevice(thisHost(), c, log)
 	if err != nil {
 		return nil, err
 	}
 	cfg := hbm.Config{Device: device, BudgetBytes: int64(c.HBMBytes), Quotas: map[string]int64{}, Added: added, Logger: log}
-	if device.Info().Driver == server.DeviceHost {
+	if device.Info().Driver == config.DeviceHost {
 		cfg.FreeMemory = thisHost().freeMemory
 	}
 	for _, t := range c.Tenants {
@@ -62,18 +62,18 @@ func (d *drivers) openHBM(ctx context.Context, c server.Config, log *slog.Logger
 }
 
 // openDevice opens the device that the configuration names.
-func openDevice(h *host, c server.Config, log *slog.Logger) (gpu.Device, error) {
-	kind, ordinal, err := server.ParseDevice(c.Device)
+func openDevice(h *host, c config.Config, log *slog.Logger) (gpu.Device, error) {
+	kind, ordinal, err := config.ParseDevice(c.Device)
 	if err != nil {
 		return nil, err
 	}
-	if kind != server.DeviceHost {
-		device, err := cuda.Open(cuda.Config{Library: os.Getenv(cudaLibraryEnv), Ordinal: ordinal})
+	if kind != config.DeviceHost {
+		device, err := cuda.Open(cuda.Config{Library: os.Getenv(config.CUDALibraryEnv), Ordinal: ordinal})
 		switch {
 		case err == nil:
 			log.Info("device opened", "driver", "cuda", "name", device.Info().Name, "arch", device.Info().Arch)
 			return device, nil
-		case kind == server.DeviceCUDA:
+		case kind == config.DeviceCUDA:
 			return nil, fmt.Errorf("device %s: %w (kvtier doctor tells more): %w", c.Device, err, paging.ErrUnavailable)
 		case errors.Is(err, gpu.ErrNoDevice) && !h.nvidia():
 			log.Info("no CUDA device: memory of this machine serves as one", "reason", err)
@@ -91,7 +91,7 @@ func (h *host) nvidia() bool {
 }
 
 // openRAM is the driver of the RAM tier.
-func (d *drivers) openRAM(ctx context.Context, c server.Config, log *slog.Logger, added func(tenant string)) (server.RAM, error) {
+func (d *drivers) openRAM(ctx context.Context, c config.Config, log *slog.Logger, added func(tenant string)) (attach.RAM, error) {
 	cfg := ram.Config{
 		BudgetBytes: int64(c.RAMBytes), Quotas: map[string]int64{}, HugePages: c.HugePages,
 		FreeMemory: thisHost().freeMemory, Added: added, Logger: log,

@@ -11,21 +11,21 @@ import (
 	"github.com/kvtier/kvtier/bench"
 	"github.com/kvtier/kvtier/gpu"
 	"github.com/kvtier/kvtier/gpu/cuda"
-	"github.com/kvtier/kvtier/server"
+	"github.com/kvtier/kvtier/server/config"
 )
 
 // minCompute is the first generation of devices that the kernels are made for.
 const minCompute = "8"
 
 // wantsCUDA says whether the configuration cannot do without a CUDA device.
-func wantsCUDA(c *nodeConfig) bool {
-	kind, _, err := server.ParseDevice(c.Device)
-	return c.HBMBytes > 0 && err == nil && kind == server.DeviceCUDA
+func wantsCUDA(c *config.Config) bool {
+	kind, _, err := config.ParseDevice(c.Device)
+	return c.HBMBytes > 0 && err == nil && kind == config.DeviceCUDA
 }
 
 // missing is what a lack of something CUDA means: the node cannot start, or the
 // host device serves.
-func missing(c *nodeConfig, mend, format string, args ...any) finding {
+func missing(c *config.Config, mend, format string, args ...any) finding {
 	if wantsCUDA(c) {
 		return fail(mend+", or set device to host", format, args...)
 	}
@@ -34,14 +34,14 @@ func missing(c *nodeConfig, mend, format string, args ...any) finding {
 	return f
 }
 
-func probe() (cuda.Report, error) { return cuda.Probe(os.Getenv(cudaLibraryEnv)) }
+func probe() (cuda.Report, error) { return cuda.Probe(os.Getenv(config.CUDALibraryEnv)) }
 
-func checkCUDADriver(_ context.Context, h *host, c *nodeConfig) finding {
+func checkCUDADriver(_ context.Context, h *host, c *config.Config) finding {
 	r, err := h.probe()
 	version := fmt.Sprintf("driver with CUDA %d.%d", r.DriverVersion/1000, r.DriverVersion%1000/10)
 	switch {
 	case errors.Is(err, gpu.ErrNoDevice) && r.DriverVersion == 0:
-		return missing(c, "install the NVIDIA driver so that libcuda.so.1 is found (in a container: the NVIDIA container toolkit), or name the library in "+cudaLibraryEnv, "no CUDA driver (%v)", err)
+		return missing(c, "install the NVIDIA driver so that libcuda.so.1 is found (in a container: the NVIDIA container toolkit), or name the library in "+config.CUDALibraryEnv, "no CUDA driver (%v)", err)
 	case len(r.Missing) > 0:
 		return missing(c, "update the driver to 525 or newer (CUDA 12)", "%s, which lacks %s", version, strings.Join(r.Missing, ", "))
 	case err != nil:
@@ -54,12 +54,12 @@ func checkCUDADriver(_ context.Context, h *host, c *nodeConfig) finding {
 	return ok("%s, %s", version, batch)
 }
 
-func checkCUDADevices(_ context.Context, h *host, c *nodeConfig) finding {
+func checkCUDADevices(_ context.Context, h *host, c *config.Config) finding {
 	r, err := h.probe()
 	if err != nil || len(r.Devices) == 0 {
 		return missing(c, "make the devices visible (CUDA_VISIBLE_DEVICES, /dev/nvidia*)", "no CUDA device")
 	}
-	kind, ordinal, err := server.ParseDevice(c.Device)
+	kind, ordinal, err := config.ParseDevice(c.Device)
 	var names []string
 	for _, d := range r.Devices {
 		names = append(names, fmt.Sprintf("cuda:%d %s, %s, compute %s", d.Ordinal, d.Name, bench.FormatBytes(d.TotalBytes), d.Compute))
@@ -71,10 +71,10 @@ func checkCUDADevices(_ context.Context, h *host, c *nodeConfig) finding {
 				"cuda:%d %s cannot export memory as a descriptor: pools go by the driver's older handles, which end with the node", d.Ordinal, d.Name)
 		}
 	}
-	if err == nil && kind == server.DeviceCUDA && ordinal >= len(r.Devices) {
+	if err == nil && kind == config.DeviceCUDA && ordinal >= len(r.Devices) {
 		return fail(fmt.Sprintf("set device to cuda:0 to cuda:%d", len(r.Devices)-1), "device is %s: %s", c.Device, strings.Join(names, "; "))
 	}
-	if err == nil && kind != server.DeviceHost && c.HBMBytes > 0 && ordinal < len(r.Devices) && int64(c.HBMBytes) > r.Devices[ordinal].TotalBytes {
+	if err == nil && kind != config.DeviceHost && c.HBMBytes > 0 && ordinal < len(r.Devices) && int64(c.HBMBytes) > r.Devices[ordinal].TotalBytes {
 		return fail("lower hbm: leave room for the model and its activations", "hbm is %s: %s", bench.FormatBytes(int64(c.HBMBytes)), names[ordinal])
 	}
 	return ok("%s", strings.Join(names, "; "))
@@ -82,7 +82,7 @@ func checkCUDADevices(_ context.Context, h *host, c *nodeConfig) finding {
 
 // checkSharing looks for what shares a GPU: MIG cuts it, MPS lets processes in
 // together.
-func checkSharing(_ context.Context, h *host, _ *nodeConfig) finding {
+func checkSharing(_ context.Context, h *host, _ *config.Config) finding {
 	mig, _ := fs.Glob(h.files, "proc/driver/nvidia/capabilities/gpu*/mig/gi*")
 	mps, _ := fs.Glob(h.files, "tmp/nvidia-mps/control")
 	_, err := h.probe()
@@ -98,7 +98,7 @@ func checkSharing(_ context.Context, h *host, _ *nodeConfig) finding {
 	return ok("neither MIG nor MPS")
 }
 
-func checkPeers(_ context.Context, h *host, _ *nodeConfig) finding {
+func checkPeers(_ context.Context, h *host, _ *config.Config) finding {
 	r, err := h.probe()
 	if err != nil || len(r.Devices) < 2 {
 		return ok("not needed: fewer than two CUDA devices")
@@ -119,12 +119,12 @@ func checkPeers(_ context.Context, h *host, _ *nodeConfig) finding {
 
 // hostDeviceBytes is what an HBM tier takes of the machine's memory: all of it on
 // a host device.
-func hostDeviceBytes(h *host, c *nodeConfig) int64 {
-	kind, _, _ := server.ParseDevice(c.Device)
-	if c.HBMBytes == 0 || kind == server.DeviceCUDA {
+func hostDeviceBytes(h *host, c *config.Config) int64 {
+	kind, _, _ := config.ParseDevice(c.Device)
+	if c.HBMBytes == 0 || kind == config.DeviceCUDA {
 		return 0
 	}
-	if kind == server.DeviceAuto {
+	if kind == config.DeviceAuto {
 		if r, err := h.probe(); err == nil && len(r.Devices) > 0 {
 			return 0
 		}

@@ -4,6 +4,7 @@ import (
 	"fmt"
 	"os"
 
+	"github.com/kvtier/kvtier/server/config"
 	"github.com/spf13/cobra"
 )
 
@@ -21,11 +22,11 @@ to mend it. It exits 1 if a check failed.`,
 	}
 	file := configFlags(cmd)
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
-		c, err := loader{file: file(), env: os.Environ(), flags: cmd.Flags()}.load()
+		c, err := loadConfig(file(), cmd)
 		if err != nil {
 			return err
 		}
-		effective := c.withDefaults()
+		effective := c.WithDefaults()
 		return printFindings(out, examine(cmd.Context(), thisHost(), &effective, false))
 	}
 	return cmd
@@ -57,7 +58,7 @@ func printFindings(out *output, found []finding) error {
 
 // configFlags gives cmd the settings as flags, and --config.
 func configFlags(cmd *cobra.Command) (file func() string) {
-	bindFlags(cmd.Flags())
+	config.BindFlags(cmd.Flags())
 	name := cmd.Flags().String("config", "", "configuration `file` (YAML); also KVTIER_CONFIG")
 	return func() string {
 		if *name == "" {

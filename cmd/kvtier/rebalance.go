@@ -9,13 +9,12 @@ import (
 	"os"
 	"time"
 
-	"github.com/spf13/cobra"
-
 	"github.com/kvtier/kvtier/bench"
 	"github.com/kvtier/kvtier/client"
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/server"
+	"github.com/kvtier/kvtier/paging/units"
 	"github.com/kvtier/kvtier/server/placement"
+	"github.com/spf13/cobra"
 )
 
 func newRebalance(out *output, stderr io.Writer) *cobra.Command {
@@ -40,7 +39,7 @@ func newRebalancePlan(out *output) *cobra.Command {
 	var at target
 	var r client.RebalanceRequest
 	var bounds planFlags
-	var most server.Size
+	var most units.Size
 	var file string
 	cmd := &cobra.Command{
 		Use:   "plan",

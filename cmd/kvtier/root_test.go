@@ -12,6 +12,7 @@ import (
 	"testing"
 
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/server/config"
 	"github.com/spf13/cobra"
 )
 
@@ -178,7 +179,7 @@ func TestExamplesParse(t *testing.T) {
 
 func TestNearest(t *testing.T) {
 	for word, want := range map[string]string{"ramm": "ram", "nmve": "nvme", "flush_after": "flush-after", "xyz": "", "soket": "socket"} {
-		if got := nearest(word, []string{"ram", "nvme", "flush-after", "socket"}); got != want {
+		if got := config.Nearest(word, []string{"ram", "nvme", "flush-after", "socket"}); got != want {
 			t.Errorf("%q: %q, want %q", word, got, want)
 		}
 	}

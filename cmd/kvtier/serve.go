@@ -8,18 +8,18 @@ import (
 	"log/slog"
 	"os"
 
-	"github.com/spf13/cobra"
-
 	"github.com/kvtier/kvtier/server"
+	"github.com/kvtier/kvtier/server/config"
 	"github.com/kvtier/kvtier/tier"
 	"github.com/kvtier/kvtier/tier/nvme"
+	"github.com/spf13/cobra"
 )
 
 func newServe(out *output, stderr io.Writer) *cobra.Command {
 	cmd := &cobra.Command{
 		Use:   "serve",
 		Short: "Run a node",
-		Long: `serve runs a node until SIGINT or SIGTERM, then stops it within --stop-within: what
+		Long: `serve runs a node until SIGINT or SIGTERM, then stops it within --shutdown-timeout: what
 is only in RAM is written down first, the hottest before the rest.
 
 Each setting can be given as a flag (--tls-cert), as an environment variable
@@ -34,7 +34,7 @@ printed.`,
 	file := configFlags(cmd)
 	printOnly := cmd.Flags().Bool("print-config", false, "print every setting with its value and origin, and exit")
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
-		c, err := loader{file: file(), env: os.Environ(), flags: cmd.Flags()}.load()
+		c, err := loadConfig(file(), cmd)
 		if err != nil {
 			return err
 		}
@@ -46,26 +46,19 @@ printed.`,
 	return cmd
 }
 
-// printedSetting is one line of --print-config.
-type printedSetting struct {
-	Name   string `json:"name"`
-	Value  string `json:"value"`
-	Origin string `json:"origin"`
+// loadConfig reads the node's configuration. Any failure is a usage error.
+func loadConfig(file string, cmd *cobra.Command) (*config.Config, error) {
+	c, err := config.Loader{File: file, Env: os.Environ(), Flags: cmd.Flags()}.Load()
+	if err != nil {
+		return nil, &usageError{err}
+	}
+	return c, nil
 }
 
-func printConfig(out *output, c *loaded) error {
-	effective := c.withDefaults()
-	var list []printedSetting
-	for _, f := range effective.Fields() {
-		list = append(list, printedSetting{f.Name, f.Value, f.Origin})
-	}
-	for _, s := range settings(&effective) {
-		if s.name == "log-level" || s.name == "log-format" {
-			list = append(list, printedSetting{s.name, show(s.field), c.origin[s.name]})
-		}
-	}
+func printConfig(out *output, c *config.Config) error {
+	list := c.Fields()
 	if out.json() {
-		return out.value(map[string][]printedSetting{"settings": list})
+		return out.value(map[string][]config.Field{"settings": list})
 	}
 	var rows [][]string
 	for _, s := range list {
@@ -75,15 +68,15 @@ func printConfig(out *output, c *loaded) error {
 }
 
 // serve runs a node until ctx ends.
-func serve(ctx context.Context, c *loaded, out *output, stderr io.Writer) error {
-	effective := c.withDefaults()
+func serve(ctx context.Context, c *config.Config, out *output, stderr io.Writer) error {
+	effective := c.WithDefaults()
 	found := examine(ctx, thisHost(), &effective, true)
 	if err := mayStart(found); err != nil {
 		return err
 	}
 	log := newLogger(c, stderr)
 	warnOf(log, found)
-	s, err := server.Open(ctx, c.Config, server.Options{
+	s, err := server.Open(ctx, *c, server.Options{
 		Drivers: nodeDrivers(),
 		Logger:  log, Version: version, Progress: loading(log),
 	})
@@ -119,7 +112,7 @@ func mayStart(found []finding) error {
 	return &usageError{errors.Join(errs...)}
 }
 
-func newLogger(c *loaded, w io.Writer) *slog.Logger {
+func newLogger(c *config.Config, w io.Writer) *slog.Logger {
 	var level slog.Level
 	_ = level.UnmarshalText([]byte(c.LogLevel)) // load has checked it
 	opts := &slog.HandlerOptions{Level: level}
@@ -143,7 +136,7 @@ func loading(log *slog.Logger) func(done, about int64) {
 // printReady says that clients can connect, and where. Who started the process
 // waits for the line.
 func printReady(out *output, s *server.Server) error {
-	listen, http, peers, gossip := server.Off, server.Off, server.Off, server.Off
+	listen, http, peers, gossip := config.Off, config.Off, config.Off, config.Off
 	if a := s.Addr(); a != nil {
 		listen = a.String()
 	}
@@ -161,6 +154,6 @@ func printReady(out *output, s *server.Server) error {
 }
 
 // openNVMe is the driver of the disk tier.
-func openNVMe(ctx context.Context, c server.Config, dir string, log *slog.Logger) (tier.Durable, error) {
+func openNVMe(ctx context.Context, c config.Config, dir string, log *slog.Logger) (tier.Durable, error) {
 	return nvme.Open(ctx, nvme.Config{Dir: dir, BudgetBytes: int64(c.NVMeBytes), Logger: log})
 }

@@ -11,10 +11,10 @@ import (
 	"testing"
 	"time"
 
-	"go.uber.org/goleak"
-
 	"github.com/kvtier/kvtier/client"
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/server/config"
+	"go.uber.org/goleak"
 )
 
 // asCommand makes a process of the tests be the program: KVTIER_TEST_COMMAND=1.
@@ -175,12 +175,12 @@ func TestPrintConfigShowsOrigins(t *testing.T) {
 	if code != exitOK {
 		t.Fatal(stderr)
 	}
-	var got struct{ Settings []printedSetting }
+	var got struct{ Settings []config.Field }
 	if err := json.Unmarshal([]byte(stdout), &got); err != nil {
 		t.Fatal(err)
 	}
 	want := map[string][2]string{
-		"ram": {"2GiB", originFlag}, "nvme": {"3GiB", originFile}, "lease-ttl": {"7s", originEnv}, "log-level": {"info", originDefault}, "staging": {"64MiB", originDefault},
+		"ram": {"2GiB", "flag"}, "nvme": {"3GiB", "file"}, "lease-ttl": {"7s", "env"}, "log-level": {"info", "default"}, "staging": {"64MiB", "default"},
 	}
 	for _, s := range got.Settings {
 		if w, ok := want[s.Name]; ok && w != [2]string{s.Value, s.Origin} {
@@ -210,8 +210,16 @@ func TestServeRefusesWhatCannotWork(t *testing.T) {
 func TestTwoNodesOnOneDirectory(t *testing.T) {
 	socket := startServe(t)
 	dir := filepath.Join(filepath.Dir(socket), "data")
-	code, _, stderr := kvtier(t, "serve", "--dir", dir, "--socket", socket+"2", "--handoff-socket", socket+"3", "--ram", "16MiB", "--nvme", "32MiB", "--http-listen", "off")
+	code, _, stderr := kvtier(t, "serve", "--dir", dir, "--socket", socket+"2", "--fd-socket", socket+"3", "--ram", "16MiB", "--nvme", "32MiB", "--http-listen", "off")
 	if code != exitFailed || !strings.Contains(stderr, dir+" is locked") || !strings.Contains(stderr, "(pid ") {
 		t.Errorf("exit %d, %s", code, stderr)
 	}
+}
+func writeConfig(t *testing.T, text string) string {
+	t.Helper()
+	file := filepath.Join(t.TempDir(), "kvtier.yaml")
+	if err := os.WriteFile(file, []byte(text), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	return file
 }

@@ -3,16 +3,15 @@ package main
 import (
 	"context"
 
-	"github.com/spf13/cobra"
-
 	"github.com/kvtier/kvtier/bench"
-	"github.com/kvtier/kvtier/server"
+	"github.com/kvtier/kvtier/paging/units"
+	"github.com/spf13/cobra"
 )
 
 // transferWorkloads measure pages that travel.
 func transferWorkloads(node func() bench.NodeConfig, dir *string) []workload {
 	one := func(use, short string, measure func(context.Context, bench.TransferConfig) (*bench.TransferReport, error)) workload {
-		pageBytes := server.Size(256 << 10)
+		pageBytes := units.Size(256 << 10)
 		return workload{
 			use: use, short: short,
 			bind: func(cmd *cobra.Command) { cmd.Flags().Var(&pageBytes, "page-bytes", "bytes of a page") },
@@ -42,7 +41,7 @@ func transferWorkloads(node func() bench.NodeConfig, dir *string) []workload {
 
 // migrateWorkload measures sessions that move.
 func migrateWorkload(node func() bench.NodeConfig, dir *string) workload {
-	pageBytes := server.Size(256 << 10)
+	pageBytes := units.Size(256 << 10)
 	return workload{
 		use: "migrate", short: "Sessions that move between nodes, against a plain TCP copy, and how long their appends are held back",
 		bind: func(cmd *cobra.Command) { cmd.Flags().Var(&pageBytes, "page-bytes", "bytes of a page") },

@@ -8,12 +8,11 @@ import (
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
-// BenchmarkStream compares a fetch of 64 blocks with an empty call on the same
-// stream, alternating; release goes one-way outside the timed region.
+// BenchmarkStream compares a 64-block fetch with an empty call on the same stream. Releases are not
+// timed.
 func BenchmarkStream(b *testing.B) {
-	_, c := serveFake(b)
-	s := attachFake(b, c)
-	names := packedNames(64)
+	s, _ := newTestNode(b).attach(b)
+	hashes := packedHashes(64)
 	var empty, fetch []time.Duration
 	b.ReportAllocs()
 	for b.Loop() {
@@ -21,7 +20,7 @@ func BenchmarkStream(b *testing.B) {
 		send(b, s, 1, &kvtierv1.AttachRequest{Message: &kvtierv1.AttachRequest_Renew{Renew: &kvtierv1.RenewRequest{}}})
 		recv(b, s)
 		empty = append(empty, time.Since(start))
-		m := fetchMessage(names, 0)
+		m := fetchMessage(hashes, 0)
 		start = time.Now()
 		send(b, s, 2, m)
 		lease := recv(b, s).GetFetch().GetLeaseId()

@@ -6,40 +6,42 @@ import (
 	"sync/atomic"
 )
 
-// connection tells when gRPC writes nothing more to it, and so reads no page any more that it
-// was to send there: its writer ends with a write that fails; or for another reason, and then
-// closes the connection too, as the reader does at its end.
-type connection struct {
+// trackedConn detects when gRPC's writer goroutine has stopped, and so can no longer read page
+// memory. The writer stops either on a failed write, or by closing the connection. The reader also
+// closes it once, so only the second Close proves that the writer has finished.
+type trackedConn struct {
 	net.Conn
-	raw    net.Conn // under Conn
-	closes atomic.Int32
-	end    sync.Once
-	over   chan struct{}
+	raw        net.Conn // the socket underneath TLS
+	closes     atomic.Int32
+	doneOnce   sync.Once
+	writerDone chan struct{}
 }
 
-func newConnection(c, raw net.Conn) *connection {
-	return &connection{Conn: c, raw: raw, over: make(chan struct{})}
+// newTrackedConn wraps c, whose underlying socket is raw.
+func newTrackedConn(c, raw net.Conn) *trackedConn {
+	return &trackedConn{Conn: c, raw: raw, writerDone: make(chan struct{})}
 }
 
 // Write implements io.Writer.
-func (c *connection) Write(b []byte) (int, error) {
+func (c *trackedConn) Write(b []byte) (int, error) {
 	n, err := c.Conn.Write(b)
 	if err != nil {
-		c.ended()
+		c.markWriterDone()
 	}
 	return n, err
 }
 
 // Close implements net.Conn.
-func (c *connection) Close() error {
+func (c *trackedConn) Close() error {
 	if c.closes.Add(1) == 2 {
-		c.ended()
+		c.markWriterDone()
 	}
 	return c.Conn.Close()
 }
 
-func (c *connection) ended() { c.end.Do(func() { close(c.over) }) }
+// markWriterDone is idempotent.
+func (c *trackedConn) markWriterDone() { c.doneOnce.Do(func() { close(c.writerDone) }) }
 
-// hangUp ends what reads and writes. Under TLS it says no goodbye, which would wait for a peer
-// that reads nothing.
-func (c *connection) hangUp() { _ = c.raw.Close() } // it may be closed already
+// abort unblocks pending reads and writes. It bypasses the TLS close alert, which would block on a
+// peer that is not reading.
+func (c *trackedConn) abort() { _ = c.raw.Close() }

@@ -4,17 +4,19 @@ import (
 	"bytes"
 	"encoding/binary"
 	"errors"
+	"slices"
 	"strings"
 	"testing"
 	"time"
 
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/server/attach"
 	"google.golang.org/protobuf/types/known/durationpb"
 
-	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
-func packedNames(n int) []byte {
+func packedHashes(n int) []byte {
 	b := make([]byte, 32*n)
 	for i := range n {
 		b[32*i], b[32*i+1], b[32*i+2] = byte(i), byte(i>>8), byte(i>>16)
@@ -22,25 +24,25 @@ func packedNames(n int) []byte {
 	return b
 }
 
-func TestPackedNames(t *testing.T) {
-	repeated := append(packedNames(3), packedNames(2)[32:]...)
+func TestDecodeHashes(t *testing.T) {
+	repeated := append(packedHashes(3), packedHashes(2)[32:]...)
 	for _, c := range []struct {
 		name string
 		b    []byte
-		want string // part of the error; empty: fine
+		want string // error substring; empty for success
 	}{
-		{"one", packedNames(1), ""},
-		{"most", packedNames(65536), ""},
+		{"one", packedHashes(1), ""},
+		{"maximum", packedHashes(65536), ""},
 		{"none", nil, "at least one"},
-		{"too many", packedNames(65537), "at most 65536"},
-		{"cut", packedNames(2)[:63], "multiple of 32"},
+		{"too many", packedHashes(65537), "at most 65536"},
+		{"truncated", packedHashes(2)[:63], "multiple of 32"},
 		{"repeated", repeated, "block 3 repeats block 1"},
 	} {
-		var s scratch
-		names, err := s.packed(c.b)
+		var s decoder
+		hashes, err := s.decodeHashes(c.b)
 		if c.want == "" {
-			if err != nil || len(names) != len(c.b)/32 {
-				t.Errorf("%s: %d names, %v", c.name, len(names), err)
+			if err != nil || len(hashes) != len(c.b)/32 {
+				t.Errorf("%s: %d names, %v", c.name, len(hashes), err)
 			}
 			continue
 		}
@@ -50,76 +52,73 @@ func TestPackedNames(t *testing.T) {
 	}
 }
 
-func TestRepeatsAreFoundInAnyOrderOfCalls(t *testing.T) {
-	var s scratch
+func TestDuplicatesAreFoundWithReusedDecoder(t *testing.T) {
+	var s decoder
 	for n := 2; n < 300; n++ {
-		b := packedNames(n)
+		b := packedHashes(n)
 		copy(b[32*(n-1):], b[:32]) // the last repeats the first
-		if _, err := s.packed(b); err == nil {
-			t.Fatalf("%d names: a repetition was not found", n)
+		if _, err := s.decodeHashes(b); err == nil {
+			t.Fatalf("%d hashes: duplicate not found", n)
 		}
-		if _, err := s.packed(packedNames(n)); err != nil {
+		if _, err := s.decodeHashes(packedHashes(n)); err != nil {
 			t.Fatalf("%d names: %v", n, err)
 		}
 	}
 }
 
-// Names that were chosen to collide cost little more than others.
-func TestRepeatsWithChosenNames(t *testing.T) {
+// Hashes crafted to collide exhaust the probe budget instead of taking quadratic time.
+func TestDuplicatesAmongCollidingHashes(t *testing.T) {
 	b := make([]byte, 32*65536)
 	for i := range 65536 {
-		b[32*i+20], b[32*i+21], b[32*i+22] = byte(i), byte(i>>8), byte(i>>16) // the bits that spread names are all alike
+		b[32*i+20], b[32*i+21], b[32*i+22] = byte(i), byte(i>>8), byte(i>>16) // bytes 8 to 15 stay equal
 	}
-	var s scratch
-	took := time.Hour
-	for range 5 { // the machine may stand still in some
-		start := time.Now()
-		if _, err := s.packed(b); err != nil {
-			t.Error(err)
-		}
-		took = min(took, time.Since(start))
+	var s decoder
+	if _, err := s.decodeHashes(b); err != nil {
+		t.Error(err)
 	}
-	if took > time.Second { // 2^31 comparisons would take many
-		t.Errorf("65,536 names that collide took %v", took)
+
+	// Without the seeded fallback, every entry would sit in one run at the start of the table.
+	if run := slices.Index(s.duplicateFinder.table, 0); run > 1000 {
+		t.Errorf("the table starts with a run of %d colliding entries", run)
 	}
 	copy(b[32*65000:], b[32*3:32*4])
-	if _, err := s.packed(b); !errors.Is(err, paging.ErrInvalid) {
-		t.Errorf("a repetition among names that collide: %v", err)
+	if _, err := s.decodeHashes(b); !errors.Is(err, paging.ErrInvalid) {
+		t.Errorf("duplicate among colliding hashes: %v", err)
 	}
 }
 
 func BenchmarkRepeats64(bench *testing.B) {
-	names, err := appendNames(nil, packedNames(64))
+	hashes, err := appendHashes(nil, packedHashes(64))
 	if err != nil {
 		bench.Fatal(err)
 	}
-	for i := range names {
-		binary.LittleEndian.PutUint64(names[i][8:], uint64(i)*0x9e3779b97f4a7c15)
+	for i := range hashes {
+		binary.LittleEndian.PutUint64(hashes[i][8:], uint64(i)*0x9e3779b97f4a7c15)
 	}
-	var r repeats
+	var r duplicateFinder
 	bench.ReportAllocs()
 	for bench.Loop() {
-		if _, _, found := r.find(names); found {
+		if _, _, found := r.find(hashes); found {
 			bench.Fatal("found")
 		}
 	}
 }
 
 func TestDuration(t *testing.T) {
-	const def, most = time.Second, time.Minute
+	const def, limit = time.Second, time.Minute
 	for _, c := range []struct {
 		d    *durationpb.Duration
 		want time.Duration // -1: an error
 	}{
 		{nil, def},
 		{durationpb.New(0), def},
-		{durationpb.New(most), most},
-		{durationpb.New(most + 1), -1},
+		{durationpb.New(limit), limit},
+		{durationpb.New(limit + 1), -1},
 		{durationpb.New(-1), -1},
 		{&durationpb.Duration{Seconds: 1, Nanos: -5}, -1},
 		{&durationpb.Duration{Seconds: 1 << 62}, -1},
 	} {
-		got, err := duration("timeout", c.d, def, most)
+		got, err := decodeDuration("timeout", c.d, def, limit)
 		if c.want < 0 {
 			if !errors.Is(err, paging.ErrInvalid) {
 				t.Errorf("%v: got %v, %v, want an error", c.d, got, err)
@@ -151,29 +150,29 @@ func TestHello(t *testing.T) {
 		{"short secret", &kvtierv1.Hello{ProtocolVersion: 1, GroupId: "g", GroupSecret: secret[:15]}, paging.ErrInvalid},
 		{"bad previous", &kvtierv1.Hello{ProtocolVersion: 1, PreviousAttachment: secret[:3]}, paging.ErrInvalid},
 	} {
-		if _, err := hello(c.h); !errors.Is(err, c.want) {
+		if err := validateHello(c.h); !errors.Is(err, c.want) {
 			t.Errorf("%s: got %v, want %v", c.name, err, c.want)
 		}
 	}
 }
 
-// Whatever arrives is decoded or refused with ErrInvalid, within the bounds.
+// Any input is either decoded within the limits or rejected with ErrInvalid.
 func FuzzFetchRequest(f *testing.F) {
-	f.Add(packedNames(1), packedNames(3), int64(5), int32(0), uint32(2))
-	f.Add(packedNames(2), packedNames(1)[:31], int64(-5), int32(7), uint32(9))
-	f.Fuzz(func(t *testing.T, ns, names []byte, timeout int64, nanos int32, mode uint32) {
+	f.Add(packedHashes(1), packedHashes(3), int64(5), int32(0), uint32(2))
+	f.Add(packedHashes(2), packedHashes(1)[:31], int64(-5), int32(7), uint32(9))
+	f.Fuzz(func(t *testing.T, ns, hashes []byte, timeout int64, nanos int32, mode uint32) {
 		m := &kvtierv1.FetchRequest{
-			NamespaceId: ns, BlockHashes: names, Timeout: &durationpb.Duration{Seconds: timeout, Nanos: nanos},
+			NamespaceId: ns, BlockHashes: hashes, Timeout: &durationpb.Duration{Seconds: timeout, Nanos: nanos},
 			Mode: kvtierv1.FetchMode(mode), WantedTier: kvtierv1.Tier(mode >> 8),
 		}
-		var s scratch
-		var r FetchRequest
-		err := s.fetch(m, &r)
+		var s decoder
+		var r attach.FetchRequest
+		err := s.decodeFetch(m, &r)
 		switch {
 		case err != nil && !errors.Is(err, paging.ErrInvalid):
 			t.Errorf("%v is not ErrInvalid", err)
-		case err == nil && (len(r.Names) == 0 || len(r.Names) > paging.MaxCallBlocks || r.Timeout < 0 || r.Timeout > maxFetchTime):
-			t.Errorf("accepted %d names, timeout %v", len(r.Names), r.Timeout)
+		case err == nil && (len(r.Hashes) == 0 || len(r.Hashes) > paging.MaxCallBlocks || r.Timeout < 0 || r.Timeout > maxFetchTimeout):
+			t.Errorf("accepted %d names, timeout %v", len(r.Hashes), r.Timeout)
 		}
 	})
 }

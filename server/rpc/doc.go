@@ -1,19 +1,21 @@
-// Package rpc is the gRPC face of a node: it authenticates callers, decodes
-// messages, calls the node through the interfaces of node.go, and encodes what
-// comes back. It decides nothing else.
+// Package rpc implements the client-facing gRPC services. It authenticates callers, validates
+// messages and passes them to packages attach, sessions, locate and tier.
 //
-// Who calls. A unix connection is known by its peer credentials (SO_PEERCRED),
-// any connection by a bearer token; Accounts turns either into a Caller, whose
-// tenant is the only one that the call sees. A tenant named in a message is not
-// read.
+// # Callers
 //
-// The attachment stream. One goroutine reads it and answers Fetch, Adopt,
-// Release and Renew in place; a Fetch that needs I/O goes to a goroutine of its
-// own, of which a stream has at most maxSlowFetches, so that later messages are
-// not held up. The handler's goroutine sends the node's events. Sends are
-// serialised by sendMu. All of them end when the handler returns.
+// A caller is identified by Unix peer credentials (SO_PEERCRED), a client certificate or a bearer
+// token. An engine always acts for its authenticated tenant; a tenant named in its message is
+// ignored.
 //
-// Ownership of bytes. Slices in requests given to the node are borrowed until
-// it returns. Messages are encoded before Send returns, so that response
-// buffers are used again afterwards.
+// # The Attach stream
+//
+// One goroutine reads the stream and serves Fetch, Adopt, Release and Renew inline, so a cache hit
+// needs no goroutine switch. A Fetch that needs I/O gets its own goroutine, so that it does not
+// delay later messages. The handler's goroutine sends notifications.
+//
+// # Buffer ownership
+//
+// Decoded slices are borrowed until the callee returns. Responses are serialized before Send
+// returns and can then be reused. The exception is page data, which gRPC reads in place later: see
+// chunkTracker.
 package rpc

@@ -3,139 +3,159 @@ package rpc
 import (
 	"bytes"
 	"context"
-	"math"
-	"runtime"
 	"sync"
+	"sync/atomic"
 	"time"
 
-	"google.golang.org/grpc/encoding"
-	_ "google.golang.org/grpc/encoding/proto" // registers the codec that pageCodec extends
-	"google.golang.org/grpc/mem"
-
 	"github.com/kvtier/kvtier/proto/kvstatus"
+	"google.golang.org/grpc/encoding"
+	"google.golang.org/grpc/mem"
 )
 
-// pageCodec is gRPC's protobuf codec, but for the pieces of pages, which are sent
-// from where they lie. The bytes on the wire are the same.
+// pageCodec is gRPC's protobuf codec, except that it sends page data without copying it first. The
+// wire format is the same.
 type pageCodec struct{ encoding.CodecV2 }
+
+// chunkMessage is a ReadPagesResponse whose data points into a pinned page.
+type chunkMessage struct {
+	kvstatus.Chunk
+	data    []byte
+	tracker *chunkTracker
+}
 
 // Marshal implements encoding.CodecV2.
 func (c pageCodec) Marshal(v any) (mem.BufferSlice, error) {
-	p, ok := v.(*piece)
+	m, ok := v.(*chunkMessage)
 	if !ok {
 		return c.CodecV2.Marshal(v)
 	}
-	return mem.BufferSlice{mem.SliceBuffer(p.Head()), p.loan.buffer(p.data)}, nil
+	return mem.BufferSlice{mem.SliceBuffer(m.Head()), m.tracker.newBuffer(m.data)}, nil
 }
 
-// piece is a ReadPagesResponse with a piece of a page.
-type piece struct {
-	kvstatus.Chunk
-	data []byte
-	loan *loan
+// stuckWriteTimeout is how long gRPC may keep writing a cancelled stream's chunk before the
+// connection is closed.
+const stuckWriteTimeout = 2 * time.Second
+
+// chunkTracker determines when the pages of one stream can be unpinned. Unpinning too early could
+// send another tenant's data; never unpinning would leak the pages.
+//
+// Normally gRPC frees each buffer after writing it. But it drops a buffer without freeing it if the
+// stream is cancelled just as the buffer is queued, or if the connection fails. So after a
+// cancellation the tracker distinguishes two cases:
+//
+//   - gRPC has not asked for the buffer's bytes yet. The buffer is switched to a private copy, and
+//     it no longer matters what gRPC does with it. gRPC's write quota keeps these few.
+//   - gRPC has the bytes. It will either free the buffer or stop writing to the connection, and the
+//     tracker waits for one of the two.
+type chunkTracker struct {
+	mu      sync.Mutex
+	live    map[*chunkBuffer]struct{} // buffers that point into pinned pages
+	drained chan struct{}             // created by wait; closed when live becomes empty
 }
 
-// pins tells whether gRPC may still read pages of one stream.
-type pins struct {
-	mu   sync.Mutex
-	held int           // pieces that it has yet to copy into what it writes
-	free chan struct{} // closed when held is 0 again; nil: nobody waits
+func newChunkTracker() *chunkTracker {
+	return &chunkTracker{live: map[*chunkBuffer]struct{}{}}
 }
 
-// loan is the mem.BufferPool that the pieces of a stream are given back to. It is reached
-// through them alone once all are sent: gRPC drops a piece that comes to a stream which was
-// cut without a word, and what is garbage it cannot send.
-type loan struct{ pins *pins }
-
-func (p *pins) lend() *loan {
-	l := &loan{p}
-	runtime.AddCleanup(l, func(p *pins) { p.give(math.MaxInt) }, p)
-	return l
+func (t *chunkTracker) newBuffer(data []byte) *chunkBuffer {
+	b := &chunkBuffer{tracker: t, size: len(data), data: data}
+	b.refs.Store(1)
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	t.live[b] = struct{}{}
+	return b
 }
 
-func (l *loan) buffer(data []byte) mem.Buffer {
-	if mem.IsBelowBufferPoolingThreshold(cap(data)) { // gRPC would not say when it is done with it
-		return mem.SliceBuffer(bytes.Clone(data))
-	}
-	l.pins.mu.Lock()
-	l.pins.held++
-	l.pins.mu.Unlock()
-	return mem.NewBuffer(&data, l)
-}
-
-// Get implements mem.BufferPool. Nothing is taken from here.
-func (l *loan) Get(length int) *[]byte {
-	b := make([]byte, length)
-	return &b
-}
-
-// Put implements mem.BufferPool.
-func (l *loan) Put(*[]byte) { l.pins.give(1) }
-
-// give counts up to n pieces that came back.
-func (p *pins) give(n int) {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	if p.held -= min(n, p.held); p.held == 0 && p.free != nil {
-		close(p.free)
-		p.free = nil
+func (t *chunkTracker) removeLocked(b *chunkBuffer) {
+	delete(t.live, b)
+	if len(t.live) == 0 && t.drained != nil {
+		close(t.drained)
+		t.drained = nil
 	}
 }
 
-// letGoWithin is how long gRPC gets to let go of the pieces of a stream that was cut before
-// it is looked where they are, and again before its connection is closed.
-const letGoWithin = time.Second
-
-// wait returns when nothing is sent from pages any more, however long that takes: gRPC
-// has let go of every piece, cannot reach it, or writes nothing more to c, which the stream
-// came over. It may wait there in the middle of a frame for a peer that reads nothing: some
-// time after ctx, the stream's, has ended, c is closed for that.
-func (p *pins) wait(ctx context.Context, c *connection, gc *collector) {
-	p.mu.Lock()
-	if p.held == 0 {
-		p.mu.Unlock()
+// wait blocks until gRPC can no longer read the stream's pages. It must be called after the last
+// send. ctx is the stream's context and conn its connection.
+func (t *chunkTracker) wait(ctx context.Context, conn *trackedConn) {
+	t.mu.Lock()
+	if len(t.live) == 0 {
+		t.mu.Unlock()
 		return
 	}
-	free := make(chan struct{})
-	p.free = free
-	p.mu.Unlock()
+	drained := make(chan struct{})
+	t.drained = drained
+	t.mu.Unlock()
+
 	select {
-	case <-free:
+	case <-drained:
 		return
 	case <-ctx.Done():
 	}
-	late := time.NewTicker(letGoWithin)
-	defer late.Stop()
-	for collected := false; ; collected = true {
-		select {
-		case <-free:
-			return
-		case <-c.over:
-			return
-		case <-late.C:
-		}
-		if collected {
-			c.hangUp()
-		} else {
-			gc.collect()
-			late.Reset(letGoWithin) // the collection itself may take longer, on a busy machine
+	t.detachUnread()
+
+	// The writer may be blocked mid-frame on a client that has stopped reading. Closing the
+	// connection is the only way to interrupt it.
+	stuck := time.AfterFunc(stuckWriteTimeout, conn.abort)
+	defer stuck.Stop()
+	select {
+	case <-drained:
+	case <-conn.writerDone:
+	}
+}
+
+// detachUnread switches the buffers that gRPC has not read to private copies.
+func (t *chunkTracker) detachUnread() {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	for b := range t.live {
+		if !b.exposed {
+			b.data = bytes.Clone(b.data)
+			t.removeLocked(b)
 		}
 	}
 }
 
-// collector runs the garbage collector for all who wait for it.
-type collector struct {
-	mu    sync.Mutex
-	began time.Time
+// chunkBuffer is a mem.Buffer over pinned memory that records whether gRPC has seen its bytes.
+type chunkBuffer struct {
+	// Always nil. Embedding supplies the interface's unexported methods, which gRPC calls only on
+	// buffers that it has received.
+	mem.Buffer
+
+	tracker *chunkTracker
+	size    int
+	refs    atomic.Int32
+
+	// Guarded by tracker.mu.
+	data    []byte
+	exposed bool // data has been returned to gRPC
 }
 
-// collect returns after a collection that began at most half of letGoWithin ago.
-func (c *collector) collect() {
-	asked := time.Now()
-	c.mu.Lock()
-	defer c.mu.Unlock()
-	if asked.Sub(c.began) > letGoWithin/2 {
-		c.began = time.Now()
-		runtime.GC()
+// ReadOnlyData implements mem.Buffer.
+func (b *chunkBuffer) ReadOnlyData() []byte {
+	b.tracker.mu.Lock()
+	defer b.tracker.mu.Unlock()
+	b.exposed = true
+	return b.data
+}
+
+// Len implements mem.Buffer.
+func (b *chunkBuffer) Len() int { return b.size }
+
+// Slice implements mem.Buffer. It copies, because the result is not tracked.
+func (b *chunkBuffer) Slice(start, end int) mem.Buffer {
+	return mem.SliceBuffer(bytes.Clone(b.ReadOnlyData()[start:end]))
+}
+
+// Ref implements mem.Buffer.
+func (b *chunkBuffer) Ref() { b.refs.Add(1) }
+
+// Free implements mem.Buffer.
+func (b *chunkBuffer) Free() {
+	if b.refs.Add(-1) > 0 {
+		return
 	}
+	b.tracker.mu.Lock()
+	defer b.tracker.mu.Unlock()
+	b.data = nil
+	b.tracker.removeLocked(b)
 }

@@ -5,38 +5,37 @@ import (
 	"context"
 	"io"
 	"net"
-	"runtime"
 	"testing"
+	"testing/synctest"
 	"time"
 
+	"github.com/kvtier/kvtier/paging/testutil"
+	"github.com/kvtier/kvtier/proto/kvstatus"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/encoding"
+	"google.golang.org/grpc/mem"
 	"google.golang.org/protobuf/proto"
 
-	"github.com/kvtier/kvtier/proto/kvstatus"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
-func marshalPiece(t *testing.T, l *loan, data []byte, c kvstatus.Chunk) ([]byte, func()) {
+func marshalChunk(t *testing.T, tracker *chunkTracker, data []byte, c kvstatus.Chunk) mem.BufferSlice {
 	t.Helper()
 	c.Bytes = uint64(len(data))
-	b, err := pageCodec{encoding.GetCodecV2("proto")}.Marshal(&piece{Chunk: c, data: data, loan: l})
-	if err != nil {
-		t.Fatal(err)
-	}
-	return b.Materialize(), b.Free
+	b, err := pageCodec{encoding.GetCodecV2("proto")}.Marshal(&chunkMessage{Chunk: c, data: data, tracker: tracker})
+	must(t, err)
+	return b
 }
 
-func TestPieceIsWhatProtobufReads(t *testing.T) {
+func TestChunkEncodingMatchesProtobuf(t *testing.T) {
 	for _, data := range [][]byte{{7}, bytes.Repeat([]byte{1, 2, 3}, 5000)} {
 		want := kvstatus.Chunk{Block: 9, Part: 63, Offset: 1 << 20, PageBytes: 1 << 21, Sum: ^uint64(0), Bytes: uint64(len(data))}
-		b, free := marshalPiece(t, new(pins).lend(), data, want)
+		b := marshalChunk(t, newChunkTracker(), data, want).Materialize()
 		var m kvtierv1.ReadPagesResponse
 		if err := proto.Unmarshal(b, &m); err != nil {
 			t.Fatal(err)
 		}
-		free()
 		c := m.GetChunk()
 		got := kvstatus.Chunk{Block: int(c.GetBlock()), Part: int(c.GetPart()), Offset: c.GetOffset(), PageBytes: c.GetPageBytes(), Sum: c.GetChecksum(), Bytes: uint64(len(c.GetData()))}
 		if got != want || !bytes.Equal(c.GetData(), data) {
@@ -45,81 +44,90 @@ func TestPieceIsWhatProtobufReads(t *testing.T) {
 	}
 }
 
-// Pages stay pinned until gRPC has let go of every piece, of a stream that was cut too. What
-// it dropped without a word costs nobody the connection; what it holds on to does.
-func TestPinsWait(t *testing.T) {
-	const given, dropped, stuck = "given back", "dropped", "stuck"
-	for _, c := range []string{given, dropped, stuck} {
-		t.Run(c, func(t *testing.T) {
-			t.Parallel()
-			p := new(pins)
-			l := p.lend()
-			_, free := marshalPiece(t, l, make([]byte, 4096), kvstatus.Chunk{})
-			_, second := marshalPiece(t, l, make([]byte, 4096), kvstatus.Chunk{})
-			free()
-			ctx, cancel := context.WithCancel(t.Context())
-			defer cancel()
+func TestChunkTrackerWait(t *testing.T) {
+	for _, c := range []struct {
+		name      string
+		cancelled bool
+		read      bool          // gRPC has obtained the bytes
+		freeAfter time.Duration // 0 if gRPC never frees the buffer
+		want      time.Duration
+	}{
+		{name: "slow client", read: true, freeAfter: time.Hour, want: time.Hour},
+		{name: "dropped unread", cancelled: true},
+		{name: "freed after cancel", cancelled: true, read: true, freeAfter: time.Second, want: time.Second},
+		{name: "stuck in a write", cancelled: true, read: true, want: stuckWriteTimeout},
+	} {
+		synctest.Test(t, func(t *testing.T) {
+			tracker, page := newChunkTracker(), make([]byte, 4096)
+			marshalChunk(t, tracker, page, kvstatus.Chunk{}).Free()
+			queued := marshalChunk(t, tracker, page, kvstatus.Chunk{})[1]
 			ours, theirs := net.Pipe()
 			defer theirs.Close()
-			conn := newConnection(ours, ours)
-			switch c {
-			case given:
-				time.AfterFunc(10*time.Millisecond, second)
-			case dropped:
+			conn := newTrackedConn(ours, ours)
+			go func() { _, _ = conn.Write([]byte("never read")) }()
+
+			ctx, cancel := context.WithCancel(t.Context())
+			defer cancel()
+			if c.cancelled {
 				cancel()
-			case stuck:
-				cancel()
-				go func(l *loan) { // ends with the connection
-					_, _ = conn.Write([]byte("nobody reads this"))
-					runtime.KeepAlive(l)
-				}(l)
 			}
-			p.wait(ctx, conn, new(collector))
-			select {
-			case <-conn.over:
-				if c != stuck {
-					t.Error("the connection was closed")
-				}
-			default:
-				if c == stuck {
-					t.Error("let go of pages that may still be sent")
-				}
+			if c.read {
+				queued.ReadOnlyData()
 			}
-			ours.Close()
+			if c.freeAfter > 0 {
+				time.AfterFunc(c.freeAfter, queued.Free)
+			}
+			start := time.Now()
+			tracker.wait(ctx, conn)
+			if took := time.Since(start); took != c.want {
+				t.Errorf("%s: unpinned after %v, want %v", c.name, took, c.want)
+			}
+
+			// The slot is reused now. A late read must still see the original page.
+			page[0] = 0xff
+			if !c.read && queued.ReadOnlyData()[0] != 0 {
+				t.Errorf("%s: gRPC can still read the unpinned page", c.name)
+			}
+			time.Sleep(time.Minute)
+			if closed := ours.SetDeadline(time.Time{}) != nil; closed != (c.want == stuckWriteTimeout) {
+				t.Errorf("%s: connection closed = %v", c.name, closed)
+			}
 		})
 	}
-	new(pins).wait(t.Context(), nil, nil) // nothing was sent
+	newChunkTracker().wait(t.Context(), nil) // nothing was sent
 }
 
-// lentPages is a Reading of pages in memory that somebody else gets as soon as it is closed.
-type lentPages struct {
-	left   int
-	memory []byte
-	closed chan struct{}
+func (n *testNode) awaitUnpinned(t *testing.T) {
+	t.Helper()
+	testutil.Eventually(t, "all pages are unpinned", func() bool { return n.Hierarchy.Metrics().LeasedBytes == 0 })
 }
 
-func (r *lentPages) Result() *FetchResult { return &FetchResult{Usable: r.left} }
-
-func (r *lentPages) Next() (Page, bool) {
-	r.left--
-	return Page{Block: 0, Bytes: r.memory}, r.left >= 0
-}
-
-func (r *lentPages) Close() {
-	for i := range r.memory {
-		r.memory[i] = 0xff
+// Streams cancelled at arbitrary points release their pins and leave the connection usable.
+func TestCancelledStreamsReleasePins(t *testing.T) {
+	node := newTestNode(t)
+	bystander, _ := node.attach(t)
+	for i := range testutil.Rounds(200, 2000) {
+		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+		s, err := node.client.ReadPages(ctx, &kvtierv1.ReadPagesRequest{NamespaceId: testNamespaceID(), BlockHashes: packedHashes(64)})
+		must(t, err)
+		for range 1 + i%4 {
+			_, err := s.Recv()
+			must(t, err)
+		}
+		cancel()
 	}
-	close(r.closed)
+	node.awaitUnpinned(t)
+	send(t, bystander, 2, fetchMessage(packedHashes(1), 0))
+	recv(t, bystander)
 }
 
-func (n *fakeNode) Read(context.Context, Caller, *FetchRequest) (Reading, error) { return n.pages, nil }
-
-// A client whose socket is full gets nothing of what comes to lie where its pages were.
-func TestPagesOfASocketThatNobodyReads(t *testing.T) {
-	node, addr := serveFakeAt(t, "tcp", "127.0.0.1:0")
-	node.pages = &lentPages{left: 64, memory: make([]byte, 1<<20), closed: make(chan struct{})}
+// A client with a full socket never receives the data that later reuses its pages' slots.
+func TestStalledClientNeverSeesReusedSlots(t *testing.T) {
+	t.Parallel()
+	node := newTestNode(t)
+	addr := node.listen(t, "tcp", "127.0.0.1:0")
 	stopped, stop := context.WithCancel(t.Context())
-	socket := &stoppable{stopped: stopped.Done(), stop: stop}
+	socket := &stallingConn{stopped: stopped.Done(), stop: stop}
 	conn, err := grpc.NewClient("passthrough:"+addr, grpc.WithTransportCredentials(insecure.NewCredentials()), grpc.WithInitialWindowSize(1<<30), grpc.WithInitialConnWindowSize(1<<30),
 		grpc.WithContextDialer(func(ctx context.Context, addr string) (net.Conn, error) {
 			c, err := new(net.Dialer).DialContext(ctx, "tcp", addr)
@@ -132,34 +140,35 @@ func TestPagesOfASocketThatNobodyReads(t *testing.T) {
 	defer conn.Close()
 	ctx, cancel := context.WithTimeout(t.Context(), 5*time.Second)
 	defer cancel()
-	s, err := kvtierv1.NewPagesServiceClient(conn).ReadPages(ctx, &kvtierv1.ReadPagesRequest{NamespaceId: make([]byte, 32), BlockHashes: packedNames(1)})
+	s, err := kvtierv1.NewPagesServiceClient(conn).ReadPages(ctx, &kvtierv1.ReadPagesRequest{NamespaceId: testNamespaceID(), BlockHashes: packedHashes(64)})
 	if err != nil {
 		t.Fatal(err)
 	}
 	if _, err := s.Recv(); err != nil {
 		t.Fatal(err)
 	}
-	<-node.pages.closed
+	node.awaitUnpinned(t)
+	node.store(t, 0xff)
 	defer socket.Conn.Close()
 	if err := socket.SetReadDeadline(time.Now().Add(time.Minute)); err != nil {
 		t.Fatal(err)
 	}
-	rest, _ := io.ReadAll(socket.Conn) // the node has closed it
+	rest, _ := io.ReadAll(socket.Conn) // ends because the node closed the connection
 	if i := bytes.Index(rest, bytes.Repeat([]byte{0xff}, 64)); i >= 0 || len(rest) == 0 {
-		t.Errorf("of %d bytes those from %d on are of another page", len(rest), i)
+		t.Errorf("received %d bytes, with another page's data at offset %d", len(rest), i)
 	}
 }
 
-// stoppable is a connection of which nothing is read once the first page has begun. What
-// closes it leaves it open.
-type stoppable struct {
+// stallingConn stops reading in the middle of the first page. Close leaves the socket open for the
+// test.
+type stallingConn struct {
 	net.Conn
 	read    int
 	stopped <-chan struct{}
 	stop    func()
 }
 
-func (c *stoppable) Read(b []byte) (int, error) {
+func (c *stallingConn) Read(b []byte) (int, error) {
 	if c.read > 64<<10 {
 		<-c.stopped
 		return 0, io.EOF
@@ -169,7 +178,7 @@ func (c *stoppable) Read(b []byte) (int, error) {
 	return n, err
 }
 
-func (c *stoppable) Close() error {
+func (c *stallingConn) Close() error {
 	c.stop()
 	return nil
 }

@@ -2,59 +2,57 @@ package rpc
 
 import (
 	"context"
-	"errors"
-	"fmt"
 	"math"
 	"sync"
 	"time"
 
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/proto/kvstatus"
+	"github.com/kvtier/kvtier/server/attach"
+	"github.com/kvtier/kvtier/server/auth"
+	"github.com/kvtier/kvtier/tier"
+
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
-// pagesService is the PagesService.
+// pagesService implements kvtierv1.PagesServiceServer.
 type pagesService struct {
 	kvtierv1.UnimplementedPagesServiceServer
-	node      Node
-	accounts  *Accounts
-	calls     *calls
-	streams   sync.WaitGroup // readers of attachment streams
-	scratch   sync.Pool      // *scratch: decoding a call of 64 names without it allocates 3 times
-	collector collector
+	Config
+	metrics  *callMetrics
+	streams  sync.WaitGroup // readers of Attach streams
+	decoders sync.Pool      // of *decoder
+	counters streamCounters
 }
 
-func newPagesService(node Node, accounts *Accounts, c *calls) *pagesService {
-	return &pagesService{node: node, accounts: accounts, calls: c, scratch: sync.Pool{New: func() any { return new(scratch) }}}
+func newPagesService(cfg Config, metrics *callMetrics) *pagesService {
+	return &pagesService{Config: cfg, metrics: metrics, decoders: sync.Pool{New: func() any { return new(decoder) }}}
 }
 
-// attachment recognises the caller and the attachment that it names.
-func (p *pagesService) attachment(ctx context.Context, b []byte) (Attachment, error) {
-	if err := expired(ctx); err != nil {
-		return nil, err
-	}
-	caller, err := p.accounts.engine(ctx)
+// findAttachment authenticates the caller and returns its active attachment with the given ID.
+func (p *pagesService) findAttachment(ctx context.Context, b []byte) (*attach.Attachment, error) {
+	caller, err := p.authenticate(ctx)
 	if err != nil {
 		return nil, err
 	}
-	attachment, err := id("attachment", b)
+	attachment, err := decodeID("attachment", b)
 	if err != nil {
 		return nil, err
 	}
-	return p.node.Attachment(caller, attachment)
+	return p.Attachments.FindActive(caller, attachment)
 }
 
-// caller recognises the caller of a data call.
-func (p *pagesService) caller(ctx context.Context) (Caller, error) {
-	if err := expired(ctx); err != nil {
-		return Caller{}, err
+// authenticate returns the caller if it may access pages and the call has not expired.
+func (p *pagesService) authenticate(ctx context.Context) (auth.Caller, error) {
+	if err := contextError(ctx); err != nil {
+		return auth.Caller{}, err
 	}
-	return p.accounts.engine(ctx)
+	return p.Accounts.RequireEngine(ctx)
 }
 
-// RegisterNamespace makes a namespace known.
+// RegisterNamespace registers a namespace for the caller's tenant.
 func (p *pagesService) RegisterNamespace(ctx context.Context, m *kvtierv1.RegisterNamespaceRequest) (*kvtierv1.RegisterNamespaceResponse, error) {
-	caller, err := p.caller(ctx)
+	caller, err := p.authenticate(ctx)
 	if err != nil {
 		return nil, err
 	}
@@ -64,125 +62,156 @@ func (p *pagesService) RegisterNamespace(ctx context.Context, m *kvtierv1.Regist
 	case len(m.GetSalt()) > kvstatus.MaxSaltBytes:
 		return nil, invalid("salt has %d bytes, at most %d", len(m.GetSalt()), kvstatus.MaxSaltBytes)
 	}
-	r := RegisterRequest{Namespace: paging.Namespace{Layout: layout(m.GetLayout()), Salt: m.GetSalt()}}
-	if r.PrefillRate = m.GetPrefillTokensPerSecond(); !(r.PrefillRate >= 0) || math.IsInf(r.PrefillRate, 0) { // NaN included
-		return nil, fmt.Errorf("prefill rate %v tokens a second: %w", r.PrefillRate, paging.ErrInvalid)
+	rate := m.GetPrefillTokensPerSecond()
+	if rate < 0 || math.IsNaN(rate) || math.IsInf(rate, 0) {
+		return nil, invalid("prefill rate is %v tokens per second", rate)
 	}
-	if r.Attachment, err = optionalID("attachment", m.GetAttachment()); err != nil {
-		return nil, err
-	}
-	res, err := p.node.RegisterNamespace(ctx, caller, &r)
+	attachmentID, err := decodeOptionalID("attachment", m.GetAttachment())
 	if err != nil {
 		return nil, err
 	}
-	return &kvtierv1.RegisterNamespaceResponse{
-		NamespaceId: res.ID[:], StagingExtent: uint32(res.StagingExtent), StagingBytes: res.StagingBytes,
-	}, nil
+	if err := p.Attachments.CheckServing(); err != nil {
+		return nil, err
+	}
+	var att *attach.Attachment
+	if attachmentID != nil {
+		if att, err = p.Attachments.Find(caller, *attachmentID); err != nil {
+			return nil, err
+		}
+	}
+
+	// The tenant is part of the namespace ID, so identical layouts of two tenants never collide.
+	ns := &paging.Namespace{Tenant: caller.Tenant, Layout: decodeLayout(m.GetLayout()), Salt: m.GetSalt()}
+	nsID, err := p.Hierarchy.RegisterNamespace(ns)
+	if err != nil {
+		return nil, err
+	}
+	if p.OnRegister != nil {
+		p.OnRegister(ns, rate)
+	}
+	resp := &kvtierv1.RegisterNamespaceResponse{NamespaceId: nsID[:]}
+	if att != nil {
+		extent, bytes, err := att.AddNamespace(ctx, nsID, &ns.Layout)
+		if err != nil {
+			return nil, err
+		}
+		resp.StagingExtent, resp.StagingBytes = uint32(extent), bytes
+	}
+	return resp, nil
 }
 
-// Lookup tells the usable prefix.
+// chain is a decoded list of blocks in a namespace that belongs to the caller.
+type chain struct {
+	namespace paging.NamespaceID
+	hashes    []paging.BlockHash
+	layout    *paging.Layout
+	parts     paging.PartSet
+}
+
+// resolveChain decodes m and performs the tenant check for calls without an attachment.
+func (p *pagesService) resolveChain(caller auth.Caller, s *decoder, m chainRequest, parts uint64) (c chain, err error) {
+	if c.namespace, c.hashes, err = s.decodeChain(m); err != nil {
+		return chain{}, err
+	}
+	if c.layout, err = caller.Layout(p.Hierarchy, c.namespace); err != nil {
+		return chain{}, err
+	}
+	c.parts, err = attach.ResolveParts(c.layout, paging.PartSet(parts))
+	return c, err
+}
+
+// Lookup returns the length of the cached prefix without loading or pinning it.
 func (p *pagesService) Lookup(ctx context.Context, m *kvtierv1.LookupRequest) (*kvtierv1.LookupResponse, error) {
-	caller, err := p.caller(ctx)
+	caller, err := p.authenticate(ctx)
 	if err != nil {
 		return nil, err
 	}
 	if m.GetSessionRange().GetFromBlock() != 0 {
-		return nil, invalid("session_range begins at block %d: a lookup begins at block 0", m.GetSessionRange().GetFromBlock())
+		return nil, invalid("session_range starts at block %d, but a lookup must start at block 0", m.GetSessionRange().GetFromBlock())
 	}
-	if err := p.fill(ctx, m.GetSessionRange(), chainFields{&m.NamespaceId, &m.BlockHashes, nil, nil}); err != nil {
+	if err := p.resolveSessionRange(ctx, m.GetSessionRange(), chainFields{&m.NamespaceId, &m.BlockHashes, nil, nil}); err != nil {
 		return nil, err
 	}
-	s := p.scratch.Get().(*scratch)
-	defer p.scratch.Put(s)
-	r := LookupRequest{Parts: paging.PartSet(m.GetParts())}
-	if r.Namespace, err = namespaceID(m.GetNamespaceId()); err != nil {
-		return nil, err
-	}
-	if r.Names, err = s.packed(m.GetBlockHashes()); err != nil {
-		return nil, err
-	}
-	res, err := p.node.Lookup(ctx, caller, &r)
+	s := p.decoders.Get().(*decoder)
+	defer p.decoders.Put(s)
+	c, err := p.resolveChain(caller, s, m, m.GetParts())
 	if err != nil {
 		return nil, err
 	}
-	return &kvtierv1.LookupResponse{UsableBlocks: uint32(res.Usable), UsableTokens: res.Tokens, Tiers: res.Tiers}, nil
+	res, err := p.Hierarchy.Lookup(c.namespace, c.hashes, c.parts)
+	if err != nil {
+		return nil, err
+	}
+	return &kvtierv1.LookupResponse{UsableBlocks: uint32(res.Usable), UsableTokens: res.Tokens, Tiers: attach.AppendEnums(nil, res.Tiers)}, nil
 }
 
-// Fetch makes pages present and returns a lease on them.
+// Fetch loads pages and returns a lease on them.
 func (p *pagesService) Fetch(ctx context.Context, m *kvtierv1.FetchRequest) (*kvtierv1.FetchResponse, error) {
-	att, err := p.attachment(ctx, m.GetAttachment())
+	att, err := p.findAttachment(ctx, m.GetAttachment())
 	if err != nil {
 		return nil, err
 	}
-	if err := p.fill(ctx, m.GetSessionRange(), chainFields{&m.NamespaceId, &m.BlockHashes, &m.FirstBlock, m.GetTimeout()}); err != nil {
+	if err := p.resolveSessionRange(ctx, m.GetSessionRange(), chainFields{&m.NamespaceId, &m.BlockHashes, &m.FirstBlock, m.GetTimeout()}); err != nil {
 		return nil, err
 	}
-	s := p.scratch.Get().(*scratch)
-	defer p.scratch.Put(s)
-	var r FetchRequest
-	if err := s.fetch(m, &r); err != nil {
+	s := p.decoders.Get().(*decoder)
+	defer p.decoders.Put(s)
+	var r attach.FetchRequest
+	if err := s.decodeFetch(m, &r); err != nil {
 		return nil, err
 	}
-	var res FetchResult // not used again: gRPC encodes it after this method returned
-	done, err := att.FetchResident(&r, &res)
+	resp := new(kvtierv1.FetchResponse)
+	done, err := att.TryFetch(&r, resp)
 	if err == nil && !done {
-		bounded, cancel := context.WithTimeout(ctx, r.Timeout)
+		callCtx, cancel := context.WithTimeout(ctx, r.Timeout)
 		defer cancel()
-		err = att.Fetch(bounded, &r, &res)
+		err = att.Fetch(callCtx, &r, resp)
 	}
 	if err != nil {
 		return nil, err
 	}
-	if err := expired(ctx); err != nil { // nobody learns of the lease
-		dropLease(att, &res)
+	// A client that has given up never learns the lease ID, so it could not release the lease.
+	if err := contextError(ctx); err != nil {
+		var tokens []attach.ID
+		if resp.AdoptToken != nil {
+			tokens = append(tokens, attach.ID(resp.AdoptToken))
+		}
+		att.Release([]uint64{resp.LeaseId}, tokens, nil)
 		return nil, err
 	}
-	out := new(kvtierv1.FetchResponse)
-	encodeFetch(&res, out)
-	return out, nil
+	return resp, nil
 }
 
-// dropLease ends a lease whose answer nobody waits for any more.
-func dropLease(att Attachment, res *FetchResult) {
-	var tokens []ID
-	if res.Token != nil {
-		tokens = append(tokens, *res.Token)
-	}
-	att.Release([]uint64{res.Lease}, tokens, nil)
-}
-
-// Adopt gives a worker the slots of its parts.
+// Adopt leases a worker's parts of a group fetch.
 func (p *pagesService) Adopt(ctx context.Context, m *kvtierv1.AdoptRequest) (*kvtierv1.AdoptResponse, error) {
-	att, err := p.attachment(ctx, m.GetAttachment())
+	att, err := p.findAttachment(ctx, m.GetAttachment())
 	if err != nil {
 		return nil, err
 	}
-	token, err := id("adopt_token", m.GetAdoptToken())
+	token, err := decodeID("adopt_token", m.GetAdoptToken())
 	if err != nil {
 		return nil, err
 	}
-	var res FetchResult
-	if err := att.Adopt(token, paging.PartSet(m.GetParts()), &res); err != nil {
+	out, err := att.Adopt(token, paging.PartSet(m.GetParts()))
+	if err != nil {
 		return nil, err
 	}
-	if err := expired(ctx); err != nil {
-		dropLease(att, &res)
+	if err := contextError(ctx); err != nil {
+		att.Release([]uint64{out.LeaseId}, nil, nil)
 		return nil, err
 	}
-	out := new(kvtierv1.AdoptResponse)
-	encodeAdopt(&res, out)
 	return out, nil
 }
 
 // Release ends leases.
 func (p *pagesService) Release(ctx context.Context, m *kvtierv1.ReleaseRequest) (*kvtierv1.ReleaseResponse, error) {
-	att, err := p.attachment(ctx, m.GetAttachment())
+	att, err := p.findAttachment(ctx, m.GetAttachment())
 	if err != nil {
 		return nil, err
 	}
-	s := p.scratch.Get().(*scratch)
-	defer p.scratch.Put(s)
-	tokens, err := s.released(m)
+	s := p.decoders.Get().(*decoder)
+	defer p.decoders.Put(s)
+	tokens, err := s.decodeRelease(m)
 	if err != nil {
 		return nil, err
 	}
@@ -194,15 +223,15 @@ func (p *pagesService) Release(ctx context.Context, m *kvtierv1.ReleaseRequest) 
 
 // Renew extends leases.
 func (p *pagesService) Renew(ctx context.Context, m *kvtierv1.RenewRequest) (*kvtierv1.RenewResponse, error) {
-	if len(m.GetAttachment()) == 0 && len(m.GetLeaseIds()) == 0 { // a client without an attachment asks for a sign of life
-		_, err := p.caller(ctx)
+	if len(m.GetAttachment()) == 0 && len(m.GetLeaseIds()) == 0 { // an empty request is a liveness check
+		_, err := p.authenticate(ctx)
 		return &kvtierv1.RenewResponse{}, err
 	}
-	att, err := p.attachment(ctx, m.GetAttachment())
+	att, err := p.findAttachment(ctx, m.GetAttachment())
 	if err != nil {
 		return nil, err
 	}
-	ttl, err := duration("lease_ttl", m.GetLeaseTtl(), 0, maxLeaseTTL)
+	ttl, err := decodeDuration("lease_ttl", m.GetLeaseTtl(), 0, maxLeaseTTL)
 	if err != nil {
 		return nil, err
 	}
@@ -211,79 +240,83 @@ func (p *pagesService) Renew(ctx context.Context, m *kvtierv1.RenewRequest) (*kv
 
 // Reserve grants staging slots.
 func (p *pagesService) Reserve(ctx context.Context, m *kvtierv1.ReserveRequest) (*kvtierv1.ReserveResponse, error) {
-	att, err := p.attachment(ctx, m.GetAttachment())
+	att, err := p.findAttachment(ctx, m.GetAttachment())
 	if err != nil {
 		return nil, err
 	}
-	s := p.scratch.Get().(*scratch)
-	defer p.scratch.Put(s)
-	r := ReserveRequest{First: int(m.GetFirstBlock()), Parts: paging.PartSet(m.GetParts()), Durable: m.GetDurable()}
-	if r.Namespace, err = namespaceID(m.GetNamespaceId()); err != nil {
+	s := p.decoders.Get().(*decoder)
+	defer p.decoders.Put(s)
+	r := attach.ReserveRequest{Region: m.GetRegionId()}
+	r.First = int(m.GetFirstBlock())
+	r.Parts = paging.PartSet(m.GetParts())
+	r.Durable = m.GetDurable()
+	if r.Namespace, err = decodeNamespaceID(m.GetNamespaceId()); err != nil {
 		return nil, err
 	}
-	if r.TTL, err = duration("ttl", m.GetTtl(), kvstatus.DefaultReservationTTL, kvstatus.MaxReservationTTL); err != nil {
+	ttl, err := decodeDuration("ttl", m.GetTtl(), kvstatus.DefaultReservationTTL, kvstatus.MaxReservationTTL)
+	if err != nil {
 		return nil, err
 	}
-	if r.Timeout, err = duration("timeout", m.GetTimeout(), kvstatus.DefaultReserveTime, maxFetchTime); err != nil {
+	r.Deadline = time.Now().Add(ttl)
+	timeout, err := decodeDuration("timeout", m.GetTimeout(), kvstatus.DefaultReserveTime, maxFetchTimeout)
+	if err != nil {
 		return nil, err
 	}
-	if r.Reservation, err = optionalID("reservation", m.GetReservation()); err != nil {
+	if r.Token, err = decodeOptionalID("reservation", m.GetReservation()); err != nil {
 		return nil, err
 	}
-	if r.Names, err = appendNames(s.names[:0], m.GetBlockHashes()); err != nil {
+	// Duplicate hashes are allowed here; they are reported through their outcomes.
+	if r.Hashes, err = appendHashes(s.hashes[:0], m.GetBlockHashes()); err != nil {
 		return nil, err
 	}
-	if r.Tier, err = writeTier(m.GetTier()); err != nil {
+	s.hashes = r.Hashes
+	target, err := decodeMemoryTier("tier", m.GetTier())
+	if err != nil {
 		return nil, err
 	}
-	r.Region = m.GetRegionId()
-	if r.Blocks, err = rows(m.GetRegionBlocks()); err != nil {
+	r.Device = target == paging.TierHBM
+	if r.Blocks, err = decodeIndexes(m.GetRegionBlocks()); err != nil {
 		return nil, err
 	}
-	s.names = r.Names // repeated names are an outcome of theirs here, no error
-	bounded, cancel := context.WithTimeout(ctx, r.Timeout)
+	callCtx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
-	var res ReserveResult
-	if err := att.Reserve(bounded, &r, &res); err != nil {
+	out, err := att.Reserve(callCtx, &r)
+	if err != nil {
 		return nil, err
 	}
-	// Nobody learns of a reservation whose caller gave up before now. Who gives up
-	// after it aborts by the token it chose.
-	if err := expired(ctx); err != nil {
-		if res.Reservation != nil {
-			err = errors.Join(err, att.Abort(*res.Reservation))
+
+	// Abort on behalf of a client that has already given up. One that gives up later aborts with the
+	// token it chose.
+	if err := contextError(ctx); err != nil {
+		if out.Reservation != nil {
+			att.Abort(attach.ID(out.Reservation))
 		}
 		return nil, err
-	}
-	out := &kvtierv1.ReserveResponse{
-		Outcomes: res.Outcomes, Slots: res.Slots, InFlightFor: optionalDuration(res.InFlight), Parts: uint64(res.Parts),
-	}
-	if res.Reservation != nil {
-		out.Reservation = res.Reservation[:]
 	}
 	return out, nil
 }
 
 // Commit publishes filled pages.
 func (p *pagesService) Commit(ctx context.Context, m *kvtierv1.CommitRequest) (*kvtierv1.CommitResponse, error) {
-	att, err := p.attachment(ctx, m.GetAttachment())
+	att, err := p.findAttachment(ctx, m.GetAttachment())
 	if err != nil {
 		return nil, err
 	}
-	r := CommitRequest{Durable: m.GetDurable()}
-	if r.Reservation, err = id("reservation", m.GetReservation()); err != nil {
+	var r attach.CommitRequest
+	r.Durable = m.GetDurable()
+	if r.Reservation, err = decodeID("reservation", m.GetReservation()); err != nil {
 		return nil, err
 	}
-	if r.Rows, err = rows(m.GetRows()); err != nil {
+	if r.Rows, err = decodeIndexes(m.GetRows()); err != nil {
 		return nil, err
 	}
-	if r.Retention, err = retention(m.GetRetention()); err != nil {
+	if r.Retention, err = decodeRetention(m.GetRetention()); err != nil {
 		return nil, err
 	}
-	if r.Wait, r.Signal, err = fences(m.GetWait(), m.GetSignal()); err != nil {
+	if r.Wait, r.Signal, err = decodeFences(m.GetWait(), m.GetSignal()); err != nil {
 		return nil, err
 	}
-	if r.Unless, _, err = fences(m.GetUnless(), nil); err != nil {
+	if r.Unless, _, err = decodeFences(m.GetUnless(), nil); err != nil {
 		return nil, err
 	}
 	outcomes, err := att.Commit(ctx, &r)
@@ -293,151 +326,129 @@ func (p *pagesService) Commit(ctx context.Context, m *kvtierv1.CommitRequest) (*
 	return &kvtierv1.CommitResponse{Outcomes: outcomes}, nil
 }
 
-// Abort ends a reservation.
+// Abort discards the uncommitted rows of a reservation.
 func (p *pagesService) Abort(ctx context.Context, m *kvtierv1.AbortRequest) (*kvtierv1.AbortResponse, error) {
-	att, err := p.attachment(ctx, m.GetAttachment())
+	att, err := p.findAttachment(ctx, m.GetAttachment())
 	if err != nil {
 		return nil, err
 	}
-	reservation, err := id("reservation", m.GetReservation())
+	reservation, err := decodeID("reservation", m.GetReservation())
 	if err != nil {
 		return nil, err
 	}
-	return &kvtierv1.AbortResponse{}, att.Abort(reservation)
+	att.Abort(reservation)
+	return &kvtierv1.AbortResponse{}, nil
 }
 
-// Prefetch starts bringing pages up.
+// Prefetch starts loading pages in the background.
 func (p *pagesService) Prefetch(ctx context.Context, m *kvtierv1.PrefetchRequest) (*kvtierv1.PrefetchResponse, error) {
-	att, err := p.attachment(ctx, m.GetAttachment())
+	att, err := p.findAttachment(ctx, m.GetAttachment())
 	if err != nil {
 		return nil, err
 	}
-	if err := p.fill(ctx, m.GetSessionRange(), chainFields{&m.NamespaceId, &m.BlockHashes, &m.FirstBlock, m.GetTimeout()}); err != nil {
+	if err := p.resolveSessionRange(ctx, m.GetSessionRange(), chainFields{&m.NamespaceId, &m.BlockHashes, &m.FirstBlock, m.GetTimeout()}); err != nil {
 		return nil, err
 	}
-	s := p.scratch.Get().(*scratch)
-	defer p.scratch.Put(s)
+	s := p.decoders.Get().(*decoder)
+	defer p.decoders.Put(s)
 	if m.GetPriority() > 100 {
 		return nil, invalid("priority is %d, at most 100", m.GetPriority())
 	}
 	if t := m.GetTier(); t != kvtierv1.Tier_TIER_UNSPECIFIED && t != kvtierv1.Tier_TIER_RAM {
-		return nil, invalid("tier is %v: this node prefetches to TIER_RAM", t)
+		return nil, invalid("tier is %v, but prefetch supports only TIER_RAM", t)
 	}
-	r := PrefetchRequest{First: int(m.GetFirstBlock()), Parts: paging.PartSet(m.GetParts()), Tier: uint8(m.GetTier()), Priority: uint8(m.GetPriority())}
-	if r.Namespace, err = namespaceID(m.GetNamespaceId()); err != nil {
-		return nil, err
-	}
-	if r.Timeout, err = duration("timeout", m.GetTimeout(), kvstatus.DefaultPrefetch, kvstatus.MaxPrefetchTime); err != nil {
-		return nil, err
-	}
-	if r.Names, err = s.packed(m.GetBlockHashes()); err != nil {
-		return nil, err
-	}
-	res, err := att.Prefetch(ctx, &r)
+	timeout, err := decodeDuration("timeout", m.GetTimeout(), kvstatus.DefaultPrefetch, kvstatus.MaxPrefetchTime)
 	if err != nil {
 		return nil, err
 	}
-	return &kvtierv1.PrefetchResponse{Ticket: res.Ticket, AdmittedBlocks: uint32(res.Admitted), RefusedBlocks: uint32(res.Refused)}, nil
+	r := tier.PrefetchRequest{First: int(m.GetFirstBlock()), Parts: paging.PartSet(m.GetParts()), Priority: uint8(m.GetPriority()), Deadline: time.Now().Add(timeout)}
+	if r.Namespace, r.Hashes, err = s.decodeChain(m); err != nil {
+		return nil, err
+	}
+	return att.Prefetch(r) //nolint:contextcheck // the prefetch outlives this call
 }
 
 // Cancel stops a prefetch.
 func (p *pagesService) Cancel(ctx context.Context, m *kvtierv1.CancelRequest) (*kvtierv1.CancelResponse, error) {
-	att, err := p.attachment(ctx, m.GetAttachment())
+	att, err := p.findAttachment(ctx, m.GetAttachment())
 	if err != nil {
 		return nil, err
 	}
-	att.Cancel(m.GetTicket())
+	att.CancelPrefetch(m.GetTicket())
 	return &kvtierv1.CancelResponse{}, nil
 }
 
-// Retain sets retention.
+// Retain sets the eviction priority of blocks.
 func (p *pagesService) Retain(ctx context.Context, m *kvtierv1.RetainRequest) (*kvtierv1.RetainResponse, error) {
-	r := KeepRequest{Verb: VerbRetain}
-	ret, err := retention(m.GetRetention())
+	ret, err := decodeRetention(m.GetRetention())
 	if err != nil {
 		return nil, err
 	}
 	if ret == nil {
 		return nil, invalid("retention is missing")
 	}
-	r.Retention = *ret
-	if err := p.fill(ctx, m.GetSessionRange(), chainFields{&m.NamespaceId, &m.BlockHashes, nil, nil}); err != nil {
+	if err := p.resolveSessionRange(ctx, m.GetSessionRange(), chainFields{&m.NamespaceId, &m.BlockHashes, nil, nil}); err != nil {
 		return nil, err
 	}
-	outcomes, err := p.keep(ctx, &r, m.GetNamespaceId(), m.GetBlockHashes())
+	c, err := p.resolveRetentionTarget(ctx, m)
 	if err != nil {
 		return nil, err
 	}
-	return &kvtierv1.RetainResponse{Outcomes: outcomes}, nil
+	outcomes, err := p.Hierarchy.Retain(c.namespace, c.hashes, *ret)
+	return &kvtierv1.RetainResponse{Outcomes: attach.AppendEnums(nil, outcomes)}, err
 }
 
-// Demote moves blocks down.
+// Demote moves blocks to a slower tier.
 func (p *pagesService) Demote(ctx context.Context, m *kvtierv1.DemoteRequest) (*kvtierv1.DemoteResponse, error) {
-	if err := p.fill(ctx, m.GetSessionRange(), chainFields{&m.NamespaceId, &m.BlockHashes, nil, nil}); err != nil {
+	if err := p.resolveSessionRange(ctx, m.GetSessionRange(), chainFields{&m.NamespaceId, &m.BlockHashes, nil, nil}); err != nil {
 		return nil, err
 	}
-	outcomes, err := p.keep(ctx, &KeepRequest{Verb: VerbDemote, From: uint8(m.GetFrom())}, m.GetNamespaceId(), m.GetBlockHashes())
+	c, err := p.resolveRetentionTarget(ctx, m)
 	if err != nil {
 		return nil, err
 	}
-	return &kvtierv1.DemoteResponse{Outcomes: outcomes}, nil
+	outcomes, err := p.Hierarchy.Demote(c.namespace, c.hashes, paging.Tier(m.GetFrom()))
+	return &kvtierv1.DemoteResponse{Outcomes: attach.AppendEnums(nil, outcomes)}, err
 }
 
-// Drop forgets blocks.
+// Drop removes blocks from this node.
 func (p *pagesService) Drop(ctx context.Context, m *kvtierv1.DropRequest) (*kvtierv1.DropResponse, error) {
-	if err := p.fill(ctx, m.GetSessionRange(), chainFields{&m.NamespaceId, &m.BlockHashes, nil, nil}); err != nil {
+	if err := p.resolveSessionRange(ctx, m.GetSessionRange(), chainFields{&m.NamespaceId, &m.BlockHashes, nil, nil}); err != nil {
 		return nil, err
 	}
-	outcomes, err := p.keep(ctx, &KeepRequest{Verb: VerbDrop}, m.GetNamespaceId(), m.GetBlockHashes())
+	c, err := p.resolveRetentionTarget(ctx, m)
 	if err != nil {
 		return nil, err
 	}
-	return &kvtierv1.DropResponse{Outcomes: outcomes}, nil
+	outcomes, err := p.Hierarchy.Drop(c.namespace, c.hashes)
+	return &kvtierv1.DropResponse{Outcomes: attach.AppendEnums(nil, outcomes)}, err
 }
 
-// Pin keeps blocks in RAM. A longer time than the most is clipped by the node.
+// Pin keeps blocks in RAM. The hierarchy caps the TTL.
 func (p *pagesService) Pin(ctx context.Context, m *kvtierv1.PinRequest) (*kvtierv1.PinResponse, error) {
-	ttl, err := duration("ttl", m.GetTtl(), 0, math.MaxInt64)
+	ttl, err := decodeDuration("ttl", m.GetTtl(), 0, math.MaxInt64)
 	if err != nil {
 		return nil, err
 	}
-	if err := p.fill(ctx, m.GetSessionRange(), chainFields{&m.NamespaceId, &m.BlockHashes, nil, nil}); err != nil {
+	if err := p.resolveSessionRange(ctx, m.GetSessionRange(), chainFields{&m.NamespaceId, &m.BlockHashes, nil, nil}); err != nil {
 		return nil, err
 	}
-	outcomes, err := p.keep(ctx, &KeepRequest{Verb: VerbPin, TTL: ttl}, m.GetNamespaceId(), m.GetBlockHashes())
+	c, err := p.resolveRetentionTarget(ctx, m)
 	if err != nil {
 		return nil, err
 	}
-	return &kvtierv1.PinResponse{Outcomes: outcomes}, nil
+	outcomes, err := p.Hierarchy.Pin(c.namespace, c.hashes, ttl)
+	return &kvtierv1.PinResponse{Outcomes: attach.AppendEnums(nil, outcomes)}, err
 }
 
-func (p *pagesService) keep(ctx context.Context, r *KeepRequest, ns, names []byte) ([]byte, error) {
-	caller, err := p.caller(ctx)
+// resolveRetentionTarget authenticates the caller and returns the blocks that m refers to.
+func (p *pagesService) resolveRetentionTarget(ctx context.Context, m chainRequest) (chain, error) {
+	caller, err := p.authenticate(ctx)
 	if err != nil {
-		return nil, err
+		return chain{}, err
 	}
-	s := p.scratch.Get().(*scratch)
-	defer p.scratch.Put(s)
-	if r.Namespace, err = namespaceID(ns); err != nil {
-		return nil, err
+	if err := p.Attachments.CheckServing(); err != nil {
+		return chain{}, err
 	}
-	if r.Names, err = s.packed(names); err != nil {
-		return nil, err
-	}
-	return p.node.Keep(ctx, caller, r)
-}
-
-// pageStream checks that a page stream ends by itself: it must have a deadline.
-func pageStream(ctx context.Context) error {
-	if err := expired(ctx); err != nil {
-		return err
-	}
-	deadline, ok := ctx.Deadline()
-	if !ok {
-		return invalid("a page stream needs a deadline, at most %v", kvstatus.MaxPageStream)
-	}
-	if left := time.Until(deadline); left > kvstatus.MaxPageStream+time.Minute {
-		return invalid("the stream's deadline is in %v, at most %v", left.Round(time.Second), kvstatus.MaxPageStream)
-	}
-	return nil
+	return p.resolveChain(caller, new(decoder), m, 0)
 }

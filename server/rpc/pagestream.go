@@ -4,141 +4,151 @@ import (
 	"context"
 	"errors"
 	"io"
+	"slices"
+	"sync/atomic"
+	"time"
 
+	"github.com/kvtier/kvtier/proto/kvstatus"
+	"github.com/kvtier/kvtier/server/attach"
+	"github.com/kvtier/kvtier/server/auth"
+	"github.com/kvtier/kvtier/tier"
 	"google.golang.org/grpc"
 
-	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/proto/kvstatus"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
-// ReadPages streams pages. They stay pinned until the stream ends, which is at
-// its deadline at the latest: a peer that does not read is cut there, and loses
-// its connection if a page is stuck in it.
-func (p *pagesService) ReadPages(m *kvtierv1.ReadPagesRequest, stream grpc.ServerStreamingServer[kvtierv1.ReadPagesResponse]) error {
+// streamCounters counts the page traffic of clients that do not use shared memory.
+type streamCounters struct {
+	readPageBytes    atomic.Uint64
+	writtenPageBytes atomic.Uint64
+	corruptUploads   atomic.Uint64
+}
+
+// admitPageStream authenticates a page stream. It requires a deadline, which bounds how long a
+// stalled client can hold pins or buffers.
+func (p *pagesService) admitPageStream(ctx context.Context) (auth.Caller, error) {
+	caller, err := p.authenticate(ctx)
+	if err != nil {
+		return caller, err
+	}
+	deadline, ok := ctx.Deadline()
+	if !ok {
+		return caller, invalid("a page stream needs a deadline of at most %v", kvstatus.MaxPageStream)
+	}
+	if left := time.Until(deadline); left > kvstatus.MaxPageStream+time.Minute {
+		return caller, invalid("the stream's deadline is in %v; the limit is %v", left.Round(time.Second), kvstatus.MaxPageStream)
+	}
+	return caller, p.Attachments.CheckServing()
+}
+
+// ReadPages streams pages directly from the arena. They stay pinned for as long as gRPC can read
+// them. A client that stops reading in the middle of a page loses its connection after the deadline.
+func (p *pagesService) ReadPages(m *kvtierv1.ReadPagesRequest, stream kvtierv1.PagesService_ReadPagesServer) error {
 	ctx := stream.Context()
-	caller, err := p.caller(ctx)
+	caller, err := p.admitPageStream(ctx)
 	if err != nil {
 		return err
 	}
-	if err := pageStream(ctx); err != nil {
-		return err
-	}
-	reading, err := p.open(ctx, caller, m)
+	pages, err := p.pinPages(ctx, caller, m)
 	if err != nil {
 		return err
 	}
-	defer reading.Close()
-	res := reading.Result()
+	defer pages.Release()
 	header := &kvtierv1.ReadPagesHeader{
-		UsableBlocks: uint32(res.Usable), UsableTokens: res.Tokens, Tiers: res.Tiers,
-		Misses: encodeShort(res.Short), Parts: uint64(res.Parts),
+		UsableBlocks: uint32(pages.Usable),
+		UsableTokens: pages.Tokens,
+		Tiers:        attach.AppendEnums(nil, pages.Tiers),
+		Misses:       attach.EncodeMisses(pages.Misses, 0),
+		Parts:        uint64(pages.Parts),
 	}
 	if err := stream.Send(&kvtierv1.ReadPagesResponse{Message: &kvtierv1.ReadPagesResponse_Header{Header: header}}); err != nil {
 		return err
 	}
-	pins := new(pins)
-	err = sendPages(reading, stream, pins.lend())
-	pins.wait(ctx, connectionOf(ctx), &p.collector)
+
+	// SendMsg only queues the data, so wait for gRPC even after an error.
+	tracker := newChunkTracker()
+	err = p.sendPages(stream, pages, tracker)
+	tracker.wait(ctx, connFromContext(ctx))
 	return err
 }
 
-// open decodes the request and pins its pages. The names live only as long as
-// this call.
-func (p *pagesService) open(ctx context.Context, caller Caller, m *kvtierv1.ReadPagesRequest) (Reading, error) {
-	s := p.scratch.Get().(*scratch)
-	defer p.scratch.Put(s)
-	r := FetchRequest{Parts: paging.PartSet(m.GetParts())}
-	err := fill(ctx, p.node, caller.Tenant, m.GetSessionRange(), chainFields{&m.NamespaceId, &m.BlockHashes, &m.FirstBlock, nil})
+func (p *pagesService) pinPages(ctx context.Context, caller auth.Caller, m *kvtierv1.ReadPagesRequest) (*tier.PinnedPages, error) {
+	if err := p.resolveSessionRange(ctx, m.GetSessionRange(), chainFields{&m.NamespaceId, &m.BlockHashes, &m.FirstBlock, nil}); err != nil {
+		return nil, err
+	}
+	mode, err := decodeMode(m.GetMode())
 	if err != nil {
 		return nil, err
 	}
-	r.First = int(m.GetFirstBlock())
-	if r.Namespace, err = namespaceID(m.GetNamespaceId()); err != nil {
+	s := p.decoders.Get().(*decoder)
+	defer p.decoders.Put(s)
+	c, err := p.resolveChain(caller, s, m, m.GetParts())
+	if err != nil {
 		return nil, err
 	}
-	if r.Set, err = setMode(m.GetMode()); err != nil {
-		return nil, err
-	}
-	if r.Names, err = s.packed(m.GetBlockHashes()); err != nil {
-		return nil, err
-	}
-	return p.node.Read(ctx, caller, &r)
+
+	// Leave half of the remaining time for sending.
+	deadline, _ := ctx.Deadline()
+	ctx, cancel := context.WithTimeout(ctx, time.Until(deadline)/2)
+	defer cancel()
+	return p.Hierarchy.Fetch(ctx, tier.FetchRequest{Namespace: c.namespace, Hashes: c.hashes, First: int(m.GetFirstBlock()), Parts: c.parts, Mode: mode})
 }
 
-func sendPages(reading Reading, stream grpc.ServerStreamingServer[kvtierv1.ReadPagesResponse], loan *loan) error {
-	for page, ok := reading.Next(); ok; page, ok = reading.Next() {
-		for offset := 0; offset < len(page.Bytes); offset += kvstatus.MaxChunkBytes {
-			data := page.Bytes[offset:min(offset+kvstatus.MaxChunkBytes, len(page.Bytes))]
-			err := stream.SendMsg(&piece{data: data, loan: loan, Chunk: kvstatus.Chunk{
-				Block: page.Block, Part: page.Part, Offset: uint64(offset), PageBytes: uint64(len(page.Bytes)), Bytes: uint64(len(data)), Sum: page.Sum,
-			}})
-			if err != nil {
-				return err
+func (p *pagesService) sendPages(stream grpc.ServerStream, pages *tier.PinnedPages, tracker *chunkTracker) error {
+	for row := range pages.Tiers {
+		for column, part := range pages.Parts.All() {
+			page := pages.Page(row, column)
+			if page == nil {
+				continue
+			}
+			p.counters.readPageBytes.Add(uint64(len(page)))
+			chunk := kvstatus.Chunk{Block: row, Part: part, PageBytes: uint64(len(page)), Sum: pages.Slots[row*pages.Columns+column].Sum}
+			for data := range slices.Chunk(page, kvstatus.MaxChunkBytes) {
+				chunk.Bytes = uint64(len(data))
+				if err := stream.SendMsg(&chunkMessage{Chunk: chunk, data: data, tracker: tracker}); err != nil {
+					return err
+				}
+				chunk.Offset += chunk.Bytes
 			}
 		}
 	}
 	return nil
 }
 
-// WritePages stores streamed pages. A page whose bytes do not match is an
-// outcome of its block; the others go on.
-func (p *pagesService) WritePages(stream grpc.ClientStreamingServer[kvtierv1.WritePagesRequest, kvtierv1.WritePagesResponse]) error {
+// WritePages stores streamed pages. A checksum mismatch fails only the affected block.
+func (p *pagesService) WritePages(stream kvtierv1.PagesService_WritePagesServer) error {
 	ctx := stream.Context()
-	caller, err := p.caller(ctx)
+	caller, err := p.admitPageStream(ctx)
 	if err != nil {
-		return err
-	}
-	if err := pageStream(ctx); err != nil {
 		return err
 	}
 	first, err := stream.Recv()
 	if err != nil {
-		return streamEnd(err)
+		return ignoreEOF(err)
 	}
-	writing, err := p.begin(ctx, caller, first.GetHeader())
+	w, err := p.newBlockWriter(ctx, caller, first.GetHeader())
 	if err != nil {
 		return err
 	}
-	receiveErr := receivePages(ctx, writing, stream)
-	outcomes, closeErr := writing.Close(ctx)
+	receiveErr := receivePages(ctx, w, stream)
+	outcomes, closeErr := w.close(ctx)
 	if err := errors.Join(receiveErr, closeErr); err != nil {
 		return err
 	}
 	return stream.SendAndClose(&kvtierv1.WritePagesResponse{Outcomes: outcomes})
 }
 
-func (p *pagesService) begin(ctx context.Context, caller Caller, h *kvtierv1.WritePagesHeader) (Writing, error) {
-	if h == nil {
-		return nil, invalid("the first message of WritePages is the header")
-	}
-	s := p.scratch.Get().(*scratch)
-	defer p.scratch.Put(s)
-	r := WriteRequest{First: int(h.GetFirstBlock()), Parts: paging.PartSet(h.GetParts()), Durable: h.GetDurable()}
-	var err error
-	if r.Namespace, err = namespaceID(h.GetNamespaceId()); err != nil {
-		return nil, err
-	}
-	if r.Retention, err = retention(h.GetRetention()); err != nil {
-		return nil, err
-	}
-	if r.Names, err = s.packed(h.GetBlockHashes()); err != nil {
-		return nil, err
-	}
-	return p.node.Write(ctx, caller, &r)
-}
-
-// incoming is the page that is being received.
-type incoming struct {
+// partialPage is a page being reassembled from chunks.
+type partialPage struct {
 	block, part uint32
 	bytes       uint64 // length of the whole page
 	have        uint64
-	dst         []byte // nil: not wanted
+	dst         []byte // nil if the page is to be discarded
 	open        bool
 }
 
-func receivePages(ctx context.Context, w Writing, stream grpc.ClientStreamingServer[kvtierv1.WritePagesRequest, kvtierv1.WritePagesResponse]) error {
-	var page incoming
+func receivePages(ctx context.Context, w *blockWriter, stream kvtierv1.PagesService_WritePagesServer) error {
+	var page partialPage
 	for {
 		m, err := stream.Recv()
 		if errors.Is(err, io.EOF) {
@@ -152,30 +162,30 @@ func receivePages(ctx context.Context, w Writing, stream grpc.ClientStreamingSer
 		}
 		c := m.GetChunk()
 		if c == nil {
-			return invalid("a message of WritePages that is no chunk")
+			return invalid("expected a chunk after the WritePages header")
 		}
-		if err := page.add(ctx, w, c); err != nil {
+		if err := page.addChunk(ctx, w, c); err != nil {
 			return err
 		}
 	}
 }
 
-// add takes one chunk: chunks of a page come in order and without gaps.
-func (p *incoming) add(ctx context.Context, w Writing, c *kvtierv1.PageChunk) error {
+// addChunk appends one chunk. A page's chunks must be contiguous and in order.
+func (p *partialPage) addChunk(ctx context.Context, w *blockWriter, c *kvtierv1.PageChunk) error {
 	switch {
 	case len(c.GetData()) == 0 || len(c.GetData()) > kvstatus.MaxChunkBytes:
 		return invalid("a chunk of %d bytes, want 1 to %d", len(c.GetData()), kvstatus.MaxChunkBytes)
 	case c.GetOffset() == 0:
-		dst, err := w.Page(ctx, int(c.GetBlock()), int(c.GetPart()), c.GetPageBytes())
+		dst, err := w.beginPage(ctx, int(c.GetBlock()), int(c.GetPart()), c.GetPageBytes())
 		if err != nil {
 			return err
 		}
-		*p = incoming{block: c.GetBlock(), part: c.GetPart(), bytes: c.GetPageBytes(), dst: dst, open: true}
+		*p = partialPage{block: c.GetBlock(), part: c.GetPart(), bytes: c.GetPageBytes(), dst: dst, open: true}
 	case !p.open || c.GetBlock() != p.block || c.GetPart() != p.part || c.GetOffset() != p.have || c.GetPageBytes() != p.bytes:
-		return invalid("chunk of block %d part %d at %d does not continue the page before it", c.GetBlock(), c.GetPart(), c.GetOffset())
+		return invalid("chunk of block %d part %d at offset %d does not continue the current page", c.GetBlock(), c.GetPart(), c.GetOffset())
 	}
 	if p.have+uint64(len(c.GetData())) > p.bytes {
-		return invalid("block %d part %d has more than its %d bytes", p.block, p.part, p.bytes)
+		return invalid("block %d part %d exceeds its declared %d bytes", p.block, p.part, p.bytes)
 	}
 	if p.dst != nil {
 		copy(p.dst[p.have:], c.GetData())
@@ -188,5 +198,6 @@ func (p *incoming) add(ctx context.Context, w Writing, c *kvtierv1.PageChunk) er
 	if p.dst == nil {
 		return nil
 	}
-	return w.Received(ctx, c.GetChecksum())
+	w.finishPage(c.GetChecksum())
+	return nil
 }

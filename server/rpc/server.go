@@ -2,74 +2,90 @@ package rpc
 
 import (
 	"context"
-	"crypto/tls"
-	"crypto/x509"
-	"fmt"
 	"net"
 	"time"
 
+	"github.com/kvtier/kvtier/server/attach"
+	"github.com/kvtier/kvtier/server/auth"
+	"github.com/kvtier/kvtier/server/datadir"
+	"github.com/kvtier/kvtier/server/locate"
+	"github.com/kvtier/kvtier/server/sessions"
+	"github.com/kvtier/kvtier/tier"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/encoding"
 	"google.golang.org/grpc/health"
+
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/proto/kvstatus"
 	healthv1 "google.golang.org/grpc/health/grpc_health_v1"
 	"google.golang.org/grpc/reflection"
 	"google.golang.org/grpc/stats"
 
-	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/proto/kvstatus"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
-// handshakeWithin bounds the time that a connection may take to say who it is.
-const handshakeWithin = 10 * time.Second
+// handshakeTimeout limits connection setup, including TLS.
+const handshakeTimeout = 10 * time.Second
 
-// ioBufferBytes is the size of the read and the write buffer of a connection that
-// is busy: page streams run 1.5 times as fast as with gRPC's 32 KiB. An idle
-// connection has none.
+// ioBufferBytes is the read and write buffer size of a busy connection. Page streams run 1.5 times
+// faster than with gRPC's default of 32 KiB. Idle connections hold no buffers.
 const ioBufferBytes = 512 << 10
 
-// Flow control windows. Above gRPC's default its estimator is off, which would
-// add a ping to each round trip; a stream of pages keeps 2 MiB on the way.
+// Fixed flow-control windows. Setting them disables gRPC's bandwidth estimator, which would add a
+// ping to every round trip.
 const (
 	streamWindowBytes = 2 << 20
 	connWindowBytes   = 4 << 20
 )
 
-// Config is what a Server needs. All fields are required unless they say so.
+// Config holds the dependencies of a Server. Fields are required unless noted.
 type Config struct {
-	Node     Node
-	Admin    kvtierv1.AdminServiceServer
-	Accounts *Accounts
-	TLS      *tls.Config   // of TCP listeners; nil: in the clear
-	Stats    stats.Handler // tracing; nil: none
-	// Identify says whom a client's certificate names, whose chain was verified. An
-	// error refuses its calls. nil: certificates name nobody.
-	Identify func(*x509.Certificate) (Holder, error)
-	// MaxCallsInFlight bounds the calls that run at once, attachment streams apart.
+	Identity    datadir.Identity
+	Hierarchy   *tier.Hierarchy
+	Attachments *attach.Manager
+	Locator     *locate.Locator
+	Sessions    *sessions.Manager // nil on a standalone node
+	Admin       kvtierv1.AdminServiceServer
+
+	Accounts          *auth.Accounts
+	Certs             *auth.CertReloader // nil serves TCP without TLS
+	RequireClientCert bool
+
+	// MaxCallsInFlight limits concurrent calls, excluding Attach streams.
 	MaxCallsInFlight int
-	// MaxStreamsPerConn bounds the calls of one connection.
-	MaxStreamsPerConn uint32
+	// Stats optionally traces calls.
+	Stats stats.Handler
+	// OnRegister, if set, is called for each registered namespace with the engine's prefill rate in
+	// tokens per second, or 0 if unknown.
+	OnRegister func(ns *paging.Namespace, prefillRate float64)
+}
+
+var services = []*grpc.ServiceDesc{
+	&kvtierv1.PagesService_ServiceDesc,
+	&kvtierv1.AdminService_ServiceDesc,
+	&kvtierv1.ClusterService_ServiceDesc,
+	&kvtierv1.SessionsService_ServiceDesc,
 }
 
 // Server serves the gRPC services on any number of listeners.
 type Server struct {
-	grpc   *grpc.Server
-	health *health.Server
-	pages  *pagesService
-	calls  *calls
-	peers  *transport
+	grpc        *grpc.Server
+	health      *health.Server
+	pages       *pagesService
+	interceptor *interceptor
+	creds       *serverCredentials
 }
 
-// New makes a server. It touches memory only.
+// New returns a server that is not yet serving.
 func New(cfg Config) *Server {
-	c := newCalls(cfg.MaxCallsInFlight, cfg.Accounts)
-	peers := newTransport(cfg.Accounts, cfg.TLS, cfg.Identify)
+	c := newInterceptor(cfg.MaxCallsInFlight, cfg.Accounts)
+	creds := newServerCredentials(cfg.Accounts, cfg.Certs, cfg.RequireClientCert)
 	opts := []grpc.ServerOption{
-		grpc.Creds(peers),
+		grpc.Creds(creds),
 		grpc.KeepaliveParams(kvstatus.ServerKeepalive()),
 		grpc.KeepaliveEnforcementPolicy(kvstatus.ServerEnforcement()),
-		grpc.MaxConcurrentStreams(cfg.MaxStreamsPerConn),
-		grpc.ConnectionTimeout(handshakeWithin),
+		grpc.MaxConcurrentStreams(uint32(cfg.MaxCallsInFlight)),
+		grpc.ConnectionTimeout(handshakeTimeout),
 		grpc.ReadBufferSize(ioBufferBytes),
 		grpc.WriteBufferSize(ioBufferBytes),
 		grpc.InitialWindowSize(streamWindowBytes),
@@ -82,41 +98,39 @@ func New(cfg Config) *Server {
 	if cfg.Stats != nil {
 		opts = append(opts, grpc.StatsHandler(cfg.Stats))
 	}
-	s := &Server{grpc: grpc.NewServer(opts...), health: health.NewServer(), calls: c, peers: peers}
-	s.pages = newPagesService(cfg.Node, cfg.Accounts, c)
+	s := &Server{grpc: grpc.NewServer(opts...), health: health.NewServer(), interceptor: c, creds: creds}
+	s.pages = newPagesService(cfg, c.metrics)
 	kvtierv1.RegisterPagesServiceServer(s.grpc, s.pages)
 	kvtierv1.RegisterAdminServiceServer(s.grpc, cfg.Admin)
-	kvtierv1.RegisterClusterServiceServer(s.grpc, &clusterService{node: cfg.Node, accounts: cfg.Accounts})
-	kvtierv1.RegisterSessionsServiceServer(s.grpc, &sessionsService{node: cfg.Node, accounts: cfg.Accounts})
+	kvtierv1.RegisterClusterServiceServer(s.grpc, &clusterService{locator: cfg.Locator, accounts: cfg.Accounts})
+	kvtierv1.RegisterSessionsServiceServer(s.grpc, &sessionsService{sessions: cfg.Sessions, attachments: cfg.Attachments, accounts: cfg.Accounts})
 	healthv1.RegisterHealthServer(s.grpc, s.health)
 	reflection.Register(s.grpc)
 	s.SetServing(false)
 	return s
 }
 
-// SetServing is what the health service answers from now on.
+// SetServing sets the status reported by the gRPC health service.
 func (s *Server) SetServing(ok bool) {
 	status := healthv1.HealthCheckResponse_NOT_SERVING
 	if ok {
 		status = healthv1.HealthCheckResponse_SERVING
 	}
 	s.health.SetServingStatus("", status)
-	s.health.SetServingStatus(kvtierv1.PagesService_ServiceDesc.ServiceName, status)
-	s.health.SetServingStatus(kvtierv1.AdminService_ServiceDesc.ServiceName, status)
-	s.health.SetServingStatus(kvtierv1.ClusterService_ServiceDesc.ServiceName, status)
-	s.health.SetServingStatus(kvtierv1.SessionsService_ServiceDesc.ServiceName, status)
+	for _, service := range services {
+		s.health.SetServingStatus(service.ServiceName, status)
+	}
 }
 
 // Serve accepts connections on l until Stop. It takes ownership of l.
 func (s *Server) Serve(l net.Listener) error { return s.grpc.Serve(l) }
 
-// Stop stops accepting, waits for running calls until ctx ends, then cuts them,
-// and returns when every handler has returned. Attachment streams end when the
-// node ends their attachments: the caller does that first.
+// Stop closes the listeners, lets running calls finish until ctx ends, then cancels them and waits
+// for their handlers. Call attach.Manager.BeginShutdown first to end the Attach streams.
 func (s *Server) Stop(ctx context.Context) {
 	s.health.Shutdown()
 	done := make(chan struct{})
-	go func() { // owner: this call; exits when all calls have ended, which Stop forces
+	go func() {
 		defer close(done)
 		s.grpc.GracefulStop()
 	}()
@@ -127,38 +141,4 @@ func (s *Server) Stop(ctx context.Context) {
 		<-done
 	}
 	s.pages.streams.Wait()
-}
-
-// InFlight is the number of calls running, attachment streams apart.
-func (s *Server) InFlight() int { return int(s.calls.places.Used()) }
-
-// Metrics counts calls since the start.
-type Metrics struct {
-	Calls    []CallMetrics
-	InFlight int    // calls running now
-	Refused  uint64 // calls refused because too many were running
-	// RefusedPeers counts connections that were refused: no TLS, a certificate of
-	// another authority, of another cluster or expired, no HTTP/2.
-	RefusedPeers uint64
-}
-
-// Metrics reads the counters.
-func (s *Server) Metrics() Metrics {
-	return Metrics{Calls: s.calls.metrics(), InFlight: s.InFlight(), Refused: s.calls.refused.Load(), RefusedPeers: s.peers.refused.Load()}
-}
-
-// admin lets only operators and those who may read reach the AdminService, and only
-// operators change anything.
-func (a *Accounts) admin(ctx context.Context, changes bool) error {
-	c, err := a.caller(ctx)
-	if err != nil {
-		return err
-	}
-	if !c.Admin {
-		return fmt.Errorf("the AdminService is for the owner of the socket, root, and tokens or certificates with the role operator or read-only: %w", paging.ErrDenied)
-	}
-	if changes && c.Role == RoleReadOnly {
-		return fmt.Errorf("this changes the cluster: it needs the role operator, the caller's is read-only: %w", paging.ErrDenied)
-	}
-	return nil
 }

@@ -7,260 +7,270 @@ import (
 	"math"
 	"time"
 
-	"google.golang.org/grpc"
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/server/attach"
+	"github.com/kvtier/kvtier/server/auth"
+	"github.com/kvtier/kvtier/server/sessions"
 	"google.golang.org/protobuf/types/known/durationpb"
 
-	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
-// Sessions are the sessions of the node's cluster. The tenant in a request is whose
-// they are, as authenticated; none, where that is allowed: of all. Methods are safe for
-// concurrent use; errors are the sentinels of package paging.
-type Sessions interface {
-	Open(ctx context.Context, r *kvtierv1.OpenSessionRequest) (*kvtierv1.OpenSessionResponse, error)
-	Append(ctx context.Context, r *kvtierv1.AppendSessionRequest) (*kvtierv1.AppendSessionResponse, error)
-	Get(ctx context.Context, r *kvtierv1.GetSessionRequest) (*kvtierv1.GetSessionResponse, error)
-	List(ctx context.Context, r *kvtierv1.ListSessionsRequest) (*kvtierv1.ListSessionsResponse, error)
-	Share(ctx context.Context, r *kvtierv1.ShareSessionRequest) (*kvtierv1.ShareSessionResponse, error)
-	Retain(ctx context.Context, r *kvtierv1.RetainSessionRequest) (*kvtierv1.RetainSessionResponse, error)
-	CloseSession(ctx context.Context, r *kvtierv1.CloseSessionRequest) (*kvtierv1.CloseSessionResponse, error)
-	CancelMigration(ctx context.Context, r *kvtierv1.CancelMigrationRequest) (*kvtierv1.CancelMigrationResponse, error)
-	// Migrate and WatchSessions send until they have nothing more to say, or ctx ends.
-	Migrate(ctx context.Context, r *kvtierv1.MigrateSessionRequest, send func(*kvtierv1.MigrateSessionResponse) error) error
-	WatchSessions(ctx context.Context, r *kvtierv1.WatchSessionsRequest, send func(*kvtierv1.SessionEvent) error) error
-	// Names returns names of a session and its namespace; to 0: up to its end.
-	Names(ctx context.Context, tenant, session string, from, to uint64) (paging.NamespaceID, []paging.BlockHash, error)
-}
+var errStandalone = fmt.Errorf("sessions require a cluster; start the node with --bootstrap (a single node is enough) or --join: %w", paging.ErrIncompatible)
 
-// sessionsService is the SessionsService.
+// sessionsService implements kvtierv1.SessionsServiceServer. Each handler overwrites the request's
+// tenant and audit identity with authenticated values before passing it on.
 type sessionsService struct {
 	kvtierv1.UnimplementedSessionsServiceServer
-	node     Node
-	accounts *Accounts
+	sessions    *sessions.Manager // nil on a standalone node
+	attachments *attach.Manager
+	accounts    *auth.Accounts
 }
 
-// access is what a call does to sessions.
+// access is the permission that a call needs.
 type access uint8
 
 const (
-	looks access = iota
-	looksAtAll
-	changes
+	accessRead access = iota
+	accessList        // like accessRead, but an administrator may omit the tenant to see all
+	accessWrite
 )
 
-// enter says whose sessions the caller means, and gives those of the node.
-func (s *sessionsService) enter(ctx context.Context, asked *string, what access) (Sessions, error) {
-	if err := expired(ctx); err != nil {
-		return nil, err
+// authorize checks the caller's permission and sets *tenant to the tenant the call acts for.
+func (s *sessionsService) authorize(ctx context.Context, tenant *string, need access) error {
+	if err := contextError(ctx); err != nil {
+		return err
 	}
-	c, err := s.accounts.caller(ctx)
+	c, err := s.accounts.Authenticate(ctx)
 	if err != nil {
-		return nil, err
+		return err
 	}
 	switch {
-	case c.Admin && c.Role == RoleReadOnly && what == changes:
-		return nil, fmt.Errorf("this changes a session: the caller's role is read-only: %w", paging.ErrDenied)
-	case c.Admin && (*asked != "" || what == looksAtAll):
+	case c.Admin && c.Role == auth.RoleReadOnly && need == accessWrite:
+		return fmt.Errorf("the read-only role cannot modify sessions: %w", paging.ErrDenied)
+	case c.Admin && (*tenant != "" || need == accessList):
+	// Administrators may act for any tenant.
 	case c.Tenant == "" && c.Admin:
-		return nil, invalid("name the tenant whose session it is (--tenant)")
+		return invalid("specify the session's tenant (--tenant)")
 	case c.Tenant == "":
-		return nil, fmt.Errorf("sessions: the caller is of no tenant and no operator: %w", paging.ErrDenied)
+		return fmt.Errorf("sessions require a tenant or the operator role: %w", paging.ErrDenied)
 	default:
-		*asked = c.Tenant // an engine's word for it is not read
+		*tenant = c.Tenant
 	}
-	return s.node.Sessions()
+	if s.sessions == nil {
+		return errStandalone
+	}
+	return nil
 }
 
-// OpenSession implements SessionsServiceServer.
-func (s *sessionsService) OpenSession(ctx context.Context, m *kvtierv1.OpenSessionRequest) (*kvtierv1.OpenSessionResponse, error) {
-	sessions, err := s.enter(ctx, &m.Tenant, changes)
-	if err != nil {
-		return nil, err
+// auditName returns the caller's name if the call should be audited: it is forced, or an
+// administrator acts for an explicit tenant. It returns "" for an engine's routine calls.
+func (s *sessionsService) auditName(ctx context.Context, tenant string, forced bool) string {
+	c, _ := s.accounts.Authenticate(ctx) // authorize reports the error
+	if forced || (tenant != "" && c.Admin) {
+		return c.String()
 	}
-	m.Asker = s.accounts.Who(ctx)
-	watcher, err := optionalID("attachment", m.GetAttachment())
-	if err != nil {
-		return nil, err
-	}
-	if watcher == nil {
-		return sessions.Open(ctx, m)
-	}
-	caller, err := s.accounts.caller(ctx)
-	if err != nil {
-		return nil, err
-	}
-	att, err := s.node.Attachment(caller, *watcher)
-	if err != nil {
-		return nil, err
-	}
-	if caller.Tenant != m.GetTenant() {
-		return nil, invalid("the attachment is of tenant %q, the session of %q", caller.Tenant, m.GetTenant())
-	}
-	a, err := sessions.Open(ctx, m)
-	if err == nil {
-		err = att.WatchSession(m.GetSession())
-	}
-	return a, err
+	return ""
 }
 
-// AppendSession implements SessionsServiceServer.
+// OpenSession opens a session and optionally subscribes an attachment to its events.
+func (s *sessionsService) OpenSession(ctx context.Context, m *kvtierv1.OpenSessionRequest) (resp *kvtierv1.OpenSessionResponse, err error) {
+	m.Asker = s.accounts.CallerName(ctx)
+	if err := s.authorize(ctx, &m.Tenant, accessWrite); err != nil {
+		return nil, err
+	}
+	watcher, err := s.findWatcher(ctx, m)
+	if err != nil {
+		return nil, err
+	}
+
+	// Opening can wait for a whole migration, which must not delay shutdown.
+	err = s.attachments.RunUntilShutdown(ctx, func(ctx context.Context) (err error) {
+		resp, err = s.sessions.Open(ctx, m)
+		return err
+	})
+	if err == nil && watcher != nil {
+		err = watcher.WatchSession(s.sessions, m.GetSession())
+	}
+	return resp, err
+}
+
+// findWatcher returns the attachment named in m, or nil if m names none.
+func (s *sessionsService) findWatcher(ctx context.Context, m *kvtierv1.OpenSessionRequest) (*attach.Attachment, error) {
+	attachmentID, err := decodeOptionalID("attachment", m.GetAttachment())
+	if err != nil || attachmentID == nil {
+		return nil, err
+	}
+	caller, err := s.accounts.Authenticate(ctx)
+	if err != nil {
+		return nil, err
+	}
+	att, err := s.attachments.FindActive(caller, *attachmentID)
+	if err == nil && caller.Tenant != m.GetTenant() {
+		return nil, invalid("the attachment belongs to tenant %q, but the session to %q", caller.Tenant, m.GetTenant())
+	}
+	return att, err
+}
+
+// AppendSession appends block hashes to a session.
 func (s *sessionsService) AppendSession(ctx context.Context, m *kvtierv1.AppendSessionRequest) (*kvtierv1.AppendSessionResponse, error) {
-	sessions, err := s.enter(ctx, &m.Tenant, changes)
-	if err != nil {
+	if err := s.authorize(ctx, &m.Tenant, accessWrite); err != nil {
 		return nil, err
 	}
-	return sessions.Append(ctx, m)
+	return s.sessions.Append(ctx, m)
 }
 
-// GetSession implements SessionsServiceServer.
+// GetSession describes a session.
 func (s *sessionsService) GetSession(ctx context.Context, m *kvtierv1.GetSessionRequest) (*kvtierv1.GetSessionResponse, error) {
-	sessions, err := s.enter(ctx, &m.Tenant, looks)
-	if err != nil {
+	if err := s.authorize(ctx, &m.Tenant, accessRead); err != nil {
 		return nil, err
 	}
-	return sessions.Get(ctx, m)
+	return s.sessions.Get(ctx, m)
 }
 
-// ListSessions implements SessionsServiceServer.
+// ListSessions lists sessions.
 func (s *sessionsService) ListSessions(ctx context.Context, m *kvtierv1.ListSessionsRequest) (*kvtierv1.ListSessionsResponse, error) {
-	sessions, err := s.enter(ctx, &m.Tenant, looksAtAll)
-	if err != nil {
+	if err := s.authorize(ctx, &m.Tenant, accessList); err != nil {
 		return nil, err
 	}
-	return sessions.List(ctx, m)
+	return s.sessions.List(ctx, m)
 }
 
-// ShareSession implements SessionsServiceServer.
+// ShareSession shares a session's blocks.
 func (s *sessionsService) ShareSession(ctx context.Context, m *kvtierv1.ShareSessionRequest) (*kvtierv1.ShareSessionResponse, error) {
-	sessions, err := s.enter(ctx, &m.Tenant, changes)
-	if err != nil {
+	if err := s.authorize(ctx, &m.Tenant, accessWrite); err != nil {
 		return nil, err
 	}
-	return sessions.Share(ctx, m)
+	return s.sessions.Share(ctx, m)
 }
 
-// RetainSession implements SessionsServiceServer.
+// RetainSession sets a session's retention.
 func (s *sessionsService) RetainSession(ctx context.Context, m *kvtierv1.RetainSessionRequest) (*kvtierv1.RetainSessionResponse, error) {
-	named := m.GetTenant() != ""
-	sessions, err := s.enter(ctx, &m.Tenant, changes)
-	if err != nil {
+	m.Asker = s.auditName(ctx, m.GetTenant(), false)
+	if err := s.authorize(ctx, &m.Tenant, accessWrite); err != nil {
 		return nil, err
 	}
-	m.Asker = ""
-	if c, _ := s.accounts.caller(ctx); named && c.Admin {
-		m.Asker = c.String()
-	}
-	return sessions.Retain(ctx, m)
+	return s.sessions.Retain(ctx, m)
 }
 
-// CloseSession implements SessionsServiceServer.
+// CloseSession closes a session.
 func (s *sessionsService) CloseSession(ctx context.Context, m *kvtierv1.CloseSessionRequest) (*kvtierv1.CloseSessionResponse, error) {
-	named := m.GetTenant() != ""
-	sessions, err := s.enter(ctx, &m.Tenant, changes)
-	if err != nil {
+	m.Asker = s.auditName(ctx, m.GetTenant(), m.GetForced())
+	if err := s.authorize(ctx, &m.Tenant, accessWrite); err != nil {
 		return nil, err
 	}
-	m.Asker = ""
-	if c, _ := s.accounts.caller(ctx); m.GetForced() || named && c.Admin {
-		m.Asker = c.String()
-	}
-	return sessions.CloseSession(ctx, m)
+	return s.sessions.CloseSession(ctx, m)
 }
 
-// CancelMigration implements SessionsServiceServer.
+// CancelMigration aborts a session's migration.
 func (s *sessionsService) CancelMigration(ctx context.Context, m *kvtierv1.CancelMigrationRequest) (*kvtierv1.CancelMigrationResponse, error) {
-	sessions, err := s.enter(ctx, &m.Tenant, changes)
-	if err != nil {
+	m.Asker = s.accounts.CallerName(ctx)
+	if err := s.authorize(ctx, &m.Tenant, accessWrite); err != nil {
 		return nil, err
 	}
-	m.Asker = s.accounts.Who(ctx)
-	return sessions.CancelMigration(ctx, m)
+	return s.sessions.CancelMigration(ctx, m)
 }
 
-// MigrateSession implements SessionsServiceServer.
-func (s *sessionsService) MigrateSession(m *kvtierv1.MigrateSessionRequest, stream grpc.ServerStreamingServer[kvtierv1.MigrateSessionResponse]) error {
-	what := changes
+// MigrateSession migrates a session and streams the progress.
+func (s *sessionsService) MigrateSession(m *kvtierv1.MigrateSessionRequest, stream kvtierv1.SessionsService_MigrateSessionServer) error {
+	need := accessWrite
 	if m.GetDryRun() {
-		what = looks
+		need = accessRead
 	}
-	sessions, err := s.enter(stream.Context(), &m.Tenant, what)
-	if err != nil {
+	m.Asker = s.accounts.CallerName(stream.Context())
+	if err := s.authorize(stream.Context(), &m.Tenant, need); err != nil {
 		return err
 	}
-	m.Asker = s.accounts.Who(stream.Context())
-	return sessions.Migrate(stream.Context(), m, stream.Send)
-}
-
-// WatchSessions implements SessionsServiceServer.
-func (s *sessionsService) WatchSessions(m *kvtierv1.WatchSessionsRequest, stream grpc.ServerStreamingServer[kvtierv1.WatchSessionsResponse]) error {
-	what := looksAtAll
-	if len(m.GetSessions()) > 0 { // they are one tenant's
-		what = looks
-	}
-	sessions, err := s.enter(stream.Context(), &m.Tenant, what)
-	if err != nil {
-		return err
-	}
-	return sessions.WatchSessions(stream.Context(), m, func(e *kvtierv1.SessionEvent) error {
-		return stream.Send(&kvtierv1.WatchSessionsResponse{Event: e})
+	return s.attachments.RunUntilShutdown(stream.Context(), func(ctx context.Context) error {
+		return s.sessions.Migrate(ctx, m, stream.Send)
 	})
 }
 
-// chainFields are the fields of a request that a session range stands for.
+// WatchSessions streams session events until the client cancels or the node shuts down.
+func (s *sessionsService) WatchSessions(m *kvtierv1.WatchSessionsRequest, stream kvtierv1.SessionsService_WatchSessionsServer) error {
+	need := accessList
+	if len(m.GetSessions()) > 0 { // session names are scoped to one tenant
+		need = accessRead
+	}
+	if err := s.authorize(stream.Context(), &m.Tenant, need); err != nil {
+		return err
+	}
+	watch, err := s.sessions.Watch(m.GetTenant(), m.GetSessions())
+	if err != nil {
+		return err
+	}
+	defer watch.Close()
+	return s.attachments.RunUntilShutdown(stream.Context(), func(ctx context.Context) error {
+		for {
+			events, err := watch.Next(ctx)
+			if err != nil {
+				return err
+			}
+			for _, e := range events {
+				if err := stream.Send(&kvtierv1.WatchSessionsResponse{Event: e}); err != nil {
+					return err
+				}
+			}
+		}
+	})
+}
+
+// chainFields points to the request fields that a session range fills in.
 type chainFields struct {
-	namespace, names *[]byte
-	first            *uint32              // nil: the request has none
-	timeout          *durationpb.Duration // of the request; none: the call's
+	namespace, hashes *[]byte
+	first             *uint32              // nil if the request has no such field
+	timeout           *durationpb.Duration // nil to use the call's deadline
 }
 
-// fill is fill for a unary call.
-func (p *pagesService) fill(ctx context.Context, r *kvtierv1.SessionRange, f chainFields) error {
+// resolveRange calls resolveSessionRange for the authenticated caller.
+func (p *pagesService) resolveSessionRange(ctx context.Context, r *kvtierv1.SessionRange, f chainFields) error {
 	if r == nil {
 		return nil
 	}
-	c, err := p.caller(ctx)
+	c, err := p.authenticate(ctx)
 	if err != nil {
 		return err
 	}
-	return fill(ctx, p.node, c.Tenant, r, f)
+	return resolveSessionRange(ctx, p.Sessions, c.Tenant, r, f)
 }
 
-// namesLeast is how long names may take to be found, however short the time for their pages
-// is: those of a session of another node come from there.
-const namesLeast = time.Second
+// minRangeTimeout is the minimum time allowed to resolve a session range, however short the page
+// timeout is, because the hashes may have to come from another node.
+const minRangeTimeout = time.Second
 
-// fill replaces a session range by the names of its blocks. It may wait for other nodes.
-func fill(ctx context.Context, node Node, tenant string, r *kvtierv1.SessionRange, f chainFields) error {
+// rangeContext limits ctx to the time allowed for resolving the range.
+func (f chainFields) rangeContext(ctx context.Context) (context.Context, context.CancelFunc) {
+	if timeout := f.timeout.AsDuration(); timeout > 0 {
+		return context.WithTimeout(ctx, max(timeout, minRangeTimeout))
+	}
+	return ctx, func() {}
+}
+
+// resolveSessionRange fills f with the namespace and block hashes of r. It does nothing for a nil r.
+func resolveSessionRange(ctx context.Context, source *sessions.Manager, tenant string, r *kvtierv1.SessionRange, f chainFields) error {
 	if r == nil {
 		return nil
 	}
-	if len(*f.names) > 0 {
-		return invalid("block_hashes and session_range: give one of them")
+	if len(*f.hashes) > 0 {
+		return invalid("block_hashes and session_range are mutually exclusive")
 	}
-	sessions, err := node.Sessions()
+	if source == nil {
+		return errStandalone
+	}
+	ctx, cancel := f.rangeContext(ctx)
+	defer cancel()
+	ns, hashes, err := source.Names(ctx, tenant, r.GetSession(), r.GetFromBlock(), r.GetToBlock())
 	if err != nil {
 		return err
 	}
-	if within := f.timeout.AsDuration(); within > 0 {
-		var cancel context.CancelFunc
-		ctx, cancel = context.WithTimeout(ctx, max(within, namesLeast))
-		defer cancel()
-	}
-	ns, names, err := sessions.Names(ctx, tenant, r.GetSession(), r.GetFromBlock(), r.GetToBlock())
-	if err != nil {
-		return err
-	}
-	if len(names) == 0 {
-		return fmt.Errorf("session %q has no blocks from %d on: %w", r.GetSession(), r.GetFromBlock(), paging.ErrNotFound)
+	if len(hashes) == 0 {
+		return fmt.Errorf("session %q has no blocks at or after position %d: %w", r.GetSession(), r.GetFromBlock(), paging.ErrNotFound)
 	}
 	if given := *f.namespace; len(given) > 0 && !bytes.Equal(given, ns[:]) {
-		return invalid("namespace_id: session %q is of namespace %s, not of this one", r.GetSession(), ns.Short())
+		return invalid("namespace_id does not match session %q, which uses namespace %s", r.GetSession(), ns.Short())
 	}
 	*f.namespace = ns[:]
-	for i := range names {
-		*f.names = append(*f.names, names[i][:]...)
-	}
+	*f.hashes = paging.PackHashes(hashes)
 	if f.first != nil {
 		*f.first = uint32(min(r.GetFromBlock(), math.MaxUint32))
 	}

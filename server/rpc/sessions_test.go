@@ -7,135 +7,84 @@ import (
 	"testing/synctest"
 	"time"
 
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/server/auth"
 	"google.golang.org/protobuf/types/known/durationpb"
 
-	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
-// fakeSessions notes for which tenant it was called.
-type fakeSessions struct {
-	asker string
-	Sessions
-	tenant string
-	called bool
-}
-
-// clusterNode is a node whose cluster has those sessions.
-type clusterNode struct {
-	Node
-	sessions *fakeSessions
-}
-
-func (n clusterNode) Sessions() (Sessions, error) { return n.sessions, nil }
-
-func note[A any](f *fakeSessions, tenant string) (*A, error) {
-	f.tenant, f.called = tenant, true
-	return nil, nil
-}
-
-func (f *fakeSessions) Open(_ context.Context, r *kvtierv1.OpenSessionRequest) (*kvtierv1.OpenSessionResponse, error) {
-	f.asker = r.GetAsker()
-	return note[kvtierv1.OpenSessionResponse](f, r.GetTenant())
-}
-
-func (f *fakeSessions) Append(_ context.Context, r *kvtierv1.AppendSessionRequest) (*kvtierv1.AppendSessionResponse, error) {
-	return note[kvtierv1.AppendSessionResponse](f, r.GetTenant())
-}
-
-func (f *fakeSessions) Get(_ context.Context, r *kvtierv1.GetSessionRequest) (*kvtierv1.GetSessionResponse, error) {
-	return note[kvtierv1.GetSessionResponse](f, r.GetTenant())
-}
-
-func (f *fakeSessions) List(_ context.Context, r *kvtierv1.ListSessionsRequest) (*kvtierv1.ListSessionsResponse, error) {
-	return note[kvtierv1.ListSessionsResponse](f, r.GetTenant())
-}
-
-func (f *fakeSessions) Share(_ context.Context, r *kvtierv1.ShareSessionRequest) (*kvtierv1.ShareSessionResponse, error) {
-	return note[kvtierv1.ShareSessionResponse](f, r.GetTenant())
-}
-
-func (f *fakeSessions) Retain(_ context.Context, r *kvtierv1.RetainSessionRequest) (*kvtierv1.RetainSessionResponse, error) {
-	f.asker = r.GetAsker()
-	return note[kvtierv1.RetainSessionResponse](f, r.GetTenant())
-}
-
-func (f *fakeSessions) CloseSession(_ context.Context, r *kvtierv1.CloseSessionRequest) (*kvtierv1.CloseSessionResponse, error) {
-	f.asker = r.GetAsker()
-	return note[kvtierv1.CloseSessionResponse](f, r.GetTenant())
-}
-
-func (f *fakeSessions) CancelMigration(_ context.Context, r *kvtierv1.CancelMigrationRequest) (*kvtierv1.CancelMigrationResponse, error) {
-	f.asker = r.GetAsker()
-	return note[kvtierv1.CancelMigrationResponse](f, r.GetTenant())
-}
-
-// Names finds none before the caller's time is over.
-func (f *fakeSessions) Names(ctx context.Context, _, _ string, _, _ uint64) (ns paging.NamespaceID, _ []paging.BlockHash, err error) {
-	<-ctx.Done()
-	return ns, nil, paging.ErrExpired
-}
-
-// The names of a range may take as long as the pages, and a second in any case.
-func TestTimeForTheNamesOfARange(t *testing.T) {
+func TestSessionRangeTimeout(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		for timeout, want := range map[time.Duration]time.Duration{0: time.Minute, 10 * time.Millisecond: namesLeast, 3 * time.Second: 3 * time.Second} {
-			ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
-			began := time.Now()
-			err := fill(ctx, clusterNode{sessions: &fakeSessions{}}, "a", &kvtierv1.SessionRange{}, chainFields{names: new([]byte), timeout: durationpb.New(timeout)})
-			if took := time.Since(began); !errors.Is(err, paging.ErrExpired) || took != want {
-				t.Errorf("%v: %v after %v, want %v", timeout, err, took, want)
+		callCtx, cancel := context.WithTimeout(t.Context(), time.Minute)
+		defer cancel()
+		for timeout, want := range map[time.Duration]time.Duration{0: time.Minute, 10 * time.Millisecond: minRangeTimeout, 3 * time.Second: 3 * time.Second} {
+			ctx, cancel := chainFields{timeout: durationpb.New(timeout)}.rangeContext(callCtx)
+			if deadline, _ := ctx.Deadline(); time.Until(deadline) != want {
+				t.Errorf("page timeout %v: range timeout is %v, want %v", timeout, time.Until(deadline), want)
 			}
 			cancel()
 		}
 	})
 }
 
-// Who may do what with whose sessions: engines with their tenant's, whatever they name;
-// operators with those that they name; who only reads changes nothing.
-func TestWhoseSessions(t *testing.T) {
+// authorizedCall records a request as it would reach the session manager.
+type authorizedCall struct {
+	called bool
+	tenant string
+	asker  string
+}
+
+// invoke calls a handler of a standalone node, which returns errStandalone once it has authorized
+// and rewritten the request.
+func invoke[Req interface{ GetTenant() string }, Resp any](ctx context.Context, got *authorizedCall, handler func(context.Context, Req) (Resp, error), req Req) error {
+	if _, err := handler(ctx, req); !errors.Is(err, errStandalone) {
+		return err
+	}
+	*got = authorizedCall{called: true, tenant: req.GetTenant()}
+	if audited, ok := any(req).(interface{ GetAsker() string }); ok {
+		got.asker = audited.GetAsker()
+	}
+	return nil
+}
+
+// Engines always act for their own tenant, operators for the tenant they name, and read-only callers
+// cannot modify anything.
+func TestSessionAuthorization(t *testing.T) {
 	a := testAccounts()
-	engine, operator, reader := call(a.remote(), "Bearer "+engineToken), call(a.remote(), "Bearer "+operatorToken), call(a.remote(), "Bearer "+readToken)
-	root, nobody := call(a.local(0, 1), ""), call(a.remote(), "")
-	node := call(Caller{Node: "n1"}, "")
-	f := &fakeSessions{}
-	s := &sessionsService{accounts: a, node: clusterNode{sessions: f}}
+	engine, operator, reader := callContext(a.Anonymous(), "Bearer "+engineToken), callContext(a.Anonymous(), "Bearer "+operatorToken), callContext(a.Anonymous(), "Bearer "+readToken)
+	root, nobody := callContext(a.Local(0, 1), ""), callContext(a.Anonymous(), "")
+	node := callContext(auth.Caller{Node: "n1"}, "")
+	f := &authorizedCall{}
+	s := &sessionsService{accounts: a}
 	reads := map[string]func(context.Context, string) error{
 		"get": func(ctx context.Context, tenant string) error {
-			_, err := s.GetSession(ctx, &kvtierv1.GetSessionRequest{Tenant: tenant})
-			return err
+			return invoke(ctx, f, s.GetSession, &kvtierv1.GetSessionRequest{Tenant: tenant})
 		},
 	}
 	lists := map[string]func(context.Context, string) error{
 		"list": func(ctx context.Context, tenant string) error {
-			_, err := s.ListSessions(ctx, &kvtierv1.ListSessionsRequest{Tenant: tenant})
-			return err
+			return invoke(ctx, f, s.ListSessions, &kvtierv1.ListSessionsRequest{Tenant: tenant})
 		},
 	}
 	writes := map[string]func(context.Context, string) error{
 		"open": func(ctx context.Context, tenant string) error {
-			_, err := s.OpenSession(ctx, &kvtierv1.OpenSessionRequest{Tenant: tenant})
-			return err
+			return invoke(ctx, f, s.OpenSession, &kvtierv1.OpenSessionRequest{Tenant: tenant})
 		},
 		"append": func(ctx context.Context, tenant string) error {
-			_, err := s.AppendSession(ctx, &kvtierv1.AppendSessionRequest{Tenant: tenant})
-			return err
+			return invoke(ctx, f, s.AppendSession, &kvtierv1.AppendSessionRequest{Tenant: tenant})
 		},
 		"share": func(ctx context.Context, tenant string) error {
-			_, err := s.ShareSession(ctx, &kvtierv1.ShareSessionRequest{Tenant: tenant})
-			return err
+			return invoke(ctx, f, s.ShareSession, &kvtierv1.ShareSessionRequest{Tenant: tenant})
 		},
 		"retain": func(ctx context.Context, tenant string) error {
-			_, err := s.RetainSession(ctx, &kvtierv1.RetainSessionRequest{Tenant: tenant})
-			return err
+			return invoke(ctx, f, s.RetainSession, &kvtierv1.RetainSessionRequest{Tenant: tenant})
 		},
 		"close": func(ctx context.Context, tenant string) error {
-			_, err := s.CloseSession(ctx, &kvtierv1.CloseSessionRequest{Tenant: tenant})
-			return err
+			return invoke(ctx, f, s.CloseSession, &kvtierv1.CloseSessionRequest{Tenant: tenant})
 		},
 		"cancel": func(ctx context.Context, tenant string) error {
-			_, err := s.CancelMigration(ctx, &kvtierv1.CancelMigrationRequest{Tenant: tenant})
-			return err
+			return invoke(ctx, f, s.CancelMigration, &kvtierv1.CancelMigrationRequest{Tenant: tenant})
 		},
 	}
 	const all = "(all)"
@@ -143,7 +92,7 @@ func TestWhoseSessions(t *testing.T) {
 		name                 string
 		ctx                  context.Context
 		named                string
-		reads, lists, writes string // tenant that is acted for; "": refused
+		reads, lists, writes string // expected tenant; empty if denied
 		why                  error
 	}{
 		{"engine", engine, "", "a", "a", "a", nil},
@@ -153,7 +102,7 @@ func TestWhoseSessions(t *testing.T) {
 		{"reader", reader, "a", "a", "a", "", paging.ErrDenied},
 		{"root of no tenant", root, "", "", all, "", paging.ErrInvalid},
 		{"root, names one", root, "a", "a", "a", "a", nil},
-		{"nobody", nobody, "a", "", "", "", paging.ErrDenied},
+		{"anonymous", nobody, "a", "", "", "", paging.ErrDenied},
 		{"node", node, "a", "", "", "", paging.ErrDenied},
 	} {
 		for _, group := range []struct {
@@ -161,7 +110,7 @@ func TestWhoseSessions(t *testing.T) {
 			want  string
 		}{{reads, c.reads}, {lists, c.lists}, {writes, c.writes}} {
 			for verb, do := range group.calls {
-				*f = fakeSessions{}
+				*f = authorizedCall{}
 				err := do(c.ctx, c.named)
 				got := f.tenant
 				if f.called && got == "" {
@@ -178,30 +127,26 @@ func TestWhoseSessions(t *testing.T) {
 	}
 }
 
-// Who asks is what is authenticated, whatever a client says; an engine that ends a session
-// of its own is nobody to be remembered.
-func TestWhoAsksForSessions(t *testing.T) {
+// The audit identity comes from authentication, never from the request. An engine's routine calls
+// are not audited.
+func TestSessionAuditIdentity(t *testing.T) {
 	a := testAccounts()
-	engine, operator, root := call(a.remote(), "Bearer "+engineToken), call(a.remote(), "Bearer "+operatorToken), call(a.local(0, 1), "")
-	f := &fakeSessions{}
-	s := &sessionsService{accounts: a, node: clusterNode{sessions: f}}
-	const lie = "somebody else"
+	engine, operator, root := callContext(a.Anonymous(), "Bearer "+engineToken), callContext(a.Anonymous(), "Bearer "+operatorToken), callContext(a.Local(0, 1), "")
+	f := &authorizedCall{}
+	s := &sessionsService{accounts: a}
+	const forged = "forged"
 	open := func(ctx context.Context, tenant string) error {
-		_, err := s.OpenSession(ctx, &kvtierv1.OpenSessionRequest{Tenant: tenant, Asker: lie})
-		return err
+		return invoke(ctx, f, s.OpenSession, &kvtierv1.OpenSessionRequest{Tenant: tenant, Asker: forged})
 	}
 	cancel := func(ctx context.Context, tenant string) error {
-		_, err := s.CancelMigration(ctx, &kvtierv1.CancelMigrationRequest{Tenant: tenant, Asker: lie})
-		return err
+		return invoke(ctx, f, s.CancelMigration, &kvtierv1.CancelMigrationRequest{Tenant: tenant, Asker: forged})
 	}
 	retain := func(ctx context.Context, tenant string) error {
-		_, err := s.RetainSession(ctx, &kvtierv1.RetainSessionRequest{Tenant: tenant, Asker: lie})
-		return err
+		return invoke(ctx, f, s.RetainSession, &kvtierv1.RetainSessionRequest{Tenant: tenant, Asker: forged})
 	}
 	ends := func(forced bool) func(context.Context, string) error {
 		return func(ctx context.Context, tenant string) error {
-			_, err := s.CloseSession(ctx, &kvtierv1.CloseSessionRequest{Tenant: tenant, Forced: forced, Asker: lie})
-			return err
+			return invoke(ctx, f, s.CloseSession, &kvtierv1.CloseSessionRequest{Tenant: tenant, Forced: forced, Asker: forged})
 		}
 	}
 	for _, c := range []struct {
@@ -222,7 +167,7 @@ func TestWhoAsksForSessions(t *testing.T) {
 		{"end by force", operator, "", ends(true), "operator of tenant b"},
 		{"end by root", root, "a", ends(false), "uid 0"},
 	} {
-		*f = fakeSessions{}
+		*f = authorizedCall{}
 		if err := c.do(c.ctx, c.tenant); err != nil || f.asker != c.want {
 			t.Errorf("%s by %q: %v; want %q", c.what, f.asker, err, c.want)
 		}

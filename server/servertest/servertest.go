@@ -1,5 +1,4 @@
-// Package servertest runs nodes inside a test, on temporary directories and
-// sockets, and stops them when it ends.
+// Package servertest runs in-process nodes for tests.
 package servertest
 
 import (
@@ -15,39 +14,40 @@ import (
 	"github.com/kvtier/kvtier/gpu/host"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server"
+	"github.com/kvtier/kvtier/server/attach"
+	"github.com/kvtier/kvtier/server/config"
 	"github.com/kvtier/kvtier/tier"
 	"github.com/kvtier/kvtier/tier/hbm"
 	"github.com/kvtier/kvtier/tier/nvme"
 	"github.com/kvtier/kvtier/tier/ram"
 )
 
-// Node is a node that serves in this process.
+// Node is a running in-process node.
 type Node struct {
 	*server.Server
-	Config server.Config // with defaults
+	Config config.Config // with defaults applied
 
 	stop context.CancelFunc
 	done chan struct{}
 	err  error
 }
 
-// Config is a small node in a directory of its own: 32 MiB of RAM, 1 MiB of
-// staging, no HTTP. The directory is short enough for a socket.
-func Config(t testing.TB) server.Config {
+// Config returns the configuration of a small RAM-only node without HTTP.
+func Config(t testing.TB) config.Config {
 	t.Helper()
+	// t.TempDir can exceed the length limit of a socket path.
 	dir, err := os.MkdirTemp("", "kvt")
 	if err != nil {
 		t.Fatal(err)
 	}
 	t.Cleanup(func() { os.RemoveAll(dir) })
-	return server.Config{
-		Socket: filepath.Join(dir, "s"), HTTPListen: server.Off,
-		RAMBytes: 32 << 20, StagingBytes: 1 << 20, StopWithin: 40 * time.Second,
+	return config.Config{
+		Socket: filepath.Join(dir, "s"), HTTPListen: config.Off,
+		RAMBytes: 32 << 20, StagingBytes: 1 << 20, ShutdownTimeout: 40 * time.Second,
 	}
 }
 
-// Drivers are those of a program: RAM in shared memory, segment files on disk, a
-// host device.
+// Drivers returns the production RAM and NVMe drivers, and an HBM driver on an emulated device.
 func Drivers() server.Drivers {
 	d := new(drivers)
 	return server.Drivers{HBM: d.openHBM, RAM: d.openRAM, NVMe: openNVMe}
@@ -55,7 +55,7 @@ func Drivers() server.Drivers {
 
 type drivers struct{ hbm *hbm.Arena }
 
-// deviceTier closes its device too.
+// deviceTier is an HBM arena that owns its device.
 type deviceTier struct {
 	*hbm.Arena
 	device gpu.Device
@@ -63,7 +63,7 @@ type deviceTier struct {
 
 func (t *deviceTier) Close() error { return errors.Join(t.Arena.Close(), t.device.Close()) }
 
-func (d *drivers) openHBM(ctx context.Context, cfg server.Config, log *slog.Logger, added func(string)) (server.HBM, error) {
+func (d *drivers) openHBM(ctx context.Context, cfg config.Config, log *slog.Logger, added func(string)) (attach.HBM, error) {
 	device, err := host.Open(host.Config{MemoryBytes: int64(cfg.HBMBytes) + 1<<20, PageSum: paging.Checksum})
 	if err != nil {
 		return nil, err
@@ -74,7 +74,7 @@ func (d *drivers) openHBM(ctx context.Context, cfg server.Config, log *slog.Logg
 	return &deviceTier{d.hbm, device}, nil
 }
 
-func openNVMe(ctx context.Context, cfg server.Config, dir string, log *slog.Logger) (tier.Durable, error) {
+func openNVMe(ctx context.Context, cfg config.Config, dir string, log *slog.Logger) (tier.Durable, error) {
 	t, err := nvme.Open(ctx, nvme.Config{Dir: dir, BudgetBytes: int64(cfg.NVMeBytes), Logger: log})
 	if err != nil {
 		return nil, err
@@ -82,7 +82,7 @@ func openNVMe(ctx context.Context, cfg server.Config, dir string, log *slog.Logg
 	return t, nil
 }
 
-func (d *drivers) openRAM(ctx context.Context, cfg server.Config, log *slog.Logger, added func(string)) (server.RAM, error) {
+func (d *drivers) openRAM(ctx context.Context, cfg config.Config, log *slog.Logger, added func(string)) (attach.RAM, error) {
 	quotas := map[string]int64{}
 	for _, t := range cfg.Tenants {
 		quotas[t.Name] = int64(t.RAMBytes)
@@ -98,8 +98,8 @@ func (d *drivers) openRAM(ctx context.Context, cfg server.Config, log *slog.Logg
 	return arena, nil
 }
 
-// Start opens a node and serves. The test fails if it does not stop in order.
-func Start(t testing.TB, cfg server.Config, drivers server.Drivers) *Node {
+// Start runs a node until the test ends. The test fails if the node does not shut down cleanly.
+func Start(t testing.TB, cfg config.Config, drivers server.Drivers) *Node {
 	t.Helper()
 	s, err := server.Open(t.Context(), cfg, server.Options{Drivers: drivers, Version: "test"})
 	if err != nil {
@@ -107,7 +107,7 @@ func Start(t testing.TB, cfg server.Config, drivers server.Drivers) *Node {
 	}
 	ctx, cancel := context.WithCancel(context.Background())
 	n := &Node{Server: s, Config: cfg.WithDefaults(), stop: cancel, done: make(chan struct{})}
-	go func() { // owner: the test; exits with Stop
+	go func() {
 		defer close(n.done)
 		n.err = s.Serve(ctx)
 	}()
@@ -119,7 +119,7 @@ func Start(t testing.TB, cfg server.Config, drivers server.Drivers) *Node {
 	return n
 }
 
-// Stop ends the node and says how that went. Idempotent.
+// Stop shuts the node down and returns the result of Serve. It is idempotent.
 func (n *Node) Stop() error {
 	n.stop()
 	<-n.done

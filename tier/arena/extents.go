@@ -250,9 +250,9 @@ func (a *Arena[M]) Extents(name string) []shm.Extent {
 	return list
 }
 
-// HasFDConn counts the processes that may have mapped extents of a tenant: their
+// AddMappers counts the processes that may have mapped extents of a tenant: their
 // memory does not go to another tenant, as it would not be free.
-func (a *Arena[M]) HasFDConn(name string, change int) {
+func (a *Arena[M]) AddMappers(name string, change int) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	if a.mu.closed {

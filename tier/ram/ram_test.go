@@ -157,14 +157,14 @@ func TestExtentsChangeTenant(t *testing.T) {
 	if got := <-added; got != "rich" {
 		t.Errorf("told of extents of %q", got)
 	}
-	a.HasFDConn("rich", 1)
+	a.AddMappers("rich", 1)
 	if _, err := a.Alloc("poor", 4096, 1); !errors.Is(err, paging.ErrNoSpace) {
 		t.Fatalf("the pool is empty: %v", err)
 	}
 	if owners, ok := a.Reclaim("poor", 4096, func(uint32) bool { return true }); ok {
 		t.Fatalf("reclaimed %v although a process may have it mapped", owners)
 	}
-	a.HasFDConn("rich", -1)
+	a.AddMappers("rich", -1)
 	owners, ok := a.Reclaim("poor", 4096, func(uint32) bool { return true })
 	if !ok || len(owners) == 0 {
 		t.Fatal("nothing to reclaim from a tenant that has everything")

@@ -1,0 +1,488 @@
+package admin
+
+import (
+	"cmp"
+	"context"
+	"encoding/binary"
+	"encoding/hex"
+	"fmt"
+	"slices"
+	"strings"
+	"sync"
+	"time"
+
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/server/locate"
+	"google.golang.org/protobuf/types/known/timestamppb"
+
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/server/cluster"
+	"github.com/kvtier/kvtier/server/directory"
+	"github.com/kvtier/kvtier/server/placement"
+	"github.com/kvtier/kvtier/tier"
+)
+
+// BlockHistory serves a peer's request for the history of blocks on this node.
+func (s *Service) BlockHistory(req *kvtierv1.HistoryQuery) (*kvtierv1.HistoryAnswer, error) {
+	ns, hashes, err := decodeBlocks(req.GetNamespaceId(), req.GetBlockHashes())
+	if err != nil {
+		return nil, err
+	}
+	return s.localHistory(ns, hashes)
+}
+
+// localHistory reports what this node holds of each block, or when and why it was removed.
+func (s *Service) localHistory(ns paging.NamespaceID, hashes []paging.BlockHash) (*kvtierv1.HistoryAnswer, error) {
+	removals, complete, err := s.Hierarchy.History(ns, hashes)
+	if err != nil {
+		return nil, err
+	}
+	a := &kvtierv1.HistoryAnswer{}
+	if complete {
+		a.Since = timestamppb.New(s.Monitor.Started)
+	}
+	for _, g := range removals {
+		h := &kvtierv1.BlockHistory{Cause: kvtierv1.GoneCause(g.Reason), Parts: uint64(g.Held.Parts)}
+		h.Unclaimed = s.Cluster != nil && !s.Cluster.WouldClaim(&g.Held)
+		if g.Reason != tier.RemovalUnknown {
+			h.At = timestamppb.New(g.At)
+		}
+		a.Blocks = append(a.Blocks, h)
+	}
+	return a, nil
+}
+
+// maxExplainBlocks limits the blocks in one Explain call.
+const maxExplainBlocks = 4096
+
+// decodeBlocks decodes a namespace ID and packed block hashes.
+func decodeBlocks(id, packed []byte) (ns paging.NamespaceID, hashes []paging.BlockHash, err error) {
+	if len(id) != len(ns) {
+		return ns, nil, invalid("namespace_id has %d bytes, want 32", len(id))
+	}
+	if len(packed) == 0 || len(packed)%len(paging.BlockHash{}) != 0 || len(packed)/len(paging.BlockHash{}) > maxExplainBlocks {
+		return ns, nil, invalid("block_hashes has %d bytes, want 32 for each of 1 to %d blocks", len(packed), maxExplainBlocks)
+	}
+	hashes, err = paging.UnpackHashes(packed)
+	return paging.NamespaceID(id), hashes, err
+}
+
+// Explain reports why blocks hit or miss the cache.
+func (s *Service) Explain(ctx context.Context, m *kvtierv1.ExplainRequest) (*kvtierv1.ExplainResponse, error) {
+	// The namespace may be given in full, as a prefix, or not at all.
+	id := m.GetNamespaceId()
+	if len(id) > 0 && len(id) < len(paging.NamespaceID{}) {
+		found, err := s.namespaceByPrefix(hex.EncodeToString(id))
+		if err != nil {
+			return nil, err
+		}
+		id = found[:]
+		if len(m.GetBlockHashes())+len(m.GetTokens()) == 0 {
+			return &kvtierv1.ExplainResponse{NamespaceId: id}, nil
+		}
+	}
+	if len(id) == 0 && len(m.GetBlockHashes()) >= len(paging.BlockHash{}) {
+		found, err := s.namespaceOfBlock(paging.BlockHash(m.GetBlockHashes()))
+		if err != nil {
+			return nil, err
+		}
+		id = found[:]
+	}
+	packed := m.GetBlockHashes()
+	if len(m.GetTokens()) > 0 {
+		var err error
+		if packed, err = s.hashTokens(id, m.GetTokens()); err != nil {
+			return nil, err
+		}
+	}
+	ns, hashes, err := decodeBlocks(id, packed)
+	if err != nil {
+		return nil, err
+	}
+	known, err := s.Locator.Namespace(ns)
+	if err != nil {
+		return nil, err
+	}
+	x := explanation{svc: s, id: ns, ns: known, hashes: hashes, nodes: map[placement.NodeID]string{}}
+	x.collect(ctx)
+	x.searchOtherNamespaces(ctx)
+	if err := ctx.Err(); err != nil {
+		return nil, err
+	}
+	out := &kvtierv1.ExplainResponse{NamespaceId: ns[:], Tenant: known.Tenant, Model: known.Layout.Model}
+	out.UsableBlocks = uint32(known.Layout.UsablePrefix(0, len(hashes), known.Layout.AllParts(), func(i int) paging.PartSet { return x.reachable[i] }))
+	for i := range hashes {
+		b := x.verdict(i)
+		b.Name = hashes[i][:]
+		out.Blocks = append(out.Blocks, b)
+	}
+	return out, nil
+}
+
+// namespaceOfBlock finds a namespace that contains the block, looking locally and then in the
+// directory.
+func (s *Service) namespaceOfBlock(hash paging.BlockHash) (id paging.NamespaceID, err error) {
+	all := s.Locator.Namespaces()
+	for id := range all {
+		if held, _, err := s.Hierarchy.Held(id, []paging.BlockHash{hash}, 0); err == nil && held[0] != 0 {
+			return id, nil
+		}
+	}
+	for id := range all {
+		if s.isClaimed(id, hash) {
+			return id, nil
+		}
+	}
+	return id, fmt.Errorf("block %s is not in any namespace; specify its expected namespace for details: %w", hash.Short(), paging.ErrNotFound)
+}
+
+// namespaceByPrefix resolves a unique hex prefix of a namespace ID.
+func (s *Service) namespaceByPrefix(digits string) (paging.NamespaceID, error) {
+	if len(digits) < minPrefixDigits {
+		return paging.NamespaceID{}, invalid("namespace %q: want at least %d hex digits", digits, minPrefixDigits)
+	}
+	var found []paging.NamespaceID
+	for id := range s.Locator.Namespaces() {
+		if strings.HasPrefix(id.String(), strings.ToLower(digits)) {
+			found = append(found, id)
+		}
+	}
+	switch len(found) {
+	case 0:
+		return paging.NamespaceID{}, fmt.Errorf("no namespace ID starts with %s: %w", digits, paging.ErrUnknownNamespace)
+	case 1:
+		return found[0], nil
+	}
+	slices.SortFunc(found, func(a, b paging.NamespaceID) int { return slices.Compare(a[:], b[:]) })
+	return paging.NamespaceID{}, ambiguousPrefix(digits, "namespaces", found, paging.NamespaceID.String)
+}
+
+func (s *Service) isClaimed(id paging.NamespaceID, hash paging.BlockHash) (claimed bool) {
+	if s.Cluster != nil {
+		s.Cluster.Holders(id, []paging.BlockHash{hash}, func(_ int, holders []directory.Holder) { claimed = len(holders) > 0 })
+	}
+	return claimed
+}
+
+// hashTokens returns the packed block hashes of little-endian uint32 tokens.
+func (s *Service) hashTokens(id, tokens []byte) ([]byte, error) {
+	if len(id) != len(paging.NamespaceID{}) {
+		return nil, invalid("tokens require a namespace_id, which determines the hash algorithm")
+	}
+	if len(tokens)%4 != 0 || len(tokens)/4 > maxExplainBlocks*1024 {
+		return nil, invalid("tokens has %d bytes, want 4 for each token", len(tokens))
+	}
+	ns, err := s.Locator.Namespace(paging.NamespaceID(id))
+	if err != nil {
+		return nil, err
+	}
+	list := make([]uint32, len(tokens)/4)
+	for i := range list {
+		list[i] = binary.LittleEndian.Uint32(tokens[4*i:])
+	}
+	hashes, err := paging.HashTokens(&ns.Layout, list)
+	if err != nil {
+		return nil, err
+	}
+	if len(hashes) == 0 {
+		return nil, invalid("%d tokens do not fill one block of %d", len(list), ns.Layout.BlockTokens)
+	}
+	return paging.PackHashes(hashes[:min(len(hashes), maxExplainBlocks)]), nil
+}
+
+// explanation collects the evidence for one Explain call. Its slices are indexed by block.
+type explanation struct {
+	svc    *Service
+	id     paging.NamespaceID
+	ns     *paging.Namespace
+	hashes []paging.BlockHash
+
+	local         []paging.PartSet
+	tiers         []paging.Tier
+	reachable     []paging.PartSet // parts on reachable nodes, including this one
+	holders       [][]string       // node names; unreachable ones are in parentheses
+	claims        [][]directory.Holder
+	stale         []string // a node whose claim is out of date
+	unreachable   []string // an unreachable node that claims the block
+	unclaimedCopy []unclaimedCopy
+	removals      []*kvtierv1.BlockHistory    // the most recent removal on any node
+	removedOn     []string                    // the node of that removal
+	since         time.Time                   // all nodes' histories go back to this time
+	complete      bool                        // every node responded with its full history
+	unresponsive  string                      // a node that did not respond
+	others        map[int]*paging.Namespace   // another namespace that contains the same hash
+	nodes         map[placement.NodeID]string // cache of display names
+}
+
+// unclaimedCopy describes parts that nodes hold but the directory does not list.
+type unclaimedCopy struct {
+	parts     paging.PartSet
+	nodes     []string
+	permanent bool // no claim is pending
+}
+
+func (x *explanation) nameOf(id placement.NodeID) string {
+	name, ok := x.nodes[id]
+	if !ok {
+		name = id.Short()
+		if info, known := x.svc.Cluster.Members().View().Find(id); known && info.Name != "" {
+			name = info.Name
+		}
+		x.nodes[id] = name
+	}
+	return name
+}
+
+// collect queries this node, the directory and the peers.
+func (x *explanation) collect(ctx context.Context) {
+	s, count := x.svc, len(x.hashes)
+	x.local, x.tiers = make([]paging.PartSet, count), make([]paging.Tier, count)
+	if held, tiers, err := s.Hierarchy.Held(x.id, x.hashes, 0); err == nil {
+		x.local, x.tiers = held, tiers
+	}
+	x.reachable = slices.Clone(x.local)
+	x.holders, x.claims = make([][]string, count), make([][]directory.Holder, count)
+	x.stale, x.unreachable = make([]string, count), make([]string, count)
+	x.unclaimedCopy = make([]unclaimedCopy, count)
+	x.removals, x.removedOn = make([]*kvtierv1.BlockHistory, count), make([]string, count)
+	self := s.Locator.Self()
+	for i := range x.local {
+		if x.local[i] != 0 {
+			x.holders[i] = append(x.holders[i], self.Name)
+		}
+	}
+	x.complete = true
+	if a, err := s.localHistory(x.id, x.hashes); err == nil {
+		x.recordHistory(self.Name, a)
+	}
+	if s.Cluster != nil {
+		x.collectFromPeers(ctx)
+	}
+}
+
+// searchOtherNamespaces looks for otherwise unknown blocks in other namespaces, which points to a
+// layout or tenant mismatch.
+func (x *explanation) searchOtherNamespaces(ctx context.Context) {
+	var at []int // indexes into x.hashes
+	var hashes []paging.BlockHash
+	for i, name := range x.hashes {
+		if len(x.holders[i]) == 0 && x.unclaimedCopy[i].parts == 0 && x.stale[i] == "" && x.removals[i] == nil {
+			at, hashes = append(at, i), append(hashes, name)
+		}
+	}
+	if len(hashes) == 0 {
+		return
+	}
+	x.others = map[int]*paging.Namespace{}
+	for id, ns := range x.svc.Locator.Namespaces() {
+		if len(x.others) == len(hashes) || ctx.Err() != nil {
+			return
+		}
+		if id == x.id {
+			continue
+		}
+		if held, _, err := x.svc.Hierarchy.Held(id, hashes, 0); err == nil {
+			for i, parts := range held {
+				if parts != 0 {
+					x.others[at[i]] = ns
+				}
+			}
+		}
+		if x.svc.Cluster != nil {
+			x.svc.Cluster.Holders(id, hashes, func(i int, holders []directory.Holder) {
+				if len(holders) > 0 {
+					x.others[at[i]] = ns
+				}
+			})
+		}
+	}
+}
+
+// collectFromPeers compares the directory's claims with what the peers actually hold.
+func (x *explanation) collectFromPeers(ctx context.Context) {
+	s := x.svc
+	s.Cluster.Holders(x.id, x.hashes, func(i int, holders []directory.Holder) { x.claims[i] = slices.Clone(holders) })
+	actual := map[placement.NodeID]*locate.Holding{}
+	for _, p := range s.Locator.VerifiedHoldings(ctx, x.id, x.hashes) {
+		actual[p.Node.ID] = p
+	}
+	for i, holders := range x.claims {
+		for _, h := range holders {
+			switch p := actual[h.Node]; {
+			case h.Node == s.Identity.Node:
+			case p == nil:
+				x.unreachable[i] = x.nameOf(h.Node)
+				x.holders[i] = append(x.holders[i], "("+x.nameOf(h.Node)+")")
+			case p.Parts[i] == 0:
+				x.stale[i] = x.nameOf(h.Node)
+			default:
+				x.reachable[i] |= p.Parts[i]
+				x.holders[i] = append(x.holders[i], x.nameOf(h.Node))
+			}
+		}
+	}
+	// Holders omits nodes that are marked down.
+	s.Cluster.Directory().Read(func(state *directory.State) {
+		for i := range x.hashes {
+			state.ClaimedByDown(cluster.ClaimKey(x.id, x.hashes[i]), func(node placement.NodeID) {
+				x.unreachable[i] = x.nameOf(node)
+				x.holders[i] = append(x.holders[i], "("+x.unreachable[i]+")")
+			})
+		}
+	})
+	x.collectPeerHistory(ctx)
+}
+
+// collectPeerHistory asks every peer for its history of the blocks.
+func (x *explanation) collectPeerHistory(ctx context.Context) {
+	s := x.svc
+	req := &kvtierv1.HistoryQuery{NamespaceId: x.id[:], BlockHashes: paging.PackHashes(x.hashes)}
+	ctx, cancel := context.WithTimeout(ctx, locate.PeerTimeout)
+	defer cancel()
+	var others []placement.NodeInfo
+	for _, info := range s.Cluster.Members().View().Nodes {
+		if info.ID != s.Identity.Node {
+			others = append(others, info)
+		}
+	}
+	responses := make([]*kvtierv1.HistoryAnswer, len(others))
+	var wg sync.WaitGroup
+	for k, info := range others {
+		wg.Go(func() {
+			a, err := s.Cluster.Peer(info.ID).GetBlockHistory(ctx, req)
+			if err == nil && len(a.GetBlocks()) == len(x.hashes) {
+				responses[k] = a
+			}
+		})
+	}
+	wg.Wait()
+	// A member missing from gossip was not asked, so the history is incomplete.
+	s.Cluster.Directory().Read(func(state *directory.State) {
+		for _, r := range state.Nodes() {
+			if r.ID != s.Identity.Node && !slices.ContainsFunc(others, func(o placement.NodeInfo) bool { return o.ID == r.ID }) {
+				x.complete, x.unresponsive = false, cmp.Or(r.Name, r.ID.Short())
+			}
+		}
+	})
+	for k, a := range responses {
+		if a == nil {
+			x.complete, x.unresponsive = false, x.nameOf(others[k].ID)
+			continue
+		}
+		x.recordHistory(x.nameOf(others[k].ID), a)
+		for i, b := range a.GetBlocks() {
+			x.recordUnclaimed(i, others[k].ID, b)
+		}
+	}
+}
+
+// recordUnclaimed records the parts of block i that a node holds beyond its claim.
+func (x *explanation) recordUnclaimed(i int, node placement.NodeID, b *kvtierv1.BlockHistory) {
+	parts := paging.PartSet(b.GetParts())
+	for _, h := range x.claims[i] {
+		if h.Node == node {
+			parts &^= h.Parts
+		}
+	}
+	if parts == 0 {
+		return
+	}
+	u := &x.unclaimedCopy[i]
+	u.parts |= parts
+	u.nodes = append(u.nodes, x.nameOf(node))
+	u.permanent = u.permanent || b.GetUnclaimed()
+}
+
+// recordHistory merges one node's history, keeping the latest removal of each block.
+func (x *explanation) recordHistory(name string, a *kvtierv1.HistoryAnswer) {
+	if a.GetSince() == nil {
+		x.complete = false
+	} else if t := a.GetSince().AsTime(); t.After(x.since) {
+		x.since = t
+	}
+	for i, b := range a.GetBlocks() {
+		if b.GetCause() == kvtierv1.GoneCause_GONE_CAUSE_UNSPECIFIED {
+			continue
+		}
+		if x.removals[i] == nil || b.GetAt().AsTime().After(x.removals[i].GetAt().AsTime()) {
+			x.removals[i], x.removedOn[i] = b, name
+		}
+	}
+}
+
+// verdict explains block i. The cases are ordered from best to worst.
+func (x *explanation) verdict(i int) *kvtierv1.BlockExplanation {
+	required := x.ns.Layout.PagesAt(i, x.ns.Layout.AllParts())
+	b := &kvtierv1.BlockExplanation{Nodes: x.holders[i]}
+	result := func(v kvtierv1.Verdict, format string, args ...any) *kvtierv1.BlockExplanation {
+		b.Verdict, b.Text = v, fmt.Sprintf(format, args...)
+		return b
+	}
+	switch {
+	case x.local[i].Contains(required) && x.local[i] != 0 && x.tiers[i] == paging.TierNVMe:
+		return result(kvtierv1.Verdict_VERDICT_HIT_DISK, "on this node's disk")
+	case x.local[i].Contains(required) && x.local[i] != 0:
+		return result(kvtierv1.Verdict_VERDICT_HIT_HERE, "in this node's %v", x.tiers[i])
+	case x.reachable[i].Contains(required) && x.reachable[i] != 0:
+		return result(kvtierv1.Verdict_VERDICT_HIT_REMOTE, "on %s", strings.Join(x.holders[i], " and "))
+	case x.unclaimedCopy[i].parts != 0 && (x.reachable[i] | x.unclaimedCopy[i].parts).Contains(required):
+		reason := "the claim is pending"
+		if x.unclaimedCopy[i].permanent {
+			reason = "the claim budget is full or the node is drained"
+		}
+		return result(kvtierv1.Verdict_VERDICT_NOT_CLAIMED, "on %s but not in the directory: %s", strings.Join(x.unclaimedCopy[i].nodes, " and "), reason)
+	case x.reachable[i] != 0:
+		return result(kvtierv1.Verdict_VERDICT_PART_MISSING, "missing parts: %s", x.partNames(required&^x.reachable[i]))
+	case x.unreachable[i] != "":
+		return result(kvtierv1.Verdict_VERDICT_OWNER_UNREACHABLE, "on %s, which is unreachable", x.unreachable[i])
+	case x.stale[i] != "":
+		return result(kvtierv1.Verdict_VERDICT_CLAIM_OUTDATED, "claimed by %s, which no longer has it; the claim is being repaired", x.stale[i])
+	}
+	return x.explainAbsent(i, result)
+}
+
+// explainAbsent explains a block that no node holds or claims.
+func (x *explanation) explainAbsent(i int, result func(kvtierv1.Verdict, string, ...any) *kvtierv1.BlockExplanation) *kvtierv1.BlockExplanation {
+	if g := x.removals[i]; g != nil {
+		when := g.GetAt().AsTime().UTC().Format(time.RFC3339)
+		switch g.GetCause() {
+		case kvtierv1.GoneCause_GONE_CAUSE_DROPPED:
+			return result(kvtierv1.Verdict_VERDICT_DROPPED, "dropped by %s at %s", x.removedOn[i], when)
+		case kvtierv1.GoneCause_GONE_CAUSE_BEING_WRITTEN:
+			return result(kvtierv1.Verdict_VERDICT_IN_FLIGHT, "being written on %s", x.removedOn[i])
+		case kvtierv1.GoneCause_GONE_CAUSE_LEASE_LOST:
+			return result(kvtierv1.Verdict_VERDICT_LEASE_LOST, "evicted by %s at %s, after an overdue lease was revoked", x.removedOn[i], when)
+		case kvtierv1.GoneCause_GONE_CAUSE_UNFINISHED:
+			return result(kvtierv1.Verdict_VERDICT_PART_MISSING, "dropped by %s at %s because some parts were not committed in time", x.removedOn[i], when)
+		default:
+			return result(kvtierv1.Verdict_VERDICT_EVICTED, "evicted by %s at %s", x.removedOn[i], when)
+		}
+	}
+	if other := x.others[i]; other != nil {
+		if other.Tenant != x.ns.Tenant {
+			return result(kvtierv1.Verdict_VERDICT_OTHER_TENANT, "stored only for tenant %s; tenants do not share blocks", other.Tenant)
+		}
+		differs := paging.DiffLayouts(&x.ns.Layout, &other.Layout)
+		if differs == "" {
+			differs = "the cache salt"
+		}
+		return result(kvtierv1.Verdict_VERDICT_LAYOUT_DIFFERS, "stored in namespace %s, which differs: %s", other.ID().Short(), differs)
+	}
+	if x.complete {
+		return result(kvtierv1.Verdict_VERDICT_NEVER_STORED, "not stored on any node since %s", x.since.UTC().Format(time.RFC3339))
+	}
+	if x.unresponsive != "" {
+		return result(kvtierv1.Verdict_VERDICT_UNKNOWN, "not on any responding node; no history available from %s", x.unresponsive)
+	}
+	return result(kvtierv1.Verdict_VERDICT_UNKNOWN, "not on any node; the removal history is incomplete")
+}
+
+func (x *explanation) partNames(parts paging.PartSet) string {
+	var names []string
+	for i := range x.ns.Layout.Parts {
+		if parts.Has(i) {
+			names = append(names, x.ns.Layout.Parts[i].Name)
+		}
+	}
+	return strings.Join(names, ", ")
+}

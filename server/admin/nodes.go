@@ -1,0 +1,140 @@
+package admin
+
+import (
+	"cmp"
+	"context"
+	"maps"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/kvtier/kvtier/server/locate"
+	"google.golang.org/protobuf/types/known/durationpb"
+	"google.golang.org/protobuf/types/known/timestamppb"
+
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/server/directory"
+	"github.com/kvtier/kvtier/server/placement"
+	"github.com/kvtier/kvtier/server/transport"
+)
+
+// clusterStatus returns this node's view of the cluster, or nil if it is standalone.
+func (s *Service) clusterStatus() *kvtierv1.ClusterStatus {
+	if s.Cluster == nil {
+		return nil
+	}
+	d := s.Cluster.Directory()
+	st, claims, self := d.Status(), s.Cluster.Claims(), s.Locator.Self()
+	out := &kvtierv1.ClusterStatus{
+		Cluster: s.Cluster.ID(), Name: self.Name, Role: st.Role, Voter: st.Voter, Voters: uint32(st.Voters), Replicas: uint32(st.Replicas),
+		Applied: st.Applied, Behind: st.Behind, Stalled: st.Stalled,
+		PendingClaims: uint64(claims.Pending), RefusedClaimBatches: uint64(claims.Full), PeerAddress: s.Cluster.PeerAddress(),
+		UnclaimedBlocks: uint64(s.Cluster.Unclaimed()),
+	}
+	if st.HasLeader {
+		out.Leader = st.Leader[:]
+	}
+	for _, m := range s.Cluster.Members().View().Nodes {
+		if m.Seen {
+			out.NodesSeen++
+		}
+	}
+	for _, p := range s.Cluster.Pages().Peers() {
+		if p.Out {
+			out.PeersOut++
+		}
+	}
+	d.Read(func(state *directory.State) {
+		out.Claims, out.MaxClaims, out.Nodes = uint64(state.Claims()), uint64(state.MaxClaims()), uint32(len(state.Nodes()))
+	})
+	return out
+}
+
+// ListNodes lists the nodes of the cluster, as this node sees them.
+func (s *Service) ListNodes(ctx context.Context, _ *kvtierv1.ListNodesRequest) (*kvtierv1.ListNodesResponse, error) {
+	if s.Cluster == nil {
+		self := s.Locator.Self()
+		x := &kvtierv1.NodeStatus{Node: self.ID[:], Name: self.Name, Incarnation: s.Identity.Incarnation, State: "up", Seen: true, Reachable: true, Self: true}
+		s.FillUsage(x)
+		return &kvtierv1.ListNodesResponse{Nodes: []*kvtierv1.NodeStatus{x}}, nil
+	}
+	// Membership comes from the local replica, usage from each node itself.
+	nodes := s.knownNodes()
+	s.collectUsage(ctx, nodes)
+	out := &kvtierv1.ListNodesResponse{Nodes: slices.Collect(maps.Values(nodes))}
+	slices.SortFunc(out.Nodes, func(a, b *kvtierv1.NodeStatus) int {
+		return cmp.Or(cmp.Compare(a.GetName(), b.GetName()), slices.Compare(a.GetNode(), b.GetNode()))
+	})
+	return out, nil
+}
+
+// knownNodes merges the directory's nodes with those seen by gossip.
+func (s *Service) knownNodes() map[placement.NodeID]*kvtierv1.NodeStatus {
+	out := map[placement.NodeID]*kvtierv1.NodeStatus{}
+	d := s.Cluster.Directory()
+	d.Read(func(state *directory.State) {
+		for _, x := range state.Nodes() {
+			out[x.ID] = &kvtierv1.NodeStatus{
+				Node: x.ID[:], Name: x.Name, Incarnation: uint64(x.Incarnation), State: directory.StateName(x.State), Since: timestamppb.New(time.UnixMilli(x.SinceMillis)),
+				PeerAddress: x.PeerAddress, RpcAddress: x.RPCAddress, Claims: uint64(x.Claims),
+			}
+		}
+	})
+	for _, m := range s.Cluster.Members().View().Nodes {
+		x := out[m.ID]
+		if x == nil {
+			x = &kvtierv1.NodeStatus{Node: m.ID[:], Name: m.Name, Incarnation: uint64(m.Incarnation), State: "unknown"}
+			out[m.ID] = x
+		}
+		x.Seen = m.Seen
+		if m.Seen {
+			x.PeerAddress, x.RpcAddress = m.PeerAddress, m.RPCAddress
+		}
+	}
+	peers := map[placement.NodeID]transport.PeerState{}
+	for _, p := range s.Cluster.Pages().Peers() {
+		peers[p.Node] = p
+	}
+	leader, hasLeader := d.Leader()
+	for id, x := range out {
+		x.Self = id == s.Identity.Node
+		x.Leader = hasLeader && id == leader
+		x.Reachable = x.Self || s.Cluster.Reachable(id)
+		if p, ok := peers[id]; ok {
+			x.Distance = durationpb.New(p.Distance)
+		}
+	}
+	return out
+}
+
+// FillUsage sets x's tier usage, traffic and problems to those of this node.
+func (s *Service) FillUsage(x *kvtierv1.NodeStatus) {
+	m := s.Monitor.Snapshot()
+	x.Tiers = s.tierStatus(&m)
+	_, x.Problems = s.Monitor.Health()
+	x.Traffic = &kvtierv1.NodeTraffic{
+		Attachments: uint32(m.Attachments), Leases: uint64(m.Leases), Fetches: uint64(m.Hierarchy.Fetches),
+		RequestedBlocks: uint64(m.Hierarchy.RequestedBlocks), MissedBlocks: uint64(m.Hierarchy.MissedBlocks), RemoteBytes: uint64(m.Hierarchy.RemoteBytes),
+	}
+}
+
+// collectUsage fills in the usage of every node that responds in time.
+func (s *Service) collectUsage(ctx context.Context, nodes map[placement.NodeID]*kvtierv1.NodeStatus) {
+	ctx, cancel := context.WithTimeout(ctx, locate.PeerTimeout)
+	defer cancel()
+	var wg sync.WaitGroup
+	for id, x := range nodes {
+		if x.GetSelf() {
+			s.FillUsage(x)
+		}
+		if x.GetSelf() || !x.GetSeen() {
+			continue
+		}
+		wg.Go(func() {
+			if a, err := s.Cluster.Peer(id).GetNodeStatus(ctx, &kvtierv1.GetNodeStatusRequest{}); err == nil {
+				x.Tiers, x.Traffic, x.Problems = a.GetTiers(), a.GetTraffic(), a.GetProblems()
+			}
+		})
+	}
+	wg.Wait()
+}

@@ -1,0 +1,190 @@
+package admin
+
+import (
+	"context"
+	"fmt"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/kvtier/kvtier/paging"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/server/directory"
+	"github.com/kvtier/kvtier/server/plans"
+)
+
+const (
+	planPollInterval = 200 * time.Millisecond
+	// minimum update rate when nothing changes
+	planReportInterval = time.Second
+)
+
+// planRunner returns the plan runner, or an error on a standalone node.
+func (s *Service) planRunner() (*plans.Runner, error) {
+	if s.Plans == nil {
+		return nil, errStandalone
+	}
+	return s.Plans, nil
+}
+
+// DrainNode moves all sessions and blocks off a node and streams the progress.
+func (s *Service) DrainNode(m *kvtierv1.DrainNodeRequest, stream kvtierv1.AdminService_DrainNodeServer) error {
+	return s.Attachments.RunUntilShutdown(stream.Context(), func(ctx context.Context) error {
+		return s.drain(ctx, m, stream)
+	})
+}
+
+func (s *Service) drain(ctx context.Context, m *kvtierv1.DrainNodeRequest, stream kvtierv1.AdminService_DrainNodeServer) error {
+	r, err := s.planRunner()
+	if err != nil {
+		return err
+	}
+	node, err := s.Sessions.FindNode(m.GetNode())
+	if err != nil {
+		return err
+	}
+	p, err := r.ProposeDrain(ctx, node, m.GetOptions())
+	if err != nil {
+		return err
+	}
+	proposal := &kvtierv1.DrainNodeResponse{Message: &kvtierv1.DrainNodeResponse_Proposal{Proposal: p}}
+	if err := stream.Send(proposal); err != nil || m.GetDryRun() {
+		return err
+	}
+	id, err := r.Drain(ctx, node, p, m.GetOptions(), s.Accounts.CallerName(ctx))
+	if err != nil {
+		return err
+	}
+	return streamPlanStatus(ctx, r, id, stream)
+}
+
+// streamPlanStatus sends a plan's status until it finishes.
+func streamPlanStatus(ctx context.Context, r *plans.Runner, id []byte, stream kvtierv1.AdminService_DrainNodeServer) error {
+	tick := time.NewTicker(planPollInterval)
+	defer tick.Stop()
+	var last time.Time
+	var before *kvtierv1.PlanStatus
+	for {
+		st, err := r.Status(ctx, id)
+		if err != nil {
+			return err
+		}
+		ended := directory.PlanEnded(st.GetRecord())
+		if ended || time.Since(last) >= planReportInterval || !proto.Equal(st, before) {
+			last, before = time.Now(), st
+			update := &kvtierv1.DrainNodeResponse{Message: &kvtierv1.DrainNodeResponse_Status{Status: st}}
+			if err := stream.Send(update); err != nil || ended {
+				return err
+			}
+		}
+		select {
+		case <-tick.C:
+		case <-ctx.Done():
+			return ctx.Err()
+		}
+	}
+}
+
+// UndrainNode returns a draining or drained node to service.
+func (s *Service) UndrainNode(ctx context.Context, m *kvtierv1.UndrainNodeRequest) (*kvtierv1.UndrainNodeResponse, error) {
+	r, err := s.planRunner()
+	if err != nil {
+		return nil, err
+	}
+	node, err := s.Sessions.FindNode(m.GetNode())
+	if err != nil {
+		return nil, err
+	}
+	out := &kvtierv1.UndrainNodeResponse{Node: node[:], Name: node.Short()}
+	s.Cluster.Directory().Read(func(st *directory.State) {
+		if n, ok := st.Node(node); ok && n.Name != "" {
+			out.Name = n.Name
+		}
+	})
+	return out, r.Undrain(ctx, node, s.Accounts.CallerName(ctx))
+}
+
+// PlanRebalance proposes session migrations without starting them.
+func (s *Service) PlanRebalance(ctx context.Context, m *kvtierv1.PlanRebalanceRequest) (*kvtierv1.PlanRebalanceResponse, error) {
+	r, err := s.planRunner()
+	if err != nil {
+		return nil, err
+	}
+	p, err := r.ProposeRebalance(ctx, m)
+	return &kvtierv1.PlanRebalanceResponse{Proposal: p}, err
+}
+
+// ApplyPlan starts a plan.
+func (s *Service) ApplyPlan(ctx context.Context, m *kvtierv1.ApplyPlanRequest) (*kvtierv1.ApplyPlanResponse, error) {
+	r, err := s.planRunner()
+	if err != nil {
+		return nil, err
+	}
+	id, err := r.Apply(ctx, m.GetSteps(), m.GetOptions(), s.Accounts.CallerName(ctx))
+	return &kvtierv1.ApplyPlanResponse{Plan: id}, err
+}
+
+// GetPlan returns the status of a plan, or of a node's drain.
+func (s *Service) GetPlan(ctx context.Context, m *kvtierv1.GetPlanRequest) (*kvtierv1.GetPlanResponse, error) {
+	r, err := s.planRunner()
+	if err != nil {
+		return nil, err
+	}
+	if m.GetNode() != "" {
+		node, err := s.Sessions.FindNode(m.GetNode())
+		if err != nil {
+			return nil, err
+		}
+		st, err := r.DrainStatus(ctx, node)
+		return &kvtierv1.GetPlanResponse{Status: st}, err
+	}
+	st, err := r.Status(ctx, m.GetPlan())
+	return &kvtierv1.GetPlanResponse{Status: st}, err
+}
+
+// ListPlans lists the running plans.
+func (s *Service) ListPlans(ctx context.Context, _ *kvtierv1.ListPlansRequest) (*kvtierv1.ListPlansResponse, error) {
+	r, err := s.planRunner()
+	if err != nil {
+		return nil, err
+	}
+	all, err := r.Running(ctx)
+	return &kvtierv1.ListPlansResponse{Plans: all}, err
+}
+
+// CancelPlan stops a plan.
+func (s *Service) CancelPlan(ctx context.Context, m *kvtierv1.CancelPlanRequest) (*kvtierv1.CancelPlanResponse, error) {
+	r, err := s.planRunner()
+	if err != nil {
+		return nil, err
+	}
+	st, err := r.Cancel(ctx, m.GetPlan(), s.Accounts.CallerName(ctx))
+	return &kvtierv1.CancelPlanResponse{Status: st}, err
+}
+
+// Limits of ListAudit.
+const (
+	defaultAuditPage = 100
+	maxAuditPage     = 10_000
+)
+
+// ListAudit returns audit log records.
+func (s *Service) ListAudit(_ context.Context, m *kvtierv1.ListAuditRequest) (*kvtierv1.ListAuditResponse, error) {
+	r, err := s.planRunner()
+	if err != nil {
+		return nil, err
+	}
+	limit := int(m.GetLimit())
+	if limit == 0 {
+		limit = defaultAuditPage
+	}
+	if limit > maxAuditPage {
+		return nil, fmt.Errorf("limit is %d, at most %d: %w", limit, maxAuditPage, paging.ErrInvalid)
+	}
+	var since time.Time
+	if m.GetSince() != nil {
+		since = m.GetSince().AsTime()
+	}
+	records, err := r.Audit(since, limit)
+	return &kvtierv1.ListAuditResponse{Records: records}, err
+}

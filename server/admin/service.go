@@ -1,0 +1,263 @@
+package admin
+
+import (
+	"context"
+	"encoding/hex"
+	"fmt"
+	"strings"
+
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/server/attach"
+	"github.com/kvtier/kvtier/server/auth"
+	"github.com/kvtier/kvtier/server/cluster"
+	"github.com/kvtier/kvtier/server/config"
+	"github.com/kvtier/kvtier/server/datadir"
+	"github.com/kvtier/kvtier/server/locate"
+	"github.com/kvtier/kvtier/server/metrics"
+	"github.com/kvtier/kvtier/server/plans"
+	"github.com/kvtier/kvtier/server/sessions"
+	"google.golang.org/protobuf/types/known/durationpb"
+	"google.golang.org/protobuf/types/known/timestamppb"
+
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/tier"
+)
+
+// Service implements kvtierv1.AdminServiceServer. Package rpc authorizes the callers. The fields
+// must not change once it is serving.
+type Service struct {
+	kvtierv1.UnimplementedAdminServiceServer
+
+	Config      config.Config
+	Identity    datadir.Identity
+	Accounts    *auth.Accounts
+	Hierarchy   *tier.Hierarchy
+	Attachments *attach.Manager
+	Locator     *locate.Locator
+	Monitor     *metrics.Monitor
+
+	// These are nil on a standalone node.
+	Cluster  *cluster.Node
+	Sessions *sessions.Manager
+	Plans    *plans.Runner
+}
+
+// GetStatus returns the node's health, usage, counters and configuration.
+func (s *Service) GetStatus(context.Context, *kvtierv1.GetStatusRequest) (*kvtierv1.GetStatusResponse, error) {
+	m := s.Monitor.Snapshot()
+	out := &kvtierv1.GetStatusResponse{
+		Node:            s.Identity.Node[:],
+		Incarnation:     s.Identity.Incarnation,
+		Version:         s.Monitor.Version,
+		Started:         timestamppb.New(s.Monitor.Started),
+		Attachments:     uint32(m.Attachments),
+		OrphanedClients: uint32(m.OrphanedClients),
+		Leases:          uint64(m.Leases),
+		OverdueLeases:   uint64(m.OverdueLeases),
+		Reservations:    uint64(m.Reservations),
+		Counters:        m.Values(),
+		Tiers:           s.tierStatus(&m),
+		Cluster:         s.clusterStatus(),
+	}
+	out.State, out.Problems = s.Monitor.Health()
+	for _, f := range s.Config.Fields() {
+		out.Config = append(out.Config, &kvtierv1.ConfigValue{Name: f.Name, Value: f.Value, Origin: f.Origin})
+	}
+	return out, nil
+}
+
+// ListTiers returns the usage of each tier.
+func (s *Service) ListTiers(context.Context, *kvtierv1.ListTiersRequest) (*kvtierv1.ListTiersResponse, error) {
+	m := s.Monitor.Snapshot()
+	return &kvtierv1.ListTiersResponse{Tiers: s.tierStatus(&m)}, nil
+}
+
+// ListAttachments lists attached and quarantined engines, oldest first.
+func (s *Service) ListAttachments(context.Context, *kvtierv1.ListAttachmentsRequest) (*kvtierv1.ListAttachmentsResponse, error) {
+	return &kvtierv1.ListAttachmentsResponse{Attachments: s.Attachments.List()}, nil
+}
+
+// Limits of ListBlocks and GetBlock.
+const (
+	defaultBlockPage = 100
+	maxBlockPage     = 10000
+	minPrefixDigits  = 4
+)
+
+func invalid(format string, args ...any) error {
+	return fmt.Errorf(format+": %w", append(args, paging.ErrInvalid)...)
+}
+
+// ListBlocks lists blocks ordered by namespace and hash. The page token is the hex ID of the
+// previous page's last block.
+func (s *Service) ListBlocks(_ context.Context, m *kvtierv1.ListBlocksRequest) (*kvtierv1.ListBlocksResponse, error) {
+	q := tier.BlockQuery{Tier: paging.Tier(m.GetTier()), Limit: int(m.GetPageSize())}
+	if b := m.GetNamespaceId(); len(b) > 0 {
+		if len(b) != len(paging.NamespaceID{}) {
+			return nil, invalid("namespace_id has %d bytes, want 32", len(b))
+		}
+		ns := paging.NamespaceID(b)
+		q.Namespace = &ns
+	}
+	if q.Limit == 0 {
+		q.Limit = defaultBlockPage
+	}
+	if q.Limit > maxBlockPage {
+		return nil, invalid("page_size is %d, at most %d", q.Limit, maxBlockPage)
+	}
+	var err error
+	if q.After, err = parsePageToken(m.GetPageToken()); err != nil {
+		return nil, err
+	}
+	blocks, err := s.Hierarchy.Blocks(q)
+	if err != nil {
+		return nil, err
+	}
+	out := &kvtierv1.ListBlocksResponse{}
+	for i := range blocks {
+		out.Blocks = append(out.Blocks, encodeBlock(&blocks[i]))
+	}
+	if len(blocks) == q.Limit {
+		last := blocks[len(blocks)-1].ID
+		out.NextPageToken = last.Namespace.String() + last.Hash.String()
+	}
+	return out, nil
+}
+
+func parsePageToken(token string) (*paging.BlockID, error) {
+	if token == "" {
+		return nil, nil
+	}
+	b, err := hex.DecodeString(token)
+	if err != nil || len(b) != 64 {
+		return nil, invalid("malformed page_token")
+	}
+	return &paging.BlockID{Namespace: paging.NamespaceID(b), Hash: paging.BlockHash(b[32:])}, nil
+}
+
+func encodeBlock(b *tier.BlockInfo) *kvtierv1.BlockInfo {
+	out := &kvtierv1.BlockInfo{
+		NamespaceId: b.ID.Namespace[:], Name: b.ID.Hash[:], Tenant: b.Tenant, Model: b.Model,
+		Parts: uint64(b.RAM | b.Disk | b.Device), Bytes: uint64(b.Bytes), Position: uint32(b.Position), Hits: uint32(b.Hits),
+		Priority: uint32(b.Priority), Leases: uint32(b.Leases), Idle: durationpb.New(b.Idle),
+	}
+	if b.Retained > 0 {
+		out.RetentionLeft = durationpb.New(b.Retained)
+	}
+	for _, k := range b.Tiers() {
+		out.Tiers = append(out.Tiers, kvtierv1.Tier(k))
+	}
+	return out
+}
+
+// GetBlock describes the block with a given hash prefix, and its pages.
+func (s *Service) GetBlock(ctx context.Context, m *kvtierv1.GetBlockRequest) (*kvtierv1.GetBlockResponse, error) {
+	id, err := s.findBlock(m.GetName())
+	if err != nil {
+		return nil, err
+	}
+	info, pages, err := s.Hierarchy.Block(ctx, id, m.GetVerify())
+	if err != nil {
+		return nil, err
+	}
+	out := &kvtierv1.GetBlockResponse{Block: encodeBlock(&info)}
+	for _, p := range pages {
+		out.Pages = append(out.Pages, &kvtierv1.PageInfo{
+			Part: uint32(p.Part), PartName: p.PartName, Key: p.Key[:], Bytes: uint64(p.Bytes), Checksum: p.Sum,
+			Tier: kvtierv1.Tier(p.Tier), Place: p.Place, Verdict: p.Verdict,
+		})
+	}
+	return out, nil
+}
+
+// findBlock resolves "HASH" or "NAMESPACE/HASH", where both are unique hex prefixes.
+func (s *Service) findBlock(ref string) (paging.BlockID, error) {
+	q := tier.BlockQuery{Limit: maxBlockPage}
+	if namespace, rest, both := strings.Cut(ref, "/"); both {
+		id, err := s.namespaceByPrefix(namespace)
+		if err != nil {
+			return paging.BlockID{}, err
+		}
+		q.Namespace, ref = &id, rest
+	}
+	if len(ref) < minPrefixDigits || len(ref) > 64 {
+		return paging.BlockID{}, invalid("block hash has %d hex digits, want %d to 64", len(ref), minPrefixDigits)
+	}
+	// Query by whole bytes, then filter on a trailing odd digit.
+	prefix, err := hex.DecodeString(ref[:len(ref)&^1])
+	if err != nil {
+		return paging.BlockID{}, invalid("block hash %q is not hexadecimal", ref)
+	}
+	q.Prefix = prefix
+	blocks, err := s.Hierarchy.Blocks(q)
+	if err != nil {
+		return paging.BlockID{}, err
+	}
+	found := blocks[:0]
+	for _, b := range blocks {
+		if strings.HasPrefix(b.ID.Hash.String(), strings.ToLower(ref)) {
+			found = append(found, b)
+		}
+	}
+	switch {
+	case len(found) == 0:
+		return paging.BlockID{}, fmt.Errorf("no block hash starts with %s: %w", ref, paging.ErrNotFound)
+	case len(found) > 1:
+		return paging.BlockID{}, ambiguousPrefix(ref, "blocks", found, func(b tier.BlockInfo) string { return b.ID.Namespace.String()[:16] + "/" + b.ID.Hash.String()[:16] })
+	}
+	return found[0].ID, nil
+}
+
+// maxListedMatches limits the candidates shown for an ambiguous prefix.
+const maxListedMatches = 8
+
+// ambiguousPrefix returns the error for a prefix with several matches.
+func ambiguousPrefix[T any](prefix, what string, found []T, name func(T) string) error {
+	var names []string
+	for _, x := range found[:min(len(found), maxListedMatches)] {
+		names = append(names, name(x))
+	}
+	if len(found) > maxListedMatches {
+		names = append(names, "...")
+	}
+	return invalid("%d %s start with %s; use a longer prefix: %s", len(found), what, prefix, strings.Join(names, ", "))
+}
+
+// tierStatus returns the status of each tier, fastest first.
+func (s *Service) tierStatus(m *metrics.Snapshot) []*kvtierv1.TierStatus {
+	h := &m.Hierarchy
+	ram := usageStatus(kvtierv1.Tier_TIER_RAM, &m.RAM)
+	ram.LeasedBytes, ram.HitBlocks, ram.EvictedBlocks = uint64(h.LeasedBytes), uint64(h.RAMHitBlocks), uint64(h.EvictedBlocks)
+	ram.InFlightBytes += uint64(m.StagingBytes)
+	ram.Blocks, ram.Policy, ram.Queue = uint64(h.RAMBlocks), h.RAMPolicy, uint64(h.LoadQueuePages)
+	var all []*kvtierv1.TierStatus
+	if m.HBM != nil {
+		hbm := usageStatus(kvtierv1.Tier_TIER_HBM, m.HBM)
+		hbm.Device = s.Monitor.HBM.Pool().Driver
+		hbm.HitBlocks, hbm.EvictedBlocks = uint64(h.DeviceHitBlocks), uint64(h.DeviceEvictedBlocks)
+		hbm.Blocks, hbm.Policy, hbm.Queue = uint64(h.DeviceBlocks), h.RAMPolicy, uint64(h.DeviceQueuePages)
+		all = append(all, hbm)
+	}
+	all = append(all, ram)
+	if m.NVMe == nil {
+		return all
+	}
+	nvme := usageStatus(kvtierv1.Tier_TIER_NVME, m.NVMe)
+	nvme.HitBlocks, nvme.EvictedBlocks = uint64(h.DiskHitBlocks), uint64(h.DiskEvictedBlocks)
+	nvme.Blocks, nvme.Policy, nvme.Queue = uint64(h.DiskBlocks), h.DiskPolicy, uint64(h.WritebackQueueBlocks)
+	nvme.CorruptPages = uint64(h.CorruptPages + h.IdentityPages)
+	nvme.IoErrors = uint64(h.LoadErrors + h.StoreErrors)
+	return append(all, nvme)
+}
+
+func usageStatus(kind kvtierv1.Tier, u *tier.Usage) *kvtierv1.TierStatus {
+	out := &kvtierv1.TierStatus{
+		Tier: kind, State: u.State.String(), Problem: u.Reason, BudgetBytes: uint64(u.BudgetBytes), CapacityBytes: uint64(u.HeldBytes),
+		PageBytes: uint64(u.PageBytes), InFlightBytes: uint64(u.InFlightBytes), Pages: uint64(u.Pages),
+		FreeBytes: uint64(max(0, u.HeldBytes-u.PageBytes-u.InFlightBytes)), Loaded: 1,
+	}
+	if u.State == tier.Ready && u.Growing {
+		out.State = "growing"
+	}
+	return out
+}

@@ -1,0 +1,199 @@
+package attach
+
+import (
+	"fmt"
+	"sync/atomic"
+	"time"
+
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/tier"
+)
+
+// minTokenTTL is the minimum lifetime of an adopt token. A token alone grants no access to pages,
+// so expiring it never takes memory from a reader.
+const minTokenTTL = 10 * time.Minute
+
+// sharedPins is a reference-counted set of pinned pages.
+type sharedPins struct {
+	*tier.PinnedPages
+	refs atomic.Int32
+}
+
+// ref adds a reference. The new owner must call Release exactly once.
+func (s *sharedPins) ref() *sharedPins {
+	s.refs.Add(1)
+	return s
+}
+
+// Release drops one reference and unpins the pages with the last one.
+func (s *sharedPins) Release() (intact bool) {
+	intact = s.Intact()
+	if s.refs.Add(-1) == 0 {
+		s.PinnedPages.Release()
+	}
+	return intact
+}
+
+// groupFetch is the result of a scheduler's Fetch, shared with the ranks of its group through an
+// adopt token.
+//
+// The token holds one reference to the pins until every rank has adopted its parts, the scheduler
+// releases it, it expires or the group ends. Each adopted lease holds its own reference.
+type groupFetch struct {
+	pins      *sharedPins
+	namespace paging.NamespaceID
+	layout    *paging.Layout
+	first     int // position of the first block
+	usable    int
+	deadline  time.Time
+	pages     int                       // charged against the group's page limit
+	pending   map[uint32]paging.PartSet // parts each rank has yet to adopt; guarded by group.mu
+}
+
+// anyRank is the only reader in a group whose members declared no ranks.
+const anyRank = ^uint32(0)
+
+// partsByRankLocked returns the subset of parts that each rank reads. A replicated part must be
+// adopted by every rank.
+func (g *group) partsByRankLocked(l *paging.Layout, parts paging.PartSet) map[uint32]paging.PartSet {
+	if len(g.ranks) == 0 {
+		return map[uint32]paging.PartSet{anyRank: parts}
+	}
+	left := make(map[uint32]paging.PartSet, len(g.ranks))
+	for rank := range g.ranks {
+		if subset := l.PartsOfRanks([]uint32{rank}) & parts; subset != 0 {
+			left[rank] = subset
+		}
+	}
+	return left
+}
+
+// markAdopted records that ranks have adopted parts. An empty list means all ranks.
+func (d *groupFetch) markAdopted(parts paging.PartSet, ranks []uint32) {
+	clearParts := func(rank uint32) {
+		if d.pending[rank] &^= parts; d.pending[rank] == 0 {
+			delete(d.pending, rank)
+		}
+	}
+	if _, unranked := d.pending[anyRank]; unranked {
+		clearParts(anyRank)
+		return
+	}
+	if len(ranks) > 0 {
+		for _, rank := range ranks {
+			clearParts(rank)
+		}
+		return
+	}
+	for rank := range d.pending {
+		clearParts(rank)
+	}
+}
+
+// registerFetch stores a group fetch and returns its adopt token.
+func (g *group) registerFetch(fetch *groupFetch, parts paging.PartSet) (ID, error) {
+	token := randomID()
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	switch {
+	case g.fetches == nil:
+		return ID{}, fmt.Errorf("the group has ended: %w", paging.ErrUnknownAttachment)
+	case len(g.fetches) >= maxAdoptTokens:
+		return ID{}, fmt.Errorf("group has reached the limit of %d adopt tokens; adopt or release some: %w", maxAdoptTokens, paging.ErrUnavailable)
+	}
+	fetch.pending = g.partsByRankLocked(fetch.layout, parts)
+	fetch.pages = len(fetch.pins.Slots) + len(fetch.pending)
+	if g.pages+fetch.pages > maxLeasedPages {
+		return ID{}, fmt.Errorf("group's adopt tokens would exceed the limit of %d pages; adopt or release some: %w", maxLeasedPages, paging.ErrUnavailable)
+	}
+	if err := g.quota.acquire(fetch.pages); err != nil {
+		return ID{}, err
+	}
+	g.pages += fetch.pages
+	g.fetches[token] = fetch
+	return token, nil
+}
+
+// acquireFetch returns the fetch for a token, with a new reference to its pins.
+func (g *group) acquireFetch(token ID) (*groupFetch, *sharedPins, error) {
+	g.mu.Lock()
+	defer g.mu.Unlock()
+	fetch, ok := g.fetches[token]
+	if !ok {
+		return nil, nil, errUnknownToken
+	}
+	return fetch, fetch.pins.ref(), nil
+}
+
+var errUnknownToken = fmt.Errorf("adopt token was fully adopted, released or has expired: %w", paging.ErrNotFound)
+
+// markAdopted records that ranks now lease parts. The last adoption removes the token.
+func (g *group) markAdopted(token ID, parts paging.PartSet, ranks []uint32) {
+	g.mu.Lock()
+	fetch, ok := g.fetches[token]
+	if ok {
+		fetch.markAdopted(parts, ranks)
+		if ok = len(fetch.pending) == 0; ok {
+			g.removeTokenLocked(token, fetch)
+		}
+	}
+	g.mu.Unlock()
+	if ok {
+		fetch.pins.Release()
+	}
+}
+
+// removeTokenLocked removes a token. The caller must release its pins.
+func (g *group) removeTokenLocked(token ID, fetch *groupFetch) {
+	delete(g.fetches, token)
+	g.quota.release(fetch.pages)
+	g.pages -= fetch.pages
+}
+
+// releaseToken removes a token and releases its pins. Unknown tokens are ignored.
+func (g *group) releaseToken(token ID) {
+	g.mu.Lock()
+	fetch, ok := g.fetches[token]
+	if ok {
+		g.removeTokenLocked(token, fetch)
+	}
+	g.mu.Unlock()
+	if ok {
+		fetch.pins.Release()
+	}
+}
+
+// expireTokens releases the tokens whose deadline has passed and returns their number.
+func (g *group) expireTokens(now time.Time) (ended int) {
+	g.mu.Lock()
+	var old []*groupFetch
+	for token, fetch := range g.fetches {
+		if !now.Before(fetch.deadline) {
+			old = append(old, fetch)
+			g.removeTokenLocked(token, fetch)
+		}
+	}
+	g.mu.Unlock()
+	for _, fetch := range old {
+		fetch.pins.Release()
+	}
+	return len(old)
+}
+
+// appendColumns encodes the slots of the given parts into dst, and also returns the total size of
+// their pages. slots is a row-major table with one column for each part in all.
+func appendColumns(dst []byte, slots []paging.Slot, all, parts paging.PartSet) (encoded []byte, pageBytes int64) {
+	columns := all.Len()
+	if columns == 0 {
+		return dst, 0
+	}
+	for row := 0; row < len(slots); row += columns {
+		for column, part := range all.All() {
+			if parts.Has(part) {
+				dst = paging.AppendSlot(dst, slots[row+column])
+				pageBytes += int64(slots[row+column].Bytes)
+			}
+		}
+	}
+	return dst, pageBytes
+}

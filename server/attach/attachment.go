@@ -1,0 +1,273 @@
+package attach
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/kvtier/kvtier/paging"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/server/auth"
+	"github.com/kvtier/kvtier/server/sessions"
+	"github.com/kvtier/kvtier/tier"
+)
+
+// attachState is the lifecycle stage of an attachment.
+type attachState uint8
+
+const (
+	attached    attachState = iota // the Attach stream is open
+	quarantined                    // the stream ended, but the process may still read its slots
+	gone                           // no reader is left and the memory has been released
+)
+
+func (s attachState) String() string {
+	return [...]string{"attached", "quarantined", "gone"}[s]
+}
+
+var (
+	errDetached     = fmt.Errorf("attach stream has ended; attach again: %w", paging.ErrUnknownAttachment)
+	errFDConnClosed = fmt.Errorf("fd socket was closed: %w", paging.ErrUnknownAttachment)
+)
+
+// MaxKeptNamespaces limits the namespaces that one attachment protects from expiry. Further ones
+// expire a day after their last use.
+const MaxKeptNamespaces = 1024
+
+// Attachment is the server-side state of one engine process. It coordinates the lifetimes of the
+// tables below, each of which owns one kind of resource. Its methods are safe for concurrent use,
+// and borrow the slices in a request only until they return.
+type Attachment struct {
+	mgr        *Manager
+	id         ID
+	caller     auth.Caller
+	engine     string
+	version    string
+	ranks      []uint32
+	group      *group // nil if not in a group
+	usesPool   bool   // the engine maps the HBM pool
+	attachedAt time.Time
+
+	ended  chan struct{}   // closed when the node ends the stream
+	ctx    context.Context // cancelled when the attachment is gone or the manager closes
+	cancel context.CancelFunc
+
+	lastNamespace atomic.Pointer[namespaceEntry] // one-entry cache; most engines use one namespace
+
+	// These have their own locks.
+	outbox     outbox
+	prefetches prefetchTable
+
+	growMu sync.Mutex // serializes staging growth; acquired before mu
+
+	// sendFDMu is held while descriptors are sent or closed. Otherwise a closed descriptor's number
+	// could be reused for another tenant's memory and sent to this engine. Acquired before mu.
+	sendFDMu sync.Mutex
+
+	mu           sync.Mutex
+	state        attachState
+	err          error // why the stream ended
+	streamEnded  time.Time
+	unmapped     bool          // the client confirmed that it has unmapped everything
+	wakeSender   chan struct{} // wakes the descriptor sender; nil unless the fd socket is connected
+	leases       leaseTable
+	reservations map[ID]*reservation
+	staging      hostStaging
+	device       deviceStaging
+	regions      regionTable
+	fences       fenceTable
+	namespaces   []paging.NamespaceID // protected from expiry while attached
+}
+
+type namespaceEntry struct {
+	id     paging.NamespaceID
+	layout *paging.Layout
+}
+
+// Events returns a channel that is signaled when TakeEvents may have something to return.
+func (a *Attachment) Events() <-chan struct{} { return a.outbox.signal }
+
+// TakeEvents removes and returns the notifications waiting to be sent to the engine.
+func (a *Attachment) TakeEvents() []*kvtierv1.AttachResponse {
+	return a.outbox.drain(a.prefetches.takeProgress())
+}
+
+// WatchSession adds the events of one of the tenant's sessions to the attachment's notifications.
+func (a *Attachment) WatchSession(source *sessions.Manager, session string) error {
+	return a.outbox.watchSession(source, a.caller.Tenant, session)
+}
+
+// Ended returns a channel that is closed when the node wants the stream to end.
+func (a *Attachment) Ended() <-chan struct{} { return a.ended }
+
+// Err returns the reason the stream ended, or nil.
+func (a *Attachment) Err() error {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	return a.err
+}
+
+// activeLocked reports whether the attachment may acquire new resources.
+func (a *Attachment) activeLocked() bool { return a.state == attached && a.err == nil }
+
+func (a *Attachment) hasFDConnLocked() bool { return a.wakeSender != nil }
+
+// endStream asks the stream handler to return with the given error. Only the first call counts.
+func (a *Attachment) endStream(cause error) {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	if a.activeLocked() {
+		a.err = cause
+		close(a.ended)
+	}
+}
+
+// Detach must be called exactly once, when the stream has ended. It aborts unfinished writes and
+// prefetches. Leased pages stay pinned until the fd socket closes too.
+func (a *Attachment) Detach() {
+	a.mu.Lock()
+	a.state = quarantined
+	a.streamEnded = time.Now()
+	a.fences.signalIfQuiescent(a.state)
+	if a.err == nil {
+		a.err = errDetached
+	}
+	reservations, namespaces := a.reservations, a.namespaces
+	a.reservations, a.namespaces = nil, nil
+	for _, rsv := range reservations {
+		rsv.leaveRegion()
+	}
+	a.mu.Unlock()
+
+	a.outbox.closeWatch()
+	a.prefetches.close()
+	for _, rsv := range reservations {
+		rsv.space.Abort()
+	}
+	a.mgr.hier.KeepNamespaces(-1, namespaces...)
+	if a.group != nil {
+		a.mgr.groups.leave(a.group, a.ranks)
+	}
+	a.mgr.log.Info("engine detached", "attachment", a.id.Short(), "engine", a.engine, "tenant", a.caller.Tenant)
+	a.maybeFree()
+}
+
+// maybeFree ends the quarantine if the process can no longer read its slots: the fd socket is
+// closed, or the client confirmed that it has unmapped everything.
+func (a *Attachment) maybeFree() {
+	a.mu.Lock()
+	mayStillRead := a.hasFDConnLocked() && !a.unmapped
+	if a.state != quarantined || mayStillRead {
+		a.mu.Unlock()
+		return
+	}
+	a.state = gone
+	leased := a.leases.removeAll()
+	unregistered := a.regions.takePending()
+	extents, device := a.takeMemoryLocked()
+	fenceMem := a.fences.takeIfUnused(gone)
+	a.mu.Unlock()
+
+	for _, pins := range leased {
+		pins.Release()
+	}
+
+	// Cancel first, so that a blocked descriptor send gives up its lock.
+	a.cancel()
+	a.sendFDMu.Lock()
+	a.mgr.memory.freeFences(fenceMem)
+	a.mgr.memory.freeStaging(extents)
+	a.mgr.memory.freeDevice(device)
+	a.sendFDMu.Unlock()
+
+	if len(unregistered) == 0 {
+		a.mgr.attachments.remove(a)
+		return
+	}
+
+	// Closing a descriptor supplied by the engine can block indefinitely. The attachment keeps its
+	// permit until then, which bounds the number of these goroutines.
+	go func() {
+		for _, fd := range unregistered {
+			_ = fd.file.Close()
+		}
+		a.mgr.attachments.remove(a)
+	}()
+}
+
+// takeMemoryLocked removes the staging memory and regions for the caller to free. It returns
+// nothing while a commit is reading from them; the last commit calls it again.
+func (a *Attachment) takeMemoryLocked() ([]stagingExtent, []tier.SharedMemory) {
+	extents := a.staging.takeExtents()
+	if a.staging.commits > 0 {
+		return nil, nil
+	}
+	return extents, append(a.device.takeMemory(), a.regions.takeIdle()...)
+}
+
+// discard frees the attachment at shutdown without waiting for the fd socket.
+func (a *Attachment) discard() {
+	a.mu.Lock()
+	a.unmapped = true
+	a.mu.Unlock()
+	a.maybeFree()
+}
+
+// sweep requests the return of overdue leases and expires reservations and prefetches.
+func (a *Attachment) sweep(now time.Time) {
+	a.mu.Lock()
+	overdue := a.leases.sweep(now)
+	if len(overdue) > 0 && a.state == attached {
+		a.outbox.addRevocations(overdue, a.leases.allOverdue)
+	}
+	var expired []*reservation
+	for _, t := range a.reservations {
+		if !t.expired && !now.Before(t.deadline) {
+			t.expired = true
+			expired = append(expired, t)
+		}
+	}
+	a.mu.Unlock()
+
+	a.prefetches.sweep(now)
+	a.mgr.counters.leasesOverdue.Add(uint64(len(overdue)))
+
+	// Only the space in the tier is returned. The engine may still be writing to its staging slots.
+	for _, t := range expired {
+		t.space.Abort()
+		a.mgr.counters.reservationsExpired.Add(1)
+	}
+}
+
+// AddNamespace prepares the attachment for a newly registered namespace. It protects the namespace
+// from expiry, because a standby engine can be idle for days, and grows staging to fit its pages.
+// It returns the new staging extent and the total staging size, or zeros if staging did not grow.
+func (a *Attachment) AddNamespace(ctx context.Context, id paging.NamespaceID, layout *paging.Layout) (paging.ExtentID, uint64, error) {
+	a.mu.Lock()
+	if a.state == attached && len(a.namespaces) < MaxKeptNamespaces && !slices.Contains(a.namespaces, id) {
+		a.namespaces = append(a.namespaces, id)
+		a.mgr.hier.KeepNamespaces(1, id)
+	}
+	a.mu.Unlock()
+
+	var largestPage uint64
+	for _, part := range layout.PartsOfRanks(a.ranks).All() {
+		largestPage = max(largestPage, layout.Parts[part].PageBytes)
+	}
+	return a.ensureStaging(ctx, int64(largestPage))
+}
+
+// resolveLayout returns the layout of a namespace that belongs to the attachment's tenant.
+func (a *Attachment) resolveLayout(id paging.NamespaceID) (*paging.Layout, error) {
+	if e := a.lastNamespace.Load(); e != nil && e.id == id {
+		return e.layout, nil
+	}
+	layout, err := a.caller.Layout(a.mgr.hier, id)
+	if err == nil {
+		a.lastNamespace.Store(&namespaceEntry{id, layout})
+	}
+	return layout, err
+}

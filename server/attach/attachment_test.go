@@ -1,0 +1,103 @@
+package attach
+
+import (
+	"context"
+	"errors"
+	"syscall"
+	"testing"
+
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/paging/shm"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/server/auth"
+)
+
+// countingContext counts its live child contexts.
+type countingContext struct {
+	context.Context
+	waiting int
+}
+
+func (c *countingContext) Done() <-chan struct{} { return make(chan struct{}) }
+
+// AfterFunc is how package context registers a child with a custom parent.
+func (c *countingContext) AfterFunc(func()) (stop func() bool) {
+	c.waiting++
+	return func() bool { c.waiting--; return true }
+}
+
+func TestRefusedAttachLeaksNoContext(t *testing.T) {
+	ctx := &countingContext{Context: context.Background()}
+	n := &Manager{ctx: ctx, serving: ctx}
+	if _, err := n.groups.join(groupKey{"t", "g"}, []byte("right"), nil); err != nil {
+		t.Fatal(err)
+	}
+	_, _, err := n.Attach(t.Context(), auth.Caller{Tenant: "t"}, &kvtierv1.Hello{GroupId: "g", GroupSecret: []byte("wrong")})
+	if !errors.Is(err, paging.ErrDenied) || ctx.waiting != 0 {
+		t.Errorf("Attach = %v with %d leaked contexts, want ErrDenied and 0", err, ctx.waiting)
+	}
+}
+
+// observedRAM calls a hook when staging memory is released.
+type observedRAM struct {
+	RAM
+	onRelease func()
+}
+
+func (w *observedRAM) ReleaseStaging(int64) { w.onRelease() }
+
+// When the last commit frees staging, it must exclude descriptor sends: the number can be reused
+// immediately.
+func TestStagingCloseExcludesDescriptorSends(t *testing.T) {
+	mem, err := shm.CreateStaging("kvtier-test", paging.UnitBytes)
+	if err != nil {
+		t.Fatal(err)
+	}
+	a, gone := &Attachment{}, false
+	a.mgr = &Manager{memory: memoryPool{stagingLimiter: auth.NewAccounts(nil, 0).NewLimiter(0), ram: &observedRAM{onRelease: func() {
+		gone = true
+		if a.sendFDMu.TryLock() {
+			t.Error("staging was closed without holding sendFDMu")
+		}
+	}}}}
+	if err := a.staging.addExtent(stagingExtent{id: 1, mem: mem}); err != nil {
+		t.Fatal(err)
+	}
+	a.staging.commits = 1
+	if unused := a.staging.takeExtents(); unused != nil {
+		t.Fatal("staging was taken during a commit")
+	}
+	a.endCommit(ID{}, &reservation{open: 1}, nil)
+	if !gone {
+		t.Error("staging was not freed")
+	}
+}
+
+// An engine cannot retain staging memory by keeping its descriptor.
+func TestFreedStagingIsEmpty(t *testing.T) {
+	mem, err := shm.CreateStaging("kvtier-test", paging.UnitBytes)
+	if err != nil {
+		t.Fatal(err)
+	}
+	kept, err := syscall.Dup(mem.FD())
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer func() { _ = syscall.Close(kept) }()
+	mem.Bytes()[0] = 1
+	blocks := func() int64 {
+		var s syscall.Stat_t
+		if err := syscall.Fstat(kept, &s); err != nil {
+			t.Fatal(err)
+		}
+		return s.Blocks
+	}
+	if blocks() == 0 {
+		t.Fatal("staging that was written to has no memory")
+	}
+	n := &memoryPool{stagingLimiter: auth.NewAccounts(nil, 0).NewLimiter(0), ram: &observedRAM{onRelease: func() {}}}
+	n.freeStaging([]stagingExtent{{id: 1, mem: mem}})
+	if got := blocks(); got != 0 {
+		t.Errorf("%d blocks are still allocated", got)
+	}
+}

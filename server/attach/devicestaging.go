@@ -1,0 +1,90 @@
+package attach
+
+import (
+	"errors"
+	"fmt"
+
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/paging/shm"
+	"github.com/kvtier/kvtier/tier"
+)
+
+// deviceStaging is engine-writable memory on the HBM tier's device. It is guarded by Attachment.mu.
+type deviceStaging struct {
+	mem   tier.SharedMemory // nil if the engine requested none
+	id    paging.ExtentID
+	slots *paging.Allocator
+}
+
+// newDeviceStaging allocates up to wanted bytes, halving the size until it fits the HBM budget.
+func (p *memoryPool) newDeviceStaging(wanted uint64) (deviceStaging, error) {
+	bytes := int64(min(roundUpToUnit(wanted), 1<<46))
+	for {
+		mem, err := p.hbm.NewStaging(bytes)
+		if errors.Is(err, paging.ErrNoSpace) && bytes > paging.UnitBytes {
+			bytes = roundUpToUnit(bytes / 2)
+			continue
+		}
+		if err != nil {
+			return deviceStaging{}, fmt.Errorf("allocate device staging: %w", err)
+		}
+		id := p.nextExtentID()
+		slots := paging.NewAllocator(paging.AllocatorConfig{})
+		if err := slots.AddExtent(id, 0, uint64(mem.Bytes())); err != nil {
+			return deviceStaging{}, errors.Join(err, mem.Close())
+		}
+		return deviceStaging{mem: mem, id: id, slots: slots}, nil
+	}
+}
+
+// extents returns the descriptors to send to the engine.
+func (d *deviceStaging) extents() []shm.Extent {
+	if d.mem == nil {
+		return nil
+	}
+	return []shm.Extent{{ID: d.id, Kind: shm.KindDeviceStaging, Bytes: d.mem.Bytes(), FD: d.mem.FD()}}
+}
+
+// takeMemory removes the memory for the caller to close.
+func (d *deviceStaging) takeMemory() (all []tier.SharedMemory) {
+	if d.mem != nil {
+		all = append(all, d.mem)
+	}
+	*d = deviceStaging{}
+	return all
+}
+
+func (p *memoryPool) freeDevice(all []tier.SharedMemory) {
+	for _, m := range all {
+		if err := m.Close(); err != nil {
+			p.log.Error("failed to free engine device memory", "bytes", m.Bytes(), "error", err)
+		}
+	}
+}
+
+// allocRow is like hostStaging.allocRow, in device memory.
+func (d *deviceStaging) allocRow(l *paging.Layout, columns, parts paging.PartSet) (stagedRow, bool) {
+	row := stagedRow{locations: make([]paging.Location, columns.Len()), spans: make([][]tier.Span, columns.Len())}
+	for column, part := range columns.All() {
+		if parts.Has(part) {
+			bytes := l.Parts[part].PageBytes
+			place, ok := d.slots.Alloc(bytes, 0)
+			if !ok {
+				d.freeSlots(row.locations)
+				return stagedRow{}, false
+			}
+			row.locations[column] = place
+			row.spans[column] = []tier.Span{{Addr: d.mem.Addr() + place.Offset, Bytes: int64(bytes)}}
+		}
+	}
+	return row, true
+}
+
+// freeSlots returns slots to the allocator.
+func (d *deviceStaging) freeSlots(places []paging.Location) {
+	for _, p := range places {
+		if p.Extent != 0 && p.Extent == d.id {
+			d.slots.Free(p)
+		}
+	}
+}

@@ -1,0 +1,97 @@
+package attach
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"time"
+
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/paging/shm"
+)
+
+// mappableExtents returns all memory that the engine is allowed to map.
+func (a *Attachment) mappableExtents() []shm.Extent {
+	all := append(a.mgr.memory.ram.Extents(a.caller.Tenant), a.privateExtents()...)
+	if a.usesPool {
+		all = append(all, a.mgr.memory.hbm.Extents(a.caller.Tenant)...)
+	}
+	return all
+}
+
+// connectFD registers the attachment's only fd socket connection. The returned channel is signaled
+// whenever there may be new extents to send.
+func (a *Attachment) connectFD() (<-chan struct{}, error) {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	switch {
+	case a.state != attached:
+		return nil, errDetached
+	case a.hasFDConnLocked():
+		return nil, fmt.Errorf("attachment already has an fd socket connection: %w", paging.ErrInvalid)
+	}
+	a.addMappers(1)
+	a.wakeSender = make(chan struct{}, 1)
+	a.wakeSender <- struct{}{}
+	return a.wakeSender, nil
+}
+
+// disconnectFD records that the process has exited or unmapped everything.
+func (a *Attachment) disconnectFD() {
+	a.mu.Lock()
+	a.wakeSender = nil
+	a.mu.Unlock()
+	a.addMappers(-1)
+	a.endStream(errFDConnClosed)
+	a.maybeFree()
+}
+
+// extentsAdded wakes the descriptor sender, if there is one.
+func (a *Attachment) extentsAdded() {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	wake(a.wakeSender)
+}
+
+// addMappers adjusts the arenas' count of processes that may map the tenant's memory.
+func (a *Attachment) addMappers(change int) {
+	a.mgr.memory.ram.AddMappers(a.caller.Tenant, change)
+	if a.usesPool {
+		a.mgr.memory.hbm.AddMappers(a.caller.Tenant, change)
+	}
+}
+
+// deviceIdlePollInterval is how often fences are rechecked after the fd socket has closed.
+const deviceIdlePollInterval = 10 * time.Millisecond
+
+// awaitDeviceIdle waits, after the fd socket has closed, until the engine's device can no longer
+// read pages. A killed process closes its socket while its kernels may still be running.
+//
+// The device is idle once the process has exited, or once all lease fences are reached and the
+// engine has declared that it is done with the HBM pool.
+func (a *Attachment) awaitDeviceIdle(conn *shm.FDConn) error {
+	a.endStream(errFDConnClosed)
+	for {
+		ctx, cancel := a.ctx, context.CancelFunc(func() {})
+		if !a.usesPool || conn.Finished() {
+			if a.fencedLeases() == 0 {
+				return nil
+			}
+			ctx, cancel = context.WithTimeout(ctx, deviceIdlePollInterval)
+		}
+		err := conn.AwaitProcess(ctx)
+		cancel()
+		switch {
+		case a.ctx.Err() != nil: // the attachment was freed, or the node is closing
+			return a.mgr.ctx.Err()
+		case !errors.Is(err, context.DeadlineExceeded):
+			return err
+		}
+	}
+}
+
+func (a *Attachment) fencedLeases() int {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	return len(a.leases.fenced)
+}

@@ -1,0 +1,207 @@
+package attach
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/paging/shm"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/server/auth"
+)
+
+const (
+	handshakeTimeout = 10 * time.Second // for the client to identify its attachment
+	sendTimeout      = 30 * time.Second // for the client to receive descriptors
+	acceptRetryDelay = 100 * time.Millisecond
+)
+
+// fdServer serves the fd socket. It passes memory descriptors to engines, and treats the end of a
+// connection as proof that the process no longer maps that memory.
+type fdServer struct {
+	ctx         context.Context
+	log         *slog.Logger
+	accounts    *auth.Accounts
+	attachments *registry
+	handshakes  *auth.FairLimiter // connections that have not identified their attachment yet
+	conns       *auth.FairLimiter // identified connections, which can outlive their attachment
+	refused     atomic.Uint64
+}
+
+// serve accepts connections until l is closed, and runs their handlers on workers.
+func (s *fdServer) serve(l *shm.Listener, workers *sync.WaitGroup) {
+	for {
+		conn, err := l.Accept()
+		if errors.Is(err, paging.ErrClosed) {
+			return
+		}
+		if err != nil { // probably out of descriptors; clients wait in the backlog
+			s.log.Error("failed to accept on the fd socket", "error", err)
+			select {
+			case <-time.After(acceptRetryDelay):
+				continue
+			case <-s.ctx.Done():
+				return
+			}
+		}
+		tenant := s.accounts.TenantOfUID(uint32(conn.Peer().UID))
+		if s.handshakes.TryAcquire(tenant, 1) != nil {
+			s.refused.Add(1)
+			s.closeConn(conn)
+			continue
+		}
+		workers.Go(func() { s.serveConn(conn, func() { s.handshakes.Release(tenant, 1) }) })
+	}
+}
+
+// serveConn serves one process until it disconnects. It calls greeted when the handshake has
+// finished.
+func (s *fdServer) serveConn(conn *shm.FDConn, handshakeDone func()) {
+	defer s.closeConn(conn)
+	a, deliver, err := s.handshake(conn)
+	handshakeDone()
+	if err != nil {
+		s.refused.Add(1)
+		s.log.Warn("refused fd socket connection", "pid", conn.Peer().PID, "uid", conn.Peer().UID, "error", err)
+		return
+	}
+	defer s.conns.Release(a.caller.Tenant, 1)
+	if a.usesPool || a.fences.id != 0 {
+		if err := conn.WatchProcess(); err != nil {
+			s.log.Warn("cannot watch the engine process; its device is assumed idle once its fd socket closes", "attachment", a.id.Short(), "error", err)
+		}
+	}
+	ctx, cancel := context.WithCancel(a.ctx)
+	sent := make(chan struct{})
+	go func() {
+		defer close(sent)
+		s.sendExtentsLoop(ctx, a, conn, deliver)
+	}()
+	for {
+		// Keep waiting even after the attachment is gone: the process may still map the tenant's
+		// memory.
+		err := conn.Wait(s.ctx, a.ReceiveRegionFD)
+		if errors.Is(err, paging.ErrInvalid) || errors.Is(err, paging.ErrIncompatible) {
+			s.log.Warn("protocol violation on the fd socket", "attachment", a.id.Short(), "error", err)
+			a.endStream(fmt.Errorf("fd socket: %w", err))
+			continue
+		}
+		cancel()
+		<-sent
+		if err == nil {
+			err = a.awaitDeviceIdle(conn)
+		}
+		if err == nil {
+			a.disconnectFD()
+		} else if s.ctx.Err() == nil {
+			// Without proof that the process has stopped reading, its slots must never be reused.
+			s.log.Error("fd socket failed; the engine's pages stay pinned", "attachment", a.id.Short(), "error", err)
+		}
+		return
+	}
+}
+
+// closeConn closes t and logs any error.
+func (s *fdServer) closeConn(t *shm.FDConn) {
+	if err := t.Close(); err != nil {
+		s.log.Error("failed to close fd socket connection", "error", err)
+	}
+}
+
+// handshake binds a connection to its attachment. On success it has acquired a permit from s.conns.
+func (s *fdServer) handshake(conn *shm.FDConn) (*Attachment, <-chan struct{}, error) {
+	id, err := conn.RecvHello(s.ctx, handshakeTimeout)
+	if err != nil {
+		return nil, nil, err
+	}
+	a, err := s.attachments.findForUID(ID(id), uint32(conn.Peer().UID))
+	if err != nil {
+		return nil, nil, err
+	}
+	if err := s.conns.TryAcquire(a.caller.Tenant, 1); err != nil {
+		return nil, nil, fmt.Errorf("too many fd socket connections: %w", err)
+	}
+	deliver, err := a.connectFD()
+	if err != nil {
+		s.conns.Release(a.caller.Tenant, 1)
+	}
+	return a, deliver, err
+}
+
+// sendExtentsLoop sends new extents to the engine each time deliver is signaled.
+func (s *fdServer) sendExtentsLoop(ctx context.Context, a *Attachment, conn *shm.FDConn, deliver <-chan struct{}) {
+	sent := map[descriptorKey]bool{}
+	for {
+		select {
+		case <-ctx.Done():
+			return
+		case <-deliver:
+		}
+		if err := s.sendNewExtents(ctx, a, conn, sent); err != nil {
+			if ctx.Err() == nil {
+				a.endStream(fmt.Errorf("send descriptors: %w", err))
+			}
+			return
+		}
+	}
+}
+
+// descriptorKey identifies a sent descriptor. An HBM pool extent has two, of different kinds.
+type descriptorKey struct {
+	id   paging.ExtentID
+	kind shm.Kind
+}
+
+// sendNewExtents sends the descriptors not yet in have, then announces them on the Attach stream.
+func (s *fdServer) sendNewExtents(ctx context.Context, a *Attachment, conn *shm.FDConn, sent map[descriptorKey]bool) error {
+	ctx, cancel := context.WithTimeout(ctx, sendTimeout)
+	defer cancel()
+	a.sendFDMu.Lock()
+	defer a.sendFDMu.Unlock()
+	var unsent []shm.Extent
+	for _, e := range a.mappableExtents() {
+		if !sent[descriptorKey{e.ID, e.Kind}] {
+			unsent = append(unsent, e)
+		}
+	}
+	if len(unsent) == 0 {
+		return nil
+	}
+	if err := conn.SendExtents(ctx, unsent); err != nil {
+		return err
+	}
+	var added []*kvtierv1.Extent
+	for _, e := range unsent {
+		sent[descriptorKey{e.ID, e.Kind}] = true
+		if e.Kind != shm.KindPoolTable && e.Kind != shm.KindFences { // these hold no pages
+			added = append(added, &kvtierv1.Extent{Id: uint32(e.ID), Arena: arenaOf(e.Kind), Bytes: uint64(e.Bytes)})
+		}
+	}
+	a.outbox.addExtents(added)
+	return nil
+}
+
+// Arena IDs on the wire.
+const (
+	ramArena           = 1
+	stagingArena       = 2
+	poolArena          = 3
+	deviceStagingArena = 4
+)
+
+func arenaOf(k shm.Kind) uint32 {
+	switch k {
+	case shm.KindStaging:
+		return stagingArena
+	case shm.KindPool:
+		return poolArena
+	case shm.KindDeviceStaging:
+		return deviceStagingArena
+	}
+	return ramArena
+}

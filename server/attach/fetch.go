@@ -1,0 +1,280 @@
+package attach
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"time"
+
+	"github.com/kvtier/kvtier/paging"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/tier"
+	"google.golang.org/protobuf/types/known/durationpb"
+)
+
+// FetchRequest asks for a lease on pages.
+type FetchRequest struct {
+	tier.FetchRequest
+	PrefixLease uint64        // lease on the preceding blocks of the chain; 0 if none
+	Timeout     time.Duration // how long to wait for loads; 0 fetches only resident pages
+	TTL         time.Duration // lease lifetime; 0 uses the node's default
+	ForGroup    bool          // also return an adopt token for the group's ranks
+}
+
+// TryFetch serves a fetch that needs no I/O. Otherwise it returns false without pinning or counting
+// anything, and the caller should use Fetch. It reuses the buffers in resp.
+func (a *Attachment) TryFetch(r *FetchRequest, resp *kvtierv1.FetchResponse) (bool, error) {
+	req, layout, err := a.resolveFetch(r)
+	if err != nil {
+		return false, err
+	}
+	req.Resident, req.NoWait = r.Timeout <= 0, r.Timeout > 0
+	pages, err := a.mgr.hier.Fetch(a.mgr.ctx, req)
+	if err != nil || pages == nil {
+		return false, err
+	}
+	return true, a.grantLease(r, &req, layout, pages, resp)
+}
+
+// Fetch loads as many of the pages as it can before ctx ends, and leases them.
+func (a *Attachment) Fetch(ctx context.Context, r *FetchRequest, resp *kvtierv1.FetchResponse) error {
+	req, layout, err := a.resolveFetch(r)
+	if err != nil {
+		return err
+	}
+	pages, err := a.mgr.hier.Fetch(ctx, req)
+	if err != nil {
+		return err
+	}
+	return a.grantLease(r, &req, layout, pages, resp)
+}
+
+// resolveFetch validates r and works out the parts to pin and the starting position.
+func (a *Attachment) resolveFetch(r *FetchRequest) (req tier.FetchRequest, layout *paging.Layout, err error) {
+	req = r.FetchRequest
+	if err := a.mgr.CheckServing(); err != nil {
+		return req, nil, err
+	}
+	if r.Target == paging.TierHBM && !a.usesPool {
+		if a.mgr.memory.hbm == nil {
+			return req, nil, fmt.Errorf("cannot fetch to the HBM tier: this node has none (see --hbm): %w", paging.ErrInvalid)
+		}
+		return req, nil, fmt.Errorf("cannot fetch to HBM: attach with device_pool: %w", paging.ErrInvalid)
+	}
+	if layout, err = a.resolveLayout(r.Namespace); err != nil {
+		return req, nil, err
+	}
+	if req.Parts, err = ResolveParts(layout, r.Parts); err != nil {
+		return req, nil, err
+	}
+
+	// All ranks must agree on the prefix length, so a group fetch pins the parts of every rank.
+	if r.ForGroup {
+		if a.group == nil {
+			return req, nil, fmt.Errorf("for_group requires an attachment with a group: %w", paging.ErrInvalid)
+		}
+		req.Parts = r.Parts | a.group.parts(layout)
+	}
+	if err := CheckPageCount(len(r.Hashes), req.Parts); err != nil {
+		return req, nil, err
+	}
+	if r.PrefixLease != 0 {
+		req.First, err = a.prefixLeaseEnd(r)
+	}
+	return req, layout, err
+}
+
+// prefixLeaseEnd returns the chain position after the last block of r.PrefixLease.
+func (a *Attachment) prefixLeaseEnd(r *FetchRequest) (int, error) {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	l, ok := a.leases.held[r.PrefixLease]
+	switch {
+	case !ok:
+		return 0, fmt.Errorf("prefix_lease %d is not held: %w", r.PrefixLease, paging.ErrNotFound)
+	case l.namespace != r.Namespace:
+		return 0, fmt.Errorf("prefix_lease %d belongs to another namespace: %w", r.PrefixLease, paging.ErrInvalid)
+	case r.First != 0 && r.First != l.endBlock:
+		return 0, fmt.Errorf("first_block is %d, but prefix_lease ends at %d: %w", r.First, l.endBlock, paging.ErrInvalid)
+	}
+	return l.endBlock, nil
+}
+
+// grantLease takes ownership of pages, leases them and overwrites every field of resp.
+func (a *Attachment) grantLease(r *FetchRequest, resolved *tier.FetchRequest, layout *paging.Layout, pages *tier.PinnedPages, resp *kvtierv1.FetchResponse) (err error) {
+	parts := cmp.Or(r.Parts, resolved.Parts)
+	resp.Parts = uint64(parts)
+	resp.UsableBlocks = uint32(pages.Usable)
+	resp.UsableTokens = pages.Tokens
+	resp.Slots, _ = appendColumns(resp.Slots[:0], pages.Slots, pages.Parts, parts)
+	resp.Tiers = AppendEnums(resp.Tiers[:0], pages.Tiers)
+	resp.Misses = EncodeMisses(pages.Misses, 0)
+	resp.LeaseId = 0
+	resp.AdoptToken = nil
+	if len(pages.Slots) == 0 {
+		resp.LeaseTtl = nil
+		pages.Release()
+		return nil
+	}
+
+	// For a group, the lease and the adopt token each hold a reference to the pins.
+	var pins pinSet = pages
+	if r.ForGroup {
+		shared := &sharedPins{PinnedPages: pages}
+		pins = shared.ref()
+		token, err := a.group.registerFetch(&groupFetch{
+			pins:      shared.ref(),
+			namespace: r.Namespace,
+			layout:    layout,
+			first:     resolved.First,
+			usable:    pages.Usable,
+			deadline:  time.Now().Add(max(minTokenTTL, r.TTL, a.mgr.cfg.LeaseTTL)),
+		}, resolved.Parts)
+		if err != nil {
+			pins.Release()
+			shared.Release()
+			return err
+		}
+		resp.AdoptToken = token[:]
+	}
+
+	// Update the duration in place to save an allocation on the hit path.
+	ttl := cmp.Or(r.TTL, a.mgr.cfg.LeaseTTL)
+	if resp.LeaseTtl == nil {
+		resp.LeaseTtl = new(durationpb.Duration)
+	}
+	resp.LeaseTtl.Seconds = int64(ttl / time.Second)
+	resp.LeaseTtl.Nanos = int32(ttl % time.Second)
+
+	var bytes int64
+	for i := range pages.Slots {
+		bytes += int64(pages.Slots[i].Bytes)
+	}
+	resp.LeaseId, err = a.addLease(pins, r.Namespace, resolved.First+pages.Usable, len(pages.Slots), bytes, ttl)
+	if err != nil && resp.AdoptToken != nil {
+		a.group.releaseToken(ID(resp.AdoptToken))
+	}
+	return err
+}
+
+// addLease takes ownership of pins and returns the new lease's ID. On error it releases them.
+func (a *Attachment) addLease(pins pinSet, ns paging.NamespaceID, blocks, pages int, bytes int64, ttl time.Duration) (uint64, error) {
+	id := a.mgr.nextID()
+	l := &lease{pinSet: pins, namespace: ns, endBlock: blocks, pages: pages, bytes: bytes, deadline: time.Now().Add(ttl)}
+	err := errDetached
+	a.mu.Lock()
+	if a.activeLocked() {
+		err = a.leases.tryAdd(id, l)
+	}
+	a.mu.Unlock()
+	if err != nil {
+		pins.Release()
+		return 0, err
+	}
+	return id, nil
+}
+
+// Adopt leases parts of a group fetch. Zero parts means those of the attachment's ranks.
+func (a *Attachment) Adopt(token ID, parts paging.PartSet) (*kvtierv1.AdoptResponse, error) {
+	if a.group == nil {
+		return nil, fmt.Errorf("adopt requires an attachment with a group: %w", paging.ErrInvalid)
+	}
+	fetch, pins, err := a.group.acquireFetch(token)
+	if err != nil {
+		return nil, err
+	}
+	if parts, err = resolvePartsOr(fetch.layout, parts, fetch.layout.PartsOfRanks(a.ranks)); err != nil {
+		pins.Release()
+		return nil, err
+	}
+	if !pins.Parts.Contains(parts) {
+		pins.Release()
+		return nil, fmt.Errorf("the group fetch lacks this rank's parts because the rank attached later; fetch again: %w", paging.ErrNotFound)
+	}
+	slots, bytes := appendColumns(nil, pins.Slots, pins.Parts, parts)
+	id, err := a.addLease(pins, fetch.namespace, fetch.first+fetch.usable, len(slots)/paging.SlotBytes, bytes, a.mgr.cfg.LeaseTTL)
+	if err != nil {
+		// The token stays valid, so the rank can retry.
+		return nil, err
+	}
+	a.group.markAdopted(token, parts, a.ranks)
+	return &kvtierv1.AdoptResponse{LeaseId: id, UsableBlocks: uint32(fetch.usable), Slots: slots, Parts: uint64(parts)}, nil
+}
+
+// Release ends leases and adopt tokens, ignoring unknown ones. It appends to lost the leases whose
+// slots were reused while they were held.
+func (a *Attachment) Release(ids []uint64, tokens []ID, lost []uint64) []uint64 {
+	type released struct {
+		id   uint64
+		hold pinSet
+	}
+	// Unpin outside the lock. The array keeps typical calls free of allocations.
+	var buf [8]released
+	ended := buf[:0]
+	a.mu.Lock()
+	for _, id := range ids {
+		h, ok := a.leases.remove(id)
+		if !ok {
+			continue
+		}
+		ended = append(ended, released{id, h})
+	}
+	a.mu.Unlock()
+	for _, e := range ended {
+		if !e.hold.Release() {
+			lost = append(lost, e.id)
+		}
+	}
+	if a.group != nil {
+		for _, token := range tokens {
+			a.group.releaseToken(token)
+		}
+	}
+	a.mgr.counters.leasesLost.Add(uint64(len(lost)))
+	return lost
+}
+
+// Renew extends leases by ttl, or by the node's default if ttl is 0. It appends to unknown the
+// leases that are not held.
+func (a *Attachment) Renew(ids []uint64, ttl time.Duration, unknown []uint64) []uint64 {
+	if len(ids) == 0 {
+		return unknown
+	}
+	if ttl == 0 {
+		ttl = a.mgr.cfg.LeaseTTL
+	}
+	deadline := time.Now().Add(ttl)
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	for _, id := range ids {
+		if !a.leases.renew(id, deadline) {
+			unknown = append(unknown, id)
+		}
+	}
+	return unknown
+}
+
+// ConfirmRevoked ends leases that the client has returned in response to a revocation.
+func (a *Attachment) ConfirmRevoked(ids []uint64) {
+	var ended []pinSet
+	a.mu.Lock()
+	for _, id := range ids {
+		// The client forgets a lease once it is released with a fence, but its device may still be
+		// reading the pages.
+		if _, fenced := a.leases.fenced[id]; fenced {
+			continue
+		}
+		if h, ok := a.leases.remove(id); ok {
+			ended = append(ended, h)
+		}
+	}
+	a.mu.Unlock()
+	for _, h := range ended {
+		if taken, ok := h.(*tier.PinnedPages); ok {
+			taken.MarkRevoked()
+		}
+		if !h.Release() {
+			a.mgr.counters.leasesLost.Add(1)
+		}
+	}
+}

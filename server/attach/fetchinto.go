@@ -1,0 +1,274 @@
+package attach
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"math/bits"
+	"slices"
+	"time"
+
+	"github.com/kvtier/kvtier/paging"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/tier"
+)
+
+// FetchIntoRequest asks for pages to be copied into a region. Zero Parts means the region's parts.
+type FetchIntoRequest struct {
+	tier.FetchRequest
+	Region  uint32
+	Blocks  []uint32      // region block for each block hash
+	Timeout time.Duration // how long to wait for loads; 0 copies only resident pages
+	Wait    *Fence        // optional; must be reached before the region is written
+	Signal  *Fence        // optional; signaled when the call has finished
+}
+
+// FetchInto copies the longest available prefix into a region. It creates no lease.
+func (a *Attachment) FetchInto(ctx context.Context, r *FetchIntoRequest) (*kvtierv1.FetchIntoResponse, error) {
+	fence, err := a.beginFencedCall(r.Wait, r.Signal, nil)
+	if err != nil {
+		return nil, err
+	}
+	defer fence.end()
+	layout, err := a.resolveLayout(r.Namespace)
+	if err != nil {
+		return nil, err
+	}
+	if err := checkBlocksDistinct(r.Blocks); err != nil {
+		return nil, err
+	}
+	reg, err := a.acquireRegion(r.Region, r.Namespace, r.Parts, r.Blocks, len(r.Hashes))
+	if err != nil {
+		return nil, err
+	}
+	defer a.releaseRegion(reg)
+	x := &regionCopy{
+		hier:     a.mgr.hier,
+		hbm:      a.mgr.memory.hbm,
+		shutdown: a.mgr.serving.Done(),
+		region:   reg,
+		request:  r,
+		layout:   layout,
+		parts:    cmp.Or(r.Parts, reg.parts),
+		fence:    &fence,
+		deadline: time.Now().Add(r.Timeout),
+	}
+	if err := x.run(ctx); err != nil {
+		return nil, err
+	}
+	return &kvtierv1.FetchIntoResponse{
+		UsableBlocks: uint32(x.done),
+		UsableTokens: uint64(x.done) * uint64(layout.BlockTokens),
+		Tiers:        x.tiers,
+		Misses:       x.misses,
+	}, nil
+}
+
+// checkBlocksDistinct rejects a destination block that is listed twice.
+func checkBlocksDistinct(blocks []uint32) error {
+	seen := make(map[uint32]int, len(blocks))
+	for i, b := range blocks {
+		if first, duplicate := seen[b]; duplicate {
+			return fmt.Errorf("region_blocks[%d] and [%d] are both %d: one page would overwrite the other: %w", first, i, b, paging.ErrInvalid)
+		}
+		seen[b] = i
+	}
+	return nil
+}
+
+// regionCopy is the state of one FetchInto call.
+type regionCopy struct {
+	hier     *tier.Hierarchy
+	hbm      HBM
+	shutdown <-chan struct{}
+	region   *region
+	request  *FetchIntoRequest
+	layout   *paging.Layout
+	parts    paging.PartSet
+	fence    *fencedCall
+	deadline time.Time // for loads, if the request has a timeout
+
+	done   int                   // leading blocks copied so far
+	tiers  []byte                // source tier of each block
+	misses []*kvtierv1.MissRange // from the latest chunk
+}
+
+func (x *regionCopy) run(ctx context.Context) error {
+	// Leading blocks that are already in HBM are copied within the device.
+	hashes := x.request.Hashes
+	inHBM, err := x.countLeadingInHBM()
+	if err == nil && inHBM > 0 {
+		err = x.copyChunk(ctx, paging.TierHBM, hashes[:inHBM])
+	}
+	if err != nil {
+		return err
+	}
+
+	// The rest passes through RAM, in several chunks if it does not fit at once.
+	for x.done < len(hashes) {
+		before := x.done
+		if err := x.copyChunk(ctx, paging.TierRAM, hashes[x.done:]); err != nil {
+			return err
+		}
+		ramFull := len(x.misses) > 0 && paging.Reason(x.misses[0].GetReason()) == paging.ReasonNoSpace
+		if x.done == before || !ramFull || !x.splittable() {
+			break
+		}
+	}
+	return nil
+}
+
+// splittable reports whether the prefix can be cut at any block. That is not the case with
+// sliding-window parts or pages that span several blocks.
+func (x *regionCopy) splittable() bool {
+	for _, part := range x.parts.All() {
+		if p := &x.layout.Parts[part]; p.LastBlocks != 0 || p.BlocksPerPage > 1 {
+			return false
+		}
+	}
+	return true
+}
+
+// countLeadingInHBM returns the number of leading blocks that can be copied within the device.
+func (x *regionCopy) countLeadingInHBM() (int, error) {
+	r := x.request
+	if x.region.file != nil {
+		return 0, nil
+	}
+	// Which pages a sliding window needs depends on the final prefix length, not yet known here.
+	for _, part := range x.parts.All() {
+		if x.layout.Parts[part].LastBlocks != 0 {
+			return 0, nil
+		}
+	}
+	p, err := x.hier.Lookup(r.Namespace, r.Hashes, x.parts)
+	if err != nil || r.First != 0 {
+		return 0, err
+	}
+	n := 0
+	for n < p.Usable && p.Tiers[n] == paging.TierHBM {
+		n++
+	}
+	return n, nil
+}
+
+// copyChunk fetches the next blocks into the given tier, copies them to the region and advances
+// x.done.
+func (x *regionCopy) copyChunk(ctx context.Context, via paging.Tier, hashes []paging.BlockHash) error {
+	loadCtx := ctx
+	if x.request.Timeout > 0 {
+		var cancel context.CancelFunc
+		loadCtx, cancel = context.WithDeadline(ctx, x.deadline)
+		defer cancel()
+	}
+	h, err := x.hier.Fetch(loadCtx, tier.FetchRequest{
+		Namespace: x.request.Namespace,
+		Hashes:    hashes,
+		First:     x.request.First + x.done,
+		Parts:     x.parts,
+		Target:    via,
+		Resident:  via == paging.TierHBM || x.request.Timeout <= 0,
+	})
+	if err != nil {
+		return err
+	}
+	defer h.Release()
+
+	// Wait only now, so that loading overlaps with the engine's device work.
+	if err := x.fence.await(ctx); err != nil {
+		return err
+	}
+	x.tiers = AppendEnums(x.tiers[:min(x.done, len(x.tiers))], h.Tiers)
+	x.misses = EncodeMisses(h.Misses, x.done)
+	if x.region.file != nil {
+		x.writeToFile(ctx, h)
+		return nil
+	}
+	firstCorrupt, err := x.scatter(h, via == paging.TierHBM)
+	if firstCorrupt < h.Usable {
+		// If the HBM copy was corrupt, run retries the block through RAM.
+		x.truncate(firstCorrupt, paging.ReasonCorrupt)
+	} else {
+		x.done += h.Usable
+	}
+	return err
+}
+
+// scatter copies pinned pages into a device region. It returns the first row with a corrupt source
+// page, or the number of rows if there is none.
+func (x *regionCopy) scatter(h *tier.PinnedPages, device bool) (firstBad int, err error) {
+	var b scatterBatch
+	for i, s := range h.Slots {
+		row, column := i/h.Columns, i%h.Columns
+		ref := h.Ref(row, column)
+		if ref == 0 {
+			continue
+		}
+		var page []byte
+		if !device {
+			ref, page = 0, h.Page(row, column)
+		}
+		b.pages, b.refs, b.host = append(b.pages, tier.Page{Bytes: s.Bytes, Sum: s.Sum}), append(b.refs, ref), append(b.host, page)
+		b.dst, b.slotIndex = append(b.dst, x.region.spans(x.request.Blocks[x.done+row], partAtColumn(h.Parts, column))), append(b.slotIndex, i)
+	}
+	errs := make([]error, len(b.pages))
+	if len(b.pages) > 0 {
+		x.hbm.Scatter(b.pages, b.refs, b.host, b.dst, errs)
+	}
+	firstBad = len(h.Tiers)
+	for j, err := range errs {
+		if done := paging.PendingIO(err); done != nil {
+			// The device may still be copying, so neither side's memory can be released yet.
+			select {
+			case <-done:
+			case <-x.shutdown:
+				x.fence.abandoned = true
+			}
+		}
+		if row := b.slotIndex[j] / h.Columns; errors.Is(err, paging.ErrCorrupt) && h.Damaged(row, b.slotIndex[j]%h.Columns) {
+			firstBad, errs[j] = min(firstBad, row), nil
+		}
+	}
+	return firstBad, errors.Join(errs...)
+}
+
+// writeToFile copies pinned pages into a memory file. The first failed row ends the prefix.
+func (x *regionCopy) writeToFile(ctx context.Context, h *tier.PinnedPages) {
+	reasons := h.WriteTo(ctx, func(row, part int) io.WriterAt {
+		return hostPage{x.region.file, x.region.spans(x.request.Blocks[x.done+row], part)}
+	})
+	firstBad := slices.IndexFunc(reasons, func(r paging.Reason) bool { return r != paging.ReasonNone })
+	if firstBad < 0 {
+		x.done += h.Usable
+		return
+	}
+	x.truncate(firstBad, reasons[firstBad])
+}
+
+// truncate keeps the first rows of the current chunk and reports all later blocks as misses.
+func (x *regionCopy) truncate(rows int, reason paging.Reason) {
+	if x.splittable() {
+		x.done += rows
+	}
+	x.tiers = x.tiers[:x.done]
+	x.misses = EncodeMisses([]paging.MissRange{{Reason: reason, Count: len(x.request.Blocks) - x.done}}, x.done)
+}
+
+// scatterBatch holds the parallel argument slices of one Scatter call.
+type scatterBatch struct {
+	pages     []tier.Page
+	refs      []tier.Ref
+	host      [][]byte
+	dst       [][]tier.Span
+	slotIndex []int // index of each page among the pinned slots
+}
+
+// partAtColumn returns the part stored in the given column.
+func partAtColumn(parts paging.PartSet, column int) int {
+	for range column {
+		parts &= parts - 1
+	}
+	return bits.TrailingZeros64(uint64(parts))
+}

@@ -1,0 +1,214 @@
+package attach
+
+import (
+	"fmt"
+	"time"
+
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/server/auth"
+)
+
+// maxLeases limits the leases of one attachment. An engine holds one per running request.
+const maxLeases = 65536
+
+// maxLeasedPages limits the pages in one attachment's leases, and in one group's adopt tokens. Each
+// costs about 50 bytes of bookkeeping even when the page itself is shared.
+const maxLeasedPages = 64 * paging.MaxCallPages
+
+// maxNodePages is the same limit for the whole node: about 800 MB of bookkeeping.
+const maxNodePages = 4 * maxLeasedPages
+
+// leaseQuota charges a tenant's leased pages against the node-wide limit. The zero value is
+// unlimited.
+type leaseQuota struct {
+	limiter *auth.FairLimiter
+	tenant  string
+}
+
+// acquire charges pages to the tenant, or returns paging.ErrUnavailable without waiting.
+func (b *leaseQuota) acquire(pages int) error {
+	if b.limiter == nil {
+		return nil
+	}
+	if err := b.limiter.TryAcquire(b.tenant, int64(pages)); err != nil {
+		return fmt.Errorf("too many pages in leases and adopt tokens; release some: %w", err)
+	}
+	return nil
+}
+
+// release undoes acquire.
+func (b *leaseQuota) release(pages int) {
+	if b.limiter != nil {
+		b.limiter.Release(b.tenant, int64(pages))
+	}
+}
+
+// pinSet is a set of pinned pages, owned exclusively or through sharedPins.
+type pinSet interface {
+	// Release unpins the pages and reports whether all slots stayed valid while pinned. It must be
+	// called exactly once.
+	Release() (intact bool)
+}
+
+// lease is an attachment's right to read pinned slots. Its deadline triggers a revocation request
+// but never frees memory.
+type lease struct {
+	pinSet    pinSet
+	namespace paging.NamespaceID
+	endBlock  int // chain position after the last leased block
+	deadline  time.Time
+	pages     int
+	bytes     int64
+	overdue   bool
+}
+
+// leaseTable holds the leases of one attachment. It is not safe for concurrent use and never reads
+// the clock.
+type leaseTable struct {
+	held       map[uint64]*lease
+	fenced     map[uint64]Fence // leases that end when a fence is reached
+	leaseQuota leaseQuota
+	pages      int
+	bytes      int64
+	overdue    int
+	earliest   time.Time // lower bound of the pending deadlines; zero if none
+}
+
+// tryAdd inserts a new lease if the attachment's limits and the tenant's quota allow it.
+func (t *leaseTable) tryAdd(id uint64, l *lease) error {
+	if len(t.held) >= maxLeases {
+		return fmt.Errorf("attachment has reached the limit of %d leases; release some: %w", maxLeases, paging.ErrUnavailable)
+	}
+	if t.pages+l.pages > maxLeasedPages {
+		return fmt.Errorf("attachment leases %d pages; %d more would exceed the limit of %d: %w", t.pages, l.pages, maxLeasedPages, paging.ErrUnavailable)
+	}
+	if err := t.leaseQuota.acquire(l.pages); err != nil {
+		return err
+	}
+	t.add(id, l)
+	return nil
+}
+
+// add inserts a new lease whose pages are already charged to the quota.
+func (t *leaseTable) add(id uint64, l *lease) {
+	if t.held == nil {
+		t.held = map[uint64]*lease{}
+	}
+	t.held[id] = l
+	t.pages += l.pages
+	t.bytes += l.bytes
+	t.trackDeadline(l.deadline)
+}
+
+// trackDeadline makes sure that sweep scans the table by the given deadline.
+func (t *leaseTable) trackDeadline(deadline time.Time) {
+	if t.earliest.IsZero() || deadline.Before(t.earliest) {
+		t.earliest = deadline
+	}
+}
+
+// remove deletes a lease and returns its pins, which the caller must release. ok is false if the
+// lease is unknown.
+func (t *leaseTable) remove(id uint64) (h pinSet, ok bool) {
+	l, ok := t.held[id]
+	if !ok {
+		return nil, false
+	}
+	delete(t.held, id)
+	delete(t.fenced, id)
+	t.leaseQuota.release(l.pages)
+	t.pages -= l.pages
+	t.bytes -= l.bytes
+	if l.overdue {
+		t.overdue--
+	}
+	return l.pinSet, true
+}
+
+// releaseAfter schedules a lease to end when f is reached. From then on it is neither renewed nor
+// revoked. Unknown leases are ignored.
+func (t *leaseTable) releaseAfter(id uint64, f Fence) {
+	l, ok := t.held[id]
+	if !ok {
+		return
+	}
+	if l.overdue {
+		l.overdue = false
+		t.overdue--
+	}
+	if t.fenced == nil {
+		t.fenced = map[uint64]Fence{}
+	}
+	t.fenced[id] = f
+}
+
+// removeSignaled deletes the leases whose fence has been reached and returns their pins.
+func (t *leaseTable) removeSignaled(reached func(Fence) bool) (pins []pinSet) {
+	for id, f := range t.fenced {
+		if reached(f) {
+			h, _ := t.remove(id)
+			pins = append(pins, h)
+		}
+	}
+	return pins
+}
+
+// allOverdue returns the IDs of all overdue leases.
+func (t *leaseTable) allOverdue() []uint64 {
+	ids := make([]uint64, 0, t.overdue)
+	for id, l := range t.held {
+		if l.overdue {
+			ids = append(ids, id)
+		}
+	}
+	return ids
+}
+
+// removeAll deletes every lease and returns the pins.
+func (t *leaseTable) removeAll() []pinSet {
+	pins := make([]pinSet, 0, len(t.held))
+	for _, l := range t.held {
+		pins = append(pins, l.pinSet)
+	}
+	t.leaseQuota.release(t.pages)
+	*t = leaseTable{leaseQuota: t.leaseQuota}
+	return pins
+}
+
+// renew sets a new deadline. It returns false if the lease is unknown or already released.
+func (t *leaseTable) renew(id uint64, deadline time.Time) bool {
+	l, ok := t.held[id]
+	if _, fenced := t.fenced[id]; !ok || fenced {
+		return false
+	}
+	if l.overdue {
+		l.overdue = false
+		t.overdue--
+	}
+	l.deadline = deadline
+	t.trackDeadline(deadline)
+	return true
+}
+
+// sweep marks expired leases as overdue and returns the newly overdue ones. It is cheap to call
+// often because it scans only when a deadline may have passed.
+func (t *leaseTable) sweep(now time.Time) []uint64 {
+	if t.earliest.IsZero() || now.Before(t.earliest) {
+		return nil
+	}
+	t.earliest = time.Time{}
+	var due []uint64
+	for id, l := range t.held {
+		_, fenced := t.fenced[id]
+		switch {
+		case l.overdue || fenced:
+		case now.Before(l.deadline):
+			t.trackDeadline(l.deadline)
+		default:
+			l.overdue = true
+			t.overdue++
+			due = append(due, id)
+		}
+	}
+	return due
+}

@@ -1,0 +1,293 @@
+package attach
+
+import (
+	"context"
+	"encoding/binary"
+	"errors"
+	"fmt"
+	"log/slog"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/paging/shm"
+	"github.com/kvtier/kvtier/proto/kvstatus"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/server/auth"
+	"github.com/kvtier/kvtier/server/config"
+	"github.com/kvtier/kvtier/tier"
+	"google.golang.org/protobuf/types/known/durationpb"
+)
+
+var errShuttingDown = fmt.Errorf("node is shutting down: %w", paging.ErrUnavailable)
+
+// Options holds the dependencies of a Manager. Only HBM is optional.
+type Options struct {
+	Config    config.Config // with defaults applied
+	Hierarchy *tier.Hierarchy
+	RAM       RAM
+	HBM       HBM
+	Accounts  *auth.Accounts
+	Logger    *slog.Logger
+}
+
+// Manager creates attachments and owns the limits they share. It is safe for concurrent use.
+type Manager struct {
+	cfg  config.Config
+	log  *slog.Logger
+	hier *tier.Hierarchy
+
+	serving     context.Context // cancelled by BeginShutdown
+	stopServing context.CancelFunc
+	ctx         context.Context // cancelled by Close
+	cancel      context.CancelFunc
+	workers     sync.WaitGroup
+
+	attachments    registry
+	groups         groupTable
+	memory         memoryPool
+	prefetchBudget prefetchBudget
+	fdServer       fdServer
+	counters       counters
+	lastID         atomic.Uint64
+}
+
+// NewManager returns a Manager. The caller must call Sweep periodically, and Close before closing
+// the tiers.
+func NewManager(o Options) *Manager {
+	maxAttachments := int64(o.Config.MaxAttachments)
+	m := &Manager{
+		cfg:            o.Config,
+		log:            o.Logger,
+		hier:           o.Hierarchy,
+		attachments:    registry{limiter: o.Accounts.NewLimiter(maxAttachments), byID: map[ID]*Attachment{}},
+		groups:         groupTable{pageLimiter: o.Accounts.NewLimiter(maxNodePages)},
+		prefetchBudget: prefetchBudget{limit: int64(o.Config.PrefetchBytes)},
+		memory: memoryPool{
+			ram:            o.RAM,
+			hbm:            o.HBM,
+			log:            o.Logger,
+			stagingLimiter: o.Accounts.NewLimiter(o.RAM.StagingAvailable()),
+			defaultStaging: int64(o.Config.StagingBytes),
+			maxStaging:     roundUpToUnit(int64(o.Config.MaxStagingBytes())),
+		},
+	}
+	m.ctx, m.cancel = context.WithCancel(context.Background())
+	m.serving, m.stopServing = context.WithCancel(m.ctx)
+	m.fdServer = fdServer{
+		ctx:         m.ctx,
+		log:         o.Logger,
+		accounts:    o.Accounts,
+		attachments: &m.attachments,
+		handshakes:  o.Accounts.NewLimiter(maxAttachments, ""),
+		conns:       o.Accounts.NewLimiter(2 * maxAttachments),
+	}
+
+	// Start at a random number, so that an ID from before a restart matches no new lease.
+	seed := randomID()
+	m.lastID.Store(binary.LittleEndian.Uint64(seed[:]))
+	return m
+}
+
+// nextID returns a new nonzero lease ID or prefetch ticket.
+func (m *Manager) nextID() uint64 {
+	for {
+		if id := m.lastID.Add(1); id != 0 {
+			return id
+		}
+	}
+}
+
+// StartFDServer serves the fd socket in the background. The caller must close l before Close.
+func (m *Manager) StartFDServer(l *shm.Listener) {
+	m.workers.Go(func() { m.fdServer.serve(l, &m.workers) })
+}
+
+// Attach registers an engine process. hello must already be validated. The caller adds the node's
+// identity to the Welcome message, and must call Detach when the stream ends.
+func (m *Manager) Attach(ctx context.Context, caller auth.Caller, hello *kvtierv1.Hello) (*Attachment, *kvtierv1.Welcome, error) {
+	if err := m.CheckServing(); err != nil {
+		return nil, nil, err
+	}
+	if previous := hello.GetPreviousAttachment(); len(previous) > 0 {
+		m.endPrevious(caller, ID(previous))
+	}
+	a := &Attachment{
+		mgr:          m,
+		id:           randomID(),
+		caller:       caller,
+		engine:       hello.GetEngine(),
+		version:      hello.GetEngineVersion(),
+		ranks:        slices.Compact(slices.Sorted(slices.Values(hello.GetRanks()))),
+		usesPool:     hello.GetDevicePool() && m.memory.hbm != nil,
+		attachedAt:   time.Now(),
+		ended:        make(chan struct{}),
+		outbox:       outbox{signal: make(chan struct{}, 1)},
+		prefetches:   prefetchTable{byTicket: map[uint64]*prefetch{}},
+		reservations: map[ID]*reservation{},
+		leases:       leaseTable{leaseQuota: leaseQuota{m.groups.pageLimiter, caller.Tenant}},
+	}
+	var err error
+	if name := hello.GetGroupId(); name != "" {
+		if a.group, err = m.groups.join(groupKey{caller.Tenant, name}, hello.GetGroupSecret(), a.ranks); err != nil {
+			return nil, nil, err
+		}
+	}
+	a.ctx, a.cancel = context.WithCancel(m.ctx)
+
+	// Allocate the engine's memory before publishing the attachment, and roll back on any failure.
+	err = a.growStagingUpTo(ctx, m.memory.initialStagingSize(caller.Tenant, hello.GetStagingBytes()), paging.UnitBytes)
+	if err == nil && a.usesPool && hello.GetWorkingBytes() > 0 {
+		a.device, err = m.memory.newDeviceStaging(hello.GetWorkingBytes())
+	}
+	if err == nil && hello.GetFences() {
+		err = a.fences.open(m.memory.nextExtentID())
+	}
+	if err == nil {
+		err = m.attachments.add(a)
+	}
+	if err != nil {
+		a.cancel()
+		m.memory.freeStaging(a.staging.takeExtents())
+		m.memory.freeDevice(a.device.takeMemory())
+		m.memory.freeFences(a.fences.takeIfUnused(gone))
+		if a.group != nil {
+			m.groups.leave(a.group, a.ranks)
+		}
+		return nil, nil, err
+	}
+	m.log.Info("engine attached", "attachment", a.id.Short(), "engine", a.engine, "version", a.version, "tenant", caller.Tenant, "pid", caller.PID)
+	return a, m.newWelcome(a), nil
+}
+
+func (m *Manager) newWelcome(a *Attachment) *kvtierv1.Welcome {
+	w := &kvtierv1.Welcome{
+		Attachment:      a.id[:],
+		ProtocolVersion: kvstatus.ProtocolVersion,
+		HandoffSocket:   m.cfg.FDSocket,
+		Tenant:          a.caller.Tenant,
+		Arenas:          m.memory.describeArenas(),
+		StagingExtent:   uint32(a.staging.newestExtent()),
+		StagingBytes:    uint64(a.staging.bytes),
+		LeaseTtl:        durationpb.New(m.cfg.LeaseTTL),
+	}
+	if a.device.mem != nil {
+		w.WorkingExtent = uint32(a.device.id)
+		w.WorkingBytes = uint64(a.device.mem.Bytes())
+	}
+	if a.fences.mem != nil {
+		w.FenceExtent = uint32(a.fences.id)
+		w.FenceSlots = uint32(shm.FencesOf(a.fences.mem.Bytes()).Slots())
+	}
+	return w
+}
+
+// endPrevious frees an attachment whose client has reattached and unmapped the old memory.
+func (m *Manager) endPrevious(caller auth.Caller, id ID) {
+	a, err := m.Find(caller, id)
+	if err != nil {
+		return // already gone, or from before a restart
+	}
+	a.endStream(fmt.Errorf("client reattached: %w", paging.ErrUnknownAttachment))
+
+	// With fenced leases the device may still be reading; awaitDeviceIdle frees it later.
+	a.mu.Lock()
+	a.unmapped = len(a.leases.fenced) == 0
+	a.mu.Unlock()
+	a.maybeFree()
+}
+
+// Find returns one of the caller's attachments, even if it is quarantined, or
+// paging.ErrUnknownAttachment.
+func (m *Manager) Find(caller auth.Caller, id ID) (*Attachment, error) {
+	a, err := m.attachments.findForUID(id, caller.UID)
+	if err != nil || a.caller.Tenant != caller.Tenant || !caller.Local {
+		return nil, unknownAttachment(id)
+	}
+	return a, nil
+}
+
+// FindActive is like Find, but also fails if the attachment's stream has ended.
+func (m *Manager) FindActive(caller auth.Caller, id ID) (*Attachment, error) {
+	a, err := m.Find(caller, id)
+	if err != nil {
+		return nil, err
+	}
+	if a.Err() != nil {
+		return nil, errDetached
+	}
+	return a, nil
+}
+
+// ChargeStaging charges a receive buffer to the tenant's staging budget until release is called.
+// It returns paging.ErrNoSpace without waiting.
+func (m *Manager) ChargeStaging(tenant string, bytes int64) (release func(), err error) {
+	bytes = roundUpToUnit(bytes)
+	if err := m.memory.reserveRAM(tenant, bytes); err != nil {
+		return nil, err
+	}
+	return func() { m.memory.releaseRAM(tenant, bytes) }, nil
+}
+
+// ExtentsAdded sends a tenant's new arena memory to its engines.
+func (m *Manager) ExtentsAdded(tenant string) {
+	for _, a := range m.attachments.all() {
+		if a.caller.Tenant == tenant {
+			a.extentsAdded()
+		}
+	}
+}
+
+// Sweep enforces the deadlines of leases, reservations, prefetches and adopt tokens.
+func (m *Manager) Sweep(now time.Time) {
+	for _, a := range m.attachments.all() {
+		a.sweep(now)
+	}
+	for _, g := range m.groups.all() {
+		m.counters.tokensExpired.Add(uint64(g.expireTokens(now)))
+	}
+}
+
+// CheckServing returns paging.ErrUnavailable once shutdown has begun.
+func (m *Manager) CheckServing() error {
+	if m.serving.Err() != nil {
+		return errShuttingDown
+	}
+	return nil
+}
+
+// RunUntilShutdown runs a long call with a context that is also cancelled by BeginShutdown. A call
+// interrupted that way fails with paging.ErrUnavailable.
+func (m *Manager) RunUntilShutdown(ctx context.Context, call func(context.Context) error) error {
+	ctx, cancel := context.WithCancelCause(ctx)
+	defer cancel(nil)
+	stop := context.AfterFunc(m.serving, func() { cancel(errShuttingDown) }) //nolint:contextcheck // merges two contexts
+	defer stop()
+	err := call(ctx)
+	if err != nil && errors.Is(context.Cause(ctx), errShuttingDown) {
+		return errShuttingDown
+	}
+	return err
+}
+
+// BeginShutdown rejects new work, notifies the engines and ends their streams.
+func (m *Manager) BeginShutdown() {
+	m.stopServing()
+	m.attachments.close()
+	for _, a := range m.attachments.all() {
+		a.outbox.addShutdownNotice(m.cfg.ShutdownTimeout)
+		a.endStream(errShuttingDown)
+	}
+}
+
+// Close stops background work and frees all attachments. Their streams must have ended, and nothing
+// may write to the arenas afterwards: engines can still be reading the pages that Close unpins.
+func (m *Manager) Close() {
+	m.cancel()
+	m.workers.Wait()
+	for _, a := range m.attachments.all() {
+		a.discard()
+	}
+}

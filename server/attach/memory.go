@@ -1,0 +1,89 @@
+package attach
+
+import (
+	"log/slog"
+	"os"
+	"sync/atomic"
+
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/paging/shm"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/server/auth"
+	"github.com/kvtier/kvtier/tier"
+)
+
+// Mappable is an arena whose memory engines can map.
+type Mappable interface {
+	// Extents returns a tenant's memory. The descriptors stay valid while the tenant has a connected
+	// process. An HBM extent is two descriptors: its generation table, then its memory.
+	Extents(tenant string) []shm.Extent
+	// AddMappers adjusts the number of processes that may have mapped a tenant's memory. While it is
+	// positive, that memory is not reassigned to another tenant.
+	AddMappers(tenant string, change int)
+}
+
+// RAM is the driver of the RAM tier.
+type RAM interface {
+	tier.Arena
+	Mappable
+	// MaxPageBytes returns the size of the largest page the arena can hold.
+	MaxPageBytes() int64
+	// ReserveStaging charges memory outside the arena to its budget, or returns paging.ErrNoSpace.
+	ReserveStaging(bytes int64) error
+	// StagingAvailable returns how many bytes can currently be charged that way.
+	StagingAvailable() int64
+	// ReleaseStaging returns charged bytes to the budget.
+	ReleaseStaging(bytes int64)
+}
+
+// HBM is the driver of the device tier.
+type HBM interface {
+	tier.Device
+	Mappable
+	// Pool describes the memory that engines map.
+	Pool() tier.Pool
+	// NewStaging allocates engine-writable memory within the budget, or returns paging.ErrNoSpace.
+	NewStaging(bytes int64) (tier.SharedMemory, error)
+	// NewRegion imports memory exported by an engine. The caller keeps ownership of f.
+	NewRegion(f *os.File, bytes int64) (tier.SharedMemory, error)
+}
+
+// memoryPool allocates and frees per-attachment memory within the tier budgets. It is safe for
+// concurrent use.
+type memoryPool struct {
+	ram            RAM
+	hbm            HBM // nil without an HBM tier
+	log            *slog.Logger
+	stagingLimiter *auth.FairLimiter // bytes of the RAM budget used outside the arena
+	defaultStaging int64
+	maxStaging     int64 // per attachment
+	extentCount    atomic.Uint32
+}
+
+func (p *memoryPool) nextExtentID() paging.ExtentID {
+	return firstStagingID + paging.ExtentID(p.extentCount.Add(1))
+}
+
+// describeArenas lists the arenas for the Welcome message.
+func (p *memoryPool) describeArenas() []*kvtierv1.Arena {
+	arenas := []*kvtierv1.Arena{
+		{Id: ramArena, Tier: kvtierv1.Tier_TIER_RAM, Device: "host", SlotAlignBytes: paging.UnitBytes},
+		{Id: stagingArena, Device: "host", SlotAlignBytes: paging.UnitBytes},
+	}
+	if p.hbm == nil {
+		return arenas
+	}
+	pool := p.hbm.Pool()
+	onDevice := func(id uint32) *kvtierv1.Arena {
+		arena := &kvtierv1.Arena{Id: id, Device: pool.Driver, DeviceName: pool.Name, SlotAlignBytes: paging.UnitBytes}
+		if pool.UUID != ([16]byte{}) {
+			arena.DeviceUuid = pool.UUID[:]
+		}
+		return arena
+	}
+	hbm := onDevice(poolArena)
+	hbm.Tier = kvtierv1.Tier_TIER_HBM
+	hbm.ExtentBytes = uint64(pool.ExtentBytes)
+	hbm.Places = uint32(pool.MaxExtents)
+	return append(arenas, hbm, onDevice(deviceStagingArena))
+}

@@ -1,0 +1,228 @@
+package attach
+
+import (
+	"context"
+	"encoding/binary"
+	"fmt"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/proto/kvstatus"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/tier"
+)
+
+// maxPrefetches limits the unexpired prefetches of one attachment.
+const maxPrefetches = 1024
+
+// Prefetch starts loading pages in the background. Progress is reported through TakeEvents. The
+// ticket is 0 if there is nothing to wait for.
+func (a *Attachment) Prefetch(req tier.PrefetchRequest) (*kvtierv1.PrefetchResponse, error) {
+	if err := a.mgr.CheckServing(); err != nil {
+		return nil, err
+	}
+	layout, err := a.resolveLayout(req.Namespace)
+	if err != nil {
+		return nil, err
+	}
+	if req.Parts, err = ResolveParts(layout, req.Parts); err != nil {
+		return nil, err
+	}
+	if err := a.prefetches.checkLimit(); err != nil {
+		return nil, err
+	}
+
+	// Trim the request to the node's budget for prefetches in flight.
+	var blockBytes int64
+	for _, part := range req.Parts.All() {
+		blockBytes += roundUpToUnit(int64(layout.Parts[part].PageBytes))
+	}
+	budget := &a.mgr.prefetchBudget
+	blocks := budget.acquireUpTo(len(req.Hashes), blockBytes)
+	resp := &kvtierv1.PrefetchResponse{RefusedBlocks: uint32(len(req.Hashes) - blocks)}
+	if blocks == 0 {
+		return resp, nil
+	}
+	req.Hashes = req.Hashes[:blocks]
+	unused := int64(blocks) * blockBytes
+	defer func() { budget.release(unused) }()
+
+	handle, err := a.mgr.hier.Prefetch(req)
+	if err != nil {
+		return nil, err
+	}
+	ticket := a.mgr.nextID()
+	ctx, cancel := context.WithDeadline(a.ctx, req.Deadline)
+	p := &prefetch{handle: handle, cancel: cancel, deadline: req.Deadline, reported: handle.Admitted == 0}
+	if !a.prefetches.add(ticket, p) {
+		p.stop()
+		return nil, errDetached
+	}
+	resp.RefusedBlocks += uint32(handle.Refused)
+	if handle.Admitted == 0 {
+		return resp, nil
+	}
+
+	// The admitted blocks stay charged to the budget until they have been loaded.
+	inFlight := int64(handle.Admitted) * blockBytes
+	unused -= inFlight
+	a.mgr.workers.Go(func() {
+		a.prefetches.trackProgress(ctx, p, a.outbox.signal)
+		budget.release(inFlight)
+	})
+	resp.Ticket = ticket
+	resp.AdmittedBlocks = uint32(handle.Admitted)
+	return resp, nil
+}
+
+// CancelPrefetch stops a prefetch. Its end is still reported through TakeEvents.
+func (a *Attachment) CancelPrefetch(ticket uint64) {
+	if p := a.prefetches.get(ticket); p != nil {
+		p.stop()
+	}
+}
+
+// prefetchBudget limits the bytes that all prefetches of a node have in flight.
+type prefetchBudget struct {
+	limit int64
+	used  atomic.Int64
+}
+
+// acquireUpTo charges as many of the blocks as fit and returns their number.
+func (b *prefetchBudget) acquireUpTo(blocks int, blockBytes int64) int {
+	for {
+		used := b.used.Load()
+		fit := min(int64(blocks), max(0, b.limit-used)/blockBytes)
+		if b.used.CompareAndSwap(used, used+fit*blockBytes) {
+			return int(fit)
+		}
+	}
+}
+
+func (b *prefetchBudget) release(bytes int64) { b.used.Add(-bytes) }
+
+// prefetch is one ticket. The hierarchy pins its pages until they are used or the deadline passes.
+type prefetch struct {
+	handle   *tier.PrefetchHandle
+	cancel   context.CancelFunc
+	deadline time.Time
+
+	// Guarded by prefetchTable.mu.
+	ready    []byte // loaded block indexes not yet reported, as little-endian uint32
+	done     bool
+	reason   paging.Reason
+	reported bool // the engine knows that the prefetch is done
+}
+
+// stop cancels pending loads and unpins unused pages.
+func (p *prefetch) stop() {
+	p.cancel()
+	p.handle.Cancel()
+}
+
+// prefetchTable holds the prefetches of one attachment. It is safe for concurrent use.
+type prefetchTable struct {
+	mu       sync.Mutex
+	byTicket map[uint64]*prefetch // nil once closed
+	changed  bool                 // there is progress to report
+}
+
+func (t *prefetchTable) len() int {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	return len(t.byTicket)
+}
+
+func (t *prefetchTable) checkLimit() error {
+	if t.len() < maxPrefetches {
+		return nil
+	}
+	err := fmt.Errorf("attachment has reached the limit of %d prefetches; cancel some or wait: %w", maxPrefetches, paging.ErrUnavailable)
+	return kvstatus.WithRetry(err, time.Second)
+}
+
+// add registers p. It returns false if the table is closed.
+func (t *prefetchTable) add(ticket uint64, p *prefetch) bool {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if t.byTicket == nil {
+		return false
+	}
+	t.byTicket[ticket] = p
+	return true
+}
+
+func (t *prefetchTable) get(ticket uint64) *prefetch {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	return t.byTicket[ticket]
+}
+
+// close stops all prefetches and rejects new ones.
+func (t *prefetchTable) close() {
+	t.mu.Lock()
+	all := t.byTicket
+	t.byTicket = nil
+	t.mu.Unlock()
+	for _, p := range all {
+		p.stop()
+	}
+}
+
+// trackProgress records loaded blocks and signals notify, until p is done or ctx ends.
+func (t *prefetchTable) trackProgress(ctx context.Context, p *prefetch, notify chan<- struct{}) {
+	for {
+		ready, done, reason, err := p.handle.Next(ctx)
+		if err != nil {
+			p.handle.Cancel()
+			done, reason = true, paging.ReasonCancelled
+			if ctx.Err() == context.DeadlineExceeded {
+				reason = paging.ReasonTimeout
+			}
+		}
+		t.mu.Lock()
+		for _, block := range ready {
+			p.ready = binary.LittleEndian.AppendUint32(p.ready, uint32(block))
+		}
+		p.done, p.reason = done, reason
+		t.changed = true
+		t.mu.Unlock()
+		wake(notify)
+		if done {
+			return
+		}
+	}
+}
+
+// takeProgress returns the progress made since the previous call.
+func (t *prefetchTable) takeProgress() (out []*kvtierv1.PrefetchProgress) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	if !t.changed {
+		return nil
+	}
+	t.changed = false
+	for ticket, p := range t.byTicket {
+		if p.reported || (len(p.ready) == 0 && !p.done) {
+			continue
+		}
+		out = append(out, &kvtierv1.PrefetchProgress{Ticket: ticket, Ready: p.ready, Done: p.done, Reason: kvtierv1.Reason(p.reason)})
+		p.reported = p.done
+		p.ready = nil
+	}
+	return out
+}
+
+// sweep removes expired prefetches whose end has been reported. Their pins expire by themselves.
+func (t *prefetchTable) sweep(now time.Time) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	for ticket, p := range t.byTicket {
+		if p.reported && now.After(p.deadline) {
+			p.cancel()
+			delete(t.byTicket, ticket)
+		}
+	}
+}

@@ -1,0 +1,151 @@
+package attach
+
+import (
+	"fmt"
+	"io"
+	"math/bits"
+
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/paging/shm"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/tier"
+)
+
+// region is engine-owned memory, on the device or in a memory file, that holds pages of one
+// namespace in a layout the engine chose.
+type region struct {
+	mem        tier.SharedMemory
+	file       *shm.File // same as mem for a memory file; nil for device memory
+	namespace  paging.NamespaceID
+	layout     *paging.Layout
+	blocks     uint32
+	parts      paging.PartSet
+	placements [paging.MaxParts]*kvtierv1.RegionPart
+	users      int  // calls and reservations using the region
+	dropped    bool // free the region when its last user finishes
+}
+
+// spans returns the address ranges of one page.
+func (r *region) spans(block uint32, part int) []tier.Span {
+	p := r.placements[part]
+	piece := int64(r.layout.Parts[part].PageBytes) / int64(p.Pieces)
+	spans := make([]tier.Span, p.Pieces)
+	at := r.mem.Addr() + p.Offset + uint64(block)*p.BlockStride
+	for i := range spans {
+		spans[i] = tier.Span{Addr: at + uint64(i)*p.PieceStride, Bytes: piece}
+	}
+	return spans
+}
+
+// locateRow returns the locations of a block's pages in the region.
+func (r *region) locateRow(block uint32, columns, parts paging.PartSet) stagedRow {
+	row := stagedRow{locations: make([]paging.Location, columns.Len())}
+	if r.file != nil {
+		row.from = make([]io.ReaderAt, columns.Len())
+	} else {
+		row.spans = make([][]tier.Span, columns.Len())
+	}
+	for column, part := range columns.All() {
+		switch {
+		case !parts.Has(part):
+		case r.file != nil:
+			row.from[column] = hostPage{r.file, r.spans(block, part)}
+		default:
+			row.spans[column] = r.spans(block, part)
+		}
+	}
+	return row
+}
+
+// setLayout stores the placement of each part, after checking that all pages are inside the region
+// and do not overlap. The input is untrusted: an unchecked offset could reach another tenant's
+// memory.
+func (r *region) setLayout(parts []*kvtierv1.RegionPart, bytes uint64) error {
+	for i, p := range parts {
+		if int(p.Part) >= len(r.layout.Parts) || r.parts.Has(int(p.Part)) {
+			return fmt.Errorf("parts[%d].part %d is a duplicate or exceeds the layout's %d parts: %w", i, p.Part, len(r.layout.Parts), paging.ErrInvalid)
+		}
+		if p.Pieces == 0 {
+			p.Pieces = 1
+		}
+		page := r.layout.Parts[p.Part].PageBytes
+		if p.Pieces > maxPieces || page%uint64(p.Pieces) != 0 {
+			return fmt.Errorf("parts[%d].pieces is %d: must be 1 to %d and divide the page size %d: %w", i, p.Pieces, maxPieces, page, paging.ErrInvalid)
+		}
+		if p.Pieces == 1 {
+			p.PieceStride = 0
+		}
+		// Bound the inputs so that only the block stride product can overflow.
+		const limit = 1 << 46
+		if p.Offset > limit || p.BlockStride > limit || p.PieceStride > limit || r.blocks == 0 || r.blocks > 1<<31 {
+			return fmt.Errorf("parts[%d]: offset or stride exceeds 2^46, or block count %d is out of range: %w", i, r.blocks, paging.ErrInvalid)
+		}
+		hi, end := bits.Mul64(uint64(r.blocks-1), p.BlockStride)
+		outside := hi != 0 || end > bytes // checked before the addition, which could wrap around
+		end += p.Offset + uint64(p.Pieces-1)*p.PieceStride + page/uint64(p.Pieces)
+		if outside || end > bytes {
+			return fmt.Errorf("parts[%d]: %d blocks end at byte %d, beyond the region size %d: %w", i, r.blocks, end, bytes, paging.ErrInvalid)
+		}
+		if !piecesDisjoint(p, page/uint64(p.Pieces), uint64(r.blocks)) {
+			return fmt.Errorf("parts[%d]: pages overlap with block_stride %d and piece_stride %d: %w", i, p.BlockStride, p.PieceStride, paging.ErrInvalid)
+		}
+		r.placements[p.Part] = p
+		r.parts = r.parts.With(int(p.Part))
+	}
+	if r.parts == 0 {
+		return fmt.Errorf("region has no parts: %w", paging.ErrInvalid)
+	}
+	return r.checkPartsDisjoint()
+}
+
+// stridedRange is one piece of a part's page, repeated in every block.
+type stridedRange struct {
+	part                  int
+	offset, bytes, stride int64 // each below 2^60
+}
+
+// checkPartsDisjoint rejects parts that share bytes, for example because an offset was omitted.
+func (r *region) checkPartsDisjoint() error {
+	var runs []stridedRange
+	for _, part := range r.parts.All() {
+		p := r.placements[part]
+		for k := range uint64(p.Pieces) {
+			runs = append(runs, stridedRange{part, int64(p.Offset + k*p.PieceStride), int64(r.layout.Parts[part].PageBytes / uint64(p.Pieces)), int64(p.BlockStride)})
+		}
+	}
+	if len(runs) > maxTotalPieces {
+		return fmt.Errorf("region has %d pieces in total, the limit is %d: %w", len(runs), maxTotalPieces, paging.ErrInvalid)
+	}
+	for i := range runs {
+		for k := range runs[i+1:] {
+			if a, b := &runs[i], &runs[i+1+k]; a.part != b.part && a.overlaps(b, int64(r.blocks)) {
+				return fmt.Errorf("parts %d and %d overlap: %w", a.part, b.part, paging.ErrInvalid)
+			}
+		}
+	}
+	return nil
+}
+
+// overlaps reports whether a and b share a byte in any pair of blocks. It is conservative for
+// different strides, where it compares only the overall bounds.
+func (a *stridedRange) overlaps(b *stridedRange, blocks int64) bool {
+	if a.stride != b.stride || blocks == 1 {
+		return a.offset < b.offset+(blocks-1)*b.stride+b.bytes && b.offset < a.offset+(blocks-1)*a.stride+a.bytes
+	}
+	// Block x+d of a overlaps block x of b if from < d*stride < to. Test the smallest such d.
+	from, to := b.offset-a.offset-a.bytes, b.offset-a.offset+b.bytes
+	d := from / a.stride
+	if from >= 0 || d*a.stride == from {
+		d++
+	}
+	d = max(d, 1-blocks)
+	return d < blocks && d*a.stride < to
+}
+
+// piecesDisjoint reports whether a part's pieces do not overlap. The layout must be either
+// piece-major (planes) or block-major (rows).
+func piecesDisjoint(p *kvtierv1.RegionPart, piece, blocks uint64) bool {
+	planes := p.Pieces == 1 || p.PieceStride >= (blocks-1)*p.BlockStride+piece
+	rows := blocks == 1 || p.BlockStride >= uint64(p.Pieces-1)*p.PieceStride+piece
+	return (blocks == 1 || p.BlockStride >= piece) && (p.Pieces == 1 || p.PieceStride >= piece) && (planes || rows)
+}

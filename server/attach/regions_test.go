@@ -1,0 +1,102 @@
+package attach
+
+import (
+	"errors"
+	"fmt"
+	"os"
+	"os/exec"
+	"testing"
+
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/paging/shm"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"golang.org/x/sys/unix"
+)
+
+// Offsets that overflow 64 bits could reach memory outside the region.
+func TestRegionRejectsOverflow(t *testing.T) {
+	r := region{layout: &paging.Layout{Parts: []paging.Part{{PageBytes: 4096}}}, blocks: 1<<20 + 1}
+	part := &kvtierv1.RegionPart{Offset: 1 << 40, BlockStride: 1<<44 - 1<<20} // the last block begins at 2^64
+	if err := r.setLayout([]*kvtierv1.RegionPart{part}, 1<<30); !errors.Is(err, paging.ErrInvalid) {
+		t.Errorf("blocks %d bytes apart in a region of 1 GiB: %v, want %v", part.BlockStride, err, paging.ErrInvalid)
+	}
+}
+
+// Overlapping parts are rejected, even if they overlap only across different blocks.
+func TestRegionRejectsOverlappingParts(t *testing.T) {
+	const page, blocks = 4096, 10
+	for name, c := range map[string]struct {
+		second *kvtierv1.RegionPart
+		want   error
+	}{
+		"side by side":           {&kvtierv1.RegionPart{Part: 1, Offset: page, BlockStride: 2 * page}, nil},
+		"one after the other":    {&kvtierv1.RegionPart{Part: 1, Offset: 2 * blocks * page, BlockStride: page}, nil},
+		"no offset":              {&kvtierv1.RegionPart{Part: 1, BlockStride: 2 * page}, paging.ErrInvalid},
+		"the next block":         {&kvtierv1.RegionPart{Part: 1, Offset: 2 * page, BlockStride: 2 * page}, paging.ErrInvalid},
+		"half way":               {&kvtierv1.RegionPart{Part: 1, Offset: blocks * page, BlockStride: 2 * page}, paging.ErrInvalid},
+		"half way, in the gap":   {&kvtierv1.RegionPart{Part: 1, Offset: (blocks + 1) * page, BlockStride: 2 * page}, nil},
+		"in pieces, in a gap":    {&kvtierv1.RegionPart{Part: 1, Offset: page, BlockStride: 2 * page, Pieces: 2, PieceStride: page / 2}, nil},
+		"in pieces, overlapping": {&kvtierv1.RegionPart{Part: 1, Offset: page, BlockStride: 4 * page, Pieces: 2, PieceStride: page}, paging.ErrInvalid},
+	} {
+		r := region{layout: &paging.Layout{Parts: []paging.Part{{PageBytes: page}, {PageBytes: page}}}, blocks: blocks}
+		if err := r.setLayout([]*kvtierv1.RegionPart{{BlockStride: 2 * page}, c.second}, 100*page); !errors.Is(err, c.want) {
+			t.Errorf("%s: %v, want %v", name, err, c.want)
+		}
+	}
+}
+
+// A process in another PID namespace cannot export device memory, because its exit cannot be
+// detected. A memory file is safe, since it lives as long as its descriptor.
+func TestRegionFromInvisibleProcess(t *testing.T) {
+	memory, err := shm.CreateStaging("kvtier-test-region", paging.UnitBytes)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer memory.Close()
+	for kind, want := range map[shm.Kind]error{shm.KindRegion: paging.ErrDenied, shm.KindFile: nil} {
+		f, err := os.OpenFile(fmt.Sprintf("/proc/self/fd/%d", memory.FD()), os.O_RDWR, 0)
+		if err != nil {
+			t.Fatal(err)
+		}
+		r, a := region{}, Attachment{mgr: &Manager{serving: t.Context()}}
+		if err := a.openRegion(&r, regionFD{1, f, memory.Size(), kind}); !errors.Is(err, want) {
+			t.Errorf("kind %d: %v, want %v", kind, err, want)
+		}
+		if r.mem != nil {
+			err = r.mem.Close()
+		}
+		if err := errors.Join(err, f.Close()); !errors.Is(err, os.ErrClosed) {
+			t.Errorf("kind %d: the descriptor stayed open: %v", kind, err)
+		}
+	}
+}
+
+// A zombie counts as dead.
+func TestProcessAlive(t *testing.T) {
+	c := exec.CommandContext(t.Context(), "sleep", "60")
+	if err := c.Start(); err != nil {
+		t.Fatal(err)
+	}
+	pid := int32(c.Process.Pid)
+	if !processAlive(pid) {
+		t.Error("running process reported dead")
+	}
+	if processAlive(0) {
+		t.Error("invisible process reported alive")
+	}
+	if err := c.Process.Kill(); err != nil {
+		t.Fatal(err)
+	}
+	if err := unix.Waitid(unix.P_PID, c.Process.Pid, nil, unix.WEXITED|unix.WNOWAIT, nil); err != nil {
+		t.Fatal(err)
+	}
+	if processAlive(pid) {
+		t.Error("zombie reported alive")
+	}
+	if err := c.Wait(); err == nil {
+		t.Error("process exited normally, want it killed")
+	}
+	if processAlive(pid) {
+		t.Error("reaped process reported alive")
+	}
+}

@@ -1,0 +1,480 @@
+package attach
+
+import (
+	"context"
+	"fmt"
+	"io"
+	"time"
+
+	"github.com/kvtier/kvtier/paging"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/tier"
+	"google.golang.org/protobuf/types/known/durationpb"
+)
+
+// maxReservations limits the open reservations of one attachment.
+const maxReservations = 1024
+
+// reservation is a two-phase write in progress: staging slots granted to the client, and space
+// reserved for them in the tier. It is guarded by Attachment.mu.
+type reservation struct {
+	parts      paging.PartSet
+	deadline   time.Time
+	expired    bool
+	rows       []reservationRow
+	open       int // rows not yet committed or aborted
+	space      *tier.Reservation
+	onDevice   bool     // staged in device memory
+	region     *region  // region that already holds the pages; nil if they are staged
+	blocks     []uint32 // region block for each block hash
+	leftRegion bool     // the region reference has been dropped
+}
+
+// reservationRow is one granted block.
+type reservationRow struct {
+	stagedRow
+	row   int // index of the block in the Reserve
+	state rowState
+}
+
+type rowState uint8
+
+const (
+	rowOpen rowState = iota
+	rowCommitting
+	rowDone
+)
+
+// stagedRow locates the source pages of one block, with one entry per part of the write. Only one
+// of src, spans and from is set.
+type stagedRow struct {
+	locations []paging.Location // Extent is 0 where there is no page
+	src       [][]byte          // pages in host staging
+	spans     [][]tier.Span     // pages in device memory
+	from      []io.ReaderAt     // pages in an engine's memory file
+}
+
+// allocRow allocates a staging slot for each of parts, or none if they do not all fit. columns
+// lists all parts of the write.
+func (s *hostStaging) allocRow(l *paging.Layout, columns, parts paging.PartSet) (stagedRow, bool) {
+	row := stagedRow{locations: make([]paging.Location, columns.Len()), src: make([][]byte, columns.Len())}
+	for column, part := range columns.All() {
+		if parts.Has(part) {
+			place, ok := s.slots.Alloc(l.Parts[part].PageBytes, 0)
+			if !ok {
+				s.freeSlots(row.locations)
+				return stagedRow{}, false
+			}
+			row.locations[column], row.src[column] = place, s.bytesAt(place, l.Parts[part].PageBytes)
+		}
+	}
+	return row, true
+}
+
+// freeSlots returns slots to the allocator.
+func (s *hostStaging) freeSlots(places []paging.Location) {
+	if s.slots == nil {
+		return
+	}
+	for _, p := range places {
+		if p.Extent != 0 {
+			s.slots.Free(p)
+		}
+	}
+}
+
+// estimateFreeRows returns about how many blocks fit in the allocator, at least 1. It keeps the
+// tier from evicting for blocks that could not be staged anyway.
+func estimateFreeRows(slots *paging.Allocator, l *paging.Layout, parts paging.PartSet) int {
+	row := uint64(0)
+	for i := range l.Parts {
+		if parts.Has(i) && l.Parts[i].BlocksPerPage <= 1 {
+			row += roundUpToUnit(l.Parts[i].PageBytes)
+		}
+	}
+	if row == 0 || slots == nil {
+		return 1
+	}
+	return int(max(1, slots.Usage().FreeBytes/row))
+}
+
+// slotBytes returns the size of the slot in column i, or 0 if there is none.
+func (r *stagedRow) slotBytes(i int) uint32 {
+	switch {
+	case r.locations[i].Extent == 0:
+		return 0
+	case r.spans != nil:
+		return uint32(r.spans[i][0].Bytes)
+	}
+	return uint32(len(r.src[i]))
+}
+
+// acquireSource selects where the reservation's pages come from: a region, device staging or host
+// staging. On success the caller must call releaseSource.
+func (a *Attachment) acquireSource(rsv *reservation, r *ReserveRequest) (err error) {
+	if r.Region != 0 {
+		rsv.blocks = r.Blocks
+		rsv.region, err = a.acquireRegion(r.Region, r.Namespace, rsv.parts, r.Blocks, len(r.Hashes))
+		if err == nil && rsv.region.file != nil && r.Device {
+			a.releaseRegion(rsv.region)
+			err = fmt.Errorf("cannot reserve in HBM from region %d, which is in host memory: %w", r.Region, paging.ErrInvalid)
+		}
+		return err
+	}
+	if !r.Device {
+		return nil
+	}
+	rsv.onDevice = true
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	if a.device.mem == nil {
+		return fmt.Errorf("cannot reserve in HBM: attach with the device pool and device staging enabled: %w", paging.ErrInvalid)
+	}
+	return nil
+}
+
+// releaseSource undoes acquireSource.
+func (a *Attachment) releaseSource(rsv *reservation) {
+	if rsv.region != nil {
+		a.releaseRegion(rsv.region)
+	}
+}
+
+// leaveRegion drops the region reference of a finished reservation. It is idempotent.
+func (t *reservation) leaveRegion() {
+	if t.region != nil && !t.leftRegion {
+		t.leftRegion = true
+		t.region.users--
+	}
+}
+
+// stageLocked assigns source memory to a granted row. It returns false if staging is full.
+func (a *Attachment) stageLocked(l *paging.Layout, rsv *reservation, row int) (stagedRow, bool) {
+	switch parts := rsv.space.Parts(row); {
+	case rsv.region != nil:
+		return rsv.region.locateRow(rsv.blocks[row], rsv.parts, parts), true
+	case rsv.onDevice:
+		return a.device.allocRow(l, rsv.parts, parts)
+	default:
+		return a.staging.allocRow(l, rsv.parts, parts)
+	}
+}
+
+// ReserveRequest asks for space to write blocks. Zero Parts means the parts of the attachment's
+// ranks. Reserve fills in Want and MaxRows.
+type ReserveRequest struct {
+	tier.ReserveRequest
+	Token  *ID      // chosen by the client; nil for a random one
+	Region uint32   // region that already holds the pages; 0 to stage them
+	Blocks []uint32 // region block for each block hash
+}
+
+// Reserve grants staging slots and tier space for as many leading blocks as fit.
+func (a *Attachment) Reserve(ctx context.Context, r *ReserveRequest) (*kvtierv1.ReserveResponse, error) {
+	if err := a.mgr.CheckServing(); err != nil {
+		return nil, err
+	}
+	layout, err := a.resolveLayout(r.Namespace)
+	if err != nil {
+		return nil, err
+	}
+	req := r.ReserveRequest
+	if req.Parts, err = resolvePartsOr(layout, r.Parts, layout.PartsOfRanks(a.ranks)); err != nil {
+		return nil, err
+	}
+	rsv := &reservation{parts: req.Parts, deadline: r.Deadline}
+	if err := a.acquireSource(rsv, r); err != nil {
+		return nil, err
+	}
+	defer a.releaseSource(rsv)
+
+	// Reserve tier space first. Only the blocks that are not stored yet need staging.
+	req.Want = a.requiredParts(layout, req.Parts)
+	if req.MaxRows, err = a.admitReservation(layout, rsv); err != nil {
+		return nil, err
+	}
+	space, outcomes, inFlightFor, err := a.mgr.hier.Reserve(ctx, req)
+	if err != nil {
+		return nil, err
+	}
+	resp := &kvtierv1.ReserveResponse{Parts: uint64(req.Parts)}
+	if inFlightFor != 0 {
+		resp.InFlightFor = durationpb.New(inFlightFor)
+	}
+	if space != nil {
+		rsv.space = space
+		if resp.Reservation, err = a.openReservation(layout, rsv, r.Token, outcomes); err != nil {
+			space.Abort()
+			return nil, err
+		}
+	}
+	resp.Outcomes = AppendEnums(nil, outcomes)
+	for i := range rsv.rows {
+		resp.Slots = rsv.rows[i].appendSlots(resp.Slots)
+	}
+	return resp, nil
+}
+
+// admitReservation checks the attachment's limits and returns about how many rows can be staged.
+func (a *Attachment) admitReservation(l *paging.Layout, rsv *reservation) (int, error) {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	switch {
+	case !a.activeLocked():
+		return 0, errDetached
+	case len(a.reservations) >= maxReservations:
+		return 0, fmt.Errorf("attachment has reached the limit of %d open reservations; commit or abort some: %w", maxReservations, paging.ErrUnavailable)
+	}
+	switch {
+	case rsv.region != nil:
+		return 0, nil // unlimited: no staging is needed
+	case rsv.onDevice:
+		return estimateFreeRows(a.device.slots, l, rsv.parts), nil
+	}
+	return estimateFreeRows(a.staging.slots, l, rsv.parts), nil
+}
+
+// openReservation stages the granted rows, registers the reservation and returns its token, or nil
+// if no row could be staged. It updates outcomes for the rows that did not fit.
+func (a *Attachment) openReservation(l *paging.Layout, rsv *reservation, chosen *ID, outcomes []paging.Outcome) ([]byte, error) {
+	token := randomID()
+	if chosen != nil {
+		token = *chosen
+	}
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	if !a.activeLocked() {
+		return nil, errDetached
+	}
+	if _, open := a.reservations[token]; open {
+		return nil, fmt.Errorf("reservation %s is already open; choose another token: %w", token.Short(), paging.ErrInvalid)
+	}
+	// After the first row that does not fit, return all later rows too: a chain with a gap cannot
+	// be used as a prefix.
+	full := false
+	for i, o := range outcomes {
+		if o != paging.OutcomeGranted {
+			continue
+		}
+		var staged stagedRow
+		if !full {
+			var ok bool
+			staged, ok = a.stageLocked(l, rsv, i)
+			full = !ok
+		}
+		if full {
+			rsv.space.ReleaseRow(i)
+			outcomes[i] = paging.OutcomeStagingFull
+			continue
+		}
+		rsv.rows = append(rsv.rows, reservationRow{stagedRow: staged, row: i})
+	}
+	if len(rsv.rows) == 0 {
+		rsv.space.Abort()
+		return nil, nil
+	}
+	rsv.open = len(rsv.rows)
+	if rsv.region != nil {
+		rsv.region.users++ // dropped by leaveRegion
+	}
+	a.reservations[token] = rsv
+	return token[:], nil
+}
+
+// appendSlots encodes the row's staging slots into b.
+func (r *reservationRow) appendSlots(b []byte) []byte {
+	for i, p := range r.locations {
+		b = paging.AppendSlot(b, paging.Slot{Extent: p.Extent, Offset: p.Offset, Bytes: r.slotBytes(i)})
+	}
+	return b
+}
+
+// requiredParts returns the parts that make a block complete: those of all the group's ranks on
+// this node.
+func (a *Attachment) requiredParts(l *paging.Layout, parts paging.PartSet) paging.PartSet {
+	if a.group == nil {
+		return parts
+	}
+	return a.group.parts(l) | parts
+}
+
+// CommitRequest publishes rows of a reservation. All fences are optional.
+type CommitRequest struct {
+	tier.CommitOptions
+	Reservation ID
+	Rows        []uint32 // empty means all open rows
+	Wait        *Fence   // must be reached before the pages are read
+	Signal      *Fence   // signaled when the call has finished
+	Unless      *Fence   // if reached, the pages may have been overwritten and are discarded
+}
+
+// Commit copies rows into the cache, publishes them and returns an outcome for each row.
+func (a *Attachment) Commit(ctx context.Context, r *CommitRequest) ([]byte, error) {
+	fence, err := a.beginFencedCall(r.Wait, r.Signal, r.Unless)
+	if err != nil {
+		return nil, err
+	}
+	defer fence.end()
+	if err := a.checkReservation(r.Reservation); err != nil { // fail before waiting for the fence
+		return nil, err
+	}
+	if err := fence.await(ctx); err != nil {
+		return nil, err
+	}
+	rsv, rows, err := a.beginCommit(r)
+	if err != nil {
+		return nil, err
+	}
+	outcomes := make([]byte, len(rows))
+	if rsv == nil { // expired
+		for i := range outcomes {
+			outcomes[i] = byte(paging.OutcomeExpired)
+		}
+		return outcomes, nil
+	}
+	// The source is checked again after the copy, so that torn pages are never published.
+	opt := r.CommitOptions
+	opt.SourceUnchanged = fence.notReached(r.Unless)
+	if rsv.region != nil && rsv.region.file == nil {
+		opt.SourceUnchanged = a.withLivenessCheck(opt.SourceUnchanged)
+	}
+	commits := make([]tier.CommitRow, len(rows))
+	for i, row := range rows {
+		commits[i] = tier.CommitRow{Row: rsv.rows[row].row, Src: rsv.rows[row].src, Device: rsv.rows[row].spans, From: rsv.rows[row].from}
+	}
+	got, err := rsv.space.Commit(ctx, commits, opt)
+	a.endCommit(r.Reservation, rsv, rows)
+	if err != nil {
+		return nil, err
+	}
+	return AppendEnums(outcomes[:0], got), nil
+}
+
+// checkReservation returns an error unless token names an open reservation.
+func (a *Attachment) checkReservation(token ID) error {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	if a.state != attached {
+		return errDetached
+	}
+	if _, ok := a.reservations[token]; !ok {
+		return errReservation
+	}
+	return nil
+}
+
+var errReservation = fmt.Errorf("reservation has ended or belongs to another attachment: %w", paging.ErrNotFound)
+
+// beginCommit marks the rows as being committed, which keeps their source memory mapped until
+// endCommit. If the reservation has expired, it frees the rows and returns them with a nil
+// reservation.
+func (a *Attachment) beginCommit(r *CommitRequest) (*reservation, []uint32, error) {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	if a.state != attached {
+		return nil, nil, errDetached
+	}
+	rsv, ok := a.reservations[r.Reservation]
+	if !ok {
+		return nil, nil, errReservation
+	}
+	rows := r.Rows
+	if len(rows) == 0 {
+		rows = rsv.openRows()
+	}
+	if err := rsv.checkRows(rows); err != nil {
+		return nil, nil, err
+	}
+	if rsv.expired || !time.Now().Before(rsv.deadline) {
+		a.finishRowsLocked(r.Reservation, rsv, rows)
+		return nil, rows, nil
+	}
+	for _, row := range rows {
+		rsv.rows[row].state = rowCommitting
+	}
+	a.staging.commits++
+	return rsv, rows, nil
+}
+
+func (t *reservation) openRows() []uint32 {
+	rows := make([]uint32, 0, len(t.rows))
+	for i := range t.rows {
+		if t.rows[i].state == rowOpen {
+			rows = append(rows, uint32(i))
+		}
+	}
+	return rows
+}
+
+// checkRows rejects rows that are out of range, duplicated or not open.
+func (t *reservation) checkRows(rows []uint32) error {
+	seen := make([]bool, len(t.rows))
+	for _, row := range rows {
+		switch {
+		case int(row) >= len(t.rows):
+			return fmt.Errorf("row %d is out of range: the reservation has %d rows: %w", row, len(t.rows), paging.ErrInvalid)
+		case t.rows[row].state != rowOpen || seen[row]:
+			return fmt.Errorf("row %d is already committed: %w", row, paging.ErrInvalid)
+		}
+		seen[row] = true
+	}
+	return nil
+}
+
+// endCommit frees the staging slots of committed rows.
+func (a *Attachment) endCommit(token ID, rsv *reservation, rows []uint32) {
+	a.mu.Lock()
+	a.staging.commits--
+	a.finishRowsLocked(token, rsv, rows)
+	// If the attachment was freed during the copy, the last commit frees its memory.
+	var unused []stagingExtent
+	var device []tier.SharedMemory
+	if a.staging.closing {
+		unused, device = a.takeMemoryLocked()
+	}
+	a.mu.Unlock()
+	if unused != nil || device != nil {
+		a.sendFDMu.Lock()
+		defer a.sendFDMu.Unlock()
+		a.mgr.memory.freeStaging(unused)
+		a.mgr.memory.freeDevice(device)
+	}
+}
+
+// finishRowsLocked makes the rows' staging slots reusable. The reservation ends with its last row.
+func (a *Attachment) finishRowsLocked(token ID, rsv *reservation, rows []uint32) {
+	for _, row := range rows {
+		r := &rsv.rows[row]
+		if r.state == rowDone {
+			continue
+		}
+		r.state = rowDone
+		rsv.open--
+		if rsv.onDevice {
+			a.device.freeSlots(r.locations)
+		} else {
+			a.staging.freeSlots(r.locations)
+		}
+	}
+	if rsv.open == 0 {
+		rsv.space.Abort() // does not affect committed rows
+		rsv.leaveRegion()
+		if a.reservations[token] == rsv {
+			delete(a.reservations, token)
+		}
+	}
+}
+
+// Abort discards the uncommitted rows of a reservation. Unknown tokens are ignored.
+func (a *Attachment) Abort(token ID) {
+	a.mu.Lock()
+	rsv, ok := a.reservations[token]
+	if ok {
+		delete(a.reservations, token)
+		a.finishRowsLocked(token, rsv, rsv.openRows())
+	}
+	a.mu.Unlock()
+	if ok {
+		rsv.space.Abort()
+	}
+}

@@ -1,0 +1,222 @@
+package attach
+
+import (
+	"context"
+	"errors"
+	"fmt"
+
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/paging/shm"
+	"github.com/kvtier/kvtier/paging/units"
+)
+
+// firstStagingID is the first extent ID for per-attachment memory. Arenas use the IDs below it.
+const firstStagingID = paging.ExtentID(1) << 31
+
+// minStagedPages is how many of its largest pages an attachment should be able to stage at once, so
+// that filling and committing overlap.
+const minStagedPages = 4
+
+// hostStaging is the memory an engine writes pages to before committing them. A slot is reused only
+// after the client has finished the write or the attachment is gone, so a late write cannot corrupt
+// another reservation.
+//
+// It is guarded by Attachment.mu.
+type hostStaging struct {
+	extents []stagingExtent
+	slots   *paging.Allocator
+	bytes   int64
+	commits int  // commits in progress
+	closing bool // free the memory when the last commit finishes
+}
+
+type stagingExtent struct {
+	id     paging.ExtentID
+	mem    *shm.Memory
+	tenant string
+}
+
+// newestExtent returns the most recently added extent, or 0.
+func (s *hostStaging) newestExtent() paging.ExtentID {
+	if len(s.extents) == 0 {
+		return 0
+	}
+	return s.extents[len(s.extents)-1].id
+}
+
+// bytesAt returns the n bytes at p.
+func (s *hostStaging) bytesAt(p paging.Location, n uint64) []byte {
+	for _, e := range s.extents {
+		if e.id == p.Extent {
+			return e.mem.Bytes()[p.Offset : p.Offset+n : p.Offset+n]
+		}
+	}
+	return nil
+}
+
+// takeExtents closes the staging area and returns its extents for the caller to free. It returns
+// nil while a commit is in progress.
+func (s *hostStaging) takeExtents() []stagingExtent {
+	s.closing = true
+	if s.commits > 0 {
+		return nil
+	}
+	extents := s.extents
+	s.extents, s.slots, s.bytes = nil, nil, 0
+	return extents
+}
+
+// initialStagingSize returns the staging size for a new attachment. The default leaves half of the
+// remaining budget free; otherwise an engine's workers could use it all and keep its scheduler from
+// attaching.
+func (p *memoryPool) initialStagingSize(tenant string, wanted uint64) int64 {
+	if wanted == 0 {
+		room := p.stagingLimiter.Available(tenant) / 2 / paging.UnitBytes * paging.UnitBytes
+		wanted = min(uint64(p.defaultStaging), uint64(room))
+	}
+	return int64(max(paging.UnitBytes, min(roundUpToUnit(wanted), uint64(p.maxStaging))))
+}
+
+// stagingGrowth returns how many bytes s must grow to hold pages of the given size.
+func (p *memoryPool) stagingGrowth(s *hostStaging, page int64) int64 {
+	slot := roundUpToUnit(page)
+	want := max(slot, min(minStagedPages*slot, p.maxStaging))
+	largest := int64(0)
+	for _, e := range s.extents {
+		largest = max(largest, e.mem.Size())
+	}
+	if s.bytes >= want && largest >= slot {
+		return 0
+	}
+	return max(slot, want-s.bytes)
+}
+
+func roundUpToUnit[T int64 | uint64](n T) T {
+	return (n + paging.UnitBytes - 1) / paging.UnitBytes * paging.UnitBytes
+}
+
+// reserveRAM charges memory outside the arena to the RAM budget and the tenant. It returns
+// paging.ErrNoSpace without waiting.
+func (p *memoryPool) reserveRAM(tenant string, bytes int64) error {
+	if err := p.stagingLimiter.TryAcquire(tenant, bytes); err != nil {
+		return fmt.Errorf("reserve %v of the staging budget: %v: %w", units.Size(bytes), err, paging.ErrNoSpace) //nolint:errorlint // must not also match ErrUnavailable
+	}
+	err := p.ram.ReserveStaging(bytes)
+	if err != nil {
+		p.stagingLimiter.Release(tenant, bytes)
+	}
+	return err
+}
+
+// releaseRAM undoes reserveRAM.
+func (p *memoryPool) releaseRAM(tenant string, bytes int64) {
+	p.ram.ReleaseStaging(bytes)
+	p.stagingLimiter.Release(tenant, bytes)
+}
+
+// newStaging allocates and prefaults staging memory within the RAM budget.
+func (p *memoryPool) newStaging(ctx context.Context, tenant string, bytes int64) (stagingExtent, error) {
+	if err := p.reserveRAM(tenant, bytes); err != nil {
+		return stagingExtent{}, fmt.Errorf("staging: %w", err)
+	}
+	id := p.nextExtentID()
+	mem, err := shm.CreateStaging(fmt.Sprintf("kvtier-staging-%d", id-firstStagingID), bytes)
+	if err == nil {
+		if err = mem.Populate(ctx); err != nil {
+			err = errors.Join(err, mem.Close())
+		}
+	}
+	if err != nil {
+		p.releaseRAM(tenant, bytes)
+		return stagingExtent{}, fmt.Errorf("allocate %v of staging: %w", units.Size(bytes), err)
+	}
+	return stagingExtent{id: id, mem: mem, tenant: tenant}, nil
+}
+
+// freeStaging releases staging memory that is no longer in use.
+func (p *memoryPool) freeStaging(extents []stagingExtent) {
+	for _, e := range extents {
+		bytes := e.mem.Size()
+		// Discard frees the memory even if the engine keeps its descriptor.
+		if err := errors.Join(e.mem.Discard(), e.mem.Close()); err != nil {
+			p.log.Error("failed to free staging memory", "extent", e.id, "error", err)
+		}
+		p.releaseRAM(e.tenant, bytes)
+	}
+}
+
+// addExtent makes an extent available for allocation.
+func (s *hostStaging) addExtent(e stagingExtent) error {
+	if s.slots == nil {
+		s.slots = paging.NewAllocator(paging.AllocatorConfig{})
+	}
+	if err := s.slots.AddExtent(e.id, 0, uint64(e.mem.Size())); err != nil {
+		return err
+	}
+	s.extents = append(s.extents, e)
+	s.bytes += e.mem.Size()
+	return nil
+}
+
+// growStaging adds staging memory and sends it to the engine.
+func (a *Attachment) growStaging(ctx context.Context, bytes int64) error {
+	e, err := a.mgr.memory.newStaging(ctx, a.caller.Tenant, bytes)
+	if err != nil {
+		return err
+	}
+	a.mu.Lock()
+	if a.state == attached {
+		err = a.staging.addExtent(e)
+	} else {
+		err = errDetached
+	}
+	a.mu.Unlock()
+	if err != nil {
+		a.mgr.memory.freeStaging([]stagingExtent{e})
+		return err
+	}
+	a.extentsAdded()
+	return nil
+}
+
+// growStagingUpTo adds up to bytes of staging, halving the size until it fits the budget or reaches
+// the minimum.
+func (a *Attachment) growStagingUpTo(ctx context.Context, bytes, minimum int64) error {
+	for {
+		err := a.growStaging(ctx, bytes)
+		if !errors.Is(err, paging.ErrNoSpace) || bytes <= minimum {
+			return err
+		}
+		bytes = max(minimum, roundUpToUnit(bytes/2))
+	}
+}
+
+// ensureStaging grows staging to hold pages of the given size. It returns the new extent and the
+// total size, or zeros if nothing was added.
+func (a *Attachment) ensureStaging(ctx context.Context, page int64) (paging.ExtentID, uint64, error) {
+	a.growMu.Lock()
+	defer a.growMu.Unlock()
+	a.mu.Lock()
+	bytes := a.mgr.memory.stagingGrowth(&a.staging, page)
+	a.mu.Unlock()
+	if bytes == 0 {
+		return 0, 0, nil
+	}
+	if err := a.growStagingUpTo(ctx, bytes, roundUpToUnit(page)); err != nil {
+		return 0, 0, err
+	}
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	return a.staging.newestExtent(), uint64(a.staging.bytes), nil
+}
+
+// privateExtents returns the memory shared with this engine only.
+func (a *Attachment) privateExtents() []shm.Extent {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	var out []shm.Extent
+	for _, e := range a.staging.extents {
+		out = append(out, shm.Extent{ID: e.id, Kind: shm.KindStaging, Bytes: e.mem.Size(), FD: e.mem.FD()})
+	}
+	return append(append(out, a.device.extents()...), a.fences.extents()...)
+}

@@ -1,0 +1,135 @@
+package attach
+
+import (
+	"fmt"
+	"slices"
+	"sync/atomic"
+	"time"
+
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"google.golang.org/protobuf/types/known/durationpb"
+)
+
+// orphanThreshold is how long an fd socket may outlive its stream before it is reported.
+const orphanThreshold = time.Minute
+
+type counters struct {
+	leasesOverdue       atomic.Uint64
+	leasesLost          atomic.Uint64
+	reservationsExpired atomic.Uint64
+	tokensExpired       atomic.Uint64
+	fencesExpired       atomic.Uint64
+}
+
+// Stats summarizes all attachments of a node.
+type Stats struct {
+	Attachments     int // with an open stream
+	OrphanedClients int // with an open fd socket but no stream
+	Leases          int // including overdue ones
+	OverdueLeases   int
+	FencedLeases    int   // released, waiting for a fence
+	LeasedBytes     int64 // shared pages count once per lease
+	Reservations    int
+	StagingBytes    int64
+	AdoptTokens     int
+	Prefetches      int
+
+	// Totals since startup.
+	LeasesOverdue       uint64
+	LeasesLost          uint64 // slots were reused while leased
+	FencesExpired       uint64
+	ReservationsExpired uint64
+	TokensExpired       uint64
+	FDConnsRefused      uint64
+}
+
+// Stats returns the current statistics.
+func (m *Manager) Stats() Stats {
+	s := Stats{
+		LeasesOverdue:       m.counters.leasesOverdue.Load(),
+		LeasesLost:          m.counters.leasesLost.Load(),
+		FencesExpired:       m.counters.fencesExpired.Load(),
+		ReservationsExpired: m.counters.reservationsExpired.Load(),
+		TokensExpired:       m.counters.tokensExpired.Load(),
+		FDConnsRefused:      m.fdServer.refused.Load(),
+	}
+	for _, a := range m.attachments.all() {
+		a.addStats(&s)
+	}
+	for _, g := range m.groups.all() {
+		s.AdoptTokens += g.tokenCount()
+	}
+	return s
+}
+
+func (a *Attachment) addStats(s *Stats) {
+	s.Prefetches += a.prefetches.len()
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	switch {
+	case a.state == attached:
+		s.Attachments++
+	case a.hasFDConnLocked():
+		s.OrphanedClients++
+	}
+	s.Leases += len(a.leases.held)
+	s.OverdueLeases += a.leases.overdue
+	s.FencedLeases += len(a.leases.fenced)
+	s.LeasedBytes += a.leases.bytes
+	s.Reservations += len(a.reservations)
+	s.StagingBytes += a.staging.bytes
+}
+
+// List describes all attachments, oldest first.
+func (m *Manager) List() (out []*kvtierv1.AttachmentInfo) {
+	all := m.attachments.all()
+	slices.SortFunc(all, func(a, b *Attachment) int { return a.attachedAt.Compare(b.attachedAt) })
+	now := time.Now()
+	for _, a := range all {
+		out = append(out, a.describe(now))
+	}
+	return out
+}
+
+func (a *Attachment) describe(now time.Time) *kvtierv1.AttachmentInfo {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	info := &kvtierv1.AttachmentInfo{
+		Id:           a.id.Short(),
+		Engine:       a.engine,
+		Tenant:       a.caller.Tenant,
+		Pid:          uint32(a.caller.PID),
+		State:        a.state.String(),
+		Leases:       uint64(len(a.leases.held)),
+		LeasedBytes:  uint64(a.leases.bytes),
+		StagingBytes: uint64(a.staging.bytes),
+		Age:          durationpb.New(now.Sub(a.attachedAt)),
+	}
+	if a.version != "" {
+		info.Engine += " " + a.version
+	}
+	if a.group != nil {
+		info.Group = a.group.key.name
+	}
+	if a.state != attached {
+		info.OrphanFor = durationpb.New(now.Sub(a.streamEnded))
+		if a.hasFDConnLocked() && now.Sub(a.streamEnded) >= orphanThreshold {
+			info.State = "orphan"
+		}
+	}
+	return info
+}
+
+// Problems returns a line for each orphaned process that keeps pages pinned.
+func (m *Manager) Problems() (out []string) {
+	for _, a := range m.attachments.all() {
+		a.mu.Lock()
+		orphaned := a.state == quarantined && a.hasFDConnLocked()
+		age := time.Since(a.streamEnded)
+		a.mu.Unlock()
+		if orphaned && age >= orphanThreshold {
+			out = append(out, fmt.Sprintf("process %d (%s) detached %v ago but keeps its fd socket open; stop it to unpin its pages", a.caller.PID, a.engine, age.Round(time.Second)))
+		}
+	}
+	return out
+}

@@ -1,0 +1,225 @@
+package auth
+
+import (
+	"crypto"
+	"crypto/ecdsa"
+	"crypto/elliptic"
+	"crypto/rand"
+	"crypto/x509"
+	"crypto/x509/pkix"
+	"encoding/base64"
+	"encoding/pem"
+	"fmt"
+	"math/big"
+	"net"
+	"strings"
+	"time"
+
+	"github.com/kvtier/kvtier/paging"
+)
+
+// Default validity periods. Node and client certificates can be rotated without a restart; the CA
+// should last as long as the cluster.
+const (
+	AuthorityValidity   = 10 * 365 * 24 * time.Hour
+	CertificateValidity = 365 * 24 * time.Hour
+	clockSkew           = 5 * time.Minute // certificates are backdated by this much
+)
+
+// Authority signs the certificates of one cluster.
+type Authority struct {
+	cluster string
+	cert    *x509.Certificate
+	key     crypto.Signer
+}
+
+// KeyPair is a certificate and its private key in PEM format.
+type KeyPair struct {
+	Cert, Key []byte
+	Leaf      *x509.Certificate
+}
+
+// NewAuthority creates a cluster's CA. It returns paging.ErrInvalid for an invalid cluster name.
+func NewAuthority(cluster string, now time.Time, validity time.Duration) (*Authority, *KeyPair, error) {
+	if err := (Identity{Cluster: cluster, Kind: Node, Name: "ca"}).Validate(); err != nil {
+		return nil, nil, err
+	}
+	template := &x509.Certificate{
+		Subject: pkix.Name{CommonName: "kvtier " + cluster, Organization: []string{cluster}}, NotBefore: now.Add(-clockSkew), NotAfter: now.Add(validity),
+		IsCA: true, BasicConstraintsValid: true, MaxPathLenZero: true, // no intermediate CAs
+		KeyUsage: x509.KeyUsageCertSign | x509.KeyUsageCRLSign,
+	}
+	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
+	if err != nil {
+		return nil, nil, err
+	}
+	pair, err := sign(template, template, key, key)
+	if err != nil {
+		return nil, nil, err
+	}
+	return &Authority{cluster, pair.Leaf, key}, pair, nil
+}
+
+// LoadAuthority parses a CA. It returns paging.ErrInvalid if the key does not match or the
+// certificate is not a kvtier CA.
+func LoadAuthority(certPEM, keyPEM []byte) (*Authority, error) {
+	certs, err := parseCertificates(certPEM)
+	if err != nil {
+		return nil, err
+	}
+	block, _ := pem.Decode(keyPEM)
+	if block == nil {
+		return nil, invalid("no PEM key found")
+	}
+	parsed, err := x509.ParsePKCS8PrivateKey(block.Bytes)
+	if err != nil {
+		return nil, fmt.Errorf("key: %w: %w", err, paging.ErrInvalid)
+	}
+	key, ok := parsed.(*ecdsa.PrivateKey)
+	cert := certs[0]
+	switch {
+	case !ok || !key.PublicKey.Equal(cert.PublicKey):
+		return nil, invalid("the key does not match the certificate")
+	case !cert.IsCA || len(cert.Subject.Organization) != 1:
+		return nil, invalid("the certificate is not a kvtier CA; create one with \"kvtier cert ca\"")
+	}
+	return &Authority{cert.Subject.Organization[0], cert, key}, nil
+}
+
+// Cluster returns the name of the CA's cluster.
+func (a *Authority) Cluster() string { return a.cluster }
+
+// CertRequest describes a certificate to issue.
+type CertRequest struct {
+	Identity Identity // Cluster is set by Issue
+	// Hosts are the DNS names and IP addresses that clients reach a node by.
+	Hosts []string
+	// Names are additional DNS names, for example one that binds the certificate to a node ID.
+	Names    []string
+	Validity time.Duration // defaults to CertificateValidity; capped at the CA's expiry
+}
+
+// Issue creates and signs a certificate. It returns paging.ErrInvalid for an invalid request.
+func (a *Authority) Issue(r CertRequest, now time.Time) (*KeyPair, error) {
+	r.Identity.Cluster = a.cluster
+	if err := r.Identity.Validate(); err != nil {
+		return nil, err
+	}
+	if r.Validity == 0 {
+		r.Validity = CertificateValidity
+	}
+	if r.Validity < time.Minute {
+		return nil, invalid("validity %v is shorter than one minute", r.Validity)
+	}
+	template := &x509.Certificate{
+		Subject:   pkix.Name{CommonName: r.Identity.Name, Organization: []string{a.cluster}, OrganizationalUnit: []string{string(r.Identity.Kind)}},
+		NotBefore: now.Add(-clockSkew), NotAfter: now.Add(r.Validity), BasicConstraintsValid: true,
+		KeyUsage: x509.KeyUsageDigitalSignature, ExtKeyUsage: []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth},
+		DNSNames: r.Names,
+	}
+	template.URIs = append(template.URIs, r.Identity.URI())
+	if template.NotAfter.After(a.cert.NotAfter) {
+		template.NotAfter = a.cert.NotAfter
+	}
+	if !template.NotAfter.After(now) {
+		return nil, invalid("the CA expired on %s; create a new one", a.cert.NotAfter.Format(time.DateOnly))
+	}
+	if r.Identity.Kind == Node {
+		template.ExtKeyUsage = append(template.ExtKeyUsage, x509.ExtKeyUsageServerAuth)
+	} else if len(r.Hosts)+len(r.Names) > 0 {
+		return nil, invalid("hosts apply only to node certificates")
+	}
+	for _, h := range r.Hosts {
+		if ip := net.ParseIP(h); ip != nil {
+			template.IPAddresses = append(template.IPAddresses, ip)
+		} else if validName(h, 253, "-.") {
+			template.DNSNames = append(template.DNSNames, strings.ToLower(h))
+		} else {
+			return nil, invalid("host %q is neither an IP address nor a DNS name", h)
+		}
+	}
+	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
+	if err != nil {
+		return nil, err
+	}
+	return sign(template, a.cert, key, a.key)
+}
+
+func sign(template, parent *x509.Certificate, key *ecdsa.PrivateKey, signer crypto.Signer) (*KeyPair, error) {
+	serial, err := rand.Int(rand.Reader, new(big.Int).Lsh(big.NewInt(1), 127))
+	if err != nil {
+		return nil, err
+	}
+	template.SerialNumber = serial
+	der, err := x509.CreateCertificate(rand.Reader, template, parent, &key.PublicKey, signer)
+	if err != nil {
+		return nil, fmt.Errorf("sign certificate: %w", err)
+	}
+	leaf, err := x509.ParseCertificate(der)
+	if err != nil {
+		return nil, err
+	}
+	keyDER, err := x509.MarshalPKCS8PrivateKey(key)
+	if err != nil {
+		return nil, err
+	}
+	return &KeyPair{
+		Cert: pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: der}),
+		Key:  pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: keyDER}),
+		Leaf: leaf,
+	}, nil
+}
+
+func parseCertificates(b []byte) ([]*x509.Certificate, error) {
+	var certs []*x509.Certificate
+	for {
+		var block *pem.Block
+		if block, b = pem.Decode(b); block == nil {
+			break
+		}
+		if block.Type != "CERTIFICATE" {
+			continue
+		}
+		c, err := x509.ParseCertificate(block.Bytes)
+		if err != nil {
+			return nil, fmt.Errorf("certificate: %w: %w", err, paging.ErrInvalid)
+		}
+		certs = append(certs, c)
+	}
+	if len(certs) == 0 {
+		return nil, invalid("no PEM certificate found")
+	}
+	return certs, nil
+}
+
+// GossipKeyBytes is the length of a gossip key: AES-256.
+const GossipKeyBytes = 32
+
+// NewGossipKey returns a random gossip key in base64.
+func NewGossipKey() string {
+	var key [GossipKeyBytes]byte
+	_, _ = rand.Read(key[:]) // never fails: crypto/rand aborts the process instead
+	return base64.StdEncoding.EncodeToString(key[:])
+}
+
+// ParseGossipKey decodes a gossip key. Its error, paging.ErrInvalid, never includes the input.
+func ParseGossipKey(s string) ([]byte, error) {
+	key, err := base64.StdEncoding.DecodeString(strings.TrimSpace(s))
+	if err != nil || len(key) != GossipKeyBytes {
+		return nil, invalid("want %d bytes in base64, as generated by \"kvtier cert gossip-key\"", GossipKeyBytes)
+	}
+	return key, nil
+}
+
+// ReadGossipKey reads a gossip key from a file that only its owner can access.
+func ReadGossipKey(path string) ([]byte, error) {
+	b, err := readSecret(path)
+	if err != nil {
+		return nil, err
+	}
+	key, err := ParseGossipKey(string(b))
+	if err != nil {
+		return nil, fmt.Errorf("%s: %w", path, err)
+	}
+	return key, nil
+}

@@ -1,0 +1,64 @@
+package auth
+
+import (
+	"errors"
+	"math/rand/v2"
+	"testing"
+
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/paging/testutil"
+)
+
+func tenantsOf(names ...string) *Accounts {
+	var all []Account
+	for _, n := range names {
+		all = append(all, Account{Tenant: n})
+	}
+	return NewAccounts(all, 0)
+}
+
+// Each tenant can always use its reserved share, and a sole tenant can use everything.
+func TestFairLimiter(t *testing.T) {
+	for _, only := range []*Accounts{tenantsOf(), tenantsOf("a")} {
+		s := only.NewLimiter(100, "")
+		if err := s.TryAcquire("a", 100); err != nil {
+			t.Errorf("sole tenant acquiring all permits: %v", err)
+		}
+		if err := s.TryAcquire("a", 1); !errors.Is(err, paging.ErrUnavailable) {
+			t.Errorf("acquiring over the limit: %v", err)
+		}
+	}
+	seed := testutil.Seed(t)
+	rng := rand.New(rand.NewPCG(seed, 1))
+	names := []string{"a", "b", "c", "", "unknown"}
+	s := tenantsOf(names[:3]...).NewLimiter(800, "")
+	const share = 100 // half of 800, split four ways
+	used := map[string]int64{}
+	for range 10_000 {
+		name, n := names[rng.IntN(len(names))], rng.Int64N(200)
+		if rng.IntN(3) == 0 {
+			n = min(n, used[name])
+			s.Release(name, n)
+			used[name] -= n
+			continue
+		}
+		room := s.Available(name)
+		err := s.TryAcquire(name, n)
+		if (err == nil) != (n <= room) {
+			t.Fatalf("acquire %d for %q with %d available: %v", n, name, room, err)
+		}
+		if err != nil && name != names[4] && used[name]+n <= share {
+			t.Fatalf("%q holds %d and was denied %d within its share: %v", name, used[name], n, err)
+		}
+		if err == nil {
+			used[name] += n
+		}
+		var sum int64
+		for _, u := range used {
+			sum += u
+		}
+		if sum > 800 || sum != s.Used() {
+			t.Fatalf("%d of 800 permits are held, limiter reports %d", sum, s.Used())
+		}
+	}
+}

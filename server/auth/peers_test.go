@@ -1,0 +1,204 @@
+package auth
+
+import (
+	"crypto/x509"
+	"encoding/pem"
+	"net"
+	"testing"
+	"time"
+
+	"github.com/kvtier/kvtier/server/peer"
+
+	"github.com/kvtier/kvtier/server/placement"
+)
+
+func pemOf(der []byte) []byte {
+	return pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: der})
+}
+
+// port is the peer port of a node.
+func port(t *testing.T, id placement.NodeID, s *peer.TLS, resolve map[placement.NodeID]string) *peer.Mux {
+	t.Helper()
+	m, err := peer.OpenMux(peer.MuxConfig{
+		ID: id, Cluster: "c", Listen: "127.0.0.1:0", TLS: s,
+		Resolve: func(id placement.NodeID) (string, bool) { a, ok := resolve[id]; return a, ok },
+	})
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() {
+		if err := m.Close(); err != nil {
+			t.Errorf("close: %v", err)
+		}
+	})
+	return m
+}
+
+func eventually(t *testing.T, what string, ok func() bool) {
+	t.Helper()
+	tick := time.NewTicker(time.Millisecond)
+	defer tick.Stop()
+	for deadline := time.Now().Add(time.Minute); !ok(); <-tick.C {
+		if time.Now().After(deadline) {
+			t.Fatalf("%s: not within a minute", what)
+		}
+	}
+}
+
+// Who shows which certificate on the peer port, in both directions.
+func TestPeersAreNodesOfTheCluster(t *testing.T) {
+	one, two := placement.NodeID{1}, placement.NodeID{2}
+	ca, caPair := newCA(t, "c")
+	foreign, _ := newCA(t, "c")
+	elsewhere, elsewherePair := newCA(t, "d")
+	ours := newFixture(t)
+	ours.issue(ca, caPair, CertRequest{Identity: Identity{Kind: Node, Name: "one"}})
+	for _, c := range []struct {
+		what    string
+		by      *Authority
+		with    *KeyPair // the authority that it believes
+		request CertRequest
+		past    time.Duration // issued so long ago
+		refusal peer.Refusal
+		dialed  bool // by node one
+	}{
+		{"a node", ca, caPair, CertRequest{Identity: Identity{Kind: Node, Name: "two"}}, 0, peer.NotRefused, true},
+		{"its id", ca, caPair, CertRequest{Identity: Identity{Kind: Node, Name: "two"}, Names: []string{peer.NodeName(two)}}, 0, peer.NotRefused, true},
+		{"another's id", ca, caPair, CertRequest{Identity: Identity{Kind: Node, Name: "two"}, Names: []string{peer.NodeName(placement.NodeID{3})}}, 0, peer.WrongName, false},
+		{"a client", ca, caPair, CertRequest{Identity: Identity{Kind: Client, Name: "two", Role: RoleNameOperator}}, 0, peer.WrongName, false},
+		{"expired", ca, caPair, CertRequest{Identity: Identity{Kind: Node, Name: "two"}, Validity: time.Hour}, 2 * time.Hour, peer.NoTLS, false},
+		{"another authority", foreign, caPair, CertRequest{Identity: Identity{Kind: Node, Name: "two"}}, 0, peer.NoTLS, false},
+		{"another cluster", elsewhere, elsewherePair, CertRequest{Identity: Identity{Kind: Node, Name: "two"}}, 0, peer.NoTLS, false},
+	} {
+		t.Run(c.what, func(t *testing.T) {
+			f := newFixture(t)
+			f.advance(-c.past)
+			f.issue(c.by, c.with, c.request)
+			theirs, err := LoadCerts(f.files, nil)
+			if err != nil {
+				t.Fatal(err)
+			}
+			careless := theirs.PeerConfig() // the refusals are to be those of node one
+			careless.IsNode = func(*x509.Certificate) error { return nil }
+			addresses := map[placement.NodeID]string{}
+			a, b := port(t, one, ours.open().PeerConfig(), addresses), port(t, two, careless, addresses)
+			addresses[one], addresses[two] = a.Addr().String(), b.Addr().String()
+			conn, err := b.Dial(t.Context(), one)
+			if (err == nil) != (c.refusal == peer.NotRefused) {
+				t.Fatalf("dials: %v", err)
+			}
+			if err == nil {
+				closeAll(t, conn)
+			} else {
+				eventually(t, "the refusal is counted", func() bool { return a.Metrics().Refused[c.refusal.String()] == 1 })
+			}
+			conn, err = a.Dial(t.Context(), two)
+			if (err == nil) != c.dialed {
+				t.Fatalf("is dialed: %v", err)
+			}
+			if err == nil {
+				closeAll(t, conn)
+			}
+		})
+	}
+}
+
+func closeAll(t *testing.T, conns ...net.Conn) {
+	t.Helper()
+	for _, c := range conns {
+		if err := c.Close(); err != nil {
+			t.Error(err)
+		}
+	}
+}
+
+// One authority may sign for two clusters; a node is of one.
+func TestOneAuthorityTwoClusters(t *testing.T) {
+	ca, caPair := newCA(t, "c")
+	same, err := LoadAuthority(caPair.Cert, caPair.Key)
+	if err != nil {
+		t.Fatal(err)
+	}
+	same.cluster = "d"
+	f, g := newFixture(t), newFixture(t)
+	f.issue(ca, caPair, CertRequest{Identity: Identity{Kind: Node, Name: "one"}})
+	g.issue(same, caPair, CertRequest{Identity: Identity{Kind: Node, Name: "two"}})
+	addresses := map[placement.NodeID]string{}
+	one, two := placement.NodeID{1}, placement.NodeID{2}
+	a, b := port(t, one, f.open().PeerConfig(), addresses), port(t, two, g.open().PeerConfig(), addresses)
+	addresses[one], addresses[two] = a.Addr().String(), b.Addr().String()
+	for _, d := range []struct {
+		mux *peer.Mux
+		to  placement.NodeID
+	}{{a, two}, {b, one}} {
+		if conn, err := d.mux.Dial(t.Context(), d.to); err == nil {
+			closeAll(t, conn)
+			t.Errorf("node %v was reached", d.to)
+		}
+	}
+}
+
+// A cluster changes its authority while its nodes run and are connected: first
+// all believe both, then all show the new one, then nobody believes the old one.
+func TestAuthorityChangesWhileConnected(t *testing.T) {
+	old, oldPair := newCA(t, "c")
+	next, nextPair := newCA(t, "c")
+	both := &KeyPair{Cert: append(append([]byte{}, oldPair.Cert...), nextPair.Cert...)}
+	ids := []placement.NodeID{{1}, {2}}
+	addresses := map[placement.NodeID]string{}
+	var files []*fixture
+	var ports []*peer.Mux
+	for i, id := range ids {
+		f := newFixture(t)
+		f.issue(old, oldPair, CertRequest{Identity: Identity{Kind: Node, Name: "n" + string(rune('a'+i))}})
+		files = append(files, f)
+		ports = append(ports, port(t, id, f.open().PeerConfig(), addresses))
+	}
+	for i, id := range ids {
+		addresses[id] = ports[i].Addr().String()
+	}
+	// connect returns both ends of a connection.
+	connect := func() (net.Conn, net.Conn) {
+		t.Helper()
+		c, err := ports[0].Dial(t.Context(), ids[1])
+		if err != nil {
+			t.Fatal(err)
+		}
+		s, err := ports[1].Accept(t.Context())
+		if err != nil {
+			t.Fatal(err)
+		}
+		return c, s
+	}
+	c0, s0 := connect()
+	defer closeAll(t, c0, s0)
+	for _, step := range []struct {
+		by       *Authority
+		believed *KeyPair
+	}{{old, both}, {next, both}, {next, nextPair}} {
+		for _, f := range files {
+			f.issue(step.by, step.believed, CertRequest{Identity: Identity{Kind: Node, Name: "n"}})
+			f.advance(ReloadInterval)
+		}
+		c, s := connect()
+		closeAll(t, c, s)
+	}
+	// What was connected at first still is.
+	if _, err := c0.Write([]byte("x")); err != nil {
+		t.Fatal(err)
+	}
+	var b [1]byte
+	if err := s0.SetReadDeadline(time.Now().Add(time.Minute)); err != nil {
+		t.Fatal(err)
+	}
+	if _, err := s0.Read(b[:]); err != nil || b[0] != 'x' {
+		t.Errorf("the first connection: %q, %v", b, err)
+	}
+	// A node that was left behind is not let in.
+	files[0].issue(old, both, CertRequest{Identity: Identity{Kind: Node, Name: "late"}})
+	files[0].advance(ReloadInterval)
+	if conn, err := ports[0].Dial(t.Context(), ids[1]); err == nil {
+		closeAll(t, conn)
+		t.Error("a certificate of the old authority was let in")
+	}
+}

@@ -1,0 +1,178 @@
+package config
+
+import (
+	"cmp"
+	"os"
+	"path/filepath"
+	"time"
+
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/paging/units"
+	"github.com/kvtier/kvtier/server/datadir"
+	"github.com/kvtier/kvtier/server/directory"
+	"github.com/kvtier/kvtier/server/sessions"
+	"github.com/kvtier/kvtier/tier"
+)
+
+// Values of Config.Device.
+const (
+	DeviceAuto = "auto"
+	DeviceHost = "host"
+	DeviceCUDA = "cuda:" // followed by the device ordinal
+)
+
+// Off disables a listener when used as its address.
+const Off = "off"
+
+// Config is the configuration of a node. A zero field means the default, see WithDefaults. The help
+// text in settings.go describes each field.
+type Config struct {
+	// Paths. Without Dir the node has no disk tier and gets a new identity at every start.
+	Dir         string `yaml:"dir"`
+	Socket      string `yaml:"socket"`
+	FDSocket    string `yaml:"fd-socket"`
+	SocketGroup string `yaml:"socket-group"`
+
+	// TCP addresses, as host:port. Port 0 in an advertised address means the listener's port.
+	Listen     string `yaml:"listen"`
+	Advertise  string `yaml:"advertise"`
+	HTTPListen string `yaml:"http-listen"`
+
+	// Tiers. The RAM and HBM budgets include the engines' staging memory.
+	RAMBytes     units.Size    `yaml:"ram"`
+	HBMBytes     units.Size    `yaml:"hbm"`
+	Device       string        `yaml:"device"`
+	NVMeBytes    units.Size    `yaml:"nvme"`
+	Policy       string        `yaml:"policy"`
+	FlushAfter   time.Duration `yaml:"flush-after"`
+	StagingBytes units.Size    `yaml:"staging"`
+	HugePages    bool          `yaml:"huge-pages"`
+	NUMANode     *int          `yaml:"numa-node"` // nil means no binding
+
+	// Limits and timeouts.
+	LeaseTTL         time.Duration `yaml:"lease-ttl"`
+	ShutdownTimeout  time.Duration `yaml:"shutdown-timeout"`
+	MaxAttachments   int           `yaml:"max-attachments"`
+	MaxCallsInFlight int           `yaml:"max-calls-in-flight"`
+	PrefetchBytes    units.Size    `yaml:"prefetch"`
+
+	// Security. Without Tenants, every caller belongs to the tenant "default".
+	Tenants  []Tenant `yaml:"tenants"`
+	TLS      TLS      `yaml:"tls"`
+	Insecure bool     `yaml:"insecure"`
+
+	// Cluster. The node is standalone unless Bootstrap or Join is set or Dir records a cluster.
+	Name               string        `yaml:"name"`
+	Bootstrap          bool          `yaml:"bootstrap"`
+	Join               string        `yaml:"join"` // comma-separated peer addresses
+	PeerListen         string        `yaml:"peer-listen"`
+	PeerAdvertise      string        `yaml:"peer-advertise"`
+	GossipListen       string        `yaml:"gossip-listen"`
+	GossipAdvertise    string        `yaml:"gossip-advertise"`
+	GossipKey          string        `yaml:"gossip-key"` // file path
+	MaxClaims          int           `yaml:"max-claims"`
+	ClaimsGrace        time.Duration `yaml:"claims-grace"`
+	MaxSessions        int           `yaml:"max-sessions"`
+	MigrationBandwidth units.Size    `yaml:"migration-bandwidth"` // bytes per second
+
+	// Observability. The log settings are for the program that creates the logger.
+	OTLPEndpoint string `yaml:"otlp-endpoint"`
+	LogLevel     string `yaml:"log-level"`
+	LogFormat    string `yaml:"log-format"`
+
+	// Origins maps the keys that were set explicitly to "file", "env" or "flag", for display.
+	Origins map[string]string `yaml:"-"`
+}
+
+// Tenant is an isolation domain: no other tenant can see its pages. The help tags are used for the
+// configuration reference.
+type Tenant struct {
+	Name      string     `yaml:"name" help:"1 to 64 letters, digits, '-', '_' or '.'"`
+	UIDs      []uint32   `yaml:"uids" help:"local users that act as this tenant on the Unix socket"`
+	Tokens    []Token    `yaml:"tokens" help:"bearer tokens of this tenant"`
+	RAMBytes  units.Size `yaml:"ram" help:"quota in the RAM tier (default: unlimited)"`
+	NVMeBytes units.Size `yaml:"nvme" help:"quota in the NVMe tier (default: unlimited)"`
+	HBMBytes  units.Size `yaml:"hbm" help:"quota in the HBM tier (default: unlimited)"`
+}
+
+// Token is a bearer token.
+type Token struct {
+	Name   string `yaml:"name" help:"optional name shown in the audit log"`
+	Secret string `yaml:"secret" help:"the token, at least 16 characters"`
+	Role   string `yaml:"role" help:"engine (default), operator or read-only"`
+}
+
+// TLS holds the paths of the node's PEM files. TLS is disabled if Cert is empty.
+type TLS struct {
+	Cert       string `yaml:"cert"`
+	Key        string `yaml:"key"`
+	CA         string `yaml:"ca"`
+	ClientAuth bool   `yaml:"client-auth"` // require a client certificate signed by CA
+}
+
+// Defaults.
+const (
+	defaultSocket           = "/run/kvtier/kvtier.sock"
+	defaultRAMBytes         = 4 << 30
+	defaultNVMeBytes        = 16 << 30
+	defaultStagingBytes     = 64 << 20
+	defaultLeaseTTL         = time.Minute
+	defaultShutdownTimeout  = 30 * time.Second
+	defaultMaxAttachments   = 256
+	defaultMaxCallsInFlight = 1024
+	defaultHTTPListen       = "127.0.0.1:7445"
+	defaultPeerListen       = "127.0.0.1:7441"
+	defaultGossipListen     = "127.0.0.1:7442"
+	defaultClaimsGrace      = 10 * time.Minute
+	prefetchDivisor         = 16 // PrefetchBytes defaults to 1/16 of RAMBytes
+	stagingDivisor          = 8  // one attachment may stage at most 1/8 of RAMBytes
+)
+
+// MaxStagingBytes returns the staging limit of one attachment.
+func (c *Config) MaxStagingBytes() units.Size { return c.RAMBytes / stagingDivisor }
+
+// NVMeDir returns the directory of the NVMe tier, or "" if there is none.
+func (c *Config) NVMeDir() string {
+	if c.Dir == "" || c.NVMeBytes == 0 {
+		return ""
+	}
+	return filepath.Join(c.Dir, datadir.NVMeDir)
+}
+
+// NodeName returns the node's display name, which defaults to the host name.
+func (c *Config) NodeName() string {
+	name := c.Name
+	if name == "" {
+		name, _ = os.Hostname() // the name is optional
+	}
+	return name[:min(len(name), maxNodeName)]
+}
+
+// WithDefaults returns c with every zero field replaced by its default.
+func (c Config) WithDefaults() Config {
+	c.Socket = cmp.Or(c.Socket, defaultSocket)
+	c.FDSocket = cmp.Or(c.FDSocket, filepath.Join(filepath.Dir(c.Socket), "kvtier-fd.sock"))
+	c.Listen = cmp.Or(c.Listen, Off)
+	c.HTTPListen = cmp.Or(c.HTTPListen, defaultHTTPListen)
+	c.RAMBytes = cmp.Or(c.RAMBytes, defaultRAMBytes)
+	if c.Dir != "" {
+		c.NVMeBytes = cmp.Or(c.NVMeBytes, defaultNVMeBytes)
+	}
+	c.Device = cmp.Or(c.Device, DeviceAuto)
+	c.Policy = cmp.Or(c.Policy, tier.DefaultPolicy)
+	c.FlushAfter = cmp.Or(c.FlushAfter, tier.DefaultFlushDelay)
+	c.StagingBytes = cmp.Or(c.StagingBytes, max(min(defaultStagingBytes, c.RAMBytes/stagingDivisor), paging.UnitBytes))
+	c.LeaseTTL = cmp.Or(c.LeaseTTL, defaultLeaseTTL)
+	c.ShutdownTimeout = cmp.Or(c.ShutdownTimeout, defaultShutdownTimeout)
+	c.MaxAttachments = cmp.Or(c.MaxAttachments, defaultMaxAttachments)
+	c.MaxCallsInFlight = cmp.Or(c.MaxCallsInFlight, defaultMaxCallsInFlight)
+	c.PrefetchBytes = cmp.Or(c.PrefetchBytes, c.RAMBytes/prefetchDivisor)
+	c.PeerListen = cmp.Or(c.PeerListen, defaultPeerListen)
+	c.GossipListen = cmp.Or(c.GossipListen, defaultGossipListen)
+	c.MaxClaims = cmp.Or(c.MaxClaims, directory.DefaultMaxClaims)
+	c.ClaimsGrace = cmp.Or(c.ClaimsGrace, defaultClaimsGrace)
+	c.MaxSessions = cmp.Or(c.MaxSessions, sessions.DefaultLimit)
+	c.LogLevel = cmp.Or(c.LogLevel, "info")
+	c.LogFormat = cmp.Or(c.LogFormat, "text")
+	return c
+}

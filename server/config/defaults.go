@@ -1,0 +1,72 @@
+package config
+
+import (
+	"errors"
+	"fmt"
+	"os"
+	"path/filepath"
+
+	"golang.org/x/sys/unix"
+)
+
+// ProcessDefaults returns the defaults of the kvtier command, whose paths depend on the user.
+func ProcessDefaults() Config {
+	c := Config{Dir: DefaultDir(), Socket: DefaultSocket()}.WithDefaults()
+
+	// These are derived from settings that may still be overridden.
+	c.FDSocket, c.StagingBytes, c.PrefetchBytes = "", 0, 0
+	c.Origins = map[string]string{}
+	return c
+}
+
+// DefaultSocket returns the current user's default socket path, for both the node and the CLI.
+func DefaultSocket() string {
+	if os.Geteuid() == 0 {
+		return defaultSocket
+	}
+	if dir := os.Getenv("XDG_RUNTIME_DIR"); dir != "" {
+		return filepath.Join(dir, "kvtier", "kvtier.sock")
+	}
+	return filepath.Join(sharedTempDir(), "kvtier.sock")
+}
+
+// sharedTempDir is the fallback socket directory. Another user could have created it first, see
+// CheckSocketDir.
+func sharedTempDir() string {
+	return filepath.Join(os.TempDir(), fmt.Sprintf("kvtier-%d", os.Geteuid()))
+}
+
+// CheckSocketDir rejects a fallback socket directory in which another user could impersonate the
+// node and so collect tokens and KV data.
+func CheckSocketDir(socket string) error {
+	dir := sharedTempDir()
+	if filepath.Dir(socket) != dir {
+		return nil // chosen explicitly by the user
+	}
+	var st unix.Stat_t
+	err := unix.Lstat(dir, &st)
+	switch {
+	case errors.Is(err, unix.ENOENT):
+		return nil
+	case err != nil:
+		return fmt.Errorf("%s: %w", dir, err)
+	case st.Mode&unix.S_IFMT != unix.S_IFDIR || int(st.Uid) != os.Geteuid() || st.Mode&0o022 != 0:
+		return fmt.Errorf("socket directory %s is unsafe (owner %d, mode %#o); set XDG_RUNTIME_DIR, or point --socket to a directory you own", dir, st.Uid, st.Mode&0o7777)
+	}
+	return nil
+}
+
+// DefaultDir returns the current user's default data directory.
+func DefaultDir() string {
+	if os.Geteuid() == 0 {
+		return "/var/lib/kvtier"
+	}
+	if dir := os.Getenv("XDG_STATE_HOME"); dir != "" {
+		return filepath.Join(dir, "kvtier")
+	}
+	home, err := os.UserHomeDir()
+	if err != nil {
+		return filepath.Join(os.TempDir(), fmt.Sprintf("kvtier-%d-data", os.Geteuid()))
+	}
+	return filepath.Join(home, ".local", "state", "kvtier")
+}

@@ -1,0 +1,2 @@
+// Package config defines, loads and validates the settings of a node.
+package config

@@ -1,0 +1,282 @@
+package config
+
+import (
+	"errors"
+	"fmt"
+	"io"
+	"log/slog"
+	"os"
+	"regexp"
+	"slices"
+	"strings"
+
+	"github.com/agnivade/levenshtein"
+	"github.com/kvtier/kvtier/tier/policy"
+	"github.com/spf13/pflag"
+	"go.yaml.in/yaml/v3"
+)
+
+// Origins of a value, as shown by --print-config.
+const (
+	originDefault = "default"
+	originFile    = "file"
+	originEnv     = "env"
+	originFlag    = "flag"
+)
+
+const envPrefix = "KVTIER_"
+
+// otherEnv lists the variables with the KVTIER_ prefix that belong to the CLI or the tests.
+var otherEnv = []string{
+	"KVTIER_CONFIG", "KVTIER_ADDRESS", "KVTIER_TOKEN", "KVTIER_CA", CUDALibraryEnv,
+	"KVTIER_FAILPOINTS", "KVTIER_TORTURE", "KVTIER_SEED", "KVTIER_BIN", "KVTIER_CUDA_STUB",
+}
+
+// CUDALibraryEnv names the variable that overrides the path of libcuda.so.1.
+const CUDALibraryEnv = "KVTIER_CUDA_LIBRARY"
+
+// injectedEnv matches the variables that Kubernetes injects for a Service named kvtier.
+var injectedEnv = regexp.MustCompile(`^KVTIER_([A-Z0-9_]+_)?(SERVICE_HOST|SERVICE_PORT(_[A-Z0-9_]+)?|PORT(_\d+_(TCP|UDP|SCTP)(_(PROTO|PORT|ADDR))?)?)$`)
+
+// Loader reads a configuration. Flags override the environment, which overrides the file.
+type Loader struct {
+	File  string         // optional
+	Env   []string       // in the format of os.Environ
+	Flags *pflag.FlagSet // optional; set up by BindFlags
+}
+
+// Load reads all sources on top of ProcessDefaults and validates the result. It reports all errors
+// together.
+func (l Loader) Load() (*Config, error) {
+	c := new(ProcessDefaults())
+	all := c.Settings()
+	errs := slices.Concat(l.readFile(c, all), l.readEnv(c, all), l.readFlags(c, all))
+	if len(errs) == 0 {
+		errs = c.validateLoaded()
+	}
+	if len(errs) > 0 {
+		return nil, errors.Join(errs...)
+	}
+
+	// An explicit nvme of 0 means RAM only. With Dir set, WithDefaults would restore the default size.
+	if c.Origins["nvme"] != "" && c.NVMeBytes == 0 {
+		if c.WantsCluster() {
+			return nil, errors.New("nvme: 0 disables the data directory, which a cluster member needs; set it to at least 16MiB")
+		}
+		c.Dir = ""
+	}
+	return c, nil
+}
+
+// validateLoaded extends Validate with the log and policy settings.
+func (c *Config) validateLoaded() []error {
+	var errs []error
+	if !slices.Contains(logFormats, c.LogFormat) {
+		errs = append(errs, fmt.Errorf("log-format: %q: want %s", c.LogFormat, strings.Join(logFormats, " or ")))
+	}
+	var level slog.Level
+	if err := level.UnmarshalText([]byte(c.LogLevel)); err != nil {
+		errs = append(errs, fmt.Errorf("log-level: %q: want debug, info, warn or error", c.LogLevel))
+	}
+	if !slices.Contains(policy.Names(), c.Policy) {
+		errs = append(errs, fmt.Errorf("policy: %q: want one of %s", c.Policy, strings.Join(policy.Names(), ", ")))
+	}
+	if err := c.Validate(); err != nil {
+		errs = append(errs, err)
+	}
+	return errs
+}
+
+var logFormats = []string{"text", "json"}
+
+func (l Loader) readFile(c *Config, all []Setting) []error {
+	if l.File == "" {
+		return nil
+	}
+	data, err := os.ReadFile(l.File)
+	if err != nil {
+		return []error{fmt.Errorf("configuration file: %w", err)}
+	}
+	return readYAML(c, all, l.File, data)
+}
+
+// readYAML applies the contents of a configuration file.
+func readYAML(c *Config, all []Setting, file string, data []byte) []error {
+	var doc yaml.Node
+	dec := yaml.NewDecoder(strings.NewReader(string(data)))
+	if err := dec.Decode(&doc); err != nil {
+		if errors.Is(err, io.EOF) {
+			return nil
+		}
+		return []error{fmt.Errorf("%s: %w", file, err)}
+	}
+	if len(doc.Content) != 1 || doc.Content[0].Kind != yaml.MappingNode {
+		return []error{fmt.Errorf("%s: want a mapping of \"name: value\" lines", file)}
+	}
+	if err := dec.Decode(&yaml.Node{}); !errors.Is(err, io.EOF) {
+		return []error{fmt.Errorf("%s: more than one document", file)}
+	}
+	return readMapping(c, all, file, "", doc.Content[0])
+}
+
+// readMapping applies one YAML mapping. prefix is its path, such as "tls.".
+func readMapping(c *Config, all []Setting, file, prefix string, mapping *yaml.Node) []error {
+	var errs []error
+	seen := map[string]bool{}
+	for i := 0; i+1 < len(mapping.Content); i += 2 {
+		key, value := mapping.Content[i], mapping.Content[i+1]
+		name := prefix + key.Value
+		where := fmt.Sprintf("%s:%d", file, key.Line)
+		if seen[name] {
+			errs = append(errs, fmt.Errorf("%s: %s is given twice", where, name))
+			continue
+		}
+		seen[name] = true
+		nested := slices.ContainsFunc(all, func(s Setting) bool { return strings.HasPrefix(s.Name, name+".") })
+		if nested && value.Kind == yaml.MappingNode {
+			errs = append(errs, readMapping(c, all, file, name+".", value)...)
+		} else if err := readPair(c, all, name, value); err != nil {
+			errs = append(errs, fmt.Errorf("%s: %w", where, err))
+		}
+	}
+	return errs
+}
+
+func readPair(c *Config, all []Setting, key string, value *yaml.Node) error {
+	if key == tenantsKey {
+		c.Origins[key] = originFile
+		if err := decodeStrict(value, &c.Tenants); err != nil {
+			return fmt.Errorf("%s: %w", key, err)
+		}
+		return nil
+	}
+	i := slices.IndexFunc(all, func(s Setting) bool { return s.Name == key })
+	if i < 0 {
+		return unknownSetting(key, append(names(all), tenantsKey))
+	}
+	if value.Kind != yaml.ScalarNode {
+		return fmt.Errorf("%s: want one value", key)
+	}
+	return assign(c, all[i], value.Value, originFile)
+}
+
+// decodeStrict decodes a YAML node and rejects unknown keys.
+func decodeStrict(node *yaml.Node, target any) error {
+	text, err := yaml.Marshal(node)
+	if err != nil {
+		return err
+	}
+	dec := yaml.NewDecoder(strings.NewReader(string(text)))
+	dec.KnownFields(true)
+	err = dec.Decode(target)
+	if errors.Is(err, io.EOF) {
+		return nil
+	}
+	return err
+}
+
+func (l Loader) readEnv(c *Config, all []Setting) []error {
+	var errs []error
+	var known []string
+	for _, s := range all {
+		known = append(known, s.EnvName())
+	}
+	for _, entry := range l.Env {
+		name, value, _ := strings.Cut(entry, "=")
+		if !strings.HasPrefix(name, envPrefix) || slices.Contains(otherEnv, name) || injectedEnv.MatchString(name) {
+			continue
+		}
+		i := slices.Index(known, name)
+		if i < 0 {
+			errs = append(errs, fmt.Errorf("environment: %w", unknownSetting(name, known)))
+			continue
+		}
+		if err := assign(c, all[i], value, originEnv); err != nil {
+			errs = append(errs, fmt.Errorf("environment %s: %w", name, err))
+		}
+	}
+	return errs
+}
+
+func (l Loader) readFlags(c *Config, all []Setting) []error {
+	var errs []error
+	if l.Flags == nil {
+		return nil
+	}
+	l.Flags.Visit(func(f *pflag.Flag) {
+		i := slices.IndexFunc(all, func(s Setting) bool { return s.FlagName() == f.Name })
+		if i < 0 {
+			return
+		}
+		if err := assign(c, all[i], f.Value.String(), originFlag); err != nil {
+			errs = append(errs, fmt.Errorf("flag --%w", err))
+		}
+	})
+	return errs
+}
+
+// BindFlags defines a flag for each setting. The flags only record their text, so that Load can
+// apply precedence and report all errors together.
+func BindFlags(flags *pflag.FlagSet) {
+	defaults := ProcessDefaults()
+	for _, s := range defaults.Settings() {
+		if s.Value.Type() == "bool" {
+			flags.Bool(s.FlagName(), false, s.Usage)
+			continue
+		}
+		flags.Var(&textValue{text: s.DefValue, kind: s.Value.Type()}, s.FlagName(), s.Usage)
+	}
+}
+
+// textValue is a pflag.Value that accepts any text.
+type textValue struct{ text, kind string }
+
+func (v *textValue) String() string     { return v.text }
+func (v *textValue) Set(s string) error { v.text = s; return nil }
+func (v *textValue) Type() string       { return v.kind }
+
+func assign(c *Config, s Setting, text, origin string) error {
+	if err := s.Value.Set(text); err != nil {
+		if hint, ok := syntaxHints[s.Value.Type()]; ok {
+			return fmt.Errorf("%s: %q is not %s", s.Name, text, hint)
+		}
+		return fmt.Errorf("%s: %w", s.Name, err)
+	}
+	c.Origins[s.Name] = origin
+	return nil
+}
+
+// syntaxHints replaces the standard library's parse errors, by flag type.
+var syntaxHints = map[string]string{
+	"bool":     "true or false",
+	"int":      "an integer",
+	"duration": "a duration such as 10s, 1m30s or 250ms",
+}
+
+// Nearest returns the candidate that word is most likely a typo of, or "". It tolerates edits to a
+// third of the letters, and at least two.
+func Nearest(word string, candidates []string) string {
+	best, bestDistance := "", max(2, len(word)/3)+1
+	for _, c := range candidates {
+		if d := levenshtein.ComputeDistance(word, c); d < bestDistance {
+			best, bestDistance = c, d
+		}
+	}
+	return best
+}
+
+func names(all []Setting) []string {
+	out := make([]string, len(all))
+	for i, s := range all {
+		out[i] = s.Name
+	}
+	return out
+}
+
+// unknownSetting returns an error that suggests the nearest known name.
+func unknownSetting(key string, known []string) error {
+	if near := Nearest(key, known); near != "" {
+		return fmt.Errorf("unknown setting %s: did you mean %s?", key, near)
+	}
+	return fmt.Errorf("unknown setting %s: see kvtier serve --help", key)
+}

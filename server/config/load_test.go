@@ -1,0 +1,192 @@
+package config
+
+import (
+	"errors"
+	"os"
+	"path/filepath"
+	"reflect"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/spf13/pflag"
+)
+
+func writeConfig(t *testing.T, text string) string {
+	t.Helper()
+	file := filepath.Join(t.TempDir(), "kvtier.yaml")
+	if err := os.WriteFile(file, []byte(text), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	return file
+}
+
+func parsedFlags(t *testing.T, args ...string) *pflag.FlagSet {
+	t.Helper()
+	flags := pflag.NewFlagSet("serve", pflag.ContinueOnError)
+	BindFlags(flags)
+	if err := flags.Parse(args); err != nil {
+		t.Fatal(err)
+	}
+	return flags
+}
+
+func TestPrecedence(t *testing.T) {
+	l := Loader{
+		File:  writeConfig(t, "ram: 2GiB\nnvme: 3GiB\nflush-after: 1s\nsocket: /from/file.sock\n"),
+		Env:   []string{"KVTIER_NVME=4GiB", "KVTIER_FLUSH_AFTER=2s", "HOME=/x"},
+		Flags: parsedFlags(t, "--flush-after", "3s"),
+	}
+	c, err := l.Load()
+	if err != nil {
+		t.Fatal(err)
+	}
+	if c.RAMBytes != 2<<30 || c.NVMeBytes != 4<<30 || c.FlushAfter != 3*time.Second || c.LeaseTTL != time.Minute {
+		t.Errorf("ram %v nvme %v flush-after %v lease-ttl %v, want 2GiB 4GiB 3s 1m", c.RAMBytes, c.NVMeBytes, c.FlushAfter, c.LeaseTTL)
+	}
+	for name, want := range map[string]string{"ram": originFile, "nvme": originEnv, "flush-after": originFlag, "lease-ttl": ""} {
+		if c.Origins[name] != want {
+			t.Errorf("origin of %s: %s, want %s", name, c.Origins[name], want)
+		}
+	}
+	if got := c.WithDefaults().FDSocket; got != "/from/kvtier-fd.sock" {
+		t.Errorf("fd socket %s is not next to the gRPC socket", got)
+	}
+}
+
+// The fallback socket directory is used only if no other user can write to it.
+func TestSocketInASharedDirectory(t *testing.T) {
+	t.Setenv("TMPDIR", t.TempDir())
+	dir := sharedTempDir()
+	socket := filepath.Join(dir, "kvtier.sock")
+	other := t.TempDir()
+	for _, c := range []struct {
+		what    string
+		made    func() error
+		refused bool
+	}{
+		{"nothing there yet", func() error { return nil }, false},
+		{"ours", func() error { return os.Mkdir(dir, 0o700) }, false},
+		{"others may write", func() error { return os.Chmod(dir, 0o777) }, true},
+		{"a link", func() error { return errors.Join(os.Remove(dir), os.Symlink(other, dir)) }, true},
+	} {
+		if err := c.made(); err != nil {
+			t.Fatal(err)
+		}
+		if err := CheckSocketDir(socket); (err != nil) != c.refused {
+			t.Errorf("%s: %v", c.what, err)
+		}
+	}
+	if err := CheckSocketDir("/tmp/other/kvtier.sock"); err != nil {
+		t.Errorf("explicit socket path: %v", err)
+	}
+}
+
+// Every setting can be given in the file, the environment and a flag.
+func TestEverySetting(t *testing.T) {
+	d := ProcessDefaults()
+	for _, s := range d.Settings() {
+		value := s.DefValue
+		for source, l := range map[string]Loader{
+			originFile: {File: writeConfig(t, yamlPair(s.Name, value))},
+			originEnv:  {Env: []string{s.EnvName() + "=" + value}},
+			originFlag: {Flags: parsedFlags(t, "--"+s.FlagName()+"="+value)},
+		} {
+			c := new(ProcessDefaults())
+			all := c.Settings()
+			errs := append(append(l.readFile(c, all), l.readEnv(c, all)...), l.readFlags(c, all)...)
+			if len(errs) > 0 || c.Origins[s.Name] != source {
+				t.Errorf("%s from %s: origin %q, errors %v", s.Name, source, c.Origins[s.Name], errs)
+			}
+		}
+	}
+}
+
+func yamlPair(name, value string) string {
+	outer, inner, nested := strings.Cut(name, ".")
+	if nested {
+		return outer + ":\n  " + inner + ": \"" + value + "\"\n"
+	}
+	return name + ": \"" + value + "\"\n"
+}
+
+func TestEveryFieldIsASetting(t *testing.T) {
+	c := ProcessDefaults()
+	known := append(names(c.Settings()), tenantsKey, "tls", "-")
+	for prefix, typ := range map[string]reflect.Type{"": reflect.TypeFor[Config](), "tls.": reflect.TypeFor[TLS]()} {
+		for f := range typ.Fields() {
+			if !slices.Contains(known, prefix+f.Tag.Get("yaml")) {
+				t.Errorf("field %s has no setting", f.Name)
+			}
+		}
+	}
+}
+
+func TestConfigErrors(t *testing.T) {
+	for _, c := range []struct {
+		name, yaml string
+		env, args  []string
+		want       []string // substrings of the error
+	}{
+		{name: "typo in the file", yaml: "ram: 1GiB\nnmve: 1GiB\n", want: []string{":2: unknown setting nmve: did you mean nvme?"}},
+		{name: "underscore", yaml: "flush_after: 1s\n", want: []string{"did you mean flush-after?"}},
+		{name: "typo in the environment", env: []string{"KVTIER_SOKET=/x"}, want: []string{"unknown setting KVTIER_SOKET: did you mean KVTIER_SOCKET?"}},
+		{name: "nothing near", yaml: "completely-else: 1\n", want: []string{"unknown setting completely-else: see kvtier serve --help"}},
+		{name: "twice", yaml: "ram: 1GiB\nram: 2GiB\n", want: []string{"ram"}},
+		{name: "no size", args: []string{"--ram", "lots"}, want: []string{`ram: size "lots"`}},
+		{name: "no duration", env: []string{"KVTIER_LEASE_TTL=5"}, want: []string{"lease-ttl", "is not a duration"}},
+		{name: "list", yaml: "ram: [1GiB]\n", want: []string{"ram: want one value"}},
+		{name: "not a mapping", yaml: "- ram\n", want: []string{"want a mapping of"}},
+		{name: "two documents", yaml: "ram: 1GiB\n---\nram: 2GiB\n", want: []string{"more than one document"}},
+		{name: "tenant key", yaml: "tenants:\n- name: a\n  uid: 3\n", want: []string{"tenants", "uid"}},
+		{name: "everything at once", yaml: "ram: 1KiB\nlog-level: loud\nmax-attachments: -1\nlisten: 0.0.0.0:7440\ntls:\n  cert: /x\n",
+			want: []string{"ram: 1KiB", "log-level", "max-attachments", "listen: 0.0.0.0:7440", "tls: cert and key"}},
+		{name: "typo in a nested key", yaml: "tls:\n  crt: /x\n", want: []string{":2: unknown setting tls.crt: did you mean tls.cert?"}},
+		{name: "tenants", yaml: "tenants:\n- name: a\n  uids: [1]\n- name: b\n  uids: [1]\n  ram: 1 parsec\n", want: []string{"parsec"}},
+		{name: "exposed metrics", args: []string{"--http-listen", "0.0.0.0:7445"}, want: []string{"http-listen"}},
+		{name: "a name of two lines", args: []string{"--name", "a\nb"}, want: []string{"name: "}},
+		{name: "a cluster without a data directory", args: []string{"--bootstrap", "--nvme", "0"}, want: []string{"nvme: 0 disables the data directory"}},
+		{name: "long socket", args: []string{"--socket", "/" + strings.Repeat("x", 120)}, want: []string{"socket: the path has 121 bytes"}},
+		{name: "policy", args: []string{"--policy", "lfru"}, want: []string{`policy: "lfru": want one of`}},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			l := Loader{Env: c.env, Flags: parsedFlags(t, c.args...)}
+			if c.yaml != "" {
+				l.File = writeConfig(t, c.yaml)
+			}
+			_, err := l.Load()
+			if err == nil {
+				t.Fatal("Load succeeded, want an error")
+			}
+			for _, want := range c.want {
+				if !strings.Contains(err.Error(), want) {
+					t.Errorf("error lacks %q:\n%v", want, err)
+				}
+			}
+		})
+	}
+}
+
+func TestForeignEnvironmentIsIgnored(t *testing.T) {
+	_, err := Loader{Env: []string{
+		"KVTIER_PORT=tcp://10.0.0.1:7440", "KVTIER_SERVICE_HOST=10.0.0.1", "KVTIER_SERVICE_PORT_GRPC=7440",
+		"KVTIER_PORT_7440_TCP_ADDR=10.0.0.1", "KVTIER_FAILPOINTS=skip-verify", "KVTIER_TOKEN=x",
+	}}.Load()
+	if err != nil {
+		t.Error(err)
+	}
+}
+
+func FuzzConfig(f *testing.F) {
+	f.Add("ram: 1GiB\ntenants:\n- name: a\n  uids: [1]\n")
+	f.Add("ram: {a: 1}\n? [x]\n: y\n")
+	f.Add("&a ram: *a\n")
+	f.Fuzz(func(t *testing.T, text string) {
+		c := new(ProcessDefaults())
+		errs := readYAML(c, c.Settings(), "f.yaml", []byte(text))
+		if len(errs) == 0 {
+			c.validateLoaded()
+		}
+	})
+}

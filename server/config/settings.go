@@ -1,0 +1,139 @@
+package config
+
+import (
+	"cmp"
+	"fmt"
+	"strconv"
+	"strings"
+
+	"github.com/spf13/pflag"
+)
+
+// tenantsKey is the only setting that is not a scalar. It can be set only in the file.
+const tenantsKey = "tenants"
+
+// Setting is one scalar field of a Config. Its Name is the key in the configuration file, with a
+// dot for nesting: tls.cert corresponds to --tls-cert and KVTIER_TLS_CERT.
+type Setting struct{ *pflag.Flag }
+
+// FlagName returns the name of the setting's command-line flag.
+func (s Setting) FlagName() string { return strings.ReplaceAll(s.Name, ".", "-") }
+
+// EnvName returns the name of the setting's environment variable.
+func (s Setting) EnvName() string {
+	return envPrefix + strings.ToUpper(strings.ReplaceAll(s.FlagName(), "-", "_"))
+}
+
+// Settings returns all scalar settings. Their values read and write the fields of c.
+func (c *Config) Settings() (all []Setting) {
+	f := pflag.NewFlagSet("", pflag.ContinueOnError)
+	f.SortFlags = false
+
+	f.StringVar(&c.Dir, "dir", c.Dir, "data `directory` for the node identity and the NVMe tier; empty for RAM only")
+	f.StringVar(&c.Socket, "socket", c.Socket, "`path` of the gRPC Unix socket for local engines")
+	f.StringVar(&c.FDSocket, "fd-socket", c.FDSocket,
+		"`path` of the socket that passes memory descriptors (default: kvtier-fd.sock next to --socket)")
+	f.StringVar(&c.SocketGroup, "socket-group", c.SocketGroup,
+		"`group` allowed to use the sockets (default: kvtier if it exists, else the process's group)")
+	f.StringVar(&c.Listen, "listen", c.Listen, "gRPC `host:port` for remote clients, or off")
+	f.StringVar(&c.Advertise, "advertise", c.Advertise,
+		"gRPC `host:port` advertised to clients (default: --listen, or its port on the --peer-advertise host)")
+	f.StringVar(&c.HTTPListen, "http-listen", c.HTTPListen,
+		"`host:port` for metrics, health checks and the router API, or off")
+
+	f.Var(&c.RAMBytes, "ram", "size of the RAM tier, including staging")
+	f.Var(&c.HBMBytes, "hbm", "size of the HBM tier, including device staging; 0 disables it")
+	f.StringVar(&c.Device, "device", c.Device,
+		"`device` for the HBM tier: auto (CUDA if available), host (emulated) or cuda:N")
+	f.Var(&c.NVMeBytes, "nvme", "size of the NVMe tier; 0 disables it and the data directory")
+	f.StringVar(&c.Policy, "policy", c.Policy, "eviction `policy`")
+	f.DurationVar(&c.FlushAfter, "flush-after", c.FlushAfter,
+		"delay before a committed page is flushed to an idle disk")
+	f.Var(&c.StagingBytes, "staging", "default staging memory per engine; 0 means 1/8 of --ram, up to 64MiB")
+	f.BoolVar(&c.HugePages, "huge-pages", c.HugePages,
+		"back the RAM tier with 2 MiB pages, reserved or else transparent")
+	f.Var(optionalInt{&c.NUMANode}, "numa-node", "NUMA `node` to bind the RAM tier to (default: no binding)")
+
+	f.DurationVar(&c.LeaseTTL, "lease-ttl", c.LeaseTTL, "default lease lifetime")
+	f.DurationVar(&c.ShutdownTimeout, "shutdown-timeout", c.ShutdownTimeout, "time limit for a graceful shutdown")
+	f.IntVar(&c.MaxAttachments, "max-attachments", c.MaxAttachments, "maximum number of attached engine processes")
+	f.IntVar(&c.MaxCallsInFlight, "max-calls-in-flight", c.MaxCallsInFlight,
+		"maximum number of concurrent gRPC calls")
+	f.Var(&c.PrefetchBytes, "prefetch", "maximum bytes in flight for prefetches; 0 means 1/16 of --ram")
+
+	f.StringVar(&c.TLS.Cert, "tls.cert", c.TLS.Cert, "PEM `file` with the node's TLS certificate")
+	f.StringVar(&c.TLS.Key, "tls.key", c.TLS.Key, "PEM `file` with the node's TLS private key")
+	f.StringVar(&c.TLS.CA, "tls.ca", c.TLS.CA, "PEM `file` with the CA that signs client and peer certificates")
+	f.BoolVar(&c.TLS.ClientAuth, "tls.client-auth", c.TLS.ClientAuth, "require a client certificate")
+	f.BoolVar(&c.Insecure, "insecure", c.Insecure, "allow non-loopback listeners without TLS or authentication")
+
+	f.StringVar(&c.Name, "name", c.Name, "display `name` of the node (default: the host name)")
+	f.BoolVar(&c.Bootstrap, "bootstrap", c.Bootstrap,
+		"create a new cluster; ignored if the node is already a member of one")
+	f.StringVar(&c.Join, "join", c.Join, "peer addresses (`host:port,...`) of the cluster to join")
+	f.StringVar(&c.PeerListen, "peer-listen", c.PeerListen, "`host:port` for connections from other nodes")
+	f.StringVar(&c.PeerAdvertise, "peer-advertise", c.PeerAdvertise,
+		"peer `host:port` advertised to other nodes (default: --peer-listen, with a wildcard host resolved)")
+	f.StringVar(&c.GossipListen, "gossip-listen", c.GossipListen, "`ip:port` for membership gossip")
+	f.StringVar(&c.GossipAdvertise, "gossip-advertise", c.GossipAdvertise,
+		"advertised gossip `ip:port` (default: --gossip-listen, or its port on the --peer-advertise host)")
+	f.StringVar(&c.GossipKey, "gossip-key", c.GossipKey,
+		"`file` with the cluster's gossip encryption key (default: unencrypted)")
+	f.IntVar(&c.MaxClaims, "max-claims", c.MaxClaims,
+		"maximum block location records in the directory; each uses about 60 bytes on every node")
+	f.DurationVar(&c.ClaimsGrace, "claims-grace", c.ClaimsGrace,
+		"how long the directory keeps the block locations of a node that is down")
+	f.IntVar(&c.MaxSessions, "max-sessions", c.MaxSessions, "maximum number of sessions per tenant")
+	f.Var(&c.MigrationBandwidth, "migration-bandwidth",
+		"total outgoing bytes per second for migrations and drains; 0 is unlimited")
+
+	f.StringVar(&c.OTLPEndpoint, "otlp-endpoint", c.OTLPEndpoint,
+		"`host:port` of an OpenTelemetry gRPC collector (default: no tracing)")
+	f.StringVar(&c.LogLevel, "log-level", c.LogLevel, "log `level`: debug, info, warn or error")
+	f.StringVar(&c.LogFormat, "log-format", c.LogFormat, "log `format`: text or json")
+
+	f.VisitAll(func(flag *pflag.Flag) { all = append(all, Setting{flag}) })
+	return all
+}
+
+// optionalInt is a pflag.Value for which the empty string means nil.
+type optionalInt struct{ field **int }
+
+func (optionalInt) Type() string { return "int" }
+
+func (v optionalInt) String() string {
+	if *v.field == nil {
+		return ""
+	}
+	return strconv.Itoa(**v.field)
+}
+
+func (v optionalInt) Set(text string) error {
+	if text == "" {
+		*v.field = nil
+		return nil
+	}
+	n, err := strconv.Atoi(text)
+	*v.field = &n
+	return err
+}
+
+// Field is the effective value of a setting, for display.
+type Field struct {
+	Name   string `json:"name"`
+	Value  string `json:"value"`
+	Origin string `json:"origin"` // "default", "file", "env" or "flag"
+}
+
+// Fields returns all settings with defaults applied. It never includes secrets.
+func (c Config) Fields() (fields []Field) {
+	c = c.WithDefaults()
+	for _, s := range c.Settings() {
+		fields = append(fields, Field{s.Name, s.Value.String(), cmp.Or(c.Origins[s.Name], originDefault)})
+	}
+	var tenants []string
+	for _, t := range c.Tenants {
+		tenants = append(tenants, fmt.Sprintf("%s (%d uids, %d tokens)", t.Name, len(t.UIDs), len(t.Tokens)))
+	}
+	return append(fields, Field{tenantsKey, strings.Join(tenants, ", "), cmp.Or(c.Origins[tenantsKey], originDefault)})
+}

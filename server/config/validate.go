@@ -1,0 +1,350 @@
+package config
+
+import (
+	"errors"
+	"fmt"
+	"maps"
+	"net"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+	"unicode"
+
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/paging/units"
+	"github.com/kvtier/kvtier/server/auth"
+)
+
+// Limits on settings.
+const (
+	minRAMBytes        = 1 << 20
+	minNVMeBytes       = 16 << 20
+	minHBMBytes        = 16 << 20
+	maxSocketPath      = 106 // fits sockaddr_un with the temporary "~" suffix
+	maxTenants         = 1024
+	maxTenantName      = 64
+	minTokenBytes      = 16
+	maxAttachments     = 4096
+	maxCallsInFlight   = 1 << 16
+	maxShutdownTimeout = 10 * time.Minute
+	maxLeaseTTL        = 24 * time.Hour
+	maxFlushAfter      = 24 * time.Hour
+	maxNodeName        = 64
+	maxTenantSessions  = 4 << 20 // the directory's capacity
+	maxClaimsGrace     = 7 * 24 * time.Hour
+)
+
+// problems collects validation errors.
+type problems []error
+
+// add records an error for the named setting.
+func (p *problems) add(name, format string, args ...any) {
+	*p = append(*p, fmt.Errorf(name+": "+format+": %w", append(args, paging.ErrInvalid)...))
+}
+
+// Validate applies the defaults and reports every invalid setting at once, as paging.ErrInvalid. It
+// does no I/O.
+func (c Config) Validate() error {
+	c = c.WithDefaults()
+	var p problems
+	c.validateSizes(&p)
+	c.validateSockets(&p)
+	c.validateTimes(&p)
+	c.validateListeners(&p)
+	c.validateTenants(&p)
+	c.validateCluster(&p)
+	return errors.Join(p...)
+}
+
+func (c *Config) validateSizes(p *problems) {
+	if c.RAMBytes < minRAMBytes {
+		p.add("ram", "%v is below the minimum of %v", c.RAMBytes, units.Size(minRAMBytes))
+	}
+	switch {
+	case c.NVMeBytes < 0:
+		p.add("nvme", "is negative")
+	case c.NVMeBytes > 0 && c.Dir == "":
+		p.add("nvme", "%v requires a data directory; set dir or omit nvme", c.NVMeBytes)
+	case c.NVMeBytes > 0 && c.NVMeBytes < minNVMeBytes:
+		p.add("nvme", "%v is below the minimum of %v", c.NVMeBytes, units.Size(minNVMeBytes))
+	}
+	switch {
+	case c.HBMBytes < 0:
+		p.add("hbm", "is negative")
+	case c.HBMBytes > 0 && c.HBMBytes < minHBMBytes:
+		p.add("hbm", "%v is below the minimum of %v", c.HBMBytes, units.Size(minHBMBytes))
+	}
+	if _, _, err := ParseDevice(c.Device); err != nil {
+		p.add("device", "%v", err)
+	}
+	if c.StagingBytes < paging.UnitBytes || c.StagingBytes > c.RAMBytes {
+		p.add("staging", "%v: want %v to the size of ram, %v", c.StagingBytes, units.Size(paging.UnitBytes), c.RAMBytes)
+	}
+	if c.PrefetchBytes < 0 || c.PrefetchBytes > c.RAMBytes {
+		p.add("prefetch", "%v is more than ram, %v", c.PrefetchBytes, c.RAMBytes)
+	}
+	if c.NUMANode != nil && (*c.NUMANode < 0 || *c.NUMANode > 1023) {
+		p.add("numa-node", "%d: want a node listed in /sys/devices/system/node", *c.NUMANode)
+	}
+}
+
+func (c *Config) validateSockets(p *problems) {
+	for _, s := range [...]struct{ name, path string }{{"socket", c.Socket}, {"fd-socket", c.FDSocket}} {
+		if len(s.path) > maxSocketPath {
+			p.add(s.name, "the path has %d bytes, but Unix sockets allow only %d; choose a shorter one", len(s.path), maxSocketPath)
+		}
+	}
+	if c.Socket == c.FDSocket {
+		p.add("fd-socket", "must differ from socket")
+	}
+}
+
+func (c *Config) validateTimes(p *problems) {
+	for _, t := range [...]struct {
+		name            string
+		d               time.Duration
+		lowest, highest time.Duration
+	}{
+		{"lease-ttl", c.LeaseTTL, 100 * time.Millisecond, maxLeaseTTL},
+		{"shutdown-timeout", c.ShutdownTimeout, 100 * time.Millisecond, maxShutdownTimeout},
+		{"flush-after", c.FlushAfter, time.Millisecond, maxFlushAfter},
+	} {
+		if t.d < t.lowest || t.d > t.highest {
+			p.add(t.name, "%v: want %v to %v", t.d, t.lowest, t.highest)
+		}
+	}
+	if c.MaxAttachments < 1 || c.MaxAttachments > maxAttachments {
+		p.add("max-attachments", "%d: want 1 to %d", c.MaxAttachments, maxAttachments)
+	}
+	if c.MaxCallsInFlight < 1 || c.MaxCallsInFlight > maxCallsInFlight {
+		p.add("max-calls-in-flight", "%d: want 1 to %d", c.MaxCallsInFlight, maxCallsInFlight)
+	}
+}
+
+func (c *Config) validateListeners(p *problems) {
+	if (c.TLS.Cert == "") != (c.TLS.Key == "") {
+		p.add("tls", "cert and key must be set together")
+	}
+	if c.TLS.CA != "" && c.TLS.Cert == "" {
+		p.add("tls.ca", "requires tls.cert and tls.key")
+	}
+	if c.TLS.ClientAuth && c.TLS.CA == "" {
+		p.add("tls.client-auth", "requires tls.ca")
+	}
+	for _, l := range [...]struct {
+		name, addr string
+		secure     bool
+		remedy     string
+	}{
+		{"listen", c.Listen, c.TLS.Cert != "" && (c.hasTokens() || c.TLS.ClientAuth), "set tls.cert and tls.key, and tokens or tls.client-auth"},
+		{"http-listen", c.HTTPListen, false, "listen on 127.0.0.1 behind a proxy"},
+	} {
+		if l.addr == Off {
+			continue
+		}
+		local, err := IsLoopback(l.addr)
+		switch {
+		case err != nil:
+			p.add(l.name, "%q: %v", l.addr, err)
+		case !local && !l.secure && !c.Insecure:
+			p.add(l.name, "%s is exposed to the network without TLS and authentication; %s, or set insecure: true", l.addr, l.remedy)
+		}
+	}
+	if c.OTLPEndpoint != "" {
+		if _, _, err := net.SplitHostPort(c.OTLPEndpoint); err != nil {
+			p.add("otlp-endpoint", "%q: want host:port", c.OTLPEndpoint)
+		}
+	}
+}
+
+// WantsCluster reports whether Bootstrap or Join is set.
+func (c *Config) WantsCluster() bool { return c.Bootstrap || c.Join != "" }
+
+func (c *Config) validateCluster(p *problems) {
+	if c.WantsCluster() && c.Dir == "" {
+		p.add("dir", "required for a cluster member")
+	}
+	if c.Bootstrap && c.Join != "" {
+		p.add("bootstrap", "cannot be combined with join")
+	}
+	if len(c.Name) > maxNodeName {
+		p.add("name", "%d bytes, at most %d", len(c.Name), maxNodeName)
+	}
+	if strings.ContainsFunc(c.Name, func(r rune) bool { return !unicode.IsPrint(r) }) {
+		p.add("name", "%q contains unprintable characters", c.Name)
+	}
+	addresses := map[string]string{"peer-listen": c.PeerListen, "gossip-listen": c.GossipListen}
+	for name, addr := range map[string]string{"advertise": c.Advertise, "peer-advertise": c.PeerAdvertise, "gossip-advertise": c.GossipAdvertise} {
+		if addr == "" {
+			continue
+		}
+		if host := hostOf(addr); isWildcard(host) {
+			p.add(name, "%q is not a specific host and port", addr)
+			continue
+		}
+		addresses[name] = addr
+	}
+	if c.Advertise != "" && c.Listen == Off {
+		p.add("advertise", "requires listen")
+	}
+	for i, addr := range c.Seeds() {
+		addresses[fmt.Sprintf("join[%d]", i)] = addr
+	}
+	for _, name := range slices.Sorted(maps.Keys(addresses)) {
+		local, err := IsLoopback(addresses[name])
+		switch {
+		case err != nil:
+			p.add(name, "%q: %v", addresses[name], err)
+		case c.WantsCluster() && name == "peer-listen" && !local && (c.TLS.Cert == "" || c.TLS.CA == "") && !c.Insecure:
+			p.add(name, "%s is exposed to the network without TLS; set tls.cert, tls.key and tls.ca, or set insecure: true", addresses[name])
+		case c.WantsCluster() && name == "gossip-listen" && !local && c.GossipKey == "" && !c.Insecure:
+			p.add(name, "%s is exposed to the network without encryption; set gossip-key, or set insecure: true", addresses[name])
+		case strings.HasPrefix(name, "gossip-") && !ipLiteral(addresses[name]):
+			p.add(name, "%q: want an IP address and a port", addresses[name])
+		}
+	}
+	if c.MaxSessions < 0 || c.MaxSessions > maxTenantSessions {
+		p.add("max-sessions", fmt.Sprintf("is not between 0 and %d", maxTenantSessions))
+	}
+	if c.MaxClaims < 0 {
+		p.add("max-claims", "is negative")
+	}
+	if c.ClaimsGrace < time.Second || c.ClaimsGrace > maxClaimsGrace {
+		p.add("claims-grace", "%v: want 1s to %v", c.ClaimsGrace, maxClaimsGrace)
+	}
+}
+
+// Seeds returns the addresses in Join.
+func (c *Config) Seeds() []string {
+	if c.Join == "" {
+		return nil
+	}
+	seeds := strings.Split(c.Join, ",")
+	for i := range seeds {
+		seeds[i] = strings.TrimSpace(seeds[i])
+	}
+	return seeds
+}
+
+func ipLiteral(addr string) bool {
+	host, _, err := net.SplitHostPort(addr)
+	return err == nil && net.ParseIP(host) != nil
+}
+
+// IsLoopback reports whether addr, a host:port, is reachable only from this machine.
+func IsLoopback(addr string) (bool, error) {
+	host, port, err := net.SplitHostPort(addr)
+	if err != nil {
+		return false, errors.New("want host:port, such as 127.0.0.1:7440")
+	}
+	if n, err := strconv.ParseUint(port, 10, 16); err != nil {
+		return false, fmt.Errorf("port %q: want a number up to 65535", port)
+	} else if n == 0 && host == "" {
+		return false, errors.New("has neither a host nor a port")
+	}
+	if host == "localhost" {
+		return true, nil
+	}
+	ip := net.ParseIP(host)
+	return ip != nil && ip.IsLoopback(), nil
+}
+
+func (c *Config) hasTokens() bool {
+	for _, t := range c.Tenants {
+		if len(t.Tokens) > 0 {
+			return true
+		}
+	}
+	return false
+}
+
+func (c *Config) validateTenants(p *problems) {
+	if len(c.Tenants) > maxTenants {
+		p.add("tenants", "%d tenants, at most %d", len(c.Tenants), maxTenants)
+		return
+	}
+	// auth.FairLimiter reserves half of each limit in equal shares, and no share may be zero.
+	if lowest := 2 * (len(c.Tenants) + 1); len(c.Tenants) > 1 {
+		for name, n := range map[string]int{"max-attachments": c.MaxAttachments, "max-calls-in-flight": c.MaxCallsInFlight} {
+			if n < lowest {
+				p.add(name, "%d is too low for %d tenants: want at least %d", n, len(c.Tenants), lowest)
+			}
+		}
+	}
+	names, uids, secrets := map[string]bool{}, map[uint32]string{}, map[string]bool{}
+	for i := range c.Tenants {
+		t := &c.Tenants[i]
+		at := fmt.Sprintf("tenants[%d]", i)
+		if !validName(t.Name) {
+			p.add(at+".name", "%q: want 1 to %d letters, digits, '-', '_' or '.'", t.Name, maxTenantName)
+		}
+		if names[t.Name] {
+			p.add(at+".name", "duplicate tenant %q", t.Name)
+		}
+		names[t.Name] = true
+		for _, uid := range t.UIDs {
+			if other, taken := uids[uid]; taken {
+				p.add(at+".uids", "uid %d already belongs to tenant %q", uid, other)
+			}
+			uids[uid] = t.Name
+		}
+		t.validateTokens(p, at, secrets)
+		if t.RAMBytes < 0 || t.RAMBytes > c.RAMBytes {
+			p.add(at+".ram", "%v is more than ram, %v", t.RAMBytes, c.RAMBytes)
+		}
+		if t.HBMBytes < 0 || t.HBMBytes > c.HBMBytes {
+			p.add(at+".hbm", "%v is more than hbm, %v", t.HBMBytes, c.HBMBytes)
+		}
+		if t.NVMeBytes < 0 || t.NVMeBytes > c.NVMeBytes {
+			p.add(at+".nvme", "%v is more than nvme, %v", t.NVMeBytes, c.NVMeBytes)
+		}
+	}
+}
+
+func (t *Tenant) validateTokens(p *problems, at string, secrets map[string]bool) {
+	for j, tok := range t.Tokens {
+		name := fmt.Sprintf("%s.tokens[%d]", at, j)
+		if len(tok.Secret) < minTokenBytes || strings.TrimSpace(tok.Secret) != tok.Secret {
+			p.add(name, "the secret must have at least %d characters and no surrounding whitespace", minTokenBytes)
+		}
+		if tok.Name != "" && !validName(tok.Name) {
+			p.add(name+".name", "%q: want 1 to 64 letters, digits, '-', '_' or '.'", tok.Name)
+		}
+		if secrets[tok.Secret] {
+			p.add(name, "the secret is already used by another token")
+		}
+		secrets[tok.Secret] = true
+		if _, err := auth.ParseRole(tok.Role); err != nil {
+			p.add(name+".role", "%q: want engine, operator or read-only", tok.Role)
+		}
+	}
+}
+
+// validName reports whether s is a valid tenant or token name.
+func validName(s string) bool {
+	if s == "" || len(s) > maxTenantName {
+		return false
+	}
+	for _, r := range s {
+		if (r < 'a' || r > 'z') && (r < 'A' || r > 'Z') && (r < '0' || r > '9') && !strings.ContainsRune("-_.", r) {
+			return false
+		}
+	}
+	return true
+}
+
+// ParseDevice splits Config.Device into its kind and, for CUDA, the ordinal.
+func ParseDevice(device string) (kind string, ordinal int, err error) {
+	switch number, cuda := strings.CutPrefix(device, DeviceCUDA); {
+	case device == "" || device == DeviceAuto:
+		return DeviceAuto, 0, nil
+	case device == DeviceHost:
+		return DeviceHost, 0, nil
+	case cuda:
+		if n, err := strconv.Atoi(number); err == nil && n >= 0 {
+			return DeviceCUDA, n, nil
+		}
+	}
+	return "", 0, fmt.Errorf("%q: want auto, host or cuda:N", device)
+}

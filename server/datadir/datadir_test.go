@@ -1,0 +1,87 @@
+package datadir
+
+import (
+	"errors"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+
+	"github.com/kvtier/kvtier/paging"
+)
+
+func TestIdentitySurvivesRestart(t *testing.T) {
+	dir := filepath.Join(t.TempDir(), "data")
+	first, err := Open(dir)
+	if err != nil {
+		t.Fatal(err)
+	}
+	before, err := first.BumpIncarnation()
+	if err != nil {
+		t.Fatal(err)
+	}
+	if _, err := Open(dir); !errors.Is(err, paging.ErrUnavailable) {
+		t.Errorf("a second node on the directory: %v, want unavailable", err)
+	}
+	first.Close()
+	second, err := Open(dir)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer second.Close()
+	after, err := second.BumpIncarnation()
+	if err != nil {
+		t.Fatal(err)
+	}
+	if after.Node != before.Node || after.Incarnation != before.Incarnation+1 {
+		t.Errorf("identity after restart = %+v, before = %+v", after, before)
+	}
+}
+
+func TestForeignDirectoriesAreNotModified(t *testing.T) {
+	for name, files := range map[string]map[string]string{
+		"foreign files": {"thesis.tex": "text"},
+		"foreign lock":  {"their.lock": "17"},
+		"newer format":  {IdentityFile: `{"format":2,"node":"00112233445566778899aabbccddeeff","incarnation":3}`},
+		"damaged":       {IdentityFile: `{"format":`},
+		"short id":      {IdentityFile: `{"format":1,"node":"0011","incarnation":3}`},
+	} {
+		dir := t.TempDir()
+		for file, text := range files {
+			if err := os.WriteFile(filepath.Join(dir, file), []byte(text), 0o600); err != nil {
+				t.Fatal(err)
+			}
+		}
+		if _, err := Open(dir); !errors.Is(err, paging.ErrIncompatible) {
+			t.Errorf("%s: got %v, want incompatible", name, err)
+		}
+		entries, err := os.ReadDir(dir)
+		if err != nil || len(entries) != len(files) {
+			t.Errorf("%s: the directory holds %v, %v", name, entries, err)
+		}
+		for file, text := range files {
+			if got, err := os.ReadFile(filepath.Join(dir, file)); err != nil || string(got) != text {
+				t.Errorf("%s: %s is %q now, %v", name, file, got, err)
+			}
+		}
+	}
+}
+
+func TestFindLockHolder(t *testing.T) {
+	const list = "1: FLOCK  ADVISORY  WRITE 7 fe:00:246947 0 EOF\n" +
+		"2: POSIX  ADVISORY  WRITE 8 fe:00:247 0 EOF\n" +
+		"3: -> FLOCK  ADVISORY  WRITE 9 fe:00:247 0 EOF\n" +
+		"short\n" +
+		"4: FLOCK  ADVISORY  WRITE 10 fe:00:247 0 EOF\n" +
+		"5: FLOCK  ADVISORY  WRITE 11 103:12345:247 0 EOF\n" +
+		"6: FLOCK  ADVISORY  WRITE who fe:00:248 0 EOF\n"
+	const fe00, big = 0xfe00, 0x12310345 // major 0x103, minor 0x12345
+	for _, c := range []struct {
+		dev, inode uint64
+		want       int
+	}{{fe00, 247, 10}, {fe00, 246947, 7}, {big, 247, 11}, {fe00, 24, 0}, {fe00, 248, 0}, {big, 246947, 0}} {
+		if got := findLockHolder(strings.NewReader(list), c.dev, c.inode); got != c.want {
+			t.Errorf("device %#x, inode %d: pid %d, want %d", c.dev, c.inode, got, c.want)
+		}
+	}
+}

@@ -1,0 +1,218 @@
+package server
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/google/uuid"
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/server/auth"
+	"github.com/kvtier/kvtier/server/cluster"
+	"github.com/kvtier/kvtier/server/config"
+	"github.com/kvtier/kvtier/server/datadir"
+	"github.com/kvtier/kvtier/server/peer"
+	"github.com/kvtier/kvtier/server/placement"
+)
+
+const (
+	joinTimeout               = time.Minute
+	joinRetryInterval         = 500 * time.Millisecond
+	duplicateCheckTimeout     = time.Second
+	foreignClusterLogInterval = time.Hour
+	maxConcurrentProbes       = 8
+	maxRecordedPeers          = 16 // one reachable peer is enough to rejoin
+)
+
+// joiner determines which cluster a node belongs to and keeps the cluster record up to date.
+type joiner struct {
+	cfg       config.Config
+	log       *slog.Logger
+	dir       *datadir.Dir
+	identity  datadir.Identity
+	tls       *peer.TLS // nil for plaintext
+	addresses config.Addresses
+	record    *datadir.ClusterRecord // nil until a new node has found its cluster
+}
+
+// useCertificates enables mutual TLS if a CA is configured. It rejects a certificate that does not
+// identify a node, because every peer would refuse it.
+func (j *joiner) useCertificates(certs *auth.CertReloader) error {
+	if certs == nil || j.cfg.TLS.CA == "" {
+		return nil
+	}
+	if id := certs.Identity(); id.Kind != auth.Node {
+		return fmt.Errorf("tls.cert %s identifies %s, but a cluster member needs a node certificate (kvtier cert issue --node NAME): %w", j.cfg.TLS.Cert, id, paging.ErrInvalid)
+	}
+	j.tls = certs.PeerConfig()
+	return nil
+}
+
+// resolveCluster sets and persists j.record: the recorded cluster, a new one, or that of the seeds.
+func (j *joiner) resolveCluster(ctx context.Context) error {
+	hasReplica := j.dir.Has(datadir.DirectoryDir)
+	switch {
+	case j.record != nil:
+		if err := j.checkDuplicateID(ctx); err != nil {
+			return err
+		}
+		if len(j.record.Peers) > 0 && !hasReplica {
+			j.log.Warn("directory replica is missing and will be restored from the other voters; "+
+				"if there are none, follow the quorum recovery procedure",
+				"directory", j.dir.Path(datadir.DirectoryDir), "nodes", j.record.Peers)
+		}
+	case hasReplica:
+		// The replica may belong to a different cluster, whose Raft log would never converge with this one.
+		return fmt.Errorf("%s holds a directory replica but %s is missing; restore that file or remove %s/ as well: %w",
+			j.dir.Path(datadir.DirectoryDir), datadir.ClusterFile, datadir.DirectoryDir, paging.ErrIncompatible)
+	case j.cfg.Bootstrap:
+		j.record = &datadir.ClusterRecord{Cluster: uuid.NewString()}
+	default:
+		seed, err := j.awaitSeed(ctx)
+		if err != nil {
+			return err
+		}
+
+		// The seed may advertise a different address than the one it was reached at, so resolve again.
+		j.record = &datadir.ClusterRecord{Cluster: seed.Cluster, Peers: []string{seed.address}}
+		if j.addresses, err = j.cfg.ResolveAddresses(ctx, j.record, seed.Gossip); err != nil {
+			return err
+		}
+	}
+	return j.dir.WriteCluster(j.record.Cluster, j.record.Peers)
+}
+
+// awaitSeed probes the seeds until one responds or joinTimeout passes.
+func (j *joiner) awaitSeed(ctx context.Context) (probeResult, error) {
+	ctx, cancel := context.WithTimeout(ctx, joinTimeout)
+	defer cancel()
+	tick := time.NewTicker(joinRetryInterval)
+	defer tick.Stop()
+	var lastErr error
+	for {
+		var errs []error
+		for _, seed := range j.cfg.Seeds() {
+			result := j.probe(ctx, seed)
+			if result.err == nil {
+				return result, nil
+			}
+			errs = append(errs, result.err)
+		}
+		if lastErr == nil {
+			j.log.Warn("cannot join the cluster yet; retrying", "timeout", joinTimeout, "err", errors.Join(errs...))
+		}
+
+		// A round cut short by the deadline would hide the real cause.
+		if lastErr == nil || ctx.Err() == nil {
+			lastErr = errors.Join(errs...)
+		}
+		select {
+		case <-ctx.Done():
+			if errors.Is(lastErr, paging.ErrDenied) {
+				return probeResult{}, fmt.Errorf("join: %w", lastErr)
+			}
+			return probeResult{}, fmt.Errorf("join: no seed responded; start the first node with --bootstrap and check that its peer port is reachable: %w", lastErr)
+		case <-tick.C:
+		}
+	}
+}
+
+func (j *joiner) knownPeers() []string { return slices.Concat(j.cfg.Seeds(), j.record.Peers) }
+
+// checkDuplicateID fails if a known peer has this node's ID. It is best effort, because a node must
+// be able to restart while its peers are down.
+func (j *joiner) checkDuplicateID(ctx context.Context) error {
+	ctx, cancel := context.WithTimeout(ctx, duplicateCheckTimeout)
+	defer cancel()
+	for _, result := range j.probeAll(ctx, j.knownPeers()) {
+		var refused *peer.RefusedError
+		if errors.As(result.err, &refused) && refused.Why == peer.SameNode {
+			return j.explainDuplicateID(&cluster.DuplicateNodeIDError{Address: result.address})
+		}
+	}
+	return nil
+}
+
+func (j *joiner) explainDuplicateID(err error) error {
+	return fmt.Errorf("data directory %s is a copy of a running node's; stop that node, or give this one a new "+
+		"identity: remove %s, %s, %s/ and %s/ and start with --join (cached pages are kept): %w",
+		j.cfg.Dir, datadir.IdentityFile, datadir.ClusterFile, datadir.DirectoryDir, datadir.SessionsDir, err)
+}
+
+// probeResult is a node's response to a discovery request.
+type probeResult struct {
+	peer.Introduction
+	address string
+	err     error
+}
+
+func (j *joiner) probe(ctx context.Context, address string) probeResult {
+	intro, err := peer.Discover(ctx, peer.DiscoverConfig{ID: j.identity.Node, Address: address, TLS: j.tls, Insecure: j.cfg.Insecure})
+	return probeResult{intro, address, err}
+}
+
+// probeAll probes the first maxConcurrentProbes addresses in parallel.
+func (j *joiner) probeAll(ctx context.Context, addresses []string) []probeResult {
+	results := make([]probeResult, min(len(addresses), maxConcurrentProbes))
+	var wg sync.WaitGroup
+	for i := range results {
+		wg.Go(func() { results[i] = j.probe(ctx, addresses[i]) })
+	}
+	wg.Wait()
+	return results
+}
+
+// gossipResolver returns a function that maps peer addresses to the gossip addresses of those that
+// respond and belong to this cluster.
+func (j *joiner) gossipResolver() func(context.Context, []string) []string {
+	limiter := &placement.Seldom{Every: foreignClusterLogInterval}
+	return func(ctx context.Context, peers []string) (gossip []string) {
+		for _, r := range j.probeAll(ctx, peers) {
+			switch {
+			case r.err != nil:
+				j.log.Debug("seed did not respond", "address", r.address, "err", r.err)
+			case r.Cluster != j.record.Cluster:
+				if suppressed, ok := limiter.Due(r.address, time.Now()); ok {
+					j.log.Warn("seed belongs to another cluster", "address", r.address,
+						"seed_cluster", r.Cluster, "cluster", j.record.Cluster, "suppressed", suppressed)
+				}
+			default:
+				gossip = append(gossip, r.Gossip)
+			}
+		}
+		return gossip
+	}
+}
+
+// persistPeersLoop records the addresses of live peers, so that a restart needs no --join.
+func (j *joiner) persistPeersLoop(members cluster.Members, stop <-chan struct{}) {
+	recorded := j.record.Peers
+	for {
+		changed := members.Changed()
+		var live []string
+		for _, m := range members.View().Nodes {
+			if m.Seen && m.ID != j.identity.Node && len(live) < maxRecordedPeers {
+				live = append(live, m.PeerAddress)
+			}
+		}
+		slices.Sort(live)
+
+		// Never record an empty list: that would allow the node to bootstrap again.
+		if len(live) > 0 && !slices.Equal(live, recorded) {
+			if err := j.dir.WriteCluster(j.record.Cluster, live); err != nil {
+				j.log.Warn("failed to persist peer addresses", "err", err)
+			} else {
+				recorded = live
+			}
+		}
+		select {
+		case <-stop:
+			return
+		case <-changed:
+		}
+	}
+}

@@ -1,0 +1,74 @@
+package server
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net"
+	"net/http"
+	"sync/atomic"
+
+	"github.com/kvtier/kvtier/paging/shm"
+	"github.com/kvtier/kvtier/server/config"
+)
+
+// listeners owns the client-facing sockets.
+type listeners struct {
+	unix *unixSocket
+	fd   *shm.Listener
+	tcp  net.Listener // optional
+	http *httpServer  // optional
+
+	httpMux     http.ServeMux
+	httpRefused atomic.Uint64
+}
+
+// open binds all sockets. The caller must call close even if open fails.
+func (l *listeners) open(ctx context.Context, cfg *config.Config) (err error) {
+	if cfg.Listen != config.Off {
+		if l.tcp, err = listenTCP(ctx, cfg.Listen); err != nil {
+			return fmt.Errorf("listen: %w", err)
+		}
+	}
+	gid, err := socketGroup(cfg.SocketGroup)
+	if err != nil {
+		return err
+	}
+	if l.unix, err = listenUnix(cfg.Socket, gid); err != nil {
+		return err
+	}
+	if l.fd, err = shm.ListenFD(cfg.FDSocket, socketMode, gid); err != nil { //nolint:contextcheck // does not block
+		return err
+	}
+	if cfg.HTTPListen != config.Off {
+		tcp, err := listenTCP(ctx, cfg.HTTPListen)
+		if err != nil {
+			return fmt.Errorf("http-listen: %w (each node on a machine needs its own address, or off)", err)
+		}
+		l.http = newHTTPServer(tcp, &l.httpMux, &l.httpRefused)
+	}
+	return nil
+}
+
+func (l *listeners) close(ctx context.Context) error {
+	var errs []error
+	if l.http != nil {
+		errs = append(errs, l.http.close(ctx))
+	}
+	if l.tcp != nil {
+		// gRPC has already closed it if the node was serving.
+		if err := l.tcp.Close(); !errors.Is(err, net.ErrClosed) {
+			errs = append(errs, err)
+		}
+	}
+	if l.fd != nil {
+		errs = append(errs, l.fd.Close())
+	}
+	if l.unix != nil {
+		errs = append(errs, l.unix.Close())
+	}
+	if err := errors.Join(errs...); err != nil {
+		return fmt.Errorf("close listeners: %w", err)
+	}
+	return nil
+}

@@ -1,0 +1,172 @@
+package server
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"net"
+	"os"
+	"sync"
+
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/server/auth"
+	"github.com/kvtier/kvtier/server/cluster"
+	"github.com/kvtier/kvtier/server/config"
+	"github.com/kvtier/kvtier/server/datadir"
+	"github.com/kvtier/kvtier/server/member"
+	"github.com/kvtier/kvtier/server/placement"
+	"github.com/kvtier/kvtier/server/plans"
+	"github.com/kvtier/kvtier/server/sessions"
+)
+
+// membership owns the components that only a cluster member has.
+type membership struct {
+	cluster      *cluster.Node
+	sessions     *sessions.Manager
+	sessionStore *sessions.Store
+	plans        *plans.Runner
+
+	peers   deferredPeers
+	queries peerQueries
+	prefill prefillRates
+}
+
+// open joins the cluster. rpcListener is the address of the gRPC TCP listener, or nil. The caller
+// must call close even if open fails.
+func (m *membership) open(ctx context.Context, j *joiner, tiers *tierSet, rpcListener net.Addr) (err error) {
+	firstStart := j.record == nil
+	if err := j.resolveCluster(ctx); err != nil {
+		return err
+	}
+	defer func() {
+		// A node that never got a replica has not joined, and may be pointed at another cluster next time.
+		if err != nil && firstStart && !j.dir.Has(datadir.DirectoryDir) {
+			err = errors.Join(err, os.Remove(j.dir.Path(datadir.ClusterFile)))
+		}
+	}()
+	if m.sessionStore, err = sessions.OpenStore(j.dir.Path(datadir.SessionsDir), nil, j.log); err != nil {
+		return err
+	}
+	m.sessions = sessions.New(sessions.Config{Self: j.identity.Node, Store: m.sessionStore, MaxPerTenant: j.cfg.MaxSessions, PrefillRate: m.prefill.get, Logger: j.log})
+	m.plans = plans.New(plans.Config{Self: j.identity.Node, Mover: m.sessions, Tiers: tiers.usage, Logger: j.log})
+
+	m.cluster, err = m.newClusterNode(j, tiers, rpcListener) //nolint:contextcheck // outlives ctx
+	if _, ok := errors.AsType[*cluster.DuplicateNodeIDError](err); ok {
+		return j.explainDuplicateID(err)
+	}
+	if err != nil {
+		return fmt.Errorf("cluster: %w", err)
+	}
+	if err := m.cluster.Start(tiers.hier); err != nil {
+		return fmt.Errorf("cluster: %w", err)
+	}
+	m.sessions.Start(m.cluster, tiers.hier)
+	m.plans.Start(m.cluster, tiers.hier)
+	m.peers.cluster.Store(m.cluster)
+	j.log.Info("joined cluster", "cluster", j.record.Cluster, "bootstrapped", firstStart && j.cfg.Bootstrap, "peer_address", m.cluster.PeerAddress())
+	return nil
+}
+
+func (m *membership) newClusterNode(j *joiner, tiers *tierSet, rpcListener net.Addr) (_ *cluster.Node, err error) {
+	gossip := member.Config{
+		ID:          j.identity.Node,
+		Incarnation: placement.Incarnation(j.identity.Incarnation),
+		Name:        j.cfg.NodeName(),
+		Cluster:     j.record.Cluster,
+		Bind:        j.cfg.GossipListen,
+		Advertise:   j.addresses.Gossip,
+		Seeds:       j.knownPeers(),
+		Find:        j.gossipResolver(),
+		Logger:      j.log,
+	}
+	if j.cfg.GossipKey != "" {
+		if gossip.Key, err = auth.ReadGossipKey(j.cfg.GossipKey); err != nil {
+			return nil, fmt.Errorf("gossip-key: %w", err)
+		}
+	}
+	if rpcListener != nil && j.addresses.RPC != config.Off {
+		gossip.RPCAddress = cluster.Advertised(j.addresses.RPC, rpcListener)
+	}
+
+	// A node that has ever seen a peer must not bootstrap: it would fork the cluster's Raft history.
+	bootstrap := j.cfg.Bootstrap && len(j.record.Peers) == 0
+	return cluster.New(cluster.Config{
+		ID:            gossip.ID,
+		Incarnation:   gossip.Incarnation,
+		Name:          gossip.Name,
+		Cluster:       gossip.Cluster,
+		RPCAddress:    gossip.RPCAddress,
+		Dir:           j.dir.Path(datadir.DirectoryDir),
+		Bootstrap:     bootstrap,
+		PeerListen:    j.cfg.PeerListen,
+		PeerAdvertise: j.addresses.Peer,
+		TLS:           j.tls,
+		Insecure:      j.cfg.Insecure,
+		Capacity:      tiers.capacity(),
+		MaxClaims:     int64(j.cfg.MaxClaims),
+		MoveBandwidth: int64(j.cfg.MigrationBandwidth),
+		GraceTime:     j.cfg.ClaimsGrace,
+		PeerService:   m.plans.PeerService(m.sessions.PeerService(&m.queries)),
+		Logger:        j.log,
+		Gossip: func(peerAddress string) (cluster.Members, error) {
+			gossip.PeerAddress = peerAddress
+			members, err := member.Open(gossip)
+			if err != nil {
+				return nil, err
+			}
+			return members, nil
+		},
+	})
+}
+
+// announceNamespace publishes a newly registered namespace. It does nothing on a standalone node.
+func (m *membership) announceNamespace(ns *paging.Namespace, prefillRate float64) {
+	if m.cluster != nil {
+		m.cluster.Announce(ns)
+		m.prefill.set(ns.ID(), prefillRate)
+	}
+}
+
+func (m *membership) close() (err error) {
+	if m.plans != nil {
+		m.plans.Close()
+	}
+	if m.sessions != nil {
+		m.sessions.Close()
+	}
+	if m.cluster != nil {
+		err = m.cluster.Close()
+	}
+	if m.sessionStore != nil {
+		err = errors.Join(err, m.sessionStore.Close())
+	}
+	return err
+}
+
+// maxPrefillRates limits the namespaces for which a prefill rate is stored.
+const maxPrefillRates = 4096
+
+// prefillRates holds the prefill speeds that engines report, in tokens per second. Migration uses
+// them to compare copying a session with recomputing it.
+type prefillRates struct {
+	mu    sync.Mutex
+	rates map[paging.NamespaceID]float64
+}
+
+// set stores a rate. Zero means unknown and is ignored.
+func (p *prefillRates) set(id paging.NamespaceID, rate float64) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	if p.rates == nil {
+		p.rates = map[paging.NamespaceID]float64{}
+	}
+	if _, known := p.rates[id]; rate > 0 && (known || len(p.rates) < maxPrefillRates) {
+		p.rates[id] = rate
+	}
+}
+
+func (p *prefillRates) get(id paging.NamespaceID) float64 {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	return p.rates[id]
+}

@@ -1,0 +1,109 @@
+package metrics
+
+import (
+	"cmp"
+	"fmt"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/paging/units"
+	"github.com/kvtier/kvtier/server/placement"
+	"github.com/kvtier/kvtier/tier"
+)
+
+const (
+	stateReady    = "ready"
+	stateDegraded = "degraded"
+	stateStopping = "stopping"
+)
+
+// certExpiryWarning is how long before its expiry a certificate is reported.
+const certExpiryWarning = 14 * 24 * time.Hour
+
+// Health returns "ready", "degraded" or "stopping", and one line per problem for the operator.
+func (m *Monitor) Health() (state string, problems []string) {
+	problems = slices.Concat(m.tierProblems(), m.certificateProblems(), m.clusterProblems(), m.Attachments.Problems())
+	switch {
+	case m.Attachments.CheckServing() != nil:
+		return stateStopping, problems
+	case len(problems) > 0:
+		return stateDegraded, problems
+	}
+	return stateReady, nil
+}
+
+func (m *Monitor) tierProblems() (out []string) {
+	check := func(t paging.Tier, u tier.Usage) {
+		if u.State == tier.Bypass {
+			out = append(out, fmt.Sprintf("tier %v is bypassed: %s", t, u.Reason))
+		}
+	}
+	if m.HBM != nil {
+		check(paging.TierHBM, m.HBM.Usage())
+	}
+	check(paging.TierRAM, m.RAM.Usage())
+	if u := m.diskUsage(); u != nil {
+		check(paging.TierNVMe, *u)
+	}
+	return out
+}
+
+func (m *Monitor) certificateProblems() (out []string) {
+	if m.Certs == nil {
+		return nil
+	}
+	s := m.Certs.Status()
+	if s.Reason != "" {
+		out = append(out, "tls: reload failed, still using the previous certificate: "+s.Reason)
+	}
+	if left := time.Until(s.NotAfter); left <= 0 {
+		out = append(out, fmt.Sprintf("tls: the certificate expired on %s; replace it", s.NotAfter.Format(time.RFC3339)))
+	} else if left < certExpiryWarning {
+		out = append(out, fmt.Sprintf("tls: the certificate expires on %s; replace it", s.NotAfter.Format(time.RFC3339)))
+	}
+	return out
+}
+
+func (m *Monitor) clusterProblems() (out []string) {
+	if m.Cluster == nil {
+		return nil
+	}
+	d := m.Cluster.Directory()
+	status := d.Status()
+	if err := d.Err(); err != nil {
+		out = append(out, "directory: this replica stopped: "+err.Error())
+	}
+	if status.Stalled != "" {
+		out = append(out, "directory: "+status.Stalled)
+	}
+	if reason := d.NoQuorum(); reason != "" {
+		out = append(out, "directory: "+reason+"; reads continue, but session ownership cannot change")
+	} else if !status.HasLeader {
+		out = append(out, "directory: no leader; reads continue, but session ownership cannot change")
+	} else if down := m.unreachableVoters(status.VoterIDs); len(down) > 0 {
+		margin := (status.Voters+1)/2 - len(down)
+		out = append(out, fmt.Sprintf("directory: unreachable voters: %s (%d of %d healthy); %s would lose quorum",
+			strings.Join(down, ", "), status.Voters-len(down), status.Voters, units.Count(margin, "more failure")))
+	}
+	if m.Cluster.Members().GossipBlocked() {
+		out = append(out, "gossip: peers are reachable but do not gossip; "+
+			"check that gossip-key matches and that the gossip-listen port is open for UDP and TCP")
+	}
+	if m.Cluster.Claims().Refused > 0 {
+		out = append(out, "directory: this node's claims are rejected; "+
+			"another process uses its node ID, or its data directory was restored from an older copy")
+	}
+	return out
+}
+
+func (m *Monitor) unreachableVoters(voters []placement.NodeID) (names []string) {
+	view := m.Cluster.Members().View()
+	for _, id := range voters {
+		if info, known := view.Find(id); !known || !info.Seen {
+			names = append(names, cmp.Or(info.Name, id.Short()))
+		}
+	}
+	return names
+}

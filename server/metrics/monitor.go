@@ -1,0 +1,163 @@
+// Package metrics collects a node's statistics and health, and serves them over HTTP.
+package metrics
+
+import (
+	"io"
+	"net/http"
+	"sync/atomic"
+	"time"
+
+	"github.com/kvtier/kvtier/server/attach"
+	"github.com/kvtier/kvtier/server/auth"
+	"github.com/kvtier/kvtier/server/cluster"
+	"github.com/kvtier/kvtier/server/directory"
+	"github.com/kvtier/kvtier/server/peer"
+	"github.com/kvtier/kvtier/server/placement"
+	"github.com/kvtier/kvtier/server/rpc"
+	"github.com/kvtier/kvtier/server/sessions"
+	"github.com/kvtier/kvtier/server/transport"
+	"github.com/kvtier/kvtier/tier"
+	"github.com/prometheus/client_golang/prometheus"
+	"github.com/prometheus/client_golang/prometheus/promhttp"
+)
+
+// maxScrapes limits concurrent requests to /metrics.
+const maxScrapes = 4
+
+// Monitor reads the state of a node's components. Its fields must not change once it is in use.
+type Monitor struct {
+	NodeID      placement.NodeID
+	Version     string
+	Started     time.Time
+	Hierarchy   *tier.Hierarchy
+	RAM         attach.RAM
+	Attachments *attach.Manager
+	RPC         *rpc.Server
+	HTTPRefused *atomic.Uint64
+
+	// These are nil if the node does not have them.
+	HBM      attach.HBM
+	NVMe     tier.Durable
+	Certs    *auth.CertReloader
+	Cluster  *cluster.Node
+	Sessions *sessions.Manager
+
+	DiskFailure     string // why a configured disk tier is disabled, if it is
+	DiskIndexResets uint64
+}
+
+// Snapshot holds a node's gauges, and its counters since startup.
+type Snapshot struct {
+	attach.Stats
+	Uptime          time.Duration
+	HTTPRefused     uint64 // connections that sent data but no valid request
+	DiskIndexResets uint64 // times the disk tier was wiped because its index was corrupt
+
+	RPC       rpc.Metrics
+	TLS       auth.CertStatus // zero without TLS
+	Hierarchy tier.Metrics
+	RAM       tier.Usage
+	NVMe      *tier.Usage // nil without the tier
+	HBM       *tier.Usage // nil without the tier
+	NVMeIO    tier.IO
+	Cluster   ClusterSnapshot // zero on a standalone node
+}
+
+// ClusterSnapshot holds the statistics of a cluster member.
+type ClusterSnapshot struct {
+	Unclaimed       int64 // local blocks that do not fit in the directory
+	NodesSeen       int   // live nodes, including this one
+	Conflicts       int64 // gossip address conflicts
+	GossipRefused   int64
+	Leads           bool
+	DirectoryClaims int64
+	Directory       directory.Status
+	Claims          directory.ClaimerMetrics
+	Pages           transport.Metrics
+	Port            peer.MuxMetrics
+	Sessions        sessions.Metrics
+}
+
+// Snapshot returns the current statistics.
+func (m *Monitor) Snapshot() Snapshot {
+	s := Snapshot{
+		Stats:           m.Attachments.Stats(),
+		Uptime:          time.Since(m.Started),
+		HTTPRefused:     m.HTTPRefused.Load(),
+		DiskIndexResets: m.DiskIndexResets,
+		RPC:             m.RPC.Metrics(),
+		Hierarchy:       m.Hierarchy.Metrics(),
+		RAM:             m.RAM.Usage(),
+		NVMe:            m.diskUsage(),
+	}
+	if m.Certs != nil {
+		s.TLS = m.Certs.Status()
+	}
+	if m.HBM != nil {
+		s.HBM = new(m.HBM.Usage())
+	}
+	if disk, ok := m.NVMe.(interface{ IO() tier.IO }); ok {
+		s.NVMeIO = disk.IO()
+	}
+	if m.Cluster != nil {
+		s.Cluster = m.clusterSnapshot()
+	}
+	return s
+}
+
+// diskUsage returns nil if no disk tier is configured.
+func (m *Monitor) diskUsage() *tier.Usage {
+	switch {
+	case m.NVMe != nil:
+		return new(m.NVMe.Usage())
+	case m.DiskFailure != "":
+		return &tier.Usage{State: tier.Bypass, Reason: m.DiskFailure}
+	}
+	return nil
+}
+
+func (m *Monitor) clusterSnapshot() ClusterSnapshot {
+	c := m.Cluster
+	s := ClusterSnapshot{
+		Directory:     c.Directory().Status(),
+		Claims:        c.Claims(),
+		Pages:         c.Pages().Metrics(),
+		Port:          c.Port().Metrics(),
+		Conflicts:     c.Members().Conflicts(),
+		GossipRefused: c.Members().Refused(),
+		Unclaimed:     c.Unclaimed(),
+		Sessions:      m.Sessions.Metrics(),
+	}
+	s.Leads = s.Directory.HasLeader && s.Directory.Leader == m.NodeID
+	c.Directory().Read(func(st *directory.State) { s.DirectoryClaims = st.Claims() })
+	for _, node := range c.Members().View().Nodes {
+		if node.Seen {
+			s.NodesSeen++
+		}
+	}
+	return s
+}
+
+// Collectors returns all Prometheus collectors of the node.
+func (m *Monitor) Collectors() []prometheus.Collector {
+	return append([]prometheus.Collector{&exporter{m}}, m.RPC.Collectors()...)
+}
+
+// Register adds /metrics, the liveness check /healthz and the readiness check /readyz to mux.
+func (m *Monitor) Register(mux *http.ServeMux) {
+	registry := prometheus.NewPedanticRegistry()
+	registry.MustRegister(m.Collectors()...)
+	mux.Handle("GET /metrics", promhttp.HandlerFor(registry, promhttp.HandlerOpts{MaxRequestsInFlight: maxScrapes}))
+	mux.HandleFunc("GET /healthz", func(w http.ResponseWriter, _ *http.Request) {
+		_, _ = io.WriteString(w, "ok\n")
+	})
+
+	// A degraded node is still ready: it serves whatever it has.
+	mux.HandleFunc("GET /readyz", func(w http.ResponseWriter, _ *http.Request) {
+		if m.Attachments.CheckServing() != nil {
+			http.Error(w, stateStopping, http.StatusServiceUnavailable)
+			return
+		}
+		_, _ = io.WriteString(w, "ok\n")
+	})
+}

@@ -1,0 +1,88 @@
+package server
+
+import (
+	"context"
+	"fmt"
+	"sync/atomic"
+
+	"github.com/kvtier/kvtier/paging"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/server/admin"
+	"github.com/kvtier/kvtier/server/cluster"
+	"github.com/kvtier/kvtier/server/routerapi"
+	"github.com/kvtier/kvtier/tier"
+)
+
+// deferredPeers lets the hierarchy be opened before the cluster, so that a node that cannot read
+// its data directory never joins. Until the cluster is set, it finds nothing.
+type deferredPeers struct{ cluster atomic.Pointer[cluster.Node] }
+
+// Locate implements tier.Peers.
+func (p *deferredPeers) Locate(ns paging.NamespaceID, hashes []paging.BlockHash, peerParts []paging.PartSet) {
+	if c := p.cluster.Load(); c != nil {
+		c.Locate(ns, hashes, peerParts)
+	}
+}
+
+// HasUnreachableHolder implements tier.Peers.
+func (p *deferredPeers) HasUnreachableHolder(ns paging.NamespaceID, hash paging.BlockHash) bool {
+	c := p.cluster.Load()
+	return c != nil && c.HasUnreachableHolder(ns, hash)
+}
+
+// FetchRemote implements tier.Peers.
+func (p *deferredPeers) FetchRemote(ctx context.Context, ns paging.NamespaceID, pages []tier.RemotePage, done func(int, uint64, error)) {
+	if c := p.cluster.Load(); c != nil {
+		c.FetchRemote(ctx, ns, pages, done)
+		return
+	}
+	for i := range pages {
+		done(i, 0, paging.ErrUnavailable)
+	}
+}
+
+var errStarting = fmt.Errorf("node is starting: %w", paging.ErrUnavailable)
+
+// peerQueries routes the admin and router methods of the PeerService. The peer port opens before
+// those services exist, so calls fail until enable is called.
+type peerQueries struct {
+	kvtierv1.UnimplementedPeerServiceServer
+	ready  atomic.Bool
+	admin  *admin.Service
+	router *routerapi.API
+}
+
+func (q *peerQueries) enable(a *admin.Service, r *routerapi.API) {
+	q.admin, q.router = a, r
+	q.ready.Store(true)
+}
+
+func (q *peerQueries) GetNodeStatus(_ context.Context, _ *kvtierv1.GetNodeStatusRequest) (*kvtierv1.NodeStatus, error) {
+	if !q.ready.Load() {
+		return nil, errStarting
+	}
+	status := &kvtierv1.NodeStatus{}
+	q.admin.FillUsage(status)
+	return status, nil
+}
+
+func (q *peerQueries) GetBlockHistory(_ context.Context, req *kvtierv1.HistoryQuery) (*kvtierv1.HistoryAnswer, error) {
+	if !q.ready.Load() {
+		return nil, errStarting
+	}
+	return q.admin.BlockHistory(req)
+}
+
+func (q *peerQueries) ListInstances(_ context.Context, _ *kvtierv1.ListInstancesRequest) (*kvtierv1.ListInstancesResponse, error) {
+	if !q.ready.Load() {
+		return nil, errStarting
+	}
+	return q.router.ListInstances(), nil
+}
+
+func (q *peerQueries) ResolveEventHashes(_ context.Context, req *kvtierv1.ResolveEventHashesRequest) (*kvtierv1.ResolveEventHashesResponse, error) {
+	if !q.ready.Load() {
+		return nil, errStarting
+	}
+	return q.router.ResolveEventHashes(req)
+}

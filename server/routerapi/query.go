@@ -1,0 +1,222 @@
+package routerapi
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"encoding/json"
+	"fmt"
+	"strconv"
+	"sync"
+
+	"github.com/kvtier/kvtier/paging"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/server/auth"
+	"github.com/kvtier/kvtier/server/placement"
+)
+
+const maxQueryBlocks = paging.MaxCallBlocks
+
+// routerQuery is the body of /query and /query_by_hash.
+type routerQuery struct {
+	Model     string      `json:"model"`
+	ModelName string      `json:"model_name"` // Dynamo's name for model
+	LoRA      string      `json:"lora_name"`
+	TokenIDs  []uint32    `json:"token_ids"`
+	SeqHashes eventHashes `json:"seq_hashes"`
+	OldHashes eventHashes `json:"block_hash"` // Mooncake's earlier name for seq_hashes
+	Tenant    string      `json:"tenant_id"`
+	Instance  string      `json:"instance_id"`
+	BlockSize uint32      `json:"block_size"`
+	Salt      string      `json:"cache_salt"`
+}
+
+// eventHashes is a list of KV event hashes: unsigned from vLLM, signed from SGLang. Decoding stops
+// at maxQueryBlocks.
+type eventHashes []uint64
+
+// UnmarshalJSON implements json.Unmarshaler.
+func (l *eventHashes) UnmarshalJSON(b []byte) error {
+	*l = nil
+	d := json.NewDecoder(bytes.NewReader(b))
+	d.UseNumber()
+	switch start, err := d.Token(); {
+	case err != nil:
+		return err
+	case start == nil: // null
+		return nil
+	case start != json.Delim('['):
+		return fmt.Errorf("want a list of hashes, got %v", start)
+	}
+	for d.More() && len(*l) < maxQueryBlocks {
+		var x json.Number
+		if err := d.Decode(&x); err != nil {
+			return err
+		}
+		h, err := strconv.ParseUint(x.String(), 10, 64)
+		if err != nil {
+			signed, err := strconv.ParseInt(x.String(), 10, 64)
+			if err != nil {
+				return fmt.Errorf("hash %s has more than 64 bits", x)
+			}
+			h = uint64(signed)
+		}
+		*l = append(*l, h)
+	}
+	return nil
+}
+
+// match is the prefix length, in tokens, that one instance can read from each tier or a faster one.
+type match struct {
+	Longest uint64            `json:"longest_matched"`
+	GPU     uint64            `json:"GPU"`
+	CPU     uint64            `json:"CPU"`
+	Disk    uint64            `json:"DISK"`
+	DP      map[string]uint64 `json:"DP"` // Longest by data-parallel rank
+}
+
+// query returns the match of each instance, which is that of its node, by tenant and instance ID.
+func (api *API) query(ctx context.Context, c auth.Caller, q *routerQuery, byHash bool) (map[string]map[string]*match, error) {
+	q.Tenant = cmp.Or(q.Tenant, c.Tenant, defaultTenant)
+	if q.Tenant != c.Tenant && !c.Admin {
+		return nil, fmt.Errorf("tenant_id %q is not the caller's tenant: %w", q.Tenant, paging.ErrDenied)
+	}
+	byNode, err := api.longestPrefixes(ctx, c, q, byHash)
+	if err != nil {
+		return nil, err
+	}
+	out := map[string]*match{}
+	for id, engines := range api.instancesByNode(ctx, q) {
+		prefix := byNode[id]
+		delete(byNode, id)
+		for _, x := range engines {
+			addMatch(out, x, prefix, q)
+		}
+	}
+	// Nodes without a registered instance are reported under their own name.
+	for _, prefix := range byNode {
+		addMatch(out, &instance{ID: prefix.Name}, prefix, q)
+	}
+	return map[string]map[string]*match{q.Tenant: out}, nil
+}
+
+// addMatch merges the prefix held by an instance's node, which may be nil, into out.
+func addMatch(out map[string]*match, x *instance, prefix *kvtierv1.NodePrefix, q *routerQuery) {
+	if q.Instance != "" && x.ID != q.Instance {
+		return
+	}
+	m := out[x.ID]
+	if m == nil {
+		m = &match{DP: map[string]uint64{}}
+		out[x.ID] = m
+	}
+	var longest uint64
+	if prefix != nil {
+		longest = prefix.GetUsableTokens()
+		blockTokens := longest / uint64(prefix.GetUsableBlocks())
+		for _, t := range prefix.GetTiers() {
+			if t.GetTier() == kvtierv1.Tier_TIER_HBM {
+				m.GPU = max(m.GPU, uint64(t.GetBlocks())*blockTokens)
+			}
+			if t.GetTier() == kvtierv1.Tier_TIER_RAM {
+				m.CPU = max(m.CPU, uint64(t.GetBlocks())*blockTokens)
+			}
+		}
+		m.Disk = max(m.Disk, longest)
+	}
+	m.Longest, m.DP[x.rank()] = max(m.Longest, longest), max(m.DP[x.rank()], longest)
+}
+
+// longestPrefixes returns each node's longest nonempty prefix over all namespaces that match q.
+func (api *API) longestPrefixes(ctx context.Context, c auth.Caller, q *routerQuery, byHash bool) (map[placement.NodeID]*kvtierv1.NodePrefix, error) {
+	byNode := map[placement.NodeID]*kvtierv1.NodePrefix{}
+	var hashErr error // returned only if no namespace could be queried
+	queried := false
+	for id, ns := range api.locator.Namespaces() {
+		if ns.Tenant != q.Tenant || ns.Layout.Model != q.Model || q.BlockSize != 0 && q.BlockSize != ns.Layout.BlockTokens {
+			continue
+		}
+		chains, err := api.candidateChains(ctx, id, ns, q, byHash)
+		if err != nil {
+			hashErr = err
+			continue
+		}
+		queried = true
+		for _, blocks := range chains {
+			res, err := api.locator.Locate(ctx, auth.Caller{Tenant: ns.Tenant, Admin: c.Admin}, id, blocks, 0, false)
+			if err != nil {
+				return nil, err
+			}
+			for _, p := range res.Nodes {
+				if node := placement.NodeID(p.GetNode()); p.GetUsableTokens() > byNode[node].GetUsableTokens() {
+					byNode[node] = p
+				}
+			}
+		}
+	}
+	if queried {
+		return byNode, nil
+	}
+	return byNode, hashErr
+}
+
+// candidateChains returns the block hash chains that the prompt could have in a namespace.
+func (api *API) candidateChains(ctx context.Context, id paging.NamespaceID, ns *paging.Namespace, q *routerQuery, byHash bool) (chains [][]paging.BlockHash, err error) {
+	// A cache salt is either part of the namespace or, with vLLM, mixed into the first block's
+	// hash.
+	salted := q.Salt != "" && len(ns.Salt) == 0 && ns.Layout.HashAlgorithm != paging.HashSGLang
+	if string(ns.Salt) != q.Salt && !salted {
+		return nil, nil
+	}
+	add := func(blocks []paging.BlockHash) {
+		if blocks = blocks[:min(len(blocks), maxQueryBlocks)]; len(blocks) > 0 {
+			chains = append(chains, blocks)
+		}
+	}
+	if byHash {
+		hashes := q.SeqHashes
+		if len(hashes) == 0 {
+			hashes = q.OldHashes
+		}
+		add(api.resolveChain(ctx, id, hashes))
+		return chains, nil
+	}
+	if q.LoRA != "" {
+		return nil, nil // the hashes depend on the adapter's path, which routers do not send
+	}
+	// vLLM versions encode the salt in two different ways, so try both.
+	saltVariants := [][]paging.ExtraKey{nil}
+	if salted {
+		saltVariants = [][]paging.ExtraKey{{paging.ExtraTagged("cache_salt", q.Salt)}, {paging.ExtraText(q.Salt)}}
+	}
+	for _, first := range saltVariants {
+		blocks, err := paging.HashTokens(&ns.Layout, q.TokenIDs, first...)
+		if err != nil {
+			return nil, err
+		}
+		add(blocks)
+	}
+	return chains, nil
+}
+
+// instancesByNode returns the instances in the cluster that can serve q.
+func (api *API) instancesByNode(ctx context.Context, q *routerQuery) map[placement.NodeID][]*instance {
+	out := map[placement.NodeID][]*instance{}
+	var mu sync.Mutex
+	add := func(id placement.NodeID, all []*instance) {
+		mu.Lock()
+		defer mu.Unlock()
+		for _, x := range all {
+			if x != nil && x.serves(q) {
+				out[id] = append(out[id], x)
+			}
+		}
+	}
+	add(api.locator.NodeID, api.instanceTable.list())
+	api.locator.QueryPeers(ctx, func(ctx context.Context, id placement.NodeID, peer kvtierv1.PeerServiceClient) {
+		if resp, err := peer.ListInstances(ctx, &kvtierv1.ListInstancesRequest{}); err == nil {
+			add(id, decodeInstances(resp))
+		}
+	})
+	return out
+}

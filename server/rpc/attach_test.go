@@ -1,0 +1,369 @@
+package rpc
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"log/slog"
+	"net"
+	"path/filepath"
+	"slices"
+	"testing"
+	"time"
+
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/paging/shm"
+	"github.com/kvtier/kvtier/paging/testutil"
+	"github.com/kvtier/kvtier/server/attach"
+	"github.com/kvtier/kvtier/server/auth"
+	"github.com/kvtier/kvtier/server/config"
+	"github.com/kvtier/kvtier/tier"
+	"github.com/kvtier/kvtier/tier/ram"
+	"github.com/kvtier/kvtier/tier/tiertest"
+	"go.uber.org/goleak"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/protobuf/types/known/durationpb"
+
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+)
+
+func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
+
+const testPageBytes = 256 << 10
+
+var testNamespace = func() *paging.Namespace {
+	ns := tiertest.Namespace(0)
+	ns.Tenant = auth.DefaultTenant
+	ns.Layout.Parts = []paging.Part{{Name: "kv", PageBytes: testPageBytes}}
+	return ns
+}()
+
+func testNamespaceID() []byte { return new(testNamespace.ID())[:] }
+
+// slowPeers claims every block whose hash starts with 0xff, and delivers it once it is closed.
+type slowPeers chan struct{}
+
+func (slowPeers) Locate(_ paging.NamespaceID, hashes []paging.BlockHash, parts []paging.PartSet) {
+	for i, h := range hashes {
+		if h[0] == 0xff {
+			parts[i] = 1
+		}
+	}
+}
+
+func (slowPeers) HasUnreachableHolder(paging.NamespaceID, paging.BlockHash) bool { return false }
+
+func (p slowPeers) FetchRemote(ctx context.Context, _ paging.NamespaceID, pages []tier.RemotePage, done func(int, uint64, error)) {
+	select {
+	case <-p:
+	case <-ctx.Done():
+	}
+	for i, page := range pages {
+		done(i, paging.Checksum(page.Dst), ctx.Err())
+	}
+}
+
+// testNode is a Server over a real RAM tier that holds zero pages for packedHashes(64).
+type testNode struct {
+	Config
+	server *Server
+	slow   slowPeers
+	client kvtierv1.PagesServiceClient
+}
+
+func must(t testing.TB, err error) {
+	t.Helper()
+	if err != nil {
+		t.Fatal(err)
+	}
+}
+
+func newTestNode(t testing.TB) *testNode {
+	t.Helper()
+	cfg := config.Config{RAMBytes: 64 << 20, StagingBytes: 1 << 20, ShutdownTimeout: time.Second}.WithDefaults()
+	arena, err := ram.Open(t.Context(), ram.Config{BudgetBytes: int64(cfg.RAMBytes)})
+	must(t, err)
+	n := &testNode{slow: make(slowPeers)}
+	n.Config = Config{Admin: kvtierv1.UnimplementedAdminServiceServer{}, Accounts: auth.NewAccounts(nil, 0), MaxCallsInFlight: 64}
+	n.Hierarchy, err = tier.Open(t.Context(), tier.Config{Arena: arena, MaxPageBytes: arena.MaxPageBytes(), Peers: n.slow})
+	must(t, err)
+	n.Attachments = attach.NewManager(attach.Options{Config: cfg, Hierarchy: n.Hierarchy, RAM: arena, Accounts: n.Accounts, Logger: slog.New(slog.DiscardHandler)})
+	t.Cleanup(func() {
+		n.Attachments.Close()
+		must(t, errors.Join(n.Hierarchy.Close(context.Background()), arena.Close()))
+	})
+	_, err = n.Hierarchy.RegisterNamespace(testNamespace)
+	must(t, err)
+	n.store(t, 0)
+
+	n.server = New(n.Config)
+	path := n.listen(t, "unix", filepath.Join(t.TempDir(), "s"))
+	conn, err := grpc.NewClient("unix:"+path, grpc.WithTransportCredentials(insecure.NewCredentials()))
+	must(t, err)
+	t.Cleanup(func() { conn.Close() })
+	n.client = kvtierv1.NewPagesServiceClient(conn)
+	return n
+}
+
+// store replaces the node's 64 blocks with pages of the given byte.
+func (n *testNode) store(t testing.TB, content byte) {
+	t.Helper()
+	hashes, err := paging.UnpackHashes(packedHashes(64))
+	must(t, err)
+	_, err = n.Hierarchy.Drop(testNamespace.ID(), hashes)
+	must(t, err)
+	r, _, _, err := n.Hierarchy.Reserve(t.Context(), tier.ReserveRequest{Namespace: testNamespace.ID(), Hashes: hashes, Deadline: time.Now().Add(time.Hour)})
+	must(t, err)
+	defer r.Abort()
+	page := bytes.Repeat([]byte{content}, testPageBytes)
+	for row := range hashes {
+		_, err := r.Commit(t.Context(), []tier.CommitRow{{Row: row, Src: [][]byte{page}}}, tier.CommitOptions{})
+		must(t, err)
+	}
+}
+
+func (n *testNode) listen(t testing.TB, network, address string) string {
+	t.Helper()
+	l, err := net.Listen(network, address)
+	must(t, err)
+	served := make(chan error, 1)
+	go func() { served <- n.server.Serve(l) }()
+	t.Cleanup(func() {
+		n.server.Stop(t.Context())
+		if err := <-served; !errors.Is(err, grpc.ErrServerStopped) {
+			must(t, err)
+		}
+	})
+	return l.Addr().String()
+}
+
+type clientStream = kvtierv1.PagesService_AttachClient
+
+// attach opens an Attach stream and returns it with the attachment ID.
+func (n *testNode) attach(t testing.TB) (clientStream, []byte) {
+	t.Helper()
+	stream, err := n.client.Attach(t.Context())
+	must(t, err)
+	hello := &kvtierv1.Hello{ProtocolVersion: 1, Fences: true, GroupId: "g", GroupSecret: make([]byte, 16)}
+	send(t, stream, 1, &kvtierv1.AttachRequest{Message: &kvtierv1.AttachRequest_Hello{Hello: hello}})
+	m := recv(t, stream)
+	if m.GetWelcome() == nil || m.GetRequestId() != 1 {
+		t.Fatalf("response to hello: %v", m)
+	}
+	return stream, m.GetWelcome().GetAttachment()
+}
+
+func (n *testNode) awaitDetached(t testing.TB) {
+	t.Helper()
+	testutil.Eventually(t, "the attachment is gone", func() bool { return len(n.Attachments.List()) == 0 })
+}
+
+func releaseMessage(r *kvtierv1.ReleaseRequest) *kvtierv1.AttachRequest {
+	return &kvtierv1.AttachRequest{Message: &kvtierv1.AttachRequest_Release{Release: r}}
+}
+
+func send(t testing.TB, s clientStream, id uint64, m *kvtierv1.AttachRequest) {
+	t.Helper()
+	m.RequestId = id
+	if err := s.Send(m); err != nil {
+		t.Fatal(err)
+	}
+}
+
+func recv(t testing.TB, s clientStream) *kvtierv1.AttachResponse {
+	t.Helper()
+	m, err := s.Recv()
+	if err != nil {
+		t.Fatal(err)
+	}
+	return m
+}
+
+func fetchMessage(hashes []byte, timeout time.Duration) *kvtierv1.AttachRequest {
+	return &kvtierv1.AttachRequest{Message: &kvtierv1.AttachRequest_Fetch{Fetch: &kvtierv1.FetchRequest{
+		NamespaceId: testNamespaceID(), BlockHashes: hashes, Timeout: durationpb.New(timeout),
+	}}}
+}
+
+func slowHashes() []byte {
+	b := packedHashes(2)
+	b[0] = 0xff
+	return b
+}
+
+func TestStreamServesEachMessageType(t *testing.T) {
+	node := newTestNode(t)
+	s, _ := node.attach(t)
+	forGroup := fetchMessage(packedHashes(3), 0)
+	forGroup.GetFetch().ForGroup = true
+	send(t, s, 2, forGroup)
+	first := recv(t, s).GetFetch()
+	if first.GetUsableBlocks() != 3 || len(first.GetSlots()) != 3*paging.SlotBytes || first.GetLeaseTtl().AsDuration() != time.Minute {
+		t.Errorf("fetch: %v", first)
+	}
+
+	// The reused response must not carry anything over from the previous one.
+	send(t, s, 3, fetchMessage(packedHashes(1), 0))
+	second := recv(t, s).GetFetch()
+	if second.GetLeaseId() == first.GetLeaseId() || len(second.GetSlots()) != paging.SlotBytes || len(second.GetTiers()) != 1 || second.GetAdoptToken() != nil {
+		t.Errorf("second fetch: %v", second)
+	}
+	send(t, s, 3, fetchMessage(packedHashes(65)[64*32:], 0))
+	if miss := recv(t, s).GetFetch(); miss.GetLeaseId() != 0 || len(miss.GetSlots()) != 0 || miss.GetLeaseTtl() != nil {
+		t.Errorf("miss after a hit: %v", miss)
+	}
+	renew := &kvtierv1.RenewRequest{LeaseIds: []uint64{first.GetLeaseId(), 50}}
+	send(t, s, 4, &kvtierv1.AttachRequest{Message: &kvtierv1.AttachRequest_Renew{Renew: renew}})
+	if got := recv(t, s).GetRenew().GetUnknown(); !slices.Equal(got, []uint64{50}) {
+		t.Errorf("renew: unknown %v, want [50]", got)
+	}
+	send(t, s, 0, releaseMessage(&kvtierv1.ReleaseRequest{LeaseIds: []uint64{first.GetLeaseId()}}))
+	send(t, s, 5, releaseMessage(&kvtierv1.ReleaseRequest{LeaseIds: []uint64{second.GetLeaseId()}}))
+	if m := recv(t, s); m.GetRequestId() != 5 || m.GetRelease() == nil || node.Attachments.Stats().Leases != 0 {
+		t.Errorf("release: %v, want only a response to request 5 and no leases left", m)
+	}
+	adopt := &kvtierv1.AdoptRequest{AdoptToken: first.GetAdoptToken()}
+	send(t, s, 6, &kvtierv1.AttachRequest{Message: &kvtierv1.AttachRequest_Adopt{Adopt: adopt}})
+	adopted := recv(t, s).GetAdopt()
+	if adopted.GetParts() != 1 || !bytes.Equal(adopted.GetSlots(), first.GetSlots()) {
+		t.Errorf("adopt: %v", adopted)
+	}
+	waits := &kvtierv1.ReleaseRequest{LeaseIds: []uint64{adopted.GetLeaseId()}, Wait: &kvtierv1.Fence{Slot: 3, Value: 4}}
+	send(t, s, 51, releaseMessage(waits))
+	if m := recv(t, s); m.GetRequestId() != 51 || m.GetRelease() == nil || node.Attachments.Stats().FencedLeases != 1 {
+		t.Errorf("release after a fence: %v", m)
+	}
+	for name, corrupt := range map[string]func(r *kvtierv1.ReleaseRequest){
+		"with tokens": func(r *kvtierv1.ReleaseRequest) { r.AdoptTokens = [][]byte{make([]byte, 16)} },
+		"slot":        func(r *kvtierv1.ReleaseRequest) { r.Wait = &kvtierv1.Fence{Slot: 1 << 20, Value: 4} },
+		"value":       func(r *kvtierv1.ReleaseRequest) { r.Wait = &kvtierv1.Fence{Slot: 3, Value: 1 << 63} },
+		"two minutes": func(r *kvtierv1.ReleaseRequest) {
+			r.Wait = &kvtierv1.Fence{Slot: 3, Value: 4, Timeout: durationpb.New(2 * time.Minute)}
+		},
+	} {
+		bad := &kvtierv1.ReleaseRequest{LeaseIds: []uint64{3}, Wait: waits.GetWait()}
+		corrupt(bad)
+		send(t, s, 52, releaseMessage(bad))
+		if m := recv(t, s); m.GetError().GetCode() != kvtierv1.ErrorCode_ERROR_CODE_INVALID {
+			t.Errorf("release after a fence, %s: %v", name, m)
+		}
+	}
+	send(t, s, 7, &kvtierv1.AttachRequest{Message: &kvtierv1.AttachRequest_Adopt{Adopt: &kvtierv1.AdoptRequest{AdoptToken: make([]byte, 16)}}})
+	if got := recv(t, s); got.GetRequestId() != 7 || got.GetError().GetCode() != kvtierv1.ErrorCode_ERROR_CODE_NOT_FOUND {
+		t.Errorf("adopt with an unknown token: %v", got)
+	}
+	send(t, s, 8, fetchMessage(packedHashes(2)[:33], 0))
+	if got := recv(t, s); got.GetError().GetCode() != kvtierv1.ErrorCode_ERROR_CODE_INVALID {
+		t.Errorf("truncated hashes: %v", got)
+	}
+	if err := s.CloseSend(); err != nil {
+		t.Fatal(err)
+	}
+	node.awaitDetached(t)
+}
+
+func TestSlowFetchDoesNotBlockStream(t *testing.T) {
+	node := newTestNode(t)
+	s, _ := node.attach(t)
+	send(t, s, 2, fetchMessage(slowHashes(), time.Minute))
+	send(t, s, 3, fetchMessage(packedHashes(2), time.Minute))
+	if m := recv(t, s); m.GetRequestId() != 3 {
+		t.Errorf("first response is for request %d, want 3", m.GetRequestId())
+	}
+	close(node.slow)
+	if m := recv(t, s); m.GetRequestId() != 2 || m.GetFetch().GetUsableBlocks() != 2 {
+		t.Errorf("slow fetch: %v", m)
+	}
+}
+
+func TestSlowFetchesAreBoundedAndEndAtTheirTimeout(t *testing.T) {
+	s, _ := newTestNode(t).attach(t)
+	for i := range maxSlowFetches {
+		send(t, s, uint64(2+i), fetchMessage(slowHashes(), time.Minute))
+	}
+	send(t, s, 1000, fetchMessage(slowHashes(), time.Minute))
+	if m := recv(t, s); m.GetRequestId() != 1000 || m.GetError().GetCode() != kvtierv1.ErrorCode_ERROR_CODE_UNAVAILABLE || m.GetError().GetRetryAfter() == nil {
+		t.Errorf("one slow fetch too many: %v", m)
+	}
+
+	s, _ = newTestNode(t).attach(t)
+	send(t, s, 2, fetchMessage(slowHashes(), time.Millisecond))
+	if m := recv(t, s); len(m.GetFetch().GetMisses()) == 0 || m.GetFetch().GetLeaseId() != 0 {
+		t.Errorf("after its timeout: %v", m)
+	}
+}
+
+func TestStreamDeliversEvents(t *testing.T) {
+	node := newTestNode(t)
+	s, attachment := node.attach(t)
+	fdSocket := filepath.Join(t.TempDir(), "fd")
+	l, err := shm.ListenFD(fdSocket, 0o600, -1)
+	must(t, err)
+	defer l.Close()
+	node.Attachments.StartFDServer(l)
+	fdConn, err := shm.DialFD(t.Context(), fdSocket)
+	must(t, err)
+	defer fdConn.Close()
+	must(t, fdConn.SendHello(t.Context(), [16]byte(attachment)))
+	if e := recv(t, s).GetExtentsAdded().GetExtents(); len(e) < 2 || e[0].GetId() == 0 {
+		t.Errorf("extents = %v, want RAM and staging", e)
+	}
+
+	send(t, s, 2, fetchMessage(packedHashes(1), 0))
+	leases := []uint64{recv(t, s).GetFetch().GetLeaseId()}
+	node.Attachments.Sweep(time.Now().Add(time.Hour))
+	if e := recv(t, s).GetRevocation(); !slices.Equal(e.GetLeaseIds(), leases) || e.GetReason() != kvtierv1.RevocationReason_REVOCATION_REASON_OVERDUE {
+		t.Errorf("revocation: %v", e)
+	}
+	send(t, s, 0, &kvtierv1.AttachRequest{Message: &kvtierv1.AttachRequest_Revoked{Revoked: &kvtierv1.Revoked{LeaseIds: leases}}})
+	testutil.Eventually(t, "the revoked lease ends", func() bool { return node.Attachments.Stats().Leases == 0 })
+
+	prefetch, err := node.client.Prefetch(t.Context(), &kvtierv1.PrefetchRequest{Attachment: attachment, NamespaceId: testNamespaceID(), BlockHashes: slowHashes()[:32], Timeout: durationpb.New(time.Minute)})
+	must(t, err)
+	close(node.slow)
+	if e := recv(t, s).GetPrefetch(); e.GetTicket() != prefetch.GetTicket() || len(e.GetReady()) != 4 || !e.GetDone() {
+		t.Errorf("progress: %v", e)
+	}
+
+	// The shutdown notice arrives before the stream ends.
+	node.Attachments.BeginShutdown()
+	if e := recv(t, s).GetStopping().GetWithin().AsDuration(); e != time.Second {
+		t.Errorf("stopping within %v, want 1s", e)
+	}
+	if _, err := s.Recv(); err == nil {
+		t.Error("the stream is still open after shutdown began")
+	}
+	must(t, fdConn.Close())
+	node.awaitDetached(t)
+}
+
+func TestProtocolViolationsEndStream(t *testing.T) {
+	hello := func() *kvtierv1.AttachRequest {
+		return &kvtierv1.AttachRequest{Message: &kvtierv1.AttachRequest_Hello{Hello: &kvtierv1.Hello{ProtocolVersion: 1}}}
+	}
+	for name, messages := range map[string][]*kvtierv1.AttachRequest{
+		"fetch first":   {fetchMessage(packedHashes(1), 0)},
+		"empty first":   {{}},
+		"second hello":  {hello(), hello()},
+		"empty later":   {hello(), {}},
+		"fetch one-way": {hello(), fetchMessage(packedHashes(1), 0)},
+	} {
+		s, err := newTestNode(t).client.Attach(t.Context())
+		if err != nil {
+			t.Fatal(err)
+		}
+		for _, m := range messages {
+			if err := s.Send(m); err != nil {
+				break // the server ended it already
+			}
+		}
+		var last error
+		for last == nil {
+			_, last = s.Recv()
+		}
+		if errors.Is(last, context.Canceled) {
+			t.Errorf("%s: %v", name, last)
+		}
+	}
+}

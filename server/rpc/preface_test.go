@@ -1,0 +1,72 @@
+package rpc
+
+import (
+	"bytes"
+	"errors"
+	"io"
+	"math/rand/v2"
+	"net"
+	"sync/atomic"
+	"testing"
+)
+
+// fragmentedConn returns its bytes in small reads and then fails with err.
+type fragmentedConn struct {
+	net.Conn
+	left  []byte
+	limit int
+	err   error
+}
+
+func (p *fragmentedConn) Read(b []byte) (int, error) {
+	if len(p.left) == 0 {
+		return 0, p.err
+	}
+	n := copy(b, p.left[:min(p.limit, len(p.left))])
+	p.left = p.left[n:]
+	return n, nil
+}
+
+func TestPrefaceConn(t *testing.T) {
+	good := append([]byte(preface), 0, 0, 18, settingsType, 0, 0, 0, 0, 0)
+	timeout := errors.New("too slow")
+	change := func(at int) []byte {
+		b := bytes.Clone(good)
+		b[at] ^= 1
+		return b
+	}
+	noise := make([]byte, 100)
+	r := rand.NewChaCha8([32]byte{1})
+	_, _ = r.Read(noise) // never fails
+	for _, c := range []struct {
+		name string
+		sent []byte
+		end  error
+		want uint64
+	}{
+		{"a client", append(bytes.Clone(good), noise...), io.EOF, 0},
+		{"idle client", good, io.EOF, 0},
+		{"nothing", nil, io.EOF, 0},
+		{"silent until timeout", nil, timeout, 1},
+		{"noise", noise, io.EOF, 1},
+		{"one byte of noise", noise[:1], io.EOF, 1},
+		{"half a preface", good[:10], io.EOF, 1},
+		{"a preface", good[:len(preface)], timeout, 1},
+		{"a preface and noise", append([]byte(preface), noise...), io.EOF, 1},
+		{"wrong last byte", change(prefaceBytes - 1), io.EOF, 1},
+		{"wrong kind of frame", change(len(preface) + 3), io.EOF, 1},
+		{"other length", change(len(preface) + 2), io.EOF, 0},
+	} {
+		for _, limit := range []int{1, 7, 1000} {
+			var refused atomic.Uint64
+			conn := &prefaceConn{Conn: &fragmentedConn{left: c.sent, limit: limit, err: c.end}, refused: &refused}
+			got, err := io.ReadAll(conn)
+			if !bytes.Equal(got, c.sent) || errors.Is(err, timeout) != errors.Is(c.end, timeout) {
+				t.Errorf("%s in pieces of %d: %d bytes, %v", c.name, limit, len(got), err)
+			}
+			if n := refused.Load(); n != c.want {
+				t.Errorf("%s in pieces of %d: %d refused, want %d", c.name, limit, n, c.want)
+			}
+		}
+	}
+}
