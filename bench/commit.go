@@ -105,7 +105,7 @@ func (b *commits) commit(ctx context.Context) error {
 		names[i] = TraceBlock(b.next)
 		b.next++
 	}
-	a, err := b.client.Reserve(ctx, client.ReserveRequest{Namespace: b.ns, Names: names, Timeout: reserveTime})
+	a, err := b.client.Reserve(ctx, client.ReserveRequest{Namespace: b.ns, Hashes: names, Timeout: reserveTime})
 	if err != nil {
 		return err
 	}

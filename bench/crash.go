@@ -190,7 +190,7 @@ func (c *crashes) write(ctx context.Context, e *engine, rng *rand.Rand, first ui
 // abandon fills blocks that are never committed. Their ledger has no entry: if
 // the node ever serves one it is a phantom.
 func (e *engine) abandon(ctx context.Context, names []paging.BlockHash) (*client.Reservation, error) {
-	a, err := e.client.Reserve(ctx, client.ReserveRequest{Namespace: e.ns, Names: names, Timeout: reserveTime, TTL: time.Second})
+	a, err := e.client.Reserve(ctx, client.ReserveRequest{Namespace: e.ns, Hashes: names, Timeout: reserveTime, TTL: time.Second})
 	if err != nil {
 		return nil, err
 	}
@@ -234,7 +234,7 @@ func (c *crashes) audit(ctx context.Context) error {
 	for range crashProbes {
 		never = append(never, TraceBlock(1<<63+c.rng.Uint64N(1<<40)))
 	}
-	lease, err := e.client.Fetch(ctx, client.FetchRequest{Namespace: e.ns, Names: never, Mode: client.ModeSet, Timeout: fetchTime})
+	lease, err := e.client.Fetch(ctx, client.FetchRequest{Namespace: e.ns, Hashes: never, Mode: client.ModeSet, Timeout: fetchTime})
 	if err != nil {
 		return fmt.Errorf("asking for blocks that were never committed: %w", err)
 	}

@@ -111,7 +111,7 @@ func (a *act) close(ctx context.Context) error {
 func (a *act) decode(ctx context.Context, e *movingEngine) error {
 	c := a.nodes[e.at]
 	for _, names := range [][]paging.BlockHash{e.names[:decodeBlocks], e.names[len(e.names)-decodeBlocks:]} {
-		lease, err := c.Fetch(ctx, client.FetchRequest{Namespace: a.ns, Names: names, Mode: client.ModeSet, Wanted: client.TierHBM, Timeout: fetchTime})
+		lease, err := c.Fetch(ctx, client.FetchRequest{Namespace: a.ns, Hashes: names, Mode: client.ModeSet, Wanted: client.TierHBM, Timeout: fetchTime})
 		if err != nil {
 			return err
 		}
@@ -140,7 +140,7 @@ func (a *act) moveUnderAppends(ctx context.Context, e *movingEngine) error {
 	defer cancel()
 	var moved atomic.Bool
 	done := make(chan error, 1)
-	var p *client.MoveProgress
+	var p *client.MigrationProgress
 	start := time.Now()
 	go func() { // owner: this call, which waits for it; ends with the move, or with ctx
 		var err error
@@ -170,7 +170,7 @@ func (a *act) goOn(ctx context.Context, e *movingEngine) error {
 	const step = 1024
 	for first := 0; first < len(e.names); first += step {
 		names := e.names[first:min(first+step, len(e.names))]
-		lease, err := a.nodes[1].Fetch(ctx, client.FetchRequest{Namespace: a.ns, Names: names, First: first, Mode: client.ModeSet, Timeout: fetchTime})
+		lease, err := a.nodes[1].Fetch(ctx, client.FetchRequest{Namespace: a.ns, Hashes: names, First: first, Mode: client.ModeSet, Timeout: fetchTime})
 		if err != nil {
 			return err
 		}
@@ -199,7 +199,7 @@ func (a *act) goOn(ctx context.Context, e *movingEngine) error {
 // landed is nil if blocks that moved are on the device of the new node, where the move was to
 // bring them, before anybody asked for them there. Those that did not come at all are counted later.
 func (a *act) landed(ctx context.Context, names []paging.BlockHash) error {
-	lease, err := a.nodes[1].Fetch(ctx, client.FetchRequest{Namespace: a.ns, Names: names, Mode: client.ModeSet, Wanted: client.TierHBM}) // no time to bring any up
+	lease, err := a.nodes[1].Fetch(ctx, client.FetchRequest{Namespace: a.ns, Hashes: names, Mode: client.ModeSet, Wanted: client.TierHBM}) // no time to bring any up
 	if err != nil {
 		return err
 	}
@@ -245,7 +245,7 @@ func (a *act) drain(ctx context.Context) error {
 	}
 	a.nodes[0], a.writer = nil, nil
 	for names := range slices.Chunk(own, actFetch) {
-		lease, err := a.nodes[1].Fetch(ctx, client.FetchRequest{Namespace: a.ns, Names: names, Mode: client.ModeSet, Timeout: fetchTime})
+		lease, err := a.nodes[1].Fetch(ctx, client.FetchRequest{Namespace: a.ns, Hashes: names, Mode: client.ModeSet, Timeout: fetchTime})
 		if err != nil {
 			return err
 		}
@@ -279,7 +279,7 @@ func (a *act) known(ctx context.Context, names []paging.BlockHash) error {
 func (a *act) load(ctx, loading context.Context, names []paging.BlockHash) error {
 	for first := 0; loading.Err() == nil; first = (first + actFetch) % len(names) {
 		some := names[first:min(first+actFetch, len(names))]
-		lease, err := a.nodes[1].Fetch(ctx, client.FetchRequest{Namespace: a.ns, Names: some, Mode: client.ModeSet, Timeout: fetchTime})
+		lease, err := a.nodes[1].Fetch(ctx, client.FetchRequest{Namespace: a.ns, Hashes: some, Mode: client.ModeSet, Timeout: fetchTime})
 		if err != nil {
 			return err
 		}

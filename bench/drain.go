@@ -141,7 +141,7 @@ func (r *DrainReport) drain(ctx context.Context, b *transfer, limit int64, told 
 func (r *DrainReport) audit(ctx context.Context, b *transfer, told func(read int64)) error {
 	read := int64(0)
 	for names := range slices.Chunk(b.names, int(max(1, transferCall/b.cfg.PageBytes/2))) {
-		lease, err := b.reader.Fetch(ctx, client.FetchRequest{Namespace: b.ns, Names: names, Mode: client.ModeSet, Timeout: fetchTime})
+		lease, err := b.reader.Fetch(ctx, client.FetchRequest{Namespace: b.ns, Hashes: names, Mode: client.ModeSet, Timeout: fetchTime})
 		if err != nil {
 			return err
 		}
@@ -195,7 +195,7 @@ func startDrainLoad(ctx context.Context, b *transfer) *drainLoad {
 			case <-tick.C:
 			}
 			name := b.names[i*7919%len(b.names)] // spread over all of them
-			lease, err := b.reader.Fetch(ctx, client.FetchRequest{Namespace: b.ns, Names: []paging.BlockHash{name}, Mode: client.ModeSet, Timeout: fetchTime})
+			lease, err := b.reader.Fetch(ctx, client.FetchRequest{Namespace: b.ns, Hashes: []paging.BlockHash{name}, Mode: client.ModeSet, Timeout: fetchTime})
 			if ctx.Err() != nil {
 				if err == nil {
 					_ = lease.Release(context.WithoutCancel(ctx)) // the run has ended

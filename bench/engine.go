@@ -129,7 +129,7 @@ func (e *engine) serve(ctx context.Context, c *chain) error {
 
 func (e *engine) fetch(ctx context.Context, names []paging.BlockHash) (*client.Lease, error) {
 	start := time.Now()
-	lease, err := e.client.Fetch(ctx, client.FetchRequest{Namespace: e.ns, Names: names, Wanted: e.wanted, Timeout: fetchTime})
+	lease, err := e.client.Fetch(ctx, client.FetchRequest{Namespace: e.ns, Hashes: names, Wanted: e.wanted, Timeout: fetchTime})
 	if err != nil {
 		return nil, err
 	}
@@ -234,7 +234,7 @@ func (e *engine) store(ctx context.Context, c *chain, from int) error {
 // many are decided; 0: there is no room.
 func (e *engine) storeRound(ctx context.Context, c *chain, next int) (decided int, err error) {
 	names := c.names[next:]
-	a, err := e.client.Reserve(ctx, client.ReserveRequest{Namespace: e.ns, Names: names, First: next, Timeout: reserveTime})
+	a, err := e.client.Reserve(ctx, client.ReserveRequest{Namespace: e.ns, Hashes: names, First: next, Timeout: reserveTime})
 	if err != nil {
 		return 0, err
 	}
@@ -324,7 +324,7 @@ func (e *engine) audit(ctx context.Context, names []paging.BlockHash, batch int)
 }
 
 func (e *engine) auditBatch(ctx context.Context, names []paging.BlockHash) (recovered, lostDurable int64, err error) {
-	lease, err := e.client.Fetch(ctx, client.FetchRequest{Namespace: e.ns, Names: names, Mode: client.ModeSet, Timeout: fetchTime})
+	lease, err := e.client.Fetch(ctx, client.FetchRequest{Namespace: e.ns, Hashes: names, Mode: client.ModeSet, Timeout: fetchTime})
 	if err != nil {
 		return 0, 0, err
 	}

@@ -142,7 +142,7 @@ func (l *local) fill(ctx context.Context) error {
 			names[j] = TraceBlock(uint64(i*fetchPages + j))
 		}
 		l.chains = append(l.chains, names)
-		outcomes, err := l.stream.WriteBlocks(ctx, client.ReserveRequest{Namespace: l.ns, Names: names}, client.CommitOptions{},
+		outcomes, err := l.stream.WriteBlocks(ctx, client.ReserveRequest{Namespace: l.ns, Hashes: names}, client.CommitOptions{},
 			func(row, part int, dst []byte) error {
 				l.content.Fill(dst, l.page(names[row], part))
 				return nil
@@ -200,7 +200,7 @@ func (l *local) measure(ctx context.Context) error {
 func (l *local) timedFetch(ctx context.Context, c *client.Client, times *Latency, i int) error {
 	names := l.chains[l.rng.IntN(len(l.chains))]
 	start := time.Now()
-	lease, err := c.Fetch(ctx, client.FetchRequest{Namespace: l.ns, Names: names})
+	lease, err := c.Fetch(ctx, client.FetchRequest{Namespace: l.ns, Hashes: names})
 	took := time.Since(start)
 	if err != nil {
 		return err

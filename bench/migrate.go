@@ -158,7 +158,7 @@ func (b *migration) close(ctx context.Context) error {
 
 // write stores blocks at a node.
 func (b *migration) write(ctx context.Context, node int, first int, names []paging.BlockHash) error {
-	outcomes, err := b.nodes[node].WriteBlocks(ctx, client.ReserveRequest{Namespace: b.ns, Names: names, First: first, Timeout: reserveTime}, client.CommitOptions{},
+	outcomes, err := b.nodes[node].WriteBlocks(ctx, client.ReserveRequest{Namespace: b.ns, Hashes: names, First: first, Timeout: reserveTime}, client.CommitOptions{},
 		func(row, part int, dst []byte) error {
 			b.content.Fill(dst, b.page(names[row], part))
 			return nil
@@ -185,10 +185,10 @@ func (b *migration) drop(ctx context.Context, node int, names []paging.BlockHash
 }
 
 // move moves a session to a node.
-func (b *migration) move(ctx context.Context, session string, to int) (*client.MoveProgress, error) {
+func (b *migration) move(ctx context.Context, session string, to int) (*client.MigrationProgress, error) {
 	ctx, cancel := context.WithTimeout(ctx, moveTime)
 	defer cancel()
-	p, err := b.admin.MigrateSession(ctx, client.MigrateRequest{Session: session, To: nodeName(to), Tier: b.tier}, func(*client.MovePlan, *client.MoveProgress) {})
+	p, err := b.admin.MigrateSession(ctx, client.MigrateRequest{Session: session, To: nodeName(to), Tier: b.tier}, func(*client.MigrationPlan, *client.MigrationProgress) {})
 	if err != nil {
 		return nil, err
 	}
@@ -269,7 +269,7 @@ func (b *migration) firstFetch(ctx context.Context, at int) error {
 		sum := time.Duration(0)
 		for names := range slices.Chunk(b.names, int(max(1, transferCall/b.cfg.PageBytes))) {
 			start := time.Now()
-			lease, err := b.nodes[at].Fetch(ctx, client.FetchRequest{Namespace: b.ns, Names: names, Mode: client.ModeSet})
+			lease, err := b.nodes[at].Fetch(ctx, client.FetchRequest{Namespace: b.ns, Hashes: names, Mode: client.ModeSet})
 			if err != nil {
 				return err
 			}

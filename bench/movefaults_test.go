@@ -82,13 +82,13 @@ func (c *faultCluster) moveUnder(number, source int, f moveFault) (state string,
 	admin, err := client.OpenAdmin(client.Config{Socket: c.fleet.nodes[asked].daemon.Socket()})
 	c.check(err)
 	c.check(poll(ctx, func() (bool, error) { // the fault before is forgotten by all
-		_, err := admin.MigrateSession(ctx, client.MigrateRequest{Session: name, To: nodeName(target), DryRun: true}, func(*client.MovePlan, *client.MoveProgress) {})
+		_, err := admin.MigrateSession(ctx, client.MigrateRequest{Session: name, To: nodeName(target), DryRun: true}, func(*client.MigrationPlan, *client.MigrationProgress) {})
 		return err == nil, nil
 	}))
 	copying, over := make(chan struct{}), make(chan string, 1)
 	go func() { // owner: this call, which waits for it; ends with the move, its node, or ctx
 		begun := false
-		last, err := admin.MigrateSession(ctx, client.MigrateRequest{Session: name, To: nodeName(target), MaxBytesPerSecond: movedRate}, func(_ *client.MovePlan, p *client.MoveProgress) {
+		last, err := admin.MigrateSession(ctx, client.MigrateRequest{Session: name, To: nodeName(target), MaxBytesPerSecond: movedRate}, func(_ *client.MigrationPlan, p *client.MigrationProgress) {
 			if !begun && p != nil && p.State == "copying" {
 				begun = true
 				close(copying)

@@ -150,7 +150,7 @@ func (r *clusterRun) plant(ctx context.Context, node, count int, durable bool) (
 		r.probes++
 		names[i] = TraceBlock(firstProbe + r.probes)
 	}
-	outcomes, err := e.client.WriteBlocks(ctx, client.ReserveRequest{Namespace: e.ns, Names: names, Timeout: reserveTime}, client.CommitOptions{Durable: durable},
+	outcomes, err := e.client.WriteBlocks(ctx, client.ReserveRequest{Namespace: e.ns, Hashes: names, Timeout: reserveTime}, client.CommitOptions{Durable: durable},
 		func(row, part int, dst []byte) error {
 			e.ledger.willCommit(names[row])
 			e.content.Fill(dst, e.page(names[row], part))
@@ -186,7 +186,7 @@ func (r *clusterRun) find(ctx context.Context, node int, names []paging.BlockHas
 	defer cancel()
 	e := r.engines[node]
 	err := poll(ctx, func() (bool, error) {
-		lease, err := e.client.Fetch(ctx, client.FetchRequest{Namespace: e.ns, Names: names, Timeout: fetchTime})
+		lease, err := e.client.Fetch(ctx, client.FetchRequest{Namespace: e.ns, Hashes: names, Timeout: fetchTime})
 		if err != nil {
 			return false, err
 		}

@@ -219,7 +219,7 @@ func (b *transfer) fill(ctx context.Context) error {
 	for i := range b.cfg.Bytes / b.cfg.PageBytes {
 		b.names = append(b.names, TraceBlock(uint64(i)))
 	}
-	outcomes, err := b.writer.WriteBlocks(ctx, client.ReserveRequest{Namespace: b.ns, Names: b.names, Timeout: reserveTime}, client.CommitOptions{Durable: b.pair},
+	outcomes, err := b.writer.WriteBlocks(ctx, client.ReserveRequest{Namespace: b.ns, Hashes: b.names, Timeout: reserveTime}, client.CommitOptions{Durable: b.pair},
 		func(row, part int, dst []byte) error {
 			b.content.Fill(dst, b.page(b.names[row], part))
 			if b.filled != nil {
@@ -365,7 +365,7 @@ func (b *transfer) fetchCalls(ctx context.Context, calls [][]paging.BlockHash) e
 	for range min(callsInFlight, len(calls)) {
 		running.Go(func() { // owner: this call; exits with the last call
 			for i := next.Add(1) - 1; i < int64(len(calls)); i = next.Add(1) - 1 {
-				leases[i], errs[i] = b.reader.Fetch(ctx, client.FetchRequest{Namespace: b.ns, Names: calls[i], Mode: client.ModeSet, Timeout: fetchTime})
+				leases[i], errs[i] = b.reader.Fetch(ctx, client.FetchRequest{Namespace: b.ns, Hashes: calls[i], Mode: client.ModeSet, Timeout: fetchTime})
 			}
 		})
 	}

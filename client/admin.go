@@ -1,10 +1,13 @@
 package client
 
 import (
+	"cmp"
 	"context"
 	"encoding/hex"
 	"fmt"
 	"time"
+
+	"google.golang.org/grpc/mem"
 
 	"google.golang.org/grpc"
 
@@ -13,72 +16,74 @@ import (
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
-// Admin asks a node what operators ask. It holds a connection and is no
-// attachment. All its methods are safe for concurrent use; errors are the
-// sentinels of package paging, ErrDenied for a caller who is no operator. A call
-// whose context has no deadline is bounded by Config.CallTimeout.
+// Admin calls a node's operator API. It is safe for concurrent use. Errors match the sentinels in
+// package paging, and a caller who is not an operator gets ErrDenied. Unary calls without a
+// deadline are limited by Config.CallTimeout.
 type Admin struct {
-	SessionCalls // of the tenant that is named; empty: the caller's
+	SessionCalls
 
-	conn    *grpc.ClientConn
+	cc      *grpc.ClientConn
 	service kvtierv1.AdminServiceClient
 	timeout time.Duration
 }
 
-// OpenAdmin makes an Admin of the node that cfg names; of cfg it reads Socket,
-// Address, TLS, Token and CallTimeout. It does not connect: the first call does.
+// OpenAdmin creates a client, which connects on its first call. It uses only the Socket, Address,
+// TLS, Token, Dial and CallTimeout fields of cfg.
 func OpenAdmin(cfg Config) (*Admin, error) {
-	cfg = cfg.withDefaults()
-	if err := cfg.validate(); err != nil {
+	endpoint := Endpoint{Socket: cfg.Socket, Address: cfg.Address, TLS: cfg.TLS, Token: cfg.Token, Dialer: cfg.Dial, Buffers: mem.DefaultBufferPool()}
+	if err := endpoint.Validate(); err != nil {
 		return nil, err
 	}
-	conn, err := (&Client{cfg: cfg}).dial()
-	if err != nil {
-		return nil, fmt.Errorf("connect: %w (%w)", err, paging.ErrInvalid)
+	if cfg.CallTimeout < 0 {
+		return nil, fmt.Errorf("client config: timeouts must not be negative: %w", paging.ErrInvalid)
 	}
-	a := &Admin{conn: conn, service: kvtierv1.NewAdminServiceClient(conn), timeout: cfg.CallTimeout}
-	a.SessionCalls = a.sessionCalls()
-	return a, nil
+
+	cc, err := endpoint.Dial()
+	if err != nil {
+		return nil, err
+	}
+	timeout := cmp.Or(cfg.CallTimeout, DefaultCallTimeout)
+	return &Admin{SessionCalls: NewOperatorSessionCalls(cc, timeout), cc: cc, service: kvtierv1.NewAdminServiceClient(cc), timeout: timeout}, nil
 }
 
-// Close ends the connection.
-func (a *Admin) Close() error { return a.conn.Close() }
+// Close closes the connection.
+func (a *Admin) Close() error { return a.cc.Close() }
 
-// Status is how a node is.
+// Status is a node's health, usage and configuration.
 type Status struct {
 	Node            string             `json:"node"` // id, hex
 	Incarnation     uint64             `json:"incarnation"`
 	Version         string             `json:"version"`
 	Started         time.Time          `json:"started"`
 	State           string             `json:"state"`    // "starting", "ready", "degraded" or "stopping"
-	Problems        []string           `json:"problems"` // a line each, with what to do
+	Problems        []string           `json:"problems"` // one line each, with a suggested fix
 	Attachments     uint32             `json:"attachments"`
-	OrphanedClients uint32             `json:"orphaned_clients"` // open without a stream
+	OrphanedClients uint32             `json:"orphaned_clients"` // clients with an fd socket but no Attach stream
 	Leases          uint64             `json:"leases"`
 	OverdueLeases   uint64             `json:"overdue_leases"`
 	Reservations    uint64             `json:"reservations"` // writes in progress
 	Tiers           []TierStatus       `json:"tiers"`
 	Config          []ConfigValue      `json:"config"`
-	Counters        map[string]float64 `json:"counters"` // by Prometheus name, since the start
-	Cluster         *ClusterStatus     `json:"cluster"`  // nil: the node is alone
+	Counters        map[string]float64 `json:"counters"` // totals by Prometheus metric name
+	Cluster         *ClusterStatus     `json:"cluster"`  // nil on a standalone node
 }
 
-// ConfigValue is one setting in force.
+// ConfigValue is the effective value of a setting.
 type ConfigValue struct {
 	Name   string `json:"name"`
 	Value  string `json:"value"`
 	Origin string `json:"origin"` // "default", "file", "env" or "flag"
 }
 
-// TierStatus is what a tier holds and does.
+// TierStatus is the usage and health of a tier.
 type TierStatus struct {
 	Tier          string  `json:"tier"`
-	Device        string  `json:"device"` // that holds the HBM tier: "cuda", or "host" for memory of the machine
+	Device        string  `json:"device"` // for HBM: "cuda", or "host" if emulated
 	State         string  `json:"state"`
 	Problem       string  `json:"problem"`
 	Policy        string  `json:"policy"`
 	BudgetBytes   uint64  `json:"budget_bytes"`
-	CapacityBytes uint64  `json:"capacity_bytes"` // of extents or segments that exist
+	CapacityBytes uint64  `json:"capacity_bytes"` // allocated extents or segments
 	PageBytes     uint64  `json:"page_bytes"`
 	InFlightBytes uint64  `json:"in_flight_bytes"`
 	LeasedBytes   uint64  `json:"leased_bytes"`
@@ -89,17 +94,17 @@ type TierStatus struct {
 	EvictedBlocks uint64  `json:"evicted_blocks"`
 	CorruptPages  uint64  `json:"corrupt_pages"`
 	IOErrors      uint64  `json:"io_errors"`
-	Queue         uint64  `json:"queue"`  // entries to be written down
-	Loaded        float64 `json:"loaded"` // fraction of the index, at start
+	Queue         uint64  `json:"queue"`  // length of the write-back queue
+	Loaded        float64 `json:"loaded"` // fraction of the index loaded at startup
 }
 
-// BlockInfo is one block of a node.
+// BlockInfo describes a stored block.
 type BlockInfo struct {
 	Namespace string  `json:"namespace"` // id, hex
-	Name      string  `json:"name"`      // hex
+	Name      string  `json:"name"`      // block hash, hex
 	Tenant    string  `json:"tenant"`
 	Model     string  `json:"model"`
-	Tiers     []Tier  `json:"tiers"` // that hold it, fastest first
+	Tiers     []Tier  `json:"tiers"` // fastest first
 	Parts     uint64  `json:"parts"` // bit mask
 	Bytes     uint64  `json:"bytes"`
 	Position  uint32  `json:"position"` // in its chain
@@ -107,7 +112,7 @@ type BlockInfo struct {
 	Priority  uint32  `json:"priority"`
 	Leases    uint32  `json:"leases"`
 	IdleS     float64 `json:"idle_s"`
-	RetainedS float64 `json:"retained_s"` // time until its retention ends; 0: it has none
+	RetainedS float64 `json:"retained_s"` // remaining retention in seconds, or 0
 }
 
 // PageInfo is one stored copy of a page.
@@ -119,15 +124,12 @@ type PageInfo struct {
 	Checksum string `json:"checksum"` // 16 hex digits
 	Tier     Tier   `json:"tier"`
 	Place    string `json:"place"`
-	Verdict  string `json:"verdict,omitempty"` // if it was verified: "ok", or what is wrong
+	Verdict  string `json:"verdict,omitempty"` // after verification: "ok" or the failure
 }
 
-// MarshalText is String, for JSON.
-func (t Tier) MarshalText() ([]byte, error) { return []byte(t.String()), nil }
-
-// Status asks how the node is.
+// Status returns the node's status.
 func (a *Admin) Status(ctx context.Context) (*Status, error) {
-	resp, err := ask(ctx, a, "status", a.service.GetStatus, &kvtierv1.GetStatusRequest{})
+	resp, err := callUnary(ctx, a, "status", a.service.GetStatus, &kvtierv1.GetStatusRequest{})
 	if err != nil {
 		return nil, err
 	}
@@ -136,7 +138,7 @@ func (a *Admin) Status(ctx context.Context) (*Status, error) {
 		Started: resp.GetStarted().AsTime(), State: resp.GetState(), Problems: append([]string{}, resp.GetProblems()...),
 		Attachments: resp.GetAttachments(), OrphanedClients: resp.GetOrphanedClients(),
 		Leases: resp.GetLeases(), OverdueLeases: resp.GetOverdueLeases(), Reservations: resp.GetReservations(),
-		Tiers: tiersOf(resp.GetTiers()), Counters: resp.GetCounters(), Cluster: clusterOf(resp.GetCluster()),
+		Tiers: decodeTiers(resp.GetTiers()), Counters: resp.GetCounters(), Cluster: decodeCluster(resp.GetCluster()),
 	}
 	for _, c := range resp.GetConfig() {
 		s.Config = append(s.Config, ConfigValue{Name: c.GetName(), Value: c.GetValue(), Origin: c.GetOrigin()})
@@ -144,13 +146,13 @@ func (a *Admin) Status(ctx context.Context) (*Status, error) {
 	return s, nil
 }
 
-// Tiers asks what each tier holds, fastest first.
+// Tiers returns the status of each tier, fastest first.
 func (a *Admin) Tiers(ctx context.Context) ([]TierStatus, error) {
-	resp, err := ask(ctx, a, "tiers", a.service.ListTiers, &kvtierv1.ListTiersRequest{})
-	return tiersOf(resp.GetTiers()), err
+	resp, err := callUnary(ctx, a, "tiers", a.service.ListTiers, &kvtierv1.ListTiersRequest{})
+	return decodeTiers(resp.GetTiers()), err
 }
 
-func tiersOf(in []*kvtierv1.TierStatus) []TierStatus {
+func decodeTiers(in []*kvtierv1.TierStatus) []TierStatus {
 	out := make([]TierStatus, len(in))
 	for i, t := range in {
 		out[i] = TierStatus{
@@ -164,33 +166,33 @@ func tiersOf(in []*kvtierv1.TierStatus) []TierStatus {
 	return out
 }
 
-// BlocksRequest says which blocks to list. Zero fields do not select.
+// BlocksRequest selects the blocks to list. Zero fields match everything.
 type BlocksRequest struct {
 	Namespace paging.NamespaceID
 	Tier      Tier
-	Most      int    // at most 10,000; 0: 100
-	After     string // token of the last answer
+	Limit     int    // default 100, maximum 10,000
+	PageToken string // from the previous call
 }
 
-// Blocks lists blocks in order of namespace and name, and returns a token for
-// the next call; "" : there are no more.
+// Blocks lists blocks ordered by namespace and hash. The returned page token is empty after the
+// last page.
 func (a *Admin) Blocks(ctx context.Context, r BlocksRequest) ([]BlockInfo, string, error) {
-	req := &kvtierv1.ListBlocksRequest{Tier: kvtierv1.Tier(r.Tier), PageSize: uint32(max(r.Most, 0)), PageToken: r.After}
+	req := &kvtierv1.ListBlocksRequest{Tier: kvtierv1.Tier(r.Tier), PageSize: uint32(max(r.Limit, 0)), PageToken: r.PageToken}
 	if r.Namespace != (paging.NamespaceID{}) {
 		req.NamespaceId = r.Namespace[:]
 	}
-	resp, err := ask(ctx, a, "list blocks", a.service.ListBlocks, req)
+	resp, err := callUnary(ctx, a, "list blocks", a.service.ListBlocks, req)
 	if err != nil {
 		return nil, "", err
 	}
 	out := make([]BlockInfo, len(resp.GetBlocks()))
 	for i, b := range resp.GetBlocks() {
-		out[i] = blockOf(b)
+		out[i] = decodeBlock(b)
 	}
 	return out, resp.GetNextPageToken(), nil
 }
 
-func blockOf(b *kvtierv1.BlockInfo) BlockInfo {
+func decodeBlock(b *kvtierv1.BlockInfo) BlockInfo {
 	out := BlockInfo{
 		Namespace: hex.EncodeToString(b.GetNamespaceId()), Name: hex.EncodeToString(b.GetName()),
 		Tenant: b.GetTenant(), Model: b.GetModel(), Tiers: []Tier{}, Parts: b.GetParts(), Bytes: b.GetBytes(),
@@ -203,12 +205,11 @@ func blockOf(b *kvtierv1.BlockInfo) BlockInfo {
 	return out
 }
 
-// Block tells all about one block. name is hex, a prefix of at least 4 digits
-// is enough if only one block has it. With verify the stored copies are read and
-// compared with their checksums. ErrNotFound, or ErrInvalid for a prefix that
-// several blocks have.
+// Block returns a block and its stored pages, given a hash prefix of at least 4 hex digits. With
+// verify, the node reads every copy and checks its checksum. It returns ErrNotFound if nothing
+// matches and ErrInvalid if the prefix is ambiguous.
 func (a *Admin) Block(ctx context.Context, name string, verify bool) (BlockInfo, []PageInfo, error) {
-	resp, err := ask(ctx, a, "block "+name, a.service.GetBlock, &kvtierv1.GetBlockRequest{Name: name, Verify: verify})
+	resp, err := callUnary(ctx, a, "block "+name, a.service.GetBlock, &kvtierv1.GetBlockRequest{Name: name, Verify: verify})
 	if err != nil {
 		return BlockInfo{}, nil, err
 	}
@@ -219,27 +220,27 @@ func (a *Admin) Block(ctx context.Context, name string, verify bool) (BlockInfo,
 			Checksum: fmt.Sprintf("%016x", p.GetChecksum()), Tier: Tier(p.GetTier()), Place: p.GetPlace(), Verdict: p.GetVerdict(),
 		}
 	}
-	return blockOf(resp.GetBlock()), pages, nil
+	return decodeBlock(resp.GetBlock()), pages, nil
 }
 
-// AttachmentInfo is an engine process that uses a node.
+// AttachmentInfo describes an engine process attached to the node.
 type AttachmentInfo struct {
 	ID           string  `json:"id"` // first 8 hex digits
 	Engine       string  `json:"engine"`
 	Tenant       string  `json:"tenant"`
 	Group        string  `json:"group"`
 	PID          uint32  `json:"pid"`   // 0: unknown
-	State        string  `json:"state"` // "attached", "orphan" (tether without stream) or "quarantined"
+	State        string  `json:"state"` // "attached", "orphan" (fd socket only) or "quarantined"
 	Leases       uint64  `json:"leases"`
 	LeasedBytes  uint64  `json:"leased_bytes"`
 	StagingBytes uint64  `json:"staging_bytes"`
 	AgeS         float64 `json:"age_s"`
-	OrphanForS   float64 `json:"orphan_for_s"` // since its stream ended; 0: it is held
+	OrphanForS   float64 `json:"orphan_for_s"` // seconds since its stream ended, or 0
 }
 
-// Attachments lists attachments and tethers, oldest first.
+// Attachments lists attached and orphaned clients, oldest first.
 func (a *Admin) Attachments(ctx context.Context) ([]AttachmentInfo, error) {
-	resp, err := ask(ctx, a, "attachments", a.service.ListAttachments, &kvtierv1.ListAttachmentsRequest{})
+	resp, err := callUnary(ctx, a, "attachments", a.service.ListAttachments, &kvtierv1.ListAttachmentsRequest{})
 	if err != nil {
 		return nil, err
 	}
@@ -254,13 +255,13 @@ func (a *Admin) Attachments(ctx context.Context) ([]AttachmentInfo, error) {
 	return out, nil
 }
 
-// ask makes one call within ctx, or the configured bound.
-func ask[Req, Resp any](ctx context.Context, a *Admin, verb string, call func(context.Context, Req, ...grpc.CallOption) (Resp, error), req Req) (Resp, error) {
-	ctx, cancel := within(ctx, a.timeout)
+// callUnary makes a unary call with the default timeout and converts its error.
+func callUnary[Req, Resp any](ctx context.Context, a *Admin, op string, call func(context.Context, Req, ...grpc.CallOption) (Resp, error), req Req) (Resp, error) {
+	ctx, cancel := WithDefaultTimeout(ctx, a.timeout)
 	defer cancel()
 	resp, err := call(ctx, req)
 	if err != nil {
-		return resp, fmt.Errorf("%s: %w", verb, kvstatus.Err(err))
+		return resp, fmt.Errorf("%s: %w", op, kvstatus.Err(err))
 	}
 	return resp, nil
 }

@@ -18,7 +18,7 @@ import (
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
-// adminNode answers what operators ask.
+// adminNode is a fake AdminService.
 type adminNode struct {
 	kvtierv1.UnimplementedAdminServiceServer
 	listed *kvtierv1.ListBlocksRequest
@@ -82,7 +82,7 @@ func openTestAdmin(t *testing.T, within time.Duration) (*Admin, *adminNode) {
 	return a, node
 }
 
-func TestAdminAnswers(t *testing.T) {
+func TestResponsesAreDecoded(t *testing.T) {
 	a, node := openTestAdmin(t, time.Minute)
 	s, err := a.Status(t.Context())
 	if err != nil {
@@ -91,12 +91,12 @@ func TestAdminAnswers(t *testing.T) {
 	if s.Node != "abcd" || s.Tiers[0].Tier != "nvme" || s.Tiers[0].Pages != 7 || s.Counters["kvtier_x_total"] != 3 || s.Config[0].Origin != "flag" {
 		t.Errorf("status %+v", s)
 	}
-	blocks, next, err := a.Blocks(t.Context(), BlocksRequest{Namespace: paging.NamespaceID{9}, Tier: TierRAM, Most: 5, After: "here"})
+	blocks, next, err := a.Blocks(t.Context(), BlocksRequest{Namespace: paging.NamespaceID{9}, Tier: TierRAM, Limit: 5, PageToken: "here"})
 	if err != nil || next != "next" || len(blocks) != 1 {
 		t.Fatalf("blocks %v, next %q, %v", blocks, next, err)
 	}
 	if r := node.listed; r.GetPageSize() != 5 || r.GetPageToken() != "here" || r.GetTier() != kvtierv1.Tier_TIER_RAM || r.GetNamespaceId()[0] != 9 {
-		t.Errorf("asked %v", r)
+		t.Errorf("unexpected request %v", r)
 	}
 	text, err := json.Marshal(blocks[0])
 	if err != nil || !strings.Contains(string(text), `"name":"0102"`) || !strings.Contains(string(text), `"tiers":["ram","nvme"]`) || !strings.Contains(string(text), `"idle_s":1.5`) {
@@ -115,10 +115,10 @@ func TestAdminErrors(t *testing.T) {
 	}
 	hasty, _ := openTestAdmin(t, 10*time.Millisecond)
 	if _, err := hasty.Attachments(t.Context()); !errors.Is(err, paging.ErrExpired) && !errors.Is(err, context.DeadlineExceeded) {
-		t.Errorf("a node that does not answer: %v", err)
+		t.Errorf("unresponsive node: %v", err)
 	}
 	if _, err := OpenAdmin(Config{}); !errors.Is(err, paging.ErrInvalid) {
-		t.Errorf("no node named: %v", err)
+		t.Errorf("empty config: %v", err)
 	}
 	absent, err := OpenAdmin(Config{Socket: filepath.Join(t.TempDir(), "absent")})
 	if err != nil {

@@ -10,7 +10,7 @@ import (
 	"github.com/kvtier/kvtier/server/config"
 )
 
-// stored makes a client of a node with one chain of n blocks.
+// stored returns a client and a request for a stored chain of the given length.
 func stored(b testing.TB, blocks int) (*client.Client, client.FetchRequest) {
 	b.Helper()
 	n := startTestNode(b)
@@ -18,10 +18,10 @@ func stored(b testing.TB, blocks int) (*client.Client, client.FetchRequest) {
 	ns := register(b, c)
 	names := chain(1, blocks)
 	write(b, c, ns, names)
-	return c, client.FetchRequest{Namespace: ns, Names: names, Parts: 1}
+	return c, client.FetchRequest{Namespace: ns, Hashes: names, Parts: 1}
 }
 
-// The bound of Fetch: an empty call on the same stream.
+// The baseline for Fetch: an empty call on the same stream.
 func BenchmarkEmptyCall(b *testing.B) {
 	c, _ := stored(b, 1)
 	b.ReportAllocs()
@@ -106,7 +106,7 @@ func TestPageDoesNotAllocate(t *testing.T) {
 	}
 }
 
-// cpu is the processor time that this process has used.
+// cpu returns the CPU time used by this process.
 func cpu() time.Duration {
 	var u syscall.Rusage
 	if err := syscall.Getrusage(syscall.RUSAGE_SELF, &u); err != nil {
@@ -115,12 +115,11 @@ func cpu() time.Duration {
 	return time.Duration(u.Utime.Nano() + u.Stime.Nano())
 }
 
-// streamBench runs move, which moves bytes of pages between a daemon in this
-// process and a client over loopback TCP, and reports the processor time of both
-// ends per GB beside the rate.
+// streamBench measures a transfer between an in-process daemon and a client over loopback TCP. It
+// reports throughput and the CPU time of both sides per GB.
 func streamBench(b *testing.B, bytes int64, move func(c *client.Client, ns paging.NamespaceID) error) {
 	n := startDaemon(b, func(cfg *config.Config) { cfg.Listen, cfg.RAMBytes = "127.0.0.1:0", 128<<20 })
-	c := open(b, daemonFaces(n)[true])
+	c := open(b, daemonConfigs(n)[true])
 	namespace := testNamespace()
 	namespace.Layout.Parts = namespace.Layout.Parts[:1]
 	namespace.Layout.Parts[0].PageBytes = 256 << 10
@@ -128,7 +127,7 @@ func streamBench(b *testing.B, bytes int64, move func(c *client.Client, ns pagin
 	if err != nil {
 		b.Fatal(err)
 	}
-	if err := move(c, ns); err != nil { // the first time: the pages are stored
+	if err := move(c, ns); err != nil { // warm up and store the pages
 		b.Fatal(err)
 	}
 	b.SetBytes(bytes)
@@ -145,7 +144,7 @@ func streamBench(b *testing.B, bytes int64, move func(c *client.Client, ns pagin
 func BenchmarkStreamedFetch(b *testing.B) {
 	names := chain(1, 64)
 	streamBench(b, 64*256<<10, func(c *client.Client, ns paging.NamespaceID) error {
-		lease, err := c.Fetch(b.Context(), client.FetchRequest{Namespace: ns, Names: names})
+		lease, err := c.Fetch(b.Context(), client.FetchRequest{Namespace: ns, Hashes: names})
 		if err != nil {
 			return err
 		}

@@ -8,86 +8,84 @@ import (
 	"github.com/kvtier/kvtier/paging"
 )
 
-// writing reports whether reservations are open or being reserved.
-func (l *link) writing() bool {
+// busy reports whether any reservation is open or being requested.
+func (l *reservationTable) busy() bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	return len(l.reservations)+l.reserving > 0
 }
 
-// stagingPoll bounds the wait for staging that this process gives back: another
-// process cannot use it, so the wait is for this one's own reservations.
-const stagingPoll = 20 * time.Millisecond
+// stagingPollInterval limits one wait for this client's other reservations to free staging space.
+const stagingPollInterval = 20 * time.Millisecond
 
-// WriteBlocks writes blocks in as many rounds as the staging needs: reserve,
-// fill, commit. fill is called for each page that the node wants, one at a time,
-// with the block's index in r.Names, the part, and the memory to fill to its
-// end; it may not keep dst. An error of fill aborts the round and is returned.
+// WriteBlocks reserves, fills and commits blocks in batches that fit the staging area. It calls
+// fill serially for each page that the node lacks, with the block's index in r.Hashes. fill must
+// write all of dst and must not retain it. An error from fill aborts the batch and is returned.
+// o.Rows is ignored.
 //
-// The answer has one Outcome per block: what Commit said, or why the block was
-// not written (OutcomeExists, OutcomeInFlight, OutcomeRepeated are as good as
-// written; OutcomeNoSpace and OutcomeOverQuota end the call with the rest
-// OutcomeNotReached). If the call fails the outcomes tell how far it got.
-// ErrNoSpace: the staging is too small for one block. o.Rows is not read.
+// The result has one Outcome per block, even on error. OutcomeExists, OutcomeInFlight and
+// OutcomeRepeated mean that no write was needed. OutcomeNoSpace and OutcomeOverQuota stop the write
+// and leave the remaining blocks as OutcomeNotReached. WriteBlocks returns ErrNoSpace if a single
+// block exceeds the staging area.
 func (c *Client) WriteBlocks(ctx context.Context, r ReserveRequest, o CommitOptions, fill func(row, part int, dst []byte) error) ([]Outcome, error) {
 	o.Rows = nil
 	r.Durable = r.Durable || o.Durable
-	w := &blockWriter{client: c, options: o, fill: fill, outcomes: make([]Outcome, len(r.Names)), ask: askFirst}
-	defer w.pass()
-	for w.next < len(r.Names) {
-		round := r
-		round.Names = r.Names[w.next:min(w.next+w.ask, len(r.Names))]
-		round.First = r.First + w.next
-		if err := w.round(ctx, round); err != nil {
+	w := &blockWriter{client: c, options: o, fill: fill, outcomes: make([]Outcome, len(r.Hashes)), batchSize: initialBatch}
+	defer w.releaseTurn()
+	for w.next < len(r.Hashes) {
+		batch := r
+		batch.Hashes = r.Hashes[w.next:min(w.next+w.batchSize, len(r.Hashes))]
+		batch.First = r.First + w.next
+		if err := w.writeBatch(ctx, batch); err != nil {
 			return w.outcomes, err
 		}
-		if w.next < len(r.Names) && full(w.outcomes[w.next]) {
+		if w.next < len(r.Hashes) && isOutOfSpace(w.outcomes[w.next]) {
 			break
 		}
 	}
 	return w.outcomes, nil
 }
 
-// askFirst and askLeast bound the blocks of one round: asking for many more than
-// the staging takes would send their names over and over.
+// Blocks per Reserve call. Batches adapt to the staging size to avoid resending the same hashes.
 const (
-	askFirst = 1024
-	askLeast = 32
+	initialBatch = 1024
+	minBatch     = 32
 )
 
-// blockWriter is one WriteBlocks under way.
+// blockWriter is the state of one WriteBlocks call.
 type blockWriter struct {
-	client   *Client
-	options  CommitOptions
-	fill     func(row, part int, dst []byte) error
-	outcomes []Outcome
-	next     int           // first block that is not decided
-	ask      int           // blocks of the next round
-	turn     chan struct{} // held: this writer is the one that waits for staging
+	client    *Client
+	options   CommitOptions
+	fill      func(row, part int, dst []byte) error
+	outcomes  []Outcome
+	next      int // first block without a final outcome
+	batchSize int
+	turn      chan struct{} // non-nil while this writer holds reservationTable.turn
 }
 
-// pass lets another writer wait for staging.
-func (w *blockWriter) pass() {
+// releaseTurn lets the next writer poll for staging space.
+func (w *blockWriter) releaseTurn() {
 	if w.turn != nil {
 		<-w.turn
 		w.turn = nil
 	}
 }
 
-func full(o Outcome) bool { return o == OutcomeNoSpace || o == OutcomeOverQuota }
+func isOutOfSpace(o Outcome) bool { return o == OutcomeNoSpace || o == OutcomeOverQuota }
 
-// round writes the leading blocks that have staging, or waits for some.
-func (w *blockWriter) round(ctx context.Context, r ReserveRequest) error {
-	a, freed, err := w.client.reserveSome(ctx, r)
+// writeBatch writes the leading blocks that fit the staging area, or waits for space.
+func (w *blockWriter) writeBatch(ctx context.Context, r ReserveRequest) error {
+	a, freed, err := w.client.reserveAndWatch(ctx, r)
 	if err != nil {
 		return err
 	}
-	defer a.Abort(context.WithoutCancel(ctx)) //nolint:errcheck // its deadline ends it otherwise
+	defer a.Abort(context.WithoutCancel(ctx)) //nolint:errcheck // the node expires it anyway
+	// Record the blocks that need no write, up to the first one for which there was no space.
 	decided := len(a.Outcomes)
 	for i, out := range a.Outcomes {
-		if out == OutcomeStagingFull || out == OutcomeNotReached || full(out) {
+		if out == OutcomeStagingFull || out == OutcomeNotReached || isOutOfSpace(out) {
 			decided = i
-			if full(out) {
+			if isOutOfSpace(out) {
 				w.outcomes[w.next+i] = out
 			}
 			break
@@ -96,20 +94,20 @@ func (w *blockWriter) round(ctx context.Context, r ReserveRequest) error {
 			w.outcomes[w.next+i] = out
 		}
 	}
-	if a.Rows() == 0 && decided == 0 && !full(a.Outcomes[0]) {
-		return w.await(ctx, a.link, freed)
+	if a.Rows() == 0 && decided == 0 && !isOutOfSpace(a.Outcomes[0]) {
+		return w.waitForStaging(ctx, a.link, freed)
 	}
-	w.pass()
-	if err := w.write(ctx, &r, a); err != nil {
+	w.releaseTurn()
+	if err := w.fillAndCommit(ctx, &r, a); err != nil {
 		return err
 	}
 	w.next += decided
-	w.ask = max(2*decided, askLeast)
+	w.batchSize = max(2*decided, minBatch)
 	return nil
 }
 
-// write fills and commits the rows of one reservation.
-func (w *blockWriter) write(ctx context.Context, r *ReserveRequest, a *Reservation) error {
+// fillAndCommit fills and commits the rows of one reservation.
+func (w *blockWriter) fillAndCommit(ctx context.Context, r *ReserveRequest, a *Reservation) error {
 	if a.Rows() == 0 {
 		return nil
 	}
@@ -117,7 +115,7 @@ func (w *blockWriter) write(ctx context.Context, r *ReserveRequest, a *Reservati
 		for part := range paging.MaxParts {
 			if dst := a.Page(row, part); dst != nil {
 				if err := w.fill(w.next+a.Block(row), part, dst); err != nil {
-					return fmt.Errorf("fill block %s: %w", r.Names[a.Block(row)].Short(), err)
+					return fmt.Errorf("fill block %s: %w", r.Hashes[a.Block(row)].Short(), err)
 				}
 			}
 		}
@@ -132,49 +130,48 @@ func (w *blockWriter) write(ctx context.Context, r *ReserveRequest, a *Reservati
 	return nil
 }
 
-// reserveSome reserves, and returns what is closed when staging is given back
-// after the moment that it was asked for.
-func (c *Client) reserveSome(ctx context.Context, r ReserveRequest) (*Reservation, <-chan struct{}, error) {
-	l, err := c.up()
+// reserveAndWatch calls Reserve and also returns a channel that is closed when staging space is freed.
+// The channel is obtained first, so that no wake-up is lost.
+func (c *Client) reserveAndWatch(ctx context.Context, r ReserveRequest) (*Reservation, <-chan struct{}, error) {
+	l, err := c.currentLink()
 	if err != nil {
 		return nil, nil, fmt.Errorf("reserve: %w", err)
 	}
-	l.mu.Lock()
-	freed := l.freed
-	l.mu.Unlock()
+	freed := l.reservations.nextFreed()
 	a, err := c.Reserve(ctx, r)
 	return a, freed, err
 }
 
-// await waits until another reservation of this client gives staging back. Writers
-// take turns: one waits and asks, the others wait for it.
-func (w *blockWriter) await(ctx context.Context, l *link, freed <-chan struct{}) error {
-	if w.turn != l.turn {
-		w.pass()
+// waitForStaging waits for another reservation to free staging space. Only one writer polls at a time, and
+// the others queue behind it.
+func (w *blockWriter) waitForStaging(ctx context.Context, l *link, freed <-chan struct{}) error {
+	if w.turn != l.reservations.turn {
+		w.releaseTurn()
 		select {
-		case l.turn <- struct{}{}:
-			w.turn = l.turn
-			return nil // staging may have been given back meanwhile
+		case l.reservations.turn <- struct{}{}:
+			w.turn = l.reservations.turn
+			return nil // space may have been freed while queueing
 		case <-ctx.Done():
-			return fmt.Errorf("wait for staging: %w", contextError(ctx))
-		case <-l.ctx.Done():
-			return fmt.Errorf("wait for staging: %w", l.cause())
+			return fmt.Errorf("wait for staging: %w", ContextError(ctx))
+		case <-l.Ctx.Done():
+			return fmt.Errorf("wait for staging: %w", l.Err())
 		}
 	}
-	alone := !l.writing()
-	timer := time.NewTimer(stagingPoll)
+	alone := !l.reservations.busy()
+	timer := time.NewTimer(stagingPollInterval)
 	defer timer.Stop()
 	select {
 	case <-freed:
 		return nil
 	case <-ctx.Done():
-		return fmt.Errorf("wait for staging: %w", contextError(ctx))
-	case <-l.ctx.Done():
-		return fmt.Errorf("wait for staging: %w", l.cause())
+		return fmt.Errorf("wait for staging: %w", ContextError(ctx))
+	case <-l.Ctx.Done():
+		return fmt.Errorf("wait for staging: %w", l.Err())
 	case <-timer.C:
 	}
-	if alone && !l.writing() {
-		return fmt.Errorf("staging has no room for one block: raise Config.StagingBytes: %w", paging.ErrNoSpace)
+	// If no other reservation holds space, waiting longer cannot help.
+	if alone && !l.reservations.busy() {
+		return fmt.Errorf("staging area is smaller than one block: raise Config.StagingBytes: %w", paging.ErrNoSpace)
 	}
 	return nil
 }

@@ -5,10 +5,11 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
-	"math/rand/v2"
 	"sync"
 	"sync/atomic"
 	"time"
+
+	"github.com/cenkalti/backoff/v5"
 
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
@@ -17,194 +18,199 @@ import (
 	"github.com/kvtier/kvtier/proto/kvstatus"
 )
 
-// Client uses one node. All its methods are safe for concurrent use. After
-// Close they answer ErrClosed.
+// Client is a client for one kvtier node. It is safe for concurrent use. Calls return ErrClosed
+// after Close.
 type Client struct {
-	SessionCalls // of the client's tenant
+	SessionCalls // for the client's tenant
 
 	cfg Config
 	log *slog.Logger
 
-	ctx     context.Context // ends with Close
-	cancel  context.CancelCauseFunc
-	keeper  sync.WaitGroup
-	link    atomic.Pointer[link] // nil: none is up
-	private atomic.Int64         // bytes of streamed leases
-	spare   spare                // memory of those that ended
-	staged  atomic.Int64         // bytes of streamed reservations
-	local   atomic.Uint64        // numbers of streamed leases
-	counts  counts
+	ctx         context.Context // cancelled by Close
+	cancel      context.CancelCauseFunc
+	background  sync.WaitGroup
+	link        atomic.Pointer[link] // nil while disconnected
+	leasedBytes atomic.Int64         // bytes held by streamed leases
+	buffers     BufferPool           // free page buffers of streamed leases
+	stagedBytes atomic.Int64         // bytes held by streamed reservations
+	lastLeaseID atomic.Uint64        // last ID assigned to a streamed lease
+	counts      counts
 
-	book sessionBook // of the sessions that are open
+	sessions sessionRegistry
 
-	namespaces atomic.Pointer[map[paging.NamespaceID]*namespace] // replaced under mu
+	namespaces atomic.Pointer[map[paging.NamespaceID]*namespace] // copy-on-write under mu
 
-	mu       sync.Mutex
-	why      error         // why there is no link
-	changed  chan struct{} // closed and replaced when link or why changes
-	past     []*link       // ended links with open views
-	previous []byte        // id of the last attachment that ended
-	old      *link         // that attachment; nil once no view of it is left
-	closed   bool
-	closing  error
+	mu           sync.Mutex
+	connectErr   error         // why link is nil
+	changed      chan struct{} // closed and replaced when the connection state changes
+	closedLinks  []*link       // closed links with open views or reservations
+	previousID   []byte        // ID of the most recently ended attachment
+	previousLink *link         // its link, until the last view is closed
+	closed       bool
+	closeErr     error
 
-	pending []pending
+	deferred []deferredAction
 }
 
-// backoff between tries to attach: it starts at least, doubles, and ends at
-// most, with half of it random, so that many engines do not come back as one.
-// most keeps the way back under 5 s after the node is up.
-const (
-	backoffLeast = 50 * time.Millisecond
-	backoffMost  = 2 * time.Second
-)
+// newReconnectBackoff returns delays that grow from at most 50 ms to at most 2 s. The jitter keeps
+// many engines from reconnecting at the same moment.
+func newReconnectBackoff() *backoff.ExponentialBackOff {
+	b := newBackoff(37*time.Millisecond, 1500*time.Millisecond)
+	b.RandomizationFactor = 1.0 / 3
+	return b
+}
 
-// Open makes a client and tries to attach once, within Config.DialTimeout and
-// ctx. A node that is absent or does not answer is no error: calls answer
-// ErrUnavailable until the client has attached, which it keeps trying (Ready
-// waits for it). A node that refuses the client is (ErrDenied, ErrIncompatible,
-// ErrInvalid), and so is a wrong config (ErrInvalid).
+// newBackoff returns delays that double from initial up to limit, without jitter.
+func newBackoff(initial, limit time.Duration) *backoff.ExponentialBackOff {
+	return &backoff.ExponentialBackOff{InitialInterval: initial, MaxInterval: limit, Multiplier: 2}
+}
+
+// stableLinkAge is how long a link must last to reset the reconnect backoff.
+const stableLinkAge = 2 * time.Second
+
+// Open creates a client and tries to connect once, within ctx and Config.DialTimeout.
+//
+// An unreachable node is not an error: the client keeps reconnecting, calls return ErrUnavailable
+// meanwhile, and Ready waits for the connection. Open fails if cfg is invalid (ErrInvalid) or the
+// node rejects the client (ErrDenied, ErrIncompatible, ErrInvalid).
 func Open(ctx context.Context, cfg Config) (*Client, error) {
 	cfg = cfg.withDefaults()
 	if err := cfg.validate(); err != nil {
 		return nil, err
 	}
 	c := &Client{
-		cfg: cfg, log: cfg.Logger, spare: spare{limit: cfg.PrivateBytes},
+		cfg: cfg, log: cfg.Logger, buffers: BufferPool{Limit: cfg.PrivateBytes},
 		changed: make(chan struct{}),
 	}
 	c.SessionCalls = c.sessionCalls()
 	c.namespaces.Store(&map[paging.NamespaceID]*namespace{})
 	c.ctx, c.cancel = context.WithCancelCause(context.Background())
 	l, err := c.connect(ctx)
-	if refused(err) {
+	if isRejection(err) {
 		c.cancel(err)
 		return nil, err
 	}
-	c.publish(l, err)
-	c.keeper.Go(func() { c.keep(l) }) // owner: client; exits with Close; bound: 1
+	c.setLink(l, err)
+	c.background.Go(func() { c.reconnectLoop(l) })
 	return c, nil
 }
 
-// refused reports whether trying again is pointless unless someone changes
-// something.
-func refused(err error) bool {
+// isRejection reports whether err is a rejection that retrying cannot fix.
+func isRejection(err error) bool {
 	return errors.Is(err, paging.ErrDenied) || errors.Is(err, paging.ErrIncompatible) || errors.Is(err, paging.ErrInvalid)
 }
 
-// keep holds a link up until Close.
-func (c *Client) keep(l *link) {
-	wait, said := backoffLeast, ""
+// reconnectLoop replaces failed links until the client is closed. l may be nil.
+func (c *Client) reconnectLoop(l *link) {
+	retry := newReconnectBackoff()
+	lastLogged := ""
 	for {
 		if l != nil {
-			began := time.Now()
-			c.attend(l)
-			if time.Since(began) > backoffMost {
-				wait = backoffLeast
+			start := time.Now()
+			c.awaitFailure(l)
+			if time.Since(start) > stableLinkAge {
+				retry.Reset()
 			}
 		}
-		if !c.pause(wait) {
+		if !sleep(c.ctx, retry.NextBackOff()) {
 			return
 		}
-		wait = min(2*wait, backoffMost)
 		var err error
 		switch l, err = c.connect(c.ctx); {
 		case err == nil:
-			said = ""
+			lastLogged = ""
 			c.counts.attached.Add(1)
 			c.log.Info("attached")
-		case err.Error() != said && c.ctx.Err() == nil:
-			said = err.Error()
+		case err.Error() != lastLogged && c.ctx.Err() == nil:
+			lastLogged = err.Error()
 			c.log.Warn("cannot attach, trying again", "error", err)
 		}
-		c.publish(l, err)
+		c.setLink(l, err)
 		if l != nil {
-			c.book.attached()
+			c.sessions.onReconnect()
 		}
 	}
 }
 
-// attend waits until l ends and takes it down.
-func (c *Client) attend(l *link) {
-	<-l.ctx.Done()
-	err := l.cause()
+// awaitFailure waits for l to fail and then shuts it down.
+func (c *Client) awaitFailure(l *link) {
+	<-l.Ctx.Done()
+	err := l.Err()
 	if c.ctx.Err() == nil {
-		c.log.Warn("attachment lost, attaching again", "error", err)
+		c.log.Warn("connection lost, reconnecting", "error", err)
 	}
-	c.publish(nil, err)
-	l.close(err)
+	c.setLink(nil, err)
+	l.shutdown(err)
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	if l.extents != nil {
-		c.previous, c.old = l.id, l
-		c.past = append(c.past, l)
+	if l.shm != nil {
+		c.previousID, c.previousLink = l.shm.id, l
+		c.closedLinks = append(c.closedLinks, l)
 		c.pruneLocked()
 	}
 }
 
-// pruneLocked forgets the ended links of which no view is left.
+// pruneLocked forgets closed links whose memory is no longer in use.
 func (c *Client) pruneLocked() {
-	kept := c.past[:0]
-	for _, l := range c.past {
-		if !l.extents.isIdle() || l.filling() > 0 {
+	kept := c.closedLinks[:0]
+	for _, l := range c.closedLinks {
+		if !l.shm.extents.IsIdle() || l.reservations.count() > 0 {
 			kept = append(kept, l)
 		}
 	}
-	clear(c.past[len(kept):])
-	c.past = kept
-	if c.old != nil && c.old.extents.isIdle() {
-		c.old = nil
+	clear(c.closedLinks[len(kept):])
+	c.closedLinks = kept
+	if c.previousLink != nil && c.previousLink.shm.extents.IsIdle() {
+		c.previousLink = nil
 	}
 }
 
-// pause waits for about d; false: the client is closed.
-func (c *Client) pause(d time.Duration) bool {
-	timer := time.NewTimer(d/2 + rand.N(d/2)) //nolint:gosec // jitter
-	defer timer.Stop()
+// sleep waits for d. It returns false if ctx has ended.
+func sleep(ctx context.Context, d time.Duration) bool {
 	select {
-	case <-timer.C:
-		return c.ctx.Err() == nil
-	case <-c.ctx.Done():
-		return false
+	case <-time.After(d):
+	case <-ctx.Done():
 	}
+	return ctx.Err() == nil
 }
 
-// publish says which link calls use, or why there is none.
-func (c *Client) publish(l *link, why error) {
+// setLink sets the link used by calls or, if l is nil, the error that they return.
+func (c *Client) setLink(l *link, cause error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	switch {
-	case why == nil || errors.Is(why, paging.ErrUnavailable):
-	case refused(why):
-		why = fmt.Errorf("not attached: %w: %w", paging.ErrUnavailable, why)
+	case cause == nil || errors.Is(cause, paging.ErrUnavailable):
+	case isRejection(cause):
+		cause = fmt.Errorf("not attached: %w: %w", paging.ErrUnavailable, cause)
 	default:
-		why = fmt.Errorf("not attached: %w: %v", paging.ErrUnavailable, why) //nolint:errorlint // what the node says of itself, such as closed, is not so of this client
+		//nolint:errorlint // the node's ErrClosed must not look like a closed client
+		cause = fmt.Errorf("not attached: %w: %v", paging.ErrUnavailable, cause)
 	}
-	c.why = why
+	c.connectErr = cause
 	c.link.Store(l)
-	c.stirLocked()
+	c.notifyLocked()
 }
 
-// stir makes those who wait in Ready look again.
-func (c *Client) stir() {
+// notify wakes the callers of Ready.
+func (c *Client) notify() {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	c.stirLocked()
+	c.notifyLocked()
 }
 
-func (c *Client) stirLocked() {
+func (c *Client) notifyLocked() {
 	close(c.changed)
 	c.changed = make(chan struct{})
 }
 
-// Ready waits until the client is attached, or ctx ends: then the error says
-// why it is not.
+// Ready waits until the client is connected to a responsive node. If ctx ends first, the error
+// includes the last connection failure.
 func (c *Client) Ready(ctx context.Context) error {
 	for {
 		c.mu.Lock()
 		changed := c.changed
 		c.mu.Unlock()
-		_, err := c.up()
+		_, err := c.currentLink()
 		if err == nil || errors.Is(err, paging.ErrClosed) {
 			return err
 		}
@@ -216,11 +222,10 @@ func (c *Client) Ready(ctx context.Context) error {
 	}
 }
 
-// up is the link that a call uses. Where there is none, or its node is silent,
-// the call costs nothing more.
-func (c *Client) up() (*link, error) {
+// currentLink returns the current link. It fails immediately if there is none or its breaker is open.
+func (c *Client) currentLink() (*link, error) {
 	l := c.link.Load()
-	if l != nil && !l.silent.Load() {
+	if l != nil && !l.BreakerOpen() {
 		return l, nil
 	}
 	c.counts.unavailable.Add(1)
@@ -230,40 +235,41 @@ func (c *Client) up() (*link, error) {
 	case c.closed:
 		return nil, fmt.Errorf("client: %w", paging.ErrClosed)
 	case l != nil:
-		return nil, fmt.Errorf("node does not answer: %w", paging.ErrUnavailable)
-	case c.why != nil:
-		return nil, c.why
+		return nil, fmt.Errorf("node is not responding: %w", paging.ErrUnavailable)
+	case c.connectErr != nil:
+		return nil, c.connectErr
 	}
 	return nil, fmt.Errorf("not attached: %w", paging.ErrUnavailable)
 }
 
-// within bounds ctx by budget if it has no deadline of its own.
-func within(ctx context.Context, budget time.Duration) (context.Context, context.CancelFunc) {
+// WithDefaultTimeout applies a timeout to ctx unless it already has a deadline.
+func WithDefaultTimeout(ctx context.Context, timeout time.Duration) (context.Context, context.CancelFunc) {
 	if _, ok := ctx.Deadline(); ok {
 		return context.WithCancel(ctx)
 	}
-	return context.WithTimeout(ctx, budget)
+	return context.WithTimeout(ctx, timeout)
 }
 
-// unary makes one unary call within ctx, or budget. verb begins its errors.
-func (l *link) unary(ctx context.Context, verb string, budget time.Duration, do func(context.Context) error) error {
-	ctx, cancel := within(ctx, budget)
+// Unary runs a unary RPC under the circuit breaker and converts its error to a paging sentinel
+// prefixed with op. The timeout applies if ctx has no deadline.
+func (l *Conn) Unary(ctx context.Context, op string, timeout time.Duration, do func(context.Context) error) error {
+	ctx, cancel := WithDefaultTimeout(ctx, timeout)
 	defer cancel()
-	tripped := l.begin()
-	defer context.AfterFunc(tripped, cancel)() //nolint:contextcheck // the breaker ends calls, whoever made them
+	tripped := l.beginRPC()
+	defer context.AfterFunc(tripped, cancel)() //nolint:contextcheck // the breaker cancels every call
 	err := do(ctx)
-	l.asked.Add(-1)
-	if answered(err) {
-		l.heard.Add(1)
+	l.activeRPCs.Add(-1)
+	if Responded(err) {
+		l.responses.Add(1)
 	}
 	if err == nil {
 		return nil
 	}
-	return fmt.Errorf("%s: %w", verb, l.callError(ctx, tripped, err))
+	return fmt.Errorf("%s: %w", op, l.callError(ctx, tripped, err))
 }
 
-// answered reports whether err, of a unary call, came from the node.
-func answered(err error) bool {
+// Responded reports whether the result of an RPC proves that the node responded.
+func Responded(err error) bool {
 	switch status.Code(err) {
 	case codes.Canceled, codes.DeadlineExceeded, codes.Unavailable:
 		return false
@@ -272,58 +278,57 @@ func answered(err error) bool {
 	}
 }
 
-// callError names why a call of this link failed.
-func (l *link) callError(ctx, tripped context.Context, err error) error {
+// callError converts an RPC error, preferring the cause of a cancellation.
+func (l *Conn) callError(ctx, tripped context.Context, err error) error {
 	if cause := context.Cause(tripped); cause != nil {
 		return cause
 	}
-	if ctx.Err() != nil && !answered(err) {
-		return contextError(ctx)
+	if ctx.Err() != nil && !Responded(err) {
+		return ContextError(ctx)
 	}
-	return l.detached(kvstatus.Err(err))
+	return l.checkAttachment(kvstatus.Err(err))
 }
 
-// detached makes of the answer that the attachment is not known, as from a node that
-// stops, what it is to the caller: the node is not there for it now (ErrUnavailable). The
-// link ends, and the client attaches anew. Other errors are returned as they are.
-func (l *link) detached(err error) error {
-	if !errors.Is(err, paging.ErrUnknownAttachment) || l.mux == nil {
+// checkAttachment fails the connection and returns ErrUnavailable if err says that the node no longer
+// knows the attachment, as happens during shutdown. Other errors are returned unchanged.
+func (l *Conn) checkAttachment(err error) error {
+	if !errors.Is(err, paging.ErrUnknownAttachment) || l.Mux == nil {
 		return err
 	}
 	err = fmt.Errorf("node does not know the attachment: %w", errors.Join(paging.ErrUnavailable, err))
-	l.fail(err)
+	l.Fail(err)
 	return err
 }
 
-// Close ends the attachment and with it every lease, reservation and ticket. It
-// joins the goroutines of the client, unmaps what is not used, and is
-// idempotent. Views that are still open stay readable, and their extents mapped,
-// until they are closed; the same holds for the staging of reservations that were
-// neither committed nor aborted. The error (ErrInvalid) names both.
+// Close disconnects, ends all leases, reservations and tickets, and waits for the client's
+// goroutines. It is idempotent.
+//
+// Open views and reservations keep their memory mapped until they are closed or aborted. Close
+// reports them with ErrInvalid.
 func (c *Client) Close() error {
 	c.mu.Lock()
 	if c.closed {
 		c.mu.Unlock()
-		c.keeper.Wait()
-		return c.closing
+		c.background.Wait()
+		return c.closeErr
 	}
 	c.closed = true
 	c.mu.Unlock()
 	c.cancel(fmt.Errorf("client: %w", paging.ErrClosed))
-	c.book.close()
-	c.keeper.Wait()
+	c.sessions.close()
+	c.background.Wait()
 
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	var errs []error
-	for _, l := range c.past {
-		if leases, n := l.held(); n > 0 {
-			errs = append(errs, fmt.Errorf("client closed with %d views open of leases %d: %w", n, leases, paging.ErrInvalid))
+	for _, l := range c.closedLinks {
+		if leases, n := l.shm.leases.openViews(); n > 0 {
+			errs = append(errs, fmt.Errorf("client closed with %d views open on leases %d: %w", n, leases, paging.ErrInvalid))
 		}
-		if n := l.filling(); n > 0 {
+		if n := l.reservations.count(); n > 0 {
 			errs = append(errs, fmt.Errorf("client closed with %d reservations open: %w", n, paging.ErrInvalid))
 		}
 	}
-	c.closing = errors.Join(errs...)
-	return c.closing
+	c.closeErr = errors.Join(errs...)
+	return c.closeErr
 }

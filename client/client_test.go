@@ -9,11 +9,12 @@ import (
 
 	"github.com/kvtier/kvtier/client"
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/paging/testutil"
 )
 
 func TestWriteAndReadInPlace(t *testing.T) {
 	n := startTestNode(t)
-	c := open(t, patient(n))
+	c := open(t, localConfig(n))
 	ns := register(t, c)
 	names := chain(1, 100) // more than one extent
 	write(t, c, ns, names)
@@ -38,7 +39,7 @@ func TestWriteAndReadInPlace(t *testing.T) {
 	if err := lease.Release(t.Context()); err != nil {
 		t.Errorf("second release: %v", err)
 	}
-	if got := n.held(); got != 0 {
+	if got := n.leaseCount(); got != 0 {
 		t.Errorf("%d leases held after release", got)
 	}
 	if _, ok := lease.Page(0, 0); ok {
@@ -51,28 +52,28 @@ func TestWriteAndReadInPlace(t *testing.T) {
 
 func TestPartsAreColumns(t *testing.T) {
 	n := startTestNode(t)
-	c := open(t, patient(n))
+	c := open(t, localConfig(n))
 	ns := register(t, c)
 	names := chain(1, 8)
 	write(t, c, ns, names)
-	lease, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Names: names, Parts: paging.PartSet(0).With(1)})
+	lease, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: names, Parts: paging.PartSet(0).With(1)})
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer lease.ReleaseAsync()
 	if _, ok := lease.Page(3, 0); ok {
-		t.Error("a view of a part that was not asked for")
+		t.Error("got a view of an unrequested part")
 	}
 	view, ok := lease.Page(3, 1)
 	if !ok {
-		t.Fatal("no view of the part asked for")
+		t.Fatal("no view of the requested part")
 	}
 	defer view.Close()
 	if err := checkPage(names[3], 1, view.Bytes()); err != nil {
 		t.Error(err)
 	}
 	if view.Sum != paging.Checksum(view.Bytes()) {
-		t.Error("the view's sum is not that of its bytes")
+		t.Error("the view's checksum does not match its bytes")
 	}
 	for _, at := range [][2]int{{-1, 1}, {8, 1}, {0, -1}, {0, 2}, {0, 64}, {0, 1 << 40}} {
 		if _, ok := lease.Page(at[0], at[1]); ok {
@@ -81,13 +82,13 @@ func TestPartsAreColumns(t *testing.T) {
 	}
 }
 
-func TestFetchSetAndNothing(t *testing.T) {
+func TestFetchSetAndCompleteMiss(t *testing.T) {
 	n := startTestNode(t)
-	c := open(t, patient(n))
+	c := open(t, localConfig(n))
 	ns := register(t, c)
 	names := chain(1, 4)
 	write(t, c, ns, names[2:3])
-	lease, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Names: names, Mode: client.ModeSet})
+	lease, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: names, Mode: client.ModeSet})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -98,25 +99,25 @@ func TestFetchSetAndNothing(t *testing.T) {
 		t.Error("a view of an absent block")
 	}
 	if view, ok := lease.Page(2, 0); !ok {
-		t.Error("no view of the block that is there")
+		t.Error("no view of the stored block")
 	} else if err := errors.Join(checkPage(names[2], 0, view.Bytes()), view.Close()); err != nil {
 		t.Error(err)
 	}
 	lease.ReleaseAsync()
-	eventually(t, "one-way release", func() bool { return n.held() == 0 })
+	testutil.Eventually(t, "one-way release", func() bool { return n.leaseCount() == 0 })
 
 	none := fetch(t, c, ns, chain(2, 3))
 	if none.ID != 0 || none.Usable != 0 {
-		t.Errorf("nothing stored, yet lease %d with %d blocks", none.ID, none.Usable)
+		t.Errorf("complete miss returned lease %d with %d blocks", none.ID, none.Usable)
 	}
 	if err := none.Release(t.Context()); err != nil {
-		t.Errorf("release of nothing: %v", err)
+		t.Errorf("release of an empty lease: %v", err)
 	}
 }
 
 func TestUnaryCalls(t *testing.T) {
 	n := startTestNode(t)
-	cfg := patient(n)
+	cfg := localConfig(n)
 	cfg.UnaryCalls = true
 	c := open(t, cfg)
 	ns := register(t, c)
@@ -132,22 +133,22 @@ func TestUnaryCalls(t *testing.T) {
 	if err := lease.Release(t.Context()); err != nil {
 		t.Error(err)
 	}
-	if got := n.held(); got != 0 {
+	if got := n.leaseCount(); got != 0 {
 		t.Errorf("%d leases held", got)
 	}
 }
 
-// A node that stops forgets its attachments before its connections: to a caller it is
-// away, whichever way it asks.
-func TestNodeThatIsLeavingIsUnavailable(t *testing.T) {
+// A stopping node drops attachments before it closes connections. Both stream and unary calls must
+// report ErrUnavailable.
+func TestStoppingNodeIsUnavailable(t *testing.T) {
 	for _, unary := range []bool{false, true} {
 		n := startTestNode(t)
-		cfg := patient(n)
+		cfg := localConfig(n)
 		cfg.UnaryCalls = unary
 		c := open(t, cfg)
 		ns := register(t, c)
-		n.leaving.Store(true)
-		if _, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Names: chain(1, 1)}); !errors.Is(err, paging.ErrUnavailable) {
+		n.stopping.Store(true)
+		if _, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: chain(1, 1)}); !errors.Is(err, paging.ErrUnavailable) {
 			t.Errorf("unary %v: %v", unary, err)
 		}
 	}
@@ -155,7 +156,7 @@ func TestNodeThatIsLeavingIsUnavailable(t *testing.T) {
 
 func TestArgumentsAreChecked(t *testing.T) {
 	n := startTestNode(t)
-	c := open(t, patient(n))
+	c := open(t, localConfig(n))
 	ns := register(t, c)
 	expired, cancel := context.WithDeadline(t.Context(), time.Unix(1, 0))
 	defer cancel()
@@ -169,11 +170,11 @@ func TestArgumentsAreChecked(t *testing.T) {
 			return err
 		}, paging.ErrInvalid},
 		"unknown namespace": {func() error {
-			_, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: paging.NamespaceID{1}, Names: chain(1, 1)})
+			_, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: paging.NamespaceID{1}, Hashes: chain(1, 1)})
 			return err
 		}, paging.ErrUnknownNamespace},
 		"expired": {func() error {
-			_, err := c.Fetch(expired, client.FetchRequest{Namespace: ns, Names: chain(1, 1)})
+			_, err := c.Fetch(expired, client.FetchRequest{Namespace: ns, Hashes: chain(1, 1)})
 			return err
 		}, paging.ErrExpired},
 		"expired is also the context's error": {func() error {
@@ -195,7 +196,7 @@ func TestArgumentsAreChecked(t *testing.T) {
 	}
 }
 
-func TestConfigReportsEverything(t *testing.T) {
+func TestConfigReportsAllErrors(t *testing.T) {
 	_, err := client.Open(t.Context(), client.Config{
 		Socket: "/x", Address: "far.example:7440", Token: "secret", Group: strings.Repeat("g", 65), StagingBytes: -1, CallTimeout: -1,
 	})
@@ -211,7 +212,7 @@ func TestConfigReportsEverything(t *testing.T) {
 
 func TestClosedClient(t *testing.T) {
 	n := startTestNode(t)
-	c := open(t, patient(n))
+	c := open(t, localConfig(n))
 	ns := register(t, c)
 	write(t, c, ns, chain(1, 4))
 	lease := fetch(t, c, ns, chain(1, 4))
@@ -229,16 +230,16 @@ func TestClosedClient(t *testing.T) {
 	}
 	for what, call := range map[string]func() error{
 		"fetch": func() error {
-			_, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Names: chain(1, 1)})
+			_, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: chain(1, 1)})
 			return err
 		},
 		"lookup": func() error { _, err := c.Lookup(t.Context(), ns, chain(1, 1), 0); return err },
 		"reserve": func() error {
-			_, err := c.Reserve(t.Context(), client.ReserveRequest{Namespace: ns, Names: chain(1, 1)})
+			_, err := c.Reserve(t.Context(), client.ReserveRequest{Namespace: ns, Hashes: chain(1, 1)})
 			return err
 		},
 		"prefetch": func() error {
-			_, err := c.Prefetch(t.Context(), client.PrefetchRequest{Namespace: ns, Names: chain(1, 1)})
+			_, err := c.Prefetch(t.Context(), client.PrefetchRequest{Namespace: ns, Hashes: chain(1, 1)})
 			return err
 		},
 		"drop":     func() error { _, err := c.Drop(t.Context(), ns, chain(1, 1)); return err },
@@ -253,9 +254,9 @@ func TestClosedClient(t *testing.T) {
 	}
 }
 
-func TestCloseNamesTheViewsThatAreHeld(t *testing.T) {
+func TestCloseReportsOpenViews(t *testing.T) {
 	n := startTestNode(t)
-	c, err := client.Open(t.Context(), patient(n))
+	c, err := client.Open(t.Context(), localConfig(n))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -274,7 +275,7 @@ func TestCloseNamesTheViewsThatAreHeld(t *testing.T) {
 		t.Errorf("after close: %v", err)
 	}
 	n.mu.Lock()
-	ended := n.tethersEnd
+	ended := n.fdConnsClosed
 	n.mu.Unlock()
 	if ended != 0 {
 		t.Error("the tether ended under an open view")
@@ -282,16 +283,16 @@ func TestCloseNamesTheViewsThatAreHeld(t *testing.T) {
 	if err := view.Close(); err != nil {
 		t.Errorf("close of the view: %v", err)
 	}
-	eventually(t, "end of the tether after the last view", func() bool {
+	testutil.Eventually(t, "end of the tether after the last view", func() bool {
 		n.mu.Lock()
 		defer n.mu.Unlock()
-		return n.tethersEnd == 1
+		return n.fdConnsClosed == 1
 	})
 }
 
 func TestReleaseWithOpenViews(t *testing.T) {
 	n := startTestNode(t)
-	c := open(t, patient(n))
+	c := open(t, localConfig(n))
 	ns := register(t, c)
 	write(t, c, ns, chain(1, 4))
 	lease := fetch(t, c, ns, chain(1, 4))
@@ -301,26 +302,26 @@ func TestReleaseWithOpenViews(t *testing.T) {
 		t.Errorf("release with two views open: %v", err)
 	}
 	if _, ok := lease.Page(0, 0); ok {
-		t.Error("a view of a lease under release")
+		t.Error("released lease opened a view")
 	}
-	if n.held() != 1 {
-		t.Error("the node was told while views are open")
+	if n.leaseCount() != 1 {
+		t.Error("release sent while views are open")
 	}
 	a.Close()
 	a.Close() // does nothing
-	if n.held() != 1 {
-		t.Error("the node was told while a view is open")
+	if n.leaseCount() != 1 {
+		t.Error("release sent while a view is open")
 	}
 	b.Close()
-	eventually(t, "release by the last view", func() bool { return n.held() == 0 })
+	testutil.Eventually(t, "release by the last view", func() bool { return n.leaseCount() == 0 })
 	if err := lease.Release(t.Context()); err != nil {
 		t.Errorf("release afterwards: %v", err)
 	}
 }
 
-func TestRevocationIsAnsweredByTheLastView(t *testing.T) {
+func TestLastViewAcknowledgesRevocation(t *testing.T) {
 	n := startTestNode(t)
-	c := open(t, patient(n))
+	c := open(t, localConfig(n))
 	ns := register(t, c)
 	names := chain(1, 4)
 	write(t, c, ns, names)
@@ -337,9 +338,9 @@ func TestRevocationIsAnsweredByTheLastView(t *testing.T) {
 		}
 		return false
 	}
-	eventually(t, "answer for the lease without views", func() bool { return answered(unused.ID) })
+	testutil.Eventually(t, "acknowledgement of the lease without views", func() bool { return answered(unused.ID) })
 	if answered(used.ID) {
-		t.Fatal("a revocation was answered under an open view")
+		t.Fatal("revocation acknowledged while a view is open")
 	}
 	if _, ok := used.Page(0, 0); ok {
 		t.Error("a new view of a lease under revocation")
@@ -353,7 +354,7 @@ func TestRevocationIsAnsweredByTheLastView(t *testing.T) {
 	if err := view.Close(); err != nil {
 		t.Errorf("the view of a lease under revocation: %v", err)
 	}
-	eventually(t, "answer by the last view", func() bool { return answered(used.ID) })
+	testutil.Eventually(t, "acknowledgement after the last view", func() bool { return answered(used.ID) })
 	for _, lease := range []*client.Lease{used, unused} {
 		if err := lease.Release(t.Context()); err != nil {
 			t.Errorf("release after revocation: %v", err)
@@ -366,7 +367,7 @@ func TestRevocationIsAnsweredByTheLastView(t *testing.T) {
 
 func TestLostGeneration(t *testing.T) {
 	n := startTestNode(t)
-	c := open(t, patient(n))
+	c := open(t, localConfig(n))
 	ns := register(t, c)
 	names := chain(1, 4)
 	write(t, c, ns, names)
@@ -391,10 +392,10 @@ func TestLostGeneration(t *testing.T) {
 	}
 }
 
-// What the client did not look at again, the node knows.
-func TestLostByTheNodesWord(t *testing.T) {
+// The node reports a reuse that the client's own checks did not observe.
+func TestNodeReportsLostPages(t *testing.T) {
 	n := startTestNode(t)
-	c := open(t, patient(n))
+	c := open(t, localConfig(n))
 	ns := register(t, c)
 	names := chain(1, 4)
 	write(t, c, ns, names)
@@ -409,11 +410,11 @@ func TestLostByTheNodesWord(t *testing.T) {
 
 func TestLeasesAreRenewedWhileHeld(t *testing.T) {
 	n := startTestNode(t)
-	cfg := patient(n)
+	cfg := localConfig(n)
 	c := open(t, cfg)
 	ns := register(t, c)
 	write(t, c, ns, chain(1, 4))
-	lease, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Names: chain(1, 4), TTL: 100 * time.Millisecond})
+	lease, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: chain(1, 4), TTL: 100 * time.Millisecond})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -422,7 +423,7 @@ func TestLeasesAreRenewedWhileHeld(t *testing.T) {
 		defer n.mu.Unlock()
 		return len(n.renewed)
 	}
-	eventually(t, "renewals", func() bool { return renewed() >= 3 })
+	testutil.Eventually(t, "renewals", func() bool { return renewed() >= 3 })
 	if err := lease.Release(t.Context()); err != nil {
 		t.Error(err)
 	}
@@ -431,9 +432,9 @@ func TestLeasesAreRenewedWhileHeld(t *testing.T) {
 	}
 }
 
-func TestRenewNamesWhatIsNotHeld(t *testing.T) {
+func TestRenewReportsUnknownLeases(t *testing.T) {
 	n := startTestNode(t)
-	c := open(t, patient(n))
+	c := open(t, localConfig(n))
 	ns := register(t, c)
 	write(t, c, ns, chain(1, 4))
 	lease := fetch(t, c, ns, chain(1, 4))
@@ -454,14 +455,14 @@ func TestRenewNamesWhatIsNotHeld(t *testing.T) {
 	}
 }
 
-func TestDescriptorThatComesLate(t *testing.T) {
+func TestLateExtentDescriptor(t *testing.T) {
 	n := newTestNode(t)
 	n.holdExtents = make(chan struct{})
 	n.start(t)
-	writer := open(t, patient(n))
+	writer := open(t, localConfig(n))
 	ns := register(t, writer)
 	names := chain(1, 4)
-	// The writer's tether is held up as well, so store the pages in the node.
+	// A writer's descriptors would be delayed too, so store the pages directly.
 	n.mu.Lock()
 	for _, name := range names {
 		for part, bytes := range []int{16 << 10, 4096} {
@@ -483,9 +484,9 @@ func TestDescriptorThatComesLate(t *testing.T) {
 
 func TestPrefetch(t *testing.T) {
 	n := startTestNode(t)
-	c := open(t, patient(n))
+	c := open(t, localConfig(n))
 	ns := register(t, c)
-	ticket, err := c.Prefetch(t.Context(), client.PrefetchRequest{Namespace: ns, Names: chain(1, 9), Priority: 1})
+	ticket, err := c.Prefetch(t.Context(), client.PrefetchRequest{Namespace: ns, Hashes: chain(1, 9), Priority: 1})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -500,7 +501,7 @@ func TestPrefetch(t *testing.T) {
 		t.Errorf("ended with %v, %v", why, err)
 	}
 
-	running, err := c.Prefetch(t.Context(), client.PrefetchRequest{Namespace: ns, Names: chain(1, 9)})
+	running, err := c.Prefetch(t.Context(), client.PrefetchRequest{Namespace: ns, Hashes: chain(1, 9)})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -510,7 +511,7 @@ func TestPrefetch(t *testing.T) {
 	if why, err := running.Wait(t.Context()); why != client.ReasonCancelled || err != nil {
 		t.Errorf("cancelled, but ended with %v, %v", why, err)
 	}
-	lost, err := c.Prefetch(t.Context(), client.PrefetchRequest{Namespace: ns, Names: chain(1, 9)})
+	lost, err := c.Prefetch(t.Context(), client.PrefetchRequest{Namespace: ns, Hashes: chain(1, 9)})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -520,9 +521,9 @@ func TestPrefetch(t *testing.T) {
 	}
 }
 
-func TestRetentionVerbs(t *testing.T) {
+func TestRetentionCalls(t *testing.T) {
 	n := startTestNode(t)
-	c := open(t, patient(n))
+	c := open(t, localConfig(n))
 	ns := register(t, c)
 	write(t, c, ns, chain(1, 2))
 	outcomes, err := c.Drop(t.Context(), ns, chain(1, 3))
@@ -532,7 +533,7 @@ func TestRetentionVerbs(t *testing.T) {
 	if outcomes[0] != client.ItemAccepted || outcomes[2] != client.ItemMissing {
 		t.Errorf("outcomes %v", outcomes)
 	}
-	// The test node does not speak these: an unknown call is an incompatible node.
+	// The fake node does not implement these RPCs, which maps to ErrIncompatible.
 	if _, err := c.Pin(t.Context(), ns, chain(1, 1), time.Hour); !errors.Is(err, paging.ErrIncompatible) {
 		t.Errorf("pin: %v", err)
 	}
@@ -544,10 +545,9 @@ func TestRetentionVerbs(t *testing.T) {
 	}
 }
 
-// Ranks may be named in any order.
 func TestRanksInAnyOrder(t *testing.T) {
 	n := startTestNode(t)
-	cfg := patient(n)
+	cfg := localConfig(n)
 	cfg.Socket, cfg.Address, cfg.Ranks = "", n.address, []uint32{3, 1, 0, 1}
 	c := open(t, cfg)
 	namespace := testNamespace()
@@ -559,7 +559,7 @@ func TestRanksInAnyOrder(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if a := reserve(t, c, client.ReserveRequest{Namespace: ns, Names: chain(1, 1)}); !a.Parts.Has(0) || !a.Parts.Has(1) {
+	if a := reserve(t, c, client.ReserveRequest{Namespace: ns, Hashes: chain(1, 1)}); !a.Parts.Has(0) || !a.Parts.Has(1) {
 		t.Errorf("ranks %v write parts %b", cfg.Ranks, a.Parts)
 	}
 }

@@ -15,75 +15,75 @@ import (
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
-// ClusterStatus is how the cluster is, as one node sees it.
+// ClusterStatus is one node's view of the cluster.
 type ClusterStatus struct {
-	Cluster             string `json:"cluster"`      // UUID
-	Name                string `json:"name"`         // of the node that answers
-	PeerAddress         string `json:"peer_address"` // of its port for other nodes
-	Leader              string `json:"leader"`       // node id, hex; "": none is known, and ownership cannot change
+	Cluster             string `json:"cluster"` // UUID
+	Name                string `json:"name"`    // name of this node
+	PeerAddress         string `json:"peer_address"`
+	Leader              string `json:"leader"` // hex node ID; empty if there is no leader
 	Role                string `json:"role"`
 	Voter               bool   `json:"voter"`
 	Voters              uint32 `json:"voters"`
 	Replicas            uint32 `json:"replicas"`
 	Applied             uint64 `json:"applied"`
-	Behind              uint64 `json:"behind"`  // entries of the log that are here and not applied
-	Stalled             string `json:"stalled"` // why this replica is cut off; "": it is not
+	Behind              uint64 `json:"behind"`  // log entries not yet applied
+	Stalled             string `json:"stalled"` // why the replica is isolated, if it is
 	NodesSeen           uint32 `json:"nodes_seen"`
 	Nodes               uint32 `json:"nodes"`
-	PeersOut            uint32 `json:"peers_out"` // left out of reads because they failed lately
+	UnhealthyPeers      uint32 `json:"peers_out"` // peers skipped after recent failures
 	Claims              uint64 `json:"claims"`
 	MaxClaims           uint64 `json:"max_claims"`
 	PendingClaims       uint64 `json:"pending_claims"`
 	RefusedClaimBatches uint64 `json:"refused_claim_batches"`
-	UnclaimedBlocks     uint64 `json:"unclaimed_blocks"` // of this node: the directory has no room for them
+	UnclaimedBlocks     uint64 `json:"unclaimed_blocks"` // local blocks that do not fit the directory
 }
 
-func clusterOf(c *kvtierv1.ClusterStatus) *ClusterStatus {
+func decodeCluster(c *kvtierv1.ClusterStatus) *ClusterStatus {
 	if c == nil {
 		return nil
 	}
 	return &ClusterStatus{
 		Cluster: c.GetCluster(), Name: c.GetName(), PeerAddress: c.GetPeerAddress(), Leader: hex.EncodeToString(c.GetLeader()), Role: c.GetRole(),
 		Voter: c.GetVoter(), Voters: c.GetVoters(), Replicas: c.GetReplicas(), Applied: c.GetApplied(), Behind: c.GetBehind(), Stalled: c.GetStalled(),
-		NodesSeen: c.GetNodesSeen(), Nodes: c.GetNodes(), PeersOut: c.GetPeersOut(), Claims: c.GetClaims(), MaxClaims: c.GetMaxClaims(),
+		NodesSeen: c.GetNodesSeen(), Nodes: c.GetNodes(), UnhealthyPeers: c.GetPeersOut(), Claims: c.GetClaims(), MaxClaims: c.GetMaxClaims(),
 		PendingClaims: c.GetPendingClaims(), RefusedClaimBatches: c.GetRefusedClaimBatches(), UnclaimedBlocks: c.GetUnclaimedBlocks(),
 	}
 }
 
-// NodeStatus is one node of the cluster.
+// NodeStatus describes a cluster member.
 type NodeStatus struct {
 	Node        string       `json:"node"` // id, hex
 	Name        string       `json:"name"`
 	Incarnation uint64       `json:"incarnation"`
 	State       string       `json:"state"`     // "up", "down", "draining", "left" or "unknown"
 	SinceS      float64      `json:"since_s"`   // time in that state; 0: not known
-	Seen        bool         `json:"seen"`      // it answers gossip
-	Reachable   bool         `json:"reachable"` // it is not left out of reads
-	Self        bool         `json:"self"`      // it is the node that answers
+	Seen        bool         `json:"seen"`      // responds to gossip
+	Reachable   bool         `json:"reachable"` // used as a source for reads
+	Self        bool         `json:"self"`      // the node that was queried
 	Leader      bool         `json:"leader"`
 	PeerAddress string       `json:"peer_address"`
 	RPCAddress  string       `json:"rpc_address"`
 	Claims      uint64       `json:"claims"`
-	DistanceUS  float64      `json:"distance_us"` // of a round trip; 0: not known
-	Tiers       []TierStatus `json:"tiers"`       // none: it did not answer in time
+	DistanceUS  float64      `json:"distance_us"` // round-trip time; 0 if unknown
+	Tiers       []TierStatus `json:"tiers"`       // empty if the node did not respond
 	Traffic     NodeTraffic  `json:"traffic"`
-	Problems    []string     `json:"problems"` // a line each, with what to do
+	Problems    []string     `json:"problems"` // one line each, with a suggested fix
 }
 
-// NodeTraffic is what a node serves: what there is now, and counts since its start. Zero:
-// it did not answer in time.
+// NodeTraffic holds a node's current load and its counters since startup. It is zero if the node
+// did not respond.
 type NodeTraffic struct {
-	Attachments     uint32 `json:"attachments"` // engines that are attached
-	Leases          uint64 `json:"leases"`      // that they hold
+	Attachments     uint32 `json:"attachments"`
+	Leases          uint64 `json:"leases"`
 	Fetches         uint64 `json:"fetches"`
-	RequestedBlocks uint64 `json:"requested_blocks"` // by fetches
-	MissedBlocks    uint64 `json:"missed_blocks"`    // of these, those not granted
-	RemoteBytes     uint64 `json:"remote_bytes"`     // of pages that came from other nodes
+	RequestedBlocks uint64 `json:"requested_blocks"`
+	MissedBlocks    uint64 `json:"missed_blocks"`
+	RemoteBytes     uint64 `json:"remote_bytes"` // fetched from peers
 }
 
-// Nodes lists the nodes of the cluster, as the node sees them.
+// Nodes lists the cluster's members, as seen by the queried node.
 func (a *Admin) Nodes(ctx context.Context) ([]NodeStatus, error) {
-	resp, err := ask(ctx, a, "nodes", a.service.ListNodes, &kvtierv1.ListNodesRequest{})
+	resp, err := callUnary(ctx, a, "nodes", a.service.ListNodes, &kvtierv1.ListNodesRequest{})
 	if err != nil {
 		return nil, err
 	}
@@ -92,7 +92,7 @@ func (a *Admin) Nodes(ctx context.Context) ([]NodeStatus, error) {
 		out[i] = NodeStatus{
 			Node: hex.EncodeToString(n.GetNode()), Name: n.GetName(), Incarnation: n.GetIncarnation(), State: n.GetState(), Seen: n.GetSeen(),
 			Reachable: n.GetReachable(), Self: n.GetSelf(), Leader: n.GetLeader(), PeerAddress: n.GetPeerAddress(), RPCAddress: n.GetRpcAddress(),
-			Claims: n.GetClaims(), DistanceUS: float64(n.GetDistance().AsDuration()) / float64(time.Microsecond), Tiers: tiersOf(n.GetTiers()), Problems: append([]string{}, n.GetProblems()...),
+			Claims: n.GetClaims(), DistanceUS: float64(n.GetDistance().AsDuration()) / float64(time.Microsecond), Tiers: decodeTiers(n.GetTiers()), Problems: append([]string{}, n.GetProblems()...),
 		}
 		t := n.GetTraffic()
 		out[i].Traffic = NodeTraffic{Attachments: t.GetAttachments(), Leases: t.GetLeases(), Fetches: t.GetFetches(),
@@ -104,35 +104,35 @@ func (a *Admin) Nodes(ctx context.Context) ([]NodeStatus, error) {
 	return out, nil
 }
 
-// ExplainRequest names blocks by Names, or by Tokens, of which the names are made by
-// the hash algorithm of the namespace.
+// ExplainRequest selects blocks by Hashes, or by Tokens, which the node hashes with the namespace's
+// algorithm.
 type ExplainRequest struct {
-	Namespace paging.NamespaceID // zero: the one that has the first block
-	Names     []paging.BlockHash // in chain order
+	Namespace paging.NamespaceID // zero selects the namespace that has the first block
+	Hashes    []paging.BlockHash // in chain order
 	Tokens    []uint32
 }
 
-// Explanation says of blocks why they are hits, or are not.
+// Explanation reports why blocks hit or miss the cache.
 type Explanation struct {
 	Namespace string             `json:"namespace"` // id, hex
 	Tenant    string             `json:"tenant"`
 	Model     string             `json:"model"`
-	Usable    uint32             `json:"usable_blocks"` // of the prefix, over all nodes that can be reached
+	Usable    uint32             `json:"usable_blocks"` // prefix length across all reachable nodes
 	Blocks    []BlockExplanation `json:"blocks"`
 }
 
-// BlockExplanation is that of one block.
+// BlockExplanation is the result for one block.
 type BlockExplanation struct {
-	Name    string   `json:"name"`    // hex
+	Name    string   `json:"name"`    // block hash, hex
 	Verdict string   `json:"verdict"` // such as "hit_here" or "evicted"
-	Text    string   `json:"text"`    // the same in a sentence
-	Nodes   []string `json:"nodes"`   // that hold a part of it
+	Text    string   `json:"text"`    // the verdict as a sentence
+	Nodes   []string `json:"nodes"`   // nodes that hold any of its parts
 }
 
-// Namespace finds the one namespace known to the node, or to its cluster, whose id begins
-// with these hex digits. Errors: paging.ErrInvalid for what is no hex, or means several;
-// paging.ErrUnknownNamespace.
+// Namespace resolves a hex prefix to a namespace ID. It returns ErrInvalid if the prefix is
+// malformed or ambiguous, and ErrUnknownNamespace if nothing matches.
 func (a *Admin) Namespace(ctx context.Context, digits string) (id paging.NamespaceID, err error) {
+	// The node matches whole bytes. A trailing odd digit is checked against its response.
 	even := digits[:len(digits)&^1]
 	prefix, err := hex.DecodeString(even)
 	if len(digits) < 4 || len(digits) > 2*len(id) || err != nil || strings.Trim(digits, "0123456789abcdefABCDEF") != "" {
@@ -141,7 +141,7 @@ func (a *Admin) Namespace(ctx context.Context, digits string) (id paging.Namespa
 	if len(prefix) == len(id) {
 		return paging.NamespaceID(prefix), nil
 	}
-	resp, err := ask(ctx, a, "namespace "+digits, a.service.Explain, &kvtierv1.ExplainRequest{NamespaceId: prefix})
+	resp, err := callUnary(ctx, a, "namespace "+digits, a.service.Explain, &kvtierv1.ExplainRequest{NamespaceId: prefix})
 	if err != nil {
 		return id, err
 	}
@@ -152,19 +152,17 @@ func (a *Admin) Namespace(ctx context.Context, digits string) (id paging.Namespa
 	return paging.NamespaceID(full), nil
 }
 
-// Explain asks why blocks are hits, or are not.
+// Explain reports why blocks hit or miss the cache.
 func (a *Admin) Explain(ctx context.Context, r ExplainRequest) (*Explanation, error) {
 	req := &kvtierv1.ExplainRequest{}
 	if r.Namespace != (paging.NamespaceID{}) {
 		req.NamespaceId = r.Namespace[:]
 	}
-	for i := range r.Names {
-		req.BlockHashes = append(req.BlockHashes, r.Names[i][:]...)
-	}
+	req.BlockHashes = paging.PackHashes(r.Hashes)
 	for _, t := range r.Tokens {
 		req.Tokens = binary.LittleEndian.AppendUint32(req.Tokens, t)
 	}
-	resp, err := ask(ctx, a, "explain", a.service.Explain, req)
+	resp, err := callUnary(ctx, a, "explain", a.service.Explain, req)
 	if err != nil {
 		return nil, err
 	}
@@ -180,17 +178,16 @@ func (a *Admin) Explain(ctx context.Context, r ExplainRequest) (*Explanation, er
 	return out, nil
 }
 
-// SaveSnapshot writes the directory of the cluster, as the node has it, to w. The call
-// is bounded by ctx.
+// SaveSnapshot writes the node's replica of the cluster directory to w. Only ctx limits the call.
 func (a *Admin) SaveSnapshot(ctx context.Context, w io.Writer) (bytes int64, err error) {
 	stream, err := a.service.SaveSnapshot(ctx, &kvtierv1.SaveSnapshotRequest{})
 	for err == nil {
-		var piece *kvtierv1.SaveSnapshotResponse
-		if piece, err = stream.Recv(); err != nil {
+		var chunk *kvtierv1.SaveSnapshotResponse
+		if chunk, err = stream.Recv(); err != nil {
 			break
 		}
 		var n int
-		n, err = w.Write(piece.GetData())
+		n, err = w.Write(chunk.GetData())
 		bytes += int64(n)
 		if err != nil {
 			return bytes, fmt.Errorf("save snapshot: %w", err)
@@ -202,21 +199,21 @@ func (a *Admin) SaveSnapshot(ctx context.Context, w io.Writer) (bytes int64, err
 	return bytes, fmt.Errorf("save snapshot: %w", kvstatus.Err(err))
 }
 
-// snapshotPiece is how much of a snapshot is sent in one message.
-const snapshotPiece = 256 << 10
+// snapshotChunkBytes is the amount of snapshot data per message.
+const snapshotChunkBytes = 256 << 10
 
-// RestoreSnapshot replaces the directory of the cluster by the one in r, which the
-// leader takes. The call is bounded by ctx.
+// RestoreSnapshot replaces the cluster directory with the snapshot in r, which is applied by the
+// leader. Only ctx limits the call.
 func (a *Admin) RestoreSnapshot(ctx context.Context, r io.Reader) (nodes uint32, claims uint64, err error) {
 	stream, err := a.service.RestoreSnapshot(ctx)
 	if err != nil {
 		return 0, 0, fmt.Errorf("restore snapshot: %w", kvstatus.Err(err))
 	}
-	buf := make([]byte, snapshotPiece)
+	buf := make([]byte, snapshotChunkBytes)
 	for {
 		n, err := r.Read(buf)
 		if n > 0 && stream.Send(&kvtierv1.RestoreSnapshotRequest{Data: buf[:n]}) != nil {
-			break // the answer says why
+			break // CloseAndRecv returns the real error
 		}
 		if errors.Is(err, io.EOF) {
 			break
@@ -232,31 +229,31 @@ func (a *Admin) RestoreSnapshot(ctx context.Context, r io.Reader) (nodes uint32,
 	return resp.GetNodes(), resp.GetClaims(), nil
 }
 
-// NodePrefix is how much of a chain one node has.
+// NodePrefix is the prefix of a chain that one node holds.
 type NodePrefix struct {
-	Node         string       // id, hex
-	Name         string       // for people
-	Address      string       // of gRPC; "": it has none
-	Usable       int          // blocks of the usable prefix
-	UsableTokens int64        // tokens of them
-	Tiers        map[Tier]int // blocks before the first one that needs a tier slower than this; empty: not known
+	Node         string // id, hex
+	Name         string
+	Address      string       // gRPC address, if any
+	Usable       int          // prefix length in blocks
+	UsableTokens int64        // prefix length in tokens
+	Tiers        map[Tier]int // prefix length servable from each tier or faster; empty if unknown
 }
 
-// Locate tells how much of a chain each node of the cluster has, the longest first,
-// and how long the prefix is that a Fetch could serve: what a router needs to choose
-// a node. With claimsOnly nobody is asked. At most 4,096 blocks.
-func (c *Client) Locate(ctx context.Context, ns paging.NamespaceID, names []paging.BlockHash, claimsOnly bool) (nodes []NodePrefix, usable int, err error) {
-	packed, err := pack(names)
+// Locate helps a router choose a node. It returns each node's prefix of the chain, longest first,
+// and the length that a Fetch could serve from the whole cluster. With claimsOnly it uses only the
+// directory and queries no peers. It accepts up to 4,096 blocks.
+func (c *Client) Locate(ctx context.Context, ns paging.NamespaceID, hashes []paging.BlockHash, claimsOnly bool) (nodes []NodePrefix, usable int, err error) {
+	packed, err := packHashes(hashes)
 	if err != nil {
 		return nil, 0, fmt.Errorf("locate: %w", err)
 	}
-	l, err := c.up()
+	l, err := c.currentLink()
 	if err != nil {
 		return nil, 0, fmt.Errorf("locate: %w", err)
 	}
 	var resp *kvtierv1.LocateResponse
-	err = l.unary(ctx, "locate", c.cfg.CallTimeout, func(ctx context.Context) (err error) {
-		resp, err = kvtierv1.NewClusterServiceClient(l.conn).Locate(ctx, &kvtierv1.LocateRequest{NamespaceId: ns[:], BlockHashes: packed, ClaimsOnly: claimsOnly})
+	err = l.Unary(ctx, "locate", c.cfg.CallTimeout, func(ctx context.Context) (err error) {
+		resp, err = kvtierv1.NewClusterServiceClient(l.GRPC).Locate(ctx, &kvtierv1.LocateRequest{NamespaceId: ns[:], BlockHashes: packed, ClaimsOnly: claimsOnly})
 		return err
 	})
 	if err != nil {
@@ -265,7 +262,7 @@ func (c *Client) Locate(ctx context.Context, ns paging.NamespaceID, names []pagi
 	for _, n := range resp.GetNodes() {
 		p := NodePrefix{
 			Node: hex.EncodeToString(n.GetNode()), Name: n.GetName(), Address: n.GetRpcAddress(),
-			Usable: int(n.GetUsableBlocks()), UsableTokens: int64(n.GetUsableTokens()), Tiers: map[Tier]int{}, //nolint:gosec // tokens of one prompt
+			Usable: int(n.GetUsableBlocks()), UsableTokens: int64(n.GetUsableTokens()), Tiers: map[Tier]int{},
 		}
 		for _, t := range n.GetTiers() {
 			p.Tiers[Tier(t.GetTier())] += int(t.GetBlocks())

@@ -1,6 +1,7 @@
 package client
 
 import (
+	"cmp"
 	"context"
 	"crypto/tls"
 	"errors"
@@ -17,110 +18,93 @@ import (
 	"github.com/kvtier/kvtier/proto/kvstatus"
 )
 
-// Config says which node a client uses and who the client is. One of Socket and
-// Address is given. The zero value of every other field is the stated default.
+// Config configures a Client. Exactly one of Socket and Address must be set. All other fields are
+// optional.
 type Config struct {
-	// Socket is the path of the node's gRPC socket: the client attaches, and
-	// pages are read and written in place.
+	// Socket is the path of a local node's gRPC socket. Pages are read and written in shared
+	// memory.
 	Socket string
-	// Address is host:port of the node's gRPC listener for a client on another
-	// machine: the bytes of pages are streamed into and out of private memory.
+	// Address is the host:port of a remote node. Pages are streamed to and from private memory.
 	Address string
-	// TLS is used with Address. nil: plaintext, and then Token may go to a
-	// loopback address only.
+	// TLS secures the connection to Address. Without it, Token may only be sent to a loopback
+	// address.
 	TLS *tls.Config
-	// Token is sent as bearer token with each call. Empty: the node decides the
-	// tenant by other means.
+	// Token is a bearer token that selects the tenant. If it is empty, the node identifies the
+	// tenant by other means, such as the user ID.
 	Token string
 
-	// Engine and EngineVersion are for people, at most 64 bytes each.
+	// Engine and EngineVersion appear in the node's status. Each may have up to 64 bytes.
 	Engine, EngineVersion string
-	// Group and GroupSecret (16 to 64 bytes) make this attachment a member of a
-	// group that shares the decisions of Fetch. Empty: no group.
+	// Group and GroupSecret (16 to 64 bytes) identify the processes of one engine, which can share
+	// the result of a fetch. See Client.Adopt.
 	Group       string
 	GroupSecret []byte
-	// Ranks of the layout that this process reads and writes. Empty: all.
+	// Ranks lists the ranks that this process reads and writes. Empty means all.
 	Ranks []uint32
 
-	// DevicePool asks for the memory of the node's HBM tier, if it has one: leases
-	// with Wanted TierHBM lie there (Socket only). See Client.Pool.
+	// DevicePool requests access to the node's HBM tier, if it has one. It requires Socket. See
+	// Client.Pool.
 	DevicePool bool
-	// WorkingBytes is the memory on the device that this client writes, beside the
-	// pool: where Reserve with Tier TierHBM puts pages. 0: none.
-	WorkingBytes int64
-	// Fences asks for fence slots: see Client.Fences.
+	// DeviceStagingBytes is the size of the writable device memory used by reservations with TierHBM.
+	DeviceStagingBytes int64
+	// Fences requests fence slots. See Client.Fences.
 	Fences bool
 
-	// StagingBytes is the memory for pages being written: asked of the node with
-	// Socket (0: the node's default), private with Address (0: 64 MiB).
+	// StagingBytes is the size of the memory for uncommitted pages. The default is chosen by the
+	// node with Socket, and is 64 MiB with Address.
 	StagingBytes int64
-	// PrivateBytes bounds the memory of leases that hold private copies of pages
-	// (Address only): a Fetch is cut to what fits. What was released stays for the
-	// next Fetch, inside the same bound. 0: 1 GiB.
+	// PrivateBytes limits the memory for streamed leases, including cached free buffers. A Fetch is
+	// truncated to fit. The default is 1 GiB.
 	PrivateBytes int64
 
-	// PrefillRate is how many tokens a second the engine computes; 0: not known. With it an
-	// operator is told whether moving a session is cheaper than computing it anew.
+	// PrefillRate is the engine's prefill speed in tokens per second, or 0 if unknown. The node
+	// uses it to compare the cost of migrating a session with recomputing it.
 	PrefillRate float64
 
-	// CallTimeout bounds each call whose context has no deadline, beside the time
-	// that the request itself gives the node. Streams of pages are bounded by their
-	// context and by the time between two pieces, which a durable Commit with a deadline
-	// may take up to. 0: 5 s.
+	// CallTimeout limits calls whose context has no deadline, on top of any timeout in the request.
+	// It is also the idle timeout of page streams, except that a durable Commit may be idle until
+	// its context's deadline. The default is 5 s.
 	CallTimeout time.Duration
-	// StallTimeout is the silence of a node that is being asked after which calls
-	// fail at once until it is heard again. 0: 48 ms. Raise it if short freezes
-	// of the whole machine are normal, up to what a request may be held up. With
-	// Address twice the time of the way to the node and back is added.
+	// StallTimeout is how long the node may be silent, with calls in flight, before the circuit
+	// breaker opens. Raise it if the machine often pauses briefly. With Address, twice the
+	// round-trip time is added. The default is 48 ms.
 	StallTimeout time.Duration
-	// DialTimeout bounds one try to attach. 0: 2 s.
+	// DialTimeout limits one connection attempt. The default is 2 s.
 	DialTimeout time.Duration
-	// Dial makes the connections to Address: from another network namespace, or
-	// through a tunnel. The calls of a client overlap. nil: net.Dialer.
+	// Dial opens connections to Address, for example through a tunnel. It may be called
+	// concurrently. The default is a net.Dialer.
 	Dial func(ctx context.Context, network, address string) (net.Conn, error)
-	// MaxHold bounds the time over which a held lease is renewed by itself. 0: 10 min.
+	// MaxHold limits how long a lease is renewed automatically. The default is 10 minutes.
 	MaxHold time.Duration
-	// UnaryCalls makes Fetch, Adopt, Release and Renew unary calls instead of
-	// messages on the attachment stream: slower, for comparison.
+	// UnaryCalls sends Fetch, Adopt, Release and Renew as unary RPCs instead of over the Attach
+	// stream. This is slower and is meant for benchmarks.
 	UnaryCalls bool
 
-	// Logger gets changes of state. nil: nothing is logged.
+	// Logger receives connection state changes. Nothing is logged if it is nil.
 	Logger *slog.Logger
 
-	pool mem.BufferPool // of received frames; tests give one that spoils what it gets back
+	pool mem.BufferPool // for received frames; replaced in tests
 }
 
 const (
-	defaultStaging      = 64 << 20
-	defaultPrivate      = 1 << 30
-	defaultCallTimeout  = 5 * time.Second
-	defaultStallTimeout = 48 * time.Millisecond
-	defaultDialTimeout  = 2 * time.Second
-	defaultMaxHold      = 10 * time.Minute
+	defaultStaging     = 64 << 20
+	defaultPrivate     = 1 << 30
+	defaultDialTimeout = 2 * time.Second
+	defaultMaxHold     = 10 * time.Minute
 )
 
 func (c Config) withDefaults() Config {
 	if c.Address != "" && c.StagingBytes == 0 {
 		c.StagingBytes = defaultStaging
 	}
-	if c.PrivateBytes == 0 {
-		c.PrivateBytes = defaultPrivate
-	}
-	for _, d := range []struct {
-		field *time.Duration
-		value time.Duration
-	}{
-		{&c.CallTimeout, defaultCallTimeout},
-		{&c.StallTimeout, defaultStallTimeout},
-		{&c.DialTimeout, defaultDialTimeout},
-		{&c.MaxHold, defaultMaxHold},
-	} {
-		if *d.field == 0 {
-			*d.field = d.value
-		}
-	}
+	c.PrivateBytes = cmp.Or(c.PrivateBytes, defaultPrivate)
+	c.CallTimeout = cmp.Or(c.CallTimeout, DefaultCallTimeout)
+	c.StallTimeout = cmp.Or(c.StallTimeout, DefaultStallTimeout)
+	c.DialTimeout = cmp.Or(c.DialTimeout, defaultDialTimeout)
+	c.MaxHold = cmp.Or(c.MaxHold, defaultMaxHold)
+
 	if c.pool == nil {
-		c.pool = newFramePool()
+		c.pool = NewFramePool()
 	}
 	if c.Logger == nil {
 		c.Logger = slog.New(slog.DiscardHandler)
@@ -130,20 +114,21 @@ func (c Config) withDefaults() Config {
 	return c
 }
 
-// validate reports everything that is wrong, each with its field.
+// DefaultCallTimeout is the default for Options.CallTimeout.
+const DefaultCallTimeout = 5 * time.Second
+
+// DefaultStallTimeout keeps the delay that a hung node adds to a request below 50 ms.
+const DefaultStallTimeout = 48 * time.Millisecond
+
+func (c *Config) endpoint() Endpoint {
+	return Endpoint{Socket: c.Socket, Address: c.Address, TLS: c.TLS, Token: c.Token, Dialer: c.Dial, Buffers: c.pool}
+}
+
+// validate reports all invalid fields at once.
 func (c *Config) validate() error {
-	var errs []error
+	errs := []error{c.endpoint().Validate()}
 	bad := func(format string, args ...any) {
 		errs = append(errs, fmt.Errorf("client config: "+format+": %w", append(args, paging.ErrInvalid)...))
-	}
-	if (c.Socket == "") == (c.Address == "") {
-		bad("give one of Socket and Address")
-	}
-	if c.TLS != nil && c.Address == "" {
-		bad("TLS is for Address only")
-	}
-	if c.Token != "" && c.Address != "" && c.TLS == nil && !loopback(c.Address) {
-		bad("a Token for %s needs TLS: it would be sent in the clear", c.Address)
 	}
 	for name, s := range map[string]string{"Engine": c.Engine, "EngineVersion": c.EngineVersion, "Group": c.Group} {
 		if len(s) > kvstatus.MaxNameBytes {
@@ -154,21 +139,21 @@ func (c *Config) validate() error {
 		bad("GroupSecret has %d bytes, want %d to %d", n, kvstatus.MinSecretBytes, kvstatus.MaxSecretBytes)
 	}
 	if c.Group == "" && len(c.GroupSecret) > 0 {
-		bad("GroupSecret without Group")
+		bad("GroupSecret requires Group")
 	}
-	if c.StagingBytes < 0 || c.PrivateBytes < 0 || c.WorkingBytes < 0 {
-		bad("StagingBytes, PrivateBytes and WorkingBytes are not negative")
+	if c.StagingBytes < 0 || c.PrivateBytes < 0 || c.DeviceStagingBytes < 0 {
+		bad("StagingBytes, PrivateBytes and DeviceStagingBytes must not be negative")
 	}
-	if !(c.PrefillRate >= 0) || math.IsInf(c.PrefillRate, 0) { // NaN included
-		bad("PrefillRate is %v, want tokens a second, or 0", c.PrefillRate)
+	if !(c.PrefillRate >= 0) || math.IsInf(c.PrefillRate, 0) { // also rejects NaN
+		bad("PrefillRate is %v, want tokens per second or 0", c.PrefillRate)
 	}
 	if c.CallTimeout < 0 || c.StallTimeout < 0 || c.DialTimeout < 0 || c.MaxHold < 0 {
-		bad("timeouts are not negative")
+		bad("timeouts must not be negative")
 	}
 	return errors.Join(errs...)
 }
 
-func loopback(address string) bool {
+func isLoopback(address string) bool {
 	host, _, err := net.SplitHostPort(address)
 	if err != nil {
 		return false

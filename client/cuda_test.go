@@ -1,4 +1,4 @@
-//go:build linux && amd64 && !nocuda
+//go:build e2e && linux && amd64 && !nocuda
 
 package client_test
 
@@ -17,6 +17,7 @@ import (
 	"github.com/kvtier/kvtier/gpu"
 	"github.com/kvtier/kvtier/gpu/cuda"
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/paging/testutil"
 	"github.com/kvtier/kvtier/server"
 	"github.com/kvtier/kvtier/server/attach"
 	"github.com/kvtier/kvtier/server/config"
@@ -33,7 +34,8 @@ type cudaTier struct {
 
 func (t *cudaTier) Close() error { return errors.Join(t.Arena.Close(), t.device.Close()) }
 
-// cudaDrivers are tiers on the CUDA driver without a GPU, with RAM registered there.
+// cudaDrivers returns tiers that use the stub CUDA driver, with the RAM tier registered as host
+// memory.
 func cudaDrivers(library string) server.Drivers {
 	d := servertest.Drivers()
 	var pool *hbm.Arena
@@ -53,35 +55,28 @@ func cudaDrivers(library string) server.Drivers {
 	return d
 }
 
-// The whole way on CUDA, with the driver without a GPU (gpu/cuda/testdata/stub):
-// pages come up, the engine imports the extents into its own device by their
-// descriptors, reads the slots there, fills working pages that are committed on the
-// device, and decodes over both.
-func TestCUDAFromEndToEnd(t *testing.T) {
-	library := filepath.Join(t.TempDir(), "libcuda.so.1")
-	build := exec.CommandContext(t.Context(), "testdata/stub/build.sh", library, "kernels")
-	build.Dir = "../gpu/cuda"
-	if out, err := build.CombinedOutput(); err != nil {
-		t.Fatalf("build the stub driver (needs g++): %v\n%s", err, out)
-	}
+// Runs the full CUDA path on the stub driver (gpu/cuda/testdata/stub): promote pages, import their
+// extents, read them in place, commit from device staging, and run attention over both.
+func TestCUDAEndToEnd(t *testing.T) {
+	library := cudaStub(t)
 	cfg := servertest.Config(t)
 	cfg.HBMBytes = 64 << 20
 	n := servertest.Start(t, cfg, cudaDrivers(library))
-	near := daemonFaces(n)[false]
-	near.DevicePool, near.WorkingBytes, near.Fences = true, 2<<20, true
+	near := daemonConfigs(n)[false]
+	near.DevicePool, near.DeviceStagingBytes, near.Fences = true, 2<<20, true
 	c := open(t, near)
 	ns := register(t, c)
 	names := chain(1, 6)
 	write(t, c, ns, names)
 	e := newCUDAEngine(t, library, c)
-	lease := fetchUp(t, c, ns, names)
+	lease := fetchToHBM(t, c, ns, names)
 	e.check(lease, names)
 	if err := lease.Release(t.Context()); err != nil {
 		t.Error(err)
 	}
 
 	fresh := chain(2, 5)
-	a, err := c.Reserve(t.Context(), client.ReserveRequest{Namespace: ns, Names: fresh, Tier: client.TierHBM})
+	a, err := c.Reserve(t.Context(), client.ReserveRequest{Namespace: ns, Hashes: fresh, Tier: client.TierHBM})
 	if err != nil || a.Rows() != 5 {
 		t.Fatalf("%v", err)
 	}
@@ -96,26 +91,42 @@ func TestCUDAFromEndToEnd(t *testing.T) {
 	if out, err := a.Commit(t.Context(), client.CommitOptions{}); err != nil || out[4] != client.OutcomeCommitted {
 		t.Fatalf("%v, %v", out, err)
 	}
-	up := fetchUp(t, c, ns, fresh)
+	up := fetchToHBM(t, c, ns, fresh)
 	if up.Usable != 5 || up.Tiers[0] != client.TierHBM {
 		t.Errorf("%d blocks from %v after a commit on the device", up.Usable, up.Tiers)
 	}
 	e.check(up, fresh)
-	e.foreign(ns)
-	e.fenced(ns, chain(3, 3))
-	e.region(ns, chain(4, 5))
-	e.tensors(library, ns, chain(6, 5))
+	e.checkInvalidRegion(ns)
+	e.checkFences(ns, chain(3, 3))
+	e.checkRegion(ns, chain(4, 5))
+	e.checkIPCRegion(library, ns, chain(6, 5))
 	kv := chain(5, 6)
-	attend(t, c, kv, writeKV(t, c, kv), e.stream, e.host, e.at)
+	attend(t, c, kv, writeKV(t, c, kv), e.stream, e.host, e.deviceAddr)
 	down := fetch(t, c, ns, fresh)
 	if err := errors.Join(readAll(down, fresh, 2), down.Release(t.Context()), up.Release(t.Context())); err != nil {
 		t.Error(err)
 	}
 	e.close()
-	eventually(t, "no lease waits", func() bool { return n.Metrics().FencedLeases == 0 && n.Metrics().Leases == 0 })
+	testutil.Eventually(t, "no lease waits", func() bool { return n.Metrics().FencedLeases == 0 && n.Metrics().Leases == 0 })
 }
 
-// cudaEngine is an engine with a device of its own.
+// cudaStub returns the path of a private copy of the stub driver, which it builds unless
+// KVTIER_CUDA_STUB names one. Each copy has its own state when loaded.
+func cudaStub(t *testing.T) string {
+	t.Helper()
+	library := filepath.Join(t.TempDir(), "libcuda.so.1")
+	cmd := exec.CommandContext(t.Context(), "testdata/stub/build.sh", library, "kernels")
+	cmd.Dir = "../gpu/cuda"
+	if prebuilt := os.Getenv("KVTIER_CUDA_STUB"); prebuilt != "" {
+		cmd = exec.CommandContext(t.Context(), "cp", prebuilt, library)
+	}
+	if out, err := cmd.CombinedOutput(); err != nil {
+		t.Fatalf("prepare the stub driver (building it needs g++): %v\n%s", err, out)
+	}
+	return library
+}
+
+// cudaEngine simulates an engine with its own CUDA device handle.
 type cudaEngine struct {
 	t       *testing.T
 	c       *client.Client
@@ -146,8 +157,8 @@ func newCUDAEngine(t *testing.T, library string, c *client.Client) *cudaEngine {
 	return e
 }
 
-// at is where the engine's device sees a slot.
-func (e *cudaEngine) at(s paging.Slot, access gpu.Access) gpu.Addr {
+// deviceAddr returns the device address of a slot in the engine's address space.
+func (e *cudaEngine) deviceAddr(s paging.Slot, access gpu.Access) gpu.Addr {
 	e.t.Helper()
 	pool, err := e.c.Pool()
 	if err != nil {
@@ -163,10 +174,10 @@ func (e *cudaEngine) at(s paging.Slot, access gpu.Access) gpu.Addr {
 		}
 		bytes := pool.ExtentBytes
 		if access == gpu.ReadWrite {
-			bytes = pool.WorkingBytes
+			bytes = pool.DeviceStagingBytes
 		}
 		if e.space == nil {
-			if e.space, err = e.device.Reserve(int64(pool.Places)*pool.ExtentBytes + pool.WorkingBytes); err != nil {
+			if e.space, err = e.device.Reserve(int64(pool.MaxExtents)*pool.ExtentBytes + pool.DeviceStagingBytes); err != nil {
 				e.t.Fatal(err)
 			}
 		}
@@ -182,7 +193,7 @@ func (e *cudaEngine) at(s paging.Slot, access gpu.Access) gpu.Addr {
 func (e *cudaEngine) put(s paging.Slot, page []byte) {
 	e.t.Helper()
 	copy(e.bytes, page)
-	err := e.stream.Copy([]gpu.Copy{{Dst: e.at(s, gpu.ReadWrite), Src: e.host.Addr(), Bytes: int64(len(page))}})
+	err := e.stream.Copy([]gpu.Copy{{Dst: e.deviceAddr(s, gpu.ReadWrite), Src: e.host.Addr(), Bytes: int64(len(page))}})
 	if err := errors.Join(err, gpu.Sync(e.t.Context(), e.stream)); err != nil {
 		e.t.Fatal(err)
 	}
@@ -197,7 +208,7 @@ func (e *cudaEngine) check(lease *client.Lease, names []paging.BlockHash) {
 			if !ok {
 				e.t.Fatalf("no slot of row %d part %d", row, part)
 			}
-			err := e.stream.Copy([]gpu.Copy{{Dst: e.host.Addr(), Src: e.at(slot, gpu.ReadOnly), Bytes: int64(slot.Bytes)}})
+			err := e.stream.Copy([]gpu.Copy{{Dst: e.host.Addr(), Src: e.deviceAddr(slot, gpu.ReadOnly), Bytes: int64(slot.Bytes)}})
 			if err := errors.Join(err, gpu.Sync(e.t.Context(), e.stream), checkPage(name, part, e.bytes[:slot.Bytes])); err != nil {
 				e.t.Fatal(err)
 			}
@@ -205,17 +216,16 @@ func (e *cudaEngine) check(lease *client.Lease, names []paging.BlockHash) {
 			if !ok || view.Bytes() != nil {
 				e.t.Errorf("row %d part %d: a view of device memory: %v", row, part, ok)
 			}
-			if err := view.Close(); err != nil { // the generation is compared all the same
+			if err := view.Close(); err != nil { // still checks the generation
 				e.t.Error(err)
 			}
 		}
 	}
 }
 
-// fenced commits pages that the device has not written when Commit is called, and
-// releases a lease of which the device still reads a page. The fence slots are
-// registered with the engine's device, which alone orders its part.
-func (e *cudaEngine) fenced(ns paging.NamespaceID, names []paging.BlockHash) {
+// checkFences commits pages before the device has written them, and releases a lease while the device is
+// still reading. Only the fences order these operations.
+func (e *cudaEngine) checkFences(ns paging.NamespaceID, names []paging.BlockHash) {
 	e.t.Helper()
 	fences, err := e.c.Fences(e.t.Context())
 	if err != nil {
@@ -227,7 +237,7 @@ func (e *cudaEngine) fenced(ns paging.NamespaceID, names []paging.BlockHash) {
 	}
 	const gate, written, read = 0, 1, 2
 	at := func(slot int) gpu.Addr { return slots.Addr() + gpu.Addr(8*slot) }
-	a, err := e.c.Reserve(e.t.Context(), client.ReserveRequest{Namespace: ns, Names: names, Tier: client.TierHBM})
+	a, err := e.c.Reserve(e.t.Context(), client.ReserveRequest{Namespace: ns, Hashes: names, Tier: client.TierHBM})
 	if err != nil || a.Rows() != len(names) {
 		e.t.Fatal(err)
 	}
@@ -237,7 +247,7 @@ func (e *cudaEngine) fenced(ns paging.NamespaceID, names []paging.BlockHash) {
 		for part := range 2 {
 			slot, _ := a.Slot(row, part)
 			fillPage(name, part, e.bytes[offset:offset+int(slot.Bytes)])
-			errs = append(errs, e.stream.Copy([]gpu.Copy{{Dst: e.at(slot, gpu.ReadWrite), Src: e.host.Addr() + gpu.Addr(offset), Bytes: int64(slot.Bytes)}}))
+			errs = append(errs, e.stream.Copy([]gpu.Copy{{Dst: e.deviceAddr(slot, gpu.ReadWrite), Src: e.host.Addr() + gpu.Addr(offset), Bytes: int64(slot.Bytes)}}))
 			offset += int(slot.Bytes)
 		}
 	}
@@ -258,13 +268,13 @@ func (e *cudaEngine) fenced(ns paging.NamespaceID, names []paging.BlockHash) {
 	if err := errors.Join(gpu.Sync(e.t.Context(), e.stream), <-answer); err != nil {
 		e.t.Fatal(err)
 	}
-	lease := fetchUp(e.t, e.c, ns, names)
+	lease := fetchToHBM(e.t, e.c, ns, names)
 	if lease.Usable != len(names) || lease.Tiers[0] != client.TierHBM {
 		e.t.Errorf("%d blocks from %v", lease.Usable, lease.Tiers)
 	}
 	e.check(lease, names)
 	slot, _ := lease.Slot(0, 0)
-	err = errors.Join(e.stream.Await(at(gate), 2), e.stream.Copy([]gpu.Copy{{Dst: e.host.Addr(), Src: e.at(slot, gpu.ReadOnly), Bytes: int64(slot.Bytes)}}),
+	err = errors.Join(e.stream.Await(at(gate), 2), e.stream.Copy([]gpu.Copy{{Dst: e.host.Addr(), Src: e.deviceAddr(slot, gpu.ReadOnly), Bytes: int64(slot.Bytes)}}),
 		e.stream.Signal(at(read), 1), lease.ReleaseAfter(e.t.Context(), fences.At(read, 1)))
 	if err != nil {
 		e.t.Fatal(err)
@@ -281,11 +291,11 @@ func (e *cudaEngine) fenced(ns paging.NamespaceID, names []paging.BlockHash) {
 	}
 }
 
-// foreign registers a file that is no memory of the device: an error for this engine, and the tier goes on for all.
-func (e *cudaEngine) foreign(ns paging.NamespaceID) {
+// checkInvalidRegion registers a file that is not device memory, which must fail without affecting the tier.
+func (e *cudaEngine) checkInvalidRegion(ns paging.NamespaceID) {
 	e.t.Helper()
 	const bytes = 2 << 20
-	f, err := os.Create(filepath.Join(e.t.TempDir(), "no memory"))
+	f, err := os.Create(filepath.Join(e.t.TempDir(), "not-device-memory"))
 	if err != nil {
 		e.t.Fatal(err)
 	}
@@ -294,16 +304,16 @@ func (e *cudaEngine) foreign(ns paging.NamespaceID) {
 	}
 	request := client.RegionRequest{Namespace: ns, File: f, Bytes: bytes, Blocks: 1, Parts: []client.RegionPart{{Part: 1}}}
 	if _, err := e.c.RegisterRegion(e.t.Context(), request); !errors.Is(err, paging.ErrInvalid) {
-		e.t.Errorf("a file that is no memory of the device: %v", err)
+		e.t.Errorf("registering a regular file: %v", err)
 	}
 	if err := f.Close(); err != nil {
 		e.t.Error(err)
 	}
 }
 
-// region commits pages from an allocation of the engine and fetches them into other
-// blocks of it: part 0 in two pieces, part 1 in one.
-func (e *cudaEngine) region(ns paging.NamespaceID, names []paging.BlockHash) {
+// checkRegion commits pages from an engine allocation and fetches them into other blocks of it. Part 0
+// has two pieces and part 1 has one.
+func (e *cudaEngine) checkRegion(ns paging.NamespaceID, names []paging.BlockHash) {
 	e.t.Helper()
 	const blocks, page0, page1 = 16, 16 << 10, 4096
 	mem, err := e.device.Alloc(blocks*(page0+page1), gpu.Shared)
@@ -318,7 +328,7 @@ func (e *cudaEngine) region(ns paging.NamespaceID, names []paging.BlockHash) {
 		{Part: 0, BlockStride: page0 / 2, Pieces: 2, PieceStride: blocks * page0 / 2},
 		{Part: 1, Offset: blocks * page0, BlockStride: page1},
 	}}
-	other, err := e.c.RegisterRegion(e.t.Context(), request) // of the same allocation, as a K and a V may be
+	other, err := e.c.RegisterRegion(e.t.Context(), request) // K and V may share an allocation
 	if err != nil {
 		e.t.Fatal(err)
 	}
@@ -357,7 +367,7 @@ func (e *cudaEngine) region(ns paging.NamespaceID, names []paging.BlockHash) {
 		fillPage(name, 1, e.bytes[page0:][:page1])
 		pages(from[i], true)
 	}
-	a, err := e.c.Reserve(e.t.Context(), client.ReserveRequest{Namespace: ns, Names: names, Region: region, Blocks: from, Tier: client.TierHBM})
+	a, err := e.c.Reserve(e.t.Context(), client.ReserveRequest{Namespace: ns, Hashes: names, Region: region, Blocks: from, Tier: client.TierHBM})
 	if err != nil {
 		e.t.Fatal(err)
 	}
@@ -373,7 +383,7 @@ func (e *cudaEngine) region(ns paging.NamespaceID, names []paging.BlockHash) {
 		if err := errors.Join(e.stream.Fill(mem.Addr(), mem.Size(), 0), gpu.Sync(e.t.Context(), e.stream)); err != nil {
 			e.t.Fatal(err)
 		}
-		got, err := e.c.FetchInto(e.t.Context(), client.FetchIntoRequest{Namespace: ns, Names: names, Region: region, Blocks: to, Timeout: 20 * time.Second})
+		got, err := e.c.FetchInto(e.t.Context(), client.FetchIntoRequest{Namespace: ns, Hashes: names, Region: region, Blocks: to, Timeout: 20 * time.Second})
 		if err != nil || got.Usable != len(names) || got.Tiers[0] != tier {
 			e.t.Fatalf("from %v: %+v, %v", tier, got, err)
 		}
@@ -389,14 +399,14 @@ func (e *cudaEngine) region(ns paging.NamespaceID, names []paging.BlockHash) {
 	}
 }
 
-// tensors is region with memory of cudaMalloc, which leaves its process by a handle only.
-func (e *cudaEngine) tensors(library string, ns paging.NamespaceID, names []paging.BlockHash) {
+// checkIPCRegion repeats checkRegion with cudaMalloc memory, which can only be shared by IPC handle.
+func (e *cudaEngine) checkIPCRegion(library string, ns paging.NamespaceID, names []paging.BlockHash) {
 	e.t.Helper()
 	driver, err := os.ReadFile(library)
 	if err != nil {
 		e.t.Fatal(err)
 	}
-	plain := library + ".plain" // a driver of its own, which reads the variable when it is loaded
+	plain := library + ".plain" // a second copy, because the driver reads its environment on load
 	if err := os.WriteFile(plain, driver, 0o600); err != nil {
 		e.t.Fatal(err)
 	}
@@ -405,7 +415,7 @@ func (e *cudaEngine) tensors(library string, ns paging.NamespaceID, names []pagi
 	if _, err := engine.device.Reserve(2 << 20); !errors.Is(err, gpu.ErrUnsupported) {
 		e.t.Fatalf("this device does not export by handles: %v", err)
 	}
-	engine.region(ns, names)
+	engine.checkRegion(ns, names)
 	engine.close()
 }
 

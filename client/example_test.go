@@ -8,8 +8,7 @@ import (
 	"github.com/kvtier/kvtier/paging"
 )
 
-// An engine writes the blocks of a prompt that are not stored, and reads them in
-// place the next time.
+// An engine stores a prompt's blocks and later reads them in place.
 func Example() {
 	node, err := makeNode() // stands in for a running daemon
 	if err != nil {
@@ -36,7 +35,7 @@ func Example() {
 	}
 	names := []paging.BlockHash{{1}, {2}, {3}} // the engine's chain hashes
 
-	_, err = c.WriteBlocks(ctx, client.ReserveRequest{Namespace: ns, Names: names}, client.CommitOptions{},
+	_, err = c.WriteBlocks(ctx, client.ReserveRequest{Namespace: ns, Hashes: names}, client.CommitOptions{},
 		func(row, _ int, dst []byte) error {
 			dst[0] = byte(10 * row) // the engine copies its page here
 			return nil
@@ -45,7 +44,7 @@ func Example() {
 		panic(err)
 	}
 
-	lease, err := c.Fetch(ctx, client.FetchRequest{Namespace: ns, Names: names})
+	lease, err := c.Fetch(ctx, client.FetchRequest{Namespace: ns, Hashes: names})
 	if err != nil {
 		panic(err) // paging.ErrUnavailable is a miss: compute the blocks
 	}
@@ -57,7 +56,7 @@ func Example() {
 		}
 		first := view.Bytes()[0] // the attention kernel reads it in place
 		if err := view.Close(); err != nil {
-			break // paging.ErrLost: forget what was read
+			break // paging.ErrLost: discard what was read
 		}
 		fmt.Println("block", row, "begins with", first)
 	}

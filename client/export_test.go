@@ -2,7 +2,7 @@ package client
 
 import "google.golang.org/grpc/mem"
 
-// WithPool is cfg with another pool for received frames.
+// WithPool returns cfg with a custom pool for received frames.
 func WithPool(cfg Config, p mem.BufferPool) Config {
 	cfg.pool = p
 	return cfg

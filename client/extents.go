@@ -15,59 +15,58 @@ import (
 	"github.com/kvtier/kvtier/paging/shm"
 )
 
-// maxExtents bounds the mappings of one attachment: a node that announces more
-// is not believed.
+// maxExtents is a sanity limit on the mappings of one attachment.
 const maxExtents = 1 << 16
 
-// mapping is one extent of the node, or the staging memory, mapped here. Its
-// reference count is guarded by its set's mu.
-type mapping struct {
-	id      paging.ExtentID
-	staging bool
-	mem     *shm.Memory // nil: memory of a device that is not mapped here
-	file    *os.File    // instead of mem
-	pool    *poolRange  // that mem lies in; nil: none
-	table   *shm.Memory // of generations, if it does not lie in mem
-	bytes   []byte
-	size    uint64          // of the extent
-	gens    shm.Generations // of extents that are read
-	first   uint64          // offset of the first slot: behind the generation table
-	refs    int
+// Mapping is an extent or staging area received from the node.
+type Mapping struct {
+	ID          paging.ExtentID
+	staging     bool
+	mem         *shm.Memory // nil for memory that is not mapped here, such as a GPU's
+	File        *os.File    // the descriptor, if the memory is not mapped
+	pool        *PoolRange  // the pool range that contains mem, if any
+	table       *shm.Memory // the generation table, if it is separate from mem
+	bytes       []byte
+	Size        uint64
+	Generations shm.Generations // not set for staging memory
+	first       uint64          // offset of the first slot, past the generation table
+	refs        int             // guarded by Set.mu
 }
 
-// page is the memory of slot s, which check has passed.
-func (m *mapping) page(s paging.Slot) []byte {
+// Page returns the memory of a slot that Resolve has validated, or nil if it is on a GPU.
+func (m *Mapping) Page(s paging.Slot) []byte {
 	if m.bytes == nil {
-		return nil // on a device
+		return nil
 	}
 	end := s.Offset + uint64(s.Bytes)
 	return m.bytes[s.Offset:end:end]
 }
 
-// extentSet holds the mappings of one attachment. Each has one reference of the
-// set until the set is retired, and one of each lease or reservation that uses it.
-type extentSet struct {
-	byID atomic.Pointer[map[paging.ExtentID]*mapping] // replaced, never changed
-	pool *poolRange                                   // nil: none
-	idle func()                                       // called once, after retire, when no RAM extent is mapped any more
+// Set holds the mappings of one attachment. Mappings are reference counted: the set holds one
+// reference until Retire, and each lease or reservation holds another.
+type Set struct {
+	byID   atomic.Pointer[map[paging.ExtentID]*Mapping] // copy-on-write under mu
+	Pool   *PoolRange                                   // nil without a device pool
+	onIdle func()
 
 	mu      sync.Mutex
 	changed chan struct{} // closed and replaced at each change
 	retired bool
 	idled   bool
-	readers int                             // RAM and pool extents mapped
-	tables  map[paging.ExtentID]*shm.Memory // that came before their extents
+	readers int                             // number of mapped RAM and pool extents
+	tables  map[paging.ExtentID]*shm.Memory // generation tables waiting for their extents
 }
 
-func newExtentSet(pool *poolRange, idle func()) *extentSet {
-	s := &extentSet{pool: pool, idle: idle, changed: make(chan struct{}), tables: map[paging.ExtentID]*shm.Memory{}}
-	s.byID.Store(&map[paging.ExtentID]*mapping{})
+// NewSet returns an empty set. pool may be nil. onIdle is called once, after Retire, when the
+// last readable extent has been unmapped.
+func NewSet(pool *PoolRange, onIdle func()) *Set {
+	s := &Set{Pool: pool, onIdle: onIdle, changed: make(chan struct{}), tables: map[paging.ExtentID]*shm.Memory{}}
+	s.byID.Store(&map[paging.ExtentID]*Mapping{})
 	return s
 }
 
-// add maps a received extent and closes its descriptor. A set that is retired
-// drops it.
-func (s *extentSet) add(e *shm.Extent) error {
+// Add maps a received extent and takes ownership of its descriptor. A retired set discards it.
+func (s *Set) Add(e *shm.Extent) error {
 	if e.Kind == shm.KindPoolTable {
 		return s.addTable(e)
 	}
@@ -81,22 +80,22 @@ func (s *extentSet) add(e *shm.Extent) error {
 	if s.retired {
 		return m.close()
 	}
-	if _, dup := old[m.id]; dup || len(old) >= maxExtents {
+	if _, dup := old[m.ID]; dup || len(old) >= maxExtents {
 		_ = m.close()
-		return fmt.Errorf("extent %d announced twice, or more than %d: %w", m.id, maxExtents, paging.ErrInvalid)
+		return fmt.Errorf("extent %d is a duplicate or exceeds the limit of %d: %w", m.ID, maxExtents, paging.ErrInvalid)
 	}
 	next := maps.Clone(old)
-	next[m.id] = m
+	next[m.ID] = m
 	s.byID.Store(&next)
 	if !m.staging {
 		s.readers++
 	}
-	s.announce()
+	s.notifyLocked()
 	return nil
 }
 
-// addTable keeps the generations of a pool extent until that comes.
-func (s *extentSet) addTable(e *shm.Extent) error {
+// addTable stores the generation table of a pool extent, which arrives next.
+func (s *Set) addTable(e *shm.Extent) error {
 	id := e.ID
 	table, err := e.Map()
 	if err != nil {
@@ -107,30 +106,31 @@ func (s *extentSet) addTable(e *shm.Extent) error {
 	if s.retired {
 		return table.Close()
 	}
-	if s.tables[id] != nil || len(s.tables) >= poolPlaces {
+	if s.tables[id] != nil || len(s.tables) >= maxPoolExtents {
 		_ = table.Close()
-		return fmt.Errorf("table of extent %d announced twice, or without its extent: %w", id, paging.ErrInvalid)
+		return fmt.Errorf("unexpected generation table for extent %d: %w", id, paging.ErrInvalid)
 	}
 	s.tables[id] = table
 	return nil
 }
 
-// open maps an extent as its kind says.
-func (s *extentSet) open(e *shm.Extent) (m *mapping, err error) {
-	m = &mapping{id: e.ID, staging: e.Kind == shm.KindStaging || e.Kind == shm.KindDeviceStaging || e.Kind == shm.KindFences, refs: 1, size: uint64(e.Bytes)}
+// open maps an extent according to its kind.
+func (s *Set) open(e *shm.Extent) (m *Mapping, err error) {
+	m = &Mapping{ID: e.ID, staging: e.Kind == shm.KindStaging || e.Kind == shm.KindDeviceStaging || e.Kind == shm.KindFences, refs: 1, Size: uint64(e.Bytes)}
 	if e.Kind == shm.KindFences {
-		m.file = e.File()
+		// Keep only the descriptor. Each user maps the fences for its own lifetime.
+		m.File = e.File()
 		return m, nil
 	}
 	if e.Kind == shm.KindPool {
 		return m, s.openPool(m, e)
 	}
-	if e.Kind == shm.KindDeviceStaging && s.pool != nil {
-		if err := s.pool.addWorking(m, e); err != nil {
+	if e.Kind == shm.KindDeviceStaging && s.Pool != nil {
+		if err := s.Pool.addStaging(m, e); err != nil {
 			return nil, err
 		}
 		if m.mem != nil {
-			m.pool, m.bytes = s.pool, m.mem.Bytes()
+			m.pool, m.bytes = s.Pool, m.mem.Bytes()
 		}
 		return m, nil
 	}
@@ -139,58 +139,57 @@ func (s *extentSet) open(e *shm.Extent) (m *mapping, err error) {
 	}
 	m.bytes = m.mem.Bytes()
 	if !m.staging {
-		m.gens = shm.GenerationsOf(m.bytes)
+		m.Generations = shm.GenerationsOf(m.bytes)
 		m.first = uint64(shm.GenTableBytes(m.mem.Size()))
 	}
 	return m, nil
 }
 
-func (s *extentSet) openPool(m *mapping, e *shm.Extent) error {
+func (s *Set) openPool(m *Mapping, e *shm.Extent) error {
 	s.mu.Lock()
 	m.table = s.tables[e.ID]
 	delete(s.tables, e.ID)
 	s.mu.Unlock()
-	if s.pool == nil || m.table == nil || m.table.Size() < shm.GenTableBytes(e.Bytes) {
-		return errors.Join(fmt.Errorf("a pool extent that was not announced, or without its table: %w", paging.ErrInvalid), m.close())
+	if s.Pool == nil || m.table == nil || m.table.Size() < shm.GenTableBytes(e.Bytes) {
+		return errors.Join(fmt.Errorf("pool extent is unexpected or has no generation table: %w", paging.ErrInvalid), m.close())
 	}
-	m.gens = shm.TableOf(m.table.Bytes())
-	if err := s.pool.add(m, e); err != nil {
+	m.Generations = shm.TableOf(m.table.Bytes())
+	if err := s.Pool.add(m, e); err != nil {
 		return errors.Join(err, m.close())
 	}
 	if m.mem != nil {
-		m.pool, m.bytes = s.pool, m.mem.Bytes()
+		m.pool, m.bytes = s.Pool, m.mem.Bytes()
 	}
 	return nil
 }
 
-// close gives back what the mapping took.
-func (m *mapping) close() (err error) {
+// close unmaps the memory and closes the descriptor.
+func (m *Mapping) close() (err error) {
 	if m.mem != nil {
 		err = m.mem.Close()
 	}
 	if m.pool != nil {
-		m.pool.gone()
+		m.pool.extentUnmapped()
 	}
 	if m.table != nil {
 		err = errors.Join(err, m.table.Close())
 	}
-	if m.file != nil {
-		err = errors.Join(err, m.file.Close())
+	if m.File != nil {
+		err = errors.Join(err, m.File.Close())
 	}
 	return err
 }
 
-func (s *extentSet) announce() {
+func (s *Set) notifyLocked() {
 	close(s.changed)
 	s.changed = make(chan struct{})
 }
 
-func (s *extentSet) lookup(id paging.ExtentID) *mapping { return (*s.byID.Load())[id] }
+func (s *Set) lookup(id paging.ExtentID) *Mapping { return (*s.byID.Load())[id] }
 
-// await returns the mapping, waiting for its descriptor until ctx ends, at most
-// extentWait.
-func (s *extentSet) await(ctx context.Context, id paging.ExtentID) (*mapping, error) {
-	ctx, cancel := context.WithTimeout(ctx, extentWait)
+// Await returns an extent's mapping, waiting up to extentTimeout for its descriptor to arrive.
+func (s *Set) Await(ctx context.Context, id paging.ExtentID) (*Mapping, error) {
+	ctx, cancel := context.WithTimeout(ctx, extentTimeout)
 	defer cancel()
 	for {
 		s.mu.Lock()
@@ -205,13 +204,13 @@ func (s *extentSet) await(ctx context.Context, id paging.ExtentID) (*mapping, er
 		select {
 		case <-changed:
 		case <-ctx.Done():
-			return nil, fmt.Errorf("slot in extent %d, whose descriptor did not come: %w", id, paging.ErrInvalid)
+			return nil, fmt.Errorf("timed out waiting for the descriptor of extent %d: %w", id, paging.ErrInvalid)
 		}
 	}
 }
 
-// hold adds a reference to each; false: the set was retired meanwhile.
-func (s *extentSet) hold(ms []*mapping) bool {
+// Ref adds a reference to each mapping. It returns false if the set has been retired.
+func (s *Set) Ref(ms []*Mapping) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.retired {
@@ -223,15 +222,14 @@ func (s *extentSet) hold(ms []*mapping) bool {
 	return true
 }
 
-// drop gives back the references of hold.
-func (s *extentSet) drop(ms []*mapping) {
+// Unref removes the references added by Ref.
+func (s *Set) Unref(ms []*Mapping) {
 	s.mu.Lock()
-	s.release(ms)
+	s.unrefAndUnlock(ms)
 }
 
-// retire gives back the set's own references: mappings that no lease or reservation
-// uses go now, the others with their last user.
-func (s *extentSet) retire() {
+// Retire drops the set's own references. Mappings still in use are unmapped by their last Unref.
+func (s *Set) Retire() {
 	s.mu.Lock()
 	if s.retired {
 		s.mu.Unlock()
@@ -239,21 +237,21 @@ func (s *extentSet) retire() {
 	}
 	s.retired = true
 	all := slices.Collect(maps.Values(*s.byID.Load()))
-	s.byID.Store(&map[paging.ExtentID]*mapping{})
+	s.byID.Store(&map[paging.ExtentID]*Mapping{})
 	tables := s.tables
 	s.tables = nil
-	s.announce()
-	s.release(all)
+	s.notifyLocked()
+	s.unrefAndUnlock(all)
 	for _, t := range tables {
 		_ = t.Close()
 	}
-	s.pool.close()
+	s.Pool.close()
 }
 
-// release takes one reference off each, with mu held, which it unlocks before
-// anything is unmapped.
-func (s *extentSet) release(ms []*mapping) {
-	var ended []*mapping
+// unrefAndUnlock drops one reference from each mapping. s.mu must be held, and is released before anything
+// is unmapped.
+func (s *Set) unrefAndUnlock(ms []*Mapping) {
+	var ended []*Mapping
 	for _, m := range ms {
 		if m.refs--; m.refs > 0 {
 			continue
@@ -270,19 +268,19 @@ func (s *extentSet) release(ms []*mapping) {
 		_ = m.close()
 	}
 	if idle {
-		s.idle()
+		s.onIdle()
 	}
 }
 
-// isIdle reports whether the set is retired and no RAM extent is mapped.
-func (s *extentSet) isIdle() bool {
+// IsIdle reports whether the set is retired and no readable extent is still mapped.
+func (s *Set) IsIdle() bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.idled
 }
 
-// mappedBytes is the memory mapped and still reachable by new leases.
-func (s *extentSet) mappedBytes() int64 {
+// MappedBytes returns the size of the mappings available to new leases.
+func (s *Set) MappedBytes() int64 {
 	var n int64
 	for _, m := range *s.byID.Load() {
 		n += int64(len(m.bytes))
@@ -290,32 +288,32 @@ func (s *extentSet) mappedBytes() int64 {
 	return n
 }
 
-// slotBytes is the length field of an encoded slot reference.
-func slotBytes(ref []byte) uint32 { return binary.LittleEndian.Uint32(ref[4:]) }
+// PageLength returns the page length in an encoded slot reference.
+func PageLength(ref []byte) uint32 { return binary.LittleEndian.Uint32(ref[4:]) }
 
-// resolve checks a table of slot references, which is untrusted: every slot with
-// a page lies inside a mapping of the right kind, aligned, behind the generation
-// table. It appends each mapping used, once, to into. Waiting for a descriptor
-// that is still on its way is bounded by ctx.
-func (s *extentSet) resolve(ctx context.Context, slots []byte, staging bool, into []*mapping) ([]*mapping, error) {
-	var last *mapping
-	for at := 0; at+paging.SlotBytes <= len(slots); at += paging.SlotBytes {
-		ref := slots[at : at+paging.SlotBytes : at+paging.SlotBytes]
-		bytes := slotBytes(ref)
+// Resolve validates an untrusted table of slot references and appends the mappings that it uses to
+// into, once each. Every non-empty slot must be aligned and lie inside a mapping of the right kind,
+// past its generation table.
+func (s *Set) Resolve(ctx context.Context, slots []byte, staging bool, into []*Mapping) ([]*Mapping, error) {
+	var last *Mapping
+	for pos := 0; pos+paging.SlotBytes <= len(slots); pos += paging.SlotBytes {
+		ref := slots[pos : pos+paging.SlotBytes : pos+paging.SlotBytes]
+		bytes := PageLength(ref)
 		if bytes == 0 {
 			continue // no page here
 		}
 		id := paging.ExtentID(binary.LittleEndian.Uint32(ref))
-		if last == nil || last.id != id {
+		// Consecutive slots usually share an extent, so skip the lookup for them.
+		if last == nil || last.ID != id {
 			m := s.lookup(id)
 			if m == nil {
 				var err error
-				if m, err = s.await(ctx, id); err != nil {
+				if m, err = s.Await(ctx, id); err != nil {
 					return into, err
 				}
 			}
 			if m.staging != staging {
-				return into, fmt.Errorf("slot %d in extent %d, which is of the wrong kind: %w", at/paging.SlotBytes, id, paging.ErrInvalid)
+				return into, fmt.Errorf("slot %d in extent %d, which is of the wrong kind: %w", pos/paging.SlotBytes, id, paging.ErrInvalid)
 			}
 			last = m
 			if !slices.Contains(into, m) {
@@ -323,9 +321,9 @@ func (s *extentSet) resolve(ctx context.Context, slots []byte, staging bool, int
 			}
 		}
 		offset := binary.LittleEndian.Uint64(ref[8:])
-		size := last.size
+		size := last.Size
 		if offset%paging.UnitBytes != 0 || offset < last.first || offset > size || uint64(bytes) > size-offset {
-			return into, fmt.Errorf("slot %d: %d bytes at %d of extent %d (%d bytes): %w", at/paging.SlotBytes, bytes, offset, id, size, paging.ErrInvalid)
+			return into, fmt.Errorf("slot %d: invalid range of %d bytes at offset %d in extent %d (%d bytes): %w", pos/paging.SlotBytes, bytes, offset, id, size, paging.ErrInvalid)
 		}
 	}
 	return into, nil

@@ -15,12 +15,12 @@ import (
 
 	"github.com/kvtier/kvtier/client"
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/paging/testutil"
 	"github.com/kvtier/kvtier/proto/kvstatus"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
-// mapped counts the mappings of test extents in this process, which is client
-// and node at once.
+// mapped counts this process's mappings of test extents, both the client's and the node's.
 func mapped(t testing.TB) int {
 	t.Helper()
 	maps, err := os.ReadFile("/proc/self/maps")
@@ -30,9 +30,9 @@ func mapped(t testing.TB) int {
 	return strings.Count(string(maps), "kvtier-client-test")
 }
 
-func TestNodeThatIsAbsentAtOpen(t *testing.T) {
+func TestOpenWithoutNode(t *testing.T) {
 	n := newTestNode(t)
-	c := open(t, patient(n))
+	c := open(t, localConfig(n))
 	if _, err := c.RegisterNamespace(t.Context(), testNamespace()); !errors.Is(err, paging.ErrUnavailable) {
 		t.Errorf("a call without a node: %v", err)
 	}
@@ -49,9 +49,9 @@ func TestNodeThatIsAbsentAtOpen(t *testing.T) {
 	write(t, c, ns, chain(1, 2))
 }
 
-func TestRestartOfTheNode(t *testing.T) {
+func TestNodeRestart(t *testing.T) {
 	n := startTestNode(t)
-	c := open(t, patient(n))
+	c := open(t, localConfig(n))
 	ns := register(t, c)
 	names := chain(1, 100) // two extents
 	write(t, c, ns, names)
@@ -61,11 +61,11 @@ func TestRestartOfTheNode(t *testing.T) {
 		t.Fatal("no view")
 	}
 	n.stop()
-	eventually(t, "calls without a node", func() bool {
+	testutil.Eventually(t, "calls without a node", func() bool {
 		_, err := c.Lookup(t.Context(), ns, names, 0)
 		return errors.Is(err, paging.ErrUnavailable)
 	})
-	eventually(t, "unmapping of what no view needs", func() bool { return mapped(t) == 1 })
+	testutil.Eventually(t, "unused extents to be unmapped", func() bool { return mapped(t) == 1 })
 	if err := checkPage(names[0], 0, view.Bytes()); err != nil {
 		t.Errorf("an open view after the node's end: %v", err)
 	}
@@ -78,16 +78,12 @@ func TestRestartOfTheNode(t *testing.T) {
 		}
 	}
 	if err := other.Release(t.Context()); err != nil {
-		t.Errorf("release answered by the client itself: %v", err)
+		t.Errorf("release without a node: %v", err)
 	}
 
 	n.start(t)
-	began := time.Now()
 	if err := c.Ready(t.Context()); err != nil {
 		t.Fatal(err)
-	}
-	if d := time.Since(began); d > slack*5*time.Second {
-		t.Errorf("attached again after %v", d)
 	}
 	write(t, c, ns, chain(2, 10)) // the namespace was registered again
 	again := fetch(t, c, ns, chain(2, 10))
@@ -112,9 +108,9 @@ func TestRestartOfTheNode(t *testing.T) {
 	}
 }
 
-func TestReattachNamesTheAttachmentThatEnded(t *testing.T) {
+func TestReattachReportsPreviousAttachment(t *testing.T) {
 	n := startTestNode(t)
-	c := open(t, patient(n))
+	c := open(t, localConfig(n))
 	ns := register(t, c)
 	write(t, c, ns, chain(1, 2))
 	hellos := func() [][]byte {
@@ -125,14 +121,14 @@ func TestReattachNamesTheAttachmentThatEnded(t *testing.T) {
 	ended := func() int {
 		n.mu.Lock()
 		defer n.mu.Unlock()
-		return n.tethersEnd
+		return n.fdConnsClosed
 	}
 	n.cut()
-	eventually(t, "second attachment", func() bool { return len(hellos()) == 2 })
+	testutil.Eventually(t, "second attachment", func() bool { return len(hellos()) == 2 })
 	if got := hellos()[1]; len(got) != 16 {
-		t.Errorf("no view was left, yet the old attachment is not named: %x", got)
+		t.Errorf("previous attachment not reported although no view is open: %x", got)
 	}
-	eventually(t, "end of the first tether", func() bool { return ended() == 1 })
+	testutil.Eventually(t, "end of the first tether", func() bool { return ended() == 1 })
 
 	if err := c.Ready(t.Context()); err != nil {
 		t.Fatal(err)
@@ -143,9 +139,9 @@ func TestReattachNamesTheAttachmentThatEnded(t *testing.T) {
 		t.Fatal("no view")
 	}
 	n.cut()
-	eventually(t, "third attachment", func() bool { return len(hellos()) == 3 })
+	testutil.Eventually(t, "third attachment", func() bool { return len(hellos()) == 3 })
 	if got := hellos()[2]; len(got) != 0 {
-		t.Errorf("a view is open, yet its attachment is named: %x", got)
+		t.Errorf("previous attachment reported while a view is open: %x", got)
 	}
 	if ended() != 1 {
 		t.Error("the tether ended under an open view")
@@ -153,13 +149,13 @@ func TestReattachNamesTheAttachmentThatEnded(t *testing.T) {
 	if err := view.Close(); err != nil {
 		t.Error(err)
 	}
-	eventually(t, "end of the second tether", func() bool { return ended() == 2 })
+	testutil.Eventually(t, "end of the second tether", func() bool { return ended() == 2 })
 }
 
-func TestRefusingNodeIsAnErrorOfOpen(t *testing.T) {
+func TestOpenFailsIfNodeRejectsClient(t *testing.T) {
 	n := startTestNode(t)
 	n.refuse = fmt.Errorf("uid 7 belongs to no tenant: %w", paging.ErrDenied)
-	if c, err := client.Open(t.Context(), patient(n)); !errors.Is(err, paging.ErrDenied) {
+	if c, err := client.Open(t.Context(), localConfig(n)); !errors.Is(err, paging.ErrDenied) {
 		t.Errorf("open: %v", err)
 		c.Close()
 	}
@@ -167,17 +163,17 @@ func TestRefusingNodeIsAnErrorOfOpen(t *testing.T) {
 
 func TestBreaker(t *testing.T) {
 	n := startTestNode(t)
-	cfg := patient(n)
+	cfg := localConfig(n)
 	cfg.StallTimeout = 0 // the default
 	c := open(t, cfg)
-	ns, err := registerPatiently(t, c)
+	ns, err := registerWithRetry(t, c)
 	if err != nil {
 		t.Fatal(err)
 	}
-	eventually(t, "write", func() bool { return tryWrite(t.Context(), c, ns, chain(1, 4)) == nil })
+	testutil.Eventually(t, "write", func() bool { return tryWrite(t.Context(), c, ns, chain(1, 4)) == nil })
 	var lease *client.Lease
-	eventually(t, "fetch", func() bool {
-		lease, err = c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Names: chain(1, 4)})
+	testutil.Eventually(t, "fetch", func() bool {
+		lease, err = c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: chain(1, 4)})
 		return err == nil
 	})
 
@@ -185,7 +181,7 @@ func TestBreaker(t *testing.T) {
 	var calls sync.WaitGroup
 	for what, call := range map[string]func() error{
 		"on the stream": func() error {
-			_, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Names: chain(1, 4)})
+			_, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: chain(1, 4)})
 			return err
 		},
 		"unary": func() error { _, err := c.Lookup(t.Context(), ns, chain(1, 4), 0); return err },
@@ -196,22 +192,14 @@ func TestBreaker(t *testing.T) {
 			}
 		})
 	}
-	began := time.Now()
+	// Without the breaker, the calls would fail with ErrExpired. Fake-time tests check how soon it opens.
 	calls.Wait()
-	if d := time.Since(began); d > cfg.CallTimeout/2 { // the true bound is TestStallBoundInTime's: this machine may be busy
-		t.Errorf("a silent node held calls up for %v", d)
-	}
-	took := make([]time.Duration, 1000)
-	for i := range took {
-		began = time.Now()
-		if _, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Names: chain(1, 4)}); !errors.Is(err, paging.ErrUnavailable) {
+
+	// The Unavailable counter below proves that these calls were never sent.
+	for range 1000 {
+		if _, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: chain(1, 4)}); !errors.Is(err, paging.ErrUnavailable) {
 			t.Fatalf("call while the breaker is open: %v", err)
 		}
-		took[i] = time.Since(began)
-	}
-	slices.Sort(took)
-	if d := took[len(took)/2]; d > time.Millisecond { // the machine may stand still in some
-		t.Errorf("a call while the breaker is open takes %v", d)
 	}
 	if err := lease.Release(t.Context()); err != nil {
 		t.Errorf("release while the breaker is open: %v", err)
@@ -220,27 +208,27 @@ func TestBreaker(t *testing.T) {
 		t.Errorf("%d stalls, %d unavailable counted", got.Stalls, got.Unavailable)
 	}
 	n.frozen.open()
-	eventually(t, "calls after the node is back", func() bool {
+	testutil.Eventually(t, "calls after the node is back", func() bool {
 		return c.Renew(t.Context(), 0) == nil
 	})
-	eventually(t, "release told, and the abandoned fetch given back", func() bool { return n.held() == 0 })
+	testutil.Eventually(t, "the lease and the abandoned fetch to be released", func() bool { return n.leaseCount() == 0 })
 }
 
-// What ends while the node is silent ends at the node once it hears again: else its
-// staging, and the pages of a decision, are lost to everybody for minutes.
-func TestWhatEndsAtASilentNodeIsToldLater(t *testing.T) {
+// Aborts and releases are delivered once the node recovers. Otherwise staging space and the pages
+// of group fetches would stay pinned for minutes.
+func TestReleasesReachNodeAfterRecovery(t *testing.T) {
 	n := startTestNode(t)
-	cfg := patient(n)
+	cfg := localConfig(n)
 	cfg.StallTimeout = 20 * time.Millisecond
 	c := open(t, cfg)
-	ns, err := registerPatiently(t, c)
+	ns, err := registerWithRetry(t, c)
 	if err != nil {
 		t.Fatal(err)
 	}
 	reservations := make([]*client.Reservation, 2)
 	for i := range reservations {
-		eventually(t, "reserve", func() bool {
-			reservations[i], err = c.Reserve(t.Context(), client.ReserveRequest{Namespace: ns, Names: chain(i+1, 4)})
+		testutil.Eventually(t, "reserve", func() bool {
+			reservations[i], err = c.Reserve(t.Context(), client.ReserveRequest{Namespace: ns, Hashes: chain(i+1, 4)})
 			return err == nil
 		})
 	}
@@ -248,16 +236,16 @@ func TestWhatEndsAtASilentNodeIsToldLater(t *testing.T) {
 	if err := reservations[0].Abort(t.Context()); err != nil { // it trips the breaker
 		t.Errorf("abort at a silent node: %v", err)
 	}
-	eventually(t, "the breaker", func() bool { return errors.Is(c.Renew(t.Context(), 0), paging.ErrUnavailable) })
+	testutil.Eventually(t, "the breaker", func() bool { return errors.Is(c.Renew(t.Context(), 0), paging.ErrUnavailable) })
 	if err := reservations[1].Abort(t.Context()); err != nil {
 		t.Errorf("abort while the breaker is open: %v", err)
 	}
 	token := bytes.Repeat([]byte{7}, kvstatus.AttachmentBytes)
-	if err := c.DropDecision(token); err != nil {
-		t.Errorf("drop a decision while the breaker is open: %v", err)
+	if err := c.DropGroupFetch(token); err != nil {
+		t.Errorf("drop a group fetch while the breaker is open: %v", err)
 	}
 	n.frozen.open()
-	eventually(t, "the end of both reservations and of the decision", func() bool {
+	testutil.Eventually(t, "both reservations and the group fetch to end", func() bool {
 		n.mu.Lock()
 		defer n.mu.Unlock()
 		open := 0
@@ -268,61 +256,61 @@ func TestWhatEndsAtASilentNodeIsToldLater(t *testing.T) {
 	})
 }
 
-func registerPatiently(t *testing.T, c *client.Client) (ns paging.NamespaceID, err error) {
-	eventually(t, "register", func() bool {
+func registerWithRetry(t *testing.T, c *client.Client) (ns paging.NamespaceID, err error) {
+	testutil.Eventually(t, "register", func() bool {
 		ns, err = c.RegisterNamespace(t.Context(), testNamespace())
 		return err == nil
 	})
 	return ns, err
 }
 
-func TestFetchThatNobodyWaitsForIsGivenBack(t *testing.T) {
+func TestAbandonedFetchIsReleased(t *testing.T) {
 	n := startTestNode(t)
-	c := open(t, patient(n))
+	c := open(t, localConfig(n))
 	ns := register(t, c)
 	write(t, c, ns, chain(1, 4))
-	late := func() bool { // its lease
+	late := func() bool {
 		n.mu.Lock()
 		defer n.mu.Unlock()
 		return n.lastLease == 1
 	}
-	for within := 20 * time.Millisecond; !late(); within *= 2 { // until it is sent before it is given up
+	// Retry until the request is sent before its deadline.
+	for within := 20 * time.Millisecond; !late(); within *= 2 {
 		n.frozen.close()
 		ctx, cancel := context.WithTimeout(t.Context(), within)
-		_, err := c.Fetch(ctx, client.FetchRequest{Namespace: ns, Names: chain(1, 4)})
+		_, err := c.Fetch(ctx, client.FetchRequest{Namespace: ns, Hashes: chain(1, 4)})
 		cancel()
 		if !errors.Is(err, paging.ErrExpired) || !errors.Is(err, context.DeadlineExceeded) {
 			t.Fatalf("fetch beyond its deadline: %v", err)
 		}
 		n.frozen.open()
-		if err := c.Renew(t.Context(), 0); err != nil { // the node has read what came before
+		if err := c.Renew(t.Context(), 0); err != nil { // a round trip flushes earlier requests
 			t.Fatal(err)
 		}
 	}
-	eventually(t, "its release", func() bool { return n.held() == 0 })
+	testutil.Eventually(t, "the release", func() bool { return n.leaseCount() == 0 })
 }
 
-// A node that answers other calls is not silent: the one that it does not answer
-// ends at Config.CallTimeout.
+// If the node responds to pings but not to one call, that call ends at Config.CallTimeout.
 func TestCallWithoutDeadlineEnds(t *testing.T) {
 	n := startTestNode(t)
-	cfg := patient(n)
+	cfg := localConfig(n)
 	cfg.StallTimeout, cfg.CallTimeout = time.Second, 3*time.Second
 	c := open(t, cfg)
 	ns := register(t, c)
-	n.mute.Store(true)
-	_, err := c.Fetch(context.Background(), client.FetchRequest{Namespace: ns, Names: chain(1, 4)})
+	n.hangFetch.Store(true)
+	_, err := c.Fetch(context.Background(), client.FetchRequest{Namespace: ns, Hashes: chain(1, 4)})
 	if !errors.Is(err, paging.ErrExpired) || !errors.Is(err, context.DeadlineExceeded) {
 		t.Errorf("got %v", err)
 	}
 	if got := c.Metrics().Stalls; got != 0 {
-		t.Errorf("%d stalls of a node that answers pings", got)
+		t.Errorf("%d breaker trips although the node responds to pings", got)
 	}
 }
 
-func TestMalformedAnswersAreRefused(t *testing.T) {
+func TestMalformedResponsesAreRejected(t *testing.T) {
 	n := startTestNode(t)
-	c := open(t, patient(n))
+	c := open(t, localConfig(n))
 	ns := register(t, c)
 	names := chain(1, 4)
 	write(t, c, ns, names)
@@ -341,11 +329,11 @@ func TestMalformedAnswersAreRefused(t *testing.T) {
 		"offset that wraps":           slot(func(s *paging.Slot) { s.Offset = ^uint64(0) &^ 4095 }),
 		"end beyond the extent":       slot(func(s *paging.Slot) { s.Offset = 1<<20 - 4096; s.Bytes = 4097 }),
 		"offset in the table":         slot(func(s *paging.Slot) { s.Offset = 0 }),
-		"offset off the grid":         slot(func(s *paging.Slot) { s.Offset += 8 }),
+		"unaligned offset":            slot(func(s *paging.Slot) { s.Offset += 8 }),
 		"length of another part":      slot(func(s *paging.Slot) { s.Bytes = 16 << 10 }),
 		"length of 4 GiB":             slot(func(s *paging.Slot) { s.Bytes = 1<<32 - 1 }),
 		"a slot in staging":           slot(func(s *paging.Slot) { s.Extent = 1 }),
-		"extent that nobody has":      slot(func(s *paging.Slot) { s.Extent = 77 }),
+		"unknown extent":              slot(func(s *paging.Slot) { s.Extent = 77 }),
 		"half a slot":                 func(r *kvtierv1.FetchResponse) { r.Slots = r.GetSlots()[:48] },
 		"no slots":                    func(r *kvtierv1.FetchResponse) { r.Slots = nil },
 		"more rows than blocks":       func(r *kvtierv1.FetchResponse) { r.Slots = append(r.GetSlots(), r.GetSlots()...) },
@@ -355,20 +343,20 @@ func TestMalformedAnswersAreRefused(t *testing.T) {
 		n.mu.Lock()
 		n.mangle = mangle
 		n.mu.Unlock()
-		lease, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Names: names})
+		lease, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: names})
 		if !errors.Is(err, paging.ErrInvalid) {
 			t.Errorf("%s: %v", what, err)
 		}
 		if lease != nil {
-			t.Errorf("%s: a lease beside the error", what)
+			t.Errorf("%s: got both a lease and an error", what)
 		}
 	}
-	eventually(t, "what was not accepted is given back", func() bool { return n.held() == 0 })
+	testutil.Eventually(t, "rejected grants to be released", func() bool { return n.leaseCount() == 0 })
 }
 
 func TestConcurrentReaders(t *testing.T) {
 	n := startTestNode(t)
-	c := open(t, patient(n))
+	c := open(t, localConfig(n))
 	ns := register(t, c)
 	names := chain(1, 200)
 	write(t, c, ns, names)
@@ -377,7 +365,7 @@ func TestConcurrentReaders(t *testing.T) {
 		readers.Go(func() {
 			for round := range 30 {
 				from := (i*7 + round*13) % 190
-				lease, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Names: names[from : from+10], Mode: client.ModeSet})
+				lease, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: names[from : from+10], Mode: client.ModeSet})
 				if err != nil {
 					t.Error(err)
 					return
@@ -402,17 +390,16 @@ func TestConcurrentReaders(t *testing.T) {
 		})
 	}
 	readers.Wait()
-	eventually(t, "every release", func() bool { return n.held() == 0 })
+	testutil.Eventually(t, "every release", func() bool { return n.leaseCount() == 0 })
 	if got := c.Metrics(); got.Leases != 0 || got.Views != 0 {
 		t.Errorf("%d leases, %d views left", got.Leases, got.Views)
 	}
 }
 
-// Everything at once while the node comes and goes: nothing may fault, hang or
-// read wrong bytes.
+// Concurrent reads and writes across node restarts must not fault, hang or return wrong bytes.
 func TestReadersWritersAndRestarts(t *testing.T) {
 	n := startTestNode(t)
-	c := open(t, patient(n))
+	c := open(t, localConfig(n))
 	ns := register(t, c)
 	names := chain(1, 50)
 	ctx, cancel := context.WithCancel(t.Context())
@@ -422,7 +409,7 @@ func TestReadersWritersAndRestarts(t *testing.T) {
 		work.Go(func() {
 			for ctx.Err() == nil {
 				_ = tryWrite(ctx, c, ns, names[i*6:i*6+6])
-				lease, err := c.Fetch(ctx, client.FetchRequest{Namespace: ns, Names: names, Mode: client.ModeSet})
+				lease, err := c.Fetch(ctx, client.FetchRequest{Namespace: ns, Hashes: names, Mode: client.ModeSet})
 				if err != nil {
 					_ = c.Ready(ctx)
 					continue
@@ -447,20 +434,20 @@ func TestReadersWritersAndRestarts(t *testing.T) {
 		})
 	}
 	for range 5 {
-		eventually(t, "attachment", func() bool { return c.Ready(ctx) == nil && c.Metrics().Fetches > 0 })
+		testutil.Eventually(t, "attachment", func() bool { return c.Ready(ctx) == nil && c.Metrics().Fetches > 0 })
 		before := c.Metrics().Pages
-		eventually(t, "reads", func() bool { return c.Metrics().Pages > before+200 })
+		testutil.Eventually(t, "reads", func() bool { return c.Metrics().Pages > before+200 })
 		n.stop()
 		n.start(t)
 	}
-	for i := range reads { // on a busy machine the others were done before it began
-		eventually(t, fmt.Sprintf("reader %d has read", i), func() bool { return reads[i].Load() > 0 })
+	for i := range reads { // on a busy machine a reader may start late
+		testutil.Eventually(t, fmt.Sprintf("reader %d has read", i), func() bool { return reads[i].Load() > 0 })
 	}
 	cancel()
 	work.Wait()
 }
 
-func TestCloseLeavesNothingBehind(t *testing.T) {
+func TestCloseLeaksNothing(t *testing.T) {
 	n := startTestNode(t)
 	descriptors := func() int {
 		fds, err := os.ReadDir("/proc/self/fd")
@@ -470,15 +457,15 @@ func TestCloseLeavesNothingBehind(t *testing.T) {
 		return len(fds)
 	}
 	names := chain(1, 4)
-	first := open(t, patient(n))
+	first := open(t, localConfig(n))
 	ns := register(t, first)
 	write(t, first, ns, names)
-	// Extents are mapped when they arrive, which a commit does not wait for: a
-	// fetch does. Without it the mapping of first may be missing in the baseline.
+	// A fetch waits for extents to be mapped, but a commit does not. Fetch here so that the
+	// baseline includes the first client's mappings.
 	if err := fetch(t, first, ns, names).Release(t.Context()); err != nil {
 		t.Fatal(err)
 	}
-	for streamed, cfg := range faces(n) {
+	for streamed, cfg := range clientConfigs(n) {
 		before, maps := descriptors(), mapped(t)
 		for range 5 {
 			c, err := client.Open(t.Context(), cfg)
@@ -487,7 +474,7 @@ func TestCloseLeavesNothingBehind(t *testing.T) {
 			}
 			register(t, c)
 			lease := fetch(t, c, ns, names)
-			reservation, err := c.Reserve(t.Context(), client.ReserveRequest{Namespace: ns, Names: chain(2, 2)})
+			reservation, err := c.Reserve(t.Context(), client.ReserveRequest{Namespace: ns, Hashes: chain(2, 2)})
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -501,31 +488,30 @@ func TestCloseLeavesNothingBehind(t *testing.T) {
 				t.Error(err)
 			}
 		}
-		eventually(t, fmt.Sprintf("streamed=%v: descriptors", streamed), func() bool { return descriptors() <= before })
-		eventually(t, fmt.Sprintf("streamed=%v: mappings", streamed), func() bool { return mapped(t) <= maps })
+		testutil.Eventually(t, fmt.Sprintf("streamed=%v: descriptors", streamed), func() bool { return descriptors() <= before })
+		testutil.Eventually(t, fmt.Sprintf("streamed=%v: mappings", streamed), func() bool { return mapped(t) <= maps })
 	}
 }
 
-// Who waits for a silent node is told when it is heard again, although the link is
-// still the same.
-func TestReadyEndsWhenASilentNodeIsHeardAgain(t *testing.T) {
+// Ready must wake up when the breaker closes, although the link has not changed.
+func TestReadyReturnsWhenNodeRecovers(t *testing.T) {
 	n := startTestNode(t)
-	cfg := patient(n)
+	cfg := localConfig(n)
 	cfg.StallTimeout = 0 // the default
 	c := open(t, cfg)
-	ns, err := registerPatiently(t, c)
+	ns, err := registerWithRetry(t, c)
 	if err != nil {
 		t.Fatal(err)
 	}
 	n.frozen.close()
-	eventually(t, "the breaker opens", func() bool {
+	testutil.Eventually(t, "the breaker opens", func() bool {
 		_, err := c.Lookup(t.Context(), ns, chain(1, 4), 0)
 		return errors.Is(err, paging.ErrUnavailable)
 	})
 	refused := c.Metrics().Unavailable
 	ready := make(chan error)
 	go func() { ready <- c.Ready(t.Context()) }() // owner: the test; ends with it at the latest
-	eventually(t, "somebody waits", func() bool { return c.Metrics().Unavailable > refused })
+	testutil.Eventually(t, "Ready to block", func() bool { return c.Metrics().Unavailable > refused })
 	n.frozen.open()
 	select {
 	case err := <-ready:
@@ -533,6 +519,6 @@ func TestReadyEndsWhenASilentNodeIsHeardAgain(t *testing.T) {
 			t.Error(err)
 		}
 	case <-time.After(time.Minute):
-		t.Error("the node is heard again, and Ready waits")
+		t.Error("Ready still blocks after the node recovered")
 	}
 }

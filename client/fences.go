@@ -14,91 +14,93 @@ import (
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
-// fenceWithin is how long the node waits for a fence without a timeout.
-const fenceWithin = 10 * time.Second
+// fencePollInterval is how often deferred actions check their fence.
+const fencePollInterval = 50 * time.Millisecond
 
-// Fences are 8-byte slots, little-endian and 0 at first, in a page that this process
-// and the node both write, so that the work of a device here is ordered with what
-// the node does to the same memory. A device raises a slot in stream order behind its
-// kernels (gpu.Stream.Signal, cuStreamWriteValue64) or waits for one (Await,
-// cuStreamWaitValue64) once Memory is registered with it.
+// defaultFenceTimeout is the node's default for Fence.Timeout.
+const defaultFenceTimeout = 10 * time.Second
+
+// Fences is a page of counters shared with the node. They order the engine's device work with the
+// node's accesses to the same memory. Each slot is a little-endian uint64 that starts at 0.
 //
-// Values of a slot have to rise, below 2^63, and each slot has one side that raises it. The
-// memory belongs to one attachment and stays mapped until Close.
+// After registering Memory with a device, a stream can raise a slot behind its kernels
+// (gpu.Stream.Signal, cuStreamWriteValue64) or wait for one (Await, cuStreamWaitValue64). Values
+// must increase and stay below 2^63, and only one side may raise a given slot. Fences belong to one
+// attachment and stay mapped until Close.
 type Fences struct {
 	Memory []byte
 
-	link   *link
+	plane  *shmPlane
 	slots  shm.Fences
-	node   *os.File // its process; nil: the system does not let it be watched
+	node   *os.File // handle of the node's process, or nil if unavailable
 	mu     sync.Mutex
 	mem    *shm.Memory
 	closed bool
 }
 
-// Fence is reached when a slot has at least a value.
+// Fence is reached when its slot holds at least Value.
 type Fence struct {
-	Fences *Fences // whose slot it is
+	Fences *Fences
 	Slot   int
 	Value  uint64
-	// Timeout of the wait of the node. 0: 10 s. At most 1 min. Not used by Signal, nor
-	// by ReleaseAfter: memory is never given back by time.
+	// Timeout limits the node's wait for the fence. The default is 10 s and the maximum is 1
+	// minute. It does not apply to signals or to ReleaseAfter, because a timeout never frees
+	// memory.
 	Timeout time.Duration
 }
 
-// Fences are those of this client's attachment (Config.Fences). The caller closes
-// them. ErrInvalid if Config.Fences is not set.
+// Fences maps the fence slots of the current attachment. The caller must close them. It returns
+// ErrInvalid if Config.Fences is not set.
 func (c *Client) Fences(ctx context.Context) (*Fences, error) {
-	l, err := c.attached("fences")
+	l, err := c.localPlane("fences")
 	if err != nil {
 		return nil, err
 	}
-	if l.fences == 0 {
+	if l.fenceExtent == 0 {
 		return nil, fmt.Errorf("fences: Config.Fences is not set: %w", paging.ErrInvalid)
 	}
-	m, err := l.extents.await(ctx, l.fences)
+	m, err := l.extents.Await(ctx, l.fenceExtent)
 	if err != nil {
 		return nil, fmt.Errorf("fences: %w", err)
 	}
-	if !l.extents.hold([]*mapping{m}) {
+	if !l.extents.Ref([]*Mapping{m}) {
 		return nil, fmt.Errorf("fences: the attachment ended: %w", paging.ErrUnavailable)
 	}
-	defer l.extents.drop([]*mapping{m})
-	if m.file == nil {
-		return nil, fmt.Errorf("fences: extent %d is something else: %w", m.id, paging.ErrIncompatible)
+	defer l.extents.Unref([]*Mapping{m})
+	if m.File == nil {
+		return nil, fmt.Errorf("fences: extent %d is not a fence page: %w", m.ID, paging.ErrIncompatible)
 	}
-	mem, err := shm.MapReadWrite(int(m.file.Fd()), int64(m.size))
+	mem, err := shm.MapReadWrite(int(m.File.Fd()), int64(m.Size))
 	if err != nil {
 		return nil, fmt.Errorf("fences: %w", err)
 	}
-	node, err := l.tether.OpenProcess()
+	node, err := l.fdConn.OpenProcess()
 	if err != nil {
-		c.log.Warn("a lost connection to the node counts as the end of its process", "error", err)
+		c.log.Warn("cannot watch the node's process; a lost connection will be treated as its exit", "error", err)
 	}
-	return &Fences{Memory: mem.Bytes(), link: l, slots: shm.FencesOf(mem.Bytes()), node: node, mem: mem}, nil
+	return &Fences{Memory: mem.Bytes(), plane: l, slots: shm.FencesOf(mem.Bytes()), node: node, mem: mem}, nil
 }
 
-// Slots is how many there are.
+// Slots returns the number of slots.
 func (f *Fences) Slots() int { return f.slots.Slots() }
 
-// At is a fence of these.
+// At returns a fence on the given slot and value.
 func (f *Fences) At(slot int, value uint64) *Fence {
 	return &Fence{Fences: f, Slot: slot, Value: value}
 }
 
-// Load is the value of a slot.
+// Load returns the value of a slot.
 func (f *Fences) Load(slot int) uint64 { return f.slots.Load(slot) }
 
-// Raise makes a slot at least value, from the CPU.
+// Raise advances a slot to at least value from the CPU.
 func (f *Fences) Raise(slot int, value uint64) { f.slots.Advance(slot, value) }
 
-// Await waits until a slot has at least value, on the CPU. ErrExpired if ctx ends
-// before.
+// Await blocks until a slot reaches value. It returns ErrExpired if ctx ends first.
 func (f *Fences) Await(ctx context.Context, slot int, value uint64) error {
 	return f.slots.Await(ctx, slot, value)
 }
 
-// Close unmaps the slots: no device uses them any more. Idempotent.
+// Close unmaps the slots, which no device may still be using. It is idempotent.
 func (f *Fences) Close() error {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -113,15 +115,15 @@ func (f *Fences) Close() error {
 	return err
 }
 
-// nodeDone reports whether the node touches memory of this engine no more: it says so
-// once the stream is over, or its process has ended.
+// nodeDone reports whether the node has stopped accessing this engine's memory, because it marked
+// the attachment as ended or because its process exited.
 func (f *Fences) nodeDone() bool {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	return f.closed || f.slots.Ended() || f.node == nil || shm.ProcessEnded(f.node)
 }
 
-// raise is Raise for a fence that may be closed by now.
+// raise signals the fence unless its slots have been closed.
 func (f *Fence) raise() {
 	f.Fences.mu.Lock()
 	defer f.Fences.mu.Unlock()
@@ -130,113 +132,116 @@ func (f *Fence) raise() {
 	}
 }
 
-// wire checks that it is a fence of this link.
-func (f *Fence) wire(l *link) (*kvtierv1.Fence, error) {
+// encode validates and encodes a fence for use on plane. A nil fence encodes as nil.
+func (f *Fence) encode(plane dataPlane) (*kvtierv1.Fence, error) {
 	switch {
 	case f == nil:
 		return nil, nil
 	case f.Fences == nil || f.Slot < 0 || f.Slot >= f.Fences.Slots():
-		return nil, fmt.Errorf("a fence without its slots, or slot %d that is none of them: %w", f.Slot, paging.ErrInvalid)
+		return nil, fmt.Errorf("fence has no Fences, or slot %d is out of range: %w", f.Slot, paging.ErrInvalid)
 	case f.Value > shm.MaxFence:
-		return nil, fmt.Errorf("a fence at %d, must be below 2^63: devices compare in a circle: %w", f.Value, paging.ErrInvalid)
-	case f.Fences.link != l:
-		return nil, fmt.Errorf("a fence of another attachment: %w", paging.ErrUnavailable)
+		return nil, fmt.Errorf("fence value %d must be below 2^63, because devices compare with wraparound: %w", f.Value, paging.ErrInvalid)
+	case f.Fences.plane != plane:
+		return nil, fmt.Errorf("fence belongs to another attachment: %w", paging.ErrUnavailable)
 	}
-	return &kvtierv1.Fence{Slot: uint32(f.Slot), Value: f.Value, Timeout: span(f.Timeout)}, nil
+	return &kvtierv1.Fence{Slot: uint32(f.Slot), Value: f.Value, Timeout: EncodeDuration(f.Timeout)}, nil
 }
 
-// patience is how much longer a call may take that waits for f.
-func (f *Fence) patience() time.Duration {
+// waitTimeout returns how long the node may wait for f.
+func (f *Fence) waitTimeout() time.Duration {
 	switch {
 	case f == nil:
 		return 0
 	case f.Timeout == 0:
-		return fenceWithin
+		return defaultFenceTimeout
 	}
 	return f.Timeout
 }
 
-// keepPromise makes sure that what waits for a signal of the node on a device does not
-// wait for ever. err is how the call ended: the node signals when it is over, and
-// where it was refused before, this process does. Without an answer the node may be at
-// it still, also when the link is gone: then only the node can tell that the memory is
-// the engine's again, or the end of its process.
-func (c *Client) keepPromise(f *Fence, err error) {
+// ensureSignal makes sure that f is eventually raised after a call that returned err, so that a
+// device waiting for it does not hang. On success the node has raised it.
+func (c *Client) ensureSignal(f *Fence, err error) {
 	switch {
 	case f == nil || err == nil:
 	case errors.Is(err, paging.ErrExpired), errors.Is(err, paging.ErrUnavailable), errors.Is(err, context.Canceled):
-		c.when(pending{ended: func() bool { return f.reached() || f.Fences.nodeDone() }, then: f.raise, closing: true})
+		// The node may still be accessing the memory, even if the connection is gone. Raising the
+		// fence is only safe once it has stopped.
+		c.runWhenReady(deferredAction{ready: func() bool { return f.reached() || f.Fences.nodeDone() }, run: f.raise, runOnClose: true})
 	default:
+		// The node rejected the call and will not touch the memory.
 		f.raise()
 	}
 }
 
-// reached reports whether it is; nothing uses slots that are closed.
+// reached reports whether the fence is reached. Closed fences count as reached.
 func (f *Fence) reached() bool {
 	f.Fences.mu.Lock()
 	defer f.Fences.mu.Unlock()
 	return f.Fences.closed || f.Fences.slots.Load(f.Slot) >= f.Value
 }
 
-// ReleaseAfter ends the lease and lets its pages be as they are until a fence is
-// reached: for what a device still reads. No view of it may be open. Pages whose
-// fence is never reached stay, charged to this attachment, until the process ends.
-// A lease that has given a Slot is there to be released so also after the node asked
-// for it or its attachment ended; of another one nothing is held then (ErrInvalid).
+// ReleaseAfter ends the lease but keeps its pages pinned until f is reached, for a device that is
+// still reading them. If f is never reached, they stay pinned and charged to the attachment until
+// the process exits.
+//
+// It returns ErrInvalid if a view is open or the lease has already ended. The exception is a lease
+// on which Slot was called, which is still pinned after a revocation or a lost attachment.
 func (l *Lease) ReleaseAfter(ctx context.Context, f *Fence) error {
 	if f == nil {
 		return l.Release(ctx)
 	}
-	wait, err := f.wire(l.link)
+	wait, err := f.encode(l.plane)
 	if err != nil {
 		return fmt.Errorf("release after a fence: %w", err)
 	}
 	for {
 		s := l.state.Load()
-		after, n := released(s)
-		if n > 0 || s&(stateEnded|stateFinished) != 0 && s&stateSlots == 0 {
+		after, n := stateAfterRelease(s)
+		if n > 0 || s&(stateEnded|stateFinished) != 0 && s&stateDeviceView == 0 {
 			return fmt.Errorf("release after a fence: lease %d has %d views open, or has ended: %w", l.ID, n, paging.ErrInvalid)
 		}
-		if l.state.CompareAndSwap(s, after+1) { // the device has a view, until the node knows of it
+		// Count the device as an open view until the node knows about the fence.
+		if l.state.CompareAndSwap(s, after+1) {
 			break
 		}
 	}
-	if _, err := l.link.release(ctx, &kvtierv1.ReleaseRequest{LeaseIds: []uint64{l.ID}, Wait: wait}); err != nil {
-		l.link.mux.post(func(o *outbox) { o.fenced = append(o.fenced, fencedRelease{l.ID, wait}) })
-		// The device has a view until then: the stream can break before the node is told,
-		// and what nobody views is used again.
-		l.link.client.when(pending{ended: f.reached, then: l.leave})
-		return nil //nolint:nilerr // the release is told again, and the pages stay as they are until the fence
+	plane := f.Fences.plane
+	if _, err := plane.release(ctx, &kvtierv1.ReleaseRequest{LeaseIds: []uint64{l.ID}, Wait: wait}); err != nil {
+		// Resend the release one-way. The stream may break before it arrives, so keep the device's view open until the fence is reached.
+		plane.Mux.Post(func(o *Outbox) { o.Fenced = append(o.Fenced, FencedRelease{LeaseID: l.ID, Wait: wait}) })
+		plane.client.runWhenReady(deferredAction{ready: f.reached, run: l.dropView})
+		return nil //nolint:nilerr // the release completes in the background
 	}
 	l.state.Or(stateQuiet)
-	l.leave()
+	l.dropView()
 	return nil
 }
 
-// pending is what is done once a device or the node is.
-type pending struct {
-	ended   func() bool
-	then    func()
-	closing bool // also when the client is closed before
+// deferredAction is an action that waits for a device or the node to finish with some memory.
+type deferredAction struct {
+	ready      func() bool
+	run        func()
+	runOnClose bool // also run the action if the client closes first
 }
 
-// when calls then once it has ended, which is looked at every backoffLeast.
-func (c *Client) when(p pending) {
+// runWhenReady runs an action in the background once it is ready.
+func (c *Client) runWhenReady(p deferredAction) {
 	c.mu.Lock()
-	if c.closed && p.closing {
+	if c.closed && p.runOnClose {
 		c.mu.Unlock()
-		p.then()
+		p.run()
 		return
 	}
 	defer c.mu.Unlock()
-	c.pending = append(c.pending, p)
-	if len(c.pending) == 1 && !c.closed {
-		c.keeper.Go(c.endPending) // owner: client; exits with the last one, or Close; bound: 1
+	c.deferred = append(c.deferred, p)
+	if len(c.deferred) == 1 && !c.closed {
+		c.background.Go(c.pollDeferred)
 	}
 }
 
-func (c *Client) endPending() {
-	tick := time.NewTicker(backoffLeast)
+// pollDeferred polls the deferred actions until none are left or the client closes.
+func (c *Client) pollDeferred() {
+	tick := time.NewTicker(fencePollInterval)
 	defer tick.Stop()
 	for open := true; open; {
 		select {
@@ -244,25 +249,25 @@ func (c *Client) endPending() {
 		case <-c.ctx.Done():
 			open = false
 		}
-		var over []pending
+		var due []deferredAction
 		c.mu.Lock()
-		c.pending = slices.DeleteFunc(c.pending, func(p pending) bool {
-			if !p.ended() && (open || !p.closing) {
+		c.deferred = slices.DeleteFunc(c.deferred, func(p deferredAction) bool {
+			if !p.ready() && (open || !p.runOnClose) {
 				return false
 			}
-			over = append(over, p)
+			due = append(due, p)
 			return true
 		})
-		open = open && len(c.pending) > 0
+		open = open && len(c.deferred) > 0
 		c.mu.Unlock()
-		for _, p := range over {
-			p.then()
+		for _, p := range due {
+			p.run()
 		}
 	}
 }
 
-// fencedRelease is a release that the node could not be asked for at once.
-type fencedRelease struct {
-	id   uint64
-	wait *kvtierv1.Fence
+// FencedRelease releases a lease once a fence is reached.
+type FencedRelease struct {
+	LeaseID uint64
+	Wait    *kvtierv1.Fence
 }

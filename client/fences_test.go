@@ -19,13 +19,14 @@ import (
 	"github.com/kvtier/kvtier/gpu/host"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/paging/shm"
+	"github.com/kvtier/kvtier/paging/testutil"
 	"github.com/kvtier/kvtier/server/config"
 	"github.com/kvtier/kvtier/server/servertest"
 )
 
-// Slots of the fences below.
+// The fence slots used by these tests.
 const (
-	slotGate = iota // raised by the test: until then the engine's device does nothing
+	slotGate = iota // blocks the engine's device until the test raises it
 	engineDone
 	nodeDone
 	neverRaised
@@ -44,7 +45,7 @@ type fencedEngine struct {
 	device gpu.Device
 	stream gpu.Stream
 	mem    gpu.Mem // memory, as the device sees it
-	own    gpu.Mem // as long
+	own    gpu.Mem // a private buffer of the same size
 	slots  gpu.Mem
 }
 
@@ -52,7 +53,7 @@ const fencedPage = 16 << 10
 
 func newFencedEngine(t *testing.T, n *servertest.Node) *fencedEngine {
 	t.Helper()
-	return newFencedEngineAt(t, daemonFaces(n)[false])
+	return newFencedEngineAt(t, daemonConfigs(n)[false])
 }
 
 func newFencedEngineAt(t *testing.T, cfg client.Config) *fencedEngine {
@@ -111,7 +112,7 @@ func (e *fencedEngine) close() {
 
 func (e *fencedEngine) slot(i int) gpu.Addr { return e.slots.Addr() + gpu.Addr(8*i) }
 
-// pages are what the blocks hold when they are right.
+// pages returns the expected contents of the blocks.
 func (e *fencedEngine) pages(names []paging.BlockHash) []byte {
 	all := make([]byte, 0, len(names)*fencedPage)
 	for _, name := range names {
@@ -124,15 +125,15 @@ func (e *fencedEngine) pages(names []paging.BlockHash) []byte {
 
 func (e *fencedEngine) write(names []paging.BlockHash) {
 	e.t.Helper()
-	_, err := e.WriteBlocks(e.t.Context(), client.ReserveRequest{Namespace: e.ns, Names: names}, client.CommitOptions{}, func(row, part int, dst []byte) error {
+	_, err := e.WriteBlocks(e.t.Context(), client.ReserveRequest{Namespace: e.ns, Hashes: names}, client.CommitOptions{}, func(row, part int, dst []byte) error {
 		fillPage(names[row], part, dst)
 		return nil
 	})
 	e.ok(err)
 }
 
-func (e *fencedEngine) fetchInto(names []paging.BlockHash, wait, signal *client.Fence) (*client.Copied, error) {
-	return e.FetchInto(e.t.Context(), client.FetchIntoRequest{Namespace: e.ns, Names: names, Region: e.region, Blocks: []int{0, 1, 2, 3}[:len(names)],
+func (e *fencedEngine) fetchInto(names []paging.BlockHash, wait, signal *client.Fence) (*client.FetchIntoResult, error) {
+	return e.FetchInto(e.t.Context(), client.FetchIntoRequest{Namespace: e.ns, Hashes: names, Region: e.region, Blocks: []int{0, 1, 2, 3}[:len(names)],
 		Timeout: 20 * time.Second, Wait: wait, Signal: signal})
 }
 
@@ -140,14 +141,14 @@ func startFenced(t *testing.T) *servertest.Node {
 	return startDaemon(t, func(cfg *config.Config) { cfg.HBMBytes = 32 << 20 })
 }
 
-// The engine's device still uses blocks when FetchInto is called, and reads them
-// before the answer has come: only fences order that.
+// The device is still writing the blocks when FetchInto is called, and reads them before the call
+// returns. Only the fences order these accesses.
 func TestFetchIntoBetweenFences(t *testing.T) {
 	n := startFenced(t)
 	e := newFencedEngine(t, n)
 	names := chain(1, fencedBlocks)
 	e.write(names)
-	late := func() { // what the engine does to the blocks before the node may write them
+	late := func() { // the engine's last write, which must precede the node's
 		e.ok(e.stream.Await(e.slot(slotGate), 1), e.stream.Fill(e.mem.Addr(), e.mem.Size(), 0xee), e.stream.Signal(e.slot(engineDone), 1))
 	}
 	late()
@@ -160,15 +161,15 @@ func TestFetchIntoBetweenFences(t *testing.T) {
 		}
 		answer <- err
 	}()
-	eventually(t, "the call has come", func() bool { return n.Metrics().RPC.InFlight > 0 })
+	testutil.Eventually(t, "the call has come", func() bool { return n.Metrics().RPC.InFlight > 0 })
 	e.fences.Raise(slotGate, 1)
-	e.sync() // not the answer: the fence says that the pages are there
+	e.sync() // waits for the fence, not for the response
 	if !bytes.Equal(e.own.Bytes(), e.pages(names)) {
-		t.Error("the engine read other bytes between the fences")
+		t.Error("the engine read wrong bytes between the fences")
 	}
 	e.ok(<-answer)
 
-	// Without the fence the engine's late write is what stays.
+	// Negative control: without the fence, the engine's late write wins.
 	got, err := e.fetchInto(names, nil, nil)
 	if err != nil || got.Usable != fencedBlocks || !bytes.Equal(e.memory, e.pages(names)) {
 		t.Fatalf("%+v, %v", got, err)
@@ -181,8 +182,8 @@ func TestFetchIntoBetweenFences(t *testing.T) {
 	e.close()
 }
 
-// Commit is called before the engine's device has written the pages, and they are
-// overwritten as soon as the node says that it has read them.
+// Commit is called before the device has written the pages, and they are overwritten as soon as the
+// node signals.
 func TestCommitBetweenFences(t *testing.T) {
 	n := startFenced(t)
 	e := newFencedEngine(t, n)
@@ -190,10 +191,10 @@ func TestCommitBetweenFences(t *testing.T) {
 	copy(e.own.Bytes(), e.pages(names))
 	e.ok(e.stream.Await(e.slot(slotGate), 1), e.stream.Copy([]gpu.Copy{{Dst: e.mem.Addr(), Src: e.own.Addr(), Bytes: e.mem.Size()}}), e.stream.Signal(e.slot(engineDone), 1),
 		e.stream.Await(e.slot(nodeDone), 2), e.stream.Fill(e.mem.Addr(), e.mem.Size(), 0xee))
-	a, err := e.Reserve(t.Context(), client.ReserveRequest{Namespace: e.ns, Names: names, Region: e.region, Blocks: []int{0, 1, 2, 3}})
+	a, err := e.Reserve(t.Context(), client.ReserveRequest{Namespace: e.ns, Hashes: names, Region: e.region, Blocks: []int{0, 1, 2, 3}})
 	e.ok(err)
 	defer a.Abort(context.WithoutCancel(t.Context()))
-	// In vain at first: the rows stay open, and the slot is raised all the same.
+	// The first commit times out. The rows stay open and the signal is still raised.
 	early := e.fences.At(engineDone, 1)
 	early.Timeout = time.Millisecond
 	if _, err := a.Commit(t.Context(), client.CommitOptions{Wait: early, Signal: e.fences.At(nodeDone, 1)}); !errors.Is(err, paging.ErrExpired) || e.fences.Load(nodeDone) != 1 {
@@ -207,7 +208,7 @@ func TestCommitBetweenFences(t *testing.T) {
 		}
 		answer <- err
 	}()
-	eventually(t, "the call has come", func() bool { return n.Metrics().RPC.InFlight > 0 })
+	testutil.Eventually(t, "the call has come", func() bool { return n.Metrics().RPC.InFlight > 0 })
 	e.fences.Raise(slotGate, 1)
 	e.sync()
 	e.ok(<-answer)
@@ -219,9 +220,8 @@ func TestCommitBetweenFences(t *testing.T) {
 	e.close()
 }
 
-// An engine that never signals: its calls end in time with nothing written, the
-// pages that it has not finished reading stay as they are and charged to it, and
-// another engine goes on as if it were not there.
+// If an engine never signals, its calls time out without writing, its fenced pages stay pinned and
+// charged to it, and other engines are unaffected.
 func TestEngineThatNeverSignals(t *testing.T) {
 	n := startFenced(t)
 	e, other := newFencedEngine(t, n), newFencedEngine(t, n)
@@ -231,12 +231,12 @@ func TestEngineThatNeverSignals(t *testing.T) {
 	never := e.fences.At(neverRaised, 1)
 	never.Timeout = time.Millisecond
 	if _, err := e.fetchInto(names, never, e.fences.At(nodeDone, 1)); !errors.Is(err, paging.ErrExpired) || e.fences.Load(nodeDone) != 1 {
-		t.Errorf("in vain: %v, slot at %d", err, e.fences.Load(nodeDone))
+		t.Errorf("fence timeout: %v, slot at %d", err, e.fences.Load(nodeDone))
 	}
 	if bytes.Count(e.memory, []byte{0}) != len(e.memory) {
 		t.Error("blocks that the engine still uses were written")
 	}
-	lease := fetchUp(t, e.Client, e.ns, names)
+	lease := fetchToHBM(t, e.Client, e.ns, names)
 	view, ok := lease.Page(0, 0)
 	if !ok {
 		t.Fatal("no view")
@@ -249,21 +249,21 @@ func TestEngineThatNeverSignals(t *testing.T) {
 	e.ok(err, view.Close(), lease.ReleaseAfter(t.Context(), never))
 	at := pool.Memory[pool.Offset(slot):][:slot.Bytes]
 
-	// Many calls wait, as many as there is work in flight; none of them is in the way.
+	// Many calls waiting for fences must not block other work.
 	never.Timeout = time.Minute
 	waiting, stop := context.WithCancel(t.Context())
 	ended := make(chan error, 8)
 	for range cap(ended) {
 		go func() { // ends with stop
-			_, err := e.FetchInto(waiting, client.FetchIntoRequest{Namespace: e.ns, Names: names, Region: e.region, Blocks: []int{0, 1, 2, 3}, Wait: never})
+			_, err := e.FetchInto(waiting, client.FetchIntoRequest{Namespace: e.ns, Hashes: names, Region: e.region, Blocks: []int{0, 1, 2, 3}, Wait: never})
 			ended <- err
 		}()
 	}
-	eventually(t, "they wait", func() bool { return n.Metrics().RPC.InFlight == cap(ended) })
-	for i := range 60 { // more than the pool takes
+	testutil.Eventually(t, "the calls to block", func() bool { return n.Metrics().RPC.InFlight == cap(ended) })
+	for i := range 60 { // more than the pool holds
 		mine := chain(100+i, 40)
 		other.write(mine)
-		up := fetchUp(t, other.Client, other.ns, mine)
+		up := fetchToHBM(t, other.Client, other.ns, mine)
 		if up.Usable == 0 {
 			t.Fatalf("round %d: %+v", i, up.Misses)
 		}
@@ -283,50 +283,50 @@ func TestEngineThatNeverSignals(t *testing.T) {
 	stop()
 	for range cap(ended) {
 		if err := <-ended; err == nil {
-			t.Error("a call that waits ended well")
+			t.Error("a call succeeded without its fence")
 		}
 	}
-	// A fence that is reached in the end gives the pages back.
+	// Reaching the fence releases the pages.
 	e.fences.Raise(neverRaised, 1)
-	eventually(t, "the lease ends", func() bool {
+	testutil.Eventually(t, "the lease ends", func() bool {
 		m := n.Metrics()
 		return m.FencedLeases == 0 && m.Leases == 0 && m.LeasedBytes == 0
 	})
-	again := fetchUp(t, e.Client, e.ns, names)
+	again := fetchToHBM(t, e.Client, e.ns, names)
 	e.ok(again.ReleaseAfter(t.Context(), e.fences.At(neverRaised, 2)))
-	eventually(t, "another lease waits", func() bool { return n.Metrics().FencedLeases == 1 })
-	// The client is closed while its device reads on: only the fence gives the page back.
+	testutil.Eventually(t, "another lease waits", func() bool { return n.Metrics().FencedLeases == 1 })
+	// Closing the client does not release a page that its device is still reading.
 	e.ok(e.Close())
-	eventually(t, "it is detached", func() bool { return n.Metrics().Attachments == 1 })
+	testutil.Eventually(t, "it is detached", func() bool { return n.Metrics().Attachments == 1 })
 	for i := range 20 {
 		mine := chain(200+i, 40)
 		other.write(mine)
-		e.ok(fetchUp(t, other.Client, other.ns, mine).Release(t.Context()))
+		e.ok(fetchToHBM(t, other.Client, other.ns, mine).Release(t.Context()))
 	}
 	if m := n.Metrics(); m.Leases != 1 || m.FencedLeases != 1 {
 		t.Errorf("%d leases of an engine that has closed its client, %d wait; want 1, 1", m.Leases, m.FencedLeases)
 	}
 	e.fences.Raise(neverRaised, 2)
-	eventually(t, "what it held goes back", func() bool { m := n.Metrics(); return m.Leases == 0 && m.LeasedBytes == 0 })
+	testutil.Eventually(t, "the leases to be released", func() bool { m := n.Metrics(); return m.Leases == 0 && m.LeasedBytes == 0 })
 	e.close()
 	other.close()
 }
 
-// wire is a socket in front of a node's, on which what a client says can be lost.
-type wire struct {
+// lossyProxy is a Unix socket proxy that can drop what a client sends.
+type lossyProxy struct {
 	listener net.Listener
 	deaf     atomic.Bool
 	mu       sync.Mutex
 	conns    []net.Conn
 }
 
-func newWire(t *testing.T, to string) *wire {
+func newLossyProxy(t *testing.T, to string) *lossyProxy {
 	t.Helper()
 	l, err := net.Listen("unix", filepath.Join(filepath.Dir(to), "wire.sock"))
 	if err != nil {
 		t.Fatal(err)
 	}
-	w := &wire{listener: l}
+	w := &lossyProxy{listener: l}
 	var copies sync.WaitGroup
 	copies.Go(func() { // ends with the listener
 		for {
@@ -343,14 +343,14 @@ func newWire(t *testing.T, to string) *wire {
 			w.conns = append(w.conns, near, far)
 			w.mu.Unlock()
 			copies.Go(func() { _, _ = io.Copy(near, far) }) // both end with their connections
-			copies.Go(func() { w.pass(far, near) })
+			copies.Go(func() { w.forward(far, near) })
 		}
 	})
 	t.Cleanup(func() { l.Close(); w.cut(); copies.Wait() })
 	return w
 }
 
-func (w *wire) pass(to, from net.Conn) {
+func (w *lossyProxy) forward(to, from net.Conn) {
 	b := make([]byte, 64<<10)
 	for {
 		n, err := from.Read(b)
@@ -363,8 +363,8 @@ func (w *wire) pass(to, from net.Conn) {
 	}
 }
 
-// hangUp ends the connections for those who connected; the node does not notice.
-func (w *wire) hangUp() {
+// hangUp closes the client side of each connection, without the node noticing.
+func (w *lossyProxy) hangUp() {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	for i := 0; i < len(w.conns); i += 2 {
@@ -372,7 +372,7 @@ func (w *wire) hangUp() {
 	}
 }
 
-func (w *wire) cut() {
+func (w *lossyProxy) cut() {
 	w.mu.Lock()
 	defer w.mu.Unlock()
 	for _, c := range w.conns {
@@ -381,12 +381,12 @@ func (w *wire) cut() {
 	w.conns = nil
 }
 
-// The stream breaks before the node has heard that a lease ends with a fence: its pages
-// stay all the same until the device has read them.
-func TestFenceThatTheNodeDidNotHearOf(t *testing.T) {
+// The stream breaks before a fenced release arrives. The pages must still stay pinned until the
+// fence is reached.
+func TestFencedReleaseLostInTransit(t *testing.T) {
 	n := startFenced(t)
-	w := newWire(t, n.Config.Socket)
-	cfg := daemonFaces(n)[false]
+	w := newLossyProxy(t, n.Config.Socket)
+	cfg := daemonConfigs(n)[false]
 	cfg.Socket, cfg.DevicePool, cfg.Fences = w.listener.Addr().String(), true, true
 	c := open(t, cfg)
 	ns := register(t, c)
@@ -396,7 +396,7 @@ func TestFenceThatTheNodeDidNotHearOf(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	lease := fetchUp(t, c, ns, names)
+	lease := fetchToHBM(t, c, ns, names)
 	w.deaf.Store(true)
 	ctx, cancel := context.WithTimeout(t.Context(), 20*time.Millisecond)
 	defer cancel()
@@ -405,28 +405,28 @@ func TestFenceThatTheNodeDidNotHearOf(t *testing.T) {
 	}
 	w.cut()
 	w.deaf.Store(false)
-	eventually(t, "it is attached anew", func() bool { return c.Metrics().Attached == 1 && c.Renew(t.Context(), 0) == nil })
+	testutil.Eventually(t, "it is attached anew", func() bool { return c.Metrics().Attached == 1 && c.Renew(t.Context(), 0) == nil })
 	if m := n.Metrics(); m.Leases != 1 {
 		t.Errorf("%d leases while the device reads, want 1", m.Leases)
 	}
 	fences.Raise(engineDone, 1)
-	eventually(t, "the pages go back", func() bool { return n.Metrics().Leases == 0 })
+	testutil.Eventually(t, "the pages go back", func() bool { return n.Metrics().Leases == 0 })
 	if err := fences.Close(); err != nil {
 		t.Error(err)
 	}
 }
 
-// An engine loses its connection while the node is about to write its memory: what waits
-// for the node's signal goes on when the node is done, not before.
-func TestSignalIsNotGivenForANodeThatIsAtIt(t *testing.T) {
+// If the connection is lost while the node is about to write engine memory, the signal must not be
+// raised until the node has finished.
+func TestSignalWaitsForNodeAfterDisconnect(t *testing.T) {
 	n := startFenced(t)
-	w := newWire(t, n.Config.Socket)
-	cfg := daemonFaces(n)[false]
+	w := newLossyProxy(t, n.Config.Socket)
+	cfg := daemonConfigs(n)[false]
 	cfg.Socket = w.listener.Addr().String()
 	e := newFencedEngineAt(t, cfg)
 	names := chain(1, fencedBlocks)
 	e.write(names)
-	held := fetchUp(t, e.Client, e.ns, names) // with a view, so that the attachment stays in quarantine
+	held := fetchToHBM(t, e.Client, e.ns, names) // with a view, so that the attachment stays in quarantine
 	view, ok := held.Page(0, 0)
 	if !ok {
 		t.Fatal("the page is lost")
@@ -438,14 +438,14 @@ func TestSignalIsNotGivenForANodeThatIsAtIt(t *testing.T) {
 		_, err := e.fetchInto(names, wait, e.fences.At(nodeDone, 1))
 		ended <- err
 	}()
-	eventually(t, "the node waits", func() bool { return n.Metrics().RPC.InFlight > 0 })
+	testutil.Eventually(t, "the node waits", func() bool { return n.Metrics().RPC.InFlight > 0 })
 	w.hangUp()
 	if err := <-ended; !errors.Is(err, paging.ErrUnavailable) {
 		t.Fatalf("the call ended with %v", err)
 	}
-	eventually(t, "it is attached anew", func() bool { return e.Metrics().Attached == 1 && e.Renew(t.Context(), 0) == nil })
+	testutil.Eventually(t, "it is attached anew", func() bool { return e.Metrics().Attached == 1 && e.Renew(t.Context(), 0) == nil })
 	if e.fences.Load(nodeDone) != 0 {
-		t.Error("the engine may go on, and the node has yet to write its memory")
+		t.Error("signal raised before the node wrote the memory")
 	}
 	e.fences.Raise(engineDone, 1)
 	e.ok(e.stream.Await(e.slot(nodeDone), 1))
@@ -458,8 +458,8 @@ func TestSignalIsNotGivenForANodeThatIsAtIt(t *testing.T) {
 	e.close()
 }
 
-// A node that goes away leaves no device of an engine waiting for it.
-func TestFenceOfANodeThatIsGone(t *testing.T) {
+// A device must not wait forever for a node that has exited.
+func TestSignalIsRaisedWhenNodeExits(t *testing.T) {
 	n := startFenced(t)
 	e := newFencedEngine(t, n)
 	names := chain(1, fencedBlocks)
@@ -472,7 +472,7 @@ func TestFenceOfANodeThatIsGone(t *testing.T) {
 		_, err := e.fetchInto(names, wait, e.fences.At(nodeDone, 1))
 		ended <- err
 	}()
-	eventually(t, "it waits", func() bool { return n.Metrics().RPC.InFlight > 0 })
+	testutil.Eventually(t, "the call to block", func() bool { return n.Metrics().RPC.InFlight > 0 })
 	if err := n.Stop(); err != nil {
 		t.Error(err)
 	}
@@ -486,7 +486,7 @@ func TestFenceOfANodeThatIsGone(t *testing.T) {
 	e.close()
 }
 
-func TestFencesAreRefused(t *testing.T) {
+func TestInvalidFencesAreRejected(t *testing.T) {
 	n := startFenced(t)
 	e := newFencedEngine(t, n)
 	names := chain(1, fencedBlocks)
@@ -502,22 +502,21 @@ func TestFencesAreRefused(t *testing.T) {
 		}
 	}
 	if e.fences.Load(nodeDone) != 1 {
-		t.Error("a refused call left its signal out")
+		t.Error("a rejected call did not raise its signal")
 	}
-	if _, err := open(t, daemonFaces(n)[false]).Fences(t.Context()); !errors.Is(err, paging.ErrInvalid) {
-		t.Errorf("fences that were not asked for: %v", err)
+	if _, err := open(t, daemonConfigs(n)[false]).Fences(t.Context()); !errors.Is(err, paging.ErrInvalid) {
+		t.Errorf("fences without Config.Fences: %v", err)
 	}
 	e.close()
 }
 
-// A prefix longer than RAM passes through it into a region, piece by piece, and onto
-// the device.
+// A prefix larger than the RAM tier is copied in chunks, both into a region and into HBM.
 func TestPrefixLongerThanRAM(t *testing.T) {
 	n := startDaemon(t, func(cfg *config.Config) {
 		cfg.RAMBytes, cfg.HBMBytes = 8<<20, 32<<20
 		cfg.Dir, cfg.NVMeBytes = filepath.Join(filepath.Dir(cfg.Socket), "data"), 64<<20
 	})
-	cfg := daemonFaces(n)[false]
+	cfg := daemonConfigs(n)[false]
 	cfg.DevicePool = true
 	c := open(t, cfg)
 	layout := testNamespace()
@@ -529,7 +528,7 @@ func TestPrefixLongerThanRAM(t *testing.T) {
 	const blocks = 800 // 12.5 MiB
 	names := chain(1, blocks)
 	for at := 0; at < blocks; at += 100 {
-		_, err := c.WriteBlocks(t.Context(), client.ReserveRequest{Namespace: ns, Names: names[at : at+100], First: at}, client.CommitOptions{Durable: true},
+		_, err := c.WriteBlocks(t.Context(), client.ReserveRequest{Namespace: ns, Hashes: names[at : at+100], First: at}, client.CommitOptions{Durable: true},
 			func(row, part int, dst []byte) error { fillPage(names[at+row], part, dst); return nil })
 		if err != nil {
 			t.Fatal(err)
@@ -554,7 +553,7 @@ func TestPrefixLongerThanRAM(t *testing.T) {
 	for i := range where {
 		where[i] = i
 	}
-	got, err := c.FetchInto(t.Context(), client.FetchIntoRequest{Namespace: ns, Names: names, Region: region, Blocks: where, Timeout: 30 * time.Second})
+	got, err := c.FetchInto(t.Context(), client.FetchIntoRequest{Namespace: ns, Hashes: names, Region: region, Blocks: where, Timeout: 30 * time.Second})
 	if err != nil || got.Usable != blocks || len(got.Tiers) != blocks || len(got.Misses) != 0 || got.UsableTokens != 16*blocks {
 		t.Fatalf("%+v, %v", got, err)
 	}
@@ -563,7 +562,7 @@ func TestPrefixLongerThanRAM(t *testing.T) {
 			t.Fatalf("row %d: %v", row, err)
 		}
 	}
-	lease, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Names: names, Wanted: client.TierHBM, Timeout: 30 * time.Second})
+	lease, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: names, Wanted: client.TierHBM, Timeout: 30 * time.Second})
 	if err != nil || lease.Usable != blocks {
 		t.Fatalf("%d blocks, %v", lease.Usable, err)
 	}

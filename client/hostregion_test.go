@@ -18,8 +18,8 @@ import (
 	"github.com/kvtier/kvtier/server/servertest"
 )
 
-// hostRows is a file in memory like the host pool of an engine: a row a block, of which the
-// first part lies in two pieces, padded.
+// hostRows simulates an engine's host pool: a shared-memory file with one row per block. The first
+// part is split into two padded pieces.
 type hostRows struct {
 	*os.File
 	t testing.TB
@@ -53,7 +53,7 @@ func (h hostRows) request(ns paging.NamespaceID) client.RegionRequest {
 	}}
 }
 
-// pieces are where the page of a part of a row lies.
+// pieces returns the sections of the file that hold a page.
 func (h hostRows) pieces(row, part int) []*io.SectionReader {
 	at := int64(row * hostRow)
 	if part == 1 {
@@ -97,7 +97,7 @@ func (h hostRows) check(row int, name paging.BlockHash) {
 // store commits rows that hold the blocks.
 func (h hostRows) store(c *client.Client, ns paging.NamespaceID, region *client.Region, names []paging.BlockHash, rows []int, o client.CommitOptions) []client.Outcome {
 	h.t.Helper()
-	a, err := c.Reserve(h.t.Context(), client.ReserveRequest{Namespace: ns, Names: names, Region: region, Blocks: rows})
+	a, err := c.Reserve(h.t.Context(), client.ReserveRequest{Namespace: ns, Hashes: names, Region: region, Blocks: rows})
 	if err != nil {
 		h.t.Fatal(err)
 	}
@@ -108,11 +108,10 @@ func (h hostRows) store(c *client.Client, ns paging.NamespaceID, region *client.
 	return out
 }
 
-// The host pool of an engine, on a node without a device: rows go in and come out by
-// themselves.
+// A node without a device copies rows directly into and out of a host pool.
 func TestHostRegion(t *testing.T) {
 	n := startDaemon(t, func(*config.Config) {})
-	cfg := daemonFaces(n)[false]
+	cfg := daemonConfigs(n)[false]
 	cfg.Fences = true
 	c := open(t, cfg)
 	ns, h := register(t, c), newHostRows(t)
@@ -132,20 +131,20 @@ func TestHostRegion(t *testing.T) {
 		t.Errorf("%d blocks, %v", lease.Usable, err)
 	}
 	back := []int{4, 5, 6, 9, 10, 2, 0}
-	got, err := c.FetchInto(t.Context(), client.FetchIntoRequest{Namespace: ns, Names: chain(1, 7), Region: region, Blocks: back, Timeout: 20 * time.Second})
+	got, err := c.FetchInto(t.Context(), client.FetchIntoRequest{Namespace: ns, Hashes: chain(1, 7), Region: region, Blocks: back, Timeout: 20 * time.Second})
 	if err != nil || got.Usable != 6 || len(got.Misses) != 1 {
 		t.Fatalf("%+v, %v", got, err)
 	}
 	for i, name := range names {
 		h.check(back[i], name)
 	}
-	h.check(0, names[1]) // the block that was not there left its row alone
+	h.check(0, names[1]) // a missing block leaves its row untouched
 
-	if _, err := c.FetchInto(t.Context(), client.FetchIntoRequest{Namespace: ns, Names: names[:3], Region: region, Blocks: []int{5, 2, 5}}); !errors.Is(err, paging.ErrInvalid) {
+	if _, err := c.FetchInto(t.Context(), client.FetchIntoRequest{Namespace: ns, Hashes: names[:3], Region: region, Blocks: []int{5, 2, 5}}); !errors.Is(err, paging.ErrInvalid) {
 		t.Errorf("two pages for one row: %v", err)
 	}
 
-	// Rows that are taken back before the node has read them are not stored.
+	// Rows cancelled through the Unless fence are not stored.
 	fences, err := c.Fences(t.Context())
 	if err != nil {
 		t.Fatal(err)
@@ -155,24 +154,24 @@ func TestHostRegion(t *testing.T) {
 	h.fill(3, late[0])
 	h.fill(4, late[1])
 	if out := h.store(c, ns, region, late, []int{3, 4}, client.CommitOptions{Unless: fences.At(5, 1)}); out[1] != client.OutcomeCommitted {
-		t.Errorf("rows that held still: %v", out)
+		t.Errorf("rows with an unreached fence: %v", out)
 	}
 	fences.Raise(5, 1)
 	if out := h.store(c, ns, region, chain(3, 2), []int{3, 4}, client.CommitOptions{Unless: fences.At(5, 1)}); out[0] != client.OutcomeNotReached || out[1] != client.OutcomeNotReached {
-		t.Errorf("rows that were taken back: %v", out)
+		t.Errorf("cancelled rows: %v", out)
 	}
 	if p, err := c.Lookup(t.Context(), ns, chain(3, 2), 0); err != nil || p.Usable != 0 {
 		t.Errorf("%+v, %v", p, err)
 	}
 
-	// An end that has moved costs those rows, and nobody else anything. It is left where it is.
+	// Truncating the file fails only the affected rows, and the node must not extend it.
 	const left = 6 * hostRow
 	if err := h.Truncate(left); err != nil {
 		t.Fatal(err)
 	}
-	got, err = c.FetchInto(t.Context(), client.FetchIntoRequest{Namespace: ns, Names: names, Region: region, Blocks: back[:6]})
+	got, err = c.FetchInto(t.Context(), client.FetchIntoRequest{Namespace: ns, Hashes: names, Region: region, Blocks: back[:6]})
 	if err != nil || got.Usable != 2 || len(got.Tiers) != 2 || len(got.Misses) != 1 || got.Misses[0] != (client.MissRange{Block: 2, Count: 4, Reason: client.ReasonIO}) {
-		t.Errorf("into a file that was cut: %+v, %v", got, err)
+		t.Errorf("fetch into a truncated file: %+v, %v", got, err)
 	}
 	h.check(back[0], names[0])
 	h.check(back[1], names[1])
@@ -190,15 +189,14 @@ func TestHostRegion(t *testing.T) {
 	}
 }
 
-// Rows come back from disk when the node was restarted, into the region that was
-// registered again.
+// After a restart, rows load from disk into the newly registered region.
 func TestHostRegionAfterARestart(t *testing.T) {
 	var cfg config.Config
 	n := startDaemon(t, func(c *config.Config) {
 		c.Dir, c.NVMeBytes = filepath.Join(filepath.Dir(c.Socket), "data"), 64<<20
 		cfg = *c
 	})
-	c := open(t, daemonFaces(n)[false])
+	c := open(t, daemonConfigs(n)[false])
 	ns, h := register(t, c), newHostRows(t)
 	region, err := c.RegisterRegion(t.Context(), h.request(ns))
 	if err != nil {
@@ -218,9 +216,9 @@ func TestHostRegionAfterARestart(t *testing.T) {
 	if err := c.Ready(t.Context()); err != nil {
 		t.Fatal(err)
 	}
-	into := client.FetchIntoRequest{Namespace: ns, Names: names, Region: region, Blocks: back, Timeout: 20 * time.Second}
+	into := client.FetchIntoRequest{Namespace: ns, Hashes: names, Region: region, Blocks: back, Timeout: 20 * time.Second}
 	if _, err := c.FetchInto(t.Context(), into); err == nil {
-		t.Error("a region of before the restart is known")
+		t.Error("a region survived the restart")
 	}
 	if into.Region, err = c.RegisterRegion(t.Context(), h.request(ns)); err != nil {
 		t.Fatal(err)
@@ -233,11 +231,11 @@ func TestHostRegionAfterARestart(t *testing.T) {
 	}
 }
 
-// The file is cut and mended over and over while rows are copied both ways: the node lives,
-// and no call fails. Then all is as before.
-func TestHostRegionCutWhileItIsCopied(t *testing.T) {
+// Repeatedly truncating and restoring the file during copies must not crash the node or fail a
+// call.
+func TestHostRegionTruncatedDuringCopy(t *testing.T) {
 	n := startDaemon(t, func(*config.Config) {})
-	c := open(t, daemonFaces(n)[false])
+	c := open(t, daemonConfigs(n)[false])
 	ns, h := register(t, c), newHostRows(t)
 	region, err := c.RegisterRegion(t.Context(), h.request(ns))
 	if err != nil {
@@ -245,7 +243,7 @@ func TestHostRegionCutWhileItIsCopied(t *testing.T) {
 	}
 	names, rows := chain(1, 8), []int{0, 1, 2, 3, 4, 5, 6, 7}
 	write(t, c, ns, names)
-	into := client.FetchIntoRequest{Namespace: ns, Names: names, Region: region, Blocks: rows}
+	into := client.FetchIntoRequest{Namespace: ns, Hashes: names, Region: region, Blocks: rows}
 	mend := func() {
 		if err := errors.Join(h.Truncate(0), h.Truncate(hostBlocks*hostRow), shm.Allocate(t.Context(), h.File, hostBlocks*hostRow)); err != nil {
 			t.Error(err)
@@ -278,17 +276,17 @@ func TestHostRegionCutWhileItIsCopied(t *testing.T) {
 	cutting.Wait()
 	mend()
 	if got, err := c.FetchInto(t.Context(), into); err != nil || got.Usable != len(names) {
-		t.Errorf("whole again: %+v, %v", got, err)
+		t.Errorf("after restoring the file: %+v, %v", got, err)
 	}
 	for i, name := range names {
 		h.check(rows[i], name)
 	}
-	t.Logf("%d of 200 copies met a file that was cut", cut)
+	t.Logf("%d of 200 copies hit a truncated file", cut)
 }
 
 func TestHostRegionRefused(t *testing.T) {
 	n := startDaemon(t, func(*config.Config) {})
-	c := open(t, daemonFaces(n)[false])
+	c := open(t, daemonConfigs(n)[false])
 	ns, h := register(t, c), newHostRows(t)
 	disk, err := os.Create(filepath.Join(t.TempDir(), "rows"))
 	if err != nil {
@@ -317,9 +315,9 @@ func TestHostRegionRefused(t *testing.T) {
 	defer appended.Close()
 	for name, spoil := range map[string]func(r *client.RegionRequest){
 		"on a disk":      func(r *client.RegionRequest) { r.File = disk },
-		"no file":        func(r *client.RegionRequest) { r.File = pipe },
+		"pipe":           func(r *client.RegionRequest) { r.File = pipe },
 		"read-only":      func(r *client.RegionRequest) { r.File = only },
-		"appended to":    func(r *client.RegionRequest) { r.File = appended },
+		"append mode":    func(r *client.RegionRequest) { r.File = appended },
 		"other length":   func(r *client.RegionRequest) { r.Bytes += hostRow },
 		"beyond the end": func(r *client.RegionRequest) { r.Blocks++ },
 	} {
@@ -338,10 +336,10 @@ func TestHostRegionRefused(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if _, err := c.Reserve(t.Context(), client.ReserveRequest{Namespace: ns, Names: chain(1, 1), Region: region, Blocks: []int{1}, Tier: client.TierHBM}); !errors.Is(err, paging.ErrInvalid) {
+	if _, err := c.Reserve(t.Context(), client.ReserveRequest{Namespace: ns, Hashes: chain(1, 1), Region: region, Blocks: []int{1}, Tier: client.TierHBM}); !errors.Is(err, paging.ErrInvalid) {
 		t.Errorf("in the device's tier: %v", err)
 	}
-	if err := region.Drop(t.Context()); err != nil { // the refused Reserve uses it no more
+	if err := region.Drop(t.Context()); err != nil { // the rejected Reserve holds no reference
 		t.Error(err)
 	}
 }

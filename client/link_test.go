@@ -10,147 +10,163 @@ import (
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
-// bareLink is a link whose stream nobody drives: what it would send stays in the
-// outbox.
-func bareLink(t *testing.T) *link {
+// idlePlane returns a plane whose stream is not served, so outgoing messages stay in the outbox.
+func idlePlane(t *testing.T) *shmPlane {
 	t.Helper()
-	cfg := Config{Socket: "unused"}.withDefaults()
-	c := &Client{cfg: cfg, log: cfg.Logger, ctx: t.Context()}
-	l := newLink(c, nil)
-	l.extents = newExtentSet(nil, func() {})
-	l.mux = newMux(nil, &l.heard, l.event)
-	return l
+	c := &Client{cfg: Config{Socket: "unused"}.withDefaults()}
+	p := &shmPlane{Conn: New(t.Context(), nil, Options{}), client: c, tickets: newTicketTable()}
+	p.Attach(nil, p.handleEvent)
+	p.leases = newLeaseTable(p.Mux, &c.counts, c.cfg.MaxHold)
+	return p
 }
 
-// A revocation may overtake the answer that its lease comes with: the caller
-// then gets a lease without views, and the node its answer at once.
+// takeOutbox removes and returns the queued one-way messages.
+func takeOutbox(m *Mux) *Outbox {
+	var queued Outbox
+	m.Post(func(o *Outbox) {
+		queued = *o
+		*o = Outbox{}
+	})
+	return &queued
+}
+
+// A revocation that overtakes its lease is acknowledged immediately, and the lease cannot be read.
 func TestRevocationBeforeTheLeaseIsKnown(t *testing.T) {
-	l := bareLink(t)
+	l := idlePlane(t).leases
 	l.revoke([]uint64{7})
-	if !slices.Equal(l.mux.outbox.revoked, []uint64{7}) {
-		t.Errorf("answered %v, want 7", l.mux.outbox.revoked)
+	if got := takeOutbox(l.mux).Revoked; !slices.Equal(got, []uint64{7}) {
+		t.Errorf("acknowledged %v, want 7", got)
 	}
-	lease := &Lease{ID: 7, Rows: 1, Parts: 1, cols: 1, slots: make([]byte, paging.SlotBytes), TTL: time.Minute, link: l}
+	lease := &Lease{ID: 7, Rows: 1, Parts: 1, cols: 1, slots: make([]byte, paging.SlotBytes), TTL: time.Minute}
 	if err := l.register(lease, time.Now()); err != nil {
 		t.Fatal(err)
 	}
 	if _, ok := lease.Page(0, 0); ok || !errors.Is(lease.Err(), paging.ErrExpired) {
-		t.Errorf("a revoked lease gives a view, or says %v", lease.Err())
+		t.Errorf("revoked lease opened a view or has the wrong error: %v", lease.Err())
 	}
 	if err := l.register(&Lease{ID: 7, TTL: time.Minute}, time.Now()); !errors.Is(err, paging.ErrInvalid) {
 		t.Errorf("a lease granted twice: %v", err)
 	}
 }
 
-// More such revocations than the link keeps, as after a pause of the process: whatever was
-// asked for before them is taken as revoked, and what was asked for later is not.
-func TestManyRevocationsBeforeTheirLeasesAreKnown(t *testing.T) {
-	l := bareLink(t)
+// When the ring of early revocations wraps, leases requested before that count as revoked.
+func TestEarlyRevocationRingWraps(t *testing.T) {
+	l := idlePlane(t).leases
 	ids := make([]uint64, len(l.early)+1)
 	for i := range ids {
 		ids[i] = uint64(i + 1)
 	}
 	l.revoke(ids)
 	for _, id := range ids {
-		lease := &Lease{ID: id, TTL: time.Minute, link: l}
+		lease := &Lease{ID: id, TTL: time.Minute}
 		if err := l.register(lease, time.Now()); err != nil || !errors.Is(lease.Err(), paging.ErrExpired) {
-			t.Errorf("lease %d, whose pages the node has back: %v, %v", id, err, lease.Err())
+			t.Errorf("lease %d should be revoked: %v, %v", id, err, lease.Err())
 		}
 	}
-	later := &Lease{ID: 100, TTL: time.Minute, link: l, early: l.earlyAt.Load()}
+	later := &Lease{ID: 100, TTL: time.Minute, earlyCount: l.earlyCount.Load()}
 	if err := errors.Join(l.register(later, time.Now()), later.Err()); err != nil {
-		t.Errorf("a lease that was asked for afterwards: %v", err)
+		t.Errorf("lease requested after the revocations: %v", err)
 	}
 }
 
-// The node refuses a message with a malformed token whole, with the releases in it.
+// The node rejects a whole message if one token is malformed, including the releases in it.
 func TestMalformedTokenIsNotSent(t *testing.T) {
-	l := bareLink(t)
-	l.client.link.Store(l)
-	if err := l.client.DropDecision([]byte{1}); !errors.Is(err, paging.ErrInvalid) || !l.mux.outbox.empty() {
-		t.Errorf("%v, %d tokens to be sent", err, len(l.mux.outbox.tokens))
+	p := idlePlane(t)
+	p.client.link.Store(&link{Conn: p.Conn, plane: p, shm: p})
+	if err := p.client.DropGroupFetch([]byte{1}); !errors.Is(err, paging.ErrInvalid) || !takeOutbox(p.Mux).Empty() {
+		t.Errorf("got %v, want ErrInvalid and an empty outbox", err)
 	}
 }
 
 func TestRenewalIsBounded(t *testing.T) {
-	l := bareLink(t)
-	l.client.cfg.MaxHold = 250 * time.Millisecond
+	l := idlePlane(t).leases
+	l.maxHold = 250 * time.Millisecond
 	begin := time.Unix(1, 0)
-	lease := &Lease{ID: 7, TTL: 100 * time.Millisecond, link: l}
+	lease := &Lease{ID: 7, TTL: 100 * time.Millisecond}
 	if err := l.register(lease, begin); err != nil {
 		t.Fatal(err)
 	}
 	var at []time.Duration
 	for d := time.Duration(0); d < 2*time.Second; d += 10 * time.Millisecond {
-		l.renewLeases(begin.Add(d))
-		for range l.mux.outbox.renewals {
+		l.renewDueLeases(begin.Add(d))
+		for range takeOutbox(l.mux).Renewals {
 			at = append(at, d/time.Millisecond)
 		}
-		l.mux.outbox.renewals = nil
 	}
 	if !slices.Equal(at, []time.Duration{50, 100, 150, 200, 250}) {
 		t.Errorf("renewed after %d ms", at)
 	}
-	if wait := l.sleep(begin, time.Hour); wait != time.Hour {
-		t.Errorf("nothing is due, yet the watch wakes after %v", wait)
+	if next := l.nextRenewal(); !next.IsZero() {
+		t.Errorf("renewal scheduled at %v after MaxHold", next)
+	}
+}
+
+// The delay between attempts bounds how long a client takes to find a restarted node.
+func TestReconnectDelayIsBounded(t *testing.T) {
+	retry := newReconnectBackoff()
+	for range 1000 {
+		if d := retry.NextBackOff(); d <= 0 || d > 2*time.Second {
+			t.Fatalf("delay is %v, want at most 2s", d)
+		}
 	}
 }
 
 func TestProgressBeforeTheTicketIsKnown(t *testing.T) {
-	l := bareLink(t)
+	plane := idlePlane(t)
+	l := plane.tickets
 	event := func(ticket uint64) *kvtierv1.PrefetchProgress {
 		return &kvtierv1.PrefetchProgress{Ticket: ticket, Ready: []byte{1, 0, 0, 0, 9, 0, 0, 0, 1, 0, 0, 0, 5}}
 	}
-	l.progress(event(3)) // nobody asks: not kept
-	if len(l.untold) != 0 {
-		t.Error("an event of nobody's ticket was kept")
+	l.handleProgress(event(3)) // no call is in flight
+	if len(l.early) != 0 {
+		t.Error("event for an unknown ticket was buffered")
 	}
-	l.asking = 1
-	for range 2 * maxUntold {
-		l.progress(event(3))
+	l.beginCall()
+	for range 2 * maxEarlyEvents {
+		l.handleProgress(event(3))
 	}
-	if got := len(l.untold[3]); got != maxUntold {
-		t.Errorf("%d events kept, at most %d", got, maxUntold)
+	if got := len(l.early[3]); got != maxEarlyEvents {
+		t.Errorf("%d events kept, at most %d", got, maxEarlyEvents)
 	}
-	ticket := &Ticket{ID: 3, link: l, names: 2, ready: make(chan int, 2), done: make(chan struct{}), seen: make([]uint64, 1)}
-	for _, p := range l.enroll(ticket) {
-		ticket.note(p)
+	ticket := &Ticket{ID: 3, plane: plane, blocks: 2, ready: make(chan int, 2), done: make(chan struct{}), seen: make([]uint64, 1)}
+	for _, p := range l.endCall(ticket) {
+		ticket.update(p)
 	}
 	if got := <-ticket.Ready(); got != 1 {
 		t.Errorf("block %d reported", got)
 	}
 	if len(ticket.ready) != 0 {
-		t.Error("a block was reported twice, or one that was not asked for")
+		t.Error("duplicate or unrequested block reported")
 	}
-	if len(l.untold) != 0 {
+	if len(l.early) != 0 {
 		t.Error("events are kept after the last call has returned")
 	}
-	l.progress(&kvtierv1.PrefetchProgress{Ticket: 3, Done: true, Reason: kvtierv1.Reason_REASON_TIMEOUT})
+	l.handleProgress(&kvtierv1.PrefetchProgress{Ticket: 3, Done: true, Reason: kvtierv1.Reason_REASON_TIMEOUT})
 	if why, err := ticket.Wait(t.Context()); why != ReasonTimeout || err != nil {
 		t.Errorf("ended with %v, %v", why, err)
 	}
 }
 
-// What is told one-way is sent in bounded messages and in full.
+// One-way messages are split into bounded batches, and none is lost.
 func TestOutboxIsSentInBatches(t *testing.T) {
-	l := bareLink(t)
 	sent := &recordingStream{}
-	l.mux.stream = sent
-	l.mux.post(func(o *outbox) {
-		for id := range uint64(flushMost + 10) {
-			o.releases = append(o.releases, id+1)
-			o.revoked = append(o.revoked, id+1)
+	l := &Conn{}
+	l.Attach(sent, nil)
+	l.Mux.Post(func(o *Outbox) {
+		for id := range uint64(maxBatchLeases + 10) {
+			o.Releases = append(o.Releases, id+1)
+			o.Revoked = append(o.Revoked, id+1)
 		}
-		o.tokens = [][]byte{{1}}
-		o.renewals = []renewal{{time.Second, []uint64{4}}}
+		o.AdoptTokens = [][]byte{{1}}
+		o.Renewals = []Renewal{{time.Second, []uint64{4}}}
 		o.pings = 1
 	})
-	if err := l.mux.flush(); err != nil {
+	if err := l.Mux.flush(); err != nil {
 		t.Fatal(err)
 	}
 	released, revoked, pings := 0, 0, 0
 	for _, m := range sent.sent {
-		if n := len(m.GetRelease().GetLeaseIds()); n > flushMost {
+		if n := len(m.GetRelease().GetLeaseIds()); n > maxBatchLeases {
 			t.Errorf("one message of %d leases", n)
 		}
 		released += len(m.GetRelease().GetLeaseIds())
@@ -159,16 +175,16 @@ func TestOutboxIsSentInBatches(t *testing.T) {
 			pings++
 		}
 	}
-	if released != flushMost+10 || revoked != flushMost+10 || pings != 1 {
+	if released != maxBatchLeases+10 || revoked != maxBatchLeases+10 || pings != 1 {
 		t.Errorf("%d released, %d revoked, %d pings", released, revoked, pings)
 	}
-	if !l.mux.outbox.empty() {
-		t.Error("something was left")
+	if !l.Mux.outbox.Empty() {
+		t.Error("outbox is not empty after flush")
 	}
 }
 
 type recordingStream struct {
-	attachStream
+	AttachStream
 	sent []*kvtierv1.AttachRequest
 }
 

@@ -15,8 +15,7 @@ import (
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
-// testNamespace has two parts that every block has, so that a reader that mixes
-// up columns is caught.
+// testNamespace has two parts of different sizes, to catch readers that mix up columns.
 func testNamespace() paging.Namespace {
 	return paging.Namespace{Layout: paging.Layout{
 		Model: "test/model", DType: "bf16", KVDType: "bf16", Attention: "gqa",
@@ -29,7 +28,7 @@ func testNamespace() paging.Namespace {
 	}}
 }
 
-// chain names n blocks of the chain with this number.
+// chain returns n deterministic block hashes, distinct for each chain number.
 func chain(number, n int) []paging.BlockHash {
 	names := make([]paging.BlockHash, n)
 	for i := range names {
@@ -39,10 +38,11 @@ func chain(number, n int) []paging.BlockHash {
 	return names
 }
 
-// fillPage writes the content that the page of a block and part must have.
+// fillPage writes the expected contents of a page.
 func fillPage(name paging.BlockHash, part int, dst []byte) {
 	seed := binary.LittleEndian.Uint64(name[:])<<32 ^ binary.LittleEndian.Uint64(name[8:])<<8 ^ uint64(part)
-	const period = 1016 // divides neither slots nor pieces of a stream: shifted bytes differ
+	// Not a divisor of any slot or chunk size, so that shifted data is detected.
+	const period = 1016
 	for i := 0; i+8 <= min(period, len(dst)); i += 8 {
 		seed = seed*6364136223846793005 + 1442695040888963407
 		binary.LittleEndian.PutUint64(dst[i:], seed)
@@ -56,12 +56,12 @@ func checkPage(name paging.BlockHash, part int, page []byte) error {
 	want := make([]byte, len(page))
 	fillPage(name, part, want)
 	if string(want) != string(page) {
-		return fmt.Errorf("page of block %s part %d has other bytes", name.Short(), part)
+		return fmt.Errorf("page of block %s part %d has wrong contents", name.Short(), part)
 	}
 	return nil
 }
 
-// open makes a client of the node's socket that is closed with the test.
+// open creates a client that is closed when the test ends.
 func open(t testing.TB, cfg client.Config) *client.Client {
 	t.Helper()
 	c, err := client.Open(t.Context(), cfg)
@@ -76,13 +76,8 @@ func open(t testing.TB, cfg client.Config) *client.Client {
 	return c
 }
 
-// slack is how much longer than promised things may take in tests: others run beside them,
-// on a busy machine.
-const slack = 5
-
-// patient is a config that takes neither a busy machine nor a slow disk for a node that does
-// not answer.
-func patient(n *testNode) client.Config {
+// localConfig returns a local config with timeouts long enough for a heavily loaded machine.
+func localConfig(n *testNode) client.Config {
 	return client.Config{Socket: n.socket, Engine: "test", StallTimeout: 20 * time.Second, CallTimeout: time.Minute, DialTimeout: time.Minute}
 }
 
@@ -104,7 +99,7 @@ func write(t testing.TB, c *client.Client, ns paging.NamespaceID, names []paging
 }
 
 func tryWrite(ctx context.Context, c *client.Client, ns paging.NamespaceID, names []paging.BlockHash) error {
-	outcomes, err := c.WriteBlocks(ctx, client.ReserveRequest{Namespace: ns, Names: names}, client.CommitOptions{},
+	outcomes, err := c.WriteBlocks(ctx, client.ReserveRequest{Namespace: ns, Hashes: names}, client.CommitOptions{},
 		func(row, part int, dst []byte) error {
 			fillPage(names[row], part, dst)
 			return nil
@@ -122,14 +117,14 @@ func tryWrite(ctx context.Context, c *client.Client, ns paging.NamespaceID, name
 
 func fetch(t testing.TB, c *client.Client, ns paging.NamespaceID, names []paging.BlockHash) *client.Lease {
 	t.Helper()
-	lease, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Names: names})
+	lease, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: names})
 	if err != nil {
 		t.Fatal(err)
 	}
 	return lease
 }
 
-// readAll compares every page of the usable prefix with what it must be.
+// readAll verifies every page of the usable prefix.
 func readAll(lease *client.Lease, names []paging.BlockHash, parts int) error {
 	for row := range lease.Usable {
 		for part := range parts {
@@ -147,20 +142,4 @@ func readAll(lease *client.Lease, names []paging.BlockHash, parts int) error {
 		}
 	}
 	return nil
-}
-
-// eventually waits for something that another goroutine brings about.
-func eventually(t testing.TB, what string, ok func() bool) {
-	t.Helper()
-	deadline := time.NewTimer(time.Minute)
-	defer deadline.Stop()
-	tick := time.NewTicker(time.Millisecond)
-	defer tick.Stop()
-	for !ok() {
-		select {
-		case <-tick.C:
-		case <-deadline.C:
-			t.Fatalf("%s: not within a minute", what)
-		}
-	}
 }

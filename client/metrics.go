@@ -5,30 +5,30 @@ import (
 	"sync/atomic"
 )
 
-// counts is what a client counts, over all its attachments.
+// counts accumulates a client's statistics across reconnects.
 type counts struct {
 	fetches, pages, streamed, committed atomic.Int64
 	revoked, renewed, lost, corrupt     atomic.Int64
 	attached, stalls, unavailable       atomic.Int64
 }
 
-// Metrics is a snapshot of what a client has done and holds.
+// Metrics is a snapshot of a client's counters and resource usage.
 type Metrics struct {
 	Fetches       int64 // Fetch calls that reached a node
 	Pages         int64 // page references granted, or pages received, by Fetch
 	StreamedBytes int64 // bytes of pages received and sent in streams
-	CommittedRows int64 // rows that Commit decided
-	Revoked       int64 // leases that the node asked back
-	Renewed       int64 // renewals made by the client itself
+	CommittedRows int64 // rows committed
+	Revoked       int64 // leases revoked by the node
+	Renewed       int64 // automatic lease renewals
 	Lost          int64 // views whose slot was reused while they were open
 	Corrupt       int64 // streamed pages with a wrong checksum
-	Attached      int64 // attachments after the first try
-	Stalls        int64 // times that the node fell silent
-	Unavailable   int64 // calls that failed at once because no node was there
-	Leases        int64 // held now, not counting streamed ones
-	Views         int64 // open now, of those
-	MappedBytes   int64 // mapped now, of the current attachment
-	PrivateBytes  int64 // of streamed leases and reservations now
+	Attached      int64 // successful reconnects
+	Stalls        int64 // times the circuit breaker opened
+	Unavailable   int64 // calls that failed immediately because the node was unavailable
+	Leases        int64 // shared-memory leases currently held
+	Views         int64 // views currently open on those leases
+	MappedBytes   int64 // bytes mapped by the current attachment
+	PrivateBytes  int64 // bytes held by streamed leases and reservations
 }
 
 // Metrics returns a snapshot. It may be called after Close.
@@ -38,21 +38,19 @@ func (c *Client) Metrics() Metrics {
 		CommittedRows: c.counts.committed.Load(), Revoked: c.counts.revoked.Load(), Renewed: c.counts.renewed.Load(),
 		Lost: c.counts.lost.Load(), Corrupt: c.counts.corrupt.Load(), Attached: c.counts.attached.Load(),
 		Stalls: c.counts.stalls.Load(), Unavailable: c.counts.unavailable.Load(),
-		PrivateBytes: c.private.Load() + c.staged.Load(),
+		PrivateBytes: c.leasedBytes.Load() + c.stagedBytes.Load(),
 	}
 	c.mu.Lock()
-	links := slices.Clone(c.past)
+	links := slices.Clone(c.closedLinks)
 	c.mu.Unlock()
-	if l := c.link.Load(); l != nil && l.extents != nil {
-		m.MappedBytes = l.extents.mappedBytes()
+	if l := c.link.Load(); l != nil && l.shm != nil {
+		m.MappedBytes = l.shm.extents.MappedBytes()
 		links = append(links, l)
 	}
 	for _, l := range links {
-		_, views := l.held()
+		_, views := l.shm.leases.openViews()
 		m.Views += views
-		l.mu.Lock()
-		m.Leases += int64(len(l.leases))
-		l.mu.Unlock()
+		m.Leases += int64(l.shm.leases.count())
 	}
 	return m
 }

@@ -12,90 +12,88 @@ import (
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
-// queueLen bounds the requests that wait for the stream's writer; callers
-// beyond it wait within their deadlines.
+// queueLen limits the requests waiting to be sent. Further callers block until their deadline.
 const queueLen = 128
 
-// flushMost bounds the leases of one one-way message.
-const flushMost = 4096
+// maxBatchLeases limits the lease IDs in one message.
+const maxBatchLeases = 4096
 
-// attachStream is the part of the generated stream that a mux uses.
-type attachStream interface {
+// AttachStream is the subset of the generated Attach stream that Mux uses.
+type AttachStream interface {
 	Send(*kvtierv1.AttachRequest) error
 	Recv() (*kvtierv1.AttachResponse, error)
 	CloseSend() error
 }
 
-// mux carries many calls at once over the one attachment stream. Callers queue
-// requests; one goroutine (write) sends them, another (read) hands each answer
-// to the call that waits for it. What needs no answer is collected in the
-// outbox and sent in batches, so that it neither blocks nor can be lost.
-type mux struct {
-	stream attachStream
-	queue  chan *kvtierv1.AttachRequest
-	wake   chan struct{} // the outbox is not empty; capacity 1
-	heard  *atomic.Uint64
-	event  func(*kvtierv1.AttachResponse) // answers nobody waits for, and events
+// Mux multiplexes concurrent calls over the Attach stream. One goroutine sends queued requests and
+// another matches responses to callers by request ID. One-way messages collect in an Outbox, so
+// posting one never blocks and never drops it.
+type Mux struct {
+	stream    AttachStream
+	queue     chan *kvtierv1.AttachRequest
+	wake      chan struct{} // signaled when the outbox has content
+	responses *atomic.Uint64
+	onEvent   func(*kvtierv1.AttachResponse) // receives events and unclaimed responses
 
 	nextID atomic.Uint64
 
 	mu      sync.Mutex
 	pending map[uint64]*call
-	closed  error // why nothing is sent any more
-	outbox  outbox
+	closed  error // set once the mux is closed
+	outbox  Outbox
 }
 
-// maxAbandoned bounds the reservations that the node is yet to be told of: as many
-// as it lets one attachment have. Beyond it the link ends, and they with it.
-const maxAbandoned = 1024
+// MaxPendingAborts limits the queued aborts, and equals the node's limit on reservations per
+// attachment. Exceeding it fails the connection, which aborts them all.
+const MaxPendingAborts = 1024
 
-// outbox is what the client tells without waiting for an answer. It is bounded
-// by the leases that are held, and by maxAbandoned.
-type outbox struct {
-	releases     []uint64
-	tokens       [][]byte
-	reservations [][]byte
-	revoked      []uint64
-	renewals     []renewal
-	fenced       []fencedRelease
-	pings        int // 0 or 1
+// Outbox holds one-way messages waiting to be sent. Its size is bounded by the number of leases and
+// by MaxPendingAborts.
+type Outbox struct {
+	Releases    []uint64 // lease IDs
+	AdoptTokens [][]byte // adopt tokens of group fetches to release
+	Aborts      [][]byte // tokens of reservations to abort
+	Revoked     []uint64 // lease IDs whose revocation is acknowledged
+	Renewals    []Renewal
+	Fenced      []FencedRelease
+	pings       int // 0 or 1
 }
 
-// renewal extends leases of one time to live.
-type renewal struct {
-	ttl time.Duration
-	ids []uint64
+// Renewal extends a set of leases by the same TTL.
+type Renewal struct {
+	TTL      time.Duration
+	LeaseIDs []uint64
 }
 
-func (o *outbox) empty() bool {
-	return len(o.releases) == 0 && len(o.tokens) == 0 && len(o.reservations) == 0 && len(o.revoked) == 0 && len(o.renewals) == 0 && len(o.fenced) == 0 && o.pings == 0
+// Empty reports whether there is nothing to send.
+func (o *Outbox) Empty() bool {
+	return len(o.Releases) == 0 && len(o.AdoptTokens) == 0 && len(o.Aborts) == 0 && len(o.Revoked) == 0 && len(o.Renewals) == 0 && len(o.Fenced) == 0 && o.pings == 0
 }
 
-// call waits for the answer to one request.
+// call is a request that is waiting for its response.
 type call struct {
-	done     chan answer // capacity 1: whoever takes the call out of pending sends once
+	done     chan result // buffered; the goroutine that removes the call from pending sends once
 	deadline time.Time
 }
 
-type answer struct {
+type result struct {
 	msg *kvtierv1.AttachResponse
 	err error
 }
 
-func newMux(stream attachStream, heard *atomic.Uint64, event func(*kvtierv1.AttachResponse)) *mux {
-	return &mux{
-		stream: stream, heard: heard, event: event,
+func newMux(stream AttachStream, responses *atomic.Uint64, onEvent func(*kvtierv1.AttachResponse)) *Mux {
+	return &Mux{
+		stream: stream, responses: responses, onEvent: onEvent,
 		queue:   make(chan *kvtierv1.AttachRequest, queueLen),
 		wake:    make(chan struct{}, 1),
 		pending: map[uint64]*call{},
 	}
 }
 
-// roundTrip sends req, which it numbers and keeps, and waits for its answer
-// until ctx ends or deadline passes (seen by sweep, within one tick). An error
-// that the node reported comes back as an error.
-func (m *mux) roundTrip(ctx context.Context, req *kvtierv1.AttachRequest, deadline time.Time) (*kvtierv1.AttachResponse, error) {
-	c := &call{done: make(chan answer, 1), deadline: deadline}
+// roundTrip takes ownership of req, sends it and waits for the response. It returns early when ctx
+// ends or when the watchdog notices that deadline has passed.
+func (m *Mux) roundTrip(ctx context.Context, req *kvtierv1.AttachRequest, deadline time.Time) (*kvtierv1.AttachResponse, error) {
+	c := &call{done: make(chan result, 1), deadline: deadline}
 	req.RequestId = m.nextID.Add(1)
 	m.mu.Lock()
 	if err := m.closed; err != nil {
@@ -120,9 +118,9 @@ func (m *mux) roundTrip(ctx context.Context, req *kvtierv1.AttachRequest, deadli
 	}
 }
 
-// abandon gives up a call whose context ended. If its answer was on its way
-// already the call succeeds; if it comes later, event sees it.
-func (m *mux) abandon(ctx context.Context, id uint64, c *call) (*kvtierv1.AttachResponse, error) {
+// abandon cancels a call whose context ended. A response that is already being delivered is still
+// returned; a later one goes to onEvent.
+func (m *Mux) abandon(ctx context.Context, id uint64, c *call) (*kvtierv1.AttachResponse, error) {
 	m.mu.Lock()
 	_, waiting := m.pending[id]
 	delete(m.pending, id)
@@ -131,10 +129,10 @@ func (m *mux) abandon(ctx context.Context, id uint64, c *call) (*kvtierv1.Attach
 		a := <-c.done
 		return a.msg, a.err
 	}
-	return nil, contextError(ctx)
+	return nil, ContextError(ctx)
 }
 
-func (m *mux) take(id uint64) *call {
+func (m *Mux) removeCall(id uint64) *call {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	c := m.pending[id]
@@ -142,20 +140,20 @@ func (m *mux) take(id uint64) *call {
 	return c
 }
 
-// sweep fails the calls whose deadline passed.
-func (m *mux) sweep(now time.Time) {
+// expireCalls fails the calls whose deadline passed.
+func (m *Mux) expireCalls(now time.Time) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	for id, c := range m.pending {
 		if now.After(c.deadline) {
 			delete(m.pending, id)
-			c.done <- answer{err: fmt.Errorf("no answer in time: %w (%w)", paging.ErrExpired, context.DeadlineExceeded)}
+			c.done <- result{err: fmt.Errorf("no response before the deadline: %w (%w)", paging.ErrExpired, context.DeadlineExceeded)}
 		}
 	}
 }
 
-// failAll fails what waits now. With closing, nothing is accepted from then on.
-func (m *mux) failAll(err error, closing bool) {
+// failAll fails all pending calls. If closing is set, it also rejects future ones.
+func (m *Mux) failAll(err error, closing bool) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if closing && m.closed == nil {
@@ -163,19 +161,19 @@ func (m *mux) failAll(err error, closing bool) {
 	}
 	for id, c := range m.pending {
 		delete(m.pending, id)
-		c.done <- answer{err: err}
+		c.done <- result{err: err}
 	}
 }
 
-func (m *mux) waiting() int {
+func (m *Mux) pendingCount() int {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	return len(m.pending)
 }
 
-// post adds to the outbox and wakes the writer; it never blocks. After the
-// stream ended it does nothing: the node knows.
-func (m *mux) post(add func(*outbox)) {
+// Post calls add on the outbox and wakes the writer, without blocking. It does nothing after the
+// stream has ended, because the node then cleans up the attachment itself.
+func (m *Mux) Post(add func(*Outbox)) {
 	m.mu.Lock()
 	if m.closed == nil {
 		add(&m.outbox)
@@ -187,9 +185,8 @@ func (m *mux) post(add func(*outbox)) {
 	}
 }
 
-// write sends until ctx ends or the stream breaks (which read sees too). Owner:
-// the link; one per attachment.
-func (m *mux) write(ctx context.Context) {
+// writeLoop sends messages until ctx ends or the stream breaks. readLoop reports the error.
+func (m *Mux) writeLoop(ctx context.Context) {
 	for {
 		var err error
 		select {
@@ -206,21 +203,21 @@ func (m *mux) write(ctx context.Context) {
 	}
 }
 
-// flush sends what the outbox holds.
-func (m *mux) flush() error {
+// flush sends the outbox in batches until it is empty.
+func (m *Mux) flush() error {
 	for {
 		m.mu.Lock()
-		if m.outbox.empty() {
+		if m.outbox.Empty() {
 			m.mu.Unlock()
 			return nil
 		}
 		batch := m.outbox
-		rest := outbox{}
-		if len(batch.releases) > flushMost {
-			batch.releases, rest.releases = batch.releases[:flushMost], batch.releases[flushMost:]
+		rest := Outbox{}
+		if len(batch.Releases) > maxBatchLeases {
+			batch.Releases, rest.Releases = batch.Releases[:maxBatchLeases], batch.Releases[maxBatchLeases:]
 		}
-		if len(batch.revoked) > flushMost {
-			batch.revoked, rest.revoked = batch.revoked[:flushMost], batch.revoked[flushMost:]
+		if len(batch.Revoked) > maxBatchLeases {
+			batch.Revoked, rest.Revoked = batch.Revoked[:maxBatchLeases], batch.Revoked[maxBatchLeases:]
 		}
 		m.outbox = rest
 		m.mu.Unlock()
@@ -230,67 +227,67 @@ func (m *mux) flush() error {
 	}
 }
 
-func (m *mux) sendBatch(b *outbox) error {
-	if len(b.releases) > 0 || len(b.tokens) > 0 {
-		rel := &kvtierv1.ReleaseRequest{LeaseIds: b.releases, AdoptTokens: b.tokens}
+func (m *Mux) sendBatch(b *Outbox) error {
+	if len(b.Releases) > 0 || len(b.AdoptTokens) > 0 {
+		rel := &kvtierv1.ReleaseRequest{LeaseIds: b.Releases, AdoptTokens: b.AdoptTokens}
 		if err := m.stream.Send(&kvtierv1.AttachRequest{Message: &kvtierv1.AttachRequest_Release{Release: rel}}); err != nil {
 			return err
 		}
 	}
-	if len(b.revoked) > 0 {
-		rev := &kvtierv1.Revoked{LeaseIds: b.revoked}
+	if len(b.Revoked) > 0 {
+		rev := &kvtierv1.Revoked{LeaseIds: b.Revoked}
 		if err := m.stream.Send(&kvtierv1.AttachRequest{Message: &kvtierv1.AttachRequest_Revoked{Revoked: rev}}); err != nil {
 			return err
 		}
 	}
-	for _, r := range b.fenced {
-		rel := &kvtierv1.ReleaseRequest{LeaseIds: []uint64{r.id}, Wait: r.wait}
+	for _, r := range b.Fenced {
+		rel := &kvtierv1.ReleaseRequest{LeaseIds: []uint64{r.LeaseID}, Wait: r.Wait}
 		if err := m.stream.Send(&kvtierv1.AttachRequest{Message: &kvtierv1.AttachRequest_Release{Release: rel}}); err != nil {
 			return err
 		}
 	}
-	for _, token := range b.reservations {
+	for _, token := range b.Aborts {
 		abort := &kvtierv1.AbortRequest{Reservation: token}
 		if err := m.stream.Send(&kvtierv1.AttachRequest{Message: &kvtierv1.AttachRequest_Abort{Abort: abort}}); err != nil {
 			return err
 		}
 	}
-	for _, r := range b.renewals {
-		if err := m.sendRenew(0, &kvtierv1.RenewRequest{LeaseIds: r.ids, LeaseTtl: span(r.ttl)}); err != nil {
+	for _, r := range b.Renewals {
+		if err := m.sendRenew(0, &kvtierv1.RenewRequest{LeaseIds: r.LeaseIDs, LeaseTtl: EncodeDuration(r.TTL)}); err != nil {
 			return err
 		}
 	}
 	if b.pings > 0 {
+		// A non-zero request ID makes the node respond.
 		return m.sendRenew(m.nextID.Add(1), &kvtierv1.RenewRequest{})
 	}
 	return nil
 }
 
-func (m *mux) sendRenew(id uint64, r *kvtierv1.RenewRequest) error {
+func (m *Mux) sendRenew(id uint64, r *kvtierv1.RenewRequest) error {
 	return m.stream.Send(&kvtierv1.AttachRequest{RequestId: id, Message: &kvtierv1.AttachRequest_Renew{Renew: r}})
 }
 
-// read hands out answers until the stream ends, and returns why it did. Owner:
-// the link; one per attachment.
-func (m *mux) read() error {
+// readLoop delivers responses and events until the stream ends, and returns its error.
+func (m *Mux) readLoop() error {
 	for {
 		msg, err := m.stream.Recv()
 		if err != nil {
 			return err
 		}
-		m.heard.Add(1)
+		m.responses.Add(1)
 		if msg.GetRequestId() != 0 {
-			if c := m.take(msg.GetRequestId()); c != nil {
-				c.done <- answer{msg: msg, err: kvstatus.FromDetail(msg.GetError())}
+			if c := m.removeCall(msg.GetRequestId()); c != nil {
+				c.done <- result{msg: msg, err: kvstatus.FromDetail(msg.GetError())}
 				continue
 			}
 		}
-		m.event(msg)
+		m.onEvent(msg)
 	}
 }
 
-// contextError is the typed error of a context that ended.
-func contextError(ctx context.Context) error {
+// ContextError returns the error of an ended context, adding ErrExpired for a deadline.
+func ContextError(ctx context.Context) error {
 	if err := ctx.Err(); err == context.DeadlineExceeded {
 		return fmt.Errorf("%w (%w)", paging.ErrExpired, err)
 	} else if err != nil {

@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"maps"
 	"slices"
 	"time"
 
@@ -11,27 +12,26 @@ import (
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
-// namespace is what the client remembers of one that it registered.
+// namespace is a registered namespace, kept for validation and for registering it again.
 type namespace struct {
 	paging.Namespace
 	pageBytes []uint64 // per part
 }
 
-// RegisterNamespace makes a namespace known to the node and returns its id.
-// Idempotent. The tenant is the one that the node knows the client by; one in ns
-// is not used. After a restart of the node the client registers it again by
-// itself.
+// RegisterNamespace registers a namespace and returns its ID. It is idempotent, and the client
+// repeats it after every reconnect. ns.Tenant is ignored in favor of the client's tenant.
 //
-// ErrBadLayout names the field; ErrIncompatible: client and node compute
-// different ids.
+// It returns ErrBadLayout for an invalid layout, and ErrIncompatible if the client and the node
+// compute different IDs.
 func (c *Client) RegisterNamespace(ctx context.Context, ns paging.Namespace) (paging.NamespaceID, error) {
 	if err := ns.Layout.Validate(); err != nil {
 		return paging.NamespaceID{}, fmt.Errorf("register namespace: %w", err)
 	}
-	l, err := c.up()
+	l, err := c.currentLink()
 	if err != nil {
 		return paging.NamespaceID{}, fmt.Errorf("register namespace: %w", err)
 	}
+	// The namespace is retained, so copy the caller's slices.
 	ns.Layout.Parts = slices.Clone(ns.Layout.Parts)
 	ns.Salt = slices.Clone(ns.Salt)
 	n := &namespace{Namespace: ns}
@@ -40,30 +40,27 @@ func (c *Client) RegisterNamespace(ctx context.Context, ns paging.Namespace) (pa
 		p.Ranks = slices.Clone(p.Ranks)
 		n.pageBytes = append(n.pageBytes, p.PageBytes)
 	}
-	id, err := l.registerNamespace(ctx, n)
+	id, err := c.registerNamespace(ctx, l, n)
 	if err != nil {
 		return id, err
 	}
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	next := make(map[paging.NamespaceID]*namespace, len(c.names())+1)
-	for k, v := range c.names() {
-		next[k] = v
-	}
+	next := maps.Clone(c.registered())
 	next[id] = n
 	c.namespaces.Store(&next)
 	return id, nil
 }
 
-func (c *Client) names() map[paging.NamespaceID]*namespace { return *c.namespaces.Load() }
+func (c *Client) registered() map[paging.NamespaceID]*namespace { return *c.namespaces.Load() }
 
-// namespace is nil for one that this client has not registered.
-func (c *Client) namespace(id paging.NamespaceID) *namespace { return c.names()[id] }
+// namespace returns a namespace that this client has registered, or nil.
+func (c *Client) namespace(id paging.NamespaceID) *namespace { return c.registered()[id] }
 
-func (l *link) registerNamespace(ctx context.Context, n *namespace) (id paging.NamespaceID, err error) {
-	req := &kvtierv1.RegisterNamespaceRequest{Layout: wireLayout(&n.Layout), Salt: n.Salt, Attachment: l.id, PrefillTokensPerSecond: l.client.cfg.PrefillRate}
-	err = l.unary(ctx, "register namespace", l.client.cfg.CallTimeout, func(ctx context.Context) error {
-		resp, err := l.pages.RegisterNamespace(ctx, req)
+func (c *Client) registerNamespace(ctx context.Context, l *link, n *namespace) (id paging.NamespaceID, err error) {
+	req := &kvtierv1.RegisterNamespaceRequest{Layout: encodeLayout(&n.Layout), Salt: n.Salt, Attachment: l.attachmentID(), PrefillTokensPerSecond: c.cfg.PrefillRate}
+	err = l.Unary(ctx, "register namespace", c.cfg.CallTimeout, func(ctx context.Context) error {
+		resp, err := l.Pages.RegisterNamespace(ctx, req)
 		if err == nil && len(resp.GetNamespaceId()) != len(id) {
 			return fmt.Errorf("namespace id of %d bytes: %w", len(resp.GetNamespaceId()), paging.ErrInvalid)
 		}
@@ -73,52 +70,52 @@ func (l *link) registerNamespace(ctx context.Context, n *namespace) (id paging.N
 	if err != nil {
 		return id, err
 	}
-	if l.tenant != "" {
+	// Only an attachment learns its tenant, which is needed to verify the ID.
+	if l.shm != nil && l.shm.tenant != "" {
 		ns := n.Namespace
-		ns.Tenant = l.tenant
-		if own := ns.ID(); own != id {
-			return id, fmt.Errorf("register namespace: the node computes id %s, this client %s: %w", id.Short(), own.Short(), paging.ErrIncompatible)
+		ns.Tenant = l.shm.tenant
+		if want := ns.ID(); want != id {
+			return id, fmt.Errorf("register namespace: the node computes id %s, this client %s: %w", id.Short(), want.Short(), paging.ErrIncompatible)
 		}
 	}
 	return id, nil
 }
 
-// registerEvery is how often a link without an attachment, which would keep them known,
-// registers its namespaces again: a node forgets one without pages that nobody has named
-// for a day, though others are used over the same connection.
-const registerEvery = 6 * time.Hour
+// registerInterval is how often a remote client registers its namespaces again. A node drops an empty
+// namespace after a day without use, unless an attachment refers to it.
+const registerInterval = 6 * time.Hour
 
-// keepNamespaces does that.
-func (l *link) keepNamespaces() {
-	tick := time.NewTicker(registerEvery)
+// refreshNamespaces registers all namespaces periodically until l closes.
+func (c *Client) refreshNamespaces(l *link) {
+	tick := time.NewTicker(registerInterval)
 	defer tick.Stop()
 	for {
 		select {
-		case <-l.ctx.Done():
+		case <-l.Ctx.Done():
 			return
 		case <-tick.C:
-			_ = l.client.registerAll(l.ctx, l) // a node that does not answer now is told the next time
+			_ = c.registerAll(l.Ctx, l) // retried at the next tick
 		}
 	}
 }
 
-// registerAll registers again what this client has registered. A namespace that the
-// node refuses now is logged; calls that use it say why.
+// registerAll registers all known namespaces on l. A rejection is only logged, so that the other
+// namespaces remain usable.
 func (c *Client) registerAll(ctx context.Context, l *link) error {
-	for id, n := range c.names() {
-		_, err := l.registerNamespace(ctx, n)
+	for id, n := range c.registered() {
+		_, err := c.registerNamespace(ctx, l, n)
 		switch {
 		case err == nil:
-		case errors.Is(err, paging.ErrUnavailable) || ctx.Err() != nil || l.ctx.Err() != nil:
+		case errors.Is(err, paging.ErrUnavailable) || ctx.Err() != nil || l.Ctx.Err() != nil:
 			return err
 		default:
-			c.log.Warn("namespace that was registered is refused now", "namespace", id.Short(), "error", err)
+			c.log.Warn("cannot register namespace again", "namespace", id.Short(), "error", err)
 		}
 	}
 	return nil
 }
 
-func wireLayout(l *paging.Layout) *kvtierv1.Layout {
+func encodeLayout(l *paging.Layout) *kvtierv1.Layout {
 	out := &kvtierv1.Layout{
 		Model: l.Model, Revision: l.Revision, Dtype: l.DType, KvDtype: l.KVDType, Attention: l.Attention,
 		Layers: l.Layers, KvHeads: l.KVHeads, HeadDim: l.HeadDim,

@@ -19,80 +19,79 @@ import (
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
-// pageCodec is gRPC's protobuf codec, but for the pieces of pages: one that is
-// received is copied once, from the network's buffers to its place in the page,
-// and one that is sent is not copied here. The bytes on the wire are the same.
+// pageCodec extends gRPC's protobuf codec to avoid copies of page data. A received chunk is copied
+// once, straight into its page, and a sent chunk is not copied at all. The wire format is
+// unchanged.
 type pageCodec struct{ encoding.CodecV2 }
 
-var pageCall = grpc.ForceCodecV2(pageCodec{encoding.GetCodecV2("proto")})
+// CallOption selects the codec. Pass it to ReadPages and WritePages.
+var CallOption = grpc.ForceCodecV2(pageCodec{encoding.GetCodecV2("proto")})
 
-// Unmarshal gives the messages of ReadPages to the incoming that reads them.
+// Unmarshal decodes ReadPages messages directly into a Receiver.
 func (c pageCodec) Unmarshal(data mem.BufferSlice, v any) error {
-	if in, ok := v.(*incoming); ok {
+	if in, ok := v.(*Receiver); ok {
 		return in.decode(data)
 	}
 	return c.CodecV2.Unmarshal(data, v)
 }
 
-// Marshal encodes an outgoing without touching its page, which stays as it is
-// until the call has ended: only a call that failed can still be sending it, to
-// nobody.
+// Marshal encodes an outgoingChunk by reference. The page must not change until the call ends.
+// After a failed call gRPC may still read it, but the node discards that data.
 func (c pageCodec) Marshal(v any) (mem.BufferSlice, error) {
-	if out, ok := v.(*outgoing); ok {
+	if out, ok := v.(*outgoingChunk); ok {
 		return mem.BufferSlice{mem.SliceBuffer(out.Head()), mem.SliceBuffer(out.data)}, nil
 	}
 	return c.CodecV2.Marshal(v)
 }
 
-// outgoing is a WritePagesRequest with a piece of a page.
-type outgoing struct {
+// outgoingChunk is a WritePagesRequest that carries a chunk of a page.
+type outgoingChunk struct {
 	kvstatus.Chunk
 	data []byte
 }
 
-// decode takes one ReadPagesResponse. An error is kept in fault too: gRPC turns
-// what a codec returns into a status, which says less.
-func (in *incoming) decode(data mem.BufferSlice) error {
+// decode handles one ReadPagesResponse. It also stores any error in decodeErr, because gRPC turns
+// codec errors into an opaque status.
+func (in *Receiver) decode(data mem.BufferSlice) error {
 	r := data.Reader()
-	defer func() { _ = r.Close() }() // gives buffers back, cannot fail
-	for r.Remaining() > 0 && in.fault == nil {
-		number, kind, bytes, err := field(r)
+	defer func() { _ = r.Close() }() // only frees buffers
+	for r.Remaining() > 0 && in.decodeErr == nil {
+		number, kind, bytes, err := readField(r)
 		if err != nil {
-			in.fault = err
+			in.decodeErr = err
 			break
 		}
 		switch {
 		case kind == protowire.BytesType && number == kvstatus.FieldHeader:
-			in.fault = in.decodeHeader(r, bytes)
+			in.decodeErr = in.decodeHeader(r, bytes)
 		case kind == protowire.BytesType && number == kvstatus.FieldChunk:
-			in.fault = in.decodeChunk(data, r, bytes)
+			in.decodeErr = in.decodeChunk(data, r, bytes)
 		default:
-			in.fault = skip(r, bytes)
+			in.decodeErr = skip(r, bytes)
 		}
 	}
-	return in.fault
+	return in.decodeErr
 }
 
-func (in *incoming) decodeHeader(r *mem.Reader, bytes uint64) error {
+func (in *Receiver) decodeHeader(r *mem.Reader, bytes uint64) error {
 	b := make([]byte, bytes)
 	if _, err := io.ReadFull(r, b); err != nil {
-		return errWire
+		return errMalformed
 	}
 	h := &kvtierv1.ReadPagesHeader{}
 	if proto.Unmarshal(b, h) != nil {
-		return errWire
+		return errMalformed
 	}
-	return in.header(h)
+	return in.handleHeader(h)
 }
 
-// decodeChunk reads the fields of a PageChunk. Its data are passed over, and
-// copied from a second reader once everything about them is known: their place
-// in the message is the sender's choice.
-func (in *incoming) decodeChunk(data mem.BufferSlice, r *mem.Reader, bytes uint64) error {
+// decodeChunk decodes a PageChunk. Fields can come in any order, so the data is skipped at first
+// and copied through a second reader once its destination is known.
+func (in *Receiver) decodeChunk(data mem.BufferSlice, r *mem.Reader, bytes uint64) error {
 	var c kvstatus.Chunk
 	total, dataAt := data.Len(), 0
 	for end := r.Remaining() - int(bytes); r.Remaining() > end; {
-		number, kind, value, err := field(r)
+		number, kind, value, err := readField(r)
 		if err != nil {
 			return err
 		}
@@ -103,10 +102,10 @@ func (in *incoming) decodeChunk(data mem.BufferSlice, r *mem.Reader, bytes uint6
 		case kind == protowire.BytesType:
 			err = skip(r, value)
 		default:
-			err = set(&c, number, value)
+			err = setChunkField(&c, number, value)
 		}
 		if err != nil || r.Remaining() < end {
-			return errWire
+			return errMalformed
 		}
 	}
 	from := data.Reader()
@@ -114,14 +113,14 @@ func (in *incoming) decodeChunk(data mem.BufferSlice, r *mem.Reader, bytes uint6
 	if err := skip(from, uint64(dataAt)); err != nil {
 		return err
 	}
-	return in.piece(&c, from)
+	return in.handleChunk(&c, from)
 }
 
-func set(c *kvstatus.Chunk, number protowire.Number, value uint64) error {
+func setChunkField(c *kvstatus.Chunk, number protowire.Number, value uint64) error {
 	switch number {
 	case kvstatus.FieldBlock, kvstatus.FieldPart:
 		if value > math.MaxInt32 {
-			return errWire
+			return errMalformed
 		}
 		if number == kvstatus.FieldBlock {
 			c.Block = int(value)
@@ -138,18 +137,18 @@ func set(c *kvstatus.Chunk, number protowire.Number, value uint64) error {
 	return nil
 }
 
-var errWire = fmt.Errorf("message of the node is malformed: %w", paging.ErrInvalid)
+var errMalformed = fmt.Errorf("malformed message from the node: %w", paging.ErrInvalid)
 
-// field reads a tag and its value: of bytes the length, which is not beyond the
-// end of the message.
-func field(r *mem.Reader) (protowire.Number, protowire.Type, uint64, error) {
+// readField reads a tag and its value. For a bytes field the value is the length, which is checked
+// against the rest of the message.
+func readField(r *mem.Reader) (protowire.Number, protowire.Type, uint64, error) {
 	tag, err := binary.ReadUvarint(r)
 	if err != nil {
-		return 0, 0, 0, errWire
+		return 0, 0, 0, errMalformed
 	}
 	number, kind := protowire.DecodeTag(tag)
 	if !number.IsValid() {
-		return 0, 0, 0, errWire
+		return 0, 0, 0, errMalformed
 	}
 	var value uint64
 	switch kind {
@@ -165,23 +164,23 @@ func field(r *mem.Reader) (protowire.Number, protowire.Type, uint64, error) {
 		value = uint64(binary.LittleEndian.Uint32(b[:]))
 	case protowire.BytesType:
 		if value, err = binary.ReadUvarint(r); err == nil && value > uint64(r.Remaining()) {
-			err = errWire
+			err = errMalformed
 		}
 	default:
-		err = errWire
+		err = errMalformed
 	}
 	if err != nil {
-		return 0, 0, 0, errWire
+		return 0, 0, 0, errMalformed
 	}
 	return number, kind, value, nil
 }
 
 func skip(r *mem.Reader, bytes uint64) error {
 	if bytes > uint64(r.Remaining()) {
-		return errWire
+		return errMalformed
 	}
 	if _, err := r.Discard(int(bytes)); err != nil {
-		return errWire
+		return errMalformed
 	}
 	return nil
 }
@@ -189,19 +188,20 @@ func skip(r *mem.Reader, bytes uint64) error {
 // frameBytes is the largest HTTP/2 frame that gRPC receives.
 const frameBytes = 16 << 10
 
-// framePool hands out the buffers that frames are received in. Unlike gRPC's own
-// it does not clear them first, which costs as much as receiving into them.
-type framePool struct{ frames sync.Pool }
+// FramePool provides buffers for received HTTP/2 frames. Unlike gRPC's default pool it does not
+// zero them, which would cost as much as receiving the data.
+type FramePool struct{ frames sync.Pool }
 
-func newFramePool() *framePool {
-	return &framePool{sync.Pool{New: func() any {
+// NewFramePool returns an empty pool.
+func NewFramePool() *FramePool {
+	return &FramePool{sync.Pool{New: func() any {
 		b := make([]byte, frameBytes)
 		return &b
 	}}}
 }
 
 // Get returns a buffer with unspecified content.
-func (p *framePool) Get(length int) *[]byte {
+func (p *FramePool) Get(length int) *[]byte {
 	if length > frameBytes {
 		b := make([]byte, length)
 		return &b
@@ -211,8 +211,8 @@ func (p *framePool) Get(length int) *[]byte {
 	return b
 }
 
-// Put takes back what Get returned.
-func (p *framePool) Put(b *[]byte) {
+// Put returns a buffer to the pool.
+func (p *FramePool) Put(b *[]byte) {
 	if cap(*b) == frameBytes {
 		p.frames.Put(b)
 	}

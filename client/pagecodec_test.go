@@ -13,8 +13,8 @@ import (
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
-// cut makes a message of buffers of n bytes, as frames cut it.
-func cut(b []byte, n int) mem.BufferSlice {
+// splitFrames splits a message into buffers of n bytes, as HTTP/2 framing does.
+func splitFrames(b []byte, n int) mem.BufferSlice {
 	var s mem.BufferSlice
 	for len(b) > 0 {
 		end := min(n, len(b))
@@ -24,13 +24,13 @@ func cut(b []byte, n int) mem.BufferSlice {
 	return s
 }
 
-func TestOutgoingIsWhatProtobufReads(t *testing.T) {
+func TestMarshalMatchesProtobuf(t *testing.T) {
 	page := bytes.Repeat([]byte{1, 2, 3}, 5000)
 	for _, p := range []kvstatus.Chunk{
 		{Bytes: uint64(len(page))},
 		{Block: 3, Part: 63, Offset: 1 << 20, PageBytes: 128 << 20, Bytes: uint64(len(page)), Sum: ^uint64(0)},
 	} {
-		b, err := pageCodec{}.Marshal(&outgoing{Chunk: p, data: page})
+		b, err := pageCodec{}.Marshal(&outgoingChunk{Chunk: p, data: page})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -46,12 +46,10 @@ func TestOutgoingIsWhatProtobufReads(t *testing.T) {
 	}
 }
 
-// incomingOf is a fetch of two blocks with a part of 4096 and one of 8192 bytes.
-func incomingOf() *incoming {
-	ns := &namespace{pageBytes: []uint64{4096, 8192}}
-	ns.Layout.Parts = []paging.Part{{PageBytes: 4096, BlocksPerPage: 1}, {PageBytes: 8192, BlocksPerPage: 1}}
-	l := &link{client: &Client{}}
-	return &incoming{lease: &Lease{Parts: 3, cols: 2, link: l}, ns: ns, names: 2}
+// newTestReceiver expects two blocks, with parts of 4096 and 8192 bytes.
+func newTestReceiver() *Receiver {
+	layout := &paging.Layout{Parts: []paging.Part{{PageBytes: 4096, BlocksPerPage: 1}, {PageBytes: 8192, BlocksPerPage: 1}}}
+	return &Receiver{Layout: layout, Parts: 3, Blocks: 2, Alloc: func(size uint64) []byte { return make([]byte, size) }}
 }
 
 func encoded(t testing.TB, m *kvtierv1.ReadPagesResponse) []byte {
@@ -73,29 +71,29 @@ func chunk(c *kvtierv1.PageChunk) *kvtierv1.ReadPagesResponse {
 	return &kvtierv1.ReadPagesResponse{Message: &kvtierv1.ReadPagesResponse_Chunk{Chunk: c}}
 }
 
-func TestIncomingReadsWhatProtobufWrites(t *testing.T) {
+func TestReceiverDecodesProtobuf(t *testing.T) {
 	page := bytes.Repeat([]byte{7, 8, 9, 10}, 2048)
 	sum := paging.Checksum(page)
 	for _, frame := range []int{1, 7, 4096, 1 << 20} {
-		in := incomingOf()
+		in := newTestReceiver()
 		for _, m := range [][]byte{
 			encoded(t, header(2)),
 			encoded(t, chunk(&kvtierv1.PageChunk{Block: 1, Part: 1, PageBytes: 8192, Checksum: sum, Data: page[:5000]})),
 			encoded(t, chunk(&kvtierv1.PageChunk{Block: 1, Part: 1, PageBytes: 8192, Checksum: sum, Data: page[5000:], Offset: 5000})),
 		} {
-			if err := in.decode(cut(m, frame)); err != nil {
+			if err := in.decode(splitFrames(m, frame)); err != nil {
 				t.Fatalf("frames of %d: %v", frame, err)
 			}
 		}
-		if got := in.lease.own[3]; !bytes.Equal(got.data, page) || got.sum != sum {
-			t.Errorf("frames of %d: page of %d bytes", frame, len(got.data))
+		if got := in.Pages[3]; !bytes.Equal(got.Data, page) || got.Sum != sum {
+			t.Errorf("frames of %d: page of %d bytes", frame, len(got.Data))
 		}
 	}
 }
 
-// FuzzIncoming gives a fetch any messages, cut anyhow: it ends with a typed
-// error or has taken only pages whose checksum is right.
-func FuzzIncoming(f *testing.F) {
+// FuzzReceiver checks that arbitrary messages and framing yield either ErrInvalid or verified
+// pages.
+func FuzzReceiver(f *testing.F) {
 	page := make([]byte, 4096)
 	good := encoded(f, chunk(&kvtierv1.PageChunk{PageBytes: 4096, Checksum: paging.Checksum(page), Data: page}))
 	f.Add(encoded(f, header(2)), good, uint16(100))
@@ -105,18 +103,18 @@ func FuzzIncoming(f *testing.F) {
 	f.Add([]byte{0x12, 0xff, 0xff, 0xff, 0xff, 0x0f}, []byte{0x12, 3, 0x22, 9, 0}, uint16(2))
 	f.Add([]byte{0x0b, 0x0c, 0x00}, []byte{0x0a, 0x80}, uint16(2))
 	f.Fuzz(func(t *testing.T, first, second []byte, frame uint16) {
-		in := incomingOf()
+		in := newTestReceiver()
 		for _, m := range [][]byte{first, second} {
-			if err := in.decode(cut(m, int(frame)+1)); err != nil {
+			if err := in.decode(splitFrames(m, int(frame)+1)); err != nil {
 				if !errors.Is(err, paging.ErrInvalid) {
 					t.Fatalf("untyped error: %v", err)
 				}
 				return
 			}
 		}
-		for _, p := range in.lease.own {
-			if p.data != nil && paging.Checksum(p.data) != p.sum {
-				t.Fatal("a page with another checksum was taken")
+		for _, p := range in.Pages {
+			if p.Data != nil && paging.Checksum(p.Data) != p.Sum {
+				t.Fatal("accepted a page with a wrong checksum")
 			}
 		}
 	})

@@ -16,13 +16,13 @@ import (
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
-// PlanOptions bound how a plan is carried out. Zero fields do not bound.
+// PlanOptions limits the execution of a drain or rebalance. Zero means no limit.
 type PlanOptions struct {
-	NodeBytesPerSecond  int64         // that a node sends or receives
-	TotalBytesPerSecond int64         // of all nodes together
-	Deadline            time.Duration // after which it stops; what is left is told
-	DropCold            bool          // of a drain: what was not used lately is given up
-	HotWithin           time.Duration // after its last use something is hot; 0: a minute
+	NodeBytesPerSecond  int64         // sent or received per node
+	TotalBytesPerSecond int64         // across all nodes
+	Deadline            time.Duration // the plan then stops and reports the remainder
+	DropCold            bool          // drain only: discard cold data instead of copying it
+	HotWithin           time.Duration // data used this recently is hot; default 1 min
 }
 
 func (o PlanOptions) encode() *kvtierv1.PlanOptions {
@@ -34,83 +34,86 @@ func (o PlanOptions) encode() *kvtierv1.PlanOptions {
 
 // PlanStep is one step of a plan.
 type PlanStep struct {
-	Kind      string `json:"kind"`    // "move", "copy" or "drop"
-	Session   string `json:"session"` // "tenant/name" of a move
-	Epoch     uint64 `json:"epoch"`   // that the session had
-	From      string `json:"from"`    // node id, hex
-	To        string `json:"to"`      // likewise; "": none
-	Bytes     uint64 `json:"bytes"`   // expected
-	Hot       bool   `json:"hot"`     // of a copy: used lately
-	Why       string `json:"why"`
-	State     string `json:"state"`  // "pending", "running", "done", "failed" or "skipped"; "": of a proposal
-	Reason    string `json:"reason"` // why it was not done
+	Kind    string `json:"kind"`    // "move", "copy" or "drop"
+	Session string `json:"session"` // "tenant/name", for a move
+	Epoch   uint64 `json:"epoch"`   // the session's epoch when planned
+	From    string `json:"from"`    // node id, hex
+	To      string `json:"to"`      // node id, hex; empty for a drop
+	Bytes   uint64 `json:"bytes"`   // estimated
+	Hot     bool   `json:"hot"`     // for a copy: the data was used recently
+	Why     string `json:"why"`
+	// State is "pending", "running", "done", "failed" or "skipped", and empty in a proposal.
+	State     string `json:"state"`
+	Reason    string `json:"reason"` // why it failed or was skipped
 	DoneBytes uint64 `json:"done_bytes"`
 
-	HBMBytes  uint64 `json:"hbm_bytes"` // of a proposal: where they go
+	// Bytes by destination tier. Set only in a proposal.
+	HBMBytes  uint64 `json:"hbm_bytes"`
 	RAMBytes  uint64 `json:"ram_bytes"`
 	NVMeBytes uint64 `json:"nvme_bytes"`
 }
 
-// PlanUnplaced is what a plan cannot move.
+// PlanUnplaced is data for which a plan found no destination.
 type PlanUnplaced struct {
-	Session string `json:"session"` // "": blocks of no session, or with 0 bytes a node that is left out
-	Node    string `json:"node"`    // id, hex
+	// Session is empty for blocks outside any session or, if Bytes is 0, for an excluded node.
+	Session string `json:"session"`
+	Node    string `json:"node"` // id, hex
 	Bytes   uint64 `json:"bytes"`
 	Why     string `json:"why"`
 }
 
-// Proposal is a plan that nobody carries out yet.
+// Proposal is a plan that has not been started.
 type Proposal struct {
 	Steps     []PlanStep     `json:"steps"`
 	Unplaced  []PlanUnplaced `json:"unplaced"`
-	More      bool           `json:"more"` // a bound ended it: another plan goes on after it
+	More      bool           `json:"more"` // a limit was reached, so another plan is needed
 	Bytes     uint64         `json:"bytes"`
 	ExpectedS float64        `json:"expected_s"` // 0: not known
 }
 
-// PlanStatus is a plan, and how far it is.
+// PlanStatus reports the progress of a drain or rebalance.
 type PlanStatus struct {
 	Plan         string     `json:"plan"`  // id, hex
 	Kind         string     `json:"kind"`  // "drain" or "rebalance"
-	Node         string     `json:"node"`  // of a drain: name
+	Node         string     `json:"node"`  // name of the drained node
 	State        string     `json:"state"` // "running", "paused", "done", "failed" or "cancelled"
 	Why          string     `json:"why"`
-	Who          string     `json:"who"` // started it
+	Who          string     `json:"who"` // the caller who started it
 	Round        uint32     `json:"round"`
 	Started      time.Time  `json:"started"`
 	TookS        float64    `json:"took_s"`         // so far
-	Sessions     int        `json:"sessions"`       // to be moved in this round
+	Sessions     int        `json:"sessions"`       // to migrate in this round
 	Moved        uint64     `json:"moved_sessions"` // in all rounds
-	Bytes        uint64     `json:"bytes"`          // to be copied in this round, as far as is known
+	Bytes        uint64     `json:"bytes"`          // estimated for this round
 	CopiedBytes  uint64     `json:"copied_bytes"`   // in all rounds
 	Rate         uint64     `json:"bytes_per_second"`
-	LeftS        float64    `json:"left_s"`        // expected; 0: not known
-	LeftSessions uint64     `json:"left_sessions"` // when it ended
-	LeftBytes    uint64     `json:"left_bytes"`    // likewise
+	LeftS        float64    `json:"left_s"`        // estimated seconds left; 0 if unknown
+	LeftSessions uint64     `json:"left_sessions"` // remaining when the plan ended
+	LeftBytes    uint64     `json:"left_bytes"`    // remaining when the plan ended
 	Doing        string     `json:"doing"`
-	Steps        []PlanStep `json:"steps"` // of this round
+	Steps        []PlanStep `json:"steps"` // in this round
 }
 
 // Ended reports whether the plan has ended.
 func (p *PlanStatus) Ended() bool { return p.State != "running" && p.State != "paused" }
 
-func lastWord(enum, prefix string) string { return strings.ToLower(strings.TrimPrefix(enum, prefix)) }
+func enumName(enum, prefix string) string { return strings.ToLower(strings.TrimPrefix(enum, prefix)) }
 
-func stepOf(s *kvtierv1.PlanStep) PlanStep {
+func decodeStep(s *kvtierv1.PlanStep) PlanStep {
 	out := PlanStep{
-		Kind: lastWord(s.GetKind().String(), "STEP_KIND_"), Session: s.GetSession(), Epoch: s.GetEpoch(), From: hex.EncodeToString(s.GetFrom()),
+		Kind: enumName(s.GetKind().String(), "STEP_KIND_"), Session: s.GetSession(), Epoch: s.GetEpoch(), From: hex.EncodeToString(s.GetFrom()),
 		To: hex.EncodeToString(s.GetTo()), Bytes: s.GetBytes(), Hot: s.GetHot(), Why: s.GetWhy(), Reason: s.GetReason(), DoneBytes: s.GetDoneBytes(),
 	}
 	if s.GetState() != 0 {
-		out.State = lastWord(s.GetState().String(), "STEP_STATE_")
+		out.State = enumName(s.GetState().String(), "STEP_STATE_")
 	}
 	return out
 }
 
-func proposalOf(p *kvtierv1.PlanProposal) *Proposal {
+func decodeProposal(p *kvtierv1.PlanProposal) *Proposal {
 	out := &Proposal{Steps: []PlanStep{}, Unplaced: []PlanUnplaced{}, More: p.GetMore(), Bytes: p.GetBytes(), ExpectedS: p.GetExpected().AsDuration().Seconds()}
 	for _, x := range p.GetSteps() {
-		s := stepOf(x.GetStep())
+		s := decodeStep(x.GetStep())
 		s.HBMBytes, s.RAMBytes, s.NVMeBytes = x.GetHbmBytes(), x.GetRamBytes(), x.GetNvmeBytes()
 		out.Steps = append(out.Steps, s)
 	}
@@ -120,10 +123,10 @@ func proposalOf(p *kvtierv1.PlanProposal) *Proposal {
 	return out
 }
 
-func planOf(st *kvtierv1.PlanStatus) *PlanStatus {
+func decodePlan(st *kvtierv1.PlanStatus) *PlanStatus {
 	p, live := st.GetRecord(), st.GetLive()
 	out := &PlanStatus{
-		Plan: hex.EncodeToString(p.GetPlan()), Kind: lastWord(p.GetKind().String(), "PLAN_KIND_"), Node: st.GetNodeName(), State: lastWord(p.GetState().String(), "PLAN_STATE_"),
+		Plan: hex.EncodeToString(p.GetPlan()), Kind: enumName(p.GetKind().String(), "PLAN_KIND_"), Node: st.GetNodeName(), State: enumName(p.GetState().String(), "PLAN_STATE_"),
 		Why: p.GetWhy(), Who: p.GetWho(), Round: p.GetRound(), Started: time.UnixMilli(p.GetStartedUnixMs()).UTC(), Moved: p.GetMovedSessions(),
 		CopiedBytes: p.GetCopiedBytes(), LeftSessions: p.GetLeftSessions(), LeftBytes: p.GetLeftBytes(), Doing: live.GetDoing(), Steps: []PlanStep{},
 	}
@@ -132,9 +135,9 @@ func planOf(st *kvtierv1.PlanStatus) *PlanStatus {
 		out.TookS = float64(ms-p.GetStartedUnixMs()) / 1e3
 	}
 	for _, x := range p.GetSteps() {
-		s := stepOf(x)
+		s := decodeStep(x)
 		out.Bytes += s.Bytes
-		if s.Kind == "move" { // what was copied of no session is in the record
+		if s.Kind == "move" { // the record already counts bytes copied outside sessions
 			out.CopiedBytes += s.DoneBytes
 			out.Sessions++
 			if s.State == "done" {
@@ -149,11 +152,12 @@ func planOf(st *kvtierv1.PlanStatus) *PlanStatus {
 	return out
 }
 
-// Drain empties a node: its sessions move, what no other node holds is copied, and it
-// leaves. tell is called with the proposal first, and then with how far it is; with dryRun
-// the proposal is all, and nothing changes. It returns how the drain ended. It goes on if
-// ctx ends. The call is bounded by ctx alone.
-func (a *Admin) Drain(ctx context.Context, node string, o PlanOptions, dryRun bool, tell func(*Proposal, *PlanStatus)) (last *PlanStatus, err error) {
+// Drain migrates a node's sessions, copies the blocks that only it holds, and removes it from
+// service. It calls report with the proposal first and then with each status update, and returns
+// the final status. A dry run only reports the proposal.
+//
+// Only ctx limits the call. The drain continues if ctx ends.
+func (a *Admin) Drain(ctx context.Context, node string, o PlanOptions, dryRun bool, report func(*Proposal, *PlanStatus)) (last *PlanStatus, err error) {
 	stream, err := a.service.DrainNode(ctx, &kvtierv1.DrainNodeRequest{Node: node, DryRun: dryRun, Options: o.encode()})
 	for err == nil {
 		var m *kvtierv1.DrainNodeResponse
@@ -161,11 +165,11 @@ func (a *Admin) Drain(ctx context.Context, node string, o PlanOptions, dryRun bo
 			break
 		}
 		if p := m.GetProposal(); p != nil {
-			tell(proposalOf(p), nil)
+			report(decodeProposal(p), nil)
 			continue
 		}
-		last = planOf(m.GetStatus())
-		tell(nil, last)
+		last = decodePlan(m.GetStatus())
+		report(nil, last)
 	}
 	if errors.Is(err, io.EOF) {
 		return last, nil
@@ -173,45 +177,44 @@ func (a *Admin) Drain(ctx context.Context, node string, o PlanOptions, dryRun bo
 	return last, fmt.Errorf("drain %s: %w", node, kvstatus.Err(err))
 }
 
-// DrainStatus tells how the drain of a node is that runs, or how the last one ended. It begins
-// none.
+// DrainStatus returns the status of a node's current or most recent drain.
 func (a *Admin) DrainStatus(ctx context.Context, node string) (*PlanStatus, error) {
-	resp, err := ask(ctx, a, "drain of "+node, a.service.GetPlan, &kvtierv1.GetPlanRequest{Node: node})
+	resp, err := callUnary(ctx, a, "drain of "+node, a.service.GetPlan, &kvtierv1.GetPlanRequest{Node: node})
 	if err != nil {
 		return nil, err
 	}
-	return planOf(resp.GetStatus()), nil
+	return decodePlan(resp.GetStatus()), nil
 }
 
-// Undrain has a node take part again, and returns its name. Idempotent.
+// Undrain returns a draining or drained node to service and returns its name. It is idempotent.
 func (a *Admin) Undrain(ctx context.Context, node string) (name string, err error) {
-	resp, err := ask(ctx, a, "undrain "+node, a.service.UndrainNode, &kvtierv1.UndrainNodeRequest{Node: node})
+	resp, err := callUnary(ctx, a, "undrain "+node, a.service.UndrainNode, &kvtierv1.UndrainNodeRequest{Node: node})
 	return resp.GetName(), err
 }
 
-// RebalanceRequest says what a balance is about. Weights of 0 for all: bytes alone.
+// RebalanceRequest defines the load to balance. If all weights are 0, only bytes count.
 type RebalanceRequest struct {
 	Bytes, HotSessions, HitTraffic float64 // weights
-	Slack                          float64 // how far above its share a node may be; 0: 0.1
-	MaxMoves                       int     // 0: 2,048, the most
+	Slack                          float64 // tolerated fraction above a node's share; default 0.1
+	MaxMoves                       int     // default and maximum 2,048
 	MaxBytes                       int64   // 0: no limit
 	Options                        PlanOptions
 }
 
-// PlanRebalance plans which sessions move, and changes nothing.
+// PlanRebalance proposes session migrations without starting them.
 func (a *Admin) PlanRebalance(ctx context.Context, r RebalanceRequest) (*Proposal, error) {
-	resp, err := ask(ctx, a, "plan a rebalance", a.service.PlanRebalance, &kvtierv1.PlanRebalanceRequest{
+	resp, err := callUnary(ctx, a, "plan a rebalance", a.service.PlanRebalance, &kvtierv1.PlanRebalanceRequest{
 		WeightBytes: r.Bytes, WeightHotSessions: r.HotSessions, WeightHitTraffic: r.HitTraffic, Slack: r.Slack,
-		MaxMoves: uint32(max(0, r.MaxMoves)), MaxBytes: uint64(max(0, r.MaxBytes)), Options: r.Options.encode(), //nolint:gosec // the node checks
+		MaxMoves: uint32(max(0, r.MaxMoves)), MaxBytes: uint64(max(0, r.MaxBytes)), Options: r.Options.encode(),
 	})
 	if err != nil {
 		return nil, err
 	}
-	return proposalOf(resp.GetProposal()), nil
+	return decodeProposal(resp.GetProposal()), nil
 }
 
-// ApplyPlan begins to carry moves out, in their order, and returns the id of the plan.
-// ErrNoSpace: one runs already.
+// ApplyPlan starts the given migrations in order and returns the plan's ID. It returns ErrNoSpace
+// if a rebalance is already running.
 func (a *Admin) ApplyPlan(ctx context.Context, steps []PlanStep, o PlanOptions) (id string, err error) {
 	req := &kvtierv1.ApplyPlanRequest{Options: o.encode()}
 	for i := range steps {
@@ -219,72 +222,71 @@ func (a *Admin) ApplyPlan(ctx context.Context, steps []PlanStep, o PlanOptions) 
 		from, fromErr := hex.DecodeString(s.From)
 		to, toErr := hex.DecodeString(s.To)
 		if s.Kind != "move" || fromErr != nil || toErr != nil {
-			return "", fmt.Errorf("step %d is no move from a node to another: %w", i, paging.ErrInvalid)
+			return "", fmt.Errorf("step %d is not a move between two nodes: %w", i, paging.ErrInvalid)
 		}
 		req.Steps = append(req.Steps, &kvtierv1.PlanStep{Kind: kvtierv1.StepKind_STEP_KIND_MOVE, Session: s.Session, Epoch: s.Epoch, From: from, To: to, Bytes: s.Bytes, Why: s.Why})
 	}
-	resp, err := ask(ctx, a, "apply a plan", a.service.ApplyPlan, req)
+	resp, err := callUnary(ctx, a, "apply a plan", a.service.ApplyPlan, req)
 	return hex.EncodeToString(resp.GetPlan()), err
 }
 
-// Plan tells how a plan is; without an id the rebalance that runs, or the last one.
+// Plan returns a plan's status. An empty id selects the current or most recent rebalance.
 func (a *Admin) Plan(ctx context.Context, id string) (*PlanStatus, error) {
 	b, err := hex.DecodeString(id)
 	if err != nil {
 		return nil, fmt.Errorf("plan %q is not hex: %w", id, paging.ErrInvalid)
 	}
-	resp, err := ask(ctx, a, "plan", a.service.GetPlan, &kvtierv1.GetPlanRequest{Plan: b})
+	resp, err := callUnary(ctx, a, "plan", a.service.GetPlan, &kvtierv1.GetPlanRequest{Plan: b})
 	if err != nil {
 		return nil, err
 	}
-	return planOf(resp.GetStatus()), nil
+	return decodePlan(resp.GetStatus()), nil
 }
 
-// Plans tells how the drains and rebalances are that run, the oldest first, without their
-// steps.
+// Plans lists the running drains and rebalances, oldest first, without their steps.
 func (a *Admin) Plans(ctx context.Context) ([]PlanStatus, error) {
-	resp, err := ask(ctx, a, "plans", a.service.ListPlans, &kvtierv1.ListPlansRequest{})
+	resp, err := callUnary(ctx, a, "plans", a.service.ListPlans, &kvtierv1.ListPlansRequest{})
 	if err != nil {
 		return nil, err
 	}
 	out := []PlanStatus{}
 	for _, st := range resp.GetPlans() {
-		out = append(out, *planOf(st))
+		out = append(out, *decodePlan(st))
 	}
 	return out, nil
 }
 
-// CancelPlan ends a plan; without an id the rebalance that runs. Idempotent.
+// CancelPlan cancels a plan. An empty id selects the running rebalance. It is idempotent.
 func (a *Admin) CancelPlan(ctx context.Context, id string) (*PlanStatus, error) {
 	b, err := hex.DecodeString(id)
 	if err != nil {
 		return nil, fmt.Errorf("plan %q is not hex: %w", id, paging.ErrInvalid)
 	}
-	resp, err := ask(ctx, a, "cancel a plan", a.service.CancelPlan, &kvtierv1.CancelPlanRequest{Plan: b})
+	resp, err := callUnary(ctx, a, "cancel a plan", a.service.CancelPlan, &kvtierv1.CancelPlanRequest{Plan: b})
 	if err != nil {
 		return nil, err
 	}
-	return planOf(resp.GetStatus()), nil
+	return decodePlan(resp.GetStatus()), nil
 }
 
 // AuditRecord is one record of the audit trail.
 type AuditRecord struct {
 	Number  uint64    `json:"number"`
 	Time    time.Time `json:"time"`
-	Who     string    `json:"who"` // "cluster": the nodes among themselves
+	Who     string    `json:"who"` // the caller, or "cluster" for automatic actions
 	What    string    `json:"what"`
 	Subject string    `json:"subject"`
 	Outcome string    `json:"outcome"`
 }
 
-// Audit lists what was done since a time, at most so many of the latest, oldest first.
-// Zero time: all that is kept. limit 0: 100.
+// Audit returns the latest limit records (default 100) after since, oldest first. A zero since
+// includes all retained records.
 func (a *Admin) Audit(ctx context.Context, since time.Time, limit int) ([]AuditRecord, error) {
-	req := &kvtierv1.ListAuditRequest{Limit: uint32(max(0, limit))} //nolint:gosec // the node checks
+	req := &kvtierv1.ListAuditRequest{Limit: uint32(max(0, limit))}
 	if !since.IsZero() {
 		req.Since = timestamppb.New(since)
 	}
-	resp, err := ask(ctx, a, "audit", a.service.ListAudit, req)
+	resp, err := callUnary(ctx, a, "audit", a.service.ListAudit, req)
 	if err != nil {
 		return nil, err
 	}

@@ -11,106 +11,108 @@ import (
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
-// poolPlaces is what an extent number of a device pool is taken modulo: the place
-// of the extent.
-const poolPlaces = 1024
+// maxPoolExtents limits the extents of a device pool. An extent's index is its ID modulo this value.
+const maxPoolExtents = 1024
 
-// hostDevice is the kind of device whose memory this process maps like any other.
+// hostDevice is the device kind that is emulated in host memory and can be mapped directly.
 const hostDevice = "host"
 
-// Pool describes the device pool of the node, in which the slots of leases with
-// Wanted TierHBM lie.
+// Pool describes the node's device pool, which holds the pages of leases fetched with TierHBM.
 //
-// All extents have ExtentBytes bytes, and the one with the number n has the place
-// n % 1024, below Places. A slot at offset o of an extent at place p is at
-// p × ExtentBytes + o of one range of Places × ExtentBytes + WorkingBytes bytes: see
-// Offset. That is a multiple of UnitBytes, so block tables can hold it in units.
+// The pool is one address range: MaxExtents extents of ExtentBytes each, followed by the device
+// staging area. Offset returns a slot's position in it. Offsets are multiples of UnitBytes, so a
+// block table can store them in units.
 type Pool struct {
-	Device       string // kind: "host" or "cuda"
-	Name         string // of the device, for people
-	UUID         []byte // of the device; nil: none
-	ExtentBytes  int64
-	Places       int
-	UnitBytes    int64
-	WorkingBytes int64 // of working pages, which lie behind the last place; 0: none
-	// Memory is the whole range, of which what leases name may be read while they
-	// are held. nil: the device's memory is not mapped here, see Descriptor.
+	PoolInfo
+
+	extents *Set
+}
+
+// PoolInfo describes the device and the geometry of a pool.
+type PoolInfo struct {
+	Device             string // "host" or "cuda"
+	Name               string // human-readable device name
+	UUID               []byte // nil if the device has none
+	ExtentBytes        int64
+	MaxExtents         int
+	UnitBytes          int64
+	DeviceStagingBytes int64
+	// Memory is the whole range on a host device. Only leased pages may be read. It is nil on a
+	// GPU, whose extents the engine imports by descriptor.
 	Memory []byte
 
-	link    *link
-	working paging.ExtentID // 0: none
+	stagingExtent paging.ExtentID // 0 without device staging
 }
 
-// Offset is where a slot lies in the range of the pool: that of a page in an
-// extent, or behind all of those that of a working page.
-func (p *Pool) Offset(s paging.Slot) int64 {
-	if p.working != 0 && s.Extent == p.working {
-		return int64(p.Places)*p.ExtentBytes + int64(s.Offset)
+// Offset returns the byte offset of a slot within the pool's address range.
+func (p *PoolInfo) Offset(s paging.Slot) int64 {
+	if p.stagingExtent != 0 && s.Extent == p.stagingExtent {
+		return int64(p.MaxExtents)*p.ExtentBytes + int64(s.Offset)
 	}
-	return int64(s.Extent%poolPlaces)*p.ExtentBytes + int64(s.Offset)
+	return int64(s.Extent%maxPoolExtents)*p.ExtentBytes + int64(s.Offset)
 }
 
-// Descriptor is a new descriptor of an extent, for whoever imports it into a
-// device; the caller closes it. It waits a little for one that is on its way.
-// ErrInvalid if it does not come, or the extent is none of a pool.
+// Descriptor returns a new file descriptor for an extent, to import into a device. The caller must
+// close it. It returns ErrInvalid if the extent is not part of a GPU pool or does not arrive within
+// a second.
 func (p *Pool) Descriptor(ctx context.Context, id paging.ExtentID) (*os.File, error) {
-	m, err := p.link.extents.await(ctx, id)
+	m, err := p.extents.Await(ctx, id)
 	if err != nil {
 		return nil, err
 	}
-	if m.file == nil {
-		return nil, fmt.Errorf("extent %d has no descriptor of its own: %w", id, paging.ErrInvalid)
+	if m.File == nil {
+		return nil, fmt.Errorf("extent %d has no descriptor to export: %w", id, paging.ErrInvalid)
 	}
-	if !p.link.extents.hold([]*mapping{m}) { // else its number may be another file's by now
+	// Without a reference, the descriptor could be closed and its number reused.
+	if !p.extents.Ref([]*Mapping{m}) {
 		return nil, fmt.Errorf("extent %d: the attachment ended: %w", id, paging.ErrUnavailable)
 	}
-	defer p.link.extents.drop([]*mapping{m})
-	return shm.Duplicate(m.file)
+	defer p.extents.Unref([]*Mapping{m})
+	return shm.Duplicate(m.File)
 }
 
-// Pool is the device pool of the node; ErrUnavailable without a link, ErrInvalid
-// if the node has none or Config.DevicePool is not set. It belongs to one
-// attachment: ask again after a lease ended with ErrUnavailable.
+// Pool returns the node's device pool. It is valid for one attachment, so call Pool again after a
+// lease ends with ErrUnavailable. It returns ErrInvalid if the node has no HBM tier or
+// Config.DevicePool is not set.
 func (c *Client) Pool() (*Pool, error) {
-	l, err := c.attached("pool")
+	l, err := c.localPlane("pool")
 	if err != nil {
 		return nil, err
 	}
-	if l.extents.pool == nil {
+	if l.extents.Pool == nil {
 		return nil, fmt.Errorf("the node has no HBM tier, or Config.DevicePool is not set: %w", paging.ErrInvalid)
 	}
-	p := l.extents.pool.Pool
-	p.link = l
-	return &p, nil
+	return &Pool{PoolInfo: l.extents.Pool.PoolInfo, extents: l.extents}, nil
 }
 
-// poolRange is the range that a pool is mapped into.
-type poolRange struct {
-	Pool
+// PoolRange is the address range into which a device pool is mapped.
+type PoolRange struct {
+	PoolInfo
+
 	mu     sync.Mutex
-	memory *shm.Range // nil: not mapped here
-	mapped int        // extents in it
-	closed bool       // to be closed when mapped is 0
+	memory *shm.Range // nil on a GPU
+	mapped int        // number of mapped extents
+	closed bool       // free the range once mapped reaches 0
 }
 
-// newPool makes room for the pool that a node announced; nil: there is none.
-func newPool(w *kvtierv1.Welcome) (*poolRange, error) {
+// NewPool reserves address space for the node's device pool. It returns nil if there is none.
+func NewPool(w *kvtierv1.Welcome) (*PoolRange, error) {
 	for _, a := range w.GetArenas() {
 		if a.GetTier() != kvtierv1.Tier_TIER_HBM {
 			continue
 		}
-		p := &poolRange{Pool: Pool{Device: a.GetDevice(), Name: a.GetDeviceName(), UUID: a.GetDeviceUuid(),
-			ExtentBytes: int64(a.GetExtentBytes()), Places: int(a.GetPlaces()), UnitBytes: paging.UnitBytes}}
-		if p.ExtentBytes <= 0 || p.ExtentBytes%paging.UnitBytes != 0 || p.Places < 1 || p.Places > poolPlaces || p.ExtentBytes > maxPoolBytes/int64(p.Places) {
-			return nil, fmt.Errorf("a device pool of %d extents of %d bytes: %w", p.Places, p.ExtentBytes, paging.ErrIncompatible)
+		p := &PoolRange{PoolInfo: PoolInfo{Device: a.GetDevice(), Name: a.GetDeviceName(), UUID: a.GetDeviceUuid(),
+			ExtentBytes: int64(a.GetExtentBytes()), MaxExtents: int(a.GetPlaces()), UnitBytes: paging.UnitBytes}}
+		if p.ExtentBytes <= 0 || p.ExtentBytes%paging.UnitBytes != 0 || p.MaxExtents < 1 || p.MaxExtents > maxPoolExtents || p.ExtentBytes > maxPoolBytes/int64(p.MaxExtents) {
+			return nil, fmt.Errorf("unsupported device pool: %d extents of %d bytes: %w", p.MaxExtents, p.ExtentBytes, paging.ErrIncompatible)
 		}
-		p.working, p.WorkingBytes = paging.ExtentID(w.GetWorkingExtent()), int64(w.GetWorkingBytes())
-		if p.WorkingBytes < 0 || p.WorkingBytes > maxPoolBytes || p.WorkingBytes%paging.UnitBytes != 0 {
-			return nil, fmt.Errorf("%d bytes of working pages: %w", p.WorkingBytes, paging.ErrIncompatible)
+		p.stagingExtent, p.DeviceStagingBytes = paging.ExtentID(w.GetWorkingExtent()), int64(w.GetWorkingBytes())
+		if p.DeviceStagingBytes < 0 || p.DeviceStagingBytes > maxPoolBytes || p.DeviceStagingBytes%paging.UnitBytes != 0 {
+			return nil, fmt.Errorf("unsupported device staging size %d: %w", p.DeviceStagingBytes, paging.ErrIncompatible)
 		}
 		if p.Device == hostDevice {
 			var err error
-			if p.memory, err = shm.Reserve(int64(p.Places)*p.ExtentBytes + p.WorkingBytes); err != nil {
+			if p.memory, err = shm.Reserve(int64(p.MaxExtents)*p.ExtentBytes + p.DeviceStagingBytes); err != nil {
 				return nil, err
 			}
 			p.Memory = p.memory.Bytes()
@@ -123,13 +125,14 @@ func newPool(w *kvtierv1.Welcome) (*poolRange, error) {
 // maxPoolBytes bounds the address space of a pool.
 const maxPoolBytes = 1 << 44
 
-// addWorking maps the working pages behind the extents, or keeps their descriptor.
-func (p *poolRange) addWorking(m *mapping, e *shm.Extent) (err error) {
-	if e.ID != p.working || e.Bytes != p.WorkingBytes {
-		return fmt.Errorf("working pages of %d bytes in extent %d, announced were %d in %d: %w", e.Bytes, e.ID, p.WorkingBytes, p.working, paging.ErrInvalid)
+// addStaging maps the device staging area after the last extent. On a GPU it only keeps the
+// descriptor.
+func (p *PoolRange) addStaging(m *Mapping, e *shm.Extent) (err error) {
+	if e.ID != p.stagingExtent || e.Bytes != p.DeviceStagingBytes {
+		return fmt.Errorf("device staging has %d bytes in extent %d, want %d in extent %d: %w", e.Bytes, e.ID, p.DeviceStagingBytes, p.stagingExtent, paging.ErrInvalid)
 	}
 	if p.memory == nil {
-		m.file = e.File()
+		m.File = e.File()
 		return nil
 	}
 	p.mu.Lock()
@@ -137,7 +140,7 @@ func (p *poolRange) addWorking(m *mapping, e *shm.Extent) (err error) {
 	if p.closed {
 		return paging.ErrClosed
 	}
-	if m.mem, err = p.memory.MapReadWrite(int64(p.Places)*p.ExtentBytes, e.FD, e.Bytes); err != nil {
+	if m.mem, err = p.memory.MapReadWrite(int64(p.MaxExtents)*p.ExtentBytes, e.FD, e.Bytes); err != nil {
 		return err
 	}
 	e.Discard()
@@ -145,14 +148,14 @@ func (p *poolRange) addWorking(m *mapping, e *shm.Extent) (err error) {
 	return nil
 }
 
-// add maps an extent at its place, or keeps its descriptor.
-func (p *poolRange) add(m *mapping, e *shm.Extent) (err error) {
-	place := int64(e.ID % poolPlaces)
-	if place >= int64(p.Places) || e.Bytes != p.ExtentBytes {
-		return fmt.Errorf("extent %d of %d bytes in a pool of %d places of %d: %w", e.ID, e.Bytes, p.Places, p.ExtentBytes, paging.ErrInvalid)
+// add maps an extent at its index. On a GPU it only keeps the descriptor.
+func (p *PoolRange) add(m *Mapping, e *shm.Extent) (err error) {
+	index := int64(e.ID % maxPoolExtents)
+	if index >= int64(p.MaxExtents) || e.Bytes != p.ExtentBytes {
+		return fmt.Errorf("extent %d of %d bytes does not fit a pool of %d extents of %d bytes: %w", e.ID, e.Bytes, p.MaxExtents, p.ExtentBytes, paging.ErrInvalid)
 	}
 	if p.memory == nil {
-		m.file = e.File()
+		m.File = e.File()
 		return nil
 	}
 	p.mu.Lock()
@@ -160,7 +163,7 @@ func (p *poolRange) add(m *mapping, e *shm.Extent) (err error) {
 	if p.closed {
 		return paging.ErrClosed
 	}
-	if m.mem, err = p.memory.MapReadOnly(place*p.ExtentBytes, e.FD, e.Bytes); err != nil {
+	if m.mem, err = p.memory.MapReadOnly(index*p.ExtentBytes, e.FD, e.Bytes); err != nil {
 		return err
 	}
 	e.Discard()
@@ -168,16 +171,16 @@ func (p *poolRange) add(m *mapping, e *shm.Extent) (err error) {
 	return nil
 }
 
-// gone says that one extent was unmapped.
-func (p *poolRange) gone() {
+// extentUnmapped records that an extent was unmapped.
+func (p *PoolRange) extentUnmapped() {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	p.mapped--
 	p.closeLocked()
 }
 
-// close gives the range back when nothing is mapped in it any more.
-func (p *poolRange) close() {
+// close frees the range once nothing is mapped in it.
+func (p *PoolRange) close() {
 	if p == nil {
 		return
 	}
@@ -187,29 +190,29 @@ func (p *poolRange) close() {
 	p.closeLocked()
 }
 
-func (p *poolRange) closeLocked() {
+func (p *PoolRange) closeLocked() {
 	if p.closed && p.mapped == 0 && p.memory != nil {
-		_ = p.memory.Close() // fails only for what is no mapping
+		_ = p.memory.Close() // cannot fail for a valid mapping
 		p.memory = nil
 	}
 }
 
-// Slot is the place of a page of a lease in the node's memory, for those who hand
-// it to a device; false: there is no such page, or the pages are private copies, or
-// the lease has ended (Err). When the device has read is for the caller to say: once a
-// slot was given the pages stay as they are until the lease is released, also where the
-// node asks for them or the attachment ends.
+// Slot returns the location of a page, for use by a device. It returns false if there is no such
+// page, the lease is streamed, or the lease has ended.
+//
+// The client cannot observe device reads. After the first Slot call, the pages therefore stay
+// pinned until the lease is released, even if it is revoked or its attachment ends.
 func (l *Lease) Slot(row, part int) (paging.Slot, bool) {
-	if row < 0 || row >= l.Rows || part < 0 || part >= paging.MaxParts || !l.Parts.Has(part) || !l.enter() {
+	if row < 0 || row >= l.Rows || part < 0 || part >= paging.MaxParts || !l.Parts.Has(part) || !l.addView() {
 		return paging.Slot{}, false
 	}
-	defer l.leave()
-	if l.own != nil {
+	defer l.dropView()
+	if l.pages != nil {
 		return paging.Slot{}, false
 	}
-	at := row*l.cols + (l.Parts & paging.AllParts(part)).Len()
-	s, err := paging.DecodeSlot(l.slots[at*paging.SlotBytes:])
-	if err != nil || s.Bytes == 0 || !l.enterDevice() {
+	index := row*l.cols + (l.Parts & paging.AllParts(part)).Len()
+	s, err := paging.DecodeSlot(l.slots[index*paging.SlotBytes:])
+	if err != nil || s.Bytes == 0 || !l.addDeviceView() {
 		return paging.Slot{}, false
 	}
 	return s, true

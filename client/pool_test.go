@@ -17,25 +17,25 @@ import (
 	"github.com/kvtier/kvtier/gpu/host"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/paging/shm"
+	"github.com/kvtier/kvtier/paging/testutil"
 	"github.com/kvtier/kvtier/server/attach"
 	"github.com/kvtier/kvtier/server/config"
 	"github.com/kvtier/kvtier/server/servertest"
 	"github.com/kvtier/kvtier/tier"
 )
 
-// openPool starts a daemon with an HBM tier on the host device and a client that
-// gets its memory.
+// openPool starts a daemon with an emulated HBM tier and a client that maps its pool.
 func openPool(t *testing.T) (*servertest.Node, *client.Client) {
 	t.Helper()
 	n := startDaemon(t, func(cfg *config.Config) { cfg.HBMBytes = 32 << 20 })
-	cfg := daemonFaces(n)[false]
+	cfg := daemonConfigs(n)[false]
 	cfg.DevicePool = true
 	return n, open(t, cfg)
 }
 
-func fetchUp(t *testing.T, c *client.Client, ns paging.NamespaceID, names []paging.BlockHash) *client.Lease {
+func fetchToHBM(t *testing.T, c *client.Client, ns paging.NamespaceID, names []paging.BlockHash) *client.Lease {
 	t.Helper()
-	lease, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Names: names, Wanted: client.TierHBM, Timeout: 20 * time.Second})
+	lease, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: names, Wanted: client.TierHBM, Timeout: 20 * time.Second})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -48,7 +48,7 @@ func TestPagesOnTheDevice(t *testing.T) {
 	names := chain(1, 20)
 	write(t, c, ns, names)
 	for _, from := range []client.Tier{client.TierRAM, client.TierHBM} {
-		lease := fetchUp(t, c, ns, names)
+		lease := fetchToHBM(t, c, ns, names)
 		if lease.Usable != 20 || lease.Tiers[0] != from || lease.Tiers[19] != from {
 			t.Errorf("%d blocks from %v, want 20 from %v", lease.Usable, lease.Tiers, from)
 		}
@@ -73,16 +73,16 @@ func TestPagesOnTheDevice(t *testing.T) {
 	if m := n.Metrics(); m.Hierarchy.DeviceHitBlocks != 20 || m.Hierarchy.PromotedPages != 40 || m.HBM.Pages != 40 {
 		t.Errorf("device hits %d, filled %d, pages %d", m.Hierarchy.DeviceHitBlocks, m.Hierarchy.PromotedPages, m.HBM.Pages)
 	}
-	plain := open(t, daemonFaces(n)[false])
-	if _, err := plain.Fetch(t.Context(), client.FetchRequest{Namespace: register(t, plain), Names: names, Wanted: client.TierHBM}); !errors.Is(err, paging.ErrInvalid) {
-		t.Errorf("a client without the pool asks for it: %v", err)
+	plain := open(t, daemonConfigs(n)[false])
+	if _, err := plain.Fetch(t.Context(), client.FetchRequest{Namespace: register(t, plain), Hashes: names, Wanted: client.TierHBM}); !errors.Is(err, paging.ErrInvalid) {
+		t.Errorf("HBM fetch without DevicePool: %v", err)
 	}
 	if _, err := plain.Pool(); !errors.Is(err, paging.ErrInvalid) {
 		t.Errorf("a client without the pool: %v", err)
 	}
 }
 
-// kvLayout is that of pages that attention reads.
+// kvLayout is the page layout for the attention tests.
 var kvLayout = gpu.NHD(gpu.BF16, 16, 2, 64)
 
 func kvNamespace() paging.Namespace {
@@ -105,7 +105,7 @@ func writeKV(t *testing.T, c *client.Client, names []paging.BlockHash) (pages []
 	if err != nil {
 		t.Fatal(err)
 	}
-	a, err := c.Reserve(t.Context(), client.ReserveRequest{Namespace: ns, Names: names})
+	a, err := c.Reserve(t.Context(), client.ReserveRequest{Namespace: ns, Hashes: names})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -120,17 +120,17 @@ func writeKV(t *testing.T, c *client.Client, names []paging.BlockHash) (pages []
 	return pages
 }
 
-// attend has a device attend to fetched pages, where they lie, and to a working page
-// that it has just written: one block table names all, in units from one address. at
-// is where the device sees a slot, own is 64 KiB of registered memory.
+// attend runs attention in place over fetched pages and one freshly written device staging page,
+// using a single block table. at maps a slot to its device address, and own is 64 KiB of registered
+// memory.
 func attend(t *testing.T, c *client.Client, names []paging.BlockHash, pages []byte, s gpu.Stream, own gpu.Mem, at func(paging.Slot, gpu.Access) gpu.Addr) {
 	t.Helper()
 	ns, err := c.RegisterNamespace(t.Context(), kvNamespace())
 	if err != nil {
 		t.Fatal(err)
 	}
-	lease := fetchUp(t, c, ns, names)
-	open, err := c.Reserve(t.Context(), client.ReserveRequest{Namespace: ns, Names: chain(99, 1), Tier: client.TierHBM})
+	lease := fetchToHBM(t, c, ns, names)
+	open, err := c.Reserve(t.Context(), client.ReserveRequest{Namespace: ns, Hashes: chain(99, 1), Tier: client.TierHBM})
 	if err != nil || lease.Usable != len(names) {
 		t.Fatalf("%d blocks, %v", lease.Usable, err)
 	}
@@ -139,12 +139,12 @@ func attend(t *testing.T, c *client.Client, names []paging.BlockHash, pages []by
 		t.Fatal(err)
 	}
 	working, _ := open.Slot(0, 0)
-	if at := pool.Offset(working); at < int64(pool.Places)*pool.ExtentBytes {
-		t.Errorf("a working page at %d, where an extent may come", at)
+	if at := pool.Offset(working); at < int64(pool.MaxExtents)*pool.ExtentBytes {
+		t.Errorf("device staging page at %d overlaps the extents", at)
 	}
 	base := at(working, gpu.ReadWrite) - gpu.Addr(pool.Offset(working))
 	a := gpu.Attention{Layout: kvLayout, QHeads: 8, QType: gpu.FP32, MaxPages: len(names) + 1, SeqLens: []int32{int32(kvLayout.Tokens*(len(names)+1) - 5)},
-		Q: own.Addr() + 32<<10, Out: own.Addr() + 48<<10, Pool: base, Pages: int((int64(pool.Places)*pool.ExtentBytes + pool.WorkingBytes) / pool.UnitBytes)}
+		Q: own.Addr() + 32<<10, Out: own.Addr() + 48<<10, Pool: base, Pages: int((int64(pool.MaxExtents)*pool.ExtentBytes + pool.DeviceStagingBytes) / pool.UnitBytes)}
 	a.PageBytes, a.PageStride = kvLayout.PageStride, pool.UnitBytes
 	want := a
 	want.Layout, want.Pages = kvLayout, len(names)+1
@@ -174,8 +174,7 @@ func attend(t *testing.T, c *client.Client, names []paging.BlockHash, pages []by
 	}
 }
 
-// Two engines decode with paged attention over the same pages, where they lie, and
-// over one of their own.
+// Two engines run paged attention in place over the same pages plus one private page each.
 func TestAttentionInPlace(t *testing.T) {
 	n, writer := openPool(t)
 	names := chain(3, 6)
@@ -197,8 +196,8 @@ func TestAttentionInPlace(t *testing.T) {
 		t.Fatal(err)
 	}
 	for range 2 {
-		cfg := daemonFaces(n)[false]
-		cfg.DevicePool, cfg.WorkingBytes = true, 1<<20
+		cfg := daemonConfigs(n)[false]
+		cfg.DevicePool, cfg.DeviceStagingBytes = true, 1<<20
 		c := open(t, cfg)
 		pool, err := c.Pool()
 		if err != nil {
@@ -218,14 +217,13 @@ func TestAttentionInPlace(t *testing.T) {
 	}
 }
 
-// A daemon that goes away leaves the views of its device pool readable; the client
-// attaches to the next one and finds another pool.
+// Pool views stay readable after the daemon exits, and the client maps the next daemon's pool.
 func TestPoolOutlivesItsDaemon(t *testing.T) {
 	n, c := openPool(t)
 	ns := register(t, c)
 	names := chain(1, 4)
 	write(t, c, ns, names)
-	lease := fetchUp(t, c, ns, names)
+	lease := fetchToHBM(t, c, ns, names)
 	view, ok := lease.Page(0, 0)
 	if !ok {
 		t.Fatal("no view")
@@ -237,25 +235,24 @@ func TestPoolOutlivesItsDaemon(t *testing.T) {
 		t.Errorf("after the daemon stopped: %v", err)
 	}
 	again := servertest.Start(t, n.Config, servertest.Drivers())
-	eventually(t, "attached again", func() bool { return c.Ready(t.Context()) == nil })
+	testutil.Eventually(t, "attached again", func() bool { return c.Ready(t.Context()) == nil })
 	write(t, c, ns, names)
-	next := fetchUp(t, c, ns, names)
+	next := fetchToHBM(t, c, ns, names)
 	if err := errors.Join(readAll(next, names, 2), checkPage(names[0], 0, view.Bytes()), view.Close(), next.Release(t.Context())); err != nil {
 		t.Error(err)
 	}
 	lease.ReleaseAsync()
-	eventually(t, "no lease left", func() bool { return again.Metrics().Leases == 0 })
+	testutil.Eventually(t, "no lease left", func() bool { return again.Metrics().Leases == 0 })
 }
 
-// A lease may end, by its release or with its attachment, while somebody asks it for
-// slots.
+// Slot may race with a release or the end of the attachment.
 func TestSlotWhileTheLeaseEnds(t *testing.T) {
 	_, c := openPool(t)
 	ns := register(t, c)
 	names := chain(1, 4)
 	write(t, c, ns, names)
 	for range 20 {
-		lease := fetchUp(t, c, ns, names)
+		lease := fetchToHBM(t, c, ns, names)
 		if _, ok := lease.Slot(3, 1); !ok {
 			t.Fatal("no slot")
 		}
@@ -274,12 +271,12 @@ func TestSlotWhileTheLeaseEnds(t *testing.T) {
 // Pages that are written on the device are committed there.
 func TestWriteOnTheDevice(t *testing.T) {
 	n := startDaemon(t, func(cfg *config.Config) { cfg.HBMBytes = 32 << 20 })
-	cfg := daemonFaces(n)[false]
-	cfg.DevicePool, cfg.WorkingBytes = true, 1<<20
+	cfg := daemonConfigs(n)[false]
+	cfg.DevicePool, cfg.DeviceStagingBytes = true, 1<<20
 	c := open(t, cfg)
 	ns := register(t, c)
 	names := chain(1, 8)
-	a, err := c.Reserve(t.Context(), client.ReserveRequest{Namespace: ns, Names: names, Tier: client.TierHBM})
+	a, err := c.Reserve(t.Context(), client.ReserveRequest{Namespace: ns, Hashes: names, Tier: client.TierHBM})
 	if err != nil || a.Rows() != 8 {
 		t.Fatalf("%v", err)
 	}
@@ -293,7 +290,7 @@ func TestWriteOnTheDevice(t *testing.T) {
 			fillPage(names[row], part, page)
 			slot, ok := a.Slot(row, part)
 			if at := pool.Offset(slot); !ok || &pool.Memory[at] != &page[0] {
-				t.Fatalf("working page at %d does not lie in the range of the pool", at)
+				t.Fatalf("device staging page at %d is outside the pool's range", at)
 			}
 		}
 	}
@@ -301,7 +298,7 @@ func TestWriteOnTheDevice(t *testing.T) {
 	if err != nil || outcomes[0] != client.OutcomeCommitted || outcomes[7] != client.OutcomeCommitted {
 		t.Fatalf("%v, %v", outcomes, err)
 	}
-	lease := fetchUp(t, c, ns, names)
+	lease := fetchToHBM(t, c, ns, names)
 	if lease.Tiers[0] != client.TierHBM || lease.Usable != 8 {
 		t.Errorf("%d blocks from %v after a commit on the device", lease.Usable, lease.Tiers)
 	}
@@ -315,13 +312,13 @@ func TestWriteOnTheDevice(t *testing.T) {
 	if out, err := c.Demote(t.Context(), ns, names, client.TierHBM); err != nil || out[0] != client.ItemAccepted || n.Metrics().Hierarchy.DeviceBlocks != 0 {
 		t.Errorf("demote from the device: %v, %v, %d blocks stay", out, err, n.Metrics().Hierarchy.DeviceBlocks)
 	}
-	if _, err := open(t, daemonFaces(n)[false]).Reserve(t.Context(), client.ReserveRequest{Namespace: ns, Names: chain(2, 1), Tier: client.TierHBM}); !errors.Is(err, paging.ErrInvalid) {
+	if _, err := open(t, daemonConfigs(n)[false]).Reserve(t.Context(), client.ReserveRequest{Namespace: ns, Hashes: chain(2, 1), Tier: client.TierHBM}); !errors.Is(err, paging.ErrInvalid) {
 		t.Errorf("without working pages: %v", err)
 	}
 }
 
-// startWithDevice starts a node whose device tier is device, which has the real one below it,
-// and tells how a client attaches with the pool of it.
+// startWithDevice starts a node whose HBM tier is device, a wrapper around the real tier, which it
+// stores in below. It also returns a client config with the device pool enabled.
 func startWithDevice(t *testing.T, below *attach.HBM, device attach.HBM) (*servertest.Node, client.Config) {
 	t.Helper()
 	conf, drivers := servertest.Config(t), servertest.Drivers()
@@ -332,43 +329,43 @@ func startWithDevice(t *testing.T, below *attach.HBM, device attach.HBM) (*serve
 		return device, err
 	}
 	n := servertest.Start(t, conf, drivers)
-	face := daemonFaces(n)[false]
+	face := daemonConfigs(n)[false]
 	face.DevicePool = true
 	return n, face
 }
 
-// engineMemory is memory of an engine on a device, and the descriptor that it sends of that.
+// engineMemory returns emulated device memory and a descriptor for it.
 func engineMemory(t *testing.T, bytes int64) (*shm.Memory, *os.File) {
 	t.Helper()
 	mem, err := shm.CreateStaging("kvtier-test-engine", bytes)
 	if err != nil {
 		t.Fatal(err)
 	}
-	t.Cleanup(func() { _ = mem.Close() }) // the test is over
+	t.Cleanup(func() { _ = mem.Close() })
 	fd, err := syscall.Dup(mem.FD())
 	if err != nil {
 		t.Fatal(err)
 	}
 	file := os.NewFile(uintptr(fd), "engine")
-	t.Cleanup(func() { _ = file.Close() }) // of a copy
+	t.Cleanup(func() { _ = file.Close() })
 	return mem, file
 }
 
-// recorded is a device tier of which the test knows where commits went.
-type recorded struct {
+// recordingHBM is an HBM tier that records where committed pages are stored.
+type recordingHBM struct {
 	attach.HBM
 	gathered []tier.Ref
 }
 
-func (r *recorded) Gather(pages []tier.Page, from [][]tier.Span, refs []tier.Ref, host [][]byte, errs []error) {
+func (r *recordingHBM) Gather(pages []tier.Page, from [][]tier.Span, refs []tier.Ref, host [][]byte, errs []error) {
 	r.gathered = append(r.gathered, refs...)
 	r.HBM.Gather(pages, from, refs, host, errs)
 }
 
-// An engine's own KV cache: K and V of each part lie in planes of their own, and
-// blocks go in and come out where the engine wants them.
+// The region keeps K and V in separate planes, and the engine chooses the source and destination
+// blocks.
 func TestRegion(t *testing.T) {
-	device := new(recorded)
+	device := new(recordingHBM)
 	n, face := startWithDevice(t, &device.HBM, device)
 	c := open(t, face)
 	ns := register(t, c)
@@ -400,12 +397,12 @@ func TestRegion(t *testing.T) {
 			}
 		}
 	}
-	a, err := c.Reserve(t.Context(), client.ReserveRequest{Namespace: ns, Names: names, Region: region, Blocks: where})
+	a, err := c.Reserve(t.Context(), client.ReserveRequest{Namespace: ns, Hashes: names, Region: region, Blocks: where})
 	if err != nil {
 		t.Fatal(err)
 	}
 	if err := region.Drop(t.Context()); !errors.Is(err, paging.ErrUnavailable) {
-		t.Errorf("drop under an open reservation: %v", err)
+		t.Errorf("drop with an open reservation: %v", err)
 	}
 	if out, err := a.Commit(t.Context(), client.CommitOptions{}); err != nil || out[5] != client.OutcomeCommitted {
 		t.Fatalf("%v, %v", out, err)
@@ -416,7 +413,7 @@ func TestRegion(t *testing.T) {
 		t.Error(err)
 	}
 	back := []int{4, 5, 6, 9, 10, 11, 12}
-	got, err := c.FetchInto(t.Context(), client.FetchIntoRequest{Namespace: ns, Names: chain(1, 7), Region: region, Blocks: back, Timeout: 20 * time.Second})
+	got, err := c.FetchInto(t.Context(), client.FetchIntoRequest{Namespace: ns, Hashes: chain(1, 7), Region: region, Blocks: back, Timeout: 20 * time.Second})
 	if err != nil || got.Usable != 6 || len(got.Misses) != 1 {
 		t.Fatalf("%+v, %v", got, err)
 	}
@@ -427,14 +424,13 @@ func TestRegion(t *testing.T) {
 			}
 		}
 	}
-	// The head came from the device, where the commit had put it, and a page that was
-	// damaged there comes from RAM.
+	// The commit left the leading blocks in HBM. A page corrupted there is served from RAM instead.
 	if got.Tiers[0] != client.TierHBM {
 		t.Errorf("served from %v", got.Tiers)
 	}
 	clear(mem.Bytes())
 	device.Bytes(device.gathered[2*2], page0)[100] ^= 1 // part 0 of the third block
-	if got, err = c.FetchInto(t.Context(), client.FetchIntoRequest{Namespace: ns, Names: names, Region: region, Blocks: back[:6], Timeout: 20 * time.Second}); err != nil ||
+	if got, err = c.FetchInto(t.Context(), client.FetchIntoRequest{Namespace: ns, Hashes: names, Region: region, Blocks: back[:6], Timeout: 20 * time.Second}); err != nil ||
 		got.Usable != 6 || got.Tiers[1] != client.TierHBM || got.Tiers[2] != client.TierRAM || len(got.Misses) != 0 {
 		t.Fatalf("%+v, %v", got, err)
 	}
@@ -448,7 +444,7 @@ func TestRegion(t *testing.T) {
 	if m := n.Metrics().Hierarchy; m.CorruptPages != 1 || m.DroppedCopies != 1 {
 		t.Errorf("%d damaged pages were found, %d copies dropped", m.CorruptPages, m.DroppedCopies)
 	}
-	// What does not fit is refused at once.
+	// Invalid geometries are rejected at registration.
 	for name, spoil := range map[string]func(r *client.RegionRequest){
 		"beyond the end": func(r *client.RegionRequest) { r.Blocks = 17 },
 		"wrong stride":   func(r *client.RegionRequest) { r.Parts = []client.RegionPart{{Part: 1, BlockStride: 1 << 40}} },
@@ -466,29 +462,28 @@ func TestRegion(t *testing.T) {
 			t.Errorf("%s: %v", name, err)
 		}
 	}
-	if _, err := c.FetchInto(t.Context(), client.FetchIntoRequest{Namespace: ns, Names: names[:1], Region: region, Blocks: []int{16}}); !errors.Is(err, paging.ErrInvalid) {
+	if _, err := c.FetchInto(t.Context(), client.FetchIntoRequest{Namespace: ns, Hashes: names[:1], Region: region, Blocks: []int{16}}); !errors.Is(err, paging.ErrInvalid) {
 		t.Errorf("a block out of range: %v", err)
 	}
-	if _, err := c.FetchInto(t.Context(), client.FetchIntoRequest{Namespace: ns, Names: names[:3], Region: region, Blocks: []int{5, 2, 5}}); !errors.Is(err, paging.ErrInvalid) {
+	if _, err := c.FetchInto(t.Context(), client.FetchIntoRequest{Namespace: ns, Hashes: names[:3], Region: region, Blocks: []int{5, 2, 5}}); !errors.Is(err, paging.ErrInvalid) {
 		t.Errorf("two pages for one block: %v", err)
 	}
 	if err := errors.Join(region.Drop(t.Context()), region.Drop(t.Context())); err != nil {
 		t.Error(err)
 	}
-	if _, err := c.FetchInto(t.Context(), client.FetchIntoRequest{Namespace: ns, Names: names[:1], Region: region, Blocks: []int{1}}); !errors.Is(err, paging.ErrNotFound) {
+	if _, err := c.FetchInto(t.Context(), client.FetchIntoRequest{Namespace: ns, Hashes: names[:1], Region: region, Blocks: []int{1}}); !errors.Is(err, paging.ErrNotFound) {
 		t.Errorf("a region that was dropped: %v", err)
 	}
 	_ = n
 }
 
-// What an engine had on the device goes back when its client is closed: its leases, its
-// reservations, its working pages.
-func TestDeviceMemoryGoesBack(t *testing.T) {
+// Closing a client frees its device leases, reservations and staging memory.
+func TestCloseFreesDeviceMemory(t *testing.T) {
 	n := startDaemon(t, func(cfg *config.Config) { cfg.HBMBytes = 32 << 20 })
-	eventually(t, "the pool has grown", func() bool { return !n.Metrics().HBM.Growing })
+	testutil.Eventually(t, "the pool has grown", func() bool { return !n.Metrics().HBM.Growing })
 	before := n.Metrics().HBM.HeldBytes
-	cfg := daemonFaces(n)[false]
-	cfg.DevicePool, cfg.WorkingBytes = true, 1<<20
+	cfg := daemonConfigs(n)[false]
+	cfg.DevicePool, cfg.DeviceStagingBytes = true, 1<<20
 	c, err := client.Open(t.Context(), cfg)
 	if err != nil {
 		t.Fatal(err)
@@ -496,19 +491,19 @@ func TestDeviceMemoryGoesBack(t *testing.T) {
 	ns := register(t, c)
 	names := chain(1, 4)
 	write(t, c, ns, names)
-	lease := fetchUp(t, c, ns, names)
-	a, err := c.Reserve(t.Context(), client.ReserveRequest{Namespace: ns, Names: chain(2, 4), Tier: client.TierHBM})
+	lease := fetchToHBM(t, c, ns, names)
+	a, err := c.Reserve(t.Context(), client.ReserveRequest{Namespace: ns, Hashes: chain(2, 4), Tier: client.TierHBM})
 	if err != nil || a.Rows() != 4 || lease.Usable != 4 {
 		t.Fatalf("%v", err)
 	}
 	if held := n.Metrics().HBM.HeldBytes; held != before+1<<20 {
 		t.Errorf("held %d with working pages, before %d", held, before)
 	}
-	_ = c.Close() // with a lease and a reservation open, as a process that dies
-	eventually(t, "everything is back", func() bool {
+	_ = c.Close() // with a lease and a reservation open, as in a crash
+	testutil.Eventually(t, "all device memory to be freed", func() bool {
 		m := n.Metrics()
 		return m.Leases == 0 && m.Reservations == 0 && m.HBM.HeldBytes == before && m.Attachments == 0
 	})
-	other := open(t, daemonFaces(n)[false])
+	other := open(t, daemonConfigs(n)[false])
 	write(t, other, register(t, other), chain(2, 4))
 }

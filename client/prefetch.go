@@ -11,77 +11,75 @@ import (
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
-// maxUntold bounds the events that may arrive for tickets before the calls that
-// asked for them have returned.
-const maxUntold = 1024
+// maxEarlyEvents limits the progress events buffered for tickets whose Prefetch call has not returned.
+const maxEarlyEvents = 1024
 
-// PrefetchRequest names pages to bring up.
+// PrefetchRequest selects pages to load in the background.
 type PrefetchRequest struct {
 	Namespace paging.NamespaceID
-	Names     []paging.BlockHash
+	Hashes    []paging.BlockHash
 	Parts     paging.PartSet // 0: all parts of the layout
-	Tier      Tier           // where to; TierNone: RAM
+	Tier      Tier           // target tier; only RAM, the default, is supported
 	Priority  int            // 0 to 100, higher goes first
-	Timeout   time.Duration  // after it the pages are not wanted any more; 0: 30 s, at most 10 min
+	Timeout   time.Duration  // when to give up; default 30 s, maximum 10 min
 
-	// Session names blocks From to To (0: its end) of a session of the tenant, in place
-	// of Names and Namespace. Ticket.Ready then counts from From.
+	// Session selects blocks [From, To) of a session instead of Namespace and Hashes. A To of 0
+	// means the end. Ticket.Ready then reports indexes relative to From.
 	Session  string
 	From, To uint64
 }
 
-// Ticket is a prefetch under way. It is safe for concurrent use.
+// Ticket tracks a running prefetch. It is safe for concurrent use.
 type Ticket struct {
-	ID       uint64 // 0: there is nothing to do
-	Admitted int    // blocks that will be brought up
-	Refused  int    // blocks that the tier has no room for
+	ID       uint64 // 0 if there was nothing to load
+	Admitted int    // blocks that will be loaded
+	Refused  int    // blocks skipped for lack of space
 
-	link  *link
-	names int
-	ready chan int      // capacity: one per block
-	done  chan struct{} // closed at the end
+	plane  *shmPlane
+	blocks int
+	ready  chan int      // capacity: one per block
+	done   chan struct{} // closed at the end
 
 	mu     sync.Mutex
-	seen   []uint64 // bit per block: it was reported
+	seen   []uint64 // bitmap of the blocks sent to ready
 	ended  bool
 	reason Reason
 }
 
-// Prefetch starts bringing pages up and returns at once. It needs an attachment.
+// Prefetch starts loading pages and returns without waiting for them. It requires Config.Socket.
 func (c *Client) Prefetch(ctx context.Context, r PrefetchRequest) (*Ticket, error) {
-	packed, most, err := r.chain()
+	packed, maxBlocks, err := r.encodeBlocks()
 	if err != nil {
 		return nil, fmt.Errorf("prefetch: %w", err)
 	}
 	if r.Priority < 0 || r.Priority > 100 {
 		return nil, fmt.Errorf("prefetch: priority %d, want 0 to 100: %w", r.Priority, paging.ErrInvalid)
 	}
-	l, err := c.attached("prefetch")
+	l, err := c.localPlane("prefetch")
 	if err != nil {
 		return nil, err
 	}
 	req := &kvtierv1.PrefetchRequest{
 		Attachment: l.id, BlockHashes: packed, Parts: uint64(r.Parts),
-		Tier: kvtierv1.Tier(r.Tier), Priority: uint32(r.Priority), Timeout: span(r.Timeout),
-		SessionRange: (&SessionRange{r.Session, r.From, r.To}).wire(),
+		Tier: kvtierv1.Tier(r.Tier), Priority: uint32(r.Priority), Timeout: EncodeDuration(r.Timeout),
+		SessionRange: (&SessionRange{r.Session, r.From, r.To}).encode(),
 	}
 	if r.Session == "" {
 		req.NamespaceId = r.Namespace[:]
 	}
-	l.mu.Lock()
-	l.asking++
-	l.mu.Unlock()
+	l.tickets.beginCall()
 	var resp *kvtierv1.PrefetchResponse
-	err = l.unary(ctx, "prefetch", c.cfg.CallTimeout, func(ctx context.Context) (err error) {
-		resp, err = l.pages.Prefetch(ctx, req)
+	err = l.Unary(ctx, "prefetch", c.cfg.CallTimeout, func(ctx context.Context) (err error) {
+		resp, err = l.Pages.Prefetch(ctx, req)
 		return err
 	})
 	t := &Ticket{
 		ID: resp.GetTicket(), Admitted: int(resp.GetAdmittedBlocks()), Refused: int(resp.GetRefusedBlocks()),
-		link: l, names: most, done: make(chan struct{}),
-		ready: make(chan int, most), seen: make([]uint64, (most+63)/64),
+		plane: l, blocks: maxBlocks, done: make(chan struct{}),
+		ready: make(chan int, maxBlocks), seen: make([]uint64, (maxBlocks+63)/64),
 	}
-	early := l.enroll(t)
+	// endCall must balance beginCall even if the RPC failed.
+	early := l.tickets.endCall(t)
 	if err != nil {
 		return nil, err
 	}
@@ -89,41 +87,79 @@ func (c *Client) Prefetch(ctx context.Context, r PrefetchRequest) (*Ticket, erro
 		t.finish(ReasonNone)
 	}
 	for _, p := range early {
-		t.note(p)
+		t.update(p)
 	}
 	return t, nil
 }
 
-// chain is the names of the request, packed, and how many blocks it has at most.
-func (r *PrefetchRequest) chain() (packed []byte, most int, err error) {
+// encodeBlocks returns the request's packed hashes and its maximum number of blocks.
+func (r *PrefetchRequest) encodeBlocks() (packed []byte, maxBlocks int, err error) {
 	if r.Session == "" {
-		packed, err = pack(r.Names)
-		return packed, len(r.Names), err
+		packed, err = packHashes(r.Hashes)
+		return packed, len(r.Hashes), err
 	}
-	named := SessionRange{r.Session, r.From, r.To}
-	if err := named.check(); err != nil {
+	blockRange := SessionRange{r.Session, r.From, r.To}
+	if err := blockRange.validate(); err != nil {
 		return nil, 0, err
 	}
-	if len(r.Names) > 0 {
-		return nil, 0, fmt.Errorf("%d names and session %q: give one of them: %w", len(r.Names), r.Session, paging.ErrInvalid)
+	if len(r.Hashes) > 0 {
+		return nil, 0, fmt.Errorf("got both %d block hashes and session %q; set only one: %w", len(r.Hashes), r.Session, paging.ErrInvalid)
 	}
-	return nil, named.most(), nil
+	return nil, blockRange.maxBlocks(), nil
 }
 
-// enroll puts a ticket on the books and returns the events that came before.
-func (l *link) enroll(t *Ticket) []*kvtierv1.PrefetchProgress {
+// ticketTable routes prefetch progress to the tickets of one attachment. Progress arrives on the
+// Attach stream and can overtake the unary response that carries the ticket's ID.
+type ticketTable struct {
+	mu      sync.Mutex
+	tickets map[uint64]*Ticket
+	calls   int                                     // Prefetch calls in flight
+	early   map[uint64][]*kvtierv1.PrefetchProgress // events for tickets not yet registered
+	closed  bool
+}
+
+func newTicketTable() *ticketTable {
+	return &ticketTable{tickets: map[uint64]*Ticket{}, early: map[uint64][]*kvtierv1.PrefetchProgress{}}
+}
+
+// beginCall starts buffering events for unknown tickets, until the matching endCall.
+func (l *ticketTable) beginCall() {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	l.asking--
-	early := l.untold[t.ID]
-	delete(l.untold, t.ID)
-	if l.asking == 0 {
-		clear(l.untold)
+	l.calls++
+}
+
+func (l *ticketTable) remove(id uint64) {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	delete(l.tickets, id)
+}
+
+// close ends all current and future tickets.
+func (l *ticketTable) close() {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.closed = true
+	for _, t := range l.tickets {
+		t.finish(ReasonAttachmentEnded)
+	}
+	clear(l.tickets)
+}
+
+// endCall registers the ticket of a finished Prefetch call and returns its buffered events.
+func (l *ticketTable) endCall(t *Ticket) []*kvtierv1.PrefetchProgress {
+	l.mu.Lock()
+	defer l.mu.Unlock()
+	l.calls--
+	early := l.early[t.ID]
+	delete(l.early, t.ID)
+	if l.calls == 0 {
+		clear(l.early)
 	}
 	if t.ID == 0 {
 		return nil
 	}
-	if l.gone {
+	if l.closed {
 		t.finish(ReasonAttachmentEnded)
 		return nil
 	}
@@ -131,57 +167,54 @@ func (l *link) enroll(t *Ticket) []*kvtierv1.PrefetchProgress {
 	return early
 }
 
-// progress hands an event to its ticket. Events of unknown tickets are kept
-// while a call may still return them.
-func (l *link) progress(p *kvtierv1.PrefetchProgress) {
+// handleProgress delivers an event to its ticket, or buffers it if a pending call may return that ticket.
+func (l *ticketTable) handleProgress(p *kvtierv1.PrefetchProgress) {
 	l.mu.Lock()
 	t := l.tickets[p.GetTicket()]
-	if t == nil && l.asking > 0 && len(l.untold) < maxUntold && len(l.untold[p.GetTicket()]) < maxUntold {
-		l.untold[p.GetTicket()] = append(l.untold[p.GetTicket()], p)
+	if t == nil && l.calls > 0 && len(l.early) < maxEarlyEvents && len(l.early[p.GetTicket()]) < maxEarlyEvents {
+		l.early[p.GetTicket()] = append(l.early[p.GetTicket()], p)
 	}
 	l.mu.Unlock()
 	if t != nil {
-		t.note(p)
+		t.update(p)
 	}
 }
 
-func (t *Ticket) note(p *kvtierv1.PrefetchProgress) {
+func (t *Ticket) update(p *kvtierv1.PrefetchProgress) {
 	t.mu.Lock()
 	for b := p.GetReady(); len(b) >= 4 && !t.ended; b = b[4:] {
 		block := int(binary.LittleEndian.Uint32(b))
-		if block >= t.names || t.seen[block/64]>>(block%64)&1 == 1 {
+		if block >= t.blocks || t.seen[block/64]>>(block%64)&1 == 1 {
 			continue
 		}
 		t.seen[block/64] |= 1 << (block % 64)
-		t.ready <- block // never blocks: each block once
+		t.ready <- block // cannot block, because each block is sent once
 	}
 	t.mu.Unlock()
 	if p.GetDone() {
-		t.link.mu.Lock()
-		delete(t.link.tickets, t.ID)
-		t.link.mu.Unlock()
+		t.plane.tickets.remove(t.ID)
 		t.finish(Reason(p.GetReason()))
 	}
 }
 
-// finish ends the ticket; the first reason stays.
-func (t *Ticket) finish(why Reason) {
+// finish ends the ticket. The first reason wins.
+func (t *Ticket) finish(reason Reason) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if t.ended {
 		return
 	}
-	t.ended, t.reason = true, why
+	t.ended, t.reason = true, reason
 	close(t.ready)
 	close(t.done)
 }
 
-// Ready gives the index of each block that became ready, and is closed when the
-// prefetch has ended. Nobody has to read it.
+// Ready returns a channel of the indexes of loaded blocks, which is closed when the prefetch ends.
+// Reading it is optional.
 func (t *Ticket) Ready() <-chan int { return t.ready }
 
-// Wait waits for the end of the prefetch and returns why it ended early: ReasonNone
-// if it did not. The error is that of ctx.
+// Wait blocks until the prefetch ends. It returns ReasonNone on completion, or the reason for
+// stopping early. It fails only if ctx ends.
 func (t *Ticket) Wait(ctx context.Context) (Reason, error) {
 	select {
 	case <-t.done:
@@ -189,28 +222,26 @@ func (t *Ticket) Wait(ctx context.Context) (Reason, error) {
 		defer t.mu.Unlock()
 		return t.reason, nil
 	case <-ctx.Done():
-		return ReasonNone, fmt.Errorf("wait for prefetch: %w", contextError(ctx))
+		return ReasonNone, fmt.Errorf("wait for prefetch: %w", ContextError(ctx))
 	}
 }
 
-// Cancel stops the prefetch. Idempotent; what is ready stays.
+// Cancel stops the prefetch. Blocks that are already loaded stay cached. It is idempotent.
 func (t *Ticket) Cancel(ctx context.Context) error {
 	select {
 	case <-t.done:
 		return nil
 	default:
 	}
-	req := &kvtierv1.CancelRequest{Attachment: t.link.id, Ticket: t.ID}
-	err := t.link.unary(ctx, "cancel", t.link.client.cfg.CallTimeout, func(ctx context.Context) error {
-		_, err := t.link.pages.Cancel(ctx, req)
+	req := &kvtierv1.CancelRequest{Attachment: t.plane.id, Ticket: t.ID}
+	err := t.plane.Unary(ctx, "cancel", t.plane.client.cfg.CallTimeout, func(ctx context.Context) error {
+		_, err := t.plane.Pages.Cancel(ctx, req)
 		return err
 	})
 	if err != nil {
 		return err
 	}
-	t.link.mu.Lock()
-	delete(t.link.tickets, t.ID)
-	t.link.mu.Unlock()
+	t.plane.tickets.remove(t.ID)
 	t.finish(ReasonCancelled)
 	return nil
 }

@@ -22,12 +22,12 @@ func openSession(t *testing.T, c *client.Client, ns paging.NamespaceID, names []
 	}
 }
 
-// A client on another machine names blocks by the session too: no name travels.
-func TestStreamedRangeSendsNoNames(t *testing.T) {
+// A remote client also selects session blocks by range, without sending hashes.
+func TestStreamedRangeSendsNoHashes(t *testing.T) {
 	n := newTestNode(t)
 	sessions := withSessions(n)
 	n.start(t)
-	near, far := open(t, faces(n)[false]), open(t, faces(n)[true])
+	near, far := open(t, clientConfigs(n)[false]), open(t, clientConfigs(n)[true])
 	ns := register(t, near)
 	register(t, far)
 	names := chain(1, 30)
@@ -41,18 +41,17 @@ func TestStreamedRangeSendsNoNames(t *testing.T) {
 		t.Error(err)
 	}
 	if sessions.ranges != 1 {
-		t.Errorf("%d streams were named by the session", sessions.ranges)
+		t.Errorf("%d streams used a session range", sessions.ranges)
 	}
 }
 
-// Ranges of a session over a stream, at a node of a cluster: up to its end, one that the
-// client has no room for, and one that goes past its end.
+// Covers open-ended ranges, ranges beyond the memory budget and ranges past the session's end.
 func TestStreamedRanges(t *testing.T) {
 	n := startDaemon(t, func(cfg *config.Config) {
 		cfg.Listen, cfg.Bootstrap, cfg.PeerListen, cfg.GossipListen, cfg.Dir = "127.0.0.1:0", true, "127.0.0.1:0", "127.0.0.1:0", t.TempDir()
 	})
-	near := open(t, daemonFaces(n)[false])
-	small := daemonFaces(n)[true]
+	near := open(t, daemonConfigs(n)[false])
+	small := daemonConfigs(n)[true]
 	const blockBytes = 16<<10 + 4096
 	small.PrivateBytes = 8 * blockBytes
 	far := open(t, small)
@@ -64,12 +63,12 @@ func TestStreamedRanges(t *testing.T) {
 	for _, x := range []struct {
 		from, to     uint64
 		usable       int
-		short, from0 int // blocks of the last shortfall, and where it begins
+		short, from0 int // length and start of the last miss range
 	}{
-		{32, 0, 3, 5, 3}, // the last are nowhere
+		{32, 0, 3, 5, 3}, // the last blocks are not stored
 		{2, 7, 5, 0, 0},
-		{0, 0, 8, 32, 8},   // no room
-		{10, 40, 8, 22, 8}, // likewise
+		{0, 0, 8, 32, 8},   // over budget
+		{10, 40, 8, 22, 8}, // over budget
 	} {
 		lease, err := far.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Session: "s", From: x.from, To: x.to})
 		if err != nil {
@@ -107,12 +106,12 @@ func TestStreamedRanges(t *testing.T) {
 	}
 }
 
-// Blocks of a session go into an engine's own KV cache, named by their range.
+// FetchInto accepts a session range.
 func TestFetchIntoByRange(t *testing.T) {
 	n := startDaemon(t, func(cfg *config.Config) {
 		cfg.HBMBytes, cfg.Bootstrap, cfg.PeerListen, cfg.GossipListen, cfg.Dir = 32<<20, true, "127.0.0.1:0", "127.0.0.1:0", t.TempDir()
 	})
-	face := daemonFaces(n)[false]
+	face := daemonConfigs(n)[false]
 	face.DevicePool = true
 	c := open(t, face)
 	ns := register(t, c)
@@ -134,7 +133,7 @@ func TestFetchIntoByRange(t *testing.T) {
 		}
 		return mem.Bytes()[block*page0:][:page0]
 	}
-	into := func(from uint64, where ...int) (*client.Copied, error) {
+	into := func(from uint64, where ...int) (*client.FetchIntoResult, error) {
 		return c.FetchInto(t.Context(), client.FetchIntoRequest{Session: "s", From: from, Region: region, Blocks: where, Timeout: 20 * time.Second})
 	}
 	for _, x := range []struct {
@@ -158,9 +157,9 @@ func TestFetchIntoByRange(t *testing.T) {
 	if _, err := into(11, 0, 1); !errors.Is(err, paging.ErrInvalid) {
 		t.Errorf("past its end: %v", err)
 	}
-	r := client.FetchIntoRequest{Session: "s", Names: names[:1], Namespace: ns, Region: region, Blocks: []int{1}}
+	r := client.FetchIntoRequest{Session: "s", Hashes: names[:1], Namespace: ns, Region: region, Blocks: []int{1}}
 	if _, err := c.FetchInto(t.Context(), r); !errors.Is(err, paging.ErrInvalid) {
-		t.Errorf("a range and names: %v", err)
+		t.Errorf("both a range and hashes: %v", err)
 	}
 	if err := region.Drop(t.Context()); err != nil {
 		t.Error(err)

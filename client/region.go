@@ -12,52 +12,51 @@ import (
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
-// RegionPart says where the pages of one part lie in a region: piece j of the page
-// of block b begins at Offset + b × BlockStride + j × PieceStride.
+// RegionPart locates the pages of one part in a region. A page is split into Pieces equal pieces,
+// and piece j of block b starts at Offset + b × BlockStride + j × PieceStride.
 type RegionPart struct {
 	Part        int
 	Offset      int64
 	BlockStride int64
-	Pieces      int // 0: 1
+	Pieces      int // 0 means 1
 	PieceStride int64
 }
 
-// RegionRequest describes memory of this process on the device of the node's pool:
-// an engine's own KV cache.
+// RegionRequest describes an engine's own KV cache memory.
 type RegionRequest struct {
 	Namespace paging.NamespaceID
-	// File is the memory: for a host device a memfd that nobody can resize (seals
-	// F_SEAL_SHRINK and F_SEAL_GROW), for CUDA an exported allocation, or a file with the
-	// handle of one (docs/engines-pool.md). Borrowed.
+	// File refers to the memory, and remains owned by the caller. For a host device it is a memfd
+	// sealed with F_SEAL_SHRINK and F_SEAL_GROW. For CUDA it is an exported allocation, or a file
+	// that contains an IPC handle.
 	File *os.File
-	// Host says that File is any file in memory, as in /dev/shm, open for reading and
-	// writing. The node reads and writes it by itself: it needs no device, and no seals.
-	// RegisterRegion has the system set memory aside for all of it.
+	// Host marks File as an ordinary shared-memory file, such as one in /dev/shm, opened
+	// read-write. It needs no device and no seals. RegisterRegion allocates all of its memory.
 	Host   bool
-	Bytes  int64 // of all of it
+	Bytes  int64 // total size
 	Blocks int
 	Parts  []RegionPart
 }
 
-// Region is memory of this process that the node copies pages into and out of. It
-// ends with its attachment: register again after ErrNotFound.
+// Region is engine memory that the node copies pages into and out of. It is valid for one
+// attachment; register it again after ErrNotFound.
 type Region struct {
-	ID   uint32
-	link *link
+	ID    uint32
+	plane *shmPlane
 }
 
-// RegisterRegion makes memory known to the node (Config.DevicePool, or Host). ErrInvalid if
-// a page would not lie inside it.
+// RegisterRegion gives the node access to engine memory. It requires Config.DevicePool unless
+// r.Host is set. It returns ErrInvalid if a page would fall outside the memory.
 func (c *Client) RegisterRegion(ctx context.Context, r RegionRequest) (*Region, error) {
-	l, err := c.attached("register region")
+	l, err := c.localPlane("register region")
 	if err != nil {
 		return nil, err
 	}
-	req := &kvtierv1.RegisterRegionRequest{Attachment: l.id, Handle: l.handles.Add(1), NamespaceId: r.Namespace[:], Blocks: uint32(r.Blocks)}
+	req := &kvtierv1.RegisterRegionRequest{Attachment: l.id, Handle: l.lastHandle.Add(1), NamespaceId: r.Namespace[:], Blocks: uint32(r.Blocks)}
 	for _, p := range r.Parts {
 		req.Parts = append(req.Parts, &kvtierv1.RegionPart{Part: uint32(p.Part), Offset: uint64(p.Offset), BlockStride: uint64(p.BlockStride),
 			Pieces: uint32(p.Pieces), PieceStride: uint64(p.PieceStride)})
 	}
+	// The descriptor travels on the fd socket, and the RPC refers to it by handle.
 	memory := shm.Extent{ID: paging.ExtentID(req.GetHandle()), Kind: shm.KindRegion, Bytes: r.Bytes, FD: int(r.File.Fd())}
 	if r.Host {
 		memory.Kind = shm.KindFile
@@ -65,92 +64,96 @@ func (c *Client) RegisterRegion(ctx context.Context, r RegionRequest) (*Region, 
 			return nil, fmt.Errorf("register region: %w", err)
 		}
 	}
-	if err := l.tether.SendRegion(ctx, memory); err != nil {
+	if err := l.fdConn.SendRegion(ctx, memory); err != nil {
 		return nil, fmt.Errorf("register region: %w", err)
 	}
 	var resp *kvtierv1.RegisterRegionResponse
-	err = l.unary(ctx, "register region", c.cfg.CallTimeout, func(ctx context.Context) (err error) {
-		resp, err = l.pages.RegisterRegion(ctx, req)
+	err = l.Unary(ctx, "register region", c.cfg.CallTimeout, func(ctx context.Context) (err error) {
+		resp, err = l.Pages.RegisterRegion(ctx, req)
 		return err
 	})
 	if err != nil {
 		return nil, err
 	}
-	return &Region{ID: resp.GetRegionId(), link: l}, nil
+	return &Region{ID: resp.GetRegionId(), plane: l}, nil
 }
 
-// Drop ends the region: when it returns the node uses the memory no more. The
-// reservations that name it have to be over. Idempotent.
+// Drop unregisters the region and waits until the node has stopped using it. Its reservations must
+// have ended. Drop is idempotent.
 func (r *Region) Drop(ctx context.Context) error {
-	return r.link.unary(ctx, "drop region", r.link.client.cfg.CallTimeout, func(ctx context.Context) error {
-		_, err := r.link.pages.DropRegion(ctx, &kvtierv1.DropRegionRequest{Attachment: r.link.id, RegionId: r.ID})
+	return r.plane.Unary(ctx, "drop region", r.plane.client.cfg.CallTimeout, func(ctx context.Context) error {
+		_, err := r.plane.Pages.DropRegion(ctx, &kvtierv1.DropRegionRequest{Attachment: r.plane.id, RegionId: r.ID})
 		return err
 	})
 }
 
-// FetchIntoRequest asks for pages in blocks of a region.
+// FetchIntoRequest selects pages to copy into a region.
 type FetchIntoRequest struct {
 	Namespace paging.NamespaceID
-	Names     []paging.BlockHash
+	Hashes    []paging.BlockHash
 	First     int
-	Parts     paging.PartSet // 0: those of the region
+	Parts     paging.PartSet // 0 means the region's parts
 	Region    *Region
-	Blocks    []int // of the region, one per name
+	Blocks    []int // destination block in the region, one per hash
 	Timeout   time.Duration
-	Wait      *Fence // behind the work that still uses the blocks; nil: none does
-	Signal    *Fence // raised when the node writes the blocks no more, whatever came of the call; nil: none
+	Wait      *Fence // optional; the copy starts once it is reached
+	Signal    *Fence // optional; raised when the node has stopped writing, even on failure
 
-	// Session names as many blocks of a session of the tenant, from From on, as Blocks
-	// has, in place of Names, First and Namespace.
+	// Session selects len(Blocks) blocks of a session, starting at From, instead of Namespace,
+	// Hashes and First.
 	Session string
 	From    uint64
 }
 
-// Copied tells what FetchInto copied.
-type Copied struct {
-	Usable       int // leading blocks that are in the region now
+// FetchIntoResult is the result of FetchInto.
+type FetchIntoResult struct {
+	Usable       int // number of leading blocks copied
 	UsableTokens int64
 	Tiers        []Tier
 	Misses       []MissRange
 }
 
-// FetchInto copies the pages of the usable prefix into blocks of a region, on the
-// device. When it returns they are there; nothing is held. The engine makes sure
-// that nothing uses those blocks meanwhile, from Wait on. ErrExpired if that fence is
-// not reached in time: nothing was written.
-func (c *Client) FetchInto(ctx context.Context, r FetchIntoRequest) (*Copied, error) {
-	if r.Region == nil || len(r.Blocks) == 0 || r.Session == "" && len(r.Blocks) != len(r.Names) || r.Session != "" && len(r.Names) > 0 {
-		return nil, fmt.Errorf("fetch into: %d blocks of the region for %d names and session %q: %w", len(r.Blocks), len(r.Names), r.Session, paging.ErrInvalid)
+// FetchInto copies the usable prefix into a region and returns when the copy is complete. It takes
+// no lease. The engine must not use the destination blocks once r.Wait is reached. If r.Wait times
+// out, FetchInto returns ErrExpired and writes nothing.
+func (c *Client) FetchInto(ctx context.Context, r FetchIntoRequest) (*FetchIntoResult, error) {
+	wantHashes := len(r.Blocks)
+	if r.Session != "" {
+		wantHashes = 0
 	}
-	l := r.Region.link
-	req := &kvtierv1.FetchIntoRequest{Attachment: l.id, Parts: uint64(r.Parts), RegionId: r.Region.ID, RegionBlocks: packBlocks(r.Blocks), Timeout: span(r.Timeout)}
+	if r.Region == nil || len(r.Blocks) == 0 || len(r.Hashes) != wantHashes {
+		return nil, fmt.Errorf("fetch into: need a region and one source per block; got %d blocks, %d hashes and session %q: %w", len(r.Blocks), len(r.Hashes), r.Session, paging.ErrInvalid)
+	}
+	l := r.Region.plane
+	req := &kvtierv1.FetchIntoRequest{Attachment: l.id, Parts: uint64(r.Parts), RegionId: r.Region.ID, RegionBlocks: packIndexes(r.Blocks), Timeout: EncodeDuration(r.Timeout)}
 	var err error
-	if req.Wait, err = r.Wait.wire(l); err == nil {
-		req.Signal, err = r.Signal.wire(l)
+	if req.Wait, err = r.Wait.encode(l); err == nil {
+		req.Signal, err = r.Signal.encode(l)
 	}
 	if err != nil {
 		return nil, fmt.Errorf("fetch into: %w", err)
 	}
 	if r.Session != "" {
-		req.SessionRange = (&SessionRange{r.Session, r.From, r.From + uint64(len(r.Blocks))}).wire()
-	} else if req.BlockHashes, err = pack(r.Names); err != nil {
+		req.SessionRange = (&SessionRange{r.Session, r.From, r.From + uint64(len(r.Blocks))}).encode()
+	} else if req.BlockHashes, err = packHashes(r.Hashes); err != nil {
 		return nil, fmt.Errorf("fetch into: %w", err)
 	} else {
 		req.NamespaceId, req.FirstBlock = r.Namespace[:], uint32(r.First)
 	}
 	var resp *kvtierv1.FetchIntoResponse
-	err = l.unary(ctx, "fetch into", r.Timeout+r.Wait.patience()+c.cfg.CallTimeout, func(ctx context.Context) (err error) {
-		resp, err = l.pages.FetchInto(ctx, req)
+	err = l.Unary(ctx, "fetch into", r.Timeout+r.Wait.waitTimeout()+c.cfg.CallTimeout, func(ctx context.Context) (err error) {
+		resp, err = l.Pages.FetchInto(ctx, req)
 		return err
 	})
-	c.keepPromise(r.Signal, err)
+	c.ensureSignal(r.Signal, err)
 	if err != nil {
 		return nil, err
 	}
-	return &Copied{Usable: int(resp.GetUsableBlocks()), UsableTokens: int64(resp.GetUsableTokens()), Tiers: octets[Tier](resp.GetTiers()), Misses: misses(resp.GetMisses())}, nil
+	return &FetchIntoResult{Usable: int(resp.GetUsableBlocks()), UsableTokens: int64(resp.GetUsableTokens()), Tiers: decodeEnums[Tier](resp.GetTiers()), Misses: decodeMisses(resp.GetMisses())}, nil
 }
 
-func packBlocks(blocks []int) []byte {
+// packIndexes encodes indexes as little-endian uint32 values.
+func packIndexes(blocks []int) []byte {
 	b := make([]byte, 0, 4*len(blocks))
 	for _, n := range blocks {
 		b = binary.LittleEndian.AppendUint32(b, uint32(n))

@@ -8,14 +8,15 @@ import (
 
 	"github.com/kvtier/kvtier/client"
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/paging/testutil"
 	"github.com/kvtier/kvtier/server/attach"
 	"github.com/kvtier/kvtier/tier"
 )
 
-// A page that covers several blocks is damaged on the device, and there is no other copy:
-// the prefix ends before the first of its blocks, not before the one that it lies at.
-func TestRegionEndsBeforeAPageOfSeveralBlocks(t *testing.T) {
-	device := new(recorded)
+// If the only copy of a multi-block page is corrupt, the prefix ends before the first block that it
+// covers.
+func TestFetchIntoStopsBeforeCorruptMultiBlockPage(t *testing.T) {
+	device := new(recordingHBM)
 	_, face := startWithDevice(t, &device.HBM, device)
 	c := open(t, face)
 	const blocks, page0, page1, covers = 8, 16 << 10, 4096, 4
@@ -36,7 +37,7 @@ func TestRegionEndsBeforeAPageOfSeveralBlocks(t *testing.T) {
 		fillPage(name, 0, mem.Bytes()[i*page0:][:page0])
 		fillPage(name, 1, mem.Bytes()[blocks*page0+i*page1:][:page1])
 	}
-	a, err := c.Reserve(t.Context(), client.ReserveRequest{Namespace: ns, Names: names, Region: region, Blocks: where})
+	a, err := c.Reserve(t.Context(), client.ReserveRequest{Namespace: ns, Hashes: names, Region: region, Blocks: where})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -48,14 +49,14 @@ func TestRegionEndsBeforeAPageOfSeveralBlocks(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	lease := fetchUp(t, c, ns, names) // so that the device keeps them while RAM does not
+	lease := fetchToHBM(t, c, ns, names) // so that the device keeps them while RAM does not
 	admin, err := client.OpenAdmin(face)
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer admin.Close()
 	plain, number := register(t, c), 100
-	eventually(t, "the blocks are on the device only", func() bool {
+	testutil.Eventually(t, "the blocks are on the device only", func() bool {
 		write(t, c, plain, chain(number, 200))
 		number++
 		return !slices.ContainsFunc(names, func(name paging.BlockHash) bool {
@@ -71,7 +72,7 @@ func TestRegionEndsBeforeAPageOfSeveralBlocks(t *testing.T) {
 	}
 	last[100] ^= 1
 	clear(mem.Bytes())
-	got, err := c.FetchInto(t.Context(), client.FetchIntoRequest{Namespace: ns, Names: names, Region: region, Blocks: where, Timeout: 20 * time.Second})
+	got, err := c.FetchInto(t.Context(), client.FetchIntoRequest{Namespace: ns, Hashes: names, Region: region, Blocks: where, Timeout: 20 * time.Second})
 	if err != nil || got.Usable != covers {
 		t.Fatalf("%+v, %v; want %d blocks", got, err, covers)
 	}
@@ -84,14 +85,13 @@ func TestRegionEndsBeforeAPageOfSeveralBlocks(t *testing.T) {
 	}
 }
 
-// spoiling is a device tier beside which one page in RAM is damaged when pages are copied from
-// there to an engine.
-type spoiling struct {
+// corruptingHBM is an HBM tier that corrupts one RAM page while copying pages to an engine.
+type corruptingHBM struct {
 	attach.HBM
-	page int // of the batch; -1: none
+	page int // index in the batch, or -1
 }
 
-func (d *spoiling) Scatter(pages []tier.Page, refs []tier.Ref, host [][]byte, to [][]tier.Span, errs []error) {
+func (d *corruptingHBM) Scatter(pages []tier.Page, refs []tier.Ref, host [][]byte, to [][]tier.Span, errs []error) {
 	if d.page >= 0 {
 		host[d.page][100] ^= 1
 		d.page = -1
@@ -99,9 +99,9 @@ func (d *spoiling) Scatter(pages []tier.Page, refs []tier.Ref, host [][]byte, to
 	d.HBM.Scatter(pages, refs, host, to, errs)
 }
 
-// A prefix ends before a block that is damaged in RAM, and nobody else gets that.
-func TestRegionEndsBeforeADamagedPage(t *testing.T) {
-	device := &spoiling{page: 3}
+// The prefix ends before a block that is corrupt in RAM, and that block is not served again.
+func TestFetchIntoStopsBeforeCorruptPage(t *testing.T) {
+	device := &corruptingHBM{page: 3}
 	_, face := startWithDevice(t, &device.HBM, device)
 	c := open(t, face)
 	ns, names := register(t, c), chain(1, 6)
@@ -111,7 +111,7 @@ func TestRegionEndsBeforeADamagedPage(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	into := client.FetchIntoRequest{Namespace: ns, Names: names, Region: region, Blocks: []int{0, 1, 2, 3, 4, 5}}
+	into := client.FetchIntoRequest{Namespace: ns, Hashes: names, Region: region, Blocks: []int{0, 1, 2, 3, 4, 5}}
 	for _, why := range []client.Reason{client.ReasonCorrupt, client.ReasonNotFound} {
 		got, err := c.FetchInto(t.Context(), into)
 		if err != nil || got.Usable != 3 || got.Misses[0].Reason != why || got.Misses[0].Block != 3 {

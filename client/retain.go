@@ -9,70 +9,70 @@ import (
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
-// Retain sets the retention of blocks. One outcome per block.
-func (c *Client) Retain(ctx context.Context, ns paging.NamespaceID, names []paging.BlockHash, r Retention) ([]ItemOutcome, error) {
-	retention, err := r.wire()
+// Retain sets the eviction hint of blocks and returns one outcome per block.
+func (c *Client) Retain(ctx context.Context, ns paging.NamespaceID, hashes []paging.BlockHash, r Retention) ([]ItemOutcome, error) {
+	retention, err := encodeRetention(&r)
 	if err != nil {
 		return nil, fmt.Errorf("retain: %w", err)
 	}
-	return c.each(ctx, "retain", names, func(ctx context.Context, l *link, packed []byte) ([]byte, error) {
-		resp, err := l.pages.Retain(ctx, &kvtierv1.RetainRequest{NamespaceId: ns[:], BlockHashes: packed, Retention: retention})
+	return c.callPerBlock(ctx, "retain", hashes, func(ctx context.Context, l *link, packed []byte) ([]byte, error) {
+		resp, err := l.Pages.Retain(ctx, &kvtierv1.RetainRequest{NamespaceId: ns[:], BlockHashes: packed, Retention: retention})
 		return resp.GetOutcomes(), err
 	})
 }
 
-// Demote moves blocks out of a tier (TierNone: RAM) once they are in a slower
-// one. One outcome per block.
-func (c *Client) Demote(ctx context.Context, ns paging.NamespaceID, names []paging.BlockHash, from Tier) ([]ItemOutcome, error) {
-	return c.each(ctx, "demote", names, func(ctx context.Context, l *link, packed []byte) ([]byte, error) {
-		resp, err := l.pages.Demote(ctx, &kvtierv1.DemoteRequest{NamespaceId: ns[:], BlockHashes: packed, From: kvtierv1.Tier(from)})
+// Demote evicts blocks from a tier (RAM by default) once a slower tier has them. It returns one
+// outcome per block.
+func (c *Client) Demote(ctx context.Context, ns paging.NamespaceID, hashes []paging.BlockHash, from Tier) ([]ItemOutcome, error) {
+	return c.callPerBlock(ctx, "demote", hashes, func(ctx context.Context, l *link, packed []byte) ([]byte, error) {
+		resp, err := l.Pages.Demote(ctx, &kvtierv1.DemoteRequest{NamespaceId: ns[:], BlockHashes: packed, From: kvtierv1.Tier(from)})
 		return resp.GetOutcomes(), err
 	})
 }
 
-// Drop forgets blocks in every tier of the node; ItemDeferred where a lease
-// still holds one. One outcome per block.
-func (c *Client) Drop(ctx context.Context, ns paging.NamespaceID, names []paging.BlockHash) ([]ItemOutcome, error) {
-	return c.each(ctx, "drop", names, func(ctx context.Context, l *link, packed []byte) ([]byte, error) {
-		resp, err := l.pages.Drop(ctx, &kvtierv1.DropRequest{NamespaceId: ns[:], BlockHashes: packed})
+// Drop removes blocks from every tier of the node and returns one outcome per block. A leased block
+// is ItemDeferred until it is released.
+func (c *Client) Drop(ctx context.Context, ns paging.NamespaceID, hashes []paging.BlockHash) ([]ItemOutcome, error) {
+	return c.callPerBlock(ctx, "drop", hashes, func(ctx context.Context, l *link, packed []byte) ([]byte, error) {
+		resp, err := l.Pages.Drop(ctx, &kvtierv1.DropRequest{NamespaceId: ns[:], BlockHashes: packed})
 		return resp.GetOutcomes(), err
 	})
 }
 
-// Pin keeps blocks in RAM for ttl (0: unpin), at most 24 h and at most a quarter
-// of the tier and of the quota: ItemClipped beyond. One outcome per block.
-func (c *Client) Pin(ctx context.Context, ns paging.NamespaceID, names []paging.BlockHash, ttl time.Duration) ([]ItemOutcome, error) {
-	return c.each(ctx, "pin", names, func(ctx context.Context, l *link, packed []byte) ([]byte, error) {
-		resp, err := l.pages.Pin(ctx, &kvtierv1.PinRequest{NamespaceId: ns[:], BlockHashes: packed, Ttl: span(ttl)})
+// Pin keeps blocks in RAM for ttl, or unpins them if ttl is 0, and returns one outcome per block.
+// Pins are ItemClipped beyond 24 hours, or beyond a quarter of the tier or of the tenant's quota.
+func (c *Client) Pin(ctx context.Context, ns paging.NamespaceID, hashes []paging.BlockHash, ttl time.Duration) ([]ItemOutcome, error) {
+	return c.callPerBlock(ctx, "pin", hashes, func(ctx context.Context, l *link, packed []byte) ([]byte, error) {
+		resp, err := l.Pages.Pin(ctx, &kvtierv1.PinRequest{NamespaceId: ns[:], BlockHashes: packed, Ttl: EncodeDuration(ttl)})
 		return resp.GetOutcomes(), err
 	})
 }
 
-// each makes one unary call about blocks that answers a byte for each.
-func (c *Client) each(ctx context.Context, verb string, names []paging.BlockHash, do func(context.Context, *link, []byte) ([]byte, error)) ([]ItemOutcome, error) {
-	packed, err := pack(names)
+// callPerBlock runs an RPC that returns one outcome per block hash.
+func (c *Client) callPerBlock(ctx context.Context, op string, hashes []paging.BlockHash, do func(context.Context, *link, []byte) ([]byte, error)) ([]ItemOutcome, error) {
+	packed, err := packHashes(hashes)
 	if err != nil {
-		return nil, fmt.Errorf("%s: %w", verb, err)
+		return nil, fmt.Errorf("%s: %w", op, err)
 	}
-	outcomes, err := c.outcomes(ctx, verb, func(ctx context.Context, l *link) ([]byte, error) { return do(ctx, l, packed) })
-	if err == nil && len(outcomes) != len(names) {
-		return nil, fmt.Errorf("%s: %d outcomes for %d blocks: %w", verb, len(outcomes), len(names), paging.ErrInvalid)
+	outcomes, err := c.callForOutcomes(ctx, op, func(ctx context.Context, l *link) ([]byte, error) { return do(ctx, l, packed) })
+	if err == nil && len(outcomes) != len(hashes) {
+		return nil, fmt.Errorf("%s: %d outcomes for %d blocks: %w", op, len(outcomes), len(hashes), paging.ErrInvalid)
 	}
 	return outcomes, err
 }
 
-func (c *Client) outcomes(ctx context.Context, verb string, do func(context.Context, *link) ([]byte, error)) ([]ItemOutcome, error) {
-	l, err := c.up()
+func (c *Client) callForOutcomes(ctx context.Context, op string, do func(context.Context, *link) ([]byte, error)) ([]ItemOutcome, error) {
+	l, err := c.currentLink()
 	if err != nil {
-		return nil, fmt.Errorf("%s: %w", verb, err)
+		return nil, fmt.Errorf("%s: %w", op, err)
 	}
 	var outcomes []byte
-	err = l.unary(ctx, verb, c.cfg.CallTimeout, func(ctx context.Context) (err error) {
+	err = l.Unary(ctx, op, c.cfg.CallTimeout, func(ctx context.Context) (err error) {
 		outcomes, err = do(ctx, l)
 		return err
 	})
 	if err != nil {
 		return nil, err
 	}
-	return octets[ItemOutcome](outcomes), nil
+	return decodeEnums[ItemOutcome](outcomes), nil
 }

@@ -12,130 +12,124 @@ import (
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
-// Times and bounds of a Session.
 const (
-	maxWaiting   = 65_536 // blocks that wait to be appended
-	flushAtMost  = 4096   // blocks in one call
-	frozenLeast  = 2 * time.Millisecond
-	frozenMost   = 50 * time.Millisecond
-	retryLeast   = 10 * time.Millisecond
-	retryMost    = time.Second
-	bringAtMost  = 10 * time.Minute
-	sessionQueue = 16 // events that wait for their reader; older ones are dropped
+	maxQueuedBlocks  = 65_536 // queued blocks per session
+	maxAppendBatch   = 4096   // blocks per call
+	minFrozenDelay   = 2 * time.Millisecond
+	maxFrozenDelay   = 50 * time.Millisecond
+	minRetryDelay    = 10 * time.Millisecond
+	maxRetryDelay    = time.Second
+	migrationTimeout = 10 * time.Minute
+	maxQueuedEvents  = 16 // unread events; older ones are dropped
 
-	// catchUp is the time that a node which was started may take to know the sessions
-	// that there are: until then one that is not known there is asked for again.
-	catchUp = 5 * time.Second
+	// catchUpTimeout is how long a restarted node may take to learn about existing sessions. Until then,
+	// ErrNotFound is retried.
+	catchUpTimeout = 5 * time.Second
 )
 
-// SessionOptions opens a session.
+// SessionOptions configures OpenSession.
 type SessionOptions struct {
-	Name      string // 1 to 64 bytes of printable text without spaces and "/"
+	Name      string // 1 to 64 printable bytes, without spaces or "/"
 	Namespace paging.NamespaceID
-	Retention *Retention // nil: priority 0 without an end; unchanged for a session that exists
-	// Names is the chain as the engine has it: what a session whose owner is down is
-	// taken over with where the nodes have lost it. nil: not known. Borrowed until return.
-	Names []paging.BlockHash
-	// Bring has the session moved here first if another node owns it. Without it that is
-	// paging.ErrMoved.
+	Retention *Retention // nil keeps the current value, or means priority 0 for a new session
+	// Hashes is the engine's copy of the chain. It is optional, is not retained, and is used if a
+	// takeover from a failed owner cannot recover the chain.
+	Hashes []paging.BlockHash
+	// Bring migrates the session to this node if another node owns it. Otherwise OpenSession
+	// returns paging.ErrMoved.
 	Bring bool
 }
 
-// SessionEvent says how a session is now. Of several changes in a row only the last may
-// be told.
+// SessionEvent is the current state of a session. Consecutive changes may be coalesced.
 type SessionEvent struct {
 	Session      string
 	Tenant       string
-	Gone         bool   // it was closed, or its time was over; the fields below are empty
+	Gone         bool   // closed or expired; the fields below are empty
 	State        string // "active", "migrating" or "frozen"
 	Owner        string // node id, hex
-	OwnerAddress string // of its gRPC port; "": it has none
+	OwnerAddress string // gRPC address; empty if the owner has no TCP listener
 	Epoch        uint64
-	Target       string // while it moves: node id, hex
+	Target       string // hex ID of the migration target, if any
 	Blocks       uint64
 }
 
-// Session is a session that this client's engine appends to. Appending never waits: what
-// the node does not take at present (the session is being handed over, there is no
-// quorum, the node restarts) is kept, in order, and sent as soon as it does. After the
-// client attached anew the session is opened there again by itself. All methods are safe
-// for concurrent use.
+// Session is an open session to which the engine appends blocks. Appends are queued and sent in
+// order by a background goroutine, which retries during a handover, a loss of quorum or a node
+// restart. The session is reopened automatically after a reconnect. It is safe for concurrent use.
 type Session struct {
 	c      *Client
 	opts   SessionOptions
-	ctx    context.Context // ends with Close, or the client's
+	ctx    context.Context // cancelled when the session or the client is closed
 	cancel context.CancelFunc
-	nudge  chan struct{} // has a token when trying again at once may help
+	wakeup chan struct{} // cuts a retry delay short
 	loops  sync.WaitGroup
 
-	mu      sync.Mutex
-	info    SessionInfo
-	taken   bool // over, from an owner that is down
-	lost    uint64
-	blocks  uint64 // that a quorum has
-	waiting []paging.BlockHash
-	opened  *link         // where it was opened last
-	running bool          // work does
-	doubt   bool          // an event says that it is gone
-	moved   chan struct{} // closed and replaced when blocks, or err, change
-	err     error         // why nothing more is appended
-	closed  bool
-	events  chan SessionEvent
+	mu        sync.Mutex
+	info      SessionInfo
+	takenOver bool
+	lost      uint64
+	blocks    uint64 // acknowledged by a quorum
+	queued    []paging.BlockHash
+	opened    *link         // the link on which the session was last opened
+	running   bool          // appendLoop is running
+	maybeGone bool          // an event reported the session as gone
+	changed   chan struct{} // closed and replaced when blocks or err change
+	err       error         // set once appending has stopped
+	closed    bool
+	events    chan SessionEvent
 }
 
-// OpenSession opens a session at the client's node, or opens it again, and takes it over
-// if its owner is down. The caller closes the Session; the session itself goes on. Errors:
-// paging.ErrMoved (the text names the owner), ErrUnavailable, ErrUnknownNamespace,
-// ErrOverQuota, ErrLost (its chain is nowhere: give Names), ErrIncompatible (the node is
-// of no cluster), ErrInvalid (this client has it open already, for one).
+// OpenSession opens or creates a session on the client's node, taking it over if its owner is down.
+// The caller must close the Session, which does not delete it from the cluster.
+//
+// It returns ErrMoved if another node owns the session, ErrLost if its chain was lost and o.Hashes
+// is empty, ErrIncompatible if the node is not a cluster member, and ErrInvalid if this client
+// already has it open. ErrUnavailable, ErrUnknownNamespace and ErrOverQuota are also possible.
 func (c *Client) OpenSession(ctx context.Context, o SessionOptions) (*Session, error) {
-	s := &Session{c: c, opts: o, nudge: make(chan struct{}, 1), moved: make(chan struct{}), events: make(chan SessionEvent, sessionQueue)}
-	s.opts.Names = nil
+	s := &Session{c: c, opts: o, wakeup: make(chan struct{}, 1), changed: make(chan struct{}), events: make(chan SessionEvent, maxQueuedEvents)}
+	s.opts.Hashes = nil
 	s.ctx, s.cancel = context.WithCancel(c.ctx)
-	if err := c.book.add(s, c.cfg.Address != ""); err != nil { // before it is opened: events may come before the answer
+	// Register first, because events can arrive before the response.
+	if err := c.sessions.add(s, c.cfg.Address != ""); err != nil {
 		s.cancel()
 		return nil, err
 	}
-	l, err := c.up()
+	l, err := c.currentLink()
 	if err == nil {
-		err = s.open(ctx, l, o.Names)
+		err = s.open(ctx, l, o.Hashes)
 	}
 	if err != nil {
 		s.Close()
 		return nil, fmt.Errorf("session %q: %w", o.Name, err)
 	}
-	if c.link.Load() != l { // the client attached anew meanwhile
-		s.attached()
+	if c.link.Load() != l { // the client reconnected in the meantime
+		s.onReconnect()
 	}
 	return s, nil
 }
 
-// open opens the session at the node, as after each attachment.
-func (s *Session) open(ctx context.Context, l *link, names []paging.BlockHash) error {
+// open sends OpenSession on l. The options apply only the first time.
+func (s *Session) open(ctx context.Context, l *link, hashes []paging.BlockHash) error {
 	req := &kvtierv1.OpenSessionRequest{Session: s.opts.Name, NamespaceId: s.opts.Namespace[:]}
-	if l.mux != nil {
-		req.Attachment = l.id // gets the events
-	}
+	req.Attachment = l.attachmentID() // subscribes the attachment to the session's events
 	s.mu.Lock()
 	first := s.opened == nil
 	s.mu.Unlock()
 	budget := s.c.cfg.CallTimeout
 	if first {
-		retention, err := s.opts.Retention.wire()
+		retention, err := encodeRetention(s.opts.Retention)
 		if err != nil {
 			return err
 		}
 		req.Retention = retention
-		for i := range names {
-			req.BlockHashes = append(req.BlockHashes, names[i][:]...)
-		}
+		req.BlockHashes = paging.PackHashes(hashes)
 		if s.opts.Bring {
-			req.Elsewhere, budget = kvtierv1.Elsewhere_ELSEWHERE_BRING, bringAtMost
+			req.Elsewhere, budget = kvtierv1.Elsewhere_ELSEWHERE_BRING, migrationTimeout
 		}
 	}
 	var resp *kvtierv1.OpenSessionResponse
-	err := l.unary(ctx, "open session", budget, func(ctx context.Context) (err error) {
-		resp, err = kvtierv1.NewSessionsServiceClient(l.conn).OpenSession(ctx, req)
+	err := l.Unary(ctx, "open session", budget, func(ctx context.Context) (err error) {
+		resp, err = kvtierv1.NewSessionsServiceClient(l.GRPC).OpenSession(ctx, req)
 		return err
 	})
 	if err != nil {
@@ -143,125 +137,126 @@ func (s *Session) open(ctx context.Context, l *link, names []paging.BlockHash) e
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.info, s.opened = sessionOf(resp.GetSession()), l
-	s.taken, s.lost = s.taken || resp.GetTakenOver(), s.lost+resp.GetLostBlocks()
+	s.info, s.opened = decodeSession(resp.GetSession()), l
+	s.takenOver, s.lost = s.takenOver || resp.GetTakenOver(), s.lost+resp.GetLostBlocks()
 	switch {
 	case first:
 		s.blocks = s.info.Blocks
 	case s.info.Blocks < s.blocks:
-		return fmt.Errorf("%d blocks at its end were lost with a node: open it again and append from block %d: %w", s.blocks-s.info.Blocks, s.info.Blocks, paging.ErrLost)
+		return fmt.Errorf("the last %d blocks were lost in a node failure: open the session again and append from block %d: %w", s.blocks-s.info.Blocks, s.info.Blocks, paging.ErrLost)
 	}
 	return nil
 }
 
-// reopen opens the session where the client is attached now.
+// reopen opens an existing session again on l.
 func (s *Session) reopen(l *link) error {
-	// Open would make a session anew that was closed meanwhile.
+	// Check first, because opening would recreate a session that has been closed.
 	if err := s.exists(l); err != nil {
 		return err
 	}
 	return s.open(s.ctx, l, nil)
 }
 
-// exists asks whether the session is there: paging.ErrNotFound if not.
+// exists returns paging.ErrNotFound if the session no longer exists.
 func (s *Session) exists(l *link) error {
-	return l.unary(s.ctx, "session", s.c.cfg.CallTimeout, func(ctx context.Context) error {
-		_, err := kvtierv1.NewSessionsServiceClient(l.conn).GetSession(ctx, &kvtierv1.GetSessionRequest{Session: s.opts.Name})
+	return l.Unary(s.ctx, "session", s.c.cfg.CallTimeout, func(ctx context.Context) error {
+		_, err := kvtierv1.NewSessionsServiceClient(l.GRPC).GetSession(ctx, &kvtierv1.GetSessionRequest{Session: s.opts.Name})
 		return err
 	})
 }
 
-// Info is the session as it was when it was opened last.
+// Info returns the session's metadata as of when it was last opened.
 func (s *Session) Info() SessionInfo {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.info
 }
 
-// TakenOver reports whether it was taken over from an owner that is down, and how many
-// blocks at its end were lost with that.
+// TakenOver reports whether the session was taken over from a failed owner, and how many trailing
+// blocks were lost.
 func (s *Session) TakenOver() (taken bool, lostBlocks uint64) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return s.taken, s.lost
+	return s.takenOver, s.lost
 }
 
-// Blocks is how many blocks a quorum has of the session, and how many more wait.
-func (s *Session) Blocks() (appended, waiting uint64) {
+// Blocks returns the number of blocks acknowledged by a quorum and the number still queued.
+func (s *Session) Blocks() (appended, queued uint64) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return s.blocks, uint64(len(s.waiting))
+	return s.blocks, uint64(len(s.queued))
 }
 
-// Append says which blocks come next, from position first on: at most where the chain
-// ends. It returns at once. Errors: paging.ErrNoSpace if 65,536 blocks wait already;
-// paging.ErrInvalid for a gap; why nothing more is appended (Err).
-func (s *Session) Append(first uint64, names []paging.BlockHash) error {
+// Append queues hashes, starting at chain position first, without blocking. Positions that were
+// already appended are skipped. It returns ErrInvalid for a gap, ErrNoSpace if more than 65,536
+// blocks would be queued, and Err if appending has stopped.
+func (s *Session) Append(first uint64, hashes []paging.BlockHash) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	end := s.blocks + uint64(len(s.waiting))
+	chainEnd := s.blocks + uint64(len(s.queued))
 	switch {
 	case s.err != nil:
 		return s.err
-	case first > end:
-		return fmt.Errorf("session %q: blocks from %d on, it ends at %d: %w", s.opts.Name, first, end, paging.ErrInvalid)
-	case first+uint64(len(names)) <= end:
+	case first > chainEnd:
+		return fmt.Errorf("session %q: cannot append at position %d, the chain ends at %d: %w", s.opts.Name, first, chainEnd, paging.ErrInvalid)
+	case first+uint64(len(hashes)) <= chainEnd:
 		return nil
 	}
-	fresh := names[end-first:]
-	if len(s.waiting)+len(fresh) > maxWaiting {
-		return fmt.Errorf("session %q: %d blocks wait to be appended: %w", s.opts.Name, len(s.waiting), paging.ErrNoSpace)
+	fresh := hashes[chainEnd-first:]
+	if len(s.queued)+len(fresh) > maxQueuedBlocks {
+		return fmt.Errorf("session %q: append queue is full (%d blocks): %w", s.opts.Name, len(s.queued), paging.ErrNoSpace)
 	}
-	s.waiting = append(s.waiting, fresh...)
-	s.workLocked(false)
+	s.queued = append(s.queued, fresh...)
+	s.wakeLocked(false)
 	return nil
 }
 
-// Wait waits until nothing waits to be appended. The error is why nothing more is
-// appended, or that of ctx.
+// Wait blocks until all queued blocks are acknowledged, appending stops or ctx ends.
 func (s *Session) Wait(ctx context.Context) error {
 	for {
 		s.mu.Lock()
-		left, err, moved := len(s.waiting), s.err, s.moved
+		left, err, changed := len(s.queued), s.err, s.changed
 		s.mu.Unlock()
 		if err != nil || left == 0 {
 			return err
 		}
 		select {
-		case <-moved:
+		case <-changed:
 		case <-ctx.Done():
-			return fmt.Errorf("session %q: %d blocks wait to be appended: %w", s.opts.Name, left, contextError(ctx))
+			return fmt.Errorf("session %q: %d blocks are still queued: %w", s.opts.Name, left, ContextError(ctx))
 		}
 	}
 }
 
-// Err is why nothing more is appended: paging.ErrMoved (the text names the new owner),
-// ErrNotFound (it was closed), ErrInvalid (it is another conversation than the engine's),
-// ErrLost (blocks were lost with a node: open it again), ErrOverQuota (it, or the tenant,
-// has as many blocks as it may), ErrClosed. nil: appends go on.
+// Err returns the error that stopped appending, or nil:
+//   - ErrMoved: another node, named in the message, owns the session.
+//   - ErrNotFound: the session was deleted.
+//   - ErrInvalid: the appended hashes conflict with its chain.
+//   - ErrLost: blocks were lost in a node failure; open it again.
+//   - ErrOverQuota: the session or the tenant has too many blocks.
+//   - ErrClosed: Close was called.
 func (s *Session) Err() error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	return s.err
 }
 
-// Rest is the blocks that were not appended, and the position of the first: what an
-// engine at the new owner appends after it has opened the session there.
-func (s *Session) Rest() (first uint64, names []paging.BlockHash) {
+// Pending returns the position and hashes of the unacknowledged blocks, to append them on a new owner.
+func (s *Session) Pending() (first uint64, hashes []paging.BlockHash) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return s.blocks, slices.Clone(s.waiting)
+	return s.blocks, slices.Clone(s.queued)
 }
 
-// Events tells what becomes of the session. Of several changes the last is told; a
-// reader that is slow misses older ones. It is closed by Close, and the client's.
+// Events returns a channel of session changes. A slow reader misses older events. The channel is
+// closed when the session or the client is closed.
 func (s *Session) Events() <-chan SessionEvent { return s.events }
 
-// Close ends the appending. The session goes on; CloseSession ends it. What waits is not
-// appended: see Wait. Idempotent.
+// Close stops appending without sending queued blocks; call Wait first to flush them. The session
+// remains in the cluster until CloseSession. Close is idempotent.
 func (s *Session) Close() {
-	s.c.book.remove(s)
-	s.end(fmt.Errorf("session %q: %w", s.opts.Name, paging.ErrClosed))
+	s.c.sessions.remove(s)
+	s.stop(fmt.Errorf("session %q: %w", s.opts.Name, paging.ErrClosed))
 	s.mu.Lock()
 	first := !s.closed
 	s.closed = true
@@ -273,150 +268,157 @@ func (s *Session) Close() {
 	}
 }
 
-func (s *Session) end(err error) {
+func (s *Session) stop(err error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.endLocked(err)
+	s.stopLocked(err)
 }
 
-func (s *Session) endLocked(err error) {
+func (s *Session) stopLocked(err error) {
 	if s.err == nil {
 		s.err = err
-		s.changedLocked()
+		s.notifyLocked()
 	}
 }
 
-func (s *Session) changedLocked() {
-	close(s.moved)
-	s.moved = make(chan struct{})
+func (s *Session) notifyLocked() {
+	close(s.changed)
+	s.changed = make(chan struct{})
 }
 
-// attached says that the client is attached anew.
-func (s *Session) attached() {
+// onReconnect reopens the session after the client has reconnected.
+func (s *Session) onReconnect() {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	if s.opened != nil { // else OpenSession has yet to return
-		s.workLocked(true)
+	if s.opened != nil { // otherwise OpenSession is still running
+		s.wakeLocked(true)
 	}
 }
 
-// workLocked sees to it that what is to be done is. now: at once, also where work waits.
-func (s *Session) workLocked(now bool) {
+// wakeLocked starts appendLoop if it is not running. If now is set, it also interrupts a retry
+// delay.
+func (s *Session) wakeLocked(now bool) {
 	if s.err != nil || s.closed {
 		return
 	}
 	if now {
 		select {
-		case s.nudge <- struct{}{}:
+		case s.wakeup <- struct{}{}:
 		default:
 		}
 	}
 	if !s.running {
 		s.running = true
-		s.loops.Go(s.work) // owner: Session; exits when nothing is left to do, or with Close; bound: one
+		s.loops.Go(s.appendLoop)
 	}
 }
 
-// work opens the session again where that is to be done, and appends what waits.
-func (s *Session) work() {
-	wait, frozen := retryLeast, frozenLeast
+// appendLoop reopens the session if necessary and sends queued blocks, until there is nothing to do.
+func (s *Session) appendLoop() {
+	retry := newBackoff(minRetryDelay, maxRetryDelay)
+	frozen := newBackoff(minFrozenDelay, maxFrozenDelay)
 	for {
 		err := s.step()
 		switch {
-		case errors.Is(err, errNothing):
+		case errors.Is(err, errIdle):
 			return
 		case err == nil:
-			wait, frozen = retryLeast, frozenLeast
-			continue
-		case errors.Is(err, paging.ErrFrozen): // an event tells when that is over, if it is not lost
-			s.pause(frozen)
-			frozen = min(2*frozen, frozenMost)
-			continue
-		case errors.Is(err, paging.ErrNotFound) && s.mayCatchUp(): // the node has yet to learn of it
-		case errors.Is(err, paging.ErrMoved), errors.Is(err, paging.ErrNotFound), errors.Is(err, paging.ErrInvalid), errors.Is(err, paging.ErrDenied),
-			errors.Is(err, paging.ErrOverQuota), errors.Is(err, paging.ErrLost), errors.Is(err, paging.ErrUnknownNamespace), errors.Is(err, paging.ErrIncompatible), s.ctx.Err() != nil:
+			retry.Reset()
+			frozen.Reset()
+		case errors.Is(err, paging.ErrFrozen):
+			// A handover is brief, and an event normally ends this wait early.
+			s.pause(frozen.NextBackOff())
+		case errors.Is(err, paging.ErrNotFound) && s.mayCatchUp():
+			s.pause(retry.NextBackOff())
+		case stopsAppending(err) || s.ctx.Err() != nil:
 			s.mu.Lock()
 			s.running = false
-			s.endLocked(fmt.Errorf("session %q: %w", s.opts.Name, err))
+			s.stopLocked(fmt.Errorf("session %q: %w", s.opts.Name, err))
 			s.mu.Unlock()
 			return
+		default:
+			// The node or the quorum is temporarily unavailable.
+			s.pause(retry.NextBackOff())
 		}
-		// The node, or the quorum, is away for a while.
-		s.pause(wait)
-		wait = min(2*wait, retryMost)
 	}
 }
 
-// errNothing says that nothing is to be done; work ends with it.
-var errNothing = errors.New("nothing waits")
+// stopsAppending reports whether err is one that retrying cannot fix.
+func stopsAppending(err error) bool {
+	permanent := []error{
+		paging.ErrMoved, paging.ErrNotFound, paging.ErrInvalid, paging.ErrDenied,
+		paging.ErrOverQuota, paging.ErrLost, paging.ErrUnknownNamespace, paging.ErrIncompatible,
+	}
+	return slices.ContainsFunc(permanent, func(target error) bool { return errors.Is(err, target) })
+}
 
-// pause waits for d, or until the session is nudged, or its end.
+// errIdle is returned by step when no work is left.
+var errIdle = errors.New("no pending work")
+
+// pause waits for d, or until the session is woken or closed.
 func (s *Session) pause(d time.Duration) {
 	timer := time.NewTimer(d)
 	defer timer.Stop()
 	select {
 	case <-timer.C:
-	case <-s.nudge:
+	case <-s.wakeup:
 	case <-s.ctx.Done():
 	}
 }
 
-// mayCatchUp reports whether the node may not know of a session that is there: it has
-// not opened it since the client attached, which was a moment ago.
+// mayCatchUp reports whether the client reconnected so recently that the node may not know the
+// session yet.
 func (s *Session) mayCatchUp() bool {
 	l := s.c.link.Load()
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return l == nil || s.opened != l && time.Since(l.since) < catchUp
+	return l == nil || s.opened != l && time.Since(l.connectedAt) < catchUpTimeout
 }
 
-// step makes one call. errNothing: there was nothing to do.
+// step makes the next RPC: a reopen, an existence check or an append.
 func (s *Session) step() error {
-	l, err := s.c.up()
+	l, err := s.c.currentLink()
 	if err != nil {
 		return err
 	}
 	s.mu.Lock()
-	again, doubt := s.opened != l, s.doubt
-	if s.err != nil || !again && !doubt && len(s.waiting) == 0 {
+	needsReopen, maybeGone := s.opened != l, s.maybeGone
+	if s.err != nil || !needsReopen && !maybeGone && len(s.queued) == 0 {
 		s.running = false
 		s.mu.Unlock()
-		return errNothing
+		return errIdle
 	}
-	s.doubt = false
-	n := min(len(s.waiting), flushAtMost)
-	req := &kvtierv1.AppendSessionRequest{Session: s.opts.Name, FirstBlock: s.blocks, Epoch: s.info.Epoch, BlockHashes: make([]byte, 0, 32*n)}
-	for i := range s.waiting[:n] {
-		req.BlockHashes = append(req.BlockHashes, s.waiting[i][:]...)
-	}
+	s.maybeGone = false
+	n := min(len(s.queued), maxAppendBatch)
+	req := &kvtierv1.AppendSessionRequest{Session: s.opts.Name, FirstBlock: s.blocks, Epoch: s.info.Epoch, BlockHashes: paging.PackHashes(s.queued[:n])}
 	s.mu.Unlock()
 	switch {
-	case again:
+	case needsReopen:
 		return s.reopen(l)
-	case doubt:
+	case maybeGone:
 		return s.exists(l)
 	}
-	err = l.unary(s.ctx, "append", s.c.cfg.CallTimeout, func(ctx context.Context) error {
-		_, err := kvtierv1.NewSessionsServiceClient(l.conn).AppendSession(ctx, req)
+	err = l.Unary(s.ctx, "append", s.c.cfg.CallTimeout, func(ctx context.Context) error {
+		_, err := kvtierv1.NewSessionsServiceClient(l.GRPC).AppendSession(ctx, req)
 		return err
 	})
 	if errors.Is(err, paging.ErrMoved) {
-		return s.reopen(l) // it may have come back, at another epoch
+		return s.reopen(l) // it may have migrated back, with a new epoch
 	} else if err != nil {
 		return err
 	}
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	s.blocks += uint64(n)
-	if s.waiting = s.waiting[n:]; len(s.waiting) == 0 {
-		s.waiting = nil
+	if s.queued = s.queued[n:]; len(s.queued) == 0 {
+		s.queued = nil
 	}
-	s.changedLocked()
+	s.notifyLocked()
 	return nil
 }
 
-// tell takes what the node says of the session. It does not block.
-func (s *Session) tell(event SessionEvent) {
+// handleEvent publishes an event and reacts to it. It does not block.
+func (s *Session) handleEvent(event SessionEvent) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.closed {
@@ -428,23 +430,24 @@ func (s *Session) tell(event SessionEvent) {
 			sent = true
 		default:
 			select {
-			case <-s.events: // the oldest
+			case <-s.events: // drop the oldest
 			default:
 			}
 		}
 	}
 	switch {
 	case s.opened == nil:
-	case event.Gone: // or it was not there yet when a watch began
-		s.doubt = true
-		s.workLocked(true)
+	case event.Gone:
+		// A watch that started before the session was created also reports it as gone, so verify.
+		s.maybeGone = true
+		s.wakeLocked(true)
 	case event.Epoch > s.info.Epoch && event.Owner != s.info.Owner:
-		where := event.Owner[:min(8, len(event.Owner))]
+		owner := event.Owner[:min(8, len(event.Owner))]
 		if event.OwnerAddress != "" {
-			where += " (" + event.OwnerAddress + ")"
+			owner += " (" + event.OwnerAddress + ")"
 		}
-		s.endLocked(fmt.Errorf("session %q: it is owned by node %s, since epoch %d: %w", s.opts.Name, where, event.Epoch, paging.ErrMoved))
-	case event.State != "frozen" && len(s.waiting) > 0:
-		s.workLocked(true)
+		s.stopLocked(fmt.Errorf("session %q is owned by node %s since epoch %d: %w", s.opts.Name, owner, event.Epoch, paging.ErrMoved))
+	case event.State != "frozen" && len(s.queued) > 0:
+		s.wakeLocked(true)
 	}
 }

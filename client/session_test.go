@@ -15,24 +15,25 @@ import (
 	"github.com/kvtier/kvtier/client"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/paging/shm"
+	"github.com/kvtier/kvtier/paging/testutil"
 	"github.com/kvtier/kvtier/proto/kvstatus"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
-// testSessions are the sessions of a cluster that a testNode is of: they outlive its runs.
+// testSessions is a fake SessionsService. Its state survives restarts of the node.
 type testSessions struct {
 	kvtierv1.UnimplementedSessionsServiceServer
 	node *testNode
 
 	mu       sync.Mutex
 	byName   map[string]*testSession
-	refuse   error         // the answer to appends
+	refuse   error         // returned for appends
 	changed  chan struct{} // closed and replaced at each change
 	opens    int
 	appends  int
 	watches  int
-	ranges   int               // streams of pages that were named by a session
-	attached map[string][]byte // attachment that a session was opened with last
+	ranges   int               // page streams that used a session range
+	attached map[string][]byte // the attachment that last opened each session
 }
 
 type testSession struct {
@@ -45,14 +46,14 @@ var (
 	otherOwner = bytes.Repeat([]byte{2}, 16)
 )
 
-// withSessions gives a node sessions; before it starts.
+// withSessions adds a SessionsService to a node that has not started yet.
 func withSessions(n *testNode) *testSessions {
 	s := &testSessions{node: n, byName: map[string]*testSession{}, attached: map[string][]byte{}, changed: make(chan struct{})}
 	n.sessions = s
 	return s
 }
 
-// rangeOf is the names of a range, which is counted.
+// rangeOf resolves a session range to hashes and counts the call.
 func (s *testSessions) rangeOf(r *kvtierv1.SessionRange) []paging.BlockHash {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -156,8 +157,8 @@ func (s *testSessions) eventLocked(name string) *kvtierv1.SessionEvent {
 	return &kvtierv1.SessionEvent{Session: name, Gone: true}
 }
 
-// become changes a session and tells those who opened or watch it.
-func (s *testSessions) become(t *testing.T, name string, e *kvtierv1.SessionEvent) {
+// publish updates a session and notifies its watchers.
+func (s *testSessions) publish(t *testing.T, name string, e *kvtierv1.SessionEvent) {
 	t.Helper()
 	s.mu.Lock()
 	if e == nil {
@@ -203,7 +204,7 @@ func pack(names []paging.BlockHash) (b []byte) {
 	return b
 }
 
-// openTestSession opens a session of a node that is not closed before the test ends.
+// openTestSession opens a session that is closed when the test ends.
 func openTestSession(t *testing.T, c *client.Client, name string) *client.Session {
 	t.Helper()
 	s, err := c.OpenSession(t.Context(), client.SessionOptions{Name: name, Namespace: paging.NamespaceID{1}})
@@ -221,14 +222,14 @@ func flushed(t *testing.T, s *client.Session) error {
 	return s.Wait(ctx)
 }
 
-// near and far are the two ways of a client to its node.
-func nearAndFar(t *testing.T, test func(t *testing.T, n *testNode, s *testSessions, c *client.Client)) {
+// localAndRemote runs test with a local and with a remote client.
+func localAndRemote(t *testing.T, test func(t *testing.T, n *testNode, s *testSessions, c *client.Client)) {
 	for _, far := range []bool{false, true} {
 		t.Run(map[bool]string{false: "attached", true: "streamed"}[far], func(t *testing.T) {
 			n := newTestNode(t)
 			s := withSessions(n)
 			n.start(t)
-			cfg := patient(n)
+			cfg := localConfig(n)
 			if far {
 				cfg.Socket, cfg.Address = "", n.address
 			}
@@ -237,10 +238,9 @@ func nearAndFar(t *testing.T, test func(t *testing.T, n *testNode, s *testSessio
 	}
 }
 
-// What a node does not take at present is kept in order and sent when it does, and the
-// engine does not wait for any of it.
-func TestAppendsAreKept(t *testing.T) {
-	nearAndFar(t, func(t *testing.T, _ *testNode, at *testSessions, c *client.Client) {
+// Temporarily rejected appends are queued and sent in order, without blocking the engine.
+func TestAppendsAreRetriedInOrder(t *testing.T) {
+	localAndRemote(t, func(t *testing.T, _ *testNode, at *testSessions, c *client.Client) {
 		s := openTestSession(t, c, "s")
 		names := chain(1, 100)
 		for _, why := range []error{paging.ErrFrozen, paging.ErrUnavailable, paging.ErrNoSpace} {
@@ -254,7 +254,7 @@ func TestAppendsAreKept(t *testing.T) {
 				}
 			}
 			if has, waiting := s.Blocks(); has != had || waiting != 10 {
-				t.Errorf("%v: %d blocks and %d wait, want %d and 10", why, has, waiting, had)
+				t.Errorf("%v: %d blocks appended and %d queued, want %d and 10", why, has, waiting, had)
 			}
 			at.refuseAppends(nil)
 			if err := flushed(t, s); err != nil {
@@ -270,10 +270,9 @@ func TestAppendsAreKept(t *testing.T) {
 	})
 }
 
-// A session that may have no more blocks is appended to no more: its engine is told why, and
-// nothing is tried for ever.
+// Exceeding the block quota stops appending instead of retrying forever.
 func TestAppendsEndAtTheLimit(t *testing.T) {
-	nearAndFar(t, func(t *testing.T, _ *testNode, at *testSessions, c *client.Client) {
+	localAndRemote(t, func(t *testing.T, _ *testNode, at *testSessions, c *client.Client) {
 		s := openTestSession(t, c, "s")
 		at.refuseAppends(paging.ErrOverQuota)
 		names := chain(1, 11)
@@ -281,13 +280,13 @@ func TestAppendsEndAtTheLimit(t *testing.T) {
 			t.Fatal(err)
 		}
 		if err := flushed(t, s); !errors.Is(err, paging.ErrOverQuota) {
-			t.Errorf("what waits: %v", err)
+			t.Errorf("Wait: %v", err)
 		}
 		if err := s.Append(10, names[10:]); !errors.Is(err, paging.ErrOverQuota) {
-			t.Errorf("another one: %v", err)
+			t.Errorf("Append: %v", err)
 		}
-		if first, rest := s.Rest(); first != 0 || len(rest) != 10 {
-			t.Errorf("the rest is %d blocks from %d on", len(rest), first)
+		if first, rest := s.Pending(); first != 0 || len(rest) != 10 {
+			t.Errorf("%d blocks pending from position %d", len(rest), first)
 		}
 	})
 }
@@ -296,14 +295,14 @@ func TestBufferOfAppendsIsBounded(t *testing.T) {
 	n := newTestNode(t)
 	at := withSessions(n)
 	n.start(t)
-	s := openTestSession(t, open(t, patient(n)), "s")
+	s := openTestSession(t, open(t, localConfig(n)), "s")
 	at.refuseAppends(paging.ErrUnavailable)
 	names := chain(1, 65_536)
 	if err := s.Append(0, names); err != nil {
 		t.Fatal(err)
 	}
 	if err := s.Append(65_536, chain(2, 1)); !errors.Is(err, paging.ErrNoSpace) {
-		t.Errorf("one more than the most: %v", err)
+		t.Errorf("append beyond the queue limit: %v", err)
 	}
 	at.refuseAppends(nil)
 	if err := flushed(t, s); err != nil {
@@ -314,10 +313,9 @@ func TestBufferOfAppendsIsBounded(t *testing.T) {
 	}
 }
 
-// A node that goes away and comes back costs the engine nothing: the session is opened
-// again, its events go on, and what was kept is appended.
+// After a node restart the session is reopened, events resume and queued blocks are appended.
 func TestSessionAfterTheNodeRestarts(t *testing.T) {
-	nearAndFar(t, func(t *testing.T, n *testNode, at *testSessions, c *client.Client) {
+	localAndRemote(t, func(t *testing.T, n *testNode, at *testSessions, c *client.Client) {
 		s := openTestSession(t, c, "s")
 		names := chain(1, 20)
 		if err := errors.Join(s.Append(0, names[:10]), flushed(t, s)); err != nil {
@@ -325,7 +323,7 @@ func TestSessionAfterTheNodeRestarts(t *testing.T) {
 		}
 		n.stop()
 		if err := s.Append(10, names[10:]); err != nil {
-			t.Errorf("while the node is away: %v", err)
+			t.Errorf("while the node is down: %v", err)
 		}
 		n.start(t)
 		if err := flushed(t, s); err != nil {
@@ -340,7 +338,7 @@ func TestSessionAfterTheNodeRestarts(t *testing.T) {
 		if opens < 2 && attached {
 			t.Errorf("opened %d times, want again after the restart", opens)
 		}
-		at.become(t, "s", &kvtierv1.SessionEvent{State: kvtierv1.SessionState_SESSION_STATE_MIGRATING, Owner: testOwner, Epoch: 1, Target: otherOwner})
+		at.publish(t, "s", &kvtierv1.SessionEvent{State: kvtierv1.SessionState_SESSION_STATE_MIGRATING, Owner: testOwner, Epoch: 1, Target: otherOwner})
 		awaitEvent(t, s, func(e client.SessionEvent) bool { return e.State == "migrating" })
 	})
 }
@@ -355,21 +353,21 @@ func awaitEvent(t *testing.T, s *client.Session, wanted func(client.SessionEvent
 				return
 			}
 		case <-timeout:
-			t.Fatal("the event does not come")
+			t.Fatal("timed out waiting for the event")
 		}
 	}
 }
 
-// An engine learns on its stream that the session is owned elsewhere, and what it has not
-// appended; one that comes back at another epoch is opened again by itself.
-func TestSessionMoves(t *testing.T) {
-	nearAndFar(t, func(t *testing.T, _ *testNode, at *testSessions, c *client.Client) {
+// A migration stops appending and leaves the pending blocks available. A session that returns with
+// a new epoch is reopened automatically.
+func TestSessionMigration(t *testing.T) {
+	localAndRemote(t, func(t *testing.T, _ *testNode, at *testSessions, c *client.Client) {
 		s := openTestSession(t, c, "s")
 		names := chain(1, 30)
 		if err := errors.Join(s.Append(0, names[:10]), flushed(t, s)); err != nil {
 			t.Fatal(err)
 		}
-		at.become(t, "s", &kvtierv1.SessionEvent{State: kvtierv1.SessionState_SESSION_STATE_ACTIVE, Owner: testOwner, Epoch: 3})
+		at.publish(t, "s", &kvtierv1.SessionEvent{State: kvtierv1.SessionState_SESSION_STATE_ACTIVE, Owner: testOwner, Epoch: 3})
 		if err := errors.Join(s.Append(10, names[10:20]), flushed(t, s)); err != nil {
 			t.Errorf("after it came back: %v", err)
 		}
@@ -377,12 +375,12 @@ func TestSessionMoves(t *testing.T) {
 		if err := s.Append(20, names[20:]); err != nil {
 			t.Fatal(err)
 		}
-		at.become(t, "s", &kvtierv1.SessionEvent{State: kvtierv1.SessionState_SESSION_STATE_ACTIVE, Owner: otherOwner, OwnerAddress: "10.0.0.2:7440", Epoch: 4})
+		at.publish(t, "s", &kvtierv1.SessionEvent{State: kvtierv1.SessionState_SESSION_STATE_ACTIVE, Owner: otherOwner, OwnerAddress: "10.0.0.2:7440", Epoch: 4})
 		if err := flushed(t, s); !errors.Is(err, paging.ErrMoved) {
 			t.Errorf("owned by another node: %v", err)
 		}
 		awaitEvent(t, s, func(e client.SessionEvent) bool { return e.Epoch == 4 && e.OwnerAddress == "10.0.0.2:7440" })
-		if first, rest := s.Rest(); first != 20 || !slices.Equal(rest, names[20:]) {
+		if first, rest := s.Pending(); first != 20 || !slices.Equal(rest, names[20:]) {
 			t.Errorf("%d blocks are left from %d on", len(rest), first)
 		}
 		if err := s.Append(30, chain(1, 31)[30:]); !errors.Is(err, paging.ErrMoved) {
@@ -395,10 +393,9 @@ func TestSessionMoves(t *testing.T) {
 	})
 }
 
-// A session that lost blocks with a node, or was closed, is at its end; nothing opens it
-// anew by accident.
+// A session that lost blocks or was deleted stops appending and is never recreated implicitly.
 func TestSessionEnds(t *testing.T) {
-	nearAndFar(t, func(t *testing.T, n *testNode, at *testSessions, c *client.Client) {
+	localAndRemote(t, func(t *testing.T, n *testNode, at *testSessions, c *client.Client) {
 		short, gone, away := openTestSession(t, c, "short"), openTestSession(t, c, "gone"), openTestSession(t, c, "away")
 		for _, s := range []*client.Session{short, gone, away} {
 			if err := errors.Join(s.Append(0, chain(1, 10)), flushed(t, s)); err != nil {
@@ -408,9 +405,9 @@ func TestSessionEnds(t *testing.T) {
 		if _, err := c.OpenSession(t.Context(), client.SessionOptions{Name: "short"}); !errors.Is(err, paging.ErrInvalid) {
 			t.Errorf("opened twice: %v", err)
 		}
-		at.become(t, "gone", nil)
+		at.publish(t, "gone", nil)
 		awaitEvent(t, gone, func(e client.SessionEvent) bool { return e.Gone })
-		eventually(t, "it is at its end", func() bool { return gone.Err() != nil })
+		testutil.Eventually(t, "appending to stop", func() bool { return gone.Err() != nil })
 		if err := gone.Append(10, chain(1, 11)[10:]); !errors.Is(err, paging.ErrNotFound) {
 			t.Errorf("closed: %v", err)
 		}
@@ -439,17 +436,17 @@ func TestSessionEnds(t *testing.T) {
 		if err := again.Append(4, chain(1, 5)[4:]); !errors.Is(err, paging.ErrClosed) {
 			t.Errorf("after the client was closed: %v", err)
 		}
-		for range short.Events() { // ends: it was closed
+		for range short.Events() { // terminates because the channel is closed
 		}
 	})
 }
 
-// However many sessions a streamed client has, they are watched together.
+// A remote client watches all of its sessions with one stream.
 func TestOneWatchForAllSessions(t *testing.T) {
 	n := newTestNode(t)
 	at := withSessions(n)
 	n.start(t)
-	cfg := patient(n)
+	cfg := localConfig(n)
 	cfg.Socket, cfg.Address = "", n.address
 	c := open(t, cfg)
 	for i := range 50 {

@@ -4,6 +4,7 @@ import (
 	"context"
 	"encoding/hex"
 	"fmt"
+	"maps"
 	"slices"
 	"sync"
 	"time"
@@ -12,20 +13,20 @@ import (
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
-// maxStreamedSessions bounds the sessions that a client without an attachment has open:
-// as many as it may watch in one call.
+// maxStreamedSessions limits a remote client's open sessions to what one WatchSessions call
+// accepts.
 const maxStreamedSessions = 1024
 
-// sessionBook is the sessions that a client has open. The zero value is ready for use.
-type sessionBook struct {
-	mu      sync.Mutex
-	byName  map[string]*Session
-	same    context.Context // ends when byName changes; nil: nobody asked
-	changed context.CancelFunc
-	closed  bool
+// sessionRegistry tracks a client's open sessions. The zero value is ready to use.
+type sessionRegistry struct {
+	mu        sync.Mutex
+	byName    map[string]*Session
+	unchanged context.Context // cancelled when byName changes; created on demand
+	changed   context.CancelFunc
+	closed    bool
 }
 
-func (b *sessionBook) add(s *Session, streamed bool) error {
+func (b *sessionRegistry) add(s *Session, streamed bool) error {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	name := s.opts.Name
@@ -33,79 +34,70 @@ func (b *sessionBook) add(s *Session, streamed bool) error {
 	case b.closed:
 		return fmt.Errorf("session %q: client: %w", name, paging.ErrClosed)
 	case b.byName[name] != nil:
-		return fmt.Errorf("session %q is open already in this client: close that Session first: %w", name, paging.ErrInvalid)
+		return fmt.Errorf("session %q is already open in this client: close that Session first: %w", name, paging.ErrInvalid)
 	case streamed && len(b.byName) >= maxStreamedSessions:
-		return fmt.Errorf("session %q: this client has %d sessions open, the most without an attachment: close some: %w", name, len(b.byName), paging.ErrNoSpace)
+		return fmt.Errorf("session %q: a remote client can have at most %d sessions open: %w", name, len(b.byName), paging.ErrNoSpace)
 	}
 	if b.byName == nil {
 		b.byName = map[string]*Session{}
 	}
 	b.byName[name] = s
-	b.changeLocked()
+	b.notifyLocked()
 	return nil
 }
 
-func (b *sessionBook) remove(s *Session) {
+func (b *sessionRegistry) remove(s *Session) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
 	if b.byName[s.opts.Name] == s {
 		delete(b.byName, s.opts.Name)
-		b.changeLocked()
+		b.notifyLocked()
 	}
 }
 
-func (b *sessionBook) changeLocked() {
+func (b *sessionRegistry) notifyLocked() {
 	if b.changed != nil {
 		b.changed()
-		b.same, b.changed = nil, nil
+		b.unchanged, b.changed = nil, nil
 	}
 }
 
-// all returns the sessions.
-func (b *sessionBook) all() []*Session {
+// all returns a snapshot of the open sessions.
+func (b *sessionRegistry) all() []*Session {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	out := make([]*Session, 0, len(b.byName))
-	for _, s := range b.byName {
-		out = append(out, s)
-	}
-	return out
+	return slices.Collect(maps.Values(b.byName))
 }
 
-// names returns the names of the sessions, and a context that ends when there are others.
-func (b *sessionBook) names() ([]string, context.Context) {
+// names returns the sorted session names and a context that ends when they change.
+func (b *sessionRegistry) names() ([]string, context.Context) {
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	if b.same == nil {
-		b.same, b.changed = context.WithCancel(context.Background())
+	if b.unchanged == nil {
+		b.unchanged, b.changed = context.WithCancel(context.Background())
 	}
-	out := make([]string, 0, len(b.byName))
-	for name := range b.byName {
-		out = append(out, name)
-	}
-	slices.Sort(out)
-	return out, b.same
+	return slices.Sorted(maps.Keys(b.byName)), b.unchanged
 }
 
-// attached says that the client is attached anew.
-func (b *sessionBook) attached() {
+// onReconnect reopens all sessions after the client has reconnected.
+func (b *sessionRegistry) onReconnect() {
 	for _, s := range b.all() {
-		s.attached()
+		s.onReconnect()
 	}
 }
 
-// tell hands an event to its session.
-func (b *sessionBook) tell(e *kvtierv1.SessionEvent) {
+// handleEvent delivers an event to its session.
+func (b *sessionRegistry) handleEvent(e *kvtierv1.SessionEvent) {
 	b.mu.Lock()
 	s := b.byName[e.GetSession()]
 	b.mu.Unlock()
 	if s != nil {
-		s.tell(eventOf(e))
+		s.handleEvent(decodeSessionEvent(e))
 	}
 }
 
-// close closes all sessions, and takes no more.
-func (b *sessionBook) close() {
+// close closes all sessions and rejects new ones.
+func (b *sessionRegistry) close() {
 	b.mu.Lock()
 	b.closed = true
 	b.mu.Unlock()
@@ -114,10 +106,10 @@ func (b *sessionBook) close() {
 	}
 	b.mu.Lock()
 	defer b.mu.Unlock()
-	b.changeLocked()
+	b.notifyLocked()
 }
 
-func eventOf(e *kvtierv1.SessionEvent) SessionEvent {
+func decodeSessionEvent(e *kvtierv1.SessionEvent) SessionEvent {
 	out := SessionEvent{
 		Session: e.GetSession(), Tenant: e.GetTenant(), Gone: e.GetGone(), Owner: hex.EncodeToString(e.GetOwner()), OwnerAddress: e.GetOwnerAddress(),
 		Epoch: e.GetEpoch(), Target: hex.EncodeToString(e.GetTarget()), Blocks: e.GetBlocks(),
@@ -128,44 +120,42 @@ func eventOf(e *kvtierv1.SessionEvent) SessionEvent {
 	return out
 }
 
-// watchSessions tells the sessions of a client that has no attachment stream what becomes
-// of them, by one watch of them all.
-func (l *link) watchSessions() {
-	wait := retryLeast
-	for l.ctx.Err() == nil {
-		names, same := l.client.book.names()
-		began := time.Now()
+// watchSessions delivers session events to a remote client. It uses one stream for all open
+// sessions, and restarts it when that set changes.
+func (c *Client) watchSessions(l *link) {
+	retry := newBackoff(minRetryDelay, maxRetryDelay)
+	for l.Ctx.Err() == nil {
+		names, unchanged := c.sessions.names()
+		start := time.Now()
 		if len(names) == 0 {
 			select {
-			case <-same.Done():
-			case <-l.ctx.Done():
+			case <-unchanged.Done():
+			case <-l.Ctx.Done():
 			}
 			continue
 		}
-		l.watchSome(same, names)
-		if wait = min(2*wait, retryMost); same.Err() != nil || time.Since(began) > retryMost {
-			wait = retryLeast // also lets a few more sessions come together
+		c.watchOnce(unchanged, l, names)
+		if unchanged.Err() != nil || time.Since(start) > maxRetryDelay {
+			retry.Reset()
 		}
-		timer := time.NewTimer(wait)
-		select {
-		case <-timer.C:
-		case <-l.ctx.Done():
-		}
-		timer.Stop()
+
+		// Even the shortest delay helps, by batching sessions that are opened together.
+		sleep(l.Ctx, retry.NextBackOff())
 	}
 }
 
-// watchSome watches sessions as long as they are the same, or until the watch ends.
-func (l *link) watchSome(same context.Context, names []string) {
-	ctx, cancel := context.WithCancel(l.ctx)
+// watchOnce runs one WatchSessions stream until it fails or the set of sessions changes.
+func (c *Client) watchOnce(unchanged context.Context, l *link, names []string) {
+	ctx, cancel := context.WithCancel(l.Ctx)
 	defer cancel()
-	defer context.AfterFunc(same, cancel)()
-	stream, err := kvtierv1.NewSessionsServiceClient(l.conn).WatchSessions(ctx, &kvtierv1.WatchSessionsRequest{Sessions: names}) //nolint:contextcheck // bounded by the link
+	defer context.AfterFunc(unchanged, cancel)()
+	//nolint:contextcheck // bounded by the link
+	stream, err := kvtierv1.NewSessionsServiceClient(l.GRPC).WatchSessions(ctx, &kvtierv1.WatchSessionsRequest{Sessions: names})
 	for err == nil {
 		var m *kvtierv1.WatchSessionsResponse
 		if m, err = stream.Recv(); err == nil {
-			l.heard.Add(1)
-			l.client.book.tell(m.GetEvent())
+			l.RecordResponse()
+			c.sessions.handleEvent(m.GetEvent())
 		}
 	}
 }

@@ -19,8 +19,8 @@ const (
 	fuzzBytes   = 64 << 10
 )
 
-// mapExtent maps real memory, as if it came over the tether.
-func mapExtent(t testing.TB, s *extentSet, id paging.ExtentID, kind shm.Kind) {
+// mapExtent maps real memory as if it had arrived on the fd socket.
+func mapExtent(t testing.TB, s *Set, id paging.ExtentID, kind shm.Kind) {
 	t.Helper()
 	var mem *shm.Memory
 	var err error
@@ -37,18 +37,18 @@ func mapExtent(t testing.TB, s *extentSet, id paging.ExtentID, kind shm.Kind) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if err := s.add(&shm.Extent{ID: id, Kind: kind, Bytes: fuzzBytes, FD: fd}); err != nil {
+	if err := s.Add(&shm.Extent{ID: id, Kind: kind, Bytes: fuzzBytes, FD: fd}); err != nil {
 		t.Fatal(err)
 	}
 }
 
-// FuzzSlots gives the client any table of slot references. What it accepts it
-// must be able to read, or to fill, to the last byte: a fault would end the test.
+// FuzzSlots checks that every slot table that the client accepts can be fully read or written
+// without a fault.
 func FuzzSlots(f *testing.F) {
-	set := newExtentSet(nil, func() {})
+	set := NewSet(nil, func() {})
 	mapExtent(f, set, fuzzRAM, shm.KindRAM)
 	mapExtent(f, set, fuzzStaging, shm.KindStaging)
-	f.Cleanup(set.retire)
+	f.Cleanup(set.Retire)
 	ns := &namespace{pageBytes: []uint64{4096, 8192}}
 	ns.Layout.Parts = []paging.Part{{PageBytes: 4096, BlocksPerPage: 1}, {PageBytes: 8192, BlocksPerPage: 1}}
 
@@ -63,27 +63,27 @@ func FuzzSlots(f *testing.F) {
 	f.Add(paging.AppendSlot(nil, paging.Slot{Extent: fuzzStaging, Bytes: 8192, Offset: fuzzBytes - 4096}), byte(1), byte(0), false)
 	f.Add([]byte{1, 0, 0}, byte(1), byte(0), false)
 
-	past, cancel := context.WithCancel(f.Context())
-	cancel() // no descriptor is waited for
+	cancelled, cancel := context.WithCancel(f.Context())
+	cancel() // do not wait for unknown extents
 	f.Fuzz(func(t *testing.T, table []byte, parts, usable byte, known bool) {
-		about := ns
+		layout := ns
 		if !known {
-			about = nil
+			layout = nil
 		}
 		c := &Client{}
-		l := &link{client: c, extents: set, leases: map[uint64]*Lease{}}
-		lease := &Lease{ID: 1, Usable: int(usable), Parts: paging.PartSet(parts), slots: table, link: l}
-		if err := lease.shape(about, ModeSet, 1024); err != nil {
+		l := &shmPlane{client: c, extents: set}
+		lease := &Lease{ID: 1, Usable: int(usable), Parts: paging.PartSet(parts), slots: table, plane: l, counts: &c.counts}
+		if err := lease.validateShape(layout, ModeSet, 1024); err != nil {
 			mustBeTyped(t, err)
-		} else if err := l.holdSlots(past, lease); err != nil {
+		} else if err := l.refSlots(cancelled, lease); err != nil {
 			mustBeTyped(t, err)
 		} else {
 			readEverything(t, lease)
-			set.drop(lease.maps)
+			set.Unref(lease.maps)
 		}
 
-		a := &Reservation{Parts: paging.PartSet(parts), cols: paging.PartSet(parts).Len(), slots: table, link: l, token: make([]byte, 16)}
-		maps, err := set.resolve(past, table, true, nil)
+		a := &Reservation{Parts: paging.PartSet(parts), cols: paging.PartSet(parts).Len(), slots: table, token: make([]byte, 16)}
+		maps, err := set.Resolve(cancelled, table, true, nil)
 		if err != nil || a.cols == 0 || len(table)%(a.cols*paging.SlotBytes) != 0 {
 			return
 		}
@@ -115,7 +115,7 @@ func readEverything(t *testing.T, lease *Lease) {
 				continue
 			}
 			if bytes.Count(view.Bytes(), []byte{0}) == 0 && len(view.Bytes()) == 0 {
-				t.Fatal("a view of nothing")
+				t.Fatal("empty view")
 			}
 			if err := view.Close(); err != nil && !errors.Is(err, paging.ErrLost) {
 				t.Fatal(err)
@@ -124,11 +124,11 @@ func readEverything(t *testing.T, lease *Lease) {
 	}
 }
 
-// A receiver may not write what it reads: the memory faults, whatever it tries.
-func TestExtentIsReadOnlyHere(t *testing.T) {
-	set := newExtentSet(nil, func() {})
+// The client's mapping of an extent must be read-only.
+func TestExtentIsReadOnly(t *testing.T) {
+	set := NewSet(nil, func() {})
 	mapExtent(t, set, fuzzRAM, shm.KindRAM)
-	defer set.retire()
+	defer set.Retire()
 	r, w, err := os.Pipe()
 	if err != nil {
 		t.Fatal(err)
@@ -138,40 +138,39 @@ func TestExtentIsReadOnlyHere(t *testing.T) {
 	if _, err := w.Write([]byte{1}); err != nil {
 		t.Fatal(err)
 	}
-	// The kernel tells without a signal: it may not copy into this memory.
+	// A read(2) into the mapping fails with EFAULT, whereas a direct write would crash the test.
 	if _, err := r.Read(set.lookup(fuzzRAM).bytes[4096:4097]); !errors.Is(err, unix.EFAULT) {
 		t.Errorf("writing into an extent: %v, want EFAULT", err)
 	}
 }
 
-// The set calls idle once, when it is retired and the last reader is gone; what
-// is only staging does not keep it.
+// onIdle is called once, after Retire and the last reader. Staging references do not delay it.
 func TestExtentSetIdle(t *testing.T) {
 	idle := 0
-	set := newExtentSet(nil, func() { idle++ })
+	set := NewSet(nil, func() { idle++ })
 	mapExtent(t, set, fuzzRAM, shm.KindRAM)
 	mapExtent(t, set, fuzzStaging, shm.KindStaging)
-	held := []*mapping{set.lookup(fuzzRAM)}
-	staged := []*mapping{set.lookup(fuzzStaging)}
-	if !set.hold(held) || !set.hold(staged) {
+	held := []*Mapping{set.lookup(fuzzRAM)}
+	staged := []*Mapping{set.lookup(fuzzStaging)}
+	if !set.Ref(held) || !set.Ref(staged) {
 		t.Fatal("not held")
 	}
-	set.retire()
-	set.retire()
-	if idle != 0 || set.isIdle() {
-		t.Error("idle under a reader")
+	set.Retire()
+	set.Retire()
+	if idle != 0 || set.IsIdle() {
+		t.Error("idle while a reader holds a reference")
 	}
-	if set.hold(held) {
+	if set.Ref(held) {
 		t.Error("held after retire")
 	}
-	if _, err := set.await(t.Context(), 7); !errors.Is(err, paging.ErrUnavailable) {
+	if _, err := set.Await(t.Context(), 7); !errors.Is(err, paging.ErrUnavailable) {
 		t.Errorf("await after retire: %v", err)
 	}
-	set.drop(held)
-	if idle != 1 || !set.isIdle() {
+	set.Unref(held)
+	if idle != 1 || !set.IsIdle() {
 		t.Errorf("idle called %d times after the last reader", idle)
 	}
-	set.drop(staged)
+	set.Unref(staged)
 	if idle != 1 {
 		t.Errorf("idle called %d times", idle)
 	}

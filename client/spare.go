@@ -2,21 +2,19 @@ package client
 
 import "sync"
 
-// spare is the memory of pages that were streamed and released, for the next ones:
-// fresh memory has to be cleared, and touched by the kernel, before anything is
-// received into it. The zero value is ready. With the leases that hold pages it
-// stays within Config.PrivateBytes.
-type spare struct {
-	limit int64 // Config.PrivateBytes
+// BufferPool recycles page buffers, because new memory must be zeroed and faulted in before use. Free
+// buffers plus leased bytes stay within Limit.
+type BufferPool struct {
+	Limit int64 // in bytes
 
 	mu    sync.Mutex
 	free  map[uint64][][]byte // by length
-	bytes int64               // of free
+	bytes int64               // total size of free
 }
 
-// take is memory of n bytes with any content; leased is what leases hold or will,
-// this page included.
-func (s *spare) take(n uint64, leased int64) []byte {
+// Get returns an uninitialized buffer of n bytes. leased is the number of bytes held or reserved
+// by leases, including this buffer.
+func (s *BufferPool) Get(n uint64, leased int64) []byte {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if free := s.free[n]; len(free) > 0 {
@@ -26,31 +24,30 @@ func (s *spare) take(n uint64, leased int64) []byte {
 		s.bytes -= int64(n)
 		return page
 	}
-	s.trimLocked(s.limit - leased)
+	s.trimLocked(s.Limit - leased)
 	return make([]byte, n)
 }
 
-// give takes the pages of a lease that nobody reads any more; leased is what other
-// leases hold.
-func (s *spare) give(pages []private, leased int64) {
+// Put recycles the pages of a finished lease. leased is the number of bytes held by other leases.
+func (s *BufferPool) Put(pages []Page, leased int64) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if s.free == nil {
 		s.free = map[uint64][][]byte{}
 	}
 	for _, p := range pages {
-		if n := uint64(len(p.data)); n > 0 {
-			s.free[n] = append(s.free[n], p.data)
+		if n := uint64(len(p.Data)); n > 0 {
+			s.free[n] = append(s.free[n], p.Data)
 			s.bytes += int64(n)
 		}
 	}
-	s.trimLocked(s.limit - leased)
+	s.trimLocked(s.Limit - leased)
 }
 
-// trimLocked leaves the rest to the collector until no more than most bytes are kept.
-func (s *spare) trimLocked(most int64) {
+// trimLocked drops free buffers until at most limit bytes remain.
+func (s *BufferPool) trimLocked(limit int64) {
 	for n, free := range s.free {
-		for s.bytes > most && len(free) > 0 {
+		for s.bytes > limit && len(free) > 0 {
 			free[len(free)-1] = nil
 			free = free[:len(free)-1]
 			s.bytes -= int64(n)

@@ -2,79 +2,75 @@ package client
 
 import "time"
 
-// A stall is detected after stallTicks ticks in a row without a sign of life
-// while something is asked; the node is pinged after pingTicks, so that a node
-// that is merely slow with one request is told from one that is gone.
+// The breaker opens after stallTicks silent ticks with calls in flight. The node is pinged earlier,
+// after pingTicks, so that one slow request is not mistaken for a hung node.
 const (
 	stallTicks = 5
 	pingTicks  = 2
 )
 
-type verdict uint8
+type breakerAction uint8
 
 const (
-	calm verdict = iota
-	ping         // ask for a sign of life
-	trip         // the node went silent: fail everything that is asked
-	mend         // it is back
+	actionNone  breakerAction = iota
+	actionPing                // send a liveness probe
+	actionTrip                // open the breaker
+	actionReset               // close the breaker
 )
 
-// stall is the breaker's decision, apart from its effects: it is fed one tick
-// per interval while calls are in flight, or while it is open.
+// circuitBreaker is the state machine that detects a hung node. It has no side effects.
 //
-// A tick that comes late proves nothing: this process was not scheduled, and the
-// node, on the same machine, may not have been either. So only punctual ticks
-// count, and a loaded machine is not taken for a dead service.
-type stall struct {
+// Late ticks are ignored. They mean that this process was descheduled, and a node on the same
+// machine may not have had a chance to run either.
+type circuitBreaker struct {
 	interval time.Duration
 
-	last  time.Time
-	heard uint64
-	quiet int
-	open  bool
+	last        time.Time
+	responses   uint64
+	silentTicks int
+	open        bool
 }
 
-// tick is told how many calls are in flight and how many messages have been
-// received so far.
-func (s *stall) tick(now time.Time, asked int, heard uint64) verdict {
+// tick advances the breaker, given the calls in flight and the total responses received.
+func (s *circuitBreaker) tick(now time.Time, inFlight int, responses uint64) breakerAction {
 	if !s.last.IsZero() && now.Sub(s.last) < s.interval*3/4 {
-		return calm // woken for something else
+		return actionNone // an early wake-up, not a tick
 	}
-	punctual := !s.last.IsZero() && now.Sub(s.last) < 2*s.interval
+	onTime := !s.last.IsZero() && now.Sub(s.last) < 2*s.interval
 	s.last = now
-	if heard != s.heard {
-		s.heard = heard
-		s.quiet = 0
+	if responses != s.responses {
+		s.responses = responses
+		s.silentTicks = 0
 		if s.open {
 			s.open = false
-			return mend
+			return actionReset
 		}
-		return calm
+		return actionNone
 	}
 	if s.open {
-		return calm
+		return actionNone
 	}
-	if asked == 0 {
-		s.quiet = 0
-		return calm
+	if inFlight == 0 {
+		s.silentTicks = 0
+		return actionNone
 	}
-	if punctual {
-		s.quiet++
+	if onTime {
+		s.silentTicks++
 	}
-	switch s.quiet {
+	switch s.silentTicks {
 	case stallTicks:
 		s.open = true
-		return trip
+		return actionTrip
 	case pingTicks:
-		if punctual {
-			return ping
+		if onTime {
+			return actionPing
 		}
 	}
-	return calm
+	return actionNone
 }
 
-// pause says that no ticks come until the next call: the gap is no lateness.
-func (s *stall) pause() {
+// pause resets the timing state before the watchdog goes idle.
+func (s *circuitBreaker) pause() {
 	s.last = time.Time{}
-	s.quiet = 0
+	s.silentTicks = 0
 }

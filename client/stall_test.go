@@ -8,91 +8,90 @@ import (
 
 const testInterval = 8 * time.Millisecond
 
-// run feeds punctual ticks until the breaker says something, at most n.
-func (s *stall) run(now *time.Time, n, asked int, heard uint64) verdict {
+// run feeds up to n on-time ticks and returns the first action.
+func (s *circuitBreaker) run(now *time.Time, n, asked int, heard uint64) breakerAction {
 	for range n {
 		*now = now.Add(s.interval)
-		if v := s.tick(*now, asked, heard); v != calm {
+		if v := s.tick(*now, asked, heard); v != actionNone {
 			return v
 		}
 	}
-	return calm
+	return actionNone
 }
 
-func TestStallPingsThenTripsThenMends(t *testing.T) {
-	s, now := stall{interval: testInterval}, time.Unix(1, 0)
+func TestBreakerPingsTripsAndResets(t *testing.T) {
+	s, now := circuitBreaker{interval: testInterval}, time.Unix(1, 0)
 	s.tick(now, 0, 7)
 	s.tick(now.Add(testInterval), 0, 7)
 	now = now.Add(testInterval)
 	start := now
-	if v := s.run(&now, 10, 1, 7); v != ping {
+	if v := s.run(&now, 10, 1, 7); v != actionPing {
 		t.Fatalf("first %v, want a ping", v)
 	}
-	if v := s.run(&now, 10, 1, 7); v != trip {
+	if v := s.run(&now, 10, 1, 7); v != actionTrip {
 		t.Fatalf("then %v, want a trip", v)
 	}
 	if d := now.Sub(start); d > 48*time.Millisecond {
 		t.Errorf("a silent node held calls up for %v", d)
 	}
-	if v := s.run(&now, 100, 0, 7); v != calm || !s.open {
+	if v := s.run(&now, 100, 0, 7); v != actionNone || !s.open {
 		t.Errorf("while silent: %v, open %v", v, s.open)
 	}
-	if v := s.run(&now, 1, 0, 8); v != mend || s.open {
-		t.Errorf("when heard again: %v, open %v", v, s.open)
+	if v := s.run(&now, 1, 0, 8); v != actionReset || s.open {
+		t.Errorf("after a response: %v, open %v", v, s.open)
 	}
-	if v := s.run(&now, 100, 0, 8); v != calm {
-		t.Errorf("with nothing asked: %v", v)
+	if v := s.run(&now, 100, 0, 8); v != actionNone {
+		t.Errorf("with no calls in flight: %v", v)
 	}
 }
 
-func TestStallTakesAnyAnswerAsLife(t *testing.T) {
-	s, now := stall{interval: testInterval}, time.Unix(1, 0)
+func TestBreakerAcceptsAnyResponse(t *testing.T) {
+	s, now := circuitBreaker{interval: testInterval}, time.Unix(1, 0)
 	for heard := range uint64(1000) {
-		if v := s.run(&now, stallTicks-2, 1, heard); v == trip {
-			t.Fatal("tripped although the node spoke every few ticks")
+		if v := s.run(&now, stallTicks-2, 1, heard); v == actionTrip {
+			t.Fatal("tripped although the node responded every few ticks")
 		}
 	}
 }
 
-// A process that does not run cannot tell whether the node does.
-func TestStallIgnoresLateTicks(t *testing.T) {
-	s, now := stall{interval: testInterval}, time.Unix(1, 0)
+// A descheduled process cannot judge whether the node is running.
+func TestBreakerIgnoresLateTicks(t *testing.T) {
+	s, now := circuitBreaker{interval: testInterval}, time.Unix(1, 0)
 	s.tick(now, 1, 1)
 	for range 1000 {
 		now = now.Add(3 * testInterval)
-		if v := s.tick(now, 1, 1); v != calm {
+		if v := s.tick(now, 1, 1); v != actionNone {
 			t.Fatalf("%v after late ticks only", v)
 		}
 	}
-	if v := s.run(&now, 10, 1, 1); v != ping {
-		t.Errorf("%v after punctual ticks, want a ping", v)
+	if v := s.run(&now, 10, 1, 1); v != actionPing {
+		t.Errorf("%v after on-time ticks, want a ping", v)
 	}
 }
 
-func TestStallForgetsAtRest(t *testing.T) {
-	s, now := stall{interval: testInterval}, time.Unix(1, 0)
+func TestBreakerPauseClearsSilence(t *testing.T) {
+	s, now := circuitBreaker{interval: testInterval}, time.Unix(1, 0)
 	s.tick(now, 1, 1)
 	s.run(&now, stallTicks-2, 1, 1)
 	s.pause()
 	now = now.Add(time.Hour)
 	s.tick(now, 1, 1)
-	if v := s.run(&now, stallTicks-2, 1, 1); v == trip {
-		t.Error("silence before the rest was counted")
+	if v := s.run(&now, stallTicks-2, 1, 1); v == actionTrip {
+		t.Error("silence before the pause was counted")
 	}
 }
 
-// The decision driven by a timer, as watch drives it: the first call after the
-// node fell silent waits 50 ms at most.
-func TestStallBoundInTime(t *testing.T) {
+// With the default timeout, a hung node delays a call by at most 50 ms.
+func TestBreakerTripsWithin50ms(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		s := stall{interval: defaultStallTimeout / (stallTicks + 1)}
+		s := circuitBreaker{interval: DefaultStallTimeout / (stallTicks + 1)}
 		timer := time.NewTicker(s.interval)
 		defer timer.Stop()
 		s.tick(time.Now(), 0, 1)
 		time.Sleep(s.interval + 1) // the worst moment: right after a tick
 		s.tick(time.Now(), 0, 1)
 		asked := time.Now()
-		for s.tick(<-timer.C, 1, 1) != trip {
+		for s.tick(<-timer.C, 1, 1) != actionTrip {
 		}
 		if d := time.Since(asked); d > 50*time.Millisecond {
 			t.Errorf("a silent node held a call up for %v", d)

@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"sync"
 	"sync/atomic"
 	"time"
 
@@ -16,133 +17,167 @@ import (
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
-// pageStream bounds a stream of pages: by its caller's context, by the most
-// that a node allows, and by the time between two pieces. Until pages are on their
-// way it is a call like others, which ends when the node falls silent.
-type pageStream struct {
-	cancel  context.CancelFunc
-	idle    *time.Timer
-	limit   time.Duration
-	link    *link
-	lane    *lane
-	tripped context.Context // of the link
-	free    func() bool     // from tripped
-	carries bool            // pages are on their way
+// Transfer tracks a page stream and cancels it if it is idle for too long. Until data starts to
+// flow, the circuit breaker treats it like any other call.
+type Transfer struct {
+	cancel      context.CancelFunc
+	idle        *time.Timer
+	limit       time.Duration
+	parent      *Conn
+	breakerCtx  context.Context // ends when the breaker opens
+	stopBreaker func() bool     // detaches cancel from breakerCtx
+	active      bool            // data has started to flow
 }
 
-// lane is a connection for streams of pages. One reader cannot keep up with a fast
-// network, so a stream that begins while another runs has a connection of its own.
+// lane is a connection for page streams. One reader goroutine cannot saturate a fast network, so
+// concurrent streams are spread over two connections.
 type lane struct {
-	conn    *grpc.ClientConn // nil: there is none
+	conn    *grpc.ClientConn
 	pages   kvtierv1.PagesServiceClient
-	streams int // that run; guarded by link.mu
+	streams int // active streams; guarded by streamPlane.mu
 }
 
-// widen adds the second lane, which connects when it is used first.
-func (l *link) widen() error {
-	conn, err := l.client.dial()
+// streamPlane is the data plane of a remote client. It copies pages to and from private memory over
+// gRPC streams, so the node holds no state for its leases and reservations.
+type streamPlane struct {
+	*Conn
+	client *Client
+
+	mu    sync.Mutex
+	lanes [2]lane
+}
+
+func (l *streamPlane) handshake(ctx context.Context) error {
+	// The second lane connects on first use.
+	second, err := l.client.cfg.endpoint().Dial()
 	if err != nil {
-		return fmt.Errorf("connect: %w (%w)", err, paging.ErrInvalid)
+		return err
 	}
-	l.lanes[1].conn, l.lanes[1].pages = conn, kvtierv1.NewPagesServiceClient(conn)
-	return nil
+	l.lanes[0] = lane{conn: l.GRPC, pages: l.Pages}
+	l.lanes[1] = lane{conn: second, pages: kvtierv1.NewPagesServiceClient(second)}
+
+	return l.StartRemote(ctx, l.client.cfg.Address)
 }
 
-// enter begins a stream on the lane with fewer of them that can be used.
-func (l *link) enter() *lane {
+func (l *streamPlane) shutdown() {
+	if second := l.lanes[1].conn; second != nil {
+		_ = second.Close() // fails only if already closed
+	}
+}
+
+func (l *streamPlane) freeLease(lease *Lease, _ uint64) {
+	if lease.bytes > 0 {
+		l.client.buffers.Put(lease.pages, l.client.leasedBytes.Add(-lease.bytes))
+	}
+}
+
+func (*streamPlane) confirmRelease(context.Context, *Lease) {}
+
+func (*streamPlane) abort(context.Context, *Reservation) error { return nil }
+
+func (l *streamPlane) freeReservation(a *Reservation) { l.client.stagedBytes.Add(-a.staged.bytes) }
+
+// acquireLane returns the least busy healthy lane. The caller must release it.
+func (l *streamPlane) acquireLane() *lane {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	to, second := &l.lanes[0], &l.lanes[1]
-	if second.conn != nil && second.streams < to.streams && second.conn.GetState() != connectivity.TransientFailure {
+	if second.streams < to.streams && second.conn.GetState() != connectivity.TransientFailure {
 		to = second
 	}
 	to.streams++
 	return to
 }
 
-func (l *link) leave(from *lane) {
+func (l *streamPlane) releaseLane(from *lane) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	from.streams--
 }
 
-// pageStream begins a stream of pages that ends when it stands still for limit.
-func (l *link) pageStream(ctx context.Context, limit time.Duration) (*pageStream, context.Context) {
+// StartTransfer starts tracking a page stream and returns the context to run it with. The caller must
+// close the Transfer.
+func (l *Conn) StartTransfer(ctx context.Context, limit time.Duration) (*Transfer, context.Context) {
 	ctx, cancel := context.WithTimeout(ctx, kvstatus.MaxPageStream)
-	s := &pageStream{cancel: cancel, limit: limit, link: l, lane: l.enter(), tripped: l.begin()}
-	s.free = context.AfterFunc(s.tripped, cancel)
+	s := &Transfer{cancel: cancel, limit: limit, parent: l, breakerCtx: l.beginRPC()}
+	s.stopBreaker = context.AfterFunc(s.breakerCtx, cancel)
 	s.idle = time.AfterFunc(s.limit, cancel)
 	return s, ctx
 }
 
-// carry says that pages are on their way: how long other answers take says nothing
-// of the node from here on.
-func (s *pageStream) carry() {
-	if !s.carries {
-		s.carries = true
-		s.link.carrying.Add(1)
+// MarkActive suspends the breaker, because other responses can now queue behind page data.
+func (s *Transfer) MarkActive() {
+	if !s.active {
+		s.active = true
+		s.parent.transfers.Add(1)
 	}
 }
 
-// sent says that a piece was taken, came that one arrived.
-func (s *pageStream) sent() { s.idle.Reset(s.limit) }
+// Sent resets the idle timer after a chunk was sent.
+func (s *Transfer) Sent() { s.idle.Reset(s.limit) }
 
-func (s *pageStream) came() {
-	s.link.heard.Add(1)
-	s.carry()
+// Received records a message from the node and resets the idle timer.
+func (s *Transfer) Received() {
+	s.parent.responses.Add(1)
+	s.MarkActive()
 	s.idle.Reset(s.limit)
 }
 
-// close ends the stream. If it stood still the watch asks the node for a sign of life:
-// without one the breaker opens, and no other call waits as long.
-func (s *pageStream) close() {
-	stood := !s.idle.Stop()
+// Close ends the stream. If it had stalled, the node is probed, so that the breaker opens before
+// other calls wait just as long.
+func (s *Transfer) Close() {
+	stalled := !s.idle.Stop()
 	s.cancel()
-	s.free()
-	l := s.link
-	l.leave(s.lane)
-	if s.carries {
-		l.carrying.Add(-1)
+	s.stopBreaker()
+	l := s.parent
+	if s.active {
+		l.transfers.Add(-1)
 	}
-	l.asked.Add(-1)
-	if stood {
-		l.doubt()
+	l.activeRPCs.Add(-1)
+	if stalled {
+		l.requireResponse()
 	}
 }
 
-// err names why the stream of a caller with ctx failed.
-func (s *pageStream) err(ctx context.Context, err error) error {
+// Err converts a stream error. ctx is the context that was passed to StartTransfer.
+func (s *Transfer) Err(ctx context.Context, err error) error {
 	switch {
 	case ctx.Err() != nil:
-		return contextError(ctx)
-	case s.tripped.Err() != nil:
-		return context.Cause(s.tripped) //nolint:contextcheck // the breaker, or the end of the link, ended the stream
-	case !answered(err) && !errors.Is(kvstatus.Err(err), paging.ErrUnavailable):
+		return ContextError(ctx)
+	case s.breakerCtx.Err() != nil:
+		return context.Cause(s.breakerCtx) //nolint:contextcheck // the breaker cancelled the stream
+	case !Responded(err) && !errors.Is(kvstatus.Err(err), paging.ErrUnavailable):
 		return fmt.Errorf("no progress for %v: %w", s.limit, paging.ErrExpired)
 	}
 	return kvstatus.Err(err)
 }
 
-// fetchBytes is Fetch for a client that is not co-located: the pages are
-// received into memory of this process and verified there. rows are the blocks it names.
-func (l *link) fetchBytes(ctx context.Context, r *FetchRequest, rows int) (*Lease, error) {
+// fetch receives pages into private memory and verifies their checksums.
+func (l *streamPlane) fetch(ctx context.Context, r *FetchRequest, _ []byte, rows int) (*Lease, error) {
+	first := r.First
+	if r.Session != "" {
+		var err error
+		if rows, err = l.sessionRows(ctx, r); err != nil {
+			return nil, err
+		}
+		first = int(r.From)
+	}
+
 	ns := l.client.namespace(r.Namespace)
 	if ns == nil {
-		return nil, fmt.Errorf("fetch: namespace %s was not registered by this client: %w", r.Namespace.Short(), paging.ErrUnknownNamespace)
+		return nil, fmt.Errorf("namespace %s was not registered by this client: %w", r.Namespace.Short(), paging.ErrUnknownNamespace)
 	}
 	parts := r.Parts
 	if parts == 0 {
 		parts = ns.Layout.AllParts()
 	}
 	if !ns.Layout.AllParts().Contains(parts) {
-		return nil, fmt.Errorf("fetch: part set %#x of a layout of %d parts: %w", uint64(parts), len(ns.pageBytes), paging.ErrInvalid)
+		return nil, fmt.Errorf("invalid part set %#x for a layout of %d parts: %w", uint64(parts), len(ns.pageBytes), paging.ErrInvalid)
 	}
-	first := r.First
-	if r.Session != "" {
-		first = int(r.From)
-	}
-	n, bytes := ns.fit(rows, first, parts, &l.client.private, l.client.cfg.PrivateBytes)
-	lease := &Lease{Parts: parts, link: l, cols: parts.Len(), bytes: bytes}
+
+	// Request only the blocks that fit the memory budget, and report the rest as misses.
+	n, bytes := ns.chargeBudget(rows, first, parts, &l.client.leasedBytes, l.client.cfg.PrivateBytes)
+	lease := &Lease{Parts: parts, plane: l, counts: &l.client.counts, cols: parts.Len(), bytes: bytes}
 	if n < rows {
 		lease.Misses = []MissRange{{Block: n, Count: rows - n, Reason: ReasonNoSpace}}
 	}
@@ -150,215 +185,239 @@ func (l *link) fetchBytes(ctx context.Context, r *FetchRequest, rows int) (*Leas
 		lease.finish()
 		return lease, nil
 	}
-	in := &incoming{lease: lease, ns: ns, first: first, names: n, set: r.Mode == ModeSet}
-	if err := in.receive(ctx, r); err != nil {
-		lease.finish()
-		return nil, fmt.Errorf("fetch: %w", err)
+
+	in := &Receiver{
+		Layout: &ns.Layout, Parts: parts, First: first, Blocks: n, SetMode: r.Mode == ModeSet,
+		Alloc: func(size uint64) []byte { return l.client.buffers.Get(size, l.client.leasedBytes.Load()) },
 	}
-	lease.settle()
+	err := l.readPages(ctx, r, in)
+	lease.pages = in.Pages // recycled by finish, even on failure
+	l.client.counts.pages.Add(in.ReceivedPages)
+	l.client.counts.streamed.Add(in.ReceivedBytes)
+	l.client.counts.corrupt.Add(int64(len(in.Corrupt)))
+	if err != nil {
+		lease.finish()
+		return nil, err
+	}
+
+	l.completeLease(lease, in)
 	return lease, nil
 }
 
-// settle gives back the room of pages that did not come. A lease without a page holds
-// nothing.
-func (l *Lease) settle() {
-	held := int64(0)
-	for _, p := range l.own {
-		held += int64(len(p.data))
+// completeLease fills in a lease from a finished stream.
+func (l *streamPlane) completeLease(lease *Lease, in *Receiver) {
+	lease.Usable = in.Usable
+	lease.UsableTokens = in.UsableTokens
+	lease.Tiers = decodeEnums[Tier](in.Tiers)
+	lease.Misses = append(decodeMisses(in.Misses), lease.Misses...)
+	for _, block := range in.Corrupt {
+		lease.Misses = append(lease.Misses, MissRange{Block: block, Count: 1, Reason: ReasonCorrupt})
 	}
-	l.link.client.private.Add(held - l.bytes)
-	if l.bytes = held; held == 0 {
-		l.ID, l.Rows = 0, 0
-		l.finish()
+
+	// Refund the budget of pages that did not arrive. A lease without pages needs no release.
+	l.client.leasedBytes.Add(in.ReceivedBytes - lease.bytes)
+	lease.bytes = in.ReceivedBytes
+	if lease.bytes == 0 {
+		lease.finish()
+		return
 	}
+	lease.ID = l.client.lastLeaseID.Add(1)
+	lease.Rows = in.Rows
 }
 
-// fit is the number of leading blocks, of n from position first on, whose pages
-// fit what most leaves of used, to which their bytes are added.
-func (n *namespace) fit(blocks, first int, parts paging.PartSet, used *atomic.Int64, most int64) (int, int64) {
+// chargeBudget adds as many leading blocks to used as fit within limit, and returns their count and size.
+func (n *namespace) chargeBudget(blocks, first int, parts paging.PartSet, used *atomic.Int64, limit int64) (int, int64) {
 	for {
-		was := used.Load()
+		current := used.Load()
 		var bytes int64
 		count := 0
 		for ; count < blocks; count++ {
 			more := n.blockBytes(first+count, parts)
-			if was+bytes+more > most {
+			if current+bytes+more > limit {
 				break
 			}
 			bytes += more
 		}
-		if used.CompareAndSwap(was, was+bytes) {
+		if used.CompareAndSwap(current, current+bytes) {
 			return count, bytes
 		}
 	}
 }
 
-// blockBytes is the size of the pages that lie at one position.
+// blockBytes returns the total size of the pages at a chain position.
 func (n *namespace) blockBytes(position int, parts paging.PartSet) int64 {
 	var sum int64
-	at := n.Layout.PagesAt(position, parts)
+	index := n.Layout.PagesAt(position, parts)
 	for part, bytes := range n.pageBytes {
-		if at.Has(part) {
+		if index.Has(part) {
 			sum += int64(bytes)
 		}
 	}
 	return sum
 }
 
-// incoming receives the pages of one Fetch. What the node sends is checked
-// against what was asked: a piece that does not fit ends the fetch, a page whose
-// checksum is wrong is left out.
-type incoming struct {
-	lease *Lease
-	ns    *namespace
-	first int
-	names int
-	set   bool
+// Receiver assembles the pages of one ReadPages stream. A chunk that does not match the request
+// fails the stream. A page with a wrong checksum is left out.
+type Receiver struct {
+	// The request, set by the caller.
+	Layout  *paging.Layout
+	Parts   paging.PartSet
+	First   int // chain position of the first block
+	Blocks  int
+	SetMode bool // blocks are independent rather than a prefix
+	Alloc   func(size uint64) []byte
 
-	// the page being received
+	// The result, complete once Receive has returned nil.
+	Usable        int
+	UsableTokens  int64
+	Rows          int
+	Tiers         []byte
+	Misses        []*kvtierv1.MissRange // as reported by the node
+	Pages         []Page                // row-major, one column per part
+	Corrupt       []int                 // the block index of each corrupt page
+	ReceivedPages int64
+	ReceivedBytes int64
+
+	// The page being received.
 	block, part int
-	at          int // index in lease.own
+	index       int // index in Pages
 	page        []byte
 	done        uint64
 	sum         paging.Hasher
-	corrupt     []int // blocks
 
-	fault error // what decode found
+	decodeErr error
 }
 
-func (in *incoming) receive(ctx context.Context, r *FetchRequest) error {
-	l := in.lease.link
-	req := &kvtierv1.ReadPagesRequest{NamespaceId: r.Namespace[:], Parts: uint64(in.lease.Parts), Mode: r.Mode.wire()}
+// readPages runs the ReadPages call for the blocks that in expects.
+func (l *streamPlane) readPages(ctx context.Context, r *FetchRequest, in *Receiver) error {
+	req := &kvtierv1.ReadPagesRequest{NamespaceId: r.Namespace[:], Parts: uint64(in.Parts), Mode: r.Mode.encode()}
 	var err error
 	if r.Session != "" {
-		req.SessionRange = (&SessionRange{r.Session, r.From, r.From + uint64(in.names)}).wire()
-	} else if req.BlockHashes, err = pack(r.Names[:in.names]); err != nil {
+		req.SessionRange = (&SessionRange{r.Session, r.From, r.From + uint64(in.Blocks)}).encode()
+	} else if req.BlockHashes, err = packHashes(r.Hashes[:in.Blocks]); err != nil {
 		return err
 	} else {
 		req.FirstBlock = uint32(r.First)
 	}
-	s, bounded := l.pageStream(ctx, l.client.cfg.CallTimeout)
-	defer s.close()
-	stream, err := s.lane.pages.ReadPages(bounded, req, pageCall)
+
+	lane := l.acquireLane()
+	defer l.releaseLane(lane)
+	s, streamCtx := l.StartTransfer(ctx, l.client.cfg.CallTimeout)
+	defer s.Close()
+	stream, err := lane.pages.ReadPages(streamCtx, req, CallOption)
 	if err != nil {
-		return s.err(ctx, err)
+		return s.Err(ctx, err)
 	}
+	return in.Receive(ctx, s, stream)
+}
+
+// Receive reads a ReadPages stream, opened with CallOption, to its end.
+func (in *Receiver) Receive(ctx context.Context, s *Transfer, stream grpc.ClientStream) error {
 	for {
-		err := stream.RecvMsg(in) // pageCodec calls in.decode
+		err := stream.RecvMsg(in) // the codec calls decode
 		switch {
-		case in.fault != nil:
-			return in.fault
+		case in.decodeErr != nil:
+			return in.decodeErr
 		case errors.Is(err, io.EOF):
-			return in.end()
+			return in.finish()
 		case err != nil:
-			return s.err(ctx, err)
+			return s.Err(ctx, err)
 		}
-		s.came()
+		s.Received()
 	}
 }
 
-func (in *incoming) header(h *kvtierv1.ReadPagesHeader) error {
-	l := in.lease
+func (in *Receiver) handleHeader(h *kvtierv1.ReadPagesHeader) error {
 	usable, rows := int(h.GetUsableBlocks()), int(h.GetUsableBlocks())
-	if in.set {
-		rows = in.names
+	if in.SetMode {
+		rows = in.Blocks
 	}
-	if l.own != nil || usable > in.names || len(h.GetTiers()) != rows && len(h.GetTiers()) != 0 || paging.PartSet(h.GetParts()) != l.Parts {
-		return fmt.Errorf("header of %d usable blocks, %d tiers, part set %#x: %w", usable, len(h.GetTiers()), h.GetParts(), paging.ErrInvalid)
+	tiersOK := len(h.GetTiers()) == rows || len(h.GetTiers()) == 0
+	if in.Pages != nil || usable > in.Blocks || !tiersOK || paging.PartSet(h.GetParts()) != in.Parts {
+		return fmt.Errorf("unexpected header with %d usable blocks, %d tiers, part set %#x: %w", usable, len(h.GetTiers()), h.GetParts(), paging.ErrInvalid)
 	}
-	l.Usable, l.UsableTokens, l.Rows = usable, int64(h.GetUsableTokens()), rows
-	l.Tiers = octets[Tier](h.GetTiers())
-	l.Misses = append(misses(h.GetMisses()), l.Misses...)
-	l.own = make([]private, rows*l.cols)
-	if rows > 0 {
-		l.ID = l.link.client.local.Add(1)
-	}
+	in.Usable, in.UsableTokens, in.Rows = usable, int64(h.GetUsableTokens()), rows
+	in.Tiers = h.GetTiers()
+	in.Misses = h.GetMisses()
+	in.Pages = make([]Page, rows*in.Parts.Len())
 	return nil
 }
 
-// piece adds a piece, whose bytes come from r, to its page. Pages come whole, one
-// after another.
-func (in *incoming) piece(c *kvstatus.Chunk, r io.Reader) error {
+// handleChunk copies a chunk's data from r into its page. Chunks must arrive in order, one page at a
+// time.
+func (in *Receiver) handleChunk(c *kvstatus.Chunk, r io.Reader) error {
 	block, part := c.Block, c.Part
-	if block >= in.lease.Rows || part >= len(in.ns.pageBytes) || !in.lease.Parts.Has(part) {
-		return fmt.Errorf("piece of block %d part %d, which was not asked for: %w", block, part, paging.ErrInvalid)
+	if block >= in.Rows || part >= len(in.Layout.Parts) || !in.Parts.Has(part) {
+		return fmt.Errorf("unrequested chunk for block %d part %d: %w", block, part, paging.ErrInvalid)
 	}
+	// The first chunk of a page allocates its buffer.
 	if c.Offset == 0 {
-		want := in.ns.pageBytes[part]
-		at := block*in.lease.cols + (in.lease.Parts & paging.AllParts(part)).Len()
-		if c.PageBytes != want || in.lease.own[at].data != nil || !in.ns.Layout.PagesAt(in.first+block, in.lease.Parts).Has(part) {
-			return fmt.Errorf("page of %d bytes for block %d part %d, unasked or twice: %w", c.PageBytes, block, part, paging.ErrInvalid)
+		want := in.Layout.Parts[part].PageBytes
+		index := block*in.Parts.Len() + (in.Parts & paging.AllParts(part)).Len()
+		if c.PageBytes != want || in.Pages[index].Data != nil || !in.Layout.PagesAt(in.First+block, in.Parts).Has(part) {
+			return fmt.Errorf("unexpected or duplicate page of %d bytes for block %d part %d: %w", c.PageBytes, block, part, paging.ErrInvalid)
 		}
-		in.block, in.part, in.at, in.done = block, part, at, 0
-		in.page = in.lease.link.client.spare.take(want, in.lease.link.client.private.Load())
+		in.block, in.part, in.index, in.done = block, part, index, 0
+		in.page = in.Alloc(want)
 		in.sum.Reset()
 	}
-	if in.page == nil || block != in.block || part != in.part || c.Offset != in.done || c.Bytes == 0 ||
-		c.Bytes > kvstatus.MaxChunkBytes || c.Bytes > uint64(len(in.page))-in.done {
-		return fmt.Errorf("piece of %d bytes at %d of block %d part %d out of order: %w", c.Bytes, c.Offset, block, part, paging.ErrInvalid)
+	inOrder := in.page != nil && block == in.block && part == in.part && c.Offset == in.done
+	if !inOrder || c.Bytes == 0 || c.Bytes > kvstatus.MaxChunkBytes || c.Bytes > uint64(len(in.page))-in.done {
+		return fmt.Errorf("chunk of %d bytes at offset %d of block %d part %d is out of order: %w", c.Bytes, c.Offset, block, part, paging.ErrInvalid)
 	}
 	into := in.page[in.done : in.done+c.Bytes]
 	if _, err := io.ReadFull(r, into); err != nil {
-		return errWire
+		return errMalformed
 	}
 	_, _ = in.sum.Write(into) // never fails
 	in.done += c.Bytes
 	if in.done < uint64(len(in.page)) {
 		return nil
 	}
-	counts := &in.lease.link.client.counts
+
+	// The page is complete. Keep it only if its checksum matches.
 	if sum := in.sum.Sum64(); sum == c.Sum {
-		in.lease.own[in.at] = private{data: in.page, sum: sum}
-		counts.pages.Add(1)
-		counts.streamed.Add(int64(in.done))
+		in.Pages[in.index] = Page{Data: in.page, Sum: sum}
+		in.ReceivedPages++
+		in.ReceivedBytes += int64(in.done)
 	} else {
-		in.corrupt = append(in.corrupt, block)
-		counts.corrupt.Add(1)
+		in.Corrupt = append(in.Corrupt, block)
 	}
 	in.page = nil
 	return nil
 }
 
-// end cuts the lease to what arrived whole.
-func (in *incoming) end() error {
+// finish trims the result to the blocks that arrived intact.
+func (in *Receiver) finish() error {
 	if in.page != nil {
 		return fmt.Errorf("stream ended inside the page of block %d part %d: %w", in.block, in.part, paging.ErrInvalid)
 	}
-	l := in.lease
-	for _, block := range in.corrupt {
-		l.Misses = append(l.Misses, MissRange{Block: block, Count: 1, Reason: ReasonCorrupt})
-	}
-	if in.set {
-		l.Usable = 0
-		for row := range l.Rows {
-			if have := in.have(row); have != 0 && have.Contains(in.ns.Layout.PagesAt(in.first+row, l.Parts)) {
-				l.Usable++
+	if in.SetMode {
+		in.Usable = 0
+		for row := range in.Rows {
+			if have := in.receivedParts(row); have != 0 && have.Contains(in.Layout.PagesAt(in.First+row, in.Parts)) {
+				in.Usable++
 			}
 		}
 		return nil
 	}
-	if usable := in.ns.Layout.UsablePrefix(in.first, l.Usable, l.Parts, in.have); usable < l.Usable {
-		l.Usable, l.Rows = usable, usable
-		l.UsableTokens = int64(usable) * int64(in.ns.Layout.BlockTokens)
-		if len(l.Tiers) > usable {
-			l.Tiers = l.Tiers[:usable]
-		}
+
+	// A shorter prefix may need sliding-window pages that were not sent, so recompute it from the layout.
+	if usable := in.Layout.UsablePrefix(in.First, in.Usable, in.Parts, in.receivedParts); usable < in.Usable {
+		in.Usable, in.Rows = usable, usable
+		in.UsableTokens = int64(usable) * int64(in.Layout.BlockTokens)
+		in.Tiers = in.Tiers[:min(usable, len(in.Tiers))]
 	}
 	return nil
 }
 
-// have is the set of the parts of a row that arrived.
-func (in *incoming) have(row int) paging.PartSet {
+// receivedParts returns the parts of a row that arrived intact.
+func (in *Receiver) receivedParts(row int) paging.PartSet {
 	var have paging.PartSet
-	col := 0
-	for part := range in.ns.pageBytes {
-		if !in.lease.Parts.Has(part) {
-			continue
-		}
-		if in.lease.own[row*in.lease.cols+col].data != nil {
+	for col, part := range in.Parts.All() {
+		if in.Pages[row*in.Parts.Len()+col].Data != nil {
 			have = have.With(part)
 		}
-		col++
 	}
 	return have
 }

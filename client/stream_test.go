@@ -11,19 +11,20 @@ import (
 	"github.com/kvtier/kvtier/server/config"
 	"google.golang.org/grpc/peer"
 
+	"github.com/kvtier/kvtier/paging/testutil"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
-// faces are the configs of a client in place (false) and of one that streams.
-func faces(n *testNode) map[bool]client.Config {
-	streamed := patient(n)
+// clientConfigs returns the configs of a local (false) and a remote (true) client.
+func clientConfigs(n *testNode) map[bool]client.Config {
+	streamed := localConfig(n)
 	streamed.Socket, streamed.Address = "", n.address
-	return map[bool]client.Config{false: patient(n), true: streamed}
+	return map[bool]client.Config{false: localConfig(n), true: streamed}
 }
 
 func TestStreamedPages(t *testing.T) {
 	n := startTestNode(t)
-	near, far := open(t, faces(n)[false]), open(t, faces(n)[true])
+	near, far := open(t, clientConfigs(n)[false]), open(t, clientConfigs(n)[true])
 	ns := register(t, near)
 	if id := register(t, far); id != ns {
 		t.Fatalf("namespace %s is %s over TCP", ns.Short(), id.Short())
@@ -49,7 +50,7 @@ func TestStreamedPages(t *testing.T) {
 	if got := far.Metrics(); got.PrivateBytes != 0 || got.StreamedBytes != 60*(16<<10+4096) {
 		t.Errorf("%d private bytes left, %d streamed", got.PrivateBytes, got.StreamedBytes)
 	}
-	if _, err := far.Prefetch(t.Context(), client.PrefetchRequest{Namespace: ns, Names: names}); !errors.Is(err, paging.ErrInvalid) {
+	if _, err := far.Prefetch(t.Context(), client.PrefetchRequest{Namespace: ns, Hashes: names}); !errors.Is(err, paging.ErrInvalid) {
 		t.Errorf("prefetch without attachment: %v", err)
 	}
 	if _, err := far.Adopt(t.Context(), make([]byte, 16), 0); !errors.Is(err, paging.ErrInvalid) {
@@ -60,9 +61,9 @@ func TestStreamedPages(t *testing.T) {
 	}
 }
 
-func TestStreamedPageWithWrongBytes(t *testing.T) {
+func TestStreamedCorruptPage(t *testing.T) {
 	n := startTestNode(t)
-	c := open(t, faces(n)[true])
+	c := open(t, clientConfigs(n)[true])
 	ns := register(t, c)
 	names := chain(1, 10)
 	write(t, c, ns, names)
@@ -83,7 +84,7 @@ func TestStreamedPageWithWrongBytes(t *testing.T) {
 		t.Error(err)
 	}
 	lease.ReleaseAsync()
-	set, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Names: names, Mode: client.ModeSet})
+	set, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: names, Mode: client.ModeSet})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -96,24 +97,24 @@ func TestStreamedPageWithWrongBytes(t *testing.T) {
 	}
 }
 
-// Blocks that the node has not got take no room of the client's.
+// Missing blocks do not count against the memory budget.
 func TestStreamedMissHoldsNothing(t *testing.T) {
 	n := startTestNode(t)
-	cfg := faces(n)[true]
+	cfg := clientConfigs(n)[true]
 	cfg.PrivateBytes = 4 * (16<<10 + 4096)
 	c := open(t, cfg)
 	ns := register(t, c)
 	names := chain(1, 4)
 	write(t, c, ns, names[:2])
 	for _, mode := range []client.Mode{client.ModePrefix, client.ModeSet} {
-		lease, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Names: chain(2, 4), Mode: mode})
-		if err != nil || lease.ID != 0 || lease.Usable != 0 { // so nobody releases it
+		lease, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: chain(2, 4), Mode: mode})
+		if err != nil || lease.ID != 0 || lease.Usable != 0 { // an empty lease needs no release
 			t.Errorf("mode %d: lease %d of %d blocks, %v", mode, lease.ID, lease.Usable, err)
 		}
 	}
 	first, second := fetch(t, c, ns, names), fetch(t, c, ns, names)
 	if first.Usable != 2 || second.Usable != 2 {
-		t.Errorf("%d and %d blocks beside each other, want 2 and 2: %v", first.Usable, second.Usable, second.Misses)
+		t.Errorf("concurrent leases have %d and %d blocks, want 2 and 2: %v", first.Usable, second.Usable, second.Misses)
 	}
 	if err := errors.Join(readAll(first, names, 2), readAll(second, names, 2), first.Release(t.Context()), second.Release(t.Context())); err != nil {
 		t.Error(err)
@@ -123,10 +124,10 @@ func TestStreamedMissHoldsNothing(t *testing.T) {
 	}
 }
 
-// Names belong to the caller again when Reserve has returned.
-func TestNamesAreNotKept(t *testing.T) {
+// The caller may modify the hashes once Reserve has returned.
+func TestReserveDoesNotRetainHashes(t *testing.T) {
 	n := startTestNode(t)
-	for streamed, cfg := range faces(n) {
+	for streamed, cfg := range clientConfigs(n) {
 		c := open(t, cfg)
 		ns := register(t, c)
 		number := 1
@@ -134,7 +135,7 @@ func TestNamesAreNotKept(t *testing.T) {
 			number = 2
 		}
 		names := chain(number, 1)
-		a, err := c.Reserve(t.Context(), client.ReserveRequest{Namespace: ns, Names: names})
+		a, err := c.Reserve(t.Context(), client.ReserveRequest{Namespace: ns, Hashes: names})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -147,7 +148,7 @@ func TestNamesAreNotKept(t *testing.T) {
 		}
 		lease := fetch(t, c, ns, chain(number, 1))
 		if lease.Usable != 1 {
-			t.Errorf("streamed=%v: the page was stored under a name that its memory had later", streamed)
+			t.Errorf("streamed=%v: the page was stored under a hash written after Reserve", streamed)
 		}
 		if err := errors.Join(readAll(lease, chain(number, 1), 2), lease.Release(t.Context())); err != nil {
 			t.Error(err)
@@ -155,9 +156,9 @@ func TestNamesAreNotKept(t *testing.T) {
 	}
 }
 
-func TestStreamedFetchIsCutToItsMemory(t *testing.T) {
+func TestStreamedFetchIsLimitedByBudget(t *testing.T) {
 	n := startTestNode(t)
-	cfg := faces(n)[true]
+	cfg := clientConfigs(n)[true]
 	cfg.PrivateBytes = 3 * (16<<10 + 4096)
 	c := open(t, cfg)
 	ns := register(t, c)
@@ -169,7 +170,7 @@ func TestStreamedFetchIsCutToItsMemory(t *testing.T) {
 	}
 	second := fetch(t, c, ns, names)
 	if second.ID != 0 || second.Usable != 0 {
-		t.Errorf("beyond the bound: %d blocks", second.Usable)
+		t.Errorf("over budget: %d blocks", second.Usable)
 	}
 	if err := errors.Join(readAll(first, names, 2), first.Release(t.Context()), second.Release(t.Context())); err != nil {
 		t.Error(err)
@@ -187,7 +188,7 @@ func TestStreamedWindow(t *testing.T) {
 	namespace := testNamespace()
 	namespace.Layout.Attention = "hybrid"
 	namespace.Layout.Parts[1].LastBlocks = 2
-	for streamed, cfg := range faces(n) {
+	for streamed, cfg := range clientConfigs(n) {
 		c := open(t, cfg)
 		ns, err := c.RegisterNamespace(t.Context(), namespace)
 		if err != nil {
@@ -210,9 +211,9 @@ func TestStreamedWindow(t *testing.T) {
 	}
 }
 
-func TestStreamedAnswersAreChecked(t *testing.T) {
+func TestStreamedResponsesAreValidated(t *testing.T) {
 	n := startTestNode(t)
-	c := open(t, faces(n)[true])
+	c := open(t, clientConfigs(n)[true])
 	ns := register(t, c)
 	names := chain(1, 4)
 	write(t, c, ns, names)
@@ -224,7 +225,7 @@ func TestStreamedAnswersAreChecked(t *testing.T) {
 		n.mu.Lock()
 		n.mangle = mangle
 		n.mu.Unlock()
-		if _, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Names: names}); !errors.Is(err, paging.ErrInvalid) {
+		if _, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: names}); !errors.Is(err, paging.ErrInvalid) {
 			t.Errorf("%s: %v", what, err)
 		}
 	}
@@ -233,52 +234,52 @@ func TestStreamedAnswersAreChecked(t *testing.T) {
 	}
 }
 
-func TestStreamedClientOverARestart(t *testing.T) {
+func TestRemoteClientSurvivesRestart(t *testing.T) {
 	n := startTestNode(t)
-	c := open(t, faces(n)[true])
+	c := open(t, clientConfigs(n)[true])
 	ns := register(t, c)
 	names := chain(1, 4)
 	write(t, c, ns, names)
 	lease := fetch(t, c, ns, names)
 	n.stop()
-	eventually(t, "calls without a node", func() bool {
-		_, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Names: names})
+	testutil.Eventually(t, "calls without a node", func() bool {
+		_, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: names})
 		return errors.Is(err, paging.ErrUnavailable)
 	})
 	if err := errors.Join(readAll(lease, names, 2), lease.Release(t.Context())); err != nil {
 		t.Errorf("private copies after the node's end: %v", err)
 	}
 	n.start(t)
-	eventually(t, "calls after the node is back", func() bool { return tryWrite(t.Context(), c, ns, names) == nil })
+	testutil.Eventually(t, "calls after the node is back", func() bool { return tryWrite(t.Context(), c, ns, names) == nil })
 }
 
 func TestStreamedFetchEndsWithItsContext(t *testing.T) {
 	n := startTestNode(t)
-	c := open(t, faces(n)[true])
+	c := open(t, clientConfigs(n)[true])
 	ns := register(t, c)
 	write(t, c, ns, chain(1, 4))
 	n.frozen.close()
 	defer n.frozen.open()
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
-	if _, err := c.Fetch(ctx, client.FetchRequest{Namespace: ns, Names: chain(1, 4)}); !errors.Is(err, context.Canceled) {
+	if _, err := c.Fetch(ctx, client.FetchRequest{Namespace: ns, Hashes: chain(1, 4)}); !errors.Is(err, context.Canceled) {
 		t.Errorf("got %v", err)
 	}
 }
 
-// Streams that run at the same time have connections of their own, as many as there are.
-func TestStreamsTakeTurnsOnConnections(t *testing.T) {
+// Concurrent streams are spread over both connections.
+func TestStreamsUseBothLanes(t *testing.T) {
 	n := startTestNode(t)
-	c := open(t, faces(n)[true])
+	c := open(t, clientConfigs(n)[true])
 	ns := register(t, c)
 	names := chain(1, 4)
 	write(t, c, ns, names)
 	const streams = 4
-	var all sync.WaitGroup // have begun
+	var all sync.WaitGroup // done once all streams have started
 	all.Add(streams)
 	var mu sync.Mutex
 	from := map[string]int{}
-	n.reading = func(ctx context.Context) {
+	n.onRead = func(ctx context.Context) {
 		p, _ := peer.FromContext(ctx)
 		mu.Lock()
 		from[p.Addr.String()]++
@@ -289,7 +290,7 @@ func TestStreamsTakeTurnsOnConnections(t *testing.T) {
 	var fetches sync.WaitGroup
 	for range streams {
 		fetches.Go(func() {
-			lease, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Names: names})
+			lease, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: names})
 			if err == nil {
 				err = errors.Join(readAll(lease, names, 2), lease.Release(t.Context()))
 			}
@@ -304,31 +305,31 @@ func TestStreamsTakeTurnsOnConnections(t *testing.T) {
 	}
 }
 
-// A client that Config.Token does not let in hears so at Open.
-func TestTokenNeedsTLSFarAway(t *testing.T) {
+// Open refuses to send a token to a remote address in plaintext.
+func TestRemoteTokenRequiresTLS(t *testing.T) {
 	_, err := client.Open(t.Context(), client.Config{Address: "192.0.2.1:7440", Token: "secret"})
 	if !errors.Is(err, paging.ErrInvalid) {
 		t.Errorf("a token in the clear: %v", err)
 	}
 }
 
-// spoilingPool overwrites what it gets back: who still reads it reads garbage.
-type spoilingPool struct{}
+// poisoningPool overwrites returned buffers, to expose use after free.
+type poisoningPool struct{}
 
-func (spoilingPool) Get(length int) *[]byte {
+func (poisoningPool) Get(length int) *[]byte {
 	b := make([]byte, length)
 	return &b
 }
 
-func (spoilingPool) Put(b *[]byte) {
+func (poisoningPool) Put(b *[]byte) {
 	for i := range *b {
 		(*b)[i] = 0xdb
 	}
 }
 
-func TestManyStreamsOverAPoolThatSpoils(t *testing.T) {
+func TestStreamsDoNotUseFreedFrames(t *testing.T) {
 	n := startDaemon(t, func(cfg *config.Config) { cfg.Listen = "127.0.0.1:0" })
-	c := open(t, client.WithPool(daemonFaces(n)[true], spoilingPool{}))
+	c := open(t, client.WithPool(daemonConfigs(n)[true], poisoningPool{}))
 	ns := register(t, c)
 	const chains, length = 8, 10
 	for i := range chains {
@@ -338,7 +339,7 @@ func TestManyStreamsOverAPoolThatSpoils(t *testing.T) {
 	for i := range 64 {
 		streams.Go(func() {
 			names := chain(i%chains, length)
-			lease, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Names: names})
+			lease, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: names})
 			if err != nil {
 				t.Error(err)
 				return

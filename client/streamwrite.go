@@ -15,67 +15,64 @@ import (
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
-// ownPages is the memory of a reservation whose pages will be streamed.
-type ownPages struct {
-	id    paging.NamespaceID
-	names []paging.BlockHash // of the request
-	first int                // position of the first name
-	pages [][]byte           // rows × parts; nil where the part has no page
-	parts []int              // the parts, rising
-	bytes int64
+// stagedPages buffers a streamed reservation's pages until they are committed.
+type stagedPages struct {
+	id     paging.NamespaceID
+	hashes []paging.BlockHash // all hashes of the request
+	first  int                // chain position of hashes[0]
+	pages  [][]byte           // rows × parts; nil where the part has no page
+	parts  []int              // part numbers in ascending order
+	bytes  int64
 }
 
-// reserveOwn is Reserve for a client that is not co-located: the room is in this
-// process, up to Config.StagingBytes for all its reservations. What the node has
-// already is not asked for again, where Lookup can tell.
-func (l *link) reserveOwn(ctx context.Context, r *ReserveRequest) (*Reservation, error) {
+// reserve allocates private buffers, within Config.StagingBytes for all reservations together.
+func (l *streamPlane) reserve(ctx context.Context, a *Reservation, r *ReserveRequest, _ []byte) error {
 	c := l.client
 	ns := c.namespace(r.Namespace)
 	if ns == nil {
-		return nil, fmt.Errorf("reserve: namespace %s was not registered by this client: %w", r.Namespace.Short(), paging.ErrUnknownNamespace)
+		return fmt.Errorf("reserve: namespace %s was not registered by this client: %w", r.Namespace.Short(), paging.ErrUnknownNamespace)
 	}
 	parts := r.Parts
 	if parts == 0 {
 		parts = ns.Layout.PartsOfRanks(c.cfg.Ranks)
 	}
 	if !ns.Layout.AllParts().Contains(parts) || parts == 0 {
-		return nil, fmt.Errorf("reserve: part set %#x of a layout of %d parts: %w", uint64(parts), len(ns.pageBytes), paging.ErrInvalid)
+		return fmt.Errorf("reserve: invalid part set %#x for a layout of %d parts: %w", uint64(parts), len(ns.pageBytes), paging.ErrInvalid)
 	}
-	a := &Reservation{Outcomes: make([]Outcome, len(r.Names)), Parts: parts, link: l, cols: parts.Len()}
+	a.Outcomes, a.Parts, a.cols = make([]Outcome, len(r.Hashes)), parts, parts.Len()
 	if err := l.markExisting(ctx, r, ns, a); err != nil {
-		return nil, err
+		return err
 	}
-	own := &ownPages{id: r.Namespace, names: slices.Clone(r.Names), first: r.First}
-	for part := range ns.pageBytes {
-		if parts.Has(part) {
-			own.parts = append(own.parts, part)
-		}
+	staged := &stagedPages{id: r.Namespace, hashes: slices.Clone(r.Hashes), first: r.First}
+	for _, part := range parts.All() {
+		staged.parts = append(staged.parts, part)
 	}
-	seen := make(map[paging.BlockHash]struct{}, len(r.Names))
-	for i, name := range r.Names {
-		if _, twice := seen[name]; twice {
+	// Grant the remaining blocks in order until the staging budget runs out.
+	seen := make(map[paging.BlockHash]struct{}, len(r.Hashes))
+	for i, hash := range r.Hashes {
+		if _, twice := seen[hash]; twice {
 			a.Outcomes[i] = OutcomeRepeated
 		}
-		seen[name] = struct{}{}
+		seen[hash] = struct{}{}
 		if a.Outcomes[i] != OutcomeNotReached {
 			continue
 		}
-		count, bytes := ns.fit(1, r.First+i, parts, &c.staged, c.cfg.StagingBytes)
+		count, bytes := ns.chargeBudget(1, r.First+i, parts, &c.stagedBytes, c.cfg.StagingBytes)
 		if count == 0 {
 			a.Outcomes[i] = OutcomeStagingFull
 			break
 		}
 		a.Outcomes[i] = OutcomeGranted
 		a.blocks = append(a.blocks, i)
-		own.bytes += bytes
-		own.grant(ns, r.First+i)
+		staged.bytes += bytes
+		staged.grant(ns, r.First+i)
 	}
-	a.own = own
-	return a, a.begin(nil)
+	a.staged = staged
+	return a.activate()
 }
 
-// grant adds a row: memory for each part that has a page at this position.
-func (o *ownPages) grant(ns *namespace, position int) {
+// grant allocates the pages of one more row.
+func (o *stagedPages) grant(ns *namespace, position int) {
 	for _, part := range o.parts {
 		var page []byte
 		if ns.Layout.PagesAt(position, paging.PartSet(0).With(part)) != 0 {
@@ -85,16 +82,17 @@ func (o *ownPages) grant(ns *namespace, position int) {
 	}
 }
 
-// markExisting marks the blocks that the node has. Lookup tells that for certain
-// only where each block has a page of each part, and not whether it is on disk; elsewhere
-// the node's answer to WritePages does.
-func (l *link) markExisting(ctx context.Context, r *ReserveRequest, ns *namespace, a *Reservation) error {
+// markExisting marks blocks that the node already has, to avoid sending them.
+//
+// A lookup is conclusive only if every block has a page of every part, and it does not report
+// durability. In other cases the commit detects duplicates.
+func (l *streamPlane) markExisting(ctx context.Context, r *ReserveRequest, ns *namespace, a *Reservation) error {
 	for part := range ns.Layout.Parts {
 		if p := &ns.Layout.Parts[part]; r.Durable || a.Parts.Has(part) && (p.BlocksPerPage > 1 || p.LastBlocks > 0) {
 			return nil
 		}
 	}
-	prefix, err := l.client.Lookup(ctx, r.Namespace, r.Names, a.Parts)
+	prefix, err := l.client.Lookup(ctx, r.Namespace, r.Hashes, a.Parts)
 	if err != nil {
 		return fmt.Errorf("reserve: %w", err)
 	}
@@ -106,16 +104,15 @@ func (l *link) markExisting(ctx context.Context, r *ReserveRequest, ns *namespac
 	return nil
 }
 
-// writePages streams the pages of rows, a call for each run of consecutive
-// blocks, and returns an outcome per row.
-func (a *Reservation) writePages(ctx context.Context, rows []int, durable bool, retention *kvtierv1.Retention) ([]byte, error) {
+// commit sends each run of consecutive blocks in its own WritePages call.
+func (l *streamPlane) commit(ctx context.Context, a *Reservation, rows []int, _ *CommitOptions, req *kvtierv1.CommitRequest) ([]byte, error) {
 	var outcomes []byte
 	for from := 0; from < len(rows); {
 		to := from + 1
 		for to < len(rows) && a.blocks[rows[to]] == a.blocks[rows[to-1]]+1 {
 			to++
 		}
-		got, err := a.writeRun(ctx, rows[from:to], durable, retention)
+		got, err := l.writeRun(ctx, a, rows[from:to], req.GetDurable(), req.GetRetention())
 		if err != nil {
 			return nil, fmt.Errorf("commit: %w", err)
 		}
@@ -128,63 +125,76 @@ func (a *Reservation) writePages(ctx context.Context, rows []int, durable bool, 
 	return outcomes, nil
 }
 
-func (a *Reservation) writeRun(ctx context.Context, rows []int, durable bool, retention *kvtierv1.Retention) ([]byte, error) {
-	l, own := a.link, a.own
+func (l *streamPlane) writeRun(ctx context.Context, a *Reservation, rows []int, durable bool, retention *kvtierv1.Retention) ([]byte, error) {
+	staged := a.staged
 	first := a.blocks[rows[0]]
-	packed, err := pack(own.names[first : first+len(rows)])
+	packed, err := packHashes(staged.hashes[first : first+len(rows)])
 	if err != nil {
 		return nil, err
 	}
 	limit := l.client.cfg.CallTimeout
-	if until, ok := ctx.Deadline(); ok && durable { // the disk has the time that the caller gives it
-		limit = max(limit, time.Until(until))
+	// A durable commit is idle while the disk flushes, so allow it the caller's whole deadline.
+	if deadline, ok := ctx.Deadline(); ok && durable {
+		limit = max(limit, time.Until(deadline))
 	}
-	s, bounded := l.pageStream(ctx, limit)
-	defer s.close()
-	s.carry()
-	stream, err := s.lane.pages.WritePages(bounded, pageCall)
+
+	lane := l.acquireLane()
+	defer l.releaseLane(lane)
+	s, streamCtx := l.StartTransfer(ctx, limit)
+	defer s.Close()
+	s.MarkActive()
+	stream, err := lane.pages.WritePages(streamCtx, CallOption)
 	if err != nil {
-		return nil, s.err(ctx, err)
+		return nil, s.Err(ctx, err)
 	}
 	header := &kvtierv1.WritePagesHeader{
-		NamespaceId: own.id[:], BlockHashes: packed, FirstBlock: uint32(own.first + first),
+		NamespaceId: staged.id[:], BlockHashes: packed, FirstBlock: uint32(staged.first + first),
 		Parts: uint64(a.Parts), Durable: durable, Retention: retention,
 	}
 	err = stream.Send(&kvtierv1.WritePagesRequest{Message: &kvtierv1.WritePagesRequest_Header{Header: header}})
 	for i := 0; err == nil && i < len(rows); i++ {
-		err = a.sendRow(s, stream, rows[i], i)
+		err = l.sendRow(s, stream, a, rows[i], i)
 	}
 	if err != nil && !errors.Is(err, io.EOF) {
-		return nil, s.err(ctx, err)
+		return nil, s.Err(ctx, err)
 	}
-	resp, err := stream.CloseAndRecv() // tells why, if Send met the end of the stream
+	resp, err := stream.CloseAndRecv() // returns the real error if Send returned io.EOF
 	if err != nil {
-		return nil, s.err(ctx, err)
+		return nil, s.Err(ctx, err)
 	}
-	s.came()
+	s.Received()
 	return resp.GetOutcomes(), nil
 }
 
-// sendRow sends the pages of one row, which is the block'th of the call.
-func (a *Reservation) sendRow(s *pageStream, stream grpc.ClientStream, row, block int) error {
-	for col, part := range a.own.parts {
-		page := a.own.pages[row*a.cols+col]
+// sendRow sends the pages of a row. block is its index within the call.
+func (l *streamPlane) sendRow(s *Transfer, stream grpc.ClientStream, a *Reservation, row, block int) error {
+	for col, part := range a.staged.parts {
+		page := a.staged.pages[row*a.cols+col]
 		if page == nil {
 			continue
 		}
-		sum := paging.Checksum(page)
-		for offset := 0; offset < len(page); offset += kvstatus.MaxChunkBytes {
-			out := &outgoing{
-				Chunk: kvstatus.Chunk{Block: block, Part: part, Offset: uint64(offset), PageBytes: uint64(len(page)), Sum: sum},
-				data:  page[offset:min(offset+kvstatus.MaxChunkBytes, len(page))],
-			}
-			out.Bytes = uint64(len(out.data))
-			if err := stream.SendMsg(out); err != nil {
-				return err
-			}
-			s.sent()
+		if err := SendPage(s, stream, block, part, page); err != nil {
+			return err
 		}
-		a.link.client.counts.streamed.Add(int64(len(page)))
+		l.client.counts.streamed.Add(int64(len(page)))
+	}
+	return nil
+}
+
+// SendPage sends a page in chunks on a WritePages stream opened with CallOption. The page must not
+// change until the call ends.
+func SendPage(s *Transfer, stream grpc.ClientStream, block, part int, page []byte) error {
+	sum := paging.Checksum(page)
+	for offset := 0; offset < len(page); offset += kvstatus.MaxChunkBytes {
+		out := &outgoingChunk{
+			Chunk: kvstatus.Chunk{Block: block, Part: part, Offset: uint64(offset), PageBytes: uint64(len(page)), Sum: sum},
+			data:  page[offset:min(offset+kvstatus.MaxChunkBytes, len(page))],
+		}
+		out.Bytes = uint64(len(out.data))
+		if err := stream.SendMsg(out); err != nil {
+			return err
+		}
+		s.Sent()
 	}
 	return nil
 }

@@ -11,167 +11,179 @@ import (
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
-// restTicks without a call put the watch to rest: an idle engine costs nothing.
-const restTicks = 128
+// idleTicks is the number of ticks without a call after which the watchdog sleeps.
+const idleTicks = 128
 
-// minRenew bounds the pace of renewals where the node grants very short leases.
-const minRenew = 50 * time.Millisecond
+// minRenewInterval limits the renewal rate for very short leases.
+const minRenewInterval = 50 * time.Millisecond
 
-// watch is the clock of a link: while calls are made it ticks, detects a silent
-// node and fails calls whose deadline passed; at rest it only wakes to renew
-// leases. A timer per call would cost more than the call.
-func (l *link) watch() {
-	interval := l.stall / (stallTicks + 1)
-	st := stall{interval: interval}
-	timer := time.NewTimer(l.sleep(time.Now(), interval))
+// watchdog drives the circuit breaker and expires calls on the Attach stream. One shared timer is used
+// because a timer per call would cost more than a cache hit.
+func (l *Conn) watchdog() {
+	interval := l.stallTimeout / (stallTicks + 1)
+	breaker := circuitBreaker{interval: interval}
+	timer := time.NewTimer(interval)
 	defer timer.Stop()
-	idle, begun := 0, uint64(0)
+	idle, started := 0, uint64(0)
 	for {
 		select {
-		case <-l.ctx.Done():
+		case <-l.Ctx.Done():
 			return
-		case <-l.nudge:
+		case <-l.wakeup:
 		case <-timer.C:
 		}
 		now := time.Now()
-		if b := l.begun.Load(); b != begun || l.inFlight() > 0 {
-			begun, idle = b, 0
+		if b := l.callsStarted.Load(); b != started || l.inFlight() > 0 {
+			started, idle = b, 0
 		} else {
 			idle++
 		}
-		l.tick(&st, now)
+		l.tick(&breaker, now)
 		wait := interval
-		if idle >= restTicks && !st.open {
-			l.resting.Store(true)
-			if l.begun.Load() == begun {
-				st.pause()
+		if idle >= idleTicks && !breaker.open {
+			// Set the flag before rechecking the counter, so that a racing call is not missed.
+			l.idle.Store(true)
+			if l.callsStarted.Load() == started {
+				breaker.pause()
 				wait = time.Hour
 			} else {
-				l.resting.Store(false)
+				l.idle.Store(false)
 			}
 		}
-		timer.Reset(l.sleep(now, wait))
+		timer.Reset(wait)
 	}
 }
 
-func (l *link) inFlight() int {
-	n := int(l.asked.Load())
-	if l.mux != nil {
-		n += l.mux.waiting()
+// inFlight returns the number of responses that the node owes.
+func (l *Conn) inFlight() int {
+	n := int(l.activeRPCs.Load())
+	if l.Mux != nil {
+		n += l.Mux.pendingCount()
 	}
-	if l.doubted() {
+	if l.responseRequired() {
 		n++
 	}
 	return n
 }
 
-// doubt is told that a stream of pages stood still. Whatever else is on its way, a sign
-// of life is due from here on.
-func (l *link) doubt() {
-	l.owed.Store(l.heard.Load() + 1)
-	l.called()
+// requireResponse arms the breaker after a page stream stalled, even if other transfers are running.
+func (l *Conn) requireResponse() {
+	l.wantResponses.Store(l.responses.Load() + 1)
+	l.recordCall()
 }
 
-func (l *link) doubted() bool { return l.heard.Load() < l.owed.Load() }
+func (l *Conn) responseRequired() bool { return l.responses.Load() < l.wantResponses.Load() }
 
-func (l *link) tick(st *stall, now time.Time) {
+func (l *Conn) tick(breaker *circuitBreaker, now time.Time) {
 	due := l.inFlight()
-	if l.carrying.Load() > 0 && !l.doubted() {
-		due = 0 // on a slow connection answers wait behind pages
+	if l.transfers.Load() > 0 && !l.responseRequired() {
+		due = 0 // on a slow network, responses queue behind page data
 	}
-	switch st.tick(now, due, l.heard.Load()) {
-	case ping:
+	switch breaker.tick(now, due, l.responses.Load()) {
+	case actionPing:
 		l.ping()
-	case trip:
-		l.open()
-	case mend:
-		l.mend()
+	case actionTrip:
+		l.tripBreaker()
+	case actionReset:
+		l.resetBreaker()
 	}
-	if st.open && l.mux == nil {
-		l.ping() // a stream needs one ping only: it is answered when the node is back
+	if breaker.open && l.Mux == nil {
+		l.ping() // unary pings expire, unlike a ping queued on the Attach stream
 	}
-	if l.mux != nil {
-		l.mux.sweep(now)
-		l.renewLeases(now)
+	if l.Mux != nil {
+		l.Mux.expireCalls(now)
 	}
 }
 
-// begin counts a call as in flight, until the caller takes it from asked. What it
-// returns ends when the breaker opens, and the call with it.
-func (l *link) begin() (tripped context.Context) {
-	l.asked.Add(1)
-	l.called()
+// beginRPC counts an RPC as in flight and returns a context that ends when the breaker opens. The
+// caller must decrement activeRPCs.
+func (l *Conn) beginRPC() (tripped context.Context) {
+	l.activeRPCs.Add(1)
+	l.recordCall()
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	return l.tripped
+	return l.breakerCtx
 }
 
-// called notes the begin of a call and wakes a resting watch.
-func (l *link) called() {
-	l.begun.Add(1)
-	if l.resting.Load() && l.resting.CompareAndSwap(true, false) {
+// recordCall counts a new call and wakes the watchdog if it is idle.
+func (l *Conn) recordCall() {
+	l.callsStarted.Add(1)
+	if l.idle.Load() && l.idle.CompareAndSwap(true, false) {
 		l.wake()
 	}
 }
 
-// ping asks the node for a sign of life, unless it is being asked already.
-func (l *link) ping() {
-	if l.mux != nil {
-		l.mux.post(func(o *outbox) { o.pings = 1 })
+// ping sends an empty Renew request as a liveness probe, unless one is pending.
+func (l *Conn) ping() {
+	if l.Mux != nil {
+		l.Mux.Post(func(o *Outbox) { o.pings = 1 })
 		return
 	}
 	if !l.pinging.CompareAndSwap(false, true) {
 		return
 	}
-	l.routines.Go(func() { // owner: link; exits with its answer or ctx; bound: 1
+	l.routines.Go(func() {
 		defer l.pinging.Store(false)
-		ctx, cancel := context.WithTimeout(l.ctx, l.client.cfg.CallTimeout)
+		ctx, cancel := context.WithTimeout(l.Ctx, l.opts.CallTimeout)
 		defer cancel()
-		if _, err := l.pages.Renew(ctx, &kvtierv1.RenewRequest{}, grpc.WaitForReady(true)); answered(err) {
-			l.heard.Add(1)
+		if _, err := l.Pages.Renew(ctx, &kvtierv1.RenewRequest{}, grpc.WaitForReady(true)); Responded(err) {
+			l.responses.Add(1)
 		}
 	})
 }
 
-// open opens the breaker: what waits fails, what comes fails at once.
-func (l *link) open() {
-	err := fmt.Errorf("node silent for %v: %w", l.stall.Round(time.Millisecond), paging.ErrUnavailable)
-	l.silent.Store(true)
-	l.client.counts.stalls.Add(1)
-	l.client.log.Warn("node does not answer: calls fail until it is heard again")
+// tripBreaker fails all pending calls and makes new ones fail immediately.
+func (l *Conn) tripBreaker() {
+	err := fmt.Errorf("node silent for %v: %w", l.stallTimeout.Round(time.Millisecond), paging.ErrUnavailable)
+	l.breakerOpen.Store(true)
+	l.opts.OnTrip()
+	l.opts.Log.Warn("node is not responding; calls fail until it recovers")
 	l.mu.Lock()
-	trip := l.trip
+	trip := l.cancelBreaker
 	l.mu.Unlock()
 	trip(err)
-	if l.mux != nil {
-		l.mux.failAll(err, false)
+	if l.Mux != nil {
+		l.Mux.failAll(err, false)
 	}
 }
 
-func (l *link) mend() {
+func (l *Conn) resetBreaker() {
 	l.mu.Lock()
-	l.tripped, l.trip = context.WithCancelCause(l.ctx)
+	l.breakerCtx, l.cancelBreaker = context.WithCancelCause(l.Ctx)
 	l.mu.Unlock()
-	l.silent.Store(false)
-	l.client.stir()
-	l.client.log.Info("node answers again")
+	l.breakerOpen.Store(false)
+	l.opts.OnReset()
+	l.opts.Log.Info("node is responding again")
 }
 
-// sleep shortens wait to the next renewal and notes when the watch wakes, so
-// that register nudges it for a lease that is due earlier.
-func (l *link) sleep(now time.Time, wait time.Duration) time.Duration {
+// renewLoop renews leases as they become due, until ctx ends.
+func (l *leaseTable) renewLoop(ctx context.Context) {
+	for {
+		var due <-chan time.Time
+		if next := l.nextRenewal(); !next.IsZero() {
+			due = time.After(time.Until(next))
+		}
+
+		select {
+		case <-ctx.Done():
+			return
+		case <-l.wakeup:
+		case <-due:
+			l.renewDueLeases(time.Now())
+		}
+	}
+}
+
+// nextRenewal returns when the next lease is due, or the zero time if none is.
+func (l *leaseTable) nextRenewal() time.Time {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	if !l.renewDue.IsZero() {
-		wait = min(wait, max(l.renewDue.Sub(now), 0))
-	}
-	l.wakeAt = now.Add(wait)
-	return wait
+	return l.renewDue
 }
 
-// renewLeases extends the leases that are half way to their deadline, one
-// message per time to live. Beyond MaxHold a lease is left to its deadline.
-func (l *link) renewLeases(now time.Time) {
+// renewDueLeases renews leases that have used half of their TTL, with one message per TTL. A lease
+// held for longer than maxHold is left to expire.
+func (l *leaseTable) renewDueLeases(now time.Time) {
 	l.mu.Lock()
 	if l.renewDue.IsZero() || now.Before(l.renewDue) {
 		l.mu.Unlock()
@@ -180,12 +192,12 @@ func (l *link) renewLeases(now time.Time) {
 	l.renewDue = time.Time{}
 	due := map[time.Duration][]uint64{}
 	for id, lease := range l.leases {
-		if lease.renewAt.After(lease.heldUntil) || lease.state.Load()&stateEnded != 0 {
+		if lease.renewAt.After(lease.renewUntil) || lease.state.Load()&stateEnded != 0 {
 			continue
 		}
 		if !lease.renewAt.After(now) {
 			due[lease.TTL] = append(due[lease.TTL], id)
-			lease.renewAt = now.Add(max(lease.TTL/2, minRenew))
+			lease.renewAt = now.Add(max(lease.TTL/2, minRenewInterval))
 		}
 		if l.renewDue.IsZero() || lease.renewAt.Before(l.renewDue) {
 			l.renewDue = lease.renewAt
@@ -193,7 +205,7 @@ func (l *link) renewLeases(now time.Time) {
 	}
 	l.mu.Unlock()
 	for ttl, ids := range due {
-		l.client.counts.renewed.Add(int64(len(ids)))
-		l.mux.post(func(o *outbox) { o.renewals = append(o.renewals, renewal{ttl, ids}) })
+		l.counts.renewed.Add(int64(len(ids)))
+		l.mux.Post(func(o *Outbox) { o.Renewals = append(o.Renewals, Renewal{TTL: ttl, LeaseIDs: ids}) })
 	}
 }

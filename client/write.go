@@ -3,7 +3,6 @@ package client
 import (
 	"context"
 	"crypto/rand"
-	"encoding/binary"
 	"errors"
 	"fmt"
 	"sync"
@@ -14,72 +13,72 @@ import (
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
-// ReserveRequest asks for room to write blocks.
+// ReserveRequest selects the blocks to write.
 type ReserveRequest struct {
 	Namespace paging.NamespaceID
-	Names     []paging.BlockHash // in chain order
-	First     int                // position of the first name in its chain
-	Parts     paging.PartSet     // parts that this writer brings; 0: those of Config.Ranks
-	TTL       time.Duration      // after it the reservation cannot be committed any more; 0: 60 s, at most 10 min
-	Timeout   time.Duration      // time that the node may take to make room; 0: 1 s
-	// Durable says that the pages will be committed with CommitOptions.Durable: a block that
-	// is stored already is OutcomeExists only if it is on disk, for which the node takes up
-	// to Timeout, else OutcomeNotDurable. WriteBlocks sets it.
+	Hashes    []paging.BlockHash // in chain order
+	First     int                // chain position of Hashes[0]
+	Parts     paging.PartSet     // parts to write; 0 means those of Config.Ranks
+	TTL       time.Duration      // time allowed until the commit; default 60 s, maximum 10 min
+	Timeout   time.Duration      // time that the node may spend freeing space; default 1 s
+	// Durable announces a durable commit. A stored block is then OutcomeExists only if it reaches
+	// the disk within Timeout, and OutcomeNotDurable otherwise. WriteBlocks copies it from
+	// CommitOptions.
 	Durable bool
-	// Tier is where the pages are written: TierNone or TierRAM is staging, TierHBM
-	// the working pages on the device (Config.WorkingBytes).
+	// Tier selects the staging area: host memory by default, or device staging for TierHBM (see
+	// Config.DeviceStagingBytes).
 	Tier Tier
-	// Region holds the pages already, in these of its blocks, one per name; the
-	// Reservation has no memory to fill. nil: they are to be written.
+	// Region, if set, already contains the pages, at one entry of Blocks per hash. The reservation
+	// then has no memory to fill.
 	Region *Region
 	Blocks []int
 }
 
-// CommitOptions says what to commit and how.
+// CommitOptions configures a commit. The fences are optional.
 type CommitOptions struct {
-	Rows      []int      // rows of the reservation; nil: all that are open
-	Durable   bool       // answer only when the pages are on disk
-	Retention *Retention // of the new blocks; nil: the namespace's default
-	// Wait is the fence behind the work that writes the pages: if it is not reached in
-	// time, ErrExpired, and the rows stay open. nil: they are written.
+	Rows      []int      // nil means all open rows
+	Durable   bool       // wait until the pages are on disk
+	Retention *Retention // nil uses the namespace's default
+	// Wait delays the commit until the device has written the pages. If it times out, Commit
+	// returns ErrExpired and the rows stay open.
 	Wait *Fence
-	// Signal is raised when the node reads the pages no more, whatever came of the call.
-	// nil: none.
+	// Signal is raised when the node has stopped reading the pages, even on failure.
 	Signal *Fence
-	// Unless takes the pages back: once it is reached they may change, also before the
-	// answer, and what the node has not read by then is OutcomeNotReached. nil: they stay
-	// as they are until the answer.
+	// Unless cancels the commit. Once it is reached the pages may be overwritten, and rows that the
+	// node had not finished reading are OutcomeNotReached. Without it, the pages must not change
+	// until Commit returns.
 	Unless *Fence
 }
 
-// Reservation is room for some blocks, to be filled and committed: row by row or all
-// at once, by any goroutine, each row by one. It ends with the commit of its
-// last row or with Abort, which may always be deferred: after that it does
-// nothing. The memory that Page returned is not to be touched once its row was
-// handed to Commit, or after Abort: it is given to other blocks.
+// Reservation is writable memory for blocks, to be filled and committed all at once or row by row.
+// Different goroutines may work on different rows. It ends when its last row is committed or on
+// Abort, which is always safe to defer.
+//
+// Do not touch the memory from Page after its row was passed to Commit, or after Abort: it is
+// reused for other blocks.
 type Reservation struct {
-	// Outcomes has one entry per block of the request: OutcomeGranted for those
-	// that have a row here, else why there is none.
+	// Outcomes has one entry per requested block. Each OutcomeGranted block has a row.
 	Outcomes []Outcome
-	// InFlightFor is the time after which blocks with OutcomeInFlight are decided.
+	// InFlightFor is the time until the other writers of OutcomeInFlight blocks finish or expire.
 	InFlightFor time.Duration
-	// Parts that each row has pages of.
+	// Parts is the set of parts to fill.
 	Parts paging.PartSet
 
 	link   *link
+	counts *counts
 	token  []byte
-	blocks []int // of each row: index in the request
+	blocks []int // each row's index in the request
 	cols   int
-	slots  []byte     // packed references: rows × cols
-	maps   []*mapping // the staging memory, held
-	own    *ownPages  // instead of both, when streamed
+	slots  []byte       // packed references: rows × cols
+	maps   []*Mapping   // referenced staging memory
+	staged *stagedPages // replaces slots and maps in a streamed reservation
 
-	mu    sync.Mutex
-	open  []bool // rows not committed yet
-	left  int
-	state reservationState
-	busy  int  // commits in flight
-	late  bool // a row had expired: only Abort ends the reservation
+	mu         sync.Mutex
+	open       []bool // rows not committed yet
+	remaining  int
+	state      reservationState
+	busy       int  // commits in flight
+	needsAbort bool // a row expired or failed, so only Abort ends the reservation
 }
 
 type reservationState uint8
@@ -90,68 +89,79 @@ const (
 	reservationOrphaned                  // its attachment is gone
 )
 
-// Reserve asks for staging for a leading part of the blocks and sets aside their
-// destination, so that Commit cannot fail for room. Blocks without a row are
-// told by Outcomes; if none has a row the reservation is over already. The caller
-// ends the reservation.
+// Reserve allocates staging memory for as many leading blocks as fit. A local node also reserves
+// their final location, so that Commit cannot run out of space. Outcomes explains the blocks that
+// were not granted. The caller must commit or abort the reservation unless it has no rows.
 func (c *Client) Reserve(ctx context.Context, r ReserveRequest) (*Reservation, error) {
-	packed, err := pack(r.Names)
+	packed, err := packHashes(r.Hashes)
 	if err != nil {
 		return nil, fmt.Errorf("reserve: %w", err)
 	}
-	l, err := c.up()
+	l, err := c.currentLink()
 	if err != nil {
 		return nil, fmt.Errorf("reserve: %w", err)
 	}
-	l.reserves(1)
-	defer l.reserves(-1)
-	if l.mux == nil {
-		return l.reserveOwn(ctx, &r)
+	l.reservations.addReserving(1)
+	defer l.reservations.addReserving(-1)
+
+	a := &Reservation{link: l, counts: &c.counts}
+	if err := l.plane.reserve(ctx, a, &r, packed); err != nil {
+		return nil, err
 	}
-	budget := c.cfg.CallTimeout + r.Timeout
+	return a, nil
+}
+
+// reserve requests slots in the shared staging area.
+func (l *shmPlane) reserve(ctx context.Context, a *Reservation, r *ReserveRequest, packed []byte) error {
+	budget := l.client.cfg.CallTimeout + r.Timeout
 	if r.Timeout == 0 {
 		budget += kvstatus.DefaultReserveTime
 	}
 	req := &kvtierv1.ReserveRequest{
 		Attachment: l.id, NamespaceId: r.Namespace[:], BlockHashes: packed, FirstBlock: uint32(r.First),
-		Parts: uint64(r.Parts), Ttl: span(r.TTL), Timeout: span(r.Timeout),
+		Parts: uint64(r.Parts), Ttl: EncodeDuration(r.TTL), Timeout: EncodeDuration(r.Timeout),
 		Reservation: make([]byte, kvstatus.AttachmentBytes), Tier: kvtierv1.Tier(r.Tier), Durable: r.Durable,
 	}
 	if r.Region != nil {
-		if len(r.Blocks) != len(r.Names) || r.Region.link != l {
-			return nil, fmt.Errorf("reserve: %d blocks of a region for %d names, or a region of an attachment that ended: %w", len(r.Blocks), len(r.Names), paging.ErrInvalid)
+		if len(r.Blocks) != len(r.Hashes) || r.Region.plane != l {
+			return fmt.Errorf("reserve: %d region blocks for %d hashes, or the region's attachment has ended: %w", len(r.Blocks), len(r.Hashes), paging.ErrInvalid)
 		}
-		req.RegionId, req.RegionBlocks = r.Region.ID, packBlocks(r.Blocks)
+		req.RegionId, req.RegionBlocks = r.Region.ID, packIndexes(r.Blocks)
 	}
+	// The client chooses the token, so that it can abort even if the response is lost.
 	_, _ = rand.Read(req.Reservation) // never fails
 	var resp *kvtierv1.ReserveResponse
 	lost := false
-	err = l.unary(ctx, "reserve", budget, func(ctx context.Context) (err error) {
-		resp, err = l.pages.Reserve(ctx, req)
-		lost = !answered(err)
+	err := l.Unary(ctx, "reserve", budget, func(ctx context.Context) (err error) {
+		resp, err = l.Pages.Reserve(ctx, req)
+		lost = !Responded(err)
 		return err
 	})
 	if err != nil && lost {
-		l.abandonReservation(req.GetReservation())
+		l.abandonReservation(a, req.GetReservation())
 	}
 	if err != nil {
-		return nil, err
+		return err
 	}
-	a := &Reservation{
-		Outcomes: octets[Outcome](resp.GetOutcomes()), InFlightFor: resp.GetInFlightFor().AsDuration(),
-		Parts: paging.PartSet(resp.GetParts()), link: l, token: resp.GetReservation(), slots: resp.GetSlots(),
+
+	a.Outcomes = decodeEnums[Outcome](resp.GetOutcomes())
+	a.InFlightFor = resp.GetInFlightFor().AsDuration()
+	a.Parts = paging.PartSet(resp.GetParts())
+	a.token = resp.GetReservation()
+	a.slots = resp.GetSlots()
+	if err := l.acceptReservation(ctx, a, l.client.namespace(r.Namespace), len(r.Hashes)); err != nil {
+		if len(a.token) == kvstatus.AttachmentBytes {
+			_ = l.abort(l.Ctx, a) //nolint:contextcheck // best effort, even if ctx has ended
+		}
+		return fmt.Errorf("reserve: %w", err)
 	}
-	if err := a.accept(ctx, c.namespace(r.Namespace), len(r.Names)); err != nil {
-		a.tellAbort()
-		return nil, fmt.Errorf("reserve: %w", err)
-	}
-	return a, nil
+	return nil
 }
 
-// accept checks what the node granted and puts the reservation on the books.
-func (a *Reservation) accept(ctx context.Context, ns *namespace, names int) error {
-	if len(a.Outcomes) != names {
-		return fmt.Errorf("%d outcomes for %d blocks: %w", len(a.Outcomes), names, paging.ErrInvalid)
+// acceptReservation validates a grant, references its staging memory and activates it.
+func (l *shmPlane) acceptReservation(ctx context.Context, a *Reservation, ns *namespace, requested int) error {
+	if len(a.Outcomes) != requested {
+		return fmt.Errorf("%d outcomes for %d blocks: %w", len(a.Outcomes), requested, paging.ErrInvalid)
 	}
 	for i, o := range a.Outcomes {
 		if o == OutcomeGranted {
@@ -159,57 +169,51 @@ func (a *Reservation) accept(ctx context.Context, ns *namespace, names int) erro
 		}
 	}
 	a.cols = a.Parts.Len()
-	if want := len(a.blocks) * a.cols * paging.SlotBytes; len(a.slots) != want || len(a.blocks) > 0 && (want == 0 || len(a.token) != kvstatus.AttachmentBytes) {
-		return fmt.Errorf("slot table of %d bytes for %d rows of %d parts: %w", len(a.slots), len(a.blocks), a.cols, paging.ErrInvalid)
+	want := len(a.blocks) * a.cols * paging.SlotBytes
+	usable := want > 0 && len(a.token) == kvstatus.AttachmentBytes
+	if len(a.slots) != want || (len(a.blocks) > 0 && !usable) {
+		return fmt.Errorf("malformed slot table: %d bytes for %d rows of %d parts: %w", len(a.slots), len(a.blocks), a.cols, paging.ErrInvalid)
 	}
 	if err := ns.checkLengths(a.slots, a.Parts); err != nil {
 		return err
 	}
-	maps, err := a.link.extents.resolve(ctx, a.slots, true, nil)
+	maps, err := l.extents.Resolve(ctx, a.slots, true, nil)
 	if err != nil {
 		return err
 	}
-	return a.begin(maps)
+	if len(a.blocks) > 0 && !l.extents.Ref(maps) {
+		return l.Err()
+	}
+	a.maps = maps
+	return a.activate()
 }
 
-// begin puts the reservation on the books of its link, holding the staging.
-func (a *Reservation) begin(maps []*mapping) error {
-	a.left = len(a.blocks)
-	if a.left == 0 {
+// activate opens the granted rows and registers the reservation. On failure it frees their memory.
+func (a *Reservation) activate() error {
+	a.remaining = len(a.blocks)
+	if a.remaining == 0 {
 		a.state = reservationEnded
 		return nil
 	}
-	a.open = make([]bool, a.left)
+	a.open = make([]bool, a.remaining)
 	for i := range a.open {
 		a.open[i] = true
 	}
-	l := a.link
-	if l.extents != nil && !l.extents.hold(maps) {
-		return l.cause()
-	}
-	a.maps = maps
-	l.mu.Lock()
-	gone := l.gone
-	if !gone {
-		l.reservations[a] = struct{}{}
-	}
-	l.mu.Unlock()
-	if gone {
-		a.unhold()
-		return l.cause()
+	if !a.link.reservations.add(a) {
+		a.link.plane.freeReservation(a)
+		return a.link.Err()
 	}
 	return nil
 }
 
-// Rows is the number of blocks granted.
+// Rows returns the number of granted blocks.
 func (a *Reservation) Rows() int { return len(a.blocks) }
 
-// Block is the index in the request of the block of a row.
+// Block returns the index in the request of a row's block.
 func (a *Reservation) Block(row int) int { return a.blocks[row] }
 
-// Page is the memory to fill with the page of one part of a row: writable, of
-// exactly the page's length, with unspecified content. nil: the part has no page
-// at this block, or the row or the reservation is over.
+// Page returns the writable, uninitialized memory of a page. It returns nil if the part has no page
+// at this block, or the row was committed or aborted.
 func (a *Reservation) Page(row, part int) []byte {
 	if row < 0 || row >= len(a.blocks) || part < 0 || part >= paging.MaxParts || !a.Parts.Has(part) {
 		return nil
@@ -219,98 +223,101 @@ func (a *Reservation) Page(row, part int) []byte {
 	if a.state == reservationEnded || !a.open[row] {
 		return nil
 	}
-	at := row*a.cols + (a.Parts & paging.AllParts(part)).Len()
-	if a.own != nil {
-		return a.own.pages[at]
+	index := row*a.cols + (a.Parts & paging.AllParts(part)).Len()
+	if a.staged != nil {
+		return a.staged.pages[index]
 	}
-	slot, err := paging.DecodeSlot(a.slots[at*paging.SlotBytes:])
+	slot, err := paging.DecodeSlot(a.slots[index*paging.SlotBytes:])
 	if err != nil || slot.Bytes == 0 {
 		return nil
 	}
 	for _, m := range a.maps {
-		if m.id == slot.Extent {
-			return m.page(slot)
+		if m.ID == slot.Extent {
+			return m.Page(slot)
 		}
 	}
 	return nil
 }
 
-// Slot is the place of the memory of Page, for those who hand it to a device;
-// false: there is none, or it is private.
+// Slot returns the location of a page's memory, for use by a device. It returns false if there is
+// no such page or the reservation is streamed.
 func (a *Reservation) Slot(row, part int) (paging.Slot, bool) {
-	if row < 0 || row >= len(a.blocks) || part < 0 || part >= paging.MaxParts || !a.Parts.Has(part) || a.own != nil {
+	if row < 0 || row >= len(a.blocks) || part < 0 || part >= paging.MaxParts || !a.Parts.Has(part) || a.staged != nil {
 		return paging.Slot{}, false
 	}
-	at := row*a.cols + (a.Parts & paging.AllParts(part)).Len()
-	s, err := paging.DecodeSlot(a.slots[at*paging.SlotBytes:])
+	index := row*a.cols + (a.Parts & paging.AllParts(part)).Len()
+	s, err := paging.DecodeSlot(a.slots[index*paging.SlotBytes:])
 	return s, err == nil && s.Bytes != 0
 }
 
-// Commit publishes filled rows: from then on the pages are immutable and found
-// by everybody in the namespace. It answers one Outcome per row committed, in
-// the order of the request. If it fails, rows of a client with Address, and those for whose
-// fence the node waited in vain (ErrExpired) or that it had no time for (ErrUnavailable, with
-// kvstatus.RetryAfter), stay as they were. All others are over, as the
-// node may have taken them and given their memory to another block: Abort the reservation, and
-// Reserve what is missing anew. ErrClosed: a row, or the reservation, is over.
+// Commit publishes filled rows, which makes their pages immutable and visible in the namespace. It
+// returns one Outcome per row, in the order given, or ErrClosed if a row is not open.
+//
+// After a failure, the rows can be committed again only if the client is remote, o.Wait timed out
+// (ErrExpired), or the node was overloaded (ErrUnavailable with kvstatus.RetryAfter). In all other
+// cases the node may have committed them and reassigned their memory: call Abort and reserve the
+// missing blocks again.
 func (a *Reservation) Commit(ctx context.Context, o CommitOptions) ([]Outcome, error) {
-	retention, err := o.Retention.wire()
+	req, err := o.encode(a.link.plane)
 	if err != nil {
 		return nil, fmt.Errorf("commit: %w", err)
 	}
-	wait, signal, unless, err := o.fences(a.link)
+	rows, err := a.beginCommit(o.Rows)
 	if err != nil {
 		return nil, fmt.Errorf("commit: %w", err)
 	}
-	rows, err := a.take(o.Rows)
-	if err != nil {
-		return nil, fmt.Errorf("commit: %w", err)
-	}
-	var outcomes []byte
-	if a.own != nil {
-		outcomes, err = a.writePages(ctx, rows, o.Durable, retention)
-	} else {
-		req := &kvtierv1.CommitRequest{
-			Attachment: a.link.id, Reservation: a.token, Rows: packRows(rows), Durable: o.Durable, Retention: retention,
-			Wait: wait, Signal: signal, Unless: unless,
-		}
-		err = a.link.unary(ctx, "commit", o.Wait.patience()+a.link.client.cfg.CallTimeout, func(ctx context.Context) error {
-			resp, err := a.link.pages.Commit(ctx, req)
-			outcomes = resp.GetOutcomes()
-			return err
-		})
-		a.link.client.keepPromise(o.Signal, err)
-	}
+	outcomes, err := a.link.plane.commit(ctx, a, rows, &o, req)
 	if err == nil && len(outcomes) != len(rows) {
 		err = fmt.Errorf("commit: %d outcomes for %d rows: %w", len(outcomes), len(rows), paging.ErrInvalid)
 	}
-	a.settle(rows, outcomes, err)
+	a.endCommit(rows, outcomes, err)
 	if err != nil {
 		return nil, err
 	}
-	return octets[Outcome](outcomes), nil
+	return decodeEnums[Outcome](outcomes), nil
 }
 
-// fences are those of a commit on a link.
-func (o *CommitOptions) fences(l *link) (wait, signal, unless *kvtierv1.Fence, err error) {
-	if wait, err = o.Wait.wire(l); err == nil {
-		signal, err = o.Signal.wire(l)
+// encode validates the options and converts them to a request, without the rows.
+func (o *CommitOptions) encode(plane dataPlane) (req *kvtierv1.CommitRequest, err error) {
+	req = &kvtierv1.CommitRequest{Durable: o.Durable}
+	if req.Retention, err = encodeRetention(o.Retention); err != nil {
+		return nil, err
 	}
-	if err == nil {
-		unless, err = o.Unless.wire(l)
+	if req.Wait, err = o.Wait.encode(plane); err != nil {
+		return nil, err
 	}
-	return wait, signal, unless, err
+	if req.Signal, err = o.Signal.encode(plane); err != nil {
+		return nil, err
+	}
+	if req.Unless, err = o.Unless.encode(plane); err != nil {
+		return nil, err
+	}
+	return req, nil
 }
 
-// take marks rows as being committed; nil: all that are open.
-func (a *Reservation) take(rows []int) ([]int, error) {
+// commit has the node copy the rows out of the staging area.
+func (l *shmPlane) commit(ctx context.Context, a *Reservation, rows []int, o *CommitOptions, req *kvtierv1.CommitRequest) ([]byte, error) {
+	req.Attachment, req.Reservation, req.Rows = l.id, a.token, packIndexes(rows)
+
+	var outcomes []byte
+	err := l.Unary(ctx, "commit", o.Wait.waitTimeout()+l.client.cfg.CallTimeout, func(ctx context.Context) error {
+		resp, err := l.Pages.Commit(ctx, req)
+		outcomes = resp.GetOutcomes()
+		return err
+	})
+	l.client.ensureSignal(o.Signal, err)
+	return outcomes, err
+}
+
+// beginCommit closes the given rows, or all open rows if rows is nil. On error it changes nothing.
+func (a *Reservation) beginCommit(rows []int) ([]int, error) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	if a.state == reservationOrphaned {
-		return nil, fmt.Errorf("its attachment ended: %w", a.link.cause())
+		return nil, fmt.Errorf("the reservation's attachment ended: %w", a.link.Err())
 	}
 	if a.state == reservationEnded {
-		return nil, fmt.Errorf("the reservation is over: %w", paging.ErrClosed)
+		return nil, fmt.Errorf("the reservation has ended: %w", paging.ErrClosed)
 	}
 	if rows == nil {
 		for row, open := range a.open {
@@ -328,9 +335,9 @@ func (a *Reservation) take(rows []int) ([]int, error) {
 				a.open[undo] = true
 			}
 			if row < 0 || row >= len(a.open) {
-				return nil, fmt.Errorf("row %d of %d: %w", row, len(a.open), paging.ErrInvalid)
+				return nil, fmt.Errorf("row %d is out of range for %d rows: %w", row, len(a.open), paging.ErrInvalid)
 			}
-			return nil, fmt.Errorf("row %d is committed already, or twice in the list: %w", row, paging.ErrClosed)
+			return nil, fmt.Errorf("row %d is already committed or listed twice: %w", row, paging.ErrClosed)
 		}
 		a.open[row] = false
 	}
@@ -338,152 +345,129 @@ func (a *Reservation) take(rows []int) ([]int, error) {
 	return rows, nil
 }
 
-// settle ends the rows that were committed, and the reservation with its last one.
-// A row whose time had passed, or whose commit failed, ends with the reservation only: its
-// staging is not given back before the node is told.
-func (a *Reservation) settle(rows []int, outcomes []byte, err error) {
-	c := &a.link.client.counts
+// endCommit records the result of a commit and ends the reservation after its last row. The node holds
+// the staging space of expired and failed rows until Abort.
+func (a *Reservation) endCommit(rows []int, outcomes []byte, err error) {
+	c := a.counts
 	a.mu.Lock()
 	a.busy--
+	// Rows can be reopened only if the node certainly has not reassigned their memory.
 	refused := errors.Is(err, paging.ErrExpired) || errors.Is(err, paging.ErrUnavailable) && kvstatus.RetryAfter(err) > 0
-	untouched := a.own != nil || refused && kvstatus.Told(err)
+	untouched := a.staged != nil || refused && kvstatus.Told(err)
 	for i, row := range rows {
 		switch {
 		case err != nil && untouched:
 			a.open[row] = a.state == reservationOpen
 			continue
 		case err != nil || Outcome(outcomes[i]) == OutcomeExpired:
-			a.late = true
+			a.needsAbort = true
 		default:
 			c.committed.Add(1)
 		}
-		a.left--
+		a.remaining--
 	}
-	over := a.left == 0 && a.busy == 0 && a.state == reservationOpen && !a.late
-	if over {
+	finished := a.remaining == 0 && a.busy == 0 && a.state == reservationOpen && !a.needsAbort
+	if finished {
 		a.state = reservationEnded
 	}
 	a.mu.Unlock()
-	if over {
-		a.leave()
+	if finished {
+		a.free()
 		return
 	}
 	if err == nil {
-		a.link.stagingFreed()
+		a.link.reservations.notifyFreed()
 	}
 }
 
-// Abort ends the reservation without publishing what is not committed. Idempotent;
-// a node that does not answer is told as soon as it hears again.
+// Abort discards all uncommitted rows. It is idempotent. If the node does not respond, the abort is
+// delivered when it recovers.
 func (a *Reservation) Abort(ctx context.Context) error {
 	a.mu.Lock()
-	was := a.state
+	previous := a.state
 	a.state = reservationEnded
 	a.mu.Unlock()
-	if was == reservationEnded {
+	if previous == reservationEnded {
 		return nil
 	}
-	a.leave()
-	if was == reservationOrphaned || a.own != nil {
+	a.free()
+	if previous == reservationOrphaned {
 		return nil
 	}
-	return a.abort(ctx)
+	return a.link.plane.abort(ctx, a)
 }
 
-func (a *Reservation) abort(ctx context.Context) error {
-	req := &kvtierv1.AbortRequest{Attachment: a.link.id, Reservation: a.token}
+func (l *shmPlane) abort(ctx context.Context, a *Reservation) error {
+	req := &kvtierv1.AbortRequest{Attachment: l.id, Reservation: a.token}
 	lost := false
-	err := a.link.unary(ctx, "abort", a.link.client.cfg.CallTimeout, func(ctx context.Context) error {
-		_, err := a.link.pages.Abort(ctx, req)
-		lost = !answered(err)
+	err := l.Unary(ctx, "abort", l.client.cfg.CallTimeout, func(ctx context.Context) error {
+		_, err := l.Pages.Abort(ctx, req)
+		lost = !Responded(err)
 		return err
 	})
 	if lost {
-		a.link.abandonReservation(a.token)
+		l.abandonReservation(a, a.token)
 		return nil
 	}
-	a.link.stagingFreed()
-	if a.link.ctx.Err() != nil {
+	a.link.reservations.notifyFreed()
+	if l.Ctx.Err() != nil {
 		return nil //nolint:nilerr // the reservation ended with its attachment
 	}
 	return err
 }
 
-// tellAbort gives back a grant that could not be accepted.
-func (a *Reservation) tellAbort() {
-	if len(a.token) == kvstatus.AttachmentBytes {
-		_ = a.abort(a.link.ctx) // the reservation's deadline ends it otherwise
-	}
-}
-
-// abandonReservation ends a reservation of which the node has not answered the last call,
-// and may not have heard: the one that asked for it, or that was to end it. It
-// follows the call on its connection, so that the node has seen that the call is
-// over before it sees this.
-func (l *link) abandonReservation(token []byte) {
+// abandonReservation sends a one-way abort after a Reserve or Abort call got no response. It uses
+// the same connection, so the node sees the cancellation of that call first.
+func (l *shmPlane) abandonReservation(a *Reservation, token []byte) {
 	full := false
-	l.mux.post(func(o *outbox) {
-		if full = len(o.reservations) >= maxAbandoned; !full {
-			o.reservations = append(o.reservations, token)
+	l.Mux.Post(func(o *Outbox) {
+		if full = len(o.Aborts) >= MaxPendingAborts; !full {
+			o.Aborts = append(o.Aborts, token)
 		}
 	})
 	if full {
-		l.fail(fmt.Errorf("%d given up reservations that the node cannot be told of: %w", maxAbandoned, paging.ErrUnavailable))
+		l.Fail(fmt.Errorf("%d aborts are queued for an unresponsive node: %w", MaxPendingAborts, paging.ErrUnavailable))
 	}
-	l.stagingFreed()
+	a.link.reservations.notifyFreed()
 }
 
-// orphan is called when the attachment ends: what is being filled stays mapped
-// until Abort, but can only be thrown away.
+// orphan records that the attachment has ended. Pages stay writable until Abort but cannot be
+// committed.
 func (a *Reservation) orphan() {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	if a.state == reservationOpen && a.own == nil {
+	if a.state == reservationOpen && a.staged == nil {
 		a.state = reservationOrphaned
 	}
 }
 
-// leave takes the reservation off the books and gives its memory back.
-func (a *Reservation) leave() {
-	a.link.mu.Lock()
-	delete(a.link.reservations, a)
-	a.link.mu.Unlock()
-	a.unhold()
-	a.link.stagingFreed()
+// free unregisters the reservation, frees its memory and wakes waiting writers.
+func (a *Reservation) free() {
+	a.link.reservations.remove(a)
+	a.link.plane.freeReservation(a)
+	a.link.reservations.notifyFreed()
 }
 
-func (a *Reservation) unhold() {
+func (l *shmPlane) freeReservation(a *Reservation) {
 	a.mu.Lock()
-	maps, own := a.maps, a.own
+	maps := a.maps
 	a.maps = nil
 	a.mu.Unlock()
-	if own != nil {
-		a.link.client.staged.Add(-own.bytes)
-		return
-	}
 	if len(maps) > 0 {
-		a.link.extents.drop(maps)
+		l.extents.Unref(maps)
 	}
 }
 
-func (l *link) reserves(n int) {
+func (l *reservationTable) addReserving(n int) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.reserving += n
 }
 
-// stagingFreed wakes writers that wait for staging of this attachment.
-func (l *link) stagingFreed() {
+// notifyFreed wakes the writers that are waiting for staging space.
+func (l *reservationTable) notifyFreed() {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	close(l.freed)
 	l.freed = make(chan struct{})
-}
-
-func packRows(rows []int) []byte {
-	b := make([]byte, 0, 4*len(rows))
-	for _, row := range rows {
-		b = binary.LittleEndian.AppendUint32(b, uint32(row))
-	}
-	return b
 }

@@ -10,6 +10,7 @@ import (
 
 	"github.com/kvtier/kvtier/client"
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/paging/testutil"
 )
 
 func reserve(t testing.TB, c *client.Client, r client.ReserveRequest) *client.Reservation {
@@ -34,11 +35,11 @@ func TestReservationRowByRow(t *testing.T) {
 	for _, streamed := range []bool{false, true} {
 		t.Run(fmt.Sprintf("streamed=%v", streamed), func(t *testing.T) {
 			n := startTestNode(t)
-			c := open(t, faces(n)[streamed])
+			c := open(t, clientConfigs(n)[streamed])
 			ns := register(t, c)
 			names := chain(1, 6)
 			write(t, c, ns, names[2:3])
-			a := reserve(t, c, client.ReserveRequest{Namespace: ns, Names: names})
+			a := reserve(t, c, client.ReserveRequest{Namespace: ns, Hashes: names})
 			if a.Rows() != 5 || a.Outcomes[2] != client.OutcomeExists || a.Block(2) != 3 {
 				t.Fatalf("%d rows, outcomes %v", a.Rows(), a.Outcomes)
 			}
@@ -93,9 +94,9 @@ func TestReservationRowByRow(t *testing.T) {
 
 func TestAbortPublishesNothing(t *testing.T) {
 	n := startTestNode(t)
-	c := open(t, patient(n))
+	c := open(t, localConfig(n))
 	ns := register(t, c)
-	a := reserve(t, c, client.ReserveRequest{Namespace: ns, Names: chain(1, 4)})
+	a := reserve(t, c, client.ReserveRequest{Namespace: ns, Hashes: chain(1, 4)})
 	if err := a.Abort(t.Context()); err != nil {
 		t.Fatal(err)
 	}
@@ -110,17 +111,17 @@ func TestAbortPublishesNothing(t *testing.T) {
 	}
 }
 
-// A node that has no place for a call has not touched the rows: they are committed later.
-func TestCommitIsRefused(t *testing.T) {
+// An overloaded node has not touched the rows, so the commit can be retried.
+func TestCommitRetryAfterOverload(t *testing.T) {
 	n := startTestNode(t)
-	c := open(t, patient(n))
+	c := open(t, localConfig(n))
 	ns := register(t, c)
-	a := reserve(t, c, client.ReserveRequest{Namespace: ns, Names: chain(1, 2)})
-	n.full.Store(true)
+	a := reserve(t, c, client.ReserveRequest{Namespace: ns, Hashes: chain(1, 2)})
+	n.overloaded.Store(true)
 	if _, err := a.Commit(t.Context(), client.CommitOptions{}); !errors.Is(err, paging.ErrUnavailable) {
-		t.Fatalf("commit without a place: %v", err)
+		t.Fatalf("commit to an overloaded node: %v", err)
 	}
-	n.full.Store(false)
+	n.overloaded.Store(false)
 	if outcomes, err := a.Commit(t.Context(), client.CommitOptions{}); err != nil || outcomes[1] != client.OutcomeCommitted {
 		t.Errorf("commit again: %v, %v", outcomes, err)
 	}
@@ -128,10 +129,10 @@ func TestCommitIsRefused(t *testing.T) {
 
 func TestCommitAfterTheDeadline(t *testing.T) {
 	n := startTestNode(t)
-	c := open(t, patient(n))
+	c := open(t, localConfig(n))
 	ns := register(t, c)
 	names := chain(1, 2)
-	a := reserve(t, c, client.ReserveRequest{Namespace: ns, Names: names, TTL: time.Nanosecond})
+	a := reserve(t, c, client.ReserveRequest{Namespace: ns, Hashes: names, TTL: time.Nanosecond})
 	outcomes, err := a.Commit(t.Context(), client.CommitOptions{})
 	if err != nil || outcomes[0] != client.OutcomeExpired {
 		t.Fatalf("commit: %v, %v", outcomes, err)
@@ -155,30 +156,30 @@ func TestCommitAfterTheDeadline(t *testing.T) {
 	}
 }
 
-func TestReservationOverARestart(t *testing.T) {
+func TestReservationAcrossRestart(t *testing.T) {
 	n := startTestNode(t)
-	c := open(t, patient(n))
+	c := open(t, localConfig(n))
 	ns := register(t, c)
 	names := chain(1, 2)
-	a := reserve(t, c, client.ReserveRequest{Namespace: ns, Names: names})
+	a := reserve(t, c, client.ReserveRequest{Namespace: ns, Hashes: names})
 	n.stop()
-	eventually(t, "end of the attachment", func() bool { return c.Renew(t.Context(), 0) != nil && c.Metrics().MappedBytes == 0 })
-	fillRow(a, 0, names) // still memory
+	testutil.Eventually(t, "end of the attachment", func() bool { return c.Renew(t.Context(), 0) != nil && c.Metrics().MappedBytes == 0 })
+	fillRow(a, 0, names) // the memory is still mapped
 	if _, err := a.Commit(t.Context(), client.CommitOptions{}); !errors.Is(err, paging.ErrUnavailable) {
 		t.Errorf("commit to a node that is gone: %v", err)
 	}
 	if err := a.Abort(t.Context()); err != nil {
 		t.Errorf("abort: %v", err)
 	}
-	eventually(t, "unmapping", func() bool { return mapped(t) == 0 })
+	testutil.Eventually(t, "unmapping", func() bool { return mapped(t) == 0 })
 }
 
-// One page of staging, 1,000 blocks, 8 writers: each round waits for another's.
+// Eight writers share one page of staging for 1,000 blocks, so each batch waits for another writer.
 func TestWritersShareOnePageOfStaging(t *testing.T) {
 	n := newTestNode(t)
 	n.stagingBytes = n.slotBytes
 	n.start(t)
-	c := open(t, patient(n))
+	c := open(t, localConfig(n))
 	namespace := testNamespace()
 	namespace.Layout.Parts = namespace.Layout.Parts[:1]
 	ns, err := c.RegisterNamespace(t.Context(), namespace)
@@ -210,7 +211,7 @@ func TestStagingTooSmallForABlock(t *testing.T) {
 		n := newTestNode(t)
 		n.stagingBytes = n.slotBytes // one page, but a block has two
 		n.start(t)
-		cfg := faces(n)[streamed]
+		cfg := clientConfigs(n)[streamed]
 		cfg.StagingBytes = n.slotBytes
 		c := open(t, cfg)
 		ns := register(t, c)
@@ -220,12 +221,12 @@ func TestStagingTooSmallForABlock(t *testing.T) {
 	}
 }
 
-func TestFillThatFailsPublishesNothing(t *testing.T) {
+func TestFailedFillPublishesNothing(t *testing.T) {
 	n := startTestNode(t)
-	c := open(t, patient(n))
+	c := open(t, localConfig(n))
 	ns := register(t, c)
 	broken := errors.New("device lost")
-	_, err := c.WriteBlocks(t.Context(), client.ReserveRequest{Namespace: ns, Names: chain(1, 4)}, client.CommitOptions{},
+	_, err := c.WriteBlocks(t.Context(), client.ReserveRequest{Namespace: ns, Hashes: chain(1, 4)}, client.CommitOptions{},
 		func(row, _ int, _ []byte) error {
 			if row == 2 {
 				return broken
@@ -243,10 +244,10 @@ func TestFillThatFailsPublishesNothing(t *testing.T) {
 func TestBlockTwiceInOneWrite(t *testing.T) {
 	for _, streamed := range []bool{false, true} {
 		n := startTestNode(t)
-		c := open(t, faces(n)[streamed])
+		c := open(t, clientConfigs(n)[streamed])
 		ns := register(t, c)
 		names := append(chain(1, 2), chain(1, 1)...)
-		outcomes, err := c.WriteBlocks(t.Context(), client.ReserveRequest{Namespace: ns, Names: names}, client.CommitOptions{},
+		outcomes, err := c.WriteBlocks(t.Context(), client.ReserveRequest{Namespace: ns, Hashes: names}, client.CommitOptions{},
 			func(row, part int, dst []byte) error {
 				fillPage(names[row], part, dst)
 				return nil
@@ -257,22 +258,21 @@ func TestBlockTwiceInOneWrite(t *testing.T) {
 	}
 }
 
-// A grant whose answer does not come in time is nobody's: the node is told, and
-// its staging is there for the next.
-func TestReserveThatIsGivenUp(t *testing.T) {
+// If the response to Reserve is lost, the client aborts the grant to free its staging space.
+func TestAbandonedReserveIsAborted(t *testing.T) {
 	n := startTestNode(t)
-	c := open(t, patient(n))
+	c := open(t, localConfig(n))
 	ns := register(t, c)
 	names := chain(1, 32) // all of staging
-	n.deaf.Store(true)
+	n.hangReserve.Store(true)
 	ctx, cancel := context.WithTimeout(t.Context(), 100*time.Millisecond)
 	defer cancel()
-	if _, err := c.Reserve(ctx, client.ReserveRequest{Namespace: ns, Names: names}); !errors.Is(err, context.DeadlineExceeded) {
+	if _, err := c.Reserve(ctx, client.ReserveRequest{Namespace: ns, Hashes: names}); !errors.Is(err, context.DeadlineExceeded) {
 		t.Fatalf("reserve without an answer: %v", err)
 	}
-	n.deaf.Store(false)
-	eventually(t, "staging", func() bool {
-		a, err := c.Reserve(t.Context(), client.ReserveRequest{Namespace: ns, Names: names})
+	n.hangReserve.Store(false)
+	testutil.Eventually(t, "staging", func() bool {
+		a, err := c.Reserve(t.Context(), client.ReserveRequest{Namespace: ns, Hashes: names})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -281,21 +281,20 @@ func TestReserveThatIsGivenUp(t *testing.T) {
 	})
 }
 
-// The same of a real node, whose caller gives up at any instant: in the end no
-// reservation is open.
-func TestDaemonReserveGivenUpAtAnyInstant(t *testing.T) {
+// Cancelling Reserve at any point must leave no reservation open on a real node.
+func TestDaemonReserveCancelledAtAnyPoint(t *testing.T) {
 	n := startDaemon(t, nil)
-	c := open(t, daemonFaces(n)[false])
+	c := open(t, daemonConfigs(n)[false])
 	ns := register(t, c)
 	names := chain(1, 30)
 	began := time.Now()
-	reserve(t, c, client.ReserveRequest{Namespace: ns, Names: names}).Abort(t.Context())
+	reserve(t, c, client.ReserveRequest{Namespace: ns, Hashes: names}).Abort(t.Context())
 	whole := time.Since(began)
 	held := 0
-	for i := 0; i < 400 || held == 0 && i < 4000; i++ { // from before it begins until it has ended
+	for i := 0; i < 400 || held == 0 && i < 4000; i++ { // sweep the cancellation across the call
 		ctx, cancel := context.WithCancel(t.Context())
 		stop := time.AfterFunc(time.Duration(i)*whole/200, cancel)
-		a, err := c.Reserve(ctx, client.ReserveRequest{Namespace: ns, Names: names})
+		a, err := c.Reserve(ctx, client.ReserveRequest{Namespace: ns, Hashes: names})
 		stop.Stop()
 		cancel()
 		if err == nil {
@@ -307,7 +306,7 @@ func TestDaemonReserveGivenUpAtAnyInstant(t *testing.T) {
 		}
 	}
 	if held == 0 {
-		t.Error("no reserve was answered in time")
+		t.Error("every Reserve was cancelled")
 	}
-	eventually(t, "no reservation left", func() bool { return n.Metrics().Reservations == 0 })
+	testutil.Eventually(t, "no reservation left", func() bool { return n.Metrics().Reservations == 0 })
 }

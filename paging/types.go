@@ -25,6 +25,9 @@ var tierNames = []string{"none", "hbm", "ram", "nvme", "remote"}
 // String returns the lower-case name used in metrics and CLI output.
 func (t Tier) String() string { return enumName(tierNames, t) }
 
+// MarshalText encodes the tier by name, for JSON output.
+func (t Tier) MarshalText() ([]byte, error) { return []byte(t.String()), nil }
+
 // Reason explains a cache miss.
 type Reason uint8
 

@@ -105,7 +105,7 @@ func TestCountersObeyTheirIdentities(t *testing.T) {
 	requested, hits := 0, 0
 	for i := range 10 {
 		names := blockHashes(0, 4*(i+1)) // each request extends the one before it
-		l, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Names: names})
+		l, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: names})
 		if err != nil || l.Usable != 4*i {
 			t.Fatalf("request %d: %d usable, %v", i, l.Usable, err)
 		}

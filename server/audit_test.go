@@ -86,7 +86,7 @@ func TestEveryVerbIsRememberedWithItsCaller(t *testing.T) {
 	const operator = "token on-call (operator of tenant b)"
 	a := &auditor{t: t, admin: admin}
 	migrate := func(session, to string, rate int64) error {
-		_, err := admin.MigrateSession(t.Context(), client.MigrateRequest{Session: session, Tenant: "a", To: to, MaxBytesPerSecond: rate}, func(*client.MovePlan, *client.MoveProgress) {})
+		_, err := admin.MigrateSession(t.Context(), client.MigrateRequest{Session: session, Tenant: "a", To: to, MaxBytesPerSecond: rate}, func(*client.MigrationPlan, *client.MigrationProgress) {})
 		return err
 	}
 	apply := func(from, to testNode, session string, rate int64) (string, error) {

@@ -47,7 +47,7 @@ func benchmarkFetch(b *testing.B, unary bool) {
 			b.Fatal(err)
 		}
 		empty = append(empty, time.Since(start))
-		req := client.FetchRequest{Namespace: ns, Names: names[at : at+64]}
+		req := client.FetchRequest{Namespace: ns, Hashes: names[at : at+64]}
 		start = time.Now()
 		l, err := c.Fetch(b.Context(), req)
 		fetch = append(fetch, time.Since(start))

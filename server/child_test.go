@@ -122,7 +122,7 @@ func runChild(what string) error {
 	var views []client.View
 	switch mode {
 	case "reading", "stopped":
-		lease, err = c.Fetch(ctx, client.FetchRequest{Namespace: ns, Names: names, TTL: 100 * time.Millisecond})
+		lease, err = c.Fetch(ctx, client.FetchRequest{Namespace: ns, Hashes: names, TTL: 100 * time.Millisecond})
 		if err != nil {
 			return err
 		}
@@ -134,7 +134,7 @@ func runChild(what string) error {
 			views = append(views, v)
 		}
 	case "filling":
-		a, err := c.Reserve(ctx, client.ReserveRequest{Namespace: ns, Names: blockHashes(1000, 4)})
+		a, err := c.Reserve(ctx, client.ReserveRequest{Namespace: ns, Hashes: blockHashes(1000, 4)})
 		if err != nil || a.Rows() != 4 {
 			return fmt.Errorf("reserved %d rows: %w", a.Rows(), err)
 		}

@@ -36,7 +36,7 @@ func clusterConfig(t testing.TB, join string) config.Config {
 // prefix fetches a prefix, checks every byte, and returns how long it was.
 func prefix(t testing.TB, c *client.Client, ns paging.NamespaceID, names []paging.BlockHash, parts int) int {
 	t.Helper()
-	l, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Names: names, Timeout: 20 * time.Second})
+	l, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: names, Timeout: 20 * time.Second})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -152,14 +152,14 @@ func TestExplain(t *testing.T) {
 	if _, err := c2.Drop(t.Context(), ns, names[3:4]); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := c1.WriteBlocks(t.Context(), client.ReserveRequest{Namespace: ns, Names: names[6:7], Parts: 1}, client.CommitOptions{},
+	if _, err := c1.WriteBlocks(t.Context(), client.ReserveRequest{Namespace: ns, Hashes: names[6:7], Parts: 1}, client.CommitOptions{},
 		func(row, part int, dst []byte) error { fillPage(dst, names[6], part); return nil }); err != nil {
 		t.Fatal(err)
 	}
 	a := first.asker(t)
 	want := []string{"hit_here", "hit_disk", "hit_remote", "dropped", "layout_differs", "never_stored", "part_missing"}
 	eventually(t, "every block is explained", func() bool {
-		x, err := a.Explain(t.Context(), client.ExplainRequest{Namespace: ns, Names: names})
+		x, err := a.Explain(t.Context(), client.ExplainRequest{Namespace: ns, Hashes: names})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -189,7 +189,7 @@ func TestExplain(t *testing.T) {
 		return err == nil && usable == 3 && len(at) == 2 && at[0].Usable == 2 && at[0].Tiers[client.TierRAM] == 1 && at[0].Tiers[client.TierNVMe] == 2
 	})
 	verdict := func(name paging.BlockHash) string {
-		x, err := a.Explain(t.Context(), client.ExplainRequest{Namespace: ns, Names: []paging.BlockHash{name}})
+		x, err := a.Explain(t.Context(), client.ExplainRequest{Namespace: ns, Hashes: []paging.BlockHash{name}})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -214,7 +214,7 @@ func TestExplain(t *testing.T) {
 	}
 	eventually(t, "the owner is known to be out of reach", func() bool { return verdict(names[2]) == "owner_unreachable" })
 	for range 2 { // not only the first time, when it was asked in vain
-		l, err := c1.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Names: names[2:3], First: 2, Timeout: time.Second})
+		l, err := c1.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: names[2:3], First: 2, Timeout: time.Second})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -249,7 +249,7 @@ func TestExplainWhereOneNodeServesTheModel(t *testing.T) {
 	for name, n := range map[string]testNode{"the node that serves it": first, "the other": second} {
 		a := n.asker(t)
 		eventually(t, name+" knows", func() bool {
-			x, err := a.Explain(t.Context(), client.ExplainRequest{Namespace: ns, Names: blockHashes(0, 1)})
+			x, err := a.Explain(t.Context(), client.ExplainRequest{Namespace: ns, Hashes: blockHashes(0, 1)})
 			return err == nil && x.Blocks[0].Verdict == "never_stored"
 		})
 	}
@@ -274,7 +274,7 @@ func TestExplainWhatIsNotClaimed(t *testing.T) {
 	write(t, c2, ns, names)
 	a := first.asker(t)
 	eventually(t, "the directory is full, and every block is explained", func() bool {
-		x, err := a.Explain(t.Context(), client.ExplainRequest{Namespace: ns, Names: names})
+		x, err := a.Explain(t.Context(), client.ExplainRequest{Namespace: ns, Hashes: names})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -317,7 +317,7 @@ func TestExplainWhatIsGone(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer a.Close()
-	x, err := a.Explain(t.Context(), client.ExplainRequest{Namespace: paging.NamespaceID(ns), Names: names})
+	x, err := a.Explain(t.Context(), client.ExplainRequest{Namespace: paging.NamespaceID(ns), Hashes: names})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -453,10 +453,10 @@ func TestNodeThatCannotListenJoinsNobody(t *testing.T) {
 	cfg.HTTPListen = "127.0.0.1:0"
 	first := startNode(t, cfg)
 	for what, take := range map[string]func(*config.Config){
-		"socket":         func(cfg *config.Config) { cfg.Socket = first.Config.Socket },
-		"fd-socket": func(cfg *config.Config) { cfg.FDSocket = first.Config.FDSocket },
-		"listen":         func(cfg *config.Config) { cfg.Listen = first.HTTPAddr().String() },
-		"http-listen":    func(cfg *config.Config) { cfg.HTTPListen = first.HTTPAddr().String() },
+		"socket":      func(cfg *config.Config) { cfg.Socket = first.Config.Socket },
+		"fd-socket":   func(cfg *config.Config) { cfg.FDSocket = first.Config.FDSocket },
+		"listen":      func(cfg *config.Config) { cfg.Listen = first.HTTPAddr().String() },
+		"http-listen": func(cfg *config.Config) { cfg.HTTPListen = first.HTTPAddr().String() },
 	} {
 		cfg := clusterConfig(t, first.PeerAddr())
 		take(&cfg)

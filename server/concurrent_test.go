@@ -58,7 +58,7 @@ func TestSameBlocksFromManyClients(t *testing.T) {
 	for k := range writers {
 		run(func(c *client.Client, ns paging.NamespaceID) error {
 			for i := range many {
-				_, err := c.WriteBlocks(t.Context(), client.ReserveRequest{Namespace: ns, Names: names}, client.CommitOptions{},
+				_, err := c.WriteBlocks(t.Context(), client.ReserveRequest{Namespace: ns, Hashes: names}, client.CommitOptions{},
 					func(row, part int, dst []byte) error { fillPage(dst, names[row], part); return nil })
 				if err == nil && k == 0 && i%3 == 0 {
 					_, err = c.Drop(t.Context(), ns, names[i%3:])
@@ -75,7 +75,7 @@ func TestSameBlocksFromManyClients(t *testing.T) {
 			found := 0
 			defer func() { hits <- found }()
 			for range many {
-				l, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Names: names})
+				l, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: names})
 				if err != nil {
 					return err
 				}

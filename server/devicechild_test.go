@@ -46,7 +46,7 @@ func fillKV(page []byte, name paging.BlockHash) {
 }
 
 func writeKV(ctx context.Context, c *client.Client, ns paging.NamespaceID, names []paging.BlockHash) error {
-	_, err := c.WriteBlocks(ctx, client.ReserveRequest{Namespace: ns, Names: names}, client.CommitOptions{},
+	_, err := c.WriteBlocks(ctx, client.ReserveRequest{Namespace: ns, Hashes: names}, client.CommitOptions{},
 		func(row, _ int, dst []byte) error {
 			fillKV(dst, names[row])
 			return nil
@@ -92,7 +92,7 @@ func hold(ctx context.Context, c *client.Client, names []paging.BlockHash) (*hel
 	if err != nil {
 		return nil, err
 	}
-	lease, err := c.Fetch(ctx, client.FetchRequest{Namespace: ns, Names: names, Wanted: client.TierHBM, Timeout: 20 * time.Second})
+	lease, err := c.Fetch(ctx, client.FetchRequest{Namespace: ns, Hashes: names, Wanted: client.TierHBM, Timeout: 20 * time.Second})
 	if err != nil || lease.Usable != len(names) {
 		return nil, fmt.Errorf("fetched %+v: %w", lease, err)
 	}
@@ -341,7 +341,7 @@ func TestTwoEnginesOnOnePool(t *testing.T) {
 			if err := writeKV(t.Context(), c, ns, names); err != nil {
 				t.Fatal(err)
 			}
-			l, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Names: names, Wanted: client.TierHBM, Timeout: 20 * time.Second})
+			l, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: names, Wanted: client.TierHBM, Timeout: 20 * time.Second})
 			if err != nil || l.Usable == 0 {
 				t.Fatalf("%+v, %v", l, err)
 			}

@@ -44,7 +44,7 @@ func TestPrefetchEndsAtItsDeadline(t *testing.T) {
 	gate := make(chan struct{})
 	disk.SetLoad(func(context.Context, tier.Page) error { <-gate; return nil })
 	defer close(gate)
-	ticket, err := c.Prefetch(t.Context(), client.PrefetchRequest{Namespace: ns, Names: names[:40], Timeout: 300 * time.Millisecond})
+	ticket, err := c.Prefetch(t.Context(), client.PrefetchRequest{Namespace: ns, Hashes: names[:40], Timeout: 300 * time.Millisecond})
 	if err != nil || ticket.Admitted < 10 {
 		t.Fatalf("prefetch: %+v, %v", ticket, err)
 	}
@@ -97,7 +97,7 @@ func TestCommitWithoutAnAnswer(t *testing.T) {
 	}
 	names := blockHashes(0, 2)
 	reserve := func(name paging.BlockHash) *client.Reservation {
-		a, err := c.Reserve(t.Context(), client.ReserveRequest{Namespace: ns, Names: []paging.BlockHash{name}})
+		a, err := c.Reserve(t.Context(), client.ReserveRequest{Namespace: ns, Hashes: []paging.BlockHash{name}})
 		if err != nil || a.Rows() != 1 {
 			t.Fatalf("reserve: %+v, %v", a, err)
 		}
@@ -127,7 +127,7 @@ func TestCommitWithoutAnAnswer(t *testing.T) {
 	if _, err := second.Commit(t.Context(), client.CommitOptions{}); err != nil {
 		t.Fatal(err)
 	}
-	l, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Names: names})
+	l, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: names})
 	if err != nil || l.Usable != 2 {
 		t.Fatalf("fetch: %+v, %v", l, err)
 	}
@@ -144,7 +144,7 @@ func TestDiskMetrics(t *testing.T) {
 	n := startNode(t, cfg)
 	c := n.client(t, client.Config{})
 	ns, names := manyBlocks(t, n, c, 300)
-	l, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Names: names[:50], Timeout: 10 * time.Second})
+	l, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: names[:50], Timeout: 10 * time.Second})
 	if err != nil || l.Usable != 50 {
 		t.Fatalf("fetch: %+v, %v", l, err)
 	}
@@ -373,7 +373,7 @@ func TestStartOnAFullDisk(t *testing.T) {
 	}
 	more := blockHashes(1000, 4)
 	write(t, c, ns, more)
-	l, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Names: more, Timeout: 10 * time.Second})
+	l, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: more, Timeout: 10 * time.Second})
 	if err != nil || l.Usable != 4 {
 		t.Fatalf("fetch from RAM: %+v, %v", l, err)
 	}
@@ -384,7 +384,7 @@ func TestStartOnAFullDisk(t *testing.T) {
 
 	n = startNode(t, cfg)
 	c = n.client(t, client.Config{})
-	l, err = c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Names: names, Timeout: 10 * time.Second})
+	l, err = c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: names, Timeout: 10 * time.Second})
 	if err != nil || l.Usable != len(names) {
 		t.Fatalf("fetch what was on the disk: %+v, %v", l, err)
 	}

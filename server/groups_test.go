@@ -47,7 +47,7 @@ func TestAdopt(t *testing.T) {
 		}
 		write(t, w, ns, names)
 	}
-	l, err := scheduler.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Names: names, ForGroup: true})
+	l, err := scheduler.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: names, ForGroup: true})
 	if err != nil || l.Usable != 4 || len(l.AdoptToken) != 16 {
 		t.Fatalf("fetch for the group: %+v, %v", l, err)
 	}
@@ -114,7 +114,7 @@ func TestAdoptByARankThatCameLater(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	l, err := scheduler.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Names: names, ForGroup: true, Mode: client.ModeSet})
+	l, err := scheduler.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: names, ForGroup: true, Mode: client.ModeSet})
 	if err != nil || l.Usable != 2 {
 		t.Fatalf("%+v, %v", l, err)
 	}
@@ -144,7 +144,7 @@ func TestReplicatedPartIsAdoptedByEachRank(t *testing.T) {
 		t.Fatal(err)
 	}
 	write(t, w0, ns, blockHashes(0, 2))
-	l, err := w0.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Names: blockHashes(0, 2), ForGroup: true})
+	l, err := w0.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: blockHashes(0, 2), ForGroup: true})
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -297,7 +297,7 @@ func TestClientSurvivesRestart(t *testing.T) {
 	if err := c.Ready(ctx); err != nil {
 		t.Fatal(err)
 	}
-	l, err := c.Fetch(ctx, client.FetchRequest{Namespace: ns, Names: blockHashes(0, 4)})
+	l, err := c.Fetch(ctx, client.FetchRequest{Namespace: ns, Hashes: blockHashes(0, 4)})
 	if err != nil || l.Usable != 0 {
 		t.Errorf("RAM of the node before: %d usable, %v", l.Usable, err)
 	}

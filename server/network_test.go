@@ -96,7 +96,7 @@ func TestStreamedClient(t *testing.T) {
 			t.Errorf("block %d again: %v", i, o)
 		}
 	}
-	l, err := far.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Names: append(names, blockHashes(50, 1)...)})
+	l, err := far.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: append(names, blockHashes(50, 1)...)})
 	if err != nil || l.Usable != 3 || len(l.Misses) != 1 {
 		t.Fatalf("fetch: %+v, %v", l, err)
 	}
@@ -106,7 +106,7 @@ func TestStreamedClient(t *testing.T) {
 	if _, err := near.RegisterNamespace(t.Context(), layout); err != nil {
 		t.Fatal(err)
 	}
-	l, err = near.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Names: names})
+	l, err = near.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: names})
 	if err != nil || l.Usable != 3 {
 		t.Fatalf("fetch in place: %+v, %v", l, err)
 	}

@@ -86,7 +86,7 @@ func wantPage(n int, name paging.BlockHash, part int) []byte {
 
 func write(t testing.TB, c *client.Client, ns paging.NamespaceID, names []paging.BlockHash) []client.Outcome {
 	t.Helper()
-	outcomes, err := c.WriteBlocks(t.Context(), client.ReserveRequest{Namespace: ns, Names: names}, client.CommitOptions{},
+	outcomes, err := c.WriteBlocks(t.Context(), client.ReserveRequest{Namespace: ns, Hashes: names}, client.CommitOptions{},
 		func(row, part int, dst []byte) error {
 			fillPage(dst, names[row], part)
 			return nil
@@ -136,7 +136,7 @@ func TestWriteAndReadInPlace(t *testing.T) {
 	if err != nil || p.Usable != 64 {
 		t.Errorf("lookup: %+v, %v", p, err)
 	}
-	l, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Names: names})
+	l, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: names})
 	if err != nil || l.Usable != 64 || l.UsableTokens != 64*16 {
 		t.Fatalf("fetch: %+v, %v", l, err)
 	}
@@ -147,7 +147,7 @@ func TestWriteAndReadInPlace(t *testing.T) {
 	if m := n.Metrics(); m.Leases != 0 || m.LeasedBytes != 0 || m.Reservations != 0 {
 		t.Errorf("metrics after release: leases %d, bytes %d, reservations %d", m.Leases, m.LeasedBytes, m.Reservations)
 	}
-	if _, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: paging.NamespaceID{1}, Names: names}); !errors.Is(err, paging.ErrUnknownNamespace) {
+	if _, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: paging.NamespaceID{1}, Hashes: names}); !errors.Is(err, paging.ErrUnknownNamespace) {
 		t.Errorf("fetch from an unknown namespace: %v", err)
 	}
 }

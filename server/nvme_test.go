@@ -64,7 +64,7 @@ func TestPagesComeBackFromDiskAndSurviveARestart(t *testing.T) {
 		t.Helper()
 		fromDisk := n.Metrics().Hierarchy.DiskHitBlocks
 		for at := 0; at < len(names); at += 50 {
-			l, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Names: names[at : at+50], Mode: client.ModeSet, Timeout: 10 * time.Second})
+			l, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: names[at : at+50], Mode: client.ModeSet, Timeout: 10 * time.Second})
 			if err != nil || l.Usable != 50 {
 				t.Fatalf("from %d on: %+v, %v", at, l, err)
 			}
@@ -96,7 +96,7 @@ func TestFetchFromDiskOnTheStream(t *testing.T) {
 	n := startNode(t, twoTiers(t))
 	c := n.client(t, client.Config{})
 	ns, names := manyBlocks(t, n, c, 300)
-	l, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Names: names, Mode: client.ModeSet})
+	l, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: names, Mode: client.ModeSet})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -114,7 +114,7 @@ func TestFetchFromDiskOnTheStream(t *testing.T) {
 	if m := n.Metrics().Hierarchy; m.RequestedBlocks != m.RAMHitBlocks+m.DiskHitBlocks+m.MissedBlocks || m.Fetches != 1 {
 		t.Errorf("%d fetches, requested %d = %d + %d + %d", m.Fetches, m.RequestedBlocks, m.RAMHitBlocks, m.DiskHitBlocks, m.MissedBlocks)
 	}
-	l, err = c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Names: names[:100], Timeout: 10 * time.Second})
+	l, err = c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: names[:100], Timeout: 10 * time.Second})
 	if err != nil || l.Usable != 100 {
 		t.Fatalf("with time: %+v, %v", l, err)
 	}
@@ -134,7 +134,7 @@ func TestDurableCommit(t *testing.T) {
 		t.Fatal(err)
 	}
 	names := blockHashes(0, 5)
-	outcomes, err := c.WriteBlocks(t.Context(), client.ReserveRequest{Namespace: ns, Names: names}, client.CommitOptions{Durable: true},
+	outcomes, err := c.WriteBlocks(t.Context(), client.ReserveRequest{Namespace: ns, Hashes: names}, client.CommitOptions{Durable: true},
 		func(row, part int, dst []byte) error { fillPage(dst, names[row], part); return nil })
 	if err != nil {
 		t.Fatal(err)
@@ -168,7 +168,7 @@ func TestDurableWriteOfWhatIsStored(t *testing.T) {
 		names := blockHashes(100*i, 5)
 		write := func(durable bool, want client.Outcome) {
 			t.Helper()
-			out, err := c.WriteBlocks(t.Context(), client.ReserveRequest{Namespace: ns, Names: names, Timeout: 10 * time.Second}, client.CommitOptions{Durable: durable},
+			out, err := c.WriteBlocks(t.Context(), client.ReserveRequest{Namespace: ns, Hashes: names, Timeout: 10 * time.Second}, client.CommitOptions{Durable: durable},
 				func(row, part int, dst []byte) error { fillPage(dst, names[row], part); return nil })
 			if err != nil || slices.ContainsFunc(out, func(o client.Outcome) bool { return o != want }) {
 				t.Errorf("client %d, durable %v: %v, %v", i, durable, out, err)
@@ -213,14 +213,14 @@ func TestPrefetch(t *testing.T) {
 	if err != nil || p.Usable != 20 || p.Tiers[0] != client.TierNVMe {
 		t.Fatalf("lookup: %+v, %v", p, err)
 	}
-	ticket, err := c.Prefetch(t.Context(), client.PrefetchRequest{Namespace: ns, Names: cold, Timeout: 20 * time.Second})
+	ticket, err := c.Prefetch(t.Context(), client.PrefetchRequest{Namespace: ns, Hashes: cold, Timeout: 20 * time.Second})
 	if err != nil || ticket.Admitted < 10 {
 		t.Fatalf("prefetch: %+v, %v", ticket, err)
 	}
 	if _, err := ticket.Wait(t.Context()); err != nil {
 		t.Fatalf("wait: %v", err)
 	}
-	l, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Names: cold[:ticket.Admitted]})
+	l, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: cold[:ticket.Admitted]})
 	if err != nil || l.Usable != ticket.Admitted {
 		t.Fatalf("fetch without time: %+v, %v", l, err)
 	}
@@ -283,7 +283,7 @@ func TestRetentionVerbs(t *testing.T) {
 	check("retain", got, err, client.ItemAccepted, client.ItemMissing)
 	got, err = c.Pin(t.Context(), ns, two, time.Minute)
 	check("pin", got, err, client.ItemAccepted, client.ItemMissing)
-	l, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Names: names[1:2], First: 1})
+	l, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: names[1:2], First: 1})
 	if err != nil || l.Usable != 1 {
 		t.Fatal(l, err)
 	}
@@ -316,7 +316,7 @@ func TestFetchIntoFullRAM(t *testing.T) {
 	var leases []*client.Lease
 	full := false
 	for at := 0; at+20 <= len(names) && !full; at += 20 {
-		l, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Names: names[at : at+20], Mode: client.ModeSet, Timeout: 10 * time.Second})
+		l, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: names[at : at+20], Mode: client.ModeSet, Timeout: 10 * time.Second})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -327,7 +327,7 @@ func TestFetchIntoFullRAM(t *testing.T) {
 		t.Fatal("RAM did not fill up")
 	}
 	start := time.Now()
-	l, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Names: names[395:], Mode: client.ModeSet, Timeout: 10 * time.Second})
+	l, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: names[395:], Mode: client.ModeSet, Timeout: 10 * time.Second})
 	if err != nil || l.Usable != 0 || l.Misses[0].Reason != client.ReasonNoSpace {
 		t.Errorf("fetch into full RAM: %+v, %v", l, err)
 	}
@@ -364,7 +364,7 @@ func TestSaltsAndLayoutsAreApart(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		l, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: id, Names: names, Timeout: 10 * time.Second})
+		l, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: id, Hashes: names, Timeout: 10 * time.Second})
 		if err != nil {
 			t.Fatal(err)
 		}

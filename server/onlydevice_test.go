@@ -31,7 +31,7 @@ func onlyOnDevice(t *testing.T) (nodes [2]testNode, clients [2]*client.Client, n
 	c, admin := clients[0], nodes[0].asker(t)
 	hot = blockHashes(0, hotBlocks)
 	write(t, c, ns, hot)
-	lease, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Names: hot, Wanted: client.TierHBM, Timeout: 10 * time.Second})
+	lease, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: hot, Wanted: client.TierHBM, Timeout: 10 * time.Second})
 	if err != nil || lease.Usable != hotBlocks {
 		t.Fatalf("%+v, %v", lease, err)
 	}
@@ -65,7 +65,7 @@ func TestClusterHasWhatIsOnADevice(t *testing.T) {
 	nodes, clients, ns, hot := onlyOnDevice(t)
 	eventually(t, "the second node has the first half", func() bool { return prefix(t, clients[1], ns, hot[:hotBlocks/2], 1) == hotBlocks/2 })
 	for _, n := range nodes {
-		x, err := n.asker(t).Explain(t.Context(), client.ExplainRequest{Namespace: ns, Names: hot})
+		x, err := n.asker(t).Explain(t.Context(), client.ExplainRequest{Namespace: ns, Hashes: hot})
 		if err != nil || x.Usable != hotBlocks {
 			t.Errorf("explain: %+v, %v", x, err)
 		}

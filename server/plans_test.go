@@ -46,8 +46,8 @@ func TestDrainByAnOperator(t *testing.T) {
 		nodes, err := admin.Nodes(t.Context())
 		return err == nil && len(nodes) == 2 && nodes[0].State == "up" && nodes[1].State == "up" && nodes[0].Claims+nodes[1].Claims >= 200
 	})
-	var move *client.MovePlan
-	if _, err := admin.MigrateSession(t.Context(), client.MigrateRequest{Session: "s", To: "first", DryRun: true}, func(p *client.MovePlan, _ *client.MoveProgress) { move = p }); err != nil {
+	var move *client.MigrationPlan
+	if _, err := admin.MigrateSession(t.Context(), client.MigrateRequest{Session: "s", To: "first", DryRun: true}, func(p *client.MigrationPlan, _ *client.MigrationProgress) { move = p }); err != nil {
 		t.Fatal(err)
 	}
 	if move.LackingTokens == 0 || move.RecomputeS != float64(move.LackingTokens)/1000 {

@@ -23,7 +23,7 @@ const killedRegion = "kvtier-region-of-the-killed"
 func runRegion(socket string) error {
 	ctx, cancel := context.WithTimeout(context.Background(), childLife)
 	defer cancel()
-	c, err := client.Open(ctx, patient(client.Config{Socket: socket, Engine: "region", StagingBytes: 1 << 20, DevicePool: true, WorkingBytes: 1 << 20}))
+	c, err := client.Open(ctx, patient(client.Config{Socket: socket, Engine: "region", StagingBytes: 1 << 20, DevicePool: true, DeviceStagingBytes: 1 << 20}))
 	if err != nil {
 		return err
 	}
@@ -50,7 +50,7 @@ func runRegion(socket string) error {
 	if err != nil {
 		return err
 	}
-	got, err := c.FetchInto(ctx, client.FetchIntoRequest{Namespace: ns, Names: blockHashes(0, 1), Region: region, Blocks: []int{3}, Timeout: 20 * time.Second})
+	got, err := c.FetchInto(ctx, client.FetchIntoRequest{Namespace: ns, Hashes: blockHashes(0, 1), Region: region, Blocks: []int{3}, Timeout: 20 * time.Second})
 	if err != nil || got.Usable != 1 {
 		return fmt.Errorf("fetched into the region: %+v: %w", got, err)
 	}

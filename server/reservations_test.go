@@ -226,7 +226,7 @@ func TestStagingOfOnePage(t *testing.T) {
 		if k == 0 {
 			names = blockHashes(0, shared)
 		}
-		l, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Names: names})
+		l, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: names})
 		if err != nil || l.Usable != len(names) {
 			t.Fatalf("set %d: %d usable, %v", k, l.Usable, err)
 		}
@@ -242,7 +242,7 @@ func writeInRounds(t testing.TB, c *client.Client, pageBytes uint64, names []pag
 	if err != nil {
 		return err
 	}
-	outcomes, err := c.WriteBlocks(t.Context(), client.ReserveRequest{Namespace: ns, Names: names}, client.CommitOptions{},
+	outcomes, err := c.WriteBlocks(t.Context(), client.ReserveRequest{Namespace: ns, Hashes: names}, client.CommitOptions{},
 		func(row, part int, dst []byte) error {
 			fillPage(dst, names[row], part)
 			return nil

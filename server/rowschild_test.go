@@ -39,11 +39,11 @@ func copyRows(ctx context.Context, c *client.Client, ns paging.NamespaceID, name
 		blocks[i] = i
 	}
 	once := func(round int) error {
-		got, err := c.FetchInto(ctx, client.FetchIntoRequest{Namespace: ns, Names: names, Region: region, Blocks: blocks})
+		got, err := c.FetchInto(ctx, client.FetchIntoRequest{Namespace: ns, Hashes: names, Region: region, Blocks: blocks})
 		if err != nil || got.Usable != len(names) {
 			return fmt.Errorf("copied %+v: %w", got, err)
 		}
-		a, err := c.Reserve(ctx, client.ReserveRequest{Namespace: ns, Names: blockHashes(os.Getpid()<<20+round*len(names), len(names)), Region: region, Blocks: blocks})
+		a, err := c.Reserve(ctx, client.ReserveRequest{Namespace: ns, Hashes: blockHashes(os.Getpid()<<20+round*len(names), len(names)), Region: region, Blocks: blocks})
 		if err != nil {
 			return err
 		}

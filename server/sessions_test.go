@@ -68,8 +68,8 @@ func TestSessionOfAnEngine(t *testing.T) {
 		t.Errorf("a session that is not: %v", err)
 	}
 
-	var plan *client.MovePlan
-	move, err := admin.MigrateSession(t.Context(), client.MigrateRequest{Session: "s", To: second.Config.Name}, func(p *client.MovePlan, _ *client.MoveProgress) {
+	var plan *client.MigrationPlan
+	move, err := admin.MigrateSession(t.Context(), client.MigrateRequest{Session: "s", To: second.Config.Name}, func(p *client.MigrationPlan, _ *client.MigrationProgress) {
 		if p != nil {
 			plan = p
 		}
@@ -103,7 +103,7 @@ func TestSessionOfAnEngine(t *testing.T) {
 			t.Fatal("no event tells that it moved")
 		}
 	}
-	at, rest := s.Rest()
+	at, rest := s.Pending()
 	if taken != nil && at == 200 && len(rest) == 0 { // the event was faster than the append
 		rest = names[200:210]
 	}

@@ -103,9 +103,9 @@ const pageOfBlocks = 1000
 func listBlocks(ctx context.Context, a *client.Admin, req client.BlocksRequest, most int) (listed, error) {
 	all := listed{Blocks: []client.BlockInfo{}}
 	for {
-		req.Most = pageOfBlocks
+		req.Limit = pageOfBlocks
 		if most > 0 {
-			req.Most = min(pageOfBlocks, most-len(all.Blocks))
+			req.Limit = min(pageOfBlocks, most-len(all.Blocks))
 		}
 		blocks, next, err := a.Blocks(ctx, req)
 		if err != nil {
@@ -119,7 +119,7 @@ func listBlocks(ctx context.Context, a *client.Admin, req client.BlocksRequest, 
 			all.More = true
 			return all, nil
 		}
-		req.After = next
+		req.PageToken = next
 	}
 }
 

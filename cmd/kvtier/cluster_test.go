@@ -30,7 +30,7 @@ func TestClusterCommands(t *testing.T) {
 		t.Fatal(err)
 	}
 	nothing := func(int, int, []byte) error { return nil }
-	if _, err := c.WriteBlocks(t.Context(), client.ReserveRequest{Namespace: ns, Names: names[:1]}, client.CommitOptions{}, nothing); err != nil {
+	if _, err := c.WriteBlocks(t.Context(), client.ReserveRequest{Namespace: ns, Hashes: names[:1]}, client.CommitOptions{}, nothing); err != nil {
 		t.Fatal(err)
 	}
 	for began := time.Now(); ; { // until the directory knows the node and its block

@@ -75,7 +75,7 @@ which --namespace then has to name.`,
 // nameBlock fills the request with a block whose name begins so.
 func nameBlock(ctx context.Context, a *client.Admin, name string, req *client.ExplainRequest) error {
 	if full, err := hex.DecodeString(name); err == nil && len(full) == len(paging.BlockHash{}) {
-		req.Names = []paging.BlockHash{paging.BlockHash(full)}
+		req.Hashes = []paging.BlockHash{paging.BlockHash(full)}
 		return nil
 	}
 	var block client.BlockInfo
@@ -95,7 +95,7 @@ func nameBlock(ctx context.Context, a *client.Admin, name string, req *client.Ex
 	if err != nil || len(full) != len(paging.BlockHash{}) {
 		return fmt.Errorf("the node names a block %q: %w", block.Name, paging.ErrInvalid)
 	}
-	req.Names = []paging.BlockHash{paging.BlockHash(full)}
+	req.Hashes = []paging.BlockHash{paging.BlockHash(full)}
 	if id, err := hex.DecodeString(block.Namespace); err == nil && len(id) == len(req.Namespace) && req.Namespace == (paging.NamespaceID{}) {
 		req.Namespace = paging.NamespaceID(id)
 	}

@@ -99,7 +99,7 @@ func startPair(t *testing.T) *pair {
 	for i := range names {
 		names[i] = paging.BlockHash{byte(i), byte(1 + i>>8)}
 	}
-	if _, err := c.WriteBlocks(t.Context(), client.ReserveRequest{Namespace: ns, Names: names}, client.CommitOptions{}, func(_, _ int, dst []byte) error { clear(dst); return nil }); err != nil {
+	if _, err := c.WriteBlocks(t.Context(), client.ReserveRequest{Namespace: ns, Hashes: names}, client.CommitOptions{}, func(_, _ int, dst []byte) error { clear(dst); return nil }); err != nil {
 		t.Fatal(err)
 	}
 	s, err := c.OpenSession(t.Context(), client.SessionOptions{Name: "chat-42", Namespace: ns})

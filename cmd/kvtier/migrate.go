@@ -17,9 +17,9 @@ import (
 
 // migrateOut is what migrate prints as JSON.
 type migrateOut struct {
-	Plan  *client.MovePlan     `json:"plan"`
-	Move  *client.MoveProgress `json:"move"` // null after a dry run
-	Moved bool                 `json:"moved"`
+	Plan  *client.MigrationPlan     `json:"plan"`
+	Move  *client.MigrationProgress `json:"move"` // null after a dry run
+	Moved bool                      `json:"moved"`
 }
 
 func newMigrate(out *output, stderr io.Writer) *cobra.Command {
@@ -103,9 +103,9 @@ func cancelMove(ctx context.Context, out *output, a *client.Admin, tenant, sessi
 var errStays = errors.New("the session did not move")
 
 func migrate(ctx context.Context, out *output, stderr io.Writer, a *client.Admin, r client.MigrateRequest) error {
-	var plan *client.MovePlan
+	var plan *client.MigrationPlan
 	live := newLive(stderr)
-	last, err := a.MigrateSession(ctx, r, func(p *client.MovePlan, m *client.MoveProgress) {
+	last, err := a.MigrateSession(ctx, r, func(p *client.MigrationPlan, m *client.MigrationProgress) {
 		if p != nil {
 			plan = p
 			if !out.json() {
@@ -150,7 +150,7 @@ func migrate(ctx context.Context, out *output, stderr io.Writer, a *client.Admin
 	return nil
 }
 
-func printMovePlan(out *output, p *client.MovePlan, dry bool) {
+func printMovePlan(out *output, p *client.MigrationPlan, dry bool) {
 	verb := "copying"
 	if dry {
 		verb = "would copy"
@@ -174,7 +174,7 @@ func printMovePlan(out *output, p *client.MovePlan, dry bool) {
 	}
 }
 
-func moveLine(m *client.MoveProgress) string {
+func moveLine(m *client.MigrationProgress) string {
 	line := m.State
 	if m.Round > 0 {
 		line += fmt.Sprintf(", round %d", m.Round)

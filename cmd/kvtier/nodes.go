@@ -135,7 +135,7 @@ func clusterRows(c *client.ClusterStatus) [][]string {
 		{"cluster", c.Cluster},
 		{"name", fmt.Sprintf("%s, peers at %s", c.Name, c.PeerAddress)},
 		{"directory", fmt.Sprintf("%s; this node: %s; %d voters, %d replicas; %d entries applied, %d behind", leader, role, c.Voters, c.Replicas, c.Applied, c.Behind)},
-		{"nodes", fmt.Sprintf("%d, of which %d answer and %d are left out of reads", c.Nodes, c.NodesSeen, c.PeersOut)},
+		{"nodes", fmt.Sprintf("%d, of which %d answer and %d are left out of reads", c.Nodes, c.NodesSeen, c.UnhealthyPeers)},
 		{"claims", fmt.Sprintf("%d of %d; of this node %d changes wait and %d blocks have no room", c.Claims, c.MaxClaims, c.PendingClaims, c.UnclaimedBlocks)},
 	}
 }

@@ -137,7 +137,7 @@ func store(t *testing.T, socket string) string {
 		t.Fatal(err)
 	}
 	name := paging.BlockHash{0xab, 0xcd, 0xef, 0x01}
-	out, err := c.WriteBlocks(t.Context(), client.ReserveRequest{Namespace: ns, Names: []paging.BlockHash{name}}, client.CommitOptions{},
+	out, err := c.WriteBlocks(t.Context(), client.ReserveRequest{Namespace: ns, Hashes: []paging.BlockHash{name}}, client.CommitOptions{},
 		func(_, _ int, dst []byte) error { clear(dst); return nil })
 	if err != nil || out[0] != client.OutcomeCommitted {
 		t.Fatalf("%v, %v", out, err)

@@ -154,8 +154,8 @@ func keptText(s *sessionOut, nodes roster) string {
 	switch {
 	case s.Blocks == 0:
 		return "there is nothing to keep yet"
-	case s.SecondName != "":
-		return "its names are kept by its owner and " + s.SecondName
+	case s.BackupName != "":
+		return "its names are kept by its owner and " + s.BackupName
 	case !others:
 		return "its names are kept by its owner alone, as no other node is up: with that disk the chain is lost, unless its engine has it"
 	case s.Moves > 0: // the directory has not heard of the next one; the former owner keeps them until it has

@@ -18,7 +18,7 @@ import (
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
-// This file is the test node's handling of pages.
+// The fake node's page RPCs.
 
 func (n *testNode) RegisterNamespace(_ context.Context, r *kvtierv1.RegisterNamespaceRequest) (*kvtierv1.RegisterNamespaceResponse, error) {
 	l := r.GetLayout()
@@ -52,7 +52,7 @@ func unpack(b []byte) []paging.BlockHash {
 	return names
 }
 
-// namespaceLocked finds a namespace and the parts that 0 stands for.
+// namespaceLocked looks up a namespace and expands a part set of 0 to all parts.
 func (n *testNode) namespaceLocked(id []byte, parts uint64) (paging.NamespaceID, *paging.Layout, paging.PartSet, error) {
 	nsid := paging.NamespaceID(id)
 	ns := n.namespaces[nsid]
@@ -96,7 +96,7 @@ func (n *testNode) Lookup(_ context.Context, r *kvtierv1.LookupRequest) (*kvtier
 func (n *testNode) attachment(id []byte) (*testAttachment, error) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	if len(id) == 16 && !n.leaving.Load() && n.attachments[shm.AttachmentID(id)] != nil {
+	if len(id) == 16 && !n.stopping.Load() && n.attachments[shm.AttachmentID(id)] != nil {
 		return n.attachments[shm.AttachmentID(id)], nil
 	}
 	return nil, kvstatus.Status(paging.ErrUnknownAttachment)
@@ -200,7 +200,8 @@ func (n *testNode) Reserve(ctx context.Context, r *kvtierv1.ReserveRequest) (out
 	if err != nil {
 		return nil, err
 	}
-	if n.deaf.Load() { // the answer is ready, but does not arrive, even if this side sees the deadline first
+	// Never deliver the response, even if this side notices the deadline first.
+	if n.hangReserve.Load() {
 		defer func() {
 			<-ctx.Done()
 			out, err = nil, status.FromContextError(ctx.Err()).Err()
@@ -269,7 +270,7 @@ func (at *testReservation) grant(a *testAttachment, layout *paging.Layout, parts
 }
 
 func (n *testNode) Commit(_ context.Context, r *kvtierv1.CommitRequest) (*kvtierv1.CommitResponse, error) {
-	if n.full.Load() {
+	if n.overloaded.Load() {
 		return nil, kvstatus.Status(kvstatus.WithRetry(fmt.Errorf("calls in flight: %w", paging.ErrUnavailable), time.Millisecond))
 	}
 	a, err := n.attachment(r.GetAttachment())
@@ -307,7 +308,7 @@ func (n *testNode) Commit(_ context.Context, r *kvtierv1.CommitRequest) (*kvtier
 		resp.Outcomes = append(resp.Outcomes, byte(outcome))
 	}
 	n.mu.Unlock()
-	n.handOver(a)
+	n.sendExtents(a)
 	return resp, nil
 }
 
@@ -355,8 +356,7 @@ func (a *testAttachment) abort(token []byte) {
 	}
 }
 
-// Prefetch reports every block ready in two events, the first of which may come
-// before the answer.
+// Prefetch reports all blocks in two events, the first of which may overtake the response.
 func (n *testNode) Prefetch(_ context.Context, r *kvtierv1.PrefetchRequest) (*kvtierv1.PrefetchResponse, error) {
 	a, err := n.attachment(r.GetAttachment())
 	if err != nil {
@@ -411,8 +411,8 @@ func (n *testNode) Drop(_ context.Context, r *kvtierv1.DropRequest) (*kvtierv1.D
 }
 
 func (n *testNode) ReadPages(r *kvtierv1.ReadPagesRequest, stream grpc.ServerStreamingServer[kvtierv1.ReadPagesResponse]) error {
-	if n.reading != nil {
-		n.reading(stream.Context())
+	if n.onRead != nil {
+		n.onRead(stream.Context())
 	}
 	n.mu.Lock()
 	ns, layout, parts, err := n.namespaceLocked(r.GetNamespaceId(), r.GetParts())

@@ -19,30 +19,29 @@ import (
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
-// distance is what lies between a client and a node on another machine.
-type distance struct {
-	way  time.Duration // there and back
-	rate int           // bytes a second that come from the node; 0: any number
-	late int64         // the call that takes a second longer; 0: none
+// network describes a simulated network between a client and a node.
+type network struct {
+	rtt  time.Duration
+	rate int   // bytes per second from the node; 0 is unlimited
+	late int64 // the number of a call that is delayed by a second, or 0
 }
 
-// inDistance runs test in fake time with a node that far away and the config of a client
-// of it, whose times are the defaults.
-func inDistance(t *testing.T, d distance, test func(*testing.T, *testNode, client.Config)) {
+// withNetwork runs test in fake time over the given network, with default client timeouts.
+func withNetwork(t *testing.T, d network, test func(*testing.T, *testNode, client.Config)) {
 	synctest.Test(t, func(t *testing.T) {
 		n := newTestNode(t)
 		n.namespaces, n.pages = map[paging.NamespaceID]*paging.Namespace{}, map[testKey]*testPage{}
 		var calls atomic.Int64
 		server := grpc.NewServer(grpc.WaitForHandlers(true), grpc.KeepaliveEnforcementPolicy(kvstatus.ServerEnforcement()),
 			grpc.UnaryInterceptor(func(ctx context.Context, req any, _ *grpc.UnaryServerInfo, handle grpc.UnaryHandler) (any, error) {
-				time.Sleep(d.way)
+				time.Sleep(d.rtt)
 				if calls.Add(1) == d.late {
 					time.Sleep(time.Second)
 				}
 				return handle(ctx, req)
 			}),
 			grpc.StreamInterceptor(func(srv any, stream grpc.ServerStream, _ *grpc.StreamServerInfo, handle grpc.StreamHandler) error {
-				time.Sleep(d.way)
+				time.Sleep(d.rtt)
 				return handle(srv, stream)
 			}))
 		kvtierv1.RegisterPagesServiceServer(server, n)
@@ -78,7 +77,7 @@ func (l slowListener) Accept() (net.Conn, error) {
 	return slowConn{conn, l.rate}, nil
 }
 
-// slowConn sends packet after packet, each in its time.
+// slowConn limits the write rate, packet by packet.
 type slowConn struct {
 	net.Conn
 	rate int
@@ -97,9 +96,9 @@ func (c slowConn) Write(b []byte) (int, error) {
 	return sent, nil
 }
 
-func TestNodeThatIsFarAwayIsNotSilent(t *testing.T) {
-	const way = 300 * time.Millisecond
-	inDistance(t, distance{way: way}, func(t *testing.T, n *testNode, cfg client.Config) {
+func TestHighLatencyDoesNotTripBreaker(t *testing.T) {
+	const rtt = 300 * time.Millisecond
+	withNetwork(t, network{rtt: rtt}, func(t *testing.T, n *testNode, cfg client.Config) {
 		c := open(t, cfg)
 		ns, names := register(t, c), chain(1, 4)
 		write(t, c, ns, names)
@@ -112,21 +111,21 @@ func TestNodeThatIsFarAwayIsNotSilent(t *testing.T) {
 		if _, err := c.Lookup(t.Context(), ns, names, 0); !errors.Is(err, paging.ErrUnavailable) {
 			t.Errorf("call of a silent node: %v", err)
 		}
-		if took := time.Since(began); took > 50*time.Millisecond+3*way { // an answer may be on its way
+		if took := time.Since(began); took > 50*time.Millisecond+3*rtt { // a response may still be in transit
 			t.Errorf("a silent node held a call up for %v", took)
 		}
 	})
 }
 
-func TestNodeThatHangsUnderStreamsOfPages(t *testing.T) {
-	inDistance(t, distance{}, func(t *testing.T, n *testNode, cfg client.Config) {
+func TestNodeHangsDuringPageStreams(t *testing.T) {
+	withNetwork(t, network{}, func(t *testing.T, n *testNode, cfg client.Config) {
 		c := open(t, cfg)
 		ns, names := register(t, c), chain(1, 4)
 		write(t, c, ns, names)
 		n.frozen.close()
 		began := time.Now()
 		for range 3 {
-			if _, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Names: names}); !errors.Is(err, paging.ErrUnavailable) {
+			if _, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: names}); !errors.Is(err, paging.ErrUnavailable) {
 				t.Errorf("fetch from a silent node: %v", err)
 			}
 		}
@@ -138,11 +137,11 @@ func TestNodeThatHangsUnderStreamsOfPages(t *testing.T) {
 			t.Fatal(err)
 		}
 
-		// A commit may find out only by standing still; those after it know.
+		// The first commit hits the idle timeout and opens the breaker for the others.
 		reservations := make([]*client.Reservation, 3)
 		for i := range reservations {
 			var err error
-			if reservations[i], err = c.Reserve(t.Context(), client.ReserveRequest{Namespace: ns, Names: chain(2+i, 4)}); err != nil {
+			if reservations[i], err = c.Reserve(t.Context(), client.ReserveRequest{Namespace: ns, Hashes: chain(2+i, 4)}); err != nil {
 				t.Fatal(err)
 			}
 		}
@@ -159,8 +158,8 @@ func TestNodeThatHangsUnderStreamsOfPages(t *testing.T) {
 	})
 }
 
-func TestBusyMomentWhileConnectingIsNoDistance(t *testing.T) {
-	inDistance(t, distance{late: 2}, func(t *testing.T, n *testNode, cfg client.Config) {
+func TestRoundTripEstimateIgnoresOutlier(t *testing.T) {
+	withNetwork(t, network{late: 2}, func(t *testing.T, n *testNode, cfg client.Config) {
 		c := open(t, cfg)
 		ns := register(t, c)
 		n.frozen.close()
@@ -174,15 +173,15 @@ func TestBusyMomentWhileConnectingIsNoDistance(t *testing.T) {
 	})
 }
 
-// A disk may hold a durable commit up for as long as its caller waits.
-func TestStreamsThatGoOnHideNoNodeThatHangs(t *testing.T) {
-	inDistance(t, distance{}, func(t *testing.T, n *testNode, cfg client.Config) {
+// A durable commit may be idle until its deadline, but must not keep the breaker from opening.
+func TestOtherTransfersDoNotMaskHungNode(t *testing.T) {
+	withNetwork(t, network{}, func(t *testing.T, n *testNode, cfg client.Config) {
 		c := open(t, cfg)
 		ns := register(t, c)
 		reservations := make([]*client.Reservation, 3)
 		for i := range reservations {
 			var err error
-			if reservations[i], err = c.Reserve(t.Context(), client.ReserveRequest{Namespace: ns, Names: chain(i, 1)}); err != nil {
+			if reservations[i], err = c.Reserve(t.Context(), client.ReserveRequest{Namespace: ns, Hashes: chain(i, 1)}); err != nil {
 				t.Fatal(err)
 			}
 		}
@@ -201,7 +200,7 @@ func TestStreamsThatGoOnHideNoNodeThatHangs(t *testing.T) {
 		time.Sleep(7 * time.Second)
 		n.frozen.open()
 		if err := <-durable; err != nil {
-			t.Errorf("durable commit that was held up for less than its caller waits: %v", err)
+			t.Errorf("durable commit delayed by less than its deadline: %v", err)
 		}
 
 		n.frozen.close()
@@ -219,11 +218,11 @@ func TestStreamsThatGoOnHideNoNodeThatHangs(t *testing.T) {
 	})
 }
 
-func TestStreamThatStoodStillKeepsItsTime(t *testing.T) {
-	inDistance(t, distance{}, func(t *testing.T, n *testNode, cfg client.Config) {
+func TestStalledStreamFailsAtIdleTimeout(t *testing.T) {
+	withNetwork(t, network{}, func(t *testing.T, n *testNode, cfg client.Config) {
 		cfg.StallTimeout = time.Minute
 		c := open(t, cfg)
-		a, err := c.Reserve(t.Context(), client.ReserveRequest{Namespace: register(t, c), Names: chain(1, 1)})
+		a, err := c.Reserve(t.Context(), client.ReserveRequest{Namespace: register(t, c), Hashes: chain(1, 1)})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -238,24 +237,24 @@ func TestStreamThatStoodStillKeepsItsTime(t *testing.T) {
 	})
 }
 
-// Other answers wait behind them, for longer than a node that hangs is waited for.
-func TestPagesOnASlowConnectionAreNoSilence(t *testing.T) {
-	inDistance(t, distance{rate: 50_000}, func(t *testing.T, _ *testNode, cfg client.Config) {
+// Other responses queue behind the pages for longer than the stall timeout.
+func TestSlowTransferDoesNotTripBreaker(t *testing.T) {
+	withNetwork(t, network{rate: 50_000}, func(t *testing.T, _ *testNode, cfg client.Config) {
 		c := open(t, cfg)
 		ns, names := register(t, c), chain(1, 10)
 		write(t, c, ns, names)
 		done := make(chan error)
 		go func() { // owner: the test; ends with the fetch
-			lease, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Names: names})
+			lease, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: names})
 			if err == nil {
 				err = errors.Join(readAll(lease, names, 2), lease.Release(t.Context()))
 			}
 			done <- err
 		}()
-		time.Sleep(time.Second) // of four
+		time.Sleep(time.Second) // the transfer takes four seconds
 		began := time.Now()
 		if _, err := c.Lookup(t.Context(), ns, names, 0); err != nil {
-			t.Errorf("lookup beside pages: %v", err)
+			t.Errorf("lookup during a transfer: %v", err)
 		}
 		if took := time.Since(began); took < 50*time.Millisecond {
 			t.Errorf("the lookup took %v: it did not wait behind pages", took)
@@ -266,10 +265,10 @@ func TestPagesOnASlowConnectionAreNoSilence(t *testing.T) {
 	})
 }
 
-// A client on another machine has no attachment that keeps known what it registered, and the
-// node forgets in a day what is not used, though the connection is.
+// A node drops unused, empty namespaces after a day, and a remote client has no attachment to keep
+// them.
 func TestNamespacesAreRegisteredAgain(t *testing.T) {
-	inDistance(t, distance{}, func(t *testing.T, n *testNode, cfg client.Config) {
+	withNetwork(t, network{}, func(t *testing.T, n *testNode, cfg client.Config) {
 		c := open(t, cfg)
 		ns := register(t, c)
 		n.mu.Lock()

@@ -26,9 +26,8 @@ import (
 
 const testTenant = "default"
 
-// testNode is a small working node: it keeps pages in sealed extents, grants
-// leases and reservations, and hands descriptors over, as the protocol says. Unlike a
-// real one it has no tiers, never evicts, and lets a test break its promises.
+// testNode is a fake node that implements the protocol with real sealed extents. It has no tiers
+// and no eviction, and lets tests inject faults and protocol violations.
 type testNode struct {
 	kvtierv1.UnimplementedPagesServiceServer
 
@@ -39,16 +38,16 @@ type testNode struct {
 	extentBytes  int64
 	stagingBytes int64
 	ttl          time.Duration
-	mangle       func(*kvtierv1.FetchResponse) // spoils answers
-	holdExtents  chan struct{}                 // extents are handed over once it is closed; nil: at once
-	refuse       error                         // the answer to hello
-	deaf         atomic.Bool                   // reserves grant, but are never answered
-	reading      func(context.Context)         // is called when a stream of pages begins; nil: nothing
-	mute         atomic.Bool                   // fetches are not answered, everything else is
-	full         atomic.Bool                   // it has no place for a commit, and says when to ask again
-	leaving      atomic.Bool                   // it knows no attachment any more
+	mangle       func(*kvtierv1.FetchResponse) // corrupts responses
+	holdExtents  chan struct{}                 // if set, extents are withheld until it is closed
+	refuse       error                         // returned for Hello
+	hangReserve  atomic.Bool                   // Reserve grants but never responds
+	onRead       func(context.Context)         // if set, called when ReadPages starts
+	hangFetch    atomic.Bool                   // Fetch never responds
+	overloaded   atomic.Bool                   // Commit fails with a retry delay
+	stopping     atomic.Bool                   // all attachments are unknown
 	frozen       gate
-	sessions     *testSessions // nil: it is of no cluster
+	sessions     *testSessions // nil for a standalone node
 
 	server   *grpc.Server
 	handoff  *shm.Listener
@@ -56,22 +55,22 @@ type testNode struct {
 	base     context.Context
 	stopBase context.CancelFunc
 
-	mu          sync.Mutex
-	incarnation uint64
-	lastExtent  paging.ExtentID
-	lastLease   uint64
-	lastTicket  uint64
-	attachments map[shm.AttachmentID]*testAttachment
-	namespaces  map[paging.NamespaceID]*paging.Namespace
-	extents     []*testExtent
-	pages       map[testKey]*testPage
-	conns       []net.Conn
-	previous    [][]byte // previous_attachment of each hello
-	released    []uint64
-	dropped     [][]byte // tokens of decisions
-	revoked     []uint64 // leases whose revocation was answered
-	renewed     []uint64
-	tethersEnd  int // tethers at whose end the node saw end-of-file
+	mu            sync.Mutex
+	incarnation   uint64
+	lastExtent    paging.ExtentID
+	lastLease     uint64
+	lastTicket    uint64
+	attachments   map[shm.AttachmentID]*testAttachment
+	namespaces    map[paging.NamespaceID]*paging.Namespace
+	extents       []*testExtent
+	pages         map[testKey]*testPage
+	conns         []net.Conn
+	previous      [][]byte // previous_attachment of each hello
+	released      []uint64
+	dropped       [][]byte // tokens of released group fetches
+	revoked       []uint64 // acknowledged revocations
+	renewed       []uint64
+	fdConnsClosed int // fd sockets closed by clients
 }
 
 type testKey struct {
@@ -96,11 +95,11 @@ type testAttachment struct {
 	node    *testNode
 	stream  grpc.BidiStreamingServer[kvtierv1.AttachRequest, kvtierv1.AttachResponse]
 	sendMu  sync.Mutex
-	tether  *shm.FDConn
+	fdConn  *shm.FDConn
 	staging *testExtent
 
 	// guarded by node.mu
-	sent         int // extents of the node handed over
+	sent         int // number of extents sent
 	leases       map[uint64][]testKey
 	lost         map[uint64]bool
 	reservations map[string]*testReservation
@@ -151,7 +150,7 @@ func (n *testNode) start(t testing.TB) {
 	}
 }
 
-// run begins a new run of the node: empty, with a new incarnation.
+// run starts the node empty, with a new incarnation.
 func (n *testNode) run() error {
 	n.mu.Lock()
 	n.incarnation++
@@ -186,7 +185,7 @@ func (n *testNode) run() error {
 	return nil
 }
 
-// stop ends the run as a kill does: every connection breaks at once.
+// stop simulates a crash by breaking every connection.
 func (n *testNode) stop() {
 	if n.server == nil {
 		return
@@ -197,8 +196,8 @@ func (n *testNode) stop() {
 	n.server.Stop()
 	n.mu.Lock()
 	for _, a := range n.attachments {
-		if a.tether != nil {
-			a.tether.Close()
+		if a.fdConn != nil {
+			a.fdConn.Close()
 		}
 	}
 	n.mu.Unlock()
@@ -214,24 +213,24 @@ func (n *testNode) stop() {
 
 func (n *testNode) acceptFDConns() {
 	for {
-		tether, err := n.handoff.Accept()
+		fdConn, err := n.handoff.Accept()
 		if err != nil {
 			return
 		}
-		n.serving.Go(func() { n.serveFDConn(tether) })
+		n.serving.Go(func() { n.serveFDConn(fdConn) })
 	}
 }
 
-func (n *testNode) serveFDConn(tether *shm.FDConn) {
-	defer tether.Close()
-	id, err := tether.RecvHello(n.base, time.Minute)
+func (n *testNode) serveFDConn(fdConn *shm.FDConn) {
+	defer fdConn.Close()
+	id, err := fdConn.RecvHello(n.base, time.Minute)
 	if err != nil {
 		return
 	}
 	n.mu.Lock()
 	a := n.attachments[id]
 	if a != nil {
-		a.tether = tether
+		a.fdConn = fdConn
 	}
 	hold := n.holdExtents
 	n.mu.Unlock()
@@ -239,7 +238,7 @@ func (n *testNode) serveFDConn(tether *shm.FDConn) {
 		return
 	}
 	staging := shm.Extent{ID: a.staging.id, Kind: shm.KindStaging, Bytes: a.staging.mem.Size(), FD: a.staging.mem.FD()}
-	if err := tether.SendExtents(n.base, []shm.Extent{staging}); err != nil {
+	if err := fdConn.SendExtents(n.base, []shm.Extent{staging}); err != nil {
 		return
 	}
 	if hold != nil {
@@ -248,23 +247,23 @@ func (n *testNode) serveFDConn(tether *shm.FDConn) {
 		case <-n.base.Done():
 		}
 	}
-	n.handOver(a)
-	if err := tether.Wait(n.base, nil); err == nil {
+	n.sendExtents(a)
+	if err := fdConn.Wait(n.base, nil); err == nil {
 		n.mu.Lock()
-		n.tethersEnd++
+		n.fdConnsClosed++
 		delete(n.attachments, id)
 		a.staging.mem.Close()
 		n.mu.Unlock()
 	}
 }
 
-// handOver sends a the extents that it does not have yet.
-func (n *testNode) handOver(a *testAttachment) {
+// sendExtents sends the extents that the attachment does not have yet.
+func (n *testNode) sendExtents(a *testAttachment) {
 	a.sendMu.Lock()
 	defer a.sendMu.Unlock()
 	n.mu.Lock()
 	var out []shm.Extent
-	if a.tether != nil {
+	if a.fdConn != nil {
 		for _, e := range n.extents[a.sent:] {
 			out = append(out, shm.Extent{ID: e.id, Kind: shm.KindRAM, Bytes: e.mem.Size(), FD: e.mem.FD()})
 		}
@@ -272,7 +271,7 @@ func (n *testNode) handOver(a *testAttachment) {
 	}
 	n.mu.Unlock()
 	if len(out) > 0 {
-		a.tether.SendExtents(n.base, out)
+		a.fdConn.SendExtents(n.base, out)
 	}
 }
 
@@ -298,8 +297,7 @@ func (n *testNode) allocLocked() (*testExtent, uint64, error) {
 	return n.allocLocked()
 }
 
-// reuse gives the slot of a page to something else, as a node may do only when
-// nobody reads it.
+// reuse reassigns a page's slot even if it is leased.
 func (n *testNode) reuse(key testKey) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -390,10 +388,10 @@ func (a *testAttachment) serve(m *kvtierv1.AttachRequest) error {
 	var err error
 	switch msg := m.GetMessage().(type) {
 	case *kvtierv1.AttachRequest_Fetch:
-		if a.node.mute.Load() {
+		if a.node.hangFetch.Load() {
 			return nil
 		}
-		if a.node.leaving.Load() {
+		if a.node.stopping.Load() {
 			err = paging.ErrUnknownAttachment
 			break
 		}
@@ -427,7 +425,7 @@ func (a *testAttachment) serve(m *kvtierv1.AttachRequest) error {
 	return a.send(out)
 }
 
-// revoke asks every attachment for all its leases.
+// revoke revokes all leases.
 func (n *testNode) revoke() {
 	n.mu.Lock()
 	todo := map[*testAttachment][]uint64{}
@@ -470,8 +468,8 @@ func (a *testAttachment) renew(r *kvtierv1.RenewRequest) *kvtierv1.RenewResponse
 	return resp
 }
 
-// held is the number of leases of all attachments.
-func (n *testNode) held() int {
+// leaseCount returns the total number of leases.
+func (n *testNode) leaseCount() int {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	sum := 0
@@ -481,7 +479,7 @@ func (n *testNode) held() int {
 	return sum
 }
 
-// gate stops what passes it while it is shut.
+// gate blocks callers while it is closed.
 type gate struct {
 	mu   sync.Mutex
 	shut chan struct{} // nil: open
@@ -513,8 +511,7 @@ func (g *gate) pass() {
 	}
 }
 
-// testListener makes connections that can be cut, and that hear nothing while
-// the gate is shut: to the client the node looks like a stopped process.
+// testListener wraps connections so that they can be cut, or frozen to simulate a stopped process.
 type testListener struct {
 	net.Listener
 	node *testNode
@@ -532,7 +529,7 @@ func (l testListener) Accept() (net.Conn, error) {
 	return frozenConn{conn, &l.node.frozen}, nil
 }
 
-// cut breaks every gRPC connection; the tethers stay.
+// cut breaks every gRPC connection but leaves the fd sockets open.
 func (n *testNode) cut() {
 	n.mu.Lock()
 	defer n.mu.Unlock()
