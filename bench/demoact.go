@@ -9,6 +9,7 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/client"
+	"github.com/kvtier/kvtier/client/admin"
 	"github.com/kvtier/kvtier/paging"
 )
 
@@ -230,7 +231,7 @@ func (a *act) drain(ctx context.Context) error {
 	loaded := make(chan error, 1)
 	go func() { loaded <- a.load(ctx, loading, own[:len(own)/4]) }() // owner: drain, which waits for it; exits with loading
 	start := time.Now()
-	last, err := a.admin.Drain(ctx, nodeName(0), client.PlanOptions{Deadline: drainTime}, false, func(*client.Proposal, *client.PlanStatus) {})
+	last, err := a.admin.Drain(ctx, nodeName(0), admin.PlanOptions{Deadline: drainTime}, false, func(*admin.Proposal, *admin.PlanStatus) {})
 	a.out.DrainSeconds = time.Since(start).Seconds()
 	stop()
 	if err = errors.Join(err, <-loaded); err != nil {

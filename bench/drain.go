@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/client"
+	"github.com/kvtier/kvtier/client/admin"
 	"github.com/kvtier/kvtier/paging"
 )
 
@@ -102,19 +103,19 @@ func Drain(ctx context.Context, cfg DrainConfig) (_ *DrainReport, err error) {
 
 // drain carries the drain out and measures its bandwidth.
 func (r *DrainReport) drain(ctx context.Context, b *transfer, limit int64, told func(copied int64)) error {
-	admin, err := client.OpenAdmin(client.Config{Socket: b.daemons[0].Socket()})
+	adminClient, err := admin.Open(client.Config{Socket: b.daemons[0].Socket()})
 	if err != nil {
 		return err
 	}
-	defer admin.Close() //nolint:errcheck // only asked
+	defer adminClient.Close() //nolint:errcheck // only asked
 	type mark struct {
 		at    time.Time
 		bytes uint64
 	}
 	var marks []mark
-	o := client.PlanOptions{NodeBytesPerSecond: limit, Deadline: drainWithin}
+	o := admin.PlanOptions{NodeBytesPerSecond: limit, Deadline: drainWithin}
 	start := time.Now()
-	last, err := admin.Drain(ctx, nodeName(1), o, false, func(_ *client.Proposal, p *client.PlanStatus) {
+	last, err := adminClient.Drain(ctx, nodeName(1), o, false, func(_ *admin.Proposal, p *admin.PlanStatus) {
 		if p == nil || p.CopiedBytes == 0 || len(marks) > 0 && marks[len(marks)-1].bytes == p.CopiedBytes {
 			return
 		}

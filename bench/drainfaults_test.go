@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/client"
+	"github.com/kvtier/kvtier/client/admin"
 	"github.com/kvtier/kvtier/paging"
 )
 
@@ -27,11 +28,11 @@ func drainFaults() []moveFault {
 }
 
 func (c *faultCluster) undrain(asked, node int) {
-	admin, err := client.OpenAdmin(client.Config{Socket: c.fleet.nodes[asked].daemon.Socket()})
+	adminClient, err := admin.Open(client.Config{Socket: c.fleet.nodes[asked].daemon.Socket()})
 	c.check(err)
-	defer admin.Close()
+	defer adminClient.Close()
 	c.check(poll(c.t.Context(), func() (bool, error) {
-		_, err := admin.Undrain(c.t.Context(), nodeName(node))
+		_, err := adminClient.Undrain(c.t.Context(), nodeName(node))
 		return err == nil, nil
 	}))
 }
@@ -57,7 +58,7 @@ func (c *faultCluster) drainUnder(number, node int, f moveFault) (asked int, men
 	copying, over := make(chan struct{}), make(chan error, 1)
 	go func() { // owner: this call, which waits for it; ends with the drain, its node, or ctx
 		begun := false
-		over <- c.drainAt(ctx, other, node, func(p *client.PlanStatus) {
+		over <- c.drainAt(ctx, other, node, func(p *admin.PlanStatus) {
 			if !begun && p.CopiedBytes > 0 {
 				begun = true
 				close(copying)
@@ -77,7 +78,7 @@ func (c *faultCluster) drainUnder(number, node int, f moveFault) (asked int, men
 			c.t.Fatalf("%s: the node is not empty: %v", f.name, err)
 		}
 		c.pause(time.Second)
-		err = c.drainAt(ctx, (node+1+asked%2)%faultNodes, node, func(*client.PlanStatus) {})
+		err = c.drainAt(ctx, (node+1+asked%2)%faultNodes, node, func(*admin.PlanStatus) {})
 	}
 	mended = time.Since(start)
 	if at := c.owner(ctx, name); at == node {
@@ -91,13 +92,13 @@ func (c *faultCluster) drainUnder(number, node int, f moveFault) (asked int, men
 }
 
 // drainAt has a node empty another one, and returns why it is not empty.
-func (c *faultCluster) drainAt(ctx context.Context, asked, node int, tell func(*client.PlanStatus)) error {
-	admin, err := client.OpenAdmin(client.Config{Socket: c.fleet.nodes[asked].daemon.Socket()})
+func (c *faultCluster) drainAt(ctx context.Context, asked, node int, tell func(*admin.PlanStatus)) error {
+	adminClient, err := admin.Open(client.Config{Socket: c.fleet.nodes[asked].daemon.Socket()})
 	if err != nil {
 		return err
 	}
-	defer admin.Close()
-	nodes, err := admin.Nodes(ctx)
+	defer adminClient.Close()
+	nodes, err := adminClient.Nodes(ctx)
 	if err != nil {
 		return err
 	}
@@ -106,7 +107,7 @@ func (c *faultCluster) drainAt(ctx context.Context, asked, node int, tell func(*
 			return nil // it was done, and nobody could tell
 		}
 	}
-	last, err := admin.Drain(ctx, nodeName(node), client.PlanOptions{NodeBytesPerSecond: movedRate}, false, func(_ *client.Proposal, p *client.PlanStatus) {
+	last, err := adminClient.Drain(ctx, nodeName(node), admin.PlanOptions{NodeBytesPerSecond: movedRate}, false, func(_ *admin.Proposal, p *admin.PlanStatus) {
 		if p != nil {
 			tell(p)
 		}

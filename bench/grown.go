@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/client"
+	"github.com/kvtier/kvtier/client/admin"
 	"github.com/kvtier/kvtier/paging"
 )
 
@@ -20,33 +21,33 @@ const (
 // awaitGrown waits until the RAM tier has all the memory that pages may use: a
 // node is ready with its first extent, and evicts before it has the others.
 func awaitGrown(ctx context.Context, socket string) error {
-	return awaitTiers(ctx, socket, growWithin, "the RAM tier is still growing", func(tiers []client.TierStatus) bool {
-		return !slices.ContainsFunc(tiers, func(t client.TierStatus) bool { return t.State == "growing" })
+	return awaitTiers(ctx, socket, growWithin, "the RAM tier is still growing", func(tiers []admin.TierStatus) bool {
+		return !slices.ContainsFunc(tiers, func(t admin.TierStatus) bool { return t.State == "growing" })
 	})
 }
 
 // awaitOnDisk waits until the disk of a node has so many blocks.
 func awaitOnDisk(ctx context.Context, socket string, blocks int) error {
-	return awaitTiers(ctx, socket, writeWithin, fmt.Sprintf("not all of %d blocks are on disk", blocks), func(tiers []client.TierStatus) bool {
-		return slices.ContainsFunc(tiers, func(t client.TierStatus) bool {
+	return awaitTiers(ctx, socket, writeWithin, fmt.Sprintf("not all of %d blocks are on disk", blocks), func(tiers []admin.TierStatus) bool {
+		return slices.ContainsFunc(tiers, func(t admin.TierStatus) bool {
 			return t.Tier == client.TierNVMe.String() && t.Blocks >= uint64(blocks) //nolint:gosec // a length
 		})
 	})
 }
 
 // awaitTiers waits until the tiers of a node are as wanted; not says how they are else.
-func awaitTiers(ctx context.Context, socket string, within time.Duration, not string, wanted func([]client.TierStatus) bool) error {
-	admin, err := client.OpenAdmin(client.Config{Socket: socket})
+func awaitTiers(ctx context.Context, socket string, within time.Duration, not string, wanted func([]admin.TierStatus) bool) error {
+	adminClient, err := admin.Open(client.Config{Socket: socket})
 	if err != nil {
 		return err
 	}
-	defer admin.Close() //nolint:errcheck // only asked
+	defer adminClient.Close() //nolint:errcheck // only asked
 	ctx, cancel := context.WithTimeout(ctx, within)
 	defer cancel()
 	tick := time.NewTicker(20 * time.Millisecond)
 	defer tick.Stop()
 	for {
-		tiers, err := admin.Tiers(ctx)
+		tiers, err := adminClient.Tiers(ctx)
 		if err != nil {
 			return err
 		}

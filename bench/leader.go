@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/client"
+	"github.com/kvtier/kvtier/client/admin"
 	"github.com/kvtier/kvtier/paging"
 )
 
@@ -14,13 +15,13 @@ import (
 const settleWithin = 30 * time.Second
 
 // status asks one node how the cluster is. A node that is alone is an error.
-func (f *fleet) status(ctx context.Context, node int) (*client.Status, error) {
-	admin, err := client.OpenAdmin(client.Config{Socket: SocketIn(f.nodes[node].cfg.Dir)})
+func (f *fleet) status(ctx context.Context, node int) (*admin.Status, error) {
+	adminClient, err := admin.Open(client.Config{Socket: SocketIn(f.nodes[node].cfg.Dir)})
 	if err != nil {
 		return nil, err
 	}
-	defer admin.Close() //nolint:errcheck // only asked
-	s, err := admin.Status(ctx)
+	defer adminClient.Close() //nolint:errcheck // only asked
+	s, err := adminClient.Status(ctx)
 	if err != nil {
 		return nil, err
 	}

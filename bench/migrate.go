@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/client"
+	"github.com/kvtier/kvtier/client/admin"
 	"github.com/kvtier/kvtier/paging"
 )
 
@@ -38,7 +39,7 @@ type migration struct {
 	transfer // its daemons, its plain copy, its content
 	nodes    [2]*client.Client
 	ids      [2]string // of those nodes, hex
-	admin    *client.Admin
+	admin    *admin.Client
 	cfg      *MigrateConfig
 	tier     client.Tier // that pages go to; TierNone: RAM
 
@@ -111,7 +112,7 @@ func (b *migration) open(ctx context.Context, dir string, node NodeConfig, workl
 	}
 	b.writer, b.reader = b.nodes[0], b.nodes[1]
 	var err error
-	if b.admin, err = client.OpenAdmin(client.Config{Socket: b.daemons[2].Socket()}); err != nil {
+	if b.admin, err = admin.Open(client.Config{Socket: b.daemons[2].Socket()}); err != nil {
 		return err
 	}
 	return b.awaitNodes(ctx)

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/client"
+	"github.com/kvtier/kvtier/client/admin"
 	"github.com/kvtier/kvtier/paging"
 )
 
@@ -79,16 +80,16 @@ func (c *faultCluster) moveUnder(number, source int, f moveFault) (state string,
 	c.check(s.Append(0, names))
 	c.check(s.Wait(ctx))
 	s.Close()
-	admin, err := client.OpenAdmin(client.Config{Socket: c.fleet.nodes[asked].daemon.Socket()})
+	adminClient, err := admin.Open(client.Config{Socket: c.fleet.nodes[asked].daemon.Socket()})
 	c.check(err)
 	c.check(poll(ctx, func() (bool, error) { // the fault before is forgotten by all
-		_, err := admin.MigrateSession(ctx, client.MigrateRequest{Session: name, To: nodeName(target), DryRun: true}, func(*client.MigrationPlan, *client.MigrationProgress) {})
+		_, err := adminClient.MigrateSession(ctx, client.MigrateRequest{Session: name, To: nodeName(target), DryRun: true}, func(*client.MigrationPlan, *client.MigrationProgress) {})
 		return err == nil, nil
 	}))
 	copying, over := make(chan struct{}), make(chan string, 1)
 	go func() { // owner: this call, which waits for it; ends with the move, its node, or ctx
 		begun := false
-		last, err := admin.MigrateSession(ctx, client.MigrateRequest{Session: name, To: nodeName(target), MaxBytesPerSecond: movedRate}, func(_ *client.MigrationPlan, p *client.MigrationProgress) {
+		last, err := adminClient.MigrateSession(ctx, client.MigrateRequest{Session: name, To: nodeName(target), MaxBytesPerSecond: movedRate}, func(_ *client.MigrationPlan, p *client.MigrationProgress) {
 			if !begun && p != nil && p.State == "copying" {
 				begun = true
 				close(copying)
@@ -102,7 +103,7 @@ func (c *faultCluster) moveUnder(number, source int, f moveFault) (state string,
 		default:
 			over <- last.State + ": " + last.Why
 		}
-		_ = admin.Close() // of a client that is not needed any more
+		_ = adminClient.Close() // of a client that is not needed any more
 	}()
 	select {
 	case <-copying:
@@ -128,12 +129,12 @@ func (c *faultCluster) owner(ctx context.Context, session string) (owner int) {
 	err := poll(ctx, func() (bool, error) {
 		last = last[:0]
 		for _, n := range c.fleet.nodes {
-			admin, err := client.OpenAdmin(client.Config{Socket: n.daemon.Socket()})
+			adminClient, err := admin.Open(client.Config{Socket: n.daemon.Socket()})
 			if err != nil {
 				return false, err
 			}
-			d, err := admin.Session(ctx, "", session)
-			_ = admin.Close() // of a client that is not needed any more
+			d, err := adminClient.Session(ctx, "", session)
+			_ = adminClient.Close() // of a client that is not needed any more
 			if err != nil || d.State != "active" || !d.OwnerUp {
 				return false, nil //nolint:nilerr // a node that has just started is behind
 			}

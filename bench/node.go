@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/client"
+	"github.com/kvtier/kvtier/client/admin"
 	"github.com/kvtier/kvtier/paging"
 )
 
@@ -136,12 +137,12 @@ const loadedCounter = `kvtier_tier_transfer_bytes_total{dst="ram",src="nvme"}`
 
 // sumOfCounters asks the node on socket for its counters and adds up those named.
 func sumOfCounters(ctx context.Context, socket string, names ...string) (int64, error) {
-	admin, err := client.OpenAdmin(client.Config{Socket: socket})
+	adminClient, err := admin.Open(client.Config{Socket: socket})
 	if err != nil {
 		return 0, err
 	}
-	defer admin.Close() //nolint:errcheck // only asked
-	status, err := admin.Status(ctx)
+	defer adminClient.Close() //nolint:errcheck // only asked
+	status, err := adminClient.Status(ctx)
 	if err != nil {
 		return 0, err
 	}

@@ -16,9 +16,9 @@ func stored(b testing.TB, blocks int) (*client.Client, client.FetchRequest) {
 	n := startTestNode(b)
 	c := open(b, client.Config{Socket: n.socket})
 	ns := register(b, c)
-	names := chain(1, blocks)
-	write(b, c, ns, names)
-	return c, client.FetchRequest{Namespace: ns, Hashes: names, Parts: 1}
+	hashes := chain(1, blocks)
+	write(b, c, ns, hashes)
+	return c, client.FetchRequest{Namespace: ns, Hashes: hashes, Parts: 1}
 }
 
 // The baseline for Fetch: an empty call on the same stream.
@@ -71,6 +71,7 @@ func BenchmarkPage(b *testing.B) {
 		b.Fatal(err)
 	}
 	defer lease.ReleaseAsync()
+
 	b.ReportAllocs()
 	row := 0
 	for b.Loop() {
@@ -92,6 +93,7 @@ func TestPageDoesNotAllocate(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer lease.ReleaseAsync()
+
 	allocs := testing.AllocsPerRun(100, func() {
 		for row := range 64 {
 			view, ok := lease.Page(row, 0)
@@ -101,6 +103,7 @@ func TestPageDoesNotAllocate(t *testing.T) {
 			view.Close()
 		}
 	})
+
 	if allocs != 0 {
 		t.Errorf("%v allocations for 64 pages", allocs)
 	}
@@ -118,7 +121,11 @@ func cpu() time.Duration {
 // streamBench measures a transfer between an in-process daemon and a client over loopback TCP. It
 // reports throughput and the CPU time of both sides per GB.
 func streamBench(b *testing.B, bytes int64, move func(c *client.Client, ns paging.NamespaceID) error) {
-	n := startDaemon(b, func(cfg *config.Config) { cfg.Listen, cfg.RAMBytes = "127.0.0.1:0", 128<<20 })
+	n := startDaemon(b, func(cfg *config.Config) {
+		cfg.Listen = "127.0.0.1:0"
+		cfg.RAMBytes = 128 << 20
+	})
+
 	c := open(b, daemonConfigs(n)[true])
 	namespace := testNamespace()
 	namespace.Layout.Parts = namespace.Layout.Parts[:1]
@@ -127,9 +134,11 @@ func streamBench(b *testing.B, bytes int64, move func(c *client.Client, ns pagin
 	if err != nil {
 		b.Fatal(err)
 	}
+
 	if err := move(c, ns); err != nil { // warm up and store the pages
 		b.Fatal(err)
 	}
+
 	b.SetBytes(bytes)
 	b.ReportAllocs()
 	before := cpu()
@@ -142,25 +151,25 @@ func streamBench(b *testing.B, bytes int64, move func(c *client.Client, ns pagin
 }
 
 func BenchmarkStreamedFetch(b *testing.B) {
-	names := chain(1, 64)
+	hashes := chain(1, 64)
 	streamBench(b, 64*256<<10, func(c *client.Client, ns paging.NamespaceID) error {
-		lease, err := c.Fetch(b.Context(), client.FetchRequest{Namespace: ns, Hashes: names})
+		lease, err := c.Fetch(b.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes})
 		if err != nil {
 			return err
 		}
 		if lease.Usable == 0 {
-			return tryWrite(b.Context(), c, ns, names)
+			return tryWrite(b.Context(), c, ns, hashes)
 		}
 		return lease.Release(b.Context())
 	})
 }
 
 func BenchmarkStreamedWrite(b *testing.B) {
-	names := chain(1, 64)
+	hashes := chain(1, 64)
 	streamBench(b, 64*256<<10, func(c *client.Client, ns paging.NamespaceID) error {
-		if _, err := c.Drop(b.Context(), ns, names); err != nil {
+		if _, err := c.Drop(b.Context(), ns, hashes); err != nil {
 			return err
 		}
-		return tryWrite(b.Context(), c, ns, names)
+		return tryWrite(b.Context(), c, ns, hashes)
 	})
 }

@@ -11,11 +11,8 @@ import (
 
 	"github.com/cenkalti/backoff/v5"
 
-	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
-
+	"github.com/kvtier/kvtier/client/internal/pagestream"
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/proto/kvstatus"
 )
 
 // Client is a client for one kvtier node. It is safe for concurrent use. Calls return ErrClosed
@@ -29,11 +26,11 @@ type Client struct {
 	ctx         context.Context // cancelled by Close
 	cancel      context.CancelCauseFunc
 	background  sync.WaitGroup
-	link        atomic.Pointer[link] // nil while disconnected
-	leasedBytes atomic.Int64         // bytes held by streamed leases
-	buffers     BufferPool           // free page buffers of streamed leases
-	stagedBytes atomic.Int64         // bytes held by streamed reservations
-	lastLeaseID atomic.Uint64        // last ID assigned to a streamed lease
+	link        atomic.Pointer[link]  // nil while disconnected
+	leasedBytes atomic.Int64          // bytes held by streamed leases
+	buffers     pagestream.BufferPool // free page buffers of streamed leases
+	stagedBytes atomic.Int64          // bytes held by streamed reservations
+	lastLeaseID atomic.Uint64         // last ID assigned to a streamed lease
 	counts      counts
 
 	sessions sessionRegistry
@@ -78,10 +75,12 @@ func Open(ctx context.Context, cfg Config) (*Client, error) {
 	if err := cfg.validate(); err != nil {
 		return nil, err
 	}
+
 	c := &Client{
-		cfg: cfg, log: cfg.Logger, buffers: BufferPool{Limit: cfg.PrivateBytes},
+		cfg: cfg, log: cfg.Logger, buffers: pagestream.BufferPool{Limit: cfg.PrivateBytes},
 		changed: make(chan struct{}),
 	}
+
 	c.SessionCalls = c.sessionCalls()
 	c.namespaces.Store(&map[paging.NamespaceID]*namespace{})
 	c.ctx, c.cancel = context.WithCancelCause(context.Background())
@@ -90,6 +89,7 @@ func Open(ctx context.Context, cfg Config) (*Client, error) {
 		c.cancel(err)
 		return nil, err
 	}
+
 	c.setLink(l, err)
 	c.background.Go(func() { c.reconnectLoop(l) })
 	return c, nil
@@ -97,7 +97,8 @@ func Open(ctx context.Context, cfg Config) (*Client, error) {
 
 // isRejection reports whether err is a rejection that retrying cannot fix.
 func isRejection(err error) bool {
-	return errors.Is(err, paging.ErrDenied) || errors.Is(err, paging.ErrIncompatible) || errors.Is(err, paging.ErrInvalid)
+	return errors.Is(err, paging.ErrDenied) || errors.Is(err, paging.ErrIncompatible) ||
+		errors.Is(err, paging.ErrInvalid)
 }
 
 // reconnectLoop replaces failed links until the client is closed. l may be nil.
@@ -115,6 +116,7 @@ func (c *Client) reconnectLoop(l *link) {
 		if !sleep(c.ctx, retry.NextBackOff()) {
 			return
 		}
+
 		var err error
 		switch l, err = c.connect(c.ctx); {
 		case err == nil:
@@ -125,6 +127,7 @@ func (c *Client) reconnectLoop(l *link) {
 			lastLogged = err.Error()
 			c.log.Warn("cannot attach, trying again", "error", err)
 		}
+
 		c.setLink(l, err)
 		if l != nil {
 			c.sessions.onReconnect()
@@ -139,12 +142,15 @@ func (c *Client) awaitFailure(l *link) {
 	if c.ctx.Err() == nil {
 		c.log.Warn("connection lost, reconnecting", "error", err)
 	}
+
 	c.setLink(nil, err)
 	l.shutdown(err)
 	c.mu.Lock()
 	defer c.mu.Unlock()
+
 	if l.shm != nil {
-		c.previousID, c.previousLink = l.shm.id, l
+		c.previousID = l.shm.id
+		c.previousLink = l
 		c.closedLinks = append(c.closedLinks, l)
 		c.pruneLocked()
 	}
@@ -178,6 +184,7 @@ func sleep(ctx context.Context, d time.Duration) bool {
 func (c *Client) setLink(l *link, cause error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
+
 	switch {
 	case cause == nil || errors.Is(cause, paging.ErrUnavailable):
 	case isRejection(cause):
@@ -186,6 +193,7 @@ func (c *Client) setLink(l *link, cause error) {
 		//nolint:errorlint // the node's ErrClosed must not look like a closed client
 		cause = fmt.Errorf("not attached: %w: %v", paging.ErrUnavailable, cause)
 	}
+
 	c.connectErr = cause
 	c.link.Store(l)
 	c.notifyLocked()
@@ -210,10 +218,12 @@ func (c *Client) Ready(ctx context.Context) error {
 		c.mu.Lock()
 		changed := c.changed
 		c.mu.Unlock()
+
 		_, err := c.currentLink()
 		if err == nil || errors.Is(err, paging.ErrClosed) {
 			return err
 		}
+
 		select {
 		case <-changed:
 		case <-ctx.Done():
@@ -228,9 +238,11 @@ func (c *Client) currentLink() (*link, error) {
 	if l != nil && !l.BreakerOpen() {
 		return l, nil
 	}
+
 	c.counts.unavailable.Add(1)
 	c.mu.Lock()
 	defer c.mu.Unlock()
+
 	switch {
 	case c.closed:
 		return nil, fmt.Errorf("client: %w", paging.ErrClosed)
@@ -240,64 +252,6 @@ func (c *Client) currentLink() (*link, error) {
 		return nil, c.connectErr
 	}
 	return nil, fmt.Errorf("not attached: %w", paging.ErrUnavailable)
-}
-
-// WithDefaultTimeout applies a timeout to ctx unless it already has a deadline.
-func WithDefaultTimeout(ctx context.Context, timeout time.Duration) (context.Context, context.CancelFunc) {
-	if _, ok := ctx.Deadline(); ok {
-		return context.WithCancel(ctx)
-	}
-	return context.WithTimeout(ctx, timeout)
-}
-
-// Unary runs a unary RPC under the circuit breaker and converts its error to a paging sentinel
-// prefixed with op. The timeout applies if ctx has no deadline.
-func (l *Conn) Unary(ctx context.Context, op string, timeout time.Duration, do func(context.Context) error) error {
-	ctx, cancel := WithDefaultTimeout(ctx, timeout)
-	defer cancel()
-	tripped := l.beginRPC()
-	defer context.AfterFunc(tripped, cancel)() //nolint:contextcheck // the breaker cancels every call
-	err := do(ctx)
-	l.activeRPCs.Add(-1)
-	if Responded(err) {
-		l.responses.Add(1)
-	}
-	if err == nil {
-		return nil
-	}
-	return fmt.Errorf("%s: %w", op, l.callError(ctx, tripped, err))
-}
-
-// Responded reports whether the result of an RPC proves that the node responded.
-func Responded(err error) bool {
-	switch status.Code(err) {
-	case codes.Canceled, codes.DeadlineExceeded, codes.Unavailable:
-		return false
-	default:
-		return true
-	}
-}
-
-// callError converts an RPC error, preferring the cause of a cancellation.
-func (l *Conn) callError(ctx, tripped context.Context, err error) error {
-	if cause := context.Cause(tripped); cause != nil {
-		return cause
-	}
-	if ctx.Err() != nil && !Responded(err) {
-		return ContextError(ctx)
-	}
-	return l.checkAttachment(kvstatus.Err(err))
-}
-
-// checkAttachment fails the connection and returns ErrUnavailable if err says that the node no longer
-// knows the attachment, as happens during shutdown. Other errors are returned unchanged.
-func (l *Conn) checkAttachment(err error) error {
-	if !errors.Is(err, paging.ErrUnknownAttachment) || l.Mux == nil {
-		return err
-	}
-	err = fmt.Errorf("node does not know the attachment: %w", errors.Join(paging.ErrUnavailable, err))
-	l.Fail(err)
-	return err
 }
 
 // Close disconnects, ends all leases, reservations and tickets, and waits for the client's
@@ -312,6 +266,7 @@ func (c *Client) Close() error {
 		c.background.Wait()
 		return c.closeErr
 	}
+
 	c.closed = true
 	c.mu.Unlock()
 	c.cancel(fmt.Errorf("client: %w", paging.ErrClosed))
@@ -320,10 +275,14 @@ func (c *Client) Close() error {
 
 	c.mu.Lock()
 	defer c.mu.Unlock()
+
 	var errs []error
 	for _, l := range c.closedLinks {
 		if leases, n := l.shm.leases.openViews(); n > 0 {
-			errs = append(errs, fmt.Errorf("client closed with %d views open on leases %d: %w", n, leases, paging.ErrInvalid))
+			errs = append(
+				errs,
+				fmt.Errorf("client closed with %d views open on leases %d: %w", n, leases, paging.ErrInvalid),
+			)
 		}
 		if n := l.reservations.count(); n > 0 {
 			errs = append(errs, fmt.Errorf("client closed with %d reservations open: %w", n, paging.ErrInvalid))
@@ -331,4 +290,16 @@ func (c *Client) Close() error {
 	}
 	c.closeErr = errors.Join(errs...)
 	return c.closeErr
+}
+
+// localPlane returns the shared-memory plane, for operations that need a local node.
+func (c *Client) localPlane(op string) (*shmPlane, error) {
+	l, err := c.currentLink()
+	if err != nil {
+		return nil, fmt.Errorf("%s: %w", op, err)
+	}
+	if l.shm == nil {
+		return nil, fmt.Errorf("%s: requires Config.Socket: %w", op, paging.ErrInvalid)
+	}
+	return l.shm, nil
 }

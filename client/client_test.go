@@ -13,26 +13,38 @@ import (
 )
 
 func TestWriteAndReadInPlace(t *testing.T) {
+	t.Parallel()
+
 	n := startTestNode(t)
 	c := open(t, localConfig(n))
 	ns := register(t, c)
-	names := chain(1, 100) // more than one extent
-	write(t, c, ns, names)
+	hashes := chain(1, 100) // more than one extent
+	write(t, c, ns, hashes)
 
 	prefix, err := c.Lookup(t.Context(), ns, chain(1, 120), 0)
 	if err != nil {
 		t.Fatal(err)
 	}
-	if prefix.Usable != 100 || prefix.UsableTokens != 1600 || prefix.Tiers[99] != client.TierRAM || prefix.Tiers[100] != client.TierNone {
-		t.Errorf("lookup: %d blocks, %d tokens, tiers %v %v", prefix.Usable, prefix.UsableTokens, prefix.Tiers[99], prefix.Tiers[100])
+	if prefix.Usable != 100 || prefix.UsableTokens != 1600 || prefix.Tiers[99] != client.TierRAM ||
+		prefix.Tiers[100] != client.TierNone {
+		t.Errorf(
+			"lookup: %d blocks, %d tokens, tiers %v %v",
+			prefix.Usable,
+			prefix.UsableTokens,
+			prefix.Tiers[99],
+			prefix.Tiers[100],
+		)
 	}
+
 	lease := fetch(t, c, ns, chain(1, 120))
-	if lease.Usable != 100 || lease.Rows != 100 || len(lease.Misses) != 1 || lease.Misses[0].Reason != client.ReasonNotFound {
+	if lease.Usable != 100 || lease.Rows != 100 || len(lease.Misses) != 1 ||
+		lease.Misses[0].Reason != client.ReasonNotFound {
 		t.Errorf("fetch: %d usable, %d rows, misses %v", lease.Usable, lease.Rows, lease.Misses)
 	}
-	if err := readAll(lease, names, 2); err != nil {
+	if err := readAll(lease, hashes, 2); err != nil {
 		t.Error(err)
 	}
+
 	if err := lease.Release(t.Context()); err != nil {
 		t.Errorf("release: %v", err)
 	}
@@ -42,39 +54,49 @@ func TestWriteAndReadInPlace(t *testing.T) {
 	if got := n.leaseCount(); got != 0 {
 		t.Errorf("%d leases held after release", got)
 	}
+
 	if _, ok := lease.Page(0, 0); ok {
 		t.Error("a released lease gave a view")
 	}
 	if err := lease.Err(); !errors.Is(err, paging.ErrClosed) {
-		t.Errorf("a released lease says %v", err)
+		t.Errorf("a released lease: got error %v", err)
 	}
 }
 
 func TestPartsAreColumns(t *testing.T) {
+	t.Parallel()
+
 	n := startTestNode(t)
 	c := open(t, localConfig(n))
 	ns := register(t, c)
-	names := chain(1, 8)
-	write(t, c, ns, names)
-	lease, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: names, Parts: paging.PartSet(0).With(1)})
+	hashes := chain(1, 8)
+	write(t, c, ns, hashes)
+	lease, err := c.Fetch(
+		t.Context(),
+		client.FetchRequest{Namespace: ns, Hashes: hashes, Parts: paging.PartSet(0).With(1)},
+	)
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer lease.ReleaseAsync()
+
 	if _, ok := lease.Page(3, 0); ok {
 		t.Error("got a view of an unrequested part")
 	}
+
 	view, ok := lease.Page(3, 1)
 	if !ok {
 		t.Fatal("no view of the requested part")
 	}
 	defer view.Close()
-	if err := checkPage(names[3], 1, view.Bytes()); err != nil {
+
+	if err := checkPage(hashes[3], 1, view.Bytes()); err != nil {
 		t.Error(err)
 	}
 	if view.Sum != paging.Checksum(view.Bytes()) {
 		t.Error("the view's checksum does not match its bytes")
 	}
+
 	for _, at := range [][2]int{{-1, 1}, {8, 1}, {0, -1}, {0, 2}, {0, 64}, {0, 1 << 40}} {
 		if _, ok := lease.Page(at[0], at[1]); ok {
 			t.Errorf("a view of row %d part %d", at[0], at[1])
@@ -83,15 +105,18 @@ func TestPartsAreColumns(t *testing.T) {
 }
 
 func TestFetchSetAndCompleteMiss(t *testing.T) {
+	t.Parallel()
+
 	n := startTestNode(t)
 	c := open(t, localConfig(n))
 	ns := register(t, c)
-	names := chain(1, 4)
-	write(t, c, ns, names[2:3])
-	lease, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: names, Mode: client.ModeSet})
+	hashes := chain(1, 4)
+	write(t, c, ns, hashes[2:3])
+	lease, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes, Mode: client.ModeSet})
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	if lease.Usable != 1 || lease.Rows != 4 {
 		t.Errorf("%d usable of %d rows", lease.Usable, lease.Rows)
 	}
@@ -100,9 +125,10 @@ func TestFetchSetAndCompleteMiss(t *testing.T) {
 	}
 	if view, ok := lease.Page(2, 0); !ok {
 		t.Error("no view of the stored block")
-	} else if err := errors.Join(checkPage(names[2], 0, view.Bytes()), view.Close()); err != nil {
+	} else if err := errors.Join(checkPage(hashes[2], 0, view.Bytes()), view.Close()); err != nil {
 		t.Error(err)
 	}
+
 	lease.ReleaseAsync()
 	testutil.Eventually(t, "one-way release", func() bool { return n.leaseCount() == 0 })
 
@@ -116,17 +142,20 @@ func TestFetchSetAndCompleteMiss(t *testing.T) {
 }
 
 func TestUnaryCalls(t *testing.T) {
+	t.Parallel()
+
 	n := startTestNode(t)
 	cfg := localConfig(n)
 	cfg.UnaryCalls = true
 	c := open(t, cfg)
 	ns := register(t, c)
-	names := chain(1, 8)
-	write(t, c, ns, names)
-	lease := fetch(t, c, ns, names)
-	if err := readAll(lease, names, 2); err != nil {
+	hashes := chain(1, 8)
+	write(t, c, ns, hashes)
+	lease := fetch(t, c, ns, hashes)
+	if err := readAll(lease, hashes, 2); err != nil {
 		t.Error(err)
 	}
+
 	if err := c.Renew(t.Context(), 0, lease); err != nil {
 		t.Error(err)
 	}
@@ -141,6 +170,8 @@ func TestUnaryCalls(t *testing.T) {
 // A stopping node drops attachments before it closes connections. Both stream and unary calls must
 // report ErrUnavailable.
 func TestStoppingNodeIsUnavailable(t *testing.T) {
+	t.Parallel()
+
 	for _, unary := range []bool{false, true} {
 		n := startTestNode(t)
 		cfg := localConfig(n)
@@ -148,24 +179,33 @@ func TestStoppingNodeIsUnavailable(t *testing.T) {
 		c := open(t, cfg)
 		ns := register(t, c)
 		n.stopping.Store(true)
-		if _, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: chain(1, 1)}); !errors.Is(err, paging.ErrUnavailable) {
+		if _, err := c.Fetch(
+			t.Context(),
+			client.FetchRequest{Namespace: ns, Hashes: chain(1, 1)},
+		); !errors.Is(
+			err,
+			paging.ErrUnavailable,
+		) {
 			t.Errorf("unary %v: %v", unary, err)
 		}
 	}
 }
 
 func TestArgumentsAreChecked(t *testing.T) {
+	t.Parallel()
+
 	n := startTestNode(t)
 	c := open(t, localConfig(n))
 	ns := register(t, c)
 	expired, cancel := context.WithDeadline(t.Context(), time.Unix(1, 0))
 	defer cancel()
+
 	for what, tt := range map[string]struct {
 		call func() error
 		want error
 	}{
-		"no names": {func() error { _, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns}); return err }, paging.ErrInvalid},
-		"65,537 names": {func() error {
+		"no hashes": {func() error { _, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns}); return err }, paging.ErrInvalid},
+		"65,537 hashes": {func() error {
 			_, err := c.Lookup(t.Context(), ns, make([]paging.BlockHash, 65537), 0)
 			return err
 		}, paging.ErrInvalid},
@@ -191,18 +231,34 @@ func TestArgumentsAreChecked(t *testing.T) {
 			t.Errorf("%s: got %v, want %v", what, err, tt.want)
 		}
 	}
-	if _, err := c.Lookup(t.Context(), ns, make([]paging.BlockHash, 65537), 0); err == nil || !strings.Contains(err.Error(), "65536") {
+
+	if _, err := c.Lookup(
+		t.Context(),
+		ns,
+		make([]paging.BlockHash, 65537),
+		0,
+	); err == nil ||
+		!strings.Contains(err.Error(), "65536") {
 		t.Errorf("the error does not name the limit: %v", err)
 	}
 }
 
 func TestConfigReportsAllErrors(t *testing.T) {
+	t.Parallel()
+
 	_, err := client.Open(t.Context(), client.Config{
-		Socket: "/x", Address: "far.example:7440", Token: "secret", Group: strings.Repeat("g", 65), StagingBytes: -1, CallTimeout: -1,
+		Socket:       "/x",
+		Address:      "far.example:7440",
+		Token:        "secret",
+		Group:        strings.Repeat("g", 65),
+		StagingBytes: -1,
+		CallTimeout:  -1,
 	})
+
 	if !errors.Is(err, paging.ErrInvalid) {
 		t.Fatalf("got %v", err)
 	}
+
 	for _, field := range []string{"Socket and Address", "Token", "Group has 65", "GroupSecret", "StagingBytes", "timeouts"} {
 		if !strings.Contains(err.Error(), field) {
 			t.Errorf("%q is not reported in:\n%v", field, err)
@@ -211,6 +267,8 @@ func TestConfigReportsAllErrors(t *testing.T) {
 }
 
 func TestClosedClient(t *testing.T) {
+	t.Parallel()
+
 	n := startTestNode(t)
 	c := open(t, localConfig(n))
 	ns := register(t, c)
@@ -219,6 +277,7 @@ func TestClosedClient(t *testing.T) {
 	if err := c.Close(); err != nil {
 		t.Fatalf("close: %v", err)
 	}
+
 	if err := c.Close(); err != nil {
 		t.Errorf("second close: %v", err)
 	}
@@ -228,6 +287,7 @@ func TestClosedClient(t *testing.T) {
 	if err := lease.Release(t.Context()); err != nil {
 		t.Errorf("release after close: %v", err)
 	}
+
 	for what, call := range map[string]func() error{
 		"fetch": func() error {
 			_, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: chain(1, 1)})
@@ -255,35 +315,42 @@ func TestClosedClient(t *testing.T) {
 }
 
 func TestCloseReportsOpenViews(t *testing.T) {
+	t.Parallel()
+
 	n := startTestNode(t)
 	c, err := client.Open(t.Context(), localConfig(n))
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	ns := register(t, c)
-	names := chain(1, 4)
-	write(t, c, ns, names)
-	lease := fetch(t, c, ns, names)
+	hashes := chain(1, 4)
+	write(t, c, ns, hashes)
+	lease := fetch(t, c, ns, hashes)
 	view, ok := lease.Page(2, 0)
 	if !ok {
 		t.Fatal("no view")
 	}
+
 	if err := c.Close(); !errors.Is(err, paging.ErrInvalid) || !strings.Contains(err.Error(), "1 views open") {
 		t.Errorf("close with an open view: %v", err)
 	}
-	if err := checkPage(names[2], 0, view.Bytes()); err != nil {
+	if err := checkPage(hashes[2], 0, view.Bytes()); err != nil {
 		t.Errorf("after close: %v", err)
 	}
+
 	n.mu.Lock()
 	ended := n.fdConnsClosed
 	n.mu.Unlock()
+
 	if ended != 0 {
-		t.Error("the tether ended under an open view")
+		t.Error("the fd socket closed while a view is open")
 	}
 	if err := view.Close(); err != nil {
 		t.Errorf("close of the view: %v", err)
 	}
-	testutil.Eventually(t, "end of the tether after the last view", func() bool {
+
+	testutil.Eventually(t, "end of the fd socket after the last view", func() bool {
 		n.mu.Lock()
 		defer n.mu.Unlock()
 		return n.fdConnsClosed == 1
@@ -291,6 +358,8 @@ func TestCloseReportsOpenViews(t *testing.T) {
 }
 
 func TestReleaseWithOpenViews(t *testing.T) {
+	t.Parallel()
+
 	n := startTestNode(t)
 	c := open(t, localConfig(n))
 	ns := register(t, c)
@@ -298,20 +367,26 @@ func TestReleaseWithOpenViews(t *testing.T) {
 	lease := fetch(t, c, ns, chain(1, 4))
 	a, _ := lease.Page(0, 0)
 	b, _ := lease.Page(1, 1)
-	if err := lease.Release(t.Context()); !errors.Is(err, paging.ErrInvalid) || !strings.Contains(err.Error(), "2 views") {
+	if err := lease.Release(
+		t.Context(),
+	); !errors.Is(err, paging.ErrInvalid) ||
+		!strings.Contains(err.Error(), "2 views") {
 		t.Errorf("release with two views open: %v", err)
 	}
+
 	if _, ok := lease.Page(0, 0); ok {
 		t.Error("released lease opened a view")
 	}
 	if n.leaseCount() != 1 {
 		t.Error("release sent while views are open")
 	}
+
 	a.Close()
 	a.Close() // does nothing
 	if n.leaseCount() != 1 {
 		t.Error("release sent while a view is open")
 	}
+
 	b.Close()
 	testutil.Eventually(t, "release by the last view", func() bool { return n.leaseCount() == 0 })
 	if err := lease.Release(t.Context()); err != nil {
@@ -320,12 +395,15 @@ func TestReleaseWithOpenViews(t *testing.T) {
 }
 
 func TestLastViewAcknowledgesRevocation(t *testing.T) {
+	t.Parallel()
+
 	n := startTestNode(t)
 	c := open(t, localConfig(n))
 	ns := register(t, c)
-	names := chain(1, 4)
-	write(t, c, ns, names)
-	used, unused := fetch(t, c, ns, names), fetch(t, c, ns, names)
+	hashes := chain(1, 4)
+	write(t, c, ns, hashes)
+	used := fetch(t, c, ns, hashes)
+	unused := fetch(t, c, ns, hashes)
 	view, _ := used.Page(1, 0)
 	n.revoke()
 	answered := func(id uint64) bool {
@@ -338,46 +416,53 @@ func TestLastViewAcknowledgesRevocation(t *testing.T) {
 		}
 		return false
 	}
+
 	testutil.Eventually(t, "acknowledgement of the lease without views", func() bool { return answered(unused.ID) })
 	if answered(used.ID) {
 		t.Fatal("revocation acknowledged while a view is open")
 	}
 	if _, ok := used.Page(0, 0); ok {
-		t.Error("a new view of a lease under revocation")
+		t.Error("a new view of a revoked lease")
 	}
 	if err := used.Err(); !errors.Is(err, paging.ErrExpired) {
-		t.Errorf("a lease under revocation says %v", err)
+		t.Errorf("a revoked lease: got error %v", err)
 	}
-	if err := checkPage(names[1], 0, view.Bytes()); err != nil {
+
+	if err := checkPage(hashes[1], 0, view.Bytes()); err != nil {
 		t.Error(err)
 	}
 	if err := view.Close(); err != nil {
-		t.Errorf("the view of a lease under revocation: %v", err)
+		t.Errorf("the view of a revoked lease: %v", err)
 	}
+
 	testutil.Eventually(t, "acknowledgement after the last view", func() bool { return answered(used.ID) })
 	for _, lease := range []*client.Lease{used, unused} {
 		if err := lease.Release(t.Context()); err != nil {
 			t.Errorf("release after revocation: %v", err)
 		}
 	}
+
 	if got := c.Metrics().Revoked; got != 2 {
 		t.Errorf("%d revocations counted, want 2", got)
 	}
 }
 
 func TestLostGeneration(t *testing.T) {
+	t.Parallel()
+
 	n := startTestNode(t)
 	c := open(t, localConfig(n))
 	ns := register(t, c)
-	names := chain(1, 4)
-	write(t, c, ns, names)
-	lease := fetch(t, c, ns, names)
+	hashes := chain(1, 4)
+	write(t, c, ns, hashes)
+	lease := fetch(t, c, ns, hashes)
 	good, _ := lease.Page(0, 0)
 	bad, _ := lease.Page(1, 0)
 	if err := bad.Check(); err != nil {
 		t.Fatalf("before reuse: %v", err)
 	}
-	n.reuse(testKey{ns, names[1], 0})
+
+	n.reuse(testKey{ns, hashes[1], 0})
 	if err := good.Close(); err != nil {
 		t.Errorf("a page that was not reused: %v", err)
 	}
@@ -387,6 +472,7 @@ func TestLostGeneration(t *testing.T) {
 	if err := bad.Close(); !errors.Is(err, paging.ErrLost) {
 		t.Errorf("close after reuse: %v", err)
 	}
+
 	if err := lease.Release(t.Context()); !errors.Is(err, paging.ErrLost) {
 		t.Errorf("release after reuse: %v", err)
 	}
@@ -394,35 +480,44 @@ func TestLostGeneration(t *testing.T) {
 
 // The node reports a reuse that the client's own checks did not observe.
 func TestNodeReportsLostPages(t *testing.T) {
+	t.Parallel()
+
 	n := startTestNode(t)
 	c := open(t, localConfig(n))
 	ns := register(t, c)
-	names := chain(1, 4)
-	write(t, c, ns, names)
-	lease := fetch(t, c, ns, names)
+	hashes := chain(1, 4)
+	write(t, c, ns, hashes)
+	lease := fetch(t, c, ns, hashes)
 	view, _ := lease.Page(1, 0)
 	view.Close()
-	n.reuse(testKey{ns, names[1], 0})
+	n.reuse(testKey{ns, hashes[1], 0})
 	if err := lease.Release(t.Context()); !errors.Is(err, paging.ErrLost) {
 		t.Errorf("release after reuse: %v", err)
 	}
 }
 
 func TestLeasesAreRenewedWhileHeld(t *testing.T) {
+	t.Parallel()
+
 	n := startTestNode(t)
 	cfg := localConfig(n)
 	c := open(t, cfg)
 	ns := register(t, c)
 	write(t, c, ns, chain(1, 4))
-	lease, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: chain(1, 4), TTL: 100 * time.Millisecond})
+	lease, err := c.Fetch(
+		t.Context(),
+		client.FetchRequest{Namespace: ns, Hashes: chain(1, 4), TTL: 100 * time.Millisecond},
+	)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	renewed := func() int {
 		n.mu.Lock()
 		defer n.mu.Unlock()
 		return len(n.renewed)
 	}
+
 	testutil.Eventually(t, "renewals", func() bool { return renewed() >= 3 })
 	if err := lease.Release(t.Context()); err != nil {
 		t.Error(err)
@@ -433,6 +528,8 @@ func TestLeasesAreRenewedWhileHeld(t *testing.T) {
 }
 
 func TestRenewReportsUnknownLeases(t *testing.T) {
+	t.Parallel()
+
 	n := startTestNode(t)
 	c := open(t, localConfig(n))
 	ns := register(t, c)
@@ -441,14 +538,17 @@ func TestRenewReportsUnknownLeases(t *testing.T) {
 	if err := c.Renew(t.Context(), time.Minute, lease); err != nil {
 		t.Error(err)
 	}
+
 	n.mu.Lock()
 	for _, a := range n.attachments {
 		clear(a.leases)
 	}
 	n.mu.Unlock()
+
 	if err := c.Renew(t.Context(), time.Minute, lease); !errors.Is(err, paging.ErrExpired) {
 		t.Errorf("renew of a lease that is not held: %v", err)
 	}
+
 	lease.ReleaseAsync()
 	if err := c.Renew(t.Context(), time.Minute, lease); !errors.Is(err, paging.ErrClosed) {
 		t.Errorf("renew of a released lease: %v", err)
@@ -461,10 +561,11 @@ func TestLateExtentDescriptor(t *testing.T) {
 	n.start(t)
 	writer := open(t, localConfig(n))
 	ns := register(t, writer)
-	names := chain(1, 4)
+	hashes := chain(1, 4)
+
 	// A writer's descriptors would be delayed too, so store the pages directly.
 	n.mu.Lock()
-	for _, name := range names {
+	for _, name := range hashes {
 		for part, bytes := range []int{16 << 10, 4096} {
 			page := make([]byte, bytes)
 			fillPage(name, part, page)
@@ -474,15 +575,18 @@ func TestLateExtentDescriptor(t *testing.T) {
 		}
 	}
 	n.mu.Unlock()
+
 	time.AfterFunc(50*time.Millisecond, func() { close(n.holdExtents) })
-	lease := fetch(t, writer, ns, names)
-	if err := readAll(lease, names, 2); err != nil {
+	lease := fetch(t, writer, ns, hashes)
+	if err := readAll(lease, hashes, 2); err != nil {
 		t.Error(err)
 	}
 	lease.ReleaseAsync()
 }
 
 func TestPrefetch(t *testing.T) {
+	t.Parallel()
+
 	n := startTestNode(t)
 	c := open(t, localConfig(n))
 	ns := register(t, c)
@@ -490,15 +594,17 @@ func TestPrefetch(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	seen := 0
 	for range ticket.Ready() {
 		seen++
 	}
+
 	if seen != 9 || ticket.Admitted != 9 {
 		t.Errorf("%d of %d blocks reported ready", seen, ticket.Admitted)
 	}
-	if why, err := ticket.Wait(t.Context()); why != client.ReasonNone || err != nil {
-		t.Errorf("ended with %v, %v", why, err)
+	if reason, err := ticket.Wait(t.Context()); reason != client.ReasonNone || err != nil {
+		t.Errorf("ended with %v, %v", reason, err)
 	}
 
 	running, err := c.Prefetch(t.Context(), client.PrefetchRequest{Namespace: ns, Hashes: chain(1, 9)})
@@ -508,20 +614,24 @@ func TestPrefetch(t *testing.T) {
 	if err := running.Cancel(t.Context()); err != nil {
 		t.Error(err)
 	}
-	if why, err := running.Wait(t.Context()); why != client.ReasonCancelled || err != nil {
-		t.Errorf("cancelled, but ended with %v, %v", why, err)
+	if reason, err := running.Wait(t.Context()); reason != client.ReasonCancelled || err != nil {
+		t.Errorf("cancelled, but ended with %v, %v", reason, err)
 	}
+
 	lost, err := c.Prefetch(t.Context(), client.PrefetchRequest{Namespace: ns, Hashes: chain(1, 9)})
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	n.stop()
-	if why, err := lost.Wait(t.Context()); why != client.ReasonAttachmentEnded || err != nil {
-		t.Errorf("node gone, but ended with %v, %v", why, err)
+	if reason, err := lost.Wait(t.Context()); reason != client.ReasonAttachmentEnded || err != nil {
+		t.Errorf("node gone, but ended with %v, %v", reason, err)
 	}
 }
 
 func TestRetentionCalls(t *testing.T) {
+	t.Parallel()
+
 	n := startTestNode(t)
 	c := open(t, localConfig(n))
 	ns := register(t, c)
@@ -530,9 +640,11 @@ func TestRetentionCalls(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	if outcomes[0] != client.ItemAccepted || outcomes[2] != client.ItemMissing {
 		t.Errorf("outcomes %v", outcomes)
 	}
+
 	// The fake node does not implement these RPCs, which maps to ErrIncompatible.
 	if _, err := c.Pin(t.Context(), ns, chain(1, 1), time.Hour); !errors.Is(err, paging.ErrIncompatible) {
 		t.Errorf("pin: %v", err)
@@ -540,26 +652,44 @@ func TestRetentionCalls(t *testing.T) {
 	if _, err := c.Demote(t.Context(), ns, chain(1, 1), client.TierRAM); !errors.Is(err, paging.ErrIncompatible) {
 		t.Errorf("demote: %v", err)
 	}
-	if _, err := c.Retain(t.Context(), ns, chain(1, 1), client.Retention{Priority: 50}); !errors.Is(err, paging.ErrIncompatible) {
+	if _, err := c.Retain(
+		t.Context(),
+		ns,
+		chain(1, 1),
+		client.Retention{Priority: 50},
+	); !errors.Is(
+		err,
+		paging.ErrIncompatible,
+	) {
 		t.Errorf("retain: %v", err)
 	}
 }
 
 func TestRanksInAnyOrder(t *testing.T) {
+	t.Parallel()
+
 	n := startTestNode(t)
 	cfg := localConfig(n)
-	cfg.Socket, cfg.Address, cfg.Ranks = "", n.address, []uint32{3, 1, 0, 1}
+	cfg.Socket = ""
+	cfg.Address = n.address
+	cfg.Ranks = []uint32{3, 1, 0, 1}
 	c := open(t, cfg)
 	namespace := testNamespace()
 	namespace.Layout.TP = 4
 	for i := range namespace.Layout.Parts {
 		namespace.Layout.Parts[i].Ranks = []uint32{uint32(i)}
 	}
+
 	ns, err := c.RegisterNamespace(t.Context(), namespace)
 	if err != nil {
 		t.Fatal(err)
 	}
-	if a := reserve(t, c, client.ReserveRequest{Namespace: ns, Hashes: chain(1, 1)}); !a.Parts.Has(0) || !a.Parts.Has(1) {
+	if a := reserve(
+		t,
+		c,
+		client.ReserveRequest{Namespace: ns, Hashes: chain(1, 1)},
+	); !a.Parts.Has(0) ||
+		!a.Parts.Has(1) {
 		t.Errorf("ranks %v write parts %b", cfg.Ranks, a.Parts)
 	}
 }

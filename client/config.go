@@ -14,6 +14,8 @@ import (
 
 	"google.golang.org/grpc/mem"
 
+	"github.com/kvtier/kvtier/client/internal/conn"
+	"github.com/kvtier/kvtier/client/internal/pagestream"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/proto/kvstatus"
 )
@@ -97,31 +99,34 @@ func (c Config) withDefaults() Config {
 	if c.Address != "" && c.StagingBytes == 0 {
 		c.StagingBytes = defaultStaging
 	}
+
 	c.PrivateBytes = cmp.Or(c.PrivateBytes, defaultPrivate)
-	c.CallTimeout = cmp.Or(c.CallTimeout, DefaultCallTimeout)
-	c.StallTimeout = cmp.Or(c.StallTimeout, DefaultStallTimeout)
+	c.CallTimeout = cmp.Or(c.CallTimeout, conn.DefaultCallTimeout)
+	c.StallTimeout = cmp.Or(c.StallTimeout, conn.DefaultStallTimeout)
 	c.DialTimeout = cmp.Or(c.DialTimeout, defaultDialTimeout)
 	c.MaxHold = cmp.Or(c.MaxHold, defaultMaxHold)
 
 	if c.pool == nil {
-		c.pool = NewFramePool()
+		c.pool = pagestream.NewFramePool()
 	}
 	if c.Logger == nil {
 		c.Logger = slog.New(slog.DiscardHandler)
 	}
+
 	c.GroupSecret = slices.Clone(c.GroupSecret)
 	c.Ranks = slices.Compact(slices.Sorted(slices.Values(c.Ranks)))
 	return c
 }
 
-// DefaultCallTimeout is the default for Options.CallTimeout.
-const DefaultCallTimeout = 5 * time.Second
-
-// DefaultStallTimeout keeps the delay that a hung node adds to a request below 50 ms.
-const DefaultStallTimeout = 48 * time.Millisecond
-
-func (c *Config) endpoint() Endpoint {
-	return Endpoint{Socket: c.Socket, Address: c.Address, TLS: c.TLS, Token: c.Token, Dialer: c.Dial, Buffers: c.pool}
+func (c *Config) endpoint() conn.Endpoint {
+	return conn.Endpoint{
+		Socket:  c.Socket,
+		Address: c.Address,
+		TLS:     c.TLS,
+		Token:   c.Token,
+		Dialer:  c.Dial,
+		Buffers: c.pool,
+	}
 }
 
 // validate reports all invalid fields at once.
@@ -130,17 +135,23 @@ func (c *Config) validate() error {
 	bad := func(format string, args ...any) {
 		errs = append(errs, fmt.Errorf("client config: "+format+": %w", append(args, paging.ErrInvalid)...))
 	}
+
 	for name, s := range map[string]string{"Engine": c.Engine, "EngineVersion": c.EngineVersion, "Group": c.Group} {
 		if len(s) > kvstatus.MaxNameBytes {
 			bad("%s has %d bytes, at most %d", name, len(s), kvstatus.MaxNameBytes)
 		}
 	}
-	if n := len(c.GroupSecret); (c.Group != "" || n > 0) && (n < kvstatus.MinSecretBytes || n > kvstatus.MaxSecretBytes) {
+
+	if n := len(
+		c.GroupSecret,
+	); (c.Group != "" || n > 0) &&
+		(n < kvstatus.MinSecretBytes || n > kvstatus.MaxSecretBytes) {
 		bad("GroupSecret has %d bytes, want %d to %d", n, kvstatus.MinSecretBytes, kvstatus.MaxSecretBytes)
 	}
 	if c.Group == "" && len(c.GroupSecret) > 0 {
 		bad("GroupSecret requires Group")
 	}
+
 	if c.StagingBytes < 0 || c.PrivateBytes < 0 || c.DeviceStagingBytes < 0 {
 		bad("StagingBytes, PrivateBytes and DeviceStagingBytes must not be negative")
 	}
@@ -151,13 +162,4 @@ func (c *Config) validate() error {
 		bad("timeouts must not be negative")
 	}
 	return errors.Join(errs...)
-}
-
-func isLoopback(address string) bool {
-	host, _, err := net.SplitHostPort(address)
-	if err != nil {
-		return false
-	}
-	ip := net.ParseIP(host)
-	return host == "localhost" || ip != nil && ip.IsLoopback()
 }

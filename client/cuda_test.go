@@ -44,13 +44,20 @@ func cudaDrivers(library string) server.Drivers {
 		if err != nil {
 			return nil, err
 		}
-		if pool, err = hbm.Open(ctx, hbm.Config{Device: device, BudgetBytes: int64(cfg.HBMBytes), Added: added, Logger: log}); err != nil {
+		if pool, err = hbm.Open(
+			ctx,
+			hbm.Config{Device: device, BudgetBytes: int64(cfg.HBMBytes), Added: added, Logger: log},
+		); err != nil {
 			return nil, errors.Join(err, device.Close())
 		}
 		return &cudaTier{pool, device}, nil
 	}
+
 	d.RAM = func(ctx context.Context, cfg config.Config, log *slog.Logger, added func(string)) (attach.RAM, error) {
-		return ram.Open(ctx, ram.Config{BudgetBytes: int64(cfg.RAMBytes), Added: added, Logger: log, Mapped: pool.Register})
+		return ram.Open(
+			ctx,
+			ram.Config{BudgetBytes: int64(cfg.RAMBytes), Added: added, Logger: log, Mapped: pool.Register},
+		)
 	}
 	return d
 }
@@ -62,15 +69,17 @@ func TestCUDAEndToEnd(t *testing.T) {
 	cfg := servertest.Config(t)
 	cfg.HBMBytes = 64 << 20
 	n := servertest.Start(t, cfg, cudaDrivers(library))
-	near := daemonConfigs(n)[false]
-	near.DevicePool, near.DeviceStagingBytes, near.Fences = true, 2<<20, true
-	c := open(t, near)
+	local := daemonConfigs(n)[false]
+	local.DevicePool = true
+	local.DeviceStagingBytes = 2 << 20
+	local.Fences = true
+	c := open(t, local)
 	ns := register(t, c)
-	names := chain(1, 6)
-	write(t, c, ns, names)
+	hashes := chain(1, 6)
+	write(t, c, ns, hashes)
 	e := newCUDAEngine(t, library, c)
-	lease := fetchToHBM(t, c, ns, names)
-	e.check(lease, names)
+	lease := fetchToHBM(t, c, ns, hashes)
+	e.check(lease, hashes)
 	if err := lease.Release(t.Context()); err != nil {
 		t.Error(err)
 	}
@@ -80,6 +89,7 @@ func TestCUDAEndToEnd(t *testing.T) {
 	if err != nil || a.Rows() != 5 {
 		t.Fatalf("%v", err)
 	}
+
 	for row, name := range fresh {
 		for part := range 2 {
 			slot, _ := a.Slot(row, part)
@@ -88,13 +98,16 @@ func TestCUDAEndToEnd(t *testing.T) {
 			e.put(slot, page)
 		}
 	}
+
 	if out, err := a.Commit(t.Context(), client.CommitOptions{}); err != nil || out[4] != client.OutcomeCommitted {
 		t.Fatalf("%v, %v", out, err)
 	}
+
 	up := fetchToHBM(t, c, ns, fresh)
 	if up.Usable != 5 || up.Tiers[0] != client.TierHBM {
 		t.Errorf("%d blocks from %v after a commit on the device", up.Usable, up.Tiers)
 	}
+
 	e.check(up, fresh)
 	e.checkInvalidRegion(ns)
 	e.checkFences(ns, chain(3, 3))
@@ -106,8 +119,13 @@ func TestCUDAEndToEnd(t *testing.T) {
 	if err := errors.Join(readAll(down, fresh, 2), down.Release(t.Context()), up.Release(t.Context())); err != nil {
 		t.Error(err)
 	}
+
 	e.close()
-	testutil.Eventually(t, "no lease waits", func() bool { return n.Metrics().FencedLeases == 0 && n.Metrics().Leases == 0 })
+	testutil.Eventually(
+		t,
+		"no lease waits",
+		func() bool { return n.Metrics().FencedLeases == 0 && n.Metrics().Leases == 0 },
+	)
 }
 
 // cudaStub returns the path of a private copy of the stub driver, which it builds unless
@@ -148,9 +166,17 @@ func newCUDAEngine(t *testing.T, library string, c *client.Client) *cudaEngine {
 	if e.stream, err = e.device.NewStream(); err != nil {
 		t.Fatal(err)
 	}
-	if e.bytes, err = syscall.Mmap(-1, 0, 64<<10, syscall.PROT_READ|syscall.PROT_WRITE, syscall.MAP_PRIVATE|syscall.MAP_ANON); err != nil {
+
+	if e.bytes, err = syscall.Mmap(
+		-1,
+		0,
+		64<<10,
+		syscall.PROT_READ|syscall.PROT_WRITE,
+		syscall.MAP_PRIVATE|syscall.MAP_ANON,
+	); err != nil {
 		t.Fatal(err)
 	}
+
 	if e.host, err = e.device.Register(e.bytes); err != nil {
 		t.Fatal(err)
 	}
@@ -168,19 +194,24 @@ func (e *cudaEngine) deviceAddr(s paging.Slot, access gpu.Access) gpu.Addr {
 		if pool.Device != "cuda" || pool.Memory != nil {
 			e.t.Fatalf("a pool on %q, mapped: %v", pool.Device, pool.Memory != nil)
 		}
+
 		f, err := pool.Descriptor(e.t.Context(), s.Extent)
 		if err != nil {
 			e.t.Fatal(err)
 		}
+
 		bytes := pool.ExtentBytes
 		if access == gpu.ReadWrite {
 			bytes = pool.DeviceStagingBytes
 		}
 		if e.space == nil {
-			if e.space, err = e.device.Reserve(int64(pool.MaxExtents)*pool.ExtentBytes + pool.DeviceStagingBytes); err != nil {
+			if e.space, err = e.device.Reserve(
+				int64(pool.MaxExtents)*pool.ExtentBytes + pool.DeviceStagingBytes,
+			); err != nil {
 				e.t.Fatal(err)
 			}
 		}
+
 		m, err := e.space.Import(f, pool.Offset(s)-int64(s.Offset), bytes, access)
 		if err := errors.Join(err, f.Close()); err != nil {
 			e.t.Fatal(err)
@@ -200,18 +231,26 @@ func (e *cudaEngine) put(s paging.Slot, page []byte) {
 }
 
 // check reads every page of a lease on the engine's device.
-func (e *cudaEngine) check(lease *client.Lease, names []paging.BlockHash) {
+func (e *cudaEngine) check(lease *client.Lease, hashes []paging.BlockHash) {
 	e.t.Helper()
-	for row, name := range names {
+	for row, name := range hashes {
 		for part := range 2 {
 			slot, ok := lease.Slot(row, part)
 			if !ok {
 				e.t.Fatalf("no slot of row %d part %d", row, part)
 			}
-			err := e.stream.Copy([]gpu.Copy{{Dst: e.host.Addr(), Src: e.deviceAddr(slot, gpu.ReadOnly), Bytes: int64(slot.Bytes)}})
-			if err := errors.Join(err, gpu.Sync(e.t.Context(), e.stream), checkPage(name, part, e.bytes[:slot.Bytes])); err != nil {
+
+			err := e.stream.Copy(
+				[]gpu.Copy{{Dst: e.host.Addr(), Src: e.deviceAddr(slot, gpu.ReadOnly), Bytes: int64(slot.Bytes)}},
+			)
+			if err := errors.Join(
+				err,
+				gpu.Sync(e.t.Context(), e.stream),
+				checkPage(name, part, e.bytes[:slot.Bytes]),
+			); err != nil {
 				e.t.Fatal(err)
 			}
+
 			view, ok := lease.Page(row, part)
 			if !ok || view.Bytes() != nil {
 				e.t.Errorf("row %d part %d: a view of device memory: %v", row, part, ok)
@@ -223,75 +262,107 @@ func (e *cudaEngine) check(lease *client.Lease, names []paging.BlockHash) {
 	}
 }
 
-// checkFences commits pages before the device has written them, and releases a lease while the device is
-// still reading. Only the fences order these operations.
-func (e *cudaEngine) checkFences(ns paging.NamespaceID, names []paging.BlockHash) {
+// checkFences commits pages before the device has written them, and releases a lease while the
+// device is still reading. Only the fences order these operations.
+func (e *cudaEngine) checkFences(ns paging.NamespaceID, hashes []paging.BlockHash) {
 	e.t.Helper()
 	fences, err := e.c.Fences(e.t.Context())
 	if err != nil {
 		e.t.Fatal(err)
 	}
+
 	slots, err := e.device.Register(fences.Memory)
 	if err != nil {
 		e.t.Fatal(err)
 	}
+
 	const gate, written, read = 0, 1, 2
 	at := func(slot int) gpu.Addr { return slots.Addr() + gpu.Addr(8*slot) }
-	a, err := e.c.Reserve(e.t.Context(), client.ReserveRequest{Namespace: ns, Hashes: names, Tier: client.TierHBM})
-	if err != nil || a.Rows() != len(names) {
+	a, err := e.c.Reserve(e.t.Context(), client.ReserveRequest{Namespace: ns, Hashes: hashes, Tier: client.TierHBM})
+	if err != nil || a.Rows() != len(hashes) {
 		e.t.Fatal(err)
 	}
+
 	errs := []error{e.stream.Await(at(gate), 1)}
 	offset := 0
-	for row, name := range names {
+	for row, name := range hashes {
 		for part := range 2 {
 			slot, _ := a.Slot(row, part)
 			fillPage(name, part, e.bytes[offset:offset+int(slot.Bytes)])
-			errs = append(errs, e.stream.Copy([]gpu.Copy{{Dst: e.deviceAddr(slot, gpu.ReadWrite), Src: e.host.Addr() + gpu.Addr(offset), Bytes: int64(slot.Bytes)}}))
+			errs = append(
+				errs,
+				e.stream.Copy(
+					[]gpu.Copy{
+						{
+							Dst:   e.deviceAddr(slot, gpu.ReadWrite),
+							Src:   e.host.Addr() + gpu.Addr(offset),
+							Bytes: int64(slot.Bytes),
+						},
+					},
+				),
+			)
 			offset += int(slot.Bytes)
 		}
 	}
+
 	if err := errors.Join(append(errs, e.stream.Signal(at(written), 1))...); err != nil {
 		e.t.Fatal(err)
 	}
+
 	early := fences.At(written, 1)
 	early.Timeout = time.Millisecond
 	if _, err := a.Commit(e.t.Context(), client.CommitOptions{Wait: early}); !errors.Is(err, paging.ErrExpired) {
 		e.t.Errorf("commit before the device has written: %v", err)
 	}
+
 	answer := make(chan error, 1)
-	go func() { // ends with the call
+	go func() {
 		_, err := a.Commit(e.t.Context(), client.CommitOptions{Wait: fences.At(written, 1)})
 		answer <- err
 	}()
+
 	fences.Raise(gate, 1)
 	if err := errors.Join(gpu.Sync(e.t.Context(), e.stream), <-answer); err != nil {
 		e.t.Fatal(err)
 	}
-	lease := fetchToHBM(e.t, e.c, ns, names)
-	if lease.Usable != len(names) || lease.Tiers[0] != client.TierHBM {
+
+	lease := fetchToHBM(e.t, e.c, ns, hashes)
+	if lease.Usable != len(hashes) || lease.Tiers[0] != client.TierHBM {
 		e.t.Errorf("%d blocks from %v", lease.Usable, lease.Tiers)
 	}
-	e.check(lease, names)
+
+	e.check(lease, hashes)
 	slot, _ := lease.Slot(0, 0)
-	err = errors.Join(e.stream.Await(at(gate), 2), e.stream.Copy([]gpu.Copy{{Dst: e.host.Addr(), Src: e.deviceAddr(slot, gpu.ReadOnly), Bytes: int64(slot.Bytes)}}),
-		e.stream.Signal(at(read), 1), lease.ReleaseAfter(e.t.Context(), fences.At(read, 1)))
+	err = errors.Join(
+		e.stream.Await(at(gate), 2),
+		e.stream.Copy(
+			[]gpu.Copy{{Dst: e.host.Addr(), Src: e.deviceAddr(slot, gpu.ReadOnly), Bytes: int64(slot.Bytes)}},
+		),
+		e.stream.Signal(at(read), 1),
+		lease.ReleaseAfter(e.t.Context(), fences.At(read, 1)),
+	)
 	if err != nil {
 		e.t.Fatal(err)
 	}
+
 	fences.Raise(gate, 2)
-	if err := errors.Join(gpu.Sync(e.t.Context(), e.stream), checkPage(names[0], 0, e.bytes[:slot.Bytes])); err != nil {
+	if err := errors.Join(
+		gpu.Sync(e.t.Context(), e.stream),
+		checkPage(hashes[0], 0, e.bytes[:slot.Bytes]),
+	); err != nil {
 		e.t.Fatal(err)
 	}
 	if fences.Load(read) != 1 {
 		e.t.Error("the device has read and not signalled")
 	}
+
 	if err := errors.Join(slots.Free(), fences.Close()); err != nil {
 		e.t.Error(err)
 	}
 }
 
-// checkInvalidRegion registers a file that is not device memory, which must fail without affecting the tier.
+// checkInvalidRegion registers a file that is not device memory, which must fail without affecting
+// the tier.
 func (e *cudaEngine) checkInvalidRegion(ns paging.NamespaceID) {
 	e.t.Helper()
 	const bytes = 2 << 20
@@ -302,7 +373,15 @@ func (e *cudaEngine) checkInvalidRegion(ns paging.NamespaceID) {
 	if err := f.Truncate(bytes); err != nil {
 		e.t.Fatal(err)
 	}
-	request := client.RegionRequest{Namespace: ns, File: f, Bytes: bytes, Blocks: 1, Parts: []client.RegionPart{{Part: 1}}}
+
+	request := client.RegionRequest{
+		Namespace: ns,
+		File:      f,
+		Bytes:     bytes,
+		Blocks:    1,
+		Parts:     []client.RegionPart{{Part: 1}},
+	}
+
 	if _, err := e.c.RegisterRegion(e.t.Context(), request); !errors.Is(err, paging.ErrInvalid) {
 		e.t.Errorf("registering a regular file: %v", err)
 	}
@@ -311,31 +390,42 @@ func (e *cudaEngine) checkInvalidRegion(ns paging.NamespaceID) {
 	}
 }
 
-// checkRegion commits pages from an engine allocation and fetches them into other blocks of it. Part 0
-// has two pieces and part 1 has one.
-func (e *cudaEngine) checkRegion(ns paging.NamespaceID, names []paging.BlockHash) {
+// checkRegion commits pages from an engine allocation and fetches them into other blocks of it.
+// Part 0 has two pieces and part 1 has one.
+func (e *cudaEngine) checkRegion(ns paging.NamespaceID, hashes []paging.BlockHash) {
 	e.t.Helper()
 	const blocks, page0, page1 = 16, 16 << 10, 4096
 	mem, err := e.device.Alloc(blocks*(page0+page1), gpu.Shared)
 	if err != nil {
 		e.t.Fatal(err)
 	}
+
 	f, err := mem.Export()
 	if err != nil {
 		e.t.Fatal(err)
 	}
-	request := client.RegionRequest{Namespace: ns, File: f, Bytes: mem.Size(), Blocks: blocks, Parts: []client.RegionPart{
-		{Part: 0, BlockStride: page0 / 2, Pieces: 2, PieceStride: blocks * page0 / 2},
-		{Part: 1, Offset: blocks * page0, BlockStride: page1},
-	}}
+
+	request := client.RegionRequest{
+		Namespace: ns,
+		File:      f,
+		Bytes:     mem.Size(),
+		Blocks:    blocks,
+		Parts: []client.RegionPart{
+			{Part: 0, BlockStride: page0 / 2, Pieces: 2, PieceStride: blocks * page0 / 2},
+			{Part: 1, Offset: blocks * page0, BlockStride: page1},
+		},
+	}
+
 	other, err := e.c.RegisterRegion(e.t.Context(), request) // K and V may share an allocation
 	if err != nil {
 		e.t.Fatal(err)
 	}
+
 	region, err := e.c.RegisterRegion(e.t.Context(), request)
 	if err := errors.Join(err, other.Drop(e.t.Context())); err != nil {
 		e.t.Fatal(err)
 	}
+
 	request.Bytes *= 2
 	if _, err := e.c.RegisterRegion(e.t.Context(), request); !errors.Is(err, paging.ErrInvalid) {
 		e.t.Errorf("a region longer than its memory: %v", err)
@@ -343,6 +433,7 @@ func (e *cudaEngine) checkRegion(ns paging.NamespaceID, names []paging.BlockHash
 	if err := f.Close(); err != nil {
 		e.t.Error(err)
 	}
+
 	// pages copies the pages of a block between the region and the start of e.bytes.
 	pages := func(block int, in bool) {
 		e.t.Helper()
@@ -352,70 +443,107 @@ func (e *cudaEngine) checkRegion(ns paging.NamespaceID, names []paging.BlockHash
 			{Dst: at + blocks*page0/2, Src: e.host.Addr() + page0/2, Bytes: page0 / 2},
 			{Dst: mem.Addr() + gpu.Addr(blocks*page0+block*page1), Src: e.host.Addr() + page0, Bytes: page1},
 		}
+
 		for i := range batch {
 			if !in {
 				batch[i].Dst, batch[i].Src = batch[i].Src, batch[i].Dst
 			}
 		}
+
 		if err := errors.Join(e.stream.Copy(batch), gpu.Sync(e.t.Context(), e.stream)); err != nil {
 			e.t.Fatal(err)
 		}
 	}
-	from, to := []int{3, 0, 15, 7, 8}, []int{4, 15, 5, 0, 9}
-	for i, name := range names {
+
+	from := []int{3, 0, 15, 7, 8}
+	to := []int{4, 15, 5, 0, 9}
+	for i, name := range hashes {
 		fillPage(name, 0, e.bytes[:page0])
 		fillPage(name, 1, e.bytes[page0:][:page1])
 		pages(from[i], true)
 	}
-	a, err := e.c.Reserve(e.t.Context(), client.ReserveRequest{Namespace: ns, Hashes: names, Region: region, Blocks: from, Tier: client.TierHBM})
+
+	a, err := e.c.Reserve(
+		e.t.Context(),
+		client.ReserveRequest{Namespace: ns, Hashes: hashes, Region: region, Blocks: from, Tier: client.TierHBM},
+	)
 	if err != nil {
 		e.t.Fatal(err)
 	}
-	if out, err := a.Commit(e.t.Context(), client.CommitOptions{}); err != nil || out[len(out)-1] != client.OutcomeCommitted {
+	if out, err := a.Commit(
+		e.t.Context(),
+		client.CommitOptions{},
+	); err != nil ||
+		out[len(out)-1] != client.OutcomeCommitted {
 		e.t.Fatalf("%v, %v", out, err)
 	}
+
 	for _, tier := range []client.Tier{client.TierHBM, client.TierRAM} {
 		if tier == client.TierRAM {
-			if out, err := e.c.Demote(e.t.Context(), ns, names, client.TierHBM); err != nil || out[0] != client.ItemAccepted {
+			if out, err := e.c.Demote(
+				e.t.Context(),
+				ns,
+				hashes,
+				client.TierHBM,
+			); err != nil ||
+				out[0] != client.ItemAccepted {
 				e.t.Fatalf("demote: %v, %v", out, err)
 			}
 		}
+
 		if err := errors.Join(e.stream.Fill(mem.Addr(), mem.Size(), 0), gpu.Sync(e.t.Context(), e.stream)); err != nil {
 			e.t.Fatal(err)
 		}
-		got, err := e.c.FetchInto(e.t.Context(), client.FetchIntoRequest{Namespace: ns, Hashes: names, Region: region, Blocks: to, Timeout: 20 * time.Second})
-		if err != nil || got.Usable != len(names) || got.Tiers[0] != tier {
+
+		got, err := e.c.FetchInto(
+			e.t.Context(),
+			client.FetchIntoRequest{
+				Namespace: ns,
+				Hashes:    hashes,
+				Region:    region,
+				Blocks:    to,
+				Timeout:   20 * time.Second,
+			},
+		)
+		if err != nil || got.Usable != len(hashes) || got.Tiers[0] != tier {
 			e.t.Fatalf("from %v: %+v, %v", tier, got, err)
 		}
-		for i, name := range names {
+
+		for i, name := range hashes {
 			pages(to[i], false)
-			if err := errors.Join(checkPage(name, 0, e.bytes[:page0]), checkPage(name, 1, e.bytes[page0:][:page1])); err != nil {
+			if err := errors.Join(
+				checkPage(name, 0, e.bytes[:page0]),
+				checkPage(name, 1, e.bytes[page0:][:page1]),
+			); err != nil {
 				e.t.Errorf("from %v: %v", tier, err)
 			}
 		}
 	}
+
 	if err := errors.Join(region.Drop(e.t.Context()), mem.Free()); err != nil {
 		e.t.Error(err)
 	}
 }
 
 // checkIPCRegion repeats checkRegion with cudaMalloc memory, which can only be shared by IPC handle.
-func (e *cudaEngine) checkIPCRegion(library string, ns paging.NamespaceID, names []paging.BlockHash) {
+func (e *cudaEngine) checkIPCRegion(library string, ns paging.NamespaceID, hashes []paging.BlockHash) {
 	e.t.Helper()
 	driver, err := os.ReadFile(library)
 	if err != nil {
 		e.t.Fatal(err)
 	}
+
 	plain := library + ".plain" // a second copy, because the driver reads its environment on load
 	if err := os.WriteFile(plain, driver, 0o600); err != nil {
 		e.t.Fatal(err)
 	}
+
 	e.t.Setenv("KVTIER_STUB_VMM", "0")
 	engine := newCUDAEngine(e.t, plain, e.c)
 	if _, err := engine.device.Reserve(2 << 20); !errors.Is(err, gpu.ErrUnsupported) {
 		e.t.Fatalf("this device does not export by handles: %v", err)
 	}
-	engine.checkRegion(ns, names)
+	engine.checkRegion(ns, hashes)
 	engine.close()
 }
 
@@ -425,10 +553,12 @@ func (e *cudaEngine) close() {
 	for _, m := range e.extents {
 		errs = append(errs, m.Free())
 	}
+
 	if e.space != nil {
 		errs = append(errs, e.space.Free())
 	}
-	if err := errors.Join(append(errs, e.host.Free(), e.stream.Close(), e.device.Close(), syscall.Munmap(e.bytes))...); err != nil {
+	if err := errors.Join(
+		append(errs, e.host.Free(), e.stream.Close(), e.device.Close(), syscall.Munmap(e.bytes))...); err != nil {
 		e.t.Error(err)
 	}
 }

@@ -29,27 +29,30 @@ func startDaemon(t testing.TB, change func(*config.Config)) *servertest.Node {
 // daemonConfigs returns the configs of a local (false) and a remote (true) client.
 func daemonConfigs(n *servertest.Node) map[bool]client.Config {
 	base := client.Config{Engine: "test", StallTimeout: time.Minute, CallTimeout: time.Minute, DialTimeout: time.Minute}
-	near, far := base, base
-	near.Socket = n.Config.Socket
+	local, remote := base, base
+	local.Socket = n.Config.Socket
 	if addr := n.Addr(); addr != nil {
-		far.Address = addr.String()
+		remote.Address = addr.String()
 	}
-	return map[bool]client.Config{false: near, true: far}
+	return map[bool]client.Config{false: local, true: remote}
 }
 
 func TestDaemonLocalAndRemote(t *testing.T) {
+	t.Parallel()
+
 	n := startDaemon(t, func(cfg *config.Config) { cfg.Listen = "127.0.0.1:0" })
-	names := chain(1, 60)
+	hashes := chain(1, 60)
 	for streamed, cfg := range daemonConfigs(n) {
 		c := open(t, cfg)
 		ns := register(t, c)
-		mine := names[:30]
+		mine := hashes[:30]
 		if streamed {
-			mine = names[30:]
+			mine = hashes[30:]
 		}
 		write(t, c, ns, mine)
 		write(t, c, ns, mine) // rewriting existing blocks succeeds
 	}
+
 	for streamed, cfg := range daemonConfigs(n) {
 		c := open(t, cfg)
 		ns := register(t, c)
@@ -57,6 +60,7 @@ func TestDaemonLocalAndRemote(t *testing.T) {
 		if err != nil || prefix.Usable != 60 || prefix.UsableTokens != 960 || prefix.Tiers[0] != client.TierRAM {
 			t.Errorf("streamed=%v: lookup: %+v, %v", streamed, prefix, err)
 		}
+
 		lease := fetch(t, c, ns, chain(1, 70))
 		if lease.Usable != 60 || len(lease.Misses) == 0 || lease.Misses[0].Block != 60 {
 			t.Errorf("streamed=%v: %d blocks, misses %v", streamed, lease.Usable, lease.Misses)
@@ -64,14 +68,23 @@ func TestDaemonLocalAndRemote(t *testing.T) {
 		if err := errors.Join(c.Renew(t.Context(), 0), c.Renew(t.Context(), time.Minute, lease)); err != nil {
 			t.Errorf("streamed=%v: %v", streamed, err)
 		}
-		if err := errors.Join(readAll(lease, names, 2), lease.Release(t.Context())); err != nil {
+		if err := errors.Join(readAll(lease, hashes, 2), lease.Release(t.Context())); err != nil {
 			t.Errorf("streamed=%v: %v", streamed, err)
 		}
-		set, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: []paging.BlockHash{names[50], chain(9, 1)[0], names[3]}, Mode: client.ModeSet})
+
+		set, err := c.Fetch(
+			t.Context(),
+			client.FetchRequest{
+				Namespace: ns,
+				Hashes:    []paging.BlockHash{hashes[50], chain(9, 1)[0], hashes[3]},
+				Mode:      client.ModeSet,
+			},
+		)
 		if err != nil || set.Usable != 2 || set.Rows != 3 {
 			t.Fatalf("streamed=%v: set: %+v, %v", streamed, set, err)
 		}
-		for row, name := range map[int]paging.BlockHash{0: names[50], 2: names[3]} {
+
+		for row, name := range map[int]paging.BlockHash{0: hashes[50], 2: hashes[3]} {
 			view, ok := set.Page(row, 1)
 			if !ok {
 				t.Errorf("streamed=%v: row %d of the set has no page", streamed, row)
@@ -81,6 +94,7 @@ func TestDaemonLocalAndRemote(t *testing.T) {
 				t.Errorf("streamed=%v: %v", streamed, err)
 			}
 		}
+
 		if _, ok := set.Page(1, 0); ok {
 			t.Errorf("streamed=%v: a page of a block that is not stored", streamed)
 		}
@@ -90,38 +104,56 @@ func TestDaemonLocalAndRemote(t *testing.T) {
 }
 
 func TestDaemonPrefixLease(t *testing.T) {
+	t.Parallel()
+
 	n := startDaemon(t, nil)
 	c := open(t, daemonConfigs(n)[false])
 	ns := register(t, c)
-	names := chain(1, 20)
-	write(t, c, ns, names)
-	head := fetch(t, c, ns, names[:12])
-	tail, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: names[12:], PrefixLease: head.ID})
+	hashes := chain(1, 20)
+	write(t, c, ns, hashes)
+	head := fetch(t, c, ns, hashes[:12])
+	tail, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes[12:], PrefixLease: head.ID})
 	if err != nil || tail.Usable != 8 || tail.Rows != 8 {
 		t.Fatalf("blocks after a lease: %+v, %v", tail, err)
 	}
-	if err := errors.Join(readAll(tail, names[12:], 2), tail.Release(t.Context()), head.Release(t.Context())); err != nil {
+
+	if err := errors.Join(
+		readAll(tail, hashes[12:], 2),
+		tail.Release(t.Context()),
+		head.Release(t.Context()),
+	); err != nil {
 		t.Error(err)
 	}
-	if _, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: names[12:], PrefixLease: head.ID}); !errors.Is(err, paging.ErrNotFound) {
+	if _, err := c.Fetch(
+		t.Context(),
+		client.FetchRequest{Namespace: ns, Hashes: hashes[12:], PrefixLease: head.ID},
+	); !errors.Is(
+		err,
+		paging.ErrNotFound,
+	) {
 		t.Errorf("blocks after a released lease: %v", err)
 	}
 }
 
 func TestDaemonRetentionAndPrefetch(t *testing.T) {
+	t.Parallel()
+
 	n := startDaemon(t, func(cfg *config.Config) {
-		cfg.Dir, cfg.NVMeBytes = filepath.Join(filepath.Dir(cfg.Socket), "data"), 64<<20
+		cfg.Dir = filepath.Join(filepath.Dir(cfg.Socket), "data")
+		cfg.NVMeBytes = 64 << 20
 	})
+
 	c := open(t, daemonConfigs(n)[false])
 	ns := register(t, c)
-	names := chain(1, 8)
-	write(t, c, ns, names)
+	hashes := chain(1, 8)
+	write(t, c, ns, hashes)
 	check := func(verb string, outcomes []client.ItemOutcome, err error, want ...client.ItemOutcome) {
 		t.Helper()
 		if err != nil {
 			t.Errorf("%s: %v", verb, err)
 			return
 		}
+
 		for i, o := range outcomes {
 			ok := false
 			for _, w := range want {
@@ -132,63 +164,82 @@ func TestDaemonRetentionAndPrefetch(t *testing.T) {
 			}
 		}
 	}
-	outcomes, err := c.Retain(t.Context(), ns, names, client.Retention{Priority: 80, TTL: time.Minute, RefreshOnHit: true})
+
+	outcomes, err := c.Retain(
+		t.Context(),
+		ns,
+		hashes,
+		client.Retention{Priority: 80, TTL: time.Minute, RefreshOnHit: true},
+	)
 	check("retain", outcomes, err, client.ItemAccepted)
-	outcomes, err = c.Pin(t.Context(), ns, names[:2], time.Minute)
+	outcomes, err = c.Pin(t.Context(), ns, hashes[:2], time.Minute)
 	check("pin", outcomes, err, client.ItemAccepted)
-	outcomes, err = c.Pin(t.Context(), ns, names[:2], 0)
+	outcomes, err = c.Pin(t.Context(), ns, hashes[:2], 0)
 	check("unpin", outcomes, err, client.ItemAccepted)
 	outcomes, err = c.Retain(t.Context(), ns, chain(7, 2), client.Retention{Priority: 1})
 	check("retain of missing blocks", outcomes, err, client.ItemMissing)
-	outcomes, err = c.Demote(t.Context(), ns, names, client.TierRAM)
+	outcomes, err = c.Demote(t.Context(), ns, hashes, client.TierRAM)
 	check("demote", outcomes, err, client.ItemAccepted, client.ItemDeferred)
 	testutil.Eventually(t, "demotion", func() bool {
-		prefix, err := c.Lookup(t.Context(), ns, names, 0)
-		return err == nil && prefix.Usable == 8 && !slices.ContainsFunc(prefix.Tiers, func(at client.Tier) bool { return at != client.TierNVMe })
+		prefix, err := c.Lookup(t.Context(), ns, hashes, 0)
+		return err == nil && prefix.Usable == 8 &&
+			!slices.ContainsFunc(prefix.Tiers, func(at client.Tier) bool { return at != client.TierNVMe })
 	})
 
-	ticket, err := c.Prefetch(t.Context(), client.PrefetchRequest{Namespace: ns, Hashes: names, Priority: 50})
+	ticket, err := c.Prefetch(t.Context(), client.PrefetchRequest{Namespace: ns, Hashes: hashes, Priority: 50})
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	seen := map[int]bool{}
 	for block := range ticket.Ready() {
 		seen[block] = true
 	}
-	why, err := ticket.Wait(t.Context())
-	if err != nil || why != client.ReasonNone || len(seen) != 8 || ticket.Admitted != 8 {
-		t.Errorf("prefetch: %d of %d blocks ready, ended with %v, %v", len(seen), ticket.Admitted, why, err)
+
+	reason, err := ticket.Wait(t.Context())
+	if err != nil || reason != client.ReasonNone || len(seen) != 8 || ticket.Admitted != 8 {
+		t.Errorf("prefetch: %d of %d blocks ready, ended with %v, %v", len(seen), ticket.Admitted, reason, err)
 	}
 	if err := ticket.Cancel(t.Context()); err != nil {
 		t.Errorf("cancel of an ended prefetch: %v", err)
 	}
-	lease := fetch(t, c, ns, names)
-	if err := errors.Join(readAll(lease, names, 2), lease.Release(t.Context())); err != nil || lease.Usable != 8 {
+
+	lease := fetch(t, c, ns, hashes)
+	if err := errors.Join(readAll(lease, hashes, 2), lease.Release(t.Context())); err != nil || lease.Usable != 8 {
 		t.Errorf("after the prefetch: %d blocks, %v", lease.Usable, err)
 	}
-	outcomes, err = c.Drop(t.Context(), ns, names)
+	outcomes, err = c.Drop(t.Context(), ns, hashes)
 	check("drop", outcomes, err, client.ItemAccepted, client.ItemDeferred)
 }
 
 func TestDaemonRestart(t *testing.T) {
+	t.Parallel()
+
 	dir := t.TempDir()
 	var cfg config.Config
 	n := startDaemon(t, func(c *config.Config) {
-		c.Dir, c.NVMeBytes = filepath.Join(dir, "data"), 64<<20
+		c.Dir = filepath.Join(dir, "data")
+		c.NVMeBytes = 64 << 20
 		cfg = *c
 	})
+
 	c := open(t, daemonConfigs(n)[false])
 	ns := register(t, c)
-	names := chain(1, 20)
-	outcomes, err := c.WriteBlocks(t.Context(), client.ReserveRequest{Namespace: ns, Hashes: names}, client.CommitOptions{Durable: true},
+	hashes := chain(1, 20)
+	outcomes, err := c.WriteBlocks(
+		t.Context(),
+		client.ReserveRequest{Namespace: ns, Hashes: hashes},
+		client.CommitOptions{Durable: true},
 		func(row, part int, dst []byte) error {
-			fillPage(names[row], part, dst)
+			fillPage(hashes[row], part, dst)
 			return nil
-		})
+		},
+	)
 	if err != nil {
 		t.Fatal(outcomes, err)
 	}
-	lease := fetch(t, c, ns, names)
+
+	lease := fetch(t, c, ns, hashes)
 	view, ok := lease.Page(3, 0)
 	if !ok {
 		t.Fatal("no view")
@@ -196,29 +247,39 @@ func TestDaemonRestart(t *testing.T) {
 	if err := n.Stop(); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: names}); !errors.Is(err, paging.ErrUnavailable) {
+
+	if _, err := c.Fetch(
+		t.Context(),
+		client.FetchRequest{Namespace: ns, Hashes: hashes},
+	); !errors.Is(
+		err,
+		paging.ErrUnavailable,
+	) {
 		t.Errorf("a call without a daemon: %v", err)
 	}
-	if err := checkPage(names[3], 0, view.Bytes()); err != nil {
-		t.Errorf("an open view after the daemon's end: %v", err)
+
+	if err := checkPage(hashes[3], 0, view.Bytes()); err != nil {
+		t.Errorf("an open view after the daemon exited: %v", err)
 	}
 
 	n = servertest.Start(t, cfg, servertest.Drivers())
 	if err := c.Ready(t.Context()); err != nil {
 		t.Fatal(err)
 	}
-	again, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: names, Timeout: 20 * time.Second})
+
+	again, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes, Timeout: 20 * time.Second})
 	if err != nil || again.Usable != 20 {
 		t.Fatalf("durable pages after the restart: %+v, %v", again, err)
 	}
-	if err := readAll(again, names, 2); err != nil {
+	if err := readAll(again, hashes, 2); err != nil {
 		t.Error(err)
 	}
 	if again.Tiers[0] != client.TierNVMe {
 		t.Errorf("served from %v", again.Tiers[0])
 	}
-	if err := checkPage(names[3], 0, view.Bytes()); err != nil {
-		t.Errorf("an open view beside a new attachment: %v", err)
+
+	if err := checkPage(hashes[3], 0, view.Bytes()); err != nil {
+		t.Errorf("an open view after reconnecting: %v", err)
 	}
 	if err := errors.Join(view.Close(), lease.Release(t.Context()), again.Release(t.Context())); err != nil {
 		t.Error(err)
@@ -228,6 +289,8 @@ func TestDaemonRestart(t *testing.T) {
 
 // Writes exceed RAM while 32 readers read in place. No reader may see a wrong or lost page.
 func TestDaemonUnderEvictionPressure(t *testing.T) {
+	t.Parallel()
+
 	n := startDaemon(t, func(cfg *config.Config) { cfg.RAMBytes = 8 << 20 })
 	c := open(t, daemonConfigs(n)[false])
 	ns := register(t, c)
@@ -236,29 +299,35 @@ func TestDaemonUnderEvictionPressure(t *testing.T) {
 	for w := range 4 {
 		work.Go(func() {
 			for i := w; i < chains; i += 4 {
-				outcomes, err := c.WriteBlocks(t.Context(), client.ReserveRequest{Namespace: ns, Hashes: chain(i, length)}, client.CommitOptions{},
+				outcomes, err := c.WriteBlocks(
+					t.Context(),
+					client.ReserveRequest{Namespace: ns, Hashes: chain(i, length)},
+					client.CommitOptions{},
 					func(row, part int, dst []byte) error {
 						fillPage(chain(i, length)[row], part, dst)
 						return nil
-					})
+					},
+				)
 				if err != nil && !errors.Is(err, paging.ErrNoSpace) {
 					t.Error(outcomes, err)
 				}
 			}
 		})
 	}
+
 	for r := range 32 {
 		work.Go(func() {
 			for i := range 20 {
-				names := chain((r*7+i*3)%chains, length)
-				lease, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: names})
+				hashes := chain((r*7+i*3)%chains, length)
+				lease, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes})
 				if err != nil {
 					t.Error(err)
 					return
 				}
-				if err := readAll(lease, names, 2); err != nil {
+				if err := readAll(lease, hashes, 2); err != nil {
 					t.Error(err)
 				}
+
 				if i%2 == 0 {
 					lease.ReleaseAsync()
 				} else if err := lease.Release(t.Context()); err != nil {
@@ -267,17 +336,21 @@ func TestDaemonUnderEvictionPressure(t *testing.T) {
 			}
 		})
 	}
+
 	work.Wait()
 	testutil.Eventually(t, "no lease left", func() bool {
 		m := n.Metrics()
 		return m.Leases == 0 && m.Hierarchy.LeasedBytes == 0
 	})
+
 	if c.Metrics().Pages == 0 {
 		t.Error("nothing was read")
 	}
 }
 
 func TestDaemonWithOnePageOfStaging(t *testing.T) {
+	t.Parallel()
+
 	n := startDaemon(t, nil)
 	cfg := daemonConfigs(n)[false]
 	cfg.StagingBytes = 16 << 10
@@ -288,18 +361,20 @@ func TestDaemonWithOnePageOfStaging(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	names := chain(1, 400)
+
+	hashes := chain(1, 400)
 	var writers sync.WaitGroup
 	for i := range 8 {
 		writers.Go(func() {
-			if err := tryWrite(t.Context(), c, ns, names[i*50:(i+1)*50]); err != nil {
+			if err := tryWrite(t.Context(), c, ns, hashes[i*50:(i+1)*50]); err != nil {
 				t.Error(err)
 			}
 		})
 	}
+
 	writers.Wait()
-	lease := fetch(t, c, ns, names)
-	if err := errors.Join(readAll(lease, names, 1), lease.Release(t.Context())); err != nil || lease.Usable != 400 {
+	lease := fetch(t, c, ns, hashes)
+	if err := errors.Join(readAll(lease, hashes, 1), lease.Release(t.Context())); err != nil || lease.Usable != 400 {
 		t.Errorf("%d blocks, %v", lease.Usable, err)
 	}
 }

@@ -15,6 +15,7 @@ func Example() {
 		panic(err)
 	}
 	defer node.remove()
+
 	if err := node.run(); err != nil {
 		panic(err)
 	}
@@ -25,17 +26,30 @@ func Example() {
 		panic(err)
 	}
 	defer c.Close()
+
 	ns, err := c.RegisterNamespace(ctx, paging.Namespace{Layout: paging.Layout{
-		Model: "example/model", DType: "bf16", KVDType: "bf16", Attention: "gqa", Layers: 2, KVHeads: 2, HeadDim: 64,
-		EngineLayout: "example/LBNHC", TP: 1, PP: 1, CP: 1, HashAlgorithm: "vllm/sha256_cbor", BlockTokens: 16,
-		Parts: []paging.Part{{Name: "kv", PageBytes: 16 << 10, BlocksPerPage: 1}},
+		Model:         "example/model",
+		DType:         "bf16",
+		KVDType:       "bf16",
+		Attention:     "gqa",
+		Layers:        2,
+		KVHeads:       2,
+		HeadDim:       64,
+		EngineLayout:  "example/LBNHC",
+		TP:            1,
+		PP:            1,
+		CP:            1,
+		HashAlgorithm: "vllm/sha256_cbor",
+		BlockTokens:   16,
+		Parts:         []paging.Part{{Name: "kv", PageBytes: 16 << 10, BlocksPerPage: 1}},
 	}})
 	if err != nil {
 		panic(err)
 	}
-	names := []paging.BlockHash{{1}, {2}, {3}} // the engine's chain hashes
 
-	_, err = c.WriteBlocks(ctx, client.ReserveRequest{Namespace: ns, Hashes: names}, client.CommitOptions{},
+	hashes := []paging.BlockHash{{1}, {2}, {3}} // the engine's chain hashes
+
+	_, err = c.WriteBlocks(ctx, client.ReserveRequest{Namespace: ns, Hashes: hashes}, client.CommitOptions{},
 		func(row, _ int, dst []byte) error {
 			dst[0] = byte(10 * row) // the engine copies its page here
 			return nil
@@ -44,11 +58,12 @@ func Example() {
 		panic(err)
 	}
 
-	lease, err := c.Fetch(ctx, client.FetchRequest{Namespace: ns, Hashes: names})
+	lease, err := c.Fetch(ctx, client.FetchRequest{Namespace: ns, Hashes: hashes})
 	if err != nil {
 		panic(err) // paging.ErrUnavailable is a miss: compute the blocks
 	}
 	defer lease.ReleaseAsync()
+
 	for row := range lease.Usable {
 		view, ok := lease.Page(row, 0)
 		if !ok {

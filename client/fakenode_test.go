@@ -158,6 +158,7 @@ func (n *testNode) run() error {
 	n.namespaces = map[paging.NamespaceID]*paging.Namespace{}
 	n.pages = map[testKey]*testPage{}
 	n.mu.Unlock()
+
 	n.base, n.stopBase = context.WithCancel(context.Background())
 	n.server = grpc.NewServer(
 		grpc.KeepaliveParams(kvstatus.ServerKeepalive()), grpc.KeepaliveEnforcementPolicy(kvstatus.ServerEnforcement()),
@@ -167,18 +168,22 @@ func (n *testNode) run() error {
 	if n.sessions != nil {
 		kvtierv1.RegisterSessionsServiceServer(n.server, n.sessions)
 	}
+
 	unix, err := net.Listen("unix", n.socket)
 	if err != nil {
 		return err
 	}
+
 	tcp, err := net.Listen("tcp", cmp.Or(n.address, "127.0.0.1:0"))
 	if err != nil {
 		return err
 	}
+
 	n.address = tcp.Addr().String()
 	if n.handoff, err = shm.ListenFD(filepath.Join(n.dir, "fd"), 0o600, -1); err != nil {
 		return err
 	}
+
 	n.serving.Go(func() { n.server.Serve(testListener{unix, n}) })
 	n.serving.Go(func() { n.server.Serve(testListener{tcp, n}) })
 	n.serving.Go(n.acceptFDConns)
@@ -190,6 +195,7 @@ func (n *testNode) stop() {
 	if n.server == nil {
 		return
 	}
+
 	n.frozen.open()
 	n.stopBase()
 	n.handoff.Close()
@@ -201,14 +207,17 @@ func (n *testNode) stop() {
 		}
 	}
 	n.mu.Unlock()
+
 	n.serving.Wait()
 	for _, a := range n.attachments {
 		a.staging.mem.Close()
 	}
+
 	for _, e := range n.extents {
 		e.mem.Close()
 	}
-	n.extents, n.server = nil, nil
+	n.extents = nil
+	n.server = nil
 }
 
 func (n *testNode) acceptFDConns() {
@@ -223,20 +232,24 @@ func (n *testNode) acceptFDConns() {
 
 func (n *testNode) serveFDConn(fdConn *shm.FDConn) {
 	defer fdConn.Close()
+
 	id, err := fdConn.RecvHello(n.base, time.Minute)
 	if err != nil {
 		return
 	}
+
 	n.mu.Lock()
 	a := n.attachments[id]
 	if a != nil {
 		a.fdConn = fdConn
 	}
+
 	hold := n.holdExtents
 	n.mu.Unlock()
 	if a == nil {
 		return
 	}
+
 	staging := shm.Extent{ID: a.staging.id, Kind: shm.KindStaging, Bytes: a.staging.mem.Size(), FD: a.staging.mem.FD()}
 	if err := fdConn.SendExtents(n.base, []shm.Extent{staging}); err != nil {
 		return
@@ -247,6 +260,7 @@ func (n *testNode) serveFDConn(fdConn *shm.FDConn) {
 		case <-n.base.Done():
 		}
 	}
+
 	n.sendExtents(a)
 	if err := fdConn.Wait(n.base, nil); err == nil {
 		n.mu.Lock()
@@ -261,6 +275,7 @@ func (n *testNode) serveFDConn(fdConn *shm.FDConn) {
 func (n *testNode) sendExtents(a *testAttachment) {
 	a.sendMu.Lock()
 	defer a.sendMu.Unlock()
+
 	n.mu.Lock()
 	var out []shm.Extent
 	if a.fdConn != nil {
@@ -270,6 +285,7 @@ func (n *testNode) sendExtents(a *testAttachment) {
 		a.sent = len(n.extents)
 	}
 	n.mu.Unlock()
+
 	if len(out) > 0 {
 		a.fdConn.SendExtents(n.base, out)
 	}
@@ -284,10 +300,12 @@ func (n *testNode) allocLocked() (*testExtent, uint64, error) {
 			return e, offset, nil
 		}
 	}
+
 	mem, err := shm.CreateExtent("kvtier-client-test", n.extentBytes, shm.Options{NUMANode: -1})
 	if err != nil {
 		return nil, 0, err
 	}
+
 	n.lastExtent++
 	e := &testExtent{id: n.lastExtent, mem: mem}
 	for offset := uint64(shm.GenTableBytes(n.extentBytes)); offset+uint64(n.slotBytes) <= uint64(n.extentBytes); offset += uint64(n.slotBytes) {
@@ -301,12 +319,14 @@ func (n *testNode) allocLocked() (*testExtent, uint64, error) {
 func (n *testNode) reuse(key testKey) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
+
 	p := n.pages[key]
 	e := n.extentOf(p.slot.Extent)
 	shm.GenerationsOf(e.mem.Bytes()).Increment(p.slot.Offset)
 	for i := range p.mem {
 		p.mem[i] ^= 0xff
 	}
+
 	delete(n.pages, key)
 	for _, a := range n.attachments {
 		for id, keys := range a.leases {
@@ -328,6 +348,7 @@ func (n *testNode) Attach(stream grpc.BidiStreamingServer[kvtierv1.AttachRequest
 	if err != nil {
 		return err
 	}
+
 	h := first.GetHello()
 	if n.refuse != nil {
 		return kvstatus.Status(n.refuse)
@@ -335,19 +356,23 @@ func (n *testNode) Attach(stream grpc.BidiStreamingServer[kvtierv1.AttachRequest
 	if h.GetProtocolVersion() != kvstatus.ProtocolVersion {
 		return kvstatus.Status(fmt.Errorf("protocol %d: %w", h.GetProtocolVersion(), paging.ErrIncompatible))
 	}
+
 	a := &testAttachment{
 		node: n, stream: stream,
 		leases: map[uint64][]testKey{}, lost: map[uint64]bool{}, reservations: map[string]*testReservation{},
 	}
+
 	rand.Read(a.id[:])
 	bytes := n.stagingBytes
 	if h.GetStagingBytes() > 0 {
 		bytes = int64(h.GetStagingBytes())
 	}
+
 	mem, err := shm.CreateStaging("kvtier-client-test", bytes)
 	if err != nil {
 		return err
 	}
+
 	n.mu.Lock()
 	n.previous = append(n.previous, h.GetPreviousAttachment())
 	n.lastExtent++
@@ -355,17 +380,31 @@ func (n *testNode) Attach(stream grpc.BidiStreamingServer[kvtierv1.AttachRequest
 	for offset := uint64(0); offset+uint64(n.slotBytes) <= uint64(bytes); offset += uint64(n.slotBytes) {
 		a.staging.free = append(a.staging.free, offset)
 	}
+
 	n.attachments[a.id] = a
 	welcome := &kvtierv1.Welcome{
-		Attachment: a.id[:], ProtocolVersion: kvstatus.ProtocolVersion, Node: make([]byte, 16), Incarnation: n.incarnation,
-		HandoffSocket: filepath.Join(n.dir, "fd"), Tenant: testTenant,
-		Arenas:        []*kvtierv1.Arena{{Id: 1, Tier: kvtierv1.Tier_TIER_RAM, Device: "host"}},
-		StagingExtent: uint32(a.staging.id), StagingBytes: uint64(bytes), LeaseTtl: durationpb.New(n.ttl),
+		Attachment:      a.id[:],
+		ProtocolVersion: kvstatus.ProtocolVersion,
+		Node:            make([]byte, 16),
+		Incarnation:     n.incarnation,
+		HandoffSocket:   filepath.Join(n.dir, "fd"),
+		Tenant:          testTenant,
+		Arenas:          []*kvtierv1.Arena{{Id: 1, Tier: kvtierv1.Tier_TIER_RAM, Device: "host"}},
+		StagingExtent:   uint32(a.staging.id),
+		StagingBytes:    uint64(bytes),
+		LeaseTtl:        durationpb.New(n.ttl),
 	}
 	n.mu.Unlock()
-	if err := a.send(&kvtierv1.AttachResponse{RequestId: first.GetRequestId(), Message: &kvtierv1.AttachResponse_Welcome{Welcome: welcome}}); err != nil {
+
+	if err := a.send(
+		&kvtierv1.AttachResponse{
+			RequestId: first.GetRequestId(),
+			Message:   &kvtierv1.AttachResponse_Welcome{Welcome: welcome},
+		},
+	); err != nil {
 		return err
 	}
+
 	for {
 		m, err := stream.Recv()
 		if err != nil {
@@ -416,6 +455,7 @@ func (a *testAttachment) serve(m *kvtierv1.AttachRequest) error {
 	default:
 		return kvstatus.Status(paging.ErrInvalid)
 	}
+
 	if m.GetRequestId() == 0 {
 		return nil
 	}
@@ -433,9 +473,13 @@ func (n *testNode) revoke() {
 		todo[a] = slices.Collect(maps.Keys(a.leases))
 	}
 	n.mu.Unlock()
+
 	for a, ids := range todo {
 		a.send(&kvtierv1.AttachResponse{Message: &kvtierv1.AttachResponse_Revocation{
-			Revocation: &kvtierv1.Revocation{LeaseIds: ids, Reason: kvtierv1.RevocationReason_REVOCATION_REASON_OPERATOR},
+			Revocation: &kvtierv1.Revocation{
+				LeaseIds: ids,
+				Reason:   kvtierv1.RevocationReason_REVOCATION_REASON_OPERATOR,
+			},
 		}})
 	}
 }
@@ -443,6 +487,7 @@ func (n *testNode) revoke() {
 func (a *testAttachment) release(r *kvtierv1.ReleaseRequest) *kvtierv1.ReleaseResponse {
 	a.node.mu.Lock()
 	defer a.node.mu.Unlock()
+
 	resp := &kvtierv1.ReleaseResponse{}
 	a.node.dropped = append(a.node.dropped, r.GetAdoptTokens()...)
 	for _, id := range r.GetLeaseIds() {

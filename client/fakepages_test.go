@@ -20,23 +20,45 @@ import (
 
 // The fake node's page RPCs.
 
-func (n *testNode) RegisterNamespace(_ context.Context, r *kvtierv1.RegisterNamespaceRequest) (*kvtierv1.RegisterNamespaceResponse, error) {
+func (n *testNode) RegisterNamespace(
+	_ context.Context,
+	r *kvtierv1.RegisterNamespaceRequest,
+) (*kvtierv1.RegisterNamespaceResponse, error) {
 	l := r.GetLayout()
 	ns := &paging.Namespace{Tenant: testTenant, Salt: r.GetSalt(), Layout: paging.Layout{
-		Model: l.GetModel(), Revision: l.GetRevision(), DType: l.GetDtype(), KVDType: l.GetKvDtype(),
-		Attention: l.GetAttention(), Layers: l.GetLayers(), KVHeads: l.GetKvHeads(), HeadDim: l.GetHeadDim(),
-		EngineLayout: l.GetEngineLayout(), EngineEpoch: l.GetEngineEpoch(),
-		TP: l.GetTensorParallel(), PP: l.GetPipelineParallel(), CP: l.GetContextParallel(),
-		ISA: l.GetIsa(), HashAlgorithm: l.GetHashAlgorithm(), HashSeed: l.GetHashSeed(), BlockTokens: l.GetBlockTokens(),
+		Model:         l.GetModel(),
+		Revision:      l.GetRevision(),
+		DType:         l.GetDtype(),
+		KVDType:       l.GetKvDtype(),
+		Attention:     l.GetAttention(),
+		Layers:        l.GetLayers(),
+		KVHeads:       l.GetKvHeads(),
+		HeadDim:       l.GetHeadDim(),
+		EngineLayout:  l.GetEngineLayout(),
+		EngineEpoch:   l.GetEngineEpoch(),
+		TP:            l.GetTensorParallel(),
+		PP:            l.GetPipelineParallel(),
+		CP:            l.GetContextParallel(),
+		ISA:           l.GetIsa(),
+		HashAlgorithm: l.GetHashAlgorithm(),
+		HashSeed:      l.GetHashSeed(),
+		BlockTokens:   l.GetBlockTokens(),
 	}}
+
 	for _, p := range l.GetParts() {
 		ns.Layout.Parts = append(ns.Layout.Parts, paging.Part{
-			Name: p.GetName(), PageBytes: p.GetPageBytes(), BlocksPerPage: p.GetBlocksPerPage(), LastBlocks: p.GetLastBlocks(), Ranks: p.GetRanks(),
+			Name:          p.GetName(),
+			PageBytes:     p.GetPageBytes(),
+			BlocksPerPage: p.GetBlocksPerPage(),
+			LastBlocks:    p.GetLastBlocks(),
+			Ranks:         p.GetRanks(),
 		})
 	}
+
 	if err := ns.Validate(); err != nil {
 		return nil, kvstatus.Status(err)
 	}
+
 	id := ns.ID()
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -45,15 +67,18 @@ func (n *testNode) RegisterNamespace(_ context.Context, r *kvtierv1.RegisterName
 }
 
 func unpack(b []byte) []paging.BlockHash {
-	var names []paging.BlockHash
+	var hashes []paging.BlockHash
 	for ; len(b) >= 32; b = b[32:] {
-		names = append(names, paging.BlockHash(b))
+		hashes = append(hashes, paging.BlockHash(b))
 	}
-	return names
+	return hashes
 }
 
 // namespaceLocked looks up a namespace and expands a part set of 0 to all parts.
-func (n *testNode) namespaceLocked(id []byte, parts uint64) (paging.NamespaceID, *paging.Layout, paging.PartSet, error) {
+func (n *testNode) namespaceLocked(
+	id []byte,
+	parts uint64,
+) (paging.NamespaceID, *paging.Layout, paging.PartSet, error) {
 	nsid := paging.NamespaceID(id)
 	ns := n.namespaces[nsid]
 	if ns == nil {
@@ -78,19 +103,31 @@ func (n *testNode) haveLocked(ns paging.NamespaceID, name paging.BlockHash) pagi
 func (n *testNode) Lookup(_ context.Context, r *kvtierv1.LookupRequest) (*kvtierv1.LookupResponse, error) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
+
 	ns, layout, parts, err := n.namespaceLocked(r.GetNamespaceId(), r.GetParts())
 	if err != nil {
 		return nil, kvstatus.Status(err)
 	}
-	names := unpack(r.GetBlockHashes())
-	usable := layout.UsablePrefix(0, len(names), parts, func(i int) paging.PartSet { return n.haveLocked(ns, names[i]) })
-	tiers := make([]byte, len(names))
-	for i, name := range names {
+
+	hashes := unpack(r.GetBlockHashes())
+	usable := layout.UsablePrefix(
+		0,
+		len(hashes),
+		parts,
+		func(i int) paging.PartSet { return n.haveLocked(ns, hashes[i]) },
+	)
+	tiers := make([]byte, len(hashes))
+	for i, name := range hashes {
 		if n.haveLocked(ns, name).Contains(layout.PagesAt(i, parts)) {
 			tiers[i] = byte(kvtierv1.Tier_TIER_RAM)
 		}
 	}
-	return &kvtierv1.LookupResponse{UsableBlocks: uint32(usable), UsableTokens: uint64(usable) * uint64(layout.BlockTokens), Tiers: tiers}, nil
+
+	return &kvtierv1.LookupResponse{
+		UsableBlocks: uint32(usable),
+		UsableTokens: uint64(usable) * uint64(layout.BlockTokens),
+		Tiers:        tiers,
+	}, nil
 }
 
 func (n *testNode) attachment(id []byte) (*testAttachment, error) {
@@ -133,21 +170,28 @@ func (n *testNode) Release(_ context.Context, r *kvtierv1.ReleaseRequest) (*kvti
 func (n *testNode) fetch(a *testAttachment, r *kvtierv1.FetchRequest) (*kvtierv1.FetchResponse, error) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
+
 	ns, layout, parts, err := n.namespaceLocked(r.GetNamespaceId(), r.GetParts())
 	if err != nil {
 		return nil, err
 	}
-	names, first := unpack(r.GetBlockHashes()), int(r.GetFirstBlock())
-	resp, keys := n.chooseLocked(ns, layout, parts, names, first, r.GetMode())
+
+	hashes := unpack(r.GetBlockHashes())
+	first := int(r.GetFirstBlock())
+	resp, keys := n.chooseLocked(ns, layout, parts, hashes, first, r.GetMode())
 	if len(keys) == 0 {
-		resp.Slots, resp.Tiers = nil, nil
+		resp.Slots = nil
+		resp.Tiers = nil
 		return resp, nil
 	}
+
 	n.lastLease++
-	resp.LeaseId, resp.LeaseTtl = n.lastLease, durationpb.New(n.ttl)
+	resp.LeaseId = n.lastLease
+	resp.LeaseTtl = durationpb.New(n.ttl)
 	if r.GetLeaseTtl() != nil {
 		resp.LeaseTtl = r.GetLeaseTtl()
 	}
+
 	a.leases[n.lastLease] = keys
 	if n.mangle != nil {
 		n.mangle(resp)
@@ -156,37 +200,51 @@ func (n *testNode) fetch(a *testAttachment, r *kvtierv1.FetchRequest) (*kvtierv1
 }
 
 // chooseLocked decides which pages a fetch gets.
-func (n *testNode) chooseLocked(ns paging.NamespaceID, layout *paging.Layout, parts paging.PartSet, names []paging.BlockHash, first int, mode kvtierv1.FetchMode) (*kvtierv1.FetchResponse, []testKey) {
-	have := func(row int) paging.PartSet { return n.haveLocked(ns, names[row]) }
+func (n *testNode) chooseLocked(
+	ns paging.NamespaceID,
+	layout *paging.Layout,
+	parts paging.PartSet,
+	hashes []paging.BlockHash,
+	first int,
+	mode kvtierv1.FetchMode,
+) (*kvtierv1.FetchResponse, []testKey) {
+	have := func(row int) paging.PartSet { return n.haveLocked(ns, hashes[row]) }
 	set := mode == kvtierv1.FetchMode_FETCH_MODE_SET
 	resp := &kvtierv1.FetchResponse{Parts: uint64(parts)}
-	usable := layout.UsablePrefix(first, len(names), parts, have)
+	usable := layout.UsablePrefix(first, len(hashes), parts, have)
 	rows := usable
 	if set {
-		rows = len(names)
+		rows = len(hashes)
 	} else {
-		resp.UsableBlocks, resp.UsableTokens = uint32(rows), uint64(rows)*uint64(layout.BlockTokens)
-		if rows < len(names) {
-			resp.Misses = []*kvtierv1.MissRange{{Block: uint32(rows), Count: uint32(len(names) - rows), Reason: kvtierv1.Reason_REASON_NOT_FOUND}}
+		resp.UsableBlocks = uint32(rows)
+		resp.UsableTokens = uint64(rows) * uint64(layout.BlockTokens)
+		if rows < len(hashes) {
+			resp.Misses = []*kvtierv1.MissRange{
+				{Block: uint32(rows), Count: uint32(len(hashes) - rows), Reason: kvtierv1.Reason_REASON_NOT_FOUND},
+			}
 		}
 	}
+
 	var keys []testKey
 	for row := range rows {
 		want := layout.Needed(first+usable, first+row, parts)
 		if set {
-			if want = layout.PagesAt(first+row, parts); have(row).Contains(want) {
+			want = layout.PagesAt(first+row, parts)
+			if have(row).Contains(want) {
 				resp.UsableBlocks++
 			}
 		}
+
 		tier := byte(0)
 		for part := range layout.Parts {
 			if !parts.Has(part) {
 				continue
 			}
 			slot := paging.Slot{}
-			if p := n.pages[testKey{ns, names[row], part}]; p != nil && want.Has(part) {
-				slot, tier = p.slot, byte(kvtierv1.Tier_TIER_RAM)
-				keys = append(keys, testKey{ns, names[row], part})
+			if p := n.pages[testKey{ns, hashes[row], part}]; p != nil && want.Has(part) {
+				slot = p.slot
+				tier = byte(kvtierv1.Tier_TIER_RAM)
+				keys = append(keys, testKey{ns, hashes[row], part})
 			}
 			resp.Slots = paging.AppendSlot(resp.Slots, slot)
 		}
@@ -200,28 +258,34 @@ func (n *testNode) Reserve(ctx context.Context, r *kvtierv1.ReserveRequest) (out
 	if err != nil {
 		return nil, err
 	}
+
 	// Never deliver the response, even if this side notices the deadline first.
 	if n.hangReserve.Load() {
 		defer func() {
 			<-ctx.Done()
-			out, err = nil, status.FromContextError(ctx.Err()).Err()
+			out = nil
+			err = status.FromContextError(ctx.Err()).Err()
 		}()
 	}
+
 	n.mu.Lock()
 	defer n.mu.Unlock()
+
 	ns, layout, parts, err := n.namespaceLocked(r.GetNamespaceId(), r.GetParts())
 	if err != nil {
 		return nil, kvstatus.Status(err)
 	}
-	names := unpack(r.GetBlockHashes())
-	resp := &kvtierv1.ReserveResponse{Outcomes: make([]byte, len(names)), Parts: uint64(parts)}
+
+	hashes := unpack(r.GetBlockHashes())
+	resp := &kvtierv1.ReserveResponse{Outcomes: make([]byte, len(hashes)), Parts: uint64(parts)}
 	ttl := kvstatus.DefaultReservationTTL
 	if r.GetTtl() != nil {
 		ttl = r.GetTtl().AsDuration()
 	}
+
 	at := &testReservation{until: time.Now().Add(ttl)}
 	seen := map[paging.BlockHash]bool{}
-	for i, name := range names {
+	for i, name := range hashes {
 		pages := layout.PagesAt(int(r.GetFirstBlock())+i, parts)
 		switch {
 		case seen[name]:
@@ -231,6 +295,7 @@ func (n *testNode) Reserve(ctx context.Context, r *kvtierv1.ReserveRequest) (out
 			resp.Outcomes[i] = byte(kvtierv1.WriteOutcome_WRITE_OUTCOME_EXISTS)
 			continue
 		}
+
 		seen[name] = true
 		if len(a.staging.free) < pages.Len() {
 			resp.Outcomes[i] = byte(kvtierv1.WriteOutcome_WRITE_OUTCOME_STAGING_FULL)
@@ -239,6 +304,7 @@ func (n *testNode) Reserve(ctx context.Context, r *kvtierv1.ReserveRequest) (out
 		resp.Outcomes[i] = byte(kvtierv1.WriteOutcome_WRITE_OUTCOME_GRANTED)
 		resp.Slots = at.grant(a, layout, parts, pages, testKey{ns: ns, name: name}, resp.Slots)
 	}
+
 	if len(at.open) > 0 {
 		token := r.GetReservation()
 		resp.Reservation = token
@@ -248,20 +314,32 @@ func (n *testNode) Reserve(ctx context.Context, r *kvtierv1.ReserveRequest) (out
 }
 
 // grant adds a row to the reservation and its slot references to refs.
-func (at *testReservation) grant(a *testAttachment, layout *paging.Layout, parts, pages paging.PartSet, key testKey, refs []byte) []byte {
+func (at *testReservation) grant(
+	a *testAttachment,
+	layout *paging.Layout,
+	parts, pages paging.PartSet,
+	key testKey,
+	refs []byte,
+) []byte {
 	var keys []testKey
 	var slots []paging.Slot
 	for part := range layout.Parts {
 		if !parts.Has(part) {
 			continue
 		}
+
 		slot := paging.Slot{}
 		if pages.Has(part) {
 			last := len(a.staging.free) - 1
-			slot = paging.Slot{Extent: a.staging.id, Bytes: uint32(layout.Parts[part].PageBytes), Offset: a.staging.free[last]}
+			slot = paging.Slot{
+				Extent: a.staging.id,
+				Bytes:  uint32(layout.Parts[part].PageBytes),
+				Offset: a.staging.free[last],
+			}
 			a.staging.free = a.staging.free[:last]
 			key.part = part
-			keys, slots = append(keys, key), append(slots, slot)
+			keys = append(keys, key)
+			slots = append(slots, slot)
 		}
 		refs = paging.AppendSlot(refs, slot)
 	}
@@ -271,22 +349,28 @@ func (at *testReservation) grant(a *testAttachment, layout *paging.Layout, parts
 
 func (n *testNode) Commit(_ context.Context, r *kvtierv1.CommitRequest) (*kvtierv1.CommitResponse, error) {
 	if n.overloaded.Load() {
-		return nil, kvstatus.Status(kvstatus.WithRetry(fmt.Errorf("calls in flight: %w", paging.ErrUnavailable), time.Millisecond))
+		return nil, kvstatus.Status(
+			kvstatus.WithRetry(fmt.Errorf("calls in flight: %w", paging.ErrUnavailable), time.Millisecond),
+		)
 	}
+
 	a, err := n.attachment(r.GetAttachment())
 	if err != nil {
 		return nil, err
 	}
+
 	n.mu.Lock()
 	at := a.reservations[string(r.GetReservation())]
 	if at == nil {
 		n.mu.Unlock()
 		return nil, kvstatus.Status(fmt.Errorf("reservation: %w", paging.ErrClosed))
 	}
+
 	var rows []int
 	for b := r.GetRows(); len(b) >= 4; b = b[4:] {
 		rows = append(rows, int(binary.LittleEndian.Uint32(b)))
 	}
+
 	resp := &kvtierv1.CommitResponse{}
 	for _, row := range rows {
 		outcome := kvtierv1.WriteOutcome_WRITE_OUTCOME_COMMITTED
@@ -294,6 +378,7 @@ func (n *testNode) Commit(_ context.Context, r *kvtierv1.CommitRequest) (*kvtier
 			resp.Outcomes = append(resp.Outcomes, byte(kvtierv1.WriteOutcome_WRITE_OUTCOME_EXPIRED))
 			continue
 		}
+
 		for i, key := range at.keys[row] {
 			s := at.slots[row][i]
 			same, err := n.storeLocked(key, a.staging.mem.Bytes()[s.Offset:s.Offset+uint64(s.Bytes)])
@@ -320,14 +405,20 @@ func (n *testNode) storeLocked(key testKey, src []byte) (kvtierv1.WriteOutcome, 
 		}
 		return kvtierv1.WriteOutcome_WRITE_OUTCOME_DUPLICATE_DIVERGENT, nil
 	}
+
 	e, offset, err := n.allocLocked()
 	if err != nil {
 		return 0, err
 	}
+
 	mem := e.mem.Bytes()[offset : offset+uint64(len(src))]
 	sum := paging.CopyChecksum(mem, src)
 	n.pages[key] = &testPage{mem: mem, slot: paging.Slot{
-		Extent: e.id, Bytes: uint32(len(src)), Offset: offset, Sum: sum, Generation: shm.GenerationsOf(e.mem.Bytes()).Load(offset),
+		Extent:     e.id,
+		Bytes:      uint32(len(src)),
+		Offset:     offset,
+		Sum:        sum,
+		Generation: shm.GenerationsOf(e.mem.Bytes()).Load(offset),
 	}}
 	return kvtierv1.WriteOutcome_WRITE_OUTCOME_COMMITTED, nil
 }
@@ -344,6 +435,7 @@ func (n *testNode) Abort(_ context.Context, r *kvtierv1.AbortRequest) (*kvtierv1
 func (a *testAttachment) abort(token []byte) {
 	a.node.mu.Lock()
 	defer a.node.mu.Unlock()
+
 	if at := a.reservations[string(token)]; at != nil {
 		for row, open := range at.open {
 			for _, s := range at.slots[row] {
@@ -362,15 +454,18 @@ func (n *testNode) Prefetch(_ context.Context, r *kvtierv1.PrefetchRequest) (*kv
 	if err != nil {
 		return nil, err
 	}
+
 	n.mu.Lock()
 	n.lastTicket++
 	ticket := n.lastTicket
 	n.mu.Unlock()
-	names := len(unpack(r.GetBlockHashes()))
+
+	hashes := len(unpack(r.GetBlockHashes()))
 	var ready []byte
-	for i := range names {
+	for i := range hashes {
 		ready = binary.LittleEndian.AppendUint32(ready, uint32(i))
 	}
+
 	half := len(ready) / 8 * 4
 	if err := a.progress(ticket, ready[:half], false); err != nil {
 		return nil, err
@@ -380,7 +475,7 @@ func (n *testNode) Prefetch(_ context.Context, r *kvtierv1.PrefetchRequest) (*kv
 			return nil, err
 		}
 	}
-	return &kvtierv1.PrefetchResponse{Ticket: ticket, AdmittedBlocks: uint32(names)}, nil
+	return &kvtierv1.PrefetchResponse{Ticket: ticket, AdmittedBlocks: uint32(hashes)}, nil
 }
 
 func (a *testAttachment) progress(ticket uint64, ready []byte, done bool) error {
@@ -396,6 +491,7 @@ func (n *testNode) Cancel(context.Context, *kvtierv1.CancelRequest) (*kvtierv1.C
 func (n *testNode) Drop(_ context.Context, r *kvtierv1.DropRequest) (*kvtierv1.DropResponse, error) {
 	n.mu.Lock()
 	defer n.mu.Unlock()
+
 	resp := &kvtierv1.DropResponse{}
 	for _, name := range unpack(r.GetBlockHashes()) {
 		outcome := kvtierv1.ItemOutcome_ITEM_OUTCOME_MISSING
@@ -410,55 +506,76 @@ func (n *testNode) Drop(_ context.Context, r *kvtierv1.DropRequest) (*kvtierv1.D
 	return resp, nil
 }
 
-func (n *testNode) ReadPages(r *kvtierv1.ReadPagesRequest, stream grpc.ServerStreamingServer[kvtierv1.ReadPagesResponse]) error {
+func (n *testNode) ReadPages(
+	r *kvtierv1.ReadPagesRequest,
+	stream grpc.ServerStreamingServer[kvtierv1.ReadPagesResponse],
+) error {
 	if n.onRead != nil {
 		n.onRead(stream.Context())
 	}
+
 	n.mu.Lock()
 	ns, layout, parts, err := n.namespaceLocked(r.GetNamespaceId(), r.GetParts())
 	if err != nil {
 		n.mu.Unlock()
 		return kvstatus.Status(err)
 	}
-	names, first := unpack(r.GetBlockHashes()), int(r.GetFirstBlock())
-	if of := r.GetSessionRange(); of != nil && len(names) == 0 {
-		names, first = n.sessions.rangeOf(of), int(of.GetFromBlock())
+
+	hashes := unpack(r.GetBlockHashes())
+	first := int(r.GetFirstBlock())
+	if of := r.GetSessionRange(); of != nil && len(hashes) == 0 {
+		hashes = n.sessions.rangeOf(of)
+		first = int(of.GetFromBlock())
 	}
-	resp, keys := n.chooseLocked(ns, layout, parts, names, first, r.GetMode())
+
+	resp, keys := n.chooseLocked(ns, layout, parts, hashes, first, r.GetMode())
 	pages := map[testKey]*testPage{}
 	for _, key := range keys {
 		pages[key] = n.pages[key]
 	}
+
 	if n.mangle != nil {
 		n.mangle(resp)
 	}
 	n.mu.Unlock()
-	err = stream.Send(&kvtierv1.ReadPagesResponse{Message: &kvtierv1.ReadPagesResponse_Header{Header: &kvtierv1.ReadPagesHeader{
-		UsableBlocks: resp.GetUsableBlocks(), UsableTokens: resp.GetUsableTokens(), Tiers: resp.GetTiers(),
-		Misses: resp.GetMisses(), Parts: uint64(parts),
-	}}})
-	for block, name := range names {
+
+	err = stream.Send(
+		&kvtierv1.ReadPagesResponse{Message: &kvtierv1.ReadPagesResponse_Header{Header: &kvtierv1.ReadPagesHeader{
+			UsableBlocks: resp.GetUsableBlocks(), UsableTokens: resp.GetUsableTokens(), Tiers: resp.GetTiers(),
+			Misses: resp.GetMisses(), Parts: uint64(parts),
+		}}},
+	)
+	for block, name := range hashes {
 		for part := range layout.Parts {
 			p := pages[testKey{ns, name, part}]
 			for offset := 0; p != nil && offset < len(p.mem) && err == nil; offset += 10_000 {
-				err = stream.Send(&kvtierv1.ReadPagesResponse{Message: &kvtierv1.ReadPagesResponse_Chunk{Chunk: &kvtierv1.PageChunk{
-					Block: uint32(block), Part: uint32(part), Offset: uint64(offset), Data: p.mem[offset:min(offset+10_000, len(p.mem))],
-					PageBytes: uint64(len(p.mem)), Checksum: p.slot.Sum,
-				}}})
+				err = stream.Send(
+					&kvtierv1.ReadPagesResponse{Message: &kvtierv1.ReadPagesResponse_Chunk{Chunk: &kvtierv1.PageChunk{
+						Block:     uint32(block),
+						Part:      uint32(part),
+						Offset:    uint64(offset),
+						Data:      p.mem[offset:min(offset+10_000, len(p.mem))],
+						PageBytes: uint64(len(p.mem)),
+						Checksum:  p.slot.Sum,
+					}}},
+				)
 			}
 		}
 	}
 	return err
 }
 
-func (n *testNode) WritePages(stream grpc.ClientStreamingServer[kvtierv1.WritePagesRequest, kvtierv1.WritePagesResponse]) error {
+func (n *testNode) WritePages(
+	stream grpc.ClientStreamingServer[kvtierv1.WritePagesRequest, kvtierv1.WritePagesResponse],
+) error {
 	first, err := stream.Recv()
 	if err != nil {
 		return err
 	}
+
 	h := first.GetHeader()
-	names := unpack(h.GetBlockHashes())
-	resp := &kvtierv1.WritePagesResponse{Outcomes: make([]byte, len(names))}
+	hashes := unpack(h.GetBlockHashes())
+	resp := &kvtierv1.WritePagesResponse{Outcomes: make([]byte, len(hashes))}
 	var page []byte
 	for {
 		m, err := stream.Recv()
@@ -468,18 +585,24 @@ func (n *testNode) WritePages(stream grpc.ClientStreamingServer[kvtierv1.WritePa
 		if err != nil {
 			return err
 		}
+
 		c := m.GetChunk()
 		if c.GetOffset() == 0 {
 			page = nil
 		}
+
 		page = append(page, c.GetData()...)
 		if uint64(len(page)) < c.GetPageBytes() {
 			continue
 		}
+
 		outcome := kvtierv1.WriteOutcome_WRITE_OUTCOME_CORRUPT
 		if paging.Checksum(page) == c.GetChecksum() {
 			n.mu.Lock()
-			outcome, err = n.storeLocked(testKey{paging.NamespaceID(h.GetNamespaceId()), names[c.GetBlock()], int(c.GetPart())}, page)
+			outcome, err = n.storeLocked(
+				testKey{paging.NamespaceID(h.GetNamespaceId()), hashes[c.GetBlock()], int(c.GetPart())},
+				page,
+			)
 			n.mu.Unlock()
 			if err != nil {
 				return kvstatus.Status(err)

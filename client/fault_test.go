@@ -31,16 +31,21 @@ func mapped(t testing.TB) int {
 }
 
 func TestOpenWithoutNode(t *testing.T) {
+	t.Parallel()
+
 	n := newTestNode(t)
 	c := open(t, localConfig(n))
 	if _, err := c.RegisterNamespace(t.Context(), testNamespace()); !errors.Is(err, paging.ErrUnavailable) {
 		t.Errorf("a call without a node: %v", err)
 	}
+
 	ctx, cancel := context.WithTimeout(t.Context(), 10*time.Millisecond)
 	defer cancel()
+
 	if err := c.Ready(ctx); !errors.Is(err, paging.ErrUnavailable) || !errors.Is(err, context.DeadlineExceeded) {
 		t.Errorf("ready without a node: %v", err)
 	}
+
 	n.start(t)
 	if err := c.Ready(t.Context()); err != nil {
 		t.Fatal(err)
@@ -53,30 +58,35 @@ func TestNodeRestart(t *testing.T) {
 	n := startTestNode(t)
 	c := open(t, localConfig(n))
 	ns := register(t, c)
-	names := chain(1, 100) // two extents
-	write(t, c, ns, names)
-	lease, other := fetch(t, c, ns, names[:1]), fetch(t, c, ns, names)
+	hashes := chain(1, 100) // two extents
+	write(t, c, ns, hashes)
+	lease := fetch(t, c, ns, hashes[:1])
+	other := fetch(t, c, ns, hashes)
 	view, ok := lease.Page(0, 0)
 	if !ok {
 		t.Fatal("no view")
 	}
+
 	n.stop()
 	testutil.Eventually(t, "calls without a node", func() bool {
-		_, err := c.Lookup(t.Context(), ns, names, 0)
+		_, err := c.Lookup(t.Context(), ns, hashes, 0)
 		return errors.Is(err, paging.ErrUnavailable)
 	})
+
 	testutil.Eventually(t, "unused extents to be unmapped", func() bool { return mapped(t) == 1 })
-	if err := checkPage(names[0], 0, view.Bytes()); err != nil {
-		t.Errorf("an open view after the node's end: %v", err)
+	if err := checkPage(hashes[0], 0, view.Bytes()); err != nil {
+		t.Errorf("an open view after the node exited: %v", err)
 	}
+
 	for _, l := range []*client.Lease{lease, other} {
 		if _, ok := l.Page(0, 0); ok {
 			t.Error("a new view on an old extent")
 		}
 		if err := l.Err(); !errors.Is(err, paging.ErrUnavailable) {
-			t.Errorf("a lease of an ended attachment says %v", err)
+			t.Errorf("a lease of an ended attachment: got error %v", err)
 		}
 	}
+
 	if err := other.Release(t.Context()); err != nil {
 		t.Errorf("release without a node: %v", err)
 	}
@@ -85,6 +95,7 @@ func TestNodeRestart(t *testing.T) {
 	if err := c.Ready(t.Context()); err != nil {
 		t.Fatal(err)
 	}
+
 	write(t, c, ns, chain(2, 10)) // the namespace was registered again
 	again := fetch(t, c, ns, chain(2, 10))
 	if err := readAll(again, chain(2, 10), 2); err != nil {
@@ -93,9 +104,11 @@ func TestNodeRestart(t *testing.T) {
 	if err := again.Release(t.Context()); err != nil {
 		t.Error(err)
 	}
-	if err := checkPage(names[0], 0, view.Bytes()); err != nil {
-		t.Errorf("an open view beside a new attachment: %v", err)
+
+	if err := checkPage(hashes[0], 0, view.Bytes()); err != nil {
+		t.Errorf("an open view after reconnecting: %v", err)
 	}
+
 	before := mapped(t)
 	if err := view.Close(); err != nil {
 		t.Errorf("close of the old view: %v", err)
@@ -109,6 +122,8 @@ func TestNodeRestart(t *testing.T) {
 }
 
 func TestReattachReportsPreviousAttachment(t *testing.T) {
+	t.Parallel()
+
 	n := startTestNode(t)
 	c := open(t, localConfig(n))
 	ns := register(t, c)
@@ -118,41 +133,49 @@ func TestReattachReportsPreviousAttachment(t *testing.T) {
 		defer n.mu.Unlock()
 		return n.previous
 	}
+
 	ended := func() int {
 		n.mu.Lock()
 		defer n.mu.Unlock()
 		return n.fdConnsClosed
 	}
+
 	n.cut()
 	testutil.Eventually(t, "second attachment", func() bool { return len(hellos()) == 2 })
 	if got := hellos()[1]; len(got) != 16 {
 		t.Errorf("previous attachment not reported although no view is open: %x", got)
 	}
-	testutil.Eventually(t, "end of the first tether", func() bool { return ended() == 1 })
+
+	testutil.Eventually(t, "end of the first fd socket", func() bool { return ended() == 1 })
 
 	if err := c.Ready(t.Context()); err != nil {
 		t.Fatal(err)
 	}
+
 	lease := fetch(t, c, ns, chain(1, 2))
 	view, ok := lease.Page(0, 0)
 	if !ok {
 		t.Fatal("no view")
 	}
+
 	n.cut()
 	testutil.Eventually(t, "third attachment", func() bool { return len(hellos()) == 3 })
 	if got := hellos()[2]; len(got) != 0 {
 		t.Errorf("previous attachment reported while a view is open: %x", got)
 	}
 	if ended() != 1 {
-		t.Error("the tether ended under an open view")
+		t.Error("the fd socket closed while a view is open")
 	}
+
 	if err := view.Close(); err != nil {
 		t.Error(err)
 	}
-	testutil.Eventually(t, "end of the second tether", func() bool { return ended() == 2 })
+	testutil.Eventually(t, "end of the second fd socket", func() bool { return ended() == 2 })
 }
 
 func TestOpenFailsIfNodeRejectsClient(t *testing.T) {
+	t.Parallel()
+
 	n := startTestNode(t)
 	n.refuse = fmt.Errorf("uid 7 belongs to no tenant: %w", paging.ErrDenied)
 	if c, err := client.Open(t.Context(), localConfig(n)); !errors.Is(err, paging.ErrDenied) {
@@ -170,6 +193,7 @@ func TestBreaker(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	testutil.Eventually(t, "write", func() bool { return tryWrite(t.Context(), c, ns, chain(1, 4)) == nil })
 	var lease *client.Lease
 	testutil.Eventually(t, "fetch", func() bool {
@@ -188,30 +212,45 @@ func TestBreaker(t *testing.T) {
 	} {
 		calls.Go(func() {
 			if err := call(); !errors.Is(err, paging.ErrUnavailable) {
-				t.Errorf("call %s of a silent node: %v", what, err)
+				t.Errorf("call %s to a silent node: %v", what, err)
 			}
 		})
 	}
-	// Without the breaker, the calls would fail with ErrExpired. Fake-time tests check how soon it opens.
+
+	// Without the breaker, the calls would fail with ErrExpired. Fake-time tests check how soon it
+	// opens.
 	calls.Wait()
 
 	// The Unavailable counter below proves that these calls were never sent.
 	for range 1000 {
-		if _, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: chain(1, 4)}); !errors.Is(err, paging.ErrUnavailable) {
+		if _, err := c.Fetch(
+			t.Context(),
+			client.FetchRequest{Namespace: ns, Hashes: chain(1, 4)},
+		); !errors.Is(
+			err,
+			paging.ErrUnavailable,
+		) {
 			t.Fatalf("call while the breaker is open: %v", err)
 		}
 	}
+
 	if err := lease.Release(t.Context()); err != nil {
 		t.Errorf("release while the breaker is open: %v", err)
 	}
 	if got := c.Metrics(); got.Stalls == 0 || got.Unavailable < 1000 {
 		t.Errorf("%d stalls, %d unavailable counted", got.Stalls, got.Unavailable)
 	}
+
 	n.frozen.open()
 	testutil.Eventually(t, "calls after the node is back", func() bool {
 		return c.Renew(t.Context(), 0) == nil
 	})
-	testutil.Eventually(t, "the lease and the abandoned fetch to be released", func() bool { return n.leaseCount() == 0 })
+
+	testutil.Eventually(
+		t,
+		"the lease and the abandoned fetch to be released",
+		func() bool { return n.leaseCount() == 0 },
+	)
 }
 
 // Aborts and releases are delivered once the node recovers. Otherwise staging space and the pages
@@ -225,6 +264,7 @@ func TestReleasesReachNodeAfterRecovery(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	reservations := make([]*client.Reservation, 2)
 	for i := range reservations {
 		testutil.Eventually(t, "reserve", func() bool {
@@ -232,18 +272,26 @@ func TestReleasesReachNodeAfterRecovery(t *testing.T) {
 			return err == nil
 		})
 	}
+
 	n.frozen.close()
 	if err := reservations[0].Abort(t.Context()); err != nil { // it trips the breaker
 		t.Errorf("abort at a silent node: %v", err)
 	}
-	testutil.Eventually(t, "the breaker", func() bool { return errors.Is(c.Renew(t.Context(), 0), paging.ErrUnavailable) })
+
+	testutil.Eventually(
+		t,
+		"the breaker",
+		func() bool { return errors.Is(c.Renew(t.Context(), 0), paging.ErrUnavailable) },
+	)
 	if err := reservations[1].Abort(t.Context()); err != nil {
 		t.Errorf("abort while the breaker is open: %v", err)
 	}
+
 	token := bytes.Repeat([]byte{7}, kvstatus.AttachmentBytes)
 	if err := c.DropGroupFetch(token); err != nil {
 		t.Errorf("drop a group fetch while the breaker is open: %v", err)
 	}
+
 	n.frozen.open()
 	testutil.Eventually(t, "both reservations and the group fetch to end", func() bool {
 		n.mu.Lock()
@@ -265,6 +313,8 @@ func registerWithRetry(t *testing.T, c *client.Client) (ns paging.NamespaceID, e
 }
 
 func TestAbandonedFetchIsReleased(t *testing.T) {
+	t.Parallel()
+
 	n := startTestNode(t)
 	c := open(t, localConfig(n))
 	ns := register(t, c)
@@ -274,6 +324,7 @@ func TestAbandonedFetchIsReleased(t *testing.T) {
 		defer n.mu.Unlock()
 		return n.lastLease == 1
 	}
+
 	// Retry until the request is sent before its deadline.
 	for within := 20 * time.Millisecond; !late(); within *= 2 {
 		n.frozen.close()
@@ -295,7 +346,8 @@ func TestAbandonedFetchIsReleased(t *testing.T) {
 func TestCallWithoutDeadlineEnds(t *testing.T) {
 	n := startTestNode(t)
 	cfg := localConfig(n)
-	cfg.StallTimeout, cfg.CallTimeout = time.Second, 3*time.Second
+	cfg.StallTimeout = time.Second
+	cfg.CallTimeout = 3 * time.Second
 	c := open(t, cfg)
 	ns := register(t, c)
 	n.hangFetch.Store(true)
@@ -303,17 +355,20 @@ func TestCallWithoutDeadlineEnds(t *testing.T) {
 	if !errors.Is(err, paging.ErrExpired) || !errors.Is(err, context.DeadlineExceeded) {
 		t.Errorf("got %v", err)
 	}
+
 	if got := c.Metrics().Stalls; got != 0 {
 		t.Errorf("%d breaker trips although the node responds to pings", got)
 	}
 }
 
 func TestMalformedResponsesAreRejected(t *testing.T) {
+	t.Parallel()
+
 	n := startTestNode(t)
 	c := open(t, localConfig(n))
 	ns := register(t, c)
-	names := chain(1, 4)
-	write(t, c, ns, names)
+	hashes := chain(1, 4)
+	write(t, c, ns, hashes)
 	slot := func(change func(*paging.Slot)) func(*kvtierv1.FetchResponse) {
 		return func(r *kvtierv1.FetchResponse) {
 			s, err := paging.DecodeSlot(r.GetSlots()[paging.SlotBytes:])
@@ -324,6 +379,7 @@ func TestMalformedResponsesAreRejected(t *testing.T) {
 			copy(r.GetSlots()[paging.SlotBytes:], paging.AppendSlot(nil, s))
 		}
 	}
+
 	for what, mangle := range map[string]func(*kvtierv1.FetchResponse){
 		"offset beyond the extent":    slot(func(s *paging.Slot) { s.Offset = 1 << 40 }),
 		"offset that wraps":           slot(func(s *paging.Slot) { s.Offset = ^uint64(0) &^ 4095 }),
@@ -343,7 +399,7 @@ func TestMalformedResponsesAreRejected(t *testing.T) {
 		n.mu.Lock()
 		n.mangle = mangle
 		n.mu.Unlock()
-		lease, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: names})
+		lease, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes})
 		if !errors.Is(err, paging.ErrInvalid) {
 			t.Errorf("%s: %v", what, err)
 		}
@@ -355,24 +411,31 @@ func TestMalformedResponsesAreRejected(t *testing.T) {
 }
 
 func TestConcurrentReaders(t *testing.T) {
+	t.Parallel()
+
 	n := startTestNode(t)
 	c := open(t, localConfig(n))
 	ns := register(t, c)
-	names := chain(1, 200)
-	write(t, c, ns, names)
+	hashes := chain(1, 200)
+	write(t, c, ns, hashes)
 	var readers sync.WaitGroup
 	for i := range 32 {
 		readers.Go(func() {
 			for round := range 30 {
 				from := (i*7 + round*13) % 190
-				lease, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: names[from : from+10], Mode: client.ModeSet})
+				lease, err := c.Fetch(
+					t.Context(),
+					client.FetchRequest{Namespace: ns, Hashes: hashes[from : from+10], Mode: client.ModeSet},
+				)
 				if err != nil {
 					t.Error(err)
 					return
 				}
-				if err := readAll(lease, names[from:], 2); err != nil {
+
+				if err := readAll(lease, hashes[from:], 2); err != nil {
 					t.Error(err)
 				}
+
 				switch round % 3 {
 				case 0:
 					lease.ReleaseAsync()
@@ -389,6 +452,7 @@ func TestConcurrentReaders(t *testing.T) {
 			}
 		})
 	}
+
 	readers.Wait()
 	testutil.Eventually(t, "every release", func() bool { return n.leaseCount() == 0 })
 	if got := c.Metrics(); got.Leases != 0 || got.Views != 0 {
@@ -398,28 +462,31 @@ func TestConcurrentReaders(t *testing.T) {
 
 // Concurrent reads and writes across node restarts must not fault, hang or return wrong bytes.
 func TestReadersWritersAndRestarts(t *testing.T) {
+	t.Parallel()
+
 	n := startTestNode(t)
 	c := open(t, localConfig(n))
 	ns := register(t, c)
-	names := chain(1, 50)
+	hashes := chain(1, 50)
 	ctx, cancel := context.WithCancel(t.Context())
 	var work sync.WaitGroup
 	reads := make([]atomic.Int64, 8)
 	for i := range 8 {
 		work.Go(func() {
 			for ctx.Err() == nil {
-				_ = tryWrite(ctx, c, ns, names[i*6:i*6+6])
-				lease, err := c.Fetch(ctx, client.FetchRequest{Namespace: ns, Hashes: names, Mode: client.ModeSet})
+				_ = tryWrite(ctx, c, ns, hashes[i*6:i*6+6])
+				lease, err := c.Fetch(ctx, client.FetchRequest{Namespace: ns, Hashes: hashes, Mode: client.ModeSet})
 				if err != nil {
 					_ = c.Ready(ctx)
 					continue
 				}
+
 				for row := range lease.Rows {
 					view, ok := lease.Page(row, row%2)
 					if !ok {
 						continue
 					}
-					if err := checkPage(names[row], row%2, view.Bytes()); err != nil {
+					if err := checkPage(hashes[row], row%2, view.Bytes()); err != nil {
 						t.Error(err)
 					}
 					if err := view.Close(); err != nil {
@@ -427,12 +494,14 @@ func TestReadersWritersAndRestarts(t *testing.T) {
 					}
 					reads[i].Add(1)
 				}
+
 				if err := lease.Release(ctx); err != nil {
 					t.Error(err)
 				}
 			}
 		})
 	}
+
 	for range 5 {
 		testutil.Eventually(t, "attachment", func() bool { return c.Ready(ctx) == nil && c.Metrics().Fetches > 0 })
 		before := c.Metrics().Pages
@@ -440,6 +509,7 @@ func TestReadersWritersAndRestarts(t *testing.T) {
 		n.stop()
 		n.start(t)
 	}
+
 	for i := range reads { // on a busy machine a reader may start late
 		testutil.Eventually(t, fmt.Sprintf("reader %d has read", i), func() bool { return reads[i].Load() > 0 })
 	}
@@ -456,24 +526,29 @@ func TestCloseLeaksNothing(t *testing.T) {
 		}
 		return len(fds)
 	}
-	names := chain(1, 4)
+
+	hashes := chain(1, 4)
 	first := open(t, localConfig(n))
 	ns := register(t, first)
-	write(t, first, ns, names)
+	write(t, first, ns, hashes)
+
 	// A fetch waits for extents to be mapped, but a commit does not. Fetch here so that the
 	// baseline includes the first client's mappings.
-	if err := fetch(t, first, ns, names).Release(t.Context()); err != nil {
+	if err := fetch(t, first, ns, hashes).Release(t.Context()); err != nil {
 		t.Fatal(err)
 	}
+
 	for streamed, cfg := range clientConfigs(n) {
-		before, maps := descriptors(), mapped(t)
+		before := descriptors()
+		maps := mapped(t)
 		for range 5 {
 			c, err := client.Open(t.Context(), cfg)
 			if err != nil {
 				t.Fatal(err)
 			}
+
 			register(t, c)
-			lease := fetch(t, c, ns, names)
+			lease := fetch(t, c, ns, hashes)
 			reservation, err := c.Reserve(t.Context(), client.ReserveRequest{Namespace: ns, Hashes: chain(2, 2)})
 			if err != nil {
 				t.Fatal(err)
@@ -481,6 +556,7 @@ func TestCloseLeaksNothing(t *testing.T) {
 			if lease.Usable != 4 {
 				t.Errorf("%d blocks", lease.Usable)
 			}
+
 			if err := c.Close(); errors.Is(err, paging.ErrInvalid) == streamed {
 				t.Errorf("streamed=%v: close with a reservation open: %v", streamed, err)
 			}
@@ -488,7 +564,12 @@ func TestCloseLeaksNothing(t *testing.T) {
 				t.Error(err)
 			}
 		}
-		testutil.Eventually(t, fmt.Sprintf("streamed=%v: descriptors", streamed), func() bool { return descriptors() <= before })
+
+		testutil.Eventually(
+			t,
+			fmt.Sprintf("streamed=%v: descriptors", streamed),
+			func() bool { return descriptors() <= before },
+		)
 		testutil.Eventually(t, fmt.Sprintf("streamed=%v: mappings", streamed), func() bool { return mapped(t) <= maps })
 	}
 }
@@ -503,14 +584,16 @@ func TestReadyReturnsWhenNodeRecovers(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	n.frozen.close()
 	testutil.Eventually(t, "the breaker opens", func() bool {
 		_, err := c.Lookup(t.Context(), ns, chain(1, 4), 0)
 		return errors.Is(err, paging.ErrUnavailable)
 	})
+
 	refused := c.Metrics().Unavailable
 	ready := make(chan error)
-	go func() { ready <- c.Ready(t.Context()) }() // owner: the test; ends with it at the latest
+	go func() { ready <- c.Ready(t.Context()) }()
 	testutil.Eventually(t, "Ready to block", func() bool { return c.Metrics().Unavailable > refused })
 	n.frozen.open()
 	select {

@@ -58,7 +58,8 @@ func newFencedEngine(t *testing.T, n *servertest.Node) *fencedEngine {
 
 func newFencedEngineAt(t *testing.T, cfg client.Config) *fencedEngine {
 	t.Helper()
-	cfg.DevicePool, cfg.Fences = true, true
+	cfg.DevicePool = true
+	cfg.Fences = true
 	e := &fencedEngine{Client: open(t, cfg), t: t}
 	layout := testNamespace()
 	layout.Layout.Parts = layout.Layout.Parts[:1]
@@ -74,8 +75,15 @@ func newFencedEngineAt(t *testing.T, cfg client.Config) *fencedEngine {
 	e.ok(err)
 	file := os.NewFile(uintptr(fd), "engine")
 	defer file.Close()
-	e.region, err = e.RegisterRegion(t.Context(), client.RegionRequest{Namespace: e.ns, File: file, Bytes: staged.Size(), Blocks: fencedBlocks,
-		Parts: []client.RegionPart{{Part: 0, BlockStride: fencedPage}}})
+
+	e.region, err = e.RegisterRegion(t.Context(), client.RegionRequest{
+		Namespace: e.ns,
+		File:      file,
+		Bytes:     staged.Size(),
+		Blocks:    fencedBlocks,
+		Parts:     []client.RegionPart{{Part: 0, BlockStride: fencedPage}},
+	})
+
 	e.ok(err)
 	e.device, err = host.Open(host.Config{MemoryBytes: 1 << 20})
 	e.ok(err)
@@ -107,15 +115,23 @@ func (e *fencedEngine) sync() {
 
 func (e *fencedEngine) close() {
 	e.t.Helper()
-	e.ok(e.mem.Free(), e.own.Free(), e.slots.Free(), e.stream.Close(), e.device.Close(), e.fences.Close(), e.fences.Close())
+	e.ok(
+		e.mem.Free(),
+		e.own.Free(),
+		e.slots.Free(),
+		e.stream.Close(),
+		e.device.Close(),
+		e.fences.Close(),
+		e.fences.Close(),
+	)
 }
 
 func (e *fencedEngine) slot(i int) gpu.Addr { return e.slots.Addr() + gpu.Addr(8*i) }
 
 // pages returns the expected contents of the blocks.
-func (e *fencedEngine) pages(names []paging.BlockHash) []byte {
-	all := make([]byte, 0, len(names)*fencedPage)
-	for _, name := range names {
+func (e *fencedEngine) pages(hashes []paging.BlockHash) []byte {
+	all := make([]byte, 0, len(hashes)*fencedPage)
+	for _, name := range hashes {
 		page := make([]byte, fencedPage)
 		fillPage(name, 0, page)
 		all = append(all, page...)
@@ -123,18 +139,33 @@ func (e *fencedEngine) pages(names []paging.BlockHash) []byte {
 	return all
 }
 
-func (e *fencedEngine) write(names []paging.BlockHash) {
+func (e *fencedEngine) write(hashes []paging.BlockHash) {
 	e.t.Helper()
-	_, err := e.WriteBlocks(e.t.Context(), client.ReserveRequest{Namespace: e.ns, Hashes: names}, client.CommitOptions{}, func(row, part int, dst []byte) error {
-		fillPage(names[row], part, dst)
-		return nil
-	})
+	_, err := e.WriteBlocks(
+		e.t.Context(),
+		client.ReserveRequest{Namespace: e.ns, Hashes: hashes},
+		client.CommitOptions{},
+		func(row, part int, dst []byte) error {
+			fillPage(hashes[row], part, dst)
+			return nil
+		},
+	)
 	e.ok(err)
 }
 
-func (e *fencedEngine) fetchInto(names []paging.BlockHash, wait, signal *client.Fence) (*client.FetchIntoResult, error) {
-	return e.FetchInto(e.t.Context(), client.FetchIntoRequest{Namespace: e.ns, Hashes: names, Region: e.region, Blocks: []int{0, 1, 2, 3}[:len(names)],
-		Timeout: 20 * time.Second, Wait: wait, Signal: signal})
+func (e *fencedEngine) fetchInto(
+	hashes []paging.BlockHash,
+	wait, signal *client.Fence,
+) (*client.FetchIntoResult, error) {
+	return e.FetchInto(e.t.Context(), client.FetchIntoRequest{
+		Namespace: e.ns,
+		Hashes:    hashes,
+		Region:    e.region,
+		Blocks:    []int{0, 1, 2, 3}[:len(hashes)],
+		Timeout:   20 * time.Second,
+		Wait:      wait,
+		Signal:    signal,
+	})
 }
 
 func startFenced(t *testing.T) *servertest.Node {
@@ -144,36 +175,49 @@ func startFenced(t *testing.T) *servertest.Node {
 // The device is still writing the blocks when FetchInto is called, and reads them before the call
 // returns. Only the fences order these accesses.
 func TestFetchIntoBetweenFences(t *testing.T) {
+	t.Parallel()
+
 	n := startFenced(t)
 	e := newFencedEngine(t, n)
-	names := chain(1, fencedBlocks)
-	e.write(names)
+	hashes := chain(1, fencedBlocks)
+	e.write(hashes)
 	late := func() { // the engine's last write, which must precede the node's
-		e.ok(e.stream.Await(e.slot(slotGate), 1), e.stream.Fill(e.mem.Addr(), e.mem.Size(), 0xee), e.stream.Signal(e.slot(engineDone), 1))
+		e.ok(
+			e.stream.Await(e.slot(slotGate), 1),
+			e.stream.Fill(e.mem.Addr(), e.mem.Size(), 0xee),
+			e.stream.Signal(e.slot(engineDone), 1),
+		)
 	}
+
 	late()
-	e.ok(e.stream.Await(e.slot(nodeDone), 1), e.stream.Copy([]gpu.Copy{{Dst: e.own.Addr(), Src: e.mem.Addr(), Bytes: e.mem.Size()}}))
+	e.ok(
+		e.stream.Await(e.slot(nodeDone), 1),
+		e.stream.Copy([]gpu.Copy{{Dst: e.own.Addr(), Src: e.mem.Addr(), Bytes: e.mem.Size()}}),
+	)
 	answer := make(chan error, 1)
-	go func() { // ends with the call
-		got, err := e.fetchInto(names, e.fences.At(engineDone, 1), e.fences.At(nodeDone, 1))
+	go func() {
+		got, err := e.fetchInto(hashes, e.fences.At(engineDone, 1), e.fences.At(nodeDone, 1))
 		if err == nil && got.Usable != fencedBlocks {
 			err = errors.New("not all blocks were copied")
 		}
 		answer <- err
 	}()
-	testutil.Eventually(t, "the call has come", func() bool { return n.Metrics().RPC.InFlight > 0 })
+
+	testutil.Eventually(t, "the call to reach the node", func() bool { return n.Metrics().RPC.InFlight > 0 })
 	e.fences.Raise(slotGate, 1)
 	e.sync() // waits for the fence, not for the response
-	if !bytes.Equal(e.own.Bytes(), e.pages(names)) {
+	if !bytes.Equal(e.own.Bytes(), e.pages(hashes)) {
 		t.Error("the engine read wrong bytes between the fences")
 	}
+
 	e.ok(<-answer)
 
 	// Negative control: without the fence, the engine's late write wins.
-	got, err := e.fetchInto(names, nil, nil)
-	if err != nil || got.Usable != fencedBlocks || !bytes.Equal(e.memory, e.pages(names)) {
+	got, err := e.fetchInto(hashes, nil, nil)
+	if err != nil || got.Usable != fencedBlocks || !bytes.Equal(e.memory, e.pages(hashes)) {
 		t.Fatalf("%+v, %v", got, err)
 	}
+
 	late()
 	e.sync() // its gate is open
 	if bytes.Count(e.memory, []byte{0xee}) != len(e.memory) {
@@ -185,58 +229,89 @@ func TestFetchIntoBetweenFences(t *testing.T) {
 // Commit is called before the device has written the pages, and they are overwritten as soon as the
 // node signals.
 func TestCommitBetweenFences(t *testing.T) {
+	t.Parallel()
+
 	n := startFenced(t)
 	e := newFencedEngine(t, n)
-	names := chain(2, fencedBlocks)
-	copy(e.own.Bytes(), e.pages(names))
-	e.ok(e.stream.Await(e.slot(slotGate), 1), e.stream.Copy([]gpu.Copy{{Dst: e.mem.Addr(), Src: e.own.Addr(), Bytes: e.mem.Size()}}), e.stream.Signal(e.slot(engineDone), 1),
-		e.stream.Await(e.slot(nodeDone), 2), e.stream.Fill(e.mem.Addr(), e.mem.Size(), 0xee))
-	a, err := e.Reserve(t.Context(), client.ReserveRequest{Namespace: e.ns, Hashes: names, Region: e.region, Blocks: []int{0, 1, 2, 3}})
+	hashes := chain(2, fencedBlocks)
+	copy(e.own.Bytes(), e.pages(hashes))
+	e.ok(
+		e.stream.Await(e.slot(slotGate), 1),
+		e.stream.Copy([]gpu.Copy{{Dst: e.mem.Addr(), Src: e.own.Addr(), Bytes: e.mem.Size()}}),
+		e.stream.Signal(e.slot(engineDone), 1),
+		e.stream.Await(e.slot(nodeDone), 2),
+		e.stream.Fill(e.mem.Addr(), e.mem.Size(), 0xee),
+	)
+	a, err := e.Reserve(
+		t.Context(),
+		client.ReserveRequest{Namespace: e.ns, Hashes: hashes, Region: e.region, Blocks: []int{0, 1, 2, 3}},
+	)
 	e.ok(err)
 	defer a.Abort(context.WithoutCancel(t.Context()))
+
 	// The first commit times out. The rows stay open and the signal is still raised.
 	early := e.fences.At(engineDone, 1)
 	early.Timeout = time.Millisecond
-	if _, err := a.Commit(t.Context(), client.CommitOptions{Wait: early, Signal: e.fences.At(nodeDone, 1)}); !errors.Is(err, paging.ErrExpired) || e.fences.Load(nodeDone) != 1 {
+	if _, err := a.Commit(
+		t.Context(),
+		client.CommitOptions{Wait: early, Signal: e.fences.At(nodeDone, 1)},
+	); !errors.Is(err, paging.ErrExpired) ||
+		e.fences.Load(nodeDone) != 1 {
 		t.Errorf("commit before the engine has written: %v, slot at %d", err, e.fences.Load(nodeDone))
 	}
+
 	answer := make(chan error, 1)
-	go func() { // ends with the call
-		out, err := a.Commit(t.Context(), client.CommitOptions{Wait: e.fences.At(engineDone, 1), Signal: e.fences.At(nodeDone, 2)})
+	go func() {
+		out, err := a.Commit(
+			t.Context(),
+			client.CommitOptions{Wait: e.fences.At(engineDone, 1), Signal: e.fences.At(nodeDone, 2)},
+		)
 		if err == nil && out[fencedBlocks-1] != client.OutcomeCommitted {
 			err = errors.New("not committed")
 		}
 		answer <- err
 	}()
-	testutil.Eventually(t, "the call has come", func() bool { return n.Metrics().RPC.InFlight > 0 })
+
+	testutil.Eventually(t, "the call to reach the node", func() bool { return n.Metrics().RPC.InFlight > 0 })
 	e.fences.Raise(slotGate, 1)
 	e.sync()
 	e.ok(<-answer)
 	if bytes.Count(e.memory, []byte{0xee}) != len(e.memory) {
 		t.Error("the blocks were not used again after the signal")
 	}
-	lease := fetch(t, e.Client, e.ns, names)
-	e.ok(readAll(lease, names, 1), lease.Release(t.Context()))
+
+	lease := fetch(t, e.Client, e.ns, hashes)
+	e.ok(readAll(lease, hashes, 1), lease.Release(t.Context()))
 	e.close()
 }
 
 // If an engine never signals, its calls time out without writing, its fenced pages stay pinned and
 // charged to it, and other engines are unaffected.
 func TestEngineThatNeverSignals(t *testing.T) {
+	t.Parallel()
+
 	n := startFenced(t)
-	e, other := newFencedEngine(t, n), newFencedEngine(t, n)
-	names := chain(3, fencedBlocks)
-	e.write(names)
+	e := newFencedEngine(t, n)
+	other := newFencedEngine(t, n)
+	hashes := chain(3, fencedBlocks)
+	e.write(hashes)
 	clear(e.memory)
 	never := e.fences.At(neverRaised, 1)
 	never.Timeout = time.Millisecond
-	if _, err := e.fetchInto(names, never, e.fences.At(nodeDone, 1)); !errors.Is(err, paging.ErrExpired) || e.fences.Load(nodeDone) != 1 {
+	if _, err := e.fetchInto(
+		hashes,
+		never,
+		e.fences.At(nodeDone, 1),
+	); !errors.Is(err, paging.ErrExpired) ||
+		e.fences.Load(nodeDone) != 1 {
 		t.Errorf("fence timeout: %v, slot at %d", err, e.fences.Load(nodeDone))
 	}
+
 	if bytes.Count(e.memory, []byte{0}) != len(e.memory) {
 		t.Error("blocks that the engine still uses were written")
 	}
-	lease := fetchToHBM(t, e.Client, e.ns, names)
+
+	lease := fetchToHBM(t, e.Client, e.ns, hashes)
 	view, ok := lease.Page(0, 0)
 	if !ok {
 		t.Fatal("no view")
@@ -244,6 +319,7 @@ func TestEngineThatNeverSignals(t *testing.T) {
 	if err := lease.ReleaseAfter(t.Context(), never); !errors.Is(err, paging.ErrInvalid) {
 		t.Errorf("release with a view open: %v", err)
 	}
+
 	slot, _ := lease.Slot(0, 0)
 	pool, err := e.Pool()
 	e.ok(err, view.Close(), lease.ReleaseAfter(t.Context(), never))
@@ -254,11 +330,21 @@ func TestEngineThatNeverSignals(t *testing.T) {
 	waiting, stop := context.WithCancel(t.Context())
 	ended := make(chan error, 8)
 	for range cap(ended) {
-		go func() { // ends with stop
-			_, err := e.FetchInto(waiting, client.FetchIntoRequest{Namespace: e.ns, Hashes: names, Region: e.region, Blocks: []int{0, 1, 2, 3}, Wait: never})
+		go func() {
+			_, err := e.FetchInto(
+				waiting,
+				client.FetchIntoRequest{
+					Namespace: e.ns,
+					Hashes:    hashes,
+					Region:    e.region,
+					Blocks:    []int{0, 1, 2, 3},
+					Wait:      never,
+				},
+			)
 			ended <- err
 		}()
 	}
+
 	testutil.Eventually(t, "the calls to block", func() bool { return n.Metrics().RPC.InFlight == cap(ended) })
 	for i := range 60 { // more than the pool holds
 		mine := chain(100+i, 40)
@@ -273,41 +359,59 @@ func TestEngineThatNeverSignals(t *testing.T) {
 			t.Fatalf("round %d: %+v, %v", i, got, err)
 		}
 	}
+
 	m := n.Metrics()
 	if m.FencedLeases != 1 || m.Leases != 1 || m.FencesExpired != 1 || m.LeasedBytes == 0 {
-		t.Errorf("%d leases wait, %d are held, %d bytes, %d fences expired", m.FencedLeases, m.Leases, m.LeasedBytes, m.FencesExpired)
+		t.Errorf(
+			"%d leases wait, %d are held, %d bytes, %d fences expired",
+			m.FencedLeases,
+			m.Leases,
+			m.LeasedBytes,
+			m.FencesExpired,
+		)
 	}
-	if err := checkPage(names[0], 0, at); err != nil {
+
+	if err := checkPage(hashes[0], 0, at); err != nil {
 		t.Errorf("a page that is still read: %v", err)
 	}
+
 	stop()
 	for range cap(ended) {
 		if err := <-ended; err == nil {
 			t.Error("a call succeeded without its fence")
 		}
 	}
+
 	// Reaching the fence releases the pages.
 	e.fences.Raise(neverRaised, 1)
 	testutil.Eventually(t, "the lease ends", func() bool {
 		m := n.Metrics()
 		return m.FencedLeases == 0 && m.Leases == 0 && m.LeasedBytes == 0
 	})
-	again := fetchToHBM(t, e.Client, e.ns, names)
+
+	again := fetchToHBM(t, e.Client, e.ns, hashes)
 	e.ok(again.ReleaseAfter(t.Context(), e.fences.At(neverRaised, 2)))
 	testutil.Eventually(t, "another lease waits", func() bool { return n.Metrics().FencedLeases == 1 })
+
 	// Closing the client does not release a page that its device is still reading.
 	e.ok(e.Close())
-	testutil.Eventually(t, "it is detached", func() bool { return n.Metrics().Attachments == 1 })
+	testutil.Eventually(t, "the detach", func() bool { return n.Metrics().Attachments == 1 })
 	for i := range 20 {
 		mine := chain(200+i, 40)
 		other.write(mine)
 		e.ok(fetchToHBM(t, other.Client, other.ns, mine).Release(t.Context()))
 	}
+
 	if m := n.Metrics(); m.Leases != 1 || m.FencedLeases != 1 {
 		t.Errorf("%d leases of an engine that has closed its client, %d wait; want 1, 1", m.Leases, m.FencedLeases)
 	}
+
 	e.fences.Raise(neverRaised, 2)
-	testutil.Eventually(t, "the leases to be released", func() bool { m := n.Metrics(); return m.Leases == 0 && m.LeasedBytes == 0 })
+	testutil.Eventually(
+		t,
+		"the leases to be released",
+		func() bool { m := n.Metrics(); return m.Leases == 0 && m.LeasedBytes == 0 },
+	)
 	e.close()
 	other.close()
 }
@@ -326,24 +430,27 @@ func newLossyProxy(t *testing.T, to string) *lossyProxy {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	w := &lossyProxy{listener: l}
 	var copies sync.WaitGroup
-	copies.Go(func() { // ends with the listener
+	copies.Go(func() {
 		for {
-			near, err := l.Accept()
+			local, err := l.Accept()
 			if err != nil {
 				return
 			}
-			far, err := net.Dial("unix", to)
+
+			remote, err := net.Dial("unix", to)
 			if err != nil {
-				near.Close()
+				local.Close()
 				continue
 			}
+
 			w.mu.Lock()
-			w.conns = append(w.conns, near, far)
+			w.conns = append(w.conns, local, remote)
 			w.mu.Unlock()
-			copies.Go(func() { _, _ = io.Copy(near, far) }) // both end with their connections
-			copies.Go(func() { w.forward(far, near) })
+			copies.Go(func() { _, _ = io.Copy(local, remote) })
+			copies.Go(func() { w.forward(remote, local) })
 		}
 	})
 	t.Cleanup(func() { l.Close(); w.cut(); copies.Wait() })
@@ -384,33 +491,45 @@ func (w *lossyProxy) cut() {
 // The stream breaks before a fenced release arrives. The pages must still stay pinned until the
 // fence is reached.
 func TestFencedReleaseLostInTransit(t *testing.T) {
+	t.Parallel()
+
 	n := startFenced(t)
 	w := newLossyProxy(t, n.Config.Socket)
 	cfg := daemonConfigs(n)[false]
-	cfg.Socket, cfg.DevicePool, cfg.Fences = w.listener.Addr().String(), true, true
+	cfg.Socket = w.listener.Addr().String()
+	cfg.DevicePool = true
+	cfg.Fences = true
 	c := open(t, cfg)
 	ns := register(t, c)
-	names := chain(1, 4)
-	write(t, c, ns, names)
+	hashes := chain(1, 4)
+	write(t, c, ns, hashes)
 	fences, err := c.Fences(t.Context())
 	if err != nil {
 		t.Fatal(err)
 	}
-	lease := fetchToHBM(t, c, ns, names)
+
+	lease := fetchToHBM(t, c, ns, hashes)
 	w.deaf.Store(true)
 	ctx, cancel := context.WithTimeout(t.Context(), 20*time.Millisecond)
 	defer cancel()
+
 	if err := lease.ReleaseAfter(ctx, fences.At(engineDone, 1)); err != nil {
 		t.Fatal(err)
 	}
+
 	w.cut()
 	w.deaf.Store(false)
-	testutil.Eventually(t, "it is attached anew", func() bool { return c.Metrics().Attached == 1 && c.Renew(t.Context(), 0) == nil })
+	testutil.Eventually(
+		t,
+		"the reconnect",
+		func() bool { return c.Metrics().Attached == 1 && c.Renew(t.Context(), 0) == nil },
+	)
 	if m := n.Metrics(); m.Leases != 1 {
 		t.Errorf("%d leases while the device reads, want 1", m.Leases)
 	}
+
 	fences.Raise(engineDone, 1)
-	testutil.Eventually(t, "the pages go back", func() bool { return n.Metrics().Leases == 0 })
+	testutil.Eventually(t, "the pages to be released", func() bool { return n.Metrics().Leases == 0 })
 	if err := fences.Close(); err != nil {
 		t.Error(err)
 	}
@@ -419,40 +538,51 @@ func TestFencedReleaseLostInTransit(t *testing.T) {
 // If the connection is lost while the node is about to write engine memory, the signal must not be
 // raised until the node has finished.
 func TestSignalWaitsForNodeAfterDisconnect(t *testing.T) {
+	t.Parallel()
+
 	n := startFenced(t)
 	w := newLossyProxy(t, n.Config.Socket)
 	cfg := daemonConfigs(n)[false]
 	cfg.Socket = w.listener.Addr().String()
 	e := newFencedEngineAt(t, cfg)
-	names := chain(1, fencedBlocks)
-	e.write(names)
-	held := fetchToHBM(t, e.Client, e.ns, names) // with a view, so that the attachment stays in quarantine
+	hashes := chain(1, fencedBlocks)
+	e.write(hashes)
+	held := fetchToHBM(t, e.Client, e.ns, hashes) // with a view, so that the attachment stays in quarantine
 	view, ok := held.Page(0, 0)
 	if !ok {
 		t.Fatal("the page is lost")
 	}
+
 	wait := e.fences.At(engineDone, 1)
 	wait.Timeout = time.Minute
 	ended := make(chan error, 1)
-	go func() { // ends with the connection
-		_, err := e.fetchInto(names, wait, e.fences.At(nodeDone, 1))
+	go func() {
+		_, err := e.fetchInto(hashes, wait, e.fences.At(nodeDone, 1))
 		ended <- err
 	}()
+
 	testutil.Eventually(t, "the node waits", func() bool { return n.Metrics().RPC.InFlight > 0 })
 	w.hangUp()
 	if err := <-ended; !errors.Is(err, paging.ErrUnavailable) {
 		t.Fatalf("the call ended with %v", err)
 	}
-	testutil.Eventually(t, "it is attached anew", func() bool { return e.Metrics().Attached == 1 && e.Renew(t.Context(), 0) == nil })
+
+	testutil.Eventually(
+		t,
+		"the reconnect",
+		func() bool { return e.Metrics().Attached == 1 && e.Renew(t.Context(), 0) == nil },
+	)
 	if e.fences.Load(nodeDone) != 0 {
 		t.Error("signal raised before the node wrote the memory")
 	}
+
 	e.fences.Raise(engineDone, 1)
 	e.ok(e.stream.Await(e.slot(nodeDone), 1))
 	e.sync()
-	if !bytes.Equal(e.memory, e.pages(names)) {
+	if !bytes.Equal(e.memory, e.pages(hashes)) {
 		t.Error("the node signalled before it was done")
 	}
+
 	view.Close()
 	w.cut()
 	e.close()
@@ -460,47 +590,54 @@ func TestSignalWaitsForNodeAfterDisconnect(t *testing.T) {
 
 // A device must not wait forever for a node that has exited.
 func TestSignalIsRaisedWhenNodeExits(t *testing.T) {
+	t.Parallel()
+
 	n := startFenced(t)
 	e := newFencedEngine(t, n)
-	names := chain(1, fencedBlocks)
-	e.write(names)
+	hashes := chain(1, fencedBlocks)
+	e.write(hashes)
 	e.ok(e.stream.Await(e.slot(nodeDone), 1))
 	wait := e.fences.At(neverRaised, 1)
 	wait.Timeout = time.Minute
 	ended := make(chan error, 1)
-	go func() { // ends with the node
-		_, err := e.fetchInto(names, wait, e.fences.At(nodeDone, 1))
+	go func() {
+		_, err := e.fetchInto(hashes, wait, e.fences.At(nodeDone, 1))
 		ended <- err
 	}()
+
 	testutil.Eventually(t, "the call to block", func() bool { return n.Metrics().RPC.InFlight > 0 })
 	if err := n.Stop(); err != nil {
 		t.Error(err)
 	}
 	if err := <-ended; err == nil {
-		t.Error("the call ended well")
+		t.Error("the call succeeded unexpectedly")
 	}
+
 	e.sync()
-	if _, err := e.fetchInto(names, nil, e.fences.At(nodeDone, 2)); err == nil {
-		t.Error("a call without a node ended well")
+	if _, err := e.fetchInto(hashes, nil, e.fences.At(nodeDone, 2)); err == nil {
+		t.Error("a call without a node succeeded unexpectedly")
 	}
 	e.close()
 }
 
 func TestInvalidFencesAreRejected(t *testing.T) {
+	t.Parallel()
+
 	n := startFenced(t)
 	e := newFencedEngine(t, n)
-	names := chain(1, fencedBlocks)
-	e.write(names)
+	hashes := chain(1, fencedBlocks)
+	e.write(hashes)
 	for name, f := range map[string]*client.Fence{
 		"slot -1":       e.fences.At(-1, 1),
 		"beyond":        e.fences.At(e.fences.Slots(), 1),
 		"without slots": {Slot: 1, Value: 1},
 		"two minutes":   {Fences: e.fences, Slot: neverRaised, Value: 1, Timeout: 2 * time.Minute},
 	} {
-		if _, err := e.fetchInto(names, f, e.fences.At(nodeDone, 1)); !errors.Is(err, paging.ErrInvalid) {
+		if _, err := e.fetchInto(hashes, f, e.fences.At(nodeDone, 1)); !errors.Is(err, paging.ErrInvalid) {
 			t.Errorf("%s: %v", name, err)
 		}
 	}
+
 	if e.fences.Load(nodeDone) != 1 {
 		t.Error("a rejected call did not raise its signal")
 	}
@@ -512,10 +649,15 @@ func TestInvalidFencesAreRejected(t *testing.T) {
 
 // A prefix larger than the RAM tier is copied in chunks, both into a region and into HBM.
 func TestPrefixLongerThanRAM(t *testing.T) {
+	t.Parallel()
+
 	n := startDaemon(t, func(cfg *config.Config) {
-		cfg.RAMBytes, cfg.HBMBytes = 8<<20, 32<<20
-		cfg.Dir, cfg.NVMeBytes = filepath.Join(filepath.Dir(cfg.Socket), "data"), 64<<20
+		cfg.RAMBytes = 8 << 20
+		cfg.HBMBytes = 32 << 20
+		cfg.Dir = filepath.Join(filepath.Dir(cfg.Socket), "data")
+		cfg.NVMeBytes = 64 << 20
 	})
+
 	cfg := daemonConfigs(n)[false]
 	cfg.DevicePool = true
 	c := open(t, cfg)
@@ -525,48 +667,83 @@ func TestPrefixLongerThanRAM(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	const blocks = 800 // 12.5 MiB
-	names := chain(1, blocks)
+	hashes := chain(1, blocks)
 	for at := 0; at < blocks; at += 100 {
-		_, err := c.WriteBlocks(t.Context(), client.ReserveRequest{Namespace: ns, Hashes: names[at : at+100], First: at}, client.CommitOptions{Durable: true},
-			func(row, part int, dst []byte) error { fillPage(names[at+row], part, dst); return nil })
+		_, err := c.WriteBlocks(
+			t.Context(),
+			client.ReserveRequest{Namespace: ns, Hashes: hashes[at : at+100], First: at},
+			client.CommitOptions{Durable: true},
+			func(row, part int, dst []byte) error { fillPage(hashes[at+row], part, dst); return nil },
+		)
 		if err != nil {
 			t.Fatal(err)
 		}
 	}
+
 	staged, err := shm.CreateStaging("kvtier-test-engine", blocks*fencedPage)
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer staged.Close()
+
 	fd, err := syscall.Dup(staged.FD())
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	file := os.NewFile(uintptr(fd), "engine")
 	defer file.Close()
-	region, err := c.RegisterRegion(t.Context(), client.RegionRequest{Namespace: ns, File: file, Bytes: staged.Size(), Blocks: blocks, Parts: []client.RegionPart{{BlockStride: fencedPage}}})
+
+	region, err := c.RegisterRegion(
+		t.Context(),
+		client.RegionRequest{
+			Namespace: ns,
+			File:      file,
+			Bytes:     staged.Size(),
+			Blocks:    blocks,
+			Parts:     []client.RegionPart{{BlockStride: fencedPage}},
+		},
+	)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	where := make([]int, blocks)
 	for i := range where {
 		where[i] = i
 	}
-	got, err := c.FetchInto(t.Context(), client.FetchIntoRequest{Namespace: ns, Hashes: names, Region: region, Blocks: where, Timeout: 30 * time.Second})
-	if err != nil || got.Usable != blocks || len(got.Tiers) != blocks || len(got.Misses) != 0 || got.UsableTokens != 16*blocks {
+
+	got, err := c.FetchInto(
+		t.Context(),
+		client.FetchIntoRequest{
+			Namespace: ns,
+			Hashes:    hashes,
+			Region:    region,
+			Blocks:    where,
+			Timeout:   30 * time.Second,
+		},
+	)
+	if err != nil || got.Usable != blocks || len(got.Tiers) != blocks || len(got.Misses) != 0 ||
+		got.UsableTokens != 16*blocks {
 		t.Fatalf("%+v, %v", got, err)
 	}
-	for row, name := range names {
+
+	for row, name := range hashes {
 		if err := checkPage(name, 0, staged.Bytes()[row*fencedPage:][:fencedPage]); err != nil {
 			t.Fatalf("row %d: %v", row, err)
 		}
 	}
-	lease, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: names, Wanted: client.TierHBM, Timeout: 30 * time.Second})
+
+	lease, err := c.Fetch(
+		t.Context(),
+		client.FetchRequest{Namespace: ns, Hashes: hashes, Wanted: client.TierHBM, Timeout: 30 * time.Second},
+	)
 	if err != nil || lease.Usable != blocks {
 		t.Fatalf("%d blocks, %v", lease.Usable, err)
 	}
-	if err := errors.Join(readAll(lease, names, 1), lease.Release(t.Context()), region.Drop(t.Context())); err != nil {
+	if err := errors.Join(readAll(lease, hashes, 1), lease.Release(t.Context()), region.Drop(t.Context())); err != nil {
 		t.Error(err)
 	}
 }

@@ -47,10 +47,17 @@ func newHostRows(t testing.TB) hostRows {
 }
 
 func (h hostRows) request(ns paging.NamespaceID) client.RegionRequest {
-	return client.RegionRequest{Namespace: ns, File: h.File, Host: true, Bytes: hostBlocks * hostRow, Blocks: hostBlocks, Parts: []client.RegionPart{
-		{Part: 0, BlockStride: hostRow, Pieces: 2, PieceStride: hostRow / 2},
-		{Part: 1, Offset: part0 / 2, BlockStride: hostRow},
-	}}
+	return client.RegionRequest{
+		Namespace: ns,
+		File:      h.File,
+		Host:      true,
+		Bytes:     hostBlocks * hostRow,
+		Blocks:    hostBlocks,
+		Parts: []client.RegionPart{
+			{Part: 0, BlockStride: hostRow, Pieces: 2, PieceStride: hostRow / 2},
+			{Part: 1, Offset: part0 / 2, BlockStride: hostRow},
+		},
+	}
 }
 
 // pieces returns the sections of the file that hold a page.
@@ -95,12 +102,23 @@ func (h hostRows) check(row int, name paging.BlockHash) {
 }
 
 // store commits rows that hold the blocks.
-func (h hostRows) store(c *client.Client, ns paging.NamespaceID, region *client.Region, names []paging.BlockHash, rows []int, o client.CommitOptions) []client.Outcome {
+func (h hostRows) store(
+	c *client.Client,
+	ns paging.NamespaceID,
+	region *client.Region,
+	hashes []paging.BlockHash,
+	rows []int,
+	o client.CommitOptions,
+) []client.Outcome {
 	h.t.Helper()
-	a, err := c.Reserve(h.t.Context(), client.ReserveRequest{Namespace: ns, Hashes: names, Region: region, Blocks: rows})
+	a, err := c.Reserve(
+		h.t.Context(),
+		client.ReserveRequest{Namespace: ns, Hashes: hashes, Region: region, Blocks: rows},
+	)
 	if err != nil {
 		h.t.Fatal(err)
 	}
+
 	out, err := a.Commit(h.t.Context(), o)
 	if err != nil {
 		h.t.Fatal(err)
@@ -110,6 +128,8 @@ func (h hostRows) store(c *client.Client, ns paging.NamespaceID, region *client.
 
 // A node without a device copies rows directly into and out of a host pool.
 func TestHostRegion(t *testing.T) {
+	t.Parallel()
+
 	n := startDaemon(t, func(*config.Config) {})
 	cfg := daemonConfigs(n)[false]
 	cfg.Fences = true
@@ -119,28 +139,58 @@ func TestHostRegion(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	names, rows := chain(1, 6), []int{3, 0, 11, 7, 8, 1}
-	for i, name := range names {
+
+	hashes := chain(1, 6)
+	rows := []int{3, 0, 11, 7, 8, 1}
+	for i, name := range hashes {
 		h.fill(rows[i], name)
 	}
-	if out := h.store(c, ns, region, names, rows, client.CommitOptions{}); out[0] != client.OutcomeCommitted || out[5] != client.OutcomeCommitted {
+
+	if out := h.store(
+		c,
+		ns,
+		region,
+		hashes,
+		rows,
+		client.CommitOptions{},
+	); out[0] != client.OutcomeCommitted ||
+		out[5] != client.OutcomeCommitted {
 		t.Fatalf("%v", out)
 	}
-	lease := fetch(t, c, ns, names)
-	if err := errors.Join(readAll(lease, names, 2), lease.Release(t.Context())); err != nil || lease.Usable != 6 {
+
+	lease := fetch(t, c, ns, hashes)
+	if err := errors.Join(readAll(lease, hashes, 2), lease.Release(t.Context())); err != nil || lease.Usable != 6 {
 		t.Errorf("%d blocks, %v", lease.Usable, err)
 	}
+
 	back := []int{4, 5, 6, 9, 10, 2, 0}
-	got, err := c.FetchInto(t.Context(), client.FetchIntoRequest{Namespace: ns, Hashes: chain(1, 7), Region: region, Blocks: back, Timeout: 20 * time.Second})
+	got, err := c.FetchInto(
+		t.Context(),
+		client.FetchIntoRequest{
+			Namespace: ns,
+			Hashes:    chain(1, 7),
+			Region:    region,
+			Blocks:    back,
+			Timeout:   20 * time.Second,
+		},
+	)
 	if err != nil || got.Usable != 6 || len(got.Misses) != 1 {
 		t.Fatalf("%+v, %v", got, err)
 	}
-	for i, name := range names {
+
+	for i, name := range hashes {
 		h.check(back[i], name)
 	}
-	h.check(0, names[1]) // a missing block leaves its row untouched
 
-	if _, err := c.FetchInto(t.Context(), client.FetchIntoRequest{Namespace: ns, Hashes: names[:3], Region: region, Blocks: []int{5, 2, 5}}); !errors.Is(err, paging.ErrInvalid) {
+	h.check(0, hashes[1]) // a missing block leaves its row untouched
+
+	if _, err := c.FetchInto(
+		t.Context(),
+		client.FetchIntoRequest{Namespace: ns, Hashes: hashes[:3], Region: region, Blocks: []int{5, 2, 5}},
+	); !errors.Is(
+		err,
+		paging.ErrInvalid,
+	) {
 		t.Errorf("two pages for one row: %v", err)
 	}
 
@@ -150,16 +200,34 @@ func TestHostRegion(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer fences.Close()
+
 	late := chain(2, 2)
 	h.fill(3, late[0])
 	h.fill(4, late[1])
-	if out := h.store(c, ns, region, late, []int{3, 4}, client.CommitOptions{Unless: fences.At(5, 1)}); out[1] != client.OutcomeCommitted {
+	if out := h.store(
+		c,
+		ns,
+		region,
+		late,
+		[]int{3, 4},
+		client.CommitOptions{Unless: fences.At(5, 1)},
+	); out[1] != client.OutcomeCommitted {
 		t.Errorf("rows with an unreached fence: %v", out)
 	}
+
 	fences.Raise(5, 1)
-	if out := h.store(c, ns, region, chain(3, 2), []int{3, 4}, client.CommitOptions{Unless: fences.At(5, 1)}); out[0] != client.OutcomeNotReached || out[1] != client.OutcomeNotReached {
+	if out := h.store(
+		c,
+		ns,
+		region,
+		chain(3, 2),
+		[]int{3, 4},
+		client.CommitOptions{Unless: fences.At(5, 1)},
+	); out[0] != client.OutcomeNotReached ||
+		out[1] != client.OutcomeNotReached {
 		t.Errorf("cancelled rows: %v", out)
 	}
+
 	if p, err := c.Lookup(t.Context(), ns, chain(3, 2), 0); err != nil || p.Usable != 0 {
 		t.Errorf("%+v, %v", p, err)
 	}
@@ -169,18 +237,33 @@ func TestHostRegion(t *testing.T) {
 	if err := h.Truncate(left); err != nil {
 		t.Fatal(err)
 	}
-	got, err = c.FetchInto(t.Context(), client.FetchIntoRequest{Namespace: ns, Hashes: names, Region: region, Blocks: back[:6]})
-	if err != nil || got.Usable != 2 || len(got.Tiers) != 2 || len(got.Misses) != 1 || got.Misses[0] != (client.MissRange{Block: 2, Count: 4, Reason: client.ReasonIO}) {
+
+	got, err = c.FetchInto(
+		t.Context(),
+		client.FetchIntoRequest{Namespace: ns, Hashes: hashes, Region: region, Blocks: back[:6]},
+	)
+	if err != nil || got.Usable != 2 || len(got.Tiers) != 2 || len(got.Misses) != 1 ||
+		got.Misses[0] != (client.MissRange{Block: 2, Count: 4, Reason: client.ReasonIO}) {
 		t.Errorf("fetch into a truncated file: %+v, %v", got, err)
 	}
-	h.check(back[0], names[0])
-	h.check(back[1], names[1])
+
+	h.check(back[0], hashes[0])
+	h.check(back[1], hashes[1])
 	if st, err := h.Stat(); err != nil || st.Size() != left {
 		t.Errorf("the file has %d bytes now, and had %d: %v", st.Size(), left, err)
 	}
-	if out := h.store(c, ns, region, chain(4, 2), []int{1, 9}, client.CommitOptions{}); out[0] != client.OutcomeCommitted || out[1] != client.OutcomeNotReached {
+	if out := h.store(
+		c,
+		ns,
+		region,
+		chain(4, 2),
+		[]int{1, 9},
+		client.CommitOptions{},
+	); out[0] != client.OutcomeCommitted ||
+		out[1] != client.OutcomeNotReached {
 		t.Errorf("a row beyond the end: %v", out)
 	}
+
 	if m := n.Metrics().Hierarchy; m.GatherErrors != 3 {
 		t.Errorf("%d rows could not be read, want 3", m.GatherErrors)
 	}
@@ -191,32 +274,58 @@ func TestHostRegion(t *testing.T) {
 
 // After a restart, rows load from disk into the newly registered region.
 func TestHostRegionAfterARestart(t *testing.T) {
+	t.Parallel()
+
 	var cfg config.Config
 	n := startDaemon(t, func(c *config.Config) {
-		c.Dir, c.NVMeBytes = filepath.Join(filepath.Dir(c.Socket), "data"), 64<<20
+		c.Dir = filepath.Join(filepath.Dir(c.Socket), "data")
+		c.NVMeBytes = 64 << 20
 		cfg = *c
 	})
+
 	c := open(t, daemonConfigs(n)[false])
 	ns, h := register(t, c), newHostRows(t)
 	region, err := c.RegisterRegion(t.Context(), h.request(ns))
 	if err != nil {
 		t.Fatal(err)
 	}
-	names, rows, back := chain(1, 3), []int{0, 1, 2}, []int{7, 9, 8}
-	for i, name := range names {
+
+	hashes := chain(1, 3)
+	rows := []int{0, 1, 2}
+	back := []int{7, 9, 8}
+	for i, name := range hashes {
 		h.fill(rows[i], name)
 	}
-	if out := h.store(c, ns, region, names, rows, client.CommitOptions{Durable: true}); out[0] != client.OutcomeCommitted || out[2] != client.OutcomeCommitted {
+
+	if out := h.store(
+		c,
+		ns,
+		region,
+		hashes,
+		rows,
+		client.CommitOptions{Durable: true},
+	); out[0] != client.OutcomeCommitted ||
+		out[2] != client.OutcomeCommitted {
 		t.Fatalf("%v", out)
 	}
+
 	if err := n.Stop(); err != nil {
 		t.Fatal(err)
 	}
+
 	servertest.Start(t, cfg, servertest.Drivers())
 	if err := c.Ready(t.Context()); err != nil {
 		t.Fatal(err)
 	}
-	into := client.FetchIntoRequest{Namespace: ns, Hashes: names, Region: region, Blocks: back, Timeout: 20 * time.Second}
+
+	into := client.FetchIntoRequest{
+		Namespace: ns,
+		Hashes:    hashes,
+		Region:    region,
+		Blocks:    back,
+		Timeout:   20 * time.Second,
+	}
+
 	if _, err := c.FetchInto(t.Context(), into); err == nil {
 		t.Error("a region survived the restart")
 	}
@@ -226,7 +335,8 @@ func TestHostRegionAfterARestart(t *testing.T) {
 	if got, err := c.FetchInto(t.Context(), into); err != nil || got.Usable != 3 || got.Tiers[0] != client.TierNVMe {
 		t.Fatalf("%+v, %v", got, err)
 	}
-	for i, name := range names {
+
+	for i, name := range hashes {
 		h.check(back[i], name)
 	}
 }
@@ -234,6 +344,8 @@ func TestHostRegionAfterARestart(t *testing.T) {
 // Repeatedly truncating and restoring the file during copies must not crash the node or fail a
 // call.
 func TestHostRegionTruncatedDuringCopy(t *testing.T) {
+	t.Parallel()
+
 	n := startDaemon(t, func(*config.Config) {})
 	c := open(t, daemonConfigs(n)[false])
 	ns, h := register(t, c), newHostRows(t)
@@ -241,14 +353,21 @@ func TestHostRegionTruncatedDuringCopy(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	names, rows := chain(1, 8), []int{0, 1, 2, 3, 4, 5, 6, 7}
-	write(t, c, ns, names)
-	into := client.FetchIntoRequest{Namespace: ns, Hashes: names, Region: region, Blocks: rows}
+
+	hashes := chain(1, 8)
+	rows := []int{0, 1, 2, 3, 4, 5, 6, 7}
+	write(t, c, ns, hashes)
+	into := client.FetchIntoRequest{Namespace: ns, Hashes: hashes, Region: region, Blocks: rows}
 	mend := func() {
-		if err := errors.Join(h.Truncate(0), h.Truncate(hostBlocks*hostRow), shm.Allocate(t.Context(), h.File, hostBlocks*hostRow)); err != nil {
+		if err := errors.Join(
+			h.Truncate(0),
+			h.Truncate(hostBlocks*hostRow),
+			shm.Allocate(t.Context(), h.File, hostBlocks*hostRow),
+		); err != nil {
 			t.Error(err)
 		}
 	}
+
 	var cutting sync.WaitGroup
 	stop := make(chan struct{})
 	cutting.Go(func() {
@@ -261,30 +380,35 @@ func TestHostRegionTruncatedDuringCopy(t *testing.T) {
 			}
 		}
 	})
+
 	cut := 0
 	for i := range 200 {
 		got, err := c.FetchInto(t.Context(), into)
 		if err != nil {
 			t.Fatal(err)
 		}
-		if got.Usable < len(names) {
+		if got.Usable < len(hashes) {
 			cut++
 		}
 		h.store(c, ns, region, chain(2+i, 2), []int{10, 11}, client.CommitOptions{})
 	}
+
 	close(stop)
 	cutting.Wait()
 	mend()
-	if got, err := c.FetchInto(t.Context(), into); err != nil || got.Usable != len(names) {
+	if got, err := c.FetchInto(t.Context(), into); err != nil || got.Usable != len(hashes) {
 		t.Errorf("after restoring the file: %+v, %v", got, err)
 	}
-	for i, name := range names {
+
+	for i, name := range hashes {
 		h.check(rows[i], name)
 	}
 	t.Logf("%d of 200 copies hit a truncated file", cut)
 }
 
 func TestHostRegionRefused(t *testing.T) {
+	t.Parallel()
+
 	n := startDaemon(t, func(*config.Config) {})
 	c := open(t, daemonConfigs(n)[false])
 	ns, h := register(t, c), newHostRows(t)
@@ -293,26 +417,31 @@ func TestHostRegionRefused(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer disk.Close()
+
 	if err := disk.Truncate(hostBlocks * hostRow); err != nil {
 		t.Fatal(err)
 	}
+
 	pipe, other, err := os.Pipe()
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer pipe.Close()
 	defer other.Close()
+
 	same := "/proc/self/fd/" + strconv.Itoa(int(h.Fd()))
 	only, err := os.Open(same)
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer only.Close()
+
 	appended, err := os.OpenFile(same, os.O_RDWR|os.O_APPEND, 0)
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer appended.Close()
+
 	for name, spoil := range map[string]func(r *client.RegionRequest){
 		"on a disk":      func(r *client.RegionRequest) { r.File = disk },
 		"pipe":           func(r *client.RegionRequest) { r.File = pipe },
@@ -328,17 +457,35 @@ func TestHostRegionRefused(t *testing.T) {
 			t.Log("the temporary directory is in memory here")
 			continue
 		}
-		if _, err := c.RegisterRegion(t.Context(), bad); !errors.Is(err, paging.ErrInvalid) && !errors.Is(err, paging.ErrIncompatible) {
+		if _, err := c.RegisterRegion(
+			t.Context(),
+			bad,
+		); !errors.Is(err, paging.ErrInvalid) &&
+			!errors.Is(err, paging.ErrIncompatible) {
 			t.Errorf("%s: %v", name, err)
 		}
 	}
+
 	region, err := c.RegisterRegion(t.Context(), h.request(ns))
 	if err != nil {
 		t.Fatal(err)
 	}
-	if _, err := c.Reserve(t.Context(), client.ReserveRequest{Namespace: ns, Hashes: chain(1, 1), Region: region, Blocks: []int{1}, Tier: client.TierHBM}); !errors.Is(err, paging.ErrInvalid) {
+	if _, err := c.Reserve(
+		t.Context(),
+		client.ReserveRequest{
+			Namespace: ns,
+			Hashes:    chain(1, 1),
+			Region:    region,
+			Blocks:    []int{1},
+			Tier:      client.TierHBM,
+		},
+	); !errors.Is(
+		err,
+		paging.ErrInvalid,
+	) {
 		t.Errorf("in the device's tier: %v", err)
 	}
+
 	if err := region.Drop(t.Context()); err != nil { // the rejected Reserve holds no reference
 		t.Error(err)
 	}

@@ -6,8 +6,9 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/kvtier/kvtier/client/internal/pagestream"
+	"github.com/kvtier/kvtier/client/internal/shmmap"
 	"github.com/kvtier/kvtier/paging"
-	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
 // Lease pins a set of pages for reading until Release. It is safe for concurrent use, and its
@@ -33,24 +34,18 @@ type Lease struct {
 	plane      dataPlane
 	counts     *counts
 	cols       int
-	slots      []byte      // packed references: Rows × cols
-	maps       []*Mapping  // referenced extents
-	inlineMaps [2]*Mapping // backs maps without an allocation
-	pages      []Page      // replaces slots in a streamed lease
-	bytes      int64       // total size of pages
-	earlyCount uint64      // leaseTable.earlyCount when the request was sent
+	slots      []byte             // packed references: Rows × cols
+	maps       []*shmmap.Mapping  // referenced extents
+	inlineMaps [2]*shmmap.Mapping // backs maps without an allocation
+	pages      []pagestream.Page  // replaces slots in a streamed lease
+	bytes      int64              // total size of pages
+	earlyCount uint64             // leaseTable.earlyCount when the request was sent
 
 	state atomic.Uint64
 	lost  atomic.Bool
 
 	// Guarded by leaseTable.mu.
 	renewAt, renewUntil time.Time
-}
-
-// Page is a verified page in private memory.
-type Page struct {
-	Data []byte
-	Sum  uint64
 }
 
 // Lease.state packs the number of open views with these flags, so that both change atomically.
@@ -71,7 +66,7 @@ type View struct {
 	Sum uint64
 
 	lease  *Lease
-	m      *Mapping // nil for a private page
+	m      *shmmap.Mapping // nil for a private page
 	data   []byte
 	offset uint64 // byte offset within the extent
 	gen    paging.Generation
@@ -86,6 +81,7 @@ func (l *Lease) Page(row, part int) (View, bool) {
 	if !l.addView() {
 		return View{}, false
 	}
+
 	index := row*l.cols + (l.Parts & paging.AllParts(part)).Len()
 	if l.pages != nil {
 		if p := l.pages[index]; p.Data != nil {
@@ -100,7 +96,7 @@ func (l *Lease) Page(row, part int) (View, bool) {
 }
 
 // mapping returns one of the lease's extents. Every validated slot has one.
-func (l *Lease) mapping(id paging.ExtentID) *Mapping {
+func (l *Lease) mapping(id paging.ExtentID) *shmmap.Mapping {
 	for _, m := range l.maps {
 		if m.ID == id {
 			return m
@@ -119,7 +115,12 @@ func (v *View) Check() error {
 	if v.m != nil && v.m.Generations.Load(v.offset) != v.gen {
 		v.lease.counts.lost.Add(1)
 		v.lease.lost.Store(true)
-		return fmt.Errorf("page at %d of extent %d: its slot was reused while it was read: %w", v.offset, v.m.ID, paging.ErrLost)
+		return fmt.Errorf(
+			"page at %d of extent %d: its slot was reused while it was read: %w",
+			v.offset,
+			v.m.ID,
+			paging.ErrLost,
+		)
 	}
 	return nil
 }
@@ -131,7 +132,9 @@ func (v *View) Close() error {
 	}
 	err := v.Check()
 	v.lease.dropView()
-	v.lease, v.m, v.data = nil, nil, nil
+	v.lease = nil
+	v.m = nil
+	v.data = nil
 	return err
 }
 
@@ -161,8 +164,8 @@ func (l *Lease) addDeviceView() bool {
 	}
 }
 
-// stateAfterRelease returns the state after a release, which drops the device's view, and the number of
-// views still open.
+// stateAfterRelease returns the state after a release, which drops the device's view, and the
+// number of views still open.
 func stateAfterRelease(s uint64) (after, views uint64) {
 	if s&stateDeviceView != 0 {
 		s = (s - 1) &^ stateDeviceView
@@ -191,7 +194,8 @@ func (l *Lease) finish() {
 		return
 	}
 	l.plane.freeLease(l, s)
-	l.slots, l.pages = nil, nil
+	l.slots = nil
+	l.pages = nil
 }
 
 // Err returns nil while the lease is held, ErrClosed after Release, ErrExpired after a revocation,
@@ -221,6 +225,7 @@ func (l *Lease) Release(ctx context.Context) error {
 			l.state.Or(stateReleased)
 			return l.lostError()
 		}
+
 		after, n := stateAfterRelease(s)
 		if n > 0 {
 			if l.state.CompareAndSwap(s, after) {
@@ -232,6 +237,7 @@ func (l *Lease) Release(ctx context.Context) error {
 			break
 		}
 	}
+
 	l.finish()
 	if l.ID != 0 {
 		l.plane.confirmRelease(ctx, l)
@@ -262,35 +268,25 @@ func (l *Lease) lostError() error {
 	return nil
 }
 
-// confirmRelease falls back to a one-way release if the call fails.
-func (l *shmPlane) confirmRelease(ctx context.Context, lease *Lease) {
-	req := &kvtierv1.ReleaseRequest{LeaseIds: []uint64{lease.ID}}
-	resp, err := l.release(ctx, req)
-	if err != nil {
-		l.Mux.Post(func(o *Outbox) { o.Releases = append(o.Releases, lease.ID) })
-		return
+// Slot returns the location of a page, for use by a device. It returns false if there is no such
+// page, the lease is streamed, or the lease has ended.
+//
+// The client cannot observe device reads. After the first Slot call, the pages therefore stay
+// pinned until the lease is released, even if it is revoked or its attachment ends.
+func (l *Lease) Slot(row, part int) (paging.Slot, bool) {
+	if row < 0 || row >= l.Rows || part < 0 || part >= paging.MaxParts || !l.Parts.Has(part) || !l.addView() {
+		return paging.Slot{}, false
 	}
-	for _, id := range resp.GetLost() {
-		if id == lease.ID {
-			lease.lost.Store(true)
-		}
-	}
-}
+	defer l.dropView()
 
-// freeLease unregisters the lease, drops its mappings and notifies the node if necessary.
-func (l *shmPlane) freeLease(lease *Lease, state uint64) {
-	l.leases.remove(lease.ID)
-	if len(lease.maps) > 0 {
-		l.extents.Unref(lease.maps)
+	if l.pages != nil {
+		return paging.Slot{}, false
 	}
-	if state&(stateDetached|stateQuiet) != 0 {
-		return
+
+	index := row*l.cols + (l.Parts & paging.AllParts(part)).Len()
+	s, err := paging.DecodeSlot(l.slots[index*paging.SlotBytes:])
+	if err != nil || s.Bytes == 0 || !l.addDeviceView() {
+		return paging.Slot{}, false
 	}
-	l.Mux.Post(func(o *Outbox) {
-		if state&stateReleased != 0 {
-			o.Releases = append(o.Releases, lease.ID)
-		} else {
-			o.Revoked = append(o.Revoked, lease.ID)
-		}
-	})
+	return s, true
 }

@@ -30,17 +30,18 @@ func testNamespace() paging.Namespace {
 
 // chain returns n deterministic block hashes, distinct for each chain number.
 func chain(number, n int) []paging.BlockHash {
-	names := make([]paging.BlockHash, n)
-	for i := range names {
-		binary.LittleEndian.PutUint64(names[i][:], uint64(number))
-		binary.LittleEndian.PutUint64(names[i][8:], uint64(i))
+	hashes := make([]paging.BlockHash, n)
+	for i := range hashes {
+		binary.LittleEndian.PutUint64(hashes[i][:], uint64(number))
+		binary.LittleEndian.PutUint64(hashes[i][8:], uint64(i))
 	}
-	return names
+	return hashes
 }
 
 // fillPage writes the expected contents of a page.
 func fillPage(name paging.BlockHash, part int, dst []byte) {
 	seed := binary.LittleEndian.Uint64(name[:])<<32 ^ binary.LittleEndian.Uint64(name[8:])<<8 ^ uint64(part)
+
 	// Not a divisor of any slot or chunk size, so that shifted data is detected.
 	const period = 1016
 	for i := 0; i+8 <= min(period, len(dst)); i += 8 {
@@ -78,7 +79,13 @@ func open(t testing.TB, cfg client.Config) *client.Client {
 
 // localConfig returns a local config with timeouts long enough for a heavily loaded machine.
 func localConfig(n *testNode) client.Config {
-	return client.Config{Socket: n.socket, Engine: "test", StallTimeout: 20 * time.Second, CallTimeout: time.Minute, DialTimeout: time.Minute}
+	return client.Config{
+		Socket:       n.socket,
+		Engine:       "test",
+		StallTimeout: 20 * time.Second,
+		CallTimeout:  time.Minute,
+		DialTimeout:  time.Minute,
+	}
 }
 
 func register(t testing.TB, c *client.Client) paging.NamespaceID {
@@ -91,22 +98,23 @@ func register(t testing.TB, c *client.Client) paging.NamespaceID {
 }
 
 // write stores blocks and fails the test if one is not stored.
-func write(t testing.TB, c *client.Client, ns paging.NamespaceID, names []paging.BlockHash) {
+func write(t testing.TB, c *client.Client, ns paging.NamespaceID, hashes []paging.BlockHash) {
 	t.Helper()
-	if err := tryWrite(t.Context(), c, ns, names); err != nil {
+	if err := tryWrite(t.Context(), c, ns, hashes); err != nil {
 		t.Fatal(err)
 	}
 }
 
-func tryWrite(ctx context.Context, c *client.Client, ns paging.NamespaceID, names []paging.BlockHash) error {
-	outcomes, err := c.WriteBlocks(ctx, client.ReserveRequest{Namespace: ns, Hashes: names}, client.CommitOptions{},
+func tryWrite(ctx context.Context, c *client.Client, ns paging.NamespaceID, hashes []paging.BlockHash) error {
+	outcomes, err := c.WriteBlocks(ctx, client.ReserveRequest{Namespace: ns, Hashes: hashes}, client.CommitOptions{},
 		func(row, part int, dst []byte) error {
-			fillPage(names[row], part, dst)
+			fillPage(hashes[row], part, dst)
 			return nil
 		})
 	if err != nil {
 		return err
 	}
+
 	for i, o := range outcomes {
 		if !o.Stored() {
 			return fmt.Errorf("block %d: %v", i, o)
@@ -115,9 +123,9 @@ func tryWrite(ctx context.Context, c *client.Client, ns paging.NamespaceID, name
 	return nil
 }
 
-func fetch(t testing.TB, c *client.Client, ns paging.NamespaceID, names []paging.BlockHash) *client.Lease {
+func fetch(t testing.TB, c *client.Client, ns paging.NamespaceID, hashes []paging.BlockHash) *client.Lease {
 	t.Helper()
-	lease, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: names})
+	lease, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -125,14 +133,14 @@ func fetch(t testing.TB, c *client.Client, ns paging.NamespaceID, names []paging
 }
 
 // readAll verifies every page of the usable prefix.
-func readAll(lease *client.Lease, names []paging.BlockHash, parts int) error {
+func readAll(lease *client.Lease, hashes []paging.BlockHash, parts int) error {
 	for row := range lease.Usable {
 		for part := range parts {
 			view, ok := lease.Page(row, part)
 			if !ok {
 				return fmt.Errorf("no page at row %d part %d: %w", row, part, lease.Err())
 			}
-			err := checkPage(names[row], part, view.Bytes())
+			err := checkPage(hashes[row], part, view.Bytes())
 			if closeErr := view.Close(); closeErr != nil {
 				return closeErr
 			}

@@ -34,19 +34,29 @@ type Metrics struct {
 // Metrics returns a snapshot. It may be called after Close.
 func (c *Client) Metrics() Metrics {
 	m := Metrics{
-		Fetches: c.counts.fetches.Load(), Pages: c.counts.pages.Load(), StreamedBytes: c.counts.streamed.Load(),
-		CommittedRows: c.counts.committed.Load(), Revoked: c.counts.revoked.Load(), Renewed: c.counts.renewed.Load(),
-		Lost: c.counts.lost.Load(), Corrupt: c.counts.corrupt.Load(), Attached: c.counts.attached.Load(),
-		Stalls: c.counts.stalls.Load(), Unavailable: c.counts.unavailable.Load(),
-		PrivateBytes: c.leasedBytes.Load() + c.stagedBytes.Load(),
+		Fetches:       c.counts.fetches.Load(),
+		Pages:         c.counts.pages.Load(),
+		StreamedBytes: c.counts.streamed.Load(),
+		CommittedRows: c.counts.committed.Load(),
+		Revoked:       c.counts.revoked.Load(),
+		Renewed:       c.counts.renewed.Load(),
+		Lost:          c.counts.lost.Load(),
+		Corrupt:       c.counts.corrupt.Load(),
+		Attached:      c.counts.attached.Load(),
+		Stalls:        c.counts.stalls.Load(),
+		Unavailable:   c.counts.unavailable.Load(),
+		PrivateBytes:  c.leasedBytes.Load() + c.stagedBytes.Load(),
 	}
+
 	c.mu.Lock()
 	links := slices.Clone(c.closedLinks)
 	c.mu.Unlock()
+
 	if l := c.link.Load(); l != nil && l.shm != nil {
 		m.MappedBytes = l.shm.extents.MappedBytes()
 		links = append(links, l)
 	}
+
 	for _, l := range links {
 		_, views := l.shm.leases.openViews()
 		m.Views += views

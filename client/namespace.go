@@ -6,8 +6,10 @@ import (
 	"fmt"
 	"maps"
 	"slices"
+	"sync/atomic"
 	"time"
 
+	"github.com/kvtier/kvtier/client/internal/shmmap"
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
@@ -27,10 +29,12 @@ func (c *Client) RegisterNamespace(ctx context.Context, ns paging.Namespace) (pa
 	if err := ns.Layout.Validate(); err != nil {
 		return paging.NamespaceID{}, fmt.Errorf("register namespace: %w", err)
 	}
+
 	l, err := c.currentLink()
 	if err != nil {
 		return paging.NamespaceID{}, fmt.Errorf("register namespace: %w", err)
 	}
+
 	// The namespace is retained, so copy the caller's slices.
 	ns.Layout.Parts = slices.Clone(ns.Layout.Parts)
 	ns.Salt = slices.Clone(ns.Salt)
@@ -40,12 +44,15 @@ func (c *Client) RegisterNamespace(ctx context.Context, ns paging.Namespace) (pa
 		p.Ranks = slices.Clone(p.Ranks)
 		n.pageBytes = append(n.pageBytes, p.PageBytes)
 	}
+
 	id, err := c.registerNamespace(ctx, l, n)
 	if err != nil {
 		return id, err
 	}
+
 	c.mu.Lock()
 	defer c.mu.Unlock()
+
 	next := maps.Clone(c.registered())
 	next[id] = n
 	c.namespaces.Store(&next)
@@ -58,7 +65,13 @@ func (c *Client) registered() map[paging.NamespaceID]*namespace { return *c.name
 func (c *Client) namespace(id paging.NamespaceID) *namespace { return c.registered()[id] }
 
 func (c *Client) registerNamespace(ctx context.Context, l *link, n *namespace) (id paging.NamespaceID, err error) {
-	req := &kvtierv1.RegisterNamespaceRequest{Layout: encodeLayout(&n.Layout), Salt: n.Salt, Attachment: l.attachmentID(), PrefillTokensPerSecond: c.cfg.PrefillRate}
+	req := &kvtierv1.RegisterNamespaceRequest{
+		Layout:                 encodeLayout(&n.Layout),
+		Salt:                   n.Salt,
+		Attachment:             l.attachmentID(),
+		PrefillTokensPerSecond: c.cfg.PrefillRate,
+	}
+
 	err = l.Unary(ctx, "register namespace", c.cfg.CallTimeout, func(ctx context.Context) error {
 		resp, err := l.Pages.RegisterNamespace(ctx, req)
 		if err == nil && len(resp.GetNamespaceId()) != len(id) {
@@ -70,12 +83,18 @@ func (c *Client) registerNamespace(ctx context.Context, l *link, n *namespace) (
 	if err != nil {
 		return id, err
 	}
+
 	// Only an attachment learns its tenant, which is needed to verify the ID.
 	if l.shm != nil && l.shm.tenant != "" {
 		ns := n.Namespace
 		ns.Tenant = l.shm.tenant
 		if want := ns.ID(); want != id {
-			return id, fmt.Errorf("register namespace: the node computes id %s, this client %s: %w", id.Short(), want.Short(), paging.ErrIncompatible)
+			return id, fmt.Errorf(
+				"register namespace: the node computes id %s, this client %s: %w",
+				id.Short(),
+				want.Short(),
+				paging.ErrIncompatible,
+			)
 		}
 	}
 	return id, nil
@@ -123,6 +142,7 @@ func encodeLayout(l *paging.Layout) *kvtierv1.Layout {
 		TensorParallel: l.TP, PipelineParallel: l.PP, ContextParallel: l.CP,
 		Isa: l.ISA, HashAlgorithm: l.HashAlgorithm, HashSeed: l.HashSeed, BlockTokens: l.BlockTokens,
 	}
+
 	for i := range l.Parts {
 		p := &l.Parts[i]
 		out.Parts = append(out.Parts, &kvtierv1.Part{
@@ -131,4 +151,68 @@ func encodeLayout(l *paging.Layout) *kvtierv1.Layout {
 		})
 	}
 	return out
+}
+
+// checkLengths verifies each page's length against the layout. It does nothing if n is nil.
+func (n *namespace) checkLengths(slots []byte, parts paging.PartSet) error {
+	if n == nil {
+		return nil
+	}
+	if !n.Layout.AllParts().Contains(parts) {
+		return fmt.Errorf(
+			"invalid part set %#x for a layout of %d parts: %w",
+			uint64(parts),
+			len(n.pageBytes),
+			paging.ErrInvalid,
+		)
+	}
+
+	cols := parts.Len()
+	for col, part := range parts.All() {
+		want := n.pageBytes[part]
+		for pos := col * paging.SlotBytes; pos < len(slots); pos += cols * paging.SlotBytes {
+			if got := shmmap.PageLength(slots[pos:]); got != 0 && uint64(got) != want {
+				return fmt.Errorf("page of part %d has %d bytes, want %d: %w", part, got, want, paging.ErrInvalid)
+			}
+		}
+	}
+	return nil
+}
+
+// chargeBudget adds as many leading blocks to used as fit within limit, and returns their count and
+// size.
+func (n *namespace) chargeBudget(
+	blocks, first int,
+	parts paging.PartSet,
+	used *atomic.Int64,
+	limit int64,
+) (int, int64) {
+	for {
+		current := used.Load()
+		var bytes int64
+		count := 0
+		for ; count < blocks; count++ {
+			more := n.blockBytes(first+count, parts)
+			if current+bytes+more > limit {
+				break
+			}
+			bytes += more
+		}
+
+		if used.CompareAndSwap(current, current+bytes) {
+			return count, bytes
+		}
+	}
+}
+
+// blockBytes returns the total size of the pages at a chain position.
+func (n *namespace) blockBytes(position int, parts paging.PartSet) int64 {
+	var sum int64
+	index := n.Layout.PagesAt(position, parts)
+	for part, bytes := range n.pageBytes {
+		if index.Has(part) {
+			sum += int64(bytes)
+		}
+	}
+	return sum
 }

@@ -30,24 +30,32 @@ type network struct {
 func withNetwork(t *testing.T, d network, test func(*testing.T, *testNode, client.Config)) {
 	synctest.Test(t, func(t *testing.T) {
 		n := newTestNode(t)
-		n.namespaces, n.pages = map[paging.NamespaceID]*paging.Namespace{}, map[testKey]*testPage{}
+		n.namespaces = map[paging.NamespaceID]*paging.Namespace{}
+		n.pages = map[testKey]*testPage{}
 		var calls atomic.Int64
-		server := grpc.NewServer(grpc.WaitForHandlers(true), grpc.KeepaliveEnforcementPolicy(kvstatus.ServerEnforcement()),
-			grpc.UnaryInterceptor(func(ctx context.Context, req any, _ *grpc.UnaryServerInfo, handle grpc.UnaryHandler) (any, error) {
-				time.Sleep(d.rtt)
-				if calls.Add(1) == d.late {
-					time.Sleep(time.Second)
-				}
-				return handle(ctx, req)
-			}),
-			grpc.StreamInterceptor(func(srv any, stream grpc.ServerStream, _ *grpc.StreamServerInfo, handle grpc.StreamHandler) error {
-				time.Sleep(d.rtt)
-				return handle(srv, stream)
-			}))
+		server := grpc.NewServer(
+			grpc.WaitForHandlers(true),
+			grpc.KeepaliveEnforcementPolicy(kvstatus.ServerEnforcement()),
+			grpc.UnaryInterceptor(
+				func(ctx context.Context, req any, _ *grpc.UnaryServerInfo, handle grpc.UnaryHandler) (any, error) {
+					time.Sleep(d.rtt)
+					if calls.Add(1) == d.late {
+						time.Sleep(time.Second)
+					}
+					return handle(ctx, req)
+				},
+			),
+			grpc.StreamInterceptor(
+				func(srv any, stream grpc.ServerStream, _ *grpc.StreamServerInfo, handle grpc.StreamHandler) error {
+					time.Sleep(d.rtt)
+					return handle(srv, stream)
+				},
+			),
+		)
 		kvtierv1.RegisterPagesServiceServer(server, n)
 		pipes := bufconn.Listen(64 << 10)
 		served := make(chan error)
-		go func() { served <- server.Serve(testListener{slowListener{pipes, d.rate}, n}) }() // owner: the test; ends with the server
+		go func() { served <- server.Serve(testListener{slowListener{pipes, d.rate}, n}) }()
 		t.Cleanup(func() {
 			n.frozen.open()
 			server.Stop()
@@ -58,6 +66,7 @@ func withNetwork(t *testing.T, d network, test func(*testing.T, *testNode, clien
 				e.mem.Close()
 			}
 		})
+
 		test(t, n, client.Config{Address: "far:1", Dial: func(ctx context.Context, _, _ string) (net.Conn, error) {
 			return pipes.DialContext(ctx)
 		}})
@@ -100,19 +109,21 @@ func TestHighLatencyDoesNotTripBreaker(t *testing.T) {
 	const rtt = 300 * time.Millisecond
 	withNetwork(t, network{rtt: rtt}, func(t *testing.T, n *testNode, cfg client.Config) {
 		c := open(t, cfg)
-		ns, names := register(t, c), chain(1, 4)
-		write(t, c, ns, names)
-		lease := fetch(t, c, ns, names)
-		if err := errors.Join(readAll(lease, names, 2), lease.Release(t.Context())); err != nil || lease.Usable != 4 {
+		ns := register(t, c)
+		hashes := chain(1, 4)
+		write(t, c, ns, hashes)
+		lease := fetch(t, c, ns, hashes)
+		if err := errors.Join(readAll(lease, hashes, 2), lease.Release(t.Context())); err != nil || lease.Usable != 4 {
 			t.Errorf("%d blocks: %v", lease.Usable, err)
 		}
+
 		n.frozen.close()
-		began := time.Now()
-		if _, err := c.Lookup(t.Context(), ns, names, 0); !errors.Is(err, paging.ErrUnavailable) {
-			t.Errorf("call of a silent node: %v", err)
+		start := time.Now()
+		if _, err := c.Lookup(t.Context(), ns, hashes, 0); !errors.Is(err, paging.ErrUnavailable) {
+			t.Errorf("call to a silent node: %v", err)
 		}
-		if took := time.Since(began); took > 50*time.Millisecond+3*rtt { // a response may still be in transit
-			t.Errorf("a silent node held a call up for %v", took)
+		if took := time.Since(start); took > 50*time.Millisecond+3*rtt { // a response may still be in transit
+			t.Errorf("a silent node delayed a call for %v", took)
 		}
 	})
 }
@@ -120,18 +131,27 @@ func TestHighLatencyDoesNotTripBreaker(t *testing.T) {
 func TestNodeHangsDuringPageStreams(t *testing.T) {
 	withNetwork(t, network{}, func(t *testing.T, n *testNode, cfg client.Config) {
 		c := open(t, cfg)
-		ns, names := register(t, c), chain(1, 4)
-		write(t, c, ns, names)
+		ns := register(t, c)
+		hashes := chain(1, 4)
+		write(t, c, ns, hashes)
 		n.frozen.close()
-		began := time.Now()
+		start := time.Now()
 		for range 3 {
-			if _, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: names}); !errors.Is(err, paging.ErrUnavailable) {
+			if _, err := c.Fetch(
+				t.Context(),
+				client.FetchRequest{Namespace: ns, Hashes: hashes},
+			); !errors.Is(
+				err,
+				paging.ErrUnavailable,
+			) {
 				t.Errorf("fetch from a silent node: %v", err)
 			}
 		}
-		if took := time.Since(began); took > 50*time.Millisecond {
-			t.Errorf("a silent node held fetches up for %v", took)
+
+		if took := time.Since(start); took > 50*time.Millisecond {
+			t.Errorf("a silent node delayed fetches for %v", took)
 		}
+
 		n.frozen.open()
 		if err := c.Ready(t.Context()); err != nil {
 			t.Fatal(err)
@@ -141,19 +161,24 @@ func TestNodeHangsDuringPageStreams(t *testing.T) {
 		reservations := make([]*client.Reservation, 3)
 		for i := range reservations {
 			var err error
-			if reservations[i], err = c.Reserve(t.Context(), client.ReserveRequest{Namespace: ns, Hashes: chain(2+i, 4)}); err != nil {
+			if reservations[i], err = c.Reserve(
+				t.Context(),
+				client.ReserveRequest{Namespace: ns, Hashes: chain(2+i, 4)},
+			); err != nil {
 				t.Fatal(err)
 			}
 		}
+
 		n.frozen.close()
-		began = time.Now()
+		start = time.Now()
 		for i, want := range []error{paging.ErrExpired, paging.ErrUnavailable, paging.ErrUnavailable} {
 			if _, err := reservations[i].Commit(t.Context(), client.CommitOptions{}); !errors.Is(err, want) {
 				t.Errorf("commit %d to a silent node: %v, want %v", i, err, want)
 			}
 		}
-		if took := time.Since(began); took > 5*time.Second+50*time.Millisecond {
-			t.Errorf("a silent node held commits up for %v", took)
+
+		if took := time.Since(start); took > 5*time.Second+50*time.Millisecond {
+			t.Errorf("a silent node delayed commits for %v", took)
 		}
 	})
 }
@@ -163,12 +188,12 @@ func TestRoundTripEstimateIgnoresOutlier(t *testing.T) {
 		c := open(t, cfg)
 		ns := register(t, c)
 		n.frozen.close()
-		began := time.Now()
+		start := time.Now()
 		if _, err := c.Lookup(t.Context(), ns, chain(1, 1), 0); !errors.Is(err, paging.ErrUnavailable) {
-			t.Errorf("call of a silent node: %v", err)
+			t.Errorf("call to a silent node: %v", err)
 		}
-		if took := time.Since(began); took > 50*time.Millisecond {
-			t.Errorf("a silent node held a call up for %v", took)
+		if took := time.Since(start); took > 50*time.Millisecond {
+			t.Errorf("a silent node delayed a call for %v", took)
 		}
 	})
 }
@@ -181,13 +206,17 @@ func TestOtherTransfersDoNotMaskHungNode(t *testing.T) {
 		reservations := make([]*client.Reservation, 3)
 		for i := range reservations {
 			var err error
-			if reservations[i], err = c.Reserve(t.Context(), client.ReserveRequest{Namespace: ns, Hashes: chain(i, 1)}); err != nil {
+			if reservations[i], err = c.Reserve(
+				t.Context(),
+				client.ReserveRequest{Namespace: ns, Hashes: chain(i, 1)},
+			); err != nil {
 				t.Fatal(err)
 			}
 		}
+
 		commit := func(a *client.Reservation, durable bool) <-chan error {
 			done := make(chan error, 1)
-			go func() { // owner: the test; ends with the commit
+			go func() {
 				ctx, cancel := context.WithTimeout(t.Context(), 20*time.Second)
 				defer cancel()
 				_, err := a.Commit(ctx, client.CommitOptions{Durable: durable})
@@ -195,6 +224,7 @@ func TestOtherTransfersDoNotMaskHungNode(t *testing.T) {
 			}()
 			return done
 		}
+
 		n.frozen.close()
 		durable := commit(reservations[0], true)
 		time.Sleep(7 * time.Second)
@@ -204,7 +234,7 @@ func TestOtherTransfersDoNotMaskHungNode(t *testing.T) {
 		}
 
 		n.frozen.close()
-		began := time.Now()
+		start := time.Now()
 		durable = commit(reservations[1], true)
 		if err := <-commit(reservations[2], false); !errors.Is(err, paging.ErrExpired) {
 			t.Errorf("commit to a silent node: %v", err)
@@ -212,8 +242,9 @@ func TestOtherTransfersDoNotMaskHungNode(t *testing.T) {
 		if err := <-durable; !errors.Is(err, paging.ErrUnavailable) {
 			t.Errorf("durable commit to a silent node: %v", err)
 		}
-		if took := time.Since(began); took > 5*time.Second+50*time.Millisecond {
-			t.Errorf("a silent node held commits up for %v", took)
+
+		if took := time.Since(start); took > 5*time.Second+50*time.Millisecond {
+			t.Errorf("a silent node delayed commits for %v", took)
 		}
 	})
 }
@@ -226,13 +257,14 @@ func TestStalledStreamFailsAtIdleTimeout(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		n.frozen.close()
-		began := time.Now()
+		start := time.Now()
 		if _, err := a.Commit(t.Context(), client.CommitOptions{}); !errors.Is(err, paging.ErrExpired) {
 			t.Errorf("commit to a silent node: %v", err)
 		}
-		if took := time.Since(began); took != 5*time.Second {
-			t.Errorf("a silent node held a commit up for %v", took)
+		if took := time.Since(start); took != 5*time.Second {
+			t.Errorf("a silent node delayed a commit for %v", took)
 		}
 	})
 }
@@ -241,24 +273,27 @@ func TestStalledStreamFailsAtIdleTimeout(t *testing.T) {
 func TestSlowTransferDoesNotTripBreaker(t *testing.T) {
 	withNetwork(t, network{rate: 50_000}, func(t *testing.T, _ *testNode, cfg client.Config) {
 		c := open(t, cfg)
-		ns, names := register(t, c), chain(1, 10)
-		write(t, c, ns, names)
+		ns := register(t, c)
+		hashes := chain(1, 10)
+		write(t, c, ns, hashes)
 		done := make(chan error)
-		go func() { // owner: the test; ends with the fetch
-			lease, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: names})
+		go func() {
+			lease, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes})
 			if err == nil {
-				err = errors.Join(readAll(lease, names, 2), lease.Release(t.Context()))
+				err = errors.Join(readAll(lease, hashes, 2), lease.Release(t.Context()))
 			}
 			done <- err
 		}()
+
 		time.Sleep(time.Second) // the transfer takes four seconds
-		began := time.Now()
-		if _, err := c.Lookup(t.Context(), ns, names, 0); err != nil {
+		start := time.Now()
+		if _, err := c.Lookup(t.Context(), ns, hashes, 0); err != nil {
 			t.Errorf("lookup during a transfer: %v", err)
 		}
-		if took := time.Since(began); took < 50*time.Millisecond {
+		if took := time.Since(start); took < 50*time.Millisecond {
 			t.Errorf("the lookup took %v: it did not wait behind pages", took)
 		}
+
 		if err := <-done; err != nil {
 			t.Error(err)
 		}

@@ -4,18 +4,11 @@ import (
 	"context"
 	"fmt"
 	"os"
-	"sync"
 
+	"github.com/kvtier/kvtier/client/internal/shmmap"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/paging/shm"
-	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
-
-// maxPoolExtents limits the extents of a device pool. An extent's index is its ID modulo this value.
-const maxPoolExtents = 1024
-
-// hostDevice is the device kind that is emulated in host memory and can be mapped directly.
-const hostDevice = "host"
 
 // Pool describes the node's device pool, which holds the pages of leases fetched with TierHBM.
 //
@@ -23,33 +16,9 @@ const hostDevice = "host"
 // staging area. Offset returns a slot's position in it. Offsets are multiples of UnitBytes, so a
 // block table can store them in units.
 type Pool struct {
-	PoolInfo
+	shmmap.PoolInfo
 
-	extents *Set
-}
-
-// PoolInfo describes the device and the geometry of a pool.
-type PoolInfo struct {
-	Device             string // "host" or "cuda"
-	Name               string // human-readable device name
-	UUID               []byte // nil if the device has none
-	ExtentBytes        int64
-	MaxExtents         int
-	UnitBytes          int64
-	DeviceStagingBytes int64
-	// Memory is the whole range on a host device. Only leased pages may be read. It is nil on a
-	// GPU, whose extents the engine imports by descriptor.
-	Memory []byte
-
-	stagingExtent paging.ExtentID // 0 without device staging
-}
-
-// Offset returns the byte offset of a slot within the pool's address range.
-func (p *PoolInfo) Offset(s paging.Slot) int64 {
-	if p.stagingExtent != 0 && s.Extent == p.stagingExtent {
-		return int64(p.MaxExtents)*p.ExtentBytes + int64(s.Offset)
-	}
-	return int64(s.Extent%maxPoolExtents)*p.ExtentBytes + int64(s.Offset)
+	extents *shmmap.Set
 }
 
 // Descriptor returns a new file descriptor for an extent, to import into a device. The caller must
@@ -63,11 +32,12 @@ func (p *Pool) Descriptor(ctx context.Context, id paging.ExtentID) (*os.File, er
 	if m.File == nil {
 		return nil, fmt.Errorf("extent %d has no descriptor to export: %w", id, paging.ErrInvalid)
 	}
+
 	// Without a reference, the descriptor could be closed and its number reused.
-	if !p.extents.Ref([]*Mapping{m}) {
+	if !p.extents.Ref([]*shmmap.Mapping{m}) {
 		return nil, fmt.Errorf("extent %d: the attachment ended: %w", id, paging.ErrUnavailable)
 	}
-	defer p.extents.Unref([]*Mapping{m})
+	defer p.extents.Unref([]*shmmap.Mapping{m})
 	return shm.Duplicate(m.File)
 }
 
@@ -75,145 +45,12 @@ func (p *Pool) Descriptor(ctx context.Context, id paging.ExtentID) (*os.File, er
 // lease ends with ErrUnavailable. It returns ErrInvalid if the node has no HBM tier or
 // Config.DevicePool is not set.
 func (c *Client) Pool() (*Pool, error) {
-	l, err := c.localPlane("pool")
+	plane, err := c.localPlane("pool")
 	if err != nil {
 		return nil, err
 	}
-	if l.extents.Pool == nil {
+	if plane.extents.Pool == nil {
 		return nil, fmt.Errorf("the node has no HBM tier, or Config.DevicePool is not set: %w", paging.ErrInvalid)
 	}
-	return &Pool{PoolInfo: l.extents.Pool.PoolInfo, extents: l.extents}, nil
-}
-
-// PoolRange is the address range into which a device pool is mapped.
-type PoolRange struct {
-	PoolInfo
-
-	mu     sync.Mutex
-	memory *shm.Range // nil on a GPU
-	mapped int        // number of mapped extents
-	closed bool       // free the range once mapped reaches 0
-}
-
-// NewPool reserves address space for the node's device pool. It returns nil if there is none.
-func NewPool(w *kvtierv1.Welcome) (*PoolRange, error) {
-	for _, a := range w.GetArenas() {
-		if a.GetTier() != kvtierv1.Tier_TIER_HBM {
-			continue
-		}
-		p := &PoolRange{PoolInfo: PoolInfo{Device: a.GetDevice(), Name: a.GetDeviceName(), UUID: a.GetDeviceUuid(),
-			ExtentBytes: int64(a.GetExtentBytes()), MaxExtents: int(a.GetPlaces()), UnitBytes: paging.UnitBytes}}
-		if p.ExtentBytes <= 0 || p.ExtentBytes%paging.UnitBytes != 0 || p.MaxExtents < 1 || p.MaxExtents > maxPoolExtents || p.ExtentBytes > maxPoolBytes/int64(p.MaxExtents) {
-			return nil, fmt.Errorf("unsupported device pool: %d extents of %d bytes: %w", p.MaxExtents, p.ExtentBytes, paging.ErrIncompatible)
-		}
-		p.stagingExtent, p.DeviceStagingBytes = paging.ExtentID(w.GetWorkingExtent()), int64(w.GetWorkingBytes())
-		if p.DeviceStagingBytes < 0 || p.DeviceStagingBytes > maxPoolBytes || p.DeviceStagingBytes%paging.UnitBytes != 0 {
-			return nil, fmt.Errorf("unsupported device staging size %d: %w", p.DeviceStagingBytes, paging.ErrIncompatible)
-		}
-		if p.Device == hostDevice {
-			var err error
-			if p.memory, err = shm.Reserve(int64(p.MaxExtents)*p.ExtentBytes + p.DeviceStagingBytes); err != nil {
-				return nil, err
-			}
-			p.Memory = p.memory.Bytes()
-		}
-		return p, nil
-	}
-	return nil, nil
-}
-
-// maxPoolBytes bounds the address space of a pool.
-const maxPoolBytes = 1 << 44
-
-// addStaging maps the device staging area after the last extent. On a GPU it only keeps the
-// descriptor.
-func (p *PoolRange) addStaging(m *Mapping, e *shm.Extent) (err error) {
-	if e.ID != p.stagingExtent || e.Bytes != p.DeviceStagingBytes {
-		return fmt.Errorf("device staging has %d bytes in extent %d, want %d in extent %d: %w", e.Bytes, e.ID, p.DeviceStagingBytes, p.stagingExtent, paging.ErrInvalid)
-	}
-	if p.memory == nil {
-		m.File = e.File()
-		return nil
-	}
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	if p.closed {
-		return paging.ErrClosed
-	}
-	if m.mem, err = p.memory.MapReadWrite(int64(p.MaxExtents)*p.ExtentBytes, e.FD, e.Bytes); err != nil {
-		return err
-	}
-	e.Discard()
-	p.mapped++
-	return nil
-}
-
-// add maps an extent at its index. On a GPU it only keeps the descriptor.
-func (p *PoolRange) add(m *Mapping, e *shm.Extent) (err error) {
-	index := int64(e.ID % maxPoolExtents)
-	if index >= int64(p.MaxExtents) || e.Bytes != p.ExtentBytes {
-		return fmt.Errorf("extent %d of %d bytes does not fit a pool of %d extents of %d bytes: %w", e.ID, e.Bytes, p.MaxExtents, p.ExtentBytes, paging.ErrInvalid)
-	}
-	if p.memory == nil {
-		m.File = e.File()
-		return nil
-	}
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	if p.closed {
-		return paging.ErrClosed
-	}
-	if m.mem, err = p.memory.MapReadOnly(index*p.ExtentBytes, e.FD, e.Bytes); err != nil {
-		return err
-	}
-	e.Discard()
-	p.mapped++
-	return nil
-}
-
-// extentUnmapped records that an extent was unmapped.
-func (p *PoolRange) extentUnmapped() {
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	p.mapped--
-	p.closeLocked()
-}
-
-// close frees the range once nothing is mapped in it.
-func (p *PoolRange) close() {
-	if p == nil {
-		return
-	}
-	p.mu.Lock()
-	defer p.mu.Unlock()
-	p.closed = true
-	p.closeLocked()
-}
-
-func (p *PoolRange) closeLocked() {
-	if p.closed && p.mapped == 0 && p.memory != nil {
-		_ = p.memory.Close() // cannot fail for a valid mapping
-		p.memory = nil
-	}
-}
-
-// Slot returns the location of a page, for use by a device. It returns false if there is no such
-// page, the lease is streamed, or the lease has ended.
-//
-// The client cannot observe device reads. After the first Slot call, the pages therefore stay
-// pinned until the lease is released, even if it is revoked or its attachment ends.
-func (l *Lease) Slot(row, part int) (paging.Slot, bool) {
-	if row < 0 || row >= l.Rows || part < 0 || part >= paging.MaxParts || !l.Parts.Has(part) || !l.addView() {
-		return paging.Slot{}, false
-	}
-	defer l.dropView()
-	if l.pages != nil {
-		return paging.Slot{}, false
-	}
-	index := row*l.cols + (l.Parts & paging.AllParts(part)).Len()
-	s, err := paging.DecodeSlot(l.slots[index*paging.SlotBytes:])
-	if err != nil || s.Bytes == 0 || !l.addDeviceView() {
-		return paging.Slot{}, false
-	}
-	return s, true
+	return &Pool{PoolInfo: plane.extents.Pool.PoolInfo, extents: plane.extents}, nil
 }

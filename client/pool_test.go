@@ -33,9 +33,12 @@ func openPool(t *testing.T) (*servertest.Node, *client.Client) {
 	return n, open(t, cfg)
 }
 
-func fetchToHBM(t *testing.T, c *client.Client, ns paging.NamespaceID, names []paging.BlockHash) *client.Lease {
+func fetchToHBM(t *testing.T, c *client.Client, ns paging.NamespaceID, hashes []paging.BlockHash) *client.Lease {
 	t.Helper()
-	lease, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: names, Wanted: client.TierHBM, Timeout: 20 * time.Second})
+	lease, err := c.Fetch(
+		t.Context(),
+		client.FetchRequest{Namespace: ns, Hashes: hashes, Wanted: client.TierHBM, Timeout: 20 * time.Second},
+	)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -43,20 +46,24 @@ func fetchToHBM(t *testing.T, c *client.Client, ns paging.NamespaceID, names []p
 }
 
 func TestPagesOnTheDevice(t *testing.T) {
+	t.Parallel()
+
 	n, c := openPool(t)
 	ns := register(t, c)
-	names := chain(1, 20)
-	write(t, c, ns, names)
+	hashes := chain(1, 20)
+	write(t, c, ns, hashes)
 	for _, from := range []client.Tier{client.TierRAM, client.TierHBM} {
-		lease := fetchToHBM(t, c, ns, names)
+		lease := fetchToHBM(t, c, ns, hashes)
 		if lease.Usable != 20 || lease.Tiers[0] != from || lease.Tiers[19] != from {
 			t.Errorf("%d blocks from %v, want 20 from %v", lease.Usable, lease.Tiers, from)
 		}
+
 		pool, err := c.Pool()
 		if err != nil {
 			t.Fatal(err)
 		}
-		for row, name := range names {
+
+		for row, name := range hashes {
 			slot, ok := lease.Slot(row, 1)
 			if !ok {
 				t.Fatalf("no slot of row %d", row)
@@ -66,17 +73,32 @@ func TestPagesOnTheDevice(t *testing.T) {
 				t.Errorf("row %d at %d of the pool: %v", row, at, err)
 			}
 		}
-		if err := errors.Join(readAll(lease, names, 2), lease.Release(t.Context())); err != nil {
+
+		if err := errors.Join(readAll(lease, hashes, 2), lease.Release(t.Context())); err != nil {
 			t.Error(err)
 		}
 	}
+
 	if m := n.Metrics(); m.Hierarchy.DeviceHitBlocks != 20 || m.Hierarchy.PromotedPages != 40 || m.HBM.Pages != 40 {
-		t.Errorf("device hits %d, filled %d, pages %d", m.Hierarchy.DeviceHitBlocks, m.Hierarchy.PromotedPages, m.HBM.Pages)
+		t.Errorf(
+			"device hits %d, filled %d, pages %d",
+			m.Hierarchy.DeviceHitBlocks,
+			m.Hierarchy.PromotedPages,
+			m.HBM.Pages,
+		)
 	}
+
 	plain := open(t, daemonConfigs(n)[false])
-	if _, err := plain.Fetch(t.Context(), client.FetchRequest{Namespace: register(t, plain), Hashes: names, Wanted: client.TierHBM}); !errors.Is(err, paging.ErrInvalid) {
+	if _, err := plain.Fetch(
+		t.Context(),
+		client.FetchRequest{Namespace: register(t, plain), Hashes: hashes, Wanted: client.TierHBM},
+	); !errors.Is(
+		err,
+		paging.ErrInvalid,
+	) {
 		t.Errorf("HBM fetch without DevicePool: %v", err)
 	}
+
 	if _, err := plain.Pool(); !errors.Is(err, paging.ErrInvalid) {
 		t.Errorf("a client without the pool: %v", err)
 	}
@@ -99,21 +121,24 @@ func fillKV(r *rand.Rand, page []byte) {
 }
 
 // writeKV writes blocks of keys and values, and returns their pages one after another.
-func writeKV(t *testing.T, c *client.Client, names []paging.BlockHash) (pages []byte) {
+func writeKV(t *testing.T, c *client.Client, hashes []paging.BlockHash) (pages []byte) {
 	t.Helper()
 	ns, err := c.RegisterNamespace(t.Context(), kvNamespace())
 	if err != nil {
 		t.Fatal(err)
 	}
-	a, err := c.Reserve(t.Context(), client.ReserveRequest{Namespace: ns, Hashes: names})
+
+	a, err := c.Reserve(t.Context(), client.ReserveRequest{Namespace: ns, Hashes: hashes})
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	r := rand.New(rand.NewPCG(1, 2))
 	for row := range a.Rows() {
 		fillKV(r, a.Page(row, 0))
 		pages = append(pages, a.Page(row, 0)...)
 	}
+
 	if _, err := a.Commit(t.Context(), client.CommitOptions{}); err != nil {
 		t.Fatal(err)
 	}
@@ -123,45 +148,76 @@ func writeKV(t *testing.T, c *client.Client, names []paging.BlockHash) (pages []
 // attend runs attention in place over fetched pages and one freshly written device staging page,
 // using a single block table. at maps a slot to its device address, and own is 64 KiB of registered
 // memory.
-func attend(t *testing.T, c *client.Client, names []paging.BlockHash, pages []byte, s gpu.Stream, own gpu.Mem, at func(paging.Slot, gpu.Access) gpu.Addr) {
+func attend(
+	t *testing.T,
+	c *client.Client,
+	hashes []paging.BlockHash,
+	pages []byte,
+	s gpu.Stream,
+	own gpu.Mem,
+	at func(paging.Slot, gpu.Access) gpu.Addr,
+) {
 	t.Helper()
 	ns, err := c.RegisterNamespace(t.Context(), kvNamespace())
 	if err != nil {
 		t.Fatal(err)
 	}
-	lease := fetchToHBM(t, c, ns, names)
-	open, err := c.Reserve(t.Context(), client.ReserveRequest{Namespace: ns, Hashes: chain(99, 1), Tier: client.TierHBM})
-	if err != nil || lease.Usable != len(names) {
+
+	lease := fetchToHBM(t, c, ns, hashes)
+	open, err := c.Reserve(
+		t.Context(),
+		client.ReserveRequest{Namespace: ns, Hashes: chain(99, 1), Tier: client.TierHBM},
+	)
+	if err != nil || lease.Usable != len(hashes) {
 		t.Fatalf("%d blocks, %v", lease.Usable, err)
 	}
+
 	pool, err := c.Pool()
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	working, _ := open.Slot(0, 0)
 	if at := pool.Offset(working); at < int64(pool.MaxExtents)*pool.ExtentBytes {
 		t.Errorf("device staging page at %d overlaps the extents", at)
 	}
+
 	base := at(working, gpu.ReadWrite) - gpu.Addr(pool.Offset(working))
-	a := gpu.Attention{Layout: kvLayout, QHeads: 8, QType: gpu.FP32, MaxPages: len(names) + 1, SeqLens: []int32{int32(kvLayout.Tokens*(len(names)+1) - 5)},
-		Q: own.Addr() + 32<<10, Out: own.Addr() + 48<<10, Pool: base, Pages: int((int64(pool.MaxExtents)*pool.ExtentBytes + pool.DeviceStagingBytes) / pool.UnitBytes)}
-	a.PageBytes, a.PageStride = kvLayout.PageStride, pool.UnitBytes
+	a := gpu.Attention{
+		Layout:   kvLayout,
+		QHeads:   8,
+		QType:    gpu.FP32,
+		MaxPages: len(hashes) + 1,
+		SeqLens:  []int32{int32(kvLayout.Tokens*(len(hashes)+1) - 5)},
+		Q:        own.Addr() + 32<<10,
+		Out:      own.Addr() + 48<<10,
+		Pool:     base,
+		Pages:    int((int64(pool.MaxExtents)*pool.ExtentBytes + pool.DeviceStagingBytes) / pool.UnitBytes),
+	}
+
+	a.PageBytes = kvLayout.PageStride
+	a.PageStride = pool.UnitBytes
 	want := a
-	want.Layout, want.Pages = kvLayout, len(names)+1
+	want.Layout = kvLayout
+	want.Pages = len(hashes) + 1
 	for row := range want.Pages {
 		slot := working
-		if row < len(names) {
+		if row < len(hashes) {
 			slot, _ = lease.Slot(row, 0)
 			at(slot, gpu.ReadOnly)
 		}
 		a.Table, want.Table = append(a.Table, int32(pool.Offset(slot)/pool.UnitBytes)), append(want.Table, int32(row))
 	}
+
 	r := rand.New(rand.NewPCG(3, 4))
-	page, q, out := own.Bytes()[:kvLayout.PageStride], own.Bytes()[32<<10:][:a.QBytes()], own.Bytes()[48<<10:][:a.OutBytes()]
+	page := own.Bytes()[:kvLayout.PageStride]
+	q := own.Bytes()[32<<10:][:a.QBytes()]
+	out := own.Bytes()[48<<10:][:a.OutBytes()]
 	fillKV(r, page)
 	for i := 0; i < len(q); i += 4 {
 		gpu.FP32.Store(q[i:], float32(r.NormFloat64()))
 	}
+
 	write := []gpu.Copy{{Dst: base + gpu.Addr(pool.Offset(working)), Src: own.Addr(), Bytes: int64(len(page))}}
 	if err := errors.Join(s.Copy(write), s.Launch(&a), gpu.Sync(t.Context(), s)); err != nil {
 		t.Fatal(err)
@@ -176,42 +232,60 @@ func attend(t *testing.T, c *client.Client, names []paging.BlockHash, pages []by
 
 // Two engines run paged attention in place over the same pages plus one private page each.
 func TestAttentionInPlace(t *testing.T) {
+	t.Parallel()
+
 	n, writer := openPool(t)
-	names := chain(3, 6)
-	pages := writeKV(t, writer, names)
+	hashes := chain(3, 6)
+	pages := writeKV(t, writer, hashes)
 	d, err := host.Open(host.Config{MemoryBytes: 1 << 20})
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	s, err := d.NewStream()
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	memory, err := shm.CreateStaging("kvtier-test-engine", 64<<10)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	own, err := d.Register(memory.Bytes())
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	for range 2 {
 		cfg := daemonConfigs(n)[false]
-		cfg.DevicePool, cfg.DeviceStagingBytes = true, 1<<20
+		cfg.DevicePool = true
+		cfg.DeviceStagingBytes = 1 << 20
 		c := open(t, cfg)
 		pool, err := c.Pool()
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		mapped, err := d.Register(pool.Memory)
 		if err != nil {
 			t.Fatal(err)
 		}
-		attend(t, c, names, pages, s, own, func(s paging.Slot, _ gpu.Access) gpu.Addr { return mapped.Addr() + gpu.Addr(pool.Offset(s)) })
+
+		attend(
+			t,
+			c,
+			hashes,
+			pages,
+			s,
+			own,
+			func(s paging.Slot, _ gpu.Access) gpu.Addr { return mapped.Addr() + gpu.Addr(pool.Offset(s)) },
+		)
 		if err := mapped.Free(); err != nil {
 			t.Error(err)
 		}
 	}
+
 	if err := errors.Join(own.Free(), s.Close(), d.Close(), memory.Close()); err != nil {
 		t.Error(err)
 	}
@@ -219,26 +293,35 @@ func TestAttentionInPlace(t *testing.T) {
 
 // Pool views stay readable after the daemon exits, and the client maps the next daemon's pool.
 func TestPoolOutlivesItsDaemon(t *testing.T) {
+	t.Parallel()
+
 	n, c := openPool(t)
 	ns := register(t, c)
-	names := chain(1, 4)
-	write(t, c, ns, names)
-	lease := fetchToHBM(t, c, ns, names)
+	hashes := chain(1, 4)
+	write(t, c, ns, hashes)
+	lease := fetchToHBM(t, c, ns, hashes)
 	view, ok := lease.Page(0, 0)
 	if !ok {
 		t.Fatal("no view")
 	}
+
 	if err := n.Stop(); err != nil {
 		t.Fatal(err)
 	}
-	if err := checkPage(names[0], 0, view.Bytes()); err != nil {
+	if err := checkPage(hashes[0], 0, view.Bytes()); err != nil {
 		t.Errorf("after the daemon stopped: %v", err)
 	}
+
 	again := servertest.Start(t, n.Config, servertest.Drivers())
 	testutil.Eventually(t, "attached again", func() bool { return c.Ready(t.Context()) == nil })
-	write(t, c, ns, names)
-	next := fetchToHBM(t, c, ns, names)
-	if err := errors.Join(readAll(next, names, 2), checkPage(names[0], 0, view.Bytes()), view.Close(), next.Release(t.Context())); err != nil {
+	write(t, c, ns, hashes)
+	next := fetchToHBM(t, c, ns, hashes)
+	if err := errors.Join(
+		readAll(next, hashes, 2),
+		checkPage(hashes[0], 0, view.Bytes()),
+		view.Close(),
+		next.Release(t.Context()),
+	); err != nil {
 		t.Error(err)
 	}
 	lease.ReleaseAsync()
@@ -247,15 +330,18 @@ func TestPoolOutlivesItsDaemon(t *testing.T) {
 
 // Slot may race with a release or the end of the attachment.
 func TestSlotWhileTheLeaseEnds(t *testing.T) {
+	t.Parallel()
+
 	_, c := openPool(t)
 	ns := register(t, c)
-	names := chain(1, 4)
-	write(t, c, ns, names)
+	hashes := chain(1, 4)
+	write(t, c, ns, hashes)
 	for range 20 {
-		lease := fetchToHBM(t, c, ns, names)
+		lease := fetchToHBM(t, c, ns, hashes)
 		if _, ok := lease.Slot(3, 1); !ok {
 			t.Fatal("no slot")
 		}
+
 		var work sync.WaitGroup
 		work.Go(func() { lease.ReleaseAsync() })
 		for ok := true; ok; {
@@ -270,50 +356,80 @@ func TestSlotWhileTheLeaseEnds(t *testing.T) {
 
 // Pages that are written on the device are committed there.
 func TestWriteOnTheDevice(t *testing.T) {
+	t.Parallel()
+
 	n := startDaemon(t, func(cfg *config.Config) { cfg.HBMBytes = 32 << 20 })
 	cfg := daemonConfigs(n)[false]
-	cfg.DevicePool, cfg.DeviceStagingBytes = true, 1<<20
+	cfg.DevicePool = true
+	cfg.DeviceStagingBytes = 1 << 20
 	c := open(t, cfg)
 	ns := register(t, c)
-	names := chain(1, 8)
-	a, err := c.Reserve(t.Context(), client.ReserveRequest{Namespace: ns, Hashes: names, Tier: client.TierHBM})
+	hashes := chain(1, 8)
+	a, err := c.Reserve(t.Context(), client.ReserveRequest{Namespace: ns, Hashes: hashes, Tier: client.TierHBM})
 	if err != nil || a.Rows() != 8 {
 		t.Fatalf("%v", err)
 	}
+
 	pool, err := c.Pool()
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	for row := range a.Rows() {
 		for part := range 2 {
 			page := a.Page(row, part)
-			fillPage(names[row], part, page)
+			fillPage(hashes[row], part, page)
 			slot, ok := a.Slot(row, part)
 			if at := pool.Offset(slot); !ok || &pool.Memory[at] != &page[0] {
 				t.Fatalf("device staging page at %d is outside the pool's range", at)
 			}
 		}
 	}
+
 	outcomes, err := a.Commit(t.Context(), client.CommitOptions{})
 	if err != nil || outcomes[0] != client.OutcomeCommitted || outcomes[7] != client.OutcomeCommitted {
 		t.Fatalf("%v, %v", outcomes, err)
 	}
-	lease := fetchToHBM(t, c, ns, names)
+
+	lease := fetchToHBM(t, c, ns, hashes)
 	if lease.Tiers[0] != client.TierHBM || lease.Usable != 8 {
 		t.Errorf("%d blocks from %v after a commit on the device", lease.Usable, lease.Tiers)
 	}
-	down := fetch(t, c, ns, names)
-	if err := errors.Join(readAll(lease, names, 2), lease.Release(t.Context()), readAll(down, names, 2), down.Release(t.Context())); err != nil {
+
+	down := fetch(t, c, ns, hashes)
+	if err := errors.Join(
+		readAll(lease, hashes, 2),
+		lease.Release(t.Context()),
+		readAll(down, hashes, 2),
+		down.Release(t.Context()),
+	); err != nil {
 		t.Error(err)
 	}
+
 	if m := n.Metrics(); m.Hierarchy.PromotedPages != 0 || m.Hierarchy.GatherErrors != 0 {
 		t.Errorf("filled %d pages, %d rows failed", m.Hierarchy.PromotedPages, m.Hierarchy.GatherErrors)
 	}
-	if out, err := c.Demote(t.Context(), ns, names, client.TierHBM); err != nil || out[0] != client.ItemAccepted || n.Metrics().Hierarchy.DeviceBlocks != 0 {
+	if out, err := c.Demote(
+		t.Context(),
+		ns,
+		hashes,
+		client.TierHBM,
+	); err != nil || out[0] != client.ItemAccepted ||
+		n.Metrics().Hierarchy.DeviceBlocks != 0 {
 		t.Errorf("demote from the device: %v, %v, %d blocks stay", out, err, n.Metrics().Hierarchy.DeviceBlocks)
 	}
-	if _, err := open(t, daemonConfigs(n)[false]).Reserve(t.Context(), client.ReserveRequest{Namespace: ns, Hashes: chain(2, 1), Tier: client.TierHBM}); !errors.Is(err, paging.ErrInvalid) {
-		t.Errorf("without working pages: %v", err)
+
+	if _, err := open(
+		t,
+		daemonConfigs(n)[false],
+	).Reserve(
+		t.Context(),
+		client.ReserveRequest{Namespace: ns, Hashes: chain(2, 1), Tier: client.TierHBM},
+	); !errors.Is(
+		err,
+		paging.ErrInvalid,
+	) {
+		t.Errorf("without device staging: %v", err)
 	}
 }
 
@@ -321,13 +437,15 @@ func TestWriteOnTheDevice(t *testing.T) {
 // stores in below. It also returns a client config with the device pool enabled.
 func startWithDevice(t *testing.T, below *attach.HBM, device attach.HBM) (*servertest.Node, client.Config) {
 	t.Helper()
-	conf, drivers := servertest.Config(t), servertest.Drivers()
+	conf := servertest.Config(t)
+	drivers := servertest.Drivers()
 	conf.HBMBytes = 32 << 20
 	openHBM := drivers.HBM
 	drivers.HBM = func(ctx context.Context, cfg config.Config, log *slog.Logger, added func(string)) (_ attach.HBM, err error) {
 		*below, err = openHBM(ctx, cfg, log, added)
 		return device, err
 	}
+
 	n := servertest.Start(t, conf, drivers)
 	face := daemonConfigs(n)[false]
 	face.DevicePool = true
@@ -341,11 +459,13 @@ func engineMemory(t *testing.T, bytes int64) (*shm.Memory, *os.File) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	t.Cleanup(func() { _ = mem.Close() })
 	fd, err := syscall.Dup(mem.FD())
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	file := os.NewFile(uintptr(fd), "engine")
 	t.Cleanup(func() { _ = file.Close() })
 	return mem, file
@@ -365,20 +485,30 @@ func (r *recordingHBM) Gather(pages []tier.Page, from [][]tier.Span, refs []tier
 // The region keeps K and V in separate planes, and the engine chooses the source and destination
 // blocks.
 func TestRegion(t *testing.T) {
+	t.Parallel()
+
 	device := new(recordingHBM)
 	n, face := startWithDevice(t, &device.HBM, device)
 	c := open(t, face)
 	ns := register(t, c)
 	const blocks, page0, page1 = 16, 16 << 10, 4096
 	mem, file := engineMemory(t, blocks*(page0+page1))
-	request := client.RegionRequest{Namespace: ns, File: file, Bytes: mem.Size(), Blocks: blocks, Parts: []client.RegionPart{
-		{Part: 0, BlockStride: page0 / 2, Pieces: 2, PieceStride: blocks * page0 / 2},
-		{Part: 1, Offset: blocks * page0, BlockStride: page1},
-	}}
+	request := client.RegionRequest{
+		Namespace: ns,
+		File:      file,
+		Bytes:     mem.Size(),
+		Blocks:    blocks,
+		Parts: []client.RegionPart{
+			{Part: 0, BlockStride: page0 / 2, Pieces: 2, PieceStride: blocks * page0 / 2},
+			{Part: 1, Offset: blocks * page0, BlockStride: page1},
+		},
+	}
+
 	region, err := c.RegisterRegion(t.Context(), request)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	at := func(block, part int) [][]byte { // the pieces of a page
 		if part == 1 {
 			return [][]byte{mem.Bytes()[blocks*page0+block*page1:][:page1]}
@@ -386,9 +516,10 @@ func TestRegion(t *testing.T) {
 		k := mem.Bytes()[block*page0/2:][:page0/2]
 		return [][]byte{k, mem.Bytes()[blocks*page0/2+block*page0/2:][:page0/2]}
 	}
-	names := chain(1, 6)
+
+	hashes := chain(1, 6)
 	where := []int{3, 0, 15, 7, 8, 1}
-	for i, name := range names {
+	for i, name := range hashes {
 		for part, size := range []int{page0, page1} {
 			page := make([]byte, size)
 			fillPage(name, part, page)
@@ -397,53 +528,85 @@ func TestRegion(t *testing.T) {
 			}
 		}
 	}
-	a, err := c.Reserve(t.Context(), client.ReserveRequest{Namespace: ns, Hashes: names, Region: region, Blocks: where})
+
+	a, err := c.Reserve(
+		t.Context(),
+		client.ReserveRequest{Namespace: ns, Hashes: hashes, Region: region, Blocks: where},
+	)
 	if err != nil {
 		t.Fatal(err)
 	}
 	if err := region.Drop(t.Context()); !errors.Is(err, paging.ErrUnavailable) {
 		t.Errorf("drop with an open reservation: %v", err)
 	}
+
 	if out, err := a.Commit(t.Context(), client.CommitOptions{}); err != nil || out[5] != client.OutcomeCommitted {
 		t.Fatalf("%v, %v", out, err)
 	}
+
 	clear(mem.Bytes())
-	lease := fetch(t, c, ns, names)
-	if err := errors.Join(readAll(lease, names, 2), lease.Release(t.Context())); err != nil {
+	lease := fetch(t, c, ns, hashes)
+	if err := errors.Join(readAll(lease, hashes, 2), lease.Release(t.Context())); err != nil {
 		t.Error(err)
 	}
+
 	back := []int{4, 5, 6, 9, 10, 11, 12}
-	got, err := c.FetchInto(t.Context(), client.FetchIntoRequest{Namespace: ns, Hashes: chain(1, 7), Region: region, Blocks: back, Timeout: 20 * time.Second})
+	got, err := c.FetchInto(
+		t.Context(),
+		client.FetchIntoRequest{
+			Namespace: ns,
+			Hashes:    chain(1, 7),
+			Region:    region,
+			Blocks:    back,
+			Timeout:   20 * time.Second,
+		},
+	)
 	if err != nil || got.Usable != 6 || len(got.Misses) != 1 {
 		t.Fatalf("%+v, %v", got, err)
 	}
-	for i, name := range names {
+
+	for i, name := range hashes {
 		for part := range 2 {
 			if err := checkPage(name, part, slices.Concat(at(back[i], part)...)); err != nil {
 				t.Error(err)
 			}
 		}
 	}
+
 	// The commit left the leading blocks in HBM. A page corrupted there is served from RAM instead.
 	if got.Tiers[0] != client.TierHBM {
 		t.Errorf("served from %v", got.Tiers)
 	}
+
 	clear(mem.Bytes())
 	device.Bytes(device.gathered[2*2], page0)[100] ^= 1 // part 0 of the third block
-	if got, err = c.FetchInto(t.Context(), client.FetchIntoRequest{Namespace: ns, Hashes: names, Region: region, Blocks: back[:6], Timeout: 20 * time.Second}); err != nil ||
-		got.Usable != 6 || got.Tiers[1] != client.TierHBM || got.Tiers[2] != client.TierRAM || len(got.Misses) != 0 {
+	if got, err = c.FetchInto(
+		t.Context(),
+		client.FetchIntoRequest{
+			Namespace: ns,
+			Hashes:    hashes,
+			Region:    region,
+			Blocks:    back[:6],
+			Timeout:   20 * time.Second,
+		},
+	); err != nil ||
+		got.Usable != 6 || got.Tiers[1] != client.TierHBM || got.Tiers[2] != client.TierRAM ||
+		len(got.Misses) != 0 {
 		t.Fatalf("%+v, %v", got, err)
 	}
-	for i, name := range names {
+
+	for i, name := range hashes {
 		for part := range 2 {
 			if err := checkPage(name, part, slices.Concat(at(back[i], part)...)); err != nil {
 				t.Errorf("after damage: %v", err)
 			}
 		}
 	}
+
 	if m := n.Metrics().Hierarchy; m.CorruptPages != 1 || m.DroppedCopies != 1 {
 		t.Errorf("%d damaged pages were found, %d copies dropped", m.CorruptPages, m.DroppedCopies)
 	}
+
 	// Invalid geometries are rejected at registration.
 	for name, spoil := range map[string]func(r *client.RegionRequest){
 		"beyond the end": func(r *client.RegionRequest) { r.Blocks = 17 },
@@ -462,16 +625,37 @@ func TestRegion(t *testing.T) {
 			t.Errorf("%s: %v", name, err)
 		}
 	}
-	if _, err := c.FetchInto(t.Context(), client.FetchIntoRequest{Namespace: ns, Hashes: names[:1], Region: region, Blocks: []int{16}}); !errors.Is(err, paging.ErrInvalid) {
+
+	if _, err := c.FetchInto(
+		t.Context(),
+		client.FetchIntoRequest{Namespace: ns, Hashes: hashes[:1], Region: region, Blocks: []int{16}},
+	); !errors.Is(
+		err,
+		paging.ErrInvalid,
+	) {
 		t.Errorf("a block out of range: %v", err)
 	}
-	if _, err := c.FetchInto(t.Context(), client.FetchIntoRequest{Namespace: ns, Hashes: names[:3], Region: region, Blocks: []int{5, 2, 5}}); !errors.Is(err, paging.ErrInvalid) {
+
+	if _, err := c.FetchInto(
+		t.Context(),
+		client.FetchIntoRequest{Namespace: ns, Hashes: hashes[:3], Region: region, Blocks: []int{5, 2, 5}},
+	); !errors.Is(
+		err,
+		paging.ErrInvalid,
+	) {
 		t.Errorf("two pages for one block: %v", err)
 	}
+
 	if err := errors.Join(region.Drop(t.Context()), region.Drop(t.Context())); err != nil {
 		t.Error(err)
 	}
-	if _, err := c.FetchInto(t.Context(), client.FetchIntoRequest{Namespace: ns, Hashes: names[:1], Region: region, Blocks: []int{1}}); !errors.Is(err, paging.ErrNotFound) {
+	if _, err := c.FetchInto(
+		t.Context(),
+		client.FetchIntoRequest{Namespace: ns, Hashes: hashes[:1], Region: region, Blocks: []int{1}},
+	); !errors.Is(
+		err,
+		paging.ErrNotFound,
+	) {
 		t.Errorf("a region that was dropped: %v", err)
 	}
 	_ = n
@@ -479,26 +663,32 @@ func TestRegion(t *testing.T) {
 
 // Closing a client frees its device leases, reservations and staging memory.
 func TestCloseFreesDeviceMemory(t *testing.T) {
+	t.Parallel()
+
 	n := startDaemon(t, func(cfg *config.Config) { cfg.HBMBytes = 32 << 20 })
 	testutil.Eventually(t, "the pool has grown", func() bool { return !n.Metrics().HBM.Growing })
 	before := n.Metrics().HBM.HeldBytes
 	cfg := daemonConfigs(n)[false]
-	cfg.DevicePool, cfg.DeviceStagingBytes = true, 1<<20
+	cfg.DevicePool = true
+	cfg.DeviceStagingBytes = 1 << 20
 	c, err := client.Open(t.Context(), cfg)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	ns := register(t, c)
-	names := chain(1, 4)
-	write(t, c, ns, names)
-	lease := fetchToHBM(t, c, ns, names)
+	hashes := chain(1, 4)
+	write(t, c, ns, hashes)
+	lease := fetchToHBM(t, c, ns, hashes)
 	a, err := c.Reserve(t.Context(), client.ReserveRequest{Namespace: ns, Hashes: chain(2, 4), Tier: client.TierHBM})
 	if err != nil || a.Rows() != 4 || lease.Usable != 4 {
 		t.Fatalf("%v", err)
 	}
+
 	if held := n.Metrics().HBM.HeldBytes; held != before+1<<20 {
-		t.Errorf("held %d with working pages, before %d", held, before)
+		t.Errorf("held %d with device staging, before %d", held, before)
 	}
+
 	_ = c.Close() // with a lease and a reservation open, as in a crash
 	testutil.Eventually(t, "all device memory to be freed", func() bool {
 		m := n.Metrics()

@@ -7,11 +7,13 @@ import (
 	"sync"
 	"time"
 
+	"github.com/kvtier/kvtier/client/internal/conn"
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
-// maxEarlyEvents limits the progress events buffered for tickets whose Prefetch call has not returned.
+// maxEarlyEvents limits the progress events buffered for tickets whose Prefetch call has not
+// returned.
 const maxEarlyEvents = 1024
 
 // PrefetchRequest selects pages to load in the background.
@@ -55,37 +57,44 @@ func (c *Client) Prefetch(ctx context.Context, r PrefetchRequest) (*Ticket, erro
 	if r.Priority < 0 || r.Priority > 100 {
 		return nil, fmt.Errorf("prefetch: priority %d, want 0 to 100: %w", r.Priority, paging.ErrInvalid)
 	}
-	l, err := c.localPlane("prefetch")
+
+	plane, err := c.localPlane("prefetch")
 	if err != nil {
 		return nil, err
 	}
+
 	req := &kvtierv1.PrefetchRequest{
-		Attachment: l.id, BlockHashes: packed, Parts: uint64(r.Parts),
-		Tier: kvtierv1.Tier(r.Tier), Priority: uint32(r.Priority), Timeout: EncodeDuration(r.Timeout),
+		Attachment: plane.id, BlockHashes: packed, Parts: uint64(r.Parts),
+		Tier: kvtierv1.Tier(r.Tier), Priority: uint32(r.Priority), Timeout: conn.EncodeDuration(r.Timeout),
 		SessionRange: (&SessionRange{r.Session, r.From, r.To}).encode(),
 	}
+
 	if r.Session == "" {
 		req.NamespaceId = r.Namespace[:]
 	}
-	l.tickets.beginCall()
+
+	plane.tickets.beginCall()
 	var resp *kvtierv1.PrefetchResponse
-	err = l.Unary(ctx, "prefetch", c.cfg.CallTimeout, func(ctx context.Context) (err error) {
-		resp, err = l.Pages.Prefetch(ctx, req)
+	err = plane.Unary(ctx, "prefetch", c.cfg.CallTimeout, func(ctx context.Context) (err error) {
+		resp, err = plane.Pages.Prefetch(ctx, req)
 		return err
 	})
+
 	t := &Ticket{
 		ID: resp.GetTicket(), Admitted: int(resp.GetAdmittedBlocks()), Refused: int(resp.GetRefusedBlocks()),
-		plane: l, blocks: maxBlocks, done: make(chan struct{}),
+		plane: plane, blocks: maxBlocks, done: make(chan struct{}),
 		ready: make(chan int, maxBlocks), seen: make([]uint64, (maxBlocks+63)/64),
 	}
+
 	// endCall must balance beginCall even if the RPC failed.
-	early := l.tickets.endCall(t)
+	early := plane.tickets.endCall(t)
 	if err != nil {
 		return nil, err
 	}
 	if t.ID == 0 {
 		t.finish(ReasonNone)
 	}
+
 	for _, p := range early {
 		t.update(p)
 	}
@@ -98,12 +107,18 @@ func (r *PrefetchRequest) encodeBlocks() (packed []byte, maxBlocks int, err erro
 		packed, err = packHashes(r.Hashes)
 		return packed, len(r.Hashes), err
 	}
+
 	blockRange := SessionRange{r.Session, r.From, r.To}
 	if err := blockRange.validate(); err != nil {
 		return nil, 0, err
 	}
 	if len(r.Hashes) > 0 {
-		return nil, 0, fmt.Errorf("got both %d block hashes and session %q; set only one: %w", len(r.Hashes), r.Session, paging.ErrInvalid)
+		return nil, 0, fmt.Errorf(
+			"got both %d block hashes and session %q; set only one: %w",
+			len(r.Hashes),
+			r.Session,
+			paging.ErrInvalid,
+		)
 	}
 	return nil, blockRange.maxBlocks(), nil
 }
@@ -123,58 +138,61 @@ func newTicketTable() *ticketTable {
 }
 
 // beginCall starts buffering events for unknown tickets, until the matching endCall.
-func (l *ticketTable) beginCall() {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	l.calls++
+func (tt *ticketTable) beginCall() {
+	tt.mu.Lock()
+	defer tt.mu.Unlock()
+	tt.calls++
 }
 
-func (l *ticketTable) remove(id uint64) {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	delete(l.tickets, id)
+func (tt *ticketTable) remove(id uint64) {
+	tt.mu.Lock()
+	defer tt.mu.Unlock()
+	delete(tt.tickets, id)
 }
 
 // close ends all current and future tickets.
-func (l *ticketTable) close() {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	l.closed = true
-	for _, t := range l.tickets {
+func (tt *ticketTable) close() {
+	tt.mu.Lock()
+	defer tt.mu.Unlock()
+	tt.closed = true
+	for _, t := range tt.tickets {
 		t.finish(ReasonAttachmentEnded)
 	}
-	clear(l.tickets)
+	clear(tt.tickets)
 }
 
 // endCall registers the ticket of a finished Prefetch call and returns its buffered events.
-func (l *ticketTable) endCall(t *Ticket) []*kvtierv1.PrefetchProgress {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	l.calls--
-	early := l.early[t.ID]
-	delete(l.early, t.ID)
-	if l.calls == 0 {
-		clear(l.early)
+func (tt *ticketTable) endCall(t *Ticket) []*kvtierv1.PrefetchProgress {
+	tt.mu.Lock()
+	defer tt.mu.Unlock()
+
+	tt.calls--
+	early := tt.early[t.ID]
+	delete(tt.early, t.ID)
+	if tt.calls == 0 {
+		clear(tt.early)
 	}
 	if t.ID == 0 {
 		return nil
 	}
-	if l.closed {
+
+	if tt.closed {
 		t.finish(ReasonAttachmentEnded)
 		return nil
 	}
-	l.tickets[t.ID] = t
+	tt.tickets[t.ID] = t
 	return early
 }
 
-// handleProgress delivers an event to its ticket, or buffers it if a pending call may return that ticket.
-func (l *ticketTable) handleProgress(p *kvtierv1.PrefetchProgress) {
-	l.mu.Lock()
-	t := l.tickets[p.GetTicket()]
-	if t == nil && l.calls > 0 && len(l.early) < maxEarlyEvents && len(l.early[p.GetTicket()]) < maxEarlyEvents {
-		l.early[p.GetTicket()] = append(l.early[p.GetTicket()], p)
+// handleProgress delivers an event to its ticket, or buffers it if a pending call may return that
+// ticket.
+func (tt *ticketTable) handleProgress(p *kvtierv1.PrefetchProgress) {
+	tt.mu.Lock()
+	t := tt.tickets[p.GetTicket()]
+	if t == nil && tt.calls > 0 && len(tt.early) < maxEarlyEvents && len(tt.early[p.GetTicket()]) < maxEarlyEvents {
+		tt.early[p.GetTicket()] = append(tt.early[p.GetTicket()], p)
 	}
-	l.mu.Unlock()
+	tt.mu.Unlock()
 	if t != nil {
 		t.update(p)
 	}
@@ -191,6 +209,7 @@ func (t *Ticket) update(p *kvtierv1.PrefetchProgress) {
 		t.ready <- block // cannot block, because each block is sent once
 	}
 	t.mu.Unlock()
+
 	if p.GetDone() {
 		t.plane.tickets.remove(t.ID)
 		t.finish(Reason(p.GetReason()))
@@ -204,7 +223,8 @@ func (t *Ticket) finish(reason Reason) {
 	if t.ended {
 		return
 	}
-	t.ended, t.reason = true, reason
+	t.ended = true
+	t.reason = reason
 	close(t.ready)
 	close(t.done)
 }
@@ -222,7 +242,7 @@ func (t *Ticket) Wait(ctx context.Context) (Reason, error) {
 		defer t.mu.Unlock()
 		return t.reason, nil
 	case <-ctx.Done():
-		return ReasonNone, fmt.Errorf("wait for prefetch: %w", ContextError(ctx))
+		return ReasonNone, fmt.Errorf("wait for prefetch: %w", conn.ContextError(ctx))
 	}
 }
 
@@ -233,6 +253,7 @@ func (t *Ticket) Cancel(ctx context.Context) error {
 		return nil
 	default:
 	}
+
 	req := &kvtierv1.CancelRequest{Attachment: t.plane.id, Ticket: t.ID}
 	err := t.plane.Unary(ctx, "cancel", t.plane.client.cfg.CallTimeout, func(ctx context.Context) error {
 		_, err := t.plane.Pages.Cancel(ctx, req)
@@ -241,6 +262,7 @@ func (t *Ticket) Cancel(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
+
 	t.plane.tickets.remove(t.ID)
 	t.finish(ReasonCancelled)
 	return nil

@@ -10,34 +10,38 @@ import (
 	"github.com/kvtier/kvtier/server/config"
 )
 
-func openSession(t *testing.T, c *client.Client, ns paging.NamespaceID, names []paging.BlockHash) {
+func openSession(t *testing.T, c *client.Client, ns paging.NamespaceID, hashes []paging.BlockHash) {
 	t.Helper()
 	s, err := c.OpenSession(t.Context(), client.SessionOptions{Name: "s", Namespace: ns})
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer s.Close()
-	if err := errors.Join(s.Append(0, names), s.Wait(t.Context())); err != nil {
+	if err := errors.Join(s.Append(0, hashes), s.Wait(t.Context())); err != nil {
 		t.Fatal(err)
 	}
 }
 
 // A remote client also selects session blocks by range, without sending hashes.
 func TestStreamedRangeSendsNoHashes(t *testing.T) {
+	t.Parallel()
+
 	n := newTestNode(t)
 	sessions := withSessions(n)
 	n.start(t)
-	near, far := open(t, clientConfigs(n)[false]), open(t, clientConfigs(n)[true])
-	ns := register(t, near)
-	register(t, far)
-	names := chain(1, 30)
-	write(t, near, ns, names)
-	openSession(t, near, ns, names)
-	lease, err := far.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Session: "s", From: 10, To: 25})
+	local := open(t, clientConfigs(n)[false])
+	remote := open(t, clientConfigs(n)[true])
+	ns := register(t, local)
+	register(t, remote)
+	hashes := chain(1, 30)
+	write(t, local, ns, hashes)
+	openSession(t, local, ns, hashes)
+	lease, err := remote.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Session: "s", From: 10, To: 25})
 	if err != nil || lease.Usable != 15 {
 		t.Fatalf("%+v, %v", lease, err)
 	}
-	if err := errors.Join(readAll(lease, names[10:25], 2), lease.Release(t.Context())); err != nil {
+
+	if err := errors.Join(readAll(lease, hashes[10:25], 2), lease.Release(t.Context())); err != nil {
 		t.Error(err)
 	}
 	if sessions.ranges != 1 {
@@ -47,19 +51,26 @@ func TestStreamedRangeSendsNoHashes(t *testing.T) {
 
 // Covers open-ended ranges, ranges beyond the memory budget and ranges past the session's end.
 func TestStreamedRanges(t *testing.T) {
+	t.Parallel()
+
 	n := startDaemon(t, func(cfg *config.Config) {
-		cfg.Listen, cfg.Bootstrap, cfg.PeerListen, cfg.GossipListen, cfg.Dir = "127.0.0.1:0", true, "127.0.0.1:0", "127.0.0.1:0", t.TempDir()
+		cfg.Listen = "127.0.0.1:0"
+		cfg.Bootstrap = true
+		cfg.PeerListen = "127.0.0.1:0"
+		cfg.GossipListen = "127.0.0.1:0"
+		cfg.Dir = t.TempDir()
 	})
-	near := open(t, daemonConfigs(n)[false])
+
+	local := open(t, daemonConfigs(n)[false])
 	small := daemonConfigs(n)[true]
 	const blockBytes = 16<<10 + 4096
 	small.PrivateBytes = 8 * blockBytes
-	far := open(t, small)
-	ns := register(t, near)
-	register(t, far)
-	names := chain(1, 40)
-	write(t, near, ns, names[:35])
-	openSession(t, near, ns, names)
+	remote := open(t, small)
+	ns := register(t, local)
+	register(t, remote)
+	hashes := chain(1, 40)
+	write(t, local, ns, hashes[:35])
+	openSession(t, local, ns, hashes)
 	for _, x := range []struct {
 		from, to     uint64
 		usable       int
@@ -70,10 +81,14 @@ func TestStreamedRanges(t *testing.T) {
 		{0, 0, 8, 32, 8},   // over budget
 		{10, 40, 8, 22, 8}, // over budget
 	} {
-		lease, err := far.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Session: "s", From: x.from, To: x.to})
+		lease, err := remote.Fetch(
+			t.Context(),
+			client.FetchRequest{Namespace: ns, Session: "s", From: x.from, To: x.to},
+		)
 		if err != nil {
 			t.Fatalf("blocks %d to %d: %v", x.from, x.to, err)
 		}
+
 		short := client.MissRange{}
 		for _, s := range lease.Misses {
 			short.Count += s.Count
@@ -81,13 +96,15 @@ func TestStreamedRanges(t *testing.T) {
 				short.Block = s.Block
 			}
 		}
+
 		if lease.Usable != x.usable || short.Count != x.short || short.Block != x.from0 {
 			t.Errorf("blocks %d to %d: %d usable, %v", x.from, x.to, lease.Usable, lease.Misses)
 		}
-		if err := errors.Join(readAll(lease, names[x.from:], 2), lease.Release(t.Context())); err != nil {
+		if err := errors.Join(readAll(lease, hashes[x.from:], 2), lease.Release(t.Context())); err != nil {
 			t.Error(err)
 		}
 	}
+
 	for _, x := range []struct {
 		r    client.FetchRequest
 		want error
@@ -97,45 +114,65 @@ func TestStreamedRanges(t *testing.T) {
 		{client.FetchRequest{Namespace: ns, Session: "nobody"}, paging.ErrNotFound},
 		{client.FetchRequest{Namespace: ns, Session: "nobody", To: 3}, paging.ErrNotFound},
 	} {
-		if _, err := far.Fetch(t.Context(), x.r); !errors.Is(err, x.want) {
+		if _, err := remote.Fetch(t.Context(), x.r); !errors.Is(err, x.want) {
 			t.Errorf("blocks %d to %d of %s: %v, want %v", x.r.From, x.r.To, x.r.Session, err, x.want)
 		}
 	}
-	if m := far.Metrics(); m.PrivateBytes != 0 {
+
+	if m := remote.Metrics(); m.PrivateBytes != 0 {
 		t.Errorf("%d bytes are held", m.PrivateBytes)
 	}
 }
 
 // FetchInto accepts a session range.
 func TestFetchIntoByRange(t *testing.T) {
+	t.Parallel()
+
 	n := startDaemon(t, func(cfg *config.Config) {
-		cfg.HBMBytes, cfg.Bootstrap, cfg.PeerListen, cfg.GossipListen, cfg.Dir = 32<<20, true, "127.0.0.1:0", "127.0.0.1:0", t.TempDir()
+		cfg.HBMBytes = 32 << 20
+		cfg.Bootstrap = true
+		cfg.PeerListen = "127.0.0.1:0"
+		cfg.GossipListen = "127.0.0.1:0"
+		cfg.Dir = t.TempDir()
 	})
+
 	face := daemonConfigs(n)[false]
 	face.DevicePool = true
 	c := open(t, face)
 	ns := register(t, c)
-	names := chain(1, 12)
-	write(t, c, ns, names[:10])
-	openSession(t, c, ns, names)
+	hashes := chain(1, 12)
+	write(t, c, ns, hashes[:10])
+	openSession(t, c, ns, hashes)
 
 	const blocks, page0, page1 = 16, 16 << 10, 4096
 	mem, file := engineMemory(t, blocks*(page0+page1))
-	region, err := c.RegisterRegion(t.Context(), client.RegionRequest{Namespace: ns, File: file, Bytes: mem.Size(), Blocks: blocks, Parts: []client.RegionPart{
-		{Part: 0, BlockStride: page0}, {Part: 1, Offset: blocks * page0, BlockStride: page1},
-	}})
+	region, err := c.RegisterRegion(t.Context(), client.RegionRequest{
+		Namespace: ns,
+		File:      file,
+		Bytes:     mem.Size(),
+		Blocks:    blocks,
+		Parts: []client.RegionPart{
+			{Part: 0, BlockStride: page0}, {Part: 1, Offset: blocks * page0, BlockStride: page1},
+		},
+	})
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	page := func(block, part int) []byte {
 		if part == 1 {
 			return mem.Bytes()[blocks*page0+block*page1:][:page1]
 		}
 		return mem.Bytes()[block*page0:][:page0]
 	}
+
 	into := func(from uint64, where ...int) (*client.FetchIntoResult, error) {
-		return c.FetchInto(t.Context(), client.FetchIntoRequest{Session: "s", From: from, Region: region, Blocks: where, Timeout: 20 * time.Second})
+		return c.FetchInto(
+			t.Context(),
+			client.FetchIntoRequest{Session: "s", From: from, Region: region, Blocks: where, Timeout: 20 * time.Second},
+		)
 	}
+
 	for _, x := range []struct {
 		from   uint64
 		where  []int
@@ -146,18 +183,21 @@ func TestFetchIntoByRange(t *testing.T) {
 		if err != nil || got.Usable != x.usable {
 			t.Fatalf("from %d into %v: %+v, %v", x.from, x.where, got, err)
 		}
+
 		for i, block := range x.where {
 			for part := range 2 {
-				if err := checkPage(names[x.from+uint64(i)], part, page(block, part)); (err == nil) != (i < x.usable) {
+				if err := checkPage(hashes[x.from+uint64(i)], part, page(block, part)); (err == nil) != (i < x.usable) {
 					t.Errorf("block %d of the session in block %d: %v", x.from+uint64(i), block, err)
 				}
 			}
 		}
 	}
+
 	if _, err := into(11, 0, 1); !errors.Is(err, paging.ErrInvalid) {
 		t.Errorf("past its end: %v", err)
 	}
-	r := client.FetchIntoRequest{Session: "s", Hashes: names[:1], Namespace: ns, Region: region, Blocks: []int{1}}
+
+	r := client.FetchIntoRequest{Session: "s", Hashes: hashes[:1], Namespace: ns, Region: region, Blocks: []int{1}}
 	if _, err := c.FetchInto(t.Context(), r); !errors.Is(err, paging.ErrInvalid) {
 		t.Errorf("both a range and hashes: %v", err)
 	}

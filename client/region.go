@@ -7,6 +7,7 @@ import (
 	"os"
 	"time"
 
+	"github.com/kvtier/kvtier/client/internal/conn"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/paging/shm"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
@@ -47,35 +48,55 @@ type Region struct {
 // RegisterRegion gives the node access to engine memory. It requires Config.DevicePool unless
 // r.Host is set. It returns ErrInvalid if a page would fall outside the memory.
 func (c *Client) RegisterRegion(ctx context.Context, r RegionRequest) (*Region, error) {
-	l, err := c.localPlane("register region")
+	plane, err := c.localPlane("register region")
 	if err != nil {
 		return nil, err
 	}
-	req := &kvtierv1.RegisterRegionRequest{Attachment: l.id, Handle: l.lastHandle.Add(1), NamespaceId: r.Namespace[:], Blocks: uint32(r.Blocks)}
-	for _, p := range r.Parts {
-		req.Parts = append(req.Parts, &kvtierv1.RegionPart{Part: uint32(p.Part), Offset: uint64(p.Offset), BlockStride: uint64(p.BlockStride),
-			Pieces: uint32(p.Pieces), PieceStride: uint64(p.PieceStride)})
+
+	req := &kvtierv1.RegisterRegionRequest{
+		Attachment:  plane.id,
+		Handle:      plane.lastHandle.Add(1),
+		NamespaceId: r.Namespace[:],
+		Blocks:      uint32(r.Blocks),
 	}
+
+	for _, p := range r.Parts {
+		req.Parts = append(req.Parts, &kvtierv1.RegionPart{
+			Part:        uint32(p.Part),
+			Offset:      uint64(p.Offset),
+			BlockStride: uint64(p.BlockStride),
+			Pieces:      uint32(p.Pieces),
+			PieceStride: uint64(p.PieceStride),
+		})
+	}
+
 	// The descriptor travels on the fd socket, and the RPC refers to it by handle.
-	memory := shm.Extent{ID: paging.ExtentID(req.GetHandle()), Kind: shm.KindRegion, Bytes: r.Bytes, FD: int(r.File.Fd())}
+	memory := shm.Extent{
+		ID:    paging.ExtentID(req.GetHandle()),
+		Kind:  shm.KindRegion,
+		Bytes: r.Bytes,
+		FD:    int(r.File.Fd()),
+	}
+
 	if r.Host {
 		memory.Kind = shm.KindFile
 		if err := shm.Allocate(ctx, r.File, r.Bytes); err != nil {
 			return nil, fmt.Errorf("register region: %w", err)
 		}
 	}
-	if err := l.fdConn.SendRegion(ctx, memory); err != nil {
+	if err := plane.fdConn.SendRegion(ctx, memory); err != nil {
 		return nil, fmt.Errorf("register region: %w", err)
 	}
+
 	var resp *kvtierv1.RegisterRegionResponse
-	err = l.Unary(ctx, "register region", c.cfg.CallTimeout, func(ctx context.Context) (err error) {
-		resp, err = l.Pages.RegisterRegion(ctx, req)
+	err = plane.Unary(ctx, "register region", c.cfg.CallTimeout, func(ctx context.Context) (err error) {
+		resp, err = plane.Pages.RegisterRegion(ctx, req)
 		return err
 	})
 	if err != nil {
 		return nil, err
 	}
-	return &Region{ID: resp.GetRegionId(), plane: l}, nil
+	return &Region{ID: resp.GetRegionId(), plane: plane}, nil
 }
 
 // Drop unregisters the region and waits until the node has stopped using it. Its reservations must
@@ -122,13 +143,27 @@ func (c *Client) FetchInto(ctx context.Context, r FetchIntoRequest) (*FetchIntoR
 		wantHashes = 0
 	}
 	if r.Region == nil || len(r.Blocks) == 0 || len(r.Hashes) != wantHashes {
-		return nil, fmt.Errorf("fetch into: need a region and one source per block; got %d blocks, %d hashes and session %q: %w", len(r.Blocks), len(r.Hashes), r.Session, paging.ErrInvalid)
+		return nil, fmt.Errorf(
+			"fetch into: need a region and one source per block; got %d blocks, %d hashes and session %q: %w",
+			len(r.Blocks),
+			len(r.Hashes),
+			r.Session,
+			paging.ErrInvalid,
+		)
 	}
-	l := r.Region.plane
-	req := &kvtierv1.FetchIntoRequest{Attachment: l.id, Parts: uint64(r.Parts), RegionId: r.Region.ID, RegionBlocks: packIndexes(r.Blocks), Timeout: EncodeDuration(r.Timeout)}
+
+	plane := r.Region.plane
+	req := &kvtierv1.FetchIntoRequest{
+		Attachment:   plane.id,
+		Parts:        uint64(r.Parts),
+		RegionId:     r.Region.ID,
+		RegionBlocks: packIndexes(r.Blocks),
+		Timeout:      conn.EncodeDuration(r.Timeout),
+	}
+
 	var err error
-	if req.Wait, err = r.Wait.encode(l); err == nil {
-		req.Signal, err = r.Signal.encode(l)
+	if req.Wait, err = r.Wait.encode(plane); err == nil {
+		req.Signal, err = r.Signal.encode(plane)
 	}
 	if err != nil {
 		return nil, fmt.Errorf("fetch into: %w", err)
@@ -138,18 +173,31 @@ func (c *Client) FetchInto(ctx context.Context, r FetchIntoRequest) (*FetchIntoR
 	} else if req.BlockHashes, err = packHashes(r.Hashes); err != nil {
 		return nil, fmt.Errorf("fetch into: %w", err)
 	} else {
-		req.NamespaceId, req.FirstBlock = r.Namespace[:], uint32(r.First)
+		req.NamespaceId = r.Namespace[:]
+		req.FirstBlock = uint32(r.First)
 	}
+
 	var resp *kvtierv1.FetchIntoResponse
-	err = l.Unary(ctx, "fetch into", r.Timeout+r.Wait.waitTimeout()+c.cfg.CallTimeout, func(ctx context.Context) (err error) {
-		resp, err = l.Pages.FetchInto(ctx, req)
-		return err
-	})
+	err = plane.Unary(
+		ctx,
+		"fetch into",
+		r.Timeout+r.Wait.waitTimeout()+c.cfg.CallTimeout,
+		func(ctx context.Context) (err error) {
+			resp, err = plane.Pages.FetchInto(ctx, req)
+			return err
+		},
+	)
 	c.ensureSignal(r.Signal, err)
 	if err != nil {
 		return nil, err
 	}
-	return &FetchIntoResult{Usable: int(resp.GetUsableBlocks()), UsableTokens: int64(resp.GetUsableTokens()), Tiers: decodeEnums[Tier](resp.GetTiers()), Misses: decodeMisses(resp.GetMisses())}, nil
+
+	return &FetchIntoResult{
+		Usable:       int(resp.GetUsableBlocks()),
+		UsableTokens: int64(resp.GetUsableTokens()),
+		Tiers:        decodeEnums[Tier](resp.GetTiers()),
+		Misses:       decodeMisses(resp.GetMisses()),
+	}, nil
 }
 
 // packIndexes encodes indexes as little-endian uint32 values.

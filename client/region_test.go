@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/client"
+	"github.com/kvtier/kvtier/client/admin"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/paging/testutil"
 	"github.com/kvtier/kvtier/server/attach"
@@ -16,6 +17,8 @@ import (
 // If the only copy of a multi-block page is corrupt, the prefix ends before the first block that it
 // covers.
 func TestFetchIntoStopsBeforeCorruptMultiBlockPage(t *testing.T) {
+	t.Parallel()
+
 	device := new(recordingHBM)
 	_, face := startWithDevice(t, &device.HBM, device)
 	c := open(t, face)
@@ -26,60 +29,90 @@ func TestFetchIntoStopsBeforeCorruptMultiBlockPage(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	mem, file := engineMemory(t, blocks*(page0+page1))
-	region, err := c.RegisterRegion(t.Context(), client.RegionRequest{Namespace: ns, File: file, Bytes: mem.Size(), Blocks: blocks,
-		Parts: []client.RegionPart{{Part: 0, BlockStride: page0}, {Part: 1, Offset: blocks * page0, BlockStride: page1}}})
+	region, err := c.RegisterRegion(t.Context(), client.RegionRequest{
+		Namespace: ns,
+		File:      file,
+		Bytes:     mem.Size(),
+		Blocks:    blocks,
+		Parts: []client.RegionPart{
+			{Part: 0, BlockStride: page0},
+			{Part: 1, Offset: blocks * page0, BlockStride: page1},
+		},
+	})
 	if err != nil {
 		t.Fatal(err)
 	}
-	names, where := chain(1, blocks), []int{0, 1, 2, 3, 4, 5, 6, 7}
-	for i, name := range names {
+
+	hashes := chain(1, blocks)
+	where := []int{0, 1, 2, 3, 4, 5, 6, 7}
+	for i, name := range hashes {
 		fillPage(name, 0, mem.Bytes()[i*page0:][:page0])
 		fillPage(name, 1, mem.Bytes()[blocks*page0+i*page1:][:page1])
 	}
-	a, err := c.Reserve(t.Context(), client.ReserveRequest{Namespace: ns, Hashes: names, Region: region, Blocks: where})
+
+	a, err := c.Reserve(
+		t.Context(),
+		client.ReserveRequest{Namespace: ns, Hashes: hashes, Region: region, Blocks: where},
+	)
 	if err != nil {
 		t.Fatal(err)
 	}
 	if out, err := a.Commit(t.Context(), client.CommitOptions{}); err != nil || !out[blocks-1].Stored() {
 		t.Fatalf("%v, %v", out, err)
 	}
+
 	last := device.Bytes(device.gathered[len(device.gathered)-1], page1)
-	if err := checkPage(names[blocks-1], 1, last); err != nil {
+	if err := checkPage(hashes[blocks-1], 1, last); err != nil {
 		t.Fatal(err)
 	}
 
-	lease := fetchToHBM(t, c, ns, names) // so that the device keeps them while RAM does not
-	admin, err := client.OpenAdmin(face)
+	lease := fetchToHBM(t, c, ns, hashes) // so that the device keeps them while RAM does not
+	adminClient, err := admin.Open(face)
 	if err != nil {
 		t.Fatal(err)
 	}
-	defer admin.Close()
+	defer adminClient.Close()
+
 	plain, number := register(t, c), 100
 	testutil.Eventually(t, "the blocks are on the device only", func() bool {
 		write(t, c, plain, chain(number, 200))
 		number++
-		return !slices.ContainsFunc(names, func(name paging.BlockHash) bool {
-			b, _, err := admin.Block(t.Context(), name.String(), false)
+		return !slices.ContainsFunc(hashes, func(name paging.BlockHash) bool {
+			b, _, err := adminClient.Block(t.Context(), name.String(), false)
 			if err != nil {
 				t.Fatal(err)
 			}
 			return !slices.Equal(b.Tiers, []client.Tier{client.TierHBM})
 		})
 	})
+
 	if err := lease.Release(t.Context()); err != nil {
 		t.Fatal(err)
 	}
+
 	last[100] ^= 1
 	clear(mem.Bytes())
-	got, err := c.FetchInto(t.Context(), client.FetchIntoRequest{Namespace: ns, Hashes: names, Region: region, Blocks: where, Timeout: 20 * time.Second})
+	got, err := c.FetchInto(
+		t.Context(),
+		client.FetchIntoRequest{
+			Namespace: ns,
+			Hashes:    hashes,
+			Region:    region,
+			Blocks:    where,
+			Timeout:   20 * time.Second,
+		},
+	)
 	if err != nil || got.Usable != covers {
 		t.Fatalf("%+v, %v; want %d blocks", got, err, covers)
 	}
-	errs := []error{checkPage(names[covers-1], 1, mem.Bytes()[blocks*page0+(covers-1)*page1:][:page1])}
-	for i, name := range names[:covers] {
+
+	errs := []error{checkPage(hashes[covers-1], 1, mem.Bytes()[blocks*page0+(covers-1)*page1:][:page1])}
+	for i, name := range hashes[:covers] {
 		errs = append(errs, checkPage(name, 0, mem.Bytes()[i*page0:][:page0]))
 	}
+
 	if err := errors.Join(errs...); err != nil {
 		t.Error(err)
 	}
@@ -101,21 +134,34 @@ func (d *corruptingHBM) Scatter(pages []tier.Page, refs []tier.Ref, host [][]byt
 
 // The prefix ends before a block that is corrupt in RAM, and that block is not served again.
 func TestFetchIntoStopsBeforeCorruptPage(t *testing.T) {
+	t.Parallel()
+
 	device := &corruptingHBM{page: 3}
 	_, face := startWithDevice(t, &device.HBM, device)
 	c := open(t, face)
-	ns, names := register(t, c), chain(1, 6)
-	write(t, c, ns, names)
-	mem, file := engineMemory(t, int64(len(names))*part0)
-	region, err := c.RegisterRegion(t.Context(), client.RegionRequest{Namespace: ns, File: file, Bytes: mem.Size(), Blocks: len(names), Parts: []client.RegionPart{{BlockStride: part0}}})
+	ns := register(t, c)
+	hashes := chain(1, 6)
+	write(t, c, ns, hashes)
+	mem, file := engineMemory(t, int64(len(hashes))*part0)
+	region, err := c.RegisterRegion(
+		t.Context(),
+		client.RegionRequest{
+			Namespace: ns,
+			File:      file,
+			Bytes:     mem.Size(),
+			Blocks:    len(hashes),
+			Parts:     []client.RegionPart{{BlockStride: part0}},
+		},
+	)
 	if err != nil {
 		t.Fatal(err)
 	}
-	into := client.FetchIntoRequest{Namespace: ns, Hashes: names, Region: region, Blocks: []int{0, 1, 2, 3, 4, 5}}
-	for _, why := range []client.Reason{client.ReasonCorrupt, client.ReasonNotFound} {
+
+	into := client.FetchIntoRequest{Namespace: ns, Hashes: hashes, Region: region, Blocks: []int{0, 1, 2, 3, 4, 5}}
+	for _, reason := range []client.Reason{client.ReasonCorrupt, client.ReasonNotFound} {
 		got, err := c.FetchInto(t.Context(), into)
-		if err != nil || got.Usable != 3 || got.Misses[0].Reason != why || got.Misses[0].Block != 3 {
-			t.Errorf("%+v, %v; want 3 blocks, then %v", got, err, why)
+		if err != nil || got.Usable != 3 || got.Misses[0].Reason != reason || got.Misses[0].Block != 3 {
+			t.Errorf("%+v, %v; want 3 blocks, then %v", got, err, reason)
 		}
 	}
 }

@@ -8,6 +8,7 @@ import (
 	"sync"
 	"time"
 
+	"github.com/kvtier/kvtier/client/internal/conn"
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
@@ -22,8 +23,8 @@ const (
 	migrationTimeout = 10 * time.Minute
 	maxQueuedEvents  = 16 // unread events; older ones are dropped
 
-	// catchUpTimeout is how long a restarted node may take to learn about existing sessions. Until then,
-	// ErrNotFound is retried.
+	// catchUpTimeout is how long a restarted node may take to learn about existing sessions. Until
+	// then, ErrNotFound is retried.
 	catchUpTimeout = 5 * time.Second
 )
 
@@ -86,14 +87,23 @@ type Session struct {
 // is empty, ErrIncompatible if the node is not a cluster member, and ErrInvalid if this client
 // already has it open. ErrUnavailable, ErrUnknownNamespace and ErrOverQuota are also possible.
 func (c *Client) OpenSession(ctx context.Context, o SessionOptions) (*Session, error) {
-	s := &Session{c: c, opts: o, wakeup: make(chan struct{}, 1), changed: make(chan struct{}), events: make(chan SessionEvent, maxQueuedEvents)}
+	s := &Session{
+		c:       c,
+		opts:    o,
+		wakeup:  make(chan struct{}, 1),
+		changed: make(chan struct{}),
+		events:  make(chan SessionEvent, maxQueuedEvents),
+	}
+
 	s.opts.Hashes = nil
 	s.ctx, s.cancel = context.WithCancel(c.ctx)
+
 	// Register first, because events can arrive before the response.
 	if err := c.sessions.add(s, c.cfg.Address != ""); err != nil {
 		s.cancel()
 		return nil, err
 	}
+
 	l, err := c.currentLink()
 	if err == nil {
 		err = s.open(ctx, l, o.Hashes)
@@ -102,6 +112,7 @@ func (c *Client) OpenSession(ctx context.Context, o SessionOptions) (*Session, e
 		s.Close()
 		return nil, fmt.Errorf("session %q: %w", o.Name, err)
 	}
+
 	if c.link.Load() != l { // the client reconnected in the meantime
 		s.onReconnect()
 	}
@@ -115,6 +126,7 @@ func (s *Session) open(ctx context.Context, l *link, hashes []paging.BlockHash) 
 	s.mu.Lock()
 	first := s.opened == nil
 	s.mu.Unlock()
+
 	budget := s.c.cfg.CallTimeout
 	if first {
 		retention, err := encodeRetention(s.opts.Retention)
@@ -124,9 +136,11 @@ func (s *Session) open(ctx context.Context, l *link, hashes []paging.BlockHash) 
 		req.Retention = retention
 		req.BlockHashes = paging.PackHashes(hashes)
 		if s.opts.Bring {
-			req.Elsewhere, budget = kvtierv1.Elsewhere_ELSEWHERE_BRING, migrationTimeout
+			req.Elsewhere = kvtierv1.Elsewhere_ELSEWHERE_BRING
+			budget = migrationTimeout
 		}
 	}
+
 	var resp *kvtierv1.OpenSessionResponse
 	err := l.Unary(ctx, "open session", budget, func(ctx context.Context) (err error) {
 		resp, err = kvtierv1.NewSessionsServiceClient(l.GRPC).OpenSession(ctx, req)
@@ -135,15 +149,23 @@ func (s *Session) open(ctx context.Context, l *link, hashes []paging.BlockHash) 
 	if err != nil {
 		return err
 	}
+
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.info, s.opened = decodeSession(resp.GetSession()), l
+
+	s.info = decodeSession(resp.GetSession())
+	s.opened = l
 	s.takenOver, s.lost = s.takenOver || resp.GetTakenOver(), s.lost+resp.GetLostBlocks()
 	switch {
 	case first:
 		s.blocks = s.info.Blocks
 	case s.info.Blocks < s.blocks:
-		return fmt.Errorf("the last %d blocks were lost in a node failure: open the session again and append from block %d: %w", s.blocks-s.info.Blocks, s.info.Blocks, paging.ErrLost)
+		return fmt.Errorf(
+			"the last %d blocks were lost in a node failure: open the session again and append from block %d: %w",
+			s.blocks-s.info.Blocks,
+			s.info.Blocks,
+			paging.ErrLost,
+		)
 	}
 	return nil
 }
@@ -160,7 +182,12 @@ func (s *Session) reopen(l *link) error {
 // exists returns paging.ErrNotFound if the session no longer exists.
 func (s *Session) exists(l *link) error {
 	return l.Unary(s.ctx, "session", s.c.cfg.CallTimeout, func(ctx context.Context) error {
-		_, err := kvtierv1.NewSessionsServiceClient(l.GRPC).GetSession(ctx, &kvtierv1.GetSessionRequest{Session: s.opts.Name})
+		_, err := kvtierv1.NewSessionsServiceClient(
+			l.GRPC,
+		).GetSession(
+			ctx,
+			&kvtierv1.GetSessionRequest{Session: s.opts.Name},
+		)
 		return err
 	})
 }
@@ -193,19 +220,33 @@ func (s *Session) Blocks() (appended, queued uint64) {
 func (s *Session) Append(first uint64, hashes []paging.BlockHash) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	chainEnd := s.blocks + uint64(len(s.queued))
 	switch {
 	case s.err != nil:
 		return s.err
 	case first > chainEnd:
-		return fmt.Errorf("session %q: cannot append at position %d, the chain ends at %d: %w", s.opts.Name, first, chainEnd, paging.ErrInvalid)
+		return fmt.Errorf(
+			"session %q: cannot append at position %d, the chain ends at %d: %w",
+			s.opts.Name,
+			first,
+			chainEnd,
+			paging.ErrInvalid,
+		)
 	case first+uint64(len(hashes)) <= chainEnd:
 		return nil
 	}
+
 	fresh := hashes[chainEnd-first:]
 	if len(s.queued)+len(fresh) > maxQueuedBlocks {
-		return fmt.Errorf("session %q: append queue is full (%d blocks): %w", s.opts.Name, len(s.queued), paging.ErrNoSpace)
+		return fmt.Errorf(
+			"session %q: append queue is full (%d blocks): %w",
+			s.opts.Name,
+			len(s.queued),
+			paging.ErrNoSpace,
+		)
 	}
+
 	s.queued = append(s.queued, fresh...)
 	s.wakeLocked(false)
 	return nil
@@ -215,15 +256,18 @@ func (s *Session) Append(first uint64, hashes []paging.BlockHash) error {
 func (s *Session) Wait(ctx context.Context) error {
 	for {
 		s.mu.Lock()
-		left, err, changed := len(s.queued), s.err, s.changed
+		left := len(s.queued)
+		err := s.err
+		changed := s.changed
 		s.mu.Unlock()
 		if err != nil || left == 0 {
 			return err
 		}
+
 		select {
 		case <-changed:
 		case <-ctx.Done():
-			return fmt.Errorf("session %q: %d blocks are still queued: %w", s.opts.Name, left, ContextError(ctx))
+			return fmt.Errorf("session %q: %d blocks are still queued: %w", s.opts.Name, left, conn.ContextError(ctx))
 		}
 	}
 }
@@ -241,7 +285,8 @@ func (s *Session) Err() error {
 	return s.err
 }
 
-// Pending returns the position and hashes of the unacknowledged blocks, to append them on a new owner.
+// Pending returns the position and hashes of the unacknowledged blocks, to append them on a new
+// owner.
 func (s *Session) Pending() (first uint64, hashes []paging.BlockHash) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -307,6 +352,7 @@ func (s *Session) wakeLocked(now bool) {
 		default:
 		}
 	}
+
 	if !s.running {
 		s.running = true
 		s.loops.Go(s.appendLoop)
@@ -372,7 +418,7 @@ func (s *Session) mayCatchUp() bool {
 	l := s.c.link.Load()
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return l == nil || s.opened != l && time.Since(l.connectedAt) < catchUpTimeout
+	return l == nil || (s.opened != l && time.Since(l.connectedAt) < catchUpTimeout)
 }
 
 // step makes the next RPC: a reopen, an existence check or an append.
@@ -381,36 +427,50 @@ func (s *Session) step() error {
 	if err != nil {
 		return err
 	}
+
 	s.mu.Lock()
-	needsReopen, maybeGone := s.opened != l, s.maybeGone
-	if s.err != nil || !needsReopen && !maybeGone && len(s.queued) == 0 {
+	needsReopen := s.opened != l
+	maybeGone := s.maybeGone
+	if s.err != nil || (!needsReopen && !maybeGone && len(s.queued) == 0) {
 		s.running = false
 		s.mu.Unlock()
 		return errIdle
 	}
+
 	s.maybeGone = false
 	n := min(len(s.queued), maxAppendBatch)
-	req := &kvtierv1.AppendSessionRequest{Session: s.opts.Name, FirstBlock: s.blocks, Epoch: s.info.Epoch, BlockHashes: paging.PackHashes(s.queued[:n])}
+	req := &kvtierv1.AppendSessionRequest{
+		Session:     s.opts.Name,
+		FirstBlock:  s.blocks,
+		Epoch:       s.info.Epoch,
+		BlockHashes: paging.PackHashes(s.queued[:n]),
+	}
 	s.mu.Unlock()
+
 	switch {
 	case needsReopen:
 		return s.reopen(l)
 	case maybeGone:
 		return s.exists(l)
 	}
+
 	err = l.Unary(s.ctx, "append", s.c.cfg.CallTimeout, func(ctx context.Context) error {
 		_, err := kvtierv1.NewSessionsServiceClient(l.GRPC).AppendSession(ctx, req)
 		return err
 	})
+
 	if errors.Is(err, paging.ErrMoved) {
 		return s.reopen(l) // it may have migrated back, with a new epoch
 	} else if err != nil {
 		return err
 	}
+
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	s.blocks += uint64(n)
-	if s.queued = s.queued[n:]; len(s.queued) == 0 {
+	s.queued = s.queued[n:]
+	if len(s.queued) == 0 {
 		s.queued = nil
 	}
 	s.notifyLocked()
@@ -421,9 +481,11 @@ func (s *Session) step() error {
 func (s *Session) handleEvent(event SessionEvent) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	if s.closed {
 		return
 	}
+
 	for sent := false; !sent; {
 		select {
 		case s.events <- event:
@@ -435,6 +497,7 @@ func (s *Session) handleEvent(event SessionEvent) {
 			}
 		}
 	}
+
 	switch {
 	case s.opened == nil:
 	case event.Gone:
@@ -446,7 +509,16 @@ func (s *Session) handleEvent(event SessionEvent) {
 		if event.OwnerAddress != "" {
 			owner += " (" + event.OwnerAddress + ")"
 		}
-		s.stopLocked(fmt.Errorf("session %q is owned by node %s since epoch %d: %w", s.opts.Name, owner, event.Epoch, paging.ErrMoved))
+
+		s.stopLocked(
+			fmt.Errorf(
+				"session %q is owned by node %s since epoch %d: %w",
+				s.opts.Name,
+				owner,
+				event.Epoch,
+				paging.ErrMoved,
+			),
+		)
 	case event.State != "frozen" && len(s.queued) > 0:
 		s.wakeLocked(true)
 	}

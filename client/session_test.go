@@ -37,8 +37,8 @@ type testSessions struct {
 }
 
 type testSession struct {
-	names []byte
-	event *kvtierv1.SessionEvent
+	hashes []byte
+	event  *kvtierv1.SessionEvent
 }
 
 var (
@@ -48,7 +48,12 @@ var (
 
 // withSessions adds a SessionsService to a node that has not started yet.
 func withSessions(n *testNode) *testSessions {
-	s := &testSessions{node: n, byName: map[string]*testSession{}, attached: map[string][]byte{}, changed: make(chan struct{})}
+	s := &testSessions{
+		node:     n,
+		byName:   map[string]*testSession{},
+		attached: map[string][]byte{},
+		changed:  make(chan struct{}),
+	}
 	n.sessions = s
 	return s
 }
@@ -62,7 +67,7 @@ func (s *testSessions) rangeOf(r *kvtierv1.SessionRange) []paging.BlockHash {
 	if x == nil {
 		return nil
 	}
-	return unpack(x.names)[r.GetFromBlock():r.GetToBlock()]
+	return unpack(x.hashes)[r.GetFromBlock():r.GetToBlock()]
 }
 
 func (s *testSessions) find(name string) (*testSession, error) {
@@ -76,24 +81,43 @@ func (s *testSessions) find(name string) (*testSession, error) {
 	return x, nil
 }
 
-func (s *testSessions) OpenSession(_ context.Context, r *kvtierv1.OpenSessionRequest) (*kvtierv1.OpenSessionResponse, error) {
+func (s *testSessions) OpenSession(
+	_ context.Context,
+	r *kvtierv1.OpenSessionRequest,
+) (*kvtierv1.OpenSessionResponse, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	s.opens++
 	if s.byName[r.GetSession()] == nil {
 		s.byName[r.GetSession()] = &testSession{event: &kvtierv1.SessionEvent{
-			Session: r.GetSession(), Tenant: testTenant, State: kvtierv1.SessionState_SESSION_STATE_ACTIVE, Owner: testOwner, Epoch: 1}}
+			Session: r.GetSession(),
+			Tenant:  testTenant,
+			State:   kvtierv1.SessionState_SESSION_STATE_ACTIVE,
+			Owner:   testOwner,
+			Epoch:   1,
+		}}
 	}
+
 	x, err := s.find(r.GetSession())
 	if err != nil {
 		return nil, err
 	}
+
 	s.attached[r.GetSession()] = r.GetAttachment()
 	return &kvtierv1.OpenSessionResponse{Session: &kvtierv1.SessionInfo{
-		Session: r.GetSession(), Owner: x.event.GetOwner(), Epoch: x.event.GetEpoch(), State: x.event.GetState(), Blocks: uint64(len(x.names) / 32)}}, nil
+		Session: r.GetSession(),
+		Owner:   x.event.GetOwner(),
+		Epoch:   x.event.GetEpoch(),
+		State:   x.event.GetState(),
+		Blocks:  uint64(len(x.hashes) / 32),
+	}}, nil
 }
 
-func (s *testSessions) GetSession(_ context.Context, r *kvtierv1.GetSessionRequest) (*kvtierv1.GetSessionResponse, error) {
+func (s *testSessions) GetSession(
+	_ context.Context,
+	r *kvtierv1.GetSessionRequest,
+) (*kvtierv1.GetSessionResponse, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	_, err := s.find(r.GetSession())
@@ -103,38 +127,49 @@ func (s *testSessions) GetSession(_ context.Context, r *kvtierv1.GetSessionReque
 	return &kvtierv1.GetSessionResponse{}, err
 }
 
-func (s *testSessions) AppendSession(_ context.Context, r *kvtierv1.AppendSessionRequest) (*kvtierv1.AppendSessionResponse, error) {
+func (s *testSessions) AppendSession(
+	_ context.Context,
+	r *kvtierv1.AppendSessionRequest,
+) (*kvtierv1.AppendSessionResponse, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	s.appends++
 	if s.refuse != nil {
 		return nil, kvstatus.Status(s.refuse)
 	}
+
 	x, err := s.find(r.GetSession())
 	if err != nil {
 		return nil, err
 	}
+
 	at := 32 * int(r.GetFirstBlock())
 	switch {
 	case r.GetEpoch() != x.event.GetEpoch():
 		return nil, kvstatus.Status(fmt.Errorf("epoch %d: %w", r.GetEpoch(), paging.ErrMoved))
-	case at > len(x.names):
+	case at > len(x.hashes):
 		return nil, kvstatus.Status(fmt.Errorf("gap: %w", paging.ErrInvalid))
 	}
-	x.names = append(x.names[:at], r.GetBlockHashes()...)
-	return &kvtierv1.AppendSessionResponse{Blocks: uint64(len(x.names) / 32)}, nil
+	x.hashes = append(x.hashes[:at], r.GetBlockHashes()...)
+	return &kvtierv1.AppendSessionResponse{Blocks: uint64(len(x.hashes) / 32)}, nil
 }
 
-func (s *testSessions) WatchSessions(r *kvtierv1.WatchSessionsRequest, stream grpc.ServerStreamingServer[kvtierv1.WatchSessionsResponse]) error {
+func (s *testSessions) WatchSessions(
+	r *kvtierv1.WatchSessionsRequest,
+	stream grpc.ServerStreamingServer[kvtierv1.WatchSessionsResponse],
+) error {
 	s.mu.Lock()
 	s.watches++
 	s.mu.Unlock()
+
 	for {
 		s.mu.Lock()
 		var events []*kvtierv1.SessionEvent
 		for _, name := range r.GetSessions() {
 			events = append(events, s.eventLocked(name))
 		}
+
 		changed := s.changed
 		s.mu.Unlock()
 		for _, e := range events {
@@ -142,6 +177,7 @@ func (s *testSessions) WatchSessions(r *kvtierv1.WatchSessionsRequest, stream gr
 				return err
 			}
 		}
+
 		select {
 		case <-changed:
 		case <-stream.Context().Done():
@@ -167,39 +203,46 @@ func (s *testSessions) publish(t *testing.T, name string, e *kvtierv1.SessionEve
 		e.Session = name
 		s.byName[name].event = e
 	}
+
 	close(s.changed)
 	s.changed = make(chan struct{})
 	e = s.eventLocked(name)
 	id := s.attached[name]
 	s.mu.Unlock()
+
 	if len(id) == 0 {
 		return
 	}
+
 	s.node.mu.Lock()
 	a := s.node.attachments[shm.AttachmentID(id)]
 	s.node.mu.Unlock()
+
 	a.sendMu.Lock()
 	defer a.sendMu.Unlock()
-	if err := a.stream.Send(&kvtierv1.AttachResponse{Message: &kvtierv1.AttachResponse_Session{Session: e}}); err != nil {
+
+	if err := a.stream.Send(
+		&kvtierv1.AttachResponse{Message: &kvtierv1.AttachResponse_Session{Session: e}},
+	); err != nil {
 		t.Fatal(err)
 	}
 }
 
-func (s *testSessions) refuseAppends(why error) {
+func (s *testSessions) refuseAppends(reason error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	s.refuse = why
+	s.refuse = reason
 }
 
 func (s *testSessions) has(name string) []byte {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return slices.Clone(s.byName[name].names)
+	return slices.Clone(s.byName[name].hashes)
 }
 
-func pack(names []paging.BlockHash) (b []byte) {
-	for i := range names {
-		b = append(b, names[i][:]...)
+func pack(hashes []paging.BlockHash) (b []byte) {
+	for i := range hashes {
+		b = append(b, hashes[i][:]...)
 	}
 	return b
 }
@@ -224,14 +267,15 @@ func flushed(t *testing.T, s *client.Session) error {
 
 // localAndRemote runs test with a local and with a remote client.
 func localAndRemote(t *testing.T, test func(t *testing.T, n *testNode, s *testSessions, c *client.Client)) {
-	for _, far := range []bool{false, true} {
-		t.Run(map[bool]string{false: "attached", true: "streamed"}[far], func(t *testing.T) {
+	for _, remote := range []bool{false, true} {
+		t.Run(map[bool]string{false: "attached", true: "streamed"}[remote], func(t *testing.T) {
 			n := newTestNode(t)
 			s := withSessions(n)
 			n.start(t)
 			cfg := localConfig(n)
-			if far {
-				cfg.Socket, cfg.Address = "", n.address
+			if remote {
+				cfg.Socket = ""
+				cfg.Address = n.address
 			}
 			test(t, n, s, open(t, cfg))
 		})
@@ -240,31 +284,36 @@ func localAndRemote(t *testing.T, test func(t *testing.T, n *testNode, s *testSe
 
 // Temporarily rejected appends are queued and sent in order, without blocking the engine.
 func TestAppendsAreRetriedInOrder(t *testing.T) {
+	t.Parallel()
+
 	localAndRemote(t, func(t *testing.T, _ *testNode, at *testSessions, c *client.Client) {
 		s := openTestSession(t, c, "s")
-		names := chain(1, 100)
-		for _, why := range []error{paging.ErrFrozen, paging.ErrUnavailable, paging.ErrNoSpace} {
-			at.refuseAppends(why)
+		hashes := chain(1, 100)
+		for _, reason := range []error{paging.ErrFrozen, paging.ErrUnavailable, paging.ErrNoSpace} {
+			at.refuseAppends(reason)
 			had, _ := s.Blocks()
 			for i := had; i < had+10; i++ { // one at a time, each twice
 				for range 2 {
-					if err := s.Append(i, names[i:i+1]); err != nil {
+					if err := s.Append(i, hashes[i:i+1]); err != nil {
 						t.Fatal(err)
 					}
 				}
 			}
+
 			if has, waiting := s.Blocks(); has != had || waiting != 10 {
-				t.Errorf("%v: %d blocks appended and %d queued, want %d and 10", why, has, waiting, had)
+				t.Errorf("%v: %d blocks appended and %d queued, want %d and 10", reason, has, waiting, had)
 			}
+
 			at.refuseAppends(nil)
 			if err := flushed(t, s); err != nil {
-				t.Fatalf("%v: %v", why, err)
+				t.Fatalf("%v: %v", reason, err)
 			}
-			if got := at.has("s"); !bytes.Equal(got, pack(names[:had+10])) {
-				t.Errorf("%v: the session has %d bytes of names, not the first %d blocks", why, len(got), had+10)
+			if got := at.has("s"); !bytes.Equal(got, pack(hashes[:had+10])) {
+				t.Errorf("%v: the session has %d bytes of hashes, not the first %d blocks", reason, len(got), had+10)
 			}
 		}
-		if err := s.Append(31, names[31:]); !errors.Is(err, paging.ErrInvalid) {
+
+		if err := s.Append(31, hashes[31:]); !errors.Is(err, paging.ErrInvalid) {
 			t.Errorf("a gap: %v", err)
 		}
 	})
@@ -272,17 +321,20 @@ func TestAppendsAreRetriedInOrder(t *testing.T) {
 
 // Exceeding the block quota stops appending instead of retrying forever.
 func TestAppendsEndAtTheLimit(t *testing.T) {
+	t.Parallel()
+
 	localAndRemote(t, func(t *testing.T, _ *testNode, at *testSessions, c *client.Client) {
 		s := openTestSession(t, c, "s")
 		at.refuseAppends(paging.ErrOverQuota)
-		names := chain(1, 11)
-		if err := s.Append(0, names[:10]); err != nil {
+		hashes := chain(1, 11)
+		if err := s.Append(0, hashes[:10]); err != nil {
 			t.Fatal(err)
 		}
 		if err := flushed(t, s); !errors.Is(err, paging.ErrOverQuota) {
 			t.Errorf("Wait: %v", err)
 		}
-		if err := s.Append(10, names[10:]); !errors.Is(err, paging.ErrOverQuota) {
+
+		if err := s.Append(10, hashes[10:]); !errors.Is(err, paging.ErrOverQuota) {
 			t.Errorf("Append: %v", err)
 		}
 		if first, rest := s.Pending(); first != 0 || len(rest) != 10 {
@@ -292,53 +344,74 @@ func TestAppendsEndAtTheLimit(t *testing.T) {
 }
 
 func TestBufferOfAppendsIsBounded(t *testing.T) {
+	t.Parallel()
+
 	n := newTestNode(t)
 	at := withSessions(n)
 	n.start(t)
 	s := openTestSession(t, open(t, localConfig(n)), "s")
 	at.refuseAppends(paging.ErrUnavailable)
-	names := chain(1, 65_536)
-	if err := s.Append(0, names); err != nil {
+	hashes := chain(1, 65_536)
+	if err := s.Append(0, hashes); err != nil {
 		t.Fatal(err)
 	}
+
 	if err := s.Append(65_536, chain(2, 1)); !errors.Is(err, paging.ErrNoSpace) {
 		t.Errorf("append beyond the queue limit: %v", err)
 	}
+
 	at.refuseAppends(nil)
 	if err := flushed(t, s); err != nil {
 		t.Fatal(err)
 	}
-	if got := at.has("s"); !bytes.Equal(got, pack(names)) {
-		t.Errorf("the session has %d bytes of names", len(got))
+	if got := at.has("s"); !bytes.Equal(got, pack(hashes)) {
+		t.Errorf("the session has %d bytes of hashes", len(got))
 	}
 }
 
 // After a node restart the session is reopened, events resume and queued blocks are appended.
 func TestSessionAfterTheNodeRestarts(t *testing.T) {
+	t.Parallel()
+
 	localAndRemote(t, func(t *testing.T, n *testNode, at *testSessions, c *client.Client) {
 		s := openTestSession(t, c, "s")
-		names := chain(1, 20)
-		if err := errors.Join(s.Append(0, names[:10]), flushed(t, s)); err != nil {
+		hashes := chain(1, 20)
+		if err := errors.Join(s.Append(0, hashes[:10]), flushed(t, s)); err != nil {
 			t.Fatal(err)
 		}
+
 		n.stop()
-		if err := s.Append(10, names[10:]); err != nil {
+		if err := s.Append(10, hashes[10:]); err != nil {
 			t.Errorf("while the node is down: %v", err)
 		}
+
 		n.start(t)
 		if err := flushed(t, s); err != nil {
 			t.Fatal(err)
 		}
-		if got := at.has("s"); !bytes.Equal(got, pack(names)) {
-			t.Errorf("the session has %d bytes of names", len(got))
+		if got := at.has("s"); !bytes.Equal(got, pack(hashes)) {
+			t.Errorf("the session has %d bytes of hashes", len(got))
 		}
+
 		at.mu.Lock()
-		opens, attached := at.opens, len(at.attached["s"]) > 0
+		opens := at.opens
+		attached := len(at.attached["s"]) > 0
 		at.mu.Unlock()
+
 		if opens < 2 && attached {
 			t.Errorf("opened %d times, want again after the restart", opens)
 		}
-		at.publish(t, "s", &kvtierv1.SessionEvent{State: kvtierv1.SessionState_SESSION_STATE_MIGRATING, Owner: testOwner, Epoch: 1, Target: otherOwner})
+
+		at.publish(
+			t,
+			"s",
+			&kvtierv1.SessionEvent{
+				State:  kvtierv1.SessionState_SESSION_STATE_MIGRATING,
+				Owner:  testOwner,
+				Epoch:  1,
+				Target: otherOwner,
+			},
+		)
 		awaitEvent(t, s, func(e client.SessionEvent) bool { return e.State == "migrating" })
 	})
 }
@@ -361,31 +434,51 @@ func awaitEvent(t *testing.T, s *client.Session, wanted func(client.SessionEvent
 // A migration stops appending and leaves the pending blocks available. A session that returns with
 // a new epoch is reopened automatically.
 func TestSessionMigration(t *testing.T) {
+	t.Parallel()
+
 	localAndRemote(t, func(t *testing.T, _ *testNode, at *testSessions, c *client.Client) {
 		s := openTestSession(t, c, "s")
-		names := chain(1, 30)
-		if err := errors.Join(s.Append(0, names[:10]), flushed(t, s)); err != nil {
+		hashes := chain(1, 30)
+		if err := errors.Join(s.Append(0, hashes[:10]), flushed(t, s)); err != nil {
 			t.Fatal(err)
 		}
-		at.publish(t, "s", &kvtierv1.SessionEvent{State: kvtierv1.SessionState_SESSION_STATE_ACTIVE, Owner: testOwner, Epoch: 3})
-		if err := errors.Join(s.Append(10, names[10:20]), flushed(t, s)); err != nil {
+
+		at.publish(
+			t,
+			"s",
+			&kvtierv1.SessionEvent{State: kvtierv1.SessionState_SESSION_STATE_ACTIVE, Owner: testOwner, Epoch: 3},
+		)
+		if err := errors.Join(s.Append(10, hashes[10:20]), flushed(t, s)); err != nil {
 			t.Errorf("after it came back: %v", err)
 		}
+
 		at.refuseAppends(paging.ErrFrozen)
-		if err := s.Append(20, names[20:]); err != nil {
+		if err := s.Append(20, hashes[20:]); err != nil {
 			t.Fatal(err)
 		}
-		at.publish(t, "s", &kvtierv1.SessionEvent{State: kvtierv1.SessionState_SESSION_STATE_ACTIVE, Owner: otherOwner, OwnerAddress: "10.0.0.2:7440", Epoch: 4})
+
+		at.publish(
+			t,
+			"s",
+			&kvtierv1.SessionEvent{
+				State:        kvtierv1.SessionState_SESSION_STATE_ACTIVE,
+				Owner:        otherOwner,
+				OwnerAddress: "10.0.0.2:7440",
+				Epoch:        4,
+			},
+		)
 		if err := flushed(t, s); !errors.Is(err, paging.ErrMoved) {
 			t.Errorf("owned by another node: %v", err)
 		}
+
 		awaitEvent(t, s, func(e client.SessionEvent) bool { return e.Epoch == 4 && e.OwnerAddress == "10.0.0.2:7440" })
-		if first, rest := s.Pending(); first != 20 || !slices.Equal(rest, names[20:]) {
+		if first, rest := s.Pending(); first != 20 || !slices.Equal(rest, hashes[20:]) {
 			t.Errorf("%d blocks are left from %d on", len(rest), first)
 		}
 		if err := s.Append(30, chain(1, 31)[30:]); !errors.Is(err, paging.ErrMoved) {
 			t.Errorf("an append after that: %v", err)
 		}
+
 		s.Close()
 		if _, err := c.OpenSession(t.Context(), client.SessionOptions{Name: "s"}); !errors.Is(err, paging.ErrMoved) {
 			t.Errorf("open: %v", err)
@@ -395,27 +488,41 @@ func TestSessionMigration(t *testing.T) {
 
 // A session that lost blocks or was deleted stops appending and is never recreated implicitly.
 func TestSessionEnds(t *testing.T) {
+	t.Parallel()
+
 	localAndRemote(t, func(t *testing.T, n *testNode, at *testSessions, c *client.Client) {
-		short, gone, away := openTestSession(t, c, "short"), openTestSession(t, c, "gone"), openTestSession(t, c, "away")
+		short := openTestSession(t, c, "short")
+		gone := openTestSession(t, c, "gone")
+		away := openTestSession(t, c, "away")
 		for _, s := range []*client.Session{short, gone, away} {
 			if err := errors.Join(s.Append(0, chain(1, 10)), flushed(t, s)); err != nil {
 				t.Fatal(err)
 			}
 		}
-		if _, err := c.OpenSession(t.Context(), client.SessionOptions{Name: "short"}); !errors.Is(err, paging.ErrInvalid) {
+
+		if _, err := c.OpenSession(
+			t.Context(),
+			client.SessionOptions{Name: "short"},
+		); !errors.Is(
+			err,
+			paging.ErrInvalid,
+		) {
 			t.Errorf("opened twice: %v", err)
 		}
+
 		at.publish(t, "gone", nil)
 		awaitEvent(t, gone, func(e client.SessionEvent) bool { return e.Gone })
 		testutil.Eventually(t, "appending to stop", func() bool { return gone.Err() != nil })
 		if err := gone.Append(10, chain(1, 11)[10:]); !errors.Is(err, paging.ErrNotFound) {
 			t.Errorf("closed: %v", err)
 		}
+
 		n.stop()
 		at.mu.Lock()
-		at.byName["short"].names = at.byName["short"].names[:32*4]
+		at.byName["short"].hashes = at.byName["short"].hashes[:32*4]
 		at.byName["away"].event = &kvtierv1.SessionEvent{Session: "away", Owner: otherOwner, Epoch: 2}
 		at.mu.Unlock()
+
 		n.start(t)
 		for s, want := range map[*client.Session]error{short: paging.ErrLost, away: paging.ErrMoved} {
 			if err := s.Append(10, chain(1, 11)[10:]); err != nil && !errors.Is(err, want) {
@@ -425,6 +532,7 @@ func TestSessionEnds(t *testing.T) {
 				t.Errorf("%v, want %v", err, want)
 			}
 		}
+
 		short.Close()
 		again := openTestSession(t, c, "short")
 		if has, _ := again.Blocks(); has != 4 {
@@ -433,6 +541,7 @@ func TestSessionEnds(t *testing.T) {
 		if err := c.Close(); err != nil {
 			t.Error(err)
 		}
+
 		if err := again.Append(4, chain(1, 5)[4:]); !errors.Is(err, paging.ErrClosed) {
 			t.Errorf("after the client was closed: %v", err)
 		}
@@ -443,19 +552,24 @@ func TestSessionEnds(t *testing.T) {
 
 // A remote client watches all of its sessions with one stream.
 func TestOneWatchForAllSessions(t *testing.T) {
+	t.Parallel()
+
 	n := newTestNode(t)
 	at := withSessions(n)
 	n.start(t)
 	cfg := localConfig(n)
-	cfg.Socket, cfg.Address = "", n.address
+	cfg.Socket = ""
+	cfg.Address = n.address
 	c := open(t, cfg)
 	for i := range 50 {
 		openTestSession(t, c, fmt.Sprint(i))
 	}
+
 	last := openTestSession(t, c, "last")
 	awaitEvent(t, last, func(client.SessionEvent) bool { return true })
 	at.mu.Lock()
 	defer at.mu.Unlock()
+
 	if at.watches >= 50 {
 		t.Errorf("%d watches for 51 sessions", at.watches)
 	}

@@ -14,26 +14,31 @@ import (
 // A device reads through slots without views, so those pages stay pinned until Release, even after
 // a revocation or a lost attachment.
 func TestSlotPinsPagesUntilRelease(t *testing.T) {
+	t.Parallel()
+
 	n := startTestNode(t)
 	c := open(t, localConfig(n))
 	ns := register(t, c)
-	names := chain(1, 4)
-	write(t, c, ns, names)
+	hashes := chain(1, 4)
+	write(t, c, ns, hashes)
 	answered := func(id uint64) bool {
 		n.mu.Lock()
 		defer n.mu.Unlock()
 		return slices.Contains(n.revoked, id)
 	}
+
 	for what, release := range map[string]func(*client.Lease) error{
 		"Release":      func(l *client.Lease) error { return l.Release(t.Context()) },
 		"ReleaseAsync": func(l *client.Lease) error { l.ReleaseAsync(); return nil },
 	} {
-		read, unread := fetch(t, c, ns, names), fetch(t, c, ns, names)
-		for row := range names {
+		read := fetch(t, c, ns, hashes)
+		unread := fetch(t, c, ns, hashes)
+		for row := range hashes {
 			if _, ok := read.Slot(row, 0); !ok {
 				t.Fatalf("no slot of row %d", row)
 			}
 		}
+
 		n.revoke()
 		testutil.Eventually(t, "acknowledgement of the unread lease", func() bool { return answered(unread.ID) })
 		if answered(read.ID) || n.leaseCount() != 1 {
@@ -42,27 +47,37 @@ func TestSlotPinsPagesUntilRelease(t *testing.T) {
 		if _, ok := read.Slot(0, 0); ok || !errors.Is(read.Err(), paging.ErrExpired) {
 			t.Errorf("%s: revoked lease returned a slot or has the wrong error: %v", what, read.Err())
 		}
+
 		if err := errors.Join(release(read), unread.Release(t.Context())); err != nil {
 			t.Errorf("%s after revocation: %v", what, err)
 		}
 		testutil.Eventually(t, "the lease ends", func() bool { return n.leaseCount() == 0 })
 	}
-	lease := fetch(t, c, ns, names)
+
+	lease := fetch(t, c, ns, hashes)
 	if _, ok := lease.Slot(0, 0); !ok {
 		t.Fatal("no slot")
 	}
+
 	n.cut()
-	testutil.Eventually(t, "attached anew", func() bool { return c.Metrics().Attached == 1 && c.Renew(t.Context(), 0) == nil })
+	testutil.Eventually(
+		t,
+		"the reconnect",
+		func() bool { return c.Metrics().Attached == 1 && c.Renew(t.Context(), 0) == nil },
+	)
 	n.mu.Lock()
-	ended, previous := n.fdConnsClosed, n.previous[len(n.previous)-1]
+	ended := n.fdConnsClosed
+	previous := n.previous[len(n.previous)-1]
 	n.mu.Unlock()
+
 	if ended != 0 || previous != nil {
 		t.Errorf("while a device is reading: %d fd sockets closed, attachment %x reported as unused", ended, previous)
 	}
 	if err := lease.Release(t.Context()); err != nil {
 		t.Error(err)
 	}
-	testutil.Eventually(t, "end of the tether after the release", func() bool {
+
+	testutil.Eventually(t, "end of the fd socket after the release", func() bool {
 		n.mu.Lock()
 		defer n.mu.Unlock()
 		return n.fdConnsClosed == 1
@@ -71,24 +86,30 @@ func TestSlotPinsPagesUntilRelease(t *testing.T) {
 
 // ReleaseAfter still works on a revoked lease whose slots queued kernels will read.
 func TestFenceAfterRevocation(t *testing.T) {
+	t.Parallel()
+
 	n := startFenced(t)
 	cfg := daemonConfigs(n)[false]
-	cfg.DevicePool, cfg.Fences, cfg.MaxHold = true, true, time.Nanosecond
+	cfg.DevicePool = true
+	cfg.Fences = true
+	cfg.MaxHold = time.Nanosecond
 	c := open(t, cfg)
 	ns := register(t, c)
-	names := chain(1, 4)
-	write(t, c, ns, names)
+	hashes := chain(1, 4)
+	write(t, c, ns, hashes)
 	fences, err := c.Fences(t.Context())
 	if err != nil {
 		t.Fatal(err)
 	}
-	lease := fetchToHBM(t, c, ns, names)
+
+	lease := fetchToHBM(t, c, ns, hashes)
 	if _, ok := lease.Slot(0, 0); !ok {
 		t.Fatal("no slot")
 	}
 	if err := c.Renew(t.Context(), time.Millisecond, lease); err != nil { // makes it overdue
 		t.Fatal(err)
 	}
+
 	testutil.Eventually(t, "the revocation", func() bool { return c.Metrics().Revoked == 1 })
 	if err := lease.ReleaseAfter(t.Context(), fences.At(engineDone, 1)); err != nil {
 		t.Fatal(err)
@@ -96,8 +117,9 @@ func TestFenceAfterRevocation(t *testing.T) {
 	if m := n.Metrics(); m.FencedLeases != 1 || m.Leases != 1 {
 		t.Errorf("%d leases are held, %d wait for a fence; want 1, 1", m.Leases, m.FencedLeases)
 	}
+
 	fences.Raise(engineDone, 1)
-	testutil.Eventually(t, "the pages go back", func() bool { return n.Metrics().Leases == 0 })
+	testutil.Eventually(t, "the pages to be released", func() bool { return n.Metrics().Leases == 0 })
 	if err := fences.Close(); err != nil {
 		t.Error(err)
 	}
@@ -105,27 +127,32 @@ func TestFenceAfterRevocation(t *testing.T) {
 
 // A fence also protects RAM pages, even for an engine without a device pool.
 func TestFencedRAMPagesOutliveClient(t *testing.T) {
+	t.Parallel()
+
 	n := startDaemon(t, nil)
 	cfg := daemonConfigs(n)[false]
 	cfg.Fences = true
 	c := open(t, cfg)
 	ns := register(t, c)
-	names := chain(1, 4)
-	write(t, c, ns, names)
+	hashes := chain(1, 4)
+	write(t, c, ns, hashes)
 	fences, err := c.Fences(t.Context())
 	if err != nil {
 		t.Fatal(err)
 	}
-	lease := fetch(t, c, ns, names)
+
+	lease := fetch(t, c, ns, hashes)
 	if err := errors.Join(lease.ReleaseAfter(t.Context(), fences.At(engineDone, 1)), c.Close()); err != nil {
 		t.Fatal(err)
 	}
-	testutil.Eventually(t, "it is detached", func() bool { return n.Metrics().Attachments == 0 })
+
+	testutil.Eventually(t, "the detach", func() bool { return n.Metrics().Attachments == 0 })
 	if m := n.Metrics(); m.FencedLeases != 1 || m.Leases != 1 {
 		t.Errorf("%d leases are held, %d wait for a fence; want 1, 1", m.Leases, m.FencedLeases)
 	}
+
 	fences.Raise(engineDone, 1)
-	testutil.Eventually(t, "the pages go back", func() bool { return n.Metrics().Leases == 0 })
+	testutil.Eventually(t, "the pages to be released", func() bool { return n.Metrics().Leases == 0 })
 	if err := fences.Close(); err != nil {
 		t.Error(err)
 	}

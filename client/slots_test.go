@@ -9,6 +9,7 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	"github.com/kvtier/kvtier/client/internal/shmmap"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/paging/shm"
 )
@@ -20,7 +21,7 @@ const (
 )
 
 // mapExtent maps real memory as if it had arrived on the fd socket.
-func mapExtent(t testing.TB, s *Set, id paging.ExtentID, kind shm.Kind) {
+func mapExtent(t testing.TB, s *shmmap.Set, id paging.ExtentID, kind shm.Kind) {
 	t.Helper()
 	var mem *shm.Memory
 	var err error
@@ -33,6 +34,7 @@ func mapExtent(t testing.TB, s *Set, id paging.ExtentID, kind shm.Kind) {
 		t.Fatal(err)
 	}
 	defer mem.Close()
+
 	fd, err := unix.Dup(mem.FD())
 	if err != nil {
 		t.Fatal(err)
@@ -45,7 +47,7 @@ func mapExtent(t testing.TB, s *Set, id paging.ExtentID, kind shm.Kind) {
 // FuzzSlots checks that every slot table that the client accepts can be fully read or written
 // without a fault.
 func FuzzSlots(f *testing.F) {
-	set := NewSet(nil, func() {})
+	set := shmmap.NewSet(nil, func() {})
 	mapExtent(f, set, fuzzRAM, shm.KindRAM)
 	mapExtent(f, set, fuzzStaging, shm.KindStaging)
 	f.Cleanup(set.Retire)
@@ -53,14 +55,37 @@ func FuzzSlots(f *testing.F) {
 	ns.Layout.Parts = []paging.Part{{PageBytes: 4096, BlocksPerPage: 1}, {PageBytes: 8192, BlocksPerPage: 1}}
 
 	good := paging.AppendSlot(nil, paging.Slot{Extent: fuzzRAM, Bytes: 4096, Offset: 4096})
-	good = paging.AppendSlot(good, paging.Slot{Extent: fuzzRAM, Bytes: 8192, Offset: fuzzBytes - 8192, Generation: 3, Sum: 9})
+	good = paging.AppendSlot(
+		good,
+		paging.Slot{Extent: fuzzRAM, Bytes: 8192, Offset: fuzzBytes - 8192, Generation: 3, Sum: 9},
+	)
 	f.Add(good, byte(3), byte(0), false)
-	f.Add(paging.AppendSlot(make([]byte, 32), paging.Slot{Extent: fuzzStaging, Bytes: 100, Offset: 0}), byte(2), byte(1), true)
+	f.Add(
+		paging.AppendSlot(make([]byte, 32), paging.Slot{Extent: fuzzStaging, Bytes: 100, Offset: 0}),
+		byte(2),
+		byte(1),
+		true,
+	)
 	f.Add(paging.AppendSlot(nil, paging.Slot{Extent: fuzzRAM, Bytes: 1, Offset: fuzzBytes}), byte(1), byte(1), true)
-	f.Add(paging.AppendSlot(nil, paging.Slot{Extent: fuzzRAM, Bytes: 1<<32 - 1, Offset: ^uint64(0) - 4095}), byte(1), byte(0), false)
+	f.Add(
+		paging.AppendSlot(nil, paging.Slot{Extent: fuzzRAM, Bytes: 1<<32 - 1, Offset: ^uint64(0) - 4095}),
+		byte(1),
+		byte(0),
+		false,
+	)
 	f.Add(paging.AppendSlot(nil, paging.Slot{Extent: 9, Bytes: 1, Offset: 4096}), byte(1), byte(0), false)
-	f.Add(paging.AppendSlot(nil, paging.Slot{Extent: fuzzRAM, Bytes: 8192, Offset: fuzzBytes - 4096}), byte(1), byte(0), false)
-	f.Add(paging.AppendSlot(nil, paging.Slot{Extent: fuzzStaging, Bytes: 8192, Offset: fuzzBytes - 4096}), byte(1), byte(0), false)
+	f.Add(
+		paging.AppendSlot(nil, paging.Slot{Extent: fuzzRAM, Bytes: 8192, Offset: fuzzBytes - 4096}),
+		byte(1),
+		byte(0),
+		false,
+	)
+	f.Add(
+		paging.AppendSlot(nil, paging.Slot{Extent: fuzzStaging, Bytes: 8192, Offset: fuzzBytes - 4096}),
+		byte(1),
+		byte(0),
+		false,
+	)
 	f.Add([]byte{1, 0, 0}, byte(1), byte(0), false)
 
 	cancelled, cancel := context.WithCancel(f.Context())
@@ -70,9 +95,18 @@ func FuzzSlots(f *testing.F) {
 		if !known {
 			layout = nil
 		}
+
 		c := &Client{}
 		l := &shmPlane{client: c, extents: set}
-		lease := &Lease{ID: 1, Usable: int(usable), Parts: paging.PartSet(parts), slots: table, plane: l, counts: &c.counts}
+		lease := &Lease{
+			ID:     1,
+			Usable: int(usable),
+			Parts:  paging.PartSet(parts),
+			slots:  table,
+			plane:  l,
+			counts: &c.counts,
+		}
+
 		if err := lease.validateShape(layout, ModeSet, 1024); err != nil {
 			mustBeTyped(t, err)
 		} else if err := l.refSlots(cancelled, lease); err != nil {
@@ -82,18 +116,26 @@ func FuzzSlots(f *testing.F) {
 			set.Unref(lease.maps)
 		}
 
-		a := &Reservation{Parts: paging.PartSet(parts), cols: paging.PartSet(parts).Len(), slots: table, token: make([]byte, 16)}
+		res := &Reservation{
+			Parts: paging.PartSet(parts),
+			cols:  paging.PartSet(parts).Len(),
+			slots: table,
+			token: make([]byte, 16),
+		}
+
 		maps, err := set.Resolve(cancelled, table, true, nil)
-		if err != nil || a.cols == 0 || len(table)%(a.cols*paging.SlotBytes) != 0 {
+		if err != nil || res.cols == 0 || len(table)%(res.cols*paging.SlotBytes) != 0 {
 			return
 		}
-		for range len(table) / (a.cols * paging.SlotBytes) {
-			a.blocks, a.open = append(a.blocks, 0), append(a.open, true)
+
+		for range len(table) / (res.cols * paging.SlotBytes) {
+			res.blocks, res.open = append(res.blocks, 0), append(res.open, true)
 		}
-		a.maps = maps
-		for row := range a.blocks {
+
+		res.maps = maps
+		for row := range res.blocks {
 			for part := range paging.MaxParts {
-				clear(a.Page(row, part))
+				clear(res.Page(row, part))
 			}
 		}
 	})
@@ -126,20 +168,28 @@ func readEverything(t *testing.T, lease *Lease) {
 
 // The client's mapping of an extent must be read-only.
 func TestExtentIsReadOnly(t *testing.T) {
-	set := NewSet(nil, func() {})
+	set := shmmap.NewSet(nil, func() {})
 	mapExtent(t, set, fuzzRAM, shm.KindRAM)
 	defer set.Retire()
+
 	r, w, err := os.Pipe()
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer r.Close()
 	defer w.Close()
+
 	if _, err := w.Write([]byte{1}); err != nil {
 		t.Fatal(err)
 	}
+
 	// A read(2) into the mapping fails with EFAULT, whereas a direct write would crash the test.
-	if _, err := r.Read(set.lookup(fuzzRAM).bytes[4096:4097]); !errors.Is(err, unix.EFAULT) {
+	if _, err := r.Read(
+		mustMapping(t, set, fuzzRAM).Page(paging.Slot{Offset: 4096, Bytes: 1}),
+	); !errors.Is(
+		err,
+		unix.EFAULT,
+	) {
 		t.Errorf("writing into an extent: %v, want EFAULT", err)
 	}
 }
@@ -147,14 +197,15 @@ func TestExtentIsReadOnly(t *testing.T) {
 // onIdle is called once, after Retire and the last reader. Staging references do not delay it.
 func TestExtentSetIdle(t *testing.T) {
 	idle := 0
-	set := NewSet(nil, func() { idle++ })
+	set := shmmap.NewSet(nil, func() { idle++ })
 	mapExtent(t, set, fuzzRAM, shm.KindRAM)
 	mapExtent(t, set, fuzzStaging, shm.KindStaging)
-	held := []*Mapping{set.lookup(fuzzRAM)}
-	staged := []*Mapping{set.lookup(fuzzStaging)}
+	held := []*shmmap.Mapping{mustMapping(t, set, fuzzRAM)}
+	staged := []*shmmap.Mapping{mustMapping(t, set, fuzzStaging)}
 	if !set.Ref(held) || !set.Ref(staged) {
 		t.Fatal("not held")
 	}
+
 	set.Retire()
 	set.Retire()
 	if idle != 0 || set.IsIdle() {
@@ -163,15 +214,27 @@ func TestExtentSetIdle(t *testing.T) {
 	if set.Ref(held) {
 		t.Error("held after retire")
 	}
+
 	if _, err := set.Await(t.Context(), 7); !errors.Is(err, paging.ErrUnavailable) {
 		t.Errorf("await after retire: %v", err)
 	}
+
 	set.Unref(held)
 	if idle != 1 || !set.IsIdle() {
 		t.Errorf("idle called %d times after the last reader", idle)
 	}
+
 	set.Unref(staged)
 	if idle != 1 {
 		t.Errorf("idle called %d times", idle)
 	}
+}
+
+func mustMapping(t *testing.T, set *shmmap.Set, id paging.ExtentID) *shmmap.Mapping {
+	t.Helper()
+	m, err := set.Await(t.Context(), id)
+	if err != nil {
+		t.Fatal(err)
+	}
+	return m
 }

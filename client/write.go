@@ -2,12 +2,12 @@ package client
 
 import (
 	"context"
-	"crypto/rand"
 	"errors"
 	"fmt"
 	"sync"
 	"time"
 
+	"github.com/kvtier/kvtier/client/internal/shmmap"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/proto/kvstatus"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
@@ -69,9 +69,9 @@ type Reservation struct {
 	token  []byte
 	blocks []int // each row's index in the request
 	cols   int
-	slots  []byte       // packed references: rows × cols
-	maps   []*Mapping   // referenced staging memory
-	staged *stagedPages // replaces slots and maps in a streamed reservation
+	slots  []byte            // packed references: rows × cols
+	maps   []*shmmap.Mapping // referenced staging memory
+	staged *stagedPages      // replaces slots and maps in a streamed reservation
 
 	mu         sync.Mutex
 	open       []bool // rows not committed yet
@@ -97,141 +97,73 @@ func (c *Client) Reserve(ctx context.Context, r ReserveRequest) (*Reservation, e
 	if err != nil {
 		return nil, fmt.Errorf("reserve: %w", err)
 	}
+
 	l, err := c.currentLink()
 	if err != nil {
 		return nil, fmt.Errorf("reserve: %w", err)
 	}
+
 	l.reservations.addReserving(1)
 	defer l.reservations.addReserving(-1)
 
-	a := &Reservation{link: l, counts: &c.counts}
-	if err := l.plane.reserve(ctx, a, &r, packed); err != nil {
+	res := &Reservation{link: l, counts: &c.counts}
+	if err := l.plane.reserve(ctx, res, &r, packed); err != nil {
 		return nil, err
 	}
-	return a, nil
-}
-
-// reserve requests slots in the shared staging area.
-func (l *shmPlane) reserve(ctx context.Context, a *Reservation, r *ReserveRequest, packed []byte) error {
-	budget := l.client.cfg.CallTimeout + r.Timeout
-	if r.Timeout == 0 {
-		budget += kvstatus.DefaultReserveTime
-	}
-	req := &kvtierv1.ReserveRequest{
-		Attachment: l.id, NamespaceId: r.Namespace[:], BlockHashes: packed, FirstBlock: uint32(r.First),
-		Parts: uint64(r.Parts), Ttl: EncodeDuration(r.TTL), Timeout: EncodeDuration(r.Timeout),
-		Reservation: make([]byte, kvstatus.AttachmentBytes), Tier: kvtierv1.Tier(r.Tier), Durable: r.Durable,
-	}
-	if r.Region != nil {
-		if len(r.Blocks) != len(r.Hashes) || r.Region.plane != l {
-			return fmt.Errorf("reserve: %d region blocks for %d hashes, or the region's attachment has ended: %w", len(r.Blocks), len(r.Hashes), paging.ErrInvalid)
-		}
-		req.RegionId, req.RegionBlocks = r.Region.ID, packIndexes(r.Blocks)
-	}
-	// The client chooses the token, so that it can abort even if the response is lost.
-	_, _ = rand.Read(req.Reservation) // never fails
-	var resp *kvtierv1.ReserveResponse
-	lost := false
-	err := l.Unary(ctx, "reserve", budget, func(ctx context.Context) (err error) {
-		resp, err = l.Pages.Reserve(ctx, req)
-		lost = !Responded(err)
-		return err
-	})
-	if err != nil && lost {
-		l.abandonReservation(a, req.GetReservation())
-	}
-	if err != nil {
-		return err
-	}
-
-	a.Outcomes = decodeEnums[Outcome](resp.GetOutcomes())
-	a.InFlightFor = resp.GetInFlightFor().AsDuration()
-	a.Parts = paging.PartSet(resp.GetParts())
-	a.token = resp.GetReservation()
-	a.slots = resp.GetSlots()
-	if err := l.acceptReservation(ctx, a, l.client.namespace(r.Namespace), len(r.Hashes)); err != nil {
-		if len(a.token) == kvstatus.AttachmentBytes {
-			_ = l.abort(l.Ctx, a) //nolint:contextcheck // best effort, even if ctx has ended
-		}
-		return fmt.Errorf("reserve: %w", err)
-	}
-	return nil
-}
-
-// acceptReservation validates a grant, references its staging memory and activates it.
-func (l *shmPlane) acceptReservation(ctx context.Context, a *Reservation, ns *namespace, requested int) error {
-	if len(a.Outcomes) != requested {
-		return fmt.Errorf("%d outcomes for %d blocks: %w", len(a.Outcomes), requested, paging.ErrInvalid)
-	}
-	for i, o := range a.Outcomes {
-		if o == OutcomeGranted {
-			a.blocks = append(a.blocks, i)
-		}
-	}
-	a.cols = a.Parts.Len()
-	want := len(a.blocks) * a.cols * paging.SlotBytes
-	usable := want > 0 && len(a.token) == kvstatus.AttachmentBytes
-	if len(a.slots) != want || (len(a.blocks) > 0 && !usable) {
-		return fmt.Errorf("malformed slot table: %d bytes for %d rows of %d parts: %w", len(a.slots), len(a.blocks), a.cols, paging.ErrInvalid)
-	}
-	if err := ns.checkLengths(a.slots, a.Parts); err != nil {
-		return err
-	}
-	maps, err := l.extents.Resolve(ctx, a.slots, true, nil)
-	if err != nil {
-		return err
-	}
-	if len(a.blocks) > 0 && !l.extents.Ref(maps) {
-		return l.Err()
-	}
-	a.maps = maps
-	return a.activate()
+	return res, nil
 }
 
 // activate opens the granted rows and registers the reservation. On failure it frees their memory.
-func (a *Reservation) activate() error {
-	a.remaining = len(a.blocks)
-	if a.remaining == 0 {
-		a.state = reservationEnded
+func (res *Reservation) activate() error {
+	res.remaining = len(res.blocks)
+	if res.remaining == 0 {
+		res.state = reservationEnded
 		return nil
 	}
-	a.open = make([]bool, a.remaining)
-	for i := range a.open {
-		a.open[i] = true
+
+	res.open = make([]bool, res.remaining)
+	for i := range res.open {
+		res.open[i] = true
 	}
-	if !a.link.reservations.add(a) {
-		a.link.plane.freeReservation(a)
-		return a.link.Err()
+
+	if !res.link.reservations.add(res) {
+		res.link.plane.freeReservation(res)
+		return res.link.Err()
 	}
 	return nil
 }
 
 // Rows returns the number of granted blocks.
-func (a *Reservation) Rows() int { return len(a.blocks) }
+func (res *Reservation) Rows() int { return len(res.blocks) }
 
 // Block returns the index in the request of a row's block.
-func (a *Reservation) Block(row int) int { return a.blocks[row] }
+func (res *Reservation) Block(row int) int { return res.blocks[row] }
 
 // Page returns the writable, uninitialized memory of a page. It returns nil if the part has no page
 // at this block, or the row was committed or aborted.
-func (a *Reservation) Page(row, part int) []byte {
-	if row < 0 || row >= len(a.blocks) || part < 0 || part >= paging.MaxParts || !a.Parts.Has(part) {
+func (res *Reservation) Page(row, part int) []byte {
+	if row < 0 || row >= len(res.blocks) || part < 0 || part >= paging.MaxParts || !res.Parts.Has(part) {
 		return nil
 	}
-	a.mu.Lock()
-	defer a.mu.Unlock()
-	if a.state == reservationEnded || !a.open[row] {
+
+	res.mu.Lock()
+	defer res.mu.Unlock()
+
+	if res.state == reservationEnded || !res.open[row] {
 		return nil
 	}
-	index := row*a.cols + (a.Parts & paging.AllParts(part)).Len()
-	if a.staged != nil {
-		return a.staged.pages[index]
+
+	index := row*res.cols + (res.Parts & paging.AllParts(part)).Len()
+	if res.staged != nil {
+		return res.staged.pages[index]
 	}
-	slot, err := paging.DecodeSlot(a.slots[index*paging.SlotBytes:])
+
+	slot, err := paging.DecodeSlot(res.slots[index*paging.SlotBytes:])
 	if err != nil || slot.Bytes == 0 {
 		return nil
 	}
-	for _, m := range a.maps {
+
+	for _, m := range res.maps {
 		if m.ID == slot.Extent {
 			return m.Page(slot)
 		}
@@ -241,12 +173,13 @@ func (a *Reservation) Page(row, part int) []byte {
 
 // Slot returns the location of a page's memory, for use by a device. It returns false if there is
 // no such page or the reservation is streamed.
-func (a *Reservation) Slot(row, part int) (paging.Slot, bool) {
-	if row < 0 || row >= len(a.blocks) || part < 0 || part >= paging.MaxParts || !a.Parts.Has(part) || a.staged != nil {
+func (res *Reservation) Slot(row, part int) (paging.Slot, bool) {
+	if row < 0 || row >= len(res.blocks) || part < 0 || part >= paging.MaxParts || !res.Parts.Has(part) ||
+		res.staged != nil {
 		return paging.Slot{}, false
 	}
-	index := row*a.cols + (a.Parts & paging.AllParts(part)).Len()
-	s, err := paging.DecodeSlot(a.slots[index*paging.SlotBytes:])
+	index := row*res.cols + (res.Parts & paging.AllParts(part)).Len()
+	s, err := paging.DecodeSlot(res.slots[index*paging.SlotBytes:])
 	return s, err == nil && s.Bytes != 0
 }
 
@@ -257,20 +190,23 @@ func (a *Reservation) Slot(row, part int) (paging.Slot, bool) {
 // (ErrExpired), or the node was overloaded (ErrUnavailable with kvstatus.RetryAfter). In all other
 // cases the node may have committed them and reassigned their memory: call Abort and reserve the
 // missing blocks again.
-func (a *Reservation) Commit(ctx context.Context, o CommitOptions) ([]Outcome, error) {
-	req, err := o.encode(a.link.plane)
+func (res *Reservation) Commit(ctx context.Context, o CommitOptions) ([]Outcome, error) {
+	req, err := o.encode(res.link.plane)
 	if err != nil {
 		return nil, fmt.Errorf("commit: %w", err)
 	}
-	rows, err := a.beginCommit(o.Rows)
+
+	rows, err := res.beginCommit(o.Rows)
 	if err != nil {
 		return nil, fmt.Errorf("commit: %w", err)
 	}
-	outcomes, err := a.link.plane.commit(ctx, a, rows, &o, req)
+
+	outcomes, err := res.link.plane.commit(ctx, res, rows, &o, req)
 	if err == nil && len(outcomes) != len(rows) {
 		err = fmt.Errorf("commit: %d outcomes for %d rows: %w", len(outcomes), len(rows), paging.ErrInvalid)
 	}
-	a.endCommit(rows, outcomes, err)
+
+	res.endCommit(rows, outcomes, err)
 	if err != nil {
 		return nil, err
 	}
@@ -289,185 +225,123 @@ func (o *CommitOptions) encode(plane dataPlane) (req *kvtierv1.CommitRequest, er
 	if req.Signal, err = o.Signal.encode(plane); err != nil {
 		return nil, err
 	}
+
 	if req.Unless, err = o.Unless.encode(plane); err != nil {
 		return nil, err
 	}
 	return req, nil
 }
 
-// commit has the node copy the rows out of the staging area.
-func (l *shmPlane) commit(ctx context.Context, a *Reservation, rows []int, o *CommitOptions, req *kvtierv1.CommitRequest) ([]byte, error) {
-	req.Attachment, req.Reservation, req.Rows = l.id, a.token, packIndexes(rows)
-
-	var outcomes []byte
-	err := l.Unary(ctx, "commit", o.Wait.waitTimeout()+l.client.cfg.CallTimeout, func(ctx context.Context) error {
-		resp, err := l.Pages.Commit(ctx, req)
-		outcomes = resp.GetOutcomes()
-		return err
-	})
-	l.client.ensureSignal(o.Signal, err)
-	return outcomes, err
-}
-
 // beginCommit closes the given rows, or all open rows if rows is nil. On error it changes nothing.
-func (a *Reservation) beginCommit(rows []int) ([]int, error) {
-	a.mu.Lock()
-	defer a.mu.Unlock()
-	if a.state == reservationOrphaned {
-		return nil, fmt.Errorf("the reservation's attachment ended: %w", a.link.Err())
+func (res *Reservation) beginCommit(rows []int) ([]int, error) {
+	res.mu.Lock()
+	defer res.mu.Unlock()
+
+	if res.state == reservationOrphaned {
+		return nil, fmt.Errorf("the reservation's attachment ended: %w", res.link.Err())
 	}
-	if a.state == reservationEnded {
+	if res.state == reservationEnded {
 		return nil, fmt.Errorf("the reservation has ended: %w", paging.ErrClosed)
 	}
 	if rows == nil {
-		for row, open := range a.open {
+		for row, open := range res.open {
 			if open {
 				rows = append(rows, row)
 			}
 		}
 	}
+
 	if len(rows) == 0 {
 		return nil, fmt.Errorf("no row to commit: %w", paging.ErrInvalid)
 	}
+
 	for i, row := range rows {
-		if row < 0 || row >= len(a.open) || !a.open[row] {
+		if row < 0 || row >= len(res.open) || !res.open[row] {
 			for _, undo := range rows[:i] {
-				a.open[undo] = true
+				res.open[undo] = true
 			}
-			if row < 0 || row >= len(a.open) {
-				return nil, fmt.Errorf("row %d is out of range for %d rows: %w", row, len(a.open), paging.ErrInvalid)
+			if row < 0 || row >= len(res.open) {
+				return nil, fmt.Errorf("row %d is out of range for %d rows: %w", row, len(res.open), paging.ErrInvalid)
 			}
 			return nil, fmt.Errorf("row %d is already committed or listed twice: %w", row, paging.ErrClosed)
 		}
-		a.open[row] = false
+		res.open[row] = false
 	}
-	a.busy++
+	res.busy++
 	return rows, nil
 }
 
-// endCommit records the result of a commit and ends the reservation after its last row. The node holds
-// the staging space of expired and failed rows until Abort.
-func (a *Reservation) endCommit(rows []int, outcomes []byte, err error) {
-	c := a.counts
-	a.mu.Lock()
-	a.busy--
+// endCommit records the result of a commit and ends the reservation after its last row. The node
+// holds the staging space of expired and failed rows until Abort.
+func (res *Reservation) endCommit(rows []int, outcomes []byte, err error) {
+	c := res.counts
+	res.mu.Lock()
+	res.busy--
+
 	// Rows can be reopened only if the node certainly has not reassigned their memory.
-	refused := errors.Is(err, paging.ErrExpired) || errors.Is(err, paging.ErrUnavailable) && kvstatus.RetryAfter(err) > 0
-	untouched := a.staged != nil || refused && kvstatus.Told(err)
+	refused := errors.Is(err, paging.ErrExpired) ||
+		(errors.Is(err, paging.ErrUnavailable) && kvstatus.RetryAfter(err) > 0)
+	untouched := res.staged != nil || (refused && kvstatus.Told(err))
 	for i, row := range rows {
 		switch {
 		case err != nil && untouched:
-			a.open[row] = a.state == reservationOpen
+			res.open[row] = res.state == reservationOpen
 			continue
 		case err != nil || Outcome(outcomes[i]) == OutcomeExpired:
-			a.needsAbort = true
+			res.needsAbort = true
 		default:
 			c.committed.Add(1)
 		}
-		a.remaining--
+		res.remaining--
 	}
-	finished := a.remaining == 0 && a.busy == 0 && a.state == reservationOpen && !a.needsAbort
+
+	finished := res.remaining == 0 && res.busy == 0 && res.state == reservationOpen && !res.needsAbort
 	if finished {
-		a.state = reservationEnded
+		res.state = reservationEnded
 	}
-	a.mu.Unlock()
+	res.mu.Unlock()
+
 	if finished {
-		a.free()
+		res.free()
 		return
 	}
 	if err == nil {
-		a.link.reservations.notifyFreed()
+		res.link.reservations.notifyFreed()
 	}
 }
 
 // Abort discards all uncommitted rows. It is idempotent. If the node does not respond, the abort is
 // delivered when it recovers.
-func (a *Reservation) Abort(ctx context.Context) error {
-	a.mu.Lock()
-	previous := a.state
-	a.state = reservationEnded
-	a.mu.Unlock()
+func (res *Reservation) Abort(ctx context.Context) error {
+	res.mu.Lock()
+	previous := res.state
+	res.state = reservationEnded
+	res.mu.Unlock()
+
 	if previous == reservationEnded {
 		return nil
 	}
-	a.free()
+
+	res.free()
 	if previous == reservationOrphaned {
 		return nil
 	}
-	return a.link.plane.abort(ctx, a)
-}
-
-func (l *shmPlane) abort(ctx context.Context, a *Reservation) error {
-	req := &kvtierv1.AbortRequest{Attachment: l.id, Reservation: a.token}
-	lost := false
-	err := l.Unary(ctx, "abort", l.client.cfg.CallTimeout, func(ctx context.Context) error {
-		_, err := l.Pages.Abort(ctx, req)
-		lost = !Responded(err)
-		return err
-	})
-	if lost {
-		l.abandonReservation(a, a.token)
-		return nil
-	}
-	a.link.reservations.notifyFreed()
-	if l.Ctx.Err() != nil {
-		return nil //nolint:nilerr // the reservation ended with its attachment
-	}
-	return err
-}
-
-// abandonReservation sends a one-way abort after a Reserve or Abort call got no response. It uses
-// the same connection, so the node sees the cancellation of that call first.
-func (l *shmPlane) abandonReservation(a *Reservation, token []byte) {
-	full := false
-	l.Mux.Post(func(o *Outbox) {
-		if full = len(o.Aborts) >= MaxPendingAborts; !full {
-			o.Aborts = append(o.Aborts, token)
-		}
-	})
-	if full {
-		l.Fail(fmt.Errorf("%d aborts are queued for an unresponsive node: %w", MaxPendingAborts, paging.ErrUnavailable))
-	}
-	a.link.reservations.notifyFreed()
+	return res.link.plane.abort(ctx, res)
 }
 
 // orphan records that the attachment has ended. Pages stay writable until Abort but cannot be
 // committed.
-func (a *Reservation) orphan() {
-	a.mu.Lock()
-	defer a.mu.Unlock()
-	if a.state == reservationOpen && a.staged == nil {
-		a.state = reservationOrphaned
+func (res *Reservation) orphan() {
+	res.mu.Lock()
+	defer res.mu.Unlock()
+	if res.state == reservationOpen && res.staged == nil {
+		res.state = reservationOrphaned
 	}
 }
 
 // free unregisters the reservation, frees its memory and wakes waiting writers.
-func (a *Reservation) free() {
-	a.link.reservations.remove(a)
-	a.link.plane.freeReservation(a)
-	a.link.reservations.notifyFreed()
-}
-
-func (l *shmPlane) freeReservation(a *Reservation) {
-	a.mu.Lock()
-	maps := a.maps
-	a.maps = nil
-	a.mu.Unlock()
-	if len(maps) > 0 {
-		l.extents.Unref(maps)
-	}
-}
-
-func (l *reservationTable) addReserving(n int) {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	l.reserving += n
-}
-
-// notifyFreed wakes the writers that are waiting for staging space.
-func (l *reservationTable) notifyFreed() {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	close(l.freed)
-	l.freed = make(chan struct{})
+func (res *Reservation) free() {
+	res.link.reservations.remove(res)
+	res.link.plane.freeReservation(res)
+	res.link.reservations.notifyFreed()
 }

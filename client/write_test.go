@@ -23,35 +23,40 @@ func reserve(t testing.TB, c *client.Client, r client.ReserveRequest) *client.Re
 	return a
 }
 
-func fillRow(a *client.Reservation, row int, names []paging.BlockHash) {
+func fillRow(a *client.Reservation, row int, hashes []paging.BlockHash) {
 	for part := range 2 {
 		if dst := a.Page(row, part); dst != nil {
-			fillPage(names[a.Block(row)], part, dst)
+			fillPage(hashes[a.Block(row)], part, dst)
 		}
 	}
 }
 
 func TestReservationRowByRow(t *testing.T) {
+	t.Parallel()
+
 	for _, streamed := range []bool{false, true} {
 		t.Run(fmt.Sprintf("streamed=%v", streamed), func(t *testing.T) {
 			n := startTestNode(t)
 			c := open(t, clientConfigs(n)[streamed])
 			ns := register(t, c)
-			names := chain(1, 6)
-			write(t, c, ns, names[2:3])
-			a := reserve(t, c, client.ReserveRequest{Namespace: ns, Hashes: names})
+			hashes := chain(1, 6)
+			write(t, c, ns, hashes[2:3])
+			a := reserve(t, c, client.ReserveRequest{Namespace: ns, Hashes: hashes})
 			if a.Rows() != 5 || a.Outcomes[2] != client.OutcomeExists || a.Block(2) != 3 {
 				t.Fatalf("%d rows, outcomes %v", a.Rows(), a.Outcomes)
 			}
+
 			if got := len(a.Page(0, 0)); got != 16<<10 {
 				t.Errorf("page of %d bytes", got)
 			}
 			if a.Page(5, 0) != nil || a.Page(0, 2) != nil || a.Page(-1, 0) != nil {
 				t.Error("memory for a page that was not granted")
 			}
+
 			for row := range a.Rows() {
-				fillRow(a, row, names)
+				fillRow(a, row, hashes)
 			}
+
 			outcomes, err := a.Commit(t.Context(), client.CommitOptions{Rows: []int{3, 0}})
 			if err != nil || len(outcomes) != 2 || outcomes[0] != client.OutcomeCommitted {
 				t.Fatalf("commit: %v, %v", outcomes, err)
@@ -59,16 +64,31 @@ func TestReservationRowByRow(t *testing.T) {
 			if a.Page(3, 0) != nil {
 				t.Error("memory of a committed row")
 			}
+
 			for what, rows := range map[string][]int{"committed": {1, 3}, "twice": {1, 1}} {
-				if _, err := a.Commit(t.Context(), client.CommitOptions{Rows: rows}); !errors.Is(err, paging.ErrClosed) {
+				if _, err := a.Commit(
+					t.Context(),
+					client.CommitOptions{Rows: rows},
+				); !errors.Is(
+					err,
+					paging.ErrClosed,
+				) {
 					t.Errorf("commit of a row %s: %v", what, err)
 				}
 			}
+
 			for what, rows := range map[string][]int{"out of range": {9}, "negative": {-1}, "none": {}} {
-				if _, err := a.Commit(t.Context(), client.CommitOptions{Rows: rows}); !errors.Is(err, paging.ErrInvalid) {
+				if _, err := a.Commit(
+					t.Context(),
+					client.CommitOptions{Rows: rows},
+				); !errors.Is(
+					err,
+					paging.ErrInvalid,
+				) {
 					t.Errorf("commit of rows %s: %v", what, err)
 				}
 			}
+
 			if outcomes, err = a.Commit(t.Context(), client.CommitOptions{}); err != nil || len(outcomes) != 3 {
 				t.Fatalf("commit of the rest: %v, %v", outcomes, err)
 			}
@@ -78,11 +98,12 @@ func TestReservationRowByRow(t *testing.T) {
 			if err := a.Abort(t.Context()); err != nil {
 				t.Errorf("abort after the last row: %v", err)
 			}
-			lease := fetch(t, c, ns, names)
+
+			lease := fetch(t, c, ns, hashes)
 			if lease.Usable != 6 {
 				t.Errorf("%d blocks usable", lease.Usable)
 			}
-			if err := readAll(lease, names, 2); err != nil {
+			if err := readAll(lease, hashes, 2); err != nil {
 				t.Error(err)
 			}
 			if err := lease.Release(t.Context()); err != nil {
@@ -93,6 +114,8 @@ func TestReservationRowByRow(t *testing.T) {
 }
 
 func TestAbortPublishesNothing(t *testing.T) {
+	t.Parallel()
+
 	n := startTestNode(t)
 	c := open(t, localConfig(n))
 	ns := register(t, c)
@@ -103,6 +126,7 @@ func TestAbortPublishesNothing(t *testing.T) {
 	if a.Page(0, 0) != nil {
 		t.Error("memory of an aborted reservation")
 	}
+
 	if _, err := a.Commit(t.Context(), client.CommitOptions{}); !errors.Is(err, paging.ErrClosed) {
 		t.Errorf("commit after abort: %v", err)
 	}
@@ -113,6 +137,8 @@ func TestAbortPublishesNothing(t *testing.T) {
 
 // An overloaded node has not touched the rows, so the commit can be retried.
 func TestCommitRetryAfterOverload(t *testing.T) {
+	t.Parallel()
+
 	n := startTestNode(t)
 	c := open(t, localConfig(n))
 	ns := register(t, c)
@@ -121,22 +147,30 @@ func TestCommitRetryAfterOverload(t *testing.T) {
 	if _, err := a.Commit(t.Context(), client.CommitOptions{}); !errors.Is(err, paging.ErrUnavailable) {
 		t.Fatalf("commit to an overloaded node: %v", err)
 	}
+
 	n.overloaded.Store(false)
-	if outcomes, err := a.Commit(t.Context(), client.CommitOptions{}); err != nil || outcomes[1] != client.OutcomeCommitted {
+	if outcomes, err := a.Commit(
+		t.Context(),
+		client.CommitOptions{},
+	); err != nil ||
+		outcomes[1] != client.OutcomeCommitted {
 		t.Errorf("commit again: %v, %v", outcomes, err)
 	}
 }
 
 func TestCommitAfterTheDeadline(t *testing.T) {
+	t.Parallel()
+
 	n := startTestNode(t)
 	c := open(t, localConfig(n))
 	ns := register(t, c)
-	names := chain(1, 2)
-	a := reserve(t, c, client.ReserveRequest{Namespace: ns, Hashes: names, TTL: time.Nanosecond})
+	hashes := chain(1, 2)
+	a := reserve(t, c, client.ReserveRequest{Namespace: ns, Hashes: hashes, TTL: time.Nanosecond})
 	outcomes, err := a.Commit(t.Context(), client.CommitOptions{})
 	if err != nil || outcomes[0] != client.OutcomeExpired {
 		t.Fatalf("commit: %v, %v", outcomes, err)
 	}
+
 	n.mu.Lock()
 	for _, at := range n.attachments {
 		if len(at.reservations) != 1 {
@@ -144,11 +178,14 @@ func TestCommitAfterTheDeadline(t *testing.T) {
 		}
 	}
 	n.mu.Unlock()
+
 	if err := a.Abort(t.Context()); err != nil {
 		t.Error(err)
 	}
+
 	n.mu.Lock()
 	defer n.mu.Unlock()
+
 	for _, at := range n.attachments {
 		if len(at.reservations) != 0 {
 			t.Errorf("%d reservations open after abort", len(at.reservations))
@@ -160,14 +197,19 @@ func TestReservationAcrossRestart(t *testing.T) {
 	n := startTestNode(t)
 	c := open(t, localConfig(n))
 	ns := register(t, c)
-	names := chain(1, 2)
-	a := reserve(t, c, client.ReserveRequest{Namespace: ns, Hashes: names})
+	hashes := chain(1, 2)
+	a := reserve(t, c, client.ReserveRequest{Namespace: ns, Hashes: hashes})
 	n.stop()
-	testutil.Eventually(t, "end of the attachment", func() bool { return c.Renew(t.Context(), 0) != nil && c.Metrics().MappedBytes == 0 })
-	fillRow(a, 0, names) // the memory is still mapped
+	testutil.Eventually(
+		t,
+		"end of the attachment",
+		func() bool { return c.Renew(t.Context(), 0) != nil && c.Metrics().MappedBytes == 0 },
+	)
+	fillRow(a, 0, hashes) // the memory is still mapped
 	if _, err := a.Commit(t.Context(), client.CommitOptions{}); !errors.Is(err, paging.ErrUnavailable) {
 		t.Errorf("commit to a node that is gone: %v", err)
 	}
+
 	if err := a.Abort(t.Context()); err != nil {
 		t.Errorf("abort: %v", err)
 	}
@@ -176,6 +218,8 @@ func TestReservationAcrossRestart(t *testing.T) {
 
 // Eight writers share one page of staging for 1,000 blocks, so each batch waits for another writer.
 func TestWritersShareOnePageOfStaging(t *testing.T) {
+	t.Parallel()
+
 	n := newTestNode(t)
 	n.stagingBytes = n.slotBytes
 	n.start(t)
@@ -186,27 +230,31 @@ func TestWritersShareOnePageOfStaging(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	names := chain(1, 1000)
+
+	hashes := chain(1, 1000)
 	var writers sync.WaitGroup
 	for i := range 8 {
 		writers.Go(func() {
-			if err := tryWrite(t.Context(), c, ns, names[i*125:(i+1)*125]); err != nil {
+			if err := tryWrite(t.Context(), c, ns, hashes[i*125:(i+1)*125]); err != nil {
 				t.Error(err)
 			}
 		})
 	}
+
 	writers.Wait()
-	lease := fetch(t, c, ns, names)
+	lease := fetch(t, c, ns, hashes)
 	if lease.Usable != 1000 {
 		t.Errorf("%d blocks usable", lease.Usable)
 	}
-	if err := readAll(lease, names, 1); err != nil {
+	if err := readAll(lease, hashes, 1); err != nil {
 		t.Error(err)
 	}
 	lease.ReleaseAsync()
 }
 
 func TestStagingTooSmallForABlock(t *testing.T) {
+	t.Parallel()
+
 	for _, streamed := range []bool{false, true} {
 		n := newTestNode(t)
 		n.stagingBytes = n.slotBytes // one page, but a block has two
@@ -222,36 +270,49 @@ func TestStagingTooSmallForABlock(t *testing.T) {
 }
 
 func TestFailedFillPublishesNothing(t *testing.T) {
+	t.Parallel()
+
 	n := startTestNode(t)
 	c := open(t, localConfig(n))
 	ns := register(t, c)
 	broken := errors.New("device lost")
-	_, err := c.WriteBlocks(t.Context(), client.ReserveRequest{Namespace: ns, Hashes: chain(1, 4)}, client.CommitOptions{},
+	_, err := c.WriteBlocks(
+		t.Context(),
+		client.ReserveRequest{Namespace: ns, Hashes: chain(1, 4)},
+		client.CommitOptions{},
 		func(row, _ int, _ []byte) error {
 			if row == 2 {
 				return broken
 			}
 			return nil
-		})
+		},
+	)
 	if !errors.Is(err, broken) {
 		t.Errorf("got %v", err)
 	}
+
 	if p, err := c.Lookup(t.Context(), ns, chain(1, 4), 0); err != nil || p.Usable != 0 {
 		t.Errorf("lookup: %d, %v", p.Usable, err)
 	}
 }
 
 func TestBlockTwiceInOneWrite(t *testing.T) {
+	t.Parallel()
+
 	for _, streamed := range []bool{false, true} {
 		n := startTestNode(t)
 		c := open(t, clientConfigs(n)[streamed])
 		ns := register(t, c)
-		names := append(chain(1, 2), chain(1, 1)...)
-		outcomes, err := c.WriteBlocks(t.Context(), client.ReserveRequest{Namespace: ns, Hashes: names}, client.CommitOptions{},
+		hashes := append(chain(1, 2), chain(1, 1)...)
+		outcomes, err := c.WriteBlocks(
+			t.Context(),
+			client.ReserveRequest{Namespace: ns, Hashes: hashes},
+			client.CommitOptions{},
 			func(row, part int, dst []byte) error {
-				fillPage(names[row], part, dst)
+				fillPage(hashes[row], part, dst)
 				return nil
-			})
+			},
+		)
 		if err != nil || outcomes[1] != client.OutcomeCommitted || outcomes[2] != client.OutcomeRepeated {
 			t.Errorf("streamed=%v: %v, %v", streamed, outcomes, err)
 		}
@@ -260,41 +321,53 @@ func TestBlockTwiceInOneWrite(t *testing.T) {
 
 // If the response to Reserve is lost, the client aborts the grant to free its staging space.
 func TestAbandonedReserveIsAborted(t *testing.T) {
+	t.Parallel()
+
 	n := startTestNode(t)
 	c := open(t, localConfig(n))
 	ns := register(t, c)
-	names := chain(1, 32) // all of staging
+	hashes := chain(1, 32) // all of staging
 	n.hangReserve.Store(true)
 	ctx, cancel := context.WithTimeout(t.Context(), 100*time.Millisecond)
 	defer cancel()
-	if _, err := c.Reserve(ctx, client.ReserveRequest{Namespace: ns, Hashes: names}); !errors.Is(err, context.DeadlineExceeded) {
-		t.Fatalf("reserve without an answer: %v", err)
+
+	if _, err := c.Reserve(
+		ctx,
+		client.ReserveRequest{Namespace: ns, Hashes: hashes},
+	); !errors.Is(
+		err,
+		context.DeadlineExceeded,
+	) {
+		t.Fatalf("reserve without a response: %v", err)
 	}
+
 	n.hangReserve.Store(false)
 	testutil.Eventually(t, "staging", func() bool {
-		a, err := c.Reserve(t.Context(), client.ReserveRequest{Namespace: ns, Hashes: names})
+		a, err := c.Reserve(t.Context(), client.ReserveRequest{Namespace: ns, Hashes: hashes})
 		if err != nil {
 			t.Fatal(err)
 		}
 		defer a.Abort(t.Context())
-		return a.Rows() == len(names)
+		return a.Rows() == len(hashes)
 	})
 }
 
 // Cancelling Reserve at any point must leave no reservation open on a real node.
 func TestDaemonReserveCancelledAtAnyPoint(t *testing.T) {
+	t.Parallel()
+
 	n := startDaemon(t, nil)
 	c := open(t, daemonConfigs(n)[false])
 	ns := register(t, c)
-	names := chain(1, 30)
-	began := time.Now()
-	reserve(t, c, client.ReserveRequest{Namespace: ns, Hashes: names}).Abort(t.Context())
-	whole := time.Since(began)
+	hashes := chain(1, 30)
+	start := time.Now()
+	reserve(t, c, client.ReserveRequest{Namespace: ns, Hashes: hashes}).Abort(t.Context())
+	whole := time.Since(start)
 	held := 0
-	for i := 0; i < 400 || held == 0 && i < 4000; i++ { // sweep the cancellation across the call
+	for i := 0; i < 400 || (held == 0 && i < 4000); i++ { // sweep the cancellation across the call
 		ctx, cancel := context.WithCancel(t.Context())
 		stop := time.AfterFunc(time.Duration(i)*whole/200, cancel)
-		a, err := c.Reserve(ctx, client.ReserveRequest{Namespace: ns, Hashes: names})
+		a, err := c.Reserve(ctx, client.ReserveRequest{Namespace: ns, Hashes: hashes})
 		stop.Stop()
 		cancel()
 		if err == nil {
@@ -305,6 +378,7 @@ func TestDaemonReserveCancelledAtAnyPoint(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
+
 	if held == 0 {
 		t.Error("every Reserve was cancelled")
 	}

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/client"
+	"github.com/kvtier/kvtier/client/admin"
 	"github.com/kvtier/kvtier/server/auth"
 	"github.com/kvtier/kvtier/server/config"
 )
@@ -15,7 +16,7 @@ import (
 // auditor looks at what every verb leaves in the audit trail.
 type auditor struct {
 	t     *testing.T
-	admin *client.Admin
+	admin *admin.Client
 	seen  int
 }
 
@@ -26,7 +27,7 @@ func (a *auditor) must(who, what string, do func() error) {
 		a.t.Errorf("%s: %v", what, err)
 		return
 	}
-	var new []client.AuditRecord
+	var new []admin.AuditRecord
 	eventually(a.t, "a record of "+what, func() bool {
 		records, err := a.admin.Audit(a.t.Context(), time.Time{}, 10_000)
 		if err != nil {
@@ -74,27 +75,27 @@ func TestEveryVerbIsRememberedWithItsCaller(t *testing.T) {
 		defer s.Close()
 		appendAll(t, s, names[:n])
 	}
-	admin, err := client.OpenAdmin(patient(client.Config{Socket: first.Config.Socket, Token: tokenOps}))
+	adminClient, err := admin.Open(patient(client.Config{Socket: first.Config.Socket, Token: tokenOps}))
 	if err != nil {
 		t.Fatal(err)
 	}
-	defer admin.Close()
+	defer adminClient.Close()
 	eventually(t, "all nodes are up", func() bool {
-		nodes, err := admin.Nodes(t.Context())
+		nodes, err := adminClient.Nodes(t.Context())
 		return err == nil && len(nodes) == 3 && nodes[0].State == "up" && nodes[1].State == "up" && nodes[2].State == "up"
 	})
 	const operator = "token on-call (operator of tenant b)"
-	a := &auditor{t: t, admin: admin}
+	a := &auditor{t: t, admin: adminClient}
 	migrate := func(session, to string, rate int64) error {
-		_, err := admin.MigrateSession(t.Context(), client.MigrateRequest{Session: session, Tenant: "a", To: to, MaxBytesPerSecond: rate}, func(*client.MigrationPlan, *client.MigrationProgress) {})
+		_, err := adminClient.MigrateSession(t.Context(), client.MigrateRequest{Session: session, Tenant: "a", To: to, MaxBytesPerSecond: rate}, func(*client.MigrationPlan, *client.MigrationProgress) {})
 		return err
 	}
 	apply := func(from, to testNode, session string, rate int64) (string, error) {
-		detail, err := admin.Session(t.Context(), "a", session)
+		detail, err := adminClient.Session(t.Context(), "a", session)
 		if err != nil {
 			return "", err
 		}
-		return admin.ApplyPlan(t.Context(), []client.PlanStep{{Kind: "move", Session: "a/" + session, From: detail.Owner, To: nodeID(t, admin, to), Epoch: detail.Epoch}}, client.PlanOptions{NodeBytesPerSecond: rate})
+		return adminClient.ApplyPlan(t.Context(), []admin.PlanStep{{Kind: "move", Session: "a/" + session, From: detail.Owner, To: nodeID(t, adminClient, to), Epoch: detail.Epoch}}, admin.PlanOptions{NodeBytesPerSecond: rate})
 	}
 
 	open("moved", 10)
@@ -104,43 +105,43 @@ func TestEveryVerbIsRememberedWithItsCaller(t *testing.T) {
 		ended := make(chan error, 1)
 		go func() { ended <- migrate("slow", "third", 10_000) }()
 		eventually(t, "the move is under way", func() bool {
-			s, err := admin.Session(t.Context(), "a", "slow")
+			s, err := adminClient.Session(t.Context(), "a", "slow")
 			return err == nil && s.State == "migrating"
 		})
-		err := admin.CancelMigration(t.Context(), "a", "slow")
+		err := adminClient.CancelMigration(t.Context(), "a", "slow")
 		<-ended
 		return err
 	})
-	a.must(operator, "session closed by force", func() error { return admin.CloseSession(t.Context(), "a", "moved") })
+	a.must(operator, "session closed by force", func() error { return adminClient.CloseSession(t.Context(), "a", "moved") })
 
 	a.must(operator, "session retention changed", func() error {
-		return admin.RetainSession(t.Context(), "a", "slow", client.Retention{Priority: 70, TTL: time.Hour})
+		return adminClient.RetainSession(t.Context(), "a", "slow", client.Retention{Priority: 70, TTL: time.Hour})
 	})
 	a.must(operator, "rebalance started", func() error { _, err := apply(first, third, "slow", 10_000); return err })
-	a.must(operator, "rebalance cancelled", func() error { _, err := admin.CancelPlan(t.Context(), ""); return err })
+	a.must(operator, "rebalance cancelled", func() error { _, err := adminClient.CancelPlan(t.Context(), ""); return err })
 	eventually(t, "its move has ended", func() bool {
-		s, err := admin.Session(t.Context(), "a", "slow")
+		s, err := adminClient.Session(t.Context(), "a", "slow")
 		return err == nil && s.State == "active"
 	})
 	a.must(operator, "session moved", func() error { _, err := apply(first, third, "slow", 0); return err })
 
 	drain := func() error {
-		_, err := admin.Drain(t.Context(), "third", client.PlanOptions{}, false, func(*client.Proposal, *client.PlanStatus) {})
+		_, err := adminClient.Drain(t.Context(), "third", admin.PlanOptions{}, false, func(*admin.Proposal, *admin.PlanStatus) {})
 		return err
 	}
 	a.must(operator, "drain started", drain)
-	a.must(operator, "node undrained", func() error { _, err := admin.Undrain(t.Context(), "third"); return err })
+	a.must(operator, "node undrained", func() error { _, err := adminClient.Undrain(t.Context(), "third"); return err })
 
 	var saved bytes.Buffer
-	if _, err := admin.SaveSnapshot(t.Context(), &saved); err != nil {
+	if _, err := adminClient.SaveSnapshot(t.Context(), &saved); err != nil {
 		t.Fatal(err)
 	}
-	a.must(operator, "directory restored", func() error { _, _, err := admin.RestoreSnapshot(t.Context(), &saved); return err })
+	a.must(operator, "directory restored", func() error { _, _, err := adminClient.RestoreSnapshot(t.Context(), &saved); return err })
 }
 
-func nodeID(t *testing.T, admin *client.Admin, n testNode) string {
+func nodeID(t *testing.T, adminClient *admin.Client, n testNode) string {
 	t.Helper()
-	nodes, err := admin.Nodes(t.Context())
+	nodes, err := adminClient.Nodes(t.Context())
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -170,11 +171,11 @@ func TestWhoIsRememberedByCertificate(t *testing.T) {
 	}
 	conf := &tls.Config{RootCAs: x509.NewCertPool(), Certificates: []tls.Certificate{cert}}
 	conf.RootCAs.AddCert(ca.pair.Leaf)
-	admin, err := client.OpenAdmin(patient(client.Config{Address: n.Addr().String(), TLS: conf}))
+	adminClient, err := admin.Open(patient(client.Config{Address: n.Addr().String(), TLS: conf}))
 	if err != nil {
 		t.Fatal(err)
 	}
-	defer admin.Close()
+	defer adminClient.Close()
 	engine := n.client(t, client.Config{Engine: "test", Token: tokenA})
 	ns, err := engine.RegisterNamespace(t.Context(), testNamespace(10000, 2))
 	if err != nil {
@@ -190,9 +191,9 @@ func TestWhoIsRememberedByCertificate(t *testing.T) {
 	if err := engine.CloseSession(t.Context(), "a", "own"); err != nil {
 		t.Fatal(err)
 	}
-	a := &auditor{t: t, admin: admin}
-	a.must("client maria (operator)", "session closed by force", func() error { return admin.CloseSession(t.Context(), "", "theirs") })
-	records, err := admin.Audit(t.Context(), time.Time{}, 100)
+	a := &auditor{t: t, admin: adminClient}
+	a.must("client maria (operator)", "session closed by force", func() error { return adminClient.CloseSession(t.Context(), "", "theirs") })
+	records, err := adminClient.Audit(t.Context(), time.Time{}, 100)
 	if err != nil {
 		t.Fatal(err)
 	}

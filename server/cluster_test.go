@@ -14,6 +14,7 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/client"
+	"github.com/kvtier/kvtier/client/admin"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server/config"
 
@@ -105,9 +106,9 @@ func TestJoinFindsNobody(t *testing.T) {
 }
 
 // asker asks a node what operators ask.
-func (n testNode) asker(t testing.TB) *client.Admin {
+func (n testNode) asker(t testing.TB) *admin.Client {
 	t.Helper()
-	a, err := client.OpenAdmin(patient(client.Config{Socket: n.Config.Socket}))
+	a, err := admin.Open(patient(client.Config{Socket: n.Config.Socket}))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -159,7 +160,7 @@ func TestExplain(t *testing.T) {
 	a := first.asker(t)
 	want := []string{"hit_here", "hit_disk", "hit_remote", "dropped", "layout_differs", "never_stored", "part_missing"}
 	eventually(t, "every block is explained", func() bool {
-		x, err := a.Explain(t.Context(), client.ExplainRequest{Namespace: ns, Hashes: names})
+		x, err := a.Explain(t.Context(), admin.ExplainRequest{Namespace: ns, Hashes: names})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -170,13 +171,13 @@ func TestExplain(t *testing.T) {
 		t.Logf("%v", got)
 		return slices.Equal(got, want) && x.Usable == 3 && strings.Contains(x.Blocks[4].Text, "model: ")
 	})
-	if _, err := a.Explain(t.Context(), client.ExplainRequest{Tokens: []uint32{1}}); !errors.Is(err, paging.ErrInvalid) {
+	if _, err := a.Explain(t.Context(), admin.ExplainRequest{Tokens: []uint32{1}}); !errors.Is(err, paging.ErrInvalid) {
 		t.Errorf("tokens without a namespace: %v", err)
 	}
 	// What another node is asked for is left out of an answer if it does not come at once.
 	eventually(t, "both nodes tell how they are", func() bool {
 		nodes, err := a.Nodes(t.Context())
-		return err == nil && len(nodes) == 2 && !slices.ContainsFunc(nodes, func(n client.NodeStatus) bool {
+		return err == nil && len(nodes) == 2 && !slices.ContainsFunc(nodes, func(n admin.NodeStatus) bool {
 			return n.State != "up" || !n.Reachable || len(n.Tiers) != 2 || n.Claims == 0
 		})
 	})
@@ -189,7 +190,7 @@ func TestExplain(t *testing.T) {
 		return err == nil && usable == 3 && len(at) == 2 && at[0].Usable == 2 && at[0].Tiers[client.TierRAM] == 1 && at[0].Tiers[client.TierNVMe] == 2
 	})
 	verdict := func(name paging.BlockHash) string {
-		x, err := a.Explain(t.Context(), client.ExplainRequest{Namespace: ns, Hashes: []paging.BlockHash{name}})
+		x, err := a.Explain(t.Context(), admin.ExplainRequest{Namespace: ns, Hashes: []paging.BlockHash{name}})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -225,7 +226,7 @@ func TestExplain(t *testing.T) {
 	}
 	down := func(claims int64) bool {
 		nodes, err := a.Nodes(t.Context())
-		return err == nil && slices.ContainsFunc(nodes, func(n client.NodeStatus) bool { return n.State == "down" && int64(n.Claims) >= claims })
+		return err == nil && slices.ContainsFunc(nodes, func(n admin.NodeStatus) bool { return n.State == "down" && int64(n.Claims) >= claims })
 	}
 	eventually(t, "the directory has it as down", func() bool { return down(0) })
 	if got := verdict(names[2]); got != "owner_unreachable" && down(1) { // its claims are dropped soon
@@ -249,7 +250,7 @@ func TestExplainWhereOneNodeServesTheModel(t *testing.T) {
 	for name, n := range map[string]testNode{"the node that serves it": first, "the other": second} {
 		a := n.asker(t)
 		eventually(t, name+" knows", func() bool {
-			x, err := a.Explain(t.Context(), client.ExplainRequest{Namespace: ns, Hashes: blockHashes(0, 1)})
+			x, err := a.Explain(t.Context(), admin.ExplainRequest{Namespace: ns, Hashes: blockHashes(0, 1)})
 			return err == nil && x.Blocks[0].Verdict == "never_stored"
 		})
 	}
@@ -274,7 +275,7 @@ func TestExplainWhatIsNotClaimed(t *testing.T) {
 	write(t, c2, ns, names)
 	a := first.asker(t)
 	eventually(t, "the directory is full, and every block is explained", func() bool {
-		x, err := a.Explain(t.Context(), client.ExplainRequest{Namespace: ns, Hashes: names})
+		x, err := a.Explain(t.Context(), admin.ExplainRequest{Namespace: ns, Hashes: names})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -312,12 +313,12 @@ func TestExplainWhatIsGone(t *testing.T) {
 	fill(t, e, ns, size, 2*int(n.Config.RAMBytes))
 	other.put(other.register(size, 1), names[2:3])
 	e.reserve(ns, names[3:4], time.Minute)
-	a, err := client.OpenAdmin(patient(client.Config{Socket: n.Config.Socket, Token: tokenOps}))
+	a, err := admin.Open(patient(client.Config{Socket: n.Config.Socket, Token: tokenOps}))
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer a.Close()
-	x, err := a.Explain(t.Context(), client.ExplainRequest{Namespace: paging.NamespaceID(ns), Hashes: names})
+	x, err := a.Explain(t.Context(), admin.ExplainRequest{Namespace: paging.NamespaceID(ns), Hashes: names})
 	if err != nil {
 		t.Fatal(err)
 	}

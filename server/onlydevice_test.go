@@ -6,6 +6,7 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/client"
+	"github.com/kvtier/kvtier/client/admin"
 	"github.com/kvtier/kvtier/paging"
 )
 
@@ -28,7 +29,7 @@ func onlyOnDevice(t *testing.T) (nodes [2]testNode, clients [2]*client.Client, n
 			t.Fatal(err)
 		}
 	}
-	c, admin := clients[0], nodes[0].asker(t)
+	c, adminClient := clients[0], nodes[0].asker(t)
 	hot = blockHashes(0, hotBlocks)
 	write(t, c, ns, hot)
 	lease, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: hot, Wanted: client.TierHBM, Timeout: 10 * time.Second})
@@ -41,7 +42,7 @@ func onlyOnDevice(t *testing.T) (nodes [2]testNode, clients [2]*client.Client, n
 		from += len(others)
 		write(t, c, ns, others)
 		return !slices.ContainsFunc(hot, func(name paging.BlockHash) bool {
-			b, _, err := admin.Block(t.Context(), name.String(), false)
+			b, _, err := adminClient.Block(t.Context(), name.String(), false)
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -65,7 +66,7 @@ func TestClusterHasWhatIsOnADevice(t *testing.T) {
 	nodes, clients, ns, hot := onlyOnDevice(t)
 	eventually(t, "the second node has the first half", func() bool { return prefix(t, clients[1], ns, hot[:hotBlocks/2], 1) == hotBlocks/2 })
 	for _, n := range nodes {
-		x, err := n.asker(t).Explain(t.Context(), client.ExplainRequest{Namespace: ns, Hashes: hot})
+		x, err := n.asker(t).Explain(t.Context(), admin.ExplainRequest{Namespace: ns, Hashes: hot})
 		if err != nil || x.Usable != hotBlocks {
 			t.Errorf("explain: %+v, %v", x, err)
 		}
@@ -93,16 +94,16 @@ func TestClusterHasWhatIsOnADevice(t *testing.T) {
 // A drain copies what is on the device only.
 func TestDrainOfWhatIsOnADevice(t *testing.T) {
 	nodes, clients, ns, hot := onlyOnDevice(t)
-	admin, err := client.OpenAdmin(client.Config{Socket: nodes[1].Config.Socket, CallTimeout: 20 * time.Second})
+	adminClient, err := admin.Open(client.Config{Socket: nodes[1].Config.Socket, CallTimeout: 20 * time.Second})
 	if err != nil {
 		t.Fatal(err)
 	}
-	defer admin.Close()
+	defer adminClient.Close()
 	eventually(t, "both nodes are up", func() bool {
-		nodes, err := admin.Nodes(t.Context())
+		nodes, err := adminClient.Nodes(t.Context())
 		return err == nil && len(nodes) == 2 && nodes[0].State == "up" && nodes[1].State == "up"
 	})
-	last, err := admin.Drain(t.Context(), "first", client.PlanOptions{}, false, func(*client.Proposal, *client.PlanStatus) {})
+	last, err := adminClient.Drain(t.Context(), "first", admin.PlanOptions{}, false, func(*admin.Proposal, *admin.PlanStatus) {})
 	if err != nil || last.State != "done" {
 		t.Fatalf("%+v, %v", last, err)
 	}

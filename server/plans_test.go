@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/client"
+	"github.com/kvtier/kvtier/client/admin"
 	"github.com/kvtier/kvtier/paging"
 )
 
@@ -37,28 +38,28 @@ func TestDrainByAnOperator(t *testing.T) {
 	defer s.Close()
 	appendAll(t, s, names[:50])
 
-	admin, err := client.OpenAdmin(patient(client.Config{Socket: first.Config.Socket}))
+	adminClient, err := admin.Open(patient(client.Config{Socket: first.Config.Socket}))
 	if err != nil {
 		t.Fatal(err)
 	}
-	defer admin.Close()
+	defer adminClient.Close()
 	eventually(t, "both nodes are up", func() bool {
-		nodes, err := admin.Nodes(t.Context())
+		nodes, err := adminClient.Nodes(t.Context())
 		return err == nil && len(nodes) == 2 && nodes[0].State == "up" && nodes[1].State == "up" && nodes[0].Claims+nodes[1].Claims >= 200
 	})
 	var move *client.MigrationPlan
-	if _, err := admin.MigrateSession(t.Context(), client.MigrateRequest{Session: "s", To: "first", DryRun: true}, func(p *client.MigrationPlan, _ *client.MigrationProgress) { move = p }); err != nil {
+	if _, err := adminClient.MigrateSession(t.Context(), client.MigrateRequest{Session: "s", To: "first", DryRun: true}, func(p *client.MigrationPlan, _ *client.MigrationProgress) { move = p }); err != nil {
 		t.Fatal(err)
 	}
 	if move.LackingTokens == 0 || move.RecomputeS != float64(move.LackingTokens)/1000 {
 		t.Errorf("the engine computes 1000 tokens a second: %+v", move)
 	}
-	if _, err := admin.Drain(t.Context(), "nobody", client.PlanOptions{}, false, func(*client.Proposal, *client.PlanStatus) {}); !errors.Is(err, paging.ErrNotFound) {
+	if _, err := adminClient.Drain(t.Context(), "nobody", admin.PlanOptions{}, false, func(*admin.Proposal, *admin.PlanStatus) {}); !errors.Is(err, paging.ErrNotFound) {
 		t.Errorf("drain of a node that is not there: %v", err)
 	}
-	var plan *client.Proposal
+	var plan *admin.Proposal
 	for _, dry := range []bool{true, false} {
-		last, err := admin.Drain(t.Context(), "second", client.PlanOptions{}, dry, func(p *client.Proposal, _ *client.PlanStatus) {
+		last, err := adminClient.Drain(t.Context(), "second", admin.PlanOptions{}, dry, func(p *admin.Proposal, _ *admin.PlanStatus) {
 			if p != nil {
 				plan = p
 			}
@@ -82,7 +83,7 @@ func TestDrainByAnOperator(t *testing.T) {
 	if n := prefix(t, far, ns, names, 2); n != 200 {
 		t.Errorf("the node serves %d of 200 blocks when it has left", n)
 	}
-	records, err := admin.Audit(t.Context(), time.Now().Add(-time.Hour), 0)
+	records, err := adminClient.Audit(t.Context(), time.Now().Add(-time.Hour), 0)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -93,17 +94,17 @@ func TestDrainByAnOperator(t *testing.T) {
 	if !started {
 		t.Errorf("the trail does not say who drained the node: %+v", records)
 	}
-	if name, err := admin.Undrain(t.Context(), "second"); err != nil || name != "second" {
+	if name, err := adminClient.Undrain(t.Context(), "second"); err != nil || name != "second" {
 		t.Errorf("undrain: %q, %v", name, err)
 	}
 	eventually(t, "it takes part again", func() bool {
-		nodes, err := admin.Nodes(t.Context())
+		nodes, err := adminClient.Nodes(t.Context())
 		return err == nil && nodes[0].State == "up" && nodes[1].State == "up"
 	})
-	if _, err := admin.PlanRebalance(t.Context(), client.RebalanceRequest{Bytes: 1}); err != nil {
+	if _, err := adminClient.PlanRebalance(t.Context(), admin.RebalanceRequest{Bytes: 1}); err != nil {
 		t.Error(err)
 	}
-	if _, err := admin.Plan(t.Context(), ""); !errors.Is(err, paging.ErrNotFound) {
+	if _, err := adminClient.Plan(t.Context(), ""); !errors.Is(err, paging.ErrNotFound) {
 		t.Errorf("a rebalance that never was: %v", err)
 	}
 }

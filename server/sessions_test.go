@@ -7,6 +7,7 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/client"
+	"github.com/kvtier/kvtier/client/admin"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/proto/kvstatus"
 	"github.com/kvtier/kvtier/server/config"
@@ -46,13 +47,13 @@ func TestSessionOfAnEngine(t *testing.T) {
 		return err == nil
 	})
 
-	admin, err := client.OpenAdmin(patient(client.Config{Socket: second.Config.Socket}))
+	adminClient, err := admin.Open(patient(client.Config{Socket: second.Config.Socket}))
 	if err != nil {
 		t.Fatal(err)
 	}
-	defer admin.Close()
+	defer adminClient.Close()
 	eventually(t, "both nodes are in the directory", func() bool {
-		nodes, err := admin.Nodes(t.Context())
+		nodes, err := adminClient.Nodes(t.Context())
 		return err == nil && len(nodes) == 2 && nodes[0].State == "up" && nodes[1].State == "up"
 	})
 	for _, by := range []client.FetchRequest{{Namespace: ns, Session: "s"}, {Namespace: ns, Session: "s", From: 150, To: 180}} {
@@ -69,7 +70,7 @@ func TestSessionOfAnEngine(t *testing.T) {
 	}
 
 	var plan *client.MigrationPlan
-	move, err := admin.MigrateSession(t.Context(), client.MigrateRequest{Session: "s", To: second.Config.Name}, func(p *client.MigrationPlan, _ *client.MigrationProgress) {
+	move, err := adminClient.MigrateSession(t.Context(), client.MigrateRequest{Session: "s", To: second.Config.Name}, func(p *client.MigrationPlan, _ *client.MigrationProgress) {
 		if p != nil {
 			plan = p
 		}
@@ -137,14 +138,14 @@ func TestSessionOfAnEngine(t *testing.T) {
 	} else {
 		checkLease(t, l, names[190:], 2)
 	}
-	detail, err := admin.Session(ctx, "", "s")
+	detail, err := adminClient.Session(ctx, "", "s")
 	if err != nil || detail.Blocks != 210 || detail.Epoch != 2 || detail.Moves != 1 || len(detail.Runs) == 0 || len(detail.AtOwner) == 0 {
 		t.Errorf("%+v, %v", detail, err)
 	}
-	if list, more, err := admin.Sessions(ctx, client.SessionFilter{Usage: true, Node: second.Config.Name}); err != nil || len(list) != 1 || more {
+	if list, more, err := adminClient.Sessions(ctx, client.SessionFilter{Usage: true, Node: second.Config.Name}); err != nil || len(list) != 1 || more {
 		t.Errorf("%+v, %v, %v", list, more, err)
 	}
-	if err := admin.CloseSession(ctx, "", "s"); err != nil {
+	if err := adminClient.CloseSession(ctx, "", "s"); err != nil {
 		t.Fatal(err)
 	}
 	if err := there.Append(210, names[210:211]); err != nil && !errors.Is(err, paging.ErrNotFound) {

@@ -10,6 +10,7 @@ import (
 
 	"github.com/kvtier/kvtier/bench"
 	"github.com/kvtier/kvtier/client"
+	"github.com/kvtier/kvtier/client/admin"
 	"github.com/kvtier/kvtier/paging"
 )
 
@@ -28,8 +29,8 @@ func newBlocks(out *output) *cobra.Command {
 
 // listed is the answer of "blocks list".
 type listed struct {
-	Blocks []client.BlockInfo `json:"blocks"`
-	More   bool               `json:"more"` // there are more than were asked for
+	Blocks []admin.BlockInfo `json:"blocks"`
+	More   bool              `json:"more"` // there are more than were asked for
 }
 
 func newBlocksList(out *output, at *target) *cobra.Command {
@@ -49,7 +50,7 @@ func newBlocksList(out *output, at *target) *cobra.Command {
 		if err != nil {
 			return err
 		}
-		return at.ask(cmd.Context(), func(ctx context.Context, a *client.Admin) error {
+		return at.ask(cmd.Context(), func(ctx context.Context, a *admin.Client) error {
 			if req.Namespace, err = findNamespace(ctx, a, namespace); err != nil {
 				return err
 			}
@@ -67,7 +68,7 @@ func newBlocksList(out *output, at *target) *cobra.Command {
 }
 
 // findNamespace reads --namespace; "": none is named.
-func findNamespace(ctx context.Context, a *client.Admin, text string) (paging.NamespaceID, error) {
+func findNamespace(ctx context.Context, a *admin.Client, text string) (paging.NamespaceID, error) {
 	if text == "" {
 		return paging.NamespaceID{}, nil
 	}
@@ -78,8 +79,8 @@ func findNamespace(ctx context.Context, a *client.Admin, text string) (paging.Na
 	return id, err
 }
 
-func blocksRequest(tierName string, most int) (client.BlocksRequest, error) {
-	var req client.BlocksRequest
+func blocksRequest(tierName string, most int) (admin.BlocksRequest, error) {
+	var req admin.BlocksRequest
 	switch tierName {
 	case "":
 	case "hbm":
@@ -100,8 +101,8 @@ func blocksRequest(tierName string, most int) (client.BlocksRequest, error) {
 // pageOfBlocks is how many blocks are asked for in one call.
 const pageOfBlocks = 1000
 
-func listBlocks(ctx context.Context, a *client.Admin, req client.BlocksRequest, most int) (listed, error) {
-	all := listed{Blocks: []client.BlockInfo{}}
+func listBlocks(ctx context.Context, a *admin.Client, req admin.BlocksRequest, most int) (listed, error) {
+	all := listed{Blocks: []admin.BlockInfo{}}
 	for {
 		req.Limit = pageOfBlocks
 		if most > 0 {
@@ -146,8 +147,8 @@ func tierNames(tiers []client.Tier) string {
 
 // inspected is the answer of "blocks inspect".
 type inspected struct {
-	client.BlockInfo
-	Pages []client.PageInfo `json:"pages"`
+	admin.BlockInfo
+	Pages []admin.PageInfo `json:"pages"`
 }
 
 func newBlocksInspect(out *output, at *target) *cobra.Command {
@@ -160,7 +161,7 @@ func newBlocksInspect(out *output, at *target) *cobra.Command {
 	}
 	cmd.Flags().BoolVar(&verify, "verify", false, "read the stored copies and compare their checksums; exits 1 if one is wrong")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
-		return at.ask(cmd.Context(), func(ctx context.Context, a *client.Admin) error {
+		return at.ask(cmd.Context(), func(ctx context.Context, a *admin.Client) error {
 			block, pages, err := a.Block(ctx, args[0], verify)
 			if err != nil {
 				return err
@@ -180,7 +181,7 @@ func newBlocksInspect(out *output, at *target) *cobra.Command {
 }
 
 // verdict is an error if a page that was verified is not what it shall be.
-func verdict(pages []client.PageInfo) error {
+func verdict(pages []admin.PageInfo) error {
 	bad := 0
 	for _, p := range pages {
 		if p.Verdict != "" && p.Verdict != verdictOK {
@@ -193,7 +194,7 @@ func verdict(pages []client.PageInfo) error {
 	return nil
 }
 
-func printBlock(out *output, b *client.BlockInfo, pages []client.PageInfo) error {
+func printBlock(out *output, b *admin.BlockInfo, pages []admin.PageInfo) error {
 	err := out.table(nil, [][]string{
 		{"name", b.Name},
 		{"namespace", b.Namespace},

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/client"
+	"github.com/kvtier/kvtier/client/admin"
 	"github.com/kvtier/kvtier/paging"
 )
 
@@ -84,10 +85,10 @@ func TestClusterCommands(t *testing.T) {
 
 // Only a cluster that begins anew is restored without a word.
 func TestRestoreOfAClusterThatRuns(t *testing.T) {
-	if err := errors.Join(mayRestore(nil), mayRestore(&client.ClusterStatus{NodesSeen: 1})); err != nil {
+	if err := errors.Join(mayRestore(nil), mayRestore(&admin.ClusterStatus{NodesSeen: 1})); err != nil {
 		t.Error(err)
 	}
-	if err := mayRestore(&client.ClusterStatus{NodesSeen: 3}); err == nil || !strings.Contains(err.Error(), "--force") {
+	if err := mayRestore(&admin.ClusterStatus{NodesSeen: 3}); err == nil || !strings.Contains(err.Error(), "--force") {
 		t.Errorf("of three nodes: %v", err)
 	}
 }

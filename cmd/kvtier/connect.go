@@ -12,6 +12,7 @@ import (
 	"strings"
 
 	"github.com/kvtier/kvtier/client"
+	"github.com/kvtier/kvtier/client/admin"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/proto/kvstatus"
 	"github.com/kvtier/kvtier/server/config"
@@ -114,17 +115,17 @@ func (t *target) tlsConfig(address string) (*tls.Config, error) {
 
 // ask opens an Admin of the target, calls do, and says what to try where the
 // node is not there.
-func (t *target) ask(ctx context.Context, do func(context.Context, *client.Admin) error) error {
+func (t *target) ask(ctx context.Context, do func(context.Context, *admin.Client) error) error {
 	cfg, err := t.config()
 	if err != nil {
 		return err
 	}
-	admin, err := client.OpenAdmin(cfg)
+	adminClient, err := admin.Open(cfg)
 	if err != nil {
 		return &usageError{err}
 	}
-	defer admin.Close() //nolint:errcheck // only asked
-	err = do(ctx, admin)
+	defer adminClient.Close() //nolint:errcheck // only asked
+	err = do(ctx, adminClient)
 	if errors.Is(err, paging.ErrUnavailable) && !kvstatus.Told(err) {
 		return unreached(ctx, cfg, err)
 	}

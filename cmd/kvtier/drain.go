@@ -13,14 +13,14 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/kvtier/kvtier/bench"
-	"github.com/kvtier/kvtier/client"
+	"github.com/kvtier/kvtier/client/admin"
 	"github.com/kvtier/kvtier/paging"
 )
 
 // drainOut is what drain prints as JSON.
 type drainOut struct {
-	Proposal *client.Proposal   `json:"proposal"`
-	Plan     *client.PlanStatus `json:"plan"` // null after a dry run; both are if the node was drained before
+	Proposal *admin.Proposal   `json:"proposal"`
+	Plan     *admin.PlanStatus `json:"plan"` // null after a dry run; both are if the node was drained before
 }
 
 // planFlags are the bounds of carrying a plan out.
@@ -37,11 +37,11 @@ func (f *planFlags) bind(cmd *cobra.Command) {
 	flags.DurationVar(&f.hot, "hot-within", 0, "time after its last use that something is hot (default 1m0s)")
 }
 
-func (f *planFlags) options() (client.PlanOptions, error) {
+func (f *planFlags) options() (admin.PlanOptions, error) {
 	if f.deadline < 0 || f.hot < 0 || f.hot > 0 && f.hot < time.Millisecond || f.most < 0 || f.total < 0 {
-		return client.PlanOptions{}, usagef("--deadline, --max-bandwidth and --max-total-bandwidth are not negative, --hot-within is at least 1ms")
+		return admin.PlanOptions{}, usagef("--deadline, --max-bandwidth and --max-total-bandwidth are not negative, --hot-within is at least 1ms")
 	}
-	return client.PlanOptions{NodeBytesPerSecond: int64(f.most), TotalBytesPerSecond: int64(f.total), Deadline: f.deadline, HotWithin: f.hot}, nil
+	return admin.PlanOptions{NodeBytesPerSecond: int64(f.most), TotalBytesPerSecond: int64(f.total), Deadline: f.deadline, HotWithin: f.hot}, nil
 }
 
 func newDrain(out *output, stderr io.Writer) *cobra.Command {
@@ -77,7 +77,7 @@ and begins nothing. Run drain again with other bounds to change those. At its de
 						return usagef("--status changes nothing: leave out --%s", other)
 					}
 				}
-				return at.ask(cmd.Context(), func(ctx context.Context, a *client.Admin) error {
+				return at.ask(cmd.Context(), func(ctx context.Context, a *admin.Client) error {
 					p, err := a.DrainStatus(ctx, args[0])
 					if err != nil {
 						return err
@@ -85,7 +85,7 @@ and begins nothing. Run drain again with other bounds to change those. At its de
 					return showPlan(ctx, out, a, p)
 				})
 			}
-			return at.ask(cmd.Context(), func(ctx context.Context, a *client.Admin) error { return drain(ctx, out, stderr, a, args[0], o, dry) })
+			return at.ask(cmd.Context(), func(ctx context.Context, a *admin.Client) error { return drain(ctx, out, stderr, a, args[0], o, dry) })
 		},
 	}
 	at.bind(cmd)
@@ -114,7 +114,7 @@ func goesOn(ctx context.Context, err error, what, watch, end string) error {
 // errLeft is a plan that ended and left something.
 var errLeft = errors.New("is not done")
 
-func drain(ctx context.Context, out *output, stderr io.Writer, a *client.Admin, node string, o client.PlanOptions, dry bool) error {
+func drain(ctx context.Context, out *output, stderr io.Writer, a *admin.Client, node string, o admin.PlanOptions, dry bool) error {
 	found := drainOut{}
 	begun := false
 	nodes, _ := a.Nodes(ctx) // what is asked next tells why not
@@ -128,7 +128,7 @@ func drain(ctx context.Context, out *output, stderr io.Writer, a *client.Admin, 
 		}
 	}
 	live := newLive(stderr)
-	last, err := a.Drain(ctx, node, o, dry, func(p *client.Proposal, st *client.PlanStatus) {
+	last, err := a.Drain(ctx, node, o, dry, func(p *admin.Proposal, st *admin.PlanStatus) {
 		if p != nil {
 			found.Proposal = p
 			if !out.json() {
@@ -159,7 +159,7 @@ func drain(ctx context.Context, out *output, stderr io.Writer, a *client.Admin, 
 }
 
 // endOfPlan prints how a plan ended; an error if something is left.
-func endOfPlan(out *output, p *client.PlanStatus) error {
+func endOfPlan(out *output, p *admin.PlanStatus) error {
 	if p == nil {
 		return fmt.Errorf("the plan %w, or how it ended is not known", errLeft)
 	}
@@ -176,7 +176,7 @@ func endOfPlan(out *output, p *client.PlanStatus) error {
 	return nil
 }
 
-func planName(p *client.PlanStatus) string {
+func planName(p *admin.PlanStatus) string {
 	if p.Node == "" {
 		return p.Kind
 	}
@@ -186,12 +186,12 @@ func planName(p *client.PlanStatus) string {
 // maxShownSteps is how many steps are printed for people; -o json has all.
 const maxShownSteps = 50
 
-func printProposal(out *output, p *client.Proposal, nodes roster) {
+func printProposal(out *output, p *admin.Proposal, nodes roster) {
 	kinds := map[string]int{}
 	for _, s := range p.Steps {
 		kinds[s.Kind]++
 	}
-	silent := slices.ContainsFunc(p.Unplaced, func(u client.PlanUnplaced) bool { return u.Session == "" && u.Bytes == 0 })
+	silent := slices.ContainsFunc(p.Unplaced, func(u admin.PlanUnplaced) bool { return u.Session == "" && u.Bytes == 0 })
 	switch {
 	case len(p.Steps) == 0 && silent:
 		fmt.Fprintln(out.w, "plan: nothing that is known has to move")
@@ -242,7 +242,7 @@ func printProposal(out *output, p *client.Proposal, nodes roster) {
 }
 
 // planLine is how far a plan is, in a line.
-func planLine(p *client.PlanStatus) string {
+func planLine(p *admin.PlanStatus) string {
 	line := fmt.Sprintf("%s: %s moved, %s copied", p.State, counted(p.Moved, "session", "sessions"), bench.FormatBytes(int64(p.CopiedBytes))) //nolint:gosec // bytes of a machine
 	if p.Rate > 0 {
 		line += fmt.Sprintf(", %s/s", bench.FormatBytes(int64(p.Rate))) //nolint:gosec // likewise
@@ -269,7 +269,7 @@ claims what it holds, and is given sessions and blocks. What was moved stays whe
 		Example: "  kvtier undrain gpu-7",
 		Args:    oneArg("a node"),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			return at.ask(cmd.Context(), func(ctx context.Context, a *client.Admin) error {
+			return at.ask(cmd.Context(), func(ctx context.Context, a *admin.Client) error {
 				name, err := a.Undrain(ctx, args[0])
 				if err != nil {
 					return err
@@ -289,7 +289,7 @@ claims what it holds, and is given sessions and blocks. What was moved stays whe
 
 // undrained is what has become of a node whose drain was ended.
 func undrained(name string, nodes roster) string {
-	i := slices.IndexFunc(nodes, func(n client.NodeStatus) bool { return n.Name == name || strings.HasPrefix(n.Node, name) })
+	i := slices.IndexFunc(nodes, func(n admin.NodeStatus) bool { return n.Name == name || strings.HasPrefix(n.Node, name) })
 	if i >= 0 && (!nodes[i].Seen || nodes[i].State == "down") {
 		return fmt.Sprintf("node %s is not drained any more, but does not answer: it takes part when it runs again", name)
 	}
@@ -313,7 +313,7 @@ that went down, left or came back. The cluster keeps 5,000 records of such sessi
 			if since < 0 || limit < 1 {
 				return usagef("--since is not negative and --limit at least 1")
 			}
-			return at.ask(cmd.Context(), func(ctx context.Context, a *client.Admin) error {
+			return at.ask(cmd.Context(), func(ctx context.Context, a *admin.Client) error {
 				var from time.Time
 				if since > 0 {
 					from = time.Now().Add(-since)
@@ -323,7 +323,7 @@ that went down, left or came back. The cluster keeps 5,000 records of such sessi
 					return err
 				}
 				if out.json() {
-					return out.value(map[string][]client.AuditRecord{"records": records})
+					return out.value(map[string][]admin.AuditRecord{"records": records})
 				}
 				var rows [][]string
 				for _, r := range records {

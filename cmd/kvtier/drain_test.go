@@ -10,12 +10,12 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/kvtier/kvtier/client"
+	"github.com/kvtier/kvtier/client/admin"
 )
 
 // What drain prints as JSON, that programs read.
 func TestDrainJSON(t *testing.T) {
-	b, err := json.Marshal(drainOut{Proposal: &client.Proposal{Steps: []client.PlanStep{{}}, Unplaced: []client.PlanUnplaced{{}}}, Plan: &client.PlanStatus{}})
+	b, err := json.Marshal(drainOut{Proposal: &admin.Proposal{Steps: []admin.PlanStep{{}}, Unplaced: []admin.PlanUnplaced{{}}}, Plan: &admin.PlanStatus{}})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -33,7 +33,7 @@ func TestWaitingPlanIsToldInLogs(t *testing.T) {
 	var b bytes.Buffer
 	l := newLive(&b)
 	for _, state := range []string{"running", "paused", "paused", "running", "running", "done"} {
-		l.plan(&client.PlanStatus{State: state, Doing: "doing " + state})
+		l.plan(&admin.PlanStatus{State: state, Doing: "doing " + state})
 	}
 	l.close()
 	if got := strings.Split(strings.TrimSpace(b.String()), "\n"); len(got) != 2 || !strings.Contains(got[0], "doing paused") || !strings.Contains(got[1], "doing running") {
@@ -55,10 +55,10 @@ func TestBandwidth(t *testing.T) {
 func TestEndOfPlan(t *testing.T) {
 	var b bytes.Buffer
 	out := &output{w: &b}
-	if err := endOfPlan(out, &client.PlanStatus{Kind: "drain", Node: "n", State: "done", Moved: 2, CopiedBytes: 1 << 20}); err != nil || !strings.Contains(b.String(), "drain of n: done in 0s: 2 sessions moved, 1 MiB copied") {
+	if err := endOfPlan(out, &admin.PlanStatus{Kind: "drain", Node: "n", State: "done", Moved: 2, CopiedBytes: 1 << 20}); err != nil || !strings.Contains(b.String(), "drain of n: done in 0s: 2 sessions moved, 1 MiB copied") {
 		t.Errorf("%q, %v", b.String(), err)
 	}
-	for _, p := range []*client.PlanStatus{nil, {Kind: "drain", State: "failed", Why: "the deadline has passed"}, {State: "cancelled"}} {
+	for _, p := range []*admin.PlanStatus{nil, {Kind: "drain", State: "failed", Why: "the deadline has passed"}, {State: "cancelled"}} {
 		if err := endOfPlan(out, p); !errors.Is(err, errLeft) || p != nil && !strings.Contains(err.Error(), p.Why) {
 			t.Errorf("%+v: %v", p, err)
 		}
@@ -68,7 +68,7 @@ func TestEndOfPlan(t *testing.T) {
 // A proposal goes through its file to the steps that are carried out.
 func TestPlanThroughAFile(t *testing.T) {
 	a, b := strings.Repeat("01", 16), strings.Repeat("02", 16)
-	p := &client.Proposal{Steps: []client.PlanStep{{Kind: "move", Session: "t/s", Epoch: 3, From: a, To: b, Bytes: 30, RAMBytes: 10, NVMeBytes: 20, Why: "why"}}}
+	p := &admin.Proposal{Steps: []admin.PlanStep{{Kind: "move", Session: "t/s", Epoch: 3, From: a, To: b, Bytes: 30, RAMBytes: 10, NVMeBytes: 20, Why: "why"}}}
 	file := filepath.Join(t.TempDir(), "plan.yaml")
 	if err := writePlan(file, p, nil); err != nil {
 		t.Fatal(err)
@@ -81,7 +81,7 @@ func TestPlanThroughAFile(t *testing.T) {
 		t.Fatal(err)
 	}
 	got, err := stepsOf(file, text, nil)
-	want := []client.PlanStep{{Kind: "move", Session: "t/s", Epoch: 3, From: a, To: b, Bytes: 30, Why: "why"}}
+	want := []admin.PlanStep{{Kind: "move", Session: "t/s", Epoch: 3, From: a, To: b, Bytes: 30, Why: "why"}}
 	if err != nil || !slices.Equal(got, want) {
 		t.Errorf("%+v, %v", got, err)
 	}
@@ -100,7 +100,7 @@ func TestUndrained(t *testing.T) {
 // A node that was killed is not said to be up until the directory has recorded it.
 func TestSilentNode(t *testing.T) {
 	var b bytes.Buffer
-	nodes := []client.NodeStatus{{Name: "a", State: "up", Seen: true, SinceS: 60}, {Name: "b", State: "up", SinceS: 60}, {Name: "c", State: "left", SinceS: 60}}
+	nodes := []admin.NodeStatus{{Name: "a", State: "up", Seen: true, SinceS: 60}, {Name: "b", State: "up", SinceS: 60}, {Name: "c", State: "left", SinceS: 60}}
 	if err := printNodes(&output{w: &b}, nodes); err != nil {
 		t.Fatal(err)
 	}

@@ -13,7 +13,7 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/kvtier/kvtier/client"
+	"github.com/kvtier/kvtier/client/admin"
 	"github.com/kvtier/kvtier/paging"
 )
 
@@ -37,7 +37,7 @@ which --namespace then has to name.`,
 	}
 	cmd.Flags().StringVar(&namespace, "namespace", "", "`id` of the namespace (4 hex digits or more, if they are its own); empty: the one that has the block")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
-		var req client.ExplainRequest
+		var req admin.ExplainRequest
 		tokens, isFile, err := readTokens(args[0])
 		if err != nil {
 			return err
@@ -49,7 +49,7 @@ which --namespace then has to name.`,
 		if !isFile && strings.Trim(args[0], "0123456789abcdefABCDEF/") != "" {
 			return usagef("there is no file %s, and no block has that name: names are hex digits", args[0])
 		}
-		return at.ask(cmd.Context(), func(ctx context.Context, a *client.Admin) error {
+		return at.ask(cmd.Context(), func(ctx context.Context, a *admin.Client) error {
 			if req.Namespace, err = findNamespace(ctx, a, namespace); err != nil {
 				return err
 			}
@@ -73,12 +73,12 @@ which --namespace then has to name.`,
 }
 
 // nameBlock fills the request with a block whose name begins so.
-func nameBlock(ctx context.Context, a *client.Admin, name string, req *client.ExplainRequest) error {
+func nameBlock(ctx context.Context, a *admin.Client, name string, req *admin.ExplainRequest) error {
 	if full, err := hex.DecodeString(name); err == nil && len(full) == len(paging.BlockHash{}) {
 		req.Hashes = []paging.BlockHash{paging.BlockHash(full)}
 		return nil
 	}
-	var block client.BlockInfo
+	var block admin.BlockInfo
 	err := paging.ErrNotFound
 	if given := req.Namespace != (paging.NamespaceID{}); given && !strings.Contains(name, "/") {
 		block, _, err = a.Block(ctx, req.Namespace.String()+"/"+name, false)
@@ -124,7 +124,7 @@ func readTokens(path string) ([]uint32, bool, error) {
 	return tokens, true, nil
 }
 
-func printExplanation(out *output, x *client.Explanation) error {
+func printExplanation(out *output, x *admin.Explanation) error {
 	fmt.Fprintf(out.w, "namespace %s, tenant %s, model %s: %d of %d blocks could be served\n\n", x.Namespace[:min(16, len(x.Namespace))], x.Tenant, x.Model, x.Usable, len(x.Blocks))
 	var rows [][]string
 	for i, b := range x.Blocks {

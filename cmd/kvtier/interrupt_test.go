@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/client"
+	"github.com/kvtier/kvtier/client/admin"
 	"github.com/kvtier/kvtier/paging"
 )
 
@@ -66,25 +67,25 @@ func within(t *testing.T, what string, ok func() bool) {
 type pair struct {
 	t     *testing.T
 	first string // socket
-	admin *client.Admin
+	admin *admin.Client
 }
 
 func startPair(t *testing.T) *pair {
 	t.Helper()
 	peers := []string{"--peer-listen", "127.0.0.1:0", "--gossip-listen", "127.0.0.1:0"}
 	first := startServe(t, append(peers, "--bootstrap", "--name", "n1")...)
-	admin, err := client.OpenAdmin(client.Config{Socket: first, CallTimeout: time.Minute})
+	adminClient, err := admin.Open(client.Config{Socket: first, CallTimeout: time.Minute})
 	if err != nil {
 		t.Fatal(err)
 	}
-	t.Cleanup(func() { _ = admin.Close() })
-	nodes, err := admin.Nodes(t.Context())
+	t.Cleanup(func() { _ = adminClient.Close() })
+	nodes, err := adminClient.Nodes(t.Context())
 	if err != nil || len(nodes) != 1 {
 		t.Fatal(nodes, err)
 	}
 	startServe(t, append(peers, "--join", nodes[0].PeerAddress, "--name", "n2")...)
 	within(t, "both nodes are up", func() bool {
-		nodes, err = admin.Nodes(t.Context())
+		nodes, err = adminClient.Nodes(t.Context())
 		return err == nil && len(nodes) == 2 && nodes[0].State == "up" && nodes[1].State == "up" && nodes[0].Reachable && nodes[1].Reachable
 	})
 	c := openClient(t, first)
@@ -113,7 +114,7 @@ func startPair(t *testing.T) *pair {
 	if err := s.Wait(t.Context()); err != nil {
 		t.Fatal(err)
 	}
-	return &pair{t, first, admin}
+	return &pair{t, first, adminClient}
 }
 
 func (p *pair) session() *client.SessionDetail {

@@ -13,6 +13,7 @@ import (
 
 	"github.com/kvtier/kvtier/bench"
 	"github.com/kvtier/kvtier/client"
+	"github.com/kvtier/kvtier/client/admin"
 )
 
 // migrateOut is what migrate prints as JSON.
@@ -50,7 +51,7 @@ The move goes on if this command is ended, by ctrl-C too; --cancel ends the move
 			if (r.To == "") != end {
 				return usagef("migrate: name the node by --to NODE, or end a move by --cancel")
 			}
-			return at.ask(cmd.Context(), func(ctx context.Context, a *client.Admin) error {
+			return at.ask(cmd.Context(), func(ctx context.Context, a *admin.Client) error {
 				if end {
 					return cancelMove(ctx, out, a, r.Tenant, r.Session)
 				}
@@ -80,7 +81,7 @@ func moveTier(s string) (client.Tier, error) {
 	return client.TierNone, usagef("--tier %q: pages go to ram or hbm", s)
 }
 
-func cancelMove(ctx context.Context, out *output, a *client.Admin, tenant, session string) error {
+func cancelMove(ctx context.Context, out *output, a *admin.Client, tenant, session string) error {
 	before, err := a.Session(ctx, tenant, session)
 	if err != nil {
 		return err
@@ -102,7 +103,7 @@ func cancelMove(ctx context.Context, out *output, a *client.Admin, tenant, sessi
 // errStays is a move after which the session is where it was.
 var errStays = errors.New("the session did not move")
 
-func migrate(ctx context.Context, out *output, stderr io.Writer, a *client.Admin, r client.MigrateRequest) error {
+func migrate(ctx context.Context, out *output, stderr io.Writer, a *admin.Client, r client.MigrateRequest) error {
 	var plan *client.MigrationPlan
 	live := newLive(stderr)
 	last, err := a.MigrateSession(ctx, r, func(p *client.MigrationPlan, m *client.MigrationProgress) {
@@ -206,7 +207,7 @@ func newLive(w io.Writer) *live {
 }
 
 // plan shows how far a plan is.
-func (l *live) plan(p *client.PlanStatus) {
+func (l *live) plan(p *admin.PlanStatus) {
 	l.show(planLine(p))
 	if waits := p.State == "paused"; waits != l.waits && !p.Ended() {
 		l.waits = waits

@@ -8,7 +8,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/kvtier/kvtier/bench"
-	"github.com/kvtier/kvtier/client"
+	"github.com/kvtier/kvtier/client/admin"
 )
 
 func newNodes(out *output) *cobra.Command {
@@ -22,13 +22,13 @@ blocks it claims, its tiers, and what is wrong.`,
 		Example: "  kvtier nodes\n  kvtier nodes --address 10.0.0.7:7440 -o json",
 		Args:    noArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			return at.ask(cmd.Context(), func(ctx context.Context, a *client.Admin) error {
+			return at.ask(cmd.Context(), func(ctx context.Context, a *admin.Client) error {
 				nodes, err := a.Nodes(ctx)
 				if err != nil {
 					return err
 				}
 				if out.json() {
-					return out.value(map[string][]client.NodeStatus{"nodes": nodes})
+					return out.value(map[string][]admin.NodeStatus{"nodes": nodes})
 				}
 				return printNodes(out, nodes)
 			})
@@ -38,7 +38,7 @@ blocks it claims, its tiers, and what is wrong.`,
 	return cmd
 }
 
-func printNodes(out *output, nodes []client.NodeStatus) error {
+func printNodes(out *output, nodes []admin.NodeStatus) error {
 	var rows [][]string
 	for i := range nodes {
 		n := &nodes[i]
@@ -68,7 +68,7 @@ func printNodes(out *output, nodes []client.NodeStatus) error {
 
 // problemsOf are the problems of all nodes. What several tell, such as a voter that is away,
 // is told once.
-func problemsOf(nodes []client.NodeStatus) []string {
+func problemsOf(nodes []admin.NodeStatus) []string {
 	out, told := []string{}, map[string]bool{}
 	for i := range nodes {
 		for _, p := range nodes[i].Problems {
@@ -83,7 +83,7 @@ func problemsOf(nodes []client.NodeStatus) []string {
 
 // stateShown is the state of a node as the directory has it, but for one that stopped
 // answering: that is recorded seconds later, and not at all without a quorum.
-func stateShown(n *client.NodeStatus) string {
+func stateShown(n *admin.NodeStatus) string {
 	if !n.Seen && (n.State == "up" || n.State == "draining") {
 		return "silent"
 	}
@@ -91,7 +91,7 @@ func stateShown(n *client.NodeStatus) string {
 }
 
 // answers is whether a node can be used now.
-func answers(n *client.NodeStatus) string {
+func answers(n *admin.NodeStatus) string {
 	switch {
 	case !n.Seen:
 		return "no"
@@ -101,7 +101,7 @@ func answers(n *client.NodeStatus) string {
 	return "yes"
 }
 
-func distance(n *client.NodeStatus) string {
+func distance(n *admin.NodeStatus) string {
 	if n.DistanceUS == 0 {
 		return "-"
 	}
@@ -109,7 +109,7 @@ func distance(n *client.NodeStatus) string {
 }
 
 // tierUse is what a node uses of a tier.
-func tierUse(n *client.NodeStatus, tier string) string {
+func tierUse(n *admin.NodeStatus, tier string) string {
 	for _, t := range n.Tiers {
 		if t.Tier == tier {
 			return bench.FormatBytes(int64(t.PageBytes)) + " of " + bench.FormatBytes(int64(t.BudgetBytes)) //nolint:gosec // bytes of a machine
@@ -119,7 +119,7 @@ func tierUse(n *client.NodeStatus, tier string) string {
 }
 
 // clusterRows are the lines of "status" about the cluster.
-func clusterRows(c *client.ClusterStatus) [][]string {
+func clusterRows(c *admin.ClusterStatus) [][]string {
 	if c == nil {
 		return [][]string{{"cluster", "none: the node is alone"}}
 	}

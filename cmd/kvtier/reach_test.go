@@ -6,7 +6,7 @@ import (
 	"strings"
 	"testing"
 
-	"github.com/kvtier/kvtier/client"
+	"github.com/kvtier/kvtier/client/admin"
 )
 
 // addresses starts a node of a cluster and returns its ports for clients and for nodes.
@@ -15,7 +15,7 @@ func addresses(t *testing.T, args ...string) (rpc, peers string) {
 	socket := startServe(t, append(args, "--bootstrap", "--listen", "127.0.0.1:0", "--peer-listen", "127.0.0.1:0", "--gossip-listen", "127.0.0.1:0")...)
 	for {
 		_, stdout, stderr := kvtier(t, "nodes", "-o", "json", "--socket", socket)
-		var out struct{ Nodes []client.NodeStatus }
+		var out struct{ Nodes []admin.NodeStatus }
 		if err := json.Unmarshal([]byte(stdout), &out); err != nil || t.Context().Err() != nil {
 			t.Fatalf("%v: %s%s", err, stdout, stderr)
 		}

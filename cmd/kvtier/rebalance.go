@@ -10,7 +10,7 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/bench"
-	"github.com/kvtier/kvtier/client"
+	"github.com/kvtier/kvtier/client/admin"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/paging/units"
 	"github.com/kvtier/kvtier/server/placement"
@@ -37,7 +37,7 @@ cancel ends it.`,
 
 func newRebalancePlan(out *output) *cobra.Command {
 	var at target
-	var r client.RebalanceRequest
+	var r admin.RebalanceRequest
 	var bounds planFlags
 	var most units.Size
 	var file string
@@ -61,7 +61,7 @@ lately, traffic of hits.`,
 			if r.Slack <= 0 {
 				return usagef("--slack %v: more than 0, such as 0.05: nodes are never quite even", r.Slack)
 			}
-			return at.ask(cmd.Context(), func(ctx context.Context, a *client.Admin) error {
+			return at.ask(cmd.Context(), func(ctx context.Context, a *admin.Client) error {
 				p, err := a.PlanRebalance(ctx, r)
 				if err != nil {
 					return err
@@ -97,7 +97,7 @@ lately, traffic of hits.`,
 }
 
 // placed is a proposal as the file format has it.
-func placed(p *client.Proposal) (*placement.Plan, error) {
+func placed(p *admin.Proposal) (*placement.Plan, error) {
 	out := &placement.Plan{More: p.More, Bytes: int64(p.Bytes), Expected: time.Duration(p.ExpectedS * float64(time.Second))} //nolint:gosec // bytes of a machine
 	var errs []error
 	node := func(text string) placement.NodeID {
@@ -119,7 +119,7 @@ func placed(p *client.Proposal) (*placement.Plan, error) {
 	return out, errors.Join(errs...)
 }
 
-func writePlan(file string, p *client.Proposal, nodes roster) error {
+func writePlan(file string, p *admin.Proposal, nodes roster) error {
 	plan, err := placed(p)
 	if err != nil {
 		return err
@@ -136,7 +136,7 @@ func writePlan(file string, p *client.Proposal, nodes roster) error {
 }
 
 // stepsOf are the moves of a plan file with this text, in a cluster of these nodes.
-func stepsOf(file string, text []byte, nodes roster) ([]client.PlanStep, error) {
+func stepsOf(file string, text []byte, nodes roster) ([]admin.PlanStep, error) {
 	p, err := decodePlan(text, nodes)
 	if err != nil {
 		return nil, &usageError{fmt.Errorf("%s: %w", file, err)}
@@ -144,9 +144,9 @@ func stepsOf(file string, text []byte, nodes roster) ([]client.PlanStep, error) 
 	if len(p.Copies)+len(p.Drops) > 0 {
 		return nil, usagef("%s: a rebalance moves sessions only, and this plan copies or drops blocks: that is done by kvtier drain", file)
 	}
-	var steps []client.PlanStep
+	var steps []admin.PlanStep
 	for _, m := range p.Moves {
-		steps = append(steps, client.PlanStep{Kind: "move", Session: string(m.Session), Epoch: uint64(m.Epoch), From: m.From.String(), To: m.To.String(), Bytes: uint64(m.Bytes), Why: m.Why}) //nolint:gosec // checked
+		steps = append(steps, admin.PlanStep{Kind: "move", Session: string(m.Session), Epoch: uint64(m.Epoch), From: m.From.String(), To: m.To.String(), Bytes: uint64(m.Bytes), Why: m.Why}) //nolint:gosec // checked
 	}
 	return steps, nil
 }
@@ -171,7 +171,7 @@ how far it is, cancel ends it.`,
 			if err != nil {
 				return usagef("%w", err)
 			}
-			return at.ask(cmd.Context(), func(ctx context.Context, a *client.Admin) error {
+			return at.ask(cmd.Context(), func(ctx context.Context, a *admin.Client) error {
 				nodes, err := a.Nodes(ctx)
 				if err != nil {
 					return err
@@ -197,7 +197,7 @@ how far it is, cancel ends it.`,
 const followEvery = 500 * time.Millisecond
 
 // followPlan shows how far a plan is until it has ended.
-func followPlan(ctx context.Context, out *output, stderr io.Writer, a *client.Admin, id string) error {
+func followPlan(ctx context.Context, out *output, stderr io.Writer, a *admin.Client, id string) error {
 	live := newLive(stderr)
 	defer live.close()
 	tick := time.NewTicker(followEvery)
@@ -226,16 +226,16 @@ func followPlan(ctx context.Context, out *output, stderr io.Writer, a *client.Ad
 }
 
 func newRebalanceStatus(out *output) *cobra.Command {
-	return aboutPlan(out, "status", "Show the rebalance that runs, or the last one", func(ctx context.Context, a *client.Admin) (*client.PlanStatus, error) { return a.Plan(ctx, "") })
+	return aboutPlan(out, "status", "Show the rebalance that runs, or the last one", func(ctx context.Context, a *admin.Client) (*admin.PlanStatus, error) { return a.Plan(ctx, "") })
 }
 
 func newRebalanceCancel(out *output) *cobra.Command {
-	return aboutPlan(out, "cancel", "End the rebalance that runs; what moves at this moment stays where it is", func(ctx context.Context, a *client.Admin) (*client.PlanStatus, error) {
+	return aboutPlan(out, "cancel", "End the rebalance that runs; what moves at this moment stays where it is", func(ctx context.Context, a *admin.Client) (*admin.PlanStatus, error) {
 		return a.CancelPlan(ctx, "")
 	})
 }
 
-func aboutPlan(out *output, verb, short string, do func(context.Context, *client.Admin) (*client.PlanStatus, error)) *cobra.Command {
+func aboutPlan(out *output, verb, short string, do func(context.Context, *admin.Client) (*admin.PlanStatus, error)) *cobra.Command {
 	var at target
 	cmd := &cobra.Command{
 		Use:     verb,
@@ -243,7 +243,7 @@ func aboutPlan(out *output, verb, short string, do func(context.Context, *client
 		Example: "  kvtier rebalance " + verb + "\n  kvtier rebalance " + verb + " -o json",
 		Args:    noArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			return at.ask(cmd.Context(), func(ctx context.Context, a *client.Admin) error {
+			return at.ask(cmd.Context(), func(ctx context.Context, a *admin.Client) error {
 				p, err := do(ctx, a)
 				if errors.Is(err, paging.ErrNotFound) {
 					return fmt.Errorf("no rebalance is remembered: %w", err)
@@ -261,7 +261,7 @@ func aboutPlan(out *output, verb, short string, do func(context.Context, *client
 	return cmd
 }
 
-func showPlan(ctx context.Context, out *output, a *client.Admin, p *client.PlanStatus) error {
+func showPlan(ctx context.Context, out *output, a *admin.Client, p *admin.PlanStatus) error {
 	if out.json() {
 		return out.value(p)
 	}

@@ -5,21 +5,21 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/kvtier/kvtier/client"
+	"github.com/kvtier/kvtier/client/admin"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server/placement"
 )
 
 // roster is the nodes of a cluster, for people who know them by name. Empty, it knows
 // none: then ids are shown, and read.
-type roster []client.NodeStatus
+type roster []admin.NodeStatus
 
 // short is what a table shows of a node.
 func (r roster) short(id string) string {
 	if id == "" {
 		return "-"
 	}
-	if i := slices.IndexFunc(r, func(n client.NodeStatus) bool { return n.Node == id }); i >= 0 && r[i].Name != "" {
+	if i := slices.IndexFunc(r, func(n admin.NodeStatus) bool { return n.Node == id }); i >= 0 && r[i].Name != "" {
 		return r[i].Name
 	}
 	return id[:min(8, len(id))]
@@ -28,7 +28,7 @@ func (r roster) short(id string) string {
 // label is what find reads again: the name of a node, or its id where the name says less.
 func (r roster) label(id placement.NodeID) string {
 	text := id.String()
-	if i := slices.IndexFunc(r, func(n client.NodeStatus) bool { return n.Node == text }); i >= 0 && r[i].Name != "" {
+	if i := slices.IndexFunc(r, func(n admin.NodeStatus) bool { return n.Node == text }); i >= 0 && r[i].Name != "" {
 		if found, err := r.find(r[i].Name); err == nil && found == id {
 			return r[i].Name
 		}

@@ -14,6 +14,7 @@ import (
 
 	"github.com/kvtier/kvtier/bench"
 	"github.com/kvtier/kvtier/client"
+	"github.com/kvtier/kvtier/client/admin"
 	"github.com/kvtier/kvtier/paging"
 )
 
@@ -33,7 +34,7 @@ it does (active, migrating, frozen), and how long it was not used.`,
 		Args: noArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
 			f.Usage = true
-			return at.ask(cmd.Context(), func(ctx context.Context, a *client.Admin) error {
+			return at.ask(cmd.Context(), func(ctx context.Context, a *admin.Client) error {
 				sessions, more, err := a.Sessions(ctx, f)
 				if err != nil {
 					return err
@@ -97,7 +98,7 @@ func amount(s *client.SessionInfo, tier string) string {
 // sessionOut is what show prints as JSON.
 type sessionOut struct {
 	*client.SessionDetail
-	History []client.AuditRecord `json:"history"` // its moves and takeovers, as far back as the audit trail goes
+	History []admin.AuditRecord `json:"history"` // its moves and takeovers, as far back as the audit trail goes
 }
 
 // maxHistory is how far back the audit trail is read.
@@ -105,8 +106,8 @@ const maxHistory = 10_000
 
 // historyOf is what the audit trail tells of a session. Callers who may not read the
 // trail see none.
-func historyOf(ctx context.Context, a *client.Admin, session string) ([]client.AuditRecord, error) {
-	out := []client.AuditRecord{}
+func historyOf(ctx context.Context, a *admin.Client, session string) ([]admin.AuditRecord, error) {
+	out := []admin.AuditRecord{}
 	trail, err := a.Audit(ctx, time.Time{}, maxHistory)
 	if errors.Is(err, paging.ErrDenied) {
 		return out, nil
@@ -127,7 +128,7 @@ func newSessionsShow(at *target, out *output) *cobra.Command {
 		Example: "  kvtier sessions show chat-42\n  kvtier sessions show chat-42 --tenant blue -o json",
 		Args:    oneArg("a session"),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			return at.ask(cmd.Context(), func(ctx context.Context, a *client.Admin) error {
+			return at.ask(cmd.Context(), func(ctx context.Context, a *admin.Client) error {
 				s, err := a.Session(ctx, tenant, args[0])
 				if err != nil {
 					return err
@@ -150,7 +151,7 @@ func newSessionsShow(at *target, out *output) *cobra.Command {
 
 // keptText is who keeps the names of a session's blocks.
 func keptText(s *sessionOut, nodes roster) string {
-	others := slices.ContainsFunc(nodes, func(n client.NodeStatus) bool { return n.Node != s.Owner && n.State == "up" })
+	others := slices.ContainsFunc(nodes, func(n admin.NodeStatus) bool { return n.Node != s.Owner && n.State == "up" })
 	switch {
 	case s.Blocks == 0:
 		return "there is nothing to keep yet"
@@ -216,7 +217,7 @@ func printSession(out *output, s *sessionOut, nodes roster) error {
 	return out.table([]string{"blocks", "count", "where"}, places)
 }
 
-func printHistory(out *output, history []client.AuditRecord) error {
+func printHistory(out *output, history []admin.AuditRecord) error {
 	if len(history) == 0 {
 		return nil
 	}
@@ -244,7 +245,7 @@ func newSessionsClose(at *target, out *output) *cobra.Command {
 		Example: "  kvtier sessions close chat-42\n  kvtier sessions close chat-42 --tenant blue",
 		Args:    oneArg("a session"),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			return at.ask(cmd.Context(), func(ctx context.Context, a *client.Admin) error {
+			return at.ask(cmd.Context(), func(ctx context.Context, a *admin.Client) error {
 				if _, err := a.Session(ctx, tenant, args[0]); errors.Is(err, paging.ErrNotFound) {
 					return err // a name that was mistyped
 				}

@@ -11,6 +11,7 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/client"
+	"github.com/kvtier/kvtier/client/admin"
 	"github.com/kvtier/kvtier/paging"
 )
 
@@ -62,10 +63,10 @@ func TestPrintedSessions(t *testing.T) {
 	take("sessions.json", js.value(map[string]any{"sessions": all, "more": false}))
 	one := &sessionOut{SessionDetail: &client.SessionDetail{SessionInfo: all[0], Runs: []client.SessionRun{
 		{First: 0, Blocks: 500, Places: []string{"gpu-7 HBM", "gpu-8"}}, {First: 500, Blocks: 60_000, Places: []string{"gpu-7 RAM"}}, {First: 60_500, Blocks: 2000, Places: []string{}}}},
-		History: []client.AuditRecord{{Number: 7, Time: time.Unix(1_700_000_000, 0).UTC(), Who: "cluster", What: "session moved", Subject: "blue/chat-42", Outcome: "from gpu-6 to gpu-7, epoch 3"}}}
+		History: []admin.AuditRecord{{Number: 7, Time: time.Unix(1_700_000_000, 0).UTC(), Who: "cluster", What: "session moved", Subject: "blue/chat-42", Outcome: "from gpu-6 to gpu-7, epoch 3"}}}
 	take("session.txt", printSession(text, one, nil))
 	take("session.json", js.value(one))
-	lonely := &sessionOut{SessionDetail: &client.SessionDetail{SessionInfo: all[1]}, History: []client.AuditRecord{}}
+	lonely := &sessionOut{SessionDetail: &client.SessionDetail{SessionInfo: all[1]}, History: []admin.AuditRecord{}}
 	take("session-lonely.txt", printSession(text, lonely, nil))
 	plan := &client.MigrationPlan{Session: all[0], TargetName: "gpu-8", LackingBlocks: 60_000, LackingBytes: 120 << 30, LackingTokens: 960_000, NowhereBlocks: 2000, CopyS: 96, RecomputeS: 40, RecomputeIsCheaper: true}
 	printMovePlan(text, plan, true)
@@ -75,9 +76,9 @@ func TestPrintedSessions(t *testing.T) {
 	done := &client.MigrationProgress{State: "done", Ended: true, Round: 3, LackedBytes: 120 << 30, SentBytes: 120 << 30, PauseMS: 12.5, Owner: all[0].Target, Epoch: 4}
 	take("migrate.json", js.value(migrateOut{Plan: plan, Move: done, Moved: done.Moved()}))
 	look := topOut{
-		Nodes:   []topNode{{NodeStatus: client.NodeStatus{Node: strings.Repeat("01", 16), Name: "gpu-7", State: "up", Seen: true, Reachable: true, Tiers: []client.TierStatus{}}}},
+		Nodes:   []topNode{{NodeStatus: admin.NodeStatus{Node: strings.Repeat("01", 16), Name: "gpu-7", State: "up", Seen: true, Reachable: true, Tiers: []admin.TierStatus{}}}},
 		Traffic: topTraffic{FetchesPerS: 10, HitBlocksPerS: 640, HitRate: .5, RemoteBytesPS: 1 << 20, Leases: 3, Attachments: 1}, Moves: all[:1], Problems: []string{},
-		Plans: []client.PlanStatus{{Kind: "drain", Node: "gpu-7", State: "running", Who: "uid 0", Moved: 3, Sessions: 5, CopiedBytes: 4 << 30, Bytes: 9 << 30, Rate: 1 << 30, LeftS: 5, Doing: "moving sessions, 2 left in this round", Steps: []client.PlanStep{}}},
+		Plans: []admin.PlanStatus{{Kind: "drain", Node: "gpu-7", State: "running", Who: "uid 0", Moved: 3, Sessions: 5, CopiedBytes: 4 << 30, Bytes: 9 << 30, Rate: 1 << 30, LeftS: 5, Doing: "moving sessions, 2 left in this round", Steps: []admin.PlanStep{}}},
 	}
 	take("top.json", js.value(look))
 	take("top-rest.txt", printTopRest(&b, &look))
@@ -85,8 +86,8 @@ func TestPrintedSessions(t *testing.T) {
 
 // Who keeps the names of a session is told as it is, also in the seconds after it moved.
 func TestWhoKeepsTheNames(t *testing.T) {
-	owner, other := client.NodeStatus{Node: "01", State: "up"}, client.NodeStatus{Node: "02", State: "up"}
-	down := client.NodeStatus{Node: "03", State: "down"}
+	owner, other := admin.NodeStatus{Node: "01", State: "up"}, admin.NodeStatus{Node: "02", State: "up"}
+	down := admin.NodeStatus{Node: "03", State: "down"}
 	for _, x := range []struct {
 		s     client.SessionInfo
 		nodes roster
@@ -165,11 +166,11 @@ func TestSessionCommands(t *testing.T) {
 
 // Rates are of the time between two looks; a node that started between them has none.
 func TestTopTraffic(t *testing.T) {
-	node := func(name string, incarnation uint64, t client.NodeTraffic) client.NodeStatus {
-		return client.NodeStatus{Node: name, Incarnation: incarnation, Traffic: t}
+	node := func(name string, incarnation uint64, t admin.NodeTraffic) admin.NodeStatus {
+		return admin.NodeStatus{Node: name, Incarnation: incarnation, Traffic: t}
 	}
-	before := []client.NodeStatus{node("a", 1, client.NodeTraffic{Fetches: 100, RequestedBlocks: 1000, MissedBlocks: 500}), node("b", 1, client.NodeTraffic{Fetches: 7000})}
-	now := []client.NodeStatus{node("a", 1, client.NodeTraffic{Fetches: 120, RequestedBlocks: 1100, MissedBlocks: 525, Leases: 2}), node("b", 2, client.NodeTraffic{Fetches: 5, Leases: 3})}
+	before := []admin.NodeStatus{node("a", 1, admin.NodeTraffic{Fetches: 100, RequestedBlocks: 1000, MissedBlocks: 500}), node("b", 1, admin.NodeTraffic{Fetches: 7000})}
+	now := []admin.NodeStatus{node("a", 1, admin.NodeTraffic{Fetches: 120, RequestedBlocks: 1100, MissedBlocks: 525, Leases: 2}), node("b", 2, admin.NodeTraffic{Fetches: 5, Leases: 3})}
 	each, all := trafficOf(before, now, 2*time.Second)
 	if x := each[0].Now; x.FetchesPerS != 10 || x.HitBlocksPerS != 37.5 || x.HitRate != .75 || x.Leases != 2 {
 		t.Errorf("node a: %+v", x)

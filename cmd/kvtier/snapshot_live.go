@@ -10,7 +10,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/kvtier/kvtier/bench"
-	"github.com/kvtier/kvtier/client"
+	"github.com/kvtier/kvtier/client/admin"
 )
 
 func newSnapshotSave(out *output) *cobra.Command {
@@ -24,7 +24,7 @@ beside a running cluster.`,
 		Example: "  kvtier snapshot save directory.snap",
 		Args:    oneArg("the file to write"),
 		RunE: func(cmd *cobra.Command, args []string) error {
-			return at.ask(cmd.Context(), func(ctx context.Context, a *client.Admin) error {
+			return at.ask(cmd.Context(), func(ctx context.Context, a *admin.Client) error {
 				bytes, err := saveTo(args[0], func(f *os.File) (int64, error) { return a.SaveSnapshot(ctx, f) })
 				if err != nil {
 					return err
@@ -77,7 +77,7 @@ that begins anew after its quorum was lost. One in which other nodes run already
 				return usagef("%w", err)
 			}
 			defer f.Close()
-			return at.ask(cmd.Context(), func(ctx context.Context, a *client.Admin) error {
+			return at.ask(cmd.Context(), func(ctx context.Context, a *admin.Client) error {
 				if !force {
 					if status, err := a.Status(ctx); err != nil {
 						return err
@@ -103,7 +103,7 @@ that begins anew after its quorum was lost. One in which other nodes run already
 }
 
 // mayRestore refuses a directory that is in use.
-func mayRestore(c *client.ClusterStatus) error {
+func mayRestore(c *admin.ClusterStatus) error {
 	if c == nil || c.NodesSeen <= 1 {
 		return nil
 	}

@@ -9,13 +9,13 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/kvtier/kvtier/bench"
-	"github.com/kvtier/kvtier/client"
+	"github.com/kvtier/kvtier/client/admin"
 )
 
 // status is the answer of "status": the node, and who is attached to it.
 type status struct {
-	*client.Status
-	AttachmentList []client.AttachmentInfo `json:"attachment_list"`
+	*admin.Status
+	AttachmentList []admin.AttachmentInfo `json:"attachment_list"`
 }
 
 func newStatus(out *output) *cobra.Command {
@@ -26,7 +26,7 @@ func newStatus(out *output) *cobra.Command {
 		Example: "  kvtier status\n  kvtier status -o json",
 		Args:    noArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			return at.ask(cmd.Context(), func(ctx context.Context, a *client.Admin) error {
+			return at.ask(cmd.Context(), func(ctx context.Context, a *admin.Client) error {
 				s, err := a.Status(ctx)
 				if err != nil {
 					return err
@@ -46,7 +46,7 @@ func newStatus(out *output) *cobra.Command {
 	return cmd
 }
 
-func printStatus(out *output, s *client.Status, attached []client.AttachmentInfo) error {
+func printStatus(out *output, s *admin.Status, attached []admin.AttachmentInfo) error {
 	rows := [][]string{
 		{"state", s.State},
 		{"node", fmt.Sprintf("%s, start %d", s.Node, s.Incarnation)},
@@ -92,13 +92,13 @@ func newTiers(out *output) *cobra.Command {
 		Example: "  kvtier tiers",
 		Args:    noArgs,
 		RunE: func(cmd *cobra.Command, _ []string) error {
-			return at.ask(cmd.Context(), func(ctx context.Context, a *client.Admin) error {
+			return at.ask(cmd.Context(), func(ctx context.Context, a *admin.Client) error {
 				tiers, err := a.Tiers(ctx)
 				if err != nil {
 					return err
 				}
 				if out.json() {
-					return out.value(map[string][]client.TierStatus{"tiers": tiers})
+					return out.value(map[string][]admin.TierStatus{"tiers": tiers})
 				}
 				return printTiers(out, tiers)
 			})
@@ -108,7 +108,7 @@ func newTiers(out *output) *cobra.Command {
 	return cmd
 }
 
-func printTiers(out *output, tiers []client.TierStatus) error {
+func printTiers(out *output, tiers []admin.TierStatus) error {
 	size := func(n uint64) string { return bench.FormatBytes(int64(n)) } //nolint:gosec // bytes of this machine
 	var rows [][]string
 	for _, t := range tiers {

@@ -12,6 +12,7 @@ import (
 
 	"github.com/kvtier/kvtier/bench"
 	"github.com/kvtier/kvtier/client"
+	"github.com/kvtier/kvtier/client/admin"
 )
 
 // topOut is one look of top as JSON.
@@ -19,12 +20,12 @@ type topOut struct {
 	Nodes    []topNode            `json:"nodes"`
 	Traffic  topTraffic           `json:"traffic"` // of all nodes that answer
 	Moves    []client.SessionInfo `json:"moves"`   // sessions that move
-	Plans    []client.PlanStatus  `json:"plans"`   // drains and rebalances that run
+	Plans    []admin.PlanStatus   `json:"plans"`   // drains and rebalances that run
 	Problems []string             `json:"problems"`
 }
 
 type topNode struct {
-	client.NodeStatus
+	admin.NodeStatus
 	Now topTraffic `json:"now"`
 }
 
@@ -58,7 +59,7 @@ again every second. Without a terminal, or with --once, it looks twice and print
 			if f, ok := out.w.(*os.File); ok && !out.json() {
 				terminal = isTerminal(f)
 			}
-			return at.ask(cmd.Context(), func(ctx context.Context, a *client.Admin) error {
+			return at.ask(cmd.Context(), func(ctx context.Context, a *admin.Client) error {
 				return top(ctx, out, a, every, !terminal || once)
 			})
 		},
@@ -69,7 +70,7 @@ again every second. Without a terminal, or with --once, it looks twice and print
 	return cmd
 }
 
-func top(ctx context.Context, out *output, a *client.Admin, every time.Duration, once bool) error {
+func top(ctx context.Context, out *output, a *admin.Client, every time.Duration, once bool) error {
 	before, err := a.Nodes(ctx)
 	if err != nil {
 		return err
@@ -91,7 +92,7 @@ func top(ctx context.Context, out *output, a *client.Admin, every time.Duration,
 		if err != nil {
 			return err
 		}
-		look := topOut{Problems: problemsOf(nodes), Moves: []client.SessionInfo{}, Plans: []client.PlanStatus{}}
+		look := topOut{Problems: problemsOf(nodes), Moves: []client.SessionInfo{}, Plans: []admin.PlanStatus{}}
 		look.Nodes, look.Traffic = trafficOf(before, nodes, time.Since(last))
 		before, last = nodes, time.Now()
 		if status.Cluster != nil {
@@ -112,7 +113,7 @@ func top(ctx context.Context, out *output, a *client.Admin, every time.Duration,
 }
 
 // underWay looks at what moves.
-func (t *topOut) underWay(ctx context.Context, a *client.Admin) (err error) {
+func (t *topOut) underWay(ctx context.Context, a *admin.Client) (err error) {
 	for _, state := range []string{"migrating", "frozen"} {
 		moves, _, err := a.Sessions(ctx, client.SessionFilter{State: state, Limit: 20, Usage: true})
 		if err != nil {
@@ -126,15 +127,15 @@ func (t *topOut) underWay(ctx context.Context, a *client.Admin) (err error) {
 
 // trafficOf is what each node serves, and all together. A node that started since, or did
 // not answer both times, has no rates.
-func trafficOf(before, now []client.NodeStatus, took time.Duration) (out []topNode, all topTraffic) {
-	was := map[string]client.NodeTraffic{}
+func trafficOf(before, now []admin.NodeStatus, took time.Duration) (out []topNode, all topTraffic) {
+	was := map[string]admin.NodeTraffic{}
 	for _, n := range before {
 		was[fmt.Sprint(n.Node, n.Incarnation)] = n.Traffic
 	}
-	var sum client.NodeTraffic // since then
+	var sum admin.NodeTraffic // since then
 	for _, n := range now {
 		t, since := n.Traffic, was[fmt.Sprint(n.Node, n.Incarnation)]
-		if since == (client.NodeTraffic{}) || t == (client.NodeTraffic{}) {
+		if since == (admin.NodeTraffic{}) || t == (admin.NodeTraffic{}) {
 			since = t
 		}
 		t.Fetches -= since.Fetches
@@ -152,7 +153,7 @@ func trafficOf(before, now []client.NodeStatus, took time.Duration) (out []topNo
 	return out, ratesOf(sum, took)
 }
 
-func ratesOf(t client.NodeTraffic, took time.Duration) topTraffic {
+func ratesOf(t admin.NodeTraffic, took time.Duration) topTraffic {
 	hits := float64(t.RequestedBlocks - t.MissedBlocks)
 	return topTraffic{
 		FetchesPerS: float64(t.Fetches) / took.Seconds(), HitBlocksPerS: hits / took.Seconds(), HitRate: hits / max(1, float64(t.RequestedBlocks)),
@@ -204,7 +205,7 @@ func printTopRest(w io.Writer, look *topOut) error {
 }
 
 // tierBar is how full a tier of a node is.
-func tierBar(n *client.NodeStatus, tier string) string {
+func tierBar(n *admin.NodeStatus, tier string) string {
 	for _, t := range n.Tiers {
 		if t.Tier != tier || t.BudgetBytes == 0 {
 			continue

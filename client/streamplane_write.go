@@ -10,8 +10,9 @@ import (
 
 	"google.golang.org/grpc"
 
+	"github.com/kvtier/kvtier/client/internal/conn"
+	"github.com/kvtier/kvtier/client/internal/pagestream"
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/proto/kvstatus"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
@@ -26,49 +27,67 @@ type stagedPages struct {
 }
 
 // reserve allocates private buffers, within Config.StagingBytes for all reservations together.
-func (l *streamPlane) reserve(ctx context.Context, a *Reservation, r *ReserveRequest, _ []byte) error {
-	c := l.client
+func (p *streamPlane) reserve(ctx context.Context, res *Reservation, r *ReserveRequest, _ []byte) error {
+	c := p.client
 	ns := c.namespace(r.Namespace)
 	if ns == nil {
-		return fmt.Errorf("reserve: namespace %s was not registered by this client: %w", r.Namespace.Short(), paging.ErrUnknownNamespace)
+		return fmt.Errorf(
+			"reserve: namespace %s was not registered by this client: %w",
+			r.Namespace.Short(),
+			paging.ErrUnknownNamespace,
+		)
 	}
+
 	parts := r.Parts
 	if parts == 0 {
 		parts = ns.Layout.PartsOfRanks(c.cfg.Ranks)
 	}
 	if !ns.Layout.AllParts().Contains(parts) || parts == 0 {
-		return fmt.Errorf("reserve: invalid part set %#x for a layout of %d parts: %w", uint64(parts), len(ns.pageBytes), paging.ErrInvalid)
+		return fmt.Errorf(
+			"reserve: invalid part set %#x for a layout of %d parts: %w",
+			uint64(parts),
+			len(ns.pageBytes),
+			paging.ErrInvalid,
+		)
 	}
-	a.Outcomes, a.Parts, a.cols = make([]Outcome, len(r.Hashes)), parts, parts.Len()
-	if err := l.markExisting(ctx, r, ns, a); err != nil {
+
+	res.Outcomes = make([]Outcome, len(r.Hashes))
+	res.Parts = parts
+	res.cols = parts.Len()
+	if err := p.markExisting(ctx, r, ns, res); err != nil {
 		return err
 	}
+
 	staged := &stagedPages{id: r.Namespace, hashes: slices.Clone(r.Hashes), first: r.First}
 	for _, part := range parts.All() {
 		staged.parts = append(staged.parts, part)
 	}
+
 	// Grant the remaining blocks in order until the staging budget runs out.
 	seen := make(map[paging.BlockHash]struct{}, len(r.Hashes))
 	for i, hash := range r.Hashes {
 		if _, twice := seen[hash]; twice {
-			a.Outcomes[i] = OutcomeRepeated
+			res.Outcomes[i] = OutcomeRepeated
 		}
+
 		seen[hash] = struct{}{}
-		if a.Outcomes[i] != OutcomeNotReached {
+		if res.Outcomes[i] != OutcomeNotReached {
 			continue
 		}
+
 		count, bytes := ns.chargeBudget(1, r.First+i, parts, &c.stagedBytes, c.cfg.StagingBytes)
 		if count == 0 {
-			a.Outcomes[i] = OutcomeStagingFull
+			res.Outcomes[i] = OutcomeStagingFull
 			break
 		}
-		a.Outcomes[i] = OutcomeGranted
-		a.blocks = append(a.blocks, i)
+
+		res.Outcomes[i] = OutcomeGranted
+		res.blocks = append(res.blocks, i)
 		staged.bytes += bytes
 		staged.grant(ns, r.First+i)
 	}
-	a.staged = staged
-	return a.activate()
+	res.staged = staged
+	return res.activate()
 }
 
 // grant allocates the pages of one more row.
@@ -86,33 +105,43 @@ func (o *stagedPages) grant(ns *namespace, position int) {
 //
 // A lookup is conclusive only if every block has a page of every part, and it does not report
 // durability. In other cases the commit detects duplicates.
-func (l *streamPlane) markExisting(ctx context.Context, r *ReserveRequest, ns *namespace, a *Reservation) error {
+func (p *streamPlane) markExisting(ctx context.Context, r *ReserveRequest, ns *namespace, res *Reservation) error {
 	for part := range ns.Layout.Parts {
-		if p := &ns.Layout.Parts[part]; r.Durable || a.Parts.Has(part) && (p.BlocksPerPage > 1 || p.LastBlocks > 0) {
+		if spec := &ns.Layout.Parts[part]; r.Durable ||
+			(res.Parts.Has(part) && (spec.BlocksPerPage > 1 || spec.LastBlocks > 0)) {
 			return nil
 		}
 	}
-	prefix, err := l.client.Lookup(ctx, r.Namespace, r.Hashes, a.Parts)
+
+	prefix, err := p.client.Lookup(ctx, r.Namespace, r.Hashes, res.Parts)
 	if err != nil {
 		return fmt.Errorf("reserve: %w", err)
 	}
+
 	for i, tier := range prefix.Tiers {
 		if tier != TierNone {
-			a.Outcomes[i] = OutcomeExists
+			res.Outcomes[i] = OutcomeExists
 		}
 	}
 	return nil
 }
 
 // commit sends each run of consecutive blocks in its own WritePages call.
-func (l *streamPlane) commit(ctx context.Context, a *Reservation, rows []int, _ *CommitOptions, req *kvtierv1.CommitRequest) ([]byte, error) {
+func (p *streamPlane) commit(
+	ctx context.Context,
+	res *Reservation,
+	rows []int,
+	_ *CommitOptions,
+	req *kvtierv1.CommitRequest,
+) ([]byte, error) {
 	var outcomes []byte
 	for from := 0; from < len(rows); {
 		to := from + 1
-		for to < len(rows) && a.blocks[rows[to]] == a.blocks[rows[to-1]]+1 {
+		for to < len(rows) && res.blocks[rows[to]] == res.blocks[rows[to-1]]+1 {
 			to++
 		}
-		got, err := l.writeRun(ctx, a, rows[from:to], req.GetDurable(), req.GetRetention())
+
+		got, err := p.writeRun(ctx, res, rows[from:to], req.GetDurable(), req.GetRetention())
 		if err != nil {
 			return nil, fmt.Errorf("commit: %w", err)
 		}
@@ -125,76 +154,76 @@ func (l *streamPlane) commit(ctx context.Context, a *Reservation, rows []int, _ 
 	return outcomes, nil
 }
 
-func (l *streamPlane) writeRun(ctx context.Context, a *Reservation, rows []int, durable bool, retention *kvtierv1.Retention) ([]byte, error) {
-	staged := a.staged
-	first := a.blocks[rows[0]]
+func (p *streamPlane) writeRun(
+	ctx context.Context,
+	res *Reservation,
+	rows []int,
+	durable bool,
+	retention *kvtierv1.Retention,
+) ([]byte, error) {
+	staged := res.staged
+	first := res.blocks[rows[0]]
 	packed, err := packHashes(staged.hashes[first : first+len(rows)])
 	if err != nil {
 		return nil, err
 	}
-	limit := l.client.cfg.CallTimeout
+
+	limit := p.client.cfg.CallTimeout
+
 	// A durable commit is idle while the disk flushes, so allow it the caller's whole deadline.
 	if deadline, ok := ctx.Deadline(); ok && durable {
 		limit = max(limit, time.Until(deadline))
 	}
 
-	lane := l.acquireLane()
-	defer l.releaseLane(lane)
-	s, streamCtx := l.StartTransfer(ctx, limit)
-	defer s.Close()
-	s.MarkActive()
-	stream, err := lane.pages.WritePages(streamCtx, CallOption)
+	lane := p.acquireLane()
+	defer p.releaseLane(lane)
+
+	transfer, streamCtx := p.StartTransfer(ctx, limit)
+	defer transfer.Close()
+
+	transfer.MarkActive()
+	stream, err := lane.pages.WritePages(streamCtx, pagestream.CallOption)
 	if err != nil {
-		return nil, s.Err(ctx, err)
+		return nil, transfer.Err(ctx, err)
 	}
+
 	header := &kvtierv1.WritePagesHeader{
 		NamespaceId: staged.id[:], BlockHashes: packed, FirstBlock: uint32(staged.first + first),
-		Parts: uint64(a.Parts), Durable: durable, Retention: retention,
+		Parts: uint64(res.Parts), Durable: durable, Retention: retention,
 	}
+
 	err = stream.Send(&kvtierv1.WritePagesRequest{Message: &kvtierv1.WritePagesRequest_Header{Header: header}})
 	for i := 0; err == nil && i < len(rows); i++ {
-		err = l.sendRow(s, stream, a, rows[i], i)
+		err = p.sendRow(transfer, stream, res, rows[i], i)
 	}
 	if err != nil && !errors.Is(err, io.EOF) {
-		return nil, s.Err(ctx, err)
+		return nil, transfer.Err(ctx, err)
 	}
+
 	resp, err := stream.CloseAndRecv() // returns the real error if Send returned io.EOF
 	if err != nil {
-		return nil, s.Err(ctx, err)
+		return nil, transfer.Err(ctx, err)
 	}
-	s.Received()
+	transfer.Received()
 	return resp.GetOutcomes(), nil
 }
 
 // sendRow sends the pages of a row. block is its index within the call.
-func (l *streamPlane) sendRow(s *Transfer, stream grpc.ClientStream, a *Reservation, row, block int) error {
-	for col, part := range a.staged.parts {
-		page := a.staged.pages[row*a.cols+col]
+func (p *streamPlane) sendRow(
+	transfer *conn.Transfer,
+	stream grpc.ClientStream,
+	res *Reservation,
+	row, block int,
+) error {
+	for col, part := range res.staged.parts {
+		page := res.staged.pages[row*res.cols+col]
 		if page == nil {
 			continue
 		}
-		if err := SendPage(s, stream, block, part, page); err != nil {
+		if err := pagestream.SendPage(transfer, stream, block, part, page); err != nil {
 			return err
 		}
-		l.client.counts.streamed.Add(int64(len(page)))
-	}
-	return nil
-}
-
-// SendPage sends a page in chunks on a WritePages stream opened with CallOption. The page must not
-// change until the call ends.
-func SendPage(s *Transfer, stream grpc.ClientStream, block, part int, page []byte) error {
-	sum := paging.Checksum(page)
-	for offset := 0; offset < len(page); offset += kvstatus.MaxChunkBytes {
-		out := &outgoingChunk{
-			Chunk: kvstatus.Chunk{Block: block, Part: part, Offset: uint64(offset), PageBytes: uint64(len(page)), Sum: sum},
-			data:  page[offset:min(offset+kvstatus.MaxChunkBytes, len(page))],
-		}
-		out.Bytes = uint64(len(out.data))
-		if err := stream.SendMsg(out); err != nil {
-			return err
-		}
-		s.Sent()
+		p.client.counts.streamed.Add(int64(len(page)))
 	}
 	return nil
 }

@@ -1,4 +1,4 @@
-package client
+package pagestream
 
 import (
 	"bytes"
@@ -34,12 +34,22 @@ func TestMarshalMatchesProtobuf(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		var m kvtierv1.WritePagesRequest
 		if err := proto.Unmarshal(b.Materialize(), &m); err != nil {
 			t.Fatal(err)
 		}
+
 		c := m.GetChunk()
-		got := kvstatus.Chunk{Block: int(c.GetBlock()), Part: int(c.GetPart()), Offset: c.GetOffset(), PageBytes: c.GetPageBytes(), Bytes: uint64(len(c.GetData())), Sum: c.GetChecksum()}
+		got := kvstatus.Chunk{
+			Block:     int(c.GetBlock()),
+			Part:      int(c.GetPart()),
+			Offset:    c.GetOffset(),
+			PageBytes: c.GetPageBytes(),
+			Bytes:     uint64(len(c.GetData())),
+			Sum:       c.GetChecksum(),
+		}
+
 		if got != p || !bytes.Equal(c.GetData(), page) {
 			t.Errorf("%+v became %+v with %d bytes", p, got, len(c.GetData()))
 		}
@@ -48,7 +58,9 @@ func TestMarshalMatchesProtobuf(t *testing.T) {
 
 // newTestReceiver expects two blocks, with parts of 4096 and 8192 bytes.
 func newTestReceiver() *Receiver {
-	layout := &paging.Layout{Parts: []paging.Part{{PageBytes: 4096, BlocksPerPage: 1}, {PageBytes: 8192, BlocksPerPage: 1}}}
+	layout := &paging.Layout{
+		Parts: []paging.Part{{PageBytes: 4096, BlocksPerPage: 1}, {PageBytes: 8192, BlocksPerPage: 1}},
+	}
 	return &Receiver{Layout: layout, Parts: 3, Blocks: 2, Alloc: func(size uint64) []byte { return make([]byte, size) }}
 }
 
@@ -85,6 +97,7 @@ func TestReceiverDecodesProtobuf(t *testing.T) {
 				t.Fatalf("frames of %d: %v", frame, err)
 			}
 		}
+
 		if got := in.Pages[3]; !bytes.Equal(got.Data, page) || got.Sum != sum {
 			t.Errorf("frames of %d: page of %d bytes", frame, len(got.Data))
 		}
@@ -112,6 +125,7 @@ func FuzzReceiver(f *testing.F) {
 				return
 			}
 		}
+
 		for _, p := range in.Pages {
 			if p.Data != nil && paging.Checksum(p.Data) != p.Sum {
 				t.Fatal("accepted a page with a wrong checksum")

@@ -1,4 +1,6 @@
-package client
+// Package admin is the client for kvtier's operator API: status, inspection, drains, rebalancing
+// and snapshots.
+package admin
 
 import (
 	"cmp"
@@ -7,30 +9,39 @@ import (
 	"fmt"
 	"time"
 
+	"google.golang.org/grpc"
 	"google.golang.org/grpc/mem"
 
-	"google.golang.org/grpc"
-
+	"github.com/kvtier/kvtier/client"
+	"github.com/kvtier/kvtier/client/internal/conn"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/proto/kvstatus"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
-// Admin calls a node's operator API. It is safe for concurrent use. Errors match the sentinels in
+// Client calls a node's operator API. It is safe for concurrent use. Errors match the sentinels in
 // package paging, and a caller who is not an operator gets ErrDenied. Unary calls without a
 // deadline are limited by Config.CallTimeout.
-type Admin struct {
-	SessionCalls
+type Client struct {
+	client.SessionCalls
 
 	cc      *grpc.ClientConn
 	service kvtierv1.AdminServiceClient
 	timeout time.Duration
 }
 
-// OpenAdmin creates a client, which connects on its first call. It uses only the Socket, Address,
+// Open creates a client, which connects on its first call. It uses only the Socket, Address,
 // TLS, Token, Dial and CallTimeout fields of cfg.
-func OpenAdmin(cfg Config) (*Admin, error) {
-	endpoint := Endpoint{Socket: cfg.Socket, Address: cfg.Address, TLS: cfg.TLS, Token: cfg.Token, Dialer: cfg.Dial, Buffers: mem.DefaultBufferPool()}
+func Open(cfg client.Config) (*Client, error) {
+	endpoint := conn.Endpoint{
+		Socket:  cfg.Socket,
+		Address: cfg.Address,
+		TLS:     cfg.TLS,
+		Token:   cfg.Token,
+		Dialer:  cfg.Dial,
+		Buffers: mem.DefaultBufferPool(),
+	}
+
 	if err := endpoint.Validate(); err != nil {
 		return nil, err
 	}
@@ -42,12 +53,18 @@ func OpenAdmin(cfg Config) (*Admin, error) {
 	if err != nil {
 		return nil, err
 	}
-	timeout := cmp.Or(cfg.CallTimeout, DefaultCallTimeout)
-	return &Admin{SessionCalls: NewOperatorSessionCalls(cc, timeout), cc: cc, service: kvtierv1.NewAdminServiceClient(cc), timeout: timeout}, nil
+
+	timeout := cmp.Or(cfg.CallTimeout, conn.DefaultCallTimeout)
+	return &Client{
+		SessionCalls: client.NewOperatorSessionCalls(cc, timeout),
+		cc:           cc,
+		service:      kvtierv1.NewAdminServiceClient(cc),
+		timeout:      timeout,
+	}, nil
 }
 
 // Close closes the connection.
-func (a *Admin) Close() error { return a.cc.Close() }
+func (c *Client) Close() error { return c.cc.Close() }
 
 // Status is a node's health, usage and configuration.
 type Status struct {
@@ -100,55 +117,69 @@ type TierStatus struct {
 
 // BlockInfo describes a stored block.
 type BlockInfo struct {
-	Namespace string  `json:"namespace"` // id, hex
-	Name      string  `json:"name"`      // block hash, hex
-	Tenant    string  `json:"tenant"`
-	Model     string  `json:"model"`
-	Tiers     []Tier  `json:"tiers"` // fastest first
-	Parts     uint64  `json:"parts"` // bit mask
-	Bytes     uint64  `json:"bytes"`
-	Position  uint32  `json:"position"` // in its chain
-	Hits      uint32  `json:"hits"`
-	Priority  uint32  `json:"priority"`
-	Leases    uint32  `json:"leases"`
-	IdleS     float64 `json:"idle_s"`
-	RetainedS float64 `json:"retained_s"` // remaining retention in seconds, or 0
+	Namespace string        `json:"namespace"` // id, hex
+	Name      string        `json:"name"`      // block hash, hex
+	Tenant    string        `json:"tenant"`
+	Model     string        `json:"model"`
+	Tiers     []paging.Tier `json:"tiers"` // fastest first
+	Parts     uint64        `json:"parts"` // bit mask
+	Bytes     uint64        `json:"bytes"`
+	Position  uint32        `json:"position"` // in its chain
+	Hits      uint32        `json:"hits"`
+	Priority  uint32        `json:"priority"`
+	Leases    uint32        `json:"leases"`
+	IdleS     float64       `json:"idle_s"`
+	RetainedS float64       `json:"retained_s"` // remaining retention in seconds, or 0
 }
 
 // PageInfo is one stored copy of a page.
 type PageInfo struct {
-	Part     uint32 `json:"part"`
-	PartName string `json:"part_name"`
-	Key      string `json:"key"` // hex
-	Bytes    uint64 `json:"bytes"`
-	Checksum string `json:"checksum"` // 16 hex digits
-	Tier     Tier   `json:"tier"`
-	Place    string `json:"place"`
-	Verdict  string `json:"verdict,omitempty"` // after verification: "ok" or the failure
+	Part     uint32      `json:"part"`
+	PartName string      `json:"part_name"`
+	Key      string      `json:"key"` // hex
+	Bytes    uint64      `json:"bytes"`
+	Checksum string      `json:"checksum"` // 16 hex digits
+	Tier     paging.Tier `json:"tier"`
+	Place    string      `json:"place"`
+	Verdict  string      `json:"verdict,omitempty"` // after verification: "ok" or the failure
 }
 
 // Status returns the node's status.
-func (a *Admin) Status(ctx context.Context) (*Status, error) {
-	resp, err := callUnary(ctx, a, "status", a.service.GetStatus, &kvtierv1.GetStatusRequest{})
+func (c *Client) Status(ctx context.Context) (*Status, error) {
+	resp, err := callUnary(ctx, c, "status", c.service.GetStatus, &kvtierv1.GetStatusRequest{})
 	if err != nil {
 		return nil, err
 	}
+
 	s := &Status{
-		Node: hex.EncodeToString(resp.GetNode()), Incarnation: resp.GetIncarnation(), Version: resp.GetVersion(),
-		Started: resp.GetStarted().AsTime(), State: resp.GetState(), Problems: append([]string{}, resp.GetProblems()...),
-		Attachments: resp.GetAttachments(), OrphanedClients: resp.GetOrphanedClients(),
-		Leases: resp.GetLeases(), OverdueLeases: resp.GetOverdueLeases(), Reservations: resp.GetReservations(),
-		Tiers: decodeTiers(resp.GetTiers()), Counters: resp.GetCounters(), Cluster: decodeCluster(resp.GetCluster()),
+		Node:            hex.EncodeToString(resp.GetNode()),
+		Incarnation:     resp.GetIncarnation(),
+		Version:         resp.GetVersion(),
+		Started:         resp.GetStarted().AsTime(),
+		State:           resp.GetState(),
+		Problems:        append([]string{}, resp.GetProblems()...),
+		Attachments:     resp.GetAttachments(),
+		OrphanedClients: resp.GetOrphanedClients(),
+		Leases:          resp.GetLeases(),
+		OverdueLeases:   resp.GetOverdueLeases(),
+		Reservations:    resp.GetReservations(),
+		Tiers:           decodeTiers(resp.GetTiers()),
+		Counters:        resp.GetCounters(),
+		Cluster:         decodeCluster(resp.GetCluster()),
 	}
-	for _, c := range resp.GetConfig() {
-		s.Config = append(s.Config, ConfigValue{Name: c.GetName(), Value: c.GetValue(), Origin: c.GetOrigin()})
+
+	for _, value := range resp.GetConfig() {
+		s.Config = append(
+			s.Config,
+			ConfigValue{Name: value.GetName(), Value: value.GetValue(), Origin: value.GetOrigin()},
+		)
 	}
 	return s, nil
 }
 
 // Tiers returns the status of each tier, fastest first.
-func (a *Admin) Tiers(ctx context.Context) ([]TierStatus, error) {
-	resp, err := callUnary(ctx, a, "tiers", a.service.ListTiers, &kvtierv1.ListTiersRequest{})
+func (c *Client) Tiers(ctx context.Context) ([]TierStatus, error) {
+	resp, err := callUnary(ctx, c, "tiers", c.service.ListTiers, &kvtierv1.ListTiersRequest{})
 	return decodeTiers(resp.GetTiers()), err
 }
 
@@ -156,11 +187,25 @@ func decodeTiers(in []*kvtierv1.TierStatus) []TierStatus {
 	out := make([]TierStatus, len(in))
 	for i, t := range in {
 		out[i] = TierStatus{
-			Tier: Tier(t.GetTier()).String(), Device: t.GetDevice(), State: t.GetState(), Problem: t.GetProblem(), Policy: t.GetPolicy(),
-			BudgetBytes: t.GetBudgetBytes(), CapacityBytes: t.GetCapacityBytes(), PageBytes: t.GetPageBytes(),
-			InFlightBytes: t.GetInFlightBytes(), LeasedBytes: t.GetLeasedBytes(), FreeBytes: t.GetFreeBytes(),
-			Pages: t.GetPages(), Blocks: t.GetBlocks(), HitBlocks: t.GetHitBlocks(), EvictedBlocks: t.GetEvictedBlocks(),
-			CorruptPages: t.GetCorruptPages(), IOErrors: t.GetIoErrors(), Queue: t.GetQueue(), Loaded: t.GetLoaded(),
+			Tier:          paging.Tier(t.GetTier()).String(),
+			Device:        t.GetDevice(),
+			State:         t.GetState(),
+			Problem:       t.GetProblem(),
+			Policy:        t.GetPolicy(),
+			BudgetBytes:   t.GetBudgetBytes(),
+			CapacityBytes: t.GetCapacityBytes(),
+			PageBytes:     t.GetPageBytes(),
+			InFlightBytes: t.GetInFlightBytes(),
+			LeasedBytes:   t.GetLeasedBytes(),
+			FreeBytes:     t.GetFreeBytes(),
+			Pages:         t.GetPages(),
+			Blocks:        t.GetBlocks(),
+			HitBlocks:     t.GetHitBlocks(),
+			EvictedBlocks: t.GetEvictedBlocks(),
+			CorruptPages:  t.GetCorruptPages(),
+			IOErrors:      t.GetIoErrors(),
+			Queue:         t.GetQueue(),
+			Loaded:        t.GetLoaded(),
 		}
 	}
 	return out
@@ -169,22 +214,29 @@ func decodeTiers(in []*kvtierv1.TierStatus) []TierStatus {
 // BlocksRequest selects the blocks to list. Zero fields match everything.
 type BlocksRequest struct {
 	Namespace paging.NamespaceID
-	Tier      Tier
+	Tier      paging.Tier
 	Limit     int    // default 100, maximum 10,000
 	PageToken string // from the previous call
 }
 
 // Blocks lists blocks ordered by namespace and hash. The returned page token is empty after the
 // last page.
-func (a *Admin) Blocks(ctx context.Context, r BlocksRequest) ([]BlockInfo, string, error) {
-	req := &kvtierv1.ListBlocksRequest{Tier: kvtierv1.Tier(r.Tier), PageSize: uint32(max(r.Limit, 0)), PageToken: r.PageToken}
+func (c *Client) Blocks(ctx context.Context, r BlocksRequest) ([]BlockInfo, string, error) {
+	req := &kvtierv1.ListBlocksRequest{
+		Tier:      kvtierv1.Tier(r.Tier),
+		PageSize:  uint32(max(r.Limit, 0)),
+		PageToken: r.PageToken,
+	}
+
 	if r.Namespace != (paging.NamespaceID{}) {
 		req.NamespaceId = r.Namespace[:]
 	}
-	resp, err := callUnary(ctx, a, "list blocks", a.service.ListBlocks, req)
+
+	resp, err := callUnary(ctx, c, "list blocks", c.service.ListBlocks, req)
 	if err != nil {
 		return nil, "", err
 	}
+
 	out := make([]BlockInfo, len(resp.GetBlocks()))
 	for i, b := range resp.GetBlocks() {
 		out[i] = decodeBlock(b)
@@ -194,13 +246,23 @@ func (a *Admin) Blocks(ctx context.Context, r BlocksRequest) ([]BlockInfo, strin
 
 func decodeBlock(b *kvtierv1.BlockInfo) BlockInfo {
 	out := BlockInfo{
-		Namespace: hex.EncodeToString(b.GetNamespaceId()), Name: hex.EncodeToString(b.GetName()),
-		Tenant: b.GetTenant(), Model: b.GetModel(), Tiers: []Tier{}, Parts: b.GetParts(), Bytes: b.GetBytes(),
-		Position: b.GetPosition(), Hits: b.GetHits(), Priority: b.GetPriority(), Leases: b.GetLeases(),
-		IdleS: b.GetIdle().AsDuration().Seconds(), RetainedS: b.GetRetentionLeft().AsDuration().Seconds(),
+		Namespace: hex.EncodeToString(b.GetNamespaceId()),
+		Name:      hex.EncodeToString(b.GetName()),
+		Tenant:    b.GetTenant(),
+		Model:     b.GetModel(),
+		Tiers:     []paging.Tier{},
+		Parts:     b.GetParts(),
+		Bytes:     b.GetBytes(),
+		Position:  b.GetPosition(),
+		Hits:      b.GetHits(),
+		Priority:  b.GetPriority(),
+		Leases:    b.GetLeases(),
+		IdleS:     b.GetIdle().AsDuration().Seconds(),
+		RetainedS: b.GetRetentionLeft().AsDuration().Seconds(),
 	}
+
 	for _, t := range b.GetTiers() {
-		out.Tiers = append(out.Tiers, Tier(t))
+		out.Tiers = append(out.Tiers, paging.Tier(t))
 	}
 	return out
 }
@@ -208,16 +270,29 @@ func decodeBlock(b *kvtierv1.BlockInfo) BlockInfo {
 // Block returns a block and its stored pages, given a hash prefix of at least 4 hex digits. With
 // verify, the node reads every copy and checks its checksum. It returns ErrNotFound if nothing
 // matches and ErrInvalid if the prefix is ambiguous.
-func (a *Admin) Block(ctx context.Context, name string, verify bool) (BlockInfo, []PageInfo, error) {
-	resp, err := callUnary(ctx, a, "block "+name, a.service.GetBlock, &kvtierv1.GetBlockRequest{Name: name, Verify: verify})
+func (c *Client) Block(ctx context.Context, name string, verify bool) (BlockInfo, []PageInfo, error) {
+	resp, err := callUnary(
+		ctx,
+		c,
+		"block "+name,
+		c.service.GetBlock,
+		&kvtierv1.GetBlockRequest{Name: name, Verify: verify},
+	)
 	if err != nil {
 		return BlockInfo{}, nil, err
 	}
+
 	pages := make([]PageInfo, len(resp.GetPages()))
 	for i, p := range resp.GetPages() {
 		pages[i] = PageInfo{
-			Part: p.GetPart(), PartName: p.GetPartName(), Key: hex.EncodeToString(p.GetKey()), Bytes: p.GetBytes(),
-			Checksum: fmt.Sprintf("%016x", p.GetChecksum()), Tier: Tier(p.GetTier()), Place: p.GetPlace(), Verdict: p.GetVerdict(),
+			Part:     p.GetPart(),
+			PartName: p.GetPartName(),
+			Key:      hex.EncodeToString(p.GetKey()),
+			Bytes:    p.GetBytes(),
+			Checksum: fmt.Sprintf("%016x", p.GetChecksum()),
+			Tier:     paging.Tier(p.GetTier()),
+			Place:    p.GetPlace(),
+			Verdict:  p.GetVerdict(),
 		}
 	}
 	return decodeBlock(resp.GetBlock()), pages, nil
@@ -239,25 +314,40 @@ type AttachmentInfo struct {
 }
 
 // Attachments lists attached and orphaned clients, oldest first.
-func (a *Admin) Attachments(ctx context.Context) ([]AttachmentInfo, error) {
-	resp, err := callUnary(ctx, a, "attachments", a.service.ListAttachments, &kvtierv1.ListAttachmentsRequest{})
+func (c *Client) Attachments(ctx context.Context) ([]AttachmentInfo, error) {
+	resp, err := callUnary(ctx, c, "attachments", c.service.ListAttachments, &kvtierv1.ListAttachmentsRequest{})
 	if err != nil {
 		return nil, err
 	}
+
 	out := make([]AttachmentInfo, len(resp.GetAttachments()))
 	for i, at := range resp.GetAttachments() {
 		out[i] = AttachmentInfo{
-			ID: at.GetId(), Engine: at.GetEngine(), Tenant: at.GetTenant(), Group: at.GetGroup(), PID: at.GetPid(), State: at.GetState(),
-			Leases: at.GetLeases(), LeasedBytes: at.GetLeasedBytes(), StagingBytes: at.GetStagingBytes(),
-			AgeS: at.GetAge().AsDuration().Seconds(), OrphanForS: at.GetOrphanFor().AsDuration().Seconds(),
+			ID:           at.GetId(),
+			Engine:       at.GetEngine(),
+			Tenant:       at.GetTenant(),
+			Group:        at.GetGroup(),
+			PID:          at.GetPid(),
+			State:        at.GetState(),
+			Leases:       at.GetLeases(),
+			LeasedBytes:  at.GetLeasedBytes(),
+			StagingBytes: at.GetStagingBytes(),
+			AgeS:         at.GetAge().AsDuration().Seconds(),
+			OrphanForS:   at.GetOrphanFor().AsDuration().Seconds(),
 		}
 	}
 	return out, nil
 }
 
 // callUnary makes a unary call with the default timeout and converts its error.
-func callUnary[Req, Resp any](ctx context.Context, a *Admin, op string, call func(context.Context, Req, ...grpc.CallOption) (Resp, error), req Req) (Resp, error) {
-	ctx, cancel := WithDefaultTimeout(ctx, a.timeout)
+func callUnary[Req, Resp any](
+	ctx context.Context,
+	a *Client,
+	op string,
+	call func(context.Context, Req, ...grpc.CallOption) (Resp, error),
+	req Req,
+) (Resp, error) {
+	ctx, cancel := conn.WithDefaultTimeout(ctx, a.timeout)
 	defer cancel()
 	resp, err := call(ctx, req)
 	if err != nil {

@@ -12,6 +12,7 @@ import (
 	"google.golang.org/grpc"
 	"google.golang.org/protobuf/types/known/durationpb"
 
+	"github.com/kvtier/kvtier/client/internal/conn"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/proto/kvstatus"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
@@ -55,16 +56,38 @@ type TierAmount struct {
 
 func decodeSession(s *kvtierv1.SessionInfo) SessionInfo {
 	out := SessionInfo{
-		Session: s.GetSession(), Tenant: s.GetTenant(), Namespace: hex.EncodeToString(s.GetNamespaceId()), Model: s.GetModel(),
-		Owner: hex.EncodeToString(s.GetOwner()), OwnerName: s.GetOwnerName(), OwnerAddress: s.GetOwnerAddress(), OwnerUp: s.GetOwnerUp(), Epoch: s.GetEpoch(),
-		State: sessionState(s.GetState()), Target: hex.EncodeToString(s.GetTarget()), TargetName: s.GetTargetName(), BackupName: s.GetSecondName(),
-		Blocks: s.GetBlocks(), Tokens: s.GetTokens(), Priority: s.GetRetention().GetPriority(), TTLS: s.GetRetention().GetTtl().AsDuration().Seconds(),
-		IdleS: s.GetIdle().AsDuration().Seconds(), Opened: s.GetOpened().AsTime(), Parent: s.GetParent(), Moves: s.GetMoves(),
-		AtOwner: []TierAmount{}, AbsentBlocks: s.GetAbsentBlocks(),
+		Session:      s.GetSession(),
+		Tenant:       s.GetTenant(),
+		Namespace:    hex.EncodeToString(s.GetNamespaceId()),
+		Model:        s.GetModel(),
+		Owner:        hex.EncodeToString(s.GetOwner()),
+		OwnerName:    s.GetOwnerName(),
+		OwnerAddress: s.GetOwnerAddress(),
+		OwnerUp:      s.GetOwnerUp(),
+		Epoch:        s.GetEpoch(),
+		State:        sessionState(s.GetState()),
+		Target:       hex.EncodeToString(s.GetTarget()),
+		TargetName:   s.GetTargetName(),
+		BackupName:   s.GetSecondName(),
+		Blocks:       s.GetBlocks(),
+		Tokens:       s.GetTokens(),
+		Priority:     s.GetRetention().GetPriority(),
+		TTLS:         s.GetRetention().GetTtl().AsDuration().Seconds(),
+		IdleS:        s.GetIdle().AsDuration().Seconds(),
+		Opened:       s.GetOpened().AsTime(),
+		Parent:       s.GetParent(),
+		Moves:        s.GetMoves(),
+		AtOwner:      []TierAmount{},
+		AbsentBlocks: s.GetAbsentBlocks(),
 	}
+
 	for _, t := range s.GetAtOwner() {
-		out.AtOwner = append(out.AtOwner, TierAmount{Tier: Tier(t.GetTier()).String(), Blocks: t.GetBlocks(), Bytes: t.GetBytes()})
+		out.AtOwner = append(
+			out.AtOwner,
+			TierAmount{Tier: Tier(t.GetTier()).String(), Blocks: t.GetBlocks(), Bytes: t.GetBytes()},
+		)
 	}
+
 	if s.GetMove() != nil {
 		out.Move = decodeProgress(s.GetMove())
 	}
@@ -94,7 +117,7 @@ func NewOperatorSessionCalls(cc grpc.ClientConnInterface, timeout time.Duration)
 	return SessionCalls{
 		operator: true,
 		unary: func(ctx context.Context, op string, do func(context.Context, kvtierv1.SessionsServiceClient) error) error {
-			ctx, cancel := WithDefaultTimeout(ctx, timeout)
+			ctx, cancel := conn.WithDefaultTimeout(ctx, timeout)
 			defer cancel()
 			if err := do(ctx, service); err != nil {
 				return fmt.Errorf("%s: %w", op, kvstatus.Err(err))
@@ -116,7 +139,12 @@ func (c *Client) sessionCalls() SessionCalls {
 			if err != nil {
 				return fmt.Errorf("%s: %w", op, err)
 			}
-			return l.Unary(ctx, op, c.cfg.CallTimeout, func(ctx context.Context) error { return do(ctx, kvtierv1.NewSessionsServiceClient(l.GRPC)) })
+			return l.Unary(
+				ctx,
+				op,
+				c.cfg.CallTimeout,
+				func(ctx context.Context) error { return do(ctx, kvtierv1.NewSessionsServiceClient(l.GRPC)) },
+			)
 		},
 		stream: func(ctx context.Context) (context.Context, kvtierv1.SessionsServiceClient, context.CancelFunc, error) {
 			l, err := c.currentLink()
@@ -131,8 +159,13 @@ func (c *Client) sessionCalls() SessionCalls {
 }
 
 // callSessions makes one unary call to the SessionsService.
-func callSessions[Req, Resp any](ctx context.Context, a SessionCalls, op string,
-	call func(kvtierv1.SessionsServiceClient, context.Context, *Req, ...grpc.CallOption) (*Resp, error), req *Req) (resp *Resp, err error) {
+func callSessions[Req, Resp any](
+	ctx context.Context,
+	a SessionCalls,
+	op string,
+	call func(kvtierv1.SessionsServiceClient, context.Context, *Req, ...grpc.CallOption) (*Resp, error),
+	req *Req,
+) (resp *Resp, err error) {
 	err = a.unary(ctx, op, func(ctx context.Context, service kvtierv1.SessionsServiceClient) (err error) {
 		resp, err = call(service, ctx, req)
 		return err
@@ -155,7 +188,7 @@ const listPageSize = 500
 
 // Sessions lists sessions ordered by tenant and name. more reports whether f.Limit truncated the
 // list.
-func (a SessionCalls) Sessions(ctx context.Context, f SessionFilter) (out []SessionInfo, more bool, err error) {
+func (c SessionCalls) Sessions(ctx context.Context, f SessionFilter) (out []SessionInfo, more bool, err error) {
 	req := &kvtierv1.ListSessionsRequest{Tenant: f.Tenant, Node: f.Node, Usage: f.Usage, PageSize: listPageSize}
 	if f.State != "" {
 		s, ok := kvtierv1.SessionState_value["SESSION_STATE_"+strings.ToUpper(f.State)]
@@ -164,23 +197,28 @@ func (a SessionCalls) Sessions(ctx context.Context, f SessionFilter) (out []Sess
 		}
 		req.State = kvtierv1.SessionState(s)
 	}
+
 	if f.Idle > 0 {
 		req.Idle = durationpb.New(f.Idle)
 	}
+
 	out = []SessionInfo{}
 	for {
 		if f.Limit > 0 {
 			req.PageSize = uint32(min(listPageSize, f.Limit-len(out)))
 		}
-		resp, err := callSessions(ctx, a, "sessions", kvtierv1.SessionsServiceClient.ListSessions, req)
+
+		resp, err := callSessions(ctx, c, "sessions", kvtierv1.SessionsServiceClient.ListSessions, req)
 		if err != nil {
 			return nil, false, err
 		}
+
 		for _, s := range resp.GetSessions() {
 			out = append(out, decodeSession(s))
 		}
+
 		req.PageToken = resp.GetNextPageToken()
-		if req.GetPageToken() == "" || f.Limit > 0 && len(out) >= f.Limit {
+		if req.GetPageToken() == "" || (f.Limit > 0 && len(out) >= f.Limit) {
 			return out, req.GetPageToken() != "", nil
 		}
 	}
@@ -200,28 +238,54 @@ type SessionDetail struct {
 }
 
 // Session returns a session's metadata and the locations of its blocks.
-func (a SessionCalls) Session(ctx context.Context, tenant, session string) (*SessionDetail, error) {
-	resp, err := callSessions(ctx, a, "session", kvtierv1.SessionsServiceClient.GetSession, &kvtierv1.GetSessionRequest{Session: session, Tenant: tenant, Usage: true, Placement: true})
+func (c SessionCalls) Session(ctx context.Context, tenant, session string) (*SessionDetail, error) {
+	resp, err := callSessions(
+		ctx,
+		c,
+		"session",
+		kvtierv1.SessionsServiceClient.GetSession,
+		&kvtierv1.GetSessionRequest{Session: session, Tenant: tenant, Usage: true, Placement: true},
+	)
 	if err != nil {
 		return nil, err
 	}
+
 	out := &SessionDetail{SessionInfo: decodeSession(resp.GetSession()), Runs: []SessionRun{}}
 	for _, r := range resp.GetRuns() {
-		out.Runs = append(out.Runs, SessionRun{First: r.GetFirstBlock(), Blocks: r.GetBlocks(), Places: append([]string{}, r.GetPlaces()...)})
+		out.Runs = append(
+			out.Runs,
+			SessionRun{First: r.GetFirstBlock(), Blocks: r.GetBlocks(), Places: append([]string{}, r.GetPlaces()...)},
+		)
 	}
 	return out, nil
 }
 
 // CloseSession deletes a session if it exists. An operator's call is recorded in the audit trail.
-func (a SessionCalls) CloseSession(ctx context.Context, tenant, session string) error {
-	_, err := callSessions(ctx, a, "close session", kvtierv1.SessionsServiceClient.CloseSession, &kvtierv1.CloseSessionRequest{Session: session, Tenant: tenant, Forced: a.operator})
+func (c SessionCalls) CloseSession(ctx context.Context, tenant, session string) error {
+	_, err := callSessions(
+		ctx,
+		c,
+		"close session",
+		kvtierv1.SessionsServiceClient.CloseSession,
+		&kvtierv1.CloseSessionRequest{Session: session, Tenant: tenant, Forced: c.operator},
+	)
 	return err
 }
 
 // ShareSession creates the session fork from the first blocks of session, or from all of them if
 // blocks is 0.
-func (a SessionCalls) ShareSession(ctx context.Context, tenant, session, fork string, blocks uint64) (*SessionInfo, error) {
-	resp, err := callSessions(ctx, a, "share session", kvtierv1.SessionsServiceClient.ShareSession, &kvtierv1.ShareSessionRequest{Session: session, Tenant: tenant, Fork: fork, Blocks: blocks})
+func (c SessionCalls) ShareSession(
+	ctx context.Context,
+	tenant, session, fork string,
+	blocks uint64,
+) (*SessionInfo, error) {
+	resp, err := callSessions(
+		ctx,
+		c,
+		"share session",
+		kvtierv1.SessionsServiceClient.ShareSession,
+		&kvtierv1.ShareSessionRequest{Session: session, Tenant: tenant, Fork: fork, Blocks: blocks},
+	)
 	if err != nil {
 		return nil, err
 	}
@@ -230,12 +294,19 @@ func (a SessionCalls) ShareSession(ctx context.Context, tenant, session, fork st
 }
 
 // RetainSession changes the retention of a session's current and future blocks.
-func (a SessionCalls) RetainSession(ctx context.Context, tenant, session string, r Retention) error {
+func (c SessionCalls) RetainSession(ctx context.Context, tenant, session string, r Retention) error {
 	retention, err := encodeRetention(&r)
 	if err != nil {
 		return fmt.Errorf("retain session: %w", err)
 	}
-	_, err = callSessions(ctx, a, "retain session", kvtierv1.SessionsServiceClient.RetainSession, &kvtierv1.RetainSessionRequest{Session: session, Tenant: tenant, Retention: retention})
+
+	_, err = callSessions(
+		ctx,
+		c,
+		"retain session",
+		kvtierv1.SessionsServiceClient.RetainSession,
+		&kvtierv1.RetainSessionRequest{Session: session, Tenant: tenant, Retention: retention},
+	)
 	return err
 }
 
@@ -245,12 +316,18 @@ func (a SessionCalls) RetainSession(ctx context.Context, tenant, session string,
 //
 // It runs until ctx ends or the stream fails, and never returns nil. Call it again after
 // ErrUnavailable.
-func (a SessionCalls) WatchSessions(ctx context.Context, tenant string, sessions []string, report func(SessionEvent)) error {
-	ctx, service, cancel, err := a.stream(ctx)
+func (c SessionCalls) WatchSessions(
+	ctx context.Context,
+	tenant string,
+	sessions []string,
+	report func(SessionEvent),
+) error {
+	ctx, service, cancel, err := c.stream(ctx)
 	if err != nil {
 		return fmt.Errorf("watch sessions: %w", err)
 	}
 	defer cancel()
+
 	stream, err := service.WatchSessions(ctx, &kvtierv1.WatchSessionsRequest{Sessions: sessions, Tenant: tenant})
 	for err == nil {
 		var m *kvtierv1.WatchSessionsResponse
@@ -258,6 +335,7 @@ func (a SessionCalls) WatchSessions(ctx context.Context, tenant string, sessions
 			report(decodeSessionEvent(m.GetEvent()))
 		}
 	}
+
 	if errors.Is(err, io.EOF) {
 		return fmt.Errorf("watch sessions: the node closed the stream: %w", paging.ErrUnavailable)
 	}
@@ -265,8 +343,14 @@ func (a SessionCalls) WatchSessions(ctx context.Context, tenant string, sessions
 }
 
 // CancelMigration aborts a session's migration, if one is running.
-func (a SessionCalls) CancelMigration(ctx context.Context, tenant, session string) error {
-	_, err := callSessions(ctx, a, "cancel migration", kvtierv1.SessionsServiceClient.CancelMigration, &kvtierv1.CancelMigrationRequest{Session: session, Tenant: tenant})
+func (c SessionCalls) CancelMigration(ctx context.Context, tenant, session string) error {
+	_, err := callSessions(
+		ctx,
+		c,
+		"cancel migration",
+		kvtierv1.SessionsServiceClient.CancelMigration,
+		&kvtierv1.CancelMigrationRequest{Session: session, Tenant: tenant},
+	)
 	return err
 }
 
@@ -316,22 +400,35 @@ func (p *MigrationProgress) Moved() bool { return p.State == "done" }
 // MigrateSession migrates a session and returns the final progress. It calls report with the plan
 // first and then with each progress update. The migration continues if ctx ends. A dry run only
 // reports the plan and returns nil.
-func (a SessionCalls) MigrateSession(ctx context.Context, r MigrateRequest, report func(*MigrationPlan, *MigrationProgress)) (*MigrationProgress, error) {
+func (c SessionCalls) MigrateSession(
+	ctx context.Context,
+	r MigrateRequest,
+	report func(*MigrationPlan, *MigrationProgress),
+) (*MigrationProgress, error) {
 	req := &kvtierv1.MigrateSessionRequest{
-		Session: r.Session, Tenant: r.Tenant, To: r.To, DryRun: r.DryRun, MaxBytesPerSecond: uint64(max(0, r.MaxBytesPerSecond)), Tier: kvtierv1.Tier(r.Tier),
+		Session:           r.Session,
+		Tenant:            r.Tenant,
+		To:                r.To,
+		DryRun:            r.DryRun,
+		MaxBytesPerSecond: uint64(max(0, r.MaxBytesPerSecond)),
+		Tier:              kvtierv1.Tier(r.Tier),
 	}
+
 	if r.Deadline > 0 {
 		req.Deadline = durationpb.New(r.Deadline)
 	}
-	ctx, service, cancel, err := a.stream(ctx)
+
+	ctx, service, cancel, err := c.stream(ctx)
 	if err != nil {
 		return nil, fmt.Errorf("migrate: %w", err)
 	}
 	defer cancel()
+
 	stream, err := service.MigrateSession(ctx, req)
 	if err != nil {
 		return nil, fmt.Errorf("migrate: %w", kvstatus.Err(err))
 	}
+
 	var last *MigrationProgress
 	for {
 		m, err := stream.Recv()
@@ -341,11 +438,18 @@ func (a SessionCalls) MigrateSession(ctx context.Context, r MigrateRequest, repo
 		case err != nil:
 			return last, fmt.Errorf("migrate: %w", kvstatus.Err(err))
 		}
+
 		if p := m.GetPlan(); p != nil {
 			report(&MigrationPlan{
-				Session: decodeSession(p.GetSession()), TargetName: p.GetTargetName(), LackingBlocks: p.GetLackingBlocks(), LackingBytes: p.GetLackingBytes(),
-				LackingTokens: p.GetLackingTokens(), NowhereBlocks: p.GetNowhereBlocks(), CopyS: p.GetCopyTime().AsDuration().Seconds(),
-				RecomputeS: p.GetRecomputeTime().AsDuration().Seconds(), RecomputeIsCheaper: p.GetRecomputeIsCheaper(),
+				Session:            decodeSession(p.GetSession()),
+				TargetName:         p.GetTargetName(),
+				LackingBlocks:      p.GetLackingBlocks(),
+				LackingBytes:       p.GetLackingBytes(),
+				LackingTokens:      p.GetLackingTokens(),
+				NowhereBlocks:      p.GetNowhereBlocks(),
+				CopyS:              p.GetCopyTime().AsDuration().Seconds(),
+				RecomputeS:         p.GetRecomputeTime().AsDuration().Seconds(),
+				RecomputeIsCheaper: p.GetRecomputeIsCheaper(),
 			}, nil)
 			continue
 		}
@@ -356,8 +460,18 @@ func (a SessionCalls) MigrateSession(ctx context.Context, r MigrateRequest, repo
 
 func decodeProgress(p *kvtierv1.MoveProgress) *MigrationProgress {
 	return &MigrationProgress{
-		State: p.GetState(), Ended: p.GetEnded(), Round: p.GetRound(), LackedBytes: p.GetLackedBytes(), SentBytes: p.GetSentBytes(), LeftBytes: p.GetLeftBytes(),
-		BytesPerSecond: p.GetBytesPerSecond(), LeftS: p.GetLeft().AsDuration().Seconds(), PauseMS: float64(p.GetPause().AsDuration()) / float64(time.Millisecond),
-		NowhereBlocks: p.GetNowhereBlocks(), Why: p.GetWhy(), Owner: hex.EncodeToString(p.GetOwner()), Epoch: p.GetEpoch(),
+		State:          p.GetState(),
+		Ended:          p.GetEnded(),
+		Round:          p.GetRound(),
+		LackedBytes:    p.GetLackedBytes(),
+		SentBytes:      p.GetSentBytes(),
+		LeftBytes:      p.GetLeftBytes(),
+		BytesPerSecond: p.GetBytesPerSecond(),
+		LeftS:          p.GetLeft().AsDuration().Seconds(),
+		PauseMS:        float64(p.GetPause().AsDuration()) / float64(time.Millisecond),
+		NowhereBlocks:  p.GetNowhereBlocks(),
+		Why:            p.GetWhy(),
+		Owner:          hex.EncodeToString(p.GetOwner()),
+		Epoch:          p.GetEpoch(),
 	}
 }

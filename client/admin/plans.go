@@ -1,4 +1,4 @@
-package client
+package admin
 
 import (
 	"context"
@@ -27,8 +27,11 @@ type PlanOptions struct {
 
 func (o PlanOptions) encode() *kvtierv1.PlanOptions {
 	return &kvtierv1.PlanOptions{
-		NodeBytesPerSecond: uint64(max(0, o.NodeBytesPerSecond)), TotalBytesPerSecond: uint64(max(0, o.TotalBytesPerSecond)),
-		DeadlineMs: uint64(max(0, o.Deadline.Milliseconds())), DropCold: o.DropCold, HotWithinMs: uint64(max(0, o.HotWithin.Milliseconds())),
+		NodeBytesPerSecond:  uint64(max(0, o.NodeBytesPerSecond)),
+		TotalBytesPerSecond: uint64(max(0, o.TotalBytesPerSecond)),
+		DeadlineMs:          uint64(max(0, o.Deadline.Milliseconds())),
+		DropCold:            o.DropCold,
+		HotWithinMs:         uint64(max(0, o.HotWithin.Milliseconds())),
 	}
 }
 
@@ -101,9 +104,18 @@ func enumName(enum, prefix string) string { return strings.ToLower(strings.TrimP
 
 func decodeStep(s *kvtierv1.PlanStep) PlanStep {
 	out := PlanStep{
-		Kind: enumName(s.GetKind().String(), "STEP_KIND_"), Session: s.GetSession(), Epoch: s.GetEpoch(), From: hex.EncodeToString(s.GetFrom()),
-		To: hex.EncodeToString(s.GetTo()), Bytes: s.GetBytes(), Hot: s.GetHot(), Why: s.GetWhy(), Reason: s.GetReason(), DoneBytes: s.GetDoneBytes(),
+		Kind:      enumName(s.GetKind().String(), "STEP_KIND_"),
+		Session:   s.GetSession(),
+		Epoch:     s.GetEpoch(),
+		From:      hex.EncodeToString(s.GetFrom()),
+		To:        hex.EncodeToString(s.GetTo()),
+		Bytes:     s.GetBytes(),
+		Hot:       s.GetHot(),
+		Why:       s.GetWhy(),
+		Reason:    s.GetReason(),
+		DoneBytes: s.GetDoneBytes(),
 	}
+
 	if s.GetState() != 0 {
 		out.State = enumName(s.GetState().String(), "STEP_STATE_")
 	}
@@ -111,14 +123,32 @@ func decodeStep(s *kvtierv1.PlanStep) PlanStep {
 }
 
 func decodeProposal(p *kvtierv1.PlanProposal) *Proposal {
-	out := &Proposal{Steps: []PlanStep{}, Unplaced: []PlanUnplaced{}, More: p.GetMore(), Bytes: p.GetBytes(), ExpectedS: p.GetExpected().AsDuration().Seconds()}
+	out := &Proposal{
+		Steps:     []PlanStep{},
+		Unplaced:  []PlanUnplaced{},
+		More:      p.GetMore(),
+		Bytes:     p.GetBytes(),
+		ExpectedS: p.GetExpected().AsDuration().Seconds(),
+	}
+
 	for _, x := range p.GetSteps() {
 		s := decodeStep(x.GetStep())
-		s.HBMBytes, s.RAMBytes, s.NVMeBytes = x.GetHbmBytes(), x.GetRamBytes(), x.GetNvmeBytes()
+		s.HBMBytes = x.GetHbmBytes()
+		s.RAMBytes = x.GetRamBytes()
+		s.NVMeBytes = x.GetNvmeBytes()
 		out.Steps = append(out.Steps, s)
 	}
+
 	for _, u := range p.GetUnplaced() {
-		out.Unplaced = append(out.Unplaced, PlanUnplaced{Session: u.GetSession(), Node: hex.EncodeToString(u.GetNode()), Bytes: u.GetBytes(), Why: u.GetWhy()})
+		out.Unplaced = append(
+			out.Unplaced,
+			PlanUnplaced{
+				Session: u.GetSession(),
+				Node:    hex.EncodeToString(u.GetNode()),
+				Bytes:   u.GetBytes(),
+				Why:     u.GetWhy(),
+			},
+		)
 	}
 	return out
 }
@@ -126,14 +156,27 @@ func decodeProposal(p *kvtierv1.PlanProposal) *Proposal {
 func decodePlan(st *kvtierv1.PlanStatus) *PlanStatus {
 	p, live := st.GetRecord(), st.GetLive()
 	out := &PlanStatus{
-		Plan: hex.EncodeToString(p.GetPlan()), Kind: enumName(p.GetKind().String(), "PLAN_KIND_"), Node: st.GetNodeName(), State: enumName(p.GetState().String(), "PLAN_STATE_"),
-		Why: p.GetWhy(), Who: p.GetWho(), Round: p.GetRound(), Started: time.UnixMilli(p.GetStartedUnixMs()).UTC(), Moved: p.GetMovedSessions(),
-		CopiedBytes: p.GetCopiedBytes(), LeftSessions: p.GetLeftSessions(), LeftBytes: p.GetLeftBytes(), Doing: live.GetDoing(), Steps: []PlanStep{},
+		Plan:         hex.EncodeToString(p.GetPlan()),
+		Kind:         enumName(p.GetKind().String(), "PLAN_KIND_"),
+		Node:         st.GetNodeName(),
+		State:        enumName(p.GetState().String(), "PLAN_STATE_"),
+		Why:          p.GetWhy(),
+		Who:          p.GetWho(),
+		Round:        p.GetRound(),
+		Started:      time.UnixMilli(p.GetStartedUnixMs()).UTC(),
+		Moved:        p.GetMovedSessions(),
+		CopiedBytes:  p.GetCopiedBytes(),
+		LeftSessions: p.GetLeftSessions(),
+		LeftBytes:    p.GetLeftBytes(),
+		Doing:        live.GetDoing(),
+		Steps:        []PlanStep{},
 	}
+
 	out.TookS = time.Since(out.Started).Seconds()
 	if ms := p.GetEndedUnixMs(); ms > 0 {
 		out.TookS = float64(ms-p.GetStartedUnixMs()) / 1e3
 	}
+
 	for _, x := range p.GetSteps() {
 		s := decodeStep(x)
 		out.Bytes += s.Bytes
@@ -146,8 +189,12 @@ func decodePlan(st *kvtierv1.PlanStatus) *PlanStatus {
 		}
 		out.Steps = append(out.Steps, s)
 	}
+
 	if live != nil {
-		out.Bytes, out.CopiedBytes, out.Rate, out.LeftS = live.GetBytes(), live.GetDoneBytes(), live.GetBytesPerSecond(), live.GetLeft().AsDuration().Seconds()
+		out.Bytes = live.GetBytes()
+		out.CopiedBytes = live.GetDoneBytes()
+		out.Rate = live.GetBytesPerSecond()
+		out.LeftS = live.GetLeft().AsDuration().Seconds()
 	}
 	return out
 }
@@ -157,8 +204,14 @@ func decodePlan(st *kvtierv1.PlanStatus) *PlanStatus {
 // the final status. A dry run only reports the proposal.
 //
 // Only ctx limits the call. The drain continues if ctx ends.
-func (a *Admin) Drain(ctx context.Context, node string, o PlanOptions, dryRun bool, report func(*Proposal, *PlanStatus)) (last *PlanStatus, err error) {
-	stream, err := a.service.DrainNode(ctx, &kvtierv1.DrainNodeRequest{Node: node, DryRun: dryRun, Options: o.encode()})
+func (c *Client) Drain(
+	ctx context.Context,
+	node string,
+	o PlanOptions,
+	dryRun bool,
+	report func(*Proposal, *PlanStatus),
+) (last *PlanStatus, err error) {
+	stream, err := c.service.DrainNode(ctx, &kvtierv1.DrainNodeRequest{Node: node, DryRun: dryRun, Options: o.encode()})
 	for err == nil {
 		var m *kvtierv1.DrainNodeResponse
 		if m, err = stream.Recv(); err != nil {
@@ -171,6 +224,7 @@ func (a *Admin) Drain(ctx context.Context, node string, o PlanOptions, dryRun bo
 		last = decodePlan(m.GetStatus())
 		report(nil, last)
 	}
+
 	if errors.Is(err, io.EOF) {
 		return last, nil
 	}
@@ -178,8 +232,8 @@ func (a *Admin) Drain(ctx context.Context, node string, o PlanOptions, dryRun bo
 }
 
 // DrainStatus returns the status of a node's current or most recent drain.
-func (a *Admin) DrainStatus(ctx context.Context, node string) (*PlanStatus, error) {
-	resp, err := callUnary(ctx, a, "drain of "+node, a.service.GetPlan, &kvtierv1.GetPlanRequest{Node: node})
+func (c *Client) DrainStatus(ctx context.Context, node string) (*PlanStatus, error) {
+	resp, err := callUnary(ctx, c, "drain of "+node, c.service.GetPlan, &kvtierv1.GetPlanRequest{Node: node})
 	if err != nil {
 		return nil, err
 	}
@@ -187,8 +241,8 @@ func (a *Admin) DrainStatus(ctx context.Context, node string) (*PlanStatus, erro
 }
 
 // Undrain returns a draining or drained node to service and returns its name. It is idempotent.
-func (a *Admin) Undrain(ctx context.Context, node string) (name string, err error) {
-	resp, err := callUnary(ctx, a, "undrain "+node, a.service.UndrainNode, &kvtierv1.UndrainNodeRequest{Node: node})
+func (c *Client) Undrain(ctx context.Context, node string) (name string, err error) {
+	resp, err := callUnary(ctx, c, "undrain "+node, c.service.UndrainNode, &kvtierv1.UndrainNodeRequest{Node: node})
 	return resp.GetName(), err
 }
 
@@ -202,8 +256,8 @@ type RebalanceRequest struct {
 }
 
 // PlanRebalance proposes session migrations without starting them.
-func (a *Admin) PlanRebalance(ctx context.Context, r RebalanceRequest) (*Proposal, error) {
-	resp, err := callUnary(ctx, a, "plan a rebalance", a.service.PlanRebalance, &kvtierv1.PlanRebalanceRequest{
+func (c *Client) PlanRebalance(ctx context.Context, r RebalanceRequest) (*Proposal, error) {
+	resp, err := callUnary(ctx, c, "plan a rebalance", c.service.PlanRebalance, &kvtierv1.PlanRebalanceRequest{
 		WeightBytes: r.Bytes, WeightHotSessions: r.HotSessions, WeightHitTraffic: r.HitTraffic, Slack: r.Slack,
 		MaxMoves: uint32(max(0, r.MaxMoves)), MaxBytes: uint64(max(0, r.MaxBytes)), Options: r.Options.encode(),
 	})
@@ -215,7 +269,7 @@ func (a *Admin) PlanRebalance(ctx context.Context, r RebalanceRequest) (*Proposa
 
 // ApplyPlan starts the given migrations in order and returns the plan's ID. It returns ErrNoSpace
 // if a rebalance is already running.
-func (a *Admin) ApplyPlan(ctx context.Context, steps []PlanStep, o PlanOptions) (id string, err error) {
+func (c *Client) ApplyPlan(ctx context.Context, steps []PlanStep, o PlanOptions) (id string, err error) {
 	req := &kvtierv1.ApplyPlanRequest{Options: o.encode()}
 	for i := range steps {
 		s := &steps[i]
@@ -224,19 +278,31 @@ func (a *Admin) ApplyPlan(ctx context.Context, steps []PlanStep, o PlanOptions) 
 		if s.Kind != "move" || fromErr != nil || toErr != nil {
 			return "", fmt.Errorf("step %d is not a move between two nodes: %w", i, paging.ErrInvalid)
 		}
-		req.Steps = append(req.Steps, &kvtierv1.PlanStep{Kind: kvtierv1.StepKind_STEP_KIND_MOVE, Session: s.Session, Epoch: s.Epoch, From: from, To: to, Bytes: s.Bytes, Why: s.Why})
+
+		req.Steps = append(
+			req.Steps,
+			&kvtierv1.PlanStep{
+				Kind:    kvtierv1.StepKind_STEP_KIND_MOVE,
+				Session: s.Session,
+				Epoch:   s.Epoch,
+				From:    from,
+				To:      to,
+				Bytes:   s.Bytes,
+				Why:     s.Why,
+			},
+		)
 	}
-	resp, err := callUnary(ctx, a, "apply a plan", a.service.ApplyPlan, req)
+	resp, err := callUnary(ctx, c, "apply a plan", c.service.ApplyPlan, req)
 	return hex.EncodeToString(resp.GetPlan()), err
 }
 
 // Plan returns a plan's status. An empty id selects the current or most recent rebalance.
-func (a *Admin) Plan(ctx context.Context, id string) (*PlanStatus, error) {
+func (c *Client) Plan(ctx context.Context, id string) (*PlanStatus, error) {
 	b, err := hex.DecodeString(id)
 	if err != nil {
 		return nil, fmt.Errorf("plan %q is not hex: %w", id, paging.ErrInvalid)
 	}
-	resp, err := callUnary(ctx, a, "plan", a.service.GetPlan, &kvtierv1.GetPlanRequest{Plan: b})
+	resp, err := callUnary(ctx, c, "plan", c.service.GetPlan, &kvtierv1.GetPlanRequest{Plan: b})
 	if err != nil {
 		return nil, err
 	}
@@ -244,8 +310,8 @@ func (a *Admin) Plan(ctx context.Context, id string) (*PlanStatus, error) {
 }
 
 // Plans lists the running drains and rebalances, oldest first, without their steps.
-func (a *Admin) Plans(ctx context.Context) ([]PlanStatus, error) {
-	resp, err := callUnary(ctx, a, "plans", a.service.ListPlans, &kvtierv1.ListPlansRequest{})
+func (c *Client) Plans(ctx context.Context) ([]PlanStatus, error) {
+	resp, err := callUnary(ctx, c, "plans", c.service.ListPlans, &kvtierv1.ListPlansRequest{})
 	if err != nil {
 		return nil, err
 	}
@@ -257,12 +323,12 @@ func (a *Admin) Plans(ctx context.Context) ([]PlanStatus, error) {
 }
 
 // CancelPlan cancels a plan. An empty id selects the running rebalance. It is idempotent.
-func (a *Admin) CancelPlan(ctx context.Context, id string) (*PlanStatus, error) {
+func (c *Client) CancelPlan(ctx context.Context, id string) (*PlanStatus, error) {
 	b, err := hex.DecodeString(id)
 	if err != nil {
 		return nil, fmt.Errorf("plan %q is not hex: %w", id, paging.ErrInvalid)
 	}
-	resp, err := callUnary(ctx, a, "cancel a plan", a.service.CancelPlan, &kvtierv1.CancelPlanRequest{Plan: b})
+	resp, err := callUnary(ctx, c, "cancel a plan", c.service.CancelPlan, &kvtierv1.CancelPlanRequest{Plan: b})
 	if err != nil {
 		return nil, err
 	}
@@ -281,18 +347,30 @@ type AuditRecord struct {
 
 // Audit returns the latest limit records (default 100) after since, oldest first. A zero since
 // includes all retained records.
-func (a *Admin) Audit(ctx context.Context, since time.Time, limit int) ([]AuditRecord, error) {
+func (c *Client) Audit(ctx context.Context, since time.Time, limit int) ([]AuditRecord, error) {
 	req := &kvtierv1.ListAuditRequest{Limit: uint32(max(0, limit))}
 	if !since.IsZero() {
 		req.Since = timestamppb.New(since)
 	}
-	resp, err := callUnary(ctx, a, "audit", a.service.ListAudit, req)
+
+	resp, err := callUnary(ctx, c, "audit", c.service.ListAudit, req)
 	if err != nil {
 		return nil, err
 	}
+
 	out := []AuditRecord{}
 	for _, x := range resp.GetRecords() {
-		out = append(out, AuditRecord{Number: x.GetNumber(), Time: time.UnixMilli(x.GetUnixMs()).UTC(), Who: x.GetWho(), What: x.GetWhat(), Subject: x.GetSubject(), Outcome: x.GetOutcome()})
+		out = append(
+			out,
+			AuditRecord{
+				Number:  x.GetNumber(),
+				Time:    time.UnixMilli(x.GetUnixMs()).UTC(),
+				Who:     x.GetWho(),
+				What:    x.GetWhat(),
+				Subject: x.GetSubject(),
+				Outcome: x.GetOutcome(),
+			},
+		)
 	}
 	return out, nil
 }

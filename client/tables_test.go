@@ -6,6 +6,7 @@ import (
 	"testing"
 	"time"
 
+	"github.com/kvtier/kvtier/client/internal/conn"
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
@@ -14,18 +15,18 @@ import (
 func idlePlane(t *testing.T) *shmPlane {
 	t.Helper()
 	c := &Client{cfg: Config{Socket: "unused"}.withDefaults()}
-	p := &shmPlane{Conn: New(t.Context(), nil, Options{}), client: c, tickets: newTicketTable()}
+	p := &shmPlane{Conn: conn.New(t.Context(), nil, conn.Options{}), client: c, tickets: newTicketTable()}
 	p.Attach(nil, p.handleEvent)
 	p.leases = newLeaseTable(p.Mux, &c.counts, c.cfg.MaxHold)
 	return p
 }
 
 // takeOutbox removes and returns the queued one-way messages.
-func takeOutbox(m *Mux) *Outbox {
-	var queued Outbox
-	m.Post(func(o *Outbox) {
+func takeOutbox(m *conn.Mux) *conn.Outbox {
+	var queued conn.Outbox
+	m.Post(func(o *conn.Outbox) {
 		queued = *o
-		*o = Outbox{}
+		*o = conn.Outbox{}
 	})
 	return &queued
 }
@@ -37,6 +38,7 @@ func TestRevocationBeforeTheLeaseIsKnown(t *testing.T) {
 	if got := takeOutbox(l.mux).Revoked; !slices.Equal(got, []uint64{7}) {
 		t.Errorf("acknowledged %v, want 7", got)
 	}
+
 	lease := &Lease{ID: 7, Rows: 1, Parts: 1, cols: 1, slots: make([]byte, paging.SlotBytes), TTL: time.Minute}
 	if err := l.register(lease, time.Now()); err != nil {
 		t.Fatal(err)
@@ -56,6 +58,7 @@ func TestEarlyRevocationRingWraps(t *testing.T) {
 	for i := range ids {
 		ids[i] = uint64(i + 1)
 	}
+
 	l.revoke(ids)
 	for _, id := range ids {
 		lease := &Lease{ID: id, TTL: time.Minute}
@@ -63,6 +66,7 @@ func TestEarlyRevocationRingWraps(t *testing.T) {
 			t.Errorf("lease %d should be revoked: %v, %v", id, err, lease.Err())
 		}
 	}
+
 	later := &Lease{ID: 100, TTL: time.Minute, earlyCount: l.earlyCount.Load()}
 	if err := errors.Join(l.register(later, time.Now()), later.Err()); err != nil {
 		t.Errorf("lease requested after the revocations: %v", err)
@@ -86,6 +90,7 @@ func TestRenewalIsBounded(t *testing.T) {
 	if err := l.register(lease, begin); err != nil {
 		t.Fatal(err)
 	}
+
 	var at []time.Duration
 	for d := time.Duration(0); d < 2*time.Second; d += 10 * time.Millisecond {
 		l.renewDueLeases(begin.Add(d))
@@ -93,6 +98,7 @@ func TestRenewalIsBounded(t *testing.T) {
 			at = append(at, d/time.Millisecond)
 		}
 	}
+
 	if !slices.Equal(at, []time.Duration{50, 100, 150, 200, 250}) {
 		t.Errorf("renewed after %d ms", at)
 	}
@@ -117,21 +123,34 @@ func TestProgressBeforeTheTicketIsKnown(t *testing.T) {
 	event := func(ticket uint64) *kvtierv1.PrefetchProgress {
 		return &kvtierv1.PrefetchProgress{Ticket: ticket, Ready: []byte{1, 0, 0, 0, 9, 0, 0, 0, 1, 0, 0, 0, 5}}
 	}
+
 	l.handleProgress(event(3)) // no call is in flight
 	if len(l.early) != 0 {
 		t.Error("event for an unknown ticket was buffered")
 	}
+
 	l.beginCall()
 	for range 2 * maxEarlyEvents {
 		l.handleProgress(event(3))
 	}
+
 	if got := len(l.early[3]); got != maxEarlyEvents {
 		t.Errorf("%d events kept, at most %d", got, maxEarlyEvents)
 	}
-	ticket := &Ticket{ID: 3, plane: plane, blocks: 2, ready: make(chan int, 2), done: make(chan struct{}), seen: make([]uint64, 1)}
+
+	ticket := &Ticket{
+		ID:     3,
+		plane:  plane,
+		blocks: 2,
+		ready:  make(chan int, 2),
+		done:   make(chan struct{}),
+		seen:   make([]uint64, 1),
+	}
+
 	for _, p := range l.endCall(ticket) {
 		ticket.update(p)
 	}
+
 	if got := <-ticket.Ready(); got != 1 {
 		t.Errorf("block %d reported", got)
 	}
@@ -141,54 +160,9 @@ func TestProgressBeforeTheTicketIsKnown(t *testing.T) {
 	if len(l.early) != 0 {
 		t.Error("events are kept after the last call has returned")
 	}
+
 	l.handleProgress(&kvtierv1.PrefetchProgress{Ticket: 3, Done: true, Reason: kvtierv1.Reason_REASON_TIMEOUT})
-	if why, err := ticket.Wait(t.Context()); why != ReasonTimeout || err != nil {
-		t.Errorf("ended with %v, %v", why, err)
+	if reason, err := ticket.Wait(t.Context()); reason != ReasonTimeout || err != nil {
+		t.Errorf("ended with %v, %v", reason, err)
 	}
-}
-
-// One-way messages are split into bounded batches, and none is lost.
-func TestOutboxIsSentInBatches(t *testing.T) {
-	sent := &recordingStream{}
-	l := &Conn{}
-	l.Attach(sent, nil)
-	l.Mux.Post(func(o *Outbox) {
-		for id := range uint64(maxBatchLeases + 10) {
-			o.Releases = append(o.Releases, id+1)
-			o.Revoked = append(o.Revoked, id+1)
-		}
-		o.AdoptTokens = [][]byte{{1}}
-		o.Renewals = []Renewal{{time.Second, []uint64{4}}}
-		o.pings = 1
-	})
-	if err := l.Mux.flush(); err != nil {
-		t.Fatal(err)
-	}
-	released, revoked, pings := 0, 0, 0
-	for _, m := range sent.sent {
-		if n := len(m.GetRelease().GetLeaseIds()); n > maxBatchLeases {
-			t.Errorf("one message of %d leases", n)
-		}
-		released += len(m.GetRelease().GetLeaseIds())
-		revoked += len(m.GetRevoked().GetLeaseIds())
-		if m.GetRenew() != nil && m.GetRequestId() != 0 {
-			pings++
-		}
-	}
-	if released != maxBatchLeases+10 || revoked != maxBatchLeases+10 || pings != 1 {
-		t.Errorf("%d released, %d revoked, %d pings", released, revoked, pings)
-	}
-	if !l.Mux.outbox.Empty() {
-		t.Error("outbox is not empty after flush")
-	}
-}
-
-type recordingStream struct {
-	AttachStream
-	sent []*kvtierv1.AttachRequest
-}
-
-func (s *recordingStream) Send(m *kvtierv1.AttachRequest) error {
-	s.sent = append(s.sent, m)
-	return nil
 }

@@ -9,6 +9,8 @@ import (
 	"sync"
 	"time"
 
+	"github.com/kvtier/kvtier/client/internal/conn"
+	"github.com/kvtier/kvtier/client/internal/shmmap"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/paging/shm"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
@@ -52,33 +54,37 @@ type Fence struct {
 // Fences maps the fence slots of the current attachment. The caller must close them. It returns
 // ErrInvalid if Config.Fences is not set.
 func (c *Client) Fences(ctx context.Context) (*Fences, error) {
-	l, err := c.localPlane("fences")
+	plane, err := c.localPlane("fences")
 	if err != nil {
 		return nil, err
 	}
-	if l.fenceExtent == 0 {
+	if plane.fenceExtent == 0 {
 		return nil, fmt.Errorf("fences: Config.Fences is not set: %w", paging.ErrInvalid)
 	}
-	m, err := l.extents.Await(ctx, l.fenceExtent)
+
+	m, err := plane.extents.Await(ctx, plane.fenceExtent)
 	if err != nil {
 		return nil, fmt.Errorf("fences: %w", err)
 	}
-	if !l.extents.Ref([]*Mapping{m}) {
+	if !plane.extents.Ref([]*shmmap.Mapping{m}) {
 		return nil, fmt.Errorf("fences: the attachment ended: %w", paging.ErrUnavailable)
 	}
-	defer l.extents.Unref([]*Mapping{m})
+	defer plane.extents.Unref([]*shmmap.Mapping{m})
+
 	if m.File == nil {
 		return nil, fmt.Errorf("fences: extent %d is not a fence page: %w", m.ID, paging.ErrIncompatible)
 	}
+
 	mem, err := shm.MapReadWrite(int(m.File.Fd()), int64(m.Size))
 	if err != nil {
 		return nil, fmt.Errorf("fences: %w", err)
 	}
-	node, err := l.fdConn.OpenProcess()
+
+	node, err := plane.fdConn.OpenProcess()
 	if err != nil {
 		c.log.Warn("cannot watch the node's process; a lost connection will be treated as its exit", "error", err)
 	}
-	return &Fences{Memory: mem.Bytes(), plane: l, slots: shm.FencesOf(mem.Bytes()), node: node, mem: mem}, nil
+	return &Fences{Memory: mem.Bytes(), plane: plane, slots: shm.FencesOf(mem.Bytes()), node: node, mem: mem}, nil
 }
 
 // Slots returns the number of slots.
@@ -140,11 +146,15 @@ func (f *Fence) encode(plane dataPlane) (*kvtierv1.Fence, error) {
 	case f.Fences == nil || f.Slot < 0 || f.Slot >= f.Fences.Slots():
 		return nil, fmt.Errorf("fence has no Fences, or slot %d is out of range: %w", f.Slot, paging.ErrInvalid)
 	case f.Value > shm.MaxFence:
-		return nil, fmt.Errorf("fence value %d must be below 2^63, because devices compare with wraparound: %w", f.Value, paging.ErrInvalid)
+		return nil, fmt.Errorf(
+			"fence value %d must be below 2^63, because devices compare with wraparound: %w",
+			f.Value,
+			paging.ErrInvalid,
+		)
 	case f.Fences.plane != plane:
 		return nil, fmt.Errorf("fence belongs to another attachment: %w", paging.ErrUnavailable)
 	}
-	return &kvtierv1.Fence{Slot: uint32(f.Slot), Value: f.Value, Timeout: EncodeDuration(f.Timeout)}, nil
+	return &kvtierv1.Fence{Slot: uint32(f.Slot), Value: f.Value, Timeout: conn.EncodeDuration(f.Timeout)}, nil
 }
 
 // waitTimeout returns how long the node may wait for f.
@@ -166,7 +176,13 @@ func (c *Client) ensureSignal(f *Fence, err error) {
 	case errors.Is(err, paging.ErrExpired), errors.Is(err, paging.ErrUnavailable), errors.Is(err, context.Canceled):
 		// The node may still be accessing the memory, even if the connection is gone. Raising the
 		// fence is only safe once it has stopped.
-		c.runWhenReady(deferredAction{ready: func() bool { return f.reached() || f.Fences.nodeDone() }, run: f.raise, runOnClose: true})
+		c.runWhenReady(
+			deferredAction{
+				ready:      func() bool { return f.reached() || f.Fences.nodeDone() },
+				run:        f.raise,
+				runOnClose: true,
+			},
+		)
 	default:
 		// The node rejected the call and will not touch the memory.
 		f.raise()
@@ -190,28 +206,41 @@ func (l *Lease) ReleaseAfter(ctx context.Context, f *Fence) error {
 	if f == nil {
 		return l.Release(ctx)
 	}
+
 	wait, err := f.encode(l.plane)
 	if err != nil {
 		return fmt.Errorf("release after a fence: %w", err)
 	}
+
 	for {
 		s := l.state.Load()
 		after, n := stateAfterRelease(s)
-		if n > 0 || s&(stateEnded|stateFinished) != 0 && s&stateDeviceView == 0 {
-			return fmt.Errorf("release after a fence: lease %d has %d views open, or has ended: %w", l.ID, n, paging.ErrInvalid)
+		if n > 0 || (s&(stateEnded|stateFinished) != 0 && s&stateDeviceView == 0) {
+			return fmt.Errorf(
+				"release after a fence: lease %d has %d views open, or has ended: %w",
+				l.ID,
+				n,
+				paging.ErrInvalid,
+			)
 		}
+
 		// Count the device as an open view until the node knows about the fence.
 		if l.state.CompareAndSwap(s, after+1) {
 			break
 		}
 	}
+
 	plane := f.Fences.plane
 	if _, err := plane.release(ctx, &kvtierv1.ReleaseRequest{LeaseIds: []uint64{l.ID}, Wait: wait}); err != nil {
-		// Resend the release one-way. The stream may break before it arrives, so keep the device's view open until the fence is reached.
-		plane.Mux.Post(func(o *Outbox) { o.Fenced = append(o.Fenced, FencedRelease{LeaseID: l.ID, Wait: wait}) })
+		// Resend the release one-way. The stream may break before it arrives, so keep the device's
+		// view open until the fence is reached.
+		plane.Mux.Post(
+			func(o *conn.Outbox) { o.Fenced = append(o.Fenced, conn.FencedRelease{LeaseID: l.ID, Wait: wait}) },
+		)
 		plane.client.runWhenReady(deferredAction{ready: f.reached, run: l.dropView})
 		return nil //nolint:nilerr // the release completes in the background
 	}
+
 	l.state.Or(stateQuiet)
 	l.dropView()
 	return nil
@@ -243,12 +272,14 @@ func (c *Client) runWhenReady(p deferredAction) {
 func (c *Client) pollDeferred() {
 	tick := time.NewTicker(fencePollInterval)
 	defer tick.Stop()
+
 	for open := true; open; {
 		select {
 		case <-tick.C:
 		case <-c.ctx.Done():
 			open = false
 		}
+
 		var due []deferredAction
 		c.mu.Lock()
 		c.deferred = slices.DeleteFunc(c.deferred, func(p deferredAction) bool {
@@ -258,16 +289,11 @@ func (c *Client) pollDeferred() {
 			due = append(due, p)
 			return true
 		})
+
 		open = open && len(c.deferred) > 0
 		c.mu.Unlock()
 		for _, p := range due {
 			p.run()
 		}
 	}
-}
-
-// FencedRelease releases a lease once a fence is reached.
-type FencedRelease struct {
-	LeaseID uint64
-	Wait    *kvtierv1.Fence
 }

@@ -26,94 +26,114 @@ type sessionRegistry struct {
 	closed    bool
 }
 
-func (b *sessionRegistry) add(s *Session, streamed bool) error {
-	b.mu.Lock()
-	defer b.mu.Unlock()
+func (r *sessionRegistry) add(s *Session, streamed bool) error {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+
 	name := s.opts.Name
 	switch {
-	case b.closed:
+	case r.closed:
 		return fmt.Errorf("session %q: client: %w", name, paging.ErrClosed)
-	case b.byName[name] != nil:
-		return fmt.Errorf("session %q is already open in this client: close that Session first: %w", name, paging.ErrInvalid)
-	case streamed && len(b.byName) >= maxStreamedSessions:
-		return fmt.Errorf("session %q: a remote client can have at most %d sessions open: %w", name, len(b.byName), paging.ErrNoSpace)
+	case r.byName[name] != nil:
+		return fmt.Errorf(
+			"session %q is already open in this client: close that Session first: %w",
+			name,
+			paging.ErrInvalid,
+		)
+	case streamed && len(r.byName) >= maxStreamedSessions:
+		return fmt.Errorf(
+			"session %q: a remote client can have at most %d sessions open: %w",
+			name,
+			len(r.byName),
+			paging.ErrNoSpace,
+		)
 	}
-	if b.byName == nil {
-		b.byName = map[string]*Session{}
+
+	if r.byName == nil {
+		r.byName = map[string]*Session{}
 	}
-	b.byName[name] = s
-	b.notifyLocked()
+
+	r.byName[name] = s
+	r.notifyLocked()
 	return nil
 }
 
-func (b *sessionRegistry) remove(s *Session) {
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	if b.byName[s.opts.Name] == s {
-		delete(b.byName, s.opts.Name)
-		b.notifyLocked()
+func (r *sessionRegistry) remove(s *Session) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if r.byName[s.opts.Name] == s {
+		delete(r.byName, s.opts.Name)
+		r.notifyLocked()
 	}
 }
 
-func (b *sessionRegistry) notifyLocked() {
-	if b.changed != nil {
-		b.changed()
-		b.unchanged, b.changed = nil, nil
+func (r *sessionRegistry) notifyLocked() {
+	if r.changed != nil {
+		r.changed()
+		r.unchanged = nil
+		r.changed = nil
 	}
 }
 
 // all returns a snapshot of the open sessions.
-func (b *sessionRegistry) all() []*Session {
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	return slices.Collect(maps.Values(b.byName))
+func (r *sessionRegistry) all() []*Session {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	return slices.Collect(maps.Values(r.byName))
 }
 
 // names returns the sorted session names and a context that ends when they change.
-func (b *sessionRegistry) names() ([]string, context.Context) {
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	if b.unchanged == nil {
-		b.unchanged, b.changed = context.WithCancel(context.Background())
+func (r *sessionRegistry) names() ([]string, context.Context) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if r.unchanged == nil {
+		r.unchanged, r.changed = context.WithCancel(context.Background())
 	}
-	return slices.Sorted(maps.Keys(b.byName)), b.unchanged
+	return slices.Sorted(maps.Keys(r.byName)), r.unchanged
 }
 
 // onReconnect reopens all sessions after the client has reconnected.
-func (b *sessionRegistry) onReconnect() {
-	for _, s := range b.all() {
+func (r *sessionRegistry) onReconnect() {
+	for _, s := range r.all() {
 		s.onReconnect()
 	}
 }
 
 // handleEvent delivers an event to its session.
-func (b *sessionRegistry) handleEvent(e *kvtierv1.SessionEvent) {
-	b.mu.Lock()
-	s := b.byName[e.GetSession()]
-	b.mu.Unlock()
+func (r *sessionRegistry) handleEvent(e *kvtierv1.SessionEvent) {
+	r.mu.Lock()
+	s := r.byName[e.GetSession()]
+	r.mu.Unlock()
 	if s != nil {
 		s.handleEvent(decodeSessionEvent(e))
 	}
 }
 
 // close closes all sessions and rejects new ones.
-func (b *sessionRegistry) close() {
-	b.mu.Lock()
-	b.closed = true
-	b.mu.Unlock()
-	for _, s := range b.all() {
+func (r *sessionRegistry) close() {
+	r.mu.Lock()
+	r.closed = true
+	r.mu.Unlock()
+	for _, s := range r.all() {
 		s.Close()
 	}
-	b.mu.Lock()
-	defer b.mu.Unlock()
-	b.notifyLocked()
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.notifyLocked()
 }
 
 func decodeSessionEvent(e *kvtierv1.SessionEvent) SessionEvent {
 	out := SessionEvent{
-		Session: e.GetSession(), Tenant: e.GetTenant(), Gone: e.GetGone(), Owner: hex.EncodeToString(e.GetOwner()), OwnerAddress: e.GetOwnerAddress(),
-		Epoch: e.GetEpoch(), Target: hex.EncodeToString(e.GetTarget()), Blocks: e.GetBlocks(),
+		Session:      e.GetSession(),
+		Tenant:       e.GetTenant(),
+		Gone:         e.GetGone(),
+		Owner:        hex.EncodeToString(e.GetOwner()),
+		OwnerAddress: e.GetOwnerAddress(),
+		Epoch:        e.GetEpoch(),
+		Target:       hex.EncodeToString(e.GetTarget()),
+		Blocks:       e.GetBlocks(),
 	}
+
 	if !out.Gone {
 		out.State = sessionState(e.GetState())
 	}
@@ -134,6 +154,7 @@ func (c *Client) watchSessions(l *link) {
 			}
 			continue
 		}
+
 		c.watchOnce(unchanged, l, names)
 		if unchanged.Err() != nil || time.Since(start) > maxRetryDelay {
 			retry.Reset()
@@ -149,8 +170,14 @@ func (c *Client) watchOnce(unchanged context.Context, l *link, names []string) {
 	ctx, cancel := context.WithCancel(l.Ctx)
 	defer cancel()
 	defer context.AfterFunc(unchanged, cancel)()
+
 	//nolint:contextcheck // bounded by the link
-	stream, err := kvtierv1.NewSessionsServiceClient(l.GRPC).WatchSessions(ctx, &kvtierv1.WatchSessionsRequest{Sessions: names})
+	stream, err := kvtierv1.NewSessionsServiceClient(
+		l.GRPC,
+	).WatchSessions(
+		ctx,
+		&kvtierv1.WatchSessionsRequest{Sessions: names},
+	)
 	for err == nil {
 		var m *kvtierv1.WatchSessionsResponse
 		if m, err = stream.Recv(); err == nil {

@@ -1,6 +1,8 @@
-package client
+package conn
 
-import "time"
+import (
+	"time"
+)
 
 // The breaker opens after stallTicks silent ticks with calls in flight. The node is pinged earlier,
 // after pingTicks, so that one slow request is not mistaken for a hung node.
@@ -32,34 +34,37 @@ type circuitBreaker struct {
 }
 
 // tick advances the breaker, given the calls in flight and the total responses received.
-func (s *circuitBreaker) tick(now time.Time, inFlight int, responses uint64) breakerAction {
-	if !s.last.IsZero() && now.Sub(s.last) < s.interval*3/4 {
+func (b *circuitBreaker) tick(now time.Time, inFlight int, responses uint64) breakerAction {
+	if !b.last.IsZero() && now.Sub(b.last) < b.interval*3/4 {
 		return actionNone // an early wake-up, not a tick
 	}
-	onTime := !s.last.IsZero() && now.Sub(s.last) < 2*s.interval
-	s.last = now
-	if responses != s.responses {
-		s.responses = responses
-		s.silentTicks = 0
-		if s.open {
-			s.open = false
+
+	onTime := !b.last.IsZero() && now.Sub(b.last) < 2*b.interval
+	b.last = now
+	if responses != b.responses {
+		b.responses = responses
+		b.silentTicks = 0
+		if b.open {
+			b.open = false
 			return actionReset
 		}
 		return actionNone
 	}
-	if s.open {
+
+	if b.open {
 		return actionNone
 	}
 	if inFlight == 0 {
-		s.silentTicks = 0
+		b.silentTicks = 0
 		return actionNone
 	}
 	if onTime {
-		s.silentTicks++
+		b.silentTicks++
 	}
-	switch s.silentTicks {
+
+	switch b.silentTicks {
 	case stallTicks:
-		s.open = true
+		b.open = true
 		return actionTrip
 	case pingTicks:
 		if onTime {
@@ -70,7 +75,7 @@ func (s *circuitBreaker) tick(now time.Time, inFlight int, responses uint64) bre
 }
 
 // pause resets the timing state before the watchdog goes idle.
-func (s *circuitBreaker) pause() {
-	s.last = time.Time{}
-	s.silentTicks = 0
+func (b *circuitBreaker) pause() {
+	b.last = time.Time{}
+	b.silentTicks = 0
 }

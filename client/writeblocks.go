@@ -5,15 +5,9 @@ import (
 	"fmt"
 	"time"
 
+	"github.com/kvtier/kvtier/client/internal/conn"
 	"github.com/kvtier/kvtier/paging"
 )
-
-// busy reports whether any reservation is open or being requested.
-func (l *reservationTable) busy() bool {
-	l.mu.Lock()
-	defer l.mu.Unlock()
-	return len(l.reservations)+l.reserving > 0
-}
 
 // stagingPollInterval limits one wait for this client's other reservations to free staging space.
 const stagingPollInterval = 20 * time.Millisecond
@@ -27,11 +21,23 @@ const stagingPollInterval = 20 * time.Millisecond
 // OutcomeRepeated mean that no write was needed. OutcomeNoSpace and OutcomeOverQuota stop the write
 // and leave the remaining blocks as OutcomeNotReached. WriteBlocks returns ErrNoSpace if a single
 // block exceeds the staging area.
-func (c *Client) WriteBlocks(ctx context.Context, r ReserveRequest, o CommitOptions, fill func(row, part int, dst []byte) error) ([]Outcome, error) {
+func (c *Client) WriteBlocks(
+	ctx context.Context,
+	r ReserveRequest,
+	o CommitOptions,
+	fill func(row, part int, dst []byte) error,
+) ([]Outcome, error) {
 	o.Rows = nil
 	r.Durable = r.Durable || o.Durable
-	w := &blockWriter{client: c, options: o, fill: fill, outcomes: make([]Outcome, len(r.Hashes)), batchSize: initialBatch}
+	w := &blockWriter{
+		client:    c,
+		options:   o,
+		fill:      fill,
+		outcomes:  make([]Outcome, len(r.Hashes)),
+		batchSize: initialBatch,
+	}
 	defer w.releaseTurn()
+
 	for w.next < len(r.Hashes) {
 		batch := r
 		batch.Hashes = r.Hashes[w.next:min(w.next+w.batchSize, len(r.Hashes))]
@@ -75,14 +81,15 @@ func isOutOfSpace(o Outcome) bool { return o == OutcomeNoSpace || o == OutcomeOv
 
 // writeBatch writes the leading blocks that fit the staging area, or waits for space.
 func (w *blockWriter) writeBatch(ctx context.Context, r ReserveRequest) error {
-	a, freed, err := w.client.reserveAndWatch(ctx, r)
+	res, freed, err := w.client.reserveAndWatch(ctx, r)
 	if err != nil {
 		return err
 	}
-	defer a.Abort(context.WithoutCancel(ctx)) //nolint:errcheck // the node expires it anyway
+	defer res.Abort(context.WithoutCancel(ctx)) //nolint:errcheck // the node expires it anyway
+
 	// Record the blocks that need no write, up to the first one for which there was no space.
-	decided := len(a.Outcomes)
-	for i, out := range a.Outcomes {
+	decided := len(res.Outcomes)
+	for i, out := range res.Outcomes {
 		if out == OutcomeStagingFull || out == OutcomeNotReached || isOutOfSpace(out) {
 			decided = i
 			if isOutOfSpace(out) {
@@ -94,56 +101,62 @@ func (w *blockWriter) writeBatch(ctx context.Context, r ReserveRequest) error {
 			w.outcomes[w.next+i] = out
 		}
 	}
-	if a.Rows() == 0 && decided == 0 && !isOutOfSpace(a.Outcomes[0]) {
-		return w.waitForStaging(ctx, a.link, freed)
+
+	if res.Rows() == 0 && decided == 0 && !isOutOfSpace(res.Outcomes[0]) {
+		return w.waitForStaging(ctx, res.link, freed)
 	}
+
 	w.releaseTurn()
-	if err := w.fillAndCommit(ctx, &r, a); err != nil {
+	if err := w.fillAndCommit(ctx, &r, res); err != nil {
 		return err
 	}
+
 	w.next += decided
 	w.batchSize = max(2*decided, minBatch)
 	return nil
 }
 
 // fillAndCommit fills and commits the rows of one reservation.
-func (w *blockWriter) fillAndCommit(ctx context.Context, r *ReserveRequest, a *Reservation) error {
-	if a.Rows() == 0 {
+func (w *blockWriter) fillAndCommit(ctx context.Context, r *ReserveRequest, res *Reservation) error {
+	if res.Rows() == 0 {
 		return nil
 	}
-	for row := range a.Rows() {
+
+	for row := range res.Rows() {
 		for part := range paging.MaxParts {
-			if dst := a.Page(row, part); dst != nil {
-				if err := w.fill(w.next+a.Block(row), part, dst); err != nil {
-					return fmt.Errorf("fill block %s: %w", r.Hashes[a.Block(row)].Short(), err)
+			if dst := res.Page(row, part); dst != nil {
+				if err := w.fill(w.next+res.Block(row), part, dst); err != nil {
+					return fmt.Errorf("fill block %s: %w", r.Hashes[res.Block(row)].Short(), err)
 				}
 			}
 		}
 	}
-	committed, err := a.Commit(ctx, w.options)
+
+	committed, err := res.Commit(ctx, w.options)
 	if err != nil {
 		return err
 	}
+
 	for row, out := range committed {
-		w.outcomes[w.next+a.Block(row)] = out
+		w.outcomes[w.next+res.Block(row)] = out
 	}
 	return nil
 }
 
-// reserveAndWatch calls Reserve and also returns a channel that is closed when staging space is freed.
-// The channel is obtained first, so that no wake-up is lost.
+// reserveAndWatch calls Reserve and also returns a channel that is closed when staging space is
+// freed. The channel is obtained first, so that no wake-up is lost.
 func (c *Client) reserveAndWatch(ctx context.Context, r ReserveRequest) (*Reservation, <-chan struct{}, error) {
 	l, err := c.currentLink()
 	if err != nil {
 		return nil, nil, fmt.Errorf("reserve: %w", err)
 	}
 	freed := l.reservations.nextFreed()
-	a, err := c.Reserve(ctx, r)
-	return a, freed, err
+	res, err := c.Reserve(ctx, r)
+	return res, freed, err
 }
 
-// waitForStaging waits for another reservation to free staging space. Only one writer polls at a time, and
-// the others queue behind it.
+// waitForStaging waits for another reservation to free staging space. Only one writer polls at a
+// time, and the others queue behind it.
 func (w *blockWriter) waitForStaging(ctx context.Context, l *link, freed <-chan struct{}) error {
 	if w.turn != l.reservations.turn {
 		w.releaseTurn()
@@ -152,23 +165,26 @@ func (w *blockWriter) waitForStaging(ctx context.Context, l *link, freed <-chan 
 			w.turn = l.reservations.turn
 			return nil // space may have been freed while queueing
 		case <-ctx.Done():
-			return fmt.Errorf("wait for staging: %w", ContextError(ctx))
+			return fmt.Errorf("wait for staging: %w", conn.ContextError(ctx))
 		case <-l.Ctx.Done():
 			return fmt.Errorf("wait for staging: %w", l.Err())
 		}
 	}
+
 	alone := !l.reservations.busy()
 	timer := time.NewTimer(stagingPollInterval)
 	defer timer.Stop()
+
 	select {
 	case <-freed:
 		return nil
 	case <-ctx.Done():
-		return fmt.Errorf("wait for staging: %w", ContextError(ctx))
+		return fmt.Errorf("wait for staging: %w", conn.ContextError(ctx))
 	case <-l.Ctx.Done():
 		return fmt.Errorf("wait for staging: %w", l.Err())
 	case <-timer.C:
 	}
+
 	// If no other reservation holds space, waiting longer cannot help.
 	if alone && !l.reservations.busy() {
 		return fmt.Errorf("staging area is smaller than one block: raise Config.StagingBytes: %w", paging.ErrNoSpace)

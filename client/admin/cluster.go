@@ -1,4 +1,4 @@
-package client
+package admin
 
 import (
 	"context"
@@ -42,11 +42,27 @@ func decodeCluster(c *kvtierv1.ClusterStatus) *ClusterStatus {
 	if c == nil {
 		return nil
 	}
+
 	return &ClusterStatus{
-		Cluster: c.GetCluster(), Name: c.GetName(), PeerAddress: c.GetPeerAddress(), Leader: hex.EncodeToString(c.GetLeader()), Role: c.GetRole(),
-		Voter: c.GetVoter(), Voters: c.GetVoters(), Replicas: c.GetReplicas(), Applied: c.GetApplied(), Behind: c.GetBehind(), Stalled: c.GetStalled(),
-		NodesSeen: c.GetNodesSeen(), Nodes: c.GetNodes(), UnhealthyPeers: c.GetPeersOut(), Claims: c.GetClaims(), MaxClaims: c.GetMaxClaims(),
-		PendingClaims: c.GetPendingClaims(), RefusedClaimBatches: c.GetRefusedClaimBatches(), UnclaimedBlocks: c.GetUnclaimedBlocks(),
+		Cluster:             c.GetCluster(),
+		Name:                c.GetName(),
+		PeerAddress:         c.GetPeerAddress(),
+		Leader:              hex.EncodeToString(c.GetLeader()),
+		Role:                c.GetRole(),
+		Voter:               c.GetVoter(),
+		Voters:              c.GetVoters(),
+		Replicas:            c.GetReplicas(),
+		Applied:             c.GetApplied(),
+		Behind:              c.GetBehind(),
+		Stalled:             c.GetStalled(),
+		NodesSeen:           c.GetNodesSeen(),
+		Nodes:               c.GetNodes(),
+		UnhealthyPeers:      c.GetPeersOut(),
+		Claims:              c.GetClaims(),
+		MaxClaims:           c.GetMaxClaims(),
+		PendingClaims:       c.GetPendingClaims(),
+		RefusedClaimBatches: c.GetRefusedClaimBatches(),
+		UnclaimedBlocks:     c.GetUnclaimedBlocks(),
 	}
 }
 
@@ -82,21 +98,41 @@ type NodeTraffic struct {
 }
 
 // Nodes lists the cluster's members, as seen by the queried node.
-func (a *Admin) Nodes(ctx context.Context) ([]NodeStatus, error) {
-	resp, err := callUnary(ctx, a, "nodes", a.service.ListNodes, &kvtierv1.ListNodesRequest{})
+func (c *Client) Nodes(ctx context.Context) ([]NodeStatus, error) {
+	resp, err := callUnary(ctx, c, "nodes", c.service.ListNodes, &kvtierv1.ListNodesRequest{})
 	if err != nil {
 		return nil, err
 	}
+
 	out := make([]NodeStatus, len(resp.GetNodes()))
 	for i, n := range resp.GetNodes() {
 		out[i] = NodeStatus{
-			Node: hex.EncodeToString(n.GetNode()), Name: n.GetName(), Incarnation: n.GetIncarnation(), State: n.GetState(), Seen: n.GetSeen(),
-			Reachable: n.GetReachable(), Self: n.GetSelf(), Leader: n.GetLeader(), PeerAddress: n.GetPeerAddress(), RPCAddress: n.GetRpcAddress(),
-			Claims: n.GetClaims(), DistanceUS: float64(n.GetDistance().AsDuration()) / float64(time.Microsecond), Tiers: decodeTiers(n.GetTiers()), Problems: append([]string{}, n.GetProblems()...),
+			Node:        hex.EncodeToString(n.GetNode()),
+			Name:        n.GetName(),
+			Incarnation: n.GetIncarnation(),
+			State:       n.GetState(),
+			Seen:        n.GetSeen(),
+			Reachable:   n.GetReachable(),
+			Self:        n.GetSelf(),
+			Leader:      n.GetLeader(),
+			PeerAddress: n.GetPeerAddress(),
+			RPCAddress:  n.GetRpcAddress(),
+			Claims:      n.GetClaims(),
+			DistanceUS:  float64(n.GetDistance().AsDuration()) / float64(time.Microsecond),
+			Tiers:       decodeTiers(n.GetTiers()),
+			Problems:    append([]string{}, n.GetProblems()...),
 		}
+
 		t := n.GetTraffic()
-		out[i].Traffic = NodeTraffic{Attachments: t.GetAttachments(), Leases: t.GetLeases(), Fetches: t.GetFetches(),
-			RequestedBlocks: t.GetRequestedBlocks(), MissedBlocks: t.GetMissedBlocks(), RemoteBytes: t.GetRemoteBytes()}
+		out[i].Traffic = NodeTraffic{
+			Attachments:     t.GetAttachments(),
+			Leases:          t.GetLeases(),
+			Fetches:         t.GetFetches(),
+			RequestedBlocks: t.GetRequestedBlocks(),
+			MissedBlocks:    t.GetMissedBlocks(),
+			RemoteBytes:     t.GetRemoteBytes(),
+		}
+
 		if n.GetSince().IsValid() {
 			out[i].SinceS = time.Since(n.GetSince().AsTime()).Seconds()
 		}
@@ -131,20 +167,29 @@ type BlockExplanation struct {
 
 // Namespace resolves a hex prefix to a namespace ID. It returns ErrInvalid if the prefix is
 // malformed or ambiguous, and ErrUnknownNamespace if nothing matches.
-func (a *Admin) Namespace(ctx context.Context, digits string) (id paging.NamespaceID, err error) {
+func (c *Client) Namespace(ctx context.Context, digits string) (id paging.NamespaceID, err error) {
 	// The node matches whole bytes. A trailing odd digit is checked against its response.
 	even := digits[:len(digits)&^1]
 	prefix, err := hex.DecodeString(even)
-	if len(digits) < 4 || len(digits) > 2*len(id) || err != nil || strings.Trim(digits, "0123456789abcdefABCDEF") != "" {
+	if len(digits) < 4 || len(digits) > 2*len(id) || err != nil ||
+		strings.Trim(digits, "0123456789abcdefABCDEF") != "" {
 		return id, fmt.Errorf("namespace %q: want 4 to %d hex digits: %w", digits, 2*len(id), paging.ErrInvalid)
 	}
 	if len(prefix) == len(id) {
 		return paging.NamespaceID(prefix), nil
 	}
-	resp, err := callUnary(ctx, a, "namespace "+digits, a.service.Explain, &kvtierv1.ExplainRequest{NamespaceId: prefix})
+
+	resp, err := callUnary(
+		ctx,
+		c,
+		"namespace "+digits,
+		c.service.Explain,
+		&kvtierv1.ExplainRequest{NamespaceId: prefix},
+	)
 	if err != nil {
 		return id, err
 	}
+
 	full := resp.GetNamespaceId()
 	if len(full) != len(id) || !strings.HasPrefix(hex.EncodeToString(full), strings.ToLower(digits)) {
 		return id, fmt.Errorf("no namespace begins with %s: %w", digits, paging.ErrUnknownNamespace)
@@ -153,34 +198,44 @@ func (a *Admin) Namespace(ctx context.Context, digits string) (id paging.Namespa
 }
 
 // Explain reports why blocks hit or miss the cache.
-func (a *Admin) Explain(ctx context.Context, r ExplainRequest) (*Explanation, error) {
+func (c *Client) Explain(ctx context.Context, r ExplainRequest) (*Explanation, error) {
 	req := &kvtierv1.ExplainRequest{}
 	if r.Namespace != (paging.NamespaceID{}) {
 		req.NamespaceId = r.Namespace[:]
 	}
+
 	req.BlockHashes = paging.PackHashes(r.Hashes)
 	for _, t := range r.Tokens {
 		req.Tokens = binary.LittleEndian.AppendUint32(req.Tokens, t)
 	}
-	resp, err := callUnary(ctx, a, "explain", a.service.Explain, req)
+
+	resp, err := callUnary(ctx, c, "explain", c.service.Explain, req)
 	if err != nil {
 		return nil, err
 	}
+
 	out := &Explanation{
-		Namespace: hex.EncodeToString(resp.GetNamespaceId()), Tenant: resp.GetTenant(), Model: resp.GetModel(), Usable: resp.GetUsableBlocks(),
-		Blocks: []BlockExplanation{},
+		Namespace: hex.EncodeToString(resp.GetNamespaceId()),
+		Tenant:    resp.GetTenant(),
+		Model:     resp.GetModel(),
+		Usable:    resp.GetUsableBlocks(),
+		Blocks:    []BlockExplanation{},
 	}
+
 	for _, b := range resp.GetBlocks() {
 		out.Blocks = append(out.Blocks, BlockExplanation{
-			Name: hex.EncodeToString(b.GetName()), Verdict: kvstatus.Word(b.GetVerdict()), Text: b.GetText(), Nodes: append([]string{}, b.GetNodes()...),
+			Name:    hex.EncodeToString(b.GetName()),
+			Verdict: kvstatus.Word(b.GetVerdict()),
+			Text:    b.GetText(),
+			Nodes:   append([]string{}, b.GetNodes()...),
 		})
 	}
 	return out, nil
 }
 
 // SaveSnapshot writes the node's replica of the cluster directory to w. Only ctx limits the call.
-func (a *Admin) SaveSnapshot(ctx context.Context, w io.Writer) (bytes int64, err error) {
-	stream, err := a.service.SaveSnapshot(ctx, &kvtierv1.SaveSnapshotRequest{})
+func (c *Client) SaveSnapshot(ctx context.Context, w io.Writer) (bytes int64, err error) {
+	stream, err := c.service.SaveSnapshot(ctx, &kvtierv1.SaveSnapshotRequest{})
 	for err == nil {
 		var chunk *kvtierv1.SaveSnapshotResponse
 		if chunk, err = stream.Recv(); err != nil {
@@ -193,6 +248,7 @@ func (a *Admin) SaveSnapshot(ctx context.Context, w io.Writer) (bytes int64, err
 			return bytes, fmt.Errorf("save snapshot: %w", err)
 		}
 	}
+
 	if errors.Is(err, io.EOF) {
 		return bytes, nil
 	}
@@ -204,11 +260,12 @@ const snapshotChunkBytes = 256 << 10
 
 // RestoreSnapshot replaces the cluster directory with the snapshot in r, which is applied by the
 // leader. Only ctx limits the call.
-func (a *Admin) RestoreSnapshot(ctx context.Context, r io.Reader) (nodes uint32, claims uint64, err error) {
-	stream, err := a.service.RestoreSnapshot(ctx)
+func (c *Client) RestoreSnapshot(ctx context.Context, r io.Reader) (nodes uint32, claims uint64, err error) {
+	stream, err := c.service.RestoreSnapshot(ctx)
 	if err != nil {
 		return 0, 0, fmt.Errorf("restore snapshot: %w", kvstatus.Err(err))
 	}
+
 	buf := make([]byte, snapshotChunkBytes)
 	for {
 		n, err := r.Read(buf)
@@ -222,52 +279,10 @@ func (a *Admin) RestoreSnapshot(ctx context.Context, r io.Reader) (nodes uint32,
 			return 0, 0, fmt.Errorf("restore snapshot: %w", err)
 		}
 	}
+
 	resp, err := stream.CloseAndRecv()
 	if err != nil {
 		return 0, 0, fmt.Errorf("restore snapshot: %w", kvstatus.Err(err))
 	}
 	return resp.GetNodes(), resp.GetClaims(), nil
-}
-
-// NodePrefix is the prefix of a chain that one node holds.
-type NodePrefix struct {
-	Node         string // id, hex
-	Name         string
-	Address      string       // gRPC address, if any
-	Usable       int          // prefix length in blocks
-	UsableTokens int64        // prefix length in tokens
-	Tiers        map[Tier]int // prefix length servable from each tier or faster; empty if unknown
-}
-
-// Locate helps a router choose a node. It returns each node's prefix of the chain, longest first,
-// and the length that a Fetch could serve from the whole cluster. With claimsOnly it uses only the
-// directory and queries no peers. It accepts up to 4,096 blocks.
-func (c *Client) Locate(ctx context.Context, ns paging.NamespaceID, hashes []paging.BlockHash, claimsOnly bool) (nodes []NodePrefix, usable int, err error) {
-	packed, err := packHashes(hashes)
-	if err != nil {
-		return nil, 0, fmt.Errorf("locate: %w", err)
-	}
-	l, err := c.currentLink()
-	if err != nil {
-		return nil, 0, fmt.Errorf("locate: %w", err)
-	}
-	var resp *kvtierv1.LocateResponse
-	err = l.Unary(ctx, "locate", c.cfg.CallTimeout, func(ctx context.Context) (err error) {
-		resp, err = kvtierv1.NewClusterServiceClient(l.GRPC).Locate(ctx, &kvtierv1.LocateRequest{NamespaceId: ns[:], BlockHashes: packed, ClaimsOnly: claimsOnly})
-		return err
-	})
-	if err != nil {
-		return nil, 0, err
-	}
-	for _, n := range resp.GetNodes() {
-		p := NodePrefix{
-			Node: hex.EncodeToString(n.GetNode()), Name: n.GetName(), Address: n.GetRpcAddress(),
-			Usable: int(n.GetUsableBlocks()), UsableTokens: int64(n.GetUsableTokens()), Tiers: map[Tier]int{},
-		}
-		for _, t := range n.GetTiers() {
-			p.Tiers[Tier(t.GetTier())] += int(t.GetBlocks())
-		}
-		nodes = append(nodes, p)
-	}
-	return nodes, int(resp.GetUsableBlocks()), nil
 }

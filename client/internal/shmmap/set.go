@@ -1,4 +1,5 @@
-package client
+// Package shmmap maps a node's shared memory into the client and validates slot references into it.
+package shmmap
 
 import (
 	"context"
@@ -10,10 +11,15 @@ import (
 	"slices"
 	"sync"
 	"sync/atomic"
+	"time"
 
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/paging/shm"
 )
+
+// extentTimeout limits the wait for a descriptor. It travels on the fd socket and can arrive after
+// the response that refers to it.
+const extentTimeout = time.Second
 
 // maxExtents is a sanity limit on the mappings of one attachment.
 const maxExtents = 1 << 16
@@ -70,20 +76,29 @@ func (s *Set) Add(e *shm.Extent) error {
 	if e.Kind == shm.KindPoolTable {
 		return s.addTable(e)
 	}
+
 	m, err := s.open(e)
 	if err != nil {
 		return fmt.Errorf("map extent %d: %w", e.ID, err)
 	}
+
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	old := *s.byID.Load()
 	if s.retired {
 		return m.close()
 	}
 	if _, dup := old[m.ID]; dup || len(old) >= maxExtents {
 		_ = m.close()
-		return fmt.Errorf("extent %d is a duplicate or exceeds the limit of %d: %w", m.ID, maxExtents, paging.ErrInvalid)
+		return fmt.Errorf(
+			"extent %d is a duplicate or exceeds the limit of %d: %w",
+			m.ID,
+			maxExtents,
+			paging.ErrInvalid,
+		)
 	}
+
 	next := maps.Clone(old)
 	next[m.ID] = m
 	s.byID.Store(&next)
@@ -101,8 +116,10 @@ func (s *Set) addTable(e *shm.Extent) error {
 	if err != nil {
 		return fmt.Errorf("map the table of extent %d: %w", id, err)
 	}
+
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	if s.retired {
 		return table.Close()
 	}
@@ -116,7 +133,13 @@ func (s *Set) addTable(e *shm.Extent) error {
 
 // open maps an extent according to its kind.
 func (s *Set) open(e *shm.Extent) (m *Mapping, err error) {
-	m = &Mapping{ID: e.ID, staging: e.Kind == shm.KindStaging || e.Kind == shm.KindDeviceStaging || e.Kind == shm.KindFences, refs: 1, Size: uint64(e.Bytes)}
+	m = &Mapping{
+		ID:      e.ID,
+		staging: e.Kind == shm.KindStaging || e.Kind == shm.KindDeviceStaging || e.Kind == shm.KindFences,
+		refs:    1,
+		Size:    uint64(e.Bytes),
+	}
+
 	if e.Kind == shm.KindFences {
 		// Keep only the descriptor. Each user maps the fences for its own lifetime.
 		m.File = e.File()
@@ -125,6 +148,7 @@ func (s *Set) open(e *shm.Extent) (m *Mapping, err error) {
 	if e.Kind == shm.KindPool {
 		return m, s.openPool(m, e)
 	}
+
 	if e.Kind == shm.KindDeviceStaging && s.Pool != nil {
 		if err := s.Pool.addStaging(m, e); err != nil {
 			return nil, err
@@ -134,9 +158,11 @@ func (s *Set) open(e *shm.Extent) (m *Mapping, err error) {
 		}
 		return m, nil
 	}
+
 	if m.mem, err = e.Map(); err != nil {
 		return nil, err
 	}
+
 	m.bytes = m.mem.Bytes()
 	if !m.staging {
 		m.Generations = shm.GenerationsOf(m.bytes)
@@ -150,9 +176,14 @@ func (s *Set) openPool(m *Mapping, e *shm.Extent) error {
 	m.table = s.tables[e.ID]
 	delete(s.tables, e.ID)
 	s.mu.Unlock()
+
 	if s.Pool == nil || m.table == nil || m.table.Size() < shm.GenTableBytes(e.Bytes) {
-		return errors.Join(fmt.Errorf("pool extent is unexpected or has no generation table: %w", paging.ErrInvalid), m.close())
+		return errors.Join(
+			fmt.Errorf("pool extent is unexpected or has no generation table: %w", paging.ErrInvalid),
+			m.close(),
+		)
 	}
+
 	m.Generations = shm.TableOf(m.table.Bytes())
 	if err := s.Pool.add(m, e); err != nil {
 		return errors.Join(err, m.close())
@@ -174,6 +205,7 @@ func (m *Mapping) close() (err error) {
 	if m.table != nil {
 		err = errors.Join(err, m.table.Close())
 	}
+
 	if m.File != nil {
 		err = errors.Join(err, m.File.Close())
 	}
@@ -191,16 +223,20 @@ func (s *Set) lookup(id paging.ExtentID) *Mapping { return (*s.byID.Load())[id] 
 func (s *Set) Await(ctx context.Context, id paging.ExtentID) (*Mapping, error) {
 	ctx, cancel := context.WithTimeout(ctx, extentTimeout)
 	defer cancel()
+
 	for {
 		s.mu.Lock()
-		changed, retired := s.changed, s.retired
+		changed := s.changed
+		retired := s.retired
 		s.mu.Unlock()
+
 		if retired {
 			return nil, fmt.Errorf("attachment ended: %w", paging.ErrUnavailable)
 		}
 		if m := s.lookup(id); m != nil {
 			return m, nil
 		}
+
 		select {
 		case <-changed:
 		case <-ctx.Done():
@@ -235,6 +271,7 @@ func (s *Set) Retire() {
 		s.mu.Unlock()
 		return
 	}
+
 	s.retired = true
 	all := slices.Collect(maps.Values(*s.byID.Load()))
 	s.byID.Store(&map[paging.ExtentID]*Mapping{})
@@ -248,12 +285,13 @@ func (s *Set) Retire() {
 	s.Pool.close()
 }
 
-// unrefAndUnlock drops one reference from each mapping. s.mu must be held, and is released before anything
-// is unmapped.
+// unrefAndUnlock drops one reference from each mapping. s.mu must be held, and is released before
+// anything is unmapped.
 func (s *Set) unrefAndUnlock(ms []*Mapping) {
 	var ended []*Mapping
 	for _, m := range ms {
-		if m.refs--; m.refs > 0 {
+		m.refs--
+		if m.refs > 0 {
 			continue
 		}
 		ended = append(ended, m)
@@ -261,12 +299,15 @@ func (s *Set) unrefAndUnlock(ms []*Mapping) {
 			s.readers--
 		}
 	}
+
 	idle := s.retired && s.readers == 0 && !s.idled
 	s.idled = s.idled || idle
 	s.mu.Unlock()
+
 	for _, m := range ended {
 		_ = m.close()
 	}
+
 	if idle {
 		s.onIdle()
 	}
@@ -302,7 +343,9 @@ func (s *Set) Resolve(ctx context.Context, slots []byte, staging bool, into []*M
 		if bytes == 0 {
 			continue // no page here
 		}
+
 		id := paging.ExtentID(binary.LittleEndian.Uint32(ref))
+
 		// Consecutive slots usually share an extent, so skip the lookup for them.
 		if last == nil || last.ID != id {
 			m := s.lookup(id)
@@ -313,17 +356,32 @@ func (s *Set) Resolve(ctx context.Context, slots []byte, staging bool, into []*M
 				}
 			}
 			if m.staging != staging {
-				return into, fmt.Errorf("slot %d in extent %d, which is of the wrong kind: %w", pos/paging.SlotBytes, id, paging.ErrInvalid)
+				return into, fmt.Errorf(
+					"slot %d in extent %d, which is of the wrong kind: %w",
+					pos/paging.SlotBytes,
+					id,
+					paging.ErrInvalid,
+				)
 			}
+
 			last = m
 			if !slices.Contains(into, m) {
 				into = append(into, m)
 			}
 		}
+
 		offset := binary.LittleEndian.Uint64(ref[8:])
 		size := last.Size
 		if offset%paging.UnitBytes != 0 || offset < last.first || offset > size || uint64(bytes) > size-offset {
-			return into, fmt.Errorf("slot %d: invalid range of %d bytes at offset %d in extent %d (%d bytes): %w", pos/paging.SlotBytes, bytes, offset, id, size, paging.ErrInvalid)
+			return into, fmt.Errorf(
+				"slot %d: invalid range of %d bytes at offset %d in extent %d (%d bytes): %w",
+				pos/paging.SlotBytes,
+				bytes,
+				offset,
+				id,
+				size,
+				paging.ErrInvalid,
+			)
 		}
 	}
 	return into, nil

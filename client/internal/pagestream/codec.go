@@ -1,4 +1,4 @@
-package client
+package pagestream
 
 import (
 	"encoding/binary"
@@ -9,11 +9,11 @@ import (
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/encoding"
-	_ "google.golang.org/grpc/encoding/proto" // registers the codec that pageCodec extends
 	"google.golang.org/grpc/mem"
 	"google.golang.org/protobuf/encoding/protowire"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/kvtier/kvtier/client/internal/conn"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/proto/kvstatus"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
@@ -55,12 +55,14 @@ type outgoingChunk struct {
 func (in *Receiver) decode(data mem.BufferSlice) error {
 	r := data.Reader()
 	defer func() { _ = r.Close() }() // only frees buffers
+
 	for r.Remaining() > 0 && in.decodeErr == nil {
 		number, kind, bytes, err := readField(r)
 		if err != nil {
 			in.decodeErr = err
 			break
 		}
+
 		switch {
 		case kind == protowire.BytesType && number == kvstatus.FieldHeader:
 			in.decodeErr = in.decodeHeader(r, bytes)
@@ -95,9 +97,11 @@ func (in *Receiver) decodeChunk(data mem.BufferSlice, r *mem.Reader, bytes uint6
 		if err != nil {
 			return err
 		}
+
 		switch {
 		case kind == protowire.BytesType && number == kvstatus.FieldData:
-			dataAt, c.Bytes = total-r.Remaining(), value
+			dataAt = total - r.Remaining()
+			c.Bytes = value
 			err = skip(r, value)
 		case kind == protowire.BytesType:
 			err = skip(r, value)
@@ -108,8 +112,10 @@ func (in *Receiver) decodeChunk(data mem.BufferSlice, r *mem.Reader, bytes uint6
 			return errMalformed
 		}
 	}
+
 	from := data.Reader()
 	defer func() { _ = from.Close() }()
+
 	if err := skip(from, uint64(dataAt)); err != nil {
 		return err
 	}
@@ -146,10 +152,12 @@ func readField(r *mem.Reader) (protowire.Number, protowire.Type, uint64, error) 
 	if err != nil {
 		return 0, 0, 0, errMalformed
 	}
+
 	number, kind := protowire.DecodeTag(tag)
 	if !number.IsValid() {
 		return 0, 0, 0, errMalformed
 	}
+
 	var value uint64
 	switch kind {
 	case protowire.VarintType:
@@ -216,4 +224,29 @@ func (p *FramePool) Put(b *[]byte) {
 	if cap(*b) == frameBytes {
 		p.frames.Put(b)
 	}
+}
+
+// SendPage sends a page in chunks on a WritePages stream opened with CallOption. The page must not
+// change until the call ends.
+func SendPage(transfer *conn.Transfer, stream grpc.ClientStream, block, part int, page []byte) error {
+	sum := paging.Checksum(page)
+	for offset := 0; offset < len(page); offset += kvstatus.MaxChunkBytes {
+		out := &outgoingChunk{
+			Chunk: kvstatus.Chunk{
+				Block:     block,
+				Part:      part,
+				Offset:    uint64(offset),
+				PageBytes: uint64(len(page)),
+				Sum:       sum,
+			},
+			data: page[offset:min(offset+kvstatus.MaxChunkBytes, len(page))],
+		}
+
+		out.Bytes = uint64(len(out.data))
+		if err := stream.SendMsg(out); err != nil {
+			return err
+		}
+		transfer.Sent()
+	}
+	return nil
 }

@@ -1,4 +1,4 @@
-package client
+package conn
 
 import (
 	"context"
@@ -67,7 +67,10 @@ type Renewal struct {
 
 // Empty reports whether there is nothing to send.
 func (o *Outbox) Empty() bool {
-	return len(o.Releases) == 0 && len(o.AdoptTokens) == 0 && len(o.Aborts) == 0 && len(o.Revoked) == 0 && len(o.Renewals) == 0 && len(o.Fenced) == 0 && o.pings == 0
+	return len(o.Releases) == 0 && len(o.AdoptTokens) == 0 && len(o.Aborts) == 0 && len(o.Revoked) == 0 &&
+		len(o.Renewals) == 0 &&
+		len(o.Fenced) == 0 &&
+		o.pings == 0
 }
 
 // call is a request that is waiting for its response.
@@ -92,7 +95,11 @@ func newMux(stream AttachStream, responses *atomic.Uint64, onEvent func(*kvtierv
 
 // roundTrip takes ownership of req, sends it and waits for the response. It returns early when ctx
 // ends or when the watchdog notices that deadline has passed.
-func (m *Mux) roundTrip(ctx context.Context, req *kvtierv1.AttachRequest, deadline time.Time) (*kvtierv1.AttachResponse, error) {
+func (m *Mux) roundTrip(
+	ctx context.Context,
+	req *kvtierv1.AttachRequest,
+	deadline time.Time,
+) (*kvtierv1.AttachResponse, error) {
 	c := &call{done: make(chan result, 1), deadline: deadline}
 	req.RequestId = m.nextID.Add(1)
 	m.mu.Lock()
@@ -100,6 +107,7 @@ func (m *Mux) roundTrip(ctx context.Context, req *kvtierv1.AttachRequest, deadli
 		m.mu.Unlock()
 		return nil, err
 	}
+
 	m.pending[req.RequestId] = c
 	m.mu.Unlock()
 
@@ -110,6 +118,7 @@ func (m *Mux) roundTrip(ctx context.Context, req *kvtierv1.AttachRequest, deadli
 	case <-ctx.Done():
 		return m.abandon(ctx, req.RequestId, c)
 	}
+
 	select {
 	case a := <-c.done:
 		return a.msg, a.err
@@ -211,6 +220,7 @@ func (m *Mux) flush() error {
 			m.mu.Unlock()
 			return nil
 		}
+
 		batch := m.outbox
 		rest := Outbox{}
 		if len(batch.Releases) > maxBatchLeases {
@@ -219,6 +229,7 @@ func (m *Mux) flush() error {
 		if len(batch.Revoked) > maxBatchLeases {
 			batch.Revoked, rest.Revoked = batch.Revoked[:maxBatchLeases], batch.Revoked[maxBatchLeases:]
 		}
+
 		m.outbox = rest
 		m.mu.Unlock()
 		if err := m.sendBatch(&batch); err != nil {
@@ -230,33 +241,49 @@ func (m *Mux) flush() error {
 func (m *Mux) sendBatch(b *Outbox) error {
 	if len(b.Releases) > 0 || len(b.AdoptTokens) > 0 {
 		rel := &kvtierv1.ReleaseRequest{LeaseIds: b.Releases, AdoptTokens: b.AdoptTokens}
-		if err := m.stream.Send(&kvtierv1.AttachRequest{Message: &kvtierv1.AttachRequest_Release{Release: rel}}); err != nil {
+		if err := m.stream.Send(
+			&kvtierv1.AttachRequest{Message: &kvtierv1.AttachRequest_Release{Release: rel}},
+		); err != nil {
 			return err
 		}
 	}
+
 	if len(b.Revoked) > 0 {
 		rev := &kvtierv1.Revoked{LeaseIds: b.Revoked}
-		if err := m.stream.Send(&kvtierv1.AttachRequest{Message: &kvtierv1.AttachRequest_Revoked{Revoked: rev}}); err != nil {
+		if err := m.stream.Send(
+			&kvtierv1.AttachRequest{Message: &kvtierv1.AttachRequest_Revoked{Revoked: rev}},
+		); err != nil {
 			return err
 		}
 	}
+
 	for _, r := range b.Fenced {
 		rel := &kvtierv1.ReleaseRequest{LeaseIds: []uint64{r.LeaseID}, Wait: r.Wait}
-		if err := m.stream.Send(&kvtierv1.AttachRequest{Message: &kvtierv1.AttachRequest_Release{Release: rel}}); err != nil {
+		if err := m.stream.Send(
+			&kvtierv1.AttachRequest{Message: &kvtierv1.AttachRequest_Release{Release: rel}},
+		); err != nil {
 			return err
 		}
 	}
+
 	for _, token := range b.Aborts {
 		abort := &kvtierv1.AbortRequest{Reservation: token}
-		if err := m.stream.Send(&kvtierv1.AttachRequest{Message: &kvtierv1.AttachRequest_Abort{Abort: abort}}); err != nil {
+		if err := m.stream.Send(
+			&kvtierv1.AttachRequest{Message: &kvtierv1.AttachRequest_Abort{Abort: abort}},
+		); err != nil {
 			return err
 		}
 	}
+
 	for _, r := range b.Renewals {
-		if err := m.sendRenew(0, &kvtierv1.RenewRequest{LeaseIds: r.LeaseIDs, LeaseTtl: EncodeDuration(r.TTL)}); err != nil {
+		if err := m.sendRenew(
+			0,
+			&kvtierv1.RenewRequest{LeaseIds: r.LeaseIDs, LeaseTtl: EncodeDuration(r.TTL)},
+		); err != nil {
 			return err
 		}
 	}
+
 	if b.pings > 0 {
 		// A non-zero request ID makes the node respond.
 		return m.sendRenew(m.nextID.Add(1), &kvtierv1.RenewRequest{})
@@ -275,6 +302,7 @@ func (m *Mux) readLoop() error {
 		if err != nil {
 			return err
 		}
+
 		m.responses.Add(1)
 		if msg.GetRequestId() != 0 {
 			if c := m.removeCall(msg.GetRequestId()); c != nil {
@@ -286,12 +314,8 @@ func (m *Mux) readLoop() error {
 	}
 }
 
-// ContextError returns the error of an ended context, adding ErrExpired for a deadline.
-func ContextError(ctx context.Context) error {
-	if err := ctx.Err(); err == context.DeadlineExceeded {
-		return fmt.Errorf("%w (%w)", paging.ErrExpired, err)
-	} else if err != nil {
-		return err
-	}
-	return paging.ErrExpired
+// FencedRelease releases a lease once a fence is reached.
+type FencedRelease struct {
+	LeaseID uint64
+	Wait    *kvtierv1.Fence
 }

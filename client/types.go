@@ -2,10 +2,8 @@ package client
 
 import (
 	"fmt"
-	"time"
 
-	"google.golang.org/protobuf/types/known/durationpb"
-
+	"github.com/kvtier/kvtier/client/internal/conn"
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
@@ -98,17 +96,19 @@ func encodeRetention(r *Retention) (*kvtierv1.Retention, error) {
 		return nil, nil //nolint:nilnil // the field is optional
 	}
 	if r.Priority > 100 || r.TTL < 0 {
-		return nil, fmt.Errorf("retention priority %d, ttl %v: want a priority of 0 to 100 and a non-negative ttl: %w", r.Priority, r.TTL, paging.ErrInvalid)
+		return nil, fmt.Errorf(
+			"retention priority %d, ttl %v: want a priority of 0 to 100 and a non-negative ttl: %w",
+			r.Priority,
+			r.TTL,
+			paging.ErrInvalid,
+		)
 	}
-	return &kvtierv1.Retention{Priority: uint32(r.Priority), Ttl: EncodeDuration(r.TTL), RefreshOnHit: r.RefreshOnHit}, nil
-}
 
-// EncodeDuration encodes a duration. Zero leaves the field unset, which selects the node's default.
-func EncodeDuration(d time.Duration) *durationpb.Duration {
-	if d <= 0 {
-		return nil
-	}
-	return durationpb.New(d)
+	return &kvtierv1.Retention{
+		Priority:     uint32(r.Priority),
+		Ttl:          conn.EncodeDuration(r.TTL),
+		RefreshOnHit: r.RefreshOnHit,
+	}, nil
 }
 
 // decodeEnums converts one byte per item to an enum type.
@@ -123,7 +123,12 @@ func decodeEnums[T ~uint8](in []byte) []T {
 // packHashes encodes block hashes for a request. It returns ErrInvalid if there are none or too many.
 func packHashes(hashes []paging.BlockHash) ([]byte, error) {
 	if len(hashes) == 0 || len(hashes) > paging.MaxCallBlocks {
-		return nil, fmt.Errorf("%d block hashes, want 1 to %d: %w", len(hashes), paging.MaxCallBlocks, paging.ErrInvalid)
+		return nil, fmt.Errorf(
+			"%d block hashes, want 1 to %d: %w",
+			len(hashes),
+			paging.MaxCallBlocks,
+			paging.ErrInvalid,
+		)
 	}
 	return paging.PackHashes(hashes), nil
 }

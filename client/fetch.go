@@ -1,0 +1,321 @@
+package client
+
+import (
+	"context"
+	"encoding/hex"
+	"fmt"
+	"time"
+
+	"github.com/kvtier/kvtier/client/internal/conn"
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/proto/kvstatus"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+)
+
+// responseMargin is the part of the caller's deadline reserved for the response.
+const responseMargin = 2 * time.Millisecond
+
+// Prefix is the result of a Lookup.
+type Prefix struct {
+	Usable       int    // length of the reusable prefix in blocks
+	UsableTokens int64  // the same length in tokens
+	Tiers        []Tier // one per requested block; TierNone if it is not stored
+}
+
+// Mode selects how Fetch treats missing blocks.
+type Mode uint8
+
+// ModePrefix fetches the longest usable prefix. ModeSet fetches each block independently.
+const (
+	ModePrefix Mode = iota
+	ModeSet
+)
+
+// FetchRequest selects the pages to lease.
+type FetchRequest struct {
+	Namespace paging.NamespaceID
+	Hashes    []paging.BlockHash // in chain order
+	First     int                // chain position of Hashes[0]
+	// PrefixLease is the ID of a held lease on the blocks before First, or 0.
+	PrefixLease uint64
+	Parts       paging.PartSet // 0: all parts of the layout
+	Mode        Mode
+	Wanted      Tier          // TierRAM (the default) or TierHBM
+	Timeout     time.Duration // time allowed for loading; 0 returns only resident pages
+	TTL         time.Duration // lease duration; 0 uses the node's default
+	ForGroup    bool          // let the group's other members Adopt the result
+
+	// Session selects blocks [From, To) of a session instead of Hashes and First. A To of 0 means
+	// the end. Namespace is still used to find the layout.
+	Session  string
+	From, To uint64
+}
+
+// Lookup returns the usable prefix of a chain and the tier of each block. A parts value of 0 means
+// all parts. Nothing is pinned, so a later Fetch can still miss.
+func (c *Client) Lookup(
+	ctx context.Context,
+	ns paging.NamespaceID,
+	hashes []paging.BlockHash,
+	parts paging.PartSet,
+) (Prefix, error) {
+	packed, err := packHashes(hashes)
+	if err != nil {
+		return Prefix{}, fmt.Errorf("lookup: %w", err)
+	}
+
+	p, err := c.lookup(ctx, &kvtierv1.LookupRequest{NamespaceId: ns[:], BlockHashes: packed, Parts: uint64(parts)})
+	if err == nil && (len(p.Tiers) != len(hashes) || p.Usable > len(hashes)) {
+		return Prefix{}, fmt.Errorf(
+			"lookup: got %d tiers and %d usable blocks for %d blocks: %w",
+			len(p.Tiers),
+			p.Usable,
+			len(hashes),
+			paging.ErrInvalid,
+		)
+	}
+	return p, err
+}
+
+func (c *Client) lookup(ctx context.Context, req *kvtierv1.LookupRequest) (Prefix, error) {
+	l, err := c.currentLink()
+	if err != nil {
+		return Prefix{}, fmt.Errorf("lookup: %w", err)
+	}
+
+	var resp *kvtierv1.LookupResponse
+	err = l.Unary(ctx, "lookup", c.cfg.CallTimeout, func(ctx context.Context) (err error) {
+		resp, err = l.Pages.Lookup(ctx, req)
+		return err
+	})
+	if err != nil {
+		return Prefix{}, err
+	}
+
+	return Prefix{
+		Usable:       int(resp.GetUsableBlocks()),
+		UsableTokens: int64(resp.GetUsableTokens()),
+		Tiers:        decodeEnums[Tier](resp.GetTiers()),
+	}, nil
+}
+
+// Fetch loads cached pages and returns a lease on them, which the caller must release. Blocks that
+// cannot be served in time are listed in Lease.Misses and are not an error. A complete miss returns
+// a lease with ID 0.
+//
+// The call ends at the deadline of ctx, or else after r.Timeout plus Config.CallTimeout. On a
+// remote client, blocks that exceed Config.PrivateBytes miss with ReasonNoSpace.
+func (c *Client) Fetch(ctx context.Context, r FetchRequest) (*Lease, error) {
+	packed, rows, err := r.encodeBlocks()
+	if err != nil {
+		return nil, fmt.Errorf("fetch: %w", err)
+	}
+	if err := ctx.Err(); err != nil {
+		return nil, fmt.Errorf("fetch: %w", conn.ContextError(ctx))
+	}
+
+	l, err := c.currentLink()
+	if err != nil {
+		return nil, fmt.Errorf("fetch: %w", err)
+	}
+
+	c.counts.fetches.Add(1)
+	lease, err := l.plane.fetch(ctx, &r, packed, rows)
+	if err != nil {
+		return nil, fmt.Errorf("fetch: %w", err)
+	}
+	return lease, nil
+}
+
+// encodeBlocks returns the request's packed hashes and its maximum number of rows.
+func (r *FetchRequest) encodeBlocks() (packed []byte, rows int, err error) {
+	if r.Session == "" {
+		packed, err = packHashes(r.Hashes)
+		return packed, len(r.Hashes), err
+	}
+	if len(r.Hashes) > 0 || r.Mode == ModeSet || (r.To != 0 && r.To <= r.From) {
+		return nil, 0, fmt.Errorf(
+			"blocks %d to %d of session %q: want a non-empty range, ModePrefix and no block hashes: %w",
+			r.From,
+			r.To,
+			r.Session,
+			paging.ErrInvalid,
+		)
+	}
+	return nil, (&SessionRange{r.Session, r.From, r.To}).maxBlocks(), nil
+}
+
+func (r *FetchRequest) sessionRange() *kvtierv1.SessionRange {
+	return (&SessionRange{r.Session, r.From, r.To}).encode()
+}
+
+func (m Mode) encode() kvtierv1.FetchMode {
+	if m == ModeSet {
+		return kvtierv1.FetchMode_FETCH_MODE_SET
+	}
+	return kvtierv1.FetchMode_FETCH_MODE_PREFIX
+}
+
+// Adopt leases this member's pages of a fetch made with ForGroup, so that all ranks see the same
+// prefix. A parts value of 0 means the parts of Config.Ranks. It causes no I/O. The caller must
+// release the lease.
+func (c *Client) Adopt(ctx context.Context, token []byte, parts paging.PartSet) (*Lease, error) {
+	plane, err := c.localPlane("adopt")
+	if err != nil {
+		return nil, err
+	}
+
+	req := &kvtierv1.AdoptRequest{AdoptToken: token, Parts: uint64(parts)}
+	var resp *kvtierv1.AdoptResponse
+	early := plane.leases.earlyCount.Load()
+	if c.cfg.UnaryCalls {
+		req.Attachment = plane.id
+		err = plane.Unary(ctx, "unary", c.cfg.CallTimeout, func(ctx context.Context) (err error) {
+			resp, err = plane.Pages.Adopt(ctx, req)
+			return err
+		})
+	} else {
+		var msg *kvtierv1.AttachResponse
+		msg, err = plane.Call(
+			ctx,
+			&kvtierv1.AttachRequest{Message: &kvtierv1.AttachRequest_Adopt{Adopt: req}},
+			c.cfg.CallTimeout,
+		)
+		resp = msg.GetAdopt()
+		if err == nil && resp == nil {
+			err = errUnexpectedResponse
+		}
+	}
+	if err != nil {
+		return nil, fmt.Errorf("adopt: %w", err)
+	}
+
+	lease := &Lease{
+		ID: resp.GetLeaseId(), Usable: int(resp.GetUsableBlocks()), Parts: paging.PartSet(resp.GetParts()),
+		plane: plane, counts: &c.counts, slots: resp.GetSlots(), earlyCount: early,
+	}
+
+	if err := plane.acceptLease(ctx, lease, nil, ModeSet, paging.MaxCallBlocks); err != nil {
+		return nil, fmt.Errorf("adopt: %w", err)
+	}
+	return lease, nil
+}
+
+// DropGroupFetch releases a fetch made with ForGroup, after which it can no longer be adopted. It
+// does not wait for the node.
+func (c *Client) DropGroupFetch(token []byte) error {
+	l := c.link.Load()
+	if l == nil {
+		return nil
+	}
+	if l.shm == nil {
+		return fmt.Errorf("drop group fetch: requires Config.Socket: %w", paging.ErrInvalid)
+	}
+
+	// A malformed token would make the node silently reject the releases batched with it.
+	if len(token) != kvstatus.AttachmentBytes {
+		return fmt.Errorf("drop group fetch: invalid token of %d bytes: %w", len(token), paging.ErrInvalid)
+	}
+	l.shm.abandonLease(0, token)
+	return nil
+}
+
+// Renew extends leases to ttl from now, or to the node's default if ttl is 0. It returns ErrExpired
+// for leases that are no longer held. With no leases, it is a cheap round trip to the node.
+func (c *Client) Renew(ctx context.Context, ttl time.Duration, leases ...*Lease) error {
+	l, err := c.currentLink()
+	if err != nil {
+		return fmt.Errorf("renew: %w", err)
+	}
+
+	req := &kvtierv1.RenewRequest{LeaseTtl: conn.EncodeDuration(ttl)}
+	for _, lease := range leases {
+		if err := lease.Err(); err != nil {
+			return fmt.Errorf("renew: %w", err)
+		}
+		if l.shm != nil { // streamed leases do not expire
+			req.LeaseIds = append(req.LeaseIds, lease.ID)
+		}
+	}
+
+	var resp *kvtierv1.RenewResponse
+	if l.shm == nil || c.cfg.UnaryCalls {
+		req.Attachment = l.attachmentID()
+		err = l.Unary(ctx, "unary", c.cfg.CallTimeout, func(ctx context.Context) (err error) {
+			resp, err = l.Pages.Renew(ctx, req)
+			return err
+		})
+	} else {
+		var msg *kvtierv1.AttachResponse
+		msg, err = l.Call(
+			ctx,
+			&kvtierv1.AttachRequest{Message: &kvtierv1.AttachRequest_Renew{Renew: req}},
+			c.cfg.CallTimeout,
+		)
+		resp = msg.GetRenew()
+	}
+	if err != nil {
+		return fmt.Errorf("renew: %w", err)
+	}
+
+	if unknown := resp.GetUnknown(); len(unknown) > 0 {
+		return fmt.Errorf("renew: leases %d are not held any more: %w", unknown, paging.ErrExpired)
+	}
+	return nil
+}
+
+// NodePrefix is the prefix of a chain that one node holds.
+type NodePrefix struct {
+	Node         string // id, hex
+	Name         string
+	Address      string       // gRPC address, if any
+	Usable       int          // prefix length in blocks
+	UsableTokens int64        // prefix length in tokens
+	Tiers        map[Tier]int // prefix length servable from each tier or faster; empty if unknown
+}
+
+// Locate helps a router choose a node. It returns each node's prefix of the chain, longest first,
+// and the length that a Fetch could serve from the whole cluster. With claimsOnly it uses only the
+// directory and queries no peers. It accepts up to 4,096 blocks.
+func (c *Client) Locate(
+	ctx context.Context,
+	ns paging.NamespaceID,
+	hashes []paging.BlockHash,
+	claimsOnly bool,
+) (nodes []NodePrefix, usable int, err error) {
+	packed, err := packHashes(hashes)
+	if err != nil {
+		return nil, 0, fmt.Errorf("locate: %w", err)
+	}
+
+	l, err := c.currentLink()
+	if err != nil {
+		return nil, 0, fmt.Errorf("locate: %w", err)
+	}
+
+	var resp *kvtierv1.LocateResponse
+	err = l.Unary(ctx, "locate", c.cfg.CallTimeout, func(ctx context.Context) (err error) {
+		resp, err = kvtierv1.NewClusterServiceClient(
+			l.GRPC,
+		).Locate(
+			ctx,
+			&kvtierv1.LocateRequest{NamespaceId: ns[:], BlockHashes: packed, ClaimsOnly: claimsOnly},
+		)
+		return err
+	})
+	if err != nil {
+		return nil, 0, err
+	}
+
+	for _, n := range resp.GetNodes() {
+		p := NodePrefix{
+			Node: hex.EncodeToString(n.GetNode()), Name: n.GetName(), Address: n.GetRpcAddress(),
+			Usable: int(n.GetUsableBlocks()), UsableTokens: int64(n.GetUsableTokens()), Tiers: map[Tier]int{},
+		}
+		for _, t := range n.GetTiers() {
+			p.Tiers[Tier(t.GetTier())] += int(t.GetBlocks())
+		}
+		nodes = append(nodes, p)
+	}
+	return nodes, int(resp.GetUsableBlocks()), nil
+}

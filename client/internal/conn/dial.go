@@ -1,0 +1,124 @@
+package conn
+
+import (
+	"context"
+	"crypto/tls"
+	"errors"
+	"fmt"
+	"net"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials"
+	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/grpc/experimental"
+	"google.golang.org/grpc/mem"
+
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/proto/kvstatus"
+)
+
+// Setting the HTTP/2 flow-control windows disables gRPC's bandwidth estimator, which would add a
+// ping to every round trip. The window for page streams must also absorb data while this process is
+// busy: at 2 MiB the node stalls, at the cost of a context switch on both sides.
+const (
+	localWindow  = 1 << 20
+	streamWindow = 8 << 20
+	streamBuffer = 512 << 10
+)
+
+// Endpoint describes how to reach a node. See client.Config for the meaning of the fields.
+type Endpoint struct {
+	Socket  string
+	Address string
+	TLS     *tls.Config
+	Token   string
+	Dialer  func(ctx context.Context, network, address string) (net.Conn, error)
+	Buffers mem.BufferPool // for received frames
+}
+
+// Validate reports all problems with the endpoint. Each error matches paging.ErrInvalid.
+func (e Endpoint) Validate() error {
+	var errs []error
+	invalid := func(problem string) {
+		errs = append(errs, fmt.Errorf("client config: %s: %w", problem, paging.ErrInvalid))
+	}
+
+	if (e.Socket == "") == (e.Address == "") {
+		invalid("set exactly one of Socket and Address")
+	}
+	if e.TLS != nil && e.Address == "" {
+		invalid("TLS requires Address")
+	}
+	if e.Token != "" && e.Address != "" && e.TLS == nil && !isLoopback(e.Address) {
+		invalid("a Token for " + e.Address + " needs TLS: it would be sent in the clear")
+	}
+	return errors.Join(errs...)
+}
+
+// Dial creates a gRPC client, which connects on first use. Proxy settings are ignored.
+func (e Endpoint) Dial() (*grpc.ClientConn, error) {
+	opts := []grpc.DialOption{
+		grpc.WithKeepaliveParams(kvstatus.ClientKeepalive()),
+		grpc.WithDisableServiceConfig(),
+		grpc.WithDisableRetry(),
+		grpc.WithIdleTimeout(0),
+		grpc.WithNoProxy(),
+	}
+
+	if e.Token != "" {
+		opts = append(opts, grpc.WithPerRPCCredentials(bearer(e.Token)))
+	}
+
+	creds := insecure.NewCredentials()
+	dial := (&net.Dialer{}).DialContext
+	network := "tcp"
+	address := e.Address
+	target := "passthrough:///" + e.Address
+	if e.Socket != "" {
+		network = "unix"
+		address = e.Socket
+		target = "passthrough:///kvtier"
+		opts = append(opts, grpc.WithInitialWindowSize(localWindow), grpc.WithInitialConnWindowSize(localWindow))
+	} else {
+		opts = append(opts,
+			grpc.WithInitialWindowSize(streamWindow), grpc.WithInitialConnWindowSize(streamWindow),
+			grpc.WithReadBufferSize(streamBuffer), grpc.WithWriteBufferSize(streamBuffer),
+			experimental.WithBufferPool(e.Buffers))
+		if e.TLS != nil {
+			creds = credentials.NewTLS(e.TLS.Clone())
+		}
+		if e.Dialer != nil {
+			dial = e.Dialer
+		}
+	}
+
+	opts = append(opts, grpc.WithTransportCredentials(creds),
+		grpc.WithContextDialer(func(ctx context.Context, _ string) (net.Conn, error) {
+			return dial(ctx, network, address)
+		}))
+
+	cc, err := grpc.NewClient(target, opts...)
+	if err != nil {
+		return nil, fmt.Errorf("connect: %w (%w)", err, paging.ErrInvalid)
+	}
+	return cc, nil
+}
+
+func isLoopback(address string) bool {
+	host, _, err := net.SplitHostPort(address)
+	if err != nil {
+		return false
+	}
+	ip := net.ParseIP(host)
+	return host == "localhost" || (ip != nil && ip.IsLoopback())
+}
+
+// bearer sends a token with each call. Endpoint.Validate ensures that it never crosses a network
+// unencrypted.
+type bearer string
+
+func (b bearer) GetRequestMetadata(context.Context, ...string) (map[string]string, error) {
+	return map[string]string{kvstatus.AuthorizationKey: "Bearer " + string(b)}, nil
+}
+
+func (bearer) RequireTransportSecurity() bool { return false }

@@ -1,0 +1,59 @@
+package conn
+
+import (
+	"testing"
+	"time"
+
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+)
+
+// One-way messages are split into bounded batches, and none is lost.
+func TestOutboxIsSentInBatches(t *testing.T) {
+	sent := &recordingStream{}
+	c := &Conn{}
+	c.Attach(sent, nil)
+	c.Mux.Post(func(o *Outbox) {
+		for id := range uint64(maxBatchLeases + 10) {
+			o.Releases = append(o.Releases, id+1)
+			o.Revoked = append(o.Revoked, id+1)
+		}
+		o.AdoptTokens = [][]byte{{1}}
+		o.Renewals = []Renewal{{time.Second, []uint64{4}}}
+		o.pings = 1
+	})
+
+	if err := c.Mux.flush(); err != nil {
+		t.Fatal(err)
+	}
+
+	released := 0
+	revoked := 0
+	pings := 0
+	for _, m := range sent.sent {
+		if n := len(m.GetRelease().GetLeaseIds()); n > maxBatchLeases {
+			t.Errorf("one message of %d leases", n)
+		}
+		released += len(m.GetRelease().GetLeaseIds())
+		revoked += len(m.GetRevoked().GetLeaseIds())
+		if m.GetRenew() != nil && m.GetRequestId() != 0 {
+			pings++
+		}
+	}
+
+	if released != maxBatchLeases+10 || revoked != maxBatchLeases+10 || pings != 1 {
+		t.Errorf("%d released, %d revoked, %d pings", released, revoked, pings)
+	}
+	if !c.Mux.outbox.Empty() {
+		t.Error("outbox is not empty after flush")
+	}
+}
+
+type recordingStream struct {
+	AttachStream
+	sent []*kvtierv1.AttachRequest
+}
+
+func (s *recordingStream) Send(m *kvtierv1.AttachRequest) error {
+	s.sent = append(s.sent, m)
+	return nil
+}

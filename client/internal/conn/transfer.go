@@ -1,0 +1,80 @@
+package conn
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"time"
+
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/proto/kvstatus"
+)
+
+// Transfer tracks a page stream and cancels it if it is idle for too long. Until data starts to
+// flow, the circuit breaker treats it like any other call.
+type Transfer struct {
+	cancel      context.CancelFunc
+	idle        *time.Timer
+	limit       time.Duration
+	parent      *Conn
+	breakerCtx  context.Context // ends when the breaker opens
+	stopBreaker func() bool     // detaches cancel from breakerCtx
+	active      bool            // data has started to flow
+}
+
+// StartTransfer starts tracking a page stream and returns the context to run it with. The caller must
+// close the Transfer.
+func (c *Conn) StartTransfer(ctx context.Context, limit time.Duration) (*Transfer, context.Context) {
+	ctx, cancel := context.WithTimeout(ctx, kvstatus.MaxPageStream)
+	s := &Transfer{cancel: cancel, limit: limit, parent: c, breakerCtx: c.beginRPC()}
+	s.stopBreaker = context.AfterFunc(s.breakerCtx, cancel)
+	s.idle = time.AfterFunc(s.limit, cancel)
+	return s, ctx
+}
+
+// MarkActive suspends the breaker, because other responses can now queue behind page data.
+func (t *Transfer) MarkActive() {
+	if !t.active {
+		t.active = true
+		t.parent.transfers.Add(1)
+	}
+}
+
+// Sent resets the idle timer after a chunk was sent.
+func (t *Transfer) Sent() { t.idle.Reset(t.limit) }
+
+// Received records a message from the node and resets the idle timer.
+func (t *Transfer) Received() {
+	t.parent.responses.Add(1)
+	t.MarkActive()
+	t.idle.Reset(t.limit)
+}
+
+// Close ends the stream. If it had stalled, the node is probed, so that the breaker opens before
+// other calls wait just as long.
+func (t *Transfer) Close() {
+	stalled := !t.idle.Stop()
+	t.cancel()
+	t.stopBreaker()
+	c := t.parent
+	if t.active {
+		c.transfers.Add(-1)
+	}
+	c.activeRPCs.Add(-1)
+	if stalled {
+		c.requireResponse()
+	}
+}
+
+// Err converts a stream error. ctx is the context that was passed to StartTransfer.
+func (t *Transfer) Err(ctx context.Context, err error) error {
+	switch {
+	case ctx.Err() != nil:
+		return ContextError(ctx)
+	case t.breakerCtx.Err() != nil:
+		return context.Cause(t.breakerCtx) //nolint:contextcheck // the breaker cancelled the stream
+	case !Responded(err) && !errors.Is(kvstatus.Err(err), paging.ErrUnavailable):
+		return fmt.Errorf("no progress for %v: %w", t.limit, paging.ErrExpired)
+	}
+	return kvstatus.Err(err)
+}

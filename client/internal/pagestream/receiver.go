@@ -1,0 +1,200 @@
+// Package pagestream sends and receives page contents over gRPC streams, for remote clients.
+package pagestream
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+
+	"google.golang.org/grpc"
+
+	"github.com/kvtier/kvtier/client/internal/conn"
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/proto/kvstatus"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+)
+
+// Page is a verified page in private memory.
+type Page struct {
+	Data []byte
+	Sum  uint64
+}
+
+// Receiver assembles the pages of one ReadPages stream. A chunk that does not match the request
+// fails the stream. A page with a wrong checksum is left out.
+type Receiver struct {
+	// The request, set by the caller.
+	Layout  *paging.Layout
+	Parts   paging.PartSet
+	First   int // chain position of the first block
+	Blocks  int
+	SetMode bool // blocks are independent rather than a prefix
+	Alloc   func(size uint64) []byte
+
+	// The result, complete once Receive has returned nil.
+	Usable        int
+	UsableTokens  int64
+	Rows          int
+	Tiers         []byte
+	Misses        []*kvtierv1.MissRange // as reported by the node
+	Pages         []Page                // row-major, one column per part
+	Corrupt       []int                 // the block index of each corrupt page
+	ReceivedPages int64
+	ReceivedBytes int64
+
+	// The page being received.
+	block, part int
+	index       int // index in Pages
+	page        []byte
+	done        uint64
+	sum         paging.Hasher
+
+	decodeErr error
+}
+
+// Receive reads a ReadPages stream, opened with CallOption, to its end.
+func (in *Receiver) Receive(ctx context.Context, transfer *conn.Transfer, stream grpc.ClientStream) error {
+	for {
+		err := stream.RecvMsg(in) // the codec calls decode
+		switch {
+		case in.decodeErr != nil:
+			return in.decodeErr
+		case errors.Is(err, io.EOF):
+			return in.finish()
+		case err != nil:
+			return transfer.Err(ctx, err)
+		}
+		transfer.Received()
+	}
+}
+
+func (in *Receiver) handleHeader(h *kvtierv1.ReadPagesHeader) error {
+	usable := int(h.GetUsableBlocks())
+	rows := int(h.GetUsableBlocks())
+	if in.SetMode {
+		rows = in.Blocks
+	}
+
+	tiersOK := len(h.GetTiers()) == rows || len(h.GetTiers()) == 0
+	if in.Pages != nil || usable > in.Blocks || !tiersOK || paging.PartSet(h.GetParts()) != in.Parts {
+		return fmt.Errorf(
+			"unexpected header with %d usable blocks, %d tiers, part set %#x: %w",
+			usable,
+			len(h.GetTiers()),
+			h.GetParts(),
+			paging.ErrInvalid,
+		)
+	}
+
+	in.Usable = usable
+	in.UsableTokens = int64(h.GetUsableTokens())
+	in.Rows = rows
+	in.Tiers = h.GetTiers()
+	in.Misses = h.GetMisses()
+	in.Pages = make([]Page, rows*in.Parts.Len())
+	return nil
+}
+
+// handleChunk copies a chunk's data from r into its page. Chunks must arrive in order, one page at a
+// time.
+func (in *Receiver) handleChunk(c *kvstatus.Chunk, r io.Reader) error {
+	block, part := c.Block, c.Part
+	if block >= in.Rows || part >= len(in.Layout.Parts) || !in.Parts.Has(part) {
+		return fmt.Errorf("unrequested chunk for block %d part %d: %w", block, part, paging.ErrInvalid)
+	}
+
+	// The first chunk of a page allocates its buffer.
+	if c.Offset == 0 {
+		want := in.Layout.Parts[part].PageBytes
+		index := block*in.Parts.Len() + (in.Parts & paging.AllParts(part)).Len()
+		if c.PageBytes != want || in.Pages[index].Data != nil ||
+			!in.Layout.PagesAt(in.First+block, in.Parts).Has(part) {
+			return fmt.Errorf(
+				"unexpected or duplicate page of %d bytes for block %d part %d: %w",
+				c.PageBytes,
+				block,
+				part,
+				paging.ErrInvalid,
+			)
+		}
+
+		in.block = block
+		in.part = part
+		in.index = index
+		in.done = 0
+		in.page = in.Alloc(want)
+		in.sum.Reset()
+	}
+
+	inOrder := in.page != nil && block == in.block && part == in.part && c.Offset == in.done
+	if !inOrder || c.Bytes == 0 || c.Bytes > kvstatus.MaxChunkBytes || c.Bytes > uint64(len(in.page))-in.done {
+		return fmt.Errorf(
+			"chunk of %d bytes at offset %d of block %d part %d is out of order: %w",
+			c.Bytes,
+			c.Offset,
+			block,
+			part,
+			paging.ErrInvalid,
+		)
+	}
+
+	into := in.page[in.done : in.done+c.Bytes]
+	if _, err := io.ReadFull(r, into); err != nil {
+		return errMalformed
+	}
+
+	_, _ = in.sum.Write(into) // never fails
+	in.done += c.Bytes
+	if in.done < uint64(len(in.page)) {
+		return nil
+	}
+
+	// The page is complete. Keep it only if its checksum matches.
+	if sum := in.sum.Sum64(); sum == c.Sum {
+		in.Pages[in.index] = Page{Data: in.page, Sum: sum}
+		in.ReceivedPages++
+		in.ReceivedBytes += int64(in.done)
+	} else {
+		in.Corrupt = append(in.Corrupt, block)
+	}
+	in.page = nil
+	return nil
+}
+
+// finish trims the result to the blocks that arrived intact.
+func (in *Receiver) finish() error {
+	if in.page != nil {
+		return fmt.Errorf("stream ended inside the page of block %d part %d: %w", in.block, in.part, paging.ErrInvalid)
+	}
+	if in.SetMode {
+		in.Usable = 0
+		for row := range in.Rows {
+			if have := in.receivedParts(row); have != 0 && have.Contains(in.Layout.PagesAt(in.First+row, in.Parts)) {
+				in.Usable++
+			}
+		}
+		return nil
+	}
+
+	// A shorter prefix may need sliding-window pages that were not sent, so recompute it from the
+	// layout.
+	if usable := in.Layout.UsablePrefix(in.First, in.Usable, in.Parts, in.receivedParts); usable < in.Usable {
+		in.Usable = usable
+		in.Rows = usable
+		in.UsableTokens = int64(usable) * int64(in.Layout.BlockTokens)
+		in.Tiers = in.Tiers[:min(usable, len(in.Tiers))]
+	}
+	return nil
+}
+
+// receivedParts returns the parts of a row that arrived intact.
+func (in *Receiver) receivedParts(row int) paging.PartSet {
+	var have paging.PartSet
+	for col, part := range in.Parts.All() {
+		if in.Pages[row*in.Parts.Len()+col].Data != nil {
+			have = have.With(part)
+		}
+	}
+	return have
+}

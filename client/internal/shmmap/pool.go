@@ -1,0 +1,190 @@
+package shmmap
+
+import (
+	"fmt"
+	"sync"
+
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/paging/shm"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+)
+
+// maxPoolExtents limits the extents of a device pool. An extent's index is its ID modulo this value.
+const maxPoolExtents = 1024
+
+// maxPoolBytes bounds the address space of a pool.
+const maxPoolBytes = 1 << 44
+
+// hostDevice is the device kind that is emulated in host memory and can be mapped directly.
+const hostDevice = "host"
+
+// PoolInfo describes the device and the geometry of a pool.
+type PoolInfo struct {
+	Device             string // "host" or "cuda"
+	Name               string // human-readable device name
+	UUID               []byte // nil if the device has none
+	ExtentBytes        int64
+	MaxExtents         int
+	UnitBytes          int64
+	DeviceStagingBytes int64
+	// Memory is the whole range on a host device. Only leased pages may be read. It is nil on a
+	// GPU, whose extents the engine imports by descriptor.
+	Memory []byte
+
+	stagingExtent paging.ExtentID // 0 without device staging
+}
+
+// Offset returns the byte offset of a slot within the pool's address range.
+func (p *PoolInfo) Offset(s paging.Slot) int64 {
+	if p.stagingExtent != 0 && s.Extent == p.stagingExtent {
+		return int64(p.MaxExtents)*p.ExtentBytes + int64(s.Offset)
+	}
+	return int64(s.Extent%maxPoolExtents)*p.ExtentBytes + int64(s.Offset)
+}
+
+// PoolRange is the address range into which a device pool is mapped.
+type PoolRange struct {
+	PoolInfo
+
+	mu     sync.Mutex
+	memory *shm.Range // nil on a GPU
+	mapped int        // number of mapped extents
+	closed bool       // free the range once mapped reaches 0
+}
+
+// NewPool reserves address space for the node's device pool. It returns nil if there is none.
+func NewPool(w *kvtierv1.Welcome) (*PoolRange, error) {
+	for _, a := range w.GetArenas() {
+		if a.GetTier() != kvtierv1.Tier_TIER_HBM {
+			continue
+		}
+
+		p := &PoolRange{PoolInfo: PoolInfo{Device: a.GetDevice(), Name: a.GetDeviceName(), UUID: a.GetDeviceUuid(),
+			ExtentBytes: int64(a.GetExtentBytes()), MaxExtents: int(a.GetPlaces()), UnitBytes: paging.UnitBytes}}
+		if p.ExtentBytes <= 0 || p.ExtentBytes%paging.UnitBytes != 0 || p.MaxExtents < 1 ||
+			p.MaxExtents > maxPoolExtents ||
+			p.ExtentBytes > maxPoolBytes/int64(p.MaxExtents) {
+			return nil, fmt.Errorf(
+				"unsupported device pool: %d extents of %d bytes: %w",
+				p.MaxExtents,
+				p.ExtentBytes,
+				paging.ErrIncompatible,
+			)
+		}
+
+		p.stagingExtent = paging.ExtentID(w.GetWorkingExtent())
+		p.DeviceStagingBytes = int64(w.GetWorkingBytes())
+		if p.DeviceStagingBytes < 0 || p.DeviceStagingBytes > maxPoolBytes ||
+			p.DeviceStagingBytes%paging.UnitBytes != 0 {
+			return nil, fmt.Errorf(
+				"unsupported device staging size %d: %w",
+				p.DeviceStagingBytes,
+				paging.ErrIncompatible,
+			)
+		}
+
+		if p.Device == hostDevice {
+			var err error
+			if p.memory, err = shm.Reserve(int64(p.MaxExtents)*p.ExtentBytes + p.DeviceStagingBytes); err != nil {
+				return nil, err
+			}
+			p.Memory = p.memory.Bytes()
+		}
+		return p, nil
+	}
+	return nil, nil
+}
+
+// addStaging maps the device staging area after the last extent. On a GPU it only keeps the
+// descriptor.
+func (p *PoolRange) addStaging(m *Mapping, e *shm.Extent) (err error) {
+	if e.ID != p.stagingExtent || e.Bytes != p.DeviceStagingBytes {
+		return fmt.Errorf(
+			"device staging has %d bytes in extent %d, want %d in extent %d: %w",
+			e.Bytes,
+			e.ID,
+			p.DeviceStagingBytes,
+			p.stagingExtent,
+			paging.ErrInvalid,
+		)
+	}
+
+	if p.memory == nil {
+		m.File = e.File()
+		return nil
+	}
+
+	p.mu.Lock()
+	defer p.mu.Unlock()
+
+	if p.closed {
+		return paging.ErrClosed
+	}
+	if m.mem, err = p.memory.MapReadWrite(int64(p.MaxExtents)*p.ExtentBytes, e.FD, e.Bytes); err != nil {
+		return err
+	}
+
+	e.Discard()
+	p.mapped++
+	return nil
+}
+
+// add maps an extent at its index. On a GPU it only keeps the descriptor.
+func (p *PoolRange) add(m *Mapping, e *shm.Extent) (err error) {
+	index := int64(e.ID % maxPoolExtents)
+	if index >= int64(p.MaxExtents) || e.Bytes != p.ExtentBytes {
+		return fmt.Errorf(
+			"extent %d of %d bytes does not fit a pool of %d extents of %d bytes: %w",
+			e.ID,
+			e.Bytes,
+			p.MaxExtents,
+			p.ExtentBytes,
+			paging.ErrInvalid,
+		)
+	}
+
+	if p.memory == nil {
+		m.File = e.File()
+		return nil
+	}
+
+	p.mu.Lock()
+	defer p.mu.Unlock()
+
+	if p.closed {
+		return paging.ErrClosed
+	}
+	if m.mem, err = p.memory.MapReadOnly(index*p.ExtentBytes, e.FD, e.Bytes); err != nil {
+		return err
+	}
+
+	e.Discard()
+	p.mapped++
+	return nil
+}
+
+// extentUnmapped records that an extent was unmapped.
+func (p *PoolRange) extentUnmapped() {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.mapped--
+	p.closeLocked()
+}
+
+// close frees the range once nothing is mapped in it.
+func (p *PoolRange) close() {
+	if p == nil {
+		return
+	}
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	p.closed = true
+	p.closeLocked()
+}
+
+func (p *PoolRange) closeLocked() {
+	if p.closed && p.mapped == 0 && p.memory != nil {
+		_ = p.memory.Close() // cannot fail for a valid mapping
+		p.memory = nil
+	}
+}

@@ -1,0 +1,237 @@
+package client
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"sync/atomic"
+	"time"
+
+	"github.com/kvtier/kvtier/client/internal/conn"
+	"github.com/kvtier/kvtier/client/internal/shmmap"
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/paging/shm"
+	"github.com/kvtier/kvtier/proto/kvstatus"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+)
+
+// defaultTTL is the lease TTL assumed if the node does not announce one.
+const defaultTTL = 30 * time.Second
+
+// finishTimeout limits sending the final frame on the fd socket.
+const finishTimeout = time.Second
+
+// shmPlane is the data plane of a local client. It holds an attachment, receives the node's memory
+// over the fd socket, and reads and writes pages in place.
+type shmPlane struct {
+	*conn.Conn
+	client *Client
+
+	// Constant after the handshake.
+	id          []byte // attachment ID
+	tenant      string
+	ttl         time.Duration   // the node's default lease TTL
+	fenceExtent paging.ExtentID // 0 unless Config.Fences is set
+	fdConn      *shm.FDConn
+
+	extents    *shmmap.Set
+	leases     *leaseTable
+	tickets    *ticketTable
+	lastHandle atomic.Uint32 // last handle assigned to a region
+}
+
+// handshake opens the Attach stream and the fd socket.
+func (p *shmPlane) handshake(ctx context.Context) error {
+	c := p.client
+
+	// The stream must outlive ctx, so ctx can only abort the handshake by failing the connection.
+	stop := context.AfterFunc(ctx, func() {
+		p.Fail(fmt.Errorf("attach: %w", errors.Join(paging.ErrUnavailable, context.Cause(ctx))))
+	})
+
+	stream, err := p.Pages.Attach(p.Ctx) //nolint:contextcheck // see above
+	if err != nil {
+		return p.attachError(err)
+	}
+
+	hello := c.hello()
+	if err := stream.Send(
+		&kvtierv1.AttachRequest{RequestId: 1, Message: &kvtierv1.AttachRequest_Hello{Hello: hello}},
+	); err != nil {
+		// Send only returns io.EOF. Recv returns the actual status.
+		_, err = stream.Recv()
+		return p.attachError(err)
+	}
+
+	msg, err := stream.Recv()
+	if err != nil {
+		return p.attachError(err)
+	}
+	if msg.GetError() != nil {
+		return p.attachError(kvstatus.FromDetail(msg.GetError()))
+	}
+
+	w := msg.GetWelcome()
+	switch {
+	case w == nil || len(w.GetAttachment()) != kvstatus.AttachmentBytes || w.GetHandoffSocket() == "":
+		return fmt.Errorf("attach: the node's welcome is malformed: %w", paging.ErrIncompatible)
+	case w.GetProtocolVersion() != kvstatus.ProtocolVersion:
+		return fmt.Errorf(
+			"attach: the node speaks protocol %d, this client %d: %w",
+			w.GetProtocolVersion(),
+			kvstatus.ProtocolVersion,
+			paging.ErrIncompatible,
+		)
+	}
+
+	fdConn, err := shm.DialFD(ctx, w.GetHandoffSocket())
+	if errors.Is(err, paging.ErrDenied) {
+		return fmt.Errorf("attach: %w", err)
+	}
+	if err != nil {
+		return fmt.Errorf("attach: %w: %v", paging.ErrUnavailable, err) //nolint:errorlint // only ErrUnavailable
+	}
+
+	p.fdConn = fdConn
+	var pool *shmmap.PoolRange
+	if c.cfg.DevicePool {
+		if pool, err = shmmap.NewPool(w); err != nil {
+			_ = fdConn.Close() // nothing is mapped yet
+			return fmt.Errorf("attach: %w", err)
+		}
+	}
+
+	// The node keeps leased pages intact while the fd socket is open, so close it only after the
+	// last extent is unmapped.
+	p.extents = shmmap.NewSet(pool, func() { closeFDConn(fdConn, pool != nil) }) //nolint:contextcheck // runs later
+	if err := fdConn.SendHello(ctx, shm.AttachmentID(w.GetAttachment())); err != nil {
+		return fmt.Errorf("attach: %w: %v", paging.ErrUnavailable, err) //nolint:errorlint // as above
+	}
+
+	p.fenceExtent = paging.ExtentID(w.GetFenceExtent())
+	p.id = w.GetAttachment()
+	p.tenant = w.GetTenant()
+	p.ttl = w.GetLeaseTtl().AsDuration()
+	if p.ttl <= 0 {
+		p.ttl = defaultTTL
+	}
+	if !stop() {
+		return p.Err()
+	}
+
+	p.Attach(stream, p.handleEvent)
+	p.leases = newLeaseTable(p.Mux, &c.counts, c.cfg.MaxHold)
+	p.tickets = newTicketTable()
+	if hello.GetPreviousAttachment() != nil {
+		c.mu.Lock()
+		c.previousID = nil
+		c.mu.Unlock()
+	}
+
+	p.StartAttached()
+	p.Go(p.receiveExtents)
+	p.Go(func() { p.leases.renewLoop(p.Ctx) })
+	return nil
+}
+
+func (p *shmPlane) attachError(err error) error {
+	if cause := context.Cause(p.Ctx); cause != nil {
+		return cause
+	}
+	return fmt.Errorf("attach: %w", kvstatus.Err(err))
+}
+
+// hello builds the Hello message. It names the previous attachment if none of its views are open,
+// which lets the node free its leases immediately.
+func (c *Client) hello() *kvtierv1.Hello {
+	h := &kvtierv1.Hello{
+		ProtocolVersion: kvstatus.ProtocolVersion,
+		Engine:          c.cfg.Engine,
+		EngineVersion:   c.cfg.EngineVersion,
+		GroupId:         c.cfg.Group,
+		GroupSecret:     c.cfg.GroupSecret,
+		StagingBytes:    uint64(c.cfg.StagingBytes),
+		Ranks:           c.cfg.Ranks,
+		DevicePool:      c.cfg.DevicePool,
+		WorkingBytes:    uint64(c.cfg.DeviceStagingBytes),
+		Fences:          c.cfg.Fences,
+	}
+
+	c.mu.Lock()
+	defer c.mu.Unlock()
+
+	c.pruneLocked()
+	if c.previousLink == nil {
+		h.PreviousAttachment = c.previousID
+	}
+	return h
+}
+
+// receiveExtents maps the extents that the node sends, until the fd socket or the connection closes.
+func (p *shmPlane) receiveExtents() {
+	for {
+		extents, err := p.fdConn.RecvExtents(p.Ctx)
+		if err != nil {
+			//nolint:errorlint // a closed socket must not look like a closed client
+			p.Fail(fmt.Errorf("fd socket closed: %w: %v", paging.ErrUnavailable, err))
+			return
+		}
+
+		for i := range extents {
+			if err = p.extents.Add(&extents[i]); err != nil {
+				//nolint:errorlint // callers must only match ErrUnavailable
+				p.Fail(fmt.Errorf("receive extent: %w: %v", paging.ErrUnavailable, err))
+				break
+			}
+		}
+
+		// Close the descriptors that Add did not take.
+		for i := range extents {
+			extents[i].Discard()
+		}
+	}
+}
+
+// handleEvent dispatches node events and responses whose caller gave up. It runs on the stream's
+// reader and must not block.
+func (p *shmPlane) handleEvent(msg *kvtierv1.AttachResponse) {
+	switch m := msg.GetMessage().(type) {
+	case *kvtierv1.AttachResponse_Revocation:
+		p.leases.revoke(m.Revocation.GetLeaseIds())
+	case *kvtierv1.AttachResponse_Prefetch:
+		p.tickets.handleProgress(m.Prefetch)
+	case *kvtierv1.AttachResponse_Session:
+		p.client.sessions.handleEvent(m.Session)
+	case *kvtierv1.AttachResponse_Stopping:
+		p.client.log.Info("node is stopping", "within", m.Stopping.GetWithin().AsDuration())
+	case *kvtierv1.AttachResponse_Fetch:
+		p.abandonLease(m.Fetch.GetLeaseId(), m.Fetch.GetAdoptToken())
+	case *kvtierv1.AttachResponse_Adopt:
+		p.abandonLease(m.Adopt.GetLeaseId(), nil)
+	}
+}
+
+// shutdown ends all leases and tickets. Leases with open views keep their mappings, and therefore
+// the fd socket, until the last view is closed.
+func (p *shmPlane) shutdown() {
+	// A failed handshake leaves some of these unset.
+	if p.leases != nil {
+		p.leases.close(p.Err())
+		p.tickets.close()
+	}
+	if p.extents != nil {
+		p.extents.Retire()
+	}
+}
+
+// closeFDConn closes the fd socket once nothing is mapped. With a device pool it first reports a
+// clean finish: every lease was released after the device read it, or behind a fence.
+func closeFDConn(fdConn *shm.FDConn, device bool) {
+	if !device {
+		_ = fdConn.Close() // fails only if already closed
+		return
+	}
+	ctx, cancel := context.WithTimeout(context.Background(), finishTimeout)
+	defer cancel()
+	_ = fdConn.Finish(ctx) // on failure the node waits for this process to exit
+}

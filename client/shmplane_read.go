@@ -1,0 +1,226 @@
+package client
+
+import (
+	"context"
+	"fmt"
+	"time"
+
+	"github.com/kvtier/kvtier/client/internal/conn"
+	"github.com/kvtier/kvtier/paging"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+)
+
+func (p *shmPlane) fetch(ctx context.Context, r *FetchRequest, packed []byte, rows int) (*Lease, error) {
+	// Have the node respond with a partial result before the caller's deadline.
+	timeout := r.Timeout
+	if deadline, ok := ctx.Deadline(); ok {
+		timeout = max(min(timeout, time.Until(deadline)-responseMargin), 0)
+	}
+
+	req := &kvtierv1.FetchRequest{
+		NamespaceId:  r.Namespace[:],
+		BlockHashes:  packed,
+		FirstBlock:   uint32(r.First),
+		PrefixLease:  r.PrefixLease,
+		Parts:        uint64(r.Parts),
+		Mode:         r.Mode.encode(),
+		WantedTier:   kvtierv1.Tier(r.Wanted),
+		Timeout:      conn.EncodeDuration(timeout),
+		LeaseTtl:     conn.EncodeDuration(r.TTL),
+		ForGroup:     r.ForGroup,
+		SessionRange: r.sessionRange(),
+	}
+
+	var resp *kvtierv1.FetchResponse
+	early := p.leases.earlyCount.Load()
+	budget := timeout + p.client.cfg.CallTimeout
+	if p.client.cfg.UnaryCalls {
+		req.Attachment = p.id
+		err := p.Unary(ctx, "unary", budget, func(ctx context.Context) (err error) {
+			resp, err = p.Pages.Fetch(ctx, req)
+			return err
+		})
+		if err != nil {
+			return nil, err
+		}
+	} else {
+		msg, err := p.Call(ctx, &kvtierv1.AttachRequest{Message: &kvtierv1.AttachRequest_Fetch{Fetch: req}}, budget)
+		if err != nil {
+			return nil, err
+		}
+		resp = msg.GetFetch()
+		if resp == nil {
+			return nil, errUnexpectedResponse
+		}
+	}
+
+	lease := &Lease{
+		ID:           resp.GetLeaseId(),
+		Usable:       int(resp.GetUsableBlocks()),
+		UsableTokens: int64(resp.GetUsableTokens()),
+		Tiers:        decodeEnums[Tier](resp.GetTiers()),
+		Misses:       decodeMisses(resp.GetMisses()),
+		AdoptToken:   resp.GetAdoptToken(),
+		TTL:          resp.GetLeaseTtl().AsDuration(),
+		Parts:        paging.PartSet(resp.GetParts()),
+		plane:        p,
+		counts:       &p.client.counts,
+		slots:        resp.GetSlots(),
+		earlyCount:   early,
+	}
+
+	if lease.Parts == 0 {
+		lease.Parts = r.Parts
+	}
+	return lease, p.acceptLease(ctx, lease, p.client.namespace(r.Namespace), r.Mode, rows)
+}
+
+// acceptLease validates a grant, references its mappings and registers the lease. On failure it
+// releases the grant.
+func (p *shmPlane) acceptLease(ctx context.Context, lease *Lease, ns *namespace, mode Mode, maxRows int) error {
+	if lease.ID == 0 {
+		lease.slots = nil
+		lease.Rows = 0
+		lease.state.Store(stateFinished)
+		return nil
+	}
+	if lease.TTL <= 0 {
+		lease.TTL = p.ttl
+	}
+
+	err := lease.validateShape(ns, mode, maxRows)
+	if err == nil {
+		err = p.refSlots(ctx, lease)
+	}
+	if err == nil {
+		if err = p.leases.register(lease, time.Now()); err != nil {
+			p.extents.Unref(lease.maps)
+		}
+	}
+	if err != nil {
+		p.abandonLease(lease.ID, lease.AdoptToken)
+		return fmt.Errorf("lease %d: %w", lease.ID, err)
+	}
+	p.client.counts.pages.Add(int64(lease.Rows * lease.cols))
+	return nil
+}
+
+// refSlots validates the lease's slots and references their extents.
+func (p *shmPlane) refSlots(ctx context.Context, lease *Lease) error {
+	maps, err := p.extents.Resolve(ctx, lease.slots, false, lease.inlineMaps[:0])
+	if err != nil {
+		return err
+	}
+	if !p.extents.Ref(maps) {
+		return p.Err()
+	}
+	lease.maps = maps
+	return nil
+}
+
+// release sends a Release request and waits for the response.
+func (p *shmPlane) release(
+	ctx context.Context,
+	req *kvtierv1.ReleaseRequest,
+) (resp *kvtierv1.ReleaseResponse, err error) {
+	if p.BreakerOpen() {
+		return nil, paging.ErrUnavailable
+	}
+	if p.client.cfg.UnaryCalls {
+		req.Attachment = p.id
+		err = p.Unary(ctx, "release", p.client.cfg.CallTimeout, func(ctx context.Context) (err error) {
+			resp, err = p.Pages.Release(ctx, req)
+			return err
+		})
+		return resp, err
+	}
+
+	msg, err := p.Call(
+		ctx,
+		&kvtierv1.AttachRequest{Message: &kvtierv1.AttachRequest_Release{Release: req}},
+		p.client.cfg.CallTimeout,
+	)
+	return msg.GetRelease(), err
+}
+
+var errUnexpectedResponse = fmt.Errorf("unexpected response type: %w", paging.ErrInvalid)
+
+// validateShape derives the dimensions of the slot table and validates them. Page lengths are
+// checked if ns is not nil.
+func (l *Lease) validateShape(ns *namespace, mode Mode, maxRows int) error {
+	if l.Parts == 0 && ns != nil {
+		l.Parts = ns.Layout.AllParts()
+	}
+
+	refs := len(l.slots) / paging.SlotBytes
+	switch l.cols = l.Parts.Len(); {
+	case l.cols == 0:
+		return fmt.Errorf("layout is unknown: register the namespace or set Parts: %w", paging.ErrUnknownNamespace)
+	case len(l.slots)%paging.SlotBytes != 0 || refs%l.cols != 0 || refs == 0 || refs > paging.MaxCallPages:
+		return fmt.Errorf("malformed slot table: %d bytes for %d parts: %w", len(l.slots), l.cols, paging.ErrInvalid)
+	}
+
+	l.Rows = refs / l.cols
+	usableOK := l.Usable == l.Rows || (mode != ModePrefix && l.Usable < l.Rows)
+	tiersOK := len(l.Tiers) == l.Rows || len(l.Tiers) == 0
+	if l.Rows > maxRows || !usableOK || !tiersOK {
+		return fmt.Errorf(
+			"malformed grant: %d usable blocks, %d rows and %d tiers for %d blocks: %w",
+			l.Usable,
+			l.Rows,
+			len(l.Tiers),
+			maxRows,
+			paging.ErrInvalid,
+		)
+	}
+	return ns.checkLengths(l.slots, l.Parts)
+}
+
+// confirmRelease falls back to a one-way release if the call fails.
+func (p *shmPlane) confirmRelease(ctx context.Context, lease *Lease) {
+	req := &kvtierv1.ReleaseRequest{LeaseIds: []uint64{lease.ID}}
+	resp, err := p.release(ctx, req)
+	if err != nil {
+		p.Mux.Post(func(o *conn.Outbox) { o.Releases = append(o.Releases, lease.ID) })
+		return
+	}
+	for _, id := range resp.GetLost() {
+		if id == lease.ID {
+			lease.lost.Store(true)
+		}
+	}
+}
+
+// freeLease unregisters the lease, drops its mappings and notifies the node if necessary.
+func (p *shmPlane) freeLease(lease *Lease, state uint64) {
+	p.leases.remove(lease.ID)
+	if len(lease.maps) > 0 {
+		p.extents.Unref(lease.maps)
+	}
+	if state&(stateDetached|stateQuiet) != 0 {
+		return
+	}
+
+	p.Mux.Post(func(o *conn.Outbox) {
+		if state&stateReleased != 0 {
+			o.Releases = append(o.Releases, lease.ID)
+		} else {
+			o.Revoked = append(o.Revoked, lease.ID)
+		}
+	})
+}
+
+// abandonLease releases a lease, a group fetch or both, without waiting for the node.
+func (p *shmPlane) abandonLease(id uint64, token []byte) {
+	if id == 0 && len(token) == 0 {
+		return
+	}
+	p.Mux.Post(func(o *conn.Outbox) {
+		if id != 0 {
+			o.Releases = append(o.Releases, id)
+		}
+		if len(token) > 0 {
+			o.AdoptTokens = append(o.AdoptTokens, token)
+		}
+	})
+}

@@ -1,0 +1,184 @@
+package client
+
+import (
+	"context"
+	"crypto/rand"
+	"fmt"
+
+	"github.com/kvtier/kvtier/client/internal/conn"
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/proto/kvstatus"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+)
+
+// reserve requests slots in the shared staging area.
+func (p *shmPlane) reserve(ctx context.Context, res *Reservation, r *ReserveRequest, packed []byte) error {
+	budget := p.client.cfg.CallTimeout + r.Timeout
+	if r.Timeout == 0 {
+		budget += kvstatus.DefaultReserveTime
+	}
+
+	req := &kvtierv1.ReserveRequest{
+		Attachment: p.id, NamespaceId: r.Namespace[:], BlockHashes: packed, FirstBlock: uint32(r.First),
+		Parts: uint64(r.Parts), Ttl: conn.EncodeDuration(r.TTL), Timeout: conn.EncodeDuration(r.Timeout),
+		Reservation: make([]byte, kvstatus.AttachmentBytes), Tier: kvtierv1.Tier(r.Tier), Durable: r.Durable,
+	}
+
+	if r.Region != nil {
+		if len(r.Blocks) != len(r.Hashes) || r.Region.plane != p {
+			return fmt.Errorf(
+				"reserve: %d region blocks for %d hashes, or the region's attachment has ended: %w",
+				len(r.Blocks),
+				len(r.Hashes),
+				paging.ErrInvalid,
+			)
+		}
+		req.RegionId = r.Region.ID
+		req.RegionBlocks = packIndexes(r.Blocks)
+	}
+
+	// The client chooses the token, so that it can abort even if the response is lost.
+	_, _ = rand.Read(req.Reservation) // never fails
+	var resp *kvtierv1.ReserveResponse
+	lost := false
+	err := p.Unary(ctx, "reserve", budget, func(ctx context.Context) (err error) {
+		resp, err = p.Pages.Reserve(ctx, req)
+		lost = !conn.Responded(err)
+		return err
+	})
+	if err != nil && lost {
+		p.abandonReservation(res, req.GetReservation())
+	}
+	if err != nil {
+		return err
+	}
+
+	res.Outcomes = decodeEnums[Outcome](resp.GetOutcomes())
+	res.InFlightFor = resp.GetInFlightFor().AsDuration()
+	res.Parts = paging.PartSet(resp.GetParts())
+	res.token = resp.GetReservation()
+	res.slots = resp.GetSlots()
+	if err := p.acceptReservation(ctx, res, p.client.namespace(r.Namespace), len(r.Hashes)); err != nil {
+		if len(res.token) == kvstatus.AttachmentBytes {
+			_ = p.abort(p.Ctx, res) //nolint:contextcheck // best effort, even if ctx has ended
+		}
+		return fmt.Errorf("reserve: %w", err)
+	}
+	return nil
+}
+
+// acceptReservation validates a grant, references its staging memory and activates it.
+func (p *shmPlane) acceptReservation(ctx context.Context, res *Reservation, ns *namespace, requested int) error {
+	if len(res.Outcomes) != requested {
+		return fmt.Errorf("%d outcomes for %d blocks: %w", len(res.Outcomes), requested, paging.ErrInvalid)
+	}
+
+	for i, o := range res.Outcomes {
+		if o == OutcomeGranted {
+			res.blocks = append(res.blocks, i)
+		}
+	}
+
+	res.cols = res.Parts.Len()
+	want := len(res.blocks) * res.cols * paging.SlotBytes
+	usable := want > 0 && len(res.token) == kvstatus.AttachmentBytes
+	if len(res.slots) != want || (len(res.blocks) > 0 && !usable) {
+		return fmt.Errorf(
+			"malformed slot table: %d bytes for %d rows of %d parts: %w",
+			len(res.slots),
+			len(res.blocks),
+			res.cols,
+			paging.ErrInvalid,
+		)
+	}
+
+	if err := ns.checkLengths(res.slots, res.Parts); err != nil {
+		return err
+	}
+
+	maps, err := p.extents.Resolve(ctx, res.slots, true, nil)
+	if err != nil {
+		return err
+	}
+	if len(res.blocks) > 0 && !p.extents.Ref(maps) {
+		return p.Err()
+	}
+	res.maps = maps
+	return res.activate()
+}
+
+// commit has the node copy the rows out of the staging area.
+func (p *shmPlane) commit(
+	ctx context.Context,
+	res *Reservation,
+	rows []int,
+	o *CommitOptions,
+	req *kvtierv1.CommitRequest,
+) ([]byte, error) {
+	req.Attachment = p.id
+	req.Reservation = res.token
+	req.Rows = packIndexes(rows)
+
+	var outcomes []byte
+	err := p.Unary(ctx, "commit", o.Wait.waitTimeout()+p.client.cfg.CallTimeout, func(ctx context.Context) error {
+		resp, err := p.Pages.Commit(ctx, req)
+		outcomes = resp.GetOutcomes()
+		return err
+	})
+	p.client.ensureSignal(o.Signal, err)
+	return outcomes, err
+}
+
+func (p *shmPlane) abort(ctx context.Context, res *Reservation) error {
+	req := &kvtierv1.AbortRequest{Attachment: p.id, Reservation: res.token}
+	lost := false
+	err := p.Unary(ctx, "abort", p.client.cfg.CallTimeout, func(ctx context.Context) error {
+		_, err := p.Pages.Abort(ctx, req)
+		lost = !conn.Responded(err)
+		return err
+	})
+
+	if lost {
+		p.abandonReservation(res, res.token)
+		return nil
+	}
+
+	res.link.reservations.notifyFreed()
+	if p.Ctx.Err() != nil {
+		return nil //nolint:nilerr // the reservation ended with its attachment
+	}
+	return err
+}
+
+// abandonReservation sends a one-way abort after a Reserve or Abort call got no response. It uses
+// the same connection, so the node sees the cancellation of that call first.
+func (p *shmPlane) abandonReservation(res *Reservation, token []byte) {
+	full := false
+	p.Mux.Post(func(o *conn.Outbox) {
+		full = len(o.Aborts) >= conn.MaxPendingAborts
+		if !full {
+			o.Aborts = append(o.Aborts, token)
+		}
+	})
+
+	if full {
+		p.Fail(
+			fmt.Errorf(
+				"%d aborts are queued for an unresponsive node: %w",
+				conn.MaxPendingAborts,
+				paging.ErrUnavailable,
+			),
+		)
+	}
+	res.link.reservations.notifyFreed()
+}
+
+func (p *shmPlane) freeReservation(res *Reservation) {
+	res.mu.Lock()
+	maps := res.maps
+	res.maps = nil
+	res.mu.Unlock()
+	if len(maps) > 0 {
+		p.extents.Unref(maps)
+	}
+}

@@ -1,0 +1,217 @@
+package client
+
+import (
+	"context"
+	"fmt"
+	"sync"
+
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/connectivity"
+
+	"github.com/kvtier/kvtier/client/internal/conn"
+	"github.com/kvtier/kvtier/client/internal/pagestream"
+	"github.com/kvtier/kvtier/paging"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+)
+
+// streamPlane is the data plane of a remote client. It copies pages to and from private memory over
+// gRPC streams, so the node holds no state for its leases and reservations.
+type streamPlane struct {
+	*conn.Conn
+	client *Client
+
+	mu    sync.Mutex
+	lanes [2]lane
+}
+
+// lane is a connection for page streams. One reader goroutine cannot saturate a fast network, so
+// concurrent streams are spread over two connections.
+type lane struct {
+	conn    *grpc.ClientConn
+	pages   kvtierv1.PagesServiceClient
+	streams int // active streams; guarded by streamPlane.mu
+}
+
+func (p *streamPlane) handshake(ctx context.Context) error {
+	// The second lane connects on first use.
+	second, err := p.client.cfg.endpoint().Dial()
+	if err != nil {
+		return err
+	}
+	p.lanes[0] = lane{conn: p.GRPC, pages: p.Pages}
+	p.lanes[1] = lane{conn: second, pages: kvtierv1.NewPagesServiceClient(second)}
+
+	return p.StartRemote(ctx, p.client.cfg.Address)
+}
+
+func (p *streamPlane) shutdown() {
+	if second := p.lanes[1].conn; second != nil {
+		_ = second.Close() // fails only if already closed
+	}
+}
+
+func (p *streamPlane) freeLease(lease *Lease, _ uint64) {
+	if lease.bytes > 0 {
+		p.client.buffers.Put(lease.pages, p.client.leasedBytes.Add(-lease.bytes))
+	}
+}
+
+func (*streamPlane) confirmRelease(context.Context, *Lease) {}
+
+func (*streamPlane) abort(context.Context, *Reservation) error { return nil }
+
+func (p *streamPlane) freeReservation(res *Reservation) { p.client.stagedBytes.Add(-res.staged.bytes) }
+
+// acquireLane returns the least busy healthy lane. The caller must release it.
+func (p *streamPlane) acquireLane() *lane {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	to, second := &p.lanes[0], &p.lanes[1]
+	if second.streams < to.streams && second.conn.GetState() != connectivity.TransientFailure {
+		to = second
+	}
+	to.streams++
+	return to
+}
+
+func (p *streamPlane) releaseLane(from *lane) {
+	p.mu.Lock()
+	defer p.mu.Unlock()
+	from.streams--
+}
+
+// fetch receives pages into private memory and verifies their checksums.
+func (p *streamPlane) fetch(ctx context.Context, r *FetchRequest, _ []byte, rows int) (*Lease, error) {
+	first := r.First
+	if r.Session != "" {
+		var err error
+		if rows, err = p.sessionRows(ctx, r); err != nil {
+			return nil, err
+		}
+		first = int(r.From)
+	}
+
+	ns := p.client.namespace(r.Namespace)
+	if ns == nil {
+		return nil, fmt.Errorf(
+			"namespace %s was not registered by this client: %w",
+			r.Namespace.Short(),
+			paging.ErrUnknownNamespace,
+		)
+	}
+
+	parts := r.Parts
+	if parts == 0 {
+		parts = ns.Layout.AllParts()
+	}
+	if !ns.Layout.AllParts().Contains(parts) {
+		return nil, fmt.Errorf(
+			"invalid part set %#x for a layout of %d parts: %w",
+			uint64(parts),
+			len(ns.pageBytes),
+			paging.ErrInvalid,
+		)
+	}
+
+	// Request only the blocks that fit the memory budget, and report the rest as misses.
+	n, bytes := ns.chargeBudget(rows, first, parts, &p.client.leasedBytes, p.client.cfg.PrivateBytes)
+	lease := &Lease{Parts: parts, plane: p, counts: &p.client.counts, cols: parts.Len(), bytes: bytes}
+	if n < rows {
+		lease.Misses = []MissRange{{Block: n, Count: rows - n, Reason: ReasonNoSpace}}
+	}
+	if n == 0 {
+		lease.finish()
+		return lease, nil
+	}
+
+	in := &pagestream.Receiver{
+		Layout: &ns.Layout, Parts: parts, First: first, Blocks: n, SetMode: r.Mode == ModeSet,
+		Alloc: func(size uint64) []byte { return p.client.buffers.Get(size, p.client.leasedBytes.Load()) },
+	}
+
+	err := p.readPages(ctx, r, in)
+	lease.pages = in.Pages // recycled by finish, even on failure
+	p.client.counts.pages.Add(in.ReceivedPages)
+	p.client.counts.streamed.Add(in.ReceivedBytes)
+	p.client.counts.corrupt.Add(int64(len(in.Corrupt)))
+	if err != nil {
+		lease.finish()
+		return nil, err
+	}
+
+	p.completeLease(lease, in)
+	return lease, nil
+}
+
+// completeLease fills in a lease from a finished stream.
+func (p *streamPlane) completeLease(lease *Lease, in *pagestream.Receiver) {
+	lease.Usable = in.Usable
+	lease.UsableTokens = in.UsableTokens
+	lease.Tiers = decodeEnums[Tier](in.Tiers)
+	lease.Misses = append(decodeMisses(in.Misses), lease.Misses...)
+	for _, block := range in.Corrupt {
+		lease.Misses = append(lease.Misses, MissRange{Block: block, Count: 1, Reason: ReasonCorrupt})
+	}
+
+	// Refund the budget of pages that did not arrive. A lease without pages needs no release.
+	p.client.leasedBytes.Add(in.ReceivedBytes - lease.bytes)
+	lease.bytes = in.ReceivedBytes
+	if lease.bytes == 0 {
+		lease.finish()
+		return
+	}
+	lease.ID = p.client.lastLeaseID.Add(1)
+	lease.Rows = in.Rows
+}
+
+// readPages runs the ReadPages call for the blocks that in expects.
+func (p *streamPlane) readPages(ctx context.Context, r *FetchRequest, in *pagestream.Receiver) error {
+	req := &kvtierv1.ReadPagesRequest{NamespaceId: r.Namespace[:], Parts: uint64(in.Parts), Mode: r.Mode.encode()}
+	var err error
+	if r.Session != "" {
+		req.SessionRange = (&SessionRange{r.Session, r.From, r.From + uint64(in.Blocks)}).encode()
+	} else if req.BlockHashes, err = packHashes(r.Hashes[:in.Blocks]); err != nil {
+		return err
+	} else {
+		req.FirstBlock = uint32(r.First)
+	}
+
+	lane := p.acquireLane()
+	defer p.releaseLane(lane)
+
+	transfer, streamCtx := p.StartTransfer(ctx, p.client.cfg.CallTimeout)
+	defer transfer.Close()
+
+	stream, err := lane.pages.ReadPages(streamCtx, req, pagestream.CallOption)
+	if err != nil {
+		return transfer.Err(ctx, err)
+	}
+	return in.Receive(ctx, transfer, stream)
+}
+
+// sessionRows returns the length of the requested session range, querying the node if it is
+// open-ended.
+func (p *streamPlane) sessionRows(ctx context.Context, r *FetchRequest) (int, error) {
+	if r.To != 0 {
+		return int(min(r.To-r.From, paging.MaxCallBlocks+1)), nil // the node rejects an oversized range
+	}
+
+	var resp *kvtierv1.GetSessionResponse
+	err := p.Unary(ctx, "session", p.client.cfg.CallTimeout, func(ctx context.Context) (err error) {
+		resp, err = kvtierv1.NewSessionsServiceClient(
+			p.GRPC,
+		).GetSession(
+			ctx,
+			&kvtierv1.GetSessionRequest{Session: r.Session},
+		)
+		return err
+	})
+	if err != nil {
+		return 0, err
+	}
+
+	if blocks := resp.GetSession().GetBlocks(); blocks > r.From {
+		return int(min(blocks-r.From, paging.MaxCallBlocks)), nil
+	}
+	return 0, fmt.Errorf("session %q has no blocks from %d on: %w", r.Session, r.From, paging.ErrNotFound)
+}
