@@ -11,7 +11,7 @@ import (
 
 	"github.com/kvtier/kvtier/client"
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/tier/policy"
+	"github.com/kvtier/kvtier/tier/policy/sim"
 )
 
 // clusterConfig describes a replay whose requests are spread over several nodes.
@@ -37,7 +37,7 @@ type clusterRun struct {
 	engines []*engine // one for each node
 	ledger  *ledger
 	tally   tally
-	best    policy.Result // of a cache without limit
+	best    sim.Result // of a cache without limit
 
 	probes    uint64 // number of the last block outside of the trace
 	outages   []Outage

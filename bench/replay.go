@@ -11,7 +11,7 @@ import (
 
 	"github.com/kvtier/kvtier/client"
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/tier/policy"
+	"github.com/kvtier/kvtier/tier/policy/sim"
 )
 
 // ReplayConfig describes a replay of a trace through a daemon process.
@@ -93,7 +93,7 @@ type replay struct {
 	ledger  *ledger
 	tally   tally
 	engines []*engine
-	best    policy.Result // of a cache without limit
+	best    sim.Result // of a cache without limit
 
 	loaded     int64 // bytes that the node read from disk for requests, up to countLoaded
 	loadedBase int64 // what this process of the node had read for something else

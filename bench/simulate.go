@@ -7,7 +7,7 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/server/placement"
-	"github.com/kvtier/kvtier/tier/policy"
+	"github.com/kvtier/kvtier/tier/policy/sim"
 )
 
 // Ways of spreading requests over the nodes of a simulation.
@@ -38,15 +38,15 @@ func Simulate(cfg SimulateConfig) (*SimulateReport, error) {
 		return nil, fmt.Errorf("route %q: want one of %v", cfg.Route, Routes())
 	}
 	random := rand.New(rand.NewPCG(cfg.Seed, 0))
-	c := policy.Cluster{Nodes: cfg.Nodes, Route: func(i int) int { return i % cfg.Nodes }}
+	c := sim.Cluster{Nodes: cfg.Nodes, Route: func(i int) int { return i % cfg.Nodes }}
 	if cfg.Route == RouteRandom {
 		c.Route = func(int) int { return random.IntN(cfg.Nodes) }
 	}
 	if !cfg.NoDirectory {
 		c.Source = leastLoaded
 	}
-	t := policy.Trace{Requests: cfg.Trace.Requests, BlockTokens: cfg.BlockTokens}
-	res, err := policy.ReplayCluster(cfg.Policy, cfg.Capacity, t, c)
+	t := sim.Trace{Requests: cfg.Trace.Requests, BlockTokens: cfg.BlockTokens}
+	res, err := sim.ReplayCluster(cfg.Policy, cfg.Capacity, t, c)
 	if err != nil {
 		return nil, err
 	}
@@ -54,7 +54,7 @@ func Simulate(cfg SimulateConfig) (*SimulateReport, error) {
 		PolicyReport: PolicyReport{
 			Trace: cfg.Trace.Name, Policy: cfg.Policy, Capacity: cfg.Capacity, BlockTokens: cfg.BlockTokens,
 			Requests: res.Requests, Blocks: res.Blocks, Hit: res.HitRate(), TokenHit: res.TokenHitRate(), Evicted: res.Evicted,
-			BestHit: policy.Optimal(cfg.Capacity*int64(cfg.Nodes), t).HitRate(),
+			BestHit: sim.Optimal(cfg.Capacity*int64(cfg.Nodes), t).HitRate(),
 		},
 		Nodes: cfg.Nodes, Route: cfg.Route, Directory: !cfg.NoDirectory, Seed: cfg.Seed,
 		LocalHitBlocks: res.LocalHits, RemoteHitBlocks: res.RemoteHits, hitBlocks: res.Hits,

@@ -6,7 +6,7 @@ import (
 	"sync/atomic"
 
 	"github.com/kvtier/kvtier/client"
-	"github.com/kvtier/kvtier/tier/policy"
+	"github.com/kvtier/kvtier/tier/policy/sim"
 )
 
 // maxErrors bounds the error texts that a report carries.
@@ -55,13 +55,13 @@ func (t *tally) errors() []string {
 
 // report is what the clients saw; best is what a cache without limit would hit, loaded
 // the bytes that the nodes read from disk.
-func (t *tally) report(requests int64, best policy.Result, loaded int64) *ReplayReport {
+func (t *tally) report(requests int64, best sim.Result, loaded int64) *ReplayReport {
 	return &ReplayReport{
 		Requests:       requests,
 		ServedRequests: t.served.Load(), UnavailableRequests: t.unavailable.Load(), FailedRequests: t.failed.Load(),
 		Blocks: t.blocks.Load(), HitBlocks: t.hitBlocks.Load(),
-		Hit: policy.Rate(t.hitBlocks.Load(), t.blocks.Load()), BestHit: best.HitRate(),
-		TokenHit: policy.Rate(t.hitTokens.Load(), t.tokens.Load()), BestTokenHit: best.TokenHitRate(),
+		Hit: sim.Rate(t.hitBlocks.Load(), t.blocks.Load()), BestHit: best.HitRate(),
+		TokenHit: sim.Rate(t.hitTokens.Load(), t.tokens.Load()), BestTokenHit: best.TokenHitRate(),
 		HitByTier: HitByTier{
 			HBM: t.hitTier[client.TierHBM].Load(), RAM: t.hitTier[client.TierRAM].Load(),
 			NVMe: t.hitTier[client.TierNVMe].Load(), Remote: t.hitTier[client.TierRemote].Load(),

@@ -11,7 +11,7 @@ import (
 	"path/filepath"
 	"strings"
 
-	"github.com/kvtier/kvtier/tier/policy"
+	"github.com/kvtier/kvtier/tier/policy/sim"
 )
 
 // embedded holds the conversation trace of kvcache-ai/Mooncake and its first 500
@@ -29,7 +29,7 @@ const (
 // Trace is a list of requests in the order in which they are played.
 type Trace struct {
 	Name     string
-	Requests []policy.Request
+	Requests []sim.Request
 }
 
 // OpenTrace reads a trace: ShortTrace, FullTrace or a file, decompressed if its
@@ -61,7 +61,7 @@ func OpenTrace(name string) (*Trace, error) {
 	return &Trace{Name: filepath.Base(name), Requests: requests}, nil
 }
 
-func readTrace(r io.Reader, compressed bool) ([]policy.Request, error) {
+func readTrace(r io.Reader, compressed bool) ([]sim.Request, error) {
 	if compressed {
 		var err error
 		if r, err = gzip.NewReader(r); err != nil {
@@ -72,7 +72,7 @@ func readTrace(r io.Reader, compressed bool) ([]policy.Request, error) {
 	if err != nil {
 		return nil, err
 	}
-	return policy.ParseTrace(data)
+	return sim.ParseTrace(data)
 }
 
 // maxTraceBytes bounds a trace: the published ones have some tens of MiB.
@@ -82,8 +82,8 @@ const maxTraceBytes = 1 << 30
 const unlimited = math.MaxInt64 / 2
 
 // Best is the most that any cache could hit in the first n requests.
-func (t *Trace) Best(n, blockTokens int) (policy.Result, error) {
-	return policy.Replay("lru", unlimited, policy.Trace{Requests: t.Requests[:n], BlockTokens: int64(blockTokens)})
+func (t *Trace) Best(n, blockTokens int) (sim.Result, error) {
+	return sim.Replay("lru", unlimited, sim.Trace{Requests: t.Requests[:n], BlockTokens: int64(blockTokens)})
 }
 
 // PolicyConfig describes "bench policy".
@@ -100,14 +100,14 @@ func Policy(cfg PolicyConfig) (*PolicyReport, error) {
 	if err != nil {
 		return nil, err
 	}
-	workload := policy.Trace{Requests: trace.Requests, BlockTokens: cfg.BlockTokens}
-	res, err := policy.Replay(cfg.Policy, cfg.Capacity, workload)
+	workload := sim.Trace{Requests: trace.Requests, BlockTokens: cfg.BlockTokens}
+	res, err := sim.Replay(cfg.Policy, cfg.Capacity, workload)
 	if err != nil {
 		return nil, err
 	}
 	return &PolicyReport{
 		Trace: trace.Name, Policy: cfg.Policy, Capacity: cfg.Capacity, BlockTokens: cfg.BlockTokens,
 		Requests: res.Requests, Blocks: res.Blocks, Hit: res.HitRate(), TokenHit: res.TokenHitRate(), Evicted: res.Evicted,
-		BestHit: policy.Optimal(cfg.Capacity, workload).HitRate(),
+		BestHit: sim.Optimal(cfg.Capacity, workload).HitRate(),
 	}, nil
 }

@@ -9,52 +9,49 @@ import (
 	"github.com/kvtier/kvtier/paging/check"
 )
 
-// grainUnits is the number of units of a grain: slabs begin at multiples of
-// 64 KiB of an extent, so that what is left between them is of use again.
+// grainUnits is the size of a grain in units. Slabs start on grain (64 KiB) boundaries, so that the
+// gaps between them stay large enough to reuse.
 const grainUnits = 16
 
-// Location is where a slot begins: an extent, and a byte offset in it that is a
-// multiple of UnitBytes.
+// Location is the start of a slot: an extent and a byte offset that is a multiple of UnitBytes.
 type Location struct {
 	Extent ExtentID
 	Offset uint64
 }
 
-// AllocatorConfig is how an Allocator divides extents.
+// AllocatorConfig configures an Allocator.
 type AllocatorConfig struct {
-	// WholeExtents gives each extent to one slot size as long as it is not empty,
-	// so that what lies where can be told from the slot size alone (Restore).
+	// WholeExtents dedicates each non-empty extent to one slot size. Slot positions then follow
+	// from the size alone, which Restore relies on.
 	WholeExtents bool
 }
 
-// Allocator hands out slots in extents. It does arithmetic on offsets and
-// touches no memory.
+// Allocator is a slab allocator for slots in extents. It only computes offsets and never touches
+// the memory it manages.
 //
-// A page is rounded up to UnitBytes; each rounded size is a class. A class gets
-// slabs, runs of whole grains (or whole extents), and divides them into slots
-// without gaps: a slab is made so long that at most 1/32 of it is left over. A
-// slab without pages is given back, joined with its free neighbours, and can
-// serve another class; each class keeps one empty slab at hand until somebody
-// needs the room. Alloc and Free take constant time, except that making a slab
-// takes time in proportion to its length.
+// Page sizes are rounded up to UnitBytes, and each rounded size is a size class. A class owns slabs
+// (runs of whole grains, or whole extents) and packs them with slots. Slabs are sized to waste at
+// most 1/32 of their space. An empty slab is released and coalesced with its free neighbours so
+// that another class can use it, except that each class caches one empty slab until space runs out.
 //
-// Not safe for concurrent use.
+// Alloc and Free take constant time, apart from creating a slab, which is linear in its length. An
+// Allocator is not safe for concurrent use.
 type Allocator struct {
-	whole bool
+	wholeExtents bool
 
-	extents     []extent // an unused one has id 0
+	extents     []extent // unused entries have id 0
 	byID        map[ExtentID]int32
-	unused      []int32 // indices of extents
+	unused      []int32 // free indexes into extents
 	slabs       []slab
 	unusedSlabs []int32
 	classes     []class
-	classOf     map[uint32]int32 // by units
+	classOf     map[uint32]int32 // slot size in units -> index into classes
 	runs        runIndex
 
 	largest uint32 // units of the largest extent ever added
 	usage   AllocUsage
 	cursor  position // where the next Reclaim begins
-	window  []span   // scratch of Reclaim
+	window  []span   // scratch buffer for Reclaim
 }
 
 type extent struct {
@@ -63,11 +60,11 @@ type extent struct {
 	units uint32
 	grain uint32 // units in a grain; the last grain may have fewer
 	used  uint32 // slots in use
-	at    []tag  // by grain
+	tags  []tag  // indexed by grain
 }
 
-// tag says what lies at a grain: each grain of a slab has the slab's, the first
-// and the last grain of a free run have the run's, others have none.
+// tag identifies the owner of a grain. Every grain of a slab carries the slab's tag. A free run
+// tags only its first and last grain (boundary tags), which is enough for coalescing.
 type tag uint32
 
 const noTag tag = 0
@@ -77,70 +74,83 @@ func runTag(i int32) tag          { return tag(i+1) << 1 }
 func (t tag) slab() (int32, bool) { return int32(t>>1) - 1, t&1 == 1 }
 func (t tag) run() (int32, bool)  { return int32(t>>1) - 1, t&1 == 0 && t != noTag }
 
-// span is the number of units in grains of e.
+// span returns the number of units in a range of grains.
 func (e *extent) span(first, grains uint32) uint32 {
 	return uint32(min(uint64(first+grains)*uint64(e.grain), uint64(e.units)) - uint64(first)*uint64(e.grain))
 }
 
-// class is all slabs of one slot size.
+// class holds the slabs of one slot size.
 type class struct {
 	units   uint32
-	partial int32 // list of slabs with used and free slots; none: -1
-	spare   int32 // slab without pages kept for the next Alloc; none: -1
+	partial int32 // head of the list of partly used slabs, or -1
+	spare   int32 // cached empty slab, or -1
 	usage   ClassUsage
 }
 
-// AllocUsage counts bytes of an Allocator. Capacity = used + free.
+// AllocUsage reports an Allocator's space usage. CapacityBytes = UsedBytes + FreeBytes.
 type AllocUsage struct {
-	CapacityBytes uint64 // of all extents
-	UsedBytes     uint64 // of slots in use
-	PageBytes     uint64 // of the pages in them, without rounding
-	FreeBytes     uint64 // not in use, whether or not bound to a class
-	SlabBytes     uint64 // bound to a class
-	Slots         uint64 // in use
+	CapacityBytes uint64 // total size of all extents
+	UsedBytes     uint64 // total size of allocated slots
+	PageBytes     uint64 // total size of their pages, before rounding
+	FreeBytes     uint64 // unallocated, inside or outside slabs
+	SlabBytes     uint64 // assigned to a size class
+	Slots         uint64 // allocated slots
 	Extents       int
 }
 
-// ClassUsage counts the slots of one size.
+// ClassUsage reports the space usage of one size class.
 type ClassUsage struct {
 	SlotBytes uint64
-	Slots     uint64 // in all slabs of the class
+	Slots     uint64 // allocated and free
 	UsedSlots uint64
-	PageBytes uint64 // of the pages in them, without rounding
-	SlabBytes uint64 // of all slabs of the class
+	PageBytes uint64 // total page size, before rounding
+	SlabBytes uint64 // total slab size
 }
 
 // NewAllocator returns an allocator without extents.
 func NewAllocator(c AllocatorConfig) *Allocator {
-	a := &Allocator{whole: c.WholeExtents, byID: map[ExtentID]int32{}, classOf: map[uint32]int32{}}
+	a := &Allocator{wholeExtents: c.WholeExtents, byID: map[ExtentID]int32{}, classOf: map[uint32]int32{}}
 	a.runs.init()
 	return a
 }
 
-// AddExtent adds the bytes from start of an extent; both are multiples of
-// UnitBytes. ErrInvalid if they are not, or if id is 0 or there already.
+// AddExtent makes the range [start, start+bytes) of an extent available for allocation. It returns
+// ErrInvalid if the range is not aligned to UnitBytes, or if id is 0 or already in use.
 func (a *Allocator) AddExtent(id ExtentID, start, bytes uint64) error {
 	units := bytes / UnitBytes
 	switch _, exists := a.byID[id]; {
 	case id == 0 || exists:
-		return fmt.Errorf("add extent %d: %w: its id is 0 or taken", id, ErrInvalid)
+		return fmt.Errorf("add extent %d: %w: id is 0 or already in use", id, ErrInvalid)
 	case start%UnitBytes != 0 || bytes%UnitBytes != 0 || bytes == 0 || units > math.MaxUint32-grainUnits || start > math.MaxInt64:
-		return fmt.Errorf("add extent %d: %w: %d bytes from %d, want multiples of %d", id, ErrInvalid, bytes, start, UnitBytes)
+		return fmt.Errorf(
+			"add extent %d: %w: %d bytes from %d, want multiples of %d",
+			id,
+			ErrInvalid,
+			bytes,
+			start,
+			UnitBytes,
+		)
 	}
+
 	e := extent{id: id, start: start, units: uint32(units), grain: grainUnits}
-	if a.whole {
+	if a.wholeExtents {
 		e.grain = e.units
 	}
+
 	grains := (e.units + e.grain - 1) / e.grain
-	e.at = make([]tag, grains)
+	e.tags = make([]tag, grains)
+
+	// Reuse the entry of a removed extent if there is one.
 	var i int32
 	if n := len(a.unused); n > 0 {
-		i, a.unused = a.unused[n-1], a.unused[:n-1]
+		i = a.unused[n-1]
+		a.unused = a.unused[:n-1]
 		a.extents[i] = e
 	} else {
 		i = int32(len(a.extents))
 		a.extents = append(a.extents, e)
 	}
+
 	a.byID[id] = i
 	a.largest = max(a.largest, e.units)
 	a.usage.CapacityBytes += bytes
@@ -149,24 +159,32 @@ func (a *Allocator) AddExtent(id ExtentID, start, bytes uint64) error {
 	return nil
 }
 
-// RemoveExtent forgets an extent without pages. ErrNotFound, ErrInvalid if there
-// are pages in it.
+// RemoveExtent removes an empty extent. It returns ErrNotFound if the extent is unknown and
+// ErrInvalid if it still holds pages.
 func (a *Allocator) RemoveExtent(id ExtentID) error {
 	i, ok := a.byID[id]
 	if !ok {
 		return fmt.Errorf("remove extent %d: %w", id, ErrNotFound)
 	}
+
 	e := &a.extents[i]
 	if e.used > 0 {
 		return fmt.Errorf("remove extent %d: %w: it holds %d pages", id, ErrInvalid, e.used)
 	}
+
+	// Once its cached empty slabs are released, the extent is a single free run.
 	for c := range a.classes {
 		if s := a.classes[c].spare; s >= 0 && a.slabs[s].extent == i {
 			a.releaseSpare(int32(c))
 		}
 	}
-	r, free := e.at[0].run()
-	check.That(free && a.runs.recs[r].grains == uint32(len(e.at)), "extent %d without pages is not one free run", id)
+
+	r, free := e.tags[0].run()
+	check.That(
+		free && a.runs.records[r].grains == uint32(len(e.tags)),
+		"extent %d without pages is not one free run",
+		id,
+	)
 	a.runs.remove(r)
 	a.usage.CapacityBytes -= uint64(e.units) * UnitBytes
 	a.usage.Extents--
@@ -176,7 +194,7 @@ func (a *Allocator) RemoveExtent(id ExtentID) error {
 	return nil
 }
 
-// EmptyExtents returns the extents without pages, by rising id.
+// EmptyExtents returns the ids of the extents that hold no pages, in ascending order.
 func (a *Allocator) EmptyExtents() []ExtentID {
 	var ids []ExtentID
 	for i := range a.extents {
@@ -188,7 +206,7 @@ func (a *Allocator) EmptyExtents() []ExtentID {
 	return ids
 }
 
-// unitsOf is size in units, 0 if no slot can have that size.
+// unitsOf rounds size up to units. It returns 0 if no slot can have that size.
 func unitsOf(size uint64) uint32 {
 	if size > math.MaxUint32/2*UnitBytes {
 		return 0
@@ -196,8 +214,8 @@ func unitsOf(size uint64) uint32 {
 	return uint32((size + UnitBytes - 1) / UnitBytes)
 }
 
-// Alloc finds a slot for a page of size bytes and notes its owner. false if no
-// slot is free and none can be made, or if size is 0.
+// Alloc allocates a slot for a page of size bytes and records its owner. It returns false if there
+// is no space or size is 0.
 func (a *Allocator) Alloc(size uint64, owner uint32) (Location, bool) {
 	units := unitsOf(size)
 	if units == 0 {
@@ -207,29 +225,33 @@ func (a *Allocator) Alloc(size uint64, owner uint32) (Location, bool) {
 	if !ok {
 		return Location{}, false
 	}
-	i := a.slabs[s].take()
+	i := a.slabs[s].claimFirst()
 	a.occupy(s, i, size, owner)
-	return a.place(s, i), true
+	return a.locationOf(s, i), true
 }
 
-// class is the number of the class of slots of so many units.
+// class returns the index of the size class for units, creating it if needed.
 func (a *Allocator) class(units uint32) int32 {
 	c, ok := a.classOf[units]
 	if !ok {
 		c = int32(len(a.classes))
-		a.classes = append(a.classes, class{units: units, partial: -1, spare: -1, usage: ClassUsage{SlotBytes: uint64(units) * UnitBytes}})
+		a.classes = append(
+			a.classes,
+			class{units: units, partial: -1, spare: -1, usage: ClassUsage{SlotBytes: uint64(units) * UnitBytes}},
+		)
 		a.classOf[units] = c
 	}
 	return c
 }
 
-// slabWithRoom returns a slab of the class that is in the list of those with
-// free slots.
+// slabWithRoom returns a slab of class c that has a free slot and is on the partial list.
 func (a *Allocator) slabWithRoom(c int32) (int32, bool) {
 	cl := &a.classes[c]
 	if cl.partial >= 0 {
 		return cl.partial, true
 	}
+
+	// Try the cached empty slab, then free space, then the slabs that other classes have cached.
 	s := cl.spare
 	if s < 0 {
 		s = a.carve(c)
@@ -240,19 +262,22 @@ func (a *Allocator) slabWithRoom(c int32) (int32, bool) {
 	if s < 0 {
 		return 0, false
 	}
+
 	cl.spare = -1
 	a.pushPartial(s)
 	return s, true
 }
 
-// occupy counts a slot that was taken, and notes what is in it.
+// occupy records the page in a newly claimed slot and updates the usage counters.
 func (a *Allocator) occupy(s int32, i uint32, size uint64, owner uint32) {
 	sl := &a.slabs[s]
 	cl := &a.classes[sl.class]
-	sl.note(i, owner, uint32(cl.usage.SlotBytes-size))
-	if sl.used++; sl.used == sl.slots {
+	sl.setMetadata(i, owner, uint32(cl.usage.SlotBytes-size))
+	sl.used++
+	if sl.used == sl.slots {
 		a.dropPartial(s)
 	}
+
 	a.extents[sl.extent].used++
 	cl.usage.UsedSlots++
 	cl.usage.PageBytes += size
@@ -261,49 +286,53 @@ func (a *Allocator) occupy(s int32, i uint32, size uint64, owner uint32) {
 	a.usage.PageBytes += size
 }
 
-func (a *Allocator) place(s int32, i uint32) Location {
+func (a *Allocator) locationOf(s int32, i uint32) Location {
 	sl := &a.slabs[s]
 	e := &a.extents[sl.extent]
 	unit := uint64(sl.first)*uint64(e.grain) + uint64(i)*uint64(a.classes[sl.class].units)
 	return Location{Extent: e.id, Offset: e.start + unit*UnitBytes}
 }
 
-// locate finds the slot in use that begins at p.
+// locate returns the slab and index of the allocated slot that starts at p.
 func (a *Allocator) locate(p Location) (s int32, i uint32, ok bool) {
 	x, ok := a.byID[p.Extent]
 	if !ok {
 		return 0, 0, false
 	}
+
 	e := &a.extents[x]
 	unit := (p.Offset - e.start) / UnitBytes
 	if p.Offset < e.start || p.Offset%UnitBytes != 0 || unit >= uint64(e.units) {
 		return 0, 0, false
 	}
-	if s, ok = e.at[unit/uint64(e.grain)].slab(); !ok {
+	if s, ok = e.tags[unit/uint64(e.grain)].slab(); !ok {
 		return 0, 0, false
 	}
+
 	sl := &a.slabs[s]
-	rel, units := unit-uint64(sl.first)*uint64(e.grain), uint64(a.classes[sl.class].units)
-	if rel%units != 0 || rel/units >= uint64(sl.slots) || sl.free(uint32(rel/units)) {
+	rel := unit - uint64(sl.first)*uint64(e.grain)
+	units := uint64(a.classes[sl.class].units)
+	if rel%units != 0 || rel/units >= uint64(sl.slots) || sl.isFree(uint32(rel/units)) {
 		return 0, 0, false
 	}
 	return s, uint32(rel / units), true
 }
 
-// Free gives a slot back. To free what is not in use is a fault of the caller:
-// it changes nothing, and panics in checked builds.
+// Free releases a slot. Freeing an unallocated slot is a bug in the caller: it panics when
+// invariant checks are enabled and is otherwise ignored.
 func (a *Allocator) Free(p Location) {
 	s, i, ok := a.locate(p)
 	if check.Enabled {
-		check.That(ok, "free of %+v, where no slot in use begins", p)
+		check.That(ok, "free of unallocated slot %+v", p)
 	}
 	if !ok {
 		return
 	}
+
 	sl := &a.slabs[s]
 	cl := &a.classes[sl.class]
 	size := cl.usage.SlotBytes - uint64(sl.slack(i))
-	sl.give(i)
+	sl.markFree(i)
 	a.extents[sl.extent].used--
 	cl.usage.UsedSlots--
 	cl.usage.PageBytes -= size
@@ -313,9 +342,13 @@ func (a *Allocator) Free(p Location) {
 	if sl.used == sl.slots {
 		a.pushPartial(s)
 	}
-	if sl.used--; sl.used > 0 {
+
+	sl.used--
+	if sl.used > 0 {
 		return
 	}
+
+	// The slab is now empty. Caching one avoids recreating it on every alloc/free cycle.
 	a.dropPartial(s)
 	if cl.spare < 0 {
 		cl.spare = s
@@ -324,7 +357,7 @@ func (a *Allocator) Free(p Location) {
 	}
 }
 
-// Owner is who owns the slot that begins at p; false if none in use does.
+// Owner returns the owner of the slot at p, or false if no allocated slot starts there.
 func (a *Allocator) Owner(p Location) (uint32, bool) {
 	s, i, ok := a.locate(p)
 	if !ok {
@@ -333,17 +366,16 @@ func (a *Allocator) Owner(p Location) (uint32, bool) {
 	return a.slabs[s].owner(i), true
 }
 
-// SetOwner changes who owns the slot in use that begins at p; false if none does.
+// SetOwner changes the owner of the slot at p. It returns false if no allocated slot starts there.
 func (a *Allocator) SetOwner(p Location, owner uint32) bool {
 	s, i, ok := a.locate(p)
 	if ok {
-		a.slabs[s].note(i, owner, a.slabs[s].slack(i))
+		a.slabs[s].setMetadata(i, owner, a.slabs[s].slack(i))
 	}
 	return ok
 }
 
-// PageSize is the size of the page in the slot in use that begins at p, without
-// rounding; 0 if there is none.
+// PageSize returns the unrounded size in bytes of the page at p, or 0 if there is none.
 func (a *Allocator) PageSize(p Location) uint64 {
 	s, i, ok := a.locate(p)
 	if !ok {
@@ -352,7 +384,7 @@ func (a *Allocator) PageSize(p Location) uint64 {
 	return a.classes[a.slabs[s].class].usage.SlotBytes - uint64(a.slabs[s].slack(i))
 }
 
-// SlotSize is the bytes of the slot in use that begins at p, 0 if there is none.
+// SlotSize returns the size in bytes of the allocated slot at p, or 0 if there is none.
 func (a *Allocator) SlotSize(p Location) uint64 {
 	s, _, ok := a.locate(p)
 	if !ok {
@@ -361,22 +393,25 @@ func (a *Allocator) SlotSize(p Location) uint64 {
 	return a.classes[a.slabs[s].class].usage.SlotBytes
 }
 
-// Restore marks a slot as in use that was handed out by another allocator with
-// the same extents: one that held the same pages before a restart. Only with
-// WholeExtents. ErrInvalid if no slot of that size can begin there, or if the
-// place is taken.
+// Restore marks a specific slot as allocated, to rebuild the allocator after a restart. It requires
+// WholeExtents. It returns ErrInvalid if the slot is already allocated or if a slot of that size
+// cannot start at p.
 func (a *Allocator) Restore(p Location, size uint64, owner uint32) error {
 	units := unitsOf(size)
 	x, ok := a.byID[p.Extent]
-	if !a.whole || !ok || units == 0 || units > a.extents[x].units || p.Offset < a.extents[x].start || (p.Offset-a.extents[x].start)%UnitBytes != 0 {
+	if !a.wholeExtents || !ok || units == 0 || units > a.extents[x].units || p.Offset < a.extents[x].start ||
+		(p.Offset-a.extents[x].start)%UnitBytes != 0 {
 		return fmt.Errorf("restore %d bytes at %+v: %w: no slot can begin there", size, p, ErrInvalid)
 	}
+
+	// An extent that only holds another class's cached empty slab can change class.
 	c := a.class(units)
-	s, bound := a.extents[x].at[0].slab()
+	s, bound := a.extents[x].tags[0].slab()
 	if bound && a.slabs[s].used == 0 && a.slabs[s].class != c {
 		a.releaseSpare(a.slabs[s].class)
 		bound = false
 	}
+
 	unit := (p.Offset - a.extents[x].start) / UnitBytes
 	i := unit / uint64(units)
 	switch {
@@ -384,30 +419,33 @@ func (a *Allocator) Restore(p Location, size uint64, owner uint32) error {
 		return fmt.Errorf("restore %d bytes at %+v: %w: the extent holds slots of another size", size, p, ErrInvalid)
 	case unit%uint64(units) != 0 || i >= uint64(a.extents[x].units/units):
 		return fmt.Errorf("restore %d bytes at %+v: %w: no slot begins there", size, p, ErrInvalid)
-	case bound && !a.slabs[s].free(uint32(i)):
+	case bound && !a.slabs[s].isFree(uint32(i)):
 		return fmt.Errorf("restore %d bytes at %+v: %w: the slot is taken", size, p, ErrInvalid)
 	}
+
+	// The slab must be on the partial list before a slot is claimed from it.
 	if !bound {
-		r, _ := a.extents[x].at[0].run()
+		r, _ := a.extents[x].tags[0].run()
 		s = a.bind(c, r, a.extents[x].units/units)
 		a.pushPartial(s)
 	} else if a.classes[c].spare == s {
 		a.classes[c].spare = -1
 		a.pushPartial(s)
 	}
+
 	a.slabs[s].claim(uint32(i))
 	a.occupy(s, uint32(i), size, owner)
 	return nil
 }
 
-// Usage counts everything.
+// Usage returns the totals over all size classes.
 func (a *Allocator) Usage() AllocUsage {
 	u := a.usage
 	u.FreeBytes = u.CapacityBytes - u.UsedBytes
 	return u
 }
 
-// UsageByClass counts the classes that have slots, by rising size.
+// UsageByClass returns the usage of each size class that has slabs, smallest first.
 func (a *Allocator) UsageByClass() []ClassUsage {
 	var all []ClassUsage
 	for i := range a.classes {

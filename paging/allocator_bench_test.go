@@ -5,7 +5,7 @@ import (
 	"testing"
 )
 
-// The steady state of a full arena: one page goes, one comes.
+// Steady state of a full arena: one free and one allocation.
 func BenchmarkAllocFree(b *testing.B) {
 	for _, c := range []struct {
 		name  string
@@ -18,11 +18,13 @@ func BenchmarkAllocFree(b *testing.B) {
 					b.Fatal(err)
 				}
 			}
+
 			r := rand.New(rand.NewPCG(1, 1))
 			live := make([]Location, 20_000)
 			for i := range live {
 				live[i], _ = a.Alloc(c.sizes[i%len(c.sizes)], uint32(i))
 			}
+
 			b.ReportAllocs()
 			for i := 0; b.Loop(); i++ {
 				j := r.IntN(len(live))
@@ -33,7 +35,7 @@ func BenchmarkAllocFree(b *testing.B) {
 	}
 }
 
-// The worst case of a page that comes and goes at the edge of a slab.
+// Worst case: each allocation needs a new slab and each free empties it.
 func BenchmarkAllocFreeAtSlabEdge(b *testing.B) {
 	a := extents(b, AllocatorConfig{}, 0, 1024*mib)
 	b.ReportAllocs()
@@ -52,6 +54,7 @@ func BenchmarkReclaim(b *testing.B) {
 			a.Reclaim(256<<10, all)
 		}
 	})
+
 	b.Run("nothing may go", func(b *testing.B) {
 		for b.Loop() {
 			a.Reclaim(256<<10, none)

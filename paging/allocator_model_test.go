@@ -8,7 +8,7 @@ import (
 	"github.com/google/go-cmp/cmp"
 )
 
-// model is what an allocator says it did, and the units that are taken.
+// model tracks the pages that an allocator returned and the units they occupy.
 type model struct {
 	t       *testing.T
 	a       *Allocator
@@ -28,7 +28,16 @@ type modelPage struct {
 }
 
 func newModel(t *testing.T, c AllocatorConfig, r *rand.Rand, start uint64) *model {
-	return &model{t: t, a: NewAllocator(c), r: r, start: start, bytes: map[ExtentID]uint64{}, taken: map[ExtentID][]bool{}, pages: map[Location]modelPage{}, byOwner: map[uint32][]Location{}}
+	return &model{
+		t:       t,
+		a:       NewAllocator(c),
+		r:       r,
+		start:   start,
+		bytes:   map[ExtentID]uint64{},
+		taken:   map[ExtentID][]bool{},
+		pages:   map[Location]modelPage{},
+		byOwner: map[uint32][]Location{},
+	}
 }
 
 func (m *model) addExtent(id ExtentID, bytes uint64) {
@@ -41,15 +50,15 @@ func (m *model) addExtent(id ExtentID, bytes uint64) {
 func (m *model) alloc(size uint64, owner uint32) bool {
 	p, ok := m.a.Alloc(size, owner)
 	if !ok {
-		m.noRoom(size)
+		m.checkNoSpace(size)
 		return false
 	}
-	m.note(p, size, owner)
+	m.record(p, size, owner)
 	return true
 }
 
-// note checks that a place is aligned, inside its extent and free, and takes it.
-func (m *model) note(p Location, size uint64, owner uint32) {
+// record checks that a location is aligned, in bounds and free, and marks it used.
+func (m *model) record(p Location, size uint64, owner uint32) {
 	m.t.Helper()
 	slot := (size + UnitBytes - 1) / UnitBytes * UnitBytes
 	if p.Offset%UnitBytes != 0 || p.Offset < m.start || p.Offset-m.start+slot > m.bytes[p.Extent] {
@@ -58,6 +67,7 @@ func (m *model) note(p Location, size uint64, owner uint32) {
 	if got, ok := m.a.Owner(p); !ok || got != owner || m.a.SlotSize(p) != slot {
 		m.t.Fatalf("%+v: owner %d, %v, slot of %d bytes; want %d and %d", p, got, ok, m.a.SlotSize(p), owner, slot)
 	}
+
 	taken := m.taken[p.Extent][(p.Offset-m.start)/UnitBytes:][:slot/UnitBytes]
 	for i, x := range taken {
 		if x {
@@ -65,14 +75,14 @@ func (m *model) note(p Location, size uint64, owner uint32) {
 		}
 		taken[i] = true
 	}
+
 	m.pages[p] = modelPage{size: size, owner: owner, class: slot}
 	m.order = append(m.order, p)
 	m.byOwner[owner] = append(m.byOwner[owner], p)
 }
 
-// noRoom checks that a refusal is right: no slot of the class is free and no free
-// run is long enough.
-func (m *model) noRoom(size uint64) {
+// checkNoSpace verifies that a failed allocation really had no free slot or run.
+func (m *model) checkNoSpace(size uint64) {
 	m.t.Helper()
 	units := unitsOf(size)
 	for i := range m.a.slabs {
@@ -80,7 +90,8 @@ func (m *model) noRoom(size uint64) {
 			m.t.Fatalf("no room for %d bytes although a slab has %d of %d slots free", size, s.slots-s.used, s.slots)
 		}
 	}
-	for _, r := range m.a.runs.recs {
+
+	for _, r := range m.a.runs.records {
 		if r.extent >= 0 && r.units >= units {
 			m.t.Fatalf("no room for %d bytes although %d units are free in a row", size, r.units)
 		}
@@ -94,6 +105,7 @@ func (m *model) free(p Location) {
 	for i := range taken {
 		taken[i] = false
 	}
+
 	delete(m.pages, p)
 	m.byOwner[page.owner] = slices.DeleteFunc(m.byOwner[page.owner], func(q Location) bool { return q == p })
 	if len(m.byOwner[page.owner]) == 0 {
@@ -108,17 +120,19 @@ func (m *model) freeRandom() {
 	}
 }
 
-// reclaim asks for room for size, and holds the answer to what it promises.
+// reclaim checks that freeing the owners from Reclaim makes the allocation succeed.
 func (m *model) reclaim(size uint64) {
 	movable := map[uint32]bool{}
 	for o := range m.byOwner {
 		movable[o] = true
 	}
+
 	for o := range m.byOwner {
 		if m.r.IntN(3) == 0 {
 			movable[o] = false
 		}
 	}
+
 	owners, ok := m.a.Reclaim(size, func(o uint32) bool { return movable[o] })
 	if !ok {
 		return
@@ -126,6 +140,7 @@ func (m *model) reclaim(size uint64) {
 	if !slices.IsSorted(owners) || len(slices.Compact(slices.Clone(owners))) != len(owners) {
 		m.t.Fatalf("owners %v are not distinct", owners)
 	}
+
 	for _, o := range owners {
 		if !movable[o] {
 			m.t.Fatalf("owner %d is not movable", o)
@@ -134,12 +149,13 @@ func (m *model) reclaim(size uint64) {
 			m.free(p)
 		}
 	}
+
 	if !m.alloc(size, m.r.Uint32N(400)) {
 		m.t.Fatalf("no room for %d bytes after owners %v are gone", size, owners)
 	}
 }
 
-// check compares all sums and the structure of the allocator with the model.
+// check compares the allocator's counters and structure with the model.
 func (m *model) check() {
 	m.t.Helper()
 	var want AllocUsage
@@ -148,6 +164,7 @@ func (m *model) check() {
 		want.CapacityBytes += b
 		want.Extents++
 	}
+
 	for _, p := range m.pages {
 		want.Slots++
 		want.PageBytes += p.size
@@ -158,6 +175,7 @@ func (m *model) check() {
 		classes[p.class].UsedSlots++
 		classes[p.class].PageBytes += p.size
 	}
+
 	want.FreeBytes = want.CapacityBytes - want.UsedBytes
 	got := m.a.Usage()
 	for _, c := range m.a.UsageByClass() {
@@ -166,29 +184,33 @@ func (m *model) check() {
 		if w == nil {
 			w = &ClassUsage{SlotBytes: c.SlotBytes}
 		}
-		w.Slots, w.SlabBytes = c.Slots, c.SlabBytes
+		w.Slots = c.Slots
+		w.SlabBytes = c.SlabBytes
 		if c != *w || c.Slots*c.SlotBytes > c.SlabBytes || c.UsedSlots > c.Slots {
 			m.t.Fatalf("class %+v, want %+v", c, *w)
 		}
 	}
+
 	if diff := cmp.Diff(want, got); diff != "" {
 		m.t.Fatalf("usage (-want +got):\n%s", diff)
 	}
 	m.a.verify(m.t)
 }
 
-// verify walks all of an allocator.
+// verify checks the allocator's internal invariants.
 func (a *Allocator) verify(t *testing.T) {
 	t.Helper()
 	listed := map[int32]bool{}
 	for c := range a.classes {
 		prev := int32(-1)
 		for s := a.classes[c].partial; s >= 0; prev, s = s, a.slabs[s].next {
-			if sl := &a.slabs[s]; listed[s] || sl.prev != prev || int(sl.class) != c || sl.used == 0 || sl.used == sl.slots {
+			if sl := &a.slabs[s]; listed[s] || sl.prev != prev || int(sl.class) != c || sl.used == 0 ||
+				sl.used == sl.slots {
 				t.Fatalf("slab %d (%d of %d slots used) is in the wrong list", s, sl.used, sl.slots)
 			}
 			listed[s] = true
 		}
+
 		if s := a.classes[c].spare; s >= 0 {
 			listed[s] = true
 			if a.slabs[s].used != 0 || int(a.slabs[s].class) != c {
@@ -196,29 +218,36 @@ func (a *Allocator) verify(t *testing.T) {
 			}
 		}
 	}
+
 	runs, slabs := 0, 0
 	for i := range a.extents {
 		e := &a.extents[i]
 		afterRun, used := false, uint32(0)
-		for g := uint32(0); g < uint32(len(e.at)); {
-			if r, ok := e.at[g].run(); ok {
-				rec := a.runs.recs[r]
-				if afterRun || rec.extent != int32(i) || rec.first != g || e.at[g+rec.grains-1] != e.at[g] || rec.units != e.span(g, rec.grains) {
+		for g := uint32(0); g < uint32(len(e.tags)); {
+			if r, ok := e.tags[g].run(); ok {
+				rec := a.runs.records[r]
+				if afterRun || rec.extent != int32(i) || rec.first != g || e.tags[g+rec.grains-1] != e.tags[g] ||
+					rec.units != e.span(g, rec.grains) {
 					t.Fatalf("run %+v at grain %d of extent %d", rec, g, e.id)
 				}
+
 				for k := uint32(1); k+1 < rec.grains; k++ {
-					if e.at[g+k] != noTag {
-						t.Fatalf("grain %d inside a free run says %d", g+k, e.at[g+k])
+					if e.tags[g+k] != noTag {
+						t.Fatalf("grain %d inside a free run has tag %d", g+k, e.tags[g+k])
 					}
 				}
-				g, afterRun = g+rec.grains, true
+
+				g = g + rec.grains
+				afterRun = true
 				runs++
 				continue
 			}
-			s, ok := e.at[g].slab()
+
+			s, ok := e.tags[g].slab()
 			if !ok {
 				t.Fatalf("nothing at grain %d of extent %d", g, e.id)
 			}
+
 			sl := &a.slabs[s]
 			if sl.extent != int32(i) || sl.first != g || sl.slots*a.classes[sl.class].units > e.span(g, sl.grains) {
 				t.Fatalf("slab %+v at grain %d of extent %d", *sl, g, e.id)
@@ -226,24 +255,36 @@ func (a *Allocator) verify(t *testing.T) {
 			if listed[s] == (sl.used == sl.slots) {
 				t.Fatalf("slab with %d of %d slots used is listed: %v", sl.used, sl.slots, listed[s])
 			}
+
 			n := uint32(0)
 			for k := range sl.slots {
-				if !sl.free(k) {
+				if !sl.isFree(k) {
 					n++
 				}
 			}
+
 			if n != sl.used {
-				t.Fatalf("slab has %d slots in use, says %d", n, sl.used)
+				t.Fatalf("slab has %d slots in use, but its counter is %d", n, sl.used)
 			}
+
 			used += n
-			g, afterRun = g+sl.grains, false
+			g = g + sl.grains
+			afterRun = false
 			slabs++
 		}
+
 		if used != e.used {
-			t.Fatalf("extent %d has %d slots in use, says %d", e.id, used, e.used)
+			t.Fatalf("extent %d has %d slots in use, but its counter is %d", e.id, used, e.used)
 		}
 	}
-	if runs != len(a.runs.recs)-len(a.runs.unused) || slabs != len(a.slabs)-len(a.unusedSlabs) {
-		t.Fatalf("%d runs and %d slabs found, %d and %d kept", runs, slabs, len(a.runs.recs)-len(a.runs.unused), len(a.slabs)-len(a.unusedSlabs))
+
+	if runs != len(a.runs.records)-len(a.runs.unused) || slabs != len(a.slabs)-len(a.unusedSlabs) {
+		t.Fatalf(
+			"%d runs and %d slabs found, %d and %d kept",
+			runs,
+			slabs,
+			len(a.runs.records)-len(a.runs.unused),
+			len(a.slabs)-len(a.unusedSlabs),
+		)
 	}
 }

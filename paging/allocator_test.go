@@ -7,6 +7,8 @@ import (
 	"os"
 	"strconv"
 	"testing"
+
+	"github.com/kvtier/kvtier/paging/testutil"
 )
 
 const mib = 1 << 20
@@ -22,14 +24,11 @@ func extents(t testing.TB, c AllocatorConfig, start uint64, bytes ...uint64) *Al
 	return a
 }
 
-// seeds are the seeds of a random test: a fixed slice, or as many as
-// KVTIER_TORTURE says from KVTIER_SEED on.
+// seeds returns n consecutive seeds from KVTIER_SEED, fewer under -short.
 func seeds(t *testing.T, n int) []uint64 {
 	t.Helper()
 	first, _ := strconv.ParseUint(os.Getenv("KVTIER_SEED"), 10, 64)
-	if rounds, _ := strconv.Atoi(os.Getenv("KVTIER_TORTURE")); rounds > 0 {
-		n = rounds
-	}
+	n = testutil.Rounds(min(n, 3), n)
 	all := make([]uint64, n)
 	for i := range all {
 		all[i] = first + uint64(i) + 1
@@ -38,7 +37,7 @@ func seeds(t *testing.T, n int) []uint64 {
 	return all
 }
 
-// mixes are the page sizes of a random history.
+// mixes are page size distributions.
 var mixes = map[string]func(r *rand.Rand) uint64{
 	"one size":    func(*rand.Rand) uint64 { return 64 << 10 },
 	"odd size":    func(*rand.Rand) uint64 { return 69_632 },
@@ -61,11 +60,12 @@ func TestAllocatorAgainstModel(t *testing.T) {
 	}
 }
 
-// history fills, churns, turns over and drains an allocator.
+// history fills, churns, reclaims and drains an allocator.
 func history(t *testing.T, m *model, size func(*rand.Rand) uint64) {
 	for id := range ExtentID(4) {
 		m.addExtent(id+1, 8*mib+uint64(m.r.IntN(40))*UnitBytes)
 	}
+
 	next := ExtentID(5)
 	for step := range 1500 {
 		switch m.r.IntN(20) {
@@ -91,22 +91,27 @@ func history(t *testing.T, m *model, size func(*rand.Rand) uint64) {
 		default:
 			m.alloc(size(m.r), m.r.Uint32N(400))
 		}
+
 		if step%50 == 0 {
 			m.check()
 		}
 	}
+
 	m.check()
 	for len(m.order) > 0 {
 		m.freeRandom()
 	}
+
 	m.check()
 	ids := m.a.EmptyExtents()
 	if len(ids) != len(m.bytes) {
 		t.Fatalf("%d of %d extents are empty after all pages are gone", len(ids), len(m.bytes))
 	}
+
 	for _, id := range ids {
 		m.removeExtent(id)
 	}
+
 	m.check()
 	if u := m.a.Usage(); u != (AllocUsage{}) {
 		t.Errorf("usage without extents: %+v", u)
@@ -122,25 +127,49 @@ func (m *model) removeExtent(id ExtentID) {
 	delete(m.taken, id)
 }
 
-// Of an extent that one class fills, at most about 6 % is not page bytes,
-// rounding to 4 KiB apart.
+// A single size class wastes at most about 6% of an extent, not counting rounding to 4 KiB.
 func TestAllocatorWaste(t *testing.T) {
-	sizes := []uint64{4096, 8192, 12288, 61440, 65536, 69632, 73728, 131072, 196608, 200704, 262144, 266240, 524288, 528384, mib, mib + 4096, 2 * mib, 5 * mib, 16*mib + 4096, 100 * mib, 128 * mib}
+	sizes := []uint64{
+		4096,
+		8192,
+		12288,
+		61440,
+		65536,
+		69632,
+		73728,
+		131072,
+		196608,
+		200704,
+		262144,
+		266240,
+		524288,
+		528384,
+		mib,
+		mib + 4096,
+		2 * mib,
+		5 * mib,
+		16*mib + 4096,
+		100 * mib,
+		128 * mib,
+	}
+
 	for _, bytes := range []uint64{8 * mib, 64 * mib, 1024 * mib} {
 		start := bytes / 4096 * 8 // the table of generations
 		for _, size := range sizes {
 			if size*16 > bytes && size < bytes/2 {
-				continue // fewer than 16 pages: the rest of the last one may be more
+				continue // with fewer than 16 pages, the remainder can exceed that
 			}
 			if size > bytes-start {
 				continue
 			}
+
 			a := extents(t, AllocatorConfig{}, start, bytes-start)
 			for {
 				if _, ok := a.Alloc(size, 0); !ok {
 					break
 				}
 			}
+
 			best := (bytes - start) / size * size
 			if got := a.Usage().UsedBytes; float64(got) < .94*float64(best) {
 				t.Errorf("pages of %d bytes use %d of an extent of %d, %d would fit", size, got, bytes-start, best)
@@ -149,7 +178,7 @@ func TestAllocatorWaste(t *testing.T) {
 	}
 }
 
-// Room that one class leaves can be used by another, whole and in time.
+// Space that one class frees is fully usable by another.
 func TestAllocatorClassesGrowAndShrink(t *testing.T) {
 	a := extents(t, AllocatorConfig{}, 0, 64*mib, 64*mib)
 	fill := func(size uint64) (places []Location) {
@@ -161,6 +190,7 @@ func TestAllocatorClassesGrowAndShrink(t *testing.T) {
 			places = append(places, p)
 		}
 	}
+
 	for _, size := range []uint64{4096, 69_632, 2 * mib, 65_536, 40 * mib, 300_000} {
 		places := fill(size)
 		if got, want := a.Usage().UsedBytes, uint64(128*mib)*9/10; got < want && size < 40*mib {
@@ -173,7 +203,7 @@ func TestAllocatorClassesGrowAndShrink(t *testing.T) {
 	}
 }
 
-func TestAllocatorRefuses(t *testing.T) {
+func TestAllocatorRejectsInvalidInput(t *testing.T) {
 	a := extents(t, AllocatorConfig{}, 8192, mib)
 	for _, c := range []struct {
 		what         string
@@ -186,20 +216,24 @@ func TestAllocatorRefuses(t *testing.T) {
 			t.Errorf("%s: %v", c.what, err)
 		}
 	}
+
 	for _, size := range []uint64{0, mib + 1, 1 << 63} {
 		if p, ok := a.Alloc(size, 1); ok {
 			t.Errorf("a page of %d bytes at %+v", size, p)
 		}
 	}
+
 	p, ok := a.Alloc(10_000, 7)
 	if !ok {
 		t.Fatal("no room")
 	}
+
 	for _, q := range []Location{{}, {2, p.Offset}, {1, p.Offset + 4096}, {1, p.Offset + 1}, {1, 0}, {1, mib + 8192}, {1, 1 << 63}} {
 		if owner, ok := a.Owner(q); ok || a.SlotSize(q) != 0 {
 			t.Errorf("%+v has owner %d and %d bytes", q, owner, a.SlotSize(q))
 		}
 	}
+
 	if err := a.RemoveExtent(1); !errors.Is(err, ErrInvalid) {
 		t.Errorf("remove an extent in use: %v", err)
 	}
@@ -218,26 +252,31 @@ func TestAllocatorRestore(t *testing.T) {
 	for id := range ExtentID(8) {
 		old.addExtent(id+1, 4*mib)
 	}
+
 	for range 2000 {
 		if !old.alloc(sizes[r.IntN(len(sizes))], r.Uint32()) || r.IntN(3) == 0 {
 			old.freeRandom()
 		}
 	}
+
 	m := newModel(t, AllocatorConfig{WholeExtents: true}, r, 4096)
 	for id := range ExtentID(8) {
 		m.addExtent(id+1, 4*mib)
 	}
+
 	r.Shuffle(len(old.order), func(i, j int) { old.order[i], old.order[j] = old.order[j], old.order[i] })
 	for _, p := range old.order {
 		if err := m.a.Restore(p, old.pages[p].size, old.pages[p].owner); err != nil {
 			t.Fatal(err)
 		}
-		m.note(p, old.pages[p].size, old.pages[p].owner)
+		m.record(p, old.pages[p].size, old.pages[p].owner)
 	}
+
 	m.check()
 	if old.a.Usage().Slots == 0 {
 		t.Fatal("nothing to restore")
 	}
+
 	p := m.order[0]
 	size := m.pages[p].size
 	for what, try := range map[string]func() error{
@@ -253,6 +292,7 @@ func TestAllocatorRestore(t *testing.T) {
 			t.Errorf("%s: %v", what, err)
 		}
 	}
+
 	m.check()
 	for range 500 {
 		m.alloc(sizes[r.IntN(len(sizes))], r.Uint32())
@@ -261,7 +301,7 @@ func TestAllocatorRestore(t *testing.T) {
 	m.check()
 }
 
-// An extent that ran empty can be restored with another size.
+// An emptied extent can be restored with another slot size.
 func TestAllocatorRestoreOverSpare(t *testing.T) {
 	a := extents(t, AllocatorConfig{WholeExtents: true}, 0, mib)
 	p, _ := a.Alloc(8192, 1)
@@ -284,9 +324,11 @@ func TestAllocatorSetOwner(t *testing.T) {
 	if !a.SetOwner(p, 8) || a.PageSize(p) != 5000 {
 		t.Errorf("after SetOwner the page has %d bytes, want 5000", a.PageSize(p))
 	}
+
 	if owner, ok := a.Owner(p); owner != 8 || !ok {
 		t.Errorf("owner %d, %v, want 8", owner, ok)
 	}
+
 	a.Free(p)
 	if a.SetOwner(p, 9) || a.PageSize(p) != 0 {
 		t.Errorf("a free slot has an owner or a page of %d bytes", a.PageSize(p))

@@ -7,31 +7,30 @@ import (
 	"github.com/kvtier/kvtier/paging/check"
 )
 
-// Buf is memory with a count of those who use it; the last one to release it
-// gives it back. The reference that NewBuf returns belongs to its caller. Ref and
-// Release may be called from any goroutine; whoever holds a reference may read
-// the bytes, and write them only while it is the only one.
+// Buf is a reference-counted buffer. Ref and Release are safe for concurrent use. Any reference
+// holder may read the bytes, but only a sole holder may write them.
 type Buf struct {
 	data []byte
 	free func([]byte)
 	refs atomic.Int64
 }
 
-// dead is a count that no misuse after a recovered panic brings back to life.
+// dead is a reference count so negative that further misuse after a recovered panic cannot revive
+// the buffer.
 const dead = math.MinInt64 / 2
 
-// NewBuf makes a buffer of data with one reference. free is called once, with
-// data, by the Release that ends the last one; nil: nothing is to be done.
+// NewBuf wraps data in a Buf with one reference, owned by the caller. The last Release calls
+// free(data), unless free is nil.
 func NewBuf(data []byte, free func([]byte)) *Buf {
 	b := &Buf{data: data, free: free}
 	b.refs.Store(1)
 	return b
 }
 
-// Bytes is the memory, valid while the caller holds a reference.
+// Bytes returns the buffer's memory, which is valid while the caller holds a reference.
 func (b *Buf) Bytes() []byte {
 	if check.Enabled {
-		check.That(b.refs.Load() > 0, "bytes of a buffer without references")
+		check.That(b.refs.Load() > 0, "Bytes called on a freed buffer")
 	}
 	return b.data
 }
@@ -40,13 +39,13 @@ func (b *Buf) Bytes() []byte {
 func (b *Buf) Ref() *Buf {
 	if b.refs.Add(1) <= 1 {
 		b.refs.Store(dead)
-		panic("paging: reference to a buffer that was given back")
+		panic("paging: Ref called on a freed buffer")
 	}
 	return b
 }
 
-// Release ends a reference of the caller. One Release too many panics: its
-// memory may be somebody else's by now.
+// Release drops one reference. It panics on a double release, because the memory may already have
+// been reused.
 func (b *Buf) Release() {
 	switch n := b.refs.Add(-1); {
 	case n > 0:
@@ -55,14 +54,16 @@ func (b *Buf) Release() {
 		b.refs.Store(dead)
 		panic("paging: buffer released more often than referenced")
 	}
+
 	data := b.data
 	if check.Enabled {
-		// Whoever reads on without a reference sees that at once.
+		// Poison the memory to expose any use after free.
 		for i := range data {
 			data[i] = 0xdb
 		}
 		b.data = nil
 	}
+
 	if b.free != nil {
 		b.free(data)
 	}

@@ -11,21 +11,25 @@ import (
 func TestBuf(t *testing.T) {
 	freed := 0
 	b := NewBuf([]byte("page"), func(p []byte) {
-		if freed++; len(p) != 4 {
+		freed++
+		if len(p) != 4 {
 			t.Errorf("%d bytes given back", len(p))
 		}
 	})
+
 	b.Ref().Release()
 	if freed != 0 || string(b.Bytes()) != "page" {
 		t.Fatalf("given back %d times, bytes %q", freed, b.Bytes())
 	}
+
 	b.Release()
 	if freed != 1 {
 		t.Fatalf("given back %d times", freed)
 	}
+
 	for i, misuse := range []func(){func() { b.Ref() }, b.Release, func() { b.Ref() }, b.Release} {
 		if !panics(misuse) || freed != 1 {
-			t.Errorf("misuse %d after the end does not panic, or gives back again (%d times)", i, freed)
+			t.Errorf("misuse %d of a freed buffer did not panic, or freed it again (%d frees)", i, freed)
 		}
 	}
 	NewBuf(nil, nil).Release()
@@ -49,13 +53,14 @@ func TestBufConcurrently(t *testing.T) {
 	b := NewBuf(make([]byte, 1), func([]byte) { freed <- struct{}{} })
 	for range 8 {
 		b.Ref()
-		wg.Go(func() { // owner: this test; ends after its rounds
+		wg.Go(func() {
 			for range 1000 {
 				b.Ref().Release()
 			}
 			b.Release()
 		})
 	}
+
 	b.Release()
 	wg.Wait()
 	if len(freed) != 1 {

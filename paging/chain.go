@@ -16,34 +16,40 @@ const (
 	HashSGLang     = "sglang/sha256"
 )
 
-// VLLMDefaultSeed is the seed of vLLM when PYTHONHASHSEED is not set; else the
-// seed is its value.
+// VLLMDefaultSeed is the seed that vLLM uses when PYTHONHASHSEED is not set.
 const VLLMDefaultSeed = "vllm-none-hash"
 
 // VLLMChain reproduces vLLM's chain of block hashes: the hash of the canonical
 // CBOR of [parent, tokens, extra keys].
 type VLLMChain struct {
-	short  bool     // XXH3-128 and not SHA-256
-	parent [32]byte // digest of the last block
-	cbor   []byte   // scratch
+	useXXH3 bool     // use XXH3-128 instead of SHA-256
+	parent  [32]byte // digest of the last block
+	cbor    []byte   // scratch
 }
 
-// NewVLLMChain returns a chain without blocks. algorithm is HashVLLMSHA256 or
-// HashVLLMXXHash, else ErrInvalid.
+// NewVLLMChain returns an empty chain. It returns ErrInvalid unless algorithm is HashVLLMSHA256 or
+// HashVLLMXXHash.
 func NewVLLMChain(algorithm, seed string) (*VLLMChain, error) {
 	if algorithm != HashVLLMSHA256 && algorithm != HashVLLMXXHash {
-		return nil, fmt.Errorf("%w: hash algorithm %q, want %s or %s", ErrInvalid, algorithm, HashVLLMSHA256, HashVLLMXXHash)
+		return nil, fmt.Errorf(
+			"%w: hash algorithm %q, want %s or %s",
+			ErrInvalid,
+			algorithm,
+			HashVLLMSHA256,
+			HashVLLMXXHash,
+		)
 	}
-	c := &VLLMChain{short: algorithm == HashVLLMXXHash}
+
+	c := &VLLMChain{useXXH3: algorithm == HashVLLMXXHash}
 	c.cbor = appendCBORText(c.cbor, seed)
 	c.hash()
 	return c, nil
 }
 
-// Digest is the hash of the last block, at first the one that stands for no
-// block: 32 bytes, or 16 for HashVLLMXXHash. Valid until the next call of Next.
+// Digest returns the hash of the last block, or vLLM's NONE_HASH for an empty chain. It has 32
+// bytes (16 for HashVLLMXXHash) and is valid until the next call to Next.
 func (c *VLLMChain) Digest() []byte {
-	if c.short {
+	if c.useXXH3 {
 		return c.parent[:16]
 	}
 	return c.parent[:]
@@ -60,6 +66,7 @@ func (c *VLLMChain) Next(tokens []uint32, extra ...ExtraKey) []byte {
 	for _, t := range tokens {
 		b = appendCBORHead(b, cborUint, uint64(t))
 	}
+
 	if len(extra) == 0 {
 		b = append(b, null)
 	} else {
@@ -68,13 +75,14 @@ func (c *VLLMChain) Next(tokens []uint32, extra ...ExtraKey) []byte {
 			b = append(b, x.cbor...)
 		}
 	}
+
 	c.cbor = b
 	c.hash()
 	return c.Digest()
 }
 
 func (c *VLLMChain) hash() {
-	if c.short {
+	if c.useXXH3 {
 		sum := xxh3.Hash128(c.cbor).Bytes()
 		copy(c.parent[:], sum[:])
 		return
@@ -85,38 +93,36 @@ func (c *VLLMChain) hash() {
 // ExtraKey is one of the extra keys of a vLLM block.
 type ExtraKey struct{ cbor []byte }
 
-// ExtraText is a LoRA name or a cache salt.
+// ExtraText returns the key for a LoRA name or a cache salt.
 func ExtraText(s string) ExtraKey { return ExtraKey{appendCBORText(nil, s)} }
 
-// ExtraTagged is a text with its kind before it, as vLLM writes a cache salt since 0.31
-// ("cache_salt").
+// ExtraTagged returns a (kind, text) key. Since 0.31, vLLM encodes a cache salt this way, with kind
+// "cache_salt".
 func ExtraTagged(kind, s string) ExtraKey {
 	return ExtraKey{appendCBORText(appendCBORText([]byte{cborArray<<5 | 2}, kind), s)}
 }
 
-// ExtraItem is a multimodal item and where it begins, relative to the block.
+// ExtraItem returns the key for a multimodal item that starts offset tokens into the block.
 func ExtraItem(identifier string, offset int64) ExtraKey {
 	return ExtraKey{appendCBORInt(appendCBORText([]byte{cborArray<<5 | 2}, identifier), offset)}
 }
 
-// ExtraDigest is the digest of prompt embeddings.
+// ExtraDigest returns the key for a digest of prompt embeddings.
 func ExtraDigest(digest []byte) ExtraKey { return ExtraKey{appendCBORBytes(nil, digest)} }
 
-// VLLMGroupKey is the key of a block in one KV cache group: the digest and the
-// group number as 32 bits big-endian.
+// VLLMGroupKey returns a block's key within a KV cache group: the digest followed by the big-endian
+// 32-bit group number.
 func VLLMGroupKey(digest []byte, group uint32) []byte {
 	return binary.BigEndian.AppendUint32(append(make([]byte, 0, len(digest)+4), digest...), group)
 }
 
-// VLLMEventHash is the hash of a block in vLLM's KV events: the last eight bytes
-// of the digest, which has at least as many.
+// VLLMEventHash returns the block hash used in vLLM's KV events: the last eight bytes of digest.
 func VLLMEventHash(digest []byte) uint64 {
 	return binary.BigEndian.Uint64(digest[len(digest)-8:])
 }
 
-// SGLangChain reproduces SGLang's chain of page hashes: SHA-256 of the hash
-// before, nothing for the first page, and the tokens. The zero value is a chain
-// without pages.
+// SGLangChain reproduces SGLang's page hashes: SHA-256 of the parent hash (omitted for the first
+// page) followed by the tokens. The zero value is an empty chain.
 type SGLangChain struct {
 	parent  [sha256.Size]byte
 	started bool
@@ -132,19 +138,19 @@ func (c *SGLangChain) Next(tokens []uint32) [sha256.Size]byte {
 	for _, t := range tokens {
 		b = binary.LittleEndian.AppendUint32(b, t)
 	}
-	c.scratch, c.started = b, true
+	c.scratch = b
+	c.started = true
 	c.parent = sha256.Sum256(b)
 	return c.parent
 }
 
-// SGLangEventHash is the hash of a page in SGLang's KV events: its first eight
-// bytes.
+// SGLangEventHash returns the page hash used in SGLang's KV events: the first eight bytes of hash.
 func SGLangEventHash(hash [sha256.Size]byte) int64 {
 	return int64(binary.BigEndian.Uint64(hash[:]))
 }
 
-// RFC1403Chain is the rolling hash that KV routers index by: XXH3-64 with a seed,
-// first of the tokens of a block, then of the hash before and that.
+// RFC1403Chain computes the rolling hash that KV routers index by. The local hash is a seeded
+// XXH3-64 of a block's tokens. The sequence hash combines it with the previous sequence hash.
 type RFC1403Chain struct {
 	seed     uint64
 	sequence uint64
@@ -152,16 +158,16 @@ type RFC1403Chain struct {
 	scratch  []byte
 }
 
-// NewRFC1403Chain returns a chain without blocks.
+// NewRFC1403Chain returns an empty chain.
 func NewRFC1403Chain(seed uint64) *RFC1403Chain { return &RFC1403Chain{seed: seed} }
 
-// Next adds a full block of tokens and returns the hash of the block alone, and
-// of the sequence up to it.
+// Next adds a full block of tokens and returns its local hash and sequence hash.
 func (c *RFC1403Chain) Next(tokens []uint32) (local, sequence uint64) {
 	b := c.scratch[:0]
 	for _, t := range tokens {
 		b = binary.LittleEndian.AppendUint32(b, t)
 	}
+
 	local = xxh3.HashSeed(b, c.seed)
 	sequence = local
 	if c.started {
@@ -169,7 +175,10 @@ func (c *RFC1403Chain) Next(tokens []uint32) (local, sequence uint64) {
 		b = binary.LittleEndian.AppendUint64(b, local)
 		sequence = xxh3.HashSeed(b, c.seed)
 	}
-	c.scratch, c.started, c.sequence = b, true, sequence
+
+	c.scratch = b
+	c.started = true
+	c.sequence = sequence
 	return local, sequence
 }
 
@@ -182,8 +191,7 @@ const (
 	cborArray    = 4
 )
 
-// appendCBORHead appends a major type and its number in the shortest form, which
-// is the canonical one.
+// appendCBORHead appends a major type and its argument in canonical (shortest) form.
 func appendCBORHead(b []byte, major byte, n uint64) []byte {
 	major <<= 5
 	switch {
@@ -214,11 +222,10 @@ func appendCBORBytes(b, s []byte) []byte {
 	return append(appendCBORHead(b, cborBytes, uint64(len(s))), s...)
 }
 
-// HashTokens makes the names of the whole blocks of a sequence of tokens, as an
-// engine with this layout makes them, with extra keys of the first block, as a salt is.
-// ErrInvalid for a hash algorithm that this package cannot reproduce, or with extra keys
-// that it does not have.
-func HashTokens(l *Layout, tokens []uint32, first ...ExtraKey) (names []BlockHash, err error) {
+// HashTokens returns the hashes of the full blocks in tokens, as an engine with layout l computes
+// them. first holds extra keys for the first block, such as a cache salt. It returns ErrInvalid if
+// the layout's hash algorithm is unsupported or does not take extra keys.
+func HashTokens(l *Layout, tokens []uint32, first ...ExtraKey) (hashes []BlockHash, err error) {
 	step := int(l.BlockTokens)
 	var next func([]uint32) []byte
 	switch {
@@ -227,10 +234,12 @@ func HashTokens(l *Layout, tokens []uint32, first ...ExtraKey) (names []BlockHas
 		if seed == "" {
 			seed = VLLMDefaultSeed
 		}
+
 		c, err := NewVLLMChain(l.HashAlgorithm, seed)
 		if err != nil {
 			return nil, err
 		}
+
 		next = func(t []uint32) []byte {
 			extra := first
 			first = nil
@@ -240,15 +249,22 @@ func HashTokens(l *Layout, tokens []uint32, first ...ExtraKey) (names []BlockHas
 		var c SGLangChain
 		next = func(t []uint32) []byte { h := c.Next(t); return h[:] }
 	default:
-		return nil, fmt.Errorf("hash algorithm %q: only %s, %s and %s can be made of tokens here: name the blocks: %w",
-			l.HashAlgorithm, HashVLLMSHA256, HashVLLMXXHash, HashSGLang, ErrInvalid)
+		return nil, fmt.Errorf(
+			"cannot hash tokens with algorithm %q (supported: %s, %s, %s); pass block hashes instead: %w",
+			l.HashAlgorithm,
+			HashVLLMSHA256,
+			HashVLLMXXHash,
+			HashSGLang,
+			ErrInvalid,
+		)
 	}
+
 	for ; step > 0 && len(tokens) >= step; tokens = tokens[step:] {
-		name, err := FromEngineHash(next(tokens[:step]))
+		hash, err := FromEngineHash(next(tokens[:step]))
 		if err != nil {
 			return nil, err
 		}
-		names = append(names, name)
+		hashes = append(hashes, hash)
 	}
-	return names, nil
+	return hashes, nil
 }

@@ -41,7 +41,7 @@ func (v *hashVector) text(t *testing.T) string {
 	return s
 }
 
-// blocks are the tokens in runs of n; with partial also the last, shorter one.
+// blocks splits the tokens into blocks of n, including a short last one if partial is set.
 func (v *hashVector) blocks(n int, partial bool) [][]uint32 {
 	var all [][]uint32
 	for rest := v.Tokens; len(rest) > 0; {
@@ -58,6 +58,7 @@ func (v *hashVector) extra(t *testing.T, block int) []ExtraKey {
 	if block >= len(v.ExtraKeys) {
 		return nil
 	}
+
 	var keys []ExtraKey
 	for _, k := range v.ExtraKeys[block] {
 		switch k := k.(type) {
@@ -85,8 +86,9 @@ func TestHashVectors(t *testing.T) {
 	functions := map[string]func(*testing.T, *hashVector){
 		"vllm_none_hash": testVLLMNone, "vllm_block_chain": testVLLMChain, "vllm_group_key": testVLLMGroup,
 		"sglang_page_chain": testSGLang, "rfc1403_rolling_hash": testRFC1403, "xxh3_128": testXXH3,
-		"sglang_file_backend_suffix": nil, // a file name, no hash
+		"sglang_file_backend_suffix": nil, // a file name rather than a hash
 	}
+
 	seen := map[string]int{}
 	for i := range file.Vectors {
 		v := &file.Vectors[i]
@@ -94,10 +96,12 @@ func TestHashVectors(t *testing.T) {
 		if !known {
 			t.Errorf("%s: function %s is not tested", v.Name, v.Function)
 		}
-		if seen[v.Function]++; f != nil {
+		seen[v.Function]++
+		if f != nil {
 			f(t, v)
 		}
 	}
+
 	for name := range functions {
 		if seen[name] == 0 {
 			t.Errorf("no vector of %s", name)
@@ -118,6 +122,7 @@ func testVLLMChain(t *testing.T, v *hashVector) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	var hashes, events []string
 	for i, tokens := range v.blocks(v.BlockSize, false) {
 		digest := c.Next(tokens, v.extra(t, i)...)
@@ -161,6 +166,7 @@ func testRFC1403(t *testing.T, v *hashVector) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	c := NewRFC1403Chain(seed)
 	var locals, sequences []string
 	for _, tokens := range v.blocks(v.BlockSize, false) {
@@ -181,8 +187,8 @@ func testXXH3(t *testing.T, v *hashVector) {
 	v.check(t, "hash", v.Expected, []string{hex.EncodeToString(sum[:])})
 }
 
-// Extra keys that no vector has: integers at the borders of their CBOR lengths,
-// and the digest of prompt embeddings.
+// Covers extra keys that the vectors lack: integers at CBOR length boundaries, and embedding
+// digests.
 func TestExtraKeys(t *testing.T) {
 	for _, c := range []struct {
 		key  ExtraKey
@@ -204,8 +210,9 @@ func TestExtraKeys(t *testing.T) {
 			t.Errorf("got %s, want %s", got, c.want)
 		}
 	}
+
 	if _, err := NewVLLMChain("vllm/sha256", ""); err == nil {
-		t.Error("the pickle-based hash of vLLM is taken")
+		t.Error("vLLM's pickle-based hash was accepted")
 	}
 }
 
@@ -221,13 +228,14 @@ func TestChainsAllocateNothing(t *testing.T) {
 	}
 }
 
-// Recorded from vLLM 0.32 (a salt with its kind) and of the form before it.
-func TestSaltedNames(t *testing.T) {
+// The expected values were recorded from vLLM 0.32 (tagged salt) and from the earlier encoding.
+func TestSaltedHashes(t *testing.T) {
 	l := Layout{HashAlgorithm: HashVLLMSHA256, BlockTokens: 16}
 	tokens := make([]uint32, 40)
 	for i := range tokens {
 		tokens[i] = uint32(i + 1)
 	}
+
 	for _, x := range []struct {
 		salt ExtraKey
 		want []string
@@ -245,8 +253,9 @@ func TestSaltedNames(t *testing.T) {
 			}
 		}
 	}
+
 	l.HashAlgorithm = HashSGLang
 	if _, err := HashTokens(&l, tokens, ExtraText("salt")); !errors.Is(err, ErrInvalid) {
-		t.Errorf("a salt in names that know none: %v", err)
+		t.Errorf("salt with an algorithm that has no extra keys: %v", err)
 	}
 }

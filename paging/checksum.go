@@ -6,18 +6,16 @@ import (
 	"github.com/zeebo/xxh3"
 )
 
-// ChunkBytes is the length of the chunks that a page checksum is made of, so
-// that a page can be summed while it arrives in frames and on a device that
-// sums chunks side by side.
+// ChunkBytes is the chunk size of the page checksum. Chunking lets a receiver hash a page as it
+// arrives and lets a GPU hash the chunks in parallel.
 const ChunkBytes = 64 << 10
 
-// smallChunks is the number of chunk sums that fit on the stack cheaply.
+// smallChunks is the number of chunk hashes that fit in a small stack buffer.
 const smallChunks = 64
 
-// Checksum is the checksum of a page: XXH3-64 over the little-endian XXH3-64
-// values of its chunks of ChunkBytes (the last may be shorter), all unseeded, the
-// outer sum seeded with the length of the page. It guards against accidents, not
-// against an attacker.
+// Checksum returns a page's checksum. Each chunk of ChunkBytes (the last may be shorter) is hashed
+// with unseeded XXH3-64. The little-endian chunk hashes are then hashed again, seeded with the page
+// length. The checksum detects accidental corruption; it is not cryptographic.
 func Checksum(page []byte) uint64 {
 	if len(page) <= smallChunks*ChunkBytes {
 		var sums [8 * smallChunks]byte
@@ -34,7 +32,7 @@ func sumLarge(page []byte) uint64 {
 	return sumInto(make([]byte, 8*((len(page)+ChunkBytes-1)/ChunkBytes)), page)
 }
 
-// sumInto sums page with sums as scratch, which must hold 8 bytes a chunk.
+// sumInto computes the checksum of page. sums is scratch space of at least 8 bytes per chunk.
 func sumInto(sums, page []byte) uint64 {
 	n := 0
 	for rest := page; len(rest) > 0; n += 8 {
@@ -45,10 +43,9 @@ func sumInto(sums, page []byte) uint64 {
 	return xxh3.HashSeed(sums[:n], uint64(len(page)))
 }
 
-// CopyChecksum copies src to the start of dst, which must be at least as long,
-// and returns the checksum of what dst then holds: the sum is taken over the
-// stored bytes, so that a writer that changes src meanwhile cannot make a page
-// whose checksum does not match. It is summed piece by piece as it is copied.
+// CopyChecksum copies src into dst, which must be at least as long, and returns the checksum. It
+// hashes dst rather than src, so the checksum matches the stored bytes even if another process
+// modifies src during the copy.
 func CopyChecksum(dst, src []byte) uint64 {
 	dst = dst[:len(src)]
 	if len(src) <= smallChunks*ChunkBytes {
@@ -66,32 +63,31 @@ func copyLarge(dst, src []byte) uint64 {
 	return copyInto(make([]byte, 8*((len(src)+ChunkBytes-1)/ChunkBytes)), dst, src)
 }
 
-// Steps of CopyChecksum. A step of 256 KiB is still in the cache when it is
-// summed. From 1 MiB on Go copies with stores that bypass the cache: where that
-// nearly doubles the speed of a copy (AMD Zen 4), shorter steps would be a quarter
-// slower than a copy of the whole page and a sum; where it gains nothing (Intel
-// Sapphire Rapids) they would be up to a sixth faster than these.
+// CopyChecksum alternates between copying and hashing. A 256 KiB step is still in the CPU cache
+// when it is hashed. For copies of 1 MiB or more, Go uses non-temporal stores. These nearly double
+// copy throughput on AMD Zen 4, where small steps would be 25% slower, so large pages use 1 MiB
+// steps. On Intel Sapphire Rapids that choice costs up to 17%.
 const (
 	copyStep      = 4 * ChunkBytes
 	copyLargeStep = 16 * ChunkBytes
 )
 
-// copyInto is sumInto of dst after each step was copied from src.
+// copyInto copies src to dst step by step and returns the checksum of dst.
 func copyInto(sums, dst, src []byte) uint64 {
 	step := copyStep
 	if len(src) >= copyLargeStep {
 		step = copyLargeStep
 	}
-	sum, _ := sumPieces(sums, dst, step, func(piece []byte, at int) error { // it never fails
+	sum, _ := sumPieces(sums, dst, step, func(piece []byte, at int) error { // the callback cannot fail
 		copy(piece, src[at:])
 		return nil
 	})
 	return sum
 }
 
-// ChecksumInSteps calls each for the pieces of page one after another, with the byte at which
-// a piece begins, and returns the Checksum of page. A piece is summed when each has
-// filled it, or has passed it on, and is still in the cache. The first error ends it.
+// ChecksumInSteps returns the Checksum of page while the caller fills or sends it. It calls each
+// with consecutive pieces and their offsets, and hashes every piece right afterwards, while it is
+// still in the CPU cache. It stops at the first error.
 func ChecksumInSteps(page []byte, each func(piece []byte, at int) error) (uint64, error) {
 	return sumPieces(make([]byte, 8*((len(page)+ChunkBytes-1)/ChunkBytes)), page, copyStep, each)
 }
@@ -100,12 +96,13 @@ func sumPieces(sums, page []byte, step int, each func(piece []byte, at int) erro
 	n := 0
 	for off := 0; off < len(page); {
 		end := off + step
-		if end+step > len(page) { // no short piece at the end
+		if end+step > len(page) { // merge a short tail into this step
 			end = len(page)
 		}
 		if err := each(page[off:end], off); err != nil {
 			return 0, err
 		}
+
 		for ; off < end; n += 8 {
 			chunk := page[off:min(off+ChunkBytes, end)]
 			binary.LittleEndian.PutUint64(sums[n:], xxh3.Hash(chunk))
@@ -115,18 +112,20 @@ func sumPieces(sums, page []byte, step int, each func(piece []byte, at int) erro
 	return xxh3.HashSeed(sums[:n], uint64(len(page))), nil
 }
 
-// Hasher is Checksum for bytes that arrive in pieces. The zero value is ready.
+// Hasher computes Checksum incrementally. The zero value is ready to use.
 type Hasher struct {
-	chunk xxh3.Hasher // of the chunk that is not full
-	fill  int         // bytes in it
-	sums  []byte      // of the full chunks
+	chunk xxh3.Hasher // state of the current, partial chunk
+	fill  int         // bytes in the current chunk
+	sums  []byte      // hashes of the completed chunks
 	bytes uint64      // written so far
 }
 
-// Reset makes h as new, and keeps its memory for the next page.
+// Reset prepares h for another page, keeping its buffers.
 func (h *Hasher) Reset() {
 	h.chunk.Reset()
-	h.fill, h.bytes, h.sums = 0, 0, h.sums[:0]
+	h.fill = 0
+	h.bytes = 0
+	h.sums = h.sums[:0]
 }
 
 // Write adds p to the page. It never fails. Pieces that begin and end at
@@ -141,8 +140,10 @@ func (h *Hasher) Write(p []byte) (int, error) {
 			h.sums = binary.LittleEndian.AppendUint64(h.sums, xxh3.Hash(piece))
 			continue
 		}
+
 		_, _ = h.chunk.Write(piece) // never fails
-		if h.fill += len(piece); h.fill == ChunkBytes {
+		h.fill += len(piece)
+		if h.fill == ChunkBytes {
 			h.sums = binary.LittleEndian.AppendUint64(h.sums, h.chunk.Sum64())
 			h.chunk.Reset()
 			h.fill = 0
@@ -151,7 +152,7 @@ func (h *Hasher) Write(p []byte) (int, error) {
 	return n, nil
 }
 
-// Sum64 is the Checksum of all bytes written so far; more may follow.
+// Sum64 returns the Checksum of the bytes written so far. It does not change the state.
 func (h *Hasher) Sum64() uint64 {
 	sums := h.sums
 	if h.fill > 0 {

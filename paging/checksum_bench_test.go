@@ -10,7 +10,7 @@ import (
 
 var benchSizes = []int{4 << 10, 64 << 10, 256 << 10, 1 << 20, 2 << 20, 16 << 20}
 
-// ring gives places in memory that is far larger than the caches.
+// ring cycles through a buffer that is much larger than the CPU caches.
 type ring struct {
 	b   []byte
 	off int
@@ -40,10 +40,10 @@ func BenchmarkChecksum(b *testing.B) {
 	}
 }
 
-// BenchmarkCopyChecksum alternates with copy and one XXH3 over the page, and
-// reports how many times as fast it is.
+// BenchmarkCopyChecksum reports the speedup over a plain copy followed by XXH3.
 func BenchmarkCopyChecksum(b *testing.B) {
-	memory, source := newRing(512<<20), newRing(256<<20)
+	memory := newRing(512 << 20)
+	source := newRing(256 << 20)
 	for _, size := range benchSizes {
 		b.Run(fmt.Sprintf("%dKiB", size>>10), func(b *testing.B) {
 			batch := max(1, (2<<20)/size)
@@ -58,6 +58,7 @@ func BenchmarkCopyChecksum(b *testing.B) {
 					copy(dst, source.next(size))
 					xxh3.Hash(dst)
 				}
+
 				bound += time.Since(start)
 				b.StartTimer()
 				start = time.Now()
@@ -93,7 +94,8 @@ func BenchmarkHasher(b *testing.B) {
 }
 
 func BenchmarkStorageKey(b *testing.B) {
-	ns, name := example().ID(), BlockHash{1}
+	ns := example().ID()
+	name := BlockHash{1}
 	b.ReportAllocs()
 	for b.Loop() {
 		StorageKey(ns, name, 3)
@@ -108,12 +110,13 @@ func BenchmarkNamespaceID(b *testing.B) {
 	}
 }
 
-// A block of 512 tokens, as public traces have.
+// Uses 512-token blocks, like the public traces.
 func BenchmarkChains(b *testing.B) {
 	tokens := make([]uint32, 512)
 	for i := range tokens {
 		tokens[i] = uint32(i * 7919 % 152064)
 	}
+
 	sha, _ := NewVLLMChain(HashVLLMSHA256, VLLMDefaultSeed)
 	xxh, _ := NewVLLMChain(HashVLLMXXHash, VLLMDefaultSeed)
 	var sglang SGLangChain

@@ -14,7 +14,7 @@ import (
 	"github.com/zeebo/xxh3"
 )
 
-var update = flag.Bool("update", false, "write the golden files of testdata again")
+var update = flag.Bool("update", false, "regenerate the golden files in testdata")
 
 // pattern is the input of the golden checksums: byte i is the low byte of
 // i × 2654435761 shifted right by 13.
@@ -38,13 +38,18 @@ type checksumVector struct {
 
 func TestChecksumGolden(t *testing.T) {
 	const path = "testdata/checksum_vectors.json"
-	got := checksumVectors{About: "Page checksums: XXH3-64 over the little-endian XXH3-64 values of the 65,536-byte chunks, the outer sum seeded with the length. Byte i of a page is the low byte of (i * 2654435761) >> 13. Sums are 64-bit numbers in hex."}
+	got := checksumVectors{
+		About: "Page checksums: XXH3-64 over the little-endian XXH3-64 values of the 65,536-byte chunks, the outer sum seeded with the length. Byte i of a page is the low byte of (i * 2654435761) >> 13. Sums are 64-bit numbers in hex.",
+	}
+
 	for _, n := range []int{0, 1, 4095, 4096, 4097, 65535, 65536, 65537, 131072, 262144, 1<<20 + 3, 2 << 20, 4<<20 + 1, 16 << 20} {
 		got.Vectors = append(got.Vectors, checksumVector{n, fmt.Sprintf("%016x", Checksum(pattern(n)))})
 	}
+
 	if *update {
 		writeGolden(t, path, got)
 	}
+
 	var want checksumVectors
 	readGolden(t, path, &want)
 	if diff := cmp.Diff(want, got); diff != "" {
@@ -52,7 +57,7 @@ func TestChecksumGolden(t *testing.T) {
 	}
 }
 
-// naiveChecksum is the definition, word for word.
+// naiveChecksum is the reference implementation.
 func naiveChecksum(page []byte) uint64 {
 	var sums []byte
 	for i := 0; i < len(page); i += 65536 {
@@ -65,10 +70,22 @@ func TestChecksumForms(t *testing.T) {
 	seed := rand.Uint64()
 	t.Logf("seed %d", seed)
 	r := rand.New(rand.NewPCG(seed, 1))
-	sizes := []int{0, 1, 65535, 65536, 65537, smallChunks*ChunkBytes - 1, smallChunks * ChunkBytes, smallChunks*ChunkBytes + 1, MaxPageBytes + 1}
+	sizes := []int{
+		0,
+		1,
+		65535,
+		65536,
+		65537,
+		smallChunks*ChunkBytes - 1,
+		smallChunks * ChunkBytes,
+		smallChunks*ChunkBytes + 1,
+		MaxPageBytes + 1,
+	}
+
 	for range 40 {
 		sizes = append(sizes, r.IntN(300_000))
 	}
+
 	var h Hasher
 	for _, n := range sizes {
 		page := pattern(n)
@@ -76,10 +93,12 @@ func TestChecksumForms(t *testing.T) {
 		if got := Checksum(page); got != want {
 			t.Fatalf("Checksum of %d bytes is %016x, want %016x", n, got, want)
 		}
+
 		dst := make([]byte, n+8)
 		if got := CopyChecksum(dst, page); got != want || !bytes.Equal(dst[:n], page) {
 			t.Fatalf("CopyChecksum of %d bytes is %016x, want %016x and the bytes copied", n, got, want)
 		}
+
 		h.Reset()
 		for rest := page; len(rest) > 0; {
 			m := min(len(rest), 1+r.IntN(200_000))
@@ -89,14 +108,14 @@ func TestChecksumForms(t *testing.T) {
 			h.Sum64() // must not disturb what follows
 			rest = rest[m:]
 		}
+
 		if got := h.Sum64(); got != want {
 			t.Fatalf("Hasher over %d bytes is %016x, want %016x", n, got, want)
 		}
 	}
 }
 
-// The sum is that of the stored bytes even if the source changes during the
-// copy, here because it lies partly under the destination.
+// The checksum must match dst even if src changes during the copy, here because the two overlap.
 func TestCopyChecksumSumsWhatIsStored(t *testing.T) {
 	const n = 2 * ChunkBytes
 	b := pattern(n + ChunkBytes)
@@ -112,15 +131,16 @@ func TestChecksumSeesEveryChange(t *testing.T) {
 	for _, i := range []int{0, ChunkBytes - 1, ChunkBytes, 2*ChunkBytes + 7, len(page) - 1} {
 		page[i] ^= 0x10
 		if Checksum(page) == want {
-			t.Errorf("a flipped bit at %d is not seen", i)
+			t.Errorf("bit flip at %d was not detected", i)
 		}
 		page[i] ^= 0x10
 	}
+
 	if Checksum(page[:len(page)-1]) == want || Checksum(append(page, 0)) == want {
-		t.Error("another length is not seen")
+		t.Error("length change was not detected")
 	}
 	if Checksum(make([]byte, ChunkBytes)) == Checksum(make([]byte, 2*ChunkBytes)) {
-		t.Error("zero pages of two lengths have one checksum")
+		t.Error("zero pages of different lengths have the same checksum")
 	}
 }
 

@@ -1,11 +1,7 @@
-// Package paging defines the nouns of kvtier: layouts and their parts,
-// namespaces, block hashes, storage keys, slots, page checksums, the slab
-// allocator and the hash chains of engines. It is pure: no goroutine, lock,
-// clock, randomness, I/O or map-order dependence.
+// Package paging defines kvtier's core types: layouts, namespaces, block hashes, storage keys,
+// slots and page checksums. It also provides the slab allocator and the engines' hash chains. The
+// package is deterministic: it uses no goroutines, clocks, randomness or I/O.
 //
-// Ownership of bytes: a []byte argument is borrowed until the call returns. It
-// is never retained and never modified unless the comment says so.
-//
-// Nothing here is safe for concurrent use unless its comment says so; values of
-// the identifier types are immutable and may be shared freely.
+// Unless documented otherwise, a []byte argument is neither modified nor retained, and types are
+// not safe for concurrent use. Identifier types are plain values and may be shared freely.
 package paging

@@ -2,45 +2,44 @@ package paging
 
 import "errors"
 
-// Sentinel errors. Callers branch on them with errors.Is; the text around them
-// says what happened to what, and what to do.
+// Sentinel errors. Callers test for them with errors.Is. The wrapping message gives the operation,
+// the cause and the fix.
 var (
-	// ErrNotFound: not stored, or not known.
+	// ErrNotFound means that the item is not stored or not known.
 	ErrNotFound = errors.New("not found")
-	// ErrNoSpace: no room, and none could be made in time.
+	// ErrNoSpace means that no space could be freed in time.
 	ErrNoSpace = errors.New("no space")
-	// ErrOverQuota: the tenant's quota is used up.
+	// ErrOverQuota means that the tenant's quota is exhausted.
 	ErrOverQuota = errors.New("over quota")
-	// ErrCorrupt: bytes failed their checksum; that copy is not used.
+	// ErrCorrupt means that data failed its checksum.
 	ErrCorrupt = errors.New("corrupt")
-	// ErrIdentity: the stored bytes belong to another page. Is also ErrCorrupt.
+	// ErrIdentity means that the stored bytes belong to another page. It also matches ErrCorrupt.
 	ErrIdentity = &identityError{}
-	// ErrClosed: the object was closed.
+	// ErrClosed means that the object was closed.
 	ErrClosed = errors.New("closed")
-	// ErrExpired: a deadline passed.
+	// ErrExpired means that a deadline passed.
 	ErrExpired = errors.New("expired")
-	// ErrUnknownNamespace: the namespace was not registered on this node.
+	// ErrUnknownNamespace means that the namespace is not registered on this node.
 	ErrUnknownNamespace = errors.New("unknown namespace")
-	// ErrBadLayout: the layout cannot be accepted.
+	// ErrBadLayout means that the layout is invalid or unsupported.
 	ErrBadLayout = errors.New("bad layout")
-	// ErrInvalid: an argument is wrong.
+	// ErrInvalid means that an argument is invalid.
 	ErrInvalid = errors.New("invalid argument")
-	// ErrUnknownAttachment: the attachment is not known or has ended.
+	// ErrUnknownAttachment means that the attachment does not exist or has ended.
 	ErrUnknownAttachment = errors.New("unknown attachment")
-	// ErrDenied: the caller may not do this.
+	// ErrDenied means that the caller lacks permission.
 	ErrDenied = errors.New("denied")
-	// ErrIncompatible: protocol or on-disk format versions do not meet.
+	// ErrIncompatible means a protocol or on-disk format version mismatch.
 	ErrIncompatible = errors.New("incompatible")
-	// ErrUnavailable: cannot be served now; trying later may help.
+	// ErrUnavailable means a temporary failure; a retry may succeed.
 	ErrUnavailable = errors.New("unavailable")
-	// ErrLost: a slot was reused while it was read; what was read is not to be used.
+	// ErrLost means that a slot was reused during a read. The caller must discard what it read.
 	ErrLost = errors.New("lost")
-	// ErrIO: the medium failed.
+	// ErrIO means that a disk or device failed.
 	ErrIO = errors.New("input/output error")
-	// ErrFrozen: the session is being handed over; keep what is to be appended, and try
-	// again.
+	// ErrFrozen means that the session is changing owner. The caller should retry the append.
 	ErrFrozen = errors.New("session frozen")
-	// ErrMoved: another node owns the session.
+	// ErrMoved means that another node owns the session.
 	ErrMoved = errors.New("session moved")
 )
 
@@ -48,7 +47,7 @@ type identityError struct{}
 
 func (*identityError) Error() string { return "identity mismatch" }
 
-// Is makes every identity mismatch a corruption too.
+// Is makes ErrIdentity match ErrCorrupt.
 func (*identityError) Is(target error) bool { return target == ErrCorrupt }
 
 // PendingIOError reports that a call returned while its disk or device I/O was still running. That

@@ -8,51 +8,51 @@ import (
 	"slices"
 )
 
-// NamespaceID names one layout + tenant + salt: the BLAKE3-256 of the canonical
-// encoding of a Namespace. Pages of different namespaces are never interchangeable.
+// NamespaceID identifies a combination of layout, tenant and salt. It is the BLAKE3-256 of the
+// Namespace's canonical encoding. Namespaces never share pages.
 type NamespaceID [32]byte
 
-// BlockHash names a block inside a namespace: the engine's chain hash, see
-// NameFromEngineHash.
+// BlockHash identifies a block within a namespace. It is the engine's prefix-chain hash; see
+// FromEngineHash.
 type BlockHash [32]byte
 
 // Key is the storage key of one page, see StorageKey.
 type Key [32]byte
 
-// String is lower-case hex.
+// String returns the id in lower-case hex.
 func (id NamespaceID) String() string { return hex.EncodeToString(id[:]) }
 
-// String is lower-case hex.
+// String returns the hash in lower-case hex.
 func (n BlockHash) String() string { return hex.EncodeToString(n[:]) }
 
-// String is lower-case hex.
+// String returns the key in lower-case hex.
 func (k Key) String() string { return hex.EncodeToString(k[:]) }
 
-// Short is the first 12 hex digits, for people.
+// Short returns the first 12 hex digits, for display.
 func (n BlockHash) Short() string { return hex.EncodeToString(n[:6]) }
 
-// Short is the first 12 hex digits, for people.
+// Short returns the first 12 hex digits, for display.
 func (id NamespaceID) Short() string { return hex.EncodeToString(id[:6]) }
 
-// BlockID names a block on a node.
+// BlockID identifies a block across namespaces.
 type BlockID struct {
 	Namespace NamespaceID
 	Hash      BlockHash
 }
 
-// PageID names a page on a node.
+// PageID identifies one page of a block.
 type PageID struct {
 	BlockID
-	Part int // number of the part in the layout
+	Part int // index into Layout.Parts
 }
 
 // PartSet is a set of part numbers of one layout: bit i stands for part i.
 type PartSet uint64
 
-// MaxParts is the most parts that a layout can have.
+// MaxParts is the maximum number of parts in a layout.
 const MaxParts = 64
 
-// AllParts is the set of the first n parts. n is 0 to MaxParts.
+// AllParts returns the set of parts 0 to n-1.
 func AllParts(n int) PartSet {
 	if n >= MaxParts {
 		return ^PartSet(0)
@@ -69,7 +69,7 @@ func (s PartSet) With(i int) PartSet { return s | 1<<uint(i) }
 // Without returns the set without part i.
 func (s PartSet) Without(i int) PartSet { return s &^ (1 << uint(i)) }
 
-// Len is the number of parts in the set.
+// Len returns the number of parts in the set.
 func (s PartSet) Len() int { return bits.OnesCount64(uint64(s)) }
 
 // Contains reports whether every part of t is in s.
@@ -108,7 +108,12 @@ func UnpackHashes(packed []byte) ([]BlockHash, error) {
 // AppendUnpackedHashes is like UnpackHashes, but appends to dst so that hot paths can reuse it.
 func AppendUnpackedHashes(dst []BlockHash, packed []byte) ([]BlockHash, error) {
 	if len(packed)%HashBytes != 0 {
-		return nil, fmt.Errorf("block_hashes has %d bytes, want a multiple of %d: %w", len(packed), HashBytes, ErrInvalid)
+		return nil, fmt.Errorf(
+			"block_hashes has %d bytes, want a multiple of %d: %w",
+			len(packed),
+			HashBytes,
+			ErrInvalid,
+		)
 	}
 
 	dst = slices.Grow(dst, len(packed)/HashBytes)

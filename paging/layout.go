@@ -1,8 +1,8 @@
 package paging
 
-// Layout is the complete description of what page bytes mean. Every field is
-// hashed into the namespace id; two layouts that differ in any field never
-// share a page. Field meanings and bounds: proto/kvtier/v1/types.proto.
+// Layout describes how to interpret page bytes. Every field is hashed into the namespace id, so
+// layouts that differ in any field never share pages. The fields and their limits are documented in
+// proto/kvtier/v1/types.proto.
 type Layout struct {
 	Model         string
 	Revision      string
@@ -22,13 +22,13 @@ type Layout struct {
 	Parts         []Part
 }
 
-// Part is one slice of a block that one reader needs.
+// Part is a slice of a block that is stored as its own page, such as one tensor-parallel shard.
 type Part struct {
 	Name          string
 	PageBytes     uint64
-	BlocksPerPage uint32   // blocks that one page covers; the page lies at the last of them
-	LastBlocks    uint32   // only the last n blocks before the point of reuse; 0: every block
-	Ranks         []uint32 // ranks that read it, rising; empty: all
+	BlocksPerPage uint32   // blocks covered by one page, which is stored with the last of them
+	LastBlocks    uint32   // sliding window: only this many trailing blocks are needed; 0 means all
+	Ranks         []uint32 // ranks that read the part, ascending; empty means all
 }
 
 // Namespace is a layout used by one tenant with one cache salt.

@@ -8,7 +8,7 @@ import (
 	"github.com/zeebo/blake3"
 )
 
-// Bounds of a layout and a namespace.
+// Limits on layouts and namespaces.
 const (
 	MaxNameBytes     = 1024  // each string of a layout
 	MaxTenantBytes   = 256   // tenant name
@@ -17,25 +17,26 @@ const (
 	MaxBlocksPerPage = 65536 // least common multiple over the parts of a layout
 )
 
-// namespaceVersion is the version of the canonical encoding. It is hashed: a
-// new version gives new ids.
+// namespaceVersion is the version of the canonical encoding. Changing it changes every namespace
+// id.
 const namespaceVersion = 1
 
-// Domains keep ids of different kinds apart: sixteen bytes before what is hashed.
+// Sixteen-byte prefixes for hash domain separation.
 const (
 	namespaceDomain = "kvtier namespace"
 	keyDomain       = "kvtier page key."
 )
 
-// attentions are the kinds of attention that a layout may name.
+// attentions lists the valid values of Layout.Attention.
 var attentions = [...]string{"mha", "gqa", "mqa", "mla", "window", "ssm", "hybrid"}
 
-// Validate checks the bounds given in proto/kvtier/v1/types.proto and in the
-// constants of this package. The error is ErrBadLayout and names the field.
+// Validate checks the limits documented in proto/kvtier/v1/types.proto. It returns an ErrBadLayout
+// that names the offending field.
 func (l *Layout) Validate() error {
 	if err := l.validateStrings(); err != nil {
 		return err
 	}
+
 	for _, f := range []struct {
 		name  string
 		value uint32
@@ -47,12 +48,14 @@ func (l *Layout) Validate() error {
 			return badLayout("%s is 0, want at least 1", f.name)
 		}
 	}
+
 	if ranks := l.ranks(); ranks > MaxRanks {
 		return badLayout("tensor_parallel × pipeline_parallel × context_parallel is more than %d", MaxRanks)
 	}
 	if len(l.Parts) == 0 || len(l.Parts) > MaxParts {
 		return badLayout("%d parts, want 1 to %d", len(l.Parts), MaxParts)
 	}
+
 	names := make(map[string]int, len(l.Parts))
 	for i := range l.Parts {
 		if err := l.validatePart(i); err != nil {
@@ -63,8 +66,13 @@ func (l *Layout) Validate() error {
 		}
 		names[l.Parts[i].Name] = i
 	}
+
 	if step := l.step(l.AllParts()); step > MaxBlocksPerPage {
-		return badLayout("blocks_per_page: the pages of all parts end together only every %d blocks or more, want at most %d", step, MaxBlocksPerPage)
+		return badLayout(
+			"blocks_per_page: least common multiple over all parts is at least %d, want at most %d",
+			step,
+			MaxBlocksPerPage,
+		)
 	}
 	return nil
 }
@@ -73,11 +81,12 @@ func badLayout(format string, args ...any) error {
 	return fmt.Errorf("%w: %s", ErrBadLayout, fmt.Sprintf(format, args...))
 }
 
-// ranks is the number of ranks, MaxRanks+1 if there are more than that.
+// ranks returns the number of ranks, saturating at MaxRanks+1.
 func (l *Layout) ranks() uint64 {
 	n := uint64(1)
 	for _, f := range [...]uint32{l.TP, l.PP, l.CP} {
-		if n *= uint64(f); n > MaxRanks {
+		n *= uint64(f)
+		if n > MaxRanks {
 			return MaxRanks + 1
 		}
 	}
@@ -103,6 +112,7 @@ func (l *Layout) validateStrings() error {
 			return err
 		}
 	}
+
 	for _, a := range attentions {
 		if l.Attention == a {
 			return nil
@@ -134,23 +144,24 @@ func (l *Layout) validatePart(i int) error {
 	if p.BlocksPerPage == 0 {
 		return badLayout("parts[%d].blocks_per_page is 0, want at least 1", i)
 	}
+
 	for j, r := range p.Ranks {
 		if uint64(r) >= l.ranks() {
-			return badLayout("parts[%d].ranks names rank %d of %d", i, r, l.ranks())
+			return badLayout("parts[%d].ranks contains rank %d, but there are only %d ranks", i, r, l.ranks())
 		}
 		if j > 0 && r <= p.Ranks[j-1] {
-			return badLayout("parts[%d].ranks is not rising at %d", i, r)
+			return badLayout("parts[%d].ranks is not ascending at %d", i, r)
 		}
 	}
 	return nil
 }
 
-// Validate checks the layout, and the bounds of tenant and salt. The error is
-// ErrBadLayout for the layout, else ErrInvalid.
+// Validate returns ErrBadLayout for an invalid layout and ErrInvalid for an invalid tenant or salt.
 func (n *Namespace) Validate() error {
 	if err := n.Layout.Validate(); err != nil {
 		return err
 	}
+
 	switch {
 	case n.Tenant == "":
 		return fmt.Errorf("%w: tenant is empty", ErrInvalid)
@@ -164,10 +175,10 @@ func (n *Namespace) Validate() error {
 	return nil
 }
 
-// EncodeNamespace returns the canonical encoding of n: version, then every
-// field in order, numbers little-endian, strings and lists after their 32-bit
-// length (docs/formats.md). Equal namespaces and only they have equal encodings;
-// nil and empty lists are equal.
+// EncodeNamespace returns the canonical encoding of n: the version, then every field in order.
+// Numbers are little-endian; strings and lists have a 32-bit length prefix
+// (docs/reference/formats.md). Two namespaces have the same encoding if and only if they are equal.
+// Nil and empty lists are equal.
 func EncodeNamespace(n *Namespace) []byte {
 	e := encoder{b: make([]byte, 0, 512)}
 	version := uint32(namespaceVersion)
@@ -176,15 +187,21 @@ func EncodeNamespace(n *Namespace) []byte {
 	return e.b
 }
 
-// DecodeNamespace is the inverse of EncodeNamespace. ErrIncompatible if b has
-// another version, ErrCorrupt if it is no canonical encoding. Bounds are not
-// checked: see Validate.
+// DecodeNamespace is the inverse of EncodeNamespace. It returns ErrIncompatible for an unknown
+// version and ErrCorrupt for malformed input. It does not check limits; see Validate.
 func DecodeNamespace(b []byte) (*Namespace, error) {
 	d := decoder{b: b}
 	var version uint32
-	if d.u32("version", &version); d.err == nil && version != namespaceVersion {
-		return nil, fmt.Errorf("%w: encoded namespace has version %d, want %d", ErrIncompatible, version, namespaceVersion)
+	d.u32("version", &version)
+	if d.err == nil && version != namespaceVersion {
+		return nil, fmt.Errorf(
+			"%w: encoded namespace has version %d, want %d",
+			ErrIncompatible,
+			version,
+			namespaceVersion,
+		)
 	}
+
 	n := new(Namespace)
 	n.walk(&d)
 	if d.err == nil && len(d.b) > 0 {
@@ -196,13 +213,12 @@ func DecodeNamespace(b []byte) (*Namespace, error) {
 	return n, nil
 }
 
-// ID is the BLAKE3-256 of a domain and the canonical encoding.
+// ID returns the domain-separated BLAKE3-256 of the canonical encoding.
 func (n *Namespace) ID() NamespaceID {
 	return blake3.Sum256(append([]byte(namespaceDomain), EncodeNamespace(n)...))
 }
 
-// DiffLayouts names the first field in which a and b differ, with both values,
-// for people. Empty if they are equal.
+// DiffLayouts describes the first field in which a and b differ, or returns "" if they are equal.
 func DiffLayouts(a, b *Layout) string {
 	var la, lb lister
 	a.walk(&la)
@@ -215,20 +231,20 @@ func DiffLayouts(a, b *Layout) string {
 	return ""
 }
 
-// StorageKey is the BLAKE3-256 of a domain, the namespace, the block name and
-// the part number (32 bits, little-endian).
-func StorageKey(ns NamespaceID, name BlockHash, part int) Key {
+// StorageKey returns the domain-separated BLAKE3-256 of the namespace id, the block hash and the
+// part number (32 bits, little-endian).
+func StorageKey(ns NamespaceID, hash BlockHash, part int) Key {
 	var b [len(keyDomain) + 32 + 32 + 4]byte
 	n := copy(b[:], keyDomain)
 	n += copy(b[n:], ns[:])
-	n += copy(b[n:], name[:])
+	n += copy(b[n:], hash[:])
 	binary.LittleEndian.PutUint32(b[n:], uint32(part))
 	return blake3.Sum256(b[:])
 }
 
-// FromEngineHash makes a block name of an engine's chain hash: 32 bytes are
-// taken as they are, other lengths from 16 to 64 are hashed as
-// BLAKE3(length as 32 bits little-endian ‖ hash). ErrInvalid otherwise.
+// FromEngineHash converts an engine's chain hash to a BlockHash. A 32-byte hash is used unchanged.
+// Other lengths from 16 to 64 become BLAKE3(little-endian 32-bit length ‖ hash). Any other length
+// returns ErrInvalid.
 func FromEngineHash(h []byte) (BlockHash, error) {
 	switch n := len(h); {
 	case n == 32:

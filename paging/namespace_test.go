@@ -42,8 +42,7 @@ func plain() *Namespace {
 	}
 }
 
-// TestEveryFieldIsHashed changes each field of a namespace in turn, found by
-// reflection: a field that is added and not walked fails here.
+// Changes each field by reflection, so that a new field that walk omits fails here.
 func TestEveryFieldIsHashed(t *testing.T) {
 	want := example().ID()
 	seen := map[NamespaceID]string{want: "nothing"}
@@ -54,8 +53,9 @@ func TestEveryFieldIsHashed(t *testing.T) {
 		change(t, follow(v, p), p)
 		id := n.ID()
 		if other, dup := seen[id]; dup {
-			t.Errorf("a change of %s gives the id of a change of %s", p, other)
+			t.Errorf("changing %s and changing %s give the same id", p, other)
 		}
+
 		seen[id] = p
 		back, err := DecodeNamespace(EncodeNamespace(n))
 		if err != nil {
@@ -64,11 +64,13 @@ func TestEveryFieldIsHashed(t *testing.T) {
 		if diff := cmp.Diff(n, back); diff != "" {
 			t.Errorf("a change of %s is not decoded (-want +got):\n%s", p, diff)
 		}
+
 		inLayout := strings.HasPrefix(p, "Layout.")
 		if diff := DiffLayouts(&example().Layout, &n.Layout); (diff != "") != inLayout {
-			t.Errorf("a change of %s is told as %q", p, diff)
+			t.Errorf("DiffLayouts reports a change of %s as %q", p, diff)
 		}
 	}
+
 	if len(paths) < 17+5+2 {
 		t.Errorf("only %d fields found: %q", len(paths), paths)
 	}
@@ -79,7 +81,8 @@ func TestEveryFieldIsHashed(t *testing.T) {
 func fieldPaths(v reflect.Value, prefix string) []string {
 	var paths []string
 	for i := range v.NumField() {
-		f, path := v.Field(i), prefix+v.Type().Field(i).Name
+		f := v.Field(i)
+		path := prefix + v.Type().Field(i).Name
 		switch {
 		case f.Kind() == reflect.Struct:
 			paths = append(paths, fieldPaths(f, path+".")...)
@@ -114,23 +117,27 @@ func change(t *testing.T, v reflect.Value, path string) {
 	case reflect.Slice:
 		v.Set(reflect.AppendSlice(v.Slice(0, v.Len()), v.Slice(0, 1)))
 	default:
-		t.Fatalf("%s is a %s: say here how it is changed", path, v.Kind())
+		t.Fatalf("%s has kind %s, which this test cannot change yet", path, v.Kind())
 	}
 }
 
-// Two namespaces whose concatenated fields are the same are still two.
-func TestFieldsDoNotRunIntoEachOther(t *testing.T) {
+// Namespaces whose fields concatenate to the same bytes must still differ.
+func TestFieldBoundariesAreHashed(t *testing.T) {
 	a, b := example(), example()
-	a.Layout.Model, a.Layout.Revision = "ab", "c"
-	b.Layout.Model, b.Layout.Revision = "a", "bc"
+	a.Layout.Model = "ab"
+	a.Layout.Revision = "c"
+	b.Layout.Model = "a"
+	b.Layout.Revision = "bc"
 	if a.ID() == b.ID() {
-		t.Error("model and revision run into each other")
+		t.Error("the boundary between model and revision is not hashed")
 	}
-	a, b = example(), example()
+
+	a = example()
+	b = example()
 	a.Layout.Parts[0].Ranks, a.Layout.Parts[1].Ranks = []uint32{0, 1}, nil
 	b.Layout.Parts[0].Ranks, b.Layout.Parts[1].Ranks = []uint32{0}, []uint32{1}
 	if a.ID() == b.ID() {
-		t.Error("ranks run into each other")
+		t.Error("the boundary between rank lists is not hashed")
 	}
 }
 
@@ -157,7 +164,10 @@ type namespaceVector struct {
 
 func TestNamespaceGolden(t *testing.T) {
 	const path = "testdata/namespace_vectors.json"
-	got := namespaceVectors{About: "Namespace ids and storage keys. encoded_hex is the canonical encoding; id is BLAKE3-256(\"kvtier namespace\" then encoding); storage_key is BLAKE3-256(\"kvtier page key.\" then id, block name, part as 32 bits little-endian). A block name is the engine's hash if that has 32 bytes, else BLAKE3-256(length as 32 bits little-endian, then hash)."}
+	got := namespaceVectors{
+		About: "Namespace ids and storage keys. encoded_hex is the canonical encoding; id is BLAKE3-256(\"kvtier namespace\" then encoding); storage_key is BLAKE3-256(\"kvtier page key.\" then id, block name, part as 32 bits little-endian). A block name is the engine's hash if that has 32 bytes, else BLAKE3-256(length as 32 bits little-endian, then hash).",
+	}
+
 	for _, n := range []int{16, 31, 32, 33, 64} {
 		name, err := FromEngineHash(pattern(n))
 		if err != nil {
@@ -165,8 +175,10 @@ func TestNamespaceGolden(t *testing.T) {
 		}
 		got.Names = append(got.Names, nameVector{hex.EncodeToString(pattern(n)), name.String()})
 	}
+
 	window := plain()
-	window.Layout.Attention, window.Layout.Parts[0].LastBlocks = "window", 128
+	window.Layout.Attention = "window"
+	window.Layout.Parts[0].LastBlocks = 128
 	for i, n := range []*Namespace{example(), plain(), window} {
 		name := BlockHash{0: byte(i), 31: 0xff}
 		id := n.ID()
@@ -176,9 +188,11 @@ func TestNamespaceGolden(t *testing.T) {
 			Block: name.String(), Part: i, Key: StorageKey(id, name, i).String(),
 		})
 	}
+
 	if *update {
 		writeGolden(t, path, got)
 	}
+
 	var want namespaceVectors
 	readGolden(t, path, &want)
 	if diff := cmp.Diff(want, got); diff != "" {
@@ -187,11 +201,13 @@ func TestNamespaceGolden(t *testing.T) {
 }
 
 func TestStorageKeysDiffer(t *testing.T) {
-	ns, name := example().ID(), BlockHash{1}
+	ns := example().ID()
+	name := BlockHash{1}
 	seen := map[Key]bool{}
 	for part := range MaxParts {
 		seen[StorageKey(ns, name, part)] = true
 	}
+
 	seen[StorageKey(plain().ID(), name, 0)] = true
 	seen[StorageKey(ns, BlockHash{2}, 0)] = true
 	if len(seen) != MaxParts+2 {
@@ -202,12 +218,12 @@ func TestStorageKeysDiffer(t *testing.T) {
 	}
 }
 
-func TestNameFromEngineHash(t *testing.T) {
+func TestFromEngineHash(t *testing.T) {
 	h := pattern(65)
 	seen := map[BlockHash]int{}
 	for n := range 66 {
 		name, err := FromEngineHash(h[:n])
-		if ok := n >= 16 && n <= 64; ok != (err == nil) || !ok && !errors.Is(err, ErrInvalid) {
+		if ok := n >= 16 && n <= 64; ok != (err == nil) || (!ok && !errors.Is(err, ErrInvalid)) {
 			t.Errorf("%d bytes: %v", n, err)
 		}
 		if n == 32 && name != BlockHash(h[:32]) {
@@ -217,10 +233,12 @@ func TestNameFromEngineHash(t *testing.T) {
 			seen[name]++
 		}
 	}
+
 	if len(seen) != 49 {
 		t.Errorf("%d names of 49 hashes", len(seen))
 	}
-	// A shorter hash is not the longer one with zeros behind.
+
+	// Zero padding must change the result.
 	a, _ := FromEngineHash(make([]byte, 16))
 	b, _ := FromEngineHash(make([]byte, 17))
 	if a == b {
@@ -232,10 +250,15 @@ func TestValidate(t *testing.T) {
 	long := strings.Repeat("x", MaxNameBytes+1)
 	for _, c := range []struct {
 		change func(*Layout)
-		field  string // in the error; empty: valid
+		field  string // expected in the error; empty if valid
 	}{
 		{func(*Layout) {}, ""},
-		{func(l *Layout) { l.Revision, l.DType, l.ISA, l.HashSeed = "", "", "", "" }, ""},
+		{func(l *Layout) {
+			l.Revision = ""
+			l.DType = ""
+			l.ISA = ""
+			l.HashSeed = ""
+		}, ""},
 		{func(l *Layout) { l.Model = "" }, "model"},
 		{func(l *Layout) { l.Model = long }, "model"},
 		{func(l *Layout) { l.Model = "\xff" }, "model"},
@@ -244,12 +267,19 @@ func TestValidate(t *testing.T) {
 		{func(l *Layout) { l.Attention = "" }, "attention"},
 		{func(l *Layout) { l.Attention = "GQA" }, "attention"},
 		{func(l *Layout) { l.Layers = 0 }, "layers"},
-		{func(l *Layout) { l.KVHeads, l.HeadDim = 0, 0 }, ""},
+		{func(l *Layout) {
+			l.KVHeads = 0
+			l.HeadDim = 0
+		}, ""},
 		{func(l *Layout) { l.EngineLayout = "" }, "engine_layout"},
 		{func(l *Layout) { l.TP = 0 }, "tensor_parallel"},
 		{func(l *Layout) { l.PP = 0 }, "pipeline_parallel"},
 		{func(l *Layout) { l.CP = 0 }, "context_parallel"},
-		{func(l *Layout) { l.TP, l.PP, l.CP = 1<<31, 1<<31, 1<<31 }, "tensor_parallel"},
+		{func(l *Layout) {
+			l.TP = 1 << 31
+			l.PP = 1 << 31
+			l.CP = 1 << 31
+		}, "tensor_parallel"},
 		{func(l *Layout) { l.HashAlgorithm = "" }, "hash_algorithm"},
 		{func(l *Layout) { l.BlockTokens = 0 }, "block_tokens"},
 		{func(l *Layout) { l.Parts = nil }, "parts"},
@@ -278,6 +308,7 @@ func TestValidate(t *testing.T) {
 			t.Errorf("error %v, want ErrBadLayout naming %s", err, c.field)
 		}
 	}
+
 	for _, change := range []func(*Namespace){
 		func(n *Namespace) { n.Tenant = "" },
 		func(n *Namespace) { n.Tenant = strings.Repeat("x", MaxTenantBytes+1) },
@@ -290,6 +321,7 @@ func TestValidate(t *testing.T) {
 			t.Errorf("error %v, want ErrInvalid", err)
 		}
 	}
+
 	n := plain()
 	n.Layout.Model = ""
 	if err := n.Validate(); !errors.Is(err, ErrBadLayout) {
@@ -306,16 +338,20 @@ func manyParts(n int) []Part {
 }
 
 func TestDiffLayouts(t *testing.T) {
-	a, b := &example().Layout, &example().Layout
-	b.HeadDim, b.BlockTokens = 64, 32
+	a := &example().Layout
+	b := &example().Layout
+	b.HeadDim = 64
+	b.BlockTokens = 32
 	if got, want := DiffLayouts(a, b), "head_dim: 128 and 64"; got != want {
 		t.Errorf("got %q, want %q", got, want)
 	}
+
 	b = &example().Layout
 	b.Parts = b.Parts[:2]
 	if got, want := DiffLayouts(a, b), "number of parts: 3 and 2"; got != want {
 		t.Errorf("got %q, want %q", got, want)
 	}
+
 	b = &example().Layout
 	b.Parts[0].Ranks = []uint32{0, 1}
 	if got, want := DiffLayouts(a, b), "number of parts[0].ranks: 1 and 2"; got != want {
@@ -323,22 +359,25 @@ func TestDiffLayouts(t *testing.T) {
 	}
 }
 
-func TestDecodeNamespaceRefuses(t *testing.T) {
+func TestDecodeNamespaceRejectsBadInput(t *testing.T) {
 	good := EncodeNamespace(example())
 	for n := range good {
 		if _, err := DecodeNamespace(good[:n]); !errors.Is(err, ErrCorrupt) {
 			t.Fatalf("cut to %d bytes: %v", n, err)
 		}
 	}
+
 	if _, err := DecodeNamespace(append(good[:len(good):len(good)], 0)); !errors.Is(err, ErrCorrupt) {
 		t.Errorf("a byte more: %v", err)
 	}
+
 	next := bytes.Clone(good)
 	next[0]++
 	if _, err := DecodeNamespace(next); !errors.Is(err, ErrIncompatible) {
 		t.Errorf("the next version: %v", err)
 	}
-	// A length that is not there must not be allocated.
+
+	// A bogus length must not cause a large allocation.
 	i := bytes.Index(good, []byte("kv.0")) - 8
 	huge := bytes.Clone(good)
 	copy(huge[i:], "\xff\xff\xff\xff")
@@ -376,6 +415,7 @@ func TestPartsOfRanks(t *testing.T) {
 			t.Errorf("parts of ranks %v: %b, want %b", c.ranks, got, c.want)
 		}
 	}
+
 	if bits.OnesCount64(uint64(AllParts(MaxParts))) != MaxParts || AllParts(0) != 0 {
 		t.Error("AllParts at its bounds")
 	}

@@ -5,10 +5,10 @@ import (
 	"slices"
 )
 
-// AllParts is the set of all parts of the layout.
+// AllParts returns the set of all parts of the layout.
 func (l *Layout) AllParts() PartSet { return AllParts(len(l.Parts)) }
 
-// BytesOf is the bytes of one page of each of these parts, which are in the layout.
+// BytesOf returns the total page size of the given parts, which must exist in the layout.
 func (l *Layout) BytesOf(parts PartSet) (bytes uint64) {
 	for ; parts != 0; parts &= parts - 1 {
 		bytes += l.Parts[bits.TrailingZeros64(uint64(parts))].PageBytes
@@ -16,23 +16,23 @@ func (l *Layout) BytesOf(parts PartSet) (bytes uint64) {
 	return bytes
 }
 
-// PartsOfRanks is the set of the parts that any of the ranks, which rise, reads. No
-// ranks: all parts.
+// PartsOfRanks returns the parts read by any of ranks, which must be ascending. An empty list
+// selects all parts.
 func (l *Layout) PartsOfRanks(ranks []uint32) PartSet {
 	if len(ranks) == 0 {
 		return l.AllParts()
 	}
 	var set PartSet
 	for i := range l.Parts {
-		if len(l.Parts[i].Ranks) == 0 || meet(l.Parts[i].Ranks, ranks) {
+		if len(l.Parts[i].Ranks) == 0 || intersects(l.Parts[i].Ranks, ranks) {
 			set = set.With(i)
 		}
 	}
 	return set
 }
 
-// meet reports whether two rising lists have a number in common.
-func meet(a, b []uint32) bool {
+// intersects reports whether two sorted lists share an element.
+func intersects(a, b []uint32) bool {
 	if len(a) > len(b) {
 		a, b = b, a
 	}
@@ -44,12 +44,11 @@ func meet(a, b []uint32) bool {
 	return false
 }
 
-// PagesAt is the subset of parts that have a page at position block of a chain
-// (0 is the first): a page that covers several blocks lies at the last of them.
+// PagesAt returns the subset of parts that have a page at the given zero-based chain position. A
+// page that covers several blocks is stored with the last of them.
 func (l *Layout) PagesAt(block int, parts PartSet) PartSet {
 	at := parts & l.AllParts()
-	for s := at; s != 0; s &= s - 1 {
-		i := bits.TrailingZeros64(uint64(s))
+	for _, i := range at.All() {
 		if b := l.Parts[i].BlocksPerPage; b > 1 && (uint64(block)+1)%uint64(b) != 0 {
 			at = at.Without(i)
 		}
@@ -57,15 +56,14 @@ func (l *Layout) PagesAt(block int, parts PartSet) PartSet {
 	return at
 }
 
-// Needed is the subset of parts whose page at position block is needed to reuse
-// a prefix of usable blocks.
+// Needed returns the subset of parts whose page at position block is required to reuse a prefix
+// that is usable blocks long.
 func (l *Layout) Needed(usable, block int, parts PartSet) PartSet {
 	if block < 0 || block >= usable {
 		return 0
 	}
 	at := l.PagesAt(block, parts)
-	for s := at; s != 0; s &= s - 1 {
-		i := bits.TrailingZeros64(uint64(s))
+	for _, i := range at.All() {
 		if last := l.Parts[i].LastBlocks; last > 0 && uint64(usable-block) > uint64(last) {
 			at = at.Without(i)
 		}
@@ -73,41 +71,44 @@ func (l *Layout) Needed(usable, block int, parts PartSet) PartSet {
 	return at
 }
 
-// UsablePrefix is how many of some blocks of a chain, which begin at position first, can
-// be reused with all before them, which count as present: the prefix that they end is a
-// multiple of BlocksPerPage of every part asked for, and each page of those parts that
-// Needed names is present in it. have tells the parts present of a block, counted from
-// first; it is called once for each block from 0 on, and not beyond the first page that
-// every longer prefix would need. No parts: 0.
+// UsablePrefix returns how many of the blocks starting at chain position first an engine can reuse.
+// Earlier blocks are assumed present. A prefix is usable if it ends on a page boundary of every
+// requested part and all its Needed pages are present.
+//
+// have returns the stored parts of a block, indexed from first. It is called in order, at most once
+// per block, and stops at the first gap that rules out every longer prefix.
 func (l *Layout) UsablePrefix(first, blocks int, parts PartSet, have func(block int) PartSet) int {
 	parts &= l.AllParts()
 	if parts == 0 {
 		return 0
 	}
+
 	step := l.step(parts)
-	every, sparse := l.split(parts)
+	unwindowed, sparse := l.split(parts)
 	usable := 0
-	// A missing page of a `last n` part at block b leaves out the prefixes that end
-	// after b+1 to b+n blocks, whatever comes later: least is the shortest one that
-	// is not left out by what was seen.
-	least := 0
-	due := parts
+
+	// A missing sliding-window page at block b only rules out prefixes of b+1 to b+window blocks.
+	// minLength is the shortest prefix that is clear of all gaps seen so far.
+	minLength := 0
+	expected := parts
 	for b, next := 0, step-first%step; b < blocks; b++ {
 		if sparse != 0 {
-			due = parts&^sparse | l.PagesAt(first+b, sparse)
+			expected = parts&^sparse | l.PagesAt(first+b, sparse)
 		}
-		if missing := due &^ have(b); missing != 0 {
-			if missing&every != 0 {
+		if missing := expected &^ have(b); missing != 0 {
+			if missing&unwindowed != 0 {
 				break
 			}
 			for ; missing != 0; missing &= missing - 1 {
 				last := int(l.Parts[bits.TrailingZeros64(uint64(missing))].LastBlocks)
-				least = max(least, b+last+1)
+				minLength = max(minLength, b+last+1)
 			}
 		}
+
+		// A prefix can only end where every part ends a page.
 		if b+1 == next {
 			next += step
-			if b+1 >= least {
+			if b+1 >= minLength {
 				usable = b + 1
 			}
 		}
@@ -115,28 +116,27 @@ func (l *Layout) UsablePrefix(first, blocks int, parts PartSet, have func(block 
 	return usable
 }
 
-// split returns the parts of which every page is needed, and those that have
-// fewer pages than blocks.
-func (l *Layout) split(parts PartSet) (every, sparse PartSet) {
-	for s := parts; s != 0; s &= s - 1 {
-		i := bits.TrailingZeros64(uint64(s))
+// split returns the parts without a sliding window, and the parts whose pages span several blocks.
+func (l *Layout) split(parts PartSet) (unwindowed, sparse PartSet) {
+	for _, i := range parts.All() {
 		if l.Parts[i].LastBlocks == 0 {
-			every = every.With(i)
+			unwindowed = unwindowed.With(i)
 		}
 		if l.Parts[i].BlocksPerPage > 1 {
 			sparse = sparse.With(i)
 		}
 	}
-	return every, sparse
+	return unwindowed, sparse
 }
 
-// step is the least number of blocks at which a page of each part ends; some
-// number above MaxBlocksPerPage if it is larger than that.
+// step returns the least common multiple of the parts' BlocksPerPage, saturating at
+// MaxBlocksPerPage+1.
 func (l *Layout) step(parts PartSet) int {
 	step := uint64(1)
-	for s := parts; s != 0; s &= s - 1 {
-		b := uint64(max(1, l.Parts[bits.TrailingZeros64(uint64(s))].BlocksPerPage))
-		if step = step / gcd(step, b) * b; step > MaxBlocksPerPage {
+	for _, part := range parts.All() {
+		b := uint64(max(1, l.Parts[part].BlocksPerPage))
+		step = step / gcd(step, b) * b
+		if step > MaxBlocksPerPage {
 			return MaxBlocksPerPage + 1
 		}
 	}

@@ -10,13 +10,12 @@ import (
 	"github.com/cockroachdb/datadriven"
 )
 
-// TestUsablePrefix replays the scripts of testdata/prefix:
+// TestUsablePrefix runs the scripts in testdata/prefix. Each command takes one part per line:
 //
-//	layout                   one part a line: name, then every | last=N, per-page=N, ranks=N+N
-//	usable [ranks=N+N]       one part a line: name, then a character for each block: x present, . missing
+//	layout              name, then every | last=N, per-page=N, ranks=N+N
+//	usable [ranks=N+N]  name, then one character per block: x present, . missing
 //
-// The answer shows for each part the pages that a reader of the usable prefix
-// needs (x), those it does not (.), and where it has no page (a space).
+// The output marks each page as needed (x), not needed (.) or nonexistent (space).
 func TestUsablePrefix(t *testing.T) {
 	datadriven.Walk(t, "testdata/prefix", func(t *testing.T, path string) {
 		var l *Layout
@@ -77,6 +76,7 @@ func usable(t *testing.T, d *datadriven.TestData, l *Layout) string {
 		d.ScanArgs(t, "ranks", &s)
 		parts = l.PartsOfRanks(numbers(s))
 	}
+
 	rows := map[string]string{}
 	n := 0
 	for _, line := range strings.Split(d.Input, "\n") {
@@ -86,6 +86,7 @@ func usable(t *testing.T, d *datadriven.TestData, l *Layout) string {
 			n = max(n, len(fields[1]))
 		}
 	}
+
 	looked := 0
 	got := l.UsablePrefix(0, n, parts, func(block int) PartSet {
 		looked = block + 1
@@ -97,12 +98,14 @@ func usable(t *testing.T, d *datadriven.TestData, l *Layout) string {
 		}
 		return set
 	})
+
 	var b strings.Builder
 	fmt.Fprintf(&b, "%d of %d blocks, looked at %d\n", got, n, looked)
 	for i := range l.Parts {
 		if !parts.Has(i) {
 			continue
 		}
+
 		var row strings.Builder
 		for block := range got {
 			switch {
@@ -119,8 +122,8 @@ func usable(t *testing.T, d *datadriven.TestData, l *Layout) string {
 	return b.String()
 }
 
-// naiveNeeded is the definition: the page of part p at block covers the blocks up
-// to it, and is needed if it covers one of the last n blocks of the prefix.
+// naiveNeeded is the reference implementation: a page is needed if it covers a block in the part's
+// window.
 func naiveNeeded(p *Part, usable, block int) bool {
 	per := int(p.BlocksPerPage)
 	if block >= usable || (block+1)%per != 0 {
@@ -148,6 +151,7 @@ func naiveUsable(l *Layout, n int, parts PartSet, have []PartSet) int {
 				ok = !naiveNeeded(&l.Parts[i], usable, b) || have[b].Has(i)
 			}
 		}
+
 		if ok {
 			return usable
 		}
@@ -165,6 +169,7 @@ func TestUsablePrefixAgainstDefinition(t *testing.T) {
 				LastBlocks:    []uint32{0, 0, 1, 2, 5, 100}[r.IntN(6)],
 			})
 		}
+
 		parts := PartSet(r.Uint64()) & l.AllParts()
 		n := r.IntN(40)
 		first := max(0, r.IntN(2*n+1)-n)
@@ -175,18 +180,38 @@ func TestUsablePrefixAgainstDefinition(t *testing.T) {
 				have[b] = l.AllParts()
 			}
 		}
+
 		got := first + l.UsablePrefix(first, n-first, parts, func(b int) PartSet { return have[first+b] })
 		if want := max(first, naiveUsable(l, n, parts, have)); got != want {
-			t.Fatalf("seed %d: %d usable, want %d: parts %b of %+v, first %d, have %b", seed, got, want, parts, l.Parts, first, have)
+			t.Fatalf(
+				"seed %d: %d usable, want %d: parts %b of %+v, first %d, have %b",
+				seed,
+				got,
+				want,
+				parts,
+				l.Parts,
+				first,
+				have,
+			)
 		}
+
 		for b := range n {
 			for i := range l.Parts {
 				want := parts.Has(i) && naiveNeeded(&l.Parts[i], got, b)
 				if l.Needed(got, b, parts).Has(i) != want {
-					t.Fatalf("seed %d: part %+v at block %d of %d: needed %v, want %v", seed, l.Parts[i], b, got, !want, want)
+					t.Fatalf(
+						"seed %d: part %+v at block %d of %d: needed %v, want %v",
+						seed,
+						l.Parts[i],
+						b,
+						got,
+						!want,
+						want,
+					)
 				}
 			}
 		}
+
 		if l.Needed(got, -1, parts) != 0 || l.Needed(got, got, parts) != 0 {
 			t.Fatalf("seed %d: pages outside of the prefix are needed", seed)
 		}
@@ -215,9 +240,11 @@ func prefixLayouts() map[string]*Layout {
 		shards[i] = Part{BlocksPerPage: 1, Ranks: []uint32{uint32(i)}}
 	}
 	return map[string]*Layout{
-		"full":   {Parts: []Part{{BlocksPerPage: 1}}},
-		"hybrid": {Parts: []Part{{BlocksPerPage: 1}, {BlocksPerPage: 1, LastBlocks: 128}, {BlocksPerPage: 4, LastBlocks: 1}}},
-		"tp8":    {Parts: shards},
+		"full": {Parts: []Part{{BlocksPerPage: 1}}},
+		"hybrid": {
+			Parts: []Part{{BlocksPerPage: 1}, {BlocksPerPage: 1, LastBlocks: 128}, {BlocksPerPage: 4, LastBlocks: 1}},
+		},
+		"tp8": {Parts: shards},
 	}
 }
 

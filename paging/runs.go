@@ -8,19 +8,19 @@ type run struct {
 	first      uint32 // grain
 	grains     uint32
 	units      uint32
-	next, prev int32 // in its bin
+	next, prev int32 // links in the bin's list
 }
 
-// runBins is the number of lists by length: one for each length below eight
-// units, then eight for each power of two.
+// runBins is the number of segregated free lists: one per length below eight units, then eight per
+// power of two.
 const runBins = 8 * 31
 
 // runIndex finds free runs by their length.
 type runIndex struct {
-	recs   []run
-	unused []int32
-	heads  [runBins]int32
-	some   [(runBins + 63) / 64]uint64 // bit i: bin i is not empty
+	records  []run
+	unused   []int32
+	heads    [runBins]int32
+	nonEmpty [(runBins + 63) / 64]uint64 // bitmap of non-empty bins
 }
 
 func (x *runIndex) init() {
@@ -29,7 +29,7 @@ func (x *runIndex) init() {
 	}
 }
 
-// bin is the list of runs of so many units; longer runs have no lower bin.
+// bin returns the free list for a run length. It is monotonic in units.
 func bin(units uint32) int {
 	if units < 8 {
 		return int(units)
@@ -41,66 +41,72 @@ func bin(units uint32) int {
 func (x *runIndex) add(r run) int32 {
 	var i int32
 	if n := len(x.unused); n > 0 {
-		i, x.unused = x.unused[n-1], x.unused[:n-1]
+		i = x.unused[n-1]
+		x.unused = x.unused[:n-1]
 	} else {
-		i = int32(len(x.recs))
-		x.recs = append(x.recs, run{})
+		i = int32(len(x.records))
+		x.records = append(x.records, run{})
 	}
+
 	b := bin(r.units)
-	r.next, r.prev = x.heads[b], -1
+	r.next = x.heads[b]
+	r.prev = -1
 	if r.next >= 0 {
-		x.recs[r.next].prev = i
+		x.records[r.next].prev = i
 	}
+
 	x.heads[b] = i
-	x.some[b/64] |= 1 << (b % 64)
-	x.recs[i] = r
+	x.nonEmpty[b/64] |= 1 << (b % 64)
+	x.records[i] = r
 	return i
 }
 
 func (x *runIndex) remove(i int32) {
-	r := &x.recs[i]
+	r := &x.records[i]
 	b := bin(r.units)
 	if r.prev >= 0 {
-		x.recs[r.prev].next = r.next
+		x.records[r.prev].next = r.next
 	} else {
 		x.heads[b] = r.next
 	}
 	if r.next >= 0 {
-		x.recs[r.next].prev = r.prev
+		x.records[r.next].prev = r.prev
 	}
+
 	if x.heads[b] < 0 {
-		x.some[b/64] &^= 1 << (b % 64)
+		x.nonEmpty[b/64] &^= 1 << (b % 64)
 	}
 	*r = run{extent: -1}
 	x.unused = append(x.unused, i)
 }
 
-// atLeast returns a run of so many units or more, -1 if there is none: one of
-// about that length if there is one, else of the next greater.
+// atLeast returns a near best-fit run of at least units, or -1.
 func (x *runIndex) atLeast(units uint32) int32 {
 	b := bin(units)
-	for i := x.heads[b]; i >= 0; i = x.recs[i].next {
-		if x.recs[i].units >= units {
+	for i := x.heads[b]; i >= 0; i = x.records[i].next {
+		if x.records[i].units >= units {
 			return i
 		}
 	}
+
+	// Any run in a higher bin is long enough.
 	for b++; b < runBins; b = (b/64 + 1) * 64 {
-		if word := x.some[b/64] >> (b % 64); word != 0 {
+		if word := x.nonEmpty[b/64] >> (b % 64); word != 0 {
 			return x.heads[b+bits.TrailingZeros64(word)]
 		}
 	}
 	return -1
 }
 
-// longest returns a run among the longest ones, if it has so many units, else -1.
+// longest returns a run of at least units from the highest non-empty bin, or -1.
 func (x *runIndex) longest(units uint32) int32 {
-	for w := len(x.some) - 1; w >= 0; w-- {
-		if x.some[w] == 0 {
+	for w := len(x.nonEmpty) - 1; w >= 0; w-- {
+		if x.nonEmpty[w] == 0 {
 			continue
 		}
-		b := w*64 + bits.Len64(x.some[w]) - 1
-		for i := x.heads[b]; i >= 0; i = x.recs[i].next {
-			if x.recs[i].units >= units {
+		b := w*64 + bits.Len64(x.nonEmpty[w]) - 1
+		for i := x.heads[b]; i >= 0; i = x.records[i].next {
+			if x.records[i].units >= units {
 				return i
 			}
 		}
@@ -109,30 +115,31 @@ func (x *runIndex) longest(units uint32) int32 {
 	return -1
 }
 
-// addRun makes grains of an extent free and joins them with free neighbours.
+// addRun frees a range of grains and coalesces it with adjacent free runs.
 func (a *Allocator) addRun(extent int32, first, grains uint32) {
 	e := &a.extents[extent]
 	if first > 0 {
-		if r, ok := e.at[first-1].run(); ok {
-			first -= a.runs.recs[r].grains
-			grains += a.runs.recs[r].grains
+		if r, ok := e.tags[first-1].run(); ok {
+			first -= a.runs.records[r].grains
+			grains += a.runs.records[r].grains
 			a.dropRun(r)
 		}
 	}
-	if end := first + grains; end < uint32(len(e.at)) {
-		if r, ok := e.at[end].run(); ok {
-			grains += a.runs.recs[r].grains
+
+	if end := first + grains; end < uint32(len(e.tags)) {
+		if r, ok := e.tags[end].run(); ok {
+			grains += a.runs.records[r].grains
 			a.dropRun(r)
 		}
 	}
 	r := a.runs.add(run{extent: extent, first: first, grains: grains, units: e.span(first, grains)})
-	e.at[first], e.at[first+grains-1] = runTag(r), runTag(r)
+	e.tags[first], e.tags[first+grains-1] = runTag(r), runTag(r)
 }
 
-// dropRun makes grains that are to be used no longer a run.
+// dropRun removes a free run from the index and clears its boundary tags.
 func (a *Allocator) dropRun(r int32) {
-	run := &a.runs.recs[r]
+	run := &a.runs.records[r]
 	e := &a.extents[run.extent]
-	e.at[run.first], e.at[run.first+run.grains-1] = noTag, noTag
+	e.tags[run.first], e.tags[run.first+run.grains-1] = noTag, noTag
 	a.runs.remove(r)
 }

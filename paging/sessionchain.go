@@ -6,42 +6,45 @@ import (
 	"github.com/zeebo/blake3"
 )
 
-// SegmentBlocks is how many block hashes a full segment of a session has.
+// SegmentBlocks is the number of block hashes in a full session segment.
 const SegmentBlocks = 1024
 
-// SessionEnd is where the chain of a session ends: what is kept of it where its
-// names are not. The zero value is the end of a chain without blocks.
+// SessionEnd is a fixed-size summary of a session's chain. The directory stores it in place of the
+// block hashes. The zero value describes an empty chain.
 type SessionEnd struct {
 	Blocks, Tokens uint64
-	Tip            BlockHash // of the last block
-	Hash           [32]byte  // running BLAKE3 of all names
-	SegmentHash    [32]byte  // the same at the end of the last full segment; zero: none is full
+	Tip            BlockHash // hash of the last block
+	Hash           [32]byte  // running BLAKE3 of all block hashes
+	SegmentHash    [32]byte  // Hash as of the last full segment; zero if there is none
 }
 
-// SessionChain is the names of a session's blocks in order, and their running hash.
-// Not safe for concurrent use; the zero value is not usable, see NewSessionChain.
+// SessionChain holds a session's block hashes in order, with their running hash. Create it with
+// NewSessionChain. It is not safe for concurrent use.
 type SessionChain struct {
-	names []BlockHash
-	hash  *blake3.Hasher
-	end   SessionEnd
+	hashes []BlockHash
+	hash   *blake3.Hasher
+	end    SessionEnd
 }
 
-// NewSessionChain returns a chain without blocks.
+// NewSessionChain returns an empty chain.
 func NewSessionChain() *SessionChain { return &SessionChain{hash: blake3.New()} }
 
-// Append adds blocks with so many tokens in all and returns the new end.
-func (c *SessionChain) Append(names []BlockHash, tokens uint64) SessionEnd {
-	for i := range names {
-		_, _ = c.hash.Write(names[i][:]) // never fails
-		c.names = append(c.names, names[i])
-		if len(c.names)%SegmentBlocks == 0 {
+// Append adds blocks that together hold the given number of tokens, and returns the new end.
+func (c *SessionChain) Append(hashes []BlockHash, tokens uint64) SessionEnd {
+	for i := range hashes {
+		_, _ = c.hash.Write(hashes[i][:]) // never fails
+		c.hashes = append(c.hashes, hashes[i])
+		if len(c.hashes)%SegmentBlocks == 0 {
 			c.end.SegmentHash = c.sum()
 		}
 	}
-	if len(names) > 0 {
-		c.end.Tip, c.end.Hash = names[len(names)-1], c.sum()
+
+	if len(hashes) > 0 {
+		c.end.Tip, c.end.Hash = hashes[len(hashes)-1], c.sum()
 	}
-	c.end.Blocks, c.end.Tokens = uint64(len(c.names)), c.end.Tokens+tokens
+
+	c.end.Blocks = uint64(len(c.hashes))
+	c.end.Tokens = c.end.Tokens + tokens
 	return c.end
 }
 
@@ -50,44 +53,54 @@ func (c *SessionChain) sum() (sum [32]byte) {
 	return sum
 }
 
-// End is where the chain ends.
+// End returns the chain's summary.
 func (c *SessionChain) End() SessionEnd { return c.end }
 
-// Hashes are the names of blocks from to to. They must not be changed. ErrInvalid for
-// a range that is not in the chain.
+// Hashes returns the hashes of blocks [from, to), which the caller must not modify. It returns
+// ErrInvalid if the range is out of bounds.
 func (c *SessionChain) Hashes(from, to uint64) ([]BlockHash, error) {
-	if from > to || to > uint64(len(c.names)) {
-		return nil, fmt.Errorf("blocks %d to %d of a session of %d: %w", from, to, len(c.names), ErrInvalid)
+	if from > to || to > uint64(len(c.hashes)) {
+		return nil, fmt.Errorf(
+			"block range %d to %d is outside the session's %d blocks: %w",
+			from,
+			to,
+			len(c.hashes),
+			ErrInvalid,
+		)
 	}
-	return c.names[from:to:to], nil
+	return c.hashes[from:to:to], nil
 }
 
-// Fork is a chain that begins with the first blocks of c, of so many tokens.
+// Fork returns a new chain with the first blocks of c, which hold the given number of tokens.
 func (c *SessionChain) Fork(blocks, tokens uint64) (*SessionChain, error) {
-	names, err := c.Hashes(0, blocks)
+	hashes, err := c.Hashes(0, blocks)
 	if err != nil {
 		return nil, err
 	}
 	fork := NewSessionChain()
-	fork.Append(names, tokens)
+	fork.Append(hashes, tokens)
 	return fork, nil
 }
 
-// VerifiedPrefix tells how many of these names are those of a session that ends so: all
-// of them up to its end, else up to its last full segment, else none. Names beyond the
-// end are not looked at. What it proves may be taken over; the rest is lost.
-func VerifiedPrefix(names []BlockHash, end SessionEnd) (blocks uint64) {
+// VerifiedPrefix returns how many leading hashes provably belong to the session summarized by end:
+// the whole session, its full segments, or 0. A new owner keeps that prefix and discards the rest.
+func VerifiedPrefix(hashes []BlockHash, end SessionEnd) (blocks uint64) {
+	// Verify the full segments first, then the partial segment after them.
 	full := end.Blocks / SegmentBlocks * SegmentBlocks
 	c := NewSessionChain()
-	if n := uint64(len(names)); full > 0 && n >= full {
-		if c.Append(names[:full], 0).Hash != end.SegmentHash {
+	if n := uint64(len(hashes)); full > 0 && n >= full {
+		if c.Append(hashes[:full], 0).Hash != end.SegmentHash {
 			return 0
 		}
 		blocks = full
 	} else if full > 0 {
 		return 0
 	}
-	if n := uint64(len(names)); end.Blocks > full && n >= end.Blocks && c.Append(names[full:end.Blocks], 0).Hash == end.Hash {
+
+	if n := uint64(
+		len(hashes),
+	); end.Blocks > full && n >= end.Blocks &&
+		c.Append(hashes[full:end.Blocks], 0).Hash == end.Hash {
 		blocks = end.Blocks
 	}
 	return blocks

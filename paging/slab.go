@@ -10,24 +10,25 @@ type slab struct {
 	grains     uint32
 	slots      uint32
 	used       uint32
-	next, prev int32 // in the list of its class
-	// words is one piece of memory: a bit for each slot, set if it is free; a bit
-	// for each of those words, set if it has one; then for each slot its owner
-	// and, from bit 32 on, how many bytes its page is shorter than the slot.
+	next, prev int32 // links in the class's partial list
+	// words packs three arrays into one allocation: a bitmap of free slots, a summary bitmap of its
+	// non-zero words, and one word per slot with the owner (low 32 bits) and the unused bytes at
+	// the end of the slot (high 32 bits).
 	words []uint64
 }
 
 func bitWords(n uint32) uint32 { return (n + 63) / 64 }
 
-// divide makes all slots free.
-func (s *slab) divide(slots uint32) {
+// reset divides the slab into free slots.
+func (s *slab) reset(slots uint32) {
 	free := bitWords(slots)
 	n := int(free + bitWords(free) + slots)
 	if cap(s.words) < n {
 		s.words = make([]uint64, n)
 	}
 	s.words = s.words[:n]
-	s.slots, s.used = slots, 0
+	s.slots = slots
+	s.used = 0
 	setBits(s.words[:free], slots)
 	setBits(s.words[free:], free)
 }
@@ -42,8 +43,8 @@ func setBits(b []uint64, n uint32) {
 	}
 }
 
-// take claims the first free slot. There must be one.
-func (s *slab) take() uint32 {
+// claimFirst claims the first free slot, which must exist.
+func (s *slab) claimFirst() uint32 {
 	free := bitWords(s.slots)
 	top := s.words[free : free+bitWords(free)]
 	for t, word := range top {
@@ -55,41 +56,45 @@ func (s *slab) take() uint32 {
 		s.claim(i)
 		return i
 	}
-	panic("slab without a free slot in the list of those with one")
+	panic("paging: full slab on the partial list")
 }
 
-// claim takes slot i, which is free.
+// claim marks the free slot i as allocated.
 func (s *slab) claim(i uint32) {
 	w := i / 64
-	if s.words[w] &^= 1 << (i % 64); s.words[w] == 0 {
+	s.words[w] &^= 1 << (i % 64)
+	if s.words[w] == 0 {
 		s.words[bitWords(s.slots)+w/64] &^= 1 << (w % 64)
 	}
 }
 
-// give makes slot i free.
-func (s *slab) give(i uint32) {
+// markFree marks slot i as free.
+func (s *slab) markFree(i uint32) {
 	w := i / 64
 	s.words[w] |= 1 << (i % 64)
 	s.words[bitWords(s.slots)+w/64] |= 1 << (w % 64)
 }
 
-func (s *slab) free(i uint32) bool { return s.words[i/64]>>(i%64)&1 == 1 }
+func (s *slab) isFree(i uint32) bool { return s.words[i/64]>>(i%64)&1 == 1 }
 
-// about is the word of slot i.
-func (s *slab) about(i uint32) *uint64 {
+// metadata returns the owner and slack word of slot i.
+func (s *slab) metadata(i uint32) *uint64 {
 	return &s.words[uint32(len(s.words))-s.slots+i]
 }
 
-func (s *slab) note(i, owner, slack uint32) { *s.about(i) = uint64(owner) | uint64(slack)<<32 }
-func (s *slab) owner(i uint32) uint32       { return uint32(*s.about(i)) }
-func (s *slab) slack(i uint32) uint32       { return uint32(*s.about(i) >> 32) }
+func (s *slab) setMetadata(i, owner, slack uint32) {
+	*s.metadata(i) = uint64(owner) | uint64(slack)<<32
+}
+func (s *slab) owner(i uint32) uint32 { return uint32(*s.metadata(i)) }
+func (s *slab) slack(i uint32) uint32 { return uint32(*s.metadata(i) >> 32) }
 
-// pushPartial puts a slab at the head of the list of its class: one that was
-// full until now is filled first, so that emptier ones can run empty.
+// pushPartial puts a slab at the head of its class's partial list. Recently full slabs are thus
+// refilled first, which lets emptier ones drain.
 func (a *Allocator) pushPartial(s int32) {
 	sl := &a.slabs[s]
 	head := &a.classes[sl.class].partial
-	sl.next, sl.prev = *head, -1
+	sl.next = *head
+	sl.prev = -1
 	if *head >= 0 {
 		a.slabs[*head].prev = s
 	}
@@ -108,10 +113,9 @@ func (a *Allocator) dropPartial(s int32) {
 	}
 }
 
-// slabSlots is how many slots a slab of the class should have: as many as make
-// it about a megabyte (less in small extents, which more classes share), and
-// then more until at most 1/32 of its grains is left over. Sixteen slots always
-// fill whole grains.
+// slabSlots returns the preferred number of slots per slab. It aims for about 1 MiB (less in small
+// extents, so that more classes fit) and adds slots until at most 1/32 is wasted. The loop ends
+// because 16 slots always fill whole grains.
 func slabSlots(units, extentUnits uint32) uint32 {
 	n := max(1, min(max(extentUnits/64, grainUnits), 256)/units)
 	for {
@@ -123,52 +127,62 @@ func slabSlots(units, extentUnits uint32) uint32 {
 	}
 }
 
-// carve makes a slab of a class from a free run and returns it, -1 if no run can
-// hold a slot. If no run is long enough for a good slab the longest one must do.
+// carve creates a slab for class c from a free run. It returns -1 if no run can hold a slot.
 func (a *Allocator) carve(c int32) int32 {
 	units := a.classes[c].units
 	if units > a.largest {
 		return -1
 	}
-	if a.whole {
+	if a.wholeExtents {
 		if r := a.runs.atLeast(units); r >= 0 {
-			return a.bind(c, r, a.runs.recs[r].units/units)
+			return a.bind(c, r, a.runs.records[r].units/units)
 		}
 		return -1
 	}
-	good := min(slabSlots(units, a.largest), a.largest/units)
-	r := a.runs.atLeast(good * units)
+
+	// Settle for a smaller slab if no run fits the preferred size.
+	preferred := min(slabSlots(units, a.largest), a.largest/units)
+	r := a.runs.atLeast(preferred * units)
 	if r < 0 {
 		r = a.runs.longest(units)
 	}
 	if r < 0 {
 		return -1
 	}
-	return a.bind(c, r, min(good, a.runs.recs[r].units/units))
+	return a.bind(c, r, min(preferred, a.runs.records[r].units/units))
 }
 
-// bind makes a slab of so many slots at the start of a run, which is long enough.
+// bind creates a slab at the start of free run r, which must be long enough.
 func (a *Allocator) bind(c, r int32, slots uint32) int32 {
-	run := a.runs.recs[r]
+	run := a.runs.records[r]
 	e := &a.extents[run.extent]
 	grains := uint32((uint64(slots)*uint64(a.classes[c].units) + uint64(e.grain) - 1) / uint64(e.grain))
+
+	// Split the run and return its tail to the free lists.
 	a.dropRun(r)
 	if run.grains > grains {
 		a.addRun(run.extent, run.first+grains, run.grains-grains)
 	}
+
 	var s int32
 	if n := len(a.unusedSlabs); n > 0 {
-		s, a.unusedSlabs = a.unusedSlabs[n-1], a.unusedSlabs[:n-1]
+		s = a.unusedSlabs[n-1]
+		a.unusedSlabs = a.unusedSlabs[:n-1]
 	} else {
 		s = int32(len(a.slabs))
 		a.slabs = append(a.slabs, slab{})
 	}
+
 	sl := &a.slabs[s]
-	sl.extent, sl.class, sl.first, sl.grains = run.extent, c, run.first, grains
-	sl.divide(slots)
+	sl.extent = run.extent
+	sl.class = c
+	sl.first = run.first
+	sl.grains = grains
+	sl.reset(slots)
 	for g := range grains {
-		e.at[run.first+g] = slabTag(s)
+		e.tags[run.first+g] = slabTag(s)
 	}
+
 	bytes := uint64(e.span(sl.first, grains)) * UnitBytes
 	a.usage.SlabBytes += bytes
 	a.classes[c].usage.SlabBytes += bytes
@@ -176,13 +190,14 @@ func (a *Allocator) bind(c, r int32, slots uint32) int32 {
 	return s
 }
 
-// release gives the grains of a slab without pages back.
+// release frees the grains of an empty slab.
 func (a *Allocator) release(s int32) {
 	sl := &a.slabs[s]
 	e := &a.extents[sl.extent]
 	for g := range sl.grains {
-		e.at[sl.first+g] = noTag
+		e.tags[sl.first+g] = noTag
 	}
+
 	bytes := uint64(e.span(sl.first, sl.grains)) * UnitBytes
 	a.usage.SlabBytes -= bytes
 	cl := &a.classes[sl.class]
@@ -199,7 +214,7 @@ func (a *Allocator) releaseSpare(c int32) {
 	a.release(s)
 }
 
-// releaseSpares gives the spare slabs of all classes back; false if there was none.
+// releaseSpares frees every cached empty slab and reports whether there was one.
 func (a *Allocator) releaseSpares() bool {
 	found := false
 	for c := range a.classes {

@@ -5,32 +5,31 @@ import (
 	"fmt"
 )
 
-// UnitBytes is the alignment of slots: it suits O_DIRECT and the page size of
-// the machine.
+// UnitBytes is the slot alignment. It satisfies O_DIRECT and matches the OS page size.
 const UnitBytes = 4096
 
-// Bounds of one page.
+// Page size limits.
 const (
 	MinPageBytes = 1
 	MaxPageBytes = 128 << 20
 )
 
-// Bounds of one call.
+// Per-request limits.
 const (
 	MaxCallBlocks = 65536
 	MaxCallPages  = 65536
 )
 
-// ExtentID numbers an extent of a node; unique for one run of the node. 0 is none.
+// ExtentID identifies an extent for the lifetime of the daemon process. 0 is invalid.
 type ExtentID uint32
 
-// Generation counts the uses of a slot. It is raised before the slot is reused.
+// Generation is a slot's reuse counter. It is incremented before each reuse.
 type Generation uint64
 
-// Slot is a place in an extent that holds one page, as handed to an engine.
+// Slot describes to an engine where a page is in shared memory.
 type Slot struct {
 	Extent     ExtentID
-	Bytes      uint32 // length of the page; 0: there is no page here
+	Bytes      uint32 // page length; 0 means no page
 	Offset     uint64 // byte offset in the extent's descriptor, a multiple of UnitBytes
 	Generation Generation
 	Sum        uint64 // checksum of the page, 0 for staging
@@ -39,7 +38,7 @@ type Slot struct {
 // SlotBytes is the length of an encoded Slot.
 const SlotBytes = 32
 
-// AppendSlot appends the 32-byte little-endian encoding of s (docs/formats.md).
+// AppendSlot appends the 32-byte little-endian encoding of s (docs/reference/formats.md).
 func AppendSlot(b []byte, s Slot) []byte {
 	b = binary.LittleEndian.AppendUint32(b, uint32(s.Extent))
 	b = binary.LittleEndian.AppendUint32(b, s.Bytes)
@@ -48,7 +47,7 @@ func AppendSlot(b []byte, s Slot) []byte {
 	return binary.LittleEndian.AppendUint64(b, s.Sum)
 }
 
-// DecodeSlot decodes the first SlotBytes of b. ErrInvalid if b is shorter.
+// DecodeSlot decodes the first SlotBytes of b. It returns ErrInvalid if b is too short.
 func DecodeSlot(b []byte) (Slot, error) {
 	if len(b) < SlotBytes {
 		return Slot{}, fmt.Errorf("slot reference of %d bytes, want %d: %w", len(b), SlotBytes, ErrInvalid)

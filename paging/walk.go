@@ -6,17 +6,17 @@ import (
 	"strconv"
 )
 
-// A walker visits the fields of a layout or a namespace in their canonical
-// order. Only a decoder changes what it visits. Encoding, decoding, comparing and printing are walkers, so a field that
-// is added to a walk is added to all of them.
+// A walker visits the fields of a layout or namespace in canonical order. Encoding, decoding and
+// comparing are all walkers, so a new field only needs to be added to walk. Only the decoder
+// modifies fields.
 type walker interface {
 	u32(name string, p *uint32)
 	u64(name string, p *uint64)
 	str(name string, p *string)
 	bin(name string, p *[]byte)
-	// list visits the length of a list whose elements are encoded in least bytes
-	// or more, and returns the length to go on with.
-	list(name string, n, least int) int
+	// list visits a list's length n and returns the length to use. minBytes is the smallest encoded
+	// size of an element.
+	list(name string, n, minBytes int) int
 }
 
 func (l *Layout) walk(w walker) {
@@ -38,8 +38,9 @@ func (l *Layout) walk(w walker) {
 	w.str("hash_seed", &l.HashSeed)
 	w.u32("block_tokens", &l.BlockTokens)
 	if n := w.list("parts", len(l.Parts), 24); n != len(l.Parts) {
-		l.Parts = make([]Part, n) // only a decoder comes here
+		l.Parts = make([]Part, n) // decoding only
 	}
+
 	for i := range l.Parts {
 		l.Parts[i].walk(w, "parts["+strconv.Itoa(i)+"].")
 	}
@@ -85,14 +86,13 @@ func (e *encoder) list(_ string, n, _ int) int {
 	return n
 }
 
-// decoder is the inverse of encoder. After the first fault it reads zeros and
-// empty lists.
+// decoder is the inverse of encoder. After the first error it yields zero values.
 type decoder struct {
 	b   []byte
 	err error
 }
 
-func (d *decoder) take(name string, n uint64) []byte {
+func (d *decoder) consume(name string, n uint64) []byte {
 	if d.err == nil && n > uint64(len(d.b)) {
 		d.err = fmt.Errorf("%w: encoded namespace ends inside %s", ErrCorrupt, name)
 	}
@@ -106,14 +106,14 @@ func (d *decoder) take(name string, n uint64) []byte {
 
 func (d *decoder) u32(name string, p *uint32) {
 	*p = 0
-	if b := d.take(name, 4); b != nil {
+	if b := d.consume(name, 4); b != nil {
 		*p = binary.LittleEndian.Uint32(b)
 	}
 }
 
 func (d *decoder) u64(name string, p *uint64) {
 	*p = 0
-	if b := d.take(name, 8); b != nil {
+	if b := d.consume(name, 8); b != nil {
 		*p = binary.LittleEndian.Uint64(b)
 	}
 }
@@ -121,21 +121,21 @@ func (d *decoder) u64(name string, p *uint64) {
 func (d *decoder) str(name string, p *string) {
 	var n uint32
 	d.u32(name, &n)
-	*p = string(d.take(name, uint64(n)))
+	*p = string(d.consume(name, uint64(n)))
 }
 
 func (d *decoder) bin(name string, p *[]byte) {
 	var n uint32
 	d.u32(name, &n)
-	*p = append([]byte(nil), d.take(name, uint64(n))...)
+	*p = append([]byte(nil), d.consume(name, uint64(n))...)
 }
 
-// list refuses a length that the bytes left cannot hold.
-func (d *decoder) list(name string, _, least int) int {
+// list rejects a length that cannot fit in the remaining input, which bounds allocation.
+func (d *decoder) list(name string, _, minBytes int) int {
 	var n uint32
 	d.u32(name, &n)
-	if d.err == nil && uint64(n)*uint64(least) > uint64(len(d.b)) {
-		d.err = fmt.Errorf("%w: encoded namespace says %d %s", ErrCorrupt, n, name)
+	if d.err == nil && uint64(n)*uint64(minBytes) > uint64(len(d.b)) {
+		d.err = fmt.Errorf("%w: encoded namespace is too short for %d %s", ErrCorrupt, n, name)
 	}
 	if d.err != nil {
 		return 0
@@ -143,7 +143,7 @@ func (d *decoder) list(name string, _, least int) int {
 	return int(n)
 }
 
-// lister collects the fields as text, for people.
+// lister collects field names and values as text.
 type lister struct {
 	names  []string
 	values []string

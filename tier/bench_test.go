@@ -16,7 +16,7 @@ import (
 	"github.com/kvtier/kvtier/tier/tiertest"
 )
 
-// resident opens a Hierarchy with so many resident blocks in chains of 64.
+// resident opens a Hierarchy filled with 64-block chains.
 func resident(tb testing.TB, blocks int) *kit {
 	k := open(tb, plain(4096), int64(blocks)*4096*9/8+1<<20, tier.Config{})
 	for c := range blocks / 64 {
@@ -36,22 +36,22 @@ func BenchmarkFetch64(b *testing.B) {
 			for c := range reqs {
 				reqs[c] = tier.FetchRequest{Namespace: k.id, Hashes: chain(c, 0, 64)}
 			}
+
 			i := 0
 			b.ReportAllocs()
 			for b.Loop() {
-				hold, err := k.Fetch(b.Context(), reqs[i*7919%chains])
-				if err != nil || hold.Usable != 64 {
+				pinned, err := k.Fetch(b.Context(), reqs[i*7919%chains])
+				if err != nil || pinned.Usable != 64 {
 					b.Fatal(err)
 				}
-				hold.Release()
+				pinned.Release()
 				i++
 			}
 		})
 	}
 }
 
-// BenchmarkDeviceFetch64 is BenchmarkFetch64 for pages that lie on the device, with their
-// lower copies in RAM.
+// BenchmarkDeviceFetch64 is BenchmarkFetch64 for pages in HBM.
 func BenchmarkDeviceFetch64(b *testing.B) {
 	const blocks = 1 << 14
 	k := open(b, plain(4096), blocks*4096*9/8+1<<20, tier.Config{Device: openDevice(b, 2*blocks*4096+4<<20)})
@@ -59,59 +59,62 @@ func BenchmarkDeviceFetch64(b *testing.B) {
 	for c := range reqs {
 		reqs[c] = tier.FetchRequest{Namespace: k.id, Hashes: chain(c, 0, 64), Target: paging.TierHBM}
 		k.put(reqs[c].Hashes, 0, 0, tier.CommitOptions{})
-		k.up(reqs[c].Hashes).Release()
+		k.fetchToHBM(reqs[c].Hashes).Release()
 	}
+
 	i := 0
 	b.ReportAllocs()
 	for b.Loop() {
-		hold, err := k.Fetch(b.Context(), reqs[i*7919%len(reqs)])
-		if err != nil || hold.Usable != 64 || hold.Tiers[0] != paging.TierHBM {
+		pinned, err := k.Fetch(b.Context(), reqs[i*7919%len(reqs)])
+		if err != nil || pinned.Usable != 64 || pinned.Tiers[0] != paging.TierHBM {
 			b.Fatal(err)
 		}
-		hold.Release()
+		pinned.Release()
 		i++
 	}
 }
 
 func BenchmarkLookup64(b *testing.B) {
 	k := resident(b, 1<<14)
-	names := chain(3, 0, 64)
+	hashes := chain(3, 0, 64)
 	b.ReportAllocs()
 	for b.Loop() {
-		if p, err := k.Lookup(k.id, names, 0); err != nil || p.Usable != 64 {
+		if p, err := k.Lookup(k.id, hashes, 0); err != nil || p.Usable != 64 {
 			b.Fatal(p, err)
 		}
 	}
 }
 
-// A resident prefix is granted with a fixed number of allocations, however long
-// it is, and without reading or copying a byte of it.
+// A RAM hit makes a constant number of allocations and copies no page data.
 func TestHitPathAllocations(t *testing.T) {
 	if check.Enabled {
-		t.Skip("counts only without the race detector")
+		t.Skip("the race detector changes allocation counts")
 	}
+
 	k := resident(t, 1024)
 	before := k.Metrics()
 	allocs := func(n int) float64 {
 		req := tier.FetchRequest{Namespace: k.id, Hashes: chain(1, 0, n)}
 		return testing.AllocsPerRun(200, func() {
-			hold, err := k.Fetch(t.Context(), req)
-			if err != nil || hold.Usable != n {
+			pinned, err := k.Fetch(t.Context(), req)
+			if err != nil || pinned.Usable != n {
 				t.Fatal(err)
 			}
-			hold.Release()
+			pinned.Release()
 		})
 	}
+
 	if one, many := allocs(1), allocs(64); many > one || many > 8 {
 		t.Errorf("%v allocations for 64 blocks, %v for one", many, one)
 	}
+
 	after := k.Metrics()
 	if after.LoadedBytes != before.LoadedBytes || after.CommittedBytes != before.CommittedBytes {
 		t.Errorf("a hit moved bytes: %+v", after)
 	}
 }
 
-// emptyDisk enumerates records of pages that are nowhere, for the cost of an index.
+// emptyDisk recovers records that have no data, to measure the index alone.
 type emptyDisk struct {
 	tiertest.Faulty
 	ns    *paging.Namespace
@@ -120,7 +123,11 @@ type emptyDisk struct {
 
 func (d *emptyDisk) Namespaces() []*paging.Namespace { return []*paging.Namespace{d.ns} }
 
-func (d *emptyDisk) Recover(ctx context.Context, keep func(tier.Record) (uint32, bool), _ func(done, about int64)) error {
+func (d *emptyDisk) Recover(
+	ctx context.Context,
+	keep func(tier.Record) (uint32, bool),
+	_ func(done, about int64),
+) error {
 	id := d.ns.ID()
 	rng := rand.New(rand.NewPCG(1, 1))
 	for i := range d.pages {
@@ -138,8 +145,7 @@ func (d *emptyDisk) Recover(ctx context.Context, keep func(tier.Record) (uint32,
 	return nil
 }
 
-// BenchmarkIndex measures what a page on disk costs in memory, policies
-// included, and how long it takes to load.
+// BenchmarkIndex measures the memory and recovery time per page on disk.
 func BenchmarkIndex(b *testing.B) {
 	const pages = 1 << 20
 	for b.Loop() {
@@ -165,6 +171,7 @@ func BenchmarkDisk(b *testing.B) {
 	if err != nil {
 		b.Fatal(err)
 	}
+
 	b.Cleanup(func() { d.Close() })
 	k := open(b, plain(bytes), 128<<20, tier.Config{Durable: d})
 	page := make([]byte, bytes)
@@ -173,16 +180,31 @@ func BenchmarkDisk(b *testing.B) {
 		b.SetBytes(bytes * blocks)
 		for b.Loop() {
 			for i := 0; i < blocks; i += 64 {
-				names := chain(c, i, 64)
-				a, _, _, err := k.Reserve(b.Context(), tier.ReserveRequest{Namespace: k.id, Hashes: names, First: i, Deadline: time.Now().Add(time.Minute)})
+				hashes := chain(c, i, 64)
+				a, _, _, err := k.Reserve(
+					b.Context(),
+					tier.ReserveRequest{
+						Namespace: k.id,
+						Hashes:    hashes,
+						First:     i,
+						Deadline:  time.Now().Add(time.Minute),
+					},
+				)
 				if err != nil || a == nil {
 					b.Fatal(err)
 				}
+
 				rows := make([]tier.CommitRow, 64)
 				for j := range rows {
 					rows[j] = tier.CommitRow{Row: j, Src: [][]byte{page}}
 				}
-				if out, err := a.Commit(b.Context(), rows, tier.CommitOptions{}); err != nil || !all(out, paging.OutcomeCommitted) {
+
+				if out, err := a.Commit(
+					b.Context(),
+					rows,
+					tier.CommitOptions{},
+				); err != nil ||
+					!all(out, paging.OutcomeCommitted) {
 					b.Fatal(out, err)
 				}
 				a.Abort()
@@ -190,15 +212,19 @@ func BenchmarkDisk(b *testing.B) {
 			c++
 		}
 	})
+
 	b.Run("read", func(b *testing.B) {
 		b.SetBytes(bytes * 64)
 		i := 0
 		for b.Loop() {
-			hold, err := k.Fetch(b.Context(), tier.FetchRequest{Namespace: k.id, Hashes: chain(c-1, i*64%blocks, 64), First: i * 64 % blocks})
-			if err != nil || hold.Usable != 64 {
-				b.Fatal(err, hold.Usable)
+			pinned, err := k.Fetch(
+				b.Context(),
+				tier.FetchRequest{Namespace: k.id, Hashes: chain(c-1, i*64%blocks, 64), First: i * 64 % blocks},
+			)
+			if err != nil || pinned.Usable != 64 {
+				b.Fatal(err, pinned.Usable)
 			}
-			hold.Release()
+			pinned.Release()
 			i++
 		}
 	})

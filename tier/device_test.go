@@ -23,11 +23,22 @@ func openDevice(t testing.TB, budget int64) *hbm.Arena {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	budget = max(budget, 1<<20)
-	a, err := hbm.Open(t.Context(), hbm.Config{Device: d, BudgetBytes: budget, StagingBytes: budget/2 - budget/2%4096, MaxPageBytes: 4096, ExtentBytes: budget / 2})
+	a, err := hbm.Open(
+		t.Context(),
+		hbm.Config{
+			Device:       d,
+			BudgetBytes:  budget,
+			StagingBytes: budget/2 - budget/2%4096,
+			MaxPageBytes: 4096,
+			ExtentBytes:  budget / 2,
+		},
+	)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	t.Cleanup(func() {
 		if err := a.Close(); err != nil {
 			t.Error(err)
@@ -41,8 +52,7 @@ func openDevice(t testing.TB, budget int64) *hbm.Arena {
 
 const devicePage = 16384
 
-// withDevice runs f on a Hierarchy with a device that holds 32 pages, and RAM for
-// 64, in a bubble.
+// withDevice runs f in fake time with 32 pages of HBM and 64 of RAM.
 func withDevice(t *testing.T, cfg tier.Config, f func(t *testing.T, k *kit, device *hbm.Arena)) {
 	synctest.Test(t, func(t *testing.T) {
 		device := openDevice(t, 2*32*devicePage)
@@ -53,27 +63,27 @@ func withDevice(t *testing.T, cfg tier.Config, f func(t *testing.T, k *kit, devi
 	})
 }
 
-func (k *kit) up(names []paging.BlockHash) *tier.PinnedPages {
+func (k *kit) fetchToHBM(hashes []paging.BlockHash) *tier.PinnedPages {
 	k.t.Helper()
 	ctx, cancel := context.WithTimeout(k.t.Context(), time.Minute)
 	defer cancel()
-	return k.fetch(ctx, tier.FetchRequest{Hashes: names, Target: paging.TierHBM})
+	return k.fetch(ctx, tier.FetchRequest{Hashes: hashes, Target: paging.TierHBM})
 }
 
-func (k *kit) served(hold *tier.PinnedPages, want paging.Tier) {
+func (k *kit) served(pinned *tier.PinnedPages, want paging.Tier) {
 	k.t.Helper()
-	for i, got := range hold.Tiers {
+	for i, got := range pinned.Tiers {
 		if got != want {
 			k.t.Fatalf("row %d was served from %v, want %v", i, got, want)
 		}
 	}
 }
 
-// A device that goes on with a gather which it has answered with an error.
+// slowGather fails a Gather while its I/O is still pending.
 type slowGather struct {
 	*hbm.Arena
 	done  chan struct{}
-	taken []tier.Ref // slots that it was given
+	taken []tier.Ref // slots passed to Gather
 	freed []tier.Ref
 }
 
@@ -89,36 +99,47 @@ func (d *slowGather) Free(refs ...tier.Ref) {
 	d.Arena.Free(refs...)
 }
 
-// A row whose pages the device may still be writing is neither open again nor are
-// its slots free before the device has let go: at the end of all, never.
-func TestGatherThatIsNotSettled(t *testing.T) {
+// A row with pending device I/O is neither reopened nor freed until that I/O ends, even at
+// shutdown.
+func TestGatherWithPendingIO(t *testing.T) {
 	for _, stops := range []bool{false, true} {
 		synctest.Test(t, func(t *testing.T) {
 			device := &slowGather{Arena: openDevice(t, 2*32*devicePage), done: make(chan struct{})}
 			k := open(t, plain(devicePage), 1<<20+4096*4, tier.Config{Device: device})
-			k.leaky = stops // what is never given back is counted by nobody
+			k.leaky = stops // quarantined slots stay allocated
 			before := k.ram.Usage().UsedBytes
-			names := chain(1, 0, 2)
-			a, _, _, err := k.Reserve(t.Context(), tier.ReserveRequest{Namespace: k.id, Hashes: names, Deadline: time.Now().Add(time.Minute), Device: true})
+			hashes := chain(1, 0, 2)
+			a, _, _, err := k.Reserve(
+				t.Context(),
+				tier.ReserveRequest{
+					Namespace: k.id,
+					Hashes:    hashes,
+					Deadline:  time.Now().Add(time.Minute),
+					Device:    true,
+				},
+			)
 			if err != nil {
 				t.Fatal(err)
 			}
+
 			rows := []tier.CommitRow{{Row: 1, Device: [][]tier.Span{{{Addr: 4096, Bytes: devicePage}}}}}
 			outcome := make(chan paging.Outcome, 1)
-			go func() { // ends with the call
+			go func() {
 				out, err := a.Commit(t.Context(), rows, tier.CommitOptions{})
 				if err != nil {
 					t.Error(err)
 				}
 				outcome <- out[0]
 			}()
+
 			synctest.Wait()
-			a.Abort() // the engine gives up; the other row goes back
+			a.Abort() // frees only the other row
 			select {
 			case o := <-outcome:
-				t.Fatalf("answered %v while the device writes", o)
+				t.Fatalf("Commit returned %v while the device was still writing", o)
 			default:
 			}
+
 			if len(device.taken) != 1 || slices.Contains(device.freed, device.taken[0]) {
 				t.Errorf("given %v, freed %v", device.taken, device.freed)
 			}
@@ -129,6 +150,7 @@ func TestGatherThatIsNotSettled(t *testing.T) {
 			} else {
 				close(device.done)
 			}
+
 			if o := <-outcome; o != paging.OutcomeNotReached {
 				t.Errorf("outcome %v", o)
 			}
@@ -142,29 +164,40 @@ func TestGatherThatIsNotSettled(t *testing.T) {
 	}
 }
 
-// The first fetch copies to the device and keeps the copy in RAM, the second finds
-// the pages there; both kinds of leases are apart.
+// The first fetch promotes and keeps the RAM copy; the second hits HBM. RAM and HBM pins are
+// independent.
 func TestDevicePromotes(t *testing.T) {
 	withDevice(t, tier.Config{}, func(t *testing.T, k *kit, device *hbm.Arena) {
-		names := chain(1, 0, 8)
-		k.put(names, 0, 0, tier.CommitOptions{})
-		if near, err := k.Fetch(k.t.Context(), tier.FetchRequest{Namespace: k.id, Hashes: names, Target: paging.TierHBM, NoWait: true}); near != nil || err != nil {
-			t.Fatalf("pages that are in RAM only were granted on the device at once: %v", err)
+		hashes := chain(1, 0, 8)
+		k.put(hashes, 0, 0, tier.CommitOptions{})
+		if near, err := k.Fetch(
+			k.t.Context(),
+			tier.FetchRequest{Namespace: k.id, Hashes: hashes, Target: paging.TierHBM, NoWait: true},
+		); near != nil ||
+			err != nil {
+			t.Fatalf("NoWait returned pages that still need promotion: %v", err)
 		}
-		first := k.up(names)
+
+		first := k.fetchToHBM(hashes)
 		k.served(first, paging.TierRAM)
 		if first.Usable != 8 || first.Slots[0].Extent != device.Extents(k.ns.Tenant)[0].ID {
 			t.Fatalf("usable %d, slot %+v", first.Usable, first.Slots[0])
 		}
-		if m := k.Metrics(); m.PromotedPages != 8 || m.DeviceBytes != 8*devicePage || m.DeviceBlocks != 8 || m.LeasedBytes != 0 {
+		if m := k.Metrics(); m.PromotedPages != 8 || m.DeviceBytes != 8*devicePage || m.DeviceBlocks != 8 ||
+			m.LeasedBytes != 0 {
 			t.Errorf("after the first: %+v", m)
 		}
-		near, err := k.Fetch(k.t.Context(), tier.FetchRequest{Namespace: k.id, Hashes: names, Target: paging.TierHBM, NoWait: true})
+
+		near, err := k.Fetch(
+			k.t.Context(),
+			tier.FetchRequest{Namespace: k.id, Hashes: hashes, Target: paging.TierHBM, NoWait: true},
+		)
 		if err != nil || near == nil {
 			t.Fatalf("pages on the device were not granted at once: %v", err)
 		}
+
 		k.served(near, paging.TierHBM)
-		if ram, _ := k.Resident(paging.BlockID{Namespace: k.id, Hash: names[0]}); ram == 0 {
+		if ram, _ := k.Resident(paging.BlockID{Namespace: k.id, Hash: hashes[0]}); ram == 0 {
 			t.Error("the lower copy went")
 		}
 		if !first.Release() || !near.Release() {
@@ -176,115 +209,133 @@ func TestDevicePromotes(t *testing.T) {
 	})
 }
 
-// A prefix that is longer than the device is granted from its head, whatever lay
-// there before.
+// A prefix larger than HBM is served from its head, even if its tail is resident.
 func TestDeviceIsSmallerThanThePrefix(t *testing.T) {
 	withDevice(t, tier.Config{}, func(t *testing.T, k *kit, _ *hbm.Arena) {
-		names := chain(1, 0, 50)
-		k.put(names, 0, 0, tier.CommitOptions{})
-		k.up(names[30:]).Release() // the tail is there
-		hold := k.up(names)
-		if hold.Usable < 20 || hold.Usable > 32 {
-			t.Errorf("%d of 50 blocks on a device for 32", hold.Usable)
+		hashes := chain(1, 0, 50)
+		k.put(hashes, 0, 0, tier.CommitOptions{})
+		k.fetchToHBM(hashes[30:]).Release() // the tail is there
+		pinned := k.fetchToHBM(hashes)
+		if pinned.Usable < 20 || pinned.Usable > 32 {
+			t.Errorf("got %d of 50 blocks with space for 32", pinned.Usable)
 		}
-		if last := hold.Misses[len(hold.Misses)-1]; last.Reason != paging.ReasonNoSpace {
+		if last := pinned.Misses[len(pinned.Misses)-1]; last.Reason != paging.ReasonNoSpace {
 			t.Errorf("shortfall %+v", last)
 		}
-		hold.Release()
+		pinned.Release()
 	})
 }
 
-// What the device alone has is copied down before it is evicted there, and a fetch
-// to RAM takes it from the device.
+// HBM-only pages are offloaded before eviction, and can serve a fetch to RAM.
 func TestDeviceHasTheLastCopy(t *testing.T) {
 	withDevice(t, tier.Config{}, func(t *testing.T, k *kit, _ *hbm.Arena) {
-		names := chain(1, 0, 8)
-		k.put(names, 0, 0, tier.CommitOptions{})
-		k.up(names).Release()
-		k.put(chain(2, 0, 60), 0, 0, tier.CommitOptions{}) // RAM is full of others
-		last := slices.IndexFunc(names, func(name paging.BlockHash) bool {
+		hashes := chain(1, 0, 8)
+		k.put(hashes, 0, 0, tier.CommitOptions{})
+		k.fetchToHBM(hashes).Release()
+		k.put(chain(2, 0, 60), 0, 0, tier.CommitOptions{}) // fill RAM with other blocks
+		last := slices.IndexFunc(hashes, func(name paging.BlockHash) bool {
 			ram, disk := k.Resident(paging.BlockID{Namespace: k.id, Hash: name})
 			return ram|disk == 0
 		})
-		if last < 0 || k.OnDevice(paging.BlockID{Namespace: k.id, Hash: names[last]}) == 0 {
-			t.Fatalf("block %d: RAM is full and every copy is there, or that on the device went too", last)
+
+		if last < 0 || k.OnDevice(paging.BlockID{Namespace: k.id, Hash: hashes[last]}) == 0 {
+			t.Fatalf("block %d should be in HBM only", last)
 		}
-		hold := k.fetch(k.t.Context(), tier.FetchRequest{Hashes: names[last : last+1], First: last})
-		k.served(hold, paging.TierHBM)
+
+		pinned := k.fetch(k.t.Context(), tier.FetchRequest{Hashes: hashes[last : last+1], First: last})
+		k.served(pinned, paging.TierHBM)
 		if m := k.Metrics(); m.OffloadedPages != 1 {
 			t.Errorf("%d pages came down", m.OffloadedPages)
 		}
-		hold.Release()
+
+		pinned.Release()
 		lowered := k.Metrics().OffloadedPages
-		k.up(chain(2, 0, 32)).Release() // the device is full of others
+		k.fetchToHBM(chain(2, 0, 32)).Release() // fill HBM with other blocks
 		if m := k.Metrics(); m.OffloadedPages == lowered {
-			t.Error("nothing came down before it was evicted")
+			t.Error("nothing was offloaded before eviction")
 		}
-		if got := k.usable(names); got != 8 {
+		if got := k.usable(hashes); got != 8 {
 			t.Errorf("%d of 8 blocks are left", got)
 		}
 	})
 }
 
-// A page that somebody wrote to on the device is found when it leaves, and another
-// copy is taken.
+// Corruption in HBM is detected on offload, and another copy is used.
 func TestDeviceCopyIsDamaged(t *testing.T) {
-	withDevice(t, tier.Config{Durable: tiertest.NewMap(paging.TierNVMe, 16<<20)}, func(t *testing.T, k *kit, device *hbm.Arena) {
-		names := chain(1, 0, 4)
-		k.put(names, 0, 0, tier.CommitOptions{Durable: true})
-		hold := k.up(names)
-		hold.Page(2, 0)[100] ^= 1
-		hold.Release()
-		if _, err := k.Demote(k.id, names, paging.TierRAM); err != nil {
-			t.Fatal(err)
-		}
-		down := k.fetch(t.Context(), tier.FetchRequest{Hashes: names}) // compares every byte
-		if down.Usable != 4 {
-			t.Errorf("usable %d", down.Usable)
-		}
-		down.Release()
-		if m := k.Metrics(); m.CorruptPages != 1 || m.OffloadedPages != 3 || m.LoadedPages != 1 || m.DroppedCopies != 1 {
-			t.Errorf("corrupt %d, lowered %d, loaded %d, dropped %d", m.CorruptPages, m.OffloadedPages, m.LoadedPages, m.DroppedCopies)
-		}
-		if k.OnDevice(paging.BlockID{Namespace: k.id, Hash: names[2]}) != 0 {
-			t.Error("the damaged copy is still there")
-		}
-	})
+	withDevice(
+		t,
+		tier.Config{Durable: tiertest.NewMap(paging.TierNVMe, 16<<20)},
+		func(t *testing.T, k *kit, device *hbm.Arena) {
+			hashes := chain(1, 0, 4)
+			k.put(hashes, 0, 0, tier.CommitOptions{Durable: true})
+			pinned := k.fetchToHBM(hashes)
+			pinned.Page(2, 0)[100] ^= 1
+			pinned.Release()
+			if _, err := k.Demote(k.id, hashes, paging.TierRAM); err != nil {
+				t.Fatal(err)
+			}
+
+			down := k.fetch(t.Context(), tier.FetchRequest{Hashes: hashes}) // compares every byte
+			if down.Usable != 4 {
+				t.Errorf("usable %d", down.Usable)
+			}
+
+			down.Release()
+			if m := k.Metrics(); m.CorruptPages != 1 || m.OffloadedPages != 3 || m.LoadedPages != 1 ||
+				m.DroppedCopies != 1 {
+				t.Errorf(
+					"corrupt %d, lowered %d, loaded %d, dropped %d",
+					m.CorruptPages,
+					m.OffloadedPages,
+					m.LoadedPages,
+					m.DroppedCopies,
+				)
+			}
+
+			if k.OnDevice(paging.BlockID{Namespace: k.id, Hash: hashes[2]}) != 0 {
+				t.Error("the damaged copy is still there")
+			}
+		},
+	)
 }
 
-// A page that is damaged in RAM is found when it is copied to the device, and nobody else
-// gets it.
+// Corruption in RAM is detected on promotion, and the block is dropped.
 func TestRAMCopyIsDamaged(t *testing.T) {
 	withDevice(t, tier.Config{}, func(t *testing.T, k *kit, _ *hbm.Arena) {
-		names := chain(1, 0, 3)
-		k.put(names, 0, 0, tier.CommitOptions{})
-		hold := k.fetch(t.Context(), tier.FetchRequest{Hashes: names})
-		hold.Page(1, 0)[100] ^= 1
-		hold.Release()
-		hold = k.up(names)
-		if hold.Usable != 1 || hold.Misses[0].Reason != paging.ReasonCorrupt {
-			t.Errorf("%d usable on the device, %+v", hold.Usable, hold.Misses)
+		hashes := chain(1, 0, 3)
+		k.put(hashes, 0, 0, tier.CommitOptions{})
+		pinned := k.fetch(t.Context(), tier.FetchRequest{Hashes: hashes})
+		pinned.Page(1, 0)[100] ^= 1
+		pinned.Release()
+		pinned = k.fetchToHBM(hashes)
+		if pinned.Usable != 1 || pinned.Misses[0].Reason != paging.ReasonCorrupt {
+			t.Errorf("%d usable on the device, %+v", pinned.Usable, pinned.Misses)
 		}
-		hold.Release()
-		if n := k.usable(names); n != 1 { // compares every byte
+
+		pinned.Release()
+		if n := k.usable(hashes); n != 1 { // compares every byte
 			t.Errorf("usable %d", n)
 		}
 	})
 }
 
-// What is retained after it came to the device stays there longer than what came later.
+// Retention applies to blocks that are already in HBM.
 func TestRetentionOnTheDevice(t *testing.T) {
 	withDevice(t, tier.Config{}, func(t *testing.T, k *kit, _ *hbm.Arena) {
-		dear, plain, more := chain(1, 0, 16), chain(2, 0, 16), chain(3, 0, 8)
-		for _, names := range [][]paging.BlockHash{dear, plain, more} {
-			k.put(names, 0, 0, tier.CommitOptions{})
+		dear := chain(1, 0, 16)
+		plain := chain(2, 0, 16)
+		more := chain(3, 0, 8)
+		for _, hashes := range [][]paging.BlockHash{dear, plain, more} {
+			k.put(hashes, 0, 0, tier.CommitOptions{})
 		}
-		k.up(dear).Release()
-		k.up(plain).Release()
+
+		k.fetchToHBM(dear).Release()
+		k.fetchToHBM(plain).Release()
 		if _, err := k.Retain(k.id, dear, paging.Retention{Priority: 90}); err != nil {
 			t.Fatal(err)
 		}
-		k.up(more).Release()
+
+		k.fetchToHBM(more).Release()
 		for i, name := range dear {
 			if k.OnDevice(paging.BlockID{Namespace: k.id, Hash: name}) == 0 {
 				t.Errorf("block %d left the device before others", i)
@@ -293,22 +344,22 @@ func TestRetentionOnTheDevice(t *testing.T) {
 	})
 }
 
-// Blocks that are dropped or damaged while a lease reads them on the device stay
-// until it is released.
+// Dropped or corrupt HBM blocks keep their slots until their lease is released.
 func TestDeviceDropUnderLease(t *testing.T) {
 	withDevice(t, tier.Config{}, func(t *testing.T, k *kit, device *hbm.Arena) {
-		names := chain(1, 0, 4)
-		k.put(names, 0, 0, tier.CommitOptions{})
-		hold := k.up(names)
-		out, err := k.Drop(k.id, names)
+		hashes := chain(1, 0, 4)
+		k.put(hashes, 0, 0, tier.CommitOptions{})
+		pinned := k.fetchToHBM(hashes)
+		out, err := k.Drop(k.id, hashes)
 		if err != nil || out[0] != paging.ItemDeferred {
 			t.Errorf("drop of a leased block: %v, %v", out, err)
 		}
-		if k.usable(names) != 0 {
+		if k.usable(hashes) != 0 {
 			t.Error("a dropped block was granted")
 		}
-		k.verify(hold, names)
-		if !hold.Release() {
+
+		k.verify(pinned, hashes)
+		if !pinned.Release() {
 			t.Error("a slot was reused under its lease")
 		}
 		if u := device.Usage(); u.Pages != 0 {
@@ -317,84 +368,125 @@ func TestDeviceDropUnderLease(t *testing.T) {
 	})
 }
 
-// Pages that an engine wrote on the device are committed there: summed, in RAM
-// too, and granted on the device without another copy. What the device does not
-// know is refused, and the other rows are not.
+// A commit from device memory stores pages in both HBM and RAM. A row with an invalid address fails
+// alone.
 func TestCommitFromTheDevice(t *testing.T) {
 	withDevice(t, tier.Config{}, func(t *testing.T, k *kit, device *hbm.Arena) {
 		working, err := device.NewStaging(8 * devicePage)
 		if err != nil {
 			t.Fatal(err)
 		}
-		memory := k.mapWorking(working)
-		names := chain(1, 0, 5)
-		a, _, _, err := k.Reserve(t.Context(), tier.ReserveRequest{Namespace: k.id, Hashes: names, Deadline: time.Now().Add(time.Minute)})
+
+		memory := k.mapStaging(working)
+		hashes := chain(1, 0, 5)
+		a, _, _, err := k.Reserve(
+			t.Context(),
+			tier.ReserveRequest{Namespace: k.id, Hashes: hashes, Deadline: time.Now().Add(time.Minute)},
+		)
 		if err != nil {
 			t.Fatal(err)
 		}
 		defer a.Abort()
+
 		var rows []tier.CommitRow
-		for i, name := range names { // each page in two pieces, the second one first
+		for i, name := range hashes { // each page in two pieces, the second one first
 			page := k.content(name, 0)
 			half := len(page) / 2
 			at := i * devicePage
 			copy(memory[at+half:], page[:half])
 			copy(memory[at:], page[half:])
 			base := working.Addr() + uint64(at)
-			rows = append(rows, tier.CommitRow{Row: i, Device: [][]tier.Span{{{Addr: base + uint64(half), Bytes: int64(half)}, {Addr: base, Bytes: int64(half)}}}})
+			rows = append(
+				rows,
+				tier.CommitRow{
+					Row: i,
+					Device: [][]tier.Span{
+						{{Addr: base + uint64(half), Bytes: int64(half)}, {Addr: base, Bytes: int64(half)}},
+					},
+				},
+			)
 		}
+
 		rows[3].Device[0][0].Addr = 0x1000
 		out, err := a.Commit(t.Context(), rows, tier.CommitOptions{})
-		if err != nil || out[0] != paging.OutcomeCommitted || out[3] != paging.OutcomeNotReached || out[4] != paging.OutcomeCommitted {
+		if err != nil || out[0] != paging.OutcomeCommitted || out[3] != paging.OutcomeNotReached ||
+			out[4] != paging.OutcomeCommitted {
 			t.Fatalf("outcomes %v, %v", out, err)
 		}
+
 		rows[3].Device[0][0].Addr = working.Addr() + 3*devicePage + devicePage/2
-		if out, err = a.Commit(t.Context(), rows[3:4], tier.CommitOptions{}); err != nil || out[0] != paging.OutcomeCommitted {
+		if out, err = a.Commit(
+			t.Context(),
+			rows[3:4],
+			tier.CommitOptions{},
+		); err != nil ||
+			out[0] != paging.OutcomeCommitted {
 			t.Fatalf("again: %v, %v", out, err)
 		}
+
 		clear(memory)
-		if k.usable(names) != 5 {
+		if k.usable(hashes) != 5 {
 			t.Error("not all blocks are in RAM")
 		}
-		hold := k.up(names)
-		k.served(hold, paging.TierHBM)
-		hold.Release()
+
+		pinned := k.fetchToHBM(hashes)
+		k.served(pinned, paging.TierHBM)
+		pinned.Release()
 		if m := k.Metrics(); m.PromotedPages != 0 || m.DeviceBlocks != 5 {
 			t.Errorf("filled %d pages, %d blocks on the device", m.PromotedPages, m.DeviceBlocks)
 		}
-		if _, err := a.Commit(t.Context(), []tier.CommitRow{{Row: 0, Device: [][]tier.Span{{{Addr: working.Addr(), Bytes: 100}}}}}, tier.CommitOptions{}); !errors.Is(err, paging.ErrInvalid) {
+		if _, err := a.Commit(
+			t.Context(),
+			[]tier.CommitRow{{Row: 0, Device: [][]tier.Span{{{Addr: working.Addr(), Bytes: 100}}}}},
+			tier.CommitOptions{},
+		); !errors.Is(
+			err,
+			paging.ErrInvalid,
+		) {
 			t.Errorf("a page of another length: %v", err)
 		}
-		k.scatter(hold, device, working, memory)
+
+		k.scatter(pinned, device, working, memory)
 		if err := working.Close(); err != nil {
 			t.Error(err)
 		}
 	})
 }
 
-// scatter brings pages back into an engine's memory, from the device and from RAM.
+// scatter copies pages from HBM and RAM into engine memory.
 func (k *kit) scatter(_ *tier.PinnedPages, device *hbm.Arena, working tier.SharedMemory, memory []byte) {
 	k.t.Helper()
-	names := chain(1, 0, 2)
-	up := k.up(names[:1])
-	down := k.fetch(k.t.Context(), tier.FetchRequest{Hashes: names[1:], First: 1})
+	hashes := chain(1, 0, 2)
+	up := k.fetchToHBM(hashes[:1])
+	down := k.fetch(k.t.Context(), tier.FetchRequest{Hashes: hashes[1:], First: 1})
 	defer up.Release()
 	defer down.Release()
+
 	errs := make([]error, 2)
-	to := [][]tier.Span{{{Addr: working.Addr(), Bytes: devicePage}}, {{Addr: working.Addr() + devicePage, Bytes: 100}, {Addr: working.Addr() + 4*devicePage, Bytes: devicePage - 100}}}
+	to := [][]tier.Span{
+		{{Addr: working.Addr(), Bytes: devicePage}},
+		{
+			{Addr: working.Addr() + devicePage, Bytes: 100},
+			{Addr: working.Addr() + 4*devicePage, Bytes: devicePage - 100},
+		},
+	}
+
 	pages := []tier.Page{{Bytes: devicePage, Sum: up.Slots[0].Sum}, {Bytes: devicePage, Sum: down.Slots[0].Sum}}
 	device.Scatter(pages, []tier.Ref{up.Ref(0, 0), 0}, [][]byte{nil, down.Page(0, 0)}, to, errs)
 	if errs[0] != nil || errs[1] != nil {
 		k.t.Fatal(errs)
 	}
-	want := k.content(names[1], 0)
-	if string(memory[:devicePage]) != string(k.content(names[0], 0)) || string(memory[devicePage:][:100]) != string(want[:100]) || string(memory[4*devicePage:][:devicePage-100]) != string(want[100:]) {
+
+	want := k.content(hashes[1], 0)
+	if string(memory[:devicePage]) != string(k.content(hashes[0], 0)) ||
+		string(memory[devicePage:][:100]) != string(want[:100]) ||
+		string(memory[4*devicePage:][:devicePage-100]) != string(want[100:]) {
 		k.t.Error("other bytes in the engine's memory")
 	}
 }
 
-// mapWorking maps working pages as an engine does.
-func (k *kit) mapWorking(s tier.SharedMemory) []byte {
+// mapStaging maps device staging as an engine would.
+func (k *kit) mapStaging(s tier.SharedMemory) []byte {
 	k.t.Helper()
 	m, err := shm.MapReadWrite(s.FD(), s.Bytes())
 	if err != nil {
@@ -404,29 +496,42 @@ func (k *kit) mapWorking(s tier.SharedMemory) []byte {
 	return m.Bytes()
 }
 
-// deviceRows are the pages of names in working pages, one after another.
-func (k *kit) deviceRows(working tier.SharedMemory, memory []byte, names []paging.BlockHash, variant byte) (rows []tier.CommitRow) {
-	for i, name := range names {
+// deviceRows lays out the blocks' pages consecutively in device staging.
+func (k *kit) deviceRows(
+	working tier.SharedMemory,
+	memory []byte,
+	hashes []paging.BlockHash,
+	variant byte,
+) (rows []tier.CommitRow) {
+	for i, name := range hashes {
 		page := k.content(name, 0)
 		at := copy(memory[i*devicePage:], page) - 1 + i*devicePage
 		memory[at] ^= variant
-		rows = append(rows, tier.CommitRow{Row: i, Device: [][]tier.Span{{{Addr: working.Addr() + uint64(i*devicePage), Bytes: devicePage}}}})
+		rows = append(
+			rows,
+			tier.CommitRow{
+				Row:    i,
+				Device: [][]tier.Span{{{Addr: working.Addr() + uint64(i*devicePage), Bytes: devicePage}}},
+			},
+		)
 	}
 	return rows
 }
 
-func (k *kit) reserveOnDevice(names []paging.BlockHash, ttl time.Duration) (*tier.Reservation, []paging.Outcome) {
+func (k *kit) reserveOnDevice(hashes []paging.BlockHash, ttl time.Duration) (*tier.Reservation, []paging.Outcome) {
 	k.t.Helper()
-	a, out, _, err := k.Reserve(k.t.Context(), tier.ReserveRequest{Namespace: k.id, Hashes: names, Device: true, Deadline: time.Now().Add(ttl)})
+	a, out, _, err := k.Reserve(
+		k.t.Context(),
+		tier.ReserveRequest{Namespace: k.id, Hashes: hashes, Device: true, Deadline: time.Now().Add(ttl)},
+	)
 	if err != nil {
 		k.t.Fatal(err)
 	}
 	return a, out
 }
 
-// Room on the device is set aside by Reserve: leased copies that fill it are told
-// then, and a commit cannot fail for room, whatever comes in between. What was not
-// committed goes back when the reservation ends, by itself or at its deadline.
+// Reserve allocates HBM up front, so Commit cannot run out of space. Uncommitted slots are freed on
+// abort or expiry.
 func TestReserveOnTheDevice(t *testing.T) {
 	withDevice(t, tier.Config{}, func(t *testing.T, k *kit, device *hbm.Arena) {
 		working, err := device.NewStaging(8 * devicePage)
@@ -434,50 +539,81 @@ func TestReserveOnTheDevice(t *testing.T) {
 			t.Fatal(err)
 		}
 		defer working.Close()
-		memory := k.mapWorking(working)
+
+		memory := k.mapStaging(working)
 		before := device.Usage().UsedBytes
-		names := chain(1, 0, 5)
-		a, out := k.reserveOnDevice(names, time.Minute)
-		if out[4] != paging.OutcomeGranted || device.Usage().UsedBytes != before+5*devicePage || k.Metrics().DeviceInFlight != 5*devicePage {
-			t.Fatalf("outcomes %v, %d bytes set aside on the device", out, device.Usage().UsedBytes-before)
+		hashes := chain(1, 0, 5)
+		a, out := k.reserveOnDevice(hashes, time.Minute)
+		if out[4] != paging.OutcomeGranted || device.Usage().UsedBytes != before+5*devicePage ||
+			k.Metrics().DeviceInFlight != 5*devicePage {
+			t.Fatalf("outcomes %v, %d HBM bytes reserved", out, device.Usage().UsedBytes-before)
 		}
+
 		others := chain(2, 0, 40)
 		k.put(others, 0, 0, tier.CommitOptions{})
-		full := k.up(others) // all the rest of the device, leased
+		full := k.fetchToHBM(others) // lease the rest of HBM
 		if full.Usable != 32-5 {
 			t.Errorf("%d of the 27 pages that are left were granted", full.Usable)
 		}
 		if none, out := k.reserveOnDevice(chain(3, 0, 1), time.Minute); none != nil || out[0] != paging.OutcomeNoSpace {
 			t.Errorf("reserve on a full device: %v", out)
 		}
-		rows := k.deviceRows(working, memory, names, 0)
-		if _, err := a.Commit(t.Context(), []tier.CommitRow{{Row: 0, Src: [][]byte{memory[:devicePage]}}}, tier.CommitOptions{}); !errors.Is(err, paging.ErrInvalid) {
+
+		rows := k.deviceRows(working, memory, hashes, 0)
+		if _, err := a.Commit(
+			t.Context(),
+			[]tier.CommitRow{{Row: 0, Src: [][]byte{memory[:devicePage]}}},
+			tier.CommitOptions{},
+		); !errors.Is(
+			err,
+			paging.ErrInvalid,
+		) {
 			t.Errorf("a page from elsewhere: %v", err)
 		}
+
 		good := rows[1].Device[0][0].Addr
 		rows[1].Device[0][0].Addr = 0x1000
-		if out, err := a.Commit(t.Context(), rows[:3], tier.CommitOptions{}); err != nil || out[0] != paging.OutcomeCommitted || out[1] != paging.OutcomeNotReached {
+		if out, err := a.Commit(
+			t.Context(),
+			rows[:3],
+			tier.CommitOptions{},
+		); err != nil || out[0] != paging.OutcomeCommitted ||
+			out[1] != paging.OutcomeNotReached {
 			t.Fatalf("commit: %v, %v", out, err)
 		}
+
 		rows[1].Device[0][0].Addr = good
-		if out, err := a.Commit(t.Context(), rows[1:2], tier.CommitOptions{}); err != nil || out[0] != paging.OutcomeCommitted {
+		if out, err := a.Commit(
+			t.Context(),
+			rows[1:2],
+			tier.CommitOptions{},
+		); err != nil ||
+			out[0] != paging.OutcomeCommitted {
 			t.Fatalf("the row that failed, again: %v, %v", out, err)
 		}
-		hold := k.up(names[:3])
-		k.served(hold, paging.TierHBM)
-		hold.Release()
+
+		pinned := k.fetchToHBM(hashes[:3])
+		k.served(pinned, paging.TierHBM)
+		pinned.Release()
 		full.Release()
 		a.Abort()
 		if m := k.Metrics(); m.DeviceInFlight != 0 || m.PromotedPages != 27 {
-			t.Errorf("%d bytes stay set aside, %d pages were copied up", m.DeviceInFlight, m.PromotedPages)
+			t.Errorf("%d bytes still reserved, %d pages promoted", m.DeviceInFlight, m.PromotedPages)
 		}
+
 		late, _ := k.reserveOnDevice(chain(4, 0, 2), time.Second)
 		time.Sleep(2 * time.Second)
-		if out, err := late.Commit(t.Context(), k.deviceRows(working, memory, chain(4, 0, 2), 0), tier.CommitOptions{}); err != nil || out[0] != paging.OutcomeExpired {
+		if out, err := late.Commit(
+			t.Context(),
+			k.deviceRows(working, memory, chain(4, 0, 2), 0),
+			tier.CommitOptions{},
+		); err != nil ||
+			out[0] != paging.OutcomeExpired {
 			t.Errorf("after the deadline: %v, %v", out, err)
 		}
+
 		if m := k.Metrics(); m.DeviceInFlight != 0 {
-			t.Errorf("%d bytes stay set aside after the deadline", m.DeviceInFlight)
+			t.Errorf("%d bytes still reserved after the deadline", m.DeviceInFlight)
 		}
 	})
 }
@@ -490,62 +626,73 @@ func TestDuplicateFromTheDevice(t *testing.T) {
 			t.Fatal(err)
 		}
 		defer working.Close()
-		memory := k.mapWorking(working)
-		names := chain(1, 0, 2)
-		a, _ := k.reserveOnDevice(names, time.Minute)
+
+		memory := k.mapStaging(working)
+		hashes := chain(1, 0, 2)
+		a, _ := k.reserveOnDevice(hashes, time.Minute)
 		defer a.Abort()
+
 		for i, want := range []paging.Outcome{paging.OutcomeCommitted, paging.OutcomeDuplicate, paging.OutcomeDuplicateDivergent} {
-			rows := k.deviceRows(working, memory, names, byte(i/2))
+			rows := k.deviceRows(working, memory, hashes, byte(i/2))
 			out, err := a.Commit(t.Context(), rows, tier.CommitOptions{})
 			if err != nil || out[0] != want || out[1] != want {
 				t.Errorf("commit %d: %v, %v, want %v", i, out, err, want)
 			}
 		}
+
 		if m := k.Metrics(); m.DivergentBlocks != 2 || m.DuplicateBlocks != 2 {
 			t.Errorf("%d divergent, %d equal", m.DivergentBlocks, m.DuplicateBlocks)
 		}
-		hold := k.up(names)
-		k.verify(hold, names) // the first bytes stay
-		hold.Release()
+
+		pinned := k.fetchToHBM(hashes)
+		k.verify(pinned, hashes) // the first bytes stay
+		pinned.Release()
 	})
 }
 
-// Demote from the device leaves RAM alone, waits for leases, and brings down what
-// is nowhere else.
+// Demoting from HBM keeps the RAM copy, waits for leases, and offloads HBM-only pages.
 func TestDemoteFromTheDevice(t *testing.T) {
-	withDevice(t, tier.Config{Durable: tiertest.NewMap(paging.TierNVMe, 16<<20)}, func(t *testing.T, k *kit, _ *hbm.Arena) {
-		names := chain(1, 0, 4)
-		k.put(names, 0, 0, tier.CommitOptions{Durable: true})
-		on := func(i int) paging.PartSet { return k.OnDevice(paging.BlockID{Namespace: k.id, Hash: names[i]}) }
-		demote := func(from paging.Tier, want paging.ItemOutcome) {
-			t.Helper()
-			out, err := k.Demote(k.id, names, from)
-			if err != nil || slices.ContainsFunc(out, func(o paging.ItemOutcome) bool { return o != want }) {
-				t.Errorf("demote from %v: %v, %v, want %v", from, out, err, want)
+	withDevice(
+		t,
+		tier.Config{Durable: tiertest.NewMap(paging.TierNVMe, 16<<20)},
+		func(t *testing.T, k *kit, _ *hbm.Arena) {
+			hashes := chain(1, 0, 4)
+			k.put(hashes, 0, 0, tier.CommitOptions{Durable: true})
+			on := func(i int) paging.PartSet { return k.OnDevice(paging.BlockID{Namespace: k.id, Hash: hashes[i]}) }
+			demote := func(from paging.Tier, want paging.ItemOutcome) {
+				t.Helper()
+				out, err := k.Demote(k.id, hashes, from)
+				if err != nil || slices.ContainsFunc(out, func(o paging.ItemOutcome) bool { return o != want }) {
+					t.Errorf("demote from %v: %v, %v, want %v", from, out, err, want)
+				}
 			}
-		}
-		hold := k.up(names)
-		demote(paging.TierHBM, paging.ItemDeferred)
-		k.verify(hold, names)
-		if on(0) == 0 {
-			t.Error("a leased copy went")
-		}
-		hold.Release()
-		if ram, _ := k.Resident(paging.BlockID{Namespace: k.id, Hash: names[0]}); on(0) != 0 || ram == 0 {
-			t.Errorf("after the lease: %#x on the device, %#x in RAM", on(0), ram)
-		}
-		demote(paging.TierHBM, paging.ItemAccepted)
-		k.up(names).Release()
-		demote(paging.TierRAM, paging.ItemAccepted)
-		if ram, _ := k.Resident(paging.BlockID{Namespace: k.id, Hash: names[0]}); on(0) == 0 || ram != 0 {
-			t.Errorf("demoted from RAM: %#x on the device, %#x in RAM", on(0), ram)
-		}
-		demote(paging.TierHBM, paging.ItemAccepted)
-		if on(0) != 0 || k.usable(names) != 4 {
-			t.Errorf("%#x on the device, usable %d", on(0), k.usable(names))
-		}
-		if _, err := k.Demote(k.id, names, paging.TierNVMe); !errors.Is(err, paging.ErrInvalid) {
-			t.Errorf("demote from the disk: %v", err)
-		}
-	})
+
+			pinned := k.fetchToHBM(hashes)
+			demote(paging.TierHBM, paging.ItemDeferred)
+			k.verify(pinned, hashes)
+			if on(0) == 0 {
+				t.Error("a leased copy went")
+			}
+
+			pinned.Release()
+			if ram, _ := k.Resident(paging.BlockID{Namespace: k.id, Hash: hashes[0]}); on(0) != 0 || ram == 0 {
+				t.Errorf("after the lease: %#x on the device, %#x in RAM", on(0), ram)
+			}
+
+			demote(paging.TierHBM, paging.ItemAccepted)
+			k.fetchToHBM(hashes).Release()
+			demote(paging.TierRAM, paging.ItemAccepted)
+			if ram, _ := k.Resident(paging.BlockID{Namespace: k.id, Hash: hashes[0]}); on(0) == 0 || ram != 0 {
+				t.Errorf("demoted from RAM: %#x on the device, %#x in RAM", on(0), ram)
+			}
+
+			demote(paging.TierHBM, paging.ItemAccepted)
+			if on(0) != 0 || k.usable(hashes) != 4 {
+				t.Errorf("%#x on the device, usable %d", on(0), k.usable(hashes))
+			}
+			if _, err := k.Demote(k.id, hashes, paging.TierNVMe); !errors.Is(err, paging.ErrInvalid) {
+				t.Errorf("demote from the disk: %v", err)
+			}
+		},
+	)
 }

@@ -12,11 +12,11 @@ import (
 	"github.com/kvtier/kvtier/tier/hbm"
 )
 
-// gated is a device whose copies to RAM wait, and whose single loads are told.
+// gated is a device that can block offloads and observe single loads.
 type gated struct {
 	*hbm.Arena
-	open chan struct{} // nil: they do not wait
-	load func()        // nil: nobody is told
+	open chan struct{} // LoadAll waits on it, if set
+	load func()        // called by Load, if set
 }
 
 func (d *gated) LoadAll(pages []tier.Page, refs []tier.Ref, dst [][]byte, errs []error) {
@@ -33,73 +33,74 @@ func (d *gated) Load(ctx context.Context, p tier.Page, r tier.Ref, dst []byte) e
 	return d.Arena.Load(ctx, p, r, dst)
 }
 
-// onlyOnDevice leaves one of some blocks nowhere but on the device.
-func (k *kit) onlyOnDevice(names []paging.BlockHash) paging.BlockHash {
+// onlyOnDevice evicts from RAM until one of the blocks is only in HBM.
+func (k *kit) onlyOnDevice(hashes []paging.BlockHash) paging.BlockHash {
 	k.t.Helper()
-	k.put(chain(99, 0, 60), 0, 0, tier.CommitOptions{}) // RAM is full of others
-	last := slices.IndexFunc(names, func(name paging.BlockHash) bool {
+	k.put(chain(99, 0, 60), 0, 0, tier.CommitOptions{}) // fill RAM with other blocks
+	last := slices.IndexFunc(hashes, func(name paging.BlockHash) bool {
 		ram, _ := k.Resident(paging.BlockID{Namespace: k.id, Hash: name})
 		return ram == 0
 	})
 	if last < 0 {
-		k.t.Fatal("RAM is full and every copy is there")
+		k.t.Fatal("no block was evicted from RAM")
 	}
-	return names[last]
+	return hashes[last]
 }
 
-// A page that comes down already is not brought down twice.
-func TestDemoteAgainWhileItComesDown(t *testing.T) {
+// A second Demote must not start a second offload.
+func TestDemoteDuringOffload(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		device := &gated{Arena: openDevice(t, 2*32*devicePage), open: make(chan struct{})}
 		k := open(t, plain(devicePage), 1<<20+4096*4, tier.Config{Device: device})
-		names := chain(1, 0, 8)
-		k.put(names, 0, 0, tier.CommitOptions{})
-		k.up(names).Release()
-		last := []paging.BlockHash{k.onlyOnDevice(names)}
+		hashes := chain(1, 0, 8)
+		k.put(hashes, 0, 0, tier.CommitOptions{})
+		k.fetchToHBM(hashes).Release()
+		last := []paging.BlockHash{k.onlyOnDevice(hashes)}
 		for range 2 {
 			out, err := k.Demote(k.id, last, paging.TierHBM)
 			outcomes(t, out, err, paging.ItemDeferred)
 		}
+
 		close(device.open)
 		synctest.Wait()
 		if m := k.Metrics(); m.OffloadedPages != 1 {
-			t.Errorf("%d pages came down for one", m.OffloadedPages)
+			t.Errorf("offloaded %d pages, want 1", m.OffloadedPages)
 		}
 	})
 }
 
-// A page of a block that is verified may be found damaged by somebody else, and
-// there need not be a disk.
-func TestVerifyWhatIsDamagedMeanwhile(t *testing.T) {
+// Another caller may drop a corrupt page during verification, even without a disk.
+func TestVerifyRacesWithCorruptionReport(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		device := &gated{Arena: openDevice(t, 2*32*devicePage)}
 		k := open(t, layouts()["ranks"], 1<<20+4096*4, tier.Config{Device: device})
-		names := chain(1, 0, 1)
-		k.put(names, 0, 0, tier.CommitOptions{})
-		hold := k.up(names)
-		defer hold.Release()
-		device.load = func() { device.load = nil; hold.Damaged(0, 1) }
-		_, copies, err := k.Block(t.Context(), paging.BlockID{Namespace: k.id, Hash: names[0]}, true)
+		hashes := chain(1, 0, 1)
+		k.put(hashes, 0, 0, tier.CommitOptions{})
+		pinned := k.fetchToHBM(hashes)
+		defer pinned.Release()
+		device.load = func() { device.load = nil; pinned.Damaged(0, 1) }
+		_, copies, err := k.Block(t.Context(), paging.BlockID{Namespace: k.id, Hash: hashes[0]}, true)
 		if err != nil || len(copies) != 3 || copies[1].Verdict != "ok" || copies[2].Verdict != "ok" {
 			t.Errorf("%+v, %v", copies, err)
 		}
 	})
 }
 
-// A block is written again while somebody still reads its damaged copy on the device.
-func TestCommitBesideADamagedCopy(t *testing.T) {
+// A block can be rewritten while its corrupt HBM copy is still leased.
+func TestCommitWhileCorruptCopyIsLeased(t *testing.T) {
 	withDevice(t, tier.Config{}, func(t *testing.T, k *kit, device *hbm.Arena) {
 		working, err := device.NewStaging(devicePage)
 		if err != nil {
 			t.Fatal(err)
 		}
 		defer working.Close()
-		names := chain(1, 0, 8)
-		k.put(names, 0, 0, tier.CommitOptions{})
-		k.up(names).Release()
-		last := []paging.BlockHash{k.onlyOnDevice(names)}
-		hold := k.up(last)
-		hold.Damaged(0, 0)
+
+		hashes := chain(1, 0, 8)
+		k.put(hashes, 0, 0, tier.CommitOptions{})
+		k.fetchToHBM(hashes).Release()
+		last := []paging.BlockHash{k.onlyOnDevice(hashes)}
+		pinned := k.fetchToHBM(last)
+		pinned.Damaged(0, 0)
 		k.Drop(k.id, chain(99, 0, 60))
 		k.Tick()
 		a, out := k.reserveOnDevice(last, time.Minute)
@@ -107,37 +108,43 @@ func TestCommitBesideADamagedCopy(t *testing.T) {
 			t.Fatalf("reserve: %v", out)
 		}
 		defer a.Abort()
-		if out, err := a.Commit(t.Context(), k.deviceRows(working, k.mapWorking(working), last, 0), tier.CommitOptions{}); err != nil || out[0] != paging.OutcomeCommitted {
+
+		if out, err := a.Commit(
+			t.Context(),
+			k.deviceRows(working, k.mapStaging(working), last, 0),
+			tier.CommitOptions{},
+		); err != nil ||
+			out[0] != paging.OutcomeCommitted {
 			t.Fatalf("commit: %v, %v", out, err)
 		}
+
 		k.CheckInvariants()
-		hold.Release()
+		pinned.Release()
 		if got := k.usable(last); got != 1 {
-			t.Error("what was written again is not there")
+			t.Error("the rewritten block is missing")
 		}
 	})
 }
 
-// A device that failed has neither room nor what lay there: a Fetch is told, and
-// does not try until its time is up.
+// A fetch to a failed device misses immediately instead of retrying until its deadline.
 func TestFetchToAFailedDevice(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		device := &failing{Arena: openDevice(t, 2*32*devicePage)}
 		k := open(t, plain(devicePage), 1<<20+4096*4, tier.Config{Device: device})
-		names := chain(1, 0, 8)
-		k.put(names, 0, 0, tier.CommitOptions{})
-		k.up(names).Release()
-		k.onlyOnDevice(names)
+		hashes := chain(1, 0, 8)
+		k.put(hashes, 0, 0, tier.CommitOptions{})
+		k.fetchToHBM(hashes).Release()
+		k.onlyOnDevice(hashes)
 		device.failed = true
-		hold := k.up(chain(99, 50, 1))
-		if hold.Usable != 0 || hold.Misses[0].Reason != paging.ReasonNoSpace {
-			t.Errorf("usable %d, %+v", hold.Usable, hold.Misses)
+		pinned := k.fetchToHBM(chain(99, 50, 1))
+		if pinned.Usable != 0 || pinned.Misses[0].Reason != paging.ReasonNoSpace {
+			t.Errorf("usable %d, %+v", pinned.Usable, pinned.Misses)
 		}
-		hold.Release()
+		pinned.Release()
 	})
 }
 
-// failing is a device that may have failed.
+// failing is a device that can be made to fail.
 type failing struct {
 	*hbm.Arena
 	failed bool
@@ -160,12 +167,12 @@ func (d *failing) LoadAll(pages []tier.Page, refs []tier.Ref, dst [][]byte, errs
 	}
 }
 
-// slowLoad is a device that goes on with a copy to RAM which it has answered with an error.
+// slowLoad fails an offload while its I/O is still pending.
 type slowLoad struct {
 	*hbm.Arena
 	done   chan struct{}
 	fail   bool
-	copies [][]byte // where it still writes
+	copies [][]byte // buffers that it may still write
 }
 
 func (d *slowLoad) LoadAll(pages []tier.Page, refs []tier.Ref, dst [][]byte, errs []error) {
@@ -179,34 +186,35 @@ func (d *slowLoad) LoadAll(pages []tier.Page, refs []tier.Ref, dst [][]byte, err
 	}
 }
 
-// Who wants a page from a device that failed is told at once; the RAM that the device may
-// still write to is nobody else's before it has let go.
-func TestLoadThatIsNotSettled(t *testing.T) {
+// The fetch fails immediately, but the destination slot is not reused until the pending I/O ends.
+func TestOffloadWithPendingIO(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		device := &slowLoad{Arena: openDevice(t, 2*32*devicePage), done: make(chan struct{})}
 		k := open(t, plain(devicePage), 1<<20+4096*4, tier.Config{Device: device})
-		names := chain(1, 0, 8)
-		k.put(names, 0, 0, tier.CommitOptions{})
-		k.up(names).Release()
-		last := []paging.BlockHash{k.onlyOnDevice(names)}
+		hashes := chain(1, 0, 8)
+		k.put(hashes, 0, 0, tier.CommitOptions{})
+		k.fetchToHBM(hashes).Release()
+		last := []paging.BlockHash{k.onlyOnDevice(hashes)}
 		device.fail = true
 		began := time.Now()
 		if k.usable(last) != 0 || time.Since(began) > 0 || len(device.copies) != 1 {
 			t.Errorf("%d pages of a device that failed, after %v", len(device.copies), time.Since(began))
 		}
+
 		others := chain(2, 0, 80) // more than there is room for
 		k.put(others, 0, 0, tier.CommitOptions{})
 		clear(device.copies[0])
-		hold := k.fetch(t.Context(), tier.FetchRequest{Hashes: others, Resident: true})
-		if hold.Usable == 0 {
+		pinned := k.fetch(t.Context(), tier.FetchRequest{Hashes: others, Resident: true})
+		if pinned.Usable == 0 {
 			t.Error("nothing is there")
 		}
-		hold.Release()
+
+		pinned.Release()
 		used := k.ram.Usage().UsedBytes
 		close(device.done)
 		synctest.Wait()
 		if got := k.ram.Usage().UsedBytes; got != used-devicePage {
-			t.Errorf("%d bytes of RAM are in use after the device has let go, %d before", got, used)
+			t.Errorf("%d bytes of RAM in use after the I/O ended, %d before", got, used)
 		}
 	})
 }

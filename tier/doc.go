@@ -1,44 +1,38 @@
-// Package tier says what a medium that stores KV pages is, and composes media
-// into one hierarchy.
+// Package tier combines HBM, RAM, NVMe and peers into one cache, the Hierarchy, and defines the
+// interfaces of the storage drivers (Tier, Arena, Durable, Device).
 //
-// # The Hierarchy
+// # Data flow
 //
-// New blocks enter RAM; cold ones are written down in the background; hits come
-// up, and the lower copy is kept: pages are immutable, so demoting again is
-// free. The Hierarchy owns the one index from blocks to pages, the pins, the
-// eviction policies and the state of every block in every tier. A tier owns
-// bytes and space and knows no keys (Tier, Arena, Durable).
+// New blocks enter RAM and are written back to disk in the background. A fetch loads missing pages
+// into RAM and, if requested, promotes them to HBM. Lower copies are kept: pages are immutable, so
+// a clean block can be evicted without I/O. Tiers evict independently, and a block exists as long
+// as any tier has it. A block that exists only in HBM is offloaded to RAM before eviction, if there
+// is space, and at Close.
 //
-// One mutex guards all of that. No I/O is done, no page byte is read, copied or
-// summed, nothing is called back and nothing waits while it is held. A Fetch of
-// resident blocks takes it once.
+// In a request, a row is one block and a column is one of the requested parts. Parts are stored as
+// they arrive and evicted together. A block whose expected parts do not arrive in time is dropped.
 //
-// A block is used through a Hold (Fetch) or a Reservation (Reserve). Both keep
-// what they have where it is, for as long as the caller likes: time never ends
-// a Hold, and ends a Reservation only where no copy runs. A page that Fetch grants
-// was summed when its bytes were copied to where they lie, or compared with that
-// sum after the last copy.
+// # Ownership
 //
-// A tier may let a page go whatever the others have. A block is held while any of them
-// has it: also what is on the device only is told by Changes and Held, and read from there
-// by other nodes. It comes down to RAM before it is evicted there, if RAM has room, and
-// before Close, which writes it to disk. That is rare for what is hot: a hit on the device
-// counts for the copy below.
+// Readers get PinnedPages from Fetch, and writers get a Reservation from Reserve. Pinned pages
+// never expire. A reservation expires at its deadline, but never under a running copy. Every page
+// that Fetch returns had its checksum computed or verified after the copy into its current slot.
 //
-// Parts of a block are stored when they come and leave together. A block of
-// which parts are wanted and do not come is dropped.
+// # Locking
 //
-// # Failure
+// One mutex guards the index, the pins and the eviction policies. Methods that need it end in
+// Locked; those that release it temporarily say so. No I/O, page copy, checksum, callback or wait
+// happens under it. A fetch of resident blocks acquires it once.
 //
-// A disk copy that cannot be loaded, is damaged, or is another page's, is
-// dropped, counted, and a shortfall of that Fetch. What only a disk has that
-// answers no reader can be stored again. A disk that takes nothing is bypassed:
-// blocks leave RAM without a copy, counted, until it comes back. RAM full of pages
-// that cannot go is an outcome, at once; Reserve and Fetch wait, as long as their
-// context allows, only where writing dirty blocks down makes room.
+// # Failures
+//
+// An unreadable or corrupt disk copy is dropped, counted and reported as a miss. A disk that
+// rejects writes is bypassed: until it recovers, dirty blocks are evicted without a flush and
+// counted. Blocks that exist only on a hung disk may be written again. When RAM is full, Reserve
+// and Fetch wait only if write-back can free space, and never beyond their context.
 //
 // # Goroutines
 //
-// With a durable tier one demotion writer and Config.LoadWorkers loaders, from
-// Open to Close; none without. None per page or call.
+// A disk adds one write-back goroutine and Config.LoadWorkers loaders. A device adds two transfer
+// workers. All run from Open to Close.
 package tier

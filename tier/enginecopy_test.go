@@ -16,7 +16,7 @@ import (
 
 const rowPage = 12 << 10
 
-// engineRows is memory of an engine, a page a row. Its hooks run before each piece.
+// engineRows is fake engine memory with one page per row. Its hooks run before each read or write.
 type engineRows struct {
 	b      []byte
 	read   func(row int)
@@ -56,14 +56,22 @@ func (r *engineRows) page(row int) []byte { return r.b[row*rowPage:][:rowPage] }
 func (r *engineRows) to(row, _ int) io.WriterAt { return rowOf{r, row} }
 
 // reserveRows grants rows that lie in an engine's memory.
-func (k *kit) reserveRows(names []paging.BlockHash, r *engineRows, ttl time.Duration) (*tier.Reservation, []tier.CommitRow) {
+func (k *kit) reserveRows(
+	hashes []paging.BlockHash,
+	r *engineRows,
+	ttl time.Duration,
+) (*tier.Reservation, []tier.CommitRow) {
 	k.t.Helper()
-	a, out, _, err := k.Reserve(k.t.Context(), tier.ReserveRequest{Namespace: k.id, Hashes: names, Deadline: time.Now().Add(ttl)})
+	a, out, _, err := k.Reserve(
+		k.t.Context(),
+		tier.ReserveRequest{Namespace: k.id, Hashes: hashes, Deadline: time.Now().Add(ttl)},
+	)
 	if err != nil || !all(out, paging.OutcomeGranted) {
 		k.t.Fatal(out, err)
 	}
+
 	k.t.Cleanup(a.Abort)
-	rows := make([]tier.CommitRow, len(names))
+	rows := make([]tier.CommitRow, len(hashes))
 	for i := range rows {
 		rows[i] = tier.CommitRow{Row: i, From: []io.ReaderAt{rowOf{r, i}}}
 	}
@@ -72,64 +80,80 @@ func (k *kit) reserveRows(names []paging.BlockHash, r *engineRows, ttl time.Dura
 
 func TestCommitFromAnEngine(t *testing.T) {
 	k := open(t, plain(rowPage), 4<<20, tier.Config{})
-	names := chain(1, 0, 6)
-	r := &engineRows{b: make([]byte, len(names)*rowPage)}
-	for i, name := range names {
+	hashes := chain(1, 0, 6)
+	r := &engineRows{b: make([]byte, len(hashes)*rowPage)}
+	for i, name := range hashes {
 		copy(r.page(i), k.content(name, 0))
 	}
+
 	whole := r.b
 	r.b = r.b[:4*rowPage+100] // cut in the middle of the fifth row
-	a, rows := k.reserveRows(names, r, time.Minute)
+	a, rows := k.reserveRows(hashes, r, time.Minute)
 	out, err := a.Commit(t.Context(), rows, tier.CommitOptions{})
-	if err != nil || !all(out[:4], paging.OutcomeCommitted) || !all(out[4:], paging.OutcomeNotReached) || k.usable(names) != 4 {
-		t.Fatalf("outcomes %v, %v, %d blocks are there", out, err, k.usable(names))
+	if err != nil || !all(out[:4], paging.OutcomeCommitted) || !all(out[4:], paging.OutcomeNotReached) ||
+		k.usable(hashes) != 4 {
+		t.Fatalf("outcomes %v, %v, %d blocks are there", out, err, k.usable(hashes))
 	}
+
 	r.b = whole
-	if out, err = a.Commit(t.Context(), rows[4:], tier.CommitOptions{}); err != nil || !all(out, paging.OutcomeCommitted) || k.usable(names) != 6 {
+	if out, err = a.Commit(
+		t.Context(),
+		rows[4:],
+		tier.CommitOptions{},
+	); err != nil || !all(out, paging.OutcomeCommitted) ||
+		k.usable(hashes) != 6 {
 		t.Errorf("again: %v, %v", out, err)
 	}
+
 	r.b[0] ^= 1
-	if out, err = a.Commit(t.Context(), rows[:2], tier.CommitOptions{}); err != nil || out[0] != paging.OutcomeDuplicateDivergent || out[1] != paging.OutcomeDuplicate {
+	if out, err = a.Commit(
+		t.Context(),
+		rows[:2],
+		tier.CommitOptions{},
+	); err != nil || out[0] != paging.OutcomeDuplicateDivergent ||
+		out[1] != paging.OutcomeDuplicate {
 		t.Errorf("a second commit: %v, %v", out, err)
 	}
 }
 
-// After the deadline an engine may use its rows for something else, whatever became of
-// the call: what is read from then on is nobody's page.
-func TestCommitFromAnEngineThatTookTooLong(t *testing.T) {
+// An engine may reuse its memory after the deadline, so data read later must not be committed.
+func TestCommitDiscardsReadsAfterDeadline(t *testing.T) {
 	k := open(t, plain(rowPage), 4<<20, tier.Config{})
-	names := chain(1, 0, 2)
-	r := &engineRows{b: make([]byte, len(names)*rowPage)}
+	hashes := chain(1, 0, 2)
+	r := &engineRows{b: make([]byte, len(hashes)*rowPage)}
 	const ttl = 100 * time.Millisecond
-	a, rows := k.reserveRows(names, r, ttl)
+	a, rows := k.reserveRows(hashes, r, ttl)
 	late := time.NewTimer(2 * ttl)
 	defer late.Stop()
+
 	r.read = func(row int) {
 		if row == 1 {
 			<-late.C
 		}
 	}
+
 	out, err := a.Commit(t.Context(), rows, tier.CommitOptions{})
-	if err != nil || !all(out, paging.OutcomeExpired) || k.usable(names) != 0 {
-		t.Errorf("%v, %v, %d blocks are there", out, err, k.usable(names))
+	if err != nil || !all(out, paging.OutcomeExpired) || k.usable(hashes) != 0 {
+		t.Errorf("%v, %v, %d blocks are there", out, err, k.usable(hashes))
 	}
-	if out := k.put(names, 0, 0, tier.CommitOptions{}); !all(out, paging.OutcomeCommitted) {
+	if out := k.put(hashes, 0, 0, tier.CommitOptions{}); !all(out, paging.OutcomeCommitted) {
 		t.Errorf("the blocks can be written by others: %v", out)
 	}
 }
 
-func TestHoldToAnEngine(t *testing.T) {
+func TestWriteToEngine(t *testing.T) {
 	k := open(t, plain(rowPage), 4<<20, tier.Config{})
-	names := chain(1, 0, 8)
-	k.put(names, 0, 0, tier.CommitOptions{})
-	r := &engineRows{b: make([]byte, len(names)*rowPage)}
-	hold := k.fetch(t.Context(), tier.FetchRequest{Hashes: names})
-	defer hold.Release()
+	hashes := chain(1, 0, 8)
+	k.put(hashes, 0, 0, tier.CommitOptions{})
+	r := &engineRows{b: make([]byte, len(hashes)*rowPage)}
+	pinned := k.fetch(t.Context(), tier.FetchRequest{Hashes: hashes})
+	defer pinned.Release()
 
-	if why := hold.WriteTo(t.Context(), r.to); slices.Max(why) != paging.ReasonNone {
+	if why := pinned.WriteTo(t.Context(), r.to); slices.Max(why) != paging.ReasonNone {
 		t.Errorf("%v", why)
 	}
-	for i, name := range names {
+
+	for i, name := range hashes {
 		if string(r.page(i)) != string(k.content(name, 0)) {
 			t.Errorf("row %d has other bytes", i)
 		}
@@ -141,9 +165,10 @@ func TestHoldToAnEngine(t *testing.T) {
 		}
 		return nil
 	}
-	for i, why := range hold.WriteTo(t.Context(), r.to) {
+
+	for i, why := range pinned.WriteTo(t.Context(), r.to) {
 		if (why == paging.ReasonIO) != (i == 5) {
-			t.Errorf("row %d of memory that does not take row 5: %v", i, why)
+			t.Errorf("row %d, with writes to row 5 failing: %v", i, why)
 		}
 	}
 
@@ -154,32 +179,42 @@ func TestHoldToAnEngine(t *testing.T) {
 		}
 		return nil
 	}
-	why := hold.WriteTo(ctx, r.to)
+
+	why := pinned.WriteTo(ctx, r.to)
 	pieces := r.pieces.Load()
-	clear(r.b) // the engine's again
+	clear(r.b) // the engine owns the memory again
 	if why[0] != paging.ReasonNone || why[7] != paging.ReasonCancelled {
 		t.Errorf("cancelled in the middle: %v", why)
 	}
-	if hold.Release(); r.pieces.Load() != pieces || slices.Max(r.b) != 0 {
+
+	pinned.Release()
+	if r.pieces.Load() != pieces || slices.Max(r.b) != 0 {
 		t.Error("something is written after the call")
 	}
 }
 
-// A page that is damaged in RAM is not told as copied, and reaches nobody after that.
+// WriteTo reports a corrupt RAM page and drops it.
 func TestDamagedPageToAnEngine(t *testing.T) {
 	k := open(t, plain(rowPage), 4<<20, tier.Config{Durable: tiertest.NewMap(paging.TierNVMe, 16<<20)})
-	names := chain(1, 0, 3)
-	k.put(names, 0, 0, tier.CommitOptions{Durable: true})
-	r := &engineRows{b: make([]byte, len(names)*rowPage)}
-	hold := k.fetch(t.Context(), tier.FetchRequest{Hashes: names})
-	hold.Page(1, 0)[7000] ^= 4
+	hashes := chain(1, 0, 3)
+	k.put(hashes, 0, 0, tier.CommitOptions{Durable: true})
+	r := &engineRows{b: make([]byte, len(hashes)*rowPage)}
+	pinned := k.fetch(t.Context(), tier.FetchRequest{Hashes: hashes})
+	pinned.Page(1, 0)[7000] ^= 4
 	for range 2 { // the second time it is dropped already
-		if why := hold.WriteTo(t.Context(), r.to); !slices.Equal(why, []paging.Reason{paging.ReasonNone, paging.ReasonCorrupt, paging.ReasonNone}) {
+		if why := pinned.WriteTo(
+			t.Context(),
+			r.to,
+		); !slices.Equal(
+			why,
+			[]paging.Reason{paging.ReasonNone, paging.ReasonCorrupt, paging.ReasonNone},
+		) {
 			t.Errorf("%v", why)
 		}
 	}
-	if got := k.usable(names); got != 1 || k.Metrics().CorruptPages != 1 {
+
+	if got := k.usable(hashes); got != 1 || k.Metrics().CorruptPages != 1 {
 		t.Errorf("%d blocks are left, %d pages counted", got, k.Metrics().CorruptPages)
 	}
-	hold.Release()
+	pinned.Release()
 }

@@ -10,27 +10,29 @@ import (
 	"github.com/kvtier/kvtier/tier"
 )
 
-// What Release answers and what a reader compares must be able to go wrong: with
-// slots reused under a lease, the bytes under it change.
+// Negative control: if leased slots are reused, the readers' byte comparison must notice.
 func TestFailpointReusedSlots(t *testing.T) {
 	failpoint.Set("reuse-leased-slot")
 	defer failpoint.Set()
+
 	inRAM(t, func(t *testing.T, k *kit) {
-		names := chain(1, 0, 20)
-		k.put(names, 0, 0, tier.CommitOptions{})
-		hold := k.fetch(t.Context(), tier.FetchRequest{Hashes: names})
+		hashes := chain(1, 0, 20)
+		k.put(hashes, 0, 0, tier.CommitOptions{})
+		pinned := k.fetch(t.Context(), tier.FetchRequest{Hashes: hashes})
 		for c := 2; c < 6; c++ {
 			k.put(chain(c, 0, 40), 0, 0, tier.CommitOptions{})
 		}
+
 		wrong := 0
-		for i, name := range names {
-			if !bytes.Equal(hold.Page(i, 0), k.content(name, 0)) {
+		for i, name := range hashes {
+			if !bytes.Equal(pinned.Page(i, 0), k.content(name, 0)) {
 				wrong++
 			}
 		}
+
 		if wrong == 0 {
-			t.Error("slots were reused while they were leased, and nobody could tell")
+			t.Error("leased slots were reused, but no page changed")
 		}
-		hold.Release()
+		pinned.Release()
 	})
 }

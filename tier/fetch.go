@@ -3,52 +3,55 @@ package tier
 import (
 	"context"
 	"fmt"
-	"math/bits"
 
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/paging/check"
 	"github.com/kvtier/kvtier/paging/check/failpoint"
 )
 
-// PinnedPages is what Fetch gives: pages that stay where they are until Release. Its
-// fields must not be changed.
+// PinnedPages is the result of Fetch. Its pages stay in place until Release. Callers must not
+// modify its fields.
 type PinnedPages struct {
-	Usable  int            // blocks granted: the usable prefix; ModeSet: the number of complete blocks
-	Tokens  uint64         // tokens of the usable prefix; 0 with ModeSet
-	Parts   paging.PartSet // what the columns stand for, in rising order
-	Columns int            // number of Parts
-	// Slots has a row per granted block (ModeSet: per named block) of Columns
-	// slots each; the zero Slot where there is no page.
+	Usable  int            // length of the usable prefix; in ModeSet, the number of complete blocks
+	Tokens  uint64         // tokens in the usable prefix; 0 in ModeSet
+	Parts   paging.PartSet // the part of each column, ascending
+	Columns int            // Parts.Len()
+	// Slots is a row-major [rows][Columns] matrix, with one row per granted block (per requested
+	// block in ModeSet). A zero Slot means no page.
 	Slots  []paging.Slot
-	Tiers  []paging.Tier // per row: where it was served from; None: not granted
+	Tiers  []paging.Tier // source tier per row; TierNone for a miss
 	Misses []paging.MissRange
 
 	h     *Hierarchy
-	arena Arena     // where the slots are
-	ids   []blockID // per row; 0: not pinned
-	refs  []Ref     // as Slots
+	arena Arena     // RAM or HBM
+	ids   []blockID // per row; 0 if not pinned
+	refs  []Ref     // parallel to Slots
 }
 
-// Lookup tells how much of a chain could be served and from where. It pins
-// nothing and promises nothing. parts 0: all of the layout. Errors:
-// paging.ErrUnknownNamespace, paging.ErrInvalid, paging.ErrClosed.
-func (h *Hierarchy) Lookup(ns paging.NamespaceID, names []paging.BlockHash, parts paging.PartSet) (Prefix, error) {
+// Lookup reports how much of a chain could be served, and from which tiers. It pins nothing, so the
+// result is only a hint. A zero parts selects all parts. It returns paging.ErrUnknownNamespace,
+// paging.ErrInvalid or paging.ErrClosed.
+func (h *Hierarchy) Lookup(ns paging.NamespaceID, hashes []paging.BlockHash, parts paging.PartSet) (Prefix, error) {
 	f := h.getFetch()
 	defer h.putFetch(f)
-	f.req = FetchRequest{Namespace: ns, Hashes: names, Parts: parts}
+
+	f.req = FetchRequest{Namespace: ns, Hashes: hashes, Parts: parts}
 	h.mu.lockForHit()
 	defer h.mu.Unlock()
-	if err := f.resolve(); err != nil {
+
+	if err := f.resolveLocked(); err != nil {
 		return Prefix{}, err
 	}
-	f.findAll()
-	f.usable = f.plan()
-	f.locate()
-	p := Prefix{Usable: f.usable, Tiers: make([]paging.Tier, len(names))}
+
+	f.findAllLocked()
+	f.usable = f.planLocked()
+	f.locateOnPeersLocked()
+	p := Prefix{Usable: f.usable, Tiers: make([]paging.Tier, len(hashes))}
 	p.Tokens = uint64(p.Usable) * uint64(f.ns.ns.Layout.BlockTokens)
 	for i, id := range f.ids {
 		parts := f.ns.pagesAt(i, f.parts)
-		if p.Tiers[i] = h.kindOf(id, parts); p.Tiers[i] == paging.TierNone && parts != 0 && f.have(i).Contains(parts) {
+		p.Tiers[i] = h.sourceTierLocked(id, parts)
+		if p.Tiers[i] == paging.TierNone && parts != 0 && f.availableLocked(i).Contains(parts) {
 			p.Tiers[i] = paging.TierRemote
 		}
 	}
@@ -56,13 +59,14 @@ func (h *Hierarchy) Lookup(ns paging.NamespaceID, names []paging.BlockHash, part
 	return p, nil
 }
 
-// kindOf is the slowest tier that the parts of a block would come from.
-func (h *Hierarchy) kindOf(id blockID, parts paging.PartSet) paging.Tier {
+// sourceTierLocked returns the slowest local tier needed to serve parts of a block, or TierNone.
+func (h *Hierarchy) sourceTierLocked(id blockID, parts paging.PartSet) paging.Tier {
 	if id == 0 {
 		return paging.TierNone
 	}
+
 	b := h.mu.index.at(id)
-	device := h.deviceParts(id, b)
+	device := h.devicePartsLocked(id, b)
 	switch {
 	case device != 0 && device.Contains(parts):
 		return paging.TierHBM
@@ -74,166 +78,173 @@ func (h *Hierarchy) kindOf(id blockID, parts paging.PartSet) paging.Tier {
 	return paging.TierNone
 }
 
-// Fetch makes the pages of the usable prefix, or of a set, present in RAM and
-// holds them there until Release. What cannot be had before ctx ends is a
-// shortfall, not an error; a load that runs then goes on and its page becomes
-// cache. The caller must Release the Hold, whatever it granted.
+// Fetch loads the requested pages into the target tier and pins them. The caller must Release the
+// result, even if it is empty. The result is nil only with NoWait or an error.
 //
-// Pages that are resident are granted without I/O, without reading their bytes
-// and without waiting. The Hold is nil only with NoWait. Errors:
-// paging.ErrUnknownNamespace, paging.ErrInvalid, paging.ErrClosed.
+// Resident pages are returned without I/O, copying or waiting. Pages that do not arrive before ctx
+// ends are misses, not errors; loads that have started still complete and are cached. Errors are
+// those of Lookup.
 func (h *Hierarchy) Fetch(ctx context.Context, req FetchRequest) (*PinnedPages, error) {
 	if req.Target == paging.TierHBM {
-		if rows, blockTokens := h.pieces(&req); rows > 0 {
-			return h.fetchPieces(ctx, req, rows, blockTokens)
+		if rows, blockTokens := h.chunkBlocks(&req); rows > 0 {
+			return h.fetchChunked(ctx, req, rows, blockTokens)
 		}
 	}
 	return h.fetch(ctx, req)
 }
 
-// fetch is Fetch in one piece.
+// fetch runs a Fetch without splitting it into chunks.
 func (h *Hierarchy) fetch(ctx context.Context, req FetchRequest) (*PinnedPages, error) {
 	f := h.getFetch()
 	defer h.putFetch(f)
+
 	f.req = req
 	h.mu.lockForHit()
-	if err := f.resolve(); err != nil {
+	if err := f.resolveLocked(); err != nil {
 		h.mu.Unlock()
 		return nil, err
 	}
-	f.findAll()
-	f.usable = f.plan()
-	f.locate()
+
+	f.findAllLocked()
+	f.usable = f.planLocked()
+	f.locateOnPeersLocked()
+
+	// locateOnPeersLocked may have released the lock.
 	if h.mu.closed {
 		h.mu.Unlock()
 		return nil, paging.ErrClosed
 	}
-	f.pinRows()
-	near := f.resident() && f.raised()
-	if !near || len(h.mu.uses) > maxUses {
-		h.settleUses()
+
+	// A pure hit leaves its policy updates buffered. Loading may evict, which needs current
+	// policies.
+	f.pinRowsLocked()
+	resident := f.residentInRAMLocked() && f.residentInHBMLocked()
+	if !resident || len(h.mu.accesses) > maxBufferedAccesses {
+		h.drainAccessBufferLocked()
 	}
-	if !near {
+	if !resident {
 		if req.NoWait {
 			f.usable = 0
-			f.pinRows()
+			f.pinRowsLocked()
 			h.mu.Unlock()
 			return nil, nil
 		}
-		if !f.resident() {
-			f.bringUp(ctx)
+		if !f.residentInRAMLocked() {
+			f.loadToRAMLocked(ctx)
 		}
-		f.raise(ctx)
+		f.promoteToHBMLocked(ctx)
 	}
-	hold := f.grant()
+
+	pinned := f.grantLocked()
 	h.mu.Unlock()
-	for i, r := range hold.refs {
+
+	// The pages are pinned, so their slot descriptors can be built without the lock.
+	for i, r := range pinned.refs {
 		if r != 0 {
-			hold.Slots[i] = hold.arena.Slot(r, hold.Slots[i].Bytes, hold.Slots[i].Sum)
+			pinned.Slots[i] = pinned.arena.Slot(r, pinned.Slots[i].Bytes, pinned.Slots[i].Sum)
 		}
 	}
-	return hold, nil
+	return pinned, nil
 }
 
-// Page is the bytes of one page, nil where there is none. They must not be
-// changed and are valid until Release.
-func (hold *PinnedPages) Page(row, column int) []byte {
-	i := row*hold.Columns + column
-	if hold.refs[i] == 0 {
+// Page returns the bytes of one page, or nil. They are read-only and valid until Release.
+func (pinned *PinnedPages) Page(row, column int) []byte {
+	i := row*pinned.Columns + column
+	if pinned.refs[i] == 0 {
 		return nil
 	}
-	return hold.arena.Bytes(hold.refs[i], hold.Slots[i].Bytes)
+	return pinned.arena.Bytes(pinned.refs[i], pinned.Slots[i].Bytes)
 }
 
-// Ref is where one page lies in the tier that was wanted; 0: there is none. Valid
-// until Release.
-func (hold *PinnedPages) Ref(row, column int) Ref { return hold.refs[row*hold.Columns+column] }
+// Ref returns a page's ref in the target tier, or 0. It is valid until Release.
+func (pinned *PinnedPages) Ref(row, column int) Ref { return pinned.refs[row*pinned.Columns+column] }
 
-// Release gives the pages up and tells whether none of their slots was reused
-// while they were held. A second call does nothing and answers the same.
-func (hold *PinnedPages) Release() (intact bool) {
-	h := hold.h
-	intact = hold.Intact()
+// Release unpins the pages and reports whether they stayed intact (see Intact). It is idempotent.
+func (pinned *PinnedPages) Release() (intact bool) {
+	h := pinned.h
+	intact = pinned.Intact()
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	if hold.ids == nil {
+
+	if pinned.ids == nil {
 		return intact
 	}
+
 	h.mu.metrics.Holds--
-	if hold.arena != h.cfg.Arena {
-		hold.releaseDevice()
-		hold.ids = nil
+	if pinned.arena != h.cfg.Arena {
+		pinned.releaseDeviceLocked()
+		pinned.ids = nil
 		return intact
 	}
-	// From the head: see unblock.
-	for _, id := range hold.ids {
+
+	// Unpin the head first; see unblockLocked.
+	for _, id := range pinned.ids {
 		if id != 0 {
-			h.unpin(id, h.mu.index.at(id))
+			h.unpinLocked(id, h.mu.index.at(id))
 		}
 	}
-	hold.ids = nil
+	pinned.ids = nil
 	return intact
 }
 
-// MarkRevoked notes that the lease on these pages is taken back from its engine: if they
-// leave before they are stored again, that is why. Release follows.
-func (hold *PinnedPages) MarkRevoked() {
-	h := hold.h
+// MarkRevoked records that the engine's lease was revoked, so that History can explain a later
+// eviction. Call it before Release.
+func (pinned *PinnedPages) MarkRevoked() {
+	h := pinned.h
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	for _, id := range hold.ids {
+	for _, id := range pinned.ids {
 		if id != 0 {
-			h.note(h.mu.index.at(id), LeaseLost)
+			h.appendHistoryLocked(h.mu.index.at(id), LeaseLost)
 		}
 	}
 }
 
-// Intact tells whether no slot was reused since Fetch. After Release it means
-// nothing.
-func (hold *PinnedPages) Intact() bool {
-	for i, r := range hold.refs {
-		if r != 0 && hold.arena.Slot(r, hold.Slots[i].Bytes, 0).Generation != hold.Slots[i].Generation {
+// Intact reports whether no slot has been reused since Fetch. It is meaningless after Release.
+func (pinned *PinnedPages) Intact() bool {
+	for i, r := range pinned.refs {
+		if r != 0 && pinned.arena.Slot(r, pinned.Slots[i].Bytes, 0).Generation != pinned.Slots[i].Generation {
 			return false
 		}
 	}
 	return true
 }
 
-// fetch is the scratch of one Fetch, Lookup or Promote. Its methods require
-// Hierarchy.mu; the ones that wait say so.
+// fetch holds the pooled working state of one Fetch, Lookup or Prefetch.
 type fetch struct {
-	h       *Hierarchy
-	req     FetchRequest
-	ns      *namespace
-	parts   paging.PartSet
-	now     uint32
-	limit   int             // rows below it are considered
-	usable  int             // rows below it are wanted; ModeSet: the limit
-	ids     []blockID       // per row; 0: not there
-	pins    []bool          // per row: pinned by this fetch
-	reasons []paging.Reason // per row: why it was given up
-	from    []paging.Tier   // per row: the slowest tier that pages came from; None: none had to come
-	remote  []bool          // per row: what this node has was tried and is no use
-	// per row: parts that other nodes are said to have; nil: nobody was asked
-	elsewhere []paging.PartSet
-	away      int        // one more than the row whose block only a node has that cannot be reached; 0: none is known
-	bring     []loadItem // to be copied from other nodes by this fetch
-	waits     []wait
-	shrinks   int
-	vain      int           // rows of a set, since room was given up last, for which none was found
-	noRoom    paging.Reason // why, of the last of them
-	spilled   bool          // rows were given up that are being written down
+	h           *Hierarchy
+	req         FetchRequest
+	ns          *namespace
+	parts       paging.PartSet
+	now         uint32
+	limit       int             // rows from here on have been given up
+	usable      int             // rows currently planned; equals limit in ModeSet
+	ids         []blockID       // per row; 0 if not in the index
+	pins        []bool          // per row: pinned by this fetch
+	reasons     []paging.Reason // per row: miss reason
+	from        []paging.Tier   // per row: slowest source tier; TierNone if resident
+	localFailed []bool          // per row: the local copy failed, so only peers count
+	// peerParts holds, per row, the parts that peers claim to have. It is nil until the directory
+	// is consulted.
+	peerParts       []paging.PartSet
+	unreachableRow  int        // 1 + the first missing row, if an unreachable peer has it; else 0
+	remoteItems     []loadItem // pages that this fetch must read from peers
+	waits           []loadWait
+	shrinks         int
+	allocFailures   int           // failed allocations since space was last freed
+	allocFailReason paging.Reason // reason for the last failed allocation
+	spilled         bool          // tail rows are being flushed to free space
 
-	up        bool       // wanted on the device
-	deviceIDs deviceRows // pinned there by this fetch
-	filled    deviceRows // copied there by this fetch, or for it
+	wantHBM   bool
+	deviceIDs deviceRows // rows pinned in HBM by this fetch
+	promoted  deviceRows // rows that needed a promotion
 }
 
-// wait is a load that this fetch waits for.
-type wait struct {
+// loadWait is a load that a fetch waits for.
+type loadWait struct {
 	row    int
 	l      *load
-	joined bool // somebody else started it
+	joined bool // started by another caller
 }
 
 func (h *Hierarchy) getFetch() *fetch {
@@ -244,60 +255,80 @@ func (h *Hierarchy) getFetch() *fetch {
 
 func (h *Hierarchy) putFetch(f *fetch) {
 	clear(f.waits)
-	clear(f.bring)
-	*f = fetch{ids: f.ids[:0], pins: f.pins[:0], reasons: f.reasons[:0], from: f.from[:0], remote: f.remote[:0], waits: f.waits[:0], bring: f.bring[:0], deviceIDs: f.deviceIDs[:0], filled: f.filled[:0]}
+	clear(f.remoteItems)
+	*f = fetch{
+		ids:         f.ids[:0],
+		pins:        f.pins[:0],
+		reasons:     f.reasons[:0],
+		from:        f.from[:0],
+		localFailed: f.localFailed[:0],
+		waits:       f.waits[:0],
+		remoteItems: f.remoteItems[:0],
+		deviceIDs:   f.deviceIDs[:0],
+		promoted:    f.promoted[:0],
+	}
 	h.fetches.Put(f)
 }
 
-// resolve checks the request.
-func (f *fetch) resolve() (err error) {
+// resolveLocked validates the request and initializes the per-row state.
+func (f *fetch) resolveLocked() (err error) {
 	if f.ns, err = f.h.namespaceLocked(f.req.Namespace); err != nil {
 		return err
 	}
+
 	n := len(f.req.Hashes)
-	if f.parts = f.req.Parts; f.parts == 0 {
+	f.parts = f.req.Parts
+	if f.parts == 0 {
 		f.parts = f.ns.all
 	}
 	if err := f.ns.check(n, f.req.First, f.parts); err != nil {
 		return err
 	}
+
 	switch {
-	case f.req.Target > paging.TierRAM || f.req.Target == paging.TierHBM && f.h.cfg.Device == nil:
-		return fmt.Errorf("wanted tier %v, which this node has not or does not hand out: %w", f.req.Target, paging.ErrInvalid)
+	case f.req.Target > paging.TierRAM || (f.req.Target == paging.TierHBM && f.h.cfg.Device == nil):
+		return fmt.Errorf("cannot fetch into tier %v on this node: %w", f.req.Target, paging.ErrInvalid)
 	case f.req.Mode > ModeSet:
 		return fmt.Errorf("mode %d: %w", f.req.Mode, paging.ErrInvalid)
 	case f.req.Positions != nil && (len(f.req.Positions) != n || f.req.Mode != ModeSet):
-		return fmt.Errorf("%d positions of %d blocks: %w", len(f.req.Positions), n, paging.ErrInvalid)
+		return fmt.Errorf(
+			"%d positions for %d blocks; positions need set mode and one entry per block: %w",
+			len(f.req.Positions),
+			n,
+			paging.ErrInvalid,
+		)
 	}
+
 	for _, at := range f.req.Positions {
 		if err := f.ns.check(1, int(at), f.parts); err != nil {
 			return err
 		}
 	}
-	f.up = f.req.Target == paging.TierHBM
+
+	f.wantHBM = f.req.Target == paging.TierHBM
 	f.now = f.h.nowSeconds()
 	f.ns.used = f.now
 	f.limit = n
 	f.pins = append(f.pins[:0], make([]bool, n)...)
 	f.reasons = append(f.reasons[:0], make([]paging.Reason, n)...)
 	f.from = append(f.from[:0], make([]paging.Tier, n)...)
-	f.remote = append(f.remote[:0], make([]bool, n)...)
+	f.localFailed = append(f.localFailed[:0], make([]bool, n)...)
 	return nil
 }
 
-// findAll looks up the rows that are not pinned.
-func (f *fetch) findAll() {
+// findAllLocked looks up all unpinned rows in the index.
+func (f *fetch) findAllLocked() {
 	if len(f.ids) == 0 {
 		for i := range f.req.Hashes {
 			f.ids = append(f.ids, f.h.mu.index.find(f.ns.num, &f.req.Hashes[i]))
 		}
 		return
 	}
-	f.find(0, len(f.req.Hashes))
+	f.findLocked(0, len(f.req.Hashes))
 }
 
-// find looks up some rows anew that are not pinned.
-func (f *fetch) find(from, to int) {
+// findLocked looks up the unpinned rows in [from, to) again.
+func (f *fetch) findLocked(from, to int) {
 	for i := from; i < to; i++ {
 		if !f.pins[i] {
 			f.ids[i] = f.h.mu.index.find(f.ns.num, &f.req.Hashes[i])
@@ -305,54 +336,58 @@ func (f *fetch) find(from, to int) {
 	}
 }
 
-// have is the set of parts that row i could be served with.
-func (f *fetch) have(i int) paging.PartSet {
+// availableLocked returns the parts of row i that this request could obtain.
+func (f *fetch) availableLocked(i int) paging.PartSet {
 	if f.reasons[i] != paging.ReasonNone {
 		return 0
 	}
+
 	var have paging.PartSet
 	if f.ids[i] != 0 {
 		b := f.h.mu.index.at(f.ids[i])
 		have = b.ram
-		if f.up && f.req.Resident {
+
+		// A Resident request only counts the target tier.
+		if f.wantHBM && f.req.Resident {
 			have = 0
 		}
-		if !f.req.Resident && !f.remote[i] {
+		if !f.req.Resident && !f.localFailed[i] {
 			have |= b.disk
 		}
-		if b.flags.has(onDevice) && (f.up || !f.req.Resident) {
-			have |= f.onDevice(i)
+		if b.flags.has(onDevice) && (f.wantHBM || !f.req.Resident) {
+			have |= f.onDeviceLocked(i)
 		}
 	}
-	if f.elsewhere != nil && !f.req.Resident {
-		have |= f.elsewhere[i]
+
+	if f.peerParts != nil && !f.req.Resident {
+		have |= f.peerParts[i]
 	}
 	return have
 }
 
-// chain is the number of blocks in the chain of the request.
-func (f *fetch) chain() int { return f.req.First + len(f.req.Hashes) }
+// chainLength returns the length of the chain up to the last requested block.
+func (f *fetch) chainLength() int { return f.req.First + len(f.req.Hashes) }
 
-// at is the position of row i in its chain.
-func (f *fetch) at(i int) int {
+// position returns the chain position of row i.
+func (f *fetch) position(i int) int {
 	if f.req.Positions != nil {
 		return int(f.req.Positions[i])
 	}
 	return f.req.First + i
 }
 
-// plan is the number of leading rows that could be granted.
-func (f *fetch) plan() int {
+// planLocked returns the number of leading rows that could be granted.
+func (f *fetch) planLocked() int {
 	if f.req.Mode == ModeSet {
 		return f.limit
 	}
-	return f.ns.usable(f.req.First, f.limit, f.parts, f.have)
+	return f.ns.usable(f.req.First, f.limit, f.parts, f.availableLocked)
 }
 
-// wanted is the set of pages of row i that are granted if it is granted.
-func (f *fetch) wanted(i int) paging.PartSet {
+// wantedLocked returns the parts of row i that the current plan would grant.
+func (f *fetch) wantedLocked(i int) paging.PartSet {
 	if f.req.Mode == ModeSet {
-		if at := f.ns.pagesAt(f.at(i), f.parts); f.have(i).Contains(at) {
+		if at := f.ns.pagesAt(f.position(i), f.parts); f.availableLocked(i).Contains(at) {
 			return at
 		}
 		return 0
@@ -360,95 +395,112 @@ func (f *fetch) wanted(i int) paging.PartSet {
 	return f.ns.needed(f.req.First+f.usable, f.req.First+i, f.parts)
 }
 
-// pinRows pins exactly the rows that are wanted and have pages.
-func (f *fetch) pinRows() {
+// pinRowsLocked pins the rows that the current plan needs and unpins all others.
+func (f *fetch) pinRowsLocked() {
 	for i, id := range f.ids {
-		want := i < f.usable && f.wanted(i) != 0
+		want := i < f.usable && f.wantedLocked(i) != 0
 		if want == f.pins[i] {
 			continue
 		}
+
 		f.pins[i] = want
 		if want {
-			if id == 0 { // it comes from another node
-				id = f.h.blockFor(f.ns, &f.req.Hashes[i], f.at(i), f.now)
+			if id == 0 { // only a peer has it, so create an empty record
+				id = f.h.findOrAddBlockLocked(f.ns, &f.req.Hashes[i], f.position(i), f.now)
 				f.ids[i] = id
 			}
-			f.h.pin(f.h.mu.index.at(id))
+			f.h.pinLocked(f.h.mu.index.at(id))
 		} else {
-			f.h.unpin(id, f.h.mu.index.at(id))
+			f.h.unpinLocked(id, f.h.mu.index.at(id))
 		}
 	}
-	f.pinDevice()
+	f.pinDeviceLocked()
 }
 
-// missing is the set of pages of row i that have to be brought up.
-func (f *fetch) missing(i int) paging.PartSet {
+// missingFromRAMLocked returns the parts of row i that must be loaded into RAM.
+func (f *fetch) missingFromRAMLocked(i int) paging.PartSet {
 	if !f.pins[i] {
 		return 0
 	}
-	missing := f.wanted(i) &^ f.h.mu.index.at(f.ids[i]).ram
-	if f.up && missing != 0 {
-		missing &^= f.onDevice(i)
+	missing := f.wantedLocked(i) &^ f.h.mu.index.at(f.ids[i]).ram
+	if f.wantHBM && missing != 0 {
+		missing &^= f.onDeviceLocked(i)
 	}
 	return missing
 }
 
-func (f *fetch) resident() bool {
+func (f *fetch) residentInRAMLocked() bool {
 	for i := range f.usable {
-		if f.missing(i) != 0 {
+		if f.missingFromRAMLocked(i) != 0 {
 			return false
 		}
 	}
 	return true
 }
 
-// grant makes the Hold of the rows that are pinned and counts.
-func (f *fetch) grant() *PinnedPages {
+// grantLocked transfers the fetch's pins to a new PinnedPages and updates the metrics.
+func (f *fetch) grantLocked() *PinnedPages {
 	h := f.h
 	rows := f.usable
 	cols := f.parts.Len()
-	hold := &PinnedPages{h: h, arena: h.cfg.Arena, Parts: f.parts, Columns: cols, Slots: make([]paging.Slot, rows*cols), Tiers: make([]paging.Tier, rows),
-		ids: make([]blockID, rows), refs: make([]Ref, rows*cols)}
-	if f.up {
-		hold.arena = h.cfg.Device
+	pinned := &PinnedPages{
+		h:       h,
+		arena:   h.cfg.Arena,
+		Parts:   f.parts,
+		Columns: cols,
+		Slots:   make([]paging.Slot, rows*cols),
+		Tiers:   make([]paging.Tier, rows),
+		ids:     make([]blockID, rows),
+		refs:    make([]Ref, rows*cols),
 	}
+
+	if f.wantHBM {
+		pinned.arena = h.cfg.Device
+	}
+
 	m := &h.mu.metrics
 	for step := range rows {
 		i := step
 		if !h.headFirst {
-			i = rows - 1 - step // the head of a chain is the last to be evicted
+			i = rows - 1 - step // tail first, so that the head is evicted last
 		}
-		if f.up && f.pins[i] {
-			hold.Tiers[i] = f.grantDevice(hold, i)
+		if f.wantHBM && f.pins[i] {
+			pinned.Tiers[i] = f.grantDeviceLocked(pinned, i)
 		} else if f.pins[i] {
 			id := f.ids[i]
 			b := h.mu.index.at(id)
-			f.grantRow(b, f.wanted(i), hold.Slots[i*cols:(i+1)*cols], hold.refs[i*cols:])
+			f.grantRowLocked(b, f.wantedLocked(i), pinned.Slots[i*cols:(i+1)*cols], pinned.refs[i*cols:])
 			if !f.req.Migration {
-				h.mu.uses = append(h.mu.uses, use{id: id, now: f.now, length: int32(f.chain())})
+				h.mu.accesses = append(h.mu.accesses, accessRecord{id: id, now: f.now, length: int32(f.chainLength())})
 			}
 			if f.from[i] == paging.TierNVMe {
-				h.hitDisk(id, b, f.chain(), f.now)
+				h.hitDiskLocked(id, b, f.chainLength(), f.now)
 			}
-			if hold.ids[i] = id; failpoint.On("reuse-leased-slot") {
-				h.settleUses()
-				hold.ids[i] = 0
-				h.unpin(id, b)
+
+			pinned.ids[i] = id
+			if failpoint.On("reuse-leased-slot") {
+				h.drainAccessBufferLocked()
+				pinned.ids[i] = 0
+				h.unpinLocked(id, b)
 			}
-		} else if f.req.Mode == ModeSet && f.ns.pagesAt(f.at(i), f.parts) != 0 {
+		} else if f.req.Mode == ModeSet && f.ns.pagesAt(f.position(i), f.parts) != 0 {
 			continue
 		}
-		hold.Usable++
-		if hold.Tiers[i] == paging.TierNone {
-			if hold.Tiers[i] = f.from[i]; hold.Tiers[i] == paging.TierNone {
-				hold.Tiers[i] = paging.TierRAM
+
+		// The row is a hit. That includes rows that need no page at their position.
+		pinned.Usable++
+		if pinned.Tiers[i] == paging.TierNone {
+			pinned.Tiers[i] = f.from[i]
+			if pinned.Tiers[i] == paging.TierNone {
+				pinned.Tiers[i] = paging.TierRAM
 			}
 		}
 		if f.req.Migration {
 			m.MigratedBlocks++
 			continue
 		}
-		switch hold.Tiers[i] {
+
+		switch pinned.Tiers[i] {
 		case paging.TierHBM:
 			m.DeviceHitBlocks++
 		case paging.TierNVMe:
@@ -459,65 +511,67 @@ func (f *fetch) grant() *PinnedPages {
 			m.RAMHitBlocks++
 		}
 	}
+
 	if f.req.Mode == ModePrefix {
-		hold.Tokens = uint64(rows) * uint64(f.ns.ns.Layout.BlockTokens)
+		pinned.Tokens = uint64(rows) * uint64(f.ns.ns.Layout.BlockTokens)
 	}
+
 	m.Holds++
 	if !f.req.Migration {
 		m.Fetches++
 		m.RequestedBlocks += int64(len(f.req.Hashes))
-		m.MissedBlocks += int64(len(f.req.Hashes) - hold.Usable)
-		m.addTokens(int64(f.ns.ns.Layout.BlockTokens), len(f.req.Hashes), hold.Tiers)
+		m.MissedBlocks += int64(len(f.req.Hashes) - pinned.Usable)
+		m.addTokens(int64(f.ns.ns.Layout.BlockTokens), len(f.req.Hashes), pinned.Tiers)
 	}
-	hold.Misses = f.misses(hold.Tiers)
-	return hold
+	pinned.Misses = f.missesLocked(pinned.Tiers)
+	return pinned
 }
 
-func (f *fetch) grantRow(b *block, parts paging.PartSet, slots []paging.Slot, refs []Ref) {
+func (f *fetch) grantRowLocked(b *block, parts paging.PartSet, slots []paging.Slot, refs []Ref) {
 	pages := f.h.pagesOf(b)
-	col := 0
-	for s := f.parts; s != 0; s &= s - 1 {
-		if part := bits.TrailingZeros64(uint64(s)); parts.Has(part) {
+	for col, part := range f.parts.All() {
+		if parts.Has(part) {
 			check.That(b.ram.Has(part), "granted a page that is not resident")
 			refs[col] = pages[part].ram
 			slots[col] = paging.Slot{Bytes: f.ns.bytes[part], Sum: pages[part].sum}
 		}
-		col++
 	}
 }
 
-// misses says why rows were not granted, in runs of one reason.
-func (f *fetch) misses(tiers []paging.Tier) (short []paging.MissRange) {
+// missesLocked counts the missed rows and groups them into ranges by reason.
+func (f *fetch) missesLocked(tiers []paging.Tier) (ranges []paging.MissRange) {
 	for i := range f.req.Hashes {
 		if i < len(tiers) && tiers[i] != paging.TierNone {
 			continue
 		}
-		r := f.reasonOf(i)
+		r := f.missReasonLocked(i)
 		f.h.mu.metrics.Misses[r]++
-		if n := len(short); n > 0 && short[n-1].Reason == r && short[n-1].Block+short[n-1].Count == i {
-			short[n-1].Count++
+		if n := len(ranges); n > 0 && ranges[n-1].Reason == r && ranges[n-1].Block+ranges[n-1].Count == i {
+			ranges[n-1].Count++
 			continue
 		}
-		short = append(short, paging.MissRange{Block: i, Count: 1, Reason: r})
+		ranges = append(ranges, paging.MissRange{Block: i, Count: 1, Reason: r})
 	}
-	return short
+	return ranges
 }
 
-func (f *fetch) reasonOf(i int) paging.Reason {
+func (f *fetch) missReasonLocked(i int) paging.Reason {
 	if f.reasons[i] != paging.ReasonNone {
 		return f.reasons[i]
 	}
+
 	id := f.h.mu.index.find(f.ns.num, &f.req.Hashes[i])
 	absent := paging.ReasonNotFound
-	if f.away == i+1 {
+	if f.unreachableRow == i+1 {
 		absent = paging.ReasonUnreachable
 	}
 	if id == 0 {
 		return absent
 	}
+
 	b := f.h.mu.index.at(id)
-	at := f.ns.pagesAt(f.at(i), f.parts)
-	stored := f.h.stored(id, b)
+	at := f.ns.pagesAt(f.position(i), f.parts)
+	stored := f.h.storedLocked(id, b)
 	switch {
 	case stored == 0 && b.flags.has(busy):
 		return paging.ReasonInFlight

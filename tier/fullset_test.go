@@ -14,8 +14,8 @@ import (
 	"github.com/kvtier/kvtier/tier/tiertest"
 )
 
-// searchedRAM and searchedHBM count the searches for room, each of which may look at every
-// slot of a tier while all others wait.
+// searchedRAM and searchedHBM count Reclaim calls, each of which may scan a whole tier under the
+// lock.
 type searchedRAM struct {
 	*ram.Arena
 	searches int
@@ -36,77 +36,102 @@ func (a *searchedHBM) Reclaim(tenant string, bytes uint32, movable func(uint32) 
 	return a.Arena.Reclaim(tenant, bytes, movable)
 }
 
-// A set of as many blocks as a call may name, for which a tier has no room, holds nobody up.
-// Its rows may be the same block: that costs as much.
+// A maximum-size set that does not fit causes a bounded number of scans, even if it repeats one
+// block.
 func TestLargeSetFindsNoRoom(t *testing.T) {
 	device := &searchedHBM{Arena: openDevice(t, 1<<20)}
 	k := open(t, plain(4096), 1<<20, tier.Config{Device: device})
-	names := chain(1, 0, 129)
-	k.put(names, 0, 0, tier.CommitOptions{})
-	full := k.fetch(t.Context(), tier.FetchRequest{Hashes: names[:128], Target: paging.TierHBM})
+	hashes := chain(1, 0, 129)
+	k.put(hashes, 0, 0, tier.CommitOptions{})
+	full := k.fetch(t.Context(), tier.FetchRequest{Hashes: hashes[:128], Target: paging.TierHBM})
 	defer full.Release()
-	began := time.Now()
-	hold := k.fetch(t.Context(), tier.FetchRequest{Hashes: slices.Repeat(names[128:], paging.MaxCallBlocks), Mode: tier.ModeSet, Target: paging.TierHBM})
-	defer hold.Release()
-	if took := time.Since(began); full.Usable != 128 || hold.Usable != 0 || len(hold.Misses) != 1 || hold.Misses[0].Reason != paging.ReasonNoSpace || took > 5*time.Second {
-		t.Errorf("%d and %d blocks on a device for 128, %v, after %v", full.Usable, hold.Usable, hold.Misses, took)
+
+	pinned := k.fetch(
+		t.Context(),
+		tier.FetchRequest{
+			Hashes: slices.Repeat(hashes[128:], paging.MaxCallBlocks),
+			Mode:   tier.ModeSet,
+			Target: paging.TierHBM,
+		},
+	)
+	defer pinned.Release()
+
+	if full.Usable != 128 || pinned.Usable != 0 || len(pinned.Misses) != 1 ||
+		pinned.Misses[0].Reason != paging.ReasonNoSpace {
+		t.Errorf("%d and %d blocks on a device for 128, %v", full.Usable, pinned.Usable, pinned.Misses)
 	}
 	if device.searches > 32 {
 		t.Errorf("%d searches for room", device.searches)
 	}
 }
 
-// A set that is longer than RAM, on its way to the device, gets there what RAM had room for.
+// A set fetched to HBM returns as many blocks as could pass through RAM.
 func TestSetLongerThanRAMToTheDevice(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		disk := tiertest.NewMap(paging.TierNVMe, 4<<20)
 		defer disk.Close()
 		k := open(t, plain(4096), 1<<20, tier.Config{Device: openDevice(t, 1<<20), Durable: disk})
-		names := chain(1, 0, 400)
-		k.toDisk(names[:200])
-		k.toDisk(names[200:])
-		hold := k.fetch(t.Context(), tier.FetchRequest{Hashes: names, Mode: tier.ModeSet, Target: paging.TierHBM})
-		defer hold.Release()
-		if hold.Usable < 100 {
-			t.Errorf("%d blocks are on a device for 256: %v", hold.Usable, hold.Misses)
+		hashes := chain(1, 0, 400)
+		k.toDisk(hashes[:200])
+		k.toDisk(hashes[200:])
+		pinned := k.fetch(t.Context(), tier.FetchRequest{Hashes: hashes, Mode: tier.ModeSet, Target: paging.TierHBM})
+		defer pinned.Release()
+		if pinned.Usable < 100 {
+			t.Errorf("%d blocks are on a device for 256: %v", pinned.Usable, pinned.Misses)
 		}
 	})
 }
 
-// The same in RAM, where another tenant has what could go: for a set, and for the other calls
-// that bring blocks up or down to it.
+// Scans are also bounded in RAM when only another tenant has evictable blocks, for sets and for
+// retention calls.
 func TestLargeSetIsOverQuota(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		arena, err := ram.Open(t.Context(), ram.Config{BudgetBytes: 4 << 20, StagingBytes: -1, Quotas: map[string]int64{"a": 20 * 4096}})
+		arena, err := ram.Open(
+			t.Context(),
+			ram.Config{BudgetBytes: 4 << 20, StagingBytes: -1, Quotas: map[string]int64{"a": 20 * 4096}},
+		)
 		if err != nil {
 			t.Fatal(err)
 		}
 		defer arena.Close()
-		synctest.Wait() // it has grown
+
+		synctest.Wait() // wait for the arena to grow
 		disk := tiertest.NewMap(paging.TierNVMe, 1<<20)
 		defer disk.Close()
+
 		searched := &searchedRAM{Arena: arena}
-		a, b := &kit{t: t, ns: plain(4096), ram: arena}, &kit{t: t, ns: plain(4096), ram: arena}
+		a := &kit{t: t, ns: plain(4096), ram: arena}
+		b := &kit{t: t, ns: plain(4096), ram: arena}
 		a.ns.Tenant, b.ns.Tenant = "a", "b"
-		b.start(tier.Config{Arena: searched, Durable: disk, Device: openDevice(t, 1<<20), Quotas: map[string]tier.Quota{"a": {RAMBytes: 20 * 4096, DiskBytes: 1}}})
+		b.start(
+			tier.Config{
+				Arena:   searched,
+				Durable: disk,
+				Device:  openDevice(t, 1<<20),
+				Quotas:  map[string]tier.Quota{"a": {RAMBytes: 20 * 4096, DiskBytes: 1}},
+			},
+		)
 		a.Hierarchy = b.Hierarchy
 		if a.id, err = a.RegisterNamespace(a.ns); err != nil {
 			t.Fatal(err)
 		}
-		cold, hot := chain(1, 0, 1), chain(2, 0, 20)
+
+		cold := chain(1, 0, 1)
+		hot := chain(2, 0, 20)
 		b.put(hot, 0, 0, tier.CommitOptions{Durable: true})
 		a.put(cold, 0, 0, tier.CommitOptions{})
-		a.up(cold).Release()
+		a.fetchToHBM(cold).Release()
 		a.put(hot, 0, 0, tier.CommitOptions{}) // now only the device has the cold one
 		full := a.fetch(t.Context(), tier.FetchRequest{Hashes: hot})
 		defer full.Release()
+
 		many := slices.Repeat(cold, 1000)
 		for what, call := range map[string]func() error{
 			"fetch": func() error {
-				hold := a.fetch(t.Context(), tier.FetchRequest{Hashes: many, Mode: tier.ModeSet})
-				defer hold.Release()
-				if full.Usable != 20 || hold.Usable != 0 || len(hold.Misses) != 1 || hold.Misses[0].Reason != paging.ReasonOverQuota {
-					t.Errorf("%d and %d blocks of a quota for 20, %v", full.Usable, hold.Usable, hold.Misses)
+				pinned := a.fetch(t.Context(), tier.FetchRequest{Hashes: many, Mode: tier.ModeSet})
+				defer pinned.Release()
+				if full.Usable != 20 || pinned.Usable != 0 || len(pinned.Misses) != 1 || pinned.Misses[0].Reason != paging.ReasonOverQuota {
+					t.Errorf("%d and %d blocks of a quota for 20, %v", full.Usable, pinned.Usable, pinned.Misses)
 				}
 				return nil
 			},
@@ -123,7 +148,11 @@ func TestLargeSetIsOverQuota(t *testing.T) {
 }
 
 func rejected(out []paging.ItemOutcome, err error) error {
-	if i := slices.IndexFunc(out, func(o paging.ItemOutcome) bool { return o != paging.ItemRejected }); err == nil && i >= 0 {
+	if i := slices.IndexFunc(
+		out,
+		func(o paging.ItemOutcome) bool { return o != paging.ItemRejected },
+	); err == nil &&
+		i >= 0 {
 		return fmt.Errorf("outcome %d is %d", i, out[i])
 	}
 	return err

@@ -1,6 +1,7 @@
 package tier
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -13,51 +14,49 @@ import (
 	"github.com/kvtier/kvtier/tier/policy"
 )
 
-// Config of a Hierarchy. Zero values mean the documented default.
+// Config configures a Hierarchy. The caller keeps ownership of the tiers and closes them after the
+// Hierarchy.
 type Config struct {
-	Arena   Arena   // RAM, required; not closed by the Hierarchy
-	Durable Durable // disk; nil: RAM only. Not closed by the Hierarchy
-	Device  Device  // above RAM; nil: none. Not closed by the Hierarchy
-	Peers   Peers   // other nodes; nil: there are none
-	// TrackChanges says that somebody calls Changes: what becomes of blocks is noted.
+	Arena   Arena   // RAM; required
+	Durable Durable // disk; optional
+	Device  Device  // HBM; optional
+	Peers   Peers   // other nodes; optional
+	// TrackChanges enables the change feed; see Changes.
 	TrackChanges bool
 
-	RAMPolicy  string // eviction policy of RAM; empty: DefaultPolicy
-	DiskPolicy string // eviction policy of the disk; empty: DefaultPolicy
+	RAMPolicy  string // eviction policy for RAM and HBM (default: DefaultPolicy)
+	DiskPolicy string // eviction policy for the disk (default: DefaultPolicy)
 
-	// Quotas bound tenants; a tenant that is not named, or has 0, has no bound but
-	// the tier. The arena has its own copy of the RAM quotas and enforces them.
+	// Quotas holds per-tenant limits. Unlisted tenants are unlimited. The arena enforces the RAM
+	// quotas from its own configuration.
 	Quotas map[string]Quota
 
-	// MaxPageBytes is the longest page that the arena can hold; 0: not checked at
-	// RegisterNamespace.
+	// MaxPageBytes is the largest page that RegisterNamespace accepts. 0 disables the check.
 	MaxPageBytes int64
-	// MaxNamespaces bounds registered namespaces. 0: 65,536. One without blocks
-	// that was not named for 24 h, and that nobody keeps, is forgotten.
+	// MaxNamespaces limits the registered namespaces (default: 65,536). Empty, unreferenced
+	// namespaces expire after 24 hours without use.
 	MaxNamespaces int
 
-	// FlushDelay is the age at which a block that is only in RAM is written down
-	// while the disk is idle. 0: 10 s.
+	// FlushDelay is the age at which a dirty block is flushed if the disk is idle (default: 10 s).
 	FlushDelay time.Duration
-	// IncompleteTimeout is the time within which the wanted parts of a block must
-	// follow its first. 0: 60 s.
+	// IncompleteTimeout is how long a block waits for its remaining parts (default: 60 s).
 	IncompleteTimeout time.Duration
-	// LoadWorkers is the number of pages that are loaded at the same time. 0: 8.
+	// LoadWorkers is the number of concurrent disk reads (default: 8).
 	LoadWorkers int
 
-	Logger *slog.Logger // state changes only; nil: none
-	// Progress is told how far the index is loaded at Open. nil: nobody is.
-	Progress func(done, about int64)
+	Logger *slog.Logger // receives state changes; optional
+	// Progress, if set, reports the progress of index recovery during Open.
+	Progress func(done, total int64)
 }
 
-// Quota bounds what a tenant may use of each tier, in bytes of slots. 0: no bound.
+// Quota limits a tenant's use of each tier, in slot bytes. 0 means unlimited.
 type Quota struct {
 	RAMBytes    int64
 	DiskBytes   int64
 	DeviceBytes int64
 }
 
-// Defaults of Config that a program may want to show.
+// Config defaults.
 const (
 	DefaultPolicy     = policy.Default
 	DefaultFlushDelay = 10 * time.Second
@@ -68,45 +67,37 @@ func (c Config) withDefaults() (Config, error) {
 		return c, fmt.Errorf("tier: Config.Arena is nil: %w", paging.ErrInvalid)
 	}
 	if c.FlushDelay < 0 || c.IncompleteTimeout < 0 || c.LoadWorkers < 0 || c.MaxNamespaces < 0 {
-		return c, fmt.Errorf("tier: a negative time or number in Config: %w", paging.ErrInvalid)
+		return c, fmt.Errorf("tier: Config has a negative duration or count: %w", paging.ErrInvalid)
 	}
-	setDefault(&c.RAMPolicy, DefaultPolicy)
-	setDefault(&c.DiskPolicy, DefaultPolicy)
-	setDefault(&c.MaxNamespaces, 65536)
-	setDefault(&c.FlushDelay, DefaultFlushDelay)
-	setDefault(&c.IncompleteTimeout, time.Minute)
-	setDefault(&c.LoadWorkers, 8)
+
+	c.RAMPolicy = cmp.Or(c.RAMPolicy, DefaultPolicy)
+	c.DiskPolicy = cmp.Or(c.DiskPolicy, DefaultPolicy)
+	c.MaxNamespaces = cmp.Or(c.MaxNamespaces, 65536)
+	c.FlushDelay = cmp.Or(c.FlushDelay, DefaultFlushDelay)
+	c.IncompleteTimeout = cmp.Or(c.IncompleteTimeout, time.Minute)
+	c.LoadWorkers = cmp.Or(c.LoadWorkers, 8)
 	if c.Logger == nil {
 		c.Logger = slog.New(slog.DiscardHandler)
 	}
 	return c, nil
 }
 
-func setDefault[T comparable](v *T, d T) {
-	var zero T
-	if *v == zero {
-		*v = d
-	}
-}
-
-// Hierarchy owns which block lies in which tier, and its one index. See the
-// package comment.
+// Hierarchy is a node's tiered cache; the package comment describes its design.
 //
-// All methods may be called at the same time from many goroutines. After Close
-// they answer paging.ErrClosed or do nothing.
+// All methods are safe for concurrent use. After Close they return paging.ErrClosed or do nothing.
 type Hierarchy struct {
 	// Immutable.
-	cfg       Config
-	log       *slog.Logger
-	opened    time.Time
-	headFirst bool            // the RAM policy is offered the head of a chain first
-	ctx       context.Context // ends with Close; bounds background work on the tiers
-	cancel    context.CancelFunc
-	intake    context.Context // ends when Close begins
-	refuse    context.CancelFunc
-	workers   sync.WaitGroup
-	wake      chan struct{} // tells the demotion writer that there may be work
-	copiers   chan struct{} // a token per goroutine that helps a commit to copy
+	cfg           Config
+	log           *slog.Logger
+	opened        time.Time
+	headFirst     bool            // the RAM policy expects the head of a chain first
+	ctx           context.Context // bounds background I/O; ends at Close's deadline
+	cancel        context.CancelFunc
+	acceptCtx     context.Context // ends when Close begins
+	stopAccepting context.CancelFunc
+	workers       sync.WaitGroup
+	wake          chan struct{} // wakes the write-back loop
+	copiers       chan struct{} // semaphore for parallelFor's extra goroutines
 
 	fetches sync.Pool // of *fetch
 
@@ -115,65 +106,74 @@ type Hierarchy struct {
 		closed     bool
 		index      *index
 		byID       map[paging.NamespaceID]*namespace
-		namespaces []*namespace // by number; nil where one was forgotten
+		namespaces []*namespace // indexed by number; nil for expired entries
 		tenants    map[string]*tenant
 		tenantList []*tenant
 
 		inflight     map[blockID]*inflight
-		incomplete   map[blockID]assembly
+		incomplete   map[blockID]incompleteBlock
 		retained     map[blockID]retained
-		pinned       notes // by Pin
-		foreseen     notes // by prefetches
+		pinned       timedPins // held by Pin
+		prefetchPins timedPins // held by prefetches
 		reservations map[*Reservation]struct{}
-		durable      map[blockID][]*waiter // waiters of durable commits
+		flushWaiters map[blockID][]*waiter // durable commits waiting for each block
 
-		loads         loadQueue
-		work          *sync.Cond    // a load was queued, or the workers are to end
-		urgent        dirtyQueue    // to be written at once
-		bypass        bool          // the disk takes nothing at present
-		unreadable    bool          // the disk answered the last reader that it answers none
-		pauseUntil    time.Time     // the writer waits after an error of the disk
-		hottest       []blockID     // what Close still has to write down; nil: not worked out yet
-		ramBytes      int64         // budget of the arena
-		diskBytes     int64         // budget of the durable tier
-		ramNodes      policy.Blocks // of the policies of RAM, by frame
-		diskNodes     policy.Blocks // of the policies of the disk, by blockID
-		frames        frames
-		nextIdleCheck uint32
-		forgot        bool          // a namespace since the start
-		cleaned       chan struct{} // closed and replaced when blocks became clean or evictable
-		metrics       Metrics
-		device        deviceState
-		changes       changeLog
-		history       history
-		serving       map[blockID]int // by Served that may read their copies on disk
+		loads            loadQueue
+		work             *sync.Cond    // signalled on new loads and on Close
+		urgent           dirtyQueue    // blocks to flush immediately
+		bypass           bool          // the disk is rejecting writes
+		unreadable       bool          // the last disk read returned ErrUnavailable
+		pauseUntil       time.Time     // write-back backs off until then after an error
+		hottest          []blockID     // blocks that Close has yet to flush; nil until computed
+		ramBytes         int64         // RAM budget
+		diskBytes        int64         // disk budget
+		ramNodes         policy.Blocks // RAM policy metadata, indexed by frame
+		diskNodes        policy.Blocks // disk policy metadata, indexed by blockID
+		frames           frames
+		nextIdleCheck    uint32
+		namespaceExpired bool          // a namespace has expired since startup
+		cleaned          chan struct{} // closed and replaced whenever blocks become evictable
+		metrics          Metrics
+		device           deviceState
+		changes          changeLog
+		history          history
+		peerReaders      map[blockID]int // PeerReaders that may read each block's disk copy
 	}
 }
 
-// Open starts a Hierarchy over the given tiers and, with a durable tier, loads
-// its index; ctx bounds that. On error nothing runs.
+// Open creates a Hierarchy and recovers the disk's index, if there is a disk. ctx only bounds the
+// recovery. On error no goroutines are left running.
 func Open(ctx context.Context, cfg Config) (*Hierarchy, error) {
 	cfg, err := cfg.withDefaults()
 	if err != nil {
 		return nil, err
 	}
-	h := &Hierarchy{cfg: cfg, log: cfg.Logger, opened: time.Now(), headFirst: policy.HeadFirst(cfg.RAMPolicy), wake: make(chan struct{}, 1), copiers: make(chan struct{}, runtime.GOMAXPROCS(0)-1)}
+
+	h := &Hierarchy{
+		cfg:       cfg,
+		log:       cfg.Logger,
+		opened:    time.Now(),
+		headFirst: policy.HeadFirst(cfg.RAMPolicy),
+		wake:      make(chan struct{}, 1),
+		copiers:   make(chan struct{}, runtime.GOMAXPROCS(0)-1),
+	}
+
 	h.fetches.New = func() any { return new(fetch) }
-	h.mu.settle = h.settleUses
+	h.mu.drain = h.drainAccessBufferLocked
 	h.ctx, h.cancel = context.WithCancel(context.WithoutCancel(ctx))
-	h.intake, h.refuse = context.WithCancel(h.ctx)
+	h.acceptCtx, h.stopAccepting = context.WithCancel(h.ctx)
 	m := &h.mu
 	m.index = newIndex()
 	m.byID = make(map[paging.NamespaceID]*namespace)
 	m.tenants = make(map[string]*tenant)
 	m.inflight = make(map[blockID]*inflight)
-	m.incomplete = make(map[blockID]assembly)
+	m.incomplete = make(map[blockID]incompleteBlock)
 	m.retained = make(map[blockID]retained)
-	m.pinned.of = make(map[blockID]note)
-	m.foreseen.of = make(map[blockID]note)
+	m.pinned.byBlock = make(map[blockID]timedPin)
+	m.prefetchPins.byBlock = make(map[blockID]timedPin)
 	m.reservations = make(map[*Reservation]struct{})
-	m.durable = make(map[blockID][]*waiter)
-	m.serving = make(map[blockID]int)
+	m.flushWaiters = make(map[blockID][]*waiter)
+	m.peerReaders = make(map[blockID]int)
 	m.work = sync.NewCond(&h.mu)
 	m.cleaned = make(chan struct{})
 	m.changes.signal = make(chan struct{}, 1)
@@ -181,50 +181,55 @@ func Open(ctx context.Context, cfg Config) (*Hierarchy, error) {
 	if cfg.Durable != nil {
 		m.diskBytes = cfg.Durable.Usage().BudgetBytes
 	}
+
 	h.openDevice()
 	if err := h.checkPolicies(); err != nil {
 		h.cancel()
 		return nil, err
 	}
 	if cfg.Durable == nil {
-		h.startMovers()
+		h.startDeviceWorkers()
 		return h, nil
 	}
+
 	if err := h.recover(ctx); err != nil {
 		h.cancel()
 		return nil, err
 	}
-	// Owner: the Hierarchy. Exit: Close. Bound: one writer, LoadWorkers loaders.
-	h.startMovers()
-	h.workers.Go(h.writeDown)
+
+	// Close joins these workers.
+	h.startDeviceWorkers()
+	h.workers.Go(h.writebackLoop)
 	for range cfg.LoadWorkers {
-		h.workers.Go(h.loadPages)
+		h.workers.Go(h.loadWorker)
 	}
 	return h, nil
 }
 
-// RAMBytes is the budget of the RAM tier.
+// RAMBytes returns the RAM budget.
 func (h *Hierarchy) RAMBytes() int64 { return h.cfg.Arena.Usage().BudgetBytes }
 
-// Close stops the Hierarchy: new calls are refused, what waits is answered with
-// Stopping, and until ctx ends blocks that are in memory only are written down,
-// hottest first. It joins every goroutine. Idempotent. The tiers stay open. An
-// error says that holds or reservations were not ended.
+// Close rejects new calls, ends waiting calls with ReasonStopping, and flushes dirty blocks,
+// hottest first, until ctx ends. It joins all goroutines but leaves the tiers open. It is
+// idempotent. An error reports pins or reservations that callers never released.
 func (h *Hierarchy) Close(ctx context.Context) error {
-	h.lowerAll(ctx)
+	h.flushHBM(ctx)
 	h.mu.Lock()
 	if h.mu.closed {
 		h.mu.Unlock()
 		h.workers.Wait()
 		return nil
 	}
+
 	h.mu.closed = true
-	h.refuse()
+	h.stopAccepting()
 	leaked := h.leaksLocked()
 	h.mu.work.Broadcast()
 	h.mu.device.work.Broadcast()
 	h.broadcastLocked()
 	h.mu.Unlock()
+
+	// Let write-back drain, and cancel it at the caller's deadline.
 	h.wakeWriter()
 	stop := context.AfterFunc(ctx, h.cancel)
 	h.workers.Wait()
@@ -233,19 +238,19 @@ func (h *Hierarchy) Close(ctx context.Context) error {
 	return leaked
 }
 
-// leaksLocked says what callers still hold. Requires h.mu.
+// leaksLocked reports outstanding pins and reservations.
 func (h *Hierarchy) leaksLocked() error {
 	var errs []error
 	if n := h.mu.metrics.Holds; n > 0 {
-		errs = append(errs, fmt.Errorf("tier: closed with %d holds that were not released", n))
+		errs = append(errs, fmt.Errorf("tier: closed with %d unreleased sets of pinned pages", n))
 	}
 	if n := len(h.mu.reservations); n > 0 {
-		errs = append(errs, fmt.Errorf("tier: closed with %d write reservations that were not ended", n))
+		errs = append(errs, fmt.Errorf("tier: closed with %d open reservations", n))
 	}
 	return errors.Join(errs...)
 }
 
-// broadcastLocked wakes everybody who waits for room. Requires h.mu.
+// broadcastLocked wakes all callers that wait for space.
 func (h *Hierarchy) broadcastLocked() {
 	close(h.mu.cleaned)
 	h.mu.cleaned = make(chan struct{})
@@ -258,5 +263,5 @@ func (h *Hierarchy) wakeWriter() {
 	}
 }
 
-// nowSeconds is the time that the index keeps: Unix seconds fit 32 bits until 2106.
+// nowSeconds returns the index's clock in Unix seconds, which fit in 32 bits until 2106.
 func (h *Hierarchy) nowSeconds() uint32 { return uint32(time.Now().Unix()) }

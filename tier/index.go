@@ -7,55 +7,55 @@ import (
 	"github.com/kvtier/kvtier/paging"
 )
 
-// blockID numbers a block of the index; 0 is none. Tiers know it as the owner
-// number of a page. It is reused after the block is gone.
+// blockID identifies a block record; 0 means none. Drivers see it as a page's owner id. Ids are
+// reused after removal.
 type blockID = uint32
 
-// block is what the index knows of one block. It holds no pointer, so that the
-// garbage collector never looks at it.
+// block is the index record of one block. It contains no pointers, so the garbage collector never
+// scans it.
 type block struct {
-	name     paging.BlockHash
+	hash     paging.BlockHash
 	ram      paging.PartSet // parts resident in the arena
 	disk     paging.PartSet // parts on the durable tier
-	ns       uint32         // number of its namespace
-	run      uint32         // its page records: number of a run; next free block while free
-	position uint32         // in its chain
-	pins     uint32         // leases, writers and loads that need the RAM copy to stay
+	ns       uint32         // namespace number
+	run      uint32         // index of its page records; in a free record, the next free id
+	position uint32         // position in its chain
+	pins     uint32         // leases, flushes and loads that need the RAM copy
 	used     uint32         // last use, Unix seconds
-	epoch    uint32         // raised when the number is freed, so that queues notice
-	frame    uint32         // its number in its tenant's RAM policy; 0: not in it
+	epoch    uint32         // incremented on removal, to detect stale references
+	frame    uint32         // id in the tenant's RAM policy, or 0
 	flags    flags
-	hits     uint8 // hits since it was stored or loaded at start; stays at 255
+	hits     uint8 // saturates at 255
 	priority uint8
 }
 
 type flags uint16
 
 const (
-	inDiskOrder flags = 1 << iota // in its tenant's disk policy
-	queued                        // in the queue of dirty blocks
-	hastened                      // in the queue of blocks to write at once
-	writing                       // the demotion writer copies it
-	busy                          // has an entry in inflight
-	dropped                       // out of the index; freed when nothing uses it
-	leaveRAM                      // leaves RAM as soon as it is clean and not pinned
-	shed                          // left the disk by the disk's policy: may leave RAM without a copy
-	incomplete                    // waits for parts; has an entry in Hierarchy.incomplete
-	timed                         // has an entry in Hierarchy.retained
-	held                          // pinned by a retention Pin; has an entry in Hierarchy.pinned
-	foreseen                      // brought up by a prefetch and not used yet
-	warm                          // hit while resident
-	passedOver                    // the RAM policy passed it over as a victim
-	freeBlock                     // not in use
-	onDevice                      // has an entry in Hierarchy.device
+	inDiskPolicy   flags = 1 << iota // in its tenant's disk policy
+	queued                           // in the tenant's dirty queue
+	queuedUrgent                     // in the urgent flush queue
+	writing                          // being flushed
+	busy                             // has an entry in inflight
+	dropped                          // unlinked from the index; freed once unused
+	demotePending                    // evict from RAM once clean and unpinned
+	discardable                      // the disk had no space for it, so eviction needs no flush
+	incomplete                       // waits for parts; has an entry in Hierarchy.incomplete
+	hasTTL                           // has an entry in Hierarchy.retained
+	userPinned                       // pinned by a retention Pin; has an entry in Hierarchy.pinned
+	prefetchPinned                   // pinned by a prefetch and not yet used
+	warm                             // hit while resident
+	skipped                          // the RAM policy skipped it as a victim
+	freeBlock                        // on the free list
+	onDevice                         // has an entry in Hierarchy.device
 )
 
 func (f flags) has(g flags) bool { return f&g != 0 }
 
-// page is what the index knows of one page of a block.
+// page is the index record of one page.
 type page struct {
-	ram  Ref // where it lies in the arena; of a free run: its next
-	disk Ref // where it lies on the durable tier
+	ram  Ref // in a free run, links to the next free run
+	disk Ref
 	sum  uint64
 }
 
@@ -65,10 +65,8 @@ const (
 	shardCount = 256
 )
 
-// index finds blocks by namespace and name. Tables, blocks and page records
-// grow in bounded steps: no insert moves more than one shard of the table.
-//
-// Not safe for concurrent use.
+// index maps a namespace and block hash to a block record. It grows in small steps to keep pauses
+// short: an insert rehashes at most one shard. It is not safe for concurrent use.
 type index struct {
 	seed   maphash.Seed
 	shards [shardCount]shard
@@ -76,18 +74,17 @@ type index struct {
 	free   blockID // head of the list of free blocks
 	next   blockID // lowest number never used
 	live   int
-	runs   [paging.MaxParts + 1]runs // by number of parts
+	runs   [paging.MaxParts + 1]runs // indexed by the layout's part count
 }
 
-// shard is an open-addressing table with linear probing; an entry is the upper
-// half of a hash and a block number. Names are compared only where the halves
-// agree, so a miss reads no block.
+// shard is an open-addressing table with linear probing. An entry packs the upper 32 bits of the
+// table hash with a blockID, so a miss rarely has to read a block record.
 type shard struct {
 	entries []uint64
 	used    int
 }
 
-// runs holds page records in runs of one length.
+// runs allocates fixed-length runs of page records.
 type runs struct {
 	chunks [][]page
 	free   uint32 // head of the list of free runs, plus one
@@ -98,24 +95,25 @@ func newIndex() *index {
 	return &index{seed: maphash.MakeSeed(), next: 1}
 }
 
-func (x *index) hash(ns uint32, name *paging.BlockHash) uint64 {
-	// Names may be chosen by an attacker: the seed is secret.
-	h := maphash.Bytes(x.seed, name[:])
+func (x *index) hash(ns uint32, hash *paging.BlockHash) uint64 {
+	// Clients choose block hashes, so a secret seed is needed to prevent hash flooding.
+	h := maphash.Bytes(x.seed, hash[:])
 	return bits.RotateLeft64(h+uint64(ns)*0x9e3779b97f4a7c15, 29)
 }
 
-// at is the block with this number.
+// at returns the record for id.
 func (x *index) at(id blockID) *block {
 	return &x.chunks[id>>chunkBits][id&(1<<chunkBits-1)]
 }
 
-// find is the block of that name, 0 if there is none.
-func (x *index) find(ns uint32, name *paging.BlockHash) blockID {
-	h := x.hash(ns, name)
+// find returns a block's id, or 0.
+func (x *index) find(ns uint32, hash *paging.BlockHash) blockID {
+	h := x.hash(ns, hash)
 	s := &x.shards[h%shardCount]
 	if s.used == 0 {
 		return 0
 	}
+
 	mask := uint32(len(s.entries) - 1)
 	for i := uint32(h>>32) & mask; ; i = (i + 1) & mask {
 		e := s.entries[i]
@@ -125,14 +123,14 @@ func (x *index) find(ns uint32, name *paging.BlockHash) blockID {
 		if e>>32 != h>>32 {
 			continue
 		}
-		if b := x.at(blockID(e)); b.ns == ns && b.name == *name {
+		if b := x.at(blockID(e)); b.ns == ns && b.hash == *hash {
 			return blockID(e)
 		}
 	}
 }
 
-// insert adds a block that is not there, with page records for parts pages.
-func (x *index) insert(ns uint32, name *paging.BlockHash, parts int) blockID {
+// insert adds a new block with one page record per part.
+func (x *index) insert(ns uint32, hash *paging.BlockHash, parts int) blockID {
 	id := x.free
 	if id != 0 {
 		x.free = x.at(id).run
@@ -143,8 +141,9 @@ func (x *index) insert(ns uint32, name *paging.BlockHash, parts int) blockID {
 			x.chunks = append(x.chunks, new([1 << chunkBits]block))
 		}
 	}
+
 	b := x.at(id)
-	*b = block{name: *name, ns: ns, run: x.runs[parts].alloc(parts), epoch: b.epoch}
+	*b = block{hash: *hash, ns: ns, run: x.runs[parts].alloc(parts), epoch: b.epoch}
 	x.live++
 	x.link(id)
 	return id
@@ -152,8 +151,10 @@ func (x *index) insert(ns uint32, name *paging.BlockHash, parts int) blockID {
 
 func (x *index) link(id blockID) {
 	b := x.at(id)
-	h := x.hash(b.ns, &b.name)
+	h := x.hash(b.ns, &b.hash)
 	s := &x.shards[h%shardCount]
+
+	// Keep the load factor at or below 0.8.
 	if (s.used+1)*5 > len(s.entries)*4 {
 		s.grow()
 	}
@@ -180,17 +181,19 @@ func (s *shard) put(e uint64) {
 	s.entries[i] = e
 }
 
-// unlink makes the block unfindable; its record stays until remove.
+// unlink removes a block from the hash table. Its record stays valid until remove.
 func (x *index) unlink(id blockID) {
 	b := x.at(id)
-	h := x.hash(b.ns, &b.name)
+	h := x.hash(b.ns, &b.hash)
 	s := &x.shards[h%shardCount]
 	mask := uint32(len(s.entries) - 1)
 	i := uint32(h>>32) & mask
 	for blockID(s.entries[i]) != id {
 		i = (i + 1) & mask
 	}
-	// Close the gap: move back each entry whose home is not after the gap.
+
+	// Backward-shift deletion: move each later entry into the gap unless that would put it before
+	// its home slot.
 	for j := i; ; {
 		j = (j + 1) & mask
 		e := s.entries[j]
@@ -206,7 +209,7 @@ func (x *index) unlink(id blockID) {
 	s.used--
 }
 
-// remove forgets an unlinked block; parts as at insert.
+// remove frees an unlinked block. parts must match the insert.
 func (x *index) remove(id blockID, parts int) {
 	b := x.at(id)
 	x.runs[parts].release(b.run, parts)
@@ -215,7 +218,7 @@ func (x *index) remove(id blockID, parts int) {
 	x.live--
 }
 
-// pages is the page records of a block of parts parts.
+// pages returns a block's page records. parts must match the insert.
 func (x *index) pages(b *block, parts int) []page {
 	c := x.runs[parts].chunks[b.run>>runsBits]
 	at := int(b.run&(1<<runsBits-1)) * parts
@@ -232,6 +235,7 @@ func (r *runs) alloc(parts int) uint32 {
 			r.chunks = append(r.chunks, make([]page, parts<<runsBits))
 		}
 	}
+
 	at := int(n&(1<<runsBits-1)) * parts
 	run := r.chunks[n>>runsBits][at : at+parts]
 	if r.free != 0 {
@@ -247,7 +251,7 @@ func (r *runs) release(n uint32, parts int) {
 	r.free = n + 1
 }
 
-// bytes is the memory that the index holds.
+// bytes returns the index's memory use.
 func (x *index) bytes() int64 {
 	const blockBytes, pageBytes = 80, 24
 	n := int64(len(x.chunks)) * blockBytes << chunkBits
@@ -260,8 +264,8 @@ func (x *index) bytes() int64 {
 	return n
 }
 
-// walk calls do for up to step blocks from number at on, and returns where to go
-// on; 0 at the end.
+// walk visits the blocks among the next step ids, starting at id at. It returns the id to resume
+// from, or 0 at the end.
 func (x *index) walk(at blockID, step int, do func(id blockID, b *block)) blockID {
 	for end := min(at+blockID(step), x.next); at < end; at++ {
 		if b := x.at(at); !b.flags.has(freeBlock) {

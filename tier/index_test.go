@@ -8,8 +8,7 @@ import (
 	"github.com/kvtier/kvtier/paging"
 )
 
-// The index against a Go map: inserts, finds and removals of blocks of all
-// numbers of parts, in names that agree in most bytes.
+// Compares the index with a map under random operations, using nearly identical hashes.
 func TestIndexAgainstMap(t *testing.T) {
 	rng := rand.New(rand.NewPCG(rand.Uint64(), 1))
 	x := newIndex()
@@ -17,6 +16,7 @@ func TestIndexAgainstMap(t *testing.T) {
 		ns   uint32
 		name paging.BlockHash
 	}
+
 	model := map[key]blockID{}
 	parts := func(k key) int { return int(k.ns)%paging.MaxParts + 1 }
 	for range 200_000 {
@@ -47,17 +47,20 @@ func TestIndexAgainstMap(t *testing.T) {
 			x.remove(id, parts(k))
 			delete(model, k)
 		}
+
 		if x.live != len(model) {
 			t.Fatalf("%d blocks, want %d", x.live, len(model))
 		}
 	}
+
 	seen := 0
 	x.each(func(id blockID, b *block) {
 		seen++
-		if model[key{b.ns, b.name}] != id {
+		if model[key{b.ns, b.hash}] != id {
 			t.Errorf("block %d is not in the model", id)
 		}
 	})
+
 	if seen != len(model) {
 		t.Errorf("walked over %d blocks, want %d", seen, len(model))
 	}
@@ -70,7 +73,7 @@ func TestDirtyQueueIsBounded(t *testing.T) {
 		q.sweep(func(e dirtyEntry) bool { return gone[e.id] })
 		q.push(dirtyEntry{id: id})
 		q.live++
-		if id%10 != 0 { // nine of ten go before they are written
+		if id%10 != 0 { // 90% of the blocks are removed before their flush
 			gone[id] = true
 			q.live--
 		}
@@ -78,6 +81,7 @@ func TestDirtyQueueIsBounded(t *testing.T) {
 			t.Fatalf("%d entries for %d blocks", q.len(), q.live)
 		}
 	}
+
 	last := blockID(0)
 	for q.len() > 0 {
 		if e := q.pop(); e.id <= last {
@@ -92,7 +96,12 @@ func TestMetaRoundTrip(t *testing.T) {
 	for _, b := range []block{{}, {used: 1<<32 - 1, position: 7, hits: 3, priority: 100}, {used: 5, position: 1 << 30, hits: 255, priority: 1}} {
 		var got block
 		got.unpackMeta(packMeta(&b))
-		want := block{used: b.used, position: min(b.position, metaPositionMax), hits: min(b.hits, metaHitsMax), priority: b.priority}
+		want := block{
+			used:     b.used,
+			position: min(b.position, metaPositionMax),
+			hits:     min(b.hits, metaHitsMax),
+			priority: b.priority,
+		}
 		if got != want {
 			t.Errorf("got %+v, want %+v", got, want)
 		}

@@ -11,24 +11,24 @@ import (
 	"github.com/kvtier/kvtier/paging"
 )
 
-// BlockInfo describes a block, for people.
+// BlockInfo describes a block for the admin API.
 type BlockInfo struct {
 	ID       paging.BlockID
 	Tenant   string
 	Model    string
-	RAM      paging.PartSet // parts resident
+	RAM      paging.PartSet // parts in RAM
 	Disk     paging.PartSet // parts on disk
 	Device   paging.PartSet // parts on the device
-	Bytes    int64          // bytes of its pages, each counted once
+	Bytes    int64          // total page size, not counting duplicate copies
 	Position int
 	Hits     int
-	Priority int // what counts now
-	Leases   int // uses of its RAM copy: leases, pins, loads and writes
+	Priority int // current retention priority
+	Leases   int // pins on the RAM copy: leases, Pin calls, loads and flushes
 	Idle     time.Duration
-	Retained time.Duration // time until its retention ends; 0: it has no end
+	Retained time.Duration // remaining retention TTL; 0 if there is none
 }
 
-// Tiers lists the tiers that hold the whole of what is stored, fastest first.
+// Tiers returns the tiers that hold every stored part, fastest first.
 func (b BlockInfo) Tiers() (kinds []paging.Tier) {
 	all := b.RAM | b.Disk | b.Device
 	if b.Device == all && all != 0 {
@@ -43,7 +43,7 @@ func (b BlockInfo) Tiers() (kinds []paging.Tier) {
 	return kinds
 }
 
-// PageInfo describes one stored copy of a page, for people.
+// PageInfo describes one copy of a page for the admin API.
 type PageInfo struct {
 	Part     int
 	PartName string
@@ -52,40 +52,41 @@ type PageInfo struct {
 	Sum      uint64
 	Tier     paging.Tier
 	Place    string
-	Verdict  string // with verify: "ok" or what is wrong
+	Verdict  string // verification result: "ok" or the problem
 }
 
 // BlockQuery selects blocks. Zero fields select all.
 type BlockQuery struct {
 	Namespace *paging.NamespaceID
 	Tenant    string
-	Tier      paging.Tier     // blocks with a page in RAM, or on NVMe
-	After     *paging.BlockID // only blocks after it, in order of namespace and name
-	Prefix    []byte          // only names that begin with these bytes
+	Tier      paging.Tier     // only blocks with a page in this tier
+	After     *paging.BlockID // pagination cursor, in (namespace, hash) order
+	Prefix    []byte          // only hashes with this prefix
 	Limit     int             // 1 to 10,000
 }
 
-// scanStep is the number of blocks that a listing looks at in one go: it holds
-// the lock for less than a millisecond.
+// scanStep is the number of blocks that a listing visits per lock hold, which takes under 1 ms.
 const scanStep = 4096
 
-// Blocks lists blocks in order of namespace and name. It walks the whole index,
-// a step at a time: blocks that come or go meanwhile may be missed. ErrInvalid
-// for a wrong limit.
+// Blocks lists blocks in (namespace, hash) order. It scans the whole index in steps, so it may miss
+// concurrent changes. It returns paging.ErrInvalid for a bad limit.
 func (h *Hierarchy) Blocks(q BlockQuery) ([]BlockInfo, error) {
 	if q.Limit < 1 || q.Limit > 10000 {
 		return nil, fmt.Errorf("limit %d, want 1 to 10000: %w", q.Limit, paging.ErrInvalid)
 	}
+
 	now := h.nowSeconds()
 	var found []BlockInfo
 	for at := blockID(1); at != 0; {
 		h.mu.Lock()
 		at = h.mu.index.walk(at, scanStep, func(id blockID, b *block) {
-			if !b.flags.has(dropped) && h.stored(id, b) != 0 && h.matches(&q, id, b) {
-				found = append(found, h.info(id, b, now))
+			if !b.flags.has(dropped) && h.storedLocked(id, b) != 0 && h.matchesLocked(&q, id, b) {
+				found = append(found, h.infoLocked(id, b, now))
 			}
 		})
 		h.mu.Unlock()
+
+		// Bound memory by periodically keeping only the first Limit results.
 		if len(found) > 2*q.Limit {
 			found = firstBlocks(found, q.Limit)
 		}
@@ -105,95 +106,119 @@ func compareIDs(a, b *paging.BlockID) int {
 	return bytes.Compare(a.Hash[:], b.Hash[:])
 }
 
-func (h *Hierarchy) matches(q *BlockQuery, number blockID, b *block) bool {
-	n := h.of(b)
-	id := paging.BlockID{Namespace: n.id, Hash: b.name}
+func (h *Hierarchy) matchesLocked(q *BlockQuery, number blockID, b *block) bool {
+	n := h.namespaceOf(b)
+	id := paging.BlockID{Namespace: n.id, Hash: b.hash}
 	switch {
 	case q.Namespace != nil && n.id != *q.Namespace,
 		q.Tenant != "" && n.tenant.name != q.Tenant,
 		q.Tier == paging.TierRAM && b.ram == 0,
 		q.Tier == paging.TierNVMe && b.disk == 0,
-		q.Tier == paging.TierHBM && h.deviceParts(number, b) == 0,
+		q.Tier == paging.TierHBM && h.devicePartsLocked(number, b) == 0,
 		q.Tier > paging.TierNVMe,
-		!bytes.HasPrefix(b.name[:], q.Prefix),
+		!bytes.HasPrefix(b.hash[:], q.Prefix),
 		q.After != nil && compareIDs(&id, q.After) <= 0:
 		return false
 	}
 	return true
 }
 
-func (h *Hierarchy) info(id blockID, b *block, now uint32) BlockInfo {
-	n := h.of(b)
+func (h *Hierarchy) infoLocked(id blockID, b *block, now uint32) BlockInfo {
+	n := h.namespaceOf(b)
 	i := BlockInfo{
-		ID: paging.BlockID{Namespace: n.id, Hash: b.name}, Tenant: n.tenant.name, Model: n.ns.Layout.Model,
-		RAM: b.ram, Disk: b.disk, Device: h.deviceParts(id, b), Bytes: n.bytesOf(h.stored(id, b)), Position: int(b.position),
-		Hits: int(b.hits), Priority: int(h.priorityOf(id, b, now)), Leases: int(b.pins),
-		Idle: time.Duration(now-min(now, b.used)) * time.Second,
+		ID:       paging.BlockID{Namespace: n.id, Hash: b.hash},
+		Tenant:   n.tenant.name,
+		Model:    n.ns.Layout.Model,
+		RAM:      b.ram,
+		Disk:     b.disk,
+		Device:   h.devicePartsLocked(id, b),
+		Bytes:    n.bytesOf(h.storedLocked(id, b)),
+		Position: int(b.position),
+		Hits:     int(b.hits),
+		Priority: int(h.priorityOfLocked(id, b, now)),
+		Leases:   int(b.pins),
+		Idle:     time.Duration(now-min(now, b.used)) * time.Second,
 	}
+
 	if r, ok := h.mu.retained[id]; ok && r.until > now {
 		i.Retained = time.Duration(r.until-now) * time.Second
 	}
 	return i
 }
 
-// Block describes one block and its copies. With verify each copy is read and
-// its checksum compared; a disk copy that is found bad is dropped. Errors:
-// paging.ErrNotFound, paging.ErrUnknownNamespace, paging.ErrClosed.
+// Block describes one block and all copies of its pages. With verify, it checks every copy and
+// drops corrupt ones from the disk and HBM. It returns paging.ErrNotFound,
+// paging.ErrUnknownNamespace or paging.ErrClosed.
 func (h *Hierarchy) Block(ctx context.Context, id paging.BlockID, verify bool) (BlockInfo, []PageInfo, error) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
+
 	n, err := h.namespaceLocked(id.Namespace)
 	if err != nil {
 		return BlockInfo{}, nil, err
 	}
+
 	bid := h.mu.index.find(n.num, &id.Hash)
 	if bid == 0 {
 		return BlockInfo{}, nil, fmt.Errorf("block %s: %w", id.Hash.Short(), paging.ErrNotFound)
 	}
+
 	b := h.mu.index.at(bid)
-	h.workers.Add(1) // Close waits: the pages lie in memory that goes after it
+
+	// Make Close wait for us, because the arenas are unmapped after it.
+	h.workers.Add(1)
 	defer h.workers.Done()
+
 	ctx, cancel := context.WithCancel(ctx)
 	defer cancel()
-	defer context.AfterFunc(h.intake, cancel)() //nolint:contextcheck // it does not hold Close up
-	h.pin(b)
-	defer h.unpin(bid, b)
+	defer context.AfterFunc(h.acceptCtx, cancel)() //nolint:contextcheck // also cancel on Close
+
+	h.pinLocked(b)
+	defer h.unpinLocked(bid, b)
+
 	if b.flags.has(onDevice) {
-		h.mu.device.of[bid].pins++
-		defer h.unpinDevice(bid)
+		h.mu.device.copies[bid].pins++
+		defer h.unpinDeviceLocked(bid)
 	}
-	info := h.info(bid, b, h.nowSeconds())
-	info.Leases--
+
+	info := h.infoLocked(bid, b, h.nowSeconds())
+	info.Leases-- // exclude our own pin
 	var copies []PageInfo
 	for part, p := range h.pagesOf(b) {
 		c := PageInfo{Part: part, PartName: n.ns.Layout.Parts[part].Name, Bytes: int64(n.bytes[part]), Sum: p.sum}
 		if b.ram.Has(part) {
 			s := h.cfg.Arena.Slot(p.ram, n.bytes[part], p.sum)
-			c.Tier, c.Place = paging.TierRAM, fmt.Sprintf("extent %d offset %d", s.Extent, s.Offset)
+			c.Tier = paging.TierRAM
+			c.Place = fmt.Sprintf("extent %d offset %d", s.Extent, s.Offset)
 			copies = append(copies, c)
 		}
-		if ref := h.deviceRef(bid, b, part); ref != 0 {
+		if ref := h.deviceRefLocked(bid, b, part); ref != 0 {
 			s := h.cfg.Device.Slot(ref, n.bytes[part], p.sum)
-			c.Tier, c.Place = paging.TierHBM, fmt.Sprintf("extent %d offset %d", s.Extent, s.Offset)
+			c.Tier = paging.TierHBM
+			c.Place = fmt.Sprintf("extent %d offset %d", s.Extent, s.Offset)
 			copies = append(copies, c)
 		}
+
 		if b.disk.Has(part) {
-			c.Tier, c.Place = paging.TierNVMe, fmt.Sprintf("segment %d unit %d", p.disk>>32, uint32(p.disk))
+			c.Tier = paging.TierNVMe
+			c.Place = fmt.Sprintf("segment %d unit %d", p.disk>>32, uint32(p.disk))
 			copies = append(copies, c)
 		}
 	}
+
 	for i := range copies {
 		c := &copies[i]
 		c.Key = paging.StorageKey(id.Namespace, id.Hash, c.Part)
 		if verify {
-			c.Verdict = h.verify(ctx, n, bid, b, c)
+			c.Verdict = h.verifyLocked(ctx, n, bid, b, c)
 		}
 	}
 	return info, slices.DeleteFunc(copies, func(c PageInfo) bool { return verify && c.Verdict == "" }), nil
 }
 
-// verify reads one copy of a pinned block; it unlocks meanwhile. "": it went before.
-func (h *Hierarchy) verify(ctx context.Context, n *namespace, id blockID, b *block, c *PageInfo) string {
+// verifyLocked checks one copy of a pinned block and returns the verdict, or "" if the copy no
+// longer exists. It releases h.mu while reading.
+func (h *Hierarchy) verifyLocked(ctx context.Context, n *namespace, id blockID, b *block, c *PageInfo) string {
 	p := h.pagesOf(b)[c.Part]
 	if c.Tier == paging.TierRAM {
 		h.mu.Unlock()
@@ -204,46 +229,59 @@ func (h *Hierarchy) verify(ctx context.Context, n *namespace, id blockID, b *blo
 		}
 		return "ok"
 	}
+
 	device := Ref(0)
 	if c.Tier == paging.TierHBM {
-		device = h.deviceRef(id, b, c.Part)
+		device = h.deviceRefLocked(id, b, c.Part)
 	}
-	if c.Tier == paging.TierHBM && device == 0 || c.Tier == paging.TierNVMe && p.disk == 0 {
+	if (c.Tier == paging.TierHBM && device == 0) || (c.Tier == paging.TierNVMe && p.disk == 0) {
 		return ""
 	}
-	ref, r := h.allocRAM(n, c.Part, id, nil)
+
+	// Disk and HBM copies are read into a temporary RAM slot.
+	ref, r := h.allocRAMLocked(n, c.Part, id, nil)
 	if r != paging.ReasonNone {
 		return "not read: no room in RAM"
 	}
 	h.mu.Unlock()
-	page := Page{ID: paging.PageID{BlockID: paging.BlockID{Namespace: n.id, Hash: b.name}, Part: c.Part}, Key: c.Key, Bytes: n.bytes[c.Part], Sum: p.sum}
+
+	page := Page{
+		ID:    paging.PageID{BlockID: paging.BlockID{Namespace: n.id, Hash: b.hash}, Part: c.Part},
+		Key:   c.Key,
+		Bytes: n.bytes[c.Part],
+		Sum:   p.sum,
+	}
+
 	var err error
 	if device != 0 {
 		err = h.cfg.Device.Load(ctx, page, device, h.cfg.Arena.Bytes(ref, page.Bytes))
 	} else {
 		err = h.cfg.Durable.Load(ctx, page, p.disk, h.cfg.Arena.Bytes(ref, page.Bytes))
 	}
+
 	h.mu.Lock()
 	if paging.PendingIO(err) == nil {
-		h.freeAside(n, c.Part, ref)
+		h.freeReservedLocked(n, c.Part, ref)
 	} else {
-		// Owner: the Hierarchy. Exit: when the disk answers, or Close. Bound: one per
-		// verification that was given up.
-		h.workers.Go(func() { h.freeWhenSettled(n, c.Part, ref, c.Tier, err) })
+		// The abandoned read still owns the slot.
+		h.workers.Go(func() { h.freeAfterPendingIO(n, c.Part, ref, c.Tier, err) })
 	}
 	if err == nil {
 		return "ok"
 	}
+
 	if device != 0 {
 		if errors.Is(err, paging.ErrCorrupt) {
 			h.mu.metrics.CorruptPages++
-			h.dropDevice(id, b, c.Part)
+			h.dropDeviceLocked(id, b, c.Part)
 		}
 		return err.Error()
 	}
+
+	// The disk copy may have been replaced while the lock was released.
 	if errors.Is(err, paging.ErrCorrupt) && h.pagesOf(b)[c.Part].disk == p.disk {
 		h.mu.metrics.CorruptPages++
-		h.dropDisk(id, b, paging.PartSet(0).With(c.Part), false)
+		h.dropDiskLocked(id, b, paging.PartSet(0).With(c.Part), false)
 	}
 	return err.Error()
 }

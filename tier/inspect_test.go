@@ -34,11 +34,13 @@ func TestListing(t *testing.T) {
 			}
 			q.After = &blocks[len(blocks)-1].ID
 		}
+
 		want := append(chain(1, 0, 30), chain(2, 0, 10)...)
 		slices.SortFunc(want, func(a, b paging.BlockHash) int { return slices.Compare(a[:], b[:]) })
 		if !slices.Equal(seen, want) {
 			t.Errorf("listed %d blocks, want %d in order", len(seen), len(want))
 		}
+
 		other := paging.NamespaceID{1}
 		for _, x := range []struct {
 			q    tier.BlockQuery
@@ -53,6 +55,7 @@ func TestListing(t *testing.T) {
 				t.Errorf("%+v: %d blocks, want %d, %v", x.q, len(got), x.want, err)
 			}
 		}
+
 		if _, err := k.Blocks(tier.BlockQuery{}); !errors.Is(err, paging.ErrInvalid) {
 			t.Errorf("no limit: %v", err)
 		}
@@ -68,40 +71,50 @@ func TestVerify(t *testing.T) {
 		if err != nil || len(pages) != 2 || pages[0].Verdict != "ok" || pages[1].Verdict != "ok" {
 			t.Fatalf("%+v, %v", pages, err)
 		}
-		if info.Position != 5 || info.Leases != 0 || info.Bytes != pageBytes || !slices.Equal(info.Tiers(), []paging.Tier{paging.TierRAM, paging.TierNVMe}) {
+		if info.Position != 5 || info.Leases != 0 || info.Bytes != pageBytes ||
+			!slices.Equal(info.Tiers(), []paging.Tier{paging.TierRAM, paging.TierNVMe}) {
 			t.Errorf("%+v", info)
 		}
-		time.Sleep(tier.DefaultFlushDelay + time.Second) // the demotion writer has forgotten the block
+
+		time.Sleep(tier.DefaultFlushDelay + time.Second) // let the block's old queue entry drain
 		disk.SetLoad(func(context.Context, tier.Page) error { return paging.ErrCorrupt })
 		if _, pages, err = k.Block(t.Context(), id, true); err != nil || pages[1].Verdict != "corrupt" {
 			t.Errorf("%+v, %v", pages, err)
 		}
-		if ram, onDisk := k.where(name); !ram || onDisk {
+		if ram, onDisk := k.residency(name); !ram || onDisk {
 			t.Errorf("after a bad copy was found: in RAM %v, on disk %v", ram, onDisk)
 		}
+
 		time.Sleep(tier.DefaultFlushDelay + 2*time.Second)
-		if _, onDisk := k.where(name); !onDisk {
+		if _, onDisk := k.residency(name); !onDisk {
 			t.Error("the good copy in RAM was not written again")
 		}
-		if _, _, err = k.Block(t.Context(), paging.BlockID{Namespace: k.id}, false); !errors.Is(err, paging.ErrNotFound) {
+		if _, _, err = k.Block(
+			t.Context(),
+			paging.BlockID{Namespace: k.id},
+			false,
+		); !errors.Is(
+			err,
+			paging.ErrNotFound,
+		) {
 			t.Errorf("no such block: %v", err)
 		}
 	})
 }
 
-// Close ends the verification of a block, and does not return, after which the memory of
-// pages goes, while one is still read.
+// Close cancels a verification but waits for its read, because the arena is unmapped afterwards.
 func TestCloseDuringVerify(t *testing.T) {
 	inBubble(t, func(t *testing.T, k *kit, disk *tiertest.Faulty) {
-		names := chain(1, 0, 1)
-		k.toDisk(names)
+		hashes := chain(1, 0, 1)
+		k.toDisk(hashes)
 		settled := make(chan struct{})
 		disk.SetLoad(func(ctx context.Context, _ tier.Page) error { <-ctx.Done(); <-settled; return ctx.Err() })
 		var verified, closed atomic.Bool
 		go func() {
-			_, _, _ = k.Block(t.Context(), paging.BlockID{Namespace: k.id, Hash: names[0]}, true)
+			_, _, _ = k.Block(t.Context(), paging.BlockID{Namespace: k.id, Hash: hashes[0]}, true)
 			verified.Store(true)
 		}()
+
 		synctest.Wait()
 		go func() {
 			if err := k.Close(t.Context()); err != nil {
@@ -109,10 +122,12 @@ func TestCloseDuringVerify(t *testing.T) {
 			}
 			closed.Store(true)
 		}()
+
 		synctest.Wait()
 		if closed.Load() || verified.Load() {
 			t.Errorf("closed %v, verified %v while the disk reads", closed.Load(), verified.Load())
 		}
+
 		close(settled)
 		synctest.Wait()
 		if !closed.Load() || !verified.Load() {
@@ -121,49 +136,53 @@ func TestCloseDuringVerify(t *testing.T) {
 	})
 }
 
-// Wrong arguments are refused before anything happens.
+// Invalid arguments are rejected without side effects.
 func TestWrongArguments(t *testing.T) {
 	inRAM(t, func(t *testing.T, k *kit) {
-		names := chain(1, 0, 2)
+		hashes := chain(1, 0, 2)
 		soon := time.Now().Add(time.Minute)
 		fetch := func(r tier.FetchRequest) error {
 			_, err := k.Fetch(t.Context(), r)
 			return err
 		}
+
 		reserve := func(r tier.ReserveRequest) error {
 			_, _, _, err := k.Reserve(t.Context(), r)
 			return err
 		}
+
 		bad := *k.ns
 		bad.Layout.Parts = []paging.Part{{Name: "p", BlocksPerPage: 1}}
 		_, badLayout := k.RegisterNamespace(&bad)
-		_, lookup := k.Lookup(paging.NamespaceID{}, names, 0)
+		_, lookup := k.Lookup(paging.NamespaceID{}, hashes, 0)
 		for _, x := range []struct {
 			what string
 			err  error
 			want error
 		}{
-			{"unknown namespace", fetch(tier.FetchRequest{Hashes: names}), paging.ErrUnknownNamespace},
+			{"unknown namespace", fetch(tier.FetchRequest{Hashes: hashes}), paging.ErrUnknownNamespace},
 			{"lookup there", lookup, paging.ErrUnknownNamespace},
 			{"no names", fetch(tier.FetchRequest{Namespace: k.id}), paging.ErrInvalid},
 			{"65,537 names", fetch(tier.FetchRequest{Namespace: k.id, Hashes: make([]paging.BlockHash, 65537)}), paging.ErrInvalid},
-			{"unknown part", fetch(tier.FetchRequest{Namespace: k.id, Hashes: names, Parts: 2}), paging.ErrInvalid},
-			{"negative position", fetch(tier.FetchRequest{Namespace: k.id, Hashes: names, First: -1}), paging.ErrInvalid},
-			{"another arena", fetch(tier.FetchRequest{Namespace: k.id, Hashes: names, Target: paging.TierHBM}), paging.ErrInvalid},
-			{"unknown mode", fetch(tier.FetchRequest{Namespace: k.id, Hashes: names, Mode: 2}), paging.ErrInvalid},
+			{"unknown part", fetch(tier.FetchRequest{Namespace: k.id, Hashes: hashes, Parts: 2}), paging.ErrInvalid},
+			{"negative position", fetch(tier.FetchRequest{Namespace: k.id, Hashes: hashes, First: -1}), paging.ErrInvalid},
+			{"another arena", fetch(tier.FetchRequest{Namespace: k.id, Hashes: hashes, Target: paging.TierHBM}), paging.ErrInvalid},
+			{"unknown mode", fetch(tier.FetchRequest{Namespace: k.id, Hashes: hashes, Mode: 2}), paging.ErrInvalid},
 			{"reserve nothing", reserve(tier.ReserveRequest{Namespace: k.id, Deadline: soon}), paging.ErrInvalid},
-			{"unknown wanted part", reserve(tier.ReserveRequest{Namespace: k.id, Hashes: names, Want: 2, Deadline: soon}), paging.ErrInvalid},
-			{"deadline has passed", reserve(tier.ReserveRequest{Namespace: k.id, Hashes: names, Deadline: time.Now()}), paging.ErrExpired},
+			{"unknown wanted part", reserve(tier.ReserveRequest{Namespace: k.id, Hashes: hashes, Want: 2, Deadline: soon}), paging.ErrInvalid},
+			{"deadline has passed", reserve(tier.ReserveRequest{Namespace: k.id, Hashes: hashes, Deadline: time.Now()}), paging.ErrExpired},
 			{"bad layout", badLayout, paging.ErrBadLayout},
 		} {
 			if !errors.Is(x.err, x.want) {
 				t.Errorf("%s: got %v, want %v", x.what, x.err, x.want)
 			}
 		}
+
 		if m := k.Metrics(); m.RequestedBlocks != 0 || m.Blocks != 0 || m.Holds != 0 {
 			t.Errorf("something happened: %+v", m)
 		}
 	})
+
 	for name, cfg := range map[string]tier.Config{
 		"no arena":       {},
 		"unknown policy": {Arena: openRAM(t, 1<<20, ram.Config{}), RAMPolicy: "clairvoyant"},

@@ -9,22 +9,21 @@ import (
 	"github.com/kvtier/kvtier/paging/check"
 )
 
-// load brings some parts of a block from disk into slots that are set aside.
-// Whoever wants them meanwhile waits for the same load. It pins its block. All
-// fields are guarded by Hierarchy.mu.
+// load is a transfer of some parts of one block into reserved slots. Concurrent requests for those
+// parts share it. It pins the block until it finishes. Guarded by Hierarchy.mu.
 type load struct {
-	id       blockID
-	parts    paging.PartSet
-	items    []loadItem
-	open     paging.PartSet // items that have not ended
-	demanded bool           // a Fetch wants it, not only a prefetch
-	taken    paging.PartSet // items that a worker took
-	reason   paging.Reason  // why an item failed
-	waiters  []*waiter
-	ahead    []ahead // prefetches that wait for it
-	fill     bool    // brings parts from RAM to the device instead
-	reads    bool    // some items come from the device, whose copy is pinned
-	wants    int     // who wants it and does not wait: a Pin, who brings other pages first
+	id         blockID
+	parts      paging.PartSet
+	items      []loadItem
+	pending    paging.PartSet // parts that have not finished
+	demanded   bool           // has demand priority rather than prefetch priority
+	started    paging.PartSet // parts that have started
+	reason     paging.Reason  // why an item failed
+	waiters    []*waiter
+	prefetches []prefetchWaiter // prefetches waiting for it
+	toHBM      bool             // copies RAM to HBM instead of loading into RAM
+	fromHBM    bool             // reads from, and pins, the HBM copy
+	keepers    int              // references that prevent cancellation without waiting, such as Pin
 }
 
 // loadItem is the load of one page.
@@ -32,8 +31,8 @@ type loadItem struct {
 	l      *load
 	part   int
 	ram    Ref
-	disk   Ref // 0: it comes from another node, or from the device
-	device Ref // source on the device; of a fill: destination. 0: neither
+	disk   Ref // 0 if the source is a peer or HBM
+	device Ref // HBM source, or a promotion's destination; otherwise 0
 }
 
 // readsDisk reports whether a page of the load comes from this node's disk.
@@ -41,34 +40,33 @@ func (l *load) readsDisk() bool {
 	return slices.ContainsFunc(l.items, func(it loadItem) bool { return it.disk != 0 })
 }
 
-// leave takes a waiter off.
-func (l *load) leave(w *waiter) {
+// removeWaiter stops notifying w.
+func (l *load) removeWaiter(w *waiter) {
 	l.waiters = slices.DeleteFunc(l.waiters, func(x *waiter) bool { return x == w })
 }
 
-// loadQueue holds the items that no worker took yet. It is bounded by the room
-// of the arena: each item has its slot.
+// loadQueue is the priority queue of disk reads. The arena bounds its length, because every item
+// owns a slot.
 type loadQueue struct {
-	wanted   fifo[loadItem]                  // by a Fetch
-	ahead    [MaxPriority + 1]fifo[loadItem] // by prefetches of each priority
-	waiting  int                             // items in all of these
-	running  int                             // taken by a worker
-	hanging  int                             // workers that wait for a disk that does not answer, and were replaced
-	bringing int                             // pages that come from other nodes now
-	afar     int                             // prefetches that bring pages from other nodes
+	demanded         fifo[loadItem]                  // demand loads, served first
+	prefetches       [MaxPriority + 1]fifo[loadItem] // prefetches, by priority
+	waiting          int                             // total queued items
+	running          int                             // reads in progress
+	hanging          int                             // workers that were replaced because their read hangs
+	remotePages      int                             // pages being read from peers
+	remotePrefetches int                             // prefetches that are reading from peers
 }
 
-// push queues what the workers have to read of a load, and returns how many pages
-// that is.
-func (q *loadQueue) push(l *load, by *PrefetchHandle) (pages int) {
+// push queues the disk reads of l and returns their number.
+func (q *loadQueue) push(l *load, prefetch *PrefetchHandle) (pages int) {
 	for _, it := range l.items {
 		if it.disk == 0 {
-			continue // of another node: whoever started the load brings it
+			continue // comes from a peer or HBM
 		}
-		if by == nil {
-			q.wanted.push(it)
+		if prefetch == nil {
+			q.demanded.push(it)
 		} else {
-			q.ahead[by.priority].push(it)
+			q.prefetches[prefetch.priority].push(it)
 		}
 		pages++
 	}
@@ -76,33 +74,33 @@ func (q *loadQueue) push(l *load, by *PrefetchHandle) (pages int) {
 	return pages
 }
 
-// demand moves the load of a prefetch in front: its items are queued twice, and
-// the second time they are found taken.
+// demand gives a prefetch's load demand priority. Its items are queued a second time, and pop skips
+// the duplicates.
 func (q *loadQueue) demand(l *load) {
 	if !l.demanded {
 		l.demanded = true
 		for _, it := range l.items {
-			if !it.begun() && it.disk != 0 {
-				q.wanted.push(it)
+			if !it.started() && it.disk != 0 {
+				q.demanded.push(it)
 				q.waiting++
 			}
 		}
 	}
 }
 
-func (it loadItem) begun() bool { return it.l.taken.Has(it.part) }
+func (it loadItem) started() bool { return it.l.started.Has(it.part) }
 
 func (q *loadQueue) pop() (loadItem, bool) {
-	from := &q.wanted
+	from := &q.demanded
 	for priority := MaxPriority; q.waiting > 0; {
 		if from.len() == 0 {
-			from = &q.ahead[priority]
+			from = &q.prefetches[priority]
 			priority--
 			continue
 		}
 		q.waiting--
-		if it := from.pop(); !it.begun() {
-			it.l.taken = it.l.taken.With(it.part)
+		if it := from.pop(); !it.started() {
+			it.l.started = it.l.started.With(it.part)
 			return it, true
 		}
 	}
@@ -111,25 +109,25 @@ func (q *loadQueue) pop() (loadItem, bool) {
 
 func (q *loadQueue) idle() bool { return q.running == 0 && q.waiting == 0 }
 
-// A worker for whose page the disk takes longer than loadWithin is replaced: a few bad
-// places do not keep all the others from being read. Once the disk answers no reader any
-// more, its tier refuses pages by itself.
+// A worker whose read takes longer than loadHangTimeout is replaced, so that a few bad sectors
+// cannot block all loads. If the whole disk hangs, the driver fails reads itself.
 const (
-	loadWithin = 10 * time.Second
-	maxHanging = 64
+	loadHangTimeout = 10 * time.Second
+	maxHanging      = 64
 )
 
-// loadPages is one of the workers that load pages.
-func (h *Hierarchy) loadPages() {
+// loadWorker serves the load queue until Close, or until it is replaced.
+func (h *Hierarchy) loadWorker() {
 	h.mu.Lock()
 	defer h.mu.Unlock()
+
 	for {
 		it, ok := h.mu.loads.pop()
 		switch {
 		case ok && h.mu.closed:
-			h.endLoad(it, paging.ErrClosed)
+			h.finishPageLoadLocked(it, paging.ErrClosed)
 		case ok:
-			if replaced := h.loadPage(it); replaced {
+			if replaced := h.loadPageLocked(it); replaced {
 				return
 			}
 		case h.mu.closed:
@@ -140,98 +138,105 @@ func (h *Hierarchy) loadPages() {
 	}
 }
 
-// loadPage loads one page, unlocked meanwhile; replaced says that another worker has taken
-// the place of this one.
-func (h *Hierarchy) loadPage(it loadItem) (replaced bool) {
+// loadPageLocked reads one page from disk, releasing h.mu during the read. It reports whether this
+// worker was replaced in the meantime.
+func (h *Hierarchy) loadPageLocked(it loadItem) (replaced bool) {
 	b := h.mu.index.at(it.l.id)
-	n := h.of(b)
+	n := h.namespaceOf(b)
 	p := Page{Bytes: n.bytes[it.part], Sum: h.pagesOf(b)[it.part].sum,
-		ID: paging.PageID{BlockID: paging.BlockID{Namespace: n.id, Hash: b.name}, Part: it.part}}
+		ID: paging.PageID{BlockID: paging.BlockID{Namespace: n.id, Hash: b.hash}, Part: it.part}}
+
 	h.mu.loads.running++
 	h.mu.Unlock()
 	done := false
-	watch := time.AfterFunc(loadWithin, func() {
+	watch := time.AfterFunc(loadHangTimeout, func() {
 		h.mu.Lock()
 		defer h.mu.Unlock()
 		if !done && h.mu.loads.hanging < maxHanging {
 			replaced = true
 			h.mu.loads.hanging++
-			h.workers.Go(h.loadPages)
+			h.workers.Go(h.loadWorker)
 		}
 	})
+
 	p.Key = paging.StorageKey(n.id, p.ID.Hash, it.part)
 	err := h.cfg.Durable.Load(h.ctx, p, it.disk, h.cfg.Arena.Bytes(it.ram, p.Bytes))
-	settled := h.awaitSettled(err)
+	ioDone := h.awaitPendingIO(err)
 	h.mu.Lock()
 	h.mu.loads.running--
 	watch.Stop()
-	if done = true; replaced {
+	done = true
+	if replaced {
 		h.mu.loads.hanging--
 	}
-	if !settled {
-		it.ram = 0 // the disk may still write to it: nobody gets it again
+
+	if !ioDone {
+		it.ram = 0 // leak the slot, since the disk may still write to it
 	}
-	h.endLoad(it, err)
+	h.finishPageLoadLocked(it, err)
 	return replaced
 }
 
-// endLoad publishes a page that was loaded, or drops the copy that was not.
-func (h *Hierarchy) endLoad(it loadItem, err error) {
+// finishPageLoadLocked publishes a loaded page, or handles the load's failure.
+func (h *Hierarchy) finishPageLoadLocked(it loadItem, err error) {
 	l := it.l
 	b := h.mu.index.at(l.id)
-	n := h.of(b)
+	n := h.namespaceOf(b)
 	m := &h.mu.metrics
 	if err == nil && !b.flags.has(dropped) {
-		n.tenant.aside -= n.slot[it.part]
-		h.publish(b, it.part, it.ram, h.pagesOf(b)[it.part].sum)
-		h.chargePin(it.l.id, b) // a part that only a device had
+		n.tenant.reservedBytes -= n.slot[it.part]
+		h.publishLocked(b, it.part, it.ram, h.pagesOf(b)[it.part].sum)
+		h.chargePinLocked(it.l.id, b) // the part may have existed only in HBM
 		if it.device == 0 {
 			h.mu.unreadable = false
 			m.LoadedPages++
 			m.LoadedBytes += int64(n.bytes[it.part])
 		}
 	} else {
-		h.freeAside(n, it.part, it.ram)
+		h.freeReservedLocked(n, it.part, it.ram)
 		if err != nil {
-			l.reason = h.loadFailed(b, it, err)
+			l.reason = h.recordLoadErrorLocked(b, it, err)
 		} else {
 			l.reason = paging.ReasonNotFound
 		}
 	}
-	h.endItem(it)
+	h.finishItemLocked(it)
 }
 
-// endItem notes that a page of a load is there, or will not be.
-func (h *Hierarchy) endItem(it loadItem) {
+// finishItemLocked marks one page as done and finishes the load after the last one.
+func (h *Hierarchy) finishItemLocked(it loadItem) {
 	l := it.l
-	check.That(l.open.Has(it.part), "the load of a page ended twice")
-	if l.open = l.open.Without(it.part); l.open == 0 {
-		h.finishLoad(l)
+	check.That(l.pending.Has(it.part), "page load finished twice")
+	l.pending = l.pending.Without(it.part)
+	if l.pending == 0 {
+		h.finishLoadLocked(l)
 	}
 }
 
-// finishLoad lets everybody go on who waits for the load.
-func (h *Hierarchy) finishLoad(l *load) {
+// finishLoadLocked notifies a load's waiters and releases its pins.
+func (h *Hierarchy) finishLoadLocked(l *load) {
 	b := h.mu.index.at(l.id)
 	f := h.mu.inflight[l.id]
 	f.loads = slices.DeleteFunc(f.loads, func(x *load) bool { return x == l })
-	h.endInflight(l.id, b, f)
+	h.endInflightLocked(l.id, b, f)
 	for _, w := range l.waiters {
 		w.done()
 	}
+
 	l.waiters = nil
-	l.loadEnded()
+	l.notifyPrefetchesLocked()
 	now := h.nowSeconds()
-	h.assemble(l.id, b, 0, now) // it may have brought the last part that was missing
-	h.queueDirty(l.id, b)       // what came from another node, or the device had alone
-	if l.reads {
-		h.unpinDevice(l.id)
+	h.updateCompletenessLocked(l.id, b, 0, now) // the block may now be complete
+	h.queueDirtyLocked(l.id, b)                 // pages from a peer or HBM may not be on disk
+	if l.fromHBM {
+		h.unpinDeviceLocked(l.id)
 	}
-	h.unpin(l.id, b)
+	h.unpinLocked(l.id, b)
 }
 
-// loadFailed counts a failed load and drops the copy unless it may be good.
-func (h *Hierarchy) loadFailed(b *block, it loadItem, err error) paging.Reason {
+// recordLoadErrorLocked counts a failed load and returns the miss reason. It drops the source copy
+// unless the error is transient.
+func (h *Hierarchy) recordLoadErrorLocked(b *block, it loadItem, err error) paging.Reason {
 	m := &h.mu.metrics
 	r := paging.ReasonIO
 	switch {
@@ -243,52 +248,54 @@ func (h *Hierarchy) loadFailed(b *block, it loadItem, err error) paging.Reason {
 		m.CorruptPages++
 	case errors.Is(err, paging.ErrClosed), errors.Is(err, paging.ErrExpired):
 		return paging.ReasonStopping
-	case errors.Is(err, paging.ErrUnavailable) && it.device == 0, // a disk comes back, a device that failed does not
-		errors.Is(err, paging.ErrNoSpace) && it.device != 0: // the device had no memory for the copy: the page is as it was
+	case errors.Is(err, paging.ErrUnavailable) && it.device == 0, // a disk can recover; a failed device cannot
+		errors.Is(err, paging.ErrNoSpace) && it.device != 0: // no memory for the transfer; the page is intact
 		h.mu.unreadable = h.mu.unreadable || it.device == 0
 		m.LoadErrors++
 		return paging.ReasonIO
 	default:
 		m.LoadErrors++
 	}
+
 	if it.device != 0 {
-		h.dropDevice(it.l.id, b, it.part)
+		h.dropDeviceLocked(it.l.id, b, it.part)
 		if b.disk.Has(it.part) {
-			return paging.ReasonNone // that copy is tried next
+			return paging.ReasonNone // retry from the disk
 		}
 	}
 	if it.disk != 0 && h.pagesOf(b)[it.part].disk == it.disk {
-		h.dropDisk(it.l.id, b, paging.PartSet(0).With(it.part), false)
+		h.dropDiskLocked(it.l.id, b, paging.PartSet(0).With(it.part), false)
 		m.DroppedCopies++
 	}
 	return r
 }
 
-// keepLoads has the loads of a block go on whoever gives up waiting for them.
-func (h *Hierarchy) keepLoads(id blockID) {
+// keepLoadsLocked protects a block's current loads from cancellation.
+func (h *Hierarchy) keepLoadsLocked(id blockID) {
 	if f := h.mu.inflight[id]; f != nil {
 		for _, l := range f.loads {
-			l.wants++
+			l.keepers++
 		}
 	}
 }
 
-// cancelLoad gives a load up if nobody wants it any more and no worker has begun
-// it; one that runs goes on and its page becomes cache.
-func (h *Hierarchy) cancelLoad(l *load) {
-	if l.taken != 0 || l.open == 0 || l.wants > 0 || len(l.waiters) > 0 || len(l.ahead) > 0 {
+// cancelLoadLocked cancels a load that has not started and is no longer needed. A running load
+// completes and is cached.
+func (h *Hierarchy) cancelLoadLocked(l *load) {
+	if l.started != 0 || l.pending == 0 || l.keepers > 0 || len(l.waiters) > 0 || len(l.prefetches) > 0 {
 		return
 	}
-	if l.fill {
-		h.cancelFill(l)
+	if l.toHBM {
+		h.cancelPromotionLocked(l)
 		return
 	}
-	n := h.of(h.mu.index.at(l.id))
-	l.taken = l.parts
+
+	n := h.namespaceOf(h.mu.index.at(l.id))
+	l.started = l.parts
 	l.reason = paging.ReasonCancelled
-	l.open = 0
+	l.pending = 0
 	for _, it := range l.items {
-		h.freeAside(n, it.part, it.ram)
+		h.freeReservedLocked(n, it.part, it.ram)
 	}
-	h.finishLoad(l)
+	h.finishLoadLocked(l)
 }

@@ -6,113 +6,109 @@ import (
 	"github.com/kvtier/kvtier/paging"
 )
 
-// Metrics counts what a Hierarchy did since Open, and says what it holds. These
-// hold at every moment:
+// Metrics holds a Hierarchy's counters since Open and its current gauges. Every snapshot satisfies:
 //
 //	RequestedBlocks = DeviceHitBlocks + RAMHitBlocks + DiskHitBlocks + RemoteHitBlocks + MissedBlocks
 //	RequestedTokens = DeviceHitTokens + RAMHitTokens + DiskHitTokens + RemoteHitTokens + MissedTokens
-//	PrefetchBlocks  = PrefetchUseful + PrefetchLate + PrefetchWasted + those that a prefetch holds
-//
-// No byte is copied, read or summed for a RAM hit: BytesCopied is what commits
-// copied, LoadedBytes what disk hits and prefetches read.
+//	PrefetchBlocks  = PrefetchUseful + PrefetchLate + PrefetchWasted + blocks still pinned by prefetches
 type Metrics struct {
 	// Reads, counted at the end of each Fetch.
 	Lookups            int64 // calls
 	Fetches            int64 // calls
-	RequestedBlocks    int64 // blocks named by Fetch
-	DeviceHitBlocks    int64 // granted on the device without a copy, or brought to RAM from there
-	RAMHitBlocks       int64 // granted without I/O, or copied from RAM to the device
-	DiskHitBlocks      int64 // granted after a page was loaded
-	RemoteHitBlocks    int64 // granted after a page came from another node
-	MissedBlocks       int64 // not granted
-	MigratedBlocks     int64 // brought here, or found here, because they move to this node; in no other count
-	RequestedTokens    int64 // tokens of the blocks above
+	RequestedBlocks    int64
+	DeviceHitBlocks    int64 // served from HBM
+	RAMHitBlocks       int64 // served or promoted from RAM
+	DiskHitBlocks      int64 // needed a disk read
+	RemoteHitBlocks    int64 // needed a peer read
+	MissedBlocks       int64
+	MigratedBlocks     int64 // fetched for a migration; not counted as requests
+	RequestedTokens    int64 // the same counts in tokens
 	DeviceHitTokens    int64
 	RAMHitTokens       int64
 	DiskHitTokens      int64
 	RemoteHitTokens    int64
 	MissedTokens       int64
-	Misses             [paging.NumReasons]int64 // blocks not granted, by Reason
-	LoadWaits          int64                    // times that a Fetch waited for loads
-	LoadWaitTime       time.Duration            // for which they waited
-	WritebackStalls    int64                    // times that a Fetch or Reserve waited for blocks to be written down
-	WritebackStallTime time.Duration            // for which they waited
-	LoadedPages        int64                    // pages
-	LoadedBytes        int64                    // bytes of pages
-	RemotePages        int64                    // pages that came from other nodes
-	RemoteBytes        int64                    // bytes of those
-	RemoteFailedPages  int64                    // pages that other nodes were asked for and did not come
-	ServedPages        int64                    // pages that others asked this node for and it has
-	ServedAbsentPages  int64                    // pages that others asked this node for and it has not
-	CorruptPages       int64                    // loads that failed their checksum
-	IdentityPages      int64                    // loads that found another page's bytes
-	LoadErrors         int64                    // loads that failed otherwise
-	DroppedCopies      int64                    // disk copies dropped after a failed load, pages
+	Misses             [paging.NumReasons]int64 // missed blocks by reason
+	LoadWaits          int64                    // times a Fetch waited for loads
+	LoadWaitTime       time.Duration
+	WritebackStalls    int64 // times a Fetch or Reserve waited for write-back
+	WritebackStallTime time.Duration
+	LoadedPages        int64 // read from disk
+	LoadedBytes        int64
+	RemotePages        int64 // received from peers
+	RemoteBytes        int64
+	RemoteFailedPages  int64 // requested from peers but not received
+	ServedPages        int64 // requested by peers and found
+	ServedAbsentPages  int64 // requested by peers and not found
+	CorruptPages       int64 // loads that failed their checksum
+	IdentityPages      int64 // loads that found another page's bytes
+	LoadErrors         int64 // other load failures
+	DroppedCopies      int64 // page copies dropped after a failed load
 
 	// Writes.
 	Reserves            int64 // calls
 	ReservedBlocks      int64 // blocks granted
 	ExpiredReservations int64 // reservations that reached their deadline
-	CommittedBlocks     int64 // blocks
-	CommittedPages      int64 // pages
-	CommittedBytes      int64 // bytes of pages: copied once, from staging to RAM
+	CommittedBlocks     int64
+	CommittedPages      int64
+	CommittedBytes      int64
 	DuplicateBlocks     int64 // blocks committed again with the same bytes
-	DivergentBlocks     int64 // blocks committed again with other bytes
-	NotDurableBlocks    int64 // blocks that a durable commit could not bring to disk
-	IncompleteBlocks    int64 // blocks dropped because parts did not come in time
+	DivergentBlocks     int64 // blocks committed again with different bytes
+	NotDurableBlocks    int64 // durable commits that did not reach the disk
+	IncompleteBlocks    int64 // dropped because parts did not arrive in time
 
-	// Between the tiers.
+	// Transfers and evictions.
 	PromotedPages       int64 // copied from RAM to the device
-	PromotedBytes       int64 // bytes of pages
+	PromotedBytes       int64
 	OffloadedPages      int64 // copied from the device to RAM
-	OffloadedBytes      int64 // bytes of pages
-	GatherErrors        int64 // rows of commits that could not be read on the device, or in memory of an engine
-	DeviceEvictedBlocks int64 // copies that left the device for others
-	DeviceEvictedBytes  int64 // bytes of their slots
+	OffloadedBytes      int64
+	GatherErrors        int64 // committed rows whose source could not be read
+	DeviceEvictedBlocks int64 // evicted from HBM
+	DeviceEvictedBytes  int64 // slot bytes
 	StoredBlocks        int64 // blocks written to disk
-	StoredPages         int64 // pages
-	StoredBytes         int64 // bytes of pages
-	StoreErrors         int64 // batches that failed, but for room and bypass
-	Bypasses            int64 // batches refused because the disk is bypassed
-	DiskFullBatches     int64 // batches for which no room could be made
-	EvictedBlocks       int64 // blocks that left RAM for others
-	EvictedBytes        int64 // bytes of their slots
-	EvictedUncopied     int64 // of these, blocks with a page that was nowhere else
-	DiskEvictedBlocks   int64 // blocks that left the disk for others
-	DiskEvictedBytes    int64 // bytes of their slots
-	DroppedBlocks       int64 // blocks dropped by request
+	StoredPages         int64
+	StoredBytes         int64
+	StoreErrors         int64 // failed batches, excluding the next two counters
+	Bypasses            int64 // batches rejected by a bypassed disk
+	DiskFullBatches     int64 // batches for which no space could be freed
+	EvictedBlocks       int64 // evicted from RAM
+	EvictedBytes        int64 // slot bytes
+	EvictedUncopied     int64 // evictions that lost the only copy of a page
+	DiskEvictedBlocks   int64 // evicted from the disk
+	DiskEvictedBytes    int64 // slot bytes
+	DroppedBlocks       int64 // dropped on request
 	Prefetches          int64 // calls
-	PrefetchBlocks      int64 // blocks that prefetches began to bring up
-	PrefetchUseful      int64 // of these, used while the prefetch held them
-	PrefetchLate        int64 // of these, wanted by a Fetch before they were there
-	PrefetchWasted      int64 // of these, not used before the deadline, the cancel or a drop
+	PrefetchBlocks      int64 // blocks that prefetches started loading
+	PrefetchUseful      int64 // used while still pinned by the prefetch
+	PrefetchLate        int64 // requested before the load finished
+	PrefetchWasted      int64 // expired, cancelled or dropped without being used
 
-	// Now.
+	// Gauges. Byte counts are slot sizes.
 	Blocks               int64 // blocks in the index
-	IndexBytes           int64 // memory of the index, policies not included
+	IndexBytes           int64 // index memory, excluding policies
 	Namespaces           int64
-	Holds                int64 // not released
+	Holds                int64 // unreleased PinnedPages and PeerReaders
 	Reservations         int64 // open
-	DeviceBytes          int64 // slots on the device
+	DeviceBytes          int64 // resident in HBM
 	DeviceBlocks         int64 // blocks with a copy on the device
-	DeviceInFlight       int64 // slots on the device that are being filled
-	DeviceQueuePages     int64 // pages that wait for the device
-	RAMLimitBytes        int64 // what pages may take
-	LeasedBytes          int64 // slots in RAM that somebody uses
-	DirtyBytes           int64 // slots in RAM that have to be written down before they can go
-	CleanBytes           int64 // slots in RAM that can be evicted
-	InFlightBytes        int64 // slots in RAM set aside or being loaded
-	PinnedBytes          int64 // slots of blocks held by Pin
-	PrefetchPinnedBytes  int64 // slots of blocks held by prefetches
-	DiskBytes            int64 // slots on disk
-	RAMBlocks            int64 // blocks with a page in RAM, those brought up and never granted not included
+	DeviceInFlight       int64 // HBM bytes reserved or being filled
+	DeviceQueuePages     int64 // queued promotions and offloads
+	RAMLimitBytes        int64 // RAM budget
+	LeasedBytes          int64 // RAM that is pinned for any reason
+	DirtyBytes           int64 // RAM that must be flushed before eviction
+	CleanBytes           int64 // RAM that can be evicted now
+	InFlightBytes        int64 // RAM reserved or being loaded
+	PinnedBytes          int64 // held by Pin
+	PrefetchPinnedBytes  int64 // held by prefetches
+	DiskBytes            int64
+	RAMBlocks            int64 // blocks in the RAM policy
 	DiskBlocks           int64 // blocks with a page on disk
-	WritebackQueueBlocks int64 // blocks that wait to be written down
-	LoadQueuePages       int64 // pages that wait to be loaded
-	Bypassed             bool  // the disk takes nothing at present
+	WritebackQueueBlocks int64
+	LoadQueuePages       int64
+	Bypassed             bool // the disk is rejecting writes
 	RAMPolicy            string
 	DiskPolicy           string
-	IncompleteOpen       int64 // blocks that wait for parts
+	IncompleteOpen       int64 // blocks waiting for more parts
 }
 
 func (m *Metrics) addTokens(blockTokens int64, requested int, tiers []paging.Tier) {
@@ -134,32 +130,34 @@ func (m *Metrics) addTokens(blockTokens int64, requested int, tiers []paging.Tie
 	}
 }
 
-// Metrics is a consistent snapshot.
+// Metrics returns a consistent snapshot.
 func (h *Hierarchy) Metrics() Metrics {
 	h.mu.Lock()
 	defer h.mu.Unlock()
+
 	m := h.mu.metrics
 	m.Blocks = int64(h.mu.index.live)
 	m.IndexBytes = h.mu.index.bytes()
 	m.Namespaces = int64(len(h.mu.byID))
 	m.Reservations = int64(len(h.mu.reservations))
 	m.RAMLimitBytes = h.mu.ramBytes
-	m.DeviceBlocks = int64(len(h.mu.device.of))
-	m.DeviceQueuePages = int64(h.mu.device.moves.len())
+	m.DeviceBlocks = int64(len(h.mu.device.copies))
+	m.DeviceQueuePages = int64(h.mu.device.queue.len())
 	for _, t := range h.mu.tenantList {
 		m.DeviceBytes += t.device
-		m.DeviceInFlight += t.deviceAside
+		m.DeviceInFlight += t.deviceReservedBytes
 		m.LeasedBytes += t.ram[leased]
 		m.DirtyBytes += t.ram[dirty]
 		m.CleanBytes += t.ram[clean]
-		m.InFlightBytes += t.aside
+		m.InFlightBytes += t.reservedBytes
 		m.PinnedBytes += t.pinned
-		m.PrefetchPinnedBytes += t.foreseen
+		m.PrefetchPinnedBytes += t.prefetchPinned
 		m.DiskBytes += t.disk
-		m.RAMBlocks += int64(t.ramOrder.Len())
-		m.DiskBlocks += int64(t.diskOrder.Len())
-		m.WritebackQueueBlocks += int64(t.dirtyq.live)
+		m.RAMBlocks += int64(t.ramPolicy.Len())
+		m.DiskBlocks += int64(t.diskPolicy.Len())
+		m.WritebackQueueBlocks += int64(t.dirtyQueue.live)
 	}
+
 	m.WritebackQueueBlocks += int64(h.mu.urgent.live)
 	m.LoadQueuePages = int64(h.mu.loads.waiting)
 	m.Bypassed = h.mu.bypass
@@ -171,24 +169,29 @@ func (h *Hierarchy) Metrics() Metrics {
 	return m
 }
 
-// TenantUsage is what a tenant uses of each tier.
+// TenantUsage is a tenant's use of each tier, in slot bytes.
 type TenantUsage struct {
 	Tenant      string
-	RAMBytes    int64 // slots, those set aside included
-	DiskBytes   int64 // slots
-	DeviceBytes int64 // slots, those being filled included
+	RAMBytes    int64 // includes reserved slots
+	DiskBytes   int64
+	DeviceBytes int64 // includes reserved slots
 	Quota       Quota
 }
 
-// Tenants lists the tenants that have a namespace, in the order in which they
-// came.
+// Tenants returns the usage of every tenant, in order of first registration.
 func (h *Hierarchy) Tenants() []TenantUsage {
 	h.mu.Lock()
 	defer h.mu.Unlock()
+
 	us := make([]TenantUsage, 0, len(h.mu.tenantList))
 	for _, t := range h.mu.tenantList {
-		us = append(us, TenantUsage{Tenant: t.name, RAMBytes: t.ram[leased] + t.ram[dirty] + t.ram[clean] + t.aside,
-			DiskBytes: t.disk, DeviceBytes: t.device + t.deviceAside, Quota: t.quota})
+		us = append(us, TenantUsage{
+			Tenant:      t.name,
+			RAMBytes:    t.ram[leased] + t.ram[dirty] + t.ram[clean] + t.reservedBytes,
+			DiskBytes:   t.disk,
+			DeviceBytes: t.device + t.deviceReservedBytes,
+			Quota:       t.quota,
+		})
 	}
 	return us
 }

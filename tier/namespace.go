@@ -7,8 +7,7 @@ import (
 	"github.com/kvtier/kvtier/paging"
 )
 
-// namespace is a registered namespace with what the paths below need of its
-// layout, worked out once.
+// namespace is a registered namespace, with values precomputed from its layout.
 type namespace struct {
 	// Immutable.
 
@@ -18,19 +17,28 @@ type namespace struct {
 	tenant   *tenant
 	parts    int
 	all      paging.PartSet
-	plain    bool     // every part has one page per block, and every page is needed
-	bytes    []uint32 // length of a page, by part
-	slot     []int64  // bytes of its slot, by part
+	plain    bool     // one page per block and part, and no sliding window
+	bytes    []uint32 // page size by part
+	slot     []int64  // slot size by part
 	allSlots int64    // sum of slot
 
 	// Guarded by Hierarchy.mu.
-	blocks int    // blocks in the index, dropped ones that are still used included
-	used   uint32 // last call that named it, Unix seconds
-	kept   int    // who needs it to stay known
+	blocks int    // index records, including dropped blocks that are still pinned
+	used   uint32 // last use, Unix seconds
+	refs   int    // references from KeepNamespaces
 }
 
 func newNamespace(ns *paging.Namespace, id paging.NamespaceID, num uint32, t *tenant) *namespace {
-	n := &namespace{id: id, ns: ns, num: num, tenant: t, parts: len(ns.Layout.Parts), all: ns.Layout.AllParts(), plain: true}
+	n := &namespace{
+		id:     id,
+		ns:     ns,
+		num:    num,
+		tenant: t,
+		parts:  len(ns.Layout.Parts),
+		all:    ns.Layout.AllParts(),
+		plain:  true,
+	}
+
 	for i := range ns.Layout.Parts {
 		p := &ns.Layout.Parts[i]
 		n.bytes = append(n.bytes, uint32(p.PageBytes))
@@ -41,12 +49,12 @@ func newNamespace(ns *paging.Namespace, id paging.NamespaceID, num uint32, t *te
 	return n
 }
 
-// slotBytes is what a page of this length takes in an arena or on disk.
+// slotBytes rounds a page size up to its slot size.
 func slotBytes(pageBytes uint32) int64 {
 	return (int64(pageBytes) + paging.UnitBytes - 1) &^ (paging.UnitBytes - 1)
 }
 
-// slotsOf is the bytes of the slots of these parts.
+// slotsOf returns the total slot size of parts.
 func (n *namespace) slotsOf(parts paging.PartSet) int64 {
 	if parts == n.all {
 		return n.allSlots
@@ -60,7 +68,7 @@ func (n *namespace) slotsOf(parts paging.PartSet) int64 {
 	return sum
 }
 
-// bytesOf is the bytes of the pages of these parts.
+// bytesOf returns the total page size of parts.
 func (n *namespace) bytesOf(parts paging.PartSet) int64 {
 	var sum int64
 	for i, b := range n.bytes {
@@ -71,7 +79,7 @@ func (n *namespace) bytesOf(parts paging.PartSet) int64 {
 	return sum
 }
 
-// hasSlot reports whether one of these parts takes a slot of this size.
+// hasSlot reports whether any of parts has the given slot size.
 func (n *namespace) hasSlot(parts paging.PartSet, slot int64) bool {
 	for part, s := range n.slot {
 		if s == slot && parts.Has(part) {
@@ -81,7 +89,7 @@ func (n *namespace) hasSlot(parts paging.PartSet, slot int64) bool {
 	return false
 }
 
-// pagesAt is the subset of parts that have a page at this position.
+// pagesAt is Layout.PagesAt with a fast path for plain layouts.
 func (n *namespace) pagesAt(position int, parts paging.PartSet) paging.PartSet {
 	if n.plain {
 		return parts
@@ -89,8 +97,7 @@ func (n *namespace) pagesAt(position int, parts paging.PartSet) paging.PartSet {
 	return n.ns.Layout.PagesAt(position, parts)
 }
 
-// needed is the subset of parts whose page at this position a reader of a
-// prefix of usable blocks needs.
+// needed is Layout.Needed with a fast path for plain layouts.
 func (n *namespace) needed(usable, position int, parts paging.PartSet) paging.PartSet {
 	if n.plain {
 		if position < usable {
@@ -101,9 +108,7 @@ func (n *namespace) needed(usable, position int, parts paging.PartSet) paging.Pa
 	return n.ns.Layout.Needed(usable, position, parts)
 }
 
-// usable is the usable prefix of blocks blocks from position first on, with the
-// blocks before first taken as present; have is asked for positions counted
-// from first.
+// usable is Layout.UsablePrefix with a fast path for plain layouts.
 func (n *namespace) usable(first, blocks int, parts paging.PartSet, have func(row int) paging.PartSet) int {
 	if n.plain {
 		for i := range blocks {
@@ -119,62 +124,95 @@ func (n *namespace) usable(first, blocks int, parts paging.PartSet, have func(ro
 // maxPosition bounds positions in a chain.
 const maxPosition = 1 << 30
 
-// check checks the bounds of a call that names blocks blocks from position
-// first on.
+// check validates a request's block count, start position and parts.
 func (n *namespace) check(blocks, first int, parts paging.PartSet) error {
 	switch {
 	case blocks == 0 || blocks > paging.MaxCallBlocks:
 		return fmt.Errorf("%d block hashes, want 1 to %d: %w", blocks, paging.MaxCallBlocks, paging.ErrInvalid)
 	case !n.all.Contains(parts):
-		return fmt.Errorf("part set %#x of a layout with %d parts: %w", uint64(parts), n.parts, paging.ErrInvalid)
+		return fmt.Errorf(
+			"part set %#x is invalid for a layout with %d parts: %w",
+			uint64(parts),
+			n.parts,
+			paging.ErrInvalid,
+		)
 	case blocks*parts.Len() > paging.MaxCallPages:
-		return fmt.Errorf("%d blocks of %d parts, want at most %d pages: %w", blocks, parts.Len(), paging.MaxCallPages, paging.ErrInvalid)
+		return fmt.Errorf(
+			"%d blocks of %d parts, want at most %d pages: %w",
+			blocks,
+			parts.Len(),
+			paging.MaxCallPages,
+			paging.ErrInvalid,
+		)
 	case first < 0 || first > maxPosition-blocks:
 		return fmt.Errorf("first block %d, want 0 to %d: %w", first, maxPosition-blocks, paging.ErrInvalid)
 	}
 	return nil
 }
 
-// RegisterNamespace makes a namespace known and returns its id. Idempotent. ns
-// is kept and must not change. Errors: paging.ErrBadLayout (also for a page that
-// no extent can hold), paging.ErrInvalid, paging.ErrNoSpace (Config.MaxNamespaces
-// are known), paging.ErrClosed, and what the durable tier answers, for which
-// paging.ErrUnavailable only means that the namespace stays in memory.
+// RegisterNamespace registers ns and returns its id. It is idempotent. ns is retained and must not
+// be modified afterwards.
+//
+// It returns paging.ErrBadLayout (including for pages larger than an extent), paging.ErrInvalid,
+// paging.ErrNoSpace (MaxNamespaces reached) or paging.ErrClosed. A failure to persist the namespace
+// is only logged; write-back retries it.
 func (h *Hierarchy) RegisterNamespace(ns *paging.Namespace) (paging.NamespaceID, error) {
 	if err := ns.Validate(); err != nil {
 		return paging.NamespaceID{}, err
 	}
+
 	id := ns.ID()
-	beside, err := h.addNamespace(ns, id)
+	previous, err := h.addNamespace(ns, id)
 	if err != nil {
 		return id, err
 	}
-	if beside != nil {
-		if differs := paging.DiffLayouts(&beside.Layout, &ns.Layout); differs != "" {
-			h.log.Info("namespace with another layout of a known model: it shares no page with the one before", "namespace", id.Short(),
-				"before", beside.ID().Short(), "model", ns.Layout.Model, "tenant", ns.Tenant, "differs", differs)
+
+	// An accidental layout change looks like a cold cache, so point it out.
+	if previous != nil {
+		if differs := paging.DiffLayouts(&previous.Layout, &ns.Layout); differs != "" {
+			h.log.Info(
+				"model registered with a different layout; it shares no pages with the earlier namespace",
+				"namespace",
+				id.Short(),
+				"before",
+				previous.ID().Short(),
+				"model",
+				ns.Layout.Model,
+				"tenant",
+				ns.Tenant,
+				"differs",
+				differs,
+			)
 		}
 	}
+
 	if h.cfg.Durable == nil {
 		return id, nil
 	}
 	if err := h.cfg.Durable.PutNamespace(ns); err != nil {
-		h.log.Warn("namespace is not durable", "namespace", id.Short(), "error", err)
+		h.log.Warn("failed to persist namespace", "namespace", id.Short(), "error", err)
 	}
 	return id, nil
 }
 
-// addNamespace makes a namespace known; beside is the one of this tenant and model
-// that was named last before, nil if there is none or ns was known.
-func (h *Hierarchy) addNamespace(ns *paging.Namespace, id paging.NamespaceID) (beside *paging.Namespace, err error) {
+// addNamespace adds ns to the table. For a new namespace, it returns the most recently used one
+// with the same tenant and model, if any.
+func (h *Hierarchy) addNamespace(ns *paging.Namespace, id paging.NamespaceID) (previous *paging.Namespace, err error) {
 	for i := range ns.Layout.Parts {
 		if p := &ns.Layout.Parts[i]; h.cfg.MaxPageBytes > 0 && int64(p.PageBytes) > h.cfg.MaxPageBytes {
-			return nil, fmt.Errorf("%w: pages of part %q have %d bytes and extents of this node hold %d: raise the RAM budget or the largest page",
-				paging.ErrBadLayout, p.Name, p.PageBytes, h.cfg.MaxPageBytes)
+			return nil, fmt.Errorf(
+				"%w: part %q has pages of %d bytes, but this node's limit is %d; increase the RAM budget or the maximum page size",
+				paging.ErrBadLayout,
+				p.Name,
+				p.PageBytes,
+				h.cfg.MaxPageBytes,
+			)
 		}
 	}
+
 	h.mu.Lock()
 	defer h.mu.Unlock()
+
 	if h.mu.closed {
 		return nil, paging.ErrClosed
 	}
@@ -183,43 +221,44 @@ func (h *Hierarchy) addNamespace(ns *paging.Namespace, id paging.NamespaceID) (b
 		return nil, nil
 	}
 	if len(h.mu.byID) >= h.cfg.MaxNamespaces {
-		return nil, fmt.Errorf("%d namespaces are registered, no more are taken: %w", len(h.mu.byID), paging.ErrNoSpace)
+		return nil, fmt.Errorf("limit of %d namespaces reached: %w", len(h.mu.byID), paging.ErrNoSpace)
 	}
+
 	num := slices.Index(h.mu.namespaces, nil)
 	if num < 0 {
 		num = len(h.mu.namespaces)
 		h.mu.namespaces = append(h.mu.namespaces, nil)
 	}
-	t, err := h.tenantOf(ns.Tenant)
+
+	t, err := h.tenantOfLocked(ns.Tenant)
 	if err != nil {
 		return nil, err
 	}
-	beside = h.sameModel(t, ns.Layout.Model)
+
+	previous = h.sameModelLocked(t, ns.Layout.Model)
 	n := newNamespace(ns, id, uint32(num), t)
 	n.used = h.nowSeconds()
 	h.mu.namespaces[num] = n
 	h.mu.byID[id] = n
-	return beside, nil
+	return previous, nil
 }
 
-// KeepNamespaces counts who needs namespaces to stay known, though they have no blocks and
-// nobody names them: change is 1 when one comes and -1 when one goes. One that is not known
-// is passed over.
-func (h *Hierarchy) KeepNamespaces(change int, ids ...paging.NamespaceID) {
+// KeepNamespaces adds delta (1 or -1) to the namespaces' reference counts. A referenced namespace
+// never expires. Unknown ids are ignored.
+func (h *Hierarchy) KeepNamespaces(delta int, ids ...paging.NamespaceID) {
 	now := h.nowSeconds()
 	h.mu.Lock()
 	defer h.mu.Unlock()
 	for _, id := range ids {
 		if n, ok := h.mu.byID[id]; ok {
-			n.kept += change
+			n.refs += delta
 			n.used = now
 		}
 	}
 }
 
-// sameModel is the namespace of a tenant and a model that was named last.
-// Requires h.mu.
-func (h *Hierarchy) sameModel(t *tenant, model string) *paging.Namespace {
+// sameModelLocked returns the tenant's most recently used namespace for a model, or nil.
+func (h *Hierarchy) sameModelLocked(t *tenant, model string) *paging.Namespace {
 	var last *namespace
 	for _, n := range h.mu.namespaces {
 		if n != nil && n.tenant == t && n.ns.Layout.Model == model && (last == nil || n.used >= last.used) {
@@ -232,7 +271,7 @@ func (h *Hierarchy) sameModel(t *tenant, model string) *paging.Namespace {
 	return last.ns
 }
 
-// Namespace is the namespace with this id, if it is known. It must not be changed.
+// Namespace looks up a registered namespace. The caller must not modify it.
 func (h *Hierarchy) Namespace(id paging.NamespaceID) (*paging.Namespace, bool) {
 	h.mu.lockForHit()
 	defer h.mu.Unlock()
@@ -243,7 +282,7 @@ func (h *Hierarchy) Namespace(id paging.NamespaceID) (*paging.Namespace, bool) {
 	return n.ns, true
 }
 
-// Namespaces lists those that are known, in no order. They must not be changed.
+// Namespaces returns all registered namespaces, unordered. The caller must not modify them.
 func (h *Hierarchy) Namespaces() []*paging.Namespace {
 	h.mu.lockForHit()
 	defer h.mu.Unlock()
@@ -254,7 +293,7 @@ func (h *Hierarchy) Namespaces() []*paging.Namespace {
 	return out
 }
 
-// namespaceLocked is the namespace with this id. Requires h.mu.
+// namespaceLocked looks up a namespace. It fails if the Hierarchy is closed.
 func (h *Hierarchy) namespaceLocked(id paging.NamespaceID) (*namespace, error) {
 	if h.mu.closed {
 		return nil, paging.ErrClosed

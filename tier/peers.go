@@ -9,149 +9,157 @@ import (
 	"github.com/kvtier/kvtier/paging"
 )
 
-// Peers is what other nodes hold. Its methods may be called from many
-// goroutines, never under a lock of the Hierarchy.
+// Peers gives access to blocks on other nodes. Its methods are called concurrently, and never with
+// the Hierarchy's lock held.
 type Peers interface {
-	// Locate sets elsewhere[i] to the parts of names[i] that other nodes which can
-	// be reached are said to hold. It reads memory only.
-	Locate(ns paging.NamespaceID, names []paging.BlockHash, elsewhere []paging.PartSet)
-	// HasUnreachableHolder reports whether a node that cannot be reached now is said to hold some of a
-	// block. It reads memory only.
-	HasUnreachableHolder(ns paging.NamespaceID, name paging.BlockHash) bool
-	// FetchRemote fills Dst of each page with a copy from another node and calls done once
-	// for each, from any goroutine: the checksum of the copy, compared after the last
-	// copy, or why it did not come. Nothing touches Dst of a page after its done. It
-	// returns when all are done; soon, when ctx ends.
+	// Locate sets peerParts[i] to the parts of hashes[i] that reachable peers claim to have. It
+	// does no I/O.
+	Locate(ns paging.NamespaceID, hashes []paging.BlockHash, peerParts []paging.PartSet)
+	// HasUnreachableHolder reports whether an unreachable peer claims part of a block. It does no
+	// I/O.
+	HasUnreachableHolder(ns paging.NamespaceID, hash paging.BlockHash) bool
+	// FetchRemote reads each page from a peer into its Dst. It calls done exactly once per page,
+	// from any goroutine, with the verified checksum or an error, and does not touch that Dst
+	// afterwards. It returns when all pages are done, which is promptly once ctx ends.
 	FetchRemote(ctx context.Context, ns paging.NamespaceID, pages []RemotePage, done func(i int, sum uint64, err error))
 }
 
-// RemotePage is one page that is wanted from another node.
+// RemotePage is a page to read from a peer.
 type RemotePage struct {
 	Hash paging.BlockHash
 	Part int
-	Dst  []byte // its slot
+	Dst  []byte // destination slot
 }
 
-// locateStep is how many blocks Locate is asked about at once: behind the first
-// block of a prefix that nobody has, no more are asked for.
+// locateStep is the batch size for Locate. Batching lets a prefix lookup stop at its first gap.
 const locateStep = 256
 
-// locate asks who else holds what the rows lack, unlocked, and plans again.
-func (f *fetch) locate() {
+// locateOnPeersLocked looks up missing rows in the directory and replans. It releases h.mu during
+// the lookup.
+func (f *fetch) locateOnPeersLocked() {
 	h := f.h
-	if h.cfg.Peers == nil || f.req.Resident || f.req.Local || f.complete() {
+	if h.cfg.Peers == nil || f.req.Resident || f.req.Local || f.allLocalLocked() {
 		return
 	}
-	f.elsewhere = append(f.elsewhere[:0], make([]paging.PartSet, len(f.req.Hashes))...)
-	stop := f.ns.plain && f.req.Mode == ModePrefix
+
+	f.peerParts = append(f.peerParts[:0], make([]paging.PartSet, len(f.req.Hashes))...)
+	stopAtGap := f.ns.plain && f.req.Mode == ModePrefix
 	at := 0
-	if stop {
-		at = f.usable // what is before is there
+	if stopAtGap {
+		at = f.usable // earlier rows are stored locally
 	}
+
 	absent := false
 	for end := false; at < len(f.req.Hashes) && !end; at += locateStep {
-		names := f.req.Hashes[at:min(at+locateStep, len(f.req.Hashes))]
-		f.find(at, at+len(names)) // what was found before the lock was let go of may be gone
-		local := make([]paging.PartSet, len(names))
-		for i := range names {
-			local[i] = f.have(at + i)
+		hashes := f.req.Hashes[at:min(at+locateStep, len(f.req.Hashes))]
+		f.findLocked(at, at+len(hashes)) // earlier results may be stale after unlocking
+		local := make([]paging.PartSet, len(hashes))
+		for i := range hashes {
+			local[i] = f.availableLocked(at + i)
 		}
-		there := f.elsewhere[at : at+len(names)]
+
+		remote := f.peerParts[at : at+len(hashes)]
 		h.mu.Unlock()
-		h.cfg.Peers.Locate(f.req.Namespace, names, there)
-		if !absent { // why the first one is missing is what is asked for
-			for i := range there {
-				if absent = there[i]|local[i] == 0; absent {
-					if h.cfg.Peers.HasUnreachableHolder(f.req.Namespace, names[i]) {
-						f.away = at + i + 1
+		h.cfg.Peers.Locate(f.req.Namespace, hashes, remote)
+		if !absent { // only the first missing block needs a precise reason
+			for i := range remote {
+				absent = remote[i]|local[i] == 0
+				if absent {
+					if h.cfg.Peers.HasUnreachableHolder(f.req.Namespace, hashes[i]) {
+						f.unreachableRow = at + i + 1
 					}
 					break
 				}
 			}
 		}
+
 		h.mu.Lock()
-		for i := range there {
-			end = end || stop && !(there[i]|local[i]).Contains(f.parts)
+		for i := range remote {
+			end = end || (stopAtGap && !(remote[i] | local[i]).Contains(f.parts))
 		}
 	}
-	f.findAll()
-	f.usable = f.plan()
+	f.findAllLocked()
+	f.usable = f.planLocked()
 }
 
-// complete reports whether the rows can be granted from here.
-func (f *fetch) complete() bool {
+// allLocalLocked reports whether this node stores every requested row.
+func (f *fetch) allLocalLocked() bool {
 	if f.req.Mode == ModePrefix {
 		return f.usable == f.limit
 	}
 	for i := range f.req.Hashes {
-		if !f.have(i).Contains(f.ns.pagesAt(f.at(i), f.parts)) {
+		if !f.availableLocked(i).Contains(f.ns.pagesAt(f.position(i), f.parts)) {
 			return false
 		}
 	}
 	return true
 }
 
-// retryElsewhere reports whether a row that could not be loaded from here may come
-// from another node, once.
-func (f *fetch) retryElsewhere(i int) bool {
+// retryOnPeersLocked switches a row to peers after its local load failed, at most once. It reports
+// whether a peer has the block. It releases h.mu during the lookup.
+func (f *fetch) retryOnPeersLocked(i int) bool {
 	h := f.h
-	if h.cfg.Peers == nil || f.req.Resident || f.req.Local || f.remote[i] {
+	if h.cfg.Peers == nil || f.req.Resident || f.req.Local || f.localFailed[i] {
 		return false
 	}
-	f.remote[i] = true
-	var there [1]paging.PartSet
+
+	f.localFailed[i] = true
+	var remote [1]paging.PartSet
 	h.mu.Unlock()
-	h.cfg.Peers.Locate(f.req.Namespace, f.req.Hashes[i:i+1], there[:])
+
+	h.cfg.Peers.Locate(f.req.Namespace, f.req.Hashes[i:i+1], remote[:])
 	h.mu.Lock()
-	if f.elsewhere == nil {
-		f.elsewhere = make([]paging.PartSet, len(f.req.Hashes))
+	if f.peerParts == nil {
+		f.peerParts = make([]paging.PartSet, len(f.req.Hashes))
 	}
-	f.elsewhere[i] = there[0]
-	return there[0]&f.parts != 0
+	f.peerParts[i] = remote[0]
+	return remote[0]&f.parts != 0
 }
 
-// bring copies pages from other nodes into their slots. It unlocks meanwhile.
-func (h *Hierarchy) bring(ctx context.Context, n *namespace, items []loadItem) {
+// fetchRemoteLocked reads pages from peers into their slots. It releases h.mu while waiting.
+func (h *Hierarchy) fetchRemoteLocked(ctx context.Context, n *namespace, items []loadItem) {
 	pages := make([]RemotePage, len(items))
 	for i, it := range items {
 		b := h.mu.index.at(it.l.id)
-		pages[i] = RemotePage{Hash: b.name, Part: it.part, Dst: h.cfg.Arena.Bytes(it.ram, n.bytes[it.part])}
+		pages[i] = RemotePage{Hash: b.hash, Part: it.part, Dst: h.cfg.Arena.Bytes(it.ram, n.bytes[it.part])}
 	}
-	h.mu.loads.bringing += len(items)
+
+	h.mu.loads.remotePages += len(items)
 	h.mu.Unlock()
 	h.cfg.Peers.FetchRemote(ctx, n.id, pages, func(i int, sum uint64, err error) {
 		h.mu.Lock()
 		defer h.mu.Unlock()
-		h.mu.loads.bringing--
-		h.brought(items[i], sum, err)
+		h.mu.loads.remotePages--
+		h.finishRemoteLoadLocked(items[i], sum, err)
 	})
 	h.mu.Lock()
 }
 
-// brought enters what became of a page of another node.
-func (h *Hierarchy) brought(it loadItem, sum uint64, err error) {
+// finishRemoteLoadLocked publishes a page received from a peer, or frees its slot on error.
+func (h *Hierarchy) finishRemoteLoadLocked(it loadItem, sum uint64, err error) {
 	b := h.mu.index.at(it.l.id)
-	n := h.of(b)
+	n := h.namespaceOf(b)
 	m := &h.mu.metrics
 	if err != nil {
-		h.freeAside(n, it.part, it.ram)
+		h.freeReservedLocked(n, it.part, it.ram)
 		it.l.reason = reasonOfRemote(err)
 		m.RemoteFailedPages++
-		h.endItem(it)
+		h.finishItemLocked(it)
 		return
 	}
-	h.outdate(it.l.id, b, it.part, sum)
+
+	h.invalidateDiskCopyLocked(it.l.id, b, it.part, sum)
 	if b.flags.has(dropped) {
-		h.freeAside(n, it.part, it.ram)
+		h.freeReservedLocked(n, it.part, it.ram)
 		it.l.reason = paging.ReasonNotFound
 	} else {
-		n.tenant.aside -= n.slot[it.part]
-		h.publish(b, it.part, it.ram, sum)
-		h.chargePin(it.l.id, b)
+		n.tenant.reservedBytes -= n.slot[it.part]
+		h.publishLocked(b, it.part, it.ram, sum)
+		h.chargePinLocked(it.l.id, b)
 		m.RemotePages++
 		m.RemoteBytes += int64(n.bytes[it.part])
 	}
-	h.endItem(it)
+	h.finishItemLocked(it)
 }
 
 func reasonOfRemote(err error) paging.Reason {
@@ -172,24 +180,25 @@ func reasonOfRemote(err error) paging.Reason {
 	return paging.ReasonUnreachable
 }
 
-// maxAfar bounds the prefetches that bring pages from other nodes at a time.
-const maxAfar = 16
+// maxRemotePrefetches limits the prefetches that read from peers concurrently.
+const maxRemotePrefetches = 16
 
-// bringAhead brings the pages of a prefetch in the background. Requires
-// Hierarchy.mu.
-func (h *Hierarchy) bringAhead(deadline time.Time, n *namespace, items []loadItem) {
+// prefetchRemoteLocked reads a prefetch's remote pages in the background.
+func (h *Hierarchy) prefetchRemoteLocked(deadline time.Time, n *namespace, items []loadItem) {
 	if len(items) == 0 {
 		return
 	}
+
 	items = slices.Clone(items)
-	h.mu.loads.afar++
-	// Owner: the Hierarchy. Exit: the deadline, or Close. Bound: maxAfar.
+	h.mu.loads.remotePrefetches++
+
+	// The goroutine exits at the deadline or when Close begins.
 	h.workers.Go(func() {
-		ctx, cancel := context.WithDeadline(h.intake, deadline)
+		ctx, cancel := context.WithDeadline(h.acceptCtx, deadline)
 		defer cancel()
 		h.mu.Lock()
 		defer h.mu.Unlock()
-		h.bring(ctx, n, items)
-		h.mu.loads.afar--
+		h.fetchRemoteLocked(ctx, n, items)
+		h.mu.loads.remotePrefetches--
 	})
 }

@@ -7,178 +7,198 @@ import (
 	"github.com/kvtier/kvtier/paging"
 )
 
-// foreseenShare is the part of a tenant's RAM that blocks brought up ahead and
-// not used yet may take.
-const foreseenShare = 4
+// Prefetched blocks that have not been used may pin at most 1/prefetchShare of a tenant's RAM.
+const prefetchShare = 4
 
-// PrefetchRequest names blocks that will be wanted in RAM.
+// PrefetchRequest describes a Prefetch.
 type PrefetchRequest struct {
 	Namespace paging.NamespaceID
-	Hashes    []paging.BlockHash // in chain order, 1 to paging.MaxCallBlocks; borrowed until return
-	First     int                // position of Names[0] in its chain
-	Parts     paging.PartSet     // 0: all of the layout
-	Priority  uint8              // 0 to MaxPriority: higher is loaded first, and may take room of blocks up to its own priority
-	Deadline  time.Time          // the pages are not wanted after it; not zero
+	Hashes    []paging.BlockHash // in chain order, 1 to paging.MaxCallBlocks; not retained
+	First     int                // chain position of Hashes[0]
+	Parts     paging.PartSet     // 0 means all parts
+	Priority  uint8              // 0 to MaxPriority; higher priorities load first
+	Deadline  time.Time          // when the pages stop being useful; required
 }
 
-// PrefetchHandle is a prefetch that runs. It holds what it brought up, so that it is
-// still there when it is used, until then or until its deadline.
+// PrefetchHandle tracks a running prefetch. Each block stays pinned until its first use, the
+// deadline or Cancel.
 type PrefetchHandle struct {
-	Admitted int // blocks that are being brought up
-	Refused  int // blocks of the usable prefix that there is no room for
-	Resident int // blocks that were there
+	Admitted int // blocks being loaded
+	Refused  int // blocks skipped for lack of space
+	Resident int // blocks already in RAM
 
 	h        *Hierarchy
 	priority uint8
 	signal   chan struct{}
 
 	// Guarded by Hierarchy.mu.
-	ready  []int // rows that Next has not told yet
-	left   int   // loads that have not ended
-	loads  []*load
-	held   []blockID     // of which it made the note; others may have their numbers by now
-	reason paging.Reason // why rows did not come
-	ended  bool
+	ready   []int // loaded rows that Next has not returned yet
+	pending int   // unfinished loads
+	loads   []*load
+	held    []blockID     // blocks that this prefetch pinned; ids may since have been reused
+	reason  paging.Reason // why loads failed
+	ended   bool
 }
 
-// ahead is a row of a Promotion that waits for a load.
-type ahead struct {
+// prefetchWaiter is a prefetch row that waits for a load.
+type prefetchWaiter struct {
 	p   *PrefetchHandle
 	row int
 }
 
-// Prefetch starts to bring the usable prefix into RAM and returns at once. It
-// takes free room and room of blocks that are worth less than what is expected:
-// of no higher priority and not used for ten seconds; blocks brought up ahead and not
-// used yet take a quarter of the tenant's RAM at most. Errors as Lookup, and
-// paging.ErrExpired.
+// Prefetch starts loading the usable prefix into RAM and returns without waiting. It only evicts
+// blocks of equal or lower priority that have been idle for ten seconds. It returns the errors of
+// Lookup, or paging.ErrExpired.
 func (h *Hierarchy) Prefetch(req PrefetchRequest) (*PrefetchHandle, error) {
 	if !req.Deadline.After(time.Now()) {
 		return nil, paging.ErrExpired
 	}
+
 	f := h.getFetch()
 	defer h.putFetch(f)
+
 	f.req = FetchRequest{Namespace: req.Namespace, Hashes: req.Hashes, First: req.First, Parts: req.Parts}
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	if err := f.resolve(); err != nil {
+
+	if err := f.resolveLocked(); err != nil {
 		return nil, err
 	}
-	f.findAll()
-	f.usable = f.plan()
-	f.locate()
+
+	f.findAllLocked()
+	f.usable = f.planLocked()
+	f.locateOnPeersLocked()
 	if h.mu.closed {
 		return nil, paging.ErrClosed
 	}
-	f.pinRows()
+
+	f.pinRowsLocked()
 	p := &PrefetchHandle{h: h, priority: min(req.Priority, MaxPriority), signal: make(chan struct{}, 1)}
 	until := uint32(req.Deadline.Unix()) + 1
 	for i := range f.usable {
 		if f.pins[i] {
-			p.row(f, i, until)
+			p.admitRowLocked(f, i, until)
 		}
 	}
-	h.bringAhead(req.Deadline, f.ns, f.bring)
+
+	h.prefetchRemoteLocked(req.Deadline, f.ns, f.remoteItems)
+
+	// Admitted rows now have their own pins, so release the ones used for planning.
 	f.usable = 0
-	f.pinRows()
+	f.pinRowsLocked()
 	h.mu.metrics.Prefetches++
 	return p, nil
 }
 
-// row admits one row.
-func (p *PrefetchHandle) row(f *fetch, i int, until uint32) {
+// admitRowLocked pins row i and starts its load, or counts it as refused.
+func (p *PrefetchHandle) admitRowLocked(f *fetch, i int, until uint32) {
 	h := p.h
 	id := f.ids[i]
 	b := h.mu.index.at(id)
-	missing := f.unstarted(i)
-	afar := missing &^ (b.disk | h.deviceParts(id, b))
-	if p.Refused > 0 || afar != 0 && h.mu.loads.afar == maxAfar || !h.foresee(p, f.ns, id, b, b.ram|b.disk|missing, until) {
-		if f.missing(i) != 0 {
+	missing := f.notLoadingLocked(i)
+	remote := missing &^ (b.disk | h.devicePartsLocked(id, b))
+
+	// After one refusal the prefix is broken, so later rows are refused too.
+	if p.Refused > 0 || (remote != 0 && h.mu.loads.remotePrefetches == maxRemotePrefetches) ||
+		!h.pinForPrefetchLocked(p, f.ns, id, b, b.ram|b.disk|missing, until) {
+		if f.missingFromRAMLocked(i) != 0 {
 			p.Refused++
 		}
 		return
 	}
 	if missing != 0 {
-		l, r := h.startLoad(id, b, missing, afar, p)
+		l, r := h.startLoadLocked(id, b, missing, remote, p)
 		if r != paging.ReasonNone {
 			p.Refused++
-			h.wasteForesight(id, b)
+			h.unpinUnusedPrefetchLocked(id, b)
 			return
 		}
+
 		for _, it := range l.items {
 			if it.disk == 0 && it.device == 0 {
-				f.bring = append(f.bring, it)
+				f.remoteItems = append(f.remoteItems, it)
 			}
 		}
-		h.countForesight(id)
+		h.countPrefetchLocked(id)
 	}
-	if f.missing(i) == 0 {
+
+	if f.missingFromRAMLocked(i) == 0 {
 		p.Resident++
 		p.ready = append(p.ready, i)
 		return
 	}
+
 	p.Admitted++
 	for _, l := range h.mu.inflight[id].loads {
-		l.ahead = append(l.ahead, ahead{p, i})
+		l.prefetches = append(l.prefetches, prefetchWaiter{p, i})
 		p.loads = append(p.loads, l)
-		p.left++
+		p.pending++
 	}
 }
 
-// foresee pins a block for a prefetch; false if its share is used up.
-func (h *Hierarchy) foresee(p *PrefetchHandle, n *namespace, id blockID, b *block, parts paging.PartSet, until uint32) bool {
-	if b.flags.has(foreseen) {
-		x := h.mu.foreseen.of[id]
+// pinForPrefetchLocked pins a block until the given Unix time, or extends its pin. It returns false
+// if the tenant's prefetch share is full.
+func (h *Hierarchy) pinForPrefetchLocked(
+	p *PrefetchHandle,
+	n *namespace,
+	id blockID,
+	b *block,
+	parts paging.PartSet,
+	until uint32,
+) bool {
+	if b.flags.has(prefetchPinned) {
+		x := h.mu.prefetchPins.byBlock[id]
 		x.until = max(x.until, until)
-		h.mu.foreseen.set(id, x)
+		h.mu.prefetchPins.set(id, x)
 		return true
 	}
+
 	bytes := n.slotsOf(parts)
-	if n.tenant.foreseen+bytes > h.ramLimit(n.tenant)/foreseenShare {
+	if n.tenant.prefetchPinned+bytes > h.ramLimit(n.tenant)/prefetchShare {
 		return false
 	}
-	n.tenant.foreseen += bytes
-	b.flags |= foreseen
-	h.pin(b)
-	h.mu.foreseen.set(id, note{until: until, bytes: bytes, by: p})
+
+	n.tenant.prefetchPinned += bytes
+	b.flags |= prefetchPinned
+	h.pinLocked(b)
+	h.mu.prefetchPins.set(id, timedPin{until: until, bytes: bytes, prefetch: p})
 	p.held = append(p.held, id)
 	return true
 }
 
-// countForesight notes that a block is brought up, and not only held, by a
-// prefetch: what becomes of it is counted once.
-func (h *Hierarchy) countForesight(id blockID) {
-	if x := h.mu.foreseen.of[id]; !x.counted {
+// countPrefetchLocked counts a block as loaded by a prefetch, at most once per pin.
+func (h *Hierarchy) countPrefetchLocked(id blockID) {
+	if x := h.mu.prefetchPins.byBlock[id]; !x.counted {
 		x.counted = true
-		h.mu.foreseen.of[id] = x
+		h.mu.prefetchPins.byBlock[id] = x
 		h.mu.metrics.PrefetchBlocks++
 	}
 }
 
-// endForesight ends the pin of a prefetch, and reports whether what became of
-// the block is to be counted. The block may be gone afterwards.
-func (h *Hierarchy) endForesight(id blockID, b *block) (counted bool) {
-	if b.flags.has(foreseen) {
-		x := h.mu.foreseen.of[id]
+// unpinPrefetchLocked releases a prefetch pin, which may remove the block. If it returns true, the
+// caller must count the block as useful, late or wasted.
+func (h *Hierarchy) unpinPrefetchLocked(id blockID, b *block) (counted bool) {
+	if b.flags.has(prefetchPinned) {
+		x := h.mu.prefetchPins.byBlock[id]
 		counted = x.counted
-		h.of(b).tenant.foreseen -= x.bytes
-		delete(h.mu.foreseen.of, id)
-		b.flags &^= foreseen
-		h.unpin(id, b)
+		h.namespaceOf(b).tenant.prefetchPinned -= x.bytes
+		delete(h.mu.prefetchPins.byBlock, id)
+		b.flags &^= prefetchPinned
+		h.unpinLocked(id, b)
 	}
 	return counted
 }
 
-func (h *Hierarchy) wasteForesight(id blockID, b *block) {
-	if h.endForesight(id, b) {
+func (h *Hierarchy) unpinUnusedPrefetchLocked(id blockID, b *block) {
+	if h.unpinPrefetchLocked(id, b) {
 		h.mu.metrics.PrefetchWasted++
 	}
 }
 
-// loadEnded tells the prefetches that wait for a load. Requires Hierarchy.mu.
-func (l *load) loadEnded() {
-	for _, a := range l.ahead {
-		a.p.left--
+// notifyPrefetchesLocked reports a finished load to the prefetches waiting for it.
+func (l *load) notifyPrefetchesLocked() {
+	for _, a := range l.prefetches {
+		a.p.pending--
 		if l.reason == paging.ReasonNone {
 			a.p.ready = append(a.p.ready, a.row)
 		} else {
@@ -189,22 +209,24 @@ func (l *load) loadEnded() {
 		default:
 		}
 	}
-	l.ahead = nil
+	l.prefetches = nil
 }
 
-// Next waits for rows to become ready and returns them, as indexes into Names.
-// done says that no more will come; reason then says why some did not, if so.
-// One goroutine calls Next at a time. The error is that of ctx.
+// Next waits for more rows to become resident and returns their indexes into Hashes. Once done is
+// true, no more will follow, and reason explains any that failed. It must not be called
+// concurrently. The only error is ctx's.
 func (p *PrefetchHandle) Next(ctx context.Context) (ready []int, done bool, reason paging.Reason, err error) {
 	for {
 		p.h.mu.Lock()
 		ready, p.ready = p.ready, nil
-		done = p.left == 0 || p.ended
+		done = p.pending == 0 || p.ended
 		reason = p.reason
 		p.h.mu.Unlock()
+
 		if len(ready) > 0 || done {
 			return ready, done, reason, nil
 		}
+
 		select {
 		case <-p.signal:
 		case <-ctx.Done():
@@ -213,42 +235,47 @@ func (p *PrefetchHandle) Next(ctx context.Context) (ready []int, done bool, reas
 	}
 }
 
-// Cancel ends the prefetch: loads that no worker began are given up, and what it
-// holds and nobody used may be evicted. Idempotent.
+// Cancel drops the loads that have not started and unpins the unused blocks. It is idempotent.
 func (p *PrefetchHandle) Cancel() {
 	h := p.h
 	h.mu.Lock()
 	defer h.mu.Unlock()
+
 	if p.ended {
 		return
 	}
+
 	p.ended = true
-	if p.left > 0 {
+	if p.pending > 0 {
 		p.reason = paging.ReasonCancelled
 	}
+
 	for _, l := range p.loads {
-		l.forget(p)
-		h.cancelLoad(l)
+		l.removePrefetch(p)
+		h.cancelLoadLocked(l)
 	}
+
 	for _, id := range p.held {
-		if x, ok := h.mu.foreseen.of[id]; ok && x.by == p {
-			h.wasteForesight(id, h.mu.index.at(id))
+		if x, ok := h.mu.prefetchPins.byBlock[id]; ok && x.prefetch == p {
+			h.unpinUnusedPrefetchLocked(id, h.mu.index.at(id))
 		}
 	}
-	p.loads, p.held = nil, nil
+
+	p.loads = nil
+	p.held = nil
 	select {
 	case p.signal <- struct{}{}:
 	default:
 	}
 }
 
-// forget takes a prefetch off those that wait for a load.
-func (l *load) forget(p *PrefetchHandle) {
-	kept := l.ahead[:0]
-	for _, a := range l.ahead {
+// removePrefetch stops notifying p.
+func (l *load) removePrefetch(p *PrefetchHandle) {
+	kept := l.prefetches[:0]
+	for _, a := range l.prefetches {
 		if a.p != p {
 			kept = append(kept, a)
 		}
 	}
-	l.ahead = kept
+	l.prefetches = kept
 }

@@ -10,9 +10,8 @@ import (
 	"github.com/kvtier/kvtier/tier/tiertest"
 )
 
-// Fifty long requests over a RAM that holds a few of them, half announced by a
-// prefetch, one in five cut short: of the pages that were loaded from disk at least
-// nine in ten are granted to somebody before they go.
+// Under memory pressure, with prefetches and timeouts, at least 90% of the pages loaded from disk
+// are used before they are evicted.
 func TestPromotedPagesAreUsed(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		const requests, blocks, page = 50, 60, 4096
@@ -22,27 +21,32 @@ func TestPromotedPagesAreUsed(t *testing.T) {
 		for c := range requests {
 			k.toDisk(chain(c, 0, blocks))
 		}
+
 		before := k.Metrics()
 		for step := range 3 * requests {
 			c := step * 17 % requests
-			names := chain(c, 0, blocks)
+			hashes := chain(c, 0, blocks)
 			if step%5 == 4 {
-				names = names[:blocks/2]
+				hashes = hashes[:blocks/2]
 			}
 			if step%2 == 0 {
-				p, err := k.Prefetch(tier.PrefetchRequest{Namespace: k.id, Hashes: names, Deadline: time.Now().Add(time.Minute)})
+				p, err := k.Prefetch(
+					tier.PrefetchRequest{Namespace: k.id, Hashes: hashes, Deadline: time.Now().Add(time.Minute)},
+				)
 				if err != nil {
 					t.Fatal(err)
 				}
 				synctest.Wait()
 				defer p.Cancel()
 			}
-			hold := k.fetch(within(t, 10*time.Second), tier.FetchRequest{Hashes: names})
-			if hold.Usable != len(names) {
-				t.Fatalf("request %d: %d of %d blocks, %v", step, hold.Usable, len(names), hold.Misses)
+
+			pinned := k.fetch(within(t, 10*time.Second), tier.FetchRequest{Hashes: hashes})
+			if pinned.Usable != len(hashes) {
+				t.Fatalf("request %d: %d of %d blocks, %v", step, pinned.Usable, len(hashes), pinned.Misses)
 			}
-			hold.Release()
+			pinned.Release()
 		}
+
 		m := k.Metrics()
 		loaded := m.LoadedPages - before.LoadedPages
 		used := m.DiskHitBlocks - before.DiskHitBlocks + m.PrefetchUseful

@@ -10,9 +10,9 @@ import (
 	"github.com/kvtier/kvtier/paging"
 )
 
-// Meta of a page on disk: what a restart needs to find the order of eviction
-// again. From the highest bit: last use in Unix seconds (32 bits), position in
-// the chain (20, saturating), hits (5, saturating), priority (7).
+// Page.Meta stores what a restart needs to rebuild the eviction order. From the highest bit: last
+// use in Unix seconds (32 bits), chain position (20, saturating), hits (5, saturating), priority
+// (7).
 const (
 	metaPositionMax = 1<<20 - 1
 	metaHitsMax     = 1<<5 - 1
@@ -20,8 +20,8 @@ const (
 
 func packMeta(b *block) uint64 {
 	priority := b.priority
-	if b.flags.has(timed) {
-		priority = 0 // its end would be lost
+	if b.flags.has(hasTTL) {
+		priority = 0 // the TTL is not stored, so the priority would become permanent
 	}
 	return uint64(b.used)<<32 | uint64(min(b.position, metaPositionMax))<<12 |
 		uint64(min(b.hits, metaHitsMax))<<7 | uint64(priority)
@@ -34,61 +34,69 @@ func (b *block) unpackMeta(m uint64) {
 	b.priority = min(uint8(m&0x7f), MaxPriority)
 }
 
-// recover fills the index with what the disk holds.
+// recover rebuilds the index from the disk.
 func (h *Hierarchy) recover(ctx context.Context) error {
 	for _, ns := range h.cfg.Durable.Namespaces() {
 		if _, err := h.addNamespace(ns, ns.ID()); err != nil {
-			h.log.Warn("a namespace on disk is not taken", "error", err)
+			h.log.Warn("skipping a namespace found on disk", "error", err)
 		}
 	}
-	if err := h.cfg.Durable.Recover(ctx, h.keep, h.cfg.Progress); err != nil {
+
+	if err := h.cfg.Durable.Recover(ctx, h.recoverPage, h.cfg.Progress); err != nil {
 		return fmt.Errorf("load the index of the disk tier: %w", err)
 	}
+
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	h.restoreOrder()
+	h.restoreOrderLocked()
 	return nil
 }
 
-// keep takes one page found on disk, or refuses it.
-func (h *Hierarchy) keep(r Record) (owner uint32, ok bool) {
+// recoverPage adds a page found on disk to the index. It returns false to drop the page.
+func (h *Hierarchy) recoverPage(r Record) (owner uint32, ok bool) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
+
 	n := h.mu.byID[r.ID.Namespace]
 	if n == nil || r.ID.Part < 0 || r.ID.Part >= n.parts || r.Bytes != n.bytes[r.ID.Part] {
 		return 0, false
 	}
-	id := h.blockFor(n, &r.ID.Hash, 0, 0)
+
+	id := h.findOrAddBlockLocked(n, &r.ID.Hash, 0, 0)
 	b := h.mu.index.at(id)
 	if b.disk.Has(r.ID.Part) {
-		return 0, false // a second copy: the first stays
+		return 0, false // duplicate; keep the first copy
 	}
+
 	b.unpackMeta(r.Meta)
 	p := &h.pagesOf(b)[r.ID.Part]
-	p.disk, p.sum = r.Ref, r.Sum
+	p.disk = r.Ref
+	p.sum = r.Sum
 	b.disk = b.disk.With(r.ID.Part)
 	n.tenant.disk += n.slot[r.ID.Part]
 	return id, true
 }
 
-// restoreOrder tells the policies of the disk of the blocks in the order of
-// their last use, tails before heads.
-func (h *Hierarchy) restoreOrder() {
+// restoreOrderLocked inserts the blocks into the disk policies from least to most recently used,
+// tails before heads.
+func (h *Hierarchy) restoreOrderLocked() {
 	type use struct {
 		key uint64
 		id  blockID
 	}
+
 	uses := make([]use, 0, h.mu.index.live)
 	h.mu.index.each(func(id blockID, b *block) {
 		uses = append(uses, use{uint64(b.used)<<32 | uint64(math.MaxUint32-b.position), id})
 	})
+
 	slices.SortFunc(uses, func(a, b use) int { return cmp.Compare(a.key, b.key) })
 	for _, u := range uses {
-		h.enterDiskOrder(u.id, h.mu.index.at(u.id), 0)
+		h.addToDiskPolicyLocked(u.id, h.mu.index.at(u.id), 0)
 	}
 }
 
-// checkPolicies refuses names that are no policy, before anything is loaded.
+// checkPolicies rejects unknown policy names before recovery starts.
 func (h *Hierarchy) checkPolicies() error {
 	_, err := h.newTenant("")
 	if err != nil {

@@ -7,70 +7,71 @@ import (
 	"github.com/kvtier/kvtier/paging"
 )
 
-// Mode says which blocks a Fetch wants.
+// Mode selects which of the requested blocks a Fetch returns.
 type Mode uint8
 
-// The modes of Fetch. The numbers are those of the wire enum FetchMode less one.
+// Fetch modes. Each is one less than its protobuf FetchMode.
 const (
 	ModePrefix Mode = iota // the longest usable prefix
-	ModeSet                // each named block by itself
+	ModeSet                // each block independently
 )
 
-// FetchRequest asks for pages in an arena.
+// FetchRequest describes a Fetch.
 type FetchRequest struct {
 	Namespace paging.NamespaceID
-	Hashes    []paging.BlockHash // in chain order, 1 to paging.MaxCallBlocks; borrowed until return
-	First     int                // position of Names[0] in its chain; blocks before it are taken as present
-	Parts     paging.PartSet     // wanted parts; 0: all of the layout
+	Hashes    []paging.BlockHash // in chain order, 1 to paging.MaxCallBlocks; not retained
+	First     int                // chain position of Hashes[0]; earlier blocks are assumed present
+	Parts     paging.PartSet     // 0 means all parts
 	Mode      Mode
-	Target    paging.Tier // arena wanted: RAM, or None for the default (RAM)
-	Resident  bool        // only what is in the arena now: nothing is brought up
-	Local     bool        // only what this node has: no other node is asked
-	NoWait    bool        // if something had to be brought up: a nil Hold, and nothing is pinned or counted
+	Target    paging.Tier // RAM (the default) or HBM
+	Resident  bool        // return only pages already in the target tier
+	Local     bool        // do not fetch from peers
+	NoWait    bool        // if anything needs loading, return nil without side effects
 
-	// For ModeSet. At is the position of each block in its chain; nil: from First on.
-	// Moved says that the blocks are brought here because they move, and are not read:
-	// they count as moved, not as asked for and hit.
+	// Positions gives each block's chain position in ModeSet. If nil, blocks are consecutive from
+	// First.
 	Positions []uint32
+	// Migration marks a transfer of blocks to this node, which does not count as hits or misses.
 	Migration bool
 }
 
-// Prefix is the answer of Lookup.
+// Prefix is the result of Lookup.
 type Prefix struct {
-	Usable int           // blocks of the usable prefix, counted from Names[0]
-	Tokens uint64        // tokens of them
-	Tiers  []paging.Tier // per named block: where it would be served from; None: absent
+	Usable int           // length of the usable prefix in blocks
+	Tokens uint64        // length of the usable prefix in tokens
+	Tiers  []paging.Tier // source tier of each requested block, or TierNone
 }
 
-// ReserveRequest asks for room to write blocks.
+// ReserveRequest describes a Reserve.
 type ReserveRequest struct {
 	Namespace paging.NamespaceID
-	Hashes    []paging.BlockHash // in chain order, 1 to paging.MaxCallBlocks; borrowed until return
-	First     int                // position of Names[0] in its chain
-	Parts     paging.PartSet     // parts that the writer brings; 0: all of the layout
-	Want      paging.PartSet     // parts without which a block is incomplete and is dropped IncompleteAfter its first; 0: Parts
-	Device    bool               // sets room on the device aside too; Commit takes rows that lie there
-	Durable   bool               // what exists is to be on disk, as what Commit is to make durable
-	MaxRows   int                // most rows to grant, the rest is StagingFull; 0: no bound
-	Deadline  time.Time          // when the reservation expires; not zero
+	Hashes    []paging.BlockHash // in chain order, 1 to paging.MaxCallBlocks; not retained
+	First     int                // chain position of Hashes[0]
+	Parts     paging.PartSet     // parts that this writer supplies; 0 means all
+	Want      paging.PartSet     // parts that must arrive within IncompleteTimeout; 0 means Parts
+	Device    bool               // also reserve HBM; rows must then be committed from the device
+	Durable   bool               // flush blocks that already exist, as a durable Commit would
+	MaxRows   int                // further rows get OutcomeStagingFull; 0 means no limit
+	Deadline  time.Time          // when the reservation expires; required
 }
 
 // CommitOptions applies to all rows of a Commit.
 type CommitOptions struct {
-	Durable   bool              // return only when the pages are on disk, or the disk refused them
-	Retention *paging.Retention // nil: the default, priority 0
-	// SourceUnchanged is asked when the pages were read: false, and they may have changed
-	// meanwhile; nothing is committed, the rows are open. nil: they have not.
+	Durable   bool              // wait until the pages are on disk or the write has failed
+	Retention *paging.Retention // nil means priority 0
+	// SourceUnchanged, if set, is called after the copy. If it returns false, the source may have
+	// changed during the copy: nothing is committed and the rows stay open.
 	SourceUnchanged func() bool
 }
 
-// CommitRow names the bytes of one row.
+// CommitRow gives the source of one row's pages. Exactly one of Src, Device and From is set, with
+// one entry per requested part in ascending order.
 type CommitRow struct {
-	Row int      // index in Names of the Reserve
-	Src [][]byte // one per part of the request's Parts in rising order; nil where Reservation.Parts(Row) has none; borrowed until return
-	// Device is, instead of Src, where the pages lie on Config.Device.
+	Row int      // index into ReserveRequest.Hashes
+	Src [][]byte // host memory, not retained; may be nil for parts outside Reservation.Parts
+	// Device holds the pages' spans on Config.Device.
 	Device [][]Span
-	// From is, instead of Src, what the pages are read from, each of its length. What was
-	// read after the deadline of the Reservation is not committed, whatever became of the call.
+	// From holds a reader for each page. Pages whose read ends after the reservation's deadline are
+	// not committed.
 	From []io.ReaderAt
 }

@@ -1,6 +1,7 @@
 package tier
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"math/bits"
@@ -9,8 +10,8 @@ import (
 	"github.com/kvtier/kvtier/paging"
 )
 
-// Reservation is room set aside for blocks that somebody is writing. It ends with
-// Abort or at its deadline; what was committed by then stays.
+// Reservation holds slots for blocks that a caller is writing. It ends on Abort or at its deadline.
+// Committed rows stay in the cache.
 type Reservation struct {
 	// Immutable.
 	h        *Hierarchy
@@ -19,69 +20,76 @@ type Reservation struct {
 	parts    paging.PartSet
 	want     paging.PartSet
 	deadline time.Time
-	onDevice bool // slots are set aside on the device too
+	onDevice bool // HBM slots are reserved too
 
 	// Guarded by Hierarchy.mu.
-	rows    []reservationRow
-	refs    []Ref    // slots set aside, in the order of rows and parts
-	sums    []uint64 // what was committed to them
-	device  []Ref    // as refs: slots on the device of rows that come from there; nil: none did
-	short   bool     // the device had no room for a row
-	expired bool
-	ended   bool
+	rows       []reservationRow
+	refs       []Ref    // RAM slots, ordered by row and then part
+	sums       []uint64 // checksums of committed pages, parallel to refs
+	device     []Ref    // HBM slots, parallel to refs; nil if there are none
+	deviceFull bool     // the last allocation failed in HBM rather than RAM
+	expired    bool
+	ended      bool
 }
 
-// reservationRow is one named block.
+// reservationRow is the state of one requested block.
 type reservationRow struct {
 	id    blockID
-	epoch uint32         // of the block, when it was committed
-	parts paging.PartSet // set aside for it
-	at    int            // where its slots start in refs
+	epoch uint32         // the block's epoch at commit
+	parts paging.PartSet // reserved parts
+	at    int            // index of the first slot in refs
 	state rowState
 }
 
 type rowState uint8
 
 const (
-	refused   rowState = iota // nothing was set aside
+	refused   rowState = iota // nothing was reserved
 	open                      // may be committed
-	copying                   // a Commit copies it; nobody else frees its slots
+	copying                   // being committed; only that Commit may free the slots
 	committed                 // published
-	freed                     // its slots were given back
+	freed                     // slots were released
 )
 
-// Reserve sets RAM aside for blocks, so that Commit cannot fail for room, and
-// answers one Outcome per name. Blocks that are being written or stored, and not
-// only on a disk that answers no reader, are passed over; the first one without room
-// ends it. It waits for room at most until ctx ends, and only where writing dirty
-// blocks down can make some. Room on the device, with Device, is not waited for. With
-// Durable it waits, at most until ctx ends, for the disk to have the blocks that
-// exist; they are NotDurable where it has not.
+// Reserve allocates RAM for blocks, so that Commit cannot run out of space, and returns one outcome
+// per hash. It skips blocks that are already readable or being written, and stops at the first
+// block that does not fit.
 //
-// retryAfter is how long the blocks that are BeingWritten may take. The Reservation
-// is nil if nothing was granted. Errors: paging.ErrUnknownNamespace,
-// paging.ErrInvalid, paging.ErrExpired (Deadline has passed), paging.ErrClosed.
-func (h *Hierarchy) Reserve(ctx context.Context, req ReserveRequest) (a *Reservation, out []paging.Outcome, retryAfter time.Duration, err error) {
+// It waits for space only if write-back can free some, and never for HBM. With req.Durable it also
+// waits for existing blocks to be flushed, and reports NotDurable if they are not. ctx bounds both
+// waits.
+//
+// The Reservation is nil if nothing was granted. retryAfter estimates when in-flight blocks will be
+// done. Errors are paging.ErrUnknownNamespace, paging.ErrInvalid, paging.ErrExpired (the deadline
+// has passed) and paging.ErrClosed.
+func (h *Hierarchy) Reserve(
+	ctx context.Context,
+	req ReserveRequest,
+) (res *Reservation, out []paging.Outcome, retryAfter time.Duration, err error) {
 	now := time.Now()
 	h.mu.Lock()
 	defer h.mu.Unlock()
-	a, err = h.newReservation(req, now)
+
+	res, err = h.newReservationLocked(req, now)
 	if err != nil {
 		return nil, nil, 0, err
 	}
+
 	out = make([]paging.Outcome, len(req.Hashes))
 	granted := 0
 	for i := range req.Hashes {
 		if req.MaxRows > 0 && granted == req.MaxRows {
-			out[i] = a.refusal(i, &req.Hashes[i], paging.OutcomeStagingFull, now, &retryAfter)
+			out[i] = res.skipReasonLocked(i, &req.Hashes[i], paging.OutcomeStagingFull, now, &retryAfter)
 			continue
 		}
+
 		for {
-			out[i] = a.reserveRow(i, &req.Hashes[i], now, &retryAfter)
-			if out[i] != paging.OutcomeNoSpace && out[i] != paging.OutcomeOverQuota || !a.awaitRoom(ctx) {
+			out[i] = res.reserveRowLocked(i, &req.Hashes[i], now, &retryAfter)
+			if (out[i] != paging.OutcomeNoSpace && out[i] != paging.OutcomeOverQuota) || !res.awaitRoomLocked(ctx) {
 				break
 			}
 		}
+
 		if out[i] == paging.OutcomeGranted {
 			granted++
 		}
@@ -89,38 +97,41 @@ func (h *Hierarchy) Reserve(ctx context.Context, req ReserveRequest) (a *Reserva
 			break
 		}
 	}
+
 	m := &h.mu.metrics
 	m.Reserves++
 	m.ReservedBlocks += int64(granted)
 	if granted > 0 {
-		a.sums = make([]uint64, len(a.refs))
-		h.mu.reservations[a] = struct{}{}
+		res.sums = make([]uint64, len(res.refs))
+		h.mu.reservations[res] = struct{}{}
 	}
 	if req.Durable {
-		a.awaitExisting(ctx, req.Hashes, out)
+		res.flushExistingLocked(ctx, req.Hashes, out)
 	}
+
 	if granted == 0 {
 		return nil, out, retryAfter, nil
 	}
-	return a, out, retryAfter, nil
+	return res, out, retryAfter, nil
 }
 
-// awaitExisting has the blocks that Exist written down, waits for the disk, and corrects the
-// outcomes of those that it does not have. It unlocks while it waits.
-func (a *Reservation) awaitExisting(ctx context.Context, names []paging.BlockHash, out []paging.Outcome) {
-	h, w := a.h, newWaiter()
-	var late []int
-	for i := range names {
-		id, missing := a.notOnDisk(i, &names[i])
+// flushExistingLocked flushes the blocks with outcome Exists and marks those that do not reach the
+// disk as NotDurable. It releases h.mu while waiting.
+func (res *Reservation) flushExistingLocked(ctx context.Context, hashes []paging.BlockHash, out []paging.Outcome) {
+	h, w := res.h, newWaiter()
+	var unflushed []int
+	for i := range hashes {
+		id, missing := res.notOnDiskLocked(i, &hashes[i])
 		if out[i] != paging.OutcomeExists || missing == 0 {
 			continue
 		}
-		late = append(late, i)
-		if b := h.mu.index.at(id); id != 0 && b.ram.Contains(missing) && h.awaitDisk(id, b, w) {
-			h.hasten(id, b)
+		unflushed = append(unflushed, i)
+		if b := h.mu.index.at(id); id != 0 && b.ram.Contains(missing) && h.addFlushWaiterLocked(id, b, w) {
+			h.scheduleUrgentFlushLocked(id, b)
 		}
 	}
-	if w.left > 0 {
+
+	if w.pending > 0 {
 		h.mu.Unlock()
 		select {
 		case <-w.ch:
@@ -128,110 +139,141 @@ func (a *Reservation) awaitExisting(ctx context.Context, names []paging.BlockHas
 		}
 		h.mu.Lock()
 	}
-	for _, i := range late {
-		if id, missing := a.notOnDisk(i, &names[i]); missing != 0 {
-			h.forgetWaiter(id, w)
+
+	for _, i := range unflushed {
+		if id, missing := res.notOnDiskLocked(i, &hashes[i]); missing != 0 {
+			h.removeFlushWaiterLocked(id, w)
 			out[i] = paging.OutcomeNotDurable
 			h.mu.metrics.NotDurableBlocks++
 		}
 	}
 }
 
-// notOnDisk is the pages of a named block that the disk does not have. id is 0 for one that
-// is not stored, or no more.
-func (a *Reservation) notOnDisk(i int, name *paging.BlockHash) (id blockID, missing paging.PartSet) {
-	missing = a.ns.pagesAt(a.first+i, a.parts)
-	if id = a.h.mu.index.find(a.ns.num, name); id != 0 {
-		missing &^= a.h.mu.index.at(id).disk
+// notOnDiskLocked returns the requested parts of row i that are not on disk. id is 0 if the block
+// is not stored.
+func (res *Reservation) notOnDiskLocked(i int, hash *paging.BlockHash) (id blockID, missing paging.PartSet) {
+	missing = res.ns.pagesAt(res.first+i, res.parts)
+	id = res.h.mu.index.find(res.ns.num, hash)
+	if id != 0 {
+		missing &^= res.h.mu.index.at(id).disk
 	}
 	return id, missing
 }
 
-func (h *Hierarchy) newReservation(req ReserveRequest, now time.Time) (*Reservation, error) {
+func (h *Hierarchy) newReservationLocked(req ReserveRequest, now time.Time) (*Reservation, error) {
 	n, err := h.namespaceLocked(req.Namespace)
 	if err != nil {
 		return nil, err
 	}
 	if req.Device && h.cfg.Device == nil {
-		return nil, fmt.Errorf("reserve on the device of a node that has none: %w", paging.ErrInvalid)
+		return nil, fmt.Errorf("cannot reserve HBM: this node has no device: %w", paging.ErrInvalid)
 	}
-	setDefault(&req.Parts, n.all)
-	setDefault(&req.Want, req.Parts)
+
+	req.Parts = cmp.Or(req.Parts, n.all)
+	req.Want = cmp.Or(req.Want, req.Parts)
 	if err := n.check(len(req.Hashes), req.First, req.Parts); err != nil {
 		return nil, err
 	}
 	if !n.all.Contains(req.Want) {
-		return nil, fmt.Errorf("wanted part set %#x of a layout with %d parts: %w", uint64(req.Want), n.parts, paging.ErrInvalid)
+		return nil, fmt.Errorf(
+			"wanted part set %#x is invalid for a layout with %d parts: %w",
+			uint64(req.Want),
+			n.parts,
+			paging.ErrInvalid,
+		)
 	}
+
 	if !req.Deadline.After(now) {
-		return nil, fmt.Errorf("deadline of the reservation: %w", paging.ErrExpired)
+		return nil, fmt.Errorf("reservation deadline: %w", paging.ErrExpired)
 	}
+
 	n.used = uint32(now.Unix())
 	return &Reservation{h: h, ns: n, first: req.First, parts: req.Parts, want: req.Want | req.Parts,
 		deadline: req.Deadline, onDevice: req.Device, rows: make([]reservationRow, len(req.Hashes))}, nil
 }
 
-// refusal is why a row is not reserved whatever room there is, else otherwise.
-func (a *Reservation) refusal(i int, name *paging.BlockHash, otherwise paging.Outcome, now time.Time, retryAfter *time.Duration) paging.Outcome {
-	at := a.ns.pagesAt(a.first+i, a.parts)
+// skipReasonLocked returns why row i should not be written, regardless of space. If it should be
+// written, it returns otherwise.
+func (res *Reservation) skipReasonLocked(
+	i int,
+	hash *paging.BlockHash,
+	otherwise paging.Outcome,
+	now time.Time,
+	retryAfter *time.Duration,
+) paging.Outcome {
+	at := res.ns.pagesAt(res.first+i, res.parts)
 	if at == 0 {
-		return paging.OutcomeExists // no page lies at this position
+		return paging.OutcomeExists // the layout has no page at this position
 	}
-	id := a.h.mu.index.find(a.ns.num, name)
+
+	id := res.h.mu.index.find(res.ns.num, hash)
 	if id == 0 {
 		return otherwise
 	}
-	b := a.h.mu.index.at(id)
-	missing := at &^ a.h.readable(id, b)
+
+	b := res.h.mu.index.at(id)
+	missing := at &^ res.h.readableLocked(id, b)
 	if missing == 0 {
 		return paging.OutcomeExists
 	}
-	f := a.h.mu.inflight[id]
+
+	f := res.h.mu.inflight[id]
 	if f == nil {
 		return otherwise
 	}
-	if f.filling()&missing != 0 { // another node's copy is on its way
-		*retryAfter = max(*retryAfter, arrivesWithin)
+	if f.loading()&missing != 0 { // a copy is already being loaded
+		*retryAfter = max(*retryAfter, loadRetryDelay)
 		return paging.OutcomeInFlight
 	}
+
 	if f.reserved&missing == 0 {
 		return otherwise
 	}
-	if f.by == a {
+	if f.reservation == res {
 		return paging.OutcomeRepeated
 	}
-	if !f.until.After(now) && a.h.expireReservations(now) {
-		return a.refusal(i, name, otherwise, now, retryAfter)
+
+	// The other writer may have missed its deadline since the last Tick.
+	if !f.until.After(now) && res.h.expireReservationsLocked(now) {
+		return res.skipReasonLocked(i, hash, otherwise, now, retryAfter)
 	}
 	*retryAfter = max(*retryAfter, f.until.Sub(now))
 	return paging.OutcomeInFlight
 }
 
-// arrivesWithin is when to ask again for a page that another node is sending.
-const arrivesWithin = 20 * time.Millisecond
+// loadRetryDelay is the suggested retry delay for a page that is being loaded.
+const loadRetryDelay = 20 * time.Millisecond
 
-// reserveRow sets the pages of one row aside that are not stored yet.
-func (a *Reservation) reserveRow(i int, name *paging.BlockHash, now time.Time, retryAfter *time.Duration) paging.Outcome {
-	if out := a.refusal(i, name, paging.OutcomeGranted, now, retryAfter); out != paging.OutcomeGranted {
+// reserveRowLocked reserves the pages of row i that are not stored yet.
+func (res *Reservation) reserveRowLocked(
+	i int,
+	hash *paging.BlockHash,
+	now time.Time,
+	retryAfter *time.Duration,
+) paging.Outcome {
+	if out := res.skipReasonLocked(i, hash, paging.OutcomeGranted, now, retryAfter); out != paging.OutcomeGranted {
 		return out
 	}
-	h := a.h
-	id := h.blockFor(a.ns, name, a.first+i, uint32(now.Unix()))
+
+	h := res.h
+	id := h.findOrAddBlockLocked(res.ns, hash, res.first+i, uint32(now.Unix()))
 	b := h.mu.index.at(id)
-	parts := a.ns.pagesAt(a.first+i, a.parts) &^ h.readable(id, b)
-	row := &a.rows[i]
-	*row = reservationRow{id: id, parts: parts, at: len(a.refs), state: open}
-	f := h.inflightOf(id, b)
+	parts := res.ns.pagesAt(res.first+i, res.parts) &^ h.readableLocked(id, b)
+	row := &res.rows[i]
+	*row = reservationRow{id: id, parts: parts, at: len(res.refs), state: open}
+	f := h.inflightOfLocked(id, b)
 	f.reserved |= parts
-	f.by = a
-	if f.until.Before(a.deadline) {
-		f.until = a.deadline
+	f.reservation = res
+	if f.until.Before(res.deadline) {
+		f.until = res.deadline
 	}
-	for s := parts; s != 0; s &= s - 1 {
-		if r := a.setAside(bits.TrailingZeros64(uint64(s)), id); r != paging.ReasonNone {
-			a.free(row)
-			a.refs = a.refs[:row.at]
-			a.device = a.device[:min(row.at, len(a.device))]
+
+	for _, part := range parts.All() {
+		if r := res.reserveSlotsLocked(part, id); r != paging.ReasonNone {
+			// A row is all or nothing, so roll back its earlier parts.
+			res.freeRowLocked(row)
+			res.refs = res.refs[:row.at]
+			res.device = res.device[:min(row.at, len(res.device))]
 			*row = reservationRow{}
 			if r == paging.ReasonOverQuota {
 				return paging.OutcomeOverQuota
@@ -242,127 +284,132 @@ func (a *Reservation) reserveRow(i int, name *paging.BlockHash, now time.Time, r
 	return paging.OutcomeGranted
 }
 
-// setAside allocates the slots of one page.
-func (a *Reservation) setAside(part int, id blockID) paging.Reason {
-	ref, r := a.h.allocRAM(a.ns, part, id, nil)
+// reserveSlotsLocked allocates one page's RAM slot and, if requested, its HBM slot.
+func (res *Reservation) reserveSlotsLocked(part int, id blockID) paging.Reason {
+	ref, r := res.h.allocRAMLocked(res.ns, part, id, nil)
 	if r != paging.ReasonNone {
 		return r
 	}
-	a.refs = append(a.refs, ref)
-	if !a.onDevice {
+
+	res.refs = append(res.refs, ref)
+	if !res.onDevice {
 		return paging.ReasonNone
 	}
-	ref, _, r = a.h.allocDevice(a.ns, part, id)
-	a.short = r != paging.ReasonNone
-	a.device = append(a.device, ref)
+
+	ref, _, r = res.h.allocDeviceLocked(res.ns, part, id)
+	res.deviceFull = r != paging.ReasonNone
+	res.device = append(res.device, ref)
 	return r
 }
 
-// free gives back what a row set aside. Requires Hierarchy.mu.
-func (a *Reservation) free(row *reservationRow) {
-	h := a.h
+// freeRowLocked releases a row's slots.
+func (res *Reservation) freeRowLocked(row *reservationRow) {
+	h := res.h
 	b := h.mu.index.at(row.id)
-	refs := a.refs[row.at:]
+	refs := res.refs[row.at:]
 	for s := row.parts; s != 0 && len(refs) > 0; s &= s - 1 {
 		part := bits.TrailingZeros64(uint64(s))
-		h.freeAside(a.ns, part, refs[0])
-		if a.onDevice {
-			at := len(a.refs) - len(refs)
-			a.ungather(a.device[at], part)
-			a.device[at] = 0
+		h.freeReservedLocked(res.ns, part, refs[0])
+		if res.onDevice {
+			at := len(res.refs) - len(refs)
+			res.freeDeviceSlotLocked(res.device[at], part)
+			res.device[at] = 0
 		}
 		refs = refs[1:]
 	}
-	a.unreserve(row, b)
+	res.unreserveLocked(row, b)
 	row.state = freed
 }
 
-func (a *Reservation) unreserve(row *reservationRow, b *block) {
-	f := a.h.mu.inflight[row.id]
+func (res *Reservation) unreserveLocked(row *reservationRow, b *block) {
+	f := res.h.mu.inflight[row.id]
 	f.reserved &^= row.parts
-	a.h.endInflight(row.id, b, f)
+	res.h.endInflightLocked(row.id, b, f)
 }
 
-// awaitRoom is whether to try again. It unlocks while it waits for RAM; the device
-// is not waited for.
-func (a *Reservation) awaitRoom(ctx context.Context) bool {
-	if a.short {
-		a.short = false
-		return a.h.expireReservations(time.Now())
+// awaitRoomLocked reports whether a failed allocation is worth retrying. It may release h.mu to
+// wait for RAM, but never waits for HBM.
+func (res *Reservation) awaitRoomLocked(ctx context.Context) bool {
+	if res.deviceFull {
+		res.deviceFull = false
+		return res.h.expireReservationsLocked(time.Now())
 	}
-	return a.h.awaitRoom(ctx, a.ns.tenant)
+	return res.h.awaitRoomLocked(ctx, res.ns.tenant)
 }
 
-// awaitRoom unlocks until blocks became clean; false if none can, or ctx ended.
-func (h *Hierarchy) awaitRoom(ctx context.Context, t *tenant) bool {
-	if h.expireReservations(time.Now()) {
+// awaitRoomLocked releases h.mu until write-back frees space. It returns false if that cannot
+// happen or ctx ends.
+func (h *Hierarchy) awaitRoomLocked(ctx context.Context, t *tenant) bool {
+	if h.expireReservationsLocked(time.Now()) {
 		return true
 	}
-	if !h.cleanable(t) || ctx.Err() != nil {
+	if !h.writebackCanFreeLocked(t) || ctx.Err() != nil {
 		return false
 	}
+
 	cleaned := h.mu.cleaned
 	h.mu.metrics.WritebackStalls++
-	t.starving++
+	t.stalledCalls++
 	began := time.Now()
 	h.mu.Unlock()
+
 	h.wakeWriter()
 	select {
 	case <-cleaned:
 	case <-ctx.Done():
 	}
+
 	h.mu.Lock()
 	h.mu.metrics.WritebackStallTime += time.Since(began)
-	t.starving--
+	t.stalledCalls--
 	return !h.mu.closed && ctx.Err() == nil
 }
 
-// Parts is the set of parts that were set aside for a row: those whose bytes
-// Commit takes. 0: the row was not granted.
-func (a *Reservation) Parts(row int) paging.PartSet {
-	a.h.mu.Lock()
-	defer a.h.mu.Unlock()
-	return a.rows[row].parts
+// Parts returns the parts reserved for a row, which Commit must supply. It is 0 if the row was not
+// granted.
+func (res *Reservation) Parts(row int) paging.PartSet {
+	res.h.mu.Lock()
+	defer res.h.mu.Unlock()
+	return res.rows[row].parts
 }
 
-// ReleaseRow gives up one row that is not being committed.
-func (a *Reservation) ReleaseRow(row int) {
-	a.h.mu.Lock()
-	defer a.h.mu.Unlock()
-	if r := &a.rows[row]; r.state == open {
-		a.free(r)
+// ReleaseRow frees one row if it is still open.
+func (res *Reservation) ReleaseRow(row int) {
+	res.h.mu.Lock()
+	defer res.h.mu.Unlock()
+	if r := &res.rows[row]; r.state == open {
+		res.freeRowLocked(r)
 	}
 }
 
-// Abort ends the reservation: rows that were not committed are given up. Idempotent.
-func (a *Reservation) Abort() {
-	a.h.mu.Lock()
-	defer a.h.mu.Unlock()
-	a.end()
+// Abort ends the reservation and frees its open rows. It is idempotent.
+func (res *Reservation) Abort() {
+	res.h.mu.Lock()
+	defer res.h.mu.Unlock()
+	res.endLocked()
 }
 
-// end requires Hierarchy.mu.
-func (a *Reservation) end() {
-	for i := range a.rows {
-		if r := &a.rows[i]; r.state == open {
-			a.free(r)
+// endLocked frees the open rows and unregisters the reservation.
+func (res *Reservation) endLocked() {
+	for i := range res.rows {
+		if r := &res.rows[i]; r.state == open {
+			res.freeRowLocked(r)
 		}
 	}
-	a.ended = true
-	delete(a.h.mu.reservations, a)
+	res.ended = true
+	delete(res.h.mu.reservations, res)
 }
 
-// expireReservations ends the reservations whose deadline has passed; false if there
-// are none. Requires Hierarchy.mu.
-func (h *Hierarchy) expireReservations(now time.Time) (some bool) {
-	for a := range h.mu.reservations {
-		if a.deadline.After(now) {
+// expireReservationsLocked ends overdue reservations and reports whether there were any.
+func (h *Hierarchy) expireReservationsLocked(now time.Time) (expired bool) {
+	for res := range h.mu.reservations {
+		if res.deadline.After(now) {
 			continue
 		}
-		a.expired = true
-		a.end()
+		res.expired = true
+		res.endLocked()
 		h.mu.metrics.ExpiredReservations++
-		some = true
+		expired = true
 	}
-	return some
+	return expired
 }

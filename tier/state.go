@@ -1,7 +1,6 @@
 package tier
 
 import (
-	"math/bits"
 	"time"
 
 	"github.com/kvtier/kvtier/paging"
@@ -9,18 +8,15 @@ import (
 	"github.com/kvtier/kvtier/tier/policy"
 )
 
-// A block is, part by part, absent, resident in the arena, on disk, or both.
-// Beside that a part may be set aside by a reservation or being loaded: then the
-// block has an entry in inflight, and the part is invisible until it is
-// published. This file holds every change of those states. All of it requires
-// Hierarchy.mu.
+// This file holds the state transitions of a block. Each part is absent, in RAM, on disk, or both.
+// A part that is reserved or being loaded is listed in inflight and stays invisible until it is
+// published.
 //
-// RAM bytes of a block are counted in exactly one class of its tenant, and a
-// block leaves the arena only from the class clean:
+// A block's RAM is charged to exactly one of its tenant's classes:
 //
-//	leased   pinned: somebody reads, copies or loads it
-//	dirty    not pinned, but some part is nowhere else and has to be written first
-//	clean    may be evicted
+//	leased  pinned by a reader, a flush or a load
+//	dirty   unpinned, but must be flushed before eviction
+//	clean   evictable
 type class uint8
 
 const (
@@ -30,43 +26,43 @@ const (
 	classes
 )
 
-// tenant is what is kept per tenant.
+// tenant holds a tenant's policies and usage. Byte counts are slot sizes.
 type tenant struct {
-	name         string
-	quota        Quota
-	ramOrder     *policy.Policy
-	diskOrder    *policy.Policy
-	ram          [classes]int64 // bytes of slots
-	disk         int64          // bytes of slots
-	aside        int64          // bytes of slots set aside or being loaded
-	pinned       int64          // bytes of blocks held by Pin
-	foreseen     int64          // bytes of prefetched blocks that nobody used yet
-	writing      int            // blocks that the demotion writer copies
-	starving     int            // calls that wait for blocks to become clean
-	writingBytes int64          // bytes of their slots
-	dirtyq       dirtyQueue
-	deviceOrder  *policy.Policy
-	device       int64 // bytes of slots on the device
-	deviceAside  int64 // bytes of slots there that are being filled
+	name                string
+	quota               Quota
+	ramPolicy           *policy.Policy
+	diskPolicy          *policy.Policy
+	ram                 [classes]int64
+	disk                int64
+	reservedBytes       int64 // RAM reserved or being loaded
+	pinned              int64 // held by Pin
+	prefetchPinned      int64 // held by prefetches
+	writing             int   // blocks being flushed
+	stalledCalls        int   // calls waiting for write-back
+	writingBytes        int64 // bytes being flushed
+	dirtyQueue          dirtyQueue
+	devicePolicy        *policy.Policy
+	device              int64 // resident in HBM
+	deviceReservedBytes int64 // HBM reserved or being filled
 }
 
-// inflight is what is going on with a block besides being resident.
+// inflight holds a block's open reservations and loads.
 type inflight struct {
-	reserved paging.PartSet // set aside by reservations
-	by       *Reservation   // the last of those
-	until    time.Time      // latest deadline of those
-	loads    []*load
+	reserved    paging.PartSet // parts held by reservations
+	reservation *Reservation   // the most recent reservation
+	until       time.Time      // the latest reservation deadline
+	loads       []*load
 }
 
-// filling is the set of parts being loaded.
-func (f *inflight) filling() (parts paging.PartSet) {
+// loading returns the parts that are being loaded.
+func (f *inflight) loading() (parts paging.PartSet) {
 	for _, l := range f.loads {
-		parts |= l.open
+		parts |= l.pending
 	}
 	return parts
 }
 
-func (h *Hierarchy) tenantOf(name string) (*tenant, error) {
+func (h *Hierarchy) tenantOfLocked(name string) (*tenant, error) {
 	if t := h.mu.tenants[name]; t != nil {
 		return t, nil
 	}
@@ -79,31 +75,32 @@ func (h *Hierarchy) tenantOf(name string) (*tenant, error) {
 	return t, nil
 }
 
-// stored is what this node has of a block, wherever.
-func (h *Hierarchy) stored(id blockID, b *block) paging.PartSet {
-	return b.ram | b.disk | h.deviceParts(id, b)
+// storedLocked returns the parts of a block that are in any local tier.
+func (h *Hierarchy) storedLocked(id blockID, b *block) paging.PartSet {
+	return b.ram | b.disk | h.devicePartsLocked(id, b)
 }
 
-// readable is what is stored of a block and can be read at present.
-func (h *Hierarchy) readable(id blockID, b *block) paging.PartSet {
+// readableLocked is like storedLocked, but ignores an unresponsive disk.
+func (h *Hierarchy) readableLocked(id blockID, b *block) paging.PartSet {
 	if h.mu.unreadable {
-		return b.ram | h.deviceParts(id, b)
+		return b.ram | h.devicePartsLocked(id, b)
 	}
-	return h.stored(id, b)
+	return h.storedLocked(id, b)
 }
 
-// of is the namespace of a block.
-func (h *Hierarchy) of(b *block) *namespace { return h.mu.namespaces[b.ns] }
+// namespaceOf returns a block's namespace. Like pagesOf, it is a plain accessor: a *block is only
+// valid under h.mu.
+func (h *Hierarchy) namespaceOf(b *block) *namespace { return h.mu.namespaces[b.ns] }
 
 func (h *Hierarchy) pagesOf(b *block) []page {
 	return h.mu.index.pages(b, h.mu.namespaces[b.ns].parts)
 }
 
-// blockFor finds a block, or makes one without pages.
-func (h *Hierarchy) blockFor(n *namespace, name *paging.BlockHash, position int, now uint32) blockID {
-	id := h.mu.index.find(n.num, name)
+// findOrAddBlockLocked returns a block's id, creating an empty record if needed.
+func (h *Hierarchy) findOrAddBlockLocked(n *namespace, hash *paging.BlockHash, position int, now uint32) blockID {
+	id := h.mu.index.find(n.num, hash)
 	if id == 0 {
-		id = h.mu.index.insert(n.num, name, n.parts)
+		id = h.mu.index.insert(n.num, hash, n.parts)
 		b := h.mu.index.at(id)
 		b.position = uint32(position)
 		b.used = now
@@ -112,267 +109,275 @@ func (h *Hierarchy) blockFor(n *namespace, name *paging.BlockHash, position int,
 	return id
 }
 
-// needsCopy reports whether some part of b is in RAM only and has to reach the
-// disk before b may leave RAM.
-func (h *Hierarchy) needsCopy(b *block) bool {
-	return b.ram&^b.disk != 0 && h.cfg.Durable != nil && !b.flags.has(shed|dropped)
+// isDirty reports whether b must be flushed before it can be evicted from RAM.
+func (h *Hierarchy) isDirty(b *block) bool {
+	return b.ram&^b.disk != 0 && h.cfg.Durable != nil && !b.flags.has(discardable|dropped)
 }
 
 func (h *Hierarchy) classOf(b *block) class {
 	switch {
 	case b.pins > 0:
 		return leased
-	case h.needsCopy(b):
+	case h.isDirty(b):
 		return dirty
 	}
 	return clean
 }
 
-// uncount takes b out of the byte counts before a change, count puts it back.
-func (h *Hierarchy) uncount(b *block) {
+// unchargeLocked subtracts b from its tenant's RAM usage. Bracket every change to a block's class
+// or size with unchargeLocked and chargeLocked.
+func (h *Hierarchy) unchargeLocked(b *block) {
 	if b.ram != 0 {
-		n := h.of(b)
+		n := h.namespaceOf(b)
 		n.tenant.ram[h.classOf(b)] -= n.slotsOf(b.ram)
 	}
 }
 
-func (h *Hierarchy) count(b *block) {
+func (h *Hierarchy) chargeLocked(b *block) {
 	if b.ram != 0 {
-		n := h.of(b)
+		n := h.namespaceOf(b)
 		n.tenant.ram[h.classOf(b)] += n.slotsOf(b.ram)
 	}
 }
 
-// pin keeps the RAM copy of b where it is.
-func (h *Hierarchy) pin(b *block) {
+// pinLocked prevents eviction of b's RAM copy.
+func (h *Hierarchy) pinLocked(b *block) {
 	if b.pins == 0 {
-		h.uncount(b)
+		h.unchargeLocked(b)
 		b.pins = 1
-		h.count(b)
+		h.chargeLocked(b)
 		return
 	}
 	b.pins++
-	check.That(b.pins != 0, "pins of a block wrapped")
+	check.That(b.pins != 0, "block pin count overflowed")
 }
 
-// unpin undoes one pin and settles the block if it was the last.
-func (h *Hierarchy) unpin(id blockID, b *block) {
+// unpinLocked releases one pin. Releasing the last one may remove the block.
+func (h *Hierarchy) unpinLocked(id blockID, b *block) {
 	check.That(b.pins > 0, "unpin of a block that is not pinned")
 	if b.pins > 1 {
 		b.pins--
 		return
 	}
-	h.uncount(b)
+	h.unchargeLocked(b)
 	b.pins = 0
-	h.count(b)
-	h.settle(id, b)
+	h.chargeLocked(b)
+	h.onUnpinnedLocked(id, b)
 }
 
-// settle brings a block that lost a use to where it belongs: into the order of
-// eviction, out of RAM, or out of the index.
-func (h *Hierarchy) settle(id blockID, b *block) {
+// onUnpinnedLocked makes an unpinned block evictable, or carries out a deferred drop or demotion.
+// It does nothing while the block is pinned.
+func (h *Hierarchy) onUnpinnedLocked(id blockID, b *block) {
 	if b.pins > 0 {
 		return
 	}
 	if b.flags.has(dropped) {
 		if b.flags.has(onDevice) {
-			if h.mu.device.of[id].pins == 0 {
-				h.evictDevice(id, b, false) // comes back here
+			if h.mu.device.copies[id].pins == 0 {
+				h.evictDeviceLocked(id, b, false) // calls onUnpinnedLocked again
 			}
 		} else if !b.flags.has(busy) {
-			h.evictRAM(id, b, false)
-			h.remove(id, b)
+			h.evictRAMLocked(id, b, false)
+			h.removeLocked(id, b)
 		}
 		return
 	}
+
 	if b.ram != 0 {
-		if b.flags.has(leaveRAM) && b.ram&^b.disk == 0 {
-			h.evictRAM(id, b, false)
+		if b.flags.has(demotePending) && b.ram&^b.disk == 0 {
+			h.evictRAMLocked(id, b, false)
 		} else {
-			h.enterRAMOrder(id, b, 0)
-			h.unblock(b)
+			h.addToRAMPolicyLocked(id, b, 0)
+			h.unblockLocked(b)
 		}
 	}
+
+	// A block without pages or pending writes needs no record.
 	if b.ram|b.disk == 0 && !b.flags.has(busy|onDevice) {
 		h.mu.index.unlink(id)
-		h.remove(id, b)
+		h.removeLocked(id, b)
 	}
 }
 
-// remove forgets a block that nothing uses and that the index does not find.
-func (h *Hierarchy) remove(id blockID, b *block) {
+// removeLocked frees the record of an unused, unlinked block.
+func (h *Hierarchy) removeLocked(id blockID, b *block) {
 	check.That(b.ram|b.disk == 0 && b.pins == 0 && !b.flags.has(busy|writing|onDevice), "removed a block in use")
-	h.forgetNotes(id, b)
-	n := h.of(b)
+	h.clearSideTablesLocked(id, b)
+	n := h.namespaceOf(b)
 	n.blocks--
 	if b.flags.has(queued) {
-		n.tenant.dirtyq.live--
+		n.tenant.dirtyQueue.live--
 	}
-	if b.flags.has(hastened) {
+	if b.flags.has(queuedUrgent) {
 		h.mu.urgent.live--
 	}
-	h.endDurable(id)
+	h.notifyFlushWaitersLocked(id)
 	h.mu.index.remove(id, n.parts)
 }
 
-// publish makes a part resident that was set aside or loaded.
-func (h *Hierarchy) publish(b *block, part int, ref Ref, sum uint64) {
+// publishLocked makes a committed or loaded page visible in RAM.
+func (h *Hierarchy) publishLocked(b *block, part int, ref Ref, sum uint64) {
 	check.That(!b.ram.Has(part), "published a part twice")
-	h.uncount(b)
+	h.unchargeLocked(b)
 	p := &h.pagesOf(b)[part]
-	p.ram, p.sum = ref, sum
+	p.ram = ref
+	p.sum = sum
 	b.ram = b.ram.With(part)
-	h.count(b)
-	h.noteChange(h.of(b), &b.name)
+	h.chargeLocked(b)
+	h.recordChangeLocked(h.namespaceOf(b), &b.hash)
 }
 
-// outdate drops the copy on disk of a page that came again with other bytes, both right: the
-// record has one checksum, and the new copy is the one that can be read.
-func (h *Hierarchy) outdate(id blockID, b *block, part int, sum uint64) {
+// invalidateDiskCopyLocked drops a page's disk copy if the page was rewritten with different bytes.
+// Both versions are valid, but the index has only one checksum per page.
+func (h *Hierarchy) invalidateDiskCopyLocked(id blockID, b *block, part int, sum uint64) {
 	if b.disk.Has(part) && h.pagesOf(b)[part].sum != sum {
-		h.dropDisk(id, b, paging.PartSet(0).With(part), false)
+		h.dropDiskLocked(id, b, paging.PartSet(0).With(part), false)
 	}
 }
 
-// published makes a part known that was written to disk.
-func (h *Hierarchy) publishDisk(id blockID, b *block, part int, ref Ref) {
+// publishDiskLocked records that a page is on disk.
+func (h *Hierarchy) publishDiskLocked(id blockID, b *block, part int, ref Ref) {
 	check.That(!b.disk.Has(part), "a part was written to disk twice")
-	n := h.of(b)
-	h.uncount(b)
+	n := h.namespaceOf(b)
+	h.unchargeLocked(b)
 	h.pagesOf(b)[part].disk = ref
 	b.disk = b.disk.With(part)
-	h.count(b)
-	h.noteChange(n, &b.name)
+	h.chargeLocked(b)
+	h.recordChangeLocked(n, &b.hash)
 	n.tenant.disk += n.slot[part]
-	h.enterDiskOrder(id, b, 0)
+	h.addToDiskPolicyLocked(id, b, 0)
 }
 
-// evictRAM takes all pages of a block out of the arena; evicted says that its
-// room was wanted.
-func (h *Hierarchy) evictRAM(id blockID, b *block, evicted bool) {
+// evictRAMLocked frees a block's RAM pages. evicted distinguishes eviction for space from other
+// removals.
+func (h *Hierarchy) evictRAMLocked(id blockID, b *block, evicted bool) {
 	if b.ram == 0 {
 		return
 	}
-	h.uncount(b)
+
+	h.unchargeLocked(b)
 	pages := h.pagesOf(b)
-	for s := b.ram; s != 0; s &= s - 1 {
-		p := &pages[bits.TrailingZeros64(uint64(s))]
+	for _, part := range b.ram.All() {
+		p := &pages[part]
 		h.cfg.Arena.Free(p.ram)
 		p.ram = 0
 	}
+
 	b.ram = 0
-	h.noteChange(h.of(b), &b.name)
-	h.remember(b, evicted)
+	h.recordChangeLocked(h.namespaceOf(b), &b.hash)
+	h.recordIfRemovedLocked(b, evicted)
 	if b.flags.has(warm) {
-		h.hitDisk(id, b, 0, b.used) // the disk's policy sees no hit that RAM served
+		h.hitDiskLocked(id, b, 0, b.used) // the disk policy has not seen the RAM hits
 	}
-	h.leaveRAMOrder(b, evicted)
-	b.flags &^= leaveRAM | shed
+	h.removeFromRAMPolicyLocked(b, evicted)
+	b.flags &^= demotePending | discardable
 }
 
-// dropDisk takes these parts of a block off the disk; evicted says that their
-// room was wanted. What is left in RAM only is written again, unless it was shed.
-// The caller settles the block.
-func (h *Hierarchy) dropDisk(id blockID, b *block, parts paging.PartSet, evicted bool) {
+// dropDiskLocked removes parts of a block from the disk. Parts still in RAM become dirty again,
+// unless the block is discardable. The caller must call onUnpinnedLocked afterwards.
+func (h *Hierarchy) dropDiskLocked(id blockID, b *block, parts paging.PartSet, evicted bool) {
 	parts &= b.disk
 	if parts == 0 {
 		return
 	}
-	h.uncount(b)
-	n := h.of(b)
+
+	h.unchargeLocked(b)
+	n := h.namespaceOf(b)
 	pages := h.pagesOf(b)
-	for s := parts; s != 0; s &= s - 1 {
-		p := &pages[bits.TrailingZeros64(uint64(s))]
+	for _, part := range parts.All() {
+		p := &pages[part]
 		h.cfg.Durable.Free(p.disk)
 		p.disk = 0
 	}
+
 	b.disk &^= parts
-	h.noteChange(n, &b.name)
-	h.remember(b, evicted)
+	h.recordChangeLocked(n, &b.hash)
+	h.recordIfRemovedLocked(b, evicted)
 	n.tenant.disk -= n.slotsOf(parts)
 	if b.disk == 0 {
-		h.leaveDiskOrder(id, b, evicted)
+		h.removeFromDiskPolicyLocked(id, b, evicted)
 	}
-	h.count(b)
-	h.queueDirty(id, b)
+	h.chargeLocked(b)
+	h.queueDirtyLocked(id, b)
 }
 
-// shed lets a block leave RAM without a copy on disk, until it is used again.
-func (h *Hierarchy) shed(b *block) {
-	h.uncount(b)
-	b.flags |= shed
-	h.count(b)
+// markDiscardableLocked lets a block be evicted without a flush, until its next hit.
+func (h *Hierarchy) markDiscardableLocked(b *block) {
+	h.unchargeLocked(b)
+	b.flags |= discardable
+	h.chargeLocked(b)
 }
 
-// drop takes a block out of the index and off the disk, and out of RAM as soon
-// as nothing uses it; false if that is not now.
-func (h *Hierarchy) drop(id blockID, b *block) (now bool) {
-	h.pin(b) // it stays while the notes go
-	h.endPin(id, b)
-	h.wasteForesight(id, b)
+// dropLocked hides a block and removes it from the disk. It returns false if freeing its memory has
+// to wait for current users.
+func (h *Hierarchy) dropLocked(id blockID, b *block) (freedNow bool) {
+	h.pinLocked(b) // keep the record alive while its other pins are released
+	h.endPinLocked(id, b)
+	h.unpinUnusedPrefetchLocked(id, b)
 	h.mu.index.unlink(id)
-	h.endDurable(id)
-	h.noteChange(h.of(b), &b.name)
-	h.uncount(b)
+	h.notifyFlushWaitersLocked(id)
+	h.recordChangeLocked(h.namespaceOf(b), &b.hash)
+	h.unchargeLocked(b)
 	b.flags |= dropped
-	h.count(b)
-	h.dropDisk(id, b, b.disk, false)
-	now = b.pins == 1 && !b.flags.has(busy) && (!b.flags.has(onDevice) || h.mu.device.of[id].pins == 0)
-	h.unpin(id, b)
-	return now
+	h.chargeLocked(b)
+	h.dropDiskLocked(id, b, b.disk, false)
+	freedNow = b.pins == 1 && !b.flags.has(busy) && (!b.flags.has(onDevice) || h.mu.device.copies[id].pins == 0)
+	h.unpinLocked(id, b)
+	return freedNow
 }
 
-// touch records a use of a block that is resident, or on the device.
-func (h *Hierarchy) touch(id blockID, b *block, t *tenant, length int, now uint32) {
+// touchLocked records a hit in the RAM policy, or in the disk policy if the block is not in RAM.
+func (h *Hierarchy) touchLocked(id blockID, b *block, t *tenant, length int, now uint32) {
 	switch {
 	case b.frame != 0:
 		b.flags |= warm
-		t.ramOrder.Hit(policy.ID(b.frame), b.hit(length, now))
+		t.ramPolicy.Hit(policy.ID(b.frame), b.hit(length, now))
 	case b.ram != 0:
-		h.enterRAMOrder(id, b, length)
+		h.addToRAMPolicyLocked(id, b, length)
 	default:
-		h.hitDisk(id, b, length, now)
+		h.hitDiskLocked(id, b, length, now)
 	}
-	h.countUse(id, b, now)
+	h.countUseLocked(id, b, now)
 }
 
-// countUse is the part of touch that is no change of order.
-func (h *Hierarchy) countUse(id blockID, b *block, now uint32) {
+// countUseLocked records a hit without updating a policy.
+func (h *Hierarchy) countUseLocked(id blockID, b *block, now uint32) {
 	b.used = now
 	if b.hits != 255 {
 		b.hits++
 	}
-	if b.flags.has(special) {
-		h.touchSpecial(id, b, now)
+	if b.flags.has(slowHitFlags) {
+		h.touchSlowLocked(id, b, now)
 	}
 }
 
-// special are the flags that make a hit more than a change of order.
-const special = timed | shed | foreseen | queued
+// slowHitFlags are the flags that need extra work on a hit.
+const slowHitFlags = hasTTL | discardable | prefetchPinned | queued
 
-// touchSpecial does what a hit means beyond the order of eviction.
-func (h *Hierarchy) touchSpecial(id blockID, b *block, now uint32) {
-	if b.flags.has(timed) {
-		h.refresh(id, b, now)
+// touchSlowLocked updates retention, prefetch and write-back state after a hit.
+func (h *Hierarchy) touchSlowLocked(id blockID, b *block, now uint32) {
+	if b.flags.has(hasTTL) {
+		h.refreshRetentionLocked(id, b, now)
 	}
-	if b.flags.has(foreseen) && h.endForesight(id, b) {
+	if b.flags.has(prefetchPinned) && h.unpinPrefetchLocked(id, b) {
 		h.mu.metrics.PrefetchUseful++
 	}
-	if b.flags.has(shed) {
-		// The disk's policy let it go, but it is wanted again: it needs a copy
-		// like any other.
-		h.uncount(b)
-		b.flags &^= shed
-		h.count(b)
-		h.queueDirty(id, b)
+	if b.flags.has(discardable) {
+		// The block is in use again, so it deserves a disk copy after all.
+		h.unchargeLocked(b)
+		b.flags &^= discardable
+		h.chargeLocked(b)
+		h.queueDirtyLocked(id, b)
 	}
+
+	// A block that is reused is worth flushing early.
 	if b.flags.has(queued) && b.hits >= 2 {
-		h.hasten(id, b)
+		h.scheduleUrgentFlushLocked(id, b)
 	}
 }
 
-// inflightOf is the entry of a block in inflight, made if there is none.
-func (h *Hierarchy) inflightOf(id blockID, b *block) *inflight {
+// inflightOfLocked returns a block's inflight entry, creating it if needed.
+func (h *Hierarchy) inflightOfLocked(id blockID, b *block) *inflight {
 	f := h.mu.inflight[id]
 	if f == nil {
 		f = new(inflight)
@@ -382,11 +387,11 @@ func (h *Hierarchy) inflightOf(id blockID, b *block) *inflight {
 	return f
 }
 
-// endInflight forgets the entry if nothing is going on any more.
-func (h *Hierarchy) endInflight(id blockID, b *block, f *inflight) {
+// endInflightLocked deletes the entry once it has no reservations or loads.
+func (h *Hierarchy) endInflightLocked(id blockID, b *block, f *inflight) {
 	if f.reserved == 0 && len(f.loads) == 0 {
 		delete(h.mu.inflight, id)
 		b.flags &^= busy
-		h.settle(id, b)
+		h.onUnpinnedLocked(id, b)
 	}
 }

@@ -10,33 +10,39 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/paging/testutil"
 	"github.com/kvtier/kvtier/tier"
 	"github.com/kvtier/kvtier/tier/nvme"
 	"github.com/kvtier/kvtier/tier/ram"
 	"github.com/kvtier/kvtier/tier/tiertest"
 )
 
-// Many callers at once, over far more than RAM and the disk hold: nobody ever
-// sees a wrong byte, and in the end everything adds up.
+// Concurrent callers with a working set far larger than the cache never see a wrong byte, and the
+// accounting stays consistent.
 func TestConcurrentUse(t *testing.T) {
-	seed := tiertest.Seed(t)
+	seed := testutil.Seed(t)
 	for name, ns := range layouts() {
 		t.Run(name, func(t *testing.T) {
-			d, err := nvme.Open(t.Context(), nvme.Config{Dir: t.TempDir(), BudgetBytes: 2 << 20, SegmentBytes: 256 << 10})
+			d, err := nvme.Open(
+				t.Context(),
+				nvme.Config{Dir: t.TempDir(), BudgetBytes: 2 << 20, SegmentBytes: 256 << 10},
+			)
 			if err != nil {
 				t.Fatal(err)
 			}
+
 			t.Cleanup(func() { d.Close() })
 			k := open(t, ns, 2<<20, tier.Config{Durable: d, FlushDelay: 10 * time.Millisecond})
 			var wg sync.WaitGroup
 			for g := range 8 {
 				wg.Go(func() {
 					u := user{kit: k, rng: rand.New(rand.NewPCG(seed, uint64(g)))}
-					for range tiertest.Rounds(60) {
+					for range testutil.Rounds(15, 60) {
 						u.step()
 					}
 				})
 			}
+
 			stop := make(chan struct{})
 			var checking sync.WaitGroup
 			checking.Go(func() {
@@ -51,6 +57,7 @@ func TestConcurrentUse(t *testing.T) {
 					}
 				}
 			})
+
 			wg.Wait()
 			close(stop)
 			checking.Wait()
@@ -69,18 +76,22 @@ func (u *user) step() {
 	if u.rng.IntN(4) == 0 {
 		first = u.rng.IntN(30)
 	}
-	names := chain(u.rng.IntN(8), first, 1+u.rng.IntN(30))
+
+	hashes := chain(u.rng.IntN(8), first, 1+u.rng.IntN(30))
 	ctx, cancel := context.WithTimeout(u.t.Context(), time.Duration(u.rng.IntN(50))*time.Millisecond)
 	defer cancel()
+
 	switch u.rng.IntN(10) {
 	case 0, 1, 2:
-		u.write(ctx, names, first)
+		u.write(ctx, hashes, first)
 	case 3:
-		if _, err := u.Drop(u.id, names[:1]); err != nil {
+		if _, err := u.Drop(u.id, hashes[:1]); err != nil {
 			u.t.Error(err)
 		}
 	case 4:
-		p, err := u.Prefetch(tier.PrefetchRequest{Namespace: u.id, Hashes: names, First: first, Deadline: time.Now().Add(time.Second)})
+		p, err := u.Prefetch(
+			tier.PrefetchRequest{Namespace: u.id, Hashes: hashes, First: first, Deadline: time.Now().Add(time.Second)},
+		)
 		if err != nil {
 			u.t.Error(err)
 			return
@@ -88,44 +99,55 @@ func (u *user) step() {
 		p.Next(ctx)
 		p.Cancel()
 	case 5:
-		if _, err := u.Demote(u.id, names, paging.TierRAM); err != nil {
+		if _, err := u.Demote(u.id, hashes, paging.TierRAM); err != nil {
 			u.t.Error(err)
 		}
 	default:
-		hold, err := u.Fetch(ctx, tier.FetchRequest{Namespace: u.id, Hashes: names, First: first, Mode: tier.Mode(u.rng.IntN(2))})
+		pinned, err := u.Fetch(
+			ctx,
+			tier.FetchRequest{Namespace: u.id, Hashes: hashes, First: first, Mode: tier.Mode(u.rng.IntN(2))},
+		)
 		if err != nil {
 			u.t.Error(err)
 			return
 		}
-		u.verify(hold, names)
-		if u.verify(hold, names); !hold.Release() {
+
+		u.verify(pinned, hashes)
+		u.verify(pinned, hashes)
+		if !pinned.Release() {
 			u.t.Error("a slot was reused while it was held")
 		}
 	}
 }
 
-func (u *user) write(ctx context.Context, names []paging.BlockHash, first int) {
-	a, out, _, err := u.Reserve(ctx, tier.ReserveRequest{Namespace: u.id, Hashes: names, First: first, Deadline: time.Now().Add(time.Minute)})
+func (u *user) write(ctx context.Context, hashes []paging.BlockHash, first int) {
+	a, out, _, err := u.Reserve(
+		ctx,
+		tier.ReserveRequest{Namespace: u.id, Hashes: hashes, First: first, Deadline: time.Now().Add(time.Minute)},
+	)
 	if err != nil {
 		u.t.Error(err)
 		return
 	}
+
 	if a == nil {
 		return
 	}
 	defer a.Abort()
+
 	var rows []tier.CommitRow
 	for i, o := range out {
 		if o == paging.OutcomeGranted && u.rng.IntN(8) > 0 {
-			rows = append(rows, u.row(a, i, names[i], u.ns.Layout.AllParts()))
+			rows = append(rows, u.row(a, i, hashes[i], u.ns.Layout.AllParts()))
 		}
 	}
+
 	if _, err := a.Commit(ctx, rows, tier.CommitOptions{Durable: u.rng.IntN(3) == 0}); err != nil {
 		u.t.Error(err)
 	}
 }
 
-// hungDisk is a disk whose reads never come back, and that says so.
+// hungDisk is a disk whose reads end with pending I/O that never completes.
 type hungDisk struct {
 	*tiertest.Faulty
 	hang chan struct{}
@@ -136,32 +158,37 @@ func (d *hungDisk) Load(ctx context.Context, _ tier.Page, _ tier.Ref, _ []byte) 
 	return paging.WithPendingIO(errors.Join(ctx.Err(), paging.ErrExpired), d.hang)
 }
 
-// Close is bounded even if the disk never answers; what it may still write to is
-// never given to anybody.
+// Close returns even if the disk hangs, and slots with pending reads are never reused.
 func TestCloseWhileTheDiskHangs(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		disk := &hungDisk{Faulty: &tiertest.Faulty{Durable: tiertest.NewMap(paging.TierNVMe, 4<<20)}, hang: make(chan struct{})}
+		disk := &hungDisk{
+			Faulty: &tiertest.Faulty{Durable: tiertest.NewMap(paging.TierNVMe, 4<<20)},
+			hang:   make(chan struct{}),
+		}
+
 		arena := openRAM(t, 1<<20, ram.Config{})
 		k := &kit{t: t, ns: plain(pageBytes), ram: arena, leaky: true}
 		k.start(tier.Config{Arena: arena, Durable: disk})
 		k.toDisk(chain(1, 0, 20))
 		var wg sync.WaitGroup
 		wg.Go(func() {
-			hold := k.fetch(within(t, time.Hour), tier.FetchRequest{Hashes: chain(1, 0, 20)})
-			if hold.Usable != 0 || hold.Misses[0].Reason != paging.ReasonStopping {
-				t.Errorf("fetch while stopping: usable %d, %+v", hold.Usable, hold.Misses)
+			pinned := k.fetch(within(t, time.Hour), tier.FetchRequest{Hashes: chain(1, 0, 20)})
+			if pinned.Usable != 0 || pinned.Misses[0].Reason != paging.ReasonStopping {
+				t.Errorf("fetch while stopping: usable %d, %+v", pinned.Usable, pinned.Misses)
 			}
-			hold.Release()
+			pinned.Release()
 		})
+
 		synctest.Wait()
 		began := time.Now()
-		k.Close(within(t, 3*time.Second)) // an error: the fetch above still holds
+		k.Close(within(t, 3*time.Second)) // returns an error, because the fetch above is not released
 		if d := time.Since(began); d != 3*time.Second {
 			t.Errorf("closed after %v", d)
 		}
+
 		wg.Wait()
 		if got := arena.Usage().Pages; got != 8 {
-			t.Errorf("%d slots are kept from use, want those of the 8 loads that hang", got)
+			t.Errorf("%d slots are quarantined, want the 8 with hung loads", got)
 		}
 	})
 }

@@ -16,7 +16,7 @@ import (
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
-// kit is a Hierarchy under test, and what a client needs to use it.
+// kit wraps a Hierarchy with client-side test helpers.
 type kit struct {
 	*tier.Hierarchy
 	t   testing.TB
@@ -24,8 +24,8 @@ type kit struct {
 	id  paging.NamespaceID
 	ram *ram.Arena
 
-	faulty *tiertest.Faulty // its disk, where a test needs it
-	leaky  bool             // slots stay set aside in the end
+	faulty *tiertest.Faulty // the disk, in tests that inject faults
+	leaky  bool             // the test expects quarantined slots at the end
 }
 
 // plain is a namespace with one part of this length.
@@ -45,12 +45,13 @@ func open(t testing.TB, ns *paging.Namespace, budget int64, cfg tier.Config) *ki
 	return k
 }
 
-// openRAM opens an arena of exactly one extent, so that its size does not
-// depend on when it has grown.
+// openRAM opens a single-extent arena, so that tests do not depend on background growth.
 func openRAM(t testing.TB, budget int64, cfg ram.Config) *ram.Arena {
 	t.Helper()
-	cfg.BudgetBytes, cfg.StagingBytes = max(budget, 1<<20), -1
-	cfg.MaxPageBytes, cfg.ExtentBytes = 4096, max(budget, 1<<20)
+	cfg.BudgetBytes = max(budget, 1<<20)
+	cfg.StagingBytes = -1
+	cfg.MaxPageBytes = 4096
+	cfg.ExtentBytes = max(budget, 1<<20)
 	a, err := ram.Open(t.Context(), cfg)
 	if err != nil {
 		t.Fatal(err)
@@ -65,10 +66,12 @@ func (k *kit) start(cfg tier.Config) {
 	if err != nil {
 		k.t.Fatal(err)
 	}
+
 	k.Hierarchy = h
 	if k.id, err = h.RegisterNamespace(k.ns); err != nil {
 		k.t.Fatal(err)
 	}
+
 	k.t.Cleanup(func() {
 		if !k.leaky {
 			h.CheckInvariants()
@@ -81,19 +84,19 @@ func (k *kit) start(cfg tier.Config) {
 	})
 }
 
-// chain names blocks number first to first+n of chain c.
+// chain returns the hashes of blocks [first, first+n) of chain c.
 func chain(c, first, n int) []paging.BlockHash {
-	names := make([]paging.BlockHash, n)
-	for i := range names {
-		binary.LittleEndian.PutUint64(names[i][:], uint64(c)<<32|uint64(first+i))
-		names[i][31] = 1
+	hashes := make([]paging.BlockHash, n)
+	for i := range hashes {
+		binary.LittleEndian.PutUint64(hashes[i][:], uint64(c)<<32|uint64(first+i))
+		hashes[i][31] = 1
 	}
-	return names
+	return hashes
 }
 
 func number(name paging.BlockHash) uint64 { return binary.LittleEndian.Uint64(name[:]) }
 
-// content is what the page of a block holds.
+// content returns a page's expected bytes.
 func (k *kit) content(name paging.BlockHash, part int) []byte {
 	b := make([]byte, k.ns.Layout.Parts[part].PageBytes)
 	tiertest.FillPage(b, k.id, number(name)<<8|uint64(part))
@@ -101,38 +104,53 @@ func (k *kit) content(name paging.BlockHash, part int) []byte {
 }
 
 // put stores blocks and returns the outcome of each.
-func (k *kit) put(names []paging.BlockHash, first int, parts paging.PartSet, opt tier.CommitOptions) []paging.Outcome {
+func (k *kit) put(hashes []paging.BlockHash, first int, parts paging.PartSet, opt tier.CommitOptions) []paging.Outcome {
 	k.t.Helper()
 	if parts == 0 {
 		parts = k.ns.Layout.AllParts()
 	}
+
 	ctx, cancel := context.WithTimeout(k.t.Context(), 20*time.Second)
 	defer cancel()
-	a, out, _, err := k.Reserve(ctx, tier.ReserveRequest{Namespace: k.id, Hashes: names, First: first, Parts: parts, Deadline: time.Now().Add(time.Minute)})
+
+	a, out, _, err := k.Reserve(
+		ctx,
+		tier.ReserveRequest{
+			Namespace: k.id,
+			Hashes:    hashes,
+			First:     first,
+			Parts:     parts,
+			Deadline:  time.Now().Add(time.Minute),
+		},
+	)
 	if err != nil {
 		k.t.Fatal(err)
 	}
+
 	if a == nil {
 		return out
 	}
 	defer a.Abort()
+
 	var rows []tier.CommitRow
 	for i, o := range out {
 		if o == paging.OutcomeGranted {
-			rows = append(rows, k.row(a, i, names[i], parts))
+			rows = append(rows, k.row(a, i, hashes[i], parts))
 		}
 	}
+
 	got, err := a.Commit(ctx, rows, opt)
 	if err != nil {
 		k.t.Fatal(err)
 	}
+
 	for i, r := range rows {
 		out[r.Row] = got[i]
 	}
 	return out
 }
 
-// row is row i of a reservation with its right content.
+// row builds commit row i with the expected content.
 func (k *kit) row(a *tier.Reservation, i int, name paging.BlockHash, parts paging.PartSet) tier.CommitRow {
 	r := tier.CommitRow{Row: i}
 	for part := range k.ns.Layout.Parts {
@@ -148,35 +166,37 @@ func (k *kit) row(a *tier.Reservation, i int, name paging.BlockHash, parts pagin
 	return r
 }
 
-// fetch fetches, compares every byte that it got, and returns the hold.
+// fetch runs a Fetch and verifies every returned byte.
 func (k *kit) fetch(ctx context.Context, req tier.FetchRequest) *tier.PinnedPages {
 	k.t.Helper()
 	req.Namespace = k.id
-	hold, err := k.Fetch(ctx, req)
+	pinned, err := k.Fetch(ctx, req)
 	if err != nil {
 		k.t.Fatal(err)
 	}
-	k.verify(hold, req.Hashes)
-	return hold
+	k.verify(pinned, req.Hashes)
+	return pinned
 }
 
-func (k *kit) verify(hold *tier.PinnedPages, names []paging.BlockHash) {
+func (k *kit) verify(pinned *tier.PinnedPages, hashes []paging.BlockHash) {
 	k.t.Helper()
-	for row := range hold.Tiers {
+	for row := range pinned.Tiers {
 		col := 0
 		for part := range k.ns.Layout.Parts {
-			if !hold.Parts.Has(part) {
+			if !pinned.Parts.Has(part) {
 				continue
 			}
-			b := hold.Page(row, col)
-			slot := hold.Slots[row*hold.Columns+col]
+
+			b := pinned.Page(row, col)
+			slot := pinned.Slots[row*pinned.Columns+col]
 			col++
 			if b == nil {
 				continue
 			}
-			if string(b) != string(k.content(names[row], part)) {
+			if string(b) != string(k.content(hashes[row], part)) {
 				k.t.Fatalf("row %d part %d: wrong bytes", row, part)
 			}
+
 			if paging.Checksum(b) != slot.Sum || int(slot.Bytes) != len(b) {
 				k.t.Fatalf("row %d part %d: slot %+v does not describe the page", row, part, slot)
 			}
@@ -184,12 +204,12 @@ func (k *kit) verify(hold *tier.PinnedPages, names []paging.BlockHash) {
 	}
 }
 
-// usable fetches a prefix, gives it back and returns its length.
-func (k *kit) usable(names []paging.BlockHash) int {
+// usable fetches and releases a prefix, and returns its length.
+func (k *kit) usable(hashes []paging.BlockHash) int {
 	k.t.Helper()
-	hold := k.fetch(k.t.Context(), tier.FetchRequest{Hashes: names})
-	defer hold.Release()
-	return hold.Usable
+	pinned := k.fetch(k.t.Context(), tier.FetchRequest{Hashes: hashes})
+	defer pinned.Release()
+	return pinned.Usable
 }
 
 func all(out []paging.Outcome, want paging.Outcome) bool {

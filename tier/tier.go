@@ -14,63 +14,57 @@ type Page struct {
 	Key   paging.Key // paging.StorageKey of ID
 	Bytes uint32     // length, 1 to paging.MaxPageBytes
 	Sum   uint64     // paging.Checksum of the stored bytes
-	Meta  uint64     // the caller's; a durable tier keeps it in the record and Recover brings it back; nobody else reads it
+	Meta  uint64     // opaque to the tier; a Durable persists it and returns it from Recover
 }
 
-// Ref is where a tier keeps one page. Its meaning is private to the tier; it
-// is valid from the Store, Alloc or Recover that gave it until Free, in one run
-// of the process. 0 is nowhere.
+// Ref is a tier's opaque handle for one page. It is valid in this process from the Store, Alloc or
+// Recover that returned it until Free. 0 means no page.
 type Ref uint64
 
-// Tier is a medium that stores pages at Refs. The Hierarchy owns the one index
-// from keys to Refs; a tier owns bytes and space and knows no keys.
+// Tier is a storage driver. It manages space and bytes, while the Hierarchy owns the index from
+// keys to Refs.
 //
-// All methods may be called at the same time from many goroutines. After Close,
-// Store and Load answer paging.ErrClosed, Free does nothing and Usage reports
-// the state Closed.
+// All methods are safe for concurrent use. After Close, Store and Load return paging.ErrClosed,
+// Free does nothing, and Usage reports Closed.
 type Tier interface {
-	// Kind names the medium.
+	// Kind identifies the medium.
 	Kind() paging.Tier
 
-	// Store writes pages[i] from src[i] and sets refs[i] to where it lies, for
-	// as many pages as it can, in any order; refs[i] stays 0 for the others and
-	// the error says why: paging.ErrNoSpace (the budget has no slot of that
-	// size now; nothing is ever evicted here), paging.ErrUnavailable (the
-	// medium is bypassed, Usage says why), paging.ErrIO, paging.ErrExpired (ctx
-	// ended first), paging.ErrUnknownNamespace (durable tiers), paging.ErrInvalid
-	// (src[i] does not have pages[i].Bytes bytes, or the lengths of the
-	// slices differ; then nothing was stored). A durable tier has made a page
-	// durable before its ref is set. owners[i] is the caller's number for the
-	// page, for Reclaim; 2^32-2 and 2^32-1 are none.
+	// Store writes pages[i] from src[i] and sets refs[i], for as many pages as it can and in any
+	// order. A Durable sets a ref only once the page is durable. owners[i] is an id that Reclaim
+	// reports back; the two largest uint32 values are reserved. Store never evicts.
 	//
-	// src is borrowed until Store returns, or, if it gave up while the medium was
-	// still reading src, until Unsettled(err) is closed. It is not modified.
+	// Pages that were not stored keep ref 0, and the error is one of:
+	//   - paging.ErrNoSpace: no free slot of that size
+	//   - paging.ErrUnavailable: the tier is bypassed (see Usage)
+	//   - paging.ErrExpired: ctx ended
+	//   - paging.ErrInvalid: mismatched lengths; nothing was stored
+	//   - paging.ErrIO or paging.ErrUnknownNamespace
+	//
+	// src is not modified. It is borrowed until Store returns or, after a paging.PendingIOError,
+	// until that I/O is done.
 	Store(ctx context.Context, pages []Page, src [][]byte, owners []uint32, refs []Ref) error
 
-	// Load fills dst, of p.Bytes bytes, with the page at r and compares its
-	// checksum with p.Sum after the last copy. nil means that dst is the page.
-	// Otherwise the content of dst is undefined: paging.ErrCorrupt (the copy is
-	// damaged; free r), paging.ErrIdentity (also a paging.ErrCorrupt: the bytes
-	// are another page's), paging.ErrIO, paging.ErrUnavailable (the medium does
-	// not answer at present), paging.ErrExpired (ctx ended first),
-	// paging.ErrInvalid.
+	// Load reads the page at r into dst, which has p.Bytes bytes, and verifies dst against p.Sum.
+	// On error the contents of dst are undefined:
+	//   - paging.ErrCorrupt or paging.ErrIdentity: the copy is bad, and the caller should free r
+	//   - paging.ErrUnavailable: the medium is not responding
+	//   - paging.ErrExpired: ctx ended
+	//   - paging.ErrIO or paging.ErrInvalid
 	//
-	// dst is borrowed like src of Store: after Unsettled(err) != nil the medium
-	// may write to it until that channel is closed. A ctx that cannot end (its
-	// Done is nil) may be cheaper: nothing has to be left behind.
+	// After a paging.PendingIOError, dst may be written until that I/O is done. A ctx that cannot
+	// be cancelled may be cheaper, because the read can run on the calling goroutine.
 	Load(ctx context.Context, p Page, r Ref, dst []byte) error
 
-	// Free gives the space of refs back. It does not block on the medium. A
-	// durable tier removes the record durably before it reuses the slot, and
-	// until then counts the slot as dead; a Load that runs at r is not
-	// disturbed. A ref that is 0 is skipped. Each ref is freed once.
+	// Free releases refs without blocking on I/O. Zero refs are skipped; others must be freed
+	// exactly once. A concurrent Load is not affected. A Durable counts the slot as dead until its
+	// record is durably deleted.
 	Free(refs ...Ref)
 
-	// Usage is a consistent snapshot.
+	// Usage returns a consistent snapshot.
 	Usage() Usage
 
-	// Close ends the calls that run, within a bound, and releases everything. A
-	// second call does nothing.
+	// Close ends running calls within a bounded time and releases all resources. It is idempotent.
 	Close() error
 }
 
@@ -78,18 +72,18 @@ type Tier interface {
 type Arena interface {
 	Tier
 
-	// Alloc sets a slot for bytes aside in tenant's extents and answers at
-	// once: paging.ErrNoSpace or paging.ErrOverQuota.
+	// Alloc allocates a slot in the tenant's extents without blocking. It returns paging.ErrNoSpace
+	// or paging.ErrOverQuota on failure.
 	Alloc(tenant string, bytes uint32, owner uint32) (Ref, error)
 
-	// Bytes is the slot's memory, n bytes of it; its capacity ends with the
-	// slot. Valid until Free. Its start is aligned to paging.UnitBytes.
+	// Bytes returns the first n bytes of a slot, aligned to paging.UnitBytes. The slice's capacity
+	// ends with the slot. It is valid until Free.
 	Bytes(r Ref, n uint32) []byte
 
-	// Slot is what an engine needs to read the page in place.
+	// Slot returns the descriptor that an engine needs to read the page in place.
 	Slot(r Ref, n uint32, sum uint64) paging.Slot
 
-	// Reclaim is as for Durable, inside what tenant may use.
+	// Reclaim is like Durable.Reclaim, limited to space that the tenant may use.
 	Reclaim(tenant string, bytes uint32, movable func(owner uint32) bool) (owners []uint32, ok bool)
 }
 
@@ -99,51 +93,48 @@ type Record struct {
 	Ref Ref
 }
 
-// Durable is a tier whose pages survive the process, together with the
-// namespaces that give them meaning.
+// Durable is a tier whose pages and namespaces survive a restart.
 type Durable interface {
 	Tier
 
-	// Recover enumerates the pages that an earlier run committed and calls keep
-	// for each, from one goroutine: the owner number of the page, or false to
-	// drop it. Damaged and foreign records are dropped and counted before. It
-	// must be called once, before the first Store and Load, which answer
-	// paging.ErrUnavailable until it has ended. progress, if not nil, is told
-	// now and then how many records of about how many were read. An error other
-	// than that of ctx means that the index cannot be read; after paging.ErrCorrupt
-	// Close leaves an empty tier behind, which can be opened again.
-	Recover(ctx context.Context, keep func(Record) (owner uint32, ok bool), progress func(done, about int64)) error
+	// Recover calls keep, from one goroutine, for each page that an earlier run committed. keep
+	// returns the page's owner id, or false to drop it. Corrupt and foreign records are dropped and
+	// counted first. progress, if not nil, periodically receives the number of records read and an
+	// estimate of the total.
+	//
+	// Recover must be called once; Store and Load return paging.ErrUnavailable until it finishes.
+	// Any error other than ctx's means that the index is unreadable. After paging.ErrCorrupt, Close
+	// resets the tier so that it can be reopened empty.
+	Recover(ctx context.Context, keep func(Record) (owner uint32, ok bool), progress func(done, total int64)) error
 
-	// PutNamespace makes a namespace durable; Store refuses pages of others. A
-	// second call for the same namespace does nothing.
+	// PutNamespace persists a namespace, which Store requires. It is idempotent.
 	PutNamespace(ns *paging.Namespace) error
 
-	// DropNamespace forgets a namespace that has no pages, and waits for nothing: from
-	// then on Store refuses its pages until another PutNamespace. write makes that durable.
+	// DropNamespace removes an empty namespace without blocking. Store then rejects its pages until
+	// the next PutNamespace. Calling write persists the removal.
 	DropNamespace(id paging.NamespaceID) (write func() error)
 
-	// Namespaces lists the durable namespaces, in no order.
+	// Namespaces returns the persisted namespaces in no particular order.
 	Namespaces() []*paging.Namespace
 
-	// Reclaim names a cheap set of owners whose pages, once freed, let a Store
-	// of a page of this length succeed by turning space of other sizes over. ok
-	// is false if there is none among the movable. It frees nothing; movable
-	// must not call the tier.
+	// Reclaim selects a cheap set of movable owners whose eviction frees a slot of the given size,
+	// by emptying slabs of other size classes. ok is false if there is no such set. Reclaim frees
+	// nothing itself. movable must not call the tier.
 	Reclaim(bytes uint32, movable func(owner uint32) bool) (owners []uint32, ok bool)
 }
 
-// State says whether a tier takes part.
+// State is a tier's availability.
 type State uint8
 
 // The states of a tier.
 const (
-	Loading State = iota // Recover has not ended
-	Ready                // stores and loads
-	Bypass               // Store answers paging.ErrUnavailable; loads go on; the tier probes and comes back by itself
+	Loading State = iota // Recover has not finished
+	Ready                // fully operational
+	Bypass               // loads work but stores fail, until a health probe succeeds
 	Closed               // after Close
 )
 
-// String is the lower-case name.
+// String returns the lower-case name.
 func (s State) String() string {
 	switch s {
 	case Loading:
@@ -158,98 +149,95 @@ func (s State) String() string {
 	return fmt.Sprintf("state(%d)", uint8(s))
 }
 
-// Usage says what a tier holds. These hold at every moment:
+// Usage reports a tier's space usage. It always satisfies
 //
 //	PageBytes + InFlightBytes + DeadBytes <= UsedBytes <= HeldBytes <= BudgetBytes
 //
-// where the difference of the first two is the slack inside slots.
+// The first difference is padding inside slots.
 type Usage struct {
 	State  State
-	Reason string // why it is not Ready, or a remark for people ("buffered I/O: ...")
+	Reason string // why the tier is not Ready, or a note for operators
 
-	Growing bool // memory of the budget that pages may use is still being taken from the machine
+	Growing bool // extents are still being allocated at startup
 
-	BudgetBytes   int64 // hard bound
-	HeldBytes     int64 // taken from the machine: extents or files
-	UsedBytes     int64 // slots that hold something, whole slots
-	PageBytes     int64 // lengths of the stored pages
-	InFlightBytes int64 // lengths of pages being written, or set aside and not yet published
-	DeadBytes     int64 // lengths of freed pages whose slots cannot be reused yet
+	BudgetBytes   int64 // hard limit
+	HeldBytes     int64 // allocated from the OS as extents or files
+	UsedBytes     int64 // occupied slots, including padding
+	PageBytes     int64 // stored pages
+	InFlightBytes int64 // pages being written, or reserved but not yet published
+	DeadBytes     int64 // freed pages whose slots cannot be reused yet
 	Pages         int64 // stored pages
 }
 
-// IO is what a tier did on its medium since it was opened, and what it does now.
-// The times include waiting for a turn; their sum over their count is the mean.
+// IO holds a tier's I/O statistics since it was opened. Times are totals and include queueing.
 type IO struct {
 	Reads, Writes, Commits      int64
-	ReadBytes                   int64 // of pages
-	WrittenBytes                int64 // all: pages, index, space that is written ahead
+	ReadBytes                   int64 // page bytes
+	WrittenBytes                int64 // pages, index and preallocation
 	ReadTime, WriteTime         time.Duration
-	CommitTime                  time.Duration // syncs, and the records of what was written
+	CommitTime                  time.Duration // syncs and index updates
 	ReadsRunning, WritesRunning int64
-	HungReads, HungWrites       int64 // of these, those that do not answer
+	HungReads, HungWrites       int64 // running operations that have timed out
 	ReadErrors, WriteErrors     int64
 	Segments                    int64 // files
 }
 
-// Device is an arena in the memory of a device, which engines map or read by its
-// address. Bytes of a slot is nil where the CPU cannot reach it; Slot and
-// generations are as for RAM. Whenever a page comes into the device or leaves it,
-// its checksum is computed there and compared.
+// Device is an arena in device memory, which engines map or address directly. Bytes returns nil if
+// the CPU cannot access the memory. Every transfer in or out is verified with a checksum computed
+// on the device.
 type Device interface {
 	Arena
 	ScatterGatherer
 
-	// Fill copies page i from src[i] to the slot refs[i], of Alloc, and sets
-	// errs[i] to what became of it: nil, paging.ErrCorrupt (the bytes in the slot
-	// do not have the sum), paging.ErrUnavailable (the device does not answer),
-	// paging.ErrNoSpace (it has no memory for the copy just now), paging.ErrClosed. It returns when the device has let go of src, or Unsettled
-	// of an error says when it will have.
+	// Fill copies src[i] into the allocated slot refs[i] and sets errs[i] to nil, paging.ErrCorrupt
+	// (checksum mismatch), paging.ErrUnavailable (device failure), paging.ErrNoSpace (no memory for
+	// the transfer) or paging.ErrClosed. src is in use until Fill returns or, after a
+	// paging.PendingIOError, until that I/O is done.
 	Fill(pages []Page, src [][]byte, refs []Ref, errs []error)
 
-	// LoadAll is Load of many pages at once, with an error for each.
+	// LoadAll is a batched Load with one error per page.
 	LoadAll(pages []Page, refs []Ref, dst [][]byte, errs []error)
 }
 
-// Pool describes the memory of a Device to those who map it.
+// Pool describes a Device's memory to the engines that map it.
 type Pool struct {
 	Driver      string   // "host" or "cuda"
-	Name        string   // of the device, for people
-	UUID        [16]byte // of the device; 0: none
-	ExtentBytes int64    // of every extent
-	// MaxExtents is the number of extents when grown. The place of an extent is its
-	// number modulo 1,024, and below Places.
+	Name        string   // device name, for display
+	UUID        [16]byte // device UUID, or zero
+	ExtentBytes int64    // size of each extent
+	// MaxExtents is the extent count at full size. An extent's index in the pool is its id modulo
+	// 1,024, and is less than MaxExtents.
 	MaxExtents int
 }
 
-// Span is a piece of device memory, by an address that only its Device knows.
+// Span is a range of device memory. Addr is only meaningful to its Device.
 type Span struct {
 	Addr  uint64
 	Bytes int64
 }
 
-// ScatterGatherer is what a Device does with the memory of engines on the same device.
-// The spans of a page hold it in order; all have to lie in memory that the device
-// knows, else the errors are paging.ErrInvalid. Each call returns when the device
-// has let go of everything, or Unsettled of an error says when it will have.
+// ScatterGatherer copies pages to and from engine memory on the same device. A page is the
+// concatenation of its spans. Spans outside registered memory fail with paging.ErrInvalid. All
+// buffers are in use until the call returns or, after a paging.PendingIOError, until that I/O is
+// done.
 type ScatterGatherer interface {
-	// Gather copies page i from its spans to the slot refs[i], where that is not 0,
-	// and to host[i], and sets its Sum to that of the bytes in host[i].
+	// Gather copies page i from its spans to host[i] and, unless it is 0, to slot refs[i]. It sets
+	// pages[i].Sum to the checksum of host[i].
 	Gather(pages []Page, from [][]Span, refs []Ref, host [][]byte, errs []error)
 
-	// Scatter copies page i from the slot refs[i], or where that is 0 from host[i],
-	// to its spans. After the copy the bytes in the slot are summed and compared with
-	// pages[i].Sum; of a page from the host those at its span are, if it has one of
-	// whole 16 bytes. paging.ErrCorrupt: they differ, the spans hold nothing of use.
+	// Scatter copies page i to its spans from slot refs[i], or from host[i] if the ref is 0. After
+	// the copy it verifies the source slot against pages[i].Sum. For a host page it verifies the
+	// destination instead, if that is a single 16-byte-aligned span. After paging.ErrCorrupt the
+	// spans' contents are undefined.
 	Scatter(pages []Page, refs []Ref, host [][]byte, to [][]Span, errs []error)
 }
 
-// SharedMemory is memory on a device that an engine maps too: working pages that the
-// device made, or a region that the engine brought.
+// SharedMemory is device memory that an engine also maps: device staging allocated by the daemon,
+// or a region registered by the engine.
 type SharedMemory interface {
-	Addr() uint64 // for Span
+	Addr() uint64 // base address for a Span
 	Bytes() int64
-	FD() int // to hand over; it belongs to the Shared. -1: it is the engine's
-	// Close gives it back. No call names it any more.
+	FD() int // descriptor to send, still owned by this value; -1 for engine memory
+	// Close releases the memory. No transfer may still refer to it.
 	Close() error
 }

@@ -1,15 +1,14 @@
-// Package check holds assertions about the inside of this program. They exist
-// only under the build tags race and invariants: a broken invariant panics
-// there, and costs nothing elsewhere.
+// Package check provides assertions for internal invariants. They panic under the race and
+// invariants build tags and compile to nothing otherwise.
 //
-// Faults that come from outside (disk, network, another process, an argument)
-// are errors, never assertions.
+// Bad input from a disk, the network, another process or a caller must be reported as an error,
+// never asserted.
 package check
 
 import "fmt"
 
-// That panics with the text if ok is false. On a hot path, or where building the
-// arguments costs something, put it under `if check.Enabled`.
+// That panics with the formatted message if ok is false. Guard it with `if check.Enabled` on hot
+// paths and wherever the arguments are expensive to evaluate.
 func That(ok bool, format string, args ...any) {
 	if Enabled && !ok {
 		panic("broken invariant: " + fmt.Sprintf(format, args...))

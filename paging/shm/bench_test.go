@@ -6,7 +6,7 @@ import (
 	"testing"
 )
 
-// What the daemon pays before an extent is of use: 64 MiB, populated.
+// Cost of creating and populating a 64 MiB extent.
 func BenchmarkCreateAndPopulate(b *testing.B) {
 	const size = 64 << 20
 	b.SetBytes(size)
@@ -22,7 +22,7 @@ func BenchmarkCreateAndPopulate(b *testing.B) {
 	}
 }
 
-// What it pays when an extent changes its tenant.
+// Cost of zeroing an extent.
 func BenchmarkZero(b *testing.B) {
 	const size = 64 << 20
 	m, err := CreateExtent("kvtier-bench", size, Options{NUMANode: -1})
@@ -37,7 +37,7 @@ func BenchmarkZero(b *testing.B) {
 	}
 }
 
-// What a reader pays for each page after it has read it.
+// Cost of a reader's per-page generation check.
 func BenchmarkGenerationLoad(b *testing.B) {
 	const size = 64 << 20
 	m, err := CreateExtent("kvtier-bench", size, Options{NUMANode: -1})
@@ -45,6 +45,7 @@ func BenchmarkGenerationLoad(b *testing.B) {
 		b.Fatal(err)
 	}
 	defer m.Close()
+
 	g := GenerationsOf(m.Bytes())
 	b.ReportAllocs()
 	off := uint64(0)
@@ -54,30 +55,37 @@ func BenchmarkGenerationLoad(b *testing.B) {
 	}
 }
 
-// One extent handed off and mapped.
-func BenchmarkHandOff(b *testing.B) {
+// Cost of sending and mapping one extent.
+func BenchmarkSendExtent(b *testing.B) {
 	const size = 1 << 20
 	m, err := CreateExtent("kvtier-bench", size, Options{NUMANode: -1})
 	if err != nil {
 		b.Fatal(err)
 	}
 	defer m.Close()
+
 	daemon, client := pair(b)
 	for b.Loop() {
-		if err := daemon.SendExtents(b.Context(), []Extent{{ID: 1, Kind: KindRAM, Bytes: size, FD: m.FD()}}); err != nil {
+		if err := daemon.SendExtents(
+			b.Context(),
+			[]Extent{{ID: 1, Kind: KindRAM, Bytes: size, FD: m.FD()}},
+		); err != nil {
 			b.Fatal(err)
 		}
+
 		extents, err := client.RecvExtents(b.Context())
 		if err != nil {
 			b.Fatal(err)
 		}
+
 		r, err := extents[0].Map()
 		if err != nil {
 			b.Fatal(err)
 		}
+
 		r.Close()
 		f, _, err := daemon.recv(b.Context())
-		if err != nil || daemon.acked(f, 0) != nil {
+		if err != nil || daemon.handleAck(f, 0) != nil {
 			b.Fatal(err)
 		}
 	}

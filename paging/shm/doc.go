@@ -1,43 +1,40 @@
-// Package shm holds memory that processes of one machine share, and the socket
-// over which its descriptors travel. Linux only.
+// Package shm provides shared memory between the daemon and engines on one machine, and the socket
+// that passes its file descriptors. It is Linux only.
 //
-// # Memory that readers cannot corrupt
+// # Sealed memory
 //
-// An extent is a memfd. Its creator maps it writable once and then seals it
-// against shrinking, growing, later writable mappings, and further seals. From
-// then on the creator's own mapping stays writable, and nobody else can get a
-// writable one, whatever descriptor they hold and however they re-open it; the
-// memory cannot be truncated under a reader, and no hole can be punched into it.
-// Extents are therefore given back whole. (A file on a tmpfs cannot be sealed,
-// so huge pages come from hugetlb, or from a kernel that joins the pages of a memfd
-// on request: Populate asks, and mappings lie so that both sides profit.)
+// An extent is a memfd. The daemon maps it writable and then seals it against resizing, new
+// writable mappings and further seals. The daemon's mapping stays writable, but no other process
+// can obtain one, even by reopening the descriptor. The memory cannot be truncated or hole-punched
+// under a reader, so extents are only ever freed whole. Huge pages come from hugetlb or
+// MADV_COLLAPSE (see Populate), because files on a huge-page tmpfs cannot be sealed.
 //
-// Staging is a memfd that its receiver may write and that neither side can
-// resize: what is copied out of it is summed after the copy.
+// Staging memory is a memfd that the engine may write and neither side can resize. The daemon
+// computes checksums after copying out of it.
 //
 // # Generations
 //
-// The first bytes of an extent are a table of 64-bit little-endian numbers, one
-// for each 4 KiB of the extent, raised by the daemon before a slot is reused. A
-// reader compares the number of its slot after its last read.
+// An extent starts with a table of little-endian 64-bit generation counters, one per 4 KiB. The
+// daemon increments a slot's counter before reusing it. A reader checks the counter after its last
+// read to detect reuse.
 //
-// # The tether
+// # The fd socket
 //
-// Descriptors travel over a sequenced-packet Unix socket. The receiving process
-// keeps that socket open for as long as it, or a process it has forked, may read
-// the memory: the kernel closes it when the last of them is gone, and only that
-// ends the quarantine of what they could read. It is close-on-exec, as the
-// mappings are.
+// Descriptors are passed over a SOCK_SEQPACKET Unix socket (FDConn). The client keeps it open as
+// long as it, or any forked child, may read the memory. The kernel closes it when the last of them
+// exits, and only then does the daemon reuse their quarantined slots. Like the mappings, it does
+// not survive exec.
 //
 // # Frames
 //
-// A packet is one frame: magic "KVTH", version (16 bits), kind (16 bits), payload
-// length (32 bits), payload; all little-endian.
+// Each packet is one little-endian frame: magic "KVTH", version (16 bits), kind (16 bits), payload
+// length (32 bits), payload.
 //
-//	1 hello    client to daemon  attachment id, 16 bytes
-//	2 extents  daemon to client  sequence, count (1 to 64), then for each: id, kind (32 bits each), bytes (64 bits); as many descriptors by SCM_RIGHTS, in that order
-//	3 ack      client to daemon  sequence, number of descriptors that arrived
+//	1 hello    client to daemon  attachment id (16 bytes)
+//	2 extents  either direction  sequence, count (1 to 64), then per extent: id and kind
+//	                             (32 bits each) and size (64 bits); descriptors in SCM_RIGHTS
+//	3 ack      client to daemon  sequence, number of descriptors received
+//	4 done     client to daemon  no payload; the client's devices have stopped reading
 //
-// No goroutine is started here. A method says so if it may be called from
-// several goroutines at once.
+// Methods are not safe for concurrent use unless documented otherwise.
 package shm

@@ -17,36 +17,35 @@ import (
 	"github.com/kvtier/kvtier/paging"
 )
 
-// maxUnacked is how many frames of extents may wait for their acknowledgement.
+// maxUnacked limits the extent frames awaiting acknowledgement.
 const maxUnacked = 256
 
-// Peer says who is at the other end of a tether, as the kernel knows it from the
-// time of the connection.
+// Peer holds the credentials of the other process at connect time (SO_PEERCRED).
 type Peer struct {
 	PID      int
 	UID, GID int
 }
 
-// FDConn is one connection of the hand-off socket. One goroutine may receive
-// (RecvHello, RecvExtents, Wait) while others send.
+// FDConn is one connection on the fd socket. One goroutine may receive (RecvHello, RecvExtents,
+// Wait) while others send.
 type FDConn struct {
 	conn *net.UnixConn
 	peer Peer
 
-	violated bool // the receiver: the peer broke the protocol, nothing more is read
-	finished bool // the receiver: the peer said that nothing of it reads the memory any more
+	violated bool // receiver only: the peer broke the protocol, so reading has stopped
+	finished bool // receiver only: the peer sent a done frame
 
-	process *os.File // a pidfd of the peer; nil: it is not watched
+	process *os.File // pidfd of the peer, or nil if it is not watched
 
-	sending chan struct{} // holds one while a frame is sent: the connection has one deadline for all who write
+	sending chan struct{} // serializes senders, which share the connection's write deadline
 
 	mu      sync.Mutex
 	seq     uint32
-	unacked []handoff
+	unacked []unackedFrame
 }
 
-// handoff is a frame of extents whose acknowledgement is expected.
-type handoff struct{ seq, count uint32 }
+// unackedFrame is an extent frame awaiting acknowledgement.
+type unackedFrame struct{ seq, count uint32 }
 
 func newFDConn(conn *net.UnixConn) (*FDConn, error) {
 	raw, err := conn.SyscallConn()
@@ -54,33 +53,36 @@ func newFDConn(conn *net.UnixConn) (*FDConn, error) {
 		_ = conn.Close()
 		return nil, err
 	}
+
 	var cred *unix.Ucred
 	var credErr error
 	err = raw.Control(func(fd uintptr) {
 		cred, credErr = unix.GetsockoptUcred(int(fd), unix.SOL_SOCKET, unix.SO_PEERCRED)
 	})
+
 	if err = errors.Join(err, credErr); err != nil {
 		_ = conn.Close()
 		return nil, err
 	}
+
 	return &FDConn{
 		conn: conn, peer: Peer{PID: int(cred.Pid), UID: int(cred.Uid), GID: int(cred.Gid)},
 		sending: make(chan struct{}, 1),
 	}, nil
 }
 
-// Peer is who is at the other end.
-func (t *FDConn) Peer() Peer { return t.peer }
+// Peer returns the credentials of the other process.
+func (c *FDConn) Peer() Peer { return c.peer }
 
-// Close closes this end. A client that closes its tether says that no process of
-// its kind reads the memory any more; of its devices only Finish says so.
-// Idempotent; calls that wait return ErrClosed.
-func (t *FDConn) Close() error {
+// Close closes the connection and makes blocked calls return ErrClosed. It is idempotent. By
+// closing, a client declares that its processes no longer read the memory. Use Finish to declare
+// the same for its devices.
+func (c *FDConn) Close() error {
 	var errs []error
-	if t.process != nil {
-		errs = append(errs, t.process.Close())
+	if c.process != nil {
+		errs = append(errs, c.process.Close())
 	}
-	for _, err := range append(errs, t.conn.Close()) {
+	for _, err := range append(errs, c.conn.Close()) {
 		if err != nil && !errors.Is(err, net.ErrClosed) && !errors.Is(err, os.ErrClosed) {
 			return err
 		}
@@ -88,43 +90,48 @@ func (t *FDConn) Close() error {
 	return nil
 }
 
-// Finish closes a client's end, and says before that its devices read the memory no
-// more either, but for leases that end with a fence. A process that is killed says
-// nothing, and its socket may be closed before its device has stopped.
-func (t *FDConn) Finish(ctx context.Context) error {
-	_ = t.send(ctx, &frame{kind: frameDone}, nil) // if it does not arrive, the daemon waits for the end of the process
-	return t.Close()
+// Finish notifies the daemon that the client's devices have stopped reading, except under fenced
+// leases, and closes the connection. EOF alone does not prove this: a killed process may lose its
+// socket before its GPU stops.
+func (c *FDConn) Finish(ctx context.Context) error {
+	_ = c.send(ctx, &frame{kind: frameDone}, nil) // on failure the daemon waits for the process to exit
+	return c.Close()
 }
 
-// SendHello names the attachment; the first frame of a client.
-func (t *FDConn) SendHello(ctx context.Context, id AttachmentID) error {
-	return t.send(ctx, &frame{kind: frameHello, attachment: id}, nil)
+// SendHello sends the client's first frame, which identifies its attachment.
+func (c *FDConn) SendHello(ctx context.Context, id AttachmentID) error {
+	return c.send(ctx, &frame{kind: frameHello, attachment: id}, nil)
 }
 
-// RecvHello waits so long for the first frame of a client. ErrClosed if it went away,
-// ErrInvalid or ErrIncompatible if it sent something else.
-func (t *FDConn) RecvHello(ctx context.Context, within time.Duration) (AttachmentID, error) {
-	bounded, cancel := context.WithTimeout(ctx, within)
+// RecvHello waits up to timeout for the client's first frame. It returns ErrClosed if the client
+// disconnects, and ErrInvalid or ErrIncompatible for any other frame.
+func (c *FDConn) RecvHello(ctx context.Context, timeout time.Duration) (AttachmentID, error) {
+	bounded, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
-	f, fds, err := t.recv(bounded)
+
+	f, fds, err := c.recv(bounded)
 	defer closeAll(ctx, fds)
 	if err != nil {
 		return AttachmentID{}, err
 	}
 	if f.kind != frameHello || len(fds) > 0 {
-		return AttachmentID{}, fmt.Errorf("%w: frame of kind %d with %d descriptors, want hello", paging.ErrInvalid, f.kind, len(fds))
+		return AttachmentID{}, fmt.Errorf(
+			"%w: frame of kind %d with %d descriptors, want hello",
+			paging.ErrInvalid,
+			f.kind,
+			len(fds),
+		)
 	}
 	return f.attachment, nil
 }
 
-// SendExtents hands extents to the client, which owns copies of the descriptors
-// from then on. It does not wait until they are received: Wait sees that each
-// descriptor arrived. It blocks while the client lets too many frames lie unread,
-// until ctx ends. May be called from several goroutines.
-func (t *FDConn) SendExtents(ctx context.Context, extents []Extent) error {
+// SendExtents passes extents to the client, which receives its own copies of the descriptors. It
+// does not wait for the acknowledgement; Wait verifies that. It blocks while the socket buffer is
+// full, until ctx ends. It is safe for concurrent use.
+func (c *FDConn) SendExtents(ctx context.Context, extents []Extent) error {
 	for len(extents) > 0 {
 		n := min(len(extents), MaxExtents)
-		if err := t.sendExtents(ctx, extents[:n]); err != nil {
+		if err := c.sendExtents(ctx, extents[:n]); err != nil {
 			return err
 		}
 		extents = extents[n:]
@@ -132,108 +139,123 @@ func (t *FDConn) SendExtents(ctx context.Context, extents []Extent) error {
 	return nil
 }
 
-func (t *FDConn) sendExtents(ctx context.Context, extents []Extent) error {
+func (c *FDConn) sendExtents(ctx context.Context, extents []Extent) error {
 	fds := make([]int, len(extents))
 	for i, e := range extents {
 		fds[i] = e.FD
 	}
+
 	f := frame{kind: frameExtents, extents: extents}
-	t.mu.Lock()
-	if len(t.unacked) >= maxUnacked {
-		t.mu.Unlock()
-		return fmt.Errorf("%w: the client acknowledged none of %d hand-offs", paging.ErrUnavailable, maxUnacked)
+
+	// Register the frame first, because the acknowledgement may arrive before send returns.
+	c.mu.Lock()
+	if len(c.unacked) >= maxUnacked {
+		c.mu.Unlock()
+		return fmt.Errorf("%w: the client has not acknowledged %d extent frames", paging.ErrUnavailable, maxUnacked)
 	}
-	t.seq++
-	f.seq = t.seq
-	t.unacked = append(t.unacked, handoff{f.seq, uint32(len(fds))})
-	t.mu.Unlock()
-	err := t.send(ctx, &f, fds)
+
+	c.seq++
+	f.seq = c.seq
+	c.unacked = append(c.unacked, unackedFrame{f.seq, uint32(len(fds))})
+	c.mu.Unlock()
+
+	err := c.send(ctx, &f, fds)
 	if err != nil {
-		t.expected(f.seq) // a packet is sent whole or not at all
+		c.removeUnacked(f.seq) // a packet is sent whole or not at all
 	}
 	return err
 }
 
-// expected takes a frame off the list of those unacknowledged and returns how
-// many descriptors it had, 0 if it is not there.
-func (t *FDConn) expected(seq uint32) uint32 {
-	t.mu.Lock()
-	defer t.mu.Unlock()
-	for i, h := range t.unacked {
+// removeUnacked removes a frame from the unacknowledged list and returns its descriptor count, or 0
+// if it was not listed.
+func (c *FDConn) removeUnacked(seq uint32) uint32 {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	for i, h := range c.unacked {
 		if h.seq == seq {
-			t.unacked = append(t.unacked[:i], t.unacked[i+1:]...)
+			c.unacked = append(c.unacked[:i], c.unacked[i+1:]...)
 			return h.count
 		}
 	}
 	return 0
 }
 
-// RecvExtents waits for extents, of which it returns the descriptors, each
-// close-on-exec and owned by the caller (see Extent.Map), and acknowledges them.
-// On an error every descriptor that came is closed. ErrClosed if the daemon went
-// away. After another error than that of ctx the tether is of no use but to be
-// held.
-func (t *FDConn) RecvExtents(ctx context.Context) ([]Extent, error) {
-	f, fds, err := t.recv(ctx)
+// RecvExtents receives and acknowledges one frame of extents. The caller owns their close-on-exec
+// descriptors (see Extent.Map). On error, all received descriptors are closed.
+//
+// It returns ErrClosed if the daemon disconnected. After any error other than a context error, the
+// connection only serves to signal that this process is alive.
+func (c *FDConn) RecvExtents(ctx context.Context) ([]Extent, error) {
+	f, fds, err := c.recv(ctx)
 	if err != nil {
 		closeAll(ctx, fds)
 		return nil, err
 	}
 	if f.kind != frameExtents || len(fds) != len(f.extents) {
 		closeAll(ctx, fds)
-		return nil, fmt.Errorf("%w: frame of kind %d for %d extents came with %d descriptors", paging.ErrInvalid, f.kind, len(f.extents), len(fds))
+		return nil, fmt.Errorf(
+			"%w: frame of kind %d for %d extents came with %d descriptors",
+			paging.ErrInvalid,
+			f.kind,
+			len(f.extents),
+			len(fds),
+		)
 	}
-	if err := t.send(ctx, &frame{kind: frameAck, seq: f.seq, count: uint32(len(fds))}, nil); err != nil {
+
+	if err := c.send(ctx, &frame{kind: frameAck, seq: f.seq, count: uint32(len(fds))}, nil); err != nil {
 		closeAll(ctx, fds)
 		return nil, err
 	}
+
 	for i := range f.extents {
 		f.extents[i].FD = fds[i]
 	}
 	return f.extents, nil
 }
 
-// Wait returns nil when the last process that held the other end is gone. Until
-// then it reads acknowledgements. ErrInvalid says, once, that the client broke
-// the protocol: its process may live and read on, so call Wait again to wait for
-// its end; nothing more is read then. received is given the regions that the
-// client hands over, and owns their descriptors; nil: none may come.
-func (t *FDConn) Wait(ctx context.Context, received func(Extent)) error {
-	for !t.violated {
-		f, fds, err := t.recv(ctx)
+// Wait processes the client's frames and returns nil once every process holding the other end has
+// closed it. Regions sent by the client are passed to received, which takes ownership of their
+// descriptors. If received is nil, regions are a protocol violation.
+//
+// A protocol violation returns ErrInvalid once. The client may still be reading memory, so call
+// Wait again; it then waits for the hangup without reading.
+func (c *FDConn) Wait(ctx context.Context, received func(Extent)) error {
+	for !c.violated {
+		f, fds, err := c.recv(ctx)
 		if err == nil && f.kind == frameDone && len(fds) == 0 {
-			t.finished = true
+			c.finished = true
 			continue
 		}
-		if err == nil && received != nil && f.regions(fds) {
+		if err == nil && received != nil && f.carriesRegions(fds) {
 			for i := range f.extents {
 				f.extents[i].FD = fds[i]
 				received(f.extents[i])
 			}
 			continue
 		}
+
 		closeAll(ctx, fds)
 		switch {
 		case errors.Is(err, paging.ErrClosed) && !errors.Is(err, net.ErrClosed):
-			if t.hungUp() {
+			if c.hungUp() {
 				return nil
 			}
-			err = fmt.Errorf("%w: the client shut the tether in one direction", paging.ErrInvalid)
+			err = fmt.Errorf("%w: the client half-closed the fd socket", paging.ErrInvalid)
 		case err == nil:
-			err = t.acked(f, len(fds))
+			err = c.handleAck(f, len(fds))
 		case !errors.Is(err, paging.ErrInvalid) && !errors.Is(err, paging.ErrIncompatible):
 			return err
 		}
 		if err != nil {
-			t.violated = true
+			c.violated = true
 			return err
 		}
 	}
-	return t.waitHangup(ctx)
+	return c.waitHangup(ctx)
 }
 
-// regions tells whether a frame hands regions over.
-func (f *frame) regions(fds []int) bool {
+// carriesRegions reports whether f is a well-formed frame of engine regions.
+func (f *frame) carriesRegions(fds []int) bool {
 	if f.kind != frameExtents || len(fds) != len(f.extents) {
 		return false
 	}
@@ -245,28 +267,39 @@ func (f *frame) regions(fds []int) bool {
 	return true
 }
 
-// SendRegion hands memory of this process to the daemon, KindRegion or KindFile, which
-// has copies of the descriptor from then on.
-func (t *FDConn) SendRegion(ctx context.Context, e Extent) error {
-	return t.send(ctx, &frame{kind: frameExtents, extents: []Extent{e}}, []int{e.FD})
+// SendRegion passes this process's memory (KindRegion or KindFile) to the daemon, which receives
+// its own copy of the descriptor.
+func (c *FDConn) SendRegion(ctx context.Context, e Extent) error {
+	return c.send(ctx, &frame{kind: frameExtents, extents: []Extent{e}}, []int{e.FD})
 }
 
-// acked judges a frame that came from the client after hello.
-func (t *FDConn) acked(f *frame, fds int) error {
+// handleAck validates a frame that must be an acknowledgement.
+func (c *FDConn) handleAck(f *frame, fds int) error {
 	if f.kind != frameAck || fds > 0 {
-		return fmt.Errorf("%w: frame of kind %d with %d descriptors on a tether", paging.ErrInvalid, f.kind, fds)
+		return fmt.Errorf(
+			"%w: unexpected frame of kind %d with %d descriptors on the fd socket",
+			paging.ErrInvalid,
+			f.kind,
+			fds,
+		)
 	}
-	if want := t.expected(f.seq); want == 0 || f.count != want {
-		return fmt.Errorf("%w: the client received %d descriptors of hand-off %d, want %d", paging.ErrInvalid, f.count, f.seq, want)
+
+	if want := c.removeUnacked(f.seq); want == 0 || f.count != want {
+		return fmt.Errorf(
+			"%w: the client acknowledged %d descriptors for frame %d, want %d",
+			paging.ErrInvalid,
+			f.count,
+			f.seq,
+			want,
+		)
 	}
 	return nil
 }
 
-// hungUp tells whether the other end is closed altogether. A zero-length read
-// alone would not tell: an empty packet and a shutdown of one direction look the
-// same.
-func (t *FDConn) hungUp() bool {
-	raw, err := t.conn.SyscallConn()
+// hungUp reports whether the other end is fully closed. A zero-length read is not enough, because
+// an empty packet and a half-close look the same.
+func (c *FDConn) hungUp() bool {
+	raw, err := c.conn.SyscallConn()
 	if err != nil {
 		return true
 	}
@@ -277,7 +310,7 @@ func (t *FDConn) hungUp() bool {
 
 func pollHangup(fd int) bool { return poll(fd, 0) }
 
-// poll tells whether one of events, or the end, is there.
+// poll reports, without blocking, whether one of events or a hangup is pending.
 func poll(fd int, events int16) bool {
 	p := []unix.PollFd{{Fd: int32(fd), Events: events}}
 	for {
@@ -285,58 +318,66 @@ func poll(fd int, events int16) bool {
 		if errors.Is(err, unix.EINTR) {
 			continue
 		}
-		return err != nil || n > 0 && p[0].Revents&(events|unix.POLLHUP|unix.POLLERR|unix.POLLNVAL) != 0
+		return err != nil || (n > 0 && p[0].Revents&(events|unix.POLLHUP|unix.POLLERR|unix.POLLNVAL) != 0)
 	}
 }
 
-// waitHangup waits for the end without reading, so that a client that writes on
-// and on fills its own buffer and blocks.
-func (t *FDConn) waitHangup(ctx context.Context) error {
-	raw, err := t.conn.SyscallConn()
+// waitHangup waits for a hangup without reading, so a flooding client only blocks itself.
+func (c *FDConn) waitHangup(ctx context.Context) error {
+	raw, err := c.conn.SyscallConn()
 	if err == nil {
-		err = withContext(ctx, t.conn.SetReadDeadline, func() error {
+		err = withContext(ctx, c.conn.SetReadDeadline, func() error {
 			return raw.Read(func(fd uintptr) bool { return pollHangup(int(fd)) })
 		})
 	}
-	return ioError("wait for the end of the tether", err)
+	return ioError("wait for fd socket hangup", err)
 }
 
-func (t *FDConn) send(ctx context.Context, f *frame, fds []int) error {
+func (c *FDConn) send(ctx context.Context, f *frame, fds []int) error {
 	var rights []byte
 	if len(fds) > 0 {
 		rights = unix.UnixRights(fds...)
 	}
+
 	packet := appendFrame(make([]byte, 0, maxFrame), f)
 	select {
-	case t.sending <- struct{}{}:
-		defer func() { <-t.sending }()
+	case c.sending <- struct{}{}:
+		defer func() { <-c.sending }()
 	case <-ctx.Done():
 		return ctx.Err()
 	}
-	return ioError("send on hand-off socket", withContext(ctx, t.conn.SetWriteDeadline, func() error {
-		_, _, err := t.conn.WriteMsgUnix(packet, rights, nil)
+
+	return ioError("send on fd socket", withContext(ctx, c.conn.SetWriteDeadline, func() error {
+		_, _, err := c.conn.WriteMsgUnix(packet, rights, nil)
 		return err
 	}))
 }
 
-// recv receives one frame. The descriptors that come with it, also with an error,
-// belong to the caller.
-func (t *FDConn) recv(ctx context.Context) (*frame, []int, error) {
+// recv receives one frame. The caller owns the returned descriptors, even on error.
+func (c *FDConn) recv(ctx context.Context) (*frame, []int, error) {
 	packet := make([]byte, maxFrame+1)
 	control := make([]byte, unix.CmsgSpace(4*MaxExtents))
-	var n, controlled, flags int
-	err := ioError("receive on hand-off socket", withContext(ctx, t.conn.SetReadDeadline, func() (err error) {
-		n, controlled, flags, _, err = t.conn.ReadMsgUnix(packet, control)
+	var n, controlLen, flags int
+	err := ioError("receive on fd socket", withContext(ctx, c.conn.SetReadDeadline, func() (err error) {
+		n, controlLen, flags, _, err = c.conn.ReadMsgUnix(packet, control)
 		return err
 	}))
-	fds, rightsErr := descriptors(control[:controlled])
-	if err != nil { // an empty packet reads like the end of the connection, and may bring some
+
+	fds, rightsErr := parseRights(control[:controlLen])
+	if err != nil { // an empty packet reads as EOF but may carry descriptors
 		return nil, fds, err
 	}
+
 	err = rightsErr
 	if err == nil && flags&(unix.MSG_TRUNC|unix.MSG_CTRUNC) != 0 {
-		err = fmt.Errorf("%w: hand-off packet was cut (flags %#x, %d descriptors arrived)", paging.ErrInvalid, flags, len(fds))
+		err = fmt.Errorf(
+			"%w: truncated packet on the fd socket (flags %#x, %d descriptors received)",
+			paging.ErrInvalid,
+			flags,
+			len(fds),
+		)
 	}
+
 	var f *frame
 	if err == nil {
 		f, err = decodeFrame(packet[:n])
@@ -344,12 +385,13 @@ func (t *FDConn) recv(ctx context.Context) (*frame, []int, error) {
 	return f, fds, err
 }
 
-// descriptors returns all descriptors of a control buffer, also with an error.
-func descriptors(control []byte) ([]int, error) {
+// parseRights returns the descriptors in a control message. On error it returns those found so far.
+func parseRights(control []byte) ([]int, error) {
 	messages, err := unix.ParseSocketControlMessage(control)
 	if err != nil {
 		return nil, fmt.Errorf("%w: control message: %w", paging.ErrInvalid, err)
 	}
+
 	var fds []int
 	for i := range messages {
 		if messages[i].Header.Level != unix.SOL_SOCKET || messages[i].Header.Type != unix.SCM_RIGHTS {
@@ -375,14 +417,14 @@ func closeAll(ctx context.Context, fds []int) {
 	})
 }
 
-// CloseUntrusted closes what another process sent. That can last as long as it likes: it may serve
-// the file itself, or have the other end of a socket. The caller holds no lock, and waits,
-// so that nobody has many such closes run, but for the end of ctx.
-func CloseUntrusted(ctx context.Context, closes func()) {
+// CloseUntrusted runs closeFDs, which closes descriptors received from another process. That
+// process can make close block indefinitely (FUSE, SO_LINGER), so the caller must hold no locks.
+// CloseUntrusted waits until ctx ends, which limits each caller to one blocked close.
+func CloseUntrusted(ctx context.Context, closeFDs func()) {
 	closed := make(chan struct{})
-	go func() { // owner: the caller; exits with the close; bound: 1 a caller
+	go func() {
 		defer close(closed)
-		closes()
+		closeFDs()
 	}()
 	select {
 	case <-closed:
@@ -390,8 +432,8 @@ func CloseUntrusted(ctx context.Context, closes func()) {
 	}
 }
 
-// Map maps a received extent as its kind says and closes its descriptor, also
-// on an error.
+// Map maps a received extent with the protection that its kind requires. It always closes the
+// descriptor.
 func (e *Extent) Map() (*Memory, error) {
 	defer e.Discard()
 	if e.Kind == KindStaging || e.Kind == KindDeviceStaging || e.Kind == KindFences {
@@ -400,14 +442,14 @@ func (e *Extent) Map() (*Memory, error) {
 	return MapReadOnly(e.FD, e.Bytes)
 }
 
-// File is the descriptor of a received extent as a file, which owns it from now on.
+// File transfers ownership of the extent's descriptor to a new os.File.
 func (e *Extent) File() *os.File {
 	f := os.NewFile(uintptr(e.FD), "kvtier-extent")
 	e.FD = -1
 	return f
 }
 
-// Duplicate is a new descriptor of what f names, close-on-exec.
+// Duplicate returns a close-on-exec duplicate of f.
 func Duplicate(f *os.File) (*os.File, error) {
 	fd, err := unix.FcntlInt(f.Fd(), unix.F_DUPFD_CLOEXEC, 0)
 	if err != nil {
@@ -416,7 +458,7 @@ func Duplicate(f *os.File) (*os.File, error) {
 	return os.NewFile(uintptr(fd), f.Name()), nil
 }
 
-// Discard closes the descriptor of a received extent that is not wanted.
+// Discard closes the descriptor of a received extent without mapping it.
 func (e *Extent) Discard() {
 	if e.FD >= 0 {
 		_ = unix.Close(e.FD)
@@ -424,20 +466,23 @@ func (e *Extent) Discard() {
 	}
 }
 
-// withContext runs a blocking call of a connection that ends with ctx. One call of a
-// direction runs at a time: the deadline is that of the connection. A call
-// that succeeded is not made a failure by a context that ended meanwhile.
+// withContext runs a blocking socket call and interrupts it when ctx ends. It uses the connection's
+// deadline, so only one call per direction may run at a time. A successful call stays successful
+// even if ctx ends concurrently.
 func withContext(ctx context.Context, setDeadline func(time.Time) error, call func() error) error {
 	if err := ctx.Err(); err != nil {
 		return err
 	}
+
 	stopped := make(chan struct{})
 	stop := context.AfterFunc(ctx, func() {
-		_ = setDeadline(time.Unix(1, 0)) // fails only if closed, and then the call ends too
+		_ = setDeadline(time.Unix(1, 0)) // fails only on a closed socket, which also ends the call
 		close(stopped)
 	})
+
 	err := call()
 	if !stop() {
+		// ctx fired. Wait until the deadline is set, then clear it for the next call.
 		<-stopped
 		_ = setDeadline(time.Time{})
 		if errors.Is(err, os.ErrDeadlineExceeded) {
@@ -447,13 +492,16 @@ func withContext(ctx context.Context, setDeadline func(time.Time) error, call fu
 	return err
 }
 
-// ioError names the sentinel of a failed call on the socket.
-func ioError(what string, err error) error {
+// ioError wraps a socket error in the matching sentinel.
+func ioError(op string, err error) error {
 	switch {
 	case err == nil || errors.Is(err, context.Canceled) || errors.Is(err, context.DeadlineExceeded):
 		return err
-	case errors.Is(err, net.ErrClosed), errors.Is(err, io.EOF), errors.Is(err, unix.ECONNRESET), errors.Is(err, unix.EPIPE):
-		return fmt.Errorf("%s: %w: %w", what, paging.ErrClosed, err)
+	case errors.Is(err, net.ErrClosed),
+		errors.Is(err, io.EOF),
+		errors.Is(err, unix.ECONNRESET),
+		errors.Is(err, unix.EPIPE):
+		return fmt.Errorf("%s: %w: %w", op, paging.ErrClosed, err)
 	}
-	return fmt.Errorf("%s: %w: %w", what, paging.ErrIO, err)
+	return fmt.Errorf("%s: %w: %w", op, paging.ErrIO, err)
 }

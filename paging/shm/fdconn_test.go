@@ -18,7 +18,7 @@ import (
 	"github.com/kvtier/kvtier/paging"
 )
 
-// pair is a listener and the two ends of a connection to it.
+// pair returns a listener and both ends of a connection.
 func pair(t testing.TB) (daemon, client *FDConn) {
 	t.Helper()
 	path := filepath.Join(t.TempDir(), "fd.sock")
@@ -33,7 +33,7 @@ func pair(t testing.TB) (daemon, client *FDConn) {
 	return daemon, client
 }
 
-// rawPacket sends a packet as no honest peer would.
+// rawPacket sends arbitrary bytes and descriptors.
 func rawPacket(t *testing.T, from *FDConn, packet []byte, fds ...int) {
 	t.Helper()
 	var rights []byte
@@ -45,13 +45,14 @@ func rawPacket(t *testing.T, from *FDConn, packet []byte, fds ...int) {
 	}
 }
 
-func TestHandOff(t *testing.T) {
+func TestSendExtents(t *testing.T) {
 	daemon, client := pair(t)
 	for _, end := range []*FDConn{daemon, client} {
 		if got, want := end.Peer(), (Peer{PID: os.Getpid(), UID: os.Getuid(), GID: os.Getgid()}); got != want {
 			t.Errorf("peer %+v, want %+v", got, want)
 		}
 	}
+
 	id := AttachmentID{1, 2, 3, 15: 16}
 	mustNil(t, client.SendHello(t.Context(), id))
 	got, err := daemon.RecvHello(t.Context(), time.Minute)
@@ -64,28 +65,34 @@ func TestHandOff(t *testing.T) {
 	staging, err := CreateStaging("kvtier-test-staging", size)
 	mustNil(t, err)
 	defer staging.Close()
+
 	copy(memory.Bytes()[4096:], "a page")
 	before := descriptorsOpen(t)
 	mustNil(t, daemon.SendExtents(t.Context(), []Extent{
 		{ID: 7, Kind: KindRAM, Bytes: size, FD: memory.FD()},
 		{ID: 8, Kind: KindStaging, Bytes: size, FD: staging.FD()},
 	}))
+
 	extents, err := client.RecvExtents(t.Context())
 	mustNil(t, err)
 	if len(extents) != 2 || extents[0].ID != 7 || extents[1].ID != 8 || extents[0].Bytes != size {
 		t.Fatalf("received %+v", extents)
 	}
+
 	for _, e := range extents {
 		if flags, err := unix.FcntlInt(uintptr(e.FD), unix.F_GETFD, 0); err != nil || flags&unix.FD_CLOEXEC == 0 {
 			t.Errorf("descriptor %d: flags %#x, %v: want close-on-exec", e.FD, flags, err)
 		}
 	}
+
 	r, err := extents[0].Map()
 	mustNil(t, err)
 	defer r.Close()
+
 	w, err := extents[1].Map()
 	mustNil(t, err)
 	defer w.Close()
+
 	copy(w.Bytes(), "filled")
 	if string(r.Bytes()[4096:4102]) != "a page" || string(staging.Bytes()[:6]) != "filled" {
 		t.Error("the mappings do not show the same memory")
@@ -93,15 +100,22 @@ func TestHandOff(t *testing.T) {
 	if after := descriptorsOpen(t); after != before {
 		t.Errorf("%d descriptors open after mapping, %d before", after, before)
 	}
+
 	client.Close()
 	mustNil(t, daemon.Wait(t.Context(), nil))
 	if len(daemon.unacked) != 0 {
 		t.Errorf("%d hand-offs unacknowledged", len(daemon.unacked))
 	}
-	wantError(t, "send after the end", daemon.SendExtents(t.Context(), []Extent{{ID: 9, Kind: KindRAM, Bytes: size, FD: memory.FD()}}), paging.ErrClosed)
+
+	wantError(
+		t,
+		"send after the end",
+		daemon.SendExtents(t.Context(), []Extent{{ID: 9, Kind: KindRAM, Bytes: size, FD: memory.FD()}}),
+		paging.ErrClosed,
+	)
 }
 
-func TestHandOffOfManyExtents(t *testing.T) {
+func TestSendManyExtents(t *testing.T) {
 	daemon, client := pair(t)
 	m := extent(t, 4096)
 	const n = 3*MaxExtents + 5
@@ -109,18 +123,21 @@ func TestHandOffOfManyExtents(t *testing.T) {
 	for i := range extents {
 		extents[i] = Extent{ID: paging.ExtentID(i + 1), Kind: KindRAM, Bytes: 4096, FD: m.FD()}
 	}
+
 	before := descriptorsOpen(t)
 	mustNil(t, daemon.SendExtents(t.Context(), extents))
 	for got := 0; got < n; {
 		some, err := client.RecvExtents(t.Context())
 		mustNil(t, err)
 		for _, e := range some {
-			if got++; e.ID != paging.ExtentID(got) {
+			got++
+			if e.ID != paging.ExtentID(got) {
 				t.Fatalf("extent %d at place %d", e.ID, got)
 			}
 			e.Discard()
 		}
 	}
+
 	if after := descriptorsOpen(t); after != before {
 		t.Errorf("%d descriptors open, %d before", after, before)
 	}
@@ -128,8 +145,7 @@ func TestHandOffOfManyExtents(t *testing.T) {
 	mustNil(t, daemon.Wait(t.Context(), nil))
 }
 
-// The tether ends when the last holder is gone, not with the process that
-// attached.
+// The connection lasts until its last holder exits, even if that is a forked child.
 func TestFDConnEndsWithItsLastHolder(t *testing.T) {
 	daemon, client := pair(t)
 	raw, err := client.conn.SyscallConn()
@@ -142,7 +158,8 @@ func TestFDConnEndsWithItsLastHolder(t *testing.T) {
 
 	ctx, cancel := context.WithTimeout(t.Context(), 50*time.Millisecond)
 	defer cancel()
-	wantError(t, "while a child holds the tether", daemon.Wait(ctx, nil), context.DeadlineExceeded)
+
+	wantError(t, "while a child holds the connection", daemon.Wait(ctx, nil), context.DeadlineExceeded)
 	child.kill()
 	mustNil(t, daemon.Wait(t.Context(), nil))
 }
@@ -156,21 +173,22 @@ func TestFDConnEndsWithAKilledClient(t *testing.T) {
 	child := start(t, "hold", f, 0)
 	f.Close()
 	client.Close()
-	// Unread hand-offs make the end of the socket look like a reset.
+
+	// With unread frames, the hangup arrives as ECONNRESET.
 	m := extent(t, 4096)
 	mustNil(t, daemon.SendExtents(t.Context(), []Extent{{ID: 1, Kind: KindRAM, Bytes: 4096, FD: m.FD()}}))
 	child.kill()
 	mustNil(t, daemon.Wait(t.Context(), nil))
 }
 
-// What looks like an end and is none must not end a quarantine.
-func TestFalseEnds(t *testing.T) {
+// Protocol violations must not be mistaken for a hangup, which would end the quarantine.
+func TestViolationIsNotHangup(t *testing.T) {
 	for what, pretend := range map[string]func(*FDConn) error{
 		"an empty packet":           func(c *FDConn) error { _, err := c.conn.Write(nil); return err },
-		"a shutdown of one way":     func(c *FDConn) error { return c.conn.CloseWrite() },
-		"a frame nobody asked for":  func(c *FDConn) error { return c.send(context.Background(), &frame{kind: frameAck, seq: 1}, nil) },
+		"half-close":                func(c *FDConn) error { return c.conn.CloseWrite() },
+		"unexpected frame":          func(c *FDConn) error { return c.send(context.Background(), &frame{kind: frameAck, seq: 1}, nil) },
 		"a second hello":            func(c *FDConn) error { return c.SendHello(context.Background(), AttachmentID{}) },
-		"bytes that are no frame":   func(c *FDConn) error { _, err := c.conn.Write([]byte("GET / HTTP/1.1\r\n")); return err },
+		"malformed frame":           func(c *FDConn) error { _, err := c.conn.Write([]byte("GET / HTTP/1.1\r\n")); return err },
 		"a packet that is too long": func(c *FDConn) error { _, err := c.conn.Write(make([]byte, 2*maxFrame)); return err },
 		"an acknowledgement too low": func(c *FDConn) error {
 			return c.send(context.Background(), &frame{kind: frameAck, seq: 1, count: 2}, nil)
@@ -183,12 +201,14 @@ func TestFalseEnds(t *testing.T) {
 				e := Extent{ID: 1, Kind: KindRAM, Bytes: 4096, FD: m.FD()}
 				mustNil(t, daemon.SendExtents(t.Context(), []Extent{e, e, e}))
 			}
+
 			mustNil(t, pretend(client))
 			wantError(t, "the violation", daemon.Wait(t.Context(), nil), paging.ErrInvalid)
 			ctx, cancel := context.WithTimeout(t.Context(), 20*time.Millisecond)
 			defer cancel()
+
 			wantError(t, "while the client lives", daemon.Wait(ctx, nil), context.DeadlineExceeded)
-			if what != "a shutdown of one way" {
+			if what != "half-close" {
 				flood(t, client)
 			}
 			client.Close()
@@ -197,7 +217,7 @@ func TestFalseEnds(t *testing.T) {
 	}
 }
 
-// flood writes until the socket takes no more: after a violation nobody reads.
+// flood writes until the socket is full, which shows that the daemon has stopped reading.
 func flood(t *testing.T, c *FDConn) {
 	t.Helper()
 	mustNil(t, c.conn.SetWriteDeadline(time.Now().Add(20*time.Millisecond)))
@@ -207,10 +227,10 @@ func flood(t *testing.T, c *FDConn) {
 			return
 		}
 	}
-	t.Error("the daemon reads on after a violation")
+	t.Error("the daemon kept reading after a violation")
 }
 
-// Whatever comes instead of extents is an error, and no descriptor is kept.
+// Any invalid frame is an error and leaks no descriptor.
 func TestReceiverKeepsNoDescriptor(t *testing.T) {
 	m := extent(t, 4096)
 	fd := m.FD()
@@ -220,6 +240,7 @@ func TestReceiverKeepsNoDescriptor(t *testing.T) {
 	for i := range many {
 		many[i] = fd
 	}
+
 	version := append([]byte(nil), good...)
 	version[4] = 9
 	kind := append([]byte(nil), good...)
@@ -234,7 +255,7 @@ func TestReceiverKeepsNoDescriptor(t *testing.T) {
 		{"more descriptors", good, []int{fd, fd, fd}, paging.ErrInvalid},
 		{"no descriptor", good, nil, paging.ErrInvalid},
 		{"too many descriptors", good, many, paging.ErrInvalid},
-		{"more than a frame can have", appendFrame(nil, &frames()[3]), many, paging.ErrInvalid},
+		{"too many descriptors", appendFrame(nil, &frames()[3]), many, paging.ErrInvalid},
 		{"another version", version, []int{fd, fd}, paging.ErrIncompatible},
 		{"an unknown kind of memory", kind, []int{fd, fd}, paging.ErrIncompatible},
 		{"garbage", []byte("garbage"), []int{fd, fd}, paging.ErrInvalid},
@@ -251,7 +272,8 @@ func TestReceiverKeepsNoDescriptor(t *testing.T) {
 		if extents != nil {
 			t.Errorf("%s: got %v", c.what, extents)
 		}
-		// The daemon must not keep what a client sends it either.
+
+		// The same applies to descriptors sent to the daemon.
 		rawPacket(t, client, appendFrame(nil, &frame{kind: frameHello}), fd, fd)
 		_, err = daemon.RecvHello(t.Context(), time.Minute)
 		wantError(t, "hello with descriptors", err, paging.ErrInvalid)
@@ -263,7 +285,7 @@ func TestReceiverKeepsNoDescriptor(t *testing.T) {
 	}
 }
 
-// An empty packet reads like the end of the connection, but may bring descriptors.
+// An empty packet reads as EOF but may carry descriptors.
 func TestEmptyPacketWithDescriptors(t *testing.T) {
 	daemon, client := pair(t)
 	m := extent(t, 4096)
@@ -277,9 +299,11 @@ func TestEmptyPacketWithDescriptors(t *testing.T) {
 		msg.SetControllen(len(rights))
 		_, _, errno = unix.Syscall(unix.SYS_SENDMSG, fd, uintptr(unsafe.Pointer(&msg)), 0)
 	}))
+
 	if errno != 0 {
 		t.Fatal(errno)
 	}
+
 	_, err = daemon.RecvHello(t.Context(), time.Minute)
 	wantError(t, "hello", err, paging.ErrClosed)
 	if after := descriptorsOpen(t); after != before {
@@ -287,8 +311,7 @@ func TestEmptyPacketWithDescriptors(t *testing.T) {
 	}
 }
 
-// A process at its limit of open files receives fewer descriptors than were
-// sent: it must notice, and keep none.
+// At RLIMIT_NOFILE, some descriptors are dropped. The receiver must detect that and close the rest.
 func TestReceiverOutOfDescriptors(t *testing.T) {
 	daemon, client := pair(t)
 	m := extent(t, 4096)
@@ -308,6 +331,7 @@ func TestReceiverOutOfDescriptors(t *testing.T) {
 			break
 		}
 	}
+
 	mustNil(t, unix.Setrlimit(unix.RLIMIT_NOFILE, &unix.Rlimit{Cur: uint64(next + 3), Max: old.Max}))
 	_, err := client.RecvExtents(t.Context())
 	mustNil(t, unix.Setrlimit(unix.RLIMIT_NOFILE, &old))
@@ -318,15 +342,17 @@ func TestReceiverOutOfDescriptors(t *testing.T) {
 	}
 }
 
-func TestUnacknowledgedHandOffsAreBounded(t *testing.T) {
+func TestUnacknowledgedFramesAreBounded(t *testing.T) {
 	daemon, _ := pair(t)
 	m := extent(t, 4096)
 	ctx, cancel := context.WithTimeout(t.Context(), 50*time.Millisecond)
 	defer cancel()
+
 	var err error
 	for i := 0; i < 2*maxUnacked && err == nil; i++ {
 		err = daemon.SendExtents(ctx, []Extent{{ID: 1, Kind: KindRAM, Bytes: 4096, FD: m.FD()}})
 	}
+
 	if !errors.Is(err, paging.ErrUnavailable) && !errors.Is(err, context.DeadlineExceeded) {
 		t.Errorf("a client that reads nothing: %v", err)
 	}
@@ -342,11 +368,13 @@ func TestCallsEndWithTheirContext(t *testing.T) {
 	wantError(t, "Wait", daemon.Wait(canceled, nil), context.Canceled)
 	_, err = daemon.RecvHello(t.Context(), 5*time.Millisecond)
 	wantError(t, "RecvHello", err, context.DeadlineExceeded)
-	// What ended early left nothing behind.
+
+	// Cancelled calls must leave the connection usable.
 	mustNil(t, client.SendHello(t.Context(), AttachmentID{1}))
 	if id, err := daemon.RecvHello(t.Context(), time.Minute); err != nil || id[0] != 1 {
 		t.Errorf("hello %x, %v", id, err)
 	}
+
 	daemon.Close()
 	daemon.Close()
 	wantError(t, "Wait after Close", daemon.Wait(t.Context(), nil), paging.ErrClosed)
@@ -354,13 +382,13 @@ func TestCallsEndWithTheirContext(t *testing.T) {
 	wantError(t, "RecvExtents after the daemon closed", err, paging.ErrClosed)
 }
 
-// A sender that gives up while the client reads nothing takes no other with it.
-func TestASenderThatGivesUpIsAlone(t *testing.T) {
+// Cancelling one blocked sender must not fail the others.
+func TestCancelledSenderDoesNotAffectOthers(t *testing.T) {
 	daemon, client := pair(t)
 	hello := func(ctx context.Context) error { return daemon.SendHello(ctx, AttachmentID{1}) }
 	sent := 0
 	for {
-		ctx, cancel := context.WithTimeout(t.Context(), time.Second) // passes once, when the socket is full
+		ctx, cancel := context.WithTimeout(t.Context(), time.Second) // expires once the socket is full
 		err := hello(ctx)
 		cancel()
 		if err != nil {
@@ -369,27 +397,31 @@ func TestASenderThatGivesUpIsAlone(t *testing.T) {
 		}
 		sent++
 	}
+
 	const patient = 8
 	results := make(chan error, patient)
 	for range patient {
 		go func() { results <- hello(t.Context()) }()
 	}
+
 	for range 20 {
 		ctx, cancel := context.WithTimeout(t.Context(), time.Millisecond)
 		wantError(t, "an impatient sender", hello(ctx), context.DeadlineExceeded)
 		cancel()
 	}
+
 	for range sent + patient {
 		if _, err := client.RecvHello(t.Context(), time.Minute); err != nil {
 			t.Fatal(err)
 		}
 	}
+
 	for range patient {
 		mustNil(t, <-results)
 	}
 }
 
-func TestListenHandoff(t *testing.T) {
+func TestListenFD(t *testing.T) {
 	dir := t.TempDir()
 	path := filepath.Join(dir, "fd.sock")
 	_, err := DialFD(t.Context(), path)
@@ -402,6 +434,7 @@ func TestListenHandoff(t *testing.T) {
 	if info.Mode().Perm() != 0o660 {
 		t.Errorf("permissions %v", info.Mode().Perm())
 	}
+
 	_, err = ListenFD(path, 0o660, -1)
 	wantError(t, "a second listener", err, paging.ErrUnavailable)
 	mustNil(t, l.Close())
@@ -412,7 +445,7 @@ func TestListenHandoff(t *testing.T) {
 		t.Errorf("Close left %v", entries)
 	}
 
-	// A socket that a crash left is replaced.
+	// A stale socket is replaced.
 	dead, err := net.ListenUnix("unixpacket", &net.UnixAddr{Name: path, Net: "unixpacket"})
 	mustNil(t, err)
 	dead.SetUnlinkOnClose(false)
@@ -420,6 +453,7 @@ func TestListenHandoff(t *testing.T) {
 	l, err = ListenFD(path, 0o600, -1)
 	mustNil(t, err)
 	defer l.Close()
+
 	_, err = DialFD(canceled, path)
 	wantError(t, "dial under an ended context", err, context.Canceled)
 
@@ -429,13 +463,14 @@ func TestListenHandoff(t *testing.T) {
 	if b, _ := os.ReadFile(filepath.Join(dir, "file")); string(b) != "mine" {
 		t.Error("the file was touched")
 	}
+
 	_, err = ListenFD(filepath.Join(dir, strings.Repeat("x", 120)), 0o660, -1)
 	wantError(t, "a long path", err, paging.ErrInvalid)
 	_, err = ListenFD(filepath.Join(dir, "missing", "x"), 0o660, -1)
 	wantError(t, "a missing directory", err, paging.ErrIO)
 }
 
-// A listener that was replaced by another one does not remove its socket.
+// Closing a replaced listener must not remove its successor's socket.
 func TestCloseKeepsTheSuccessor(t *testing.T) {
 	path := filepath.Join(t.TempDir(), "fd.sock")
 	old, err := ListenFD(path, 0o600, -1)

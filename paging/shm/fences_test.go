@@ -11,20 +11,24 @@ import (
 	"github.com/kvtier/kvtier/paging"
 )
 
-// Two mappings of one page see each other's slots, which only rise.
+// Two mappings share their slots, and values never decrease.
 func TestFencesOfTwoMappings(t *testing.T) {
 	m, err := CreateFences("kvtier-test-fences")
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	other, err := MapReadWrite(m.FD(), FenceBytes)
 	if err != nil {
 		t.Fatal(err)
 	}
-	ours, theirs := FencesOf(m.Bytes()), FencesOf(other.Bytes())
+
+	ours := FencesOf(m.Bytes())
+	theirs := FencesOf(other.Bytes())
 	if ours.Slots() != 511 {
 		t.Errorf("%d slots", ours.Slots())
 	}
+
 	var raisers sync.WaitGroup
 	for by := range 4 {
 		raisers.Go(func() {
@@ -33,6 +37,7 @@ func TestFencesOfTwoMappings(t *testing.T) {
 			}
 		})
 	}
+
 	last := uint64(0)
 	for last < 3999 {
 		v := theirs.Load(510)
@@ -41,6 +46,7 @@ func TestFencesOfTwoMappings(t *testing.T) {
 		}
 		last = v
 	}
+
 	raisers.Wait()
 	theirs.Advance(510, 7)
 	if v := ours.Load(510); v != 3999 || ours.Load(509) != 0 {
@@ -56,17 +62,25 @@ func TestFenceIsAwaited(t *testing.T) {
 		f := FencesOf(make([]byte, 64))
 		ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
 		defer cancel()
+
 		start := time.Now()
 		if err := f.Await(ctx, 1, 0); err != nil || time.Since(start) != 0 {
 			t.Errorf("reached before: %v after %v", err, time.Since(start))
 		}
+
 		time.AfterFunc(time.Second, func() { f.Advance(1, 4) })
 		time.AfterFunc(2*time.Second, func() { f.Advance(1, 6) })
-		if err := f.Await(ctx, 1, 5); err != nil || time.Since(start) < 2*time.Second || time.Since(start) > 2*time.Second+fencePollMost {
+		if err := f.Await(
+			ctx,
+			1,
+			5,
+		); err != nil || time.Since(start) < 2*time.Second ||
+			time.Since(start) > 2*time.Second+maxFencePoll {
 			t.Errorf("%v after %v", err, time.Since(start))
 		}
+
 		if err := f.Await(ctx, 1, 7); !errors.Is(err, paging.ErrExpired) || time.Since(start) != 10*time.Second {
-			t.Errorf("a fence that nobody signals: %v after %v", err, time.Since(start))
+			t.Errorf("unsignalled fence: %v after %v", err, time.Since(start))
 		}
 	})
 }

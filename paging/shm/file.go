@@ -13,22 +13,23 @@ import (
 	"github.com/kvtier/kvtier/paging"
 )
 
-// File is memory of another process that could be resized at any moment. It is read and
-// written by its descriptor and never mapped: an end that moved is an error then, and no
-// fault.
+// File is another process's unsealed shared memory, which may be resized at any time. It is
+// accessed with pread and pwrite rather than mapped, so truncation causes an error instead of
+// SIGBUS.
 type File struct {
 	file  *os.File
 	bytes int64
 }
 
-// Allocate has the system set memory aside for all of a file, as whoever writes to it first
-// pays for it else. What it holds stays. ErrNoSpace: there is none. ErrIncompatible: it is no
-// file that can be written to.
+// Allocate backs the whole file with memory, keeping its contents. Otherwise the first writer's
+// cgroup would be charged. It returns ErrNoSpace if memory is exhausted and ErrIncompatible if f is
+// not a writable file.
 func Allocate(ctx context.Context, f *os.File, bytes int64) error {
 	for off := int64(0); off < bytes; {
 		if err := ctx.Err(); err != nil {
 			return err
 		}
+
 		step := min(bytes-off, populateStep)
 		switch err := unix.Fallocate(int(f.Fd()), unix.FALLOC_FL_KEEP_SIZE, off, step); {
 		case err == nil:
@@ -43,30 +44,56 @@ func Allocate(ctx context.Context, f *os.File, bytes int64) error {
 	return nil
 }
 
-// OpenFile takes over a file of this length, but not with an error. ErrIncompatible: it has
-// another length, cannot be read and written at any place, or is no shared memory: calls
-// on other file systems wait for a disk, or for whoever serves them.
+// OpenFile validates f and, on success, takes ownership of it. It returns ErrIncompatible unless f
+// is a tmpfs file or memfd of the given size, open for random reads and writes. Other file systems
+// could block on a disk or a FUSE server.
 func OpenFile(f *os.File, bytes int64) (*File, error) {
 	var st unix.Stat_t
 	var fs unix.Statfs_t
 	fd := int(f.Fd())
-	if _, err := unix.FcntlInt(uintptr(fd), unix.F_GET_SEALS, 0); err != nil { // asked first: it asks no file system
-		return nil, fmt.Errorf("shared memory: %w: the file is not in memory: make it in /dev/shm, or a memfd: %w", paging.ErrIncompatible, err)
+
+	// Check this first, because unlike fstat it never calls into the file system.
+	if _, err := unix.FcntlInt(uintptr(fd), unix.F_GET_SEALS, 0); err != nil {
+		return nil, fmt.Errorf(
+			"shared memory: %w: the file is not in memory; use /dev/shm or a memfd: %w",
+			paging.ErrIncompatible,
+			err,
+		)
 	}
+
 	err := unix.Fstat(fd, &st)
 	if err == nil {
 		err = unix.Fstatfs(fd, &fs)
 	}
+
 	flags, flagsErr := unix.FcntlInt(uintptr(fd), unix.F_GETFL, 0)
 	switch {
 	case err != nil || flagsErr != nil:
-		err = fmt.Errorf("descriptor of shared memory: %w: %v, %v", paging.ErrInvalid, err, flagsErr) //nolint:errorlint // one of them is nil
+		err = fmt.Errorf(
+			"descriptor of shared memory: %w: %v, %v",
+			paging.ErrInvalid,
+			err,
+			flagsErr,
+		) //nolint:errorlint // one of them is nil
 	case st.Size != bytes || st.Mode&unix.S_IFMT != unix.S_IFREG:
-		err = fmt.Errorf("shared memory: %w: it has %d bytes (mode %#o), want %d", paging.ErrIncompatible, st.Size, st.Mode, bytes)
+		err = fmt.Errorf(
+			"shared memory: %w: it has %d bytes (mode %#o), want %d",
+			paging.ErrIncompatible,
+			st.Size,
+			st.Mode,
+			bytes,
+		)
 	case int64(fs.Type) != unix.TMPFS_MAGIC: //nolint:unconvert // 32 bits wide on some machines
-		err = fmt.Errorf("shared memory: %w: the file is not in memory (file system %#x): make it in /dev/shm, or a memfd", paging.ErrIncompatible, fs.Type)
+		err = fmt.Errorf(
+			"shared memory: %w: the file is not in memory (file system %#x); use /dev/shm or a memfd",
+			paging.ErrIncompatible,
+			fs.Type,
+		)
 	case flags&unix.O_ACCMODE != unix.O_RDWR || flags&unix.O_APPEND != 0:
-		err = fmt.Errorf("shared memory: %w: open it for reading and writing at any place (O_RDWR without O_APPEND)", paging.ErrIncompatible)
+		err = fmt.Errorf(
+			"shared memory: %w: the file must be opened with O_RDWR and without O_APPEND",
+			paging.ErrIncompatible,
+		)
 	}
 	if err != nil {
 		return nil, err
@@ -74,16 +101,16 @@ func OpenFile(f *os.File, bytes int64) (*File, error) {
 	return &File{f, bytes}, nil
 }
 
-// Addr is where the offsets of spans begin.
+// Addr returns 0, because spans in a File are plain offsets.
 func (f *File) Addr() uint64 { return 0 }
 
-// Bytes is the length that it had.
+// Bytes returns the file's size when it was opened.
 func (f *File) Bytes() int64 { return f.bytes }
 
-// FD is -1: there is nothing to hand over.
+// FD returns -1, because the memory belongs to the engine.
 func (f *File) FD() int { return -1 }
 
-// ReadAt reads len(p) bytes. ErrIO: the file has become shorter.
+// ReadAt reads len(p) bytes. It returns ErrIO if the file was truncated.
 func (f *File) ReadAt(p []byte, offset int64) (int, error) {
 	n, err := f.file.ReadAt(p, offset)
 	if err != nil {
@@ -92,25 +119,28 @@ func (f *File) ReadAt(p []byte, offset int64) (int, error) {
 	return n, nil
 }
 
-// WriteAt writes p. ErrIO: the file ends before, and is not made longer; or not all of it is
-// in memory, which this process would pay for (see Allocate); or either is otherwise
-// afterwards, so that p may be gone, or was appended.
+// WriteAt writes p without growing the file. It returns ErrIO if the file is too short, has holes
+// (filling them would be charged to this process; see Allocate), or changed size or allocation
+// during the write.
 func (f *File) WriteAt(p []byte, offset int64) (n int, err error) {
 	before, err := f.extent()
 	switch {
 	case err != nil:
 	case before.size < offset+int64(len(p)):
-		err = fmt.Errorf("it ends at %d now", before.size)
-	case !before.whole():
-		err = fmt.Errorf("%d bytes of it are in memory, want all %d", before.allocated, before.size)
+		err = fmt.Errorf("file was truncated to %d bytes", before.size)
+	case !before.fullyAllocated():
+		err = fmt.Errorf("only %d of %d bytes are allocated", before.allocated, before.size)
 	}
+
 	if err == nil {
 		n, err = f.file.WriteAt(p, offset)
 	}
+
+	// The owner may have truncated the file or switched it to append mode during the write.
 	if err == nil {
 		var after fileExtent
 		if after, err = f.extent(); err == nil && after != before {
-			err = fmt.Errorf("it went from %+v to %+v meanwhile", before, after)
+			err = fmt.Errorf("file changed from %+v to %+v during the write", before, after)
 		}
 	}
 	if err != nil {
@@ -119,7 +149,7 @@ func (f *File) WriteAt(p []byte, offset int64) (n int, err error) {
 	return n, nil
 }
 
-// fileExtent is how long a file is, and how much of it is in memory.
+// fileExtent holds a file's size and allocated bytes.
 type fileExtent struct{ size, allocated int64 }
 
 func (f *File) extent() (fileExtent, error) {
@@ -128,12 +158,12 @@ func (f *File) extent() (fileExtent, error) {
 	return fileExtent{st.Size, 512 * st.Blocks}, err
 }
 
-// whole says whether there is memory for all of the file, and none behind its end that stands
-// for a hole in it, but what is left of its last page, which may be a huge one.
-func (e fileExtent) whole() bool {
+// fullyAllocated reports whether the file has no holes. Memory allocated past the end could mask a
+// hole, so at most one huge page of excess is accepted.
+func (e fileExtent) fullyAllocated() bool {
 	page := int64(os.Getpagesize())
 	return e.allocated >= e.size && e.allocated < e.size+page*page/8
 }
 
-// Close lets go of the memory.
+// Close closes the file.
 func (f *File) Close() error { return f.file.Close() }

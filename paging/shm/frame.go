@@ -7,34 +7,34 @@ import (
 	"github.com/kvtier/kvtier/paging"
 )
 
-// MaxExtents is the most extents that one frame names; it stays well under the
-// 253 descriptors that the kernel takes in one message.
+// MaxExtents is the maximum number of extents per frame, well below the kernel's limit of 253
+// descriptors per message.
 const MaxExtents = 64
 
-// AttachmentID names an attachment on the hand-off socket.
+// AttachmentID identifies an attachment on the fd socket.
 type AttachmentID [16]byte
 
-// Kind says how the receiver maps memory.
+// Kind determines how the receiver maps an extent.
 type Kind uint32
 
 // Kinds of memory.
 const (
 	KindRAM           Kind = 1 // an extent with a generation table; read-only
 	KindStaging       Kind = 2 // staging; written by the receiver
-	KindPool          Kind = 3 // an extent of a device pool, all of it slots; read-only
-	KindPoolTable     Kind = 4 // the generation table of the pool extent of the same number; read-only
-	KindDeviceStaging Kind = 5 // working pages on a device; written by the receiver
-	KindRegion        Kind = 6 // memory of an engine that it hands to the daemon; its number is the engine's choice
+	KindPool          Kind = 3 // a device pool extent, without a table; read-only
+	KindPoolTable     Kind = 4 // generation table for the pool extent with the same id; read-only
+	KindDeviceStaging Kind = 5 // device staging; written by the receiver
+	KindRegion        Kind = 6 // engine memory shared with the daemon; the engine picks the id
 	KindFences        Kind = 7 // a page of fence slots; written by both sides
-	KindFile          Kind = 8 // as KindRegion, for memory that could be resized: the daemon reads and writes it by its descriptor
+	KindFile          Kind = 8 // like KindRegion but unsealed; see File
 )
 
-// Extent is a piece of memory that is handed off.
+// Extent describes shared memory that is passed over the fd socket.
 type Extent struct {
 	ID    paging.ExtentID
 	Kind  Kind
-	Bytes int64 // of the whole descriptor
-	FD    int   // sending: borrowed until return; received: owned by the receiver
+	Bytes int64 // total size
+	FD    int   // borrowed when sending; owned by the receiver
 }
 
 const (
@@ -56,8 +56,7 @@ const (
 	frameDone    frameKind = 4
 )
 
-// frame is one message of the hand-off socket. Which fields are used depends on
-// the kind.
+// frame is one message on the fd socket. The kind determines which fields are set.
 type frame struct {
 	kind       frameKind
 	attachment AttachmentID // hello
@@ -92,31 +91,40 @@ func appendFrame(b []byte, f *frame) []byte {
 	return b
 }
 
-// decodeFrame decodes a whole packet. ErrIncompatible for another version,
-// ErrInvalid for what no version can mean.
+// decodeFrame decodes one packet. It returns ErrIncompatible for an unknown version and ErrInvalid
+// for a malformed frame.
 func decodeFrame(b []byte) (*frame, error) {
 	le := binary.LittleEndian
 	if len(b) < headerBytes || [4]byte(b) != frameMagic {
-		return nil, fmt.Errorf("%w: hand-off packet of %d bytes is no frame", paging.ErrInvalid, len(b))
+		return nil, fmt.Errorf("%w: fd socket packet of %d bytes has no frame header", paging.ErrInvalid, len(b))
 	}
 	if v := le.Uint16(b[4:]); v != frameVersion {
-		return nil, fmt.Errorf("%w: hand-off frame has version %d, want %d", paging.ErrIncompatible, v, frameVersion)
+		return nil, fmt.Errorf("%w: fd socket frame has version %d, want %d", paging.ErrIncompatible, v, frameVersion)
 	}
+
 	f := &frame{kind: frameKind(le.Uint16(b[6:]))}
-	length, p := le.Uint32(b[8:]), b[headerBytes:]
+	length := le.Uint32(b[8:])
+	p := b[headerBytes:]
 	if uint64(length) != uint64(len(p)) {
-		return nil, fmt.Errorf("%w: hand-off frame says %d bytes and has %d", paging.ErrInvalid, length, len(p))
+		return nil, fmt.Errorf("%w: fd socket frame declares %d bytes but has %d", paging.ErrInvalid, length, len(p))
 	}
+
 	switch {
 	case f.kind == frameHello && len(p) == len(f.attachment):
 		f.attachment = AttachmentID(p)
 	case f.kind == frameAck && len(p) == 8:
-		f.seq, f.count = le.Uint32(p), le.Uint32(p[4:])
+		f.seq = le.Uint32(p)
+		f.count = le.Uint32(p[4:])
 	case f.kind == frameDone && len(p) == 0:
 	case f.kind == frameExtents && len(p) >= 8:
 		return f, f.decodeExtents(p)
 	default:
-		return nil, fmt.Errorf("%w: hand-off frame of kind %d with %d bytes", paging.ErrInvalid, f.kind, len(p))
+		return nil, fmt.Errorf(
+			"%w: malformed fd socket frame of kind %d with %d bytes",
+			paging.ErrInvalid,
+			f.kind,
+			len(p),
+		)
 	}
 	return f, nil
 }
@@ -125,9 +133,11 @@ func (f *frame) decodeExtents(p []byte) error {
 	le := binary.LittleEndian
 	f.seq = le.Uint32(p)
 	n := uint64(le.Uint32(p[4:]))
-	if p = p[8:]; n == 0 || n > MaxExtents || n*entryBytes != uint64(len(p)) {
-		return fmt.Errorf("%w: hand-off frame of %d extents with %d bytes", paging.ErrInvalid, n, len(p))
+	p = p[8:]
+	if n == 0 || n > MaxExtents || n*entryBytes != uint64(len(p)) {
+		return fmt.Errorf("%w: fd socket frame declares %d extents in %d bytes", paging.ErrInvalid, n, len(p))
 	}
+
 	f.extents = make([]Extent, n)
 	for i := range f.extents {
 		e := Extent{ID: paging.ExtentID(le.Uint32(p)), Kind: Kind(le.Uint32(p[4:])), FD: -1}

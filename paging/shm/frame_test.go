@@ -27,6 +27,7 @@ func TestFrames(t *testing.T) {
 		if len(b) > maxFrame {
 			t.Errorf("kind %d has %d bytes, more than %d", f.kind, len(b), maxFrame)
 		}
+
 		got, err := decodeFrame(b)
 		if err != nil {
 			t.Fatal(err)
@@ -34,13 +35,15 @@ func TestFrames(t *testing.T) {
 		if diff := cmp.Diff(f, *got, cmp.AllowUnexported(frame{})); diff != "" {
 			t.Error(diff)
 		}
+
 		for n := range b {
 			if _, err := decodeFrame(b[:n]); err == nil {
-				t.Errorf("kind %d cut to %d bytes is taken", f.kind, n)
+				t.Errorf("kind %d truncated to %d bytes was accepted", f.kind, n)
 			}
 		}
+
 		if _, err := decodeFrame(append(b, 0)); err == nil {
-			t.Errorf("kind %d with a byte more is taken", f.kind)
+			t.Errorf("kind %d with a trailing byte was accepted", f.kind)
 		}
 	}
 }
@@ -49,6 +52,7 @@ func FuzzDecodeFrame(f *testing.F) {
 	for _, fr := range frames() {
 		f.Add(appendFrame(nil, &fr))
 	}
+
 	f.Fuzz(func(t *testing.T, b []byte) {
 		fr, err := decodeFrame(b)
 		if err != nil {

@@ -11,18 +11,20 @@ import (
 	"github.com/kvtier/kvtier/paging"
 )
 
-// mapAligned maps a descriptor at a multiple of 2 MiB if it has that many bytes:
-// the kernel puts one entry of its page table over a huge page only if the address
-// lies in it as the offset does.
+// mapAligned maps fd at a 2 MiB boundary if it is at least that large. The kernel only uses a huge
+// page-table entry when the address and the file offset are equally aligned.
 func mapAligned(fd int, bytes int64, prot int) ([]byte, error) {
 	if bytes < hugeBytes {
 		return unix.Mmap(fd, 0, int(bytes), prot, unix.MAP_SHARED)
 	}
+
+	// Reserve extra address space, map at the aligned address inside it, and trim both ends.
 	room := uintptr(bytes) + hugeBytes
 	base, err := unix.MmapPtr(-1, 0, nil, room, unix.PROT_NONE, unix.MAP_PRIVATE|unix.MAP_ANONYMOUS|unix.MAP_NORESERVE)
 	if err != nil {
 		return nil, err
 	}
+
 	before := -uintptr(base) & (hugeBytes - 1)
 	at := unsafe.Add(base, before)
 	if _, err = unix.MmapPtr(fd, 0, at, uintptr(bytes), prot, unix.MAP_SHARED|unix.MAP_FIXED); err != nil {
@@ -31,9 +33,11 @@ func mapAligned(fd int, bytes int64, prot int) ([]byte, error) {
 	if before > 0 {
 		err = unix.MunmapPtr(base, before)
 	}
+
 	if after := room - before - uintptr(bytes); after > 0 {
 		err = errors.Join(err, unix.MunmapPtr(unsafe.Add(at, bytes), after))
 	}
+
 	data := unsafe.Slice((*byte)(at), bytes)
 	if err != nil {
 		return nil, errors.Join(err, unmap(data))
@@ -49,25 +53,24 @@ func unmap(data []byte) error {
 	return unix.MunmapPtr(unsafe.Pointer(unsafe.SliceData(data)), uintptr(len(data)))
 }
 
-// collapseTries is how often the kernel may find something in its way that ends by
-// itself.
+// collapseTries limits the attempts after transient MADV_COLLAPSE failures.
 const collapseTries = 3
 
-// collapse puts huge pages under the whole ones of b, which starts at a multiple of
-// 2 MiB, and reports whether the kernel did. It does that whatever it gives to
-// shared memory by itself, for a descriptor with seals too, and keeps the content.
-// A huge page of which one byte is there already is all it takes: the rest is not
-// touched twice.
+// collapse backs b with huge pages, keeping its contents, and reports success. b must be 2 MiB
+// aligned. MADV_COLLAPSE ignores the shmem_enabled setting and works on sealed memfds.
 func collapse(b []byte) bool {
 	b = b[:len(b)&^(hugeBytes-1)]
 	if len(b) == 0 || uintptr(unsafe.Pointer(&b[0]))%hugeBytes != 0 {
 		return false
 	}
+
+	// The kernel needs one resident small page in each huge page.
 	for off := 0; off < len(b); off += hugeBytes {
 		if populate(b[off:off+paging.UnitBytes]) != nil {
 			return false
 		}
 	}
+
 	for range collapseTries {
 		if err := unix.Madvise(b, unix.MADV_COLLAPSE); !errors.Is(err, unix.EINTR) && !errors.Is(err, unix.EAGAIN) {
 			return err == nil
@@ -76,9 +79,7 @@ func collapse(b []byte) bool {
 	return false
 }
 
-// CanCollapseHugePages tries whether the kernel of this machine puts huge pages under memory that is
-// populated, as Populate asks for: since Linux 6.1 whatever it gives to shared memory by
-// itself.
+// CanCollapseHugePages reports whether Populate can obtain huge pages, which needs Linux 6.1.
 func CanCollapseHugePages() bool {
 	m, err := memfd("kvtier-probe", hugeBytes, 0)
 	if err != nil {

@@ -18,19 +18,17 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// TestMain runs the tests, or, in a child process that a test has started, one
-// of the children below.
+// TestMain runs the tests or, in a child process, one of the children.
 func TestMain(m *testing.M) {
 	if child := os.Getenv("KVTIER_SHM_CHILD"); child != "" {
 		fmt.Println(children[child](3))
-		_, _ = io.Copy(io.Discard, os.Stdin) // until the test lets it go
+		_, _ = io.Copy(io.Discard, os.Stdin) // until the parent closes stdin
 		os.Exit(0)
 	}
 	goleak.VerifyTestMain(m)
 }
 
-// children are what a child process does with the descriptor that it was given,
-// and says on its first line.
+// children are the child process behaviours. Each receives one descriptor and prints one line.
 var children = map[string]func(fd int) string{
 	"hold":   func(int) string { return "holding" },
 	"attack": attack,
@@ -53,18 +51,22 @@ func start(t *testing.T, child string, fd *os.File, uid int) *process {
 	if uid != 0 {
 		cmd.SysProcAttr = &syscall.SysProcAttr{Credential: &syscall.Credential{Uid: uint32(uid), Gid: uint32(uid)}}
 	}
+
 	stdin, err := cmd.StdinPipe()
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	stdout, err := cmd.StdoutPipe()
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	cmd.Stderr = os.Stderr
 	if err := cmd.Start(); err != nil {
 		t.Fatal(err)
 	}
+
 	line := make([]byte, 4096)
 	n, err := stdout.Read(line)
 	p := &process{cmd: cmd, stdin: stdin, said: strings.TrimSpace(string(line[:n]))}
@@ -85,7 +87,7 @@ func (p *process) kill() {
 	_ = p.cmd.Wait()
 }
 
-// duplicate is another descriptor for the same thing, for a child.
+// duplicate copies a descriptor for a child.
 func duplicate(t *testing.T, fd int) *os.File {
 	t.Helper()
 	n, err := unix.FcntlInt(uintptr(fd), unix.F_DUPFD_CLOEXEC, 0)
@@ -107,8 +109,7 @@ func descriptorsOpen(t *testing.T) int {
 	return len(entries)
 }
 
-// attack tries whatever could write to an extent or make it smaller, and says
-// what succeeded.
+// attack tries every way to modify or shrink an extent and returns those that worked.
 func attack(fd int) string {
 	var did []string
 	try := func(what string, err error) {
@@ -116,18 +117,21 @@ func attack(fd int) string {
 			did = append(did, what)
 		}
 	}
+
 	assault := func(how string, fd int) {
 		w, err := unix.Mmap(fd, 0, 4096, unix.PROT_READ|unix.PROT_WRITE, unix.MAP_SHARED)
 		try(how+": map writable", err)
 		if err == nil {
 			defer unix.Munmap(w)
 		}
+
 		b, err := unix.Mmap(fd, 0, 4096, unix.PROT_READ, unix.MAP_SHARED)
 		if err != nil {
 			did = append(did, how+": CANNOT map read-only: "+err.Error())
 			return
 		}
 		defer unix.Munmap(b)
+
 		try(how+": mprotect writable", unix.Mprotect(b, unix.PROT_READ|unix.PROT_WRITE))
 		try(how+": madvise remove", unix.Madvise(b, unix.MADV_REMOVE))
 		_, err = unix.Pwrite(fd, []byte("x"), 0)
@@ -139,16 +143,18 @@ func attack(fd int) string {
 		_, err = unix.FcntlInt(uintptr(fd), unix.F_ADD_SEALS, unix.F_SEAL_WRITE)
 		try(how+": add a seal", err)
 	}
+
 	assault("descriptor", fd)
 	path := "/proc/self/fd/" + strconv.Itoa(fd)
 	for _, flags := range []int{unix.O_RDWR, unix.O_RDWR | unix.O_TRUNC} {
 		again, err := unix.Open(path, flags, 0)
 		if err != nil {
-			continue // refused already at the door
+			continue // the open already failed
 		}
 		assault("re-opened", again)
 		unix.Close(again)
 	}
+
 	if len(did) == 0 {
 		return "nothing"
 	}

@@ -19,8 +19,8 @@ import (
 
 const (
 	hugeBytes = 2 << 20
-	// populateStep is how much is populated between two looks at the context: a
-	// few milliseconds of work, or some ten if the host has not backed it yet.
+	// populateStep is how much memory is populated between context checks. A step takes
+	// milliseconds, or tens of milliseconds in a virtual machine whose memory is not yet backed.
 	populateStep = 16 << 20
 
 	extentSeals  = unix.F_SEAL_SHRINK | unix.F_SEAL_GROW | unix.F_SEAL_FUTURE_WRITE | unix.F_SEAL_SEAL
@@ -33,11 +33,11 @@ type Backing uint8
 // Kinds of backing.
 const (
 	BackingSmall       Backing = iota // pages of 4 KiB
-	BackingTransparent                // 2 MiB where the kernel finds them
+	BackingTransparent                // transparent 2 MiB pages, where available
 	BackingHuge                       // 2 MiB from the hugetlb pool
 )
 
-// String names the backing.
+// String returns the name used in logs.
 func (b Backing) String() string {
 	switch b {
 	case BackingTransparent:
@@ -48,41 +48,40 @@ func (b Backing) String() string {
 	return "small"
 }
 
-// Memory is a mapping of shared memory. Its fields never change before Close, so
-// that any goroutine may use it.
+// Memory is a shared memory mapping. It is immutable until Close and safe for concurrent use.
 type Memory struct {
 	data    []byte
 	fd      int // -1 if another process created it
 	backing Backing
-	within  *Range // the address range that it lies in; nil: none
+	parent  *Range // enclosing address range, or nil
 	closed  atomic.Bool
 }
 
-// Options of an extent. The zero value binds to NUMA node 0: say -1 for none.
+// Options configures an extent. Note that the zero value prefers NUMA node 0.
 type Options struct {
-	// HugePages asks for pages of 2 MiB: from the hugetlb pool if bytes is a
-	// multiple of 2 MiB and the pool has them, else transparent ones. Memory.Backing
-	// tells what came of it.
+	// HugePages requests 2 MiB pages. They come from the hugetlb pool if the size is a multiple of
+	// 2 MiB and the pool has enough; otherwise transparent huge pages are used. Memory.Backing
+	// reports the result.
 	HugePages bool
-	// NUMANode is the node that pages are taken from while it has any. -1: no
-	// preference.
+	// NUMANode is the preferred node, or -1 for no preference.
 	NUMANode int
 }
 
-// CreateExtent creates, maps and seals an extent of bytes, a multiple of 4096.
-// Nothing is touched yet: see Populate. name is what /proc shows. ErrNoSpace if
-// the kernel has no memory for it, ErrInvalid, ErrIO.
+// CreateExtent creates, maps and seals an extent. bytes must be a multiple of 4096, and name
+// appears in /proc. The memory is not faulted in; see Populate. It returns ErrNoSpace, ErrInvalid
+// or ErrIO.
 func CreateExtent(name string, bytes int64, o Options) (*Memory, error) {
 	m, err := create(name, bytes, o.HugePages)
 	if err != nil {
 		return nil, err
 	}
 	if o.NUMANode >= 0 {
-		if err := m.prefer(o.NUMANode); err != nil {
+		if err := m.preferNUMANode(o.NUMANode); err != nil {
 			_ = m.Close()
 			return nil, fmt.Errorf("bind extent %s to NUMA node %d: %w: %w", name, o.NUMANode, paging.ErrInvalid, err)
 		}
 	}
+
 	if err := m.seal(extentSeals); err != nil {
 		_ = m.Close()
 		return nil, fmt.Errorf("seal extent %s: %w: %w", name, paging.ErrIO, err)
@@ -90,8 +89,8 @@ func CreateExtent(name string, bytes int64, o Options) (*Memory, error) {
 	return m, nil
 }
 
-// CreateStaging creates, maps and seals memory of bytes, a multiple of 4096, that
-// both sides write and neither can resize. Errors as CreateExtent.
+// CreateStaging creates and maps memory that both sides can write and neither can resize. Its
+// arguments and errors are those of CreateExtent.
 func CreateStaging(name string, bytes int64) (*Memory, error) {
 	m, err := create(name, bytes, false)
 	if err != nil {
@@ -106,8 +105,16 @@ func CreateStaging(name string, bytes int64) (*Memory, error) {
 
 func create(name string, bytes int64, huge bool) (*Memory, error) {
 	if bytes <= 0 || bytes%paging.UnitBytes != 0 {
-		return nil, fmt.Errorf("create %s: %w: %d bytes, want a multiple of %d", name, paging.ErrInvalid, bytes, paging.UnitBytes)
+		return nil, fmt.Errorf(
+			"create %s: %w: %d bytes, want a multiple of %d",
+			name,
+			paging.ErrInvalid,
+			bytes,
+			paging.UnitBytes,
+		)
 	}
+
+	// Try hugetlb first and fall back to ordinary pages.
 	var m *Memory
 	err := error(unix.ENOMEM)
 	if huge && bytes%hugeBytes == 0 {
@@ -116,15 +123,17 @@ func create(name string, bytes int64, huge bool) (*Memory, error) {
 	if m == nil {
 		m, err = memfd(name, bytes, 0)
 	}
+
 	switch {
 	case errors.Is(err, unix.ENOMEM), errors.Is(err, unix.ENOSPC):
 		return nil, fmt.Errorf("create %s of %d bytes: %w: %w", name, bytes, paging.ErrNoSpace, err)
 	case err != nil:
 		return nil, fmt.Errorf("create %s of %d bytes: %w: %w", name, bytes, paging.ErrIO, err)
 	}
-	// Pages of engines do not belong into a core dump. Both are advice.
+
+	// Keep tenant data out of core dumps. Both madvise calls are best effort.
 	_ = unix.Madvise(m.data, unix.MADV_DONTDUMP)
-	if huge && m.backing == BackingSmall && transparentOnAdvice() && unix.Madvise(m.data, unix.MADV_HUGEPAGE) == nil {
+	if huge && m.backing == BackingSmall && shmemTHPEnabled() && unix.Madvise(m.data, unix.MADV_HUGEPAGE) == nil {
 		m.backing = BackingTransparent
 	}
 	return m, nil
@@ -139,6 +148,7 @@ func memfd(name string, bytes int64, flags int) (*Memory, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	m := &Memory{fd: fd}
 	if flags&unix.MFD_HUGETLB != 0 {
 		m.backing = BackingHuge
@@ -153,9 +163,8 @@ func memfd(name string, bytes int64, flags int) (*Memory, error) {
 	return m, nil
 }
 
-// transparentOnAdvice tells whether the kernel gives huge pages to a memfd that
-// asks for them.
-func transparentOnAdvice() bool {
+// shmemTHPEnabled reports whether MADV_HUGEPAGE has an effect on a memfd.
+func shmemTHPEnabled() bool {
 	b, err := os.ReadFile("/sys/kernel/mm/transparent_hugepage/shmem_enabled")
 	if err != nil {
 		return false
@@ -170,14 +179,15 @@ func (m *Memory) seal(seals int) error {
 	return err
 }
 
-// prefer makes the kernel take pages from a node while it has any. A strict
-// binding would have the process killed when the node is full.
-func (m *Memory) prefer(node int) error {
+// preferNUMANode sets MPOL_PREFERRED. A strict binding would get the process OOM-killed when the
+// node fills up.
+func (m *Memory) preferNUMANode(node int) error {
 	const mpolPreferred = 1
 	var mask [16]uint64
 	if node >= 64*len(mask) {
 		return unix.EINVAL
 	}
+
 	mask[node/64] = 1 << (node % 64)
 	_, _, errno := unix.Syscall6(unix.SYS_MBIND, uintptr(unsafe.Pointer(&m.data[0])), uintptr(len(m.data)),
 		mpolPreferred, uintptr(unsafe.Pointer(&mask[0])), uintptr(64*len(mask)+1), 0)
@@ -187,33 +197,29 @@ func (m *Memory) prefer(node int) error {
 	return nil
 }
 
-// Bytes is the memory. No view of it may be used after Close.
+// Bytes returns the mapped memory. It must not be used after Close.
 func (m *Memory) Bytes() []byte { return m.data }
 
-// FD is the descriptor, -1 for memory that another process created. It belongs
-// to m.
+// FD returns the descriptor, which m still owns, or -1 if another process created the memory.
 func (m *Memory) FD() int { return m.fd }
 
-// Size is the number of bytes.
+// Size returns the size in bytes.
 func (m *Memory) Size() int64 { return int64(len(m.data)) }
 
-// Backing is the kind of kernel pages that were asked for with success. Only
-// hugetlb pages are certain.
+// Backing returns the page kind that the kernel accepted. Only hugetlb pages are guaranteed.
 func (m *Memory) Backing() Backing { return m.backing }
 
-// Populate makes the kernel back all of the memory now, so that no later write
-// waits for it. It takes up to some seconds per GiB and stops early if ctx ends.
-// The contents stay. It asks for huge pages, whatever Options said, and does
-// without where the kernel has none: memory that is touched whole loses nothing by
-// them. ErrNoSpace if the kernel has no memory.
+// Populate faults in all of the memory, keeping its contents, so that later writes do not stall. It
+// can take seconds per GiB and stops early if ctx ends. It always tries huge pages, which waste
+// nothing in fully populated memory. It returns ErrNoSpace if memory is exhausted.
 func (m *Memory) Populate(ctx context.Context) error {
-	huge := m.backing != BackingHuge && m.within == nil
+	huge := m.backing != BackingHuge && m.parent == nil
 	for off := 0; off < len(m.data); off += populateStep {
 		if err := ctx.Err(); err != nil {
 			return err
 		}
 		step := m.data[off:min(off+populateStep, len(m.data))]
-		huge = huge && collapse(step) // where one failed others will, and each may take long
+		huge = huge && collapse(step) // stop after one failure; failures are slow and repeat
 		if err := populate(step); err != nil {
 			return fmt.Errorf("populate memory at %d of %d: %w: %w", off, len(m.data), paging.ErrNoSpace, err)
 		}
@@ -242,8 +248,8 @@ func touch(b []byte) {
 	runtime.KeepAlive(b)
 }
 
-// Discard gives the contents back to the system, whoever else has the memory mapped or its descriptor. Whoever writes
-// there afterwards pays for it. Only for staging: the seals of an extent forbid it.
+// Discard returns the pages to the kernel, even if other processes map them. A later writer is
+// charged for any pages it touches. It only works on staging memory, because extents are sealed.
 func (m *Memory) Discard() error {
 	if err := unix.Fallocate(m.fd, unix.FALLOC_FL_PUNCH_HOLE|unix.FALLOC_FL_KEEP_SIZE, 0, m.Size()); err != nil {
 		return fmt.Errorf("discard memory: %w", err)
@@ -251,16 +257,16 @@ func (m *Memory) Discard() error {
 	return nil
 }
 
-// Close unmaps the memory and closes its descriptor. The caller guarantees that
-// no view of it is left: a read through one would be a fault or another mapping's
-// bytes. Idempotent.
+// Close unmaps the memory and closes its descriptor. It is idempotent. The caller must ensure that
+// no slice of the memory is still in use: an access would fault or read another mapping.
 func (m *Memory) Close() error {
 	if m.closed.Swap(true) {
 		return nil
 	}
+
 	var err error
-	if m.within != nil {
-		err = m.within.clear(m.data)
+	if m.parent != nil {
+		err = m.parent.clear(m.data)
 	} else {
 		err = unmap(m.data)
 	}
@@ -273,16 +279,15 @@ func (m *Memory) Close() error {
 // Zero overwrites b with zeros.
 func Zero(b []byte) { clear(b) }
 
-// MapReadOnly maps an extent that another process created. fd is borrowed: it
-// may be closed right after. ErrIncompatible if its size is not bytes, or if it
-// is not sealed as an extent is: such memory could change or vanish.
+// MapReadOnly maps an extent created by another process. The caller may close fd afterwards. It
+// returns ErrIncompatible if the size differs or the extent seals are missing.
 func MapReadOnly(fd int, bytes int64) (*Memory, error) {
 	return mapShared(fd, bytes, extentSeals, unix.PROT_READ)
 }
 
-// MapReadWrite maps staging that another process created. fd is borrowed.
-// ErrIncompatible if its size is not bytes, if it could be resized, or if it is of the
-// hugetlb pool: a page that has not been touched is a fault there once the pool is empty.
+// MapReadWrite maps staging memory created by another process. The caller may close fd afterwards.
+// It returns ErrIncompatible if the size differs, the memory can be resized, or it is hugetlb
+// memory, where touching a page raises SIGBUS once the pool is empty.
 func MapReadWrite(fd int, bytes int64) (*Memory, error) {
 	return mapShared(fd, bytes, stagingSeals, unix.PROT_READ|unix.PROT_WRITE)
 }
@@ -295,32 +300,40 @@ func mapShared(fd int, bytes int64, wantSeals, prot int) (*Memory, error) {
 	if err != nil {
 		return nil, fmt.Errorf("map descriptor of %d bytes: %w: %w", bytes, paging.ErrIO, err)
 	}
-	_ = unix.Madvise(data, unix.MADV_DONTDUMP) // advice
+	_ = unix.Madvise(data, unix.MADV_DONTDUMP) // best effort
 	return &Memory{data: data, fd: -1}, nil
 }
 
-// checkShared refuses memory that could change or vanish.
+// checkShared rejects memory that could shrink or fault while it is mapped.
 func checkShared(fd int, bytes int64, wantSeals int) error {
 	var st unix.Stat_t
 	if err := unix.Fstat(fd, &st); err != nil {
 		return fmt.Errorf("map descriptor: %w: %w", paging.ErrInvalid, err)
 	}
 	if bytes <= 0 || st.Size != bytes || st.Mode&unix.S_IFMT != unix.S_IFREG {
-		return fmt.Errorf("map descriptor: %w: it has %d bytes (mode %#o), want %d", paging.ErrIncompatible, st.Size, st.Mode, bytes)
+		return fmt.Errorf(
+			"map descriptor: %w: it has %d bytes (mode %#o), want %d",
+			paging.ErrIncompatible,
+			st.Size,
+			st.Mode,
+			bytes,
+		)
 	}
+
 	seals, err := unix.FcntlInt(uintptr(fd), unix.F_GET_SEALS, 0)
 	if err != nil || seals&wantSeals != wantSeals {
 		return fmt.Errorf("map descriptor: %w: seals %#x, want %#x", paging.ErrIncompatible, seals, wantSeals)
 	}
-	if wantSeals == extentSeals { // the node has filled it
+	if wantSeals == extentSeals { // the daemon populates extents, so hugetlb is safe
 		return nil
 	}
+
 	var fs unix.Statfs_t
 	if err := unix.Fstatfs(fd, &fs); err != nil {
 		return fmt.Errorf("map descriptor: %w: %w", paging.ErrIO, err)
 	}
 	if int64(fs.Type) == unix.HUGETLBFS_MAGIC { //nolint:unconvert // 32 bits wide on some machines
-		return fmt.Errorf("map descriptor: %w: it is memory of the hugetlb pool", paging.ErrIncompatible)
+		return fmt.Errorf("map descriptor: %w: hugetlb memory is not supported", paging.ErrIncompatible)
 	}
 	return nil
 }

@@ -36,6 +36,7 @@ func TestExtentIsSharedAndReadOnly(t *testing.T) {
 	r, err := MapReadOnly(m.FD(), size)
 	mustNil(t, err)
 	defer r.Close()
+
 	copy(m.Bytes()[5000:], "written after sealing")
 	if got := string(r.Bytes()[5000:5021]); got != "written after sealing" {
 		t.Errorf("the reader sees %q", got)
@@ -43,37 +44,42 @@ func TestExtentIsSharedAndReadOnly(t *testing.T) {
 	if r.FD() != -1 || r.Size() != size || m.Size() != size {
 		t.Errorf("descriptor %d, sizes %d and %d", r.FD(), r.Size(), m.Size())
 	}
+
 	Zero(m.Bytes()[5000:5021])
 	if !bytes.Equal(r.Bytes(), make([]byte, size)) {
 		t.Error("Zero left something")
 	}
 }
 
-// The receiver of an extent can neither write it nor make it vanish, whoever it
-// is and whatever it tries.
-func TestExtentWithstands(t *testing.T) {
+// No receiver, not even root, can modify or shrink an extent.
+func TestExtentSealsResistAttack(t *testing.T) {
 	m := extent(t, 1<<20)
 	copy(m.Bytes(), "precious")
 	f := duplicate(t, m.FD())
 	if got := attack(int(f.Fd())); got != "nothing" {
 		t.Errorf("in this process: %s", got)
 	}
+
 	uids := []int{0}
 	if os.Getuid() == 0 {
 		uids = append(uids, 65534)
 	}
+
 	for _, uid := range uids {
 		if got := start(t, "attack", f, uid).said; got != "nothing" {
 			t.Errorf("child with uid %d: %s", uid, got)
 		}
 	}
+
 	if string(m.Bytes()[:8]) != "precious" {
 		t.Error("the bytes changed")
 	}
-	// The attack itself must be able to succeed.
+
+	// Negative control: the attack works on unsealed memory.
 	weak, err := memfd("unsealed", 1<<20, 0)
 	mustNil(t, err)
 	defer weak.Close()
+
 	if got := attack(int(duplicate(t, weak.FD()).Fd())); got == "nothing" {
 		t.Error("the attack fails on unsealed memory too: it proves nothing")
 	}
@@ -84,35 +90,42 @@ func TestStagingIsWritableAndKeepsItsSize(t *testing.T) {
 	s, err := CreateStaging("kvtier-test-staging", size)
 	mustNil(t, err)
 	defer s.Close()
+
 	w, err := MapReadWrite(s.FD(), size)
 	mustNil(t, err)
 	defer w.Close()
+
 	copy(w.Bytes()[size-6:], "filled")
 	if got := string(s.Bytes()[size-6:]); got != "filled" {
 		t.Errorf("the daemon sees %q", got)
 	}
+
 	for _, length := range []int64{0, 4096, 2 * size} {
 		if err := unix.Ftruncate(s.FD(), length); !errors.Is(err, unix.EPERM) {
 			t.Errorf("resize to %d: %v, want EPERM", length, err)
 		}
 	}
+
 	if _, err := unix.FcntlInt(uintptr(s.FD()), unix.F_ADD_SEALS, unix.F_SEAL_WRITE); err == nil {
 		t.Error("the receiver could seal the daemon's staging")
 	}
 }
 
-func TestMapRefusesWhatCouldChange(t *testing.T) {
+func TestMapRejectsUnsealedMemory(t *testing.T) {
 	const size = 64 << 10
 	m := extent(t, size)
 	s, err := CreateStaging("kvtier-test-staging", size)
 	mustNil(t, err)
 	defer s.Close()
+
 	bare, err := memfd("unsealed", size, 0)
 	mustNil(t, err)
 	defer bare.Close()
+
 	file, err := os.CreateTemp(t.TempDir(), "")
 	mustNil(t, err)
 	defer file.Close()
+
 	mustNil(t, file.Truncate(size))
 	dir, err := os.Open(t.TempDir())
 	mustNil(t, err)
@@ -143,13 +156,14 @@ func TestMapRefusesWhatCouldChange(t *testing.T) {
 			got.Close()
 		}
 	}
+
 	if after := descriptorsOpen(t); after != before {
 		t.Errorf("%d descriptors open, %d before", after, before)
 	}
 }
 
-// Memory of the hugetlb pool that another process has not touched may be a fault.
-func TestMapRefusesTheHugetlbPool(t *testing.T) {
+// Untouched hugetlb pages can raise SIGBUS.
+func TestMapRejectsHugetlb(t *testing.T) {
 	fd, err := unix.MemfdCreate("huge", unix.MFD_CLOEXEC|unix.MFD_ALLOW_SEALING|unix.MFD_HUGETLB|unix.MFD_HUGE_2MB)
 	if err != nil {
 		t.Skipf("this kernel has none: %v", err)
@@ -162,16 +176,18 @@ func TestMapRefusesTheHugetlbPool(t *testing.T) {
 	wantError(t, "map", err, paging.ErrIncompatible)
 }
 
-func TestCreateRefuses(t *testing.T) {
+func TestCreateRejectsInvalidSize(t *testing.T) {
 	for _, size := range []int64{-4096, 0, 1, 4095, 4097} {
 		_, err := CreateExtent("x", size, Options{NUMANode: -1})
 		wantError(t, fmt.Sprintf("%d bytes", size), err, paging.ErrInvalid)
 	}
+
 	before := descriptorsOpen(t)
 	_, err := CreateExtent("x", 1<<62, Options{NUMANode: -1})
 	if err == nil {
 		t.Error("an extent of 4 EiB was created")
 	}
+
 	_, err = CreateExtent("x", 4096, Options{NUMANode: 5000})
 	wantError(t, "NUMA node 5000", err, paging.ErrInvalid)
 	if after := descriptorsOpen(t); after != before {
@@ -188,9 +204,11 @@ func TestPopulate(t *testing.T) {
 	if got := resident(t, m); got != size/os.Getpagesize() {
 		t.Errorf("%d pages resident of %d", got, size/os.Getpagesize())
 	}
+
 	if string(m.Bytes()[size-4:]) != "kept" {
 		t.Error("populating changed the contents")
 	}
+
 	fresh := extent(t, 1<<20)
 	touch(fresh.Bytes())
 	if got := resident(t, fresh); got != 1<<20/os.Getpagesize() {
@@ -201,41 +219,46 @@ func TestPopulate(t *testing.T) {
 	}
 }
 
-// Memory that is populated lies in huge pages at both ends, also where the system
-// gives none to shared memory by itself, and sealed as before.
+// Populate gives both mappings huge pages regardless of shmem_enabled, and keeps the seals.
 func TestPopulateFindsHugePages(t *testing.T) {
-	const size = 20<<20 + 8192 // more than a step, and an end that is less than a huge page
+	const size = 20<<20 + 8192 // more than one step, plus a partial huge page
 	if !CanCollapseHugePages() {
-		t.Skip("this kernel puts no huge pages under shared memory on request")
+		t.Skip("this kernel does not support MADV_COLLAPSE on shared memory")
 	}
+
 	m := extent(t, size)
 	copy(m.Bytes()[hugeBytes+5:], "kept")
 	mustNil(t, m.Populate(t.Context()))
 	r, err := MapReadOnly(m.FD(), size)
 	mustNil(t, err)
 	defer r.Close()
+
 	touched := byte(0)
 	for off := 0; off < size; off += os.Getpagesize() {
 		touched |= r.Bytes()[off]
 	}
+
 	if string(r.Bytes()[hugeBytes+5:][:4]) != "kept" || touched != 0 {
 		t.Error("populating changed the contents")
 	}
+
 	for name, b := range map[string][]byte{"creator": m.Bytes(), "reader": r.Bytes()} {
 		if got := hugeMapped(t, b); got != 20<<20 {
 			t.Errorf("%s: %d bytes in huge pages", name, got)
 		}
 	}
+
 	if got := attack(int(duplicate(t, m.FD()).Fd())); got != "nothing" {
 		t.Errorf("huge pages: %s", got)
 	}
+
 	small := extent(t, size)
 	if got := hugeMapped(t, small.Bytes()); got != 0 {
 		t.Errorf("%d bytes in huge pages before anything was touched", got)
 	}
 }
 
-// hugeMapped is how much of a mapping the kernel maps by huge pages.
+// hugeMapped returns how many bytes of a mapping use huge pages.
 func hugeMapped(t *testing.T, b []byte) int {
 	t.Helper()
 	text, err := os.ReadFile("/proc/self/smaps")
@@ -246,6 +269,7 @@ func hugeMapped(t *testing.T, b []byte) int {
 	if !ok || !found {
 		t.Fatal("the mapping is not in smaps")
 	}
+
 	kib, err := strconv.Atoi(fields[0])
 	mustNil(t, err)
 	return kib << 10
@@ -275,15 +299,18 @@ func TestHugePages(t *testing.T) {
 	m, err := CreateExtent("kvtier-test-huge", size, Options{HugePages: true, NUMANode: -1})
 	mustNil(t, err)
 	defer m.Close()
+
 	t.Logf("backing: %s", m.Backing())
 	mustNil(t, m.Populate(t.Context()))
 	copy(m.Bytes(), "precious")
 	if got := attack(int(duplicate(t, m.FD()).Fd())); got != "nothing" {
 		t.Errorf("%s memory: %s", m.Backing(), got)
 	}
+
 	r, err := MapReadOnly(m.FD(), size)
 	mustNil(t, err)
 	defer r.Close()
+
 	if string(r.Bytes()[:8]) != "precious" {
 		t.Error("the reader sees other bytes")
 	}
@@ -305,11 +332,15 @@ func TestGenerations(t *testing.T) {
 	r, err := MapReadOnly(m.FD(), size)
 	mustNil(t, err)
 	defer r.Close()
-	own, theirs := GenerationsOf(m.Bytes()), GenerationsOf(r.Bytes())
+
+	own := GenerationsOf(m.Bytes())
+	theirs := GenerationsOf(r.Bytes())
 	first := GenTableBytes(size)
-	if first%paging.UnitBytes != 0 || first < size/paging.UnitBytes*8 || first >= size/paging.UnitBytes*8+paging.UnitBytes {
+	if first%paging.UnitBytes != 0 || first < size/paging.UnitBytes*8 ||
+		first >= size/paging.UnitBytes*8+paging.UnitBytes {
 		t.Fatalf("table of %d bytes for %d", first, size)
 	}
+
 	for _, off := range []uint64{uint64(first), uint64(first) + 4096, size - 4096} {
 		if got := theirs.Load(off); got != 0 {
 			t.Errorf("a new slot has generation %d", got)
@@ -318,9 +349,11 @@ func TestGenerations(t *testing.T) {
 			t.Errorf("generation %d, the reader sees %d", got, theirs.Load(off))
 		}
 	}
+
 	if m.Bytes()[size/4096*8-8] != 1 || m.Bytes()[size/4096*8-7] != 0 {
 		t.Error("the table is not little-endian at offset / 4096 * 8")
 	}
+
 	for i := first; i < size; i++ {
 		if m.Bytes()[i] != 0 {
 			t.Fatalf("a slot was written at %d", i)
@@ -328,22 +361,23 @@ func TestGenerations(t *testing.T) {
 	}
 }
 
-// A reader that copies a slot while it is reused must see another generation
-// after its last read.
+// A reader whose slot is reused during a copy must see a new generation afterwards.
 func TestGenerationsConcurrently(t *testing.T) {
 	const size, rounds = 1 << 20, 20000
 	m := extent(t, size)
 	r, err := MapReadOnly(m.FD(), size)
 	mustNil(t, err)
 	defer r.Close()
+
 	off := uint64(GenTableBytes(size))
 	var wg sync.WaitGroup
-	wg.Go(func() { // owner: this test; ends after its rounds
+	wg.Go(func() {
 		own := GenerationsOf(m.Bytes())
 		for range rounds {
 			own.Increment(off)
 		}
 	})
+
 	last := paging.Generation(0)
 	for last < rounds {
 		g := GenerationsOf(r.Bytes()).Load(off)

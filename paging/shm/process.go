@@ -13,43 +13,45 @@ import (
 	"github.com/kvtier/kvtier/paging"
 )
 
-// WatchProcess has AwaitProcess wait. The daemon calls it while the client that
-// connected is there, which it is when its hello has come. ErrIO if the system does
-// not let it, as before Linux 5.3.
-func (t *FDConn) WatchProcess() (err error) {
-	t.process, err = t.OpenProcess()
+// WatchProcess opens a pidfd for AwaitProcess. The daemon calls it after the hello, when the client
+// is known to be alive. It returns ErrIO if pidfds are unavailable (before Linux 5.3).
+func (c *FDConn) WatchProcess() (err error) {
+	c.process, err = c.OpenProcess()
 	return err
 }
 
-// OpenProcess is a descriptor of the process at the other end, for ProcessEnded. The
-// caller closes it. Errors as of WatchProcess.
-func (t *FDConn) OpenProcess() (*os.File, error) {
-	raw, err := t.conn.SyscallConn()
+// OpenProcess returns a pidfd of the peer for ProcessEnded. The caller must close it. It fails like
+// WatchProcess.
+func (c *FDConn) OpenProcess() (*os.File, error) {
+	raw, err := c.conn.SyscallConn()
 	if err != nil {
-		return nil, ioError("watch the process of a tether", err)
+		return nil, ioError("watch client process", err)
 	}
+
 	fd := -1
-	var opened error
+	var openErr error
 	err = raw.Control(func(conn uintptr) {
-		// The socket knows the process also where its number means nothing here, as
-		// in another container; kernels before 6.5 know it by number only.
-		if fd, opened = unix.GetsockoptInt(int(conn), unix.SOL_SOCKET, unix.SO_PEERPIDFD); opened != nil {
-			fd, opened = unix.PidfdOpen(t.peer.PID, 0)
+		// SO_PEERPIDFD works across pid namespaces. Kernels before 6.5 lack it, so fall back to the
+		// pid.
+		fd, openErr = unix.GetsockoptInt(int(conn), unix.SOL_SOCKET, unix.SO_PEERPIDFD)
+		if openErr != nil {
+			fd, openErr = unix.PidfdOpen(c.peer.PID, 0)
 		}
 	})
-	if err = errors.Join(err, opened); err != nil {
-		return nil, fmt.Errorf("watch process %d: %w: %w", t.peer.PID, paging.ErrIO, err)
+
+	if err = errors.Join(err, openErr); err != nil {
+		return nil, fmt.Errorf("watch process %d: %w: %w", c.peer.PID, paging.ErrIO, err)
 	}
+
 	unix.CloseOnExec(fd)
-	if err := unix.SetNonblock(fd, true); err != nil { // so that a wait for it takes no thread
+	if err := unix.SetNonblock(fd, true); err != nil { // lets the runtime poller wait on it
 		_ = unix.Close(fd)
-		return nil, fmt.Errorf("watch process %d: %w: %w", t.peer.PID, paging.ErrIO, err)
+		return nil, fmt.Errorf("watch process %d: %w: %w", c.peer.PID, paging.ErrIO, err)
 	}
-	return os.NewFile(uintptr(fd), fmt.Sprintf("process %d", t.peer.PID)), nil
+	return os.NewFile(uintptr(fd), fmt.Sprintf("process %d", c.peer.PID)), nil
 }
 
-// ProcessEnded reports whether the process that OpenProcess opened has ended, or the
-// file is closed.
+// ProcessEnded reports whether the process behind a pidfd has exited, or the pidfd is closed.
 func ProcessEnded(process *os.File) bool {
 	raw, err := process.SyscallConn()
 	ended := false
@@ -59,23 +61,21 @@ func ProcessEnded(process *os.File) bool {
 	return ended || err != nil
 }
 
-// Finished says, after Wait returned nil, that the client's devices read the memory
-// no more, but for leases that end with a fence.
-func (t *FDConn) Finished() bool { return t.finished }
+// Finished reports whether the client called Finish. It is valid after Wait has returned nil.
+func (c *FDConn) Finished() bool { return c.finished }
 
-// AwaitProcess waits until the process that connected has ended. All its files are
-// closed then, those of its devices too, which the end of the tether does not say:
-// a process that is killed closes one after another. It returns at once if the
-// process is not watched.
-func (t *FDConn) AwaitProcess(ctx context.Context) error {
-	if t.process == nil {
+// AwaitProcess waits for the client process to exit, which guarantees that its device files are
+// closed. EOF on the socket does not, because a dying process closes its files one by one. It
+// returns immediately if WatchProcess was not called.
+func (c *FDConn) AwaitProcess(ctx context.Context) error {
+	if c.process == nil {
 		return nil
 	}
-	raw, err := t.process.SyscallConn()
+	raw, err := c.process.SyscallConn()
 	if err == nil {
-		err = withContext(ctx, t.process.SetReadDeadline, func() error {
+		err = withContext(ctx, c.process.SetReadDeadline, func() error {
 			return raw.Read(func(fd uintptr) bool { return poll(int(fd), unix.POLLIN) })
 		})
 	}
-	return ioError("wait for the end of a process", err)
+	return ioError("wait for client process to exit", err)
 }

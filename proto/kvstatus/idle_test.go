@@ -42,10 +42,14 @@ func TestIdleChannelStaysUp(t *testing.T) {
 func idleChannel(t *testing.T, streaming bool) {
 	pipes := bufconn.Listen(64 << 10)
 	listener := &countingListener{Listener: pipes}
-	server := grpc.NewServer(grpc.KeepaliveParams(ServerKeepalive()), grpc.KeepaliveEnforcementPolicy(ServerEnforcement()))
+	server := grpc.NewServer(
+		grpc.KeepaliveParams(ServerKeepalive()),
+		grpc.KeepaliveEnforcementPolicy(ServerEnforcement()),
+	)
 	healthv1.RegisterHealthServer(server, health.NewServer())
 	go server.Serve(listener)
 	defer server.Stop()
+
 	conn, err := grpc.NewClient("passthrough:///pipe", grpc.WithTransportCredentials(insecure.NewCredentials()),
 		grpc.WithKeepaliveParams(ClientKeepalive()), grpc.WithIdleTimeout(0),
 		grpc.WithContextDialer(func(ctx context.Context, _ string) (net.Conn, error) { return pipes.DialContext(ctx) }))
@@ -53,14 +57,17 @@ func idleChannel(t *testing.T, streaming bool) {
 		t.Fatal(err)
 	}
 	defer conn.Close()
+
 	client := healthv1.NewHealthClient(conn)
 	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()
+
 	check := func(when string) {
 		if _, err := client.Check(ctx, &healthv1.HealthCheckRequest{}); err != nil {
 			t.Fatalf("%s: %v", when, err)
 		}
 	}
+
 	check("first call")
 	ended := make(chan error, 1)
 	if streaming {
@@ -76,6 +83,7 @@ func idleChannel(t *testing.T, streaming bool) {
 			ended <- err
 		}()
 	}
+
 	time.Sleep(15 * time.Minute)
 	synctest.Wait()
 	select {
@@ -83,10 +91,12 @@ func idleChannel(t *testing.T, streaming bool) {
 		t.Errorf("the stream ended while it was idle: %v", err)
 	default:
 	}
+
 	check("after 15 minutes")
 	if n := listener.made.Load(); n != 1 {
 		t.Errorf("%d connections, want the first one only", n)
 	}
+
 	cancel()
 	if streaming {
 		<-ended

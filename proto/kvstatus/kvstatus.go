@@ -102,6 +102,7 @@ func Status(err error) error {
 	if s, ok := status.FromError(err); ok && s.Code() != codes.Unknown {
 		return err
 	}
+
 	d, code := detail(err)
 	s, derr := status.New(code, d.GetMessage()).WithDetails(d)
 	if derr != nil {
@@ -164,15 +165,18 @@ func Err(err error) error {
 	if err == nil {
 		return nil
 	}
+
 	s, ok := status.FromError(err)
 	if !ok {
 		return err
 	}
+
 	for _, d := range s.Details() {
 		if ed, ok := d.(*kvtierv1.ErrorDetail); ok {
 			return FromDetail(ed)
 		}
 	}
+
 	sentinel, known := bare[s.Code()]
 	if !known {
 		sentinel = paging.ErrUnavailable

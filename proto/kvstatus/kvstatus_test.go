@@ -28,6 +28,7 @@ func TestRoundTripKeepsSentinelTextAndRetry(t *testing.T) {
 		if !errors.Is(got, want) {
 			t.Errorf("%v: came back as %v, which is not %v", err, got, want)
 		}
+
 		if got.Error() != err.Error() {
 			t.Errorf("text %q became %q", err, got)
 		}
@@ -37,6 +38,7 @@ func TestRoundTripKeepsSentinelTextAndRetry(t *testing.T) {
 		if back := FromDetail(Detail(err)); !errors.Is(back, want) {
 			t.Errorf("detail of %v came back as %v", err, back)
 		}
+
 		if code := status.Code(Status(err)); code != r.code {
 			t.Errorf("%v: code %v, want %v", r.err, code, r.code)
 		}
@@ -60,12 +62,14 @@ func TestTableIsComplete(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	sentinels := 0
 	for name, obj := range file.Scope.Objects {
 		if obj.Kind == ast.Var && ast.IsExported(name) {
 			sentinels++
 		}
 	}
+
 	ours := 0
 	codesSeen := map[kvtierv1.ErrorCode]bool{}
 	for _, r := range table {
@@ -74,9 +78,11 @@ func TestTableIsComplete(t *testing.T) {
 			ours++
 		}
 	}
+
 	if ours != sentinels {
 		t.Errorf("the table has %d sentinels, package paging %d", ours, sentinels)
 	}
+
 	for n, name := range kvtierv1.ErrorCode_name {
 		if !codesSeen[kvtierv1.ErrorCode(n)] {
 			t.Errorf("%s is in no row of the table", name)
@@ -94,17 +100,20 @@ func TestBareStatus(t *testing.T) {
 		codes.Unknown:           paging.ErrUnavailable,
 		codes.Unauthenticated:   paging.ErrDenied,
 	}
+
 	for code, want := range cases {
 		if got := Err(status.Error(code, "said by grpc")); !errors.Is(got, want) {
 			t.Errorf("%v: got %v, want %v", code, got, want)
 		}
 	}
+
 	if !errors.Is(Err(status.Error(codes.DeadlineExceeded, "said by grpc")), context.DeadlineExceeded) {
 		t.Error("the deadline of the caller is not context.DeadlineExceeded")
 	}
 	if Err(nil) != nil || Status(nil) != nil || FromDetail(nil) != nil || WithRetry(nil, time.Second) != nil {
 		t.Error("nil became an error")
 	}
+
 	plain := errors.New("no status")
 	if got := Err(plain); got != plain { //nolint:errorlint // identity is the point
 		t.Errorf("an error that is no status became %v", got)

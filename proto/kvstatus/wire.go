@@ -63,7 +63,11 @@ func ClientKeepalive() keepalive.ClientParameters {
 // half the pace: it notices a peer that vanished while only it listens. A connection
 // without a call is closed after half an hour; a client opens another with its next call.
 func ServerKeepalive() keepalive.ServerParameters {
-	return keepalive.ServerParameters{Time: 2 * KeepaliveTime, Timeout: 2 * KeepaliveTimeout, MaxConnectionIdle: maxIdle}
+	return keepalive.ServerParameters{
+		Time:              2 * KeepaliveTime,
+		Timeout:           2 * KeepaliveTimeout,
+		MaxConnectionIdle: maxIdle,
+	}
 }
 
 // ServerEnforcement is the ping policy of every server of kvtier.

@@ -15,128 +15,130 @@ import (
 	"github.com/kvtier/kvtier/tier"
 )
 
-// Memory is what an extent is made of.
+// Memory is the backing store of one extent.
 type Memory interface {
-	// Size is the bytes of the extent, those before its first slot included.
+	// Size returns the extent's total size in bytes.
 	Size() int64
-	// FirstOffset is where its first slot can begin, a multiple of paging.UnitBytes.
+	// FirstOffset returns the offset of the first slot, a multiple of paging.UnitBytes.
 	FirstOffset() int64
-	// Generations is the table of the extent's slots.
+	// Generations returns the extent's generation table.
 	Generations() shm.Generations
-	// Close gives the memory back. Called once, when no slot of it is in use.
+	// Close frees the memory. It is called once, when no slot is in use.
 	Close() error
 }
 
-// Config of an Arena. All of it is required but where it says otherwise.
+// Config configures an Arena. Fields are required unless marked optional.
 type Config[M Memory] struct {
 	Kind paging.Tier
-	Name string // of the tier, for people: "RAM tier"
+	Name string // for log messages, such as "RAM tier"
 
-	// BudgetBytes is the hard bound of extents and of what is set aside.
+	// BudgetBytes is the hard limit on extents plus staging.
 	BudgetBytes int64
-	// ExtentBytes is the length of an extent.
+	// ExtentBytes is the size of each extent.
 	ExtentBytes int64
-	// ReservedBytes is the part of the budget that is kept for SetAside.
+	// ReservedBytes is the part of the budget kept for staging.
 	ReservedBytes int64
-	// Quotas bound the bytes of slots of tenants; those with a quota are sure of
-	// one extent. A tenant that is not named, or has 0, has no bound but the budget.
+	// Quotas limits each tenant's slot bytes. Tenants with a quota are guaranteed one extent.
+	// Unlisted tenants, and those with 0, are unlimited.
 	Quotas map[string]int64
 
-	// Create makes an extent, which may take a while. place is a number below the
-	// number of extents that no other extent has at the time.
-	Create func(ctx context.Context, place int) (M, error)
-	// Check is asked before each extent whether the machine can give so many bytes.
+	// Create allocates an extent and may be slow. poolIndex is unique among live extents and less
+	// than the planned extent count.
+	Create func(ctx context.Context, poolIndex int) (M, error)
+	// Check returns an error if the machine cannot spare the given bytes. It runs before each
+	// Create.
 	Check func(bytes int64) error
-	// ID is the number of an extent as others see it, from its number here, which
-	// rises with each extent, and its place.
-	ID func(number uint32, place int) paging.ExtentID
-	// Handed lists what is handed over of an extent, in the order in which it goes.
-	Handed func(id paging.ExtentID, m M) []shm.Extent
+	// ID derives an extent's public id from its sequence number and pool index.
+	ID func(number uint32, poolIndex int) paging.ExtentID
+	// Descriptors returns what to send to an engine for an extent, in order.
+	Descriptors func(id paging.ExtentID, m M) []shm.Extent
 
-	// Added is told, from a goroutine of the arena and under no lock, that a
-	// tenant got an extent. nil: nobody is.
+	// Added is called, without locks held, after a tenant receives an extent. It is optional.
 	Added  func(tenant string)
 	Logger *slog.Logger
 }
 
-// Arena is the extents of one tier and what lies in them: all of tier.Arena but
-// the access to bytes. All methods may be called at the same time from many
-// goroutines.
+// Arena manages a tier's extents and slots. It implements all of tier.Arena except access to the
+// bytes, and is safe for concurrent use.
 type Arena[M Memory] struct {
 	// Immutable.
 	cfg     Config[M]
-	planned int   // extents when grown
+	planned int   // extent count at full size
 	first   int64 // offset of the first slot of an extent
 	cancel  context.CancelFunc
 	workers sync.WaitGroup
-	grow    chan struct{} // an extent is wanted
-	tell    chan struct{} // a tenant got one
+	grow    chan struct{} // wakes growLoop
+	notify  chan struct{} // wakes notifyLoop
 
-	table atomic.Pointer[[]*extent[M]] // by number; what hit paths read
+	table atomic.Pointer[[]*extent[M]] // indexed by number; copy-on-write, so hits need no lock
 
 	mu struct {
 		sync.Mutex
-		closed  bool
-		next    uint32
-		places  []bool       // which are taken
-		extents int          // created and not closed, one being created included
-		pool    []*extent[M] // of no tenant at present
-		doomed  []*extent[M] // out of use, to be unmapped
-		tenants map[string]*tenant[M]
-		aside   int64
-		stopped string // why no extent can be created now
-		told    map[string]bool
+		closed       bool
+		next         uint32
+		poolIndexes  []bool       // pool indexes in use
+		extents      int          // includes retired extents and one being created
+		pool         []*extent[M] // not assigned to a tenant
+		retired      []*extent[M] // waiting to be unmapped
+		tenants      map[string]*tenant[M]
+		stagingBytes int64
+		growError    string // why growth is paused
+		toNotify     map[string]bool
 	}
 }
 
-// extent is one piece of memory.
+// extent is one contiguous allocation.
 type extent[M Memory] struct {
-	number uint32
-	id     paging.ExtentID
-	place  int
-	mem    M
-	gens   shm.Generations
-	tenant *tenant[M] // whose it is, or was last; nil: nobody's yet. Guarded by Arena.mu.
-	slots  int        // in use. Guarded by Arena.mu.
+	number    uint32
+	id        paging.ExtentID
+	poolIndex int
+	mem       M
+	gens      shm.Generations
+	tenant    *tenant[M] // current or last owner, or nil; guarded by Arena.mu
+	slots     int        // allocated slots; guarded by Arena.mu
 }
 
-// tenant is what one tenant has. Guarded by Arena.mu.
+// tenant holds one tenant's extents. Guarded by Arena.mu.
 type tenant[M Memory] struct {
-	name    string
-	quota   int64
-	alloc   *paging.Allocator
-	used    int64 // bytes of slots in use
-	extents []*extent[M]
-	tethers int  // processes that may have its extents mapped
-	hungry  bool // found the pool empty, and nothing of it came since
+	name        string
+	quota       int64
+	alloc       *paging.Allocator
+	used        int64 // bytes of slots in use
+	extents     []*extent[M]
+	mappers     int  // processes that may have its extents mapped
+	needsExtent bool // asked for an extent and has not received one
 }
 
-// Open creates the first extent and starts to create the others. The error is
-// that of Check for the whole budget, or of Create.
+// Open creates the first extent and continues with the others in the background. It fails if Check
+// rejects the whole budget or Create fails.
 func Open[M Memory](ctx context.Context, cfg Config[M]) (*Arena[M], error) {
 	a := &Arena[M]{cfg: cfg, planned: int((cfg.BudgetBytes - cfg.ReservedBytes) / cfg.ExtentBytes),
-		grow: make(chan struct{}, 1), tell: make(chan struct{}, 1)}
+		grow: make(chan struct{}, 1), notify: make(chan struct{}, 1)}
 	a.mu.tenants = map[string]*tenant[M]{}
-	a.mu.told = map[string]bool{}
+	a.mu.toNotify = map[string]bool{}
 	a.mu.next = 1
-	a.mu.places = make([]bool, a.planned)
+	a.mu.poolIndexes = make([]bool, a.planned)
 	for name, quota := range cfg.Quotas {
 		a.mu.tenants[name] = newTenant[M](name, quota)
 	}
+
 	a.table.Store(&[]*extent[M]{nil})
 	if err := cfg.Check(cfg.BudgetBytes); err != nil {
 		return nil, err
 	}
+
 	a.mu.extents = 1
 	if err := a.create(ctx); err != nil {
 		return nil, err
 	}
+
 	a.first = (*a.table.Load())[1].mem.FirstOffset()
 	growing, cancel := context.WithCancel(context.WithoutCancel(ctx))
 	a.cancel = cancel
-	// Owner: the Arena. Exit: Close. Bound: these two.
-	a.workers.Go(func() { a.growAll(growing) })
-	a.workers.Go(func() { a.tellAll(growing) })
+
+	// Stop joins both goroutines.
+	a.workers.Go(func() { a.growLoop(growing) })
+	a.workers.Go(func() { a.notifyLoop(growing) })
 	return a, nil
 }
 
@@ -147,16 +149,16 @@ func newTenant[M Memory](name string, quota int64) *tenant[M] {
 // Kind implements tier.Tier.
 func (a *Arena[M]) Kind() paging.Tier { return a.cfg.Kind }
 
-// MaxPageBytes is the longest page that an extent holds.
+// MaxPageBytes returns the largest page that fits in an extent.
 func (a *Arena[M]) MaxPageBytes() int64 { return a.cfg.ExtentBytes - a.first }
 
-// A Ref is the number of an extent and, in the lower half, the unit at which the
-// slot begins in it. Neither is 0: the table lies before the first slot.
+// refOf packs the extent number (high 32 bits) and the offset in units (low 32 bits). Extents are
+// numbered from 1, so a ref is never 0.
 func refOf(p paging.Location) tier.Ref {
 	return tier.Ref(p.Extent)<<32 | tier.Ref(p.Offset/paging.UnitBytes)
 }
 
-func placeOf(r tier.Ref) paging.Location {
+func locationOf(r tier.Ref) paging.Location {
 	return paging.Location{Extent: paging.ExtentID(r >> 32), Offset: uint64(uint32(r)) * paging.UnitBytes}
 }
 
@@ -169,22 +171,25 @@ func (a *Arena[M]) Alloc(name string, bytes, owner uint32) (tier.Ref, error) {
 		a.mu.Unlock()
 		return 0, paging.ErrClosed
 	}
+
 	p, err := a.allocLocked(a.tenantLocked(name), bytes, owner)
 	a.mu.Unlock()
 	if err != nil {
 		return 0, err
 	}
+
 	r := refOf(p)
-	// No reader knows the slot: nothing of it is published until it is filled.
+
+	// Invalidate stale references before any byte of the slot is overwritten.
 	if !failpoint.On("reuse-leased-slot") {
-		a.extentOf(r).raise(p.Offset, SlotSize(bytes))
+		a.extentOf(r).incrementGenerations(p.Offset, SlotSize(bytes))
 	}
 	return r, nil
 }
 
-// raise gives all units of a slot a new generation: an old slot of another size
-// may have begun at any of them.
-func (e *extent[M]) raise(offset uint64, bytes int64) {
+// incrementGenerations covers every unit of a slot, because an earlier slot of another size may
+// have started at any of them.
+func (e *extent[M]) incrementGenerations(offset uint64, bytes int64) {
 	for end := offset + uint64(bytes); offset < end; offset += paging.UnitBytes {
 		e.gens.Increment(offset)
 	}
@@ -204,13 +209,15 @@ func (a *Arena[M]) allocLocked(t *tenant[M], bytes, owner uint32) (paging.Locati
 	if t.quota > 0 && t.used+size > t.quota {
 		return paging.Location{}, paging.ErrOverQuota
 	}
+
 	p, ok := t.alloc.Alloc(uint64(bytes), owner)
-	if !ok && int64(bytes) <= a.MaxPageBytes() && a.feedLocked(t) {
+	if !ok && int64(bytes) <= a.MaxPageBytes() && a.assignExtentLocked(t) {
 		p, ok = t.alloc.Alloc(uint64(bytes), owner)
 	}
 	if !ok {
 		return paging.Location{}, paging.ErrNoSpace
 	}
+
 	t.used += size
 	(*a.table.Load())[p.Extent].slots++
 	return p, nil
@@ -232,17 +239,19 @@ func (a *Arena[M]) Free(refs ...tier.Ref) {
 
 func (a *Arena[M]) freeLocked(r tier.Ref) {
 	e := a.extentOf(r)
-	p := placeOf(r)
+	p := locationOf(r)
 	e.tenant.used -= int64(e.tenant.alloc.SlotSize(p))
 	e.tenant.alloc.Free(p)
-	if e.slots--; e.slots == 0 {
+	e.slots--
+	if e.slots == 0 {
 		a.recycleLocked()
 	}
 }
 
 // Slot implements tier.Arena.
 func (a *Arena[M]) Slot(r tier.Ref, n uint32, sum uint64) paging.Slot {
-	e, offset := a.extentOf(r), uint64(uint32(r))*paging.UnitBytes
+	e := a.extentOf(r)
+	offset := uint64(uint32(r)) * paging.UnitBytes
 	return paging.Slot{Extent: e.id, Bytes: n, Offset: offset, Generation: e.gens.Load(offset), Sum: sum}
 }
 
@@ -250,15 +259,18 @@ func (a *Arena[M]) Slot(r tier.Ref, n uint32, sum uint64) paging.Slot {
 func (a *Arena[M]) Usage() tier.Usage {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	u := tier.Usage{State: tier.Ready, BudgetBytes: a.cfg.BudgetBytes, Reason: a.mu.stopped}
+
+	u := tier.Usage{State: tier.Ready, BudgetBytes: a.cfg.BudgetBytes, Reason: a.mu.growError}
 	if a.mu.closed {
-		u.State, u.Reason = tier.Closed, ""
+		u.State = tier.Closed
+		u.Reason = ""
 		return u
 	}
+
 	tables := int64(a.mu.extents) * a.first
-	u.HeldBytes = int64(a.mu.extents)*a.cfg.ExtentBytes + a.mu.aside
+	u.HeldBytes = int64(a.mu.extents)*a.cfg.ExtentBytes + a.mu.stagingBytes
 	u.Growing = a.liveLocked() < a.planned
-	u.UsedBytes = tables + a.mu.aside
+	u.UsedBytes = tables + a.mu.stagingBytes
 	for _, t := range a.mu.tenants {
 		s := t.alloc.Usage()
 		u.UsedBytes += int64(s.UsedBytes)
@@ -268,7 +280,7 @@ func (a *Arena[M]) Usage() tier.Usage {
 	return u
 }
 
-// liveLocked is the number of extents that pages can be put into.
+// liveLocked returns the number of extents that can hold pages.
 func (a *Arena[M]) liveLocked() (n int) {
 	for _, e := range *a.table.Load() {
 		if e != nil {
@@ -278,8 +290,8 @@ func (a *Arena[M]) liveLocked() (n int) {
 	return n
 }
 
-// Stop refuses what comes from now on and ends the goroutines; the memory stays
-// until Close. Idempotent.
+// Stop rejects further calls and joins the goroutines. Memory stays mapped until Close. It is
+// idempotent.
 func (a *Arena[M]) Stop() {
 	a.mu.Lock()
 	closed := a.mu.closed
@@ -291,14 +303,15 @@ func (a *Arena[M]) Stop() {
 	a.workers.Wait()
 }
 
-// Close gives all memory back, after Stop: processes that mapped it keep it
-// until they end. A second call does nothing.
+// Close frees all extents and must follow Stop. Other processes keep their mappings. It is
+// idempotent.
 func (a *Arena[M]) Close() error {
 	a.mu.Lock()
-	all := slices.Concat(*a.table.Load(), a.mu.doomed)
+	all := slices.Concat(*a.table.Load(), a.mu.retired)
 	a.table.Store(&[]*extent[M]{nil})
-	a.mu.doomed = nil
+	a.mu.retired = nil
 	a.mu.Unlock()
+
 	var errs []error
 	for _, e := range all {
 		if e != nil {
@@ -310,51 +323,64 @@ func (a *Arena[M]) Close() error {
 	return errors.Join(errs...)
 }
 
-// Memory is the extent that r lies in, and the offset of the slot in it.
+// Memory returns the extent and byte offset of a slot.
 func (a *Arena[M]) Memory(r tier.Ref) (m M, offset int64) {
 	return a.extentOf(r).mem, int64(uint32(r)) * paging.UnitBytes
 }
 
-// SlotBytes is the bytes of the slot at r; paging.ErrClosed after Stop.
+// SlotBytes returns the size of the slot at r, or paging.ErrClosed after Stop.
 func (a *Arena[M]) SlotBytes(r tier.Ref) (int64, error) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	if a.mu.closed {
 		return 0, paging.ErrClosed
 	}
-	return int64(a.extentOf(r).tenant.alloc.SlotSize(placeOf(r))), nil
+	return int64(a.extentOf(r).tenant.alloc.SlotSize(locationOf(r))), nil
 }
 
-// SlotSize is the bytes of the slot of a page.
+// SlotSize rounds a page size up to its slot size.
 func SlotSize(bytes uint32) int64 {
 	return (int64(bytes) + paging.UnitBytes - 1) &^ (paging.UnitBytes - 1)
 }
 
-// CheckStore is what tier.Tier asks of the arguments of Store.
+// CheckStore validates the arguments of tier.Tier.Store.
 func CheckStore(pages []tier.Page, src [][]byte, owners []uint32, refs []tier.Ref) error {
 	n := len(pages)
 	if len(src) != n || len(owners) != n || len(refs) != n {
-		return fmt.Errorf("store %d pages from %d sources, %d owners, %d refs: %w", n, len(src), len(owners), len(refs), paging.ErrInvalid)
+		return fmt.Errorf(
+			"store %d pages from %d sources, %d owners, %d refs: %w",
+			n,
+			len(src),
+			len(owners),
+			len(refs),
+			paging.ErrInvalid,
+		)
 	}
+
 	for i, p := range pages {
 		if len(src[i]) != int(p.Bytes) || p.Bytes < paging.MinPageBytes {
-			return fmt.Errorf("store a page of %d bytes from %d: %w", p.Bytes, len(src[i]), paging.ErrInvalid)
+			return fmt.Errorf(
+				"store: page has %d bytes but its source has %d: %w",
+				p.Bytes,
+				len(src[i]),
+				paging.ErrInvalid,
+			)
 		}
 	}
 	return nil
 }
 
-// CheckLoad is what tier.Tier asks of the arguments of Load.
+// CheckLoad validates the arguments of tier.Tier.Load.
 func (a *Arena[M]) CheckLoad(p tier.Page, r tier.Ref, dst []byte) error {
 	if len(dst) != int(p.Bytes) {
-		return fmt.Errorf("load a page of %d bytes into %d: %w", p.Bytes, len(dst), paging.ErrInvalid)
+		return fmt.Errorf("load: page has %d bytes but the buffer has %d: %w", p.Bytes, len(dst), paging.ErrInvalid)
 	}
 	size, err := a.SlotBytes(r)
 	if err != nil {
 		return err
 	}
 	if size != SlotSize(p.Bytes) {
-		return fmt.Errorf("load a page of %d bytes from a slot of %d: %w", p.Bytes, size, paging.ErrInvalid)
+		return fmt.Errorf("load: page of %d bytes does not match its slot of %d: %w", p.Bytes, size, paging.ErrInvalid)
 	}
 	return nil
 }

@@ -11,45 +11,53 @@ import (
 	"github.com/kvtier/kvtier/paging/shm"
 )
 
-// tryAgain is the pause before an extent is tried again for which there was no memory.
-const tryAgain = 5 * time.Second
+// growRetryInterval is the delay before retrying a failed extent allocation.
+const growRetryInterval = 5 * time.Second
 
-// create creates one extent, which extents counts already.
+// create allocates one extent, which the caller has already counted in mu.extents.
 func (a *Arena[M]) create(ctx context.Context) error {
 	a.mu.Lock()
-	place := slices.Index(a.mu.places, false) // extents counts one that has none yet
-	a.mu.places[place] = true
+	poolIndex := slices.Index(a.mu.poolIndexes, false) // that count guarantees a free index
+	a.mu.poolIndexes[poolIndex] = true
 	a.mu.Unlock()
-	m, err := a.make(ctx, place)
+
+	m, err := a.allocateMemory(ctx, poolIndex)
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	if err != nil {
 		a.mu.extents--
-		a.mu.places[place] = false
+		a.mu.poolIndexes[poolIndex] = false
 		return err
 	}
-	e := &extent[M]{number: a.mu.next, id: a.cfg.ID(a.mu.next, place), place: place, mem: m, gens: m.Generations()}
+
+	e := &extent[M]{
+		number:    a.mu.next,
+		id:        a.cfg.ID(a.mu.next, poolIndex),
+		poolIndex: poolIndex,
+		mem:       m,
+		gens:      m.Generations(),
+	}
+
 	a.mu.next++
 	table := slices.Clone(*a.table.Load())
 	table = append(table, e)
 	a.table.Store(&table)
 	a.mu.pool = append(a.mu.pool, e)
-	a.mu.stopped = ""
+	a.mu.growError = ""
 	return nil
 }
 
-func (a *Arena[M]) make(ctx context.Context, place int) (m M, err error) {
+func (a *Arena[M]) allocateMemory(ctx context.Context, poolIndex int) (m M, err error) {
 	if err := a.cfg.Check(a.cfg.ExtentBytes); err != nil {
 		return m, err
 	}
-	return a.cfg.Create(ctx, place)
+	return a.cfg.Create(ctx, poolIndex)
 }
 
-// growAll creates the extents of the budget, and later those that replace the
-// ones of a tenant that gave some back.
-func (a *Arena[M]) growAll(ctx context.Context) {
+// growLoop creates extents up to the budget and replaces retired ones.
+func (a *Arena[M]) growLoop(ctx context.Context) {
 	for ctx.Err() == nil {
-		a.bury()
+		a.unmapRetired()
 		a.mu.Lock()
 		a.recycleLocked()
 		want := a.mu.extents < a.planned
@@ -57,6 +65,7 @@ func (a *Arena[M]) growAll(ctx context.Context) {
 			a.mu.extents++
 		}
 		a.mu.Unlock()
+
 		var pause <-chan time.Time
 		if want {
 			err := a.create(ctx)
@@ -64,8 +73,9 @@ func (a *Arena[M]) growAll(ctx context.Context) {
 				continue
 			}
 			a.growFailed(ctx, err)
-			pause = time.After(tryAgain)
+			pause = time.After(growRetryInterval)
 		}
+
 		select {
 		case <-pause:
 		case <-a.grow:
@@ -76,21 +86,24 @@ func (a *Arena[M]) growAll(ctx context.Context) {
 
 func (a *Arena[M]) growFailed(ctx context.Context, err error) {
 	a.mu.Lock()
-	again := a.mu.stopped == err.Error()
-	a.mu.stopped = err.Error()
+	repeated := a.mu.growError == err.Error()
+	a.mu.growError = err.Error()
 	a.mu.Unlock()
-	if !again && ctx.Err() == nil {
-		a.cfg.Logger.Warn(a.cfg.Name+" does not grow", "error", err)
+	if !repeated && ctx.Err() == nil {
+		a.cfg.Logger.Warn(a.cfg.Name+" cannot grow", "error", err)
 	}
 }
 
-// feedLocked gives a tenant an extent of the pool; false if there is none for it.
-func (a *Arena[M]) feedLocked(t *tenant[M]) bool {
-	t.hungry = true
+// assignExtentLocked gives a tenant an extent from the pool, if one is available to it.
+func (a *Arena[M]) assignExtentLocked(t *tenant[M]) bool {
+	t.needsExtent = true
+
+	// Hold back the extents that are guaranteed to other tenants.
 	if len(t.extents) > 0 && len(a.mu.pool)+a.planned-a.mu.extents <= a.owedLocked(t) {
 		return false
 	}
-	// Rather one that was its own: others have to be replaced first.
+
+	// Only the tenant's own former extent or a fresh one will do. Others must be replaced first.
 	i := slices.IndexFunc(a.mu.pool, func(e *extent[M]) bool { return e.tenant == t })
 	if i < 0 {
 		i = slices.IndexFunc(a.mu.pool, func(e *extent[M]) bool { return e.tenant == nil })
@@ -99,21 +112,22 @@ func (a *Arena[M]) feedLocked(t *tenant[M]) bool {
 		a.recycleLocked()
 		return false
 	}
+
 	e := a.mu.pool[i]
 	if t.alloc.AddExtent(paging.ExtentID(e.number), uint64(a.first), uint64(a.cfg.ExtentBytes-a.first)) != nil {
-		return false // its number is in use: cannot be
+		return false // unreachable: extent numbers are unique
 	}
+
 	a.mu.pool = slices.Delete(a.mu.pool, i, i+1)
 	e.tenant = t
 	t.extents = append(t.extents, e)
-	t.hungry = false
-	a.mu.told[t.name] = true
-	wake(a.tell)
+	t.needsExtent = false
+	a.mu.toNotify[t.name] = true
+	wake(a.notify)
 	return true
 }
 
-// owedLocked is the number of extents that have to stay for tenants with a quota
-// that have none.
+// owedLocked returns the number of other tenants that have a quota but no extent yet.
 func (a *Arena[M]) owedLocked(t *tenant[M]) (n int) {
 	for name := range a.cfg.Quotas {
 		if x := a.mu.tenants[name]; x != t && len(x.extents) == 0 {
@@ -130,33 +144,34 @@ func wake(c chan struct{}) {
 	}
 }
 
-// recycleLocked replaces empty extents of other tenants while somebody found the
-// pool empty: the memory is closed, and growAll creates a new extent. The memory
-// of a tenant that still has processes which may have mapped it stays: it would
-// not be free.
+// recycleLocked retires empty extents of other tenants while a tenant needs one, so that growLoop
+// can replace them. Extents that may still be mapped stay, because closing them would free no
+// memory.
 func (a *Arena[M]) recycleLocked() {
 	for _, t := range a.mu.tenants {
-		if !t.hungry {
+		if !t.needsExtent {
 			continue
 		}
 		if e := a.spareLocked(t); e != nil {
-			a.closeLocked(e)
+			a.retireLocked(e)
 		}
 	}
 }
 
-// spareLocked is an empty extent of a tenant other than t that can be replaced.
+// spareLocked returns another tenant's empty extent that can be replaced for t, or nil.
 func (a *Arena[M]) spareLocked(t *tenant[M]) *extent[M] {
-	if a.mu.extents-len(a.mu.doomed) < a.planned {
-		return nil // one is on its way
+	if a.mu.extents-len(a.mu.retired) < a.planned {
+		return nil // a new extent is already coming
 	}
+
 	for _, e := range a.mu.pool {
-		if e.tenant != nil && e.tenant != t && e.tenant.tethers == 0 {
+		if e.tenant != nil && e.tenant != t && e.tenant.mappers == 0 {
 			return e
 		}
 	}
+
 	for _, x := range a.mu.tenants {
-		if x == t || x.tethers > 0 || len(x.extents) <= a.shareLocked() {
+		if x == t || x.mappers > 0 || len(x.extents) <= a.shareLocked() {
 			continue
 		}
 		if i := slices.IndexFunc(x.extents, func(e *extent[M]) bool { return e.slots == 0 }); i >= 0 {
@@ -166,66 +181,71 @@ func (a *Arena[M]) spareLocked(t *tenant[M]) *extent[M] {
 	return nil
 }
 
-// shareLocked is the number of extents that is an equal share.
+// shareLocked returns an active tenant's fair share, in extents.
 func (a *Arena[M]) shareLocked() int {
 	n := 0
 	for _, t := range a.mu.tenants {
-		if len(t.extents) > 0 || t.hungry {
+		if len(t.extents) > 0 || t.needsExtent {
 			n++
 		}
 	}
 	return a.planned / max(1, n)
 }
 
-// closeLocked takes an empty extent out of use; growAll unmaps it, which takes a
-// while, and makes a new one in its place.
-func (a *Arena[M]) closeLocked(e *extent[M]) {
+// retireLocked takes an empty extent out of service. Unmapping is slow, so growLoop does it.
+func (a *Arena[M]) retireLocked(e *extent[M]) {
 	if i := slices.Index(a.mu.pool, e); i >= 0 {
 		a.mu.pool = slices.Delete(a.mu.pool, i, i+1)
 	} else if e.tenant.alloc.RemoveExtent(paging.ExtentID(e.number)) != nil {
-		return // not empty: cannot be
+		return // unreachable: the extent is empty
 	} else {
 		e.tenant.extents = slices.DeleteFunc(e.tenant.extents, func(x *extent[M]) bool { return x == e })
 	}
+
 	table := slices.Clone(*a.table.Load())
 	table[e.number] = nil
 	a.table.Store(&table)
-	a.mu.doomed = append(a.mu.doomed, e)
+	a.mu.retired = append(a.mu.retired, e)
 	wake(a.grow)
 }
 
-// bury unmaps what closeLocked took out of use.
-func (a *Arena[M]) bury() {
+// unmapRetired frees the retired extents.
+func (a *Arena[M]) unmapRetired() {
 	a.mu.Lock()
-	doomed := a.mu.doomed
-	a.mu.doomed = nil
+	retired := a.mu.retired
+	a.mu.retired = nil
 	a.mu.Unlock()
-	for _, e := range doomed {
+
+	for _, e := range retired {
 		if err := e.mem.Close(); err != nil {
-			a.cfg.Logger.Warn("extent was not unmapped", "extent", uint32(e.id), "error", err)
+			a.cfg.Logger.Warn("failed to unmap extent", "extent", uint32(e.id), "error", err)
 		}
 	}
+
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	a.mu.extents -= len(doomed)
-	for _, e := range doomed {
-		a.mu.places[e.place] = false
+
+	a.mu.extents -= len(retired)
+	for _, e := range retired {
+		a.mu.poolIndexes[e.poolIndex] = false
 	}
 }
 
-// tellAll tells of extents that tenants got.
-func (a *Arena[M]) tellAll(ctx context.Context) {
+// notifyLoop calls Config.Added for tenants that received extents.
+func (a *Arena[M]) notifyLoop(ctx context.Context) {
 	for {
 		select {
-		case <-a.tell:
+		case <-a.notify:
 		case <-ctx.Done():
 			return
 		}
+
 		a.mu.Lock()
-		told := a.mu.told
-		a.mu.told = map[string]bool{}
+		tenants := a.mu.toNotify
+		a.mu.toNotify = map[string]bool{}
 		a.mu.Unlock()
-		for tenant := range told {
+
+		for tenant := range tenants {
 			if a.cfg.Added != nil {
 				a.cfg.Added(tenant)
 			}
@@ -233,89 +253,104 @@ func (a *Arena[M]) tellAll(ctx context.Context) {
 	}
 }
 
-// Extents lists the memory of a tenant, by rising number. The descriptors stay
-// valid until Close, and belong to the arena.
+// Extents returns a tenant's extents in ascending id order. The arena owns the descriptors, which
+// stay valid until Close.
 func (a *Arena[M]) Extents(name string) []shm.Extent {
 	a.mu.Lock()
 	defer a.mu.Unlock()
+
 	t := a.mu.tenants[name]
 	if t == nil || a.mu.closed {
 		return nil
 	}
+
 	list := make([]shm.Extent, 0, len(t.extents))
 	for _, e := range t.extents {
-		list = append(list, a.cfg.Handed(e.id, e.mem)...)
+		list = append(list, a.cfg.Descriptors(e.id, e.mem)...)
 	}
 	slices.SortStableFunc(list, func(x, y shm.Extent) int { return cmp.Compare(x.ID, y.ID) })
 	return list
 }
 
-// AddMappers counts the processes that may have mapped extents of a tenant: their
-// memory does not go to another tenant, as it would not be free.
-func (a *Arena[M]) AddMappers(name string, change int) {
+// AddMappers adds delta to the number of processes that may have a tenant's extents mapped. While
+// there are any, its extents are not recycled.
+func (a *Arena[M]) AddMappers(name string, delta int) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	if a.mu.closed {
 		return
 	}
 	t := a.tenantLocked(name)
-	if t.tethers += change; t.tethers == 0 {
+	t.mappers += delta
+	if t.mappers == 0 {
 		a.recycleLocked()
 	}
 }
 
-// ReserveStaging takes bytes of the budget for memory that lies elsewhere:
-// paging.ErrNoSpace at once if the part kept for that is used up. GiveBack
-// returns them.
+// ReserveStaging charges staging memory to the budget. It returns paging.ErrNoSpace if the staging
+// share is exhausted.
 func (a *Arena[M]) ReserveStaging(bytes int64) error {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	room := a.roomAsideLocked()
+
+	room := a.stagingAvailableLocked()
 	if bytes > room {
-		return fmt.Errorf("%d bytes of staging where %d are left of the RAM budget: %w", bytes, room, paging.ErrNoSpace)
+		return fmt.Errorf(
+			"requested %d bytes of staging, but only %d are left in the RAM budget: %w",
+			bytes,
+			room,
+			paging.ErrNoSpace,
+		)
 	}
-	a.mu.aside += bytes
+	a.mu.stagingBytes += bytes
 	return nil
 }
 
-// StagingAvailable is how much SetAside would give now.
+// StagingAvailable returns the bytes that ReserveStaging could grant now.
 func (a *Arena[M]) StagingAvailable() int64 {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	return a.roomAsideLocked()
+	return a.stagingAvailableLocked()
 }
 
-func (a *Arena[M]) roomAsideLocked() int64 {
-	return a.cfg.BudgetBytes - int64(a.planned)*a.cfg.ExtentBytes - a.mu.aside
+func (a *Arena[M]) stagingAvailableLocked() int64 {
+	return a.cfg.BudgetBytes - int64(a.planned)*a.cfg.ExtentBytes - a.mu.stagingBytes
 }
 
-// ReleaseStaging returns what SetAside took.
+// ReleaseStaging undoes ReserveStaging.
 func (a *Arena[M]) ReleaseStaging(bytes int64) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
-	a.mu.aside -= bytes
+	a.mu.stagingBytes -= bytes
 }
 
-// Reclaim implements tier.Arena: room of other page sizes in tenant's own
-// extents, else the emptiest extent of the tenant that has most beyond its
-// share; that one serves tenant only when it has been replaced.
+// Reclaim implements tier.Arena.
 func (a *Arena[M]) Reclaim(name string, bytes uint32, movable func(owner uint32) bool) ([]uint32, bool) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
+
 	if a.mu.closed {
 		return nil, false
 	}
+
 	t := a.tenantLocked(name)
+
+	// First look for space in the tenant's own extents.
 	if owners, ok := t.alloc.Reclaim(uint64(bytes), movable); ok && len(owners) > 0 {
 		return owners, true
 	}
-	if !t.hungry || len(t.extents) >= a.shareLocked() || a.mu.extents-len(a.mu.doomed) < a.planned {
+
+	// Otherwise, a tenant below its fair share may empty an extent of the largest tenant. That
+	// space only becomes usable once the extent has been replaced.
+	if !t.needsExtent || len(t.extents) >= a.shareLocked() || a.mu.extents-len(a.mu.retired) < a.planned {
 		return nil, false
 	}
+
 	donor := a.donorLocked(t)
 	if donor == nil {
 		return nil, false
 	}
+
 	byUse := slices.Clone(donor.extents)
 	slices.SortFunc(byUse, func(x, y *extent[M]) int { return x.slots - y.slots })
 	for _, e := range byUse {
@@ -326,18 +361,19 @@ func (a *Arena[M]) Reclaim(name string, bytes uint32, movable func(owner uint32)
 	return nil, false
 }
 
-// donorLocked is the tenant that has most extents beyond an equal share.
+// donorLocked returns the unmapped tenant that exceeds its fair share the most, or nil.
 func (a *Arena[M]) donorLocked(t *tenant[M]) (donor *tenant[M]) {
 	most := a.shareLocked()
 	for _, x := range a.mu.tenants {
-		if x != t && x.tethers == 0 && len(x.extents) > most {
-			donor, most = x, len(x.extents)
+		if x != t && x.mappers == 0 && len(x.extents) > most {
+			donor = x
+			most = len(x.extents)
 		}
 	}
 	return donor
 }
 
-// owners lists who has slots in the extent; false if one of them must stay.
+// owners returns the owners of the extent's slots, or false if any is not movable.
 func (e *extent[M]) owners(movable func(owner uint32) bool) ([]uint32, bool) {
 	seen := map[uint32]bool{}
 	var list []uint32
@@ -348,6 +384,7 @@ func (e *extent[M]) owners(movable func(owner uint32) bool) ([]uint32, bool) {
 			at += paging.UnitBytes
 			continue
 		}
+
 		at += int64(e.tenant.alloc.SlotSize(p))
 		if seen[owner] {
 			continue

@@ -9,48 +9,44 @@ import (
 	"github.com/kvtier/kvtier/paging"
 )
 
-// Config of an Arena. Zero values mean the documented default.
+// Config configures an Arena. Zero values select the defaults.
 type Config struct {
-	// Device holds the pages. Required; borrowed until Close.
+	// Device is required and must stay open until Close.
 	Device gpu.Device
-	// BudgetBytes is the hard bound of extents and working pages. At least 1 MiB.
+	// BudgetBytes is the hard limit on extents plus device staging. The minimum is 1 MiB.
 	BudgetBytes int64
-	// MaxPageBytes is the longest page that an extent holds. 0: a sixteenth of the
-	// budget or paging.MaxPageBytes, whichever is less.
+	// MaxPageBytes is the largest supported page (default: 1/16 of the budget, up to
+	// paging.MaxPageBytes).
 	MaxPageBytes int64
-	// ExtentBytes is the length of an extent, rounded up to what the device
-	// allocates. 0: 1 GiB, or an eighth of the budget if that is less, but never
-	// shorter than the longest page.
+	// ExtentBytes is the extent size, rounded up to the device's granularity (default: 1/8 of the
+	// budget, up to 1 GiB, but at least MaxPageBytes).
 	ExtentBytes int64
-	// StagingBytes is the part of the budget that is kept for the working pages of
-	// engines. 0: an eighth of the budget. Negative: nothing.
+	// StagingBytes is the part of the budget kept for device staging (default: 1/8; negative for
+	// none).
 	StagingBytes int64
-	// Quotas bound the bytes of slots of tenants; those with a quota are sure of
-	// one extent. A tenant that is not named, or has 0, has no bound but the budget.
+	// Quotas limits each tenant's slot bytes; see arena.Config.
 	Quotas map[string]int64
-	// Tenant is the one that Store, which names none, allocates for. Empty: "default".
+	// Tenant is the tenant that Store allocates for (default: "default").
 	Tenant string
-	// FreeMemory tells how many bytes the machine can still give, for a device in
-	// host memory. nil: not asked.
+	// FreeMemory, if set, returns the available host memory in bytes. It is for host devices.
 	FreeMemory func() (int64, error)
-	// Added is told, from a goroutine of the arena and under no lock, that a tenant
-	// got an extent. nil: nobody is.
+	// Added, if set, is called without locks held after a tenant receives an extent.
 	Added func(tenant string)
-	// Logger is told of changes of state. nil: nothing is logged.
+	// Logger, if set, receives state changes.
 	Logger *slog.Logger
 }
 
 const (
 	minBudget    = 1 << 20
 	extentBytes  = 1 << 30
-	extentsOfAll = 8 // at least so many extents, while pages fit them
-	workingShare = 8
+	minExtents   = 8 // unless large pages need larger extents
+	stagingShare = 8
 	pageShare    = 16
 	marginBytes  = 256 << 20
 
-	// Places of extents are the low bits of their numbers, see extentID.
-	placeBits = 10
-	maxPlaces = 1 << placeBits
+	// The low bits of an extent id hold its pool index; see extentID.
+	poolIndexBits = 10
+	maxExtents    = 1 << poolIndexBits
 )
 
 func (c Config) withDefaults() (Config, error) {
@@ -62,29 +58,39 @@ func (c Config) withDefaults() (Config, error) {
 	if c.BudgetBytes < minBudget {
 		bad("BudgetBytes is %d, must be at least %d", c.BudgetBytes, minBudget)
 	}
+
 	if c.MaxPageBytes < 0 || c.MaxPageBytes > paging.MaxPageBytes {
 		bad("MaxPageBytes is %d, must be 0 to %d", c.MaxPageBytes, paging.MaxPageBytes)
 	}
 	if c.MaxPageBytes == 0 {
 		c.MaxPageBytes = min(c.BudgetBytes/pageShare, paging.MaxPageBytes)
 	}
+
 	switch {
 	case c.StagingBytes == 0:
-		c.StagingBytes = c.BudgetBytes / workingShare
+		c.StagingBytes = c.BudgetBytes / stagingShare
 	case c.StagingBytes < 0:
 		c.StagingBytes = 0
 	}
+
 	if c.ExtentBytes == 0 {
-		c.ExtentBytes = max(min(extentBytes, (c.BudgetBytes-c.StagingBytes)/extentsOfAll), c.MaxPageBytes)
+		c.ExtentBytes = max(min(extentBytes, (c.BudgetBytes-c.StagingBytes)/minExtents), c.MaxPageBytes)
 	}
+
 	granule := max(c.Device.Info().GranuleBytes, paging.UnitBytes)
 	c.ExtentBytes = (c.ExtentBytes + granule - 1) / granule * granule
 	if c.ExtentBytes < c.MaxPageBytes || c.ExtentBytes > c.BudgetBytes-c.StagingBytes {
-		bad("ExtentBytes is %d, must hold a page of MaxPageBytes (%d) and fit BudgetBytes less WorkingBytes (%d); this device allocates multiples of %d",
-			c.ExtentBytes, c.MaxPageBytes, c.BudgetBytes-c.StagingBytes, granule)
-	} else if places := (c.BudgetBytes - c.StagingBytes) / max(c.ExtentBytes, 1); places > maxPlaces {
-		bad("BudgetBytes holds %d extents, at most %d: raise ExtentBytes", places, maxPlaces)
+		bad(
+			"ExtentBytes is %d, must hold a page of MaxPageBytes (%d) and fit BudgetBytes minus StagingBytes (%d); this device allocates multiples of %d",
+			c.ExtentBytes,
+			c.MaxPageBytes,
+			c.BudgetBytes-c.StagingBytes,
+			granule,
+		)
+	} else if extents := (c.BudgetBytes - c.StagingBytes) / max(c.ExtentBytes, 1); extents > maxExtents {
+		bad("BudgetBytes needs %d extents, but the limit is %d; increase ExtentBytes", extents, maxExtents)
 	}
+
 	if c.Tenant == "" {
 		c.Tenant = "default"
 	}

@@ -1,28 +1,22 @@
-//go:build linux && amd64 && !nocuda
+//go:build e2e && linux && amd64 && !nocuda
 
 package hbm
 
 import (
 	"errors"
-	"os/exec"
-	"path/filepath"
 	"slices"
 	"strconv"
 	"testing"
 
 	"github.com/kvtier/kvtier/gpu"
 	"github.com/kvtier/kvtier/gpu/cuda"
+	"github.com/kvtier/kvtier/paging/testutil"
 	"github.com/kvtier/kvtier/tier"
 )
 
-// On the CUDA driver without a GPU (gpu/cuda/testdata/stub, built here by g++).
+// Runs on the stub CUDA driver in gpu/cuda/testdata/stub.
 func TestOnCUDA(t *testing.T) {
-	library := filepath.Join(t.TempDir(), "libcuda.so.1")
-	build := exec.Command("testdata/stub/build.sh", library, "kernels")
-	build.Dir = "../../gpu/cuda"
-	if out, err := build.CombinedOutput(); err != nil {
-		t.Fatalf("build the stub driver (needs g++): %v\n%s", err, out)
-	}
+	library := testutil.CUDAStub(t)
 	t.Setenv("KVTIER_STUB_MEMORY", strconv.Itoa(64<<20)) // read when the library is loaded
 	device := func(t *testing.T) gpu.Device {
 		d, err := cuda.Open(cuda.Config{Library: library})
@@ -36,12 +30,13 @@ func TestOnCUDA(t *testing.T) {
 	t.Run("Conformance", func(t *testing.T) { conformance(t, device) })
 }
 
-// An engine takes all memory of the device: batches longer than any before are copied all
-// the same.
+// Transfers must keep working, even with larger batches, after an engine has used all device
+// memory.
 func testFullDevice(t *testing.T, d gpu.Device) {
 	if got := d.Info().TotalBytes; got > 64<<20 {
 		t.Fatalf("the device has %d bytes", got)
 	}
+
 	a := grown(t, open(t, Config{Device: d, BudgetBytes: 32 << 20}))
 	var engine []gpu.Mem
 	for size := int64(16 << 20); size >= 4096; {
@@ -55,6 +50,7 @@ func testFullDevice(t *testing.T, d gpu.Device) {
 		}
 		engine = append(engine, m)
 	}
+
 	b := newBatch(t, a, nil, slices.Repeat([]uint32{4096, 8192}, 1000)...)
 	a.Fill(b.pages, b.bytes, b.refs, b.errs)
 	b.ok(t, "fill")
@@ -63,6 +59,7 @@ func testFullDevice(t *testing.T, d gpu.Device) {
 	if u := a.Usage(); u.State != tier.Ready {
 		t.Errorf("state %v: %s", u.State, u.Reason)
 	}
+
 	for _, m := range engine {
 		if err := m.Free(); err != nil {
 			t.Error(err)

@@ -1,18 +1,15 @@
-// Package hbm keeps pages in the memory of a device (package gpu): pool memory
-// that engines map read-only and whose pages attention kernels read in place.
+// Package hbm stores pages in device memory (see package gpu). Engines map the pool read-only, and
+// attention kernels read its pages in place.
 //
-// Extents are those of package arena, each one exported allocation of the device
-// with nothing but slots in it; the table of their generations lies beside it, in
-// shared memory that the CPU reads. All extents are equally long and each has a
-// place, so that an engine can map them into one range of addresses: the slot at
-// offset o of the extent at place p is at p × ExtentBytes + o of the range, always
-// a multiple of paging.UnitBytes.
+// Each extent is one exported device allocation that contains only slots. Its generation table is
+// in host shared memory. All extents have the same size, so an engine can map them into one address
+// range: offset o in the extent with pool index i is at i × ExtentBytes + o, always a multiple of
+// paging.UnitBytes.
 //
-// Pages come in and go out in batches on streams of the device. The checksum of a
-// page is computed on the device after it came in and before it goes out: nothing
-// but a convention keeps other processes from writing to a pool of CUDA, and a
-// damaged copy is dropped.
+// Transfers are batched on device streams, and every page is verified on the way in and on the way
+// out. CUDA cannot enforce read-only mappings, so another process could corrupt the pool. A corrupt
+// copy is dropped.
 //
-// A device that does not answer for half a minute takes no more pages: the tier is
-// in bypass for good, and what it held is fetched from below.
+// If the device does not respond for 30 seconds, the tier is bypassed permanently and its pages are
+// served from lower tiers.
 package hbm

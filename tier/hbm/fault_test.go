@@ -10,10 +10,11 @@ import (
 
 	"github.com/kvtier/kvtier/gpu"
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/paging/testutil"
 	"github.com/kvtier/kvtier/tier"
 )
 
-// dying is a device that can be lost: from then on its streams refuse everything.
+// dying is a device whose streams fail every call once it is lost.
 type dying struct {
 	gpu.Device
 	lost atomic.Bool
@@ -36,8 +37,7 @@ func (s *dyingStream) Copy(batch []gpu.Copy) error {
 	return s.Stream.Copy(batch)
 }
 
-// A device that is lost in the middle of copies takes no more pages: its tier says
-// why, has no room, and every page of a batch gets an error.
+// Losing the device fails the whole batch and bypasses the tier.
 func TestDeviceLost(t *testing.T) {
 	d := &dying{Device: hostDevice(t, false)}
 	a := grown(t, open(t, Config{Device: d, BudgetBytes: 64 << 20}))
@@ -64,19 +64,19 @@ func TestDeviceLost(t *testing.T) {
 			}
 		}
 	}
+
 	if u := a.Usage(); u.State != tier.Bypass || u.Reason == "" {
 		t.Errorf("state %v, reason %q", u.State, u.Reason)
 	}
 	if _, err := a.Alloc("default", 4096, 1); !errors.Is(err, paging.ErrNoSpace) {
-		t.Errorf("room on a device that is lost: %v", err)
+		t.Errorf("Alloc on a lost device: %v", err)
 	}
 }
 
-// halting is a device whose streams can stand still, and refuse to say how far they are or
-// to sum what was copied.
+// halting is a device whose streams can stall, and can fail Record or Launch.
 type halting struct {
 	gpu.Device
-	gate         gpu.Mem // 1: they go on
+	gate         gpu.Mem // streams resume when it is set to 1
 	halt         atomic.Bool
 	record, sums error
 }
@@ -91,7 +91,7 @@ func (d *halting) NewStream() (gpu.Stream, error) {
 	return &haltingStream{s, d}, err
 }
 
-func (s *haltingStream) stand() error {
+func (s *haltingStream) stall() error {
 	if s.dev.halt.Swap(false) {
 		return s.Await(s.dev.gate.Addr(), 1)
 	}
@@ -99,14 +99,14 @@ func (s *haltingStream) stand() error {
 }
 
 func (s *haltingStream) Copy(batch []gpu.Copy) error {
-	return errors.Join(s.stand(), s.Stream.Copy(batch))
+	return errors.Join(s.stall(), s.Stream.Copy(batch))
 }
 
 func (s *haltingStream) Launch(k gpu.Kernel) error {
 	if s.dev.sums != nil {
 		return s.dev.sums
 	}
-	return errors.Join(s.stand(), s.Stream.Launch(k))
+	return errors.Join(s.stall(), s.Stream.Launch(k))
 }
 
 func (s *haltingStream) Record() (gpu.Fence, error) {
@@ -116,8 +116,7 @@ func (s *haltingStream) Record() (gpu.Fence, error) {
 	return s.Stream.Record()
 }
 
-// What a device copies late, after a batch that failed, goes nowhere but where its caller
-// knows that it may.
+// After a failed batch, the device may only write to buffers that were reported as pending.
 func TestCopiesAfterAFailure(t *testing.T) {
 	unknown := tier.Span{Addr: 1 << 50, Bytes: 65536}
 	for _, c := range []struct {
@@ -128,12 +127,12 @@ func TestCopiesAfterAFailure(t *testing.T) {
 		late, broken bool
 	}{
 		{"the sums are refused", nil, gpu.ErrDriver, nil, time.Second, false, true},
-		{"the sums are refused, and the copies take long", nil, gpu.ErrDriver, nil, 2 * answerWithin, true, true},
+		{"checksum launch fails, slow copies", nil, gpu.ErrDriver, nil, 2 * batchTimeout, true, true},
 		{"no fence", gpu.ErrLost, nil, nil, time.Second, true, true},
 		{"no fence after a failure", gpu.ErrLost, gpu.ErrLost, nil, time.Second, true, true},
 		{"an engine has filled the device", nil, gpu.ErrNoMemory, nil, time.Second, false, false},
 		{"memory that nobody knows", nil, nil, func(at tier.Span) [][]tier.Span { return [][]tier.Span{{at}, {unknown}} }, time.Second, false, false},
-		{"the same, and the copies take long", nil, nil, func(at tier.Span) [][]tier.Span { return [][]tier.Span{{at}, {unknown}} }, 2 * answerWithin, true, true},
+		{"device full, slow copies", nil, nil, func(at tier.Span) [][]tier.Span { return [][]tier.Span{{at}, {unknown}} }, 2 * batchTimeout, true, true},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
@@ -142,11 +141,13 @@ func TestCopiesAfterAFailure(t *testing.T) {
 				if d.gate, err = d.Alloc(4096, gpu.Private); err != nil {
 					t.Fatal(err)
 				}
+
 				a := grown(t, open(t, Config{Device: d, BudgetBytes: 64 << 20}))
 				engine, err := a.NewStaging(65536)
 				if err != nil {
 					t.Fatal(err)
 				}
+
 				b := newBatch(t, a, nil, 65536, 65536)
 				a.Fill(b.pages, b.bytes, b.refs, b.errs)
 				b.ok(t, "fill")
@@ -155,28 +156,34 @@ func TestCopiesAfterAFailure(t *testing.T) {
 				if c.to != nil {
 					to = c.to(to[0][0])
 				}
+
 				d.halt.Store(true)
-				d.record, d.sums = c.record, c.sums
+				d.record = c.record
+				d.sums = c.sums
 				time.AfterFunc(c.stands, func() { binary.LittleEndian.PutUint64(d.gate.Bytes(), 1) })
 				a.Scatter(b.pages[:len(to)], b.refs[:len(to)], make([][]byte, len(to)), to, b.errs[:len(to)])
 				if b.errs[len(to)-1] == nil {
 					t.Error("no error")
 				}
+
 				done := paging.PendingIO(b.errs[0])
 				if (done != nil) != c.late {
 					t.Errorf("settled %v: %v", done == nil, b.errs[0])
 				}
+
 				clear(memory)
-				time.Sleep(3 * answerWithin)
+				time.Sleep(3 * batchTimeout)
 				if isWritten := memory[0] != 0 || memory[65535] != 0; isWritten && done == nil {
-					t.Error("a late copy went to memory that the device had let go of")
+					t.Error("a late copy wrote to a buffer that was already released")
 				}
 				if done != nil && c.record == nil {
 					<-done
 				}
+
 				if u := a.Usage(); (u.State == tier.Bypass) != c.broken {
 					t.Errorf("state %v, %s", u.State, u.Reason)
 				}
+
 				d.record = nil
 				if err := errors.Join(engine.Close(), d.gate.Free()); err != nil {
 					t.Error(err)
@@ -186,50 +193,48 @@ func TestCopiesAfterAFailure(t *testing.T) {
 	}
 }
 
-// short is a device whose memory runs out at the nth allocation.
-type short struct {
+// limitedDevice runs out of memory at the nth allocation.
+type limitedDevice struct {
 	gpu.Device
 	left int
 }
 
-func (d *short) Alloc(size int64, use gpu.Use) (gpu.Mem, error) {
-	if d.left--; d.left < 0 {
+func (d *limitedDevice) Alloc(size int64, use gpu.Use) (gpu.Mem, error) {
+	d.left--
+	if d.left < 0 {
 		return nil, gpu.ErrNoMemory
 	}
 	return d.Device.Alloc(size, use)
 }
 
-// Out of memory at each allocation of a start: an error that says so, and nothing
-// is left behind (the device, which hostDevice closes, would tell).
+// Running out of memory at any point of Open returns an error and leaks nothing (closeDevice checks
+// for leaks).
 func TestOutOfMemoryAtEachAllocation(t *testing.T) {
 	for n := range 3 { // the results of two lanes, the first extent
-		d := &short{Device: hostDevice(t, false), left: n}
+		d := &limitedDevice{Device: hostDevice(t, false), left: n}
 		if _, err := Open(t.Context(), Config{Device: d, BudgetBytes: 64 << 20}); !errors.Is(err, paging.ErrNoSpace) {
 			t.Errorf("no memory for allocation %d: %v", n, err)
 		}
 	}
-	// The ones after the first extent stop growth; what there is can be used.
-	d := &short{Device: hostDevice(t, false), left: 4}
+
+	// Later failures only stop growth.
+	d := &limitedDevice{Device: hostDevice(t, false), left: 4}
 	a := open(t, Config{Device: d, BudgetBytes: 64 << 20})
-	for range 10_000 {
-		if a.Usage().Reason != "" {
-			break
-		}
-		wait()
-	}
+	testutil.Eventually(t, "growth pauses", func() bool { return a.Usage().Reason != "" })
 	if u := a.Usage(); u.Reason == "" || u.State != tier.Ready || u.HeldBytes >= u.BudgetBytes {
 		t.Errorf("%+v", u)
 	}
 	if _, err := a.NewStaging(4096); !errors.Is(err, paging.ErrNoSpace) {
 		t.Errorf("working pages without memory: %v", err)
 	}
+
 	b := newBatch(t, a, nil, 4096)
 	a.Fill(b.pages, b.bytes, b.refs, b.errs)
 	b.ok(t, "fill")
 }
 
-// Working pages have a bound of their own, and go back with their memory.
-func TestWorkingPagesAreBounded(t *testing.T) {
+// Device staging has its own budget, which Close refunds.
+func TestDeviceStagingIsBounded(t *testing.T) {
 	a := grown(t, open(t, Config{Device: hostDevice(t, false), BudgetBytes: 64 << 20, StagingBytes: 1 << 20}))
 	before := a.Usage().HeldBytes
 	w, err := a.NewStaging(1 << 20)
@@ -237,8 +242,9 @@ func TestWorkingPagesAreBounded(t *testing.T) {
 		t.Fatal(err)
 	}
 	if _, err := a.NewStaging(4096); !errors.Is(err, paging.ErrNoSpace) {
-		t.Errorf("more than the part for working pages: %v", err)
+		t.Errorf("exceeding the staging budget: %v", err)
 	}
+
 	if u := a.Usage(); u.HeldBytes != before+1<<20 || u.HeldBytes > u.BudgetBytes {
 		t.Errorf("held %d of %d, before %d", u.HeldBytes, u.BudgetBytes, before)
 	}

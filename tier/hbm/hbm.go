@@ -14,47 +14,52 @@ import (
 	"github.com/kvtier/kvtier/tier/arena"
 )
 
-// Arena implements tier.Device. All methods may be called at the same time from
-// many goroutines; what Bytes returned must not be used after Close.
+// Arena implements tier.Device. It is safe for concurrent use. Slices from Bytes must not be used
+// after Close.
 type Arena struct {
 	*arena.Arena[*memory]
 
 	// Immutable.
 	cfg   Config
-	lanes chan *lane // those that are free
+	lanes chan *lane // idle lanes
 
-	use    sync.RWMutex           // shared by what uses slots, so that Close unmaps under nobody
-	closed bool                   // guarded by use
-	broken atomic.Pointer[string] // why the device takes nothing any more; nil: it does
+	use     sync.RWMutex           // read-locked during transfers, so that Close waits for them
+	closed  bool                   // guarded by use
+	failure atomic.Pointer[string] // why the device failed, or nil
 
 	hosts struct {
 		sync.RWMutex
-		mems []gpu.Mem // registered
+		mems []gpu.Mem // registered host memory
 	}
 }
 
 var _ tier.Device = (*Arena)(nil)
 
-// lanes is how many batches are on their way at a time: while one is waited for,
-// the next is copied.
+// lanes is the number of concurrent batches. With two, one copies while the other synchronizes.
 const lanes = 2
 
-// Open makes the streams, creates the first extent and starts to create the
-// others. ErrInvalid for a wrong Config, ErrNoSpace if the device or the machine
-// has not the memory, ErrUnavailable if the device fails.
+// Open creates the streams and the first extent, and continues growing in the background. It
+// returns paging.ErrInvalid for a bad Config, paging.ErrNoSpace if memory is short, and
+// paging.ErrUnavailable if the device fails.
 func Open(ctx context.Context, cfg Config) (_ *Arena, err error) {
 	if cfg, err = cfg.withDefaults(); err != nil {
 		return nil, err
 	}
 	if !slices.Contains(cfg.Device.Info().Kernels, gpu.PageSumKernel) {
-		return nil, fmt.Errorf("hbm tier: %s cannot sum pages: %w", cfg.Device.Info().Name, paging.ErrInvalid)
+		return nil, fmt.Errorf(
+			"hbm tier: %s has no page checksum kernel: %w",
+			cfg.Device.Info().Name,
+			paging.ErrInvalid,
+		)
 	}
+
 	a := &Arena{cfg: cfg, lanes: make(chan *lane, lanes)}
 	defer func() {
 		if err != nil {
 			err = errors.Join(err, a.closeLanes())
 		}
 	}()
+
 	for range lanes {
 		l, err := newLane(cfg.Device) //nolint:contextcheck // a lane lives as long as the tier
 		if err != nil {
@@ -62,43 +67,61 @@ func Open(ctx context.Context, cfg Config) (_ *Arena, err error) {
 		}
 		a.lanes <- l
 	}
+
 	a.Arena, err = arena.Open(ctx, arena.Config[*memory]{
-		Kind: paging.TierHBM, Name: "HBM tier", BudgetBytes: cfg.BudgetBytes, ExtentBytes: cfg.ExtentBytes, ReservedBytes: cfg.StagingBytes,
-		Quotas: cfg.Quotas, Create: cfg.create, Check: cfg.check, ID: extentID, Handed: handed, Added: cfg.Added, Logger: cfg.Logger,
+		Kind:          paging.TierHBM,
+		Name:          "HBM tier",
+		BudgetBytes:   cfg.BudgetBytes,
+		ExtentBytes:   cfg.ExtentBytes,
+		ReservedBytes: cfg.StagingBytes,
+		Quotas:        cfg.Quotas,
+		Create:        cfg.create,
+		Check:         cfg.check,
+		ID:            extentID,
+		Descriptors:   descriptors,
+		Added:         cfg.Added,
+		Logger:        cfg.Logger,
 	})
 	return a, err
 }
 
-// Pool describes the memory to those who map it.
+// Pool describes the memory to engines.
 func (a *Arena) Pool() tier.Pool {
 	i := a.cfg.Device.Info()
 	return tier.Pool{Driver: i.Driver, Name: i.Name, UUID: i.UUID, ExtentBytes: a.cfg.ExtentBytes,
 		MaxExtents: int((a.cfg.BudgetBytes - a.cfg.StagingBytes) / a.cfg.ExtentBytes)}
 }
 
-// Register makes host memory from mmap, all of it, reachable for copies
-// without a detour, until release is called. Where the device refuses it, pages
-// in it are copied through memory of the arena's own.
+// Register pins a whole mmap region for direct copies until release is called. If the device
+// rejects it, its pages go through a bounce buffer.
 func (a *Arena) Register(b []byte) (release func()) {
 	m, err := a.cfg.Device.Register(b)
 	if err != nil {
-		a.cfg.Logger.Warn("memory is not registered with the device: copies take a detour", "bytes", len(b), "error", err)
+		a.cfg.Logger.Warn(
+			"failed to register host memory with the device; using a bounce buffer",
+			"bytes",
+			len(b),
+			"error",
+			err,
+		)
 		return func() {}
 	}
+
 	a.hosts.Lock()
 	a.hosts.mems = append(a.hosts.mems, m)
 	a.hosts.Unlock()
+
 	return func() {
 		a.hosts.Lock()
 		a.hosts.mems = slices.DeleteFunc(a.hosts.mems, func(x gpu.Mem) bool { return x == m })
 		a.hosts.Unlock()
 		if err := m.Free(); err != nil {
-			a.cfg.Logger.Error("memory stays registered with the device", "bytes", len(b), "error", err)
+			a.cfg.Logger.Error("failed to unregister host memory from the device", "bytes", len(b), "error", err)
 		}
 	}
 }
 
-// addrOf is where the device sees host memory; false: it must take the detour.
+// addrOf returns the device address of host memory, or false if it is not registered.
 func (a *Arena) addrOf(b []byte) (gpu.Addr, bool) {
 	a.hosts.RLock()
 	defer a.hosts.RUnlock()
@@ -110,7 +133,7 @@ func (a *Arena) addrOf(b []byte) (gpu.Addr, bool) {
 	return 0, false
 }
 
-// Addr is where the device sees the slot at r.
+// Addr returns the device address of a slot.
 func (a *Arena) Addr(r tier.Ref) gpu.Addr {
 	m, at := a.Memory(r)
 	return m.mem.Addr() + gpu.Addr(at)
@@ -130,17 +153,19 @@ func (a *Arena) Bytes(r tier.Ref, n uint32) []byte {
 func (a *Arena) Fill(pages []tier.Page, src [][]byte, refs []tier.Ref, errs []error) {
 	a.use.RLock()
 	defer a.use.RUnlock()
+
 	if a.closed {
 		for i := range errs {
 			errs[i] = paging.ErrClosed
 		}
 		return
 	}
+
 	items := make([]item, len(pages))
 	for i, p := range pages {
 		items[i] = item{bytes: int64(p.Bytes), want: p.Sum, slot: a.Addr(refs[i]), src: src[i]}
 	}
-	a.move(context.Background(), items, errs)
+	a.transfer(context.Background(), items, errs)
 }
 
 // LoadAll implements tier.Device.
@@ -151,70 +176,82 @@ func (a *Arena) LoadAll(pages []tier.Page, refs []tier.Ref, dst [][]byte, errs [
 func (a *Arena) loadAll(ctx context.Context, pages []tier.Page, refs []tier.Ref, dst [][]byte, errs []error) {
 	a.use.RLock()
 	defer a.use.RUnlock()
+
 	items := make([]item, 0, len(pages))
 	var at []int
 	for i, p := range pages {
-		if errs[i] = a.CheckLoad(p, refs[i], dst[i]); errs[i] == nil {
+		errs[i] = a.CheckLoad(p, refs[i], dst[i])
+		if errs[i] == nil {
 			items = append(items, item{bytes: int64(p.Bytes), want: p.Sum, slot: a.Addr(refs[i]), dst: dst[i]})
 			at = append(at, i)
 		}
 	}
-	moved := make([]error, len(items))
-	a.move(ctx, items, moved)
+
+	results := make([]error, len(items))
+	a.transfer(ctx, items, results)
 	for j, i := range at {
-		errs[i] = moved[j]
+		errs[i] = results[j]
 	}
 }
 
-// move has a lane move items and says what became of each. ctx bounds the wait
-// for a lane. The arena is in use and not closed.
-func (a *Arena) move(ctx context.Context, items []item, errs []error) {
+// transfer runs items on a lane and stores each result in errs. ctx only bounds the wait for a
+// lane. The caller holds a.use and has checked that the arena is open.
+func (a *Arena) transfer(ctx context.Context, items []item, errs []error) {
 	if len(items) == 0 {
 		return
 	}
-	all := func(err error) {
+
+	failAll := func(err error) {
 		for i := range errs {
 			errs[i] = err
 		}
 	}
-	if why := a.broken.Load(); why != nil {
-		all(fmt.Errorf("%s: %w", *why, paging.ErrUnavailable))
+
+	if reason := a.failure.Load(); reason != nil {
+		failAll(fmt.Errorf("%s: %w", *reason, paging.ErrUnavailable))
 		return
 	}
+
 	select {
 	case l := <-a.lanes:
 		defer func() { a.lanes <- l }()
-		if why := a.broken.Load(); why != nil { // meanwhile: the lane may still be at what was queued before
-			all(fmt.Errorf("%s: %w", *why, paging.ErrUnavailable))
+
+		// The device may have failed while we waited, leaving work queued on this lane.
+		if reason := a.failure.Load(); reason != nil {
+			failAll(fmt.Errorf("%s: %w", *reason, paging.ErrUnavailable))
 			return
 		}
 		if err := l.run(a.addrOf, items); err != nil { //nolint:contextcheck // bounded by the life of the tier
-			// An engine named memory that is not its, or has just filled the device: both are over with this batch.
-			if err = l.drain(err); !errors.Is(err, paging.ErrInvalid) && !errors.Is(err, paging.ErrNoSpace) || paging.PendingIO(err) != nil { //nolint:contextcheck // as run
-				a.breakDown(err)
+			// A bad engine address or a temporary lack of device memory only fails this batch.
+			if err = l.drain(
+				err,
+			); (!errors.Is(err, paging.ErrInvalid) && !errors.Is(err, paging.ErrNoSpace)) ||
+				paging.PendingIO(err) != nil { //nolint:contextcheck // as run
+				a.markFailed(err)
 			}
-			all(err)
+			failAll(err)
 			return
 		}
+
 		for i := range items {
 			errs[i] = items[i].err
 		}
 	case <-ctx.Done():
-		all(fmt.Errorf("%w: %w", paging.ErrExpired, context.Cause(ctx)))
+		failAll(fmt.Errorf("%w: %w", paging.ErrExpired, context.Cause(ctx)))
 	}
 }
 
-// breakDown takes the device out of use.
-func (a *Arena) breakDown(err error) {
-	why := "the device failed: " + err.Error()
-	if a.broken.CompareAndSwap(nil, &why) {
-		a.cfg.Logger.Error("HBM tier takes no more pages", "error", err)
+// markFailed takes the device out of service.
+func (a *Arena) markFailed(err error) {
+	reason := "the device failed: " + err.Error()
+	if a.failure.CompareAndSwap(nil, &reason) {
+		a.cfg.Logger.Error("device failed; bypassing the HBM tier", "error", err)
 	}
 }
 
-// Alloc implements tier.Arena. A device that failed has no room.
+// Alloc implements tier.Arena. A failed device reports no space.
 func (a *Arena) Alloc(tenant string, bytes, owner uint32) (tier.Ref, error) {
-	if a.broken.Load() != nil {
+	if a.failure.Load() != nil {
 		return 0, paging.ErrNoSpace
 	}
 	return a.Arena.Alloc(tenant, bytes, owner)
@@ -223,8 +260,9 @@ func (a *Arena) Alloc(tenant string, bytes, owner uint32) (tier.Ref, error) {
 // Usage implements tier.Tier.
 func (a *Arena) Usage() tier.Usage {
 	u := a.Arena.Usage()
-	if why := a.broken.Load(); why != nil && u.State == tier.Ready {
-		u.State, u.Reason = tier.Bypass, *why
+	if reason := a.failure.Load(); reason != nil && u.State == tier.Ready {
+		u.State = tier.Bypass
+		u.Reason = *reason
 	}
 	return u
 }
@@ -234,9 +272,11 @@ func (a *Arena) Store(ctx context.Context, pages []tier.Page, src [][]byte, owne
 	if err := arena.CheckStore(pages, src, owners, refs); err != nil {
 		return err
 	}
+
 	clear(refs)
 	a.use.RLock()
 	defer a.use.RUnlock()
+
 	var failed error
 	var items []item
 	var at []int
@@ -245,19 +285,23 @@ func (a *Arena) Store(ctx context.Context, pages []tier.Page, src [][]byte, owne
 			failed = fmt.Errorf("store: %w: %w", context.Cause(ctx), paging.ErrExpired)
 			break
 		}
+
 		r, err := a.Alloc(a.cfg.Tenant, p.Bytes, owners[i])
 		if err != nil {
 			failed = err
 			continue
 		}
+
 		refs[i] = r
 		at = append(at, i)
 		items = append(items, item{bytes: int64(p.Bytes), want: p.Sum, slot: a.Addr(r), src: src[i]})
 	}
+
 	errs := make([]error, len(items))
-	a.move(ctx, items, errs)
+	a.transfer(ctx, items, errs)
 	for j, i := range at {
 		if errs[j] != nil {
+			// Leak the slot if the device may still write to it.
 			if paging.PendingIO(errs[j]) == nil {
 				a.Free(refs[i])
 			}
@@ -277,8 +321,7 @@ func (a *Arena) Load(ctx context.Context, p tier.Page, r tier.Ref, dst []byte) e
 	return errs[0]
 }
 
-// Close implements tier.Tier: it waits for the batches that run. Memory that
-// other processes mapped stays theirs.
+// Close implements tier.Tier. It waits for running batches. Other processes keep their mappings.
 func (a *Arena) Close() error {
 	a.Stop()
 	a.use.Lock()
@@ -287,7 +330,7 @@ func (a *Arena) Close() error {
 	return errors.Join(a.closeLanes(), a.Arena.Close())
 }
 
-// closeLanes ends the lanes, of which none runs. Idempotent.
+// closeLanes closes the lanes, which must be idle. It is idempotent.
 func (a *Arena) closeLanes() error {
 	var errs []error
 	for len(a.lanes) > 0 {

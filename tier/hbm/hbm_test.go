@@ -10,6 +10,7 @@ import (
 	"github.com/kvtier/kvtier/gpu/host"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/paging/shm"
+	"github.com/kvtier/kvtier/paging/testutil"
 	"github.com/kvtier/kvtier/tier"
 	"github.com/kvtier/kvtier/tier/arena"
 	"github.com/kvtier/kvtier/tier/tiertest"
@@ -27,7 +28,7 @@ func hostDevice(t *testing.T, strict bool) gpu.Device {
 	return d
 }
 
-// closeDevice also finds what a tier left behind.
+// closeDevice fails the test if the tier leaked device resources.
 func closeDevice(t *testing.T, d gpu.Device) {
 	t.Helper()
 	if err := d.Close(); err != nil {
@@ -52,20 +53,23 @@ func open(t *testing.T, cfg Config) *Arena {
 // grown waits until all extents exist.
 func grown(t *testing.T, a *Arena) *Arena {
 	t.Helper()
-	for range 10_000 {
-		if !a.Usage().Growing {
-			return a
-		}
-		wait()
-	}
-	t.Fatal("the arena did not grow")
-	return nil
+	testutil.Eventually(t, "all extents exist", func() bool { return !a.Usage().Growing })
+	return a
 }
 
-// conformance runs the suite of tiers on devices that open makes.
+// conformance runs the tier suite on devices created by open.
 func conformance(t *testing.T, device func(t *testing.T) gpu.Device) {
 	tiertest.Run(t, tiertest.Subject{Open: func(t *testing.T, budget int64, namespaces ...*paging.Namespace) tier.Tier {
-		a, err := Open(t.Context(), Config{Device: device(t), BudgetBytes: budget, StagingBytes: -1, MaxPageBytes: 4 << 20, Tenant: namespaces[0].Tenant})
+		a, err := Open(
+			t.Context(),
+			Config{
+				Device:       device(t),
+				BudgetBytes:  budget,
+				StagingBytes: -1,
+				MaxPageBytes: 4 << 20,
+				Tenant:       namespaces[0].Tenant,
+			},
+		)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -95,9 +99,17 @@ func TestConfig(t *testing.T) {
 			t.Errorf("%s: got %v, want %v", name, err, paging.ErrInvalid)
 		}
 	}
-	if _, err := Open(t.Context(), Config{Device: d, BudgetBytes: 2 << 30, StagingBytes: -1, ExtentBytes: 2 << 30}); !errors.Is(err, paging.ErrNoSpace) {
-		t.Errorf("an extent that the device has not the memory for: %v", err)
+
+	if _, err := Open(
+		t.Context(),
+		Config{Device: d, BudgetBytes: 2 << 30, StagingBytes: -1, ExtentBytes: 2 << 30},
+	); !errors.Is(
+		err,
+		paging.ErrNoSpace,
+	) {
+		t.Errorf("extent larger than the device: %v", err)
 	}
+
 	noSums, err := host.Open(host.Config{MemoryBytes: 64 << 20})
 	if err != nil {
 		t.Fatal(err)
@@ -108,7 +120,7 @@ func TestConfig(t *testing.T) {
 	closeDevice(t, noSums)
 }
 
-// batch is pages with their bytes, in memory that is registered or not.
+// batch holds test pages in registered or unregistered memory.
 type batch struct {
 	pages []tier.Page
 	bytes [][]byte
@@ -128,6 +140,7 @@ func newBatch(t *testing.T, a *Arena, memory []byte, sizes ...uint32) *batch {
 			copy(at, content)
 			content = at
 		}
+
 		r, err := a.Alloc("default", size, uint32(i+1))
 		if err != nil {
 			t.Fatal(err)
@@ -146,8 +159,8 @@ func (b *batch) ok(t *testing.T, what string) {
 	}
 }
 
-// Pages go in and out in batches, from memory that is registered and from memory
-// that is not, and a slot that somebody wrote to is found when its page leaves.
+// Batches work with registered and unregistered memory, and a modified slot is detected on the way
+// out.
 func TestBatches(t *testing.T) {
 	a := grown(t, open(t, Config{Device: hostDevice(t, true), BudgetBytes: 64 << 20}))
 	ram, err := shm.CreateExtent("kvtier-test", 32<<20, shm.Options{NUMANode: -1})
@@ -155,8 +168,10 @@ func TestBatches(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer ram.Close()
+
 	release := a.Register(ram.Bytes())
 	defer release()
+
 	sizes := []uint32{65536, 65536, 65536, 1, 4097, 16, 65536, 5<<20 + 3, 2 << 20, 2 << 20}
 	for name, memory := range map[string][]byte{"registered": ram.Bytes(), "through the detour": nil} {
 		b := newBatch(t, a, memory, sizes...)
@@ -173,6 +188,7 @@ func TestBatches(t *testing.T) {
 				t.Errorf("%s: page %d is not in its slot", name, i)
 			}
 		}
+
 		a.Bytes(b.refs[1], 1)[0] ^= 1
 		a.Bytes(b.refs[4], 1)[0] ^= 1
 		a.LoadAll(b.pages, b.refs, out, b.errs)
@@ -185,39 +201,45 @@ func TestBatches(t *testing.T) {
 				t.Errorf("%s: load of page %d: %v", name, i, b.errs[i])
 			}
 		}
+
 		wrong := b.pages[0]
 		wrong.Sum++
 		a.Fill([]tier.Page{wrong}, b.bytes[:1], b.refs[:1], b.errs[:1])
 		if !errors.Is(b.errs[0], paging.ErrCorrupt) {
-			t.Errorf("%s: fill with bytes of another sum: %v", name, b.errs[0])
+			t.Errorf("%s: Fill with a wrong checksum: %v", name, b.errs[0])
 		}
 		a.Free(b.refs...)
 	}
 }
 
-// The numbers of extents name their places, and a table comes before its extent.
-func TestHanded(t *testing.T) {
+// Extent ids encode their pool index, and each table precedes its extent.
+func TestExtentDescriptors(t *testing.T) {
 	a := grown(t, open(t, Config{Device: hostDevice(t, false), BudgetBytes: 64 << 20}))
 	r, err := a.Alloc("x", 4096, 1)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	list := a.Extents("x")
 	if len(list) != 2 || list[0].Kind != shm.KindPoolTable || list[1].Kind != shm.KindPool || list[0].ID != list[1].ID {
 		t.Fatalf("handed over: %+v", list)
 	}
+
 	s := a.Slot(r, 4096, 0)
-	if s.Extent != list[1].ID || s.Extent < poolIDs || s.Extent >= 2*poolIDs || s.Extent%maxPlaces >= 7 {
+	if s.Extent != list[1].ID || s.Extent < poolIDs || s.Extent >= 2*poolIDs || s.Extent%maxExtents >= 7 {
 		t.Errorf("extent %#x", uint32(s.Extent))
 	}
+
 	pool, err := shm.MapReadOnly(list[1].FD, list[1].Bytes)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	table, err := shm.MapReadOnly(list[0].FD, list[0].Bytes)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	copy(a.Bytes(r, 4096), "seen in place")
 	if got := string(pool.Bytes()[s.Offset:][:13]); got != "seen in place" {
 		t.Errorf("an engine reads %q", got)
@@ -228,6 +250,7 @@ func TestHanded(t *testing.T) {
 	if err := errors.Join(pool.Close(), table.Close()); err != nil {
 		t.Error(err)
 	}
+
 	if _, err := shm.MapReadWrite(list[1].FD, list[1].Bytes); !errors.Is(err, paging.ErrIO) {
 		t.Errorf("a pool can be mapped for writing: %v", err)
 	}

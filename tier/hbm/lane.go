@@ -17,80 +17,91 @@ import (
 )
 
 const (
-	// detourBytes is the registered memory through which pages go that lie in
-	// memory which is not.
-	detourBytes = 4 << 20
-	// sumsMost is how many pages are summed by one batch on the device.
-	sumsMost = 1024
-	// answerWithin is the time that a device may take for one batch: a batch of the
-	// longest pages takes a second on a slow bus.
-	answerWithin = 30 * time.Second
+	// bounceBufferBytes is the size of the registered buffer used for unregistered host memory.
+	bounceBufferBytes = 4 << 20
+	// maxBatchPages is the number of checksum results that a lane has space for.
+	maxBatchPages = 1024
+	// batchTimeout bounds one batch. The largest batch takes about a second on a slow bus.
+	batchTimeout = 30 * time.Second
 )
 
-// item is one page on its way into a slot, out of it, or both.
+// item is one page transfer into a slot, out of it, or both.
 type item struct {
-	bytes int64
-	slot  gpu.Addr
-	want  uint64     // its sum
-	any   bool       // it has no sum yet: the one found is the sum
-	src   []byte     // copied into the slot first; nil: nothing is
-	from  []gpu.Copy // copied in on the device; their Dst is in the slot
-	dst   []byte     // copied out of the slot; nil: nothing is
-	only  bool       // it has no slot: what comes in goes to dst and is summed there
+	bytes        int64
+	slot         gpu.Addr
+	want         uint64     // expected checksum
+	acceptAnySum bool       // no expected checksum; accept the computed one
+	src          []byte     // host source, or nil
+	from         []gpu.Copy // device-to-device copies into the slot
+	dst          []byte     // host destination, or nil
+	noSlot       bool       // bypass HBM; the device computes no checksum
 
-	scatter []tier.Span // the page goes to these, from src or the slot; then what is at slot is summed
-	sumAt   gpu.Addr    // where the device sums it; 0: the host does
-	sum     uint64      // found there
+	scatter []tier.Span // engine destination, copied from src or the slot
+	sumAt   gpu.Addr    // address that the device checksums; 0 if the host does it
+	sum     uint64      // computed checksum
 	err     error
 }
 
-// lane is a stream with what it needs for batches. Not safe for concurrent use.
+// lane is a device stream with its scratch buffers. It is not safe for concurrent use.
 type lane struct {
 	stream gpu.Stream
-	sums   gpu.Mem // results of one batch, on the device
-	host   []byte  // the detour, then room for the results
-	detour gpu.Mem // host, registered
+	sums   gpu.Mem // checksum results, on the device
+	host   []byte  // the bounce buffer, followed by a copy of the results
+	bounce gpu.Mem // the registration of host
 
-	life  context.Context // ends with close
-	end   context.CancelFunc
-	waits sync.WaitGroup
+	ctx    context.Context // cancelled by close
+	cancel context.CancelFunc
+	waits  sync.WaitGroup
 }
 
 func newLane(dev gpu.Device) (_ *lane, err error) {
 	l := new(lane)
-	l.life, l.end = context.WithCancel(context.Background())
+	l.ctx, l.cancel = context.WithCancel(context.Background())
 	defer func() {
 		if err != nil {
 			err = errors.Join(deviceError(err), l.close())
 		}
 	}()
+
 	if l.stream, err = dev.NewStream(); err != nil {
 		return nil, err
 	}
-	if l.sums, err = dev.Alloc(8*sumsMost, gpu.Private); err != nil {
+	if l.sums, err = dev.Alloc(8*maxBatchPages, gpu.Private); err != nil {
 		return nil, err
 	}
-	l.host, err = syscall.Mmap(-1, 0, detourBytes+8*sumsMost, syscall.PROT_READ|syscall.PROT_WRITE, syscall.MAP_PRIVATE|syscall.MAP_ANON)
+
+	l.host, err = syscall.Mmap(
+		-1,
+		0,
+		bounceBufferBytes+8*maxBatchPages,
+		syscall.PROT_READ|syscall.PROT_WRITE,
+		syscall.MAP_PRIVATE|syscall.MAP_ANON,
+	)
 	if err != nil {
-		return nil, fmt.Errorf("%w: memory for copies: %w", gpu.ErrNoMemory, err)
+		return nil, fmt.Errorf("%w: allocate bounce buffer: %w", gpu.ErrNoMemory, err)
 	}
-	if l.detour, err = dev.Register(l.host); err != nil {
+
+	if l.bounce, err = dev.Register(l.host); err != nil {
 		return nil, err
 	}
-	// A first sum has the device set aside now what launches need: engines fill it later.
+
+	// A warm-up launch makes the driver allocate its resources before engines fill the device.
 	return l, errors.Join(l.sum([]item{{bytes: 16, sumAt: l.sums.Addr()}}), l.sync())
 }
 
-// close gives everything back. No batch runs.
+// close frees the lane's resources. It must be idle.
 func (l *lane) close() error {
-	l.end()
+	l.cancel()
 	l.waits.Wait()
 	var errs []error
-	var busy error
-	if l.detour != nil {
-		busy = l.detour.Free()
+	var freeErr error
+	if l.bounce != nil {
+		freeErr = l.bounce.Free()
 	}
-	if errs = append(errs, busy); l.host != nil && busy == nil { // else the device still uses it
+
+	// Keep the buffer mapped if the device may still use it.
+	errs = append(errs, freeErr)
+	if l.host != nil && freeErr == nil {
 		errs = append(errs, syscall.Munmap(l.host))
 	}
 	if l.sums != nil {
@@ -102,15 +113,14 @@ func (l *lane) close() error {
 	return errors.Join(errs...)
 }
 
-// finder is where the device sees host memory, if it is registered.
-type finder func(b []byte) (gpu.Addr, bool)
+// addrResolver returns the device address of registered host memory.
+type addrResolver func(b []byte) (gpu.Addr, bool)
 
-// run moves a batch and says in each item what became of it. An error means that
-// the device failed, and is that of all items.
-func (l *lane) run(find finder, items []item) error {
+// run transfers items and sets each item's result. A returned error applies to all of them.
+func (l *lane) run(resolve addrResolver, items []item) error {
 	for len(items) > 0 {
-		n := min(len(items), sumsMost)
-		if err := l.batch(find, items[:n]); err != nil {
+		n := min(len(items), maxBatchPages)
+		if err := l.batch(resolve, items[:n]); err != nil {
 			return err
 		}
 		items = items[n:]
@@ -118,20 +128,20 @@ func (l *lane) run(find finder, items []item) error {
 	return nil
 }
 
-// batch moves up to sumsMost items: in, out, summed. The sum is that of the last place
-// a page goes to: engines may write to the slots of a device that has no seals, and what
-// they write between a sum and a copy would be handed out with a good sum.
-func (l *lane) batch(find finder, items []item) error {
+// batch copies items in, then out, and then verifies them at their final destination. Verifying
+// first would miss a stray engine write between the checksum and the copy.
+func (l *lane) batch(resolve addrResolver, items []item) error {
 	if items[0].scatter != nil {
-		return l.scatter(find, items)
+		return l.scatter(resolve, items)
 	}
-	if err := l.gatherPlain(items); err != nil {
+	if err := l.gatherToHost(items); err != nil {
 		return err
 	}
-	if err := l.copyIn(find, items); err != nil {
+	if err := l.copyIn(resolve, items); err != nil {
 		return err
 	}
-	if err := l.copyOut(find, items); err != nil {
+
+	if err := l.copyOut(resolve, items); err != nil {
 		return err
 	}
 	if err := l.sum(items); err != nil {
@@ -140,60 +150,68 @@ func (l *lane) batch(find finder, items []item) error {
 	if err := l.sync(); err != nil {
 		return err
 	}
-	return l.compare(items)
+	return l.verify(items)
 }
 
-// compare judges items by the sums that the device found. Those that it could not sum are
-// summed here.
-func (l *lane) compare(items []item) (err error) {
+// verify compares the items' checksums, computing on the host any that the device could not.
+func (l *lane) verify(items []item) (err error) {
 	for i := range items {
 		it := &items[i]
 		switch {
-		case it.only:
+		case it.noSlot:
 			continue
 		case it.sumAt != 0:
-			it.sum = binary.LittleEndian.Uint64(l.host[detourBytes+8*i:])
+			it.sum = binary.LittleEndian.Uint64(l.host[bounceBufferBytes+8*i:])
 		case it.dst != nil:
 			it.sum = paging.Checksum(it.dst)
 		default:
-			if it.sum, err = l.sumByDetour(it); err != nil {
+			if it.sum, err = l.sumBounced(it); err != nil {
 				return err
 			}
 		}
-		if it.any {
+
+		if it.acceptAnySum {
 			it.want = it.sum
 		} else if it.sum != it.want {
-			it.err = fmt.Errorf("page on the device has checksum %016x, want %016x: %w", it.sum, it.want, paging.ErrCorrupt)
+			it.err = fmt.Errorf(
+				"page on the device has checksum %016x, want %016x: %w",
+				it.sum,
+				it.want,
+				paging.ErrCorrupt,
+			)
 		}
 	}
 	return nil
 }
 
-// summable says whether the device sums pages of this length there.
+// summable reports whether a page is aligned for the device's checksum kernel.
 func summable(at gpu.Addr, bytes int64) bool { return at%16 == 0 && bytes%16 == 0 }
 
 // copyIn queues the copies into the slots.
-func (l *lane) copyIn(find finder, items []item) error {
+func (l *lane) copyIn(resolve addrResolver, items []item) error {
 	var batch []gpu.Copy
 	for i := range items {
 		it := &items[i]
-		if it.only {
+		if it.noSlot {
 			continue
 		}
+
 		batch = append(batch, it.from...)
 		if it.src == nil {
 			continue
 		}
 		if failpoint.On("skip-device-copy") {
-			it.any = true
+			it.acceptAnySum = true
 			continue
 		}
-		if at, ok := find(it.src); ok {
+
+		if at, ok := resolve(it.src); ok {
 			batch = append(batch, gpu.Copy{Dst: it.slot, Src: at, Bytes: it.bytes})
-		} else if err := l.inByDetour(it.slot, it.src); err != nil {
+		} else if err := l.copyInBounced(it.slot, it.src); err != nil {
 			return err
 		}
 	}
+
 	for part := range slices.Chunk(batch, gpu.MaxBatch) {
 		if err := l.stream.Copy(part); err != nil {
 			return deviceError(err)
@@ -202,14 +220,15 @@ func (l *lane) copyIn(find finder, items []item) error {
 	return nil
 }
 
-// sum queues the sums of items, and their way to the host.
+// sum queues the checksum kernels and the copy of their results to the host.
 func (l *lane) sum(items []item) error {
-	// One launch takes pages of one length; those of a batch mostly have one.
+	// A launch handles one page size, so group runs of equal size.
 	for from := 0; from < len(items); {
 		to := from + 1
 		for to < len(items) && items[to].bytes == items[from].bytes && (items[to].sumAt == 0) == (items[from].sumAt == 0) {
 			to++
 		}
+
 		if items[from].sumAt != 0 {
 			k := gpu.PageSum{Bytes: items[from].bytes, Out: l.sums.Addr() + gpu.Addr(8*from)}
 			for _, it := range items[from:to] {
@@ -221,23 +240,28 @@ func (l *lane) sum(items []item) error {
 		}
 		from = to
 	}
-	return deviceError(l.stream.Copy([]gpu.Copy{{Dst: l.detour.Addr() + detourBytes, Src: l.sums.Addr(), Bytes: int64(8 * len(items))}}))
+
+	return deviceError(
+		l.stream.Copy(
+			[]gpu.Copy{{Dst: l.bounce.Addr() + bounceBufferBytes, Src: l.sums.Addr(), Bytes: int64(8 * len(items))}},
+		),
+	)
 }
 
-// copyOut brings pages out of their slots, those that need a detour at once.
-func (l *lane) copyOut(find finder, items []item) error {
+// copyOut queues the copies to the host. Bounced copies complete synchronously.
+func (l *lane) copyOut(resolve addrResolver, items []item) error {
 	var batch []gpu.Copy
 	for i := range items {
 		it := &items[i]
 		switch {
-		case it.only:
+		case it.noSlot:
 		case it.dst == nil:
 			if summable(it.slot, it.bytes) {
 				it.sumAt = it.slot
 			}
 		default:
-			if at, ok := find(it.dst); !ok {
-				if err := l.outByDetour(it.dst, it.slot); err != nil {
+			if at, ok := resolve(it.dst); !ok {
+				if err := l.copyOutBounced(it.dst, it.slot); err != nil {
 					return err
 				}
 			} else if batch = append(batch, gpu.Copy{Dst: at, Src: it.slot, Bytes: it.bytes}); summable(at, it.bytes) {
@@ -248,94 +272,103 @@ func (l *lane) copyOut(find finder, items []item) error {
 	return deviceError(l.stream.Copy(batch))
 }
 
-func (l *lane) inByDetour(slot gpu.Addr, src []byte) error {
+func (l *lane) copyInBounced(slot gpu.Addr, src []byte) error {
 	for len(src) > 0 {
-		n := copy(l.host[:detourBytes], src)
-		if err := l.stream.Copy([]gpu.Copy{{Dst: slot, Src: l.detour.Addr(), Bytes: int64(n)}}); err != nil {
+		n := copy(l.host[:bounceBufferBytes], src)
+		if err := l.stream.Copy([]gpu.Copy{{Dst: slot, Src: l.bounce.Addr(), Bytes: int64(n)}}); err != nil {
 			return deviceError(err)
 		}
 		if err := l.sync(); err != nil {
 			return err
 		}
-		src, slot = src[n:], slot+gpu.Addr(n)
+		src = src[n:]
+		slot = slot + gpu.Addr(n)
 	}
 	return nil
 }
 
-func (l *lane) outByDetour(dst []byte, slot gpu.Addr) error {
-	return l.pieces(slot, int64(len(dst)), func(b []byte) { dst = dst[copy(dst, b):] })
+func (l *lane) copyOutBounced(dst []byte, slot gpu.Addr) error {
+	return l.readInChunks(slot, int64(len(dst)), func(b []byte) { dst = dst[copy(dst, b):] })
 }
 
-func (l *lane) sumByDetour(it *item) (uint64, error) {
+func (l *lane) sumBounced(it *item) (uint64, error) {
 	var h paging.Hasher
 	h.Reset()
-	err := l.pieces(it.slot, it.bytes, func(b []byte) { _, _ = h.Write(b) }) // never fails
+	err := l.readInChunks(it.slot, it.bytes, func(b []byte) { _, _ = h.Write(b) }) // never fails
 	return h.Sum64(), err
 }
 
-// pieces brings n bytes of the device to the host, a piece at a time.
-func (l *lane) pieces(at gpu.Addr, n int64, use func(b []byte)) error {
+// readInChunks passes n bytes of device memory to use, one bounce buffer at a time.
+func (l *lane) readInChunks(at gpu.Addr, n int64, use func(b []byte)) error {
 	for n > 0 {
-		part := min(n, detourBytes)
-		if err := l.stream.Copy([]gpu.Copy{{Dst: l.detour.Addr(), Src: at, Bytes: part}}); err != nil {
+		part := min(n, bounceBufferBytes)
+		if err := l.stream.Copy([]gpu.Copy{{Dst: l.bounce.Addr(), Src: at, Bytes: part}}); err != nil {
 			return deviceError(err)
 		}
 		if err := l.sync(); err != nil {
 			return err
 		}
 		use(l.host[:part])
-		at, n = at+gpu.Addr(part), n-part
+		at = at + gpu.Addr(part)
+		n = n - part
 	}
 	return nil
 }
 
-// drain waits for what a batch had queued before it failed with err, and returns err. If
-// the device cannot say that it is done, the error is that, and not settled.
+// drain waits for the work that a failed batch had queued, and returns err. If that work does not
+// finish, it returns a paging.PendingIOError.
 func (l *lane) drain(err error) error {
 	if paging.PendingIO(err) != nil {
 		return err
 	}
-	if late := l.sync(); late != nil {
-		return paging.WithPendingIO(fmt.Errorf("%w, after %s", late, err.Error()), paging.PendingIO(late))
+	if syncErr := l.sync(); syncErr != nil {
+		return paging.WithPendingIO(fmt.Errorf("%w, after %s", syncErr, err.Error()), paging.PendingIO(syncErr))
 	}
 	return err
 }
 
-// sync waits until the device has done what was queued. If it does not in time,
-// the error is not settled until it has. A device that failed tells no more when that is:
-// what it was to copy stays its own until it is closed.
+// sync waits for all queued work. Every error is a paging.PendingIOError. After a timeout its
+// channel closes when the work completes. After a device failure it never does.
 func (l *lane) sync() error {
 	done := make(chan struct{})
 	fence, err := l.stream.Record()
 	if err != nil {
 		return paging.WithPendingIO(deviceError(err), done)
 	}
-	ctx, cancel := context.WithTimeout(l.life, answerWithin)
+
+	ctx, cancel := context.WithTimeout(l.ctx, batchTimeout)
 	defer cancel()
+
 	if err = fence.Wait(ctx); err == nil {
 		return nil
 	}
 	if ctx.Err() == nil {
 		return paging.WithPendingIO(deviceError(err), done)
 	}
-	l.waits.Go(func() { // owner: the lane; exits with the fence or close; one: a device that failed gets no more batches
-		if fence.Wait(l.life) == nil {
+
+	// At most one of these runs, because a failed device gets no more batches.
+	l.waits.Go(func() {
+		if fence.Wait(l.ctx) == nil {
 			close(done)
 		}
 	})
-	return paging.WithPendingIO(fmt.Errorf("the device did not answer within %v: %w", answerWithin, paging.ErrUnavailable), done)
+
+	return paging.WithPendingIO(
+		fmt.Errorf("the device did not respond within %v: %w", batchTimeout, paging.ErrUnavailable),
+		done,
+	)
 }
 
-// gatherPlain copies pages that have no slot straight to the host.
-func (l *lane) gatherPlain(items []item) error {
+// gatherToHost copies the pages that have no HBM slot directly to the host.
+func (l *lane) gatherToHost(items []item) error {
 	for i := range items {
 		it := &items[i]
-		if !it.only {
+		if !it.noSlot {
 			continue
 		}
 		dst := it.dst
 		for _, c := range it.from {
-			if err := l.pieces(c.Src, c.Bytes, func(b []byte) { dst = dst[copy(dst, b):] }); err != nil {
+			if err := l.readInChunks(c.Src, c.Bytes, func(b []byte) { dst = dst[copy(dst, b):] }); err != nil {
 				return err
 			}
 		}
@@ -344,41 +377,44 @@ func (l *lane) gatherPlain(items []item) error {
 	return nil
 }
 
-// scatter copies pages to where engines want them, sums what is at their slots,
-// and waits.
-func (l *lane) scatter(find finder, items []item) error {
+// scatter copies pages into engine memory, waits, and verifies them.
+func (l *lane) scatter(resolve addrResolver, items []item) error {
 	var batch []gpu.Copy
 	for i := range items {
 		it := &items[i]
-		if !it.only && summable(it.slot, it.bytes) {
+		if !it.noSlot && summable(it.slot, it.bytes) {
 			it.sumAt = it.slot
 		}
+
 		at, direct := it.slot, true
 		if it.src != nil {
-			at, direct = find(it.src)
+			at, direct = resolve(it.src)
 		}
 		if direct {
-			batch = append(batch, copies(at, it.scatter, false)...)
+			batch = append(batch, spanCopies(at, it.scatter, false)...)
 			continue
 		}
+
 		src := it.src
 		for _, s := range it.scatter {
-			if err := l.inByDetour(gpu.Addr(s.Addr), src[:s.Bytes]); err != nil {
+			if err := l.copyInBounced(gpu.Addr(s.Addr), src[:s.Bytes]); err != nil {
 				return err
 			}
 			src = src[s.Bytes:]
 		}
 	}
+
 	for part := range slices.Chunk(batch, gpu.MaxBatch) {
 		if err := l.stream.Copy(part); err != nil {
 			return deviceError(err)
 		}
 	}
+
 	if err := l.sum(items); err != nil {
 		return err
 	}
 	if err := l.sync(); err != nil {
 		return err
 	}
-	return l.compare(items)
+	return l.verify(items)
 }

@@ -11,8 +11,7 @@ import (
 	"github.com/kvtier/kvtier/paging/shm"
 )
 
-// memory is one extent: an exported allocation of the device, and the table of
-// its generations in shared memory.
+// memory is one extent: an exported device allocation and its generation table in host memory.
 type memory struct {
 	mem   gpu.Mem
 	file  *os.File
@@ -33,59 +32,74 @@ func (m *memory) Close() error {
 	return errors.Join(m.file.Close(), m.table.Close(), m.mem.Free())
 }
 
-// Extent numbers of a pool lie between those of RAM and those of staging, and
-// carry the extent's place.
+// poolIDs starts the range of HBM extent ids, which lies between those of RAM and staging.
 const poolIDs = paging.ExtentID(1) << 30
 
-func extentID(number uint32, place int) paging.ExtentID {
-	return poolIDs | paging.ExtentID(number)<<placeBits&(poolIDs-1) | paging.ExtentID(place)
+func extentID(number uint32, poolIndex int) paging.ExtentID {
+	return poolIDs | paging.ExtentID(number)<<poolIndexBits&(poolIDs-1) | paging.ExtentID(poolIndex)
 }
 
-// handed is what an engine gets of an extent. The table comes first: a mapped
-// extent can be used.
-func handed(id paging.ExtentID, m *memory) []shm.Extent {
+// descriptors returns what an engine receives for an extent. The table goes first, so that the
+// extent is usable as soon as it is mapped.
+func descriptors(id paging.ExtentID, m *memory) []shm.Extent {
 	return []shm.Extent{
 		{ID: id, Kind: shm.KindPoolTable, Bytes: m.table.Size(), FD: m.table.FD()},
 		{ID: id, Kind: shm.KindPool, Bytes: m.mem.Size(), FD: int(m.file.Fd())},
 	}
 }
 
-// check refuses to take bytes that the machine has not.
+// check returns an error if the host cannot spare the given bytes.
 func (c *Config) check(bytes int64) error {
 	if c.FreeMemory == nil {
 		return nil
 	}
+
 	free, err := c.FreeMemory()
 	if err != nil {
-		return fmt.Errorf("hbm tier: read how much memory is free: %w: %w", paging.ErrIO, err)
+		return fmt.Errorf("hbm tier: query free memory: %w: %w", paging.ErrIO, err)
 	}
 	if bytes > free-marginBytes {
-		return fmt.Errorf("hbm tier: %d bytes are needed and %d are available: lower the HBM budget or raise the memory limit: %w",
-			bytes, max(0, free-marginBytes), paging.ErrNoSpace)
+		return fmt.Errorf(
+			"hbm tier: %d bytes are needed and %d are available: lower the HBM budget or raise the memory limit: %w",
+			bytes,
+			max(0, free-marginBytes),
+			paging.ErrNoSpace,
+		)
 	}
 	return nil
 }
 
-// populated is device memory that is memory of the machine, which has to back it:
-// else the first page in it waits for that.
-type populated interface {
+// populator is implemented by host-backed device memory, which is faulted in up front so that the
+// first write does not stall.
+type populator interface {
 	Populate(ctx context.Context) error
 }
 
-// create makes an extent.
+// create allocates an extent.
 func (c *Config) create(ctx context.Context, _ int) (_ *memory, err error) {
 	m := new(memory)
 	if m.mem, err = c.Device.Alloc(c.ExtentBytes, gpu.Pool); err != nil {
-		return nil, fmt.Errorf("hbm tier: extent of %d bytes on %s: %w", c.ExtentBytes, c.Device.Info().Name, deviceError(err))
+		return nil, fmt.Errorf(
+			"hbm tier: extent of %d bytes on %s: %w",
+			c.ExtentBytes,
+			c.Device.Info().Name,
+			deviceError(err),
+		)
 	}
+
 	if m.file, err = m.mem.Export(); err != nil {
 		return nil, fmt.Errorf("hbm tier: export an extent: %w", errors.Join(deviceError(err), m.mem.Free()))
 	}
-	if m.table, err = shm.CreateExtent("kvtier-pool-table", shm.GenTableBytes(c.ExtentBytes), shm.Options{NUMANode: -1}); err != nil {
+	if m.table, err = shm.CreateExtent(
+		"kvtier-pool-table",
+		shm.GenTableBytes(c.ExtentBytes),
+		shm.Options{NUMANode: -1},
+	); err != nil {
 		return nil, fmt.Errorf("hbm tier: %w", errors.Join(err, m.file.Close(), m.mem.Free()))
 	}
+
 	err = m.table.Populate(ctx)
-	if host, ok := m.mem.(populated); ok && err == nil {
+	if host, ok := m.mem.(populator); ok && err == nil {
 		err = host.Populate(ctx)
 	}
 	if err != nil {
@@ -94,7 +108,7 @@ func (c *Config) create(ctx context.Context, _ int) (_ *memory, err error) {
 	return m, nil
 }
 
-// deviceError is an error of the device in the words of package paging.
+// deviceError wraps a gpu error in the matching paging sentinel.
 func deviceError(err error) error {
 	switch {
 	case err == nil:

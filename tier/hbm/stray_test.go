@@ -13,12 +13,11 @@ import (
 	"github.com/kvtier/kvtier/tier/tiertest"
 )
 
-// strayed is a device without seals, on which an engine writes to a slot that is not its
-// after so many more calls.
+// strayed is an unsealed device that simulates a stray engine write after a given number of calls.
 type strayed struct {
 	gpu.Device
 	at    gpu.Addr
-	after int // 0: no more
+	after int // 0 disables the write
 }
 
 type strayedStream struct {
@@ -35,7 +34,8 @@ func (s *strayedStream) stray() error {
 	if s.dev.after == 0 {
 		return nil
 	}
-	if s.dev.after--; s.dev.after > 0 {
+	s.dev.after--
+	if s.dev.after > 0 {
 		return nil
 	}
 	return s.Fill(s.dev.at, 3, 0x5a)
@@ -49,9 +49,8 @@ func (s *strayedStream) Launch(k gpu.Kernel) error {
 	return errors.Join(s.Stream.Launch(k), s.stray())
 }
 
-// Whenever an engine writes to a slot while its page leaves the device: what arrived has the
-// sum that goes with it, or the page is refused.
-func TestStrayWriteWhilePagesLeave(t *testing.T) {
+// Whenever a stray write lands during an offload, the page either arrives intact or is rejected.
+func TestStrayWriteDuringOffload(t *testing.T) {
 	d := &strayed{Device: hostDevice(t, true)}
 	a := grown(t, open(t, Config{Device: d, BudgetBytes: 64 << 20}))
 	memory, err := shm.CreateExtent("kvtier-test", 1<<20, shm.Options{NUMANode: -1})
@@ -60,33 +59,47 @@ func TestStrayWriteWhilePagesLeave(t *testing.T) {
 	}
 	defer memory.Close()
 	defer a.Register(memory.Bytes())()
+
 	for _, size := range []uint32{65536, 4097} { // summed by the device and by the host
 		page, content := tiertest.Page(tiertest.Namespace(1).ID(), 1, size)
 		r, err := a.Alloc("default", size, 1)
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		engine, err := a.NewStaging(int64(size))
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		copy(engine.(*shared).mem.Bytes(), content)
 		refs := []tier.Ref{r}
 		for name, dst := range map[string][]byte{"registered": memory.Bytes()[:size], "by the detour": make([]byte, size)} {
 			for _, gather := range []bool{false, true} {
 				refused, stray := 0, 0
 				for n := 1; ; n++ {
-					pages, errs := []tier.Page{page}, make([]error, 1)
-					if a.Fill(pages, [][]byte{slices.Clone(content)}, refs, errs); errs[0] != nil {
+					pages := []tier.Page{page}
+					errs := make([]error, 1)
+					a.Fill(pages, [][]byte{slices.Clone(content)}, refs, errs)
+					if errs[0] != nil {
 						t.Fatal(errs[0])
 					}
+
 					clear(dst)
-					d.at, d.after = a.Addr(r)+100, n
+					d.at = a.Addr(r) + 100
+					d.after = n
 					if gather {
-						a.Gather(pages, [][]tier.Span{{{Addr: engine.Addr(), Bytes: int64(size)}}}, refs, [][]byte{dst}, errs)
+						a.Gather(
+							pages,
+							[][]tier.Span{{{Addr: engine.Addr(), Bytes: int64(size)}}},
+							refs,
+							[][]byte{dst},
+							errs,
+						)
 					} else {
 						a.LoadAll(pages, refs, [][]byte{dst}, errs)
 					}
+
 					what := fmt.Sprintf("%d bytes %s, gathered %v, written to after call %d", size, name, gather, n)
 					if errs[0] == nil && paging.Checksum(dst) != pages[0].Sum {
 						t.Errorf("%s: wrong bytes with a good sum", what)
@@ -99,11 +112,13 @@ func TestStrayWriteWhilePagesLeave(t *testing.T) {
 					}
 					stray++
 				}
-				if stray < 2 || !gather && refused == stray {
+
+				if stray < 2 || (!gather && refused == stray) {
 					t.Errorf("%d bytes %s: %d of %d writes were noticed", size, name, refused, stray)
 				}
 			}
 		}
+
 		a.Free(r)
 		if err := engine.Close(); err != nil {
 			t.Error(err)

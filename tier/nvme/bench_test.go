@@ -14,11 +14,12 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/paging/testutil"
 	"github.com/kvtier/kvtier/tier"
 	"github.com/kvtier/kvtier/tier/tiertest"
 )
 
-// benchDir is where the disk is: KVTIER_BENCH_DIR, or the temporary directory.
+// benchDir returns KVTIER_BENCH_DIR, or a temporary directory.
 func benchDir(b *testing.B) string {
 	if dir := os.Getenv("KVTIER_BENCH_DIR"); dir != "" {
 		dir, err := os.MkdirTemp(dir, "nvme-bench")
@@ -34,10 +35,17 @@ func benchDir(b *testing.B) string {
 // arena is aligned memory for n pages.
 func arena(b testing.TB, n int, bytes uint32) [][]byte {
 	slot := roundUp(int(bytes))
-	mem, err := unix.Mmap(-1, 0, n*slot, unix.PROT_READ|unix.PROT_WRITE, unix.MAP_PRIVATE|unix.MAP_ANONYMOUS|unix.MAP_POPULATE)
+	mem, err := unix.Mmap(
+		-1,
+		0,
+		n*slot,
+		unix.PROT_READ|unix.PROT_WRITE,
+		unix.MAP_PRIVATE|unix.MAP_ANONYMOUS|unix.MAP_POPULATE,
+	)
 	if err != nil {
 		b.Fatal(err)
 	}
+
 	b.Cleanup(func() { unix.Munmap(mem) })
 	pages := make([][]byte, n)
 	for i := range pages {
@@ -46,9 +54,8 @@ func arena(b testing.TB, n int, bytes uint32) [][]byte {
 	return pages
 }
 
-// BenchmarkAgainstRaw stores and loads a set of pages and, in turn, writes and
-// reads a file of the same size with the same number of callers, both with
-// direct I/O and to the last sync. Loads are verified.
+// BenchmarkAgainstRaw compares the tier with a plain O_DIRECT file of the same size, at the same
+// concurrency and including the final sync.
 func BenchmarkAgainstRaw(b *testing.B) {
 	for _, bytes := range []uint32{256 << 10, 2 << 20} {
 		for _, writers := range []int{2, 4} {
@@ -71,7 +78,7 @@ type rawBench struct {
 	bytes   uint32
 	writers int
 	pages   []tier.Page
-	mem     [][]byte // the arena: fewer than pages
+	mem     [][]byte // fewer buffers than pages
 	refs    []tier.Ref
 
 	times map[string][]time.Duration
@@ -80,23 +87,45 @@ type rawBench struct {
 func newRawBench(b *testing.B, bytes uint32, writers int) *rawBench {
 	dir := benchDir(b)
 	n := benchSet / int(bytes)
-	tr := mustOpen(b, Config{Dir: filepath.Join(dir, "tier"), BudgetBytes: benchSet + benchSet/4, PreallocateBytes: benchSet + benchSet/4})
-	until(b, "segments pre-written", func() bool { return tr.Metrics().PrewrittenBytes >= benchSet+benchSet/8 })
+	tr := mustOpen(
+		b,
+		Config{
+			Dir:              filepath.Join(dir, "tier"),
+			BudgetBytes:      benchSet + benchSet/4,
+			PreallocateBytes: benchSet + benchSet/4,
+		},
+	)
+	testutil.Eventually(
+		b,
+		"segments pre-written",
+		func() bool { return tr.Metrics().PrewrittenBytes >= benchSet+benchSet/8 },
+	)
 	v := &diskVolume{dir: dir, direct: true, bounces: &bouncePool{}}
 	f, err := v.Create("raw", benchSet)
 	if err != nil {
 		b.Fatal(err)
 	}
+
 	b.Cleanup(func() { f.Close() })
-	s := &rawBench{tr: tr, raw: f.(*diskFile), bytes: bytes, writers: writers, mem: arena(b, 64<<20/int(bytes), bytes),
-		refs: make([]tier.Ref, n), times: map[string][]time.Duration{}}
+	s := &rawBench{
+		tr:      tr,
+		raw:     f.(*diskFile),
+		bytes:   bytes,
+		writers: writers,
+		mem:     arena(b, 64<<20/int(bytes), bytes),
+		refs:    make([]tier.Ref, n),
+		times:   map[string][]time.Duration{},
+	}
+
 	for i, page := range s.mem {
 		tiertest.FillPage(page, testNS, uint64(i))
 	}
+
 	for i := range n {
 		p := tiertest.Identity(testNS, uint64(i), s.mem[i%len(s.mem)])
 		s.pages = append(s.pages, p)
 	}
+
 	s.rawWrite(b)
 	clear(s.times)
 	return s
@@ -114,7 +143,7 @@ func (s *rawBench) round(b *testing.B) {
 	s.rawRead(b)
 	s.tierRead(b)
 	s.tr.Free(s.refs...)
-	until(b, "slots freed", func() bool { return s.tr.Usage().DeadBytes == 0 })
+	testutil.Eventually(b, "slots freed", func() bool { return s.tr.Usage().DeadBytes == 0 })
 }
 
 func (s *rawBench) rawWrite(b *testing.B) {
@@ -131,6 +160,7 @@ func (s *rawBench) rawWrite(b *testing.B) {
 				}
 			}
 		})
+
 		if err := s.raw.Sync(); err != nil {
 			b.Error(err)
 		}
@@ -145,7 +175,7 @@ func (s *rawBench) parallel(n int, f func(int)) {
 	wg.Wait()
 }
 
-// tierWrite stores in batches of 8 MiB, as a demotion does.
+// tierWrite stores 8 MiB batches, like write-back.
 func (s *rawBench) tierWrite(b *testing.B) {
 	batch := 8 << 20 / int(s.bytes)
 	s.timed("tier-write", func() {
@@ -156,11 +186,19 @@ func (s *rawBench) tierWrite(b *testing.B) {
 				if i >= len(s.refs) {
 					return
 				}
+
 				src := make([][]byte, batch)
 				for k := range src {
 					src[k] = s.mem[(i+k)%len(s.mem)]
 				}
-				if err := s.tr.Store(b.Context(), s.pages[i:i+batch], src, make([]uint32, batch), s.refs[i:i+batch]); err != nil {
+
+				if err := s.tr.Store(
+					b.Context(),
+					s.pages[i:i+batch],
+					src,
+					make([]uint32, batch),
+					s.refs[i:i+batch],
+				); err != nil {
 					b.Error(err)
 				}
 			}
@@ -183,12 +221,13 @@ func (s *rawBench) tierRead(b *testing.B) {
 	order := rand.Perm(len(s.refs))
 	s.timed("tier-read", func() {
 		for k, i := range order {
-			// A context that cannot end: the read runs in this goroutine.
+			// A context that cannot be cancelled makes the read run inline.
 			if err := s.tr.Load(context.Background(), s.pages[i], s.refs[i], s.mem[k%len(s.mem)]); err != nil {
 				b.Error(err)
 			}
 		}
 	})
+
 	for i, page := range s.mem {
 		tiertest.FillPage(page, testNS, uint64(i))
 	}
@@ -202,9 +241,11 @@ func (s *rawBench) report(b *testing.B) {
 		}
 		return float64(benchSet) * float64(len(s.times[what])) / sum.Seconds() / 1e6
 	}
+
 	for _, what := range []string{"raw-write", "tier-write", "raw-read", "tier-read"} {
 		b.ReportMetric(rate(what), what+"-MB/s")
 	}
+
 	b.ReportMetric(rate("tier-write")/rate("raw-write"), "write-ratio")
 	b.ReportMetric(rate("tier-read")/rate("raw-read"), "read-ratio")
 	m := s.tr.Metrics()
@@ -218,10 +259,18 @@ func BenchmarkRecover(b *testing.B) {
 	const pages = 200_000
 	cfg := Config{Dir: filepath.Join(benchDir(b), "tier"), BudgetBytes: 1 << 30, PreallocateBytes: 1}
 	tr := mustOpen(b, cfg)
-	// Records alone: nothing is loaded.
+
+	// Write only records, since no page is loaded.
 	var put []record
 	for n := range uint32(pages) {
-		put = append(put, record{ref: refOf(paging.Location{Extent: 1, Offset: uint64(n) * paging.UnitBytes}), namespace: 1, bytes: 4096})
+		put = append(
+			put,
+			record{
+				ref:       refOf(paging.Location{Extent: 1, Offset: uint64(n) * paging.UnitBytes}),
+				namespace: 1,
+				bytes:     4096,
+			},
+		)
 		if len(put) == 4096 {
 			if err := tr.manifest.commit(put, nil); err != nil {
 				b.Fatal(err)
@@ -229,9 +278,11 @@ func BenchmarkRecover(b *testing.B) {
 			put = put[:0]
 		}
 	}
+
 	if err := tr.Close(); err != nil {
 		b.Fatal(err)
 	}
+
 	var spent time.Duration
 	for b.Loop() {
 		b.StopTimer()

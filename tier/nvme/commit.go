@@ -10,27 +10,26 @@ import (
 	"github.com/kvtier/kvtier/tier"
 )
 
-// Bounds of a group of the committer.
+// Group commit limits.
 const (
 	maxGroupRuns = 4096
-	// Removals alone make a group when there are this many, or the first is
-	// this old, or a store waits for the slots.
+	// Deletes alone start a commit once there are removeGroup of them, the oldest has waited
+	// removeDelay, or a Store needs their slots.
 	removeGroup = 1024
 	removeDelay = 20 * time.Millisecond
 )
 
-// commitQueue is what the committer has to make durable: written runs, and
-// records to remove. The runs are bounded by the slots of the budget that are
-// in flight, the removals by the slots that are dead.
+// commitQueue holds the committer's work: written runs and records to delete. Every entry owns a
+// slot, so the budget bounds its size.
 type commitQueue struct {
 	wake chan struct{} // capacity 1
 
 	mu      sync.Mutex
 	runs    []*run
 	removes []tier.Ref
-	since   time.Time // of the first removal
+	since   time.Time // when the oldest delete was queued
 	urgent  bool
-	paused  bool // the index is dead: removals wait for the next one
+	paused  bool // the index has failed; deletes wait until it reopens
 	closed  bool
 }
 
@@ -57,33 +56,49 @@ func (q *commitQueue) remove(refs []tier.Ref, urgent bool) {
 	wake(q.wake)
 }
 
-// hurry has the removals made durable now: somebody waits for the slots.
-func (q *commitQueue) hurry() {
+// expedite commits the pending deletes now, because a Store is waiting for their slots.
+func (q *commitQueue) expedite() {
 	q.mu.Lock()
-	hurry := len(q.removes) > 0
-	q.urgent = q.urgent || hurry
+	pending := len(q.removes) > 0
+	q.urgent = q.urgent || pending
 	q.mu.Unlock()
-	if hurry {
+	if pending {
 		wake(q.wake)
 	}
 }
 
-// pause keeps removals back until resume.
-func (q *commitQueue) pause() { q.mu.Lock(); q.paused = true; q.mu.Unlock() }
+// pause holds deletes back until resume.
+func (q *commitQueue) pause() {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+	q.paused = true
+}
 
-func (q *commitQueue) resume() { q.mu.Lock(); q.paused = false; q.mu.Unlock(); wake(q.wake) }
+func (q *commitQueue) resume() {
+	q.mu.Lock()
+	q.paused = false
+	q.mu.Unlock()
+	wake(q.wake)
+}
 
-// close lets take return what is left and then end.
-func (q *commitQueue) close() { q.mu.Lock(); q.closed = true; q.mu.Unlock(); wake(q.wake) }
+// close makes nextGroup drain the queue and then stop.
+func (q *commitQueue) close() {
+	q.mu.Lock()
+	q.closed = true
+	q.mu.Unlock()
+	wake(q.wake)
+}
 
-// take waits for the next group. false: closed, and nothing is left.
-func (q *commitQueue) take() ([]*run, []tier.Ref, bool) {
+// nextGroup waits for work. It returns false once the queue is closed and drained.
+func (q *commitQueue) nextGroup() ([]*run, []tier.Ref, bool) {
 	for {
 		q.mu.Lock()
 		due := time.Until(q.since.Add(removeDelay))
 		removing := len(q.removes) > 0 && !q.paused
-		now := removing && (q.urgent || q.closed || due <= 0 || len(q.removes) >= removeGroup)
-		if len(q.runs) > 0 || now {
+		removeNow := removing && (q.urgent || q.closed || due <= 0 || len(q.removes) >= removeGroup)
+
+		// Written runs are committed immediately, and pending deletes ride along.
+		if len(q.runs) > 0 || removeNow {
 			runs := q.runs[:min(len(q.runs), maxGroupRuns)]
 			q.runs = append([]*run(nil), q.runs[len(runs):]...)
 			var removes []tier.Ref
@@ -93,6 +108,7 @@ func (q *commitQueue) take() ([]*run, []tier.Ref, bool) {
 			q.mu.Unlock()
 			return runs, removes, true
 		}
+
 		closed := q.closed
 		q.mu.Unlock()
 		if closed {
@@ -102,6 +118,7 @@ func (q *commitQueue) take() ([]*run, []tier.Ref, bool) {
 			<-q.wake
 			continue
 		}
+
 		timer := time.NewTimer(due)
 		select {
 		case <-q.wake:
@@ -111,12 +128,12 @@ func (q *commitQueue) take() ([]*run, []tier.Ref, bool) {
 	}
 }
 
-// committer makes groups durable until Close: it syncs the segments that were
-// written, then commits the records of the new pages together with the
-// removals, in one synced write. What arrives meanwhile is the next group.
+// committer performs group commits until Close. It syncs the written segments, then writes the new
+// records and the deletes to the index in one synced batch. Work that arrives meanwhile forms the
+// next group.
 func (t *Tier) committer(clock *ioClock) {
 	for {
-		runs, removes, ok := t.queue.take()
+		runs, removes, ok := t.queue.nextGroup()
 		if !ok {
 			return
 		}
@@ -129,33 +146,38 @@ func (t *Tier) committer(clock *ioClock) {
 func (t *Tier) commitGroup(runs []*run, removes []tier.Ref) {
 	began := time.Now()
 	runs = t.dropAbandoned(runs)
+
+	// Page bytes must be durable before any record points to them.
 	if !failpoint.On("publish-first") {
 		runs = t.syncSegments(runs)
 	}
 	if len(runs) == 0 && len(removes) == 0 {
 		return
 	}
+
 	var records []record
 	for _, r := range runs {
 		records = append(records, r.call.records[r.first:r.end]...)
 	}
+
 	if err := t.manifest.commit(records, removes); err != nil {
 		t.commitFailed(runs, removes, err)
 		return
 	}
+
 	t.counters.groups.Add(1)
 	t.counters.groupPages.Add(int64(len(records)))
 	t.counters.commitTime.observe(time.Since(began))
 	t.publish(runs)
-	t.buried(removes)
+	t.finishDeletes(removes)
 }
 
-// dropAbandoned gives the slots of runs back that nobody waits for.
+// dropAbandoned frees the runs whose Store has already returned.
 func (t *Tier) dropAbandoned(runs []*run) []*run {
 	live := runs[:0]
 	for _, r := range runs {
 		if r.call.isAbandoned() {
-			t.giveUp(r, paging.ErrExpired)
+			t.failRun(r, paging.ErrExpired)
 			continue
 		}
 		live = append(live, r)
@@ -163,10 +185,11 @@ func (t *Tier) dropAbandoned(runs []*run) []*run {
 	return live
 }
 
-// syncSegments makes the bytes of the runs durable and returns those for which
-// that worked. A device that fails a sync may have lost anything written since
-// the last one, so the tier stops writing. The kernel tells that once: a later sync
-// that succeeds says nothing of what was written before the one that failed.
+// syncSegments syncs the runs' segments and returns the runs that are now durable.
+//
+// A failed sync may lose everything written since the previous one, and the kernel reports that
+// only once. So the tier is bypassed, and every run that began before the failure is discarded even
+// if a later sync succeeds.
 func (t *Tier) syncSegments(runs []*run) []*run {
 	synced := map[*segment]bool{}
 	for _, r := range runs {
@@ -177,14 +200,15 @@ func (t *Tier) syncSegments(runs []*run) []*run {
 		t.counters.segmentSyncs.Add(1)
 		if err := r.seg.file.Sync(); err != nil {
 			t.counters.writeErrors.Add(1)
-			r.seg.lost.Add(1)
-			t.bypass(mediumError("sync", r.seg.id, err).Error())
+			r.seg.syncFailures.Add(1)
+			t.bypass(segmentError("sync", r.seg.id, err).Error())
 		}
 	}
+
 	live := runs[:0]
 	for _, r := range runs {
-		if r.seg.lost.Load() != r.lost {
-			t.giveUp(r, fmt.Errorf("segment %d: a sync after the write failed: %w", r.seg.id, paging.ErrIO))
+		if r.seg.syncFailures.Load() != r.syncFailures {
+			t.failRun(r, fmt.Errorf("segment %d: sync failed after the write: %w", r.seg.id, paging.ErrIO))
 			continue
 		}
 		live = append(live, r)
@@ -192,49 +216,53 @@ func (t *Tier) syncSegments(runs []*run) []*run {
 	return live
 }
 
-// commitFailed handles a group whose fate in the index is unknown: the slots
-// stay dead until an index has removed the records.
+// commitFailed handles a group that may or may not have reached the index. Its slots stay dead
+// until a working index has deleted their records.
 func (t *Tier) commitFailed(runs []*run, removes []tier.Ref, err error) {
 	t.queue.pause()
 	t.bypass("index: " + err.Error())
 	t.counters.writeErrors.Add(1)
-	doubtful := append([]tier.Ref(nil), removes...)
+	uncertain := append([]tier.Ref(nil), removes...)
 	t.mu.Lock()
 	for _, r := range runs {
 		for _, rec := range r.call.records[r.first:r.end] {
-			t.flightBytes -= int64(rec.bytes)
+			t.inFlightBytes -= int64(rec.bytes)
 			t.deadBytes += int64(rec.bytes)
-			t.alloc.SetOwner(placeOf(rec.ref), deadOwner)
-			doubtful = append(doubtful, rec.ref)
+			t.alloc.SetOwner(locationOf(rec.ref), deadOwner)
+			uncertain = append(uncertain, rec.ref)
 		}
 	}
 	t.mu.Unlock()
-	t.queue.remove(doubtful, false)
+
+	t.queue.remove(uncertain, false)
 	for _, r := range runs {
 		r.call.fail(r.first, r.end, fmt.Errorf("commit to the index: %w: %w", err, paging.ErrIO))
 	}
 }
 
-// publish turns pages in flight into stored ones and tells their calls.
+// publish counts committed pages as stored and notifies their Store calls.
 func (t *Tier) publish(runs []*run) {
 	t.mu.Lock()
 	for _, r := range runs {
 		for _, rec := range r.call.records[r.first:r.end] {
-			t.flightBytes -= int64(rec.bytes)
+			t.inFlightBytes -= int64(rec.bytes)
 			t.pageBytes += int64(rec.bytes)
 			t.pages++
 			t.counters.storedBytes.Add(int64(rec.bytes))
 		}
 	}
 	t.mu.Unlock()
+
 	for _, r := range runs {
 		if r.call.stored(r) {
 			continue
 		}
+
+		// The caller gave up and will never learn these refs, so delete the pages.
 		var refs []tier.Ref
 		for _, rec := range r.call.records[r.first:r.end] {
 			refs = append(refs, rec.ref)
 		}
-		t.bury(refs)
+		t.queueDeletes(refs)
 	}
 }

@@ -10,17 +10,18 @@ import (
 	"github.com/cockroachdb/pebble/v2/vfs"
 
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/paging/testutil"
 	"github.com/kvtier/kvtier/tier"
 	"github.com/kvtier/kvtier/tier/tiertest"
 )
 
-// TestCrash cuts the power at random points of a random load, again and again
-// on what the last crash left: each page is right or absent, each page whose
-// Store returned is there, and no space is lost.
+// TestCrash simulates repeated power failures under random load. Every page must be correct or
+// absent, acknowledged pages must survive, and no space may leak.
 func TestCrash(t *testing.T) {
-	seed := tiertest.Seed(t)
+	t.Parallel()
+	seed := testutil.Seed(t)
 	c := &crashes{rng: rand.New(rand.NewPCG(seed, 0)), fs: vfs.NewCrashableMem()}
-	for round := range tiertest.Rounds(40) {
+	for round := range testutil.Rounds(10, 40) {
 		for _, problem := range c.round(t) {
 			t.Errorf("round %d: %s", round, problem)
 		}
@@ -28,6 +29,7 @@ func TestCrash(t *testing.T) {
 			return
 		}
 	}
+
 	if c.recovered == 0 || c.stored == 0 {
 		t.Errorf("%d pages stored, %d recovered: nothing was tested", c.stored, c.recovered)
 	}
@@ -55,8 +57,7 @@ func (c *crashes) report(format string, args ...any) {
 	c.problem = append(c.problem, fmt.Sprintf(format, args...))
 }
 
-// round opens what is there, checks it against the model, runs a load and
-// leaves what a crash in the middle of it leaves.
+// round recovers, checks the model, and crashes in the middle of a new workload.
 func (c *crashes) round(t *testing.T) []string {
 	c.problem = nil
 	tr, err := Open(t.Context(), memConfig(c.fs, nil))
@@ -64,9 +65,11 @@ func (c *crashes) round(t *testing.T) []string {
 		return []string{err.Error()}
 	}
 	defer tr.Close()
+
 	if err := tr.PutNamespace(tiertest.Namespace(1)); err != nil {
 		return []string{err.Error()}
 	}
+
 	c.recoverAll(t, tr)
 	c.loadAll(t, tr)
 	if len(c.problem) > 0 {
@@ -87,15 +90,18 @@ func (c *crashes) round(t *testing.T) []string {
 					return
 				default:
 				}
+
 				c.step(t, tr, rng)
 				c.mu.Lock()
-				if c.ops++; c.ops == crashAt {
+				c.ops++
+				if c.ops == crashAt {
 					close(crash)
 				}
 				c.mu.Unlock()
 			}
 		})
 	}
+
 	<-crash
 	before := c.snapshot(c.durable)
 	clone := c.fs.CrashClone(vfs.CrashCloneCfg{UnsyncedDataPercent: c.rng.IntN(101), RNG: c.rng})
@@ -105,7 +111,10 @@ func (c *crashes) round(t *testing.T) []string {
 	for p := range freed {
 		delete(before, p)
 	}
-	c.fs, c.durable, c.freeing = clone, before, nil
+
+	c.fs = clone
+	c.durable = before
+	c.freeing = nil
 	return c.problem
 }
 
@@ -119,7 +128,7 @@ func (c *crashes) snapshot(m map[tier.Page]bool) map[tier.Page]bool {
 	return s
 }
 
-// recoverAll compares what is recovered with the model, then takes it over.
+// recoverAll checks the recovered pages against the model and then updates it.
 func (c *crashes) recoverAll(t *testing.T, tr *Tier) {
 	refs := map[tier.Page]tier.Ref{}
 	var dropped []tier.Page
@@ -138,35 +147,42 @@ func (c *crashes) recoverAll(t *testing.T, tr *Tier) {
 		c.report("recover: %v", err)
 		return
 	}
+
 	for _, p := range dropped {
 		delete(c.durable, p)
 	}
+
 	for p := range c.durable {
 		if refs[p] == 0 {
 			c.report("durable page %x of %d bytes is gone", p.ID.Hash[:8], p.Bytes)
 		}
 	}
+
 	if n := tr.Metrics().RecordsDropped; n > 0 {
 		c.report("%d records dropped", n)
 	}
+
 	c.recovered += int64(len(refs))
-	c.refs, c.durable, c.freeing = refs, map[tier.Page]bool{}, map[tier.Page]bool{}
+	c.refs = refs
+	c.durable = map[tier.Page]bool{}
+	c.freeing = map[tier.Page]bool{}
 	for p := range refs {
 		c.durable[p] = true
 	}
 }
 
-// loadAll checks every page and the count of what is used.
+// loadAll verifies every page and the usage counters.
 func (c *crashes) loadAll(t *testing.T, tr *Tier) {
 	var bytes int64
 	for p, r := range c.refs {
 		bytes += int64(p.Bytes)
 		if dst, err := load(t.Context(), tr, p, r); err != nil {
 			c.report("page %x: %v", p.ID.Hash[:8], err)
-		} else if tiertest.Identity(testNS, nameNumber(p), dst) != p {
+		} else if tiertest.Identity(testNS, pageNumber(p), dst) != p {
 			c.report("page %x: wrong bytes", p.ID.Hash[:8])
 		}
 	}
+
 	if u := tr.Usage(); u.Pages != int64(len(c.refs)) || u.PageBytes != bytes || u.HeldBytes > u.BudgetBytes {
 		c.report("usage %+v, want %d pages of %d bytes", u, len(c.refs), bytes)
 	}
@@ -178,17 +194,22 @@ func (c *crashes) step(t *testing.T, tr *Tier, rng *rand.Rand) {
 		c.free(tr, rng, 1+rng.IntN(6))
 		return
 	}
+
 	n := 1 + rng.IntN(5)
-	pages, src := make([]tier.Page, n), make([][]byte, n)
-	owners, refs := make([]uint32, n), make([]tier.Ref, n)
+	pages := make([]tier.Page, n)
+	src := make([][]byte, n)
+	owners := make([]uint32, n)
+	refs := make([]tier.Ref, n)
 	c.mu.Lock()
 	first := c.next
 	c.next += uint64(n)
 	c.mu.Unlock()
+
 	sizes := [...]uint32{100, 4096, 20_000, 65_536}
 	for i := range pages {
 		pages[i], src[i] = tiertest.Page(testNS, first+uint64(i), sizes[rng.IntN(len(sizes))])
 	}
+
 	err := tr.Store(t.Context(), pages, src, owners, refs)
 	c.mu.Lock()
 	for i, r := range refs {
@@ -223,20 +244,21 @@ func (c *crashes) free(tr *Tier, rng *rand.Rand, n int) {
 	tr.Free(refs...)
 }
 
-// nameNumber is the number that a page of tiertest was made from.
-func nameNumber(p tier.Page) uint64 { return p.Meta / 3 }
+// pageNumber returns the number that a tiertest page was generated from.
+func pageNumber(p tier.Page) uint64 { return p.Meta / 3 }
 
-// TestSpaceAfterCrash fills a tier, cuts the power in the middle of more, and
-// finds that everything without a record is free again.
+// Slots without a record are free after a crash.
 func TestSpaceAfterCrash(t *testing.T) {
+	t.Parallel()
 	fs := vfs.NewCrashableMem()
 	tr := mustOpen(t, memConfig(fs, nil))
 	fit := fill(t, tr, 0, 65_536)
 	tr.Free(fit...)
-	until(t, "slots freed", func() bool { return tr.Usage().UsedBytes == 0 })
+	testutil.Eventually(t, "slots freed", func() bool { return tr.Usage().UsedBytes == 0 })
 	for n := range uint64(7) {
 		mustStore(t, tr, 1000+n, 65_536)
 	}
+
 	again := mustOpen(t, memConfig(fs.CrashClone(vfs.CrashCloneCfg{}), nil))
 	if u := again.Usage(); u.Pages != 7 || u.PageBytes != 7*65_536 || u.DeadBytes != 0 {
 		t.Errorf("after the crash: %+v, want 7 pages", u)

@@ -13,10 +13,10 @@ import (
 	"github.com/kvtier/kvtier/paging"
 )
 
-// The directory of a tier (docs/formats.md). Created in this order, so that
-// each state that a crash leaves is told from a directory of somebody else.
+// The entries of a tier's directory (docs/reference/formats.md). They are created in this order, so
+// that any state left by a crash can be told apart from a foreign directory.
 const (
-	lockHash   = "LOCK"
+	lockName   = "LOCK"
 	formatName = "FORMAT"
 	indexName  = "index"
 	segmentDir = "segments"
@@ -26,19 +26,19 @@ const (
 	formatText = "kvtier-nvme 1\n"
 )
 
-// ErrInUse means that another process, or another tier of this one, has the
-// directory open. It is also a paging.ErrUnavailable.
+// ErrInUse means that another Tier or process has the directory open. It also matches
+// paging.ErrUnavailable.
 var ErrInUse = fmt.Errorf("in use by another process: %w", paging.ErrUnavailable)
 
 // directory is an opened and locked directory.
 type directory struct {
 	lock    io.Closer
-	fresh   bool // the index is still to be created
+	fresh   bool // the index does not exist yet
 	entries []entry
 }
 
-// openDirectory checks what lies there before it changes anything: a directory
-// of an unknown format or with foreign files stays as it is.
+// openDirectory validates and locks the directory. One with foreign files or an unknown format is
+// left untouched.
 func openDirectory(vol volume, path string) (*directory, error) {
 	d := new(directory)
 	if _, err := d.check(vol, path); err != nil {
@@ -47,20 +47,22 @@ func openDirectory(vol volume, path string) (*directory, error) {
 	if err := vol.Mkdir(""); err != nil {
 		return nil, fmt.Errorf("create %s: %w", path, err)
 	}
-	lock, err := vol.Lock(lockHash)
+
+	lock, err := vol.Lock(lockName)
 	if err != nil {
 		return nil, fmt.Errorf("lock %s: %w", path, err)
 	}
+
 	d.lock = lock
-	if err := d.read(vol, path); err != nil {
+	if err := d.initialize(vol, path); err != nil {
 		return nil, errors.Join(err, lock.Close())
 	}
 	return d, nil
 }
 
-// read looks again, under the lock, as another process may just have created
-// the directory, and writes the format if it is new.
-func (d *directory) read(vol volume, path string) error {
+// initialize repeats the check under the lock, in case another process got there first, and writes
+// the format file if it is missing.
+func (d *directory) initialize(vol volume, path string) error {
 	formatted, err := d.check(vol, path)
 	if err != nil || formatted {
 		return err
@@ -71,8 +73,8 @@ func (d *directory) read(vol volume, path string) error {
 	return nil
 }
 
-// check looks at all that can tell a directory of somebody else, and changes
-// nothing. formatted: the format is written there already.
+// check verifies, without modifying anything, that the directory belongs to a tier. It reports
+// whether the format file exists.
 func (d *directory) check(vol volume, path string) (formatted bool, err error) {
 	if formatted, err = checkDirectory(vol, path); err != nil {
 		return false, err
@@ -83,15 +85,20 @@ func (d *directory) check(vol volume, path string) (formatted bool, err error) {
 	if err := checkSegments(d.entries, path); err != nil {
 		return false, err
 	}
+
 	root, err := vol.List("")
 	if err != nil {
 		return false, err
 	}
-	// The directory of segments is made after the index: if it is there, the
-	// index must be too.
+
+	// The segment directory is created after the index, so it implies one.
 	d.fresh = !contains(root, segmentDir)
 	if !d.fresh && !contains(root, indexName) {
-		return false, fmt.Errorf("%s is missing beside its segments: %w", filepath.Join(path, indexName), paging.ErrIncompatible)
+		return false, fmt.Errorf(
+			"%s is missing although segments exist: %w",
+			filepath.Join(path, indexName),
+			paging.ErrIncompatible,
+		)
 	}
 	return formatted, nil
 }
@@ -100,34 +107,37 @@ func contains(entries []entry, name string) bool {
 	return slices.ContainsFunc(entries, func(e entry) bool { return e.name == name })
 }
 
-// checkDirectory reports whether the format is written there already.
+// checkDirectory validates the top-level entries and reports whether the format file exists.
 func checkDirectory(vol volume, path string) (formatted bool, err error) {
 	entries, err := vol.List("")
 	if err != nil {
 		return false, err
 	}
+
 	formatted = contains(entries, formatName)
 	for _, e := range entries {
 		switch e.name {
-		case lockHash, formatName, formatName + tmpSuffix, "lost+found":
+		case lockName, formatName, formatName + tmpSuffix, "lost+found":
 			continue
 		case indexName, segmentDir:
 			if formatted {
 				continue
 			}
 		}
-		return false, fmt.Errorf("%s holds %q, which is not of a kvtier NVMe tier: name an empty directory: %w",
+		return false, fmt.Errorf("%s contains %q, which is not part of a kvtier NVMe tier; use an empty directory: %w",
 			path, e.name, paging.ErrIncompatible)
 	}
+
 	if !formatted {
 		return false, nil
 	}
+
 	text, err := vol.ReadFile(formatName)
 	if err != nil {
 		return false, err
 	}
 	if string(text) != formatText {
-		return false, fmt.Errorf("%s has the format %.40q, this version reads %q; it is left as it is: %w",
+		return false, fmt.Errorf("%s has format %.40q, but this version reads %q; the directory was not modified: %w",
 			filepath.Join(path, formatName), text, formatText, paging.ErrIncompatible)
 	}
 	return true, nil
@@ -136,7 +146,7 @@ func checkDirectory(vol volume, path string) (formatted bool, err error) {
 func checkSegments(entries []entry, path string) error {
 	for _, e := range entries {
 		if _, ok := segmentNumber(e.name); !ok && !strings.HasSuffix(e.name, tmpSuffix) {
-			return fmt.Errorf("%s holds %q, which is not a segment: %w",
+			return fmt.Errorf("%s contains %q, which is not a segment: %w",
 				filepath.Join(path, segmentDir), e.name, paging.ErrIncompatible)
 		}
 	}
@@ -156,10 +166,10 @@ func segmentNumber(name string) (paging.ExtentID, bool) {
 	return paging.ExtentID(n), err == nil && n > 0
 }
 
-// empty reports whether a segment that was cut off holds nothing any more.
+// empty reports whether a segment was truncated to less than one slot.
 func (e entry) empty() bool { return e.bytes >= 0 && e.bytes < paging.UnitBytes }
 
-// removeLeftovers deletes what an interrupted creation left, and segments without a page.
+// removeLeftovers deletes temporary files and truncated segments.
 func removeLeftovers(vol volume, entries []entry) error {
 	var errs []error
 	for _, e := range entries {
@@ -172,31 +182,35 @@ func removeLeftovers(vol volume, entries []entry) error {
 	return errors.Join(errs...)
 }
 
-// judge has everything removed at the end if err says that the index is damaged: it would be so
-// at every start, and nobody else knows what the segments hold.
-func (t *Tier) judge(err error) error {
+// resetIfCorrupt schedules a wipe at Close if err reports a corrupt index. The index would fail at
+// every start, and the segments are useless without it.
+func (t *Tier) resetIfCorrupt(err error) error {
 	if !errors.Is(err, paging.ErrCorrupt) {
 		return err
 	}
-	t.damaged.Store(true)
-	return fmt.Errorf("the index is damaged, and all pages on this disk are given up: %w", err)
+	t.indexCorrupt.Store(true)
+	return fmt.Errorf("the index is corrupt; discarding all pages on this disk: %w", err)
 }
 
-// removeAll leaves a directory in which a tier is made anew, also if it is interrupted.
+// removeAll wipes the tier. It is safe to interrupt at any point.
 func (t *Tier) removeAll() error {
 	entries, err := t.vol.List(segmentDir)
 	if err != nil {
 		return fmt.Errorf("remove segments: %w", err)
 	}
+
 	for _, e := range entries {
 		if err := t.vol.Remove(filepath.Join(segmentDir, e.name)); err != nil {
 			return fmt.Errorf("remove segments: %w", err)
 		}
 	}
+
 	if err := t.vol.Remove(segmentDir); err != nil && !errors.Is(err, os.ErrNotExist) {
 		return fmt.Errorf("remove segments: %w", err)
 	}
-	if err := t.vol.Mkdir(indexName); err != nil { // it is there: that makes durable that the segments are not
+
+	// The directory exists; Mkdir is called for its sync, which persists the removals.
+	if err := t.vol.Mkdir(indexName); err != nil {
 		return fmt.Errorf("remove segments: %w", err)
 	}
 	if err := t.cfg.index.RemoveAll(filepath.Join(t.cfg.Dir, indexName)); err != nil {

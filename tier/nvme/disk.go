@@ -13,9 +13,8 @@ import (
 	"github.com/kvtier/kvtier/paging"
 )
 
-// diskVolume is a directory of a real file system. Files are opened with
-// O_DIRECT where that works, else buffered, and then the page cache is told to
-// forget what was read and written.
+// diskVolume is a volume on a real file system. It uses O_DIRECT where supported. Otherwise it uses
+// buffered I/O and drops the data from the page cache afterwards.
 type diskVolume struct {
 	dir      string
 	direct   bool
@@ -48,6 +47,7 @@ func (v *diskVolume) List(dir string) ([]entry, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	entries := make([]entry, 0, len(found))
 	for _, d := range found {
 		info, err := d.Info()
@@ -78,6 +78,7 @@ func (v *diskVolume) PutFile(name string, content []byte) error {
 	if err != nil {
 		return err
 	}
+
 	_, err = f.Write(content)
 	if err == nil {
 		err = f.Sync()
@@ -93,6 +94,7 @@ func (v *diskVolume) Create(name string, bytes int64) (file, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	err = unix.Fallocate(f.fd, 0, 0, bytes)
 	if errors.Is(err, unix.EOPNOTSUPP) {
 		err = f.os.Truncate(bytes)
@@ -125,6 +127,8 @@ func (v *diskVolume) open(name string, flags int) (*diskFile, error) {
 	if direct {
 		f, err = os.OpenFile(v.path(name), flags|unix.O_DIRECT, 0o600)
 	}
+
+	// EINVAL means that the file system does not support O_DIRECT.
 	if !direct || errors.Is(err, unix.EINVAL) {
 		direct = false
 		v.buffered.Store(true)
@@ -150,12 +154,12 @@ func (v *diskVolume) FreeBytes() (int64, error) {
 	if err := unix.Statfs(v.dir, &st); err != nil {
 		return 0, err
 	}
-	return int64(st.Bavail) * st.Frsize, nil //nolint:gosec // a file system has less than 2^63 blocks
+	return int64(st.Bavail) * st.Frsize, nil
 }
 
 func (v *diskVolume) Remark() string {
 	if v.buffered.Load() {
-		return "buffered I/O: the file system takes no O_DIRECT"
+		return "buffered I/O: the file system does not support O_DIRECT"
 	}
 	return ""
 }
@@ -168,7 +172,7 @@ func syncDir(dir string) error {
 	return errors.Join(d.Sync(), d.Close())
 }
 
-// diskFile does I/O by descriptor: pread and pwrite of vectors.
+// diskFile performs vectored I/O on a raw descriptor.
 type diskFile struct {
 	os      *os.File
 	fd      int
@@ -199,6 +203,8 @@ func (f *diskFile) ReadAt(b []byte, offset int64) error {
 		}
 		return unix.Fadvise(f.fd, offset, int64(roundUp(len(b))), unix.FADV_DONTNEED)
 	}
+
+	// EINVAL means that b is not aligned.
 	err := f.readWhole(unix.Preadv, b, offset)
 	if err == unix.EINVAL { //nolint:errorlint // a bare errno
 		return f.readBounced(b, offset)
@@ -206,7 +212,7 @@ func (f *diskFile) ReadAt(b []byte, offset int64) error {
 	return err
 }
 
-// readWhole reads whole units: the last one by way of a buffer if b ends inside it.
+// readWhole reads whole units, using a bounce buffer for a partial last one.
 func (f *diskFile) readWhole(call vectored, b []byte, offset int64) error {
 	whole := len(b) &^ (paging.UnitBytes - 1)
 	var bufs [][]byte
@@ -216,8 +222,10 @@ func (f *diskFile) readWhole(call vectored, b []byte, offset int64) error {
 	if whole == len(b) {
 		return f.transfer(call, bufs, offset)
 	}
+
 	tail := f.bounces.get()
 	defer f.bounces.put(tail)
+
 	if err := f.transfer(call, append(bufs, tail[:paging.UnitBytes]), offset); err != nil {
 		return err
 	}
@@ -225,18 +233,20 @@ func (f *diskFile) readWhole(call vectored, b []byte, offset int64) error {
 	return nil
 }
 
-// readBounced reads into memory that the device cannot address: not aligned.
+// readBounced reads into unaligned memory.
 func (f *diskFile) readBounced(b []byte, offset int64) error {
 	f.bounces.reads.Add(1)
 	bounce := f.bounces.get()
 	defer f.bounces.put(bounce)
+
 	for len(b) > 0 {
 		n := min(len(b), len(bounce))
 		if err := f.transfer(unix.Preadv, [][]byte{bounce[:roundUp(n)]}, offset); err != nil {
 			return err
 		}
 		copy(b, bounce[:n])
-		b, offset = b[n:], offset+int64(n)
+		b = b[n:]
+		offset = offset + int64(n)
 	}
 	return nil
 }
@@ -248,6 +258,8 @@ func (f *diskFile) WriteAt(bufs [][]byte, offset int64) error {
 		if whole > 0 {
 			vec = append(vec, b[:whole:whole])
 		}
+
+		// Pad a partial last unit with zeros.
 		if whole < len(b) {
 			tail := f.bounces.get()
 			defer f.bounces.put(tail)
@@ -255,6 +267,7 @@ func (f *diskFile) WriteAt(bufs [][]byte, offset int64) error {
 			vec = append(vec, tail[:paging.UnitBytes])
 		}
 	}
+
 	err := f.transfer(unix.Pwritev, vec, offset)
 	if err == unix.EINVAL { //nolint:errorlint // a bare errno
 		return f.writeBounced(bufs, offset)
@@ -262,10 +275,11 @@ func (f *diskFile) WriteAt(bufs [][]byte, offset int64) error {
 	return err
 }
 
-// writeBounced writes from memory that the device cannot address.
+// writeBounced writes from unaligned memory.
 func (f *diskFile) writeBounced(bufs [][]byte, offset int64) error {
 	bounce := f.bounces.get()
 	defer f.bounces.put(bounce)
+
 	for _, b := range bufs {
 		f.bounces.writes.Add(1)
 		for len(b) > 0 {
@@ -275,19 +289,20 @@ func (f *diskFile) writeBounced(bufs [][]byte, offset int64) error {
 			if err := f.transfer(unix.Pwritev, [][]byte{bounce[:rounded]}, offset); err != nil {
 				return err
 			}
-			b, offset = b[n:], offset+int64(rounded)
+			b = b[n:]
+			offset = offset + int64(rounded)
 		}
 	}
 	return nil
 }
 
-// maxVector is how many buffers one call takes (IOV_MAX).
+// maxVector is IOV_MAX.
 const maxVector = 1024
 
 // vectored is preadv or pwritev.
 type vectored func(fd int, iovs [][]byte, offset int64) (int, error)
 
-// transfer moves all of vec, which it consumes.
+// transfer repeats call until all of vec is transferred. It modifies vec.
 func (f *diskFile) transfer(call vectored, vec [][]byte, offset int64) error {
 	for len(vec) > 0 {
 		n, err := call(f.fd, vec[:min(len(vec), maxVector)], offset)
@@ -300,11 +315,13 @@ func (f *diskFile) transfer(call vectored, vec [][]byte, offset int64) error {
 		if n == 0 {
 			return io.ErrUnexpectedEOF
 		}
+
 		offset += int64(n)
 		for n > 0 && n >= len(vec[0]) {
 			n -= len(vec[0])
 			vec = vec[1:]
 		}
+
 		if n > 0 {
 			vec[0] = vec[0][n:]
 		}

@@ -1,36 +1,37 @@
-// Package nvme keeps pages on a local disk: their bytes in segment files of
-// fixed slots, written and read past the page cache straight from and to the
-// caller's memory, and one small record per page in a Pebble index.
+// Package nvme stores pages on a local disk. Page bytes live in fixed slots of segment files and
+// move directly to and from the caller's memory with O_DIRECT. A Pebble index holds one small
+// record per page.
 //
-// What holds after a crash at any instant:
+// # Crash safety
 //
-//   - A page whose Store returned its Ref is there, or its copy fails the
-//     checksum at Load because the disk lost it; never other bytes.
-//   - A page whose Store did not return is there or absent, never in part.
-//   - Space of everything else is free again after Recover.
+// After a crash at any point:
+//   - A page whose Store returned a Ref is present. If the disk lost it, Load fails the checksum;
+//     it never returns other bytes.
+//   - A page whose Store had not returned is either complete or absent.
+//   - Recover frees all other space.
 //
-// It follows from the order of writes: bytes are synced before the commit
-// record is written; the record of a freed page is removed, synced, before its
-// slot is used again; a segment is only listed once it is written in full; and
-// a number is never given to two segments while records of the first exist.
+// This follows from the write order. Bytes are synced before their record is written. A record's
+// deletion is synced before its slot is reused. A segment gets its final name only once it is fully
+// written. A segment number is not reused while records refer to it.
 //
-// The directory, all formats in docs/formats.md:
+// # Files
 //
-//	LOCK      flock: one opener
-//	FORMAT    the version of everything beside it; unknown: refused, untouched
-//	index/    Pebble: commit records by place, namespaces by number
-//	segments/ NNNNNNNNNN.seg, pre-written
+// The formats are specified in docs/reference/formats.md.
 //
-// Failure. A write that fails, a full disk, or a disk that does not answer
-// puts the tier in bypass: Store answers paging.ErrUnavailable at once, Load
-// goes on, and the tier probes until it can write again. A full disk does not
-// stop the index for good: its writes wait for room. A damaged index costs all
-// pages, as nobody else knows where they are. A page that fails its checksum is
-// paging.ErrCorrupt, or paging.ErrIdentity if the bytes are those of another page
-// of this tier.
+//	LOCK       flock, held while the tier is open
+//	FORMAT     format version; an unknown version is rejected
+//	index/     Pebble: page records by location, namespaces by number
+//	segments/  NNNNNNNNNN.seg, zero-filled in advance
 //
-// Goroutines, all owned by the Tier and ended by Close: Config.Readers readers,
-// eight writers, one committer, one that pre-writes segments, one keeper; those
-// of Pebble; one for the duration of each call into Pebble. A read or write
-// that hangs keeps its goroutine until the kernel answers.
+// # Failures
+//
+// Write errors, a full disk or a hung disk put the tier in bypass. Store then fails fast with
+// paging.ErrUnavailable, Load keeps working, and the tier probes until writes succeed again. Index
+// writes wait for space on a full disk. A corrupt index loses all pages.
+//
+// # Goroutines
+//
+// The Tier runs Config.Readers readers, eight writers, a committer, a preallocator and a
+// maintenance loop until Close. Each call into Pebble gets its own goroutine. A hung I/O keeps its
+// goroutine until the kernel returns.
 package nvme

@@ -12,6 +12,7 @@ import (
 
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/paging/check/failpoint"
+	"github.com/kvtier/kvtier/paging/testutil"
 	"github.com/kvtier/kvtier/tier"
 	"github.com/kvtier/kvtier/tier/tiertest"
 )
@@ -45,13 +46,14 @@ func TestFailpointNeighbourPage(t *testing.T) {
 			wrong++
 		}
 	}
+
 	if wrong == 0 {
 		t.Error("all bytes are right")
 	}
 }
 
-// TestFailpointPublishFirst: the crash test finds what it is there to find, and
-// so does a load that comes at once.
+// TestFailpointPublishFirst: both the crash test and an immediate load detect records written
+// before their data.
 func TestFailpointPublishFirst(t *testing.T) {
 	withFailpoint(t, "publish-first")
 	tr := mustOpen(t, memConfig(vfs.NewMem(), nil))
@@ -59,11 +61,18 @@ func TestFailpointPublishFirst(t *testing.T) {
 	if _, err := load(t.Context(), tr, p, r); !errors.Is(err, paging.ErrCorrupt) {
 		t.Errorf("load before the bytes are there: %v, want %v", err, paging.ErrCorrupt)
 	}
-	c := &crashes{rng: rand.New(rand.NewPCG(tiertest.Seed(t), 0)), fs: vfs.NewCrashableMem(), refs: map[tier.Page]tier.Ref{}}
+
+	c := &crashes{
+		rng:  rand.New(rand.NewPCG(testutil.Seed(t), 0)),
+		fs:   vfs.NewCrashableMem(),
+		refs: map[tier.Page]tier.Ref{},
+	}
+
 	problems := 0
 	for range 10 {
 		problems += len(c.round(t))
 	}
+
 	if problems == 0 {
 		t.Error("10 crashes show nothing")
 	}

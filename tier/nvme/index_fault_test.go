@@ -15,6 +15,7 @@ import (
 	"golang.org/x/sys/unix"
 
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/paging/testutil"
 	"github.com/kvtier/kvtier/tier"
 	"github.com/kvtier/kvtier/tier/tiertest"
 )
@@ -22,7 +23,7 @@ import (
 // faultyIndex injects errors into writes of the index.
 type faultyIndex struct {
 	err atomic.Pointer[error]
-	// match: "" is every write, else the suffix of the files.
+	// match is the suffix of the files to fail; "" matches all.
 	match string
 }
 
@@ -36,7 +37,8 @@ func (f *faultyIndex) set(err error) {
 
 // MaybeError implements errorfs.Injector.
 func (f *faultyIndex) MaybeError(op errorfs.Op) error {
-	if op.Kind.ReadOrWrite() != errorfs.OpIsWrite || !strings.Contains(op.Path, indexName) || !strings.HasSuffix(op.Path, f.match) {
+	if op.Kind.ReadOrWrite() != errorfs.OpIsWrite || !strings.Contains(op.Path, indexName) ||
+		!strings.HasSuffix(op.Path, f.match) {
 		return nil
 	}
 	if err := f.err.Load(); err != nil {
@@ -47,9 +49,9 @@ func (f *faultyIndex) MaybeError(op errorfs.Op) error {
 
 func (f *faultyIndex) String() string { return "faulty index" }
 
-// TestIndexDiskFull: the index waits for room, the tier is in bypass meanwhile,
-// and goes on by itself with nothing lost.
+// On a full disk the index waits and the tier is bypassed. Both recover without loss.
 func TestIndexDiskFull(t *testing.T) {
+	t.Parallel()
 	mem := vfs.NewMem()
 	index := &faultyIndex{}
 	cfg := memConfig(mem, nil)
@@ -61,18 +63,21 @@ func TestIndexDiskFull(t *testing.T) {
 	if ref != 0 || !errors.Is(err, paging.ErrUnavailable) {
 		t.Fatalf("store with a full disk: ref %d, %v, want %v", ref, err, paging.ErrUnavailable)
 	}
+
 	wantBypass(t, tr, p, r, "disk full")
 	if err := tr.PutNamespace(tiertest.Namespace(9)); !errors.Is(err, paging.ErrUnavailable) {
 		t.Errorf("put a namespace with a full disk: %v, want %v", err, paging.ErrUnavailable)
 	}
+
 	tr.Free(r)
 	index.set(nil)
 	wantState(t, tr, tier.Ready)
 	q, _ := mustStore(t, tr, 3, 4096)
-	until(t, "slots freed", func() bool { return tr.Usage().DeadBytes == 0 })
+	testutil.Eventually(t, "slots freed", func() bool { return tr.Usage().DeadBytes == 0 })
 	if err := tr.Close(); err != nil {
 		t.Fatal(err)
 	}
+
 	again, found := reopen(t, memConfig(mem, nil))
 	if len(found) != 1 || found[q] == 0 {
 		t.Errorf("after a restart %d pages, want the one stored last", len(found))
@@ -80,12 +85,12 @@ func TestIndexDiskFull(t *testing.T) {
 	mustLoad(t, again, 3, q, found[q])
 }
 
-// TestIndexDies: the index cannot write its log and gives up for good; another
-// instance takes over what it had acknowledged.
+// After a log write error, a new index instance has all acknowledged records.
 func TestIndexDies(t *testing.T) {
-	if !inChild(t) {
+	if !testutil.InChild(t) {
 		return
 	}
+
 	mem := vfs.NewMem()
 	index := &faultyIndex{match: ".log"}
 	cfg := memConfig(mem, nil)
@@ -96,46 +101,52 @@ func TestIndexDies(t *testing.T) {
 		p, r := mustStore(t, tr, n, 4096)
 		want[p] = r
 	}
+
 	index.set(unix.EIO)
 	_, ref, err := store(t.Context(), tr, 100, 4096)
 	if ref != 0 || err == nil {
 		t.Fatalf("store without a log: ref %d, %v", ref, err)
 	}
+
 	for p, r := range want {
 		wantBypass(t, tr, p, r, "")
 		tr.Free(r)
 		delete(want, p)
 		break
 	}
+
 	index.set(nil)
 	wantState(t, tr, tier.Ready)
 	p, r := mustStore(t, tr, 200, 4096)
 	want[p] = r
-	until(t, "slots freed", func() bool { return tr.Usage().DeadBytes == 0 })
+	testutil.Eventually(t, "slots freed", func() bool { return tr.Usage().DeadBytes == 0 })
 	if u := tr.Usage(); u.Pages != 20 {
 		t.Errorf("%d pages, want 20", u.Pages)
 	}
+
 	if err := tr.Close(); err != nil {
 		t.Fatal(err)
 	}
+
 	again, found := reopen(t, memConfig(mem, nil))
 	if len(found) != len(want) {
 		t.Errorf("%d pages after a restart, want %d", len(found), len(want))
 	}
+
 	for p, r := range want {
 		if found[p] != r {
-			t.Errorf("page %d moved from %d to %d", nameNumber(p), r, found[p])
+			t.Errorf("page %d moved from %d to %d", pageNumber(p), r, found[p])
 		}
-		mustLoad(t, again, nameNumber(p), p, r)
+		mustLoad(t, again, pageNumber(p), p, r)
 	}
 }
 
-// TestIndexDiesOfANamespace: no page is stored when the index dies, and nobody could store
-// one of the namespace. That is a bypass like any other.
-func TestIndexDiesOfANamespace(t *testing.T) {
-	if !inChild(t) {
+// An index failure during a namespace write also causes a bypass.
+func TestIndexFailsOnNamespaceWrite(t *testing.T) {
+	if !testutil.InChild(t) {
 		return
 	}
+
 	mem := vfs.NewMem()
 	index := &faultyIndex{match: ".log"}
 	cfg := memConfig(mem, nil)
@@ -147,6 +158,7 @@ func TestIndexDiesOfANamespace(t *testing.T) {
 	if err := tr.PutNamespace(ns); !errors.Is(err, paging.ErrUnavailable) {
 		t.Errorf("put a namespace without a log: %v, want %v", err, paging.ErrUnavailable)
 	}
+
 	wantBypass(t, tr, p, r, "index")
 	index.set(nil)
 	wantState(t, tr, tier.Ready)
@@ -156,12 +168,12 @@ func TestIndexDiesOfANamespace(t *testing.T) {
 	mustStore(t, tr, 2, 4096)
 }
 
-// TestOpenThatCannotFlush: what the log of the index holds has to go to a table, and
-// there is no room for one. That is an error, told once, and what is there stays.
+// If there is no space to flush the index log, Open fails once and keeps the data.
 func TestOpenThatCannotFlush(t *testing.T) {
-	if !inChild(t) { // what Pebble leaves behind stays
+	if !testutil.InChild(t) { // the test leaks a Pebble instance
 		return
 	}
+
 	for _, fault := range []struct{ err, want error }{{unix.ENOSPC, paging.ErrNoSpace}, {unix.EDQUOT, paging.ErrNoSpace}, {unix.EIO, paging.ErrIO}, {unix.EROFS, paging.ErrIO}} {
 		mem := vfs.NewCrashableMem()
 		p, _ := mustStore(t, mustOpen(t, memConfig(mem, nil)), 1, 4096)
@@ -173,10 +185,11 @@ func TestOpenThatCannotFlush(t *testing.T) {
 		var log strings.Builder
 		cfg.Logger = slog.New(slog.NewTextHandler(&log, nil))
 		opened := make(chan error, 1)
-		go func() { // ends with Open
+		go func() {
 			_, err := Open(t.Context(), cfg)
 			opened <- err
 		}()
+
 		select {
 		case err := <-opened:
 			if !errors.Is(err, fault.want) {
@@ -188,14 +201,14 @@ func TestOpenThatCannotFlush(t *testing.T) {
 		case <-time.After(time.Minute):
 			t.Fatalf("no answer after a minute (%v)", fault.err)
 		}
+
 		index.set(nil)
 		again, found := reopen(t, cfg)
 		mustLoad(t, again, 1, p, found[p])
 	}
 }
 
-// TestNamespaceOnHungIndex: who registers a namespace is answered in time, and those
-// who try again leave nothing behind.
+// PutNamespace times out on a hung index, and retries leak no goroutines.
 func TestNamespaceOnHungIndex(t *testing.T) {
 	mem := vfs.NewMem()
 	index := &hungWrites{release: make(chan struct{})}
@@ -203,13 +216,13 @@ func TestNamespaceOnHungIndex(t *testing.T) {
 	cfg.HangTimeout = 2 * time.Second
 	cfg.index = errorfs.Wrap(mem, index)
 	tr := mustOpen(t, cfg)
-	let := sync.OnceFunc(func() { close(index.release) })
-	t.Cleanup(let) // before Close
+	unblock := sync.OnceFunc(func() { close(index.release) })
+	t.Cleanup(unblock) // before Close
 	index.on.Store(true)
 	before := runtime.NumGoroutine()
 	for n := range 10 {
 		answered := make(chan error, 1)
-		go func() { answered <- tr.PutNamespace(tiertest.Namespace(9)) }() // ends with let at the latest
+		go func() { answered <- tr.PutNamespace(tiertest.Namespace(9)) }()
 		select {
 		case err := <-answered:
 			if !errors.Is(err, paging.ErrUnavailable) {
@@ -219,19 +232,21 @@ func TestNamespaceOnHungIndex(t *testing.T) {
 			t.Fatal("no answer after a minute")
 		}
 	}
+
 	if left := runtime.NumGoroutine() - before; left > 3 {
 		t.Errorf("%d goroutines more after 10 attempts", left)
 	}
+
 	wantState(t, tr, tier.Bypass)
 	index.on.Store(false)
-	let()
+	unblock()
 	wantState(t, tr, tier.Ready)
 	if err := tr.PutNamespace(tiertest.Namespace(9)); err != nil {
 		t.Error(err)
 	}
 }
 
-// hungWrites has writes of the index wait until release is closed.
+// hungWrites blocks index writes until release is closed.
 type hungWrites struct {
 	on      atomic.Bool
 	release chan struct{}
@@ -247,20 +262,21 @@ func (h *hungWrites) MaybeError(op errorfs.Op) error {
 
 func (h *hungWrites) String() string { return "hung writes" }
 
-// TestFailedSyncOfTheIndex: a sync that finds the disk full is not tried again: what it did
-// not write may be lost though the next one succeeds. The index is opened anew instead.
+// A failed sync may have lost data, so the index must be reopened rather than the sync retried.
 func TestFailedSyncOfTheIndex(t *testing.T) {
-	if !inChild(t) {
+	if !testutil.InChild(t) {
 		return
 	}
+
 	mem := vfs.NewMem()
-	var fails, syncs, opened atomic.Int32 // fails: from now on the first sync does
+	var fails, syncs, opened atomic.Int32 // setting fails makes the next sync fail
 	cfg := memConfig(mem, nil)
 	cfg.index = errorfs.Wrap(mem, errorfs.InjectorFunc(func(op errorfs.Op) error {
 		if op.Kind == errorfs.OpCreate && strings.HasSuffix(op.Path, "probe") {
 			opened.Add(1)
 		}
-		if fails.Load() == 0 || !strings.HasSuffix(op.Path, ".log") || op.Kind != errorfs.OpFileSync && op.Kind != errorfs.OpFileSyncData && op.Kind != errorfs.OpFileSyncTo {
+		if fails.Load() == 0 || !strings.HasSuffix(op.Path, ".log") ||
+			(op.Kind != errorfs.OpFileSync && op.Kind != errorfs.OpFileSyncData && op.Kind != errorfs.OpFileSyncTo) {
 			return nil
 		}
 		if syncs.Add(1) == 1 {
@@ -268,16 +284,18 @@ func TestFailedSyncOfTheIndex(t *testing.T) {
 		}
 		return nil
 	}))
+
 	tr := mustOpen(t, cfg)
 	p, r := mustStore(t, tr, 1, 4096)
 	fails.Store(1)
 	if _, ref, err := store(t.Context(), tr, 2, 4096); err == nil || ref != 0 {
 		t.Errorf("a page whose record was not synced is durable: ref %d, %v", ref, err)
 	}
+
 	wantState(t, tr, tier.Ready)
 	mustStore(t, tr, 3, 4096)
 	mustLoad(t, tr, 1, p, r)
 	if n := opened.Load(); n != 1 {
-		t.Errorf("the index was opened anew %d times, want 1: a sync that failed was tried again", n)
+		t.Errorf("the index was reopened %d times, want 1; a failed sync was retried", n)
 	}
 }

@@ -15,26 +15,25 @@ import (
 	"github.com/kvtier/kvtier/tier/pebbledb"
 )
 
-// manifest is the durable list of pages and namespaces.
+// manifest is the Pebble index of pages and namespaces.
 type manifest struct{ *pebbledb.DB }
 
-// indexCacheBytes is small: the cache of the index only serves the scan at start.
+// indexCacheBytes is small because the index is only read during recovery.
 const indexCacheBytes = 2 << 20
 
-// openManifest opens the index or creates it, with errors as of pebbledb.Open.
+// openManifest opens or creates the index. It fails like pebbledb.Open.
 func openManifest(stop <-chan struct{}, cfg pebbledb.Config) (*manifest, error) {
 	cfg.CacheBytes = indexCacheBytes
 	db, err := pebbledb.Open(stop, cfg)
 	if errors.Is(err, paging.ErrNotFound) {
-		return nil, fmt.Errorf("index %s is missing beside its segments: %w", cfg.Dir, paging.ErrIncompatible)
+		return nil, fmt.Errorf("index %s is missing although segments exist: %w", cfg.Dir, paging.ErrIncompatible)
 	} else if err != nil {
 		return nil, err
 	}
 	return &manifest{db}, nil
 }
 
-// commit makes records durable and removes others, all or nothing, in one
-// synced write.
+// commit atomically writes and deletes records in one synced batch.
 func (m *manifest) commit(put []record, remove []tier.Ref) error {
 	return m.Do(nil, func(db *pebble.DB) error {
 		b := db.NewBatchWithSize(len(put)*(recordBytes+pageKeyBytes+8) + len(remove)*(pageKeyBytes+4) + 64)
@@ -45,6 +44,7 @@ func (m *manifest) commit(put []record, remove []tier.Ref) error {
 				return err
 			}
 		}
+
 		for i := range put {
 			if err := b.Set(appendPageKey(key[:0], put[i].ref), appendRecord(value[:0], &put[i]), nil); err != nil {
 				return err
@@ -54,18 +54,18 @@ func (m *manifest) commit(put []record, remove []tier.Ref) error {
 	})
 }
 
-// scan calls each for every entry that lies under a page key, damaged ones
-// too; the slices die at its return. Its error ends the scan and is returned, and so does
-// the end of ctx, when the disk has answered. Once stop, if not nil, is closed scan
-// returns even if the disk hangs, and each is not called again.
+// scan calls each for every page entry, including corrupt ones. The slices are only valid during
+// the call. It stops when each fails or, between reads, when ctx ends. Closing stop makes it return
+// even if the disk hangs; each is never called afterwards.
 func (m *manifest) scan(ctx context.Context, stop <-chan struct{}, each func(key, value []byte) error) error {
-	var mu sync.Mutex // held by each
-	over := false
+	var mu sync.Mutex // keeps an abandoned scan from calling each after we return
+	returned := false
 	err := m.Do(stop, func(db *pebble.DB) error {
 		it, err := db.NewIter(&pebble.IterOptions{LowerBound: []byte{pagePrefix}, UpperBound: []byte{pagePrefix + 1}})
 		if err != nil {
 			return err
 		}
+
 		n := 0
 		for ok := it.First(); ok && err == nil; ok = it.Next() {
 			var value []byte
@@ -76,9 +76,10 @@ func (m *manifest) scan(ctx context.Context, stop <-chan struct{}, each func(key
 				err = ctx.Err()
 				break
 			}
+
 			n++
 			mu.Lock()
-			if over {
+			if returned {
 				err = pebbledb.ErrStopped
 			} else {
 				err = each(it.Key(), value)
@@ -87,18 +88,20 @@ func (m *manifest) scan(ctx context.Context, stop <-chan struct{}, each func(key
 		}
 		return errors.Join(err, it.Close())
 	})
+
 	mu.Lock()
 	defer mu.Unlock()
-	over = true
+
+	returned = true
 	if errors.Is(err, pebbledb.ErrStopped) && ctx.Err() != nil {
 		return ctx.Err()
 	}
 	return err
 }
 
-// about estimates the number of page records.
-func (m *manifest) about(stop <-chan struct{}) int64 {
-	n := new(uint64) // left to who counts, if that is given up
+// estimateRecords returns the approximate number of page records.
+func (m *manifest) estimateRecords(stop <-chan struct{}) int64 {
+	n := new(uint64) // an abandoned call may still write it
 	err := m.Do(stop, func(db *pebble.DB) (err error) {
 		*n, err = db.EstimateDiskUsage([]byte{pagePrefix}, []byte{pagePrefix + 1})
 		return err
@@ -109,22 +112,25 @@ func (m *manifest) about(stop <-chan struct{}) int64 {
 	return int64(*n / (recordBytes + pageKeyBytes))
 }
 
-// registered are the namespaces by number, and the next free number.
+// registered holds the persisted namespaces by number, and the next free number.
 type registered struct {
 	found map[uint32]*paging.Namespace
 	next  uint32
 }
 
-// namespaces reads all of them.
-func (m *manifest) namespaces(stop <-chan struct{}, heard *atomic.Int64) (*registered, error) {
+// namespaces reads all persisted namespaces.
+func (m *manifest) namespaces(stop <-chan struct{}, heartbeat *atomic.Int64) (*registered, error) {
 	r := &registered{found: map[uint32]*paging.Namespace{}, next: 1}
 	err := m.Do(stop, func(db *pebble.DB) error {
-		it, err := db.NewIter(&pebble.IterOptions{LowerBound: []byte{namespacePrefix}, UpperBound: []byte{namespacePrefix + 1}})
+		it, err := db.NewIter(
+			&pebble.IterOptions{LowerBound: []byte{namespacePrefix}, UpperBound: []byte{namespacePrefix + 1}},
+		)
 		if err != nil {
 			return err
 		}
+
 		for ok := it.First(); ok; ok = it.Next() {
-			heard.Add(1)
+			heartbeat.Add(1)
 			ns, err := paging.DecodeNamespace(it.Value())
 			if key := it.Key(); err == nil && len(key) == 5 {
 				number := binary.BigEndian.Uint32(key[1:])
@@ -134,9 +140,12 @@ func (m *manifest) namespaces(stop <-chan struct{}, heard *atomic.Int64) (*regis
 				m.Counts.Corrupt.Add(1)
 			}
 		}
+
 		if err := it.Close(); err != nil {
 			return err
 		}
+
+		// The counter prevents reuse of the numbers of deleted namespaces.
 		value, closer, err := db.Get([]byte(counterKey))
 		if errors.Is(err, pebble.ErrNotFound) {
 			return nil
@@ -155,7 +164,7 @@ func (m *manifest) namespaces(stop <-chan struct{}, heard *atomic.Int64) (*regis
 	return r, nil
 }
 
-// putNamespace makes a namespace durable under a number that was never used.
+// putNamespace persists a namespace under a new number.
 func (m *manifest) putNamespace(number uint32, encoded []byte) error {
 	return m.Do(nil, func(db *pebble.DB) error {
 		b := db.NewBatch()

@@ -74,6 +74,7 @@ func (v *memVolume) List(dir string) ([]entry, error) {
 	if errors.Is(err, os.ErrNotExist) {
 		return nil, nil
 	}
+
 	var entries []entry
 	for _, name := range names {
 		info, err := v.fs.Stat(v.fs.PathJoin(v.path(dir), name))
@@ -125,7 +126,7 @@ func (v *memVolume) PutFile(name string, content []byte) error {
 	return v.Rename(name+tmpSuffix, name)
 }
 
-// changes calls the hook of that name.
+// changes calls the change hook.
 func (v *memVolume) changes(op, name string) error {
 	v.mu.Lock()
 	change := v.change
@@ -163,9 +164,11 @@ func (v *memVolume) openFile(name string, bytes int64) (file, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	m := &memFile{f: f, v: v, name: name, bytes: bytes}
 	v.mu.Lock()
 	defer v.mu.Unlock()
+
 	if v.open == nil {
 		v.open = map[string]*memFile{}
 	}
@@ -180,6 +183,7 @@ func (v *memVolume) Rename(oldname, newname string) error {
 	if err := v.fs.Rename(v.path(oldname), v.path(newname)); err != nil {
 		return err
 	}
+
 	v.mu.Lock()
 	if m := v.open[oldname]; m != nil {
 		delete(v.open, oldname)
@@ -216,13 +220,17 @@ type memFile struct {
 
 func (m *memFile) ReadAt(b []byte, offset int64) error {
 	m.v.mu.Lock()
-	before, after, name := m.v.before, m.v.read, m.name
+	before := m.v.before
+	after := m.v.read
+	name := m.name
 	m.v.mu.Unlock()
+
 	if before != nil {
 		if err := before(name); err != nil {
 			return err
 		}
 	}
+
 	n, err := m.f.ReadAt(b, offset)
 	if n == len(b) {
 		err = nil
@@ -239,11 +247,13 @@ func (m *memFile) WriteAt(bufs [][]byte, offset int64) error {
 	m.v.mu.Lock()
 	write, name := m.v.write, m.name
 	m.v.mu.Unlock()
+
 	if write != nil {
 		if err := write(name, offset); err != nil {
 			return err
 		}
 	}
+
 	for _, b := range bufs {
 		whole := make([]byte, roundUp(len(b)))
 		copy(whole, b)

@@ -9,13 +9,13 @@ import (
 	"github.com/kvtier/kvtier/tier/pebbledb"
 )
 
-// namespace is a registered namespace with its id, which costs a hash.
+// namespace caches a registered namespace's id.
 type namespace struct {
 	id paging.NamespaceID
 	ns *paging.Namespace
 }
 
-// setNamespaces takes over what the index holds, at Open.
+// setNamespaces installs the namespaces that Open read from the index.
 func (t *Tier) setNamespaces(known *registered) {
 	for number, ns := range known.found {
 		t.addNamespaceLocked(number, ns.ID(), ns)
@@ -33,24 +33,24 @@ func (t *Tier) addNamespaceLocked(number uint32, id paging.NamespaceID, ns *pagi
 	}
 }
 
-// writeNamespace runs write, which changes a namespace in the index. One runs at a
-// time; if the disk does not answer it within Config.HangAfter it is left alone, and
-// no other begins before it has ended.
+// writeNamespace runs one namespace update at a time. An update that exceeds HangTimeout is
+// abandoned, but blocks later ones until it ends.
 func (t *Tier) writeNamespace(bypassed <-chan struct{}, write func() error) error {
-	late := time.NewTimer(t.cfg.HangTimeout)
-	defer late.Stop()
+	timeout := time.NewTimer(t.cfg.HangTimeout)
+	defer timeout.Stop()
+
 	done := make(chan error, 1)
-	begin := t.naming
+	acquire := t.namespaceSem
 	for {
 		select {
-		case begin <- struct{}{}:
-			begin = nil
-			go func() { // owner: the index; ends when the disk answers or the index is cut off; one
+		case acquire <- struct{}{}:
+			acquire = nil
+			go func() { // may outlive this call if the disk hangs
 				clock := &t.busy[writeDepth+2]
 				clock.begin()
 				err := write()
 				clock.end()
-				<-t.naming
+				<-t.namespaceSem
 				done <- err
 			}()
 		case err := <-done:
@@ -59,14 +59,14 @@ func (t *Tier) writeNamespace(bypassed <-chan struct{}, write func() error) erro
 			return pebbledb.ErrStopped
 		case <-t.closing:
 			return paging.ErrClosed
-		case <-late.C:
-			return fmt.Errorf("the disk has not answered a write for %v", t.cfg.HangTimeout)
+		case <-timeout.C:
+			return fmt.Errorf("a disk write has been hung for %v", t.cfg.HangTimeout)
 		}
 	}
 }
 
-// PutNamespace implements tier.Durable. Two calls at once for one namespace may
-// use two numbers for it, which does no harm.
+// PutNamespace implements tier.Durable. Concurrent calls for one namespace may assign it two
+// numbers, which is harmless.
 func (t *Tier) PutNamespace(ns *paging.Namespace) error {
 	id := ns.ID()
 	t.mu.Lock()
@@ -76,50 +76,58 @@ func (t *Tier) PutNamespace(ns *paging.Namespace) error {
 			return err
 		}
 	}
+
 	if _, ok := t.numbers[id]; ok {
 		t.mu.Unlock()
 		return nil
 	}
-	number, stop := t.nextNumber, t.bypassed
+
+	number := t.nextNumber
+	stop := t.bypassed
 	t.nextNumber++
 	t.mu.Unlock()
 
+	// The round trip gives us a private copy.
 	encoded := paging.EncodeNamespace(ns)
-	kept, err := paging.DecodeNamespace(encoded)
+	clone, err := paging.DecodeNamespace(encoded)
 	if err != nil {
 		return fmt.Errorf("put namespace %s: %w", id.Short(), err)
 	}
 	if err := t.writeNamespace(stop, func() error { return t.manifest.putNamespace(number, encoded) }); err != nil {
 		return fmt.Errorf("put namespace %s: %w: %w", id.Short(), err, paging.ErrUnavailable)
 	}
+
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	t.addNamespaceLocked(number, id, kept)
+	t.addNamespaceLocked(number, id, clone)
 	return nil
 }
 
-// DropNamespace implements tier.Durable. Records that still name it are dropped
-// by the next Recover. A number is never used again, so that a later PutNamespace may
-// overtake write.
+// DropNamespace implements tier.Durable. The next Recover drops any records that still refer to it.
+// Numbers are never reused, so a later PutNamespace may safely overtake write.
 func (t *Tier) DropNamespace(id paging.NamespaceID) (write func() error) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
+
 	var numbers []uint32
 	for number, n := range t.namespaces {
 		if n.id == id {
 			numbers = append(numbers, number)
 		}
 	}
+
 	if len(numbers) == 0 {
 		return func() error { return nil }
 	}
 	if err := t.stateErrorLocked(); err != nil {
 		return func() error { return err }
 	}
+
 	delete(t.numbers, id)
 	for _, number := range numbers {
 		delete(t.namespaces, number)
 	}
+
 	stop := t.bypassed
 	return func() error {
 		for _, number := range numbers {

@@ -13,6 +13,8 @@ import (
 	"syscall"
 	"time"
 
+	"github.com/cenkalti/backoff/v5"
+
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/tier"
 	"github.com/kvtier/kvtier/tier/pebbledb"
@@ -29,20 +31,20 @@ type Tier struct {
 	bounces  *bouncePool
 	manifest *manifest
 
-	// Goroutines and what they are fed with.
-	workers   sync.WaitGroup
-	closing   chan struct{} // closed by Close
-	closeOnce sync.Once
-	closeErr  error
-	writes    chan *run
-	reads     chan *read
-	growNow   chan struct{} // wakes the pre-writer, capacity 1
-	keepNow   chan struct{} // wakes the keeper, capacity 1
-	busy      []ioClock     // of the writers, the committer, the pre-writer and who has naming
-	naming    chan struct{} // holds one: who writes a namespace to the index
+	// Goroutines and their inputs.
+	workers      sync.WaitGroup
+	closing      chan struct{} // closed by Close
+	closeOnce    sync.Once
+	closeErr     error
+	writes       chan *run
+	reads        chan *read
+	growNow      chan struct{} // wakes the preallocator
+	maintainNow  chan struct{} // wakes maintenanceLoop
+	busy         []ioClock     // one per writer, then the committer, the preallocator and namespace updates
+	namespaceSem chan struct{} // serializes namespace updates
 
-	counters counters
-	damaged  atomic.Bool // the index is: everything goes when the files are released
+	counters     counters
+	indexCorrupt atomic.Bool // wipe the tier when its files are released
 
 	queue commitQueue // has its own lock
 
@@ -53,24 +55,25 @@ type Tier struct {
 
 var _ tier.Durable = (*Tier)(nil)
 
-// Open opens or creates a tier; ctx bounds the wait for the disk. On error
-// everything is released and what lies there stays as it is: paging.ErrNoSpace and
-// paging.ErrIO are the disk's fault. What a disk holds that says nothing for a minute
-// (paging.ErrIO) is released when it answers. After paging.ErrCorrupt, the index is damaged,
-// the directory is empty: a second call makes a new tier. Recover must be called before pages
-// can be stored or loaded.
+// Open opens or creates a tier. Call Recover before storing or loading pages. ctx bounds the wait
+// for the disk.
+//
+// On error, all resources are released and existing data is untouched, with two exceptions. If the
+// disk hangs for a minute (paging.ErrIO), resources are released once it responds. If the index is
+// corrupt (paging.ErrCorrupt), the directory is wiped so that the next Open starts empty.
 func Open(ctx context.Context, cfg Config) (*Tier, error) {
 	cfg, err := cfg.withDefaults()
 	if err != nil {
 		return nil, err
 	}
+
 	var t *Tier
-	err = answered(ctx, cfg.silent, func(ctx context.Context, heard *atomic.Int64) (err error) {
-		t, err = open(ctx, cfg, heard)
+	err = withWatchdog(ctx, cfg.stallTimeout, func(ctx context.Context, heartbeat *atomic.Int64) (err error) {
+		t, err = open(ctx, cfg, heartbeat)
 		return err
 	}, func() {
 		if err := t.Close(); err != nil {
-			cfg.Logger.Warn("nvme tier that was opened too late", "error", err)
+			cfg.Logger.Warn("failed to close an nvme tier that opened after its timeout", "error", err)
 		}
 	})
 	if err != nil {
@@ -79,40 +82,44 @@ func Open(ctx context.Context, cfg Config) (*Tier, error) {
 	return t, nil
 }
 
-func open(ctx context.Context, cfg Config, heard *atomic.Int64) (*Tier, error) {
+func open(ctx context.Context, cfg Config, heartbeat *atomic.Int64) (*Tier, error) {
 	dir, err := openDirectory(cfg.volume, cfg.Dir)
 	if err != nil {
 		return nil, err
 	}
-	heard.Add(1)
+
+	heartbeat.Add(1)
 	t := &Tier{
 		cfg: cfg, log: cfg.Logger, vol: cfg.volume, lock: dir.lock,
-		pace:    newPacer(cfg.WriteBytesPerSecond),
-		bounces: cfg.bounces,
-		closing: make(chan struct{}),
-		writes:  make(chan *run),
-		reads:   make(chan *read),
-		growNow: make(chan struct{}, 1),
-		keepNow: make(chan struct{}, 1),
-		busy:    make([]ioClock, writeDepth+3),
-		naming:  make(chan struct{}, 1),
+		pace:         newPacer(cfg.WriteBytesPerSecond),
+		bounces:      cfg.bounces,
+		closing:      make(chan struct{}),
+		writes:       make(chan *run),
+		reads:        make(chan *read),
+		growNow:      make(chan struct{}, 1),
+		maintainNow:  make(chan struct{}, 1),
+		busy:         make([]ioClock, writeDepth+3),
+		namespaceSem: make(chan struct{}, 1),
 	}
+
 	t.queue.init()
 	t.space.init(cfg.SegmentBytes)
+	t.growBackoff = backoff.ExponentialBackOff{InitialInterval: cfg.growWait, MaxInterval: maxGrowWait, Multiplier: 2}
 	t.status.init()
-	if err := t.openContents(ctx, dir, heard); err != nil {
-		return nil, errors.Join(t.judge(err), t.releaseFiles())
+	if err := t.openContents(ctx, dir, heartbeat); err != nil {
+		return nil, errors.Join(t.resetIfCorrupt(err), t.releaseFiles())
 	}
 	t.start()
 	return t, nil
 }
 
 // openContents opens the index and the segments.
-func (t *Tier) openContents(ctx context.Context, dir *directory, heard *atomic.Int64) error {
+func (t *Tier) openContents(ctx context.Context, dir *directory, heartbeat *atomic.Int64) error {
 	m, err := openManifest(ctx.Done(), t.indexConfig(dir.fresh))
 	if err != nil {
 		return err
 	}
+
 	t.manifest = m
 	if dir.fresh {
 		if err := t.vol.Mkdir(segmentDir); err != nil {
@@ -122,10 +129,12 @@ func (t *Tier) openContents(ctx context.Context, dir *directory, heard *atomic.I
 	if err := removeLeftovers(t.vol, dir.entries); err != nil {
 		return fmt.Errorf("remove unfinished segments: %w: %w", err, paging.ErrIO)
 	}
-	if err := t.openSegments(dir.entries, heard); err != nil {
+
+	if err := t.openSegments(dir.entries, heartbeat); err != nil {
 		return err
 	}
-	known, err := m.namespaces(ctx.Done(), heard)
+
+	known, err := m.namespaces(ctx.Done(), heartbeat)
 	if err != nil {
 		return fmt.Errorf("read namespaces: %w", pebbledb.ClassifyError(err))
 	}
@@ -133,19 +142,20 @@ func (t *Tier) openContents(ctx context.Context, dir *directory, heard *atomic.I
 	return nil
 }
 
-// openSegments opens the files of pages. One that the file system calls damaged is left alone,
-// and missing to Recover.
-func (t *Tier) openSegments(entries []entry, heard *atomic.Int64) error {
+// openSegments opens the segment files. It skips those that the file system reports as corrupt, and
+// Recover drops their records.
+func (t *Tier) openSegments(entries []entry, heartbeat *atomic.Int64) error {
 	for _, e := range entries {
 		id, ok := segmentNumber(e.name)
 		if !ok || e.empty() {
 			continue
 		}
+
 		t.nextSegment = max(t.nextSegment, id+1)
 		f, err := t.vol.Open(filepath.Join(segmentDir, e.name))
-		heard.Add(1)
+		heartbeat.Add(1)
 		if errors.Is(err, syscall.EUCLEAN) || errors.Is(err, syscall.EBADMSG) {
-			t.log.Warn("segment is damaged: its pages are given up", "segment", uint32(id), "error", err)
+			t.log.Warn("skipping a corrupt segment; its pages are lost", "segment", uint32(id), "error", err)
 			continue
 		}
 		if err != nil {
@@ -159,12 +169,12 @@ func (t *Tier) openSegments(entries []entry, heard *atomic.Int64) error {
 func (t *Tier) indexConfig(create bool) pebbledb.Config {
 	return pebbledb.Config{
 		FS: t.cfg.index, Dir: filepath.Join(t.cfg.Dir, indexName), MustExist: !create, Log: t.log,
-		HeadroomBytes: (t.cfg.roomBytes + 1) / 2, // less than segments leave free
+		HeadroomBytes: (t.cfg.headroomBytes + 1) / 2, // must be less than what segments leave free
 		Stall:         func() { t.bypass("disk full: the index cannot be written") },
 	}
 }
 
-// start starts the goroutines of the tier; all end at Close.
+// start launches the goroutines. Close joins them.
 func (t *Tier) start() {
 	for range t.cfg.Readers {
 		t.workers.Go(t.reader)
@@ -173,23 +183,22 @@ func (t *Tier) start() {
 		t.workers.Go(func() { t.writer(&t.busy[i]) })
 	}
 	t.workers.Go(func() { t.committer(&t.busy[writeDepth]) })
-	t.workers.Go(func() { t.prewriter(&t.busy[writeDepth+1]) })
-	t.workers.Go(t.keeper)
+	t.workers.Go(func() { t.preallocator(&t.busy[writeDepth+1]) })
+	t.workers.Go(t.maintenanceLoop)
 }
 
-// Kind is tier.NVMe.
+// Kind implements tier.Tier.
 func (t *Tier) Kind() paging.Tier { return paging.TierNVMe }
 
-// closeBound is how long Close waits for I/O that runs.
+// How long Close waits for running I/O, normally and on a full disk.
 const (
-	closeBound   = 10 * time.Second
-	stalledBound = time.Second
+	closeTimeout        = 10 * time.Second
+	stalledCloseTimeout = time.Second
 )
 
-// Close ends running calls with paging.ErrClosed, makes pending removals
-// durable and releases everything. If the disk does not answer within 10 s it
-// returns an error that is a paging.ErrIO; the directory then stays locked
-// until it does answer or the process ends, as a late write may still land.
+// Close fails running calls with paging.ErrClosed, commits pending deletes and releases all
+// resources. If the disk hangs for 10 s, it returns paging.ErrIO. The directory then stays locked
+// until the I/O ends, because a late write could still land.
 func (t *Tier) Close() error {
 	t.closeOnce.Do(func() { t.closeErr = t.close() })
 	return t.closeErr
@@ -200,75 +209,85 @@ func (t *Tier) close() error {
 	t.state = tier.Closed
 	t.reason = ""
 	t.mu.Unlock()
+
 	close(t.closing)
 	t.pace.close()
 	t.queue.close()
 
 	ended := make(chan struct{})
-	go func() { // owner: Close; ends when the last I/O does
+	go func() {
 		t.workers.Wait()
 		close(ended)
 	}()
-	wait := closeBound
+
+	wait := closeTimeout
 	if t.manifest.Stalled() {
-		wait = stalledBound // the committer ends when the index is cut off
+		wait = stalledCloseTimeout // the committer cannot finish until the index is fenced
 	}
-	bound := time.NewTimer(wait)
-	defer bound.Stop()
+
+	timeout := time.NewTimer(wait)
+	defer timeout.Stop()
+
 	select {
 	case <-ended:
-		return errors.Join(t.manifest.Close(closeBound), t.releaseFiles())
-	case <-bound.C:
+		return errors.Join(t.manifest.Close(closeTimeout), t.releaseFiles())
+	case <-timeout.C:
 	}
-	indexErr := t.manifest.Close(stalledBound)
+
+	// Closing the index may unblock the workers.
+	indexErr := t.manifest.Close(stalledCloseTimeout)
 	select {
 	case <-ended:
 		return errors.Join(indexErr, t.releaseFiles())
 	default:
 	}
-	go func() { // owner: the process; ends when the disk answers
+
+	// Still hung. Release the files whenever the disk responds.
+	go func() {
 		<-ended
-		t.releaseFiles() //nolint:errcheck // nobody is left to be told
+		t.releaseFiles() //nolint:errcheck // Close has already returned
 	}()
-	return errors.Join(fmt.Errorf("the disk does not answer: %w", paging.ErrIO), indexErr)
+	return errors.Join(fmt.Errorf("the disk is not responding: %w", paging.ErrIO), indexErr)
 }
 
-// releaseFiles closes what Open opened, but the index if it was closed before.
+// releaseFiles closes everything that Open opened.
 func (t *Tier) releaseFiles() error {
 	var errs []error
 	if t.manifest != nil {
-		errs = append(errs, t.manifest.Close(closeBound))
+		errs = append(errs, t.manifest.Close(closeTimeout))
 	}
+
 	for _, s := range t.segments {
 		errs = append(errs, s.file.Close())
 	}
-	for _, s := range t.dropped { // they stay, empty
+
+	for _, s := range t.dropped { // left on disk as empty segments
 		errs = append(errs, s.file.Close())
 	}
-	if t.damaged.Load() {
+
+	if t.indexCorrupt.Load() {
 		errs = append(errs, t.removeAll())
 	}
 	t.bounces.close()
 	return errors.Join(append(errs, t.lock.Close())...)
 }
 
-// ioClock tells since when a worker has been in one I/O.
-type ioClock struct{ since atomic.Pointer[time.Time] } // nil: idle
+// ioClock records when a worker's current I/O began.
+type ioClock struct{ since atomic.Pointer[time.Time] } // nil when idle
 
 func (c *ioClock) begin() { now := time.Now(); c.since.Store(&now) }
 func (c *ioClock) end()   { c.since.Store(nil) }
 
-// hangs reports whether the I/O has run for longer than d, also if the clock of the machine
-// was set meanwhile.
+// hangs reports whether the current I/O has run for longer than d, by the monotonic clock.
 func (c *ioClock) hangs(now time.Time, d time.Duration) bool {
 	since := c.since.Load()
 	return since != nil && now.Sub(*since) > d
 }
 
-// mediumError marks an error of a segment file for callers.
-func mediumError(verb string, id paging.ExtentID, err error) error {
+// segmentError wraps a segment I/O error in the matching sentinel.
+func segmentError(op string, id paging.ExtentID, err error) error {
 	if errors.Is(err, io.ErrUnexpectedEOF) || errors.Is(err, os.ErrNotExist) {
-		return fmt.Errorf("%s segment %d: the file ends too early: %w", verb, id, paging.ErrCorrupt)
+		return fmt.Errorf("%s segment %d: the file is truncated: %w", op, id, paging.ErrCorrupt)
 	}
-	return fmt.Errorf("%s segment %d: %w: %w", verb, id, err, paging.ErrIO)
+	return fmt.Errorf("%s segment %d: %w: %w", op, id, err, paging.ErrIO)
 }

@@ -4,7 +4,6 @@ import (
 	"context"
 	"errors"
 	"os"
-	"os/exec"
 	"path/filepath"
 	"strings"
 	"testing"
@@ -15,34 +14,16 @@ import (
 	"go.uber.org/goleak"
 
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/paging/testutil"
 	"github.com/kvtier/kvtier/tier"
 	"github.com/kvtier/kvtier/tier/tiertest"
 )
 
 func TestMain(m *testing.M) {
-	if os.Getenv(childEnv) != "" {
+	if testutil.IsChild() {
 		os.Exit(m.Run())
 	}
 	goleak.VerifyTestMain(m)
-}
-
-// childEnv is set in the processes of inChild.
-const childEnv = "KVTIER_NVME_TEST_CHILD"
-
-// inChild runs a test in a process of its own, where it may leave a Pebble
-// behind that was given up (park). false: this is the parent, and it is done.
-func inChild(t *testing.T) bool {
-	t.Helper()
-	if os.Getenv(childEnv) != "" {
-		return true
-	}
-	cmd := exec.CommandContext(t.Context(), os.Args[0], "-test.run=^"+t.Name()+"$", "-test.v")
-	cmd.Env = append(os.Environ(), childEnv+"=1")
-	out, err := cmd.CombinedOutput()
-	if err != nil || !strings.Contains(string(out), "--- PASS: "+t.Name()) {
-		t.Errorf("%v\n%s", err, out)
-	}
-	return false
 }
 
 // Small dimensions for tests in memory.
@@ -56,10 +37,17 @@ func memConfig(fs vfs.FS, f *faults) Config {
 	if f == nil {
 		f = &faults{}
 	}
+
 	return Config{
-		Dir: "tier", BudgetBytes: testBudget, SegmentBytes: testSegment, PreallocateBytes: 2 * testSegment, Readers: 4,
-		volume: &memVolume{fs: fs, dir: "tier", faults: f}, index: fs,
-		keepEvery: 5 * time.Millisecond, roomBytes: 1,
+		Dir:              "tier",
+		BudgetBytes:      testBudget,
+		SegmentBytes:     testSegment,
+		PreallocateBytes: 2 * testSegment,
+		Readers:          4,
+		testingKnobs: testingKnobs{
+			volume: &memVolume{fs: fs, dir: "tier", faults: f}, index: fs,
+			maintenanceInterval: 5 * time.Millisecond, headroomBytes: 1,
+		},
 	}
 }
 
@@ -128,36 +116,29 @@ func mustLoad(t testing.TB, tr *Tier, n uint64, p tier.Page, r tier.Ref) {
 	}
 }
 
-// until waits for a condition that other goroutines bring about.
-func until(t testing.TB, what string, cond func() bool) {
-	t.Helper()
-	deadline := time.After(time.Minute)
-	tick := time.NewTicker(time.Millisecond)
-	defer tick.Stop()
-	for !cond() {
-		select {
-		case <-tick.C:
-		case <-deadline:
-			t.Fatalf("waited a minute: %s", what)
-		}
-	}
-}
-
 // TestConformanceInMemory runs the suite on a crashable file system in memory.
 func TestConformanceInMemory(t *testing.T) {
+	t.Parallel()
 	var fs vfs.FS
 	budget := int64(0)
 	config := func() Config {
 		cfg := memConfig(fs, nil)
-		cfg.BudgetBytes, cfg.SegmentBytes, cfg.PreallocateBytes = budget, 0, 0
+		cfg.BudgetBytes = budget
+		cfg.SegmentBytes = 0
+		cfg.PreallocateBytes = 0
 		return cfg
 	}
-	tiertest.Run(t, subject(func(_ *testing.T, b int64) { fs, budget = vfs.NewMem(), b }, config))
+
+	tiertest.Run(t, subject(func(_ *testing.T, b int64) {
+		fs = vfs.NewMem()
+		budget = b
+	}, config))
 }
 
 // TestConformanceOnDisk runs the suite on the file system of the temporary
 // directory, with direct I/O if it has any.
 func TestConformanceOnDisk(t *testing.T) {
+	t.Parallel()
 	cfg := Config{}
 	fresh := func(t *testing.T, b int64) { cfg = Config{Dir: filepath.Join(t.TempDir(), "tier"), BudgetBytes: b} }
 	tiertest.Run(t, subject(fresh, func() Config { return cfg }))
@@ -165,10 +146,16 @@ func TestConformanceOnDisk(t *testing.T) {
 
 // TestConformanceBuffered is the same without direct I/O.
 func TestConformanceBuffered(t *testing.T) {
+	t.Parallel()
 	cfg := Config{}
 	fresh := func(t *testing.T, b int64) {
-		dir, bounces := filepath.Join(t.TempDir(), "tier"), &bouncePool{}
-		cfg = Config{Dir: dir, BudgetBytes: b, bounces: bounces, volume: &diskVolume{dir: dir, bounces: bounces}}
+		dir := filepath.Join(t.TempDir(), "tier")
+		bounces := &bouncePool{}
+		cfg = Config{
+			Dir:          dir,
+			BudgetBytes:  b,
+			testingKnobs: testingKnobs{bounces: bounces, volume: &diskVolume{dir: dir, bounces: bounces}},
+		}
 	}
 	tiertest.Run(t, subject(fresh, func() Config { return cfg }))
 }
@@ -181,11 +168,13 @@ func subject(fresh func(t *testing.T, budget int64), config func() Config) tiert
 			if err != nil {
 				t.Fatal(err)
 			}
+
 			for _, ns := range namespaces {
 				if err := tr.PutNamespace(ns); err != nil {
 					t.Fatal(err)
 				}
 			}
+
 			if err := tr.Recover(t.Context(), nil, nil); err != nil {
 				t.Fatal(err)
 			}
@@ -202,7 +191,7 @@ func subject(fresh func(t *testing.T, budget int64), config func() Config) tiert
 	}
 }
 
-// TestShortBypass: who is sent away by a bypass that is over at once is told so.
+// A call interrupted by a very short bypass still gets an error.
 func TestShortBypass(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := &faults{}
@@ -216,14 +205,17 @@ func TestShortBypass(t *testing.T) {
 				return nil
 			}
 		})
+
 		page, b := tiertest.Page(testNS, 1, 4096)
-		refs, result := make([]tier.Ref, 1), make(chan error)
+		refs := make([]tier.Ref, 1)
+		result := make(chan error)
 		go func() { result <- tr.Store(t.Context(), []tier.Page{page}, [][]byte{b}, []uint32{1}, refs) }()
 		synctest.Wait()
-		tr.mu.Lock() // a bypass that ends before anybody looks
+		tr.mu.Lock() // end the bypass before the call can observe it
 		close(tr.bypassed)
 		tr.bypassed = make(chan struct{})
 		tr.mu.Unlock()
+
 		err := <-result
 		close(release)
 		if !errors.Is(err, paging.ErrUnavailable) || refs[0] != 0 {

@@ -8,59 +8,61 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/cenkalti/backoff/v5"
+
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/paging/check"
 	"github.com/kvtier/kvtier/tier"
 )
 
-// Owners of slots without a page of the caller.
+// Reserved owner ids.
 const (
-	deadOwner    = ^uint32(0)    // the page was freed, and its record still has to go
-	spoiledOwner = deadOwner - 1 // it cannot be written
+	deadOwner    = ^uint32(0)    // freed, but its record is not deleted yet
+	badSlotOwner = deadOwner - 1 // a write to the slot failed
 )
 
-// segment is an open, pre-written file.
+// segment is an open, preallocated file.
 type segment struct {
-	id    paging.ExtentID
-	file  file
-	bytes int64
-	lost  atomic.Int32 // syncs that failed
+	id           paging.ExtentID
+	file         file
+	bytes        int64
+	syncFailures atomic.Int32
 }
 
-// space is where pages lie and what is free; guarded by Tier.mu.
+// space tracks segment and slot allocation. Guarded by Tier.mu.
 type space struct {
 	alloc       *paging.Allocator
 	segments    map[paging.ExtentID]*segment
 	nextSegment paging.ExtentID
-	lastSegment paging.ExtentID // in which a page was placed last
-	segmentSize int64           // of the next segment
+	lastSegment paging.ExtentID // segment of the latest allocation
+	segmentSize int64           // size of the next segment
 	emptySince  map[paging.ExtentID]time.Time
 
-	heldBytes   int64 // segment files, with the one being written
-	pages       int64
-	pageBytes   int64
-	flightBytes int64
-	deadBytes   int64      // of slots whose records still have to go
-	readBytes   int64      // of freed slots that a read still holds
-	dropBytes   int64      // of segments that are being deleted
-	dropped     []*segment // of these, those that the pre-writer has not taken yet
+	heldBytes     int64 // all segment files, including one being created
+	pages         int64
+	pageBytes     int64
+	inFlightBytes int64
+	deadBytes     int64      // freed pages whose records are not deleted yet
+	readBytes     int64      // freed pages that are still being read
+	dropBytes     int64      // segments being deleted
+	dropped       []*segment // segments waiting for the preallocator to delete them
 
-	running map[*read]struct{}    // reads that wait or run
-	pinned  map[tier.Ref]int32    // reads that run
-	ended   map[tier.Ref]struct{} // removed durably, but still pinned
-	waiting int                   // stores that wait for room
+	running map[*read]struct{}    // queued or running reads
+	pinned  map[tier.Ref]int32    // reads per slot
+	deleted map[tier.Ref]struct{} // deleted from the index but still pinned
+	waiting int                   // Store calls waiting for space
 
-	spoiled      []paging.Location // slots of spoiledOwner
-	spoiledBytes int64             // of the pages that were to be there
+	badSlots     []paging.Location // slots owned by badSlotOwner
+	badSlotBytes int64             // page bytes of those slots
 
-	growing   bool // a segment is being pre-written
-	growID    paging.ExtentID
-	growBytes int64
-	growStop  string    // why no segment can be added now, "" if it can
-	growAt    time.Time // when to try again
-	growWait  time.Duration
+	growing     bool // a segment is being created
+	growID      paging.ExtentID
+	growBytes   int64
+	growStop    string    // why growth is paused, or ""
+	growAt      time.Time // when to try again
+	growBackoff backoff.ExponentialBackOff
 
-	changed chan struct{} // closed and replaced when room may have appeared
+	changed chan struct{} // closed and replaced when space may have been freed
 
 	numbers    map[paging.NamespaceID]uint32
 	namespaces map[uint32]namespace
@@ -75,19 +77,19 @@ func (s *space) init(segmentBytes int64) {
 	s.emptySince = map[paging.ExtentID]time.Time{}
 	s.running = map[*read]struct{}{}
 	s.pinned = map[tier.Ref]int32{}
-	s.ended = map[tier.Ref]struct{}{}
+	s.deleted = map[tier.Ref]struct{}{}
 	s.changed = make(chan struct{})
 	s.numbers = map[paging.NamespaceID]uint32{}
 	s.namespaces = map[uint32]namespace{}
 }
 
-// roomLocked wakes the stores that wait for room.
-func (s *space) roomLocked() {
+// notifySpaceLocked wakes the Store calls that wait for space.
+func (s *space) notifySpaceLocked() {
 	close(s.changed)
 	s.changed = make(chan struct{})
 }
 
-// emptyBytesLocked is the space of segments that hold nothing.
+// emptyBytesLocked returns the total size of the empty segments.
 func (s *space) emptyBytesLocked() int64 {
 	var n int64
 	for _, id := range s.alloc.EmptyExtents() {
@@ -96,17 +98,20 @@ func (s *space) emptyBytesLocked() int64 {
 	return n
 }
 
-// mayGrowLocked reports whether a segment can still be added, if need be in the
-// place of empty ones that are too short.
+// mayGrowLocked reports whether another segment can be added, possibly by replacing empty ones that
+// are too small.
 func (t *Tier) mayGrowLocked() bool {
 	return t.growing || t.dropBytes > 0 ||
-		t.growStop == "" && t.heldBytes-t.emptyBytesLocked()+t.segmentSize <= t.cfg.BudgetBytes
+		(t.growStop == "" && t.heldBytes-t.emptyBytesLocked()+t.segmentSize <= t.cfg.BudgetBytes)
 }
 
-// place takes a slot for a page. It waits while room is about to appear: a
-// freed slot whose record is being removed, a segment being pre-written.
-// before, if not nil, is called before each wait.
-func (t *Tier) place(ctx context.Context, bytes, owner uint32, before func()) (paging.Location, *segment, error) {
+// allocSlot allocates a slot for a page. It waits as long as space is on its way, from pending
+// deletes or a new segment. beforeWait, if set, is called before each wait.
+func (t *Tier) allocSlot(
+	ctx context.Context,
+	bytes, owner uint32,
+	beforeWait func(),
+) (paging.Location, *segment, error) {
 	waited := false
 	defer func() {
 		if waited {
@@ -115,6 +120,7 @@ func (t *Tier) place(ctx context.Context, bytes, owner uint32, before func()) (p
 			t.mu.Unlock()
 		}
 	}()
+
 	for {
 		t.mu.Lock()
 		if err := t.stateErrorLocked(); err != nil {
@@ -123,32 +129,45 @@ func (t *Tier) place(ctx context.Context, bytes, owner uint32, before func()) (p
 		}
 		if p, ok := t.alloc.Alloc(uint64(bytes), owner); ok {
 			s := t.segments[p.Extent]
-			t.flightBytes += int64(bytes)
-			another := p.Extent != t.lastSegment
+			t.inFlightBytes += int64(bytes)
+			newSegment := p.Extent != t.lastSegment
 			t.lastSegment = p.Extent
 			t.mu.Unlock()
-			if another { // perhaps one that was empty
+			if newSegment { // an empty segment may have been used up
 				wake(t.growNow)
 			}
 			return p, s, nil
 		}
+
 		t.raiseSegmentLocked(int64(bytes))
-		if int64(bytes) > t.segmentSize || t.deadBytes == 0 && !t.mayGrowLocked() {
+		if int64(bytes) > t.segmentSize || (t.deadBytes == 0 && !t.mayGrowLocked()) {
 			t.mu.Unlock()
-			return paging.Location{}, nil, fmt.Errorf("no slot of %d bytes in %d of %d: %w", bytes, t.heldBytes, t.cfg.BudgetBytes, paging.ErrNoSpace)
+			return paging.Location{}, nil, fmt.Errorf(
+				"no free slot of %d bytes (segments use %d of %d bytes): %w",
+				bytes,
+				t.heldBytes,
+				t.cfg.BudgetBytes,
+				paging.ErrNoSpace,
+			)
 		}
+
 		if !waited {
 			waited = true
 			t.waiting++
 		}
-		changed, bypassed := t.changed, t.bypassed
+
+		changed := t.changed
+		bypassed := t.bypassed
 		t.mu.Unlock()
+
+		// Trigger everything that can produce space.
 		wake(t.growNow)
-		wake(t.keepNow)
-		t.queue.hurry()
-		if before != nil {
-			before()
+		wake(t.maintainNow)
+		t.queue.expedite()
+		if beforeWait != nil {
+			beforeWait()
 		}
+
 		select {
 		case <-changed:
 		case <-bypassed:
@@ -159,14 +178,14 @@ func (t *Tier) place(ctx context.Context, bytes, owner uint32, before func()) (p
 	}
 }
 
-// raiseSegmentLocked makes new segments long enough for a page of this length.
+// raiseSegmentLocked makes future segments large enough for a page of the given size.
 func (t *Tier) raiseSegmentLocked(bytes int64) {
 	if need := int64(roundUp(int(bytes))); need > t.segmentSize && need <= t.cfg.BudgetBytes {
 		t.segmentSize = need
 	}
 }
 
-// wake leaves a token for one goroutine that may be busy.
+// wake signals c without blocking.
 func wake(c chan struct{}) {
 	select {
 	case c <- struct{}{}:
@@ -174,38 +193,39 @@ func wake(c chan struct{}) {
 	}
 }
 
-// returnLocked gives back a slot that never got a record.
-func (t *Tier) returnLocked(p paging.Location, bytes uint32) {
-	t.flightBytes -= int64(bytes)
+// freeUncommittedLocked frees a slot that has no record.
+func (t *Tier) freeUncommittedLocked(p paging.Location, bytes uint32) {
+	t.inFlightBytes -= int64(bytes)
 	t.alloc.Free(p)
-	t.roomLocked()
+	t.notifySpaceLocked()
 }
 
-// forgiveLocked gives the slots back that could not be written.
-func (t *Tier) forgiveLocked() {
-	for _, p := range t.spoiled {
+// releaseBadSlotsLocked returns the slots that had write errors to service.
+func (t *Tier) releaseBadSlotsLocked() {
+	for _, p := range t.badSlots {
 		t.alloc.Free(p)
 	}
-	t.spoiled, t.spoiledBytes = nil, 0
-	t.roomLocked()
+	t.badSlots = nil
+	t.badSlotBytes = 0
+	t.notifySpaceLocked()
 }
 
-// Free implements tier.Tier. The records go in the next group of the committer.
+// Free implements tier.Tier. The records are deleted by the next group commit.
 func (t *Tier) Free(refs ...tier.Ref) {
 	t.mu.Lock()
 	closed := t.state == tier.Closed
 	t.mu.Unlock()
 	if !closed {
-		t.bury(refs)
+		t.queueDeletes(refs)
 	}
 }
 
-// bury has the records of pages removed, during Close too.
-func (t *Tier) bury(refs []tier.Ref) {
+// queueDeletes marks pages dead and queues their records for deletion. It also works during Close.
+func (t *Tier) queueDeletes(refs []tier.Ref) {
 	t.mu.Lock()
 	dead := make([]tier.Ref, 0, len(refs))
 	for _, r := range refs {
-		if r != 0 && t.killLocked(r) {
+		if r != 0 && t.markDeadLocked(r) {
 			dead = append(dead, r)
 		}
 	}
@@ -214,9 +234,9 @@ func (t *Tier) bury(refs []tier.Ref) {
 	t.queue.remove(dead, urgent)
 }
 
-// killLocked turns a stored page into a dead slot.
-func (t *Tier) killLocked(r tier.Ref) bool {
-	p := placeOf(r)
+// markDeadLocked turns a stored page into a dead slot.
+func (t *Tier) markDeadLocked(r tier.Ref) bool {
+	p := locationOf(r)
 	bytes := t.alloc.PageSize(p)
 	if owner, used := t.alloc.Owner(p); !used || owner == deadOwner {
 		check.That(false, "free of %v, which holds no page", p)
@@ -229,54 +249,60 @@ func (t *Tier) killLocked(r tier.Ref) bool {
 	return true
 }
 
-// buried gives back the slots whose records are gone for good.
-func (t *Tier) buried(refs []tier.Ref) {
+// finishDeletes frees the slots whose records are durably deleted.
+func (t *Tier) finishDeletes(refs []tier.Ref) {
 	if len(refs) == 0 {
 		return
 	}
+
 	t.mu.Lock()
 	defer t.mu.Unlock()
+
 	for _, r := range refs {
-		p := placeOf(r)
+		p := locationOf(r)
 		if owner, used := t.alloc.Owner(p); !used || owner != deadOwner {
-			continue // a record that never had a slot
+			continue // a record that recovery dropped without claiming its slot
 		}
+
 		bytes := t.alloc.PageSize(p)
 		t.deadBytes -= int64(bytes)
+
+		// The last reader frees a pinned slot.
 		if t.pinned[r] > 0 {
-			t.ended[r] = struct{}{}
+			t.deleted[r] = struct{}{}
 			t.readBytes += int64(bytes)
 			continue
 		}
 		t.alloc.Free(p)
 	}
-	t.roomLocked()
+	t.notifySpaceLocked()
 }
 
-// pinLocked keeps the slot at r from being used again while it is read.
+// pinLocked prevents reuse of a slot during a read.
 func (t *Tier) pinLocked(r tier.Ref, bytes uint32) (*segment, error) {
-	p := placeOf(r)
+	p := locationOf(r)
 	stored := t.alloc.PageSize(p)
 	if owner, used := t.alloc.Owner(p); !used || owner == deadOwner {
 		return nil, fmt.Errorf("no page at %d: %w", uint64(r), paging.ErrNotFound)
 	}
 	if stored != uint64(bytes) {
-		return nil, fmt.Errorf("page of %d bytes where %d are asked: %w", stored, bytes, paging.ErrInvalid)
+		return nil, fmt.Errorf("stored page has %d bytes, but %d were requested: %w", stored, bytes, paging.ErrInvalid)
 	}
 	t.pinned[r]++
 	return t.segments[p.Extent], nil
 }
 
 func (t *Tier) unpinLocked(r tier.Ref) {
-	if t.pinned[r]--; t.pinned[r] > 0 {
+	t.pinned[r]--
+	if t.pinned[r] > 0 {
 		return
 	}
 	delete(t.pinned, r)
-	if _, ok := t.ended[r]; ok {
-		delete(t.ended, r)
-		t.readBytes -= int64(t.alloc.PageSize(placeOf(r)))
-		t.alloc.Free(placeOf(r))
-		t.roomLocked()
+	if _, ok := t.deleted[r]; ok {
+		delete(t.deleted, r)
+		t.readBytes -= int64(t.alloc.PageSize(locationOf(r)))
+		t.alloc.Free(locationOf(r))
+		t.notifySpaceLocked()
 	}
 }
 
@@ -284,11 +310,12 @@ func (t *Tier) unpinLocked(r tier.Ref) {
 func (t *Tier) Reclaim(bytes uint32, movable func(owner uint32) bool) ([]uint32, bool) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
+
 	t.raiseSegmentLocked(int64(bytes))
 	chosen := map[uint32]bool{}
 	pick := func(size int64) bool {
 		owners, ok := t.alloc.Reclaim(uint64(size), func(owner uint32) bool {
-			return owner == deadOwner || owner != spoiledOwner && !chosen[owner] && movable(owner)
+			return owner == deadOwner || (owner != badSlotOwner && !chosen[owner] && movable(owner))
 		})
 		for _, o := range owners {
 			if o != deadOwner {
@@ -297,9 +324,11 @@ func (t *Tier) Reclaim(bytes uint32, movable func(owner uint32) bool) ([]uint32,
 		}
 		return ok
 	}
+
 	if !pick(int64(bytes)) && !t.reclaimSegmentsLocked(int64(bytes), pick) {
 		return nil, false
 	}
+
 	owners := make([]uint32, 0, len(chosen))
 	for o := range chosen {
 		owners = append(owners, o)
@@ -307,8 +336,8 @@ func (t *Tier) Reclaim(bytes uint32, movable func(owner uint32) bool) ([]uint32,
 	return owners, true
 }
 
-// reclaimSegmentsLocked empties enough segments to make room for a longer one:
-// a page may be longer than the segments that fill the budget.
+// reclaimSegmentsLocked selects enough segments to replace with a larger one, for a page that fits
+// in none of them.
 func (t *Tier) reclaimSegmentsLocked(bytes int64, pick func(size int64) bool) bool {
 	need := t.heldBytes + t.segmentSize - t.cfg.BudgetBytes
 	empty := map[paging.ExtentID]bool{}
@@ -316,6 +345,7 @@ func (t *Tier) reclaimSegmentsLocked(bytes int64, pick func(size int64) bool) bo
 		empty[id] = true
 		need -= t.segments[id].bytes
 	}
+
 	for id, s := range t.segments {
 		if need <= 0 {
 			return true
@@ -331,7 +361,7 @@ func (t *Tier) reclaimSegmentsLocked(bytes int64, pick func(size int64) bool) bo
 	return need <= 0
 }
 
-// takeDropped takes the segments that are to be deleted.
+// takeDropped returns and clears the list of segments to delete.
 func (t *Tier) takeDropped() []*segment {
 	t.mu.Lock()
 	defer t.mu.Unlock()
@@ -340,26 +370,27 @@ func (t *Tier) takeDropped() []*segment {
 	return segments
 }
 
-// dropSegments deletes empty segments from the directory.
+// dropSegments deletes segment files.
 func (t *Tier) dropSegments(clock *ioClock, segments []*segment) {
 	for _, s := range segments {
 		clock.begin()
 		err := errors.Join(s.file.Close(), t.vol.Remove(segmentName(s.id)))
 		clock.end()
 		if err != nil {
-			t.log.Warn("segment not removed", "segment", uint32(s.id), "error", err)
+			t.log.Warn("failed to delete segment", "segment", uint32(s.id), "error", err)
 		}
+
 		t.mu.Lock()
 		t.heldBytes -= s.bytes
 		t.dropBytes -= s.bytes
-		t.roomLocked()
+		t.notifySpaceLocked()
 		t.mu.Unlock()
 		t.counters.segmentsRemoved.Add(1)
 	}
 }
 
-// dropEmptyLocked takes empty segments out of use, to be deleted: those that
-// have been idle beyond the reserve, and as many as a longer segment needs.
+// dropEmptyLocked queues empty segments for deletion if they are idle and exceed the preallocation
+// target, or if a larger segment needs their budget.
 func (t *Tier) dropEmptyLocked(now time.Time) {
 	empty := t.alloc.EmptyExtents()
 	seen := make(map[paging.ExtentID]time.Time, len(empty))
@@ -372,18 +403,20 @@ func (t *Tier) dropEmptyLocked(now time.Time) {
 		seen[id] = since
 		total += t.segments[id].bytes
 	}
+
 	t.emptySince = seen
 	over := t.heldBytes + t.segmentSize - t.cfg.BudgetBytes
 	for _, id := range empty {
 		s := t.segments[id]
-		idle := total-s.bytes >= t.cfg.PreallocateBytes && now.Sub(seen[id]) >= t.cfg.idleAfter
-		short := t.waiting > 0 && over > 0 && s.bytes < t.segmentSize
-		if !idle && !short {
+		idle := total-s.bytes >= t.cfg.PreallocateBytes && now.Sub(seen[id]) >= t.cfg.idleTimeout
+		tooSmall := t.waiting > 0 && over > 0 && s.bytes < t.segmentSize
+		if !idle && !tooSmall {
 			continue
 		}
 		if err := t.alloc.RemoveExtent(id); err != nil {
 			continue
 		}
+
 		delete(t.segments, id)
 		delete(t.emptySince, id)
 		total -= s.bytes
@@ -393,7 +426,7 @@ func (t *Tier) dropEmptyLocked(now time.Time) {
 	}
 }
 
-// addSegmentLocked puts a pre-written segment to use.
+// addSegmentLocked makes a segment available for allocation.
 func (t *Tier) addSegmentLocked(s *segment) error {
 	if err := t.alloc.AddExtent(s.id, 0, uint64(s.bytes)); err != nil {
 		return fmt.Errorf("add %s: %w", filepath.Base(segmentName(s.id)), err)

@@ -2,44 +2,40 @@ package nvme
 
 import "io"
 
-// volume is the directory of a tier, as the tier needs it: the seam at which
-// tests inject faults and simulate crashes. Names are relative to the
-// directory. Methods may be called at the same time.
+// volume abstracts the tier's directory so that tests can inject faults and simulate crashes. Names
+// are relative to it. Methods are safe for concurrent use.
 type volume interface {
-	// Lock takes the exclusive lock of the directory, among processes and
-	// inside this one, or fails with ErrInUse. The file may be created.
+	// Lock acquires an exclusive lock on the named file, creating it if needed. It fails with
+	// ErrInUse if any process, including this one, holds it.
 	Lock(name string) (io.Closer, error)
-	// List names the entries of a directory ("" is the root) with their sizes.
-	// A directory that does not exist has none.
+	// List returns a directory's entries ("" is the root). A missing directory is empty.
 	List(dir string) ([]entry, error)
-	// Mkdir creates a directory durably; it may exist.
+	// Mkdir durably creates a directory if it does not exist.
 	Mkdir(dir string) error
 	// ReadFile returns the content of a small file.
 	ReadFile(name string) ([]byte, error)
-	// PutFile makes a small file with this content durable, all or nothing.
+	// PutFile writes a small file atomically and durably.
 	PutFile(name string, content []byte) error
-	// Create makes a file of this length whose space is allocated, for writing
-	// past any cache. Neither the length nor the name is durable yet.
+	// Create creates and allocates a file for direct I/O. Its name and size are not yet durable.
 	Create(name string, bytes int64) (file, error)
-	// Open opens an existing file for reading and writing past any cache.
+	// Open opens an existing file for direct I/O.
 	Open(name string) (file, error)
-	// Rename durably gives oldname the name newname.
+	// Rename renames a file durably.
 	Rename(oldname, newname string) error
 	// Remove deletes a file. It need not be durable.
 	Remove(name string) error
-	// FreeBytes is the room left on the file system.
+	// FreeBytes returns the file system's available space.
 	FreeBytes() (int64, error)
-	// Remark says in words what people should know about this directory, such
-	// as that the file system takes no direct I/O; "" if nothing.
+	// Remark returns a note for operators, such as missing O_DIRECT support, or "".
 	Remark() string
 }
 
-// file is one open file. Offsets are multiples of paging.UnitBytes; lengths
-// are any: the rest of the last unit reads as anything and is written as zeros.
+// file is an open segment. Offsets must be multiples of paging.UnitBytes. Lengths are arbitrary;
+// writes pad the last unit with zeros.
 type file interface {
 	// ReadAt fills b.
 	ReadAt(b []byte, offset int64) error
-	// WriteAt writes bufs one behind the other, each from a unit boundary on.
+	// WriteAt writes bufs consecutively, starting each on a unit boundary.
 	WriteAt(bufs [][]byte, offset int64) error
 	// Sync makes what was written durable.
 	Sync() error
@@ -49,6 +45,6 @@ type file interface {
 
 type entry struct {
 	name  string
-	bytes int64 // -1: the file system does not say, as the file is damaged
+	bytes int64 // -1 if stat failed
 	dir   bool
 }

@@ -1,12 +1,11 @@
-// Package pebbledb keeps a Pebble database in use on a disk that may be full, fail or
-// hang. Pebble by itself ends the process when its log cannot be written, repeats a flush
-// that fails for ever, and waits for a disk however long that takes.
+// Package pebbledb keeps a Pebble database usable on a disk that may fill up, fail or hang. On its
+// own, Pebble exits the process when it cannot write its log, retries failed flushes forever, and
+// never times out.
 //
-// Here a write that finds the disk full waits for room. A database whose log or manifest
-// cannot be written is given up, and opened again, with all that it acknowledged, once the
-// disk takes a write and has room. What cannot be closed is cut off its files and stays in
-// memory, some MiB each time; that is bounded.
+// With this wrapper, writes to a full disk wait for space. An instance that cannot write its log or
+// manifest is abandoned, and the database is reopened with all acknowledged writes once the disk
+// recovers. An abandoned instance cannot be closed, so it is fenced off from its files and leaked.
+// The number of such leaks is bounded.
 //
-// The caller has locked a directory around that of the database. All methods of a DB may be
-// called at the same time from many goroutines.
+// The caller must hold a lock on an enclosing directory. A DB is safe for concurrent use.
 package pebbledb

@@ -11,45 +11,46 @@ import (
 	"syscall"
 	"time"
 
+	"github.com/cenkalti/backoff/v5"
 	"github.com/cockroachdb/pebble/v2/vfs"
 )
 
-// guardFS stands between Pebble and the file system, for four reasons. Pebble gives up
-// for good when its log or manifest cannot be written; so a write that finds the disk full
-// waits here until there is room again. When it cannot replace its log by the next one it
-// ends the process: so it never hears of that, the instance is given up here. One that was
-// given up cannot be closed: fence cuts it off the files before another one opens them. And
-// it counts what is written.
+// guardFS wraps Pebble's file system in order to:
+//   - retry writes while the disk is full, which Pebble would treat as fatal;
+//   - intercept log errors, on which Pebble would exit the process, and abandon the instance
+//     instead;
+//   - fence an abandoned instance off from its files before another one opens them;
+//   - count writes and syncs.
 //
-// The lock of Pebble is left out: whoever opens a DB has locked a directory around it.
+// It disables Pebble's own lock file, because the caller holds an enclosing lock.
 type guardFS struct {
 	vfs.FS
-	counts   *Counts
-	stall    func()        // called when a write begins to wait for room
-	fail     func(error)   // gives the instance up
-	fenced   chan struct{} // closed: nothing is written through here any more
-	fence1   sync.Once
-	patient  atomic.Bool // after Open: before, a full disk is an error
-	troubled atomic.Bool // a flush or compaction failed: the next file waits
+	counts      *Counts
+	stall       func()        // called when a write starts waiting for space
+	fail        func(error)   // abandons the instance
+	fenced      chan struct{} // closed once writes are blocked permanently
+	fenceOnce   sync.Once
+	opened      atomic.Bool // until set, errors are returned to pebble.Open
+	delayCreate atomic.Bool // a flush or compaction failed, so delay the next Create
 
 	mu      sync.Mutex
-	waiting int           // writes that wait for room
-	full    chan struct{} // closed while there are any
+	waiting int           // writes waiting for space
+	full    chan struct{} // closed while waiting > 0
 }
 
-func (fs *guardFS) fence() { fs.fence1.Do(func() { close(fs.fenced) }) }
+func (fs *guardFS) fence() { fs.fenceOnce.Do(func() { close(fs.fenced) }) }
 
 func (fs *guardFS) isFenced() bool { return isClosed(fs.fenced) }
 
-// isFull returns a channel that is closed while a write waits for room.
-func (fs *guardFS) isFull() <-chan struct{} {
+// fullSignal returns a channel that is closed while a write waits for space.
+func (fs *guardFS) fullSignal() <-chan struct{} {
 	fs.mu.Lock()
 	defer fs.mu.Unlock()
 	return fs.full
 }
 
-// waits counts a write that begins to wait for room, or ends to (-1).
-func (fs *guardFS) waits(n int) {
+// addWaiting adds 1 or -1 to the number of writes waiting for space.
+func (fs *guardFS) addWaiting(n int) {
 	fs.mu.Lock()
 	defer fs.mu.Unlock()
 	before := fs.waiting
@@ -70,69 +71,67 @@ func isClosed(c <-chan struct{}) bool {
 	}
 }
 
-// Waits of a write that finds the disk full.
+// Backoff range for writes to a full disk.
 const (
-	firstRoomWait = 20 * time.Millisecond
-	lastRoomWait  = time.Second
+	minFullWait = 20 * time.Millisecond
+	maxFullWait = time.Second
 )
 
-// park keeps a goroutine of a Pebble that is given up for good. It must not go
-// on: Pebble would report success for a write that failed, or repeat a flush
-// for ever. Nor may it end: Pebble's deferred unlocks do not hold everywhere,
-// and to unlock an unlocked mutex ends the process. So it stays, with what it
-// has locked; maxLeft bounds how often.
+// park blocks a goroutine of an abandoned instance forever. Returning would make Pebble report a
+// failed write as successful or retry endlessly. Exiting the goroutine would run deferred unlocks
+// of mutexes that are not held, which is fatal. maxLeakedInstances bounds the leak.
 func park() { select {} }
 
-// write runs op, which changes files, and repeats it while the disk is full.
-// Once fenced it does not return.
+// write runs a mutating op, retrying transient errors. It never returns once fenced.
 func (fs *guardFS) write(op func() error) error {
 	waiting := false
-	for wait := firstRoomWait; ; wait = min(2*wait, lastRoomWait) {
+	retry := backoff.ExponentialBackOff{InitialInterval: minFullWait, MaxInterval: maxFullWait, Multiplier: 2}
+	for {
 		if fs.isFenced() {
 			park()
 		}
+
 		err := op()
-		if !passes(err) || !fs.patient.Load() {
+		if !isTransient(err) || !fs.opened.Load() {
 			if waiting {
-				fs.waits(-1)
+				fs.addWaiting(-1)
 			}
 			return err
 		}
 		if !waiting {
 			waiting = true
-			fs.waits(1)
+			fs.addWaiting(1)
 			fs.stall()
 		}
+
 		select {
-		case <-time.After(wait):
+		case <-time.After(retry.NextBackOff()):
 		case <-fs.fenced:
 		}
 	}
 }
 
-// IsFull reports whether an error says that the disk, or what this user may have of it,
-// is full.
+// IsFull reports whether err means that the disk or the user's quota is full.
 func IsFull(err error) bool {
 	return errors.Is(err, syscall.ENOSPC) || errors.Is(err, syscall.EDQUOT)
 }
 
-// passes reports whether an error is likely to end by itself, or when an operator looks: the
-// disk is full, or there is no file descriptor.
-func passes(err error) bool {
+// isTransient reports whether err is a full disk or a shortage of file descriptors.
+func isTransient(err error) bool {
 	return IsFull(err) || errors.Is(err, syscall.EMFILE) || errors.Is(err, syscall.ENFILE)
 }
 
-// vital gives the instance up if err is not nil, and does not return then. While it is opened
-// the error is that of the opening.
-func (fs *guardFS) vital(name string, err error) error {
-	if err != nil && fs.patient.Load() {
+// abandonOnError abandons the instance and parks if err is not nil. During Open it returns err
+// instead.
+func (fs *guardFS) abandonOnError(name string, err error) error {
+	if err != nil && fs.opened.Load() {
 		fs.fail(fmt.Errorf("%s: %w", name, err))
 		park()
 	}
 	return err
 }
 
-// file opens a file for writing. log: it is one of those that Pebble cannot do without.
+// file opens a file for writing. log marks files whose errors are fatal to Pebble.
 func (fs *guardFS) file(name string, log bool, open func() (vfs.File, error)) (f vfs.File, err error) {
 	err = fs.write(func() error {
 		f, err = open()
@@ -140,7 +139,7 @@ func (fs *guardFS) file(name string, log bool, open func() (vfs.File, error)) (f
 	})
 	if err != nil {
 		if log {
-			err = fs.vital(name, err)
+			err = fs.abandonOnError(name, err)
 		}
 		return nil, err
 	}
@@ -150,25 +149,34 @@ func (fs *guardFS) file(name string, log bool, open func() (vfs.File, error)) (f
 func isLog(name string) bool { return strings.HasSuffix(name, ".log") }
 
 func (fs *guardFS) Create(name string, category vfs.DiskWriteCategory) (vfs.File, error) {
-	if fs.troubled.Swap(false) {
+	if fs.delayCreate.Swap(false) {
 		select {
-		case <-time.After(lastRoomWait):
+		case <-time.After(maxFullWait):
 		case <-fs.fenced:
 		}
 	}
 	return fs.file(name, isLog(name), func() (vfs.File, error) { return fs.FS.Create(name, category) })
 }
 
-func (fs *guardFS) OpenReadWrite(name string, category vfs.DiskWriteCategory, opts ...vfs.OpenOption) (vfs.File, error) {
+func (fs *guardFS) OpenReadWrite(
+	name string,
+	category vfs.DiskWriteCategory,
+	opts ...vfs.OpenOption,
+) (vfs.File, error) {
 	return fs.file(name, isLog(name), func() (vfs.File, error) { return fs.FS.OpenReadWrite(name, category, opts...) })
 }
 
 func (fs *guardFS) ReuseForWrite(oldname, newname string, category vfs.DiskWriteCategory) (vfs.File, error) {
-	return fs.file(newname, isLog(newname), func() (vfs.File, error) { return fs.FS.ReuseForWrite(oldname, newname, category) })
+	return fs.file(
+		newname,
+		isLog(newname),
+		func() (vfs.File, error) { return fs.FS.ReuseForWrite(oldname, newname, category) },
+	)
 }
 
 func (fs *guardFS) OpenDir(name string) (vfs.File, error) {
-	return fs.file(name, true, func() (vfs.File, error) { return fs.FS.OpenDir(name) }) // it is synced with each new log
+	// Pebble syncs the directory with each new log, so its errors are fatal too.
+	return fs.file(name, true, func() (vfs.File, error) { return fs.FS.OpenDir(name) })
 }
 
 func (fs *guardFS) Link(oldname, newname string) error {
@@ -204,22 +212,22 @@ type guardFile struct {
 	vfs.File
 	fs   *guardFS
 	name string
-	log  bool // a log, or the directory of one
+	log  bool // a write-ahead log or its directory
 }
 
-// vital is that of the file system for a log.
-func (f *guardFile) vital(err error) error {
+// abandonOnError applies guardFS.abandonOnError to log files only.
+func (f *guardFile) abandonOnError(err error) error {
 	if f.log {
-		return f.fs.vital(f.name, err)
+		return f.fs.abandonOnError(f.name, err)
 	}
 	return err
 }
 
-func (f *guardFile) Close() error { return f.vital(f.File.Close()) }
+func (f *guardFile) Close() error { return f.abandonOnError(f.File.Close()) }
 
 func (f *guardFile) Stat() (vfs.FileInfo, error) {
 	info, err := f.File.Stat()
-	return info, f.vital(err)
+	return info, f.abandonOnError(err)
 }
 
 func (f *guardFile) Write(p []byte) (int, error) {
@@ -230,7 +238,7 @@ func (f *guardFile) WriteAt(p []byte, ofs int64) (int, error) {
 	return f.write(func(done int) (int, error) { return f.File.WriteAt(p[done:], ofs+int64(done)) })
 }
 
-// write repeats op, which is told how much is written already, while the disk is full.
+// write retries op while the disk is full, passing it the bytes written so far.
 func (f *guardFile) write(op func(done int) (int, error)) (done int, err error) {
 	err = f.fs.write(func() error {
 		n, err := op(done)
@@ -238,25 +246,25 @@ func (f *guardFile) write(op func(done int) (int, error)) (done int, err error) 
 		f.fs.counts.WrittenBytes.Add(int64(n))
 		return err
 	})
-	return done, f.vital(err)
+	return done, f.abandonOnError(err)
 }
 
 func (f *guardFile) Preallocate(offset, length int64) error {
-	// Only a hint: a full disk shows at the write.
+	// Preallocation is only a hint. The write will report a full disk.
 	if err := f.File.Preallocate(offset, length); err != nil && !IsFull(err) {
 		return err
 	}
 	return nil
 }
 
-// sync runs op once, also on a full disk: what a sync that fails did not write, a later
-// one that succeeds need not have written either. Once fenced it does not return.
+// sync never retries, because a later successful sync does not cover the data that a failed one
+// lost. It never returns once fenced.
 func (f *guardFile) sync(op func() error) error {
 	if f.fs.isFenced() {
 		park()
 	}
 	f.fs.counts.Syncs.Add(1)
-	return f.vital(op())
+	return f.abandonOnError(op())
 }
 
 func (f *guardFile) Sync() error { return f.sync(f.File.Sync) }

@@ -13,54 +13,60 @@ import (
 	"github.com/kvtier/kvtier/paging"
 )
 
-// Memory of an instance beside its cache: two memtables, and the table readers.
+// Limits on an instance's memory, in addition to its block cache.
 const (
 	memtableBytes = 4 << 20
 	memtables     = 2
 	openFiles     = 128
-	// format is pinned: a new Pebble must not change a directory by itself.
+	// format is pinned so that a Pebble upgrade does not migrate the directory.
 	format = pebble.FormatValueSeparation
 )
 
-// instance is one Pebble. Every write goes through do: Pebble panics when used after
-// Close, and whoever finds that its log cannot be written does not come back.
+// instance is one open Pebble. All writes go through do, because Pebble panics after Close and a
+// goroutine that hits a log error never returns.
 type instance struct {
-	fs     *guardFS
-	log    *slog.Logger
-	reason atomic.Pointer[error] // why it is given up
-	warned atomic.Int64          // when a failure in the background was logged last, Unix ns
-	late   atomic.Int32          // of Write: what runs though nobody waits for it
-	state  atomic.Int32
-	db     *pebble.DB // constant once opened
+	fs              *guardFS
+	log             *slog.Logger
+	reason          atomic.Pointer[error] // why it was abandoned
+	warned          atomic.Int64          // last background error log, Unix ns
+	abandonedWrites atomic.Int32          // abandoned Writes that are still running
+	state           atomic.Int32
+	db              *pebble.DB // constant once opened
 
 	mu     sync.Mutex
 	closed bool
-	ops    sync.WaitGroup // none is added once closed
+	ops    sync.WaitGroup // running operations; none start once closed
 }
 
-// States of an instance: a failure in the background ends the opening, but not what is
-// open.
+// Instance states. A background error is fatal only while opening.
 const (
 	opening = iota
 	opened
 	failed
 )
 
-// openWithin is how long an opening may take. What it has to read and write is bounded by
-// the memtables, so only a disk that hangs needs as long.
-const openWithin = time.Minute
+// openTimeout bounds opening. The memtable size limits that work, so only a hung disk reaches it.
+const openTimeout = time.Minute
 
-// open opens an instance, with errors as of Open. left: it was given up while Pebble was
-// at it, and stays in memory.
-func (d *DB) open(stop <-chan struct{}) (in *instance, left bool, err error) {
+// open opens an instance and fails like Open. leaked reports that it was abandoned inside
+// pebble.Open.
+func (d *DB) open(stop <-chan struct{}) (in *instance, leaked bool, err error) {
 	if isClosed(stop) {
 		return nil, false, fmt.Errorf("open database %s: %w", d.cfg.Dir, paging.ErrExpired)
 	}
+
 	in = &instance{
-		fs:  &guardFS{FS: d.cfg.FS, counts: &d.Counts, stall: d.cfg.Stall, fenced: make(chan struct{}), full: make(chan struct{})},
+		fs: &guardFS{
+			FS:     d.cfg.FS,
+			counts: &d.Counts,
+			stall:  d.cfg.Stall,
+			fenced: make(chan struct{}),
+			full:   make(chan struct{}),
+		},
 		log: d.cfg.Log.With("dir", d.cfg.Dir),
 	}
-	in.fs.fail = in.giveUp
+
+	in.fs.fail = in.abandon
 	opts := &pebble.Options{
 		FS:                          in.fs,
 		Logger:                      logger{in},
@@ -71,7 +77,7 @@ func (d *DB) open(stop <-chan struct{}) (in *instance, left bool, err error) {
 		MemTableSize:                memtableBytes,
 		MemTableStopWritesThreshold: memtables,
 		EventListener: &pebble.EventListener{
-			// Who reads what is damaged is told; without this the process would end.
+			// Without this handler Pebble exits the process. The reader still gets an error.
 			DataCorruption: func(info pebble.DataCorruptionInfo) {
 				d.Counts.Corrupt.Add(1)
 				in.log.Error("database corruption", "file", info.Path, "error", info.Details)
@@ -79,89 +85,96 @@ func (d *DB) open(stop <-chan struct{}) (in *instance, left bool, err error) {
 			BackgroundError: in.backgroundError,
 		},
 	}
-	// Names and keys are hashes: nothing to compress.
+
+	// The data is mostly hashes, which do not compress.
 	opts.ApplyCompressionSettings(func() pebble.DBCompressionSettings { return pebble.DBCompressionNone })
-	late := time.AfterFunc(openWithin, func() { in.failOpening(fmt.Errorf("the disk has not answered for %v", openWithin)) })
-	defer late.Stop()
-	var db *pebble.DB // not read before guard has said that it was set
+	timeout := time.AfterFunc(
+		openTimeout,
+		func() { in.failOpening(fmt.Errorf("the disk has not responded for %v", openTimeout)) },
+	)
+	defer timeout.Stop()
+
+	var db *pebble.DB // only read after guard succeeds
 	err = in.guard(stop, nil, func() (err error) {
 		db, err = pebble.Open(d.cfg.Dir, opts)
 		return err
 	})
+
 	switch {
-	case err == nil && in.begin(db):
+	case err == nil && in.markOpened(db):
 		return in, false, nil
 	case errors.Is(err, pebble.ErrDBDoesNotExist):
 		err = fmt.Errorf("%w: %w", err, paging.ErrNotFound)
 	case errors.Is(err, ErrStopped):
-		left, err = true, paging.ErrExpired
+		leaked = true
+		err = paging.ErrExpired
 	case err == nil || errors.Is(err, errFenced):
-		left, err = true, ClassifyError(in.why())
+		leaked = true
+		err = ClassifyError(in.failure())
 	default:
 		err = ClassifyError(err)
 	}
 	in.fs.fence()
-	return nil, left, fmt.Errorf("open database %s: %w", d.cfg.Dir, err)
+	return nil, leaked, fmt.Errorf("open database %s: %w", d.cfg.Dir, err)
 }
 
-// begin ends the opening. false: the instance was given up meanwhile.
-func (in *instance) begin(db *pebble.DB) bool {
+// markOpened completes opening. It returns false if the instance was abandoned meanwhile.
+func (in *instance) markOpened(db *pebble.DB) bool {
 	in.db = db
-	in.fs.patient.Store(true)
+	in.fs.opened.Store(true)
 	return in.state.CompareAndSwap(opening, opened)
 }
 
-// failOpening gives the instance up if it is not open yet, and reports whether it was.
+// failOpening abandons the instance if it is still opening, and reports whether opening has failed.
 func (in *instance) failOpening(err error) bool {
 	if in.state.CompareAndSwap(opening, failed) {
-		in.giveUp(err)
+		in.abandon(err)
 	}
 	return in.state.Load() == failed
 }
 
-// backgroundError is told of a flush or compaction that failed, which Pebble repeats
-// at once, for ever. Who opens a database waits for that: it is given up. Later the next
-// one is held back a little.
+// backgroundError handles a failed flush or compaction, which Pebble would retry in a tight loop.
+// During opening, that would block forever, so the instance is abandoned. Afterwards, retries are
+// slowed down.
 func (in *instance) backgroundError(err error) {
 	if in.failOpening(err) {
 		park()
 	}
-	in.fs.troubled.Store(true)
-	now, last := time.Now().UnixNano(), in.warned.Load()
+	in.fs.delayCreate.Store(true)
+	now := time.Now().UnixNano()
+	last := in.warned.Load()
 	if now-last > int64(time.Minute) && in.warned.CompareAndSwap(last, now) {
 		in.log.Warn("database background error", "error", err)
 	}
 }
 
-// giveUp marks the instance dead and cuts it off its files.
-func (in *instance) giveUp(err error) {
+// abandon marks the instance as failed and fences it.
+func (in *instance) abandon(err error) {
 	if in.reason.CompareAndSwap(nil, &err) {
 		in.log.Error("database failed", "reason", err)
 	}
 	in.fs.fence()
 }
 
-// why is the reason for which the instance was given up.
-func (in *instance) why() error {
+// failure returns why the instance was abandoned.
+func (in *instance) failure() error {
 	if r := in.reason.Load(); r != nil {
 		return *r
 	}
 	return errFenced
 }
 
-// ErrStopped says that the caller waits for the database no longer.
+// ErrStopped means that the caller stopped waiting for an operation.
 var ErrStopped = errors.New("stopped waiting for the database")
 
 var (
-	// errFenced is what is left of an instance that was cut off its files.
-	errFenced = errors.New("the database is cut off its files")
-	errFull   = fmt.Errorf("the disk of the database is full, or too many files are open: %w", paging.ErrNoSpace)
-	errLate   = errors.New("the disk has not taken what was written before")
+	errFenced       = errors.New("the database is fenced off from its files")
+	errFull         = fmt.Errorf("the database's disk is full, or too many files are open: %w", paging.ErrNoSpace)
+	errWritePending = errors.New("an earlier database write is still pending")
 )
 
-// guard runs op on a goroutine of its own (owner: the caller, which waits; it ends with
-// op), as it may be lost in Pebble. errFenced: the instance was given up. ErrStopped,
-// errFull: stop or full was closed first; op goes on alone.
+// guard runs op on its own goroutine, because op may never return. If the instance is fenced, or
+// stop or full is closed first, it returns errFenced, ErrStopped or errFull and leaves op running.
 func (in *instance) guard(stop, full <-chan struct{}, op func() error) error {
 	result := make(chan error, 1)
 	go func() { result <- op() }()
@@ -177,54 +190,62 @@ func (in *instance) guard(stop, full <-chan struct{}, op func() error) error {
 	}
 }
 
-// do is guard of op with the database.
+// do runs op under guard, unless the instance is closed or fenced.
 func (in *instance) do(stop, full <-chan struct{}, op func(db *pebble.DB) error) error {
 	in.mu.Lock()
-	closed, fenced := in.closed, in.fs.isFenced()
+	closed := in.closed
+	fenced := in.fs.isFenced()
 	if !closed && !fenced {
 		in.ops.Add(1)
 	}
 	in.mu.Unlock()
+
 	switch {
-	case closed: // which cuts it off too
+	case closed: // checked first, because closing also fences
 		return paging.ErrClosed
 	case fenced:
-		return in.why()
+		return in.failure()
 	}
+
 	err := in.guard(stop, full, func() error {
 		defer in.ops.Done()
 		return op(in.db)
 	})
+
 	if errors.Is(err, errFenced) {
-		return in.why()
+		return in.failure()
 	}
 	return err
 }
 
-func (in *instance) close(bound time.Duration) error {
+func (in *instance) close(timeout time.Duration) error {
 	in.mu.Lock()
 	in.closed = true
 	in.mu.Unlock()
+
 	if in.fs.isFenced() {
-		return fmt.Errorf("database left behind: %w: %w", in.why(), paging.ErrIO)
+		return fmt.Errorf("database abandoned: %w: %w", in.failure(), paging.ErrIO)
 	}
-	cut := time.AfterFunc(bound, in.fs.fence)
-	defer cut.Stop()
+
+	fenceTimer := time.AfterFunc(timeout, in.fs.fence)
+	defer fenceTimer.Stop()
+
 	err := in.guard(nil, nil, func() error {
 		in.ops.Wait()
 		return in.db.Close()
 	})
+
 	if errors.Is(err, errFenced) {
-		if why := in.why(); !errors.Is(why, errFenced) { // it failed meanwhile
-			return fmt.Errorf("database left behind: %w: %w", why, paging.ErrIO)
+		if why := in.failure(); !errors.Is(why, errFenced) { // it failed while closing
+			return fmt.Errorf("database abandoned: %w: %w", why, paging.ErrIO)
 		}
-		return fmt.Errorf("database does not close within %v: %w", bound, paging.ErrIO)
+		return fmt.Errorf("database did not close within %v: %w", timeout, paging.ErrIO)
 	}
 	in.fs.fence()
 	return err
 }
 
-// logger receives what Pebble says.
+// logger adapts Pebble's logging to slog.
 type logger struct{ in *instance }
 
 func (logger) Infof(string, ...any) {}
@@ -233,15 +254,15 @@ func (l logger) Errorf(format string, args ...any) {
 	l.in.log.Warn("database", "message", fmt.Sprintf(format, args...))
 }
 
-// Fatalf is called when the log or manifest cannot be written. It gives the instance up
-// and does not return: Pebble would go on as if they had been.
+// Fatalf is called when the log or manifest cannot be written. It must not return, or Pebble would
+// continue as if the write had succeeded.
 func (l logger) Fatalf(format string, args ...any) {
 	err := fmt.Errorf(format, args...)
 	for _, a := range args {
 		if cause, ok := a.(error); ok {
-			err = fmt.Errorf("%w%.0w", err, cause) // whose text is there already
+			err = fmt.Errorf("%w%.0w", err, cause) // wrap the cause without repeating its text
 		}
 	}
-	l.in.giveUp(err)
+	l.in.abandon(err)
 	park()
 }

@@ -2,7 +2,7 @@ package policy
 
 import "testing"
 
-// BenchmarkHit is one offer of a resident block, in a tier of 100,000.
+// BenchmarkHit measures one hit among 100,000 blocks.
 func BenchmarkHit(b *testing.B) {
 	for _, name := range Names() {
 		b.Run(name, func(b *testing.B) {
@@ -21,7 +21,7 @@ func BenchmarkHit(b *testing.B) {
 	}
 }
 
-// BenchmarkTurnover is an Insert with the Victim and the Evict that it causes.
+// BenchmarkTurnover measures one Insert, Victim and Evict.
 func BenchmarkTurnover(b *testing.B) {
 	for _, name := range Names() {
 		b.Run(name, func(b *testing.B) {
@@ -32,9 +32,11 @@ func BenchmarkTurnover(b *testing.B) {
 				p.Insert(id, Access{Key: key, Weight: 1, Position: int32(49 - key%50), Length: 50})
 				key++
 			}
+
 			for id := range ID(n) {
 				insert(id)
 			}
+
 			b.ReportAllocs()
 			for b.Loop() {
 				id, ok := p.Victim(0, nil)
@@ -48,27 +50,8 @@ func BenchmarkTurnover(b *testing.B) {
 	}
 }
 
-// BenchmarkReplay is an offer of the conversation trace in a tier of 5,859 blocks.
-func BenchmarkReplay(b *testing.B) {
-	tr := loadTrace(b, conversation)
-	for _, name := range Names() {
-		b.Run(name, func(b *testing.B) {
-			b.ReportAllocs()
-			offers := int64(0)
-			for b.Loop() {
-				r, err := Replay(name, 5859, tr)
-				if err != nil {
-					b.Fatal(err)
-				}
-				offers += r.Blocks
-			}
-			b.ReportMetric(float64(b.Elapsed().Nanoseconds())/float64(offers), "ns/offer")
-		})
-	}
-}
-
 func BenchmarkDensity(b *testing.B) {
-	var of [classes]learned
+	var of [classes]classStats
 	for c := range of {
 		for a := range ages {
 			of[c].hits[a], of[c].survived[a] = float64((c*a)%17), float64((c*a)%1009)

@@ -2,9 +2,8 @@ package policy
 
 import "testing"
 
-// TestVictimIsNeverBlocked lets go of one of some blocks that were passed over
-// before more others came than one call of Victim looks at, as leases on long
-// prefixes make it: nobody was asked about those, so they are not to be named.
+// When more blocks are pinned than one Victim call examines, unparking one must not make Victim
+// return an unexamined, pinned block.
 func TestVictimIsNeverBlocked(t *testing.T) {
 	const passedOver, unseen = 2 * recheckLimit, 3 * scanLimit
 	for _, name := range Names() {
@@ -14,28 +13,31 @@ func TestVictimIsNeverBlocked(t *testing.T) {
 				if err != nil {
 					t.Fatal(err)
 				}
+
 				access := func(id ID) Access {
 					return Access{Key: uint64(id), Weight: 1, Position: int32(id), Length: passedOver + unseen}
 				}
-				for id := range ID(passedOver) { // used twice: another list of the order than those used once
+
+				for id := range ID(passedOver) { // a second use puts them in another class
 					p.Insert(id, access(id))
 					p.Hit(id, access(id))
 				}
+
 				p.Victim(0, func(ID) bool { return true })
 				for id := ID(passedOver); id < passedOver+unseen; id++ {
 					p.Insert(id, access(id))
 				}
+
 				id, ok := p.Victim(0, func(id ID) bool { return id != free })
 				if ok && id != free {
-					t.Fatalf("block %d is blocked and was named; only %d is not", id, free)
+					t.Fatalf("Victim returned blocked block %d; only %d is evictable", id, free)
 				}
 			}
 		})
 	}
 }
 
-// TestOrderSurvivesBlocking passes over all blocks and lets go of them again:
-// they leave in the order in which they would have left.
+// Blocking and unblocking every block preserves the eviction order.
 func TestOrderSurvivesBlocking(t *testing.T) {
 	const blocks = recheckLimit
 	for _, told := range []bool{false, true} {
@@ -43,17 +45,20 @@ func TestOrderSurvivesBlocking(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		for id := range ID(blocks) {
 			p.Insert(id, Access{Key: uint64(id), Weight: 1})
 		}
+
 		if id, ok := p.Victim(0, func(ID) bool { return true }); ok {
-			t.Fatalf("named block %d, which is blocked", id)
+			t.Fatalf("Victim returned blocked block %d", id)
 		}
 		if told {
 			for id := range ID(blocks) {
 				p.Unblock(blocks - 1 - id)
 			}
 		}
+
 		for want := range ID(blocks) {
 			got, ok := p.Victim(0, nil)
 			if !ok || got != want {

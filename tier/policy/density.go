@@ -1,26 +1,26 @@
 package policy
 
-// Evidence is counted in requests, not in blocks: a conversation that goes on
-// brings back all its blocks at once, and is one event.
+// Evidence is weighed in requests rather than blocks, because a continued conversation reuses all
+// its blocks in one event.
 const (
-	// minReturns requests must have come back before anything is made of it.
+	// minReturns is the number of reusing requests needed before densities are computed.
 	minReturns = 100
-	// poolPrior requests speak for the view that nothing is ever used again.
+	// poolPrior is the weight, in requests, of the prior that nothing is reused.
 	poolPrior = 100
-	// classPrior requests speak for the view that a class is like its model: all
-	// blocks used once, for those; for later turns, the class one turn less.
+	// classPrior is the weight of the prior that a class behaves like its parent: the pool of
+	// single-use classes, or the previous turn class.
 	classPrior = 3
 )
 
-// learned is what a sampler has counted of one class.
-type learned struct {
-	hits     [ages]float64 // next use came at this age
-	survived [ages]float64 // next use did not come at this age
+// classStats holds the sampled reuse statistics of one class.
+type classStats struct {
+	hits     [ages]float64 // reused at this age
+	survived [ages]float64 // outlived this age without reuse
 	blocks   float64       // samples
-	requests float64       // the part of a request that each was
+	requests float64       // samples, each weighted by 1/request length
 }
 
-func (l *learned) add(m *learned) {
+func (l *classStats) add(m *classStats) {
 	for a := range ages {
 		l.hits[a] += m.hits[a]
 		l.survived[a] += m.survived[a]
@@ -29,7 +29,7 @@ func (l *learned) add(m *learned) {
 	l.requests += m.requests
 }
 
-func (l *learned) halve() {
+func (l *classStats) halve() {
 	for a := range ages {
 		l.hits[a] /= 2
 		l.survived[a] /= 2
@@ -38,49 +38,44 @@ func (l *learned) halve() {
 	l.requests /= 2
 }
 
-// perRequest is how many samples one request of the class makes, of 1<<shift
-// blocks one being sampled.
-func (l *learned) perRequest(shift uint) float64 {
+// perRequest returns the mean samples per request at a sampling rate of 1 in 1<<shift.
+func (l *classStats) perRequest(shift uint) float64 {
 	if l.requests == 0 {
 		return 1
 	}
 	return max(1, l.blocks/(l.requests*float64(uint64(1)<<shift)))
 }
 
-// toward replaces model by the hazard of the class, the probability of a use at
-// each age given that there was none before, where the model counts as much as
-// prior requests.
-func (l *learned) toward(model *[ages]float64, prior float64, shift uint) {
+// updateHazard replaces model with the class's hazard rate: the probability of reuse at each age,
+// given none before. The incoming model acts as a prior with the weight of prior requests.
+func (l *classStats) updateHazard(model *[ages]float64, prior float64, shift uint) {
 	weight := prior * l.perRequest(shift)
 	for a := range ages {
 		model[a] = (l.hits[a] + float64(weight*model[a])) / (l.hits[a] + l.survived[a] + weight)
 	}
 }
 
-// density is what a block is expected to bring for its room, in hits per tick.
+// density holds the hit density by class and age: expected hits per tick of cache residency.
 type density [classes][ages]float64
 
-// compute derives the densities of all classes from what was learned.
+// compute derives the hit densities from the sampled statistics.
 //
-// Staying until age a brings P(a) hits, the probability of a use by then, and
-// costs T(a) ticks, the expected time until that use or a. As a grows, the
-// points (T, P) trace a curve; the best that a block can do from where it stands
-// is the steepest line from its point to a later one. That slope may rise with
-// age, since few conversations go on within seconds. Taking the least concave
-// curve above instead makes the density fall with age, so within a class the
-// block used longest ago is always the one to compare; it costs little, as a
-// block is worth from the start what it will be worth at its best.
+// Keeping a block until age a yields P(a) expected hits and costs T(a) expected ticks. The points
+// (T, P) form a curve, and a block's density is the steepest line from its current point to a later
+// one. That slope can rise with age, since few conversations continue within seconds. Using the
+// curve's upper concave envelope makes density non-increasing, so only the oldest block of each
+// class needs comparing.
 //
-// The head of a chain is worth nothing less than what follows it: without it,
-// the rest is no prefix. So a class has at least the density of those with
-// fewer uses, and a last block at most that of the blocks before it.
-func (d *density) compute(of *[classes]learned, shift uint) {
-	var all learned
+// A block is useless without its prefix. So a class is given at least the density of classes with
+// fewer uses, and a request's last block at most that of the blocks before it.
+func (d *density) compute(stats *[classes]classStats, shift uint) {
+	var all classStats
 	for c := range turnClass {
-		all.add(&of[c])
+		all.add(&stats[c])
 	}
+
 	var once, turn [ages]float64
-	all.toward(&once, poolPrior, shift)
+	all.updateHazard(&once, poolPrior, shift)
 	turn = once
 	var best [ages]float64
 	for c := range classes {
@@ -89,7 +84,8 @@ func (d *density) compute(of *[classes]learned, shift uint) {
 			one := once
 			model = &one
 		}
-		of[c].toward(model, classPrior, shift)
+
+		stats[c].updateHazard(model, classPrior, shift)
 		envelope(model, &d[c])
 		for a := range ages {
 			switch {
@@ -105,7 +101,7 @@ func (d *density) compute(of *[classes]learned, shift uint) {
 	}
 }
 
-// point of a curve: staying for ticks is expected to bring hits.
+// point is the expected cost and yield of keeping a block until some age.
 type point struct{ ticks, hits float64 }
 
 func slope(p, q point) float64 {
@@ -115,9 +111,8 @@ func slope(p, q point) float64 {
 	return (q.hits - p.hits) / (q.ticks - p.ticks)
 }
 
-// envelope sets the slope, at each age, of the least concave curve above the one
-// of a hazard; 0 at the last. The conversions keep compilers from fusing, so that
-// all machines compute the same.
+// envelope computes, for each age, the slope of the upper concave envelope of a hazard's curve. The
+// explicit conversions prevent fused multiply-adds, so that all machines get the same result.
 func envelope(hazard, slopes *[ages]float64) {
 	var curve [ages]point
 	alive := 1.0
@@ -127,6 +122,8 @@ func envelope(hazard, slopes *[ages]float64) {
 		curve[a+1].ticks = curve[a].ticks + float64(float64(alive*ticks)*(1-float64(hazard[a]/2)))
 		alive *= 1 - hazard[a]
 	}
+
+	// Andrew's monotone chain, upper hull only.
 	var hull [ages]int
 	n := 0
 	for a := range curve {
@@ -136,6 +133,7 @@ func envelope(hazard, slopes *[ages]float64) {
 		hull[n] = a
 		n++
 	}
+
 	for i := range n - 1 {
 		d := slope(curve[hull[i]], curve[hull[i+1]])
 		for a := hull[i]; a < hull[i+1]; a++ {

@@ -1,10 +1,11 @@
 package policy
 
-// expiry finds the block whose TTL ends first. Only blocks with a TTL cost
-// memory.
+import "github.com/kvtier/kvtier/tier/policy/internal/minheap"
+
+// expiry is a min-heap of TTL deadlines. Blocks without a TTL cost nothing.
 type expiry struct {
-	heap heap[deadline]
-	slot map[ID]int // in heap
+	heap minheap.Heap[deadline]
+	slot map[ID]int // position in heap
 }
 
 type deadline struct {
@@ -14,35 +15,35 @@ type deadline struct {
 
 func newExpiry() *expiry {
 	e := &expiry{slot: make(map[ID]int)}
-	e.heap.before = func(a, b *deadline) bool { return a.at < b.at || a.at == b.at && a.id < b.id }
-	e.heap.moved = func(d *deadline, slot int) { e.slot[d.id] = slot }
+	e.heap.Less = func(a, b *deadline) bool { return a.at < b.at || (a.at == b.at && a.id < b.id) }
+	e.heap.Moved = func(d *deadline, slot int) { e.slot[d.id] = slot }
 	return e
 }
 
-// set gives a block its deadline; 0 takes it away.
+// set updates a block's deadline; 0 removes it.
 func (e *expiry) set(id ID, at int64) {
 	slot, ok := e.slot[id]
 	switch {
 	case at == 0 && ok:
 		delete(e.slot, id)
-		e.heap.remove(slot)
+		e.heap.Remove(slot)
 	case at == 0:
 	case ok:
-		e.heap.replace(slot, deadline{at, id})
+		e.heap.Replace(slot, deadline{at, id})
 	default:
-		e.heap.push(deadline{at, id})
+		e.heap.Push(deadline{at, id})
 	}
 }
 
-// passed reports whether a block has a deadline that is over.
+// passed reports whether a block's deadline has expired.
 func (e *expiry) passed(id ID, now int64) bool {
 	slot, ok := e.slot[id]
-	return ok && e.heap.keys[slot].at <= now
+	return ok && e.heap.Keys[slot].at <= now
 }
 
 func (e *expiry) first() (deadline, bool) {
-	if len(e.heap.keys) == 0 {
+	if len(e.heap.Keys) == 0 {
 		return deadline{}, false
 	}
-	return e.heap.keys[0], true
+	return e.heap.Keys[0], true
 }

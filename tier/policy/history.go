@@ -1,23 +1,22 @@
 package policy
 
-// history remembers how often evicted blocks were used, so that a turn that
-// finds its blocks gone is still known as a later turn. It holds the most
-// recently evicted in sets of eight, newest first; 8 bytes each.
+// history is a ghost cache of the use counts of evicted blocks. It lets the policy recognize a
+// conversation's later turn even after its blocks were evicted. It is 8-way set associative, newest
+// first, at 8 bytes per entry.
 type history struct{ shards [historyShards]historyShard }
 
 const (
 	historyShards = 64
-	// historyFloor entries are remembered however small the tier is: what
-	// matters is the number of blocks that pass between two turns, and a small
-	// tier forgets within seconds.
+	// historyFloor is the minimum capacity. The history has to span the time between two turns,
+	// however small the tier is.
 	historyFloor = 32768
 	historyWays  = 8
-	// historyStart is the size of a shard when its first entry comes.
+	// historyStart is a shard's initial size.
 	historyStart = 8 * historyWays
 )
 
-// historyShard grows alone, so that no eviction rehashes more than a shard. An
-// entry is the upper 56 bits of a mixed key and a count; 0 is empty.
+// historyShard grows independently, which keeps rehashing short. An entry packs the upper 56 bits
+// of a mixed key with an 8-bit count; 0 is empty.
 type historyShard struct {
 	entries []uint64
 	used    int
@@ -34,14 +33,14 @@ func mix(key uint64) uint64 {
 
 func (h *history) shard(mixed uint64) *historyShard { return &h.shards[mixed>>(64-6)] }
 
-// set is the eight entries where a mixed key may be.
+// set returns the entries that may hold a mixed key.
 func (s *historyShard) set(mixed uint64) []uint64 {
 	sets := uint64(len(s.entries) / historyWays)
 	i := (mixed >> 26 & 0xffffffff) * sets >> 32
 	return s.entries[i*historyWays:][:historyWays]
 }
 
-// put remembers an evicted block beside resident ones.
+// put records an evicted block. The capacity grows with the number of resident blocks.
 func (h *history) put(key uint64, uses uint8, resident int) {
 	mixed := mix(key)
 	s := h.shard(mixed)
@@ -68,10 +67,11 @@ func (s *historyShard) grow(limit int) {
 	case s.used < size/4*3 || 2*size > limit:
 		return
 	}
+
 	old := s.entries
 	*s = historyShard{entries: make([]uint64, 2*size)}
 	for i := 0; i < size; i += historyWays {
-		for j := historyWays - 1; j >= 0; j-- { // the newest last, to end first
+		for j := historyWays - 1; j >= 0; j-- { // oldest first, to preserve the order
 			if e := old[i+j]; e != 0 {
 				s.add(e)
 			}
@@ -79,14 +79,14 @@ func (s *historyShard) grow(limit int) {
 	}
 }
 
-// take forgets a block that is back and answers how often it had been used, 0
-// if it is not remembered.
-func (h *history) take(key uint64) uint8 {
+// pop removes a block and returns its use count, or 0 if it is unknown.
+func (h *history) pop(key uint64) uint8 {
 	mixed := mix(key)
 	s := h.shard(mixed)
 	if len(s.entries) == 0 {
 		return 0
 	}
+
 	set := s.set(mixed)
 	for i, e := range set {
 		if e != 0 && (e^mixed)>>8 == 0 {

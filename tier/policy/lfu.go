@@ -1,24 +1,27 @@
 package policy
 
-import "cmp"
+import (
+	"cmp"
 
-// rank is the eviction key of a block in an lfu order, smallest first.
+	"github.com/kvtier/kvtier/tier/policy/internal/minheap"
+)
+
+// rank is a block's LFU sort key. The smallest is evicted first.
 type rank struct {
-	major int64  // frequency, plus the age of the cache in lfuda
-	seq   uint64 // number of the offer that fixed the key
-	minor int32  // −position where depth counts, else 0
+	major int64  // frequency, plus the cache age in LFUDA
+	seq   uint64 // sequence number of the last access
+	minor int32  // negated chain position if byDepth, otherwise 0
 	id    ID
 }
 
-// lfu evicts the smallest (major, minor, seq). Its three variants differ in what
-// the key is made of.
+// lfu evicts the block with the smallest (major, minor, seq).
 type lfu struct {
-	heap    heap[rank]
+	heap    minheap.Heap[rank]
 	members []member // by ID
 	seq     uint64
 	age     int64 // lfuda: major of the last eviction
-	byDepth bool  // among equals the deeper block goes first
-	dynamic bool  // lfuda: the age is added to the frequency
+	byDepth bool  // on a tie, evict the block that is deeper in its chain
+	dynamic bool  // LFU with dynamic aging (LFUDA)
 }
 
 type member struct {
@@ -29,10 +32,10 @@ type member struct {
 
 func newLFU(byDepth, dynamic bool) *lfu {
 	o := &lfu{byDepth: byDepth, dynamic: dynamic}
-	o.heap.before = func(a, b *rank) bool {
+	o.heap.Less = func(a, b *rank) bool {
 		return cmp.Or(cmp.Compare(a.major, b.major), cmp.Compare(a.minor, b.minor), cmp.Compare(a.seq, b.seq)) < 0
 	}
-	o.heap.moved = func(r *rank, slot int) { o.members[r.id].slot = int32(slot) }
+	o.heap.Moved = func(r *rank, slot int) { o.members[r.id].slot = int32(slot) }
 	return o
 }
 
@@ -41,15 +44,15 @@ func (o *lfu) insert(id ID, a Access) {
 		o.members = append(o.members, member{})
 	}
 	o.members[id] = member{rank: rank{id: id}}
-	o.heap.push(o.rerank(id, a))
+	o.heap.Push(o.rerank(id, a))
 }
 
 func (o *lfu) hit(id ID, a Access) {
 	r := o.rerank(id, a)
-	o.heap.replace(int(o.members[id].slot), r)
+	o.heap.Replace(int(o.members[id].slot), r)
 }
 
-// rerank counts an offer and fixes the key of the block.
+// rerank counts an access and returns the block's new key.
 func (o *lfu) rerank(id ID, a Access) rank {
 	m := &o.members[id]
 	o.seq++
@@ -59,13 +62,14 @@ func (o *lfu) rerank(id ID, a Access) rank {
 	if o.dynamic {
 		m.major += o.age
 	}
+
 	if o.byDepth {
 		m.minor = -a.Position
 	}
 	return m.rank
 }
 
-func (o *lfu) leave(id ID, evicted bool) {
+func (o *lfu) remove(id ID, evicted bool) {
 	if evicted {
 		o.age = o.members[id].major
 	}
@@ -73,12 +77,12 @@ func (o *lfu) leave(id ID, evicted bool) {
 }
 
 func (o *lfu) next() (ID, bool) {
-	if len(o.heap.keys) == 0 {
+	if len(o.heap.Keys) == 0 {
 		return none, false
 	}
-	return o.heap.keys[0].id, true
+	return o.heap.Keys[0].id, true
 }
 
-func (o *lfu) hide(id ID)         { o.heap.remove(int(o.members[id].slot)) }
-func (o *lfu) show(id ID, _ bool) { o.heap.push(o.members[id].rank) }
+func (o *lfu) hide(id ID)         { o.heap.Remove(int(o.members[id].slot)) }
+func (o *lfu) show(id ID, _ bool) { o.heap.Push(o.members[id].rank) }
 func (o *lfu) resize(int64)       {}

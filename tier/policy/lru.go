@@ -1,6 +1,6 @@
 package policy
 
-// lru evicts the block used longest ago.
+// lru evicts the least recently used block.
 type lru struct {
 	ns *Blocks
 	l  list
@@ -15,20 +15,20 @@ func (o *lru) hit(id ID, _ Access) {
 	o.ns.pushNewest(&o.l, id)
 }
 
-func (o *lru) leave(id ID, _ bool)     { o.ns.unlink(&o.l, id) }
+func (o *lru) remove(id ID, _ bool)    { o.ns.unlink(&o.l, id) }
 func (o *lru) next() (ID, bool)        { return o.l.oldest, !o.l.empty() }
 func (o *lru) hide(id ID)              { o.ns.unlink(&o.l, id) }
 func (o *lru) show(id ID, newest bool) { o.ns.push(&o.l, id, newest) }
 func (o *lru) resize(capacity int64)   {}
 
-// Queues of slru, named in node.queue.
+// Values of node.queue for slru.
 const (
 	probation uint8 = iota
 	protected
 )
 
-// slru is a segmented LRU: a hit moves a block from probation to protected,
-// which holds four fifths of the capacity and gives its oldest back.
+// slru is a segmented LRU. A hit moves a block from probation to the protected segment, which holds
+// 80% of the capacity.
 type slru struct {
 	ns              *Blocks
 	queues          [2]list
@@ -58,8 +58,7 @@ func (o *slru) hit(id ID, _ Access) {
 	o.shrinkProtected()
 }
 
-// shrinkProtected moves the oldest of protected to the newest end of probation
-// while protected is over its size.
+// shrinkProtected demotes the oldest protected blocks to probation until the segment fits.
 func (o *slru) shrinkProtected() {
 	for o.protectedWeight > o.protectedCap && !o.queues[protected].empty() {
 		id := o.queues[protected].oldest
@@ -71,7 +70,7 @@ func (o *slru) shrinkProtected() {
 	}
 }
 
-func (o *slru) leave(id ID, _ bool) {
+func (o *slru) remove(id ID, _ bool) {
 	n := o.ns.at(id)
 	o.ns.unlink(&o.queues[n.queue], id)
 	if n.queue == protected {

@@ -3,26 +3,26 @@ package policy
 // none is the end of a list.
 const none = ID(1<<32 - 1)
 
-// place says which list a block is linked in.
-type place uint8
+// nodeState identifies the list that a block is in.
+type nodeState uint8
 
 const (
-	absent  place = iota
-	ordered       // in the order
-	parked        // was blocked when Victim looked at it; rechecked by later calls
+	absent  nodeState = iota
+	ordered           // in the eviction order
+	parked            // skipped by Victim; rechecked by later calls
 )
 
-// node is all that is kept per resident block: 32 bytes, no pointer. A block is
-// in one list at a time, so the order and the parked list share the links.
+// node is the per-block state: 32 bytes, without pointers. A block is in one list at a time, so all
+// lists share its links.
 type node struct {
 	key        uint64
 	weight     int64
 	prev, next ID     // prev is towards the oldest end
 	tick       uint32 // reuse: time of last use
-	queue      uint8  // the order's list, or the block's class in reuse
+	queue      uint8  // list index, or class in reuse
 	uses       uint8  // s3fifo: counter; reuse: number of uses, saturating
 	level      uint8  // retention priority
-	place      place
+	state      nodeState
 }
 
 // list is a doubly linked list over nodes, oldest end first.
@@ -33,30 +33,27 @@ func newList() list { return list{none, none} }
 func (l *list) empty() bool { return l.oldest == none }
 
 const (
-	chunkBits = 12 // nodes are allocated 4,096 (128 KiB) at a time: no insert copies what is there
+	chunkBits = 12 // allocating 128 KiB chunks avoids copying on growth
 	chunkSize = 1 << chunkBits
 )
 
-// Blocks holds what policies keep per block, by ID. It may be shared by the
-// policies of several tenants in one tier, since a block is in one of them at a
-// time; so the memory is 32 bytes per ID however many tenants there are. Those
-// policies are then as unsafe for concurrent use as one.
-//
-// The zero value is ready.
+// Blocks stores per-block policy state, indexed by ID. The policies of one tier can share it, which
+// keeps the cost at 32 bytes per ID for any number of tenants. Policies that share it must not be
+// used concurrently. The zero value is ready to use.
 type Blocks struct{ chunks []*[chunkSize]node }
 
 func (ns *Blocks) at(id ID) *node { return &ns.chunks[id>>chunkBits][id%chunkSize] }
 
-// known returns the node of id, nil if no block had that ID yet.
-func (ns *Blocks) known(id ID) *node {
+// lookup returns the node for id, or nil if its chunk was never allocated.
+func (ns *Blocks) lookup(id ID) *node {
 	if c := int(id >> chunkBits); c >= len(ns.chunks) || ns.chunks[c] == nil {
 		return nil
 	}
 	return ns.at(id)
 }
 
-// grown returns the node of id and makes room for it.
-func (ns *Blocks) grown(id ID) *node {
+// ensure returns the node for id, allocating its chunk if needed.
+func (ns *Blocks) ensure(id ID) *node {
 	c := int(id >> chunkBits)
 	for c >= len(ns.chunks) {
 		ns.chunks = append(ns.chunks, nil)
@@ -69,7 +66,8 @@ func (ns *Blocks) grown(id ID) *node {
 
 func (ns *Blocks) pushNewest(l *list, id ID) {
 	n := ns.at(id)
-	n.prev, n.next = l.newest, none
+	n.prev = l.newest
+	n.next = none
 	if l.newest == none {
 		l.oldest = id
 	} else {
@@ -80,7 +78,8 @@ func (ns *Blocks) pushNewest(l *list, id ID) {
 
 func (ns *Blocks) pushOldest(l *list, id ID) {
 	n := ns.at(id)
-	n.prev, n.next = none, l.oldest
+	n.prev = none
+	n.next = l.oldest
 	if l.oldest == none {
 		l.newest = id
 	} else {

@@ -1,22 +1,20 @@
 package policy
 
-// order ranks resident blocks for eviction. Its nodes are filled in by Policy
-// before insert. A hidden block stays a member (its weight and its history
-// count) but is not offered by next; hit and leave are called for visible
-// blocks only.
+// order ranks resident blocks for eviction. Policy initializes a node before insert. A hidden block
+// keeps its weight and history but is never returned by next. hit and remove are only called for
+// visible blocks.
 type order interface {
 	insert(id ID, a Access)
 	hit(id ID, a Access)
-	leave(id ID, evicted bool)
+	remove(id ID, evicted bool)
 	next() (ID, bool)
 	hide(id ID)
-	show(id ID, newest bool) // at the newest or the oldest end of where it was
+	show(id ID, newest bool) // unhide, at the newest or oldest end of its list
 	resize(capacity int64)
 }
 
-// leveled gives retention priorities to an order that has none. The inner order
-// holds every block and ranks those of level 0; blocks of a higher level are
-// hidden in it, and each level is an LRU list of its own.
+// leveled adds retention priorities to an order. The inner order ranks priority 0. Blocks of higher
+// priority are hidden in it and kept in one LRU list per level.
 type leveled struct {
 	order
 	ns     *Blocks
@@ -45,6 +43,8 @@ func (l *leveled) hit(id ID, a Access) {
 		l.order.hit(id, a)
 		return
 	}
+
+	// Unhide briefly, so that the inner order counts the hit too.
 	l.ns.unlink(&l.levels[level], id)
 	l.order.show(id, true)
 	l.order.hit(id, a)
@@ -52,12 +52,12 @@ func (l *leveled) hit(id ID, a Access) {
 	l.ns.pushNewest(&l.levels[level], id)
 }
 
-func (l *leveled) leave(id ID, evicted bool) {
+func (l *leveled) remove(id ID, evicted bool) {
 	if level := l.ns.at(id).level; level > 0 {
 		l.ns.unlink(&l.levels[level], id)
 		l.order.show(id, false)
 	}
-	l.order.leave(id, evicted)
+	l.order.remove(id, evicted)
 }
 
 func (l *leveled) next() (ID, bool) {

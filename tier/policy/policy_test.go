@@ -22,7 +22,7 @@ func each(t *testing.T, f func(t *testing.T, name string)) {
 	}
 }
 
-// model is what a caller knows of its resident blocks.
+// model tracks the resident blocks independently of the policy.
 type model struct {
 	weight  map[ID]int64
 	level   map[ID]uint8
@@ -48,7 +48,7 @@ func (m *model) rank(id ID, now int64) int {
 	return int(m.level[id])
 }
 
-// best is the lowest rank of the blocks that may go, −1 if none may.
+// best returns the lowest rank among evictable blocks, or -1.
 func (m *model) best(now int64) int {
 	best := -1
 	for id := range m.weight {
@@ -84,6 +84,7 @@ func random(t *testing.T, name string, r *rand.Rand) {
 		delete(m.expires, id)
 		delete(m.blocked, id)
 	}
+
 	retention := func(id ID) (priority uint8, expires int64) {
 		if r.IntN(3) == 0 {
 			priority = uint8(r.IntN(4) * 33)
@@ -94,6 +95,7 @@ func random(t *testing.T, name string, r *rand.Rand) {
 		m.level[id], m.expires[id] = priority, expires
 		return priority, expires
 	}
+
 	for range 2000 {
 		now += r.Int64N(2)
 		id := ID(r.IntN(ids))
@@ -129,6 +131,7 @@ func random(t *testing.T, name string, r *rand.Rand) {
 			capacity = r.Int64N(200) + 1
 			p.Resize(capacity)
 		}
+
 		for p.Used() > capacity {
 			victim, ok := p.Victim(now, func(id ID) bool { return m.blocked[id] })
 			best := m.best(now)
@@ -138,6 +141,7 @@ func random(t *testing.T, name string, r *rand.Rand) {
 			if !ok {
 				break
 			}
+
 			if _, resident := m.weight[victim]; !resident || m.blocked[victim] {
 				t.Fatalf("victim %d: resident %v, blocked %v", victim, resident, m.blocked[victim])
 			}
@@ -147,6 +151,7 @@ func random(t *testing.T, name string, r *rand.Rand) {
 			p.Evict(victim)
 			leave(victim)
 		}
+
 		if p.Len() != len(m.weight) || p.Used() != m.used() {
 			t.Fatalf("Len %d, Used %d; want %d, %d", p.Len(), p.Used(), len(m.weight), m.used())
 		}
@@ -154,23 +159,25 @@ func random(t *testing.T, name string, r *rand.Rand) {
 	}
 }
 
-// audit compares the sums that orders keep with their members.
+// audit checks each order's totals against its members.
 func audit(t *testing.T, p *Policy, ids int) {
 	t.Helper()
 	sums := map[uint8]int64{}
 	members := 0
 	for id := range ids {
-		if n := p.blocks.known(ID(id)); n != nil && n.place != absent {
+		if n := p.blocks.lookup(ID(id)); n != nil && n.state != absent {
 			sums[n.queue] += n.weight
 			members++
 		}
 	}
+
 	if r, ok := p.order.(*reuse); ok {
 		if r.members != members {
 			t.Fatalf("reuse counts %d members, there are %d", r.members, members)
 		}
 		return
 	}
+
 	switch o := p.order.(*leveled).order.(type) {
 	case *slru:
 		if o.protectedWeight != sums[protected] {
@@ -181,11 +188,24 @@ func audit(t *testing.T, p *Policy, ids int) {
 			t.Fatalf("s3fifo: queues weigh %v, their members %v", o.weight, sums)
 		}
 		if o.ghost.weight > o.ghost.limit || len(o.ghost.fifo) > 2*len(o.ghost.at)+65 {
-			t.Fatalf("s3fifo: ghost of %d weighs %d, limit %d, with %d entries", len(o.ghost.at), o.ghost.weight, o.ghost.limit, len(o.ghost.fifo))
+			t.Fatalf(
+				"s3fifo: ghost of %d weighs %d, limit %d, with %d entries",
+				len(o.ghost.at),
+				o.ghost.weight,
+				o.ghost.limit,
+				len(o.ghost.fifo),
+			)
 		}
 	case *wtinylfu:
-		if o.windowWeight != sums[window] || o.mainWeight != sums[probation]+sums[protected] || o.main.protectedWeight != sums[protected] {
-			t.Fatalf("wtinylfu: window %d, main %d, protected %d; members %v", o.windowWeight, o.mainWeight, o.main.protectedWeight, sums)
+		if o.windowWeight != sums[window] || o.mainWeight != sums[probation]+sums[protected] ||
+			o.main.protectedWeight != sums[protected] {
+			t.Fatalf(
+				"wtinylfu: window %d, main %d, protected %d; members %v",
+				o.windowWeight,
+				o.mainWeight,
+				o.main.protectedWeight,
+				sums,
+			)
 		}
 	}
 }
@@ -212,6 +232,7 @@ func TestLRUOrder(t *testing.T) {
 			want = append(slices.Delete(want, i, i+1), id)
 		}
 	}
+
 	if got := drain(p, 0); !slices.Equal(got, want) {
 		t.Errorf("evicted %v, want %v", got, want)
 	}
@@ -229,8 +250,7 @@ func drain(p *Policy, now int64) (order []ID) {
 	}
 }
 
-// TestPriorityAndTTL: blocks leave by priority, and those whose TTL has passed
-// have none: they go with the ordinary blocks, after those that were there.
+// Blocks are evicted by priority. Expired blocks join priority 0 as its newest members.
 func TestPriorityAndTTL(t *testing.T) {
 	each(t, func(t *testing.T, name string) {
 		p := newPolicy(t, name, 100)
@@ -238,9 +258,11 @@ func TestPriorityAndTTL(t *testing.T) {
 			priority uint8
 			expires  int64
 		}{0: {50, 0}, 1: {0, 0}, 2: {255, 0}, 3: {100, 20}, 4: {1, 10}, 5: {50, 31}, 6: {0, 0}, 7: {0, 30}}
+
 		for id, r := range retention {
 			p.Insert(ID(id), Access{Key: uint64(id), Weight: 1, Priority: r.priority, Expires: r.expires})
 		}
+
 		p.Retain(6, 70, 0)
 		got := drain(p, 30)
 		if name == "lru_rev" {
@@ -248,6 +270,7 @@ func TestPriorityAndTTL(t *testing.T) {
 				t.Errorf("evicted %v, want %v", got, want)
 			}
 		}
+
 		ordinary := slices.Sorted(slices.Values(got[:4]))
 		if want := []ID{1, 3, 4, 7}; !slices.Equal(ordinary, want) {
 			t.Errorf("evicted %v first, want %v", got[:4], want)
@@ -269,6 +292,7 @@ func TestHitAfterTTL(t *testing.T) {
 		if id, ok := p.Victim(5, nil); !ok || id > 1 {
 			t.Fatalf("Victim = %d, %v; want 1 or 0, whose TTL has passed", id, ok)
 		}
+
 		p.Hit(0, Access{Now: 5})
 		p.Hit(3, Access{Now: 6}) // no Victim has seen that its TTL passed
 		got := drain(p, 6)
@@ -278,22 +302,24 @@ func TestHitAfterTTL(t *testing.T) {
 	})
 }
 
-// TestRetainedHits: blocks above priority 0 are the least recently used first,
-// and come back to where they were in the order.
+// Retained blocks are evicted in LRU order, and rejoin the main order when their retention ends.
 func TestRetainedHits(t *testing.T) {
 	each(t, func(t *testing.T, name string) {
 		p := newPolicy(t, name, 100)
 		for id := range ID(4) {
 			p.Insert(id, Access{Key: uint64(id), Weight: 1, Priority: 5})
 		}
+
 		for id := range ID(4) {
 			p.Hit(3-id, Access{})
 		}
-		if name != "default" { // may know better
+
+		if name != "default" { // the default policy is not plain LRU
 			if id, _ := p.Victim(0, nil); id != 3 {
 				t.Errorf("Victim = %d, want 3", id)
 			}
 		}
+
 		p.Retain(1, 0, 0)
 		if id, _ := p.Victim(0, nil); id != 1 {
 			t.Errorf("Victim = %d, want 1, which is no longer retained", id)
@@ -304,15 +330,18 @@ func TestRetainedHits(t *testing.T) {
 	})
 }
 
-// TestVictimIsBounded: however many blocks are pinned, a call asks about a few,
-// and a few calls find the only one that may go.
+// Each call examines a bounded number of blocks, and repeated calls find the only evictable one.
 func TestVictimIsBounded(t *testing.T) {
 	const n, most = 5000, scanLimit + 2*recheckLimit + 1
 	each(t, func(t *testing.T, name string) {
 		p := newPolicy(t, name, n)
 		for id := range ID(n) {
-			p.Insert(id, Access{Key: uint64(id), Weight: 1, Priority: uint8(id % 3), Position: int32(id % 40), Length: 40})
+			p.Insert(
+				id,
+				Access{Key: uint64(id), Weight: 1, Priority: uint8(id % 3), Position: int32(id % 40), Length: 40},
+			)
 		}
+
 		free := none
 		asked := 0
 		blocked := func(id ID) bool { asked++; return id != free }
@@ -325,6 +354,7 @@ func TestVictimIsBounded(t *testing.T) {
 				t.Fatalf("asked %d times, want at most %d", asked, most)
 			}
 		}
+
 		for _, free = range []ID{0, n - 1, n / 2} {
 			calls := 1
 			for ; calls < n; calls++ {
@@ -335,6 +365,7 @@ func TestVictimIsBounded(t *testing.T) {
 					break
 				}
 			}
+
 			if most := n/recheckLimit + 2; calls > most {
 				t.Errorf("found %d after %d calls, want at most %d", free, calls, most)
 			}
@@ -350,10 +381,12 @@ func TestSharedBlocks(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		b, err := New(name, 10, &blocks)
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		for id := range ID(10000) {
 			p := a
 			if id%2 == 1 {
@@ -361,12 +394,14 @@ func TestSharedBlocks(t *testing.T) {
 			}
 			p.Insert(id, Access{Key: uint64(id), Weight: 1})
 		}
+
 		a.Remove(0)
 		b.Insert(0, Access{Key: 0, Weight: 1}) // the ID is used again
 		gotA, gotB := drain(a, 0), drain(b, 0)
 		if len(gotA) != 4999 || len(gotB) != 5001 {
 			t.Errorf("evicted %d and %d, want 4999 and 5001", len(gotA), len(gotB))
 		}
+
 		for _, id := range gotA {
 			if id%2 == 1 {
 				t.Fatalf("tenant a evicted %d, a block of b", id)
@@ -408,14 +443,17 @@ func TestHitDoesNotAllocate(t *testing.T) {
 		for id := range ID(n) {
 			p.Insert(id, Access{Key: uint64(id), Weight: 1, Position: int32(id % 50), Length: 50})
 		}
+
 		id := ID(0)
 		hit := func() {
 			id = (id + 7919) % n
 			p.Hit(id, Access{Position: int32(id % 50), Length: 50})
 		}
+
 		for range 1 << 17 { // until the tables of the default policy have their size
 			hit()
 		}
+
 		if allocs := testing.AllocsPerRun(10000, hit); allocs != 0 {
 			t.Errorf("%v allocations a Hit, want 0", allocs)
 		}

@@ -2,38 +2,30 @@ package policy
 
 import "math/bits"
 
-// reuse is the default policy: evict the block from which the fewest hits are
-// to be expected for the room it would take until then.
+// reuse is the default policy. Like LHD (Beckmann et al., NSDI 2018), it evicts the block with the
+// lowest hit density: the fewest expected hits per unit of time in the cache.
 //
-// Blocks are put into classes. A block that was used before belongs to a
-// conversation that goes on, or to a prompt that is shared; its class is how
-// often it was used, in powers of two. A block that was used once is in a class
-// by the length of the request that brought it, and apart from the others if it
-// was the last of the request: in traces that is a partial block, which no
-// longer prompt contains. A block that comes back after it was evicted keeps its
-// count (history).
+// Blocks are grouped into classes. Reused blocks, which belong to ongoing conversations or shared
+// prompts, are classed by the logarithm of their use count. The count survives eviction (see
+// history). Blocks used once are classed by request length. A request's last block gets its own
+// class, because in traces it is usually partial and never reused.
 //
-// For each class, a sample of all offers shows how likely the next use is by
-// the time since the last one (sampler), whether or not the block was resident.
-// Within a class the block used longest ago leaves first; between classes the
-// oldest blocks are compared by their density. Until enough was seen all
-// densities are equal, and this is LRU over tail-first offers.
+// A sampler estimates each class's reuse probability by age. Each class is an LRU list, and the
+// victim is the list tail with the lowest density. Until there are enough samples, all densities
+// are equal and the policy is tail-first LRU.
 //
-// The weight of a block plays no part: one that is heavier is taken to save as
-// much more work.
-//
-// Time is counted in offers, not in seconds: what ages a block is that others
-// want its room, and a trace may have no useful clock.
+// Size is ignored, on the assumption that a larger block saves proportionally more work. Time is
+// measured in accesses rather than seconds, because cache pressure is what ages a block.
 type reuse struct {
-	blocks  *Blocks
-	lists   []list // classes lists for each level in use, oldest end first
-	levels  [MaxPriority + 1]level
-	offers  uint64
-	members int
-	past    history
-	sampler sampler
+	blocks   *Blocks
+	lists    []list // one list per class for each priority in use
+	levels   [MaxPriority + 1]level
+	accesses uint64
+	members  int
+	history  history
+	sampler  sampler
 
-	// The offer before this one.
+	// The previous access, which in tail-first order is the block's child.
 	child     Access
 	childUses uint8
 }
@@ -43,9 +35,9 @@ type level struct {
 	visible int
 }
 
-// Classes of blocks: first those used once, two for each length of request.
+// Class numbering: two single-use classes per length bucket, then the reuse classes.
 const (
-	lengths       = 9 // by binary length: 0 (not known), 1, 2–3, … 128 and more
+	lengths       = 9 // length buckets: unknown, 1, 2–3, … 128 and more
 	lastOfRequest = 1 // the odd class
 	turns         = 6 // 2–3 uses, 4–7, … 64 and more
 	turnClass     = 2 * lengths
@@ -63,15 +55,15 @@ func class(uses uint8, a Access) uint8 {
 	return uint8(c)
 }
 
-// tickShift makes a tick of 16 offers: 32 bits of ticks last for 70 days at
-// 10,000 offers a second, after which blocks that old look young.
+// tickShift makes one tick 16 accesses. The 32-bit tick wraps after about 70 days at 10,000
+// accesses per second; older blocks then look young.
 const tickShift = 4
 
 func newReuse(b *Blocks) *reuse { return &reuse{blocks: b, child: Access{Position: -1}} }
 
-func (o *reuse) tick() uint32 { return uint32(o.offers >> tickShift) }
+func (o *reuse) tick() uint32 { return uint32(o.accesses >> tickShift) }
 
-// queue is the list of a block's level and class.
+// queue returns the list for a block's priority and class.
 func (o *reuse) queue(n *node) *list {
 	level := &o.levels[n.level]
 	if level.lists == 0 {
@@ -85,57 +77,62 @@ func (o *reuse) queue(n *node) *list {
 
 func (o *reuse) insert(id ID, a Access) {
 	n := o.blocks.at(id)
-	n.uses = o.past.take(n.key)
+	n.uses = o.history.pop(n.key)
 	o.members++
-	o.use(id, n, a)
+	o.recordAccess(id, n, a)
 }
 
 func (o *reuse) hit(id ID, a Access) {
 	o.hide(id)
-	o.use(id, o.blocks.at(id), a)
+	o.recordAccess(id, o.blocks.at(id), a)
 }
 
-// use counts an offer of a hidden block and shows it.
-func (o *reuse) use(id ID, n *node, a Access) {
-	o.offers++
+// recordAccess reclassifies a hidden block and makes it visible.
+func (o *reuse) recordAccess(id ID, n *node, a Access) {
+	o.accesses++
 	if n.uses < 255 {
 		n.uses++
 	}
-	// A block was used at least as often as what extends it. The history
-	// forgets single blocks; a hole in a chain would make the rest useless.
+
+	// A block is used at least as often as its child. Enforcing that repairs gaps in the history,
+	// which could otherwise get the middle of a chain evicted.
 	if a.Position+1 == o.child.Position && a.Length == o.child.Length {
 		n.uses = max(n.uses, o.childUses)
 	}
-	o.child, o.childUses = a, n.uses
+
+	o.child = a
+	o.childUses = n.uses
 	n.queue = class(n.uses, a)
 	blocks := max(a.Length, a.Position+1, 1)
-	o.sampler.offer(sample{mix(n.key), o.tick(), n.queue}, float64(blocks), o.members)
+	o.sampler.record(sample{mix(n.key), o.tick(), n.queue}, float64(blocks), o.members)
 	o.show(id, true)
 }
 
-func (o *reuse) leave(id ID, evicted bool) {
+func (o *reuse) remove(id ID, evicted bool) {
 	o.hide(id)
 	o.members--
 	if evicted {
 		n := o.blocks.at(id)
-		o.past.put(n.key, n.uses, o.members)
+		o.history.put(n.key, n.uses, o.members)
 	}
 }
 
-// next compares the oldest block of each class of the lowest level.
+// next returns the victim from the lowest non-empty priority.
 func (o *reuse) next() (ID, bool) {
 	for l := range o.levels {
 		if o.levels[l].visible > 0 {
-			return o.least(o.lists[o.levels[l].lists-1:][:classes]), true
+			return o.lowestDensity(o.lists[o.levels[l].lists-1:][:classes]), true
 		}
 	}
 	return none, false
 }
 
-// least is the block of the lowest density; among equals the longest unused,
-// then the one used less often, which is deeper in its chain.
-func (o *reuse) least(lists []list) ID {
-	best, bestDensity, bestAge := none, 0.0, uint32(0)
+// lowestDensity compares the oldest block of each class. Ties go to the older block, then to the
+// lower class.
+func (o *reuse) lowestDensity(lists []list) ID {
+	best := none
+	bestDensity := 0.0
+	bestAge := uint32(0)
 	for c := range lists {
 		id := lists[c].oldest
 		if id == none {
@@ -143,8 +140,10 @@ func (o *reuse) least(lists []list) ID {
 		}
 		age := o.tick() - o.blocks.at(id).tick
 		d := o.sampler.density[c][ageOf(age)]
-		if best == none || d < bestDensity || d == bestDensity && age > bestAge {
-			best, bestDensity, bestAge = id, d, age
+		if best == none || d < bestDensity || (d == bestDensity && age > bestAge) {
+			best = id
+			bestDensity = d
+			bestAge = age
 		}
 	}
 	return best

@@ -1,16 +1,15 @@
 package policy
 
-// Queues of s3fifo, named in node.queue.
+// Values of node.queue for s3fifo.
 const (
 	small uint8 = iota
 	main
 	entering // not in a queue yet
 )
 
-// s3fifo keeps newcomers in a small FIFO; what is used there, or returns soon
-// after it left, lives in a larger one that gives second chances. Its rule is to
-// make room first and to place the newcomer afterwards, so an inserted block is
-// only placed by the operation that follows its evictions.
+// s3fifo implements S3-FIFO (Yang et al., SOSP 2023). New blocks enter a small FIFO. Those that are
+// reused, or found in the ghost queue, move to a main FIFO with second chances. The algorithm
+// evicts before it inserts, so a new block is only queued by the operation after its evictions.
 type s3fifo struct {
 	ns       *Blocks
 	queues   [2]list
@@ -28,21 +27,22 @@ func newS3FIFO(ns *Blocks, capacity int64) *s3fifo {
 }
 
 func (o *s3fifo) insert(id ID, _ Access) {
-	o.settle()
+	o.queueEntrant()
 	n := o.ns.at(id)
-	n.queue, n.uses = entering, 0
+	n.queue = entering
+	n.uses = 0
 	o.entrant = id
 }
 
-// settle places the entrant, now that the evictions it caused are done.
-func (o *s3fifo) settle() {
+// queueEntrant queues the most recently inserted block.
+func (o *s3fifo) queueEntrant() {
 	id := o.entrant
 	if id == none {
 		return
 	}
 	o.entrant = none
 	q := small
-	if o.ghost.take(o.ns.at(id).key) {
+	if o.ghost.remove(o.ns.at(id).key) {
 		q = main
 	}
 	o.enter(id, q)
@@ -50,7 +50,8 @@ func (o *s3fifo) settle() {
 
 func (o *s3fifo) enter(id ID, q uint8) {
 	n := o.ns.at(id)
-	n.queue, n.uses = q, 0
+	n.queue = q
+	n.uses = 0
 	o.weight[q] += n.weight
 	o.ns.pushNewest(&o.queues[q], id)
 }
@@ -62,14 +63,14 @@ func (o *s3fifo) exit(id ID) {
 }
 
 func (o *s3fifo) hit(id ID, _ Access) {
-	o.settle()
+	o.queueEntrant()
 	n := o.ns.at(id)
 	n.uses = min(3, n.uses+1)
 }
 
-func (o *s3fifo) leave(id ID, evicted bool) {
+func (o *s3fifo) remove(id ID, evicted bool) {
 	if id == o.entrant {
-		o.settle()
+		o.queueEntrant()
 	}
 	n := o.ns.at(id)
 	o.exit(id)
@@ -78,8 +79,8 @@ func (o *s3fifo) leave(id ID, evicted bool) {
 	}
 }
 
-// next gives second chances until it finds a block without one. Each costs one
-// earlier hit, so the work is constant per hit, not per call.
+// next grants second chances until a block has none left. Each uses up an earlier hit, so the cost
+// is amortized constant.
 func (o *s3fifo) next() (ID, bool) {
 	for {
 		if s := &o.queues[small]; !s.empty() && (o.weight[small] >= o.smallCap || o.queues[main].empty()) {
@@ -91,14 +92,17 @@ func (o *s3fifo) next() (ID, bool) {
 			o.enter(id, main)
 			continue
 		}
+
 		m := &o.queues[main]
 		if m.empty() {
 			return o.entrant, o.entrant != none
 		}
+
 		id := m.oldest
 		if o.ns.at(id).uses == 0 {
 			return id, true
 		}
+
 		o.ns.at(id).uses--
 		o.ns.unlink(m, id)
 		o.ns.pushNewest(m, id)
@@ -106,12 +110,12 @@ func (o *s3fifo) next() (ID, bool) {
 }
 
 func (o *s3fifo) hide(id ID) {
-	o.settle()
+	o.queueEntrant()
 	o.ns.unlink(&o.queues[o.ns.at(id).queue], id)
 }
 
 func (o *s3fifo) show(id ID, newest bool) {
-	o.settle()
+	o.queueEntrant()
 	o.ns.push(&o.queues[o.ns.at(id).queue], id, newest)
 }
 
@@ -120,11 +124,11 @@ func (o *s3fifo) resize(capacity int64) {
 	o.ghost.resize(capacity - o.smallCap)
 }
 
-// ghost is a FIFO of the keys of evicted blocks, as much as limit weighs.
+// ghost is a FIFO of evicted keys with a total weight of at most limit.
 type ghost struct {
-	at     map[uint64]int // key to its number in fifo, counted from the first ever
-	fifo   []ghostEntry   // entries taken out of turn are stale: at disagrees
-	first  int            // number of fifo[0]
+	at     map[uint64]int // key -> sequence number
+	fifo   []ghostEntry   // may contain stale entries; see live
+	first  int            // sequence number of fifo[0]
 	weight int64
 	limit  int64
 }
@@ -135,7 +139,7 @@ type ghostEntry struct {
 }
 
 func (g *ghost) put(key uint64, weight int64) {
-	g.take(key)
+	g.remove(key)
 	g.at[key] = g.first + len(g.fifo)
 	g.fifo = append(g.fifo, ghostEntry{key, weight})
 	g.weight += weight
@@ -145,7 +149,7 @@ func (g *ghost) put(key uint64, weight int64) {
 	}
 }
 
-func (g *ghost) take(key uint64) bool {
+func (g *ghost) remove(key uint64) bool {
 	i, ok := g.at[key]
 	if ok {
 		g.weight -= g.fifo[i-g.first].weight
@@ -170,7 +174,7 @@ func (g *ghost) trim() {
 	}
 }
 
-// live reports whether fifo[i] was not taken.
+// live reports whether fifo[i] is still current.
 func (g *ghost) live(i int) bool {
 	at, ok := g.at[g.fifo[i].key]
 	return ok && at == g.first+i
@@ -184,7 +188,8 @@ func (g *ghost) compact() {
 			live = append(live, e)
 		}
 	}
-	g.fifo, g.first = live, 0
+	g.fifo = live
+	g.first = 0
 	for i, e := range live {
 		g.at[e.key] = i
 	}

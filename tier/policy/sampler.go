@@ -2,34 +2,31 @@ package policy
 
 import "math/bits"
 
-// sampler learns, for each class, when blocks are used again. It follows a
-// sample of keys through all their offers and knows nothing of what is resident:
-// so what it learns does not depend on what the policy decides.
+// sampler estimates each class's reuse probability by age. It tracks a hash-based sample of keys
+// whether or not they are resident, so eviction decisions do not bias it.
 //
-// It keeps a ring of the sampled offers, oldest first, and in it a cursor for
-// each age: entries behind a cursor have outlived that age. An entry counts for
-// every age that it survives, and ends as a hit at the age at which its key
-// comes again. That gives the probability of the next use by age without bias
-// from offers whose next use is still to come (the Kaplan-Meier estimate).
+// Sampled accesses go into a ring, oldest first, with one cursor per age bucket. An entry counts as
+// a survivor for every age that it outlives, and as a hit at the age when its key returns. This is
+// the Kaplan-Meier estimator, which accounts for entries that have not been reused yet.
 type sampler struct {
 	ring    []sample // its length is a power of two
-	first   uint64   // number of the oldest entry; number n lies at n modulo the length
-	end     uint64   // number of the next entry
+	first   uint64   // sequence number of the oldest entry; n is at index n & mask()
+	end     uint64   // sequence number of the next entry
 	cursors [ages]uint64
-	index   []uint32 // open addressing by mixed key: place in ring plus one, 0 is empty
-	shift   uint     // of 1<<shift keys one is sampled
+	index   []uint32 // hash table of ring index + 1; 0 is empty
+	shift   uint     // one in 1<<shift keys is sampled
 
-	learned [classes]learned
-	samples int     // since what was learned was last halved
-	returns float64 // requests that came back, ever
-	wait    int     // offers until the densities are computed again
+	stats   [classes]classStats
+	samples int     // since the statistics were last halved
+	returns float64 // estimated total of requests that reused blocks
+	wait    int     // accesses until densities are recomputed
 	density density
 }
 
 type sample struct {
 	key   uint64 // mixed
 	tick  uint32
-	class uint8 // ended if its next use came
+	class uint8 // set to ended once the key is reused
 }
 
 const (
@@ -37,24 +34,22 @@ const (
 
 	ringStart = 1 << 10
 	ringSize  = 1 << 14 // 256 KiB, and half of that for the index
-	// The sample is thinned until the ring spans this many ticks, 65,536 offers,
-	// and this many times the offers that fill the tier: what comes back later
-	// is not known to.
+	// The sampling rate is lowered until the ring spans both spanTicks (65,536 accesses) and
+	// spanLives times the resident blocks. Later reuse is not observed.
 	spanTicks = 1 << 12
 	spanLives = 4
 
-	halfLife = 2 * ringSize // samples after which what was learned counts half
+	halfLife = 2 * ringSize // samples between halvings of the statistics
 
-	// The densities are computed again after this many offers, or this fraction
-	// of the resident blocks if that is more.
-	rankEvery = 1024
-	rankShare = 16
+	// Densities are recomputed every max(minRankInterval, resident/rankShare) accesses.
+	minRankInterval = 1024
+	rankShare       = 16
 )
 
-// Ages are ticks in steps of a quarter octave: 0, 1, 2, 3, 4, 5, 6, 7, 8, 10, …
+// Age buckets are spaced four per power of two: 0, 1, 2, 3, 4, 5, 6, 7, 8, 10, … ticks.
 const (
 	stepBits = 2
-	ages     = 84 // the last begins at 7<<19 ticks, 58 million offers
+	ages     = 84 // the last starts at 7<<19 ticks, or 58 million accesses
 )
 
 func ageOf(ticks uint32) int {
@@ -65,7 +60,7 @@ func ageOf(ticks uint32) int {
 	return min(octave<<stepBits+int(ticks>>octave), ages-1)
 }
 
-// ageStart is the least number of ticks of an age.
+// ageStart returns the first tick of an age bucket.
 func ageStart(age int) uint32 {
 	if age < 2<<stepBits {
 		return uint32(age)
@@ -74,21 +69,25 @@ func ageStart(age int) uint32 {
 	return uint32(age-octave<<stepBits) << octave
 }
 
-// offer records an offer of a key at a time, in its new class, by a request of
-// some blocks.
-func (s *sampler) offer(o sample, blocks float64, resident int) {
-	if s.wait--; s.wait < 0 {
-		s.wait = max(rankEvery, resident/rankShare)
+// record processes one access by a request of the given length in blocks.
+func (s *sampler) record(o sample, blocks float64, resident int) {
+	s.wait--
+	if s.wait < 0 {
+		s.wait = max(minRankInterval, resident/rankShare)
 		s.advance(o.tick)
 		if s.returns >= minReturns {
-			s.density.compute(&s.learned, s.shift)
+			s.density.compute(&s.stats, s.shift)
 		}
 	}
+
 	if !s.sampled(o.key) {
 		return
 	}
-	s.learned[o.class].blocks++
-	s.learned[o.class].requests += 1 / blocks
+
+	s.stats[o.class].blocks++
+	s.stats[o.class].requests += 1 / blocks
+
+	// If the key is already in the ring, this access is that entry's reuse.
 	if n, ok := s.lookup(o.key); ok {
 		s.hit(n, o.tick)
 		s.unindex(o.key)
@@ -96,18 +95,22 @@ func (s *sampler) offer(o sample, blocks float64, resident int) {
 	}
 	if int(s.end-s.first) == len(s.ring) {
 		s.makeRoom(o.tick, resident)
+
+		// makeRoom may have lowered the sampling rate.
 		if !s.sampled(o.key) {
 			return
 		}
 	}
-	place := s.end & s.mask()
-	s.ring[place] = o
-	s.insert(o.key, uint32(place))
+
+	ringIndex := s.end & s.mask()
+	s.ring[ringIndex] = o
+	s.insert(o.key, uint32(ringIndex))
 	s.end++
-	if s.samples++; s.samples == halfLife {
+	s.samples++
+	if s.samples == halfLife {
 		s.samples = 0
-		for c := range s.learned {
-			s.learned[c].halve()
+		for c := range s.stats {
+			s.stats[c].halve()
 		}
 	}
 }
@@ -116,14 +119,16 @@ func (s *sampler) sampled(mixed uint64) bool { return mixed&(1<<s.shift-1) == 0 
 
 func (s *sampler) mask() uint64 { return uint64(len(s.ring) - 1) }
 
-// hit ends an entry whose key was offered again.
+// hit ends an entry whose key was accessed again.
 func (s *sampler) hit(n uint64, now uint32) {
 	e := &s.ring[n&s.mask()]
 	age := ageOf(now - e.tick)
+
+	// Credit the ages whose cursors have not reached the entry yet.
 	for a := age - 1; a >= 0 && s.cursors[a] <= n; a-- {
-		s.learned[e.class].survived[a]++
+		s.stats[e.class].survived[a]++
 	}
-	s.learned[e.class].hits[age]++
+	s.stats[e.class].hits[age]++
 	e.class = ended
 }
 
@@ -137,20 +142,21 @@ func (s *sampler) advance(now uint32) {
 				break
 			}
 			if e.class != ended {
-				s.learned[e.class].survived[a]++
+				s.stats[e.class].survived[a]++
 			}
 		}
 		s.cursors[a] = c
 	}
 }
 
-// makeRoom lets the ring grow, thins the sample if the ring spans too little,
-// or forgets the oldest entry.
+// makeRoom grows the ring, lowers the sampling rate if the ring spans too little time, or drops the
+// oldest entry.
 func (s *sampler) makeRoom(now uint32, resident int) {
 	if len(s.ring) < ringSize {
 		s.rebuild(max(ringStart, 2*len(s.ring)))
 		return
 	}
+
 	span := max(spanTicks, uint32(spanLives*resident>>tickShift))
 	if now-s.ring[s.first&s.mask()].tick < span {
 		s.shift++
@@ -159,38 +165,45 @@ func (s *sampler) makeRoom(now uint32, resident int) {
 	if int(s.end-s.first) < len(s.ring) {
 		return
 	}
+
 	if e := s.ring[s.first&s.mask()]; e.class != ended {
 		s.unindex(e.key)
 	}
+
 	s.first++
 	for a := range s.cursors {
 		s.cursors[a] = max(s.cursors[a], s.first)
 	}
 }
 
-// rebuild copies the entries that count and are still sampled to a ring of the
-// given size.
+// rebuild copies the open entries that are still sampled into a ring of the given size.
 func (s *sampler) rebuild(size int) {
-	old, oldMask := s.ring, uint64(len(s.ring)-1)
-	s.ring, s.index = make([]sample, size), make([]uint32, 2*size)
+	old := s.ring
+	oldMask := uint64(len(s.ring) - 1)
+	s.ring = make([]sample, size)
+	s.index = make([]uint32, 2*size)
 	kept, cursors := uint64(0), s.cursors
 	a := ages - 1 // cursors of higher ages are further back
 	for n := s.first; ; n++ {
 		for ; a >= 0 && cursors[a] <= n; a-- {
 			s.cursors[a] = kept
 		}
+
 		if n == s.end {
 			break
 		}
+
 		e := old[n&oldMask]
 		if e.class == ended || !s.sampled(e.key) {
 			continue
 		}
+
 		s.ring[kept] = e
 		s.insert(e.key, uint32(kept))
 		kept++
 	}
-	s.first, s.end = 0, kept
+	s.first = 0
+	s.end = kept
 }
 
 // The index is a table with linear probing, at most half full.
@@ -213,27 +226,28 @@ func (s *sampler) find(mixed uint64) (at uint32, ok bool) {
 	return at, false
 }
 
-// lookup is the number of the entry of a key.
+// lookup returns the sequence number of a key's entry.
 func (s *sampler) lookup(mixed uint64) (n uint64, ok bool) {
 	at, ok := s.find(mixed)
 	if !ok {
 		return 0, false
 	}
-	place := uint64(s.index[at] - 1)
-	return s.first + (place-s.first)&s.mask(), true
+	ringIndex := uint64(s.index[at] - 1)
+	return s.first + (ringIndex-s.first)&s.mask(), true
 }
 
-func (s *sampler) insert(mixed uint64, place uint32) {
+func (s *sampler) insert(mixed uint64, ringIndex uint32) {
 	at, _ := s.find(mixed)
-	s.index[at] = place + 1
+	s.index[at] = ringIndex + 1
 }
 
-// unindex removes a key and closes the gap, so that no probe ends early.
+// unindex removes a key using backward-shift deletion.
 func (s *sampler) unindex(mixed uint64) {
 	gap, ok := s.find(mixed)
 	if !ok {
 		return
 	}
+
 	mask := uint32(len(s.index) - 1)
 	for at := (gap + 1) & mask; s.index[at] != 0; at = (at + 1) & mask {
 		home := s.home(s.ring[s.index[at]-1].key)

@@ -1,10 +1,10 @@
 package policy
 
-const window uint8 = 2 // queue number beside slru's two
+const window uint8 = 2 // node.queue value, after slru's two
 
-// wtinylfu admits to a segmented LRU only what was used more often than the
-// block it would replace. Newcomers pass a small LRU window; the oldest block of
-// a full window is the candidate, and the contest is held in next.
+// wtinylfu implements W-TinyLFU (Einziger et al., 2017) with exact counts. New blocks pass through
+// a small LRU window. The window's oldest block only enters the main segmented LRU if it is more
+// frequent than the block it would replace.
 type wtinylfu struct {
 	ns           *Blocks
 	window       list
@@ -13,8 +13,8 @@ type wtinylfu struct {
 	main         *slru
 	mainWeight   int64
 	mainCap      int64
-	counts       map[uint64]uint32 // halved and thinned every 10 capacities of offers
-	offered      int64
+	counts       map[uint64]uint32 // halved after accesses worth 10 times the capacity
+	accessed     int64
 	capacity     int64
 }
 
@@ -24,15 +24,15 @@ func newWTinyLFU(ns *Blocks, capacity int64) *wtinylfu {
 	return o
 }
 
-// count counts an offer. Ageing treats every key alike, so the order of the map
-// does not matter.
+// count records an access. Aging treats all keys alike, so map order does not affect the result.
 func (o *wtinylfu) count(n *node) {
 	o.counts[n.key]++
-	o.offered += n.weight
-	if o.offered < 10*o.capacity {
+	o.accessed += n.weight
+	if o.accessed < 10*o.capacity {
 		return
 	}
-	o.offered = 0
+
+	o.accessed = 0
 	for k, c := range o.counts {
 		if c > 1 {
 			o.counts[k] = c / 2
@@ -51,7 +51,7 @@ func (o *wtinylfu) insert(id ID, _ Access) {
 	o.spill()
 }
 
-// spill moves the oldest of an overfull window to main while main has room.
+// spill moves blocks from an overfull window to main while they fit.
 func (o *wtinylfu) spill() {
 	for o.windowWeight > o.windowCap && !o.window.empty() {
 		id := o.window.oldest
@@ -77,7 +77,7 @@ func (o *wtinylfu) hit(id ID, a Access) {
 	o.ns.pushNewest(&o.window, id)
 }
 
-func (o *wtinylfu) leave(id ID, evicted bool) {
+func (o *wtinylfu) remove(id ID, evicted bool) {
 	n := o.ns.at(id)
 	if n.queue == window {
 		o.windowWeight -= n.weight
@@ -85,7 +85,7 @@ func (o *wtinylfu) leave(id ID, evicted bool) {
 		return
 	}
 	o.mainWeight -= n.weight
-	o.main.leave(id, evicted)
+	o.main.remove(id, evicted)
 	o.spill()
 }
 
@@ -94,10 +94,13 @@ func (o *wtinylfu) next() (ID, bool) {
 	if o.window.empty() {
 		return victim, ok
 	}
+
 	candidate := o.window.oldest
 	if !ok {
 		return candidate, true
 	}
+
+	// Admission test: the less frequent of the two is evicted.
 	if o.windowWeight > o.windowCap && o.counts[o.ns.at(candidate).key] <= o.counts[o.ns.at(victim).key] {
 		return candidate, true
 	}

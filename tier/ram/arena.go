@@ -12,19 +12,19 @@ import (
 	"github.com/kvtier/kvtier/tier/arena"
 )
 
-// Arena implements tier.Arena. All methods may be called at the same time from
-// many goroutines; what Bytes returned must not be used after Close.
+// Arena implements tier.Arena. It is safe for concurrent use. Slices from Bytes must not be used
+// after Close.
 type Arena struct {
 	*arena.Arena[*memory]
 
 	tenant string
-	use    sync.RWMutex // Store and Load share it, so that Close unmaps under nobody
+	use    sync.RWMutex // read-locked by Store and Load, so that Close waits for them
 }
 
-// memory is one memfd, with the table of generations before the first slot.
+// memory is one memfd that starts with its generation table.
 type memory struct {
 	*shm.Memory
-	release func() // of Config.Mapped
+	release func() // returned by Config.Mapped
 }
 
 // FirstOffset implements arena.Memory.
@@ -41,19 +41,28 @@ func (m *memory) Close() error {
 
 var _ tier.Arena = (*Arena)(nil)
 
-// Open creates the first extent and starts to create the others. ErrInvalid for
-// a wrong Config, ErrNoSpace if the machine has not the memory of the whole
-// budget: the text says what is needed and what there is.
+// Open creates the first extent and continues with the others in the background. It returns
+// paging.ErrInvalid for a bad Config, and paging.ErrNoSpace if the machine cannot supply the whole
+// budget.
 func Open(ctx context.Context, cfg Config) (*Arena, error) {
 	cfg, err := cfg.withDefaults()
 	if err != nil {
 		return nil, err
 	}
+
 	inner, err := arena.Open(ctx, arena.Config[*memory]{
-		Kind: paging.TierRAM, Name: "RAM tier", BudgetBytes: cfg.BudgetBytes, ExtentBytes: cfg.ExtentBytes, ReservedBytes: cfg.StagingBytes,
-		Quotas: cfg.Quotas, Create: cfg.create, Check: cfg.checkMemory, Added: cfg.Added, Logger: cfg.Logger,
-		ID: func(number uint32, _ int) paging.ExtentID { return paging.ExtentID(number) },
-		Handed: func(id paging.ExtentID, m *memory) []shm.Extent {
+		Kind:          paging.TierRAM,
+		Name:          "RAM tier",
+		BudgetBytes:   cfg.BudgetBytes,
+		ExtentBytes:   cfg.ExtentBytes,
+		ReservedBytes: cfg.StagingBytes,
+		Quotas:        cfg.Quotas,
+		Create:        cfg.create,
+		Check:         cfg.checkMemory,
+		Added:         cfg.Added,
+		Logger:        cfg.Logger,
+		ID:            func(number uint32, _ int) paging.ExtentID { return paging.ExtentID(number) },
+		Descriptors: func(id paging.ExtentID, m *memory) []shm.Extent {
 			return []shm.Extent{{ID: id, Kind: shm.KindRAM, Bytes: m.Size(), FD: m.FD()}}
 		},
 	})
@@ -63,31 +72,44 @@ func Open(ctx context.Context, cfg Config) (*Arena, error) {
 	return &Arena{Arena: inner, tenant: cfg.Tenant}, nil
 }
 
-// checkMemory refuses to take bytes that the machine has not.
+// checkMemory returns an error if the machine cannot spare the given bytes.
 func (c *Config) checkMemory(bytes int64) error {
 	if c.FreeMemory == nil {
 		return nil
 	}
+
 	free, err := c.FreeMemory()
 	if err != nil {
-		return fmt.Errorf("ram tier: read how much memory is free: %w: %w", paging.ErrIO, err)
+		return fmt.Errorf("ram tier: query free memory: %w: %w", paging.ErrIO, err)
 	}
 	if bytes > free-c.MarginBytes {
-		return fmt.Errorf("ram tier: %d bytes are needed and %d are available (%d free, %d left alone): lower the RAM budget or raise the memory limit: %w",
-			bytes, max(0, free-c.MarginBytes), free, c.MarginBytes, paging.ErrNoSpace)
+		return fmt.Errorf(
+			"ram tier: %d bytes are needed and %d are available (%d free, %d kept as a margin): lower the RAM budget or raise the memory limit: %w",
+			bytes,
+			max(0, free-c.MarginBytes),
+			free,
+			c.MarginBytes,
+			paging.ErrNoSpace,
+		)
 	}
 	return nil
 }
 
-// create makes an extent and touches it.
+// create allocates and populates an extent.
 func (c *Config) create(ctx context.Context, _ int) (*memory, error) {
-	mem, err := shm.CreateExtent("kvtier-ram", c.ExtentBytes, shm.Options{HugePages: c.HugePages, NUMANode: c.NUMANode - 1})
+	mem, err := shm.CreateExtent(
+		"kvtier-ram",
+		c.ExtentBytes,
+		shm.Options{HugePages: c.HugePages, NUMANode: c.NUMANode - 1},
+	)
 	if err != nil {
 		return nil, fmt.Errorf("ram tier: %w", err)
 	}
+
 	if err := mem.Populate(ctx); err != nil {
 		return nil, fmt.Errorf("ram tier: %w", errors.Join(err, mem.Close()))
 	}
+
 	m := &memory{Memory: mem, release: func() {}}
 	if c.Mapped != nil {
 		m.release = c.Mapped(mem.Bytes())
@@ -106,9 +128,11 @@ func (a *Arena) Store(ctx context.Context, pages []tier.Page, src [][]byte, owne
 	if err := arena.CheckStore(pages, src, owners, refs); err != nil {
 		return err
 	}
+
 	clear(refs)
 	a.use.RLock()
 	defer a.use.RUnlock()
+
 	var failed error
 	for i, p := range pages {
 		if ctx.Err() != nil {
@@ -130,8 +154,10 @@ func (a *Arena) Load(ctx context.Context, p tier.Page, r tier.Ref, dst []byte) e
 	if ctx.Err() != nil {
 		return fmt.Errorf("load: %w: %w", context.Cause(ctx), paging.ErrExpired)
 	}
+
 	a.use.RLock()
 	defer a.use.RUnlock()
+
 	if err := a.CheckLoad(p, r, dst); err != nil {
 		return err
 	}
@@ -141,8 +167,7 @@ func (a *Arena) Load(ctx context.Context, p tier.Page, r tier.Ref, dst []byte) e
 	return nil
 }
 
-// Close implements tier.Tier. The memory is unmapped: processes that mapped it
-// keep it until they end.
+// Close implements tier.Tier. Other processes keep their mappings.
 func (a *Arena) Close() error {
 	a.Stop()
 	a.use.Lock()

@@ -9,54 +9,50 @@ import (
 	"github.com/kvtier/kvtier/paging/shm"
 )
 
-// Config of an Arena. Zero values mean the documented default.
+// Config configures an Arena. Zero values select the defaults.
 type Config struct {
-	// BudgetBytes is the hard bound of extents, their tables and what is set
-	// aside. At least 1 MiB.
+	// BudgetBytes is the hard limit on extents plus staging. The minimum is 1 MiB.
 	BudgetBytes int64
-	// MaxPageBytes is the longest page that must fit an extent. 0: a sixteenth of
-	// the budget or paging.MaxPageBytes, whichever is less.
+	// MaxPageBytes is the largest supported page (default: 1/16 of the budget, up to
+	// paging.MaxPageBytes).
 	MaxPageBytes int64
-	// ExtentBytes is the length of an extent. 0: 1 GiB, or an eighth of the
-	// budget if that is less, but never too short for the longest page.
+	// ExtentBytes is the extent size (default: 1/8 of the budget, up to 1 GiB, but enough for
+	// MaxPageBytes).
 	ExtentBytes int64
-	// StagingBytes is the part of the budget that is kept for SetAside. 0: a
-	// quarter of the budget, at most 2 GiB. Negative: nothing.
+	// StagingBytes is the part of the budget kept for staging (default: 1/4, up to 2 GiB; negative
+	// for none).
 	StagingBytes int64
-	// Quotas bound the bytes of slots of tenants; those with a quota are sure of
-	// one extent. A tenant that is not named, or has 0, has no bound but the budget.
+	// Quotas limits each tenant's slot bytes; see arena.Config.
 	Quotas map[string]int64
-	// Tenant is the one that Store, which names none, allocates for. Empty: "default".
+	// Tenant is the tenant that Store allocates for (default: "default").
 	Tenant string
 
-	HugePages bool // 2 MiB pages where the system gives them
-	// NUMANode is the node to take memory from, counted from 1. 0: no preference.
+	HugePages bool // use 2 MiB pages where available
+	// NUMANode is the preferred node plus one. 0 means no preference.
 	NUMANode int
 
-	// FreeMemory tells how many bytes the machine and the control group can
-	// still give. nil: not asked.
+	// FreeMemory, if set, returns the bytes available to this process's cgroup.
 	FreeMemory func() (int64, error)
-	// MarginBytes of that are left alone. 0: 256 MiB.
+	// MarginBytes is the free memory to leave unused (default: 256 MiB).
 	MarginBytes int64
 
-	// Mapped is told of the memory of an extent before anything lies in it; what
-	// it returns is called before the memory is unmapped. nil: nobody is told.
+	// Mapped, if set, is called with each new extent before it is used. release is called before
+	// the extent is unmapped.
 	Mapped func(extent []byte) (release func())
-	// Added is told, from a goroutine of the arena and under no lock, that a
-	// tenant got an extent. nil: nobody is.
+	// Added, if set, is called without locks held after a tenant receives an extent.
 	Added func(tenant string)
-	// Logger is told of changes of state. nil: nothing is logged.
+	// Logger, if set, receives state changes.
 	Logger *slog.Logger
 }
 
 const (
-	minBudget     = 1 << 20
-	extentBytes   = 1 << 30
-	extentsOfAll  = 8 // at least so many extents, while pages fit them
-	stagingShare  = 4
-	stagingMost   = 2 << 30
-	pageShare     = 16
-	defaultMargin = 256 << 20
+	minBudget         = 1 << 20
+	extentBytes       = 1 << 30
+	minExtents        = 8 // unless large pages need larger extents
+	stagingShare      = 4
+	maxDefaultStaging = 2 << 30
+	pageShare         = 16
+	defaultMargin     = 256 << 20
 )
 
 func (c Config) withDefaults() (Config, error) {
@@ -68,26 +64,31 @@ func (c Config) withDefaults() (Config, error) {
 	if c.MaxPageBytes < 0 || c.MaxPageBytes > paging.MaxPageBytes {
 		bad("MaxPageBytes is %d, must be 0 to %d", c.MaxPageBytes, paging.MaxPageBytes)
 	}
+
 	if c.MaxPageBytes == 0 {
 		c.MaxPageBytes = min(c.BudgetBytes/pageShare, paging.MaxPageBytes)
 	}
+
 	switch {
 	case c.StagingBytes == 0:
-		c.StagingBytes = min(c.BudgetBytes/stagingShare, stagingMost)
+		c.StagingBytes = min(c.BudgetBytes/stagingShare, maxDefaultStaging)
 	case c.StagingBytes < 0:
 		c.StagingBytes = 0
 	}
+
 	if c.ExtentBytes == 0 {
-		c.ExtentBytes = max(min(extentBytes, c.BudgetBytes/extentsOfAll), fileBytes(c.MaxPageBytes))
+		c.ExtentBytes = max(min(extentBytes, c.BudgetBytes/minExtents), minExtentBytes(c.MaxPageBytes))
 	}
+
 	c.ExtentBytes &^= paging.UnitBytes - 1
-	if c.ExtentBytes < fileBytes(c.MaxPageBytes) || c.ExtentBytes > c.BudgetBytes-c.StagingBytes {
+	if c.ExtentBytes < minExtentBytes(c.MaxPageBytes) || c.ExtentBytes > c.BudgetBytes-c.StagingBytes {
 		bad("ExtentBytes is %d, must hold a page of MaxPageBytes (%d) and fit BudgetBytes less StagingBytes (%d)",
 			c.ExtentBytes, c.MaxPageBytes, c.BudgetBytes-c.StagingBytes)
 	}
 	if c.NUMANode < 0 || c.MarginBytes < 0 {
 		bad("NUMANode and MarginBytes must not be negative")
 	}
+
 	if c.MarginBytes == 0 {
 		c.MarginBytes = defaultMargin
 	}
@@ -97,14 +98,15 @@ func (c Config) withDefaults() (Config, error) {
 	if c.Logger == nil {
 		c.Logger = slog.New(slog.DiscardHandler)
 	}
+
 	if len(errs) > 0 {
 		return c, fmt.Errorf("ram tier: %w: %w", errors.Join(errs...), paging.ErrInvalid)
 	}
 	return c, nil
 }
 
-// fileBytes is the shortest extent that holds one page of this length.
-func fileBytes(page int64) int64 {
+// minExtentBytes returns the smallest extent that holds a page and the generation table.
+func minExtentBytes(page int64) int64 {
 	slot := (page + paging.UnitBytes - 1) &^ (paging.UnitBytes - 1)
 	n := slot + paging.UnitBytes
 	for n-shm.GenTableBytes(n) < slot {

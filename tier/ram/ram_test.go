@@ -8,6 +8,7 @@ import (
 	"go.uber.org/goleak"
 
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/paging/testutil"
 	"github.com/kvtier/kvtier/tier"
 	"github.com/kvtier/kvtier/tier/tiertest"
 )
@@ -27,20 +28,16 @@ func open(t *testing.T, cfg Config) *Arena {
 // grown waits until all extents exist.
 func grown(t *testing.T, a *Arena) *Arena {
 	t.Helper()
-	for range 10_000 {
-		done := !a.Usage().Growing
-		if done {
-			return a
-		}
-		wait()
-	}
-	t.Fatal("the arena did not grow")
-	return nil
+	testutil.Eventually(t, "all extents exist", func() bool { return !a.Usage().Growing })
+	return a
 }
 
 func TestConformance(t *testing.T) {
 	tiertest.Run(t, tiertest.Subject{Open: func(t *testing.T, budget int64, namespaces ...*paging.Namespace) tier.Tier {
-		a, err := Open(t.Context(), Config{BudgetBytes: budget, StagingBytes: -1, MaxPageBytes: 4 << 20, Tenant: namespaces[0].Tenant})
+		a, err := Open(
+			t.Context(),
+			Config{BudgetBytes: budget, StagingBytes: -1, MaxPageBytes: 4 << 20, Tenant: namespaces[0].Tenant},
+		)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -54,11 +51,13 @@ func TestGenerationsAreRaisedBeforeReuse(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	old := a.Slot(r, 64<<10, 0)
 	a.Free(r)
 	if got := a.Slot(r, 64<<10, 0).Generation; got != old.Generation {
 		t.Errorf("freeing raised the generation from %d to %d: the bytes are still there", old.Generation, got)
 	}
+
 	// Slots of another size that cover the old one make it stale too.
 	var refs []tier.Ref
 	for a.Slot(r, 64<<10, 0).Generation == old.Generation {
@@ -79,11 +78,13 @@ func TestBudget(t *testing.T) {
 		t.Errorf("a quarter of the budget for staging: %v", err)
 	}
 	if err := a.ReserveStaging(4096); !errors.Is(err, paging.ErrNoSpace) {
-		t.Errorf("more than the part for staging: got %v, want %v", err, paging.ErrNoSpace)
+		t.Errorf("exceeding the staging budget: got %v, want %v", err, paging.ErrNoSpace)
 	}
+
 	if u := a.Usage(); u.HeldBytes != u.BudgetBytes || u.UsedBytes > u.HeldBytes {
 		t.Errorf("held %d, used %d of %d", u.HeldBytes, u.UsedBytes, u.BudgetBytes)
 	}
+
 	a.ReleaseStaging(16 << 20)
 	if got, want := a.Usage().HeldBytes, int64(48<<20); got != want {
 		t.Errorf("held %d after giving back, want %d", got, want)
@@ -91,9 +92,11 @@ func TestBudget(t *testing.T) {
 
 	free = 32 << 20
 	_, err := Open(t.Context(), cfg)
-	if !errors.Is(err, paging.ErrNoSpace) || !strings.Contains(err.Error(), "67108864 bytes are needed and 32505856 are available") {
+	if !errors.Is(err, paging.ErrNoSpace) ||
+		!strings.Contains(err.Error(), "67108864 bytes are needed and 32505856 are available") {
 		t.Errorf("a budget of twice the free memory: %v", err)
 	}
+
 	for name, bad := range map[string]Config{
 		"no budget":      {},
 		"long pages":     {BudgetBytes: 8 << 20, MaxPageBytes: 8 << 20},
@@ -128,35 +131,47 @@ func fill(t *testing.T, a *Arena, tenant string, bytes uint32) (refs []tier.Ref,
 }
 
 func TestQuotaAndGuarantee(t *testing.T) {
-	a := grown(t, open(t, Config{BudgetBytes: 64 << 20, StagingBytes: -1, Quotas: map[string]int64{"a": 16 << 20, "b": 32 << 20}}))
+	a := grown(
+		t,
+		open(
+			t,
+			Config{BudgetBytes: 64 << 20, StagingBytes: -1, Quotas: map[string]int64{"a": 16 << 20, "b": 32 << 20}},
+		),
+	)
 	refs, err := fill(t, a, "a", 1<<20)
 	if !errors.Is(err, paging.ErrOverQuota) || len(refs) != 16 {
 		t.Errorf("tenant a: %d MiB under a quota of 16, then %v", len(refs), err)
 	}
+
 	if _, err := fill(t, a, "greedy", 1<<20); !errors.Is(err, paging.ErrNoSpace) {
 		t.Errorf("a tenant without quota: %v", err)
 	}
 	if _, err := a.Alloc("b", 1<<20, 1); err != nil {
-		t.Errorf("the extent that tenant b is sure of: %v", err)
+		t.Errorf("tenant b's guaranteed extent: %v", err)
 	}
+
 	a.Free(refs...)
 	if _, err := a.Alloc("a", 1<<20, 1); err != nil {
 		t.Errorf("tenant a after it freed everything: %v", err)
 	}
 }
 
-// What a tenant has beyond its share goes to one that has nothing: emptied, and
-// as new memory.
+// Extents beyond a tenant's fair share are emptied and replaced by new memory for another tenant.
 func TestExtentsChangeTenant(t *testing.T) {
 	added := make(chan string, 100)
-	a := grown(t, open(t, Config{BudgetBytes: 64 << 20, StagingBytes: -1, Added: func(tenant string) { added <- tenant }}))
+	a := grown(
+		t,
+		open(t, Config{BudgetBytes: 64 << 20, StagingBytes: -1, Added: func(tenant string) { added <- tenant }}),
+	)
 	refs, _ := fill(t, a, "rich", 1<<20)
 	for _, r := range refs {
 		copy(a.Bytes(r, 1<<20), "a secret of rich")
 	}
+
 	if got := <-added; got != "rich" {
 		t.Errorf("told of extents of %q", got)
 	}
+
 	a.AddMappers("rich", 1)
 	if _, err := a.Alloc("poor", 4096, 1); !errors.Is(err, paging.ErrNoSpace) {
 		t.Fatalf("the pool is empty: %v", err)
@@ -164,40 +179,42 @@ func TestExtentsChangeTenant(t *testing.T) {
 	if owners, ok := a.Reclaim("poor", 4096, func(uint32) bool { return true }); ok {
 		t.Fatalf("reclaimed %v although a process may have it mapped", owners)
 	}
+
 	a.AddMappers("rich", -1)
 	owners, ok := a.Reclaim("poor", 4096, func(uint32) bool { return true })
 	if !ok || len(owners) == 0 {
 		t.Fatal("nothing to reclaim from a tenant that has everything")
 	}
+
 	before := a.Extents("rich")
 	for _, o := range owners {
 		a.Free(refs[o-1])
 	}
+
 	var r tier.Ref
 	var err error
-	for range 10_000 {
-		if r, err = a.Alloc("poor", 4096, 1); err == nil {
-			break
-		}
-		wait()
-	}
-	if err != nil {
-		t.Fatalf("no extent came: %v", err)
-	}
+	testutil.Eventually(t, "the extent is replaced", func() bool {
+		r, err = a.Alloc("poor", 4096, 1)
+		return err == nil
+	})
+
 	if got := len(a.Extents("rich")); got != len(before)-1 {
 		t.Errorf("rich has %d extents, want %d", got, len(before)-1)
 	}
+
 	for _, e := range before {
 		if e.ID == a.Slot(r, 1, 0).Extent {
 			t.Errorf("extent %d was handed out to rich before", e.ID)
 		}
 	}
+
 	m, _ := a.Memory(r)
 	for _, b := range m.Bytes()[m.FirstOffset():] {
 		if b != 0 {
 			t.Fatal("the extent holds bytes of its former tenant")
 		}
 	}
+
 	if u := a.Usage(); u.HeldBytes > u.BudgetBytes {
 		t.Errorf("held %d of %d", u.HeldBytes, u.BudgetBytes)
 	}
@@ -209,17 +226,14 @@ func TestExtentsChangeTenant(t *testing.T) {
 func TestGrowthWaitsForMemory(t *testing.T) {
 	asked := 0
 	a := open(t, Config{BudgetBytes: 64 << 20, StagingBytes: -1, FreeMemory: func() (int64, error) {
-		if asked++; asked > 3 {
+		asked++
+		if asked > 3 {
 			return 0, nil
 		}
 		return 1 << 40, nil
 	}})
-	for range 10_000 {
-		if a.Usage().Reason != "" {
-			break
-		}
-		wait()
-	}
+
+	testutil.Eventually(t, "growth pauses", func() bool { return a.Usage().Reason != "" })
 	u := a.Usage()
 	if !strings.Contains(u.Reason, "lower the RAM budget or raise the memory limit") || u.State != tier.Ready {
 		t.Errorf("state %v, reason %q", u.State, u.Reason)
@@ -227,6 +241,7 @@ func TestGrowthWaitsForMemory(t *testing.T) {
 	if u.HeldBytes >= u.BudgetBytes {
 		t.Errorf("held %d of %d without memory", u.HeldBytes, u.BudgetBytes)
 	}
+
 	if _, err := a.Alloc("x", 4096, 1); err != nil {
 		t.Errorf("the first extents are usable: %v", err)
 	}

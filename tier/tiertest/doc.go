@@ -1,3 +1,3 @@
-// Package tiertest is the conformance suite of tiers, a map that implements
-// one, and a wrapper that injects faults.
+// Package tiertest provides the conformance suite for tier drivers, an in-memory driver, and a
+// fault-injecting wrapper.
 package tiertest

@@ -7,13 +7,14 @@ import (
 	"testing"
 
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/paging/testutil"
 	"github.com/kvtier/kvtier/tier"
 )
 
-// survives closes a tier and finds its pages again, twice.
+// survives checks that pages survive two restarts, and that Recover can drop them.
 func (s Subject) survives(t *testing.T) {
 	h := s.open(t)
-	rng := rand.New(rand.NewPCG(Seed(t), 2))
+	rng := rand.New(rand.NewPCG(testutil.Seed(t), 2))
 	want := map[tier.Page]uint64{}
 	var bytes int64
 	sizes := [...]uint32{1, 4096, 20_000, 65_536, 100_000}
@@ -26,10 +27,12 @@ func (s Subject) survives(t *testing.T) {
 		want[p] = n
 		bytes += int64(p.Bytes)
 	}
+
 	for round := range 2 {
 		if err := h.tr.Close(); err != nil {
 			t.Fatalf("close: %v", err)
 		}
+
 		d := s.Reopen(t)
 		h.tr = d
 		refs := recoverAll(t, d, want, func(p tier.Page) bool { return round == 0 || want[p]%2 == 0 })
@@ -41,9 +44,11 @@ func (s Subject) survives(t *testing.T) {
 				}
 			}
 		}
+
 		for p, n := range want {
 			h.mustLoad(n, p, refs[p])
 		}
+
 		h.checkUsage(int64(len(want)), bytes)
 		if err := d.Recover(t.Context(), nil, nil); !errors.Is(err, paging.ErrInvalid) {
 			t.Errorf("a second Recover: got %v, want %v", err, paging.ErrInvalid)
@@ -54,15 +59,31 @@ func (s Subject) survives(t *testing.T) {
 }
 
 // recoverAll runs Recover and checks that it finds exactly the pages of want.
-func recoverAll(t *testing.T, d tier.Durable, want map[tier.Page]uint64, keep func(tier.Page) bool) map[tier.Page]tier.Ref {
+func recoverAll(
+	t *testing.T,
+	d tier.Durable,
+	want map[tier.Page]uint64,
+	keep func(tier.Page) bool,
+) map[tier.Page]tier.Ref {
 	t.Helper()
 	if u := d.Usage(); u.State != tier.Loading {
 		t.Errorf("before Recover: state %v, want %v", u.State, tier.Loading)
 	}
+
 	p, b := Page(Namespace(1).ID(), 1<<50, 4096)
-	if err := d.Store(t.Context(), []tier.Page{p}, [][]byte{b}, []uint32{1}, make([]tier.Ref, 1)); !errors.Is(err, paging.ErrUnavailable) {
+	if err := d.Store(
+		t.Context(),
+		[]tier.Page{p},
+		[][]byte{b},
+		[]uint32{1},
+		make([]tier.Ref, 1),
+	); !errors.Is(
+		err,
+		paging.ErrUnavailable,
+	) {
 		t.Errorf("store before Recover: got %v, want %v", err, paging.ErrUnavailable)
 	}
+
 	refs := map[tier.Page]tier.Ref{}
 	var last int64
 	err := d.Recover(t.Context(), func(rec tier.Record) (uint32, bool) {
@@ -74,15 +95,16 @@ func recoverAll(t *testing.T, d tier.Durable, want map[tier.Page]uint64, keep fu
 		}
 		refs[rec.Page] = rec.Ref
 		return uint32(len(refs)), keep(rec.Page)
-	}, func(done, about int64) {
-		if done < last || about < done {
-			t.Errorf("progress %d of %d after %d", done, about, last)
+	}, func(done, total int64) {
+		if done < last || total < done {
+			t.Errorf("progress %d of %d after %d", done, total, last)
 		}
 		last = done
 	})
 	if err != nil {
 		t.Fatalf("recover: %v", err)
 	}
+
 	if len(refs) != len(want) || last != int64(len(want)) {
 		t.Fatalf("recovered %d pages, progress %d, want %d", len(refs), last, len(want))
 	}
@@ -90,63 +112,96 @@ func recoverAll(t *testing.T, d tier.Durable, want map[tier.Page]uint64, keep fu
 }
 
 func (s Subject) namespaces(t *testing.T) {
-	first, second := Namespace(1), Namespace(2)
+	first := Namespace(1)
+	second := Namespace(2)
 	second.Salt = []byte{1, 2, 3}
 	d, ok := s.Open(t, Budget, first).(tier.Durable)
 	if !ok {
 		t.Fatal("a tier with Reopen is not Durable")
 	}
+
 	t.Cleanup(func() { closeQuietly(d) })
 	p, b := Page(second.ID(), 1, 4096)
 	refs := make([]tier.Ref, 1)
-	if err := d.Store(t.Context(), []tier.Page{p}, [][]byte{b}, []uint32{1}, refs); !errors.Is(err, paging.ErrUnknownNamespace) {
-		t.Errorf("store into a namespace nobody put: got %v, want %v", err, paging.ErrUnknownNamespace)
+	if err := d.Store(
+		t.Context(),
+		[]tier.Page{p},
+		[][]byte{b},
+		[]uint32{1},
+		refs,
+	); !errors.Is(
+		err,
+		paging.ErrUnknownNamespace,
+	) {
+		t.Errorf("store into an unregistered namespace: got %v, want %v", err, paging.ErrUnknownNamespace)
 	}
+
 	for range 2 {
 		if err := d.PutNamespace(second); err != nil {
 			t.Fatal(err)
 		}
 	}
+
 	if err := d.Store(t.Context(), []tier.Page{p}, [][]byte{b}, []uint32{1}, refs); err != nil {
 		t.Fatal(err)
 	}
-	d = s.again(t, d)
+
+	d = s.restart(t, d)
 	if err := d.Recover(t.Context(), func(tier.Record) (uint32, bool) { return 1, true }, nil); err != nil {
 		t.Fatal(err)
 	}
+
 	checkNamespaces(t, d, first.ID(), second.ID())
 	if err := d.Load(t.Context(), p, refs[0], b); err != nil {
 		t.Errorf("load from the second namespace: %v", err)
 	}
+
 	d.Free(refs[0])
 	write := d.DropNamespace(second.ID())
-	if err := d.Store(t.Context(), []tier.Page{p}, [][]byte{b}, []uint32{1}, refs); !errors.Is(err, paging.ErrUnknownNamespace) {
+	if err := d.Store(
+		t.Context(),
+		[]tier.Page{p},
+		[][]byte{b},
+		[]uint32{1},
+		refs,
+	); !errors.Is(
+		err,
+		paging.ErrUnknownNamespace,
+	) {
 		t.Errorf("store into a namespace that was dropped: got %v, want %v", err, paging.ErrUnknownNamespace)
 	}
+
 	if err := d.PutNamespace(second); err != nil {
 		t.Fatal(err)
 	}
 	if err := d.Store(t.Context(), []tier.Page{p}, [][]byte{b}, []uint32{1}, refs); err != nil {
 		t.Fatal(err)
 	}
-	if err := write(); err != nil { // it comes late: what was put and stored since stays
+	if err := write(); err != nil { // a late delete must not affect the re-registered namespace
 		t.Fatal(err)
 	}
-	d = s.again(t, d)
+
+	d = s.restart(t, d)
 	pages := 0
-	if err := d.Recover(t.Context(), func(tier.Record) (uint32, bool) { pages++; return 1, true }, nil); err != nil || pages != 1 {
-		t.Errorf("%d pages of a namespace that came back, want 1: %v", pages, err)
+	if err := d.Recover(
+		t.Context(),
+		func(tier.Record) (uint32, bool) { pages++; return 1, true },
+		nil,
+	); err != nil ||
+		pages != 1 {
+		t.Errorf("recovered %d pages of the re-registered namespace, want 1: %v", pages, err)
 	}
+
 	checkNamespaces(t, d, first.ID(), second.ID())
 	d.Free(refs[0])
 	if err := d.DropNamespace(second.ID())(); err != nil {
 		t.Fatal(err)
 	}
-	d = s.again(t, d)
+	d = s.restart(t, d)
 	checkNamespaces(t, d, first.ID())
 }
 
-func (s Subject) again(t *testing.T, d tier.Durable) tier.Durable {
+func (s Subject) restart(t *testing.T, d tier.Durable) tier.Durable {
 	t.Helper()
 	if err := d.Close(); err != nil {
 		t.Fatalf("close: %v", err)

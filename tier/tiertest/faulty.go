@@ -7,28 +7,27 @@ import (
 	"github.com/kvtier/kvtier/tier"
 )
 
-// Faulty wraps a tier with faults. The hooks may be changed at any time with
-// the Set methods; a nil hook does nothing.
+// Faulty wraps a tier with fault hooks, which may be changed at any time. A nil hook does nothing.
 type Faulty struct {
 	tier.Durable
 	store atomic.Pointer[func(ctx context.Context, pages []tier.Page) error]
 	load  atomic.Pointer[func(ctx context.Context, p tier.Page) error]
 	usage atomic.Pointer[func(tier.Usage) tier.Usage]
 
-	// Stores, Loads and Frees count calls, Frees refs.
+	// Stores and Loads count calls; Frees counts refs.
 	Stores, Loads, Frees atomic.Int64
 }
 
-// SetStore installs a hook that runs before a Store: its error is the answer
-// and nothing is stored. It may block.
+// SetStore installs a hook that runs before each Store. It may block. If it returns an error,
+// nothing is stored.
 func (f *Faulty) SetStore(hook func(ctx context.Context, pages []tier.Page) error) {
 	f.store.Store(&hook)
 }
 
-// SetLoad installs a hook that runs before a Load: its error is the answer.
+// SetLoad installs a hook that runs before each Load and may fail it.
 func (f *Faulty) SetLoad(hook func(ctx context.Context, p tier.Page) error) { f.load.Store(&hook) }
 
-// SetUsage installs a hook that changes what Usage says.
+// SetUsage installs a hook that rewrites the result of Usage.
 func (f *Faulty) SetUsage(hook func(tier.Usage) tier.Usage) { f.usage.Store(&hook) }
 
 // Store implements tier.Tier.

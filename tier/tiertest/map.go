@@ -10,9 +10,8 @@ import (
 	"github.com/kvtier/kvtier/tier"
 )
 
-// Map is a tier.Durable in a Go map: the model that the suite compares with,
-// and a fast stand-in for a disk. It counts pages in whole units against a
-// budget. Its pages survive in what Reopen returns.
+// Map is an in-memory tier.Durable, used as a fast substitute for a disk. It charges whole units
+// against its budget. Reopen simulates a restart.
 type Map struct {
 	kind   paging.Tier
 	budget int64
@@ -75,23 +74,28 @@ func (m *Map) Store(ctx context.Context, pages []tier.Page, src [][]byte, owners
 	if len(src) != len(pages) || len(owners) != len(pages) || len(refs) != len(pages) {
 		return fmt.Errorf("slices of different lengths: %w", paging.ErrInvalid)
 	}
+
 	m.mu.Lock()
 	defer m.mu.Unlock()
+
 	if err := m.readyLocked(); err != nil {
 		return err
 	}
+
 	for i, p := range pages {
 		refs[i] = 0
 		if len(src[i]) != int(p.Bytes) || p.Bytes == 0 {
-			return fmt.Errorf("page of %d bytes from %d: %w", p.Bytes, len(src[i]), paging.ErrInvalid)
+			return fmt.Errorf("page has %d bytes but its source has %d: %w", p.Bytes, len(src[i]), paging.ErrInvalid)
 		}
 		if m.namespaces[p.ID.Namespace] == nil {
 			return paging.ErrUnknownNamespace
 		}
 	}
+
 	if ctx.Err() != nil {
 		return fmt.Errorf("%w: %w", context.Cause(ctx), paging.ErrExpired)
 	}
+
 	var err error
 	for i, p := range pages {
 		if m.used+slotBytes(p.Bytes) > m.budget {
@@ -110,23 +114,32 @@ func (m *Map) Store(ctx context.Context, pages []tier.Page, src [][]byte, owners
 // Load implements tier.Tier.
 func (m *Map) Load(ctx context.Context, p tier.Page, r tier.Ref, dst []byte) error {
 	if len(dst) != int(p.Bytes) {
-		return fmt.Errorf("page of %d bytes into %d: %w", p.Bytes, len(dst), paging.ErrInvalid)
+		return fmt.Errorf("page has %d bytes but the buffer has %d: %w", p.Bytes, len(dst), paging.ErrInvalid)
 	}
 	if ctx.Err() != nil {
 		return fmt.Errorf("%w: %w", context.Cause(ctx), paging.ErrExpired)
 	}
+
 	m.mu.Lock()
 	defer m.mu.Unlock()
+
 	if err := m.readyLocked(); err != nil {
 		return err
 	}
+
 	stored, ok := m.pages[r]
 	if !ok {
 		return paging.ErrNotFound
 	}
 	if stored.page.Bytes != p.Bytes {
-		return fmt.Errorf("page of %d bytes where %d are asked: %w", stored.page.Bytes, p.Bytes, paging.ErrInvalid)
+		return fmt.Errorf(
+			"stored page has %d bytes, but %d were requested: %w",
+			stored.page.Bytes,
+			p.Bytes,
+			paging.ErrInvalid,
+		)
 	}
+
 	copy(dst, stored.bytes)
 	if sum := paging.Checksum(dst); sum != p.Sum {
 		if sum == stored.page.Sum {
@@ -184,26 +197,34 @@ func (m *Map) Close() error {
 	return nil
 }
 
-// Recover implements tier.Durable, in the order of storing.
-func (m *Map) Recover(ctx context.Context, keep func(tier.Record) (uint32, bool), progress func(done, about int64)) error {
+// Recover implements tier.Durable. Pages are returned in insertion order.
+func (m *Map) Recover(
+	ctx context.Context,
+	keep func(tier.Record) (uint32, bool),
+	progress func(done, total int64),
+) error {
 	m.mu.Lock()
 	if m.state != tier.Loading {
 		m.mu.Unlock()
-		return fmt.Errorf("recover a second time: %w", paging.ErrInvalid)
+		return fmt.Errorf("recovery has already run: %w", paging.ErrInvalid)
 	}
+
 	refs := make([]tier.Ref, 0, len(m.pages))
 	for r := range m.pages {
 		refs = append(refs, r)
 	}
 	m.mu.Unlock()
+
 	slices.Sort(refs)
 	for _, r := range refs {
 		if err := ctx.Err(); err != nil {
 			return err
 		}
+
 		m.mu.Lock()
 		rec := tier.Record{Page: m.pages[r].page, Ref: r}
 		m.mu.Unlock()
+
 		owner, ok := keep(rec)
 		m.mu.Lock()
 		if ok {
@@ -213,11 +234,14 @@ func (m *Map) Recover(ctx context.Context, keep func(tier.Record) (uint32, bool)
 		}
 		m.mu.Unlock()
 	}
+
 	if progress != nil {
 		progress(int64(len(refs)), int64(len(refs)))
 	}
+
 	m.mu.Lock()
 	defer m.mu.Unlock()
+
 	if m.state == tier.Loading {
 		m.state = tier.Ready
 	}
@@ -254,15 +278,17 @@ func (m *Map) Namespaces() []*paging.Namespace {
 	return list
 }
 
-// Reclaim implements tier.Durable: the pages in the order of storing.
+// Reclaim implements tier.Durable. It selects the oldest pages.
 func (m *Map) Reclaim(bytes uint32, movable func(owner uint32) bool) ([]uint32, bool) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
+
 	need := m.used + slotBytes(bytes) - m.budget
 	refs := make([]tier.Ref, 0, len(m.pages))
 	for r := range m.pages {
 		refs = append(refs, r)
 	}
+
 	slices.Sort(refs)
 	owners := map[uint32]bool{}
 	var list []uint32
@@ -270,10 +296,12 @@ func (m *Map) Reclaim(bytes uint32, movable func(owner uint32) bool) ([]uint32, 
 		if need <= 0 {
 			break
 		}
+
 		p := m.pages[r]
 		if !movable(p.owner) {
 			continue
 		}
+
 		need -= slotBytes(p.page.Bytes)
 		if !owners[p.owner] {
 			owners[p.owner] = true

@@ -8,30 +8,30 @@ import (
 	"testing"
 
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/paging/testutil"
 	"github.com/kvtier/kvtier/tier"
 )
 
 // Subject is a tier under test.
 type Subject struct {
-	// Open returns an empty tier of this budget, in the state Ready, that takes
-	// pages of the namespaces given. The suite closes it.
+	// Open returns an empty, Ready tier with the given namespaces registered. The suite closes it.
 	Open func(t *testing.T, budgetBytes int64, namespaces ...*paging.Namespace) tier.Tier
-	// Reopen opens again what the last tier of Open, now closed, left behind:
-	// before Recover. nil: the tier does not survive.
+	// Reopen reopens the most recently opened tier after it was closed, without calling Recover. It
+	// is nil for volatile tiers.
 	Reopen func(t *testing.T) tier.Durable
 }
 
-// Budget is the budget of most tests; a subject may prepare for it.
+// Budget is the tier size that most tests use.
 const Budget = 16 << 20
 
-// Run runs the suite. Every tier passes all of it.
+// Run runs the conformance suite.
 func Run(t *testing.T, s Subject) {
 	t.Run("RoundTrip", s.roundTrip)
 	t.Run("WrongArguments", s.wrongArguments)
 	t.Run("WrongSum", s.wrongSum)
 	t.Run("WrongIdentity", s.wrongIdentity)
 	t.Run("Full", s.full)
-	t.Run("PartOfABatch", s.partOfABatch)
+	t.Run("PartOfABatch", s.partialBatch)
 	t.Run("RandomMix", s.randomMix)
 	t.Run("Concurrent", s.concurrent)
 	t.Run("EndedContext", s.endedContext)
@@ -59,10 +59,10 @@ func (s Subject) open(t *testing.T) *harness {
 	return h
 }
 
-// closeQuietly ends what a test that failed, or closed it itself, left behind.
+// closeQuietly closes a tier that may already be closed.
 func closeQuietly(tr tier.Tier) { _ = tr.Close() }
 
-// store stores one page and returns where.
+// store stores one page.
 func (h *harness) store(p tier.Page, b []byte, owner uint32) (tier.Ref, error) {
 	var refs [1]tier.Ref
 	err := h.tr.Store(h.t.Context(), []tier.Page{p}, [][]byte{b}, []uint32{owner}, refs[:])
@@ -97,15 +97,16 @@ func (h *harness) mustLoad(n uint64, p tier.Page, r tier.Ref) {
 	}
 }
 
-// checkUsage checks the identities of Usage and what is stored.
+// checkUsage checks the Usage invariants and, unless pages is negative, the totals.
 func (h *harness) checkUsage(pages, pageBytes int64) {
 	h.t.Helper()
 	u := h.tr.Usage()
-	if u.PageBytes+u.InFlightBytes+u.DeadBytes > u.UsedBytes || u.UsedBytes > u.HeldBytes || u.HeldBytes > u.BudgetBytes {
-		h.t.Errorf("usage breaks its order: %+v", u)
+	if u.PageBytes+u.InFlightBytes+u.DeadBytes > u.UsedBytes || u.UsedBytes > u.HeldBytes ||
+		u.HeldBytes > u.BudgetBytes {
+		h.t.Errorf("usage violates its invariant: %+v", u)
 	}
 	if pages >= 0 && (u.Pages != pages || u.PageBytes != pageBytes) {
-		h.t.Errorf("usage says %d pages of %d bytes, want %d of %d", u.Pages, u.PageBytes, pages, pageBytes)
+		h.t.Errorf("usage has %d pages and %d bytes, want %d and %d", u.Pages, u.PageBytes, pages, pageBytes)
 	}
 }
 
@@ -116,6 +117,7 @@ func (s Subject) roundTrip(t *testing.T) {
 		p tier.Page
 		r tier.Ref
 	}
+
 	var all []stored
 	var bytes int64
 	for i, size := range sizes {
@@ -123,14 +125,16 @@ func (s Subject) roundTrip(t *testing.T) {
 		all = append(all, stored{p, r})
 		bytes += int64(size)
 	}
+
 	seen := map[tier.Ref]bool{}
 	for i, x := range all {
 		if x.r == 0 || seen[x.r] {
-			t.Errorf("page %d has the ref %d, which is 0 or of another page", i, x.r)
+			t.Errorf("page %d has a zero or duplicate ref %d", i, x.r)
 		}
 		seen[x.r] = true
 		h.mustLoad(uint64(i), x.p, x.r)
 	}
+
 	h.checkUsage(int64(len(all)), bytes)
 	for i := len(all) - 1; i >= 0; i-- {
 		h.tr.Free(all[i].r, 0)
@@ -156,9 +160,11 @@ func (s Subject) wrongArguments(t *testing.T) {
 			t.Errorf("%s: got %v, want %v", name, err, paging.ErrInvalid)
 		}
 	}
+
 	if err := h.tr.Store(t.Context(), nil, nil, nil, nil); err != nil {
 		t.Errorf("store nothing: %v", err)
 	}
+
 	p, r := h.mustStore(2, 4096)
 	if err := h.tr.Load(t.Context(), p, r, make([]byte, 4095)); !errors.Is(err, paging.ErrInvalid) {
 		t.Errorf("load into a short buffer: got %v, want %v", err, paging.ErrInvalid)
@@ -182,11 +188,11 @@ func (s Subject) wrongIdentity(t *testing.T) {
 	a, _ := h.mustStore(1, 20000)
 	_, r := h.mustStore(2, 20000)
 	if err := h.tr.Load(t.Context(), a, r, make([]byte, a.Bytes)); !errors.Is(err, paging.ErrCorrupt) {
-		t.Errorf("load of a page where another lies: got %v, want one that is %v", err, paging.ErrCorrupt)
+		t.Errorf("load from another page's ref: got %v, want %v", err, paging.ErrCorrupt)
 	}
 }
 
-// full stores until there is no room, and again once there is.
+// full fills the tier and checks that freed space is reusable.
 func (s Subject) full(t *testing.T) {
 	h := s.open(t)
 	const size = 1 << 20
@@ -194,6 +200,7 @@ func (s Subject) full(t *testing.T) {
 		p tier.Page
 		r tier.Ref
 	}
+
 	var all []stored
 	for n := uint64(0); ; n++ {
 		p, b := Page(h.ns, n, size)
@@ -206,13 +213,16 @@ func (s Subject) full(t *testing.T) {
 		}
 		all = append(all, stored{p, r})
 	}
+
 	if len(all) < Budget/size*3/4 {
 		t.Errorf("%d pages of 1 MiB fit %d MiB", len(all), Budget>>20)
 	}
+
 	h.checkUsage(int64(len(all)), int64(len(all))*size)
 	for n, x := range all {
 		h.mustLoad(uint64(n), x.p, x.r)
 	}
+
 	h.tr.Free(all[3].r, all[4].r)
 	p5, r5 := h.mustStore(1000, size)
 	p6, r6 := h.mustStore(1001, size)
@@ -222,19 +232,23 @@ func (s Subject) full(t *testing.T) {
 	h.checkUsage(int64(len(all)), int64(len(all))*size)
 }
 
-// partOfABatch offers one call more than fits.
-func (s Subject) partOfABatch(t *testing.T) {
+// partialBatch stores a batch that only partly fits.
+func (s Subject) partialBatch(t *testing.T) {
 	h := s.open(t)
 	const size, n = 1 << 20, 2 * Budget >> 20
-	pages, src := make([]tier.Page, n), make([][]byte, n)
-	owners, refs := make([]uint32, n), make([]tier.Ref, n)
+	pages := make([]tier.Page, n)
+	src := make([][]byte, n)
+	owners := make([]uint32, n)
+	refs := make([]tier.Ref, n)
 	for i := range pages {
 		pages[i], src[i] = Page(h.ns, uint64(i), size)
 		refs[i] = 99
 	}
+
 	if err := h.tr.Store(t.Context(), pages, src, owners, refs); !errors.Is(err, paging.ErrNoSpace) {
 		t.Fatalf("store %d MiB under %d: got %v, want %v", n, Budget>>20, err, paging.ErrNoSpace)
 	}
+
 	stored := int64(0)
 	for i, r := range refs {
 		if r != 0 {
@@ -242,26 +256,29 @@ func (s Subject) partOfABatch(t *testing.T) {
 			h.mustLoad(uint64(i), pages[i], r)
 		}
 	}
+
 	if stored < n/2*3/4 {
 		t.Errorf("%d of %d pages stored", stored, n)
 	}
+
 	h.checkUsage(stored, stored*size)
 	h.tr.Free(refs...)
 	h.checkUsage(0, 0)
 }
 
-// randomMix stores, loads and frees pages of all sizes against a map.
+// randomMix checks random stores, loads and frees against a model.
 func (s Subject) randomMix(t *testing.T) {
 	h := s.open(t)
-	rng := rand.New(rand.NewPCG(Seed(t), 1))
+	rng := rand.New(rand.NewPCG(testutil.Seed(t), 1))
 	type stored struct {
 		n uint64
 		p tier.Page
 		r tier.Ref
 	}
+
 	var live []stored
 	var bytes int64
-	for n := range uint64(Rounds(300)) {
+	for n := range uint64(testutil.Rounds(75, 300)) {
 		switch op := rng.IntN(10); {
 		case op < 6:
 			size := uint32(1 + rng.IntN(4096<<rng.IntN(11)))
@@ -272,6 +289,7 @@ func (s Subject) randomMix(t *testing.T) {
 				bytes += int64(size)
 				break
 			}
+
 			if !errors.Is(err, paging.ErrNoSpace) {
 				t.Fatalf("store page %d: %v", n, err)
 			}
@@ -290,6 +308,7 @@ func (s Subject) randomMix(t *testing.T) {
 		}
 		h.checkUsage(int64(len(live)), bytes)
 	}
+
 	for _, x := range live {
 		h.mustLoad(x.n, x.p, x.r)
 		h.tr.Free(x.r)
@@ -300,12 +319,12 @@ func (s Subject) randomMix(t *testing.T) {
 // concurrent runs many callers, each with pages of its own.
 func (s Subject) concurrent(t *testing.T) {
 	h := s.open(t)
-	seed := Seed(t)
+	seed := testutil.Seed(t)
 	var wg sync.WaitGroup
 	for g := range 8 {
 		wg.Go(func() {
 			c := caller{h: h, rng: rand.New(rand.NewPCG(seed, uint64(g))), next: uint64(g) << 32}
-			for range Rounds(40) {
+			for range testutil.Rounds(10, 40) {
 				c.step(t)
 			}
 			for _, x := range c.live {
@@ -328,19 +347,23 @@ type caller struct {
 	}
 }
 
-// step stores a batch, then loads and frees some of what is there.
+// step stores a batch, then verifies and frees random pages.
 func (c *caller) step(t *testing.T) {
 	n := 1 + c.rng.IntN(6)
-	pages, src := make([]tier.Page, n), make([][]byte, n)
-	owners, refs := make([]uint32, n), make([]tier.Ref, n)
+	pages := make([]tier.Page, n)
+	src := make([][]byte, n)
+	owners := make([]uint32, n)
+	refs := make([]tier.Ref, n)
 	first := c.next
 	for i := range pages {
 		pages[i], src[i] = Page(c.h.ns, c.next, uint32(1+c.rng.IntN(200_000)))
 		c.next++
 	}
+
 	if err := c.h.tr.Store(t.Context(), pages, src, owners, refs); err != nil && !errors.Is(err, paging.ErrNoSpace) {
 		t.Errorf("store: %v", err)
 	}
+
 	for i, r := range refs {
 		if r != 0 {
 			c.live = append(c.live, struct {
@@ -350,6 +373,7 @@ func (c *caller) step(t *testing.T) {
 			}{first + uint64(i), pages[i], r})
 		}
 	}
+
 	for len(c.live) > 20 {
 		i := c.rng.IntN(len(c.live))
 		x := c.live[i]
@@ -365,7 +389,7 @@ func (c *caller) step(t *testing.T) {
 	}
 }
 
-// endedContext uses a context that has ended: an answer, or ErrExpired.
+// endedContext checks that calls with a cancelled context either succeed or return ErrExpired.
 func (s Subject) endedContext(t *testing.T) {
 	h := s.open(t)
 	ctx, cancel := context.WithCancel(t.Context())
@@ -373,27 +397,28 @@ func (s Subject) endedContext(t *testing.T) {
 	p, b := Page(h.ns, 1, 4096)
 	refs := make([]tier.Ref, 1)
 	err := h.tr.Store(ctx, []tier.Page{p}, [][]byte{b}, []uint32{1}, refs)
-	if err != nil && !errors.Is(err, paging.ErrExpired) || (err == nil) != (refs[0] != 0) {
+	if (err != nil && !errors.Is(err, paging.ErrExpired)) || (err == nil) != (refs[0] != 0) {
 		t.Errorf("store: ref %d, error %v", refs[0], err)
 	}
-	settle(err)
+
+	awaitPendingIO(err)
 	p, r := h.mustStore(2, 4096)
 	err = h.tr.Load(ctx, p, r, b)
 	if err != nil && !errors.Is(err, paging.ErrExpired) {
 		t.Errorf("load: %v", err)
 	}
-	settle(err)
+	awaitPendingIO(err)
 	h.mustLoad(2, p, r)
 }
 
-// settle waits until the medium has let go of memory.
-func settle(err error) {
+// awaitPendingIO waits for any abandoned I/O.
+func awaitPendingIO(err error) {
 	if c := paging.PendingIO(err); c != nil {
 		<-c
 	}
 }
 
-// closeWhileBusy closes a tier under load: clean answers, no panic.
+// closeWhileBusy checks that closing under load only produces ErrClosed.
 func (s Subject) closeWhileBusy(t *testing.T) {
 	h := s.open(t)
 	p, r := h.mustStore(1, 50_000)
@@ -411,11 +436,13 @@ func (s Subject) closeWhileBusy(t *testing.T) {
 					err = h.tr.Store(t.Context(), []tier.Page{q}, [][]byte{b}, []uint32{7}, refs)
 					h.tr.Free(refs...)
 				}
+
 				h.tr.Usage()
 				if n == 3 {
 					started <- struct{}{}
 				}
-				settle(err)
+
+				awaitPendingIO(err)
 				if errors.Is(err, paging.ErrClosed) {
 					if n < 3 {
 						started <- struct{}{}
@@ -429,9 +456,11 @@ func (s Subject) closeWhileBusy(t *testing.T) {
 			}
 		})
 	}
+
 	for range 16 {
 		<-started
 	}
+
 	if err := h.tr.Close(); err != nil {
 		t.Errorf("close: %v", err)
 	}
@@ -446,12 +475,14 @@ func (s Subject) afterClose(t *testing.T) {
 			t.Fatalf("close: %v", err)
 		}
 	}
+
 	if err := h.tr.Load(t.Context(), p, r, make([]byte, p.Bytes)); !errors.Is(err, paging.ErrClosed) {
 		t.Errorf("load: got %v, want %v", err, paging.ErrClosed)
 	}
 	if _, err := h.store(p, make([]byte, p.Bytes), 1); !errors.Is(err, paging.ErrClosed) {
 		t.Errorf("store: got %v, want %v", err, paging.ErrClosed)
 	}
+
 	h.tr.Free(r)
 	if u := h.tr.Usage(); u.State != tier.Closed {
 		t.Errorf("usage: state %v, want %v", u.State, tier.Closed)
@@ -461,7 +492,7 @@ func (s Subject) afterClose(t *testing.T) {
 // reclaim fills a tier with small pages and makes room for a large one.
 func (s Subject) reclaim(t *testing.T) {
 	h := s.open(t)
-	name := func(movable func(uint32) bool) ([]uint32, bool) {
+	reclaim := func(movable func(uint32) bool) ([]uint32, bool) {
 		switch tr := h.tr.(type) {
 		case tier.Durable:
 			return tr.Reclaim(4<<20, movable)
@@ -470,6 +501,7 @@ func (s Subject) reclaim(t *testing.T) {
 		}
 		return nil, false
 	}
+
 	refs := map[uint32]tier.Ref{}
 	for n := uint32(0); ; n++ {
 		p, b := Page(h.ns, uint64(n), 256<<10)
@@ -482,17 +514,19 @@ func (s Subject) reclaim(t *testing.T) {
 		}
 		refs[n] = r
 	}
-	if owners, ok := name(func(uint32) bool { return false }); ok && len(owners) > 0 {
-		t.Errorf("reclaim with nothing movable names %d owners", len(owners))
+
+	if owners, ok := reclaim(func(uint32) bool { return false }); ok && len(owners) > 0 {
+		t.Errorf("Reclaim returned %d owners although none is movable", len(owners))
 	}
-	// Two rounds: a page can also be refused because the space of the first
-	// round went to a reserve.
+
+	// Allow retries, because the first freed space may go to the tier's own reserve.
 	big, b := Page(h.ns, 1<<40, 4<<20)
 	for range 3 {
-		owners, ok := name(func(o uint32) bool { return refs[o] != 0 && o%7 != 3 || o > 31 })
+		owners, ok := reclaim(func(o uint32) bool { return (refs[o] != 0 && o%7 != 3) || o > 31 })
 		if !ok {
 			t.Fatalf("nothing to reclaim among %d pages", len(refs))
 		}
+
 		for _, o := range owners {
 			if refs[o] == 0 {
 				t.Fatalf("owner %d has no page", o)
@@ -500,6 +534,7 @@ func (s Subject) reclaim(t *testing.T) {
 			h.tr.Free(refs[o])
 			delete(refs, o)
 		}
+
 		r, err := h.store(big, b, 1)
 		if err == nil {
 			h.mustLoad(1<<40, big, r)

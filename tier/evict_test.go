@@ -1,0 +1,102 @@
+package tier_test
+
+import (
+	"testing"
+
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/tier"
+	"github.com/kvtier/kvtier/tier/nvme"
+	"github.com/kvtier/kvtier/tier/tiertest"
+)
+
+// twoSizes is a layout with one large and one small page per block.
+func twoSizes() *paging.Namespace {
+	ns := tiertest.Namespace(1)
+	long := ns.Layout.Parts[0]
+	long.PageBytes = 64 << 10
+	short := long
+	short.Name = "short"
+	short.PageBytes = 13_000
+	ns.Layout.Parts = []paging.Part{long, short}
+	return ns
+}
+
+// A full disk evicts about as much as is written. A partial block left by a crash must not cause a
+// whole segment to be reclaimed.
+func TestFullDiskEvictsOnlyWhatIsNeeded(t *testing.T) {
+	const budget, per = 16 << 20, 12
+	for name, part := range map[string]paging.PartSet{"whole blocks": 0, "long pages": 1, "short pages": 2} {
+		t.Run(name, func(t *testing.T) {
+			d, err := nvme.Open(t.Context(), nvme.Config{Dir: t.TempDir(), BudgetBytes: budget})
+			if err != nil {
+				t.Fatal(err)
+			}
+
+			t.Cleanup(func() { d.Close() })
+			k := open(t, twoSizes(), 2<<20, tier.Config{Durable: d})
+			for i := range 4 {
+				k.put(chain(1, i*per, per), i*per, part, tier.CommitOptions{Durable: true})
+			}
+
+			var hashes []paging.BlockHash
+			for i := range 3 * budget / (80 << 10) / per {
+				was := k.onDisk(hashes)
+				next := chain(2+i, 0, per)
+				k.put(next, 0, 0, tier.CommitOptions{Durable: true})
+				if gone := was - k.onDisk(hashes); gone > per || k.onDisk(next) < per {
+					t.Errorf(
+						"evicted %d of %d blocks from disk for %d new ones, %d of them stored",
+						gone,
+						was,
+						per,
+						k.onDisk(next),
+					)
+				}
+				hashes = append(hashes, next...)
+			}
+
+			if k.Metrics().DiskEvictedBlocks == 0 {
+				t.Error("the disk was never full")
+			}
+		})
+	}
+}
+
+// The same holds for RAM.
+func TestFullRAMEvictsOnlyWhatIsNeeded(t *testing.T) {
+	const budget, per = 64 << 20, 12
+	k := open(t, twoSizes(), budget, tier.Config{})
+	for i := range 8 {
+		k.put(chain(1, i*per, per), i*per, 2, tier.CommitOptions{})
+	}
+
+	present := func(hashes []paging.BlockHash) (n int) {
+		for _, name := range hashes {
+			if ram, _ := k.residency(name); ram {
+				n++
+			}
+		}
+		return n
+	}
+
+	var hashes []paging.BlockHash
+	for i := range 2 * budget / (80 << 10) / per {
+		was := present(hashes)
+		next := chain(2+i, 0, per)
+		k.put(next, 0, 0, tier.CommitOptions{})
+		if gone := was - present(hashes); gone > per+1 || present(next) < per {
+			t.Errorf(
+				"evicted %d of %d blocks from RAM for %d new ones, %d of them stored",
+				gone,
+				was,
+				per,
+				present(next),
+			)
+		}
+		hashes = append(hashes, next...)
+	}
+
+	if k.Metrics().EvictedBlocks == 0 {
+		t.Error("RAM was never full")
+	}
+}

@@ -1,0 +1,138 @@
+package tier_test
+
+import (
+	"bytes"
+	"context"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/tier"
+	"github.com/kvtier/kvtier/tier/tiertest"
+)
+
+// longPrefix runs f with an on-disk chain that is larger than RAM, and HBM of the given size.
+func longPrefix(
+	t *testing.T,
+	pages int64,
+	f func(t *testing.T, k *kit, disk *tiertest.Faulty, hashes []paging.BlockHash),
+) {
+	synctest.Test(t, func(t *testing.T) {
+		disk := &tiertest.Faulty{Durable: tiertest.NewMap(paging.TierNVMe, 8<<20)}
+		t.Cleanup(func() { disk.Close() })
+		k := open(t, plain(pageBytes), 1<<20, tier.Config{Durable: disk, Device: openDevice(t, 2*pages*devicePage)})
+		hashes := chain(1, 0, 150)
+		for at := 0; at < len(hashes); at += 30 {
+			k.toDiskAt(hashes[at:at+30], at)
+		}
+		f(t, k, disk, hashes)
+		synctest.Wait()
+	})
+}
+
+// toDiskAt is toDisk for a part of a chain.
+func (k *kit) toDiskAt(hashes []paging.BlockHash, first int) {
+	k.t.Helper()
+	if out := k.put(hashes, first, 0, tier.CommitOptions{Durable: true}); !all(out, paging.OutcomeCommitted) {
+		k.t.Fatalf("durable: %v", out)
+	}
+	if out, err := k.Demote(k.id, hashes, paging.TierRAM); err != nil || len(out) != len(hashes) {
+		k.t.Fatalf("demote: %v, %v", out, err)
+	}
+}
+
+func TestChunkedFetch(t *testing.T) {
+	longPrefix(t, 200, func(t *testing.T, k *kit, _ *tiertest.Faulty, hashes []paging.BlockHash) {
+		before := k.Metrics()
+		pinned := k.fetchToHBM(hashes)
+		if pinned.Usable != len(hashes) || len(pinned.Tiers) != len(hashes) || len(pinned.Misses) != 0 {
+			t.Fatalf("%d of %d blocks, %v", pinned.Usable, len(hashes), pinned.Misses)
+		}
+
+		k.served(pinned, paging.TierNVMe)
+		for row, name := range hashes {
+			if !bytes.Equal(pinned.Page(row, 0), k.content(name, 0)) {
+				t.Fatalf("row %d has other bytes", row)
+			}
+		}
+
+		m := k.Metrics()
+		if m.Holds != before.Holds+1 || m.Fetches != before.Fetches+1 ||
+			m.RequestedBlocks != before.RequestedBlocks+150 ||
+			m.DiskHitBlocks != before.DiskHitBlocks+150 ||
+			m.LeasedBytes != 0 {
+			t.Errorf(
+				"%d holds, %d fetches, %d requested, %d from disk, %d bytes of RAM leased",
+				m.Holds-before.Holds,
+				m.Fetches-before.Fetches,
+				m.RequestedBlocks-before.RequestedBlocks,
+				m.DiskHitBlocks-before.DiskHitBlocks,
+				m.LeasedBytes,
+			)
+		}
+
+		again := k.fetchToHBM(hashes) // resident now, so not chunked
+		k.served(again, paging.TierHBM)
+		if !pinned.Release() || !again.Release() || k.Metrics().Holds != before.Holds {
+			t.Errorf("%d holds are left", k.Metrics().Holds)
+		}
+	})
+}
+
+// A chunked fetch that runs out of HBM, blocks or time returns the head and counts each row once.
+func TestChunkedFetchEndsEarly(t *testing.T) {
+	longPrefix(t, 100, func(t *testing.T, k *kit, _ *tiertest.Faulty, hashes []paging.BlockHash) {
+		before := k.Metrics()
+		pinned := k.fetchToHBM(hashes)
+		if pinned.Usable < 90 || pinned.Usable > 100 || pinned.Misses[0].Reason != paging.ReasonNoSpace {
+			t.Errorf("%d blocks on a device for 100: %v", pinned.Usable, pinned.Misses)
+		}
+		k.counted(pinned, before)
+		pinned.Release()
+	})
+
+	longPrefix(t, 200, func(t *testing.T, k *kit, disk *tiertest.Faulty, hashes []paging.BlockHash) {
+		if out, err := k.Drop(k.id, hashes[70:71]); err != nil || out[0] != paging.ItemAccepted {
+			t.Fatal(out, err)
+		}
+		before := k.Metrics()
+		pinned := k.fetchToHBM(hashes)
+		if pinned.Usable != 70 || pinned.Misses[0].Reason != paging.ReasonNotFound {
+			t.Errorf("%d blocks before one that is not there: %v", pinned.Usable, pinned.Misses)
+		}
+		k.counted(pinned, before)
+		pinned.Release()
+	})
+
+	longPrefix(t, 200, func(t *testing.T, k *kit, _ *tiertest.Faulty, hashes []paging.BlockHash) {
+		before := k.Metrics()
+		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+		cancel()
+		pinned := k.fetch(ctx, tier.FetchRequest{Hashes: hashes, Target: paging.TierHBM})
+		if pinned.Usable != 0 || pinned.Misses[0].Reason != paging.ReasonCancelled {
+			t.Errorf("%d blocks of a call that was cancelled: %v", pinned.Usable, pinned.Misses)
+		}
+		k.counted(pinned, before)
+		pinned.Release()
+	})
+}
+
+// counted checks that every row is counted exactly once, as a hit or a miss.
+func (k *kit) counted(pinned *tier.PinnedPages, before tier.Metrics) {
+	k.t.Helper()
+	at := pinned.Usable
+	for _, s := range pinned.Misses {
+		if s.Block != at {
+			k.t.Errorf("misses %v after %d blocks", pinned.Misses, pinned.Usable)
+		}
+		at += s.Count
+	}
+
+	m := k.Metrics()
+	if asked, missed := m.RequestedBlocks-before.RequestedBlocks, m.MissedBlocks-before.MissedBlocks; at != 150 ||
+		asked != 150 ||
+		missed != int64(150-pinned.Usable) {
+		k.t.Errorf("misses end at %d; %d blocks were asked for, %d missed", at, asked, missed)
+	}
+}

@@ -1,0 +1,734 @@
+package tier_test
+
+import (
+	"context"
+	"errors"
+	"io"
+	"slices"
+	"sync"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/tier"
+	"github.com/kvtier/kvtier/tier/tiertest"
+)
+
+const pageBytes = 16384
+
+// inBubble runs a test in fake time with 1 MiB of RAM (63 pages) and a 4 MiB in-memory disk.
+func inBubble(t *testing.T, test func(t *testing.T, k *kit, disk *tiertest.Faulty)) {
+	t.Helper()
+	synctest.Test(t, func(t *testing.T) {
+		disk := &tiertest.Faulty{Durable: tiertest.NewMap(paging.TierNVMe, 4<<20)}
+		t.Cleanup(func() { disk.Close() })
+		test(t, open(t, plain(pageBytes), 1<<20, tier.Config{Durable: disk}), disk)
+	})
+}
+
+// inRAM does the same without a disk.
+func inRAM(t *testing.T, test func(t *testing.T, k *kit)) {
+	t.Helper()
+	synctest.Test(t, func(t *testing.T) { test(t, open(t, plain(pageBytes), 1<<20, tier.Config{})) })
+}
+
+const ramPages = 63
+
+// toDisk stores a chain and leaves it on disk only.
+func (k *kit) toDisk(hashes []paging.BlockHash) {
+	k.t.Helper()
+	if out := k.put(hashes, 0, 0, tier.CommitOptions{Durable: true}); !all(out, paging.OutcomeCommitted) {
+		k.t.Fatalf("store: %v", out)
+	}
+	if _, err := k.Demote(k.id, hashes, paging.TierRAM); err != nil {
+		k.t.Fatal(err)
+	}
+
+	for _, name := range hashes {
+		if ram, disk := k.residency(name); ram || !disk {
+			k.t.Fatalf("block %x: in RAM %v, on disk %v", number(name), ram, disk)
+		}
+	}
+}
+
+// residency reports whether a block is fully in RAM and fully on disk.
+func (k *kit) residency(name paging.BlockHash) (inRAM, onDisk bool) {
+	ram, disk := k.Resident(paging.BlockID{Namespace: k.id, Hash: name})
+	all := k.ns.Layout.AllParts()
+	return ram == all, disk == all
+}
+
+func within(t *testing.T, d time.Duration) context.Context {
+	ctx, cancel := context.WithTimeout(t.Context(), d)
+	t.Cleanup(cancel)
+	return ctx
+}
+
+func TestConcurrentFetchesShareALoad(t *testing.T) {
+	inBubble(t, func(t *testing.T, k *kit, disk *tiertest.Faulty) {
+		hashes := chain(1, 0, 4)
+		k.toDisk(hashes)
+		disk.SetLoad(func(context.Context, tier.Page) error { time.Sleep(time.Second); return nil })
+		before := disk.Loads.Load()
+		var wg sync.WaitGroup
+		for range 16 {
+			wg.Go(func() {
+				pinned := k.fetch(within(t, 5*time.Second), tier.FetchRequest{Hashes: hashes})
+				if pinned.Usable != 4 ||
+					!slices.Equal(
+						pinned.Tiers,
+						[]paging.Tier{paging.TierNVMe, paging.TierNVMe, paging.TierNVMe, paging.TierNVMe},
+					) {
+					t.Errorf("usable %d from %v", pinned.Usable, pinned.Tiers)
+				}
+				pinned.Release()
+			})
+		}
+
+		wg.Wait()
+		if got := disk.Loads.Load() - before; got != 4 {
+			t.Errorf("%d loads for 4 pages", got)
+		}
+	})
+}
+
+// At the deadline, unloaded blocks miss. Running loads are cached, and queued ones free their
+// slots.
+func TestFetchDeadline(t *testing.T) {
+	inBubble(t, func(t *testing.T, k *kit, disk *tiertest.Faulty) {
+		hashes := chain(1, 0, 20)
+		k.toDisk(hashes)
+		disk.SetLoad(func(context.Context, tier.Page) error { time.Sleep(30 * time.Second); return nil })
+		began := time.Now()
+		pinned := k.fetch(within(t, 2*time.Second), tier.FetchRequest{Hashes: hashes})
+		if d := time.Since(began); d != 2*time.Second || pinned.Usable != 0 {
+			t.Errorf("usable %d after %v", pinned.Usable, d)
+		}
+
+		if want := []paging.MissRange{
+			{Block: 0, Count: 20, Reason: paging.ReasonTimeout},
+		}; !slices.Equal(
+			pinned.Misses,
+			want,
+		) {
+			t.Errorf("misses %+v, want %+v", pinned.Misses, want)
+		}
+
+		pinned.Release()
+		if got, want := k.Metrics().InFlightBytes, int64(8*pageBytes); got != want {
+			t.Errorf("%d bytes are in flight, want those of the 8 workers, %d", got, want)
+		}
+		if out := k.put(chain(2, 0, 5), 0, 0, tier.CommitOptions{}); !all(out, paging.OutcomeCommitted) {
+			t.Errorf("other blocks while the disk hangs: %v", out)
+		}
+		if got := k.usable(chain(2, 0, 5)); got != 5 {
+			t.Errorf("%d other blocks are served", got)
+		}
+
+		time.Sleep(40 * time.Second)
+		pinned = k.fetch(t.Context(), tier.FetchRequest{Hashes: hashes, Resident: true})
+		if pinned.Usable != 8 {
+			t.Errorf("%d blocks became cache, want 8", pinned.Usable)
+		}
+		pinned.Release()
+	})
+}
+
+func TestExpiredFetchGrantsWhatIsResident(t *testing.T) {
+	inBubble(t, func(t *testing.T, k *kit, _ *tiertest.Faulty) {
+		hashes := chain(1, 0, 6)
+		k.put(hashes[:3], 0, 0, tier.CommitOptions{})
+		k.toDisk(chain(1, 3, 3))
+		ctx, cancel := context.WithCancel(t.Context())
+		cancel()
+		pinned := k.fetch(ctx, tier.FetchRequest{Hashes: hashes})
+		if pinned.Usable != 3 || len(pinned.Misses) != 1 ||
+			pinned.Misses[0] != (paging.MissRange{Block: 3, Count: 3, Reason: paging.ReasonCancelled}) {
+			t.Errorf("usable %d, misses %+v", pinned.Usable, pinned.Misses)
+		}
+		pinned.Release()
+	})
+}
+
+func TestFullOfLeases(t *testing.T) {
+	inBubble(t, func(t *testing.T, k *kit, _ *tiertest.Faulty) {
+		k.toDisk(chain(9, 0, 1))
+		hashes := chain(1, 0, ramPages)
+		if out := k.put(hashes, 0, 0, tier.CommitOptions{Durable: true}); !all(out, paging.OutcomeCommitted) {
+			t.Fatal(out)
+		}
+
+		leases := k.fetch(t.Context(), tier.FetchRequest{Hashes: hashes})
+		began := time.Now()
+		pinned := k.fetch(within(t, time.Minute), tier.FetchRequest{Hashes: chain(9, 0, 1)})
+		if pinned.Usable != 0 || pinned.Misses[0].Reason != paging.ReasonNoSpace {
+			t.Errorf("fetch: usable %d, %+v", pinned.Usable, pinned.Misses)
+		}
+
+		pinned.Release()
+		if out := k.put(
+			chain(2, 0, 2),
+			0,
+			0,
+			tier.CommitOptions{},
+		); out[0] != paging.OutcomeNoSpace ||
+			out[1] != paging.OutcomeNotReached {
+			t.Errorf("reserve: %v", out)
+		}
+
+		if d := time.Since(began); d != 0 {
+			t.Errorf("answered after %v, want at once", d)
+		}
+
+		k.verify(leases, hashes)
+		if !leases.Release() {
+			t.Error("a leased slot was reused")
+		}
+		if got := k.usable(chain(9, 0, 1)); got != 1 {
+			t.Errorf("usable %d once there is room", got)
+		}
+	})
+}
+
+// A prefix larger than RAM is served from its head, even if its tail is resident.
+func TestPrefixLongerThanRAM(t *testing.T) {
+	inBubble(t, func(t *testing.T, k *kit, disk *tiertest.Faulty) {
+		hashes := chain(1, 0, 100)
+		k.toDisk(hashes[:50])
+		if out := k.put(hashes[50:], 50, 0, tier.CommitOptions{Durable: true}); !all(out, paging.OutcomeCommitted) {
+			t.Fatal(out)
+		}
+
+		for range 2 {
+			before := disk.Loads.Load()
+			pinned := k.fetch(within(t, time.Second), tier.FetchRequest{Hashes: hashes})
+			if pinned.Usable < ramPages-3 {
+				t.Errorf("usable %d of %d that fit RAM: %+v", pinned.Usable, ramPages, pinned.Misses)
+			}
+			if want := (paging.MissRange{Block: pinned.Usable, Count: 100 - pinned.Usable, Reason: paging.ReasonNoSpace}); pinned.Misses[0] != want {
+				t.Errorf("misses %+v, want %+v", pinned.Misses, want)
+			}
+
+			pinned.Release()
+			if got := disk.Loads.Load() - before; got > int64(pinned.Usable) {
+				t.Errorf("%d loads for %d pages: it thrashes", got, pinned.Usable)
+			}
+		}
+	})
+}
+
+// The same holds for a dirty tail, which is flushed first.
+func TestPrefixLongerThanRAMJustWritten(t *testing.T) {
+	inBubble(t, func(t *testing.T, k *kit, _ *tiertest.Faulty) {
+		hashes := chain(1, 0, 100)
+		k.toDisk(hashes[:50])
+		if out := k.put(hashes[50:], 50, 0, tier.CommitOptions{}); !all(out, paging.OutcomeCommitted) {
+			t.Fatal(out)
+		}
+
+		pinned := k.fetch(within(t, time.Second), tier.FetchRequest{Hashes: hashes})
+		if pinned.Usable < ramPages-3 {
+			t.Errorf("usable %d of %d that fit RAM: %+v", pinned.Usable, ramPages, pinned.Misses)
+		}
+
+		pinned.Release()
+		if m := k.Metrics(); m.EvictedUncopied != 0 {
+			t.Errorf("%d blocks are lost", m.EvictedUncopied)
+		}
+	})
+}
+
+// A prefix that fits is not shortened if flushing other blocks frees enough space.
+func TestPrefixWaitsForWriteback(t *testing.T) {
+	inBubble(t, func(t *testing.T, k *kit, _ *tiertest.Faulty) {
+		hashes := chain(1, 0, 40)
+		k.toDisk(hashes[:20])
+		for _, x := range []struct {
+			hashes []paging.BlockHash
+			first  int
+		}{{chain(2, 0, 35), 0}, {hashes[20:], 20}} {
+			if out := k.put(x.hashes, x.first, 0, tier.CommitOptions{}); !all(out, paging.OutcomeCommitted) {
+				t.Fatal(out)
+			}
+		}
+
+		pinned := k.fetch(within(t, time.Second), tier.FetchRequest{Hashes: hashes})
+		if pinned.Usable != len(hashes) {
+			t.Errorf("usable %d of %d: %+v", pinned.Usable, len(hashes), pinned.Misses)
+		}
+		pinned.Release()
+	})
+}
+
+func TestFailedLoads(t *testing.T) {
+	for _, test := range []struct {
+		err    error
+		reason paging.Reason
+		kept   bool
+	}{
+		{paging.ErrCorrupt, paging.ReasonCorrupt, false},
+		{paging.ErrIdentity, paging.ReasonIdentity, false},
+		{paging.ErrIO, paging.ReasonIO, false},
+		{paging.ErrUnavailable, paging.ReasonIO, true},
+	} {
+		inBubble(t, func(t *testing.T, k *kit, disk *tiertest.Faulty) {
+			hashes := chain(1, 0, 10)
+			k.toDisk(hashes)
+			disk.SetLoad(func(_ context.Context, p tier.Page) error {
+				if p.ID.Hash == hashes[6] {
+					return test.err
+				}
+				return nil
+			})
+
+			pinned := k.fetch(within(t, time.Second), tier.FetchRequest{Hashes: hashes})
+			if pinned.Usable != 6 || pinned.Misses[0] != (paging.MissRange{Block: 6, Count: 1, Reason: test.reason}) {
+				t.Errorf("%v: usable %d, %+v", test.err, pinned.Usable, pinned.Misses)
+			}
+
+			pinned.Release()
+			disk.SetLoad(nil)
+			if got, want := k.usable(hashes), map[bool]int{true: 10, false: 6}[test.kept]; got != want {
+				t.Errorf("%v: usable %d afterwards, want %d", test.err, got, want)
+			}
+
+			m := k.Metrics()
+			if m.CorruptPages+m.IdentityPages+m.LoadErrors != 1 || (m.DroppedCopies == 1) == test.kept {
+				t.Errorf("%v: counted %+v", test.err, m)
+			}
+			if out := k.put(hashes[6:7], 6, 0, tier.CommitOptions{}); (out[0] == paging.OutcomeCommitted) == test.kept {
+				t.Errorf("%v: storing it again: %v", test.err, out)
+			}
+		})
+	}
+}
+
+func TestCommitTwice(t *testing.T) {
+	inRAM(t, func(t *testing.T, k *kit) {
+		hashes := chain(1, 0, 2)
+		a, _, _, err := k.Reserve(
+			t.Context(),
+			tier.ReserveRequest{Namespace: k.id, Hashes: hashes, Deadline: time.Now().Add(time.Minute)},
+		)
+		if err != nil {
+			t.Fatal(err)
+		}
+
+		rows := []tier.CommitRow{k.row(a, 0, hashes[0], 1)}
+		commit := func(rows []tier.CommitRow) paging.Outcome {
+			out, err := a.Commit(t.Context(), rows, tier.CommitOptions{})
+			if err != nil {
+				t.Fatal(err)
+			}
+			return out[0]
+		}
+
+		other := []tier.CommitRow{{Row: 0, Src: [][]byte{make([]byte, pageBytes)}}}
+		for i, want := range []paging.Outcome{paging.OutcomeCommitted, paging.OutcomeDuplicate, paging.OutcomeDuplicateDivergent} {
+			if got := commit([][]tier.CommitRow{rows, rows, other}[i]); got != want {
+				t.Errorf("commit %d: %d, want %d", i, got, want)
+			}
+		}
+
+		if got := k.usable(hashes); got != 1 { // the first commit's bytes are kept
+			t.Errorf("usable %d", got)
+		}
+
+		_, out, wait, err := k.Reserve(
+			t.Context(),
+			tier.ReserveRequest{
+				Namespace: k.id,
+				Hashes:    append(chain(1, 0, 2), hashes...),
+				Deadline:  time.Now().Add(time.Second),
+			},
+		)
+		if err != nil ||
+			!slices.Equal(
+				out,
+				[]paging.Outcome{
+					paging.OutcomeExists,
+					paging.OutcomeInFlight,
+					paging.OutcomeExists,
+					paging.OutcomeInFlight,
+				},
+			) ||
+			wait != time.Minute {
+			t.Errorf("another reservation: %v, wait %v, %v", out, wait, err)
+		}
+
+		if _, err := a.Commit(
+			t.Context(),
+			[]tier.CommitRow{{Row: 1, Src: [][]byte{make([]byte, 3)}}},
+			tier.CommitOptions{},
+		); !errors.Is(
+			err,
+			paging.ErrInvalid,
+		) {
+			t.Errorf("a page of the wrong length: %v", err)
+		}
+
+		a.Abort()
+		a.Abort()
+		if out := k.put(
+			append(hashes[1:2:2], hashes[1]),
+			1,
+			0,
+			tier.CommitOptions{},
+		); !slices.Equal(
+			out,
+			[]paging.Outcome{paging.OutcomeCommitted, paging.OutcomeRepeated},
+		) {
+			t.Errorf("after the abort: %v", out)
+		}
+	})
+}
+
+// At its deadline, a reservation frees its slots and rejects commits, even without a Tick.
+func TestReservationExpires(t *testing.T) {
+	inRAM(t, func(t *testing.T, k *kit) {
+		hashes := chain(1, 0, ramPages)
+		reserve := func() (*tier.Reservation, []paging.Outcome) {
+			a, out, _, err := k.Reserve(
+				t.Context(),
+				tier.ReserveRequest{Namespace: k.id, Hashes: hashes, Deadline: time.Now().Add(time.Minute)},
+			)
+			if err != nil {
+				t.Fatal(err)
+			}
+			return a, out
+		}
+
+		first, out := reserve()
+		if !all(out, paging.OutcomeGranted) {
+			t.Fatal(out)
+		}
+		if out := k.put(chain(2, 0, 1), 0, 0, tier.CommitOptions{}); out[0] != paging.OutcomeNoSpace {
+			t.Errorf("with all RAM reserved: %v", out)
+		}
+
+		late := k.row(first, 0, hashes[0], 1)
+		time.Sleep(time.Minute)
+		if out := k.put(chain(2, 0, 1), 0, 0, tier.CommitOptions{}); out[0] != paging.OutcomeCommitted {
+			t.Errorf("after the deadline: %v", out)
+		}
+
+		second, out := reserve()
+		if out[0] != paging.OutcomeGranted {
+			t.Errorf("the same blocks after the deadline: %v", out[:2])
+		}
+		if out, err := first.Commit(
+			t.Context(),
+			[]tier.CommitRow{late},
+			tier.CommitOptions{},
+		); err != nil ||
+			out[0] != paging.OutcomeExpired {
+			t.Errorf("a late commit: %v, %v", out, err)
+		}
+
+		second.Abort()
+		if m := k.Metrics(); m.InFlightBytes != 0 || m.ExpiredReservations != 1 {
+			t.Errorf("%d bytes in flight, %d reservations expired", m.InFlightBytes, m.ExpiredReservations)
+		}
+	})
+}
+
+// Two writers can complete one block. If the second never comes, the block is dropped after a
+// minute.
+func TestIncompleteBlocks(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		k := open(t, layouts()["ranks"], 1<<20, tier.Config{})
+		commit := func(name paging.BlockHash, part int) paging.Outcome {
+			parts := paging.PartSet(0).With(part)
+			a, out, _, err := k.Reserve(
+				t.Context(),
+				tier.ReserveRequest{
+					Namespace: k.id,
+					Hashes:    []paging.BlockHash{name},
+					Parts:     parts,
+					Want:      3,
+					Deadline:  time.Now().Add(time.Minute),
+				},
+			)
+			if err != nil || a == nil {
+				t.Fatalf("reserve part %d: %v, %v", part, out, err)
+			}
+			defer a.Abort()
+
+			got, err := a.Commit(t.Context(), []tier.CommitRow{k.row(a, 0, name, parts)}, tier.CommitOptions{})
+			if err != nil {
+				t.Fatal(err)
+			}
+			return got[0]
+		}
+
+		hashes := chain(1, 0, 2)
+		commit(hashes[0], 0)
+		commit(hashes[1], 0)
+		time.Sleep(30 * time.Second)
+		commit(hashes[0], 1)
+		k.Tick()
+		if got := k.usable(hashes); got != 1 {
+			t.Errorf("usable %d with the second part of the first block", got)
+		}
+
+		if got := k.fetch(t.Context(), tier.FetchRequest{Hashes: hashes, Parts: 1}); got.Usable != 2 {
+			t.Errorf("part 0 alone: usable %d", got.Usable)
+		} else {
+			time.Sleep(31 * time.Second)
+			k.Tick()
+			k.Tick()              // once is enough
+			k.verify(got, hashes) // dropped, but leased
+			got.Release()
+		}
+
+		if m := k.Metrics(); m.IncompleteBlocks != 1 || m.Blocks != 1 || m.IncompleteOpen != 0 {
+			t.Errorf("%d incomplete blocks dropped, %d blocks left", m.IncompleteBlocks, m.Blocks)
+		}
+	})
+}
+
+func TestDrop(t *testing.T) {
+	inBubble(t, func(t *testing.T, k *kit, _ *tiertest.Faulty) {
+		hashes := chain(1, 0, 3)
+		k.put(hashes, 0, 0, tier.CommitOptions{Durable: true})
+		pinned := k.fetch(t.Context(), tier.FetchRequest{Hashes: hashes[:1]})
+		if out, err := k.Drop(
+			k.id,
+			chain(1, 0, 4),
+		); err != nil ||
+			!slices.Equal(
+				out,
+				[]paging.ItemOutcome{paging.ItemDeferred, paging.ItemAccepted, paging.ItemAccepted, paging.ItemMissing},
+			) {
+			t.Errorf("drop: %v, %v", out, err)
+		}
+
+		if got := k.usable(hashes); got != 0 {
+			t.Errorf("usable %d after the drop", got)
+		}
+		if out := k.put(hashes, 0, 0, tier.CommitOptions{}); !all(out, paging.OutcomeCommitted) {
+			t.Errorf("rewriting a dropped block that is still leased: %v", out)
+		}
+
+		k.verify(pinned, hashes)
+		if !pinned.Release() {
+			t.Error("the leased slot was reused")
+		}
+		if m := k.Metrics(); m.Blocks != 3 {
+			t.Errorf("%d blocks", m.Blocks)
+		}
+	})
+}
+
+// Demote never discards the only copy of a page, even in an incomplete block.
+func TestDemoteOfIncompleteBlocks(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		disk := tiertest.NewMap(paging.TierNVMe, 4<<20)
+		defer disk.Close()
+
+		k := open(t, layouts()["ranks"], 1<<20, tier.Config{Durable: disk})
+		name := chain(1, 0, 1)
+		a, _, _, err := k.Reserve(
+			t.Context(),
+			tier.ReserveRequest{
+				Namespace: k.id,
+				Hashes:    name,
+				Parts:     1,
+				Want:      3,
+				Deadline:  time.Now().Add(time.Minute),
+			},
+		)
+		if err != nil {
+			t.Fatal(err)
+		}
+
+		if _, err := a.Commit(
+			t.Context(),
+			[]tier.CommitRow{k.row(a, 0, name[0], 1)},
+			tier.CommitOptions{},
+		); err != nil {
+			t.Fatal(err)
+		}
+
+		a.Abort()
+		out, err := k.Demote(k.id, name, paging.TierRAM)
+		outcomes(t, out, err, paging.ItemDeferred)
+		synctest.Wait()
+		if ram, disk := k.Resident(paging.BlockID{Namespace: k.id, Hash: name[0]}); ram != 0 || disk != 1 {
+			t.Errorf("parts %b in RAM, %b on disk", ram, disk)
+		}
+		if pinned := k.fetch(t.Context(), tier.FetchRequest{Hashes: name, Parts: 1}); pinned.Usable != 1 {
+			t.Errorf("usable %d", pinned.Usable)
+		} else {
+			pinned.Release()
+		}
+	})
+}
+
+// One rank's parts survive while another rank is still writing, even if RAM is full and write-back
+// lags.
+func TestRanksThatWriteMoreThanRAMHolds(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		disk := &tiertest.Faulty{Durable: tiertest.NewMap(paging.TierNVMe, 4<<20)}
+		defer disk.Close()
+
+		disk.SetStore(func(context.Context, []tier.Page) error { time.Sleep(time.Second); return nil })
+		k := open(t, layouts()["ranks"], 1<<20, tier.Config{Durable: disk})
+		hashes := chain(1, 0, ramPages+20)
+		for rank := range 2 {
+			parts := paging.PartSet(0).With(rank)
+			a, _, _, err := k.Reserve(
+				t.Context(),
+				tier.ReserveRequest{
+					Namespace: k.id,
+					Hashes:    hashes,
+					Parts:     parts,
+					Want:      3,
+					Deadline:  time.Now().Add(time.Minute),
+				},
+			)
+			if err != nil {
+				t.Fatal(err)
+			}
+
+			var rows []tier.CommitRow
+			for i := range hashes {
+				rows = append(rows, k.row(a, i, hashes[i], parts))
+			}
+
+			if out, err := a.Commit(
+				t.Context(),
+				rows,
+				tier.CommitOptions{},
+			); err != nil ||
+				!all(out, paging.OutcomeCommitted) {
+				t.Fatalf("rank %d: %v, %v", rank, out, err)
+			}
+			a.Abort()
+		}
+
+		if p, err := k.Lookup(k.id, hashes, 0); err != nil || p.Usable != len(hashes) {
+			t.Errorf("%d of %d blocks that both ranks stored are usable, %v", p.Usable, len(hashes), err)
+		}
+	})
+}
+
+// A set larger than RAM returns as many blocks as fit.
+func TestSetLongerThanRAM(t *testing.T) {
+	inBubble(t, func(t *testing.T, k *kit, _ *tiertest.Faulty) {
+		hashes := chain(1, 0, 100)
+		k.toDisk(hashes[:50])
+		k.toDisk(chain(1, 50, 50))
+		pinned := k.fetch(
+			within(t, time.Second),
+			tier.FetchRequest{Hashes: append([]paging.BlockHash{{1}}, hashes...), Mode: tier.ModeSet},
+		)
+		if pinned.Usable < ramPages-3 || pinned.Usable > ramPages || len(pinned.Tiers) != 101 {
+			t.Errorf("%d of %d blocks that fit RAM, %d rows", pinned.Usable, ramPages, len(pinned.Tiers))
+		}
+
+		if pinned.Misses[0] != (paging.MissRange{Block: 0, Count: 1, Reason: paging.ReasonNotFound}) ||
+			pinned.Misses[1].Reason != paging.ReasonNoSpace {
+			t.Errorf("misses %+v", pinned.Misses)
+		}
+		pinned.Release()
+	})
+}
+
+// Hung reads must not block other reads.
+func TestHungReadsDoNotBlockOthers(t *testing.T) {
+	inBubble(t, func(t *testing.T, k *kit, disk *tiertest.Faulty) {
+		bad := chain(1, 0, 20)
+		good := chain(2, 0, 1)
+		k.toDisk(bad)
+		k.toDisk(good)
+		hang := make(chan struct{})
+		disk.SetLoad(func(_ context.Context, p tier.Page) error {
+			if number(p.ID.Hash)>>32 != number(bad[0])>>32 {
+				return nil
+			}
+			<-hang
+			return nil
+		})
+
+		usable := func(hashes []paging.BlockHash) int {
+			pinned := k.fetch(within(t, 2*time.Second), tier.FetchRequest{Hashes: hashes})
+			defer pinned.Release()
+			return pinned.Usable
+		}
+
+		if n := usable(bad); n != 0 {
+			t.Errorf("got %d blocks whose reads hang", n)
+		}
+
+		time.Sleep(time.Minute)
+		if n := usable(good); n != 1 {
+			t.Error("another block is not read from disk")
+		}
+
+		close(hang)
+		if n := usable(bad); n != len(bad) {
+			t.Errorf("read %d of %d blocks after the disk recovered", n, len(bad))
+		}
+	})
+}
+
+// endingReader aborts its reservation and then fails.
+type endingReader struct{ a **tier.Reservation }
+
+func (r endingReader) ReadAt([]byte, int64) (int, error) {
+	(*r.a).Abort()
+	return 0, errors.New("cut off")
+}
+
+func TestReservationEndsWhileARowFails(t *testing.T) {
+	k := open(t, plain(pageBytes), 1<<20, tier.Config{})
+	a, _, _, err := k.Reserve(
+		t.Context(),
+		tier.ReserveRequest{Namespace: k.id, Hashes: chain(1, 0, 2), Deadline: time.Now().Add(time.Minute)},
+	)
+	if err != nil {
+		t.Fatal(err)
+	}
+
+	out, err := a.Commit(
+		t.Context(),
+		[]tier.CommitRow{{Row: 0, From: []io.ReaderAt{endingReader{&a}}}},
+		tier.CommitOptions{},
+	)
+	if err != nil || out[0] != paging.OutcomeNotReached {
+		t.Errorf("%v, %v", out, err)
+	}
+
+	if n := k.ram.Usage().Pages; n != 0 {
+		t.Errorf("%d slots stay set aside", n)
+	}
+	if out := k.put(chain(1, 0, 2), 0, 0, tier.CommitOptions{}); !all(out, paging.OutcomeCommitted) {
+		t.Errorf("the blocks again: %v", out)
+	}
+}
+
+// The cost of a Fetch must not depend on its position in the chain.
+func TestFetchAtLargePosition(t *testing.T) {
+	ns := plain(4096)
+	ns.Layout.Parts = append(
+		ns.Layout.Parts,
+		paging.Part{Name: "window", PageBytes: 4096, BlocksPerPage: 1, LastBlocks: 2},
+	)
+	k := open(t, ns, 1<<20, tier.Config{})
+	hashes := chain(1, 0, 4)
+	first := 1<<30 - 4
+	if out := k.put(hashes, first, 0, tier.CommitOptions{}); !all(out, paging.OutcomeCommitted) {
+		t.Fatal(out)
+	}
+
+	// Work proportional to the position would take seconds per call and time the test out.
+	for range 10_000 {
+		pinned := k.fetch(t.Context(), tier.FetchRequest{Hashes: hashes, First: first})
+		if pinned.Usable != 4 {
+			t.Fatalf("got %d of 4 blocks", pinned.Usable)
+		}
+		pinned.Release()
+	}
+}

@@ -1,0 +1,281 @@
+package nvme
+
+import (
+	"errors"
+	"fmt"
+	"path/filepath"
+	"sync/atomic"
+	"time"
+
+	"github.com/cenkalti/backoff/v5"
+
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/tier"
+)
+
+// Backoff range for probing a bypassed disk. The backoff only resets once the tier has stayed
+// healthy for maxProbeWait.
+const (
+	minProbeWait = 100 * time.Millisecond
+	maxProbeWait = 30 * time.Second
+)
+
+// status is the tier's health. Except for the atomics, it is guarded by Tier.mu.
+type status struct {
+	state        tier.State
+	reason       string
+	bypassed     chan struct{} // closed while in bypass
+	since        time.Time     // when state last changed
+	probeAt      time.Time
+	probeBackoff backoff.ExponentialBackOff
+	recovering   bool // Recover was called
+	readsHang    bool // every reader is hung
+
+	writesFailing atomic.Int32 // consecutive write failures
+	identifying   atomic.Bool
+}
+
+func (s *status) init() {
+	s.state = tier.Loading
+	s.bypassed = make(chan struct{})
+	s.probeBackoff = backoff.ExponentialBackOff{InitialInterval: minProbeWait, MaxInterval: maxProbeWait, Multiplier: 2}
+}
+
+// stateErrorLocked returns nil if the tier accepts writes.
+func (s *status) stateErrorLocked() error {
+	switch s.state {
+	case tier.Ready:
+		return nil
+	case tier.Closed:
+		return paging.ErrClosed
+	case tier.Loading:
+		return fmt.Errorf("the index is still being read: %w", paging.ErrUnavailable)
+	}
+	return fmt.Errorf("bypassed: %s: %w", s.reason, paging.ErrUnavailable)
+}
+
+func (t *Tier) stateError() error {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	return t.stateErrorLocked()
+}
+
+// bypassError returns the error for a call that a bypass interrupted, even if the tier has
+// recovered since.
+func (t *Tier) bypassError() error {
+	if err := t.stateError(); err != nil {
+		return err
+	}
+	return fmt.Errorf("interrupted by a bypass: %w", paging.ErrUnavailable)
+}
+
+func (t *Tier) bypassChan() <-chan struct{} {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	return t.bypassed
+}
+
+// bypass stops accepting writes.
+func (t *Tier) bypass(reason string) {
+	if t.enterBypass(reason) {
+		t.log.Warn("nvme tier bypassed", "reason", reason)
+	}
+}
+
+// enterBypass switches from Ready to Bypass and reports whether the state changed.
+func (t *Tier) enterBypass(reason string) bool {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+
+	if t.state != tier.Ready {
+		return false
+	}
+
+	now := time.Now()
+	if now.Sub(t.since) > maxProbeWait {
+		t.probeBackoff.Reset()
+	}
+
+	t.state = tier.Bypass
+	t.reason = reason
+	t.since = now
+	t.probeAt = now.Add(t.probeBackoff.NextBackOff())
+	close(t.bypassed)
+	t.notifySpaceLocked()
+	t.counters.bypasses.Add(1)
+	return true
+}
+
+// unbypass resumes accepting writes.
+func (t *Tier) unbypass() {
+	if t.leaveBypass() {
+		t.log.Info("nvme tier recovered")
+	}
+}
+
+// leaveBypass switches from Bypass to Ready and reports whether the state changed.
+func (t *Tier) leaveBypass() bool {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+
+	if t.state != tier.Bypass {
+		return false
+	}
+
+	t.state = tier.Ready
+	t.reason = ""
+	t.since = time.Now()
+	t.bypassed = make(chan struct{})
+	t.growStop = ""
+	t.writesFailing.Store(0)
+	return true
+}
+
+// maintenanceLoop detects hung I/O, releases idle segments and probes a bypassed disk, until Close.
+func (t *Tier) maintenanceLoop() {
+	tick := time.NewTicker(t.cfg.maintenanceInterval)
+	defer tick.Stop()
+
+	for {
+		select {
+		case <-t.closing:
+			return
+		case <-tick.C:
+		case <-t.maintainNow:
+		}
+
+		now := time.Now()
+		t.checkHealth(now)
+		t.mu.Lock()
+		if t.state == tier.Ready {
+			t.dropEmptyLocked(now)
+		}
+
+		probe := t.state == tier.Bypass && !now.Before(t.probeAt)
+		retry := t.growStop != "" && !now.Before(t.growAt)
+		if retry {
+			t.growStop = ""
+		}
+
+		drop := len(t.dropped) > 0
+		t.mu.Unlock()
+		if retry || drop {
+			wake(t.growNow)
+		}
+		if probe {
+			t.probe()
+		}
+	}
+}
+
+// checkHealth detects hung I/O and a failed index. The index can fail on a namespace write, which
+// no Store would notice.
+func (t *Tier) checkHealth(now time.Time) {
+	hungReads := 0
+	hungReaders := 0
+	hungWrites := 0
+	for i := range t.busy {
+		if t.busy[i].hangs(now, t.cfg.HangTimeout) {
+			hungWrites++
+		}
+	}
+
+	t.mu.Lock()
+	for rd := range t.running {
+		if rd.clock.hangs(now, t.cfg.HangTimeout) {
+			hungReads++
+			if !rd.inline {
+				hungReaders++
+			}
+		}
+	}
+
+	t.readsHang = hungReaders == t.cfg.Readers
+	t.mu.Unlock()
+	t.pace.setHung(hungReads)
+	t.counters.hungReads.Store(int64(hungReads))
+	t.counters.hungWrites.Store(int64(hungWrites))
+	if hungWrites > 0 {
+		t.bypass(fmt.Sprintf("a disk write has been hung for %v", t.cfg.HangTimeout))
+	}
+
+	if err := t.manifest.Failed(); err != nil {
+		t.bypass("index: " + err.Error())
+	}
+}
+
+// probe ends the bypass if the disk accepts writes again.
+func (t *Tier) probe() {
+	err := t.tryWrite()
+	if err == nil {
+		t.unbypass()
+		t.queue.resume()
+		wake(t.growNow)
+		return
+	}
+
+	t.mu.Lock()
+	defer t.mu.Unlock()
+
+	// The whole disk is failing, so the slots that failed earlier were not at fault.
+	t.releaseBadSlotsLocked()
+	t.reason = err.Error()
+	t.probeAt = time.Now().Add(t.probeBackoff.NextBackOff())
+}
+
+func (t *Tier) tryWrite() error {
+	if t.counters.hungWrites.Load() > 0 {
+		return errors.New("disk writes are hung")
+	}
+	if t.manifest.Stalled() {
+		return errors.New("disk full, or too many open files: the index cannot be written")
+	}
+	if err := t.writeProbe(); err != nil {
+		return fmt.Errorf("probe: %w", err)
+	}
+
+	if err := t.manifest.Failed(); err != nil { // the index reopens itself
+		return fmt.Errorf("index: %w", err)
+	}
+	return nil
+}
+
+// writeProbe writes and syncs a small file the same way as a segment.
+func (t *Tier) writeProbe() error {
+	name := filepath.Join(segmentDir, "probe"+tmpSuffix)
+	f, err := t.vol.Create(name, paging.UnitBytes)
+	if err != nil {
+		return err
+	}
+
+	b := t.zeros()
+	defer t.bounces.put(b)
+
+	err = f.WriteAt([][]byte{b[:paging.UnitBytes]}, 0)
+	if err == nil {
+		err = f.Sync()
+	}
+	return errors.Join(err, f.Close(), t.vol.Remove(name))
+}
+
+// Usage implements tier.Tier.
+func (t *Tier) Usage() tier.Usage {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+
+	u := tier.Usage{
+		State: t.state, Reason: t.reason,
+		BudgetBytes: t.cfg.BudgetBytes, HeldBytes: t.heldBytes,
+		UsedBytes: int64(t.alloc.Usage().UsedBytes), PageBytes: t.pageBytes,
+		InFlightBytes: t.inFlightBytes, DeadBytes: t.deadBytes + t.readBytes + t.badSlotBytes,
+		Pages: t.pages,
+	}
+
+	if u.Reason == "" && t.growStop != "" {
+		u.Reason = "cannot grow: " + t.growStop
+	}
+	if u.Reason == "" {
+		u.Reason = t.vol.Remark()
+	}
+	return u
+}

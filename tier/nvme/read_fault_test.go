@@ -1,0 +1,128 @@
+package nvme
+
+import (
+	"context"
+	"encoding/binary"
+	"errors"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/cockroachdb/pebble/v2/vfs"
+	"golang.org/x/sys/unix"
+
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/tier"
+	"github.com/kvtier/kvtier/tier/ram"
+	"github.com/kvtier/kvtier/tier/tiertest"
+)
+
+// underRAM opens a Hierarchy on top of the disk.
+func underRAM(t *testing.T, cfg Config) (h *tier.Hierarchy, stop func()) {
+	t.Helper()
+	disk, err := Open(t.Context(), cfg)
+	if err != nil {
+		t.Fatal(err)
+	}
+
+	arena, err := ram.Open(
+		t.Context(),
+		ram.Config{BudgetBytes: 1 << 20, ExtentBytes: 1 << 20, StagingBytes: -1, MaxPageBytes: 4096},
+	)
+	if err != nil {
+		t.Fatal(err)
+	}
+	if h, err = tier.Open(t.Context(), tier.Config{Arena: arena, Durable: disk}); err != nil {
+		t.Fatal(err)
+	}
+
+	stop = func() {
+		if err := errors.Join(h.Close(context.Background()), arena.Close(), disk.Close()); err != nil {
+			t.Error(err)
+		}
+	}
+	return h, stop
+}
+
+// A temporary failure of all reads loses no pages.
+func TestReadsFailForAWhile(t *testing.T) {
+	t.Parallel()
+	f := &faults{}
+	cfg := memConfig(vfs.NewMem(), f)
+	h, stop := underRAM(t, cfg)
+	ns, err := h.RegisterNamespace(tiertest.Namespace(1))
+	if err != nil {
+		t.Fatal(err)
+	}
+
+	names := make([]paging.BlockHash, 100)
+	rows := make([]tier.CommitRow, 100)
+	for i := range names {
+		binary.LittleEndian.PutUint64(names[i][:], uint64(i+1))
+		rows[i] = tier.CommitRow{Row: i, Src: [][]byte{make([]byte, 4096)}}
+	}
+
+	a, _, _, err := h.Reserve(
+		t.Context(),
+		tier.ReserveRequest{Namespace: ns, Hashes: names, Deadline: time.Now().Add(time.Minute)},
+	)
+	if err != nil {
+		t.Fatal(err)
+	}
+	if _, err := a.Commit(t.Context(), rows, tier.CommitOptions{Durable: true}); err != nil {
+		t.Fatal(err)
+	}
+
+	a.Abort()
+	if _, err := h.Demote(ns, names, paging.TierRAM); err != nil {
+		t.Fatal(err)
+	}
+
+	want := func(usable int) {
+		t.Helper()
+		hold, err := h.Fetch(t.Context(), tier.FetchRequest{Namespace: ns, Hashes: names, Mode: tier.ModeSet})
+		if err != nil {
+			t.Fatal(err)
+		}
+		if hold.Usable != usable {
+			t.Errorf("%d blocks are usable, want %d: %+v", hold.Usable, usable, hold.Misses)
+		}
+		hold.Release()
+	}
+
+	f.set(func(f *faults) { f.before = func(string) error { return unix.EIO } })
+	want(0)
+	f.set(func(f *faults) { f.before = nil })
+	want(len(names))
+	stop()
+	h, stop = underRAM(t, cfg)
+	defer stop()
+	want(len(names))
+}
+
+// A location that fails twice while others are readable returns ErrIO. A single failure is retried.
+func TestBadSector(t *testing.T) {
+	t.Parallel()
+	f := &faults{}
+	tr := mustOpen(t, memConfig(vfs.NewMem(), f))
+	p, r := mustStore(t, tr, 1, 70_000)
+	q, good := mustStore(t, tr, 2, 4096) // in another segment
+	var fails atomic.Int32
+	name := segmentName(locationOf(r).Extent)
+	f.set(func(f *faults) {
+		f.before = func(file string) error {
+			if file == name && fails.Add(-1) >= 0 {
+				return unix.EIO
+			}
+			return nil
+		}
+	})
+
+	fails.Store(1)
+	mustLoad(t, tr, 1, p, r)
+	fails.Store(2)
+	if _, err := load(t.Context(), tr, p, r); !errors.Is(err, paging.ErrIO) || errors.Is(err, paging.ErrUnavailable) {
+		t.Errorf("a bad place: %v, want %v", err, paging.ErrIO)
+	}
+	mustLoad(t, tr, 2, q, good)
+}

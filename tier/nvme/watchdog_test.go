@@ -1,0 +1,185 @@
+package nvme
+
+import (
+	"errors"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"testing/synctest"
+	"time"
+	"unsafe"
+
+	"github.com/cockroachdb/pebble/v2/vfs"
+	"github.com/cockroachdb/pebble/v2/vfs/errorfs"
+
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/tier"
+)
+
+// hungOpen is a volume whose Open blocks until released.
+type hungOpen struct {
+	volume
+	answer chan struct{}
+}
+
+func (v hungOpen) Open(name string) (file, error) {
+	<-v.answer
+	return v.volume.Open(name)
+}
+
+// A disk that hangs at any point of Open or Recover causes an error. Resources are released once it
+// responds.
+func TestHungDiskDuringOpen(t *testing.T) {
+	for _, where := range []string{"segments", "namespaces", "records"} {
+		t.Run(where, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) { testHungDiskDuringOpen(t, where) })
+		})
+	}
+}
+
+func testHungDiskDuringOpen(t *testing.T, where string) {
+	mem := vfs.NewMem()
+	tr := mustOpen(t, memConfig(mem, nil))
+	p, _ := mustStore(t, tr, 1, 4096)
+	if err := tr.manifest.Pebble().Flush(); err != nil {
+		t.Fatal(err)
+	}
+	if err := tr.Close(); err != nil {
+		t.Fatal(err)
+	}
+
+	index := &hungIndex{closed: make(chan struct{})}
+	cfg := memConfig(mem, nil)
+	cfg.stallTimeout = 200 * time.Millisecond
+	if where == "records" { // hang only during Recover
+		cfg.stallTimeout = 2 * time.Second
+	}
+
+	cfg.index = errorfs.Wrap(mem, index)
+	if where == "segments" {
+		cfg.volume = hungOpen{cfg.volume, index.closed}
+	}
+
+	index.on.Store(where == "namespaces")
+	answer := func() { close(index.closed) }
+	if where != "records" {
+		time.AfterFunc(releaseTimeout/2, answer) // Open waits for the cleanup
+	}
+
+	tr, err := Open(t.Context(), cfg)
+	if where == "records" {
+		if err != nil {
+			t.Fatal(err)
+		}
+
+		index.on.Store(true)
+		began := time.Now()
+		err = tr.Recover(t.Context(), func(tier.Record) (uint32, bool) { return 1, true }, nil)
+		if d := time.Since(began); d > releaseTimeout {
+			t.Errorf("returned after %v; it waited for a hung read", d)
+		}
+
+		answer()
+		if err := tr.Close(); err != nil {
+			t.Error(err)
+		}
+	}
+
+	if !errors.Is(err, paging.ErrIO) || !strings.Contains(err.Error(), "not responded") {
+		t.Errorf("hung disk: %v, want %v", err, paging.ErrIO)
+	}
+
+	again, found := reopen(t, memConfig(mem, nil))
+	mustLoad(t, again, 1, p, found[p])
+	<-index.closed // let the hung read finish
+}
+
+// Recovery may take arbitrarily long as long as it makes progress.
+func TestSlowDisk(t *testing.T) { synctest.Test(t, testSlowDisk) }
+
+func testSlowDisk(t *testing.T) {
+	mem := vfs.NewMem()
+	tr := mustOpen(t, memConfig(mem, nil))
+	for n := range uint64(20) {
+		mustStore(t, tr, n, 4096)
+	}
+
+	if err := tr.Close(); err != nil {
+		t.Fatal(err)
+	}
+
+	cfg := memConfig(mem, nil)
+	cfg.stallTimeout = 2 * time.Second
+	tr = mustOpenOnly(t, cfg)
+	var read atomic.Int32
+	began := time.Now()
+	err := tr.Recover(t.Context(), func(tier.Record) (uint32, bool) {
+		<-time.After(150 * time.Millisecond)
+		read.Add(1)
+		return 1, true
+	}, nil)
+	if err != nil || read.Load() != 20 || time.Since(began) < cfg.stallTimeout {
+		t.Errorf("%d records in %v: %v", read.Load(), time.Since(began), err)
+	}
+}
+
+// A hung create, rename or remove is detected like a hung write.
+func TestHungDirectory(t *testing.T) {
+	for _, op := range []string{"create", "rename", "remove"} {
+		t.Run(op, func(t *testing.T) {
+			synctest.Test(t, func(t *testing.T) {
+				answer := make(chan struct{})
+				f := &faults{change: func(o, name string) error {
+					if o == op && strings.Contains(name, segSuffix) {
+						<-answer
+					}
+					return nil
+				}}
+
+				cfg := memConfig(vfs.NewMem(), f)
+				cfg.PreallocateBytes = 1
+				cfg.idleTimeout = time.Second // delete surplus empty segments quickly
+				tr := mustOpen(t, cfg)
+				if op == "remove" {
+					tr.Free(fill(t, tr, 0, 65_536)...)
+				}
+
+				began := time.Now()
+				wantState(t, tr, tier.Bypass)
+				if d, reason := time.Since(
+					began,
+				), tr.Usage().Reason; d > 2*tr.cfg.HangTimeout ||
+					!strings.Contains(reason, "hung") {
+					t.Errorf("bypass after %v for the reason %q", d, reason)
+				}
+
+				close(answer)
+				wantState(t, tr, tier.Ready)
+				mustStore(t, tr, 1000, 65_536)
+			})
+		})
+	}
+}
+
+// Hang detection is not affected by wall clock changes.
+func TestHangDetectionIgnoresWallClock(t *testing.T) {
+	t.Parallel()
+	var c ioClock
+	c.begin()
+	if c.hangs(clockSet(t, time.Now(), time.Hour), time.Minute) {
+		t.Error("a new I/O counts as hung after the clock jumped forward")
+	}
+	if !c.hangs(clockSet(t, time.Now().Add(time.Hour), -2*time.Hour), time.Minute) {
+		t.Error("an hour-old I/O does not count as hung after the clock jumped back")
+	}
+}
+
+// clockSet returns the current time with only its wall clock reading shifted.
+func clockSet(t *testing.T, now time.Time, by time.Duration) time.Time {
+	set := now
+	*(*int64)(unsafe.Pointer(&set)) += int64(by/time.Second) << 30 // the wall seconds of a monotonic time.Time
+	if set.Sub(now) != 0 || set.Unix()-now.Unix() != int64(by/time.Second) {
+		t.Fatal("the layout of time.Time has changed")
+	}
+	return set
+}

@@ -1,0 +1,353 @@
+package pebbledb
+
+import (
+	"errors"
+	"os"
+	"strings"
+	"sync/atomic"
+	"syscall"
+	"testing"
+	"time"
+
+	"github.com/cockroachdb/pebble/v2"
+	"github.com/cockroachdb/pebble/v2/vfs"
+	"github.com/cockroachdb/pebble/v2/vfs/errorfs"
+	"go.uber.org/goleak"
+
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/paging/testutil"
+)
+
+func TestMain(m *testing.M) {
+	if testutil.IsChild() {
+		os.Exit(m.Run())
+	}
+	goleak.VerifyTestMain(m)
+}
+
+// disk is a disk in memory whose syncs, or the listing of a directory, can fail.
+type disk struct {
+	*vfs.MemFS
+	syncs, lists atomic.Bool
+	looks        atomic.Int32 // free space queries
+	probes       atomic.Int32 // probe writes
+}
+
+// MaybeError implements errorfs.Injector.
+func (d *disk) MaybeError(op errorfs.Op) error {
+	switch op.Kind {
+	case errorfs.OpFileSync, errorfs.OpFileSyncData, errorfs.OpFileSyncTo:
+		if d.syncs.Load() && strings.HasSuffix(op.Path, ".log") {
+			return syscall.ENOSPC
+		}
+	case errorfs.OpList:
+		if d.lists.Load() {
+			return syscall.EIO
+		}
+	case errorfs.OpGetDiskUsage:
+		d.looks.Add(1)
+	case errorfs.OpCreate:
+		if strings.HasSuffix(op.Path, "probe") {
+			d.probes.Add(1)
+		}
+	}
+	return nil
+}
+
+func (d *disk) String() string { return "disk" }
+
+func (d *disk) room(bytes uint64) {
+	d.TestingSetDiskUsage(vfs.DiskUsage{AvailBytes: bytes, TotalBytes: 1 << 40})
+}
+
+func mustOpen(t *testing.T, d *disk) *DB {
+	t.Helper()
+	db, err := Open(nil, Config{FS: errorfs.Wrap(d.MemFS, d), Dir: "db", maxBackoff: time.Millisecond})
+	if err != nil {
+		t.Fatal(err)
+	}
+	return db
+}
+
+func put(db *DB, key string) error {
+	return db.Write(func(db *pebble.DB) error { return db.Set([]byte(key), []byte("value"), pebble.Sync) })
+}
+
+// Failed reopen attempts are unlimited as long as they leak no instance.
+func TestReopenAfterFailure(t *testing.T) {
+	if !testutil.InChild(t) {
+		return
+	}
+
+	d := &disk{MemFS: vfs.NewMem()}
+	db := mustOpen(t, d)
+	if err := put(db, "first"); err != nil {
+		t.Fatal(err)
+	}
+
+	fail := func() {
+		t.Helper()
+		d.syncs.Store(true)
+		if err := put(db, "lost"); err == nil {
+			t.Error("a write whose sync failed counts as done")
+		}
+		d.syncs.Store(false)
+	}
+
+	tries := func() {
+		t.Helper()
+		before := d.looks.Load()
+		testutil.Eventually(t, "it is tried often", func() bool { return d.looks.Load() > before+3*maxLeakedInstances })
+	}
+
+	back := func(key string) {
+		t.Helper()
+		testutil.Eventually(t, "it is back", func() bool { return db.Failed() == nil })
+		if err := put(db, key); err != nil {
+			t.Error(err)
+		}
+	}
+
+	d.room(defaultHeadroomBytes - 1)
+	fail()
+	tries()
+	if err := db.Failed(); !errors.Is(err, paging.ErrNoSpace) {
+		t.Errorf("without room: %v, want %v", err, paging.ErrNoSpace)
+	}
+
+	d.room(defaultHeadroomBytes)
+	back("second")
+
+	d.lists.Store(true)
+	fail()
+	tries()
+	if err := db.Failed(); !errors.Is(err, paging.ErrIO) {
+		t.Errorf("on a disk that fails: %v, want %v", err, paging.ErrIO)
+	}
+
+	d.lists.Store(false)
+	back("third")
+
+	if err := db.Close(time.Second); err != nil {
+		t.Error(err)
+	}
+
+	db = mustOpen(t, d)
+	for _, key := range []string{"first", "second", "third"} {
+		if _, closer, err := db.Pebble().Get([]byte(key)); err != nil {
+			t.Errorf("%s: %v", key, err)
+		} else if err := closer.Close(); err != nil {
+			t.Error(err)
+		}
+	}
+
+	if err := db.Close(time.Second); err != nil {
+		t.Error(err)
+	}
+}
+
+// The number of leaked instances is bounded.
+func TestLeakedInstancesAreBounded(t *testing.T) {
+	if !testutil.InChild(t) {
+		return
+	}
+
+	d := &disk{MemFS: vfs.NewMem()}
+	db := mustOpen(t, d)
+	testutil.Eventually(t, "reopening stops", func() bool {
+		err := db.Failed()
+		if err == nil {
+			d.syncs.Store(true)
+			_ = put(db, "lost")
+			d.syncs.Store(false)
+		}
+		return err != nil && strings.Contains(err.Error(), "restart the node")
+	})
+
+	if n := d.probes.Load(); n != maxLeakedInstances {
+		t.Errorf("opened again %d times, want %d", n, maxLeakedInstances)
+	}
+	if err := db.Close(time.Second); !errors.Is(err, paging.ErrIO) {
+		t.Errorf("close: %v, want %v", err, paging.ErrIO)
+	}
+}
+
+// Write fails fast on a full disk, and writes are not reordered once space returns.
+func TestWriteOnAFullDisk(t *testing.T) {
+	var full atomic.Bool
+	stalls := make(chan struct{}, 1)
+	db, err := Open(
+		nil,
+		Config{
+			Dir:   "db",
+			Stall: func() { stalls <- struct{}{} },
+			FS: errorfs.Wrap(vfs.NewMem(), errorfs.InjectorFunc(func(op errorfs.Op) error {
+				if full.Load() && op.Kind == errorfs.OpFileWrite {
+					return syscall.ENOSPC
+				}
+				return nil
+			})),
+		},
+	)
+	if err != nil {
+		t.Fatal(err)
+	}
+
+	full.Store(true)
+	hold := make(chan struct{})
+	err = db.Write(func(db *pebble.DB) error {
+		err := db.Set([]byte("key"), []byte("first"), pebble.Sync)
+		<-hold
+		return err
+	})
+
+	<-stalls
+	if !errors.Is(err, paging.ErrNoSpace) || !db.Stalled() || db.Failed() != nil {
+		t.Errorf("a write to a full disk: %v; stalled %v, failed: %v", err, db.Stalled(), db.Failed())
+	}
+
+	full.Store(false)
+	testutil.Eventually(t, "there is room", func() bool { return !db.Stalled() })
+	if err := put(db, "key"); !errors.Is(err, errWritePending) {
+		t.Errorf("Write while an earlier one is pending: %v, want %v", err, errWritePending)
+	}
+
+	close(hold)
+	testutil.Eventually(t, "writes are taken", func() bool { return put(db, "key") == nil })
+	if err := db.Close(time.Second); err != nil {
+		t.Error(err)
+	}
+}
+
+// Calls after Close return ErrClosed rather than a failure.
+func TestClosed(t *testing.T) {
+	db, err := Open(nil, Config{Dir: "db", FS: vfs.NewMem()})
+	if err != nil {
+		t.Fatal(err)
+	}
+	if err := db.Close(time.Second); err != nil {
+		t.Fatal(err)
+	}
+	if err := db.Do(nil, func(*pebble.DB) error { return nil }); !errors.Is(err, paging.ErrClosed) {
+		t.Errorf("after Close: %v", err)
+	}
+}
+
+// endingFS injects Close and Stat errors, which errorfs does not support.
+type endingFS struct {
+	vfs.FS
+	inject func(op errorfs.Op) error
+}
+
+type endingFile struct {
+	vfs.File
+	name   string
+	inject func(op errorfs.Op) error
+}
+
+func (fs endingFS) Create(name string, c vfs.DiskWriteCategory) (vfs.File, error) {
+	f, err := fs.FS.Create(name, c)
+	return endingFile{f, name, fs.inject}, err
+}
+
+func (fs endingFS) ReuseForWrite(from, to string, c vfs.DiskWriteCategory) (vfs.File, error) {
+	f, err := fs.FS.ReuseForWrite(from, to, c)
+	return endingFile{f, to, fs.inject}, err
+}
+
+func (f endingFile) Close() error {
+	return errors.Join(f.File.Close(), f.inject(errorfs.Op{Kind: errorfs.OpFileClose, Path: f.name}))
+}
+
+func (f endingFile) Stat() (vfs.FileInfo, error) {
+	info, err := f.File.Stat()
+	return info, errors.Join(err, f.inject(errorfs.Op{Kind: errorfs.OpFileStat, Path: f.name}))
+}
+
+// A failed log rotation would make Pebble exit. The instance must be reopened instead, or wait if
+// it only lacks a file descriptor.
+func TestLogRotationFailure(t *testing.T) {
+	if !testutil.InChild(t) {
+		return
+	}
+
+	isLog := func(op errorfs.Op) bool { return strings.HasSuffix(op.Path, ".log") }
+	for _, c := range []struct {
+		name  string
+		fails func(op errorfs.Op) bool
+		err   error
+		waits bool
+	}{
+		{"write", func(op errorfs.Op) bool { return op.Kind == errorfs.OpFileWrite && isLog(op) }, syscall.EIO, false},
+		{"sync", func(op errorfs.Op) bool { return op.Kind == errorfs.OpFileSyncData && isLog(op) }, syscall.EIO, false},
+		{"close", func(op errorfs.Op) bool { return op.Kind == errorfs.OpFileClose && isLog(op) }, syscall.EIO, false},
+		{"create", func(op errorfs.Op) bool { return op.Kind == errorfs.OpCreate && isLog(op) }, syscall.EIO, false},
+		{"reuse", func(op errorfs.Op) bool { return op.Kind == errorfs.OpReuseForWrite && isLog(op) }, syscall.EIO, false},
+		{"length", func(op errorfs.Op) bool { return op.Kind == errorfs.OpFileStat && isLog(op) }, syscall.EIO, false},
+		{"sync of the directory", func(op errorfs.Op) bool { return op.Kind == errorfs.OpFileSync && op.Path == "db" }, syscall.EIO, false},
+		{"create without a descriptor", func(op errorfs.Op) bool { return op.Kind == errorfs.OpCreate && isLog(op) }, syscall.EMFILE, true},
+		{"reuse without a descriptor", func(op errorfs.Op) bool { return op.Kind == errorfs.OpReuseForWrite && isLog(op) }, syscall.ENFILE, true},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			var failing atomic.Bool
+			var failed atomic.Int32
+			inject := func(op errorfs.Op) error {
+				if failing.Load() && c.fails(op) {
+					failed.Add(1)
+					return c.err
+				}
+				return nil
+			}
+
+			stalls := make(chan struct{}, 100)
+			db, err := Open(nil, Config{
+				Dir:        "db",
+				maxBackoff: time.Millisecond,
+				Stall:      func() { stalls <- struct{}{} },
+				FS:         errorfs.Wrap(endingFS{vfs.NewMem(), inject}, errorfs.InjectorFunc(inject)),
+			})
+			if err != nil {
+				t.Fatal(err)
+			}
+
+			rotate := func() error { return db.Do(nil, func(db *pebble.DB) error { return db.Flush() }) }
+			err = errors.Join(put(db, "first"), put(db, "second"))
+			if !strings.HasPrefix(c.name, "create") { // produce a log to recycle
+				err = errors.Join(err, rotate(), put(db, "second"))
+			}
+			if err != nil {
+				t.Fatal(err)
+			}
+
+			failing.Store(true)
+			if c.waits {
+				go func() { <-stalls; failing.Store(false) }()
+			}
+			if err := rotate(); (err == nil) != c.waits {
+				t.Errorf("a log that cannot be replaced: %v", err)
+			}
+
+			failing.Store(false)
+			if failed.Load() == 0 {
+				t.Error("nothing failed")
+			}
+
+			testutil.Eventually(t, "it is back", func() bool { return db.Failed() == nil })
+			if err := put(db, "third"); err != nil {
+				t.Error(err)
+			}
+
+			for _, key := range []string{"first", "second", "third"} {
+				if _, closer, err := db.Pebble().Get([]byte(key)); err != nil {
+					t.Errorf("%s: %v", key, err)
+				} else if err := closer.Close(); err != nil {
+					t.Error(err)
+				}
+			}
+
+			if err := db.Close(time.Second); err != nil {
+				t.Error(err)
+			}
+		})
+	}
+}

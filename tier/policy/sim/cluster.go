@@ -1,0 +1,142 @@
+package sim
+
+import (
+	"fmt"
+
+	"github.com/kvtier/kvtier/tier/policy"
+)
+
+// Cluster describes a simulated cluster. Each node has its own cache, and each request is served by
+// one node.
+type Cluster struct {
+	Nodes int // 1 to 1,024
+	// Route picks the node that serves a request.
+	Route func(request int) int
+	// Source picks which holder to read a block from. load counts the blocks of this request
+	// already assigned to each node. If nil, there is no directory and nodes only use their own
+	// cache.
+	Source func(holders []int, load []int64) int
+}
+
+// ClusterResult is the result of ReplayCluster.
+type ClusterResult struct {
+	Result
+	LocalHits, RemoteHits int64 // together they equal Hits
+}
+
+const maxClusterNodes = 1024
+
+// ReplayCluster is like Replay for a cluster with capacity blocks per node. With a directory, a
+// block hits if any node has it. The serving node caches a copy, and the source records a hit
+// without chain information. Directory lag is not modelled. The result is deterministic.
+func ReplayCluster(name string, capacity int64, t Trace, c Cluster) (ClusterResult, error) {
+	var res ClusterResult
+	if c.Nodes < 1 || c.Nodes > maxClusterNodes {
+		return res, fmt.Errorf("%d nodes: want 1 to %d", c.Nodes, maxClusterNodes)
+	}
+	if t.BlockTokens < 1 {
+		return res, fmt.Errorf("blocks of %d tokens: want at least 1", t.BlockTokens)
+	}
+
+	s := clusterReplay{Cluster: c, trace: t, res: &res, headFirst: policy.HeadFirst(name), load: make([]int64, c.Nodes)}
+	for range c.Nodes {
+		p, err := policy.New(name, capacity, nil)
+		if err != nil {
+			return res, err
+		}
+		s.nodes = append(s.nodes, &cache{policy: p, capacity: capacity, ids: make(map[uint64]policy.ID)})
+	}
+
+	for i := range t.Requests {
+		s.serve(c.Route(i), &t.Requests[i])
+	}
+
+	for _, n := range s.nodes {
+		res.Evicted += n.evicted
+	}
+	return res, nil
+}
+
+type clusterReplay struct {
+	Cluster
+	trace     Trace
+	res       *ClusterResult
+	headFirst bool
+	nodes     []*cache
+	load      []int64
+	holders   []int
+	sources   []int // source node of each prefix block
+}
+
+func (s *clusterReplay) serve(node int, q *Request) {
+	chain := s.trace.chain(q)
+	s.sources = s.sources[:0]
+	clear(s.load)
+	prefix, local := true, int64(0)
+	for _, block := range chain {
+		source := s.find(node, block)
+		if source >= 0 {
+			s.res.Any++
+		}
+
+		prefix = prefix && source >= 0
+		if !prefix {
+			continue
+		}
+
+		s.sources = append(s.sources, source)
+		if source == node {
+			local++
+		} else {
+			s.load[source]++
+		}
+	}
+
+	hits := int64(len(s.sources))
+	s.res.count(&s.trace, q, chain, hits)
+	s.res.LocalHits += local
+	s.res.RemoteHits += hits - local
+
+	// Record the hits on the source nodes, then access every block on the serving node.
+	for i := range chain {
+		if !s.headFirst {
+			i = len(chain) - 1 - i
+		}
+		if i < len(s.sources) && s.sources[i] != node {
+			source := s.nodes[s.sources[i]]
+			source.policy.Hit(source.ids[chain[i]], policy.Access{Position: int32(i)})
+		}
+	}
+
+	for i := range chain {
+		if !s.headFirst {
+			i = len(chain) - 1 - i
+		}
+		s.nodes[node].access(
+			chain[i],
+			policy.Access{Key: chain[i], Weight: 1, Position: int32(i), Length: int32(len(chain))},
+		)
+	}
+}
+
+// find returns the node to read a block from, or -1.
+func (s *clusterReplay) find(node int, block uint64) int {
+	if _, ok := s.nodes[node].ids[block]; ok {
+		return node
+	}
+	if s.Source == nil {
+		return -1
+	}
+
+	s.holders = s.holders[:0]
+	for i, n := range s.nodes {
+		if _, ok := n.ids[block]; ok {
+			s.holders = append(s.holders, i)
+		}
+	}
+
+	if len(s.holders) == 0 {
+		return -1
+	}
+	return s.Source(s.holders, s.load)
+}

@@ -1,0 +1,186 @@
+// Package sim replays request traces against the eviction policies, without moving page data.
+package sim
+
+import (
+	"bytes"
+	"cmp"
+	"encoding/json"
+	"fmt"
+	"slices"
+
+	"github.com/kvtier/kvtier/tier/policy"
+)
+
+// Request is one line of a trace in the JSON Lines format published by kvcache-ai/Mooncake.
+type Request struct {
+	Timestamp    int64    `json:"timestamp"` // ms
+	InputTokens  int64    `json:"input_length"`
+	OutputTokens int64    `json:"output_length"`
+	Blocks       []uint64 `json:"hash_ids"` // prompt blocks; equal ids mean equal prefixes
+}
+
+// ParseTrace decodes a trace and stably sorts it by time. Errors include the line number.
+func ParseTrace(data []byte) ([]Request, error) {
+	var reqs []Request
+	line := 0
+	for text := range bytes.Lines(data) {
+		line++
+		text = bytes.TrimSpace(text)
+		if len(text) == 0 {
+			continue
+		}
+
+		var r Request
+		if err := json.Unmarshal(text, &r); err != nil {
+			return nil, fmt.Errorf("trace line %d: %w", line, err)
+		}
+		if r.InputTokens < 0 || r.OutputTokens < 0 {
+			return nil, fmt.Errorf("trace line %d: negative length", line)
+		}
+		reqs = append(reqs, r)
+	}
+	slices.SortStableFunc(reqs, func(a, b Request) int { return cmp.Compare(a.Timestamp, b.Timestamp) })
+	return reqs, nil
+}
+
+// Trace is a request sequence and its interpretation.
+type Trace struct {
+	Requests    []Request // in time order; not modified
+	BlockTokens int64     // tokens per block, at least 1
+	FullOnly    bool      // ignore a prompt's partial last block
+}
+
+// chain returns the request's cacheable blocks.
+func (t *Trace) chain(r *Request) []uint64 {
+	n := int64(len(r.Blocks))
+	if t.FullOnly && n > 0 && r.InputTokens < n*t.BlockTokens {
+		n--
+	}
+	return r.Blocks[:n]
+}
+
+// Result holds the totals of a replay.
+type Result struct {
+	Requests       int64
+	Blocks         int64 // requested
+	Hits           int64 // in a request's cached prefix
+	Any            int64 // cached anywhere in a request
+	InputTokens    int64
+	HitTokens      int64 // tokens in cached prefixes
+	SubblockTokens int64 // HitTokens plus half a block for each partial prefix hit
+	Evicted        int64
+}
+
+// count adds a request whose cached prefix is hits blocks long.
+func (r *Result) count(t *Trace, q *Request, chain []uint64, hits int64) {
+	r.Requests++
+	r.Blocks += int64(len(chain))
+	r.Hits += hits
+	r.InputTokens += q.InputTokens
+	tokens := min(hits*t.BlockTokens, q.InputTokens)
+	r.HitTokens += tokens
+	if hits > 0 && hits < int64(len(chain)) {
+		tokens = min(hits*t.BlockTokens+t.BlockTokens/2, q.InputTokens)
+	}
+	r.SubblockTokens += tokens
+}
+
+// Rate returns part/whole, rounded half to even at four decimals, or 0 if whole is 0.
+func Rate(part, whole int64) float64 {
+	if whole == 0 {
+		return 0
+	}
+	q := part * 10000 / whole
+	r := part * 10000 % whole
+	if 2*r > whole || (2*r == whole && q%2 == 1) {
+		q++
+	}
+	return float64(q) / 10000
+}
+
+// HitRate returns the fraction of blocks that hit.
+func (r Result) HitRate() float64 { return Rate(r.Hits, r.Blocks) }
+
+// TokenHitRate returns the fraction of prompt tokens that need no prefill.
+func (r Result) TokenHitRate() float64 { return Rate(r.HitTokens, r.InputTokens) }
+
+// Replay simulates the named policy on a cache of capacity blocks. For each request it measures the
+// cached prefix and then accesses every block. The result is deterministic. It fails for an unknown
+// policy, or a capacity or BlockTokens below 1.
+func Replay(name string, capacity int64, t Trace) (Result, error) {
+	var res Result
+	p, err := policy.New(name, capacity, nil)
+	if err != nil {
+		return res, err
+	}
+	if t.BlockTokens < 1 {
+		return res, fmt.Errorf("blocks of %d tokens: want at least 1", t.BlockTokens)
+	}
+
+	c := cache{policy: p, capacity: capacity, ids: make(map[uint64]policy.ID)}
+	for i := range t.Requests {
+		q := &t.Requests[i]
+		chain := t.chain(q)
+		hits, prefix := int64(0), true
+		for _, name := range chain {
+			_, ok := c.ids[name]
+			if ok {
+				res.Any++
+			}
+			prefix = prefix && ok
+			if prefix {
+				hits++
+			}
+		}
+
+		res.count(&t, q, chain, hits)
+		for j := range chain {
+			if !policy.HeadFirst(name) {
+				j = len(chain) - 1 - j
+			}
+			c.access(chain[j], policy.Access{Key: chain[j], Weight: 1, Position: int32(j), Length: int32(len(chain))})
+		}
+	}
+	res.Evicted = c.evicted
+	return res, nil
+}
+
+// cache simulates a tier without page data.
+type cache struct {
+	policy   *policy.Policy
+	capacity int64
+	ids      map[uint64]policy.ID // resident blocks
+	keys     []uint64             // by ID
+	free     []policy.ID
+	evicted  int64
+}
+
+// access hits or inserts a block, then evicts down to the capacity.
+func (c *cache) access(key uint64, a policy.Access) {
+	if id, ok := c.ids[key]; ok {
+		c.policy.Hit(id, a)
+		return
+	}
+
+	var id policy.ID
+	if n := len(c.free); n > 0 {
+		id = c.free[n-1]
+		c.free = c.free[:n-1]
+	} else {
+		id = policy.ID(len(c.keys))
+		c.keys = append(c.keys, 0)
+	}
+
+	c.ids[key], c.keys[id] = id, key
+	c.policy.Insert(id, a)
+	for c.policy.Used() > c.capacity {
+		victim, ok := c.policy.Victim(0, nil)
+		if !ok {
+			break
+		}
+		c.policy.Evict(victim)
+		delete(c.ids, c.keys[victim])
+		c.free = append(c.free, victim)
+		c.evicted++
+	}
+}

@@ -1,0 +1,629 @@
+package tier_test
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"log/slog"
+	"slices"
+	"strings"
+	"testing"
+	"testing/synctest"
+	"time"
+
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/tier"
+	"github.com/kvtier/kvtier/tier/ram"
+	"github.com/kvtier/kvtier/tier/tiertest"
+)
+
+func outcomes(t *testing.T, out []paging.ItemOutcome, err error, want paging.ItemOutcome) {
+	t.Helper()
+	if err != nil {
+		t.Fatal(err)
+	}
+	for i, o := range out {
+		if o != want {
+			t.Fatalf("item %d: outcome %d, want %d (%v)", i, o, want, out)
+		}
+	}
+}
+
+// Pinned blocks are not evicted until their TTL ends, and may use at most a quarter of RAM.
+func TestPin(t *testing.T) {
+	inBubble(t, func(t *testing.T, k *kit, _ *tiertest.Faulty) {
+		pinned := chain(1, 0, 10)
+		k.put(pinned, 0, 0, tier.CommitOptions{})
+		out, err := k.Pin(k.id, pinned, time.Hour)
+		outcomes(t, out, err, paging.ItemAccepted)
+		k.put(chain(2, 0, 10), 0, 0, tier.CommitOptions{Durable: true})
+		out, err = k.Pin(k.id, chain(2, 0, 10), 48*time.Hour)
+		if err != nil || !all16(out[:6], paging.ItemClipped) || !all16(out[6:], paging.ItemClipped) {
+			t.Errorf("pin beyond the share, and for too long: %v, %v", out, err)
+		}
+
+		if got, want := k.Metrics().PinnedBytes, int64(16*pageBytes); got != want {
+			t.Errorf("%d bytes pinned, want a quarter of RAM: %d", got, want)
+		}
+
+		for c := 3; c < 6; c++ {
+			k.put(chain(c, 0, 40), 0, 0, tier.CommitOptions{})
+		}
+
+		if pinned := k.fetch(t.Context(), tier.FetchRequest{Hashes: pinned, Resident: true}); pinned.Usable != 10 {
+			t.Errorf("%d of 10 pinned blocks are in RAM", pinned.Usable)
+		} else {
+			pinned.Release()
+		}
+
+		out, err = k.Pin(k.id, pinned[:1], 0)
+		outcomes(t, out, err, paging.ItemAccepted)
+		time.Sleep(time.Hour)
+		k.Tick()
+		if got, want := k.Metrics().PinnedBytes, int64(6*pageBytes); got != want {
+			t.Errorf("%d bytes pinned after an hour, want those of 24 h: %d", got, want)
+		}
+
+		time.Sleep(24 * time.Hour)
+		k.Tick()
+		if m := k.Metrics(); m.PinnedBytes != 0 || m.LeasedBytes != 0 {
+			t.Errorf("%d bytes pinned, %d leased in the end", m.PinnedBytes, m.LeasedBytes)
+		}
+	})
+}
+
+// Parts added to a pinned block are charged to the pin limit, and end the pin if they exceed it.
+func TestPinCountsLaterParts(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		k := open(t, layouts()["ranks"], 1<<20, tier.Config{})
+		hashes := chain(1, 0, 20)
+		k.put(hashes, 0, 1, tier.CommitOptions{})
+		out, err := k.Pin(k.id, hashes, time.Hour)
+		outcomes(t, out, err, paging.ItemAccepted)
+		if got := k.Metrics().PinnedBytes; got != 20*8192 {
+			t.Errorf("%d bytes pinned of the first parts, want %d", got, 20*8192)
+		}
+
+		k.put(hashes, 0, 2, tier.CommitOptions{})
+		got := k.Metrics().PinnedBytes
+		most := int64(1<<20) / 4
+		if got > most || got < most-3*8192 || got%(2*8192) != 0 {
+			t.Errorf("%d bytes pinned with the second parts, want whole blocks of nearly %d", got, most)
+		}
+
+		k.CheckInvariants()
+		if out, err = k.Pin(k.id, hashes, 0); err != nil || !all16(out, paging.ItemAccepted) {
+			t.Errorf("unpin: %v, %v", out, err)
+		}
+		if got := k.Metrics().PinnedBytes; got != 0 {
+			t.Errorf("%d bytes pinned in the end", got)
+		}
+	})
+}
+
+func all16(out []paging.ItemOutcome, want paging.ItemOutcome) bool {
+	return !slices.ContainsFunc(out, func(o paging.ItemOutcome) bool { return o != want })
+}
+
+func TestPinLoadsFromDisk(t *testing.T) {
+	inBubble(t, func(t *testing.T, k *kit, _ *tiertest.Faulty) {
+		k.toDisk(chain(1, 0, 3))
+		out, err := k.Pin(k.id, chain(1, 0, 3), time.Minute)
+		outcomes(t, out, err, paging.ItemDeferred)
+		synctest.Wait()
+		if ram, _ := k.residency(chain(1, 2, 1)[0]); !ram {
+			t.Error("a pinned block was not loaded")
+		}
+	})
+}
+
+// Priorities determine eviction order until their TTL expires.
+func TestRetainOrdersEviction(t *testing.T) {
+	inRAM(t, func(t *testing.T, k *kit) {
+		dear := chain(1, 0, 10)
+		passing := chain(2, 0, 10)
+		k.put(dear, 0, 0, tier.CommitOptions{Retention: &paging.Retention{Priority: 90}})
+		k.put(passing, 0, 0, tier.CommitOptions{})
+		out, err := k.Retain(k.id, passing, paging.Retention{Priority: 90, TTL: time.Minute})
+		outcomes(t, out, err, paging.ItemAccepted)
+		for c := 3; c < 6; c++ {
+			k.put(chain(c, 0, 40), 0, 0, tier.CommitOptions{})
+		}
+
+		if a, b := k.usable(dear), k.usable(passing); a != 10 || b != 10 {
+			t.Errorf("usable %d and %d of the retained blocks", a, b)
+		}
+
+		time.Sleep(2 * time.Minute)
+		for c := 6; c < 9; c++ {
+			k.put(chain(c, 0, 40), 0, 0, tier.CommitOptions{})
+		}
+
+		if a, b := k.usable(dear), k.usable(passing); a != 10 || b != 0 {
+			t.Errorf("usable %d and %d after the time of the second", a, b)
+		}
+
+		out, err = k.Retain(k.id, dear, paging.Retention{Priority: 101})
+		outcomes(t, out, err, paging.ItemClipped)
+		out, err = k.Demote(k.id, dear, paging.TierRAM)
+		outcomes(t, out, err, paging.ItemRejected) // no disk
+	})
+}
+
+func TestRefreshOnHit(t *testing.T) {
+	inRAM(t, func(t *testing.T, k *kit) {
+		hashes := chain(1, 0, 1)
+		k.put(
+			hashes,
+			0,
+			0,
+			tier.CommitOptions{Retention: &paging.Retention{Priority: 7, TTL: time.Minute, RefreshOnHit: true}},
+		)
+		for range 5 {
+			time.Sleep(40 * time.Second)
+			k.usable(hashes)
+		}
+
+		info, _, err := k.Block(t.Context(), paging.BlockID{Namespace: k.id, Hash: hashes[0]}, false)
+		if err != nil || info.Priority != 7 || info.Retained != time.Minute || info.Hits != 5 {
+			t.Errorf("%+v, %v", info, err)
+		}
+	})
+}
+
+// After its TTL, a block has priority 0 in RAM and on disk, so only hits keep it cached.
+func TestHitAfterTTL(t *testing.T) {
+	retained := tier.CommitOptions{
+		Durable:   true,
+		Retention: &paging.Retention{Priority: 9, TTL: time.Minute, RefreshOnHit: true},
+	}
+
+	plain := tier.CommitOptions{Durable: true}
+	late := func(k *kit, hashes []paging.BlockHash) {
+		time.Sleep(2 * time.Minute)
+		if got := k.usable(hashes); got != len(hashes) {
+			k.t.Fatalf("usable %d of %d", got, len(hashes))
+		}
+		info, _, err := k.Block(k.t.Context(), paging.BlockID{Namespace: k.id, Hash: hashes[0]}, false)
+		if err != nil || info.Priority != 0 || info.Retained != 0 {
+			k.t.Errorf("after the hit: %+v, %v", info, err)
+		}
+	}
+
+	t.Run("ram", func(t *testing.T) {
+		inRAM(t, func(t *testing.T, k *kit) {
+			hit := chain(1, 0, 10)
+			other := chain(2, 0, 10)
+			k.put(hit, 0, 0, retained)
+			k.put(other, 0, 0, plain)
+			late(k, hit)
+			k.put(chain(3, 0, ramPages-12), 0, 0, plain)
+			if a, b := k.usable(hit), k.usable(other); a != 10 || b == 10 {
+				t.Errorf("usable %d of those that were hit, %d of the others", a, b)
+			}
+		})
+	})
+
+	t.Run("ram without a refresh", func(t *testing.T) {
+		inRAM(t, func(t *testing.T, k *kit) {
+			old := chain(1, 0, 10)
+			other := chain(2, 0, 10)
+			k.put(other, 0, 0, tier.CommitOptions{Retention: &paging.Retention{Priority: 1}})
+			k.put(old, 0, 0, retained)
+			time.Sleep(2 * time.Minute)
+			for c := 3; c < 6; c++ {
+				k.put(chain(c, 0, 40), 0, 0, plain)
+			}
+			if a, b := k.usable(old), k.usable(other); a == 10 || b != 10 {
+				t.Errorf("usable %d of those whose time is over, %d of the others", a, b)
+			}
+		})
+	})
+
+	t.Run("disk", func(t *testing.T) {
+		synctest.Test(t, func(t *testing.T) {
+			disk := tiertest.NewMap(paging.TierNVMe, 40*pageBytes)
+			defer disk.Close()
+
+			k := open(t, layouts()["plain"], 1<<20, tier.Config{Durable: disk})
+			hit := chain(1, 0, 10)
+			other := chain(2, 0, 10)
+			k.put(other, 0, 0, plain)
+			k.put(hit, 0, 0, retained)
+			for _, hashes := range [][]paging.BlockHash{hit, other} {
+				if _, err := k.Demote(k.id, hashes, paging.TierRAM); err != nil {
+					t.Fatal(err)
+				}
+			}
+
+			late(k, hit)
+			if _, err := k.Demote(k.id, hit, paging.TierRAM); err != nil { // reports the RAM hits to the disk policy
+				t.Fatal(err)
+			}
+
+			k.put(chain(3, 0, 25), 0, 0, plain)
+			if a, b := k.onDisk(hit), k.onDisk(other); a != 10 || b == 10 {
+				t.Errorf("on disk %d of those that were hit, %d of the others", a, b)
+			}
+		})
+	})
+}
+
+func TestDemote(t *testing.T) {
+	inBubble(t, func(t *testing.T, k *kit, _ *tiertest.Faulty) {
+		clean := chain(1, 0, 2)
+		dirty := chain(2, 0, 2)
+		leased := chain(3, 0, 2)
+		k.put(clean, 0, 0, tier.CommitOptions{Durable: true})
+		k.put(dirty, 0, 0, tier.CommitOptions{})
+		k.put(leased, 0, 0, tier.CommitOptions{Durable: true})
+		pinned := k.fetch(t.Context(), tier.FetchRequest{Hashes: leased})
+		for _, x := range []struct {
+			hashes []paging.BlockHash
+			want   paging.ItemOutcome
+		}{{clean, paging.ItemAccepted}, {dirty, paging.ItemDeferred}, {leased, paging.ItemDeferred}, {chain(4, 0, 1), paging.ItemMissing}} {
+			out, err := k.Demote(k.id, x.hashes, paging.TierRAM)
+			outcomes(t, out, err, x.want)
+		}
+
+		synctest.Wait()
+		k.verify(pinned, leased)
+		pinned.Release()
+		for _, hashes := range [][]paging.BlockHash{clean, dirty, leased} {
+			if ram, disk := k.residency(hashes[1]); ram || !disk {
+				t.Errorf("block %x: in RAM %v, on disk %v", number(hashes[1]), ram, disk)
+			}
+		}
+	})
+}
+
+// ready waits for the end of a prefetch.
+func ready(t *testing.T, p *tier.PrefetchHandle) (rows []int, reason paging.Reason) {
+	t.Helper()
+	for {
+		got, done, why, err := p.Next(t.Context())
+		if err != nil {
+			t.Fatal(err)
+		}
+		rows = append(rows, got...)
+		if done {
+			slices.Sort(rows)
+			return rows, why
+		}
+	}
+}
+
+func TestPrefetch(t *testing.T) {
+	inBubble(t, func(t *testing.T, k *kit, disk *tiertest.Faulty) {
+		hashes := chain(1, 0, 10)
+		k.toDisk(hashes)
+		promote := func(hashes []paging.BlockHash) *tier.PrefetchHandle {
+			p, err := k.Prefetch(
+				tier.PrefetchRequest{Namespace: k.id, Hashes: hashes, Deadline: time.Now().Add(time.Minute)},
+			)
+			if err != nil {
+				t.Fatal(err)
+			}
+			return p
+		}
+
+		p := promote(hashes)
+		if rows, reason := ready(t, p); p.Admitted != 10 || len(rows) != 10 || reason != paging.ReasonNone {
+			t.Errorf("admitted %d, ready %v, %v", p.Admitted, rows, reason)
+		}
+
+		for c := 2; c < 5; c++ { // prefetched blocks must survive this pressure
+			k.put(chain(c, 0, 40), 0, 0, tier.CommitOptions{Durable: true})
+		}
+
+		before := disk.Loads.Load()
+		if got := k.usable(hashes); got != 10 || disk.Loads.Load() != before {
+			t.Errorf("usable %d with %d loads", got, disk.Loads.Load()-before)
+		}
+		if m := k.Metrics(); m.PrefetchUseful != 10 || m.PrefetchWasted != 0 || m.PrefetchPinnedBytes != 0 {
+			t.Errorf("useful %d, wasted %d, held %d", m.PrefetchUseful, m.PrefetchWasted, m.PrefetchPinnedBytes)
+		}
+
+		k.toDisk(chain(5, 0, 30))
+		time.Sleep(time.Minute)
+		p = promote(chain(5, 0, 30)) // a quarter of RAM, and no more
+		if rows, _ := ready(t, p); p.Admitted != 16 || p.Refused != 14 || len(rows) != 16 {
+			t.Errorf("admitted %d, refused %d, ready %d", p.Admitted, p.Refused, len(rows))
+		}
+
+		time.Sleep(2 * time.Minute)
+		k.Tick()
+		if m := k.Metrics(); m.PrefetchWasted != 16 || m.PrefetchPinnedBytes != 0 {
+			t.Errorf("wasted %d, held %d after the deadline", m.PrefetchWasted, m.PrefetchPinnedBytes)
+		}
+		if _, err := k.Prefetch(
+			tier.PrefetchRequest{Namespace: k.id, Hashes: hashes, Deadline: time.Now()},
+		); !errors.Is(
+			err,
+			paging.ErrExpired,
+		) {
+			t.Errorf("a prefetch too late: %v", err)
+		}
+	})
+}
+
+// A prefetch does not evict recently used blocks, and a Fetch has priority over it.
+func TestPrefetchYieldsToFetch(t *testing.T) {
+	inBubble(t, func(t *testing.T, k *kit, disk *tiertest.Faulty) {
+		hashes := chain(1, 0, 12)
+		k.toDisk(hashes)
+		k.put(chain(2, 0, ramPages), 0, 0, tier.CommitOptions{Durable: true})
+		req := tier.PrefetchRequest{Namespace: k.id, Hashes: hashes, Deadline: time.Now().Add(time.Hour)}
+		if p, err := k.Prefetch(req); err != nil || p.Admitted != 0 || p.Refused != 12 {
+			t.Errorf("with recently used blocks: %+v, %v", p, err)
+		}
+
+		time.Sleep(11 * time.Second)
+		disk.SetLoad(func(context.Context, tier.Page) error { time.Sleep(time.Second); return nil })
+		p, err := k.Prefetch(req)
+		if err != nil || p.Admitted != 12 {
+			t.Fatalf("with blocks idle for 11 s: %+v, %v", p, err)
+		}
+
+		pinned := k.fetch(within(t, 5*time.Second), tier.FetchRequest{Hashes: hashes})
+		if m := k.Metrics(); pinned.Usable != 12 || m.PrefetchBlocks != 12 || m.PrefetchLate != 12 ||
+			m.PrefetchUseful+m.PrefetchWasted != 0 {
+			t.Errorf(
+				"usable %d; prefetched %d, late %d, useful %d, wasted %d",
+				pinned.Usable,
+				m.PrefetchBlocks,
+				m.PrefetchLate,
+				m.PrefetchUseful,
+				m.PrefetchWasted,
+			)
+		} else if m.LoadWaits == 0 || m.LoadWaitTime < time.Second ||
+			m.LoadWaitTime > 3*time.Second {
+			t.Errorf(
+				"a fetch that waited for 12 loads of a second, 8 at a time: %d waits, %v",
+				m.LoadWaits,
+				m.LoadWaitTime,
+			)
+		}
+
+		pinned.Release()
+		p.Cancel()
+		p.Cancel()
+		if _, reason := ready(t, p); reason != paging.ReasonNone {
+			t.Errorf("ended for %v", reason)
+		}
+	})
+}
+
+func TestPrefetchCancel(t *testing.T) {
+	inBubble(t, func(t *testing.T, k *kit, disk *tiertest.Faulty) {
+		hashes := chain(1, 0, 12)
+		k.toDisk(hashes)
+		disk.SetLoad(func(context.Context, tier.Page) error { time.Sleep(time.Second); return nil })
+		p, err := k.Prefetch(tier.PrefetchRequest{Namespace: k.id, Hashes: hashes, Deadline: time.Now().Add(time.Hour)})
+		if err != nil {
+			t.Fatal(err)
+		}
+
+		synctest.Wait()
+		p.Cancel()
+		if got, want := k.Metrics().InFlightBytes, int64(8*pageBytes); got != want {
+			t.Errorf("%d bytes in flight after the cancel, want those of the 8 workers, %d", got, want)
+		}
+		if rows, reason := ready(t, p); len(rows) != 0 || reason != paging.ReasonCancelled {
+			t.Errorf("ready %v, %v", rows, reason)
+		}
+
+		time.Sleep(2 * time.Second)
+		if m := k.Metrics(); m.LeasedBytes != 0 || m.PrefetchPinnedBytes != 0 || m.PrefetchWasted != 12 {
+			t.Errorf("leased %d, held %d, wasted %d", m.LeasedBytes, m.PrefetchPinnedBytes, m.PrefetchWasted)
+		}
+	})
+}
+
+// Tenants cannot see or evict each other's blocks, or exceed their quotas.
+func TestTenants(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		quotas := map[string]tier.Quota{"a": {RAMBytes: 20 * pageBytes, DiskBytes: 30 * pageBytes}}
+		arena, err := ram.Open(
+			t.Context(),
+			ram.Config{BudgetBytes: 4 << 20, StagingBytes: -1, Quotas: map[string]int64{"a": 20 * pageBytes}},
+		)
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer arena.Close()
+
+		synctest.Wait() // wait for the arena to grow
+		disk := tiertest.NewMap(paging.TierNVMe, 100*pageBytes)
+		defer disk.Close()
+
+		a := &kit{t: t, ns: plain(pageBytes), ram: arena}
+		b := &kit{t: t, ns: plain(pageBytes), ram: arena}
+		a.ns.Tenant, b.ns.Tenant = "a", "b"
+		b.start(tier.Config{Arena: arena, Durable: disk, Quotas: quotas})
+		a.Hierarchy = b.Hierarchy
+		if a.id, err = a.RegisterNamespace(a.ns); err != nil {
+			t.Fatal(err)
+		}
+
+		b.put(chain(1, 0, 40), 0, 0, tier.CommitOptions{Durable: true})
+		if got := a.usable(chain(1, 0, 40)); got != 0 {
+			t.Errorf("tenant a sees %d blocks of b", got)
+		}
+
+		for c := range 4 {
+			if out := a.put(
+				chain(c, 0, 20),
+				0,
+				0,
+				tier.CommitOptions{Durable: true},
+			); !all(
+				out,
+				paging.OutcomeCommitted,
+			) {
+				t.Errorf("chain %d of tenant a: %v", c, out)
+			}
+		}
+
+		for _, u := range a.Tenants() {
+			if q := u.Quota; u.Tenant == "a" && (u.RAMBytes > q.RAMBytes || u.DiskBytes > q.DiskBytes) {
+				t.Errorf("over the quota: %+v", u)
+			}
+		}
+
+		if got := b.usable(chain(1, 0, 40)); got != 40 {
+			t.Errorf("tenant b has %d of its 40 blocks", got)
+		}
+
+		pinned := a.fetch(t.Context(), tier.FetchRequest{Hashes: chain(3, 0, 20)})
+		if out := a.put(chain(9, 0, 1), 0, 0, tier.CommitOptions{}); out[0] != paging.OutcomeOverQuota {
+			t.Errorf("beyond a quota full of leases: %v", out)
+		}
+		pinned.Release()
+	})
+}
+
+// A second layout for a model is logged once and shares no blocks with the first.
+func TestOtherLayoutOfAModel(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		var lines bytes.Buffer
+		k := open(t, layouts()["plain"], 1<<20, tier.Config{Logger: slog.New(slog.NewTextHandler(&lines, nil))})
+		k.put(chain(1, 0, 3), 0, 0, tier.CommitOptions{})
+		other := *k.ns
+		other.Layout.KVDType = "fp8"
+		for range 2 {
+			id, err := k.RegisterNamespace(&other)
+			if err != nil {
+				t.Fatal(err)
+			}
+			if p, err := k.Lookup(id, chain(1, 0, 3), 0); err != nil || p.Usable != 0 {
+				t.Errorf("usable %d under the other layout, %v", p.Usable, err)
+			}
+		}
+
+		salted := other
+		salted.Salt = []byte("s")
+		if _, err := k.RegisterNamespace(&salted); err != nil {
+			t.Fatal(err)
+		}
+		if text := lines.String(); strings.Count(text, "\n") != 1 || !strings.Contains(text, "kv_dtype") ||
+			!strings.Contains(text, "fp8") {
+			t.Errorf("the log says %q, want one line that names the field", text)
+		}
+	})
+}
+
+// Idle namespaces expire in memory and on disk.
+func TestIdleNamespacesExpire(t *testing.T) {
+	inBubble(t, func(t *testing.T, k *kit, disk *tiertest.Faulty) {
+		second := tiertest.Namespace(2)
+		id, err := k.RegisterNamespace(second)
+		if err != nil {
+			t.Fatal(err)
+		}
+
+		k.put(chain(1, 0, 1), 0, 0, tier.CommitOptions{Durable: true})
+		time.Sleep(25 * time.Hour)
+		k.Tick()
+		if _, ok := k.Namespace(id); ok || len(disk.Namespaces()) != 1 {
+			t.Errorf("the second is known: %v, on disk %d", ok, len(disk.Namespaces()))
+		}
+		if _, ok := k.Namespace(k.id); !ok {
+			t.Error("one that has a block was forgotten")
+		}
+
+		if again, err := k.RegisterNamespace(second); err != nil || again != id {
+			t.Errorf("registering it again: %v", err)
+		}
+	})
+}
+
+// A cancelled Fetch does not cancel loads that a prefetch or Pin needs.
+func TestCancelledFetchKeepsSharedLoads(t *testing.T) {
+	inBubble(t, func(t *testing.T, k *kit, disk *tiertest.Faulty) {
+		hashes := chain(1, 0, 12)
+		pinned := chain(2, 0, 12)
+		k.toDisk(hashes)
+		k.toDisk(pinned)
+		disk.SetLoad(func(context.Context, tier.Page) error { time.Sleep(time.Second); return nil })
+		p, err := k.Prefetch(tier.PrefetchRequest{Namespace: k.id, Hashes: hashes, Deadline: time.Now().Add(time.Hour)})
+		if err != nil {
+			t.Fatal(err)
+		}
+
+		k.fetch(within(t, time.Millisecond), tier.FetchRequest{Hashes: hashes}).Release()
+		if rows, reason := ready(t, p); len(rows) != 12 || reason != paging.ReasonNone {
+			t.Errorf("prefetched %v, %v", rows, reason)
+		}
+
+		out, err := k.Pin(k.id, pinned, time.Hour)
+		outcomes(t, out, err, paging.ItemDeferred)
+		k.fetch(within(t, time.Millisecond), tier.FetchRequest{Hashes: pinned}).Release()
+		time.Sleep(5 * time.Second)
+		for i, name := range pinned {
+			if ram, _ := k.residency(name); !ram {
+				t.Errorf("pinned block %d is not in RAM", i)
+			}
+		}
+	})
+}
+
+// slowToForget is a disk with slow namespace deletes.
+type slowToForget struct {
+	*tiertest.Map
+	meanwhile func()
+}
+
+func (d *slowToForget) DropNamespace(id paging.NamespaceID) func() error {
+	write := d.Map.DropNamespace(id)
+	return func() error {
+		d.meanwhile()
+		return write()
+	}
+}
+
+// Re-registering a namespace while it is being deleted must not lose new blocks.
+func TestRegisterDuringNamespaceExpiry(t *testing.T) {
+	synctest.Test(t, func(t *testing.T) {
+		disk := &slowToForget{Map: tiertest.NewMap(paging.TierNVMe, 4<<20)}
+		k := open(t, plain(pageBytes), 1<<20, tier.Config{Durable: disk})
+		for i := range 3 { // other namespaces expire before and after it
+			if _, err := k.RegisterNamespace(tiertest.Namespace(10 + i)); err != nil {
+				t.Fatal(err)
+			}
+		}
+
+		hashes, calls := chain(1, 0, 2), 0
+		disk.meanwhile = func() {
+			calls++
+			if calls > 1 {
+				return
+			}
+			if _, err := k.RegisterNamespace(k.ns); err != nil {
+				t.Error(err)
+			}
+			if out := k.put(hashes, 0, 0, tier.CommitOptions{Durable: true}); !all(out, paging.OutcomeCommitted) {
+				t.Errorf("durable commit: %v", out)
+			}
+		}
+
+		time.Sleep(25 * time.Hour)
+		k.Tick()
+		if calls != 4 {
+			t.Errorf("%d namespaces were forgotten, want 4", calls)
+		}
+		if err := k.Close(within(t, time.Minute)); err != nil {
+			t.Fatal(err)
+		}
+
+		disk.Close()
+		again := disk.Reopen()
+		defer again.Close()
+
+		k.ram = openRAM(t, 1<<20, ram.Config{})
+		k.start(tier.Config{Arena: k.ram, Durable: again})
+		if got := k.usable(hashes); got != 2 {
+			t.Errorf("%d of 2 durable blocks are there after a restart", got)
+		}
+	})
+}
