@@ -24,10 +24,10 @@ GPU_CHECK := bin/gpu-check
 
 gpu-check: ## bin/gpu-check: a folder to copy to a machine with a GPU; there run.sh needs the driver only, under 5 minutes, and prints one JSON
 	@rm -rf $(GPU_CHECK) && mkdir -p $(GPU_CHECK)/kernels
-	CGO_ENABLED=0 $(GO) build -trimpath -ldflags '$(LDFLAGS)' -o $(GPU_CHECK)/check ./gpu/cuda/check
+	CGO_ENABLED=0 $(GO) build -trimpath -ldflags '$(LDFLAGS)' -o $(GPU_CHECK)/check ./bench/gpucheck
 	CGO_ENABLED=0 $(GO) test -trimpath -ldflags '-s -w' -c -o $(GPU_CHECK)/conformance.test ./gpu/cuda
 	gpu/cuda/testdata/stub/build.sh $(GPU_CHECK)/libcuda-stub.so gpu/cuda/kernels
-	cp gpu/cuda/check/consumer.py gpu/cuda/check/run.sh client/python/src/kvtier/_memory/cuda.py $(GPU_CHECK)/
+	cp bench/gpucheck/consumer.py bench/gpucheck/run.sh client/python/src/kvtier/_memory/cuda.py $(GPU_CHECK)/
 	cp gpu/cuda/kernels/*.cu gpu/cuda/kernels/*.h gpu/cuda/kernels/*.ptx.gz $(GPU_CHECK)/kernels/
 	@du -sk $(GPU_CHECK) | awk '$$1 > 65536 { print "the folder has more than 64 MiB"; exit 1 } { print $$1 " KiB in $(GPU_CHECK)" }'
 

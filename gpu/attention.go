@@ -8,26 +8,26 @@ import (
 // AttentionKernel is the name of the decode attention kernel.
 const AttentionKernel = "attention"
 
-// Attention is paged decode attention: for each sequence one query token attends to the keys and values that its block
-// table names, in place. Query head h reads KV head h / (QHeads/KVHeads).
+// Attention describes a paged decode attention launch. For each sequence, one query token attends
+// in place to the keys and values in its block table. Query head h reads KV head h /
+// (QHeads/KVHeads). Launch does not retain the struct or its slices.
 //
-// A sequence of length zero gives zeros. NaN and infinities take part in the arithmetic like any number: a NaN in a K row
-// of the window makes the outputs of its query heads NaN, one in a V row makes that column NaN, nothing else changes. An
-// output is not finite exactly where Reference's is not; whether it is an infinity or NaN depends on the order of the sums.
-// All this holds for scores of a magnitude below 1e30 and for infinite ones.
-// The caller owns the struct; Launch has read it, the table and the lengths when it returns.
+// An empty sequence outputs zeros. NaN and infinities propagate normally: a NaN in a K row affects
+// all outputs of its query heads, and one in a V row affects that column. An output is non-finite
+// exactly where Reference's is, although it may be NaN instead of infinite. These guarantees hold
+// for scores that are infinite or below 1e30 in magnitude.
 type Attention struct {
 	Layout
 
 	QHeads  int     // a multiple of KVHeads
-	Scale   float32 // of the scores; 0 means 1/sqrt(HeadDim), which is not what MLA models want: they pass their own
+	Scale   float32 // score scale; 0 means 1/sqrt(HeadDim), which is wrong for MLA
 	Window  int     // attend to the last Window tokens only; 0 means all
 	SoftCap float32 // scores become SoftCap*tanh(score/SoftCap) after scaling; 0 means no cap
-	// Splits cuts each sequence into that many parts that run in parallel and are combined, for few long sequences.
-	// 0 lets the driver choose.
+	// Splits is the number of parallel parts per sequence (split-KV), which helps with a few long
+	// sequences. 0 lets the driver choose.
 	Splits int
 
-	QType DType // of Q
+	QType DType // element type of Q
 	Q     Addr  // [batch][QHeads][HeadDim]
 	Out   Addr  // [batch][QHeads][ValueDim], FP32; must not overlap anything that is read
 
@@ -35,24 +35,24 @@ type Attention struct {
 	Pages int  // pages in the pool; every table entry in use is below it
 
 	MaxPages int     // columns of Table
-	Table    []int32 // [batch][MaxPages] page numbers; entries behind a sequence's last page are not read
+	Table    []int32 // [batch][MaxPages] page numbers; unused entries are ignored
 	SeqLens  []int32 // [batch] tokens, 0 to MaxPages*Tokens
 }
 
-// Bounds of one launch.
+// Limits of one launch.
 const (
 	MaxSequences = 65535   // sequences: a grid dimension
 	MaxSplits    = 256     // parts of a sequence
 	MaxTableSize = 1 << 26 // entries of Table
 )
 
-// Name is AttentionKernel.
+// Name returns AttentionKernel.
 func (a *Attention) Name() string { return AttentionKernel }
 
-// Batch is the number of sequences.
+// Batch returns the number of sequences.
 func (a *Attention) Batch() int { return len(a.SeqLens) }
 
-// Start is the first token that sequence b attends to.
+// Start returns the first token that sequence b attends to.
 func (a *Attention) Start(b int) int {
 	n := int(a.SeqLens[b])
 	if a.Window == 0 || a.Window >= n {
@@ -61,7 +61,7 @@ func (a *Attention) Start(b int) int {
 	return n - a.Window
 }
 
-// ScaleOrDefault is Scale, or 1/sqrt(HeadDim) if that is 0.
+// ScaleOrDefault returns Scale, or 1/sqrt(HeadDim) if that is 0.
 func (a *Attention) ScaleOrDefault() float32 {
 	if a.Scale != 0 {
 		return a.Scale
@@ -69,17 +69,18 @@ func (a *Attention) ScaleOrDefault() float32 {
 	return float32(1 / math.Sqrt(float64(a.HeadDim)))
 }
 
-// QBytes and OutBytes are the sizes of Q and Out.
+// QBytes returns the size of Q.
 func (a *Attention) QBytes() int64 {
 	return int64(a.Batch()) * int64(a.QHeads) * int64(a.HeadDim) * int64(a.QType.Size())
 }
 
-// OutBytes is the size of Out.
+// OutBytes returns the size of Out.
 func (a *Attention) OutBytes() int64 {
 	return int64(a.Batch()) * int64(a.QHeads) * int64(a.ValueDim) * 4
 }
 
-// KVBytes is how many bytes of K and V rows the launch reads: what its bandwidth is counted in. A latent row counts once.
+// KVBytes returns the K and V bytes that the launch reads, for bandwidth calculations. An MLA row
+// counts once.
 func (a *Attention) KVBytes() int64 {
 	dims := a.HeadDim + a.ValueDim
 	if a.latent() {
@@ -92,7 +93,7 @@ func (a *Attention) KVBytes() int64 {
 	return tokens * int64(a.KVHeads) * int64(dims*a.Type.Size())
 }
 
-// Validate reports the first bad argument as an *ArgError. It looks at every table entry that the kernel will use.
+// Validate returns an *ArgError for the first invalid argument. It checks every table entry in use.
 func (a *Attention) Validate() error {
 	if err := a.Layout.Validate(); err != nil {
 		return err
@@ -106,7 +107,12 @@ func (a *Attention) Validate() error {
 func (a *Attention) validateScalars() error {
 	switch {
 	case a.QHeads < a.KVHeads || a.QHeads > maxHeads || a.QHeads%a.KVHeads != 0:
-		return attnErr("QHeads", int64(a.QHeads), fmt.Sprintf("a multiple of KVHeads = %d, up to %d", a.KVHeads, maxHeads), ErrShape)
+		return attnErr(
+			"QHeads",
+			int64(a.QHeads),
+			fmt.Sprintf("a multiple of KVHeads = %d, up to %d", a.KVHeads, maxHeads),
+			ErrShape,
+		)
 	case a.QType.Size() == 0:
 		return attnErr("QType", int64(a.QType), "bf16, fp16 or fp32", ErrShape)
 	case a.Window < 0 || a.Window > math.MaxInt32:
@@ -134,24 +140,42 @@ func (a *Attention) validateTable() error {
 	if batch > MaxSequences {
 		return attnErr("len(SeqLens)", int64(batch), "at most 65535", ErrShape)
 	}
-	if a.MaxPages < 0 || a.MaxPages > MaxTableSize || int64(len(a.Table)) != int64(batch)*int64(a.MaxPages) || len(a.Table) > MaxTableSize {
-		return attnErr("len(Table)", int64(len(a.Table)), "len(SeqLens) rows of MaxPages, at most 2^26 entries", ErrShape)
+	if a.MaxPages < 0 || a.MaxPages > MaxTableSize || int64(len(a.Table)) != int64(batch)*int64(a.MaxPages) ||
+		len(a.Table) > MaxTableSize {
+		return attnErr(
+			"len(Table)",
+			int64(len(a.Table)),
+			"len(SeqLens) rows of MaxPages, at most 2^26 entries",
+			ErrShape,
+		)
 	}
+
 	for b, n := range a.SeqLens {
 		if n < 0 || int64(n) > int64(a.MaxPages)*int64(a.Tokens) {
-			return attnErr(fmt.Sprintf("SeqLens[%d]", b), int64(n), fmt.Sprintf("0 to MaxPages*Tokens = %d", a.MaxPages*a.Tokens), ErrSeqLen)
+			return attnErr(
+				fmt.Sprintf("SeqLens[%d]", b),
+				int64(n),
+				fmt.Sprintf("0 to MaxPages*Tokens = %d", a.MaxPages*a.Tokens),
+				ErrSeqLen,
+			)
 		}
+
 		first, last := a.pagesInUse(b)
 		for i := first; i < last; i++ {
 			if p := a.Table[i]; p < 0 || int(p) >= a.Pages {
-				return attnErr(fmt.Sprintf("Table[%d]", i), int64(p), fmt.Sprintf("0 to Pages-1 = %d", a.Pages-1), ErrTable)
+				return attnErr(
+					fmt.Sprintf("Table[%d]", i),
+					int64(p),
+					fmt.Sprintf("0 to Pages-1 = %d", a.Pages-1),
+					ErrTable,
+				)
 			}
 		}
 	}
 	return nil
 }
 
-// pagesInUse is the range of Table that sequence b's window needs.
+// pagesInUse returns the range of Table that covers sequence b's window.
 func (a *Attention) pagesInUse(b int) (first, last int) {
 	row := b * a.MaxPages
 	n := int(a.SeqLens[b])
@@ -166,7 +190,9 @@ func (a *Attention) Spans(yield func(Span) bool) {
 	if !yield(Span{a.Q, a.QBytes(), false}) || !yield(Span{a.Out, a.OutBytes(), true}) {
 		return
 	}
-	k, v := a.rowsBytes(a.HeadDim), a.rowsBytes(a.ValueDim)
+
+	k := a.rowsBytes(a.HeadDim)
+	v := a.rowsBytes(a.ValueDim)
 	for b := range a.SeqLens {
 		first, last := a.pagesInUse(b)
 		for i := first; i < last; i++ {

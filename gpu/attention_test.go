@@ -7,14 +7,25 @@ import (
 )
 
 func small() *Attention {
-	return &Attention{Layout: NHD(FP32, 16, 2, 64), QHeads: 6, QType: FP32, Q: 1 << 20, Out: 2 << 20, Pool: 4 << 20, Pages: 3,
-		MaxPages: 2, Table: []int32{2, 0, 1, 99}, SeqLens: []int32{20, 16}}
+	return &Attention{
+		Layout:   NHD(FP32, 16, 2, 64),
+		QHeads:   6,
+		QType:    FP32,
+		Q:        1 << 20,
+		Out:      2 << 20,
+		Pool:     4 << 20,
+		Pages:    3,
+		MaxPages: 2,
+		Table:    []int32{2, 0, 1, 99},
+		SeqLens:  []int32{20, 16},
+	}
 }
 
-func TestAttentionRefusesOneWrongField(t *testing.T) {
-	if err := small().Validate(); err != nil { // the 99 is behind the last page of its sequence
+func TestAttentionRejectsInvalidFields(t *testing.T) {
+	if err := small().Validate(); err != nil { // entry 99 is past the end of its sequence
 		t.Fatal(err)
 	}
+
 	nan := float32(math.NaN())
 	for name, c := range map[string]struct {
 		spoil func(a *Attention)
@@ -51,22 +62,35 @@ func TestAttentionRefusesOneWrongField(t *testing.T) {
 			t.Errorf("%s: %v names no argument", name, err)
 		}
 	}
+
 	a := small()
-	a.Table[0], a.Window = 99, 4 // the first page lies before the window: not read, so not judged
+	a.Table[0], a.Window = 99, 4 // entries before the window are not validated
 	if err := a.Validate(); err != nil {
 		t.Errorf("table entry before the window: %v", err)
 	}
 }
 
-// Two tokens with scores 0 and ln 3 weigh 1/4 and 3/4.
+// Two tokens with scores 0 and ln 3 get weights 1/4 and 3/4.
 func TestReferenceByHand(t *testing.T) {
 	l := NHD(FP32, 16, 1, 64)
-	a := &Attention{Layout: l, QHeads: 1, Scale: 1, QType: FP32, Pages: 1, MaxPages: 1, Table: []int32{0}, SeqLens: []int32{2}}
-	q, pool := make([]byte, a.QBytes()), make([]byte, l.PoolBytes(1))
+	a := &Attention{
+		Layout:   l,
+		QHeads:   1,
+		Scale:    1,
+		QType:    FP32,
+		Pages:    1,
+		MaxPages: 1,
+		Table:    []int32{0},
+		SeqLens:  []int32{2},
+	}
+
+	q := make([]byte, a.QBytes())
+	pool := make([]byte, l.PoolBytes(1))
 	FP32.Store(q, 1)
 	for i := range pool[:l.VOffset] {
 		pool[i] = 0
 	}
+
 	k1, v1 := l.Row(0, 1, 0)
 	_, v0 := l.Row(0, 0, 0)
 	FP32.Store(pool[k1:], float32(math.Log(3)))
@@ -78,10 +102,12 @@ func TestReferenceByHand(t *testing.T) {
 			t.Errorf("%s: %v, want %v", name, got, want)
 		}
 	}
+
 	near("two tokens", 0.25*8+0.75*16)
 	a.Window = 1
 	near("window of one", 16)
-	a.Window, a.SoftCap = 0, 1
+	a.Window = 0
+	a.SoftCap = 1
 	w := math.Exp(math.Tanh(math.Log(3)))
 	near("soft cap", (8+16*w)/(1+w))
 	a.SeqLens[0] = 0
@@ -97,6 +123,7 @@ func TestSpansCoverEveryRow(t *testing.T) {
 	for s := range a.Spans {
 		spans = append(spans, s)
 	}
+
 	covered := func(at Addr, n int64) bool {
 		for _, s := range spans {
 			if at >= s.Addr && at+Addr(n) <= s.Addr+Addr(s.Bytes) {
@@ -105,6 +132,7 @@ func TestSpansCoverEveryRow(t *testing.T) {
 		}
 		return false
 	}
+
 	for b, n := range a.SeqLens {
 		for i := range int(n) {
 			for h := range a.KVHeads {
@@ -115,12 +143,13 @@ func TestSpansCoverEveryRow(t *testing.T) {
 			}
 		}
 	}
+
 	if !covered(a.Q, a.QBytes()) || !covered(a.Out, a.OutBytes()) {
 		t.Error("Q or Out not in a span")
 	}
 }
 
-func TestPageSumRefusesOneWrongField(t *testing.T) {
+func TestPageSumRejectsInvalidFields(t *testing.T) {
 	for name, c := range map[string]struct {
 		spoil func(p *PageSum)
 		want  error

@@ -1,37 +1,35 @@
-// Package gpu describes a device that holds page bytes and computes on them: memory, streams, fences, batched copies,
-// exported pools and paged attention. It knows addresses and bytes and nothing of keys, blocks or tiers.
+// Package gpu defines a device abstraction: memory, streams, fences, batched copies, exported pools
+// and paged attention. It deals only in addresses and bytes.
 //
-// Two drivers implement [Device]: gpu/host, a memfd pool that behaves like device memory and is always there, and
-// gpu/cuda, found at run time. Both pass the suite in gpu/gputest, so code written against one runs on the other.
+// [Device] has two implementations. gpu/host emulates a device in shared memory, and gpu/cuda uses
+// the NVIDIA driver. Both pass the suite in gpu/gputest.
 //
 // # Ordering
 //
-// Work on one [Stream] runs in the order it was queued. Work on two streams has no order at all until one of them waits
-// for a [Fence] of the other ([Stream.Wait]) or for a timeline slot ([Stream.Await]). The host sees the effect of queued
-// work only after it waited for a fence recorded behind that work: [Fence.Wait] or [Sync].
+// Work on one [Stream] runs in order. Streams are unordered relative to each other unless one waits
+// for a [Fence] ([Stream.Wait]) or a timeline slot ([Stream.Await]). The host may only read results
+// after [Fence.Wait] or [Sync].
 //
 // # Lifetimes
 //
-// A [Mem] lives until its Free. Free refuses with [ErrBusy] while queued work names the memory, so nothing is ever taken
-// from under a kernel; wait for a fence behind the last use first. An address outside living memory is [ErrFault] when
-// the work is queued. Slices and structs passed to a call are borrowed until it returns and never modified, except where
-// a method says otherwise.
+// Freeing a [Mem] fails with [ErrBusy] while queued work uses it. Queueing work on an invalid
+// address fails with [ErrFault]. Arguments are neither modified nor retained unless documented.
 //
-// # Failure
+// # Errors
 //
-// Bad arguments change nothing and are [ErrArgument] (as [*ArgError], which names the argument). When the device itself
-// fails, every later call and every unfinished fence reports [ErrLost]; only Free and Close still work.
+// Invalid arguments return an [*ArgError] and have no effect. After a device failure, all calls and
+// pending fences return [ErrLost], and only Free and Close work.
 //
 // # Concurrency
 //
-// Every method of a Device, Mem, Stream or Fence may be called from any goroutine. Two goroutines that queue on the same
-// stream get some order; use one stream per goroutine where the order matters.
+// All methods are safe for concurrent use. Concurrent submissions to one stream run in an
+// unspecified order.
 //
 // # Example
 //
-//	pool, err := dev.Alloc(1<<30, gpu.Pool)       // exported to engines, read-only for them
-//	arena, err := dev.Register(ram)               // host memory that the device may copy from
+//	pool, err := dev.Alloc(1<<30, gpu.Pool) // exported read-only to engines
+//	arena, err := dev.Register(ram)         // host memory to copy from
 //	s, err := dev.NewStream()
 //	err = s.Copy([]gpu.Copy{{Dst: pool.Addr(), Src: arena.Addr(), Bytes: pageBytes}})
-//	err = gpu.Sync(ctx, s)                        // the page is in the pool now
+//	err = gpu.Sync(ctx, s) // the page is now in the pool
 package gpu

@@ -27,7 +27,7 @@ func (t DType) String() string {
 	return "invalid"
 }
 
-// Size is the bytes of one element; 0 for an invalid type.
+// Size returns the element size in bytes, or 0 for an invalid type.
 func (t DType) Size() int {
 	switch t {
 	case BF16, FP16:
@@ -54,7 +54,7 @@ func (t DType) Load(b []byte) float32 {
 func (t DType) LoadAll(dst []float32, b []byte) {
 	switch t {
 	case BF16:
-		for ; len(dst) >= 4; dst, b = dst[4:], b[8:] { // four of them by one load
+		for ; len(dst) >= 4; dst, b = dst[4:], b[8:] { // four elements per load
 			x := binary.LittleEndian.Uint64(b)
 			dst[0], dst[1] = math.Float32frombits(uint32(x)<<16), math.Float32frombits(uint32(x)&^0xffff)
 			dst[2], dst[3] = math.Float32frombits(uint32(x>>32)<<16), math.Float32frombits(uint32(x>>32)&^0xffff)
@@ -87,7 +87,7 @@ func (t DType) Store(b []byte, v float32) {
 
 func floatToBF16(v float32) uint16 {
 	u := math.Float32bits(v)
-	if u&0x7fffffff > 0x7f800000 { // a NaN stays one even if its low bits were all it had
+	if u&0x7fffffff > 0x7f800000 { // set the quiet bit, so that truncation cannot turn a NaN into infinity
 		return uint16(u>>16) | 0x40
 	}
 	return uint16((u + 0x7fff + u>>16&1) >> 16)
@@ -95,7 +95,8 @@ func floatToBF16(v float32) uint16 {
 
 func halfToFloat(h uint16) float32 {
 	sign := uint32(h&0x8000) << 16
-	exp, frac := uint32(h>>10&0x1f), uint32(h&0x3ff)
+	exp := uint32(h >> 10 & 0x1f)
+	frac := uint32(h & 0x3ff)
 	switch exp {
 	case 0x1f:
 		return math.Float32frombits(sign | 0x7f800000 | frac<<13)

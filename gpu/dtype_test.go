@@ -5,7 +5,7 @@ import (
 	"testing"
 )
 
-// Every 16-bit pattern survives a round trip, and every value half way between two neighbours goes to the even one.
+// Every 16-bit pattern round-trips, and ties round to even.
 func TestSixteenBitTypesRoundTrip(t *testing.T) {
 	for _, typ := range []DType{BF16, FP16} {
 		var b, c [2]byte
@@ -19,6 +19,7 @@ func TestSixteenBitTypesRoundTrip(t *testing.T) {
 				}
 				continue
 			}
+
 			if b != c {
 				t.Fatalf("%s %#04x: %v stored as %#x", typ, u, v, c)
 			}
@@ -64,6 +65,7 @@ func TestHalfOverflows(t *testing.T) {
 			t.Errorf("fp16 of %v = %v, want %v", x.v, got, x.want)
 		}
 	}
+
 	FP16.Store(b[:], float32(math.Copysign(0, -1)))
 	if got := FP16.Load(b[:]); !math.Signbit(float64(got)) {
 		t.Error("fp16 lost the sign of zero")

@@ -5,21 +5,21 @@ import (
 	"fmt"
 )
 
-// What a driver may answer, for errors.Is. A call that fails has changed nothing unless its comment says otherwise.
+// Sentinel errors. A failed call has no effect unless documented otherwise.
 var (
-	ErrNoDevice    = errors.New("gpu: no such device")                // no driver library, no device, or no device of that number
-	ErrDriver      = errors.New("gpu: driver not usable")             // too old, an entry point missing, a kernel refused
-	ErrUnsupported = errors.New("gpu: not supported by this device")  // this device or kernel cannot do it
-	ErrNoMemory    = errors.New("gpu: out of memory")                 // free some, or ask for less
-	ErrArgument    = errors.New("gpu: bad argument")                  // always an *ArgError
-	ErrFault       = errors.New("gpu: address outside living memory") // always a *FaultError
-	ErrBusy        = errors.New("gpu: still in use")                  // by queued work: wait for a fence behind it, then try again
-	ErrLost        = errors.New("gpu: device lost")                   // sticky: close the device and open it anew
-	ErrClosed      = errors.New("gpu: closed")                        // the stream, memory or device was closed or freed
-	ErrLeak        = errors.New("gpu: not freed before close")        // from Device.Close; what leaked was released
+	ErrNoDevice    = errors.New("gpu: no such device")    // the driver or the device is missing
+	ErrDriver      = errors.New("gpu: driver not usable") // too old, or it rejected a kernel
+	ErrUnsupported = errors.New("gpu: not supported by this device")
+	ErrNoMemory    = errors.New("gpu: out of memory")
+	ErrArgument    = errors.New("gpu: bad argument")           // always an *ArgError
+	ErrFault       = errors.New("gpu: invalid address")        // always a *FaultError
+	ErrBusy        = errors.New("gpu: still in use")           // wait for the queued work, then retry
+	ErrLost        = errors.New("gpu: device lost")            // permanent until the device is reopened
+	ErrClosed      = errors.New("gpu: closed")                 // the stream, memory or device was closed or freed
+	ErrLeak        = errors.New("gpu: not freed before close") // Device.Close freed the leaked resources
 )
 
-// What is wrong with an argument of a kernel, for errors.Is; each is also ErrArgument.
+// Classes of invalid kernel arguments. An *ArgError with one of them also matches ErrArgument.
 var (
 	ErrShape  = errors.New("gpu: unsupported shape")
 	ErrStride = errors.New("gpu: rows or pages overlap")
@@ -28,7 +28,7 @@ var (
 	ErrSeqLen = errors.New("gpu: sequence length out of range")
 )
 
-// ArgError names the argument that a call refused. It matches ErrArgument and, where Err is set, that class too.
+// ArgError describes an invalid argument. It matches ErrArgument and Err.
 type ArgError struct {
 	Op   string // the call or kernel, such as "attention"
 	Arg  string // the argument, such as "Table[3]"
@@ -49,8 +49,7 @@ func (e *ArgError) Unwrap() []error {
 	return []error{ErrArgument, e.Err}
 }
 
-// FaultError names an address range that does not lie in living memory of the device: freed, never allocated, or
-// running past an end; or that it may not be written.
+// FaultError reports an access outside any live allocation, or a write to read-only memory.
 type FaultError struct {
 	Op    string
 	Addr  Addr
@@ -58,7 +57,7 @@ type FaultError struct {
 }
 
 func (e *FaultError) Error() string {
-	return fmt.Sprintf("gpu: %s: %d bytes at %#x are not in living memory, or may not be written", e.Op, e.Bytes, uint64(e.Addr))
+	return fmt.Sprintf("gpu: %s: %d bytes at %#x are unmapped or read-only", e.Op, e.Bytes, uint64(e.Addr))
 }
 
 // Unwrap lets errors.Is match ErrFault.

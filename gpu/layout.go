@@ -2,25 +2,25 @@ package gpu
 
 import "fmt"
 
-// Layout says where the K and V rows of a page lie: the row of (token, head) starts KOffset or VOffset bytes into the
-// page, plus token*TokenStride + head*HeadStride. Pages of a pool are PageStride bytes apart. VOffset may exceed
-// PageStride (all K pages first, all V pages behind them). Every offset and stride is in bytes and a multiple of 16.
+// Layout describes where a page's K and V rows are. The row for (token, head) is at KOffset or
+// VOffset + token*TokenStride + head*HeadStride, and pages are PageStride apart. VOffset may exceed
+// PageStride if all K pages precede all V pages. Offsets and strides are in bytes and must be
+// multiples of 16.
 //
-// Fill it by hand for a foreign tensor, or with NHD, HND, Packed or Latent.
+// NHD, HND, Packed and Latent construct the common layouts.
 type Layout struct {
 	Type    DType
 	Tokens  int // per page: 16 to 256, a multiple of 16
 	KVHeads int
 	HeadDim int // elements of a K row and of a query row
-	// ValueDim is the elements of a V row and of an output row. It is HeadDim, except with latent attention (MLA), where
-	// the value is the leading part of the same row.
+	// ValueDim is the length of a V or output row. It equals HeadDim, except in MLA, where V is a
+	// prefix of the K row.
 	ValueDim int
 
 	PageStride, KOffset, VOffset, TokenStride, HeadStride int64
 
-	// PageBytes is set where pages begin at multiples of a PageStride that is shorter than a page, as slots of a shared
-	// pool do at multiples of 4 KiB: table entries count strides, and two pages in use are at least PageBytes apart.
-	// 0: PageStride is the length of a page.
+	// PageBytes is the page size when it exceeds PageStride, as in a shared pool whose table
+	// entries count 4 KiB units. 0 means PageStride.
 	PageBytes int64
 }
 
@@ -36,7 +36,8 @@ func NHD(t DType, tokens, kvHeads, dim int) Layout {
 func HND(t DType, tokens, kvHeads, dim int) Layout {
 	l := NHD(t, tokens, kvHeads, dim)
 	row := int64(dim * t.Size())
-	l.TokenStride, l.HeadStride = row, row*int64(tokens)
+	l.TokenStride = row
+	l.HeadStride = row * int64(tokens)
 	return l
 }
 
@@ -48,8 +49,8 @@ func Packed(t DType, tokens, kvHeads, dim int) Layout {
 		TokenStride: 2 * row, HeadStride: 2 * row * int64(tokens)}
 }
 
-// Latent is MLA's [page][token][latent | rope]: one row per token for all query heads, whose first rank elements are
-// the value as well.
+// Latent is MLA's [page][token][latent | rope]: one row per token for all query heads, whose first
+// rank elements are the value as well.
 func Latent(t DType, tokens, rank, rope int) Layout {
 	row := int64((rank + rope) * t.Size())
 	return Layout{Type: t, Tokens: tokens, KVHeads: 1, HeadDim: rank + rope, ValueDim: rank,
@@ -59,17 +60,18 @@ func Latent(t DType, tokens, rank, rope int) Layout {
 // latent reports whether V is the leading part of the K row.
 func (l *Layout) latent() bool { return l.ValueDim != l.HeadDim }
 
-// The shape of the latent rows that kernels exist for: that of DeepSeek V2, V3 and Kimi K2.
+// The supported MLA shape, used by DeepSeek V2, V3 and Kimi K2.
 const (
 	LatentRank = 512
 	LatentRope = 64
 )
 
-// Validate reports the first thing that kernels do not accept, as an *ArgError.
+// Validate returns an *ArgError for the first field that the kernels do not support.
 func (l *Layout) Validate() error {
 	if err := l.validateShape(); err != nil {
 		return err
 	}
+
 	for _, a := range []struct {
 		name  string
 		bytes int64
@@ -101,12 +103,19 @@ func (l *Layout) validateShape() error {
 	if l.KVHeads < 1 || l.KVHeads > maxHeads {
 		return layoutErr("KVHeads", int64(l.KVHeads), "1 to 1024", ErrShape)
 	}
+
 	if l.latent() {
 		if l.HeadDim != LatentRank+LatentRope || l.ValueDim != LatentRank || l.KVHeads != 1 || l.VOffset != l.KOffset {
-			return layoutErr("ValueDim", int64(l.ValueDim), "HeadDim, or 512 with HeadDim 576, one head and VOffset = KOffset (MLA)", ErrShape)
+			return layoutErr(
+				"ValueDim",
+				int64(l.ValueDim),
+				"HeadDim, or 512 with HeadDim 576, one head and VOffset = KOffset (MLA)",
+				ErrShape,
+			)
 		}
 		return nil
 	}
+
 	switch l.HeadDim {
 	case 64, 96, 128, 256:
 		return nil
@@ -117,12 +126,19 @@ func (l *Layout) validateShape() error {
 // validateStrides makes sure that no two rows of K share a byte, within a page or across pages.
 func (l *Layout) validateStrides() error {
 	row := int64(l.HeadDim * l.Type.Size())
-	inner, outer := l.HeadStride, l.TokenStride
-	innerName, outerName, innerCount, outerCount := "HeadStride", "TokenStride", int64(l.KVHeads), int64(l.Tokens)
+
+	// The dimension with the smaller stride is the inner one.
+	inner := l.HeadStride
+	outer := l.TokenStride
+	innerName := "HeadStride"
+	outerName := "TokenStride"
+	innerCount := int64(l.KVHeads)
+	outerCount := int64(l.Tokens)
 	if inner > outer || innerCount == 1 {
 		inner, outer = outer, inner
 		innerName, outerName, innerCount, outerCount = outerName, innerName, outerCount, innerCount
 	}
+
 	if innerCount > 1 && inner < row {
 		return layoutErr(innerName, inner, fmt.Sprintf("at least a row of %d bytes", row), ErrStride)
 	}
@@ -132,15 +148,22 @@ func (l *Layout) validateStrides() error {
 	if err := l.validatePage(); err != nil {
 		return err
 	}
+
 	if d := l.VOffset - l.KOffset; !l.latent() && d > -row && d < row {
-		return layoutErr("VOffset", l.VOffset, fmt.Sprintf("at least a row of %d bytes away from KOffset %d", row, l.KOffset), ErrStride)
+		return layoutErr(
+			"VOffset",
+			l.VOffset,
+			fmt.Sprintf("at least a row of %d bytes away from KOffset %d", row, l.KOffset),
+			ErrStride,
+		)
 	}
 	return nil
 }
 
-// validatePage makes sure that a page holds its rows.
+// validatePage checks that a page is large enough for its rows.
 func (l *Layout) validatePage() error {
-	name, bytes := "PageStride", l.PageStride
+	name := "PageStride"
+	bytes := l.PageStride
 	if l.PageBytes != 0 {
 		if l.PageBytes < 0 || l.PageBytes > maxStride {
 			return layoutErr("PageBytes", l.PageBytes, "0 to 2^40", ErrStride)
@@ -148,26 +171,28 @@ func (l *Layout) validatePage() error {
 		if l.PageStride < rowAlign {
 			return layoutErr(name, l.PageStride, "at least 16 bytes", ErrStride)
 		}
-		name, bytes = "PageBytes", l.PageBytes
+		name = "PageBytes"
+		bytes = l.PageBytes
 	}
+
 	if need := l.rowsBytes(l.HeadDim); bytes < need {
 		return layoutErr(name, bytes, fmt.Sprintf("at least %d bytes", need), ErrStride)
 	}
 	return nil
 }
 
-// rowsBytes is the distance from the first byte of the first row to behind the last byte of the last row of a page.
+// rowsBytes returns the byte range that a page's K or V rows span.
 func (l *Layout) rowsBytes(dim int) int64 {
 	return int64(l.Tokens-1)*l.TokenStride + int64(l.KVHeads-1)*l.HeadStride + int64(dim*l.Type.Size())
 }
 
-// Row is the byte offset of a K and of a V row from the address of page 0.
+// Row returns the pool offsets of a token's K and V rows.
 func (l *Layout) Row(page int32, token, head int) (k, v int64) {
 	at := int64(page)*l.PageStride + int64(token)*l.TokenStride + int64(head)*l.HeadStride
 	return at + l.KOffset, at + l.VOffset
 }
 
-// PoolBytes is how far a pool of that many pages reaches from the address of page 0.
+// PoolBytes returns the size of a pool with the given number of pages.
 func (l *Layout) PoolBytes(pages int) int64 {
 	return int64(pages-1)*l.PageStride + max(l.KOffset+l.rowsBytes(l.HeadDim), l.VOffset+l.rowsBytes(l.ValueDim))
 }

@@ -5,22 +5,21 @@ import "math"
 // PageSumKernel is the name of the page checksum kernel.
 const PageSumKernel = "page_sum"
 
-// PageSum computes the checksum of pages on the device: XXH3-64, seeded with the page's length, over the little-endian
-// XXH3-64 values (unseeded) of the page's 64 KiB chunks. It is the sum that a page carries through memory, frames and
-// disks. Launch has read the struct and Pages when it returns.
+// PageSum describes a launch that computes paging.Checksum for each page on the device. Launch does
+// not retain the struct or Pages.
 type PageSum struct {
 	Pages []Addr // each a multiple of 16; at most MaxBatch
-	Bytes int64  // of every page: a positive multiple of 16, at most MaxPageBytes
-	Out   Addr   // len(Pages) uint64, a multiple of 8
+	Bytes int64  // page size: a positive multiple of 16, at most MaxPageBytes
+	Out   Addr   // receives one uint64 per page; 8-byte aligned
 }
 
 // MaxPageBytes is the largest page that PageSum takes.
 const MaxPageBytes = 1 << 30
 
-// ChunkBytes is the size of the pieces that are summed apart, so that one page keeps many processors busy.
+// ChunkBytes is the size of the chunks that are hashed in parallel.
 const ChunkBytes = 64 << 10
 
-// Name is PageSumKernel.
+// Name returns PageSumKernel.
 func (p *PageSum) Name() string { return PageSumKernel }
 
 // Validate reports the first bad argument as an *ArgError.
@@ -34,6 +33,7 @@ func (p *PageSum) Validate() error {
 	if p.Out%8 != 0 {
 		return sumErr("Out", int64(p.Out), "a multiple of 8", ErrAlign)
 	}
+
 	for _, at := range p.Pages {
 		if at%rowAlign != 0 {
 			return sumErr("Pages", int64(min(at, math.MaxInt64)), "multiples of 16", ErrAlign)

@@ -2,7 +2,8 @@ package gpu
 
 import "slices"
 
-// Ranges is living memory in order of address, for drivers: which of it an address lies in. Not safe for concurrent use.
+// Ranges is a driver's address map: live allocations sorted by address. It is not safe for
+// concurrent use.
 type Ranges[M interface {
 	Addr() Addr
 	Size() int64
@@ -21,7 +22,7 @@ func (r Ranges[M]) Find(a Addr, n int64) (m M, ok bool) {
 	return r[i], true
 }
 
-// Insert adds m, unless it overlaps memory that is there.
+// Insert adds m. It returns false if m overlaps an existing allocation.
 func (r *Ranges[M]) Insert(m M) bool {
 	if !r.Vacant(m.Addr(), m.Size()) {
 		return false
@@ -30,7 +31,7 @@ func (r *Ranges[M]) Insert(m M) bool {
 	return true
 }
 
-// Vacant says whether no memory lies in the n bytes at a; n is positive.
+// Vacant reports whether the n bytes at a are unmapped. n must be positive.
 func (r Ranges[M]) Vacant(a Addr, n int64) bool {
 	i := r.before(a + Addr(n) - 1)
 	return i < 0 || r[i].Addr()+Addr(r[i].Size()) <= a
@@ -43,7 +44,7 @@ func (r *Ranges[M]) Delete(a Addr) {
 	}
 }
 
-// before is the index of the last memory that starts at or before a, or -1.
+// before returns the index of the last allocation that starts at or before a, or -1.
 func (r Ranges[M]) before(a Addr) int {
 	i, exact := slices.BinarySearchFunc(r, a, func(m M, a Addr) int {
 		switch {
@@ -54,6 +55,7 @@ func (r Ranges[M]) before(a Addr) int {
 		}
 		return 0
 	})
+
 	if exact {
 		return i
 	}

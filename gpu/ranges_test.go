@@ -27,9 +27,11 @@ func TestRangesAgainstBytes(t *testing.T) {
 				_, taken := owner[p.at+i]
 				free = free && !taken
 			}
+
 			if ranges.Vacant(p.at, p.n) != free || ranges.Insert(p) != free {
 				t.Fatalf("insert %v into %v: want %v", p, ranges, free)
 			}
+
 			for i := range Addr(p.n) {
 				if free {
 					owner[p.at+i] = p
@@ -45,11 +47,12 @@ func TestRangesAgainstBytes(t *testing.T) {
 		default:
 			want, ok := owner[p.at]
 			ok = ok && p.at+Addr(p.n) <= want.at+Addr(want.n)
-			if got, found := ranges.Find(p.at, p.n); found != ok || ok && got != want {
+			if got, found := ranges.Find(p.at, p.n); found != ok || (ok && got != want) {
 				t.Fatalf("find %v in %v: %v %v, want %v %v", p, ranges, got, found, want, ok)
 			}
 		}
 	}
+
 	if _, ok := ranges.Find(5, -1); ok {
 		t.Error("found a negative size")
 	}

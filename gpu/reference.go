@@ -2,9 +2,8 @@ package gpu
 
 import "math"
 
-// Reference computes the attention that a describes, in float64 and as plainly as it can be written: what every kernel
-// is measured against. q holds Q, pool starts at the address of page 0; both are borrowed. a must be valid.
-// The result is [batch][QHeads][ValueDim].
+// Reference computes the attention in float64, as the ground truth for all kernels. q holds Q, and
+// pool starts at page 0. a must be valid. The result has shape [batch][QHeads][ValueDim].
 func (a *Attention) Reference(q, pool []byte) []float64 {
 	out := make([]float64, a.Batch()*a.QHeads*a.ValueDim)
 	group := a.QHeads / a.KVHeads
@@ -22,10 +21,13 @@ func (a *Attention) Reference(q, pool []byte) []float64 {
 }
 
 func (a *Attention) referenceHead(out, query []float64, pool []byte, b, head int) {
-	start, n, size := a.Start(b), int(a.SeqLens[b]), int64(a.Type.Size())
+	start := a.Start(b)
+	n := int(a.SeqLens[b])
+	size := int64(a.Type.Size())
 	if n == 0 {
 		return
 	}
+
 	scores := make([]float64, n-start)
 	top := math.Inf(-1)
 	for i := range scores {
@@ -41,6 +43,8 @@ func (a *Attention) referenceHead(out, query []float64, pool []byte, b, head int
 		scores[i] = s
 		top = math.Max(top, s)
 	}
+
+	// Softmax-weighted sum of the V rows.
 	var sum float64
 	for i := range scores {
 		p := math.Exp(scores[i] - top)
@@ -50,14 +54,14 @@ func (a *Attention) referenceHead(out, query []float64, pool []byte, b, head int
 			out[d] += p * float64(a.Type.Load(pool[v+int64(d)*size:]))
 		}
 	}
+
 	for d := range out {
 		out[d] /= sum
 	}
 }
 
-// RelativeError is the L2 distance of got, FP32 elements, from want over the L2 length of want: the figure that the
-// tolerances of attention are stated in. It is NaN if got holds a NaN where want does not, and positions where both are
-// not finite count as equal.
+// RelativeError returns ‖got − want‖₂ / ‖want‖₂, where got holds FP32 elements. Positions where
+// both are non-finite are ignored. An unexpected NaN in got makes the result NaN.
 func RelativeError(got []byte, want []float64) float64 {
 	var diff, norm float64
 	for i, w := range want {
@@ -68,6 +72,7 @@ func RelativeError(got []byte, want []float64) float64 {
 		diff += (g - w) * (g - w)
 		norm += w * w
 	}
+
 	if norm == 0 {
 		return math.Sqrt(diff)
 	}

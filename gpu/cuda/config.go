@@ -1,21 +1,21 @@
 package cuda
 
-// Config says which device to open.
+// Config selects the device to open.
 type Config struct {
-	// Library is the driver library; empty means libcuda.so.1 wherever the system's loader finds it.
+	// Library is the path of the driver library (default: libcuda.so.1 on the loader's path).
 	Library string
-	// Ordinal is the number of the device as this process sees it.
+	// Ordinal is the CUDA device ordinal in this process.
 	Ordinal int
-	// KernelPageBytes is the largest page that a kernel of this package copies in place of the driver. 0: 64 KiB; negative:
-	// none. It is for measurements of the two beside each other, as gpu/cuda/check makes.
+	// KernelPageBytes is the largest page copied by our kernel instead of the driver (default: 64
+	// KiB; negative for none). It exists for benchmarks.
 	KernelPageBytes int64
 }
 
-// Report is what Probe found: for a person who asks why there is no device.
+// Report holds the diagnostics from Probe.
 type Report struct {
-	DriverVersion int      // of the API, such as 12080; 0 if the library did not say
+	DriverVersion int      // API version, such as 12080; 0 if unknown
 	Missing       []string // entry points that this package needs and the driver lacks
-	BatchCopies   bool     // cuMemcpyBatchAsync is there
+	BatchCopies   bool     // cuMemcpyBatchAsync is available
 	Devices       []DeviceReport
 }
 
@@ -27,8 +27,8 @@ type DeviceReport struct {
 	TotalBytes int64
 	Compute    string // such as "9.0"
 	Units      int
-	VMM        bool   // virtual memory calls: without them no pool can be made
+	VMM        bool   // supports the virtual memory management API
 	PosixFD    bool   // pools can be exported as descriptors
-	Batches    bool   // copies go to the driver in batches
-	Peers      []bool // by ordinal: whether this device can reach that one's memory
+	Batches    bool   // cuMemcpyBatchAsync is used
+	Peers      []bool // peer access, by ordinal
 }

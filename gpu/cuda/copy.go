@@ -11,8 +11,8 @@ import (
 	"github.com/kvtier/kvtier/gpu"
 )
 
-// kernelPageBytes is the largest page that the copy kernel moves: beyond it the cost of a copy of its own no longer
-// matters. It is an estimate until it has been measured on a device: "movers" in the report of gpu/cuda/check.
+// kernelPageBytes is the largest page for the copy kernel. Above it, the driver's per-copy overhead
+// is negligible. The value is an estimate; bench/gpucheck measures it on real hardware.
 const kernelPageBytes = 64 << 10
 
 // Copy implements gpu.Stream.
@@ -20,21 +20,23 @@ func (s *stream) Copy(batch []gpu.Copy) error {
 	if err := gpu.ValidateCopies(batch); err != nil || len(batch) == 0 {
 		return err
 	}
+
 	switch {
-	case len(batch) > 1 && alike(batch, s.dev.kernelPageBytes):
-		return s.submit("copy", spans(batch), need{2, 16 * len(batch)}, func() error { return s.copyByKernel(batch) })
-	case s.dev.withinHost(batch):
-		return s.copyWithinHost(batch)
+	case len(batch) > 1 && suitsCopyKernel(batch, s.dev.kernelPageBytes):
+		return s.submit("copy", spans(batch), cost{2, 16 * len(batch)}, func() error { return s.copyByKernel(batch) })
+	case s.dev.hasHostToHost(batch):
+		return s.copyHostToHost(batch)
 	case len(batch) > 1 && s.dev.batch:
 		return s.copyParts(batch, batchCopies, s.copyByDriver)
 	}
+
 	return s.copyParts(batch, 1, func(one []gpu.Copy) error {
 		return s.dev.lib.call(memcpyAsync, uintptr(one[0].Dst), uintptr(one[0].Src), uintptr(one[0].Bytes), s.handle)
 	})
 }
 
-// withinHost reports whether a copy of the batch has both ends in memory of the host.
-func (d *Device) withinHost(batch []gpu.Copy) bool {
+// hasHostToHost reports whether any copy has both ends in host memory.
+func (d *Device) hasHostToHost(batch []gpu.Copy) bool {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	return slices.ContainsFunc(batch, func(c gpu.Copy) bool {
@@ -47,24 +49,39 @@ func (d *Device) withinHost(batch []gpu.Copy) bool {
 	})
 }
 
-// launchBytes is how much of a copy one launch moves.
+// launchBytes is the most that one launch copies.
 const launchBytes = 1 << 30
 
-// copyWithinHost has the kernel move the batch. A copy of the driver would not be queued: it waits until the stream is
-// there, with dev.mu held, for a signal that may have to come from this process.
-func (s *stream) copyWithinHost(batch []gpu.Copy) error {
+// copyHostToHost copies with the kernel. The driver performs host-to-host copies synchronously, so
+// it would block under dev.mu, possibly on a signal that this process has yet to send.
+func (s *stream) copyHostToHost(batch []gpu.Copy) error {
 	if err := s.dev.check("copy", spans(batch)); err != nil {
 		return err
 	}
+
 	for i, c := range batch {
 		if (c.Dst|c.Src|gpu.Addr(c.Bytes))%16 != 0 {
-			return &gpu.ArgError{Op: "copy", Arg: fmt.Sprintf("batch[%d]", i), Got: c.Bytes, Want: "addresses and bytes in multiples of 16: the batch copies from host memory to host memory", Err: gpu.ErrAlign}
+			return &gpu.ArgError{
+				Op:   "copy",
+				Arg:  fmt.Sprintf("batch[%d]", i),
+				Got:  c.Bytes,
+				Want: "16-byte aligned addresses and sizes for a host-to-host copy",
+				Err:  gpu.ErrAlign,
+			}
 		}
 	}
+
 	for _, c := range batch {
 		for at := int64(0); at < c.Bytes; at += launchBytes {
-			part := []gpu.Copy{{Dst: c.Dst + gpu.Addr(at), Src: c.Src + gpu.Addr(at), Bytes: min(launchBytes, c.Bytes-at)}}
-			if err := s.submit("copy", spans(part), need{2, 16}, func() error { return s.copyByKernel(part) }); err != nil {
+			part := []gpu.Copy{
+				{Dst: c.Dst + gpu.Addr(at), Src: c.Src + gpu.Addr(at), Bytes: min(launchBytes, c.Bytes-at)},
+			}
+			if err := s.submit(
+				"copy",
+				spans(part),
+				cost{2, 16},
+				func() error { return s.copyByKernel(part) },
+			); err != nil {
 				return err
 			}
 		}
@@ -73,22 +90,24 @@ func (s *stream) copyWithinHost(batch []gpu.Copy) error {
 }
 
 const (
-	// batchCopies is how many copies one call of the driver gets: each may be an operation in its queue.
+	// batchCopies limits the copies per driver call, since each may take a queue entry.
 	batchCopies = 128
-	// batchesBelow is the compute capability from which on the driver gets one copy at a time, until this is measured there:
-	// on Blackwell, drivers of version 580 are reported to crash or hang in cuMemcpyBatchAsync.
+	// batchesBelow disables batched copies from this compute capability on. Version 580 drivers are
+	// reported to crash or hang in cuMemcpyBatchAsync on Blackwell.
 	batchesBelow = 10
 )
 
-// alike reports whether the copy kernel is to move the batch: pages of one size up to most, all aligned.
-func alike(batch []gpu.Copy, most int64) bool {
+// suitsCopyKernel reports whether all copies are aligned and have the same size of at most
+// maxBytes.
+func suitsCopyKernel(batch []gpu.Copy, maxBytes int64) bool {
 	n := batch[0].Bytes
-	return n <= most && n%16 == 0 && !slices.ContainsFunc(batch, func(c gpu.Copy) bool {
+	return n <= maxBytes && n%16 == 0 && !slices.ContainsFunc(batch, func(c gpu.Copy) bool {
 		return c.Bytes != n || c.Dst%16 != 0 || c.Src%16 != 0
 	})
 }
 
-// spans lists destinations before sources: runs in one memory then are found once.
+// spans yields all destinations and then all sources, so that consecutive spans tend to share an
+// allocation.
 func spans(batch []gpu.Copy) func(yield func(gpu.Span) bool) {
 	return func(yield func(gpu.Span) bool) {
 		for _, c := range batch {
@@ -104,15 +123,21 @@ func spans(batch []gpu.Copy) func(yield func(gpu.Span) bool) {
 	}
 }
 
-// copyParts queues n copies at a time, after all of them were checked: either every entry is good or none is queued.
+// copyParts validates the whole batch and then queues it n copies at a time.
 func (s *stream) copyParts(batch []gpu.Copy, n int, queue func(part []gpu.Copy) error) error {
 	if len(batch) > n {
 		if err := s.dev.check("copy", spans(batch)); err != nil {
 			return err
 		}
 	}
+
 	for part := range slices.Chunk(batch, n) {
-		if err := s.submit("copy", spans(part), need{operations: int64(len(part))}, func() error { return queue(part) }); err != nil {
+		if err := s.submit(
+			"copy",
+			spans(part),
+			cost{operations: int64(len(part))},
+			func() error { return queue(part) },
+		); err != nil {
 			return err
 		}
 	}
@@ -120,22 +145,28 @@ func (s *stream) copyParts(batch []gpu.Copy, n int, queue func(part []gpu.Copy) 
 }
 
 func (s *stream) copyByKernel(batch []gpu.Copy) error {
+	// Upload the source and destination address lists, then launch over them.
 	list := 8 * len(batch)
-	x := s.take(2 * list)
+	x := s.allocScratchLocked(2 * list)
 	for i, c := range batch {
 		binary.LittleEndian.PutUint64(x.host[8*i:], uint64(c.Src))
 		binary.LittleEndian.PutUint64(x.host[list+8*i:], uint64(c.Dst))
 	}
+
 	if err := x.upload(s, 2*list); err != nil {
 		return err
 	}
-	src, dst, n, bytes := uint64(x.device), uint64(x.device)+uint64(list), uint32(len(batch)), uint32(batch[0].Bytes)
+
+	src := uint64(x.device)
+	dst := uint64(x.device) + uint64(list)
+	n := uint32(len(batch))
+	bytes := uint32(batch[0].Bytes)
 	threads := min(256, (bytes/16+31)/32*32)
-	return s.launch("kv_copy_pages", [3]uint32{min(n, uint32(4*s.dev.info.Units)), 1, 1}, threads,
+	return s.launchLocked("kv_copy_pages", [3]uint32{min(n, uint32(4*s.dev.info.Units)), 1, 1}, threads,
 		unsafe.Pointer(&src), unsafe.Pointer(&dst), unsafe.Pointer(&n), unsafe.Pointer(&bytes))
 }
 
-// copyAttributes is the driver's struct. Sources are read in stream order.
+// copyAttributes mirrors CUmemcpyAttributes.
 type copyAttributes struct {
 	srcAccessOrder   int32
 	srcHint, dstHint location
@@ -145,12 +176,27 @@ type copyAttributes struct {
 const accessOrderStream = 1
 
 func (s *stream) copyByDriver(batch []gpu.Copy) error {
-	dst, src, sizes := make([]uint64, len(batch)), make([]uint64, len(batch)), make([]uint64, len(batch))
+	dst := make([]uint64, len(batch))
+	src := make([]uint64, len(batch))
+	sizes := make([]uint64, len(batch))
 	for i, c := range batch {
 		dst[i], src[i], sizes[i] = uint64(c.Dst), uint64(c.Src), uint64(c.Bytes)
 	}
+
 	attributes := copyAttributes{srcAccessOrder: accessOrderStream}
 	var index, failed uint64
-	return s.dev.lib.call(memcpyBatchAsync, uintptr(unsafe.Pointer(&dst[0])), uintptr(unsafe.Pointer(&src[0])), uintptr(unsafe.Pointer(&sizes[0])),
-		uintptr(len(batch)), uintptr(unsafe.Pointer(&attributes)), uintptr(unsafe.Pointer(&index)), 1, uintptr(unsafe.Pointer(&failed)), s.handle)
+	return s.dev.lib.call(
+		memcpyBatchAsync,
+		uintptr(unsafe.Pointer(&dst[0])),
+		uintptr(unsafe.Pointer(&src[0])),
+		uintptr(unsafe.Pointer(&sizes[0])),
+		uintptr(
+			len(batch),
+		),
+		uintptr(unsafe.Pointer(&attributes)),
+		uintptr(unsafe.Pointer(&index)),
+		1,
+		uintptr(unsafe.Pointer(&failed)),
+		s.handle,
+	)
 }

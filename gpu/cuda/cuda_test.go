@@ -16,7 +16,7 @@ import (
 	"github.com/kvtier/kvtier/gpu/gputest"
 )
 
-// pageSum is the page checksum, written down once more: the kernel is compared with the definition, not with a copy of it.
+// pageSum is an independent implementation of the page checksum's definition.
 func pageSum(page []byte) uint64 {
 	var sums []byte
 	for n := uint64(len(page)); len(page) > 0; {
@@ -25,7 +25,8 @@ func pageSum(page []byte) uint64 {
 		for i := range 8 {
 			sums = append(sums, byte(sum>>(8*i)))
 		}
-		if page = page[len(chunk):]; len(page) == 0 {
+		page = page[len(chunk):]
+		if len(page) == 0 {
 			return xxh3.HashSeed(sums, n)
 		}
 	}
@@ -33,14 +34,15 @@ func pageSum(page []byte) uint64 {
 }
 
 func TestDeviceOnStub(t *testing.T) {
-	target := gputest.Target{Open: asDevice, Sum: pageSum, Lazy: true, Tolerance: 1e-5, Operations: 100_000} // asDevice: nothing leaks
+	// AsDevice checks for leaks.
+	target := gputest.Target{Open: asDevice, Sum: pageSum, Lazy: true, Tolerance: 1e-5, Operations: 100_000}
 	if testing.Short() {
 		target.Operations = 5000
 	}
 	gputest.Run(t, target)
 }
 
-// The same with a driver that has no batch copies.
+// The suite on a driver without batched copies.
 func TestDeviceWithoutBatchCopies(t *testing.T) {
 	target := gputest.Target{Sum: pageSum, Lazy: true, Tolerance: 1e-5, Operations: 2000}
 	target.Open = func(t *testing.T) gpu.Device {
@@ -56,10 +58,9 @@ func TestDeviceWithoutBatchCopies(t *testing.T) {
 	gputest.Run(t, target)
 }
 
-// The same on a device that exports no descriptors: pools go by the driver's older
-// handles.
+// The suite on a device that only supports legacy IPC handles.
 func TestDeviceWithLegacyHandles(t *testing.T) {
-	target := gputest.Target{Sum: pageSum, Lazy: true, Tolerance: 1e-5, Operations: 2000, PoolsEnd: true}
+	target := gputest.Target{Sum: pageSum, Lazy: true, Tolerance: 1e-5, Operations: 2000, PoolsDieWithExporter: true}
 	target.Open = func(t *testing.T) gpu.Device {
 		stubReset()
 		stubSet("vmm", 0)
@@ -73,7 +74,7 @@ func TestDeviceWithLegacyHandles(t *testing.T) {
 	gputest.Run(t, target)
 }
 
-// What is no handle, or one of other memory, is refused.
+// Invalid and mismatched handles are rejected.
 func TestLegacyHandleRefused(t *testing.T) {
 	stubReset()
 	stubSet("vmm", 0)
@@ -81,6 +82,7 @@ func TestLegacyHandleRefused(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	f, err := os.CreateTemp(t.TempDir(), "")
 	if err != nil {
 		t.Fatal(err)
@@ -91,6 +93,7 @@ func TestLegacyHandleRefused(t *testing.T) {
 	if _, err := f.Write(make([]byte, ipcFileBytes)); err != nil {
 		t.Fatal(err)
 	}
+
 	if _, err := d.Import(f, 2<<20, gpu.ReadOnly); !errors.Is(err, gpu.ErrArgument) {
 		t.Errorf("another file: %v", err)
 	}
@@ -100,23 +103,26 @@ func TestLegacyHandleRefused(t *testing.T) {
 	checkLeaks(t)
 }
 
-// An engine's tensor is memory of cudaMalloc: it comes by a handle to a device that exports descriptors too. Two regions in
-// one allocation share its mapping until the last of them is freed.
+// Engine tensors arrive as IPC handles even on VMM devices. Two regions of one allocation share a
+// mapping until both are freed.
 func TestTensorByHandle(t *testing.T) {
 	d := openStub(t)
 	s, err := d.NewStream()
 	if err != nil {
 		t.Fatal(err)
 	}
-	const size = 3<<20 + 512 // no multiple of what the device maps
+
+	const size = 3<<20 + 512 // not a multiple of the granularity
 	tensor, err := d.Alloc(size, gpu.Private)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	f, err := tensor.(*mem).exportLegacy()
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	before := d.Stats()
 	var parts [2]gpu.Mem
 	for i := range parts {
@@ -124,16 +130,24 @@ func TestTensorByHandle(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
+
 	k, v := parts[0], parts[1]
 	if k.Addr() != v.Addr() || k.Size() != size {
 		t.Errorf("one allocation at %#x and %#x, of %d bytes", k.Addr(), v.Addr(), k.Size())
 	}
-	if err := errors.Join(s.Fill(k.Addr(), size, 7), k.Free(), s.Fill(v.Addr()+size-1, 1, 8), gpu.Sync(t.Context(), s)); err != nil {
+	if err := errors.Join(
+		s.Fill(k.Addr(), size, 7),
+		k.Free(),
+		s.Fill(v.Addr()+size-1, 1, 8),
+		gpu.Sync(t.Context(), s),
+	); err != nil {
 		t.Fatal(err)
 	}
+
 	if err := k.Free(); !errors.Is(err, gpu.ErrClosed) {
 		t.Errorf("second free: %v", err)
 	}
+
 	got, err := deviceBytes(d, s, 0, tensor)
 	if err != nil || got[0] != 7 {
 		t.Errorf("the tensor begins with %d: %v", got[0], err)
@@ -142,9 +156,11 @@ func TestTensorByHandle(t *testing.T) {
 		t.Error(err)
 	}
 	if err := s.Fill(v.Addr(), 1, 0); !errors.Is(err, gpu.ErrFault) {
-		t.Errorf("fill of memory that was given back: %v", err)
+		t.Errorf("fill of freed memory: %v", err)
 	}
-	// A file that promises more than there is: a copy behind the end would take the device from everybody.
+
+	// A file that overstates the size must be rejected; an out-of-bounds copy would kill the
+	// context.
 	long := binary.LittleEndian.AppendUint64(nil, size+1)
 	if _, err := f.WriteAt(long, int64(len(ipcMagic))); err != nil {
 		t.Fatal(err)
@@ -153,40 +169,44 @@ func TestTensorByHandle(t *testing.T) {
 		t.Errorf("more than the allocation has: %v", err)
 	}
 	if got := d.Stats(); got != before {
-		t.Errorf("left behind: %+v, before %+v", got, before)
+		t.Errorf("leaked: %+v, before %+v", got, before)
 	}
+
 	if err := errors.Join(f.Close(), tensor.Free(), s.Close(), d.Close()); err != nil {
 		t.Error(err)
 	}
 }
 
-// Copies from host memory to host memory that the kernel cannot move are refused; the driver would wait in them.
+// Unaligned host-to-host copies are rejected, because the driver would block on them.
 func TestUnalignedCopyWithinHost(t *testing.T) {
 	d := openStub(t)
 	s, err := d.NewStream()
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	b, err := syscall.Mmap(-1, 0, 8192, syscall.PROT_READ|syscall.PROT_WRITE, syscall.MAP_PRIVATE|syscall.MAP_ANON)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	h, err := d.Register(b)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	for _, c := range []gpu.Copy{{Dst: h.Addr() + 8, Src: h.Addr() + 4096, Bytes: 16}, {Dst: h.Addr(), Src: h.Addr() + 4097, Bytes: 16}, {Dst: h.Addr(), Src: h.Addr() + 4096, Bytes: 17}} {
 		if err := s.Copy([]gpu.Copy{c}); !errors.Is(err, gpu.ErrAlign) {
 			t.Errorf("%+v: %v", c, err)
 		}
 	}
+
 	if err := errors.Join(h.Free(), s.Close(), d.Close(), syscall.Munmap(b)); err != nil {
 		t.Error(err)
 	}
 }
 
-// A long batch keeps the device busy, in whatever pieces the driver gets it: copies that do not fit into its queue follow
-// before that is empty. From compute 10 on there are no batch copies.
+// A long batch refills the driver's queue before it drains, with and without batched copies.
 func TestLongBatchLeavesNoGap(t *testing.T) {
 	for compute, calls := range map[int]int{9: 40, 10: 0} {
 		stubReset()
@@ -195,22 +215,26 @@ func TestLongBatchLeavesNoGap(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		s, err := d.NewStream()
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		m, err := d.Alloc(32, gpu.Private)
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		stubSet("pace", 50)
 		before := stubCount("idle streams")
 		if err := s.Copy(slices.Repeat([]gpu.Copy{{Dst: m.Addr(), Src: m.Addr() + 16, Bytes: 16}}, 5000)); err != nil {
 			t.Fatal(err)
 		}
 		if n := stubCount("idle streams") - before; n != 1 {
-			t.Errorf("compute %d: the stream had nothing to do %d times, the first among them", compute, n)
+			t.Errorf("compute %d: the stream was idle %d times, including at the start", compute, n)
 		}
+
 		if n := stubCount("cuMemcpyBatchAsync"); n != calls {
 			t.Errorf("compute %d: %d batch copies, want %d", compute, n, calls)
 		}

@@ -27,45 +27,69 @@ type Device struct {
 
 	kernelPageBytes int64 // Config.KernelPageBytes
 
-	loading sync.Mutex // of kernels, one after the other; before mu
+	loading sync.Mutex // serializes module loads; acquired before mu
 
-	// One lock for all. Driver calls under it queue or ask. Those that may wait until the device has nothing to do (that
-	// take memory, give it back, or load a kernel) run in apart: what they wait for may be a signal of this process.
+	// mu guards all device and stream state. Only non-blocking driver calls run under it. Calls
+	// that may synchronize the device (allocation, free, module load) use doUnlocking, because the
+	// device may be waiting for a signal from this process.
 	mu        sync.Mutex
-	waiting   int // calls in apart
+	waiting   int // calls inside doUnlocking
 	closed    bool
 	lost      error // sticky
 	mems      gpu.Ranges[*mem]
 	streams   map[*stream]struct{}
 	spaces    map[*space]struct{}
-	events    []uintptr  // free for the next fence
-	spare     []*scratch // of streams that were closed
+	events    []uintptr  // reusable events
+	spare     []*scratch // scratch buffers of closed streams
 	modules   map[string]uintptr
 	functions map[string]uintptr
 }
 
-// Open opens a device. gpu.ErrNoDevice if there is no driver or no such device, gpu.ErrDriver if the driver is too old or
-// refuses the kernels.
+// Open opens a device. It returns gpu.ErrNoDevice if the driver or device is missing, and
+// gpu.ErrDriver if the driver is too old or rejects the kernels.
 func Open(cfg Config) (gpu.Device, error) {
 	lib, err := load(cfg.Library)
 	if err != nil {
 		return nil, err
 	}
+
 	report, device, err := lib.describe(cfg.Ordinal)
 	if err != nil {
 		return nil, err
 	}
-	d := &Device{lib: lib, device: device, vmm: report.VMM && report.PosixFD, batch: report.Batches, streams: map[*stream]struct{}{}, spaces: map[*space]struct{}{},
-		modules: map[string]uintptr{}, functions: map[string]uintptr{}}
-	if d.kernelPageBytes = cfg.KernelPageBytes; cfg.KernelPageBytes == 0 {
+
+	d := &Device{
+		lib:       lib,
+		device:    device,
+		vmm:       report.VMM && report.PosixFD,
+		batch:     report.Batches,
+		streams:   map[*stream]struct{}{},
+		spaces:    map[*space]struct{}{},
+		modules:   map[string]uintptr{},
+		functions: map[string]uintptr{},
+	}
+
+	d.kernelPageBytes = cfg.KernelPageBytes
+	if cfg.KernelPageBytes == 0 {
 		d.kernelPageBytes = kernelPageBytes
 	}
 	if err := lib.call(primaryCtxRetain, uintptr(unsafe.Pointer(&d.ctx)), uintptr(device)); err != nil {
 		return nil, fmt.Errorf("gpu/cuda: context of device %d: %w", cfg.Ordinal, err)
 	}
-	d.info = gpu.Info{Driver: "cuda", Name: report.Name, Arch: "sm_" + strings.ReplaceAll(report.Compute, ".", ""), UUID: report.UUID,
-		TotalBytes: report.TotalBytes, GranuleBytes: 1, Units: max(1, report.Units), Kernels: []string{gpu.AttentionKernel, gpu.PageSumKernel}}
-	if d.info.GranuleBytes = legacyGranule; d.vmm {
+
+	d.info = gpu.Info{
+		Driver:       "cuda",
+		Name:         report.Name,
+		Arch:         "sm_" + strings.ReplaceAll(report.Compute, ".", ""),
+		UUID:         report.UUID,
+		TotalBytes:   report.TotalBytes,
+		GranuleBytes: 1,
+		Units:        max(1, report.Units),
+		Kernels:      []string{gpu.AttentionKernel, gpu.PageSumKernel},
+	}
+
+	d.info.GranuleBytes = legacyGranule
+	if d.vmm {
 		err = d.do(d.granularity)
 	}
 	if err == nil {
@@ -80,14 +104,20 @@ func Open(cfg Config) (gpu.Device, error) {
 func (d *Device) granularity() error {
 	var granule uint64
 	prop := d.property()
-	if err := d.lib.call(memGetGranularity, uintptr(unsafe.Pointer(&granule)), uintptr(unsafe.Pointer(&prop)), 0); err != nil {
+	if err := d.lib.call(
+		memGetGranularity,
+		uintptr(unsafe.Pointer(&granule)),
+		uintptr(unsafe.Pointer(&prop)),
+		0,
+	); err != nil {
 		return err
 	}
 	d.info.GranuleBytes = int64(granule)
 	return nil
 }
 
-// do runs f with the device's context current. The context belongs to the thread, so the goroutine stays on one.
+// do runs f with the device's context current. Contexts are per thread, so it locks the goroutine
+// to its thread.
 func (d *Device) do(f func() error) error {
 	runtime.LockOSThread()
 	defer runtime.UnlockOSThread()
@@ -97,8 +127,8 @@ func (d *Device) do(f func() error) error {
 	return f()
 }
 
-// apart is do without d.mu, which is held before and after.
-func (d *Device) apart(f func() error) error {
+// doUnlocking is like do, but releases d.mu while f runs. d.mu must be held.
+func (d *Device) doUnlocking(f func() error) error {
 	d.waiting++
 	d.mu.Unlock()
 	err := d.do(f)
@@ -107,11 +137,11 @@ func (d *Device) apart(f func() error) error {
 	return err
 }
 
-// try is do for calls that a lost device fails: it remembers the loss. d.mu is held.
-func (d *Device) try(f func() error) error { return d.unlessLost(d.do, f) }
+// tryLocked is like do, but fails on a closed or lost device and records a new loss.
+func (d *Device) tryLocked(f func() error) error { return d.unlessLost(d.do, f) }
 
-// tryApart is try in apart.
-func (d *Device) tryApart(f func() error) error { return d.unlessLost(d.apart, f) }
+// tryUnlocking combines tryLocked and doUnlocking.
+func (d *Device) tryUnlocking(f func() error) error { return d.unlessLost(d.doUnlocking, f) }
 
 func (d *Device) unlessLost(do func(func() error) error, f func() error) error {
 	if d.closed {
@@ -127,39 +157,58 @@ func (d *Device) unlessLost(do func(func() error) error, f func() error) error {
 	return err
 }
 
-// load loads kernels of a module that are not yet. The driver may wait for all work on the device then.
+// load loads any of the named kernels that are not loaded yet. This may synchronize the device.
 func (d *Device) load(module string, names ...string) error {
 	d.mu.Lock()
 	defer d.mu.Unlock()
+
 	if !slices.ContainsFunc(names, func(name string) bool { return d.functions[name] == 0 }) {
 		return nil
 	}
+
+	// Respect the lock order, then recheck each kernel.
 	d.mu.Unlock()
 	d.loading.Lock()
 	defer d.loading.Unlock()
+
 	d.mu.Lock()
 	for _, name := range names {
 		if d.functions[name] != 0 {
 			continue
 		}
+
 		m := d.modules[module]
 		var f uintptr
-		err := d.tryApart(func() error {
+		err := d.tryUnlocking(func() error {
 			if m == 0 {
 				text, err := kernels.PTX(module)
 				if err != nil {
 					return err
 				}
-				if err := d.lib.call(moduleLoad, uintptr(unsafe.Pointer(&m)), uintptr(unsafe.Pointer(&text[0])), 0, 0, 0); err != nil {
+				if err := d.lib.call(
+					moduleLoad,
+					uintptr(unsafe.Pointer(&m)),
+					uintptr(unsafe.Pointer(&text[0])),
+					0,
+					0,
+					0,
+				); err != nil {
 					return fmt.Errorf("%w: module %s: %w", gpu.ErrDriver, module, err)
 				}
 			}
+
 			symbol := cString(name)
-			if err := d.lib.call(moduleGetFunction, uintptr(unsafe.Pointer(&f)), m, uintptr(unsafe.Pointer(&symbol[0]))); err != nil {
+			if err := d.lib.call(
+				moduleGetFunction,
+				uintptr(unsafe.Pointer(&f)),
+				m,
+				uintptr(unsafe.Pointer(&symbol[0])),
+			); err != nil {
 				return fmt.Errorf("%w: kernel %s: %w", gpu.ErrDriver, name, err)
 			}
 			return nil
 		})
+
 		if m != 0 {
 			d.modules[module] = m
 		}
@@ -178,7 +227,8 @@ func (d *Device) Info() gpu.Info { return d.info }
 func (d *Device) Stats() gpu.Stats {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	s := gpu.Stats{Streams: len(d.streams), Spaces: len(d.spaces), UnfinishedWork: d.unfinished()}
+
+	s := gpu.Stats{Streams: len(d.streams), Spaces: len(d.spaces), UnfinishedWork: d.unfinishedLocked()}
 	for _, m := range d.mems {
 		if m.registered() {
 			s.Registered++
@@ -190,13 +240,13 @@ func (d *Device) Stats() gpu.Stats {
 	return s
 }
 
-// unfinished asks every stream. d.mu is held.
-func (d *Device) unfinished() (n int) {
+// unfinishedLocked returns the number of pending operations on all streams.
+func (d *Device) unfinishedLocked() (n int) {
 	if d.lost != nil {
-		return 0 // nothing of it will ever be done
+		return 0 // they will never complete
 	}
 	for s := range d.streams {
-		s.settle()
+		s.updateProgressLocked()
 		n += int(s.queued - s.done)
 	}
 	return n
@@ -206,9 +256,12 @@ func (d *Device) unfinished() (n int) {
 func (d *Device) NewStream() (gpu.Stream, error) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
+
 	s := &stream{dev: d}
-	var event uintptr // for its first fence: there may be no memory left then
-	err := d.tryApart(func() error {
+
+	// Create the first fence's event now, in case device memory runs out later.
+	var event uintptr
+	err := d.tryUnlocking(func() error {
 		if err := d.lib.call(streamCreate, uintptr(unsafe.Pointer(&s.handle)), streamNonBlocking); err != nil {
 			return err
 		}
@@ -220,76 +273,99 @@ func (d *Device) NewStream() (gpu.Stream, error) {
 	if err != nil {
 		return nil, fmt.Errorf("gpu/cuda: stream: %w", err)
 	}
+
 	d.events = append(d.events, event)
 	d.streams[s] = struct{}{}
 	return s, nil
 }
 
-// Close implements gpu.Device. On a lost device it releases what the driver still lets go of.
+// Close implements gpu.Device. On a lost device, cleanup is best effort.
 func (d *Device) Close() error {
 	d.mu.Lock()
 	defer d.mu.Unlock()
+
 	if d.closed {
 		return nil
 	}
-	if n := d.unfinished() + d.waiting; n > 0 {
+	if n := d.unfinishedLocked() + d.waiting; n > 0 {
 		return fmt.Errorf("%w: %d operations", gpu.ErrBusy, n)
 	}
+
 	var errs []error
 	if len(d.streams)+len(d.mems)+len(d.spaces) > 0 {
-		errs = append(errs, fmt.Errorf("%w: %d streams, %d memories, %d spaces", gpu.ErrLeak, len(d.streams), len(d.mems), len(d.spaces)))
+		errs = append(
+			errs,
+			fmt.Errorf(
+				"%w: %d streams, %d allocations, %d spaces",
+				gpu.ErrLeak,
+				len(d.streams),
+				len(d.mems),
+				len(d.spaces),
+			),
+		)
 	}
+
 	errs = append(errs, d.do(func() error {
 		var errs []error
 		for s := range d.streams {
-			errs = append(errs, s.destroy())
+			errs = append(errs, s.destroyLocked())
 		}
+
 		for _, m := range d.mems {
 			m.freed = true
 			for range max(1, m.opens) {
 				errs = append(errs, m.release())
 			}
 		}
+
 		for s := range d.spaces {
 			s.freed = true
 			errs = append(errs, s.release())
 		}
+
 		for _, x := range d.spare {
 			errs = append(errs, x.release(d.lib))
 		}
+
 		for _, e := range d.events {
 			errs = append(errs, d.lib.call(eventDestroy, e))
 		}
+
 		for _, m := range d.modules {
 			errs = append(errs, d.lib.call(moduleUnload, m))
 		}
 		return errors.Join(errs...)
 	}), d.lib.call(primaryCtxRelease, uintptr(d.device)))
-	d.closed, d.mems, d.streams, d.spaces, d.events, d.spare = true, nil, nil, nil, nil, nil
-	if d.lost != nil { // its calls fail by nature; what leaked is still worth saying
+	d.closed = true
+	d.mems = nil
+	d.streams = nil
+	d.spaces = nil
+	d.events = nil
+	d.spare = nil
+	if d.lost != nil { // driver errors are expected, so only report leaks
 		return errors.Join(errs[:len(errs)-2]...)
 	}
 	return errors.Join(errs...)
 }
 
-// hold finds the memory of every span, or refuses. d.mu is held.
-func (d *Device) hold(op string, spans func(yield func(gpu.Span) bool)) (held []*mem, err error) {
+// resolveSpansLocked returns the allocations that contain spans, or a *gpu.FaultError.
+func (d *Device) resolveSpansLocked(op string, spans func(yield func(gpu.Span) bool)) (held []*mem, err error) {
 	for span := range spans {
 		m, ok := d.mems.Find(span.Addr, span.Bytes)
-		if !ok || span.Write && m.readOnly {
+		if !ok || (span.Write && m.readOnly) {
 			return nil, &gpu.FaultError{Op: op, Addr: span.Addr, Bytes: span.Bytes}
 		}
-		if n := len(held); n == 0 || held[n-1] != m { // pages of one pool come in runs
+		if n := len(held); n == 0 || held[n-1] != m { // skip consecutive duplicates
 			held = append(held, m)
 		}
 	}
 	return held, nil
 }
 
-// check is hold for work that is queued in parts, before the first.
+// check validates the spans of work that will be queued in several parts.
 func (d *Device) check(op string, spans func(yield func(gpu.Span) bool)) error {
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	_, err := d.hold(op, spans)
+	_, err := d.resolveSpansLocked(op, spans)
 	return err
 }

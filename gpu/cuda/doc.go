@@ -1,27 +1,31 @@
-// Package cuda is the device of NVIDIA's driver, found at run time: no cgo, no CUDA headers, no toolkit. The library is
-// opened by name, and each entry point is asked for by the version whose calling convention is coded here, so that a
-// later driver cannot change it under us.
+// Package cuda implements gpu.Device on the NVIDIA driver API. It loads the driver at run time and
+// needs no cgo, headers or toolkit. Each entry point is requested by ABI version, so newer drivers
+// cannot change its signature. The package has been tested against a stub driver only.
 //
-// The driver's current context belongs to an OS thread and goroutines move between threads, so every call that needs one
-// runs inside Device.do. Pools are made by the virtual memory calls and exported as POSIX descriptors; CUDA knows no
-// seal, so an importer's read-only mapping is a promise (Info.ReadOnlyPools is false) and whoever takes bytes out of a
-// pool checks their sum. Fences are events that return to a pool by themselves once they have passed; timeline slots are
-// 8 bytes of a Shared memory, written and awaited in stream order by the device.
+// # Memory
 //
-// A device without those calls exports pools by the driver's older 64-byte handles (ipc.go).
+// Pools are allocated with the virtual memory management API and exported as POSIX descriptors, or
+// as legacy IPC handles on devices without it (ipc.go). CUDA cannot stop an importer from mapping a
+// pool writable, so Info.ReadOnlyPools is false and callers must verify checksums.
 //
-// Batches of equal small pages are moved by one kernel, other batches by one call of the driver where it has it (12.8),
-// else copy by copy. The kernels come as PTX (package kernels), which the driver translates: those that move and sum pages
-// in Open, those of attention when they are first launched.
+// # Copies and kernels
 //
-// A stream has at most 512 operations in the driver's queue: callers wait here, without a lock, and never inside the
-// driver, which would block the whole device behind one stream that waits for a dead engine. Lists and intermediate results
-// lie in memory of the stream that its first such launch takes; no copy and no sum needs more later.
+// A kernel copies batches of equal, small pages. Other batches use cuMemcpyBatchAsync where
+// available, or single copies. Kernels are embedded as PTX. The copy and checksum kernels are
+// compiled by Open, and the attention kernels on first use.
 //
-// The driver may wait until all streams are idle when memory is allocated, registered or freed, and at the first attention
-// of a shape. Other calls go on meanwhile. Whoever has one thread does these things before it queues an Await that it ends
-// itself; an attention of no sequences only loads its kernels.
+// # Blocking
 //
-// A binary that imports this package needs the system's dynamic loader. With the build tag nocuda, and where the package
-// has not been ported, Open answers gpu.ErrNoDevice and the binary is static.
+// A stream keeps at most 512 operations in the driver's queue. Callers beyond that wait in Go
+// without a lock. Waiting inside the driver would let one stream, stuck on a dead engine, block the
+// whole device.
+//
+// Allocating, registering or freeing memory, and the first attention launch of a shape, may wait
+// for all streams to become idle. A single-threaded caller must do these before queueing an Await
+// that it has to signal itself. Launching an Attention without sequences preloads its kernels.
+//
+// # Linking
+//
+// Importing this package makes the binary depend on the dynamic loader. With the nocuda build tag,
+// or on unsupported platforms, the binary is static and Open returns gpu.ErrNoDevice.
 package cuda

@@ -26,6 +26,7 @@ func TestNoDriver(t *testing.T) {
 	if err := os.WriteFile(text, []byte("not a library"), 0o600); err != nil {
 		t.Fatal(err)
 	}
+
 	for _, path := range []string{"/nowhere/libcuda.so.1", text} {
 		if _, err := Open(Config{Library: path}); !errors.Is(err, gpu.ErrNoDevice) {
 			t.Errorf("%s: %v", path, err)
@@ -34,11 +35,13 @@ func TestNoDriver(t *testing.T) {
 			t.Errorf("probe %s: %+v, %v", path, r, err)
 		}
 	}
+
 	for _, ordinal := range []int{-1, 1, 99} {
 		if _, err := Open(Config{Library: stub.path, Ordinal: ordinal}); !errors.Is(err, gpu.ErrNoDevice) {
 			t.Errorf("device %d of 1: %v", ordinal, err)
 		}
 	}
+
 	stubSet("devices", 0)
 	if _, err := Open(Config{Library: stub.path}); !errors.Is(err, gpu.ErrNoDevice) {
 		t.Errorf("no devices: %v", err)
@@ -47,24 +50,34 @@ func TestNoDriver(t *testing.T) {
 	checkLeaks(t)
 }
 
-// Drivers before CUDA 12 have no cuGetProcAddress_v2; a driver that lacks something else says what.
+// Drivers before CUDA 12 lack cuGetProcAddress_v2. Any missing entry point is named in the error.
 func TestDriverTooOld(t *testing.T) {
 	library, err := os.ReadFile(stub.path)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	old := filepath.Join(t.TempDir(), "libcuda.so.1")
-	if err := os.WriteFile(old, bytes.ReplaceAll(library, []byte("cuGetProcAddress_v2"), []byte("cuGetProcAddress_v0")), 0o600); err != nil {
+	if err := os.WriteFile(
+		old,
+		bytes.ReplaceAll(library, []byte("cuGetProcAddress_v2"), []byte("cuGetProcAddress_v0")),
+		0o600,
+	); err != nil {
 		t.Fatal(err)
 	}
+
 	stubReset()
 	for _, c := range []struct{ path, lacks string }{{old, "cuGetProcAddress_v2"}, {stub.path, "cuStreamWaitValue64@11070"}} {
 		if c.path == stub.path {
 			stubSet("version", 11000)
 		}
-		if _, err := Open(Config{Library: c.path}); !errors.Is(err, gpu.ErrDriver) || !strings.Contains(err.Error(), c.lacks) {
+		if _, err := Open(
+			Config{Library: c.path},
+		); !errors.Is(err, gpu.ErrDriver) ||
+			!strings.Contains(err.Error(), c.lacks) {
 			t.Errorf("open: %v", err)
 		}
+
 		r, err := Probe(c.path)
 		if !errors.Is(err, gpu.ErrDriver) || r.DriverVersion == 0 || !slices.Contains(r.Missing, c.lacks) {
 			t.Errorf("probe: %+v, %v", r, err)
@@ -83,16 +96,20 @@ func TestProbe(t *testing.T) {
 	if r.DriverVersion != 12080 || !r.BatchCopies || len(r.Devices) != 2 {
 		t.Fatalf("%+v", r)
 	}
+
 	d := r.Devices[1]
-	if d.Name != "Stub GPU 1" || d.Compute != "9.0" || !d.VMM || !d.PosixFD || d.TotalBytes != 1<<30 || d.UUID == r.Devices[0].UUID || !d.Peers[0] || d.Peers[1] {
+	if d.Name != "Stub GPU 1" || d.Compute != "9.0" || !d.VMM || !d.PosixFD || d.TotalBytes != 1<<30 ||
+		d.UUID == r.Devices[0].UUID ||
+		!d.Peers[0] ||
+		d.Peers[1] {
 		t.Errorf("%+v", d)
 	}
 	stubReset()
 	checkLeaks(t)
 }
 
-// Every driver call inside Open, Alloc, Import, Register and NewStream fails in turn: the error has the right class and
-// nothing stays behind.
+// Fails each driver call of Open, Alloc, Import, Register and NewStream in turn, and checks the
+// error class and for leaks.
 func TestEachCallOfSetupMayFail(t *testing.T) {
 	for _, c := range []struct {
 		call string
@@ -110,6 +127,7 @@ func TestEachCallOfSetupMayFail(t *testing.T) {
 		}
 		checkLeaks(t)
 	}
+
 	for _, call := range []string{"cuMemAlloc_v2", "cuMemCreate", "cuMemAddressReserve", "cuMemMap", "cuMemSetAccess", "cuMemImportFromShareableHandle",
 		"cuMemHostRegister_v2", "cuMemHostGetDevicePointer_v2", "cuStreamCreate", "cuEventCreate", "cuMemsetD8Async", "cuStreamQuery"} {
 		d := openStub(t)
@@ -117,18 +135,28 @@ func TestEachCallOfSetupMayFail(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		f, err := pool.Export()
 		if err != nil {
 			t.Fatal(err)
 		}
-		host, err := syscall.Mmap(-1, 0, 4096, syscall.PROT_READ|syscall.PROT_WRITE, syscall.MAP_PRIVATE|syscall.MAP_ANON)
+
+		host, err := syscall.Mmap(
+			-1,
+			0,
+			4096,
+			syscall.PROT_READ|syscall.PROT_WRITE,
+			syscall.MAP_PRIVATE|syscall.MAP_ANON,
+		)
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		space, err := d.Reserve(pool.Size())
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		before := d.Stats()
 		failed := 0
 		for _, step := range []func() (interface{ Free() error }, error){
@@ -143,7 +171,7 @@ func TestEachCallOfSetupMayFail(t *testing.T) {
 			calls := stubCount(call)
 			stubFail(call, 1, 2)
 			m, err := step()
-			if stubCount(call) == calls { // not part of this step: take the fault back by using it up
+			if stubCount(call) == calls { // this step does not make the call, so consume the fault
 				stubReset()
 			}
 			if err != nil {
@@ -153,10 +181,12 @@ func TestEachCallOfSetupMayFail(t *testing.T) {
 				}
 				continue
 			}
+
 			if err := m.Free(); err != nil {
 				t.Error(err)
 			}
 		}
+
 		if failed == 0 || d.Stats() != before {
 			t.Errorf("%s: %d steps failed, stats %+v, before %+v", call, failed, d.Stats(), before)
 		}
@@ -170,63 +200,88 @@ type closer struct{ gpu.Stream }
 
 func (c closer) Free() error { return c.Close() }
 
-// Out of memory for what a launch needs besides its operands: an error, and the next try works. From then on the largest
-// batches do, also when engines have taken all memory.
+// A failed scratch allocation can be retried. Afterwards, even the largest batches work on a full
+// device.
 func TestScratchOutOfMemory(t *testing.T) {
 	d := openStub(t)
 	s, err := d.NewStream()
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	m, err := d.Alloc(4096, gpu.Private)
 	if err != nil {
 		t.Fatal(err)
 	}
-	batch := []gpu.Copy{{Dst: m.Addr(), Src: m.Addr() + 64, Bytes: 16}, {Dst: m.Addr() + 16, Src: m.Addr() + 80, Bytes: 16}}
+
+	batch := []gpu.Copy{
+		{Dst: m.Addr(), Src: m.Addr() + 64, Bytes: 16},
+		{Dst: m.Addr() + 16, Src: m.Addr() + 80, Bytes: 16},
+	}
+
 	for _, call := range []string{"cuMemHostRegister_v2", "cuMemAlloc_v2"} {
 		stubFail(call, 1, 2)
 		if err := s.Copy(batch); !errors.Is(err, gpu.ErrNoMemory) {
 			t.Errorf("%s: %v", call, err)
 		}
 	}
+
 	if err := errors.Join(s.Copy(batch), gpu.Sync(t.Context(), s)); err != nil {
 		t.Error(err)
 	}
+
 	stubSet("memory", 0)
 	if _, err := d.Alloc(4096, gpu.Private); !errors.Is(err, gpu.ErrNoMemory) {
 		t.Errorf("there is still memory: %v", err)
 	}
+
 	largest := make([]gpu.Copy, gpu.MaxBatch)
 	for i := range largest {
 		largest[i] = batch[0]
 	}
+
 	sums := &gpu.PageSum{Pages: make([]gpu.Addr, 64), Bytes: 16, Out: m.Addr() + 1024}
 	for i := range sums.Pages {
 		sums.Pages[i] = m.Addr()
 	}
+
 	for range 4 {
 		if err := errors.Join(s.Copy(largest), s.Launch(sums)); err != nil {
 			t.Fatal(err)
 		}
 	}
+
 	if err := errors.Join(gpu.Sync(t.Context(), s), s.Close(), m.Free(), d.Close()); err != nil {
 		t.Error(err)
 	}
 }
 
-// A module that the driver refuses when it is first needed.
+// The driver rejects a lazily loaded module.
 func TestAttentionPTXRefused(t *testing.T) {
 	d := openStub(t)
 	s, err := d.NewStream()
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	m, err := d.Alloc(1<<20, gpu.Private)
 	if err != nil {
 		t.Fatal(err)
 	}
-	a := &gpu.Attention{Layout: gpu.NHD(gpu.BF16, 16, 1, 64), QHeads: 1, QType: gpu.FP32, Q: m.Addr(), Out: m.Addr() + 4096, Pool: m.Addr() + 8192,
-		Pages: 1, MaxPages: 1, Table: []int32{0}, SeqLens: []int32{1}}
+
+	a := &gpu.Attention{
+		Layout:   gpu.NHD(gpu.BF16, 16, 1, 64),
+		QHeads:   1,
+		QType:    gpu.FP32,
+		Q:        m.Addr(),
+		Out:      m.Addr() + 4096,
+		Pool:     m.Addr() + 8192,
+		Pages:    1,
+		MaxPages: 1,
+		Table:    []int32{0},
+		SeqLens:  []int32{1},
+	}
+
 	stubFail("cuModuleLoadDataEx", 1, 218)
 	if err := s.Launch(a); !errors.Is(err, gpu.ErrDriver) {
 		t.Errorf("refused: %v", err)
@@ -236,18 +291,19 @@ func TestAttentionPTXRefused(t *testing.T) {
 	}
 }
 
-// The device is lost in the middle of copies: every later call and every fence says so, nobody hangs, and what can be
-// given back is.
+// After a device loss, every call and fence fails, nothing hangs, and resources can still be freed.
 func TestDeviceLost(t *testing.T) {
 	d := openStub(t)
 	s, err := d.NewStream()
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	pool, err := d.Alloc(1<<20, gpu.Pool)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	m, err := d.Alloc(4096, gpu.Private)
 	if err != nil {
 		t.Fatal(err)
@@ -255,15 +311,18 @@ func TestDeviceLost(t *testing.T) {
 	if err := s.Fill(m.Addr(), 16, 1); err != nil {
 		t.Fatal(err)
 	}
+
 	early, err := s.Record()
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	stubFail("cuMemcpyAsync", 2, 700)
 	one := []gpu.Copy{{Dst: m.Addr(), Src: m.Addr() + 64, Bytes: 16}}
 	if err := s.Copy(one); err != nil {
 		t.Fatal(err)
 	}
+
 	for name, f := range map[string]func() error{
 		"the copy":  func() error { return s.Copy(one) },
 		"Fill":      func() error { return s.Fill(m.Addr(), 1, 1) },
@@ -273,25 +332,27 @@ func TestDeviceLost(t *testing.T) {
 		"Alloc":     func() error { _, err := d.Alloc(1, gpu.Private); return err },
 		"Export":    func() error { _, err := pool.Export(); return err },
 	} {
-		if name != "the copy" { // maps have no order: lose it first
+		if name != "the copy" { // map order is random, so trigger the loss first
 			_ = s.Copy(one)
 		}
 		if err := f(); !errors.Is(err, gpu.ErrLost) {
 			t.Errorf("%s: %v, want ErrLost", name, err)
 		}
 	}
+
 	if err := errors.Join(pool.Free(), m.Free(), s.Close(), d.Close()); err != nil {
 		t.Error(err)
 	}
 }
 
-// A fault while a kernel runs is seen by the fence behind it.
+// A kernel fault is reported by the next fence.
 func TestFaultInsideAKernel(t *testing.T) {
 	d := openStub(t)
 	s, err := d.NewStream()
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	m, err := d.Alloc(1<<16, gpu.Private)
 	if err != nil {
 		t.Fatal(err)
@@ -299,12 +360,15 @@ func TestFaultInsideAKernel(t *testing.T) {
 	if err := s.Launch(&gpu.PageSum{Pages: []gpu.Addr{m.Addr()}, Bytes: 4096, Out: m.Addr() + 8192}); err != nil {
 		t.Fatal(err)
 	}
-	under := *m.(*mem) // freed behind the driver's back while the launch is queued
+
+	under := *m.(*mem) // free it directly while the launch is queued
 	if err := d.do(under.release); err != nil {
 		t.Fatal(err)
 	}
+
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
+
 	if err := gpu.Sync(ctx, s); !errors.Is(err, gpu.ErrLost) {
 		t.Errorf("use after free: %v, want ErrLost", err)
 	}
@@ -316,7 +380,7 @@ func TestFaultInsideAKernel(t *testing.T) {
 	}
 }
 
-// The context belongs to the thread: a call outside do is refused on a thread that has none.
+// Contexts are per thread, so a driver call outside do fails.
 func TestContextRule(t *testing.T) {
 	d := openStub(t)
 	errs := make(chan error)
@@ -329,10 +393,12 @@ func TestContextRule(t *testing.T) {
 		var at uint64
 		errs <- d.lib.call(memAlloc, uintptr(unsafe.Pointer(&at)), 4096)
 	}()
+
 	var e *Error
 	if err := <-errs; !errors.As(err, &e) || e.Code != 201 {
 		t.Errorf("without a context: %v, want code 201", err)
 	}
+
 	for range 50 { // on whatever threads these land
 		go func() {
 			m, err := d.Alloc(4096, gpu.Private)
@@ -342,23 +408,26 @@ func TestContextRule(t *testing.T) {
 			errs <- err
 		}()
 	}
+
 	for range 50 {
 		if err := <-errs; err != nil {
 			t.Error(err)
 		}
 	}
+
 	if err := d.Close(); err != nil {
 		t.Error(err)
 	}
 }
 
-// A stream that waits for a dead engine holds up its own callers, outside the device's lock, and nobody else.
+// A stream stuck on a dead engine blocks only its own callers.
 func TestFullStreamBlocksOnlyItself(t *testing.T) {
 	d := openStub(t)
 	s, err := d.NewStream()
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	slot, err := d.Alloc(4096, gpu.Shared)
 	if err != nil {
 		t.Fatal(err)
@@ -366,14 +435,19 @@ func TestFullStreamBlocksOnlyItself(t *testing.T) {
 	if err := errors.Join(s.Fill(slot.Addr(), 4096, 0), gpu.Sync(t.Context(), s), s.Await(slot.Addr(), 1)); err != nil {
 		t.Fatal(err)
 	}
+
 	queued := make(chan error)
 	go func() {
 		var err error
 		for range 2 * maxUnfinished { // three operations each: more than the driver's queue holds
-			err = errors.Join(err, s.Launch(&gpu.PageSum{Pages: []gpu.Addr{slot.Addr()}, Bytes: 16, Out: slot.Addr() + 64}))
+			err = errors.Join(
+				err,
+				s.Launch(&gpu.PageSum{Pages: []gpu.Addr{slot.Addr()}, Bytes: 16, Out: slot.Addr() + 64}),
+			)
 		}
 		queued <- err
 	}()
+
 	other, err := d.NewStream()
 	if err != nil {
 		t.Fatal(err)
@@ -381,17 +455,26 @@ func TestFullStreamBlocksOnlyItself(t *testing.T) {
 	if err := errors.Join(other.Fill(slot.Addr()+128, 8, 2), gpu.Sync(t.Context(), other)); err != nil {
 		t.Fatal(err)
 	}
+
 	for d.Stats().UnfinishedWork < maxUnfinished/4 {
 		runtime.Gosched()
 	}
+
 	select {
 	case err := <-queued:
-		t.Fatalf("%d entries were taken behind a wait: %v", 2*maxUnfinished, err)
+		t.Fatalf("%d operations were accepted behind a wait: %v", 2*maxUnfinished, err)
 	default:
 	}
-	if err := errors.Join(other.Signal(slot.Addr(), 1), gpu.Sync(t.Context(), other), <-queued, gpu.Sync(t.Context(), s)); err != nil {
+
+	if err := errors.Join(
+		other.Signal(slot.Addr(), 1),
+		gpu.Sync(t.Context(), other),
+		<-queued,
+		gpu.Sync(t.Context(), s),
+	); err != nil {
 		t.Fatal(err)
 	}
+
 	if err := errors.Join(s.Close(), other.Close(), slot.Free(), d.Close()); err != nil {
 		t.Error(err)
 	}
@@ -399,8 +482,10 @@ func TestFullStreamBlocksOnlyItself(t *testing.T) {
 
 func TestStructsHaveTheDriversSizes(t *testing.T) {
 	for name, s := range map[string][2]uintptr{
-		"allocation property": {unsafe.Sizeof(allocation{}), 32}, "access descriptor": {unsafe.Sizeof(access{}), 12},
-		"copy attributes": {unsafe.Sizeof(copyAttributes{}), 24}, "attention arguments": {unsafe.Sizeof(attentionArgs{}), 128},
+		"allocation property": {unsafe.Sizeof(allocation{}), 32},
+		"access descriptor":   {unsafe.Sizeof(access{}), 12},
+		"copy attributes":     {unsafe.Sizeof(copyAttributes{}), 24},
+		"attention arguments": {unsafe.Sizeof(attentionArgs{}), 128},
 	} {
 		if s[0] != s[1] {
 			t.Errorf("%s: %d bytes, want %d", name, s[0], s[1])
@@ -408,11 +493,12 @@ func TestStructsHaveTheDriversSizes(t *testing.T) {
 	}
 }
 
-// Planted faults in the kernels are noticed: by the shim, or as wrong numbers.
+// Negative control: bugs injected into the kernels cause a shim error or wrong output.
 func TestShimNoticesPlantedFaults(t *testing.T) {
 	if testing.Short() {
 		t.Skip("builds the stub once for each fault")
 	}
+
 	for name, c := range map[string][2]string{
 		"barrier removed":      {"  barrier();\n#pragma unroll\n  for (int g = 0; g < G; g++) {\n    float top", "#pragma unroll\n  for (int g = 0; g < G; g++) {\n    float top"},
 		"last token dropped":   {"to = from + size < len ? from + size : len;", "to = (from + size < len ? from + size : len) - 1;"},
@@ -426,24 +512,28 @@ func TestShimNoticesPlantedFaults(t *testing.T) {
 			}
 			if f == "decode.cu" {
 				if !bytes.Contains(text, []byte(c[0])) {
-					t.Fatalf("%s: the source has changed, plant it anew", name)
+					t.Fatalf("%s: the kernel source has changed; update the injected bug", name)
 				}
 				text = bytes.Replace(text, []byte(c[0]), []byte(c[1]), 1)
 			}
+
 			if err := os.WriteFile(filepath.Join(dir, f), text, 0o600); err != nil {
 				t.Fatal(err)
 			}
 		}
+
 		lib := filepath.Join(dir, "libcuda.so.1")
 		if err := buildStub(lib, dir); err != nil {
 			t.Fatal(err)
 		}
+
 		rel, err := attentionOn(t, lib)
 		t.Logf("%s: relative error %.2g, %v", name, rel, err)
 		if err == nil && rel <= 1e-5 {
 			t.Errorf("%s: not noticed", name)
 		}
 	}
+
 	if rel, err := attentionOn(t, stub.path); err != nil || rel > 1e-5 {
 		t.Errorf("no fault: relative error %.2g, %v", rel, err)
 	}
@@ -456,33 +546,58 @@ func attentionOn(t *testing.T, lib string) (float64, error) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	s, err := d.NewStream()
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	m, err := d.Alloc(1<<20, gpu.Private)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	host, err := syscall.Mmap(-1, 0, 1<<20, syscall.PROT_READ|syscall.PROT_WRITE, syscall.MAP_PRIVATE|syscall.MAP_ANON)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	h, err := d.Register(host)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	r := rand.New(rand.NewPCG(1, 1))
 	for i := 0; i < len(host); i += 2 {
 		gpu.BF16.Store(host[i:], float32(r.NormFloat64()))
 	}
-	a := &gpu.Attention{Layout: gpu.NHD(gpu.BF16, 16, 2, 128), QHeads: 8, QType: gpu.BF16, Q: m.Addr(), Out: m.Addr() + 65536, Pool: m.Addr() + 131072,
-		Pages: 4, MaxPages: 3, Table: []int32{3, 1, 2}, SeqLens: []int32{37}}
-	want := a.Reference(host, host[131072:])
-	err = errors.Join(s.Copy([]gpu.Copy{{Dst: m.Addr(), Src: h.Addr(), Bytes: 1 << 20}}), s.Launch(a), gpu.Sync(t.Context(), s))
-	if err == nil {
-		err = errors.Join(s.Copy([]gpu.Copy{{Dst: h.Addr(), Src: a.Out, Bytes: a.OutBytes()}}), gpu.Sync(t.Context(), s))
+
+	a := &gpu.Attention{
+		Layout:   gpu.NHD(gpu.BF16, 16, 2, 128),
+		QHeads:   8,
+		QType:    gpu.BF16,
+		Q:        m.Addr(),
+		Out:      m.Addr() + 65536,
+		Pool:     m.Addr() + 131072,
+		Pages:    4,
+		MaxPages: 3,
+		Table:    []int32{3, 1, 2},
+		SeqLens:  []int32{37},
 	}
+
+	want := a.Reference(host, host[131072:])
+	err = errors.Join(
+		s.Copy([]gpu.Copy{{Dst: m.Addr(), Src: h.Addr(), Bytes: 1 << 20}}),
+		s.Launch(a),
+		gpu.Sync(t.Context(), s),
+	)
+	if err == nil {
+		err = errors.Join(
+			s.Copy([]gpu.Copy{{Dst: h.Addr(), Src: a.Out, Bytes: a.OutBytes()}}),
+			gpu.Sync(t.Context(), s),
+		)
+	}
+
 	rel := gpu.RelativeError(host, want)
 	if err := errors.Join(s.Close(), m.Free(), h.Free(), d.Close(), syscall.Munmap(host)); err != nil {
 		t.Error(err)

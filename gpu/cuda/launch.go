@@ -12,15 +12,29 @@ import (
 	"github.com/kvtier/kvtier/gpu"
 )
 
-// launch queues a kernel that was loaded. The driver copies the values behind params before it returns. dev.mu is held.
-func (s *stream) launch(name string, grid [3]uint32, threads uint32, params ...unsafe.Pointer) error {
-	var pin runtime.Pinner // C reads Go pointers out of the list
+// launchLocked queues a loaded kernel. The driver copies the parameter values before it returns.
+func (s *stream) launchLocked(name string, grid [3]uint32, threads uint32, params ...unsafe.Pointer) error {
+	var pin runtime.Pinner // the driver dereferences these Go pointers
 	defer pin.Unpin()
+
 	for _, p := range params {
 		pin.Pin(p)
 	}
-	return s.dev.lib.call(launchKernel, s.dev.functions[name], uintptr(grid[0]), uintptr(grid[1]), uintptr(grid[2]), uintptr(threads), 1, 1, 0, s.handle,
-		uintptr(unsafe.Pointer(&params[0])), 0)
+
+	return s.dev.lib.call(
+		launchKernel,
+		s.dev.functions[name],
+		uintptr(grid[0]),
+		uintptr(grid[1]),
+		uintptr(grid[2]),
+		uintptr(threads),
+		1,
+		1,
+		0,
+		s.handle,
+		uintptr(unsafe.Pointer(&params[0])),
+		0,
+	)
 }
 
 // Launch implements gpu.Stream.
@@ -37,7 +51,7 @@ func (s *stream) Launch(k gpu.Kernel) error {
 	return fmt.Errorf("%w: kernel %s", gpu.ErrUnsupported, k.Name())
 }
 
-// attentionArgs is the kernels' struct.
+// attentionArgs mirrors the argument struct in decode.cu.
 type attentionArgs struct {
 	q, pool, table, seqLens, part, out                    uint64
 	pageStride, kOff, vOff, tokenStride, headStride       int64
@@ -46,12 +60,12 @@ type attentionArgs struct {
 	scaleLog2e, capIn, capLog2                            float32
 }
 
-// The kernels' numbers for element types.
+// typeNumber maps element types to their codes in decode.cu.
 var typeNumber = map[gpu.DType]int32{gpu.BF16: 0, gpu.FP16: 1, gpu.FP32: 2}
 
 const decodeThreads = 128
 
-// tile is how many query heads of a KV head one block takes, and the kernel for them.
+// tile selects the kernel and the number of query heads per thread block.
 func tile(a *gpu.Attention) (heads int, name string) {
 	if a.ValueDim != a.HeadDim {
 		return 4, fmt.Sprintf("kv_decode_%s_latent_g4", a.Type)
@@ -60,13 +74,14 @@ func tile(a *gpu.Attention) (heads int, name string) {
 	switch group := a.QHeads / a.KVHeads; {
 	case group == 1:
 		heads = 1
-	case group <= 4 || a.HeadDim == 96 && a.Type.Size() == 2: // 8 heads of 24 columns per thread do not fit into registers
+	case group <= 4 || (a.HeadDim == 96 && a.Type.Size() == 2): // 8 heads of 24 columns per thread do not fit into registers
 		heads = 4
 	}
 	return heads, fmt.Sprintf("kv_decode_%s_d%d_g%d", a.Type, a.HeadDim, heads)
 }
 
-// splits is as asked, or enough to give every multiprocessor two blocks, of no fewer than 512 tokens.
+// splits returns a.Splits if it is set. Otherwise it aims for two thread blocks per multiprocessor,
+// with at least 512 tokens each.
 func (s *stream) splits(a *gpu.Attention, blocks int) int {
 	if a.Splits > 0 {
 		return a.Splits
@@ -79,22 +94,24 @@ func (s *stream) splits(a *gpu.Attention, blocks int) int {
 	return max(1, min(want, longest/512, gpu.MaxSplits))
 }
 
-// attention queues a decode. Of no sequences it only loads the kernels, for which the driver may wait until the device has
-// nothing to do.
+// attention queues a decode. With no sequences it only loads the kernels.
 func (s *stream) attention(a *gpu.Attention) error {
 	heads, name := tile(a)
 	if err := s.dev.load("decode_"+a.Type.String(), name); err != nil {
 		return err
 	}
+
 	const combine = "kv_decode_combine"
 	if a.Batch() == 0 {
 		return s.dev.load("decode_bf16", combine)
 	}
+
 	tiles := (a.QHeads/a.KVHeads + heads - 1) / heads
 	grid := [3]uint32{1, uint32(a.KVHeads * tiles), uint32(a.Batch())}
 	splits := s.splits(a, int(grid[1]*grid[2]))
 	grid[0] = uint32(splits)
 
+	// Scratch layout: block table, sequence lengths, then the partial results of the splits.
 	tables := 4 * (len(a.Table) + len(a.SeqLens))
 	parts := (tables + 255) &^ 255
 	size := parts
@@ -104,50 +121,92 @@ func (s *stream) attention(a *gpu.Attention) error {
 		}
 		size += 4 * a.Batch() * a.QHeads * splits * (a.ValueDim + 2)
 	}
-	return s.submit(a.Name(), a.Spans, need{3, size}, func() error {
-		x := s.take(size)
+
+	return s.submit(a.Name(), a.Spans, cost{3, size}, func() error {
+		x := s.allocScratchLocked(size)
 		for i, p := range a.Table {
 			binary.LittleEndian.PutUint32(x.host[4*i:], uint32(p))
 		}
+
 		lens := 4 * len(a.Table)
 		for i, n := range a.SeqLens {
 			binary.LittleEndian.PutUint32(x.host[lens+4*i:], uint32(n))
 		}
+
 		if err := x.upload(s, tables); err != nil {
 			return err
 		}
+
 		device := uint64(x.device)
-		args := attentionArgs{q: uint64(a.Q), pool: uint64(a.Pool), table: device, seqLens: device + uint64(lens), part: device + uint64(parts), out: uint64(a.Out),
-			pageStride: a.PageStride, kOff: a.KOffset, vOff: a.VOffset, tokenStride: a.TokenStride, headStride: a.HeadStride,
-			maxPages: int32(a.MaxPages), pageTokens: int32(a.Tokens), qHeads: int32(a.QHeads), kvHeads: int32(a.KVHeads), splits: int32(splits),
-			window: int32(a.Window), qType: typeNumber[a.QType], scaleLog2e: a.ScaleOrDefault() * math.Log2E}
+		args := attentionArgs{
+			q:           uint64(a.Q),
+			pool:        uint64(a.Pool),
+			table:       device,
+			seqLens:     device + uint64(lens),
+			part:        device + uint64(parts),
+			out:         uint64(a.Out),
+			pageStride:  a.PageStride,
+			kOff:        a.KOffset,
+			vOff:        a.VOffset,
+			tokenStride: a.TokenStride,
+			headStride:  a.HeadStride,
+			maxPages:    int32(a.MaxPages),
+			pageTokens:  int32(a.Tokens),
+			qHeads:      int32(a.QHeads),
+			kvHeads:     int32(a.KVHeads),
+			splits:      int32(splits),
+			window:      int32(a.Window),
+			qType:       typeNumber[a.QType],
+			scaleLog2e:  a.ScaleOrDefault() * math.Log2E,
+		}
+
 		if a.SoftCap != 0 {
 			args.capLog2 = a.SoftCap * math.Log2E
 			args.capIn = 1 / args.capLog2
 		}
-		if err := s.launch(name, grid, decodeThreads, unsafe.Pointer(&args)); err != nil || splits == 1 {
+		if err := s.launchLocked(name, grid, decodeThreads, unsafe.Pointer(&args)); err != nil || splits == 1 {
 			return err
 		}
-		n, qHeads, dim := int32(splits), int32(a.QHeads), int32(a.ValueDim)
-		return s.launch(combine, [3]uint32{uint32(a.QHeads), uint32(a.Batch()), 1}, decodeThreads,
-			unsafe.Pointer(&args.part), unsafe.Pointer(&args.out), unsafe.Pointer(&args.seqLens), unsafe.Pointer(&n), unsafe.Pointer(&qHeads), unsafe.Pointer(&dim))
+
+		n := int32(splits)
+		qHeads := int32(a.QHeads)
+		dim := int32(a.ValueDim)
+		return s.launchLocked(
+			combine,
+			[3]uint32{uint32(a.QHeads), uint32(a.Batch()), 1},
+			decodeThreads,
+			unsafe.Pointer(
+				&args.part,
+			),
+			unsafe.Pointer(&args.out),
+			unsafe.Pointer(&args.seqLens),
+			unsafe.Pointer(&n),
+			unsafe.Pointer(&qHeads),
+			unsafe.Pointer(&dim),
+		)
 	})
 }
 
-// sumPages is how many pages one launch sums at most: a dimension of the grid ends at 65,535.
+// sumPages limits the pages per launch, because a grid dimension is at most 65,535.
 const sumPages = 32768
 
-// pageSum cuts the work so that scratch of the least size serves two parts: a sum needs no memory that may be gone.
+// pageSum splits the work so that two parts fit in the minimum scratch buffer. It therefore never
+// has to allocate on a full device.
 func (s *stream) pageSum(k *gpu.PageSum) error {
 	chunks := int((k.Bytes + gpu.ChunkBytes - 1) / gpu.ChunkBytes)
-	most := min(sumPages, scratchBytes/2/(8*(1+chunks)))
-	if len(k.Pages) > most {
+	maxPages := min(sumPages, scratchBytes/2/(8*(1+chunks)))
+	if len(k.Pages) > maxPages {
 		if err := s.dev.check(k.Name(), k.Spans); err != nil {
 			return err
 		}
 	}
-	for from := 0; from < len(k.Pages); from += most {
-		part := gpu.PageSum{Pages: k.Pages[from:min(from+most, len(k.Pages))], Bytes: k.Bytes, Out: k.Out + gpu.Addr(8*from)}
+
+	for from := 0; from < len(k.Pages); from += maxPages {
+		part := gpu.PageSum{
+			Pages: k.Pages[from:min(from+maxPages, len(k.Pages))],
+			Bytes: k.Bytes,
+			Out:   k.Out + gpu.Addr(8*from),
+		}
 		if err := s.sumPart(&part, chunks); err != nil {
 			return err
 		}
@@ -158,20 +217,43 @@ func (s *stream) pageSum(k *gpu.PageSum) error {
 func (s *stream) sumPart(k *gpu.PageSum, chunks int) error {
 	list := 8 * len(k.Pages)
 	size := list * (1 + chunks)
-	return s.submit(k.Name(), k.Spans, need{3, size}, func() error {
-		x := s.take(size)
+	return s.submit(k.Name(), k.Spans, cost{3, size}, func() error {
+		x := s.allocScratchLocked(size)
 		for i, p := range k.Pages {
 			binary.LittleEndian.PutUint64(x.host[8*i:], uint64(p))
 		}
+
 		if err := x.upload(s, list); err != nil {
 			return err
 		}
-		pages, sums, out := uint64(x.device), uint64(x.device)+uint64(list), uint64(k.Out)
-		bytes, chunks, n := uint64(k.Bytes), uint32(chunks), uint32(len(k.Pages))
-		err := s.launch("kv_sum_chunks", [3]uint32{chunks, n, 1}, 128, unsafe.Pointer(&pages), unsafe.Pointer(&bytes), unsafe.Pointer(&sums))
+
+		pages := uint64(x.device)
+		sums := uint64(x.device) + uint64(list)
+		out := uint64(k.Out)
+		bytes := uint64(k.Bytes)
+		chunks := uint32(chunks)
+		n := uint32(len(k.Pages))
+		err := s.launchLocked(
+			"kv_sum_chunks",
+			[3]uint32{chunks, n, 1},
+			128,
+			unsafe.Pointer(&pages),
+			unsafe.Pointer(&bytes),
+			unsafe.Pointer(&sums),
+		)
 		if err != nil {
 			return err
 		}
-		return s.launch("kv_sum_pages", [3]uint32{(n + 31) / 32, 1, 1}, 32, unsafe.Pointer(&sums), unsafe.Pointer(&chunks), unsafe.Pointer(&bytes), unsafe.Pointer(&n), unsafe.Pointer(&out))
+
+		return s.launchLocked(
+			"kv_sum_pages",
+			[3]uint32{(n + 31) / 32, 1, 1},
+			32,
+			unsafe.Pointer(&sums),
+			unsafe.Pointer(&chunks),
+			unsafe.Pointer(&bytes),
+			unsafe.Pointer(&n),
+			unsafe.Pointer(&out),
+		)
 	})
 }

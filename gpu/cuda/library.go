@@ -66,7 +66,7 @@ const (
 	entryCount
 )
 
-// entries are the names and, for each, the version whose calling convention is used here.
+// entries lists each entry point's name and the ABI version that this package uses.
 var entries = [entryCount]struct {
 	name     string
 	version  int
@@ -76,7 +76,7 @@ var entries = [entryCount]struct {
 	deviceGetCount:          {"cuDeviceGetCount", 2000, false},
 	deviceGetName:           {"cuDeviceGetName", 2000, false},
 	deviceGetAttribute:      {"cuDeviceGetAttribute", 2000, false},
-	deviceGetUUID:           {"cuDeviceGetUuid", 11040, false}, // the form that names a MIG slice
+	deviceGetUUID:           {"cuDeviceGetUuid", 11040, false}, // this version identifies MIG instances
 	deviceTotalMem:          {"cuDeviceTotalMem", 3020, false},
 	deviceCanAccessPeer:     {"cuDeviceCanAccessPeer", 4000, false},
 	primaryCtxRetain:        {"cuDevicePrimaryCtxRetain", 7000, false},
@@ -113,7 +113,7 @@ var entries = [entryCount]struct {
 	eventRecord:             {"cuEventRecord", 2000, false},
 	eventQuery:              {"cuEventQuery", 2000, false},
 	memcpyAsync:             {"cuMemcpyAsync", 4000, false},
-	memcpyBatchAsync:        {"cuMemcpyBatchAsync", 12080, true}, // 13.0 has another form with one argument less
+	memcpyBatchAsync:        {"cuMemcpyBatchAsync", 12080, true}, // 13.0 removed one argument
 	memsetAsync:             {"cuMemsetD8Async", 3020, false},
 	moduleLoad:              {"cuModuleLoadDataEx", 2010, false},
 	moduleUnload:            {"cuModuleUnload", 2000, false},
@@ -133,7 +133,7 @@ const (
 	codeNotReady = 600
 )
 
-// library is the driver, opened.
+// library holds the loaded driver's entry points.
 type library struct {
 	fn      [entryCount]uintptr
 	version int
@@ -145,34 +145,46 @@ func load(path string) (*library, error) {
 	if path == "" {
 		path = "libcuda.so.1"
 	}
+
 	handle, err := purego.Dlopen(path, purego.RTLD_NOW|purego.RTLD_LOCAL)
 	if err != nil {
 		return nil, fmt.Errorf("%w: %w", gpu.ErrNoDevice, err)
 	}
-	const find = "cuGetProcAddress_v2" // came with 12.0
-	var first [3]uintptr
+
+	const find = "cuGetProcAddress_v2" // added in 12.0
+	var bootstrap [3]uintptr
 	for i, name := range []string{"cuInit", "cuDriverGetVersion", find} {
-		if first[i], err = purego.Dlsym(handle, name); err != nil && name != find {
+		if bootstrap[i], err = purego.Dlsym(handle, name); err != nil && name != find {
 			return nil, fmt.Errorf("%w: %s: %w", gpu.ErrDriver, path, err)
 		}
 	}
+
 	l := &library{}
 	var version int32
-	if code := invoke(first[1], uintptr(unsafe.Pointer(&version))); code != 0 {
+	if code := invoke(bootstrap[1], uintptr(unsafe.Pointer(&version))); code != 0 {
 		return nil, &Error{Call: "cuDriverGetVersion", Code: code}
 	}
+
 	l.version = int(version)
-	if first[2] == 0 {
+	if bootstrap[2] == 0 {
 		l.missing = []string{find}
-		return l, fmt.Errorf("%w: version %d is too old, 12000 is the first that has %s", gpu.ErrDriver, l.version, find)
+		return l, fmt.Errorf("%w: version %d is too old; %s needs 12000 or later", gpu.ErrDriver, l.version, find)
 	}
-	if code := invoke(first[0], 0); code != 0 {
+	if code := invoke(bootstrap[0], 0); code != 0 {
 		return l, &Error{Call: "cuInit", Code: code}
 	}
+
 	for i, e := range entries {
 		var status int32
 		name := cString(e.name)
-		code := invoke(first[2], uintptr(unsafe.Pointer(&name[0])), uintptr(unsafe.Pointer(&l.fn[i])), uintptr(e.version), 0, uintptr(unsafe.Pointer(&status)))
+		code := invoke(
+			bootstrap[2],
+			uintptr(unsafe.Pointer(&name[0])),
+			uintptr(unsafe.Pointer(&l.fn[i])),
+			uintptr(e.version),
+			0,
+			uintptr(unsafe.Pointer(&status)),
+		)
 		if code != 0 || status != 0 || l.fn[i] == 0 {
 			l.fn[i] = 0
 			if !e.optional {
@@ -180,13 +192,14 @@ func load(path string) (*library, error) {
 			}
 		}
 	}
+
 	if len(l.missing) > 0 {
 		return l, fmt.Errorf("%w: version %d lacks %s", gpu.ErrDriver, l.version, strings.Join(l.missing, ", "))
 	}
 	return l, nil
 }
 
-// invoke calls an entry point. Only the low 32 bits of what comes back are the result.
+// invoke calls a function pointer and returns its 32-bit CUresult.
 //
 //go:uintptrescapes
 func invoke(fn uintptr, args ...uintptr) int {
@@ -194,7 +207,8 @@ func invoke(fn uintptr, args ...uintptr) int {
 	return int(int32(r))
 }
 
-// call calls an entry point. Pointers are converted in the argument list, so that they stay alive and in place.
+// call calls an entry point. Convert pointers to uintptr in the argument list itself, which keeps
+// them alive and unmoved.
 //
 //go:uintptrescapes
 func (l *library) call(e entry, args ...uintptr) error {
@@ -214,11 +228,11 @@ func (l *library) fail(e entry, code int) error {
 	return &Error{Call: entries[e].name, Code: code, Name: text}
 }
 
-// Error is a result of the driver. It matches the sentinel of package gpu that fits its code.
+// Error is a failed driver call. It unwraps to the matching sentinel in package gpu.
 type Error struct {
 	Call string
 	Code int
-	Name string // as the driver names the code
+	Name string // from cuGetErrorName
 }
 
 func (e *Error) Error() string {
@@ -228,7 +242,7 @@ func (e *Error) Error() string {
 	return fmt.Sprintf("gpu/cuda: %s: %s (%d)", e.Call, e.Name, e.Code)
 }
 
-// Unwrap is the class of the error.
+// Unwrap maps the CUresult code to a sentinel.
 func (e *Error) Unwrap() error {
 	switch e.Code {
 	case 2:
@@ -244,8 +258,10 @@ func (e *Error) Unwrap() error {
 	case 4, 214, 220, 226, 700, 702, 709, 710, 714, 715, 716, 717, 718, 719, 721, 810, 911:
 		return gpu.ErrLost
 	}
-	// Also 46 (not available) and 999 (unknown): a wrong descriptor of one engine may get them, and does not end the device
-	// for the others. If it is gone, the next event says so.
+
+	// This includes 46 (device unavailable) and 999 (unknown). One engine's bad descriptor can
+	// cause those and must not fail the device for all. A real loss shows up in the next event
+	// query.
 	return gpu.ErrArgument
 }
 

@@ -13,25 +13,25 @@ import (
 	"github.com/kvtier/kvtier/gpu"
 )
 
-// mem implements gpu.Mem: memory of cuMemAlloc, a mapped handle (own or imported), or registered host memory. Behind an
-// opened it is what that has mapped.
+// mem implements gpu.Mem for cuMemAlloc memory, VMM mappings, IPC imports and registered host
+// memory.
 type mem struct {
 	// Constant.
 	dev      *Device
 	at       gpu.Addr
 	size     int64
-	mapped   bool   // by the virtual memory calls
-	shared   bool   // not private to this process
-	handle   uint64 // of mapped memory that may be exported
+	mapped   bool   // mapped with the VMM API
+	shared   bool   // exportable
+	handle   uint64 // VMM allocation handle
 	imported bool
-	within   *space // where it lies; nil: in address space of its own
-	host     []byte // registered
+	space    *space // enclosing space, or nil
+	host     []byte // set for registered memory
 
 	// Guarded by dev.mu.
 	readOnly bool
 	freed    bool
-	last     map[*stream]int64 // the last entry of each stream that names it
-	opens    int               // imports that share it; 0: it is its own
+	last     map[*stream]int64 // each stream's last operation on it
+	opens    int               // IPC imports that share it
 }
 
 func (m *mem) Addr() gpu.Addr   { return m.at }
@@ -39,7 +39,7 @@ func (m *mem) Size() int64      { return m.size }
 func (m *mem) Bytes() []byte    { return m.host }
 func (m *mem) registered() bool { return m.host != nil }
 
-// The driver's structs.
+// These mirror CUmemLocation, CUmemAllocationProp and CUmemAccessDesc.
 type (
 	location   struct{ kind, id int32 }
 	allocation struct {
@@ -66,21 +66,30 @@ func (d *Device) Alloc(size int64, use gpu.Use) (gpu.Mem, error) {
 		return nil, &gpu.ArgError{Op: "alloc", Arg: "size", Got: size, Want: "a positive size"}
 	}
 	if size > d.info.TotalBytes {
-		return nil, fmt.Errorf("%w: %d bytes wanted of %d", gpu.ErrNoMemory, size, d.info.TotalBytes)
+		return nil, fmt.Errorf(
+			"%w: requested %d bytes, but the device has %d",
+			gpu.ErrNoMemory,
+			size,
+			d.info.TotalBytes,
+		)
 	}
+
 	d.mu.Lock()
 	defer d.mu.Unlock()
+
 	m := &mem{dev: d, size: size}
-	make := m.plain
+	allocate := m.allocPlain
 	if use != gpu.Private {
 		g := d.info.GranuleBytes
 		m.size = (min(size, math.MaxInt64-g) + g - 1) / g * g
-		if m.shared = true; d.vmm {
-			make = m.pool
+		m.shared = true
+		if d.vmm {
+			allocate = m.allocExportable
 		}
 	}
-	err := d.tryApart(func() error {
-		if err := make(); err != nil || use == gpu.Private {
+
+	err := d.tryUnlocking(func() error {
+		if err := allocate(); err != nil || use == gpu.Private {
 			return err
 		}
 		if err := m.clear(); err != nil {
@@ -91,26 +100,27 @@ func (d *Device) Alloc(size int64, use gpu.Use) (gpu.Mem, error) {
 	if err != nil {
 		return nil, fmt.Errorf("gpu/cuda: allocate %d bytes: %w", m.size, err)
 	}
-	return d.add(m)
+	return d.addLocked(m)
 }
 
-// add makes m known. d.mu is held.
-func (d *Device) add(m *mem) (gpu.Mem, error) {
+// addLocked adds m to the address map.
+func (d *Device) addLocked(m *mem) (gpu.Mem, error) {
 	m.last = map[*stream]int64{}
 	if !d.mems.Insert(m) {
 		err := &gpu.ArgError{Op: "register", Arg: "b", Got: m.size, Want: "memory that is not registered already"}
-		return nil, errors.Join(err, d.apart(m.release))
+		return nil, errors.Join(err, d.doUnlocking(m.release))
 	}
 	return m, nil
 }
 
-// clear zeroes memory before others can see it: the driver gives out what another process has left there.
+// clear zeroes memory before it is shared, because it may contain another process's data.
 func (m *mem) clear() error {
 	lib := m.dev.lib
 	var s uintptr
 	if err := lib.call(streamCreate, uintptr(unsafe.Pointer(&s)), streamNonBlocking); err != nil {
 		return err
 	}
+
 	err := lib.call(memsetAsync, uintptr(m.at), 0, uintptr(m.size), s)
 	if err == nil {
 		for err = lib.call(streamQuery, s); errors.Is(err, gpu.ErrBusy); err = lib.call(streamQuery, s) {
@@ -120,16 +130,23 @@ func (m *mem) clear() error {
 	return errors.Join(err, lib.call(streamDestroy, s))
 }
 
-func (m *mem) plain() error {
+func (m *mem) allocPlain() error {
 	return m.dev.lib.call(memAlloc, uintptr(unsafe.Pointer(&m.at)), uintptr(m.size))
 }
 
-// pool makes memory that can be exported and maps it; on an error every step is undone.
-func (m *mem) pool() error {
+// allocExportable creates and maps a VMM allocation. It cleans up on error.
+func (m *mem) allocExportable() error {
 	prop := m.dev.property()
-	if err := m.dev.lib.call(memCreate, uintptr(unsafe.Pointer(&m.handle)), uintptr(m.size), uintptr(unsafe.Pointer(&prop)), 0); err != nil {
+	if err := m.dev.lib.call(
+		memCreate,
+		uintptr(unsafe.Pointer(&m.handle)),
+		uintptr(m.size),
+		uintptr(unsafe.Pointer(&prop)),
+		0,
+	); err != nil {
 		return err
 	}
+
 	if err := m.attach(); err != nil {
 		return errors.Join(err, m.dev.lib.call(memRelease, uintptr(m.handle)))
 	}
@@ -139,28 +156,29 @@ func (m *mem) pool() error {
 // attach maps m.handle into the address space of the device.
 func (m *mem) attach() error {
 	lib := m.dev.lib
-	if m.within == nil {
+	if m.space == nil {
 		if err := lib.call(memAddressReserve, uintptr(unsafe.Pointer(&m.at)), uintptr(m.size), 0, 0, 0); err != nil {
 			return err
 		}
 	}
 	if err := lib.call(memMap, uintptr(m.at), uintptr(m.size), 0, uintptr(m.handle), 0); err != nil {
-		return errors.Join(err, m.leave())
+		return errors.Join(err, m.freeAddresses())
 	}
+
 	want := access{m.dev.location(), accessReadWrite}
 	if m.readOnly {
 		want.flags = accessRead
 	}
 	if err := lib.call(memSetAccess, uintptr(m.at), uintptr(m.size), uintptr(unsafe.Pointer(&want)), 1); err != nil {
-		return errors.Join(err, lib.call(memUnmap, uintptr(m.at), uintptr(m.size)), m.leave())
+		return errors.Join(err, lib.call(memUnmap, uintptr(m.at), uintptr(m.size)), m.freeAddresses())
 	}
 	m.mapped = true
 	return nil
 }
 
-// leave gives the address space back that attach took.
-func (m *mem) leave() error {
-	if m.within != nil {
+// freeAddresses releases the address range that attach reserved.
+func (m *mem) freeAddresses() error {
+	if m.space != nil {
 		return nil
 	}
 	return m.dev.lib.call(memAddressFree, uintptr(m.at), uintptr(m.size))
@@ -168,23 +186,24 @@ func (m *mem) leave() error {
 
 // Import implements gpu.Device.
 func (d *Device) Import(f *os.File, size int64, want gpu.Access) (gpu.Mem, error) {
-	if b := handleIn(f); b != nil { // whatever this device exports: its memory may be of cudaMalloc
-		return d.open(b, size, want)
+	if b := readHandleFile(f); b != nil { // any device may receive cudaMalloc memory
+		return d.importIPC(b, size, want)
 	}
 	if size <= 0 || size%d.info.GranuleBytes != 0 {
 		return nil, &gpu.ArgError{Op: "import", Arg: "size", Got: size, Want: "the exporter's Mem.Size"}
 	}
 	if !d.vmm {
-		return nil, fmt.Errorf("%w: import: no memory handle in the file, and this device takes nothing else", gpu.ErrArgument)
+		return nil, fmt.Errorf("%w: import: this device only supports IPC handle files", gpu.ErrArgument)
 	}
+
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	return d.take(f, &mem{dev: d, size: size, imported: true, readOnly: want == gpu.ReadOnly})
+	return d.importLocked(f, &mem{dev: d, size: size, imported: true, readOnly: want == gpu.ReadOnly})
 }
 
-// take imports m. d.mu is held.
-func (d *Device) take(f *os.File, m *mem) (gpu.Mem, error) {
-	err := d.tryApart(func() error {
+// importLocked imports and maps a VMM descriptor. It releases d.mu during the driver calls.
+func (d *Device) importLocked(f *os.File, m *mem) (gpu.Mem, error) {
+	err := d.tryUnlocking(func() error {
 		if err := d.lib.call(memImport, uintptr(unsafe.Pointer(&m.handle)), f.Fd(), handlePosixFD); err != nil {
 			return err
 		}
@@ -196,24 +215,37 @@ func (d *Device) take(f *os.File, m *mem) (gpu.Mem, error) {
 	if err != nil {
 		return nil, fmt.Errorf("gpu/cuda: import %d bytes: %w", m.size, err)
 	}
-	return d.add(m)
+	return d.addLocked(m)
 }
 
 // Register implements gpu.Device.
 func (d *Device) Register(b []byte) (gpu.Mem, error) {
 	page := os.Getpagesize()
 	if len(b) == 0 || int(uintptr(unsafe.Pointer(&b[0])))%page != 0 {
-		return nil, &gpu.ArgError{Op: "register", Arg: "b", Got: int64(len(b)), Want: "memory from the start of a page"}
+		return nil, &gpu.ArgError{Op: "register", Arg: "b", Got: int64(len(b)), Want: "page-aligned memory"}
 	}
-	whole := (len(b) + page - 1) / page * page // pages of the kernel may be longer than those that b is made of
+
+	whole := (len(b) + page - 1) / page * page // the OS page size may exceed b's granularity
 	d.mu.Lock()
 	defer d.mu.Unlock()
+
 	m := &mem{dev: d, size: int64(len(b)), host: b}
-	err := d.tryApart(func() error {
-		if err := d.lib.call(memHostRegister, uintptr(unsafe.Pointer(&b[0])), uintptr(whole), registerPortable|registerDeviceMap); err != nil {
+	err := d.tryUnlocking(func() error {
+		if err := d.lib.call(
+			memHostRegister,
+			uintptr(unsafe.Pointer(&b[0])),
+			uintptr(whole),
+			registerPortable|registerDeviceMap,
+		); err != nil {
 			return err
 		}
-		if err := d.lib.call(memHostGetDevicePointer, uintptr(unsafe.Pointer(&m.at)), uintptr(unsafe.Pointer(&b[0])), 0); err != nil {
+
+		if err := d.lib.call(
+			memHostGetDevicePointer,
+			uintptr(unsafe.Pointer(&m.at)),
+			uintptr(unsafe.Pointer(&b[0])),
+			0,
+		); err != nil {
 			return errors.Join(err, d.lib.call(memHostUnregister, uintptr(unsafe.Pointer(&b[0]))))
 		}
 		return nil
@@ -221,13 +253,14 @@ func (d *Device) Register(b []byte) (gpu.Mem, error) {
 	if err != nil {
 		return nil, fmt.Errorf("gpu/cuda: register %d bytes: %w", len(b), err)
 	}
-	return d.add(m)
+	return d.addLocked(m)
 }
 
 // Export implements gpu.Mem.
 func (m *mem) Export() (*os.File, error) {
 	m.dev.mu.Lock()
 	defer m.dev.mu.Unlock()
+
 	if m.freed {
 		return nil, gpu.ErrClosed
 	}
@@ -237,8 +270,9 @@ func (m *mem) Export() (*os.File, error) {
 	if !m.mapped || m.imported {
 		return nil, fmt.Errorf("%w: export of memory that is not a pool", gpu.ErrUnsupported)
 	}
+
 	var fd int32
-	err := m.dev.try(func() error {
+	err := m.dev.tryLocked(func() error {
 		return m.dev.lib.call(memExport, uintptr(unsafe.Pointer(&fd)), uintptr(m.handle), handlePosixFD, 0)
 	})
 	if err != nil {
@@ -252,36 +286,40 @@ func (m *mem) Free() error {
 	d := m.dev
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	return m.free()
+	return m.freeLocked()
 }
 
-// free is Free with dev.mu held.
-func (m *mem) free() error {
+// freeLocked frees m unless queued work still uses it.
+func (m *mem) freeLocked() error {
 	d := m.dev
 	if m.freed {
 		return gpu.ErrClosed
 	}
+
 	for s, at := range m.last {
 		if s.done < at && d.lost == nil {
-			s.settle()
+			s.updateProgressLocked()
 		}
 		if s.done < at && d.lost == nil {
 			return fmt.Errorf("%w: %d operations", gpu.ErrBusy, s.queued-s.done)
 		}
 	}
+
 	m.freed = true
 	d.mems.Delete(m.at)
-	if m.within != nil {
-		m.within.changing.Insert(m)
-		defer m.within.changing.Delete(m.at)
+
+	// Keep the addresses reserved while the lock is released for the unmap.
+	if m.space != nil {
+		m.space.changing.Insert(m)
+		defer m.space.changing.Delete(m.at)
 	}
-	if err := d.apart(m.release); err != nil && d.lost == nil {
+	if err := d.doUnlocking(m.release); err != nil && d.lost == nil {
 		return fmt.Errorf("gpu/cuda: free: %w", err)
 	}
 	return nil
 }
 
-// release gives the memory back to the driver. The context is current.
+// release returns the memory to the driver. The context must be current.
 func (m *mem) release() error {
 	lib := m.dev.lib
 	switch {
@@ -292,5 +330,10 @@ func (m *mem) release() error {
 	case !m.mapped:
 		return lib.call(memFree, uintptr(m.at))
 	}
-	return errors.Join(lib.call(memUnmap, uintptr(m.at), uintptr(m.size)), m.leave(), lib.call(memRelease, uintptr(m.handle)))
+
+	return errors.Join(
+		lib.call(memUnmap, uintptr(m.at), uintptr(m.size)),
+		m.freeAddresses(),
+		lib.call(memRelease, uintptr(m.handle)),
+	)
 }

@@ -9,21 +9,24 @@ import (
 	"unsafe"
 )
 
-// Probe looks at the driver library and its devices without opening any. An error is that of Open; what was found before
-// it is in the Report.
+// Probe inspects the driver and its devices without creating a context. It fails like Open,
+// returning the partial Report.
 func Probe(path string) (Report, error) {
 	l, err := load(path)
 	if l == nil {
 		return Report{}, err
 	}
+
 	r := Report{DriverVersion: l.version, Missing: l.missing, BatchCopies: l.fn[memcpyBatchAsync] != 0}
 	if err != nil {
 		return r, err
 	}
+
 	var n int32
 	if err := l.call(deviceGetCount, uintptr(unsafe.Pointer(&n))); err != nil {
 		return r, fmt.Errorf("gpu/cuda: count devices: %w", err)
 	}
+
 	for i := range int(n) {
 		d, _, err := l.describe(i)
 		if err != nil {
@@ -39,27 +42,33 @@ func Probe(path string) (Report, error) {
 	return r, nil
 }
 
-// describe asks for what a device is, and its handle.
+// describe returns a device's properties and handle.
 func (l *library) describe(ordinal int) (d DeviceReport, device int32, err error) {
 	d.Ordinal = ordinal
 	if err := l.call(deviceGet, uintptr(unsafe.Pointer(&device)), uintptr(ordinal)); err != nil {
 		return d, 0, fmt.Errorf("gpu/cuda: device %d: %w", ordinal, err)
 	}
+
 	attr := func(which uintptr) int {
 		var v int32
 		err = errors.Join(err, l.call(deviceGetAttribute, uintptr(unsafe.Pointer(&v)), which, uintptr(device)))
 		return int(v)
 	}
+
 	var name [128]byte
 	var total uint64
 	err = errors.Join(l.call(deviceGetName, uintptr(unsafe.Pointer(&name)), uintptr(len(name)), uintptr(device)),
 		l.call(deviceTotalMem, uintptr(unsafe.Pointer(&total)), uintptr(device)),
 		l.call(deviceGetUUID, uintptr(unsafe.Pointer(&d.UUID)), uintptr(device)))
 	text, _, _ := bytes.Cut(name[:], []byte{0})
-	d.Name, d.TotalBytes = string(text), int64(total)
-	d.Units, d.VMM, d.PosixFD = attr(attrUnits), attr(attrVMM) != 0, attr(attrPosixFD) != 0
+	d.Name = string(text)
+	d.TotalBytes = int64(total)
+	d.Units = attr(attrUnits)
+	d.VMM = attr(attrVMM) != 0
+	d.PosixFD = attr(attrPosixFD) != 0
 	major := attr(attrMajor)
-	d.Compute, d.Batches = fmt.Sprintf("%d.%d", major, attr(attrMinor)), l.fn[memcpyBatchAsync] != 0 && major < batchesBelow
+	d.Compute = fmt.Sprintf("%d.%d", major, attr(attrMinor))
+	d.Batches = l.fn[memcpyBatchAsync] != 0 && major < batchesBelow
 	if err != nil {
 		return d, 0, fmt.Errorf("gpu/cuda: device %d: %w", ordinal, err)
 	}

@@ -18,7 +18,7 @@ import (
 	"github.com/kvtier/kvtier/gpu"
 )
 
-// childRole makes this test binary an engine or an owner in a process of its own; its descriptors start at 3.
+// childRole makes this test binary act as an engine or a pool owner. Its descriptors start at 3.
 const childRole = "KVTIER_TEST_ROLE"
 
 const poolBytes = 2 << 20
@@ -34,6 +34,7 @@ func start(t *testing.T, role string, files ...*os.File) (*exec.Cmd, io.Reader) 
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	if err := cmd.Start(); err != nil {
 		t.Fatal(err)
 	}
@@ -64,6 +65,7 @@ func child(role string) error {
 	if err != nil {
 		return err
 	}
+
 	s, err := d.NewStream()
 	if err != nil {
 		return err
@@ -71,10 +73,12 @@ func child(role string) error {
 	if role == "owner" {
 		return childOwner(d, s)
 	}
+
 	pool, err := d.Import(os.NewFile(3, "pool"), poolBytes, gpu.ReadOnly)
 	if err != nil {
 		return err
 	}
+
 	slots, err := d.Import(os.NewFile(4, "slots"), poolBytes, gpu.ReadWrite)
 	if err != nil {
 		return err
@@ -82,10 +86,12 @@ func child(role string) error {
 	if role == "dying engine" {
 		return childReader(d, s, pool, slots)
 	}
+
 	got, err := deviceBytes(d, s, slots.Addr(), pool)
 	if err != nil {
 		return err
 	}
+
 	fmt.Println(strconv.Itoa(int(got[0])) + "x" + strconv.Itoa(bytes.Count(got, got[:1])))
 	if err := errors.Join(s.Signal(slots.Addr()+8, 1), gpu.Sync(context.Background(), s)); err != nil {
 		return err
@@ -93,7 +99,7 @@ func child(role string) error {
 	return errors.Join(pool.Free(), slots.Free(), s.Close(), d.Close())
 }
 
-// childReader has kernels read the pool one after the other, never signals, and is killed in the middle of one.
+// childReader keeps launching kernels on the pool, without signalling, until it is killed.
 func childReader(d gpu.Device, s gpu.Stream, pool, slots gpu.Mem) error {
 	sum, err := d.Alloc(8, gpu.Private)
 	if err != nil {
@@ -102,9 +108,13 @@ func childReader(d gpu.Device, s gpu.Stream, pool, slots gpu.Mem) error {
 	if err := errors.Join(s.Await(slots.Addr(), 1), gpu.Sync(context.Background(), s)); err != nil {
 		return err
 	}
+
 	fmt.Println("reading")
 	for end := time.Now().Add(time.Minute); time.Now().Before(end); {
-		if err := errors.Join(s.Launch(&gpu.PageSum{Pages: []gpu.Addr{pool.Addr()}, Bytes: poolBytes, Out: sum.Addr()}), gpu.Sync(context.Background(), s)); err != nil {
+		if err := errors.Join(
+			s.Launch(&gpu.PageSum{Pages: []gpu.Addr{pool.Addr()}, Bytes: poolBytes, Out: sum.Addr()}),
+			gpu.Sync(context.Background(), s),
+		); err != nil {
 			return err
 		}
 	}
@@ -117,6 +127,7 @@ func deviceBytes(d gpu.Device, s gpu.Stream, ready gpu.Addr, pool gpu.Mem) ([]by
 	if err != nil {
 		return nil, err
 	}
+
 	h, err := d.Register(b)
 	if err != nil {
 		return nil, err
@@ -124,7 +135,13 @@ func deviceBytes(d gpu.Device, s gpu.Stream, ready gpu.Addr, pool gpu.Mem) ([]by
 	if ready != 0 {
 		err = s.Await(ready, 1)
 	}
-	err = errors.Join(err, s.Copy([]gpu.Copy{{Dst: h.Addr(), Src: pool.Addr(), Bytes: poolBytes}}), gpu.Sync(context.Background(), s), h.Free())
+
+	err = errors.Join(
+		err,
+		s.Copy([]gpu.Copy{{Dst: h.Addr(), Src: pool.Addr(), Bytes: poolBytes}}),
+		gpu.Sync(context.Background(), s),
+		h.Free(),
+	)
 	return b, err
 }
 
@@ -137,6 +154,7 @@ func childOwner(d gpu.Device, s gpu.Stream) error {
 	if err := errors.Join(s.Fill(pool.Addr(), poolBytes, 0x33), gpu.Sync(context.Background(), s)); err != nil {
 		return err
 	}
+
 	f, err := pool.Export()
 	if err != nil {
 		return err
@@ -144,6 +162,7 @@ func childOwner(d gpu.Device, s gpu.Stream) error {
 	if err := syscall.Sendmsg(3, []byte{1}, syscall.UnixRights(int(f.Fd())), nil, 0); err != nil {
 		return err
 	}
+
 	fmt.Println("sent")
 	<-time.After(time.Minute)
 	return errors.New("not killed")
@@ -167,9 +186,11 @@ func newOwner(t *testing.T) *owner {
 	if o.pool, err = o.Alloc(poolBytes, gpu.Pool); err != nil {
 		t.Fatal(err)
 	}
+
 	if o.slots, err = o.Alloc(poolBytes, gpu.Shared); err != nil {
 		t.Fatal(err)
 	}
+
 	for _, m := range []gpu.Mem{o.pool, o.slots} {
 		f, err := m.Export()
 		if err != nil {
@@ -177,7 +198,12 @@ func newOwner(t *testing.T) *owner {
 		}
 		o.files = append(o.files, f)
 	}
-	if err := errors.Join(o.s.Fill(o.slots.Addr(), poolBytes, 0), o.s.Fill(o.pool.Addr(), poolBytes, 0x11), gpu.Sync(t.Context(), o.s)); err != nil {
+
+	if err := errors.Join(
+		o.s.Fill(o.slots.Addr(), poolBytes, 0),
+		o.s.Fill(o.pool.Addr(), poolBytes, 0x11),
+		gpu.Sync(t.Context(), o.s),
+	); err != nil {
 		t.Fatal(err)
 	}
 	return o
@@ -185,23 +211,37 @@ func newOwner(t *testing.T) *owner {
 
 func (o *owner) end(t *testing.T) {
 	t.Helper()
-	if err := errors.Join(o.files[0].Close(), o.files[1].Close(), o.pool.Free(), o.slots.Free(), o.s.Close(), o.Close()); err != nil {
+	if err := errors.Join(
+		o.files[0].Close(),
+		o.files[1].Close(),
+		o.pool.Free(),
+		o.slots.Free(),
+		o.s.Close(),
+		o.Close(),
+	); err != nil {
 		t.Error(err)
 	}
 }
 
-// Two engines read a page in place in processes of their own, and the owner's overwrite waits for the signal of each.
+// Two engine processes read a page in place, and the owner's overwrite waits for both signals.
 func TestEnginesReadInPlace(t *testing.T) {
 	o := newOwner(t)
 	for i := range 2 {
 		v := byte(0x11 * (i + 1))
-		if err := errors.Join(o.s.Fill(o.slots.Addr(), 16, 0), o.s.Fill(o.pool.Addr(), poolBytes, v), o.s.Signal(o.slots.Addr(), 1), gpu.Sync(t.Context(), o.s)); err != nil {
+		if err := errors.Join(
+			o.s.Fill(o.slots.Addr(), 16, 0),
+			o.s.Fill(o.pool.Addr(), poolBytes, v),
+			o.s.Signal(o.slots.Addr(), 1),
+			gpu.Sync(t.Context(), o.s),
+		); err != nil {
 			t.Fatal(err)
 		}
+
 		// Queued before the engine has even started: only slot B holds it back.
 		if err := errors.Join(o.s.Await(o.slots.Addr()+8, 1), o.s.Fill(o.pool.Addr(), poolBytes, 0xee)); err != nil {
 			t.Fatal(err)
 		}
+
 		f, err := o.s.Record()
 		if err != nil {
 			t.Fatal(err)
@@ -209,6 +249,7 @@ func TestEnginesReadInPlace(t *testing.T) {
 		if done, err := f.Done(); done || err != nil {
 			t.Fatalf("overwritten before the engine has read: %v, %v", done, err)
 		}
+
 		cmd, out := start(t, "engine", o.files...)
 		expect(t, out, fmt.Sprintf("%dx%d", v, poolBytes))
 		if err := f.Wait(t.Context()); err != nil {
@@ -217,6 +258,7 @@ func TestEnginesReadInPlace(t *testing.T) {
 		if _, err := io.Copy(io.Discard, out); err != nil {
 			t.Error(err)
 		}
+
 		if err := cmd.Wait(); err != nil {
 			t.Fatal(err)
 		}
@@ -224,17 +266,20 @@ func TestEnginesReadInPlace(t *testing.T) {
 	o.end(t)
 }
 
-// An engine is killed while it reads: its signal never comes, and the owner lets its own stream go by raising the slot.
+// If an engine is killed before it signals, the owner can unblock its stream by signalling the slot
+// itself.
 func TestEngineKilledWhileReading(t *testing.T) {
 	o := newOwner(t)
 	cmd, out := start(t, "dying engine", o.files...)
 	if err := errors.Join(o.s.Signal(o.slots.Addr(), 1), gpu.Sync(t.Context(), o.s)); err != nil {
 		t.Fatal(err)
 	}
+
 	expect(t, out, "reading")
 	if err := errors.Join(o.s.Await(o.slots.Addr()+8, 1), o.s.Fill(o.pool.Addr(), poolBytes, 0xee)); err != nil {
 		t.Fatal(err)
 	}
+
 	f, err := o.s.Record()
 	if err != nil {
 		t.Fatal(err)
@@ -243,31 +288,39 @@ func TestEngineKilledWhileReading(t *testing.T) {
 		t.Fatal(err)
 	}
 	if err := cmd.Wait(); err == nil {
-		t.Error("the engine was to be killed")
+		t.Error("the engine exited before it was killed")
 	}
+
 	if done, err := f.Done(); done || err != nil {
 		t.Fatalf("reused without a signal: %v, %v", done, err)
 	}
 	if err := o.pool.Free(); !errors.Is(err, gpu.ErrBusy) {
 		t.Errorf("free: %v", err)
 	}
+
 	release, err := o.NewStream()
 	if err != nil {
 		t.Fatal(err)
 	}
-	if err := errors.Join(release.Signal(o.slots.Addr()+8, 1), f.Wait(t.Context()), gpu.Sync(t.Context(), release), release.Close()); err != nil {
+	if err := errors.Join(
+		release.Signal(o.slots.Addr()+8, 1),
+		f.Wait(t.Context()),
+		gpu.Sync(t.Context(), release),
+		release.Close(),
+	); err != nil {
 		t.Fatal(err)
 	}
 	o.end(t)
 }
 
-// The owner is killed with its pool mapped elsewhere: reads go on, and the descriptor can be mapped anew.
+// A pool stays readable and importable after its owner is killed.
 func TestOwnerKilled(t *testing.T) {
 	d := openStub(t)
 	pair, err := syscall.Socketpair(syscall.AF_UNIX, syscall.SOCK_SEQPACKET|syscall.SOCK_CLOEXEC, 0)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	theirs := os.NewFile(uintptr(pair[1]), "socket")
 	cmd, out := start(t, "owner", theirs)
 	expect(t, out, "sent")
@@ -276,14 +329,17 @@ func TestOwnerKilled(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	messages, err := syscall.ParseSocketControlMessage(oob[:n])
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	fds, err := syscall.ParseUnixRights(&messages[0])
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	f := os.NewFile(uintptr(fds[0]), "pool")
 	pool, err := d.Import(f, poolBytes, gpu.ReadOnly)
 	if err != nil {
@@ -292,23 +348,36 @@ func TestOwnerKilled(t *testing.T) {
 	if err := cmd.Process.Kill(); err != nil {
 		t.Fatal(err)
 	}
+
 	if err := cmd.Wait(); err == nil {
-		t.Error("the owner was to be killed")
+		t.Error("the owner exited before it was killed")
 	}
+
 	s, err := d.NewStream()
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	again, err := d.Import(f, poolBytes, gpu.ReadOnly)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	for _, m := range []gpu.Mem{pool, again} {
 		if got, err := deviceBytes(d, s, 0, m); err != nil || bytes.Count(got, []byte{0x33}) != poolBytes {
 			t.Errorf("after the owner's death: %#x, %v", got[0], err)
 		}
 	}
-	if err := errors.Join(f.Close(), theirs.Close(), syscall.Close(pair[0]), pool.Free(), again.Free(), s.Close(), d.Close()); err != nil {
+
+	if err := errors.Join(
+		f.Close(),
+		theirs.Close(),
+		syscall.Close(pair[0]),
+		pool.Free(),
+		again.Free(),
+		s.Close(),
+		d.Close(),
+	); err != nil {
 		t.Error(err)
 	}
 }

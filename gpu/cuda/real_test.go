@@ -12,16 +12,17 @@ import (
 	"github.com/kvtier/kvtier/gpu/gputest"
 )
 
-// TestRealDevice runs the suite on a device of this machine, KVTIER_GPU by its number:
-// part of what "make gpu-check" prepares for a machine with a GPU.
+// TestRealDevice runs the suite on the GPU with ordinal KVTIER_GPU. "make gpu-check" packages it.
 func TestRealDevice(t *testing.T) {
 	if os.Getenv("KVTIER_GPU") == "" {
 		t.Skip("KVTIER_GPU is not set: the suite runs on the stub driver only")
 	}
+
 	ordinal, err := strconv.Atoi(os.Getenv("KVTIER_GPU"))
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	gputest.Run(t, gputest.Target{Sum: pageSum, Tolerance: 1e-4, Operations: 2000, Open: func(t *testing.T) gpu.Device {
 		d, err := Open(Config{Library: os.Getenv("KVTIER_CUDA_LIBRARY"), Ordinal: ordinal})
 		if err != nil {
@@ -31,7 +32,7 @@ func TestRealDevice(t *testing.T) {
 	}})
 }
 
-// The device is the one whose number is given: the driver without a GPU has only 0.
+// KVTIER_GPU selects the device. The stub driver only has device 0.
 func TestRealDeviceNumber(t *testing.T) {
 	for number, want := range map[string]bool{"0": true, "5": false} {
 		cmd := exec.CommandContext(t.Context(), os.Args[0], "-test.run", "^TestRealDevice$/^Info$")

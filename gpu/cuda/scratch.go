@@ -11,13 +11,13 @@ import (
 	"unsafe"
 )
 
-// scratchBytes holds what any batch of copies and any part of a sum needs, twice. It is what the driver hands out as one
-// piece at least.
+// scratchBytes is the minimum scratch size: the driver's allocation granularity, and enough for two
+// copy or checksum launches.
 const scratchBytes = 2 << 20
 
-// scratch is memory of a stream for what its launches need besides their operands: lists and tables, written by the CPU
-// into pinned memory and copied in stream order, and room for intermediate results. Launches take pieces of it in turn,
-// and as a stream runs in order these come back in turn.
+// scratch is a stream's ring buffer for launch inputs (address lists, block tables) and
+// intermediate results. The CPU writes the pinned half, which is copied to the device half in
+// stream order. Pieces are freed in allocation order.
 type scratch struct {
 	size   int
 	host   []byte // pinned
@@ -27,20 +27,23 @@ type scratch struct {
 
 type piece struct {
 	from, to int
-	until    int64 // operation of the stream
+	until    int64 // free once the stream has completed this many operations
 }
 
-// find says where n bytes are free once done operations are.
+// find frees the pieces of completed operations and returns an offset with n free bytes.
 func (x *scratch) find(n int, done int64) (at int, ok bool) {
 	for len(x.pieces) > 0 && x.pieces[0].until <= done {
 		x.pieces = x.pieces[1:]
 	}
+
 	if len(x.pieces) == 0 {
 		return 0, n <= x.size
 	}
-	first, last := x.pieces[0].from, x.pieces[len(x.pieces)-1].to
+
+	first := x.pieces[0].from
+	last := x.pieces[len(x.pieces)-1].to
 	switch {
-	case last <= first: // they go round the end
+	case last <= first: // the ring has wrapped
 		return last, last+n <= first
 	case last+n <= x.size:
 		return last, true
@@ -48,21 +51,22 @@ func (x *scratch) find(n int, done int64) (at int, ok bool) {
 	return 0, n <= first
 }
 
-// area is a piece for one launch.
+// area is one launch's piece of scratch.
 type area struct {
 	host   []byte
 	device uintptr
 }
 
-// take is n bytes that room has found, for the entry that is being queued. dev.mu is held.
-func (s *stream) take(n int) area {
+// allocScratchLocked claims n bytes for the operation being queued. lockWhenReady has ensured that
+// they fit.
+func (s *stream) allocScratchLocked(n int) area {
 	x := s.scratch
 	at, _ := x.find(n, s.done)
 	x.pieces = append(x.pieces, piece{at, at + align(n), s.queued})
 	return area{x.host[at:][:n], x.device + uintptr(at)}
 }
 
-// align keeps every piece as aligned as an allocation.
+// align rounds n up to CUDA's 256-byte allocation alignment.
 func align(n int) int { return (n + 255) &^ 255 }
 
 // upload queues the copy of the first n bytes.
@@ -70,8 +74,8 @@ func (a area) upload(s *stream, n int) error {
 	return s.dev.lib.call(memcpyAsync, a.device, uintptr(unsafe.Pointer(&a.host[0])), uintptr(n), s.handle)
 }
 
-// grow gives the stream scratch for n bytes. dev.mu is held, but not all the time.
-func (s *stream) grow(n int) error {
+// growLocked ensures a scratch buffer of at least n bytes. It may release dev.mu.
+func (s *stream) growLocked(n int) error {
 	d := s.dev
 	i := slices.IndexFunc(d.spare, func(x *scratch) bool { return x.size >= n })
 	var x *scratch
@@ -80,11 +84,13 @@ func (s *stream) grow(n int) error {
 		d.spare = slices.Delete(d.spare, i, i+1)
 	} else {
 		x = &scratch{size: max(scratchBytes, 1<<bits.Len(uint(n-1)))}
-		if err := d.tryApart(func() error { return x.allocate(d.lib) }); err != nil {
-			return fmt.Errorf("gpu/cuda: memory for launches: %w", err)
+		if err := d.tryUnlocking(func() error { return x.allocate(d.lib) }); err != nil {
+			return fmt.Errorf("gpu/cuda: allocate scratch memory: %w", err)
 		}
 	}
-	if s.closed || s.scratch != nil && s.scratch.size >= n { // meanwhile
+
+	// The stream may have changed while the lock was released.
+	if s.closed || (s.scratch != nil && s.scratch.size >= n) {
 		d.spare = append(d.spare, x)
 		return nil
 	}
@@ -100,9 +106,15 @@ func (x *scratch) allocate(lib *library) error {
 	if err != nil {
 		return err
 	}
-	if err := lib.call(memHostRegister, uintptr(unsafe.Pointer(&host[0])), uintptr(len(host)), registerPortable); err != nil {
+	if err := lib.call(
+		memHostRegister,
+		uintptr(unsafe.Pointer(&host[0])),
+		uintptr(len(host)),
+		registerPortable,
+	); err != nil {
 		return errors.Join(err, syscall.Munmap(host))
 	}
+
 	if err := lib.call(memAlloc, uintptr(unsafe.Pointer(&x.device)), uintptr(x.size)); err != nil {
 		return errors.Join(err, lib.call(memHostUnregister, uintptr(unsafe.Pointer(&host[0]))), syscall.Munmap(host))
 	}

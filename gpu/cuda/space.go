@@ -19,21 +19,24 @@ type space struct {
 
 	// Guarded by dev.mu.
 	freed    bool
-	changing gpu.Ranges[*mem] // which is being mapped or unmapped, without dev.mu
+	changing gpu.Ranges[*mem] // being mapped or unmapped while dev.mu is released
 }
 
-// Reserve implements gpu.Device. The driver's older handles are mapped where it wants.
+// Reserve implements gpu.Device. It needs VMM, because IPC handles cannot be mapped at a chosen
+// address.
 func (d *Device) Reserve(size int64) (gpu.Space, error) {
 	if !d.vmm {
-		return nil, fmt.Errorf("%w: memory at chosen addresses", gpu.ErrUnsupported)
+		return nil, fmt.Errorf("%w: mapping at fixed addresses", gpu.ErrUnsupported)
 	}
 	if size <= 0 || size%d.info.GranuleBytes != 0 {
 		return nil, &gpu.ArgError{Op: "reserve", Arg: "size", Got: size, Want: "a multiple of Info.GranuleBytes"}
 	}
+
 	d.mu.Lock()
 	defer d.mu.Unlock()
+
 	s := &space{dev: d, size: size}
-	err := d.try(func() error {
+	err := d.tryLocked(func() error {
 		return d.lib.call(memAddressReserve, uintptr(unsafe.Pointer(&s.at)), uintptr(size), 0, 0, 0)
 	})
 	if err != nil {
@@ -48,20 +51,23 @@ func (s *space) Addr() gpu.Addr { return s.at }
 // Import implements gpu.Space.
 func (s *space) Import(f *os.File, at, size int64, access gpu.Access) (gpu.Mem, error) {
 	d := s.dev
-	if err := gpu.ValidatePlace(s.size, at, size, d.info.GranuleBytes); err != nil {
+	if err := gpu.ValidateMapping(s.size, at, size, d.info.GranuleBytes); err != nil {
 		return nil, err
 	}
+
 	d.mu.Lock()
 	defer d.mu.Unlock()
+
 	if s.freed {
 		return nil, gpu.ErrClosed
 	}
-	m := &mem{dev: d, at: s.at + gpu.Addr(at), size: size, imported: true, readOnly: access == gpu.ReadOnly, within: s}
+
+	m := &mem{dev: d, at: s.at + gpu.Addr(at), size: size, imported: true, readOnly: access == gpu.ReadOnly, space: s}
 	if !d.mems.Vacant(m.at, size) || !s.changing.Insert(m) {
-		return nil, &gpu.ArgError{Op: "import", Arg: "at", Got: at, Want: "a place without memory"}
+		return nil, &gpu.ArgError{Op: "import", Arg: "at", Got: at, Want: "an unmapped range"}
 	}
 	defer s.changing.Delete(m.at)
-	return d.take(f, m)
+	return d.importLocked(f, m)
 }
 
 // Free implements gpu.Space.
@@ -69,12 +75,14 @@ func (s *space) Free() error {
 	d := s.dev
 	d.mu.Lock()
 	defer d.mu.Unlock()
+
 	if s.freed {
 		return gpu.ErrClosed
 	}
 	if !d.mems.Vacant(s.at, s.size) || len(s.changing) > 0 {
-		return fmt.Errorf("%w: memory lies in the space", gpu.ErrBusy)
+		return fmt.Errorf("%w: the space still has mappings", gpu.ErrBusy)
 	}
+
 	s.freed = true
 	delete(d.spaces, s)
 	if err := d.do(s.release); err != nil && d.lost == nil {
@@ -83,7 +91,7 @@ func (s *space) Free() error {
 	return nil
 }
 
-// release gives the address space back to the driver. The context is current.
+// release frees the address range. The context must be current.
 func (s *space) release() error {
 	return s.dev.lib.call(memAddressFree, uintptr(s.at), uintptr(s.size))
 }

@@ -12,13 +12,13 @@ import (
 	"github.com/kvtier/kvtier/gpu"
 )
 
-// maxUnfinished bounds what a stream has in the driver's queue, which holds about 1,000 operations before the driver
-// blocks whoever adds another.
+// maxUnfinished keeps a stream well below the roughly 1,000 queued operations at which the driver
+// blocks.
 const maxUnfinished = 512
 
-// markEvery is after how many operations a stream gets a mark by itself: once the first of them has passed, a full queue
-// takes more, long before it is empty.
-const markEvery = 128
+// opsPerMark is the interval of automatic marks. They let a full queue accept more work before it
+// has drained.
+const opsPerMark = 128
 
 // stream implements gpu.Stream. Everything is guarded by dev.mu.
 type stream struct {
@@ -28,24 +28,24 @@ type stream struct {
 	queued  int64 // operations ever queued
 	done    int64 // operations known to be done
 	marks   []mark
-	scratch *scratch   // nil: no launch needed any
-	former  []*scratch // too small, maybe in use still
+	scratch *scratch   // nil until first needed
+	former  []*scratch // outgrown buffers, possibly still in use
 }
 
-// mark is an event recorded when so many operations were queued.
+// mark is an event that completes after the stream's first at operations.
 type mark struct {
 	at    int64
 	event uintptr
 }
 
-// poll looks which marks have passed. dev.mu is held.
-func (s *stream) poll() {
+// pollLocked advances done past the completed marks.
+func (s *stream) pollLocked() {
 	for len(s.marks) > 0 {
 		first := s.marks[0]
-		err := s.dev.try(func() error { return s.dev.lib.call(eventQuery, first.event) })
+		err := s.dev.tryLocked(func() error { return s.dev.lib.call(eventQuery, first.event) })
 		if err != nil {
 			if !errors.Is(err, gpu.ErrBusy) {
-				_ = s.dev.lose(err) // who asks for the fence is told
+				_ = s.dev.markLostLocked(err) // reported by the fence
 			}
 			return
 		}
@@ -55,13 +55,14 @@ func (s *stream) poll() {
 	}
 }
 
-// mark records an event behind all that is queued, unless there is one. dev.mu is held.
-func (s *stream) mark() error {
-	if s.done == s.queued || len(s.marks) > 0 && s.marks[len(s.marks)-1].at == s.queued {
+// markLocked ensures that an event follows the last queued operation.
+func (s *stream) markLocked() error {
+	if s.done == s.queued || (len(s.marks) > 0 && s.marks[len(s.marks)-1].at == s.queued) {
 		return nil
 	}
-	err := s.dev.try(func() error {
-		event, err := s.dev.takeEvent()
+
+	err := s.dev.tryLocked(func() error {
+		event, err := s.dev.getEventLocked()
 		if err != nil {
 			return err
 		}
@@ -73,14 +74,13 @@ func (s *stream) mark() error {
 		return nil
 	})
 	if err != nil && !errors.Is(err, gpu.ErrNoMemory) {
-		return s.dev.lose(err)
+		return s.dev.markLostLocked(err)
 	}
 	return err
 }
 
-// lose makes the device a lost one, whatever the code of err: what its streams do could never be known again. dev.mu is
-// held.
-func (d *Device) lose(err error) error {
+// markLostLocked treats any err as fatal, because the streams' progress can no longer be tracked.
+func (d *Device) markLostLocked(err error) error {
 	if d.closed {
 		return err
 	}
@@ -90,15 +90,15 @@ func (d *Device) lose(err error) error {
 	return d.lost
 }
 
-// settle finds out how far the stream is. dev.mu is held.
-func (s *stream) settle() {
-	if err := s.mark(); err != nil {
-		return // done stays where it is
+// updateProgressLocked records a mark and polls.
+func (s *stream) updateProgressLocked() {
+	if err := s.markLocked(); err != nil {
+		return
 	}
-	s.poll()
+	s.pollLocked()
 }
 
-func (d *Device) takeEvent() (event uintptr, err error) {
+func (d *Device) getEventLocked() (event uintptr, err error) {
 	if n := len(d.events); n > 0 {
 		event = d.events[n-1]
 		d.events = d.events[:n-1]
@@ -107,14 +107,14 @@ func (d *Device) takeEvent() (event uintptr, err error) {
 	return event, d.lib.call(eventCreate, uintptr(unsafe.Pointer(&event)), eventDisableTiming)
 }
 
-// need is what an entry takes of a stream.
-type need struct {
-	operations int64 // in the driver's queue; far fewer than maxUnfinished
+// cost is the stream capacity that one submission uses.
+type cost struct {
+	operations int64 // driver queue entries; far below maxUnfinished
 	scratch    int   // bytes
 }
 
-// fits reports whether an entry can be queued without waiting inside the driver. dev.mu is held.
-func (s *stream) fits(n need) bool {
+// fitsLocked reports whether a submission can be queued without blocking in the driver.
+func (s *stream) fitsLocked(n cost) bool {
 	if s.queued-s.done+int64(len(s.marks))+n.operations > maxUnfinished {
 		return false
 	}
@@ -125,21 +125,22 @@ func (s *stream) fits(n need) bool {
 	return ok
 }
 
-// room waits until the stream may take another entry, and returns with dev.mu held if err is nil.
-func (s *stream) room(n need) error {
+// lockWhenReady waits until a submission fits. On success it returns with dev.mu held.
+func (s *stream) lockWhenReady(n cost) error {
 	for pause := 10 * time.Microsecond; ; pause = min(2*pause, time.Millisecond) {
 		s.dev.mu.Lock()
-		err := s.state()
+		err := s.errLocked()
 		if err == nil && n.scratch > 0 && (s.scratch == nil || s.scratch.size < align(n.scratch)) {
-			if err = s.grow(align(n.scratch)); err == nil {
-				err = s.state()
+			if err = s.growLocked(align(n.scratch)); err == nil {
+				err = s.errLocked()
 			}
 		}
-		if err == nil && !s.fits(n) {
-			s.settle()
-			err = s.state()
+		if err == nil && !s.fitsLocked(n) {
+			s.updateProgressLocked()
+			err = s.errLocked()
 		}
-		if err == nil && s.fits(n) {
+
+		if err == nil && s.fitsLocked(n) {
 			return nil
 		}
 		s.dev.mu.Unlock()
@@ -150,41 +151,43 @@ func (s *stream) room(n need) error {
 	}
 }
 
-func (s *stream) state() error {
+func (s *stream) errLocked() error {
 	if s.closed || s.dev.closed {
 		return gpu.ErrClosed
 	}
 	return s.dev.lost
 }
 
-// submit checks spans and runs queue, which puts one entry into the stream, with the context current.
-func (s *stream) submit(op string, spans func(yield func(gpu.Span) bool), n need, queue func() error) error {
-	if err := s.room(n); err != nil {
+// submit validates spans and then calls queue with dev.mu held and the context current.
+func (s *stream) submit(op string, spans func(yield func(gpu.Span) bool), n cost, queue func() error) error {
+	if err := s.lockWhenReady(n); err != nil {
 		return err
 	}
 	defer s.dev.mu.Unlock()
-	held, err := s.dev.hold(op, spans)
+	held, err := s.dev.resolveSpansLocked(op, spans)
 	if err != nil {
 		return err
 	}
-	return s.enter(op, held, n, queue)
+	return s.enqueueLocked(op, held, n, queue)
 }
 
-// enter queues an entry that names held. dev.mu is held.
-func (s *stream) enter(op string, held []*mem, n need, queue func() error) error {
-	s.queued += n.operations // also if it fails: part of it may have been queued
+// enqueueLocked runs queue and records that the submission uses held.
+func (s *stream) enqueueLocked(op string, held []*mem, n cost, queue func() error) error {
+	s.queued += n.operations // count it even on failure, since part may have been queued
 	for _, m := range held {
 		m.last[s] = s.queued
 	}
-	if err := s.dev.try(queue); err != nil {
+
+	if err := s.dev.tryLocked(queue); err != nil {
 		return fmt.Errorf("gpu/cuda: %s: %w", op, err)
 	}
+
 	marked := s.done
 	if n := len(s.marks); n > 0 {
 		marked = s.marks[n-1].at
 	}
-	if s.queued-marked >= markEvery {
-		_ = s.mark() // room makes up for it; of a lost device the next call tells
+	if s.queued-marked >= opsPerMark {
+		_ = s.markLocked() // lockWhenReady retries; the next call reports a lost device
 	}
 	return nil
 }
@@ -194,13 +197,13 @@ func (s *stream) Fill(dst gpu.Addr, n int64, value byte) error {
 	if n <= 0 {
 		return &gpu.ArgError{Op: "fill", Arg: "n", Got: n, Want: "a positive size"}
 	}
-	return s.submit("fill", one(dst, n, true), need{operations: 1}, func() error {
+	return s.submit("fill", singleSpan(dst, n, true), cost{operations: 1}, func() error {
 		return s.dev.lib.call(memsetAsync, uintptr(dst), uintptr(value), uintptr(n), s.handle)
 	})
 }
 
-// one is a single span.
-func one(a gpu.Addr, n int64, write bool) func(yield func(gpu.Span) bool) {
+// singleSpan returns an iterator over one span.
+func singleSpan(a gpu.Addr, n int64, write bool) func(yield func(gpu.Span) bool) {
 	return func(yield func(gpu.Span) bool) { yield(gpu.Span{Addr: a, Bytes: n, Write: write}) }
 }
 
@@ -218,7 +221,7 @@ func (s *stream) slot(op string, e entry, slot gpu.Addr, value uint64, flags uin
 	if err := gpu.ValidateSlot(op, slot, value); err != nil {
 		return err
 	}
-	return s.submit(op, one(slot, 8, write), need{operations: 1}, func() error {
+	return s.submit(op, singleSpan(slot, 8, write), cost{operations: 1}, func() error {
 		return s.dev.lib.call(e, s.handle, uintptr(slot), uintptr(value), flags)
 	})
 }
@@ -227,10 +230,10 @@ func (s *stream) slot(op string, e entry, slot gpu.Addr, value uint64, flags uin
 func (s *stream) Record() (gpu.Fence, error) {
 	s.dev.mu.Lock()
 	defer s.dev.mu.Unlock()
-	if err := s.state(); err != nil {
+	if err := s.errLocked(); err != nil {
 		return nil, err
 	}
-	if err := s.mark(); err != nil {
+	if err := s.markLocked(); err != nil {
 		return nil, fmt.Errorf("gpu/cuda: record: %w", err)
 	}
 	return fence{s, s.queued}, nil
@@ -242,20 +245,27 @@ func (s *stream) Wait(f gpu.Fence) error {
 	if !ok || h.stream.dev != s.dev {
 		return fmt.Errorf("%w: wait for a fence of another device", gpu.ErrArgument)
 	}
-	if h.stream == s { // the order of the stream is enough
+	if h.stream == s { // stream order already guarantees it
 		return nil
 	}
-	n := need{operations: 1}
-	if err := s.room(n); err != nil {
+
+	n := cost{operations: 1}
+	if err := s.lockWhenReady(n); err != nil {
 		return err
 	}
 	defer s.dev.mu.Unlock()
+
 	for _, m := range h.stream.marks {
 		if m.at >= h.at && h.stream.done < h.at {
-			return s.enter("wait", nil, n, func() error { return s.dev.lib.call(streamWaitEvent, s.handle, m.event, 0) })
+			return s.enqueueLocked(
+				"wait",
+				nil,
+				n,
+				func() error { return s.dev.lib.call(streamWaitEvent, s.handle, m.event, 0) },
+			)
 		}
 	}
-	return nil // passed
+	return nil // the fence has already completed
 }
 
 // Close implements gpu.Stream.
@@ -263,42 +273,49 @@ func (s *stream) Close() error {
 	d := s.dev
 	d.mu.Lock()
 	defer d.mu.Unlock()
+
 	if s.closed || d.closed {
 		return nil
 	}
 	if d.lost == nil {
-		s.settle()
+		s.updateProgressLocked()
 	}
 	if s.done < s.queued && d.lost == nil {
 		return fmt.Errorf("%w: %d operations", gpu.ErrBusy, s.queued-s.done)
 	}
+
 	delete(d.streams, s)
-	if err := d.do(s.destroy); err != nil && d.lost == nil {
+	if err := d.do(s.destroyLocked); err != nil && d.lost == nil {
 		return fmt.Errorf("gpu/cuda: close stream: %w", err)
 	}
 	return nil
 }
 
-// destroy releases what the stream owns. Its scratch goes to others: to free it could mean to wait for them. dev.mu is
-// held, the context is current.
-func (s *stream) destroy() error {
+// destroyLocked destroys the stream. Its scratch buffers are kept for reuse, because freeing them
+// could block on other streams. The context must be current.
+func (s *stream) destroyLocked() error {
 	s.closed = true
 	var errs []error
-	for _, m := range s.marks { // of a lost device
+	for _, m := range s.marks { // only left on a lost device
 		errs = append(errs, s.dev.lib.call(eventDestroy, m.event))
 	}
+
 	if s.scratch != nil {
 		s.former = append(s.former, s.scratch)
 	}
+
 	for _, x := range s.former {
 		x.pieces = nil
 	}
+
 	s.dev.spare = append(s.dev.spare, s.former...)
-	s.marks, s.scratch, s.former = nil, nil, nil
+	s.marks = nil
+	s.scratch = nil
+	s.former = nil
 	return errors.Join(append(errs, s.dev.lib.call(streamDestroy, s.handle))...)
 }
 
-// fence implements gpu.Fence: it is done when its stream has finished that many operations.
+// fence implements gpu.Fence. It completes after its stream's first at operations.
 type fence struct {
 	stream *stream
 	at     int64
@@ -308,8 +325,9 @@ func (f fence) Done() (bool, error) {
 	d := f.stream.dev
 	d.mu.Lock()
 	defer d.mu.Unlock()
+
 	if f.stream.done < f.at && !d.closed && d.lost == nil {
-		f.stream.poll()
+		f.stream.pollLocked()
 	}
 	if f.stream.done >= f.at {
 		return true, nil
@@ -320,7 +338,7 @@ func (f fence) Done() (bool, error) {
 	return false, d.lost
 }
 
-// Wait asks again and again, at first every few microseconds: a wait inside the driver could not be left when ctx ends.
+// Wait polls with backoff, because a wait inside the driver cannot be cancelled.
 func (f fence) Wait(ctx context.Context) error {
 	for pause := 2 * time.Microsecond; ; pause = min(2*pause, 500*time.Microsecond) {
 		done, err := f.Done()

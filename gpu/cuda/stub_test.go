@@ -16,10 +16,11 @@ import (
 
 	"github.com/kvtier/kvtier/gpu"
 	"github.com/kvtier/kvtier/gpu/cuda/kernels"
+	"github.com/kvtier/kvtier/paging/testutil"
 )
 
-// stub is the driver without a GPU, built by TestMain from testdata/stub. Its state is that of the process, so tests that
-// use it do not run in parallel.
+// stub is the fake driver from testdata/stub. Its state is process-wide, so its tests cannot run in
+// parallel.
 var stub struct {
 	path             string
 	set, fail, count uintptr
@@ -37,24 +38,28 @@ func TestMain(m *testing.M) {
 }
 
 func withStub(m *testing.M) (int, error) {
-	if stub.path = os.Getenv(childLibrary); stub.path == "" { // a child that is killed leaves nothing behind
+	stub.path = os.Getenv(childLibrary)
+	if stub.path == "" { // children reuse the parent's copy
 		dir, err := os.MkdirTemp("", "kvtier-stub")
 		if err != nil {
 			return 1, err
 		}
 		defer os.RemoveAll(dir)
 		stub.path = filepath.Join(dir, "libcuda.so.1")
-		if err := buildStub(stub.path, "kernels"); err != nil {
+		if err := testutil.InstallCUDAStub(stub.path); err != nil {
 			return 1, err
 		}
 	}
+
 	if stub.path == noStub {
 		return m.Run(), nil
 	}
+
 	h, err := purego.Dlopen(stub.path, purego.RTLD_NOW|purego.RTLD_LOCAL)
 	if err != nil {
 		return 1, err
 	}
+
 	for name, fn := range map[string]*uintptr{"stub_set": &stub.set, "stub_fail": &stub.fail, "stub_count": &stub.count, "stub_reset": &stub.reset, "stub_failure": &stub.failure} {
 		if *fn, err = purego.Dlsym(h, name); err != nil {
 			return 1, err
@@ -63,8 +68,8 @@ func withStub(m *testing.M) (int, error) {
 	return m.Run(), nil
 }
 
-// childLibrary tells a test process that another started where the stub is; noStub: only TestRealDevice runs, maybe on a
-// machine where the stub cannot be loaded.
+// childLibrary passes the stub's path to a child process. The value noStub skips loading it, for
+// TestRealDevice.
 const (
 	childLibrary = "KVTIER_TEST_STUB"
 	noStub       = "none"
@@ -98,7 +103,7 @@ func stubCount(what string) int {
 
 func stubReset() { invoke(stub.reset) }
 
-// openStub opens the stub's device; the test fails if the driver holds anything at its end.
+// openStub opens the stub device and checks for driver leaks at the end of the test.
 func openStub(t *testing.T) *Device {
 	t.Helper()
 	stubReset()
@@ -119,7 +124,8 @@ func checkLeaks(t *testing.T) {
 	}
 }
 
-// asDevice is the stub's device for the suite, whose test of attention has to run every decode kernel.
+// asDevice opens the stub for the suite, and checks that the attention test covers every decode
+// kernel.
 func asDevice(t *testing.T) gpu.Device {
 	t.Helper()
 	d := openStub(t)
@@ -137,16 +143,19 @@ func checkDecoders(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		for _, entry := range strings.Split(string(text), ".entry ")[1:] {
 			name, _, _ := strings.Cut(entry, "(")
 			if !strings.HasPrefix(name, "kv_decode_") {
 				continue
 			}
-			if seen++; stubCount(name) == 0 {
+			seen++
+			if stubCount(name) == 0 {
 				t.Errorf("%s was not launched", name)
 			}
 		}
 	}
+
 	if seen == 0 {
 		t.Error("no decode kernels")
 	}

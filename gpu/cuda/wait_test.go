@@ -12,7 +12,7 @@ import (
 	"github.com/kvtier/kvtier/gpu/gputest"
 )
 
-// The suite with a driver that waits for the whole device wherever it may.
+// The suite on a driver that synchronizes the device wherever it is allowed to.
 func TestDeviceThatWaits(t *testing.T) {
 	gputest.Run(t, gputest.Target{Sum: pageSum, Tolerance: 1e-5, Operations: 2000, Open: func(t *testing.T) gpu.Device {
 		d := openStub(t)
@@ -21,12 +21,13 @@ func TestDeviceThatWaits(t *testing.T) {
 	}})
 }
 
-// A call inside which the driver waits for a stream does not keep this process from ending that wait.
+// A call that blocks in the driver must not prevent this process from signalling the stream.
 func TestSignalWhileTheDriverWaits(t *testing.T) {
 	host, err := syscall.Mmap(-1, 0, 4096, syscall.PROT_READ|syscall.PROT_WRITE, syscall.MAP_PRIVATE|syscall.MAP_ANON)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	for name, call := range map[string]func(d *Device, s gpu.Stream, m gpu.Mem) error{
 		"Free": func(_ *Device, _ gpu.Stream, m gpu.Mem) error { return m.Free() },
 		"Alloc": func(d *Device, _ gpu.Stream, _ gpu.Mem) error {
@@ -56,10 +57,12 @@ func TestSignalWhileTheDriverWaits(t *testing.T) {
 					t.Fatal(err)
 				}
 			}
+
 			slot, err := d.Alloc(4096, gpu.Shared)
 			if err != nil {
 				t.Fatal(err)
 			}
+
 			m, err := d.Alloc(4096, gpu.Private)
 			if err != nil {
 				t.Fatal(err)
@@ -67,6 +70,7 @@ func TestSignalWhileTheDriverWaits(t *testing.T) {
 			if err := streams[0].Await(slot.Addr(), 1); err != nil {
 				t.Fatal(err)
 			}
+
 			stubSet("wait", 1)
 			ended := make(chan error, 2)
 			go func() { ended <- call(d, streams[1], m) }()
@@ -78,9 +82,11 @@ func TestSignalWhileTheDriverWaits(t *testing.T) {
 					t.Fatalf("it did not wait: %v", <-ended)
 				}
 			}
+
 			if err := d.Close(); !errors.Is(err, gpu.ErrBusy) {
 				t.Errorf("close meanwhile: %v", err)
 			}
+
 			go func() { ended <- streams[2].Signal(slot.Addr(), 1) }()
 			for range 2 {
 				select {
@@ -89,14 +95,16 @@ func TestSignalWhileTheDriverWaits(t *testing.T) {
 						t.Error(err)
 					}
 				case <-time.After(time.Minute):
-					t.Fatal("the signal waits for the call, and the call for the signal")
+					t.Fatal("deadlock between the signal and the driver call")
 				}
 			}
+
 			for _, s := range streams {
 				if err := errors.Join(gpu.Sync(t.Context(), s), s.Close()); err != nil {
 					t.Error(err)
 				}
 			}
+
 			if err := m.Free(); err != nil && !errors.Is(err, gpu.ErrClosed) {
 				t.Error(err)
 			}
@@ -105,12 +113,13 @@ func TestSignalWhileTheDriverWaits(t *testing.T) {
 			}
 		})
 	}
+
 	if err := syscall.Munmap(host); err != nil {
 		t.Error(err)
 	}
 }
 
-// Whatever the driver says of an event but "not yet" is the end of the device: who waits for the fence, or wants one, is told.
+// Any event error other than "not ready" marks the device as lost.
 func TestEveryErrorOfAFenceEndsTheWait(t *testing.T) {
 	for i, code := range []int{1, 220, 226, 709, 810, 12345, 1, 400} {
 		d := openStub(t)
@@ -118,6 +127,7 @@ func TestEveryErrorOfAFenceEndsTheWait(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		m, err := d.Alloc(4096, gpu.Private)
 		if err != nil {
 			t.Fatal(err)
@@ -128,6 +138,7 @@ func TestEveryErrorOfAFenceEndsTheWait(t *testing.T) {
 		if i >= 6 {
 			stubFail("cuEventRecord", 1, code)
 		}
+
 		f, err := s.Record()
 		if err == nil {
 			stubFail("cuEventQuery", 1, code)
@@ -136,6 +147,7 @@ func TestEveryErrorOfAFenceEndsTheWait(t *testing.T) {
 		if !errors.Is(err, gpu.ErrLost) {
 			t.Errorf("code %d: %v", code, err)
 		}
+
 		if err := errors.Join(m.Free(), s.Close(), d.Close()); err != nil {
 			t.Error(err)
 		}

@@ -11,7 +11,10 @@ import (
 
 func testExportPool(e *env) {
 	defer e.done()
-	s, pool, private := e.stream(), e.alloc(1<<20, gpu.Pool), e.alloc(4096, gpu.Private)
+
+	s := e.stream()
+	pool := e.alloc(1<<20, gpu.Pool)
+	private := e.alloc(4096, gpu.Private)
 	_, err := private.Export()
 	e.want(err, gpu.ErrUnsupported, "export of private memory")
 	want := random(rng(5, 6), int(pool.Size()))
@@ -25,13 +28,16 @@ func testExportPool(e *env) {
 	if view.Size() != pool.Size() {
 		e.Errorf("imported %d of %d bytes", view.Size(), pool.Size())
 	}
+
 	if got := e.get(s, view.Addr(), len(want)); !bytes.Equal(got, want) {
 		e.Error("the importer reads other bytes")
 	}
-	e.ok(s.Fill(pool.Addr(), 4096, 9)) // what the owner writes later is seen in place
+
+	e.ok(s.Fill(pool.Addr(), 4096, 9)) // later writes must be visible to the importer
 	if got := e.get(s, view.Addr(), 4096); got[0] != 9 || got[4095] != 9 {
 		e.Error("the importer holds a copy")
 	}
+
 	e.want(s.Fill(view.Addr(), 16, 1), gpu.ErrFault, "write through a read-only import")
 	_, err = view.Export()
 	e.want(err, gpu.ErrUnsupported, "export of an import")
@@ -48,13 +54,17 @@ func testExportPool(e *env) {
 
 func testExportShared(e *env) {
 	defer e.done()
-	s, owner, shared := e.stream(), e.stream(), e.alloc(65536, gpu.Shared)
+
+	s := e.stream()
+	owner := e.stream()
+	shared := e.alloc(65536, gpu.Shared)
 	f, err := shared.Export()
 	e.ok(err)
 	for _, size := range []int64{0, -4096, shared.Size() + e.dev.Info().GranuleBytes} {
 		_, err := e.dev.Import(f, size, gpu.ReadWrite)
 		e.want(err, gpu.ErrArgument, fmt.Sprintf("import of %d bytes", size))
 	}
+
 	view, err := e.dev.Import(f, shared.Size(), gpu.ReadWrite)
 	e.ok(err)
 	e.ok(f.Close())
@@ -66,6 +76,7 @@ func testExportShared(e *env) {
 			e.Errorf("%s reads % x", name, got)
 		}
 	}
+
 	// A slot raised on one side ends a wait on the other.
 	e.ok(s.Fill(shared.Addr(), 8, 0))
 	e.sync(s)
@@ -78,10 +89,13 @@ func testExportShared(e *env) {
 
 func testPoolOutlivesExporter(e *env) {
 	defer e.done()
-	if e.PoolsEnd {
-		e.Skip("pools of this device end with their exporter")
+
+	if e.PoolsDieWithExporter {
+		e.Skip("this device's pools do not outlive their exporter")
 	}
-	s, pool := e.stream(), e.alloc(65536, gpu.Pool)
+
+	s := e.stream()
+	pool := e.alloc(65536, gpu.Pool)
 	size := pool.Size()
 	e.ok(s.Fill(pool.Addr(), size, 0x42))
 	e.sync(s)
@@ -93,7 +107,8 @@ func testPoolOutlivesExporter(e *env) {
 	if got := e.get(s, view.Addr(), 65536); bytes.Count(got, []byte{0x42}) != 65536 {
 		e.Error("an importer lost the memory when its exporter freed it")
 	}
-	late, err := e.dev.Import(f, size, gpu.ReadOnly) // the descriptor alone keeps it too
+
+	late, err := e.dev.Import(f, size, gpu.ReadOnly) // the descriptor keeps the memory alive
 	e.ok(err)
 	e.ok(f.Close())
 	if got := e.get(s, late.Addr(), 1)[0]; got != 0x42 {
@@ -103,16 +118,18 @@ func testPoolOutlivesExporter(e *env) {
 	e.free(view, late)
 }
 
-// testSpace decodes over pages of a pool and of shared memory that were imported into one range of addresses, with a gap
-// between them.
+// testSpace runs attention over a pool and shared memory mapped into one space, with a gap between
+// them.
 func testSpace(e *env) {
 	defer e.done()
+
 	granule := max(e.dev.Info().GranuleBytes, 128<<10)
 	space, err := e.dev.Reserve(3 * granule)
-	if e.PoolsEnd { // handles of such memory are mapped where the driver wants
-		e.want(err, gpu.ErrUnsupported, "address space for pools that end with their exporter")
+	if e.PoolsDieWithExporter { // IPC handles cannot be mapped at a fixed address
+		e.want(err, gpu.ErrUnsupported, "Reserve on a device with legacy IPC handles")
 		return
 	}
+
 	e.ok(err)
 	const unit = 4096
 	s := e.stream()
@@ -122,7 +139,9 @@ func testSpace(e *env) {
 	var views [2]gpu.Mem
 	var files [2]*os.File
 	for i, pages := range [][]byte{d.pool[:int64(half)*page], d.pool[int64(half)*page:]} {
-		m, at, access := e.alloc(granule, []gpu.Use{gpu.Pool, gpu.Shared}[i]), int64(i)*2*granule, []gpu.Access{gpu.ReadOnly, gpu.ReadWrite}[i]
+		m := e.alloc(granule, []gpu.Use{gpu.Pool, gpu.Shared}[i])
+		at := int64(i) * 2 * granule
+		access := []gpu.Access{gpu.ReadOnly, gpu.ReadWrite}[i]
 		e.put(s, m.Addr(), pages)
 		copy(all[at:], pages)
 		files[i], err = m.Export()
@@ -133,11 +152,13 @@ func testSpace(e *env) {
 		if views[i].Addr() != space.Addr()+gpu.Addr(at) {
 			e.Errorf("memory at %#x of a space at %#x, want place %#x", views[i].Addr(), space.Addr(), at)
 		}
+
 		for _, bad := range []int64{-granule, 1, at, 3 * granule} {
 			_, err := space.Import(files[i], bad, granule, access)
 			e.want(err, gpu.ErrArgument, fmt.Sprintf("import to %d", bad))
 		}
 	}
+
 	for i, p := range d.Table {
 		if p >= int32(half) {
 			d.Table[i] = int32((2*granule + int64(p-int32(half))*page) / unit)
@@ -145,15 +166,20 @@ func testSpace(e *env) {
 			d.Table[i] = int32(int64(p) * page / unit)
 		}
 	}
-	d.PageBytes, d.PageStride, d.Pages, d.Pool, d.pool = page, unit, int(3*granule/unit), space.Addr(), all
+
+	d.PageBytes = page
+	d.PageStride = unit
+	d.Pages = int(3 * granule / unit)
+	d.Pool = space.Addr()
+	d.pool = all
 	e.check(s, d, "pool and shared memory in one table")
 	e.want(space.Free(), gpu.ErrBusy, "free with memory in it")
 	e.free(views[1])
-	e.want(s.Launch(&d.Attention), gpu.ErrFault, "a page that left the space")
+	e.want(s.Launch(&d.Attention), gpu.ErrFault, "an unmapped page")
 	views[1], err = space.Import(files[1], 2*granule, granule, gpu.ReadWrite)
 	e.ok(err)
 	e.ok(s.Fill(d.Out, d.OutBytes(), 0xff))
-	e.check(s, d, "a place that is used again")
+	e.check(s, d, "a remapped range")
 	e.ok(errors.Join(files[0].Close(), files[1].Close()))
 	e.free(views[0], views[1], d.mem, space)
 	e.want(space.Free(), gpu.ErrClosed, "second free")

@@ -1,5 +1,5 @@
-// Package gputest is the suite that every gpu.Device passes: lifetimes, ordering, error paths, exported pools, kernels
-// against float64, and random work whose outcome is compared with a model. It holds no device of its own.
+// Package gputest is the conformance suite for gpu.Device. It covers lifetimes, ordering, errors,
+// exported pools, kernel accuracy, and random work checked against a model.
 package gputest
 
 import (
@@ -17,15 +17,15 @@ import (
 
 // Target is a device under test.
 type Target struct {
-	// Open returns a device that has allocated nothing, with at least 64 MiB of memory. The suite closes it.
+	// Open returns a new device with at least 64 MiB of memory. The suite closes it.
 	Open func(t *testing.T) gpu.Device
 	// Sum is the page checksum that the page_sum kernel is compared with.
 	Sum func(page []byte) uint64
-	// Lazy devices run nothing until it is observed; on them the suite also shows that a forgotten wait is noticed.
+	// Lazy marks a device that runs nothing until observed. The suite then also checks that a
+	// missing wait is detected.
 	Lazy bool
-	// PoolsEnd says that the memory of a pool ends with its exporter: importers have
-	// to let go first.
-	PoolsEnd bool
+	// PoolsDieWithExporter marks a device whose importers must unmap a pool before it is freed.
+	PoolsDieWithExporter bool
 	// Tolerance of attention against float64.
 	Tolerance float64
 	// Operations of the random test; 0 means 2,000.
@@ -63,7 +63,7 @@ func Run(t *testing.T, target Target) {
 		{"PoolOutlivesExporter", testPoolOutlivesExporter},
 		{"Space", testSpace},
 		{"Attention", testAttention},
-		{"AttentionRefusals", testAttentionRefusals},
+		{"AttentionRefusals", testAttentionRejectsBadInput},
 		{"PageSum", testPageSum},
 		{"Streams", testStreams},
 		{"RandomWork", testRandomWork},
@@ -74,14 +74,14 @@ func Run(t *testing.T, target Target) {
 	}
 }
 
-// env is one device and what a test took from it.
+// env holds one test's device.
 type env struct {
 	*testing.T
 	Target
 	dev gpu.Device
 }
 
-// done closes the device and checks that the test gave everything back.
+// done closes the device and checks for leaks.
 func (e *env) done() {
 	e.Helper()
 	if s := e.dev.Stats(); s != (gpu.Stats{}) {
@@ -140,6 +140,7 @@ func pages(t *testing.T, size int) []byte {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	t.Cleanup(func() {
 		if err := syscall.Munmap(b); err != nil {
 			t.Error(err)
@@ -169,7 +170,7 @@ func (e *env) closeAll(ss ...gpu.Stream) {
 	}
 }
 
-// put and get move bytes between the host and the device at once.
+// put copies to the device and waits. get copies in the other direction.
 func (e *env) put(s gpu.Stream, dst gpu.Addr, b []byte) {
 	e.Helper()
 	h := e.host(len(b))

@@ -26,6 +26,7 @@ func (e *env) newDecode(s gpu.Stream, r *rand.Rand, l gpu.Layout, qHeads int, qT
 		d.MaxPages = max(d.MaxPages, (int(n)+l.Tokens-1)/l.Tokens)
 		d.Pages += (int(n) + l.Tokens - 1) / l.Tokens
 	}
+
 	d.Pages += 3
 	perm := r.Perm(d.Pages)
 	d.pool = bytes.Repeat([]byte{0xff}, int(l.PoolBytes(d.Pages)))
@@ -37,6 +38,7 @@ func (e *env) newDecode(s gpu.Stream, r *rand.Rand, l gpu.Layout, qHeads int, qT
 				row[i], perm = int32(perm[0]), perm[1:]
 			}
 		}
+
 		d.Table = append(d.Table, row...)
 		for t := range int(n) {
 			for h := range l.KVHeads {
@@ -46,9 +48,11 @@ func (e *env) newDecode(s gpu.Stream, r *rand.Rand, l gpu.Layout, qHeads int, qT
 			}
 		}
 	}
+
 	d.q = make([]byte, d.QBytes())
 	fillRow(r, qType, d.q, len(d.q)/qType.Size())
-	qBytes, out := int64(len(d.q)+255)&^255, (d.OutBytes()+255)&^255
+	qBytes := int64(len(d.q)+255) &^ 255
+	out := (d.OutBytes() + 255) &^ 255
 	d.mem = e.alloc(qBytes+out+int64(len(d.pool)), gpu.Pool)
 	d.Q = d.mem.Addr()
 	d.Out = d.Q + gpu.Addr(qBytes)
@@ -80,9 +84,11 @@ func (e *env) check(s gpu.Stream, d *decode, name string) {
 
 func testAttention(e *env) {
 	defer e.done()
+
 	if !slices.Contains(e.dev.Info().Kernels, gpu.AttentionKernel) {
 		e.Fatal("no attention kernel")
 	}
+
 	s, r := e.stream(), rng(7, 8)
 	for _, typ := range []gpu.DType{gpu.BF16, gpu.FP16, gpu.FP32} {
 		for i, dim := range []int{64, 96, 128, 256} {
@@ -90,7 +96,10 @@ func testAttention(e *env) {
 			group := []int{1, 4, 8, 6}[i]
 			d := e.newDecode(s, r, l, group*l.KVHeads, []gpu.DType{typ, gpu.FP32}[i%2], 0, 1, 16, 17, 70)
 			e.check(s, d, fmt.Sprint(typ, " d", dim, " group ", group))
-			d.Window, d.SoftCap, d.Scale, d.Splits = 20, 3, 0.11, 3
+			d.Window = 20
+			d.SoftCap = 3
+			d.Scale = 0.11
+			d.Splits = 3
 			e.check(s, d, fmt.Sprint(typ, " d", dim, " window, cap, scale and splits"))
 			e.free(d.mem)
 			for _, group := range []int{1, 3, 8} { // a device may have a kernel for each
@@ -99,19 +108,23 @@ func testAttention(e *env) {
 				e.free(d.mem)
 			}
 		}
+
 		d := e.newDecode(s, r, gpu.Latent(typ, 64, gpu.LatentRank, gpu.LatentRope), 16, typ, 33, 100)
 		d.Scale = 0.07
 		e.check(s, d, fmt.Sprint(typ, " latent"))
-		d.Splits, d.Window, d.SoftCap = 2, 50, 5
+		d.Splits = 2
+		d.Window = 50
+		d.SoftCap = 5
 		e.check(s, d, fmt.Sprint(typ, " latent, window, cap and splits"))
 		e.free(d.mem)
 	}
+
 	e.units(s, r)
 	e.nonFinite(s, r)
 	e.closeAll(s)
 }
 
-// units: a block table that counts 4 KiB, as one for slots of a shared pool does.
+// units tests a block table in 4 KiB units, as used for a shared pool.
 func (e *env) units(s gpu.Stream, r *rand.Rand) {
 	e.Helper()
 	const unit = 4096
@@ -122,32 +135,33 @@ func (e *env) units(s gpu.Stream, r *rand.Rand) {
 			d.Table[i] = p * perPage
 		}
 	}
+
 	d.PageBytes, d.PageStride, d.Pages = d.PageStride, unit, d.Pages*int(perPage)
 	e.check(s, d, "table in units")
 	e.free(d.mem)
 }
 
-// nonFinite: a NaN or an infinity spoils what depends on it and nothing else, whatever
-// else the kernel does.
+// nonFinite checks that a NaN or infinity only affects the outputs that depend on it.
 func (e *env) nonFinite(s gpu.Stream, r *rand.Rand) {
 	e.Helper()
 	for i, typ := range []gpu.DType{gpu.BF16, gpu.FP16, gpu.FP32} {
 		for _, l := range []gpu.Layout{gpu.NHD(typ, 16, 2, 64), gpu.HND(typ, 64, 2, 128), gpu.Latent(typ, 64, gpu.LatentRank, gpu.LatentRope)} {
 			for range 4 {
-				e.spoiled(s, r, e.newDecode(s, r, l, 8, gpu.FP32, 37, 1, 20+int32(i)))
+				e.injectNonFinite(s, r, e.newDecode(s, r, l, 8, gpu.FP32, 37, 1, 20+int32(i)))
 			}
 		}
 	}
 }
 
-// spoiled writes a few values that are not finite into the rows of the first sequence,
-// and compares element by element.
-func (e *env) spoiled(s gpu.Stream, r *rand.Rand, d *decode) {
+// injectNonFinite writes non-finite values into the first sequence and compares every output
+// element.
+func (e *env) injectNonFinite(s gpu.Stream, r *rand.Rand, d *decode) {
 	e.Helper()
 	what := fmt.Sprint(d.Type, " d", d.HeadDim, ":")
 	for range 1 + r.IntN(3) {
 		v := []float64{math.NaN(), math.Inf(1), math.Inf(-1)}[r.IntN(3)]
-		token, head := r.IntN(37), r.IntN(d.KVHeads)
+		token := r.IntN(37)
+		head := r.IntN(d.KVHeads)
 		at, val := d.Row(d.Table[token/d.Tokens], token%d.Tokens, head)
 		if r.IntN(2) == 0 {
 			at = val
@@ -156,19 +170,32 @@ func (e *env) spoiled(s gpu.Stream, r *rand.Rand, d *decode) {
 		what += fmt.Sprintf(" %v in token %d, KV head %d, element %d, V %v;", v, token, head, element, at == val)
 		d.Type.Store(d.pool[at+int64(element*d.Type.Size()):], float32(v))
 	}
+
 	e.put(s, d.Pool, d.pool)
 	for _, splits := range []int{0, 3} {
-		d.Splits, d.Window = splits, r.IntN(2)*18
+		d.Splits = splits
+		d.Window = r.IntN(2) * 18
 		if d.HeadDim == d.ValueDim { // no model with latent rows has a cap
 			d.SoftCap = float32(r.IntN(2)) * 3
 		}
+
 		e.ok(s.Fill(d.Out, d.OutBytes(), 0))
 		e.ok(s.Launch(&d.Attention))
-		got, want := e.get(s, d.Out, int(d.OutBytes())), d.Reference(d.q, d.pool)
+		got := e.get(s, d.Out, int(d.OutBytes()))
+		want := d.Reference(d.q, d.pool)
 		for i, w := range want {
 			g := float64(gpu.FP32.Load(got[4*i:]))
-			if finite(g) != finite(w) || finite(w) && math.Abs(g-w) > 1e-4 {
-				e.Fatalf("%s window %d, cap %v, %d splits: element %d is %v, reference %v", what, d.Window, d.SoftCap, splits, i, g, w)
+			if finite(g) != finite(w) || (finite(w) && math.Abs(g-w) > 1e-4) {
+				e.Fatalf(
+					"%s window %d, cap %v, %d splits: element %d is %v, reference %v",
+					what,
+					d.Window,
+					d.SoftCap,
+					splits,
+					i,
+					g,
+					w,
+				)
 			}
 		}
 	}
@@ -177,8 +204,9 @@ func (e *env) spoiled(s gpu.Stream, r *rand.Rand, d *decode) {
 
 func finite(x float64) bool { return !math.IsNaN(x) && !math.IsInf(x, 0) }
 
-func testAttentionRefusals(e *env) {
+func testAttentionRejectsBadInput(e *env) {
 	defer e.done()
+
 	s := e.stream()
 	d := e.newDecode(s, rng(9, 1), gpu.NHD(gpu.BF16, 16, 2, 64), 4, gpu.FP32, 40)
 	for name, c := range map[string]struct {
@@ -198,9 +226,11 @@ func testAttentionRefusals(e *env) {
 		c.spoil(&a)
 		e.want(s.Launch(&a), c.want, name)
 	}
+
 	e.check(s, d, "after the refusals")
 	a := d.Attention
-	a.SeqLens, a.Table = nil, nil
+	a.SeqLens = nil
+	a.Table = nil
 	e.ok(s.Launch(&a))
 	e.sync(s)
 	e.closeAll(s)
@@ -209,9 +239,11 @@ func testAttentionRefusals(e *env) {
 
 func testPageSum(e *env) {
 	defer e.done()
+
 	if !slices.Contains(e.dev.Info().Kernels, gpu.PageSumKernel) {
 		e.Fatal("no page_sum kernel")
 	}
+
 	s, r := e.stream(), rng(11, 12)
 	for _, n := range []int64{16, 32, 64, 128, 144, 240, 256, 1024, 1040, 4096, 65520, 65536, 65552, 65536 + 240, 1 << 20, 31 << 16, 2<<20 + 16} {
 		const count = 3
@@ -222,6 +254,7 @@ func testPageSum(e *env) {
 		for i := range count {
 			k.Pages = append(k.Pages, m.Addr()+gpu.Addr(int64(count-1-i)*n))
 		}
+
 		e.ok(s.Launch(k))
 		got := e.get(s, k.Out, 8*count)
 		for i := range count {
@@ -232,6 +265,7 @@ func testPageSum(e *env) {
 		}
 		e.free(m)
 	}
+
 	e.want(s.Launch(&gpu.PageSum{Pages: []gpu.Addr{64}, Bytes: 4096, Out: 64}), gpu.ErrFault, "page that is not there")
 	e.want(s.Launch(&gpu.PageSum{Pages: []gpu.Addr{8}, Bytes: 4096}), gpu.ErrAlign, "page at 8")
 	e.ok(s.Launch(&gpu.PageSum{Bytes: 16}))

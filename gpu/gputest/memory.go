@@ -10,13 +10,16 @@ import (
 
 func testInfo(e *env) {
 	defer e.done()
+
 	info := e.dev.Info()
-	if info.Driver == "" || info.Name == "" || info.Arch == "" || info.Units < 1 || info.TotalBytes < 64<<20 || info.GranuleBytes < 1 {
+	if info.Driver == "" || info.Name == "" || info.Arch == "" || info.Units < 1 || info.TotalBytes < 64<<20 ||
+		info.GranuleBytes < 1 {
 		e.Errorf("incomplete: %+v", info)
 	}
 	if info.UUID == ([16]byte{}) {
 		e.Error("no UUID: another process could not name this device")
 	}
+
 	if got := e.dev.Info().UUID; got != info.UUID {
 		e.Error("the UUID changed")
 	}
@@ -24,6 +27,7 @@ func testInfo(e *env) {
 
 func testAllocAndFree(e *env) {
 	defer e.done()
+
 	var mems []gpu.Mem
 	for i, use := range []gpu.Use{gpu.Private, gpu.Pool, gpu.Shared, gpu.Private} {
 		size := int64(1000 + i)
@@ -34,6 +38,7 @@ func testAllocAndFree(e *env) {
 		if use != gpu.Private && m.Size()%e.dev.Info().GranuleBytes != 0 {
 			e.Errorf("use %d: %d bytes are no multiple of the granule", use, m.Size())
 		}
+
 		for _, o := range mems {
 			if m.Addr() < o.Addr()+gpu.Addr(o.Size()) && o.Addr() < m.Addr()+gpu.Addr(m.Size()) {
 				e.Error("two allocations overlap")
@@ -41,24 +46,28 @@ func testAllocAndFree(e *env) {
 		}
 		mems = append(mems, m)
 	}
+
 	if s := e.dev.Stats(); s.Mems != 4 || s.MemBytes < 4000 {
 		e.Errorf("stats with four allocations: %+v", s)
 	}
+
 	for _, m := range mems {
 		e.free(m)
 		e.want(m.Free(), gpu.ErrClosed, "second Free")
 		_, err := m.Export()
 		e.want(err, gpu.ErrClosed, "Export after Free")
 	}
+
 	for _, size := range []int64{0, -1} {
 		_, err := e.dev.Alloc(size, gpu.Pool)
 		e.want(err, gpu.ErrArgument, fmt.Sprintf("Alloc(%d)", size))
 	}
 }
 
-// What others can map holds nothing of whoever had the memory before.
+// Exportable memory must not expose its previous contents.
 func testClearedForOthers(e *env) {
 	defer e.done()
+
 	s := e.stream()
 	for range 3 {
 		for _, use := range []gpu.Use{gpu.Pool, gpu.Shared} {
@@ -76,13 +85,15 @@ func testClearedForOthers(e *env) {
 
 func testOutOfMemory(e *env) {
 	defer e.done()
+
 	for _, use := range []gpu.Use{gpu.Private, gpu.Pool, gpu.Shared} {
 		for _, size := range []int64{e.dev.Info().TotalBytes + 1, 1<<63 - 1} {
 			_, err := e.dev.Alloc(size, use)
 			e.want(err, gpu.ErrNoMemory, fmt.Sprintf("Alloc(%d)", size))
 		}
 	}
-	// What is freed can be had again, many times over the size of the device.
+
+	// Freed memory is reusable: allocate many times the device's size in total.
 	half := min(e.dev.Info().TotalBytes/2, 32<<20)
 	rounds := min(50, 3*e.dev.Info().TotalBytes/half)
 	for range rounds {
@@ -92,6 +103,7 @@ func testOutOfMemory(e *env) {
 
 func testRegister(e *env) {
 	defer e.done()
+
 	h := e.host(8192)
 	if h.Size() != 8192 || e.dev.Stats().Registered != 1 {
 		e.Errorf("%d bytes, stats %+v", h.Size(), e.dev.Stats())
@@ -99,6 +111,7 @@ func testRegister(e *env) {
 	if b := h.Bytes(); len(b) != 8192 || &b[0] != &h.b[0] {
 		e.Error("Bytes is not what was registered")
 	}
+
 	_, err := h.Export()
 	e.want(err, gpu.ErrUnsupported, "export of host memory")
 	_, err = e.dev.Register(h.b)
@@ -108,7 +121,8 @@ func testRegister(e *env) {
 		_, err := e.dev.Register(b)
 		e.want(err, gpu.ErrArgument, "register "+name)
 	}
-	part, err := e.dev.Register(h.b[:5000]) // where the kernel has longer pages, the memory of others is no whole number of them
+
+	part, err := e.dev.Register(h.b[:5000]) // the size need not be a multiple of the OS page size
 	e.ok(err)
 	if part.Size() != 5000 {
 		e.Errorf("%d bytes", part.Size())
@@ -118,8 +132,10 @@ func testRegister(e *env) {
 
 func testCopyEverySize(e *env) {
 	defer e.done()
+
 	s, r := e.stream(), rng(1, 2)
-	a, b := e.alloc(1<<20, gpu.Pool), e.alloc(1<<20, gpu.Private)
+	a := e.alloc(1<<20, gpu.Pool)
+	b := e.alloc(1<<20, gpu.Private)
 	for _, n := range []int{1, 3, 15, 16, 17, 100, 4096, 65536, 65537, 1 << 20} {
 		for _, off := range []int{0, 1, 16} {
 			if off+n > 1<<20 {
@@ -140,10 +156,12 @@ func testCopyEverySize(e *env) {
 // Pages of every size, gathered in permuted order, next to bytes that must not change.
 func testCopyBatches(e *env) {
 	defer e.done()
+
 	s, r := e.stream(), rng(3, 4)
 	const count = 24
 	for _, page := range []int{16, 48, 4096, 16384, 65536, 1 << 18} {
-		pool, h := e.alloc(int64(2*count*page), gpu.Pool), e.host(2*count*page)
+		pool := e.alloc(int64(2*count*page), gpu.Pool)
+		h := e.host(2 * count * page)
 		e.ok(s.Fill(pool.Addr(), int64(2*count*page), 0x5a))
 		copy(h.b, random(r, count*page))
 		var in, out []gpu.Copy
@@ -152,38 +170,49 @@ func testCopyBatches(e *env) {
 			in = append(in, gpu.Copy{Dst: at, Src: h.Addr() + gpu.Addr(i*page), Bytes: int64(page)})
 			out = append(out, gpu.Copy{Dst: h.Addr() + gpu.Addr((count+i)*page), Src: at, Bytes: int64(page)})
 		}
+
 		e.ok(s.Copy(in))
 		e.ok(s.Copy(out))
 		e.sync(s)
 		if !bytes.Equal(h.b[:count*page], h.b[count*page:2*count*page]) {
 			e.Fatalf("pages of %d bytes came back differently", page)
 		}
+
 		all := e.get(s, pool.Addr(), 2*count*page)
 		for i := range count {
 			if gap := all[(2*i+1)*page:][:page]; bytes.Count(gap, []byte{0x5a}) != page {
-				e.Fatalf("a copy of %d bytes wrote beside its page", page)
+				e.Fatalf("a copy of %d bytes wrote outside its page", page)
 			}
 		}
 		e.free(pool, h)
 	}
+
 	e.ok(s.Copy(nil))
 	e.want(s.Copy(make([]gpu.Copy, gpu.MaxBatch+1)), gpu.ErrArgument, "batch too long")
 	e.closeAll(s)
 }
 
-// A copy between two ranges of host memory is queued like any other, also behind a wait that only this process can end.
+// Host-to-host copies are asynchronous, even behind a wait that only this process can signal.
 func testCopyWithinHost(e *env) {
 	defer e.done()
+
 	const size = 1 << 20
-	s, owner, slot, from, to := e.stream(), e.stream(), e.alloc(4096, gpu.Shared), e.host(size), e.host(size)
+	s := e.stream()
+	owner := e.stream()
+	slot := e.alloc(4096, gpu.Shared)
+	from := e.host(size)
+	to := e.host(size)
 	copy(from.b, random(rng(15, 16), size))
-	e.ok(s.Copy([]gpu.Copy{{Dst: to.Addr(), Src: from.Addr(), Bytes: 16}})) // the first may take memory, for which a device may wait
+
+	// The first copy may allocate, which can block.
+	e.ok(s.Copy([]gpu.Copy{{Dst: to.Addr(), Src: from.Addr(), Bytes: 16}}))
 	e.ok(s.Await(slot.Addr(), 1))
 	e.ok(s.Copy([]gpu.Copy{{Dst: to.Addr(), Src: from.Addr(), Bytes: size / 2}}))
 	e.ok(s.Copy([]gpu.Copy{
 		{Dst: to.Addr() + size/2, Src: from.Addr() + size/2, Bytes: 48},
 		{Dst: to.Addr() + size/2 + 48, Src: from.Addr() + size/2 + 48, Bytes: size/2 - 48},
 	}))
+
 	e.release(owner, slot.Addr(), 1)
 	e.sync(s)
 	if !bytes.Equal(from.b, to.b) {
@@ -195,13 +224,16 @@ func testCopyWithinHost(e *env) {
 
 func testFill(e *env) {
 	defer e.done()
-	s, m := e.stream(), e.alloc(4096, gpu.Private)
+
+	s := e.stream()
+	m := e.alloc(4096, gpu.Private)
 	want := bytes.Repeat([]byte{1}, 4096)
 	e.ok(s.Fill(m.Addr(), 4096, 1))
 	for i, f := range [][2]int{{7, 1}, {100, 100}, {3000, 1096}} {
 		e.ok(s.Fill(m.Addr()+gpu.Addr(f[0]), int64(f[1]), byte(0xf0+i)))
 		copy(want[f[0]:], bytes.Repeat([]byte{byte(0xf0 + i)}, f[1]))
 	}
+
 	if got := e.get(s, m.Addr(), 4096); !bytes.Equal(got, want) {
 		e.Error("fill wrote something else")
 	}
@@ -211,8 +243,12 @@ func testFill(e *env) {
 
 func testFaults(e *env) {
 	defer e.done()
-	s, m, h := e.stream(), e.alloc(8192, gpu.Private), e.host(8192)
-	end, freed := m.Addr()+gpu.Addr(m.Size()), e.alloc(4096, gpu.Pool)
+
+	s := e.stream()
+	m := e.alloc(8192, gpu.Private)
+	h := e.host(8192)
+	end := m.Addr() + gpu.Addr(m.Size())
+	freed := e.alloc(4096, gpu.Pool)
 	e.free(freed)
 	e.put(s, m.Addr(), bytes.Repeat([]byte{7}, 4096))
 	for name, c := range map[string]gpu.Copy{
@@ -231,6 +267,7 @@ func testFaults(e *env) {
 			e.Errorf("%s: the fault names no operation", name)
 		}
 	}
+
 	e.want(s.Fill(freed.Addr(), 16, 1), gpu.ErrFault, "fill of freed memory")
 	e.want(s.Fill(m.Addr(), 0, 1), gpu.ErrArgument, "fill of nothing")
 	e.want(s.Copy([]gpu.Copy{{Dst: m.Addr(), Src: h.Addr(), Bytes: 0}}), gpu.ErrArgument, "copy of nothing")
@@ -238,7 +275,8 @@ func testFaults(e *env) {
 	e.want(s.Signal(freed.Addr(), 1), gpu.ErrFault, "signal in freed memory")
 	e.want(s.Signal(m.Addr()+4, 1), gpu.ErrAlign, "signal at 4")
 	e.want(s.Await(m.Addr()+4, 1), gpu.ErrAlign, "await at 4")
-	// A refused batch has queued nothing, and the stream works on.
+
+	// A rejected batch queues nothing and leaves the stream usable.
 	if got := e.get(s, m.Addr(), 16); !bytes.Equal(got, bytes.Repeat([]byte{7}, 16)) {
 		e.Error("a refused batch copied its first entry")
 	}
@@ -247,14 +285,16 @@ func testFaults(e *env) {
 }
 
 func testCloseReportsLeaks(e *env) {
-	m, s := e.alloc(4096, gpu.Pool), e.stream()
+	m := e.alloc(4096, gpu.Pool)
+	s := e.stream()
 	space, err := e.dev.Reserve(e.dev.Info().GranuleBytes)
-	if !e.PoolsEnd {
+	if !e.PoolsDieWithExporter {
 		e.ok(err)
 	}
+
 	e.want(e.dev.Close(), gpu.ErrLeak, "Close with memory, a stream and address space")
 	e.want(m.Free(), gpu.ErrClosed, "Free after Close")
-	if !e.PoolsEnd {
+	if !e.PoolsDieWithExporter {
 		e.want(space.Free(), gpu.ErrClosed, "Free of address space after Close")
 	}
 	e.want(s.Fill(m.Addr(), 1, 1), gpu.ErrClosed, "Fill after Close")
@@ -269,10 +309,11 @@ func testClosed(e *env) {
 	e.want(err, gpu.ErrClosed, "Register")
 	_, err = e.dev.NewStream()
 	e.want(err, gpu.ErrClosed, "NewStream")
-	if !e.PoolsEnd {
+	if !e.PoolsDieWithExporter {
 		_, err = e.dev.Reserve(e.dev.Info().GranuleBytes)
 		e.want(err, gpu.ErrClosed, "Reserve")
 	}
+
 	if s := e.dev.Stats(); s != (gpu.Stats{}) {
 		e.Errorf("stats of a closed device: %+v", s)
 	}

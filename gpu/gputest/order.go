@@ -13,11 +13,15 @@ import (
 
 func testStreamOrder(e *env) {
 	defer e.done()
-	s, a, b := e.stream(), e.alloc(65536, gpu.Private), e.alloc(65536, gpu.Private)
+
+	s := e.stream()
+	a := e.alloc(65536, gpu.Private)
+	b := e.alloc(65536, gpu.Private)
 	for i := range 100 {
 		e.ok(s.Fill(a.Addr(), 65536, byte(i)))
 		e.ok(s.Copy([]gpu.Copy{{Dst: b.Addr(), Src: a.Addr(), Bytes: 65536}}))
 	}
+
 	if got := e.get(s, b.Addr(), 65536); !bytes.Equal(got, bytes.Repeat([]byte{99}, 65536)) {
 		e.Error("work of one stream ran out of order")
 	}
@@ -27,8 +31,10 @@ func testStreamOrder(e *env) {
 
 func testWaitOrdersStreams(e *env) {
 	defer e.done()
+
 	s1, s2 := e.stream(), e.stream()
-	a, b := e.alloc(1<<20, gpu.Private), e.alloc(1<<20, gpu.Private)
+	a := e.alloc(1<<20, gpu.Private)
+	b := e.alloc(1<<20, gpu.Private)
 	for i := range 50 {
 		e.ok(s1.Fill(a.Addr(), 1<<20, byte(i)))
 		f, err := s1.Record()
@@ -44,40 +50,48 @@ func testWaitOrdersStreams(e *env) {
 			}
 		}
 	}
+
 	e.sync(s1)
 	e.closeAll(s1, s2)
 	e.free(a, b)
 }
 
-// The wait is what makes the test above pass: without it a lazy device copies the old bytes.
+// Negative control: without the wait, a lazy device copies stale bytes.
 func testForgottenWait(e *env) {
 	defer e.done()
+
 	if !e.Lazy {
 		return
 	}
+
 	s1, s2 := e.stream(), e.stream()
-	a, b := e.alloc(4096, gpu.Private), e.alloc(4096, gpu.Private)
+	a := e.alloc(4096, gpu.Private)
+	b := e.alloc(4096, gpu.Private)
 	e.put(s1, a.Addr(), bytes.Repeat([]byte{1}, 4096))
 	e.ok(s1.Fill(a.Addr(), 4096, 2))
 	e.ok(s2.Copy([]gpu.Copy{{Dst: b.Addr(), Src: a.Addr(), Bytes: 4096}}))
 	if got := e.get(s2, b.Addr(), 4096)[0]; got != 1 {
 		e.Errorf("read %d without a wait: a forgotten wait would go unnoticed", got)
 	}
+
 	e.sync(s1)
 	e.closeAll(s1, s2)
 	e.free(a, b)
 }
 
-// An engine computes into a page and the store is issued right behind it: the sum that is taken must be that of the final
-// bytes. On a lazy device leaving the wait out must be seen.
+// A store issued right after an engine's write must checksum the final bytes. On a lazy device,
+// omitting the wait must be detected.
 func testLateWrites(e *env) {
 	defer e.done()
+
 	rounds := 1000
 	if testing.Short() {
 		rounds = 50
 	}
+
 	engine, store := e.stream(), e.stream()
-	page, copied := e.alloc(4096, gpu.Shared), e.alloc(4096, gpu.Pool)
+	page := e.alloc(4096, gpu.Shared)
+	copied := e.alloc(4096, gpu.Pool)
 	h := e.host(4096)
 	round := func(i int, wait bool) byte {
 		e.ok(engine.Fill(page.Addr(), 4096, byte(i)))
@@ -86,23 +100,27 @@ func testLateWrites(e *env) {
 			e.ok(err)
 			e.ok(store.Wait(f))
 		}
+
 		e.ok(store.Copy([]gpu.Copy{{Dst: copied.Addr(), Src: page.Addr(), Bytes: 4096}}))
 		e.ok(store.Copy([]gpu.Copy{{Dst: h.Addr(), Src: copied.Addr(), Bytes: 4096}}))
 		e.sync(store)
 		if bytes.Count(h.b, h.b[:1]) != 4096 {
 			e.Fatalf("round %d: a torn page", i)
 		}
+
 		got := h.b[0]
 		e.sync(engine)
 		return got
 	}
+
 	for i := range rounds {
 		if got := round(i, true); got != byte(i) {
 			e.Fatalf("round %d: stored %d", i, got)
 		}
 	}
+
 	if e.Lazy && round(rounds, false) == byte(rounds) {
-		e.Error("without the wait the stored bytes were final all the same")
+		e.Error("the stored bytes were correct even without the wait")
 	}
 	e.closeAll(engine, store)
 	e.free(page, copied, h)
@@ -110,8 +128,11 @@ func testLateWrites(e *env) {
 
 func testFreeUnderWork(e *env) {
 	defer e.done()
+
 	s, owner := e.stream(), e.stream()
-	slot, a, h := e.alloc(4096, gpu.Shared), e.alloc(4096, gpu.Pool), e.host(4096)
+	slot := e.alloc(4096, gpu.Shared)
+	a := e.alloc(4096, gpu.Pool)
+	h := e.host(4096)
 	e.ok(s.Fill(slot.Addr(), 4096, 0))
 	e.sync(s)
 	e.ok(s.Await(slot.Addr(), 1)) // nothing behind it runs
@@ -119,6 +140,7 @@ func testFreeUnderWork(e *env) {
 	for name, m := range map[string]gpu.Mem{"slot": slot, "destination": a, "source": h.Mem} {
 		e.want(m.Free(), gpu.ErrBusy, "Free of the "+name)
 	}
+
 	e.want(s.Close(), gpu.ErrBusy, "Close of the stream")
 	e.want(e.dev.Close(), gpu.ErrBusy, "Close of the device")
 	e.release(owner, slot.Addr(), 1)
@@ -131,8 +153,8 @@ func testFreeUnderWork(e *env) {
 	e.want(err, gpu.ErrClosed, "Record on a closed stream")
 }
 
-// release raises a slot from a stream of its own, as the owner does when an engine has died. That stream is made before
-// another one waits: a driver may wait for that one where it makes a stream.
+// release signals a slot from a separate stream, as the daemon does for a dead engine. Create that
+// stream before any other waits, because creating it may synchronize the device.
 func (e *env) release(owner gpu.Stream, slot gpu.Addr, value uint64) {
 	e.Helper()
 	e.ok(owner.Signal(slot, value))
@@ -141,7 +163,10 @@ func (e *env) release(owner gpu.Stream, slot gpu.Addr, value uint64) {
 
 func testFenceContext(e *env) {
 	defer e.done()
-	s, owner, slot := e.stream(), e.stream(), e.alloc(4096, gpu.Shared)
+
+	s := e.stream()
+	owner := e.stream()
+	slot := e.alloc(4096, gpu.Shared)
 	e.ok(s.Fill(slot.Addr(), 4096, 0))
 	e.sync(s)
 	e.ok(s.Await(slot.Addr(), 1))
@@ -153,33 +178,39 @@ func testFenceContext(e *env) {
 	if done, err := f.Done(); done || err != nil {
 		e.Errorf("Done before the slot was raised: %v, %v", done, err)
 	}
+
 	e.release(owner, slot.Addr(), 1)
 	e.ok(f.Wait(e.Context()))
 	if done, err := f.Done(); !done || err != nil {
 		e.Errorf("Done after Wait: %v, %v", done, err)
 	}
+
 	e.closeAll(s, owner)
 	e.ok(f.Wait(e.Context())) // a fence outlives its stream
 	e.free(slot)
 }
 
-type strangeFence struct{ gpu.Fence }
+type foreignFence struct{ gpu.Fence }
 
 func testForeignFence(e *env) {
 	defer e.done()
 	s := e.stream()
-	e.want(s.Wait(strangeFence{}), gpu.ErrArgument, "Wait for a fence of something else")
+	e.want(s.Wait(foreignFence{}), gpu.ErrArgument, "Wait on a foreign fence")
 	e.closeAll(s)
 }
 
 func testTimeline(e *env) {
 	defer e.done()
+
 	s1, s2 := e.stream(), e.stream()
-	slots, a, b := e.alloc(4096, gpu.Shared), e.alloc(4096, gpu.Private), e.alloc(4096, gpu.Private)
+	slots := e.alloc(4096, gpu.Shared)
+	a := e.alloc(4096, gpu.Private)
+	b := e.alloc(4096, gpu.Private)
 	e.ok(s1.Fill(slots.Addr(), 4096, 0))
 	e.sync(s1)
-	ready, read := slots.Addr(), slots.Addr()+8
-	for i := uint64(1); i <= 50; i++ { // queued without a single wait of the host
+	ready := slots.Addr()
+	read := slots.Addr() + 8
+	for i := uint64(1); i <= 50; i++ { // no host synchronization in between
 		e.ok(s1.Await(read, i-1))
 		e.ok(s1.Fill(a.Addr(), 4096, byte(i)))
 		e.ok(s1.Signal(ready, i))
@@ -187,23 +218,35 @@ func testTimeline(e *env) {
 		e.ok(s2.Copy([]gpu.Copy{{Dst: b.Addr(), Src: a.Addr(), Bytes: 4096}}))
 		e.ok(s2.Signal(read, i))
 	}
+
 	if got := e.get(s2, b.Addr(), 4096); !bytes.Equal(got, bytes.Repeat([]byte{50}, 4096)) {
 		e.Errorf("after 50 rounds: %d", got[0])
 	}
+
 	e.sync(s1)
-	if got := e.get(s1, slots.Addr(), 16); binary.LittleEndian.Uint64(got) != 50 || binary.LittleEndian.Uint64(got[8:]) != 50 {
+	if got := e.get(
+		s1,
+		slots.Addr(),
+		16,
+	); binary.LittleEndian.Uint64(got) != 50 ||
+		binary.LittleEndian.Uint64(got[8:]) != 50 {
 		e.Errorf("slots: % x", got)
 	}
-	e.ok(s1.Await(ready, 7)) // at least: long past
+
+	e.ok(s1.Await(ready, 7)) // already reached
 	e.sync(s1)
 	e.closeAll(s1, s2)
 	e.free(slots, a, b)
 }
 
-// Slots may lie in registered memory too, as the fences of engines do.
+// Slots may be in registered host memory, like the engines' fences.
 func testHostTimeline(e *env) {
 	defer e.done()
-	s, owner, a, h := e.stream(), e.stream(), e.alloc(4096, gpu.Private), e.host(4096)
+
+	s := e.stream()
+	owner := e.stream()
+	a := e.alloc(4096, gpu.Private)
+	h := e.host(4096)
 	e.ok(s.Fill(a.Addr(), 4096, 1))
 	e.ok(s.Await(h.Addr(), 5))
 	e.ok(s.Fill(a.Addr(), 4096, 2))
@@ -214,6 +257,7 @@ func testHostTimeline(e *env) {
 	if done, err := f.Done(); done || err != nil {
 		e.Fatalf("went on at 4 of 5: %v, %v", done, err)
 	}
+
 	e.release(owner, h.Addr(), 6)
 	e.ok(f.Wait(e.Context()))
 	if v := binary.LittleEndian.Uint64(h.b[8:]); v != 9 {
@@ -229,7 +273,10 @@ func testHostTimeline(e *env) {
 // A wait for an engine that never signals ends when the owner raises the slot.
 func testReleaseDeadWaiter(e *env) {
 	defer e.done()
-	s, owner, slot := e.stream(), e.stream(), e.alloc(4096, gpu.Shared)
+
+	s := e.stream()
+	owner := e.stream()
+	slot := e.alloc(4096, gpu.Shared)
 	e.ok(s.Fill(slot.Addr(), 4096, 0))
 	e.sync(s)
 	e.ok(s.Await(slot.Addr(), 1))
@@ -238,21 +285,23 @@ func testReleaseDeadWaiter(e *env) {
 	if done, err := f.Done(); done || err != nil {
 		e.Fatalf("not signalled, but %v, %v", done, err)
 	}
+
 	for _, f := range []func(gpu.Addr, uint64) error{s.Signal, s.Await} {
-		e.want(f(slot.Addr(), 1<<63), gpu.ErrArgument, "a value that hardware takes for one behind 0")
+		e.want(f(slot.Addr(), 1<<63), gpu.ErrArgument, "a value that wraps around on hardware")
 	}
+
 	e.release(owner, slot.Addr(), gpu.MaxSlotValue)
 	e.ok(f.Wait(e.Context()))
 	e.closeAll(s, owner)
 	e.free(slot)
 }
 
-// Goroutines with a stream each, side by side on one device.
+// Concurrent goroutines use one stream each.
 func testStreams(e *env) {
 	defer e.done()
 	var wg sync.WaitGroup
 	for g := range 8 {
-		wg.Go(func() { // owner: this test; ends after its rounds
+		wg.Go(func() {
 			if err := e.oneStream(byte(g + 1)); err != nil {
 				e.Error(err)
 			}
@@ -266,21 +315,30 @@ func (e *env) oneStream(id byte) error {
 	if err != nil {
 		return err
 	}
+
 	b := pages(e.T, 65536)
 	h, err := e.dev.Register(b)
 	if err != nil {
 		return err
 	}
+
 	for i := range 20 {
 		m, err := e.dev.Alloc(65536, gpu.Use(i%3))
 		if err != nil {
 			return err
 		}
+
 		want := bytes.Repeat([]byte{id ^ byte(i<<3)}, 65536)
-		err = errors.Join(s.Fill(m.Addr(), 65536, want[0]), s.Copy([]gpu.Copy{{Dst: h.Addr(), Src: m.Addr(), Bytes: 65536}}), gpu.Sync(e.Context(), s), m.Free())
+		err = errors.Join(
+			s.Fill(m.Addr(), 65536, want[0]),
+			s.Copy([]gpu.Copy{{Dst: h.Addr(), Src: m.Addr(), Bytes: 65536}}),
+			gpu.Sync(e.Context(), s),
+			m.Free(),
+		)
 		if err != nil {
 			return err
 		}
+
 		if !bytes.Equal(b, want) {
 			return errors.New("bytes of another stream")
 		}

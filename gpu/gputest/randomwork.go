@@ -8,26 +8,31 @@ import (
 	"github.com/kvtier/kvtier/gpu"
 )
 
-// testRandomWork runs random operations on three streams and several allocations, each ordered by fences wherever it
-// touches what another stream touched, and compares the bytes with a model that runs them at once.
+// testRandomWork runs random, correctly fenced operations on three streams and compares the result
+// with a sequential model.
 func testRandomWork(e *env) {
 	defer e.done()
+
 	n := e.Operations
 	if n == 0 {
 		n = 2000
 	}
+
 	seed := rand.Uint64()
 	e.Logf("seed %d", seed)
 	w := &randomWork{env: e, r: rng(seed, 1), h: e.host(regionBytes)}
 	for range 3 {
 		w.streams = append(w.streams, e.stream())
 	}
+
 	for range n {
 		w.step()
 	}
+
 	for len(w.regions) > 0 {
 		w.drop(0)
 	}
+
 	for _, s := range w.streams {
 		e.sync(s)
 	}
@@ -37,7 +42,7 @@ func testRandomWork(e *env) {
 
 const regionBytes = 8192
 
-// region is an allocation, what it must hold, and the stream and fence of its last use.
+// region is an allocation with its expected contents and its last use.
 type region struct {
 	gpu.Mem
 	model  []byte
@@ -55,11 +60,13 @@ type randomWork struct {
 
 func (w *randomWork) step() {
 	w.Helper()
-	if len(w.regions) == 0 || w.r.IntN(20) == 0 && len(w.regions) < 12 {
+	if len(w.regions) == 0 || (w.r.IntN(20) == 0 && len(w.regions) < 12) {
 		w.add()
 		return
 	}
-	i, s := w.r.IntN(len(w.regions)), w.r.IntN(len(w.streams))
+
+	i := w.r.IntN(len(w.regions))
+	s := w.r.IntN(len(w.streams))
 	a := w.regions[i]
 	switch w.r.IntN(12) {
 	case 0:
@@ -69,7 +76,8 @@ func (w *randomWork) step() {
 	case 2, 3, 4:
 		w.order(s, a)
 		off := w.r.IntN(regionBytes)
-		n, v := 1+w.r.IntN(regionBytes-off), byte(w.r.Uint32())
+		n := 1 + w.r.IntN(regionBytes-off)
+		v := byte(w.r.Uint32())
 		w.ok(w.streams[s].Fill(a.Addr()+gpu.Addr(off), int64(n), v))
 		copy(a.model[off:], bytes.Repeat([]byte{v}, n))
 		w.used(s, a)
@@ -113,10 +121,11 @@ func (w *randomWork) used(s int, a *region) {
 	w.Helper()
 	f, err := w.streams[s].Record()
 	w.ok(err)
-	a.stream, a.fence = s, f
+	a.stream = s
+	a.fence = f
 }
 
-// copy moves random pieces of a over b, equal ones of 16 bytes often, as pages are.
+// copy copies random pieces of a to b. They are often equal-sized and aligned, like pages.
 func (w *randomWork) copy(s int, a, b *region) {
 	w.Helper()
 	var batch []gpu.Copy
@@ -126,6 +135,7 @@ func (w *randomWork) copy(s int, a, b *region) {
 		if w.r.IntN(4) == 0 {
 			n = 1 + w.r.IntN(500)
 		}
+
 		from := w.r.IntN(regionBytes - n)
 		if from%2 == 0 {
 			from &^= 15
@@ -133,6 +143,7 @@ func (w *randomWork) copy(s int, a, b *region) {
 		if at+n > regionBytes {
 			break
 		}
+
 		batch = append(batch, gpu.Copy{Dst: b.Addr() + gpu.Addr(at), Src: a.Addr() + gpu.Addr(from), Bytes: int64(n)})
 		copy(b.model[at:at+n], a.model[from:])
 		at += n + w.r.IntN(3)*16

@@ -19,17 +19,17 @@ import (
 
 // Config describes a device.
 type Config struct {
-	// MemoryBytes is what Alloc may hand out in all; required. It is not taken before it is allocated.
+	// MemoryBytes is the total that Alloc may allocate. It is required.
 	MemoryBytes int64
-	// PageSum is the checksum of a page; nil leaves the kernel out. The sum belongs to the pages' owner, not to a device.
+	// PageSum implements the checksum kernel. If it is nil, that kernel is unsupported.
 	PageSum func(page []byte) uint64
-	// Workers is the goroutines of one attention launch; 0 means GOMAXPROCS.
+	// Workers is the number of goroutines per attention launch (default: GOMAXPROCS).
 	Workers int
 	// Strict makes streams lazy and fills new private memory with a pattern. For tests.
 	Strict bool
 }
 
-// granule is a page of the kernel: pools are mapped at multiples of it.
+// granule is the OS page size.
 var granule = int64(os.Getpagesize())
 
 // Device implements gpu.Device.
@@ -47,7 +47,7 @@ type Device struct {
 	spaces  map[*space]struct{}
 }
 
-// Open returns a device that owns nothing yet.
+// Open creates a device. It allocates nothing up front.
 func Open(cfg Config) (*Device, error) {
 	if cfg.MemoryBytes <= 0 {
 		return nil, &gpu.ArgError{Op: "open", Arg: "MemoryBytes", Got: cfg.MemoryBytes, Want: "a positive size"}
@@ -58,24 +58,37 @@ func Open(cfg Config) (*Device, error) {
 	if cfg.Workers == 0 {
 		cfg.Workers = runtime.GOMAXPROCS(0)
 	}
+
 	kernels := []string{gpu.AttentionKernel}
 	if cfg.PageSum != nil {
 		kernels = append(kernels, gpu.PageSumKernel)
 	}
+
 	return &Device{
 		cfg: cfg,
-		info: gpu.Info{Driver: "host", Name: "host memory", Arch: attn.Supported()[0].String(), UUID: machineID(),
-			TotalBytes: cfg.MemoryBytes, GranuleBytes: granule, Units: cfg.Workers, ReadOnlyPools: true, Kernels: kernels},
-		streams: map[*stream]struct{}{}, spaces: map[*space]struct{}{},
+		info: gpu.Info{
+			Driver:        "host",
+			Name:          "host memory",
+			Arch:          attn.Supported()[0].String(),
+			UUID:          machineID(),
+			TotalBytes:    cfg.MemoryBytes,
+			GranuleBytes:  granule,
+			Units:         cfg.Workers,
+			ReadOnlyPools: true,
+			Kernels:       kernels,
+		},
+		streams: map[*stream]struct{}{},
+		spaces:  map[*space]struct{}{},
 	}, nil
 }
 
-// machineID is the boot id: memory of this kind can be shared by processes of one running system.
+// machineID returns the boot id, which is the same for all processes that can share this memory.
 func machineID() (id [16]byte) {
 	text, err := os.ReadFile("/proc/sys/kernel/random/boot_id")
-	if err != nil { // no proc: every device looks the same, and Import checks what it is given anyway
+	if err != nil { // without /proc all devices look alike, but Import still validates
 		return id
 	}
+
 	n := 0
 	for _, c := range text {
 		digit := slices.Index([]byte("0123456789abcdef"), c)
@@ -94,6 +107,7 @@ func (d *Device) Info() gpu.Info { return d.info }
 func (d *Device) Stats() gpu.Stats {
 	d.mu.Lock()
 	defer d.mu.Unlock()
+
 	s := gpu.Stats{Streams: len(d.streams), Spaces: len(d.spaces), UnfinishedWork: int(d.unfinished.Load())}
 	for _, m := range d.mems {
 		if m.registered {
@@ -111,10 +125,12 @@ func (d *Device) Alloc(size int64, use gpu.Use) (gpu.Mem, error) {
 	if size <= 0 {
 		return nil, &gpu.ArgError{Op: "alloc", Arg: "size", Got: size, Want: "a positive size"}
 	}
+
 	size = (min(size, math.MaxInt64-granule) + granule - 1) / granule * granule
 	if err := d.reserve(size); err != nil {
 		return nil, err
 	}
+
 	memory, err := create(size, use)
 	if err != nil {
 		d.release(size)
@@ -135,15 +151,22 @@ func create(size int64, use gpu.Use) (*shm.Memory, error) {
 	return shm.CreateStaging("kvtier-device", size)
 }
 
-// reserve takes size bytes of the budget.
+// reserve charges size bytes to the budget.
 func (d *Device) reserve(size int64) error {
 	d.mu.Lock()
 	defer d.mu.Unlock()
+
 	if d.closed {
 		return gpu.ErrClosed
 	}
 	if size > d.cfg.MemoryBytes-d.used {
-		return fmt.Errorf("%w: %d bytes wanted, %d of %d free", gpu.ErrNoMemory, size, d.cfg.MemoryBytes-d.used, d.cfg.MemoryBytes)
+		return fmt.Errorf(
+			"%w: %d bytes wanted, %d of %d free",
+			gpu.ErrNoMemory,
+			size,
+			d.cfg.MemoryBytes-d.used,
+			d.cfg.MemoryBytes,
+		)
 	}
 	d.used += size
 	return nil
@@ -155,22 +178,28 @@ func (d *Device) release(size int64) {
 	d.used -= size
 }
 
-// add makes m known by its address, or gives it back if the device was closed meanwhile.
+// add puts m in the address map, or unmaps it if the device has been closed.
 func (d *Device) add(m *mem) (gpu.Mem, error) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
+
 	if d.closed {
 		d.used -= m.charged
 		return nil, errors.Join(gpu.ErrClosed, m.unmap())
 	}
 	if !d.mems.Insert(m) {
-		return nil, &gpu.ArgError{Op: "register", Arg: "b", Got: int64(len(m.b)), Want: "memory that is not registered already"}
+		return nil, &gpu.ArgError{
+			Op:   "register",
+			Arg:  "b",
+			Got:  int64(len(m.b)),
+			Want: "memory that is not registered already",
+		}
 	}
 	return m, nil
 }
 
-// Import implements gpu.Device. Read-only memory is refused unless it is sealed as a pool is, and writable memory unless
-// nobody can resize it.
+// Import implements gpu.Device. Read-only memory must have a pool's seals, and writable memory must
+// be sealed against resizing.
 func (d *Device) Import(f *os.File, size int64, access gpu.Access) (gpu.Mem, error) {
 	open := shm.MapReadWrite
 	if access == gpu.ReadOnly {
@@ -183,11 +212,11 @@ func (d *Device) Import(f *os.File, size int64, access gpu.Access) (gpu.Mem, err
 	return d.add(&mem{dev: d, b: memory.Bytes(), memory: memory, imported: true, readOnly: access == gpu.ReadOnly})
 }
 
-// Register implements gpu.Device. The CPU reaches all memory as it is, so b is only made known.
+// Register implements gpu.Device. It only records the range, since the CPU can already access it.
 func (d *Device) Register(b []byte) (gpu.Mem, error) {
 	m := &mem{dev: d, b: b, registered: true}
 	if len(b) == 0 || int(m.Addr())%os.Getpagesize() != 0 {
-		return nil, &gpu.ArgError{Op: "register", Arg: "b", Got: int64(len(b)), Want: "memory from the start of a page"}
+		return nil, &gpu.ArgError{Op: "register", Arg: "b", Got: int64(len(b)), Want: "page-aligned memory"}
 	}
 	return d.add(m)
 }
@@ -213,73 +242,93 @@ func (d *Device) Close() error {
 	return err
 }
 
-// close returns the streams whose loops are ending.
+// close releases everything and returns the streams whose goroutines the caller must join.
 func (d *Device) close() (streams []*stream, err error) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
+
 	if d.closed {
 		return nil, nil
 	}
 	if n := d.unfinished.Load(); n > 0 {
 		return nil, fmt.Errorf("%w: %d operations", gpu.ErrBusy, n)
 	}
+
 	d.closed = true
 	var errs []error
 	if len(d.streams)+len(d.mems)+len(d.spaces) > 0 {
-		errs = append(errs, fmt.Errorf("%w: %d streams, %d memories, %d spaces", gpu.ErrLeak, len(d.streams), len(d.mems), len(d.spaces)))
+		errs = append(
+			errs,
+			fmt.Errorf(
+				"%w: %d streams, %d allocations, %d spaces",
+				gpu.ErrLeak,
+				len(d.streams),
+				len(d.mems),
+				len(d.spaces),
+			),
+		)
 	}
+
 	for s := range d.streams {
 		errs = append(errs, s.stop())
 		streams = append(streams, s)
 	}
+
 	for _, m := range d.mems {
 		m.freed = true
 		errs = append(errs, m.unmap())
 	}
+
 	for s := range d.spaces {
 		s.freed = true
 		errs = append(errs, s.memory.Close())
 	}
-	d.mems, d.streams, d.spaces, d.used = nil, nil, nil, 0
+
+	d.mems = nil
+	d.streams = nil
+	d.spaces = nil
+	d.used = 0
 	return streams, errors.Join(errs...)
 }
 
-// hold finds the memory that span lies in and keeps it from being freed until drop. d.mu is held.
-func (d *Device) hold(op string, span gpu.Span) (*mem, error) {
+// pinLocked returns the allocation that contains span and prevents it from being freed.
+func (d *Device) pinLocked(op string, span gpu.Span) (*mem, error) {
 	m, ok := d.mems.Find(span.Addr, span.Bytes)
-	if !ok || span.Write && m.readOnly {
+	if !ok || (span.Write && m.readOnly) {
 		return nil, &gpu.FaultError{Op: op, Addr: span.Addr, Bytes: span.Bytes}
 	}
-	m.holds++
+	m.pins++
 	return m, nil
 }
 
-// drop undoes hold for each of held.
-func (d *Device) drop(held []*mem) {
+// unpin undoes pinLocked for each allocation.
+func (d *Device) unpin(held []*mem) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
 	for _, m := range held {
-		m.holds--
+		m.pins--
 	}
 }
 
-// holdAll holds every span or none.
-func (d *Device) holdAll(op string, spans func(yield func(gpu.Span) bool)) (held []*mem, err error) {
+// pinAll pins every span, or none on error.
+func (d *Device) pinAll(op string, spans func(yield func(gpu.Span) bool)) (held []*mem, err error) {
 	d.mu.Lock()
 	defer d.mu.Unlock()
+
 	if d.closed {
 		return nil, gpu.ErrClosed
 	}
+
 	for span := range spans {
-		m, err := d.hold(op, span)
+		m, err := d.pinLocked(op, span)
 		if err != nil {
 			for _, m := range held {
-				m.holds--
+				m.pins--
 			}
 			return nil, err
 		}
-		if n := len(held); n > 0 && held[n-1] == m { // pages of one pool come in runs: one hold is enough
-			m.holds--
+		if n := len(held); n > 0 && held[n-1] == m { // consecutive spans in one allocation need only one pin
+			m.pins--
 			continue
 		}
 		held = append(held, m)
@@ -287,7 +336,7 @@ func (d *Device) holdAll(op string, spans func(yield func(gpu.Span) bool)) (held
 	return held, nil
 }
 
-// demandAll lets every stream run: one waits for a slot that another may raise.
+// demandAll starts all lazy streams, because any of them may signal an awaited slot.
 func (d *Device) demandAll() {
 	d.mu.Lock()
 	defer d.mu.Unlock()
@@ -296,7 +345,7 @@ func (d *Device) demandAll() {
 	}
 }
 
-// dup returns a new descriptor of what fd names.
+// dup duplicates fd.
 func dup(fd int) (*os.File, error) {
 	n, err := unix.FcntlInt(uintptr(fd), unix.F_DUPFD_CLOEXEC, 0)
 	if err != nil {

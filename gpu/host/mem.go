@@ -24,7 +24,7 @@ type mem struct {
 	readOnly   bool
 
 	// Guarded by dev.mu.
-	holds int // queued work that names it
+	pins  int // queued operations that use it
 	freed bool
 }
 
@@ -53,12 +53,14 @@ func (m *mem) Free() error {
 	d := m.dev
 	d.mu.Lock()
 	defer d.mu.Unlock()
+
 	if m.freed {
 		return gpu.ErrClosed
 	}
-	if m.holds > 0 {
-		return fmt.Errorf("%w: %d operations", gpu.ErrBusy, m.holds)
+	if m.pins > 0 {
+		return fmt.Errorf("%w: %d operations", gpu.ErrBusy, m.pins)
 	}
+
 	m.freed = true
 	d.mems.Delete(m.Addr())
 	d.used -= m.charged
@@ -75,11 +77,10 @@ func (m *mem) unmap() error {
 	return nil
 }
 
-// Populate has the machine back the memory now, with huge pages where it has them, so that the first use does not wait.
-// It takes up to some seconds per GiB, stops early if ctx ends, and keeps the contents.
+// Populate faults in the memory; see shm.Memory.Populate.
 func (m *mem) Populate(ctx context.Context) error {
 	if m.memory == nil {
-		return nil // the memory of somebody else
+		return nil // registered memory belongs to the caller
 	}
 	if err := m.memory.Populate(ctx); err != nil {
 		return fmt.Errorf("gpu/host: %w", err)
@@ -87,10 +88,11 @@ func (m *mem) Populate(ctx context.Context) error {
 	return nil
 }
 
-// slice is the memory at a, which lies inside m.
+// slice returns n bytes at a, which must be inside m.
 func (m *mem) slice(a gpu.Addr, n int64) []byte { return m.b[a-m.Addr():][:n:n] }
 
-// reach is n bytes of address space from a on, which may begin before m: the pages that are used were checked one by one.
-func (m *mem) reach(a gpu.Addr, n int64) []byte {
+// uncheckedSlice returns n bytes at a, which may extend outside m. The caller may only access pages
+// that it has validated.
+func (m *mem) uncheckedSlice(a gpu.Addr, n int64) []byte {
 	return unsafe.Slice((*byte)(unsafe.Add(unsafe.Pointer(unsafe.SliceData(m.b)), int(int64(a)-int64(m.Addr())))), n)
 }

@@ -25,16 +25,25 @@ func (d *Device) Reserve(size int64) (gpu.Space, error) {
 	if size <= 0 || size%granule != 0 {
 		return nil, &gpu.ArgError{Op: "reserve", Arg: "size", Got: size, Want: "a multiple of Info.GranuleBytes"}
 	}
+
 	d.mu.Lock()
 	defer d.mu.Unlock()
+
 	if d.closed {
 		return nil, gpu.ErrClosed
 	}
+
 	memory, err := shm.Reserve(size)
 	if err != nil {
 		return nil, fmt.Errorf("%w: %w", gpu.ErrNoMemory, err)
 	}
-	s := &space{dev: d, memory: memory, at: gpu.Addr(uintptr(unsafe.Pointer(unsafe.SliceData(memory.Bytes())))), size: size}
+
+	s := &space{
+		dev:    d,
+		memory: memory,
+		at:     gpu.Addr(uintptr(unsafe.Pointer(unsafe.SliceData(memory.Bytes())))),
+		size:   size,
+	}
 	d.spaces[s] = struct{}{}
 	return s, nil
 }
@@ -43,26 +52,31 @@ func (s *space) Addr() gpu.Addr { return s.at }
 
 // Import implements gpu.Space.
 func (s *space) Import(f *os.File, at, size int64, access gpu.Access) (gpu.Mem, error) {
-	if err := gpu.ValidatePlace(s.size, at, size, granule); err != nil {
+	if err := gpu.ValidateMapping(s.size, at, size, granule); err != nil {
 		return nil, err
 	}
+
 	d := s.dev
 	d.mu.Lock()
 	defer d.mu.Unlock()
+
 	if s.freed {
 		return nil, gpu.ErrClosed
 	}
 	if !d.mems.Vacant(s.at+gpu.Addr(at), size) {
-		return nil, &gpu.ArgError{Op: "import", Arg: "at", Got: at, Want: "a place without memory"}
+		return nil, &gpu.ArgError{Op: "import", Arg: "at", Got: at, Want: "an unmapped range"}
 	}
+
 	open := s.memory.MapReadWrite
 	if access == gpu.ReadOnly {
 		open = s.memory.MapReadOnly
 	}
+
 	memory, err := open(at, int(f.Fd()), size)
 	if err != nil {
 		return nil, fmt.Errorf("%w: import %d bytes: %w", gpu.ErrArgument, size, err)
 	}
+
 	m := &mem{dev: d, b: memory.Bytes(), memory: memory, imported: true, readOnly: access == gpu.ReadOnly}
 	d.mems.Insert(m)
 	return m, nil
@@ -73,12 +87,14 @@ func (s *space) Free() error {
 	d := s.dev
 	d.mu.Lock()
 	defer d.mu.Unlock()
+
 	if s.freed {
 		return gpu.ErrClosed
 	}
 	if !d.mems.Vacant(s.at, s.size) {
-		return fmt.Errorf("%w: memory lies in the space", gpu.ErrBusy)
+		return fmt.Errorf("%w: the space still has mappings", gpu.ErrBusy)
 	}
+
 	s.freed = true
 	delete(d.spaces, s)
 	return s.memory.Close()

@@ -16,7 +16,7 @@ import (
 // queueLength bounds the work of one stream; a full queue makes callers wait.
 const queueLength = 1024
 
-// work is one entry of a stream. It may wait, and must end.
+// work is one queued operation and the allocations that it pins.
 type work struct {
 	run  func()
 	held []*mem
@@ -26,8 +26,8 @@ type work struct {
 type stream struct {
 	dev *Device
 
-	mu       sync.Mutex // after dev.mu where both are held
-	change   sync.Cond  // of queue, demanded or closed
+	mu       sync.Mutex // acquired after dev.mu
+	change   sync.Cond  // signalled when queue, demanded or closed changes
 	queue    []work     // the first may be running
 	queued   int64      // entries ever queued
 	done     int64      // entries ever finished
@@ -43,25 +43,29 @@ func newStream(d *Device) *stream {
 	if !d.cfg.Strict {
 		s.demanded = 1<<63 - 1
 	}
-	go s.loop() // owner: the stream; ends after stop; one for each stream
+	go s.loop() // exits after stop
 	return s
 }
 
 func (s *stream) loop() {
 	defer close(s.ended)
+
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	for {
 		for !s.closed && (len(s.queue) == 0 || s.done >= s.demanded) {
 			s.change.Wait()
 		}
+
 		if s.closed {
 			return
 		}
+
 		w := s.queue[0]
 		s.mu.Unlock()
 		w.run()
-		s.dev.drop(w.held)
+		s.dev.unpin(w.held)
 		s.mu.Lock()
 		s.queue = s.queue[1:]
 		s.done++
@@ -70,18 +74,21 @@ func (s *stream) loop() {
 	}
 }
 
-// put queues w. It waits while the queue is full, and lets a strict stream run then.
+// put queues w. If the queue is full, it starts a lazy stream and waits.
 func (s *stream) put(w work) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	for len(s.queue) >= queueLength && !s.closed {
 		s.demanded = max(s.demanded, s.queued)
 		s.change.Broadcast()
 		s.change.Wait()
 	}
+
 	if s.closed {
 		return gpu.ErrClosed
 	}
+
 	s.dev.unfinished.Add(1)
 	s.queue = append(s.queue, w)
 	s.queued++
@@ -89,14 +96,14 @@ func (s *stream) put(w work) error {
 	return nil
 }
 
-// hold checks spans and queues run, which keeps their memory alive.
-func (s *stream) hold(op string, spans func(yield func(gpu.Span) bool), run func(held []*mem) func()) error {
-	held, err := s.dev.holdAll(op, spans)
+// submit pins the spans and queues the function that run returns.
+func (s *stream) submit(op string, spans func(yield func(gpu.Span) bool), run func(held []*mem) func()) error {
+	held, err := s.dev.pinAll(op, spans)
 	if err != nil {
 		return err
 	}
 	if err := s.put(work{run(held), held}); err != nil {
-		s.dev.drop(held)
+		s.dev.unpin(held)
 		return err
 	}
 	return nil
@@ -118,7 +125,7 @@ func (s *stream) demandAll() {
 	s.change.Broadcast()
 }
 
-// stop ends the loop of a stream without work. The caller waits for ended without holding a lock.
+// stop ends an idle stream's goroutine. The caller waits for ended without holding a lock.
 func (s *stream) stop() error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -138,8 +145,11 @@ func (s *stream) Copy(batch []gpu.Copy) error {
 	if err := gpu.ValidateCopies(batch); err != nil {
 		return err
 	}
+
 	batch = slices.Clone(batch)
-	spans := func(yield func(gpu.Span) bool) { // destinations first: runs of one memory then cost one hold
+
+	// Destinations go first, so that consecutive spans tend to share an allocation.
+	spans := func(yield func(gpu.Span) bool) {
 		for _, c := range batch {
 			if !yield(gpu.Span{Addr: c.Dst, Bytes: c.Bytes, Write: true}) {
 				return
@@ -151,23 +161,24 @@ func (s *stream) Copy(batch []gpu.Copy) error {
 			}
 		}
 	}
-	return s.hold("copy", spans, func(held []*mem) func() {
+
+	return s.submit("copy", spans, func(held []*mem) func() {
 		return func() {
 			for _, c := range batch {
-				copy(within(held, c.Dst, c.Bytes), within(held, c.Src, c.Bytes))
+				copy(sliceOf(held, c.Dst, c.Bytes), sliceOf(held, c.Src, c.Bytes))
 			}
 		}
 	})
 }
 
-// within is the memory at a, which lies in one of held.
-func within(held []*mem, a gpu.Addr, n int64) []byte {
+// sliceOf returns n bytes at a, which must be inside one of held.
+func sliceOf(held []*mem, a gpu.Addr, n int64) []byte {
 	for _, m := range held {
 		if a >= m.Addr() && a < m.end() {
 			return m.slice(a, n)
 		}
 	}
-	panic("gpu/host: address was checked and is gone")
+	panic("gpu/host: validated address is no longer mapped")
 }
 
 // Fill implements gpu.Stream.
@@ -175,8 +186,9 @@ func (s *stream) Fill(dst gpu.Addr, n int64, value byte) error {
 	if n <= 0 {
 		return &gpu.ArgError{Op: "fill", Arg: "n", Got: n, Want: "a positive size"}
 	}
+
 	span := func(yield func(gpu.Span) bool) { yield(gpu.Span{Addr: dst, Bytes: n, Write: true}) }
-	return s.hold("fill", span, func(held []*mem) func() {
+	return s.submit("fill", span, func(held []*mem) func() {
 		return func() {
 			b := held[0].slice(dst, n)
 			b[0] = value
@@ -192,6 +204,7 @@ func (s *stream) Launch(k gpu.Kernel) error {
 	if err := k.Validate(); err != nil {
 		return err
 	}
+
 	switch k := k.(type) {
 	case *gpu.Attention:
 		a := *k
@@ -199,7 +212,7 @@ func (s *stream) Launch(k gpu.Kernel) error {
 		if a.Batch() == 0 {
 			return nil
 		}
-		return s.hold(a.Name(), a.Spans, func(held []*mem) func() { return func() { s.attention(&a, held) } })
+		return s.submit(a.Name(), a.Spans, func(held []*mem) func() { return func() { s.attention(&a, held) } })
 	case *gpu.PageSum:
 		if s.dev.cfg.PageSum == nil {
 			break
@@ -209,28 +222,29 @@ func (s *stream) Launch(k gpu.Kernel) error {
 		if len(p.Pages) == 0 {
 			return nil
 		}
-		return s.hold(p.Name(), p.Spans, func(held []*mem) func() { return func() { s.pageSum(&p, held) } })
+		return s.submit(p.Name(), p.Spans, func(held []*mem) func() { return func() { s.pageSum(&p, held) } })
 	}
 	return fmt.Errorf("%w: kernel %s", gpu.ErrUnsupported, k.Name())
 }
 
 func (s *stream) attention(a *gpu.Attention, held []*mem) {
-	q, out := within(held, a.Q, a.QBytes()), within(held, a.Out, a.OutBytes())
+	q := sliceOf(held, a.Q, a.QBytes())
+	out := sliceOf(held, a.Out, a.OutBytes())
 	var top int32
 	for b, n := range a.SeqLens {
 		for _, page := range a.Table[b*a.MaxPages+a.Start(b)/a.Tokens:][:(int(n)+a.Tokens-1)/a.Tokens-a.Start(b)/a.Tokens] {
 			top = max(top, page)
 		}
 	}
-	pages := held[len(held)-1] // any memory will do to reach the pool's address from
-	pool := pages.reach(a.Pool, a.PoolBytes(int(top)+1))
+	pages := held[len(held)-1] // any allocation can serve as the base pointer
+	pool := pages.uncheckedSlice(a.Pool, a.PoolBytes(int(top)+1))
 	attn.Decoder{ISA: attn.Supported()[0], Workers: s.dev.cfg.Workers}.Decode(a, q, pool, out)
 }
 
 func (s *stream) pageSum(p *gpu.PageSum, held []*mem) {
-	out := within(held, p.Out, int64(len(p.Pages))*8)
+	out := sliceOf(held, p.Out, int64(len(p.Pages))*8)
 	for i, at := range p.Pages {
-		sum := s.dev.cfg.PageSum(within(held, at, p.Bytes))
+		sum := s.dev.cfg.PageSum(sliceOf(held, at, p.Bytes))
 		for b := range 8 {
 			out[8*i+b] = byte(sum >> (8 * b))
 		}
@@ -257,7 +271,7 @@ func (s *stream) slot(op string, slot gpu.Addr, value uint64, write bool, run fu
 		return err
 	}
 	span := func(yield func(gpu.Span) bool) { yield(gpu.Span{Addr: slot, Bytes: 8, Write: write}) }
-	return s.hold(op, span, func(held []*mem) func() {
+	return s.submit(op, span, func(held []*mem) func() {
 		p := (*uint64)(unsafe.Pointer(unsafe.SliceData(held[0].slice(slot, 8))))
 		return func() { run(p) }
 	})
@@ -279,7 +293,7 @@ func (s *stream) Wait(f gpu.Fence) error {
 	if !ok || h.stream.dev != s.dev {
 		return fmt.Errorf("%w: wait for a fence of another device", gpu.ErrArgument)
 	}
-	if h.stream == s { // the order of the stream is enough
+	if h.stream == s { // stream order already guarantees it
 		return nil
 	}
 	return s.put(work{run: func() { h.wait(func() bool { return false }) }})
@@ -297,7 +311,7 @@ func (s *stream) Close() error {
 	return nil
 }
 
-// fence implements gpu.Fence: it is done when its stream has finished that many entries.
+// fence implements gpu.Fence. It completes after its stream's first at operations.
 type fence struct {
 	stream *stream
 	at     int64
@@ -324,7 +338,7 @@ func (f fence) Wait(ctx context.Context) error {
 	return nil
 }
 
-// wait returns when the fence is done or, woken by a change, sees stop.
+// wait blocks until the fence completes or stop returns true after a wake-up.
 func (f fence) wait(stop func() bool) {
 	f.stream.demand(f.at)
 	f.stream.mu.Lock()

@@ -1,14 +1,14 @@
-// Paged decode attention, as gpu.Attention describes it. Compiled three times, for K and V in bf16 (KV_TYPE 0), fp16 (1)
+// Paged decode attention; see gpu.Attention. Compiled once per K/V type: bf16 (KV_TYPE 0), fp16 (1)
 // and fp32 (2).
 //
-// A block of 128 threads takes one part of one sequence for up to G query heads of one KV head. LANES neighbouring
-// threads own a token: each loads N times 16 bytes of its K row, the query heads share what was loaded, shuffles complete
-// the dot products, and the same threads weigh the V row. TOKENS tokens of each team are in flight. Every warp runs the
-// same number of rounds: a token behind the end is read as the last one again and weighs nothing, since a shuffle that
-// only part of a warp reaches is undefined.
+// A block of 128 threads handles one split of one sequence for up to G query heads of one KV head.
+// A team of LANES adjacent threads owns a token. Each thread loads N x 16 bytes of the K row,
+// shuffles complete the dot products, and the same threads accumulate the V row. Each team has
+// TOKENS tokens in flight. A divergent shuffle is undefined, so every warp runs the same number of
+// rounds, and tokens past the end reread the last token with zero weight.
 //
-// Scores are in units of log2. "No score yet" is a finite number: infinities and NaN belong to the data, and must come
-// out as they went in.
+// Scores are in base 2. The initial maximum is finite, so that infinities and NaN in the output
+// only come from the data.
 #include "simt.h"
 
 #ifndef KV_TYPE
@@ -71,9 +71,11 @@ DEVICE float load_q(const void *q, i32 type, u64 i) {
   return type == 1 ? half_to_float(h) : as_float((u32)h << 16);
 }
 
-DEVICE float maximum(float a, float b) { return a > b ? a : b; } // a NaN in a is passed over: its weight will be one
+// Ignores a NaN in a, whose weight will be NaN anyway.
+DEVICE float maximum(float a, float b) { return a > b ? a : b; }
 
-// tanh_fast: away from zero by exponentials, near it by the polynomial of Cephes, where the difference has no digits.
+// tanh_fast uses exponentials, except near zero, where they cancel and the Cephes polynomial is
+// used.
 DEVICE float tanh_fast(float x) {
   float a = x < 0 ? -x : x;
   float e = exp2_fast(-2.88539008f * a);
@@ -83,15 +85,15 @@ DEVICE float tanh_fast(float x) {
   return a < 0.625f ? x + x * z * p : (x < 0 ? -far : far);
 }
 
-// decode is one block. DIM is elements of a K row that are also V (latent) or all of them; TAIL is 1 if 2 more elements
-// per lane follow in K only.
+// decode runs one thread block. DIM is the length of a V row. TAIL is 1 for MLA, whose K rows have
+// 2 more elements per lane.
 template <int LANES, int N, int G, int TOKENS, int TAIL>
 DEVICE void decode(const attention_args &a) {
   const int dim = LANES * N * ELEM, teams = WARPS * 32 / LANES, per = N * ELEM;
   const u32 team = tid() / LANES, lane = tid() % LANES;
   const u32 group = (u32)(a.q_heads / a.kv_heads), tiles = (group + G - 1) / G;
   const u32 kv_head = block_y() / tiles, first = block_y() % tiles * G;
-  const u32 heads = group - first < G ? group - first : G; // of G
+  const u32 heads = group - first < G ? group - first : G; // at most G
   const u32 seq = block_z(), split = block_x();
   const i32 len = a.seqlens[seq];
   const i32 begin = a.window > 0 && a.window < len ? len - a.window : 0;
@@ -143,7 +145,7 @@ DEVICE void decode(const attention_args &a) {
         s[t][g] = x;
       }
     }
-    if (!TAIL) { // latent rows are their own values
+    if (!TAIL) { // MLA reuses the K row as V
 #pragma unroll
       for (int t = 0; t < TOKENS; t++)
 #pragma unroll
@@ -172,8 +174,8 @@ DEVICE void decode(const attention_args &a) {
     }
   }
 
-  // All teams on the largest maximum, then one after another into shared memory: a loop, since unrolled shuffles of every
-  // sum were most of the code.
+  // Rescale all teams to the largest maximum, then add them into shared memory in turn. Unrolled
+  // shuffles here would dominate the code size.
   SHARED float sum[G][dim], tops[teams][G], totals[teams][G];
 #pragma unroll
   for (int g = 0; g < G; g++)
@@ -219,7 +221,8 @@ DEVICE void decode(const attention_args &a) {
 #define DECODE(dim, lanes, n, g, tokens) \
   KERNEL void NAME(kv_decode_, _d##dim##_g##g)(attention_args a) { decode<lanes, n, g, tokens, 0>(a); }
 
-// Kernels: lanes * n * 16 bytes are one row. As many tokens are in flight as fit 255 registers without a spill.
+// Kernel instances. A row is lanes * n * 16 bytes. The tokens in flight are the most that fit in
+// 255 registers without spilling.
 #if KV_TYPE == 2
 DECODE(64, 16, 1, 1, 4)
 DECODE(64, 16, 1, 4, 4)

@@ -19,17 +19,19 @@ func TestModulesAreComplete(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		if text[len(text)-1] != 0 || !bytes.Contains(text, []byte(".version 7.8")) || !bytes.Contains(text, []byte(".target sm_80")) {
-			t.Errorf("%s is not PTX 7.8 for sm_80 with a zero at its end", m)
+		if text[len(text)-1] != 0 || !bytes.Contains(text, []byte(".version 7.8")) ||
+			!bytes.Contains(text, []byte(".target sm_80")) {
+			t.Errorf("%s is not NUL-terminated PTX 7.8 for sm_80", m)
 		}
 	}
+
 	if _, err := PTX("nothing"); err == nil {
 		t.Error("PTX of an unknown module")
 	}
 }
 
-// Rows are read 16 bytes at a time, and nothing lives on a stack: both can be lost without any test failing.
-func TestPTXLoadsWhole(t *testing.T) {
+// Guards two performance properties: 16-byte loads and no stack use.
+func TestPTXUsesVectorLoads(t *testing.T) {
 	for _, m := range Modules {
 		text, err := PTX(m)
 		if err != nil {
@@ -38,21 +40,24 @@ func TestPTXLoadsWhole(t *testing.T) {
 		if bytes.Contains(text, []byte(".local ")) {
 			t.Errorf("%s: a stack frame", m)
 		}
+
 		for _, entry := range bytes.Split(text, []byte(".entry "))[1:] {
 			name, _, _ := bytes.Cut(entry, []byte("("))
-			if !bytes.HasPrefix(name, []byte("kv_sum")) && string(name) != "kv_decode_combine" && !bytes.Contains(entry, []byte("ld.global.nc.v4")) {
+			if !bytes.HasPrefix(name, []byte("kv_sum")) && string(name) != "kv_decode_combine" &&
+				!bytes.Contains(entry, []byte("ld.global.nc.v4")) {
 				t.Errorf("%s: no 16-byte load", name)
 			}
 		}
 	}
 }
 
-// The PTX was made from the sources as they are now, which needs no compiler to be seen.
-func TestPTXIsOfTheseSources(t *testing.T) {
+// Detects stale PTX by source hash, without a compiler.
+func TestPTXMatchesSourceHashes(t *testing.T) {
 	list, err := os.ReadFile("sources.sha256")
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	var now []byte
 	for line := range strings.Lines(string(list)) {
 		_, name, _ := strings.Cut(strings.TrimSpace(line), "  ")
@@ -62,57 +67,66 @@ func TestPTXIsOfTheseSources(t *testing.T) {
 		}
 		now = fmt.Appendf(now, "%x  %s\n", sha256.Sum256(text), name)
 	}
-	if sources, err := filepath.Glob("*.cu"); err != nil || len(sources) == 0 || bytes.Count(now, []byte(".cu\n")) != len(sources) {
+
+	if sources, err := filepath.Glob(
+		"*.cu",
+	); err != nil || len(sources) == 0 ||
+		bytes.Count(now, []byte(".cu\n")) != len(sources) {
 		t.Errorf("sources.sha256 names other files than %v, %v", sources, err)
 	}
 	if !bytes.Equal(now, list) {
-		t.Errorf("a source has changed since the PTX was made: run make ptx and check in what it writes\n%s", now)
+		t.Errorf("the kernel sources have changed; run make ptx and commit the result\n%s", now)
 	}
 }
 
-// The checked-in PTX is what the sources give with the compiler it was made with.
+// Recompiling the sources reproduces the checked-in PTX.
 func TestPTXIsCurrent(t *testing.T) {
 	clang, err := exec.LookPath("clang-19")
 	if err != nil {
 		t.Skip("no clang-19 (Debian: apt-get install clang-19)")
 	}
+
 	dir := t.TempDir()
 	cmd := exec.CommandContext(t.Context(), "./build.sh", dir)
 	cmd.Env = append(os.Environ(), "CLANG="+clang)
 	if out, err := cmd.CombinedOutput(); err != nil {
 		t.Fatalf("%v\n%s", err, out)
 	}
+
 	for _, m := range Modules {
 		want, err := PTX(m)
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		f, err := os.Open(filepath.Join(dir, m+".ptx.gz"))
 		if err != nil {
 			t.Fatal(err)
 		}
 		defer f.Close()
+
 		r, err := gzip.NewReader(f)
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		got, err := io.ReadAll(r)
 		if err != nil {
 			t.Fatal(err)
 		}
 		if !bytes.Equal(got, want[:len(want)-1]) {
-			t.Errorf("%s: run make ptx and check in what it writes", m)
+			t.Errorf("%s is stale; run make ptx and commit the result", m)
 		}
 	}
 }
 
-// ptxas translates the PTX for real machines, of the oldest kind that the kernels are for and of the one that is there
-// most: a kernel with a stack frame or a spill is an error. `make ptx-check` brings a ptxas.
+// Assembles the PTX for sm_80 and sm_90, and fails on any stack frame or register spill.
 func TestPTXAssembles(t *testing.T) {
 	ptxas, err := exec.LookPath("ptxas")
 	if err != nil {
-		t.Skip("no ptxas (make ptx-check brings one)")
+		t.Skip("ptxas not found (make ptx-check installs it)")
 	}
+
 	for _, m := range Modules {
 		for _, arch := range []string{"sm_80", "sm_90"} {
 			t.Run(m+"/"+arch, func(t *testing.T) {
@@ -121,14 +135,25 @@ func TestPTXAssembles(t *testing.T) {
 				if err != nil {
 					t.Fatal(err)
 				}
+
 				in := filepath.Join(t.TempDir(), m+".ptx")
 				if err := os.WriteFile(in, text[:len(text)-1], 0o600); err != nil {
 					t.Fatal(err)
 				}
-				out, err := exec.CommandContext(t.Context(), ptxas, "-arch="+arch, "-v", in, "-o", in+".cubin").CombinedOutput()
+
+				out, err := exec.CommandContext(
+					t.Context(),
+					ptxas,
+					"-arch="+arch,
+					"-v",
+					in,
+					"-o",
+					in+".cubin",
+				).CombinedOutput()
 				if err != nil {
 					t.Fatalf("%v\n%s", err, out)
 				}
+
 				clean := strings.Count(string(out), "0 bytes stack frame, 0 bytes spill stores, 0 bytes spill loads")
 				if entries := bytes.Count(text, []byte(".entry ")); clean != entries {
 					t.Errorf("%d of %d kernels use no stack\n%s", clean, entries, out)

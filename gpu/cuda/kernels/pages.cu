@@ -1,8 +1,8 @@
-// Moving and summing pages.
+// Page copy and checksum kernels.
 #include "simt.h"
 
-// kv_copy_pages copies n pages of bytes (a multiple of 16, at aligned addresses) from src[i] to dst[i]. Any grid; the
-// entries are spread over it, and four independent loads are in flight in each thread.
+// kv_copy_pages copies n pages from src[i] to dst[i]. Sizes and addresses are multiples of 16. It
+// works with any grid, and each thread keeps four loads in flight.
 KERNEL void kv_copy_pages(const u64 *src, const u64 *dst, u32 n, u32 bytes) {
   u32 words = bytes / 16;
   for (u32 page = block_x(); page < n; page += grid_x()) {
@@ -20,7 +20,7 @@ KERNEL void kv_copy_pages(const u64 *src, const u64 *dst, u32 n, u32 bytes) {
   }
 }
 
-// XXH3-64. The lengths that occur are 8 bytes and more, multiples of 8.
+// XXH3-64, for lengths that are positive multiples of 8.
 
 #define P32_1 0x9E3779B1ull
 #define P32_2 0x85EBCA77ull
@@ -95,7 +95,7 @@ DEVICE u64 xxh3_short(const u64 *p, u32 len, u64 seed) {
   return avalanche(acc + mix16(end16, 136 - 17, seed));
 }
 
-// seeded is the secret of a seeded long hash, of which 8 bytes are read at a multiple of 8 or elsewhere.
+// seeded reads 8 bytes, at any offset, of the secret derived from a seed.
 DEVICE u64 seeded_word(u32 word, u64 seed) { return word % 2 ? secret_words[word] - seed : secret_words[word] + seed; }
 
 DEVICE u64 seeded(u32 at, u64 seed) {
@@ -117,7 +117,7 @@ DEVICE u64 initial(u32 lane) {
   return P32_1;
 }
 
-// stripe is what lane gets from the 64 bytes at p with the secret at at.
+// stripe returns one lane's contribution from the 64 bytes at p, using secret offset at.
 DEVICE u64 stripe(const u64 *p, u32 lane, u64 key_secret) {
   u64 key = p[lane] ^ key_secret;
   return (key & 0xffffffffull) * (key >> 32) + p[lane ^ 1];
@@ -151,8 +151,9 @@ DEVICE u64 xxh3_long(const u64 *p, u32 len, u64 seed) {
 #define CHUNK 65536u
 #define BLOCK 1024u // bytes between two scrambles
 
-// kv_sum_chunks hashes every chunk of 64 KiB of every page: sums[page * chunks + chunk]. Grid (chunks of a page, pages),
-// 128 threads. The additions of a block commute, so threads share them out; only the scrambles are a chain.
+// kv_sum_chunks hashes each 64 KiB chunk into sums[page * chunks + chunk]. The grid is (chunks,
+// pages) with 128 threads. Additions within a block commute and run in parallel; only the scrambles
+// are sequential.
 KERNEL void kv_sum_chunks(const u64 *pages, u64 page_bytes, u64 *sums) {
   SHARED u64 part[(CHUNK / BLOCK) * 8];
   SHARED u64 lanes[8];

@@ -1,5 +1,5 @@
-// The few things of CUDA that the kernels need, for three compilers: clang without CUDA headers (how the checked-in PTX is
-// made), nvcc, and g++, which runs the kernels on the CPU through the SIMT shim of the stub driver.
+// The CUDA primitives that the kernels use, defined for three compilers: clang without CUDA headers
+// (for the checked-in PTX), nvcc, and g++ (for the stub driver's SIMT shim).
 #pragma once
 
 typedef unsigned char u8;
@@ -105,8 +105,8 @@ DEVICE float half_to_float(u16 h) {
 struct vec16 {
   u32 w[4];
 };
-// By inline PTX, since the compiler would split the load into those of its words. It may move it freely: nothing that a
-// kernel loads this way does it write.
+// Inline PTX keeps the compiler from splitting the load. Reordering it is safe, because kernels
+// never write what they load this way.
 DEVICE vec16 load16(const void *p) {
   vec16 v;
   asm("ld.global.nc.v4.u32 {%0, %1, %2, %3}, [%4];" : "=r"(v.w[0]), "=r"(v.w[1]), "=r"(v.w[2]), "=r"(v.w[3]) : "l"(p));

@@ -15,22 +15,22 @@ const (
 
 // block is the argument of a block function, read by assembly at fixed offsets.
 type block struct {
-	q            unsafe.Pointer // [chunk of HeadDim][4 heads][32] float32, scaled, in the order of the function
+	q            unsafe.Pointer // [HeadDim/32][4 heads][32] float32, scaled, in lane order
 	k, v         unsafe.Pointer // row of the first of 16 tokens
-	nextK, nextV uintptr        // from here on as many bytes as the 16 rows have are prefetched; any address will do
+	nextK, nextV uintptr        // prefetch addresses; need not be valid
 	stride       int64          // bytes from token to token
 	kChunks      int64          // HeadDim / 32
 	vChunks      int64          // ValueDim / 32
 	state        *float32       // see the offsets below
-	bias         *[64]float32   // added to the scores: 0, or -Inf for a token that is not there
+	bias         *[64]float32   // added to the scores: 0, or -Inf for padding tokens
 	capIn, cap   float32        // soft cap in units of log2, and 1 / cap; cap 0 means none
-	second       int64          // AVX2 prefetches half of those bytes so far behind nextK and nextV
-	pace         int64          // and moves on by this, not a whole line, while it multiplies K rows
+	second       int64          // AVX2: offset of the second prefetch stream
+	pace         int64          // AVX2: prefetch step in bytes during the K pass
 }
 
-// The state of 4 query heads, as offsets in float32. m, l and correction have 4 lanes for each head, of which lane i
-// belongs to tokens i, i+4, i+8 and i+12 of a block; a head's lanes of m are equal, those of l are added at the end. With
-// AVX2 there are 2 lanes, tokens i, i+2 and so on, and 8 rounds.
+// Layout of the online softmax state of 4 query heads, as float32 offsets. m, l and the correction
+// have 4 lanes per head, and lane i covers tokens i, i+4, i+8 and i+12. A head's m lanes are equal,
+// and its l lanes are summed at the end. AVX2 uses 2 lanes and 8 rounds.
 const (
 	stateM     = 0  // largest score so far; with AVX2 it may be up to 8 less
 	stateL     = 16 // sum of weights
@@ -42,7 +42,7 @@ const (
 
 func stateFloats(valueDim int) int { return stateAcc + groupHeads*valueDim }
 
-// The biases for 4 and for 2 lanes: for n = 0 to 16 tokens, what hides the others.
+// Masks for 4 and 2 lanes, indexed by the number of valid tokens.
 var bias4, bias2 = newBias(4), newBias(2)
 
 func newBias(lanes int) (b [blockTokens + 1][64]float32) {
@@ -56,10 +56,10 @@ func newBias(lanes int) (b [blockTokens + 1][64]float32) {
 	return b
 }
 
-// ISA is a set of block functions.
+// ISA selects the instruction set of the kernels.
 type ISA uint8
 
-// Sets of block functions.
+// Instruction sets.
 const (
 	Portable ISA = iota // Go
 	AVX2                // with FMA and F16C
@@ -68,8 +68,9 @@ const (
 
 func (i ISA) String() string { return [...]string{"portable", "avx2", "avx512"}[i] }
 
-// order says how the elements of a 32-element chunk stand in q and acc: bf16 vectors are split into even and odd elements,
-// within 32 of them with AVX-512, within 16 with AVX2. It is half of that, 0 if nothing is split.
+// order is the element order of a 32-element chunk in q and acc. The bf16 kernels separate even and
+// odd elements within groups of 32 (AVX-512) or 16 (AVX2). The value is half the group size, or 0
+// for natural order.
 type order uint8
 
 func orderOf(isa ISA, t gpu.DType) order {
@@ -79,34 +80,36 @@ func orderOf(isa ISA, t gpu.DType) order {
 	return 0
 }
 
-// split sets to to f times from, in this order.
-func (o order) split(to, from *[chunk]float32, f float32) {
+// split stores f*src in dst, converting to lane order.
+func (o order) split(dst, src *[chunk]float32, f float32) {
 	if o == 0 {
-		for i := range to {
-			to[i] = f * from[i]
+		for i := range dst {
+			dst[i] = f * src[i]
 		}
 		return
 	}
+
 	for at := order(0); at < chunk; at += 2 * o {
 		for i := range o {
-			to[(at+i)%chunk] = f * from[(at+2*i)%chunk]
-			to[(at+i+o)%chunk] = f * from[(at+2*i+1)%chunk]
+			dst[(at+i)%chunk] = f * src[(at+2*i)%chunk]
+			dst[(at+i+o)%chunk] = f * src[(at+2*i+1)%chunk]
 		}
 	}
 }
 
-// join adds f times from, which is in this order, to to.
-func (o order) join(to, from *[chunk]float32, f float32) {
+// join adds f*src to dst, converting from lane order.
+func (o order) join(dst, src *[chunk]float32, f float32) {
 	if o == 0 {
-		for i := range to {
-			to[i] += f * from[i]
+		for i := range dst {
+			dst[i] += f * src[i]
 		}
 		return
 	}
+
 	for at := order(0); at < chunk; at += 2 * o {
 		for i := range o {
-			to[(at+2*i)%chunk] += f * from[(at+i)%chunk]
-			to[(at+2*i+1)%chunk] += f * from[(at+i+o)%chunk]
+			dst[(at+2*i)%chunk] += f * src[(at+i)%chunk]
+			dst[(at+2*i+1)%chunk] += f * src[(at+i+o)%chunk]
 		}
 	}
 }
@@ -115,6 +118,8 @@ func (o order) join(to, from *[chunk]float32, f float32) {
 func blockPortable[T element](b *block) {
 	state := unsafe.Slice(b.state, stateFloats(int(b.vChunks)*chunk))
 	q := unsafe.Slice((*float32)(b.q), int(b.kChunks)*chunk*groupHeads)
+
+	// Scores: q · k for each token and head.
 	for token := range blockTokens {
 		row := unsafe.Slice((*T)(unsafe.Add(b.k, int64(token)*b.stride)), b.kChunks*chunk)
 		for h := range groupHeads {
@@ -128,11 +133,15 @@ func blockPortable[T element](b *block) {
 			state[stateP+token/4*16+h*4+token%4] = sum[0] + sum[1] + (sum[2] + sum[3])
 		}
 	}
+
 	softmaxPortable(b, state)
+
+	// Rescale the accumulator to the new maximum, then add the weighted V rows.
 	acc := state[stateAcc:]
 	for i := range acc {
 		acc[i] *= state[stateCorr+i/chunk%groupHeads*4]
 	}
+
 	for token := range blockTokens {
 		row := unsafe.Slice((*T)(unsafe.Add(b.v, int64(token)*b.stride)), b.vChunks*chunk)
 		for h := range groupHeads {
@@ -152,6 +161,7 @@ func softmaxPortable(b *block, state []float32) {
 		}
 		scores[i] += b.bias[i]
 	}
+
 	for h := range groupHeads {
 		m := state[stateM+4*h]
 		for i := range blockTokens {
@@ -159,6 +169,7 @@ func softmaxPortable(b *block, state []float32) {
 				m = s
 			}
 		}
+
 		for lane := range 4 {
 			at := 4*h + lane
 			corr := exp2(state[stateM+at] - m)

@@ -10,24 +10,24 @@ import (
 	"github.com/kvtier/kvtier/gpu"
 )
 
-// Decoder runs attention with one set of block functions on a number of goroutines.
+// Decoder runs attention with one ISA on up to Workers goroutines.
 type Decoder struct {
 	ISA     ISA
 	Workers int // at least 1
 }
 
-// Decode computes what a describes. q, pool and out are the memory at a.Q, a.Pool and a.Out: q and pool are borrowed,
-// out is written. a must be valid, pool must reach as far as a.Spans says. It returns when out is complete; the workers
-// it starts, at most d.Workers, end before that.
+// Decode computes a and returns when out is complete. q, pool and out are the memory at a.Q, a.Pool
+// and a.Out. a must be valid, and pool must cover a.Spans.
 func (d Decoder) Decode(a *gpu.Attention, q, pool, out []byte) {
 	units, first := d.units(a)
 	parts := make([]*partial, len(units))
 	var next atomic.Int64
 	var wg sync.WaitGroup
 	for range min(d.Workers, len(units)) {
-		wg.Go(func() { // owner: this call; ends when no unit is left
+		wg.Go(func() {
 			w := newWorker(d.ISA, a, q, pool)
 			defer w.release()
+
 			for {
 				i := int(next.Add(1)) - 1
 				if i >= len(units) {
@@ -43,7 +43,10 @@ func (d Decoder) Decode(a *gpu.Attention, q, pool, out []byte) {
 			}
 		})
 	}
+
 	wg.Wait()
+
+	// Combine the sequences that were split.
 	var w *worker
 	for b := range a.Batch() {
 		if n := first[b+1] - first[b]; n > 1 {
@@ -57,19 +60,20 @@ func (d Decoder) Decode(a *gpu.Attention, q, pool, out []byte) {
 }
 
 const (
-	minPart = 256  // tokens: a shorter part is not worth its combination
-	maxPart = 4096 // tokens: float32 sums over 32,768 tokens were found 3.2e-6 off, in parts of 4,096 1.2e-6
+	minPart = 256  // tokens; shorter parts cost more to combine than they save
+	maxPart = 4096 // tokens; limits float32 error (1.2e-6, against 3.2e-6 at 32,768)
 )
 
 // unit is one part of a sequence.
 type unit struct{ seq, from, to int }
 
-// units cuts the sequences: as a.Splits says, or to keep all workers busy and the sums short. Those of sequence b are
-// first[b] up to first[b+1].
+// units splits the sequences into a.Splits parts or, by default, enough to occupy all workers and
+// keep sums short. Sequence b has units[first[b]:first[b+1]].
 func (d Decoder) units(a *gpu.Attention) (units []unit, first []int) {
 	first = make([]int, a.Batch()+1)
 	for b := range a.Batch() {
-		start, end := a.Start(b), int(a.SeqLens[b])
+		start := a.Start(b)
+		end := int(a.SeqLens[b])
 		n := a.Splits
 		if n == 0 {
 			busy := (2*d.Workers + a.Batch() - 1) / a.Batch()
@@ -78,6 +82,7 @@ func (d Decoder) units(a *gpu.Attention) (units []unit, first []int) {
 			}
 			n = min(max(busy, (end-start+maxPart-1)/maxPart), max(1, (end-start)/minPart), gpu.MaxSplits)
 		}
+
 		for i := range n {
 			from, to := cut(start, end, i, n)
 			units = append(units, unit{b, from, to})
@@ -87,7 +92,7 @@ func (d Decoder) units(a *gpu.Attention) (units []unit, first []int) {
 	return units, first
 }
 
-// cut is part i of n of the tokens from start to end, on block boundaries.
+// cut returns part i of n of the token range, aligned to block boundaries.
 func cut(start, end, i, n int) (from, to int) {
 	size := (end - start + n - 1) / n
 	size = (size + blockTokens - 1) / blockTokens * blockTokens
@@ -102,7 +107,7 @@ func cut(start, end, i, n int) (from, to int) {
 	return from, to
 }
 
-// partial is what one part of a sequence contributes: the states of all groups of query heads.
+// partial is the softmax state of all heads for one part of a sequence.
 type partial struct {
 	states []float32
 }
@@ -119,33 +124,46 @@ type worker struct {
 	bias        *[blockTokens + 1][64]float32
 	groups      int        // calls for the query heads of one KV head
 	blocks      []block    // one for each call of a token block
-	floats      *[]float32 // what query and sum lie in
+	floats      *[]float32 // backs query and sum
 	query       []float32
 	sum         partial
-	short       []byte // rows of a block of fewer than 16 tokens, the missing ones zero
-	ahead       ahead
+	padded      []byte // zero-padded copy of a partial block
+	prefetch    prefetchPlan
 	capIn, capX float32
 }
 
-// buffers holds the floats of workers that have ended, as *[]float32. Each launch starts its own workers, and to clear memory
-// that no cache holds would take a noticeable part of a short one.
+// buffers recycles worker memory (*[]float32). Clearing fresh, uncached memory would be a
+// noticeable part of a short launch.
 var buffers sync.Pool
 
 func newWorker(isa ISA, a *gpu.Attention, q, pool []byte) *worker {
-	w := &worker{a: a, q: q, pool: pool, fn: blocksFunc(isa, a.Type), order: orderOf(isa, a.Type), lanes: 4, bias: &bias4}
+	w := &worker{
+		a:     a,
+		q:     q,
+		pool:  pool,
+		fn:    blocksFunc(isa, a.Type),
+		order: orderOf(isa, a.Type),
+		lanes: 4,
+		bias:  &bias4,
+	}
+
 	w.groups = (a.QHeads/a.KVHeads + groupHeads - 1) / groupHeads
 	calls := a.KVHeads * w.groups
 	w.blocks = make([]block, calls)
-	query, states := calls*groupHeads*a.HeadDim, calls*stateFloats(a.ValueDim) // both whole cache lines
+	query := calls * groupHeads * a.HeadDim
+	states := calls * stateFloats(a.ValueDim) // both whole cache lines
 	w.floats, _ = buffers.Get().(*[]float32)
 	if w.floats == nil || len(*w.floats) < query+states {
 		b := aligned(query + states)
 		w.floats = &b
 	}
+
 	w.query, w.sum.states = (*w.floats)[:query], (*w.floats)[query:][:states]
-	w.ahead = newAhead(&a.Layout, 1)
+	w.prefetch = newPrefetchPlan(&a.Layout, 1)
 	if isa == AVX2 {
-		w.lanes, w.bias, w.ahead = 2, &bias2, newAhead(&a.Layout, 2)
+		w.lanes = 2
+		w.bias = &bias2
+		w.prefetch = newPrefetchPlan(&a.Layout, 2)
 	}
 	if a.SoftCap != 0 {
 		w.capX = a.SoftCap * math.Log2E
@@ -154,7 +172,7 @@ func newWorker(isa ISA, a *gpu.Attention, q, pool []byte) *worker {
 	return w
 }
 
-// release gives the floats to a later worker; w and its partial must not be used any more.
+// release recycles w's memory, which invalidates w and its partial.
 func (w *worker) release() { buffers.Put(w.floats) }
 
 // aligned returns n zeros that start on a cache line.
@@ -167,30 +185,30 @@ func aligned(n int) []float32 {
 // run attends to tokens from..to of sequence b. The result is valid until the next run.
 func (w *worker) run(b, from, to int) *partial {
 	w.prepare(b)
-	for p := w.place(b, from, to); p.n > 0; {
-		next := w.place(b, p.token+p.n, to)
-		w.tokens(p, next)
+	for p := w.locate(b, from, to); p.n > 0; {
+		next := w.locate(b, p.token+p.n, to)
+		w.processBlock(p, next)
 		p = next
 	}
 	return &w.sum
 }
 
-// place is a block of n tokens, and where its rows start from the address of page 0, for KV head 0.
-type place struct {
+// blockPos is a block of n tokens and the pool offsets of its K and V rows for head 0.
+type blockPos struct {
 	token, n int
 	k, v     int64
 }
 
-// place returns the block at token t of sequence b, cut off at to; n is 0 at the end.
-func (w *worker) place(b, t, to int) place {
-	p := place{token: t, n: min(blockTokens-t%blockTokens, to-t)}
+// locate returns the block at token t of sequence b, truncated at to. n is 0 past the end.
+func (w *worker) locate(b, t, to int) blockPos {
+	p := blockPos{token: t, n: min(blockTokens-t%blockTokens, to-t)}
 	if p.n > 0 {
 		p.k, p.v = w.a.Row(w.a.Table[b*w.a.MaxPages+t/w.a.Tokens], t%w.a.Tokens, 0)
 	}
 	return p
 }
 
-// prepare lays out the query and empties the states.
+// prepare converts the query to lane order and resets the softmax state.
 func (w *worker) prepare(b int) {
 	a := w.a
 	clear(w.sum.states)
@@ -198,42 +216,54 @@ func (w *worker) prepare(b int) {
 	perKV := a.QHeads / a.KVHeads
 	scale := a.ScaleOrDefault() * math.Log2E
 	row := make([]float32, a.HeadDim)
-	qSize, sSize := groupHeads*a.HeadDim, stateFloats(a.ValueDim)
+	qSize := groupHeads * a.HeadDim
+	sSize := stateFloats(a.ValueDim)
 	for i := range w.blocks {
-		query, state := w.query[i*qSize:][:qSize], w.sum.states[i*sSize:][:sSize]
+		query := w.query[i*qSize:][:qSize]
+		state := w.sum.states[i*sSize:][:sSize]
 		for m := range 16 {
 			state[stateM+m] = noScoreYet
 		}
-		kvHead, first := i/w.groups, i%w.groups*groupHeads
+
+		kvHead := i / w.groups
+		first := i % w.groups * groupHeads
 		for h := first; h < min(first+groupHeads, perKV); h++ {
 			a.QType.LoadAll(row, w.q[(b*a.QHeads+kvHead*perKV+h)*a.HeadDim*a.QType.Size():])
 			for c := 0; c < len(row); c += chunk {
-				w.order.split((*[chunk]float32)(query[c*groupHeads+(h-first)*chunk:]), (*[chunk]float32)(row[c:]), scale)
+				w.order.split(
+					(*[chunk]float32)(query[c*groupHeads+(h-first)*chunk:]),
+					(*[chunk]float32)(row[c:]),
+					scale,
+				)
 			}
 		}
+
 		w.blocks[i] = block{q: unsafe.Pointer(&query[0]), stride: a.TokenStride, kChunks: int64(a.HeadDim / chunk),
 			vChunks: int64(a.ValueDim / chunk), state: &state[0], capIn: w.capIn, cap: w.capX,
-			second: w.ahead.second, pace: 64 - 64*64/int64(a.HeadDim*a.Type.Size())}
+			second: w.prefetch.second, pace: 64 - 64*64/int64(a.HeadDim*a.Type.Size())}
 	}
 }
 
-// ahead says which bytes are prefetched while a KV head is at work. All heads pass the K rows of a block and then its V
-// rows; meanwhile those that come after are fetched, V or the next block's K, for all heads in the order of the addresses:
-// rows of one head may lie far apart ([token][head]), and in that order the processor's own prefetching does not follow.
-type ahead struct {
-	step  int64 // from one KV head to the next
-	apart bool  // V lies behind the K of all 16 tokens; else both are fetched for the next block
-	value int64 // else: from K to V; 0: V is part of K
+// prefetchPlan determines what to prefetch for each KV head. While the heads process a block's K
+// rows they prefetch its V rows, and during V they prefetch the next block's K. Together they do so
+// in address order, because the hardware prefetcher cannot follow one head's widely spaced rows.
+type prefetchPlan struct {
+	step   int64 // from one KV head to the next
+	planar bool  // K and V are separate planes; otherwise both are prefetched one block ahead
+	value  int64 // interleaved layouts: offset from K to V, or 0 for MLA
 
 	second int64 // from the first stream to the second
 }
 
-func newAhead(l *gpu.Layout, streams int64) ahead {
-	rows, value := int64(blockTokens*l.HeadDim*l.Type.Size())/streams, l.VOffset-l.KOffset
-	a := ahead{step: rows, apart: value < 0 || value >= l.TokenStride}
-	if !a.apart && value > 0 { // K and V of a token side by side
-		a.step, a.value = 2*rows, rows
+func newPrefetchPlan(l *gpu.Layout, streams int64) prefetchPlan {
+	rows := int64(blockTokens*l.HeadDim*l.Type.Size()) / streams
+	value := l.VOffset - l.KOffset
+	a := prefetchPlan{step: rows, planar: value < 0 || value >= l.TokenStride}
+	if !a.planar && value > 0 { // K and V of a token side by side
+		a.step = 2 * rows
+		a.value = rows
 	}
+
 	a.second = a.step * int64(l.KVHeads)
 	if l.HeadStride >= l.TokenStride {
 		a.step, a.second = l.HeadStride, a.step
@@ -241,17 +271,19 @@ func newAhead(l *gpu.Layout, streams int64) ahead {
 	return a
 }
 
-// of returns what is prefetched while a KV head passes the K and the V rows of block p: those rows themselves, which are
-// there already, where nothing is to come.
-func (a *ahead) of(head int, p, next place) (k, v int64) {
-	k, v = p.k, p.v
+// targets returns the offsets that a head prefetches during the K and V passes of block p. If
+// nothing follows, they point at the current rows.
+func (a *prefetchPlan) targets(head int, p, next blockPos) (k, v int64) {
+	k = p.k
+	v = p.v
 	at := int64(head) * a.step
-	if a.apart {
+	if a.planar {
 		k = p.v + at
 	}
+
 	switch {
 	case next.n == 0:
-	case a.apart:
+	case a.planar:
 		v = next.k + at
 	default:
 		k = next.k + at
@@ -262,37 +294,46 @@ func (a *ahead) of(head int, p, next place) (k, v int64) {
 	return k, v
 }
 
-// tokens adds block p to all heads; next is the one after it.
-func (w *worker) tokens(p, next place) {
+// processBlock accumulates block p into all heads and prefetches next.
+func (w *worker) processBlock(p, next blockPos) {
 	base := unsafe.Pointer(unsafe.SliceData(w.pool))
 	blocks := w.blocks
 	for head := range w.a.KVHeads {
 		offset := int64(head) * w.a.HeadStride
-		rowsK, rowsV := unsafe.Add(base, p.k+offset), unsafe.Add(base, p.v+offset)
-		k, v := w.ahead.of(head, p, next)
-		nextK, nextV := uintptr(base)+uintptr(k), uintptr(base)+uintptr(v)
+		rowsK := unsafe.Add(base, p.k+offset)
+		rowsV := unsafe.Add(base, p.v+offset)
+		k, v := w.prefetch.targets(head, p, next)
+		nextK := uintptr(base) + uintptr(k)
+		nextV := uintptr(base) + uintptr(v)
 		for i := range w.groups {
 			c := &blocks[i]
-			c.k, c.v, c.nextK, c.nextV = rowsK, rowsV, nextK, nextV
-			c.bias, c.stride = &w.bias[p.n], w.a.TokenStride
+			c.k = rowsK
+			c.v = rowsV
+			c.nextK = nextK
+			c.nextV = nextV
+			c.bias = &w.bias[p.n]
+			c.stride = w.a.TokenStride
 			if p.n < blockTokens {
-				w.fill(c, head, p.n)
+				w.padBlock(c, head, p.n)
 			}
-			nextK, nextV = uintptr(rowsK), uintptr(rowsV) // the first group has fetched the rest
+			nextK = uintptr(rowsK)
+			nextV = uintptr(rowsV) // the first group has fetched the rest
 		}
 		blocks = blocks[w.groups:]
 	}
 	w.fn(w.blocks)
 }
 
-// fill points c at a copy of its n rows of a KV head with zero rows behind them: the block functions always read 16.
-func (w *worker) fill(c *block, head, n int) {
+// padBlock points c at a zero-padded copy of its n rows, because the kernels always read 16.
+func (w *worker) padBlock(c *block, head, n int) {
 	a := w.a
-	k, v := a.HeadDim*a.Type.Size(), a.ValueDim*a.Type.Size()
-	if w.short == nil {
-		w.short = make([]byte, 2*blockTokens*k*a.KVHeads)
+	k := a.HeadDim * a.Type.Size()
+	v := a.ValueDim * a.Type.Size()
+	if w.padded == nil {
+		w.padded = make([]byte, 2*blockTokens*k*a.KVHeads)
 	}
-	rows := w.short[2*blockTokens*k*head:][:2*blockTokens*k]
+
+	rows := w.padded[2*blockTokens*k*head:][:2*blockTokens*k]
 	clear(rows)
 	for i := range n {
 		at := int64(i) * a.TokenStride
@@ -306,7 +347,8 @@ func (w *worker) fill(c *block, head, n int) {
 // finish combines the parts of sequence b and writes its output rows.
 func (w *worker) finish(b int, parts []*partial, out []byte) {
 	a := w.a
-	perKV, sSize := a.QHeads/a.KVHeads, stateFloats(a.ValueDim)
+	perKV := a.QHeads / a.KVHeads
+	sSize := stateFloats(a.ValueDim)
 	for head := range a.QHeads {
 		i := head/perKV*w.groups + head%perKV/groupHeads
 		h := head % perKV % groupHeads
@@ -315,16 +357,19 @@ func (w *worker) finish(b int, parts []*partial, out []byte) {
 	}
 }
 
-// writeRow writes one query head whose states start at float at of each part.
+// writeRow merges and normalizes one query head, whose state is at offset at in each part.
 func (w *worker) writeRow(row []byte, parts []*partial, at, h int, empty bool) {
 	if empty {
 		clear(row)
 		return
 	}
-	m, lanes := float32(math.Inf(-1)), w.lanes
+
+	m := float32(math.Inf(-1))
+	lanes := w.lanes
 	for _, p := range parts {
 		m = max(m, p.states[at+stateM+lanes*h])
 	}
+
 	var weights [gpu.MaxSplits]float32
 	var sum float32
 	for i, p := range parts {
@@ -334,16 +379,18 @@ func (w *worker) writeRow(row []byte, parts []*partial, at, h int, empty bool) {
 			sum += weights[i] * l
 		}
 	}
+
 	for i := range parts {
 		weights[i] /= sum
 	}
+
 	for c := 0; c < len(row)/4; c += chunk {
 		var v [chunk]float32
 		for i, p := range parts {
 			w.order.join(&v, (*[chunk]float32)(p.states[at+stateAcc+c*groupHeads+h*chunk:]), weights[i])
 		}
 		to := (*[4 * chunk]byte)(row[4*c:])
-		for d := range chunk / 2 { // two by one store
+		for d := range chunk / 2 { // two elements per store
 			pair := uint64(math.Float32bits(v[2*d])) | uint64(math.Float32bits(v[2*d+1]))<<32
 			binary.LittleEndian.PutUint64(to[8*d:], pair)
 		}

@@ -24,28 +24,40 @@ func newProblem(r *rand.Rand, l gpu.Layout, qHeads int, lens ...int32) *problem 
 		longest = max(longest, n)
 		total += (int(n) + l.Tokens - 1) / l.Tokens
 	}
-	p := &problem{Attention: gpu.Attention{Layout: l, QHeads: qHeads, QType: gpu.FP32, Pages: total + 2, SeqLens: lens,
-		MaxPages: (int(longest) + l.Tokens - 1) / l.Tokens}}
+
+	p := &problem{Attention: gpu.Attention{
+		Layout:   l,
+		QHeads:   qHeads,
+		QType:    gpu.FP32,
+		Pages:    total + 2,
+		SeqLens:  lens,
+		MaxPages: (int(longest) + l.Tokens - 1) / l.Tokens,
+	}}
+
 	p.Table = make([]int32, len(lens)*p.MaxPages)
 	perm := r.Perm(p.Pages)
 	p.pool = make([]byte, l.PoolBytes(p.Pages))
 	for i := range p.pool {
 		p.pool[i] = 0xff
 	}
+
 	for b, n := range lens {
 		for i := range p.MaxPages {
 			p.Table[b*p.MaxPages+i] = -7 // never to be read
 		}
+
 		for i := range (int(n) + l.Tokens - 1) / l.Tokens {
 			p.Table[b*p.MaxPages+i] = int32(perm[0])
 			perm = perm[1:]
 		}
+
 		for t := range int(n) {
 			for h := range l.KVHeads {
 				p.fillRow(r, b, t, h)
 			}
 		}
 	}
+
 	p.q = make([]byte, p.QBytes())
 	for i := range len(p.q) / 4 {
 		gpu.FP32.Store(p.q[4*i:], float32(r.NormFloat64()))
@@ -71,7 +83,7 @@ func (p *problem) rowOf(b, t, h int) (k, v []byte) {
 	return p.pool[ko:], p.pool[vo:]
 }
 
-// run decodes into an output of NaNs, so that an element left out shows.
+// run decodes into a NaN-filled output, which exposes unwritten elements.
 func (p *problem) run(isa ISA, workers int) {
 	for i := range p.out {
 		p.out[i] = 0xff
@@ -98,10 +110,20 @@ func (p *problem) check(t *testing.T, name string, want []float64) {
 func TestBlockOffsetsAgreeWithAssembly(t *testing.T) {
 	var b block
 	for name, o := range map[string][2]uintptr{
-		"q": {unsafe.Offsetof(b.q), 0}, "k": {unsafe.Offsetof(b.k), 8}, "v": {unsafe.Offsetof(b.v), 16},
-		"nextK": {unsafe.Offsetof(b.nextK), 24}, "nextV": {unsafe.Offsetof(b.nextV), 32}, "stride": {unsafe.Offsetof(b.stride), 40},
-		"kChunks": {unsafe.Offsetof(b.kChunks), 48}, "vChunks": {unsafe.Offsetof(b.vChunks), 56}, "second": {unsafe.Offsetof(b.second), 88}, "pace": {unsafe.Offsetof(b.pace), 96}, "state": {unsafe.Offsetof(b.state), 64},
-		"bias": {unsafe.Offsetof(b.bias), 72}, "capIn": {unsafe.Offsetof(b.capIn), 80}, "cap": {unsafe.Offsetof(b.cap), 84},
+		"q":            {unsafe.Offsetof(b.q), 0},
+		"k":            {unsafe.Offsetof(b.k), 8},
+		"v":            {unsafe.Offsetof(b.v), 16},
+		"nextK":        {unsafe.Offsetof(b.nextK), 24},
+		"nextV":        {unsafe.Offsetof(b.nextV), 32},
+		"stride":       {unsafe.Offsetof(b.stride), 40},
+		"kChunks":      {unsafe.Offsetof(b.kChunks), 48},
+		"vChunks":      {unsafe.Offsetof(b.vChunks), 56},
+		"second":       {unsafe.Offsetof(b.second), 88},
+		"pace":         {unsafe.Offsetof(b.pace), 96},
+		"state":        {unsafe.Offsetof(b.state), 64},
+		"bias":         {unsafe.Offsetof(b.bias), 72},
+		"capIn":        {unsafe.Offsetof(b.capIn), 80},
+		"cap":          {unsafe.Offsetof(b.cap), 84},
 		"the next one": {unsafe.Sizeof(b), 104},
 	} {
 		if o[0] != o[1] {
@@ -141,11 +163,14 @@ func TestWindowCapScaleAndQueryType(t *testing.T) {
 		p := newProblem(r, gpu.NHD(typ, 16, 2, 128), 8, 200, 33, 1)
 		for _, window := range []int{0, 1, 15, 16, 17, 100, 1000} {
 			for _, soft := range []float32{0, 0.3, 5, 50} {
-				p.Window, p.SoftCap, p.Scale = window, soft, 0.2
+				p.Window = window
+				p.SoftCap = soft
+				p.Scale = 0.2
 				p.check(t, fmt.Sprint(typ, " window ", window, " cap ", soft), p.Reference(p.q, p.pool))
 			}
 		}
 	}
+
 	p := newProblem(r, gpu.NHD(gpu.BF16, 16, 2, 128), 8, 50)
 	for _, typ := range []gpu.DType{gpu.BF16, gpu.FP16} {
 		p.QType = typ
@@ -169,16 +194,18 @@ func TestSplitsAndLongSequences(t *testing.T) {
 	}
 }
 
-// Scores in units of log2, one course for each head: with AVX2 weights exceed 1 until one of 4 heads has risen by 8, and only then
-// are sums corrected. The fifth head is alone, so that its weights stay above 1, all equal.
+// Covers AVX2's lazy rescaling, where weights may exceed 1 until a score rises by 8. Each head gets
+// a different score sequence. The fifth is alone in its group, so its weights stay equal and above
+// 1.
 func TestRisingScores(t *testing.T) {
 	for _, typ := range []gpu.DType{gpu.BF16, gpu.FP16, gpu.FP32} {
 		p := newProblem(rand.New(rand.NewPCG(14, 15)), gpu.NHD(typ, 16, 1, 64), 5, 2048)
 		p.Scale = math.Ln2
 		clear(p.q)
-		for h := range p.QHeads { // which sees element h of K, and nothing else
+		for h := range p.QHeads { // head h only sees element h of K
 			gpu.FP32.Store(p.q[4*(h*p.HeadDim+h):], 1)
 		}
+
 		for token := range 2048 {
 			k, _ := p.rowOf(0, token, 0)
 			block := float32(token / blockTokens)
@@ -186,6 +213,7 @@ func TestRisingScores(t *testing.T) {
 				typ.Store(k[h*typ.Size():], score)
 			}
 		}
+
 		want := p.Reference(p.q, p.pool)
 		for _, p.Splits = range []int{1, 7} {
 			for _, isa := range Supported() {
@@ -193,7 +221,15 @@ func TestRisingScores(t *testing.T) {
 				for h := range p.QHeads {
 					got := gpu.RelativeError(p.out[4*h*p.ValueDim:][:4*p.ValueDim], want[h*p.ValueDim:][:p.ValueDim])
 					if !(got <= tolerance) {
-						t.Errorf("%s %s, %d splits, head %d: relative error %.2g, want <= %.2g", typ, isa, p.Splits, h, got, tolerance)
+						t.Errorf(
+							"%s %s, %d splits, head %d: relative error %.2g, want <= %.2g",
+							typ,
+							isa,
+							p.Splits,
+							h,
+							got,
+							tolerance,
+						)
 					}
 				}
 			}
@@ -201,7 +237,7 @@ func TestRisingScores(t *testing.T) {
 	}
 }
 
-// Blocks before the last window would stay -Inf apart from their NaN: an entry that is not used must not be read.
+// Table entries before the window must not be read.
 func TestPagesBeforeTheWindowAreNotRead(t *testing.T) {
 	p := newProblem(rand.New(rand.NewPCG(9, 9)), gpu.NHD(gpu.FP32, 16, 1, 64), 4, 100)
 	p.Window = 20
@@ -212,7 +248,8 @@ func TestPagesBeforeTheWindowAreNotRead(t *testing.T) {
 }
 
 func TestNonFiniteElementsStayWhereTheyBelong(t *testing.T) {
-	nan, inf := float32(math.NaN()), float32(math.Inf(1))
+	nan := float32(math.NaN())
+	inf := float32(math.Inf(1))
 	for _, typ := range []gpu.DType{gpu.BF16, gpu.FP16, gpu.FP32} {
 		for _, v := range []float32{nan, inf, -inf} {
 			for _, inV := range []bool{false, true} {
@@ -231,7 +268,7 @@ func TestNonFiniteElementsStayWhereTheyBelong(t *testing.T) {
 	}
 }
 
-// checkNonFinite compares element by element: not finite where the reference is not, close to it elsewhere.
+// checkNonFinite requires non-finite output exactly where the reference has it.
 func (p *problem) checkNonFinite(t *testing.T, name string) {
 	t.Helper()
 	want := p.Reference(p.q, p.pool)
@@ -241,7 +278,7 @@ func (p *problem) checkNonFinite(t *testing.T, name string) {
 		for i, w := range want {
 			g := float64(gpu.FP32.Load(p.out[4*i:]))
 			finite := !math.IsNaN(w) && !math.IsInf(w, 0)
-			if finite != (!math.IsNaN(g) && !math.IsInf(g, 0)) || finite && math.Abs(g-w) > 1e-5 {
+			if finite != (!math.IsNaN(g) && !math.IsInf(g, 0)) || (finite && math.Abs(g-w) > 1e-5) {
 				t.Fatalf("%s %s: element %d is %v, reference %v", name, isa, i, g, w)
 			}
 			if !finite {
@@ -249,12 +286,14 @@ func (p *problem) checkNonFinite(t *testing.T, name string) {
 			}
 		}
 	}
+
 	if bad == 0 && !containsInf(p) {
 		t.Fatalf("%s: nothing was affected, so nothing was tested", name)
 	}
 }
 
-// containsInf: an infinite key may only push its score to minus infinity, which hides the token.
+// containsInf reports an infinite value. An infinite key may just give a score of -Inf, which masks
+// the token.
 func containsInf(p *problem) bool {
 	for i := 0; i+p.Type.Size() <= len(p.pool); i += p.Type.Size() {
 		if math.IsInf(float64(p.Type.Load(p.pool[i:])), 0) {
@@ -264,7 +303,8 @@ func containsInf(p *problem) bool {
 	return false
 }
 
-// A sequence whose scores so far were all -Inf must recover with the first finite one, and be NaN if there is none.
+// A sequence whose scores so far were all -Inf must recover with the first finite one, and be NaN
+// if there is none.
 func TestScoresOfMinusInfinity(t *testing.T) {
 	for _, n := range []int32{32, 40} {
 		p := newProblem(rand.New(rand.NewPCG(12, 13)), gpu.NHD(gpu.FP32, 16, 1, 64), 4, n)
@@ -279,7 +319,7 @@ func TestScoresOfMinusInfinity(t *testing.T) {
 	}
 }
 
-func TestNoSequencesIsNothing(t *testing.T) {
+func TestEmptyBatch(t *testing.T) {
 	p := newProblem(rand.New(rand.NewPCG(1, 1)), gpu.NHD(gpu.FP32, 16, 1, 64), 4)
 	for _, isa := range Supported() {
 		p.run(isa, 4)
@@ -299,10 +339,12 @@ func TestReadsSeeEveryByte(t *testing.T) {
 	}
 }
 
-// What is prefetched while a block is at work is what comes next, each line once, and nothing of other pages.
+// Prefetches cover each line of the next rows exactly once, and no other pages.
 func TestPrefetchCoversWhatComesNext(t *testing.T) {
 	for name, l := range map[string]gpu.Layout{
-		"nhd": gpu.NHD(gpu.BF16, 32, 4, 64), "hnd": gpu.HND(gpu.BF16, 32, 4, 64), "packed": gpu.Packed(gpu.BF16, 32, 4, 64),
+		"nhd":    gpu.NHD(gpu.BF16, 32, 4, 64),
+		"hnd":    gpu.HND(gpu.BF16, 32, 4, 64),
+		"packed": gpu.Packed(gpu.BF16, 32, 4, 64),
 		"latent": gpu.Latent(gpu.BF16, 32, 512, 64),
 	} {
 		for _, streams := range []int{1, 2} {
@@ -312,22 +354,25 @@ func TestPrefetchCoversWhatComesNext(t *testing.T) {
 }
 
 func checkPrefetch(t *testing.T, name string, l *gpu.Layout, streams int) {
-	a := newAhead(l, int64(streams))
-	at := func(token int) place {
+	a := newPrefetchPlan(l, int64(streams))
+	at := func(token int) blockPos {
 		k, v := l.Row(0, token, 0)
-		return place{token: token, n: blockTokens, k: k, v: v}
+		return blockPos{token: token, n: blockTokens, k: k, v: v}
 	}
-	want, got := map[int64]int{}, map[int64]int{}
+
+	want := map[int64]int{}
+	got := map[int64]int{}
 	add := func(m map[int64]int, from int64, bytes int) {
 		for line := from / 64; line < (from+int64(bytes))/64; line++ {
 			m[line]++
 		}
 	}
+
 	row := l.HeadDim * l.Type.Size()
 	for head := range l.KVHeads {
 		for i := range blockTokens {
 			k, v := l.Row(0, blockTokens+i, head)
-			if a.apart {
+			if a.planar {
 				_, v = l.Row(0, i, head)
 			}
 			add(want, k, row)
@@ -335,7 +380,8 @@ func checkPrefetch(t *testing.T, name string, l *gpu.Layout, streams int) {
 				add(want, v, row)
 			}
 		}
-		k, v := a.of(head, at(0), at(blockTokens))
+
+		k, v := a.targets(head, at(0), at(blockTokens))
 		for i := range streams {
 			add(got, k+int64(i)*a.second, blockTokens*row/streams)
 			if l.KOffset != l.VOffset {
@@ -343,6 +389,7 @@ func checkPrefetch(t *testing.T, name string, l *gpu.Layout, streams int) {
 			}
 		}
 	}
+
 	if !maps.Equal(got, want) {
 		t.Errorf("%s: %d lines, want %d", name, len(got), len(want))
 	}

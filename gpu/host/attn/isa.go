@@ -16,6 +16,7 @@ func portableFunc(t gpu.DType) func([]block) {
 	case gpu.FP16:
 		f = blockPortable[fp16]
 	}
+
 	return func(b []block) {
 		for i := range b {
 			f(&b[i])

@@ -8,13 +8,13 @@ import (
 	"github.com/kvtier/kvtier/gpu"
 )
 
-// Supported lists the sets that this processor runs, the fastest first.
+// Supported returns the ISAs that this CPU supports, fastest first.
 func Supported() []ISA {
 	var s []ISA
 	if x := cpu.X86; x.HasAVX512F && x.HasAVX512BW && x.HasAVX512DQ && x.HasAVX512VL {
 		s = append(s, AVX512)
 	}
-	if cpu.X86.HasAVX2 && cpu.X86.HasFMA { // each processor with both has F16C, which x/sys/cpu does not report
+	if cpu.X86.HasAVX2 && cpu.X86.HasFMA { // these imply F16C, which x/sys/cpu does not report
 		s = append(s, AVX2)
 	}
 	return append(s, Portable)

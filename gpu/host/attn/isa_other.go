@@ -4,7 +4,7 @@ package attn
 
 import "github.com/kvtier/kvtier/gpu"
 
-// Supported lists the sets that this processor runs, the fastest first.
+// Supported returns the ISAs that this CPU supports, fastest first.
 func Supported() []ISA { return []ISA{Portable} }
 
 func blocksFunc(_ ISA, t gpu.DType) func([]block) { return portableFunc(t) }

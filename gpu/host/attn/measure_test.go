@@ -14,9 +14,12 @@ func TestMeasureReportsWhatItRan(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if m.Sequences != 2 || m.MemoryBytes != 2*16<<20 || !(m.RelErr <= tolerance) || m.BytesPerSec <= 0 || m.ReadBytesPerSec <= 0 || m.PerSequence <= 0 {
+	if m.Sequences != 2 || m.MemoryBytes != 2*16<<20 || !(m.RelErr <= tolerance) || m.BytesPerSec <= 0 ||
+		m.ReadBytesPerSec <= 0 ||
+		m.PerSequence <= 0 {
 		t.Errorf("%+v", m)
 	}
+
 	ctx, cancel := context.WithCancel(t.Context())
 	cancel()
 	if _, err := Measure(ctx, Measurement{Type: gpu.BF16, Threads: 1, Rounds: 1}); !errors.Is(err, context.Canceled) {
@@ -27,12 +30,13 @@ func TestMeasureReportsWhatItRan(t *testing.T) {
 	}
 }
 
-// The published case: KVTIER_FULL=1 go test -run '^$' -bench Attention ./gpu/host/attn uses 2 GiB, the default 128 MiB.
+// Uses a 128 MiB pool, or 2 GiB with KVTIER_FULL=1.
 func BenchmarkAttention(b *testing.B) {
 	bytes := int64(128 << 20)
 	if os.Getenv("KVTIER_FULL") != "" {
 		bytes = 2 << 30
 	}
+
 	for _, typ := range []gpu.DType{gpu.BF16, gpu.FP16, gpu.FP32} {
 		b.Run(typ.String(), func(b *testing.B) {
 			for b.Loop() {

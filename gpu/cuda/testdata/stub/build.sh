@@ -12,5 +12,5 @@ cxx -c simt.cpp -o "$tmp/simt.o" & pids+=($!)
 cxx "${shim[@]}" -c "$kernels"/pages.cu -o "$tmp/pages.o" & pids+=($!)
 for k in 0 1 2; do cxx "${shim[@]}" -DKV_TYPE=$k -c "$kernels"/decode.cu -o "$tmp/decode$k.o" & pids+=($!); done
 for p in "${pids[@]}"; do wait "$p"; done
-# With its own C++ runtime, it loads where that of the machine is older.
+# Link the C++ runtime statically, so that the stub loads on older systems.
 g++ -shared -static-libstdc++ -static-libgcc -o "$out" "$tmp"/*.o -Wl,-z,defs

@@ -1,6 +1,6 @@
-// The SIMT shim: runs one block of a kernel at a time on the CPU, one fiber for each CUDA thread. A shuffle is a meeting
-// of all lanes of a warp and a barrier one of all threads of the block: a meeting that some can no longer reach is an
-// error, where hardware would hang or return garbage.
+// The SIMT shim runs a kernel on the CPU, one block at a time, with one fiber per CUDA thread. A
+// shuffle synchronizes a warp and a barrier synchronizes the block. Divergence that would hang or
+// return garbage on hardware is reported as an error.
 #include <stdio.h>
 #include <stdlib.h>
 #include <sys/mman.h>
@@ -83,7 +83,7 @@ void fail(const char *what) {
   if (failure.empty()) failure = what;
 }
 
-// shuffle lets warp w go on if all its lanes have met.
+// shuffle resumes warp w once all its lanes have arrived.
 bool shuffle(unsigned w) {
   unsigned end = w + 32 < thread_count ? w + 32 : thread_count, at = 0, gone = 0;
   for (unsigned i = w; i < end; i++) at += fibers[i].state == SHUFFLE, gone += fibers[i].state == DONE || fibers[i].state == BARRIER;

@@ -1,9 +1,9 @@
-// A libcuda.so.1 without a GPU, for tests. Device memory is memory of the process (memfds where it can be exported), streams
-// are lazy: nothing runs until something observes it, so that missing synchronisation shows as wrong bytes. Ranges are
-// checked when work is queued and again when it runs. Calls can be made to fail, and to wait for the whole device where the
-// driver may; everything alive is counted.
+// A fake libcuda.so.1 for tests. Device memory is host memory, backed by memfds where it can be
+// exported. Streams are lazy: nothing runs until it is observed, so missing synchronization shows
+// up as wrong bytes. Addresses are checked both when work is queued and when it runs. Tests can
+// inject errors and implicit device synchronization, and count live resources.
 //
-// It cannot show timing, the memory model, races between blocks, or quirks of a driver.
+// It does not model timing, the memory model, races between blocks or driver bugs.
 #include <fcntl.h>
 #include <errno.h>
 #include <stdint.h>
@@ -52,9 +52,9 @@ struct Range {
   u64 size = 0;
   bool usable = true, readable_only = false;
   char kind = 'a'; // a: cuMemAlloc, r: registered, v: mapped, i: opened by a handle of another allocation
-  int fd = -1;     // of cuMemAlloc
-  ino_t memory = 0; // of an opened handle
-  int opens = 0;    // of it
+  int fd = -1; // cuMemAlloc only
+  ino_t memory = 0; // IPC imports only
+  int opens = 0; // IPC reference count
 };
 struct Handle {
   int fd;
@@ -69,14 +69,16 @@ struct Function {
   std::string name;
 };
 
-// Errors after which no call of the process works any more.
+// Sticky errors, after which every call fails.
 const std::set<int> permanent{214, 220, 226, ILLEGAL_ADDRESS, 702, 709, 710, 714, 715, 716, 717, 718, 719, 810, 911};
 
 std::recursive_mutex lock_;
-// wait 1: calls that may wait for the whole device do. capture 1: a graph is being captured, in the mode in which any thread
-// can break that. pace n: a device that is slow: it does n operations from one question about a stream to the next.
-// Who cannot call stub_set says in KVTIER_STUB_MEMORY how many bytes the device has, and with KVTIER_STUB_VMM=0 that it has
-// no virtual memory calls.
+// Settings for stub_set:
+//   - wait=1: calls that may synchronize the device always do.
+//   - capture=1: a graph capture is active in global mode.
+//   - pace=n: a stream advances by n operations per query.
+//
+// KVTIER_STUB_MEMORY (device size in bytes) and KVTIER_STUB_VMM=0 configure other processes.
 long from_env(const char *name, long otherwise) {
   const char *v = getenv(name);
   return v ? atol(v) : otherwise;
@@ -106,15 +108,16 @@ thread_local std::vector<void *> pushed; // what was current before each push
 thread_local int capture_mode; // 0 global, 1 of this thread, 2 relaxed
 char the_context;
 
-// breaks_capture: waits for the device always do, calls for memory and contexts unless the thread is relaxed.
+// breaks_capture: synchronization always invalidates a capture; memory and context calls do unless
+// the thread is in relaxed mode.
 bool breaks_capture(const std::string &name) {
   if (name == "cuCtxSynchronize") return true;
   bool queued = name.find("Async") != name.npos;
   return capture_mode != 2 && !queued && (name.find("cuMem") == 0 || name.find("PrimaryCtx") != name.npos);
 }
 
-// begin is the start of every call: what it must fail with, or OK. need: 1 initialized, 2 and a context, 3 and no sticky
-// error.
+// begin returns the error that a call must fail with, or OK. need is 1 for cuInit, 2 for a context
+// as well, and 3 for no sticky error as well.
 int begin(const char *name, int need) {
   calls[name]++;
   for (auto &f : faults)
@@ -133,7 +136,7 @@ int begin(const char *name, int need) {
   std::lock_guard<std::recursive_mutex> guard(lock_); \
   if (int e = begin(__func__, need)) return e;
 
-// reach says whether n bytes at p lie in one or several adjacent live ranges, and may be written if write.
+// reach reports whether n bytes at p are mapped, and writable if write is set.
 bool reach(Ptr p, u64 n, bool write) {
   while (n > 0) {
     auto i = ranges.upper_bound(p);
@@ -155,7 +158,7 @@ int illegal(const char *what) {
 }
 
 void advance(Stream *s, u64 to) {
-  if (s->running) return; // waits in a circle: no progress is right
+  if (s->running) return; // a wait cycle makes no progress
   s->running = true;
   while (s->done < to && !sticky && !s->queue.empty()) {
     int e = s->queue.front().run();
@@ -171,14 +174,14 @@ void advance_others(Stream *but) {
     if (s != but) advance(s, s->queued);
 }
 
-// give_way lets other threads call the driver. The caller holds the lock once.
+// give_way briefly releases the lock, which the caller holds exactly once.
 void give_way() {
   lock_.unlock();
   usleep(50);
   lock_.lock();
 }
 
-// idle runs what can run, and says whether that is all.
+// idle runs all runnable work and reports whether none is left.
 bool idle() {
   advance_others(nullptr);
   for (auto s : streams)
@@ -186,8 +189,8 @@ bool idle() {
   return true;
 }
 
-// whole_device waits until no stream has anything to do, as the driver may in calls that take memory, give it back, load a
-// kernel or make a stream.
+// whole_device waits for all streams, as the real driver may when it allocates, frees, loads a
+// kernel or creates a stream.
 void whole_device() {
   while (settings["wait"] && !sticky && !idle()) give_way();
 }
@@ -196,15 +199,15 @@ void synchronize() {
   while (!sticky && !idle()) give_way();
 }
 
-const size_t queue_most = 1024; // operations of a stream; the driver blocks who adds another
+const size_t max_queue = 1024; // per stream; the driver blocks beyond it
 
 int queue(Stream *s, std::function<int()> run) {
   if (!streams.count(s)) return BAD_HANDLE;
-  while (s->queue.size() >= queue_most && !sticky) {
+  while (s->queue.size() >= max_queue && !sticky) {
     advance(s, s->queued);
-    if (s->queue.size() >= queue_most) give_way();
+    if (s->queue.size() >= max_queue) give_way();
   }
-  if (s->queue.empty()) calls["idle streams"]++; // that had to wait for work
+  if (s->queue.empty()) calls["idle streams"]++; // the stream had run dry
   s->queue.push_back({run});
   s->queued++;
   if (settings["eager"]) advance(s, s->queued);
@@ -257,7 +260,7 @@ API long stub_count(const char *what) {
 
 API const char *stub_failure() { return last_failure.c_str(); }
 
-// stub_reset forgets settings, faults, counts and a lost device; what is alive stays.
+// stub_reset clears settings, faults, counters and sticky errors, but keeps live resources.
 API void stub_reset() {
   std::lock_guard<std::recursive_mutex> guard(lock_);
   settings = defaults;
@@ -407,14 +410,14 @@ struct IpcHandle {
 };
 API int cuIpcGetMemHandle(IpcHandle *out, Ptr p) {
   BEGIN(3)
-  auto i = ranges.upper_bound(p); // a handle names the whole allocation, whatever address in it was given
+  auto i = ranges.upper_bound(p); // a handle covers the whole allocation
   if (i == ranges.begin() || p - (--i)->first >= i->second.size || i->second.kind != 'a') return INVALID;
   *out = IpcHandle{(u64)getpid(), (u64)i->second.fd, i->second.size, {1, 2, 3, 4, 5}};
   return OK;
 }
 API int cuIpcOpenMemHandle_v2(Ptr *p, IpcHandle h, u32 flags) {
   BEGIN(3)
-  if (flags != 1 || h.rest[0] != 1 || h.rest[4] != 5) return INVALID; // came over in another shape
+  if (flags != 1 || h.rest[0] != 1 || h.rest[4] != 5) return INVALID; // the struct was passed with the wrong ABI
   char path[64];
   snprintf(path, sizeof path, "/proc/%llu/fd/%llu", (unsigned long long)h.pid, (unsigned long long)h.fd);
   int fd = open(path, O_RDWR | O_CLOEXEC);
@@ -617,7 +620,7 @@ API int cuMemImportFromShareableHandle(u64 *out, void *os, int type) {
   if (readlink(path, name, sizeof name - 1) < 0 || !strstr(name, "stub-device-memory")) return UNKNOWN; // not the driver's
   int fd = dup(from);
   if (fd < 0) return INVALID;
-  used += st.st_size; // counted once for each handle, as drop gives it back
+  used += st.st_size; // charged per handle, matching drop
   auto h = new Handle{fd, (u64)st.st_size};
   handles.insert(h);
   *out = (u64)h;
@@ -694,7 +697,8 @@ API int cuStreamWaitValue64_v2(Stream *s, Ptr p, u64 v, u32 flags) {
   if (p % 8 || flags || !reach(p, 8, false)) return INVALID;
   return queue(s, [=] {
     if (!reach(p, 8, false)) return illegal("wait value");
-    auto behind = [=] { return (long long)(__atomic_load_n((u64 *)p, __ATOMIC_SEQ_CST) - v) < 0; }; // in a circle
+    // Compare with wraparound.
+    auto behind = [=] { return (long long)(__atomic_load_n((u64 *)p, __ATOMIC_SEQ_CST) - v) < 0; };
     if (behind()) advance_others(s); // hardware would run them meanwhile
     return behind() ? (int)NOT_READY : (int)OK;
   });
@@ -714,7 +718,7 @@ static int queue_copy(Stream *s, Ptr dst, Ptr src, size_t n) {
     return (int)OK;
   });
   if (e || !in_host(dst) || !in_host(src)) return e;
-  for (u64 at = s->queued; (e = observe(s, at)) == NOT_READY;) give_way(); // from host to host nothing is asynchronous
+  for (u64 at = s->queued; (e = observe(s, at)) == NOT_READY;) give_way(); // host-to-host copies are synchronous
   return e;
 }
 API int cuMemcpyAsync(Ptr dst, Ptr src, size_t n, Stream *s) {
@@ -798,7 +802,7 @@ API int cuModuleGetFunction(Function **f, Module *m, const char *name) {
   BEGIN(3)
   if (!modules.count(m)) return BAD_HANDLE;
   if (m->text.find(".entry " + std::string(name) + "(") == std::string::npos) return NOT_FOUND;
-  static std::map<std::string, Function *> all; // as long as the process, as handles of functions are
+  static std::map<std::string, Function *> all; // function handles live as long as the process
   whole_device(); // kernels are loaded lazily
   if (!all[name]) all[name] = new Function{name};
   *f = all[name];

@@ -9,16 +9,16 @@ import (
 )
 
 const (
-	scratch256 = 512                     // bytes on the stack, aligned to as many
+	scratch256 = 512                     // stack bytes, and their alignment
 	scoreBytes = blockTokens * heads * 4 // of one state
-	round256   = 3<<22 + 127             // a sum with it is rounded, and ends with an exponent
-	slack256   = 8                       // in log2, see largest256: weights stay within 2^8, so their sums are far from the end of float32
+	round256   = 3<<22 + 127             // adding it rounds to an integer and leaves a biased exponent
+	slack256   = 8                       // weights may reach 2^8 before rescaling; see largest256
 )
 
 var exp256Poly = chebyshev(5) // relative error 8e-8
 
-// block256 emits the AVX2 block function for one element type. The state differs from that of the AVX-512 function in the
-// lanes of a head, 2 and not 4, and the order of elements in a bf16 chunk (even and odd within 16, not within 32).
+// block256 emits the AVX2 kernel for one element type. Unlike AVX-512, it has 2 lanes per head and
+// splits bf16 elements within groups of 16.
 func block256(t string) {
 	TEXT("blocks"+t+"AVX2", 0, "func(a *byte, n int)")
 	Doc("blocks" + t + "AVX2 adds 16 tokens to n states, each of 4 query heads.")
@@ -59,15 +59,15 @@ func oddMask256(t string) reg.VecVirtual {
 	return mask
 }
 
-// scores256 takes two tokens at a time. What follows is chains of dependent operations, and multiplications that depend on
-// none of it hide them: the lanes of two tokens are added up after the next two, and the scores of a state become weights
-// while those of the next are computed.
+// scores256 processes two tokens at a time. It is software-pipelined to hide dependency chains:
+// each pair is reduced after the next pair's multiplications, and one state's softmax overlaps the
+// next state's scores.
 func scores256(t string, scratch reg.GPVirtual) {
 	arg, n, st, before := GP64(), GP64(), GP64(), GP64()
 	Load(Param("a"), arg)
 	Load(Param("n"), n)
 	XORQ(before, before)
-	sums, to := GP64(), GP64() // of the last two tokens, and where their scores belong; at first neither matters
+	sums, to := GP64(), GP64() // the previous pair's sums and their destination; dummies at first
 	MOVQ(scratch, sums)
 	MOVQ(Mem{Base: arg, Disp: offState}, to)
 	ADDQ(U32(stP), to)
@@ -85,6 +85,7 @@ func scores256(t string, scratch reg.GPVirtual) {
 			VMOVUPS(acc[h][i], Mem{Base: sums, Disp: 128*(h%2) + 64*i + 32*(h/2)})
 		}
 	}
+
 	XORQ(U32(scratch256/2), sums)
 	r.fetch256(second, 0, nil)
 	reduce256(sums, to)
@@ -124,11 +125,9 @@ func scores256(t string, scratch reg.GPVirtual) {
 	sum256(before)
 }
 
-// fetch256 prefetches a line, an even one of the first and an odd one of the second stream, and then moves both on by step.
-//
-// Lines are asked for at an even pace, also between two pairs of K rows, and in two streams. Each was measured to give more out
-// of memory. The likely reasons: while no request is accepted nothing is computed, so bursts and pauses both cost; and the
-// processor's own prefetching gets further ahead of two slow streams than of a fast one.
+// fetch256 prefetches one line, alternating between two streams, and advances both by step. An even
+// pace and two streams each measured faster. Bursts probably stall on full fill buffers, and the
+// hardware prefetcher probably keeps ahead of two slow streams more easily.
 func (r rows) fetch256(second reg.GPVirtual, line int, step Op) {
 	if line%2 == 0 {
 		PREFETCHT1(Mem{Base: r.next})
@@ -139,13 +138,20 @@ func (r rows) fetch256(second reg.GPVirtual, line int, step Op) {
 }
 
 // dots256 multiplies the next two K rows with the query heads.
-func dots256(t string, arg reg.GPVirtual, r rows, second reg.GPVirtual, mask reg.VecVirtual) (acc [heads][2]reg.VecVirtual) {
+func dots256(
+	t string,
+	arg reg.GPVirtual,
+	r rows,
+	second reg.GPVirtual,
+	mask reg.VecVirtual,
+) (acc [heads][2]reg.VecVirtual) {
 	for h := range acc {
 		for i := range acc[h] {
 			acc[h][i] = YMM()
 			VXORPS(acc[h][i], acc[h][i], acc[h][i])
 		}
 	}
+
 	q, cur, bytes := GP64(), GP64(), chunk*elemBytes(t)
 	MOVQ(Mem{Base: arg, Disp: offQ}, q)
 	MOVQ(r.cur, cur)
@@ -155,6 +161,7 @@ func dots256(t string, arg reg.GPVirtual, r rows, second reg.GPVirtual, mask reg
 			for i := range 2 {
 				half[0][i], half[1][i] = halves256(t, r.at(cur, i, part*bytes/2), mask)
 			}
+
 			for s := range half {
 				for h := range heads {
 					w := YMM()
@@ -168,8 +175,9 @@ func dots256(t string, arg reg.GPVirtual, r rows, second reg.GPVirtual, mask reg
 				}
 			}
 		}
+
 		if bytes == 64 { // see values256
-			PREFETCHT0(r.at(cur, 2, 0)) // one of the next two rows: with both, less comes out of memory
+			PREFETCHT0(r.at(cur, 2, 0)) // prefetching both of the next rows measured slower
 		}
 		ADDQ(Imm(uint64(bytes)), cur)
 		ADDQ(U32(heads*chunk*4), q)
@@ -177,8 +185,8 @@ func dots256(t string, arg reg.GPVirtual, r rows, second reg.GPVirtual, mask reg
 	return acc
 }
 
-// reduce256 adds up the lanes of the 8 vectors at from: that of head h and token i goes to lane 2h+i. Loads take part of the
-// work: shuffles compete with multiplications.
+// reduce256 sums each of the 8 vectors at from, putting head h and token i in lane 2h+i. It uses
+// loads where it can, because shuffles compete with multiplications for ports.
 func reduce256(from, to reg.GPVirtual) {
 	var four [4]reg.VecVirtual
 	for i := range four {
@@ -187,6 +195,7 @@ func reduce256(from, to reg.GPVirtual) {
 		VBLENDPS(Imm(0xf0), Mem{Base: from, Disp: 64*i + 32}, four[i], four[i])
 		VADDPS(Mem{Base: from, Disp: 64*i + 16}, four[i], four[i])
 	}
+
 	var two [2]reg.VecVirtual
 	for i := range two {
 		a, b, x := four[2*i], four[2*i+1], YMM()
@@ -195,6 +204,7 @@ func reduce256(from, to reg.GPVirtual) {
 		VSHUFPD(Imm(5), b, a, x)
 		VADDPS(x, two[i], two[i])
 	}
+
 	x, y := YMM(), YMM()
 	VSHUFPS(Imm(0x88), two[1], two[0], x)
 	VSHUFPS(Imm(0xdd), two[1], two[0], y)
@@ -202,9 +212,9 @@ func reduce256(from, to reg.GPVirtual) {
 	VMOVUPS(x, Mem{Base: to})
 }
 
-// largest256 subtracts from each score the largest of its head so far. A new one counts only when it exceeds the old by much,
-// as it hardly ever does after the first block: weights may well be larger than 1, and to correct sums takes a pass over
-// them. next is the argument behind that of st.
+// largest256 subtracts each head's running maximum from its scores. The maximum is only updated
+// when exceeded by slack256, which is rare after the first block and saves rescaling the sums. next
+// is the argument after st's.
 func largest256(n string, next, st reg.GPVirtual) {
 	bias, capped := GP64(), GP32()
 	MOVQ(Mem{Base: next, Disp: offBias - blockBytes}, bias)
@@ -224,6 +234,7 @@ func largest256(n string, next, st reg.GPVirtual) {
 		VMOVUPS(Mem{Base: st, Disp: stP + 32*r}, s[r])
 		VADDPS(Mem{Base: bias, Disp: 32 * r}, s[r], s[r])
 	}
+
 	most = s
 	for w := len(most) / 2; w > 0; w /= 2 {
 		for i := range w {
@@ -232,18 +243,19 @@ func largest256(n string, next, st reg.GPVirtual) {
 			most[i] = x
 		}
 	}
+
 	m, x, old := most[0], YMM(), YMM()
 	VPERMILPS(Imm(0xb1), m, x)
 	VMAXPS(x, m, m)
 	VMOVUPS(Mem{Base: st, Disp: stM}, old)
 	VBROADCASTSS(constant(slack256), x)
 	VADDPS(x, old, x)
-	VCMPPS(Imm(0x1e), x, m, x) // greater, and both are numbers
+	VCMPPS(Imm(0x1e), x, m, x) // ordered greater-than
 	some := GP32()
 	VMOVMSKPS(x, some)
 	TESTL(some, some)
 	JZ(LabelRef("same" + n))
-	VMAXPS(old, m, m) // old, if m is not a number
+	VMAXPS(old, m, m) // keeps old if m is NaN
 	VMOVUPS(m, Mem{Base: st, Disp: stM})
 	VSUBPS(m, old, old)
 	correct256("correct"+n, next, st, exp256(old))
@@ -283,8 +295,8 @@ func weights256(p Mem) {
 	VMOVUPS(exp256(x), p)
 }
 
-// sum256 adds up the weights of a block, and then adds them to those before. One by one, equal weights would be rounded the
-// same way each time: 2,048 of them were found 1.3e-5 off.
+// sum256 sums a block's weights before adding them to the total. Adding them one by one accumulates
+// rounding bias: 1.3e-5 for 2,048 equal weights.
 func sum256(st reg.GPVirtual) {
 	var w [scoreBytes / 64]reg.VecVirtual
 	for i := range w {
@@ -303,7 +315,7 @@ func sum256(st reg.GPVirtual) {
 func exp256(x reg.VecVirtual) reg.VecVirtual {
 	low, c, n, scale := YMM(), YMM(), YMM(), YMM()
 	VBROADCASTSS(constant(-127), low)
-	VMAXPS(x, low, x) // x, if it is not a number
+	VMAXPS(x, low, x) // keeps x if it is NaN
 	VBROADCASTSS(constant(round256), c)
 	VADDPS(c, x, scale)
 	VSUBPS(c, scale, n)
@@ -311,7 +323,7 @@ func exp256(x reg.VecVirtual) reg.VecVirtual {
 	VPSLLD(Imm(23), scale, scale)
 	square, p := YMM(), reg.VecVirtual(nil)
 	VMULPS(x, x, square)
-	for k := len(exp256Poly) - 2; k >= 0; k -= 2 { // pairs of terms: half as long a chain as one by one
+	for k := len(exp256Poly) - 2; k >= 0; k -= 2 { // evaluating terms in pairs halves the dependency chain
 		odd, pair := YMM(), YMM()
 		VBROADCASTSS(constant(exp256Poly[k+1]), odd)
 		VBROADCASTSS(constant(exp256Poly[k]), pair)
@@ -350,6 +362,7 @@ func cap256(next reg.GPVirtual, at Mem) {
 		VBROADCASTSS(constant(tanhPoly[i]), c)
 		VFMADD213PS(c, z, p)
 	}
+
 	VMULPS(z, p, p)
 	VFMADD213PS(x, x, p)
 	limit := YMM()
@@ -361,12 +374,12 @@ func cap256(next reg.GPVirtual, at Mem) {
 	VMOVUPS(num, at)
 }
 
-// values256 adds the weighted V rows to acc, 16 columns at a time. With 2-byte elements these are half a cache line of each
-// row. Rows often lie 4 KiB apart, where the first-level cache has room for 8 of the 16 lines, so the first half copies the
-// second to aside.
+// values256 adds the weighted V rows to acc, 16 columns at a time.
 //
-// With 2-byte elements lines of V and acc are also asked for some time before their turn, although the second-level cache has
-// them: what misses the first level competes for a few places with lines on their way from memory, and multiplications wait.
+// For 2-byte elements that is half a cache line. Rows are often 4 KiB apart, so only 8 of the 16
+// lines fit in their L1 set, and the first pass copies the second halves to scratch space. V and
+// acc are also prefetched from L2 into L1, because L1 misses compete with memory requests for fill
+// buffers.
 func values256(t string, arg, st reg.GPVirtual, aside reg.GPVirtual) {
 	r, second := loadRows(arg, offV, offNextV), GP64()
 	MOVQ(Mem{Base: arg, Disp: offSecond}, second)
@@ -393,6 +406,7 @@ func piece256(t string, part int, r rows, second, acc, st reg.GPVirtual, mask re
 			VMOVUPS(at(s, h), sum[s][h])
 		}
 	}
+
 	cur, p, kept := GP64(), GP64(), GP64()
 	MOVQ(r.cur, cur)
 	LEAQ(Mem{Base: st, Disp: stP}, p)
@@ -400,6 +414,7 @@ func piece256(t string, part int, r rows, second, acc, st reg.GPVirtual, mask re
 	if copies {
 		MOVQ(aside, kept)
 	}
+
 	loop([]string{"low", "high"}[part], U32(4), func() {
 		for i := range 4 {
 			from := r.at(cur, i, part*bytes/2)
@@ -411,6 +426,7 @@ func piece256(t string, part int, r rows, second, acc, st reg.GPVirtual, mask re
 			case copies:
 				from = Mem{Base: kept, Disp: i * bytes / 2}
 			}
+
 			lo, hi := halves256(t, from, mask)
 			for h := range heads {
 				w := YMM()
@@ -418,24 +434,28 @@ func piece256(t string, part int, r rows, second, acc, st reg.GPVirtual, mask re
 				VFMADD231PS(w, lo, sum[0][h])
 				VFMADD231PS(w, hi, sum[1][h])
 			}
-			if i%(128/bytes) == 0 { // half of what 4 rows have: the other part asks for the rest
+
+			if i%(128/bytes) == 0 { // the other pass prefetches the rest
 				r.fetch256(second, i*bytes/128, Imm(64))
 			}
 			if copies && part == 0 {
 				PREFETCHT0(r.at(cur, i, bytes))
 			}
 		}
+
 		r.forward(cur)
 		if copies {
 			ADDQ(U32(uint64(2*bytes)), kept)
 		}
 		ADDQ(Imm(64), p)
 	})
+
 	if copies {
 		for i := range 4 {
 			PREFETCHT0(Mem{Base: acc, Disp: 2*heads*chunk*4 + 256*part + 64*i})
 		}
 	}
+
 	for s := range sum {
 		for h := range heads {
 			VMOVUPS(sum[s][h], at(s, h))
@@ -456,6 +476,7 @@ func read256() {
 		acc[i] = YMM()
 		VPXOR(acc[i], acc[i], acc[i])
 	}
+
 	Label("next")
 	CMPQ(n, U32(512))
 	JL(LabelRef("done"))
@@ -464,6 +485,7 @@ func read256() {
 			VPOR(Mem{Base: p, Disp: 256*half + 32*i}, acc[i], acc[i])
 		}
 	}
+
 	ADDQ(U32(512), p)
 	SUBQ(U32(512), n)
 	JMP(LabelRef("next"))
@@ -474,7 +496,7 @@ func read256() {
 	foldOr(acc[0])
 }
 
-// foldOr returns the or of the four words of y.
+// foldOr returns the bitwise OR of y's four words.
 func foldOr(y reg.VecVirtual) {
 	x, lo, hi := XMM(), GP64(), GP64()
 	VEXTRACTI128(Imm(1), y, x)

@@ -63,6 +63,7 @@ func scores512(t string, arg, st reg.GPVirtual) {
 				VPXORD(acc[h][i], acc[h][i], acc[h][i])
 			}
 		}
+
 		q, cur := GP64(), GP64()
 		MOVQ(Mem{Base: arg, Disp: offQ}, q)
 		MOVQ(r.cur, cur)
@@ -74,6 +75,7 @@ func scores512(t string, arg, st reg.GPVirtual) {
 					VMOVUPS(Mem{Base: q, Disp: h*chunk*4 + s*64}, w[s][h])
 				}
 			}
+
 			for i := range 4 {
 				var half [2]reg.VecVirtual
 				half[0], half[1] = halves512(t, r.at(cur, i, 0), mask)
@@ -84,10 +86,12 @@ func scores512(t string, arg, st reg.GPVirtual) {
 					r.prefetch(i*bytes+s*bytes/2, bytes/2)
 				}
 			}
+
 			r.prefetched(4 * bytes)
 			ADDQ(Imm(uint64(bytes)), cur)
 			ADDQ(U32(heads*chunk*4), q)
 		})
+
 		VMOVUPS(reduce512(acc), Mem{Base: p})
 		ADDQ(Imm(64), p)
 		r.forward(r.cur)
@@ -125,8 +129,8 @@ func lanes512(a, b reg.VecVirtual, first, second uint8) reg.VecVirtual {
 	return x
 }
 
-// softmax512 turns scores into weights and brings m, l and the correction of earlier sums up to date. All four lanes of a
-// head hold its maximum; each keeps a sum of its own, which the caller adds at the end.
+// softmax512 turns scores into weights and updates m, l and the correction. All four lanes of a
+// head hold its maximum, and each keeps a partial sum.
 func softmax512(arg, st reg.GPVirtual) {
 	bias := GP64()
 	MOVQ(Mem{Base: arg, Disp: offBias}, bias)
@@ -135,21 +139,25 @@ func softmax512(arg, st reg.GPVirtual) {
 		s[r] = ZMM()
 		VMOVUPS(Mem{Base: st, Disp: stP + 64*r}, s[r])
 	}
+
 	cap512(arg, s)
 	for r := range s {
 		VADDPS(Mem{Base: bias, Disp: 64 * r}, s[r], s[r])
 	}
+
 	old, m := ZMM(), ZMM()
 	VMOVUPS(Mem{Base: st, Disp: stM}, old)
 	VMOVAPS(old, m)
 	for r := range s {
 		VMAXPS(m, s[r], m)
 	}
+
 	for _, swap := range []uint64{0xb1, 0x4e} { // neighbours, then pairs
 		x := ZMM()
 		VPERMILPS(Imm(swap), m, x)
 		VMAXPS(x, m, m)
 	}
+
 	VMOVUPS(m, Mem{Base: st, Disp: stM})
 	VSUBPS(m, old, old)
 	corr := exp512(old)
@@ -165,7 +173,7 @@ func softmax512(arg, st reg.GPVirtual) {
 	VMOVUPS(l, Mem{Base: st, Disp: stL})
 }
 
-// exp512 is 2^x for x <= 0. A NaN stays one: as the first operand here, the last in Intel's order, it wins the maximum.
+// exp512 computes 2^x for x <= 0. The operand order of the maximum preserves NaN.
 func exp512(x reg.VecVirtual) reg.VecVirtual {
 	n, f, p := ZMM(), ZMM(), ZMM()
 	VBROADCASTSS(constant(floor512), n)
@@ -201,6 +209,7 @@ func tanh512(x reg.VecVirtual) {
 	MOVL(U32(0x80000000), g)
 	VPBROADCASTD(g, sign)
 	VPANDND(x, sign, ax)
+
 	// Away from zero: (1-e)/(1+e) with e = 2^(-2 log2e |x|).
 	e, one, num := ZMM(), ZMM(), ZMM()
 	VBROADCASTSS(constant(-2*log2e), e)
@@ -212,7 +221,8 @@ func tanh512(x reg.VecVirtual) {
 	VDIVPS(e, num, num)
 	VPANDD(sign, x, sign)
 	VPORD(sign, num, num)
-	// Near zero the difference would lose its digits.
+
+	// Near zero that formula suffers cancellation.
 	z, p := ZMM(), ZMM()
 	VMULPS(x, x, z)
 	VBROADCASTSS(constant(tanhPoly[len(tanhPoly)-1]), p)
@@ -221,6 +231,7 @@ func tanh512(x reg.VecVirtual) {
 		VBROADCASTSS(constant(tanhPoly[i]), c)
 		VFMADD213PS(c, z, p)
 	}
+
 	VMULPS(z, p, p)
 	VFMADD213PS(x, x, p)
 	small, limit := K(), ZMM()
@@ -261,15 +272,18 @@ func piece512(t, label string, width int, r rows, acc, st reg.GPVirtual, mask re
 			}
 		}
 	}
+
 	var corr [heads]reg.VecVirtual
 	for h := range corr {
 		corr[h] = ZMM()
 		VBROADCASTSS(Mem{Base: st, Disp: stCorr + 16*h}, corr[h])
 	}
+
 	each(func(sum *reg.VecVirtual, h int, m Mem) {
 		*sum = ZMM()
 		VMULPS(m, corr[h], *sum)
 	})
+
 	cur, p := GP64(), GP64()
 	MOVQ(r.cur, cur)
 	LEAQ(Mem{Base: st, Disp: stP}, p)
@@ -280,6 +294,7 @@ func piece512(t, label string, width int, r rows, acc, st reg.GPVirtual, mask re
 				w[h] = ZMM()
 				VBROADCASTSS(Mem{Base: p, Disp: 16*h + 4*i}, w[h])
 			}
+
 			for c := range width {
 				lo, hi := halves512(t, r.at(cur, i, c*bytes), mask)
 				for h := range w {
@@ -292,10 +307,12 @@ func piece512(t, label string, width int, r rows, acc, st reg.GPVirtual, mask re
 				r.prefetch((i*width+c)*bytes+bytes/2, bytes/2)
 			}
 		}
+
 		r.prefetched(4 * width * bytes)
 		r.forward(cur)
 		ADDQ(Imm(64), p)
 	})
+
 	each(func(sum *reg.VecVirtual, _ int, m Mem) { VMOVUPS(*sum, m) })
 	ADDQ(U32(uint64(width*heads*chunk*4)), acc)
 	ADDQ(U32(uint64(width*bytes)), r.cur)
@@ -314,12 +331,14 @@ func read512() {
 		acc[i] = ZMM()
 		VPXORD(acc[i], acc[i], acc[i])
 	}
+
 	Label("next")
 	CMPQ(n, U32(512))
 	JL(LabelRef("done"))
 	for i := range acc {
 		VPORD(Mem{Base: p, Disp: 64 * i}, acc[i], acc[i])
 	}
+
 	ADDQ(U32(512), p)
 	SUBQ(U32(512), n)
 	JMP(LabelRef("next"))
@@ -327,6 +346,7 @@ func read512() {
 	for i := 1; i < len(acc); i++ {
 		VPORD(acc[i], acc[0], acc[0])
 	}
+
 	y, z := YMM(), YMM()
 	VEXTRACTI64X4(Imm(0), acc[0], y) // VPOR and VEXTRACTI128 reach registers 0 to 15 only
 	VEXTRACTI64X4(Imm(1), acc[0], z)

@@ -1,17 +1,15 @@
 //go:build ignore
 
-// Command gen writes the assembly of gpu/host/attn. It is a module of its own, so that avo stays out of kvtier's:
+// Command gen generates the assembly in gpu/host/attn. It is a separate module, to keep avo out of
+// kvtier's dependencies. Run it with "make attn".
 //
-//	go run gen.go avx512.go avx2.go -out ../block_amd64.s -stubs ../block_amd64.go -pkg attn
+// There is one kernel per instruction set and element type. For each of n states (4 query heads of
+// one KV head), it processes 16 tokens: scores, online softmax and weighted values. ../block.go
+// defines the argument and state layouts, and a test checks that the offsets agree.
 //
-// One function exists per instruction set and element type. It takes 16 tokens, and of each of n states 4 query heads of
-// one KV head: scores, online softmax, weighted values. The argument and the state behind it are described in ../block.go; offsets
-// here and there must agree, which ../block_test.go checks.
-//
-// The shape is decided by memory, not by arithmetic: the caller walks 16-token blocks in the outer loop and heads in the
-// inner one, and while a block is worked on the next block is prefetched into the second-level cache.
-// bf16 rows are split into even and odd elements by a shift and a mask, which costs no shuffle; the caller stores the
-// query, and reads the result, in that order.
+// The kernels are memory-bound, so they prefetch the next block into L2 while they compute. bf16
+// rows are split into even and odd elements with a shift and a mask, which avoids shuffles. The
+// caller arranges the query and the result in that order.
 package main
 
 import (
@@ -89,11 +87,13 @@ func chebyshev(deg int) []float64 {
 		x[i] = 0.5 * math.Cos(math.Pi*(float64(i)+0.5)/float64(n))
 		dd[i] = math.Exp2(x[i])
 	}
+
 	for k := 1; k < n; k++ {
 		for i := n - 1; i >= k; i-- {
 			dd[i] = (dd[i] - dd[i-1]) / (x[i] - x[i-k])
 		}
 	}
+
 	c := make([]float64, n) // Newton form to powers
 	for i := n - 1; i >= 0; i-- {
 		for j := n - 1; j > 0; j-- {
@@ -110,10 +110,10 @@ var tanhPoly = []float64{-3.33332819422e-1, 1.33314422036e-1, -5.37397155531e-2,
 const (
 	tanhSmall = 0.625
 	log2e     = 1.4426950408889634
-	floor512  = -200 // 2^-200 is 0 in float32, and -200 - round(-200) is a number where -Inf - -Inf is not
+	floor512  = -200 // 2^-200 is 0 in float32, and clamping to it avoids -Inf - -Inf
 )
 
-// rows walks 4 rows at a time: cur is the first of them, next the place up to which lines were prefetched.
+// rows iterates over 4 rows at a time. cur is the first of them, and next is the prefetch cursor.
 type rows struct {
 	cur, next, stride, stride3 reg.GPVirtual
 }
@@ -147,20 +147,19 @@ func (r rows) forward(cur reg.GPVirtual) {
 	LEAQ(Mem{Base: cur, Index: r.stride, Scale: 4}, cur)
 }
 
-// prefetch asks for the lines that start among n bytes at off, in the order of their addresses whatever that of the rows:
-// memory gives most that way. Callers spread the lines evenly between multiplications: four at once hold up the loads
-// behind them until memory has answered, and then the time for memory and that for arithmetic add up.
+// prefetch requests the cache lines in n bytes at off, in address order, which gives the best
+// bandwidth. Callers spread these between multiplications, because a burst stalls later loads.
 func (r rows) prefetch(off, n int) {
 	for b := (off + 63) &^ 63; b < off+n; b += 64 {
 		PREFETCHT1(Mem{Base: r.next, Disp: b})
 	}
 }
 
-// prefetched moves on by n bytes.
+// prefetched advances the prefetch cursor by n bytes.
 func (r rows) prefetched(n int) { ADDQ(U32(uint64(n)), r.next) }
 
-// eachBlock runs body for each of the n arguments. All of them pass through one step before the next begins: the weights
-// of one block are a chain of dependent operations, those of several fill each other's gaps.
+// eachBlock runs body for each of the n arguments. Running each phase over all of them lets their
+// dependency chains overlap.
 func eachBlock(step string, body func(arg, st reg.GPVirtual)) {
 	arg, st, n := GP64(), GP64(), GP64()
 	Load(Param("a"), arg)

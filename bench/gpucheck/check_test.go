@@ -1,4 +1,4 @@
-//go:build linux && amd64 && !nocuda
+//go:build e2e && linux && amd64 && !nocuda
 
 package main
 
@@ -16,20 +16,25 @@ import (
 	"time"
 )
 
-// The program prints its report before run.sh ends it.
+// The program must time out, and print its report, before run.sh kills it.
 func TestLimits(t *testing.T) {
 	script, err := os.ReadFile("run.sh")
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	_, rest, _ := strings.Cut(string(script), "\ntimeout ")
 	var seconds int
-	if _, err := fmt.Sscan(rest, &seconds); err != nil || time.Duration(seconds)*time.Second < within+30*time.Second {
-		t.Errorf("run.sh ends the program after %d s, its own limit is %v: %v", seconds, within, err)
+	if _, err := fmt.Sscan(
+		rest,
+		&seconds,
+	); err != nil ||
+		time.Duration(seconds)*time.Second < runTimeout+30*time.Second {
+		t.Errorf("run.sh ends the program after %d s, its own limit is %v: %v", seconds, runTimeout, err)
 	}
 }
 
-// The suite runs on the device that was asked for.
+// The suite runs on the requested device.
 func TestConformanceDevice(t *testing.T) {
 	o := options{dir: t.TempDir(), ordinal: 3}
 	suite := "#!/bin/sh\n[ \"$KVTIER_GPU\" = 3 ] && [ \"$KVTIER_TEST_STUB\" = none ]\n"
@@ -41,38 +46,62 @@ func TestConformanceDevice(t *testing.T) {
 	}
 }
 
-// The folder that "make gpu-check" prepares runs by itself, here on the driver
-// without a GPU; a machine without a driver is told so.
+// The output of "make gpu-check" is self-contained. It passes on the stub driver and reports a
+// missing driver.
 func TestFolder(t *testing.T) {
 	if testing.Short() {
 		t.Skip("builds the folder, which takes 15 s")
 	}
+
 	dir := t.TempDir()
-	if out, err := exec.CommandContext(t.Context(), "make", "-C", "../../..", "gpu-check", "GPU_CHECK="+dir).CombinedOutput(); err != nil {
+	if out, err := exec.CommandContext(
+		t.Context(),
+		"make",
+		"-C",
+		"../..",
+		"gpu-check",
+		"GPU_CHECK="+dir,
+	).CombinedOutput(); err != nil {
 		t.Fatalf("%v\n%s", err, out)
 	}
+
 	stub, err := elf.Open(filepath.Join(dir, "libcuda-stub.so"))
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer stub.Close()
-	if needs, err := stub.ImportedLibraries(); err != nil || slices.ContainsFunc(needs, func(s string) bool { return strings.HasPrefix(s, "libstdc++") || strings.HasPrefix(s, "libgcc") }) {
-		t.Errorf("the stub needs the compiler's libraries of this machine: %v, %v", needs, err)
+
+	if needs, err := stub.ImportedLibraries(); err != nil ||
+		slices.ContainsFunc(
+			needs,
+			func(s string) bool { return strings.HasPrefix(s, "libstdc++") || strings.HasPrefix(s, "libgcc") },
+		) {
+		t.Errorf("the stub depends on this machine's compiler libraries: %v, %v", needs, err)
 	}
+
 	for library, want := range map[string]bool{filepath.Join(dir, "libcuda-stub.so"): true, filepath.Join(dir, "nothing.so"): false} {
 		var r result
-		out, err := exec.CommandContext(t.Context(), filepath.Join(dir, "run.sh"), "-library", library, "-scale", "64").Output()
+		out, err := exec.CommandContext(
+			t.Context(),
+			filepath.Join(dir, "run.sh"),
+			"-library",
+			library,
+			"-scale",
+			"64",
+		).Output()
 		var exit *exec.ExitError
 		if err != nil && !errors.As(err, &exit) {
 			t.Fatal(err)
 		}
+
 		if err := json.Unmarshal(out, &r); err != nil {
 			t.Fatalf("no report: %v\n%s", err, out)
 		}
 		if ok := err == nil && len(r.Errors) == 0; ok != want {
 			t.Errorf("%s: %v, errors %v", filepath.Base(library), err, r.Errors)
 		}
-		if want && (r.ForeignReader != "ok" || r.Conformance != "ok" || len(r.Attention) != 3 || len(r.Copies.Copies) == 0 || len(r.Movers) != 3) {
+		if want &&
+			(r.ForeignReader != "ok" || r.Conformance != "ok" || len(r.Attention) != 3 || len(r.Copies.Copies) == 0 || len(r.Movers) != 3) {
 			t.Errorf("%+v", r)
 		}
 	}

@@ -1,15 +1,13 @@
-"""The consumer of a device pool in another process: imports descriptor 3 by the
-driver's virtual memory calls, wraps it as a tensor without a copy where PyTorch
-is found, and compares an attention over pages in place with PyTorch's.
+"""Import a device pool from descriptor 3 and compare kvtier's attention with PyTorch's.
 
-Prints one JSON object: {"mapped": true, "map_ms": ..., "torch": version or null,
-"same_address": ..., "relerr": ...}."""
+The first argument describes the pool layout as JSON. The result is printed as JSON.
+"""
 
 import json
 import sys
 import time
 
-from cuda import Device, Memory  # of the Python client; make gpu-check copies it here
+from cuda import Device, Memory  # copied from the Python client by make gpu-check
 
 
 def compare(torch, address, want):

@@ -1,6 +1,5 @@
-// Command check measures and checks one CUDA device, for the folder that "make
-// gpu-check" prepares: it needs nothing but the driver. It prints one JSON object
-// and exits 1 if something is wrong.
+// Command gpucheck tests and benchmarks one CUDA device. "make gpu-check" packages it to run on a
+// machine that only has the driver. It prints a JSON report and exits with 1 on any failure.
 package main
 
 import (
@@ -23,14 +22,13 @@ import (
 	"github.com/kvtier/kvtier/paging"
 )
 
-// result is what is printed. A step that failed has its error in Errors, and the
-// others go on.
+// result is the JSON report. A failed step adds to Errors without stopping later steps.
 type result struct {
 	Probe         cuda.Report         `json:"probe"`
 	Device        gpu.Info            `json:"device"`
-	OpenMS        float64             `json:"open_ms"` // context and the first module
+	OpenMS        float64             `json:"open_ms"` // context creation and the first module load
 	Copies        *bench.DeviceReport `json:"copies,omitempty"`
-	Movers        []mover             `json:"movers,omitempty"` // copies again, by each way
+	Movers        []copyMethod        `json:"movers,omitempty"` // copy throughput by method
 	Attention     []attention         `json:"attention,omitempty"`
 	ForeignReader string              `json:"foreign_reader"` // "ok", or what went wrong
 	Torch         json.RawMessage     `json:"torch,omitempty"`
@@ -39,23 +37,23 @@ type result struct {
 	Seconds       float64             `json:"seconds"`
 }
 
-// attention is one decode.
+// attention is the result of one decode benchmark.
 type attention struct {
 	Type      string  `json:"type"`
 	Batch     int     `json:"batch"`
 	Tokens    int     `json:"tokens"`
 	KVBytes   int64   `json:"kv_bytes"`
-	FirstMS   float64 `json:"first_ms"` // with the translation of the kernel
+	FirstMS   float64 `json:"first_ms"` // includes JIT compilation
 	MS        float64 `json:"ms"`       // the best of several
 	BytesPerS float64 `json:"bytes_per_s"`
-	RelErr    float64 `json:"relerr"` // of a small case of the same shape, against float64
+	RelErr    float64 `json:"relerr"` // error against float64 on a small input of the same shape
 }
 
-// tolerance of attention on hardware, whose exponentials are approximations.
+// tolerance allows for the GPU's approximate exponentials.
 const tolerance = 1e-4
 
-// within leaves time to print the report before run.sh ends the program, at 300 s.
-const within = 270 * time.Second
+// runTimeout leaves time to print the report before run.sh's 300 s limit.
+const runTimeout = 270 * time.Second
 
 type options struct {
 	library string
@@ -64,27 +62,29 @@ type options struct {
 	dir     string
 }
 
-// copyBytes are copied at a time: whole pages of the largest size.
+// copyBytes returns the bytes per copy round, a multiple of the largest page size.
 func (o options) copyBytes() int64 { return (512 << 20) / o.scale &^ (2<<20 - 1) }
 
 func main() {
 	var o options
-	flag.StringVar(&o.library, "library", "", "driver library; empty: libcuda.so.1")
-	flag.IntVar(&o.ordinal, "device", 0, "number of the device")
-	flag.Int64Var(&o.scale, "scale", 1, "divide sizes by this")
-	reader := flag.Bool("reader", false, "be the foreign process (internal)")
+	flag.StringVar(&o.library, "library", "", "path of the CUDA driver library (default: libcuda.so.1)")
+	flag.IntVar(&o.ordinal, "device", 0, "CUDA device ordinal")
+	flag.Int64Var(&o.scale, "scale", 1, "divide all workload sizes by this factor")
+	reader := flag.Bool("reader", false, "run as the child process that imports a pool (internal)")
 	flag.Parse()
 	if *reader {
-		if err := read(o); err != nil {
+		if err := runReader(o); err != nil {
 			fmt.Fprintln(os.Stderr, err)
 			os.Exit(1)
 		}
 		return
 	}
+
 	if self, err := os.Executable(); err == nil {
 		o.dir = filepath.Dir(self)
 	}
-	ctx, cancel := context.WithTimeout(context.Background(), within)
+
+	ctx, cancel := context.WithTimeout(context.Background(), runTimeout)
 	r := run(ctx, o)
 	cancel()
 	out, err := json.MarshalIndent(r, "", "  ")
@@ -92,6 +92,7 @@ func main() {
 		fmt.Fprintln(os.Stderr, err)
 		os.Exit(1)
 	}
+
 	fmt.Println(string(out))
 	if len(r.Errors) > 0 {
 		os.Exit(1)
@@ -102,11 +103,13 @@ func run(ctx context.Context, o options) *result {
 	start := time.Now()
 	r := &result{Errors: []string{}}
 	defer func() { r.Seconds = time.Since(start).Seconds() }()
+
 	fail := func(what string, err error) {
 		if err != nil {
 			r.Errors = append(r.Errors, what+": "+err.Error())
 		}
 	}
+
 	var err error
 	r.Probe, err = cuda.Probe(o.library)
 	fail("probe", err)
@@ -116,13 +119,16 @@ func run(ctx context.Context, o options) *result {
 		fail("open", err)
 		return r
 	}
-	r.OpenMS, r.Device = millis(time.Since(opening)), d.Info()
+
+	r.OpenMS = millis(time.Since(opening))
+	r.Device = d.Info()
 	r.Copies, err = bench.Device(ctx, bench.DeviceConfig{Device: d, Bytes: o.copyBytes(), Rounds: 5})
 	fail("copies", err)
 	if err == nil {
 		fail("copies", r.Copies.Err())
 	}
-	r.Movers, err = movers(ctx, o, r.Probe.Devices[o.ordinal].Batches)
+
+	r.Movers, err = measureCopyMethods(ctx, o, r.Probe.Devices[o.ordinal].Batches)
 	fail("movers", err)
 	for _, t := range []gpu.DType{gpu.BF16, gpu.FP16, gpu.FP32} {
 		a, err := measure(ctx, d, t, o.scale)
@@ -130,14 +136,16 @@ func run(ctx context.Context, o options) *result {
 		if err == nil {
 			r.Attention = append(r.Attention, *a)
 			if !(a.RelErr <= tolerance) {
-				fail("attention "+t.String(), fmt.Errorf("relative error %g, at most %g", a.RelErr, tolerance))
+				fail("attention "+t.String(), fmt.Errorf("relative error %g exceeds %g", a.RelErr, tolerance))
 			}
 		}
 	}
-	r.ForeignReader = verdict(foreign(ctx, d, o))
+
+	r.ForeignReader = verdict(checkCrossProcess(ctx, d, o))
 	if r.ForeignReader != "ok" {
 		fail("foreign reader", errors.New(r.ForeignReader))
 	}
+
 	r.Torch, err = torch(ctx, d, o)
 	fail("torch", err)
 	fail("close", d.Close())
@@ -157,7 +165,7 @@ func verdict(err error) string {
 
 func millis(d time.Duration) float64 { return float64(d.Microseconds()) / 1e3 }
 
-// decode is an attention with all it needs on a device.
+// decode is an attention launch with its device resources.
 type decode struct {
 	gpu.Attention
 	mem    gpu.Mem
@@ -175,19 +183,28 @@ func newDecode(ctx context.Context, d gpu.Device, t gpu.DType, batch, tokens int
 	for range batch {
 		x.SeqLens = append(x.SeqLens, int32(tokens))
 	}
+
 	for _, p := range rng.Perm(x.Pages) {
 		x.Table = append(x.Table, int32(p))
 	}
+
+	// Fill the pool with shifted copies of one random table, which is fast and keeps pages
+	// distinct.
 	pool = make([]byte, l.PoolBytes(x.Pages))
 	table := make([]byte, 1<<16*t.Size())
 	for i := 0; i < len(table); i += t.Size() {
 		t.Store(table[i:], float32(rng.NormFloat64()))
 	}
+
 	for i := 0; i < len(pool); i += len(table) - 254*t.Size() {
 		copy(pool[i:], table)
 	}
+
 	x.q = append([]byte(nil), table[:x.QBytes()]...)
-	qAt, outAt := int64(0), (x.QBytes()+255)&^255
+
+	// Q, the output and the pool share one allocation.
+	qAt := int64(0)
+	outAt := (x.QBytes() + 255) &^ 255
 	poolAt := outAt + (x.OutBytes()+255)&^255
 	if x.mem, err = d.Alloc(poolAt+int64(len(pool)), gpu.Pool); err != nil {
 		return nil, nil, err
@@ -195,6 +212,7 @@ func newDecode(ctx context.Context, d gpu.Device, t gpu.DType, batch, tokens int
 	if x.stream, err = d.NewStream(); err != nil {
 		return nil, nil, err
 	}
+
 	x.Q, x.Out, x.Pool = x.mem.Addr()+gpu.Addr(qAt), x.mem.Addr()+gpu.Addr(outAt), x.mem.Addr()+gpu.Addr(poolAt)
 	err = errors.Join(put(ctx, d, x.stream, x.Q, x.q), put(ctx, d, x.stream, x.Pool, pool))
 	return x, pool, err
@@ -202,17 +220,20 @@ func newDecode(ctx context.Context, d gpu.Device, t gpu.DType, batch, tokens int
 
 func (x *decode) free() error { return errors.Join(x.mem.Free(), x.stream.Close()) }
 
-// measure decodes a large batch for its time and a small one for its error.
+// measure times a large batch and checks the accuracy of a small one.
 func measure(ctx context.Context, d gpu.Device, t gpu.DType, scale int64) (_ *attention, err error) {
-	batch, tokens := 64, int(max(256, 8192/scale))
+	batch := 64
+	tokens := int(max(256, 8192/scale))
 	if t == gpu.FP32 {
 		batch = 32
 	}
+
 	batch = int(max(2, int64(batch)/scale))
 	x, _, err := newDecode(ctx, d, t, batch, tokens)
 	if err != nil {
 		return nil, err
 	}
+
 	a := &attention{Type: t.String(), Batch: batch, Tokens: tokens, KVBytes: x.KVBytes()}
 	for i := range 12 {
 		start := time.Now()
@@ -221,52 +242,68 @@ func measure(ctx context.Context, d gpu.Device, t gpu.DType, scale int64) (_ *at
 		}
 		took := millis(time.Since(start))
 		if i == 0 {
-			a.FirstMS, a.MS = took, took
+			a.FirstMS = took
+			a.MS = took
 		}
 		a.MS = min(a.MS, took)
 	}
+
 	a.BytesPerS = float64(a.KVBytes) / a.MS * 1e3
 	if err := x.free(); err != nil {
 		return nil, err
 	}
+
 	small, pool, err := newDecode(ctx, d, t, 2, 300)
 	if err != nil {
 		return nil, err
 	}
+
 	got := make([]byte, small.OutBytes())
 	err = errors.Join(small.stream.Launch(&small.Attention), get(ctx, d, small.stream, small.Out, got))
 	a.RelErr = gpu.RelativeError(got, small.Reference(small.q, pool))
 	return a, errors.Join(err, small.free())
 }
 
-// foreign has a process of its own map a pool and read it in place.
-func foreign(ctx context.Context, d gpu.Device, o options) error {
+// checkCrossProcess has a child process import a pool and checksum it.
+func checkCrossProcess(ctx context.Context, d gpu.Device, o options) error {
 	bytes := max(int64(2<<20), d.Info().GranuleBytes)
 	pool, err := d.Alloc(bytes, gpu.Pool)
 	if err != nil {
 		return err
 	}
+
 	s, err := d.NewStream()
 	if err != nil {
 		return errors.Join(err, pool.Free())
 	}
+
 	content := make([]byte, pool.Size())
 	rng := rand.New(rand.NewPCG(9, 9))
 	for i := 0; i < len(content); i += 8 {
 		binary.LittleEndian.PutUint64(content[i:], rng.Uint64())
 	}
+
 	err = put(ctx, d, s, pool.Addr(), content)
 	if err == nil {
 		err = withExport(pool, func(f *os.File) error {
-			cmd := exec.CommandContext(ctx, os.Args[0], "-reader", "-library", o.library, "-device", fmt.Sprint(o.ordinal))
+			cmd := exec.CommandContext(
+				ctx,
+				os.Args[0],
+				"-reader",
+				"-library",
+				o.library,
+				"-device",
+				fmt.Sprint(o.ordinal),
+			)
 			cmd.Env = append(os.Environ(), fmt.Sprintf("CHECK_BYTES=%d", pool.Size()))
 			cmd.ExtraFiles = []*os.File{f}
 			out, err := cmd.CombinedOutput()
 			if err != nil {
 				return fmt.Errorf("%w: %s", err, out)
 			}
+
 			if want := fmt.Sprintf("%016x", paging.Checksum(content)); strings.TrimSpace(string(out)) != want {
-				return fmt.Errorf("it reads %s, want %s", strings.TrimSpace(string(out)), want)
+				return fmt.Errorf("the child read checksum %s, want %s", strings.TrimSpace(string(out)), want)
 			}
 			return nil
 		})
@@ -282,24 +319,28 @@ func withExport(m gpu.Mem, use func(f *os.File) error) error {
 	return errors.Join(use(f), f.Close())
 }
 
-// read is the foreign process: descriptor 3 is the pool.
-func read(o options) error {
+// runReader is the child of checkCrossProcess. Descriptor 3 is the pool.
+func runReader(o options) error {
 	var bytes int64
 	if _, err := fmt.Sscan(os.Getenv("CHECK_BYTES"), &bytes); err != nil {
 		return err
 	}
+
 	d, err := cuda.Open(cuda.Config{Library: o.library, Ordinal: o.ordinal})
 	if err != nil {
 		return err
 	}
+
 	pool, err := d.Import(os.NewFile(3, "pool"), bytes, gpu.ReadOnly)
 	if err != nil {
 		return err
 	}
+
 	s, err := d.NewStream()
 	if err != nil {
 		return err
 	}
+
 	b := make([]byte, bytes)
 	if err := get(context.Background(), d, s, pool.Addr(), b); err != nil {
 		return err
@@ -308,14 +349,20 @@ func read(o options) error {
 	return errors.Join(pool.Free(), s.Close(), d.Close())
 }
 
-// conformance runs the suite of devices against this driver.
+// conformance runs the device conformance suite against this driver.
 func conformance(ctx context.Context, o options) error {
 	suite := filepath.Join(o.dir, "conformance.test")
 	if _, err := os.Stat(suite); err != nil {
 		return fmt.Errorf("not run: %w", err)
 	}
+
 	cmd := exec.CommandContext(ctx, suite, "-test.run", "^TestRealDevice$", "-test.timeout", "4m")
-	cmd.Env = append(os.Environ(), "KVTIER_TEST_STUB=none", "KVTIER_GPU="+fmt.Sprint(o.ordinal), "KVTIER_CUDA_LIBRARY="+o.library)
+	cmd.Env = append(
+		os.Environ(),
+		"KVTIER_TEST_STUB=none",
+		"KVTIER_GPU="+fmt.Sprint(o.ordinal),
+		"KVTIER_CUDA_LIBRARY="+o.library,
+	)
 	if out, err := cmd.CombinedOutput(); err != nil {
 		return fmt.Errorf("%w: %.4000s", err, out)
 	}
