@@ -204,7 +204,10 @@ func TestArgumentsAreChecked(t *testing.T) {
 		call func() error
 		want error
 	}{
-		"no hashes": {func() error { _, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns}); return err }, paging.ErrInvalid},
+		"no hashes": {func() error {
+			_, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns})
+			return err
+		}, paging.ErrInvalid},
 		"65,537 hashes": {func() error {
 			_, err := c.Lookup(t.Context(), ns, make([]paging.BlockHash, 65537), 0)
 			return err
@@ -225,7 +228,10 @@ func TestArgumentsAreChecked(t *testing.T) {
 			_, err := c.Retain(t.Context(), ns, chain(1, 1), client.Retention{Priority: 101})
 			return err
 		}, paging.ErrInvalid},
-		"layout": {func() error { _, err := c.RegisterNamespace(t.Context(), paging.Namespace{}); return err }, paging.ErrBadLayout},
+		"layout": {func() error {
+			_, err := c.RegisterNamespace(t.Context(), paging.Namespace{})
+			return err
+		}, paging.ErrBadLayout},
 	} {
 		if err := tt.call(); !errors.Is(err, tt.want) {
 			t.Errorf("%s: got %v, want %v", what, err, tt.want)

@@ -381,18 +381,20 @@ func TestMalformedResponsesAreRejected(t *testing.T) {
 	}
 
 	for what, mangle := range map[string]func(*kvtierv1.FetchResponse){
-		"offset beyond the extent":    slot(func(s *paging.Slot) { s.Offset = 1 << 40 }),
-		"offset that wraps":           slot(func(s *paging.Slot) { s.Offset = ^uint64(0) &^ 4095 }),
-		"end beyond the extent":       slot(func(s *paging.Slot) { s.Offset = 1<<20 - 4096; s.Bytes = 4097 }),
-		"offset in the table":         slot(func(s *paging.Slot) { s.Offset = 0 }),
-		"unaligned offset":            slot(func(s *paging.Slot) { s.Offset += 8 }),
-		"length of another part":      slot(func(s *paging.Slot) { s.Bytes = 16 << 10 }),
-		"length of 4 GiB":             slot(func(s *paging.Slot) { s.Bytes = 1<<32 - 1 }),
-		"a slot in staging":           slot(func(s *paging.Slot) { s.Extent = 1 }),
-		"unknown extent":              slot(func(s *paging.Slot) { s.Extent = 77 }),
-		"half a slot":                 func(r *kvtierv1.FetchResponse) { r.Slots = r.GetSlots()[:48] },
-		"no slots":                    func(r *kvtierv1.FetchResponse) { r.Slots = nil },
-		"more rows than blocks":       func(r *kvtierv1.FetchResponse) { r.Slots = append(r.GetSlots(), r.GetSlots()...) },
+		"offset beyond the extent": slot(func(s *paging.Slot) { s.Offset = 1 << 40 }),
+		"offset that wraps":        slot(func(s *paging.Slot) { s.Offset = ^uint64(0) &^ 4095 }),
+		"end beyond the extent":    slot(func(s *paging.Slot) { s.Offset = 1<<20 - 4096; s.Bytes = 4097 }),
+		"offset in the table":      slot(func(s *paging.Slot) { s.Offset = 0 }),
+		"unaligned offset":         slot(func(s *paging.Slot) { s.Offset += 8 }),
+		"length of another part":   slot(func(s *paging.Slot) { s.Bytes = 16 << 10 }),
+		"length of 4 GiB":          slot(func(s *paging.Slot) { s.Bytes = 1<<32 - 1 }),
+		"a slot in staging":        slot(func(s *paging.Slot) { s.Extent = 1 }),
+		"unknown extent":           slot(func(s *paging.Slot) { s.Extent = 77 }),
+		"half a slot":              func(r *kvtierv1.FetchResponse) { r.Slots = r.GetSlots()[:48] },
+		"no slots":                 func(r *kvtierv1.FetchResponse) { r.Slots = nil },
+		"more rows than blocks": func(r *kvtierv1.FetchResponse) {
+			r.Slots = append(r.GetSlots(), r.GetSlots()...)
+		},
 		"fewer tiers than rows":       func(r *kvtierv1.FetchResponse) { r.Tiers = r.GetTiers()[:1] },
 		"more usable blocks than row": func(r *kvtierv1.FetchResponse) { r.UsableBlocks = 1000 },
 	} {

@@ -38,7 +38,7 @@ type FetchRequest struct {
 	First     int                // chain position of Hashes[0]
 	// PrefixLease is the ID of a held lease on the blocks before First, or 0.
 	PrefixLease uint64
-	Parts       paging.PartSet // 0: all parts of the layout
+	Parts       paging.PartSet // 0 means all parts of the layout
 	Mode        Mode
 	Wanted      Tier          // TierRAM (the default) or TierHBM
 	Timeout     time.Duration // time allowed for loading; 0 returns only resident pages
@@ -295,9 +295,7 @@ func (c *Client) Locate(
 
 	var resp *kvtierv1.LocateResponse
 	err = l.Unary(ctx, "locate", c.cfg.CallTimeout, func(ctx context.Context) (err error) {
-		resp, err = kvtierv1.NewClusterServiceClient(
-			l.GRPC,
-		).Locate(
+		resp, err = l.Cluster.Locate(
 			ctx,
 			&kvtierv1.LocateRequest{NamespaceId: ns[:], BlockHashes: packed, ClaimsOnly: claimsOnly},
 		)

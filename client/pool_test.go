@@ -610,8 +610,12 @@ func TestRegion(t *testing.T) {
 	// Invalid geometries are rejected at registration.
 	for name, spoil := range map[string]func(r *client.RegionRequest){
 		"beyond the end": func(r *client.RegionRequest) { r.Blocks = 17 },
-		"wrong stride":   func(r *client.RegionRequest) { r.Parts = []client.RegionPart{{Part: 1, BlockStride: 1 << 40}} },
-		"blocks overlap": func(r *client.RegionRequest) { r.Parts = []client.RegionPart{{Part: 1, BlockStride: page1 - 16}} },
+		"wrong stride": func(r *client.RegionRequest) {
+			r.Parts = []client.RegionPart{{Part: 1, BlockStride: 1 << 40}}
+		},
+		"blocks overlap": func(r *client.RegionRequest) {
+			r.Parts = []client.RegionPart{{Part: 1, BlockStride: page1 - 16}}
+		},
 		"pieces overlap": func(r *client.RegionRequest) {
 			r.Parts = []client.RegionPart{{Part: 0, BlockStride: page0 / 2, Pieces: 2, PieceStride: page0 / 2}}
 		},

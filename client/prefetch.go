@@ -20,7 +20,7 @@ const maxEarlyEvents = 1024
 type PrefetchRequest struct {
 	Namespace paging.NamespaceID
 	Hashes    []paging.BlockHash
-	Parts     paging.PartSet // 0: all parts of the layout
+	Parts     paging.PartSet // 0 means all parts of the layout
 	Tier      Tier           // target tier; only RAM, the default, is supported
 	Priority  int            // 0 to 100, higher goes first
 	Timeout   time.Duration  // when to give up; default 30 s, maximum 10 min

@@ -143,7 +143,7 @@ func (s *Session) open(ctx context.Context, l *link, hashes []paging.BlockHash) 
 
 	var resp *kvtierv1.OpenSessionResponse
 	err := l.Unary(ctx, "open session", budget, func(ctx context.Context) (err error) {
-		resp, err = kvtierv1.NewSessionsServiceClient(l.GRPC).OpenSession(ctx, req)
+		resp, err = l.Sessions.OpenSession(ctx, req)
 		return err
 	})
 	if err != nil {
@@ -182,12 +182,7 @@ func (s *Session) reopen(l *link) error {
 // exists returns paging.ErrNotFound if the session no longer exists.
 func (s *Session) exists(l *link) error {
 	return l.Unary(s.ctx, "session", s.c.cfg.CallTimeout, func(ctx context.Context) error {
-		_, err := kvtierv1.NewSessionsServiceClient(
-			l.GRPC,
-		).GetSession(
-			ctx,
-			&kvtierv1.GetSessionRequest{Session: s.opts.Name},
-		)
+		_, err := l.Sessions.GetSession(ctx, &kvtierv1.GetSessionRequest{Session: s.opts.Name})
 		return err
 	})
 }
@@ -455,7 +450,7 @@ func (s *Session) step() error {
 	}
 
 	err = l.Unary(s.ctx, "append", s.c.cfg.CallTimeout, func(ctx context.Context) error {
-		_, err := kvtierv1.NewSessionsServiceClient(l.GRPC).AppendSession(ctx, req)
+		_, err := l.Sessions.AppendSession(ctx, req)
 		return err
 	})
 

@@ -143,7 +143,7 @@ func (c *Client) sessionCalls() SessionCalls {
 				ctx,
 				op,
 				c.cfg.CallTimeout,
-				func(ctx context.Context) error { return do(ctx, kvtierv1.NewSessionsServiceClient(l.GRPC)) },
+				func(ctx context.Context) error { return do(ctx, l.Sessions) },
 			)
 		},
 		stream: func(ctx context.Context) (context.Context, kvtierv1.SessionsServiceClient, context.CancelFunc, error) {
@@ -153,7 +153,7 @@ func (c *Client) sessionCalls() SessionCalls {
 			}
 			ctx, cancel := context.WithCancel(ctx)
 			stop := context.AfterFunc(l.Ctx, cancel)
-			return ctx, kvtierv1.NewSessionsServiceClient(l.GRPC), func() { stop(); cancel() }, nil
+			return ctx, l.Sessions, func() { stop(); cancel() }, nil
 		},
 	}
 }
@@ -177,9 +177,9 @@ func callSessions[Req, Resp any](
 type SessionFilter struct {
 	Tenant string // empty means the caller's tenant, or all tenants for an operator
 	Node   string // owner's name, or an ID prefix of at least 4 hex digits
-	State  string // "active", "migrating" or "frozen"; "": any
+	State  string // "active", "migrating" or "frozen"; empty matches any
 	Idle   time.Duration
-	Limit  int  // 0: all
+	Limit  int  // 0 means all
 	Usage  bool // also query the owners for tier usage
 }
 
@@ -372,8 +372,8 @@ type MigrationPlan struct {
 	LackingBytes       uint64      `json:"lacking_bytes"`
 	LackingTokens      uint64      `json:"lacking_tokens"`
 	NowhereBlocks      uint64      `json:"nowhere_blocks"` // not stored on any node
-	CopyS              float64     `json:"copy_s"`         // 0: not known
-	RecomputeS         float64     `json:"recompute_s"`    // 0: not known
+	CopyS              float64     `json:"copy_s"`         // 0 if unknown
+	RecomputeS         float64     `json:"recompute_s"`    // 0 if unknown
 	RecomputeIsCheaper bool        `json:"recompute_is_cheaper"`
 }
 

@@ -172,12 +172,7 @@ func (c *Client) watchOnce(unchanged context.Context, l *link, names []string) {
 	defer context.AfterFunc(unchanged, cancel)()
 
 	//nolint:contextcheck // bounded by the link
-	stream, err := kvtierv1.NewSessionsServiceClient(
-		l.GRPC,
-	).WatchSessions(
-		ctx,
-		&kvtierv1.WatchSessionsRequest{Sessions: names},
-	)
+	stream, err := l.Sessions.WatchSessions(ctx, &kvtierv1.WatchSessionsRequest{Sessions: names})
 	for err == nil {
 		var m *kvtierv1.WatchSessionsResponse
 		if m, err = stream.Recv(); err == nil {

@@ -55,9 +55,8 @@ func (p *shmPlane) handshake(ctx context.Context) error {
 	}
 
 	hello := c.hello()
-	if err := stream.Send(
-		&kvtierv1.AttachRequest{RequestId: 1, Message: &kvtierv1.AttachRequest_Hello{Hello: hello}},
-	); err != nil {
+	req := &kvtierv1.AttachRequest{RequestId: 1, Message: &kvtierv1.AttachRequest_Hello{Hello: hello}}
+	if err := stream.Send(req); err != nil {
 		// Send only returns io.EOF. Recv returns the actual status.
 		_, err = stream.Recv()
 		return p.attachError(err)
@@ -84,28 +83,8 @@ func (p *shmPlane) handshake(ctx context.Context) error {
 		)
 	}
 
-	fdConn, err := shm.DialFD(ctx, w.GetHandoffSocket())
-	if errors.Is(err, paging.ErrDenied) {
-		return fmt.Errorf("attach: %w", err)
-	}
-	if err != nil {
-		return fmt.Errorf("attach: %w: %v", paging.ErrUnavailable, err) //nolint:errorlint // only ErrUnavailable
-	}
-
-	p.fdConn = fdConn
-	var pool *shmmap.PoolRange
-	if c.cfg.DevicePool {
-		if pool, err = shmmap.NewPool(w); err != nil {
-			_ = fdConn.Close() // nothing is mapped yet
-			return fmt.Errorf("attach: %w", err)
-		}
-	}
-
-	// The node keeps leased pages intact while the fd socket is open, so close it only after the
-	// last extent is unmapped.
-	p.extents = shmmap.NewSet(pool, func() { closeFDConn(fdConn, pool != nil) }) //nolint:contextcheck // runs later
-	if err := fdConn.SendHello(ctx, shm.AttachmentID(w.GetAttachment())); err != nil {
-		return fmt.Errorf("attach: %w: %v", paging.ErrUnavailable, err) //nolint:errorlint // as above
+	if err := p.openFDSocket(ctx, w); err != nil {
+		return err
 	}
 
 	p.fenceExtent = paging.ExtentID(w.GetFenceExtent())
@@ -131,6 +110,34 @@ func (p *shmPlane) handshake(ctx context.Context) error {
 	p.StartAttached()
 	p.Go(p.receiveExtents)
 	p.Go(func() { p.leases.renewLoop(p.Ctx) })
+	return nil
+}
+
+// openFDSocket connects to the fd socket named in w and prepares to map the node's extents.
+func (p *shmPlane) openFDSocket(ctx context.Context, w *kvtierv1.Welcome) error {
+	fdConn, err := shm.DialFD(ctx, w.GetHandoffSocket())
+	if errors.Is(err, paging.ErrDenied) {
+		return fmt.Errorf("attach: %w", err)
+	}
+	if err != nil {
+		return fmt.Errorf("attach: %w: %v", paging.ErrUnavailable, err) //nolint:errorlint // only ErrUnavailable
+	}
+
+	p.fdConn = fdConn
+	var pool *shmmap.PoolRange
+	if p.client.cfg.DevicePool {
+		if pool, err = shmmap.NewPool(w); err != nil {
+			_ = fdConn.Close() // nothing is mapped yet
+			return fmt.Errorf("attach: %w", err)
+		}
+	}
+
+	// The node keeps leased pages intact while the fd socket is open, so close it only after the
+	// last extent is unmapped.
+	p.extents = shmmap.NewSet(pool, func() { closeFDConn(fdConn, pool != nil) }) //nolint:contextcheck // runs later
+	if err := fdConn.SendHello(ctx, shm.AttachmentID(w.GetAttachment())); err != nil {
+		return fmt.Errorf("attach: %w: %v", paging.ErrUnavailable, err) //nolint:errorlint // as above
+	}
 	return nil
 }
 

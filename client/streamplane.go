@@ -198,12 +198,7 @@ func (p *streamPlane) sessionRows(ctx context.Context, r *FetchRequest) (int, er
 
 	var resp *kvtierv1.GetSessionResponse
 	err := p.Unary(ctx, "session", p.client.cfg.CallTimeout, func(ctx context.Context) (err error) {
-		resp, err = kvtierv1.NewSessionsServiceClient(
-			p.GRPC,
-		).GetSession(
-			ctx,
-			&kvtierv1.GetSessionRequest{Session: r.Session},
-		)
+		resp, err = p.Sessions.GetSession(ctx, &kvtierv1.GetSessionRequest{Session: r.Session})
 		return err
 	})
 	if err != nil {

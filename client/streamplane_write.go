@@ -107,8 +107,9 @@ func (o *stagedPages) grant(ns *namespace, position int) {
 // durability. In other cases the commit detects duplicates.
 func (p *streamPlane) markExisting(ctx context.Context, r *ReserveRequest, ns *namespace, res *Reservation) error {
 	for part := range ns.Layout.Parts {
-		if spec := &ns.Layout.Parts[part]; r.Durable ||
-			(res.Parts.Has(part) && (spec.BlocksPerPage > 1 || spec.LastBlocks > 0)) {
+		spec := &ns.Layout.Parts[part]
+		sparse := spec.BlocksPerPage > 1 || spec.LastBlocks > 0
+		if r.Durable || (res.Parts.Has(part) && sparse) {
 			return nil
 		}
 	}

@@ -168,10 +168,10 @@ func (c *Client) Status(ctx context.Context) (*Status, error) {
 		Cluster:         decodeCluster(resp.GetCluster()),
 	}
 
-	for _, value := range resp.GetConfig() {
+	for _, setting := range resp.GetConfig() {
 		s.Config = append(
 			s.Config,
-			ConfigValue{Name: value.GetName(), Value: value.GetValue(), Origin: value.GetOrigin()},
+			ConfigValue{Name: setting.GetName(), Value: setting.GetValue(), Origin: setting.GetOrigin()},
 		)
 	}
 	return s, nil
@@ -304,7 +304,7 @@ type AttachmentInfo struct {
 	Engine       string  `json:"engine"`
 	Tenant       string  `json:"tenant"`
 	Group        string  `json:"group"`
-	PID          uint32  `json:"pid"`   // 0: unknown
+	PID          uint32  `json:"pid"`   // 0 if unknown
 	State        string  `json:"state"` // "attached", "orphan" (fd socket only) or "quarantined"
 	Leases       uint64  `json:"leases"`
 	LeasedBytes  uint64  `json:"leased_bytes"`

@@ -72,7 +72,7 @@ type NodeStatus struct {
 	Name        string       `json:"name"`
 	Incarnation uint64       `json:"incarnation"`
 	State       string       `json:"state"`     // "up", "down", "draining", "left" or "unknown"
-	SinceS      float64      `json:"since_s"`   // time in that state; 0: not known
+	SinceS      float64      `json:"since_s"`   // time in that state; 0 if unknown
 	Seen        bool         `json:"seen"`      // responds to gossip
 	Reachable   bool         `json:"reachable"` // used as a source for reads
 	Self        bool         `json:"self"`      // the node that was queried

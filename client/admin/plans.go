@@ -71,7 +71,7 @@ type Proposal struct {
 	Unplaced  []PlanUnplaced `json:"unplaced"`
 	More      bool           `json:"more"` // a limit was reached, so another plan is needed
 	Bytes     uint64         `json:"bytes"`
-	ExpectedS float64        `json:"expected_s"` // 0: not known
+	ExpectedS float64        `json:"expected_s"` // 0 if unknown
 }
 
 // PlanStatus reports the progress of a drain or rebalance.
@@ -251,7 +251,7 @@ type RebalanceRequest struct {
 	Bytes, HotSessions, HitTraffic float64 // weights
 	Slack                          float64 // tolerated fraction above a node's share; default 0.1
 	MaxMoves                       int     // default and maximum 2,048
-	MaxBytes                       int64   // 0: no limit
+	MaxBytes                       int64   // 0 means no limit
 	Options                        PlanOptions
 }
 

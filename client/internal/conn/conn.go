@@ -37,10 +37,12 @@ type Options struct {
 // Conn is a gRPC connection guarded by a circuit breaker. It is safe for concurrent use once
 // StartAttached or StartRemote has returned.
 type Conn struct {
-	GRPC  *grpc.ClientConn
-	Pages kvtierv1.PagesServiceClient
-	Mux   *Mux            // nil without an attachment
-	Ctx   context.Context // cancelled, with a cause, when the connection fails or is closed
+	GRPC     *grpc.ClientConn
+	Pages    kvtierv1.PagesServiceClient
+	Sessions kvtierv1.SessionsServiceClient
+	Cluster  kvtierv1.ClusterServiceClient
+	Mux      *Mux            // nil without an attachment
+	Ctx      context.Context // cancelled, with a cause, when the connection fails or is closed
 
 	opts         Options
 	stallTimeout time.Duration // StallTimeout plus twice the round-trip time
@@ -69,10 +71,13 @@ func New(ctx context.Context, cc *grpc.ClientConn, opts Options) *Conn {
 	c := &Conn{
 		GRPC:         cc,
 		Pages:        kvtierv1.NewPagesServiceClient(cc),
+		Sessions:     kvtierv1.NewSessionsServiceClient(cc),
+		Cluster:      kvtierv1.NewClusterServiceClient(cc),
 		opts:         opts,
 		stallTimeout: opts.StallTimeout,
 		wakeup:       make(chan struct{}, 1),
 	}
+
 	c.Ctx, c.cancel = context.WithCancelCause(ctx)
 	c.breakerCtx, c.cancelBreaker = context.WithCancelCause(c.Ctx)
 	return c

@@ -156,7 +156,8 @@ func (m *Mux) expireCalls(now time.Time) {
 	for id, c := range m.pending {
 		if now.After(c.deadline) {
 			delete(m.pending, id)
-			c.done <- result{err: fmt.Errorf("no response before the deadline: %w (%w)", paging.ErrExpired, context.DeadlineExceeded)}
+			err := fmt.Errorf("no response before the deadline: %w (%w)", paging.ErrExpired, context.DeadlineExceeded)
+			c.done <- result{err: err}
 		}
 	}
 }
@@ -241,36 +242,32 @@ func (m *Mux) flush() error {
 func (m *Mux) sendBatch(b *Outbox) error {
 	if len(b.Releases) > 0 || len(b.AdoptTokens) > 0 {
 		rel := &kvtierv1.ReleaseRequest{LeaseIds: b.Releases, AdoptTokens: b.AdoptTokens}
-		if err := m.stream.Send(
-			&kvtierv1.AttachRequest{Message: &kvtierv1.AttachRequest_Release{Release: rel}},
-		); err != nil {
+		req := &kvtierv1.AttachRequest{Message: &kvtierv1.AttachRequest_Release{Release: rel}}
+		if err := m.stream.Send(req); err != nil {
 			return err
 		}
 	}
 
 	if len(b.Revoked) > 0 {
 		rev := &kvtierv1.Revoked{LeaseIds: b.Revoked}
-		if err := m.stream.Send(
-			&kvtierv1.AttachRequest{Message: &kvtierv1.AttachRequest_Revoked{Revoked: rev}},
-		); err != nil {
+		req := &kvtierv1.AttachRequest{Message: &kvtierv1.AttachRequest_Revoked{Revoked: rev}}
+		if err := m.stream.Send(req); err != nil {
 			return err
 		}
 	}
 
 	for _, r := range b.Fenced {
 		rel := &kvtierv1.ReleaseRequest{LeaseIds: []uint64{r.LeaseID}, Wait: r.Wait}
-		if err := m.stream.Send(
-			&kvtierv1.AttachRequest{Message: &kvtierv1.AttachRequest_Release{Release: rel}},
-		); err != nil {
+		req := &kvtierv1.AttachRequest{Message: &kvtierv1.AttachRequest_Release{Release: rel}}
+		if err := m.stream.Send(req); err != nil {
 			return err
 		}
 	}
 
 	for _, token := range b.Aborts {
 		abort := &kvtierv1.AbortRequest{Reservation: token}
-		if err := m.stream.Send(
-			&kvtierv1.AttachRequest{Message: &kvtierv1.AttachRequest_Abort{Abort: abort}},
-		); err != nil {
+		req := &kvtierv1.AttachRequest{Message: &kvtierv1.AttachRequest_Abort{Abort: abort}}
+		if err := m.stream.Send(req); err != nil {
 			return err
 		}
 	}

@@ -163,7 +163,7 @@ class SessionTracker:
         self._owners: dict[str, Client] = {}
         self._threads = ThreadPoolExecutor(_THREADS, thread_name_prefix="kvtier-sessions")
         self._prefetchers = ThreadPoolExecutor(_PREFETCHERS, thread_name_prefix="kvtier-prefetch")
-        self._migrators = ThreadPoolExecutor(_MIGRATORS, thread_name_prefix="kvtier-bring")
+        self._migrators = ThreadPoolExecutor(_MIGRATORS, thread_name_prefix="kvtier-migrate")
         self._closed = False
         self._logged: set[str] = set()
         self.refused = 0  # requests rejected because of MAX_SESSIONS
