@@ -1,14 +1,26 @@
-# Linters that find faults. What style_test.go checks is not repeated here.
 version: "2"
 run:
   timeout: 15m
-  build-tags: []
+  build-tags: [e2e, failpoint]
+issues:
+  max-issues-per-linter: 0
+  max-same-issues: 0
+formatters:
+  enable:
+    - gofmt
+    - golines
+  settings:
+    golines:
+      max-len: 120
+      reformat-tags: false
+      chain-split-dots: false
 linters:
   default: none
   enable:
     - bodyclose
     - contextcheck
     - copyloopvar
+    - depguard
     - durationcheck
     - errcheck
     - errorlint
@@ -29,6 +41,156 @@ linters:
     - usestdlibvars
     - wastedassign
   settings:
+    depguard:
+      rules:
+        everywhere:
+          deny:
+            - pkg: math/rand$
+              desc: use math/rand/v2
+            - pkg: encoding/gob
+              desc: wire and disk formats are explicit
+            - pkg: plugin
+              desc: the daemon loads no Go code at run time
+            - pkg: runtime/cgo
+              desc: the build must not need a C compiler
+
+        # Layers. Imports point from cmd and bench down to paging.
+        paging:
+          files:
+            - "${base-path}/paging/**"
+          deny:
+            - pkg: github.com/kvtier/kvtier/gpu
+              desc: paging is the lowest layer
+            - pkg: github.com/kvtier/kvtier/tier
+              desc: paging is the lowest layer
+            - pkg: github.com/kvtier/kvtier/proto
+              desc: paging is the lowest layer
+            - pkg: github.com/kvtier/kvtier/server
+              desc: paging is the lowest layer
+            - pkg: github.com/kvtier/kvtier/client
+              desc: paging is the lowest layer
+        gpu:
+          files:
+            - "${base-path}/gpu/**"
+          deny:
+            - pkg: github.com/kvtier/kvtier/tier
+              desc: gpu only deals with addresses and bytes
+            - pkg: github.com/kvtier/kvtier/proto
+              desc: gpu only deals with addresses and bytes
+            - pkg: github.com/kvtier/kvtier/server
+              desc: gpu only deals with addresses and bytes
+            - pkg: github.com/kvtier/kvtier/client
+              desc: gpu only deals with addresses and bytes
+        tier:
+          files:
+            - "${base-path}/tier/**"
+          deny:
+            - pkg: github.com/kvtier/kvtier/proto
+              desc: tier is independent of the network
+            - pkg: github.com/kvtier/kvtier/server
+              desc: tier is independent of the network
+            - pkg: github.com/kvtier/kvtier/client
+              desc: tier is independent of the network
+        client:
+          files:
+            - "${base-path}/client/**"
+            - "!$test"
+          deny:
+            - pkg: github.com/kvtier/kvtier/tier
+              desc: clients must not link the daemon
+            - pkg: github.com/kvtier/kvtier/server
+              desc: clients must not link the daemon
+        server:
+          files:
+            - "${base-path}/server/**"
+            - "!$test"
+          deny:
+            - pkg: github.com/kvtier/kvtier/client
+              desc: nodes talk to each other through server/peer
+        bench:
+          files:
+            - "$all"
+            - "!$test"
+            - "!${base-path}/bench/**"
+            - "!${base-path}/cmd/kvtier/internal/benchcmd/**"
+          deny:
+            - pkg: github.com/kvtier/kvtier/bench
+              desc: only the bench commands import benchmarks
+        failpoints:
+          files:
+            - "$all"
+            - "!$test"
+          deny:
+            - pkg: github.com/kvtier/kvtier/paging/check/failpoint
+              desc: failpoints are injected by a build overlay
+        pure:
+          files:
+            - "${base-path}/paging/*.go"
+            - "${base-path}/tier/policy/**"
+            - "${base-path}/server/placement/**"
+            - "${base-path}/server/migrate/**"
+            - "!$test"
+          deny:
+            - pkg: os
+              desc: decision logic has no I/O or locks
+            - pkg: sync$
+              desc: decision logic has no I/O or locks
+            - pkg: log/slog
+              desc: decision logic has no I/O or locks
+
+        # Libraries that are confined to the packages that wrap them.
+        unsafe:
+          files:
+            - "$all"
+            - "!$test"
+            - "!${base-path}/gpu/**"
+            - "!${base-path}/paging/shm/**"
+          deny:
+            - pkg: unsafe
+              desc: raw memory access belongs in gpu and paging/shm
+        pebble:
+          files:
+            - "$all"
+            - "!$test"
+            - "!${base-path}/tier/pebbledb/**"
+            - "!${base-path}/tier/nvme/manifest.go"
+            - "!${base-path}/server/sessions/**"
+          deny:
+            - pkg: github.com/cockroachdb/pebble/v2$
+              desc: Pebble stays behind the stores that own its buffers
+        raft:
+          files:
+            - "$all"
+            - "!$test"
+            - "!${base-path}/server/directory/**"
+            - "!${base-path}/server/cluster/clustertest/**"
+          deny:
+            - pkg: github.com/hashicorp/raft
+              desc: use server/directory
+        gossip:
+          files:
+            - "$all"
+            - "!$test"
+            - "!${base-path}/server/member/**"
+          deny:
+            - pkg: github.com/hashicorp/memberlist
+              desc: use server/member
+        cuda:
+          files:
+            - "$all"
+            - "!$test"
+            - "!${base-path}/gpu/cuda/**"
+          deny:
+            - pkg: github.com/ebitengine/purego
+              desc: use gpu/cuda
+        cobra:
+          files:
+            - "$all"
+            - "!$test"
+            - "!${base-path}/cmd/**"
+          deny:
+            - pkg: github.com/spf13/cobra
+              desc: commands belong in cmd
     errcheck:
       check-blank: false
       exclude-functions:
@@ -52,7 +214,6 @@ linters:
         - name: superfluous-else
         - name: unreachable-code
         - name: package-comments
-          disabled: true
     gocritic:
       disabled-checks:
         - ifElseChain

@@ -1,106 +1,132 @@
-# Everything a developer or CI runs. Needs Go 1.26, Python 3.10 or later and, for the tests, gcc and g++.
+# Run "make help" for the list of targets.
+# Building needs Go 1.26. The tests also need Python 3.10 or later, gcc and g++.
 
 GO      ?= go
 PYTHON  ?= python3
 VERSION ?= $(shell git describe --always --dirty 2>/dev/null || echo unknown)
 LDFLAGS := -s -w -X main.version=$(VERSION)
-TOOL    := $(GO) tool -modfile=.ci/tools/go.mod
-PYENV   := bin/python
-ENGINES := bin/engines
-PYPROTO := bin/tools/protoc-python
-LINTER  := $(GO) tool -modfile=.ci/lint/go.mod golangci-lint
-SEED    ?= 0
-ROUNDS  ?= 200
 
-.PHONY: build static gpu-check ptx ptx-check attn attn-check demo demo-engine test-engines test unit race failpoint python torture lint proto proto-python proto-check bench clean engines
+# Builds, tests and tools all use these settings, so that they share one build cache.
+export CGO_ENABLED := 0
+export GOFLAGS     := $(sort $(shell $(GO) env GOFLAGS) -trimpath)
 
-build: ## bin/kvtier, one binary: finds a CUDA driver at run time, so it needs glibc's loader (docs/adr/0013)
-	CGO_ENABLED=0 $(GO) build -trimpath -ldflags '$(LDFLAGS)' -o bin/kvtier ./cmd/kvtier
-
-static: ## bin/kvtier-static, without CUDA and without a loader
-	CGO_ENABLED=0 $(GO) build -tags nocuda -trimpath -ldflags '$(LDFLAGS)' -o bin/kvtier-static ./cmd/kvtier
-
+# Everything that make generates or installs goes under bin/.
+PYENV     := bin/python
+ENGINES   := bin/engines
+TOOLS     := bin/tools
+PYPROTO   := $(TOOLS)/protoc-python
+PTXAS     := $(TOOLS)/ptxas
+MKDOCS    := $(TOOLS)/mkdocs
+CUDA_STUB := bin/libcuda-stub.so
 GPU_CHECK := bin/gpu-check
 
-gpu-check: ## bin/gpu-check: a folder to copy to a machine with a GPU; there run.sh needs the driver only, under 5 minutes, and prints one JSON
-	@rm -rf $(GPU_CHECK) && mkdir -p $(GPU_CHECK)/kernels
-	CGO_ENABLED=0 $(GO) build -trimpath -ldflags '$(LDFLAGS)' -o $(GPU_CHECK)/check ./bench/gpucheck
-	CGO_ENABLED=0 $(GO) test -trimpath -ldflags '-s -w' -c -o $(GPU_CHECK)/conformance.test ./gpu/cuda
-	gpu/cuda/testdata/stub/build.sh $(GPU_CHECK)/libcuda-stub.so gpu/cuda/kernels
-	cp bench/gpucheck/consumer.py bench/gpucheck/run.sh client/python/src/kvtier/_memory/cuda.py $(GPU_CHECK)/
-	cp gpu/cuda/kernels/*.cu gpu/cuda/kernels/*.h gpu/cuda/kernels/*.ptx.gz $(GPU_CHECK)/kernels/
-	@du -sk $(GPU_CHECK) | awk '$$1 > 65536 { print "the folder has more than 64 MiB"; exit 1 } { print $$1 " KiB in $(GPU_CHECK)" }'
+PIP_INSTALL := bin/pip install -q --disable-pip-version-check
+LINTER      := $(GO) tool -modfile=.ci/lint/go.mod golangci-lint
 
-ptx: ## the CUDA kernels as PTX, from their sources: needs clang-19 (Debian has it), no CUDA
-	gpu/cuda/kernels/build.sh
+.PHONY: build static demo demo-engine bench gpu-check clean help \
+	test test-go test-python test-race test-e2e test-e2e-go test-e2e-python test-failpoints test-wheel \
+	test-engines test-all torture engines \
+	lint lint-go lint-python fmt docs docs-reference proto proto-python proto-check ptx ptx-check attn attn-check
 
-PTXAS := bin/ptxas
+# --- Build and run
 
-# $(PTXAS)/ready: NVIDIA's assembler from its wheel, 47 MB, under its own licence: used, never shipped.
-$(PTXAS)/ready:
-	$(PYTHON) -m venv $(PTXAS)
-	$(PTXAS)/bin/pip install -q --disable-pip-version-check --no-deps nvidia-cuda-nvcc==13.5.37
-	touch $@
+build: ## Build bin/kvtier, which loads the CUDA driver at run time if there is one
+	$(GO) build -ldflags '$(LDFLAGS)' -o bin/kvtier ./cmd/kvtier
 
-ptx-check: $(PTXAS)/ready ## assembles all kernels for sm_80 and sm_90 without a GPU; a kernel that spills is an error
-	PATH="$$(dirname "$$(find $(CURDIR)/$(PTXAS) -name ptxas -type f)"):$$PATH" $(GO) test -count=1 -run PTX -v ./gpu/cuda/kernels
+static: ## Build bin/kvtier-static, a static binary without CUDA support
+	$(GO) build -tags nocuda -ldflags '$(LDFLAGS)' -o bin/kvtier-static ./cmd/kvtier
 
-demo: build ## the main job on this machine, nothing else needed
+demo: build ## Replay a real trace through a local node and kill the node halfway
 	bin/kvtier demo
 
-test: race unit failpoint python ## every test that needs no engine
+demo-engine: build $(ENGINES)/ready ## Measure TTFT with a small model in transformers and vLLM
+	$(ENGINE_PYTHON) examples/transformers_demo.py --kvtier bin/kvtier
+	$(ENGINE_PYTHON) examples/vllm_demo.py --kvtier bin/kvtier
 
-# Clusters in fake time. Go 1.26 keeps one state of the race detector for the timers of a bubble, which two threads that
-# look at timers at once destroy: now and then the process ends with SIGSEGV. So these run on one.
-FAKE_TIME := cluster|directory|member|plans|sessions|transport
+bench: build ## Run the single-node benchmarks ("kvtier bench --help" lists the others)
+	bin/kvtier bench local
+	bin/kvtier bench commit
+	bin/kvtier bench nvme
+	bin/kvtier bench index
 
-race: ## all packages under the race detector, which also turns on internal checks
-	$(GO) test -race -timeout 20m $$($(GO) list ./... | grep -Ev '/server/($(FAKE_TIME))$$')
-	$(GO) test -race -timeout 20m -cpu 1 $$($(GO) list ./... | grep -E '/server/($(FAKE_TIME))$$')
+gpu-check: $(CUDA_STUB) ## Package bin/gpu-check; copy it to a GPU machine and start run.sh there
+	rm -rf $(GPU_CHECK) && mkdir -p $(GPU_CHECK)/kernels
+	$(GO) build -ldflags '$(LDFLAGS)' -o $(GPU_CHECK)/check ./bench/gpucheck
+	$(GO) test -ldflags '-s -w' -c -o $(GPU_CHECK)/conformance.test ./gpu/cuda
+	cp $(CUDA_STUB) bench/gpucheck/consumer.py bench/gpucheck/run.sh $(GPU_CHECK)/
+	cp client/python/src/kvtier/_memory/cuda.py $(GPU_CHECK)/
+	cp gpu/cuda/kernels/*.cu gpu/cuda/kernels/*.h gpu/cuda/kernels/*.ptx.gz $(GPU_CHECK)/kernels/
+	@test $$(du -sm $(GPU_CHECK) | cut -f1) -le 64 || { echo "$(GPU_CHECK) exceeds 64 MiB"; exit 1; }
 
-unit: ## all packages without the race detector: allocation guards count exactly here, and histories and random runs have their full length
-	$(GO) test -timeout 10m ./...
+clean: ## Remove bin/
+	rm -rf bin
 
-failpoint: ## breaking what a zero guards must make it non-zero
-	$(GO) test -timeout 10m -tags failpoint -run 'Failpoint' ./...
+help: ## List the targets
+	@awk -F ':.*## ' '/^[a-z%0-9-]+:.*## / { printf "  %-16s %s\n", $$1, $$2 }' Makefile
 
-# $(PYENV)/ready: the package with what its tests need, in an environment of its own.
-$(PYENV)/ready: client/python/pyproject.toml
-	$(PYTHON) -m venv $(PYENV)
-	$(PYENV)/bin/pip install -q --disable-pip-version-check -e 'client/python[dev]'
-	touch $@
+# --- Tests
 
-python: build $(PYENV)/ready ## the Python package: lint, types, tests against the built daemon, and its wheel in a clean environment
-	cd client/python && for at in . "--config pyproject.toml ../../examples"; do \
-		$(CURDIR)/$(PYENV)/bin/ruff check $$at && $(CURDIR)/$(PYENV)/bin/ruff format --check $$at || exit 1; done
-	cd client/python && $(CURDIR)/$(PYENV)/bin/mypy
-	$(PYENV)/bin/python -m pytest client/python
+# Narrow a run with, for example: make test-go PKGS=./tier/... TESTFLAGS='-run Fetch -count=10'
+PKGS        ?= ./...
+TESTFLAGS   ?=
+PYTESTFLAGS ?=
+
+WITH_STUB   := KVTIER_CUDA_STUB=$(CURDIR)/$(CUDA_STUB)
+WITH_DAEMON := KVTIER_BIN=$(CURDIR)/bin/kvtier
+GO_TEST     := $(GO) test -vet=off
+PYTEST      := $(WITH_STUB) $(WITH_DAEMON) $(PYENV)/bin/python -m pytest client/python $(PYTESTFLAGS)
+
+test: test-go test-python ## Run the unit tests of every Go and Python package
+
+test-go: $(CUDA_STUB)
+	$(WITH_STUB) $(GO_TEST) -short -parallel 8 $(TESTFLAGS) $(PKGS)
+
+test-python: build $(PYENV)/ready
+	$(PYTEST) -m "not e2e"
+
+# The race detector needs cgo. The pebblegozstd tag avoids compiling Pebble's C zstd, which the
+# released binary does not use.
+#
+# In Go 1.26, the race detector can crash when two threads access the timers of one synctest bubble.
+# Packages that simulate clusters in fake time therefore run on one CPU.
+RACE_TEST      := $(WITH_STUB) CGO_ENABLED=1 $(GO_TEST) -race -tags pebblegozstd
+RACE_FLAGS     ?= -short -timeout 20m
+FAKE_TIME_PKGS := /server/(cluster|directory|member|peer|plans|sessions|transport)$$
+
+test-race: $(CUDA_STUB) ## Run the Go unit tests with the race detector and invariant checks
+	$(GO) list $(PKGS) > bin/race-packages
+	grep -Ev '$(FAKE_TIME_PKGS)' bin/race-packages | xargs -r env $(RACE_TEST) $(RACE_FLAGS) $(TESTFLAGS)
+	grep -E '$(FAKE_TIME_PKGS)' bin/race-packages | xargs -r env $(RACE_TEST) $(RACE_FLAGS) $(TESTFLAGS) -cpu 1
+
+test-e2e: test-e2e-go test-failpoints test-e2e-python test-wheel ## Run multi-process and full-length tests
+
+# -count=1 because the test cache does not notice a rebuilt daemon.
+test-e2e-go: build $(CUDA_STUB)
+	$(WITH_STUB) $(WITH_DAEMON) $(GO_TEST) -tags e2e -count=1 -timeout 30m $(TESTFLAGS) $(PKGS)
+
+test-e2e-python: build $(CUDA_STUB) $(PYENV)/ready
+	$(PYTEST) -m e2e
+
+# Negative controls: inject bugs through a build overlay and check that the tests detect them.
+FAILPOINT_FLAGS := -tags e2e,failpoint -overlay bin/failpoints/overlay.json
+
+test-failpoints:
+	$(GO) run ./paging/check/failpoint/overlay bin/failpoints
+	$(GO) build $(FAILPOINT_FLAGS) -o bin/failpoints/kvtier ./cmd/kvtier
+	KVTIER_BIN=$(CURDIR)/bin/failpoints/kvtier $(GO_TEST) $(FAILPOINT_FLAGS) -count=1 -run Failpoint $(TESTFLAGS) \
+		$$(find ./bench ./server ./tier -name failpoint_test.go -printf '%h\n')
+
+# Installs the Python package in a clean environment, with only its declared dependencies.
+test-wheel: build
 	rm -rf bin/wheel
 	$(PYTHON) -m venv bin/wheel
-	bin/wheel/bin/pip install -q --disable-pip-version-check ./client/python
-	bin/wheel/bin/python -m kvtier.check --socket /nonexistent.sock | grep 'start `kvtier serve`' >/dev/null
+	bin/wheel/$(PIP_INSTALL) ./client/python
+	bin/wheel/bin/python -m kvtier.check --socket /nonexistent.sock | grep 'kvtier serve' >/dev/null
 	bin/wheel/bin/python client/python/tests/wheel.py bin/kvtier
 
-# $(ENGINES)/ready: the engines that run on a CPU, several GB because torch from PyPI brings its GPU libraries, and routers.
-$(ENGINES)/ready: client/python/engines-dynamo.txt client/python/engines.txt client/python/engines-override.txt client/python/engines-sglang.txt client/python/engines-lmcache.txt client/python/pyproject.toml
-	$(PYTHON) -m venv $(ENGINES)
-	$(ENGINES)/bin/pip install -q --disable-pip-version-check uv
-	$(ENGINES)/bin/uv pip install -q --python $(ENGINES)/bin/python --override client/python/engines-override.txt \
-		-r client/python/engines.txt -e 'client/python[dev]'
-	$(ENGINES)/bin/uv pip install -q --python $(ENGINES)/bin/python --no-deps --target $(ENGINES)/sglang -r client/python/engines-sglang.txt
-	$(ENGINES)/bin/uv pip install -q --python $(ENGINES)/bin/python --no-deps --target $(ENGINES)/lmcache -r client/python/engines-lmcache.txt
-	$(ENGINES)/bin/uv pip install -q --python $(ENGINES)/bin/python --no-deps --target $(ENGINES)/dynamo -r client/python/engines-dynamo.txt
-	touch $@
-
-# $(ENGINES)/llmd: llm-d's router, as far as KV events go. Its modules want a newer Go than this one, which the go command fetches.
-$(ENGINES)/llmd: $(ENGINES)/ready $(wildcard client/python/tests/testdata/llmd/*)
-	cd client/python/tests/testdata/llmd && GOTOOLCHAIN=go1.27.2 CGO_ENABLED=0 $(GO) build -o $(CURDIR)/$@ .
-
-engines: $(ENGINES)/ready $(ENGINES)/llmd ## installs them
-
-# Each group in a process of its own: vLLM has one connector for the workers of a process, and $(ENGINES)/GROUP, where
-# there is one, holds packages that only that group may see.
-ENGINE_GROUPS := vllm transformers tier lmcache sglang examples sessions events
+# Each engine group runs in its own process, because vLLM allows one connector per process and some
+# groups have private packages in $(ENGINES)/GROUP.
+ENGINE_GROUPS      := vllm transformers tier lmcache sglang examples sessions events
 tests-vllm         := engine_vllm.py engine_vllm_config.py engine_vllm_serve.py
 tests-transformers := engine_transformers.py engine_transformers_kinds.py engine_pool.py engine_tensors.py
 tests-tier         := engine_vllm_saver.py engine_vllm_tier.py engine_vllm_tier_config.py
@@ -110,78 +136,133 @@ tests-examples     := engine_examples.py
 tests-sessions     := engine_vllm_sessions.py
 tests-events       := engine_vllm_events.py
 
-# An engine starts in half the time once its modules are compiled, which some environments forbid.
-test-engine-%: build $(ENGINES)/ready
-	PYTHONDONTWRITEBYTECODE= PYTHONPATH=$(ENGINES)/$* $(ENGINES)/bin/python -m pytest -rs --durations=3 $(addprefix client/python/tests/,$(tests-$*))
+# Cached bytecode halves an engine's startup time.
+ENGINE_PYTHON := PYTHONDONTWRITEBYTECODE= $(ENGINES)/bin/python
+
+test-engines: $(addprefix test-engine-,$(ENGINE_GROUPS)) ## Test the adapters with real engines (installs 7 GB)
+
+test-engine-%: build $(CUDA_STUB) $(ENGINES)/ready ## Test one engine group, such as test-engine-vllm
+	$(WITH_STUB) $(WITH_DAEMON) PYTHONPATH=$(ENGINES)/$* $(ENGINE_PYTHON) -m pytest -rs --durations=3 \
+		$(PYTESTFLAGS) $(addprefix client/python/tests/,$(tests-$*))
 
 test-engine-events: $(ENGINES)/llmd
 
-test-engines: $(addprefix test-engine-,$(ENGINE_GROUPS)) ## the Python package with real engines
+test-all: test test-race test-engines test-e2e ptx-check ## Run every test level
 
-demo-engine: build $(ENGINES)/ready ## time to first token of a small real model, in transformers and vLLM: recompute, cold, warm from RAM, NVMe and another node
-	PYTHONDONTWRITEBYTECODE= $(ENGINES)/bin/python examples/transformers_demo.py --kvtier bin/kvtier
-	PYTHONDONTWRITEBYTECODE= $(ENGINES)/bin/python examples/vllm_demo.py --kvtier bin/kvtier
+SEED   ?= 0
+ROUNDS ?= 200
 
-torture: ## hours: hundreds of rounds of the crash and random tests; prints its seeds
-	KVTIER_TORTURE=$(ROUNDS) KVTIER_SEED=$(SEED) $(GO) test -race -timeout 12h -count=1 $$($(GO) list ./... | grep -Ev '/server/($(FAKE_TIME))$$')
-	KVTIER_TORTURE=$(ROUNDS) KVTIER_SEED=$(SEED) $(GO) test -race -timeout 12h -count=1 -cpu 1 $$($(GO) list ./... | grep -E '/server/($(FAKE_TIME))$$')
+torture: ## Run the randomized and crash tests for hours, with the race detector
+	KVTIER_TORTURE=$(ROUNDS) KVTIER_SEED=$(SEED) \
+		$(MAKE) test-race RACE_FLAGS='-tags e2e,pebblegozstd -count=1 -timeout 12h'
+
+# --- Lint and documentation
+
+lint: lint-go lint-python proto-check attn-check docs ## Run all linters and check generated code and docs
+
+# Packages with architecture-specific or low-level code.
+PER_ARCH := ./gpu ./gpu/cuda ./gpu/gputest ./gpu/host/... ./paging/... ./tier/hbm ./tier/ram
+
+lint-go:
+	$(LINTER) run ./...
+	$(GO) build -tags nocuda ./...
+	GOARCH=arm64 $(GO) vet $(PER_ARCH)
+
+RUFF := cd client/python && $(CURDIR)/$(PYENV)/bin/ruff --config pyproject.toml
+
+lint-python: $(PYENV)/ready
+	$(RUFF) check . ../../examples
+	$(RUFF) format --check . ../../examples
+	cd client/python && $(CURDIR)/$(PYENV)/bin/mypy
+
+fmt: $(PYENV)/ready ## Format the Go and Python code
+	$(LINTER) fmt ./...
+	$(RUFF) format . ../../examples
+
+docs: $(MKDOCS)/ready ## Build the documentation site into bin/site
+	$(MKDOCS)/bin/mkdocs build --strict
+
+docs-reference: ## Regenerate the CLI, configuration and metrics reference
+	$(GO) test ./cmd/kvtier -run TestReferenceDocs -update
+
+# --- Generated code
+
+# proto-check redirects PROTO_OUT to compare fresh output with the checked-in files.
+PROTO_OUT ?= .
+PROTOC    := $(PYPROTO)/bin/python -m grpc_tools.protoc -I proto
+PY_OUT    := $(PROTO_OUT)/client/python/src
+
+proto: proto-python $(TOOLS)/buf ## Regenerate the Go and Python protobuf code
+	PATH="$(CURDIR)/$(TOOLS):$$PATH" buf generate --template proto/buf.gen.yaml --output $(PROTO_OUT)
+
+proto-python: $(PYPROTO)/ready
+	@mkdir -p $(PY_OUT)
+	$(PROTOC) --python_out=$(PY_OUT) --pyi_out=$(PY_OUT) $(patsubst %,kvtier/v1/%.proto,types directory pages sessions)
+	$(PROTOC) --grpc_python_out=$(PY_OUT) kvtier/v1/pages.proto kvtier/v1/sessions.proto
+
+proto-check: $(TOOLS)/buf
+	$(TOOLS)/buf lint
+	rm -rf bin/.proto && $(MAKE) -s proto PROTO_OUT=bin/.proto
+	@cd bin/.proto && for f in $$(find . -type f); do \
+		cmp $$f $(CURDIR)/$$f || { echo "generated code is stale; run make proto"; exit 1; }; done
+	@if tag=$$(git describe --tags --abbrev=0 2>/dev/null); then $(TOOLS)/buf breaking --against ".git#tag=$$tag"; fi
+
+ptx: ## Recompile the CUDA kernels to PTX (needs clang-19, but no CUDA toolkit)
+	gpu/cuda/kernels/build.sh
+
+ptx-check: $(PTXAS)/ready ## Assemble the PTX for sm_80 and sm_90, and fail on register spills
+	PATH="$$(dirname "$$(find $(CURDIR)/$(PTXAS) -name ptxas -type f)"):$$PATH" \
+		$(GO_TEST) -count=1 -run PTX -v ./gpu/cuda/kernels
 
 ATTN := gpu/host/attn
 
-attn: ## the attention kernels of amd64, from their generator
+attn: ## Regenerate the amd64 attention kernels
 	$(GO) generate ./$(ATTN)
 
-attn-check: ## compares them with what the generator writes
+attn-check:
 	@set -e; tmp=$$(mktemp -d); trap 'rm -rf "$$tmp"' EXIT; \
-	$(GO) run -C $(ATTN)/gen gen.go avx512.go avx2.go -out "$$tmp/block_amd64.s" -stubs "$$tmp/block_amd64.go" -pkg attn; \
-	for f in block_amd64.s block_amd64.go; do grep -v '^// Code generated' "$$tmp/$$f" > "$$tmp/new"; \
-		grep -v '^// Code generated' $(ATTN)/$$f | cmp - "$$tmp/new" || { echo "run make attn"; exit 1; }; done
+	$(GO) run -C $(ATTN)/gen gen.go avx512.go avx2.go -out $$tmp/block_amd64.s -stubs $$tmp/block_amd64.go -pkg attn; \
+	for f in block_amd64.s block_amd64.go; do \
+		diff -I '^// Code generated' $$tmp/$$f $(ATTN)/$$f || { echo "$$f is stale; run make attn"; exit 1; }; done
 
-# Packages with code of their own for an architecture or close to the system.
-PER_ARCH := ./gpu ./gpu/cuda ./gpu/gputest ./gpu/host/... ./paging/... ./tier/hbm ./tier/ram
+# --- Tools and environments, installed on first use
 
-lint: proto-check attn-check ## formatting, vet (also without CUDA, and for arm64), the linters of .golangci.yml, the wire format, generated code
-	@test -z "$$(gofmt -l $$(git ls-files '*.go'))" || { echo "gofmt these files:"; gofmt -l $$(git ls-files '*.go'); exit 1; }
-	$(GO) vet ./...
-	$(GO) vet -tags nocuda ./gpu/... ./tier/hbm ./client ./cmd/kvtier
-	GOARCH=arm64 CGO_ENABLED=0 $(GO) vet $(PER_ARCH)
-	$(LINTER) run ./...
+$(CUDA_STUB): $(wildcard gpu/cuda/testdata/stub/* gpu/cuda/kernels/*.cu gpu/cuda/kernels/*.h)
+	@mkdir -p bin
+	gpu/cuda/testdata/stub/build.sh $@ gpu/cuda/kernels
 
-$(PYPROTO)/ready:
-	$(PYTHON) -m venv $(PYPROTO)
-	$(PYPROTO)/bin/pip install -q --disable-pip-version-check grpcio-tools==1.76.0
+$(PYENV)/ready: client/python/pyproject.toml
+	$(PYTHON) -m venv $(PYENV)
+	$(PYENV)/$(PIP_INSTALL) -e 'client/python[dev]'
 	touch $@
 
-# The generated code works with the protobuf runtime that made it and with all of the next major version.
-proto-python: $(PYPROTO)/ready ## regenerate the Python code of proto/
-	$(PYPROTO)/bin/python -m grpc_tools.protoc -I proto --python_out=client/python/src --pyi_out=client/python/src kvtier/v1/types.proto kvtier/v1/directory.proto kvtier/v1/pages.proto kvtier/v1/sessions.proto
-	$(PYPROTO)/bin/python -m grpc_tools.protoc -I proto --grpc_python_out=client/python/src kvtier/v1/pages.proto kvtier/v1/sessions.proto
+$(TOOLS)/buf: .ci/tools/go.mod
+	GOBIN=$(CURDIR)/$(TOOLS) $(GO) install -modfile=.ci/tools/go.mod tool
+	touch $@
 
-proto: proto-python ## regenerate the code of proto/
-	@mkdir -p bin/tools
-	GOBIN=$(CURDIR)/bin/tools $(GO) install -modfile=.ci/tools/go.mod tool
-	PATH="$(CURDIR)/bin/tools:$$PATH" bin/tools/buf generate --template proto/buf.gen.yaml
+# Generated code works with the protobuf runtime that produced it and with the next major version.
+$(PYPROTO)/ready: PACKAGES := grpcio-tools==1.76.0
+# NVIDIA's assembler has its own licence. It is used for checks and never shipped.
+$(PTXAS)/ready: PACKAGES := --no-deps nvidia-cuda-nvcc==13.5.37
+$(MKDOCS)/ready: PACKAGES := -r docs/requirements.txt
 
-proto-check: ## lint the wire format, compare it with the last release, and the generated code with its source
-	@mkdir -p bin/tools
-	GOBIN=$(CURDIR)/bin/tools $(GO) install -modfile=.ci/tools/go.mod tool
-	bin/tools/buf lint
-	@set -e; tmp=$$(mktemp -d); trap 'rm -rf "$$tmp"' EXIT; \
-	sed "s|out: proto|out: $$tmp|" proto/buf.gen.yaml > "$$tmp/gen.yaml"; \
-	PATH="$(CURDIR)/bin/tools:$$PATH" bin/tools/buf generate --template "$$tmp/gen.yaml"; \
-	for f in "$$tmp"/kvtier/v1/*.go; do cmp "$$f" "proto/kvtier/v1/$$(basename $$f)" || { echo "run make proto"; exit 1; }; done
-	@$(MAKE) -s $(PYPROTO)/ready
-	@set -e; tmp=$$(mktemp -d); trap 'rm -rf "$$tmp"' EXIT; \
-	$(PYPROTO)/bin/python -m grpc_tools.protoc -I proto --python_out="$$tmp" --pyi_out="$$tmp" kvtier/v1/types.proto kvtier/v1/directory.proto kvtier/v1/pages.proto kvtier/v1/sessions.proto; \
-	$(PYPROTO)/bin/python -m grpc_tools.protoc -I proto --grpc_python_out="$$tmp" kvtier/v1/pages.proto kvtier/v1/sessions.proto; \
-	for f in "$$tmp"/kvtier/v1/*; do cmp "$$f" "client/python/src/kvtier/v1/$$(basename $$f)" || { echo "run make proto"; exit 1; }; done
-	@base=$$(git describe --tags --abbrev=0 2>/dev/null) && bin/tools/buf breaking --against ".git#tag=$$base" || test -z "$$base"
+$(TOOLS)/%/ready:
+	$(PYTHON) -m venv $(@D)
+	$(@D)/$(PIP_INSTALL) $(PACKAGES)
+	touch $@
 
-bench: build ## figures of one node, each beside its bound; kvtier bench --help lists the others
-	bin/kvtier bench local
-	bin/kvtier bench commit
-	bin/kvtier bench nvme
-	bin/kvtier bench index
+engines: $(ENGINES)/ready $(ENGINES)/llmd ## Install the engines and routers for test-engines
 
-clean:
-	rm -rf bin
+UV_INSTALL := $(ENGINES)/bin/uv pip install -q --python $(ENGINES)/bin/python
+
+$(ENGINES)/ready: $(wildcard client/python/engines*.txt) client/python/pyproject.toml
+	$(PYTHON) -m venv $(ENGINES)
+	$(ENGINES)/$(PIP_INSTALL) uv
+	$(UV_INSTALL) --override client/python/engines-override.txt -r client/python/engines.txt -e 'client/python[dev]'
+	for group in sglang lmcache dynamo; do \
+		$(UV_INSTALL) --no-deps --target $(ENGINES)/$$group -r client/python/engines-$$group.txt || exit 1; done
+	touch $@
+
+# The KV event indexer of llm-d's router. It needs a newer Go, which the go command downloads.
+$(ENGINES)/llmd: $(ENGINES)/ready $(wildcard client/python/tests/testdata/llmd/*)
+	cd client/python/tests/testdata/llmd && GOTOOLCHAIN=go1.27.2 $(GO) build -o $(CURDIR)/$@ .

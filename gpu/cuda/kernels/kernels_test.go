@@ -81,6 +81,9 @@ func TestPTXMatchesSourceHashes(t *testing.T) {
 
 // Recompiling the sources reproduces the checked-in PTX.
 func TestPTXIsCurrent(t *testing.T) {
+	if testing.Short() {
+		t.Skip("compiles the kernels; run make ptx-check")
+	}
 	clang, err := exec.LookPath("clang-19")
 	if err != nil {
 		t.Skip("no clang-19 (Debian: apt-get install clang-19)")
@@ -122,6 +125,9 @@ func TestPTXIsCurrent(t *testing.T) {
 
 // Assembles the PTX for sm_80 and sm_90, and fails on any stack frame or register spill.
 func TestPTXAssembles(t *testing.T) {
+	if testing.Short() {
+		t.Skip("compiles the kernels; run make ptx-check")
+	}
 	ptxas, err := exec.LookPath("ptxas")
 	if err != nil {
 		t.Skip("ptxas not found (make ptx-check installs it)")
