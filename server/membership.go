@@ -22,7 +22,7 @@ import (
 // membership owns the components that only a cluster member has.
 type membership struct {
 	cluster      *cluster.Node
-	sessions     *sessions.Manager
+	sessions     *sessions.Service
 	sessionStore *sessions.Store
 	plans        *plans.Runner
 
@@ -48,7 +48,7 @@ func (m *membership) open(ctx context.Context, j *joiner, tiers *tierSet, rpcLis
 		return err
 	}
 	m.sessions = sessions.New(sessions.Config{Self: j.identity.Node, Store: m.sessionStore, MaxPerTenant: j.cfg.MaxSessions, PrefillRate: m.prefill.get, Logger: j.log})
-	m.plans = plans.New(plans.Config{Self: j.identity.Node, Mover: m.sessions, Tiers: tiers.usage, Logger: j.log})
+	m.plans = plans.New(plans.Config{Self: j.identity.Node, Sessions: m.sessions, Tiers: tiers.usage, Logger: j.log})
 
 	m.cluster, err = m.newClusterNode(j, tiers, rpcListener) //nolint:contextcheck // outlives ctx
 	if _, ok := errors.AsType[*cluster.DuplicateNodeIDError](err); ok {

@@ -261,11 +261,11 @@ func TestClusterByCertificate(t *testing.T) {
 		cfg  config.Config
 		want string
 	}{
-		"another authority":            {nodeConfig(foreign, "three", first.PeerAddr()), "something answers, but its certificate is signed by another authority"},
-		"its certificate alone":        {half, "something answers, but it refuses the certificate of this node"},
-		"another cluster":              {nodeConfig(elsewhere, "three", first.PeerAddr()), "is it of another cluster?"},
-		"no certificate":               {bare, "something answers, but it has TLS and this node has none"},
-		"a certificate, where none is": {nodeConfig(ca, "three", plain.PeerAddr()), "something answers, but it has no TLS and this node has"},
+		"another authority":            {nodeConfig(foreign, "three", first.PeerAddr()), "connected, but its certificate is not signed by this node's tls.ca"},
+		"its certificate alone":        {half, "connected, but it rejected this node's certificate"},
+		"another cluster":              {nodeConfig(elsewhere, "three", first.PeerAddr()), "may belong to another cluster"},
+		"no certificate":               {bare, "connected, but it uses TLS and this node does not"},
+		"a certificate, where none is": {nodeConfig(ca, "three", plain.PeerAddr()), "connected, but this node uses TLS and it does not"},
 		"a client's certificate":       {clientCert, "needs one that names a node"},
 		"a port where nobody is":       {nodeConfig(ca, "three", "127.0.0.1:1"), "no node answers"},
 	} {

@@ -141,7 +141,7 @@ func TestSessionCommands(t *testing.T) {
 		{"sessions --node n9", exitFailed, "n1"},
 		{"sessions show chat-42", exitOK, "0 to 2"},
 		{"sessions show chat-42 -o json", exitOK, `"runs": [`},
-		{"sessions show nobody", exitFailed, "is not known"},
+		{"sessions show nobody", exitFailed, "does not exist"},
 		{"migrate chat-42", exitUsage, "--to NODE"},
 		{"migrate chat-42 --to n1 --cancel", exitUsage, "--cancel"},
 		{"migrate chat-42 --to n1 --tier tape", exitUsage, "ram or hbm"},

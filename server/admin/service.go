@@ -38,7 +38,7 @@ type Service struct {
 
 	// These are nil on a standalone node.
 	Cluster  *cluster.Node
-	Sessions *sessions.Manager
+	Sessions *sessions.Service
 	Plans    *plans.Runner
 }
 

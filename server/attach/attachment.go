@@ -96,7 +96,7 @@ func (a *Attachment) TakeEvents() []*kvtierv1.AttachResponse {
 }
 
 // WatchSession adds the events of one of the tenant's sessions to the attachment's notifications.
-func (a *Attachment) WatchSession(source *sessions.Manager, session string) error {
+func (a *Attachment) WatchSession(source *sessions.Service, session string) error {
 	return a.outbox.watchSession(source, a.caller.Tenant, session)
 }
 

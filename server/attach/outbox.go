@@ -57,7 +57,7 @@ func (o *outbox) addShutdownNotice(timeout time.Duration) {
 	wake(o.signal)
 }
 
-func (o *outbox) watchSession(source *sessions.Manager, tenant, session string) (err error) {
+func (o *outbox) watchSession(source *sessions.Service, tenant, session string) (err error) {
 	o.watchMu.Lock()
 	defer o.watchMu.Unlock()
 	if o.watchClosed {

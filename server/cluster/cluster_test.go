@@ -28,33 +28,35 @@ const (
 )
 
 func TestNodesAreOneCache(t *testing.T) {
-	inWorld(t, 3, nil, func(t *testing.T, w *world) {
-		names := chain(1, 0, 20)
-		for i := range names {
-			w.Nodes[i%3].put(w.NamespaceID, names[i:i+1], i, onePart)
-			w.Nodes[i%2].put(w.tpID, names[i:i+1], i, rank0)
-			w.Nodes[2].put(w.tpID, names[i:i+1], i, rank1)
+	t.Parallel()
+	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
+		hashes := chain(1, 0, 20)
+		for i := range hashes {
+			tc.Nodes[i%3].put(tc.NamespaceID, hashes[i:i+1], i, onePart)
+			tc.Nodes[i%2].put(tc.tpID, hashes[i:i+1], i, rank0)
+			tc.Nodes[2].put(tc.tpID, hashes[i:i+1], i, rank1)
 		}
 
-		w.waitForClaims()
-		for _, m := range w.Nodes {
-			if got := m.usable(w.NamespaceID, names); got != 20 {
+		tc.waitForClaims()
+		for _, m := range tc.Nodes {
+			if got := m.usable(tc.NamespaceID, hashes); got != 20 {
 				t.Errorf("node %d: %d of a chain on three nodes", m.Index, got)
 			}
-			if got := m.usable(w.tpID, names); got != 20 {
+			if got := m.usable(tc.tpID, hashes); got != 20 {
 				t.Errorf("node %d: %d of a chain whose parts are on different nodes", m.Index, got)
 			}
 		}
-		w.waitForClaims()
+		tc.waitForClaims()
 	})
 }
 
 // An isolated leader closes promptly and fails its pending proposals, which Raft itself would never
 // answer.
 func TestCloseIsolatedLeader(t *testing.T) {
-	inWorld(t, 3, nil, func(t *testing.T, w *world) {
-		leader := w.LeaderWithin(5 * time.Second)
-		w.Net.Isolate(leader.Index, len(w.Nodes), true)
+	t.Parallel()
+	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
+		leader := tc.LeaderWithin(5 * time.Second)
+		tc.Net.Isolate(leader.Index, len(tc.Nodes), true)
 		var waiting sync.WaitGroup
 		for range 20 {
 			waiting.Go(func() {
@@ -92,42 +94,43 @@ func joinCommand(id byte) *kvtierv1.DirectoryCommand {
 // A node whose peer port breaks while gossip still works is skipped within two seconds, even if no
 // caller waits that long.
 func TestBrokenDataPort(t *testing.T) {
+	t.Parallel()
 	for _, way := range []struct {
 		name     string
 		to, from bool
 	}{{"both ways", true, true}, {"outbound", false, true}, {"inbound", true, false}} {
 		t.Run(way.name, func(t *testing.T) {
-			inWorld(t, 3, nil, func(t *testing.T, w *world) {
-				me := w.Nodes[0]
-				broken := w.Nodes[1]
-				other := w.Nodes[2]
+			withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
+				local := tc.Nodes[0]
+				broken := tc.Nodes[1]
+				other := tc.Nodes[2]
 				alone := chain(1, 0, 60)
 				both := chain(2, 0, 60)
-				broken.put(w.NamespaceID, alone, 0, onePart)
-				broken.put(w.NamespaceID, both, 0, onePart)
-				other.put(w.NamespaceID, both, 0, onePart)
-				w.waitForClaims()
-				me.usable(w.NamespaceID, alone[:1])
-				w.Gossip.Freeze(true)
-				w.Net.SetCut(me.Index, broken.Index, way.to)
-				w.Net.SetCut(broken.Index, me.Index, way.from)
+				broken.put(tc.NamespaceID, alone, 0, onePart)
+				broken.put(tc.NamespaceID, both, 0, onePart)
+				other.put(tc.NamespaceID, both, 0, onePart)
+				tc.waitForClaims()
+				local.usable(tc.NamespaceID, alone[:1])
+				tc.Gossip.Freeze(true)
+				tc.Net.SetCut(local.Index, broken.Index, way.to)
+				tc.Net.SetCut(broken.Index, local.Index, way.from)
 				start := time.Now()
-				for i := 1; me.Cluster.Reachable(broken.ID); i++ {
+				for i := 1; local.Cluster.Reachable(broken.ID); i++ {
 					if time.Since(start) > 2*time.Second {
 						t.Fatal("the node is still used after 2 s")
 					}
-					me.fetch(
-						tier.FetchRequest{Namespace: w.NamespaceID, Hashes: alone[i : i+1], First: i},
+					local.fetch(
+						tier.FetchRequest{Namespace: tc.NamespaceID, Hashes: alone[i : i+1], First: i},
 						200*time.Millisecond,
 					)
 				}
 
-				got, _ := me.fetch(tier.FetchRequest{Namespace: w.NamespaceID, Hashes: alone}, time.Second)
+				got, _ := local.fetch(tier.FetchRequest{Namespace: tc.NamespaceID, Hashes: alone}, time.Second)
 				if got.took > 50*time.Millisecond {
 					t.Errorf("an unhealthy node delayed a fetch by %v", got.took)
 				}
-				if got, _ := me.fetch(
-					tier.FetchRequest{Namespace: w.NamespaceID, Hashes: both},
+				if got, _ := local.fetch(
+					tier.FetchRequest{Namespace: tc.NamespaceID, Hashes: both},
 					time.Second,
 				); got.usable != len(both) ||
 					got.took > 50*time.Millisecond {
@@ -140,11 +143,11 @@ func TestBrokenDataPort(t *testing.T) {
 					)
 				}
 
-				w.Net.Heal()
-				w.Eventually(
+				tc.Net.Heal()
+				tc.Eventually(
 					10*time.Second,
 					"the node is used again",
-					func() bool { return me.usable(w.NamespaceID, alone) == len(alone) },
+					func() bool { return local.usable(tc.NamespaceID, alone) == len(alone) },
 				)
 			})
 		})
@@ -154,16 +157,17 @@ func TestBrokenDataPort(t *testing.T) {
 // Two nodes hold different, equally valid bytes for the same blocks. Interrupted transfers must
 // never mix them.
 func TestDivergentCopies(t *testing.T) {
-	inWorld(t, 3, nil, func(t *testing.T, w *world) {
+	t.Parallel()
+	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
 		for c := range 30 {
-			names := chain(c, 0, 20)
-			w.Nodes[1].put(w.NamespaceID, names, 0, onePart)
-			w.Nodes[2].put(w.NamespaceID, names, 0, onePart)
-			w.waitForClaims()
-			w.Net.SetDelay(1, 0, time.Duration(c)*time.Millisecond)
-			time.AfterFunc(time.Duration(c)*time.Millisecond+100*time.Microsecond, func() { w.Net.Reset(0, 1+c%2) })
-			if got, _ := w.Nodes[0].fetch(
-				tier.FetchRequest{Namespace: w.NamespaceID, Hashes: names},
+			hashes := chain(c, 0, 20)
+			tc.Nodes[1].put(tc.NamespaceID, hashes, 0, onePart)
+			tc.Nodes[2].put(tc.NamespaceID, hashes, 0, onePart)
+			tc.waitForClaims()
+			tc.Net.SetDelay(1, 0, time.Duration(c)*time.Millisecond)
+			time.AfterFunc(time.Duration(c)*time.Millisecond+100*time.Microsecond, func() { tc.Net.Reset(0, 1+c%2) })
+			if got, _ := tc.Nodes[0].fetch(
+				tier.FetchRequest{Namespace: tc.NamespaceID, Hashes: hashes},
 				5*time.Second,
 			); got.usable != 20 {
 				t.Errorf("chain %d: %d blocks, %v", c, got.usable, got.misses)
@@ -175,9 +179,10 @@ func TestDivergentCopies(t *testing.T) {
 
 // The minority side of a partition keeps serving reachable blocks but cannot update the directory.
 func TestMinority(t *testing.T) {
-	inWorld(t, 5, nil, func(t *testing.T, w *world) {
-		var side, rest []*machine // side has one voter and one non-voter
-		for _, m := range w.Nodes {
+	t.Parallel()
+	withCluster(t, 5, nil, func(t *testing.T, tc *testCluster) {
+		var side, rest []*testNode // side has one voter and one non-voter
+		for _, m := range tc.Nodes {
 			voter := m.Cluster.Directory().Status().Voter
 			if have := len(side); (have == 0 && voter) || (have == 1 && !voter) {
 				side = append(side, m)
@@ -190,25 +195,25 @@ func TestMinority(t *testing.T) {
 		known := chain(2, 0, 8)
 		far := chain(3, 0, 8)
 		fresh := chain(4, 0, 8)
-		side[0].put(w.NamespaceID, own, 0, onePart)
-		side[1].put(w.NamespaceID, known, 0, onePart)
-		rest[2].put(w.NamespaceID, far, 0, onePart)
-		w.waitForClaims()
+		side[0].put(tc.NamespaceID, own, 0, onePart)
+		side[1].put(tc.NamespaceID, known, 0, onePart)
+		rest[2].put(tc.NamespaceID, far, 0, onePart)
+		tc.waitForClaims()
 		for _, a := range side {
 			for _, b := range rest {
-				w.Net.SetCut(a.Index, b.Index, true)
-				w.Net.SetCut(b.Index, a.Index, true)
+				tc.Net.SetCut(a.Index, b.Index, true)
+				tc.Net.SetCut(b.Index, a.Index, true)
 			}
 		}
 
 		time.Sleep(2 * clustertest.MaxFailureDelay)
 		m := side[0]
 		for _, x := range []struct {
-			what  string
-			names []paging.BlockHash
-			want  int
+			what   string
+			hashes []paging.BlockHash
+			want   int
 		}{{"its own", own, 8}, {"of a node that it reaches", known, 8}, {"of a node that it does not reach", far, 0}} {
-			got, _ := m.fetch(tier.FetchRequest{Namespace: w.NamespaceID, Hashes: x.names}, time.Second)
+			got, _ := m.fetch(tier.FetchRequest{Namespace: tc.NamespaceID, Hashes: x.hashes}, time.Second)
 			if got.usable != x.want || got.took > 100*time.Millisecond {
 				t.Errorf("blocks %s: %d in %v, want %d", x.what, got.usable, got.took, x.want)
 			}
@@ -230,60 +235,61 @@ func TestMinority(t *testing.T) {
 			t.Errorf("linearizable read in the minority: %v", err)
 		}
 
-		m.put(w.NamespaceID, fresh, 0, onePart)
-		if got := m.usable(w.NamespaceID, fresh); got != 8 {
+		m.put(tc.NamespaceID, fresh, 0, onePart)
+		if got := m.usable(tc.NamespaceID, fresh); got != 8 {
 			t.Errorf("%d of 8 blocks that were stored without a quorum", got)
 		}
-		if got := rest[0].usable(w.NamespaceID, far); got != 8 {
+		if got := rest[0].usable(tc.NamespaceID, far); got != 8 {
 			t.Errorf("majority: got %d of 8 blocks", got)
 		}
 
-		w.Net.Heal()
-		w.waitForClaims()
-		w.Eventually(
+		tc.Net.Heal()
+		tc.waitForClaims()
+		tc.Eventually(
 			10*time.Second,
 			"the minority's new blocks to become visible",
-			func() bool { return rest[2].usable(w.NamespaceID, fresh) == 8 },
+			func() bool { return rest[2].usable(tc.NamespaceID, fresh) == 8 },
 		)
 	})
 }
 
 // A rolling restart under load loses no claim of a page that is on disk or replicated.
 func TestRollingRestart(t *testing.T) {
-	inWorld(t, 3, nil, func(t *testing.T, w *world) {
+	t.Parallel()
+	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
 		stop := make(chan struct{})
 		var load sync.WaitGroup
 		defer load.Wait()
 		defer close(stop)
 
 		kept := chain(500, 0, 60)
-		for i, m := range w.Nodes {
-			m.put(w.NamespaceID, kept[20*i:20*i+20], 20*i, onePart)
+		for i, m := range tc.Nodes {
+			m.put(tc.NamespaceID, kept[20*i:20*i+20], 20*i, onePart)
 			m.change(func(h *tier.Hierarchy) error {
-				_, err := h.Demote(w.NamespaceID, kept[20*i:20*i+20], paging.TierRAM)
+				_, err := h.Demote(tc.NamespaceID, kept[20*i:20*i+20], paging.TierRAM)
 				return err
 			})
 			m.change(func(h *tier.Hierarchy) error {
-				_, err := h.Pin(w.NamespaceID, kept[20*i:20*i+20], time.Hour)
+				_, err := h.Pin(tc.NamespaceID, kept[20*i:20*i+20], time.Hour)
 				return err
 			})
 		}
 
-		w.waitForClaims()
-		for _, m := range w.Nodes {
+		tc.waitForClaims()
+		for _, m := range tc.Nodes {
 			rng := rand.New(rand.NewPCG(7, uint64(m.Index)))
 			load.Go(func() { m.runLoad(rng, stop) })
 		}
 
-		for _, m := range w.Nodes {
+		for _, m := range tc.Nodes {
 			m.Shutdown()
 			time.Sleep(time.Second)
 			m.Start()
-			w.Leader()
-			w.Eventually(repairPeriod, "the blocks of all nodes are seen by all", func() bool {
-				for _, x := range w.Nodes {
+			tc.Leader()
+			tc.Eventually(repairPeriod, "the blocks of all nodes are seen by all", func() bool {
+				for _, x := range tc.Nodes {
 					if got, ok := x.fetch(
-						tier.FetchRequest{Namespace: w.NamespaceID, Hashes: kept},
+						tier.FetchRequest{Namespace: tc.NamespaceID, Hashes: kept},
 						time.Second,
 					); !ok ||
 						got.usable != len(kept) {
@@ -299,13 +305,14 @@ func TestRollingRestart(t *testing.T) {
 // A failed node is skipped as soon as gossip notices, but its claims stay for the grace time. A
 // restart within that time keeps them throughout.
 func TestGraceTime(t *testing.T) {
-	inWorld(t, 3, func(w *world) { w.GraceTime = time.Minute }, func(t *testing.T, w *world) {
-		me, gone := w.Nodes[0], w.Nodes[2]
-		names := chain(1, 0, 50)
-		gone.put(w.NamespaceID, names, 0, onePart)
-		w.waitForClaims()
+	t.Parallel()
+	withCluster(t, 3, func(tc *testCluster) { tc.GraceTime = time.Minute }, func(t *testing.T, tc *testCluster) {
+		local, gone := tc.Nodes[0], tc.Nodes[2]
+		hashes := chain(1, 0, 50)
+		gone.put(tc.NamespaceID, hashes, 0, onePart)
+		tc.waitForClaims()
 		claims := func() (n int64, state kvtierv1.NodeState) {
-			me.Cluster.Directory().Read(func(s *directory.State) {
+			local.Cluster.Directory().Read(func(s *directory.State) {
 				for _, x := range s.Nodes() {
 					if x.ID == gone.ID {
 						n = x.Claims
@@ -339,15 +346,15 @@ func TestGraceTime(t *testing.T) {
 
 		gone.Crash()
 		time.Sleep(clustertest.MaxFailureDelay + clustertest.GossipInterval)
-		if got, _ := me.fetch(
-			tier.FetchRequest{Namespace: w.NamespaceID, Hashes: names},
+		if got, _ := local.fetch(
+			tier.FetchRequest{Namespace: tc.NamespaceID, Hashes: hashes},
 			time.Second,
 		); got.usable != 0 ||
 			got.took > time.Millisecond {
 			t.Errorf("%d blocks of a node that is gone, in %v", got.usable, got.took)
 		}
 
-		w.Eventually(10*time.Second, "the node to be marked down", func() bool {
+		tc.Eventually(10*time.Second, "the node to be marked down", func() bool {
 			_, state := claims()
 			return state == kvtierv1.NodeState_NODE_STATE_DOWN
 		})
@@ -357,20 +364,21 @@ func TestGraceTime(t *testing.T) {
 			55*time.Second,
 			func() bool { n, _ := claims(); return n != 50 },
 		)
-		w.Eventually(15*time.Second, "its claims are dropped", func() bool { n, _ := claims(); return n == 0 })
+		tc.Eventually(15*time.Second, "its claims are dropped", func() bool { n, _ := claims(); return n == 0 })
 		gone.Start()
-		w.waitForClaims()
+		tc.waitForClaims()
 	})
 }
 
 // A node is marked down only if both gossip and Raft lose it. A firewall that blocks only gossip
 // must not trigger takeovers.
 func TestGossipFailureAloneDoesNotMarkDown(t *testing.T) {
-	inWorld(t, 3, nil, func(t *testing.T, w *world) {
-		leader := w.Leader()
-		x := w.Nodes[2]
+	t.Parallel()
+	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
+		leader := tc.Leader()
+		x := tc.Nodes[2]
 		if x.ID == leader.ID {
-			x = w.Nodes[1]
+			x = tc.Nodes[1]
 		}
 
 		state := func() kvtierv1.NodeState {
@@ -378,7 +386,7 @@ func TestGossipFailureAloneDoesNotMarkDown(t *testing.T) {
 			return n.State
 		}
 
-		w.Gossip.Mute(x.Index, true)
+		tc.Gossip.Mute(x.Index, true)
 		time.Sleep(time.Minute)
 		if info, _ := leader.Cluster.Members().View().Find(
 			x.ID,
@@ -388,7 +396,7 @@ func TestGossipFailureAloneDoesNotMarkDown(t *testing.T) {
 		}
 
 		x.Crash()
-		w.Eventually(
+		tc.Eventually(
 			8*time.Second,
 			"it is recorded as down",
 			func() bool { return state() == kvtierv1.NodeState_NODE_STATE_DOWN },
@@ -399,61 +407,68 @@ func TestGossipFailureAloneDoesNotMarkDown(t *testing.T) {
 // An idle node rejoins by itself after a partition so long that its claims or its record were
 // removed.
 func TestRemovedNodeRejoins(t *testing.T) {
+	t.Parallel()
 	for _, x := range []struct {
 		name string
 		jump time.Duration
 	}{{"claims dropped", 2 * time.Minute}, {"record removed", 25 * time.Hour}} {
 		t.Run(x.name, func(t *testing.T) {
-			inWorld(t, 3, func(w *world) { w.GraceTime = time.Minute }, func(t *testing.T, w *world) {
-				lost := w.Nodes[2]
-				lost.put(w.NamespaceID, chain(1, 0, 50), 0, onePart)
-				w.waitForClaims()
-				w.Net.Isolate(lost.Index, 3, true)
-				time.Sleep(15 * time.Second)
-				for range 2 { // first the claims go, then the record
-					for _, m := range w.Nodes {
-						m.SetSkew(time.Until(m.Now()) + x.jump)
-					}
+			withCluster(
+				t,
+				3,
+				func(tc *testCluster) { tc.GraceTime = time.Minute },
+				func(t *testing.T, tc *testCluster) {
+					lost := tc.Nodes[2]
+					lost.put(tc.NamespaceID, chain(1, 0, 50), 0, onePart)
+					tc.waitForClaims()
+					tc.Net.Isolate(lost.Index, 3, true)
 					time.Sleep(15 * time.Second)
-				}
-
-				if x.jump > 24*time.Hour {
-					w.Nodes[0].Cluster.Directory().Read(func(s *directory.State) {
-						if n := len(s.Nodes()); n != 2 {
-							t.Errorf("%d nodes are known", n)
+					for range 2 { // first the claims go, then the record
+						for _, m := range tc.Nodes {
+							m.SetSkew(time.Until(m.Now()) + x.jump)
 						}
-					})
-				}
+						time.Sleep(15 * time.Second)
+					}
 
-				w.Net.Heal()
-				w.Leader()
-				w.waitForClaims()
-				w.Eventually(
-					10*time.Second,
-					"its blocks are found",
-					func() bool { return w.Nodes[0].usable(w.NamespaceID, chain(1, 0, 50)) == 50 },
-				)
-			})
+					if x.jump > 24*time.Hour {
+						tc.Nodes[0].Cluster.Directory().Read(func(s *directory.State) {
+							if n := len(s.Nodes()); n != 2 {
+								t.Errorf("%d nodes are known", n)
+							}
+						})
+					}
+
+					tc.Net.Heal()
+					tc.Leader()
+					tc.waitForClaims()
+					tc.Eventually(
+						10*time.Second,
+						"its blocks are found",
+						func() bool { return tc.Nodes[0].usable(tc.NamespaceID, chain(1, 0, 50)) == 50 },
+					)
+				},
+			)
 		})
 	}
 }
 
 // A permanently lost node is removed from the directory and from Raft.
 func TestLostNodeIsRemoved(t *testing.T) {
-	inWorld(t, 4, func(w *world) { w.GraceTime = time.Minute }, func(t *testing.T, w *world) {
-		w.waitForClaims()
-		i := slices.IndexFunc(w.Nodes, func(m *machine) bool { return !m.Cluster.Directory().Status().Voter })
-		w.Nodes[i].Crash()
+	t.Parallel()
+	withCluster(t, 4, func(tc *testCluster) { tc.GraceTime = time.Minute }, func(t *testing.T, tc *testCluster) {
+		tc.waitForClaims()
+		i := slices.IndexFunc(tc.Nodes, func(m *testNode) bool { return !m.Cluster.Directory().Status().Voter })
+		tc.Nodes[i].Crash()
 		time.Sleep(15 * time.Second)
 		for range 2 { // first its claims go, then the record
-			for _, m := range w.Running() {
+			for _, m := range tc.Running() {
 				m.SetSkew(time.Until(m.Now()) + 25*time.Hour)
 			}
 			time.Sleep(15 * time.Second)
 		}
 
 		known := 0
-		leader := w.Leader()
+		leader := tc.Leader()
 		leader.Cluster.Directory().Read(func(s *directory.State) { known = len(s.Nodes()) })
 		if st := leader.Cluster.Directory().Status(); known != 3 || st.Replicas != 3 || st.Voters != 3 {
 			t.Errorf("%d nodes are known, %d replicas, %d voters, want 3 of each", known, st.Replicas, st.Voters)
@@ -464,56 +479,57 @@ func TestLostNodeIsRemoved(t *testing.T) {
 // A namespace expires a day after its last announcement. An announcement that fails without a
 // quorum is retried.
 func TestNamespaceExpiry(t *testing.T) {
-	inWorld(t, 3, nil, func(t *testing.T, w *world) {
+	t.Parallel()
+	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
 		known := func(ns *paging.Namespace) (ok bool) {
-			w.Nodes[0].Cluster.Directory().Read(func(s *directory.State) { _, ok = s.Namespace(ns.ID()) })
+			tc.Nodes[0].Cluster.Directory().Read(func(s *directory.State) { _, ok = s.Namespace(ns.ID()) })
 			return ok
 		}
 
-		w.Eventually(
+		tc.Eventually(
 			5*time.Second,
 			"namespaces are announced",
-			func() bool { return known(w.Namespace) && known(w.tp) },
+			func() bool { return known(tc.Namespace) && known(tc.tp) },
 		)
 		unused := tiertest.Namespace(8)
 		late := tiertest.Namespace(9)
-		w.Nodes[0].Cluster.Announce(unused)
-		w.Eventually(5*time.Second, "the third is announced", func() bool { return known(unused) })
+		tc.Nodes[0].Cluster.Announce(unused)
+		tc.Eventually(5*time.Second, "the third is announced", func() bool { return known(unused) })
 
-		w.Net.Isolate(0, 3, true)
+		tc.Net.Isolate(0, 3, true)
 		time.Sleep(5 * time.Second)
-		if _, err := w.Nodes[0].Tiers.RegisterNamespace(late); err != nil {
+		if _, err := tc.Nodes[0].Tiers.RegisterNamespace(late); err != nil {
 			t.Fatal(err)
 		}
 
-		w.Nodes[0].Cluster.Announce(late)
+		tc.Nodes[0].Cluster.Announce(late)
 		time.Sleep(10 * time.Second)
-		w.Net.Heal()
-		w.Eventually(30*time.Second, "the announcement to be retried", func() bool { return known(late) })
+		tc.Net.Heal()
+		tc.Eventually(30*time.Second, "the announcement to be retried", func() bool { return known(late) })
 
 		for range 13 { // two hours each
-			for _, m := range w.Nodes {
+			for _, m := range tc.Nodes {
 				m.SetSkew(time.Until(m.Now()) + 2*time.Hour)
 			}
-			for _, m := range w.Nodes {
-				m.Cluster.Announce(w.Namespace)
+			for _, m := range tc.Nodes {
+				m.Cluster.Announce(tc.Namespace)
 			}
 			time.Sleep(2 * time.Second)
 		}
 
-		w.Eventually(
+		tc.Eventually(
 			2*cluster.NamespaceScanInterval,
 			"the unused namespace to expire",
 			func() bool { return !known(unused) },
 		)
-		if !known(w.Namespace) {
+		if !known(tc.Namespace) {
 			t.Error("a namespace in use was removed")
 		}
 
-		w.Eventually(
+		tc.Eventually(
 			2*cluster.NamespaceScanInterval,
 			"a namespace in use to be announced again",
-			func() bool { return known(w.tp) },
+			func() bool { return known(tc.tp) },
 		)
 	})
 }
@@ -521,11 +537,12 @@ func TestNamespaceExpiry(t *testing.T) {
 // A leader that discovers a duplicate of itself leaves the directory with an error but keeps
 // serving local blocks. Reports of its own address or of a dead one are ignored.
 func TestDuplicateIDAfterStartup(t *testing.T) {
-	inWorld(t, 3, nil, func(t *testing.T, w *world) {
-		leader := w.LeaderWithin(5 * time.Second)
-		names := chain(1, 0, 8)
-		leader.put(w.NamespaceID, names, 0, onePart)
-		w.waitForClaims()
+	t.Parallel()
+	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
+		leader := tc.LeaderWithin(5 * time.Second)
+		hashes := chain(1, 0, 8)
+		leader.put(tc.NamespaceID, hashes, 0, onePart)
+		tc.waitForClaims()
 		const at = "10.0.0.9:7441"
 		see := leader.Cluster.Members().(*clustertest.Member).ReportDuplicate
 		for _, harmless := range []string{leader.Cluster.PeerAddress(), at} {
@@ -540,7 +557,7 @@ func TestDuplicateIDAfterStartup(t *testing.T) {
 			ID:      leader.ID,
 			Cluster: "test",
 			Listen:  at,
-			Network: w.Net.Port(8),
+			Network: tc.Net.Port(8),
 			Resolve: func(placement.NodeID) (string, bool) { return "", false },
 			Gossip:  func() string { return "gossip" },
 		})
@@ -550,7 +567,7 @@ func TestDuplicateIDAfterStartup(t *testing.T) {
 		defer duplicate.Close()
 
 		see(at)
-		w.Eventually(
+		tc.Eventually(
 			5*time.Second,
 			"the replica to stop",
 			func() bool { return leader.Cluster.Directory().Err() != nil },
@@ -564,8 +581,8 @@ func TestDuplicateIDAfterStartup(t *testing.T) {
 			t.Errorf("%d refusals, want 1", n)
 		}
 
-		rest := slices.DeleteFunc(w.Running(), func(m *machine) bool { return m == leader })
-		w.Eventually(10*time.Second, "a new leader", func() bool {
+		rest := slices.DeleteFunc(tc.Running(), func(m *testNode) bool { return m == leader })
+		tc.Eventually(10*time.Second, "a new leader", func() bool {
 			next, ok := rest[0].Cluster.Directory().Leader()
 			return ok && next != leader.ID
 		})
@@ -584,8 +601,8 @@ func TestDuplicateIDAfterStartup(t *testing.T) {
 			t.Errorf("proposal on the duplicate: %v", err)
 		}
 
-		if got := leader.usable(w.NamespaceID, names); got != len(names) {
-			t.Errorf("%d of its own blocks, want %d", got, len(names))
+		if got := leader.usable(tc.NamespaceID, hashes); got != len(hashes) {
+			t.Errorf("%d of its own blocks, want %d", got, len(hashes))
 		}
 	})
 }

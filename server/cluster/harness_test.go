@@ -27,51 +27,52 @@ const pageBytes = clustertest.PageBytes
 var chain = clustertest.Chain
 
 // testCluster is a cluster with two namespaces.
-type world struct {
-	*clustertest.Cluster[*machine]
+type testCluster struct {
+	*clustertest.Cluster[*testNode]
 	tp   *paging.Namespace // has two parts, which different nodes write
 	tpID paging.NamespaceID
 }
 
-type machine struct {
+type testNode struct {
 	*clustertest.Node
-	w *world
+	tc *testCluster
 }
 
 // startCluster starts a cluster without waiting for it to converge. configure may be nil.
-func newWorld(t *testing.T, nodes int, configure func(*world)) *world {
+func startCluster(t *testing.T, nodes int, configure func(*testCluster)) *testCluster {
 	t.Helper()
-	w := &world{Cluster: clustertest.New[*machine](t), tp: tiertest.Namespace(2)}
-	w.tp.Layout.TP = 2
-	w.tp.Layout.Parts = []paging.Part{
+	tc := &testCluster{Cluster: clustertest.New[*testNode](t), tp: tiertest.Namespace(2)}
+	tc.tp.Tenant = tc.Namespace.Tenant // RAM has a single extent, which tenants cannot share
+	tc.tp.Layout.TP = 2
+	tc.tp.Layout.Parts = []paging.Part{
 		{Name: "rank0", PageBytes: pageBytes, BlocksPerPage: 1},
 		{Name: "rank1", PageBytes: pageBytes, BlocksPerPage: 1},
 	}
 
-	w.tpID = w.tp.ID()
-	w.ExtraNamespaces = []*paging.Namespace{w.tp}
-	w.RAMMiB = 1
-	w.DiskMiB = 4
-	w.TickTiers = true
+	tc.tpID = tc.tp.ID()
+	tc.ExtraNamespaces = []*paging.Namespace{tc.tp}
+	tc.RAMMiB = 1
+	tc.DiskMiB = 4
+	tc.TickTiers = true
 	if configure != nil {
-		configure(w)
+		configure(tc)
 	}
-	w.Start(nodes, func(n *clustertest.Node) *machine { return &machine{Node: n, w: w} })
-	return w
+	tc.Start(nodes, func(n *clustertest.Node) *testNode { return &testNode{Node: n, tc: tc} })
+	return tc
 }
 
 // withCluster runs a test against a converged cluster in fake time.
-func inWorld(t *testing.T, nodes int, configure func(*world), test func(t *testing.T, w *world)) {
+func withCluster(t *testing.T, nodes int, configure func(*testCluster), test func(t *testing.T, tc *testCluster)) {
 	t.Helper()
 	synctest.Test(t, func(t *testing.T) {
-		w := newWorld(t, nodes, configure)
-		w.WaitReady()
-		test(t, w)
+		tc := startCluster(t, nodes, configure)
+		tc.WaitReady()
+		test(t, tc)
 	})
 }
 
 // claimDiff describes how this node's replica differs from what owner holds, or returns "".
-func (m *machine) claimDiff(owner *machine) (difference string) {
+func (m *testNode) claimDiff(owner *testNode) (difference string) {
 	var held []tier.HeldBlock
 	owner.Tiers.HeldBlocks(func(b tier.HeldBlock) { held = append(held, b) })
 	m.Cluster.Directory().Read(func(s *directory.State) {
@@ -125,14 +126,14 @@ func claimOf(s *directory.State, k placement.BlockKey, node placement.NodeID) pa
 const repairPeriod = 20 * time.Second
 
 // waitForClaims waits until every replica matches what the nodes hold.
-func (w *world) waitForClaims() {
-	w.T.Helper()
+func (tc *testCluster) waitForClaims() {
+	tc.T.Helper()
 	var last string
 	start := time.Now()
 	for {
 		last = ""
-		for _, m := range w.Running() {
-			for _, owner := range w.Running() {
+		for _, m := range tc.Running() {
+			for _, owner := range tc.Running() {
 				if d := m.claimDiff(owner); d != "" {
 					last = d
 				}
@@ -143,14 +144,14 @@ func (w *world) waitForClaims() {
 			return
 		}
 		if time.Since(start) > repairPeriod {
-			w.T.Fatalf("claims did not converge within %v: %s", repairPeriod, last)
+			tc.T.Fatalf("claims did not converge within %v: %s", repairPeriod, last)
 		}
 		time.Sleep(50 * time.Millisecond)
 	}
 }
 
 // page returns one writer's copy of a page. Each writer produces different, equally valid bytes.
-func (w *world) page(ns paging.NamespaceID, name paging.BlockHash, part, writer int) []byte {
+func (tc *testCluster) page(ns paging.NamespaceID, name paging.BlockHash, part, writer int) []byte {
 	b := make([]byte, pageBytes)
 	tiertest.FillPage(b, ns, pageNumber(name, part, writer))
 	return b
@@ -161,19 +162,19 @@ func pageNumber(name paging.BlockHash, part, writer int) uint64 {
 }
 
 // verifyPage checks that b is a complete copy from a single writer.
-func (w *world) verifyPage(ns paging.NamespaceID, name paging.BlockHash, part int, b []byte) error {
+func (tc *testCluster) verifyPage(ns paging.NamespaceID, name paging.BlockHash, part int, b []byte) error {
 	if len(b) != pageBytes {
 		return fmt.Errorf("%d bytes", len(b))
 	}
 	writer := int(binary.LittleEndian.Uint64(b) & 15)
-	if string(b) != string(w.page(ns, name, part, writer)) {
+	if string(b) != string(tc.page(ns, name, part, writer)) {
 		return fmt.Errorf("wrong bytes of part %d of block %s", part, name.Short())
 	}
 	return nil
 }
 
 // put writes blocks with this node as the writer and returns how many it now holds.
-func (m *machine) put(ns paging.NamespaceID, names []paging.BlockHash, first int, parts paging.PartSet) int {
+func (m *testNode) put(ns paging.NamespaceID, hashes []paging.BlockHash, first int, parts paging.PartSet) int {
 	h, leave, ok := m.Acquire()
 	if !ok {
 		return 0
@@ -187,7 +188,7 @@ func (m *machine) put(ns paging.NamespaceID, names []paging.BlockHash, first int
 		ctx,
 		tier.ReserveRequest{
 			Namespace: ns,
-			Hashes:    names,
+			Hashes:    hashes,
 			First:     first,
 			Parts:     parts,
 			Deadline:  time.Now().Add(time.Minute),
@@ -217,7 +218,7 @@ func (m *machine) put(ns paging.NamespaceID, names []paging.BlockHash, first int
 			}
 			var b []byte
 			if a.Parts(i).Has(part) {
-				b = m.w.page(ns, names[i], part, m.Index)
+				b = m.tc.page(ns, hashes[i], part, m.Index)
 			}
 			r.Src = append(r.Src, b)
 		}
@@ -246,7 +247,7 @@ type fetchResult struct {
 }
 
 // fetch fetches, verifies and releases blocks. It returns false if the node is down.
-func (m *machine) fetch(req tier.FetchRequest, within time.Duration) (fetchResult, bool) {
+func (m *testNode) fetch(req tier.FetchRequest, within time.Duration) (fetchResult, bool) {
 	h, leave, ok := m.Acquire()
 	if !ok {
 		return fetchResult{}, false
@@ -261,7 +262,7 @@ func (m *machine) fetch(req tier.FetchRequest, within time.Duration) (fetchResul
 	took := time.Since(start)
 	if err != nil {
 		if m.IsUp() {
-			m.w.T.Errorf("a Fetch at node %d failed: %v", m.Index, err)
+			m.tc.T.Errorf("a Fetch at node %d failed: %v", m.Index, err)
 		}
 		return fetchResult{}, false
 	}
@@ -274,11 +275,11 @@ func (m *machine) fetch(req tier.FetchRequest, within time.Duration) (fetchResul
 				continue
 			}
 			if b := hold.Page(row, col); b != nil {
-				if err := m.w.verifyPage(req.Namespace, req.Hashes[row], part, b); err != nil {
-					m.w.T.Errorf("node %d, row %d: %v", m.Index, row, err)
+				if err := m.tc.verifyPage(req.Namespace, req.Hashes[row], part, b); err != nil {
+					m.tc.T.Errorf("node %d, row %d: %v", m.Index, row, err)
 				}
 				if slot := hold.Slots[row*hold.Columns+col]; slot.Sum != paging.Checksum(b) {
-					m.w.T.Errorf("node %d, row %d: the slot's checksum is not that of its page", m.Index, row)
+					m.tc.T.Errorf("node %d, row %d: the slot's checksum is not that of its page", m.Index, row)
 				}
 			}
 			col++
@@ -288,18 +289,18 @@ func (m *machine) fetch(req tier.FetchRequest, within time.Duration) (fetchResul
 }
 
 // usable returns the length of the prefix that the node can fetch.
-func (m *machine) usable(ns paging.NamespaceID, names []paging.BlockHash) int {
-	got, _ := m.fetch(tier.FetchRequest{Namespace: ns, Hashes: names}, 5*time.Second)
+func (m *testNode) usable(ns paging.NamespaceID, hashes []paging.BlockHash) int {
+	got, _ := m.fetch(tier.FetchRequest{Namespace: ns, Hashes: hashes}, 5*time.Second)
 	return got.usable
 }
 
 // union returns the length of the prefix that the running nodes hold together.
-func (w *world) union(ns paging.NamespaceID, names []paging.BlockHash, all paging.PartSet) int {
-	parts := make([]paging.PartSet, len(names))
-	for _, m := range w.Running() {
-		held, _, err := m.Tiers.Held(ns, names, 0)
+func (tc *testCluster) union(ns paging.NamespaceID, hashes []paging.BlockHash, all paging.PartSet) int {
+	parts := make([]paging.PartSet, len(hashes))
+	for _, m := range tc.Running() {
+		held, _, err := m.Tiers.Held(ns, hashes, 0)
 		if err != nil {
-			w.T.Fatal(err)
+			tc.T.Fatal(err)
 		}
 		for i := range held {
 			parts[i] |= held[i]
@@ -311,7 +312,7 @@ func (w *world) union(ns paging.NamespaceID, names []paging.BlockHash, all pagin
 			return i
 		}
 	}
-	return len(names)
+	return len(hashes)
 }
 
 // pick returns a random element.

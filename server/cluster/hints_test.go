@@ -9,6 +9,7 @@ import (
 )
 
 func TestHints(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		h, err := newHints()
 		if err != nil {

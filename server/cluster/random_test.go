@@ -19,6 +19,7 @@ import (
 // return a wrong byte. Once the faults stop, every replica must match what the nodes hold, and
 // every node must get exactly the prefix that the cluster holds.
 func TestRandomClusters(t *testing.T) {
+	t.Parallel()
 	first, n := clustertest.Seeds(2, 20)
 	for seed := first; seed < first+uint64(n); seed++ {
 		t.Run(fmt.Sprint("seed=", seed), func(t *testing.T) {
@@ -43,33 +44,33 @@ const (
 
 func runRandom(t *testing.T, seed uint64) {
 	r := rand.New(rand.NewPCG(seed, 0))
-	w := newWorld(t, 3+r.IntN(3), func(w *world) {
-		w.RAMMiB = 1 + r.Int64N(2)
-		w.DiskMiB = 1 + r.Int64N(3)
-		w.GraceTime = time.Duration(5+r.IntN(600)) * time.Second
+	tc := startCluster(t, 3+r.IntN(3), func(tc *testCluster) {
+		tc.RAMMiB = 1 + r.Int64N(2)
+		tc.DiskMiB = 1 + r.Int64N(3)
+		tc.GraceTime = time.Duration(5+r.IntN(600)) * time.Second
 	})
 
 	for range chaosRounds {
 		stop := make(chan struct{})
 		var load sync.WaitGroup
-		for _, m := range w.Nodes {
+		for _, m := range tc.Nodes {
 			rng := rand.New(rand.NewPCG(r.Uint64(), 1))
 			load.Go(func() { m.runLoad(rng, stop) })
 		}
 
-		w.injectFaults(r)
-		w.heal()
+		tc.injectFaults(r)
+		tc.heal()
 		close(stop)
 		load.Wait()
-		w.Leader()
-		w.waitForClaims()
-		w.checkUnion(r)
-		w.waitForClaims()
+		tc.Leader()
+		tc.waitForClaims()
+		tc.checkUnion(r)
+		tc.waitForClaims()
 	}
 }
 
 // runLoad simulates a node's engines until stop is closed.
-func (m *machine) runLoad(r *rand.Rand, stop <-chan struct{}) {
+func (m *testNode) runLoad(r *rand.Rand, stop <-chan struct{}) {
 	for {
 		select {
 		case <-stop:
@@ -77,9 +78,9 @@ func (m *machine) runLoad(r *rand.Rand, stop <-chan struct{}) {
 		case <-time.After(time.Duration(1+r.IntN(150)) * time.Millisecond):
 		}
 
-		ns, parts := m.w.NamespaceID, onePart
+		ns, parts := m.tc.NamespaceID, onePart
 		if r.IntN(2) == 0 {
-			ns = m.w.tpID
+			ns = m.tc.tpID
 			parts = []paging.PartSet{rank0, rank1, bothTwo}[r.IntN(3)]
 		}
 
@@ -119,7 +120,7 @@ func (m *machine) runLoad(r *rand.Rand, stop <-chan struct{}) {
 }
 
 // fetchRandom fetches a chain or a set of its blocks and checks that the deadline is met.
-func (m *machine) fetchRandom(r *rand.Rand, ns paging.NamespaceID, c int) {
+func (m *testNode) fetchRandom(r *rand.Rand, ns paging.NamespaceID, c int) {
 	req := tier.FetchRequest{Namespace: ns, Hashes: chain(c, 0, 1+r.IntN(chainBlocks))}
 	if r.IntN(4) == 0 {
 		req.Mode = tier.ModeSet
@@ -127,27 +128,27 @@ func (m *machine) fetchRandom(r *rand.Rand, ns paging.NamespaceID, c int) {
 	within := time.Duration(50+r.IntN(3000)) * time.Millisecond
 	got, ok := m.fetch(req, within)
 	if ok && got.took > within+100*time.Millisecond {
-		m.w.T.Errorf("a Fetch at node %d took %v, its deadline was %v", m.Index, got.took, within)
+		m.tc.T.Errorf("a Fetch at node %d took %v, its deadline was %v", m.Index, got.took, within)
 	}
 }
 
-func (m *machine) change(f func(*tier.Hierarchy) error) {
+func (m *testNode) change(f func(*tier.Hierarchy) error) {
 	h, leave, ok := m.Acquire()
 	if !ok {
 		return
 	}
 	defer leave()
 	if err := f(h); err != nil && m.IsUp() {
-		m.w.T.Errorf("node %d: %v", m.Index, err)
+		m.tc.T.Errorf("node %d: %v", m.Index, err)
 	}
 }
 
 // injectFaults injects random faults. Each expires or is removed by heal.
-func (w *world) injectFaults(r *rand.Rand) {
+func (tc *testCluster) injectFaults(r *rand.Rand) {
 	for end := time.Now().Add(chaosTime); time.Now().Before(end); {
 		time.Sleep(time.Duration(r.IntN(1500)) * time.Millisecond)
-		m := pick(r, w.Nodes)
-		other := pick(r, w.Nodes)
+		m := pick(r, tc.Nodes)
+		other := pick(r, tc.Nodes)
 		switch r.IntN(13) {
 		case 0, 1:
 			m.Raft.Hang(false)
@@ -156,38 +157,38 @@ func (w *world) injectFaults(r *rand.Rand) {
 			m.Raft.Hang(false)
 			m.Shutdown()
 		case 3, 4:
-			for _, x := range w.Nodes {
+			for _, x := range tc.Nodes {
 				if !x.IsUp() {
 					x.Start()
 				}
 			}
 		case 5:
-			w.Net.Isolate(m.Index, len(w.Nodes), true)
+			tc.Net.Isolate(m.Index, len(tc.Nodes), true)
 		case 6:
-			w.Net.SetCut(m.Index, other.Index, true) // one way
+			tc.Net.SetCut(m.Index, other.Index, true) // one way
 		case 7:
-			w.Net.SetCut(m.Index, other.Index, true)
-			w.Net.SetCut(other.Index, m.Index, true)
+			tc.Net.SetCut(m.Index, other.Index, true)
+			tc.Net.SetCut(other.Index, m.Index, true)
 		case 8:
-			w.Net.SetDelay(m.Index, other.Index, time.Duration(r.IntN(300))*time.Millisecond)
+			tc.Net.SetDelay(m.Index, other.Index, time.Duration(r.IntN(300))*time.Millisecond)
 		case 9:
-			w.Net.Reset(m.Index, other.Index)
+			tc.Net.Reset(m.Index, other.Index)
 		case 10:
 			m.Raft.Hang(r.IntN(2) == 0)
 		case 11:
 			m.SetSkew(time.Duration(r.Int64N(int64(2*time.Hour))) - time.Hour)
 		case 12:
-			w.killLeader()
+			tc.killLeader()
 		}
 
 		if r.IntN(4) == 0 {
-			w.Net.Heal()
+			tc.Net.Heal()
 		}
 	}
 }
 
-func (w *world) killLeader() {
-	for _, m := range w.Running() {
+func (tc *testCluster) killLeader() {
+	for _, m := range tc.Running() {
 		if id, ok := m.Cluster.Directory().Leader(); ok && id == m.ID {
 			m.Raft.Hang(false)
 			m.Crash()
@@ -197,27 +198,27 @@ func (w *world) killLeader() {
 }
 
 // heal ends every fault and starts every node.
-func (w *world) heal() {
-	w.Net.Heal()
-	for _, m := range w.Nodes {
+func (tc *testCluster) heal() {
+	tc.Net.Heal()
+	for _, m := range tc.Nodes {
 		m.Raft.Hang(false)
 		m.startIfDown()
 	}
 }
 
 // startIfDown starts the node if it is down.
-func (m *machine) startIfDown() {
+func (m *testNode) startIfDown() {
 	if !m.IsUp() {
 		m.Start()
 	}
 }
 
 // checkUnion compares each node's fetch results with the union of all nodes' blocks.
-func (w *world) checkUnion(r *rand.Rand) {
-	w.T.Helper()
-	w.Eventually(10*time.Second, "full connectivity", func() bool {
-		for _, m := range w.Nodes {
-			for _, other := range w.Nodes {
+func (tc *testCluster) checkUnion(r *rand.Rand) {
+	tc.T.Helper()
+	tc.Eventually(10*time.Second, "full connectivity", func() bool {
+		for _, m := range tc.Nodes {
+			for _, other := range tc.Nodes {
 				if m != other && !m.Cluster.Reachable(other.ID) {
 					return false
 				}
@@ -228,27 +229,27 @@ func (w *world) checkUnion(r *rand.Rand) {
 
 	time.Sleep(cluster.PeerMissTTL) // let the miss hints expire
 	for range 8 {
-		m := pick(r, w.Nodes)
+		m := pick(r, tc.Nodes)
 		c := r.IntN(chains)
-		names := chain(c, 0, chainBlocks)
+		hashes := chain(c, 0, chainBlocks)
 		for _, x := range []struct {
 			ns  paging.NamespaceID
 			all paging.PartSet
-		}{{w.NamespaceID, onePart}, {w.tpID, bothTwo}} {
-			want := w.union(x.ns, names, x.all)
-			got, ok := m.fetch(tier.FetchRequest{Namespace: x.ns, Hashes: names}, 5*time.Second)
+		}{{tc.NamespaceID, onePart}, {tc.tpID, bothTwo}} {
+			want := tc.union(x.ns, hashes, x.all)
+			got, ok := m.fetch(tier.FetchRequest{Namespace: x.ns, Hashes: hashes}, 5*time.Second)
 
 			// While RAM is full of dirty pages, a Fetch returns a shorter prefix. Retry after the
 			// flush.
 			for start := time.Now(); ok && hasNoSpaceMiss(got.misses) && time.Since(start) < 20*time.Second; {
 				time.Sleep(time.Second)
-				got, ok = m.fetch(tier.FetchRequest{Namespace: x.ns, Hashes: names}, 5*time.Second)
+				got, ok = m.fetch(tier.FetchRequest{Namespace: x.ns, Hashes: hashes}, 5*time.Second)
 			}
 
 			// Fetching may have evicted other local blocks.
-			after := w.union(x.ns, names, x.all)
+			after := tc.union(x.ns, hashes, x.all)
 			if !ok || got.usable < min(want, after) || got.usable > max(want, after) {
-				w.T.Errorf(
+				tc.T.Errorf(
 					"node %d got %d blocks of chain %d, all hold %d: %v",
 					m.Index,
 					got.usable,

@@ -19,6 +19,7 @@ func consume(ctx context.Context, p *RateLimiter, bytes int64, sum *atomic.Int64
 
 // Concurrent callers share one rate, follow its changes and get no large burst after idling.
 func TestRateLimiterIsShared(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		var rate, sum atomic.Int64
 		p := newDynamicLimiter(rate.Load)
@@ -60,6 +61,7 @@ func TestRateLimiterIsShared(t *testing.T) {
 
 // A cancelled waiter, or one that queued at a lower rate, does not delay later callers.
 func TestRateLimiterCancelAndRateChange(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		var rate atomic.Int64
 		p := newDynamicLimiter(rate.Load)
@@ -107,6 +109,7 @@ func TestRateLimiterCancelAndRateChange(t *testing.T) {
 }
 
 func TestRateLimiterRefund(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		p := NewRateLimiter(100)
 		begun := time.Now()

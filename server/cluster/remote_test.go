@@ -13,19 +13,21 @@ import (
 
 // Repeated requests for a claimed but absent block make the holder withdraw the claim.
 func TestStaleClaimIsWithdrawn(t *testing.T) {
-	inWorld(t, 3, nil, func(t *testing.T, w *world) {
-		me, owner := w.Nodes[0], w.Nodes[1]
+	t.Parallel()
+	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
+		local := tc.Nodes[0]
+		owner := tc.Nodes[1]
 		name := chain(1, 0, 1)
-		owner.put(w.NamespaceID, chain(2, 0, 10), 0, onePart)
-		w.waitForClaims()
+		owner.put(tc.NamespaceID, chain(2, 0, 10), 0, onePart)
+		tc.waitForClaims()
 		time.Sleep(10 * time.Second) // let the last reconciliation finish
-		owner.Cluster.Claimer().Set(cluster.ClaimKey(w.NamespaceID, name[0]), onePart)
-		w.Eventually(time.Second, "the claim is seen", func() bool { return me.claimDiff(owner) != "" })
-		for start := time.Now(); me.claimDiff(owner) != ""; time.Sleep(100 * time.Millisecond) {
+		owner.Cluster.Claimer().Set(cluster.ClaimKey(tc.NamespaceID, name[0]), onePart)
+		tc.Eventually(time.Second, "the claim is seen", func() bool { return local.claimDiff(owner) != "" })
+		for start := time.Now(); local.claimDiff(owner) != ""; time.Sleep(100 * time.Millisecond) {
 			if time.Since(start) > 20*time.Second {
 				t.Fatal("the wrong claim is still there")
 			}
-			if got := me.usable(w.NamespaceID, name); got != 0 {
+			if got := local.usable(tc.NamespaceID, name); got != 0 {
 				t.Fatalf("fetched %d nonexistent blocks", got)
 			}
 		}
@@ -38,17 +40,22 @@ func TestStaleClaimIsWithdrawn(t *testing.T) {
 
 // A page corrupted at its source is never delivered, and the source drops it.
 func TestCorruptSourcePage(t *testing.T) {
-	inWorld(t, 3, nil, func(t *testing.T, w *world) {
-		me, owner := w.Nodes[0], w.Nodes[1]
+	t.Parallel()
+	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
+		local := tc.Nodes[0]
+		owner := tc.Nodes[1]
 		inRAM := chain(1, 0, 3)
 		onDisk := chain(2, 0, 3)
-		owner.put(w.NamespaceID, inRAM, 0, onePart)
-		owner.put(w.NamespaceID, onDisk, 0, onePart)
+		owner.put(tc.NamespaceID, inRAM, 0, onePart)
+		owner.put(tc.NamespaceID, onDisk, 0, onePart)
 		owner.change(
-			func(h *tier.Hierarchy) error { _, err := h.Demote(w.NamespaceID, onDisk, paging.TierRAM); return err },
+			func(h *tier.Hierarchy) error { _, err := h.Demote(tc.NamespaceID, onDisk, paging.TierRAM); return err },
 		)
-		w.waitForClaims()
-		hold, err := owner.Tiers.Fetch(context.Background(), tier.FetchRequest{Namespace: w.NamespaceID, Hashes: inRAM})
+		tc.waitForClaims()
+		hold, err := owner.Tiers.Fetch(
+			context.Background(),
+			tier.FetchRequest{Namespace: tc.NamespaceID, Hashes: inRAM},
+		)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -62,41 +69,46 @@ func TestCorruptSourcePage(t *testing.T) {
 			return nil
 		})
 
-		for _, names := range [][]paging.BlockHash{inRAM, onDisk} {
-			got, _ := me.fetch(tier.FetchRequest{Namespace: w.NamespaceID, Hashes: names}, time.Second)
+		for _, hashes := range [][]paging.BlockHash{inRAM, onDisk} {
+			got, _ := local.fetch(tier.FetchRequest{Namespace: tc.NamespaceID, Hashes: hashes}, time.Second)
 			if got.usable != 1 || len(got.misses) == 0 || got.misses[0].Reason != paging.ReasonCorrupt {
 				t.Errorf("%d blocks before a damaged one, %v", got.usable, got.misses)
 			}
-			w.Eventually(2*time.Second, "the damaged copy is dropped, and no other", func() bool {
-				me.usable(w.NamespaceID, names) // the first report may find no control connection
-				held, _, err := owner.Tiers.Held(w.NamespaceID, names, 0)
+			tc.Eventually(2*time.Second, "the damaged copy is dropped, and no other", func() bool {
+				local.usable(tc.NamespaceID, hashes) // the first report may find no control connection
+				held, _, err := owner.Tiers.Held(tc.NamespaceID, hashes, 0)
 				return err == nil && held[0] == onePart && held[1] == 0 && held[2] == onePart
 			})
 		}
-		w.waitForClaims()
+		tc.waitForClaims()
 	})
 }
 
 // If only the RAM copy is corrupt, the source falls back to its disk copy.
 func TestCorruptRAMCopyFallsBackToDisk(t *testing.T) {
-	inWorld(t, 3, nil, func(t *testing.T, w *world) {
-		me, owner := w.Nodes[0], w.Nodes[1]
-		names := chain(1, 0, 3)
-		owner.put(w.NamespaceID, names, 0, onePart)
+	t.Parallel()
+	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
+		local := tc.Nodes[0]
+		owner := tc.Nodes[1]
+		hashes := chain(1, 0, 3)
+		owner.put(tc.NamespaceID, hashes, 0, onePart)
 		owner.change(
-			func(h *tier.Hierarchy) error { _, err := h.Demote(w.NamespaceID, names, paging.TierRAM); return err },
+			func(h *tier.Hierarchy) error { _, err := h.Demote(tc.NamespaceID, hashes, paging.TierRAM); return err },
 		)
-		w.waitForClaims()
-		hold, err := owner.Tiers.Fetch(context.Background(), tier.FetchRequest{Namespace: w.NamespaceID, Hashes: names})
+		tc.waitForClaims()
+		hold, err := owner.Tiers.Fetch(
+			context.Background(),
+			tier.FetchRequest{Namespace: tc.NamespaceID, Hashes: hashes},
+		)
 		if err != nil || hold.Usable != 3 {
 			t.Fatal(hold.Usable, err)
 		}
 
 		hold.Page(1, 0)[100] ^= 1
 		hold.Release()
-		me.fetch(tier.FetchRequest{Namespace: w.NamespaceID, Hashes: names}, time.Second)
-		w.Eventually(2*time.Second, "the page comes from the disk", func() bool {
-			got, _ := me.fetch(tier.FetchRequest{Namespace: w.NamespaceID, Hashes: names}, time.Second)
+		local.fetch(tier.FetchRequest{Namespace: tc.NamespaceID, Hashes: hashes}, time.Second)
+		tc.Eventually(2*time.Second, "the page comes from the disk", func() bool {
+			got, _ := local.fetch(tier.FetchRequest{Namespace: tc.NamespaceID, Hashes: hashes}, time.Second)
 			return got.usable == 3
 		})
 	})
@@ -105,35 +117,37 @@ func TestCorruptRAMCopyFallsBackToDisk(t *testing.T) {
 // One part of a block is corrupt on the local disk and the other is absent. Both are fetched from
 // peers.
 func TestCorruptLocalPartIsFetchedRemotely(t *testing.T) {
-	inWorld(t, 3, nil, func(t *testing.T, w *world) {
-		me := w.Nodes[0]
-		names := chain(1, 0, 4)
-		me.put(w.tpID, names, 0, rank0)
-		me.change(func(h *tier.Hierarchy) error { _, err := h.Demote(w.tpID, names, paging.TierRAM); return err })
-		w.Nodes[1].put(w.tpID, names, 0, rank0)
-		w.Nodes[2].put(w.tpID, names, 0, rank1)
-		w.waitForClaims()
-		me.FaultyDisk.SetLoad(func(context.Context, tier.Page) error { return paging.ErrCorrupt })
-		got, _ := me.fetch(tier.FetchRequest{Namespace: w.tpID, Hashes: names}, time.Second)
+	t.Parallel()
+	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
+		local := tc.Nodes[0]
+		hashes := chain(1, 0, 4)
+		local.put(tc.tpID, hashes, 0, rank0)
+		local.change(func(h *tier.Hierarchy) error { _, err := h.Demote(tc.tpID, hashes, paging.TierRAM); return err })
+		tc.Nodes[1].put(tc.tpID, hashes, 0, rank0)
+		tc.Nodes[2].put(tc.tpID, hashes, 0, rank1)
+		tc.waitForClaims()
+		local.FaultyDisk.SetLoad(func(context.Context, tier.Page) error { return paging.ErrCorrupt })
+		got, _ := local.fetch(tier.FetchRequest{Namespace: tc.tpID, Hashes: hashes}, time.Second)
 		if got.usable != 4 || got.tiers[0] != paging.TierRemote {
 			t.Errorf("%d blocks from %v: %v", got.usable, got.tiers, got.misses)
 		}
-		w.waitForClaims()
+		tc.waitForClaims()
 	})
 }
 
 // Tier calls may race with Close.
 func TestCallsWhileClosing(t *testing.T) {
-	inWorld(t, 3, nil, func(t *testing.T, w *world) {
-		me := w.Nodes[0]
-		names := chain(1, 0, 64)
-		w.Nodes[1].put(w.NamespaceID, names, 0, onePart)
-		w.waitForClaims()
+	t.Parallel()
+	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
+		local := tc.Nodes[0]
+		hashes := chain(1, 0, 64)
+		tc.Nodes[1].put(tc.NamespaceID, hashes, 0, onePart)
+		tc.waitForClaims()
 		var calls sync.WaitGroup
 		for range 4 {
 			calls.Go(func() {
 				for range 300 {
-					me.Cluster.Locate(w.NamespaceID, names, make([]paging.PartSet, len(names)))
+					local.Cluster.Locate(tc.NamespaceID, hashes, make([]paging.PartSet, len(hashes)))
 				}
 			})
 
@@ -141,10 +155,10 @@ func TestCallsWhileClosing(t *testing.T) {
 				done := 0
 				dst := make([]byte, pageBytes)
 				for i := range 50 {
-					me.Cluster.FetchRemote(
+					local.Cluster.FetchRemote(
 						context.Background(),
-						w.NamespaceID,
-						[]tier.RemotePage{{Hash: names[i], Dst: dst}},
+						tc.NamespaceID,
+						[]tier.RemotePage{{Hash: hashes[i], Dst: dst}},
 						func(int, uint64, error) { done++ },
 					)
 				}
@@ -155,10 +169,10 @@ func TestCallsWhileClosing(t *testing.T) {
 			})
 		}
 
-		if err := me.Cluster.Close(); err != nil {
+		if err := local.Cluster.Close(); err != nil {
 			t.Error(err)
 		}
-		if err := me.Cluster.Close(); err != nil {
+		if err := local.Cluster.Close(); err != nil {
 			t.Errorf("second Close: %v", err)
 		}
 		calls.Wait()
@@ -168,18 +182,20 @@ func TestCallsWhileClosing(t *testing.T) {
 // When the source's disk hangs, the reader gets a timely miss, other pages are still served, and
 // the source can shut down.
 func TestDiskHangsUnderARemoteRead(t *testing.T) {
-	inWorld(t, 3, nil, func(t *testing.T, w *world) {
-		me, owner := w.Nodes[0], w.Nodes[1]
+	t.Parallel()
+	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
+		local := tc.Nodes[0]
+		owner := tc.Nodes[1]
 		hung := chain(1, 0, 6)
 		fine := chain(2, 0, 6)
-		for _, names := range [][]paging.BlockHash{hung, fine} {
-			owner.put(w.NamespaceID, names, 0, onePart)
+		for _, hashes := range [][]paging.BlockHash{hung, fine} {
+			owner.put(tc.NamespaceID, hashes, 0, onePart)
 			owner.change(
-				func(h *tier.Hierarchy) error { _, err := h.Demote(w.NamespaceID, names, paging.TierRAM); return err },
+				func(h *tier.Hierarchy) error { _, err := h.Demote(tc.NamespaceID, hashes, paging.TierRAM); return err },
 			)
 		}
 
-		w.waitForClaims()
+		tc.waitForClaims()
 		letGo := make(chan struct{})
 		defer close(letGo)
 
@@ -192,8 +208,8 @@ func TestDiskHangsUnderARemoteRead(t *testing.T) {
 		})
 
 		for range 3 {
-			if got, _ := me.fetch(
-				tier.FetchRequest{Namespace: w.NamespaceID, Hashes: hung},
+			if got, _ := local.fetch(
+				tier.FetchRequest{Namespace: tc.NamespaceID, Hashes: hung},
 				500*time.Millisecond,
 			); got.usable != 0 ||
 				got.took > 600*time.Millisecond {
@@ -201,11 +217,16 @@ func TestDiskHangsUnderARemoteRead(t *testing.T) {
 			}
 		}
 
-		w.Eventually(10*time.Second, "other pages are read", func() bool { return me.usable(w.NamespaceID, fine) == 6 })
+		tc.Eventually(
+			10*time.Second,
+			"other pages are read",
+			func() bool { return local.usable(tc.NamespaceID, fine) == 6 },
+		)
 		start := time.Now()
 		if err := owner.Cluster.Close(); err != nil {
 			t.Error(err)
 		}
+
 		if took := time.Since(start); took > 3*time.Second {
 			t.Errorf("Close took %v", took)
 		}

@@ -13,23 +13,24 @@ import (
 // Replication works before the blocks are claimed, copies only missing parts, keeps chain
 // positions, reports blocks that the source lacks, and does not count as a read.
 func TestReplicateTo(t *testing.T) {
-	inWorld(t, 2, nil, func(t *testing.T, w *world) {
-		names := chain(1, 0, 6)
-		for i := range names[:4] {
-			w.Nodes[0].put(w.tpID, names[i:i+1], i, bothTwo)
+	t.Parallel()
+	withCluster(t, 2, nil, func(t *testing.T, tc *testCluster) {
+		hashes := chain(1, 0, 6)
+		for i := range hashes[:4] {
+			tc.Nodes[0].put(tc.tpID, hashes[i:i+1], i, bothTwo)
 		}
 
-		w.Nodes[1].put(w.tpID, names[:1], 0, bothTwo)
-		w.Nodes[1].put(w.tpID, names[1:2], 1, rank0)
-		blocks := make([]cluster.Block, len(names))
+		tc.Nodes[1].put(tc.tpID, hashes[:1], 0, bothTwo)
+		tc.Nodes[1].put(tc.tpID, hashes[1:2], 1, rank0)
+		blocks := make([]cluster.Block, len(hashes))
 		for i := range blocks {
-			blocks[i] = cluster.Block{Hash: names[i], Parts: bothTwo, Position: uint32(i)}
+			blocks[i] = cluster.Block{Hash: hashes[i], Parts: bothTwo, Position: uint32(i)}
 		}
 
-		source := w.Nodes[0].Cluster
-		target := w.Nodes[1]
+		source := tc.Nodes[0].Cluster
+		target := tc.Nodes[1]
 		lacks := make([]paging.PartSet, len(blocks))
-		if err := source.MissingParts(t.Context(), target.ID, w.tp, blocks, lacks); err != nil {
+		if err := source.MissingParts(t.Context(), target.ID, tc.tp, blocks, lacks); err != nil {
 			t.Fatal(err)
 		}
 
@@ -40,7 +41,7 @@ func TestReplicateTo(t *testing.T) {
 		}
 
 		before := target.Tiers.Metrics()
-		bytes, why, err := source.ReplicateTo(t.Context(), target.ID, w.tp, blocks[1:], bothTwo, paging.TierRAM)
+		bytes, why, err := source.ReplicateTo(t.Context(), target.ID, tc.tp, blocks[1:], bothTwo, paging.TierRAM)
 		if err != nil || bytes != 5*pageBytes {
 			t.Fatalf("%d bytes, %v", bytes, err)
 		}
@@ -58,8 +59,8 @@ func TestReplicateTo(t *testing.T) {
 		}
 
 		target.Tiers.HeldBlocks(func(b tier.HeldBlock) {
-			for i := range names {
-				if names[i] == b.ID.Hash && b.Position != uint32(i) {
+			for i := range hashes {
+				if hashes[i] == b.ID.Hash && b.Position != uint32(i) {
 					t.Errorf("block %d has position %d", i, b.Position)
 				}
 			}
@@ -71,7 +72,7 @@ func TestReplicateTo(t *testing.T) {
 		if err := source.MissingParts(
 			t.Context(),
 			placement.NodeID{77},
-			w.tp,
+			tc.tp,
 			blocks,
 			lacks,
 		); !errors.Is(
@@ -80,23 +81,24 @@ func TestReplicateTo(t *testing.T) {
 		) {
 			t.Errorf("unknown node: %v", err)
 		}
-		w.waitForClaims()
+		tc.waitForClaims()
 	})
 }
 
 func TestHeldBy(t *testing.T) {
-	inWorld(t, 2, nil, func(t *testing.T, w *world) {
-		holder := w.Nodes[0]
-		caller := w.Nodes[1]
+	t.Parallel()
+	withCluster(t, 2, nil, func(t *testing.T, tc *testCluster) {
+		holder := tc.Nodes[0]
+		caller := tc.Nodes[1]
 		hashes := chain(1, 0, cluster.MaxCallBlocks+100) // needs two calls
 		stored := map[int]paging.PartSet{1: 0b01, len(hashes) - 1: 0b10}
 		for i, parts := range stored {
-			holder.put(w.tpID, hashes[i:i+1], i, parts)
+			holder.put(tc.tpID, hashes[i:i+1], i, parts)
 		}
 
-		w.waitForClaims()
+		tc.waitForClaims()
 
-		parts, tiers, err := caller.Cluster.HeldBy(t.Context(), holder.ID, w.tpID, hashes)
+		parts, tiers, err := caller.Cluster.HeldBy(t.Context(), holder.ID, tc.tpID, hashes)
 		if err != nil || len(parts) != len(hashes) {
 			t.Fatalf("got %d results, %v", len(parts), err)
 		}
@@ -123,13 +125,13 @@ func TestHeldBy(t *testing.T) {
 			t.Errorf("unknown namespace: %v", err)
 		}
 
-		if parts, _, err := caller.Cluster.HeldBy(t.Context(), holder.ID, w.tpID, nil); err != nil || len(parts) != 0 {
+		if parts, _, err := caller.Cluster.HeldBy(t.Context(), holder.ID, tc.tpID, nil); err != nil || len(parts) != 0 {
 			t.Errorf("no hashes: %v, %v", parts, err)
 		}
 		if _, _, err := caller.Cluster.HeldBy(
 			t.Context(),
 			placement.NodeID{88},
-			w.tpID,
+			tc.tpID,
 			hashes,
 		); !errors.Is(
 			err,

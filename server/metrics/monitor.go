@@ -40,7 +40,7 @@ type Monitor struct {
 	NVMe     tier.Durable
 	Certs    *auth.CertReloader
 	Cluster  *cluster.Node
-	Sessions *sessions.Manager
+	Sessions *sessions.Service
 
 	DiskFailure     string // why a configured disk tier is disabled, if it is
 	DiskIndexResets uint64

@@ -6,73 +6,75 @@ import (
 	"strings"
 	"time"
 
+	"github.com/kvtier/kvtier/paging/units"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/directory"
 	"github.com/kvtier/kvtier/server/placement"
 )
 
-// Bounds of carrying a plan out.
+// Concurrency limits and timeouts of plan execution.
 const (
-	movesPerNode = 2                // at a time
-	movesAtOnce  = 8                // of a plan
-	smallMoves   = 32               // at a time instead, of a node and of a plan, while all of them
-	smallBytes   = 32 << 20         // are no more than this: the source has the next at hand
-	downPatience = 30 * time.Second // for a target that is down, before its steps fail
-	maxStalls    = 3                // rounds of a drain, or tries to copy, that got nowhere
-	// namesPatience is for owners to give names to another node, and for a target to take sessions
-	// over: longer than they look after them by themselves.
-	namesPatience = time.Minute
+	maxMovesPerNode = 2
+	maxMovesPerPlan = 8
+	// Small migrations are bound by latency, so up to maxSmallMoves may run while they total at
+	// most maxSmallBytes.
+	maxSmallMoves   = 32
+	maxSmallBytes   = 32 << 20
+	nodeDownTimeout = 30 * time.Second // before the steps involving a down node fail
+	maxStalls       = 3                // consecutive drain rounds without progress
+	// handoverTimeout limits waiting for backups to move and for takeovers. It exceeds the session
+	// service's own repair intervals.
+	handoverTimeout = time.Minute
 )
 
-// Where a session is, as the directory has it.
-type place struct {
+// ownership is a session's owner and epoch.
+type ownership struct {
 	owner placement.NodeID
 	epoch uint64
 }
 
-// seen is what a decision about a plan is made from, beside its record.
-type seen struct {
-	millis int64 // clock of the state machine
-	// node tells the state of a node, its name and for how long it has been so.
+// observation is the input to decide, besides the plan itself.
+type observation struct {
+	nowMillis int64 // the directory's clock
+	// node returns a node's state, its name and the time spent in that state.
 	node func(placement.NodeID) (state kvtierv1.NodeState, name string, since time.Duration)
-	// session tells where a session is; false: there is none.
-	session func(string) (place, bool)
-	// moves are the moves of steps, as far as somebody tells; by position.
+	// session returns a session's ownership, or false if it does not exist.
+	session func(string) (ownership, bool)
+	// moves holds the known migration progress by step index.
 	moves map[int]*kvtierv1.MoveProgress
-	// sessions are those that hold a drain up.
+	// sessions counts the sessions that block a drain.
 	sessions sessionCount
-	// evacuated is how the last try to copy is; nil: none was begun, or nobody tells.
+	// evacuated is the progress of the latest evacuation attempt, if known.
 	evacuated *kvtierv1.EvacuateResponse
-	stalls    int    // rounds and tries that got nowhere
-	reason    string // why a move failed in a round before this one
-	// held is for how long sessions.named and stranded have not become less.
-	held time.Duration
+	stalls    int    // consecutive rounds without progress
+	reason    string // the last migration failure of an earlier round
+	// blockedFor is the time since sessions.backups plus sessions.stranded last decreased.
+	blockedFor time.Duration
 }
 
-// sessionCount is what a node has to do with sessions.
+// sessionCount counts the sessions that involve a node.
 type sessionCount struct {
-	owned int // it owns them, or is to own them
-	// moving are those of them that move, to it or away from it. While no step does that, somebody
-	// else asked for it.
+	owned int // owned by the node or migrating to it
+	// moving counts those of owned that are migrating in either direction.
 	moving int
-	// stranded are those of them that it is to take over, as their owner is down.
+	// stranded counts those of moving whose source is down, and which the node must take over.
 	stranded int
-	// named are those of others whose names it keeps, and that other nodes could keep; orphans
-	// are those of them whose owner is down, so that nobody gives the names to another node.
-	named, orphans int
+	// backups counts the sessions whose backup should move off the node. For orphans of them the
+	// owner is down and cannot do that.
+	backups, orphans int
 }
 
-// decision is what is to be done about a plan now.
+// decision is the output of decide.
 type decision struct {
 	results   []*kvtierv1.StepResult
-	begin     []int              // moves to begin
-	rate      int64              // bytes a second of each; 0: no limit
-	turn      kvtierv1.PlanState // state to enter; 0: none
-	why       string             // of turn
-	again     bool               // plan the next round
-	evacuate  bool               // have the node copy, or go on with it
-	leftBytes uint64             // of turn
-	doing     string             // in one line
+	start     []int              // steps to start
+	rate      int64              // bytes per second for each; 0 means unlimited
+	newState  kvtierv1.PlanState // 0 means no change
+	why       string             // reason for newState
+	replan    bool               // plan the next round
+	evacuate  bool               // start or poll the evacuation
+	leftBytes uint64             // reported with newState
+	status    string             // one line for the operator
 }
 
 const (
@@ -94,275 +96,358 @@ const (
 	nodeDown = kvtierv1.NodeState_NODE_STATE_DOWN
 )
 
-// decide is a pure function of a plan that runs or pauses.
-func decide(p *directory.Plan, v *seen) decision {
+// decide returns the next actions for a running or paused plan. It has no side effects.
+func decide(p *directory.Plan, obs *observation) decision {
 	d := decision{}
-	if ms := p.GetOptions().GetDeadlineMs(); ms > 0 && v.millis >= p.GetStartedUnixMs()+int64(ms) {
-		d.turn, d.why = failed, "the deadline has passed"
+	if ms := p.GetOptions().GetDeadlineMs(); ms > 0 && obs.nowMillis >= p.GetStartedUnixMs()+int64(ms) {
+		d.newState = failed
+		d.why = "the deadline has passed"
 		return d
 	}
-	busy, all := map[placement.NodeID]*burden{}, &burden{}
-	open, wait := 0, ""
+
+	// Evaluate every unfinished migration step, and add up what is running on each node.
+	busy := map[placement.NodeID]*inFlight{}
+	all := &inFlight{}
+	unfinished, wait := 0, ""
 	var startable []int
-	for i, x := range p.GetSteps() {
-		if x.GetKind() != moveKind || directory.StepEnded(x) {
+	for i, step := range p.GetSteps() {
+		if step.GetKind() != moveKind || directory.StepEnded(step) {
 			continue
 		}
-		from, to := idOf(x.GetFrom()), idOf(x.GetTo())
+
+		from := idOf(step.GetFrom())
+		to := idOf(step.GetTo())
 		for _, id := range []placement.NodeID{from, to} {
 			if busy[id] == nil {
-				busy[id] = &burden{}
+				busy[id] = &inFlight{}
 			}
 		}
-		state, reason, w := judge(p, x, v.moves[i], v)
-		if state != x.GetState() {
-			d.results = append(d.results, &kvtierv1.StepResult{Step: uint32(i), State: state, Reason: reason, DoneBytes: v.moves[i].GetSentBytes()})
+
+		state, reason, w := evaluateStep(p, step, obs.moves[i], obs)
+		if state != step.GetState() {
+			d.results = append(
+				d.results,
+				&kvtierv1.StepResult{
+					Step:      uint32(i),
+					State:     state,
+					Reason:    reason,
+					DoneBytes: obs.moves[i].GetSentBytes(),
+				},
+			)
 		}
+
 		switch {
 		case w != "":
 			wait = w
-			open++
+			unfinished++
 		case state == stepRunning:
-			open++
-			for _, l := range []*burden{all, busy[from], busy[to]} {
-				l.add(x)
+			unfinished++
+			for _, l := range []*inFlight{all, busy[from], busy[to]} {
+				l.add(step)
 			}
 		case state == stepPending:
-			open++
+			unfinished++
 			startable = append(startable, i)
 		}
 	}
+
 	if wait == "" && p.GetKind() == drainKind {
-		if state, name, _ := v.node(idOf(p.GetNode())); state == nodeDown {
-			wait = name + ", which is drained, is down"
+		if state, name, _ := obs.node(idOf(p.GetNode())); state == nodeDown {
+			wait = "draining node " + name + " is down"
 		}
 	}
+
 	switch {
 	case wait != "":
-		d.doing = wait
+		d.status = wait
 		if p.GetState() == running {
-			d.turn, d.why = paused, wait
+			d.newState = paused
+			d.why = wait
 		}
 		return d
 	case p.GetState() == paused:
-		d.turn = running
+		d.newState = running
 		return d
-	case open > 0:
-		d.beginMoves(p, startable, all, busy)
-		d.doing = fmt.Sprintf("moving sessions, %d left in this round", open)
+	case unfinished > 0:
+		d.selectSteps(p, startable, all, busy)
+		d.status = fmt.Sprintf("moving sessions, %d left in this round", unfinished)
 		return d
 	case len(d.results) > 0:
-		d.doing = "moving sessions" // how the last ended counts once it is on record
+		d.status = "moving sessions" // record the last results before judging the round
 		return d
 	}
+
 	if p.GetKind() == drainKind {
-		d.finishDrain(p, v)
+		d.finishDrain(p, obs)
 	} else {
 		d.finishRebalance(p)
 	}
 	return d
 }
 
-// judge says how a move is, why, and what it waits for.
-func judge(p *directory.Plan, x *kvtierv1.PlanStep, m *kvtierv1.MoveProgress, v *seen) (state kvtierv1.StepState, reason, wait string) {
-	at, known := v.session(x.GetSession())
-	from, to := idOf(x.GetFrom()), idOf(x.GetTo())
-	_, ownerName, _ := v.node(at.owner)
-	target, targetName, since := v.node(to)
+// evaluateStep returns a migration step's new state and the reason for it. A non-empty wait pauses
+// the plan.
+func evaluateStep(
+	p *directory.Plan,
+	step *kvtierv1.PlanStep,
+	progress *kvtierv1.MoveProgress,
+	obs *observation,
+) (state kvtierv1.StepState, reason, wait string) {
+	current, known := obs.session(step.GetSession())
+	from := idOf(step.GetFrom())
+	to := idOf(step.GetTo())
+	_, ownerName, _ := obs.node(current.owner)
+	target, targetName, since := obs.node(to)
 	switch {
 	case !known:
-		return stepSkipped, "it was closed, or its time is over", ""
-	case at.owner == to && x.GetState() == stepPending: // before its turn came
-		return stepSkipped, "it is at " + ownerName + " already", ""
-	case at.owner == to && m.GetNowhereBlocks() > 0:
-		return stepDone, placement.CountText(int(m.GetNowhereBlocks()), "block") + " of it could not be read, or had given way", ""
-	case at.owner == to:
+		return stepSkipped, "the session was closed or has expired", ""
+	case current.owner == to && step.GetState() == stepPending:
+		return stepSkipped, "the session is already on " + ownerName, ""
+	case current.owner == to && progress.GetNowhereBlocks() > 0:
+		return stepDone, units.Count(
+			int(progress.GetNowhereBlocks()),
+			"block",
+		) + " could not be read or had been evicted", ""
+	case current.owner == to:
 		return stepDone, "", ""
-	case at.owner != from:
-		return stepSkipped, "it is at " + ownerName + " by now", ""
-	case x.GetState() == stepPending && p.GetKind() != drainKind && x.GetEpoch() != at.epoch:
-		return stepSkipped, "it moved meanwhile", ""
-	case m.GetEpoch() > at.epoch:
-		return x.GetState(), "", "" // its node knows how it ended before this one's replica does
-	case m.GetEnded() && target == nodeDown && since < downPatience && p.GetKind() != drainKind:
-		return stepPending, "", targetName + ", which sessions move to, is down" // a drain finds another one
-	case m.GetEnded():
-		return stepFailed, "the move ended: " + m.GetWhy(), ""
-	case target == nodeDown && since < downPatience:
-		return x.GetState(), "", targetName + ", which sessions move to, is down"
+	case current.owner != from:
+		return stepSkipped, "the session is now on " + ownerName, ""
+	case step.GetState() == stepPending && p.GetKind() != drainKind && step.GetEpoch() != current.epoch:
+		return stepSkipped, "the session has migrated since the plan was made", ""
+	case progress.GetEpoch() > current.epoch:
+		return step.GetState(), "", "" // the local replica is behind the source
+	case progress.GetEnded() && target == nodeDown && since < nodeDownTimeout && p.GetKind() != drainKind:
+		// A rebalance retries when the target is back. A drain picks another target instead.
+		return stepPending, "", "target node " + targetName + " is down"
+	case progress.GetEnded():
+		return stepFailed, "migration failed: " + progress.GetWhy(), ""
+	case target == nodeDown && since < nodeDownTimeout:
+		return step.GetState(), "", "target node " + targetName + " is down"
 	case target != nodeUp:
-		return stepFailed, targetName + " takes nothing: it is down, or taken out", ""
+		return stepFailed, targetName + " is down or cordoned", ""
 	}
-	if source, name, long := v.node(from); source == nodeDown && p.GetKind() != drainKind {
-		if long < downPatience {
-			return x.GetState(), "", name + ", which sessions move from, is down"
+
+	if source, name, downFor := obs.node(from); source == nodeDown && p.GetKind() != drainKind {
+		if downFor < nodeDownTimeout {
+			return step.GetState(), "", "source node " + name + " is down"
 		}
 		return stepFailed, name + " is down", ""
 	}
-	return x.GetState(), "", ""
+	return step.GetState(), "", ""
 }
 
-// burden is what moves at a time.
-type burden struct {
+// inFlight counts running migrations.
+type inFlight struct {
 	moves int
 	bytes uint64
 }
 
-func (l *burden) add(x *kvtierv1.PlanStep) {
+func (l *inFlight) add(step *kvtierv1.PlanStep) {
 	l.moves++
-	l.bytes += x.GetBytes()
+	l.bytes += step.GetBytes()
 }
 
-// takes reports whether a move may begin beside the others: of most, or of small ones.
-func (l *burden) takes(x *kvtierv1.PlanStep, most, small int) bool {
-	if l.moves < most || l.moves < small && l.bytes+x.GetBytes() <= smallBytes {
+// admits reports whether another migration may start, under the normal limit or the one for small
+// migrations.
+func (l *inFlight) admits(step *kvtierv1.PlanStep, limit, smallLimit int) bool {
+	if l.moves < limit || (l.moves < smallLimit && l.bytes+step.GetBytes() <= maxSmallBytes) {
 		return true
 	}
-	l.bytes = smallBytes + 1 // nor do smaller ones that come later
+	l.bytes = maxSmallBytes + 1 // keep later small steps from overtaking this one
 	return false
 }
 
-// beginMoves chooses what begins now. A node that is drained keeps the limits itself, whatever
-// it sends, and also when they change (directory.State.MoveRate). Of a rebalance with a limit a node has one move at a
-// time, which has all of its rate: it may be sent to by several.
-func (d *decision) beginMoves(p *directory.Plan, startable []int, all *burden, busy map[placement.NodeID]*burden) {
+// selectSteps chooses the steps to start now.
+func (d *decision) selectSteps(p *directory.Plan, startable []int, all *inFlight, busy map[placement.NodeID]*inFlight) {
 	o := p.GetOptions()
-	node, total := int64(o.GetNodeBytesPerSecond()), int64(o.GetTotalBytesPerSecond())
-	each, most, small := movesPerNode, movesAtOnce, smallMoves
+	node := int64(o.GetNodeBytesPerSecond())
+	total := int64(o.GetTotalBytesPerSecond())
+	perNode := maxMovesPerNode
+	limit := maxMovesPerPlan
+	smallLimit := maxSmallMoves
+
+	// A draining node enforces rate limits itself. In a rebalance, several sources may share a
+	// target, so each node gets one migration at a time with its full rate.
 	if p.GetKind() != drainKind && (node > 0 || total > 0) {
-		each, small, d.rate = 1, 0, node
+		perNode = 1
+		smallLimit = 0
+		d.rate = node
 		if total > 0 {
 			if node == 0 || node >= total {
 				d.rate = total
 			}
-			most = min(most, int(total/d.rate))
+			limit = min(limit, int(total/d.rate))
 		}
 	}
+
 	for _, i := range startable {
-		x := p.GetSteps()[i]
-		from, to := busy[idOf(x.GetFrom())], busy[idOf(x.GetTo())]
-		if !all.takes(x, most, small) || !from.takes(x, each, small) || !to.takes(x, each, small) {
+		step := p.GetSteps()[i]
+		from := busy[idOf(step.GetFrom())]
+		to := busy[idOf(step.GetTo())]
+		if !all.admits(step, limit, smallLimit) || !from.admits(step, perNode, smallLimit) ||
+			!to.admits(step, perNode, smallLimit) {
 			continue
 		}
-		for _, l := range []*burden{all, from, to} {
-			l.add(x)
+		for _, l := range []*inFlight{all, from, to} {
+			l.add(step)
 		}
-		d.begin = append(d.begin, i)
+		d.start = append(d.start, i)
 	}
 }
 
 func (d *decision) finishRebalance(p *directory.Plan) {
-	bad, why := 0, ""
-	for _, x := range p.GetSteps() {
-		if x.GetState() == stepFailed {
-			bad++
-			why = x.GetSession() + ": " + x.GetReason()
+	failures, why := 0, ""
+	for _, step := range p.GetSteps() {
+		if step.GetState() == stepFailed {
+			failures++
+			why = step.GetSession() + ": " + step.GetReason()
 		}
 	}
-	d.turn = done
-	if bad > 0 {
-		d.turn, d.why = failed, fmt.Sprintf("%d of %d sessions stayed: %s", bad, len(p.GetSteps()), why)
+
+	d.newState = done
+	if failures > 0 {
+		d.newState, d.why = failed, fmt.Sprintf(
+			"%d of %d sessions were not migrated: %s",
+			failures,
+			len(p.GetSteps()),
+			why,
+		)
 	}
 }
 
-// finishDrain goes on when no move of the round is left.
-func (d *decision) finishDrain(p *directory.Plan, v *seen) {
-	if n := v.sessions.owned; n > 0 {
-		if n == v.sessions.moving { // each such move ends, at the latest it is given up, unless its owner is down
-			d.doing = "waiting for " + placement.CountText(n, "move") + " that the drain did not begin (kvtier sessions)"
-			if n == v.sessions.stranded && v.held >= namesPatience {
-				d.turn, d.why = failed, fmt.Sprintf("it does not take over %s that moved to it from nodes that are down, its log says why: start those nodes, or open the sessions elsewhere", placement.CountText(n, "session"))
+// finishDrain decides what follows a round's migrations: another round, the evacuation, or the end.
+func (d *decision) finishDrain(p *directory.Plan, obs *observation) {
+	if n := obs.sessions.owned; n > 0 {
+		// These end by themselves, unless their source is down.
+		if n == obs.sessions.moving {
+			d.status = "waiting for " + units.Count(n, "migration") + " started outside the drain (see kvtier sessions)"
+			if n == obs.sessions.stranded && obs.blockedFor >= handoverTimeout {
+				d.newState = failed
+				d.why = fmt.Sprintf(
+					"the node cannot take over %s from failed sources (see its log); start those nodes or open the sessions elsewhere",
+					units.Count(n, "session"),
+				)
 			}
 			return
 		}
-		if v.stalls >= maxStalls {
-			d.turn, d.why = failed, fmt.Sprintf("%s could not be moved: %s", placement.CountText(n, "session"), lastReason(p, cmp.Or(v.reason, "no node that is up has room")))
+
+		if obs.stalls >= maxStalls {
+			d.newState = failed
+			d.why = fmt.Sprintf(
+				"%s could not be moved: %s",
+				units.Count(n, "session"),
+				lastReason(p, cmp.Or(obs.reason, "no live node has room")),
+			)
 			return
 		}
-		d.again, d.doing = true, "planning anew where sessions go, "+fmt.Sprint(n)+" left"
+		d.replan, d.status = true, fmt.Sprintf("replanning, %d sessions left", n)
 		return
 	}
-	e := v.evacuated
+
+	e := obs.evacuated
 	switch {
 	case e == nil || !e.GetEnded():
 		d.evacuate = true
-		d.doing = "copying what no other node holds"
-	case e.GetLeftBlocks() == 0 && v.sessions.named > 0:
-		d.awaitNames(v)
+		d.status = "copying unreplicated blocks"
+	case e.GetLeftBlocks() == 0 && obs.sessions.backups > 0:
+		d.awaitBackups(obs)
 	case e.GetLeftBlocks() == 0:
-		d.turn = done
+		d.newState = done
 		var why []string
 		if n := e.GetDroppedBlocks(); n > 0 {
-			why = append(why, fmt.Sprintf("%d cold blocks were given up, as was asked", n))
+			why = append(why, fmt.Sprintf("%d cold blocks were dropped as requested", n))
 		}
-		short := 0 // of this round
-		for _, x := range p.GetSteps() {
-			if x.GetState() == stepDone && x.GetReason() != "" {
-				short++
+
+		incomplete := 0 // sessions of this round that lost blocks
+		for _, step := range p.GetSteps() {
+			if step.GetState() == stepDone && step.GetReason() != "" {
+				incomplete++
 			}
 		}
-		if short > 0 {
-			why = append(why, "blocks of "+placement.CountText(short, "session")+" could not be read, or had given way")
+
+		if incomplete > 0 {
+			why = append(why, "blocks of "+units.Count(incomplete, "session")+" could not be read or had been evicted")
 		}
 		if e.GetWhy() != "" {
 			why = append(why, e.GetWhy())
 		}
-		d.why, d.doing = strings.Join(why, "; "), "its vote goes to another node"
-		d.settleCopies(p, e)
-	case v.stalls >= maxStalls:
-		d.turn, d.why = failed, fmt.Sprintf("%s (%s) could not be copied: %s", placement.CountText(int(e.GetLeftBlocks()), "block"), placement.SizeText(int64(e.GetLeftBytes())), e.GetWhy())
-		d.settleCopies(p, e)
+
+		d.why = strings.Join(why, "; ")
+		d.status = "transferring the node's Raft vote"
+		d.recordCopyResults(p, e)
+	case obs.stalls >= maxStalls:
+		d.newState = failed
+		d.why = fmt.Sprintf(
+			"%s (%s) could not be copied: %s",
+			units.Count(int(e.GetLeftBlocks()), "block"),
+			units.FormatBytes(int64(e.GetLeftBytes())),
+			e.GetWhy(),
+		)
+		d.recordCopyResults(p, e)
 	default:
-		d.again, d.doing = true, fmt.Sprintf("planning anew where blocks go, %d left", e.GetLeftBlocks())
+		d.replan, d.status = true, fmt.Sprintf("replanning, %d blocks left", e.GetLeftBlocks())
 	}
 	d.leftBytes = e.GetLeftBytes()
 }
 
-// awaitNames waits until other nodes keep the names that this one keeps for the owners of
-// sessions: if such an owner is lost, nobody else knows what the session was.
-func (d *decision) awaitNames(v *seen) {
-	n := v.sessions
-	d.doing = fmt.Sprintf("the names of %s are being kept by other nodes", placement.CountText(n.named, "session"))
-	if v.held < namesPatience {
+// awaitBackups waits for the node's session backups to move. Without them, losing an owner would
+// lose its sessions.
+func (d *decision) awaitBackups(obs *observation) {
+	n := obs.sessions
+	d.status = fmt.Sprintf("moving the backups of %s to other nodes", units.Count(n.backups, "session"))
+	if obs.blockedFor < handoverTimeout {
 		return
 	}
-	d.turn, d.why = failed, fmt.Sprintf("it keeps the names of %s, which no other node takes from the owners: their logs say why", placement.CountText(n.named, "session"))
-	if n.orphans == n.named {
-		d.why = fmt.Sprintf("only it knows what %s had whose owners are down: start those, open the sessions elsewhere, or give them up (--drop-cold)", placement.CountText(n.named, "session"))
+
+	d.newState = failed
+	d.why = fmt.Sprintf(
+		"no other node accepts the backups of %s; see the owners' logs",
+		units.Count(n.backups, "session"),
+	)
+	if n.orphans == n.backups {
+		d.why = fmt.Sprintf(
+			"the node has the only record of %s whose owners are down; start the owners, open the sessions elsewhere, or discard them with --drop-cold",
+			units.Count(n.backups, "session"),
+		)
 	}
 }
 
-// settleCopies says what became of the copies and drops of a round.
-func (d *decision) settleCopies(p *directory.Plan, e *kvtierv1.EvacuateResponse) {
-	took := map[placement.NodeID]uint64{}
+// recordCopyResults sets the results of the round's copy and drop steps.
+func (d *decision) recordCopyResults(p *directory.Plan, e *kvtierv1.EvacuateResponse) {
+	copied := map[placement.NodeID]uint64{}
 	for _, t := range e.GetTargets() {
-		took[idOf(t.GetNode())] += t.GetBytes()
+		copied[idOf(t.GetNode())] += t.GetBytes()
 	}
+
 	dropped := e.GetDroppedBytes()
-	for i, x := range p.GetSteps() {
-		if x.GetKind() == moveKind || directory.StepEnded(x) {
+	for i, step := range p.GetSteps() {
+		if step.GetKind() == moveKind || directory.StepEnded(step) {
 			continue
 		}
+
 		r := &kvtierv1.StepResult{Step: uint32(i), State: stepDone}
-		if x.GetKind() == copyKind {
-			to := idOf(x.GetTo())
-			r.DoneBytes, took[to] = took[to], 0
+		if step.GetKind() == copyKind {
+			to := idOf(step.GetTo())
+			r.DoneBytes, copied[to] = copied[to], 0
 		} else {
-			r.DoneBytes, dropped = dropped, 0
+			r.DoneBytes = dropped
+			dropped = 0
 		}
+
 		if e.GetLeftBlocks() > 0 {
-			r.State, r.Reason = stepFailed, e.GetWhy()
+			r.State = stepFailed
+			r.Reason = e.GetWhy()
 		}
 		d.results = append(d.results, r)
 	}
 }
 
-// lastReason is why the last move of this round failed, or else of one before it.
-func lastReason(p *directory.Plan, before string) string {
-	why := before
-	for _, x := range p.GetSteps() {
-		if x.GetState() == stepFailed {
-			why = x.GetReason()
+// lastReason returns the reason of the round's last failed step, or fallback.
+func lastReason(p *directory.Plan, fallback string) string {
+	why := fallback
+	for _, step := range p.GetSteps() {
+		if step.GetState() == stepFailed {
+			why = step.GetReason()
 		}
 	}
 	return why

@@ -22,47 +22,49 @@ func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
 const pageBytes = clustertest.PageBytes
 
-type world struct{ *clustertest.Cluster[*machine] }
+type testCluster struct {
+	*clustertest.Cluster[*testNode]
+}
 
 // testNode is a node that runs sessions and plans.
-type machine struct {
+type testNode struct {
 	*clustertest.Node
-	w  *world
+	tc *testCluster
 	fs *vfs.MemFS // survives restarts
 
-	store *sessions.Store
-	m     *sessions.Manager
-	r     *Runner
+	store  *sessions.Store
+	svc    *sessions.Service
+	runner *Runner
 }
 
 // withCluster runs a test against a converged cluster in fake time.
-func inWorld(t *testing.T, nodes int, test func(t *testing.T, w *world)) {
+func withCluster(t *testing.T, nodes int, test func(t *testing.T, tc *testCluster)) {
 	t.Helper()
 	synctest.Test(t, func(t *testing.T) {
-		w := &world{clustertest.New[*machine](t)}
-		w.Start(nodes, func(base *clustertest.Node) *machine {
-			m := &machine{Node: base, w: w, fs: vfs.NewMem()}
+		tc := &testCluster{clustertest.New[*testNode](t)}
+		tc.Start(nodes, func(base *clustertest.Node) *testNode {
+			m := &testNode{Node: base, tc: tc, fs: vfs.NewMem()}
 			base.NewServices = m.newServices
 			return m
 		})
-		w.WaitReady()
-		test(t, w)
+		tc.WaitReady()
+		test(t, tc)
 	})
 }
 
-func (m *machine) newServices(cfg *cluster.Config) ([]clustertest.Service, func() error) {
+func (m *testNode) newServices(cfg *cluster.Config) ([]clustertest.Service, func() error) {
 	var err error
 	if m.store, err = sessions.OpenStore("hashes", m.fs, cfg.Logger); err != nil {
-		m.w.T.Fatal(err)
+		m.tc.T.Fatal(err)
 	}
-	m.m = sessions.New(sessions.Config{Self: m.ID, Store: m.store, Logger: cfg.Logger})
-	m.r = New(Config{Self: m.ID, Mover: m.m, Logger: cfg.Logger, Tiers: m.tierBytes})
-	cfg.PeerService = m.r.PeerService(m.m.PeerService(cfg.PeerService))
-	return []clustertest.Service{m.m, m.r}, m.store.Close
+	m.svc = sessions.New(sessions.Config{Self: m.ID, Store: m.store, Logger: cfg.Logger})
+	m.runner = New(Config{Self: m.ID, Sessions: m.svc, Logger: cfg.Logger, Tiers: m.tierBytes})
+	cfg.PeerService = m.runner.PeerService(m.svc.PeerService(cfg.PeerService))
+	return []clustertest.Service{m.svc, m.runner}, m.store.Close
 }
 
-func (m *machine) tierBytes() (budget, used placement.TierBytes) {
-	budget = placement.TierBytes{0, m.w.RAMMiB << 20, m.Disk.Usage().BudgetBytes}
+func (m *testNode) tierBytes() (budget, used placement.TierBytes) {
+	budget = placement.TierBytes{0, m.tc.RAMMiB << 20, m.Disk.Usage().BudgetBytes}
 	used = placement.TierBytes{0, m.RAM.Usage().PageBytes, m.Disk.Usage().PageBytes}
 	return budget, used
 }
@@ -70,19 +72,19 @@ func (m *machine) tierBytes() (budget, used placement.TierBytes) {
 func chain(c, n int) []paging.BlockHash { return clustertest.Chain(c, 0, n) }
 
 // put writes a chain and waits until every running node sees its claims.
-func (m *machine) put(c, n int) {
-	m.w.T.Helper()
+func (m *testNode) put(c, n int) {
+	m.tc.T.Helper()
 	names := chain(c, n)
 	m.write(c, 0, n)
-	m.w.Eventually(10*time.Second, "claims", func() bool {
+	m.tc.Eventually(10*time.Second, "claims", func() bool {
 		all := true
-		for _, other := range m.w.Nodes {
+		for _, other := range m.tc.Nodes {
 			if !other.IsUp() {
 				continue
 			}
 			other.Cluster.Directory().Read(func(s *directory.State) {
 				for _, name := range names {
-					all = all && len(s.Locate(cluster.ClaimKey(m.w.NamespaceID, name), nil)) > 0
+					all = all && len(s.Locate(cluster.ClaimKey(m.tc.NamespaceID, name), nil)) > 0
 				}
 			})
 		}
@@ -91,77 +93,88 @@ func (m *machine) put(c, n int) {
 }
 
 // write stores blocks of a chain at a node.
-func (m *machine) write(c, from, n int) {
-	m.w.T.Helper()
+func (m *testNode) write(c, from, n int) {
+	m.tc.T.Helper()
 	m.Write(clustertest.Chain(c, from, n), from, clustertest.Page)
 }
 
 // fetch reads and verifies a chain, and returns the number of blocks found.
-func (m *machine) fetch(c, n int) int {
-	m.w.T.Helper()
+func (m *testNode) fetch(c, n int) int {
+	m.tc.T.Helper()
 	return m.Read(chain(c, n))
 }
 
 // session creates a session with n blocks of chain c.
-func (m *machine) session(name string, c, n int) {
-	m.w.T.Helper()
+func (m *testNode) session(name string, c, n int) {
+	m.tc.T.Helper()
 	ctx, cancel := context.WithTimeout(context.Background(), 15*time.Second)
 	defer cancel()
+
 	m.put(c, n)
-	if _, err := m.m.Open(ctx, &kvtierv1.OpenSessionRequest{Session: name, Tenant: "t", NamespaceId: m.w.NamespaceID[:]}); err != nil {
-		m.w.T.Fatal(err)
+	if _, err := m.svc.Open(
+		ctx,
+		&kvtierv1.OpenSessionRequest{Session: name, Tenant: "t", NamespaceId: m.tc.NamespaceID[:]},
+	); err != nil {
+		m.tc.T.Fatal(err)
 	}
+
 	packed := paging.PackHashes(chain(c, n))
-	if _, err := m.m.Append(ctx, &kvtierv1.AppendSessionRequest{Session: name, Tenant: "t", BlockHashes: packed}); err != nil {
-		m.w.T.Fatal(err)
+	if _, err := m.svc.Append(
+		ctx,
+		&kvtierv1.AppendSessionRequest{Session: name, Tenant: "t", BlockHashes: packed},
+	); err != nil {
+		m.tc.T.Fatal(err)
 	}
 }
 
 // owner returns a session's owner according to this node's replica.
-func (m *machine) owner(name string) *machine {
-	at, known := m.r.session("t/" + name)
+func (m *testNode) owner(name string) *testNode {
+	at, known := m.runner.session("t/" + name)
 	if !known {
 		return nil
 	}
-	return m.w.Nodes[at.owner[0]-1]
+	return m.tc.Nodes[at.owner[0]-1]
 }
 
 // drain starts draining a node and returns the plan ID.
-func (m *machine) drain(node *machine, o *kvtierv1.PlanOptions) []byte {
-	m.w.T.Helper()
+func (m *testNode) drain(node *testNode, o *kvtierv1.PlanOptions) []byte {
+	m.tc.T.Helper()
 	ctx, cancel := context.WithTimeout(context.Background(), 30*time.Second)
 	defer cancel()
-	p, err := m.r.ProposeDrain(ctx, node.ID, o)
+
+	p, err := m.runner.ProposeDrain(ctx, node.ID, o)
 	if err != nil {
-		m.w.T.Fatal(err)
+		m.tc.T.Fatal(err)
 	}
-	id, err := m.r.Drain(ctx, node.ID, p, o, "operator")
+
+	id, err := m.runner.Drain(ctx, node.ID, p, o, "operator")
 	if err != nil {
-		m.w.T.Fatal(err)
+		m.tc.T.Fatal(err)
 	}
 	return id
 }
 
 // waitForPlan waits until this node's replica shows that a plan has ended.
-func (m *machine) ended(id []byte, within time.Duration) (p *directory.Plan) {
-	m.w.T.Helper()
+func (m *testNode) waitForPlan(id []byte, within time.Duration) (p *directory.Plan) {
+	m.tc.T.Helper()
 	start := time.Now()
 	for {
-		if p = m.r.plan(id); p != nil && directory.PlanEnded(p) {
+		p = m.runner.plan(id)
+		if p != nil && directory.PlanEnded(p) {
 			return p
 		}
 		if time.Since(start) > within {
-			m.w.T.Fatalf("the plan has not ended within %v: %v", within, p)
+			m.tc.T.Fatalf("the plan has not ended within %v: %v", within, p)
 		}
 		time.Sleep(20 * time.Millisecond)
 	}
 }
 
-func (m *machine) mustEnd(id []byte, want kvtierv1.PlanState) *directory.Plan {
-	m.w.T.Helper()
-	p := m.ended(id, 5*time.Minute)
+func (m *testNode) mustEnd(id []byte, want kvtierv1.PlanState) *directory.Plan {
+	m.tc.T.Helper()
+	p := m.waitForPlan(id, 5*time.Minute)
 	if p.GetState() != want {
-		m.w.T.Fatalf("the plan ended %v (%s), want %v: %v", p.GetState(), p.GetWhy(), want, p)
+		m.tc.T.Fatalf("the plan ended %v (%s), want %v: %v", p.GetState(), p.GetWhy(), want, p)
 	}
 	return p
 }

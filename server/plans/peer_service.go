@@ -18,7 +18,10 @@ type peerService struct {
 	runner *Runner
 }
 
-func (p peerService) GetNodeUsage(ctx context.Context, req *kvtierv1.GetNodeUsageRequest) (*kvtierv1.GetNodeUsageResponse, error) {
+func (p peerService) GetNodeUsage(
+	ctx context.Context,
+	req *kvtierv1.GetNodeUsageRequest,
+) (*kvtierv1.GetNodeUsageResponse, error) {
 	return p.runner.localUsage(ctx, req)
 }
 
@@ -26,13 +29,20 @@ func (p peerService) Evacuate(ctx context.Context, req *kvtierv1.EvacuateRequest
 	return p.runner.evacuateLocal(ctx, req)
 }
 
-func (p peerService) GetPlanProgress(_ context.Context, req *kvtierv1.GetPlanProgressRequest) (*kvtierv1.PlanLive, error) {
+func (p peerService) GetPlanProgress(
+	_ context.Context,
+	req *kvtierv1.GetPlanProgressRequest,
+) (*kvtierv1.PlanLive, error) {
 	return p.runner.localProgress(req)
 }
 
 // usageAt returns the usage of node, which may be the local node.
-func (r *Runner) usageAt(ctx context.Context, node placement.NodeID, req *kvtierv1.GetNodeUsageRequest) (*kvtierv1.GetNodeUsageResponse, error) {
-	ctx, cancel := context.WithTimeout(ctx, usageWithin)
+func (r *Runner) usageAt(
+	ctx context.Context,
+	node placement.NodeID,
+	req *kvtierv1.GetNodeUsageRequest,
+) (*kvtierv1.GetNodeUsageResponse, error) {
+	ctx, cancel := context.WithTimeout(ctx, usageTimeout)
 	defer cancel()
 
 	if node == r.cfg.Self {
@@ -42,8 +52,12 @@ func (r *Runner) usageAt(ctx context.Context, node placement.NodeID, req *kvtier
 }
 
 // evacuateAt starts or polls the evacuation of node, which may be the local node.
-func (r *Runner) evacuateAt(ctx context.Context, node placement.NodeID, req *kvtierv1.EvacuateRequest) (*kvtierv1.EvacuateResponse, error) {
-	ctx, cancel := context.WithTimeout(ctx, askWithin)
+func (r *Runner) evacuateAt(
+	ctx context.Context,
+	node placement.NodeID,
+	req *kvtierv1.EvacuateRequest,
+) (*kvtierv1.EvacuateResponse, error) {
+	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
 
 	if node == r.cfg.Self {
@@ -53,8 +67,12 @@ func (r *Runner) evacuateAt(ctx context.Context, node placement.NodeID, req *kvt
 }
 
 // progressAt returns a plan's progress from node, which may be the local node.
-func (r *Runner) progressAt(ctx context.Context, node placement.NodeID, req *kvtierv1.GetPlanProgressRequest) (*kvtierv1.PlanLive, error) {
-	ctx, cancel := context.WithTimeout(ctx, askWithin)
+func (r *Runner) progressAt(
+	ctx context.Context,
+	node placement.NodeID,
+	req *kvtierv1.GetPlanProgressRequest,
+) (*kvtierv1.PlanLive, error) {
+	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
 
 	if node == r.cfg.Self {

@@ -84,7 +84,7 @@ func ignoreEOF(err error) error {
 // attachStream is the state of one Attach call.
 type attachStream struct {
 	stream   attachServer
-	sessions *sessions.Manager // nil on a standalone node
+	sessions *sessions.Service // nil on a standalone node
 	tenant   string
 	att      *attach.Attachment
 	metrics  *callMetrics

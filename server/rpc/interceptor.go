@@ -21,9 +21,9 @@ const (
 )
 
 const (
-	adminPrefix = "/kvtier.v1.AdminService/"
-	pagesPrefix = "/kvtier.v1.PagesService/"
-	tooManyCalls    = "too many calls in flight (max-calls-in-flight)"
+	adminPrefix  = "/kvtier.v1.AdminService/"
+	pagesPrefix  = "/kvtier.v1.PagesService/"
+	tooManyCalls = "too many calls in flight (max-calls-in-flight)"
 )
 
 // mutatingMethods lists the AdminService methods that are denied to read-only callers.

@@ -44,7 +44,7 @@ type Config struct {
 	Hierarchy   *tier.Hierarchy
 	Attachments *attach.Manager
 	Locator     *locate.Locator
-	Sessions    *sessions.Manager // nil on a standalone node
+	Sessions    *sessions.Service // nil on a standalone node
 	Admin       kvtierv1.AdminServiceServer
 
 	Accounts          *auth.Accounts

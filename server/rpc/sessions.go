@@ -22,7 +22,7 @@ var errStandalone = fmt.Errorf("sessions require a cluster; start the node with 
 // tenant and audit identity with authenticated values before passing it on.
 type sessionsService struct {
 	kvtierv1.UnimplementedSessionsServiceServer
-	sessions    *sessions.Manager // nil on a standalone node
+	sessions    *sessions.Service // nil on a standalone node
 	attachments *attach.Manager
 	accounts    *auth.Accounts
 }
@@ -247,7 +247,7 @@ func (f chainFields) rangeContext(ctx context.Context) (context.Context, context
 }
 
 // resolveSessionRange fills f with the namespace and block hashes of r. It does nothing for a nil r.
-func resolveSessionRange(ctx context.Context, source *sessions.Manager, tenant string, r *kvtierv1.SessionRange, f chainFields) error {
+func resolveSessionRange(ctx context.Context, source *sessions.Service, tenant string, r *kvtierv1.SessionRange, f chainFields) error {
 	if r == nil {
 		return nil
 	}
@@ -259,7 +259,7 @@ func resolveSessionRange(ctx context.Context, source *sessions.Manager, tenant s
 	}
 	ctx, cancel := f.rangeContext(ctx)
 	defer cancel()
-	ns, hashes, err := source.Names(ctx, tenant, r.GetSession(), r.GetFromBlock(), r.GetToBlock())
+	ns, hashes, err := source.Hashes(ctx, tenant, r.GetSession(), r.GetFromBlock(), r.GetToBlock())
 	if err != nil {
 		return err
 	}

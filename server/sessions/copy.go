@@ -1,164 +1,181 @@
 package sessions
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
-	"sync"
+	"slices"
 	"sync/atomic"
 	"time"
 
+	"golang.org/x/sync/errgroup"
+	"golang.org/x/sync/semaphore"
+
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server/cluster"
+	"github.com/kvtier/kvtier/server/directory"
 	"github.com/kvtier/kvtier/server/migrate"
+	"github.com/kvtier/kvtier/server/placement"
 )
 
-// Calls by which the target copies. They grow as long as they are answered soon: the more
-// bytes one has, the less often the link waits for the next; a slow link has small ones,
-// which end within their time and tell how far the move is.
+// Batch sizes adapt to the link. Large batches keep a fast link busy; small ones let a slow link
+// finish in time and report progress.
 const (
-	pushFirst   = 8 << 20 // bytes
-	pushMost    = 64 << 20
-	pushBlocks  = 4096 // at most
-	pushSoon    = 200 * time.Millisecond
-	pushLate    = 2 * time.Second // smaller ones from then on
-	pushWithin  = 30 * time.Second
-	pushesAhead = 2 // under way: one is answered while the next is read
+	initialBatchBytes = 8 << 20
+	maxBatchBytes     = 64 << 20
+	maxBatchBlocks    = 4096
+	// faster batches double the size
+	fastBatch            = 200 * time.Millisecond
+	slowBatch            = 2 * time.Second // slower batches halve it
+	batchTimeout         = 30 * time.Second
+	maxConcurrentBatches = 2 // overlaps one batch's round trip with the next one's transfer
 )
 
-// batch is what one call copies: blocks of which the same parts are lacking.
+// batch is the blocks of one ReplicateTo call. They all miss the same parts.
 type batch struct {
 	blocks []cluster.Block
 	parts  paging.PartSet
 	bytes  int64
 }
 
-// cut takes as many of the first rows as go into one call, at least one, and returns the rest.
-func (l *lack) cut(ns *paging.Namespace, rows []int, most int64) (b batch, rest []int) {
-	b.parts = l.parts[rows[0]]
+// nextBatch takes a batch of at least one block from the front of rows and returns the remaining
+// rows.
+func (missing *missingBlocks) nextBatch(ns *paging.Namespace, rows []int, limit int64) (b batch, rest []int) {
+	b.parts = missing.parts[rows[0]]
 	for n, i := range rows {
-		each := int64(ns.Layout.BytesOf(l.parts[i])) //nolint:gosec // a page fits memory
-		if n > 0 && (l.parts[i] != b.parts || b.bytes+each > most || n == pushBlocks) {
+		size := int64(ns.Layout.BytesOf(missing.parts[i]))
+		if n > 0 && (missing.parts[i] != b.parts || b.bytes+size > limit || n == maxBatchBlocks) {
 			return b, rows[n:]
 		}
-		b.blocks = append(b.blocks, l.blocks[i])
-		b.bytes += each
+		b.blocks = append(b.blocks, missing.blocks[i])
+		b.bytes += size
 	}
 	return b, nil
 }
 
-// nextPush is how many bytes the next call has, after one that took so long.
-func nextPush(bytes int64, took time.Duration) int64 {
+// nextBatchBytes adapts the batch size to the duration of the previous batch.
+func nextBatchBytes(bytes int64, took time.Duration) int64 {
 	switch {
-	case took < pushSoon:
-		return min(2*bytes, pushMost)
-	case took > pushLate:
+	case took < fastBatch:
+		return min(2*bytes, maxBatchBytes)
+	case took > slowBatch:
 		return max(bytes/2, 1)
 	}
 	return bytes
 }
 
-// copy has the target copy what it lacks by the last Ask.
-func (v *move) copy(ctx context.Context, a migrate.Action, arrived *atomic.Int64) {
-	m := v.m
-	m.moves.mu.Lock()
-	l := v.lack
-	m.moves.mu.Unlock()
-	e := migrate.Event{Kind: migrate.Copied, Number: a.Number}
-	sent, err := v.push(ctx, &l, arrived)
-	e.Bytes = sent
+// copyMissing copies the blocks that the latest query found missing and reports the outcome to the
+// state machine.
+func (mg *migration) copyMissing(ctx context.Context, action migrate.Action, arrived *atomic.Int64) {
+	m := mg.migrator
+	mg.mu.Lock()
+	missing := mg.missing
+	mg.mu.Unlock()
+
+	event := migrate.Event{Kind: migrate.Copied, Number: action.Number}
+	sent, err := mg.replicate(ctx, &missing, arrived)
+	event.Bytes = sent
 	if ctx.Err() != nil {
 		return
 	}
 	if err != nil {
-		m.log.Warn("copying a session", "session", v.full, "to", v.to.Short(), "err", err)
-		e.Kind, e.Failure = migrate.Failed, failureOf(err)
-		if errors.Is(err, errUnreadable) || errors.Is(err, errUnread) {
-			m.moves.mu.Lock()
-			v.unread = true
-			m.moves.mu.Unlock()
+		m.log.Warn("failed to copy session blocks", "session", mg.fullName, "to", mg.to.Short(), "err", err)
+		event.Kind = migrate.Failed
+		event.Failure = failureOf(err)
+		if errors.Is(err, errUnreadable) || errors.Is(err, errTemporarilyUnreadable) {
+			mg.mu.Lock()
+			mg.skipUnreadable = true
+			mg.mu.Unlock()
 		}
+
 		switch {
 		case errors.Is(err, errUnreadable):
-			e.Failure = migrate.Unreadable
-		case v.opts.wanted == paging.TierHBM && e.Failure == migrate.Incompatible: // the layout suited it when it was asked what it lacks
-			e.Failure = migrate.NoTier
+			event.Failure = migrate.Unreadable
+		// The query already accepted the layout, so the tier must be the problem.
+		case mg.opts.tier == paging.TierHBM && event.Failure == migrate.Incompatible:
+			event.Failure = migrate.NoTier
 		}
 	}
-	v.tell(e)
+	mg.sendEvent(event)
 }
 
-// errUnreadable: a page could not be read here; it is dropped by whoever found that.
+// errUnreadable means that a page is lost at the source. The tiers have dropped it.
 var errUnreadable = errors.New("a page could not be read at the source")
 
-// errUnread: a page did not come at present, as from a disk that reads nothing.
-var errUnread = fmt.Errorf("pages do not come at present: %w", paging.ErrUnavailable)
+// errTemporarilyUnreadable means that a page exists but cannot be read now, for example from a hung
+// disk.
+var errTemporarilyUnreadable = fmt.Errorf("pages are temporarily unreadable: %w", paging.ErrUnavailable)
 
-// push copies batch by batch and returns the bytes that arrived; the error is that of
-// the first batch that did not arrive whole.
-func (v *move) push(ctx context.Context, l *lack, arrived *atomic.Int64) (sent int64, err error) {
-	m := v.m
-	x := m.record(v.full)
-	if x == nil {
-		return 0, notFound(v.full)
+// replicate copies the missing blocks in batches. It returns the bytes transferred and the first
+// error.
+func (mg *migration) replicate(
+	ctx context.Context,
+	missing *missingBlocks,
+	arrived *atomic.Int64,
+) (sent int64, err error) {
+	m := mg.migrator
+	rec := m.records.get(mg.fullName)
+	if rec == nil {
+		return 0, notFound(mg.fullName)
 	}
-	ns, err := m.layout(namespaceOf(x))
+
+	ns, err := m.namespace(namespaceOf(rec))
 	if err != nil {
 		return 0, err
 	}
-	wanted := v.opts.wanted
-	if wanted == paging.TierNone {
-		wanted = paging.TierRAM
+
+	target := mg.opts.tier
+	if target == paging.TierNone {
+		target = paging.TierRAM
 	}
-	var mu sync.Mutex
-	var calls sync.WaitGroup
-	slots := make(chan struct{}, pushesAhead)
-	all := m.cluster.RateLimiter()
-	most := int64(pushFirst)
-	for rows := l.rows; len(rows) > 0; {
-		slots <- struct{}{} // whoever has it ends within pushWithin
-		mu.Lock()
-		step, failed := most, err
-		mu.Unlock()
-		if failed != nil {
-			break
-		}
+
+	nodeLimiter := m.cluster.RateLimiter()
+	var batchBytes atomic.Int64
+	batchBytes.Store(initialBatchBytes)
+
+	// A failure ends sending, but lets the other running batch finish. The permit is taken before a
+	// batch is built, so that its size and its rate limit are current.
+	calls, sending := errgroup.WithContext(ctx)
+	permits := semaphore.NewWeighted(maxConcurrentBatches)
+	var total atomic.Int64
+	for rows := missing.rows; len(rows) > 0 && permits.Acquire(sending, 1) == nil; {
+		size := batchBytes.Load()
 		var b batch
-		b, rows = l.cut(ns, rows, min(v.pace.ChunkBytes(step), all.ChunkBytes(step)))
-		if v.pace.Wait(ctx, b.bytes) != nil || all.Wait(ctx, b.bytes) != nil {
+		b, rows = missing.nextBatch(ns, rows, min(mg.limiter.ChunkBytes(size), nodeLimiter.ChunkBytes(size)))
+		if mg.limiter.Wait(sending, b.bytes) != nil || nodeLimiter.Wait(sending, b.bytes) != nil {
 			break
 		}
-		calls.Go(func() { // owner: this call; exits within pushWithin; bound: pushesAhead
-			defer func() { <-slots }()
-			within, cancel := context.WithTimeout(ctx, pushWithin)
+
+		calls.Go(func() error {
+			ctx, cancel := context.WithTimeout(ctx, batchTimeout)
 			defer cancel()
-			begun := time.Now()
-			bytes, why, e := m.cluster.ReplicateTo(within, v.to, ns, b.blocks, b.parts, wanted)
-			for i := range why {
-				if e == nil {
-					e = pushError(why[i])
-				}
-			}
-			if e == nil { // another move brought the rest: sessions share blocks
-				v.pace.Refund(b.bytes - bytes)
-				all.Refund(b.bytes - bytes)
-			}
+
+			start := time.Now()
+			bytes, reasons, err := m.cluster.ReplicateTo(ctx, mg.to, ns, b.blocks, b.parts, target)
 			arrived.Add(bytes)
-			mu.Lock()
-			defer mu.Unlock()
-			most = nextPush(step, time.Since(begun))
-			sent += bytes
-			if err == nil {
-				err = e
+			total.Add(bytes)
+			for _, reason := range reasons {
+				err = cmp.Or(err, replicationError(reason))
 			}
+			if err != nil {
+				return err // keeps its permit, so that no further batch starts
+			}
+
+			// Blocks shared with another migrating session may not have needed a transfer.
+			mg.limiter.Refund(b.bytes - bytes)
+			nodeLimiter.Refund(b.bytes - bytes)
+			batchBytes.Store(nextBatchBytes(size, time.Since(start)))
+			permits.Release(1)
+			return nil
 		})
 	}
-	calls.Wait()
-	return sent, err
+	err = calls.Wait()
+	return total.Load(), err
 }
 
-// pushError is why a block did not arrive.
-func pushError(r paging.Reason) error {
+// replicationError converts a block's failure reason into an error.
+func replicationError(r paging.Reason) error {
 	switch r {
 	case paging.ReasonNone:
 		return nil
@@ -169,5 +186,87 @@ func pushError(r paging.Reason) error {
 	case paging.ReasonNotFound, paging.ReasonPartMissing, paging.ReasonCorrupt, paging.ReasonIdentity, paging.ReasonIO:
 		return errUnreadable
 	}
-	return errUnread
+	return errTemporarilyUnreadable
+}
+
+// missingBlocks describes the blocks of a session that a target does not have.
+type missingBlocks struct {
+	blocks []cluster.Block // the whole chain
+	rows   []int           // ascending indexes of the missing blocks that can be copied
+	parts  []paging.PartSet
+	bytes  int64
+	// Missing blocks that no node has.
+	unavailable int
+}
+
+// findMissing asks a node which blocks of a chain it needs. With skipUnreadable, local pages that
+// cannot be read count as absent.
+func (m *migrator) findMissing(
+	ctx context.Context,
+	ns *paging.Namespace,
+	names []paging.BlockHash,
+	to placement.NodeID,
+	skipUnreadable bool,
+) (missing missingBlocks, err error) {
+	id := ns.ID()
+	missing.blocks = make([]cluster.Block, len(names))
+	missing.parts = make([]paging.PartSet, len(names))
+	all := ns.Layout.AllParts()
+	here := make([]paging.PartSet, len(names))
+	lookup := m.tier.Held
+	if skipUnreadable {
+		lookup = m.tier.Readable
+	}
+
+	eachHeld(lookup, id, names, func(i int, parts paging.PartSet, _ paging.Tier) {
+		here[i] = parts
+		if parts == 0 { // perhaps another node has it
+			parts = ns.Layout.PagesAt(i, all)
+		}
+		missing.blocks[i] = cluster.Block{Hash: names[i], Parts: parts, Position: uint32(i)}
+	})
+
+	if err := m.cluster.MissingParts(ctx, to, ns, missing.blocks, missing.parts); err != nil {
+		return missing, err
+	}
+
+	var absent []int
+	for i := range missing.blocks {
+		switch {
+		case missing.parts[i] == 0:
+		case here[i] == 0:
+			absent = append(absent, i)
+		default:
+			missing.rows = append(missing.rows, i)
+		}
+	}
+
+	// The target can fetch blocks that this node lacks from third nodes.
+	for _, i := range absent {
+		var elsewhere paging.PartSet
+		m.cluster.Holders(id, names[i:i+1], func(_ int, holders []directory.Holder) {
+			for _, h := range holders {
+				// Our own claim on a lost block lingers briefly, so ignore it.
+				if h.Node != to && h.Node != m.cfg.Self && m.cluster.Reachable(h.Node) {
+					elsewhere |= h.Parts
+				}
+			}
+		})
+
+		missing.parts[i] &= elsewhere
+		if missing.parts[i] == 0 {
+			missing.unavailable++
+		} else {
+			missing.rows = append(missing.rows, i)
+		}
+	}
+
+	if len(absent) > 0 {
+		slices.Sort(missing.rows)
+	}
+
+	for _, i := range missing.rows {
+		missing.bytes += int64(ns.Layout.BytesOf(missing.parts[i]))
+	}
+	return missing, nil
 }

@@ -1,16 +1,19 @@
-// Package sessions opens, grows, moves and forgets sessions: named, growing chains of
-// blocks, each with one owner node at an epoch.
+// Package sessions manages sessions: named, append-only chains of blocks, each owned by one node
+// for one epoch.
 //
-// The directory holds a small record of each session (package directory), which is
-// changed only by commands that name owner, epoch and sequence: freeze, takeover and
-// append are ordered by the log alone. The names of a session's blocks are not in it.
-// They are kept by the owner and by one more node, in a Store, before the append that
-// adds them is proposed, and are proved to be the session's by the running hash in the
-// record. What is kept for an epoch is written by its owner only: a late action of an
-// older epoch changes no byte of a newer one.
+// The directory holds a small record per session. Every change names the owner, epoch and sequence
+// that it expects, so the Raft log alone orders appends, freezes and takeovers.
 //
-// A Manager is a node's part in that. It serves the engines of the node (Open, Append),
-// answers any caller of the cluster (Get, List and so on, asking the owner where it must),
-// runs the moves of the sessions that it owns (package migrate decides, Manager acts), and
-// looks after what is due by time.
+// The block hashes are too large for the directory. Before proposing an append, the owner writes
+// them to its Store and to a backup node. Any copy can later be verified against the running hash
+// in the record. Copies are stored per epoch, so a delayed write from a former owner cannot alter a
+// newer epoch.
+//
+// Each of the following types has its own state and lock, and uses only those listed below it:
+//
+//   - Service is the API for engines, operators and peers.
+//   - reconciler reacts to directory changes and runs periodic maintenance.
+//   - migrator runs outgoing migrations; package migrate makes the decisions.
+//   - hashStore caches, persists, backs up and recovers block hashes.
+//   - recordView reads, watches and updates session records.
 package sessions

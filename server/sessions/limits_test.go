@@ -15,165 +15,231 @@ import (
 	"github.com/kvtier/kvtier/server/migrate"
 )
 
-// Names of blocks cost memory and disk whether there are such blocks or not: a session has
-// so many at most, and so have all of a tenant together, forks included. What a session has
-// it keeps, and goes on with once there is room.
-func TestNamesAreBounded(t *testing.T) {
-	inWorld(t, 1, func(w *world) { w.change = func(c *Config) { c.MaxPerTenant = 3 } }, func(t *testing.T, w *world) {
-		a := w.Nodes[0]
-		a.mustOpen("long", nil)
-		a.mustOpen("short", nil)
-		names := chain(1, 0, maxBlocks)
-		for first := 0; first < maxBlocks; first += maxCallNames {
-			if _, err := a.append("long", first, names[first:first+maxCallNames]); err != nil {
+// Block quotas apply per session and per tenant, including forks. A session over quota keeps its
+// blocks and can grow once there is room.
+func TestBlockQuotas(t *testing.T) {
+	t.Parallel()
+	withCluster(
+		t,
+		1,
+		func(tc *testCluster) { tc.configure = func(c *Config) { c.MaxPerTenant = 3 } },
+		func(t *testing.T, tc *testCluster) {
+			a := tc.Nodes[0]
+			a.mustOpen("long", nil)
+			a.mustOpen("short", nil)
+			names := chain(1, 0, maxBlocks)
+			for first := 0; first < maxBlocks; first += maxCallHashes {
+				if _, err := a.append("long", first, names[first:first+maxCallHashes]); err != nil {
+					t.Fatal(err)
+				}
+			}
+
+			refused := func(session string, first int, why string) {
+				t.Helper()
+				if _, err := a.append(
+					session,
+					first,
+					chain(1, first, 1),
+				); !errors.Is(err, paging.ErrOverQuota) ||
+					!strings.Contains(err.Error(), why) {
+					t.Errorf("one more block of %s: %v", session, err)
+				}
+			}
+
+			refused("long", maxBlocks, `session "long" has 1048576 blocks and the limit is 1048576`)
+			refused("short", 0, "the tenant's sessions have 1048576 blocks and the limit is 1048576")
+			if _, err := a.svc.Share(
+				t.Context(),
+				&kvtierv1.ShareSessionRequest{Tenant: "t", Session: "long", Fork: "fork", Blocks: 1},
+			); !errors.Is(
+				err,
+				paging.ErrOverQuota,
+			) {
+				t.Errorf("a fork: %v", err)
+			}
+
+			if got, err := a.append(
+				"long",
+				maxBlocks-1,
+				names[maxBlocks-1:],
+			); err != nil ||
+				got.GetBlocks() != maxBlocks {
+				t.Errorf("repeated append: %v, %v", got, err)
+			}
+
+			if _, err := a.svc.CloseSession(
+				t.Context(),
+				&kvtierv1.CloseSessionRequest{Tenant: "t", Session: "long"},
+			); err != nil {
 				t.Fatal(err)
 			}
-		}
-		refused := func(session string, first int, why string) {
-			t.Helper()
-			if _, err := a.append(session, first, chain(1, first, 1)); !errors.Is(err, paging.ErrOverQuota) || !strings.Contains(err.Error(), why) {
-				t.Errorf("one more block of %s: %v", session, err)
-			}
-		}
-		refused("long", maxBlocks, `session "long" has 1048576 blocks, and may have 1048576`)
-		refused("short", 0, "the sessions of its tenant have 1048576 blocks, and may have 1048576")
-		if _, err := a.m.Share(t.Context(), &kvtierv1.ShareSessionRequest{Tenant: "t", Session: "long", Fork: "fork", Blocks: 1}); !errors.Is(err, paging.ErrOverQuota) {
-			t.Errorf("a fork: %v", err)
-		}
-		if got, err := a.append("long", maxBlocks-1, names[maxBlocks-1:]); err != nil || got.GetBlocks() != maxBlocks {
-			t.Errorf("what it has, again: %v, %v", got, err)
-		}
-		if _, err := a.m.CloseSession(t.Context(), &kvtierv1.CloseSessionRequest{Tenant: "t", Session: "long"}); err != nil {
-			t.Fatal(err)
-		}
-		a.grow("short", 1, 0, 1)
-	})
+			a.grow("short", 1, 0, 1)
+		},
+	)
 }
 
-// A copy may take many times as long as nothing of it may arrive: a session that is large
-// beside its limit of bandwidth moves, and its engine is not held up before the end.
+// The copy timeout applies to stalls, not to total time, so a large throttled migration succeeds
+// without blocking the engine.
 func TestLongCopy(t *testing.T) {
-	inWorld(t, 2, func(w *world) {
-		w.change = func(c *Config) { c.Limits.CopyWithin = time.Second }
-	}, func(t *testing.T, w *world) {
-		a, b := w.Nodes[0], w.Nodes[1]
+	t.Parallel()
+	withCluster(t, 2, func(tc *testCluster) {
+		tc.configure = func(c *Config) { c.Limits.CopyWithin = time.Second }
+	}, func(t *testing.T, tc *testCluster) {
+		a, b := tc.Nodes[0], tc.Nodes[1]
 		a.mustOpen("s", nil)
 		a.grow("s", 1, 0, 900)
 		begun := time.Now()
-		p, _, err := a.move("s", b, func(r *kvtierv1.MigrateSessionRequest) { r.MaxBytesPerSecond = 45 * pageBytes })
-		if err != nil || p.GetState() != migrate.Done.String() || p.GetRound() != 1 || p.GetSentBytes() != 900*pageBytes || p.GetPause().AsDuration() > 100*time.Millisecond {
+		p, _, err := a.migrate("s", b, func(r *kvtierv1.MigrateSessionRequest) { r.MaxBytesPerSecond = 45 * pageBytes })
+		if err != nil || p.GetState() != migrate.Done.String() || p.GetRound() != 1 ||
+			p.GetSentBytes() != 900*pageBytes ||
+			p.GetPause().AsDuration() > 100*time.Millisecond {
 			t.Errorf("%v, %v", p, err)
 		}
+
 		if took := time.Since(begun); took < 15*time.Second {
-			t.Errorf("it took %v: this tests nothing", took)
+			t.Errorf("test setup: it took %v", took)
 		}
-		w.owner("s", b)
+		tc.owner("s", b)
 	})
 }
 
-// begin starts a move at the owner.
-func (m *machine) begin(session string, to *machine, q *kvtierv1.MigrateSessionRequest) {
-	m.w.T.Helper()
+// begin starts a migration at the owner.
+func (m *testNode) begin(session string, to *testNode, q *kvtierv1.MigrateSessionRequest) {
+	m.tc.T.Helper()
 	q.To = to.ID.String()
-	if _, err := m.m.migrateHere(m.w.T.Context(), "t/"+session, q); err != nil {
-		m.w.T.Fatal(err)
+	if _, err := m.svc.migrator.startLocal(m.tc.T.Context(), "t/"+session, q); err != nil {
+		m.tc.T.Fatal(err)
 	}
 }
 
-// A move whose source starts again keeps its bandwidth, tier, deadline and who asked for it.
-func TestMoveKeepsItsLimits(t *testing.T) {
-	inWorld(t, 3, func(w *world) { w.RAMMiB = 1 }, func(t *testing.T, w *world) {
-		a, b := w.Nodes[1], w.Nodes[2]
+// A resumed migration keeps its rate, tier, deadline and requester.
+func TestMigrationKeepsItsLimits(t *testing.T) {
+	t.Parallel()
+	withCluster(t, 3, func(tc *testCluster) { tc.RAMMiB = 1 }, func(t *testing.T, tc *testCluster) {
+		a, b := tc.Nodes[1], tc.Nodes[2]
 		a.mustOpen("s", nil)
 		a.grow("s", 1, 0, 600) // most of it is on disk
 		begun := time.Now()
-		// So slow that no page gets there, which has no HBM.
-		a.begin("s", b, &kvtierv1.MigrateSessionRequest{MaxBytesPerSecond: 1, Tier: kvtierv1.Tier_TIER_HBM, Deadline: durationpb.New(40 * time.Second), Asker: "maria"})
+
+		// So slow that no page reaches the target, which has no HBM.
+		a.begin(
+			"s",
+			b,
+			&kvtierv1.MigrateSessionRequest{
+				MaxBytesPerSecond: 1,
+				Tier:              kvtierv1.Tier_TIER_HBM,
+				Deadline:          durationpb.New(40 * time.Second),
+				Asker:             "maria",
+			},
+		)
 		time.Sleep(2 * time.Second)
 		a.Crash()
 		a.Start()
-		var o moveOptions
-		w.Eventually(10*time.Second, "it goes on", func() bool {
-			a.m.moves.mu.Lock()
-			defer a.m.moves.mu.Unlock()
-			v := a.m.moves.running["t/s"]
+		var o migrationOptions
+		tc.Eventually(10*time.Second, "it to resume", func() bool {
+			a.svc.migrator.mu.Lock()
+			defer a.svc.migrator.mu.Unlock()
+			v := a.svc.migrator.running["t/s"]
 			if v != nil {
 				o = v.opts
 			}
 			return v != nil
 		})
-		if off := o.until.Sub(begun.Add(40 * time.Second)).Abs(); o.rate != 1 || o.wanted != paging.TierHBM || o.who != "maria" || off > 2*time.Second {
+
+		if off := o.deadline.Sub(
+			begun.Add(40 * time.Second),
+		).Abs(); o.rate != 1 || o.tier != paging.TierHBM || o.requester != "maria" ||
+			off > 2*time.Second {
 			t.Errorf("%+v, %v off its deadline", o, off)
 		}
-		w.Eventually(time.Minute, "it ends", func() bool { return !a.m.moves.drives("t/s") })
+
+		tc.Eventually(time.Minute, "it ends", func() bool { return !a.svc.migrator.isRunning("t/s") })
 		if took := time.Since(begun); took < 38*time.Second || took > 43*time.Second {
-			t.Errorf("it was given up after %v, not 40 s", took)
+			t.Errorf("it was aborted after %v, not 40 s", took)
 		}
-		w.owner("s", a)
+		tc.owner("s", a)
 	})
 }
 
-// A move to the HBM of a node that has none says so.
-func TestMoveToATierThatIsNotThere(t *testing.T) {
-	inWorld(t, 2, nil, func(t *testing.T, w *world) {
-		a, b := w.Nodes[0], w.Nodes[1]
+func TestMigrationToMissingTier(t *testing.T) {
+	t.Parallel()
+	withCluster(t, 2, nil, func(t *testing.T, tc *testCluster) {
+		a, b := tc.Nodes[0], tc.Nodes[1]
 		a.mustOpen("s", nil)
 		a.grow("s", 1, 0, 10)
-		p, _, err := a.move("s", b, func(r *kvtierv1.MigrateSessionRequest) { r.Tier = kvtierv1.Tier_TIER_HBM })
-		if err != nil || p.GetState() != migrate.Aborted.String() || p.GetWhy() != "the target has not the tier that was asked for" {
+		p, _, err := a.migrate("s", b, func(r *kvtierv1.MigrateSessionRequest) { r.Tier = kvtierv1.Tier_TIER_HBM })
+		if err != nil || p.GetState() != migrate.Aborted.String() ||
+			p.GetWhy() != "the target has not the tier that was asked for" {
 			t.Errorf("%v, %v", p, err)
 		}
-		w.owner("s", a)
+		tc.owner("s", a)
 	})
 }
 
-// What a move waits for its turn is a part of its time.
+// Time in the queue counts towards the deadline.
 func TestDeadlineCountsTheWait(t *testing.T) {
-	inWorld(t, 2, func(w *world) {
-		w.change = func(c *Config) { c.MaxMoves = 1 }
-	}, func(t *testing.T, w *world) {
-		a, b := w.Nodes[0], w.Nodes[1]
+	t.Parallel()
+	withCluster(t, 2, func(tc *testCluster) {
+		tc.configure = func(c *Config) { c.MaxMigrations = 1 }
+	}, func(t *testing.T, tc *testCluster) {
+		a, b := tc.Nodes[0], tc.Nodes[1]
 		for i, s := range []string{"first", "second"} {
 			a.mustOpen(s, nil)
 			a.grow(s, 1+i, 0, 300)
 		}
+
 		begun := time.Now()
 		a.begin("first", b, &kvtierv1.MigrateSessionRequest{MaxBytesPerSecond: 15 * pageBytes})
-		a.begin("second", b, &kvtierv1.MigrateSessionRequest{MaxBytesPerSecond: pageBytes, Deadline: durationpb.New(30 * time.Second)})
-		w.Eventually(2*time.Minute, "both end", func() bool { return !a.m.moves.drives("t/first") && !a.m.moves.drives("t/second") })
+		a.begin(
+			"second",
+			b,
+			&kvtierv1.MigrateSessionRequest{MaxBytesPerSecond: pageBytes, Deadline: durationpb.New(30 * time.Second)},
+		)
+		tc.Eventually(
+			2*time.Minute,
+			"both end",
+			func() bool { return !a.svc.migrator.isRunning("t/first") && !a.svc.migrator.isRunning("t/second") },
+		)
 		if took := time.Since(begun); took < 29*time.Second || took > 32*time.Second {
-			t.Errorf("the second was given up after %v, not 30 s", took)
+			t.Errorf("the second was aborted after %v, not 30 s", took)
 		}
-		w.owner("first", b)
-		w.owner("second", a)
+		tc.owner("first", b)
+		tc.owner("second", a)
 	})
 }
 
-// Who asked for a move that came to nothing is remembered, with the reason, and so many
-// of one asker at most; a dry run is nothing that anybody did.
-func TestFailedMovesAreRemembered(t *testing.T) {
-	inWorld(t, 3, nil, func(t *testing.T, w *world) {
-		a, b, c := w.Nodes[0], w.Nodes[1], w.Nodes[2]
+// Failed migrations are audited with requester and reason, up to a limit. Dry runs are not.
+func TestFailedMigrationsAreAudited(t *testing.T) {
+	t.Parallel()
+	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
+		a := tc.Nodes[0]
+		b := tc.Nodes[1]
+		c := tc.Nodes[2]
 		trail := func() (lines []string) {
 			a.Cluster.Directory().Read(func(s *directory.State) {
 				s.Audit(func(r *directory.AuditRecord) {
 					if strings.HasPrefix(r.GetWhat(), "session") {
-						lines = append(lines, fmt.Sprintf("%s: %s %s %s", r.GetWho(), r.GetWhat(), r.GetSubject(), r.GetOutcome()))
+						lines = append(
+							lines,
+							fmt.Sprintf("%s: %s %s %s", r.GetWho(), r.GetWhat(), r.GetSubject(), r.GetOutcome()),
+						)
 					}
 				})
 			})
 			return lines
 		}
+
 		want := func(n int, line string) {
 			t.Helper()
-			w.Eventually(time.Second, line, func() bool { return len(trail()) >= n })
+			tc.Eventually(time.Second, line, func() bool { return len(trail()) >= n })
 			if got := trail(); len(got) != n || !strings.HasPrefix(got[n-1], line) {
 				t.Errorf("%q, want %d, the last %q", got, n, line)
 			}
 		}
-		try := func(session string, to *machine, change func(*kvtierv1.MigrateSessionRequest)) {
+
+		try := func(session string, to *testNode, change func(*kvtierv1.MigrateSessionRequest)) {
 			t.Helper()
-			p, _, err := c.move(session, to, func(r *kvtierv1.MigrateSessionRequest) {
+			p, _, err := c.migrate(session, to, func(r *kvtierv1.MigrateSessionRequest) {
 				r.Asker = "maria"
 				change(r)
 			})
@@ -181,6 +247,7 @@ func TestFailedMovesAreRemembered(t *testing.T) {
 				t.Fatal("it moved")
 			}
 		}
+
 		none := func(*kvtierv1.MigrateSessionRequest) {}
 		b.mustOpen("s", nil)
 		b.grow("s", 1, 0, 300)
@@ -192,33 +259,37 @@ func TestFailedMovesAreRemembered(t *testing.T) {
 		try("nobody", a, none)
 		want(3, "maria: session move refused t/nobody to node0: ")
 		try("s", a, func(r *kvtierv1.MigrateSessionRequest) {
-			r.MaxBytesPerSecond, r.Deadline = pageBytes, durationpb.New(3*time.Second)
+			r.MaxBytesPerSecond = pageBytes
+			r.Deadline = durationpb.New(3 * time.Second)
 		})
+
 		want(4, "maria: session move aborted t/s to node0: it took longer than it may")
-		for range maxFailedMoves {
+		for range maxAuditedFailures {
 			try("s", b, none)
 		}
-		want(maxFailedMoves+1, "maria: ") // of this node, and that of the owner
+		want(maxAuditedFailures+1, "maria: ") // this node's limit plus one from the owner
 	})
 }
 
-// The bound is that of an hour and of one asker.
-func TestFailedMovesOfAnHour(t *testing.T) {
-	var f failedMoves
+// The limit is per requester and hour.
+func TestAuditLimiter(t *testing.T) {
+	var f auditLimiter
 	start := time.Now()
-	for i := 1; i <= maxFailedMoves+2; i++ {
-		ok, last := f.another("maria", start.Add(time.Duration(i)*time.Second))
-		if ok != (i <= maxFailedMoves) || last != (i == maxFailedMoves) {
-			t.Errorf("move %d: told %v, last %v", i, ok, last)
+	for i := 1; i <= maxAuditedFailures+2; i++ {
+		ok, last := f.allow("maria", start.Add(time.Duration(i)*time.Second))
+		if ok != (i <= maxAuditedFailures) || last != (i == maxAuditedFailures) {
+			t.Errorf("failure %d: allowed %v, last %v", i, ok, last)
 		}
 	}
-	if ok, _ := f.another("joe", start.Add(time.Minute)); !ok {
-		t.Error("what one asker did counts against another")
+
+	if ok, _ := f.allow("joe", start.Add(time.Minute)); !ok {
+		t.Error("requesters share a limit")
 	}
+
 	for after, want := range map[time.Duration]bool{time.Hour: false, time.Hour + time.Second: true} {
-		g := failedMoves{since: f.since, told: map[string]int{"maria": maxFailedMoves}}
-		if ok, _ := g.another("maria", start.Add(after)); ok != want {
-			t.Errorf("after %v: told %v, want %v", after, ok, want)
+		g := auditLimiter{since: f.since, counts: map[string]int{"maria": maxAuditedFailures}}
+		if ok, _ := g.allow("maria", start.Add(after)); ok != want {
+			t.Errorf("after %v: allowed %v, want %v", after, ok, want)
 		}
 	}
 }

@@ -1,7 +1,6 @@
 package sessions
 
 import (
-	"sync/atomic"
 	"time"
 
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
@@ -9,63 +8,63 @@ import (
 	"github.com/kvtier/kvtier/server/migrate"
 )
 
-// Metrics is what a Manager has, and what it has counted since its start.
+// Metrics holds a Service's gauges and counters.
 type Metrics struct {
 	Known int // sessions in the directory
-	Owned int // of them those of this node
+	Owned int // sessions that this node owns
 
-	Appends        int64 // that were applied; those that added nothing are not counted
+	Appends        int64 // committed appends that added blocks
 	AppendedBlocks int64
-	TakenOver      int64 // from owners that were down
-	LostBlocks     int64 // that had no name any more when a session was taken over
+	TakenOver      int64 // sessions taken over from failed owners
+	LostBlocks     int64 // blocks whose hashes could not be recovered in a takeover
 
-	// Moves of sessions of this node, by how they ended.
+	// Outgoing migrations by outcome.
 	MovesDone, MovesAborted, MovesSuperseded int64
-	Moving                                   int           // that run, or wait for their turn
-	MovedBytes                               int64         // sent by moves that ended
-	Paused                                   time.Duration // that moves which were done refused appends for, in all
+	Moving                                   int           // running or queued
+	MovedBytes                               int64         // sent by finished migrations
+	Paused                                   time.Duration // total time that successful migrations blocked appends
 }
 
-// counts are the counters of a Manager.
-type counts struct {
-	appends, appendedBlocks, takenOver, lostBlocks atomic.Int64
-}
-
-// Metrics reads the counters.
-func (m *Manager) Metrics() Metrics {
+// Metrics returns a snapshot of the metrics.
+func (s *Service) Metrics() Metrics {
 	out := Metrics{
-		Appends: m.counts.appends.Load(), AppendedBlocks: m.counts.appendedBlocks.Load(),
-		TakenOver: m.counts.takenOver.Load(), LostBlocks: m.counts.lostBlocks.Load(),
+		Appends: s.appends.Load(), AppendedBlocks: s.appendedBlocks.Load(),
+		TakenOver: s.hashes.takenOver.Load(), LostBlocks: s.hashes.lostBlocks.Load(),
 	}
-	m.moves.mu.Lock()
-	e := m.moves.endings
-	out.Moving = len(m.moves.running)
-	m.moves.mu.Unlock()
-	out.MovesDone, out.MovesAborted, out.MovesSuperseded, out.MovedBytes, out.Paused = e.done, e.aborted, e.superseded, e.bytes, e.paused
-	if m.ready() != nil {
+
+	e, running := s.migrator.stats()
+	out.Moving = running
+	out.MovesDone = e.done
+	out.MovesAborted = e.aborted
+	out.MovesSuperseded = e.superseded
+	out.MovedBytes = e.bytes
+	out.Paused = e.paused
+	if s.ready() != nil {
 		return out
 	}
-	for shard := range directory.Shards { // one at a time: the replica is not held up
-		m.directory().Read(func(s *directory.State) {
-			out.Known = s.Sessions()
-			s.SessionShard(shard, func(x *directory.Session) bool {
-				if ownerOf(x) == m.cfg.Self {
-					out.Owned++
-				}
-				return true
-			})
-		})
-	}
+
+	s.eachSession(func(rec *directory.Session) {
+		out.Known++
+		if ownerOf(rec) == s.cfg.Self {
+			out.Owned++
+		}
+	})
 	return out
 }
 
-// endings count how moves ended.
-type endings struct {
+func (m *migrator) stats() (outcomes outcomeCounts, running int) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	return m.outcomes, len(m.running)
+}
+
+// outcomeCounts counts finished migrations.
+type outcomeCounts struct {
 	done, aborted, superseded, bytes int64
 	paused                           time.Duration
 }
 
-func (e *endings) count(p *kvtierv1.MoveProgress) {
+func (e *outcomeCounts) count(p *kvtierv1.MoveProgress) {
 	switch p.GetState() {
 	case migrate.Done.String():
 		e.done++

@@ -19,9 +19,10 @@ import (
 	"github.com/cockroachdb/pebble/v2/vfs/errorfs"
 
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/paging/testutil"
 )
 
-func names(salt byte, from, to int) (out []paging.BlockHash) {
+func testHashes(salt byte, from, to int) (out []paging.BlockHash) {
 	for i := from; i < to; i++ {
 		out = append(out, paging.BlockHash{salt, byte(i >> 16), byte(i >> 8), byte(i)})
 	}
@@ -37,11 +38,9 @@ func testStore(t *testing.T, fs vfs.FS) *Store {
 	return s
 }
 
-// Whatever is put in whatever order, what is read is what was put last, over restarts,
-// and a gap is refused.
-func TestStoreKeepsNames(t *testing.T) {
-	seed := rand.Uint64()
-	t.Logf("seed %d", seed)
+// Random writes and restarts match a model, and gaps are rejected.
+func TestStoreKeepsHashes(t *testing.T) {
+	seed := testutil.Seed(t)
 	rng := rand.New(rand.NewPCG(seed, 1))
 	fs := vfs.NewMem()
 	s := testStore(t, fs)
@@ -49,6 +48,7 @@ func TestStoreKeepsNames(t *testing.T) {
 		session string
 		epoch   uint64
 	}
+
 	want := map[key][]paging.BlockHash{}
 	for step := range 400 {
 		k := key{fmt.Sprintf("t/s%d", rng.IntN(3)), 1 + rng.Uint64N(2)}
@@ -57,26 +57,32 @@ func TestStoreKeepsNames(t *testing.T) {
 		if rng.IntN(10) == 0 {
 			first = rng.IntN(len(kept) + 1)
 		}
-		add := names(byte(step), first, first+1+rng.IntN([]int{3, 300, 2500}[rng.IntN(3)]))
+
+		add := testHashes(byte(step), first, first+1+rng.IntN([]int{3, 300, 2500}[rng.IntN(3)]))
 		if len(kept) > 8000 {
-			first, add = 0, add[:1]
+			first = 0
+			add = add[:1]
 		}
 		if err := s.Put(k.session, k.epoch, uint64(len(kept)+1), add); !errors.Is(err, paging.ErrNotFound) {
 			t.Fatalf("a gap: %v", err)
 		}
+
 		if err := s.Put(k.session, k.epoch, uint64(first), add); err != nil {
 			t.Fatal(err)
 		}
+
 		want[k] = append(slices.Clone(kept[:first]), add...)
 		if rng.IntN(20) == 0 {
 			to := rng.IntN(len(want[k]) + 1)
 			if err := s.Truncate(k.session, k.epoch, uint64(to)); err != nil {
 				t.Fatal(err)
 			}
-			if want[k] = want[k][:to]; to == 0 {
+			want[k] = want[k][:to]
+			if to == 0 {
 				delete(want, k)
 			}
 		}
+
 		if rng.IntN(50) == 0 {
 			if err := s.Drop(k.session, 2); err != nil {
 				t.Fatal(err)
@@ -89,12 +95,14 @@ func TestStoreKeepsNames(t *testing.T) {
 			}
 			s = testStore(t, fs)
 		}
+
 		for k, kept := range want {
-			if got, err := s.Names(k.session, k.epoch); err != nil || !slices.Equal(got, kept) {
-				t.Fatalf("step %d: %v: %d names, want %d, %v", step, k, len(got), len(kept), err)
+			if got, err := s.Hashes(k.session, k.epoch); err != nil || !slices.Equal(got, kept) {
+				t.Fatalf("step %d: %v: %d hashes, want %d, %v", step, k, len(got), len(kept), err)
 			}
 		}
 	}
+
 	seen := 0
 	if err := s.Each(func(session string, epoch uint64) {
 		if _, ok := want[key{session, epoch}]; !ok {
@@ -104,6 +112,7 @@ func TestStoreKeepsNames(t *testing.T) {
 	}); err != nil || seen != len(want) {
 		t.Errorf("%d of %d, %v", seen, len(want), err)
 	}
+
 	if err := s.Drop("t/s0", math.MaxUint64); err != nil {
 		t.Fatal(err)
 	}
@@ -115,55 +124,62 @@ func TestStoreKeepsNames(t *testing.T) {
 	}
 }
 
-// Of names of several epochs those are found that prove most.
-func TestBestNames(t *testing.T) {
+func TestLongestVerifiedAcrossEpochs(t *testing.T) {
 	s := testStore(t, vfs.NewMem())
 	defer s.Close()
+
 	c := paging.NewSessionChain()
-	end := c.Append(names(1, 0, 2000), 2000)
-	for epoch, kept := range [][]paging.BlockHash{names(1, 0, 1500), names(1, 0, 2100), names(2, 0, 2000)} {
+	end := c.Append(testHashes(1, 0, 2000), 2000)
+	for epoch, kept := range [][]paging.BlockHash{testHashes(1, 0, 1500), testHashes(1, 0, 2100), testHashes(2, 0, 2000)} {
 		if err := s.Put("t/s", uint64(epoch+1), 0, kept); err != nil {
 			t.Fatal(err)
 		}
 	}
-	if got, proven, err := s.best("t/s", end); err != nil || proven != 2000 || len(got) != 2000 {
-		t.Errorf("%d names prove %d, %v", len(got), proven, err)
+
+	if got, verified, err := s.longestVerified("t/s", end); err != nil || verified != 2000 || len(got) != 2000 {
+		t.Errorf("got %d hashes, %d verified, %v", len(got), verified, err)
 	}
-	if err := s.Put("t/s", 2, 1024, names(7, 1024, 1030)); err != nil {
+	if err := s.Put("t/s", 2, 1024, testHashes(7, 1024, 1030)); err != nil {
 		t.Fatal(err)
 	}
-	if _, proven, err := s.best("t/s", end); err != nil || proven != 1024 {
-		t.Errorf("%d proven, %v", proven, err)
+	if _, verified, err := s.longestVerified("t/s", end); err != nil || verified != 1024 {
+		t.Errorf("%d proven, %v", verified, err)
 	}
 }
 
-// Names that are damaged on disk are an error for who reads them, and nothing else.
-func TestDamagedNames(t *testing.T) {
+// On-disk corruption causes a read error, not a crash.
+func TestDamagedHashes(t *testing.T) {
 	fs := vfs.NewMem()
 	s := testStore(t, fs)
-	if err := s.Put("t/s", 1, 0, names(1, 0, 3000)); err != nil {
+	if err := s.Put("t/s", 1, 0, testHashes(1, 0, 3000)); err != nil {
 		t.Fatal(err)
 	}
-	reopen := func() { // what was in the log is in a table then
+
+	reopen := func() { // flushes the WAL to a table
 		if err := s.Close(); err != nil {
 			t.Fatal(err)
 		}
 		s = testStore(t, fs)
 	}
+
 	reopen()
 	files, err := fs.List("names")
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	damaged := 0
 	for _, name := range files {
-		if name = "names/" + name; !strings.HasSuffix(name, ".sst") {
+		name = "names/" + name
+		if !strings.HasSuffix(name, ".sst") {
 			continue
 		}
+
 		f, err := fs.OpenReadWrite(name, vfs.WriteCategoryUnspecified)
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		var b [1]byte
 		_, readErr := f.ReadAt(b[:], 1000)
 		b[0] ^= 1
@@ -173,11 +189,12 @@ func TestDamagedNames(t *testing.T) {
 		}
 		damaged++
 	}
+
 	reopen()
-	if got, err := s.Names("t/s", 1); damaged == 0 || !errors.Is(err, paging.ErrIO) {
-		t.Errorf("%d files are damaged: %d names, %v", damaged, len(got), err)
+	if got, err := s.Hashes("t/s", 1); damaged == 0 || !errors.Is(err, paging.ErrIO) {
+		t.Errorf("%d files are damaged: %d hashes, %v", damaged, len(got), err)
 	}
-	if err := s.Put("t/other", 1, 0, names(1, 0, 3)); err != nil {
+	if err := s.Put("t/other", 1, 0, testHashes(1, 0, 3)); err != nil {
 		t.Error(err)
 	}
 	if err := s.Close(); err != nil {
@@ -185,84 +202,92 @@ func TestDamagedNames(t *testing.T) {
 	}
 }
 
-// A disk that takes no more writes ends no process: who writes is told, and what was
-// written can be read.
-func TestNamesCannotBeWritten(t *testing.T) {
+// If the disk rejects writes, they return errors and reads keep working.
+func TestHashesCannotBeWritten(t *testing.T) {
 	if os.Getenv(childEnv) == "" {
 		inChild(t)
 		return
 	}
-	var full atomic.Bool
+
+	var fullName atomic.Bool
 	s := testStore(t, errorfs.Wrap(vfs.NewMem(), errorfs.InjectorFunc(func(op errorfs.Op) error {
-		if full.Load() && op.Kind.ReadOrWrite() == errorfs.OpIsWrite {
+		if fullName.Load() && op.Kind.ReadOrWrite() == errorfs.OpIsWrite {
 			return errorfs.ErrInjected
 		}
 		return nil
 	})))
-	if err := s.Put("t/s", 1, 0, names(1, 0, 3)); err != nil {
+
+	if err := s.Put("t/s", 1, 0, testHashes(1, 0, 3)); err != nil {
 		t.Fatal(err)
 	}
-	full.Store(true)
+
+	fullName.Store(true)
 	for range 2 {
-		if err := s.Put("t/s", 1, 3, names(1, 3, 5)); !errors.Is(err, paging.ErrIO) {
-			t.Errorf("written to a disk that takes nothing: %v", err)
+		if err := s.Put("t/s", 1, 3, testHashes(1, 3, 5)); !errors.Is(err, paging.ErrIO) {
+			t.Errorf("write to a failed disk: %v", err)
 		}
-		if got, err := s.Names("t/s", 1); err != nil || !slices.Equal(got[:3], names(1, 0, 3)) {
-			t.Errorf("%d names, %v", len(got), err)
+		if got, err := s.Hashes("t/s", 1); err != nil || !slices.Equal(got[:3], testHashes(1, 0, 3)) {
+			t.Errorf("%d hashes, %v", len(got), err)
 		}
 	}
+
 	if err := s.Close(); err == nil {
-		t.Error("closed as if all was well")
+		t.Error("Close hid the write failure")
 	}
 }
 
-// A disk that was full, wherever that showed, costs no restart: names are kept again once
-// there is room, and those of before are there.
-func TestNamesAfterAFullDisk(t *testing.T) {
-	if os.Getenv(childEnv) == "" { // what pebble leaves behind stays
+// The store recovers from a full disk without a restart or data loss.
+func TestHashesAfterAFullDisk(t *testing.T) {
+	if os.Getenv(childEnv) == "" { // Pebble leaks goroutines here
 		inChild(t)
 		return
 	}
+
 	for what, fails := range map[string]func(op errorfs.Op) bool{
 		"all writes": func(op errorfs.Op) bool { return op.Kind.ReadOrWrite() == errorfs.OpIsWrite },
 		"syncs": func(op errorfs.Op) bool {
 			return op.Kind == errorfs.OpFileSync || op.Kind == errorfs.OpFileSyncData || op.Kind == errorfs.OpFileSyncTo
 		},
 	} {
-		var full atomic.Bool
+		var fullName atomic.Bool
 		mem := vfs.NewMem()
 		s := testStore(t, errorfs.Wrap(mem, errorfs.InjectorFunc(func(op errorfs.Op) error {
-			if full.Load() && fails(op) {
+			if fullName.Load() && fails(op) {
 				return syscall.ENOSPC
 			}
 			return nil
 		})))
-		if err := s.Put("t/s", 1, 0, names(1, 0, 3)); err != nil {
+
+		if err := s.Put("t/s", 1, 0, testHashes(1, 0, 3)); err != nil {
 			t.Fatal(err)
 		}
-		full.Store(true)
+
+		fullName.Store(true)
 		for range 3 {
-			if err := s.Put("t/s", 1, 3, names(1, 3, 5)); !errors.Is(err, paging.ErrIO) {
-				t.Errorf("%s fail: names are kept on a full disk: %v", what, err)
+			if err := s.Put("t/s", 1, 3, testHashes(1, 3, 5)); !errors.Is(err, paging.ErrIO) {
+				t.Errorf("%s fail: Put succeeded on a full disk: %v", what, err)
 			}
-			if err := s.Keep("t/s", 1, 3, names(1, 3, 5)); !errors.Is(err, paging.ErrIO) {
-				t.Errorf("%s fail: names count as kept that are not on disk: %v", what, err)
+			if err := s.PutIfChanged("t/s", 1, 3, testHashes(1, 3, 5)); !errors.Is(err, paging.ErrIO) {
+				t.Errorf("%s fail: unsynced hashes were reported as stored: %v", what, err)
 			}
 		}
-		full.Store(false)
-		err := s.Put("t/s", 1, 3, names(1, 3, 5))
+
+		fullName.Store(false)
+		err := s.Put("t/s", 1, 3, testHashes(1, 3, 5))
 		for tick, end := time.NewTicker(10*time.Millisecond), time.Now().Add(20*time.Second); err != nil && time.Now().Before(end); <-tick.C {
-			err = s.Put("t/s", 1, 3, names(1, 3, 5))
+			err = s.Put("t/s", 1, 3, testHashes(1, 3, 5))
 		}
 		if err != nil {
-			t.Fatalf("%s failed: names are not kept though there is room: %v", what, err)
+			t.Fatalf("%s failed: Put still fails after space was freed: %v", what, err)
 		}
+
 		if err := s.Close(); err != nil {
 			t.Errorf("%s failed: %v", what, err)
 		}
+
 		s = testStore(t, mem)
-		if got, err := s.Names("t/s", 1); err != nil || !slices.Equal(got, names(1, 0, 5)) {
-			t.Errorf("%s failed: %d names are left, %v", what, len(got), err)
+		if got, err := s.Hashes("t/s", 1); err != nil || !slices.Equal(got, testHashes(1, 0, 5)) {
+			t.Errorf("%s failed: %d hashes are left, %v", what, len(got), err)
 		}
 		if err := s.Close(); err != nil {
 			t.Error(err)
@@ -270,20 +295,21 @@ func TestNamesAfterAFullDisk(t *testing.T) {
 	}
 }
 
-// A disk without room for a table, which pebble wants to write when it opens, is an error
-// at once; what is kept stays.
-func TestNamesOnAFullDisk(t *testing.T) {
-	if os.Getenv(childEnv) == "" { // what pebble leaves behind stays
+// Opening on a full disk fails promptly and loses nothing.
+func TestHashesOnAFullDisk(t *testing.T) {
+	if os.Getenv(childEnv) == "" { // Pebble leaks goroutines here
 		inChild(t)
 		return
 	}
+
 	mem := vfs.NewCrashableMem()
-	if err := testStore(t, mem).Put("t/s", 1, 0, names(1, 0, 100)); err != nil {
+	if err := testStore(t, mem).Put("t/s", 1, 0, testHashes(1, 0, 100)); err != nil {
 		t.Fatal(err)
 	}
-	left := mem.CrashClone(vfs.CrashCloneCfg{}) // without the lock of whoever had it
+
+	left := mem.CrashClone(vfs.CrashCloneCfg{}) // drops the file lock
 	opened := make(chan error, 1)
-	go func() { // ends with OpenStore
+	go func() {
 		_, err := OpenStore("names", errorfs.Wrap(left, errorfs.InjectorFunc(func(op errorfs.Op) error {
 			if op.Kind.ReadOrWrite() == errorfs.OpIsWrite && strings.HasSuffix(op.Path, ".sst") {
 				return syscall.ENOSPC
@@ -292,17 +318,19 @@ func TestNamesOnAFullDisk(t *testing.T) {
 		})), nil)
 		opened <- err
 	}()
+
 	select {
 	case err := <-opened:
 		if !errors.Is(err, paging.ErrIO) || !errors.Is(err, syscall.ENOSPC) {
-			t.Errorf("%v, want an I/O error for want of space", err)
+			t.Errorf("got %v, want ErrIO with ENOSPC", err)
 		}
 	case <-time.After(20 * time.Second):
 		t.Fatal("no answer after 20 s")
 	}
+
 	s := testStore(t, copyOf(t, left))
-	if got, err := s.Names("t/s", 1); err != nil || !slices.Equal(got, names(1, 0, 100)) {
-		t.Errorf("%d names, %v", len(got), err)
+	if got, err := s.Hashes("t/s", 1); err != nil || !slices.Equal(got, testHashes(1, 0, 100)) {
+		t.Errorf("%d hashes, %v", len(got), err)
 	}
 	if err := s.Close(); err != nil {
 		t.Error(err)

@@ -10,9 +10,10 @@ import (
 
 // A session on another tenant's namespace would let its owner probe, retain and migrate that
 // tenant's blocks.
-func TestOpenRejectsForeignNamespace(t *testing.T) {
-	inWorld(t, 1, nil, func(t *testing.T, w *world) {
-		node := w.Nodes[0]
+func TestOpenRejectsForeignHashespace(t *testing.T) {
+	t.Parallel()
+	withCluster(t, 1, nil, func(t *testing.T, tc *testCluster) {
+		node := tc.Nodes[0]
 		node.mustOpen("existing", nil)
 
 		for _, session := range []string{"existing", "new"} {

@@ -10,89 +10,110 @@ import (
 	"github.com/kvtier/kvtier/server/directory"
 )
 
-// Bounds of watching.
 const (
-	maxWatched  = 1024  // sessions that a Watch names
-	maxFollowed = 65536 // sessions that are added to one of Follow
-	maxPending  = 4096  // changed sessions that wait to be told; beyond it all are told anew
+	maxWatched  = 1024  // sessions per Watch
+	maxFollowed = 65536 // sessions per Follow
+	maxPending  = 4096  // queued changes; on overflow, every watched session is reported
 )
 
-// Watch tells what becomes of sessions. Each says how a session is now, so of several
-// changes in a row only the last may be told.
+// Watch reports changes to sessions. Each event carries the current state, so consecutive changes
+// may be coalesced.
 type Watch struct {
-	m       *Manager
-	names   map[string]struct{} // full; nil: all of the tenant
-	most    int                 // of names
-	follows bool                // sessions that are gone are not watched any more
-	tenant  string              // "": all
-	signal  chan struct{}
-	pending map[string]struct{} // guarded by Manager.mu
-	all     bool                // likewise: any may have changed
+	records      *recordView
+	sessionNames map[string]struct{} // full names; nil watches the whole tenant
+	limit        int                 // maximum size of names
+	follows      bool                // stop watching sessions once they are gone
+	tenant       string              // empty means all tenants
+	signal       chan struct{}
+	pending      map[string]struct{} // guarded by recordView.mu
+	all          bool                // report every session; guarded by recordView.mu
 }
 
-// Watch watches sessions of a tenant by name, none: all of it; an empty tenant: all of
-// the cluster. First it tells how each is. The caller closes it, and bounds how many there are.
-func (m *Manager) Watch(tenant string, sessions []string) (*Watch, error) {
-	if err := m.ready(); err != nil {
+// Watch watches the named sessions of a tenant. No names means the whole tenant, and an empty
+// tenant the whole cluster. The first events give the current state. The caller must close the
+// Watch and limit how many are open.
+func (s *Service) Watch(tenant string, sessions []string) (*Watch, error) {
+	if err := s.ready(); err != nil {
 		return nil, err
 	}
-	w := &Watch{m: m, tenant: tenant, signal: make(chan struct{}, 1), most: maxWatched, all: true, pending: map[string]struct{}{}}
+
+	w := &Watch{
+		records: s.records,
+		tenant:  tenant,
+		signal:  make(chan struct{}, 1),
+		limit:   maxWatched,
+		all:     true,
+		pending: map[string]struct{}{},
+	}
 	w.signal <- struct{}{}
-	return w, m.enter(w, sessions)
+	return w, s.records.addWatch(w, sessions)
 }
 
-// Follow is Watch of the sessions that are added later, up to 65,536, each until it is
-// gone. signal, which has room for one, is signalled when Take has something; others may
-// signal it too.
-func (m *Manager) Follow(tenant string, signal chan struct{}) (*Watch, error) {
-	if err := m.ready(); err != nil {
+// Follow returns an empty Watch to which up to 65,536 sessions can be added. Each is watched until
+// it is gone. signal must have capacity 1 and may be shared; it fires when Take has events.
+func (s *Service) Follow(tenant string, signal chan struct{}) (*Watch, error) {
+	if err := s.ready(); err != nil {
 		return nil, err
 	}
-	w := &Watch{m: m, tenant: tenant, signal: signal, most: maxFollowed, follows: true, names: map[string]struct{}{}, pending: map[string]struct{}{}}
-	return w, m.enter(w, nil)
+
+	w := &Watch{
+		records:      s.records,
+		tenant:       tenant,
+		signal:       signal,
+		limit:        maxFollowed,
+		follows:      true,
+		sessionNames: map[string]struct{}{},
+		pending:      map[string]struct{}{},
+	}
+	return w, s.records.addWatch(w, nil)
 }
 
-// enter puts a new watch of sessions on the books.
-func (m *Manager) enter(w *Watch, sessions []string) error {
+// addWatch registers a new Watch.
+func (v *recordView) addWatch(w *Watch, sessions []string) error {
 	if len(sessions) > maxWatched {
 		return fmt.Errorf("%d sessions to watch, want at most %d: %w", len(sessions), maxWatched, paging.ErrInvalid)
 	}
+
 	for _, name := range sessions {
 		if err := w.Add(name); err != nil {
 			return err
 		}
 	}
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	m.mu.watchers[w] = struct{}{}
+
+	v.mu.Lock()
+	defer v.mu.Unlock()
+	v.mu.watchers[w] = struct{}{}
 	return nil
 }
 
-// Add has one more session watched, of the tenant of the Watch, which has one.
+// Add watches another session of the Watch's tenant.
 func (w *Watch) Add(session string) error {
-	full, err := fullName(w.tenant, session)
+	fullName, err := joinName(w.tenant, session)
 	if err != nil {
 		return err
 	}
-	w.m.mu.Lock()
-	defer w.m.mu.Unlock()
-	if w.names == nil {
-		w.names = map[string]struct{}{}
+
+	w.records.mu.Lock()
+	defer w.records.mu.Unlock()
+
+	if w.sessionNames == nil {
+		w.sessionNames = map[string]struct{}{}
 	}
-	if _, again := w.names[full]; !again && len(w.names) >= w.most {
-		return fmt.Errorf("%d sessions are watched already: %w", w.most, paging.ErrInvalid)
+	if _, again := w.sessionNames[fullName]; !again && len(w.sessionNames) >= w.limit {
+		return fmt.Errorf("already watching the maximum of %d sessions: %w", w.limit, paging.ErrInvalid)
 	}
-	w.names[full] = struct{}{}
-	w.pending[full] = struct{}{}
+
+	w.sessionNames[fullName] = struct{}{}
+	w.pending[fullName] = struct{}{}
 	w.wake()
 	return nil
 }
 
-// Close ends it.
+// Close stops the Watch.
 func (w *Watch) Close() {
-	w.m.mu.Lock()
-	defer w.m.mu.Unlock()
-	delete(w.m.mu.watchers, w)
+	w.records.mu.Lock()
+	defer w.records.mu.Unlock()
+	delete(w.records.mu.watchers, w)
 }
 
 func (w *Watch) wake() {
@@ -102,92 +123,93 @@ func (w *Watch) wake() {
 	}
 }
 
-// Ready is signalled when Take has something.
+// Ready returns a channel that fires when Take has events.
 func (w *Watch) Ready() <-chan struct{} { return w.signal }
 
-// Take returns how the sessions are that have changed since the last call, without
-// waiting.
+// Take returns an event for each session that changed since the last call. It does not block.
 func (w *Watch) Take() (events []*kvtierv1.SessionEvent) {
-	m := w.m
-	var names []string
-	m.mu.Lock()
+	records := w.records
+	var sessionNames []string
+	records.mu.Lock()
 	all := w.all
 	w.all = false
 	for name := range w.pending {
-		names = append(names, name)
+		sessionNames = append(sessionNames, name)
 	}
+
 	clear(w.pending)
-	if all && w.names != nil {
-		names = names[:0]
-		for name := range w.names {
-			names = append(names, name)
+	if all && w.sessionNames != nil {
+		sessionNames = sessionNames[:0]
+		for name := range w.sessionNames {
+			sessionNames = append(sessionNames, name)
 		}
 		all = false
 	}
-	m.mu.Unlock()
+	records.mu.Unlock()
+
 	if all {
-		for shard := range directory.Shards {
-			m.directory().Read(func(s *directory.State) {
-				s.SessionShard(shard, func(x *directory.Session) bool {
-					if w.tenant == "" || directory.TenantOf(x.GetSession()) == w.tenant {
-						names = append(names, x.GetSession())
-					}
-					return true
-				})
-			})
-		}
+		records.eachSession(func(rec *directory.Session) {
+			if w.tenant == "" || directory.TenantOf(rec.GetSession()) == w.tenant {
+				sessionNames = append(sessionNames, rec.GetSession())
+			}
+		})
 	}
-	var over []string
-	for _, full := range names {
-		e := m.event(full)
+
+	var gone []string
+	for _, fullName := range sessionNames {
+		e := records.event(fullName)
 		events = append(events, e)
 		if e.GetGone() && w.follows {
-			over = append(over, full)
+			gone = append(gone, fullName)
 		}
 	}
-	w.forget(over)
+	w.remove(gone)
 	return events
 }
 
-// forget ends the watch of sessions that are gone, unless they were added again meanwhile.
-func (w *Watch) forget(names []string) {
-	if len(names) == 0 {
+// remove stops watching deleted sessions, unless they have been added again.
+func (w *Watch) remove(sessionNames []string) {
+	if len(sessionNames) == 0 {
 		return
 	}
-	w.m.mu.Lock()
-	defer w.m.mu.Unlock()
-	for _, full := range names {
-		if _, again := w.pending[full]; !again {
-			delete(w.names, full)
+	w.records.mu.Lock()
+	defer w.records.mu.Unlock()
+	for _, fullName := range sessionNames {
+		if _, again := w.pending[fullName]; !again {
+			delete(w.sessionNames, fullName)
 		}
 	}
 }
 
-// event is how a session is now.
-func (m *Manager) event(full string) *kvtierv1.SessionEvent {
-	tenant, name := splitName(full)
+// event describes a session's current state.
+func (v *recordView) event(fullName string) *kvtierv1.SessionEvent {
+	tenant, name := splitName(fullName)
 	e := &kvtierv1.SessionEvent{Session: name, Tenant: tenant}
-	x := m.record(full)
-	if x == nil {
+	rec := v.get(fullName)
+	if rec == nil {
 		e.Gone = true
 		return e
 	}
-	e.State, e.Owner, e.Epoch, e.Target, e.Blocks = x.GetState(), x.GetOwner(), x.GetEpoch(), x.GetTarget(), x.GetChain().GetBlocks()
-	rec, _ := m.node(ownerOf(x))
-	e.OwnerAddress = rec.RPCAddress
+
+	e.State = rec.GetState()
+	e.Owner = rec.GetOwner()
+	e.Epoch = rec.GetEpoch()
+	e.Target = rec.GetTarget()
+	e.Blocks = rec.GetChain().GetBlocks()
+	node, _ := v.nodeRecord(ownerOf(rec))
+	e.OwnerAddress = node.RPCAddress
 	return e
 }
 
-// Next waits for Take to have something. The error is that of ctx, or
-// paging.ErrClosed when the node stops.
+// Next blocks until there are events. It returns ctx's error, or paging.ErrClosed on shutdown.
 func (w *Watch) Next(ctx context.Context) ([]*kvtierv1.SessionEvent, error) {
 	for {
 		select {
 		case <-w.signal:
 		case <-ctx.Done():
 			return nil, ctx.Err()
-		case <-w.m.ctx.Done():
-			return nil, fmt.Errorf("this node stops: %w", paging.ErrClosed)
+		case <-w.records.ctx.Done():
+			return nil, fmt.Errorf("this node is shutting down: %w", paging.ErrClosed)
 		}
 		if events := w.Take(); len(events) > 0 {
 			return events, nil
@@ -195,37 +217,39 @@ func (w *Watch) Next(ctx context.Context) ([]*kvtierv1.SessionEvent, error) {
 	}
 }
 
-// matches requires Manager.mu.
-func (w *Watch) matches(full string) bool {
-	if w.names != nil {
-		_, ok := w.names[full]
+// matchesLocked reports whether the Watch covers a session.
+func (w *Watch) matchesLocked(fullName string) bool {
+	if w.sessionNames != nil {
+		_, ok := w.sessionNames[fullName]
 		return ok
 	}
-	return w.tenant == "" || strings.HasPrefix(full, w.tenant+"/")
+	return w.tenant == "" || strings.HasPrefix(fullName, w.tenant+"/")
 }
 
-// noteChanged tells all who wait for changes that there are some.
-func (m *Manager) noteChanged(names []string, all bool) {
-	m.mu.Lock()
-	defer m.mu.Unlock()
-	close(m.mu.changed)
-	m.mu.changed = make(chan struct{})
-	for w := range m.mu.watchers {
-		some := all
+// notify wakes await calls and the watchers of the changed sessions.
+func (v *recordView) notify(sessionNames []string, all bool) {
+	v.mu.Lock()
+	defer v.mu.Unlock()
+
+	close(v.mu.changed)
+	v.mu.changed = make(chan struct{})
+	for w := range v.mu.watchers {
+		affected := all
 		w.all = w.all || all
-		for _, full := range names {
-			if !w.matches(full) {
+		for _, fullName := range sessionNames {
+			if !w.matchesLocked(fullName) {
 				continue
 			}
-			some = true
+			affected = true
 			if len(w.pending) >= maxPending {
 				w.all = true
 				clear(w.pending)
 			} else {
-				w.pending[full] = struct{}{}
+				w.pending[fullName] = struct{}{}
 			}
 		}
-		if some {
+
+		if affected {
 			w.wake()
 		}
 	}

@@ -368,7 +368,7 @@ def test_session_block_quota_exceeded(nodes: Nodes, engines, caplog: pytest.LogC
     session_request = engine.request(SessionParams("talk", RETENTION), hashes[:8])
     engine.save(session_request, hashes[8:12], 8)  # blocks are still stored
     session_request.end()
-    eventually("the quota warning", lambda: f"may have {limit}" in caplog.text)
+    eventually("the quota warning", lambda: f"the limit is {limit}" in caplog.text)
     eventually("retention without a session", lambda: {priorities(node)[name.hex()] for name in hashes[:12]} == {70})
     assert engine.blocks("talk") == 0
 

@@ -12,23 +12,29 @@ import (
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
-// A drain that is asked for again keeps to the bounds that are named then, and to those that
-// it had where none is.
-func TestBoundsOfADrainThatRuns(t *testing.T) {
-	inWorld(t, 3, func(t *testing.T, w *world) {
-		x := w.Follower()
-		rest := w.Running(x)
+// Repeating a drain request updates the options that it sets and keeps the others.
+func TestUpdateRunningDrain(t *testing.T) {
+	t.Parallel()
+	withCluster(t, 3, func(t *testing.T, tc *testCluster) {
+		x := tc.Follower()
+		rest := tc.Running(x)
 		x.put(3, 1000)
 		begun := time.Now()
 		id := rest[0].drain(x, &kvtierv1.PlanOptions{NodeBytesPerSecond: 20 << 10, DeadlineMs: 600_000}) // takes 200 s
 		time.Sleep(10 * time.Second)
-		if again := rest[1].drain(x, nil); string(again) != string(id) || rest[0].r.plan(id).GetOptions().GetNodeBytesPerSecond() != 20<<10 {
-			t.Errorf("who only looks changes it: %v", rest[0].r.plan(id))
+		if again := rest[1].drain(
+			x,
+			nil,
+		); string(again) != string(id) ||
+			rest[0].runner.plan(id).GetOptions().GetNodeBytesPerSecond() != 20<<10 {
+			t.Errorf("a request without options changed the plan: %v", rest[0].runner.plan(id))
 		}
-		_, err := rest[0].r.Drain(t.Context(), x.ID, nil, &kvtierv1.PlanOptions{DeadlineMs: 5000}, "operator")
+
+		_, err := rest[0].runner.Drain(t.Context(), x.ID, nil, &kvtierv1.PlanOptions{DeadlineMs: 5000}, "operator")
 		if !errors.Is(err, paging.ErrInvalid) {
 			t.Errorf("a deadline that has passed: %v", err)
 		}
+
 		rest[1].drain(x, &kvtierv1.PlanOptions{NodeBytesPerSecond: 1 << 20})
 		p := rest[0].mustEnd(id, done)
 		if o := p.GetOptions(); o.GetDeadlineMs() != 600_000 || o.GetNodeBytesPerSecond() != 1<<20 {
@@ -40,18 +46,25 @@ func TestBoundsOfADrainThatRuns(t *testing.T) {
 	})
 }
 
-// What is cold is given up from the moment on that this is asked for.
-func TestDropColdOfADrainThatRuns(t *testing.T) {
-	inWorld(t, 3, func(t *testing.T, w *world) {
-		x := w.Follower()
-		rest := w.Running(x)
+func TestEnableDropColdDuringDrain(t *testing.T) {
+	t.Parallel()
+	withCluster(t, 3, func(t *testing.T, tc *testCluster) {
+		x := tc.Follower()
+		rest := tc.Running(x)
 		x.put(3, 1000)
 		time.Sleep(2 * time.Minute)
 		id := rest[0].drain(x, &kvtierv1.PlanOptions{NodeBytesPerSecond: 20 << 10})
 		time.Sleep(10 * time.Second)
-		if _, err := rest[0].r.Drain(context.Background(), x.ID, nil, &kvtierv1.PlanOptions{DropCold: true}, "operator"); err != nil {
+		if _, err := rest[0].runner.Drain(
+			context.Background(),
+			x.ID,
+			nil,
+			&kvtierv1.PlanOptions{DropCold: true},
+			"operator",
+		); err != nil {
 			t.Fatal(err)
 		}
+
 		begun := time.Now()
 		p := rest[0].mustEnd(id, done)
 		if took := time.Since(begun); took > 10*time.Second || rest[0].has(3, 1000)+rest[1].has(3, 1000) == 1000 {
@@ -60,20 +73,21 @@ func TestDropColdOfADrainThatRuns(t *testing.T) {
 	})
 }
 
-// Bounds that are changed hold also where another node leads since: how often the node has
-// begun to copy was known to the leader before.
-func TestBoundsAfterAChangeOfLeader(t *testing.T) {
-	inWorld(t, 4, func(t *testing.T, w *world) {
-		leader := w.Leader()
-		x := w.Follower()
-		rest := w.Running(x, leader)
+// Updates also work after a leader change, although the new leader does not know the attempt
+// number.
+func TestUpdateDrainAfterLeaderChange(t *testing.T) {
+	t.Parallel()
+	withCluster(t, 4, func(t *testing.T, tc *testCluster) {
+		leader := tc.Leader()
+		x := tc.Follower()
+		rest := tc.Running(x, leader)
 		x.put(3, 1000)
 		id := rest[0].drain(x, &kvtierv1.PlanOptions{NodeBytesPerSecond: 19 << 10})
 		time.Sleep(5 * time.Second)
 		rest[0].drain(x, &kvtierv1.PlanOptions{NodeBytesPerSecond: 20 << 10})
 		time.Sleep(5 * time.Second)
 		leader.Crash()
-		w.Leader()
+		tc.Leader()
 		time.Sleep(5 * time.Second)
 		begun := time.Now()
 		rest[0].drain(x, &kvtierv1.PlanOptions{NodeBytesPerSecond: 1 << 20})
@@ -84,16 +98,22 @@ func TestBoundsAfterAChangeOfLeader(t *testing.T) {
 	})
 }
 
-// Who asks again for the drain of a node that went down in the middle is told of it, and it ends once the node is back.
+// Repeating the request for a node that failed mid-drain returns the same plan, which finishes when
+// the node is back.
 func TestDrainOfANodeThatWentDown(t *testing.T) {
-	inWorld(t, 3, func(t *testing.T, w *world) {
-		x := w.Follower()
-		rest := w.Running(x)
+	t.Parallel()
+	withCluster(t, 3, func(t *testing.T, tc *testCluster) {
+		x := tc.Follower()
+		rest := tc.Running(x)
 		x.put(3, 300)
 		id := rest[0].drain(x, &kvtierv1.PlanOptions{NodeBytesPerSecond: 64 << 10})
 		time.Sleep(time.Second)
 		x.Crash()
-		w.Eventually(20*time.Second, "the node is recorded as down", func() bool { return rest[0].StateOf(x.ID) == nodeDown })
+		tc.Eventually(
+			20*time.Second,
+			"the node is recorded as down",
+			func() bool { return rest[0].StateOf(x.ID) == nodeDown },
+		)
 		if again := rest[0].drain(x, &kvtierv1.PlanOptions{}); !bytes.Equal(again, id) {
 			t.Errorf("plan %x, want %x", again, id)
 		}
@@ -102,17 +122,20 @@ func TestDrainOfANodeThatWentDown(t *testing.T) {
 	})
 }
 
-// What was hot when a drain began is not given up, however long the drain takes: where the
-// others have no room for it, the drain says so.
+// Blocks that were hot at the start are never dropped, however long the drain takes.
 func TestDropColdOfALongDrain(t *testing.T) {
-	inWorld(t, 2, func(t *testing.T, w *world) {
-		x := w.Follower()
-		y := w.Running(x)[0]
-		x.withDisk((w.DiskMiB << 20))
+	t.Parallel()
+	withCluster(t, 2, func(t *testing.T, tc *testCluster) {
+		x := tc.Follower()
+		y := tc.Running(x)[0]
+		x.withDisk((tc.DiskMiB << 20))
 		y.withDisk(4 << 20)
 		x.put(3, 3000)
-		time.Sleep(20 * time.Second) // written down
-		p := y.ended(y.drain(x, &kvtierv1.PlanOptions{DropCold: true, HotWithinMs: 25_000, NodeBytesPerSecond: 30 * pageBytes}), 10*time.Minute)
+		time.Sleep(20 * time.Second) // wait for write-back
+		p := y.waitForPlan(
+			y.drain(x, &kvtierv1.PlanOptions{DropCold: true, HotWithinMs: 25_000, NodeBytesPerSecond: 30 * pageBytes}),
+			10*time.Minute,
+		)
 		if p.GetState() != failed || !strings.Contains(p.GetWhy(), "room") {
 			t.Errorf("%v: %s; the other node has %d of 3000", p.GetState(), p.GetWhy(), y.has(3, 3000))
 		}

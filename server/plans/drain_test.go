@@ -1,0 +1,624 @@
+package plans
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	"github.com/kvtier/kvtier/paging"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/server/directory"
+)
+
+const (
+	left      = kvtierv1.NodeState_NODE_STATE_LEFT
+	draining  = kvtierv1.NodeState_NODE_STATE_DRAINING
+	cancelled = kvtierv1.PlanState_PLAN_STATE_CANCELLED
+)
+
+// populate writes chains 1 to 4 to x. The first two are sessions, and chain 4 is also on other.
+func populate(x, other *testNode) {
+	x.session("a", 1, 40)
+	x.session("b", 2, 30)
+	x.put(3, 100)
+	x.put(4, 20)
+	other.fetch(4, 20)
+}
+
+var chains = map[int]int{1: 40, 2: 30, 3: 100, 4: 20}
+
+// mustHave checks that nodes get every block of the chains.
+func mustHave(t *testing.T, nodes []*testNode) {
+	t.Helper()
+	for _, m := range nodes {
+		for c, n := range chains {
+			if got := m.fetch(c, n); got != n {
+				t.Errorf("node %d gets %d of %d blocks of chain %d", m.Index, got, n, c)
+			}
+		}
+	}
+}
+
+// startReaders fetches chains until stop is called, which returns the total and incomplete fetch
+// counts.
+func startReaders(tc *testCluster, nodes []*testNode) (stop func() (fetches, failed int)) {
+	ended := make(chan struct{})
+	var wg sync.WaitGroup
+	var fetches, bad int
+	wg.Go(func() {
+		for i := 0; ; i++ {
+			select {
+			case <-ended:
+				return
+			case <-time.After(30 * time.Millisecond):
+			}
+			m := nodes[i%len(nodes)]
+			c := 1 + i%len(chains)
+			fetches++
+			if m.fetch(c, chains[c]) != chains[c] {
+				bad++
+			}
+		}
+	})
+
+	return func() (int, int) {
+		close(ended)
+		wg.Wait()
+		return fetches, bad
+	}
+}
+
+// checkDrained verifies that x has left, has no sessions or claims, and is not needed to read any
+// block.
+func checkDrained(t *testing.T, tc *testCluster, x *testNode) {
+	t.Helper()
+	rest := tc.Running(x)
+	tc.Eventually(10*time.Second, "the node has left", func() bool { return rest[0].StateOf(x.ID) == left })
+	if n := rest[0].runner.countSessions(x.ID, false).owned; n != 0 {
+		t.Errorf("%d sessions are left", n)
+	}
+
+	tc.Eventually(20*time.Second, "the claims of the node are gone", func() bool {
+		var claims int64
+		rest[0].Cluster.Directory().Read(func(s *directory.State) { n, _ := s.Node(x.ID); claims = n.Claims })
+		return claims == 0
+	})
+	x.Crash()
+	mustHave(t, rest)
+}
+
+func TestDrain(t *testing.T) {
+	t.Parallel()
+	withCluster(t, 3, func(t *testing.T, tc *testCluster) {
+		x := tc.Follower()
+		rest := tc.Running(x)
+		populate(x, rest[0])
+		stop := startReaders(tc, rest)
+		id := rest[0].drain(x, nil)
+		p := rest[1].mustEnd(id, done)
+		if fetches, bad := stop(); bad > 0 || fetches == 0 {
+			t.Errorf("%d of %d fetches failed", bad, fetches)
+		}
+
+		if p.GetLeftBytes() != 0 {
+			t.Errorf("%v", p)
+		}
+
+		for _, name := range []string{"a", "b"} {
+			if o := rest[0].owner(name); o == x || o == nil {
+				t.Errorf("session %s is not elsewhere", name)
+			}
+		}
+
+		mustHave(t, []*testNode{x}) // it keeps serving
+		var trail []string
+		rest[0].Cluster.Directory().Read(func(s *directory.State) {
+			s.Audit(func(r *directory.AuditRecord) { trail = append(trail, r.GetWho()+": "+r.GetWhat()) })
+		})
+
+		for _, want := range []string{"operator: drain started", "operator: session moved", "cluster: drain done", "cluster: node left"} {
+			if !slices.Contains(trail, want) {
+				t.Errorf("%q is not in the trail %q", want, trail)
+			}
+		}
+
+		checkDrained(t, tc, x)
+		tc.Eventually(10*time.Second, "the departure to be announced", func() bool {
+			info, _ := rest[0].Cluster.Members().View().Find(x.ID)
+			return info.Left
+		})
+
+		x.Start()
+		tc.Eventually(20*time.Second, "the node is seen again", func() bool { return rest[0].Cluster.Reachable(x.ID) })
+		if s := rest[0].StateOf(x.ID); s != left {
+			t.Errorf("the drained node is %v after a restart", s)
+		}
+		if err := rest[0].runner.Undrain(context.Background(), x.ID, "operator"); err != nil {
+			t.Fatal(err)
+		}
+
+		tc.Eventually(20*time.Second, "the node is up and claims", func() bool {
+			var n directory.Node
+			rest[0].Cluster.Directory().Read(func(s *directory.State) { n, _ = s.Node(x.ID) })
+			return n.State == nodeUp && n.Claims > 0
+		})
+	})
+}
+
+func TestDrainOfTheLeader(t *testing.T) {
+	t.Parallel()
+	withCluster(t, 3, func(t *testing.T, tc *testCluster) {
+		x := tc.Leader()
+		populate(x, tc.Running(x)[0])
+		tc.Running(x)[0].mustEnd(x.drain(x, nil), done)
+		checkDrained(t, tc, x)
+	})
+}
+
+func TestDrainOfTwoNodes(t *testing.T) {
+	t.Parallel()
+	withCluster(t, 4, func(t *testing.T, tc *testCluster) {
+		x := tc.Follower()
+		y := tc.Running(x, tc.Leader())[0]
+		populate(x, y)
+		y.fetch(3, 100) // each holds what the other has
+		rest := tc.Running(x, y)
+		one := rest[0].drain(x, nil)
+		two := rest[0].drain(y, nil)
+		rest[0].mustEnd(one, done)
+		rest[0].mustEnd(two, done)
+		y.Crash()
+		checkDrained(t, tc, x)
+	})
+}
+
+func TestDrainOfTheLastNode(t *testing.T) {
+	t.Parallel()
+	withCluster(t, 2, func(t *testing.T, tc *testCluster) {
+		a, b := tc.Nodes[0], tc.Nodes[1]
+		a.mustEnd(a.drain(b, nil), done) // nothing to do
+		_, err := a.runner.ProposeDrain(t.Context(), a.ID, nil)
+		if !errors.Is(err, paging.ErrUnavailable) {
+			t.Fatalf("drain of the last node: %v", err)
+		}
+		if s := b.StateOf(a.ID); s != nodeUp {
+			t.Errorf("a drain that was refused made the node %v", s)
+		}
+	})
+}
+
+// slow makes a drain take several seconds.
+var slow = &kvtierv1.PlanOptions{NodeBytesPerSecond: 100 << 10}
+
+func TestUndrainDuringDrain(t *testing.T) {
+	t.Parallel()
+	withCluster(t, 3, func(t *testing.T, tc *testCluster) {
+		x := tc.Follower()
+		rest := tc.Running(x)
+		populate(x, rest[0])
+		id := rest[0].drain(x, slow)
+		tc.Eventually(10*time.Second, "the drain is under way", func() bool {
+			s, err := rest[0].runner.Status(context.Background(), id)
+			return err == nil && s.GetLive().GetDoneBytes() > 0
+		})
+
+		if err := rest[0].runner.Undrain(t.Context(), x.ID, "operator"); err != nil {
+			t.Fatal(err)
+		}
+
+		rest[0].mustEnd(id, cancelled)
+		tc.Eventually(10*time.Second, "all migrations to end", func() bool {
+			still := true
+			for _, name := range []string{"t/a", "t/b"} {
+				rest[0].Cluster.Directory().Read(func(s *directory.State) {
+					rec, _ := s.Session(name)
+					still = still && rec.GetState() == kvtierv1.SessionState_SESSION_STATE_ACTIVE
+				})
+			}
+			return still && rest[0].StateOf(x.ID) == nodeUp
+		})
+		mustHave(t, tc.Nodes)
+	})
+}
+
+func TestCancelDuringDrain(t *testing.T) {
+	t.Parallel()
+	withCluster(t, 3, func(t *testing.T, tc *testCluster) {
+		x := tc.Follower()
+		rest := tc.Running(x)
+		populate(x, rest[0])
+		id := rest[0].drain(x, slow)
+		tc.Eventually(time.Minute, "the evacuation to start", func() bool {
+			x.runner.mu.Lock()
+			job := x.runner.mu.job
+			x.runner.mu.Unlock()
+			return job != nil && job.snapshot().GetCopiedBytes() > 0
+		})
+
+		if _, err := rest[0].runner.Cancel(t.Context(), id, "operator"); err != nil {
+			t.Fatal(err)
+		}
+		if s := rest[0].StateOf(x.ID); s != draining {
+			t.Errorf("the node is %v after its drain was cancelled", s)
+		}
+
+		x.runner.mu.Lock()
+		job := x.runner.mu.job
+		x.runner.mu.Unlock()
+
+		tc.Eventually(10*time.Second, "the copying ends", func() bool {
+			select {
+			case <-job.ended:
+				return true
+			default:
+				return false
+			}
+		})
+
+		mustHave(t, tc.Nodes)
+
+		// It can be drained again.
+		rest[0].mustEnd(rest[0].drain(x, nil), done)
+		checkDrained(t, tc, x)
+	})
+}
+
+func TestLeaderDiesDuringDrain(t *testing.T) {
+	t.Parallel()
+	withCluster(t, 5, func(t *testing.T, tc *testCluster) {
+		leader := tc.Leader()
+		x := tc.Follower()
+		rest := tc.Running(x, leader)
+		populate(x, rest[0])
+		id := rest[0].drain(x, slow)
+		tc.Eventually(time.Minute, "a session has moved", func() bool {
+			return rest[0].owner("a") != x || rest[0].owner("b") != x
+		})
+
+		leader.Crash()
+		p := rest[0].waitForPlan(id, 10*time.Minute)
+		if p.GetState() != done {
+			t.Fatalf("%v", p)
+		}
+
+		tc.Eventually(10*time.Second, "the node has left", func() bool { return rest[0].StateOf(x.ID) == left })
+		leader.Start()
+		tc.Eventually(20*time.Second, "it is back, and knows the others", func() bool {
+			return rest[0].StateOf(leader.ID) == nodeUp &&
+				!slices.ContainsFunc(rest, func(m *testNode) bool { return !leader.Cluster.Reachable(m.ID) })
+		})
+		checkDrained(t, tc, x)
+	})
+}
+
+func TestTargetDiesDuringDrain(t *testing.T) {
+	t.Parallel()
+	withCluster(t, 4, func(t *testing.T, tc *testCluster) {
+		x := tc.Follower()
+		rest := tc.Running(x, tc.Leader())
+		populate(x, tc.Leader())
+		id := rest[0].drain(x, slow)
+		var victim *testNode
+		for _, s := range rest[0].runner.plan(id).GetSteps() {
+			if to := tc.Nodes[s.GetTo()[0]-1]; s.GetKind() == moveKind && to != tc.Leader() && to != rest[0] {
+				victim = to
+			}
+		}
+
+		if victim == nil {
+			victim = rest[1]
+		}
+
+		victim.Crash()
+		stop := startReaders(tc, []*testNode{rest[0]})
+		rest[0].mustEnd(id, done)
+		if fetches, bad := stop(); bad > 0 {
+			t.Errorf("%d of %d fetches failed", bad, fetches)
+		}
+		checkDrained(t, tc, x)
+	})
+}
+
+func TestDeadline(t *testing.T) {
+	t.Parallel()
+	withCluster(t, 3, func(t *testing.T, tc *testCluster) {
+		x := tc.Follower()
+		rest := tc.Running(x)
+		populate(x, rest[0])
+		id := rest[0].drain(x, &kvtierv1.PlanOptions{NodeBytesPerSecond: 20 << 10, DeadlineMs: 6000})
+		begun := time.Now()
+		p := rest[0].mustEnd(id, failed)
+		if took := time.Since(begun); took > 10*time.Second {
+			t.Errorf("a deadline of 6 s took %v", took)
+		}
+
+		if (p.GetLeftSessions() == 0 && p.GetLeftBytes() == 0) || !strings.Contains(p.GetWhy(), "deadline") {
+			t.Errorf("%v", p)
+		}
+		if s := rest[0].StateOf(x.ID); s != draining {
+			t.Errorf("the node is %v", s)
+		}
+		mustHave(t, tc.Nodes)
+	})
+}
+
+// A drain that times out reports what it copied.
+func TestDeadlineDuringEvacuation(t *testing.T) {
+	t.Parallel()
+	withCluster(t, 3, func(t *testing.T, tc *testCluster) {
+		x := tc.Follower()
+		rest := tc.Running(x)
+		x.put(3, 500)
+		p := rest[0].mustEnd(
+			rest[0].drain(x, &kvtierv1.PlanOptions{NodeBytesPerSecond: 50 * pageBytes, DeadlineMs: 6000}),
+			failed,
+		)
+		if copied := p.GetCopiedBytes(); copied < 100*pageBytes || copied+p.GetLeftBytes() > 520*pageBytes ||
+			copied+p.GetLeftBytes() < 480*pageBytes {
+			t.Errorf("%d bytes were copied and %d are left, of %d", copied, p.GetLeftBytes(), 500*pageBytes)
+		}
+	})
+}
+
+func TestDropCold(t *testing.T) {
+	t.Parallel()
+	withCluster(t, 3, func(t *testing.T, tc *testCluster) {
+		x := tc.Follower()
+		rest := tc.Running(x)
+		x.put(5, 50)
+		time.Sleep(10 * time.Second)
+		populate(x, rest[0])
+		p := rest[0].mustEnd(rest[0].drain(x, &kvtierv1.PlanOptions{DropCold: true, HotWithinMs: 5000}), done)
+		if !strings.Contains(p.GetWhy(), "50 cold blocks were dropped") {
+			t.Errorf("%v", p)
+		}
+
+		checkDrained(t, tc, x)
+		if n := rest[0].fetch(5, 50); n != 0 {
+			t.Errorf("%d cold blocks are elsewhere", n)
+		}
+	})
+}
+
+// The rate limit holds to within 5%.
+func TestBandwidth(t *testing.T) {
+	t.Parallel()
+	withCluster(t, 3, func(t *testing.T, tc *testCluster) {
+		x := tc.Follower()
+		rest := tc.Running(x)
+		x.put(3, 500)
+		const rate = 200 << 10
+		begun := time.Now()
+		id := rest[0].drain(x, &kvtierv1.PlanOptions{TotalBytesPerSecond: rate})
+		if p := rest[0].mustEnd(id, done); p.GetCopiedBytes() != 500*pageBytes {
+			t.Fatalf("%v", p)
+		}
+
+		ideal := float64(500*pageBytes) / rate
+
+		// Allow for planning and verification.
+		if took := time.Since(begun).Seconds(); took < ideal/1.05 || took > ideal*1.05+1.5 {
+			t.Errorf("%.1f s, want %.1f s", took, ideal)
+		}
+	})
+}
+
+func TestRebalance(t *testing.T) {
+	t.Parallel()
+	withCluster(t, 3, func(t *testing.T, tc *testCluster) {
+		x := tc.Follower()
+		rest := tc.Running(x)
+		for i := range 12 {
+			x.session(fmt.Sprint("s", i), 10+i, 20)
+		}
+
+		q := &kvtierv1.PlanRebalanceRequest{WeightBytes: 1}
+		plan, err := rest[0].runner.ProposeRebalance(t.Context(), q)
+		if err != nil || len(plan.GetSteps()) < 6 {
+			t.Fatalf("%d steps, %v", len(plan.GetSteps()), err)
+		}
+
+		var steps []*kvtierv1.PlanStep
+		for _, s := range plan.GetSteps() {
+			steps = append(steps, s.GetStep())
+		}
+
+		// A session that moves meanwhile, and one that is closed, are left alone.
+		if err := x.svc.StartMigration(
+			t.Context(),
+			steps[0].GetSession(),
+			other(rest, steps[0]).ID,
+			0,
+			time.Minute,
+		); err != nil {
+			t.Fatal(err)
+		}
+
+		_, closed, _ := strings.Cut(steps[1].GetSession(), "/")
+		if _, err := x.svc.CloseSession(
+			t.Context(),
+			&kvtierv1.CloseSessionRequest{Tenant: "t", Session: closed},
+		); err != nil {
+			t.Fatal(err)
+		}
+
+		tc.Eventually(
+			10*time.Second,
+			"the migration to finish",
+			func() bool { at, _ := rest[0].runner.session(steps[0].GetSession()); return at.epoch == 2 },
+		)
+		id, err := rest[0].runner.Apply(t.Context(), steps, nil, "operator")
+		if err != nil {
+			t.Fatal(err)
+		}
+
+		if _, err := rest[0].runner.Apply(t.Context(), steps, nil, "operator"); !errors.Is(err, paging.ErrNoSpace) {
+			t.Errorf("a second plan: %v", err)
+		}
+
+		p := rest[0].mustEnd(id, done)
+		for i, s := range p.GetSteps() {
+			at, known := rest[0].runner.session(s.GetSession())
+			want := stepDone
+			if i < 2 {
+				want = stepSkipped
+			}
+			if s.GetState() != want || (i > 1 && (!known || at.owner != idOf(s.GetTo()))) {
+				t.Errorf("step %d: %v", i, s)
+			}
+		}
+
+		// Claims are published asynchronously. Until the targets' claims arrive, the source counts
+		// its copies of the migrated blocks as unreplicated and so still looks overloaded.
+		tc.Eventually(time.Second, "the source to see the targets' claims", func() bool {
+			unreplicated := 0
+			x.runner.holdings().eachUnreplicated(func(unreplicatedBlock) { unreplicated++ })
+			return unreplicated == 20*(len(x.runner.sessionsOf(x.ID))+1) // its sessions and the closed one
+		})
+
+		if again, err := rest[0].runner.ProposeRebalance(t.Context(), q); err != nil || len(again.GetSteps()) > 2 {
+			t.Errorf("follow-up plan, want at most the two skipped steps: %v, %v", again, err)
+		}
+
+		tc.Eventually(5*time.Second, "another node knows of it", func() bool {
+			st, err := rest[1].runner.Status(context.Background(), nil)
+			return err == nil && st.GetRecord().GetState() == done
+		})
+	})
+}
+
+// other returns a node that is neither the step's source nor its target.
+func other(nodes []*testNode, s *kvtierv1.PlanStep) *testNode {
+	for _, m := range nodes {
+		if m.ID != idOf(s.GetTo()) && m.ID != idOf(s.GetFrom()) {
+			return m
+		}
+	}
+	return nil
+}
+
+// A request that races with shutdown starts no evacuation.
+func TestStopBeginsNoEvacuation(t *testing.T) {
+	t.Parallel()
+	withCluster(t, 3, func(t *testing.T, tc *testCluster) {
+		x := tc.Follower()
+		rest := tc.Running(x)
+		populate(x, rest[0])
+		id := rest[0].drain(x, slow)
+		tc.Eventually(5*time.Second, "the node knows of its drain", func() bool { return x.runner.plan(id) != nil })
+		x.runner.Close()
+		if _, err := x.runner.ensureEvacuation(
+			t.Context(),
+			&kvtierv1.EvacuateRequest{Plan: id, Attempt: 100},
+		); !errors.Is(
+			err,
+			paging.ErrClosed,
+		) {
+			t.Errorf("%v, want %v", err, paging.ErrClosed)
+		}
+	})
+}
+
+// An evacuation that stopped without a result is restarted.
+func TestInterruptedEvacuationRestarts(t *testing.T) {
+	t.Parallel()
+	withCluster(t, 3, func(t *testing.T, tc *testCluster) {
+		x := tc.Follower()
+		rest := tc.Running(x)
+		x.put(3, 300)
+		id := rest[0].drain(x, &kvtierv1.PlanOptions{NodeBytesPerSecond: 64 << 10})
+		job := func() *evacuation {
+			x.runner.mu.Lock()
+			defer x.runner.mu.Unlock()
+			return x.runner.mu.job
+		}
+
+		tc.Eventually(10*time.Second, "the node copies", func() bool { return job() != nil })
+		broken := job()
+		broken.cancel()
+		<-broken.ended
+		rest[0].mustEnd(id, done)
+		x.Crash()
+		if n := rest[0].fetch(3, 300); n != 300 {
+			t.Errorf("the others have %d of 300 blocks", n)
+		}
+
+		if unknown := (&evacuation{r: rest[0].runner, plan: []byte("unknown plan")}); !unknown.planActive() {
+			t.Error("an unknown plan was treated as ended")
+		}
+	})
+}
+
+// A drain finishes despite continuing writes, and reports that the latest ones were not copied.
+func TestDrainWhileItsEnginesWrite(t *testing.T) {
+	t.Parallel()
+	withCluster(t, 3, func(t *testing.T, tc *testCluster) {
+		x := tc.Follower()
+		rest := tc.Running(x)
+		populate(x, rest[0])
+		stop := make(chan struct{})
+		ended := make(chan struct{})
+		var written atomic.Int32
+		go func() {
+			defer close(ended)
+			for {
+				select {
+				case <-stop:
+					return
+				case <-time.After(20 * time.Millisecond):
+					x.write(9, int(written.Load()), 1)
+					written.Add(1)
+				}
+			}
+		}()
+
+		begun := time.Now()
+		p := rest[0].waitForPlan(rest[0].drain(x, nil), 2*time.Minute)
+		took := time.Since(begun)
+		before := int(written.Load())
+		close(stop)
+		<-ended
+		t.Logf("%v after %v: %q, %d blocks were written", p.GetState(), took, p.GetWhy(), before)
+		if p.GetState() != done || took > 20*time.Second || !strings.Contains(p.GetWhy(), "still writing") {
+			t.Errorf("the drain is %v after %v: %s", p.GetState(), took, p.GetWhy())
+		}
+
+		checkDrained(t, tc, x)
+		if got := rest[0].fetch(9, before); got < before-25 { // half a second
+			t.Errorf("%d of %d blocks that were written meanwhile are elsewhere", got, before)
+		}
+	})
+}
+
+// The plan pauses while the draining node is down.
+func TestDrainedNodeDies(t *testing.T) {
+	t.Parallel()
+	withCluster(t, 3, func(t *testing.T, tc *testCluster) {
+		x := tc.Follower()
+		rest := tc.Running(x)
+		populate(x, rest[0])
+		id := rest[0].drain(x, slow)
+		tc.Eventually(
+			time.Minute,
+			"a session has moved",
+			func() bool { return rest[0].owner("a") != x || rest[0].owner("b") != x },
+		)
+		x.Crash()
+		tc.Eventually(time.Minute, "the plan waits", func() bool {
+			p := rest[0].runner.plan(id)
+			return p.GetState() == paused && strings.Contains(p.GetWhy(), "is down")
+		})
+
+		x.Start()
+		rest[0].mustEnd(id, done)
+		if s := rest[0].StateOf(x.ID); s != left || rest[0].owner("a") == x || rest[0].owner("b") == x {
+			t.Errorf("the node is %v, or owns sessions", s)
+		}
+	})
+}

@@ -1,0 +1,667 @@
+package plans
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"math"
+	"strings"
+	"sync"
+	"time"
+
+	"google.golang.org/protobuf/types/known/durationpb"
+
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/paging/units"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/server/directory"
+	"github.com/kvtier/kvtier/server/placement"
+)
+
+const (
+	migrationTimeout = 30 * time.Minute // per session
+	stallDelay       = 2 * time.Second  // before repeating a round that made no progress
+	rateWindow       = 5 * time.Second  // for the reported throughput
+	maxRateSamples   = 64
+	countInterval    = time.Second
+	// retireVoterTimeout limits waiting for a drained node's vote to move. It exceeds the 10 s that
+	// the directory waits before replacing a failed voter.
+	retireVoterTimeout = 30 * time.Second
+	// finalCopyMargin is reserved before a drain's deadline for copying the latest writes. The
+	// directory's clock has one-second resolution.
+	finalCopyMargin = 3 * time.Second
+)
+
+// driver executes one plan while this node is the leader.
+type driver struct {
+	r    *Runner
+	plan []byte
+
+	// Owned by run.
+	attempt        uint32 // current evacuation attempt
+	stalls         int
+	reason         string    // the last migration failure of an earlier round
+	moved          int64     // sessions migrated when the round began
+	minLeft        uint64    // fewest blocks that any attempt left
+	copied         int64     // bytes copied by this round's earlier attempts
+	retireStart    time.Time // when retiring the voter was first requested
+	last           *kvtierv1.EvacuateResponse
+	lastReport     time.Time // time of the last evacuation report known to be fresh
+	samples        []rateSample
+	count          sessionCount
+	countedAt      time.Time           // zero if count is stale
+	countDroppedAt time.Time           // when the backups and takeovers in count last decreased
+	failingSince   map[route]time.Time // since when migrations on a route have failed to start
+
+	mu   sync.Mutex
+	live *kvtierv1.PlanLive
+}
+
+// route is a source and a target.
+type route struct{ from, to placement.NodeID }
+
+// rateSample is the cumulative bytes copied at a point in time.
+type rateSample struct {
+	at    time.Time
+	bytes int64
+}
+
+func (d *driver) run() {
+	d.attempt = 1
+	d.minLeft = math.MaxUint64
+	d.failingSince = map[route]time.Time{}
+	for {
+		p := d.r.plan(d.plan)
+		switch {
+		case p == nil:
+			return
+		case directory.PlanEnded(p):
+			d.abortMigrations(p)
+			return
+		case !d.r.isLeader():
+			return
+		}
+
+		interval := driveInterval
+		if d.iterate(p) {
+			interval = busyDriveInterval
+		}
+		if !sleep(d.r.ctx, interval) {
+			return
+		}
+	}
+}
+
+// abortMigrations cancels the migrations still running for a failed or cancelled plan.
+func (d *driver) abortMigrations(p *directory.Plan) {
+	if p.GetState() == done {
+		return
+	}
+
+	for _, step := range p.GetSteps() {
+		if step.GetKind() != moveKind || step.GetState() != stepSkipped {
+			continue
+		}
+
+		ctx, cancel := context.WithTimeout(d.r.ctx, callTimeout)
+		if at, known := d.r.session(step.GetSession()); known && at.owner == idOf(step.GetFrom()) {
+			if m, err := d.r.cfg.Sessions.MigrationProgress(
+				ctx,
+				at.owner,
+				step.GetSession(),
+			); err == nil &&
+				!m.GetEnded() {
+				if err := d.r.cfg.Sessions.AbortMigration(
+					ctx,
+					step.GetSession(),
+				); err != nil &&
+					!errors.Is(err, paging.ErrNotFound) {
+					d.r.log.Warn(
+						"could not cancel a migration of an ended plan",
+						"session",
+						step.GetSession(),
+						"err",
+						err,
+					)
+				}
+			}
+		}
+		cancel()
+	}
+}
+
+// iterate observes, decides and acts once. It reports whether migrations are running.
+func (d *driver) iterate(p *directory.Plan) (moving bool) {
+	ctx := d.r.ctx
+	obs := d.observe(ctx, p)
+	dec := decide(p, obs)
+	if len(dec.results) > 0 {
+		if _, err := d.r.propose(ctx, &kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_StepPlan{
+			StepPlan: &kvtierv1.StepPlan{Plan: d.plan, Round: p.GetRound(), Results: dec.results}}}); err != nil {
+			return false // no quorum; try again later
+		}
+	}
+
+	if dec.newState != done && !dec.evacuate {
+		d.retireStart = time.Time{} // the directory may restore the vote meanwhile
+	}
+
+	switch {
+	case dec.newState != 0:
+		clear(d.failingSince)
+		d.changeState(ctx, p, &dec)
+	case dec.replan:
+		d.nextRound(ctx, p)
+	case dec.evacuate:
+		d.evacuate(ctx, p)
+	}
+
+	results := d.startSteps(ctx, p, &dec)
+	d.publishProgress(p, obs, &dec)
+	return results || len(obs.moves) > 0
+}
+
+// changeState proposes the plan's new state. Before a drain is marked done, it makes sure that the
+// node is safe to stop.
+func (d *driver) changeState(ctx context.Context, p *directory.Plan, dec *decision) {
+	c := &kvtierv1.TurnPlan{Plan: d.plan, State: dec.newState, Why: dec.why, LeftBytes: dec.leftBytes}
+	if dec.newState == done && p.GetKind() == drainKind {
+		retired := d.r.directory().Relieve(idOf(p.GetNode()))
+		if d.retireStart.IsZero() {
+			d.retireStart = time.Now()
+		}
+
+		switch {
+		case !retired && time.Since(d.retireStart) < retireVoterTimeout && d.stepTimeout(p) > finalCopyMargin:
+			return // retry on the next iteration
+		case time.Since(d.lastReport) > quickPass: // engines may have written more since the last copy
+			d.nextAttempt()
+			return
+		case !d.confirmNoSessions(ctx, p):
+			return
+		}
+
+		if !retired {
+			c.Why = strings.TrimSuffix(
+				"stopping the node now may lose the directory's quorum (see kvtier nodes); "+c.Why,
+				"; ",
+			)
+		}
+	}
+
+	if dec.newState == done || dec.newState == failed {
+		c.CopiedBytes = uint64(d.copied) + d.last.GetCopiedBytes()
+	}
+	if dec.newState == failed {
+		if p.GetKind() == drainKind {
+			var known bool
+			c.LeftSessions, c.LeftBytes, known = d.r.remainingWork(ctx, p)
+			blocks := units.FormatBytes(int64(c.GetLeftBytes())) + " that no other node holds"
+			if !known {
+				blocks = "an unknown amount of unreplicated data (the node is not responding)"
+			}
+
+			c.Why = fmt.Sprintf(
+				"%s; left: %s, and %s",
+				dec.why,
+				units.Count(int(c.GetLeftSessions()), "session"),
+				blocks,
+			)
+		}
+	}
+
+	if _, err := d.r.propose(
+		ctx,
+		&kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_TurnPlan{TurnPlan: c}},
+	); err == nil {
+		d.r.log.Info(
+			"plan changed",
+			"plan",
+			fmt.Sprintf("%x", d.plan[:4]),
+			"state",
+			dec.newState.String(),
+			"why",
+			c.GetWhy(),
+		)
+	}
+}
+
+// confirmNoSessions recounts the draining node's sessions after a read barrier. A new leader's
+// replica may lag, and the operator will stop the node based on this answer.
+func (d *driver) confirmNoSessions(ctx context.Context, p *directory.Plan) bool {
+	ctx, cancel := context.WithTimeout(ctx, callTimeout)
+	defer cancel()
+
+	// Only a barrier; counting locks one shard at a time.
+	err := d.r.directory().ReadLatest(ctx, func(*directory.State) {})
+	d.countedAt = time.Time{}
+	n := d.blockingSessions(p)
+	return err == nil && n.owned+n.backups == 0
+}
+
+// remainingWork returns the sessions and unreplicated bytes left on a draining node. known is false
+// if the node did not report its bytes.
+func (r *Runner) remainingWork(ctx context.Context, p *directory.Plan) (sessions, bytes uint64, known bool) {
+	node := idOf(p.GetNode())
+	if resp, err := r.usageAt(
+		ctx,
+		node,
+		&kvtierv1.GetNodeUsageRequest{HotWithinMs: p.GetOptions().GetHotWithinMs()},
+	); err == nil {
+		known = true
+		bytes = resp.GetSoleHotBytes()
+		if !p.GetOptions().GetDropCold() {
+			bytes += resp.GetSoleColdBytes()
+		}
+	}
+	return uint64(r.countSessions(node, false).owned), bytes, known
+}
+
+// session returns a session's ownership from the local replica.
+func (r *Runner) session(name string) (at ownership, known bool) {
+	r.directory().Read(func(s *directory.State) {
+		if rec, ok := s.Session(name); ok {
+			at = ownership{idOf(rec.GetOwner()), rec.GetEpoch()}
+			known = true
+		}
+	})
+	return at, known
+}
+
+// observe collects the input for decide.
+func (d *driver) observe(ctx context.Context, p *directory.Plan) *observation {
+	r := d.r
+	obs := &observation{
+		moves:     map[int]*kvtierv1.MoveProgress{},
+		session:   r.session,
+		stalls:    d.stalls,
+		reason:    d.reason,
+		evacuated: d.last,
+	}
+
+	nodes := map[placement.NodeID]directory.Node{}
+	r.directory().Read(func(s *directory.State) {
+		obs.nowMillis = s.NowMillis()
+		for _, n := range s.Nodes() {
+			nodes[n.ID] = n
+		}
+	})
+
+	obs.node = func(id placement.NodeID) (kvtierv1.NodeState, string, time.Duration) {
+		n, ok := nodes[id]
+		if !ok {
+			return 0, id.Short(), 0
+		}
+		return n.State, n.Name, time.Duration(obs.nowMillis-n.SinceMillis) * time.Millisecond
+	}
+
+	progress := r.cfg.Sessions.AwaitMigration
+	silent := map[placement.NodeID]bool{}
+	open := false
+	for i, step := range p.GetSteps() {
+		if step.GetKind() != moveKind || directory.StepEnded(step) {
+			continue
+		}
+
+		open = true
+		from := idOf(step.GetFrom())
+		if step.GetState() != stepRunning || silent[from] {
+			continue
+		}
+
+		callCtx, cancel := context.WithTimeout(ctx, callTimeout)
+		if m, err := progress(callCtx, from, step.GetSession()); err == nil {
+			obs.moves[i] = m
+		} else if errors.Is(err, paging.ErrNotFound) { // the source restarted
+			obs.moves[i] = &kvtierv1.MoveProgress{Ended: true, Why: "the source has no record of it"}
+		}
+
+		silent[from] = callCtx.Err() != nil
+		cancel()
+		progress = r.cfg.Sessions.MigrationProgress // long-poll only the oldest migration
+	}
+
+	if open {
+		d.countedAt = time.Time{}
+	} else if p.GetKind() == drainKind {
+		obs.sessions = d.blockingSessions(p)
+		obs.blockedFor = time.Since(d.countDroppedAt)
+	}
+	return obs
+}
+
+// blockingSessions returns a cached count of the sessions that block a drain. Counting scans the
+// whole directory, so it is rate-limited and skipped during the evacuation, when the node gets no
+// new sessions anyway.
+func (d *driver) blockingSessions(p *directory.Plan) sessionCount {
+	copying := d.last != nil && !d.last.GetEnded()
+	if now := time.Now(); d.countedAt.IsZero() || (!copying && now.Sub(d.countedAt) >= countInterval) {
+		before := d.count.backups + d.count.stranded
+		d.count = d.r.countSessions(idOf(p.GetNode()), p.GetOptions().GetDropCold())
+		d.countedAt = now
+		if d.count.backups+d.count.stranded < before || before == 0 || d.countDroppedAt.IsZero() {
+			d.countDroppedAt = now
+		}
+	}
+	return d.count
+}
+
+// countSessions counts the sessions that block draining a node. With dropOrphans, it ignores
+// backups whose owner is down.
+func (r *Runner) countSessions(node placement.NodeID, dropOrphans bool) (n sessionCount) {
+	states := map[placement.NodeID]kvtierv1.NodeState{}
+	up := 0
+	r.directory().Read(func(s *directory.State) {
+		for _, rec := range s.Nodes() {
+			states[rec.ID] = rec.State
+			if rec.State == nodeUp {
+				up++
+			}
+		}
+	})
+
+	r.eachSession(func(rec *directory.Session, _ int64) {
+		owner := idOf(rec.GetOwner())
+		state := states[owner]
+		switch {
+		case owner == node || (len(rec.GetTarget()) > 0 && idOf(rec.GetTarget()) == node):
+			n.owned++
+			if rec.GetState() != kvtierv1.SessionState_SESSION_STATE_ACTIVE {
+				n.moving++
+				if state == nodeDown || state == 0 {
+					n.stranded++
+				}
+			}
+		case len(rec.GetSecond()) == 0 || idOf(rec.GetSecond()) != node:
+		case state == nodeDown || state == 0: // 0 means removed
+			if !dropOrphans {
+				n.backups = n.backups + 1
+				n.orphans = n.orphans + 1
+			}
+		case up > 1 || (up == 1 && state != nodeUp): // only if another node could hold the backup
+			n.backups++
+		}
+	})
+	return n
+}
+
+// startSteps starts the selected migrations, records the results, and reports whether there were
+// any.
+//
+// The order matters if the leader crashes in between. The next leader adopts an unrecorded
+// migration, whereas a running step without a migration would count as failed.
+func (d *driver) startSteps(ctx context.Context, p *directory.Plan, dec *decision) bool {
+	var results []*kvtierv1.StepResult
+	silent := map[route]bool{}
+	for _, i := range dec.start {
+		step := p.GetSteps()[i]
+		w := routeOf(step)
+		if silent[w] {
+			continue
+		}
+
+		callCtx, cancel := context.WithTimeout(ctx, callTimeout)
+		err := d.r.cfg.Sessions.StartMigration(callCtx, step.GetSession(), w.to, dec.rate, d.stepTimeout(p))
+		if err != nil {
+			if m, progressErr := d.r.cfg.Sessions.MigrationProgress(
+				callCtx,
+				w.from,
+				step.GetSession(),
+			); progressErr == nil &&
+				!m.GetEnded() {
+				err = nil // already started, perhaps by a previous leader
+			}
+		}
+
+		timedOut := callCtx.Err() != nil
+		cancel()
+		result := &kvtierv1.StepResult{Step: uint32(i), State: stepRunning}
+		switch {
+		case ctx.Err() != nil:
+			return false
+		case errors.Is(err, paging.ErrUnavailable), errors.Is(err, context.DeadlineExceeded):
+			failures := d.recordRouteFailure(p, w, err)
+			silent[w] = timedOut || len(failures) > 0 // otherwise the error may be specific to this session
+			results = append(results, failures...)
+			continue
+		case err != nil:
+			result.State = stepFailed
+			result.Reason = err.Error()
+		}
+		delete(d.failingSince, w)
+		results = append(results, result)
+	}
+
+	if len(results) == 0 {
+		return false
+	}
+	if _, err := d.r.propose(ctx, &kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_StepPlan{
+		StepPlan: &kvtierv1.StepPlan{Plan: d.plan, Round: p.GetRound(), Results: results}}}); err != nil {
+		d.r.log.Warn("failed to record plan progress", "err", err)
+	}
+	return true
+}
+
+func routeOf(step *kvtierv1.PlanStep) route { return route{idOf(step.GetFrom()), idOf(step.GetTo())} }
+
+// recordRouteFailure notes that a migration could not start, for example because of a partial
+// partition. After nodeDownTimeout it fails all pending steps on the route together.
+func (d *driver) recordRouteFailure(p *directory.Plan, w route, err error) (out []*kvtierv1.StepResult) {
+	if d.failingSince[w].IsZero() {
+		d.failingSince[w] = time.Now()
+	}
+	if time.Since(d.failingSince[w]) < nodeDownTimeout {
+		return nil
+	}
+
+	for i, step := range p.GetSteps() {
+		if step.GetKind() == moveKind && step.GetState() == stepPending && routeOf(step) == w {
+			out = append(
+				out,
+				&kvtierv1.StepResult{
+					Step:   uint32(i),
+					State:  stepFailed,
+					Reason: fmt.Sprintf("could not start the migration for %v: %v", nodeDownTimeout, err),
+				},
+			)
+		}
+	}
+	return out
+}
+
+// stepTimeout returns the timeout for a migration, capped by the plan's deadline.
+func (d *driver) stepTimeout(p *directory.Plan) time.Duration {
+	timeout := migrationTimeout
+	if ms := p.GetOptions().GetDeadlineMs(); ms > 0 {
+		var now int64
+		d.r.directory().Read(func(s *directory.State) { now = s.NowMillis() })
+		timeout = min(timeout, time.Duration(p.GetStartedUnixMs()+int64(ms)-now)*time.Millisecond)
+	}
+	return max(timeout, time.Second)
+}
+
+// madeProgress reports whether a round migrated a session or left fewer blocks than ever before.
+// Bytes copied do not count, because the targets may have evicted them.
+func (d *driver) madeProgress(p *directory.Plan) bool {
+	moved := int64(p.GetMovedSessions())
+	for _, step := range p.GetSteps() {
+		if step.GetKind() == moveKind && step.GetState() == stepDone {
+			moved++
+		}
+	}
+
+	progressed := moved > d.moved
+	d.moved = max(d.moved, moved)
+	if d.last.GetEnded() && d.last.GetLeftBlocks() < d.minLeft {
+		progressed = true
+		d.minLeft = d.last.GetLeftBlocks()
+	}
+	return progressed
+}
+
+// nextRound replans the rest of a drain.
+func (d *driver) nextRound(ctx context.Context, p *directory.Plan) {
+	if d.madeProgress(p) {
+		d.stalls = 0
+	} else {
+		d.stalls++
+		if !sleep(ctx, stallDelay) {
+			return
+		}
+	}
+
+	d.reason = lastReason(p, d.reason)
+	u, _, err := d.r.gatherUsage(ctx, p.GetOptions(), idOf(p.GetNode()))
+	if err != nil {
+		d.r.log.Warn("cannot replan drain: collecting usage failed", "err", err)
+		return
+	}
+
+	// Exclude targets that the draining node cannot reach, even if the leader can.
+	for i := range u.Nodes {
+		if since, ok := d.failingSince[route{idOf(p.GetNode()), u.Nodes[i].ID}]; ok &&
+			time.Since(since) >= nodeDownTimeout {
+			u.Nodes[i].Status = placement.Down
+		}
+	}
+
+	plan, err := placement.PlanDrain(u, []placement.NodeID{idOf(p.GetNode())}, toOptions(p.GetOptions()))
+	if err != nil {
+		d.r.log.Warn("cannot replan drain: planning failed", "err", err)
+		return
+	}
+
+	d.nextAttempt()
+	if _, err := d.r.propose(ctx, &kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_RoundPlan{
+		RoundPlan: &kvtierv1.RoundPlan{
+			Plan:        d.plan,
+			Round:       p.GetRound() + 1,
+			Steps:       stepsOf(toProposal(plan)),
+			CopiedBytes: uint64(d.copied),
+		},
+	}}); err != nil {
+		d.r.log.Warn("cannot replan drain: committing the round failed", "err", err)
+		return
+	}
+	d.copied = 0
+	clear(d.failingSince)
+}
+
+// nextAttempt arranges a new evacuation attempt if the last one has ended.
+func (d *driver) nextAttempt() {
+	d.copied += int64(d.last.GetCopiedBytes())
+	if d.last.GetEnded() {
+		d.attempt++
+		d.lastReport = time.Now()
+	}
+	d.last = nil
+}
+
+// evacuate starts or polls the evacuation on the draining node.
+func (d *driver) evacuate(ctx context.Context, p *directory.Plan) {
+	if !d.retireStart.IsZero() {
+		d.r.directory().Relieve(idOf(p.GetNode())) // renew the request, or the vote is restored
+	}
+
+	o := p.GetOptions()
+	req := &kvtierv1.EvacuateRequest{
+		Plan:           d.plan,
+		Attempt:        d.attempt,
+		BytesPerSecond: o.GetNodeBytesPerSecond(),
+		DropCold:       o.GetDropCold(),
+		HotWithinMs:    o.GetHotWithinMs(),
+	}
+
+	if total := o.GetTotalBytesPerSecond(); total > 0 && (req.BytesPerSecond == 0 || total < req.BytesPerSecond) {
+		req.BytesPerSecond = total
+	}
+
+	for _, step := range p.GetSteps() {
+		if step.GetKind() == copyKind {
+			req.Targets = append(req.Targets, &kvtierv1.EvacuateTarget{Node: step.GetTo(), Bytes: step.GetBytes()})
+		}
+	}
+
+	if resp, err := d.r.evacuateAt(ctx, idOf(p.GetNode()), req); err == nil {
+		if resp.GetAttempt() > d.attempt { // started by a previous leader, or restarted with new options
+			d.copied += int64(d.last.GetCopiedBytes())
+			d.attempt = resp.GetAttempt()
+		}
+		d.last = resp
+		if !d.lastReport.IsZero() || !resp.GetEnded() { // an attempt first seen as ended may be arbitrarily old
+			d.lastReport = time.Now()
+		}
+	}
+}
+
+// publishProgress updates the progress that Status reports.
+func (d *driver) publishProgress(p *directory.Plan, obs *observation, dec *decision) {
+	live := &kvtierv1.PlanLive{DoneBytes: p.GetCopiedBytes() + uint64(d.copied), Doing: dec.status}
+	for i, step := range p.GetSteps() {
+		if step.GetKind() != moveKind {
+			continue
+		}
+		live.Bytes += step.GetBytes()
+		if directory.StepEnded(step) {
+			live.DoneBytes += step.GetDoneBytes()
+		} else {
+			live.DoneBytes += obs.moves[i].GetSentBytes()
+		}
+	}
+
+	live.DoneBytes += d.last.GetCopiedBytes()
+	if d.last != nil {
+		live.Bytes += d.last.GetCopiedBytes() + d.last.GetLeftBytes()
+	} else {
+		for _, step := range p.GetSteps() {
+			if step.GetKind() == copyKind {
+				live.Bytes += step.GetBytes()
+			}
+		}
+	}
+
+	// Estimate the throughput over a sliding window, and from it the remaining time.
+	now := time.Now()
+	d.samples = append(d.samples, rateSample{now, int64(live.GetDoneBytes())})
+	for len(d.samples) > maxRateSamples || (len(d.samples) > 2 && now.Sub(d.samples[0].at) > rateWindow) {
+		d.samples = d.samples[1:]
+	}
+
+	if took := now.Sub(d.samples[0].at).Seconds(); took > 0 {
+		live.BytesPerSecond = uint64(max(0, float64(int64(live.GetDoneBytes())-d.samples[0].bytes)/took))
+	}
+	if rest := int64(
+		live.GetBytes(),
+	) - int64(
+		live.GetDoneBytes()-p.GetCopiedBytes()-uint64(d.copied),
+	); rest > 0 &&
+		live.GetBytesPerSecond() > 0 {
+		live.Left = durationpb.New(
+			time.Duration(float64(rest) / float64(live.GetBytesPerSecond()) * float64(time.Second)),
+		)
+	}
+
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	d.live = live
+}
+
+// localProgress returns the progress of a plan that this node drives.
+func (r *Runner) localProgress(req *kvtierv1.GetPlanProgressRequest) (*kvtierv1.PlanLive, error) {
+	if err := r.ready(); err != nil {
+		return nil, err
+	}
+
+	r.mu.Lock()
+	d := r.mu.drivers[string(req.GetPlan())]
+	r.mu.Unlock()
+
+	if d == nil {
+		return nil, fmt.Errorf("this node does not drive that plan: %w", paging.ErrNotFound)
+	}
+
+	d.mu.Lock()
+	defer d.mu.Unlock()
+	return cmp.Or(d.live, &kvtierv1.PlanLive{}), nil
+}

@@ -1,0 +1,245 @@
+package plans
+
+import (
+	"context"
+	"encoding/binary"
+	"math"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/kvtier/kvtier/paging"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/server/cluster"
+	"github.com/kvtier/kvtier/server/directory"
+	"github.com/kvtier/kvtier/server/placement"
+	"github.com/kvtier/kvtier/tier"
+)
+
+// Claims are only hints and do not name tiers, so a drain finishes only after the other nodes have
+// confirmed directly that they hold the blocks.
+
+const (
+	verifyChunk  = 65536            // blocks per round of queries
+	flushTimeout = 10 * time.Second // for peers to make any progress flushing
+	maxFill      = 0.95             // usable fraction of a tier, as in the planner
+)
+
+// blockSet is a compact set of blocks, keyed by 8 bytes of the claim key. It may hold millions.
+type blockSet struct {
+	keys   []uint64
+	sorted bool
+}
+
+func (s *blockSet) key(id *paging.BlockID) uint64 {
+	k := cluster.ClaimKey(id.Namespace, id.Hash)
+	return binary.LittleEndian.Uint64(k[:])
+}
+
+func (s *blockSet) add(blocks []tier.HeldBlock) {
+	for i := range blocks {
+		s.keys = append(s.keys, s.key(&blocks[i].ID))
+	}
+	s.sorted = false
+}
+
+func (s *blockSet) has(id *paging.BlockID) bool {
+	if !s.sorted {
+		slices.Sort(s.keys)
+		s.sorted = true
+	}
+	_, found := slices.BinarySearch(s.keys, s.key(id))
+	return found
+}
+
+// verifyReplicated confirms that peers hold every local block, waiting for their flushes. It
+// returns the unconfirmed blocks that are in seen, and the number of unconfirmed blocks written
+// since.
+func (e *evacuation) verifyReplicated(ctx context.Context, seen *blockSet) (left []unreplicatedBlock, fresh int) {
+	h := e.r.holdings()
+	cold := e.coldBefore()
+	var pending, unclaimed []tier.HeldBlock
+	chunk := make([]tier.HeldBlock, 0, verifyChunk)
+	flush := func() {
+		w, g := h.queryHolders(ctx, chunk)
+		pending = append(pending, w...)
+		unclaimed = append(unclaimed, g...)
+		chunk = chunk[:0]
+	}
+
+	e.r.tier.HeldBlocks(func(b tier.HeldBlock) {
+		if int64(b.Used) >= cold {
+			chunk = append(chunk, b)
+			if len(chunk) == verifyChunk {
+				flush()
+			}
+		}
+	})
+
+	flush()
+
+	// Poll the remaining blocks for as long as their number keeps shrinking.
+	interval := claimPollInterval
+	for until := time.Now().Add(flushTimeout); len(pending) > 0 && time.Now().Before(until) && sleep(ctx, interval); {
+		began := time.Now()
+		h = e.r.holdings()
+		still, lost := h.queryHolders(ctx, pending)
+		if len(still) < len(pending) {
+			until = time.Now().Add(flushTimeout)
+		}
+		pending = still
+		unclaimed = append(unclaimed, lost...)
+		interval = max(claimPollInterval, 4*time.Since(began)) // back off if a poll is expensive
+	}
+
+	e.markFailingDisks(h, pending)
+	for _, b := range append(unclaimed, pending...) {
+		if ns := h.namespaces[b.ID.Namespace]; ns == nil || !seen.has(&b.ID) {
+			fresh++
+		} else {
+			left = append(left, newUnreplicatedBlock(ns, &b, b.Parts))
+		}
+	}
+	return left, fresh
+}
+
+// queryHolders asks the nodes that claim the blocks to confirm them, and to flush those that are on
+// disk here. It returns the claimed parts that are not confirmed yet, and the unclaimed parts.
+func (h *holdings) queryHolders(ctx context.Context, blocks []tier.HeldBlock) (pending, unclaimed []tier.HeldBlock) {
+	claims := map[placement.NodeID][]int{}
+	claimed := make([]paging.PartSet, len(blocks))
+	unconfirmed := make([]paging.PartSet, len(blocks))
+	for first := 0; first < len(blocks); first += lookupChunk {
+		h.r.directory().Read(func(s *directory.State) {
+			var holders []directory.Holder
+			for i := first; i < min(first+lookupChunk, len(blocks)); i++ {
+				b := &blocks[i]
+				unconfirmed[i] = b.Parts
+				holders = s.Locate(cluster.ClaimKey(b.ID.Namespace, b.ID.Hash), holders[:0])
+				for _, holder := range holders {
+					if h.trusted[holder.Node] && holder.Parts&b.Parts != 0 {
+						claimed[i] |= holder.Parts
+						claims[holder.Node] = append(claims[holder.Node], i)
+					}
+				}
+			}
+		})
+	}
+
+	for node, rows := range claims {
+		h.queryNode(ctx, node, blocks, rows, unconfirmed)
+	}
+
+	for i := range blocks {
+		if b := blocks[i]; unconfirmed[i] != 0 {
+			b.Parts = unconfirmed[i]
+			if unconfirmed[i]&claimed[i] != 0 {
+				pending = append(pending, b)
+			} else {
+				unclaimed = append(unclaimed, b)
+			}
+		}
+	}
+	return pending, unclaimed
+}
+
+// queryNode removes the parts that a node confirms from unconfirmed. The claims of a node that does
+// not respond are ignored from then on.
+func (h *holdings) queryNode(
+	ctx context.Context,
+	node placement.NodeID,
+	blocks []tier.HeldBlock,
+	rows []int,
+	unconfirmed []paging.PartSet,
+) {
+	type kind struct {
+		ns   paging.NamespaceID
+		disk bool
+	}
+
+	kinds := map[kind][]int{}
+	for _, i := range rows {
+		if unconfirmed[i] != 0 { // skip blocks that another node confirmed
+			k := kind{blocks[i].ID.Namespace, blocks[i].Disk != 0}
+			kinds[k] = append(kinds[k], i)
+		}
+	}
+
+	for k, rows := range kinds {
+		ns := h.namespaces[k.ns]
+		if ns == nil {
+			continue // the namespace was just registered
+		}
+
+		batch := make([]cluster.Block, len(rows))
+		missing := make([]paging.PartSet, len(rows))
+		for j, i := range rows {
+			batch[j] = cluster.Block{Hash: blocks[i].ID.Hash, Parts: unconfirmed[i], Position: blocks[i].Position}
+		}
+
+		callCtx, cancel := context.WithTimeout(ctx, callTimeout)
+		query := h.r.cluster.MissingParts
+		if k.disk {
+			query = h.r.cluster.UnflushedParts
+		}
+		if query(callCtx, node, ns, batch, missing) == nil {
+			for j, i := range rows {
+				unconfirmed[i] = missing[j]
+			}
+		} else {
+			delete(h.trusted, node)
+		}
+		cancel()
+	}
+}
+
+// markFailingDisks excludes, as targets, responsive nodes that did not flush the given blocks.
+func (e *evacuation) markFailingDisks(h *holdings, blocks []tier.HeldBlock) {
+	h.r.directory().Read(func(s *directory.State) {
+		for i := range blocks[:min(len(blocks), lookupChunk)] {
+			for _, holder := range s.Locate(cluster.ClaimKey(blocks[i].ID.Namespace, blocks[i].ID.Hash), nil) {
+				if h.trusted[holder.Node] {
+					e.failingDisks[holder.Node] = true
+				}
+			}
+		}
+	})
+}
+
+// queryCapacity returns how many bytes each responsive peer can accept. Sessions and unreplicated
+// hot blocks, including those that this drain has already delivered, must not be displaced.
+func (e *evacuation) queryCapacity(ctx context.Context, h *holdings) map[placement.NodeID]int64 {
+	since := e.hotFor()
+	var mu sync.Mutex
+	var asked sync.WaitGroup
+	rooms := map[placement.NodeID]int64{}
+	for id := range h.up {
+		asked.Go(func() {
+			if usage, err := e.r.usageAt(
+				ctx,
+				id,
+				&kvtierv1.GetNodeUsageRequest{HotWithinMs: uint64(since.Milliseconds())},
+			); err == nil {
+				mu.Lock()
+				defer mu.Unlock()
+				rooms[id] = capacityOf(usage)
+			}
+		})
+	}
+	asked.Wait()
+	return rooms
+}
+
+// capacityOf returns the available bytes on a node's disk, or in its RAM if it has no disk.
+func capacityOf(usage *kvtierv1.GetNodeUsageResponse) (room int64) {
+	for _, use := range usage.GetTiers() { // NVMe comes last and wins
+		if use.GetBudgetBytes() > 0 && use.GetTier() != kvtierv1.Tier_TIER_HBM {
+			room = int64(
+				maxFill*float64(use.GetBudgetBytes()),
+			) - int64(
+				min(use.GetSessionBytes()+usage.GetSoleHotBytes(), math.MaxInt64),
+			)
+		}
+	}
+	return max(0, room)
+}

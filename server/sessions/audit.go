@@ -1,0 +1,65 @@
+package sessions
+
+import (
+	"context"
+	"sync"
+	"time"
+)
+
+// Audit actions for failed migrations. The directory audits successful ones itself.
+const (
+	moveRefused = "session move refused"
+	moveAborted = "session move aborted"
+)
+
+const (
+	maxAuditedFailures = 100 // per requester and hour, so that a retry loop cannot flush the audit log
+	auditTimeout       = time.Second
+)
+
+// auditLimiter counts audited failures per requester in the current hour. Requesters are
+// authenticated, so the map is bounded.
+type auditLimiter struct {
+	mu     sync.Mutex
+	since  time.Time
+	counts map[string]int
+}
+
+// allow reports whether another failure may be audited, and whether it is the last one this hour.
+func (f *auditLimiter) allow(requester string, now time.Time) (ok, last bool) {
+	f.mu.Lock()
+	defer f.mu.Unlock()
+	if now.Sub(f.since) >= time.Hour {
+		f.since = now
+		f.counts = map[string]int{}
+	}
+	f.counts[requester]++
+	return f.counts[requester] <= maxAuditedFailures, f.counts[requester] == maxAuditedFailures
+}
+
+// auditFailure records a failed migration in the audit log. It does nothing without a requester;
+// plans audit their own steps.
+func (m *migrator) auditFailure(requester, action, fullName, why string) {
+	if requester == "" {
+		return
+	}
+
+	ok, last := m.auditLimit.allow(requester, time.Now())
+	if !ok {
+		return
+	}
+	if last {
+		m.log.Warn(
+			"too many failed migrations; not auditing more from this requester for up to an hour",
+			"who",
+			requester,
+		)
+	}
+
+	ctx, cancel := context.WithTimeout(m.ctx, auditTimeout)
+	defer cancel()
+
+	if err := m.directory().Audit(ctx, requester, action, fullName, why); err != nil {
+		m.log.Warn("could not audit a failed migration", "session", fullName, "who", requester, "why", why, "err", err)
+	}
+}

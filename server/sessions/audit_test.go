@@ -1,0 +1,74 @@
+package sessions
+
+import (
+	"testing"
+	"time"
+
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/server/directory"
+)
+
+// The audit log names the requester of a forwarded migration, a migration on open, a takeover and a
+// forced close.
+func TestRequesterIsAudited(t *testing.T) {
+	t.Parallel()
+	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
+		a := tc.Nodes[0]
+		b := tc.Nodes[1]
+		c := tc.Nodes[2]
+		by := func(what string) string {
+			t.Helper()
+			var requester string
+			tc.Eventually(10*time.Second, what, func() bool {
+				a.Cluster.Directory().Read(func(s *directory.State) {
+					s.Audit(func(r *directory.AuditRecord) {
+						if r.GetWhat() == what {
+							requester = r.GetWho()
+						}
+					})
+				})
+				return requester != ""
+			})
+			return requester
+		}
+
+		want := func(what, requester string) {
+			t.Helper()
+			tc.Eventually(10*time.Second, what+" by "+requester, func() bool { return by(what) == requester })
+		}
+
+		b.mustOpen("s", nil)
+		b.grow("s", 1, 0, 20)
+		if p, _, err := a.migrate(
+			"s",
+			c,
+			func(r *kvtierv1.MigrateSessionRequest) { r.Asker = "maria" },
+		); err != nil ||
+			p.GetOwner() == nil {
+			t.Fatal(p, err)
+		}
+
+		want("session moved", "maria")
+		b.mustOpen("s", func(r *kvtierv1.OpenSessionRequest) {
+			r.Elsewhere = kvtierv1.Elsewhere_ELSEWHERE_BRING
+			r.Asker = "engine of t"
+		})
+
+		want("session moved", "engine of t")
+		tc.owner("s", b)
+		b.Crash()
+		tc.Eventually(30*time.Second, "it is taken over", func() bool {
+			_, err := c.open("s", func(r *kvtierv1.OpenSessionRequest) { r.Asker = "another engine of t" })
+			return err == nil
+		})
+
+		want("session taken over", "another engine of t")
+		if _, err := a.svc.CloseSession(
+			t.Context(),
+			&kvtierv1.CloseSessionRequest{Session: "s", Tenant: "t", Asker: "paul"},
+		); err != nil {
+			t.Fatal(err)
+		}
+		want("session closed by force", "paul")
+	})
+}

@@ -1,0 +1,260 @@
+package sessions
+
+import (
+	"context"
+	"fmt"
+	"log/slog"
+	"slices"
+	"sync/atomic"
+	"time"
+
+	"google.golang.org/protobuf/types/known/durationpb"
+	"google.golang.org/protobuf/types/known/timestamppb"
+
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/proto/kvstatus"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/server/cluster"
+	"github.com/kvtier/kvtier/server/directory"
+	"github.com/kvtier/kvtier/server/placement"
+	"github.com/kvtier/kvtier/tier"
+)
+
+// env holds the node-level dependencies of this package's components. It has no session state.
+type env struct {
+	cfg Config
+	log *slog.Logger
+	ctx context.Context // ends when the Service closes
+
+	// Set by Service.Start.
+	cluster *cluster.Node
+	tier    *tier.Hierarchy
+
+	caught atomic.Bool // caches caughtUp
+}
+
+func ownerOf(rec *directory.Session) (id placement.NodeID) {
+	copy(id[:], rec.GetOwner())
+	return id
+}
+
+func targetOf(rec *directory.Session) (id placement.NodeID) {
+	copy(id[:], rec.GetTarget())
+	return id
+}
+
+func namespaceOf(rec *directory.Session) (id paging.NamespaceID) {
+	copy(id[:], rec.GetNamespaceId())
+	return id
+}
+
+func notFound(fullName string) error {
+	_, name := splitName(fullName)
+	return fmt.Errorf("session %q does not exist or has expired: %w", name, paging.ErrNotFound)
+}
+
+func (e *env) directory() *directory.Directory { return e.cluster.Directory() }
+
+// namespace looks a namespace up locally, then in the directory.
+func (e *env) namespace(id paging.NamespaceID) (*paging.Namespace, error) {
+	if ns, ok := e.tier.Namespace(id); ok {
+		return ns, nil
+	}
+	var encoded []byte
+	e.directory().Read(func(dir *directory.State) { encoded, _ = dir.Namespace(id) })
+	if encoded == nil {
+		return nil, fmt.Errorf("namespace %s: %w", id.Short(), paging.ErrUnknownNamespace)
+	}
+	return paging.DecodeNamespace(encoded)
+}
+
+// nodeRecord returns the directory's record of a node.
+func (e *env) nodeRecord(id placement.NodeID) (node directory.Node, ok bool) {
+	e.directory().Read(func(dir *directory.State) { node, ok = dir.Node(id) })
+	return node, ok
+}
+
+func (e *env) isServing(id placement.NodeID) bool {
+	node, ok := e.nodeRecord(id)
+	return ok &&
+		(node.State == kvtierv1.NodeState_NODE_STATE_UP || node.State == kvtierv1.NodeState_NODE_STATE_DRAINING)
+}
+
+// caughtUp reports whether the replica has applied everything committed before this process
+// started.
+func (e *env) caughtUp() bool {
+	if !e.caught.Load() && e.cluster.CaughtUp() {
+		e.caught.Store(true)
+	}
+	return e.caught.Load()
+}
+
+// awaitCaughtUp waits for the replica to replay its log after a restart. Until then it shows stale
+// owners.
+func (e *env) awaitCaughtUp(ctx context.Context) error {
+	ctx, cancel := context.WithTimeout(ctx, directoryTimeout)
+	defer cancel()
+
+	tick := time.NewTicker(catchUpPollInterval)
+	defer tick.Stop()
+
+	for !e.caughtUp() {
+		select {
+		case <-tick.C:
+		case <-ctx.Done():
+			return fmt.Errorf("the local directory replica is behind: %w", paging.ErrUnavailable)
+		case <-e.ctx.Done():
+			return fmt.Errorf("this node is shutting down: %w", paging.ErrClosed)
+		}
+	}
+	return nil
+}
+
+// eachSession calls f with every session in the replica. It locks one shard at a time.
+func (e *env) eachSession(f func(*directory.Session)) {
+	for shard := range directory.Shards {
+		e.directory().Read(func(dir *directory.State) {
+			dir.SessionShard(shard, func(rec *directory.Session) bool {
+				f(rec)
+				return true
+			})
+		})
+	}
+}
+
+// tokensOf converts a number of blocks of a session to tokens.
+func (e *env) tokensOf(rec *directory.Session, blocks int) (uint64, error) {
+	ns, err := e.namespace(namespaceOf(rec))
+	if err != nil {
+		return 0, err
+	}
+	return uint64(blocks) * uint64(ns.Layout.BlockTokens), nil
+}
+
+// sessionInfo converts a record to its API form.
+func (e *env) sessionInfo(rec *directory.Session) *kvtierv1.SessionInfo {
+	tenant, name := splitName(rec.GetSession())
+	_, parent := splitName(rec.GetParent())
+	i := &kvtierv1.SessionInfo{
+		Session:     name,
+		Tenant:      tenant,
+		NamespaceId: rec.GetNamespaceId(),
+		Owner:       rec.GetOwner(),
+		Epoch:       rec.GetEpoch(),
+		State:       rec.GetState(),
+		Target:      rec.GetTarget(),
+		Blocks:      rec.GetChain().GetBlocks(),
+		Tokens:      rec.GetChain().GetTokens(),
+		Retention:   fromRetain(rec.GetRetention()),
+		Opened:      timestamppb.New(time.UnixMilli(rec.GetOpenedUnixMs())),
+		Parent:      parent,
+		Moves:       rec.GetMoves(),
+	}
+
+	if ns, err := e.namespace(namespaceOf(rec)); err == nil {
+		i.Model = ns.Layout.Model
+	}
+
+	nameOf := func(dir *directory.State, b []byte) (node directory.Node) {
+		var id placement.NodeID
+		if copy(id[:], b) == len(id) {
+			node, _ = dir.Node(id)
+			if node.Name == "" {
+				node.Name = id.Short()
+			}
+		}
+		return node
+	}
+
+	e.directory().Read(func(dir *directory.State) {
+		owner := nameOf(dir, rec.GetOwner())
+		i.OwnerName = owner.Name
+		i.OwnerAddress = owner.RPCAddress
+		i.OwnerUp = owner.State == kvtierv1.NodeState_NODE_STATE_UP ||
+			owner.State == kvtierv1.NodeState_NODE_STATE_DRAINING
+		i.TargetName = nameOf(dir, rec.GetTarget()).Name
+		i.SecondName = nameOf(dir, rec.GetSecond()).Name
+		i.Idle = durationpb.New(millis(uint64(max(0, dir.NowMillis()-rec.GetUsedUnixMs()))))
+	})
+	return i
+}
+
+// unknownSessionError returns paging.ErrNotFound, or paging.ErrUnavailable while the replica is
+// still replaying its log and cannot know.
+func (e *env) unknownSessionError(fullName string) error {
+	if !e.caughtUp() {
+		_, name := splitName(fullName)
+		return fmt.Errorf("session %q: the local directory replica is behind: %w", name, paging.ErrUnavailable)
+	}
+	return notFound(fullName)
+}
+
+// movedError returns a paging.ErrMoved that names the current owner.
+func (e *env) movedError(rec *directory.Session) error {
+	node, _ := e.nodeRecord(ownerOf(rec))
+	_, name := splitName(rec.GetSession())
+	where := node.Name
+	if where == "" {
+		where = ownerOf(rec).Short()
+	}
+	if node.RPCAddress != "" {
+		where += " (" + node.RPCAddress + ")"
+	}
+
+	return fmt.Errorf(
+		"session %q is owned by node %s, since epoch %d: %w",
+		name,
+		where,
+		rec.GetEpoch(),
+		paging.ErrMoved,
+	)
+}
+
+// forwardError explains why a call did not reach a session's owner. It returns nil and the owner's
+// own errors unchanged.
+func (e *env) forwardError(owner placement.NodeID, fullName string, err error) error {
+	if err == nil || kvstatus.Told(err) {
+		return err
+	}
+
+	node, _ := e.nodeRecord(owner)
+	if !e.isServing(owner) {
+		return fmt.Errorf(
+			"the owner of session %q, node %s, is down; open the session on another node to take it over: %w",
+			fullName,
+			node.Name,
+			paging.ErrUnavailable,
+		)
+	}
+	return fmt.Errorf("the owner of session %q, node %s, does not answer: %w", fullName, node.Name, err)
+}
+
+// eachLocalBlock calls f with the local parts and tier of each block, in order.
+func (e *env) eachLocalBlock(
+	ns paging.NamespaceID,
+	names []paging.BlockHash,
+	f func(i int, parts paging.PartSet, kind paging.Tier),
+) {
+	eachHeld(e.tier.Held, ns, names, f)
+}
+
+// eachHeld is like eachLocalBlock with a custom lookup: Hierarchy.Held or Hierarchy.Readable.
+func eachHeld(
+	lookup func(paging.NamespaceID, []paging.BlockHash, paging.PartSet) ([]paging.PartSet, []paging.Tier, error),
+	ns paging.NamespaceID,
+	names []paging.BlockHash,
+	f func(i int, parts paging.PartSet, kind paging.Tier),
+) {
+	first := 0
+	for step := range slices.Chunk(names, usageChunk) {
+		parts, kinds, err := lookup(ns, step, 0)
+		for i := range step {
+			if err != nil { // unknown namespace, so nothing is held
+				f(first+i, 0, paging.TierNone)
+			} else {
+				f(first+i, parts[i], kinds[i])
+			}
+		}
+		first += len(step)
+	}
+}

@@ -1,0 +1,513 @@
+package sessions
+
+import (
+	"bytes"
+	"cmp"
+	"context"
+	"crypto/rand"
+	"errors"
+	"fmt"
+	"maps"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/kvtier/kvtier/paging"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/server/directory"
+	"github.com/kvtier/kvtier/server/placement"
+)
+
+// hashStore manages block hashes. It caches the chains of owned sessions in memory, persists them
+// in the Store and on a backup node, and recovers them from other nodes when they are missing.
+type hashStore struct {
+	*env
+	records *recordView
+
+	needsRepair atomic.Bool // some sessions may have no backup
+	takenOver   atomic.Int64
+	lostBlocks  atomic.Int64
+
+	mu struct {
+		sync.Mutex
+		cache   map[string]*sessionState
+		written map[string]time.Time // see markWritten
+	}
+}
+
+func newHashStore(e *env, records *recordView) *hashStore {
+	h := &hashStore{env: e, records: records}
+	h.mu.cache = map[string]*sessionState{}
+	h.mu.written = map[string]time.Time{}
+	return h
+}
+
+func (h *hashStore) cachedSessions() []string {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	return slices.Collect(maps.Keys(h.mu.cache))
+}
+
+// lockSession locks a session's in-memory state, creating it if necessary. The lock also
+// serializes writes of the session's hashes to the Store.
+func (h *hashStore) lockSession(ctx context.Context, fullName string) (state *sessionState, release func(), err error) {
+	for {
+		h.mu.Lock()
+		state = h.mu.cache[fullName]
+		if state == nil {
+			state = &sessionState{lock: make(chan struct{}, 1)}
+			h.mu.cache[fullName] = state
+		}
+
+		state.lastUsed = time.Now()
+		h.mu.Unlock()
+		select {
+		case state.lock <- struct{}{}:
+		case <-ctx.Done():
+			return nil, nil, fmt.Errorf("session %q is in use: %w: %w", fullName, paging.ErrExpired, ctx.Err())
+		}
+
+		h.mu.Lock()
+		same := h.mu.cache[fullName] == state // it may have been evicted while we waited
+		h.mu.Unlock()
+
+		if same {
+			break
+		}
+		<-state.lock
+	}
+
+	return state, func() {
+		h.mu.Lock()
+		state.lastUsed = time.Now()
+		state.size = 0
+		if state.chain != nil {
+			state.size = int(state.chain.End().Blocks)
+		} else if c := state.committed.Load(); c != nil {
+			state.size = len(c.hashes)
+		}
+		h.mu.Unlock()
+		<-state.lock
+	}, nil
+}
+
+// evict drops a session's in-memory state, unless it is locked.
+func (h *hashStore) evict(fullName string) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+
+	state := h.mu.cache[fullName]
+	if state == nil {
+		return
+	}
+
+	select {
+	case state.lock <- struct{}{}:
+		delete(h.mu.cache, fullName)
+		<-state.lock
+	default: // harmless: the holder rechecks the record, and the directory fences stale changes
+	}
+}
+
+// loadLocked brings an owned session's state up to date with its record. It returns paging.ErrLost
+// if no node has the hashes. The session must be locked.
+func (h *hashStore) loadLocked(ctx context.Context, state *sessionState, rec *directory.Session) error {
+	if state.chain != nil && state.epoch == rec.GetEpoch() && state.sequence >= rec.GetSequence() {
+		return nil
+	}
+
+	fullName := rec.GetSession()
+	end := endOf(rec.GetChain())
+	stored, err := h.cfg.Store.Hashes(fullName, rec.GetEpoch())
+	if err != nil {
+		return err
+	}
+
+	// If the local copy for this epoch is incomplete, recover it from other epochs or other nodes.
+	if paging.VerifiedPrefix(stored, end) < end.Blocks {
+		var silent placement.NodeID
+		if stored, silent, err = h.recoverHashes(ctx, rec); err != nil {
+			return err
+		}
+		if uint64(len(stored)) < end.Blocks && silent != (placement.NodeID{}) {
+			return h.unreachableHolderError(rec, silent)
+		}
+		if uint64(len(stored)) < end.Blocks {
+			_, name := splitName(fullName)
+			return fmt.Errorf(
+				"the hashes of %d of %d blocks of session %q were lost with the nodes that stored them; reopen it with the engine's chain, or close it: %w",
+				end.Blocks-uint64(len(stored)),
+				end.Blocks,
+				name,
+				paging.ErrLost,
+			)
+		}
+
+		if err := h.cfg.Store.Put(fullName, rec.GetEpoch(), 0, stored); err != nil {
+			return err
+		}
+	}
+
+	state.chain = paging.NewSessionChain()
+	state.epoch = rec.GetEpoch()
+	state.sequence = rec.GetSequence()
+	state.pending = nil
+	state.backup = placement.NodeID{}
+	state.backupLen = 0
+	state.applied = end
+	if at := state.chain.Append(stored[:end.Blocks], end.Tokens); at.Hash != end.Hash {
+		state.chain = nil
+		return fmt.Errorf("verify hashes of session %q: %w", fullName, paging.ErrCorrupt)
+	}
+
+	state.publishLocked()
+	if more := stored[end.Blocks:]; len(more) > 0 && rec.GetState() != kvtierv1.SessionState_SESSION_STATE_FROZEN {
+		// This node stored these hashes and then failed, perhaps after proposing them. They may
+		// still be applied, so they must precede any new append.
+		tokens, err := h.tokensOf(rec, len(more))
+		if err != nil {
+			return err
+		}
+		if err := h.cfg.Store.PutIfChanged(
+			fullName,
+			rec.GetEpoch(),
+			end.Blocks,
+			more,
+		); err != nil { // they may not be synced yet
+			state.chain = nil
+			return err
+		}
+		state.chain.Append(more, tokens)
+		state.stageAppend(nil)
+	}
+	return nil
+}
+
+// publishLocked makes the committed prefix visible to lock-free readers.
+func (state *sessionState) publishLocked() {
+	names, _ := state.chain.Hashes(0, state.applied.Blocks) // never fails: the chain has them
+	state.committed.Store(&committed{state.epoch, state.sequence, names})
+}
+
+// committedHashes returns the cached, committed hashes of an owned session, and whether they are up
+// to date with rec. The caller must not modify them. It avoids the session lock, which an append
+// holds across disk, network and Raft latency.
+func (h *hashStore) committedHashes(rec *directory.Session) (names []paging.BlockHash, current bool) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+
+	state := h.mu.cache[rec.GetSession()]
+	if state == nil {
+		return nil, false
+	}
+
+	c := state.committed.Load()
+	if c == nil || c.epoch != rec.GetEpoch() {
+		return nil, false
+	}
+	state.lastUsed = time.Now()
+	return c.hashes, c.sequence >= rec.GetSequence()
+}
+
+// shrinkCache evicts the least recently used sessions once the cache is over its limit, down to
+// half of it.
+func (h *hashStore) shrinkCache() {
+	type entry struct {
+		fullName string
+		used     time.Time
+		size     int
+	}
+
+	var all []entry
+	total := 0
+	h.mu.Lock()
+	for fullName, state := range h.mu.cache {
+		all = append(all, entry{fullName, state.lastUsed, state.size})
+		total += state.size + 1
+	}
+	h.mu.Unlock()
+
+	if total <= maxCachedHashes {
+		return
+	}
+
+	slices.SortFunc(all, func(resp, b entry) int {
+		return cmp.Or(resp.used.Compare(b.used), cmp.Compare(resp.fullName, b.fullName))
+	})
+
+	for _, e := range all {
+		if total <= maxCachedHashes/2 {
+			return
+		}
+		h.evict(e.fullName)
+		total -= e.size + 1
+	}
+}
+
+// lockOwned locks and loads a session that this node owns, and returns its record.
+func (h *hashStore) lockOwned(
+	ctx context.Context,
+	fullName string,
+) (rec *directory.Session, state *sessionState, release func(), err error) {
+	state, release, err = h.lockSession(ctx, fullName)
+	if err != nil {
+		return nil, nil, nil, err
+	}
+
+	rec = h.records.get(fullName)
+	owned := false
+	switch {
+	case rec == nil:
+		err = h.unknownSessionError(fullName)
+	case !bytes.Equal(rec.GetOwner(), h.cfg.Self[:]):
+		err = h.movedError(rec)
+	default:
+		owned = true
+		err = h.loadLocked(ctx, state, rec)
+	}
+	if err != nil {
+		state.chain = nil
+		release()
+		if !owned {
+			h.evict(fullName)
+		}
+		return nil, nil, nil, err
+	}
+	return rec, state, release, nil
+}
+
+// sessionState is the in-memory state of an owned session.
+type sessionState struct {
+	// lock guards the next group of fields. It is a channel so that waiting can be cancelled.
+	lock chan struct{}
+
+	chain         *paging.SessionChain // nil until loaded; includes the pending append
+	epoch         uint64
+	sequence      uint64                  // of the last append known to be applied
+	applied       paging.SessionEnd       // end of the chain after that append
+	pending       *kvtierv1.AppendSession // an append whose outcome is unknown
+	requestID     []byte                  // makes retries of it idempotent
+	backedUpAt    time.Time               // when the backup received its hashes
+	backup        placement.NodeID
+	backupLen     uint64 // number of hashes that the backup has
+	takeoverEpoch uint64 // epoch of a takeover not yet reported to an engine
+	takeoverLost  uint64 // blocks lost in that takeover
+
+	lastUsed time.Time // guarded by hashStore.mu
+	size     int       // number of hashes; guarded by hashStore.mu
+
+	committed atomic.Pointer[committed] // written under lock, read without it
+}
+
+// committed is an immutable snapshot of a chain's committed prefix.
+type committed struct {
+	epoch, sequence uint64
+	hashes          []paging.BlockHash
+}
+
+// stageAppend makes the current chain the pending append, under a new request ID.
+func (state *sessionState) stageAppend(second []byte) {
+	state.pending = &kvtierv1.AppendSession{
+		Sequence: state.sequence + 1,
+		Chain:    chainOf(state.chain.End()),
+		Second:   second,
+	}
+	state.requestID = make([]byte, 16)
+	_, _ = rand.Read(state.requestID) // never fails
+	state.backedUpAt = time.Now()
+}
+
+// completeBackup returns the backup node's ID if it has the whole chain, and otherwise nil.
+func completeBackup(state *sessionState) []byte {
+	if state.backup == (placement.NodeID{}) || state.backupLen == 0 || state.backupLen < state.chain.End().Blocks {
+		return nil
+	}
+	return slices.Clone(state.backup[:])
+}
+
+// commitPendingLocked proposes the pending append, if there is one. If the outcome is unknown, the
+// append stays pending. The session must be locked.
+func (h *hashStore) commitPendingLocked(ctx context.Context, fullName string, state *sessionState) error {
+	for state.pending != nil {
+		if len(state.pending.GetSecond()) > 0 && time.Since(state.backedUpAt) > sweepGrace/2 {
+			// No record names the backup yet, so it may have swept the hashes. Send them again.
+			state.backupLen = 0
+			if err := h.persistAndReplicateLocked(ctx, state, fullName, state.chain.End().Blocks); err != nil {
+				return err
+			}
+			state.pending.Second = completeBackup(state)
+			state.backedUpAt = time.Now()
+		}
+
+		result, err := h.records.proposeWithID(
+			ctx,
+			fullName,
+			h.cfg.Self,
+			state.epoch,
+			state.requestID,
+			&kvtierv1.SessionCommand{Change: &kvtierv1.SessionCommand_Append{Append: state.pending}},
+		)
+		switch {
+		case err == nil:
+			state.sequence, state.pending, state.applied = state.pending.GetSequence(), nil, state.chain.End()
+			state.publishLocked()
+			return nil
+		case result == directory.Frozen:
+			return errors.Join(err, h.rollbackAppendLocked(fullName, state))
+		case result == directory.Invalid && errors.Is(err, paging.ErrUnavailable):
+			return err // outcome unknown
+		case result == directory.Stale || result == directory.Gap:
+			// The directory has a different sequence: a later one from before a restart, or an
+			// earlier one after a snapshot restore. Wait for the replica to show it, then reload.
+			sequence := state.sequence
+			rec, waitErr := h.records.await(ctx, fullName, func(rec *directory.Session) bool {
+				return rec == nil || rec.GetEpoch() != state.epoch ||
+					(result == directory.Stale && rec.GetSequence() > sequence) ||
+					(result == directory.Gap && rec.GetSequence() < sequence)
+			})
+
+			state.chain = nil
+			state.pending = nil
+			if waitErr != nil {
+				return errors.Join(err, waitErr)
+			}
+			if rec == nil || ownerOf(rec) != h.cfg.Self || rec.GetEpoch() != state.epoch {
+				return err
+			}
+
+			if err := h.loadLocked(ctx, state, rec); err != nil {
+				return err
+			}
+		default:
+			state.chain = nil
+			state.pending = nil
+			return err
+		}
+	}
+	return nil
+}
+
+// rollbackAppendLocked undoes a rejected append locally. The next append overwrites the backup's
+// copy. The session must be locked.
+func (h *hashStore) rollbackAppendLocked(fullName string, state *sessionState) (err error) {
+	state.pending, state.backupLen = nil, min(state.backupLen, state.applied.Blocks)
+	if state.chain, err = state.chain.Fork(state.applied.Blocks, state.applied.Tokens); err == nil {
+		err = h.cfg.Store.Truncate(fullName, state.epoch, state.applied.Blocks)
+	}
+	if err != nil {
+		state.chain = nil
+	}
+	return err
+}
+
+// refresh commits an empty append, which renews the session's backup and, with used, its last-use
+// time. Without used, it commits nothing and returns paging.ErrUnavailable if no backup accepts the
+// hashes.
+func (h *hashStore) refresh(ctx context.Context, fullName string, used bool) error {
+	_, state, release, err := h.lockOwned(ctx, fullName)
+	if err != nil {
+		return err
+	}
+	defer release()
+
+	if err := h.commitPendingLocked(ctx, fullName, state); err != nil {
+		return err
+	}
+	if err := h.persistAndReplicateLocked(ctx, state, fullName, state.chain.End().Blocks); err != nil {
+		return err
+	}
+	if !used && state.backup == (placement.NodeID{}) {
+		return fmt.Errorf("no backup node accepted the hashes: %w", paging.ErrUnavailable)
+	}
+
+	state.stageAppend(completeBackup(state))
+	state.pending.Unused = !used
+	return h.commitPendingLocked(ctx, fullName, state)
+}
+
+// readAll returns all of a session's hashes, fetching them from other nodes if necessary.
+func (h *hashStore) readAll(ctx context.Context, rec *directory.Session) ([]paging.BlockHash, error) {
+	if ownerOf(rec) == h.cfg.Self {
+		_, state, release, err := h.lockOwned(ctx, rec.GetSession())
+		if err != nil {
+			return nil, err
+		}
+		defer release()
+		names, err := state.chain.Hashes(0, state.chain.End().Blocks)
+		return slices.Clone(names), err
+	}
+
+	names, _, err := h.recoverHashes(ctx, rec)
+	if err == nil && uint64(len(names)) < rec.GetChain().GetBlocks() {
+		err = fmt.Errorf(
+			"only %d of %d block hashes of session %q are currently available: %w",
+			len(names),
+			rec.GetChain().GetBlocks(),
+			rec.GetSession(),
+			paging.ErrUnavailable,
+		)
+	}
+	return names, err
+}
+
+// readRange returns a range of a session's hashes. Engines call it on every request, so for a
+// cached session its cost must not depend on the chain's length.
+func (h *hashStore) readRange(
+	ctx context.Context,
+	rec *directory.Session,
+	from, to uint64,
+) ([]paging.BlockHash, error) {
+	checkRange := func(length uint64) error {
+		if to == 0 {
+			to = length
+		}
+		if from > to || to > length || to-from > maxCallHashes {
+			_, name := splitName(rec.GetSession())
+			return fmt.Errorf(
+				"invalid block range %d to %d: session %q has %d blocks, and the limit per call is %d: %w",
+				from,
+				to,
+				name,
+				length,
+				maxCallHashes,
+				paging.ErrInvalid,
+			)
+		}
+		return nil
+	}
+
+	if ownerOf(rec) != h.cfg.Self {
+		names, err := h.readAll(ctx, rec) // only a whole chain can be verified
+		if err != nil {
+			return nil, err
+		}
+		if err := checkRange(uint64(len(names))); err != nil {
+			return nil, err
+		}
+		return names[from:to], nil
+	}
+
+	// Within an epoch the chain only grows, so an older snapshot is valid for an explicit range.
+	if names, current := h.committedHashes(rec); current || to > 0 {
+		end := to
+		if end == 0 {
+			end = uint64(len(names))
+		}
+		if from <= end && end <= uint64(len(names)) && end-from <= maxCallHashes {
+			return names[from:end:end], nil
+		}
+	}
+
+	_, state, release, err := h.lockOwned(ctx, rec.GetSession()) // the range may be part of a running append
+	if err != nil {
+		return nil, err
+	}
+	defer release()
+
+	if err := checkRange(state.chain.End().Blocks); err != nil {
+		return nil, err
+	}
+	names, err := state.chain.Hashes(from, to)
+	return slices.Clone(names), err
+}

@@ -1,0 +1,410 @@
+package sessions
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"hash/fnv"
+	"slices"
+
+	"github.com/kvtier/kvtier/paging"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/server/directory"
+	"github.com/kvtier/kvtier/server/placement"
+)
+
+// hashesPerCall limits the hashes in one peer call.
+const hashesPerCall = 16 << 10
+
+// persistAndReplicateLocked writes the hashes from position first to the local Store and to the
+// backup in parallel. A failed backup is not an error; the session just has none until it is
+// repaired.
+func (h *hashStore) persistAndReplicateLocked(
+	ctx context.Context,
+	state *sessionState,
+	fullName string,
+	first uint64,
+) error {
+	end := state.chain.End()
+	second := h.chooseBackup(fullName, state.backup)
+	if second != state.backup {
+		state.backup = second
+		state.backupLen = 0
+	}
+
+	sent := make(chan error, 1)
+	if second == (placement.NodeID{}) {
+		sent <- nil
+	} else {
+		from := min(first, state.backupLen)
+		names, err := state.chain.Hashes(from, end.Blocks)
+		if err != nil {
+			return err
+		}
+
+		names = slices.Clone(names)
+		go func() {
+			ctx, cancel := context.WithTimeout(ctx, backupTimeout)
+			defer cancel()
+			err := h.sendHashes(ctx, second, fullName, state.epoch, from, names)
+			if errors.Is(err, paging.ErrNotFound) && from > 0 { // the backup lacks the earlier hashes
+				var all []paging.BlockHash
+				if all, err = state.chain.Hashes(0, end.Blocks); err == nil {
+					err = h.sendHashes(ctx, second, fullName, state.epoch, 0, all)
+				}
+			}
+			sent <- err
+		}()
+	}
+
+	names, err := state.chain.Hashes(first, end.Blocks)
+	if err == nil {
+		err = h.cfg.Store.Put(fullName, state.epoch, first, names)
+	}
+	if e := <-sent; e != nil {
+		h.log.Warn("failed to back up session hashes", "session", fullName, "node", second.Short(), "err", e)
+		state.backup = placement.NodeID{}
+		state.backupLen = 0
+	} else {
+		state.backupLen = end.Blocks
+	}
+	return err
+}
+
+// chooseBackup picks a session's backup node by rendezvous hashing, but keeps the current one while
+// it is healthy. It returns the zero ID if no other node is available.
+func (h *hashStore) chooseBackup(fullName string, current placement.NodeID) placement.NodeID {
+	var nodes []directory.Node
+	h.directory().Read(func(dir *directory.State) { nodes = dir.Nodes() })
+	best := placement.NodeID{}
+	bestScore := uint64(0)
+	for _, n := range nodes {
+		if n.ID == h.cfg.Self || n.State != kvtierv1.NodeState_NODE_STATE_UP || !h.cluster.Reachable(n.ID) {
+			continue
+		}
+		if n.ID == current {
+			return current
+		}
+
+		digest := fnv.New64a()
+		_, _ = digest.Write([]byte(fullName))
+
+		// Last, because FNV mixes trailing bytes poorly and names often differ only at the end.
+		_, _ = digest.Write(n.ID[:])
+		if score := digest.Sum64(); best == (placement.NodeID{}) || score > bestScore {
+			best = n.ID
+			bestScore = score
+		}
+	}
+	return best
+}
+
+// sendHashes stores hashes on a peer, starting at position first.
+func (h *hashStore) sendHashes(
+	ctx context.Context,
+	to placement.NodeID,
+	fullName string,
+	epoch, first uint64,
+	names []paging.BlockHash,
+) error {
+	for len(names) > 0 {
+		n := min(len(names), hashesPerCall)
+		req := &kvtierv1.PutSessionHashesRequest{
+			Session:     fullName,
+			Epoch:       epoch,
+			FirstBlock:  first,
+			BlockHashes: paging.PackHashes(names[:n]),
+		}
+
+		if _, err := h.cluster.Peer(to).PutSessionHashes(ctx, req); err != nil {
+			return err
+		}
+		first = first + uint64(n)
+		names = names[n:]
+	}
+	return nil
+}
+
+// storeBackup stores block hashes that a session's owner sent to this node.
+func (h *hashStore) storeBackup(ctx context.Context, q *kvtierv1.PutSessionHashesRequest) error {
+	names, err := decodeHashes(q.GetBlockHashes())
+	if err != nil {
+		return err
+	}
+
+	// The session lock serializes backup writes with each other and with a takeover.
+	ctx, cancel := context.WithTimeout(ctx, callTimeout)
+	defer cancel()
+
+	_, release, err := h.lockSession(ctx, q.GetSession())
+	if err != nil {
+		return err
+	}
+
+	rec := h.records.get(q.GetSession())
+	defer func() {
+		release()
+		if rec == nil || ownerOf(rec) != h.cfg.Self {
+			h.evict(q.GetSession())
+		}
+	}()
+
+	if len(names) == 0 ||
+		(rec != nil && (rec.GetEpoch() > q.GetEpoch() || (rec.GetEpoch() == q.GetEpoch() && ownerOf(rec) == h.cfg.Self))) {
+		return nil // the epoch is over, or this node owns it and has the authoritative copy
+	}
+	h.markWritten(q.GetSession())
+	return h.cfg.Store.PutIfChanged(q.GetSession(), q.GetEpoch(), q.GetFirstBlock(), names)
+}
+
+// takeOver makes this node the owner of a session whose owner is down. The chain is truncated to
+// the hashes that can be recovered or that the engine gave, and the next Open reports the loss.
+//
+// It refuses to truncate while an unresponsive live node may have more hashes. With waitForRestart,
+// it also refuses while a recently failed one may. It returns paging.ErrMoved if rec is out of
+// date.
+func (h *hashStore) takeOver(
+	ctx context.Context,
+	rec *directory.Session,
+	engineHashes []paging.BlockHash,
+	requester string,
+	waitForRestart bool,
+) error {
+	fullName := rec.GetSession()
+	state, release, err := h.lockSession(ctx, fullName)
+	if err != nil {
+		return err
+	}
+	defer release()
+
+	latest := h.records.get(fullName)
+	switch {
+	case latest == nil:
+		return notFound(fullName)
+	case !sameChain(rec, latest): // a concurrent takeover won, or the chain grew
+		return h.movedError(latest)
+	}
+
+	rec = latest
+	state.chain = nil
+	end := endOf(rec.GetChain())
+	found, silent, err := h.recoverHashes(ctx, rec)
+	if err != nil {
+		return err
+	}
+	if n := paging.VerifiedPrefix(engineHashes, end); n > uint64(len(found)) {
+		found = engineHashes[:n]
+	}
+
+	if uint64(len(found)) < end.Blocks {
+		if waitForRestart && silent == (placement.NodeID{}) {
+			silent = h.restartingHolder(rec)
+		}
+		if silent != (placement.NodeID{}) {
+			return h.unreachableHolderError(rec, silent)
+		}
+	}
+
+	tokens, err := h.tokensOf(rec, len(found))
+	if err != nil {
+		return err
+	}
+
+	epoch := rec.GetEpoch() + 1
+	c := paging.NewSessionChain()
+	at := c.Append(found, tokens)
+	if uint64(len(found)) == end.Blocks {
+		at.Tokens = end.Tokens
+	}
+	if err := h.cfg.Store.Put(fullName, epoch, 0, found); err != nil {
+		return err
+	}
+
+	lost := end.Blocks - uint64(len(found))
+	state.takeoverEpoch = epoch
+	state.takeoverLost = lost // before proposing, because the response may be lost
+	if _, err := h.records.propose(
+		ctx,
+		fullName,
+		h.cfg.Self,
+		rec.GetEpoch(),
+		&kvtierv1.SessionCommand{Change: &kvtierv1.SessionCommand_TakeOver{
+			TakeOver: &kvtierv1.TakeOver{Chain: chainOf(at), Who: requester, Sequence: rec.GetSequence()}}},
+	); err != nil {
+		return err
+	}
+
+	h.takenOver.Add(1)
+	h.lostBlocks.Add(int64(lost))
+	latest = directory.NextOwner(rec, h.cfg.Self)
+	latest.Chain = chainOf(at)
+	h.records.setProvisional(latest)
+	h.log.Info(
+		"took over session from a failed owner",
+		"session",
+		fullName,
+		"epoch",
+		epoch,
+		"blocks",
+		at.Blocks,
+		"lost",
+		lost,
+	)
+	rec, err = h.records.await(
+		ctx,
+		fullName,
+		func(latest *directory.Session) bool { return latest == nil || latest.GetEpoch() >= epoch },
+	)
+	if err == nil && rec != nil {
+		h.retainBlocks(rec, found)
+	}
+	return err
+}
+
+// restoreFromEngine stores hashes that an engine supplied, if they verify as the whole chain.
+// Otherwise it returns lostErr.
+func (h *hashStore) restoreFromEngine(
+	ctx context.Context,
+	fullName string,
+	engineHashes []paging.BlockHash,
+	lostErr error,
+) error {
+	_, release, err := h.lockSession(ctx, fullName)
+	if err != nil {
+		return err
+	}
+	defer release()
+
+	rec := h.records.get(fullName)
+	end := endOf(rec.GetChain())
+	if rec == nil || ownerOf(rec) != h.cfg.Self || end.Blocks == 0 ||
+		paging.VerifiedPrefix(engineHashes, end) != end.Blocks {
+		return lostErr
+	}
+	return h.cfg.Store.Put(fullName, rec.GetEpoch(), 0, engineHashes[:end.Blocks])
+}
+
+// recoverHashes returns the longest verifiable prefix of a session's hashes that any node has. If
+// the prefix is incomplete, silent is a live node that did not respond and may have the rest.
+func (h *hashStore) recoverHashes(
+	ctx context.Context,
+	rec *directory.Session,
+) (names []paging.BlockHash, silent placement.NodeID, err error) {
+	end := endOf(rec.GetChain())
+	found, verified, err := h.cfg.Store.longestVerified(rec.GetSession(), end)
+	if err != nil {
+		return nil, silent, err
+	}
+
+	asked := map[placement.NodeID]bool{h.cfg.Self: true, {}: true}
+	for _, id := range h.recoveryCandidates(rec) {
+		if verified == end.Blocks {
+			break
+		}
+
+		// A node that is marked down but reachable may have just come back.
+		if asked[id] || (!h.isServing(id) && !h.cluster.Reachable(id)) {
+			continue
+		}
+
+		asked[id] = true
+		more, err := h.fetchHashes(ctx, id, rec)
+		if err != nil && !errors.Is(err, paging.ErrNotFound) {
+			silent = id
+			continue // another may have them
+		}
+		if n := paging.VerifiedPrefix(more, end); n > verified {
+			found = more[:n]
+			verified = n
+		}
+	}
+	return found[:verified], silent, nil
+}
+
+// recoveryCandidates lists the nodes that the record names, then all nodes, since former owners
+// have copies too.
+func (h *hashStore) recoveryCandidates(rec *directory.Session) (ids []placement.NodeID) {
+	for _, b := range [][]byte{rec.GetOwner(), rec.GetSecond(), rec.GetTarget()} {
+		var id placement.NodeID
+		copy(id[:], b)
+		ids = append(ids, id)
+	}
+	h.directory().Read(func(dir *directory.State) {
+		for _, n := range dir.Nodes() {
+			ids = append(ids, n.ID)
+		}
+	})
+	return ids
+}
+
+// fetchHashes reads a peer's copy of a session's hashes.
+func (h *hashStore) fetchHashes(
+	ctx context.Context,
+	from placement.NodeID,
+	rec *directory.Session,
+) (out []paging.BlockHash, err error) {
+	for first, to := uint64(0), rec.GetChain().GetBlocks(); first < to; {
+		ctx, cancel := context.WithTimeout(ctx, callTimeout)
+		resp, err := h.cluster.Peer(
+			from,
+		).GetSessionHashes(
+			ctx,
+			&kvtierv1.GetSessionHashesRequest{
+				Session:   rec.GetSession(),
+				FromBlock: first,
+				ToBlock:   min(to, first+hashesPerCall),
+				Chain:     rec.GetChain(),
+			},
+		)
+		cancel()
+		if err != nil {
+			return nil, err
+		}
+
+		chunk, err := decodeHashes(resp.GetBlockHashes())
+		if err != nil {
+			return nil, err
+		}
+		if len(chunk) == 0 {
+			return out, nil
+		}
+		out = append(out, chunk...)
+		first = first + uint64(len(chunk))
+	}
+	return out, nil
+}
+
+// restartingHolder returns the session's owner or backup if it has been down for less than the
+// grace time and so may come back. Otherwise it returns the zero ID.
+func (h *hashStore) restartingHolder(rec *directory.Session) placement.NodeID {
+	var now int64
+	h.directory().Read(func(dir *directory.State) { now = dir.NowMillis() })
+	for _, b := range [][]byte{rec.GetOwner(), rec.GetSecond()} {
+		var id placement.NodeID
+		copy(id[:], b)
+		node, ok := h.nodeRecord(id)
+		away := node.State == kvtierv1.NodeState_NODE_STATE_DOWN ||
+			(node.State == kvtierv1.NodeState_NODE_STATE_LEFT && !node.Drained())
+		if ok && away && !h.cluster.Reachable(id) && now-node.SinceMillis < h.cluster.GraceTime().Milliseconds() {
+			return id
+		}
+	}
+	return placement.NodeID{}
+}
+
+// unreachableHolderError reports that only an unresponsive node may have the missing hashes.
+func (h *hashStore) unreachableHolderError(rec *directory.Session, silent placement.NodeID) error {
+	node, _ := h.nodeRecord(silent)
+	_, name := splitName(rec.GetSession())
+	return fmt.Errorf(
+		"the hashes of session %q may exist only on node %s, which is not responding; try again: %w",
+		name,
+		node.Name,
+		paging.ErrUnavailable,
+	)
+}
+
+// sameChain reports whether two records have the same epoch and sequence. The second may be nil.
+func sameChain(rec, latest *directory.Session) bool {
+	return latest != nil && latest.GetEpoch() == rec.GetEpoch() && latest.GetSequence() == rec.GetSequence()
+}

@@ -1,0 +1,123 @@
+package sessions
+
+import (
+	"errors"
+	"math"
+	"time"
+
+	"github.com/kvtier/kvtier/server/directory"
+	"github.com/kvtier/kvtier/server/placement"
+)
+
+// markWritten protects a session's hashes from sweep until a record can refer to them.
+func (h *hashStore) markWritten(fullName string) {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	h.mu.written[fullName] = time.Now()
+}
+
+// sweep deletes stored hashes that this node no longer needs.
+//
+// The replica can lag by hours after a restart without a quorum, so deletion takes two passes. The
+// first notes the end of the log. A later one deletes the hashes if the replica has applied that
+// much and they are still unneeded. sweep takes and returns these candidates.
+func (h *hashStore) sweep(now time.Time, previous map[string]uint64) map[string]uint64 {
+	h.mu.Lock()
+	for fullName, at := range h.mu.written {
+		if now.Sub(at) > sweepGrace {
+			delete(h.mu.written, fullName)
+		}
+	}
+	h.mu.Unlock()
+
+	st := h.directory().Status()
+	candidates := map[string]uint64{}
+	old := map[string]uint64{}
+	err := h.cfg.Store.Each(func(fullName string, epoch uint64) {
+		if epoch < h.obsoleteBefore(fullName) {
+			if at, seenBefore := previous[fullName]; seenBefore {
+				candidates[fullName] = at
+			} else {
+				candidates[fullName] = st.Applied + st.Behind
+			}
+			return
+		}
+
+		// Older epochs can go as soon as the current one is completely stored.
+		rec := h.records.get(fullName)
+		if end := rec.GetChain().GetBlocks(); rec != nil && h.isResponsible(rec) && epoch < rec.GetEpoch() &&
+			(end == 0 || h.cfg.Store.has(fullName, rec.GetEpoch(), end-1)) {
+			old[fullName] = rec.GetEpoch()
+		}
+	})
+
+	for fullName, before := range old {
+		err = errors.Join(err, h.cfg.Store.Drop(fullName, before))
+	}
+
+	for fullName, at := range candidates {
+		if _, seenBefore := previous[fullName]; seenBefore && st.Applied >= at {
+			err = errors.Join(err, h.deleteObsolete(fullName))
+		}
+	}
+	if err != nil && h.ctx.Err() == nil {
+		h.log.Warn("failed to delete unused session hashes", "err", err)
+	}
+	return candidates
+}
+
+// obsoleteBefore returns the epoch below which this node can delete a session's hashes. 0 keeps
+// everything.
+func (h *hashStore) obsoleteBefore(fullName string) (before uint64) {
+	h.mu.Lock()
+	_, fresh := h.mu.written[fullName]
+	h.mu.Unlock()
+
+	rec := h.records.get(fullName)
+	switch {
+	case fresh || (rec != nil && (h.isResponsible(rec) || !h.isReplicatedElsewhere(rec))):
+		return 0
+	case rec != nil:
+		return math.MaxUint64
+	}
+
+	// There is no record. Keep epochs that no closed session has reached: the directory may have
+	// been rebuilt and be waiting for a snapshot, and snapshots contain no hashes.
+	h.directory().Read(func(dir *directory.State) { before = dir.ClosedEpoch() + 1 })
+	return before
+}
+
+// deleteObsolete deletes a session's obsolete hashes. It checks again under the session lock,
+// because the session may have been reopened.
+func (h *hashStore) deleteObsolete(fullName string) error {
+	_, release, err := h.lockSession(h.ctx, fullName)
+	if err != nil {
+		return err
+	}
+
+	before := h.obsoleteBefore(fullName)
+	if before > 0 {
+		err = h.cfg.Store.Drop(fullName, before)
+	}
+
+	release()
+	if before > 0 {
+		h.evict(fullName)
+	}
+	return err
+}
+
+// isResponsible reports whether this node is a session's owner, backup or migration target.
+func (h *hashStore) isResponsible(rec *directory.Session) bool {
+	var second placement.NodeID
+	copy(second[:], rec.GetSecond())
+	return ownerOf(rec) == h.cfg.Self || second == h.cfg.Self || targetOf(rec) == h.cfg.Self
+}
+
+// isReplicatedElsewhere reports whether both the owner and the backup are serving, which makes a
+// former owner's copy unnecessary.
+func (h *hashStore) isReplicatedElsewhere(rec *directory.Session) bool {
+	var second placement.NodeID
+	return rec.GetChain().GetBlocks() == 0 ||
+		(copy(second[:], rec.GetSecond()) > 0 && h.isServing(second) && h.isServing(ownerOf(rec)))
+}

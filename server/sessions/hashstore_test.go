@@ -1,0 +1,216 @@
+package sessions
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"runtime"
+	"slices"
+	"testing"
+	"time"
+
+	"github.com/kvtier/kvtier/paging"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/server/placement"
+)
+
+// backup returns a session's backup node, or nil.
+func (m *testNode) backup(session string) *testNode {
+	var id placement.NodeID
+	if copy(id[:], m.svc.records.get("t/"+session).GetSecond()) == 0 {
+		return nil
+	}
+	return m.tc.Nodes[id[0]-1]
+}
+
+// Backups are spread evenly even for similar session IDs. Forks get one promptly.
+func TestBackups(t *testing.T) {
+	t.Parallel()
+	withCluster(t, 4, nil, func(t *testing.T, tc *testCluster) {
+		a := tc.Nodes[0]
+		kept := map[*testNode]int{}
+		for i := range 60 {
+			name := fmt.Sprint("chat-", i)
+			a.mustOpen(name, nil)
+			a.grow(name, i, 0, 2)
+			kept[a.backup(name)]++
+		}
+
+		for _, m := range tc.Nodes[1:] {
+			if kept[m] < 8 {
+				t.Errorf("node %d backs up %d of 60 sessions", m.Index, kept[m])
+			}
+		}
+
+		if _, err := a.svc.Share(
+			t.Context(),
+			&kvtierv1.ShareSessionRequest{Tenant: "t", Session: "chat-1", Fork: "fork"},
+		); err != nil {
+			t.Fatal(err)
+		}
+		tc.Eventually(3*time.Second, "another node backs up a fork", func() bool { return a.backup("fork") != nil })
+	})
+}
+
+// Reading a range costs memory proportional to the range. The result is the same from the cache,
+// the disk and another node.
+func TestHashesOfARange(t *testing.T) {
+	withCluster(t, 2, nil, func(t *testing.T, tc *testCluster) {
+		a, b := tc.Nodes[0], tc.Nodes[1]
+		const blocks = 60_000
+		all := chain(1, 0, blocks)
+		a.mustOpen("s", nil)
+		for first := 0; first < blocks; first += 20_000 {
+			if _, err := a.append("s", first, all[first:first+20_000]); err != nil {
+				t.Fatal(err)
+			}
+		}
+
+		tc.Eventually(10*time.Second, "both know of all", func() bool {
+			return a.svc.records.get("t/s").GetChain().GetBlocks() == blocks &&
+				b.svc.records.get("t/s").GetChain().GetBlocks() == blocks
+		})
+
+		for _, x := range []struct{ from, to, want uint64 }{{0, 10, 10}, {59_990, 0, 10}, {30_000, 30_001, 1}, {0, 0, blocks}, {blocks, 0, 0}} {
+			for _, m := range tc.Nodes {
+				ns, names, err := m.svc.Hashes(t.Context(), "t", "s", x.from, x.to)
+				if err != nil || ns != tc.NamespaceID || uint64(len(names)) != x.want {
+					t.Fatalf("node %d, blocks %d to %d: %d hashes, %v", m.Index, x.from, x.to, len(names), err)
+				}
+				for i := range names {
+					if names[i] != all[x.from+uint64(i)] {
+						t.Fatalf("node %d, blocks %d to %d: wrong hash at %d", m.Index, x.from, x.to, i)
+					}
+				}
+			}
+		}
+
+		for _, m := range []*testNode{a, b} {
+			for _, x := range [][2]uint64{{0, blocks + 1}, {5, 4}, {blocks + 1, 0}} {
+				if _, _, err := m.svc.Hashes(t.Context(), "t", "s", x[0], x[1]); !errors.Is(err, paging.ErrInvalid) {
+					t.Errorf("node %d, blocks %d to %d: %v", m.Index, x[0], x[1], err)
+				}
+			}
+		}
+
+		var before, after runtime.MemStats
+		runtime.ReadMemStats(&before)
+		const calls = 50
+		for range calls {
+			if _, _, err := a.svc.Hashes(t.Context(), "t", "s", 100, 110); err != nil {
+				t.Fatal(err)
+			}
+		}
+
+		runtime.ReadMemStats(&after)
+		if each := (after.TotalAlloc - before.TotalAlloc) / calls; each > 32*blocks/10 {
+			t.Errorf("ten hashes of %d take %d bytes", blocks, each)
+		}
+	})
+}
+
+// Committed hashes can be read while an append waits for a quorum.
+func TestHashesDuringAnAppend(t *testing.T) {
+	t.Parallel()
+	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
+		a := tc.Nodes[1]
+		a.mustOpen("s", nil)
+		a.grow("s", 1, 0, 50)
+		tc.Net.Isolate(1, 3, true)
+		appended := make(chan error, 1)
+		go func() {
+			_, err := a.append("s", 50, chain(1, 50, 2))
+			appended <- err
+		}()
+
+		time.Sleep(100 * time.Millisecond)
+		names := func(from, to uint64) ([]paging.BlockHash, error) {
+			ctx, cancel := context.WithTimeout(t.Context(), 50*time.Millisecond)
+			defer cancel()
+			_, names, err := a.svc.Hashes(ctx, "t", "s", from, to)
+			return names, err
+		}
+
+		for _, to := range []uint64{0, 50} {
+			if got, err := names(10, to); err != nil || !slices.Equal(got, chain(1, 10, 40)) {
+				t.Errorf("blocks 10 to %d: %d hashes, %v", to, len(got), err)
+			}
+		}
+
+		if _, err := names(10, 52); !errors.Is(err, paging.ErrExpired) {
+			t.Errorf("blocks that are being appended: %v", err)
+		}
+		if err := <-appended; !errors.Is(err, paging.ErrUnavailable) {
+			t.Errorf("the append: %v", err)
+		}
+
+		tc.Net.Heal()
+		tc.Eventually(
+			30*time.Second,
+			"the append",
+			func() bool { _, err := a.append("s", 50, chain(1, 50, 2)); return err == nil },
+		)
+		if got, err := names(0, 0); err != nil || !slices.Equal(got, chain(1, 0, 52)) {
+			t.Errorf("%d hashes, %v", len(got), err)
+		}
+	})
+}
+
+// If an append stays pending for minutes, the backup sweeps its hashes. They must be sent again
+// before the append commits.
+func TestBackupAfterALongSplit(t *testing.T) {
+	t.Parallel()
+	withCluster(t, 5, nil, func(t *testing.T, tc *testCluster) {
+		a, b := tc.Nodes[3], tc.Nodes[4]
+		if state := tc.Leader(); state == a || state == b {
+			t.Fatal("test setup: the part that is cut off leads")
+		}
+
+		a.mustOpen("s", nil)
+		tc.Eventually(
+			time.Second,
+			"b has applied its log",
+			func() bool { return b.svc.records.get("t/s") != nil && b.Cluster.Directory().Status().Behind == 0 },
+		)
+		for _, m := range tc.Nodes[:3] {
+			for _, cut := range []*testNode{a, b} {
+				tc.Net.SetCut(m.Index, cut.Index, true)
+				tc.Net.SetCut(cut.Index, m.Index, true)
+			}
+		}
+
+		tc.Eventually(
+			30*time.Second,
+			"a sees b alone",
+			func() bool { return a.svc.hashes.chooseBackup("t/s", placement.NodeID{}) == b.ID },
+		)
+		kept := func() int {
+			names, err := b.store.Hashes("t/s", 1)
+			if err != nil {
+				t.Fatal(err)
+			}
+			return len(names)
+		}
+
+		if _, err := a.append("s", 0, chain(1, 0, 10)); !errors.Is(err, paging.ErrUnavailable) || kept() != 10 {
+			t.Fatalf("without a quorum: %v, %d hashes at the backup", err, kept())
+		}
+
+		time.Sleep(3 * time.Minute)
+		if kept() != 0 {
+			t.Fatal("test setup: the backup has the hashes still")
+		}
+
+		tc.Net.Heal()
+		tc.Eventually(
+			30*time.Second,
+			"an append",
+			func() bool { _, err := a.append("s", 0, chain(1, 0, 10)); return err == nil },
+		)
+		if second := a.backup("s"); second == nil {
+			t.Error("no backup")
+		} else if names, err := second.store.Hashes("t/s", 1); err != nil || len(names) != 10 {
+			t.Errorf("recorded backup %d has %d hashes, %v", second.Index, len(names), err)
+		}
+	})
+}

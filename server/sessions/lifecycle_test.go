@@ -1,0 +1,718 @@
+package sessions
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/cockroachdb/pebble/v2/vfs"
+	"google.golang.org/protobuf/types/known/durationpb"
+
+	"github.com/kvtier/kvtier/paging"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/server/directory"
+	"github.com/kvtier/kvtier/server/migrate"
+)
+
+func (m *testNode) closeSession(session string) {
+	m.tc.T.Helper()
+	if _, err := m.svc.CloseSession(
+		context.Background(),
+		&kvtierv1.CloseSessionRequest{Session: session, Tenant: "t"},
+	); err != nil {
+		m.tc.T.Fatal(err)
+	}
+}
+
+// hashes reads a session's chain through this node.
+func (m *testNode) hashes(session string) ([]paging.BlockHash, error) {
+	ctx, cancel := context.WithTimeout(context.Background(), 15*time.Second)
+	defer cancel()
+	_, names, err := m.svc.Hashes(ctx, "t", session, 0, 0)
+	return names, err
+}
+
+// waitCaughtUp waits until a restarted node agrees with the others.
+func (m *testNode) waitCaughtUp(session string) {
+	m.tc.T.Helper()
+	m.tc.Eventually(30*time.Second, "a node is back", func() bool {
+		if _, ok := m.Cluster.Directory().Leader(); !ok {
+			return false
+		}
+		for _, o := range m.tc.Nodes {
+			if o.IsUp() &&
+				(o.svc.records.get("t/"+session).GetEpoch() != m.svc.records.get("t/"+session).GetEpoch() || !o.svc.isServing(m.ID) || !m.svc.isServing(o.ID) || (o != m && (!o.Cluster.Reachable(m.ID) || !m.Cluster.Reachable(o.ID)))) {
+				return false
+			}
+		}
+		return true
+	})
+}
+
+// A reused name starts an empty session with a new epoch, on any node and across restarts.
+func TestSessionIDReuse(t *testing.T) {
+	t.Parallel()
+	withCluster(t, 3, func(tc *testCluster) { tc.RAMMiB = 16 }, func(t *testing.T, tc *testCluster) {
+		a, b := tc.Nodes[0], tc.Nodes[1]
+		epoch := uint64(0)
+		for i, at := range []*testNode{a, a, b, a} {
+			got := at.mustOpen("s", nil).GetSession()
+			if got.GetBlocks() != 0 || got.GetEpoch() <= epoch {
+				t.Fatalf("open number %d: %v", i+1, got)
+			}
+			if i == 1 {
+				at.Crash()
+				at.Start()
+				at.waitCaughtUp("s")
+				got = at.mustOpen("s", nil).GetSession()
+				if got.GetBlocks() != 0 {
+					t.Fatalf("after a restart: %v", got)
+				}
+			}
+
+			epoch = got.GetEpoch()
+			at.grow("s", 1+i, 0, 1100-i)
+			if i == 2 {
+				b.mustMove("s", a)
+				epoch++
+				at = a
+			}
+
+			at.closeSession("s")
+			tc.Eventually(time.Second, "all replicas to show the close", func() bool {
+				return !slices.ContainsFunc(tc.Nodes, func(m *testNode) bool { return m.svc.records.get("t/s") != nil })
+			})
+		}
+	})
+}
+
+// Hashes sent for a closed session's migration do not leak into a new session with the same name.
+func TestClosedMigrationLeavesNothing(t *testing.T) {
+	t.Parallel()
+	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
+		a, b := tc.Nodes[0], tc.Nodes[1]
+		a.mustOpen("s", nil)
+		a.grow("s", 1, 0, 100)
+		if err := a.svc.StartMigration(t.Context(), "t/s", b.ID, 50*pageBytes, time.Minute); err != nil {
+			t.Fatal(err)
+		}
+
+		tc.Eventually(5*time.Second, "it is copied", func() bool {
+			p, err := a.svc.MigrationProgress(t.Context(), a.ID, "t/s")
+			return err == nil && p.GetState() == migrate.Copying.String()
+		})
+
+		time.Sleep(300 * time.Millisecond)
+		a.closeSession("s")
+		tc.Eventually(
+			time.Second,
+			"all replicas to show the close",
+			func() bool { return b.svc.records.get("t/s") == nil },
+		)
+		b.mustOpen("s", nil)
+		b.grow("s", 2, 0, 3)
+		if names, err := b.hashes("s"); err != nil || !slices.Equal(names, chain(2, 0, 3)) {
+			t.Errorf("%d hashes, %v", len(names), err)
+		}
+	})
+}
+
+// A delayed close does not affect a newer session of the same name. A close through a lagging node
+// still works.
+func TestLateClose(t *testing.T) {
+	t.Parallel()
+	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
+		a, b := tc.Nodes[0], tc.Nodes[1]
+		a.mustOpen("s", nil)
+		late := a.svc.records.get("t/s").GetEpoch()
+		a.closeSession("s")
+		tc.Eventually(
+			time.Second,
+			"all replicas to show the close",
+			func() bool { return b.svc.records.get("t/s") == nil },
+		)
+		b.mustOpen("s", nil)
+		if r, _ := a.svc.records.propose(
+			t.Context(),
+			"t/s",
+			a.ID,
+			late,
+			&kvtierv1.SessionCommand{
+				Change: &kvtierv1.SessionCommand_Close{Close: &kvtierv1.CloseSession{Forced: true}},
+			},
+		); r != directory.Stale {
+			t.Errorf("a late close: %v", r)
+		}
+
+		b.grow("s", 1, 0, 1)
+		far := tc.Nodes[2]
+		tc.Eventually(
+			time.Second,
+			"all replicas to show the session",
+			func() bool { return far.svc.records.get("t/s") != nil },
+		)
+		for _, m := range tc.Nodes[:2] {
+			tc.Net.SetDelay(m.Index, far.Index, 300*time.Millisecond)
+		}
+
+		b.mustOpen("new", nil)
+		if far.svc.records.get("t/new") != nil {
+			t.Fatal("the replica is not lagging")
+		}
+
+		far.closeSession("new")
+		if b.svc.records.get("t/new") != nil &&
+			!errors.Is(
+				func() error { _, err := b.append("new", 0, chain(3, 0, 1)); return err }(),
+				paging.ErrNotFound,
+			) {
+			t.Error("close succeeded but the session exists")
+		}
+	})
+}
+
+// A rejected append never reappears.
+func TestRefusedAppendIsNotKept(t *testing.T) {
+	t.Parallel()
+	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
+		a, b := tc.Nodes[0], tc.Nodes[1]
+		a.mustOpen("s", nil)
+		a.grow("s", 1, 0, 1020)
+		x := a.svc.records.get("t/s")
+		id := make([]byte, 16)
+		command := func(c *kvtierv1.SessionCommand) {
+			t.Helper()
+			if _, err := a.svc.records.propose(t.Context(), "t/s", a.ID, x.GetEpoch(), c); err != nil {
+				t.Fatal(err)
+			}
+		}
+
+		// Freeze the session without the owner's replica knowing.
+		_, state, release, err := a.svc.hashes.lockOwned(t.Context(), "t/s")
+		if err != nil {
+			t.Fatal(err)
+		}
+
+		state.chain.Append(chain(2, 1020, 10), 160) // crosses a segment boundary
+		if err := a.svc.hashes.persistAndReplicateLocked(t.Context(), state, "t/s", 1020); err != nil {
+			t.Fatal(err)
+		}
+
+		state.stageAppend(nil)
+		command(
+			&kvtierv1.SessionCommand{
+				Change: &kvtierv1.SessionCommand_Prepare{Prepare: &kvtierv1.PrepareMove{Move: id, Target: b.ID[:]}},
+			},
+		)
+		command(
+			&kvtierv1.SessionCommand{Change: &kvtierv1.SessionCommand_Freeze{Freeze: &kvtierv1.FreezeMove{Move: id}}},
+		)
+		if err := a.svc.hashes.commitPendingLocked(t.Context(), "t/s", state); !errors.Is(err, paging.ErrFrozen) {
+			t.Fatalf("an append of a frozen session: %v", err)
+		}
+
+		release()
+		tc.owner("s", a) // the orphaned migration is aborted
+		a.Crash()
+		a.Start()
+		a.waitCaughtUp("s")
+		a.grow("s", 1, 1020, 10)
+		if names, err := a.hashes("s"); err != nil || !slices.Equal(names, chain(1, 0, 1030)) {
+			t.Errorf("%d hashes, %v", len(names), err)
+		}
+	})
+}
+
+// A delayed prepare is aborted by the owner and does not overwrite the requested migration's
+// result.
+func TestLatePrepare(t *testing.T) {
+	t.Parallel()
+	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
+		a := tc.Nodes[0]
+		b := tc.Nodes[1]
+		c := tc.Nodes[2]
+		a.mustOpen("s", nil)
+		a.grow("s", 1, 0, 50)
+		late := func(to *testNode) {
+			t.Helper()
+			x := a.svc.records.get("t/s")
+			if _, err := a.svc.records.propose(
+				t.Context(),
+				"t/s",
+				a.ID,
+				x.GetEpoch(),
+				&kvtierv1.SessionCommand{Change: &kvtierv1.SessionCommand_Prepare{
+					Prepare: &kvtierv1.PrepareMove{Move: make([]byte, 16), Target: to.ID[:]}}},
+			); err != nil {
+				t.Fatal(err)
+			}
+		}
+
+		late(c)
+		tc.owner("s", a)
+		a.grow("s", 1, 50, 1)
+
+		// While a migration waits for its turn.
+		for range cap(a.svc.migrator.slots) {
+			a.svc.migrator.slots <- struct{}{}
+		}
+
+		if err := a.svc.StartMigration(t.Context(), "t/s", b.ID, 0, time.Minute); err != nil {
+			t.Fatal(err)
+		}
+
+		late(c)
+		time.Sleep(100 * time.Millisecond)
+		for range cap(a.svc.migrator.slots) {
+			<-a.svc.migrator.slots
+		}
+
+		tc.Eventually(10*time.Second, "the migration ended", func() bool {
+			p, err := a.svc.MigrationProgress(t.Context(), a.ID, "t/s")
+			return err == nil && p.GetEnded()
+		})
+
+		tc.owner("s", a)
+		if p, err := a.svc.MigrationProgress(
+			t.Context(),
+			a.ID,
+			"t/s",
+		); err != nil || p.GetState() == migrate.Done.String() ||
+			p.GetWhy() == "orphaned migration" {
+			t.Errorf("%v, %v", p, err)
+		}
+		a.mustMove("s", b)
+		b.grow("s", 1, 51, 1)
+	})
+}
+
+// wipeStore deletes a stopped node's hashes.
+func (m *testNode) wipeStore() { m.fs = vfs.NewMem() }
+
+// Lost hashes are recovered from the backup, then from the engine. Unrecoverable ones are reported.
+func TestHashesAreLost(t *testing.T) {
+	t.Parallel()
+	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
+		a := tc.Nodes[2]
+		a.mustOpen("s", nil)
+		a.grow("s", 1, 0, 1500)
+		var second *testNode
+		tc.Eventually(time.Second, "a backup", func() bool {
+			for _, m := range tc.Nodes {
+				if a.get("s").GetSecondName() == "node"+string(rune('0'+m.Index)) {
+					second = m
+				}
+			}
+			return second != nil
+		})
+
+		other := tc.Nodes[1-second.Index]
+		restart := func(ms ...*testNode) {
+			t.Helper()
+			for _, m := range ms {
+				m.Crash()
+				m.wipeStore()
+			}
+			for _, m := range ms {
+				m.Start()
+				m.waitCaughtUp("s")
+			}
+		}
+
+		restart(a)
+		if names, err := a.hashes("s"); err != nil || !slices.Equal(names, chain(1, 0, 1500)) {
+			t.Fatalf("lost at the owner: %d, %v", len(names), err)
+		}
+
+		restart(second)
+		a.grow("s", 1, 1500, 1)
+		a.Crash()
+		a.wipeStore()
+		a.Start()
+		a.waitCaughtUp("s")
+		if names, err := a.hashes("s"); err != nil || len(names) != 1501 {
+			t.Fatalf("lost at the backup, then at the owner: %d, %v", len(names), err)
+		}
+
+		restart(a, second)
+		if _, err := a.append("s", 1501, chain(1, 1501, 1)); !errors.Is(err, paging.ErrLost) {
+			t.Fatalf("lost at both: %v", err)
+		}
+		if _, err := a.open(
+			"s",
+			func(r *kvtierv1.OpenSessionRequest) { r.BlockHashes = paging.PackHashes(chain(2, 0, 1501)) },
+		); !errors.Is(
+			err,
+			paging.ErrLost,
+		) {
+			t.Fatalf("given another chain: %v", err)
+		}
+
+		if got, err := a.open(
+			"s",
+			func(r *kvtierv1.OpenSessionRequest) { r.BlockHashes = paging.PackHashes(chain(1, 0, 1501)) },
+		); err != nil ||
+			got.GetSession().GetBlocks() != 1501 {
+			t.Fatalf("given by the engine: %v, %v", got, err)
+		}
+
+		a.grow("s", 1, 1501, 1)
+
+		// The owner is gone for good, and the engine has a part.
+		second.Crash()
+		second.wipeStore()
+		second.Start()
+		second.waitCaughtUp("s")
+		a.Crash()
+		tc.Eventually(30*time.Second, "the owner is down", func() bool { return !other.svc.isServing(a.ID) })
+		got := other.mustOpen(
+			"s",
+			func(r *kvtierv1.OpenSessionRequest) { r.BlockHashes = paging.PackHashes(chain(1, 0, 1100)) },
+		)
+		if !got.GetTakenOver() || got.GetLostBlocks() != 1502-1024 || got.GetSession().GetBlocks() != 1024 {
+			t.Errorf("%v", got)
+		}
+		other.grow("s", 3, 1024, 5)
+	})
+}
+
+// If the new owner fails right after a migration, the hashes come from the former owner.
+func TestFormerOwnerKeepsHashes(t *testing.T) {
+	t.Parallel()
+	withCluster(t, 4, nil, func(t *testing.T, tc *testCluster) {
+		a := tc.Nodes[1]
+		b := tc.Nodes[3]
+		c := tc.Nodes[2]
+		a.mustOpen("s", nil)
+		a.grow("s", 1, 0, 700)
+		for _, m := range tc.Nodes {
+			if m != a && m.svc.cfg.Store.Drop("t/s", ^uint64(0)) != nil {
+				t.Fatal("drop")
+			}
+		}
+
+		a.mustMove("s", b)
+		b.Crash()
+		tc.Eventually(30*time.Second, "the owner is down", func() bool { return !c.svc.isServing(b.ID) })
+		if got := c.mustOpen(
+			"s",
+			nil,
+		); !got.GetTakenOver() || got.GetLostBlocks() != 0 ||
+			got.GetSession().GetBlocks() != 700 {
+			t.Errorf("%v", got)
+		}
+	})
+}
+
+// A takeover waits for a partitioned backup instead of truncating the session.
+func TestTakeOverWaitsForHashes(t *testing.T) {
+	t.Parallel()
+	withCluster(t, 4, nil, func(t *testing.T, tc *testCluster) {
+		a := tc.Nodes[3]
+		a.mustOpen("s", nil)
+		a.grow("s", 1, 0, 100)
+		var second, taker *testNode
+		tc.Eventually(time.Second, "a backup", func() bool { return a.get("s").GetSecondName() != "" })
+		for _, m := range tc.Nodes[:3] {
+			switch n, _ := m.svc.cfg.Store.Hashes("t/s", 1); {
+			case len(n) == 100:
+				second = m
+			default:
+				taker = m
+			}
+		}
+
+		a.Crash()
+		tc.Eventually(30*time.Second, "the owner is down", func() bool { return !taker.svc.isServing(a.ID) })
+		tc.Net.SetCut(taker.Index, second.Index, true)
+		if _, err := taker.open(
+			"s",
+			nil,
+		); !errors.Is(err, paging.ErrUnavailable) &&
+			!errors.Is(err, paging.ErrExpired) {
+			t.Errorf("while the other backup is cut off: %v", err)
+		}
+
+		tc.Net.Heal()
+		tc.Eventually(
+			30*time.Second,
+			"joined",
+			func() bool { return taker.Cluster.Reachable(second.ID) && taker.svc.isServing(second.ID) },
+		)
+		if got := taker.mustOpen("s", nil); got.GetLostBlocks() != 0 || got.GetSession().GetBlocks() != 100 {
+			t.Errorf("%v", got)
+		}
+	})
+}
+
+// A takeover based on a stale record cannot drop appends of an owner that has come back.
+func TestTakeOverFromAnOwnerThatIsBack(t *testing.T) {
+	t.Parallel()
+	withCluster(t, 4, nil, func(t *testing.T, tc *testCluster) {
+		a, b := tc.Nodes[3], tc.Nodes[1]
+		a.mustOpen("s", nil)
+		a.grow("s", 1, 0, 10)
+		tc.owner("s", a)
+		tc.Net.Isolate(a.Index, len(tc.Nodes), true)
+		tc.Eventually(30*time.Second, "the owner is recorded as down", func() bool { return !b.svc.isServing(a.ID) })
+		before := b.svc.records.get("t/s")
+		tc.Gossip.Freeze(true) // keep it marked down
+		tc.Net.Heal()
+		tc.Eventually(
+			10*time.Second,
+			"it appends",
+			func() bool { _, err := a.append("s", 10, chain(1, 10, 3)); return err == nil },
+		)
+		tc.Eventually(
+			time.Second,
+			"the append to replicate",
+			func() bool { return b.svc.records.get("t/s").GetChain().GetBlocks() == 13 },
+		)
+		if b.svc.isServing(a.ID) {
+			t.Fatal("test setup: the owner is recorded as up")
+		}
+
+		if err := b.svc.hashes.takeOver(t.Context(), before, nil, "", false); !errors.Is(err, paging.ErrMoved) {
+			t.Errorf("takeover with a stale record: %v", err)
+		}
+		if got, err := b.open("s", nil); !errors.Is(err, paging.ErrUnavailable) {
+			t.Errorf("taken over from an owner that is back: %v, %v", got, err)
+		}
+
+		tc.Gossip.Freeze(false)
+		tc.Eventually(
+			10*time.Second,
+			"it is recorded as up",
+			func() bool { _, err := b.open("s", nil); return errors.Is(err, paging.ErrMoved) },
+		)
+		a.grow("s", 1, 13, 1)
+	})
+}
+
+// Open reports only committed blocks. Otherwise the engine would not repeat an append that may
+// never be applied.
+func TestOpenReportsCommittedBlocksOnly(t *testing.T) {
+	t.Parallel()
+	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
+		a := tc.Nodes[2]
+		a.mustOpen("s", nil)
+		a.grow("s", 1, 0, 10)
+		tc.Net.Isolate(a.Index, len(tc.Nodes), true)
+		if _, err := a.append("s", 10, chain(1, 10, 3)); err == nil {
+			t.Fatal("an append without a quorum is acknowledged")
+		}
+		if got := a.mustOpen("s", nil); got.GetSession().GetBlocks() != 10 || got.GetSession().GetTokens() != 10*16 {
+			t.Errorf("%v", got)
+		}
+
+		tc.Net.Heal()
+		tc.Eventually(30*time.Second, "it is appended", func() bool {
+			got, err := a.append("s", 10, chain(1, 10, 4))
+			return err == nil && got.GetBlocks() == 14
+		})
+	})
+}
+
+// Concurrent forks and takeovers do not overwrite each other.
+func TestConcurrentCalls(t *testing.T) {
+	t.Parallel()
+	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
+		a, b := tc.Nodes[2], tc.Nodes[1]
+		a.mustOpen("s", nil)
+		a.grow("s", 1, 0, 60)
+		a.mustOpen("p", nil)
+		a.grow("p", 2, 0, 60)
+		var calls sync.WaitGroup
+		shared := make([]error, 4)
+		for i := range shared {
+			calls.Go(func() {
+				_, shared[i] = a.svc.Share(
+					t.Context(),
+					&kvtierv1.ShareSessionRequest{
+						Session: []string{"s", "p"}[i%2],
+						Tenant:  "t",
+						Fork:    "f",
+						Blocks:  uint64(30 + i),
+					},
+				)
+			})
+		}
+
+		calls.Wait()
+		won := -1
+		for i, err := range shared {
+			if err == nil && won >= 0 {
+				t.Errorf("two forks of one name: %v", shared)
+			} else if err == nil {
+				won = i
+			}
+		}
+
+		a.Crash()
+		a.Start()
+		a.waitCaughtUp("f")
+		if names, err := a.hashes("f"); err != nil || !slices.Equal(names, chain(1+won%2, 0, 30+won)) {
+			t.Errorf("fork %d: %d hashes, %v", won, len(names), err)
+		}
+
+		a.Crash()
+		tc.Eventually(30*time.Second, "the owner is down", func() bool { return !b.svc.isServing(a.ID) })
+		for range 5 {
+			calls.Go(func() {
+				if _, err := b.open("s", nil); err != nil {
+					t.Error(err)
+				}
+				if _, err := b.append("s", 60, chain(1, 60, 3)); err != nil {
+					t.Error(err)
+				}
+			})
+		}
+
+		calls.Wait()
+
+		// A delayed write from the former owner is ignored.
+		q := &kvtierv1.PutSessionHashesRequest{
+			Session:     "t/s",
+			Epoch:       b.svc.records.get("t/s").GetEpoch(),
+			BlockHashes: paging.PackHashes(chain(9, 0, 2)),
+		}
+
+		if err := b.svc.hashes.storeBackup(t.Context(), q); err != nil {
+			t.Error(err)
+		}
+		if names, err := b.svc.cfg.Store.Hashes(
+			"t/s",
+			b.svc.records.get("t/s").GetEpoch(),
+		); err != nil ||
+			!slices.Equal(names, chain(1, 0, 63)) {
+			t.Errorf("%d hashes are stored, %v", len(names), err)
+		}
+	})
+}
+
+func TestDelayedBackupWriteDoesNotTruncate(t *testing.T) {
+	s, err := OpenStore("names", vfs.NewMem(), nil)
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer s.Close()
+
+	keep := func(first uint64, names []paging.BlockHash, want []paging.BlockHash) {
+		t.Helper()
+		if err := s.PutIfChanged("s", 1, first, names); err != nil {
+			t.Fatal(err)
+		}
+		if got, err := s.Hashes("s", 1); err != nil || !slices.Equal(got, want) {
+			t.Errorf("%d hashes from %d: %d are stored, want %d; %v", len(names), first, len(got), len(want), err)
+		}
+	}
+
+	all := chain(1, 0, 2100)
+	keep(0, all[:1000], all[:1000])
+	keep(1000, all[1000:2100], all)
+	keep(1000, all[1000:1001], all)
+	keep(0, all[:1000], all)
+	keep(5, chain(2, 5, 1), slices.Concat(all[:5], chain(2, 5, 1)))
+}
+
+// A node that restarts without a quorum sees no sessions, but must not sweep their hashes.
+func TestHashesOutliveTheQuorum(t *testing.T) {
+	t.Parallel()
+	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
+		a := tc.Nodes[2]
+		a.mustOpen("s", nil)
+		a.grow("s", 1, 0, 100)
+		for _, m := range tc.Nodes {
+			m.Crash()
+		}
+
+		a.Start()
+		time.Sleep(10 * time.Minute)
+		if kept, err := a.store.Hashes("t/s", 1); err != nil || len(kept) != 100 {
+			t.Errorf("%d hashes are stored, %v", len(kept), err)
+		}
+
+		for _, m := range tc.Nodes[:2] {
+			m.Start()
+		}
+		a.waitCaughtUp("s")
+		a.grow("s", 1, 100, 1)
+	})
+}
+
+// The sweep deletes a closed session's hashes, unless the name was reused meanwhile.
+func TestHashesAreSwept(t *testing.T) {
+	t.Parallel()
+	withCluster(t, 1, nil, func(t *testing.T, tc *testCluster) {
+		a := tc.Nodes[0]
+		kept := func() int {
+			epochs, err := a.store.Epochs("t/s")
+			if err != nil {
+				t.Fatal(err)
+			}
+			return len(epochs)
+		}
+
+		a.mustOpen("s", nil)
+		a.grow("s", 1, 0, 10)
+		a.closeSession("s")
+		a.mustOpen("s", nil)
+		a.grow("s", 2, 0, 5)
+		if err := a.svc.hashes.deleteObsolete("t/s"); err != nil || kept() != 2 {
+			t.Errorf("hashes of %d epochs are left, %v", kept(), err)
+		}
+
+		a.grow("s", 2, 5, 5)
+		a.closeSession("s")
+		tc.Eventually(3*time.Minute, "the hashes are gone", func() bool { return kept() == 0 })
+	})
+}
+
+// A backup that rejects writes is retried occasionally, without flooding the log.
+func TestBackupRejectsWrites(t *testing.T) {
+	t.Parallel()
+	withCluster(t, 2, nil, func(t *testing.T, tc *testCluster) {
+		a, b := tc.Nodes[0], tc.Nodes[1]
+		b.svc.Close()
+		for i := range maxRepairsPerPass + 1 {
+			name := fmt.Sprint("s", i)
+			a.mustOpen(name, nil)
+			a.grow(name, i, 0, 1)
+		}
+
+		time.Sleep(sweepInterval + 5*time.Second)
+		before := a.Cluster.Directory().Status().Applied
+		time.Sleep(sweepInterval)
+		if more := a.Cluster.Directory().Status().Applied - before; more > maxRepairsPerPass/2 {
+			t.Errorf("%d log entries in %v while idle", more, sweepInterval)
+		}
+	})
+}
+
+// Every use restarts a session's TTL.
+func TestUseKeepsASession(t *testing.T) {
+	t.Parallel()
+	withCluster(t, 1, nil, func(t *testing.T, tc *testCluster) { // no backup
+		a := tc.Nodes[0]
+		a.mustOpen("s", func(r *kvtierv1.OpenSessionRequest) {
+			r.Retention = &kvtierv1.Retention{Ttl: durationpb.New(20 * time.Second), RefreshOnHit: true}
+		})
+
+		a.grow("s", 1, 0, 3)
+		for range 18 {
+			time.Sleep(5 * time.Second)
+			if names, err := a.hashes("s"); err != nil || len(names) != 3 {
+				t.Fatalf("a session that is used: %d hashes, %v", len(names), err)
+			}
+		}
+
+		time.Sleep(20*time.Second + 2*expireInterval)
+		if names, err := a.hashes("s"); !errors.Is(err, paging.ErrNotFound) {
+			t.Errorf("unused session: %d hashes, %v", len(names), err)
+		}
+	})
+}

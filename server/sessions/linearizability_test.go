@@ -1,0 +1,392 @@
+package sessions
+
+import (
+	"cmp"
+	"encoding/binary"
+	"fmt"
+	"os"
+	"slices"
+	"strings"
+	"sync"
+	"testing"
+	"time"
+
+	"github.com/anishathalye/porcupine"
+
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/server/cluster/clustertest"
+)
+
+// Sizes of a history.
+const (
+	linearNodes    = 4 // of which three vote
+	linearSessions = 5
+	linearClients  = 3 // per session
+	checkTimeout   = 2 * time.Minute
+)
+
+// verb is the type of an operation.
+type verb uint8
+
+func (v verb) String() string {
+	return [...]string{"append", "open", "bring", "move to", "close", "read"}[v]
+}
+
+const (
+	opAppend verb = iota
+	opOpen
+	opBring // an open that migrates the session
+	migrates
+	opClose
+	opRead
+)
+
+// opInput is an operation's arguments.
+type opInput struct {
+	session int
+	verb    verb
+	node    int
+	first   int
+	blocks  string // one tag of tagBytes each
+}
+
+func (in opInput) String() string {
+	if in.verb != opAppend {
+		return fmt.Sprintf("%v node %d", in.verb, in.node)
+	}
+	return fmt.Sprintf("append at node %d from %d: %s", in.node, in.first, tagged(in.blocks))
+}
+
+// tagged shows the last tags of a chain.
+func tagged(blocks string) string {
+	if n := len(blocks) - 6*tagBytes; n > 0 {
+		return "... " + tagged(blocks[n:])
+	}
+	var tags []uint32
+	for b := []byte(blocks); len(b) >= tagBytes; b = b[tagBytes:] {
+		tags = append(tags, binary.BigEndian.Uint32(b))
+	}
+	return fmt.Sprint(tags)
+}
+
+func (out opOutput) String() string {
+	switch {
+	case !out.sure:
+		return "not known"
+	case out.exists:
+		return fmt.Sprintf("owner %d, epoch %d, %d blocks, hash %x", out.owner, out.epoch, out.blocks, out.hash[:3])
+	}
+	return fmt.Sprintf("epoch %d, %d blocks (taken over: %v, lost %d)", out.epoch, out.blocks, out.takenOver, out.lost)
+}
+
+func (o modelState) String() string {
+	return fmt.Sprintf(
+		"{exists %v, owner %d, epoch %d (at least: %v), %d blocks: %s}",
+		o.exists,
+		o.owner,
+		o.epoch,
+		o.epochIsLowerBound,
+		len(o.blocks)/tagBytes,
+		tagged(o.blocks),
+	)
+}
+
+// opOutput is an operation's result. If sure is false, it may or may not have taken effect.
+type opOutput struct {
+	sure         bool
+	blocks, lost int
+	epoch        uint64
+	takenOver    bool
+	exists       bool // this and the following fields are set by reads
+	owner        int
+	hash         [32]byte
+}
+
+// modelState is the sequential model of a session.
+type modelState struct {
+	exists            bool
+	owner             int
+	epoch             uint64
+	epochIsLowerBound bool // the epoch was not observed and is only a lower bound
+	blocks            string
+}
+
+const tagBytes = 4
+
+// atEpoch returns o with epoch e, if that is possible.
+func (o modelState) atEpoch(e uint64) (modelState, bool) {
+	if o.epochIsLowerBound && e >= o.epoch {
+		o.epoch = e
+		o.epochIsLowerBound = false
+	}
+	return o, o.epoch == e
+}
+
+// withOwner returns o after an ownership change that keeps the given number of blocks.
+func (o modelState) withOwner(to, blocks int) modelState {
+	o.owner, o.epoch, o.blocks = to, o.epoch+1, o.blocks[:blocks*tagBytes]
+	return o
+}
+
+// withBlocks returns o after an append. ok is false on divergence or a gap.
+func (o modelState) withBlocks(first int, blocks string) (next modelState, fresh, ok bool) {
+	at := first * tagBytes
+	if !o.exists || at > len(o.blocks) {
+		return o, false, false
+	}
+	both := min(len(o.blocks)-at, len(blocks))
+	if o.blocks[at:at+both] != blocks[:both] {
+		return o, false, false
+	}
+	next = o
+	next.blocks += blocks[both:]
+	return next, both < len(blocks), true
+}
+
+// step returns the possible states after an operation.
+func (o modelState) step(in opInput, out opOutput) (next []modelState) {
+	n := len(o.blocks) / tagBytes
+	switch in.verb {
+	case opAppend:
+		x, fresh, ok := o.withBlocks(in.first, in.blocks)
+		switch {
+		case !out.sure && ok && fresh:
+			return []modelState{o, x}
+		case !out.sure || (ok && !fresh): // a former owner may acknowledge a pure repeat
+			return []modelState{o}
+		case ok && o.owner == in.node && out.blocks == len(x.blocks)/tagBytes:
+			if x, ok = x.atEpoch(out.epoch); ok {
+				return []modelState{x}
+			}
+		}
+		return nil
+	case opOpen, opBring:
+		created := modelState{exists: true, owner: in.node, epoch: o.epoch + 1, epochIsLowerBound: true}
+		switch {
+		case out.sure && out.takenOver:
+			if o.exists && o.owner != in.node && out.lost <= n && out.epoch > o.epoch {
+				return []modelState{o.withOwner(in.node, n-out.lost)}
+			}
+			return nil
+		case !o.exists && out.sure && out.epoch > o.epoch:
+			created, _ = created.atEpoch(out.epoch)
+			return []modelState{created}
+		case !o.exists: // a lagging replica may report an earlier session of the same name
+			return []modelState{o, created}
+		case o.exists && o.owner != in.node && (!out.sure || in.verb == opBring):
+			return []modelState{o, o.withOwner(in.node, n)}
+		}
+		return []modelState{o}
+	case migrates:
+		switch {
+		case o.exists && o.owner != in.node && out.sure:
+			return []modelState{o.withOwner(in.node, n)}
+		case o.exists && o.owner != in.node:
+			return []modelState{o, o.withOwner(in.node, n)}
+		case out.sure:
+			return nil
+		}
+		return []modelState{o}
+	case opClose:
+		gone := modelState{epoch: o.epoch, epochIsLowerBound: o.epochIsLowerBound}
+		if out.sure {
+			return []modelState{gone}
+		}
+		return []modelState{o, gone}
+	}
+
+	if out.exists != o.exists {
+		return nil
+	}
+	if !o.exists {
+		return []modelState{o}
+	}
+	if x, ok := o.atEpoch(
+		out.epoch,
+	); ok && o.owner == out.owner && out.blocks == n &&
+		(n == 0 || hashOf(o.blocks) == out.hash) {
+		return []modelState{x}
+	}
+	return nil
+}
+
+var hashCache sync.Map // memoizes hashOf
+
+func hashOf(blocks string) [32]byte {
+	if h, ok := hashCache.Load(blocks); ok {
+		return h.([32]byte)
+	}
+	h := paging.NewSessionChain().Append(hashesOfTags(0, blocks), 0).Hash
+	hashCache.Store(blocks, h)
+	return h
+}
+
+func hashesOfTags(first int, blocks string) (names []paging.BlockHash) {
+	for i := 0; i < len(blocks); i += tagBytes {
+		names = append(names, chain(int(binary.BigEndian.Uint32([]byte(blocks[i:i+tagBytes]))), first+i/tagBytes, 1)[0])
+	}
+	return names
+}
+
+// tagsOf is the inverse of hashesOfTags.
+func tagsOf(names []paging.BlockHash) string {
+	b := make([]byte, 0, tagBytes*len(names))
+	for i := range names {
+		b = binary.BigEndian.AppendUint32(b, uint32(binary.LittleEndian.Uint64(names[i][:])>>32))
+	}
+	return string(b)
+}
+
+var ownership = porcupine.NondeterministicModel{
+	Partition: func(history []porcupine.Operation) [][]porcupine.Operation {
+		parts := make([][]porcupine.Operation, linearSessions)
+		for _, op := range history {
+			i := op.Input.(opInput).session
+			parts[i] = append(parts[i], op)
+		}
+		return parts
+	},
+	Init: func() []any { return []any{modelState{}} },
+	Step: func(state, input, output any) (next []any) {
+		for _, o := range state.(modelState).step(input.(opInput), output.(opOutput)) {
+			next = append(next, o)
+		}
+		return next
+	},
+}
+
+// violations counts the sessions whose history is not linearizable.
+func violations(t *testing.T, history []porcupine.Operation) (n int) {
+	model := ownership.ToModel()
+	for i, part := range ownership.Partition(history) {
+		switch result, info := porcupine.CheckOperationsVerbose(model, part, checkTimeout); result {
+		case porcupine.Illegal:
+			n++
+			t.Log(stuckAt(part, info))
+		case porcupine.Unknown:
+			t.Errorf("%d operations of session %d are not checked within %v", len(part), i, checkTimeout)
+		}
+	}
+	return n
+}
+
+// stuckAt describes the point at which a history cannot be linearized.
+func stuckAt(history []porcupine.Operation, info porcupine.LinearizationInfo) string {
+	var best []int
+	for _, state := range info.PartialLinearizations()[history[0].Input.(opInput).session] {
+		if len(state) > len(best) {
+			best = state
+		}
+	}
+
+	show := func(out *strings.Builder, i int) {
+		op := history[i]
+		fmt.Fprintf(out, "  client %d, %d to %d: %v: %v\n", op.ClientId, op.Call, op.Return, op.Input, op.Output)
+	}
+
+	in := map[int]bool{}
+	out := &strings.Builder{}
+	fmt.Fprintf(
+		out,
+		"session %d: %d of %d operations can be ordered; the last:\n",
+		history[0].Input.(opInput).session,
+		len(best),
+		len(history),
+	)
+	states := []modelState{{}}
+	for k, i := range best {
+		in[i] = true
+		var next []modelState
+		for _, o := range states {
+			next = append(next, o.step(history[i].Input.(opInput), history[i].Output.(opOutput))...)
+		}
+		states = next[:min(len(next), 4)]
+		if k >= len(best)-8 {
+			show(out, i)
+		}
+	}
+
+	fmt.Fprintf(out, "leaves %v; the next:\n", states)
+	var rest []int
+	for i := range history {
+		if !in[i] {
+			rest = append(rest, i)
+		}
+	}
+
+	slices.SortFunc(rest, func(out, b int) int { return cmp.Compare(history[out].Return, history[b].Return) })
+	for _, i := range rest[:min(len(rest), 8)] {
+		show(out, i)
+	}
+	return out.String()
+}
+
+// Session operations stay linearizable under crashes, partitions and hung disks: one owner per
+// epoch, no acknowledged append lost, no rejected append applied.
+func TestOwnershipIsLinearizable(t *testing.T) {
+	t.Parallel()
+	first, _ := clustertest.Seeds(1, 1)
+	operations := 2000
+	if testing.Short() {
+		operations = 300
+	} else if os.Getenv("KVTIER_TORTURE") != "" {
+		operations = 10_000
+	}
+
+	history := linearHistory(t, first, operations)
+	t.Logf("%d operations", len(history))
+	if n := violations(t, history); n != 0 {
+		t.Errorf("seed %d: %d of %d sessions are not linearizable", first, n, linearSessions)
+	}
+}
+
+// Many short histories with different faults.
+func TestRandomSessions(t *testing.T) {
+	t.Parallel()
+	first, rounds := clustertest.Seeds(2, 20)
+	for seed := first; seed < first+uint64(rounds); seed++ {
+		if n := violations(t, linearHistory(t, seed, 120)); n != 0 {
+			t.Errorf("seed %d: %d of %d sessions are not linearizable", seed, n, linearSessions)
+		}
+		if t.Failed() {
+			return
+		}
+	}
+}
+
+// The checker rejects known-bad histories.
+func TestViolationsAreFound(t *testing.T) {
+	op := func(call, ret int64, in opInput, out opOutput) porcupine.Operation {
+		out.sure = true
+		return porcupine.Operation{Input: in, Output: out, Call: call, Return: ret}
+	}
+
+	tags := func(s string) string { return strings.Repeat("\x00", 3) + s }
+	open := op(1, 2, opInput{verb: opOpen}, opOutput{epoch: 1})
+	add := op(3, 4, opInput{verb: opAppend, blocks: tags("a")}, opOutput{blocks: 1, epoch: 1})
+	move := op(5, 6, opInput{verb: migrates, node: 1}, opOutput{})
+	read := func(call int64, owner int, epoch uint64, blocks string) porcupine.Operation {
+		return op(
+			call,
+			call+1,
+			opInput{verb: opRead},
+			opOutput{exists: true, owner: owner, epoch: epoch, blocks: len(blocks) / tagBytes, hash: hashOf(blocks)},
+		)
+	}
+
+	for name, c := range map[string]struct {
+		want int
+		ops  []porcupine.Operation
+	}{
+		"right":                     {0, []porcupine.Operation{open, add, move, read(7, 1, 2, tags("a"))}},
+		"an append is lost":         {1, []porcupine.Operation{open, add, move, read(7, 1, 2, "")}},
+		"two owners":                {1, []porcupine.Operation{open, add, move, op(7, 8, opInput{verb: opAppend, first: 1, blocks: tags("b")}, opOutput{blocks: 2, epoch: 1})}},
+		"an epoch again":            {1, []porcupine.Operation{open, add, move, read(7, 1, 1, tags("a"))}},
+		"a refused append is there": {1, []porcupine.Operation{open, add, read(7, 0, 1, tags("a")+tags("b"))}},
+		"another block":             {1, []porcupine.Operation{open, add, read(7, 0, 1, tags("b"))}},
+	} {
+		if got := violations(t, c.ops); got != c.want {
+			t.Errorf("%s: %d violations, want %d", name, got, c.want)
+		}
+	}
+}

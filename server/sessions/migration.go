@@ -1,0 +1,490 @@
+package sessions
+
+import (
+	"cmp"
+	"context"
+	"crypto/rand"
+	"errors"
+	"fmt"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"google.golang.org/protobuf/types/known/durationpb"
+
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/paging/check/failpoint"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/server/cluster"
+	"github.com/kvtier/kvtier/server/directory"
+	"github.com/kvtier/kvtier/server/migrate"
+	"github.com/kvtier/kvtier/server/placement"
+)
+
+const tickInterval = 50 * time.Millisecond
+
+// migration executes one session migration. Its run loop feeds events to a migrate.Machine and
+// starts workers for the actions that the machine returns.
+type migration struct {
+	migrator *migrator
+	fullName string
+	id       placement.MoveID
+	to       placement.NodeID
+	opts     migrationOptions
+	limiter  *cluster.RateLimiter
+	orphan   bool // exists only to abort a migration left in the directory
+
+	changed chan struct{} // signalled when the record changes
+	events  chan migrate.Event
+	cancel  chan string   // carries the reason; capacity 1
+	stopped chan struct{} // closed when run stops reading events
+	ended   chan struct{} // closed once the final progress is published
+
+	// Owned by run.
+	fsm        migrate.Machine
+	cancelWork context.CancelFunc // cancels the running query or copy, if any
+	workers    sync.WaitGroup
+	seen       bool      // the replica has shown this migration
+	proposed   bool      // one of its proposals was applied
+	copyStart  time.Time // start of the latest copy
+
+	arrived *atomic.Int64 // bytes transferred by the latest copy
+
+	// Shared between workers.
+	mu             sync.Mutex
+	hashesSent     uint64            // number of hashes that the target has
+	missing        missingBlocks     // result of the latest query
+	end            paging.SessionEnd // end of the chain at that query
+	skipUnreadable bool              // a copy hit unreadable pages, so later queries skip them
+
+	progress *kvtierv1.MoveProgress // replaced, never modified; guarded by migrator.mu
+}
+
+func newMigration(m *migrator, fullName string, to placement.NodeID, o migrationOptions) *migration {
+	mg := &migration{
+		migrator: m,
+		fullName: fullName,
+		to:       to,
+		opts:     o,
+		limiter:  cluster.NewRateLimiter(o.rate),
+		changed:  make(chan struct{}, 1),
+		events:   make(chan migrate.Event, 16),
+		cancel:   make(chan string, 1),
+		stopped:  make(chan struct{}),
+		ended:    make(chan struct{}),
+		progress: &kvtierv1.MoveProgress{State: "waiting"},
+		arrived:  new(atomic.Int64),
+	}
+	_, _ = rand.Read(mg.id[:]) // never fails
+	return mg
+}
+
+func (mg *migration) wake() {
+	select {
+	case mg.changed <- struct{}{}:
+	default:
+	}
+}
+
+// abort asks the migration to stop.
+func (mg *migration) abort(why string) {
+	select {
+	case mg.cancel <- why:
+	default: // already requested
+	}
+}
+
+// waitForSlot waits until the migration may run. If it is cancelled or times out first, waitForSlot
+// finishes it and returns false.
+func (mg *migration) waitForSlot() bool {
+	wait := time.NewTimer(mg.opts.remaining())
+	defer wait.Stop()
+
+	why := "timed out waiting for other migrations"
+	select {
+	case mg.migrator.slots <- struct{}{}:
+		return true
+	case why = <-mg.cancel:
+	case <-wait.C:
+	case <-mg.migrator.ctx.Done():
+		why = "the node is shutting down"
+	}
+
+	mg.migrator.auditFailure(mg.opts.requester, moveAborted, mg.fullName, mg.auditDetail(why))
+	mg.migrator.finish(mg, &kvtierv1.MoveProgress{State: migrate.Aborted.String(), Ended: true, Why: why})
+	return false
+}
+
+// auditDetail formats a failure for the audit log.
+func (mg *migration) auditDetail(why string) string {
+	node, _ := mg.migrator.nodeRecord(mg.to)
+	return fmt.Sprintf("to %s: %s", cmp.Or(node.Name, mg.to.Short()), why)
+}
+
+// run drives the state machine until the migration ends or the node shuts down.
+func (mg *migration) run(fsm migrate.Machine, actions []migrate.Action) {
+	mg.fsm = fsm
+	defer func() {
+		mg.stopWork()
+		close(mg.stopped)
+		mg.workers.Wait()
+		p := mg.currentProgress()
+		s := mg.fsm.Progress().State
+		p.Ended = s.Ended() // false on shutdown: the migration resumes later, or the target takes over
+		if (s == migrate.Aborted || s == migrate.Superseded) && !mg.orphan {
+			mg.migrator.auditFailure(mg.opts.requester, moveAborted, mg.fullName, mg.auditDetail(p.GetWhy()))
+		}
+		mg.migrator.finish(mg, p)
+	}()
+
+	tick := time.NewTicker(tickInterval)
+	defer tick.Stop()
+
+	for mg.execute(actions); !mg.fsm.Progress().State.Ended(); {
+		event := migrate.Event{Kind: migrate.Tick}
+		select {
+		case event = <-mg.events:
+			mg.proposed = mg.proposed || event.Kind == migrate.Recorded
+		case <-mg.changed:
+			event = mg.recordEvent(event)
+		case why := <-mg.cancel:
+			event = migrate.Event{Kind: migrate.Cancel, Text: why}
+		case <-tick.C:
+			// The tick is still delivered afterwards, because the abort may need a retry.
+			if why := mg.targetProblem(); why != "" {
+				mg.execute(mg.fsm.Step(migrate.Event{Kind: migrate.TargetUnfit, Now: time.Now(), Text: why}))
+			}
+		case <-mg.migrator.ctx.Done():
+			return
+		}
+
+		switch event.Kind {
+		case migrate.Copied, migrate.Failed:
+			mg.arrived.Store(0) // the event carries the final count
+		case migrate.Tick:
+			event.Bytes = mg.arrived.Load()
+		}
+
+		event.Now = time.Now()
+		mg.execute(mg.fsm.Step(event))
+		mg.publish()
+	}
+}
+
+// targetProblem returns why the target is no longer eligible, or "".
+func (mg *migration) targetProblem() string {
+	if node, ok := mg.migrator.nodeRecord(mg.to); !ok || node.State != kvtierv1.NodeState_NODE_STATE_UP {
+		return "is recorded as " + directory.StateName(node.State)
+	}
+	return ""
+}
+
+// recordEvent returns an event with the replica's record, or tick if the replica does not yet show
+// this migration's own proposals.
+func (mg *migration) recordEvent(tick migrate.Event) migrate.Event {
+	var rec *directory.Session
+	mg.migrator.directory().Read(func(dir *directory.State) { rec, _ = dir.Session(mg.fullName) })
+	r := toRecord(rec)
+	mg.seen = mg.seen || r.Move == mg.id
+	if mg.proposed && !mg.seen && r.Phase == migrate.Active && r.Owner == mg.migrator.cfg.Self {
+		return tick
+	}
+	return migrate.Event{Kind: migrate.Recorded, Record: r}
+}
+
+// execute starts the given actions without blocking.
+func (mg *migration) execute(actions []migrate.Action) {
+	for _, action := range actions {
+		switch action.Kind {
+		case migrate.Prepare, migrate.Freeze, migrate.Commit, migrate.Abort:
+			mg.workers.Go(func() { mg.propose(action) })
+		case migrate.Ask, migrate.Copy:
+			ctx := mg.newWorkContext()
+			arrived := new(atomic.Int64) // a fresh counter, because a cancelled worker may still add to the old one
+			mg.arrived = arrived
+			mg.copyStart = time.Now()
+			mg.workers.Go(func() {
+				if action.Kind == migrate.Ask {
+					mg.queryTarget(ctx, action)
+				} else {
+					mg.copyMissing(ctx, action, arrived)
+				}
+			})
+		case migrate.Stop, migrate.Release:
+			mg.stopWork()
+			mg.arrived = new(atomic.Int64) // ignore late progress from the cancelled worker
+		case migrate.Notify:
+			mg.migrator.log.Info(
+				"session migration",
+				"session",
+				mg.fullName,
+				"to",
+				mg.to.Short(),
+				"state",
+				action.State.String(),
+				"why",
+				action.Text,
+			)
+			mg.publish()
+		}
+	}
+}
+
+// newWorkContext cancels the running query or copy and returns a context for the next one.
+func (mg *migration) newWorkContext() context.Context {
+	mg.stopWork()
+	ctx, cancel := context.WithCancel(mg.migrator.ctx)
+	mg.cancelWork = cancel
+	return ctx
+}
+
+func (mg *migration) stopWork() {
+	if mg.cancelWork != nil {
+		mg.cancelWork()
+		mg.cancelWork = nil
+	}
+}
+
+// sendEvent delivers a worker's result to run.
+func (mg *migration) sendEvent(event migrate.Event) {
+	select {
+	case mg.events <- event:
+	case <-mg.stopped:
+	}
+}
+
+// propose commits one phase change of the migration and reports the outcome to run.
+func (mg *migration) propose(action migrate.Action) {
+	ctx, cancel := context.WithTimeout(mg.migrator.ctx, callTimeout)
+	defer cancel()
+
+	self := mg.migrator.cfg.Self
+	c := &kvtierv1.SessionCommand{}
+
+	// On success, report the record that the change produces, without waiting for the replica.
+	r := migrate.Record{Owner: self, Epoch: action.Epoch, Move: mg.id, Target: mg.to}
+	switch action.Kind {
+	case migrate.Prepare:
+		r.Phase = migrate.Moving
+		c.Change = &kvtierv1.SessionCommand_Prepare{Prepare: &kvtierv1.PrepareMove{
+			Move:           mg.id[:],
+			Target:         mg.to[:],
+			Who:            mg.opts.requester,
+			BytesPerSecond: uint64(mg.opts.rate),
+			Tier:           kvtierv1.Tier(mg.opts.tier),
+			WithinMs:       uint64(mg.opts.remaining().Milliseconds()),
+		}}
+	case migrate.Freeze:
+		r.Phase = migrate.Frozen
+		c.Change = &kvtierv1.SessionCommand_Freeze{Freeze: &kvtierv1.FreezeMove{Move: mg.id[:]}}
+	case migrate.Commit:
+		r = migrate.Record{Phase: migrate.Active, Owner: mg.to, Epoch: action.Epoch + 1}
+		c.Change = &kvtierv1.SessionCommand_Commit{Commit: &kvtierv1.CommitMove{Move: mg.id[:]}}
+	default:
+		r = migrate.Record{Phase: migrate.Active, Owner: self, Epoch: action.Epoch}
+		c.Change = &kvtierv1.SessionCommand_Abort{Abort: &kvtierv1.AbortMove{Move: mg.id[:]}}
+	}
+
+	event := migrate.Event{Kind: migrate.Recorded, Record: r, Proposal: action.Kind}
+	result, err := mg.migrator.records.propose(ctx, mg.fullName, self, uint64(action.Epoch), c)
+	switch {
+	case err == nil && action.Kind == migrate.Commit:
+		mg.handOver(uint64(action.Epoch) + 1)
+	case err == nil:
+	case result == directory.Invalid && !errors.Is(err, paging.ErrInvalid):
+		// The directory did not answer, so the proposal may still be applied.
+		event = migrate.Event{Kind: migrate.Unsure, Proposal: action.Kind}
+	default:
+		event = migrate.Event{Kind: migrate.Refused, Proposal: action.Kind, Text: err.Error()}
+	}
+	mg.sendEvent(event)
+}
+
+// handOver publishes the new owner on both nodes ahead of their replicas, which shortens the pause.
+func (mg *migration) handOver(epoch uint64) {
+	next := mg.migrator.records.get(mg.fullName)
+	switch {
+	case next.GetEpoch() == 0 || next.GetEpoch() > epoch:
+		return
+	case next.GetEpoch() < epoch:
+		next = directory.NextOwner(next, mg.to)
+		next.Epoch = epoch
+		mg.mu.Lock()
+		next.Chain = chainOf(mg.end)
+		mg.mu.Unlock()
+	}
+
+	ctx, cancel := context.WithTimeout(mg.migrator.ctx, time.Second)
+	defer cancel()
+
+	// Best effort: if this fails, the target learns it from its replica.
+	_, _ = mg.migrator.cluster.Peer(mg.to).NotifyOwner(ctx, &kvtierv1.NotifyOwnerRequest{Record: next})
+	mg.migrator.records.setProvisional(next)
+	mg.migrator.hashes.evict(mg.fullName)
+}
+
+// queryTarget sends new hashes to the target, asks which blocks it needs and reports to run.
+func (mg *migration) queryTarget(ctx context.Context, action migrate.Action) {
+	ctx, cancel := context.WithTimeout(ctx, callTimeout)
+	defer cancel()
+
+	event := migrate.Event{Kind: migrate.Answered, Number: action.Number}
+	missing, end, err := mg.syncTarget(ctx, uint64(action.Epoch)+1)
+	switch {
+	case err != nil && ctx.Err() != nil && ctx.Err() != context.DeadlineExceeded:
+		return
+	case err != nil:
+		mg.migrator.log.Warn(
+			"failed to query the migration target",
+			"session",
+			mg.fullName,
+			"to",
+			mg.to.Short(),
+			"err",
+			err,
+		)
+		event.Kind = migrate.Failed
+		event.Failure = failureOf(err)
+	default:
+		mg.mu.Lock()
+		mg.missing = missing
+		mg.end = end
+		mg.mu.Unlock()
+		event.Blocks = len(missing.rows)
+		event.Bytes = missing.bytes
+		event.Nowhere = missing.unavailable
+	}
+	mg.sendEvent(event)
+}
+
+func (mg *migration) syncTarget(
+	ctx context.Context,
+	epoch uint64,
+) (missing missingBlocks, end paging.SessionEnd, err error) {
+	m := mg.migrator
+	names, end, err := mg.committedChain(ctx)
+	if err != nil {
+		return missing, end, err
+	}
+
+	kept := make(chan error, 1)
+
+	// Both calls count towards the pause, so run them in parallel.
+	go func() { kept <- mg.sendNewHashes(ctx, epoch, names) }()
+	defer func() { err = errors.Join(<-kept, err) }()
+
+	rec := m.records.get(mg.fullName)
+	if rec == nil {
+		return missing, end, notFound(mg.fullName)
+	}
+
+	ns, err := m.namespace(namespaceOf(rec))
+	if err != nil {
+		return missing, end, err
+	}
+	if failpoint.On("skip-target-check") {
+		return missing, end, nil
+	}
+
+	mg.mu.Lock()
+	skipUnreadable := mg.skipUnreadable
+	mg.mu.Unlock()
+	missing, err = m.findMissing(ctx, ns, names, mg.to, skipUnreadable)
+	return missing, end, err
+}
+
+// sendNewHashes sends the hashes that the target does not have yet.
+func (mg *migration) sendNewHashes(ctx context.Context, epoch uint64, names []paging.BlockHash) error {
+	m := mg.migrator
+	mg.mu.Lock()
+	sent := mg.hashesSent
+	mg.mu.Unlock()
+
+	if sent >= uint64(len(names)) {
+		return nil
+	}
+
+	err := m.hashes.sendHashes(ctx, mg.to, mg.fullName, epoch, sent, names[sent:])
+	if errors.Is(err, paging.ErrNotFound) && sent > 0 {
+		err = m.hashes.sendHashes(ctx, mg.to, mg.fullName, epoch, 0, names)
+	}
+	if err == nil {
+		mg.mu.Lock()
+		mg.hashesSent = uint64(len(names))
+		mg.mu.Unlock()
+	}
+	return err
+}
+
+// committedChain resolves any pending append and returns the committed chain.
+func (mg *migration) committedChain(ctx context.Context) (names []paging.BlockHash, end paging.SessionEnd, err error) {
+	for range 2 { // if the freeze rejects the pending append, read again after its rollback
+		_, state, release, err := mg.migrator.hashes.lockOwned(ctx, mg.fullName)
+		if err != nil {
+			return nil, end, err
+		}
+		if err = mg.migrator.hashes.commitPendingLocked(ctx, mg.fullName, state); err == nil {
+			end = state.chain.End()
+			names, err = state.chain.Hashes(0, end.Blocks)
+		}
+
+		release()
+		if !errors.Is(err, paging.ErrFrozen) {
+			return names, end, err
+		}
+	}
+	return nil, end, fmt.Errorf("session %q: %w", mg.fullName, paging.ErrFrozen)
+}
+
+// failureOf classifies an error for the state machine.
+func failureOf(err error) migrate.Failure {
+	switch {
+	case errors.Is(err, paging.ErrNoSpace), errors.Is(err, paging.ErrOverQuota):
+		return migrate.NoRoom
+	case errors.Is(err, paging.ErrInvalid),
+		errors.Is(err, paging.ErrIncompatible),
+		errors.Is(err, paging.ErrBadLayout),
+		errors.Is(err, paging.ErrDenied),
+		errors.Is(err, paging.ErrUnknownNamespace):
+		return migrate.Incompatible
+	}
+	return migrate.Unreachable
+}
+
+// currentProgress returns the progress to report, including the running copy.
+func (mg *migration) currentProgress() *kvtierv1.MoveProgress {
+	p := mg.fsm.Progress()
+	if n := mg.arrived.Load(); n > 0 && (p.State == migrate.Copying || p.State == migrate.FinalCopy) {
+		p.Sent, p.Left, p.Speed = p.Sent+n, max(0, p.Left-n), float64(n)/max(time.Since(mg.copyStart).Seconds(), 1e-3)
+	}
+
+	out := &kvtierv1.MoveProgress{
+		State:          p.State.String(),
+		Round:          uint32(p.Round),
+		LackedBytes:    uint64(p.Lacked),
+		SentBytes:      uint64(p.Sent),
+		LeftBytes:      uint64(p.Left),
+		BytesPerSecond: uint64(p.Speed),
+		Pause:          durationpb.New(p.Pause),
+		NowhereBlocks:  uint64(p.Nowhere),
+		Why:            p.Why,
+	}
+
+	if p.Speed > 0 {
+		out.Left = durationpb.New(time.Duration(float64(p.Left) / p.Speed * float64(time.Second)))
+	}
+	if rec := mg.migrator.records.get(mg.fullName); rec != nil {
+		out.Owner = rec.GetOwner()
+		out.Epoch = rec.GetEpoch()
+	}
+	return out
+}
+
+func (mg *migration) publish() {
+	p := mg.currentProgress()
+	mg.migrator.mu.Lock()
+	defer mg.migrator.mu.Unlock()
+	if !mg.fsm.Progress().State.Ended() {
+		mg.progress = p
+	}
+}

@@ -1,0 +1,322 @@
+package sessions
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"testing"
+	"time"
+
+	"google.golang.org/protobuf/types/known/durationpb"
+
+	"github.com/kvtier/kvtier/paging"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/server/cluster/clustertest"
+	"github.com/kvtier/kvtier/server/directory"
+	"github.com/kvtier/kvtier/server/migrate"
+	"github.com/kvtier/kvtier/tier"
+)
+
+// A session does not expire while it is migrating.
+func TestExpiryWaitsForMigration(t *testing.T) {
+	t.Parallel()
+	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
+		a, b := tc.Nodes[0], tc.Nodes[1]
+		a.mustOpen("s", func(r *kvtierv1.OpenSessionRequest) {
+			r.Retention = &kvtierv1.Retention{Ttl: durationpb.New(10 * time.Second)}
+		})
+
+		a.grow("s", 1, 0, 200)
+		if err := a.svc.StartMigration(t.Context(), "t/s", b.ID, 4*pageBytes, 2*time.Minute); err != nil {
+			t.Fatal(err)
+		}
+
+		time.Sleep(30 * time.Second)
+		if x := b.svc.records.get("t/s"); x.GetState() != kvtierv1.SessionState_SESSION_STATE_MIGRATING {
+			t.Fatalf("after three TTLs: %v", x)
+		}
+		if p := a.waitForMigration("s"); p.GetState() != migrate.Done.String() {
+			t.Errorf("%v", p)
+		}
+
+		tc.Eventually(30*time.Second, "the session to expire", func() bool {
+			return !slices.ContainsFunc(tc.Nodes, func(m *testNode) bool { return m.svc.records.get("t/s") != nil })
+		})
+
+		if _, err := b.append("s", 200, chain(1, 200, 1)); !errors.Is(err, paging.ErrNotFound) {
+			t.Errorf("an append after it: %v", err)
+		}
+		tc.waitIdle()
+	})
+}
+
+// A session still expires if both ends of its migration fail permanently.
+func TestExpiryAfterSourceAndTargetFail(t *testing.T) {
+	t.Parallel()
+	withCluster(t, 4, nil, func(t *testing.T, tc *testCluster) {
+		var voters, others []*testNode
+		for _, m := range tc.Nodes {
+			if s := m.Cluster.Directory().Status(); s.Voter && s.Role != "leader" {
+				voters = append(voters, m)
+			} else if !s.Voter {
+				others = append(others, m)
+			}
+		}
+
+		a, b := voters[0], others[0] // without them there is a quorum
+		a.mustOpen("s", func(r *kvtierv1.OpenSessionRequest) {
+			r.Retention = &kvtierv1.Retention{Ttl: durationpb.New(30 * time.Second)}
+		})
+
+		a.grow("s", 1, 0, 200)
+		a.begin("s", b, &kvtierv1.MigrateSessionRequest{MaxBytesPerSecond: pageBytes})
+		c := voters[1]
+		tc.Eventually(
+			10*time.Second,
+			"the migration to start",
+			func() bool { return targetOf(c.svc.records.get("t/s")) == b.ID },
+		)
+		a.Crash()
+		b.Crash()
+		time.Sleep(20 * time.Second)
+		if c.svc.records.get("t/s") == nil {
+			t.Error("the session expired early")
+		}
+		tc.Eventually(30*time.Second, "the session to expire", func() bool { return c.svc.records.get("t/s") == nil })
+	})
+}
+
+// Any number of sessions can expire at once.
+func TestMassExpiry(t *testing.T) {
+	t.Parallel()
+	withCluster(t, 1, nil, func(t *testing.T, tc *testCluster) {
+		a := tc.Nodes[0]
+		const n = 3*maxExpire + 1
+		a.mustOpen("stays", nil) // registers the namespace
+		for i := range n {
+			if _, err := a.svc.records.propose(
+				t.Context(),
+				fmt.Sprint("t/s", i),
+				a.ID,
+				0,
+				&kvtierv1.SessionCommand{Change: &kvtierv1.SessionCommand_Open{Open: &kvtierv1.OpenSession{
+					NamespaceId: tc.NamespaceID[:], Retention: &kvtierv1.RetainSession{TtlMs: 5000}}}},
+			); err != nil {
+				t.Fatal(err)
+			}
+		}
+
+		left := func() (n int) {
+			a.Cluster.Directory().Read(func(s *directory.State) { n = s.Sessions() })
+			return n
+		}
+		tc.Eventually(20*time.Second, "the first ends", func() bool { return left() < 1+n })
+		tc.Eventually(time.Second, "all end", func() bool { return left() == 1 })
+	})
+}
+
+// otherBytes returns different but equally valid contents, as another GPU would compute.
+func otherBytes(ns paging.NamespaceID, name paging.BlockHash) []byte {
+	b := clustertest.Page(ns, name)
+	for i := range b {
+		b[i] ^= 0x40
+	}
+	return b
+}
+
+// If source and target hold different valid copies of a block, the target keeps its own and pages
+// are never mixed.
+func TestDivergentCopiesAreNotMixed(t *testing.T) {
+	t.Parallel()
+	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
+		a := tc.Nodes[0]
+		b := tc.Nodes[1]
+		c := tc.Nodes[2]
+		names := chain(1, 0, 100)
+		a.mustOpen("s", nil)
+		a.grow("s", 1, 0, 100)
+		b.Write(names[:60], 0, otherBytes)
+		if p := a.mustMove("s", b); p.GetSentBytes() != 40*pageBytes {
+			t.Errorf("%v", p)
+		}
+
+		for _, m := range []*testNode{b, c, a} { // c fetches everything remotely
+			ctx, cancel := context.WithTimeout(t.Context(), 5*time.Second)
+			hold, err := m.Tiers.Fetch(ctx, tier.FetchRequest{Namespace: tc.NamespaceID, Hashes: names})
+			cancel()
+			if err != nil || hold.Usable != 100 {
+				t.Fatalf("node %d: %v", m.Index, err)
+			}
+
+			for row := range names {
+				page := hold.Page(row, 0)
+				want := clustertest.Page(tc.NamespaceID, names[row])
+				other := otherBytes(tc.NamespaceID, names[row])
+				switch {
+				case m == b && row < 60 && !bytes.Equal(page, other), (m == a || row >= 60) && !bytes.Equal(page, want),
+					!bytes.Equal(page, want) && !bytes.Equal(page, other):
+					t.Errorf("node %d: wrong bytes of block %d", m.Index, row)
+				}
+			}
+			hold.Release()
+		}
+	})
+}
+
+// has counts the blocks that a node holds, ignoring gaps.
+func (m *testNode) has(names []paging.BlockHash) (n int) {
+	m.tc.T.Helper()
+	parts, _, err := m.Tiers.Held(m.tc.NamespaceID, names, 0)
+	if err != nil {
+		m.tc.T.Fatal(err)
+	}
+	for _, x := range parts {
+		if x != 0 {
+			n++
+		}
+	}
+	return n
+}
+
+// If the source's disk fails partly or entirely, the migration skips unreadable blocks and copies
+// the rest correctly.
+func TestDiskFailsAtTheSource(t *testing.T) {
+	t.Parallel()
+	for what, load := range map[string]func(context.Context, tier.Page) error{
+		"places": func(_ context.Context, p tier.Page) error {
+			if p.ID.Hash[0]%10 == 3 {
+				return paging.ErrIO
+			}
+			return nil
+		},
+		"all": func(context.Context, tier.Page) error { return paging.ErrUnavailable },
+	} {
+		t.Run(what, func(t *testing.T) {
+			withCluster(t, 3, func(tc *testCluster) { tc.RAMMiB = 1 }, func(t *testing.T, tc *testCluster) {
+				a, b := tc.Nodes[0], tc.Nodes[1]
+				b.Crash()
+				tc.RAMMiB = 8
+				b.Start()
+				b.waitCaughtUp("s")
+				names := chain(1, 0, 600)
+				a.mustOpen("s", nil)
+				a.grow("s", 1, 0, 600)
+				a.FaultyDisk.SetLoad(load)
+				p := a.mustMove("s", b)
+				have := b.has(names)
+				if have == 0 || p.GetNowhereBlocks() == 0 || have+int(p.GetNowhereBlocks()) != len(names) ||
+					p.GetSentBytes() != uint64(have)*pageBytes {
+					t.Errorf("%d of %d blocks are at the target, %v", have, len(names), p)
+				}
+				a.FaultyDisk.SetLoad(nil)
+				tc.checkConverged("s", b, names)
+			})
+		})
+	}
+}
+
+func TestMigrationResumesAfterRestart(t *testing.T) {
+	t.Parallel()
+	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
+		for i, a := range tc.Nodes { // the leader too
+			b := tc.Nodes[(i+1)%3]
+			session := string(rune('p' + i))
+			a.mustOpen(session, nil)
+			a.grow(session, 1+i, 0, 300)
+			if err := a.svc.StartMigration(t.Context(), "t/"+session, b.ID, 100*pageBytes, time.Minute); err != nil {
+				t.Fatal(err)
+			}
+
+			time.Sleep(time.Second)
+			a.Crash()
+			a.Start()
+			tc.owner(session, b)
+			if b.svc.records.get("t/"+session).GetEpoch() != 2 {
+				t.Errorf("node %d: %v", i, b.svc.records.get("t/"+session))
+			}
+			tc.checkConverged(session, b, chain(1+i, 0, 300))
+		}
+	})
+}
+
+// Hashes stored before a crash may have been proposed, so they are committed after the restart.
+func TestStopBeforeProposal(t *testing.T) {
+	t.Parallel()
+	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
+		for i, same := range []bool{true, false} {
+			a := tc.Nodes[0]
+			session := string(rune('p' + i))
+			a.mustOpen(session, nil)
+			a.grow(session, 1+i, 0, 50)
+			_, state, release, err := a.svc.hashes.lockOwned(t.Context(), "t/"+session)
+			if err != nil {
+				t.Fatal(err)
+			}
+
+			state.chain.Append(chain(1+i, 50, 5), 80)
+			if err := a.svc.hashes.persistAndReplicateLocked(t.Context(), state, "t/"+session, 50); err != nil {
+				t.Fatal(err)
+			}
+
+			release()
+			a.Crash()
+			a.Start()
+			a.waitCaughtUp(session)
+			if same {
+				a.grow(session, 1+i, 50, 7)
+			} else if _, err := a.append(session, 50, chain(9, 50, 2)); !errors.Is(err, paging.ErrInvalid) {
+				t.Errorf("divergent append: %v", err)
+			}
+
+			want := chain(1+i, 0, 55)
+			if same {
+				want = chain(1+i, 0, 57)
+			}
+			tc.checkConverged(session, tc.Nodes[1], want)
+		}
+	})
+}
+
+// If the source crashes mid-copy, the requester learns that the new owner is missing blocks.
+func TestSourceDiesWhileAnotherNodeWaits(t *testing.T) {
+	t.Parallel()
+	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
+		source := tc.Nodes[0]
+		target := tc.Nodes[1]
+		asking := tc.Nodes[2]
+		if tc.Leader() == source {
+			source, target = target, source
+		}
+
+		source.mustOpen("s", nil)
+		source.grow("s", 1, 0, 200)
+		go func() {
+			for {
+				if p, err := source.svc.MigrationProgress(
+					context.Background(),
+					source.ID,
+					"t/s",
+				); err == nil &&
+					p.GetSentBytes() > 10*pageBytes {
+					source.Crash()
+					return
+				}
+				time.Sleep(10 * time.Millisecond)
+			}
+		}()
+
+		p, _, err := asking.migrate(
+			"s",
+			target,
+			func(r *kvtierv1.MigrateSessionRequest) { r.MaxBytesPerSecond = 20 * pageBytes },
+		)
+		if have := target.ReadLocal(
+			chain(1, 0, 200),
+		); err != nil || p.GetState() != migrate.Done.String() || have == 200 ||
+			int(p.GetNowhereBlocks()) != 200-have {
+			t.Errorf("the new owner has %d of 200 blocks; reported: %v, %v", have, p, err)
+		}
+	})
+}

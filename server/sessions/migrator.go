@@ -1,0 +1,542 @@
+package sessions
+
+import (
+	"cmp"
+	"context"
+	"encoding/hex"
+	"errors"
+	"fmt"
+	"slices"
+	"sync"
+	"time"
+
+	"google.golang.org/protobuf/types/known/durationpb"
+
+	"github.com/kvtier/kvtier/paging"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/server/directory"
+	"github.com/kvtier/kvtier/server/migrate"
+	"github.com/kvtier/kvtier/server/placement"
+)
+
+const (
+	maxRunning              = 1024 // running or queued
+	maxEnded                = 1024 // finished migrations whose result is kept
+	defaultMigrationTimeout = 10 * time.Minute
+	maxMigrationTimeout     = 24 * time.Hour
+	pollInterval            = 100 * time.Millisecond
+	minPollInterval         = 2 * time.Millisecond
+	maxAwaiting             = 16 // concurrent long polls; further ones return immediately
+
+	// If the source stops responding, progress is inferred from the record after sourceSilentAfter.
+	// By sourceSilentTimeout, the target has taken over from a failed source.
+	sourceSilentAfter   = 2 * time.Second
+	sourceSilentTimeout = 30 * time.Second
+)
+
+// migrator queues and runs this node's outgoing migrations, and keeps their recent results.
+type migrator struct {
+	*env
+	records *recordView
+	hashes  *hashStore
+
+	slots    chan struct{} // one permit per running migration
+	awaiting chan struct{} // one permit per long poll
+	wg       sync.WaitGroup
+
+	mu       sync.Mutex
+	closed   bool
+	running  map[string]*migration
+	ended    map[string]*kvtierv1.MoveProgress
+	order    []string // keys of ended, oldest first
+	outcomes outcomeCounts
+
+	auditLimit auditLimiter
+}
+
+func newMigrator(e *env, records *recordView, hashes *hashStore) *migrator {
+	return &migrator{
+		env:      e,
+		records:  records,
+		hashes:   hashes,
+		slots:    make(chan struct{}, e.cfg.MaxMigrations),
+		awaiting: make(chan struct{}, maxAwaiting),
+		running:  map[string]*migration{},
+		ended:    map[string]*kvtierv1.MoveProgress{},
+	}
+}
+
+// close rejects new migrations and waits for running ones, which stop with the Service's context.
+func (m *migrator) close() {
+	m.mu.Lock()
+	m.closed = true
+	m.mu.Unlock()
+	m.wg.Wait()
+}
+
+// notifyChanged wakes a session's migration after a record change. It reports whether there is one.
+func (m *migrator) notifyChanged(fullName string) bool {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	mg := m.running[fullName]
+	if mg != nil {
+		mg.wake()
+	}
+	return mg != nil
+}
+
+// isRunning reports whether this node is migrating a session.
+func (m *migrator) isRunning(fullName string) bool {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	return m.running[fullName] != nil
+}
+
+func (m *migrator) notifyAll() {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	for _, mg := range m.running {
+		mg.wake()
+	}
+}
+
+// finish unregisters a migration and keeps its result.
+func (m *migrator) finish(mg *migration, p *kvtierv1.MoveProgress) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	defer close(mg.ended)
+
+	if m.running[mg.fullName] == mg {
+		delete(m.running, mg.fullName)
+	}
+
+	m.outcomes.count(p)
+	if _, again := m.ended[mg.fullName]; !again {
+		m.order = append(m.order, mg.fullName)
+	}
+	if mg.orphan && m.ended[mg.fullName] != nil {
+		return // keep the result of the migration that was actually requested
+	}
+
+	m.ended[mg.fullName] = p
+	if len(m.order) > maxEnded {
+		delete(m.ended, m.order[0])
+		m.order = m.order[1:]
+	}
+}
+
+type migrationOptions struct {
+	rate      int64       // bytes per second; 0 means only the node's limit applies
+	deadline  time.Time   // aborts the migration, unless it is already committing
+	tier      paging.Tier // tier on the target
+	requester string      // for the audit log; empty for plans
+}
+
+// remaining returns the time until the deadline. It is never 0, which would select the default.
+func (opts *migrationOptions) remaining() time.Duration {
+	return max(time.Until(opts.deadline), time.Millisecond)
+}
+
+// progressAt gets a migration's progress from its source, which may be this node. With awaitEnd it
+// is a long poll.
+func (m *migrator) progressAt(
+	ctx context.Context,
+	at placement.NodeID,
+	fullName string,
+	awaitEnd bool,
+) (*kvtierv1.MoveProgress, error) {
+	if at == m.cfg.Self {
+		if awaitEnd {
+			m.awaitEnd(ctx, fullName)
+		}
+		return m.localProgress(fullName)
+	}
+
+	progress, err := m.cluster.Peer(
+		at,
+	).GetMigration(
+		ctx,
+		&kvtierv1.GetMigrationRequest{Session: fullName, AwaitEnd: awaitEnd},
+	)
+	return progress, m.forwardError(at, fullName, err)
+}
+
+// awaitEnd waits up to pollInterval for a local migration to end.
+func (m *migrator) awaitEnd(ctx context.Context, fullName string) {
+	m.mu.Lock()
+	mg := m.running[fullName]
+	m.mu.Unlock()
+
+	if mg == nil {
+		return
+	}
+
+	select {
+	case m.awaiting <- struct{}{}:
+	default:
+		return
+	}
+	defer func() { <-m.awaiting }()
+
+	wait := time.NewTimer(pollInterval)
+	defer wait.Stop()
+
+	select {
+	case <-mg.ended:
+	case <-wait.C:
+	case <-ctx.Done():
+	case <-m.ctx.Done():
+	}
+}
+
+func (m *migrator) abortLocal(fullName string) {
+	m.mu.Lock()
+	mg := m.running[fullName]
+	m.mu.Unlock()
+	if mg != nil {
+		mg.abort("cancelled")
+	}
+}
+
+// localProgress returns the state of this node's latest migration of a session.
+func (m *migrator) localProgress(fullName string) (*kvtierv1.MoveProgress, error) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	if mg := m.running[fullName]; mg != nil {
+		return mg.progress, nil
+	}
+	if p := m.ended[fullName]; p != nil {
+		return p, nil
+	}
+	return nil, fmt.Errorf("no known migration of session %q on this node: %w", fullName, paging.ErrNotFound)
+}
+
+// runningProgress returns the progress of a running local migration, or nil.
+func (m *migrator) runningProgress(fullName string) *kvtierv1.MoveProgress {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	if mg := m.running[fullName]; mg != nil {
+		return mg.progress
+	}
+	return nil
+}
+
+// startAtOwner starts or plans a migration on the session's owner, and returns the owner and the
+// plan.
+func (m *migrator) startAtOwner(
+	ctx context.Context,
+	fullName string,
+	req *kvtierv1.MigrateSessionRequest,
+) (placement.NodeID, *kvtierv1.MovePlan, error) {
+	rec := m.records.lookup(ctx, fullName)
+	if rec == nil {
+		return placement.NodeID{}, nil, m.unknownSessionError(fullName)
+	}
+
+	owner := ownerOf(rec)
+	if owner == m.cfg.Self {
+		a, err := m.startLocal(ctx, fullName, req)
+		return owner, a, err
+	}
+
+	req.Tenant, req.Session = splitName(fullName)
+	plan, err := m.cluster.Peer(owner).StartMigration(ctx, req)
+	return owner, plan, m.forwardError(owner, fullName, err)
+}
+
+// migrateToSelf migrates a session to this node and waits for the owner to change.
+func (m *migrator) migrateToSelf(ctx context.Context, rec *directory.Session, requester string) error {
+	fullName := rec.GetSession()
+	owner := ownerOf(rec)
+	req := &kvtierv1.MigrateSessionRequest{To: m.cfg.Self.String(), Asker: requester}
+	if deadline, ok := ctx.Deadline(); ok {
+		req.Deadline = durationpb.New(max(time.Second, time.Until(deadline)))
+	}
+
+	req.Tenant, req.Session = splitName(fullName)
+	if _, err := m.cluster.Peer(owner).StartMigration(ctx, req); err != nil && targetOf(rec) != m.cfg.Self {
+		return m.forwardError(owner, fullName, err)
+	}
+
+	for {
+		wait, cancel := context.WithTimeout(ctx, pollInterval)
+		latest, err := m.records.await(
+			wait,
+			fullName,
+			func(latest *directory.Session) bool { return latest == nil || latest.GetEpoch() > rec.GetEpoch() },
+		)
+		cancel()
+		if err == nil {
+			if latest == nil {
+				return notFound(fullName)
+			}
+			return nil
+		}
+
+		if ctx.Err() != nil || m.ctx.Err() != nil {
+			return err
+		}
+		if !m.isServing(owner) {
+			return nil // the caller takes it over instead
+		}
+
+		p, err := m.progressAt(ctx, owner, fullName, false)
+		if errors.Is(err, paging.ErrNotFound) && targetOf(m.records.get(fullName)) != m.cfg.Self {
+			p = &kvtierv1.MoveProgress{Ended: true, Why: "the owner restarted before the migration began"}
+			err = nil
+		}
+		if err == nil && p.GetEnded() && p.GetState() != migrate.Done.String() {
+			return fmt.Errorf("session %q was not migrated: %s: %w", fullName, p.GetWhy(), paging.ErrUnavailable)
+		}
+	}
+}
+
+// startLocal validates and plans the migration of an owned session, and starts it unless this is a
+// dry run.
+func (m *migrator) startLocal(
+	ctx context.Context,
+	fullName string,
+	req *kvtierv1.MigrateSessionRequest,
+) (*kvtierv1.MovePlan, error) {
+	var to placement.NodeID
+	if b, err := hex.DecodeString(req.GetTo()); err != nil || copy(to[:], b) != len(to) {
+		return nil, fmt.Errorf("invalid target node %q for session %q: %w", req.GetTo(), fullName, paging.ErrInvalid)
+	}
+
+	timeout := cmp.Or(req.GetDeadline().AsDuration(), defaultMigrationTimeout)
+	opts := migrationOptions{
+		rate:      int64(req.GetMaxBytesPerSecond()),
+		deadline:  time.Now().Add(timeout),
+		tier:      paging.Tier(req.GetTier()),
+		requester: req.GetAsker(),
+	}
+
+	if timeout < 0 || timeout > maxMigrationTimeout || opts.rate < 0 ||
+		(opts.tier != paging.TierNone && opts.tier != paging.TierRAM && opts.tier != paging.TierHBM) {
+		return nil, fmt.Errorf(
+			"invalid migration deadline %v or tier %v: the limit is %v, and the tier must be RAM or HBM: %w",
+			timeout,
+			opts.tier,
+			maxMigrationTimeout,
+			paging.ErrInvalid,
+		)
+	}
+
+	node, ok := m.nodeRecord(to)
+	_, name := splitName(fullName)
+	switch {
+	case !ok:
+		return nil, fmt.Errorf("node %s is not in the cluster: %w", to.Short(), paging.ErrNotFound)
+	case to == m.cfg.Self:
+		return nil, fmt.Errorf("session %q is already on node %s: %w", name, node.Name, paging.ErrInvalid)
+	case node.State == kvtierv1.NodeState_NODE_STATE_DOWN:
+		return nil, fmt.Errorf("node %s is down; start it or choose another: %w", node.Name, paging.ErrUnavailable)
+	case node.State != kvtierv1.NodeState_NODE_STATE_UP:
+		return nil, fmt.Errorf("node %s is %s and accepts no sessions; choose another or run \"kvtier undrain %s\": %w",
+			node.Name, directory.StateName(node.State), node.Name, paging.ErrUnavailable)
+	}
+
+	rec := m.records.get(fullName)
+	if rec == nil {
+		return nil, notFound(fullName)
+	}
+
+	plan, err := m.estimate(ctx, rec, to, opts.rate, req.GetDryRun())
+	if errors.Is(err, errTargetUnresponsive) {
+		m.log.Warn("migration target is not responding", "session", fullName, "to", to.Short(), "err", err)
+		return nil, fmt.Errorf(
+			"node %s is not responding; check it with \"kvtier nodes\": %w",
+			node.Name,
+			paging.ErrUnavailable,
+		)
+	} else if err != nil {
+		return nil, err
+	}
+
+	plan.TargetName = node.Name
+	if !req.GetDryRun() {
+		if err := m.launch(rec, to, opts); err != nil { //nolint:contextcheck // the move outlives the call
+			return nil, err
+		}
+	}
+	return plan, nil
+}
+
+var errTargetUnresponsive = errors.New("the target is not responding")
+
+// estimate returns the size and expected duration of a migration. It probes the link only for a dry
+// run.
+func (m *migrator) estimate(
+	ctx context.Context,
+	rec *directory.Session,
+	to placement.NodeID,
+	rate int64,
+	dry bool,
+) (*kvtierv1.MovePlan, error) {
+	names, err := m.hashes.readAll(ctx, rec)
+	if err != nil {
+		return nil, err
+	}
+
+	ns, err := m.namespace(namespaceOf(rec))
+	if err != nil {
+		return nil, err
+	}
+
+	missing, err := m.findMissing(ctx, ns, names, to, false)
+	if errors.Is(err, paging.ErrUnavailable) {
+		return nil, fmt.Errorf("%w: %w", errTargetUnresponsive, err)
+	} else if err != nil {
+		return nil, err
+	}
+
+	tokens := int64(len(missing.rows)) * int64(ns.Layout.BlockTokens)
+	var speed float64
+	if dry {
+		speed = m.cluster.EstimateBandwidth(ctx, to)
+	}
+
+	for _, limit := range []int64{rate, m.cluster.RateLimiter().Rate()} {
+		if limit > 0 && (speed == 0 || float64(limit) < speed) {
+			speed = float64(limit)
+		}
+	}
+
+	a := migrate.Advise(
+		missing.bytes,
+		tokens,
+		migrate.Rates{PrefillTokensPerSecond: m.cfg.PrefillRate(namespaceOf(rec)), BytesPerSecond: speed},
+	)
+	return &kvtierv1.MovePlan{
+		Session:            m.sessionInfo(rec),
+		LackingBlocks:      uint64(len(missing.rows)),
+		LackingBytes:       uint64(missing.bytes),
+		LackingTokens:      uint64(tokens),
+		NowhereBlocks:      uint64(missing.unavailable),
+		CopyTime:           durationpb.New(a.Copy),
+		RecomputeTime:      durationpb.New(a.Recompute),
+		RecomputeIsCheaper: a.Cheaper,
+	}, nil
+}
+
+// launch registers a migration and runs it in the background.
+func (m *migrator) launch(rec *directory.Session, to placement.NodeID, opts migrationOptions) error {
+	mg := newMigration(m, rec.GetSession(), to, opts)
+	if err := m.register(mg); err != nil {
+		return err
+	}
+
+	go func() {
+		defer m.wg.Done()
+		if !mg.waitForSlot() {
+			return
+		}
+		defer func() { <-m.slots }()
+		limits := m.cfg.Limits
+		limits.Within = opts.remaining() // time spent in the queue counts
+		fsm, actions := migrate.Start(mg.id, toRecord(rec), to, limits, time.Now())
+		mg.run(fsm, actions)
+	}()
+	return nil
+}
+
+// register adds a migration unless the session already has one. On success, the caller must call
+// wg.Done when it ends.
+func (m *migrator) register(mg *migration) error {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+
+	if other := m.running[mg.fullName]; other != nil {
+		_, name := splitName(mg.fullName)
+		return fmt.Errorf(
+			"session %q is already migrating to node %s; cancel that first: %w",
+			name,
+			other.to.Short(),
+			paging.ErrInvalid,
+		)
+	}
+
+	if len(m.running) >= maxRunning || m.closed {
+		return fmt.Errorf("%d migrations are already running or queued: %w", len(m.running), paging.ErrUnavailable)
+	}
+
+	m.running[mg.fullName] = mg
+	m.wg.Add(1)
+	if !mg.orphan && m.ended[mg.fullName] != nil {
+		delete(m.ended, mg.fullName)
+		m.order = slices.DeleteFunc(m.order, func(fullName string) bool { return fullName == mg.fullName })
+	}
+	return nil
+}
+
+// optionsOf recovers a migration's options from the session record.
+func (m *migrator) optionsOf(rec *directory.Session) migrationOptions {
+	timeout := defaultMigrationTimeout
+	if until := rec.GetMoveUntilUnixMs(); until != 0 {
+		m.directory().Read(
+			func(dir *directory.State) { timeout = time.Duration(until-dir.NowMillis()) * time.Millisecond },
+		)
+	}
+
+	return migrationOptions{
+		rate:      int64(rec.GetMoveBytesPerSecond()),
+		deadline:  time.Now().Add(timeout),
+		tier:      paging.Tier(rec.GetMoveTier()),
+		requester: rec.GetMover(),
+	}
+}
+
+// resume picks up a migration that the directory shows but that is not running. At startup it was
+// interrupted by the restart and continues. Otherwise it stems from a delayed proposal and is
+// aborted.
+func (m *migrator) resume(rec *directory.Session, startup bool) {
+	opts := m.optionsOf(rec)
+	limits := m.cfg.Limits
+	limits.Within = opts.remaining()
+	fsm, actions, ok := migrate.Resume(toRecord(rec), m.cfg.Self, limits, time.Now())
+	if !ok {
+		return
+	}
+
+	mg := newMigration(m, rec.GetSession(), targetOf(rec), opts)
+	mg.id = fsm.Move()
+	mg.seen = true
+	mg.orphan = !startup
+	if err := m.register(mg); err != nil {
+		if !errors.Is(err, paging.ErrInvalid) {
+			m.log.Warn("cannot resume migration yet", "session", rec.GetSession(), "err", err)
+		}
+		return
+	}
+
+	m.log.Info("resuming session migration", "session", rec.GetSession(), "to", mg.to.Short(), "orphaned", !startup)
+	if !startup {
+		mg.abort("orphaned migration")
+	}
+
+	go func() {
+		defer m.wg.Done()
+		mg.run(fsm, actions)
+	}()
+}
+
+// toRecord converts a session record for the state machine.
+func toRecord(rec *directory.Session) (r migrate.Record) {
+	if rec == nil {
+		return r
+	}
+
+	r.Owner = ownerOf(rec)
+	r.Target = targetOf(rec)
+	r.Epoch = placement.Epoch(rec.GetEpoch())
+	copy(r.Move[:], rec.GetMove())
+	switch rec.GetState() {
+	case kvtierv1.SessionState_SESSION_STATE_MIGRATING:
+		r.Phase = migrate.Moving
+	case kvtierv1.SessionState_SESSION_STATE_FROZEN:
+		r.Phase = migrate.Frozen
+	default:
+		r.Phase = migrate.Active
+	}
+	return r
+}

@@ -1,0 +1,399 @@
+package sessions
+
+import (
+	"context"
+	"errors"
+	"maps"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"golang.org/x/sync/errgroup"
+
+	"github.com/kvtier/kvtier/paging"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/server/directory"
+	"github.com/kvtier/kvtier/server/migrate"
+	"github.com/kvtier/kvtier/server/placement"
+)
+
+const (
+	maintenanceInterval  = 250 * time.Millisecond
+	expireInterval       = 10 * time.Second
+	sweepInterval        = 30 * time.Second
+	repairInterval       = time.Second // while some sessions have no backup
+	sweepGrace           = time.Minute // newer hashes may not be in any record yet
+	takeOverTimeout      = 10 * time.Second
+	takeOverRetryDelay   = 2 * time.Second        // each attempt reads all of a session's hashes
+	maxExpire            = 1024                   // sessions per command
+	expireTimeSlice      = 100 * time.Millisecond // then other maintenance gets a turn
+	maxRepairsPerPass    = 512                    // sessions per pass
+	maxConcurrentRepairs = 16
+	touchInterval        = time.Minute
+)
+
+// reconciler keeps this node's state consistent with the directory. It follows record changes,
+// resumes or aborts interrupted migrations, repairs backups and expires sessions.
+type reconciler struct {
+	*env
+	records  *recordView
+	hashes   *hashStore
+	migrator *migrator
+
+	mu struct {
+		sync.Mutex
+		incoming map[string]time.Time // migrating here: earliest time of the next takeover attempt
+		outgoing map[string]time.Time // migrating away: when the migration was last seen running
+	}
+}
+
+func newReconciler(e *env, records *recordView, hashes *hashStore, migrations *migrator) *reconciler {
+	r := &reconciler{env: e, records: records, hashes: hashes, migrator: migrations}
+	r.mu.incoming = map[string]time.Time{}
+	r.mu.outgoing = map[string]time.Time{}
+	return r
+}
+
+// followLoop reconciles sessions as their records change.
+func (r *reconciler) followLoop() {
+	r.reconcile(nil, true, false)
+	feed := r.directory().SessionFeed()
+	for {
+		sessionNames, all, err := feed.Next(r.ctx)
+		if err != nil {
+			return
+		}
+		r.reconcile(sessionNames, all, false)
+	}
+}
+
+// reconcile handles changes to the named sessions or, with all, to every session that concerns this
+// node. With startup, it also resumes interrupted migrations.
+func (r *reconciler) reconcile(sessionNames []string, all, startup bool) {
+	if all {
+		sessionNames = sessionNames[:0]
+		r.eachSession(func(rec *directory.Session) {
+			involved := ownerOf(rec) == r.cfg.Self || targetOf(rec) == r.cfg.Self
+			if involved && rec.GetState() != kvtierv1.SessionState_SESSION_STATE_ACTIVE {
+				sessionNames = append(sessionNames, rec.GetSession())
+			}
+		})
+		r.migrator.notifyAll()
+		sessionNames = append(sessionNames, r.trackedSessions()...)
+	}
+
+	for _, fullName := range sessionNames {
+		r.reconcileSession(fullName, startup)
+	}
+	r.records.notify(sessionNames, all)
+}
+
+// trackedSessions returns the sessions for which this node has any in-memory state.
+func (r *reconciler) trackedSessions() (sessionNames []string) {
+	sessionNames = append(r.records.provisionalSessions(), r.hashes.cachedSessions()...)
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	sessionNames = slices.AppendSeq(sessionNames, maps.Keys(r.mu.incoming))
+	return slices.AppendSeq(sessionNames, maps.Keys(r.mu.outgoing))
+}
+
+func (r *reconciler) reconcileSession(fullName string, startup bool) {
+	var rec *directory.Session
+	r.directory().Read(func(dir *directory.State) { rec, _ = dir.Session(fullName) })
+	moving := rec != nil && rec.GetState() != kvtierv1.SessionState_SESSION_STATE_ACTIVE
+	r.records.dropProvisional(fullName, rec)
+
+	// Track migrations in both directions, so that their completion can be recognized below.
+	r.mu.Lock()
+	_, wasIncoming := r.mu.incoming[fullName]
+	if !moving || targetOf(rec) != r.cfg.Self {
+		delete(r.mu.incoming, fullName)
+	} else if !wasIncoming {
+		r.mu.incoming[fullName] = time.Time{}
+	}
+
+	owned := rec != nil && ownerOf(rec) == r.cfg.Self
+	_, wasOutgoing := r.mu.outgoing[fullName]
+	if owned && moving && !wasOutgoing {
+		r.mu.outgoing[fullName] = time.Now()
+	} else if !owned || !moving {
+		delete(r.mu.outgoing, fullName)
+	}
+	r.mu.Unlock()
+
+	if !owned {
+		r.hashes.evict(fullName)
+	}
+
+	switch {
+	case wasIncoming && owned:
+		r.onArrival(rec)
+	case wasOutgoing && rec != nil && !owned:
+		r.onDeparture(rec)
+	}
+
+	if running := r.migrator.notifyChanged(fullName); startup && owned && moving && !running {
+		r.migrator.resume(rec, true)
+	}
+}
+
+// orphanDelay is how long a record may show a migration that is not running. Until then, the
+// replica may simply lag behind its end.
+const orphanDelay = time.Second
+
+// abortOrphanedMigrations aborts migrations that the directory shows but this node is not running.
+func (r *reconciler) abortOrphanedMigrations(now time.Time) {
+	r.mu.Lock()
+	sessionNames := slices.Collect(maps.Keys(r.mu.outgoing))
+	r.mu.Unlock()
+
+	for _, fullName := range sessionNames {
+		running := r.migrator.isRunning(fullName)
+		r.mu.Lock()
+		since, tracked := r.mu.outgoing[fullName]
+		if tracked && running {
+			r.mu.outgoing[fullName] = now
+		}
+		r.mu.Unlock()
+		if rec := r.records.get(fullName); tracked && !running && rec != nil && now.Sub(since) >= orphanDelay {
+			r.migrator.resume(rec, false)
+		}
+	}
+}
+
+// onArrival applies a session's retention after it has migrated here.
+func (r *reconciler) onArrival(rec *directory.Session) {
+	r.hashes.needsRepair.Store(true) // the new epoch has no backup yet
+	hashes, err := r.cfg.Store.Hashes(rec.GetSession(), rec.GetEpoch())
+	if err == nil {
+		r.retainBlocks(rec, hashes)
+	}
+}
+
+// onDeparture lets the retention of a session's local blocks expire after it has migrated away.
+func (r *reconciler) onDeparture(rec *directory.Session) {
+	if residual := residualRetention(rec.GetRetention()); residual != nil {
+		if hashes, err := r.cfg.Store.Hashes(rec.GetSession(), rec.GetEpoch()-1); err == nil {
+			r.applyRetention(rec, residual, hashes)
+		}
+	}
+}
+
+// maintenanceLoop runs periodic work until the service closes.
+func (r *reconciler) maintenanceLoop() {
+	tick := time.NewTicker(maintenanceInterval)
+	defer tick.Stop()
+
+	begun := time.Now()
+	lastExpiry := begun
+	lastSweep := begun
+	lastRepair := begun
+	resumed := false
+	var candidates map[string]uint64
+	repairShard, expireShard := 0, 0 // next shard for each incremental scan
+	more := false                    // the expiry scan is unfinished
+	var cordoned []placement.NodeID
+	for {
+		select {
+		case <-r.ctx.Done():
+			return
+		case now := <-tick.C:
+			// While the replica replays its log, it shows migrations that ended long ago.
+			if !resumed && r.caughtUp() {
+				resumed = true
+				r.reconcile(nil, true, true)
+			}
+
+			due := now.Sub(lastExpiry) >= expireInterval
+			r.takeOverIncoming(due)
+			if resumed {
+				r.abortOrphanedMigrations(now)
+			}
+			if due {
+				lastExpiry = now
+				r.hashes.shrinkCache()
+				r.records.expireProvisional(now)
+			}
+
+			if leader, ok := r.directory().Leader(); ok && leader == r.cfg.Self && (due || more) {
+				expireShard, more = r.expireSessions(expireShard)
+			}
+			if now.Sub(lastSweep) >= sweepInterval {
+				lastSweep = now
+				candidates = r.hashes.sweep(now, candidates)
+				r.hashes.needsRepair.Store(true)
+			}
+
+			if now.Sub(lastRepair) >= repairInterval &&
+				(r.hashes.needsRepair.Swap(false) || r.cordonedChanged(&cordoned)) {
+				lastRepair = now
+				shard, more := r.repairBackups(repairShard)
+				repairShard = shard
+				if more {
+					r.hashes.needsRepair.Store(true)
+				}
+			}
+		}
+	}
+}
+
+// takeOverIncoming takes over sessions whose owner failed while migrating them here, since most of
+// their blocks have arrived. It is called often, so it logs failures only with logErrors.
+func (r *reconciler) takeOverIncoming(logErrors bool) {
+	r.mu.Lock()
+	var sessionNames []string
+	for fullName, next := range r.mu.incoming {
+		if !time.Now().Before(next) {
+			sessionNames = append(sessionNames, fullName)
+		}
+	}
+	r.mu.Unlock()
+
+	for _, fullName := range sessionNames {
+		rec := r.records.get(fullName)
+		if rec == nil || !migrate.TakesOver(toRecord(rec), r.cfg.Self, !r.isServing(ownerOf(rec))) {
+			continue
+		}
+
+		ctx, cancel := context.WithTimeout(r.ctx, takeOverTimeout)
+		if err := r.hashes.takeOver(ctx, rec, nil, "", true); err != nil {
+			r.mu.Lock()
+			if _, moving := r.mu.incoming[fullName]; moving {
+				r.mu.incoming[fullName] = time.Now().Add(takeOverRetryDelay)
+			}
+			r.mu.Unlock()
+
+			if logErrors {
+				r.log.Warn(
+					"cannot take over an incoming session from its failed owner",
+					"session",
+					fullName,
+					"err",
+					err,
+				)
+			}
+		}
+		cancel()
+	}
+}
+
+// expireSessions removes expired sessions, starting at a shard and running for up to
+// expireTimeSlice. It returns where to resume and whether to do so on the next tick.
+func (r *reconciler) expireSessions(shard int) (next int, more bool) {
+	for begun := time.Now(); shard < directory.Shards && time.Since(begun) < expireTimeSlice; {
+		c := &kvtierv1.ExpireSessions{}
+		for shard < directory.Shards && len(c.GetSessions()) < maxExpire {
+			r.directory().Read(func(dir *directory.State) {
+				if dir.SessionShard(shard, func(rec *directory.Session) bool {
+					if dir.Expired(rec) {
+						c.Sessions, c.UsedUnixMs = append(
+							c.Sessions,
+							rec.GetSession(),
+						), append(
+							c.UsedUnixMs,
+							rec.GetUsedUnixMs(),
+						)
+					}
+					return len(c.GetSessions()) < maxExpire
+				}) {
+					shard++
+				}
+			})
+		}
+
+		if len(c.GetSessions()) == 0 {
+			return 0, false
+		}
+
+		ctx, cancel := context.WithTimeout(r.ctx, callTimeout)
+		_, err := r.directory().Propose(
+			ctx,
+			&kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_ExpireSessions{ExpireSessions: c}},
+		)
+		cancel()
+		if err != nil {
+			if r.ctx.Err() == nil {
+				r.log.Warn("failed to expire sessions", "sessions", len(c.GetSessions()), "err", err)
+			}
+			return 0, false
+		}
+	}
+	return shard % directory.Shards, shard < directory.Shards
+}
+
+// cordonedChanged updates the list of cordoned nodes and reports whether it changed. Their backups
+// must move elsewhere.
+func (r *reconciler) cordonedChanged(before *[]placement.NodeID) bool {
+	var now []placement.NodeID
+	r.directory().Read(func(dir *directory.State) {
+		for _, n := range dir.Nodes() {
+			if n.Withdrawn() {
+				now = append(now, n.ID)
+			}
+		}
+	})
+	same := slices.Equal(now, *before)
+	*before = now
+	return !same
+}
+
+// repairBackups assigns new backups to local sessions whose backup is missing, down or cordoned. It
+// starts at a shard, and returns where to resume and whether more work is waiting.
+func (r *reconciler) repairBackups(from int) (next int, more bool) {
+	var all []string
+	for i := range directory.Shards {
+		next = (from + i) % directory.Shards
+		if len(all) >= maxRepairsPerPass {
+			break
+		}
+
+		r.directory().Read(func(dir *directory.State) {
+			dir.SessionShard(next, func(rec *directory.Session) bool {
+				var second placement.NodeID
+				copy(second[:], rec.GetSecond())
+				node, ok := dir.Node(second)
+				gone := !ok || node.State == kvtierv1.NodeState_NODE_STATE_DOWN ||
+					node.State == kvtierv1.NodeState_NODE_STATE_LEFT ||
+					node.Withdrawn()
+				if ownerOf(rec) == r.cfg.Self && rec.GetState() == kvtierv1.SessionState_SESSION_STATE_ACTIVE &&
+					rec.GetChain().GetBlocks() > 0 &&
+					gone {
+					all = append(all, rec.GetSession())
+				}
+				return len(all) < maxRepairsPerPass
+			})
+		})
+	}
+
+	if len(all) == 0 || r.hashes.chooseBackup(all[0], placement.NodeID{}) == (placement.NodeID{}) {
+		return next, false // there is no other node
+	}
+
+	var repairedAny, refused atomic.Bool
+	var running errgroup.Group
+	running.SetLimit(maxConcurrentRepairs)
+	for _, fullName := range all {
+		running.Go(func() error {
+			if refused.Load() {
+				return nil // the next sweep triggers a retry
+			}
+
+			ctx, cancel := context.WithTimeout(r.ctx, callTimeout)
+			defer cancel()
+
+			err := r.hashes.refresh(ctx, fullName, false)
+			if err == nil {
+				repairedAny.Store(true)
+			} else if !errors.Is(err, paging.ErrMoved) && !errors.Is(err, paging.ErrNotFound) && r.ctx.Err() == nil {
+				r.log.Warn("session has no backup of its hashes", "session", fullName, "err", err)
+			}
+			if errors.Is(err, paging.ErrUnavailable) {
+				refused.Store(true)
+			}
+			return nil
+		})
+	}
+	_ = running.Wait() // failures are logged above
+	return next, repairedAny.Load() && !refused.Load() && len(all) >= maxRepairsPerPass
+}

@@ -1,0 +1,211 @@
+package sessions
+
+import (
+	"context"
+	"fmt"
+	"maps"
+	"slices"
+	"sync"
+	"time"
+
+	"github.com/kvtier/kvtier/paging"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/server/directory"
+	"github.com/kvtier/kvtier/server/placement"
+)
+
+// Limits on provisional records.
+const (
+	maxProvisional = 4096
+	provisionalTTL = 30 * time.Second
+)
+
+// recordView is this node's view of the session records: the local directory replica, overlaid
+// with ownership changes that are committed but not yet applied here. It also notifies watchers.
+type recordView struct {
+	*env
+
+	mu struct {
+		sync.Mutex
+		changed     chan struct{} // closed and replaced when any session changes
+		provisional map[string]provisionalRecord
+		watchers    map[*Watch]struct{}
+	}
+}
+
+// provisionalRecord is a committed record that the local replica does not show yet. It is only a
+// hint, because the directory validates every change.
+type provisionalRecord struct {
+	record *directory.Session
+	at     time.Time
+}
+
+func newRecordView(e *env) *recordView {
+	v := &recordView{env: e}
+	v.mu.changed = make(chan struct{})
+	v.mu.provisional = map[string]provisionalRecord{}
+	v.mu.watchers = map[*Watch]struct{}{}
+	return v
+}
+
+// get returns the newest known record of a session, or nil.
+func (v *recordView) get(fullName string) (rec *directory.Session) {
+	v.directory().Read(func(dir *directory.State) { rec, _ = dir.Session(fullName) })
+	v.mu.Lock()
+	defer v.mu.Unlock()
+	if a := v.mu.provisional[fullName].record; a != nil && rec != nil && rec.GetEpoch() < a.GetEpoch() {
+		return a
+	}
+	return rec
+}
+
+// lookup is like get, but waits briefly for a session that another node may have just opened.
+func (v *recordView) lookup(ctx context.Context, fullName string) *directory.Session {
+	if rec := v.get(fullName); rec != nil {
+		return rec
+	}
+	ctx, cancel := context.WithTimeout(ctx, replicaLagTimeout)
+	defer cancel()
+	rec, _ := v.await(ctx, fullName, func(rec *directory.Session) bool { return rec != nil })
+	return rec
+}
+
+// findOwner returns the node that owns a session.
+func (v *recordView) findOwner(ctx context.Context, fullName string) (placement.NodeID, error) {
+	rec := v.lookup(ctx, fullName)
+	if rec == nil {
+		return placement.NodeID{}, v.unknownSessionError(fullName)
+	}
+	return ownerOf(rec), nil
+}
+
+// await waits until a session's record, which may be nil, satisfies wanted.
+func (v *recordView) await(
+	ctx context.Context,
+	fullName string,
+	wanted func(*directory.Session) bool,
+) (*directory.Session, error) {
+	for {
+		v.mu.Lock()
+		changed := v.mu.changed
+		v.mu.Unlock()
+
+		rec := v.get(fullName)
+		if wanted(rec) {
+			return rec, nil
+		}
+
+		select {
+		case <-changed:
+		case <-ctx.Done():
+			return rec, fmt.Errorf("the local directory replica is behind: %w: %w", paging.ErrUnavailable, ctx.Err())
+		case <-v.ctx.Done():
+			return rec, fmt.Errorf("this node is shutting down: %w", paging.ErrClosed)
+		}
+	}
+}
+
+// awaitEpochAfter briefly waits for the replica to show a later epoch.
+func (v *recordView) awaitEpochAfter(ctx context.Context, fullName string, epoch uint64) {
+	ctx, cancel := context.WithTimeout(ctx, replicaLagTimeout)
+	defer cancel()
+	_, _ = v.await(ctx, fullName, func(rec *directory.Session) bool { return rec.GetEpoch() > epoch })
+}
+
+// propose commits a session command. It returns the directory's result, and an error unless that is
+// OK.
+func (v *recordView) propose(
+	ctx context.Context,
+	fullName string,
+	node placement.NodeID,
+	epoch uint64,
+	c *kvtierv1.SessionCommand,
+) (directory.Result, error) {
+	return v.proposeWithID(ctx, fullName, node, epoch, nil, c)
+}
+
+// proposeWithID is like propose, but proposals with the same request ID are applied at most once.
+func (v *recordView) proposeWithID(
+	ctx context.Context,
+	fullName string,
+	node placement.NodeID,
+	epoch uint64,
+	request []byte,
+	c *kvtierv1.SessionCommand,
+) (directory.Result, error) {
+	c.Session = fullName
+	c.Node = node[:]
+	c.Epoch = epoch
+	r, err := v.directory().Propose(
+		ctx,
+		&kvtierv1.DirectoryCommand{RequestId: request, Command: &kvtierv1.DirectoryCommand_Session{Session: c}},
+	)
+	if err != nil {
+		return r, err
+	}
+
+	_, name := splitName(fullName)
+	switch r {
+	case directory.OK:
+		return r, nil
+	case directory.Unknown:
+		return r, notFound(fullName)
+	case directory.Frozen:
+		return r, fmt.Errorf("session %q is being handed over: %w", name, paging.ErrFrozen)
+	case directory.Full:
+		return r, fmt.Errorf("session %q: %w", name, paging.ErrNoSpace)
+	case directory.NotOwner, directory.Stale:
+		if rec := v.get(fullName); rec != nil && (ownerOf(rec) != v.cfg.Self || rec.GetEpoch() > epoch) {
+			return r, v.movedError(rec)
+		}
+		return r, fmt.Errorf("session %q is owned by another node, or is in another state: %w", name, paging.ErrMoved)
+	case directory.Gap:
+		return r, fmt.Errorf(
+			"session %q: the directory is at an earlier state than this node; try again: %w",
+			name,
+			paging.ErrUnavailable,
+		)
+	case directory.OwnerAlive:
+		return r, fmt.Errorf(
+			"session %q: cannot take it over because its owner is not marked down; try again: %w",
+			name,
+			paging.ErrUnavailable,
+		)
+	}
+	return r, fmt.Errorf("session %q: directory rejected the change (%v): %w", name, r, paging.ErrInvalid)
+}
+
+// setProvisional records a committed ownership change ahead of the replica.
+func (v *recordView) setProvisional(rec *directory.Session) {
+	v.mu.Lock()
+	if len(v.mu.provisional) < maxProvisional {
+		v.mu.provisional[rec.GetSession()] = provisionalRecord{rec, time.Now()}
+	}
+	v.mu.Unlock()
+	v.notify([]string{rec.GetSession()}, false)
+}
+
+func (v *recordView) expireProvisional(now time.Time) {
+	v.mu.Lock()
+	defer v.mu.Unlock()
+	for fullName, a := range v.mu.provisional {
+		if now.Sub(a.at) > provisionalTTL {
+			delete(v.mu.provisional, fullName)
+		}
+	}
+}
+
+func (v *recordView) provisionalSessions() []string {
+	v.mu.Lock()
+	defer v.mu.Unlock()
+	return slices.Collect(maps.Keys(v.mu.provisional))
+}
+
+// dropProvisional removes a provisional record once the replica's record, applied, supersedes it.
+func (v *recordView) dropProvisional(fullName string, applied *directory.Session) {
+	v.mu.Lock()
+	defer v.mu.Unlock()
+	if p, ok := v.mu.provisional[fullName]; ok && (applied == nil || applied.GetEpoch() >= p.record.GetEpoch()) {
+		delete(v.mu.provisional, fullName)
+	}
+}

@@ -1,0 +1,151 @@
+package sessions
+
+import (
+	"errors"
+	"fmt"
+	"log/slog"
+	"testing"
+	"time"
+
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/server/placement"
+)
+
+// A restarted node must not return ErrNotFound while replaying its log, or the engine would abandon
+// the session.
+func TestNoNotFoundDuringLogReplay(t *testing.T) {
+	t.Parallel()
+	withCluster(t, 1, nil, func(t *testing.T, tc *testCluster) {
+		a := tc.Nodes[0]
+		a.mustOpen("s", nil)
+		a.grow("s", 1, 0, 10)
+		a.Crash()
+		a.Start()
+		refused := 0
+		for ; ; time.Sleep(time.Millisecond) {
+			_, err := a.append("s", 10, chain(1, 10, 1))
+			if err == nil {
+				break
+			}
+			refused++
+			if errors.Is(err, paging.ErrNotFound) || !errors.Is(err, paging.ErrUnavailable) {
+				t.Fatalf("after the start: %v", err)
+			}
+		}
+
+		if refused == 0 {
+			t.Error("test setup: the log was read at once")
+		}
+	})
+}
+
+// An owner with a stale replica must not acknowledge a repeated append to a closed session.
+func TestRepeatedAppendToAClosedSession(t *testing.T) {
+	t.Parallel()
+	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
+		owner := tc.Nodes[2]
+		if tc.Leader() != tc.Nodes[0] {
+			t.Fatal("test setup: another node leads")
+		}
+
+		owner.mustOpen("s", nil)
+		owner.grow("s", 1, 0, 10)
+		tc.Net.SetCut(0, 2, true)
+		tc.Net.SetCut(2, 0, true)
+		tc.Nodes[1].closeSession("s")
+		if a, err := owner.append("s", 0, chain(1, 0, 10)); err == nil {
+			t.Errorf("append succeeded with %d blocks", a.GetBlocks())
+		}
+	})
+}
+
+// An engine can open a migrated session on the target even if the target's replica lags.
+func TestOpenOnLaggingTarget(t *testing.T) {
+	t.Parallel()
+	cut := func(tc *testCluster, yes bool) {
+		tc.Net.SetCut(0, 2, yes)
+		tc.Net.SetCut(2, 0, yes)
+	}
+
+	withCluster(t, 3, func(tc *testCluster) {
+		tc.configure = func(c *Config) {
+			c.Logger = slog.New(&stateHook{hook: func(_, s string) {
+				if s == "freezing" {
+					cut(tc, true) // between the leader and the new node
+				}
+			}})
+		}
+	}, func(t *testing.T, tc *testCluster) {
+		a, b := tc.Nodes[1], tc.Nodes[2]
+		if tc.Leader() != tc.Nodes[0] {
+			t.Fatal("test setup: another node leads")
+		}
+
+		a.mustOpen("s", nil)
+		a.grow("s", 1, 0, 50)
+		a.mustMove("s", b)
+		b.svc.records.mu.Lock()
+		delete(b.svc.records.mu.provisional, "t/s") // simulate a lost NotifyOwner
+		b.svc.records.mu.Unlock()
+
+		if b.svc.records.get("t/s").GetEpoch() != 1 {
+			t.Fatal("test setup: the replica shows it already")
+		}
+
+		go func() {
+			time.Sleep(2 * replicaLagTimeout)
+			cut(tc, false)
+		}()
+
+		if _, err := b.open("s", nil); err != nil {
+			t.Error(err)
+		}
+		tc.owner("s", b)
+	})
+}
+
+// A backup supplies all hashes for a takeover even if its replica has not applied the last append.
+func TestTakeOverFromLaggingBackup(t *testing.T) {
+	t.Parallel()
+	withCluster(t, 5, nil, func(t *testing.T, tc *testCluster) {
+		leader := tc.Nodes[0]
+		taker := tc.Nodes[1]
+		a := tc.Nodes[3]
+		backupNode := tc.Nodes[4]
+		if tc.Leader() != leader {
+			t.Fatal("test setup: another node leads")
+		}
+
+		session := ""
+		for i := 0; session == ""; i++ {
+			name := fmt.Sprint("s", i)
+			a.mustOpen(name, nil)
+			if a.svc.hashes.chooseBackup("t/"+name, placement.NodeID{}) == backupNode.ID {
+				session = name
+			}
+		}
+
+		a.grow(session, 1, 0, 10)
+		tc.Eventually(
+			time.Second,
+			"the backup shows the first append",
+			func() bool { return backupNode.svc.records.get("t/"+session).GetSequence() == 1 },
+		)
+		tc.Net.SetCut(leader.Index, backupNode.Index, true)
+		tc.Net.SetCut(backupNode.Index, leader.Index, true)
+		a.grow(session, 1, 10, 10)
+		a.Crash()
+		tc.Eventually(30*time.Second, "the owner is down", func() bool { return !taker.svc.isServing(a.ID) })
+		if backupNode.svc.records.get("t/"+session).GetSequence() != 1 {
+			t.Fatal("test setup: the backup is not behind")
+		}
+
+		if got, err := taker.open(
+			session,
+			nil,
+		); got.GetLostBlocks() != 0 ||
+			(err != nil && !errors.Is(err, paging.ErrUnavailable)) {
+			t.Errorf("%v, %v", got, err)
+		}
+	})
+}

@@ -1,0 +1,87 @@
+package sessions
+
+import (
+	"bytes"
+	"fmt"
+	"slices"
+	"testing"
+	"time"
+
+	"github.com/kvtier/kvtier/server/cluster/clustertest"
+)
+
+// After a permanent quorum loss, a survivor bootstraps an empty directory. The hashes must survive
+// until the operator restores a snapshot.
+func TestHashesOutliveTheDirectory(t *testing.T) {
+	t.Parallel()
+	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
+		a := tc.Nodes[0]
+		a.mustOpen("closed", nil)
+		a.grow("closed", 2, 0, 10)
+		a.closeSession("closed") // later sessions get higher epochs
+		a.mustOpen("s", nil)
+		a.grow("s", 1, 0, 100)
+		var saved bytes.Buffer
+		if err := a.Cluster.Directory().SaveSnapshot(&saved); err != nil {
+			t.Fatal(err)
+		}
+
+		for _, m := range tc.Nodes {
+			m.Crash()
+		}
+
+		a.Raft = clustertest.NewRaftStorage()
+		a.Start()
+		time.Sleep(2 * time.Minute)
+		if a.svc.records.get("t/s") != nil {
+			t.Fatal("test setup: the directory did not start empty")
+		}
+		if err := a.Cluster.Directory().RestoreSnapshot(t.Context(), &saved); err != nil {
+			t.Fatal(err)
+		}
+
+		if got := a.mustOpen("s", nil); got.GetSession().GetBlocks() != 100 || got.GetLostBlocks() != 0 {
+			t.Errorf("%v", got)
+		}
+		a.grow("s", 1, 100, 1)
+	})
+}
+
+// After a snapshot restore, the next append also recommits the blocks added since the snapshot.
+func TestAppendAfterARestore(t *testing.T) {
+	t.Parallel()
+	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
+		for _, owner := range tc.Nodes[:2] { // the leader and a follower
+			session := fmt.Sprint("s", owner.Index)
+			owner.mustOpen(session, nil)
+			owner.grow(session, 1, 0, 10)
+			var saved bytes.Buffer
+			if err := tc.Leader().Cluster.Directory().SaveSnapshot(&saved); err != nil {
+				t.Fatal(err)
+			}
+
+			for i := range 3 {
+				owner.grow(session, 1, 10+i, 1)
+			}
+
+			if err := tc.Leader().Cluster.Directory().RestoreSnapshot(t.Context(), &saved); err != nil {
+				t.Fatal(err)
+			}
+
+			start := time.Now()
+			owner.grow(session, 1, 13, 1)
+			if took := time.Since(start); took > time.Second {
+				t.Errorf("appended after %v", took)
+			}
+			if names, err := owner.hashes(session); err != nil || !slices.Equal(names, chain(1, 0, 14)) {
+				t.Errorf("%d hashes, %v", len(names), err)
+			}
+
+			tc.Eventually(
+				time.Second,
+				"all blocks in the directory",
+				func() bool { return owner.get(session).GetBlocks() == 14 },
+			)
+		}
+	})
+}

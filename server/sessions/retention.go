@@ -1,0 +1,212 @@
+package sessions
+
+import (
+	"context"
+	"fmt"
+	"slices"
+	"time"
+
+	"google.golang.org/protobuf/types/known/durationpb"
+
+	"github.com/kvtier/kvtier/paging"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/server/directory"
+)
+
+const retainChunk = 4096
+
+// residualRetentionTTL is how long blocks keep their priority after their session is closed or
+// migrates away. Other sessions may share them, so hits extend it.
+const residualRetentionTTL = time.Hour
+
+const maxPriority = 100
+
+const maxTouches = 16
+
+// residualRetention returns the retention for blocks that a session leaves behind, or nil if r
+// needs no change.
+func residualRetention(r *kvtierv1.RetainSession) *kvtierv1.RetainSession {
+	if r.GetPriority() == 0 || r.GetTtlMs() != 0 {
+		return nil
+	}
+	return &kvtierv1.RetainSession{
+		Priority: r.GetPriority(),
+		TtlMs:    uint64(residualRetentionTTL.Milliseconds()),
+		Refresh:  true,
+	}
+}
+
+func retentionOf(r *kvtierv1.RetainSession) paging.Retention {
+	return paging.Retention{Priority: uint8(r.GetPriority()), TTL: millis(r.GetTtlMs()), RefreshOnHit: r.GetRefresh()}
+}
+
+func toRetain(r *kvtierv1.Retention) (*kvtierv1.RetainSession, error) {
+	ttl := r.GetTtl().AsDuration()
+	if r.GetPriority() > maxPriority || ttl < 0 || (ttl > 0 && ttl < time.Millisecond) {
+		return nil, fmt.Errorf(
+			"invalid retention: priority %d, TTL %v; priority must be 0 to %d, and TTL 0 or at least 1 ms: %w",
+			r.GetPriority(),
+			ttl,
+			maxPriority,
+			paging.ErrInvalid,
+		)
+	}
+
+	return &kvtierv1.RetainSession{
+		Priority: r.GetPriority(),
+		TtlMs:    uint64(ttl.Milliseconds()),
+		Refresh:  r.GetRefreshOnHit(),
+	}, nil
+}
+
+func fromRetain(r *kvtierv1.RetainSession) *kvtierv1.Retention {
+	out := &kvtierv1.Retention{Priority: r.GetPriority(), RefreshOnHit: r.GetRefresh()}
+	if r.GetTtlMs() > 0 {
+		out.Ttl = durationpb.New(millis(r.GetTtlMs()))
+	}
+	return out
+}
+
+// retainBlocks applies a session's retention, if it has one, to local blocks.
+func (e *env) retainBlocks(rec *directory.Session, names []paging.BlockHash) {
+	if r := rec.GetRetention(); r.GetPriority() != 0 || r.GetTtlMs() != 0 {
+		e.applyRetention(rec, r, names)
+	}
+}
+
+// applyRetention sets the retention of a session's local blocks.
+func (e *env) applyRetention(rec *directory.Session, r *kvtierv1.RetainSession, names []paging.BlockHash) {
+	for step := range slices.Chunk(names, retainChunk) {
+		// This fails only for an unknown namespace, which has no local blocks.
+		_, _ = e.tier.Retain(namespaceOf(rec), step, retentionOf(r))
+	}
+}
+
+// Retain changes the retention of a session and of its existing blocks. It is audited if the
+// request names a requester.
+func (s *Service) Retain(
+	ctx context.Context,
+	req *kvtierv1.RetainSessionRequest,
+) (*kvtierv1.RetainSessionResponse, error) {
+	fullName, _, err := s.parseRequest(req.GetTenant(), req.GetSession(), nil)
+	if err != nil {
+		return nil, err
+	}
+
+	owner, err := s.records.findOwner(ctx, fullName)
+	if err != nil {
+		return nil, err
+	}
+	if owner != s.cfg.Self {
+		resp, err := s.cluster.Peer(owner).RetainSession(ctx, req)
+		return resp, s.forwardError(owner, fullName, err)
+	}
+
+	rec, state, release, err := s.hashes.lockOwned(ctx, fullName)
+	if err != nil {
+		return nil, err
+	}
+	defer release()
+
+	if err := s.setRetention(ctx, rec, req.GetRetention()); err != nil {
+		return nil, err
+	}
+
+	retention, err := toRetain(req.GetRetention())
+	if err != nil {
+		return nil, err
+	}
+
+	names, err := state.chain.Hashes(0, state.chain.End().Blocks)
+	if err == nil {
+		s.applyRetention(rec, retention, names)
+	}
+	if requester := req.GetAsker(); requester != "" && err == nil {
+		if err := s.directory().Audit(
+			ctx,
+			requester,
+			"session retention changed",
+			fullName,
+			fmt.Sprintf("priority %d, time to live %v", retention.GetPriority(), millis(retention.GetTtlMs())),
+		); err != nil {
+			return nil, fmt.Errorf(
+				"retention of session %q was changed, but writing the audit log failed: %w",
+				req.GetSession(),
+				err,
+			)
+		}
+	}
+	return &kvtierv1.RetainSessionResponse{}, err
+}
+
+// setRetention commits a new retention for an owned session.
+func (s *Service) setRetention(ctx context.Context, rec *directory.Session, r *kvtierv1.Retention) error {
+	retention, err := toRetain(r)
+	if err != nil {
+		return err
+	}
+
+	_, err = s.records.propose(
+		ctx,
+		rec.GetSession(),
+		s.cfg.Self,
+		rec.GetEpoch(),
+		&kvtierv1.SessionCommand{Change: &kvtierv1.SessionCommand_Retain{Retain: retention}},
+	)
+	return err
+}
+
+// expireRetention gives the blocks of a closing session a TTL. It is best effort: on a failed or
+// busy owner, they keep their priority.
+func (s *Service) expireRetention(ctx context.Context, req *kvtierv1.CloseSessionRequest, rec *directory.Session) {
+	if f := residualRetention(rec.GetRetention()); f != nil {
+		ctx, cancel := context.WithTimeout(ctx, replicaLagTimeout)
+		defer cancel()
+		_, _ = s.Retain(
+			ctx,
+			&kvtierv1.RetainSessionRequest{
+				Tenant:    req.GetTenant(),
+				Session:   req.GetSession(),
+				Retention: fromRetain(f),
+			},
+		)
+	}
+}
+
+// touch records a cache hit as a use of the session. It is asynchronous and rate-limited.
+func (s *Service) touch(rec *directory.Session) {
+	var idle time.Duration
+	s.directory().Read(
+		func(dir *directory.State) { idle = millis(uint64(max(0, dir.NowMillis()-rec.GetUsedUnixMs()))) },
+	)
+	interval := touchInterval
+	if ttl := rec.GetRetention().GetTtlMs(); ttl > 0 {
+		interval = min(interval, millis(ttl)/4)
+	}
+
+	if idle < interval {
+		return
+	}
+
+	select {
+	case s.touches <- struct{}{}:
+	default:
+		return // the next hit tries again
+	}
+
+	fullName := rec.GetSession()
+	s.mu.Lock()
+	defer s.mu.Unlock()
+
+	if s.ctx.Err() != nil {
+		<-s.touches
+		return
+	}
+
+	s.loops.Go(func() {
+		defer func() { <-s.touches }()
+		ctx, cancel := context.WithTimeout(s.ctx, callTimeout)
+		defer cancel()
+		_ = s.hashes.refresh(ctx, fullName, true) // the next hit tries again
+	})
+}

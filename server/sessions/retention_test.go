@@ -1,0 +1,52 @@
+package sessions
+
+import (
+	"testing"
+	"time"
+
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/tier"
+)
+
+// Blocks keep their session's priority while it is on their node. After a migration or a close from
+// any node, the priority gets a TTL.
+func TestPrioritiesEndWithTheirSession(t *testing.T) {
+	t.Parallel()
+	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
+		a, b := tc.Nodes[0], tc.Nodes[1]
+		kept := func(m *testNode, priority int, fades bool) func() bool {
+			return func() bool {
+				all, err := m.Tiers.Blocks(tier.BlockQuery{Limit: 100})
+				if err != nil || len(all) != 10 {
+					t.Fatalf("%d blocks: %v", len(all), err)
+				}
+				for _, x := range all {
+					if x.Priority != priority || (x.Retained > 0) != fades || x.Retained > residualRetentionTTL {
+						return false
+					}
+				}
+				return true
+			}
+		}
+
+		a.mustOpen("s", func(r *kvtierv1.OpenSessionRequest) { r.Retention = &kvtierv1.Retention{Priority: 70} })
+		a.grow("s", 1, 0, 10)
+		tc.Eventually(time.Second, "blocks with the priority of their session", kept(a, 70, false))
+		a.mustMove("s", b)
+		tc.Eventually(5*time.Second, "the same at the new owner", kept(b, 70, false))
+		tc.Eventually(5*time.Second, "a TTL on the old owner", kept(a, 70, true))
+		tc.Nodes[2].closeSession("s")
+		tc.Eventually(time.Second, "a TTL after the close", kept(b, 70, true))
+
+		b.mustOpen("other", func(r *kvtierv1.OpenSessionRequest) { r.Retention = &kvtierv1.Retention{Priority: 60} })
+		b.grow("other", 1, 0, 10)
+		tc.Eventually(time.Second, "a priority again", kept(b, 60, false))
+		if _, err := b.svc.Retain(
+			t.Context(),
+			&kvtierv1.RetainSessionRequest{Session: "other", Tenant: "t", Retention: &kvtierv1.Retention{}},
+		); err != nil {
+			t.Fatal(err)
+		}
+		tc.Eventually(time.Second, "the priority to be reset", kept(b, 0, false))
+	})
+}

@@ -1,0 +1,208 @@
+package sessions
+
+import (
+	"cmp"
+	"context"
+	"fmt"
+	"log/slog"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/kvtier/kvtier/paging"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/server/cluster"
+	"github.com/kvtier/kvtier/server/directory"
+	"github.com/kvtier/kvtier/server/migrate"
+	"github.com/kvtier/kvtier/server/placement"
+	"github.com/kvtier/kvtier/tier"
+)
+
+// Session limits and timeouts.
+const (
+	maxNameBytes      = 64      // excluding the tenant
+	maxCallHashes     = 65536   // per client call
+	maxCachedHashes   = 4 << 20 // over all sessions
+	callTimeout       = 5 * time.Second
+	replicaLagTimeout = 200 * time.Millisecond // for a fresh commit to reach the local replica
+	backupTimeout     = time.Second
+	DefaultLimit      = 100_000 // sessions per tenant
+
+	// Each hash takes 32 bytes on two nodes' disks, whether or not its block exists.
+	maxBlocks        = 1 << 20 // per session: a million tokens even with one token per block
+	blocksPerSession = 1 << 10 // a tenant's block quota per allowed session; at least maxBlocks in total
+)
+
+// Config configures a Service. Zero values select the defaults.
+type Config struct {
+	Self  placement.NodeID
+	Store *Store // not closed by the Service
+
+	MaxPerTenant int // sessions per tenant; the default is DefaultLimit
+
+	// MaxMigrations limits concurrent outgoing migrations; further ones queue. The default is 4.
+	MaxMigrations int
+	Limits        migrate.Limits
+
+	// PrefillRate optionally returns the prefill rate that engines reported for a namespace, in
+	// tokens per second, or 0 if unknown.
+	PrefillRate func(paging.NamespaceID) float64
+
+	Logger *slog.Logger // nil disables logging
+}
+
+// Service is a node's session API. It is safe for concurrent use. Before Start, its methods return
+// paging.ErrUnavailable.
+type Service struct {
+	*env
+	records    *recordView
+	hashes     *hashStore
+	migrator   *migrator
+	reconciler *reconciler
+
+	started chan struct{} // closed by Start
+	mu      sync.Mutex    // orders cancel with starting goroutines in loops
+	cancel  context.CancelFunc
+	loops   sync.WaitGroup
+	touches chan struct{} // one permit per running touch
+
+	appends        atomic.Int64
+	appendedBlocks atomic.Int64
+}
+
+// New returns a Service. Pass its PeerService to the cluster, then call Start.
+func New(cfg Config) *Service {
+	cfg.MaxPerTenant = cmp.Or(cfg.MaxPerTenant, DefaultLimit)
+	cfg.MaxMigrations = cmp.Or(cfg.MaxMigrations, 4)
+	if cfg.Logger == nil {
+		cfg.Logger = slog.New(slog.DiscardHandler)
+	}
+	if cfg.PrefillRate == nil {
+		cfg.PrefillRate = func(paging.NamespaceID) float64 { return 0 }
+	}
+
+	s := &Service{
+		env:     &env{cfg: cfg, log: cfg.Logger},
+		started: make(chan struct{}),
+		touches: make(chan struct{}, maxTouches),
+	}
+
+	s.ctx, s.cancel = context.WithCancel(context.Background())
+	s.records = newRecordView(s.env)
+	s.hashes = newHashStore(s.env, s.records)
+	s.migrator = newMigrator(s.env, s.records, s.hashes)
+	s.reconciler = newReconciler(s.env, s.records, s.hashes, s.migrator)
+	return s
+}
+
+// Start begins serving. Call it once.
+func (s *Service) Start(c *cluster.Node, h *tier.Hierarchy) {
+	s.cluster = c
+	s.tier = h
+	close(s.started)
+	s.loops.Go(s.reconciler.followLoop)
+	s.loops.Go(s.reconciler.maintenanceLoop)
+}
+
+// Close stops all background work. Running migrations resume after the next start. Close the
+// cluster, the tiers and the Store afterwards. It is idempotent.
+func (s *Service) Close() {
+	s.mu.Lock()
+	s.cancel()
+	s.mu.Unlock()
+	s.loops.Wait()
+	s.migrator.close()
+}
+
+func (s *Service) ready() error {
+	select {
+	case <-s.started:
+	default:
+		return fmt.Errorf("this node is starting: %w", paging.ErrUnavailable)
+	}
+	if s.ctx.Err() != nil {
+		return fmt.Errorf("this node is shutting down: %w", paging.ErrClosed)
+	}
+	return nil
+}
+
+// joinName validates a session name and returns its full name, "tenant/name".
+func joinName(tenant, name string) (string, error) {
+	switch {
+	case name == "" || len(name) > maxNameBytes:
+		return "", fmt.Errorf("session name of %d bytes, want 1 to %d: %w", len(name), maxNameBytes, paging.ErrInvalid)
+	case len(tenant)+1+len(name) > directory.MaxSessionBytes:
+		return "", fmt.Errorf(
+			"session %q: session and tenant name %q exceed %d bytes together: %w",
+			name,
+			tenant,
+			directory.MaxSessionBytes-1,
+			paging.ErrInvalid,
+		)
+	}
+
+	for _, r := range name {
+		if r <= ' ' || r == '/' || r == 0x7f || r == '�' {
+			return "", fmt.Errorf(
+				"session name %q must be printable and contain no spaces or \"/\": %w",
+				name,
+				paging.ErrInvalid,
+			)
+		}
+	}
+	return tenant + "/" + name, nil
+}
+
+// splitName is the inverse of joinName.
+func splitName(fullName string) (tenant, name string) {
+	tenant, name, _ = strings.Cut(fullName, "/")
+	return tenant, name
+}
+
+// decodeHashes unpacks the hashes of one call.
+func decodeHashes(b []byte) ([]paging.BlockHash, error) {
+	if len(b) > maxCallHashes*len(paging.BlockHash{}) {
+		return nil, fmt.Errorf("request has more than %d block hashes: %w", maxCallHashes, paging.ErrInvalid)
+	}
+	return paging.UnpackHashes(b)
+}
+
+// endOf decodes the end of a chain from a record.
+func endOf(c *kvtierv1.SessionChain) (e paging.SessionEnd) {
+	e.Blocks = c.GetBlocks()
+	e.Tokens = c.GetTokens()
+	copy(e.Tip[:], c.GetTip())
+	copy(e.Hash[:], c.GetHash())
+	copy(e.SegmentHash[:], c.GetSegmentHash())
+	return e
+}
+
+// chainOf is the inverse of endOf.
+func chainOf(e paging.SessionEnd) *kvtierv1.SessionChain {
+	c := &kvtierv1.SessionChain{Blocks: e.Blocks, Tokens: e.Tokens}
+	if e.Blocks > 0 {
+		c.Tip = e.Tip[:]
+		c.Hash = e.Hash[:]
+	}
+	if e.Blocks >= paging.SegmentBlocks {
+		c.SegmentHash = e.SegmentHash[:]
+	}
+	return c
+}
+
+// parseRequest checks that the service is running, and validates a request's session name and
+// hashes.
+func (s *Service) parseRequest(
+	tenant, session string,
+	packed []byte,
+) (fullName string, names []paging.BlockHash, err error) {
+	if err := s.ready(); err != nil {
+		return "", nil, err
+	}
+	if fullName, err = joinName(tenant, session); err != nil {
+		return "", nil, err
+	}
+	names, err = decodeHashes(packed)
+	return fullName, names, err
+}

@@ -1,0 +1,253 @@
+package sessions
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"time"
+
+	"google.golang.org/protobuf/proto"
+	"google.golang.org/protobuf/types/known/durationpb"
+
+	"github.com/kvtier/kvtier/paging"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/server/migrate"
+	"github.com/kvtier/kvtier/server/placement"
+)
+
+// Migrate starts a migration and sends its plan, then its progress at least once per second until
+// it ends. If ctx ends or send fails, the migration continues.
+func (s *Service) Migrate(
+	ctx context.Context,
+	req *kvtierv1.MigrateSessionRequest,
+	send func(*kvtierv1.MigrateSessionResponse) error,
+) error {
+	fullName, _, err := s.parseRequest(req.GetTenant(), req.GetSession(), nil)
+	if err != nil {
+		return err
+	}
+
+	to, err := s.FindNode(req.GetTo())
+	var source placement.NodeID
+	var plan *kvtierv1.MovePlan
+	if err == nil {
+		q := proto.CloneOf(req)
+		q.To = to.String()
+		source, plan, err = s.migrator.startAtOwner(ctx, fullName, q)
+	}
+	if err != nil {
+		if !req.GetDryRun() {
+			s.migrator.auditFailure(
+				req.GetAsker(),
+				moveRefused,
+				fullName,
+				fmt.Sprintf("to %s: %v", req.GetTo(), err),
+			) //nolint:contextcheck // the record outlives the call
+		}
+		return err
+	}
+
+	first := &kvtierv1.MigrateSessionResponse{Message: &kvtierv1.MigrateSessionResponse_Plan{Plan: plan}}
+	if err := send(first); err != nil || req.GetDryRun() {
+		return err
+	}
+
+	begun := time.Now()
+	lastResponse := time.Now()
+	last := time.Time{}
+	epoch := plan.GetSession().GetEpoch()
+	var before *kvtierv1.MoveProgress
+	for {
+		asked := time.Now()
+		p, err := s.migrator.progressAt(ctx, source, fullName, true)
+		if err == nil {
+			lastResponse = time.Now()
+		} else if time.Since(lastResponse) >= sourceSilentAfter {
+			p, err = s.inferOutcome(ctx, fullName, epoch, to, before, err)
+		}
+		if err != nil && time.Since(lastResponse) >= sourceSilentTimeout {
+			return fmt.Errorf(
+				"cannot get migration status of session %q; the migration will finish or abort on its own; check the owner with \"kvtier sessions show\": %w",
+				req.GetSession(),
+				err,
+			)
+		}
+
+		changed := time.Since(last) >= pollInterval && !proto.Equal(p, before)
+		if err == nil && (p.GetEnded() || changed || time.Since(last) >= time.Second) {
+			last = time.Now()
+			before = p
+			if err := send(
+				&kvtierv1.MigrateSessionResponse{Message: &kvtierv1.MigrateSessionResponse_Progress{Progress: p}},
+			); err != nil ||
+				p.GetEnded() {
+				return err
+			}
+		}
+
+		// If the source did not hold the poll, pace it so that the end is reported at most 3% late.
+		interval := min(max(asked.Sub(begun)/32, minPollInterval), pollInterval)
+		select {
+		case <-time.After(interval - time.Since(asked)):
+		case <-ctx.Done():
+			return ctx.Err()
+		case <-s.ctx.Done():
+			return fmt.Errorf("this node is shutting down: %w", paging.ErrClosed)
+		}
+	}
+}
+
+// inferOutcome works out how a migration ended when its source does not respond. before is the last
+// known progress. It returns sourceErr if the outcome is still unknown.
+func (s *Service) inferOutcome(
+	ctx context.Context,
+	fullName string,
+	epoch uint64,
+	to placement.NodeID,
+	before *kvtierv1.MoveProgress,
+	sourceErr error,
+) (*kvtierv1.MoveProgress, error) {
+	rec := s.records.get(fullName)
+	p := &kvtierv1.MoveProgress{
+		State:     migrate.Aborted.String(),
+		Ended:     true,
+		Owner:     rec.GetOwner(),
+		Epoch:     rec.GetEpoch(),
+		Round:     before.GetRound(),
+		SentBytes: before.GetSentBytes(),
+	}
+
+	switch {
+	case rec == nil && s.caughtUp():
+		p.Why = "the session was closed or has expired"
+	case rec.GetEpoch() != epoch+1: // no new owner yet, or several since
+		return nil, sourceErr
+	case ownerOf(rec) == to:
+		// The migration committed, or the target took over and may be missing blocks.
+		tenant, session := splitName(fullName)
+		at, err := s.Get(ctx, &kvtierv1.GetSessionRequest{Tenant: tenant, Session: session, Usage: true})
+		if err != nil ||
+			(at.GetSession().GetAtOwner() == nil && at.GetSession().GetAbsentBlocks() == 0 && rec.GetChain().GetBlocks() > 0) {
+			return nil, sourceErr // the new owner has not reported its usage yet
+		}
+		p.State = migrate.Done.String()
+		p.NowhereBlocks = at.GetSession().GetAbsentBlocks()
+	default:
+		node, _ := s.nodeRecord(ownerOf(rec))
+		p.Why = "the owner is down; node " + node.Name + " took the session over"
+	}
+	return p, nil
+}
+
+// CancelMigration is AbortMigration for API callers. It is recorded in the audit log.
+func (s *Service) CancelMigration(
+	ctx context.Context,
+	req *kvtierv1.CancelMigrationRequest,
+) (*kvtierv1.CancelMigrationResponse, error) {
+	fullName, _, err := s.parseRequest(req.GetTenant(), req.GetSession(), nil)
+	if err != nil {
+		return nil, err
+	}
+
+	a := &kvtierv1.CancelMigrationResponse{}
+	rec := s.records.lookup(ctx, fullName)
+	if rec == nil {
+		return nil, s.unknownSessionError(fullName)
+	}
+
+	progress, err := s.migrator.progressAt(ctx, ownerOf(rec), fullName, false)
+	if err != nil && !errors.Is(err, paging.ErrNotFound) {
+		return nil, err
+	}
+	if err := s.AbortMigration(
+		ctx,
+		fullName,
+	); err != nil || progress == nil || progress.GetEnded() ||
+		req.GetAsker() == "" {
+		return a, err
+	}
+
+	if err := s.cluster.Directory().Audit(ctx, req.GetAsker(), "session move cancelled", fullName, ""); err != nil {
+		return nil, fmt.Errorf(
+			"migration of session %q was cancelled, but writing the audit log failed: %w",
+			req.GetSession(),
+			err,
+		)
+	}
+	return a, nil
+}
+
+// StartMigration starts migrating a session, named "tenant/name", from its owner to a node. The
+// migration continues in the background for at most timeout. rate is in bytes per second; 0 applies
+// only the node's limit.
+//
+// It returns paging.ErrNotFound, paging.ErrUnavailable, or paging.ErrInvalid if the session is
+// already there or already migrating.
+func (s *Service) StartMigration(
+	ctx context.Context,
+	fullName string,
+	to placement.NodeID,
+	rate int64,
+	timeout time.Duration,
+) error {
+	if err := s.ready(); err != nil {
+		return err
+	}
+	q := &kvtierv1.MigrateSessionRequest{
+		To:                to.String(),
+		MaxBytesPerSecond: uint64(max(0, rate)),
+		Deadline:          durationpb.New(timeout),
+	}
+	_, _, err := s.migrator.startAtOwner(ctx, fullName, q)
+	return err
+}
+
+// MigrationProgress returns the state of the latest migration of a session from the given source
+// node, or paging.ErrNotFound if that node knows of none.
+func (s *Service) MigrationProgress(
+	ctx context.Context,
+	at placement.NodeID,
+	fullName string,
+) (*kvtierv1.MoveProgress, error) {
+	if err := s.ready(); err != nil {
+		return nil, err
+	}
+	return s.migrator.progressAt(ctx, at, fullName, false)
+}
+
+// AwaitMigration is like MigrationProgress, but first waits up to 100 ms for the migration to end.
+func (s *Service) AwaitMigration(
+	ctx context.Context,
+	at placement.NodeID,
+	fullName string,
+) (*kvtierv1.MoveProgress, error) {
+	if err := s.ready(); err != nil {
+		return nil, err
+	}
+	return s.migrator.progressAt(ctx, at, fullName, true)
+}
+
+// AbortMigration cancels a session's migration, if there is one.
+func (s *Service) AbortMigration(ctx context.Context, fullName string) error {
+	if err := s.ready(); err != nil {
+		return err
+	}
+
+	rec := s.records.lookup(ctx, fullName)
+	switch {
+	case rec == nil:
+		return s.unknownSessionError(fullName)
+	case ownerOf(rec) == s.cfg.Self:
+		s.migrator.abortLocal(fullName)
+		return nil
+	}
+
+	tenant, name := splitName(fullName)
+	_, err := s.cluster.Peer(
+		ownerOf(rec),
+	).CancelMigration(
+		ctx,
+		&kvtierv1.CancelMigrationRequest{Tenant: tenant, Session: name},
+	)
+	return s.forwardError(ownerOf(rec), fullName, err)
+}

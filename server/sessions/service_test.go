@@ -1,0 +1,495 @@
+package sessions
+
+import (
+	"context"
+	"errors"
+	"math"
+	"slices"
+	"testing"
+	"time"
+
+	"google.golang.org/protobuf/types/known/durationpb"
+
+	"github.com/kvtier/kvtier/paging"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/server/migrate"
+)
+
+func TestSessionGrows(t *testing.T) {
+	t.Parallel()
+	withCluster(t, 3, func(tc *testCluster) { tc.RAMMiB = 8 }, func(t *testing.T, tc *testCluster) {
+		a, b := tc.Nodes[0], tc.Nodes[1]
+		if got := a.mustOpen(
+			"s",
+			nil,
+		).GetSession(); got.GetEpoch() != 1 || got.GetBlocks() != 0 ||
+			got.GetOwnerName() != "node0" {
+			t.Errorf("%v", got)
+		}
+
+		a.grow("s", 1, 0, 100)
+		a.grow("s", 1, 100, 1000) // a segment becomes full
+		if r, err := a.append(
+			"s",
+			50,
+			chain(1, 50, 1100),
+		); err != nil || r.GetBlocks() != 1150 ||
+			r.GetTokens() != 1150*uint64(tc.Namespace.Layout.BlockTokens) {
+			t.Errorf("an append that overlaps: %v, %v", r, err)
+		}
+
+		if r, err := a.append("s", 0, chain(1, 0, 1150)); err != nil || r.GetBlocks() != 1150 {
+			t.Errorf("the same again: %v, %v", r, err)
+		}
+		if _, err := a.append("s", 1151, chain(1, 1151, 1)); !errors.Is(err, paging.ErrInvalid) {
+			t.Errorf("a gap: %v", err)
+		}
+		if _, err := a.append("s", 1149, chain(2, 1149, 2)); !errors.Is(err, paging.ErrInvalid) {
+			t.Errorf("another chain: %v", err)
+		}
+
+		if _, err := b.append("s", 1150, chain(1, 1150, 1)); !errors.Is(err, paging.ErrMoved) {
+			t.Errorf("at another node: %v", err)
+		}
+		if _, err := b.open("s", nil); !errors.Is(err, paging.ErrMoved) {
+			t.Errorf("opened at another node: %v", err)
+		}
+
+		tc.Eventually(
+			time.Second,
+			"a backup to be recorded",
+			func() bool { return b.get("s").GetSecondName() != "" && b.get("s").GetBlocks() == 1150 },
+		)
+		if ns, names, err := b.svc.Hashes(
+			t.Context(),
+			"t",
+			"s",
+			1000,
+			1100,
+		); err != nil || ns != tc.NamespaceID ||
+			!slices.Equal(names, chain(1, 1000, 100)) {
+			t.Errorf("hashes at another node: %d, %v", len(names), err)
+		}
+
+		got, err := b.svc.Get(
+			t.Context(),
+			&kvtierv1.GetSessionRequest{
+				Session:   "s",
+				Tenant:    "t",
+				Usage:     true,
+				Placement: true,
+				FromBlock: 3,
+				ToBlock:   5,
+			},
+		)
+		if err != nil || got.GetSession().GetAbsentBlocks() != 50 || len(got.GetRuns()) != 2 ||
+			!slices.Equal(got.GetBlockHashes(), paging.PackHashes(chain(1, 3, 2))) {
+			t.Errorf("%v, %v", got, err)
+		}
+
+		// The session and its last append survive a restart.
+		a.Crash()
+		a.Start()
+		tc.Eventually(
+			20*time.Second,
+			"the owner is back",
+			func() bool { return a.svc.records.get("t/s") != nil && a.svc.isServing(a.ID) },
+		)
+		if got := a.mustOpen("s", nil).GetSession(); got.GetBlocks() != 1150 || got.GetEpoch() != 1 {
+			t.Errorf("after a restart: %v", got)
+		}
+
+		a.grow("s", 1, 1150, 1)
+		if _, err := a.svc.CloseSession(
+			t.Context(),
+			&kvtierv1.CloseSessionRequest{Session: "s", Tenant: "t"},
+		); err != nil {
+			t.Fatal(err)
+		}
+		if _, err := a.append("s", 1151, chain(1, 1151, 1)); !errors.Is(err, paging.ErrNotFound) {
+			t.Errorf("after it was closed: %v", err)
+		}
+	})
+}
+
+func TestSessionMigrates(t *testing.T) {
+	t.Parallel()
+	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
+		a, b := tc.Nodes[0], tc.Nodes[1]
+		a.mustOpen("s", func(r *kvtierv1.OpenSessionRequest) { r.Retention = &kvtierv1.Retention{Priority: 70} })
+		a.grow("s", 1, 0, 300)
+		b.put(chain(1, 0, 100), 0)
+		_, plan, err := tc.Nodes[2].migrate("s", b, func(r *kvtierv1.MigrateSessionRequest) { r.DryRun = true })
+		if err != nil || plan.GetLackingBlocks() != 200 || plan.GetLackingBytes() != 200*pageBytes {
+			t.Fatalf("%v, %v", plan, err)
+		}
+
+		p := tc.Nodes[2].mustMove("s", b)
+		if p.GetSentBytes() != 200*pageBytes || p.GetLackedBytes() != p.GetSentBytes() {
+			t.Errorf("%v", p)
+		}
+		if epoch := tc.owner("s", b); epoch != 2 {
+			t.Errorf("epoch %d", epoch)
+		}
+		if got := b.ReadLocal(chain(1, 0, 300)); got != 300 {
+			t.Errorf("%d of 300 blocks are at the target", got)
+		}
+
+		if _, err := a.append("s", 300, chain(1, 300, 1)); !errors.Is(err, paging.ErrMoved) {
+			t.Errorf("a late append at the source: %v", err)
+		}
+
+		b.grow("s", 1, 300, 5)
+
+		// Migrating back copies only the new blocks.
+		if p := b.mustMove("s", a); p.GetSentBytes() != 5*pageBytes {
+			t.Errorf("back: %v", p)
+		}
+
+		a.grow("s", 1, 305, 1)
+		if epoch := tc.owner("s", a); epoch != 3 {
+			t.Errorf("epoch %d", epoch)
+		}
+		if _, _, err := a.migrate("s", a, nil); !errors.Is(err, paging.ErrInvalid) {
+			t.Errorf("to itself: %v", err)
+		}
+		if _, err := b.open(
+			"s",
+			func(r *kvtierv1.OpenSessionRequest) { r.Elsewhere = kvtierv1.Elsewhere_ELSEWHERE_BRING },
+		); err != nil {
+			t.Errorf("migrate on open: %v", err)
+		}
+		tc.owner("s", b)
+		b.grow("s", 1, 306, 1)
+	})
+}
+
+// No append is lost during a migration if rejected ones are retried.
+func TestAppendsDuringMigration(t *testing.T) {
+	t.Parallel()
+	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
+		a, b := tc.Nodes[0], tc.Nodes[1]
+		a.mustOpen("s", nil)
+		a.grow("s", 1, 0, 200)
+		done := make(chan *kvtierv1.MoveProgress)
+		go func() { done <- a.mustMove("s", b) }()
+		at, n := a, 200
+		var longest time.Duration
+		last := time.Now()
+		for range 200 {
+			at.put(chain(1, n, 1), n)
+			_, err := at.append("s", n, chain(1, n, 1))
+			switch {
+			case err == nil:
+				n++
+				longest = max(longest, time.Since(last))
+				last = time.Now()
+			case errors.Is(err, paging.ErrMoved):
+				at = b
+			case !errors.Is(err, paging.ErrFrozen):
+				t.Fatal(err)
+			}
+			time.Sleep(5 * time.Millisecond)
+		}
+
+		p := <-done
+		if at != b {
+			t.Fatal("it did not move")
+		}
+
+		t.Logf("pause %v, longest time without an append %v", p.GetPause().AsDuration(), longest)
+		if longest > 50*time.Millisecond {
+			t.Errorf("%v without an append", longest)
+		}
+
+		tc.owner("s", b)
+		if got := b.ReadLocal(chain(1, 0, n)); got != n {
+			t.Errorf("%d of %d blocks", got, n)
+		}
+	})
+}
+
+func TestTakeOver(t *testing.T) {
+	t.Parallel()
+	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
+		a, b := tc.Nodes[2], tc.Nodes[1]
+		a.mustOpen("s", nil)
+		a.grow("s", 1, 0, 1500)
+		second := tc.Nodes[0].get("s").GetSecondName()
+		tc.Eventually(
+			time.Second,
+			"a backup to be recorded",
+			func() bool { second = tc.Nodes[0].get("s").GetSecondName(); return second != "" },
+		)
+		a.Crash()
+		if _, err := b.open("s", nil); !errors.Is(err, paging.ErrMoved) {
+			t.Errorf("while its owner is not known to be down: %v", err)
+		}
+
+		tc.Eventually(30*time.Second, "the owner is down", func() bool { return !b.svc.isServing(a.ID) })
+		got := b.mustOpen("s", nil)
+		if !got.GetTakenOver() || got.GetLostBlocks() != 0 || got.GetSession().GetBlocks() != 1500 ||
+			got.GetSession().GetEpoch() != 2 {
+			t.Errorf("%v", got)
+		}
+
+		b.grow("s", 1, 1500, 3)
+		a.Start()
+		tc.Eventually(30*time.Second, "the node to rejoin", func() bool {
+			return a.svc.records.get("t/s").GetEpoch() == 2 && b.svc.isServing(a.ID) && b.Cluster.Reachable(a.ID)
+		})
+
+		if _, err := a.append("s", 1500, chain(9, 1500, 1)); !errors.Is(err, paging.ErrMoved) {
+			t.Errorf("the former owner: %v", err)
+		}
+
+		// The former owner still has the blocks.
+		if p := b.mustMove("s", a); p.GetSentBytes() > 1503*pageBytes {
+			t.Errorf("%v", p)
+		}
+		a.grow("s", 1, 1503, 1)
+	})
+}
+
+// The target takes over when the source fails. If only the source has the hashes, the target waits
+// for it until the grace time ends or an engine opens the session.
+func TestTakenOverByTheTarget(t *testing.T) {
+	t.Parallel()
+	for _, what := range []string{"the owner comes back", "it stays away", "an engine asks"} {
+		t.Run(what, func(t *testing.T) {
+			withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
+				a, b := tc.Nodes[2], tc.Nodes[1]
+				a.mustOpen("s", nil)
+				a.grow("s", 1, 0, 300)
+				if err := a.svc.StartMigration(t.Context(), "t/s", b.ID, 5*pageBytes, time.Minute); err != nil {
+					t.Fatal(err)
+				}
+
+				time.Sleep(2 * time.Second)
+				a.Crash()
+				for _, m := range tc.Nodes[:2] {
+					if err := m.store.Drop("t/s", math.MaxUint64); err != nil {
+						t.Fatal(err)
+					}
+				}
+
+				tc.Eventually(20*time.Second, "the owner is down", func() bool { return !b.svc.isServing(a.ID) })
+				switch what {
+				case "the owner comes back":
+					time.Sleep(time.Minute)
+					a.Start()
+					a.waitCaughtUp("s")
+					tc.checkConverged("s", b, chain(1, 0, 300))
+					return
+				case "it stays away":
+					time.Sleep(9 * time.Minute)
+					if x := b.svc.records.get("t/s"); ownerOf(x) != a.ID || x.GetChain().GetBlocks() != 300 {
+						t.Errorf("taken over without its hashes: %v", x)
+					}
+					time.Sleep(time.Minute)
+					tc.owner("s", b)
+				}
+
+				if got := b.mustOpen(
+					"s",
+					nil,
+				); !got.GetTakenOver() || got.GetLostBlocks() != 300 ||
+					got.GetSession().GetBlocks() != 0 {
+					t.Errorf("%v", got)
+				}
+				if got := b.mustOpen("s", nil); got.GetTakenOver() || got.GetLostBlocks() != 0 {
+					t.Errorf("the takeover was reported twice: %v", got)
+				}
+			})
+		})
+	}
+}
+
+func TestShare(t *testing.T) {
+	t.Parallel()
+	withCluster(t, 2, nil, func(t *testing.T, tc *testCluster) {
+		a, b := tc.Nodes[0], tc.Nodes[1]
+		a.mustOpen("s", nil)
+		a.grow("s", 1, 0, 30)
+		before := a.Tiers.Metrics()
+		r, err := b.svc.Share(
+			t.Context(),
+			&kvtierv1.ShareSessionRequest{Session: "s", Tenant: "t", Fork: "f", Blocks: 20},
+		)
+		if err != nil || r.GetSession().GetBlocks() != 20 || r.GetSession().GetParent() != "s" ||
+			r.GetSession().GetOwnerName() != "node0" {
+			t.Fatalf("%v, %v", r, err)
+		}
+
+		a.put(chain(2, 20, 5), 20)
+		if got, err := a.append("f", 20, chain(2, 20, 5)); err != nil || got.GetBlocks() != 25 {
+			t.Errorf("%v, %v", got, err)
+		}
+
+		a.grow("s", 1, 30, 1)
+		if after := a.Tiers.Metrics(); after.MigratedBlocks != before.MigratedBlocks {
+			t.Error("blocks were copied")
+		}
+
+		// The prefix that both have is sent once.
+		if p := a.mustMove("s", b); p.GetSentBytes() != 31*pageBytes {
+			t.Errorf("%v", p)
+		}
+		if p := a.mustMove("f", b); p.GetSentBytes() != 5*pageBytes {
+			t.Errorf("%v", p)
+		}
+	})
+}
+
+func TestSessionLimitAndExpiry(t *testing.T) {
+	t.Parallel()
+	withCluster(
+		t,
+		2,
+		func(tc *testCluster) { tc.configure = func(c *Config) { c.MaxPerTenant = 2 } },
+		func(t *testing.T, tc *testCluster) {
+			a := tc.Nodes[0]
+			a.mustOpen("short", func(r *kvtierv1.OpenSessionRequest) {
+				r.Retention = &kvtierv1.Retention{Ttl: durationpb.New(20 * time.Second)}
+			})
+
+			a.mustOpen("long", nil)
+			if _, err := a.open("more", nil); !errors.Is(err, paging.ErrOverQuota) {
+				t.Errorf("over the tenant's limit: %v", err)
+			}
+
+			tc.owner("short", a)
+			watch, err := tc.Nodes[1].svc.Watch("t", []string{"short"})
+			if err != nil {
+				t.Fatal(err)
+			}
+			defer watch.Close()
+
+			ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
+			defer cancel()
+
+			for gone := false; !gone; {
+				events, err := watch.Next(ctx)
+				if err != nil {
+					t.Fatal(err)
+				}
+				gone = events[0].GetGone()
+			}
+
+			a.mustOpen("more", nil)
+			tc.owner("more", a)
+			list, err := tc.Nodes[1].svc.List(t.Context(), &kvtierv1.ListSessionsRequest{Tenant: "t", PageSize: 1})
+			if err != nil || len(list.GetSessions()) != 1 || list.GetSessions()[0].GetSession() != "long" ||
+				list.GetNextPageToken() == "" {
+				t.Fatalf("%v, %v", list, err)
+			}
+
+			list, err = tc.Nodes[1].svc.List(
+				t.Context(),
+				&kvtierv1.ListSessionsRequest{Node: "node0", PageToken: list.GetNextPageToken(), Usage: true},
+			)
+			if err != nil || len(list.GetSessions()) != 1 || list.GetSessions()[0].GetSession() != "more" ||
+				list.GetNextPageToken() != "" {
+				t.Fatalf("%v, %v", list, err)
+			}
+		},
+	)
+}
+
+// A migrated session gets a backup promptly even when idle, because its source may be stopped next.
+func TestBackupAfterMigration(t *testing.T) {
+	t.Parallel()
+	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
+		a, b := tc.Nodes[0], tc.Nodes[1]
+		a.mustOpen("s", nil)
+		a.grow("s", 1, 0, 5)
+		a.mustMove("s", b)
+		tc.Eventually(4*time.Second, "a backup to be recorded", func() bool { return b.get("s").GetSecondName() != "" })
+	})
+}
+
+func TestMigrationIsCancelled(t *testing.T) {
+	t.Parallel()
+	withCluster(t, 2, nil, func(t *testing.T, tc *testCluster) {
+		a, b := tc.Nodes[0], tc.Nodes[1]
+		a.mustOpen("s", nil)
+		a.grow("s", 1, 0, 500)
+		if err := a.svc.StartMigration(t.Context(), "t/s", b.ID, 100*pageBytes, time.Minute); err != nil {
+			t.Fatal(err)
+		}
+		if err := b.svc.StartMigration(t.Context(), "t/s", b.ID, 0, time.Minute); !errors.Is(err, paging.ErrInvalid) {
+			t.Errorf("a second migration of it: %v", err)
+		}
+
+		time.Sleep(time.Second)
+		p, err := b.svc.MigrationProgress(t.Context(), a.ID, "t/s")
+		if err != nil || p.GetState() != migrate.Copying.String() || p.GetSentBytes() == 0 ||
+			p.GetSentBytes()+p.GetLeftBytes() != 500*pageBytes ||
+			p.GetBytesPerSecond() == 0 {
+			t.Errorf("%v, %v", p, err)
+		}
+		if err := b.svc.AbortMigration(t.Context(), "t/s"); err != nil {
+			t.Fatal(err)
+		}
+
+		tc.Eventually(5*time.Second, "it ended", func() bool {
+			p, err = b.svc.MigrationProgress(t.Context(), a.ID, "t/s")
+			return err == nil && p.GetEnded()
+		})
+
+		if p.GetState() != migrate.Aborted.String() || p.GetWhy() != "cancelled" {
+			t.Errorf("%v", p)
+		}
+
+		tc.owner("s", a)
+		a.grow("s", 1, 500, 1)
+		if p := a.mustMove("s", b); p.GetSentBytes() >= 501*pageBytes {
+			t.Errorf("the retry copied blocks again: %v", p)
+		}
+	})
+}
+
+func TestMigrationEndIsReportedPromptly(t *testing.T) {
+	t.Parallel()
+	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
+		source := tc.Nodes[0]
+		source.mustOpen("s", nil)
+		source.grow("s", 1, 0, 128)
+		for _, asked := range []*testNode{tc.Nodes[2], source} {
+			ended := make(chan time.Time, 1)
+			go func() {
+				for t.Context().Err() == nil {
+					source.svc.migrator.mu.Lock()
+					x := source.svc.migrator.running["t/s"]
+					source.svc.migrator.mu.Unlock()
+					if x != nil {
+						<-x.ended
+						ended <- time.Now()
+						return
+					}
+					time.Sleep(time.Millisecond)
+				}
+			}()
+
+			p, _, err := asked.migrate(
+				"s",
+				tc.Nodes[1],
+				func(r *kvtierv1.MigrateSessionRequest) { r.MaxBytesPerSecond = 300 << 10 },
+			)
+			if err != nil || p.GetState() != migrate.Done.String() {
+				t.Fatalf("move asked of node %d: %v, %v", asked.Index, p, err)
+			}
+
+			if late := time.Since(<-ended); late > time.Millisecond {
+				t.Errorf("node %d reported the end %v late", asked.Index, late)
+			}
+
+			tc.owner("s", tc.Nodes[1])
+			tc.Nodes[1].mustMove("s", source)
+			tc.owner("s", source)
+			if _, err := tc.Nodes[1].Tiers.Drop(tc.NamespaceID, chain(1, 0, 128)); err != nil {
+				t.Fatal(err)
+			}
+		}
+	})
+}
