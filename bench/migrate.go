@@ -241,7 +241,7 @@ func (b *migration) toAndFro(ctx context.Context, step func()) error {
 			return err
 		}
 		b.moveCPU += after - before
-		b.sent, b.lacked = b.sent+p.SentBytes, b.lacked+p.LackedBytes
+		b.sent, b.lacked = b.sent+p.SentBytes, b.lacked+p.MissingBytes
 		if err := b.firstFetch(ctx, to); err != nil {
 			return err
 		}

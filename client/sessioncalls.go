@@ -32,7 +32,7 @@ type SessionInfo struct {
 	State        string       `json:"state"` // "active", "migrating" or "frozen"
 	Target       string       `json:"target"`
 	TargetName   string       `json:"target_name"` // set during a migration
-	BackupName   string       `json:"second_name"` // node with the backup of the chain, if any
+	BackupName   string       `json:"backup_name"` // node with the backup of the chain, if any
 	Blocks       uint64       `json:"blocks"`
 	Tokens       uint64       `json:"tokens"`
 	Priority     uint32       `json:"priority"`
@@ -368,12 +368,12 @@ type MigrateRequest struct {
 type MigrationPlan struct {
 	Session            SessionInfo `json:"session"`
 	TargetName         string      `json:"target_name"`
-	LackingBlocks      uint64      `json:"lacking_blocks"`
-	LackingBytes       uint64      `json:"lacking_bytes"`
-	LackingTokens      uint64      `json:"lacking_tokens"`
-	NowhereBlocks      uint64      `json:"nowhere_blocks"` // not stored on any node
-	CopyS              float64     `json:"copy_s"`         // 0 if unknown
-	RecomputeS         float64     `json:"recompute_s"`    // 0 if unknown
+	MissingBlocks      uint64      `json:"missing_blocks"`
+	MissingBytes       uint64      `json:"missing_bytes"`
+	MissingTokens      uint64      `json:"missing_tokens"`
+	LostBlocks         uint64      `json:"lost_blocks"` // not stored on any node
+	CopyS              float64     `json:"copy_s"`      // 0 if unknown
+	RecomputeS         float64     `json:"recompute_s"` // 0 if unknown
 	RecomputeIsCheaper bool        `json:"recompute_is_cheaper"`
 }
 
@@ -382,13 +382,13 @@ type MigrationProgress struct {
 	State          string  `json:"state"`
 	Ended          bool    `json:"ended"`
 	Round          uint32  `json:"round"`
-	LackedBytes    uint64  `json:"lacked_bytes"`
+	MissingBytes   uint64  `json:"missing_bytes"`
 	SentBytes      uint64  `json:"sent_bytes"`
 	LeftBytes      uint64  `json:"left_bytes"`
 	BytesPerSecond uint64  `json:"bytes_per_s"`
 	LeftS          float64 `json:"left_s"`
 	PauseMS        float64 `json:"pause_ms"` // how long appends were rejected
-	NowhereBlocks  uint64  `json:"nowhere_blocks"`
+	LostBlocks     uint64  `json:"lost_blocks"`
 	Why            string  `json:"why"`   // reason for a failure
 	Owner          string  `json:"owner"` // node id, hex
 	Epoch          uint64  `json:"epoch"`
@@ -443,10 +443,10 @@ func (c SessionCalls) MigrateSession(
 			report(&MigrationPlan{
 				Session:            decodeSession(p.GetSession()),
 				TargetName:         p.GetTargetName(),
-				LackingBlocks:      p.GetLackingBlocks(),
-				LackingBytes:       p.GetLackingBytes(),
-				LackingTokens:      p.GetLackingTokens(),
-				NowhereBlocks:      p.GetNowhereBlocks(),
+				MissingBlocks:      p.GetLackingBlocks(),
+				MissingBytes:       p.GetLackingBytes(),
+				MissingTokens:      p.GetLackingTokens(),
+				LostBlocks:         p.GetNowhereBlocks(),
 				CopyS:              p.GetCopyTime().AsDuration().Seconds(),
 				RecomputeS:         p.GetRecomputeTime().AsDuration().Seconds(),
 				RecomputeIsCheaper: p.GetRecomputeIsCheaper(),
@@ -463,13 +463,13 @@ func decodeProgress(p *kvtierv1.MoveProgress) *MigrationProgress {
 		State:          p.GetState(),
 		Ended:          p.GetEnded(),
 		Round:          p.GetRound(),
-		LackedBytes:    p.GetLackedBytes(),
+		MissingBytes:   p.GetLackedBytes(),
 		SentBytes:      p.GetSentBytes(),
 		LeftBytes:      p.GetLeftBytes(),
 		BytesPerSecond: p.GetBytesPerSecond(),
 		LeftS:          p.GetLeft().AsDuration().Seconds(),
 		PauseMS:        float64(p.GetPause().AsDuration()) / float64(time.Millisecond),
-		NowhereBlocks:  p.GetNowhereBlocks(),
+		LostBlocks:     p.GetNowhereBlocks(),
 		Why:            p.GetWhy(),
 		Owner:          hex.EncodeToString(p.GetOwner()),
 		Epoch:          p.GetEpoch(),

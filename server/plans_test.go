@@ -51,7 +51,7 @@ func TestDrainByAnOperator(t *testing.T) {
 	if _, err := adminClient.MigrateSession(t.Context(), client.MigrateRequest{Session: "s", To: "first", DryRun: true}, func(p *client.MigrationPlan, _ *client.MigrationProgress) { move = p }); err != nil {
 		t.Fatal(err)
 	}
-	if move.LackingTokens == 0 || move.RecomputeS != float64(move.LackingTokens)/1000 {
+	if move.MissingTokens == 0 || move.RecomputeS != float64(move.MissingTokens)/1000 {
 		t.Errorf("the engine computes 1000 tokens a second: %+v", move)
 	}
 	if _, err := adminClient.Drain(t.Context(), "nobody", admin.PlanOptions{}, false, func(*admin.Proposal, *admin.PlanStatus) {}); !errors.Is(err, paging.ErrNotFound) {

@@ -30,7 +30,7 @@ type ClusterStatus struct {
 	Stalled             string `json:"stalled"` // why the replica is isolated, if it is
 	NodesSeen           uint32 `json:"nodes_seen"`
 	Nodes               uint32 `json:"nodes"`
-	UnhealthyPeers      uint32 `json:"peers_out"` // peers skipped after recent failures
+	UnhealthyPeers      uint32 `json:"unhealthy_peers"` // peers skipped after recent failures
 	Claims              uint64 `json:"claims"`
 	MaxClaims           uint64 `json:"max_claims"`
 	PendingClaims       uint64 `json:"pending_claims"`

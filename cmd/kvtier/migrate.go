@@ -144,8 +144,8 @@ func migrate(ctx context.Context, out *output, stderr io.Writer, a *admin.Client
 	case !out.json():
 		fmt.Fprintf(out.w, "moved: %s sent in %s, appends held back for %.1f ms; node %s owns it since epoch %d\n",
 			bench.FormatBytes(int64(last.SentBytes)), counted(last.Round, "round", "rounds"), last.PauseMS, plan.TargetName, last.Epoch) //nolint:gosec // bytes of a machine
-		if last.NowhereBlocks > 0 {
-			fmt.Fprintf(out.w, "%d blocks were nowhere any more: the session's engine computes them again when it needs them\n", last.NowhereBlocks)
+		if last.LostBlocks > 0 {
+			fmt.Fprintf(out.w, "%d blocks were nowhere any more: the session's engine computes them again when it needs them\n", last.LostBlocks)
 		}
 	}
 	return nil
@@ -157,7 +157,7 @@ func printMovePlan(out *output, p *client.MigrationPlan, dry bool) {
 		verb = "would copy"
 	}
 	fmt.Fprintf(out.w, "session %s (%d blocks, %d tokens) from %s to %s: %s %d blocks, %s", p.Session.Session, p.Session.Blocks, p.Session.Tokens,
-		p.Session.OwnerName, p.TargetName, verb, p.LackingBlocks, bench.FormatBytes(int64(p.LackingBytes))) //nolint:gosec // bytes of a machine
+		p.Session.OwnerName, p.TargetName, verb, p.MissingBlocks, bench.FormatBytes(int64(p.MissingBytes))) //nolint:gosec // bytes of a machine
 	if p.CopyS > 0 {
 		fmt.Fprintf(out.w, ", %s", about(p.CopyS))
 	}
@@ -170,8 +170,8 @@ func printMovePlan(out *output, p *client.MigrationPlan, dry bool) {
 	case dry:
 		fmt.Fprintln(out.w, "how long computing them again would take is not known: no engine stated its prefill rate")
 	}
-	if p.NowhereBlocks > 0 {
-		fmt.Fprintf(out.w, "%d blocks are nowhere any more\n", p.NowhereBlocks)
+	if p.LostBlocks > 0 {
+		fmt.Fprintf(out.w, "%d blocks are nowhere any more\n", p.LostBlocks)
 	}
 }
 
@@ -180,7 +180,7 @@ func moveLine(m *client.MigrationProgress) string {
 	if m.Round > 0 {
 		line += fmt.Sprintf(", round %d", m.Round)
 	}
-	line += fmt.Sprintf(": %s of %s", bench.FormatBytes(int64(m.SentBytes)), bench.FormatBytes(int64(m.LackedBytes))) //nolint:gosec // bytes of a machine
+	line += fmt.Sprintf(": %s of %s", bench.FormatBytes(int64(m.SentBytes)), bench.FormatBytes(int64(m.MissingBytes))) //nolint:gosec // bytes of a machine
 	if m.BytesPerSecond > 0 {
 		line += fmt.Sprintf(", %s/s", bench.FormatBytes(int64(m.BytesPerSecond))) //nolint:gosec // likewise
 	}

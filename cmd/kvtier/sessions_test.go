@@ -41,7 +41,7 @@ func someSessions() []client.SessionInfo {
 		{Session: "chat-42", Tenant: "blue", Namespace: strings.Repeat("ab", 32), Model: "m", Owner: strings.Repeat("01", 16), OwnerName: "gpu-7", OwnerAddress: "10.0.0.7:7440", OwnerUp: true,
 			Epoch: 3, State: "migrating", Target: strings.Repeat("02", 16), TargetName: "gpu-8", BackupName: "gpu-9", Blocks: 62_500, Tokens: 1_000_000, Priority: 50, TTLS: 3600, IdleS: 1.5,
 			Opened: opened, Parent: "chat-41", Moves: 2, AtOwner: []client.TierAmount{{Tier: "hbm", Blocks: 500, Bytes: 1 << 30}, {Tier: "ram", Blocks: 60_000, Bytes: 120 << 30}}, AbsentBlocks: 2000,
-			Move: &client.MigrationProgress{State: "copying", Round: 2, LackedBytes: 120 << 30, SentBytes: 30 << 30, LeftBytes: 90 << 30, BytesPerSecond: 1 << 30, LeftS: 90, Owner: strings.Repeat("01", 16), Epoch: 3}},
+			Move: &client.MigrationProgress{State: "copying", Round: 2, MissingBytes: 120 << 30, SentBytes: 30 << 30, LeftBytes: 90 << 30, BytesPerSecond: 1 << 30, LeftS: 90, Owner: strings.Repeat("01", 16), Epoch: 3}},
 		{Session: "agent-1", Tenant: "red", Namespace: strings.Repeat("cd", 32), Owner: strings.Repeat("02", 16), OwnerName: "gpu-8", Epoch: 1, State: "active", Blocks: 3, Tokens: 48, Opened: opened, AtOwner: []client.TierAmount{}},
 	}
 }
@@ -68,12 +68,12 @@ func TestPrintedSessions(t *testing.T) {
 	take("session.json", js.value(one))
 	lonely := &sessionOut{SessionDetail: &client.SessionDetail{SessionInfo: all[1]}, History: []admin.AuditRecord{}}
 	take("session-lonely.txt", printSession(text, lonely, nil))
-	plan := &client.MigrationPlan{Session: all[0], TargetName: "gpu-8", LackingBlocks: 60_000, LackingBytes: 120 << 30, LackingTokens: 960_000, NowhereBlocks: 2000, CopyS: 96, RecomputeS: 40, RecomputeIsCheaper: true}
+	plan := &client.MigrationPlan{Session: all[0], TargetName: "gpu-8", MissingBlocks: 60_000, MissingBytes: 120 << 30, MissingTokens: 960_000, LostBlocks: 2000, CopyS: 96, RecomputeS: 40, RecomputeIsCheaper: true}
 	printMovePlan(text, plan, true)
 	take("migrate-dry-run.txt", nil)
 	b.WriteString(moveLine(all[0].Move) + "\n")
 	take("migrate-line.txt", nil)
-	done := &client.MigrationProgress{State: "done", Ended: true, Round: 3, LackedBytes: 120 << 30, SentBytes: 120 << 30, PauseMS: 12.5, Owner: all[0].Target, Epoch: 4}
+	done := &client.MigrationProgress{State: "done", Ended: true, Round: 3, MissingBytes: 120 << 30, SentBytes: 120 << 30, PauseMS: 12.5, Owner: all[0].Target, Epoch: 4}
 	take("migrate.json", js.value(migrateOut{Plan: plan, Move: done, Moved: done.Moved()}))
 	look := topOut{
 		Nodes:   []topNode{{NodeStatus: admin.NodeStatus{Node: strings.Repeat("01", 16), Name: "gpu-7", State: "up", Seen: true, Reachable: true, Tiers: []admin.TierStatus{}}}},
