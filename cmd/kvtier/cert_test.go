@@ -11,12 +11,18 @@ import (
 	"github.com/kvtier/kvtier/server/auth"
 )
 
+// certOutput is the JSON that the cert commands print.
+type certOutput struct {
+	Identity, Cluster, Certificate, Key, CA string
+	NotAfter                                time.Time `json:"not_after"`
+}
+
 func TestCert(t *testing.T) {
 	dir := filepath.Join(t.TempDir(), "certs")
-	made := func(args ...string) certOut {
+	made := func(args ...string) certOutput {
 		t.Helper()
 		code, stdout, stderr := kvtier(t, append(args, "--dir", dir, "-o", "json")...)
-		var c certOut
+		var c certOutput
 		if err := json.Unmarshal([]byte(stdout), &c); err != nil || code != exitOK {
 			t.Fatalf("%v: exit %d, %v: %s", args, code, err, stderr)
 		}
@@ -34,8 +40,8 @@ func TestCert(t *testing.T) {
 	if engine.Identity != "kvtier://prod/client/vllm?role=engine&tenant=chat" {
 		t.Errorf("client: %+v", engine)
 	}
-	// What was made is what a node reads.
-	for _, c := range []certOut{node, engine} {
+	// A node can load the generated files.
+	for _, c := range []certOutput{node, engine} {
 		src, err := auth.LoadCerts(auth.CertFiles{Cert: c.Certificate, Key: c.Key, CA: c.CA}, nil)
 		if err != nil || src.Identity().String() != c.Identity {
 			t.Errorf("%s: %v", c.Certificate, err)
@@ -56,20 +62,20 @@ func TestCert(t *testing.T) {
 		code int
 		want string
 	}{
-		{"cert issue --node a --dir " + dir, exitFailed, "--force replaces it"},
-		{"cert ca --dir " + dir, exitFailed, "--force replaces it"},
+		{"cert issue --node a --dir " + dir, exitFailed, "use --force"},
+		{"cert ca --dir " + dir, exitFailed, "use --force"},
 		{"cert issue --node a --id 00112233445566778899aabbccddeeff --force --dir " + dir, exitOK, "kvtier://prod/node/a"},
 		{"cert issue --node b --id 0011 --dir " + dir, exitUsage, "32 hex digits"},
 		{"cert issue --dir " + dir, exitUsage, "--client"},
 		{"cert issue --node a --client b --dir " + dir, exitUsage, "--client"},
 		{"cert issue --node a/b --dir " + dir, exitUsage, "want 1 to 64"},
-		{"cert issue --node c --tenant t --dir " + dir, exitUsage, "neither role nor tenant"},
-		{"cert issue --client c --dir " + dir, exitUsage, "needs a tenant"},
+		{"cert issue --node c --tenant t --dir " + dir, exitUsage, "cannot have a role"},
+		{"cert issue --client c --dir " + dir, exitUsage, "requires a tenant"},
 		{"cert issue --client c --role root --dir " + dir, exitUsage, "role"},
 		{"cert issue --node c --dir " + dir + "/absent", exitFailed, "kvtier cert ca"},
 		{"cert ca --cluster a.b --dir " + dir, exitUsage, "cluster"},
 		{"cert gossip-key --file " + key, exitOK, key},
-		{"cert gossip-key --file " + key, exitFailed, "--force replaces it"},
+		{"cert gossip-key --file " + key, exitFailed, "use --force"},
 	} {
 		code, stdout, stderr := kvtier(t, strings.Fields(c.args)...)
 		if code != c.code || !strings.Contains(stdout+stderr, c.want) {

@@ -2,7 +2,6 @@ package main
 
 import (
 	"encoding/json"
-	"errors"
 	"os"
 	"path/filepath"
 	"strings"
@@ -10,11 +9,9 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/client"
-	"github.com/kvtier/kvtier/client/admin"
 	"github.com/kvtier/kvtier/paging"
 )
 
-// The commands that look at a cluster, and those that save and restore its directory.
 func TestClusterCommands(t *testing.T) {
 	socket := startServe(t, "--bootstrap", "--name", "n1", "--peer-listen", "127.0.0.1:0", "--gossip-listen", "127.0.0.1:0")
 	c := openClient(t, socket)
@@ -34,7 +31,7 @@ func TestClusterCommands(t *testing.T) {
 	if _, err := c.WriteBlocks(t.Context(), client.ReserveRequest{Namespace: ns, Hashes: names[:1]}, client.CommitOptions{}, nothing); err != nil {
 		t.Fatal(err)
 	}
-	for began := time.Now(); ; { // until the directory knows the node and its block
+	for began := time.Now(); ; { // wait for the block's claim
 		_, status, stderr := kvtier(t, "status", "--socket", socket)
 		if strings.Contains(strings.Join(strings.Fields(status), " "), "claims 1 of") {
 			break
@@ -60,7 +57,7 @@ func TestClusterCommands(t *testing.T) {
 		{"explain " + names[0].String(), exitOK, "hit here"},
 		{"explain " + prompt, exitUsage, "--namespace"},
 		{"explain " + names[0].String()[:16], exitOK, "hit here"},
-		{"explain " + prompt + "x", exitUsage, "there is no file " + prompt + "x"},
+		{"explain " + prompt + "x", exitUsage, prompt + "x is neither a file"},
 		{"explain --namespace " + ns.String()[:16] + " " + prompt, exitOK, "1 of 2 blocks could be served"},
 		{"explain --namespace " + ns.String()[:16] + " " + names[0].String()[:4], exitOK, "1 of 1 blocks could be served"},
 		{"blocks list --namespace " + ns.String()[:4], exitOK, names[0].String()[:16]},
@@ -83,12 +80,59 @@ func TestClusterCommands(t *testing.T) {
 	}
 }
 
-// Only a cluster that begins anew is restored without a word.
-func TestRestoreOfAClusterThatRuns(t *testing.T) {
-	if err := errors.Join(mayRestore(nil), mayRestore(&admin.ClusterStatus{NodesSeen: 1})); err != nil {
-		t.Error(err)
+func TestSessionCommands(t *testing.T) {
+	socket := startServe(t, "--bootstrap", "--name", "n1", "--peer-listen", "127.0.0.1:0", "--gossip-listen", "127.0.0.1:0")
+	c := openClient(t, socket)
+	ns, err := c.RegisterNamespace(t.Context(), paging.Namespace{Layout: paging.Layout{
+		Model: "kvtier-test", KVDType: "bfloat16", Attention: "gqa", Layers: 1, EngineLayout: "test", TP: 1, PP: 1, CP: 1,
+		HashAlgorithm: "test", BlockTokens: 16, Parts: []paging.Part{{Name: "kv", PageBytes: 5000, BlocksPerPage: 1}},
+	}})
+	if err != nil {
+		t.Fatal(err)
 	}
-	if err := mayRestore(&admin.ClusterStatus{NodesSeen: 3}); err == nil || !strings.Contains(err.Error(), "--force") {
-		t.Errorf("of three nodes: %v", err)
+	s, err := c.OpenSession(t.Context(), client.SessionOptions{Name: "chat-42", Namespace: ns})
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer s.Close()
+	if err := s.Append(0, []paging.BlockHash{{1}, {2}, {3}}); err != nil {
+		t.Fatal(err)
+	}
+	if err := s.Wait(t.Context()); err != nil {
+		t.Fatal(err)
+	}
+	for _, x := range []struct {
+		args string
+		code int
+		want string
+	}{
+		{"sessions", exitOK, "chat-42"},
+		{"sessions --node n1 --tenant default --state active --limit 1 -o json", exitOK, `"blocks": 3`},
+		{"sessions --tenant nobody", exitOK, "no sessions"},
+		{"sessions --idle 24h", exitOK, "no sessions"},
+		{"sessions --state molten", exitFailed, "want active, migrating or frozen"},
+		{"sessions --node n9", exitFailed, "n1"},
+		{"sessions show chat-42", exitOK, "0 to 2"},
+		{"sessions show chat-42 -o json", exitOK, `"runs": [`},
+		{"sessions show nobody", exitFailed, "is not known"},
+		{"migrate chat-42", exitUsage, "--to NODE"},
+		{"migrate chat-42 --to n1 --cancel", exitUsage, "--cancel"},
+		{"migrate chat-42 --to n1 --tier tape", exitUsage, "ram or hbm"},
+		{"migrate chat-42 --to n1 --dry-run", exitFailed, "at node n1 already"},
+		{"migrate chat-42 --cancel", exitOK, "is not migrating; node n1 owns it"},
+		{"top --once --interval 100ms", exitOK, "n1"},
+		{"top --once --interval 100ms -o json", exitOK, `"fetches_per_s"`},
+		{"top --interval 1ms", exitUsage, "at least 100ms"},
+		{"sessions close chat-42", exitOK, "is closed"},
+		{"sessions -o json", exitOK, `"sessions": []`},
+	} {
+		args := append(strings.Fields(x.args), "--socket", socket)
+		code, stdout, stderr := kvtier(t, args...)
+		if code != x.code || !strings.Contains(stdout+stderr, x.want) {
+			t.Errorf("kvtier %s: exit %d, want %d with %q\n%s%s", x.args, code, x.code, x.want, stdout, stderr)
+		}
+		if x.code == exitOK && strings.Contains(x.args, "json") && !json.Valid([]byte(stdout)) {
+			t.Errorf("kvtier %s: not JSON:\n%s", x.args, stdout)
+		}
 	}
 }

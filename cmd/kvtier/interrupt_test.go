@@ -1,3 +1,5 @@
+//go:build e2e
+
 package main
 
 import (
@@ -10,9 +12,10 @@ import (
 	"github.com/kvtier/kvtier/client"
 	"github.com/kvtier/kvtier/client/admin"
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/paging/testutil"
 )
 
-// child is the program in a process of its own.
+// child is kvtier running in a subprocess.
 type child struct {
 	t           *testing.T
 	cmd         *exec.Cmd
@@ -33,7 +36,7 @@ func startChild(t *testing.T, args ...string) *child {
 	return c
 }
 
-// interrupt is ctrl-C, and what the program says by that.
+// interrupt sends SIGINT and returns the exit code and error output.
 func (c *child) interrupt() (code int, stderr string) {
 	c.t.Helper()
 	if err := c.cmd.Process.Signal(os.Interrupt); err != nil {
@@ -44,26 +47,13 @@ func (c *child) interrupt() (code int, stderr string) {
 	case <-time.After(time.Minute):
 		_ = c.cmd.Process.Kill()
 		<-c.ended
-		c.t.Fatalf("it goes on after ctrl-C\n%s%s", c.out, c.errors)
+		c.t.Fatalf("still running after SIGINT\n%s%s", c.out, c.errors)
 	}
 	return c.cmd.ProcessState.ExitCode(), c.errors.String()
 }
 
-// within waits for something that a node does.
-func within(t *testing.T, what string, ok func() bool) {
-	t.Helper()
-	tick := time.NewTicker(20 * time.Millisecond)
-	defer tick.Stop()
-	for limit := time.After(time.Minute); !ok(); {
-		select {
-		case <-limit:
-			t.Fatalf("not within a minute: %s", what)
-		case <-tick.C:
-		}
-	}
-}
-
-// pair is two nodes, of which the first has a session, chat-42, and as many blocks of none.
+// pair is a two-node cluster whose first node holds the session chat-42 and some sessionless
+// blocks.
 type pair struct {
 	t     *testing.T
 	first string // socket
@@ -84,7 +74,7 @@ func startPair(t *testing.T) *pair {
 		t.Fatal(nodes, err)
 	}
 	startServe(t, append(peers, "--join", nodes[0].PeerAddress, "--name", "n2")...)
-	within(t, "both nodes are up", func() bool {
+	testutil.Eventually(t, "both nodes are up", func() bool {
 		nodes, err = adminClient.Nodes(t.Context())
 		return err == nil && len(nodes) == 2 && nodes[0].State == "up" && nodes[1].State == "up" && nodes[0].Reachable && nodes[1].Reachable
 	})
@@ -128,7 +118,7 @@ func (p *pair) session() *client.SessionDetail {
 
 func (p *pair) state() string { return p.session().State }
 
-// nodeState is how a node is, by its name.
+// nodeState returns the state of the named node.
 func (p *pair) nodeState(name string) string {
 	nodes, _ := p.admin.Nodes(p.t.Context())
 	for _, n := range nodes {
@@ -139,12 +129,11 @@ func (p *pair) nodeState(name string) string {
 	return ""
 }
 
-// Whoever presses ctrl-C while a session moves, or a node is drained, is told that it goes
-// on, and how to watch and how to end it; it does go on, and what is told ends it.
-func TestInterruptedCommandsGoOn(t *testing.T) {
+// After Ctrl-C, a migration or drain continues, and the printed monitor and cancel commands work.
+func TestInterruptedCommandsContinue(t *testing.T) {
 	p := startPair(t)
-	// told runs what a line of the message says, at the node.
-	told := func(stderr, line string) (code int, out string) {
+	// runSuggested runs the command that follows the given label in stderr.
+	runSuggested := func(stderr, line string) (code int, out string) {
 		t.Helper()
 		_, command, found := strings.Cut(stderr, line)
 		command, _, _ = strings.Cut(command, "\n")
@@ -157,46 +146,46 @@ func TestInterruptedCommandsGoOn(t *testing.T) {
 	}
 
 	move := startChild(t, "migrate", "chat-42", "--to", "n2", "--max-bandwidth", "4KiB", "--socket", p.first)
-	within(t, "the session moves", func() bool { return p.state() == "migrating" })
+	testutil.Eventually(t, "the session moves", func() bool { return p.state() == "migrating" })
 	code, stderr := move.interrupt()
-	if code != exitFailed || !strings.Contains(stderr, "interrupted: the move of session chat-42 to n2 goes on in the background") || strings.Contains(stderr, "context") {
+	if code != exitFailed || !strings.Contains(stderr, "interrupted: the migration of session chat-42 to n2 continues in the background") || strings.Contains(stderr, "context") {
 		t.Errorf("exit %d\n%s", code, stderr)
 	}
-	if code, out := told(stderr, "watch it:"); code != exitOK || !strings.Contains(out, "migrating to n2") {
-		t.Errorf("it does not go on: exit %d\n%s", code, out)
+	if code, out := runSuggested(stderr, "to monitor:"); code != exitOK || !strings.Contains(out, "migrating to n2") {
+		t.Errorf("the operation stopped: exit %d\n%s", code, out)
 	}
-	if code, out := told(stderr, "end it:"); code != exitOK {
+	if code, out := runSuggested(stderr, "to cancel:"); code != exitOK {
 		t.Errorf("exit %d\n%s", code, out)
 	}
-	within(t, "the move has ended", func() bool { return p.state() == "active" })
+	testutil.Eventually(t, "the move has ended", func() bool { return p.state() == "active" })
 
 	drain := startChild(t, "drain", "n1", "--max-bandwidth", "4KiB", "--socket", p.first)
-	within(t, "the node is drained", func() bool { return p.state() == "migrating" })
+	testutil.Eventually(t, "the node is drained", func() bool { return p.state() == "migrating" })
 	code, stderr = drain.interrupt()
-	if code != exitFailed || !strings.Contains(stderr, "interrupted: the drain of n1 goes on in the background") || strings.Contains(stderr, "context") {
+	if code != exitFailed || !strings.Contains(stderr, "interrupted: the drain of n1 continues in the background") || strings.Contains(stderr, "context") {
 		t.Errorf("exit %d\n%s", code, stderr)
 	}
-	if code, out := told(stderr, "watch it:"); code != exitOK || !strings.Contains(out, "drain of n1, started by") || !strings.Contains(out, "running: ") {
-		t.Errorf("it does not go on: exit %d\n%s", code, out)
+	if code, out := runSuggested(stderr, "to monitor:"); code != exitOK || !strings.Contains(out, "drain of n1, started by") || !strings.Contains(out, "running: ") {
+		t.Errorf("the operation stopped: exit %d\n%s", code, out)
 	}
 	watch := stderr
 	again := startChild(t, "drain", "n1", "--socket", p.first)
-	within(t, "the drain is told of again", func() bool { return strings.Contains(again.out.String(), "plan:") })
+	testutil.Eventually(t, "the drain's plan is printed again", func() bool { return strings.Contains(again.out.String(), "plan:") })
 	if code, stderr := again.interrupt(); code != exitFailed || !strings.Contains(stderr, "goes on in the background") {
 		t.Errorf("exit %d\n%s", code, stderr)
 	}
-	if code, out := told(stderr, "end it:"); code != exitOK {
+	if code, out := runSuggested(stderr, "to cancel:"); code != exitOK {
 		t.Errorf("exit %d\n%s", code, out)
 	}
-	within(t, "the node takes part again", func() bool { return p.nodeState("n1") == "up" && p.state() == "active" })
-	// Who looks later begins no other drain by that.
-	if code, out := told(watch, "watch it:"); code != exitOK || !strings.Contains(out, "cancelled: ") || p.nodeState("n1") != "up" {
+	testutil.Eventually(t, "the node is back in service", func() bool { return p.nodeState("n1") == "up" && p.state() == "active" })
+	// Checking the status must not start another drain.
+	if code, out := runSuggested(watch, "to monitor:"); code != exitOK || !strings.Contains(out, "cancelled: ") || p.nodeState("n1") != "up" {
 		t.Errorf("exit %d, node %s\n%s", code, p.nodeState("n1"), out)
 	}
 }
 
-// What a command began goes on to its end when its process is killed.
-func TestKilledCommandsGoOn(t *testing.T) {
+// An operation runs to completion even if the command that started it is killed.
+func TestKilledCommandsContinue(t *testing.T) {
 	p := startPair(t)
 	kill := func(c *child) {
 		t.Helper()
@@ -212,17 +201,17 @@ func TestKilledCommandsGoOn(t *testing.T) {
 		}
 		return 0
 	}
-	within(t, "the session moves", func() bool { return sent() > 0 })
+	testutil.Eventually(t, "the session moves", func() bool { return sent() > 0 })
 	kill(move)
 	before := sent()
-	within(t, "it goes on", func() bool { return sent() > before })
+	testutil.Eventually(t, "it continues", func() bool { return sent() > before })
 	if code, out, stderr := kvtier(t, "migrate", "chat-42", "--cancel", "--socket", p.first); code != exitOK {
 		t.Errorf("exit %d\n%s%s", code, out, stderr)
 	}
-	within(t, "the move has ended", func() bool { return p.state() == "active" })
+	testutil.Eventually(t, "the move has ended", func() bool { return p.state() == "active" })
 
 	drain := startChild(t, "drain", "n1", "--max-bandwidth", "4KiB", "--socket", p.first)
-	within(t, "the node is drained", func() bool { return p.state() == "migrating" })
+	testutil.Eventually(t, "the node is drained", func() bool { return p.state() == "migrating" })
 	kill(drain)
 	if code, out, stderr := kvtier(t, "drain", "n1", "--max-bandwidth", "1GiB", "--socket", p.first); code != exitOK || !strings.Contains(out, "drain of n1: done") {
 		t.Errorf("exit %d\n%s%s", code, out, stderr)

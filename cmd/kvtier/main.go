@@ -1,18 +1,18 @@
-// Command kvtier is the node of the KV-cache tiering service, the tools that
-// look at a node, and the benchmarks that measure one.
+// Command kvtier runs, administers and benchmarks nodes of the KV-cache tiering service.
 //
-// Commands are built by functions and bind flags; what they do lives in the
-// packages server, client and bench. Exit codes: 0 done, 1 failed, 2 usage or
-// configuration.
+// It exits with 0 on success, 1 on failure, and 2 for a usage or configuration error.
 package main
 
 import (
 	"os"
+
+	"github.com/kvtier/kvtier/cmd/kvtier/internal/cli"
 )
 
 // version is set at link time.
 var version = "dev"
 
 func main() {
+	cli.Version = version
 	os.Exit(run(os.Args[1:], os.Stdout, os.Stderr))
 }

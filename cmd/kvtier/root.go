@@ -10,7 +10,10 @@ import (
 	"strings"
 	"syscall"
 
-	"github.com/kvtier/kvtier/server/config"
+	"github.com/kvtier/kvtier/cmd/kvtier/internal/admincmd"
+	"github.com/kvtier/kvtier/cmd/kvtier/internal/benchcmd"
+	"github.com/kvtier/kvtier/cmd/kvtier/internal/cli"
+	"github.com/kvtier/kvtier/cmd/kvtier/internal/doctor"
 	"github.com/spf13/cobra"
 )
 
@@ -21,18 +24,7 @@ const (
 	exitUsage  = 2
 )
 
-// usageError marks what the caller must mend before trying again: arguments and
-// configuration.
-type usageError struct{ err error }
-
-func (e *usageError) Error() string { return e.err.Error() }
-func (e *usageError) Unwrap() error { return e.err }
-
-func usagef(format string, args ...any) error {
-	return &usageError{fmt.Errorf(format, args...)}
-}
-
-// run is the program. SIGINT and SIGTERM end its context; a second one ends the
+// run executes a command line. SIGINT or SIGTERM cancels the command, and a second signal kills the
 // process.
 func run(args []string, stdout, stderr io.Writer) int {
 	ctx, stop := signal.NotifyContext(context.Background(), os.Interrupt, syscall.SIGTERM)
@@ -43,7 +35,7 @@ func run(args []string, stdout, stderr io.Writer) int {
 	return exitCode(root.ExecuteContext(ctx), stderr)
 }
 
-// exitCode is the one place where errors become exit codes and lines for people.
+// exitCode prints err and returns the matching exit code.
 func exitCode(err error, stderr io.Writer) int {
 	if err == nil {
 		return exitOK
@@ -51,7 +43,7 @@ func exitCode(err error, stderr io.Writer) int {
 	for line := range strings.SplitSeq(err.Error(), "\n") {
 		fmt.Fprintln(stderr, "kvtier:", line)
 	}
-	var usage *usageError
+	var usage *cli.UsageError
 	if errors.As(err, &usage) {
 		return exitUsage
 	}
@@ -59,19 +51,19 @@ func exitCode(err error, stderr io.Writer) int {
 }
 
 func newRoot(stdout, stderr io.Writer) *cobra.Command {
-	out := &output{w: stdout}
+	out := &cli.Output{W: stdout}
 	root := &cobra.Command{
 		Use:   "kvtier",
-		Short: "Keep, find and hand out KV-cache pages for LLM inference",
-		Long: `kvtier keeps the KV-cache pages of inference engines in shared memory and on
-local NVMe, and hands them to engines on the same machine without copying.
+		Short: "A tiered KV cache for LLM inference",
+		Long: `kvtier caches the KV pages of inference engines in GPU memory, RAM and NVMe. Engines on the
+same machine read them without copying, and the nodes of a cluster share them.
 
-  kvtier demo      see it work: a real trace, a kill -9, a restart
+  kvtier demo      replay a real trace through a crash and a restart
   kvtier serve     run a node
-  kvtier doctor    what on this machine would hold a node back, and how to mend it`,
+  kvtier doctor    check this machine and suggest fixes`,
 		Version:       version,
-		Args:          noArgs,
-		RunE:          showHelp,
+		Args:          cli.NoArgs,
+		RunE:          cli.ShowHelp,
 		SilenceUsage:  true,
 		SilenceErrors: true,
 	}
@@ -79,59 +71,11 @@ local NVMe, and hands them to engines on the same machine without copying.
 	root.SetErr(stderr)
 	root.CompletionOptions.HiddenDefaultCmd = true
 	root.SetFlagErrorFunc(func(cmd *cobra.Command, err error) error {
-		return usagef("%w (see %s --help)", err, cmd.CommandPath())
+		return cli.Usagef("%w (see %s --help)", err, cmd.CommandPath())
 	})
-	root.PersistentFlags().VarP(&out.format, "output", "o", "`table` or json")
-	root.AddCommand(
-		newServe(out, stderr),
-		newStatus(out),
-		newTiers(out),
-		newBlocks(out),
-		newNodes(out),
-		newDrain(out, stderr),
-		newUndrain(out),
-		newRebalance(out, stderr),
-		newAudit(out),
-		newExplain(out),
-		newSessions(out),
-		newMigrate(out, stderr),
-		newTop(out),
-		newDoctor(out),
-		newCert(out),
-		newSnapshot(out),
-		newDemo(out, stderr),
-		newBench(out, stderr),
-	)
+	root.PersistentFlags().VarP(&out.Format, "output", "o", "output `format`: table or json")
+	root.AddCommand(newServe(out, stderr), doctor.Command(out))
+	root.AddCommand(admincmd.Commands(out, stderr)...)
+	root.AddCommand(benchcmd.Commands(out, stderr)...)
 	return root
-}
-
-func showHelp(cmd *cobra.Command, _ []string) error { return cmd.Help() }
-
-// noArgs refuses arguments; for a command that has subcommands the argument is
-// taken for a misspelt one.
-func noArgs(cmd *cobra.Command, args []string) error {
-	if len(args) == 0 {
-		return nil
-	}
-	if !cmd.HasSubCommands() {
-		return usagef("%s takes no argument, got %q", cmd.CommandPath(), args[0])
-	}
-	hint := "see " + cmd.CommandPath() + " --help"
-	var names []string
-	for _, sub := range cmd.Commands() {
-		names = append(names, sub.Name())
-	}
-	if near := config.Nearest(args[0], names); near != "" {
-		hint = fmt.Sprintf("did you mean %q?", near)
-	}
-	return usagef("%s has no command %q: %s", cmd.CommandPath(), args[0], hint)
-}
-
-func oneArg(what string) cobra.PositionalArgs {
-	return func(cmd *cobra.Command, args []string) error {
-		if len(args) != 1 {
-			return usagef("%s wants one argument, %s; got %d", cmd.CommandPath(), what, len(args))
-		}
-		return nil
-	}
 }

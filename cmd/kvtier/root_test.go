@@ -11,8 +11,8 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/kvtier/kvtier/cmd/kvtier/internal/cli"
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/server/config"
 	"github.com/spf13/cobra"
 )
 
@@ -29,7 +29,7 @@ func TestExitCodes(t *testing.T) {
 	for _, c := range []struct {
 		args string
 		code int
-		want string // in what is printed, either way
+		want string // substring of stdout or stderr
 	}{
 		{"", exitOK, "kvtier demo"},
 		{"--version", exitOK, "version"},
@@ -44,12 +44,12 @@ func TestExitCodes(t *testing.T) {
 		{"status now", exitUsage, "takes no argument"},
 		{"status --sockt x", exitUsage, "unknown flag"},
 		{"status -o xml", exitUsage, "neither table nor json"},
-		{"status --socket a --address b", exitUsage, "give one of them"},
+		{"status --socket a --address b", exitUsage, "mutually exclusive"},
 		{"status --token @/absent", exitUsage, "--token"},
 		{"status --address h:1 --tls-ca /absent", exitUsage, "--tls-ca"},
 		{"status --address example.com:1 --token abc", exitUsage, "in the clear"},
-		{"blocks inspect", exitUsage, "wants one argument"},
-		{"blocks list --tier tape", exitUsage, "none of hbm, ram, nvme"},
+		{"blocks inspect", exitUsage, "requires one argument"},
+		{"blocks list --tier tape", exitUsage, "not one of hbm, ram, nvme"},
 		{"blocks list --namespace 12", exitUsage, "4 to 64 hex digits"},
 		{"blocks list --limit -1", exitUsage, "negative"},
 		{"bench policy --policy lfru", exitUsage, "want one of"},
@@ -58,27 +58,27 @@ func TestExitCodes(t *testing.T) {
 		{"bench replay --ram lots", exitUsage, "lots"},
 		{"bench replay --kill-at 2", exitUsage, "--kill-at"},
 		{"bench replay --simulate --trace conversation_500 --nodes 3 -o json", exitOK, `"remote_hit_blocks"`},
-		{"bench replay --simulate --ram 1GiB", exitUsage, "--ram means nothing"},
-		{"bench replay --nodes 3", exitUsage, "is for --simulate"},
+		{"bench replay --simulate --ram 1GiB", exitUsage, "--ram cannot be used"},
+		{"bench replay --nodes 3", exitUsage, "requires --simulate"},
 		{"bench replay --simulate --nodes 0", exitUsage, "--nodes"},
 		{"bench replay --simulate --route nearest", exitUsage, "want one of random"},
 		{"bench replay --simulate --policy lfru", exitUsage, "want one of"},
 		{"snapshot inspect ../../server/directory/testdata/v1/snapshot", exitOK, "left"},
 		{"snapshot inspect ../../server/directory/testdata/v1/snapshot -o json", exitOK, `"whole": true`},
-		{"drain", exitUsage, "wants one argument, a node"},
-		{"drain a --deadline -1s", exitUsage, "not negative"},
+		{"drain", exitUsage, "requires one argument, a node"},
+		{"drain a --deadline -1s", exitUsage, "not be negative"},
 		{"drain a --max-bandwidth fast", exitUsage, "fast"},
 		{"undrain a -o json", exitFailed, "absent.sock"},
 		{"audit --limit 0", exitUsage, "at least 1"},
 		{"rebalance aply", exitUsage, `did you mean "apply"?`},
 		{"rebalance apply /absent", exitUsage, "/absent"},
-		{"rebalance plan --bytes -1", exitUsage, "not negative"},
+		{"rebalance plan --bytes -1", exitUsage, "not be negative"},
 		{"rebalance status", exitFailed, "absent.sock"},
 		{"bench remote --page-bytes 1", exitUsage, "--page-bytes"},
 		{"snapshot inspect ../../server/directory/testdata/v1/snapshot", exitOK, "sessions"},
 		{"snapshot inspect root_test.go", exitUsage, "this is no snapshot"},
 		{"snapshot inspect /absent", exitUsage, "/absent"},
-		{"snapshot inspect", exitUsage, "wants one argument"},
+		{"snapshot inspect", exitUsage, "requires one argument"},
 		{"bench replay --damage 3", exitUsage, "--kill-at"},
 		{"bench crash --rounds 0", exitUsage, "at least 1"},
 		{"bench commit --page-bytes 1GiB", exitUsage, "--page-bytes"},
@@ -104,8 +104,8 @@ func TestErrorsAreMappedOnce(t *testing.T) {
 		{nil, exitOK},
 		{errors.New("x"), exitFailed},
 		{paging.ErrInvalid, exitFailed},
-		{usagef("x"), exitUsage},
-		{fmt.Errorf("around: %w", usagef("x")), exitUsage},
+		{cli.Usagef("x"), exitUsage},
+		{fmt.Errorf("around: %w", cli.Usagef("x")), exitUsage},
 	} {
 		var b bytes.Buffer
 		if got := exitCode(c.err, &b); got != c.code {
@@ -117,8 +117,8 @@ func TestErrorsAreMappedOnce(t *testing.T) {
 	}
 }
 
-func TestPolicyEqualsTheKnownRates(t *testing.T) {
-	// Of the 500 requests, with room for all: no cache can hit more.
+func TestPolicyMatchesKnownHitRates(t *testing.T) {
+	// With unlimited capacity, these are the maximum hit rates of the 500-request trace.
 	code, stdout, stderr := kvtier(t, "bench", "policy", "--policy", "lru", "--capacity", "1000000", "-o", "json")
 	var r struct {
 		Hit      float64 `json:"hit"`
@@ -142,8 +142,7 @@ func TestEveryVerbHasHelp(t *testing.T) {
 	}
 }
 
-// Every command that can be run shows how, and what it shows is right. The workloads of
-// bench have theirs at bench.
+// Every command has examples, and they parse. The bench subcommands share those of their parent.
 func TestExamplesParse(t *testing.T) {
 	root := newRoot(io.Discard, io.Discard)
 	var walk func(cmd *cobra.Command)
@@ -159,7 +158,7 @@ func TestExamplesParse(t *testing.T) {
 			}
 			found, rest, err := root.Find(args[1:])
 			if args[0] != "kvtier" || err != nil || found != cmd && found.Parent() != cmd {
-				t.Errorf("%q is no example of %s: %v", line, cmd.CommandPath(), err)
+				t.Errorf("%q is not an example of %s: %v", line, cmd.CommandPath(), err)
 				continue
 			}
 			if err := found.ParseFlags(rest); err != nil {
@@ -177,33 +176,7 @@ func TestExamplesParse(t *testing.T) {
 	walk(root)
 }
 
-func TestNearest(t *testing.T) {
-	for word, want := range map[string]string{"ramm": "ram", "nmve": "nvme", "flush_after": "flush-after", "xyz": "", "soket": "socket"} {
-		if got := config.Nearest(word, []string{"ram", "nvme", "flush-after", "socket"}); got != want {
-			t.Errorf("%q: %q, want %q", word, got, want)
-		}
-	}
-}
-
-// The certificate must be that of the host, wherever the address came from.
-func TestServerNameComesFromTheAddress(t *testing.T) {
-	for address, want := range map[string]string{"node1:7440": "node1", "[2001:db8::1]:7440": "2001:db8::1", "127.0.0.1:7440": "127.0.0.1"} {
-		t.Setenv("KVTIER_ADDRESS", address)
-		cfg, err := (&target{tls: true}).config()
-		if err != nil {
-			t.Fatal(err)
-		}
-		if cfg.TLS.ServerName != want {
-			t.Errorf("%s: the certificate must name %q, want %q", address, cfg.TLS.ServerName, want)
-		}
-	}
-	t.Setenv("KVTIER_ADDRESS", "node1")
-	if _, err := (&target{tls: true}).config(); err == nil {
-		t.Error("an address without a port was accepted")
-	}
-}
-
-// A damaged snapshot is shown as far as it goes, and fails.
+// Inspecting a truncated snapshot prints the readable part and fails.
 func TestDamagedSnapshot(t *testing.T) {
 	file := filepath.Join(t.TempDir(), "snapshot")
 	b, err := os.ReadFile("../../server/directory/testdata/v1/snapshot")

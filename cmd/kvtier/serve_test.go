@@ -17,7 +17,7 @@ import (
 	"go.uber.org/goleak"
 )
 
-// asCommand makes a process of the tests be the program: KVTIER_TEST_COMMAND=1.
+// asCommand is the environment variable that makes the test binary act as kvtier.
 const asCommand = "KVTIER_TEST_COMMAND"
 
 func TestMain(m *testing.M) {
@@ -27,8 +27,7 @@ func TestMain(m *testing.M) {
 	goleak.VerifyTestMain(m)
 }
 
-// lockedBuffer takes what a command prints while it runs; first is closed when
-// something was printed.
+// lockedBuffer collects a running command's output. first is closed on the first write.
 type lockedBuffer struct {
 	mu    sync.Mutex
 	b     bytes.Buffer
@@ -56,7 +55,7 @@ func startServe(t *testing.T, args ...string) string {
 	return socket
 }
 
-// startLogged is startServe that returns the log too.
+// startLogged is like startServe, but also returns the log.
 func startLogged(t *testing.T, args ...string) (socket string, errs *lockedBuffer) {
 	t.Helper()
 	dir := t.TempDir()
@@ -83,9 +82,9 @@ func startLogged(t *testing.T, args ...string) (socket string, errs *lockedBuffe
 	return socket, errs
 }
 
-func TestServeAndLook(t *testing.T) {
+func TestServeAndInspect(t *testing.T) {
 	socket := startServe(t)
-	name := store(t, socket)
+	name := storeBlock(t, socket)
 	for _, c := range []struct{ args, want string }{
 		{"status", "ready"},
 		{"status -o json", `"attachment_list"`},
@@ -109,8 +108,7 @@ func TestServeAndLook(t *testing.T) {
 	}
 }
 
-// openClient is a client that takes neither a busy machine nor a slow disk for a node that
-// does not answer.
+// openClient returns a client with timeouts long enough for a busy machine.
 func openClient(t *testing.T, socket string) *client.Client {
 	t.Helper()
 	c, err := client.Open(t.Context(), client.Config{Socket: socket, Engine: "test", StallTimeout: time.Minute, CallTimeout: time.Minute, DialTimeout: time.Minute})
@@ -125,8 +123,8 @@ func openClient(t *testing.T, socket string) *client.Client {
 	return c
 }
 
-// store stores one block and returns its name.
-func store(t *testing.T, socket string) string {
+// storeBlock stores one block and returns its hash.
+func storeBlock(t *testing.T, socket string) string {
 	t.Helper()
 	c := openClient(t, socket)
 	ns, err := c.RegisterNamespace(t.Context(), paging.Namespace{Layout: paging.Layout{
@@ -196,14 +194,14 @@ func TestPrintConfigShowsOrigins(t *testing.T) {
 	}
 }
 
-func TestServeRefusesWhatCannotWork(t *testing.T) {
+func TestServeFailsPreflight(t *testing.T) {
 	dir := t.TempDir()
 	code, _, stderr := kvtier(t, "serve", "--dir", dir, "--socket", filepath.Join(dir, "k.sock"), "--ram", "900TiB")
 	if code != exitUsage || !strings.Contains(stderr, "memory:") || !strings.Contains(stderr, "lower ram to") {
 		t.Errorf("exit %d, %s", code, stderr)
 	}
 	if left, err := os.ReadDir(dir); err != nil || len(left) > 0 {
-		t.Errorf("something was touched: %v, %v", left, err)
+		t.Errorf("files were created: %v, %v", left, err)
 	}
 }
 

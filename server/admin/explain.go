@@ -197,21 +197,21 @@ type explanation struct {
 	ns     *paging.Namespace
 	hashes []paging.BlockHash
 
-	local         []paging.PartSet
-	tiers         []paging.Tier
-	reachable     []paging.PartSet // parts on reachable nodes, including this one
-	holders       [][]string       // node names; unreachable ones are in parentheses
-	claims        [][]directory.Holder
-	stale         []string // a node whose claim is out of date
-	unreachable   []string // an unreachable node that claims the block
-	unclaimedCopy []unclaimedCopy
-	removals      []*kvtierv1.BlockHistory    // the most recent removal on any node
-	removedOn     []string                    // the node of that removal
-	since         time.Time                   // all nodes' histories go back to this time
-	complete      bool                        // every node responded with its full history
-	unresponsive  string                      // a node that did not respond
-	others        map[int]*paging.Namespace   // another namespace that contains the same hash
-	nodes         map[placement.NodeID]string // cache of display names
+	local        []paging.PartSet
+	tiers        []paging.Tier
+	reachable    []paging.PartSet // parts on reachable nodes, including this one
+	holders      [][]string       // node names; unreachable ones are in parentheses
+	claims       [][]directory.Holder
+	stale        []string // a node whose claim is out of date
+	unreachable  []string // an unreachable node that claims the block
+	unclaimed    []unclaimedCopy
+	removals     []*kvtierv1.BlockHistory    // the most recent removal on any node
+	removedOn    []string                    // the node of that removal
+	since        time.Time                   // all nodes' histories go back to this time
+	complete     bool                        // every node responded with its full history
+	unresponsive string                      // a node that did not respond
+	others       map[int]*paging.Namespace   // another namespace that contains the same hash
+	nodes        map[placement.NodeID]string // cache of display names
 }
 
 // unclaimedCopy describes parts that nodes hold but the directory does not list.
@@ -243,7 +243,7 @@ func (x *explanation) collect(ctx context.Context) {
 	x.reachable = slices.Clone(x.local)
 	x.holders, x.claims = make([][]string, count), make([][]directory.Holder, count)
 	x.stale, x.unreachable = make([]string, count), make([]string, count)
-	x.unclaimedCopy = make([]unclaimedCopy, count)
+	x.unclaimed = make([]unclaimedCopy, count)
 	x.removals, x.removedOn = make([]*kvtierv1.BlockHistory, count), make([]string, count)
 	self := s.Locator.Self()
 	for i := range x.local {
@@ -266,7 +266,7 @@ func (x *explanation) searchOtherNamespaces(ctx context.Context) {
 	var at []int // indexes into x.hashes
 	var hashes []paging.BlockHash
 	for i, name := range x.hashes {
-		if len(x.holders[i]) == 0 && x.unclaimedCopy[i].parts == 0 && x.stale[i] == "" && x.removals[i] == nil {
+		if len(x.holders[i]) == 0 && x.unclaimed[i].parts == 0 && x.stale[i] == "" && x.removals[i] == nil {
 			at, hashes = append(at, i), append(hashes, name)
 		}
 	}
@@ -387,7 +387,7 @@ func (x *explanation) recordUnclaimed(i int, node placement.NodeID, b *kvtierv1.
 	if parts == 0 {
 		return
 	}
-	u := &x.unclaimedCopy[i]
+	u := &x.unclaimed[i]
 	u.parts |= parts
 	u.nodes = append(u.nodes, x.nameOf(node))
 	u.permanent = u.permanent || b.GetUnclaimed()
@@ -425,12 +425,12 @@ func (x *explanation) verdict(i int) *kvtierv1.BlockExplanation {
 		return result(kvtierv1.Verdict_VERDICT_HIT_HERE, "in this node's %v", x.tiers[i])
 	case x.reachable[i].Contains(required) && x.reachable[i] != 0:
 		return result(kvtierv1.Verdict_VERDICT_HIT_REMOTE, "on %s", strings.Join(x.holders[i], " and "))
-	case x.unclaimedCopy[i].parts != 0 && (x.reachable[i] | x.unclaimedCopy[i].parts).Contains(required):
+	case x.unclaimed[i].parts != 0 && (x.reachable[i] | x.unclaimed[i].parts).Contains(required):
 		reason := "the claim is pending"
-		if x.unclaimedCopy[i].permanent {
+		if x.unclaimed[i].permanent {
 			reason = "the claim budget is full or the node is drained"
 		}
-		return result(kvtierv1.Verdict_VERDICT_NOT_CLAIMED, "on %s but not in the directory: %s", strings.Join(x.unclaimedCopy[i].nodes, " and "), reason)
+		return result(kvtierv1.Verdict_VERDICT_NOT_CLAIMED, "on %s but not in the directory: %s", strings.Join(x.unclaimed[i].nodes, " and "), reason)
 	case x.reachable[i] != 0:
 		return result(kvtierv1.Verdict_VERDICT_PART_MISSING, "missing parts: %s", x.partNames(required&^x.reachable[i]))
 	case x.unreachable[i] != "":

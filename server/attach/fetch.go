@@ -160,7 +160,7 @@ func (a *Attachment) grantLease(r *FetchRequest, resolved *tier.FetchRequest, la
 // addLease takes ownership of pins and returns the new lease's ID. On error it releases them.
 func (a *Attachment) addLease(pins pinSet, ns paging.NamespaceID, blocks, pages int, bytes int64, ttl time.Duration) (uint64, error) {
 	id := a.mgr.nextID()
-	l := &lease{pinSet: pins, namespace: ns, endBlock: blocks, pages: pages, bytes: bytes, deadline: time.Now().Add(ttl)}
+	l := &lease{pins: pins, namespace: ns, endBlock: blocks, pages: pages, bytes: bytes, deadline: time.Now().Add(ttl)}
 	err := errDetached
 	a.mu.Lock()
 	if a.activeLocked() {

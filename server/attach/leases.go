@@ -53,7 +53,7 @@ type pinSet interface {
 // lease is an attachment's right to read pinned slots. Its deadline triggers a revocation request
 // but never frees memory.
 type lease struct {
-	pinSet    pinSet
+	pins      pinSet
 	namespace paging.NamespaceID
 	endBlock  int // chain position after the last leased block
 	deadline  time.Time
@@ -65,13 +65,13 @@ type lease struct {
 // leaseTable holds the leases of one attachment. It is not safe for concurrent use and never reads
 // the clock.
 type leaseTable struct {
-	held       map[uint64]*lease
-	fenced     map[uint64]Fence // leases that end when a fence is reached
-	leaseQuota leaseQuota
-	pages      int
-	bytes      int64
-	overdue    int
-	earliest   time.Time // lower bound of the pending deadlines; zero if none
+	held     map[uint64]*lease
+	fenced   map[uint64]Fence // leases that end when a fence is reached
+	quota    leaseQuota
+	pages    int
+	bytes    int64
+	overdue  int
+	earliest time.Time // lower bound of the pending deadlines; zero if none
 }
 
 // tryAdd inserts a new lease if the attachment's limits and the tenant's quota allow it.
@@ -82,7 +82,7 @@ func (t *leaseTable) tryAdd(id uint64, l *lease) error {
 	if t.pages+l.pages > maxLeasedPages {
 		return fmt.Errorf("attachment leases %d pages; %d more would exceed the limit of %d: %w", t.pages, l.pages, maxLeasedPages, paging.ErrUnavailable)
 	}
-	if err := t.leaseQuota.acquire(l.pages); err != nil {
+	if err := t.quota.acquire(l.pages); err != nil {
 		return err
 	}
 	t.add(id, l)
@@ -116,13 +116,13 @@ func (t *leaseTable) remove(id uint64) (h pinSet, ok bool) {
 	}
 	delete(t.held, id)
 	delete(t.fenced, id)
-	t.leaseQuota.release(l.pages)
+	t.quota.release(l.pages)
 	t.pages -= l.pages
 	t.bytes -= l.bytes
 	if l.overdue {
 		t.overdue--
 	}
-	return l.pinSet, true
+	return l.pins, true
 }
 
 // releaseAfter schedules a lease to end when f is reached. From then on it is neither renewed nor
@@ -168,10 +168,10 @@ func (t *leaseTable) allOverdue() []uint64 {
 func (t *leaseTable) removeAll() []pinSet {
 	pins := make([]pinSet, 0, len(t.held))
 	for _, l := range t.held {
-		pins = append(pins, l.pinSet)
+		pins = append(pins, l.pins)
 	}
-	t.leaseQuota.release(t.pages)
-	*t = leaseTable{leaseQuota: t.leaseQuota}
+	t.quota.release(t.pages)
+	*t = leaseTable{quota: t.quota}
 	return pins
 }
 

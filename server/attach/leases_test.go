@@ -27,8 +27,8 @@ func (h *fakePins) Release() bool {
 
 func TestReleaseReportsLostLeases(t *testing.T) {
 	a := &Attachment{mgr: &Manager{}}
-	a.leases.add(1, &lease{pinSet: &fakePins{}})
-	a.leases.add(2, &lease{pinSet: &fakePins{lost: true}})
+	a.leases.add(1, &lease{pins: &fakePins{}})
+	a.leases.add(2, &lease{pins: &fakePins{lost: true}})
 	if lost := a.Release([]uint64{1, 2, 3}, nil, nil); !slices.Equal(lost, []uint64{2}) {
 		t.Errorf("lost = %v, want [2]", lost)
 	}
@@ -39,7 +39,7 @@ func at(seconds int) time.Time { return time.Unix(1000+int64(seconds), 0) }
 func TestLeaseDeadlineCountsAndNeverFrees(t *testing.T) {
 	var ls leaseTable
 	h := &fakePins{}
-	ls.add(7, &lease{pinSet: h, deadline: at(10), bytes: 100})
+	ls.add(7, &lease{pins: h, deadline: at(10), bytes: 100})
 	if due := ls.sweep(at(9)); due != nil {
 		t.Errorf("before the deadline: due %v", due)
 	}
@@ -81,7 +81,7 @@ func TestLeasesAgreeWithModel(t *testing.T) {
 		case 0, 1:
 			next++
 			d := now + rnd.IntN(30)
-			ls.add(next, &lease{pinSet: &fakePins{}, deadline: at(d), bytes: 10})
+			ls.add(next, &lease{pins: &fakePins{}, deadline: at(d), bytes: 10})
 			model[next] = d
 		case 2:
 			id := uint64(rnd.IntN(int(next) + 1))
@@ -159,8 +159,8 @@ func TestRevocationDoesNotEndFencedLease(t *testing.T) {
 	defer n.workers.Wait()
 	defer a.cancel()
 	read, unread := &fakePins{}, &fakePins{}
-	a.leases.add(7, &lease{pinSet: read, deadline: at(0)})
-	a.leases.add(8, &lease{pinSet: unread, deadline: at(0)})
+	a.leases.add(7, &lease{pins: read, deadline: at(0)})
+	a.leases.add(8, &lease{pins: unread, deadline: at(0)})
 	a.sweep(at(1))
 	if err := a.ReleaseAfter([]uint64{7}, &Fence{Value: 1}); err != nil {
 		t.Fatal(err)
@@ -183,7 +183,7 @@ func TestUnreadRevocationsAreBounded(t *testing.T) {
 	for round := range rounds {
 		for id := range uint64(held) {
 			if !a.leases.renew(id, at(round)) {
-				a.leases.add(id, &lease{pinSet: &fakePins{}, deadline: at(round)})
+				a.leases.add(id, &lease{pins: &fakePins{}, deadline: at(round)})
 			}
 		}
 		a.sweep(at(round))
@@ -232,7 +232,7 @@ func TestLeasedPagesOfANodeAreBounded(t *testing.T) {
 		t.Fatal(err)
 	}
 	engine := func() *Attachment {
-		return &Attachment{mgr: n, leases: leaseTable{leaseQuota: leaseQuota{n.groups.pageLimiter, "t"}}}
+		return &Attachment{mgr: n, leases: leaseTable{quota: leaseQuota{n.groups.pageLimiter, "t"}}}
 	}
 	a, b := engine(), engine()
 	lease := func(subset *Attachment, pages int) (id uint64, err error) {

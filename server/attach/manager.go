@@ -127,7 +127,7 @@ func (m *Manager) Attach(ctx context.Context, caller auth.Caller, hello *kvtierv
 		outbox:       outbox{signal: make(chan struct{}, 1)},
 		prefetches:   prefetchTable{byTicket: map[uint64]*prefetch{}},
 		reservations: map[ID]*reservation{},
-		leases:       leaseTable{leaseQuota: leaseQuota{m.groups.pageLimiter, caller.Tenant}},
+		leases:       leaseTable{quota: leaseQuota{m.groups.pageLimiter, caller.Tenant}},
 	}
 	var err error
 	if name := hello.GetGroupId(); name != "" {

@@ -190,3 +190,11 @@ func FuzzConfig(f *testing.F) {
 		}
 	})
 }
+
+func TestNearest(t *testing.T) {
+	for word, want := range map[string]string{"ramm": "ram", "nmve": "nvme", "flush_after": "flush-after", "xyz": "", "soket": "socket"} {
+		if got := Nearest(word, []string{"ram", "nvme", "flush-after", "socket"}); got != want {
+			t.Errorf("%q: %q, want %q", word, got, want)
+		}
+	}
+}

@@ -20,21 +20,21 @@ import (
 
 // API serves the router endpoints.
 type API struct {
-	accounts      *auth.Accounts
-	locator       *locate.Locator
-	calls         chan struct{} // semaphore
-	instanceTable instanceTable
-	eventHashes   eventHashIndex
+	accounts    *auth.Accounts
+	locator     *locate.Locator
+	calls       chan struct{} // semaphore
+	instances   instanceTable
+	eventHashes eventHashIndex
 }
 
 // New returns an API. The caller must call Sweep periodically, and Close before closing hier.
 func New(accounts *auth.Accounts, locator *locate.Locator, hier *tier.Hierarchy) *API {
 	return &API{
-		accounts:      accounts,
-		locator:       locator,
-		calls:         make(chan struct{}, maxRouterCalls),
-		instanceTable: instanceTable{limiter: accounts.NewLimiter(maxInstances, defaultTenant)},
-		eventHashes:   eventHashIndex{hier: hier},
+		accounts:    accounts,
+		locator:     locator,
+		calls:       make(chan struct{}, maxRouterCalls),
+		instances:   instanceTable{limiter: accounts.NewLimiter(maxInstances, defaultTenant)},
+		eventHashes: eventHashIndex{hier: hier},
 	}
 }
 
@@ -136,7 +136,7 @@ func (x *instance) serves(q *routerQuery) bool {
 // ListInstances returns this node's registered instances, for a peer.
 func (api *API) ListInstances() *kvtierv1.ListInstancesResponse {
 	resp := &kvtierv1.ListInstancesResponse{}
-	for _, x := range api.instanceTable.list() {
+	for _, x := range api.instances.list() {
 		resp.Instances = append(resp.Instances, &kvtierv1.EngineInstance{
 			Id:             x.ID,
 			Model:          x.Model,
@@ -192,7 +192,7 @@ func (api *API) registerInstance(_ context.Context, c auth.Caller, x *instance) 
 	if err := x.checkSize(); err != nil {
 		return nil, err
 	}
-	if err := api.instanceTable.put(x); err != nil {
+	if err := api.instances.put(x); err != nil {
 		return nil, err
 	}
 	return map[string]string{"status": "registered successfully", "instance_id": x.ID}, nil
@@ -203,7 +203,7 @@ func (api *API) unregisterInstance(_ context.Context, c auth.Caller, x *instance
 		return nil, err
 	}
 	removed := []string{}
-	if api.instanceTable.remove(x.key()) {
+	if api.instances.remove(x.key()) {
 		removed = append(removed, x.key())
 	}
 	return map[string]any{"status": "unregistered successfully", "removed_instances": removed}, nil

@@ -212,7 +212,7 @@ func (api *API) instancesByNode(ctx context.Context, q *routerQuery) map[placeme
 			}
 		}
 	}
-	add(api.locator.NodeID, api.instanceTable.list())
+	add(api.locator.NodeID, api.instances.list())
 	api.locator.QueryPeers(ctx, func(ctx context.Context, id placement.NodeID, peer kvtierv1.PeerServiceClient) {
 		if resp, err := peer.ListInstances(ctx, &kvtierv1.ListInstancesRequest{}); err == nil {
 			add(id, decodeInstances(resp))

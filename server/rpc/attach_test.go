@@ -35,7 +35,7 @@ const testPageBytes = 256 << 10
 var testNamespace = func() *paging.Namespace {
 	ns := tiertest.Namespace(0)
 	ns.Tenant = auth.DefaultTenant
-	ns.Layout.Parts = []paging.Part{{Name: "kv", PageBytes: testPageBytes}}
+	ns.Layout.Parts = []paging.Part{{Name: "kv", PageBytes: testPageBytes, BlocksPerPage: 1}}
 	return ns
 }()
 

@@ -211,9 +211,9 @@ func validateHello(h *kvtierv1.Hello) error {
 
 // decoder holds reusable buffers. The slices it returns are valid until its next use.
 type decoder struct {
-	hashes          []paging.BlockHash
-	duplicateFinder duplicateFinder
-	tokens          []attach.ID
+	hashes     []paging.BlockHash
+	duplicates duplicateFinder
+	tokens     []attach.ID
 }
 
 // chainRequest is any message that identifies blocks of a namespace.
@@ -238,7 +238,7 @@ func (s *decoder) decodeHashes(b []byte) ([]paging.BlockHash, error) {
 		return nil, err
 	}
 	s.hashes = hashes
-	return hashes, s.duplicateFinder.check(hashes)
+	return hashes, s.duplicates.check(hashes)
 }
 
 // maxLeaseTTL limits a requested lease lifetime. Clients that need longer must renew.

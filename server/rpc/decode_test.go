@@ -78,7 +78,7 @@ func TestDuplicatesAmongCollidingHashes(t *testing.T) {
 	}
 
 	// Without the seeded fallback, every entry would sit in one run at the start of the table.
-	if run := slices.Index(s.duplicateFinder.table, 0); run > 1000 {
+	if run := slices.Index(s.duplicates.table, 0); run > 1000 {
 		t.Errorf("the table starts with a run of %d colliding entries", run)
 	}
 	copy(b[32*65000:], b[32*3:32*4])

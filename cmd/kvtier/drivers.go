@@ -1,0 +1,75 @@
+package main
+
+import (
+	"context"
+	"errors"
+	"log/slog"
+
+	"github.com/kvtier/kvtier/cmd/kvtier/internal/doctor"
+	"github.com/kvtier/kvtier/gpu"
+	"github.com/kvtier/kvtier/server"
+	"github.com/kvtier/kvtier/server/attach"
+	"github.com/kvtier/kvtier/server/config"
+	"github.com/kvtier/kvtier/tier"
+	"github.com/kvtier/kvtier/tier/hbm"
+	"github.com/kvtier/kvtier/tier/nvme"
+	"github.com/kvtier/kvtier/tier/ram"
+)
+
+// drivers opens the production tiers. It remembers the HBM arena so that RAM can be registered with
+// its device.
+type drivers struct{ hbm *hbm.Arena }
+
+func nodeDrivers() server.Drivers {
+	d := new(drivers)
+	return server.Drivers{HBM: d.openHBM, RAM: d.openRAM, NVMe: openNVMe}
+}
+
+// deviceTier is an HBM arena that owns its device.
+type deviceTier struct {
+	*hbm.Arena
+	device gpu.Device
+}
+
+func (t *deviceTier) Close() error { return errors.Join(t.Arena.Close(), t.device.Close()) }
+
+func (d *drivers) openHBM(ctx context.Context, c config.Config, log *slog.Logger, added func(tenant string)) (attach.HBM, error) {
+	device, err := doctor.OpenDevice(doctor.LocalHost(), c, log)
+	if err != nil {
+		return nil, err
+	}
+	cfg := hbm.Config{Device: device, BudgetBytes: int64(c.HBMBytes), Quotas: map[string]int64{}, Added: added, Logger: log}
+	if device.Info().Driver == config.DeviceHost {
+		cfg.FreeMemory = doctor.LocalHost().FreeMemory
+	}
+	for _, t := range c.Tenants {
+		cfg.Quotas[t.Name] = int64(t.HBMBytes)
+	}
+	a, err := hbm.Open(ctx, cfg)
+	if err != nil {
+		return nil, errors.Join(err, device.Close())
+	}
+	d.hbm = a
+	return &deviceTier{a, device}, nil
+}
+
+func (d *drivers) openRAM(ctx context.Context, c config.Config, log *slog.Logger, added func(tenant string)) (attach.RAM, error) {
+	cfg := ram.Config{
+		BudgetBytes: int64(c.RAMBytes), Quotas: map[string]int64{}, HugePages: c.HugePages,
+		FreeMemory: doctor.LocalHost().FreeMemory, Added: added, Logger: log,
+	}
+	if d.hbm != nil {
+		cfg.Mapped = d.hbm.Register
+	}
+	for _, t := range c.Tenants {
+		cfg.Quotas[t.Name] = int64(t.RAMBytes)
+	}
+	if c.NUMANode != nil {
+		cfg.NUMANode = *c.NUMANode + 1
+	}
+	return ram.Open(ctx, cfg)
+}
+
+func openNVMe(ctx context.Context, c config.Config, dir string, log *slog.Logger) (tier.Durable, error) {
+	return nvme.Open(ctx, nvme.Config{Dir: dir, BudgetBytes: int64(c.NVMeBytes), Logger: log})
+}

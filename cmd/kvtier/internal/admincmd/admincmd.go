@@ -1,0 +1,29 @@
+// Package admincmd implements the commands that inspect and operate nodes and clusters.
+package admincmd
+
+import (
+	"io"
+
+	"github.com/kvtier/kvtier/cmd/kvtier/internal/cli"
+	"github.com/spf13/cobra"
+)
+
+// Commands returns the administration commands. They report progress on stderr.
+func Commands(out *cli.Output, stderr io.Writer) []*cobra.Command {
+	return []*cobra.Command{
+		newStatus(out),
+		newTiers(out),
+		newBlocks(out),
+		newNodes(out),
+		newDrain(out, stderr),
+		newUndrain(out),
+		newRebalance(out, stderr),
+		newAudit(out),
+		newExplain(out),
+		newSessions(out),
+		newMigrate(out, stderr),
+		newTop(out),
+		newCert(out),
+		newSnapshot(out),
+	}
+}

@@ -1,0 +1,51 @@
+package admincmd
+
+import (
+	"context"
+	"time"
+
+	"github.com/kvtier/kvtier/client/admin"
+	"github.com/kvtier/kvtier/cmd/kvtier/internal/cli"
+	"github.com/spf13/cobra"
+)
+
+func newAudit(out *cli.Output) *cobra.Command {
+	var target cli.Target
+	var since time.Duration
+	var limit int
+	cmd := &cobra.Command{
+		Use:   "audit",
+		Short: "Show the cluster's audit log",
+		Long: `Show recent audit records, oldest first: operator actions, session migrations and
+takeovers, and node state changes. The cluster keeps 5,000 session records and 5,000 others.`,
+		Example: "  kvtier audit\n  kvtier audit --since 1h --limit 1000 -o json",
+		Args:    cli.NoArgs,
+		RunE: func(cmd *cobra.Command, _ []string) error {
+			if since < 0 || limit < 1 {
+				return cli.Usagef("--since must not be negative and --limit must be at least 1")
+			}
+			return target.Run(cmd.Context(), func(ctx context.Context, a *admin.Client) error {
+				var from time.Time
+				if since > 0 {
+					from = time.Now().Add(-since)
+				}
+				records, err := a.Audit(ctx, from, limit)
+				if err != nil {
+					return err
+				}
+				if out.IsJSON() {
+					return out.JSON(map[string][]admin.AuditRecord{"records": records})
+				}
+				var rows [][]string
+				for _, r := range records {
+					rows = append(rows, []string{r.Time.Format(time.RFC3339), r.Who, r.What, r.Subject, r.Outcome})
+				}
+				return out.Table([]string{"time", "actor", "action", "subject", "outcome"}, rows)
+			})
+		},
+	}
+	target.Bind(cmd)
+	cmd.Flags().DurationVar(&since, "since", 0, "show only records newer than this; 0 for all")
+	cmd.Flags().IntVar(&limit, "limit", 100, "maximum number of recent records, up to 10000")
+	return cmd
+}

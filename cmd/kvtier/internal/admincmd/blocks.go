@@ -1,0 +1,220 @@
+package admincmd
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"strings"
+
+	"github.com/kvtier/kvtier/client"
+	"github.com/kvtier/kvtier/client/admin"
+	"github.com/kvtier/kvtier/cmd/kvtier/internal/cli"
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/paging/units"
+	"github.com/spf13/cobra"
+)
+
+func newBlocks(out *cli.Output) *cobra.Command {
+	var target cli.Target
+	cmd := &cobra.Command{
+		Use:   "blocks",
+		Short: "List and inspect the blocks of a node",
+		Args:  cli.NoArgs,
+		RunE:  cli.ShowHelp,
+	}
+	target.Bind(cmd)
+	cmd.AddCommand(newBlocksList(out, &target), newBlocksInspect(out, &target))
+	return cmd
+}
+
+// blockList is the JSON output of "blocks list".
+type blockList struct {
+	Blocks []admin.BlockInfo `json:"blocks"`
+	More   bool              `json:"more"` // truncated by --limit
+}
+
+func newBlocksList(out *cli.Output, target *cli.Target) *cobra.Command {
+	var namespace, tierName string
+	var limit int
+	cmd := &cobra.Command{
+		Use:     "list",
+		Short:   "List blocks by namespace and hash",
+		Example: "  kvtier blocks list --tier nvme --limit 20",
+		Args:    cli.NoArgs,
+	}
+	cmd.Flags().StringVar(&namespace, "namespace", "", "filter by namespace `id` or a unique prefix of at least 4 hex digits")
+	cmd.Flags().StringVar(&tierName, "tier", "", "filter by `tier`: hbm, ram or nvme")
+	cmd.Flags().IntVarP(&limit, "limit", "n", 100, "maximum number of blocks; 0 for all")
+	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
+		req, err := blocksRequest(tierName, limit)
+		if err != nil {
+			return err
+		}
+		return target.Run(cmd.Context(), func(ctx context.Context, a *admin.Client) error {
+			if req.Namespace, err = findNamespace(ctx, a, namespace); err != nil {
+				return err
+			}
+			all, err := listBlocks(ctx, a, req, limit)
+			if err != nil {
+				return err
+			}
+			if out.IsJSON() {
+				return out.JSON(all)
+			}
+			return printBlocks(out, all)
+		})
+	}
+	return cmd
+}
+
+// findNamespace resolves --namespace. It returns the zero ID if the flag is empty.
+func findNamespace(ctx context.Context, a *admin.Client, text string) (paging.NamespaceID, error) {
+	if text == "" {
+		return paging.NamespaceID{}, nil
+	}
+	id, err := a.Namespace(ctx, text)
+	if errors.Is(err, paging.ErrInvalid) {
+		err = cli.Usagef("--namespace: %w", err)
+	}
+	return id, err
+}
+
+func blocksRequest(tierName string, limit int) (admin.BlocksRequest, error) {
+	var req admin.BlocksRequest
+	switch tierName {
+	case "":
+	case "hbm":
+		req.Tier = client.TierHBM
+	case "ram":
+		req.Tier = client.TierRAM
+	case "nvme":
+		req.Tier = client.TierNVMe
+	default:
+		return req, cli.Usagef("--tier: %q is not one of hbm, ram, nvme", tierName)
+	}
+	if limit < 0 {
+		return req, cli.Usagef("--limit: %d is negative", limit)
+	}
+	return req, nil
+}
+
+// blocksPerCall is the page size for listing blocks.
+const blocksPerCall = 1000
+
+func listBlocks(ctx context.Context, a *admin.Client, req admin.BlocksRequest, limit int) (blockList, error) {
+	all := blockList{Blocks: []admin.BlockInfo{}}
+	for {
+		req.Limit = blocksPerCall
+		if limit > 0 {
+			req.Limit = min(blocksPerCall, limit-len(all.Blocks))
+		}
+		blocks, next, err := a.Blocks(ctx, req)
+		if err != nil {
+			return all, err
+		}
+		all.Blocks = append(all.Blocks, blocks...)
+		if next == "" {
+			return all, nil
+		}
+		if limit > 0 && len(all.Blocks) >= limit {
+			all.More = true
+			return all, nil
+		}
+		req.PageToken = next
+	}
+}
+
+func printBlocks(out *cli.Output, all blockList) error {
+	var rows [][]string
+	for _, b := range all.Blocks {
+		rows = append(rows, []string{b.Name[:min(16, len(b.Name))], b.Tenant, b.Model, tierNames(b.Tiers), fmt.Sprint(b.Position),
+			units.FormatBytes(int64(b.Bytes)), fmt.Sprint(b.Hits), fmt.Sprint(b.Priority), fmt.Sprint(b.Leases), formatSeconds(b.IdleS)})
+	}
+	err := out.Table(strings.Fields("block tenant model tiers position bytes hits priority leases idle"), rows)
+	if all.More && err == nil {
+		_, err = fmt.Fprintln(out.W, "output truncated; use --limit 0 to list all blocks")
+	}
+	return err
+}
+
+func tierNames(tiers []client.Tier) string {
+	var names []string
+	for _, t := range tiers {
+		names = append(names, t.String())
+	}
+	return strings.Join(names, ",")
+}
+
+// blockDetail is the JSON output of "blocks inspect".
+type blockDetail struct {
+	admin.BlockInfo
+	Pages []admin.PageInfo `json:"pages"`
+}
+
+func newBlocksInspect(out *cli.Output, target *cli.Target) *cobra.Command {
+	var verify bool
+	cmd := &cobra.Command{
+		Use:     "inspect HASH",
+		Short:   "Show one block, given its hash or a unique prefix of at least 4 digits",
+		Example: "  kvtier blocks inspect 1f0c4be2 --verify\n  kvtier blocks inspect 9b1d07aa/1f0c4be2    # NAMESPACE/HASH",
+		Args:    cli.OneArg("a block hash"),
+	}
+	cmd.Flags().BoolVar(&verify, "verify", false, "verify the checksums of all stored copies; exit with 1 on a mismatch")
+	cmd.RunE = func(cmd *cobra.Command, args []string) error {
+		return target.Run(cmd.Context(), func(ctx context.Context, a *admin.Client) error {
+			block, pages, err := a.Block(ctx, args[0], verify)
+			if err != nil {
+				return err
+			}
+			if out.IsJSON() {
+				err = out.JSON(blockDetail{block, pages})
+			} else {
+				err = printBlock(out, &block, pages)
+			}
+			if err != nil {
+				return err
+			}
+			return verificationError(pages)
+		})
+	}
+	return cmd
+}
+
+// verificationError returns paging.ErrCorrupt if any page failed verification.
+func verificationError(pages []admin.PageInfo) error {
+	bad := 0
+	for _, p := range pages {
+		if p.Verdict != "" && p.Verdict != "ok" {
+			bad++
+		}
+	}
+	if bad > 0 {
+		return fmt.Errorf("%d of %d pages failed verification: %w", bad, len(pages), paging.ErrCorrupt)
+	}
+	return nil
+}
+
+func printBlock(out *cli.Output, b *admin.BlockInfo, pages []admin.PageInfo) error {
+	err := out.Table(nil, [][]string{
+		{"hash", b.Name},
+		{"namespace", b.Namespace},
+		{"tenant", b.Tenant},
+		{"model", b.Model},
+		{"tiers", tierNames(b.Tiers)},
+		{"position", fmt.Sprintf("block %d of its chain", b.Position)},
+		{"hits", fmt.Sprint(b.Hits)},
+		{"leases", fmt.Sprint(b.Leases)},
+		{"idle", formatSeconds(b.IdleS)},
+		{"retention", fmt.Sprintf("priority %d, %s left", b.Priority, formatSeconds(b.RetainedS))},
+	})
+	if err != nil {
+		return err
+	}
+	fmt.Fprintln(out.W)
+	var rows [][]string
+	for _, p := range pages {
+		rows = append(rows, []string{fmt.Sprint(p.Part), p.PartName, p.Tier.String(), units.FormatBytes(int64(p.Bytes)),
+			p.Checksum, p.Place, p.Verdict})
+	}
+	return out.Table(strings.Fields("part name tier bytes checksum location verdict"), rows)
+}

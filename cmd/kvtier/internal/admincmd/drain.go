@@ -1,0 +1,301 @@
+package admincmd
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"slices"
+	"strings"
+	"time"
+
+	"github.com/kvtier/kvtier/client/admin"
+	"github.com/kvtier/kvtier/cmd/kvtier/internal/cli"
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/paging/units"
+	"github.com/spf13/cobra"
+)
+
+// drainOutput is the JSON output of drain. Both fields are null if the node was already drained.
+type drainOutput struct {
+	Proposal *admin.Proposal   `json:"proposal"`
+	Plan     *admin.PlanStatus `json:"plan"` // null after a dry run
+}
+
+// planFlags holds the limits shared by drain and rebalance.
+type planFlags struct {
+	limit, total  cli.Bandwidth
+	deadline, hot time.Duration
+}
+
+func (f *planFlags) bind(cmd *cobra.Command) {
+	flags := cmd.Flags()
+	flags.Var(&f.limit, "max-bandwidth", "per-node bandwidth limit for all plans, such as 2GiB/s; 0 is unlimited")
+	flags.Var(&f.total, "max-total-bandwidth", "cluster-wide bandwidth limit for all plans; 0 is unlimited")
+	flags.DurationVar(&f.deadline, "deadline", 0, "stop after this long and report what remains; 0 is unlimited")
+	flags.DurationVar(&f.hot, "hot-window", 0, "treat data used within this period as hot (default 1m0s)")
+}
+
+func (f *planFlags) options() (admin.PlanOptions, error) {
+	if f.deadline < 0 || f.hot < 0 || f.hot > 0 && f.hot < time.Millisecond || f.limit < 0 || f.total < 0 {
+		return admin.PlanOptions{}, cli.Usagef("--deadline and bandwidth limits must not be negative, and --hot-window must be at least 1ms")
+	}
+	return admin.PlanOptions{NodeBytesPerSecond: int64(f.limit), TotalBytesPerSecond: int64(f.total), Deadline: f.deadline, HotWithin: f.hot}, nil
+}
+
+func newDrain(out *cli.Output, stderr io.Writer) *cobra.Command {
+	var target cli.Target
+	var limits planFlags
+	var dryRun, drop, status bool
+	cmd := &cobra.Command{
+		Use:   "drain NODE",
+		Short: "Move all sessions and unique blocks off a node",
+		Long: `Take a node out of service without failing any fetch. The node is cordoned, its sessions
+are migrated, and blocks that exist nowhere else are copied, hottest first. It then leaves
+the cluster but keeps serving until stopped. It stays out, even after a restart, until you
+run kvtier undrain.
+
+The drain continues if this command is interrupted. Use --status to check on it, or run
+drain again to change its limits. At the deadline, counted from the start of the drain, it
+stops and reports what remains (exit code 1); the node stays cordoned.`,
+		Example: `  kvtier drain gpu-7 --dry-run
+  kvtier drain gpu-7
+  kvtier drain gpu-7 --max-bandwidth 2GiB/s --deadline 10m
+  kvtier drain gpu-7 --status
+  kvtier drain gpu-7 --drop-cold -o json`,
+		Args: cli.OneArg("a node"),
+		RunE: func(cmd *cobra.Command, args []string) error {
+			o, err := limits.options()
+			if err != nil {
+				return err
+			}
+			o.DropCold = drop
+			if status {
+				for _, other := range []string{"dry-run", "drop-cold", "max-bandwidth", "max-total-bandwidth", "deadline", "hot-window"} {
+					if cmd.Flags().Changed(other) {
+						return cli.Usagef("--status cannot be combined with --%s", other)
+					}
+				}
+				return target.Run(cmd.Context(), func(ctx context.Context, a *admin.Client) error {
+					p, err := a.DrainStatus(ctx, args[0])
+					if err != nil {
+						return err
+					}
+					return showPlan(ctx, out, a, p)
+				})
+			}
+			return target.Run(cmd.Context(), func(ctx context.Context, a *admin.Client) error {
+				return drain(ctx, out, stderr, a, args[0], o, dryRun)
+			})
+		},
+	}
+	target.Bind(cmd)
+	limits.bind(cmd)
+	cmd.Flags().BoolVar(&dryRun, "dry-run", false, "print the plan without running it")
+	cmd.Flags().BoolVar(&status, "status", false, "show the status of the current or last drain")
+	cmd.Flags().BoolVar(&drop, "drop-cold", false, "drop unique blocks not used within --hot-window instead of copying them")
+	return cmd
+}
+
+// isRejection reports whether the node definitely refused a request, so that nothing is running.
+func isRejection(err error) bool {
+	return errors.Is(err, paging.ErrNotFound) || errors.Is(err, paging.ErrInvalid) || errors.Is(err, paging.ErrDenied) || errors.Is(err, paging.ErrNoSpace) || errors.Is(err, paging.ErrIncompatible)
+}
+
+// stillRunningError reports that the command stopped while its operation continues, with the
+// commands to monitor and cancel it.
+func stillRunningError(ctx context.Context, err error, what, watch, end string) error {
+	reason := err.Error()
+	if ctx.Err() != nil {
+		reason = "interrupted"
+	}
+	return fmt.Errorf("%s: %s in the background\nto monitor: %s\nto cancel:  %s", reason, what, watch, end)
+}
+
+// errIncomplete reports a plan that ended with work remaining.
+var errIncomplete = errors.New("did not complete")
+
+func drain(ctx context.Context, out *cli.Output, stderr io.Writer, a *admin.Client, node string, o admin.PlanOptions, dryRun bool) error {
+	found := drainOutput{}
+	started := false
+	nodes, _ := a.Nodes(ctx) // a connection error is reported by the next call
+	for _, n := range nodes {
+		if n.State == "left" && (n.Name == node || n.Node == node) {
+			if out.IsJSON() {
+				return out.JSON(drainOutput{})
+			}
+			_, err := fmt.Fprintf(out.W, "node %s is already drained and can be stopped; kvtier undrain %s returns it to service\n", n.Name, n.Name)
+			return err
+		}
+	}
+	line := newStatusLine(stderr)
+	last, err := a.Drain(ctx, node, o, dryRun, func(p *admin.Proposal, st *admin.PlanStatus) {
+		if p != nil {
+			found.Proposal = p
+			if !out.IsJSON() {
+				printProposal(out, p, nodes)
+			}
+			return
+		}
+		started = true
+		line.showPlan(st)
+	})
+	line.close()
+	if err != nil {
+		if started && !isRejection(err) {
+			return stillRunningError(ctx, err, fmt.Sprintf("the drain of %s continues", node), "kvtier drain "+node+" --status", "kvtier undrain "+node)
+		}
+		return err
+	}
+	found.Plan = last
+	if out.IsJSON() {
+		if err := out.JSON(found); err != nil {
+			return err
+		}
+	}
+	if dryRun {
+		return nil
+	}
+	return reportPlanResult(out, last)
+}
+
+// reportPlanResult prints the summary of a completed plan, or returns errIncomplete.
+func reportPlanResult(out *cli.Output, p *admin.PlanStatus) error {
+	if p == nil {
+		return fmt.Errorf("the plan %w, or its result is unknown", errIncomplete)
+	}
+	name := planName(p)
+	if p.State != "done" {
+		return fmt.Errorf("%s %w: %s", name, errIncomplete, cmp.Or(p.Why, p.State))
+	}
+	if !out.IsJSON() {
+		fmt.Fprintf(out.W, "%s: done in %s: %s moved, %s copied\n", name, formatSeconds(p.TookS), units.Count(int(p.Moved), "session"), units.FormatBytes(int64(p.CopiedBytes)))
+		if p.Why != "" {
+			fmt.Fprintln(out.W, p.Why)
+		}
+	}
+	return nil
+}
+
+func planName(p *admin.PlanStatus) string {
+	if p.Node == "" {
+		return p.Kind
+	}
+	return p.Kind + " of " + p.Node
+}
+
+// maxShownSteps limits the steps in table output. JSON output has all of them.
+const maxShownSteps = 50
+
+func printProposal(out *cli.Output, p *admin.Proposal, nodes nodeList) {
+	kinds := map[string]int{}
+	for _, s := range p.Steps {
+		kinds[s.Kind]++
+	}
+	// An entry with neither a session nor a size stands for a node that did not report its
+	// contents.
+	unreported := slices.ContainsFunc(p.Unplaced, func(u admin.PlanUnplaced) bool { return u.Session == "" && u.Bytes == 0 })
+	switch {
+	case len(p.Steps) == 0 && unreported:
+		fmt.Fprintln(out.W, "plan: no known data to move")
+	case len(p.Steps) == 0:
+		fmt.Fprintln(out.W, "plan: nothing to move")
+	default:
+		fmt.Fprintf(out.W, "plan: %s", units.Count(kinds["move"], "migration"))
+		if n := kinds["copy"]; n > 0 {
+			fmt.Fprintf(out.W, ", %s of sessionless blocks", units.Count(n, "copy"))
+		}
+		if n := kinds["drop"]; n > 0 {
+			fmt.Fprintf(out.W, ", %s of sessionless blocks", units.Count(n, "drop"))
+		}
+		fmt.Fprintf(out.W, ", %s", units.FormatBytes(int64(p.Bytes)))
+		if p.ExpectedS > 0 {
+			fmt.Fprintf(out.W, ", %s", formatEstimate(p.ExpectedS))
+		}
+		fmt.Fprintln(out.W)
+	}
+	var rows [][]string
+	for _, s := range p.Steps[:min(len(p.Steps), maxShownSteps)] {
+		what := s.Session
+		if what == "" {
+			what = "-"
+		}
+		rows = append(rows, []string{s.Kind, what, nodes.displayName(s.From), nodes.displayName(s.To), units.FormatBytes(int64(s.Bytes)), s.Why})
+	}
+	if len(rows) > 0 {
+		_ = out.Table([]string{"step", "session", "from", "to", "bytes", "reason"}, rows) // later writes would fail too
+	}
+	if n := len(p.Steps) - maxShownSteps; n > 0 {
+		fmt.Fprintf(out.W, "and %d more steps\n", n)
+	}
+	for _, u := range p.Unplaced[:min(len(p.Unplaced), maxShownSteps)] {
+		what := "sessionless blocks"
+		switch {
+		case u.Session != "":
+			what = "session " + u.Session
+		case u.Bytes == 0: // concerns the whole node
+			fmt.Fprintln(out.W, u.Why)
+			continue
+		}
+		fmt.Fprintf(out.W, "not placed: %s (%s): %s\n", what, units.FormatBytes(int64(u.Bytes)), u.Why)
+	}
+	if p.More {
+		fmt.Fprintln(out.W, "the plan was truncated by a limit; another round is needed")
+	}
+}
+
+// planLine formats a plan's progress as one line.
+func planLine(p *admin.PlanStatus) string {
+	line := fmt.Sprintf("%s: %s moved, %s copied", p.State, units.Count(int(p.Moved), "session"), units.FormatBytes(int64(p.CopiedBytes)))
+	if p.Rate > 0 {
+		line += fmt.Sprintf(", %s/s", units.FormatBytes(int64(p.Rate)))
+	}
+	if p.LeftS > 0 {
+		line += ", about " + formatSeconds(p.LeftS) + " left"
+	}
+	switch {
+	case p.Doing != "":
+		line += "; " + p.Doing
+	case p.Why != "":
+		line += "; " + p.Why
+	}
+	return line
+}
+
+func newUndrain(out *cli.Output) *cobra.Command {
+	var target cli.Target
+	cmd := &cobra.Command{
+		Use:   "undrain NODE",
+		Short: "Return a draining or drained node to service",
+		Long: `Cancel any running drain of the node and return it to service. The node publishes its
+blocks again and accepts new sessions. Data that was already moved is not moved back.`,
+		Example: "  kvtier undrain gpu-7",
+		Args:    cli.OneArg("a node"),
+		RunE: func(cmd *cobra.Command, args []string) error {
+			return target.Run(cmd.Context(), func(ctx context.Context, a *admin.Client) error {
+				name, err := a.Undrain(ctx, args[0])
+				if err != nil {
+					return err
+				}
+				if out.IsJSON() {
+					return out.JSON(map[string]string{"undrained": name})
+				}
+				nodes, _ := a.Nodes(ctx) // only refines the message
+				_, err = fmt.Fprintln(out.W, undrainMessage(name, nodes))
+				return err
+			})
+		},
+	}
+	target.Bind(cmd)
+	return cmd
+}
+
+// undrainMessage describes a node's state after undrain.
+func undrainMessage(name string, nodes nodeList) string {
+	i := slices.IndexFunc(nodes, func(n admin.NodeStatus) bool { return n.Name == name || strings.HasPrefix(n.Node, name) })
+	if i >= 0 && (!nodes[i].Seen || nodes[i].State == "down") {
+		return fmt.Sprintf("node %s is undrained but not responding; it will rejoin when it restarts", name)
+	}
+	return fmt.Sprintf("node %s is back in service", name)
+}

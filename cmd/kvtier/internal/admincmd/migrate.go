@@ -1,0 +1,189 @@
+package admincmd
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"strings"
+	"time"
+
+	"github.com/kvtier/kvtier/client"
+	"github.com/kvtier/kvtier/client/admin"
+	"github.com/kvtier/kvtier/cmd/kvtier/internal/cli"
+	"github.com/kvtier/kvtier/paging/units"
+	"github.com/spf13/cobra"
+)
+
+// migrateOutput is the JSON output of migrate.
+type migrateOutput struct {
+	Plan  *client.MigrationPlan     `json:"plan"`
+	Move  *client.MigrationProgress `json:"move"` // null after a dry run
+	Moved bool                      `json:"moved"`
+}
+
+func newMigrate(out *cli.Output, stderr io.Writer) *cobra.Command {
+	var target cli.Target
+	var r client.MigrateRequest
+	var limit cli.Bandwidth
+	var tierName string
+	var cancel bool
+	cmd := &cobra.Command{
+		Use:   "migrate SESSION --to NODE",
+		Short: "Migrate a live session and its pages to another node",
+		Long: `Migrate a session while its engine keeps running. Missing pages are pre-copied in rounds.
+Appends then pause for a few milliseconds while the rest is copied and ownership changes.
+After any failure, exactly one of the two nodes owns the session.
+
+The migration continues if this command is interrupted. Use --cancel to abort it.`,
+		Example: `  kvtier migrate chat-42 --to gpu-8
+  kvtier migrate chat-42 --to gpu-8 --dry-run
+  kvtier migrate chat-42 --to gpu-8 --max-bandwidth 500MiB/s --deadline 2m
+  kvtier migrate chat-42 --cancel`,
+		Args: cli.OneArg("a session"),
+		RunE: func(cmd *cobra.Command, args []string) (err error) {
+			r.Session, r.MaxBytesPerSecond = args[0], int64(limit)
+			if r.Tier, err = parseTargetTier(tierName); err != nil {
+				return err
+			}
+			if (r.To == "") != cancel {
+				return cli.Usagef("specify exactly one of --to NODE and --cancel")
+			}
+			return target.Run(cmd.Context(), func(ctx context.Context, a *admin.Client) error {
+				if cancel {
+					return cancelMigration(ctx, out, a, r.Tenant, r.Session)
+				}
+				return migrate(ctx, out, stderr, a, r)
+			})
+		},
+	}
+	target.Bind(cmd)
+	flags := cmd.Flags()
+	flags.StringVar(&r.To, "to", "", "target `node`, by name or ID prefix")
+	flags.StringVar(&r.Tenant, "tenant", "", "`tenant` that owns the session (default: the caller's)")
+	flags.BoolVar(&r.DryRun, "dry-run", false, "estimate the cost without migrating")
+	flags.Var(&limit, "max-bandwidth", "bandwidth limit, such as 500MiB/s; 0 applies only the node's limit")
+	flags.DurationVar(&r.Deadline, "deadline", 10*time.Minute, "abort the migration if it takes longer than this")
+	flags.StringVar(&tierName, "tier", "ram", "destination `tier` on the target: ram or hbm")
+	flags.BoolVar(&cancel, "cancel", false, "abort the session's running migration")
+	return cmd
+}
+
+func parseTargetTier(s string) (client.Tier, error) {
+	switch strings.ToLower(s) {
+	case "ram":
+		return client.TierRAM, nil
+	case "hbm":
+		return client.TierHBM, nil
+	}
+	return client.TierNone, cli.Usagef("--tier %q: want ram or hbm", s)
+}
+
+func cancelMigration(ctx context.Context, out *cli.Output, a *admin.Client, tenant, session string) error {
+	before, err := a.Session(ctx, tenant, session)
+	if err != nil {
+		return err
+	}
+	if err := a.CancelMigration(ctx, tenant, session); err != nil {
+		return err
+	}
+	if out.IsJSON() {
+		return out.JSON(map[string]string{"cancelled": session})
+	}
+	if before.State == "active" && before.Move == nil {
+		_, err = fmt.Fprintf(out.W, "session %s is not migrating; node %s owns it\n", session, before.OwnerName)
+		return err
+	}
+	_, err = fmt.Fprintf(out.W, "cancelling the migration of session %s; check its owner with kvtier sessions show %s\n", session, session)
+	return err
+}
+
+// errNotMigrated reports a migration that left the session on its source.
+var errNotMigrated = errors.New("migration failed")
+
+func migrate(ctx context.Context, out *cli.Output, stderr io.Writer, a *admin.Client, r client.MigrateRequest) error {
+	var plan *client.MigrationPlan
+	line := newStatusLine(stderr)
+	last, err := a.MigrateSession(ctx, r, func(p *client.MigrationPlan, m *client.MigrationProgress) {
+		if p != nil {
+			plan = p
+			if !out.IsJSON() {
+				printMigrationPlan(out, p, r.DryRun)
+			}
+			return
+		}
+		line.show(migrationLine(m))
+	})
+	line.close()
+	if err != nil {
+		if plan != nil && !r.DryRun {
+			sessionArgs := r.Session
+			if r.Tenant != "" {
+				sessionArgs += " --tenant " + r.Tenant
+			}
+			return stillRunningError(ctx, err, fmt.Sprintf("the migration of session %s to %s continues", r.Session, plan.TargetName), "kvtier sessions show "+sessionArgs, "kvtier migrate "+sessionArgs+" --cancel")
+		}
+		return err
+	}
+	if out.IsJSON() {
+		if err := out.JSON(migrateOutput{Plan: plan, Move: last, Moved: last != nil && last.Moved()}); err != nil {
+			return err
+		}
+	}
+	switch {
+	case r.DryRun:
+		return nil
+	case last == nil || !last.Moved():
+		reason := "unknown reason"
+		if last != nil {
+			reason = last.Why
+		}
+		return fmt.Errorf("session %s: %w: %s", r.Session, errNotMigrated, reason)
+	case !out.IsJSON():
+		fmt.Fprintf(out.W, "migrated: %s sent in %s, appends paused for %.1f ms; node %s owns it at epoch %d\n",
+			units.FormatBytes(int64(last.SentBytes)), units.Count(int(last.Round), "round"), last.PauseMS, plan.TargetName, last.Epoch)
+		if last.LostBlocks > 0 {
+			fmt.Fprintf(out.W, "%d blocks were no longer cached; the engine will recompute them when needed\n", last.LostBlocks)
+		}
+	}
+	return nil
+}
+
+func printMigrationPlan(out *cli.Output, p *client.MigrationPlan, dryRun bool) {
+	verb := "copying"
+	if dryRun {
+		verb = "would copy"
+	}
+	fmt.Fprintf(out.W, "session %s (%d blocks, %d tokens) from %s to %s: %s %d blocks, %s", p.Session.Session, p.Session.Blocks, p.Session.Tokens,
+		p.Session.OwnerName, p.TargetName, verb, p.MissingBlocks, units.FormatBytes(int64(p.MissingBytes)))
+	if p.CopyS > 0 {
+		fmt.Fprintf(out.W, ", %s", formatEstimate(p.CopyS))
+	}
+	fmt.Fprintln(out.W)
+	switch {
+	case p.RecomputeS > 0 && p.CopyS > 0 && p.RecomputeIsCheaper:
+		fmt.Fprintf(out.W, "recomputing would be faster: %s\n", formatEstimate(p.RecomputeS))
+	case p.RecomputeS > 0:
+		fmt.Fprintf(out.W, "recomputing would take %s\n", formatEstimate(p.RecomputeS))
+	case dryRun:
+		fmt.Fprintln(out.W, "recompute time is unknown: no engine has reported its prefill rate")
+	}
+	if p.LostBlocks > 0 {
+		fmt.Fprintf(out.W, "%d blocks are no longer cached on any node\n", p.LostBlocks)
+	}
+}
+
+func migrationLine(m *client.MigrationProgress) string {
+	line := m.State
+	if m.Round > 0 {
+		line += fmt.Sprintf(", round %d", m.Round)
+	}
+	line += fmt.Sprintf(": %s of %s", units.FormatBytes(int64(m.SentBytes)), units.FormatBytes(int64(m.MissingBytes)))
+	if m.BytesPerSecond > 0 {
+		line += fmt.Sprintf(", %s/s", units.FormatBytes(int64(m.BytesPerSecond)))
+	}
+	if m.LeftS > 0 {
+		line += ", " + formatSeconds(m.LeftS) + " left"
+	}
+	return line
+}

@@ -1,0 +1,60 @@
+package admincmd
+
+import (
+	"fmt"
+	"slices"
+	"strings"
+
+	"github.com/kvtier/kvtier/client/admin"
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/server/placement"
+)
+
+// nodeList translates between node IDs and names. An empty list falls back to IDs.
+type nodeList []admin.NodeStatus
+
+// displayName returns a node's name, or its abbreviated ID.
+func (r nodeList) displayName(id string) string {
+	if id == "" {
+		return "-"
+	}
+	if i := slices.IndexFunc(r, func(n admin.NodeStatus) bool { return n.Node == id }); i >= 0 && r[i].Name != "" {
+		return r[i].Name
+	}
+	return id[:min(8, len(id))]
+}
+
+// label returns a string that find resolves to id: the name if it is unambiguous, or else the ID.
+func (r nodeList) label(id placement.NodeID) string {
+	text := id.String()
+	if i := slices.IndexFunc(r, func(n admin.NodeStatus) bool { return n.Node == text }); i >= 0 && r[i].Name != "" {
+		if found, err := r.find(r[i].Name); err == nil && found == id {
+			return r[i].Name
+		}
+	}
+	return text
+}
+
+// minIDDigits is the shortest accepted node ID prefix.
+const minIDDigits = 4
+
+// find resolves a node name or ID prefix, or returns paging.ErrInvalid.
+func (r nodeList) find(text string) (placement.NodeID, error) {
+	if id, err := placement.ParseNodeID(text); err == nil {
+		return id, nil
+	}
+	var found, names []string
+	for _, n := range r {
+		names = append(names, n.Name)
+		if n.Name == text || len(text) >= minIDDigits && strings.HasPrefix(n.Node, strings.ToLower(text)) {
+			found = append(found, n.Node)
+		}
+	}
+	switch len(found) {
+	case 0:
+		return placement.NodeID{}, fmt.Errorf("node %q is not in the cluster, which has %s: %w", text, strings.Join(names, ", "), paging.ErrInvalid)
+	case 1:
+		return placement.ParseNodeID(found[0])
+	}
+	return placement.NodeID{}, fmt.Errorf("%d nodes match %q; use a longer ID (see kvtier nodes -o json): %w", len(found), text, paging.ErrInvalid)
+}

@@ -1,0 +1,139 @@
+package admincmd
+
+import (
+	"context"
+	"fmt"
+	"strings"
+
+	"github.com/kvtier/kvtier/client/admin"
+	"github.com/kvtier/kvtier/cmd/kvtier/internal/cli"
+	"github.com/kvtier/kvtier/paging/units"
+	"github.com/spf13/cobra"
+)
+
+func newNodes(out *cli.Output) *cobra.Command {
+	var target cli.Target
+	cmd := &cobra.Command{
+		Use:   "nodes",
+		Short: "List the cluster's nodes and their usage",
+		Long: `List the nodes as seen by the node you connect to, with their state (up, down, draining or
+left), reachability, tier usage, number of claimed blocks and any problems.`,
+		Example: "  kvtier nodes\n  kvtier nodes --address 10.0.0.7:7440 -o json",
+		Args:    cli.NoArgs,
+		RunE: func(cmd *cobra.Command, _ []string) error {
+			return target.Run(cmd.Context(), func(ctx context.Context, a *admin.Client) error {
+				nodes, err := a.Nodes(ctx)
+				if err != nil {
+					return err
+				}
+				if out.IsJSON() {
+					return out.JSON(map[string][]admin.NodeStatus{"nodes": nodes})
+				}
+				return printNodes(out, nodes)
+			})
+		},
+	}
+	target.Bind(cmd)
+	return cmd
+}
+
+func printNodes(out *cli.Output, nodes []admin.NodeStatus) error {
+	var rows [][]string
+	for i := range nodes {
+		n := &nodes[i]
+		state, since, mark := displayState(n), formatSeconds(n.SinceS), ""
+		if state != n.State {
+			since = "-"
+		}
+		if n.Leader {
+			mark = "leader"
+		}
+		if n.Self {
+			mark = strings.TrimSpace(mark + " self")
+		}
+		rows = append(rows, []string{n.Name, n.Node[:min(8, len(n.Node))], state, since, reachability(n), tierUsage(n, "hbm"), tierUsage(n, "ram"), tierUsage(n, "nvme"),
+			fmt.Sprint(n.Claims), formatRTT(n), n.PeerAddress, mark})
+	}
+	if err := out.Table(strings.Fields("name id state since reachable hbm ram nvme claims rtt peer-address note"), rows); err != nil {
+		return err
+	}
+	for _, p := range collectProblems(nodes) {
+		if _, err := fmt.Fprintf(out.W, "\n%s\n", p); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// collectProblems returns the problems of all nodes, without duplicates.
+func collectProblems(nodes []admin.NodeStatus) []string {
+	out, seen := []string{}, map[string]bool{}
+	for i := range nodes {
+		for _, p := range nodes[i].Problems {
+			if !seen[p] {
+				seen[p] = true
+				out = append(out, nodes[i].Name+": "+p)
+			}
+		}
+	}
+	return out
+}
+
+// displayState returns a node's state in the directory, unless it has stopped responding. The
+// directory records that only after a delay, and not at all without quorum.
+func displayState(n *admin.NodeStatus) string {
+	if !n.Seen && (n.State == "up" || n.State == "draining") {
+		return "unresponsive"
+	}
+	return n.State
+}
+
+// reachability formats the REACHABLE column.
+func reachability(n *admin.NodeStatus) string {
+	switch {
+	case !n.Seen:
+		return "no"
+	case !n.Reachable:
+		return "unhealthy"
+	}
+	return "yes"
+}
+
+func formatRTT(n *admin.NodeStatus) string {
+	if n.DistanceUS == 0 {
+		return "-"
+	}
+	return fmt.Sprintf("%.0f us", n.DistanceUS)
+}
+
+// tierUsage formats a node's usage of one tier.
+func tierUsage(n *admin.NodeStatus, tier string) string {
+	for _, t := range n.Tiers {
+		if t.Tier == tier {
+			return units.FormatBytes(int64(t.PageBytes)) + " of " + units.FormatBytes(int64(t.BudgetBytes))
+		}
+	}
+	return "-"
+}
+
+// clusterRows returns the cluster section of "status".
+func clusterRows(c *admin.ClusterStatus) [][]string {
+	if c == nil {
+		return [][]string{{"cluster", "none (standalone)"}}
+	}
+	leader := "no leader is known"
+	if c.Leader != "" {
+		leader = "leader " + c.Leader[:min(8, len(c.Leader))]
+	}
+	role := c.Role
+	if c.Voter {
+		role += ", voter"
+	}
+	return [][]string{
+		{"cluster", c.Cluster},
+		{"name", fmt.Sprintf("%s, peer address %s", c.Name, c.PeerAddress)},
+		{"directory", fmt.Sprintf("%s; this node: %s; %d voters, %d replicas; %d entries applied, %d behind", leader, role, c.Voters, c.Replicas, c.Applied, c.Behind)},
+		{"nodes", fmt.Sprintf("%d total, %d live, %d unhealthy", c.Nodes, c.NodesSeen, c.UnhealthyPeers)},
+		{"claims", fmt.Sprintf("%d of %d; this node has %d pending changes and %d unpublished blocks", c.Claims, c.MaxClaims, c.PendingClaims, c.UnclaimedBlocks)},
+	}
+}

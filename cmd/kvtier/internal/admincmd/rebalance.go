@@ -1,0 +1,281 @@
+package admincmd
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"os"
+	"time"
+
+	"github.com/kvtier/kvtier/client/admin"
+	"github.com/kvtier/kvtier/cmd/kvtier/internal/cli"
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/paging/units"
+	"github.com/kvtier/kvtier/server/placement"
+	"github.com/spf13/cobra"
+)
+
+func newRebalance(out *cli.Output, stderr io.Writer) *cobra.Command {
+	cmd := &cobra.Command{
+		Use:   "rebalance",
+		Short: "Even out load by migrating sessions between nodes",
+		Long: `Migrate sessions from overloaded nodes to others. Create a plan with "plan", review or edit
+it, and run it with "apply".`,
+		Example: `  kvtier rebalance plan -f plan.yaml
+  kvtier rebalance apply plan.yaml --max-bandwidth 1GiB/s
+  kvtier rebalance status
+  kvtier rebalance cancel`,
+		Args: cli.NoArgs,
+		RunE: cli.ShowHelp,
+	}
+	cmd.AddCommand(newRebalancePlan(out), newRebalanceApply(out, stderr), newRebalanceStatus(out), newRebalanceCancel(out))
+	return cmd
+}
+
+func newRebalancePlan(out *cli.Output) *cobra.Command {
+	var target cli.Target
+	var r admin.RebalanceRequest
+	var limits planFlags
+	var limit units.Size
+	var file string
+	cmd := &cobra.Command{
+		Use:   "plan",
+		Short: "Propose session migrations without running them",
+		Long: `Print which sessions should migrate, where to and why. With -f, also write the plan to a
+file that you can edit and pass to apply. The weights select what to balance: session
+bytes, recently used sessions or hit traffic.`,
+		Example: `  kvtier rebalance plan
+  kvtier rebalance plan --hot-sessions 1 --bytes 0.5 -f plan.yaml`,
+		Args: cli.NoArgs,
+		RunE: func(cmd *cobra.Command, _ []string) (err error) {
+			if r.Options, err = limits.options(); err != nil {
+				return err
+			}
+			if r.MaxBytes = int64(limit); r.MaxMoves < 0 || r.MaxBytes < 0 || r.Bytes < 0 || r.HotSessions < 0 || r.HitTraffic < 0 {
+				return cli.Usagef("weights and limits must not be negative")
+			}
+			if r.Slack <= 0 {
+				return cli.Usagef("--slack %v: must be positive, such as 0.05", r.Slack)
+			}
+			return target.Run(cmd.Context(), func(ctx context.Context, a *admin.Client) error {
+				p, err := a.PlanRebalance(ctx, r)
+				if err != nil {
+					return err
+				}
+				nodes, _ := a.Nodes(ctx) // on error, IDs are shown instead of names
+				if file != "" {
+					if err := writePlan(file, p, nodes); err != nil {
+						return err
+					}
+				}
+				if out.IsJSON() {
+					return out.JSON(p)
+				}
+				printProposal(out, p, nodes)
+				if file != "" {
+					fmt.Fprintf(out.W, "written to %s; run it with: kvtier rebalance apply %s\n", file, file)
+				}
+				return nil
+			})
+		},
+	}
+	target.Bind(cmd)
+	limits.bind(cmd)
+	flags := cmd.Flags()
+	flags.StringVarP(&file, "file", "f", "", "also write the plan to this `file`, which must not exist")
+	flags.Float64Var(&r.Bytes, "bytes", 1, "`weight` of session bytes")
+	flags.Float64Var(&r.HotSessions, "hot-sessions", 0, "`weight` of the number of sessions used within --hot-window")
+	flags.Float64Var(&r.HitTraffic, "hit-traffic", 0, "`weight` of cache hit traffic")
+	flags.Float64Var(&r.Slack, "slack", 0.1, "`fraction` by which a node may exceed its fair share")
+	flags.IntVar(&r.MaxMoves, "max-moves", 0, "maximum number of migrations; 0 means the limit of 2048")
+	flags.Var(&limit, "max-bytes", "maximum bytes to copy, such as 100GiB; 0 is unlimited")
+	return cmd
+}
+
+// proposalToPlan converts a proposal for encodePlan.
+func proposalToPlan(p *admin.Proposal) (*placement.Plan, error) {
+	out := &placement.Plan{More: p.More, Bytes: int64(p.Bytes), Expected: time.Duration(p.ExpectedS * float64(time.Second))}
+	var errs []error
+	node := func(text string) placement.NodeID {
+		id, err := placement.ParseNodeID(text)
+		errs = append(errs, err)
+		return id
+	}
+	for _, s := range p.Steps {
+		if s.Kind == "move" {
+			out.Moves = append(out.Moves, placement.Move{
+				Session: placement.SessionID(s.Session), From: node(s.From), To: node(s.To), Epoch: placement.Epoch(s.Epoch), Bytes: int64(s.Bytes),
+				Lands: placement.TierBytes{int64(s.HBMBytes), int64(s.RAMBytes), int64(s.NVMeBytes)}, Why: s.Why,
+			})
+		}
+	}
+	for _, u := range p.Unplaced {
+		out.Unplaced = append(out.Unplaced, placement.Unplaced{Session: placement.SessionID(u.Session), Node: node(u.Node), Bytes: int64(u.Bytes), Why: u.Why})
+	}
+	return out, errors.Join(errs...)
+}
+
+func writePlan(file string, p *admin.Proposal, nodes nodeList) error {
+	plan, err := proposalToPlan(p)
+	if err != nil {
+		return err
+	}
+	b, err := encodePlan(plan, nodes)
+	if err != nil {
+		return err
+	}
+	_, err = createFile(file, func(f *os.File) (int64, error) {
+		n, err := f.Write(b)
+		return int64(n), err
+	})
+	return err
+}
+
+// parseSteps returns the migrations in a plan file.
+func parseSteps(file string, text []byte, nodes nodeList) ([]admin.PlanStep, error) {
+	p, err := decodePlan(text, nodes)
+	if err != nil {
+		return nil, &cli.UsageError{Err: fmt.Errorf("%s: %w", file, err)}
+	}
+	if len(p.Copies)+len(p.Drops) > 0 {
+		return nil, cli.Usagef("%s: rebalance only migrates sessions; use kvtier drain to copy or drop blocks", file)
+	}
+	var steps []admin.PlanStep
+	for _, m := range p.Moves {
+		steps = append(steps, admin.PlanStep{Kind: "move", Session: string(m.Session), Epoch: uint64(m.Epoch), From: m.From.String(), To: m.To.String(), Bytes: uint64(m.Bytes), Why: m.Why})
+	}
+	return steps, nil
+}
+
+func newRebalanceApply(out *cli.Output, stderr io.Writer) *cobra.Command {
+	var target cli.Target
+	var limits planFlags
+	cmd := &cobra.Command{
+		Use:   "apply FILE",
+		Short: "Run a plan and show its progress",
+		Long: `Run a plan file written by "rebalance plan". Sessions that have moved since then are
+skipped. The plan continues if this command is interrupted; see "rebalance status" and
+"rebalance cancel".`,
+		Example: "  kvtier rebalance apply plan.yaml\n  kvtier rebalance apply plan.yaml --max-bandwidth 1GiB/s --deadline 1h",
+		Args:    cli.OneArg("a plan file"),
+		RunE: func(cmd *cobra.Command, args []string) error {
+			o, err := limits.options()
+			if err != nil {
+				return err
+			}
+			text, err := os.ReadFile(args[0])
+			if err != nil {
+				return cli.Usagef("%w", err)
+			}
+			return target.Run(cmd.Context(), func(ctx context.Context, a *admin.Client) error {
+				nodes, err := a.Nodes(ctx)
+				if err != nil {
+					return err
+				}
+				steps, err := parseSteps(args[0], text, nodes)
+				if err != nil {
+					return err
+				}
+				id, err := a.ApplyPlan(ctx, steps, o)
+				if err != nil {
+					return err
+				}
+				return followPlan(ctx, out, stderr, a, id)
+			})
+		},
+	}
+	target.Bind(cmd)
+	limits.bind(cmd)
+	return cmd
+}
+
+// planPollInterval is how often followPlan refreshes.
+const planPollInterval = 500 * time.Millisecond
+
+// followPlan shows a plan's progress until it ends.
+func followPlan(ctx context.Context, out *cli.Output, stderr io.Writer, a *admin.Client, id string) error {
+	line := newStatusLine(stderr)
+	defer line.close()
+	tick := time.NewTicker(planPollInterval)
+	defer tick.Stop()
+	for {
+		p, err := a.Plan(ctx, id)
+		if err != nil {
+			return stillRunningError(ctx, err, "the rebalance continues", "kvtier rebalance status", "kvtier rebalance cancel")
+		}
+		if p.Ended() {
+			line.close()
+			if out.IsJSON() {
+				if err := out.JSON(p); err != nil {
+					return err
+				}
+			}
+			return reportPlanResult(out, p)
+		}
+		line.showPlan(p)
+		select {
+		case <-tick.C:
+		case <-ctx.Done():
+			return stillRunningError(ctx, ctx.Err(), "the rebalance continues", "kvtier rebalance status", "kvtier rebalance cancel")
+		}
+	}
+}
+
+func newRebalanceStatus(out *cli.Output) *cobra.Command {
+	return newPlanCommand(out, "status", "Show the current or last rebalance", func(ctx context.Context, a *admin.Client) (*admin.PlanStatus, error) { return a.Plan(ctx, "") })
+}
+
+func newRebalanceCancel(out *cli.Output) *cobra.Command {
+	return newPlanCommand(out, "cancel", "Cancel the rebalance and abort its running migrations", func(ctx context.Context, a *admin.Client) (*admin.PlanStatus, error) {
+		return a.CancelPlan(ctx, "")
+	})
+}
+
+// newPlanCommand returns a command that calls do and prints the resulting plan status.
+func newPlanCommand(out *cli.Output, verb, short string, do func(context.Context, *admin.Client) (*admin.PlanStatus, error)) *cobra.Command {
+	var target cli.Target
+	cmd := &cobra.Command{
+		Use:     verb,
+		Short:   short,
+		Example: "  kvtier rebalance " + verb + "\n  kvtier rebalance " + verb + " -o json",
+		Args:    cli.NoArgs,
+		RunE: func(cmd *cobra.Command, _ []string) error {
+			return target.Run(cmd.Context(), func(ctx context.Context, a *admin.Client) error {
+				p, err := do(ctx, a)
+				if errors.Is(err, paging.ErrNotFound) {
+					return fmt.Errorf("no rebalance found: %w", err)
+				} else if err != nil {
+					return err
+				}
+				if verb == "cancel" && p.State != "cancelled" && !out.IsJSON() {
+					fmt.Fprintln(out.W, "no rebalance is running; the last one was:")
+				}
+				return showPlan(ctx, out, a, p)
+			})
+		},
+	}
+	target.Bind(cmd)
+	return cmd
+}
+
+func showPlan(ctx context.Context, out *cli.Output, a *admin.Client, p *admin.PlanStatus) error {
+	if out.IsJSON() {
+		return out.JSON(p)
+	}
+	all, _ := a.Nodes(ctx) // on error, IDs are shown instead of names
+	nodes := nodeList(all)
+	fmt.Fprintf(out.W, "%s, started by %s %s ago\n%s\n", planName(p), p.Who, formatSeconds(time.Since(p.Started).Seconds()), planLine(p))
+	var rows [][]string
+	for _, s := range p.Steps[:min(len(p.Steps), maxShownSteps)] {
+		rows = append(rows, []string{cmp.Or(s.Session, "-"), nodes.displayName(s.From), nodes.displayName(s.To), units.FormatBytes(int64(s.Bytes)), s.State, s.Reason})
+	}
+	if err := out.Table([]string{"session", "from", "to", "bytes", "state", "reason"}, rows); err != nil {
+		return err
+	}
+	if n := len(p.Steps) - maxShownSteps; n > 0 {
+		fmt.Fprintf(out.W, "and %d more steps\n", n)
+	}
+	return nil
+}

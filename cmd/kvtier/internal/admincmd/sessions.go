@@ -1,0 +1,263 @@
+package admincmd
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"slices"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/kvtier/kvtier/client"
+	"github.com/kvtier/kvtier/client/admin"
+	"github.com/kvtier/kvtier/cmd/kvtier/internal/cli"
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/paging/units"
+	"github.com/spf13/cobra"
+)
+
+func newSessions(out *cli.Output) *cobra.Command {
+	var target cli.Target
+	var f client.SessionFilter
+	cmd := &cobra.Command{
+		Use:   "sessions",
+		Short: "List sessions and their owners",
+		Long: `List the cluster's sessions with their owner, epoch, length, bytes per tier, retention
+priority, state (active, migrating or frozen) and idle time.`,
+		Example: `  kvtier sessions
+  kvtier sessions --node gpu-7 --idle 10m
+  kvtier sessions show chat-42
+  kvtier sessions --state migrating -o json`,
+		Args: cli.NoArgs,
+		RunE: func(cmd *cobra.Command, _ []string) error {
+			f.Usage = true
+			return target.Run(cmd.Context(), func(ctx context.Context, a *admin.Client) error {
+				sessions, more, err := a.Sessions(ctx, f)
+				if err != nil {
+					return err
+				}
+				if out.IsJSON() {
+					return out.JSON(map[string]any{"sessions": sessions, "more": more})
+				}
+				return printSessions(out, sessions, more)
+			})
+		},
+	}
+	target.Bind(cmd)
+	flags := cmd.Flags()
+	flags.StringVar(&f.Tenant, "tenant", "", "filter by `tenant`")
+	flags.StringVar(&f.Node, "node", "", "filter by owning `node` (name or ID prefix)")
+	flags.StringVar(&f.State, "state", "", "filter by `state`: active, migrating or frozen")
+	flags.DurationVar(&f.Idle, "idle", 0, "show only sessions idle for at least this long")
+	flags.IntVar(&f.Limit, "limit", 100, "maximum number of sessions; 0 for all")
+	cmd.AddCommand(newSessionsShow(&target, out), newSessionsClose(&target, out))
+	return cmd
+}
+
+func printSessions(out *cli.Output, sessions []client.SessionInfo, more bool) error {
+	if len(sessions) == 0 {
+		fmt.Fprintln(out.W, "no sessions")
+		return nil
+	}
+	var rows [][]string
+	for i := range sessions {
+		s := &sessions[i]
+		state := s.State
+		if s.TargetName != "" {
+			state += " to " + s.TargetName
+		}
+		owner := s.OwnerName
+		if !s.OwnerUp {
+			owner += " (down)"
+		}
+		rows = append(rows, []string{s.Session, s.Tenant, owner, fmt.Sprint(s.Epoch), fmt.Sprint(s.Blocks), fmt.Sprint(s.Tokens),
+			bytesInTier(s, "hbm"), bytesInTier(s, "ram"), bytesInTier(s, "nvme"), fmt.Sprint(s.Priority), state, formatSeconds(s.IdleS)})
+	}
+	if err := out.Table(strings.Fields("session tenant node epoch blocks tokens hbm ram nvme priority state idle"), rows); err != nil {
+		return err
+	}
+	if more {
+		fmt.Fprintf(out.W, "output truncated; raise --limit, or filter with --tenant, --node, --state or --idle\n")
+	}
+	return nil
+}
+
+// bytesInTier formats a session's size in one tier of its owner.
+func bytesInTier(s *client.SessionInfo, tier string) string {
+	for _, t := range s.AtOwner {
+		if t.Tier == tier {
+			return units.FormatBytes(int64(t.Bytes))
+		}
+	}
+	return "-"
+}
+
+// sessionOutput is the JSON output of "sessions show".
+type sessionOutput struct {
+	*client.SessionDetail
+	History []admin.AuditRecord `json:"history"` // migrations and takeovers from the audit log
+}
+
+// maxHistory is the number of audit records searched.
+const maxHistory = 10_000
+
+// sessionHistory returns a session's audit records, or none if the caller may not read the log.
+func sessionHistory(ctx context.Context, a *admin.Client, session string) ([]admin.AuditRecord, error) {
+	out := []admin.AuditRecord{}
+	records, err := a.Audit(ctx, time.Time{}, maxHistory)
+	if errors.Is(err, paging.ErrDenied) {
+		return out, nil
+	}
+	for _, r := range records {
+		if r.Subject == session {
+			out = append(out, r)
+		}
+	}
+	return out, err
+}
+
+func newSessionsShow(target *cli.Target, out *cli.Output) *cobra.Command {
+	var tenant string
+	cmd := &cobra.Command{
+		Use:     "show SESSION",
+		Short:   "Show a session and the locations of its blocks",
+		Example: "  kvtier sessions show chat-42\n  kvtier sessions show chat-42 --tenant blue -o json",
+		Args:    cli.OneArg("a session"),
+		RunE: func(cmd *cobra.Command, args []string) error {
+			return target.Run(cmd.Context(), func(ctx context.Context, a *admin.Client) error {
+				s, err := a.Session(ctx, tenant, args[0])
+				if err != nil {
+					return err
+				}
+				detail := sessionOutput{SessionDetail: s}
+				if detail.History, err = sessionHistory(ctx, a, s.Tenant+"/"+s.Session); err != nil {
+					return err
+				}
+				if out.IsJSON() {
+					return out.JSON(detail)
+				}
+				nodes, _ := a.Nodes(ctx) // only refines the backup status
+				return printSession(out, &detail, nodes)
+			})
+		},
+	}
+	cmd.Flags().StringVar(&tenant, "tenant", "", "`tenant` that owns the session (default: the caller's)")
+	return cmd
+}
+
+// backupStatus describes where the session's block hashes are backed up.
+func backupStatus(s *sessionOutput, nodes nodeList) string {
+	others := slices.ContainsFunc(nodes, func(n admin.NodeStatus) bool { return n.Node != s.Owner && n.State == "up" })
+	switch {
+	case s.Blocks == 0:
+		return "nothing to back up yet"
+	case s.BackupName != "":
+		return "hashes backed up on " + s.BackupName
+	case !others:
+		return "hashes not backed up because no other node is up"
+	case s.Moves > 0: // previous holders keep their copies until a new backup is recorded
+		return "hashes kept by the previous holders until a new backup node is chosen"
+	}
+	return "a backup node will be chosen shortly"
+}
+
+func printSession(out *cli.Output, s *sessionOutput, nodes nodeList) error {
+	state := s.State
+	if s.TargetName != "" {
+		state += " to " + s.TargetName
+	}
+	owner := s.OwnerName
+	if !s.OwnerUp {
+		owner += " (down; opening the session on another node takes it over)"
+	}
+	rows := [][]string{
+		{"session", s.Session},
+		{"tenant", s.Tenant},
+		{"model", cmp.Or(s.Model, "unknown on this node")},
+		{"namespace", s.Namespace[:min(16, len(s.Namespace))]},
+		{"owner", owner},
+		{"epoch", fmt.Sprintf("%d, after %s", s.Epoch, units.Count(int(s.Moves), "ownership change"))},
+		{"state", state},
+		{"chain", fmt.Sprintf("%d blocks, %d tokens; %s", s.Blocks, s.Tokens, backupStatus(s, nodes))},
+		{"retention", retentionText(s)},
+		{"used", formatSeconds(s.IdleS) + " ago"},
+		{"opened", s.Opened.Format(time.RFC3339)},
+	}
+	if s.Move != nil {
+		rows = append(rows, []string{"migration", migrationLine(s.Move)})
+	}
+	if s.Parent != "" {
+		rows = append(rows, []string{"parent", s.Parent})
+	}
+	for _, t := range s.AtOwner {
+		rows = append(rows, []string{"on owner", fmt.Sprintf("%s: %d blocks, %s", t.Tier, t.Blocks, units.FormatBytes(int64(t.Bytes)))})
+	}
+	if s.AbsentBlocks > 0 {
+		rows = append(rows, []string{"not on owner", fmt.Sprintf("%d blocks", s.AbsentBlocks)})
+	}
+	if err := out.Table(nil, rows); err != nil {
+		return err
+	}
+	if err := printHistory(out, s.History); err != nil || len(s.Runs) == 0 {
+		return err
+	}
+	fmt.Fprintln(out.W)
+	var places [][]string
+	for _, r := range s.Runs {
+		where := strings.Join(r.Places, ", ")
+		if where == "" {
+			where = "not cached"
+		}
+		places = append(places, []string{fmt.Sprintf("%d to %d", r.First, r.First+r.Blocks-1), strconv.FormatUint(r.Blocks, 10), where})
+	}
+	return out.Table([]string{"blocks", "count", "where"}, places)
+}
+
+func printHistory(out *cli.Output, history []admin.AuditRecord) error {
+	if len(history) == 0 {
+		return nil
+	}
+	fmt.Fprintln(out.W)
+	var rows [][]string
+	for _, r := range history {
+		rows = append(rows, []string{r.Time.Format(time.RFC3339), r.What, r.Outcome, r.Who})
+	}
+	return out.Table([]string{"time", "action", "outcome", "actor"}, rows)
+}
+
+func retentionText(s *sessionOutput) string {
+	text := fmt.Sprintf("priority %d", s.Priority)
+	if s.TTLS > 0 {
+		return text + ", for " + formatSeconds(s.TTLS) + " after its last use"
+	}
+	return text + ", no expiry"
+}
+
+func newSessionsClose(target *cli.Target, out *cli.Output) *cobra.Command {
+	var tenant string
+	cmd := &cobra.Command{
+		Use:     "close SESSION",
+		Short:   "Close a session; its blocks stay cached until evicted",
+		Example: "  kvtier sessions close chat-42\n  kvtier sessions close chat-42 --tenant blue",
+		Args:    cli.OneArg("a session"),
+		RunE: func(cmd *cobra.Command, args []string) error {
+			return target.Run(cmd.Context(), func(ctx context.Context, a *admin.Client) error {
+				if _, err := a.Session(ctx, tenant, args[0]); errors.Is(err, paging.ErrNotFound) {
+					return err // closing is idempotent and would hide a typo
+				}
+				if err := a.CloseSession(ctx, tenant, args[0]); err != nil {
+					return err
+				}
+				if out.IsJSON() {
+					return out.JSON(map[string]string{"closed": args[0]})
+				}
+				fmt.Fprintf(out.W, "session %s is closed\n", args[0])
+				return nil
+			})
+		},
+	}
+	cmd.Flags().StringVar(&tenant, "tenant", "", "`tenant` that owns the session (default: the caller's)")
+	return cmd
+}

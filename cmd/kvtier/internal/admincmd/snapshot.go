@@ -1,0 +1,223 @@
+package admincmd
+
+import (
+	"context"
+	"fmt"
+	"os"
+	"strings"
+	"time"
+
+	"github.com/kvtier/kvtier/client/admin"
+	"github.com/kvtier/kvtier/cmd/kvtier/internal/cli"
+	"github.com/kvtier/kvtier/paging/units"
+	"github.com/kvtier/kvtier/server/atomicfile"
+	"github.com/kvtier/kvtier/server/directory"
+	"github.com/spf13/cobra"
+)
+
+func newSnapshot(out *cli.Output) *cobra.Command {
+	cmd := &cobra.Command{
+		Use:   "snapshot",
+		Short: "Save, inspect and restore the cluster directory",
+		Args:  cli.NoArgs,
+		RunE:  cli.ShowHelp,
+	}
+	cmd.AddCommand(newSnapshotSave(out), newSnapshotInspect(out), newSnapshotRestore(out))
+	return cmd
+}
+
+// snapshotOutput is the JSON output of "snapshot inspect".
+type snapshotOutput struct {
+	File       string         `json:"file"`
+	Whole      bool           `json:"whole"` // complete, with a valid checksum
+	Bytes      int64          `json:"bytes"`
+	Version    uint32         `json:"version"`
+	Time       time.Time      `json:"time"`
+	LogIndex   uint64         `json:"log_index"` // 0 if not recorded
+	LogTerm    uint64         `json:"log_term"`
+	Commands   uint64         `json:"commands"`
+	Claims     int64          `json:"claims"`
+	Sessions   int64          `json:"sessions"`
+	Plans      int64          `json:"plans"` // running and finished
+	Nodes      []snapshotNode `json:"nodes"`
+	Namespaces []snapshotNS   `json:"namespaces"`
+}
+
+type snapshotNode struct {
+	ID          string `json:"id"`
+	Name        string `json:"name"`
+	Incarnation uint64 `json:"incarnation"`
+	Address     string `json:"address"`
+	State       string `json:"state"`
+	Gap         bool   `json:"gap"` // the node's claims needed repair
+	Claims      int64  `json:"claims"`
+}
+
+type snapshotNS struct {
+	ID     string `json:"id"`
+	Tenant string `json:"tenant"`
+	Model  string `json:"model"`
+}
+
+func newSnapshotInspect(out *cli.Output) *cobra.Command {
+	return &cobra.Command{
+		Use:     "inspect FILE",
+		Short:   "Summarize and verify a snapshot file offline",
+		Example: "  kvtier snapshot inspect directory.snap",
+		Args:    cli.OneArg("a snapshot file"),
+		RunE: func(_ *cobra.Command, args []string) error {
+			f, err := os.Open(args[0])
+			if err != nil {
+				return cli.Usagef("%w", err)
+			}
+			defer f.Close()
+			s, readErr := directory.InspectSnapshot(f)
+			if readErr != nil && s.Version == 0 { // not even the header is readable
+				return cli.Usagef("%s: %w", args[0], readErr)
+			}
+			if err := printSnapshot(out, args[0], s, readErr == nil); err != nil {
+				return err
+			}
+			if readErr != nil {
+				return fmt.Errorf("%s: %w", args[0], readErr)
+			}
+			return nil
+		},
+	}
+}
+
+func printSnapshot(o *cli.Output, file string, s *directory.Summary, whole bool) error {
+	found := snapshotOutput{
+		File: file, Whole: whole, Bytes: s.Bytes, Version: s.Version, Time: s.Time.UTC(), LogIndex: s.LogIndex, LogTerm: s.LogTerm,
+		Commands: s.Applied, Claims: s.Claims, Sessions: s.Sessions, Plans: s.Plans, Nodes: []snapshotNode{}, Namespaces: []snapshotNS{},
+	}
+	for i := range s.Nodes {
+		n := &s.Nodes[i]
+		state := strings.ToLower(strings.TrimPrefix(n.State.String(), "NODE_STATE_"))
+		found.Nodes = append(found.Nodes, snapshotNode{n.ID.String(), n.Name, uint64(n.Incarnation), n.PeerAddress, state, n.Gap, n.Claims})
+	}
+	for _, ns := range s.Namespaces {
+		found.Namespaces = append(found.Namespaces, snapshotNS{ns.ID.String(), ns.Tenant, ns.Model})
+	}
+	if o.IsJSON() {
+		return o.JSON(&found)
+	}
+	state := "intact"
+	if !whole {
+		state = "DAMAGED"
+	}
+	err := o.Table(nil, [][]string{
+		{"snapshot", file, state},
+		{"size", units.FormatBytes(found.Bytes), fmt.Sprintf("format version %d", found.Version)},
+		{"taken", found.Time.Format(time.RFC3339), fmt.Sprintf("log index %d, term %d", found.LogIndex, found.LogTerm)},
+		{"claims", fmt.Sprint(found.Claims), fmt.Sprintf("%d commands", found.Commands)},
+		{"sessions", fmt.Sprint(found.Sessions), units.Count(int(found.Plans), "plan") + ", running or ended"},
+		{"namespaces", fmt.Sprint(len(found.Namespaces))},
+	})
+	if err != nil || len(found.Nodes) == 0 {
+		return err
+	}
+	fmt.Fprintln(o.W)
+	var rows [][]string
+	for _, n := range found.Nodes {
+		rows = append(rows, []string{n.Name, n.ID[:8], n.State, fmt.Sprint(n.Incarnation), fmt.Sprint(n.Claims), n.Address})
+	}
+	return o.Table([]string{"node", "id", "state", "incarnation", "claims", "address"}, rows)
+}
+
+func newSnapshotSave(out *cli.Output) *cobra.Command {
+	var target cli.Target
+	cmd := &cobra.Command{
+		Use:   "save FILE",
+		Short: "Save a node's replica of the directory to a file",
+		Long: `Write the node's replica of the directory to a new file: nodes, namespaces, claims,
+sessions, plans and the audit log. This works on a running cluster and needs no quorum.`,
+		Example: "  kvtier snapshot save directory.snap",
+		Args:    cli.OneArg("the file to write"),
+		RunE: func(cmd *cobra.Command, args []string) error {
+			return target.Run(cmd.Context(), func(ctx context.Context, a *admin.Client) error {
+				bytes, err := createFile(args[0], func(f *os.File) (int64, error) { return a.SaveSnapshot(ctx, f) })
+				if err != nil {
+					return err
+				}
+				if out.IsJSON() {
+					return out.JSON(map[string]any{"file": args[0], "bytes": bytes})
+				}
+				_, err = fmt.Fprintf(out.W, "saved %s to %s; check it with: kvtier snapshot inspect %s\n", units.FormatBytes(bytes), args[0], args[0])
+				return err
+			})
+		},
+	}
+	target.Bind(cmd)
+	return cmd
+}
+
+// createFile atomically creates a new file and returns the size reported by write.
+func createFile(path string, write func(*os.File) (int64, error)) (n int64, err error) {
+	if _, err := os.Lstat(path); err == nil {
+		return 0, cli.Usagef("%s already exists", path)
+	}
+	opened := false
+	err = atomicfile.Write(path, true, func(f *os.File) (err error) {
+		opened = true
+		n, err = write(f)
+		return err
+	})
+	if !opened {
+		return 0, cli.Usagef("%w", err)
+	}
+	return n, err
+}
+
+func newSnapshotRestore(out *cli.Output) *cobra.Command {
+	var target cli.Target
+	var force bool
+	cmd := &cobra.Command{
+		Use:   "restore FILE",
+		Short: "Replace the cluster directory with a snapshot",
+		Long: `Replace the directory of the whole cluster with a snapshot. Run it against the Raft leader.
+Nodes then register again and rebuild their claims from what they hold.
+
+Sessions opened since the snapshot are lost, migrated sessions return to their earlier
+owner, and newer audit records are discarded. Use this to rebuild a cluster that has
+permanently lost quorum. If other nodes are already running, --force is required.`,
+		Example: "  kvtier snapshot restore directory.snap\n  kvtier snapshot restore directory.snap --force",
+		Args:    cli.OneArg("a snapshot file"),
+		RunE: func(cmd *cobra.Command, args []string) error {
+			f, err := os.Open(args[0])
+			if err != nil {
+				return cli.Usagef("%w", err)
+			}
+			defer f.Close()
+			return target.Run(cmd.Context(), func(ctx context.Context, a *admin.Client) error {
+				if !force {
+					if status, err := a.Status(ctx); err != nil {
+						return err
+					} else if err := checkRestorable(status.Cluster); err != nil {
+						return err
+					}
+				}
+				nodes, claims, err := a.RestoreSnapshot(ctx, f)
+				if err != nil {
+					return err
+				}
+				if out.IsJSON() {
+					return out.JSON(map[string]any{"nodes": nodes, "claims": claims})
+				}
+				_, err = fmt.Fprintf(out.W, "restored: %d nodes, %d claims; later session changes and audit records were discarded\n", nodes, claims)
+				return err
+			})
+		},
+	}
+	target.Bind(cmd)
+	cmd.Flags().BoolVar(&force, "force", false, "restore even if other nodes are running")
+	return cmd
+}
+
+// checkRestorable refuses to overwrite the directory of a live cluster.
+func checkRestorable(c *admin.ClusterStatus) error {
+	if c == nil || c.NodesSeen <= 1 {
+		return nil
+	}
+	return fmt.Errorf("%d nodes are running, and restoring would discard newer session changes and audit records; back up with kvtier snapshot save FILE, then use --force", c.NodesSeen)
+}

@@ -1,0 +1,142 @@
+package admincmd
+
+import (
+	"context"
+	"fmt"
+	"strings"
+	"time"
+
+	"github.com/kvtier/kvtier/client/admin"
+	"github.com/kvtier/kvtier/cmd/kvtier/internal/cli"
+	"github.com/kvtier/kvtier/paging/units"
+	"github.com/spf13/cobra"
+)
+
+// statusOutput is the JSON output of "status".
+type statusOutput struct {
+	*admin.Status
+	AttachmentList []admin.AttachmentInfo `json:"attachment_list"`
+}
+
+func newStatus(out *cli.Output) *cobra.Command {
+	var target cli.Target
+	cmd := &cobra.Command{
+		Use:     "status",
+		Short:   "Show a node's health, tiers and attached engines",
+		Example: "  kvtier status\n  kvtier status -o json",
+		Args:    cli.NoArgs,
+		RunE: func(cmd *cobra.Command, _ []string) error {
+			return target.Run(cmd.Context(), func(ctx context.Context, a *admin.Client) error {
+				s, err := a.Status(ctx)
+				if err != nil {
+					return err
+				}
+				attached, err := a.Attachments(ctx)
+				if err != nil {
+					return err
+				}
+				if out.IsJSON() {
+					return out.JSON(statusOutput{s, attached})
+				}
+				return printStatus(out, s, attached)
+			})
+		},
+	}
+	target.Bind(cmd)
+	return cmd
+}
+
+func printStatus(out *cli.Output, s *admin.Status, attached []admin.AttachmentInfo) error {
+	rows := [][]string{
+		{"state", s.State},
+		{"node", fmt.Sprintf("%s, incarnation %d", s.Node, s.Incarnation)},
+		{"version", s.Version},
+		{"up", time.Since(s.Started).Round(time.Second).String()},
+		{"leases", fmt.Sprintf("%d, %d overdue", s.Leases, s.OverdueLeases)},
+		{"writes", fmt.Sprintf("%d in progress", s.Reservations)},
+		{"attachments", fmt.Sprintf("%d, plus %d orphaned", s.Attachments, s.OrphanedClients)},
+	}
+	rows = append(rows, clusterRows(s.Cluster)...)
+	for _, p := range s.Problems {
+		rows = append(rows, []string{"problem", p})
+	}
+	if err := out.Table(nil, rows); err != nil {
+		return err
+	}
+	fmt.Fprintln(out.W)
+	if err := printTiers(out, s.Tiers); err != nil || len(attached) == 0 {
+		return err
+	}
+	fmt.Fprintln(out.W)
+	rows = rows[:0]
+	for _, a := range attached {
+		pid := ""
+		if a.PID != 0 {
+			pid = fmt.Sprint(a.PID)
+		}
+		rows = append(rows, []string{a.ID, a.Engine, a.Tenant, pid, a.State, fmt.Sprint(a.Leases),
+			units.FormatBytes(int64(a.LeasedBytes)), units.FormatBytes(int64(a.StagingBytes)), formatSeconds(a.AgeS)})
+	}
+	return out.Table([]string{"attachment", "engine", "tenant", "pid", "state", "leases", "leased", "staging", "age"}, rows)
+}
+
+func formatSeconds(s float64) string {
+	return time.Duration(s * float64(time.Second)).Round(time.Second).String()
+}
+
+func newTiers(out *cli.Output) *cobra.Command {
+	var target cli.Target
+	cmd := &cobra.Command{
+		Use:     "tiers",
+		Short:   "Show the usage and activity of each tier",
+		Example: "  kvtier tiers",
+		Args:    cli.NoArgs,
+		RunE: func(cmd *cobra.Command, _ []string) error {
+			return target.Run(cmd.Context(), func(ctx context.Context, a *admin.Client) error {
+				tiers, err := a.Tiers(ctx)
+				if err != nil {
+					return err
+				}
+				if out.IsJSON() {
+					return out.JSON(map[string][]admin.TierStatus{"tiers": tiers})
+				}
+				return printTiers(out, tiers)
+			})
+		},
+	}
+	target.Bind(cmd)
+	return cmd
+}
+
+func printTiers(out *cli.Output, tiers []admin.TierStatus) error {
+	size := func(n uint64) string { return units.FormatBytes(int64(n)) }
+	var rows [][]string
+	for _, t := range tiers {
+		state := t.State
+		if t.Loaded < 1 {
+			state = fmt.Sprintf("%s %.0f %%", state, 100*t.Loaded)
+		}
+		name := t.Tier
+		if t.Device != "" {
+			name += " (" + t.Device + ")"
+		}
+		rows = append(rows, []string{name, state, size(t.BudgetBytes), size(t.CapacityBytes), size(t.PageBytes), size(t.LeasedBytes),
+			size(t.InFlightBytes), fmt.Sprint(t.Blocks), fmt.Sprint(t.HitBlocks), fmt.Sprint(t.EvictedBlocks), fmt.Sprint(t.Queue),
+			fmt.Sprint(t.CorruptPages), fmt.Sprint(t.IOErrors), t.Policy})
+	}
+	err := out.Table(strings.Fields("tier state budget allocated pages leased in-flight blocks hits evicted queue corrupt io-errors policy"), rows)
+	for _, t := range tiers {
+		if t.Problem != "" && err == nil {
+			_, err = fmt.Fprintf(out.W, "%s: %s\n", t.Tier, t.Problem)
+		}
+	}
+	return err
+}
+
+// formatEstimate formats an estimated duration given in seconds.
+func formatEstimate(s float64) string {
+	if s < 1 {
+		return "less than a second"
+	}
+	return "about " + formatSeconds(s)
+}

@@ -1,0 +1,217 @@
+package admincmd
+
+import (
+	"context"
+	"fmt"
+	"io"
+	"os"
+	"strings"
+	"time"
+
+	"github.com/kvtier/kvtier/client"
+	"github.com/kvtier/kvtier/client/admin"
+	"github.com/kvtier/kvtier/cmd/kvtier/internal/cli"
+	"github.com/kvtier/kvtier/paging/units"
+	"github.com/spf13/cobra"
+)
+
+// topOutput is one sample of top.
+type topOutput struct {
+	Nodes    []topNode            `json:"nodes"`
+	Traffic  topTraffic           `json:"traffic"` // summed over responding nodes
+	Moves    []client.SessionInfo `json:"moves"`   // migrating sessions
+	Plans    []admin.PlanStatus   `json:"plans"`   // running drains and rebalances
+	Problems []string             `json:"problems"`
+}
+
+type topNode struct {
+	admin.NodeStatus
+	Now topTraffic `json:"now"`
+}
+
+// topTraffic holds current gauges and the rates since the previous sample.
+type topTraffic struct {
+	FetchesPerS   float64 `json:"fetches_per_s"`
+	HitBlocksPerS float64 `json:"hit_blocks_per_s"`
+	HitRate       float64 `json:"hit_rate"` // fraction of requested blocks
+	RemoteBytesPS float64 `json:"remote_bytes_per_s"`
+	Leases        uint64  `json:"leases"`
+	Attachments   uint32  `json:"attachments"`
+}
+
+func newTop(out *cli.Output) *cobra.Command {
+	var target cli.Target
+	var interval time.Duration
+	var once bool
+	cmd := &cobra.Command{
+		Use:   "top",
+		Short: "Show a live view of nodes, traffic, migrations and drains",
+		Long: `Show each node's tier usage, engines, leases and traffic, and the progress of drains,
+rebalances and migrations. With --once, or without a terminal, print a single sample.`,
+		Example: "  kvtier top\n  kvtier top --interval 5s\n  kvtier top --once -o json",
+		Args:    cli.NoArgs,
+		RunE: func(cmd *cobra.Command, _ []string) error {
+			if interval < 100*time.Millisecond {
+				return cli.Usagef("--interval %v: at least 100ms", interval)
+			}
+			terminal := false
+			if f, ok := out.W.(*os.File); ok && !out.IsJSON() {
+				terminal = cli.IsTerminal(f)
+			}
+			return target.Run(cmd.Context(), func(ctx context.Context, a *admin.Client) error {
+				return top(ctx, out, a, interval, !terminal || once)
+			})
+		},
+	}
+	target.Bind(cmd)
+	cmd.Flags().DurationVar(&interval, "interval", time.Second, "time between samples")
+	cmd.Flags().BoolVar(&once, "once", false, "print one sample and exit")
+	return cmd
+}
+
+func top(ctx context.Context, out *cli.Output, a *admin.Client, interval time.Duration, once bool) error {
+	before, err := a.Nodes(ctx)
+	if err != nil {
+		return err
+	}
+	last := time.Now()
+	tick := time.NewTicker(interval)
+	defer tick.Stop()
+	for {
+		select {
+		case <-tick.C:
+		case <-ctx.Done():
+			return nil
+		}
+		status, err := a.Status(ctx)
+		if err != nil {
+			return err
+		}
+		nodes, err := a.Nodes(ctx)
+		if err != nil {
+			return err
+		}
+		sample := topOutput{Problems: collectProblems(nodes), Moves: []client.SessionInfo{}, Plans: []admin.PlanStatus{}}
+		sample.Nodes, sample.Traffic = computeTraffic(before, nodes, time.Since(last))
+		before, last = nodes, time.Now()
+		if status.Cluster != nil {
+			if err := sample.addOperations(ctx, a); err != nil {
+				return err
+			}
+		}
+		if out.IsJSON() {
+			return out.JSON(sample)
+		}
+		if !once {
+			fmt.Fprint(out.W, "\x1b[H\x1b[2J") // home, clear
+		}
+		if err := printTop(out, &sample); err != nil || once {
+			return err
+		}
+	}
+}
+
+// addOperations fetches the running migrations and plans.
+func (t *topOutput) addOperations(ctx context.Context, a *admin.Client) (err error) {
+	for _, state := range []string{"migrating", "frozen"} {
+		moves, _, err := a.Sessions(ctx, client.SessionFilter{State: state, Limit: 20, Usage: true})
+		if err != nil {
+			return err
+		}
+		t.Moves = append(t.Moves, moves...)
+	}
+	t.Plans, err = a.Plans(ctx)
+	return err
+}
+
+// computeTraffic returns per-node and total rates between two samples. A node that restarted or
+// missed a sample has zero rates.
+func computeTraffic(before, now []admin.NodeStatus, took time.Duration) (out []topNode, all topTraffic) {
+	previous := map[string]admin.NodeTraffic{}
+	for _, n := range before {
+		previous[fmt.Sprint(n.Node, n.Incarnation)] = n.Traffic
+	}
+	var sum admin.NodeTraffic
+	for _, n := range now {
+		t, since := n.Traffic, previous[fmt.Sprint(n.Node, n.Incarnation)]
+		if since == (admin.NodeTraffic{}) || t == (admin.NodeTraffic{}) {
+			since = t
+		}
+		t.Fetches -= since.Fetches
+		t.RequestedBlocks -= since.RequestedBlocks
+		t.MissedBlocks -= since.MissedBlocks
+		t.RemoteBytes -= since.RemoteBytes
+		out = append(out, topNode{n, ratesOf(t, took)})
+		sum.Attachments += t.Attachments
+		sum.Leases += t.Leases
+		sum.Fetches += t.Fetches
+		sum.RequestedBlocks += t.RequestedBlocks
+		sum.MissedBlocks += t.MissedBlocks
+		sum.RemoteBytes += t.RemoteBytes
+	}
+	return out, ratesOf(sum, took)
+}
+
+func ratesOf(t admin.NodeTraffic, took time.Duration) topTraffic {
+	hits := float64(t.RequestedBlocks - t.MissedBlocks)
+	return topTraffic{
+		FetchesPerS: float64(t.Fetches) / took.Seconds(), HitBlocksPerS: hits / took.Seconds(), HitRate: hits / max(1, float64(t.RequestedBlocks)),
+		RemoteBytesPS: float64(t.RemoteBytes) / took.Seconds(), Leases: t.Leases, Attachments: t.Attachments,
+	}
+}
+
+func printTop(out *cli.Output, sample *topOutput) error {
+	fmt.Fprintf(out.W, "%s  %d nodes  %d engines, %d leases  %.0f fetches/s, %.0f blocks/s hit (%.0f %%), %s/s from other nodes\n\n",
+		time.Now().Format(time.TimeOnly), len(sample.Nodes), sample.Traffic.Attachments, sample.Traffic.Leases, sample.Traffic.FetchesPerS, sample.Traffic.HitBlocksPerS,
+		100*sample.Traffic.HitRate, units.FormatBytes(int64(sample.Traffic.RemoteBytesPS)))
+	var rows [][]string
+	for i := range sample.Nodes {
+		n := &sample.Nodes[i]
+		mark := ""
+		if n.Leader {
+			mark = "leader"
+		}
+		rows = append(rows, []string{n.Name, displayState(&n.NodeStatus), reachability(&n.NodeStatus), tierBar(&n.NodeStatus, "hbm"), tierBar(&n.NodeStatus, "ram"), tierBar(&n.NodeStatus, "nvme"),
+			fmt.Sprint(n.Now.Attachments), fmt.Sprint(n.Now.Leases), fmt.Sprintf("%.0f", n.Now.FetchesPerS), fmt.Sprintf("%.0f %%", 100*n.Now.HitRate), mark})
+	}
+	if err := out.Table(strings.Fields("node state reachable hbm ram nvme engines leases fetches/s hits note"), rows); err != nil {
+		return err
+	}
+	return printOperations(out.W, sample)
+}
+
+func printOperations(w io.Writer, sample *topOutput) error {
+	if len(sample.Moves)+len(sample.Plans) > 0 {
+		fmt.Fprintln(w)
+	}
+	for i := range sample.Plans {
+		p := &sample.Plans[i]
+		fmt.Fprintf(w, "%s, %s\n", planName(p), planLine(p))
+	}
+	for i := range sample.Moves {
+		s := &sample.Moves[i]
+		progress := s.State
+		if s.Move != nil {
+			progress = migrationLine(s.Move)
+		}
+		fmt.Fprintf(w, "session %s of %s, from %s to %s, %s\n", s.Session, s.Tenant, s.OwnerName, s.TargetName, progress)
+	}
+	for _, p := range sample.Problems {
+		fmt.Fprintf(w, "\n%s", p)
+	}
+	_, err := fmt.Fprintln(w)
+	return err
+}
+
+// tierBar draws a tier's usage as a bar.
+func tierBar(n *admin.NodeStatus, tier string) string {
+	for _, t := range n.Tiers {
+		if t.Tier != tier || t.BudgetBytes == 0 {
+			continue
+		}
+		const width = 10
+		full := min(width, int(width*t.PageBytes/t.BudgetBytes))
+		return strings.Repeat("#", full) + strings.Repeat(".", width-full) + " " + units.FormatBytes(int64(t.PageBytes))
+	}
+	return "-"
+}

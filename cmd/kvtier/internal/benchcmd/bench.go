@@ -1,0 +1,275 @@
+package benchcmd
+
+import (
+	"context"
+	"io"
+	"os"
+	"slices"
+	"strings"
+
+	"github.com/kvtier/kvtier/bench"
+	"github.com/kvtier/kvtier/cmd/kvtier/internal/cli"
+	"github.com/kvtier/kvtier/paging/units"
+	"github.com/kvtier/kvtier/tier/policy"
+	"github.com/spf13/cobra"
+	"github.com/spf13/pflag"
+)
+
+// workload is one bench subcommand.
+type workload struct {
+	use, short, long string
+	bind             func(cmd *cobra.Command)
+	// run executes the benchmark. full selects the size used for published results.
+	run func(ctx context.Context, full bool, update func(done, total int64)) (bench.Report, error)
+}
+
+func newBench(out *cli.Output, stderr io.Writer) *cobra.Command {
+	cmd := &cobra.Command{
+		Use:   "bench",
+		Short: "Run benchmarks and compare each result with its baseline",
+		Long: `Each benchmark starts its own nodes in a temporary directory. Without --full it needs at
+most a minute and 6 GiB. Measurements alternate with their baseline within one run.
+
+A missed performance target is reported but is not an error, because it depends on the
+machine's load. The exit code is 1 for corrupt data, lost blocks, failed requests or an
+exceeded limit.
+
+With -o json the result is one object. Sizes are in bytes, rates in bytes per second,
+ratios and hit rates are fractions, and *_us fields are in microseconds.`,
+		Example: "  kvtier bench local\n  kvtier bench replay --ram 1GiB -o json",
+		Args:    cli.NoArgs,
+		RunE:    cli.ShowHelp,
+	}
+	full := cmd.PersistentFlags().Bool("full", false, "use the larger size of the published results")
+	dir := cmd.PersistentFlags().String("temp-dir", "", "parent `directory` for temporary files (default: $TMPDIR or /tmp)")
+	program := cmd.PersistentFlags().String("program", "", "the kvtier `binary` to run as the node; default: this one")
+	if err := cmd.PersistentFlags().MarkHidden("program"); err != nil {
+		panic(err)
+	}
+	node := func() bench.NodeConfig { return bench.NodeConfig{Program: *program} }
+	for _, w := range append([]workload{
+		policyWorkload(), replayWorkload(node, dir), localWorkload(node, dir), commitWorkload(node, dir),
+		attentionWorkload(), deviceWorkload(),
+		nvmeWorkload(dir), indexWorkload(dir), crashWorkload(node, dir), directoryWorkload(program, dir),
+	}, transferWorkloads(node, dir)...) {
+		sub := &cobra.Command{Use: w.use, Short: w.short, Long: w.long, Args: cli.NoArgs}
+		w.bind(sub)
+		sub.RunE = func(cmd *cobra.Command, _ []string) error {
+			bar := newProgress(stderr, cmd.Name())
+			rep, err := w.run(cmd.Context(), *full, bar.update)
+			bar.close()
+			if err != nil {
+				return err
+			}
+			return printReport(out, rep)
+		}
+		cmd.AddCommand(sub)
+	}
+	cmd.AddCommand(newDirectoryReplica(os.Stdin, out.W))
+	return cmd
+}
+
+func policyWorkload() workload {
+	var cfg bench.PolicyConfig
+	return workload{
+		use: "policy", short: "Simulate an eviction policy's hit rate on a trace",
+		bind: func(cmd *cobra.Command) {
+			flags := cmd.Flags()
+			flags.StringVar(&cfg.Trace, "trace", bench.ShortTrace, traceUsage)
+			flags.StringVar(&cfg.Policy, "policy", policy.Default, "eviction policy: "+strings.Join(policy.Names(), ", "))
+			flags.Int64Var(&cfg.Capacity, "capacity", 1000, "cache capacity in `blocks`")
+			flags.Int64Var(&cfg.BlockTokens, "block-tokens", bench.DefaultBlockTokens, "tokens per block")
+		},
+		run: func(context.Context, bool, func(done, total int64)) (bench.Report, error) {
+			if cfg.Capacity < 1 || cfg.BlockTokens < 1 {
+				return nil, cli.Usagef("--capacity and --block-tokens: want at least 1")
+			}
+			if !slices.Contains(policy.Names(), cfg.Policy) {
+				return nil, cli.Usagef("--policy: %q: want one of %s", cfg.Policy, strings.Join(policy.Names(), ", "))
+			}
+			rep, err := bench.Policy(cfg)
+			if err != nil {
+				return nil, &cli.UsageError{Err: err} // unreadable trace
+			}
+			return rep, nil
+		},
+	}
+}
+
+const traceUsage = "JSON Lines trace `file` (optionally .gz), or the built-in " + bench.ShortTrace + " or " + bench.FullTrace
+
+func replayWorkload(node func() bench.NodeConfig, dir *string) workload {
+	var cfg bench.ReplayConfig
+	var trace string
+	blockBytes, hbm, ram, nvme := units.Size(64<<10), units.Size(0), units.Size(256<<20), units.Size(4<<30)
+	var flagSet *pflag.FlagSet
+	var sim simulation
+	return workload{
+		use: "replay", short: "Replay a trace with real data through a node",
+		long: `Replay each request of a trace as an engine would: look up and fetch the cached prefix,
+verify every byte in place, and store the rest. Only verified data counts as served.
+
+The exit code is 1 if a page is corrupt, a leased page is lost, an uncommitted block is
+served, a durable block is missing after a kill, or a request fails.
+
+With --simulate no node is started. Only eviction and replica selection are simulated, for
+--nodes nodes of --capacity blocks each.`,
+		bind: func(cmd *cobra.Command) {
+			flags := cmd.Flags()
+			flagSet = flags
+			flags.StringVar(&trace, "trace", bench.ShortTrace, traceUsage+"; with --full the default is "+bench.FullTrace)
+			flags.IntVar(&cfg.Requests, "requests", 0, "number of requests to replay; 0 for all")
+			flags.Var(&blockBytes, "block-bytes", "page size of each block")
+			flags.IntVar(&cfg.BlockTokens, "block-tokens", bench.DefaultBlockTokens, "tokens per block")
+			flags.Var(&hbm, "hbm", "size of an emulated HBM tier to fetch all pages to; 0 disables it")
+			flags.Var(&ram, "ram", "size of the RAM tier")
+			flags.Var(&nvme, "nvme", "size of the NVMe tier; 0 disables it; 16GiB with --full")
+			flags.IntVar(&cfg.Clients, "clients", 1, "number of concurrent requests")
+			flags.BoolVar(&cfg.Stream, "stream", false, "stream pages over TCP instead of using shared memory")
+			flags.Float64SliceVar(&cfg.KillAt, "kill-at", nil, "kill and restart the node at these `fractions` of the run")
+			flags.IntVar(&cfg.DurableEvery, "durable-every", 0, "make every `n`th commit durable")
+			flags.Uint64Var(&cfg.Seed, "seed", 1, "random seed for page contents")
+			sim.bind(flags)
+			flags.IntVar(&cfg.DamageFlips, "damage", 0, "number of bits to flip in the segment files while the node is down")
+			if err := flags.MarkHidden("damage"); err != nil {
+				panic(err)
+			}
+		},
+		run: func(ctx context.Context, full bool, update func(done, total int64)) (bench.Report, error) {
+			if full && !flagSet.Changed("trace") {
+				trace = bench.FullTrace
+			}
+			if full && !flagSet.Changed("nvme") {
+				nvme = 16 << 30 // fits all 182,790 distinct blocks
+			}
+			if err := checkReplay(&cfg, int64(blockBytes)); err != nil {
+				return nil, err
+			}
+			if err := sim.check(flagSet); err != nil {
+				return nil, err
+			}
+			var err error
+			if cfg.Trace, err = bench.OpenTrace(trace); err != nil {
+				return nil, &cli.UsageError{Err: err}
+			}
+			if sim.on {
+				return sim.run(&cfg)
+			}
+			cfg.BlockBytes, cfg.Node, cfg.TempDir, cfg.Progress = int64(blockBytes), node(), *dir, update
+			cfg.Node.HBM, cfg.Node.RAM, cfg.Node.NVMe = int64(hbm), int64(ram), int64(nvme)
+			return bench.Replay(ctx, cfg)
+		},
+	}
+}
+
+func checkReplay(cfg *bench.ReplayConfig, blockBytes int64) error {
+	if cfg.Clients < 1 || cfg.BlockTokens < 1 || blockBytes < 1 || cfg.Requests < 0 || cfg.DurableEvery < 0 || cfg.DamageFlips < 0 {
+		return cli.Usagef("--clients, --block-tokens and --block-bytes must be at least 1; --requests, --durable-every and --damage must not be negative")
+	}
+	for _, at := range cfg.KillAt {
+		if at < 0 || at >= 1 {
+			return cli.Usagef("--kill-at: %v is outside [0, 1)", at)
+		}
+	}
+	if cfg.DamageFlips > 0 && len(cfg.KillAt) == 0 {
+		return cli.Usagef("--damage requires --kill-at")
+	}
+	return nil
+}
+
+func localWorkload(node func() bench.NodeConfig, dir *string) workload {
+	var seed uint64
+	return workload{
+		use: "local", short: "Compare the latency of a 64-page cache hit with an empty call",
+		bind: func(cmd *cobra.Command) { cmd.Flags().Uint64Var(&seed, "seed", 1, "random seed for the fetch order") },
+		run: func(ctx context.Context, full bool, update func(done, total int64)) (bench.Report, error) {
+			cfg := bench.LocalConfig{PageBytes: 64 << 10, Chains: 160, Calls: 20_000, Seed: seed, Node: node(), TempDir: *dir, Progress: update}
+			if full {
+				cfg.Chains, cfg.Calls = 640, 100_000
+			}
+			return bench.Local(ctx, cfg)
+		},
+	}
+}
+
+func commitWorkload(node func() bench.NodeConfig, dir *string) workload {
+	pageBytes := units.Size(256 << 10)
+	return workload{
+		use: "commit", short: "Compare commit throughput with memcpy plus checksum",
+		bind: func(cmd *cobra.Command) { cmd.Flags().Var(&pageBytes, "page-bytes", "page size") },
+		run: func(ctx context.Context, full bool, update func(done, total int64)) (bench.Report, error) {
+			cfg := bench.CommitConfig{PageBytes: int64(pageBytes), BatchBytes: 64 << 20, Bytes: 4 << 30, Node: node(), TempDir: *dir, Progress: update}
+			if cfg.PageBytes < 1 || cfg.PageBytes > cfg.BatchBytes {
+				return nil, cli.Usagef("--page-bytes: want 1 to %s", units.FormatBytes(cfg.BatchBytes))
+			}
+			if full {
+				cfg.Bytes = 32 << 30
+			}
+			return bench.Commit(ctx, cfg)
+		},
+	}
+}
+
+func crashWorkload(node func() bench.NodeConfig, dir *string) workload {
+	var rounds int
+	var seed uint64
+	return workload{
+		use: "crash", short: "Repeatedly kill a node under write load and verify recovery",
+		long: `Kill a node with SIGKILL at random points under write load and restart it. Verify that all
+durable blocks survive, no page is corrupt, no uncommitted block is served and no space
+leaks. The seed determines the load but not the exact timing of the kills.`,
+		bind: func(cmd *cobra.Command) {
+			cmd.Flags().IntVar(&rounds, "rounds", 20, "number of kills; multiplied by 10 with --full")
+			cmd.Flags().Uint64Var(&seed, "seed", 1, "random seed for the load")
+		},
+		run: func(ctx context.Context, full bool, update func(done, total int64)) (bench.Report, error) {
+			if rounds < 1 {
+				return nil, cli.Usagef("--rounds: want at least 1")
+			}
+			cfg := bench.CrashConfig{Rounds: rounds, Seed: seed, Node: node(), TempDir: *dir, Progress: update}
+			if full {
+				cfg.Rounds *= 10
+			}
+			return bench.Crash(ctx, cfg)
+		},
+	}
+}
+func nvmeWorkload(dir *string) workload {
+	return workload{
+		use: "nvme", short: "Compare NVMe tier throughput with raw O_DIRECT file I/O",
+		bind: func(*cobra.Command) {},
+		run: func(ctx context.Context, full bool, update func(done, total int64)) (bench.Report, error) {
+			cfg := bench.NVMeConfig{Bytes: 1 << 30, Rounds: 3, TempDir: *dir, Progress: update}
+			if full {
+				cfg.Bytes, cfg.Rounds = 8<<30, 5
+			}
+			return bench.NVMe(ctx, cfg)
+		},
+	}
+}
+
+func indexWorkload(dir *string) workload {
+	return workload{
+		use: "index", short: "Measure index memory per page and startup time",
+		bind: func(*cobra.Command) {},
+		run: func(ctx context.Context, full bool, update func(done, total int64)) (bench.Report, error) {
+			cfg := bench.IndexConfig{Pages: 500_000, TempDir: *dir, Progress: update}
+			if full {
+				cfg.Pages = 4_000_000
+			}
+			return bench.Index(ctx, cfg)
+		},
+	}
+}
+
+// printReport prints a benchmark's results and returns its correctness error, if any.
+func printReport(o *cli.Output, r bench.Report) error {
+	write := func() error { return bench.WriteTable(o.W, r) }
+	if o.IsJSON() {
+		write = func() error { return o.JSON(r) }
+	}
+	if err := write(); err != nil {
+		return err
+	}
+	return r.Err()
+}

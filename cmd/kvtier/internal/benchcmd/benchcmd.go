@@ -1,0 +1,15 @@
+// Package benchcmd implements the bench and demo commands. It is the only part of the program that
+// imports the benchmark packages.
+package benchcmd
+
+import (
+	"io"
+
+	"github.com/kvtier/kvtier/cmd/kvtier/internal/cli"
+	"github.com/spf13/cobra"
+)
+
+// Commands returns the bench and demo commands. They report progress on stderr.
+func Commands(out *cli.Output, stderr io.Writer) []*cobra.Command {
+	return []*cobra.Command{newDemo(out, stderr), newBench(out, stderr)}
+}

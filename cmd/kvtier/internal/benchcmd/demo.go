@@ -1,0 +1,60 @@
+package benchcmd
+
+import (
+	"context"
+	"fmt"
+	"io"
+
+	"github.com/kvtier/kvtier/bench"
+	"github.com/kvtier/kvtier/cmd/kvtier/internal/cli"
+	"github.com/spf13/cobra"
+)
+
+func newDemo(out *cli.Output, stderr io.Writer) *cobra.Command {
+	var dir string
+	var nodes int
+	cmd := &cobra.Command{
+		Use:   "demo",
+		Short: "Replay a real trace through a node that is killed and restarted",
+		Long: `Start a node in a temporary directory and replay a production LLM trace through it. Each
+request fetches its cached prefix, verifies every byte in place and stores the rest. RAM is
+kept small, so most hits come from NVMe. Midway, the node is killed with SIGKILL and
+restarted, and its contents are verified. The exit code is 1 if a page is corrupt or a
+request fails.
+
+With --nodes, requests go to random nodes, first standalone and then as a cluster. The demo
+kills the Raft leader and another node, migrates a live session, and drains a node under load.`,
+		Example: "  kvtier demo\n  kvtier demo --nodes 3",
+		Args:    cli.NoArgs,
+	}
+	cmd.Flags().StringVar(&dir, "temp-dir", "", "parent `directory` for temporary files (default: $TMPDIR or /tmp)")
+	cmd.Flags().IntVar(&nodes, "nodes", 1, fmt.Sprintf("`number` of nodes, up to %d", bench.MaxDemoNodes))
+	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
+		if nodes < 1 || nodes > bench.MaxDemoNodes {
+			return cli.Usagef("--nodes: want 1 to %d", bench.MaxDemoNodes)
+		}
+		bar := newProgress(stderr, "requests")
+		rep, err := demo(cmd.Context(), nodes, dir, bar.update)
+		bar.close()
+		if err != nil {
+			return err
+		}
+		return printReport(out, rep)
+	}
+	return cmd
+}
+
+func demo(ctx context.Context, nodes int, dir string, update bench.Progress) (bench.Report, error) {
+	if nodes < bench.MinDemoNodes {
+		rep, err := bench.Demo(ctx, bench.NodeConfig{}, dir, update)
+		if err != nil {
+			return nil, err
+		}
+		return rep, nil
+	}
+	rep, err := bench.DemoCluster(ctx, bench.DemoClusterConfig{Nodes: nodes, TempDir: dir, Progress: update})
+	if err != nil {
+		return nil, err
+	}
+	return rep, nil
+}

@@ -1,0 +1,44 @@
+package benchcmd
+
+import (
+	"context"
+	"io"
+
+	"github.com/kvtier/kvtier/bench"
+	"github.com/kvtier/kvtier/cmd/kvtier/internal/cli"
+	"github.com/spf13/cobra"
+)
+
+func directoryWorkload(program, dir *string) workload {
+	return workload{
+		use: "directory", short: "Measure the Raft directory with three processes and synced commits",
+		long: `Start three directory replicas and preload them with claims (block location records).
+Measure commit throughput, lookup latency, memory, propagation delay and leader failover
+time. The exit code is 1 if a claim is missing or a released claim is still present.`,
+		bind: func(*cobra.Command) {},
+		run: func(ctx context.Context, full bool, update func(done, total int64)) (bench.Report, error) {
+			cfg := bench.DirectoryConfig{Claims: 1_000_000, More: 900_000, Sights: 200, Failovers: 3, Program: *program, TempDir: *dir, Progress: update}
+			if full {
+				cfg.Claims, cfg.More, cfg.Sights, cfg.Failovers = 5_000_000, 3_000_000, 1000, 5
+			}
+			return bench.Directory(ctx, cfg)
+		},
+	}
+}
+
+// newDirectoryReplica returns the hidden command that "bench directory" runs for each replica and
+// controls through standard input.
+func newDirectoryReplica(stdin io.Reader, stdout io.Writer) *cobra.Command {
+	var cfg bench.ReplicaConfig
+	cmd := &cobra.Command{
+		Use: "directory-replica", Short: "One process of bench directory", Hidden: true, Args: cli.NoArgs,
+		RunE: func(cmd *cobra.Command, _ []string) error { return bench.RunReplica(cmd.Context(), cfg, stdin, stdout) },
+	}
+	flags := cmd.Flags()
+	flags.IntVar(&cfg.Node, "node", 0, "replica `number`")
+	flags.StringVar(&cfg.Dir, "dir", "", "`directory` for the Raft log")
+	flags.Uint64Var(&cfg.Incarnation, "incarnation", 0, "restart count of the replica")
+	flags.Int64Var(&cfg.Held, "held", 0, "number of claims made before the restart")
+	flags.Int64Var(&cfg.MaxClaims, "max-claims", 0, "claim budget")
+	return cmd
+}

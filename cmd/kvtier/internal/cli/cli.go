@@ -1,0 +1,29 @@
+// Package cli holds what all kvtier commands share: argument checks, output formats, configuration
+// flags and the connection to a node.
+package cli
+
+import (
+	"cmp"
+	"os"
+
+	"github.com/kvtier/kvtier/server/config"
+	"github.com/spf13/cobra"
+)
+
+// Version is the program version reported to nodes. Package main sets it at startup.
+var Version = "dev"
+
+// ConfigFlags adds the node's settings and --config to cmd. The returned function loads the
+// configuration once the flags are parsed; its errors are usage errors.
+func ConfigFlags(cmd *cobra.Command) (load func() (*config.Config, error)) {
+	config.BindFlags(cmd.Flags())
+	file := cmd.Flags().String("config", "", "YAML configuration `file` (env KVTIER_CONFIG)")
+	return func() (*config.Config, error) {
+		loader := config.Loader{File: cmp.Or(*file, os.Getenv("KVTIER_CONFIG")), Env: os.Environ(), Flags: cmd.Flags()}
+		c, err := loader.Load()
+		if err != nil {
+			return nil, &UsageError{Err: err}
+		}
+		return c, nil
+	}
+}

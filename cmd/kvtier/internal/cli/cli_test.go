@@ -1,0 +1,32 @@
+package cli
+
+import (
+	"testing"
+)
+
+// The TLS server name defaults to the host, even if the address comes from the environment.
+func TestServerNameComesFromTheAddress(t *testing.T) {
+	for address, want := range map[string]string{"node1:7440": "node1", "[2001:db8::1]:7440": "2001:db8::1", "127.0.0.1:7440": "127.0.0.1"} {
+		t.Setenv("KVTIER_ADDRESS", address)
+		cfg, err := (&Target{tls: true}).config()
+		if err != nil {
+			t.Fatal(err)
+		}
+		if cfg.TLS.ServerName != want {
+			t.Errorf("%s: the certificate must name %q, want %q", address, cfg.TLS.ServerName, want)
+		}
+	}
+	t.Setenv("KVTIER_ADDRESS", "node1")
+	if _, err := (&Target{tls: true}).config(); err == nil {
+		t.Error("an address without a port was accepted")
+	}
+}
+
+func TestBandwidth(t *testing.T) {
+	for text, want := range map[string]Bandwidth{"2GiB/s": 2 << 30, "2GiB": 2 << 30, "0": 0, "500 MB/s": 5e8, "1GiB/h": -1, "/s": -1} {
+		var b Bandwidth
+		if err := b.Set(text); (err != nil) != (want < 0) || err == nil && b != want {
+			t.Errorf("%q: %d, %v", text, b, err)
+		}
+	}
+}

@@ -1,0 +1,270 @@
+package doctor
+
+import (
+	"bytes"
+	"context"
+	"errors"
+	"io/fs"
+	"log/slog"
+	"math"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+	"testing/fstest"
+
+	"github.com/kvtier/kvtier/gpu"
+	"github.com/kvtier/kvtier/gpu/cuda"
+	"github.com/kvtier/kvtier/server/config"
+	"github.com/prometheus/procfs"
+	"golang.org/x/sys/unix"
+)
+
+func never() bool { return false }
+
+// goodHost returns a fake machine that passes every check.
+func goodHost(t *testing.T) *Host {
+	h := &Host{
+		files: fstest.MapFS{
+			"proc/meminfo":                                     {Data: []byte("MemTotal: 67108864 kB\nMemAvailable:   33554432 kB\nHugePages_Total:    1024\nHugePages_Free:    1024\nHugepagesize:       2048 kB\n")},
+			"proc/self/cgroup":                                 {Data: []byte("0::/app\n")},
+			"sys/fs/cgroup/app/memory.max":                     {Data: []byte("17179869184\n")},
+			"sys/fs/cgroup/app/memory.current":                 {Data: []byte("1073741824\n")},
+			"sys/kernel/mm/transparent_hugepage/shmem_enabled": {Data: []byte("always [within_size] advise never deny force\n")},
+		},
+		uid:    1000,
+		rlimit: func(int) (uint64, error) { return math.MaxUint64, nil },
+		kernel: func() (string, error) { return "6.18.3-generic", nil },
+		statDir: func(dir string) (dirInfo, error) {
+			return dirInfo{path: dir, exists: true, writable: true, free: 100 << 30, fsType: "ext4"}, nil
+		},
+		direct:      func(string) error { return nil },
+		diskSpeed:   func(context.Context, string) (float64, float64, error) { return 2e9, 1.2e9, nil },
+		seals:       func() error { return nil },
+		canCollapse: func() bool { return true },
+		probe:       func() (cuda.Report, error) { return twoGPUs(), nil },
+	}
+	h.meminfo = func() (procfs.Meminfo, error) {
+		dir := t.TempDir()
+		if data, err := fs.ReadFile(h.files, "proc/meminfo"); err == nil {
+			if err := os.WriteFile(filepath.Join(dir, "meminfo"), data, 0o600); err != nil {
+				t.Fatal(err)
+			}
+		}
+		return readMeminfo(dir)
+	}
+	return h
+}
+
+// twoGPUs reports two devices with peer access.
+func twoGPUs() cuda.Report {
+	d := cuda.DeviceReport{Name: "GPU", TotalBytes: 80 << 30, Compute: "9.0", VMM: true, PosixFD: true, Peers: []bool{true, true}}
+	r := cuda.Report{DriverVersion: 12080, BatchCopies: true, Devices: []cuda.DeviceReport{d, d}}
+	r.Devices[1].Ordinal = 1
+	return r
+}
+
+func goodConfig() *config.Config {
+	c := config.ProcessDefaults().WithDefaults()
+	c.HugePages, c.RAMBytes = true, 1<<30
+	return &c
+}
+
+func TestGoodHostPasses(t *testing.T) {
+	for _, f := range runChecks(t.Context(), goodHost(t), goodConfig(), false) {
+		if f.Verdict != verdictOK || f.Fix != "" {
+			t.Errorf("%s: %s, %s (%s)", f.Check, f.Verdict, f.Found, f.Fix)
+		}
+	}
+}
+
+func TestChecksDetectProblems(t *testing.T) {
+	files := func(h *Host, name, text string) { h.files.(fstest.MapFS)[name] = &fstest.MapFile{Data: []byte(text)} }
+	for _, c := range []struct {
+		name    string
+		mutate  func(h *Host, c *config.Config)
+		check   string
+		verdict string
+		found   string
+		fix     string
+	}{
+		{"no driver", func(h *Host, c *config.Config) {
+			h.probe = func() (cuda.Report, error) { return cuda.Report{}, gpu.ErrNoDevice }
+			c.HBMBytes, c.Device = 1<<30, "cuda:0"
+		}, "CUDA driver", verdictFail, "no CUDA driver", "set device to host"},
+		{"no driver and none wanted", func(h *Host, _ *config.Config) {
+			h.probe = func() (cuda.Report, error) { return cuda.Report{}, gpu.ErrNoDevice }
+		}, "CUDA driver", verdictOK, "emulated", "if this machine has a GPU"},
+		{"old driver", func(h *Host, c *config.Config) {
+			h.probe = func() (cuda.Report, error) {
+				return cuda.Report{DriverVersion: 11080, Missing: []string{"cuGetProcAddress_v2"}}, gpu.ErrDriver
+			}
+			c.HBMBytes, c.Device = 1<<30, "cuda:0"
+		}, "CUDA driver", verdictFail, "CUDA 11.8, which lacks cuGetProcAddress_v2", "525"},
+		{"no such device", func(_ *Host, c *config.Config) { c.HBMBytes, c.Device = 1<<30, "cuda:2" }, "CUDA devices", verdictFail, "cuda:1 GPU", "cuda:0 to cuda:1"},
+		{"small device", func(_ *Host, c *config.Config) { c.HBMBytes, c.Device = 90<<30, "cuda:0" }, "CUDA devices", verdictFail, "hbm is 90 GiB", "lower hbm"},
+		{"old device", func(h *Host, c *config.Config) {
+			h.probe = func() (cuda.Report, error) { r := twoGPUs(); r.Devices[0].Compute = "7.5"; return r, nil }
+			c.HBMBytes, c.Device = 1<<30, "cuda:0"
+		}, "CUDA devices", verdictFail, "compute 7.5", "8.0"},
+		{"no export", func(h *Host, c *config.Config) {
+			h.probe = func() (cuda.Report, error) { r := twoGPUs(); r.Devices[0].PosixFD = false; return r, nil }
+			c.HBMBytes, c.Device = 1<<30, "cuda:0"
+		}, "CUDA devices", verdictWarn, "legacy IPC handles", "POSIX handles"},
+		{"MIG", func(h *Host, _ *config.Config) {
+			files(h, "proc/driver/nvidia/capabilities/gpu0/mig/gi1/access", "")
+		}, "GPU sharing", verdictWarn, "MIG is on: 1 instances", "CUDA_VISIBLE_DEVICES"},
+		{"MPS", func(h *Host, _ *config.Config) { files(h, "tmp/nvidia-mps/control", "") }, "GPU sharing", verdictWarn, "MPS", "same MPS server"},
+		{"no peers", func(h *Host, _ *config.Config) {
+			h.probe = func() (cuda.Report, error) { r := twoGPUs(); r.Devices[0].Peers = []bool{true, false}; return r, nil }
+		}, "peer access", verdictWarn, "cuda:0 to cuda:1", "nvidia-smi topo"},
+		{"a host device in memory", func(h *Host, c *config.Config) { c.HBMBytes, c.Device = 30<<30, "host" }, "memory", verdictFail, "need", "lower"},
+		{"old kernel", func(h *Host, _ *config.Config) { h.kernel = func() (string, error) { return "4.19.0", nil } },
+			"kernel", verdictFail, "4.19.0 cannot seal", "Linux 5.1"},
+		{"no seals", func(h *Host, _ *config.Config) { h.seals = func() error { return unix.EPERM } },
+			"kernel", verdictFail, "cannot be sealed", "seccomp"},
+		{"little memory", func(h *Host, c *config.Config) {
+			c.HugePages = false
+			files(h, "proc/meminfo", "MemAvailable: 524288 kB\n")
+		},
+			"memory", verdictFail, "512 MiB available", "lower ram to 256MiB"},
+		{"cgroup of 2 GiB, pool of 8 GiB", func(h *Host, c *config.Config) {
+			c.RAMBytes, c.HugePages = 8<<30, false
+			files(h, "sys/fs/cgroup/app/memory.max", "2147483648\n")
+		}, "memory", verdictFail, "/sys/fs/cgroup/app/memory.max leaves 1 GiB", "lower ram to 768MiB"},
+		{"limit of a parent group", func(h *Host, c *config.Config) {
+			c.HugePages = false
+			files(h, "proc/self/cgroup", "0::/app/inner\n")
+			files(h, "sys/fs/cgroup/app/memory.max", "1073741825\n")
+		}, "memory", verdictFail, "/sys/fs/cgroup/app/memory.max leaves", "lower ram"},
+		{"cgroup version 1", func(h *Host, c *config.Config) {
+			c.HugePages = false
+			files(h, "proc/self/cgroup", "3:cpu,memory:/old\n")
+			files(h, "sys/fs/cgroup/memory/old/memory.limit_in_bytes", "536870912\n")
+			files(h, "sys/fs/cgroup/memory/old/memory.usage_in_bytes", "0\n")
+		}, "memory", verdictFail, "memory.limit_in_bytes leaves 512 MiB", "lower ram"},
+		{"no huge pages", func(h *Host, _ *config.Config) {
+			h.canCollapse = never
+			files(h, "sys/kernel/mm/transparent_hugepage/shmem_enabled", "always within_size advise [never] deny force\n")
+			files(h, "proc/meminfo", "MemAvailable: 33554432 kB\nHugePages_Total: 0\nHugePages_Free: 0\nHugepagesize: 2048 kB\n")
+		}, "huge pages", verdictFail, "0 of 0 huge pages", "vm.nr_hugepages=512"},
+		{"no huge pages but on request", func(h *Host, _ *config.Config) {
+			files(h, "sys/kernel/mm/transparent_hugepage/shmem_enabled", "always within_size advise [never] deny force\n")
+			files(h, "proc/meminfo", "MemAvailable: 33554432 kB\nHugePages_Total: 0\nHugePages_Free: 0\nHugepagesize: 2048 kB\n")
+		}, "huge pages", verdictOK, "gets transparent ones", ""},
+		{"transparent ones instead", func(h *Host, _ *config.Config) {
+			files(h, "proc/meminfo", "MemAvailable: 33554432 kB\nHugePages_Total: 0\nHugePages_Free: 0\nHugepagesize: 2048 kB\n")
+			h.canCollapse = never
+			files(h, "sys/kernel/mm/transparent_hugepage/shmem_enabled", "always within_size [advise] never deny force\n")
+		}, "huge pages", verdictOK, "transparent", ""},
+		{"huge pages not used", func(h *Host, c *config.Config) { c.HugePages, h.canCollapse = false, never },
+			"huge pages", verdictWarn, "4 KiB", "vm.nr_hugepages"},
+		{"joined on request", func(_ *Host, c *config.Config) { c.HugePages = false },
+			"huge pages", verdictOK, "MADV_COLLAPSE", ""},
+		{"shmem_enabled never, joined on request", func(h *Host, c *config.Config) {
+			c.HugePages = false
+			files(h, "sys/kernel/mm/transparent_hugepage/shmem_enabled", "always within_size advise [never] deny force\n")
+		}, "transparent huge pages", verdictOK, "on request", ""},
+		{"shmem_enabled never", func(h *Host, c *config.Config) {
+			c.HugePages, h.canCollapse = false, never
+			files(h, "sys/kernel/mm/transparent_hugepage/shmem_enabled", "always within_size advise [never] deny force\n")
+		}, "transparent huge pages", verdictWarn, "never", "within_size"},
+		{"locked memory 64K", func(h *Host, _ *config.Config) { h.rlimit = func(int) (uint64, error) { return 64 << 10, nil } },
+			"locked memory", verdictWarn, "64 KiB", "LimitMEMLOCK"},
+		{"few files", func(h *Host, _ *config.Config) { h.rlimit = func(int) (uint64, error) { return 64, nil } },
+			"open files", verdictFail, "64 files", "LimitNOFILE"},
+		{"1024 files", func(h *Host, _ *config.Config) { h.rlimit = func(int) (uint64, error) { return 1024, nil } },
+			"open files", verdictWarn, "1024 files", "LimitNOFILE"},
+		{"read-only socket directory", func(h *Host, _ *config.Config) {
+			h.statDir = func(dir string) (dirInfo, error) { return dirInfo{path: "/run", free: 100 << 30}, nil }
+		}, "socket directory", verdictFail, "user 1000 cannot write to /run", "install -d"},
+		{"disk too small", func(_ *Host, c *config.Config) { c.NVMeBytes = 1 << 40 },
+			"disk space", verdictFail, "nvme is 1 TiB", "lower nvme to 100GiB"},
+		{"disk too small for what is there already", func(h *Host, c *config.Config) {
+			c.NVMeBytes = 1 << 40
+			files(h, strings.TrimPrefix(c.NVMeDir(), "/")+"/segments/1", "pages")
+		},
+			"disk space", verdictWarn, "already in use), nvme is 1 TiB", "lower nvme to 100GiB"},
+		{"no O_DIRECT", func(h *Host, _ *config.Config) { h.direct = func(string) error { return unix.EINVAL } },
+			"direct I/O", verdictWarn, "does not support O_DIRECT", "ext4 or xfs"},
+		{"slow disk", func(h *Host, _ *config.Config) {
+			h.diskSpeed = func(context.Context, string) (float64, float64, error) { return 1e8, 1e8, nil }
+		}, "disk speed", verdictWarn, "reads 0.10 GB/s", "local NVMe"},
+		{"disk cannot be measured", func(h *Host, _ *config.Config) {
+			h.diskSpeed = func(context.Context, string) (float64, float64, error) { return 0, 0, errors.New("no luck") }
+		}, "disk speed", verdictWarn, "no luck", ""},
+		{"no /proc", func(h *Host, _ *config.Config) { delete(h.files.(fstest.MapFS), "proc/meminfo") },
+			"memory", verdictWarn, "unknown", "mount /proc"},
+	} {
+		t.Run(c.name, func(t *testing.T) {
+			h, cfg := goodHost(t), goodConfig()
+			c.mutate(h, cfg)
+			for _, f := range runChecks(t.Context(), h, cfg, false) {
+				if f.Check != c.check {
+					continue
+				}
+				if f.Verdict != c.verdict || !strings.Contains(f.Found, c.found) || !strings.Contains(f.Fix, c.fix) {
+					t.Errorf("got %+v, want %s %q %q", f, c.verdict, c.found, c.fix)
+				}
+				return
+			}
+			t.Errorf("no check %q", c.check)
+		})
+	}
+}
+
+func TestChecksRunOnLocalHost(t *testing.T) {
+	c := goodConfig()
+	c.Dir = t.TempDir()
+	c.Socket, c.HugePages = c.Dir+"/s.sock", false
+	h := LocalHost()
+	h.diskSpeed = func(context.Context, string) (float64, float64, error) { return 1e9, 1e9, nil }
+	for _, f := range runChecks(t.Context(), h, c, false) {
+		if f.Found == "" {
+			t.Errorf("%s found nothing: %+v", f.Check, f)
+		}
+	}
+}
+
+func TestCheckAdvertised(t *testing.T) {
+	c := goodConfig()
+	c.Dir, c.Bootstrap = t.TempDir(), true
+	c.PeerListen, c.GossipListen, c.Listen = "10.0.0.2:7441", "10.0.0.2:7442", "0.0.0.0:7440"
+	if f := checkAdvertised(t.Context(), nil, c); f.Verdict != verdictOK || !strings.Contains(f.Found, "peer 10.0.0.2:7441, gossip 10.0.0.2:7442, clients 10.0.0.2:7440") {
+		t.Errorf("%+v", f)
+	}
+	c.PeerListen, c.PeerAdvertise = "0.0.0.0:7441", "gpu-7:0"
+	if f := checkAdvertised(t.Context(), nil, c); f.Verdict != verdictOK || !strings.Contains(f.Found, "peer gpu-7:7441,") || !strings.Contains(f.Found, "clients gpu-7:7440") {
+		t.Errorf("%+v", f)
+	}
+	if err := os.WriteFile(filepath.Join(c.Dir, "cluster.json"), []byte("{"), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	if f := checkAdvertised(t.Context(), nil, c); f.Verdict != verdictFail {
+		t.Errorf("%+v", f)
+	}
+}
+
+// A node with existing data restarts on a disk that has become too small, with a warning.
+func TestServeWarnsOfASmallDisk(t *testing.T) {
+	here, err := os.Getwd()
+	if err != nil {
+		t.Fatal(err)
+	}
+	h, cfg := goodHost(t), goodConfig()
+	cfg.NVMeBytes, cfg.Dir = 1<<40, "data" // relative path
+	h.files.(fstest.MapFS)[strings.TrimPrefix(filepath.Join(here, "data", "nvme", "1"), "/")] = &fstest.MapFile{Data: []byte("pages")}
+	found := runChecks(t.Context(), h, cfg, true)
+	if err := startupError(found); err != nil {
+		t.Fatal(err)
+	}
+	var b bytes.Buffer
+	logDiskWarning(slog.New(slog.NewTextHandler(&b, nil)), found)
+	if !strings.Contains(b.String(), "nvme is 1 TiB") || !strings.Contains(b.String(), "lower nvme to 100GiB") {
+		t.Errorf("logged %q", b.String())
+	}
+	b.Reset()
+	if logDiskWarning(slog.New(slog.NewTextHandler(&b, nil)), runChecks(t.Context(), goodHost(t), goodConfig(), true)); b.Len() > 0 {
+		t.Errorf("with a disk that is large enough: %s", b.String())
+	}
+}

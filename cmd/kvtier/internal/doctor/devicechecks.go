@@ -1,0 +1,131 @@
+package doctor
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io/fs"
+	"os"
+	"strings"
+
+	"github.com/kvtier/kvtier/gpu"
+	"github.com/kvtier/kvtier/gpu/cuda"
+	"github.com/kvtier/kvtier/paging/units"
+	"github.com/kvtier/kvtier/server/config"
+)
+
+// minCompute is the lowest major compute capability that the kernels support.
+const minCompute = "8"
+
+// requiresCUDA reports whether the node cannot start without a CUDA device.
+func requiresCUDA(c *config.Config) bool {
+	kind, _, err := config.ParseDevice(c.Device)
+	return c.HBMBytes > 0 && err == nil && kind == config.DeviceCUDA
+}
+
+// cudaUnavailable is a failure if CUDA is required, and otherwise only a note.
+func cudaUnavailable(c *config.Config, fix, format string, args ...any) finding {
+	if requiresCUDA(c) {
+		return fail(fix+", or set device to host", format, args...)
+	}
+	f := ok(format+"; an HBM tier would be emulated in host memory", args...)
+	f.Fix = fix + ", if this machine has a GPU"
+	return f
+}
+
+// probeCUDA queries the CUDA driver.
+func probeCUDA() (cuda.Report, error) { return cuda.Probe(os.Getenv(config.CUDALibraryEnv)) }
+
+func checkCUDADriver(_ context.Context, h *Host, c *config.Config) finding {
+	r, err := h.probe()
+	version := fmt.Sprintf("driver with CUDA %d.%d", r.DriverVersion/1000, r.DriverVersion%1000/10)
+	switch {
+	case errors.Is(err, gpu.ErrNoDevice) && r.DriverVersion == 0:
+		return cudaUnavailable(c, "install the NVIDIA driver (in a container, the NVIDIA Container Toolkit), or set "+config.CUDALibraryEnv, "no CUDA driver (%v)", err)
+	case len(r.Missing) > 0:
+		return cudaUnavailable(c, "update the driver to 525 or newer (CUDA 12)", "%s, which lacks %s", version, strings.Join(r.Missing, ", "))
+	case err != nil:
+		return cudaUnavailable(c, "check dmesg and nvidia-smi", "%s, but: %v", version, err)
+	}
+	batch := "no batch copies (they need CUDA 12.8); small pages are copied by a kernel"
+	if r.BatchCopies {
+		batch = "has batch copies (used below compute capability 10)"
+	}
+	return ok("%s, %s", version, batch)
+}
+
+func checkCUDADevices(_ context.Context, h *Host, c *config.Config) finding {
+	r, err := h.probe()
+	if err != nil || len(r.Devices) == 0 {
+		return cudaUnavailable(c, "make the devices visible (CUDA_VISIBLE_DEVICES, /dev/nvidia*)", "no CUDA device")
+	}
+	kind, ordinal, err := config.ParseDevice(c.Device)
+	var names []string
+	for _, d := range r.Devices {
+		names = append(names, fmt.Sprintf("cuda:%d %s, %s, compute %s", d.Ordinal, d.Name, units.FormatBytes(d.TotalBytes), d.Compute))
+		if major, _, _ := strings.Cut(d.Compute, "."); d.Ordinal == ordinal && len(major) == 1 && major < minCompute {
+			return cudaUnavailable(c, "use a device of compute "+minCompute+".0 or later (A100, A10, L4, H100 and newer)", "cuda:%d %s has compute %s, too old for the kernels", d.Ordinal, d.Name, d.Compute)
+		}
+		if !d.VMM || !d.PosixFD {
+			return warn("use a device and driver with virtual memory management and POSIX handles (some vGPU profiles have none)",
+				"cuda:%d %s cannot export memory as a descriptor; legacy IPC handles are used, which die with the node", d.Ordinal, d.Name)
+		}
+	}
+	if err == nil && kind == config.DeviceCUDA && ordinal >= len(r.Devices) {
+		return fail(fmt.Sprintf("set device to cuda:0 to cuda:%d", len(r.Devices)-1), "device is %s: %s", c.Device, strings.Join(names, "; "))
+	}
+	if err == nil && kind != config.DeviceHost && c.HBMBytes > 0 && ordinal < len(r.Devices) && int64(c.HBMBytes) > r.Devices[ordinal].TotalBytes {
+		return fail("lower hbm: leave room for the model and its activations", "hbm is %s: %s", units.FormatBytes(int64(c.HBMBytes)), names[ordinal])
+	}
+	return ok("%s", strings.Join(names, "; "))
+}
+
+// checkSharing detects MIG and MPS, which restrict sharing GPU memory between processes.
+func checkSharing(_ context.Context, h *Host, _ *config.Config) finding {
+	mig, _ := fs.Glob(h.files, "proc/driver/nvidia/capabilities/gpu*/mig/gi*")
+	mps, _ := fs.Glob(h.files, "tmp/nvidia-mps/control")
+	_, err := h.probe()
+	switch {
+	case err != nil && len(mig)+len(mps) == 0:
+		return ok("not needed: no CUDA device")
+	case len(mig) > 0:
+		return warn("give the node and the engine the same MIG instance in CUDA_VISIBLE_DEVICES",
+			"MIG is on: %d instances", len(mig))
+	case len(mps) > 0:
+		return warn("run the node and the engines under the same MPS server", "an MPS server is running")
+	}
+	return ok("neither MIG nor MPS")
+}
+
+func checkPeers(_ context.Context, h *Host, _ *config.Config) finding {
+	r, err := h.probe()
+	if err != nil || len(r.Devices) < 2 {
+		return ok("not needed: fewer than two CUDA devices")
+	}
+	var isolated []string
+	for i, d := range r.Devices {
+		for j, can := range d.Peers {
+			if i != j && !can {
+				isolated = append(isolated, fmt.Sprintf("cuda:%d to cuda:%d", i, j))
+			}
+		}
+	}
+	if len(isolated) > 0 {
+		return warn("run one node per isolated device; see nvidia-smi topo -m, and check ACS and IOMMU settings", "no peer access: %s", strings.Join(isolated, ", "))
+	}
+	return ok("enabled between all devices")
+}
+
+// hostDeviceBytes returns the host memory that the HBM tier needs if its device is emulated.
+func hostDeviceBytes(h *Host, c *config.Config) int64 {
+	kind, _, _ := config.ParseDevice(c.Device)
+	if c.HBMBytes == 0 || kind == config.DeviceCUDA {
+		return 0
+	}
+	if kind == config.DeviceAuto {
+		if r, err := h.probe(); err == nil && len(r.Devices) > 0 {
+			return 0
+		}
+	}
+	return int64(c.HBMBytes) + deviceOverheadBytes
+}

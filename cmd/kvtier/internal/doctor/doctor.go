@@ -1,0 +1,95 @@
+// Package doctor inspects the local machine: whether it can run a node with a given configuration,
+// how much memory is free, and which device is usable.
+package doctor
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"log/slog"
+
+	"github.com/kvtier/kvtier/cmd/kvtier/internal/cli"
+	"github.com/kvtier/kvtier/server/config"
+	"github.com/spf13/cobra"
+)
+
+// Command returns the doctor command.
+func Command(out *cli.Output) *cobra.Command {
+	cmd := &cobra.Command{
+		Use:   "doctor",
+		Short: "Check this machine's setup and suggest fixes",
+		Long: `Check this machine against the configuration that serve would use: kernel features, memory
+and cgroup limits, huge pages, file limits, directories, disk space and speed, and GPUs.
+
+Each check reports ok, warn or fail, with a suggested fix. The exit code is 1 if any fails.`,
+		Example: "  kvtier doctor\n  kvtier doctor --ram 64GiB --nvme 1TiB",
+		Args:    cli.NoArgs,
+	}
+	loadConfig := cli.ConfigFlags(cmd)
+	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
+		c, err := loadConfig()
+		if err != nil {
+			return err
+		}
+		effective := c.WithDefaults()
+		return printFindings(out, runChecks(cmd.Context(), LocalHost(), &effective, false))
+	}
+	return cmd
+}
+
+func printFindings(out *cli.Output, found []finding) error {
+	failed := 0
+	var rows [][]string
+	for _, f := range found {
+		if f.Verdict == verdictFail {
+			failed++
+		}
+		rows = append(rows, []string{f.Verdict, f.Check, f.Found})
+		if f.Fix != "" {
+			rows = append(rows, []string{"", "", "fix: " + f.Fix})
+		}
+	}
+	var err error
+	if out.IsJSON() {
+		err = out.JSON(map[string][]finding{"checks": found})
+	} else {
+		err = out.Table(nil, rows)
+	}
+	if err == nil && failed > 0 {
+		err = fmt.Errorf("%d of %d checks failed", failed, len(found))
+	}
+	return err
+}
+
+// Preflight runs the checks that must pass before a node starts, and logs relevant warnings.
+func Preflight(ctx context.Context, c config.Config, log *slog.Logger) error {
+	found := runChecks(ctx, LocalHost(), new(c.WithDefaults()), true)
+	if err := startupError(found); err != nil {
+		return err
+	}
+	logDiskWarning(log, found)
+	return nil
+}
+
+// logDiskWarning logs that the node is starting with less disk space than configured.
+func logDiskWarning(log *slog.Logger, found []finding) {
+	for _, f := range found {
+		if f.Verdict == verdictWarn && f.Check == diskSpaceCheck {
+			log.Warn("the disk is too small for the NVMe tier", "found", f.Found, "fix", f.Fix)
+		}
+	}
+}
+
+// startupError combines the failed checks into one usage error.
+func startupError(found []finding) error {
+	var errs []error
+	for _, f := range found {
+		if f.Verdict == verdictFail {
+			errs = append(errs, fmt.Errorf("%s: %s: %s", f.Check, f.Found, f.Fix))
+		}
+	}
+	if len(errs) == 0 {
+		return nil
+	}
+	return &cli.UsageError{Err: errors.Join(errs...)}
+}

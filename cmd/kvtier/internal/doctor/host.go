@@ -1,0 +1,315 @@
+package doctor
+
+import (
+	"cmp"
+	"context"
+	"errors"
+	"fmt"
+	"io/fs"
+	"os"
+	"path"
+	"path/filepath"
+	"strconv"
+	"strings"
+	"time"
+
+	"github.com/kvtier/kvtier/gpu/cuda"
+	"github.com/kvtier/kvtier/paging/shm"
+	"github.com/prometheus/procfs"
+	"golang.org/x/sys/unix"
+)
+
+// Host gives access to the properties of a machine. Tests replace its fields.
+type Host struct {
+	files       fs.FS // the root directory: /proc and /sys are read through it
+	uid         int
+	meminfo     func() (procfs.Meminfo, error)
+	rlimit      func(resource int) (limit uint64, err error)
+	kernel      func() (string, error)
+	statDir     func(dir string) (dirInfo, error)
+	direct      func(dir string) error
+	diskSpeed   func(ctx context.Context, dir string) (write, read float64, err error) // bytes/s
+	seals       func() error
+	canCollapse func() bool // whether MADV_COLLAPSE works
+	probe       func() (cuda.Report, error)
+}
+
+// dirInfo describes a directory, or its nearest existing ancestor.
+type dirInfo struct {
+	path     string
+	exists   bool // false if path is an ancestor
+	writable bool
+	free     int64 // bytes
+	fsType   string
+}
+
+// LocalHost returns the real machine.
+func LocalHost() *Host {
+	return &Host{
+		files:   os.DirFS("/"),
+		uid:     os.Geteuid(),
+		meminfo: func() (procfs.Meminfo, error) { return readMeminfo(procfs.DefaultMountPoint) },
+		rlimit: func(resource int) (uint64, error) {
+			var r unix.Rlimit
+			err := unix.Getrlimit(resource, &r)
+			return r.Cur, err
+		},
+		kernel: func() (string, error) {
+			var u unix.Utsname
+			err := unix.Uname(&u)
+			return unix.ByteSliceToString(u.Release[:]), err
+		},
+		statDir: statDir, direct: tryDirect, diskSpeed: measureDisk, seals: trySeals, canCollapse: shm.CanCollapseHugePages, probe: probeCUDA,
+	}
+}
+
+func statDir(dir string) (dirInfo, error) {
+	info := dirInfo{path: dir, exists: true}
+	for {
+		if st, err := os.Stat(info.path); err == nil && st.IsDir() {
+			break
+		} else if err == nil {
+			return info, fmt.Errorf("%s is not a directory", info.path)
+		} else if !errors.Is(err, fs.ErrNotExist) || info.path == filepath.Dir(info.path) {
+			return info, err
+		}
+		info.path, info.exists = filepath.Dir(info.path), false
+	}
+	var st unix.Statfs_t
+	if err := unix.Statfs(info.path, &st); err != nil {
+		return info, fmt.Errorf("statfs %s: %w", info.path, err)
+	}
+	info.free = int64(st.Bavail) * st.Bsize
+	info.writable = unix.Access(info.path, unix.W_OK|unix.X_OK) == nil
+	info.fsType = fsName(st.Type)
+	return info, nil
+}
+
+func fsName(magic int64) string {
+	switch magic {
+	case unix.TMPFS_MAGIC:
+		return "tmpfs"
+	case unix.EXT4_SUPER_MAGIC:
+		return "ext4"
+	case unix.XFS_SUPER_MAGIC:
+		return "xfs"
+	case unix.BTRFS_SUPER_MAGIC:
+		return "btrfs"
+	case unix.OVERLAYFS_SUPER_MAGIC:
+		return "overlayfs"
+	case unix.NFS_SUPER_MAGIC:
+		return "nfs"
+	}
+	return fmt.Sprintf("%#x", magic)
+}
+
+// tryDirect writes one block with O_DIRECT to a temporary file.
+func tryDirect(dir string) error {
+	f, buf, err := openDirectTemp(dir, unix.O_RDWR, 4096)
+	if err != nil {
+		return err
+	}
+	defer f.Close()
+	_, err = f.WriteAt(buf, 0)
+	return err
+}
+
+// openDirectTemp creates an unlinked O_DIRECT file in dir, and a page-aligned buffer.
+func openDirectTemp(dir string, flags, bytes int) (*os.File, []byte, error) {
+	fd, err := unix.Open(dir, flags|unix.O_DIRECT|unix.O_TMPFILE|unix.O_CLOEXEC, 0o600)
+	if errors.Is(err, unix.EOPNOTSUPP) || errors.Is(err, unix.EISDIR) {
+		fd, err = openAndUnlink(dir, flags)
+	}
+	if err != nil {
+		return nil, nil, &fs.PathError{Op: "open with O_DIRECT in", Path: dir, Err: err}
+	}
+	buf, err := unix.Mmap(-1, 0, bytes, unix.PROT_READ|unix.PROT_WRITE, unix.MAP_PRIVATE|unix.MAP_ANON)
+	if err != nil {
+		return nil, nil, errors.Join(err, unix.Close(fd))
+	}
+	return os.NewFile(uintptr(fd), filepath.Join(dir, "probe")), buf, nil
+}
+
+// openAndUnlink is the fallback for file systems without O_TMPFILE.
+func openAndUnlink(dir string, flags int) (int, error) {
+	name := filepath.Join(dir, fmt.Sprintf(".kvtier-probe-%d", os.Getpid()))
+	fd, err := unix.Open(name, flags|unix.O_DIRECT|unix.O_CREAT|unix.O_EXCL|unix.O_CLOEXEC, 0o600)
+	if err != nil {
+		return -1, err
+	}
+	return fd, unix.Unlink(name)
+}
+
+// Total and per-request size of the disk speed test.
+const (
+	probeBytes      = 256 << 20
+	probeChunkBytes = 1 << 20
+)
+
+// measureDisk returns the sequential O_DIRECT write and read speeds in bytes per second.
+func measureDisk(ctx context.Context, dir string) (write, read float64, err error) {
+	f, buf, err := openDirectTemp(dir, unix.O_RDWR, probeChunkBytes)
+	if err != nil {
+		return 0, 0, err
+	}
+	defer f.Close()
+	defer unix.Munmap(buf) //nolint:errcheck // a mapping made above
+	for i := range buf {
+		buf[i] = byte(i*7 + i>>8)
+	}
+	pass := func(op func(b []byte, at int64) (int, error)) (float64, error) {
+		start, done := time.Now(), int64(0)
+		for ; done < probeBytes && ctx.Err() == nil; done += probeChunkBytes {
+			if _, err := op(buf, done); err != nil {
+				return 0, err
+			}
+		}
+		if err := f.Sync(); err != nil {
+			return 0, err
+		}
+		return float64(done) / time.Since(start).Seconds(), ctx.Err()
+	}
+	if write, err = pass(f.WriteAt); err != nil {
+		return 0, 0, err
+	}
+	read, err = pass(f.ReadAt)
+	return write, read, err
+}
+
+// trySeals creates a sealed memfd, as the RAM tier does.
+func trySeals() error {
+	fd, err := unix.MemfdCreate("kvtier-probe", unix.MFD_CLOEXEC|unix.MFD_ALLOW_SEALING)
+	if err != nil {
+		return fmt.Errorf("memfd_create: %w", err)
+	}
+	defer unix.Close(fd) //nolint:errcheck // a probe
+	_, err = unix.FcntlInt(uintptr(fd), unix.F_ADD_SEALS, unix.F_SEAL_FUTURE_WRITE)
+	return err
+}
+
+func readMeminfo(procDir string) (procfs.Meminfo, error) {
+	proc, err := procfs.NewFS(procDir)
+	if err != nil {
+		return procfs.Meminfo{}, err
+	}
+	return proc.Meminfo()
+}
+
+// availableMemory returns the machine's MemAvailable in bytes.
+func (h *Host) availableMemory() (int64, error) {
+	m, err := h.meminfo()
+	if err != nil || m.MemAvailableBytes == nil {
+		return 0, cmp.Or(err, errors.New("/proc/meminfo has no MemAvailable"))
+	}
+	return int64(*m.MemAvailableBytes), nil
+}
+
+// hugePages returns the numbers of reserved and free huge pages, and their size.
+func (h *Host) hugePages() (total, free, pageBytes int64, err error) {
+	m, err := h.meminfo()
+	if err != nil || m.HugePagesTotal == nil || m.HugePagesFree == nil || m.HugepagesizeBytes == nil {
+		return 0, 0, 0, cmp.Or(err, errors.New("/proc/meminfo has no HugePages fields"))
+	}
+	return int64(*m.HugePagesTotal), int64(*m.HugePagesFree), int64(*m.HugepagesizeBytes), nil
+}
+
+// FreeMemory returns the bytes available to this process, taking its cgroup limits into account.
+func (h *Host) FreeMemory() (int64, error) {
+	room, err := h.availableMemory()
+	if left, _, limited := h.cgroupHeadroom(); limited && left < room {
+		room = left
+	}
+	return room, err
+}
+
+// cgroupHeadroom returns how much more memory the process's cgroup may use, and the file that sets
+// the limit. ok is false if there is no limit.
+func (h *Host) cgroupHeadroom() (room int64, where string, ok bool) {
+	text, err := fs.ReadFile(h.files, "proc/self/cgroup")
+	if err != nil {
+		return 0, "", false
+	}
+	for line := range strings.Lines(string(text)) {
+		parts := strings.SplitN(strings.TrimSpace(line), ":", 3)
+		if len(parts) != 3 {
+			continue
+		}
+		// Hierarchy 0 is cgroup v2. In v1, the memory controller has its own hierarchy.
+		switch {
+		case parts[0] == "0":
+			room, where, ok = h.minHeadroom("sys/fs/cgroup", parts[2], "memory.max", "memory.current", room, where, ok)
+		case strings.Contains(","+parts[1]+",", ",memory,"):
+			room, where, ok = h.minHeadroom("sys/fs/cgroup/memory", parts[2], "memory.limit_in_bytes", "memory.usage_in_bytes", room, where, ok)
+		}
+	}
+	return room, where, ok
+}
+
+// minHeadroom lowers room to the smallest headroom of a cgroup and its ancestors.
+func (h *Host) minHeadroom(root, group, limitFile, usedFile string, room int64, where string, ok bool) (int64, string, bool) {
+	for dir := path.Clean("/" + group); ; dir = path.Dir(dir) {
+		at := path.Join(root, dir)
+		limit, err := h.readInt(path.Join(at, limitFile))
+		if err == nil && limit < 1<<60 {
+			used, _ := h.readInt(path.Join(at, usedFile))
+			if left := limit - used; !ok || left < room {
+				room, where, ok = left, "/"+path.Join(at, limitFile), true
+			}
+		}
+		if dir == "/" {
+			return room, where, ok
+		}
+	}
+}
+
+// readInt reads a file that contains one number. It fails for "max".
+func (h *Host) readInt(name string) (int64, error) {
+	text, err := fs.ReadFile(h.files, name)
+	if err != nil {
+		return 0, err
+	}
+	return strconv.ParseInt(strings.TrimSpace(string(text)), 10, 64)
+}
+
+// readLine returns the contents of a one-line file, or "" on error.
+func (h *Host) readLine(name string) string {
+	text, err := fs.ReadFile(h.files, name)
+	if err != nil {
+		return ""
+	}
+	return strings.TrimSpace(string(text))
+}
+
+// dirBytes returns the total size of the files under dir.
+func (h *Host) dirBytes(dir string) (int64, error) {
+	var sum int64
+	dir, err := filepath.Abs(dir)
+	if err != nil {
+		return 0, err
+	}
+	err = fs.WalkDir(h.files, strings.TrimPrefix(dir, "/"), func(_ string, d fs.DirEntry, err error) error {
+		if err != nil {
+			return err
+		}
+		if info, err := d.Info(); err == nil && d.Type().IsRegular() {
+			sum += info.Size()
+		}
+		return nil
+	})
+	return sum, err
+}
+
+// UncachedBytes returns a working set size that defeats the last-level caches of the given number
+// of threads: four times their total size. It returns 0 if that is unknown.
+func (h *Host) UncachedBytes(threads int) int64 {
+	caches := map[string]bool{} // keyed by the CPUs that share each cache
+	lists, _ := fs.Glob(h.files, "sys/devices/system/cpu/cpu*/cache/index3/shared_cpu_list")
+	for _, name := range lists {
+		cpus, _ := fs.ReadFile(h.files, name)
+		caches[string(cpus)] = true
+	}
+	size, _ := fs.ReadFile(h.files, "sys/devices/system/cpu/cpu0/cache/index3/size")
+	var kib int64
+	_, _ = fmt.Sscanf(string(size), "%dK", &kib)
+	return 4 * kib << 10 * int64(min(threads, len(caches)))
+}
