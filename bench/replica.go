@@ -19,6 +19,8 @@ import (
 	"sync/atomic"
 	"time"
 
+	dirstate "github.com/kvtier/kvtier/server/directory/state"
+
 	"github.com/kvtier/kvtier/server/peer"
 
 	"golang.org/x/sys/unix"
@@ -186,12 +188,12 @@ func (r *replica) Dial(ctx context.Context, id placement.NodeID) (net.Conn, erro
 }
 
 // Forward implements directory.Peers.
-func (r *replica) Forward(ctx context.Context, leader placement.NodeID, command []byte) (directory.Result, error) {
+func (r *replica) Forward(ctx context.Context, leader placement.NodeID, command []byte) (dirstate.Result, error) {
 	resp, err := r.clients.For(leader).Propose(ctx, &kvtierv1.ProposeRequest{Command: command})
 	if err != nil {
-		return directory.Invalid, err
+		return dirstate.Invalid, err
 	}
-	return directory.Result(resp.GetResult()), nil
+	return dirstate.Result(resp.GetResult()), nil
 }
 
 // Propose implements the PeerService.
@@ -217,10 +219,10 @@ func (r *replica) Members() []placement.Member {
 }
 
 // Held implements directory.Inventory.
-func (r *replica) Held(buckets *directory.Buckets, f func(placement.BlockKey, paging.PartSet)) {
+func (r *replica) Held(buckets *dirstate.Buckets, f func(placement.BlockKey, paging.PartSet)) {
 	for i := range r.held.Load() {
 		k := benchKey(r.cfg.Node, i)
-		if b, _ := directory.ClaimDigest(k, 1); buckets[b] {
+		if b, _ := dirstate.ClaimDigest(k, 1); buckets[b] {
 			f(k, 1)
 		}
 	}
@@ -373,7 +375,7 @@ func (*replica) within(ctx context.Context, patience time.Duration, what string,
 }
 
 func (r *replica) claims() (n int64) {
-	r.dir.Read(func(s *directory.State) { n = s.Claims() })
+	r.dir.Read(func(s *dirstate.State) { n = s.Claims() })
 	return n
 }
 
@@ -398,7 +400,7 @@ func (r *replica) put(ctx context.Context) (a answer, err error) {
 func (r *replica) see(ctx context.Context, node int, key int64) (answer, error) {
 	k := []placement.BlockKey{benchKey(node, key)}
 	var counts []int
-	var holders []directory.Holder
+	var holders []dirstate.Holder
 	err := r.until(ctx, "sight of a claim", func() bool {
 		counts, holders = r.dir.Locate(k, counts[:0], holders[:0])
 		return len(holders) > 0
@@ -418,7 +420,7 @@ func (r *replica) lookup(held []int64) (answer, error) {
 	random := rand.New(rand.NewPCG(1, uint64(r.cfg.Node)))
 	keys := make([]placement.BlockKey, lookupKeys)
 	var counts []int
-	var holders []directory.Holder
+	var holders []dirstate.Holder
 	var took Latency
 	missing := int64(0)
 	for range lookupRounds {

@@ -11,13 +11,14 @@ import (
 	"sync"
 	"time"
 
+	dirstate "github.com/kvtier/kvtier/server/directory/state"
+
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server/locate"
 	"google.golang.org/protobuf/types/known/timestamppb"
 
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/cluster"
-	"github.com/kvtier/kvtier/server/directory"
 	"github.com/kvtier/kvtier/server/placement"
 	"github.com/kvtier/kvtier/tier"
 )
@@ -159,7 +160,7 @@ func (s *Service) namespaceByPrefix(digits string) (paging.NamespaceID, error) {
 
 func (s *Service) isClaimed(id paging.NamespaceID, hash paging.BlockHash) (claimed bool) {
 	if s.Cluster != nil {
-		s.Cluster.Holders(id, []paging.BlockHash{hash}, func(_ int, holders []directory.Holder) { claimed = len(holders) > 0 })
+		s.Cluster.Holders(id, []paging.BlockHash{hash}, func(_ int, holders []dirstate.Holder) { claimed = len(holders) > 0 })
 	}
 	return claimed
 }
@@ -201,7 +202,7 @@ type explanation struct {
 	tiers        []paging.Tier
 	reachable    []paging.PartSet // parts on reachable nodes, including this one
 	holders      [][]string       // node names; unreachable ones are in parentheses
-	claims       [][]directory.Holder
+	claims       [][]dirstate.Holder
 	stale        []string // a node whose claim is out of date
 	unreachable  []string // an unreachable node that claims the block
 	unclaimed    []unclaimedCopy
@@ -241,7 +242,7 @@ func (x *explanation) collect(ctx context.Context) {
 		x.local, x.tiers = held, tiers
 	}
 	x.reachable = slices.Clone(x.local)
-	x.holders, x.claims = make([][]string, count), make([][]directory.Holder, count)
+	x.holders, x.claims = make([][]string, count), make([][]dirstate.Holder, count)
 	x.stale, x.unreachable = make([]string, count), make([]string, count)
 	x.unclaimed = make([]unclaimedCopy, count)
 	x.removals, x.removedOn = make([]*kvtierv1.BlockHistory, count), make([]string, count)
@@ -289,7 +290,7 @@ func (x *explanation) searchOtherNamespaces(ctx context.Context) {
 			}
 		}
 		if x.svc.Cluster != nil {
-			x.svc.Cluster.Holders(id, hashes, func(i int, holders []directory.Holder) {
+			x.svc.Cluster.Holders(id, hashes, func(i int, holders []dirstate.Holder) {
 				if len(holders) > 0 {
 					x.others[at[i]] = ns
 				}
@@ -301,7 +302,7 @@ func (x *explanation) searchOtherNamespaces(ctx context.Context) {
 // collectFromPeers compares the directory's claims with what the peers actually hold.
 func (x *explanation) collectFromPeers(ctx context.Context) {
 	s := x.svc
-	s.Cluster.Holders(x.id, x.hashes, func(i int, holders []directory.Holder) { x.claims[i] = slices.Clone(holders) })
+	s.Cluster.Holders(x.id, x.hashes, func(i int, holders []dirstate.Holder) { x.claims[i] = slices.Clone(holders) })
 	actual := map[placement.NodeID]*locate.Holding{}
 	for _, p := range s.Locator.VerifiedHoldings(ctx, x.id, x.hashes) {
 		actual[p.Node.ID] = p
@@ -322,7 +323,7 @@ func (x *explanation) collectFromPeers(ctx context.Context) {
 		}
 	}
 	// Holders omits nodes that are marked down.
-	s.Cluster.Directory().Read(func(state *directory.State) {
+	s.Cluster.Directory().Read(func(state *dirstate.State) {
 		for i := range x.hashes {
 			state.ClaimedByDown(cluster.ClaimKey(x.id, x.hashes[i]), func(node placement.NodeID) {
 				x.unreachable[i] = x.nameOf(node)
@@ -357,7 +358,7 @@ func (x *explanation) collectPeerHistory(ctx context.Context) {
 	}
 	wg.Wait()
 	// A member missing from gossip was not asked, so the history is incomplete.
-	s.Cluster.Directory().Read(func(state *directory.State) {
+	s.Cluster.Directory().Read(func(state *dirstate.State) {
 		for _, r := range state.Nodes() {
 			if r.ID != s.Identity.Node && !slices.ContainsFunc(others, func(o placement.NodeInfo) bool { return o.ID == r.ID }) {
 				x.complete, x.unresponsive = false, cmp.Or(r.Name, r.ID.Short())

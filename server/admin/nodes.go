@@ -8,12 +8,13 @@ import (
 	"sync"
 	"time"
 
+	dirstate "github.com/kvtier/kvtier/server/directory/state"
+
 	"github.com/kvtier/kvtier/server/locate"
 	"google.golang.org/protobuf/types/known/durationpb"
 	"google.golang.org/protobuf/types/known/timestamppb"
 
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
-	"github.com/kvtier/kvtier/server/directory"
 	"github.com/kvtier/kvtier/server/placement"
 	"github.com/kvtier/kvtier/server/transport"
 )
@@ -44,7 +45,7 @@ func (s *Service) clusterStatus() *kvtierv1.ClusterStatus {
 			out.PeersOut++
 		}
 	}
-	d.Read(func(state *directory.State) {
+	d.Read(func(state *dirstate.State) {
 		out.Claims, out.MaxClaims, out.Nodes = uint64(state.Claims()), uint64(state.MaxClaims()), uint32(len(state.Nodes()))
 	})
 	return out
@@ -72,10 +73,10 @@ func (s *Service) ListNodes(ctx context.Context, _ *kvtierv1.ListNodesRequest) (
 func (s *Service) knownNodes() map[placement.NodeID]*kvtierv1.NodeStatus {
 	out := map[placement.NodeID]*kvtierv1.NodeStatus{}
 	d := s.Cluster.Directory()
-	d.Read(func(state *directory.State) {
+	d.Read(func(state *dirstate.State) {
 		for _, x := range state.Nodes() {
 			out[x.ID] = &kvtierv1.NodeStatus{
-				Node: x.ID[:], Name: x.Name, Incarnation: uint64(x.Incarnation), State: directory.StateName(x.State), Since: timestamppb.New(time.UnixMilli(x.SinceMillis)),
+				Node: x.ID[:], Name: x.Name, Incarnation: uint64(x.Incarnation), State: dirstate.NodeStateName(x.State), Since: timestamppb.New(time.UnixMilli(x.SinceMillis)),
 				PeerAddress: x.PeerAddress, RpcAddress: x.RPCAddress, Claims: uint64(x.Claims),
 			}
 		}

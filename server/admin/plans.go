@@ -5,11 +5,12 @@ import (
 	"fmt"
 	"time"
 
+	dirstate "github.com/kvtier/kvtier/server/directory/state"
+
 	"google.golang.org/protobuf/proto"
 
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
-	"github.com/kvtier/kvtier/server/directory"
 	"github.com/kvtier/kvtier/server/plans"
 )
 
@@ -69,7 +70,7 @@ func streamPlanStatus(ctx context.Context, r *plans.Runner, id []byte, stream kv
 		if err != nil {
 			return err
 		}
-		ended := directory.PlanEnded(st.GetRecord())
+		ended := dirstate.PlanEnded(st.GetRecord())
 		if ended || time.Since(last) >= planReportInterval || !proto.Equal(st, before) {
 			last, before = time.Now(), st
 			update := &kvtierv1.DrainNodeResponse{Message: &kvtierv1.DrainNodeResponse_Status{Status: st}}
@@ -96,7 +97,7 @@ func (s *Service) UndrainNode(ctx context.Context, m *kvtierv1.UndrainNodeReques
 		return nil, err
 	}
 	out := &kvtierv1.UndrainNodeResponse{Node: node[:], Name: node.Short()}
-	s.Cluster.Directory().Read(func(st *directory.State) {
+	s.Cluster.Directory().Read(func(st *dirstate.State) {
 		if n, ok := st.Node(node); ok && n.Name != "" {
 			out.Name = n.Name
 		}

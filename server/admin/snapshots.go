@@ -6,6 +6,8 @@ import (
 	"fmt"
 	"time"
 
+	dirstate "github.com/kvtier/kvtier/server/directory/state"
+
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/directory"
@@ -60,7 +62,7 @@ func (s *Service) RestoreSnapshot(stream kvtierv1.AdminService_RestoreSnapshotSe
 		return fmt.Errorf("the directory was restored, but writing the audit record failed: %w", err)
 	}
 	out := &kvtierv1.RestoreSnapshotResponse{}
-	d.Read(func(state *directory.State) {
+	d.Read(func(state *dirstate.State) {
 		out.Nodes, out.Claims = uint32(len(state.Nodes())), uint64(state.Claims())
 	})
 	return stream.SendAndClose(out)

@@ -5,9 +5,10 @@ import (
 	"slices"
 	"time"
 
+	dirstate "github.com/kvtier/kvtier/server/directory/state"
+
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
-	"github.com/kvtier/kvtier/server/directory"
 	"github.com/kvtier/kvtier/server/placement"
 	"github.com/kvtier/kvtier/tier"
 )
@@ -16,7 +17,7 @@ import (
 type inventory Node
 
 // Held implements directory.Inventory.
-func (v *inventory) Held(buckets *directory.Buckets, f func(placement.BlockKey, paging.PartSet)) {
+func (v *inventory) Held(buckets *dirstate.Buckets, f func(placement.BlockKey, paging.PartSet)) {
 	n := (*Node)(v)
 
 	// A full reconciliation is the time to recompute which blocks fit the claim budget.
@@ -29,7 +30,7 @@ func (v *inventory) Held(buckets *directory.Buckets, f func(placement.BlockKey, 
 			return
 		}
 		k := ClaimKey(b.ID.Namespace, b.ID.Hash)
-		if bucket, _ := directory.ClaimDigest(k, b.Parts); buckets[bucket] {
+		if bucket, _ := dirstate.ClaimDigest(k, b.Parts); buckets[bucket] {
 			f(k, b.Parts)
 		}
 	})
@@ -62,7 +63,7 @@ func (n *Node) publishClaimsLoop() {
 
 		// The feed overflowed, so only a reconciliation can find what changed.
 		if missed {
-			claimer.Suspect()
+			claimer.RequestReconcile()
 		}
 
 		// Do not keep the memory of a burst.
@@ -79,7 +80,7 @@ func (n *Node) publishClaimsLoop() {
 	}
 }
 
-var allBuckets = func() (b directory.Buckets) {
+var allBuckets = func() (b dirstate.Buckets) {
 	for i := range b {
 		b[i] = true
 	}
@@ -120,7 +121,7 @@ func (n *Node) applyClaimBudget() {
 func (n *Node) claimShare() int64 {
 	var budget int64
 	var others []int64
-	n.Directory().Read(func(s *directory.State) {
+	n.Directory().Read(func(s *dirstate.State) {
 		budget = s.MaxClaims()
 		for _, x := range s.Nodes() {
 			if x.ID != n.cfg.ID && x.State != kvtierv1.NodeState_NODE_STATE_LEFT {

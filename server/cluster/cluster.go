@@ -10,6 +10,8 @@ import (
 	"sync/atomic"
 	"time"
 
+	dirstate "github.com/kvtier/kvtier/server/directory/state"
+
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/directory"
@@ -253,8 +255,8 @@ func (n *Node) Claims() directory.ClaimerMetrics { return n.claimer.Load().Metri
 
 // Holders calls f with the nodes that claim each block in the local replica, including unreachable
 // ones.
-func (n *Node) Holders(ns paging.NamespaceID, hashes []paging.BlockHash, f func(i int, holders []directory.Holder)) {
-	n.forEachHolders(ns, hashes, func(i int, _ placement.BlockKey, holders []directory.Holder) { f(i, holders) })
+func (n *Node) Holders(ns paging.NamespaceID, hashes []paging.BlockHash, f func(i int, holders []dirstate.Holder)) {
+	n.forEachHolders(ns, hashes, func(i int, _ placement.BlockKey, holders []dirstate.Holder) { f(i, holders) })
 }
 
 // Members returns the gossip layer.
@@ -323,8 +325,8 @@ func (n *Node) gossipAddress() string {
 	return ""
 }
 
-func (n *Node) nodeRecord(id placement.NodeID) (rec directory.Node, ok bool) {
-	n.Directory().Read(func(s *directory.State) { rec, ok = s.Node(id) })
+func (n *Node) nodeRecord(id placement.NodeID) (rec dirstate.Node, ok bool) {
+	n.Directory().Read(func(s *dirstate.State) { rec, ok = s.Node(id) })
 	return rec, ok
 }
 
@@ -347,12 +349,12 @@ func (p *directoryPeers) Forward(
 	ctx context.Context,
 	leader placement.NodeID,
 	command []byte,
-) (directory.Result, error) {
+) (dirstate.Result, error) {
 	resp, err := p.rpcClients.For(leader).Propose(ctx, &kvtierv1.ProposeRequest{Command: command})
 	if err != nil {
-		return directory.Invalid, err
+		return dirstate.Invalid, err
 	}
-	return directory.Result(resp.GetResult()), nil
+	return dirstate.Result(resp.GetResult()), nil
 }
 
 // Members implements directory.Peers.

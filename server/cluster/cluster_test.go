@@ -9,11 +9,12 @@ import (
 	"testing"
 	"time"
 
+	dirstate "github.com/kvtier/kvtier/server/directory/state"
+
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/cluster"
 	"github.com/kvtier/kvtier/server/cluster/clustertest"
-	"github.com/kvtier/kvtier/server/directory"
 	"github.com/kvtier/kvtier/server/peer"
 	"github.com/kvtier/kvtier/server/placement"
 	"github.com/kvtier/kvtier/tier"
@@ -227,7 +228,7 @@ func TestMinority(t *testing.T) {
 		}
 		if err := m.Cluster.Directory().ReadLatest(
 			ctx,
-			func(*directory.State) {},
+			func(*dirstate.State) {},
 		); !errors.Is(
 			err,
 			paging.ErrUnavailable,
@@ -312,7 +313,7 @@ func TestGraceTime(t *testing.T) {
 		gone.put(tc.NamespaceID, hashes, 0, onePart)
 		tc.waitForClaims()
 		claims := func() (n int64, state kvtierv1.NodeState) {
-			local.Cluster.Directory().Read(func(s *directory.State) {
+			local.Cluster.Directory().Read(func(s *dirstate.State) {
 				for _, x := range s.Nodes() {
 					if x.ID == gone.ID {
 						n = x.Claims
@@ -431,7 +432,7 @@ func TestRemovedNodeRejoins(t *testing.T) {
 					}
 
 					if x.jump > 24*time.Hour {
-						tc.Nodes[0].Cluster.Directory().Read(func(s *directory.State) {
+						tc.Nodes[0].Cluster.Directory().Read(func(s *dirstate.State) {
 							if n := len(s.Nodes()); n != 2 {
 								t.Errorf("%d nodes are known", n)
 							}
@@ -469,7 +470,7 @@ func TestLostNodeIsRemoved(t *testing.T) {
 
 		known := 0
 		leader := tc.Leader()
-		leader.Cluster.Directory().Read(func(s *directory.State) { known = len(s.Nodes()) })
+		leader.Cluster.Directory().Read(func(s *dirstate.State) { known = len(s.Nodes()) })
 		if st := leader.Cluster.Directory().Status(); known != 3 || st.Replicas != 3 || st.Voters != 3 {
 			t.Errorf("%d nodes are known, %d replicas, %d voters, want 3 of each", known, st.Replicas, st.Voters)
 		}
@@ -482,7 +483,7 @@ func TestNamespaceExpiry(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
 		known := func(ns *paging.Namespace) (ok bool) {
-			tc.Nodes[0].Cluster.Directory().Read(func(s *directory.State) { _, ok = s.Namespace(ns.ID()) })
+			tc.Nodes[0].Cluster.Directory().Read(func(s *dirstate.State) { _, ok = s.Namespace(ns.ID()) })
 			return ok
 		}
 

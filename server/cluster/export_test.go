@@ -2,6 +2,7 @@ package cluster
 
 import (
 	"github.com/kvtier/kvtier/server/directory"
+	dirstate "github.com/kvtier/kvtier/server/directory/state"
 	"github.com/kvtier/kvtier/server/placement"
 )
 
@@ -14,7 +15,7 @@ const (
 
 func (n *Node) Claimer() *directory.Claimer { return n.claimer.Load() }
 
-func (n *Node) NodeRecord(id placement.NodeID) (directory.Node, bool) { return n.nodeRecord(id) }
+func (n *Node) NodeRecord(id placement.NodeID) (dirstate.Node, bool) { return n.nodeRecord(id) }
 
 func (n *Node) PullSourceCount() int {
 	n.expected.mu.RLock()

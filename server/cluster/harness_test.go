@@ -9,12 +9,13 @@ import (
 	"testing/synctest"
 	"time"
 
+	dirstate "github.com/kvtier/kvtier/server/directory/state"
+
 	"go.uber.org/goleak"
 
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server/cluster"
 	"github.com/kvtier/kvtier/server/cluster/clustertest"
-	"github.com/kvtier/kvtier/server/directory"
 	"github.com/kvtier/kvtier/server/placement"
 	"github.com/kvtier/kvtier/tier"
 	"github.com/kvtier/kvtier/tier/tiertest"
@@ -75,8 +76,8 @@ func withCluster(t *testing.T, nodes int, configure func(*testCluster), test fun
 func (m *testNode) claimDiff(owner *testNode) (difference string) {
 	var held []tier.HeldBlock
 	owner.Tiers.HeldBlocks(func(b tier.HeldBlock) { held = append(held, b) })
-	m.Cluster.Directory().Read(func(s *directory.State) {
-		var rec directory.Node
+	m.Cluster.Directory().Read(func(s *dirstate.State) {
+		var rec dirstate.Node
 		for _, x := range s.Nodes() {
 			if x.ID == owner.ID {
 				rec = x
@@ -113,7 +114,7 @@ func (m *testNode) claimDiff(owner *testNode) (difference string) {
 	return difference
 }
 
-func claimOf(s *directory.State, k placement.BlockKey, node placement.NodeID) paging.PartSet {
+func claimOf(s *dirstate.State, k placement.BlockKey, node placement.NodeID) paging.PartSet {
 	for _, h := range s.Locate(k, nil) {
 		if h.Node == node {
 			return h.Parts

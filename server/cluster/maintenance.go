@@ -5,9 +5,10 @@ import (
 	"errors"
 	"time"
 
+	dirstate "github.com/kvtier/kvtier/server/directory/state"
+
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
-	"github.com/kvtier/kvtier/server/directory"
 	"github.com/kvtier/kvtier/server/placement"
 )
 
@@ -84,26 +85,26 @@ func (n *Node) maintenanceLoop() {
 // Otherwise the nodes that came first would keep the whole budget.
 func (n *Node) refreshClaimShare(now time.Time) {
 	var claims, budget int64
-	n.Directory().Read(func(s *directory.State) {
+	n.Directory().Read(func(s *dirstate.State) {
 		claims = s.Claims()
 		budget = s.MaxClaims()
 	})
 	if claims*20 >= budget*19 && now.Sub(n.lastShareUpdate) >= claimShareInterval {
 		n.lastShareUpdate = now
-		n.claimer.Load().Suspect()
+		n.claimer.Load().RequestReconcile()
 	}
 }
 
 // syncDrained withdraws this node's claims once it is drained and restores them after an undrain.
 func (n *Node) syncDrained() {
 	var drained bool
-	n.Directory().Read(func(s *directory.State) { _, drained = s.NodeWithdrawn(n.cfg.ID) })
+	n.Directory().Read(func(s *dirstate.State) { _, drained = s.NodeCordoned(n.cfg.ID) })
 	if n.drained.Swap(drained) != drained {
-		n.claimer.Load().Suspect()
+		n.claimer.Load().RequestReconcile()
 	}
 }
 
-func (n *Node) propose(c *kvtierv1.DirectoryCommand) (directory.Result, error) {
+func (n *Node) propose(c *kvtierv1.DirectoryCommand) (dirstate.Result, error) {
 	ctx, cancel := context.WithTimeout(n.ctx, proposeTimeout)
 	defer cancel()
 	return n.Directory().Propose(ctx, c)
@@ -112,7 +113,7 @@ func (n *Node) propose(c *kvtierv1.DirectoryCommand) (directory.Result, error) {
 func (n *Node) announce(ns *paging.Namespace) bool {
 	r, err := n.propose(&kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_PutNamespace{
 		PutNamespace: &kvtierv1.PutNamespace{Namespace: paging.EncodeNamespace(ns)}}})
-	if err != nil || r != directory.OK {
+	if err != nil || r != dirstate.OK {
 		if n.ctx.Err() == nil && !errors.Is(err, paging.ErrUnavailable) {
 			n.log.Warn("failed to announce namespace", "namespace", ns.ID().Short(), "result", r.String(), "err", err)
 		}
@@ -126,7 +127,7 @@ func (n *Node) announce(ns *paging.Namespace) bool {
 func (n *Node) hasUnannounced() (found bool) {
 	n.announcer.lastCheck = time.Now()
 	all := n.tier.Load().Namespaces()
-	n.Directory().Read(func(s *directory.State) {
+	n.Directory().Read(func(s *dirstate.State) {
 		for _, ns := range all {
 			_, known := s.Namespace(ns.ID())
 			found = found || !known
@@ -149,13 +150,13 @@ func (n *Node) runLeaderTasks(now time.Time) {
 	var records []placement.NodeRecord
 	var stale []paging.NamespaceID
 	var before int64
-	n.Directory().Read(func(s *directory.State) {
+	n.Directory().Read(func(s *dirstate.State) {
 		clock := s.NowMillis()
 		for _, x := range s.Nodes() {
 			records = append(records, placement.NodeRecord{
 				ID: x.ID, Incarnation: x.Incarnation, Status: placement.NodeStatus(x.State),
 				For: time.Duration(clock-x.SinceMillis) * time.Millisecond, Claims: x.Claims, Drained: x.Drained(),
-				Answers: now.Sub(n.Directory().Heard(x.ID)) < n.cfg.DownAfter,
+				Answers: now.Sub(n.Directory().LastContact(x.ID)) < n.cfg.DownAfter,
 			})
 		}
 
@@ -205,7 +206,7 @@ func (n *Node) applyNodeAction(action placement.Tend) bool {
 	case placement.MarkDeparted:
 		commands = setState(kvtierv1.NodeState_NODE_STATE_LEFT)
 	case placement.DropClaims:
-		for from := uint32(0); from < directory.Shards; from += dropShards {
+		for from := uint32(0); from < dirstate.Shards; from += dropShards {
 			commands = append(commands, &kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_DropClaims{
 				DropClaims: &kvtierv1.DropClaims{
 					Node:        id[:],

@@ -4,9 +4,10 @@ import (
 	"context"
 	"fmt"
 
+	dirstate "github.com/kvtier/kvtier/server/directory/state"
+
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
-	"github.com/kvtier/kvtier/server/directory"
 	"github.com/kvtier/kvtier/server/peer"
 	"github.com/kvtier/kvtier/tier"
 )
@@ -157,7 +158,7 @@ func (s peerService) PullBlocks(
 	// The source's blocks may be too new to be in the directory, so register it as a holder for the
 	// duration of the call. Only then look at what is already here: otherwise a concurrent pull that
 	// finishes in between would be counted twice.
-	firstPull, unregister := s.node.expected.add(p.namespace, hashes, directory.Holder{Node: source, Parts: p.parts})
+	firstPull, unregister := s.node.expected.add(p.namespace, hashes, dirstate.Holder{Node: source, Parts: p.parts})
 	defer unregister()
 
 	heldBefore, _, err := h.Held(p.namespace, hashes, p.parts)

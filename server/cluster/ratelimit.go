@@ -5,9 +5,9 @@ import (
 	"sync"
 	"time"
 
-	"github.com/cockroachdb/tokenbucket"
+	dirstate "github.com/kvtier/kvtier/server/directory/state"
 
-	"github.com/kvtier/kvtier/server/directory"
+	"github.com/cockroachdb/tokenbucket"
 )
 
 // RateLimiter limits bytes per second, serving waiters in order. It starts empty, so even a short
@@ -130,7 +130,7 @@ func (n *Node) migrationRate() int64 {
 	rate := n.cfg.MoveBandwidth
 	if d := n.Directory(); d != nil {
 		var share int64
-		d.Read(func(s *directory.State) { share = s.MoveRate(n.cfg.ID) })
+		d.Read(func(s *dirstate.State) { share = s.MigrationRate(n.cfg.ID) })
 		if share > 0 && (rate == 0 || share < rate) {
 			rate = share
 		}

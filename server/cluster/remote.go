@@ -5,8 +5,9 @@ import (
 	"errors"
 	"slices"
 
+	dirstate "github.com/kvtier/kvtier/server/directory/state"
+
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/server/directory"
 	"github.com/kvtier/kvtier/server/placement"
 	"github.com/kvtier/kvtier/server/transport"
 	"github.com/kvtier/kvtier/tier"
@@ -48,7 +49,7 @@ func (n *Node) Reachable(id placement.NodeID) bool {
 // Locate implements tier.Peers: it reads the local replica of the directory.
 func (n *Node) Locate(ns paging.NamespaceID, hashes []paging.BlockHash, peerParts []paging.PartSet) {
 	r := reachCache{n: n}
-	n.forEachHolders(ns, hashes, func(i int, k placement.BlockKey, holders []directory.Holder) {
+	n.forEachHolders(ns, hashes, func(i int, k placement.BlockKey, holders []dirstate.Holder) {
 		for _, h := range holders {
 			if r.has(h.Node) && !n.hints.hasPeerMiss(k, h.Node) {
 				peerParts[i] |= h.Parts
@@ -60,8 +61,8 @@ func (n *Node) Locate(ns paging.NamespaceID, hashes []paging.BlockHash, peerPart
 // HasUnreachableHolder implements tier.Peers.
 func (n *Node) HasUnreachableHolder(ns paging.NamespaceID, hash paging.BlockHash) (found bool) {
 	k := ClaimKey(ns, hash)
-	var holders []directory.Holder
-	n.Directory().Read(func(s *directory.State) {
+	var holders []dirstate.Holder
+	n.Directory().Read(func(s *dirstate.State) {
 		s.ClaimedByDown(k, func(placement.NodeID) { found = true })
 		holders = s.Locate(k, nil)
 	})
@@ -78,7 +79,7 @@ const locateChunk = 512
 func (n *Node) forEachHolders(
 	ns paging.NamespaceID,
 	hashes []paging.BlockHash,
-	f func(i int, k placement.BlockKey, holders []directory.Holder),
+	f func(i int, k placement.BlockKey, holders []dirstate.Holder),
 ) {
 	keys := make([]placement.BlockKey, len(hashes))
 	for i := range hashes {
@@ -86,7 +87,7 @@ func (n *Node) forEachHolders(
 	}
 
 	var counts []int
-	var all []directory.Holder
+	var all []dirstate.Holder
 	for first := 0; first < len(keys); first += locateChunk {
 		chunk := keys[first:min(first+locateChunk, len(keys))]
 		counts, all = n.Directory().Locate(chunk, counts[:0], all[:0])
@@ -119,10 +120,10 @@ func (n *Node) FetchRemote(
 	s := &sink{n: n, pages: pages, keys: make([]placement.BlockKey, len(pages)), done: done}
 	req := transport.FetchRequest{Namespace: ns, Pages: make([]transport.WantedPage, len(pages)), Sink: s}
 	r := reachCache{n: n}
-	n.forEachHolders(ns, hashes, func(block int, k placement.BlockKey, holders []directory.Holder) {
+	n.forEachHolders(ns, hashes, func(block int, k placement.BlockKey, holders []dirstate.Holder) {
 		holders = slices.DeleteFunc(
 			slices.Clone(holders),
-			func(h directory.Holder) bool { return !r.has(h.Node) || n.hints.hasPeerMiss(k, h.Node) },
+			func(h dirstate.Holder) bool { return !r.has(h.Node) || n.hints.hasPeerMiss(k, h.Node) },
 		)
 		for i := firsts[block]; i < firsts[block+1]; i++ {
 			p := &pages[i]

@@ -6,9 +6,10 @@ import (
 	"slices"
 	"sync"
 
+	dirstate "github.com/kvtier/kvtier/server/directory/state"
+
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
-	"github.com/kvtier/kvtier/server/directory"
 	"github.com/kvtier/kvtier/server/placement"
 )
 
@@ -152,7 +153,7 @@ func resultCountError(node placement.NodeID, got, want int) error {
 // have reached the local replica yet.
 type pullSources struct {
 	mu      sync.RWMutex
-	holders map[placement.BlockKey][]directory.Holder
+	holders map[placement.BlockKey][]dirstate.Holder
 }
 
 // add registers h as a holder until remove is called. first[i] reports that no other running pull
@@ -160,7 +161,7 @@ type pullSources struct {
 func (e *pullSources) add(
 	ns paging.NamespaceID,
 	hashes []paging.BlockHash,
-	h directory.Holder,
+	h dirstate.Holder,
 ) (first []bool, remove func()) {
 	keys := make([]placement.BlockKey, len(hashes))
 	first = make([]bool, len(hashes))
@@ -168,14 +169,14 @@ func (e *pullSources) add(
 	defer e.mu.Unlock()
 
 	if e.holders == nil {
-		e.holders = map[placement.BlockKey][]directory.Holder{}
+		e.holders = map[placement.BlockKey][]dirstate.Holder{}
 	}
 
 	for i := range hashes {
 		keys[i] = ClaimKey(ns, hashes[i])
 		first[i] = !slices.ContainsFunc(
 			e.holders[keys[i]],
-			func(o directory.Holder) bool { return o.Parts.Contains(h.Parts) },
+			func(o dirstate.Holder) bool { return o.Parts.Contains(h.Parts) },
 		)
 		e.holders[keys[i]] = append(e.holders[keys[i]], h)
 	}
@@ -199,7 +200,7 @@ func (e *pullSources) add(
 }
 
 // prepend returns a block's pull sources followed by holders, which it does not modify.
-func (e *pullSources) prepend(k placement.BlockKey, holders []directory.Holder) []directory.Holder {
+func (e *pullSources) prepend(k placement.BlockKey, holders []dirstate.Holder) []dirstate.Holder {
 	e.mu.RLock()
 	defer e.mu.RUnlock()
 
@@ -212,7 +213,7 @@ func (e *pullSources) prepend(k placement.BlockKey, holders []directory.Holder) 
 	for _, h := range holders {
 		if !slices.ContainsFunc(
 			sources,
-			func(m directory.Holder) bool { return m.Node == h.Node && m.Parts.Contains(h.Parts) },
+			func(m dirstate.Holder) bool { return m.Node == h.Node && m.Parts.Contains(h.Parts) },
 		) {
 			out = append(out, h)
 		}

@@ -5,8 +5,9 @@ import (
 	"fmt"
 	"time"
 
+	dirstate "github.com/kvtier/kvtier/server/directory/state"
+
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/server/directory"
 	"github.com/kvtier/kvtier/server/placement"
 	"github.com/kvtier/kvtier/server/transport"
 	"github.com/kvtier/kvtier/tier"
@@ -54,11 +55,11 @@ func (n *Node) checkStaleClaims(r *transport.PageRequest, p *servedPages) {
 			continue
 		}
 
-		var holders []directory.Holder
+		var holders []dirstate.Holder
 		_, holders = n.Directory().Locate([]placement.BlockKey{k}, nil, nil)
 		for _, h := range holders {
 			if h.Node == n.cfg.ID {
-				claimer.Suspect()
+				claimer.RequestReconcile()
 				return
 			}
 		}

@@ -10,10 +10,13 @@ import (
 
 	"github.com/hashicorp/raft"
 
+	"github.com/kvtier/kvtier/paging/testutil"
+	dirstate "github.com/kvtier/kvtier/server/directory/state"
+	"github.com/kvtier/kvtier/server/directory/statetest"
 	"github.com/kvtier/kvtier/server/placement"
 )
 
-// slowSnapshots are snapshots of which the first that is opened takes a while to read.
+// slowSnapshots delays reading the first snapshot that is opened.
 type slowSnapshots struct {
 	raft.SnapshotStore
 	by atomic.Int64
@@ -36,16 +39,16 @@ func (r *slowReader) Read(b []byte) (int, error) {
 	return r.ReadCloser.Read(b)
 }
 
-// A leader that takes long to restore a snapshot is not taken for one whose disk hangs: Raft
-// panics if it is shut down meanwhile. Nor does a stop of the node shut it down.
+// Neither the watchdog nor Close may shut Raft down during a slow restore, because it would panic.
 func TestLongRestore(t *testing.T) {
+	t.Parallel()
 	for what, stopped := range map[string]bool{"to its end": false, "node is stopped": true} {
 		t.Run(what, func(t *testing.T) {
 			synctest.Test(t, func(t *testing.T) {
 				w := newCluster(t, 3)
 				w.voters(t, 3)
 				old := w.leader(t, 5*time.Second)
-				leader := nodeID(1 + int(old[0])%3)
+				leader := statetest.NodeID(1 + int(old[0])%3)
 				w.kill(t, leader)
 				slow := &slowSnapshots{SnapshotStore: w.disk(leader).snapshots}
 				slow.by.Store(int64(5 * time.Second))
@@ -53,17 +56,30 @@ func TestLongRestore(t *testing.T) {
 				w.start(t, leader, false)
 				w.voters(t, 3)
 				w.agree(t, 5*time.Second)
-				if err := w.node(old).make(w.node(old).now.Load(), placement.Change{Kind: placement.HandOver, Node: leader}, 0); err != nil {
+				if err := w.node(
+					old,
+				).applyChange(
+					w.node(old).current.Load(),
+					placement.Change{Kind: placement.HandOver, Node: leader},
+					0,
+				); err != nil {
 					t.Fatal(err)
 				}
-				w.waitFor(t, 5*time.Second, "the next leader", func() bool { return w.leader(t, 5*time.Second) == leader })
+
+				testutil.EventuallyWithin(
+					t,
+					5*time.Second,
+					"the next leader",
+					func() bool { return w.leader(t, 5*time.Second) == leader },
+				)
 				d := w.node(leader)
-				w.propose(t, leader, join(nodeID(50), 1, "saved"), 5*time.Second)
+				w.propose(t, leader, statetest.Join(statetest.NodeID(50), 1, "saved"), 5*time.Second)
 				var saved bytes.Buffer
 				if err := d.SaveSnapshot(&saved); err != nil {
 					t.Fatal(err)
 				}
-				w.propose(t, leader, join(nodeID(51), 1, "later"), 5*time.Second)
+
+				w.propose(t, leader, statetest.Join(statetest.NodeID(51), 1, "later"), 5*time.Second)
 				done := make(chan error)
 				start := time.Now()
 				go func() { done <- d.RestoreSnapshot(t.Context(), &saved) }()
@@ -71,9 +87,10 @@ func TestLongRestore(t *testing.T) {
 					time.Sleep(time.Second)
 					w.kill(t, leader)
 				}
+
 				err := <-done
 				if took := time.Since(start); took < 5*time.Second {
-					t.Errorf("restored in %v: this test shows nothing", took)
+					t.Errorf("test setup: restored in %v", took)
 				}
 				if stopped {
 					return
@@ -81,9 +98,10 @@ func TestLongRestore(t *testing.T) {
 				if err != nil || d.Stalled() != "" {
 					t.Errorf("%v; the leader is cut off: %q", err, d.Stalled())
 				}
+
 				w.agree(t, 10*time.Second)
-				d.Read(func(s *State) {
-					if s.nodes[nodeID(50)] == nil || s.nodes[nodeID(51)] != nil {
+				d.Read(func(s *dirstate.State) {
+					if !hasNode(s, statetest.NodeID(50)) || hasNode(s, statetest.NodeID(51)) {
 						t.Error("the state is not the one that was saved")
 					}
 				})
@@ -92,28 +110,33 @@ func TestLongRestore(t *testing.T) {
 	}
 }
 
-// The only voter, which takes long to apply its log after a start, is not cut off: it would
-// begin again, and never end.
+// A slow log replay must not trigger isolation, which would restart it forever.
 func TestLongReplay(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		w, id := newCluster(t, 1), nodeID(1)
+		w := newCluster(t, 1)
+		id := statetest.NodeID(1)
 		const entries = 4 * maxAppendEntries
 		for i := range entries {
-			w.propose(t, id, join(nodeID(50), uint64(i+1), "n"), 5*time.Second)
+			w.propose(t, id, statetest.Join(statetest.NodeID(50), uint64(i+1), "n"), 5*time.Second)
 		}
+
 		w.kill(t, id)
-		w.disk(id).read = func() { time.Sleep(3 * time.Millisecond) } // so that some of them are applied in each second or two
+		w.disk(id).read = func() { time.Sleep(3 * time.Millisecond) } // slow but steady progress
 		w.start(t, id, false)
 		d := w.node(id)
-		took := w.waitFor(t, time.Minute, "all that was committed", func() (all bool) {
+		took := testutil.EventuallyWithin(t, time.Minute, "all that was committed", func() (all bool) {
 			if why := d.Stalled(); why != "" {
 				t.Fatal(why)
 			}
-			d.Read(func(s *State) { all = s.nodes[nodeID(50)] != nil && s.nodes[nodeID(50)].Incarnation == entries })
+			d.Read(func(s *dirstate.State) {
+				all = hasNode(s, statetest.NodeID(50)) && nodeRecord(s, statetest.NodeID(50)).Incarnation == entries
+			})
 			return all
 		})
-		if took < 2*d.cfg.StallAfter {
-			t.Errorf("applied in %v: this test shows nothing", took)
+
+		if took < 2*d.cfg.StallTimeout {
+			t.Errorf("test setup: applied in %v", took)
 		}
 	})
 }

@@ -11,17 +11,20 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/paging/testutil"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	dirstate "github.com/kvtier/kvtier/server/directory/state"
+	"github.com/kvtier/kvtier/server/directory/statetest"
 	"github.com/kvtier/kvtier/server/placement"
 )
 
-// shelf is an inventory in memory.
-type shelf struct {
+// fakeInventory is an in-memory Inventory.
+type fakeInventory struct {
 	mu   sync.Mutex
 	held map[placement.BlockKey]paging.PartSet
 }
 
-func (s *shelf) Held(buckets *Buckets, f func(placement.BlockKey, paging.PartSet)) {
+func (s *fakeInventory) Held(buckets *dirstate.Buckets, f func(placement.BlockKey, paging.PartSet)) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for k, parts := range s.held {
@@ -31,7 +34,7 @@ func (s *shelf) Held(buckets *Buckets, f func(placement.BlockKey, paging.PartSet
 	}
 }
 
-func (s *shelf) set(k placement.BlockKey, parts paging.PartSet) {
+func (s *fakeInventory) set(k placement.BlockKey, parts paging.PartSet) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if parts == 0 {
@@ -41,22 +44,24 @@ func (s *shelf) set(k placement.BlockKey, parts paging.PartSet) {
 	}
 }
 
-func (s *shelf) equals(st *State, id placement.NodeID) bool {
+func (s *fakeInventory) equals(st *dirstate.State, id placement.NodeID) bool {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	n := st.nodes[id]
-	if n == nil || n.Claims != int64(len(s.held)) {
+
+	n, ok := st.Node(id)
+	if !ok || n.Claims != int64(len(s.held)) {
 		return false
 	}
+
 	for k, parts := range s.held {
-		if st.claims.get(k, n.number) != parts {
+		if claimedParts(st, k, id) != parts {
 			return false
 		}
 	}
 	return true
 }
 
-func claimerFor(t *testing.T, w *network, id placement.NodeID, incarnation uint64, s *shelf) *Claimer {
+func claimerFor(t *testing.T, w *network, id placement.NodeID, incarnation uint64, s *fakeInventory) *Claimer {
 	t.Helper()
 	c, err := NewClaimer(ClaimerConfig{
 		Directory: w.node(id), Inventory: s,
@@ -69,35 +74,37 @@ func claimerFor(t *testing.T, w *network, id placement.NodeID, incarnation uint6
 	return c
 }
 
-// follows waits until every replica has the claims of the shelf.
-func (w *network) follows(t *testing.T, id placement.NodeID, s *shelf, within time.Duration) {
+// waitForClaims waits until every replica matches the inventory.
+func (w *network) waitForClaims(t *testing.T, id placement.NodeID, s *fakeInventory, within time.Duration) {
 	t.Helper()
-	w.waitFor(t, within, "directory that equals the inventory", func() bool {
+	testutil.EventuallyWithin(t, within, "directory that equals the inventory", func() bool {
 		equal := true
 		for _, n := range w.upNodes() {
-			n.dir.Read(func(st *State) { equal = equal && s.equals(st, id) })
+			n.dir.Read(func(st *dirstate.State) { equal = equal && s.equals(st, id) })
 		}
 		return equal
 	})
 }
 
-// Claims follow the inventory through changes, updates that are lost, a killed
-// leader and a new start; what was missed is found by comparing.
+// Claims converge despite lost updates, a leader crash and a restart.
 func TestClaimsFollowTheInventory(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := newCluster(t, 3)
 		w.voters(t, 3)
-		r := rand.New(rand.NewPCG(testSeed(t), 5))
-		id := nodeID(2)
-		s := &shelf{held: map[placement.BlockKey]paging.PartSet{}}
+		r := rand.New(rand.NewPCG(testutil.Seed(t), 5))
+		id := statetest.NodeID(2)
+		s := &fakeInventory{held: map[placement.BlockKey]paging.PartSet{}}
 		for range 2000 {
-			s.set(randomKey(r, 100_000), 1) // from an earlier run
+			s.set(statetest.RandomKey(r, 100_000), 1) // from an earlier run
 		}
+
 		c := claimerFor(t, w, id, 1, s)
-		w.follows(t, id, s, 10*time.Second)
+		w.waitForClaims(t, id, s, 10*time.Second)
 		lost := 0
 		for i := range 3000 {
-			k, parts := randomKey(r, 5000), paging.PartSet(r.Uint64N(3))
+			k := statetest.RandomKey(r, 5000)
+			parts := paging.PartSet(r.Uint64N(3))
 			s.set(k, parts)
 			if r.IntN(20) == 0 {
 				lost++ // 5 % of the updates never reach the claimer
@@ -108,57 +115,65 @@ func TestClaimsFollowTheInventory(t *testing.T) {
 				time.Sleep(10 * time.Millisecond)
 			}
 		}
+
 		leader := w.leader(t, 10*time.Second)
 		if leader != id {
 			w.kill(t, leader)
 			w.leader(t, 10*time.Second)
 			w.start(t, leader, false)
 		}
-		c.Suspect() // a peer asked for a block that was claimed and is not held
-		w.follows(t, id, s, 20*time.Second)
-		if m := c.Metrics(); lost > 0 && m.RepairedBuckets == 0 || m.Pending != 0 {
+
+		c.RequestReconcile() // a peer asked for a block that was claimed and is not held
+		w.waitForClaims(t, id, s, 20*time.Second)
+		if m := c.Metrics(); (lost > 0 && m.RepairedBuckets == 0) || m.Pending != 0 {
 			t.Errorf("%d updates lost, metrics %+v", lost, m)
 		}
+
 		c.Close()
 		for range 100 {
-			s.set(randomKey(r, 5000), 0) // went while the node was down
+			s.set(statetest.RandomKey(r, 5000), 0) // evicted while the node was down
 		}
 		claimerFor(t, w, id, 2, s)
-		w.follows(t, id, s, 20*time.Second)
+		w.waitForClaims(t, id, s, 20*time.Second)
 	})
 }
 
-// A node that has much to claim proposes several batches at once. Where answers are lost
-// it proposes them again, and each is applied once, in its order.
+// Multi-batch proposals are applied once and in order, even when responses are lost.
 func TestManyClaimsAtOnce(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := newCluster(t, 3)
 		w.voters(t, 3)
 		leader := w.leader(t, 10*time.Second)
-		for i := range 2 { // at the leader, then at another, whose proposals are forwarded
-			id := nodeID((int(leader[0])-1+i)%3 + 1)
-			s := &shelf{held: map[placement.BlockKey]paging.PartSet{}}
+		for i := range 2 { // on the leader, then on a follower
+			id := statetest.NodeID((int(leader[0])-1+i)%3 + 1)
+			s := &fakeInventory{held: map[placement.BlockKey]paging.PartSet{}}
 			c := claimerFor(t, w, id, 1, s)
-			for c.Metrics().Compares == 0 { // else it finds some of the claims by that
+			for c.Metrics().Compares == 0 { // otherwise reconciliation would publish some of the claims
 				time.Sleep(time.Millisecond)
 			}
+
 			w.mu.Lock()
 			answers := 0
 			w.lose = func() bool { answers++; return answers%2 == 1 }
 			w.mu.Unlock()
-			const claims = 3*batchesMost*MaxBatchChanges/2 + 1
+
+			const claims = 3*maxBatchesPerProposal*dirstate.MaxBatchChanges/2 + 1
 			for j := range claims {
-				k := spreadKey(i*claims + j)
+				k := statetest.SpreadKey(i*claims + j)
 				s.set(k, 1)
 				c.Set(k, 1)
 			}
-			w.follows(t, id, s, 20*time.Second)
+
+			w.waitForClaims(t, id, s, 20*time.Second)
 			for began := time.Now(); c.Metrics().Changes < claims && time.Since(began) < 20*time.Second; { // the last answer may be lost
 				time.Sleep(time.Millisecond)
 			}
+
 			if m := c.Metrics(); m.Gaps != 0 || m.Compares != 1 || m.Changes != claims {
 				t.Errorf("%+v", m)
 			}
+
 			w.mu.Lock()
 			w.lose = nil
 			w.mu.Unlock()
@@ -166,52 +181,58 @@ func TestManyClaimsAtOnce(t *testing.T) {
 	})
 }
 
-// Claims for which one entry has no room follow one another in several, with the next
-// sequences; other commands are one entry.
+// Only large claim batches are split into several entries.
 func TestEntriesOfAProposal(t *testing.T) {
 	var changes []byte
-	for i := range 2*MaxBatchChanges + 1 {
-		changes = AppendChange(changes, spreadKey(i), 1)
+	for i := range 2*dirstate.MaxBatchChanges + 1 {
+		changes = dirstate.AppendChange(changes, statetest.SpreadKey(i), 1)
 	}
-	o := &owner{id: nodeID(1), incarnation: 1}
-	entries, err := entriesOf(claimBatch(o, 7, changes))
+
+	o := &owner{id: statetest.NodeID(1), incarnation: 1}
+	entries, err := entriesOf(statetest.ClaimBatch(o.id, o.incarnation, 7, changes))
 	if err != nil || len(entries) != 3 {
 		t.Fatalf("%d entries: %v", len(entries), err)
 	}
+
 	var got []byte
 	for i, b := range entries {
 		var c kvtierv1.DirectoryCommand
 		if err := proto.Unmarshal(b, &c); err != nil {
 			t.Fatal(err)
 		}
-		if n := len(c.GetClaimBatch().GetChanges()); c.GetClaimBatch().GetSequence() != uint64(7+i) || n > MaxBatchChanges*changeBytes {
+		if n := len(
+			c.GetClaimBatch().GetChanges(),
+		); c.GetClaimBatch().GetSequence() != uint64(7+i) ||
+			n > dirstate.MaxBatchChanges*dirstate.ChangeBytes {
 			t.Errorf("entry %d has sequence %d and %d bytes of changes", i, c.GetClaimBatch().GetSequence(), n)
 		}
 		got = append(got, c.GetClaimBatch().GetChanges()...)
 	}
+
 	if !bytes.Equal(got, changes) {
 		t.Error("the entries hold other changes")
 	}
-	if entries, err := entriesOf(join(o.id, 1, "n")); err != nil || len(entries) != 1 {
+	if entries, err := entriesOf(statetest.Join(o.id, 1, "n")); err != nil || len(entries) != 1 {
 		t.Errorf("a join takes %d entries: %v", len(entries), err)
 	}
 }
 
 // A commit on one node is seen on another within 50 ms.
 func TestClaimIsSeenSoon(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := newCluster(t, 3)
 		w.voters(t, 3)
-		id := nodeID(1)
-		s := &shelf{held: map[placement.BlockKey]paging.PartSet{}}
+		id := statetest.NodeID(1)
+		s := &fakeInventory{held: map[placement.BlockKey]paging.PartSet{}}
 		c := claimerFor(t, w, id, 1, s)
-		w.follows(t, id, s, 10*time.Second)
+		w.waitForClaims(t, id, s, 10*time.Second)
 		for i := range 50 {
-			k := spreadKey(i)
+			k := statetest.SpreadKey(i)
 			s.set(k, 1)
 			c.Set(k, 1)
 			start := time.Now()
-			w.follows(t, id, s, time.Second)
+			w.waitForClaims(t, id, s, time.Second)
 			if took := time.Since(start); took > 60*time.Millisecond {
 				t.Errorf("claim %d was seen everywhere after %v", i, took)
 			}
@@ -219,88 +240,131 @@ func TestClaimIsSeenSoon(t *testing.T) {
 	})
 }
 
-// Two processes with one identity: the older start is refused and says so.
-func TestOlderStartIsRefused(t *testing.T) {
+// Of two processes with one ID, the older incarnation is rejected.
+func TestOlderIncarnationIsRejected(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := newCluster(t, 3)
 		w.voters(t, 3)
-		s := &shelf{held: map[placement.BlockKey]paging.PartSet{spreadKey(1): 1}}
-		claimerFor(t, w, nodeID(1), 7, s)
-		w.follows(t, nodeID(1), s, 10*time.Second)
-		old := claimerFor(t, w, nodeID(1), 6, &shelf{held: map[placement.BlockKey]paging.PartSet{}})
-		w.waitFor(t, 10*time.Second, "refusal", func() bool { return old.Metrics().Refused > 0 })
-		w.follows(t, nodeID(1), s, 10*time.Second)
+		s := &fakeInventory{held: map[placement.BlockKey]paging.PartSet{statetest.SpreadKey(1): 1}}
+		claimerFor(t, w, statetest.NodeID(1), 7, s)
+		w.waitForClaims(t, statetest.NodeID(1), s, 10*time.Second)
+		old := claimerFor(t, w, statetest.NodeID(1), 6, &fakeInventory{held: map[placement.BlockKey]paging.PartSet{}})
+		testutil.EventuallyWithin(t, 10*time.Second, "refusal", func() bool { return old.Metrics().Refused > 0 })
+		w.waitForClaims(t, statetest.NodeID(1), s, 10*time.Second)
 	})
 }
 
-// Claims that were dropped while a batch of the node was on its way are not compared
-// with a replica that has not applied that batch: what it brings would be taken for
-// absent, and stay. Where the batch never shows, nothing is taken for equal.
-func TestComparingWaitsForWhatWasSent(t *testing.T) {
+// Reconciliation must wait until the replica has applied the batch in flight, or that batch's
+// claims would escape the comparison. If it never appears, all buckets are repaired.
+func TestReconcileWaitsForBatchInFlight(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := newCluster(t, 1)
-		id, other := nodeID(1), nodeID(9)
+		id := statetest.NodeID(1)
+		other := statetest.NodeID(9)
 		batch := func(sequence uint64, k placement.BlockKey) {
-			w.propose(t, id, &kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_ClaimBatch{ClaimBatch: &kvtierv1.ClaimBatch{
-				Node: other[:], Incarnation: 1, Sequence: sequence, Changes: AppendChange(nil, k, 1)}}}, 5*time.Second)
+			w.propose(
+				t,
+				id,
+				&kvtierv1.DirectoryCommand{
+					Command: &kvtierv1.DirectoryCommand_ClaimBatch{ClaimBatch: &kvtierv1.ClaimBatch{
+						Node:        other[:],
+						Incarnation: 1,
+						Sequence:    sequence,
+						Changes:     dirstate.AppendChange(nil, k, 1),
+					}},
+				},
+				5*time.Second,
+			)
 		}
-		self := &kvtierv1.JoinNode{Node: other[:], Incarnation: 1}
-		w.propose(t, id, &kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_JoinNode{JoinNode: self}}, 5*time.Second)
-		r := rand.New(rand.NewPCG(1, 1))
-		batch(1, randomKey(r, 1000))
-		w.propose(t, id, &kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_SetNodeState{SetNodeState: &kvtierv1.SetNodeState{
-			Node: other[:], Incarnation: 1, State: kvtierv1.NodeState_NODE_STATE_DOWN}}}, 5*time.Second)
-		w.propose(t, id, &kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_DropClaims{DropClaims: &kvtierv1.DropClaims{
-			Node: other[:], Incarnation: 1, ToShard: Shards}}}, 5*time.Second)
 
-		c := &Claimer{cfg: ClaimerConfig{Directory: w.node(id), Self: self}, self: other, ctx: t.Context(), joined: true, sequence: 2, gapped: true}
-		late := randomKey(r, 1000)
+		self := &kvtierv1.JoinNode{Node: other[:], Incarnation: 1}
+		w.propose(
+			t,
+			id,
+			&kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_JoinNode{JoinNode: self}},
+			5*time.Second,
+		)
+		r := rand.New(rand.NewPCG(1, 1))
+		batch(1, statetest.RandomKey(r, 1000))
+		w.propose(
+			t,
+			id,
+			&kvtierv1.DirectoryCommand{
+				Command: &kvtierv1.DirectoryCommand_SetNodeState{SetNodeState: &kvtierv1.SetNodeState{
+					Node: other[:], Incarnation: 1, State: kvtierv1.NodeState_NODE_STATE_DOWN}},
+			},
+			5*time.Second,
+		)
+		w.propose(
+			t,
+			id,
+			&kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_DropClaims{DropClaims: &kvtierv1.DropClaims{
+				Node: other[:], Incarnation: 1, ToShard: dirstate.Shards}}},
+			5*time.Second,
+		)
+
+		c := &Claimer{
+			cfg:      ClaimerConfig{Directory: w.node(id), Self: self},
+			self:     other,
+			ctx:      t.Context(),
+			joined:   true,
+			sequence: 2,
+			gapped:   true,
+		}
+
+		late := statetest.RandomKey(r, 1000)
 		var way sync.WaitGroup
 		way.Go(func() {
-			time.Sleep(gapPatience / 2)
+			time.Sleep(sequenceWaitTimeout / 2)
 			batch(2, late)
 		})
-		digests, err := c.catchUp()
+
+		digests, err := c.awaitDigests()
 		way.Wait()
-		_, want := ClaimDigest(late, 1)
+		_, want := dirstate.ClaimDigest(late, 1)
 		if err != nil || digests == nil || digests[bucketOf(&late)] != want {
-			t.Errorf("digests without the batch that was on its way: %v", err)
+			t.Errorf("got digests that lack the batch in flight: %v", err)
 		}
-		c.sequence = 7 // of a record that somebody restored to before it
-		if digests, err := c.catchUp(); err != nil || digests != nil {
-			t.Errorf("digests of a record that never comes to what was sent: %v", err)
+
+		c.sequence = 7 // as after a restore of an older snapshot
+		if digests, err := c.awaitDigests(); err != nil || digests != nil {
+			t.Errorf("got digests although the sequences never match: %v", err)
 		}
 	})
 }
 
-// Changes on their way to a leader whose log fails, or that it has refused, come to the
-// directory soon all the same.
+// Changes are published promptly even if the leader's log fails.
 func TestClaimsOutliveAFailedAppend(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := newCluster(t, 3)
 		w.voters(t, 3)
 		leader := w.leader(t, 5*time.Second)
-		s := &shelf{held: map[placement.BlockKey]paging.PartSet{}}
+		s := &fakeInventory{held: map[placement.BlockKey]paging.PartSet{}}
 		c := claimerFor(t, w, leader, 1, s)
 		for c.Metrics().Compares == 0 {
 			time.Sleep(time.Millisecond)
 		}
+
 		w.disk(leader).setRefuse(1)
-		for i := range 3 * MaxBatchChanges {
-			s.set(spreadKey(i), 1)
-			c.Set(spreadKey(i), 1)
+		for i := range 3 * dirstate.MaxBatchChanges {
+			s.set(statetest.SpreadKey(i), 1)
+			c.Set(statetest.SpreadKey(i), 1)
 		}
-		w.follows(t, leader, s, 20*time.Second)
+		w.waitForClaims(t, leader, s, 20*time.Second)
 	})
 }
 
-// A cluster goes back to a state before the present start of a node, and then to a later
-// one, in which that start has sent more than it has since it made itself known again.
+// The first restore makes the node rejoin and reset its sequence. The second brings back a higher
+// sequence.
 func TestClaimsAfterTwoRestores(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := newCluster(t, 3)
 		w.voters(t, 3)
-		id := nodeID(2)
+		id := statetest.NodeID(2)
 		saved := func() *bytes.Buffer {
 			b := &bytes.Buffer{}
 			if err := w.node(w.leader(t, 5*time.Second)).SaveSnapshot(b); err != nil {
@@ -308,22 +372,25 @@ func TestClaimsAfterTwoRestores(t *testing.T) {
 			}
 			return b
 		}
+
 		restore := func(b *bytes.Buffer) {
 			if err := w.node(w.leader(t, 5*time.Second)).RestoreSnapshot(t.Context(), b); err != nil {
 				t.Fatal(err)
 			}
 		}
+
 		before := saved()
-		s := &shelf{held: map[placement.BlockKey]paging.PartSet{}}
+		s := &fakeInventory{held: map[placement.BlockKey]paging.PartSet{}}
 		c := claimerFor(t, w, id, 1, s)
 		change := func(from, to int) {
 			for i := from; i < to; i++ {
-				s.set(spreadKey(i), 1)
-				c.Set(spreadKey(i), 1)
+				s.set(statetest.SpreadKey(i), 1)
+				c.Set(statetest.SpreadKey(i), 1)
 				time.Sleep(10 * time.Millisecond) // a batch each
 			}
-			w.follows(t, id, s, 20*time.Second)
+			w.waitForClaims(t, id, s, 20*time.Second)
 		}
+
 		change(0, 200)
 		after := saved()
 		restore(before)
@@ -333,20 +400,27 @@ func TestClaimsAfterTwoRestores(t *testing.T) {
 	})
 }
 
-// A comparison sends all claims of a bucket, also where they are more than an entry holds.
+// A bucket larger than one entry is repaired completely.
 func TestRepairOfALargeBucket(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := newCluster(t, 1)
-		s := &shelf{held: map[placement.BlockKey]paging.PartSet{}}
-		for i := range MaxBatchBytes/changeBytes + batchesMost*MaxBatchChanges + 1 {
-			k := spreadKey(i)
+		s := &fakeInventory{held: map[placement.BlockKey]paging.PartSet{}}
+		for i := range dirstate.MaxBatchBytes/dirstate.ChangeBytes + maxBatchesPerProposal*dirstate.MaxBatchChanges + 1 {
+			k := statetest.SpreadKey(i)
 			k[14], k[15] = 0, 0
 			s.set(k, 1)
 		}
-		c := claimerFor(t, w, nodeID(1), 1, s)
-		w.follows(t, nodeID(1), s, 20*time.Second)
+
+		c := claimerFor(t, w, statetest.NodeID(1), 1, s)
+		w.waitForClaims(t, statetest.NodeID(1), s, 20*time.Second)
 		if m := c.Metrics(); m.RepairedBuckets > 1 || m.Compares != 1 || m.Gaps != 0 {
 			t.Errorf("%+v", m)
 		}
 	})
+}
+
+func bucketOf(k *placement.BlockKey) int {
+	bucket, _ := dirstate.ClaimDigest(*k, 1)
+	return bucket
 }

@@ -5,52 +5,55 @@ import (
 	"time"
 )
 
-// clock is the time that this node gives to the commands which it commits as the leader.
+// clock produces the timestamps of the commands that this node commits as leader.
 //
-// It goes on from the time in the directory, as fast as time passes here: if it were simply
-// this node's, one that is a day ahead would end every session with a time to live when its
-// turn to lead comes. Where the two differ it comes nearer to this node's by a quarter of the
-// time that passes, so that a wrong clock makes a time to live no more than a fifth shorter.
+// It continues from the directory's time instead of using the wall clock, because a leader whose
+// clock is a day ahead would otherwise expire every session. It slews towards the wall clock by at
+// most 25%, so a wrong clock shortens a TTL by at most a fifth.
 //
-// A node that has heard of no other leader since its start does not know how long the
-// directory stood still: all nodes may have been off for days. It begins with its own time,
-// as there is no other, and what the directory has is as old as it is.
+// The exception is a node that has seen no other leader since it started. The whole cluster may
+// have been off for days, so it jumps to its wall clock.
 type clock struct {
-	mu   sync.Mutex
-	last time.Time // the greatest that was seen in the directory, or given to a command
-	at   time.Time // when that was, by this node's clock
-	runs bool      // last was the time then, and not what a log from before the start says
+	mu     sync.Mutex
+	last   time.Time // latest directory time observed or issued
+	at     time.Time // local time at that moment
+	synced bool      // last is current, not replayed from an old log
 }
 
-// see is told the time in the directory. live: another leader gave it since this start.
-func (c *clock) see(now time.Time, millis int64, live bool) {
+// observe records the directory's time. live means that it was committed after this process
+// started.
+func (c *clock) observe(now time.Time, millis int64, live bool) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if t := time.UnixMilli(millis); t.After(c.last) {
-		c.last, c.at = t, now
+		c.last = t
+		c.at = now
 	}
-	c.runs = c.runs || live
+	c.synced = c.synced || live
 }
 
-// next is the time of a command, in milliseconds since 1970.
+// next returns the timestamp for a command, in Unix milliseconds.
 func (c *clock) next(now time.Time) int64 {
 	c.mu.Lock()
 	defer c.mu.Unlock()
-	wall := now.Round(0)            // so that it is compared by what it says
-	passed := max(0, now.Sub(c.at)) // commands come from many goroutines
-	switch least, most := c.last.Add(passed-passed/4), c.last.Add(passed+passed/4); {
-	case !c.runs && wall.After(c.last), wall.After(least) && wall.Before(most):
+
+	wall := now.Round(0)             // strip the monotonic reading
+	elapsed := max(0, now.Sub(c.at)) // concurrent callers may arrive out of order
+	switch earliest, latest := c.last.Add(elapsed-elapsed/4), c.last.Add(elapsed+elapsed/4); {
+	case !c.synced && wall.After(c.last), wall.After(earliest) && wall.Before(latest):
 		c.last = wall
-	case wall.Before(most):
-		c.last = least
+	case wall.Before(latest):
+		c.last = earliest
 	default:
-		c.last = most
+		c.last = latest
 	}
-	c.at, c.runs = c.at.Add(passed), true
+
+	c.at = c.at.Add(elapsed)
+	c.synced = true
 	return c.last.UnixMilli()
 }
 
-// seeTime keeps the clock at what the directory says.
-func (d *Directory) seeTime(r *replica) {
-	d.clock.see(d.cfg.Clock(), r.fsm.millis.Load(), r.fsm.index.Load() > r.had)
+// syncClock feeds the state machine's time to the clock.
+func (d *Directory) syncClock(r *replica) {
+	d.clock.observe(d.cfg.Clock(), r.fsm.millis.Load(), r.fsm.index.Load() > r.lastIndexAtOpen)
 }

@@ -8,7 +8,7 @@ import (
 func TestClockOfALeader(t *testing.T) {
 	start := time.UnixMilli(1_700_000_000_000)
 	for what, c := range map[string]struct {
-		ahead  time.Duration // of what the directory says, when that was seen
+		ahead  time.Duration // offset of the local clock from the directory's
 		live   bool
 		passed time.Duration
 		want   time.Duration // after start
@@ -24,19 +24,21 @@ func TestClockOfALeader(t *testing.T) {
 	} {
 		var k clock
 		now := start.Add(c.ahead)
-		k.see(now, start.UnixMilli(), c.live)
+		k.observe(now, start.UnixMilli(), c.live)
 		if got := k.next(now.Add(c.passed)) - start.UnixMilli(); got != c.want.Milliseconds() {
 			t.Errorf("%s: %d ms after the start, want %v", what, got, c.want)
 		}
 	}
-	// What passes between two commands is not lost, however little it is.
+
+	// Tiny intervals must not be lost to rounding.
 	var k clock
 	ahead := start.Add(24 * time.Hour)
-	k.see(ahead, start.UnixMilli(), true)
+	k.observe(ahead, start.UnixMilli(), true)
 	var got int64
 	for i := range 10_000 {
 		got = k.next(ahead.Add(time.Duration(i+1) * 100 * time.Microsecond))
 	}
+
 	if got != start.UnixMilli()+1250 {
 		t.Errorf("a second in small steps is %d ms", got-start.UnixMilli())
 	}

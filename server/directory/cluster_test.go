@@ -1,7 +1,9 @@
 package directory
 
 import (
+	"bytes"
 	"context"
+	"crypto/sha256"
 	"errors"
 	"fmt"
 	"math/rand/v2"
@@ -12,27 +14,33 @@ import (
 	"testing/synctest"
 	"time"
 
+	"google.golang.org/protobuf/encoding/protodelim"
+	"google.golang.org/protobuf/encoding/protowire"
+
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/paging/testutil"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	dirstate "github.com/kvtier/kvtier/server/directory/state"
+	"github.com/kvtier/kvtier/server/directory/statetest"
 	"github.com/kvtier/kvtier/server/placement"
 )
 
-// network joins the replicas of a test cluster: pipes, and links that can be cut.
+// network connects bare replicas with pipes. It tests this package below the layers that
+// clustertest needs.
 type network struct {
 	mu    sync.Mutex
 	nodes map[placement.NodeID]*testNode
 	cut   map[[2]placement.NodeID]bool
-	deaf  map[[2]placement.NodeID]bool // links on which nobody reads what is sent
-	mute  map[placement.NodeID]bool    // nodes that gossip sees and whose replica nobody reaches
-	slow  time.Duration                // what a leader waits for when it looks after its configuration
-	gone  time.Duration                // since when nodes are gone that are not seen
+	deaf  map[[2]placement.NodeID]bool // links that accept data but never deliver it
+	mute  map[placement.NodeID]bool    // nodes that gossip sees but Raft cannot reach
+	slow  time.Duration                // delay of Members
+	gone  time.Duration                // reported downtime of failed nodes
 	conns map[net.Conn][2]placement.NodeID
-	lose  func() bool // whether the answer to a forwarded command is lost; nil: never
-	bytes int64       // applied that make a snapshot due; 0: as in the product
+	lose  func() bool // optional; drops the response to a forwarded command
+	bytes int64       // overrides snapshotBytes
 }
 
-// testNode is one node: its replica, its disk that survives restarts, and what
-// it says of the others.
+// testNode is a replica with a disk that survives restarts. It implements Peers.
 type testNode struct {
 	id     placement.NodeID
 	net    *network
@@ -58,9 +66,11 @@ func (n *testNode) Dial(ctx context.Context, id placement.NodeID) (net.Conn, err
 	reachable := peer != nil && peer.up && n.up && !w.cut[pair(n.id, id)] && !w.mute[id]
 	deaf := w.deaf[pair(n.id, id)]
 	w.mu.Unlock()
+
 	if !reachable {
 		return nil, fmt.Errorf("%s cannot reach %s", n.id.Short(), id.Short())
 	}
+
 	here, there := net.Pipe()
 	if !deaf {
 		select {
@@ -69,24 +79,27 @@ func (n *testNode) Dial(ctx context.Context, id placement.NodeID) (net.Conn, err
 			return nil, ctx.Err()
 		}
 	}
+
 	w.mu.Lock()
 	w.conns[here], w.conns[there] = pair(n.id, id), pair(n.id, id)
 	w.mu.Unlock()
 	return here, nil
 }
 
-func (n *testNode) Forward(ctx context.Context, leader placement.NodeID, command []byte) (Result, error) {
+func (n *testNode) Forward(ctx context.Context, leader placement.NodeID, command []byte) (dirstate.Result, error) {
 	n.net.mu.Lock()
 	peer := n.net.nodes[leader]
 	reachable := peer.up && !n.net.cut[pair(n.id, leader)]
 	d, lose := peer.dir, n.net.lose
 	n.net.mu.Unlock()
+
 	if !reachable {
-		return Invalid, errors.New("unreachable")
+		return dirstate.Invalid, errors.New("unreachable")
 	}
+
 	r, err := d.ProposeHere(ctx, command)
 	if lose != nil && lose() {
-		return Invalid, errors.New("the answer was lost")
+		return dirstate.Invalid, errors.New("the answer was lost")
 	}
 	return r, err
 }
@@ -95,9 +108,11 @@ func (n *testNode) Members() []placement.Member {
 	n.net.mu.Lock()
 	slow := n.net.slow
 	n.net.mu.Unlock()
+
 	time.Sleep(slow)
 	n.net.mu.Lock()
 	defer n.net.mu.Unlock()
+
 	var out []placement.Member
 	for id, peer := range n.net.nodes {
 		m := placement.Member{ID: id, Seen: peer.up && !n.net.cut[pair(n.id, id)]}
@@ -116,7 +131,7 @@ func pair(a, b placement.NodeID) [2]placement.NodeID {
 	return [2]placement.NodeID{a, b}
 }
 
-// setCut cuts or joins the link of two nodes.
+// setCut cuts or restores a link.
 func (w *network) setCut(a, b placement.NodeID, cut bool) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -124,7 +139,7 @@ func (w *network) setCut(a, b placement.NodeID, cut bool) {
 	w.dropLocked(func(p [2]placement.NodeID) bool { return p == pair(a, b) })
 }
 
-// setMute has nobody reach a node's replica any more, which gossip still sees, or ends that.
+// setMute blocks or unblocks Raft traffic to a node, without affecting gossip.
 func (w *network) setMute(id placement.NodeID, mute bool) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -132,7 +147,7 @@ func (w *network) setMute(id placement.NodeID, mute bool) {
 	w.dropLocked(func(p [2]placement.NodeID) bool { return p[0] == id || p[1] == id })
 }
 
-// setDeaf has nobody read any more what two nodes send each other, or join them again.
+// setDeaf makes a link swallow data, or restores it.
 func (w *network) setDeaf(a, b placement.NodeID, deaf bool) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
@@ -151,14 +166,28 @@ func (w *network) dropLocked(match func([2]placement.NodeID) bool) {
 
 func newCluster(t *testing.T, n int) *network {
 	t.Helper()
-	w := &network{gone: time.Hour, nodes: map[placement.NodeID]*testNode{}, cut: map[[2]placement.NodeID]bool{}, deaf: map[[2]placement.NodeID]bool{}, mute: map[placement.NodeID]bool{}, conns: map[net.Conn][2]placement.NodeID{}}
+	w := &network{
+		gone:  time.Hour,
+		nodes: map[placement.NodeID]*testNode{},
+		cut:   map[[2]placement.NodeID]bool{},
+		deaf:  map[[2]placement.NodeID]bool{},
+		mute:  map[placement.NodeID]bool{},
+		conns: map[net.Conn][2]placement.NodeID{},
+	}
+
 	for i := range n {
-		id := nodeID(i + 1)
+		id := statetest.NodeID(i + 1)
 		w.add(t)
 		if i == 0 {
-			w.waitFor(t, 5*time.Second, "a first leader", func() bool { _, ok := w.node(id).Leader(); return ok })
+			testutil.EventuallyWithin(
+				t,
+				5*time.Second,
+				"a first leader",
+				func() bool { _, ok := w.node(id).Leader(); return ok },
+			)
 		}
 	}
+
 	t.Cleanup(func() {
 		for id := range w.nodes {
 			w.kill(t, id)
@@ -167,17 +196,17 @@ func newCluster(t *testing.T, n int) *network {
 	return w
 }
 
-// add starts the next node; the first one makes the cluster.
+// add starts another node. The first one bootstraps the cluster.
 func (w *network) add(t *testing.T) placement.NodeID {
 	t.Helper()
 	w.mu.Lock()
-	id := nodeID(len(w.nodes) + 1)
+	id := statetest.NodeID(len(w.nodes) + 1)
 	w.nodes[id] = &testNode{
 		id: id, net: w, accept: make(chan net.Conn, 16),
 		disk: newTestDisk(),
 	}
 	w.mu.Unlock()
-	w.start(t, id, id == nodeID(1))
+	w.start(t, id, id == statetest.NodeID(1))
 	return id
 }
 
@@ -192,6 +221,7 @@ func (w *network) start(t *testing.T, id placement.NodeID, bootstrap bool) {
 	w.mu.Lock()
 	n := w.nodes[id]
 	w.mu.Unlock()
+
 	d, err := Open(Config{
 		ID: id, Dir: t.TempDir(), Peers: n, Bootstrap: bootstrap, snapshotBytes: w.bytes,
 		OpenStores: func(string) (*Stores, error) {
@@ -201,8 +231,10 @@ func (w *network) start(t *testing.T, id placement.NodeID, bootstrap bool) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	w.mu.Lock()
-	n.dir, n.up = d, true
+	n.dir = d
+	n.up = true
 	w.mu.Unlock()
 }
 
@@ -215,13 +247,16 @@ func (w *network) kill(t *testing.T, id placement.NodeID) {
 	n.up = false
 	w.dropLocked(func(p [2]placement.NodeID) bool { return p[0] == id || p[1] == id })
 	w.mu.Unlock()
+
 	if !wasUp {
 		return
 	}
+
 	n.disk.setHang(false)
 	if err := n.dir.Close(); err != nil {
 		t.Errorf("close node %s: %v", id.Short(), err)
 	}
+
 	for {
 		select {
 		case c := <-n.accept:
@@ -233,24 +268,11 @@ func (w *network) kill(t *testing.T, id placement.NodeID) {
 	}
 }
 
-// waitFor waits in fake time.
-func (w *network) waitFor(t *testing.T, within time.Duration, what string, ok func() bool) time.Duration {
-	t.Helper()
-	start := time.Now()
-	for !ok() {
-		if time.Since(start) > within {
-			t.Fatalf("no %s within %v", what, within)
-		}
-		time.Sleep(10 * time.Millisecond)
-	}
-	return time.Since(start)
-}
-
 // leader waits until the nodes that are up and not stalled agree on one.
 func (w *network) leader(t *testing.T, within time.Duration) placement.NodeID {
 	t.Helper()
 	var leader placement.NodeID
-	w.waitFor(t, within, "leader", func() bool {
+	testutil.EventuallyWithin(t, within, "leader", func() bool {
 		seen := map[placement.NodeID]bool{}
 		for _, n := range w.upNodes() {
 			if n.dir.Stalled() != "" {
@@ -286,23 +308,22 @@ func (w *network) upNodes() []*testNode {
 	return out
 }
 
-// voters waits until all nodes know that so many vote: until then the loss of the leader may
-// leave too few of those that voted before.
+// voters waits until every node sees the given number of voters. Before that, a crash could lose
+// the quorum.
 func (w *network) voters(t *testing.T, want int) {
 	t.Helper()
-	w.waitFor(t, 20*time.Second, fmt.Sprintf("%d voters", want), func() bool {
+	testutil.EventuallyWithin(t, 20*time.Second, fmt.Sprintf("%d voters", want), func() bool {
 		w.leader(t, 10*time.Second)
 		return !slices.ContainsFunc(w.upNodes(), func(n *testNode) bool { return n.dir.Status().Voters != want })
 	})
 }
 
-func join(id placement.NodeID, incarnation uint64, name string) *kvtierv1.DirectoryCommand {
-	return &kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_JoinNode{JoinNode: &kvtierv1.JoinNode{
-		Node: id[:], Incarnation: incarnation, Name: name, PeerAddress: "127.0.0.1:1",
-	}}}
-}
-
-func (w *network) propose(t *testing.T, at placement.NodeID, c *kvtierv1.DirectoryCommand, within time.Duration) Result {
+func (w *network) propose(
+	t *testing.T,
+	at placement.NodeID,
+	c *kvtierv1.DirectoryCommand,
+	within time.Duration,
+) dirstate.Result {
 	t.Helper()
 	ctx, cancel := context.WithTimeout(t.Context(), within)
 	defer cancel()
@@ -316,24 +337,69 @@ func (w *network) propose(t *testing.T, at placement.NodeID, c *kvtierv1.Directo
 // agree waits until all nodes that are up hold the same state.
 func (w *network) agree(t *testing.T, within time.Duration) {
 	t.Helper()
-	w.waitFor(t, within, "agreement of all replicas", func() bool {
+	testutil.EventuallyWithin(t, within, "agreement of all replicas", func() bool {
 		hashes := map[[32]byte]bool{}
 		for _, n := range w.upNodes() {
-			n.dir.Read(func(s *State) { hashes[s.hashOfClaimsAndNodes()] = true })
+			n.dir.Read(func(s *dirstate.State) { hashes[hashWithoutClock(s)] = true })
 		}
 		return len(hashes) == 1
 	})
 }
 
-// hashOfClaimsAndNodes leaves the clock out, which ticks while a test compares.
-func (s *State) hashOfClaimsAndNodes() [32]byte {
-	now, applied := s.nowMillis, s.applied
-	defer func() { s.nowMillis, s.applied = now, applied }()
-	s.nowMillis, s.applied = 0, 0
-	return s.Hash()
+// hashWithoutClock hashes a state except for the fields that the leader's ticks keep changing.
+func hashWithoutClock(s *dirstate.State) [32]byte {
+	return sha256.Sum256(editSnapshot(s, func(h *kvtierv1.SnapshotHeader) {
+		h.NowUnixMs = 0
+		h.Applied = 0
+	}))
+}
+
+// editSnapshot returns a valid snapshot of s with a modified header.
+func editSnapshot(s *dirstate.State, edit func(*kvtierv1.SnapshotHeader)) []byte {
+	var in, out bytes.Buffer
+	err := s.Snapshot().Write(&in)
+	for err == nil && in.Len() > 0 {
+		record := &kvtierv1.DirectoryRecord{}
+		if err = protodelim.UnmarshalFrom(&in, record); err != nil {
+			break
+		}
+		if header := record.GetHeader(); header != nil {
+			edit(header)
+		}
+		if end := record.GetEnd(); end != nil {
+			sum := sha256.Sum256(out.Bytes())
+			end.StateHash = sum[:]
+		}
+		_, err = protodelim.MarshalTo(&out, record)
+	}
+	if err != nil {
+		panic(err)
+	}
+	return out.Bytes()
+}
+
+func hasNode(s *dirstate.State, id placement.NodeID) bool {
+	_, ok := s.Node(id)
+	return ok
+}
+
+func nodeRecord(s *dirstate.State, id placement.NodeID) dirstate.Node {
+	n, _ := s.Node(id)
+	return n
+}
+
+// claimedParts returns the parts of a block that a node claims.
+func claimedParts(s *dirstate.State, k placement.BlockKey, id placement.NodeID) paging.PartSet {
+	for _, h := range s.Locate(k, nil) {
+		if h.Node == id {
+			return h.Parts
+		}
+	}
+	return 0
 }
 
 func TestLeaderKilled(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := newCluster(t, 3)
 		w.voters(t, 3)
@@ -341,9 +407,10 @@ func TestLeaderKilled(t *testing.T) {
 		w.kill(t, old)
 		start := time.Now()
 		other := w.upNodes()[0].id
-		if r := w.propose(t, other, join(other, 1, "after"), 5*time.Second); r != OK {
+		if r := w.propose(t, other, statetest.Join(other, 1, "after"), 5*time.Second); r != dirstate.OK {
 			t.Fatal(r)
 		}
+
 		if took := time.Since(start); took > 2*time.Second {
 			t.Errorf("ownership writes resumed after %v, more than 2 s", took)
 		}
@@ -352,9 +419,10 @@ func TestLeaderKilled(t *testing.T) {
 	})
 }
 
-// A leader whose log disk hangs goes on sending heartbeats; the watchdog makes
-// the others elect all the same (hashicorp/raft#503).
+// A leader with a hung disk keeps sending heartbeats. The watchdog must force an election
+// (hashicorp/raft#503).
 func TestLeaderDiskHangs(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := newCluster(t, 3)
 		w.voters(t, 3)
@@ -367,20 +435,36 @@ func TestLeaderDiskHangs(t *testing.T) {
 				other = n.id
 			}
 		}
-		if r := w.propose(t, other, join(other, 1, "after"), 10*time.Second); r != OK {
+
+		if r := w.propose(t, other, statetest.Join(other, 1, "after"), 10*time.Second); r != dirstate.OK {
 			t.Fatal(r)
 		}
 		if took := time.Since(start); took > 5*time.Second {
 			t.Errorf("another leader committed after %v, more than 5 s", took)
 		}
 		if w.node(old).Stalled() == "" {
-			t.Error("the old leader does not say that its disk is stalled")
+			t.Error("the old leader does not report a stalled disk")
 		}
-		if err := w.node(old).ReadLatest(t.Context(), func(*State) {}); !errors.Is(err, paging.ErrUnavailable) {
+
+		if err := w.node(
+			old,
+		).ReadLatest(
+			t.Context(),
+			func(*dirstate.State) {},
+		); !errors.Is(
+			err,
+			paging.ErrUnavailable,
+		) {
 			t.Errorf("a cut-off leader answered a linearizable read: %v", err)
 		}
+
 		w.nodes[old].disk.setHang(false)
-		w.waitFor(t, 10*time.Second, "return of the old leader", func() bool { return w.node(old).Stalled() == "" })
+		testutil.EventuallyWithin(
+			t,
+			10*time.Second,
+			"return of the old leader",
+			func() bool { return w.node(old).Stalled() == "" },
+		)
 		w.agree(t, 10*time.Second)
 	})
 }
@@ -388,6 +472,7 @@ func TestLeaderDiskHangs(t *testing.T) {
 // A follower whose log refuses one append catches up without a restart of the leader
 // (hashicorp/raft#612), or of its node.
 func TestFollowerRefusesOneAppend(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := newCluster(t, 3)
 		w.voters(t, 3)
@@ -400,17 +485,17 @@ func TestFollowerRefusesOneAppend(t *testing.T) {
 				}
 			}
 			for i := range 5 {
-				w.propose(t, leader, join(nodeID(50+i), uint64(round+1), "n"), 5*time.Second)
+				w.propose(t, leader, statetest.Join(statetest.NodeID(50+i), uint64(round+1), "n"), 5*time.Second)
 			}
 			w.agree(t, 5*time.Second)
 		}
 	})
 }
 
-// A leader that hands over to a node which does not answer refuses commands until that
-// call has timed out, also when it is elected again meanwhile (hashicorp/raft#696): it
-// is cut off instead, and ownership changes resume.
+// A leadership transfer to an unresponsive node blocks commands until it times out, even across a
+// re-election (hashicorp/raft#696). The leader must isolate itself instead.
 func TestInterruptedHandOver(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := newCluster(t, 3)
 		w.voters(t, 3)
@@ -418,51 +503,75 @@ func TestInterruptedHandOver(t *testing.T) {
 			old := w.leader(t, 10*time.Second)
 			var others []placement.NodeID
 			for i := range 3 {
-				if id := nodeID(i + 1); id != old {
+				if id := statetest.NodeID(i + 1); id != old {
 					others = append(others, id)
 				}
 			}
+
 			w.setDeaf(old, others[0], true)
 			d := w.node(old)
-			for range 1 + connPool { // the connections that were open are closed, which is seen at once
-				if err := d.make(d.now.Load(), placement.Change{Kind: placement.HandOver, Node: others[0]}, 0); err == nil {
-					t.Error("handed over to a node that does not hear")
+			for range 1 + connPool { // use up the stale pooled connections
+				if err := d.applyChange(
+					d.current.Load(),
+					placement.Change{Kind: placement.HandOver, Node: others[0]},
+					0,
+				); err == nil {
+					t.Error("leadership was transferred to an unresponsive node")
 				}
 			}
+
 			start := time.Now()
-			w.propose(t, others[1], join(nodeID(50), uint64(round+1), "n"), 10*time.Second)
+			w.propose(t, others[1], statetest.Join(statetest.NodeID(50), uint64(round+1), "n"), 10*time.Second)
 			t.Logf("resumed after %v", time.Since(start))
 			w.setDeaf(old, others[0], false)
-			w.waitFor(t, 20*time.Second, "return of the old leader", func() bool { return w.node(old).Stalled() == "" })
-			w.propose(t, old, join(nodeID(51), uint64(round+1), "n"), 10*time.Second)
+			testutil.EventuallyWithin(
+				t,
+				20*time.Second,
+				"return of the old leader",
+				func() bool { return w.node(old).Stalled() == "" },
+			)
+			w.propose(t, old, statetest.Join(statetest.NodeID(51), uint64(round+1), "n"), 10*time.Second)
 			w.agree(t, 10*time.Second)
 		}
 	})
 }
 
-// Leaders that change faster than a leader's work ends: each node still does it once at a time, commands are
-// accepted as soon as it is over, and every node says what Raft says (hashicorp/raft#426).
+// Rapid leader changes neither overlap the leader's work nor leave a node with a wrong role
+// (hashicorp/raft#426).
 func TestLeadershipFlaps(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := newCluster(t, 3)
 		w.voters(t, 3)
 		w.mu.Lock()
 		w.slow = time.Second
 		w.mu.Unlock()
+
 		start, changes := time.Now(), 0
 		for last := w.leader(t, 5*time.Second); changes < 100; changes++ {
 			d := w.node(last)
-			to := nodeID(1 + changes%3)
+			to := statetest.NodeID(1 + changes%3)
 			if to == last {
-				to = nodeID(1 + (changes+1)%3)
+				to = statetest.NodeID(1 + (changes+1)%3)
 			}
-			if err := d.make(d.now.Load(), placement.Change{Kind: placement.HandOver, Node: to}, 0); err != nil {
+			if err := d.applyChange(
+				d.current.Load(),
+				placement.Change{Kind: placement.HandOver, Node: to},
+				0,
+			); err != nil {
 				t.Fatal(err)
 			}
-			w.waitFor(t, time.Second, "other leader", func() bool { last = w.leader(t, time.Second); return last == to })
+
+			testutil.EventuallyWithin(
+				t,
+				time.Second,
+				"other leader",
+				func() bool { last = w.leader(t, time.Second); return last == to },
+			)
 		}
+
 		t.Logf("%d leaders in %v", changes, time.Since(start))
-		w.propose(t, nodeID(1), join(nodeID(50), 1, "n"), 2*time.Second)
+		w.propose(t, statetest.NodeID(1), statetest.Join(statetest.NodeID(50), 1, "n"), 2*time.Second)
 		w.agree(t, 5*time.Second)
 		leader := w.leader(t, time.Second)
 		for _, n := range w.upNodes() {
@@ -473,23 +582,26 @@ func TestLeadershipFlaps(t *testing.T) {
 	})
 }
 
-// A replica that was away for long gets what it lacks as soon as it is back.
+// Raft's backoff does not delay a replica that returns after a long outage.
 func TestReplicaThatWasAwayCatchesUpAtOnce(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := newCluster(t, 3)
 		w.voters(t, 3)
 		w.mu.Lock()
-		w.gone = time.Second // so that it is replaced by none
+		w.gone = time.Second // too short to be replaced
 		w.mu.Unlock()
+
 		leader := w.leader(t, 5*time.Second)
-		away := nodeID(1)
+		away := statetest.NodeID(1)
 		if away == leader {
-			away = nodeID(2)
+			away = statetest.NodeID(2)
 		}
+
 		for _, d := range []time.Duration{3 * time.Second, 15 * time.Second, 5 * time.Minute} {
 			w.kill(t, away)
 			time.Sleep(d)
-			w.propose(t, leader, join(nodeID(50), uint64(d), "n"), 5*time.Second)
+			w.propose(t, leader, statetest.Join(statetest.NodeID(50), uint64(d), "n"), 5*time.Second)
 			w.start(t, away, false)
 			w.agree(t, 2*time.Second)
 		}
@@ -497,6 +609,7 @@ func TestReplicaThatWasAwayCatchesUpAtOnce(t *testing.T) {
 }
 
 func TestMinorityRefuses(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := newCluster(t, 3)
 		w.voters(t, 3)
@@ -506,14 +619,34 @@ func TestMinorityRefuses(t *testing.T) {
 				w.setCut(old, n.id, true)
 			}
 		}
+
 		ctx, cancel := context.WithTimeout(t.Context(), 3*time.Second)
 		defer cancel()
-		if _, err := w.node(old).Propose(ctx, join(old, 9, "minority")); !errors.Is(err, paging.ErrUnavailable) {
+
+		if _, err := w.node(
+			old,
+		).Propose(
+			ctx,
+			statetest.Join(old, 9, "minority"),
+		); !errors.Is(
+			err,
+			paging.ErrUnavailable,
+		) {
 			t.Fatalf("the minority accepted an ownership change: %v", err)
 		}
-		if err := w.node(old).ReadLatest(t.Context(), func(*State) {}); !errors.Is(err, paging.ErrUnavailable) {
+
+		if err := w.node(
+			old,
+		).ReadLatest(
+			t.Context(),
+			func(*dirstate.State) {},
+		); !errors.Is(
+			err,
+			paging.ErrUnavailable,
+		) {
 			t.Fatalf("the minority answered a linearizable read: %v", err)
 		}
+
 		var other placement.NodeID
 		for _, n := range w.upNodes() {
 			if n.id != old {
@@ -521,7 +654,7 @@ func TestMinorityRefuses(t *testing.T) {
 				w.setCut(old, n.id, false)
 			}
 		}
-		w.propose(t, other, join(other, 9, "majority"), 10*time.Second)
+		w.propose(t, other, statetest.Join(other, 9, "majority"), 10*time.Second)
 		w.agree(t, 10*time.Second)
 	})
 }
@@ -529,12 +662,13 @@ func TestMinorityRefuses(t *testing.T) {
 // Commands retried while leaders are killed take effect exactly once: each
 // batch flips a claim, so one applied twice, or never, shows.
 func TestRetriedCommandsApplyOnce(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := newCluster(t, 3)
 		w.voters(t, 3)
-		r := rand.New(rand.NewPCG(testSeed(t), 3))
-		id := nodeID(40)
-		w.propose(t, nodeID(1), join(id, 1, "claimer"), 10*time.Second)
+		r := rand.New(rand.NewPCG(testutil.Seed(t), 3))
+		id := statetest.NodeID(40)
+		w.propose(t, statetest.NodeID(1), statetest.Join(id, 1, "claimer"), 10*time.Second)
 		o := &owner{id: id, incarnation: 1}
 		want := map[placement.BlockKey]paging.PartSet{}
 		for i := range 500 {
@@ -544,22 +678,49 @@ func TestRetriedCommandsApplyOnce(t *testing.T) {
 				w.leader(t, 10*time.Second)
 				w.start(t, victim, false)
 			}
-			k := randomKey(r, 50)
+
+			k := statetest.RandomKey(r, 50)
 			want[k] ^= 1
 			up := w.upNodes()
-			c := claimBatch(o, o.sequence+1, AppendChange(nil, k, want[k]))
-			if res := w.propose(t, up[r.IntN(len(up))].id, c, 20*time.Second); res != OK {
+			c := statetest.ClaimBatch(o.id, o.incarnation, o.sequence+1, dirstate.AppendChange(nil, k, want[k]))
+			if res := w.propose(t, up[r.IntN(len(up))].id, c, 20*time.Second); res != dirstate.OK {
 				t.Fatalf("batch %d: %v", i, res)
 			}
 			o.sequence++
 		}
+
 		w.agree(t, 10*time.Second)
-		w.upNodes()[0].dir.Read(func(s *State) {
+		w.upNodes()[0].dir.Read(func(s *dirstate.State) {
 			for k, parts := range want {
-				if got := s.claims.get(k, s.nodes[id].number); got != parts {
+				if got := claimedParts(s, k, id); got != parts {
 					t.Errorf("claim %v: %b, want %b", k, got, parts)
 				}
 			}
 		})
 	})
+}
+
+// The leader rejects unknown commands, which would stop every replica.
+func TestLeaderRefusesUnknownCommands(t *testing.T) {
+	t.Parallel()
+	synctest.Test(t, func(t *testing.T) {
+		w := newCluster(t, 1)
+		d := w.node(statetest.NodeID(1))
+		before := d.current.Load().raft.LastIndex()
+		later := protowire.AppendTag(nil, 99, protowire.BytesType)
+		later = protowire.AppendBytes(later, []byte("of a later version"))
+		if _, err := d.ProposeHere(t.Context(), later); !errors.Is(err, paging.ErrInvalid) {
+			t.Errorf("proposed: %v, want %v", err, paging.ErrInvalid)
+		}
+		if last := d.current.Load().raft.LastIndex(); last != before {
+			t.Errorf("the log grew from %d to %d", before, last)
+		}
+	})
+}
+
+// owner is a simulated node's side of the claim protocol.
+type owner struct {
+	id          placement.NodeID
+	incarnation uint64
+	sequence    uint64
 }

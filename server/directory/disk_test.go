@@ -19,19 +19,19 @@ type testDisk struct {
 	snapshots raft.SnapshotStore
 
 	mu     sync.Mutex
-	hang   chan struct{} // not nil: writes wait for it
-	refuse int           // the next appends fail
-	broken error         // what all writes answer; nil: they work
-	reads  int           // the n-th read of an entry from now on fails; 0: none does
-	shut   int           // the next times that it is opened fail
-	read   func()        // called with each read of an entry; nil: nothing is
+	hang   chan struct{} // if set, writes block on it
+	refuse int           // number of appends to fail
+	broken error         // if set, all writes return it
+	reads  int           // countdown to a failing read; 0 disables it
+	shut   int           // number of opens to fail
+	read   func()        // optional hook for entry reads
 }
 
 func newTestDisk() *testDisk {
 	return &testDisk{InmemStore: raft.NewInmemStore(), snapshots: raft.NewInmemSnapshotStore()}
 }
 
-// open is what a replica does with the disk when it starts.
+// open is a Config.OpenStores function.
 func (s *testDisk) open() (*Stores, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -42,7 +42,7 @@ func (s *testDisk) open() (*Stores, error) {
 	return &Stores{Log: s, Stable: s, Snapshots: s.snapshots, Close: func() error { return nil }}, nil
 }
 
-// write is what all writes begin with.
+// write applies the injected faults to a write.
 func (s *testDisk) write() error {
 	s.mu.Lock()
 	hang, broken := s.hang, s.broken
@@ -60,6 +60,7 @@ func (s *testDisk) StoreLogs(l []*raft.Log) error {
 		s.refuse--
 	}
 	s.mu.Unlock()
+
 	if refuse {
 		return errors.New("append refused by the test")
 	}
@@ -98,6 +99,7 @@ func (s *testDisk) GetLog(index uint64, l *raft.Log) error {
 	s.reads = max(0, s.reads-1)
 	read := s.read
 	s.mu.Unlock()
+
 	if read != nil {
 		read()
 	}
@@ -126,7 +128,7 @@ func (s *testDisk) setRefuse(n int) {
 	s.refuse = n
 }
 
-// setBroken makes all writes answer err; nil: they work again.
+// setBroken makes all writes return err. nil repairs the disk.
 func (s *testDisk) setBroken(err error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
@@ -147,13 +149,12 @@ func (lostSnapshots) Open(string) (*raft.SnapshotMeta, io.ReadCloser, error) {
 	return nil, nil, syscall.EIO
 }
 
-// cachedFiles are files as the kernel keeps them: what is written is in its cache, and on the
-// disk once it is synced. After a sync that fails the cache goes on showing what it did not
-// write, and no later one writes it.
+// cachedFiles simulates the Linux page cache. After a failed sync, the data stays readable but is
+// never written to disk.
 type cachedFiles struct {
 	mu    sync.Mutex
 	files map[string]*cachedFile
-	fail  int // the next syncs that do
+	fail  int // number of syncs to fail
 }
 
 type cachedFile struct {
@@ -174,12 +175,13 @@ func (f *cachedFiles) failsStill() bool {
 	return f.fail > 0
 }
 
-// losePower leaves what is on the disk.
+// losePower discards unsynced data.
 func (f *cachedFiles) losePower() {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	for _, file := range f.files {
-		file.cache, file.dirty = slices.Clone(file.disk), nil
+		file.cache = slices.Clone(file.disk)
+		file.dirty = nil
 	}
 }
 
@@ -243,12 +245,14 @@ func (f *cachedFile) WriteAt(b []byte, at int64) (int, error) {
 func (f *cachedFile) Sync() error {
 	f.of.mu.Lock()
 	defer f.of.mu.Unlock()
+
 	dirty := f.dirty
 	f.dirty = nil
 	if f.of.fail > 0 {
 		f.of.fail--
 		return syscall.EIO
 	}
+
 	for _, r := range dirty {
 		copy(f.disk[r[0]:r[1]], f.cache[r[0]:])
 	}

@@ -1,11 +1,13 @@
-// Package directory is the replicated directory of a cluster: its nodes, its
-// namespaces, and which node claims to hold which block.
+// Package directory runs the local replica of the cluster directory, which records nodes,
+// namespaces, sessions, plans and claims (block locations).
 //
-// State is the pure state machine: commands in, results out; the same commands
-// give the same state on every replica, whatever the machine. It has no clock
-// (time is a field of a command and never runs backwards), no randomness, no
-// I/O, and depends on no map order.
+// The state machine is in the state subpackage. This package replicates it with hashicorp/raft:
 //
-// A claim is a hint: its owner validates it when it is used. Nothing here moves
-// a page or is on the path of a local hit.
+//   - Directory.Read serves possibly stale reads from local memory, so cache lookups never wait for
+//     Raft. ReadLatest is linearizable and works only on the leader.
+//   - Directory.Propose forwards a command to the leader and retries until its outcome is known.
+//   - Claimer keeps this node's claims in sync with what it holds.
+//   - The leader manages the set of voters (leader.go).
+//   - A replica whose disk hangs or fails isolates itself and restarts Raft when the disk recovers
+//     (diskmonitor.go).
 package directory

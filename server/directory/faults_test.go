@@ -13,28 +13,39 @@ import (
 	"github.com/hashicorp/raft"
 
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/paging/testutil"
+	dirstate "github.com/kvtier/kvtier/server/directory/state"
+	"github.com/kvtier/kvtier/server/directory/statetest"
 	"github.com/kvtier/kvtier/server/placement"
 )
 
-// rejoins mends what is wrong with a node's disk, and waits until the node follows again.
+// rejoins repairs a node's disk and waits until the node has caught up.
 func (w *network) rejoins(t *testing.T, id placement.NodeID, mend func()) {
 	t.Helper()
 	d := w.node(id)
-	w.waitFor(t, 10*time.Second, "word of the broken disk", func() bool { return d.Stalled() != "" })
+	testutil.EventuallyWithin(
+		t,
+		10*time.Second,
+		"the disk failure to be reported",
+		func() bool { return d.Stalled() != "" },
+	)
 	if !strings.Contains(d.Stalled(), "disk") {
 		t.Errorf("stalled says %q", d.Stalled())
 	}
+
 	if err := d.Err(); err != nil {
-		t.Errorf("the replica is given up: %v", err)
+		t.Errorf("the replica failed permanently: %v", err)
 	}
+
 	mend()
-	w.waitFor(t, 10*time.Second, "return of the replica", func() bool { return d.Stalled() == "" })
+	testutil.EventuallyWithin(t, 10*time.Second, "return of the replica", func() bool { return d.Stalled() == "" })
 	w.agree(t, 10*time.Second)
 }
 
-// A follower whose file system became read-only hears of a new term, which it cannot save:
-// it is cut off, goes on in memory, and follows again once the disk takes writes.
+// A follower that cannot save a new term isolates itself, keeps serving reads, and rejoins when its
+// disk recovers.
 func TestFollowerCannotSaveItsTerm(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := newCluster(t, 3)
 		w.voters(t, 3)
@@ -45,18 +56,25 @@ func TestFollowerCannotSaveItsTerm(t *testing.T) {
 				others = append(others, n.id)
 			}
 		}
+
 		w.disk(others[0]).setBroken(syscall.EROFS)
-		if err := w.node(old).make(w.node(old).now.Load(), placement.Change{Kind: placement.HandOver, Node: others[1]}, 0); err != nil {
+		if err := w.node(
+			old,
+		).applyChange(
+			w.node(old).current.Load(),
+			placement.Change{Kind: placement.HandOver, Node: others[1]},
+			0,
+		); err != nil {
 			t.Fatal(err)
 		}
-		w.propose(t, others[1], join(nodeID(50), 1, "after"), 5*time.Second)
+		w.propose(t, others[1], statetest.Join(statetest.NodeID(50), 1, "after"), 5*time.Second)
 		w.rejoins(t, others[0], func() { w.disk(others[0]).setBroken(nil) })
 	})
 }
 
-// A leader whose disk is full, or answers with errors, leaves the lead to another: changes of
-// ownership are committed there.
+// A leader with a full or failing disk hands over to another node.
 func TestLeaderDiskFails(t *testing.T) {
+	t.Parallel()
 	for _, fault := range []error{syscall.ENOSPC, syscall.EIO} {
 		synctest.Test(t, func(t *testing.T) {
 			w := newCluster(t, 3)
@@ -64,10 +82,16 @@ func TestLeaderDiskFails(t *testing.T) {
 			old := w.leader(t, 5*time.Second)
 			w.disk(old).setBroken(fault)
 			start := time.Now()
-			w.propose(t, nodeID(1+int(old[0])%3), join(nodeID(50), 1, "after"), 10*time.Second)
+			w.propose(
+				t,
+				statetest.NodeID(1+int(old[0])%3),
+				statetest.Join(statetest.NodeID(50), 1, "after"),
+				10*time.Second,
+			)
 			if took := time.Since(start); took > 2*time.Second {
 				t.Errorf("%v: committed after %v, more than 2 s", fault, took)
 			}
+
 			if now := w.leader(t, time.Second); now == old {
 				t.Errorf("%v: the node with the broken disk leads", fault)
 			}
@@ -76,57 +100,64 @@ func TestLeaderDiskFails(t *testing.T) {
 	}
 }
 
-// A leader whose log refuses one append loses no command that it was given: it is committed
-// where another leads, or here again.
+// A failed append on the leader loses no command.
 func TestLeaderRefusesOneAppend(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := newCluster(t, 3)
 		w.voters(t, 3)
 		for round := range 20 {
 			leader := w.leader(t, 10*time.Second)
 			w.disk(leader).setRefuse(1)
-			w.propose(t, leader, join(nodeID(50), uint64(round+1), "n"), 10*time.Second)
-			w.waitFor(t, 10*time.Second, "return of the replica", func() bool { return w.node(leader).Stalled() == "" })
+			w.propose(t, leader, statetest.Join(statetest.NodeID(50), uint64(round+1), "n"), 10*time.Second)
+			testutil.EventuallyWithin(
+				t,
+				10*time.Second,
+				"return of the replica",
+				func() bool { return w.node(leader).Stalled() == "" },
+			)
 			w.agree(t, 10*time.Second)
 		}
 	})
 }
 
-// An entry that cannot be read when it is to be applied, after a start, does not end the
-// process, and nothing that follows it is applied.
+// An unreadable entry during replay neither crashes the process nor lets later entries be applied.
 func TestEntryCannotBeRead(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := newCluster(t, 3)
 		w.voters(t, 3)
 		leader := w.leader(t, 5*time.Second)
-		id := nodeID(1 + int(leader[0])%3)
+		id := statetest.NodeID(1 + int(leader[0])%3)
 		for i := range 50 {
-			w.propose(t, leader, join(nodeID(50+i), 1, "n"), 5*time.Second)
+			w.propose(t, leader, statetest.Join(statetest.NodeID(50+i), 1, "n"), 5*time.Second)
 		}
+
 		w.agree(t, 5*time.Second)
 		w.kill(t, id)
 		last, err := w.disk(id).LastIndex()
 		if err != nil {
 			t.Fatal(err)
 		}
-		w.disk(id).failRead(1 + int(last) + 20) // the last is read, then all for the configuration, then those that are applied
+
+		w.disk(id).failRead(1 + int(last) + 20) // skip Raft's startup reads
 		w.start(t, id, false)
 		w.rejoins(t, id, func() {
-			w.node(id).Read(func(s *State) {
-				if len(s.nodes) > 20 {
-					t.Errorf("%d nodes are known: what follows the entry was applied", len(s.nodes))
+			w.node(id).Read(func(s *dirstate.State) {
+				if len(s.Nodes()) > 20 {
+					t.Errorf("%d nodes are known: what follows the entry was applied", len(s.Nodes()))
 				}
 			})
 		})
 	})
 }
 
-// A node that is started on a disk that takes no writes, or whose log cannot be read, says
-// so and what to do.
+// Starting on a broken disk returns an actionable error.
 func TestStartOnABrokenDisk(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := newCluster(t, 1)
-		id := nodeID(1)
+		id := statetest.NodeID(1)
 		w.kill(t, id)
 		n := w.nodes[id]
 		for what, fault := range map[string]func(){
@@ -134,12 +165,20 @@ func TestStartOnABrokenDisk(t *testing.T) {
 			"no reads":  func() { n.disk.failRead(3) },
 		} {
 			fault()
-			d, err := Open(Config{ID: id, Dir: t.TempDir(), Peers: n, OpenStores: func(string) (*Stores, error) { return n.disk.open() }})
+			d, err := Open(
+				Config{
+					ID:         id,
+					Dir:        t.TempDir(),
+					Peers:      n,
+					OpenStores: func(string) (*Stores, error) { return n.disk.open() },
+				},
+			)
 			if err == nil {
 				t.Errorf("%s: opened, closed with %v", what, d.Close())
 			} else if !strings.Contains(err.Error(), "start the node again") {
 				t.Errorf("%s: %q does not say what to do", what, err)
 			}
+
 			if what == "no writes" && !errors.Is(err, syscall.EROFS) {
 				t.Errorf("%s: %v", what, err)
 			}
@@ -148,21 +187,32 @@ func TestStartOnABrokenDisk(t *testing.T) {
 	})
 }
 
-// A log that failed once is opened again: the library takes no more entries until then. What
-// was acknowledged before and after that is there when the power has failed.
+// The WAL is reopened after a failed write. Entries acknowledged before and after it survive a
+// power loss.
 func TestRealLogAfterAFailedWrite(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		w, id := newCluster(t, 1), nodeID(1)
+		w := newCluster(t, 1)
+		id := statetest.NodeID(1)
 		w.kill(t, id)
 		files := &cachedFiles{files: map[string]*cachedFile{}}
 		open := func(dir string) *Directory {
 			t.Helper()
-			d, err := Open(Config{ID: id, Dir: dir, Peers: w.nodes[id], Bootstrap: true, OpenStores: func(dir string) (*Stores, error) { return openStoresOn(files, dir) }})
+			d, err := Open(
+				Config{
+					ID:         id,
+					Dir:        dir,
+					Peers:      w.nodes[id],
+					Bootstrap:  true,
+					OpenStores: func(dir string) (*Stores, error) { return openStoresOn(files, dir) },
+				},
+			)
 			if err != nil {
 				t.Fatal(err)
 			}
 			return d
 		}
+
 		dir := t.TempDir()
 		d := open(dir)
 		defer func() {
@@ -170,20 +220,27 @@ func TestRealLogAfterAFailedWrite(t *testing.T) {
 				t.Error(err)
 			}
 		}()
+
 		for i := range 5 {
 			files.failSyncs(1)
 			for j := range 3 {
-				if r, err := d.Propose(t.Context(), join(nodeID(10*i+j+2), 1, "n")); err != nil || r != OK {
+				if r, err := d.Propose(
+					t.Context(),
+					statetest.Join(statetest.NodeID(10*i+j+2), 1, "n"),
+				); err != nil ||
+					r != dirstate.OK {
 					t.Fatalf("command %d after fault %d: %v, %v", j, i, r, err)
 				}
 			}
+
 			if files.failsStill() {
 				t.Error("nothing failed")
 			}
 		}
+
 		for range 2 {
-			w.waitFor(t, 5*time.Second, "state with 15 nodes", func() (all bool) {
-				d.Read(func(s *State) { all = len(s.nodes) == 15 })
+			testutil.EventuallyWithin(t, 5*time.Second, "state with 15 nodes", func() (all bool) {
+				d.Read(func(s *dirstate.State) { all = len(s.Nodes()) == 15 })
 				return all
 			})
 			if err := d.Close(); err != nil {
@@ -195,67 +252,78 @@ func TestRealLogAfterAFailedWrite(t *testing.T) {
 	})
 }
 
-// What was read stays until the run that follows a disk error has caught up: that one begins
-// with its last snapshot, and there is none here. Then who follows sessions looks at all.
+// After a Raft restart, reads keep using the old state until the new one has caught up. The feed
+// then reports all sessions.
 func TestReadsDoNotGoBack(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := newCluster(t, 3)
 		w.voters(t, 3)
 		leader := w.leader(t, 5*time.Second)
-		id := nodeID(1 + int(leader[0])%3)
-		w.propose(t, leader, join(nodeID(50), 1, "before"), 5*time.Second)
+		id := statetest.NodeID(1 + int(leader[0])%3)
+		w.propose(t, leader, statetest.Join(statetest.NodeID(50), 1, "before"), 5*time.Second)
 		w.agree(t, 5*time.Second)
 		d := w.node(id)
 		knows := func(want placement.NodeID) (known bool) {
-			d.Read(func(s *State) { _, known = s.Node(want) })
+			d.Read(func(s *dirstate.State) { _, known = s.Node(want) })
 			return known
 		}
-		first := d.now.Load()
+
+		first := d.current.Load()
 		w.disk(id).setRefuse(1)
-		w.waitFor(t, 5*time.Second, "broken disk", func() bool { return d.Stalled() != "" })
-		w.setMute(id, true) // nothing tells the next run what was committed
-		w.waitFor(t, 5*time.Second, "another run", func() bool { return d.now.Load() != first })
+		testutil.EventuallyWithin(t, 5*time.Second, "broken disk", func() bool { return d.Stalled() != "" })
+		w.setMute(id, true) // keep the new instance from learning the commit index
+		testutil.EventuallyWithin(t, 5*time.Second, "another run", func() bool { return d.current.Load() != first })
 		for range 100 {
-			if !knows(nodeID(50)) {
-				t.Fatal("it shows a state of long ago")
+			if !knows(statetest.NodeID(50)) {
+				t.Fatal("Read went back to an older state")
 			}
 			time.Sleep(10 * time.Millisecond)
 		}
+
 		if d.Status().Applied == 0 {
-			t.Error("it says that it has applied nothing, and shows what it had")
+			t.Error("Status.Applied does not match what Read shows")
 		}
+
 		w.setMute(id, false)
-		w.propose(t, w.leader(t, 10*time.Second), join(nodeID(51), 1, "after"), 10*time.Second)
-		w.waitFor(t, 10*time.Second, "the later state", func() bool { return knows(nodeID(51)) })
+		w.propose(t, w.leader(t, 10*time.Second), statetest.Join(statetest.NodeID(51), 1, "after"), 10*time.Second)
+		testutil.EventuallyWithin(
+			t,
+			10*time.Second,
+			"the later state",
+			func() bool { return knows(statetest.NodeID(51)) },
+		)
 		if _, all, err := d.SessionFeed().Next(t.Context()); err != nil || !all {
-			t.Errorf("the feed tells of all sessions: %v, %v", all, err)
+			t.Errorf("feed reported all = %v, %v", all, err)
 		}
 	})
 }
 
-// A log that takes no entry any more is opened less and less often, and within a minute once
-// it does.
+// Reopening backs off while appends keep failing, up to one minute.
 func TestDiskThatOnlyRefusesAppends(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
-		w, id := newCluster(t, 1), nodeID(1)
+		w := newCluster(t, 1)
+		id := statetest.NodeID(1)
 		d := w.node(id)
 		runs := map[*replica]bool{}
 		w.disk(id).setRefuse(1 << 30)
 		for range 1200 {
-			runs[d.now.Load()] = true
+			runs[d.current.Load()] = true
 			time.Sleep(100 * time.Millisecond)
 		}
+
 		if len(runs) < 5 || len(runs) > 10 {
 			t.Errorf("it was opened %d times in 2 minutes", len(runs))
 		}
 		w.disk(id).setRefuse(0)
-		w.propose(t, id, join(nodeID(50), 1, "after"), reopenMost+5*time.Second)
+		w.propose(t, id, statetest.Join(statetest.NodeID(50), 1, "after"), maxReopenDelay+5*time.Second)
 	})
 }
 
-// A disk that answers again after it hung may fail once more when the log is opened: the
-// replica stays cut off, says why, and comes back when that works.
+// If reopening fails, the replica stays isolated, reports why and retries.
 func TestLogIsOpenedUntilItWorks(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := newCluster(t, 3)
 		w.voters(t, 3)
@@ -264,6 +332,7 @@ func TestLogIsOpenedUntilItWorks(t *testing.T) {
 		disk.mu.Lock()
 		disk.shut = 10
 		disk.mu.Unlock()
+
 		disk.setHang(true)
 		time.Sleep(3 * time.Second)
 		disk.setHang(false)
@@ -275,9 +344,9 @@ func TestLogIsOpenedUntilItWorks(t *testing.T) {
 	})
 }
 
-// A leader that cannot read the snapshot that an operator restores, which it has just
-// written, does not end the process: another leads.
+// A leader that cannot read back a restored snapshot steps down instead of crashing.
 func TestRestoredSnapshotCannotBeRead(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := newCluster(t, 3)
 		w.voters(t, 3)
@@ -286,6 +355,7 @@ func TestRestoredSnapshotCannotBeRead(t *testing.T) {
 		if err := w.node(leader).SaveSnapshot(&saved); err != nil {
 			t.Fatal(err)
 		}
+
 		w.kill(t, leader)
 		disk := w.disk(leader)
 		whole := disk.snapshots
@@ -294,13 +364,30 @@ func TestRestoredSnapshotCannotBeRead(t *testing.T) {
 		w.agree(t, 10*time.Second)
 		to := placement.Change{Kind: placement.HandOver, Node: leader}
 		if now := w.node(w.leader(t, 5*time.Second)); now != w.node(leader) {
-			w.waitFor(t, 10*time.Second, "lead of the node with the bad disk", func() bool { return now.make(now.now.Load(), to, 0) == nil })
+			testutil.EventuallyWithin(
+				t,
+				10*time.Second,
+				"lead of the node with the bad disk",
+				func() bool { return now.applyChange(now.current.Load(), to, 0) == nil },
+			)
 		}
-		w.waitFor(t, 5*time.Second, "its lead", func() bool { return w.leader(t, 5*time.Second) == leader })
+
+		testutil.EventuallyWithin(
+			t,
+			5*time.Second,
+			"its lead",
+			func() bool { return w.leader(t, 5*time.Second) == leader },
+		)
 		if err := w.node(leader).RestoreSnapshot(t.Context(), &saved); !errors.Is(err, paging.ErrUnavailable) {
 			t.Errorf("restore: %v", err)
 		}
-		w.propose(t, nodeID(1+int(leader[0])%3), join(nodeID(50), 1, "after"), 5*time.Second)
+
+		w.propose(
+			t,
+			statetest.NodeID(1+int(leader[0])%3),
+			statetest.Join(statetest.NodeID(50), 1, "after"),
+			5*time.Second,
+		)
 		w.rejoins(t, leader, func() {
 			disk.mu.Lock()
 			defer disk.mu.Unlock()
@@ -309,35 +396,46 @@ func TestRestoredSnapshotCannotBeRead(t *testing.T) {
 	})
 }
 
-// A linearizable read ends with its deadline, wherever the leader's disk hangs.
+// ReadLatest honors its deadline when the leader's disk hangs.
 func TestReadLatestEndsInTime(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := newCluster(t, 1)
-		w.disk(nodeID(1)).setHang(true)
-		defer w.disk(nodeID(1)).setHang(false)
+		w.disk(statetest.NodeID(1)).setHang(true)
+		defer w.disk(statetest.NodeID(1)).setHang(false)
+
 		ctx, cancel := context.WithTimeout(t.Context(), time.Second)
 		defer cancel()
+
 		start := time.Now()
-		if err := w.node(nodeID(1)).ReadLatest(ctx, func(*State) {}); !errors.Is(err, paging.ErrUnavailable) {
+		if err := w.node(
+			statetest.NodeID(1),
+		).ReadLatest(
+			ctx,
+			func(*dirstate.State) {},
+		); !errors.Is(
+			err,
+			paging.ErrUnavailable,
+		) {
 			t.Errorf("read: %v", err)
 		}
+
 		if took := time.Since(start); took > time.Second {
 			t.Errorf("it took %v, its deadline was 1 s", took)
 		}
 	})
 }
 
-// An answer of Raft to another replica does not leave once the link is cut: it may rest on
-// a term that the disk did not keep.
-func TestNothingIsSaidOnceCut(t *testing.T) {
+// No response is sent after isolation, because it may rest on an unsaved term.
+func TestNoResponseAfterIsolation(t *testing.T) {
 	for _, cut := range []bool{false, true} {
-		l := &link{done: make(chan struct{})}
+		l := &raftTransport{done: make(chan struct{})}
 		answers := make(chan raft.RPCResponse, 1)
-		l.ask(raft.RPC{RespChan: answers}, func(rpc raft.RPC) {
-			l.cut.Store(cut) // as the disk does when it fails meanwhile
+		l.dispatch(raft.RPC{RespChan: answers}, func(rpc raft.RPC) {
+			l.isolated.Store(cut) // simulate a disk failure during the RPC
 			rpc.Respond(&raft.RequestVoteResponse{Granted: true}, nil)
 		})
-		if a := <-answers; (a.Response == nil) != cut || errors.Is(a.Error, errCut) != cut {
+		if a := <-answers; (a.Response == nil) != cut || errors.Is(a.Error, errIsolated) != cut {
 			t.Errorf("cut %v: %+v", cut, a)
 		}
 	}

@@ -5,13 +5,13 @@ import (
 	"sync"
 )
 
-// maxFeed bounds the sessions of which a feed notes that they changed: beyond it, it
-// says that any may have.
+// maxFeed limits the queued session names. On overflow, the feed reports that all sessions may have
+// changed.
 const maxFeed = 1 << 16
 
-// SessionFeed tells which sessions have changed in this replica.
+// SessionFeed reports which sessions have changed in the local replica.
 type SessionFeed struct {
-	signal chan struct{} // has a token while something waits
+	signal chan struct{} // signalled when there are changes
 	mu     struct {
 		sync.Mutex
 		names map[string]struct{}
@@ -25,13 +25,14 @@ func newSessionFeed() *SessionFeed {
 	return f
 }
 
-// SessionFeed is the feed of this replica. It has one reader.
+// SessionFeed returns the replica's feed, which supports a single reader.
 func (d *Directory) SessionFeed() *SessionFeed { return d.feed }
 
 func (f *SessionFeed) add(names []string) {
 	f.mu.Lock()
 	for _, name := range names {
-		if f.mu.all = f.mu.all || len(f.mu.names) >= maxFeed; f.mu.all {
+		if f.mu.all || len(f.mu.names) >= maxFeed {
+			f.mu.all = true
 			clear(f.mu.names)
 			break
 		}
@@ -41,7 +42,7 @@ func (f *SessionFeed) add(names []string) {
 	f.wake()
 }
 
-// addAll notes that any session may have changed: the state is another.
+// addAll reports that the whole state was replaced.
 func (f *SessionFeed) addAll() {
 	f.mu.Lock()
 	f.mu.all = true
@@ -57,21 +58,25 @@ func (f *SessionFeed) wake() {
 	}
 }
 
-// Next waits until sessions have changed, opened and closed ones included, and returns
-// their names, in no order; all: any may have. The state holds those changes, or later
-// ones, by then. The error is that of ctx.
+// Next blocks until sessions are created, changed or removed, or until ctx ends. It returns their
+// names in no particular order, or all if any session may have changed. The changes are already
+// visible to Read.
 func (f *SessionFeed) Next(ctx context.Context) (names []string, all bool, err error) {
 	select {
 	case <-f.signal:
 	case <-ctx.Done():
 		return nil, false, ctx.Err()
 	}
+
 	f.mu.Lock()
 	defer f.mu.Unlock()
-	names, all = make([]string, 0, len(f.mu.names)), f.mu.all
+
+	names = make([]string, 0, len(f.mu.names))
+	all = f.mu.all
 	for name := range f.mu.names {
 		names = append(names, name)
 	}
+
 	clear(f.mu.names)
 	f.mu.all = false
 	return names, all, nil

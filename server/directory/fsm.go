@@ -15,52 +15,53 @@ import (
 
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	dirstate "github.com/kvtier/kvtier/server/directory/state"
 )
 
-// fsm lets Raft drive a State, and readers look at it between two commands.
+// fsm adapts the state machine to raft.FSM and locks it for readers.
 type fsm struct {
-	maxClaims int64
-	broken    func(error) // told once why this replica cannot go on
-	replaced  func()      // told that the state is another: it came from a snapshot
-	feed      *SessionFeed
-	longest   atomic.Int64 // see Directory.LongestApply
+	maxClaims  int64
+	onFailure  func(error) // called once on a permanent failure
+	onReplaced func()      // called after a snapshot is loaded
+	feed       *SessionFeed
+	longest    atomic.Int64 // see Directory.LongestApply
 
-	// index is that of the last command which the state shows. 0: none since it came from a
-	// snapshot. Written under mu. Raft's own count runs ahead of it: by all of the log after
-	// a start.
+	// index is the log index of the last applied command, or 0 right after a snapshot. It is
+	// written under mu. Raft's AppliedIndex is no substitute: it counts entries that are only
+	// queued.
 	index atomic.Uint64
-	// reached is that of the last entry which the state holds, also where it came from a
-	// snapshot. next is that of the snapshot which was opened last.
-	reached, next atomic.Uint64
+	// reached is like index, but includes snapshots. snapshotIndex belongs to the snapshot opened
+	// last.
+	reached, snapshotIndex atomic.Uint64
 
 	millis atomic.Int64 // the clock of the state
 
-	disk    *watched    // what a snapshot lies on
-	started atomic.Bool // Raft runs; until then it may turn to an older snapshot
-	unread  error       // why the last one could not be read before that
+	disk       *diskMonitor
+	started    atomic.Bool // until then, Raft can fall back to an older snapshot
+	restoreErr error       // why a snapshot failed to load during startup
 
-	applied struct { // since the last snapshot that was begun
+	applied struct { // since the last snapshot
 		entries, bytes atomic.Int64
 	}
 
 	mu struct {
 		sync.RWMutex
-		state *State
-		err   error  // set when a command could not be applied, or had: nothing is applied after it
-		term  uint64 // of the entry index
+		state *dirstate.State
+		err   error  // once set, no further command is applied
+		term  uint64 // term of the entry at index
 	}
 }
 
-func newFSM(maxClaims int64, broken func(error), replaced func(), feed *SessionFeed) *fsm {
-	f := &fsm{maxClaims: maxClaims, broken: broken, replaced: replaced, feed: feed}
-	f.mu.state = NewState(maxClaims)
+func newFSM(maxClaims int64, onFailure func(error), onReplaced func(), feed *SessionFeed) *fsm {
+	f := &fsm{maxClaims: maxClaims, onFailure: onFailure, onReplaced: onReplaced, feed: feed}
+	f.mu.state = dirstate.New(maxClaims)
 	return f
 }
 
 // Apply implements raft.FSM.
 func (f *fsm) Apply(l *raft.Log) any { return f.apply(l) }
 
-// ApplyBatch implements raft.BatchingFSM. Readers get in between any two entries.
+// ApplyBatch implements raft.BatchingFSM. It releases the lock between entries.
 func (f *fsm) ApplyBatch(logs []*raft.Log) []any {
 	out := make([]any, len(logs))
 	for i, l := range logs {
@@ -73,26 +74,28 @@ func (f *fsm) apply(l *raft.Log) any {
 	if l.Type != raft.LogCommand {
 		return nil
 	}
+
 	f.applied.entries.Add(1)
 	f.applied.bytes.Add(int64(len(l.Data)))
 	var c kvtierv1.DirectoryCommand
 	err := proto.Unmarshal(l.Data, &c)
-	var r Result
+	var r dirstate.Result
 	var touched []string
 	start := time.Now()
 	f.mu.Lock()
-	first := f.mu.err == nil
-	if err == nil && first {
+	healthy := f.mu.err == nil
+	if err == nil && healthy {
 		r, err = f.mu.state.Apply(&c)
 		f.mu.term = l.Term
-		f.millis.Store(f.mu.state.nowMillis)
+		f.millis.Store(f.mu.state.NowMillis())
 		f.index.Store(l.Index)
 		f.reached.Store(l.Index)
-		touched = f.mu.state.takeTouched()
+		touched = f.mu.state.TakeChangedSessions()
 	}
-	if err != nil && first {
+	if err != nil && healthy {
 		f.mu.err = fmt.Errorf("directory entry %d: %w", l.Index, err)
 	}
+
 	err = f.mu.err
 	f.mu.Unlock()
 	if took := int64(time.Since(start)); took > f.longest.Load() {
@@ -102,15 +105,15 @@ func (f *fsm) apply(l *raft.Log) any {
 		f.feed.add(touched)
 	}
 	if err != nil {
-		if first {
-			f.broken(err)
+		if healthy {
+			f.onFailure(err)
 		}
 		return err
 	}
 	return r
 }
 
-// stop has nothing more applied.
+// stop prevents further commands from being applied.
 func (f *fsm) stop(err error) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -119,15 +122,15 @@ func (f *fsm) stop(err error) {
 	}
 }
 
-// stopped is why nothing is applied any more; nil: it is.
+// stopped returns the error that stopped the state machine, if any.
 func (f *fsm) stopped() error {
 	f.mu.RLock()
 	defer f.mu.RUnlock()
 	return f.mu.err
 }
 
-// Snapshot implements raft.FSM. Apply waits for it well under a millisecond, and as
-// long for each of the shards that are read while it is written.
+// Snapshot implements raft.FSM. It blocks Apply for under a millisecond, and again for each shard
+// as it is written.
 func (f *fsm) Snapshot() (raft.FSMSnapshot, error) {
 	snap, _, _, err := f.snapshot()
 	if err != nil {
@@ -138,67 +141,73 @@ func (f *fsm) Snapshot() (raft.FSMSnapshot, error) {
 	return persister{snap}, nil
 }
 
-// snapshot captures the state, and tells the last entry that it holds.
-func (f *fsm) snapshot() (snap *Snapshot, index, term uint64, err error) {
+// snapshot captures the state and returns its log position.
+func (f *fsm) snapshot() (snap *dirstate.Snapshot, index, term uint64, err error) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
+
 	if f.mu.err != nil {
 		return nil, 0, 0, f.mu.err
 	}
+
 	snap = f.mu.state.Snapshot()
-	snap.between = func(read func()) {
+	snap.Exclusive = func(read func()) {
 		f.mu.Lock()
 		read()
 		f.mu.Unlock()
-		// A command that waited meanwhile goes on now, not when this goroutine, which has
-		// much to encode and to write, has used up its time slice of 10 ms.
+
+		// Let a waiting Apply run now, instead of after this goroutine's 10 ms time slice.
 		runtime.Gosched()
 	}
 	return snap, f.index.Load(), f.mu.term, nil
 }
 
-// Restore implements raft.FSM. Raft panics on an error where the snapshot is one that an
-// operator restores: it was whole then, so that its disk has failed.
+// Restore implements raft.FSM.
 func (f *fsm) Restore(in io.ReadCloser) error {
 	defer in.Close()
-	s, err := Restore(bufio.NewReaderSize(in, snapshotBuffer), f.maxClaims)
+
+	s, err := dirstate.Restore(bufio.NewReaderSize(in, snapshotBuffer), f.maxClaims)
 	switch {
 	case err != nil && !f.started.Load():
-		f.unread = err
+		f.restoreErr = err
 		return err
-	case errors.Is(err, paging.ErrIncompatible): // of a leader with a later version
+	case errors.Is(err, paging.ErrIncompatible): // sent by a leader with a newer version
 		f.stop(err)
-		f.broken(err)
+		f.onFailure(err)
 		return err
 	case err != nil:
-		_ = f.disk.fail(err) // kept there
+		// Raft would panic on an error. The snapshot was validated earlier, so blame the disk.
+		_ = f.disk.fail(err)
 		return nil
 	}
+
 	f.mu.Lock()
-	s.takeTouched()
-	f.mu.state, f.mu.term = s, 0
-	f.millis.Store(s.nowMillis)
+	s.TakeChangedSessions()
+	f.mu.state = s
+	f.mu.term = 0
+	f.millis.Store(s.NowMillis())
 	f.index.Store(0)
-	f.reached.Store(f.next.Load())
+	f.reached.Store(f.snapshotIndex.Load())
 	f.mu.Unlock()
+
 	f.feed.addAll()
-	f.replaced()
+	f.onReplaced()
 	return nil
 }
 
-// read calls see with the state. see keeps nothing of it.
-func (f *fsm) read(see func(*State)) {
+// read calls fn with the state under the read lock.
+func (f *fsm) read(fn func(*dirstate.State)) {
 	f.mu.RLock()
 	defer f.mu.RUnlock()
-	see(f.mu.state)
+	fn(f.mu.state)
 }
 
 const snapshotBuffer = 256 << 10
 
-// persister writes a snapshot where Raft wants it.
-type persister struct{ snap *Snapshot }
+// persister implements raft.FSMSnapshot.
+type persister struct{ snap *dirstate.Snapshot }
 
-// Persist implements raft.FSMSnapshot. It runs beside Apply.
+// Persist implements raft.FSMSnapshot. It runs concurrently with Apply.
 func (p persister) Persist(sink raft.SnapshotSink) error {
 	w := bufio.NewWriterSize(sink, snapshotBuffer)
 	err := p.snap.Write(w)

@@ -7,70 +7,79 @@ import (
 	"fmt"
 	"time"
 
+	"github.com/cenkalti/backoff/v5"
 	"github.com/hashicorp/raft"
 	"google.golang.org/protobuf/proto"
 
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/paging/check/failpoint"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	dirstate "github.com/kvtier/kvtier/server/directory/state"
 )
 
-// Bounds of proposing.
 const (
-	maxProposals     = 1024      // that wait at the same time; beyond it ErrUnavailable
-	maxCommandBytes  = 512 << 10 // of one command
-	retryFirst       = 10 * time.Millisecond
-	retryMost        = 200 * time.Millisecond
-	defaultProposing = 10 * time.Second // without a deadline of the caller
-	hopelessAfter    = time.Second      // without a quorum: gossip may be late, and a voter back already
+	maxProposals          = 1024 // concurrent proposals; further ones get ErrUnavailable
+	maxCommandBytes       = 512 << 10
+	minRetryDelay         = 10 * time.Millisecond
+	maxRetryDelay         = 200 * time.Millisecond
+	defaultProposeTimeout = 10 * time.Second // if the caller has no deadline
+	noQuorumGrace         = time.Second      // gossip may lag behind a voter that is already back
 )
 
-// Propose commits a command and returns what it did, wherever the leader is.
-// While its fate is not known it is proposed again; it carries a request id or a
-// sequence, so it applies once. ErrUnavailable: no quorum answered before ctx
-// ended, or there is none (see NoQuorum); the command may still take effect later. The command
-// is modified: its request id is set if it has none.
-func (d *Directory) Propose(ctx context.Context, c *kvtierv1.DirectoryCommand) (Result, error) {
+// Propose commits a command through the leader and returns its result. It retries while the outcome
+// is unknown. To make that safe, it sets a request ID on c unless c has one or is sequenced.
+//
+// It returns paging.ErrUnavailable if there is no quorum or ctx ends. The command may then still
+// take effect.
+func (d *Directory) Propose(ctx context.Context, c *kvtierv1.DirectoryCommand) (dirstate.Result, error) {
 	if !sequenced(c) && len(c.GetRequestId()) == 0 {
-		c.RequestId = make([]byte, len(requestID{}))
+		c.RequestId = make([]byte, len(dirstate.RequestID{}))
 		_, _ = rand.Read(c.RequestId) // never fails
 	}
+
 	b, err := proto.Marshal(c)
 	if err != nil {
-		return Invalid, fmt.Errorf("directory command: %w", err)
+		return dirstate.Invalid, fmt.Errorf("directory command: %w", err)
 	}
+
 	ctx, cancel := withDeadline(ctx)
 	defer cancel()
+
 	began := time.Now()
-	wait := retryFirst
+	delays := backoff.ExponentialBackOff{InitialInterval: minRetryDelay, Multiplier: 2, MaxInterval: maxRetryDelay}
 	for {
-		r, err := d.try(ctx, b)
+		r, err := d.attempt(ctx, b)
 		if err == nil || !errors.Is(err, paging.ErrUnavailable) {
 			return r, err
 		}
-		if time.Since(began) >= hopelessAfter {
+		if time.Since(began) >= noQuorumGrace {
 			if why := d.NoQuorum(); why != "" {
-				return Invalid, fmt.Errorf("the directory has %s: %w", why, paging.ErrUnavailable)
+				return dirstate.Invalid, fmt.Errorf("the directory has %s: %w", why, paging.ErrUnavailable)
 			}
 		}
-		timer := time.NewTimer(wait)
+
+		timer := time.NewTimer(delays.NextBackOff())
 		select {
 		case <-ctx.Done():
 			timer.Stop()
-			return Invalid, fmt.Errorf("no quorum of the directory answered in time: %w", err)
+			return dirstate.Invalid, fmt.Errorf("timed out waiting for a directory quorum: %w", err)
 		case <-d.ctx.Done():
 			timer.Stop()
-			return Invalid, fmt.Errorf("directory: %w", paging.ErrClosed)
+			return dirstate.Invalid, fmt.Errorf("directory: %w", paging.ErrClosed)
 		case <-timer.C:
 		}
-		wait = min(2*wait, retryMost)
 	}
 }
 
-// try bounds one try: a leader that hangs must not use up the caller's deadline
-// while another is elected.
-func (d *Directory) try(ctx context.Context, command []byte) (Result, error) {
-	ctx, cancel := context.WithTimeout(ctx, d.cfg.StallAfter/2)
+// Audit appends a record to the cluster's audit log. It fails like Propose.
+func (d *Directory) Audit(ctx context.Context, who, what, subject, outcome string) error {
+	_, err := d.Propose(ctx, dirstate.AuditCommand(who, what, subject, outcome))
+	return err
+}
+
+// attempt limits one try, so that a hung leader cannot use up the caller's deadline.
+func (d *Directory) attempt(ctx context.Context, command []byte) (dirstate.Result, error) {
+	ctx, cancel := context.WithTimeout(ctx, d.cfg.StallTimeout/2)
 	defer cancel()
 	return d.propose(ctx, command)
 }
@@ -84,112 +93,136 @@ func sequenced(c *kvtierv1.DirectoryCommand) bool {
 	return false
 }
 
-// propose tries once, here if this node leads, else at the leader.
-func (d *Directory) propose(ctx context.Context, command []byte) (Result, error) {
+// propose makes one attempt, locally or through the leader.
+func (d *Directory) propose(ctx context.Context, command []byte) (dirstate.Result, error) {
 	if err := d.Err(); err != nil {
-		return Invalid, fmt.Errorf("this replica stopped: %w: %w", err, paging.ErrUnavailable)
+		return dirstate.Invalid, fmt.Errorf("this replica stopped: %w: %w", err, paging.ErrUnavailable)
 	}
+
 	leader, known := d.Leader()
 	if !known {
-		return Invalid, fmt.Errorf("the directory has no leader: %w", paging.ErrUnavailable)
+		return dirstate.Invalid, fmt.Errorf("the directory has no leader: %w", paging.ErrUnavailable)
 	}
 	if leader != d.cfg.ID {
 		r, err := d.cfg.Peers.Forward(ctx, leader, command)
 		if err != nil {
-			return Invalid, fmt.Errorf("forward to leader %s: %w: %w", leader.Short(), err, paging.ErrUnavailable)
+			return dirstate.Invalid, fmt.Errorf(
+				"forward to leader %s: %w: %w",
+				leader.Short(),
+				err,
+				paging.ErrUnavailable,
+			)
 		}
 		return r, nil
 	}
 	return d.ProposeHere(ctx, command)
 }
 
-// ProposeHere commits a command that was forwarded to this node: it is refused
-// with ErrUnavailable if the node does not lead. It gives the command its time.
-func (d *Directory) ProposeHere(ctx context.Context, command []byte) (Result, error) {
+// ProposeHere timestamps and commits an encoded command. It returns paging.ErrUnavailable unless
+// this node is the leader.
+func (d *Directory) ProposeHere(ctx context.Context, command []byte) (dirstate.Result, error) {
 	if len(command) > maxCommandBytes {
-		return Invalid, fmt.Errorf("directory command of %d bytes, more than %d: %w", len(command), maxCommandBytes, paging.ErrInvalid)
+		return dirstate.Invalid, fmt.Errorf(
+			"directory command of %d bytes, more than %d: %w",
+			len(command),
+			maxCommandBytes,
+			paging.ErrInvalid,
+		)
 	}
+
 	if why := d.Stalled(); why != "" {
-		return Invalid, fmt.Errorf("%s: %w", why, paging.ErrUnavailable)
+		return dirstate.Invalid, fmt.Errorf("%s: %w", why, paging.ErrUnavailable)
 	}
+
 	var c kvtierv1.DirectoryCommand
 	if err := proto.Unmarshal(command, &c); err != nil || c.GetCommand() == nil {
-		return Invalid, fmt.Errorf("directory command cannot be read: %w", paging.ErrInvalid)
+		return dirstate.Invalid, fmt.Errorf("malformed or unknown directory command: %w", paging.ErrInvalid)
 	}
-	r := d.now.Load()
-	if r.raft.State() != raft.Leader { // which alone says what time it is
-		return Invalid, raftError(raft.ErrNotLeader)
+
+	r := d.current.Load()
+	if r.raft.State() != raft.Leader { // only the leader may advance the clock
+		return dirstate.Invalid, raftError(raft.ErrNotLeader)
 	}
-	d.seeTime(r)
-	c.NowUnixMs, c.MaxClaims = d.clock.next(d.cfg.Clock()), d.cfg.MaxClaims
+
+	d.syncClock(r)
+	c.NowUnixMs = d.clock.next(d.cfg.Clock())
+	c.MaxClaims = d.cfg.MaxClaims
 	entries, err := entriesOf(&c)
 	if err != nil {
-		return Invalid, fmt.Errorf("directory command: %w", err)
+		return dirstate.Invalid, fmt.Errorf("directory command: %w", err)
 	}
 	return d.commit(ctx, entries)
 }
 
-// entriesOf encodes a command as entries of the log: one, but for claims of which a batch
-// of that size would hold too many. Those are as many batches with the sequences that
-// follow, so that no entry takes long to apply although a node proposes much at once. The
-// command is used up.
+// entriesOf encodes a command as log entries. A large claim batch is split into entries with
+// consecutive sequence numbers, so that each is quick to apply. c is modified.
 func entriesOf(c *kvtierv1.DirectoryCommand) ([][]byte, error) {
 	batch := c.GetClaimBatch()
 	var entries [][]byte
 	for {
 		var rest []byte
-		if batch != nil && len(batch.Changes) > MaxBatchChanges*changeBytes {
-			batch.Changes, rest = batch.Changes[:MaxBatchChanges*changeBytes], batch.Changes[MaxBatchChanges*changeBytes:]
+		if batch != nil && len(batch.Changes) > dirstate.MaxBatchChanges*dirstate.ChangeBytes {
+			batch.Changes, rest = batch.Changes[:dirstate.MaxBatchChanges*dirstate.ChangeBytes], batch.Changes[dirstate.MaxBatchChanges*dirstate.ChangeBytes:]
 		}
+
 		b, err := proto.Marshal(c)
 		if err != nil {
 			return nil, err
 		}
-		if entries = append(entries, b); rest == nil {
+
+		entries = append(entries, b)
+		if rest == nil {
 			return entries, nil
 		}
-		batch.Changes, batch.Sequence = rest, batch.Sequence+1
+		batch.Changes = rest
+		batch.Sequence = batch.Sequence + 1
 	}
 }
 
 type outcome struct {
-	result Result
+	result dirstate.Result
 	err    error
 }
 
-// and is the outcome of two entries: what an owner has to do something about goes first.
-func (o outcome) and(next outcome) outcome {
-	if o.err != nil || next.err == nil && (next.result == OK || o.result != OK && o.result != Full) {
+// combine merges the outcomes of two entries, preferring one that the proposer must act on.
+func (o outcome) combine(next outcome) outcome {
+	if o.err != nil ||
+		(next.err == nil && (next.result == dirstate.OK || (o.result != dirstate.OK && o.result != dirstate.Full))) {
 		return o
 	}
 	return next
 }
 
-// commit gives entries to Raft and waits until they are applied.
-func (d *Directory) commit(ctx context.Context, entries [][]byte) (Result, error) {
-	r := d.now.Load()
-	o := d.ask(ctx, r, func() outcome { return r.apply(entries, d.cfg.StallAfter) })
+// commit submits entries to Raft and waits until they are applied.
+func (d *Directory) commit(ctx context.Context, entries [][]byte) (dirstate.Result, error) {
+	r := d.current.Load()
+	o := d.awaitRaft(ctx, r, func() outcome { return r.apply(entries, d.cfg.StallTimeout) })
 	return o.result, o.err
 }
 
-// ask waits for Raft in a goroutine of its own: a future has no context, and
-// a leader whose disk hangs answers none. call may go on after it has returned.
-func (d *Directory) ask(ctx context.Context, r *replica, call func() outcome) outcome {
+// awaitRaft runs call in a goroutine and waits for it or for ctx. Raft futures cannot be cancelled
+// and never complete on a hung disk, so call may outlive awaitRaft.
+func (d *Directory) awaitRaft(ctx context.Context, r *replica, call func() outcome) outcome {
 	select {
 	case d.slots <- struct{}{}:
 	default:
-		return outcome{err: fmt.Errorf("%d directory commands wait already: %w", maxProposals, paging.ErrUnavailable)}
+		return outcome{
+			err: fmt.Errorf("%d directory commands are already pending: %w", maxProposals, paging.ErrUnavailable),
+		}
 	}
+
 	done := make(chan outcome, 1)
-	if !r.begin() {
+	if !r.beginCall() {
 		<-d.slots
-		return outcome{err: fmt.Errorf("the replica stops: %w", paging.ErrUnavailable)}
+		return outcome{err: fmt.Errorf("the replica is shutting down: %w", paging.ErrUnavailable)}
 	}
-	go func() { // owner: the replica, whose close waits for it; exits with the future; bound: maxProposals
+
+	go func() {
 		defer func() { <-d.slots }()
-		defer r.end()
+		defer r.endCall()
 		done <- call()
 	}()
+
 	select {
 	case o := <-done:
 		return o
@@ -198,21 +231,21 @@ func (d *Directory) ask(ctx context.Context, r *replica, call func() outcome) ou
 	}
 }
 
-// apply hands entries to Raft, which keeps their order, and waits for all: a Raft that is
-// shut down answers nothing that is still queued.
-func (r *replica) apply(entries [][]byte, within time.Duration) outcome {
-	all := outcome{result: OK}
+// apply submits entries in order and waits for all of them.
+func (r *replica) apply(entries [][]byte, timeout time.Duration) outcome {
+	all := outcome{result: dirstate.OK}
 	futures := make([]raft.ApplyFuture, 0, len(entries))
-	for deadline := time.Now().Add(within); len(futures) < len(entries); {
+	for deadline := time.Now().Add(timeout); len(futures) < len(entries); {
 		left := time.Until(deadline)
-		if left <= 0 { // the one before was not taken: none that follows may be
+		if left <= 0 { // the previous entry was not enqueued, so later ones must not be
 			all.err = fmt.Errorf("directory: %w: %w", raft.ErrEnqueueTimeout, paging.ErrUnavailable)
 			break
 		}
 		futures = append(futures, r.raft.Apply(entries[len(futures)], left))
 	}
+
 	for _, f := range futures {
-		all = all.and(outcomeOf(f))
+		all = all.combine(outcomeOf(f))
 	}
 	return all
 }
@@ -222,7 +255,7 @@ func outcomeOf(f raft.ApplyFuture) outcome {
 		return outcome{err: raftError(err)}
 	}
 	switch resp := f.Response().(type) {
-	case Result:
+	case dirstate.Result:
 		return outcome{result: resp}
 	case error:
 		return outcome{err: raftError(resp)}
@@ -231,60 +264,70 @@ func outcomeOf(f raft.ApplyFuture) outcome {
 	}
 }
 
-// raftError makes every error after which a command may be proposed again, its
-// fate being open, ErrUnavailable. nil stays nil.
+// raftError wraps retryable errors, after which a command's outcome is unknown, in
+// paging.ErrUnavailable.
 func raftError(err error) error {
 	switch {
 	case err == nil:
 		return nil
-	case errors.Is(err, paging.ErrIO): // of this node's disk: another will lead
+	case errors.Is(err, paging.ErrIO): // a local disk failure; another node will take over
 		return fmt.Errorf("directory: %w: %w", err, paging.ErrUnavailable)
-	case errors.Is(err, raft.ErrNotLeader), errors.Is(err, raft.ErrLeadershipLost), errors.Is(err, raft.ErrAbortedByRestore),
-		errors.Is(err, raft.ErrRaftShutdown), errors.Is(err, raft.ErrEnqueueTimeout), errors.Is(err, raft.ErrLeadershipTransferInProgress):
+	case errors.Is(err, raft.ErrNotLeader),
+		errors.Is(err, raft.ErrLeadershipLost),
+		errors.Is(err, raft.ErrAbortedByRestore),
+		errors.Is(
+			err,
+			raft.ErrRaftShutdown,
+		),
+		errors.Is(err, raft.ErrEnqueueTimeout),
+		errors.Is(err, raft.ErrLeadershipTransferInProgress):
 		return fmt.Errorf("directory: %w: %w", err, paging.ErrUnavailable)
 	}
 	return fmt.Errorf("directory: %w", err)
 }
 
-// ReadLatest calls see with a state that holds everything that was committed
-// before the call. ErrUnavailable unless this node leads and a quorum confirms
-// it afterwards: reading first and confirming then leaves no moment in which
-// another leader had already changed what was read.
-func (d *Directory) ReadLatest(ctx context.Context, see func(*State)) error {
-	if failpoint.On("read-cut-off") && d.now.Load().raft.State() == raft.Leader {
-		d.Read(see)
+// ReadLatest calls fn with a state that includes everything committed before the call. The result
+// is valid only if it returns nil: leadership is confirmed after the read. On a follower it returns
+// paging.ErrUnavailable.
+func (d *Directory) ReadLatest(ctx context.Context, fn func(*dirstate.State)) error {
+	if failpoint.On("read-cut-off") && d.current.Load().raft.State() == raft.Leader {
+		d.Read(fn)
 		return nil
 	}
 	if why := d.Stalled(); why != "" {
 		return fmt.Errorf("%s: %w", why, paging.ErrUnavailable)
 	}
-	r := d.now.Load()
+
+	r := d.current.Load()
 	if r.raft.State() != raft.Leader {
-		return fmt.Errorf("this node does not lead the directory: %w", paging.ErrUnavailable)
+		return fmt.Errorf("this node is not the directory leader: %w", paging.ErrUnavailable)
 	}
+
 	ctx, cancel := withDeadline(ctx)
 	defer cancel()
+
 	if err := d.barrier(ctx, r); err != nil {
 		return err
 	}
-	r.fsm.read(see)
-	if err := r.fsm.stopped(); err != nil { // what was committed is not in what was read
+
+	r.fsm.read(fn)
+	if err := r.fsm.stopped(); err != nil { // the state may lack committed entries
 		return fmt.Errorf("%w: %w", err, paging.ErrUnavailable)
 	}
-	return d.ask(ctx, r, func() outcome { return outcome{err: raftError(r.raft.VerifyLeader().Error())} }).err
+	return d.awaitRaft(ctx, r, func() outcome { return outcome{err: raftError(r.raft.VerifyLeader().Error())} }).err
 }
 
-// barrier waits until this leader has applied all that was committed before.
+// barrier waits until the leader has applied all earlier entries.
 func (d *Directory) barrier(ctx context.Context, r *replica) error {
 	deadline, _ := ctx.Deadline()
-	within := max(time.Until(deadline), time.Millisecond) // to the library 0 is no bound
-	return d.ask(ctx, r, func() outcome { return outcome{err: raftError(r.raft.Barrier(within).Error())} }).err
+	timeout := max(time.Until(deadline), time.Millisecond) // Raft treats 0 as no timeout
+	return d.awaitRaft(ctx, r, func() outcome { return outcome{err: raftError(r.raft.Barrier(timeout).Error())} }).err
 }
 
-// withDeadline is ctx, with a deadline if it has none.
+// withDeadline applies the default timeout if ctx has no deadline.
 func withDeadline(ctx context.Context) (context.Context, context.CancelFunc) {
 	if _, has := ctx.Deadline(); has {
 		return context.WithCancel(ctx)
 	}
-	return context.WithTimeout(ctx, defaultProposing)
+	return context.WithTimeout(ctx, defaultProposeTimeout)
 }

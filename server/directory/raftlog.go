@@ -9,40 +9,41 @@ import (
 	"github.com/kvtier/kvtier/server/placement"
 )
 
-// sameLineEvery is how often a line of one kind is told: Raft says of a replica that is
-// away several times a second that it is.
-const sameLineEvery = 30 * time.Second
+// repeatLogInterval throttles repeated lines. Raft logs an unreachable replica several times per
+// second.
+const repeatLogInterval = 30 * time.Second
 
-// logWriter turns Raft's lines into records, those of one kind about one replica every
-// sameLineEvery. Write is safe for concurrent use.
+// logWriter forwards Raft's log to slog, throttled per message and peer. It is safe for concurrent
+// use.
 type logWriter struct {
 	log *slog.Logger
 
-	mu    sync.Mutex
-	kinds placement.Seldom
+	mu      sync.Mutex
+	limiter placement.Seldom
 }
 
 func newLogWriter(log *slog.Logger) *logWriter {
-	return &logWriter{log: log, kinds: placement.Seldom{Every: sameLineEvery}}
+	return &logWriter{log: log, limiter: placement.Seldom{Every: repeatLogInterval}}
 }
 
-// Write implements io.Writer: it is called with one line.
+// Write implements io.Writer. Each call is one line.
 func (w *logWriter) Write(line []byte) (int, error) {
 	w.mu.Lock()
-	more, due := w.kinds.Due(kindOf(line), time.Now())
+	suppressed, allowed := w.limiter.Due(kindOf(line), time.Now())
 	w.mu.Unlock()
-	if due {
-		w.log.Warn("raft", "line", string(bytes.TrimSpace(line)), "more_like_it", more)
+	if allowed {
+		w.log.Warn("raft", "line", string(bytes.TrimSpace(line)), "more_like_it", suppressed)
 	}
 	return len(line), nil
 }
 
-// kindOf is the text of a line up to its first field, and the replica it names.
+// kindOf returns a line's throttling key: its message and its peer.
 func kindOf(line []byte) string {
 	text, _, _ := bytes.Cut(line, []byte("="))
 	if i := bytes.LastIndexByte(text, ':'); i >= 0 {
 		text = text[:i]
 	}
+
 	_, peer, named := bytes.Cut(line, []byte("peer="))
 	if !named {
 		return string(text)

@@ -12,22 +12,32 @@ import (
 	"github.com/hashicorp/go-hclog"
 )
 
-// What Raft says again and again is told every 30 s for each replica, with how often it
-// was said; what is new is told at once.
+// Repeated lines are logged every 30 s per peer, with a count. New ones are logged immediately.
 func TestRaftLinesAreLimited(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		var out bytes.Buffer
 		w := newLogWriter(slog.New(slog.NewTextHandler(&out, nil)))
 		log := hclog.New(&hclog.LoggerOptions{Name: "raft", Level: hclog.Error, Output: w, DisableTime: true})
 		for i := range 61 { // a minute
 			for _, peer := range []string{"aa", "bb"} {
-				log.Error("failed to heartbeat to", "peer", peer, "backoff time", time.Duration(i), "error", fmt.Sprint(i))
+				log.Error(
+					"failed to heartbeat to",
+					"peer",
+					peer,
+					"backoff time",
+					time.Duration(i),
+					"error",
+					fmt.Sprint(i),
+				)
 			}
+
 			if i == 10 {
 				log.Error("failed to commit", "error", "disk")
 			}
 			time.Sleep(time.Second)
 		}
+
 		got := out.String()
 		for text, want := range map[string]int{"peer=aa": 3, "peer=bb": 3, "failed to commit": 1, "more_like_it=29": 4, "\n": 7} {
 			if n := strings.Count(got, text); n != want {

@@ -11,11 +11,9 @@ import (
 	"github.com/hashicorp/raft-wal/types"
 )
 
-// segments are the files of the log. The library seals a segment whose tail it
-// truncates without writing the index by which sealed segments are read (raft-wal
-// v0.4.0): after a restart the entries that were kept could not be read, and a node
-// that had led and lost the lead could never start again. Such a segment is read
-// like the unsealed one, whose index is made by reading through it.
+// segments works around a bug in raft-wal v0.4.0, which seals a truncated segment without writing
+// its index. The segment would be unreadable after a restart, so a deposed leader could never start
+// again. Such a segment is scanned like an unsealed one instead.
 type segments struct {
 	*segment.Filer
 	files types.VFS
@@ -34,33 +32,42 @@ func (s segments) Open(info types.SegmentInfo) (types.SegmentReader, error) {
 	return s.Filer.Open(info)
 }
 
-// mend makes what a log shows when it is opened what the disk has. After a sync that failed
-// the kernel goes on showing what was written, and never writes it: entries that come after
-// it would be lost with it when the power fails. So the last segment, and the term and the
-// vote, which are in meta, are written again.
+// repairWAL prepares the log for opening.
 //
-// A segment that was full, and whose node stopped before it was replaced, takes no more
-// entries, and the library does not replace it (raft-wal v0.4.0): that is done here.
-func (s segments) mend(meta types.MetaStore) error {
+// After a failed fsync, the page cache keeps data that will never reach the disk, and a power loss
+// would take all later entries with it. So the tail segment and the metadata are rewritten.
+//
+// It also rotates a tail segment that filled up just before a crash, which raft-wal v0.4.0 fails to
+// do.
+func (s segments) repairWAL(meta types.MetaStore) error {
 	state, err := meta.Load(s.dir)
 	if err != nil || len(state.Segments) == 0 {
 		return err
 	}
+
 	tail := &state.Segments[len(state.Segments)-1]
 	if tail.SealTime.IsZero() {
-		full, last, err := s.mendTail(*tail)
+		full, last, err := s.rewriteTailSegment(*tail)
 		switch {
-		case errors.Is(err, fs.ErrNotExist): // it was to be made when the node stopped
+		case errors.Is(err, fs.ErrNotExist): // the node stopped before creating it
 		case err != nil:
 			return err
 		case full:
-			next := types.SegmentInfo{ID: state.NextSegmentID, BaseIndex: max(tail.BaseIndex, last+1), Codec: tail.Codec, SizeLimit: tail.SizeLimit, CreateTime: time.Now()}
+			next := types.SegmentInfo{
+				ID:         state.NextSegmentID,
+				BaseIndex:  max(tail.BaseIndex, last+1),
+				Codec:      tail.Codec,
+				SizeLimit:  tail.SizeLimit,
+				CreateTime: time.Now(),
+			}
+
 			next.MinIndex = next.BaseIndex
 			state.NextSegmentID++
-			if last < tail.BaseIndex { // nothing of it was kept
+			if last < tail.BaseIndex { // no entry survived
 				*tail = next
 			} else {
-				tail.SealTime, tail.MaxIndex = time.Now(), last
+				tail.SealTime = time.Now()
+				tail.MaxIndex = last
 				state.Segments = append(state.Segments, next)
 			}
 		}
@@ -68,9 +75,9 @@ func (s segments) mend(meta types.MetaStore) error {
 	return meta.CommitState(state)
 }
 
-// mendTail writes the last segment again, and tells its last entry and whether it is full.
-func (s segments) mendTail(info types.SegmentInfo) (full bool, last uint64, err error) {
-	if err := s.writeAgain(segment.FileName(info)); err != nil {
+// rewriteTailSegment rewrites the last segment and returns whether it is full and its last index.
+func (s segments) rewriteTailSegment(info types.SegmentInfo) (full bool, last uint64, err error) {
+	if err := s.rewriteFile(segment.FileName(info)); err != nil {
 		return false, 0, err
 	}
 	w, err := s.RecoverTail(info)
@@ -81,15 +88,17 @@ func (s segments) mendTail(info types.SegmentInfo) (full bool, last uint64, err 
 	return full, w.LastIndex(), errors.Join(err, w.Close())
 }
 
-// writeAgain writes a file as it is read, but for the zeros that it was made with.
-func (s segments) writeAgain(name string) (err error) {
+// rewriteFile writes a file's contents back and syncs it, skipping preallocated zeros.
+func (s segments) rewriteFile(name string) (err error) {
 	f, err := s.files.OpenWriter(s.dir, name)
 	if err != nil {
 		return err
 	}
 	defer func() { err = errors.Join(err, f.Close()) }()
+
 	const step = 1 << 20
-	buf, zeros := make([]byte, step), make([]byte, step)
+	buf := make([]byte, step)
+	zeros := make([]byte, step)
 	for at := int64(0); ; at += step {
 		n, err := f.ReadAt(buf, at)
 		if err != nil && !errors.Is(err, io.EOF) {
@@ -100,6 +109,7 @@ func (s segments) writeAgain(name string) (err error) {
 				return err
 			}
 		}
+
 		if n < step {
 			return f.Sync()
 		}

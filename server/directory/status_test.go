@@ -11,28 +11,39 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/paging/testutil"
+	dirstate "github.com/kvtier/kvtier/server/directory/state"
+	"github.com/kvtier/kvtier/server/directory/statetest"
 )
 
-// What a replica says that it has applied can be read, also while Raft has handed more to
-// it: after a start that is all of the log.
+// Status.Applied never runs ahead of what Read shows.
 func TestAppliedCanBeRead(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := newCluster(t, 1)
-		id := nodeID(1)
+		id := statetest.NodeID(1)
 		d := w.node(id)
-		w.propose(t, id, join(nodeID(7), 1, "a"), 5*time.Second)
+		w.propose(t, id, statetest.Join(statetest.NodeID(7), 1, "a"), 5*time.Second)
 		var proposing sync.WaitGroup
-		d.Read(func(*State) { // nothing is applied meanwhile
-			raft, shown := d.now.Load().raft, d.Status().Applied
+		d.Read(func(*dirstate.State) { // nothing is applied meanwhile
+			raft := d.current.Load().raft
+			shown := d.Status().Applied
 			handed := raft.AppliedIndex()
-			proposing.Go(func() { w.propose(t, id, join(nodeID(8), 1, "b"), 5*time.Second) })
+			proposing.Go(func() { w.propose(t, id, statetest.Join(statetest.NodeID(8), 1, "b"), 5*time.Second) })
 			for raft.AppliedIndex() == handed {
 				runtime.Gosched()
 			}
+
 			if st := d.Status(); st.Applied != shown || st.Behind == 0 {
-				t.Errorf("entry %d is said to be applied, %d are behind, and Read shows %d", st.Applied, st.Behind, shown)
+				t.Errorf(
+					"entry %d is said to be applied, %d are behind, and Read shows %d",
+					st.Applied,
+					st.Behind,
+					shown,
+				)
 			}
 		})
+
 		proposing.Wait()
 		if st := d.Status(); st.Behind != 0 {
 			t.Errorf("%d are behind at the end", st.Behind)
@@ -40,51 +51,64 @@ func TestAppliedCanBeRead(t *testing.T) {
 	})
 }
 
-// A replica that can never go on takes no part either when that is found while it is
-// started anew, after its disk hung.
+// Fail also takes effect while Raft is being restarted.
 func TestFailDuringARestart(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := newCluster(t, 1)
-		d := w.node(nodeID(1))
+		d := w.node(statetest.NodeID(1))
 		open := d.cfg.OpenStores
 		d.cfg.OpenStores = func(dir string) (*Stores, error) {
 			d.Fail(errors.New("its identity runs elsewhere"))
 			return open(dir)
 		}
-		w.disk(nodeID(1)).setHang(true)
-		w.waitFor(t, 10*time.Second, "a replica that is cut off", func() bool { return d.Stalled() != "" })
-		w.disk(nodeID(1)).setHang(false)
-		w.waitFor(t, 10*time.Second, "another run", func() bool { return d.Stalled() == "" })
-		if !d.now.Load().link.cut.Load() {
+
+		w.disk(statetest.NodeID(1)).setHang(true)
+		testutil.EventuallyWithin(
+			t,
+			10*time.Second,
+			"a replica that is cut off",
+			func() bool { return d.Stalled() != "" },
+		)
+		w.disk(statetest.NodeID(1)).setHang(false)
+		testutil.EventuallyWithin(t, 10*time.Second, "another run", func() bool { return d.Stalled() == "" })
+		if !d.current.Load().transport.isolated.Load() {
 			t.Error("it takes part again")
 		}
 	})
 }
 
-// Without a quorum a command is given up soon, and says who is missed; a minority that is
-// missed, and a quorum that is back, are no reason.
-func TestLostQuorumIsTold(t *testing.T) {
+// Without a quorum, proposals fail quickly and name the missing voters. A missing minority does not
+// cause that.
+func TestLostQuorumIsReported(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := newCluster(t, 3)
-		first := nodeID(1)
+		first := statetest.NodeID(1)
 		w.voters(t, 3)
 		for i, name := range []string{"gpu-1", "gpu-2", "gpu-3"} {
-			w.propose(t, first, join(nodeID(i+1), 1, name), time.Second)
+			w.propose(t, first, statetest.Join(statetest.NodeID(i+1), 1, name), time.Second)
 		}
-		w.kill(t, nodeID(3))
-		w.propose(t, first, join(nodeID(50), 1, "by two"), 5*time.Second)
-		w.kill(t, nodeID(2))
+
+		w.kill(t, statetest.NodeID(3))
+		w.propose(t, first, statetest.Join(statetest.NodeID(50), 1, "by two"), 5*time.Second)
+		w.kill(t, statetest.NodeID(2))
 		d := w.node(first)
-		w.waitFor(t, 5*time.Second, "no leader", func() bool { _, led := d.Leader(); return !led })
+		testutil.EventuallyWithin(t, 5*time.Second, "no leader", func() bool { _, led := d.Leader(); return !led })
 		ctx, cancel := context.WithTimeout(t.Context(), 5*time.Second)
 		defer cancel()
+
 		began := time.Now()
-		_, err := d.Propose(ctx, join(nodeID(51), 1, "by one"))
-		if took := time.Since(began); !errors.Is(err, paging.ErrUnavailable) || !strings.Contains(err.Error(), "of 3 voters these do not answer: gpu-2, gpu-3;") || took > 2*time.Second {
+		_, err := d.Propose(ctx, statetest.Join(statetest.NodeID(51), 1, "by one"))
+		if took := time.Since(
+			began,
+		); !errors.Is(err, paging.ErrUnavailable) || !strings.Contains(err.Error(), "of 3 voters, these are unreachable: gpu-2, gpu-3;") ||
+			took > 2*time.Second {
 			t.Errorf("after %v: %v", took, err)
 		}
-		w.start(t, nodeID(2), false)
-		w.propose(t, first, join(nodeID(52), 1, "by two again"), 10*time.Second)
+
+		w.start(t, statetest.NodeID(2), false)
+		w.propose(t, first, statetest.Join(statetest.NodeID(52), 1, "by two again"), 10*time.Second)
 		if why := d.NoQuorum(); why != "" {
 			t.Errorf("with two of three: %s", why)
 		}

@@ -15,10 +15,10 @@ import (
 	"github.com/hashicorp/raft-wal/metadb"
 
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/server/directory/statetest"
 )
 
-// A replica is restarted in one process when its disk answers again: everything that
-// the stores lock has to be free by then.
+// Closing the stores releases their file locks, so the same process can reopen them.
 func TestStoresAreOpenedAgain(t *testing.T) {
 	dir := t.TempDir()
 	for i := range uint64(3) {
@@ -26,6 +26,7 @@ func TestStoresAreOpenedAgain(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		last, err := st.Log.LastIndex()
 		if err != nil || last != i {
 			t.Errorf("opened %d times: last entry %d, %v", i, last, err)
@@ -39,8 +40,7 @@ func TestStoresAreOpenedAgain(t *testing.T) {
 	}
 }
 
-// A leader that was cut off has its last entries replaced by those of the next one.
-// What it kept can be read after a restart.
+// A log whose tail was replaced by a new leader is readable after a restart.
 func TestTruncatedLogIsReadAfterARestart(t *testing.T) {
 	dir := t.TempDir()
 	const kept, truncated = 5, 10
@@ -48,18 +48,22 @@ func TestTruncatedLogIsReadAfterARestart(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	store := func(index, term uint64) {
 		t.Helper()
 		if err := st.Log.StoreLog(&raft.Log{Index: index, Term: term, Data: []byte{byte(index)}}); err != nil {
 			t.Fatal(err)
 		}
 	}
+
 	for i := uint64(1); i <= truncated; i++ {
 		store(i, 1)
 	}
+
 	if err := st.Log.DeleteRange(kept+1, truncated); err != nil {
 		t.Fatal(err)
 	}
+
 	store(kept+1, 2)
 	for range 2 {
 		if err := st.Close(); err != nil {
@@ -68,29 +72,35 @@ func TestTruncatedLogIsReadAfterARestart(t *testing.T) {
 		if st, err = openStores(dir); err != nil {
 			t.Fatal(err)
 		}
+
 		for i := uint64(1); i <= kept+1; i++ {
 			var l raft.Log
-			if err := st.Log.GetLog(i, &l); err != nil || l.Index != i || l.Term != 1+i/(kept+1) || l.Data[0] != byte(i) {
+			if err := st.Log.GetLog(
+				i,
+				&l,
+			); err != nil || l.Index != i || l.Term != 1+i/(kept+1) ||
+				l.Data[0] != byte(i) {
 				t.Errorf("entry %d: %+v, %v", i, l, err)
 			}
 		}
+
 		if last, err := st.Log.LastIndex(); err != nil || last != kept+1 {
 			t.Errorf("last entry %d, %v", last, err)
 		}
 	}
+
 	if err := st.Close(); err != nil {
 		t.Error(err)
 	}
 }
 
-// A segment that is full and was not replaced when its node stopped is no end of the log,
-// whatever is left of what filled it.
+// A crash between filling a segment and rotating it leaves a usable log.
 func TestFullSegmentIsReplacedAfterARestart(t *testing.T) {
 	for _, c := range []struct {
 		what  string
 		batch int // entries that are written together, of 4
 		fails bool
-		torn  bool // what was written last
+		torn  bool // corrupt the last write
 		kept  uint64
 	}{
 		{"all is there", 1, false, false, 4},
@@ -98,7 +108,8 @@ func TestFullSegmentIsReplacedAfterARestart(t *testing.T) {
 		{"the last entry is torn", 1, true, true, 3},
 		{"all is torn", 4, true, true, 0},
 	} {
-		files, dir := &cachedFiles{files: map[string]*cachedFile{}}, t.TempDir()
+		files := &cachedFiles{files: map[string]*cachedFile{}}
+		dir := t.TempDir()
 		open := func() *Stores {
 			t.Helper()
 			st, err := openStoresOn(files, dir)
@@ -107,18 +118,22 @@ func TestFullSegmentIsReplacedAfterARestart(t *testing.T) {
 			}
 			return st
 		}
+
 		closed := func(err error) {
 			t.Helper()
 			if err != nil {
 				t.Fatal(err)
 			}
 		}
+
 		closed(open().Close())
-		meta, at := &metadb.BoltMetaDB{}, filepath.Join(dir, "log")
+		meta := &metadb.BoltMetaDB{}
+		at := filepath.Join(dir, "log")
 		state, err := meta.Load(at)
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		state.Segments[0].SizeLimit = 4096
 		closed(errors.Join(meta.CommitState(state), meta.Close()))
 
@@ -133,12 +148,14 @@ func TestFullSegmentIsReplacedAfterARestart(t *testing.T) {
 				t.Fatalf("%s: entry %d: %v", c.what, batch[0].Index, err)
 			}
 		}
+
 		closed(st.Close()) // before the segment is replaced, perhaps
 		for _, f := range files.files {
 			if c.torn {
 				f.cache[len(f.cache)-100]++ // in the last entry
 			}
 		}
+
 		for last := c.kept; last < c.kept+2; last++ {
 			st := open()
 			if now, err := st.Log.LastIndex(); err != nil || now != last {
@@ -147,6 +164,7 @@ func TestFullSegmentIsReplacedAfterARestart(t *testing.T) {
 			if err := st.Log.StoreLog(entry(last + 1)); err != nil {
 				t.Fatalf("%s: entry %d: %v", c.what, last+1, err)
 			}
+
 			for i := range last {
 				var l raft.Log
 				if err := st.Log.GetLog(i+1, &l); err != nil || l.Index != i+1 {
@@ -159,9 +177,9 @@ func TestFullSegmentIsReplacedAfterARestart(t *testing.T) {
 	}
 }
 
-// A disk that hangs at the start is given up on, at whichever of its calls: the error
-// says which one it is, and what was opened is given back once it answers.
+// Open times out wherever the disk hangs, and releases the stores once it responds.
 func TestOpenOnAHungDiskIsBounded(t *testing.T) {
+	t.Parallel()
 	const opening, writing, slow = "the log is opened", "the first entry is written", "the disk is only slow"
 	for _, at := range []string{opening, writing, slow} {
 		synctest.Test(t, func(t *testing.T) {
@@ -169,26 +187,36 @@ func TestOpenOnAHungDiskIsBounded(t *testing.T) {
 			answers := make(chan struct{})
 			var closed atomic.Int64
 			n := &testNode{
-				id: nodeID(1), net: &network{}, accept: make(chan net.Conn), up: true,
+				id: statetest.NodeID(1), net: &network{}, accept: make(chan net.Conn), up: true,
 				disk: newTestDisk(),
 			}
+
 			if at == writing {
 				n.disk.hang = answers
 			}
+
 			dir := t.TempDir()
 			start := time.Now()
-			d, err := Open(Config{ID: n.id, Dir: dir, Peers: n, Bootstrap: true, OpenStores: func(string) (*Stores, error) {
-				switch at {
-				case slow:
-					time.Sleep(takes)
-				case opening:
-					<-answers
-				}
-				return &Stores{Log: n.disk, Stable: n.disk.InmemStore, Snapshots: n.disk.snapshots, Close: func() error {
-					closed.Add(1)
-					return nil
-				}}, nil
-			}})
+			d, err := Open(
+				Config{ID: n.id, Dir: dir, Peers: n, Bootstrap: true, OpenStores: func(string) (*Stores, error) {
+					switch at {
+					case slow:
+						time.Sleep(takes)
+					case opening:
+						<-answers
+					}
+
+					return &Stores{
+						Log:       n.disk,
+						Stable:    n.disk.InmemStore,
+						Snapshots: n.disk.snapshots,
+						Close: func() error {
+							closed.Add(1)
+							return nil
+						},
+					}, nil
+				}},
+			)
 			took := time.Since(start)
 			if at == slow {
 				if err != nil || took < takes {
@@ -198,17 +226,21 @@ func TestOpenOnAHungDiskIsBounded(t *testing.T) {
 				}
 				return
 			}
+
 			if !errors.Is(err, paging.ErrIO) || took != time.Minute {
 				t.Fatalf("%s: %v after %v, want %v after 1m", at, err, took, paging.ErrIO)
 			}
+
 			for _, want := range []string{dir, "1m0s", "does not answer", "start the node again"} {
 				if !strings.Contains(err.Error(), want) {
 					t.Errorf("%s: %q does not say %q", at, err, want)
 				}
 			}
+
 			if closed.Load() != 0 {
-				t.Errorf("%s: closed under a call that has not ended", at)
+				t.Errorf("%s: closed during a running call", at)
 			}
+
 			close(answers)
 			time.Sleep(10 * time.Second)
 			if closed.Load() != 1 {

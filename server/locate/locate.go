@@ -10,12 +10,13 @@ import (
 	"sync"
 	"time"
 
+	dirstate "github.com/kvtier/kvtier/server/directory/state"
+
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/attach"
 	"github.com/kvtier/kvtier/server/auth"
 	"github.com/kvtier/kvtier/server/cluster"
-	"github.com/kvtier/kvtier/server/directory"
 	"github.com/kvtier/kvtier/server/placement"
 	"github.com/kvtier/kvtier/tier"
 )
@@ -55,7 +56,7 @@ func (l *Locator) Namespace(id paging.NamespaceID) (*paging.Namespace, error) {
 	}
 	var encoded []byte
 	if l.Cluster != nil {
-		l.Cluster.Directory().Read(func(s *directory.State) {
+		l.Cluster.Directory().Read(func(s *dirstate.State) {
 			b, _ := s.Namespace(id)
 			encoded = slices.Clone(b)
 		})
@@ -78,7 +79,7 @@ func (l *Locator) Namespaces() map[paging.NamespaceID]*paging.Namespace {
 
 	// Copy under the directory's lock and decode outside it.
 	encoded := map[paging.NamespaceID][]byte{}
-	l.Cluster.Directory().Read(func(s *directory.State) {
+	l.Cluster.Directory().Read(func(s *dirstate.State) {
 		s.Namespaces(func(id paging.NamespaceID, b []byte, _ int64) { encoded[id] = slices.Clone(b) })
 	})
 	for id, b := range encoded {
@@ -166,7 +167,7 @@ func (l *Locator) findHoldings(ctx context.Context, ns paging.NamespaceID, hashe
 func (l *Locator) claimedHoldings(ns paging.NamespaceID, hashes []paging.BlockHash) []*Holding {
 	byNode := map[placement.NodeID]*Holding{}
 	view := l.Cluster.Members().View()
-	l.Cluster.Holders(ns, hashes, func(i int, holders []directory.Holder) {
+	l.Cluster.Holders(ns, hashes, func(i int, holders []dirstate.Holder) {
 		for _, h := range holders {
 			if byNode[h.Node] == nil {
 				if h.Node == l.NodeID || !l.Cluster.Reachable(h.Node) {

@@ -7,6 +7,8 @@ import (
 	"sync/atomic"
 	"time"
 
+	dirstate "github.com/kvtier/kvtier/server/directory/state"
+
 	"github.com/kvtier/kvtier/server/attach"
 	"github.com/kvtier/kvtier/server/auth"
 	"github.com/kvtier/kvtier/server/cluster"
@@ -129,7 +131,7 @@ func (m *Monitor) clusterSnapshot() ClusterSnapshot {
 		Sessions:      m.Sessions.Metrics(),
 	}
 	s.Leads = s.Directory.HasLeader && s.Directory.Leader == m.NodeID
-	c.Directory().Read(func(st *directory.State) { s.DirectoryClaims = st.Claims() })
+	c.Directory().Read(func(st *dirstate.State) { s.DirectoryClaims = st.Claims() })
 	for _, node := range c.Members().View().Nodes {
 		if node.Seen {
 			s.NodesSeen++

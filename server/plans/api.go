@@ -8,12 +8,13 @@ import (
 	"fmt"
 	"time"
 
+	dirstate "github.com/kvtier/kvtier/server/directory/state"
+
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
-	"github.com/kvtier/kvtier/server/directory"
 	"github.com/kvtier/kvtier/server/placement"
 )
 
@@ -36,7 +37,7 @@ func checkOptions(opts *kvtierv1.PlanOptions) error {
 func toOptions(opts *kvtierv1.PlanOptions) placement.Options {
 	return placement.Options{
 		DropCold: opts.GetDropCold(), HotWithin: hotWindow(opts.GetHotWithinMs()),
-		MaxMoves: directory.MaxPlanSteps / 2, // the other half is for copies
+		MaxMoves: dirstate.MaxPlanSteps / 2, // the other half is for copies
 	}
 }
 
@@ -112,7 +113,7 @@ func toProposal(p *placement.Plan) *kvtierv1.PlanProposal {
 	}
 
 	steps := stepsOf(out)
-	fit := directory.FitSteps(steps)
+	fit := dirstate.FitSteps(steps)
 	for _, x := range steps[fit:] {
 		out.Bytes -= min(out.Bytes, x.GetBytes())
 		out.More = true
@@ -223,8 +224,8 @@ func (r *Runner) Drain(
 // updateOptions applies the non-zero options to a running plan.
 func (r *Runner) updateOptions(ctx context.Context, id []byte, opts *kvtierv1.PlanOptions, requester string) error {
 	var now int64
-	var p *directory.Plan
-	r.directory().Read(func(s *directory.State) {
+	var p *dirstate.Plan
+	r.directory().Read(func(s *dirstate.State) {
 		now = s.NowMillis()
 		p, _ = s.Plan(id)
 	})
@@ -257,9 +258,9 @@ func (r *Runner) updateOptions(ctx context.Context, id []byte, opts *kvtierv1.Pl
 
 // activePlan returns the ID of the running rebalance, or of node's running drain, or nil.
 func (r *Runner) activePlan(kind kvtierv1.PlanKind, node placement.NodeID) (id []byte) {
-	r.directory().Read(func(s *directory.State) {
+	r.directory().Read(func(s *dirstate.State) {
 		for _, p := range s.Plans() {
-			if !directory.PlanEnded(p) && p.GetKind() == kind && (kind != drainKind || idOf(p.GetNode()) == node) {
+			if !dirstate.PlanEnded(p) && p.GetKind() == kind && (kind != drainKind || idOf(p.GetNode()) == node) {
 				id = p.GetPlan()
 			}
 		}
@@ -281,24 +282,24 @@ func (r *Runner) startPlan(ctx context.Context, p *kvtierv1.PlanRecord) ([]byte,
 	}
 
 	switch result {
-	case directory.OK:
+	case dirstate.OK:
 		return p.GetPlan(), r.awaitPlan(ctx, p.GetPlan())
-	case directory.Full:
+	case dirstate.Full:
 		return nil, fmt.Errorf(
 			"a plan of this kind is already running; see \"kvtier rebalance status\" or \"kvtier nodes\": %w",
 			paging.ErrNoSpace,
 		)
-	case directory.Stale:
+	case dirstate.Stale:
 		return nil, fmt.Errorf("cannot drain a node that is down or has left: %w", paging.ErrUnavailable)
-	case directory.Unknown:
+	case dirstate.Unknown:
 		return nil, fmt.Errorf("the node is not in the cluster: %w", paging.ErrNotFound)
 	}
 
 	return nil, fmt.Errorf(
 		"the directory rejected the plan (%v); the limits are %d steps, %d KiB and one step per session: %w",
 		result,
-		directory.MaxPlanSteps,
-		directory.MaxPlanBytes>>10,
+		dirstate.MaxPlanSteps,
+		dirstate.MaxPlanBytes>>10,
 		paging.ErrInvalid,
 	)
 }
@@ -331,7 +332,7 @@ func (r *Runner) Undrain(ctx context.Context, node placement.NodeID, requester s
 	switch {
 	case err != nil:
 		return err
-	case result != directory.OK:
+	case result != dirstate.OK:
 		return fmt.Errorf("node %s is not in the cluster: %w", node.Short(), paging.ErrNotFound)
 	}
 	return nil
@@ -368,9 +369,9 @@ func (r *Runner) ProposeRebalance(
 	}
 
 	options.Slack = req.GetSlack()
-	options.MaxMoves = directory.MaxPlanSteps
+	options.MaxMoves = dirstate.MaxPlanSteps
 	if n := req.GetMaxMoves(); n > 0 {
-		options.MaxMoves = min(int(n), directory.MaxPlanSteps)
+		options.MaxMoves = min(int(n), dirstate.MaxPlanSteps)
 	}
 
 	options.MaxBytes = int64(min(req.GetMaxBytes(), 1<<62))
@@ -406,14 +407,14 @@ func (r *Runner) Status(ctx context.Context, id []byte) (*kvtierv1.PlanStatus, e
 		return nil, err
 	}
 
-	var p *directory.Plan
+	var p *dirstate.Plan
 	out := &kvtierv1.PlanStatus{}
-	r.directory().Read(func(s *directory.State) {
+	r.directory().Read(func(s *dirstate.State) {
 		if len(id) > 0 {
 			p, _ = s.Plan(id)
 		} else {
 			for _, x := range s.Plans() {
-				if x.GetKind() != drainKind && (p == nil || directory.PlanEnded(p) || !directory.PlanEnded(x)) {
+				if x.GetKind() != drainKind && (p == nil || dirstate.PlanEnded(p) || !dirstate.PlanEnded(x)) {
 					p = x
 				}
 			}
@@ -429,7 +430,7 @@ func (r *Runner) Status(ctx context.Context, id []byte) (*kvtierv1.PlanStatus, e
 	}
 
 	out.Record = p
-	if directory.PlanEnded(p) {
+	if dirstate.PlanEnded(p) {
 		return out, nil
 	}
 
@@ -449,7 +450,7 @@ func (r *Runner) DrainStatus(ctx context.Context, node placement.NodeID) (*kvtie
 	}
 
 	var id []byte
-	r.directory().Read(func(s *directory.State) {
+	r.directory().Read(func(s *dirstate.State) {
 		for _, p := range s.Plans() {
 			if p.GetKind() == drainKind && idOf(p.GetNode()) == node {
 				id = p.GetPlan()
@@ -470,9 +471,9 @@ func (r *Runner) Running(ctx context.Context) ([]*kvtierv1.PlanStatus, error) {
 	}
 
 	var ids [][]byte
-	r.directory().Read(func(s *directory.State) {
+	r.directory().Read(func(s *dirstate.State) {
 		for _, p := range s.Plans() {
-			if !directory.PlanEnded(p) {
+			if !dirstate.PlanEnded(p) {
 				ids = append(ids, p.GetPlan())
 			}
 		}
@@ -481,13 +482,13 @@ func (r *Runner) Running(ctx context.Context) ([]*kvtierv1.PlanStatus, error) {
 	out := []*kvtierv1.PlanStatus{}
 	for _, id := range ids {
 		st, err := r.Status(ctx, id)
-		if errors.Is(err, paging.ErrNotFound) || (err == nil && directory.PlanEnded(st.GetRecord())) {
+		if errors.Is(err, paging.ErrNotFound) || (err == nil && dirstate.PlanEnded(st.GetRecord())) {
 			continue // it has just ended
 		} else if err != nil {
 			return nil, err
 		}
 		p := proto.CloneOf(st.GetRecord())
-		p.MovedSessions, p.CopiedBytes = directory.PlanDone(p)
+		p.MovedSessions, p.CopiedBytes = dirstate.PlanTotals(p)
 		p.Steps = nil
 		st.Record = p
 		out = append(out, st)
@@ -517,9 +518,9 @@ func (r *Runner) Cancel(ctx context.Context, id []byte, requester string) (*kvti
 	}
 
 	// Wait for the local replica, so that the returned status shows the cancellation.
-	if result == directory.OK {
+	if result == dirstate.OK {
 		for {
-			if p := r.plan(st.GetRecord().GetPlan()); p == nil || directory.PlanEnded(p) {
+			if p := r.plan(st.GetRecord().GetPlan()); p == nil || dirstate.PlanEnded(p) {
 				break
 			}
 			if !sleep(ctx, driveInterval/10) {
@@ -535,15 +536,15 @@ func (r *Runner) Cancel(ctx context.Context, id []byte, requester string) (*kvti
 }
 
 // Audit returns the newest audit records since a time, at most limit of them, oldest first.
-func (r *Runner) Audit(since time.Time, limit int) ([]*directory.AuditRecord, error) {
+func (r *Runner) Audit(since time.Time, limit int) ([]*dirstate.AuditRecord, error) {
 	if err := r.ready(); err != nil {
 		return nil, err
 	}
 
-	var out []*directory.AuditRecord
-	r.directory().Read(func(s *directory.State) {
+	var out []*dirstate.AuditRecord
+	r.directory().Read(func(s *dirstate.State) {
 		from := s.NowMillis() - time.Since(since).Milliseconds() // convert to the directory's clock, which may lag
-		s.Audit(func(x *directory.AuditRecord) {
+		s.Audit(func(x *dirstate.AuditRecord) {
 			if since.IsZero() || x.GetUnixMs() >= from {
 				out = append(out, x)
 			}

@@ -7,9 +7,10 @@ import (
 	"testing"
 	"time"
 
+	dirstate "github.com/kvtier/kvtier/server/directory/state"
+
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
-	"github.com/kvtier/kvtier/server/directory"
 	"github.com/kvtier/kvtier/tier"
 	"github.com/kvtier/kvtier/tier/tiertest"
 )
@@ -102,7 +103,7 @@ func TestDrainOfTheBackup(t *testing.T) {
 		}
 
 		second := func(name string) (id [16]byte) {
-			a.Cluster.Directory().Read(func(s *directory.State) {
+			a.Cluster.Directory().Read(func(s *dirstate.State) {
 				rec, _ := s.Session("t/" + name)
 				id = idOf(rec.GetSecond())
 			})
@@ -169,7 +170,7 @@ func TestDrainOfABrokenDisk(t *testing.T) {
 
 		time.Sleep(5 * time.Second)
 		p := rest[0].mustEnd(rest[0].drain(x, nil), done)
-		for _, want := range []string{"blocks of 1 session could not be read", "10 blocks (40.0 KiB) could not be read"} {
+		for _, want := range []string{"blocks of 1 session could not be read", "10 blocks (40 KiB) could not be read"} {
 			if !strings.Contains(p.GetWhy(), want) {
 				t.Errorf("the drain ended with %q, want %q", p.GetWhy(), want)
 			}
@@ -215,7 +216,7 @@ func TestDescribeLost(t *testing.T) {
 	for _, c := range []struct {
 		left []unreplicatedBlock
 		want string
-	}{{[]unreplicatedBlock{{id: a}, {id: b}}, ""}, {[]unreplicatedBlock{{id: b}}, "1 block (4.0 KiB)"}, {nil, "2 blocks (8.0 KiB)"}} {
+	}{{[]unreplicatedBlock{{id: a}, {id: b}}, ""}, {[]unreplicatedBlock{{id: b}}, "1 block (4 KiB)"}, {nil, "2 blocks (8 KiB)"}} {
 		if got := e.describeLost(c.left); !strings.HasPrefix(got, c.want) || (c.want == "" && got != "") {
 			t.Errorf("%d are left: %q, want %q", len(c.left), got, c.want)
 		}

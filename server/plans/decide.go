@@ -6,9 +6,10 @@ import (
 	"strings"
 	"time"
 
+	dirstate "github.com/kvtier/kvtier/server/directory/state"
+
 	"github.com/kvtier/kvtier/paging/units"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
-	"github.com/kvtier/kvtier/server/directory"
 	"github.com/kvtier/kvtier/server/placement"
 )
 
@@ -97,7 +98,7 @@ const (
 )
 
 // decide returns the next actions for a running or paused plan. It has no side effects.
-func decide(p *directory.Plan, obs *observation) decision {
+func decide(p *dirstate.Plan, obs *observation) decision {
 	d := decision{}
 	if ms := p.GetOptions().GetDeadlineMs(); ms > 0 && obs.nowMillis >= p.GetStartedUnixMs()+int64(ms) {
 		d.newState = failed
@@ -111,7 +112,7 @@ func decide(p *directory.Plan, obs *observation) decision {
 	unfinished, wait := 0, ""
 	var startable []int
 	for i, step := range p.GetSteps() {
-		if step.GetKind() != moveKind || directory.StepEnded(step) {
+		if step.GetKind() != moveKind || dirstate.StepEnded(step) {
 			continue
 		}
 
@@ -188,7 +189,7 @@ func decide(p *directory.Plan, obs *observation) decision {
 // evaluateStep returns a migration step's new state and the reason for it. A non-empty wait pauses
 // the plan.
 func evaluateStep(
-	p *directory.Plan,
+	p *dirstate.Plan,
 	step *kvtierv1.PlanStep,
 	progress *kvtierv1.MoveProgress,
 	obs *observation,
@@ -258,7 +259,7 @@ func (l *inFlight) admits(step *kvtierv1.PlanStep, limit, smallLimit int) bool {
 }
 
 // selectSteps chooses the steps to start now.
-func (d *decision) selectSteps(p *directory.Plan, startable []int, all *inFlight, busy map[placement.NodeID]*inFlight) {
+func (d *decision) selectSteps(p *dirstate.Plan, startable []int, all *inFlight, busy map[placement.NodeID]*inFlight) {
 	o := p.GetOptions()
 	node := int64(o.GetNodeBytesPerSecond())
 	total := int64(o.GetTotalBytesPerSecond())
@@ -295,7 +296,7 @@ func (d *decision) selectSteps(p *directory.Plan, startable []int, all *inFlight
 	}
 }
 
-func (d *decision) finishRebalance(p *directory.Plan) {
+func (d *decision) finishRebalance(p *dirstate.Plan) {
 	failures, why := 0, ""
 	for _, step := range p.GetSteps() {
 		if step.GetState() == stepFailed {
@@ -316,7 +317,7 @@ func (d *decision) finishRebalance(p *directory.Plan) {
 }
 
 // finishDrain decides what follows a round's migrations: another round, the evacuation, or the end.
-func (d *decision) finishDrain(p *directory.Plan, obs *observation) {
+func (d *decision) finishDrain(p *dirstate.Plan, obs *observation) {
 	if n := obs.sessions.owned; n > 0 {
 		// These end by themselves, unless their source is down.
 		if n == obs.sessions.moving {
@@ -413,7 +414,7 @@ func (d *decision) awaitBackups(obs *observation) {
 }
 
 // recordCopyResults sets the results of the round's copy and drop steps.
-func (d *decision) recordCopyResults(p *directory.Plan, e *kvtierv1.EvacuateResponse) {
+func (d *decision) recordCopyResults(p *dirstate.Plan, e *kvtierv1.EvacuateResponse) {
 	copied := map[placement.NodeID]uint64{}
 	for _, t := range e.GetTargets() {
 		copied[idOf(t.GetNode())] += t.GetBytes()
@@ -421,7 +422,7 @@ func (d *decision) recordCopyResults(p *directory.Plan, e *kvtierv1.EvacuateResp
 
 	dropped := e.GetDroppedBytes()
 	for i, step := range p.GetSteps() {
-		if step.GetKind() == moveKind || directory.StepEnded(step) {
+		if step.GetKind() == moveKind || dirstate.StepEnded(step) {
 			continue
 		}
 
@@ -443,7 +444,7 @@ func (d *decision) recordCopyResults(p *directory.Plan, e *kvtierv1.EvacuateResp
 }
 
 // lastReason returns the reason of the round's last failed step, or fallback.
-func lastReason(p *directory.Plan, fallback string) string {
+func lastReason(p *dirstate.Plan, fallback string) string {
 	why := fallback
 	for _, step := range p.GetSteps() {
 		if step.GetState() == stepFailed {

@@ -5,8 +5,9 @@ import (
 	"testing"
 	"time"
 
+	dirstate "github.com/kvtier/kvtier/server/directory/state"
+
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
-	"github.com/kvtier/kvtier/server/directory"
 	"github.com/kvtier/kvtier/server/placement"
 )
 
@@ -14,7 +15,7 @@ import (
 func TestDecideWithLaggingReplica(t *testing.T) {
 	from := placement.NodeID{1}
 	to := placement.NodeID{2}
-	p := &directory.Plan{Kind: kvtierv1.PlanKind_PLAN_KIND_REBALANCE, State: running, Steps: []*kvtierv1.PlanStep{
+	p := &dirstate.Plan{Kind: kvtierv1.PlanKind_PLAN_KIND_REBALANCE, State: running, Steps: []*kvtierv1.PlanStep{
 		{Kind: moveKind, Session: "t/s", Epoch: 3, From: from[:], To: to[:], State: stepRunning},
 	}}
 
@@ -40,7 +41,7 @@ func TestLastMigrationFails(t *testing.T) {
 	from := placement.NodeID{1}
 	to := placement.NodeID{2}
 	x := &kvtierv1.PlanStep{Kind: moveKind, Session: "t/s", Epoch: 3, From: from[:], To: to[:], State: stepRunning}
-	p := &directory.Plan{Kind: kvtierv1.PlanKind_PLAN_KIND_REBALANCE, State: running, Steps: []*kvtierv1.PlanStep{x}}
+	p := &dirstate.Plan{Kind: kvtierv1.PlanKind_PLAN_KIND_REBALANCE, State: running, Steps: []*kvtierv1.PlanStep{x}}
 	v := &observation{
 		node:    func(placement.NodeID) (kvtierv1.NodeState, string, time.Duration) { return nodeUp, "n", time.Hour },
 		session: func(string) (ownership, bool) { return ownership{from, 3}, true },
@@ -64,7 +65,7 @@ func TestLastMigrationFails(t *testing.T) {
 func TestMigrationWhoseTargetIsDown(t *testing.T) {
 	from := placement.NodeID{1}
 	to := placement.NodeID{2}
-	p := &directory.Plan{Kind: kvtierv1.PlanKind_PLAN_KIND_REBALANCE, State: running, Steps: []*kvtierv1.PlanStep{
+	p := &dirstate.Plan{Kind: kvtierv1.PlanKind_PLAN_KIND_REBALANCE, State: running, Steps: []*kvtierv1.PlanStep{
 		{Kind: moveKind, Session: "t/s", Epoch: 3, From: from[:], To: to[:], State: stepRunning},
 	}}
 
@@ -85,7 +86,7 @@ func TestMigrationWhoseTargetIsDown(t *testing.T) {
 // A drain waits for session backups to move, and explains why if they do not.
 func TestBackupsBlockDrain(t *testing.T) {
 	node := placement.NodeID{1}
-	p := &directory.Plan{Kind: drainKind, Node: node[:], State: running}
+	p := &dirstate.Plan{Kind: drainKind, Node: node[:], State: running}
 	for _, c := range []struct {
 		sessions sessionCount
 		stall    time.Duration

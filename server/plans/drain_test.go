@@ -11,9 +11,10 @@ import (
 	"testing"
 	"time"
 
+	dirstate "github.com/kvtier/kvtier/server/directory/state"
+
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
-	"github.com/kvtier/kvtier/server/directory"
 )
 
 const (
@@ -86,7 +87,7 @@ func checkDrained(t *testing.T, tc *testCluster, x *testNode) {
 
 	tc.Eventually(20*time.Second, "the claims of the node are gone", func() bool {
 		var claims int64
-		rest[0].Cluster.Directory().Read(func(s *directory.State) { n, _ := s.Node(x.ID); claims = n.Claims })
+		rest[0].Cluster.Directory().Read(func(s *dirstate.State) { n, _ := s.Node(x.ID); claims = n.Claims })
 		return claims == 0
 	})
 	x.Crash()
@@ -118,8 +119,8 @@ func TestDrain(t *testing.T) {
 
 		mustHave(t, []*testNode{x}) // it keeps serving
 		var trail []string
-		rest[0].Cluster.Directory().Read(func(s *directory.State) {
-			s.Audit(func(r *directory.AuditRecord) { trail = append(trail, r.GetWho()+": "+r.GetWhat()) })
+		rest[0].Cluster.Directory().Read(func(s *dirstate.State) {
+			s.Audit(func(r *dirstate.AuditRecord) { trail = append(trail, r.GetWho()+": "+r.GetWhat()) })
 		})
 
 		for _, want := range []string{"operator: drain started", "operator: session moved", "cluster: drain done", "cluster: node left"} {
@@ -144,8 +145,8 @@ func TestDrain(t *testing.T) {
 		}
 
 		tc.Eventually(20*time.Second, "the node is up and claims", func() bool {
-			var n directory.Node
-			rest[0].Cluster.Directory().Read(func(s *directory.State) { n, _ = s.Node(x.ID) })
+			var n dirstate.Node
+			rest[0].Cluster.Directory().Read(func(s *dirstate.State) { n, _ = s.Node(x.ID) })
 			return n.State == nodeUp && n.Claims > 0
 		})
 	})
@@ -216,7 +217,7 @@ func TestUndrainDuringDrain(t *testing.T) {
 		tc.Eventually(10*time.Second, "all migrations to end", func() bool {
 			still := true
 			for _, name := range []string{"t/a", "t/b"} {
-				rest[0].Cluster.Directory().Read(func(s *directory.State) {
+				rest[0].Cluster.Directory().Read(func(s *dirstate.State) {
 					rec, _ := s.Session(name)
 					still = still && rec.GetState() == kvtierv1.SessionState_SESSION_STATE_ACTIVE
 				})

@@ -10,12 +10,13 @@ import (
 	"sync"
 	"time"
 
+	dirstate "github.com/kvtier/kvtier/server/directory/state"
+
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/paging/units"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
-	"github.com/kvtier/kvtier/server/directory"
 	"github.com/kvtier/kvtier/server/placement"
 )
 
@@ -76,7 +77,7 @@ func (d *driver) run() {
 		switch {
 		case p == nil:
 			return
-		case directory.PlanEnded(p):
+		case dirstate.PlanEnded(p):
 			d.abortMigrations(p)
 			return
 		case !d.r.isLeader():
@@ -94,7 +95,7 @@ func (d *driver) run() {
 }
 
 // abortMigrations cancels the migrations still running for a failed or cancelled plan.
-func (d *driver) abortMigrations(p *directory.Plan) {
+func (d *driver) abortMigrations(p *dirstate.Plan) {
 	if p.GetState() == done {
 		return
 	}
@@ -132,7 +133,7 @@ func (d *driver) abortMigrations(p *directory.Plan) {
 }
 
 // iterate observes, decides and acts once. It reports whether migrations are running.
-func (d *driver) iterate(p *directory.Plan) (moving bool) {
+func (d *driver) iterate(p *dirstate.Plan) (moving bool) {
 	ctx := d.r.ctx
 	obs := d.observe(ctx, p)
 	dec := decide(p, obs)
@@ -164,10 +165,10 @@ func (d *driver) iterate(p *directory.Plan) (moving bool) {
 
 // changeState proposes the plan's new state. Before a drain is marked done, it makes sure that the
 // node is safe to stop.
-func (d *driver) changeState(ctx context.Context, p *directory.Plan, dec *decision) {
+func (d *driver) changeState(ctx context.Context, p *dirstate.Plan, dec *decision) {
 	c := &kvtierv1.TurnPlan{Plan: d.plan, State: dec.newState, Why: dec.why, LeftBytes: dec.leftBytes}
 	if dec.newState == done && p.GetKind() == drainKind {
-		retired := d.r.directory().Relieve(idOf(p.GetNode()))
+		retired := d.r.directory().RetireVoter(idOf(p.GetNode()))
 		if d.retireStart.IsZero() {
 			d.retireStart = time.Now()
 		}
@@ -229,12 +230,12 @@ func (d *driver) changeState(ctx context.Context, p *directory.Plan, dec *decisi
 
 // confirmNoSessions recounts the draining node's sessions after a read barrier. A new leader's
 // replica may lag, and the operator will stop the node based on this answer.
-func (d *driver) confirmNoSessions(ctx context.Context, p *directory.Plan) bool {
+func (d *driver) confirmNoSessions(ctx context.Context, p *dirstate.Plan) bool {
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
 
 	// Only a barrier; counting locks one shard at a time.
-	err := d.r.directory().ReadLatest(ctx, func(*directory.State) {})
+	err := d.r.directory().ReadLatest(ctx, func(*dirstate.State) {})
 	d.countedAt = time.Time{}
 	n := d.blockingSessions(p)
 	return err == nil && n.owned+n.backups == 0
@@ -242,7 +243,7 @@ func (d *driver) confirmNoSessions(ctx context.Context, p *directory.Plan) bool 
 
 // remainingWork returns the sessions and unreplicated bytes left on a draining node. known is false
 // if the node did not report its bytes.
-func (r *Runner) remainingWork(ctx context.Context, p *directory.Plan) (sessions, bytes uint64, known bool) {
+func (r *Runner) remainingWork(ctx context.Context, p *dirstate.Plan) (sessions, bytes uint64, known bool) {
 	node := idOf(p.GetNode())
 	if resp, err := r.usageAt(
 		ctx,
@@ -260,7 +261,7 @@ func (r *Runner) remainingWork(ctx context.Context, p *directory.Plan) (sessions
 
 // session returns a session's ownership from the local replica.
 func (r *Runner) session(name string) (at ownership, known bool) {
-	r.directory().Read(func(s *directory.State) {
+	r.directory().Read(func(s *dirstate.State) {
 		if rec, ok := s.Session(name); ok {
 			at = ownership{idOf(rec.GetOwner()), rec.GetEpoch()}
 			known = true
@@ -270,7 +271,7 @@ func (r *Runner) session(name string) (at ownership, known bool) {
 }
 
 // observe collects the input for decide.
-func (d *driver) observe(ctx context.Context, p *directory.Plan) *observation {
+func (d *driver) observe(ctx context.Context, p *dirstate.Plan) *observation {
 	r := d.r
 	obs := &observation{
 		moves:     map[int]*kvtierv1.MoveProgress{},
@@ -280,8 +281,8 @@ func (d *driver) observe(ctx context.Context, p *directory.Plan) *observation {
 		evacuated: d.last,
 	}
 
-	nodes := map[placement.NodeID]directory.Node{}
-	r.directory().Read(func(s *directory.State) {
+	nodes := map[placement.NodeID]dirstate.Node{}
+	r.directory().Read(func(s *dirstate.State) {
 		obs.nowMillis = s.NowMillis()
 		for _, n := range s.Nodes() {
 			nodes[n.ID] = n
@@ -300,7 +301,7 @@ func (d *driver) observe(ctx context.Context, p *directory.Plan) *observation {
 	silent := map[placement.NodeID]bool{}
 	open := false
 	for i, step := range p.GetSteps() {
-		if step.GetKind() != moveKind || directory.StepEnded(step) {
+		if step.GetKind() != moveKind || dirstate.StepEnded(step) {
 			continue
 		}
 
@@ -334,7 +335,7 @@ func (d *driver) observe(ctx context.Context, p *directory.Plan) *observation {
 // blockingSessions returns a cached count of the sessions that block a drain. Counting scans the
 // whole directory, so it is rate-limited and skipped during the evacuation, when the node gets no
 // new sessions anyway.
-func (d *driver) blockingSessions(p *directory.Plan) sessionCount {
+func (d *driver) blockingSessions(p *dirstate.Plan) sessionCount {
 	copying := d.last != nil && !d.last.GetEnded()
 	if now := time.Now(); d.countedAt.IsZero() || (!copying && now.Sub(d.countedAt) >= countInterval) {
 		before := d.count.backups + d.count.stranded
@@ -352,7 +353,7 @@ func (d *driver) blockingSessions(p *directory.Plan) sessionCount {
 func (r *Runner) countSessions(node placement.NodeID, dropOrphans bool) (n sessionCount) {
 	states := map[placement.NodeID]kvtierv1.NodeState{}
 	up := 0
-	r.directory().Read(func(s *directory.State) {
+	r.directory().Read(func(s *dirstate.State) {
 		for _, rec := range s.Nodes() {
 			states[rec.ID] = rec.State
 			if rec.State == nodeUp {
@@ -361,7 +362,7 @@ func (r *Runner) countSessions(node placement.NodeID, dropOrphans bool) (n sessi
 		}
 	})
 
-	r.eachSession(func(rec *directory.Session, _ int64) {
+	r.eachSession(func(rec *dirstate.Session, _ int64) {
 		owner := idOf(rec.GetOwner())
 		state := states[owner]
 		switch {
@@ -391,7 +392,7 @@ func (r *Runner) countSessions(node placement.NodeID, dropOrphans bool) (n sessi
 //
 // The order matters if the leader crashes in between. The next leader adopts an unrecorded
 // migration, whereas a running step without a migration would count as failed.
-func (d *driver) startSteps(ctx context.Context, p *directory.Plan, dec *decision) bool {
+func (d *driver) startSteps(ctx context.Context, p *dirstate.Plan, dec *decision) bool {
 	var results []*kvtierv1.StepResult
 	silent := map[route]bool{}
 	for _, i := range dec.start {
@@ -447,7 +448,7 @@ func routeOf(step *kvtierv1.PlanStep) route { return route{idOf(step.GetFrom()),
 
 // recordRouteFailure notes that a migration could not start, for example because of a partial
 // partition. After nodeDownTimeout it fails all pending steps on the route together.
-func (d *driver) recordRouteFailure(p *directory.Plan, w route, err error) (out []*kvtierv1.StepResult) {
+func (d *driver) recordRouteFailure(p *dirstate.Plan, w route, err error) (out []*kvtierv1.StepResult) {
 	if d.failingSince[w].IsZero() {
 		d.failingSince[w] = time.Now()
 	}
@@ -471,11 +472,11 @@ func (d *driver) recordRouteFailure(p *directory.Plan, w route, err error) (out 
 }
 
 // stepTimeout returns the timeout for a migration, capped by the plan's deadline.
-func (d *driver) stepTimeout(p *directory.Plan) time.Duration {
+func (d *driver) stepTimeout(p *dirstate.Plan) time.Duration {
 	timeout := migrationTimeout
 	if ms := p.GetOptions().GetDeadlineMs(); ms > 0 {
 		var now int64
-		d.r.directory().Read(func(s *directory.State) { now = s.NowMillis() })
+		d.r.directory().Read(func(s *dirstate.State) { now = s.NowMillis() })
 		timeout = min(timeout, time.Duration(p.GetStartedUnixMs()+int64(ms)-now)*time.Millisecond)
 	}
 	return max(timeout, time.Second)
@@ -483,7 +484,7 @@ func (d *driver) stepTimeout(p *directory.Plan) time.Duration {
 
 // madeProgress reports whether a round migrated a session or left fewer blocks than ever before.
 // Bytes copied do not count, because the targets may have evicted them.
-func (d *driver) madeProgress(p *directory.Plan) bool {
+func (d *driver) madeProgress(p *dirstate.Plan) bool {
 	moved := int64(p.GetMovedSessions())
 	for _, step := range p.GetSteps() {
 		if step.GetKind() == moveKind && step.GetState() == stepDone {
@@ -501,7 +502,7 @@ func (d *driver) madeProgress(p *directory.Plan) bool {
 }
 
 // nextRound replans the rest of a drain.
-func (d *driver) nextRound(ctx context.Context, p *directory.Plan) {
+func (d *driver) nextRound(ctx context.Context, p *dirstate.Plan) {
 	if d.madeProgress(p) {
 		d.stalls = 0
 	} else {
@@ -559,9 +560,9 @@ func (d *driver) nextAttempt() {
 }
 
 // evacuate starts or polls the evacuation on the draining node.
-func (d *driver) evacuate(ctx context.Context, p *directory.Plan) {
+func (d *driver) evacuate(ctx context.Context, p *dirstate.Plan) {
 	if !d.retireStart.IsZero() {
-		d.r.directory().Relieve(idOf(p.GetNode())) // renew the request, or the vote is restored
+		d.r.directory().RetireVoter(idOf(p.GetNode())) // renew the request, or the vote is restored
 	}
 
 	o := p.GetOptions()
@@ -596,14 +597,14 @@ func (d *driver) evacuate(ctx context.Context, p *directory.Plan) {
 }
 
 // publishProgress updates the progress that Status reports.
-func (d *driver) publishProgress(p *directory.Plan, obs *observation, dec *decision) {
+func (d *driver) publishProgress(p *dirstate.Plan, obs *observation, dec *decision) {
 	live := &kvtierv1.PlanLive{DoneBytes: p.GetCopiedBytes() + uint64(d.copied), Doing: dec.status}
 	for i, step := range p.GetSteps() {
 		if step.GetKind() != moveKind {
 			continue
 		}
 		live.Bytes += step.GetBytes()
-		if directory.StepEnded(step) {
+		if dirstate.StepEnded(step) {
 			live.DoneBytes += step.GetDoneBytes()
 		} else {
 			live.DoneBytes += obs.moves[i].GetSentBytes()

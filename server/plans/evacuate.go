@@ -12,6 +12,8 @@ import (
 	"sync"
 	"time"
 
+	dirstate "github.com/kvtier/kvtier/server/directory/state"
+
 	"google.golang.org/protobuf/proto"
 
 	"github.com/kvtier/kvtier/paging"
@@ -19,7 +21,6 @@ import (
 	"github.com/kvtier/kvtier/paging/units"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/cluster"
-	"github.com/kvtier/kvtier/server/directory"
 	"github.com/kvtier/kvtier/server/placement"
 	"github.com/kvtier/kvtier/tier"
 )
@@ -76,7 +77,7 @@ func (r *Runner) ensureEvacuation(
 	ctx context.Context,
 	req *kvtierv1.EvacuateRequest,
 ) (*evacuation, error) { //nolint:contextcheck // the attempt outlives the call
-	if p := r.plan(req.GetPlan()); p == nil || directory.PlanEnded(p) || idOf(p.GetNode()) != r.cfg.Self {
+	if p := r.plan(req.GetPlan()); p == nil || dirstate.PlanEnded(p) || idOf(p.GetNode()) != r.cfg.Self {
 		return nil, fmt.Errorf(
 			"no active drain for this node in the local directory replica: %w",
 			paging.ErrUnavailable,
@@ -184,7 +185,7 @@ func (e *evacuation) updateProgress(f func(p *kvtierv1.EvacuateResponse)) {
 // the replica may be replaying its log.
 func (e *evacuation) planActive() bool {
 	p := e.r.plan(e.plan)
-	return p == nil || !directory.PlanEnded(p)
+	return p == nil || !dirstate.PlanEnded(p)
 }
 
 // run copies blocks in passes until peers hold everything that the last pass saw, or a pass makes
@@ -355,7 +356,7 @@ func (e *evacuation) coldBefore() int64 {
 // hotFor returns the current maximum age of a hot block.
 func (e *evacuation) hotFor() time.Duration {
 	var now int64
-	e.r.directory().Read(func(s *directory.State) { now = s.NowMillis() })
+	e.r.directory().Read(func(s *dirstate.State) { now = s.NowMillis() })
 	return time.Duration(
 		now-e.r.plan(e.plan).GetStartedUnixMs(),
 	)*time.Millisecond + hotWindow(

@@ -6,6 +6,8 @@ import (
 	"testing/synctest"
 	"time"
 
+	dirstate "github.com/kvtier/kvtier/server/directory/state"
+
 	"github.com/cockroachdb/pebble/v2/vfs"
 	"go.uber.org/goleak"
 
@@ -13,7 +15,6 @@ import (
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/cluster"
 	"github.com/kvtier/kvtier/server/cluster/clustertest"
-	"github.com/kvtier/kvtier/server/directory"
 	"github.com/kvtier/kvtier/server/placement"
 	"github.com/kvtier/kvtier/server/sessions"
 )
@@ -82,7 +83,7 @@ func (m *testNode) put(c, n int) {
 			if !other.IsUp() {
 				continue
 			}
-			other.Cluster.Directory().Read(func(s *directory.State) {
+			other.Cluster.Directory().Read(func(s *dirstate.State) {
 				for _, name := range names {
 					all = all && len(s.Locate(cluster.ClaimKey(m.tc.NamespaceID, name), nil)) > 0
 				}
@@ -155,12 +156,12 @@ func (m *testNode) drain(node *testNode, o *kvtierv1.PlanOptions) []byte {
 }
 
 // waitForPlan waits until this node's replica shows that a plan has ended.
-func (m *testNode) waitForPlan(id []byte, within time.Duration) (p *directory.Plan) {
+func (m *testNode) waitForPlan(id []byte, within time.Duration) (p *dirstate.Plan) {
 	m.tc.T.Helper()
 	start := time.Now()
 	for {
 		p = m.runner.plan(id)
-		if p != nil && directory.PlanEnded(p) {
+		if p != nil && dirstate.PlanEnded(p) {
 			return p
 		}
 		if time.Since(start) > within {
@@ -170,7 +171,7 @@ func (m *testNode) waitForPlan(id []byte, within time.Duration) (p *directory.Pl
 	}
 }
 
-func (m *testNode) mustEnd(id []byte, want kvtierv1.PlanState) *directory.Plan {
+func (m *testNode) mustEnd(id []byte, want kvtierv1.PlanState) *dirstate.Plan {
 	m.tc.T.Helper()
 	p := m.waitForPlan(id, 5*time.Minute)
 	if p.GetState() != want {

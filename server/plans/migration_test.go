@@ -8,8 +8,9 @@ import (
 	"testing"
 	"time"
 
+	dirstate "github.com/kvtier/kvtier/server/directory/state"
+
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
-	"github.com/kvtier/kvtier/server/directory"
 	"github.com/kvtier/kvtier/server/placement"
 )
 
@@ -56,7 +57,7 @@ func TestMigrationConcurrency(t *testing.T) {
 	} {
 		from := placement.NodeID{1}
 		to := placement.NodeID{2}
-		p := &directory.Plan{Kind: c.kind, Node: from[:], State: running, Options: c.options}
+		p := &dirstate.Plan{Kind: c.kind, Node: from[:], State: running, Options: c.options}
 		for i, bytes := range c.bytes {
 			p.Steps = append(
 				p.Steps,

@@ -8,8 +8,9 @@ import (
 	"testing"
 	"time"
 
+	dirstate "github.com/kvtier/kvtier/server/directory/state"
+
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
-	"github.com/kvtier/kvtier/server/directory"
 )
 
 // startSlowRebalance puts twelve sessions on one node and starts a throttled rebalance.
@@ -47,7 +48,7 @@ func waitStable(tc *testCluster, via *testNode) {
 	tc.T.Helper()
 	tc.Eventually(20*time.Second, "all migrations to end", func() bool {
 		ok := true
-		via.runner.eachSession(func(s *directory.Session, _ int64) {
+		via.runner.eachSession(func(s *dirstate.Session, _ int64) {
 			ok = ok && s.GetState() == kvtierv1.SessionState_SESSION_STATE_ACTIVE
 		})
 		return ok
@@ -155,7 +156,7 @@ func TestPlanPauses(t *testing.T) {
 		id, steps := startSlowRebalance(tc, x, tc.Leader())
 		var victim *testNode
 		for _, s := range tc.Leader().runner.plan(id).GetSteps() {
-			if to := tc.Nodes[s.GetTo()[0]-1]; !directory.StepEnded(s) && to != tc.Leader() {
+			if to := tc.Nodes[s.GetTo()[0]-1]; !dirstate.StepEnded(s) && to != tc.Leader() {
 				victim = to
 			}
 		}

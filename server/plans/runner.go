@@ -7,6 +7,8 @@ import (
 	"sync"
 	"time"
 
+	dirstate "github.com/kvtier/kvtier/server/directory/state"
+
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/cluster"
@@ -129,10 +131,10 @@ func (r *Runner) isLeader() bool {
 
 // startDrivers starts a driver for each active plan that has none.
 func (r *Runner) startDrivers() {
-	var running []*directory.Plan
-	r.directory().Read(func(s *directory.State) {
+	var running []*dirstate.Plan
+	r.directory().Read(func(s *dirstate.State) {
 		for _, p := range s.Plans() {
-			if !directory.PlanEnded(p) {
+			if !dirstate.PlanEnded(p) {
 				running = append(running, p)
 			}
 		}
@@ -156,15 +158,15 @@ func (r *Runner) startDrivers() {
 }
 
 // propose commits a command with a timeout.
-func (r *Runner) propose(ctx context.Context, c *kvtierv1.DirectoryCommand) (directory.Result, error) {
+func (r *Runner) propose(ctx context.Context, c *kvtierv1.DirectoryCommand) (dirstate.Result, error) {
 	ctx, cancel := context.WithTimeout(ctx, proposeTimeout)
 	defer cancel()
 	return r.directory().Propose(ctx, c)
 }
 
 // plan returns a plan from the local replica, or nil.
-func (r *Runner) plan(id []byte) (p *directory.Plan) {
-	r.directory().Read(func(s *directory.State) { p, _ = s.Plan(id) })
+func (r *Runner) plan(id []byte) (p *dirstate.Plan) {
+	r.directory().Read(func(s *dirstate.State) { p, _ = s.Plan(id) })
 	return p
 }
 

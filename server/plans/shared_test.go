@@ -6,11 +6,12 @@ import (
 	"testing"
 	"time"
 
+	dirstate "github.com/kvtier/kvtier/server/directory/state"
+
 	"google.golang.org/protobuf/proto"
 
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
-	"github.com/kvtier/kvtier/server/directory"
 	"github.com/kvtier/kvtier/server/placement"
 )
 
@@ -48,7 +49,7 @@ func (m *testNode) fork(name, fork string, blocks uint64) {
 	m.tc.T.Helper()
 	m.tc.Eventually(10*time.Second, "the append to be applied", func() (has bool) {
 		m.Cluster.Directory().Read(
-			func(s *directory.State) { x, _ := s.Session("t/" + name); has = x.GetChain().GetBlocks() >= blocks },
+			func(s *dirstate.State) { x, _ := s.Session("t/" + name); has = x.GetChain().GetBlocks() >= blocks },
 		)
 		return has
 	})

@@ -9,10 +9,11 @@ import (
 	"sync"
 	"time"
 
+	dirstate "github.com/kvtier/kvtier/server/directory/state"
+
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/cluster"
-	"github.com/kvtier/kvtier/server/directory"
 	"github.com/kvtier/kvtier/server/placement"
 	"github.com/kvtier/kvtier/tier"
 )
@@ -65,7 +66,7 @@ func (r *Runner) holdings() *holdings {
 		namespaces: map[paging.NamespaceID]*paging.Namespace{},
 	}
 
-	r.directory().Read(func(s *directory.State) {
+	r.directory().Read(func(s *dirstate.State) {
 		for _, n := range s.Nodes() {
 			if n.ID != r.cfg.Self && n.State == nodeUp {
 				h.up[n.ID] = true
@@ -153,8 +154,8 @@ func (h *holdings) eachUnreplicated(f func(unreplicatedBlock)) {
 
 // filterUnreplicated returns the blocks that have parts no trusted peer claims.
 func (h *holdings) filterUnreplicated(blocks []tier.HeldBlock) (out []unreplicatedBlock) {
-	var holders []directory.Holder
-	h.r.directory().Read(func(s *directory.State) {
+	var holders []dirstate.Holder
+	h.r.directory().Read(func(s *dirstate.State) {
 		for _, b := range blocks {
 			ns := h.namespaces[b.ID.Namespace]
 			if ns == nil {
@@ -257,10 +258,10 @@ func tierBytes(u *kvtierv1.SessionUsage) (b placement.TierBytes) {
 }
 
 // eachSession calls f with every session, a shard at a time.
-func (r *Runner) eachSession(f func(x *directory.Session, now int64)) {
-	for shard := range directory.Shards {
-		r.directory().Read(func(s *directory.State) {
-			s.SessionShard(shard, func(x *directory.Session) bool {
+func (r *Runner) eachSession(f func(x *dirstate.Session, now int64)) {
+	for shard := range dirstate.Shards {
+		r.directory().Read(func(s *dirstate.State) {
+			s.SessionShard(shard, func(x *dirstate.Session) bool {
 				f(x, s.NowMillis())
 				return true
 			})
@@ -270,7 +271,7 @@ func (r *Runner) eachSession(f func(x *directory.Session, now int64)) {
 
 // sessionsOf returns the sorted names of a node's sessions.
 func (r *Runner) sessionsOf(node placement.NodeID) (out []string) {
-	r.eachSession(func(x *directory.Session, _ int64) {
+	r.eachSession(func(x *dirstate.Session, _ int64) {
 		if idOf(x.GetOwner()) == node {
 			out = append(out, x.GetSession())
 		}
@@ -289,8 +290,8 @@ func (r *Runner) gatherUsage(
 	ctx, cancel := context.WithTimeout(ctx, gatherTimeout)
 	defer cancel()
 
-	var nodes []directory.Node
-	r.directory().Read(func(s *directory.State) { nodes = s.Nodes() })
+	var nodes []dirstate.Node
+	r.directory().Read(func(s *dirstate.State) { nodes = s.Nodes() })
 	u = &placement.Usage{}
 	shared := map[placement.NodeID][]*kvtierv1.SharedRun{}
 	var mu sync.Mutex
@@ -326,7 +327,7 @@ func (r *Runner) gatherUsage(
 }
 
 // unresponsiveNote tells the operator how an unresponsive node affects the plan.
-func unresponsiveNote(n *directory.Node, drained bool) placement.Unplaced {
+func unresponsiveNote(n *dirstate.Node, drained bool) placement.Unplaced {
 	x := placement.Unplaced{Node: n.ID, Why: n.Name + " did not report its usage in time and is left out of the plan"}
 	if drained {
 		x.Why = n.Name + " did not report its usage in time; session sizes are estimated, and other blocks are planned during the copy"
@@ -362,7 +363,7 @@ func (r *Runner) gatherSessions(
 	only []placement.NodeID,
 ) (out []placement.SessionUsage, usage map[string]*kvtierv1.SessionUsage, err error) {
 	var names []string
-	r.eachSession(func(x *directory.Session, now int64) {
+	r.eachSession(func(x *dirstate.Session, now int64) {
 		owner := idOf(x.GetOwner())
 		if (len(only) > 0 && !slices.Contains(only, owner)) ||
 			x.GetState() != kvtierv1.SessionState_SESSION_STATE_ACTIVE {

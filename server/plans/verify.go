@@ -8,10 +8,11 @@ import (
 	"sync"
 	"time"
 
+	dirstate "github.com/kvtier/kvtier/server/directory/state"
+
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/cluster"
-	"github.com/kvtier/kvtier/server/directory"
 	"github.com/kvtier/kvtier/server/placement"
 	"github.com/kvtier/kvtier/tier"
 )
@@ -110,8 +111,8 @@ func (h *holdings) queryHolders(ctx context.Context, blocks []tier.HeldBlock) (p
 	claimed := make([]paging.PartSet, len(blocks))
 	unconfirmed := make([]paging.PartSet, len(blocks))
 	for first := 0; first < len(blocks); first += lookupChunk {
-		h.r.directory().Read(func(s *directory.State) {
-			var holders []directory.Holder
+		h.r.directory().Read(func(s *dirstate.State) {
+			var holders []dirstate.Holder
 			for i := first; i < min(first+lookupChunk, len(blocks)); i++ {
 				b := &blocks[i]
 				unconfirmed[i] = b.Parts
@@ -195,7 +196,7 @@ func (h *holdings) queryNode(
 
 // markFailingDisks excludes, as targets, responsive nodes that did not flush the given blocks.
 func (e *evacuation) markFailingDisks(h *holdings, blocks []tier.HeldBlock) {
-	h.r.directory().Read(func(s *directory.State) {
+	h.r.directory().Read(func(s *dirstate.State) {
 		for i := range blocks[:min(len(blocks), lookupChunk)] {
 			for _, holder := range s.Locate(cluster.ClaimKey(blocks[i].ID.Namespace, blocks[i].ID.Hash), nil) {
 				if h.trusted[holder.Node] {

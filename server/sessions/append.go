@@ -4,10 +4,11 @@ import (
 	"context"
 	"fmt"
 
+	dirstate "github.com/kvtier/kvtier/server/directory/state"
+
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/paging/check/failpoint"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
-	"github.com/kvtier/kvtier/server/directory"
 )
 
 // Append adds block hashes to a session and returns once the change is committed. Repeating hashes
@@ -101,7 +102,7 @@ func (s *Service) checkBlockQuota(fullName string, current, more uint64) error {
 
 	limit := max(maxBlocks, uint64(s.cfg.MaxPerTenant)*blocksPerSession)
 	var total uint64
-	s.directory().Read(func(dir *directory.State) { total = dir.SessionBlocks(tenant) })
+	s.directory().Read(func(dir *dirstate.State) { total = dir.SessionBlocks(tenant) })
 	if total+more > limit {
 		return fmt.Errorf(
 			"session %q: the tenant's sessions have %d blocks and the limit is %d; close some or let them expire: %w",

@@ -4,8 +4,9 @@ import (
 	"testing"
 	"time"
 
+	dirstate "github.com/kvtier/kvtier/server/directory/state"
+
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
-	"github.com/kvtier/kvtier/server/directory"
 )
 
 // The audit log names the requester of a forwarded migration, a migration on open, a takeover and a
@@ -20,8 +21,8 @@ func TestRequesterIsAudited(t *testing.T) {
 			t.Helper()
 			var requester string
 			tc.Eventually(10*time.Second, what, func() bool {
-				a.Cluster.Directory().Read(func(s *directory.State) {
-					s.Audit(func(r *directory.AuditRecord) {
+				a.Cluster.Directory().Read(func(s *dirstate.State) {
+					s.Audit(func(r *dirstate.AuditRecord) {
 						if r.GetWhat() == what {
 							requester = r.GetWho()
 						}

@@ -26,7 +26,7 @@ func TestLeaderWithAWrongClock(t *testing.T) {
 			tc.Eventually(time.Minute, "the node with the wrong clock leads", func() bool {
 				leader := tc.Leader()
 				if leader != wrong {
-					leader.Cluster.Directory().Relieve(leader.ID)
+					leader.Cluster.Directory().RetireVoter(leader.ID)
 				}
 				return leader == wrong
 			})

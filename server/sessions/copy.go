@@ -9,12 +9,13 @@ import (
 	"sync/atomic"
 	"time"
 
+	dirstate "github.com/kvtier/kvtier/server/directory/state"
+
 	"golang.org/x/sync/errgroup"
 	"golang.org/x/sync/semaphore"
 
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server/cluster"
-	"github.com/kvtier/kvtier/server/directory"
 	"github.com/kvtier/kvtier/server/migrate"
 	"github.com/kvtier/kvtier/server/placement"
 )
@@ -244,7 +245,7 @@ func (m *migrator) findMissing(
 	// The target can fetch blocks that this node lacks from third nodes.
 	for _, i := range absent {
 		var elsewhere paging.PartSet
-		m.cluster.Holders(id, names[i:i+1], func(_ int, holders []directory.Holder) {
+		m.cluster.Holders(id, names[i:i+1], func(_ int, holders []dirstate.Holder) {
 			for _, h := range holders {
 				// Our own claim on a lost block lingers briefly, so ignore it.
 				if h.Node != to && h.Node != m.cfg.Self && m.cluster.Reachable(h.Node) {

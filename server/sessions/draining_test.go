@@ -33,7 +33,7 @@ func TestDrainingNodeTakesNoSession(t *testing.T) {
 
 		tc.Eventually(time.Second, "both replicas to show the drain", func() bool {
 			for _, m := range tc.Nodes {
-				if node, _ := m.svc.nodeRecord(b.ID); !node.Withdrawn() {
+				if node, _ := m.svc.nodeRecord(b.ID); !node.Cordoned() {
 					return false
 				}
 			}

@@ -8,6 +8,8 @@ import (
 	"sync/atomic"
 	"time"
 
+	dirstate "github.com/kvtier/kvtier/server/directory/state"
+
 	"google.golang.org/protobuf/types/known/durationpb"
 	"google.golang.org/protobuf/types/known/timestamppb"
 
@@ -33,17 +35,17 @@ type env struct {
 	caught atomic.Bool // caches caughtUp
 }
 
-func ownerOf(rec *directory.Session) (id placement.NodeID) {
+func ownerOf(rec *dirstate.Session) (id placement.NodeID) {
 	copy(id[:], rec.GetOwner())
 	return id
 }
 
-func targetOf(rec *directory.Session) (id placement.NodeID) {
+func targetOf(rec *dirstate.Session) (id placement.NodeID) {
 	copy(id[:], rec.GetTarget())
 	return id
 }
 
-func namespaceOf(rec *directory.Session) (id paging.NamespaceID) {
+func namespaceOf(rec *dirstate.Session) (id paging.NamespaceID) {
 	copy(id[:], rec.GetNamespaceId())
 	return id
 }
@@ -61,7 +63,7 @@ func (e *env) namespace(id paging.NamespaceID) (*paging.Namespace, error) {
 		return ns, nil
 	}
 	var encoded []byte
-	e.directory().Read(func(dir *directory.State) { encoded, _ = dir.Namespace(id) })
+	e.directory().Read(func(dir *dirstate.State) { encoded, _ = dir.Namespace(id) })
 	if encoded == nil {
 		return nil, fmt.Errorf("namespace %s: %w", id.Short(), paging.ErrUnknownNamespace)
 	}
@@ -69,8 +71,8 @@ func (e *env) namespace(id paging.NamespaceID) (*paging.Namespace, error) {
 }
 
 // nodeRecord returns the directory's record of a node.
-func (e *env) nodeRecord(id placement.NodeID) (node directory.Node, ok bool) {
-	e.directory().Read(func(dir *directory.State) { node, ok = dir.Node(id) })
+func (e *env) nodeRecord(id placement.NodeID) (node dirstate.Node, ok bool) {
+	e.directory().Read(func(dir *dirstate.State) { node, ok = dir.Node(id) })
 	return node, ok
 }
 
@@ -111,10 +113,10 @@ func (e *env) awaitCaughtUp(ctx context.Context) error {
 }
 
 // eachSession calls f with every session in the replica. It locks one shard at a time.
-func (e *env) eachSession(f func(*directory.Session)) {
-	for shard := range directory.Shards {
-		e.directory().Read(func(dir *directory.State) {
-			dir.SessionShard(shard, func(rec *directory.Session) bool {
+func (e *env) eachSession(f func(*dirstate.Session)) {
+	for shard := range dirstate.Shards {
+		e.directory().Read(func(dir *dirstate.State) {
+			dir.SessionShard(shard, func(rec *dirstate.Session) bool {
 				f(rec)
 				return true
 			})
@@ -123,7 +125,7 @@ func (e *env) eachSession(f func(*directory.Session)) {
 }
 
 // tokensOf converts a number of blocks of a session to tokens.
-func (e *env) tokensOf(rec *directory.Session, blocks int) (uint64, error) {
+func (e *env) tokensOf(rec *dirstate.Session, blocks int) (uint64, error) {
 	ns, err := e.namespace(namespaceOf(rec))
 	if err != nil {
 		return 0, err
@@ -132,7 +134,7 @@ func (e *env) tokensOf(rec *directory.Session, blocks int) (uint64, error) {
 }
 
 // sessionInfo converts a record to its API form.
-func (e *env) sessionInfo(rec *directory.Session) *kvtierv1.SessionInfo {
+func (e *env) sessionInfo(rec *dirstate.Session) *kvtierv1.SessionInfo {
 	tenant, name := splitName(rec.GetSession())
 	_, parent := splitName(rec.GetParent())
 	i := &kvtierv1.SessionInfo{
@@ -155,7 +157,7 @@ func (e *env) sessionInfo(rec *directory.Session) *kvtierv1.SessionInfo {
 		i.Model = ns.Layout.Model
 	}
 
-	nameOf := func(dir *directory.State, b []byte) (node directory.Node) {
+	nameOf := func(dir *dirstate.State, b []byte) (node dirstate.Node) {
 		var id placement.NodeID
 		if copy(id[:], b) == len(id) {
 			node, _ = dir.Node(id)
@@ -166,7 +168,7 @@ func (e *env) sessionInfo(rec *directory.Session) *kvtierv1.SessionInfo {
 		return node
 	}
 
-	e.directory().Read(func(dir *directory.State) {
+	e.directory().Read(func(dir *dirstate.State) {
 		owner := nameOf(dir, rec.GetOwner())
 		i.OwnerName = owner.Name
 		i.OwnerAddress = owner.RPCAddress
@@ -190,7 +192,7 @@ func (e *env) unknownSessionError(fullName string) error {
 }
 
 // movedError returns a paging.ErrMoved that names the current owner.
-func (e *env) movedError(rec *directory.Session) error {
+func (e *env) movedError(rec *dirstate.Session) error {
 	node, _ := e.nodeRecord(ownerOf(rec))
 	_, name := splitName(rec.GetSession())
 	where := node.Name

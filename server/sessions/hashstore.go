@@ -13,9 +13,10 @@ import (
 	"sync/atomic"
 	"time"
 
+	dirstate "github.com/kvtier/kvtier/server/directory/state"
+
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
-	"github.com/kvtier/kvtier/server/directory"
 	"github.com/kvtier/kvtier/server/placement"
 )
 
@@ -112,7 +113,7 @@ func (h *hashStore) evict(fullName string) {
 
 // loadLocked brings an owned session's state up to date with its record. It returns paging.ErrLost
 // if no node has the hashes. The session must be locked.
-func (h *hashStore) loadLocked(ctx context.Context, state *sessionState, rec *directory.Session) error {
+func (h *hashStore) loadLocked(ctx context.Context, state *sessionState, rec *dirstate.Session) error {
 	if state.chain != nil && state.epoch == rec.GetEpoch() && state.sequence >= rec.GetSequence() {
 		return nil
 	}
@@ -193,7 +194,7 @@ func (state *sessionState) publishLocked() {
 // committedHashes returns the cached, committed hashes of an owned session, and whether they are up
 // to date with rec. The caller must not modify them. It avoids the session lock, which an append
 // holds across disk, network and Raft latency.
-func (h *hashStore) committedHashes(rec *directory.Session) (names []paging.BlockHash, current bool) {
+func (h *hashStore) committedHashes(rec *dirstate.Session) (names []paging.BlockHash, current bool) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 
@@ -249,7 +250,7 @@ func (h *hashStore) shrinkCache() {
 func (h *hashStore) lockOwned(
 	ctx context.Context,
 	fullName string,
-) (rec *directory.Session, state *sessionState, release func(), err error) {
+) (rec *dirstate.Session, state *sessionState, release func(), err error) {
 	state, release, err = h.lockSession(ctx, fullName)
 	if err != nil {
 		return nil, nil, nil, err
@@ -353,18 +354,18 @@ func (h *hashStore) commitPendingLocked(ctx context.Context, fullName string, st
 			state.sequence, state.pending, state.applied = state.pending.GetSequence(), nil, state.chain.End()
 			state.publishLocked()
 			return nil
-		case result == directory.Frozen:
+		case result == dirstate.Frozen:
 			return errors.Join(err, h.rollbackAppendLocked(fullName, state))
-		case result == directory.Invalid && errors.Is(err, paging.ErrUnavailable):
+		case result == dirstate.Invalid && errors.Is(err, paging.ErrUnavailable):
 			return err // outcome unknown
-		case result == directory.Stale || result == directory.Gap:
+		case result == dirstate.Stale || result == dirstate.Gap:
 			// The directory has a different sequence: a later one from before a restart, or an
 			// earlier one after a snapshot restore. Wait for the replica to show it, then reload.
 			sequence := state.sequence
-			rec, waitErr := h.records.await(ctx, fullName, func(rec *directory.Session) bool {
+			rec, waitErr := h.records.await(ctx, fullName, func(rec *dirstate.Session) bool {
 				return rec == nil || rec.GetEpoch() != state.epoch ||
-					(result == directory.Stale && rec.GetSequence() > sequence) ||
-					(result == directory.Gap && rec.GetSequence() < sequence)
+					(result == dirstate.Stale && rec.GetSequence() > sequence) ||
+					(result == dirstate.Gap && rec.GetSequence() < sequence)
 			})
 
 			state.chain = nil
@@ -427,7 +428,7 @@ func (h *hashStore) refresh(ctx context.Context, fullName string, used bool) err
 }
 
 // readAll returns all of a session's hashes, fetching them from other nodes if necessary.
-func (h *hashStore) readAll(ctx context.Context, rec *directory.Session) ([]paging.BlockHash, error) {
+func (h *hashStore) readAll(ctx context.Context, rec *dirstate.Session) ([]paging.BlockHash, error) {
 	if ownerOf(rec) == h.cfg.Self {
 		_, state, release, err := h.lockOwned(ctx, rec.GetSession())
 		if err != nil {
@@ -455,7 +456,7 @@ func (h *hashStore) readAll(ctx context.Context, rec *directory.Session) ([]pagi
 // cached session its cost must not depend on the chain's length.
 func (h *hashStore) readRange(
 	ctx context.Context,
-	rec *directory.Session,
+	rec *dirstate.Session,
 	from, to uint64,
 ) ([]paging.BlockHash, error) {
 	checkRange := func(length uint64) error {

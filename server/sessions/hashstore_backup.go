@@ -7,9 +7,10 @@ import (
 	"hash/fnv"
 	"slices"
 
+	dirstate "github.com/kvtier/kvtier/server/directory/state"
+
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
-	"github.com/kvtier/kvtier/server/directory"
 	"github.com/kvtier/kvtier/server/placement"
 )
 
@@ -74,8 +75,8 @@ func (h *hashStore) persistAndReplicateLocked(
 // chooseBackup picks a session's backup node by rendezvous hashing, but keeps the current one while
 // it is healthy. It returns the zero ID if no other node is available.
 func (h *hashStore) chooseBackup(fullName string, current placement.NodeID) placement.NodeID {
-	var nodes []directory.Node
-	h.directory().Read(func(dir *directory.State) { nodes = dir.Nodes() })
+	var nodes []dirstate.Node
+	h.directory().Read(func(dir *dirstate.State) { nodes = dir.Nodes() })
 	best := placement.NodeID{}
 	bestScore := uint64(0)
 	for _, n := range nodes {
@@ -165,7 +166,7 @@ func (h *hashStore) storeBackup(ctx context.Context, q *kvtierv1.PutSessionHashe
 // date.
 func (h *hashStore) takeOver(
 	ctx context.Context,
-	rec *directory.Session,
+	rec *dirstate.Session,
 	engineHashes []paging.BlockHash,
 	requester string,
 	waitForRestart bool,
@@ -236,7 +237,7 @@ func (h *hashStore) takeOver(
 
 	h.takenOver.Add(1)
 	h.lostBlocks.Add(int64(lost))
-	latest = directory.NextOwner(rec, h.cfg.Self)
+	latest = dirstate.NextOwner(rec, h.cfg.Self)
 	latest.Chain = chainOf(at)
 	h.records.setProvisional(latest)
 	h.log.Info(
@@ -253,7 +254,7 @@ func (h *hashStore) takeOver(
 	rec, err = h.records.await(
 		ctx,
 		fullName,
-		func(latest *directory.Session) bool { return latest == nil || latest.GetEpoch() >= epoch },
+		func(latest *dirstate.Session) bool { return latest == nil || latest.GetEpoch() >= epoch },
 	)
 	if err == nil && rec != nil {
 		h.retainBlocks(rec, found)
@@ -288,7 +289,7 @@ func (h *hashStore) restoreFromEngine(
 // the prefix is incomplete, silent is a live node that did not respond and may have the rest.
 func (h *hashStore) recoverHashes(
 	ctx context.Context,
-	rec *directory.Session,
+	rec *dirstate.Session,
 ) (names []paging.BlockHash, silent placement.NodeID, err error) {
 	end := endOf(rec.GetChain())
 	found, verified, err := h.cfg.Store.longestVerified(rec.GetSession(), end)
@@ -323,13 +324,13 @@ func (h *hashStore) recoverHashes(
 
 // recoveryCandidates lists the nodes that the record names, then all nodes, since former owners
 // have copies too.
-func (h *hashStore) recoveryCandidates(rec *directory.Session) (ids []placement.NodeID) {
+func (h *hashStore) recoveryCandidates(rec *dirstate.Session) (ids []placement.NodeID) {
 	for _, b := range [][]byte{rec.GetOwner(), rec.GetSecond(), rec.GetTarget()} {
 		var id placement.NodeID
 		copy(id[:], b)
 		ids = append(ids, id)
 	}
-	h.directory().Read(func(dir *directory.State) {
+	h.directory().Read(func(dir *dirstate.State) {
 		for _, n := range dir.Nodes() {
 			ids = append(ids, n.ID)
 		}
@@ -341,7 +342,7 @@ func (h *hashStore) recoveryCandidates(rec *directory.Session) (ids []placement.
 func (h *hashStore) fetchHashes(
 	ctx context.Context,
 	from placement.NodeID,
-	rec *directory.Session,
+	rec *dirstate.Session,
 ) (out []paging.BlockHash, err error) {
 	for first, to := uint64(0), rec.GetChain().GetBlocks(); first < to; {
 		ctx, cancel := context.WithTimeout(ctx, callTimeout)
@@ -376,9 +377,9 @@ func (h *hashStore) fetchHashes(
 
 // restartingHolder returns the session's owner or backup if it has been down for less than the
 // grace time and so may come back. Otherwise it returns the zero ID.
-func (h *hashStore) restartingHolder(rec *directory.Session) placement.NodeID {
+func (h *hashStore) restartingHolder(rec *dirstate.Session) placement.NodeID {
 	var now int64
-	h.directory().Read(func(dir *directory.State) { now = dir.NowMillis() })
+	h.directory().Read(func(dir *dirstate.State) { now = dir.NowMillis() })
 	for _, b := range [][]byte{rec.GetOwner(), rec.GetSecond()} {
 		var id placement.NodeID
 		copy(id[:], b)
@@ -393,7 +394,7 @@ func (h *hashStore) restartingHolder(rec *directory.Session) placement.NodeID {
 }
 
 // unreachableHolderError reports that only an unresponsive node may have the missing hashes.
-func (h *hashStore) unreachableHolderError(rec *directory.Session, silent placement.NodeID) error {
+func (h *hashStore) unreachableHolderError(rec *dirstate.Session, silent placement.NodeID) error {
 	node, _ := h.nodeRecord(silent)
 	_, name := splitName(rec.GetSession())
 	return fmt.Errorf(
@@ -405,6 +406,6 @@ func (h *hashStore) unreachableHolderError(rec *directory.Session, silent placem
 }
 
 // sameChain reports whether two records have the same epoch and sequence. The second may be nil.
-func sameChain(rec, latest *directory.Session) bool {
+func sameChain(rec, latest *dirstate.Session) bool {
 	return latest != nil && latest.GetEpoch() == rec.GetEpoch() && latest.GetSequence() == rec.GetSequence()
 }

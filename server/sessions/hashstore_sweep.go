@@ -5,7 +5,8 @@ import (
 	"math"
 	"time"
 
-	"github.com/kvtier/kvtier/server/directory"
+	dirstate "github.com/kvtier/kvtier/server/directory/state"
+
 	"github.com/kvtier/kvtier/server/placement"
 )
 
@@ -83,7 +84,7 @@ func (h *hashStore) obsoleteBefore(fullName string) (before uint64) {
 
 	// There is no record. Keep epochs that no closed session has reached: the directory may have
 	// been rebuilt and be waiting for a snapshot, and snapshots contain no hashes.
-	h.directory().Read(func(dir *directory.State) { before = dir.ClosedEpoch() + 1 })
+	h.directory().Read(func(dir *dirstate.State) { before = dir.ClosedEpoch() + 1 })
 	return before
 }
 
@@ -108,7 +109,7 @@ func (h *hashStore) deleteObsolete(fullName string) error {
 }
 
 // isResponsible reports whether this node is a session's owner, backup or migration target.
-func (h *hashStore) isResponsible(rec *directory.Session) bool {
+func (h *hashStore) isResponsible(rec *dirstate.Session) bool {
 	var second placement.NodeID
 	copy(second[:], rec.GetSecond())
 	return ownerOf(rec) == h.cfg.Self || second == h.cfg.Self || targetOf(rec) == h.cfg.Self
@@ -116,7 +117,7 @@ func (h *hashStore) isResponsible(rec *directory.Session) bool {
 
 // isReplicatedElsewhere reports whether both the owner and the backup are serving, which makes a
 // former owner's copy unnecessary.
-func (h *hashStore) isReplicatedElsewhere(rec *directory.Session) bool {
+func (h *hashStore) isReplicatedElsewhere(rec *dirstate.Session) bool {
 	var second placement.NodeID
 	return rec.GetChain().GetBlocks() == 0 ||
 		(copy(second[:], rec.GetSecond()) > 0 && h.isServing(second) && h.isServing(ownerOf(rec)))

@@ -12,13 +12,14 @@ import (
 	"testing"
 	"time"
 
+	dirstate "github.com/kvtier/kvtier/server/directory/state"
+
 	"github.com/anishathalye/porcupine"
 
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/cluster"
 	"github.com/kvtier/kvtier/server/cluster/clustertest"
-	"github.com/kvtier/kvtier/server/directory"
 	"github.com/kvtier/kvtier/server/migrate"
 	"github.com/kvtier/kvtier/tier"
 )
@@ -320,7 +321,7 @@ func (c *client) read() {
 	ctx, cancel := context.WithTimeout(context.Background(), time.Second)
 	defer cancel()
 
-	err := p.n.Directory().ReadLatest(ctx, func(s *directory.State) {
+	err := p.n.Directory().ReadLatest(ctx, func(s *dirstate.State) {
 		x, ok := s.Session("t/" + c.name)
 		a.exists = ok
 		if ok {
@@ -338,7 +339,7 @@ func (c *client) read() {
 }
 
 // indexOf is the index of a session's owner.
-func (tc *testCluster) indexOf(x *directory.Session) int { return int(x.GetOwner()[0]) - 1 }
+func (tc *testCluster) indexOf(x *dirstate.Session) int { return int(x.GetOwner()[0]) - 1 }
 
 // injectFaults crashes nodes, disrupts links and hangs disks, one fault at a time.
 func (r *recorder) injectFaults() {

@@ -9,12 +9,13 @@ import (
 	"testing"
 	"time"
 
+	dirstate "github.com/kvtier/kvtier/server/directory/state"
+
 	"github.com/cockroachdb/pebble/v2/vfs"
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
-	"github.com/kvtier/kvtier/server/directory"
 	"github.com/kvtier/kvtier/server/migrate"
 )
 
@@ -144,7 +145,7 @@ func TestLateClose(t *testing.T) {
 			&kvtierv1.SessionCommand{
 				Change: &kvtierv1.SessionCommand_Close{Close: &kvtierv1.CloseSession{Forced: true}},
 			},
-		); r != directory.Stale {
+		); r != dirstate.Stale {
 			t.Errorf("a late close: %v", r)
 		}
 

@@ -7,11 +7,12 @@ import (
 	"testing"
 	"time"
 
+	dirstate "github.com/kvtier/kvtier/server/directory/state"
+
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
-	"github.com/kvtier/kvtier/server/directory"
 	"github.com/kvtier/kvtier/server/migrate"
 )
 
@@ -216,8 +217,8 @@ func TestFailedMigrationsAreAudited(t *testing.T) {
 		b := tc.Nodes[1]
 		c := tc.Nodes[2]
 		trail := func() (lines []string) {
-			a.Cluster.Directory().Read(func(s *directory.State) {
-				s.Audit(func(r *directory.AuditRecord) {
+			a.Cluster.Directory().Read(func(s *dirstate.State) {
+				s.Audit(func(r *dirstate.AuditRecord) {
 					if strings.HasPrefix(r.GetWhat(), "session") {
 						lines = append(
 							lines,
@@ -253,7 +254,7 @@ func TestFailedMigrationsAreAudited(t *testing.T) {
 		b.grow("s", 1, 0, 300)
 		try("s", b, func(r *kvtierv1.MigrateSessionRequest) { r.DryRun = true })
 		try("s", b, none)
-		want(1, `maria: session move refused t/s to node1: session "s" is at node node1 already`)
+		want(1, `maria: session move refused t/s to node1: session "s" is already on node node1`)
 		try("s", a, func(r *kvtierv1.MigrateSessionRequest) { r.To = "node9" })
 		want(2, "maria: session move refused t/s to node9: ")
 		try("nobody", a, none)

@@ -3,8 +3,9 @@ package sessions
 import (
 	"time"
 
+	dirstate "github.com/kvtier/kvtier/server/directory/state"
+
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
-	"github.com/kvtier/kvtier/server/directory"
 	"github.com/kvtier/kvtier/server/migrate"
 )
 
@@ -43,7 +44,7 @@ func (s *Service) Metrics() Metrics {
 		return out
 	}
 
-	s.eachSession(func(rec *directory.Session) {
+	s.eachSession(func(rec *dirstate.Session) {
 		out.Known++
 		if ownerOf(rec) == s.cfg.Self {
 			out.Owned++

@@ -10,13 +10,14 @@ import (
 	"sync/atomic"
 	"time"
 
+	dirstate "github.com/kvtier/kvtier/server/directory/state"
+
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/paging/check/failpoint"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/cluster"
-	"github.com/kvtier/kvtier/server/directory"
 	"github.com/kvtier/kvtier/server/migrate"
 	"github.com/kvtier/kvtier/server/placement"
 )
@@ -174,7 +175,7 @@ func (mg *migration) run(fsm migrate.Machine, actions []migrate.Action) {
 // targetProblem returns why the target is no longer eligible, or "".
 func (mg *migration) targetProblem() string {
 	if node, ok := mg.migrator.nodeRecord(mg.to); !ok || node.State != kvtierv1.NodeState_NODE_STATE_UP {
-		return "is recorded as " + directory.StateName(node.State)
+		return "is recorded as " + dirstate.NodeStateName(node.State)
 	}
 	return ""
 }
@@ -182,8 +183,8 @@ func (mg *migration) targetProblem() string {
 // recordEvent returns an event with the replica's record, or tick if the replica does not yet show
 // this migration's own proposals.
 func (mg *migration) recordEvent(tick migrate.Event) migrate.Event {
-	var rec *directory.Session
-	mg.migrator.directory().Read(func(dir *directory.State) { rec, _ = dir.Session(mg.fullName) })
+	var rec *dirstate.Session
+	mg.migrator.directory().Read(func(dir *dirstate.State) { rec, _ = dir.Session(mg.fullName) })
 	r := toRecord(rec)
 	mg.seen = mg.seen || r.Move == mg.id
 	if mg.proposed && !mg.seen && r.Phase == migrate.Active && r.Owner == mg.migrator.cfg.Self {
@@ -291,7 +292,7 @@ func (mg *migration) propose(action migrate.Action) {
 	case err == nil && action.Kind == migrate.Commit:
 		mg.handOver(uint64(action.Epoch) + 1)
 	case err == nil:
-	case result == directory.Invalid && !errors.Is(err, paging.ErrInvalid):
+	case result == dirstate.Invalid && !errors.Is(err, paging.ErrInvalid):
 		// The directory did not answer, so the proposal may still be applied.
 		event = migrate.Event{Kind: migrate.Unsure, Proposal: action.Kind}
 	default:
@@ -307,7 +308,7 @@ func (mg *migration) handOver(epoch uint64) {
 	case next.GetEpoch() == 0 || next.GetEpoch() > epoch:
 		return
 	case next.GetEpoch() < epoch:
-		next = directory.NextOwner(next, mg.to)
+		next = dirstate.NextOwner(next, mg.to)
 		next.Epoch = epoch
 		mg.mu.Lock()
 		next.Chain = chainOf(mg.end)

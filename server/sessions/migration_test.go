@@ -9,12 +9,13 @@ import (
 	"testing"
 	"time"
 
+	dirstate "github.com/kvtier/kvtier/server/directory/state"
+
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/cluster/clustertest"
-	"github.com/kvtier/kvtier/server/directory"
 	"github.com/kvtier/kvtier/server/migrate"
 	"github.com/kvtier/kvtier/tier"
 )
@@ -109,7 +110,7 @@ func TestMassExpiry(t *testing.T) {
 		}
 
 		left := func() (n int) {
-			a.Cluster.Directory().Read(func(s *directory.State) { n = s.Sessions() })
+			a.Cluster.Directory().Read(func(s *dirstate.State) { n = s.Sessions() })
 			return n
 		}
 		tc.Eventually(20*time.Second, "the first ends", func() bool { return left() < 1+n })

@@ -10,11 +10,12 @@ import (
 	"sync"
 	"time"
 
+	dirstate "github.com/kvtier/kvtier/server/directory/state"
+
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
-	"github.com/kvtier/kvtier/server/directory"
 	"github.com/kvtier/kvtier/server/migrate"
 	"github.com/kvtier/kvtier/server/placement"
 )
@@ -245,7 +246,7 @@ func (m *migrator) startAtOwner(
 }
 
 // migrateToSelf migrates a session to this node and waits for the owner to change.
-func (m *migrator) migrateToSelf(ctx context.Context, rec *directory.Session, requester string) error {
+func (m *migrator) migrateToSelf(ctx context.Context, rec *dirstate.Session, requester string) error {
 	fullName := rec.GetSession()
 	owner := ownerOf(rec)
 	req := &kvtierv1.MigrateSessionRequest{To: m.cfg.Self.String(), Asker: requester}
@@ -263,7 +264,7 @@ func (m *migrator) migrateToSelf(ctx context.Context, rec *directory.Session, re
 		latest, err := m.records.await(
 			wait,
 			fullName,
-			func(latest *directory.Session) bool { return latest == nil || latest.GetEpoch() > rec.GetEpoch() },
+			func(latest *dirstate.Session) bool { return latest == nil || latest.GetEpoch() > rec.GetEpoch() },
 		)
 		cancel()
 		if err == nil {
@@ -333,7 +334,7 @@ func (m *migrator) startLocal(
 		return nil, fmt.Errorf("node %s is down; start it or choose another: %w", node.Name, paging.ErrUnavailable)
 	case node.State != kvtierv1.NodeState_NODE_STATE_UP:
 		return nil, fmt.Errorf("node %s is %s and accepts no sessions; choose another or run \"kvtier undrain %s\": %w",
-			node.Name, directory.StateName(node.State), node.Name, paging.ErrUnavailable)
+			node.Name, dirstate.NodeStateName(node.State), node.Name, paging.ErrUnavailable)
 	}
 
 	rec := m.records.get(fullName)
@@ -368,7 +369,7 @@ var errTargetUnresponsive = errors.New("the target is not responding")
 // run.
 func (m *migrator) estimate(
 	ctx context.Context,
-	rec *directory.Session,
+	rec *dirstate.Session,
 	to placement.NodeID,
 	rate int64,
 	dry bool,
@@ -420,7 +421,7 @@ func (m *migrator) estimate(
 }
 
 // launch registers a migration and runs it in the background.
-func (m *migrator) launch(rec *directory.Session, to placement.NodeID, opts migrationOptions) error {
+func (m *migrator) launch(rec *dirstate.Session, to placement.NodeID, opts migrationOptions) error {
 	mg := newMigration(m, rec.GetSession(), to, opts)
 	if err := m.register(mg); err != nil {
 		return err
@@ -470,11 +471,11 @@ func (m *migrator) register(mg *migration) error {
 }
 
 // optionsOf recovers a migration's options from the session record.
-func (m *migrator) optionsOf(rec *directory.Session) migrationOptions {
+func (m *migrator) optionsOf(rec *dirstate.Session) migrationOptions {
 	timeout := defaultMigrationTimeout
 	if until := rec.GetMoveUntilUnixMs(); until != 0 {
 		m.directory().Read(
-			func(dir *directory.State) { timeout = time.Duration(until-dir.NowMillis()) * time.Millisecond },
+			func(dir *dirstate.State) { timeout = time.Duration(until-dir.NowMillis()) * time.Millisecond },
 		)
 	}
 
@@ -489,7 +490,7 @@ func (m *migrator) optionsOf(rec *directory.Session) migrationOptions {
 // resume picks up a migration that the directory shows but that is not running. At startup it was
 // interrupted by the restart and continues. Otherwise it stems from a delayed proposal and is
 // aborted.
-func (m *migrator) resume(rec *directory.Session, startup bool) {
+func (m *migrator) resume(rec *dirstate.Session, startup bool) {
 	opts := m.optionsOf(rec)
 	limits := m.cfg.Limits
 	limits.Within = opts.remaining()
@@ -521,7 +522,7 @@ func (m *migrator) resume(rec *directory.Session, startup bool) {
 }
 
 // toRecord converts a session record for the state machine.
-func toRecord(rec *directory.Session) (r migrate.Record) {
+func toRecord(rec *dirstate.Session) (r migrate.Record) {
 	if rec == nil {
 		return r
 	}

@@ -6,9 +6,10 @@ import (
 	"fmt"
 	"time"
 
+	dirstate "github.com/kvtier/kvtier/server/directory/state"
+
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
-	"github.com/kvtier/kvtier/server/directory"
 )
 
 // directoryTimeout limits waiting for the directory to catch up, for example with a new namespace.
@@ -60,7 +61,7 @@ func (s *Service) Open(ctx context.Context, req *kvtierv1.OpenSessionRequest) (*
 				if _, err := s.records.await(
 					ctx,
 					fullName,
-					func(latest *directory.Session) bool { return !sameChain(rec, latest) },
+					func(latest *dirstate.Session) bool { return !sameChain(rec, latest) },
 				); err != nil {
 					return nil, err
 				}
@@ -82,14 +83,14 @@ func (s *Service) Open(ctx context.Context, req *kvtierv1.OpenSessionRequest) (*
 
 // awaitNewerOwner reports whether rec is out of date. If the session is migrating here, or its
 // recorded owner says that it has moved, it waits for the replica to show the new owner.
-func (s *Service) awaitNewerOwner(ctx context.Context, rec *directory.Session) bool {
+func (s *Service) awaitNewerOwner(ctx context.Context, rec *dirstate.Session) bool {
 	waitForEpoch := func(within time.Duration) bool {
 		ctx, cancel := context.WithTimeout(ctx, within)
 		defer cancel()
 		_, err := s.records.await(
 			ctx,
 			rec.GetSession(),
-			func(latest *directory.Session) bool { return latest == nil || latest.GetEpoch() > rec.GetEpoch() },
+			func(latest *dirstate.Session) bool { return latest == nil || latest.GetEpoch() > rec.GetEpoch() },
 		)
 		return err == nil
 	}
@@ -159,12 +160,12 @@ func (s *Service) create(
 			&kvtierv1.SessionCommand{Change: &kvtierv1.SessionCommand_Open{Open: open}},
 		)
 		switch result {
-		case directory.OK, directory.NotOwner: // NotOwner: another node has just created it
-			_, err = s.records.await(ctx, fullName, func(rec *directory.Session) bool { return rec != nil })
+		case dirstate.OK, dirstate.NotOwner: // NotOwner: another node has just created it
+			_, err = s.records.await(ctx, fullName, func(rec *dirstate.Session) bool { return rec != nil })
 			return err
-		case directory.Full:
+		case dirstate.Full:
 			return s.sessionLimitError(req.GetSession())
-		case directory.Unknown: // the namespace, or this node, is not in the directory yet
+		case dirstate.Unknown: // the namespace, or this node, is not in the directory yet
 			if !announced {
 				s.cluster.Announce(known)
 			}
@@ -186,7 +187,7 @@ func (s *Service) create(
 
 // sessionLimitError explains why the directory refused a new session on this node.
 func (s *Service) sessionLimitError(session string) error {
-	if node, ok := s.nodeRecord(s.cfg.Self); ok && node.Withdrawn() {
+	if node, ok := s.nodeRecord(s.cfg.Self); ok && node.Cordoned() {
 		return fmt.Errorf(
 			"session %q: node %s is being drained and accepts no sessions; open it at another node or run \"kvtier undrain %s\": %w",
 			session,
@@ -207,7 +208,7 @@ func (s *Service) sessionLimitError(session string) error {
 // reopen opens a session that this node already owns.
 func (s *Service) reopen(
 	ctx context.Context,
-	rec *directory.Session,
+	rec *dirstate.Session,
 	engineHashes []paging.BlockHash,
 	req *kvtierv1.OpenSessionRequest,
 ) (*kvtierv1.OpenSessionResponse, error) {
@@ -297,7 +298,7 @@ func (s *Service) Share(
 
 // forkChainLocked returns the initial chain of a fork and its hashes. The parent must be locked.
 func (s *Service) forkChainLocked(
-	rec *directory.Session,
+	rec *dirstate.Session,
 	state *sessionState,
 	req *kvtierv1.ShareSessionRequest,
 ) ([]paging.BlockHash, *paging.SessionChain, error) {
@@ -332,7 +333,7 @@ func (s *Service) forkChainLocked(
 // createFork stores a fork's hashes and commits its record.
 func (s *Service) createFork(
 	ctx context.Context,
-	rec *directory.Session,
+	rec *dirstate.Session,
 	req *kvtierv1.ShareSessionRequest,
 	names []paging.BlockHash,
 	c *paging.SessionChain,
@@ -379,13 +380,13 @@ func (s *Service) createFork(
 			MaxSessions: uint32(s.cfg.MaxPerTenant),
 		}}},
 	)
-	if result == directory.Full {
+	if result == dirstate.Full {
 		return nil, s.sessionLimitError(req.GetFork())
 	} else if err != nil {
 		return nil, err
 	}
 
-	latest, err := s.records.await(ctx, fork, func(latest *directory.Session) bool { return latest != nil })
+	latest, err := s.records.await(ctx, fork, func(latest *dirstate.Session) bool { return latest != nil })
 	if err != nil {
 		return nil, err
 	}
@@ -428,16 +429,16 @@ func (s *Service) CloseSession(
 			},
 		)
 		switch result {
-		case directory.OK:
+		case dirstate.OK:
 			if epoch != 0 {
 				_, err = s.records.await(
 					ctx,
 					fullName,
-					func(rec *directory.Session) bool { return rec == nil || rec.GetEpoch() > epoch },
+					func(rec *dirstate.Session) bool { return rec == nil || rec.GetEpoch() > epoch },
 				)
 			}
 			return a, err
-		case directory.Stale: // migrated or reopened in the meantime
+		case dirstate.Stale: // migrated or reopened in the meantime
 			s.records.awaitEpochAfter(ctx, fullName, epoch)
 		default:
 			return nil, err

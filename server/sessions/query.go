@@ -9,9 +9,10 @@ import (
 	"strings"
 	"sync"
 
+	dirstate "github.com/kvtier/kvtier/server/directory/state"
+
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
-	"github.com/kvtier/kvtier/server/directory"
 	"github.com/kvtier/kvtier/server/placement"
 )
 
@@ -137,10 +138,10 @@ func (s *Service) tierUsage(ns paging.NamespaceID, names []paging.BlockHash) *kv
 }
 
 // placementRuns groups a session's blocks into runs that are stored in the same places.
-func (s *Service) placementRuns(rec *directory.Session, names []paging.BlockHash) (out []*kvtierv1.SessionRun) {
+func (s *Service) placementRuns(rec *dirstate.Session, names []paging.BlockHash) (out []*kvtierv1.SessionRun) {
 	ns := namespaceOf(rec)
 	nodes := map[placement.NodeID]string{}
-	s.directory().Read(func(dir *directory.State) {
+	s.directory().Read(func(dir *dirstate.State) {
 		for _, n := range dir.Nodes() {
 			nodes[n.ID] = n.Name
 		}
@@ -149,7 +150,7 @@ func (s *Service) placementRuns(rec *directory.Session, names []paging.BlockHash
 	here := make([]paging.Tier, len(names))
 	s.eachLocalBlock(ns, names, func(i int, _ paging.PartSet, kind paging.Tier) { here[i] = kind })
 	var places []string
-	s.cluster.Holders(ns, names, func(i int, holders []directory.Holder) {
+	s.cluster.Holders(ns, names, func(i int, holders []dirstate.Holder) {
 		places = places[:0]
 		if here[i] != paging.TierNone {
 			places = append(places, nodes[s.cfg.Self]+" "+strings.ToUpper(here[i].String()))
@@ -199,12 +200,12 @@ func (s *Service) List(ctx context.Context, req *kvtierv1.ListSessionsRequest) (
 		owner = &id
 	}
 
-	var found []*directory.Session
-	for shard := range directory.Shards {
-		s.directory().Read(func(dir *directory.State) {
+	var found []*dirstate.Session
+	for shard := range dirstate.Shards {
+		s.directory().Read(func(dir *dirstate.State) {
 			before := dir.NowMillis() - req.GetIdle().AsDuration().Milliseconds()
-			dir.SessionShard(shard, func(rec *directory.Session) bool {
-				matches := (req.GetTenant() == "" || directory.TenantOf(rec.GetSession()) == req.GetTenant()) &&
+			dir.SessionShard(shard, func(rec *dirstate.Session) bool {
+				matches := (req.GetTenant() == "" || dirstate.TenantOf(rec.GetSession()) == req.GetTenant()) &&
 					(owner == nil || ownerOf(rec) == *owner) &&
 					(req.GetState() == 0 || rec.GetState() == req.GetState()) &&
 					(req.GetIdle() == nil || rec.GetUsedUnixMs() <= before)
@@ -254,8 +255,8 @@ func (s *Service) List(ctx context.Context, req *kvtierv1.ListSessionsRequest) (
 	return out, nil
 }
 
-func firstSessions(found []*directory.Session, limit int) []*directory.Session {
-	slices.SortFunc(found, func(a, b *directory.Session) int { return strings.Compare(a.GetSession(), b.GetSession()) })
+func firstSessions(found []*dirstate.Session, limit int) []*dirstate.Session {
+	slices.SortFunc(found, func(a, b *dirstate.Session) int { return strings.Compare(a.GetSession(), b.GetSession()) })
 	return found[:min(limit, len(found))]
 }
 
@@ -266,9 +267,9 @@ func (s *Service) FindNode(name string) (placement.NodeID, error) {
 		return placement.NodeID{}, err
 	}
 
-	var found []directory.Node
+	var found []dirstate.Node
 	var known []string
-	s.directory().Read(func(dir *directory.State) {
+	s.directory().Read(func(dir *dirstate.State) {
 		for _, n := range dir.Nodes() {
 			known = append(known, n.Name)
 			if n.Name == name ||

@@ -9,11 +9,12 @@ import (
 	"sync/atomic"
 	"time"
 
+	dirstate "github.com/kvtier/kvtier/server/directory/state"
+
 	"golang.org/x/sync/errgroup"
 
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
-	"github.com/kvtier/kvtier/server/directory"
 	"github.com/kvtier/kvtier/server/migrate"
 	"github.com/kvtier/kvtier/server/placement"
 )
@@ -73,7 +74,7 @@ func (r *reconciler) followLoop() {
 func (r *reconciler) reconcile(sessionNames []string, all, startup bool) {
 	if all {
 		sessionNames = sessionNames[:0]
-		r.eachSession(func(rec *directory.Session) {
+		r.eachSession(func(rec *dirstate.Session) {
 			involved := ownerOf(rec) == r.cfg.Self || targetOf(rec) == r.cfg.Self
 			if involved && rec.GetState() != kvtierv1.SessionState_SESSION_STATE_ACTIVE {
 				sessionNames = append(sessionNames, rec.GetSession())
@@ -99,8 +100,8 @@ func (r *reconciler) trackedSessions() (sessionNames []string) {
 }
 
 func (r *reconciler) reconcileSession(fullName string, startup bool) {
-	var rec *directory.Session
-	r.directory().Read(func(dir *directory.State) { rec, _ = dir.Session(fullName) })
+	var rec *dirstate.Session
+	r.directory().Read(func(dir *dirstate.State) { rec, _ = dir.Session(fullName) })
 	moving := rec != nil && rec.GetState() != kvtierv1.SessionState_SESSION_STATE_ACTIVE
 	r.records.dropProvisional(fullName, rec)
 
@@ -163,7 +164,7 @@ func (r *reconciler) abortOrphanedMigrations(now time.Time) {
 }
 
 // onArrival applies a session's retention after it has migrated here.
-func (r *reconciler) onArrival(rec *directory.Session) {
+func (r *reconciler) onArrival(rec *dirstate.Session) {
 	r.hashes.needsRepair.Store(true) // the new epoch has no backup yet
 	hashes, err := r.cfg.Store.Hashes(rec.GetSession(), rec.GetEpoch())
 	if err == nil {
@@ -172,7 +173,7 @@ func (r *reconciler) onArrival(rec *directory.Session) {
 }
 
 // onDeparture lets the retention of a session's local blocks expire after it has migrated away.
-func (r *reconciler) onDeparture(rec *directory.Session) {
+func (r *reconciler) onDeparture(rec *dirstate.Session) {
 	if residual := residualRetention(rec.GetRetention()); residual != nil {
 		if hashes, err := r.cfg.Store.Hashes(rec.GetSession(), rec.GetEpoch()-1); err == nil {
 			r.applyRetention(rec, residual, hashes)
@@ -281,11 +282,11 @@ func (r *reconciler) takeOverIncoming(logErrors bool) {
 // expireSessions removes expired sessions, starting at a shard and running for up to
 // expireTimeSlice. It returns where to resume and whether to do so on the next tick.
 func (r *reconciler) expireSessions(shard int) (next int, more bool) {
-	for begun := time.Now(); shard < directory.Shards && time.Since(begun) < expireTimeSlice; {
+	for begun := time.Now(); shard < dirstate.Shards && time.Since(begun) < expireTimeSlice; {
 		c := &kvtierv1.ExpireSessions{}
-		for shard < directory.Shards && len(c.GetSessions()) < maxExpire {
-			r.directory().Read(func(dir *directory.State) {
-				if dir.SessionShard(shard, func(rec *directory.Session) bool {
+		for shard < dirstate.Shards && len(c.GetSessions()) < maxExpire {
+			r.directory().Read(func(dir *dirstate.State) {
+				if dir.SessionShard(shard, func(rec *dirstate.Session) bool {
 					if dir.Expired(rec) {
 						c.Sessions, c.UsedUnixMs = append(
 							c.Sessions,
@@ -319,16 +320,16 @@ func (r *reconciler) expireSessions(shard int) (next int, more bool) {
 			return 0, false
 		}
 	}
-	return shard % directory.Shards, shard < directory.Shards
+	return shard % dirstate.Shards, shard < dirstate.Shards
 }
 
 // cordonedChanged updates the list of cordoned nodes and reports whether it changed. Their backups
 // must move elsewhere.
 func (r *reconciler) cordonedChanged(before *[]placement.NodeID) bool {
 	var now []placement.NodeID
-	r.directory().Read(func(dir *directory.State) {
+	r.directory().Read(func(dir *dirstate.State) {
 		for _, n := range dir.Nodes() {
-			if n.Withdrawn() {
+			if n.Cordoned() {
 				now = append(now, n.ID)
 			}
 		}
@@ -342,20 +343,20 @@ func (r *reconciler) cordonedChanged(before *[]placement.NodeID) bool {
 // starts at a shard, and returns where to resume and whether more work is waiting.
 func (r *reconciler) repairBackups(from int) (next int, more bool) {
 	var all []string
-	for i := range directory.Shards {
-		next = (from + i) % directory.Shards
+	for i := range dirstate.Shards {
+		next = (from + i) % dirstate.Shards
 		if len(all) >= maxRepairsPerPass {
 			break
 		}
 
-		r.directory().Read(func(dir *directory.State) {
-			dir.SessionShard(next, func(rec *directory.Session) bool {
+		r.directory().Read(func(dir *dirstate.State) {
+			dir.SessionShard(next, func(rec *dirstate.Session) bool {
 				var second placement.NodeID
 				copy(second[:], rec.GetSecond())
 				node, ok := dir.Node(second)
 				gone := !ok || node.State == kvtierv1.NodeState_NODE_STATE_DOWN ||
 					node.State == kvtierv1.NodeState_NODE_STATE_LEFT ||
-					node.Withdrawn()
+					node.Cordoned()
 				if ownerOf(rec) == r.cfg.Self && rec.GetState() == kvtierv1.SessionState_SESSION_STATE_ACTIVE &&
 					rec.GetChain().GetBlocks() > 0 &&
 					gone {

@@ -8,9 +8,10 @@ import (
 	"sync"
 	"time"
 
+	dirstate "github.com/kvtier/kvtier/server/directory/state"
+
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
-	"github.com/kvtier/kvtier/server/directory"
 	"github.com/kvtier/kvtier/server/placement"
 )
 
@@ -36,7 +37,7 @@ type recordView struct {
 // provisionalRecord is a committed record that the local replica does not show yet. It is only a
 // hint, because the directory validates every change.
 type provisionalRecord struct {
-	record *directory.Session
+	record *dirstate.Session
 	at     time.Time
 }
 
@@ -49,8 +50,8 @@ func newRecordView(e *env) *recordView {
 }
 
 // get returns the newest known record of a session, or nil.
-func (v *recordView) get(fullName string) (rec *directory.Session) {
-	v.directory().Read(func(dir *directory.State) { rec, _ = dir.Session(fullName) })
+func (v *recordView) get(fullName string) (rec *dirstate.Session) {
+	v.directory().Read(func(dir *dirstate.State) { rec, _ = dir.Session(fullName) })
 	v.mu.Lock()
 	defer v.mu.Unlock()
 	if a := v.mu.provisional[fullName].record; a != nil && rec != nil && rec.GetEpoch() < a.GetEpoch() {
@@ -60,13 +61,13 @@ func (v *recordView) get(fullName string) (rec *directory.Session) {
 }
 
 // lookup is like get, but waits briefly for a session that another node may have just opened.
-func (v *recordView) lookup(ctx context.Context, fullName string) *directory.Session {
+func (v *recordView) lookup(ctx context.Context, fullName string) *dirstate.Session {
 	if rec := v.get(fullName); rec != nil {
 		return rec
 	}
 	ctx, cancel := context.WithTimeout(ctx, replicaLagTimeout)
 	defer cancel()
-	rec, _ := v.await(ctx, fullName, func(rec *directory.Session) bool { return rec != nil })
+	rec, _ := v.await(ctx, fullName, func(rec *dirstate.Session) bool { return rec != nil })
 	return rec
 }
 
@@ -83,8 +84,8 @@ func (v *recordView) findOwner(ctx context.Context, fullName string) (placement.
 func (v *recordView) await(
 	ctx context.Context,
 	fullName string,
-	wanted func(*directory.Session) bool,
-) (*directory.Session, error) {
+	wanted func(*dirstate.Session) bool,
+) (*dirstate.Session, error) {
 	for {
 		v.mu.Lock()
 		changed := v.mu.changed
@@ -109,7 +110,7 @@ func (v *recordView) await(
 func (v *recordView) awaitEpochAfter(ctx context.Context, fullName string, epoch uint64) {
 	ctx, cancel := context.WithTimeout(ctx, replicaLagTimeout)
 	defer cancel()
-	_, _ = v.await(ctx, fullName, func(rec *directory.Session) bool { return rec.GetEpoch() > epoch })
+	_, _ = v.await(ctx, fullName, func(rec *dirstate.Session) bool { return rec.GetEpoch() > epoch })
 }
 
 // propose commits a session command. It returns the directory's result, and an error unless that is
@@ -120,7 +121,7 @@ func (v *recordView) propose(
 	node placement.NodeID,
 	epoch uint64,
 	c *kvtierv1.SessionCommand,
-) (directory.Result, error) {
+) (dirstate.Result, error) {
 	return v.proposeWithID(ctx, fullName, node, epoch, nil, c)
 }
 
@@ -132,7 +133,7 @@ func (v *recordView) proposeWithID(
 	epoch uint64,
 	request []byte,
 	c *kvtierv1.SessionCommand,
-) (directory.Result, error) {
+) (dirstate.Result, error) {
 	c.Session = fullName
 	c.Node = node[:]
 	c.Epoch = epoch
@@ -146,26 +147,26 @@ func (v *recordView) proposeWithID(
 
 	_, name := splitName(fullName)
 	switch r {
-	case directory.OK:
+	case dirstate.OK:
 		return r, nil
-	case directory.Unknown:
+	case dirstate.Unknown:
 		return r, notFound(fullName)
-	case directory.Frozen:
+	case dirstate.Frozen:
 		return r, fmt.Errorf("session %q is being handed over: %w", name, paging.ErrFrozen)
-	case directory.Full:
+	case dirstate.Full:
 		return r, fmt.Errorf("session %q: %w", name, paging.ErrNoSpace)
-	case directory.NotOwner, directory.Stale:
+	case dirstate.NotOwner, dirstate.Stale:
 		if rec := v.get(fullName); rec != nil && (ownerOf(rec) != v.cfg.Self || rec.GetEpoch() > epoch) {
 			return r, v.movedError(rec)
 		}
 		return r, fmt.Errorf("session %q is owned by another node, or is in another state: %w", name, paging.ErrMoved)
-	case directory.Gap:
+	case dirstate.Gap:
 		return r, fmt.Errorf(
 			"session %q: the directory is at an earlier state than this node; try again: %w",
 			name,
 			paging.ErrUnavailable,
 		)
-	case directory.OwnerAlive:
+	case dirstate.OwnerAlive:
 		return r, fmt.Errorf(
 			"session %q: cannot take it over because its owner is not marked down; try again: %w",
 			name,
@@ -176,7 +177,7 @@ func (v *recordView) proposeWithID(
 }
 
 // setProvisional records a committed ownership change ahead of the replica.
-func (v *recordView) setProvisional(rec *directory.Session) {
+func (v *recordView) setProvisional(rec *dirstate.Session) {
 	v.mu.Lock()
 	if len(v.mu.provisional) < maxProvisional {
 		v.mu.provisional[rec.GetSession()] = provisionalRecord{rec, time.Now()}
@@ -202,7 +203,7 @@ func (v *recordView) provisionalSessions() []string {
 }
 
 // dropProvisional removes a provisional record once the replica's record, applied, supersedes it.
-func (v *recordView) dropProvisional(fullName string, applied *directory.Session) {
+func (v *recordView) dropProvisional(fullName string, applied *dirstate.Session) {
 	v.mu.Lock()
 	defer v.mu.Unlock()
 	if p, ok := v.mu.provisional[fullName]; ok && (applied == nil || applied.GetEpoch() >= p.record.GetEpoch()) {

@@ -6,11 +6,12 @@ import (
 	"slices"
 	"time"
 
+	dirstate "github.com/kvtier/kvtier/server/directory/state"
+
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
-	"github.com/kvtier/kvtier/server/directory"
 )
 
 const retainChunk = 4096
@@ -68,14 +69,14 @@ func fromRetain(r *kvtierv1.RetainSession) *kvtierv1.Retention {
 }
 
 // retainBlocks applies a session's retention, if it has one, to local blocks.
-func (e *env) retainBlocks(rec *directory.Session, names []paging.BlockHash) {
+func (e *env) retainBlocks(rec *dirstate.Session, names []paging.BlockHash) {
 	if r := rec.GetRetention(); r.GetPriority() != 0 || r.GetTtlMs() != 0 {
 		e.applyRetention(rec, r, names)
 	}
 }
 
 // applyRetention sets the retention of a session's local blocks.
-func (e *env) applyRetention(rec *directory.Session, r *kvtierv1.RetainSession, names []paging.BlockHash) {
+func (e *env) applyRetention(rec *dirstate.Session, r *kvtierv1.RetainSession, names []paging.BlockHash) {
 	for step := range slices.Chunk(names, retainChunk) {
 		// This fails only for an unknown namespace, which has no local blocks.
 		_, _ = e.tier.Retain(namespaceOf(rec), step, retentionOf(r))
@@ -140,7 +141,7 @@ func (s *Service) Retain(
 }
 
 // setRetention commits a new retention for an owned session.
-func (s *Service) setRetention(ctx context.Context, rec *directory.Session, r *kvtierv1.Retention) error {
+func (s *Service) setRetention(ctx context.Context, rec *dirstate.Session, r *kvtierv1.Retention) error {
 	retention, err := toRetain(r)
 	if err != nil {
 		return err
@@ -158,7 +159,7 @@ func (s *Service) setRetention(ctx context.Context, rec *directory.Session, r *k
 
 // expireRetention gives the blocks of a closing session a TTL. It is best effort: on a failed or
 // busy owner, they keep their priority.
-func (s *Service) expireRetention(ctx context.Context, req *kvtierv1.CloseSessionRequest, rec *directory.Session) {
+func (s *Service) expireRetention(ctx context.Context, req *kvtierv1.CloseSessionRequest, rec *dirstate.Session) {
 	if f := residualRetention(rec.GetRetention()); f != nil {
 		ctx, cancel := context.WithTimeout(ctx, replicaLagTimeout)
 		defer cancel()
@@ -174,10 +175,10 @@ func (s *Service) expireRetention(ctx context.Context, req *kvtierv1.CloseSessio
 }
 
 // touch records a cache hit as a use of the session. It is asynchronous and rate-limited.
-func (s *Service) touch(rec *directory.Session) {
+func (s *Service) touch(rec *dirstate.Session) {
 	var idle time.Duration
 	s.directory().Read(
-		func(dir *directory.State) { idle = millis(uint64(max(0, dir.NowMillis()-rec.GetUsedUnixMs()))) },
+		func(dir *dirstate.State) { idle = millis(uint64(max(0, dir.NowMillis()-rec.GetUsedUnixMs()))) },
 	)
 	interval := touchInterval
 	if ttl := rec.GetRetention().GetTtlMs(); ttl > 0 {

@@ -10,10 +10,11 @@ import (
 	"sync/atomic"
 	"time"
 
+	dirstate "github.com/kvtier/kvtier/server/directory/state"
+
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/cluster"
-	"github.com/kvtier/kvtier/server/directory"
 	"github.com/kvtier/kvtier/server/migrate"
 	"github.com/kvtier/kvtier/server/placement"
 	"github.com/kvtier/kvtier/tier"
@@ -132,12 +133,12 @@ func joinName(tenant, name string) (string, error) {
 	switch {
 	case name == "" || len(name) > maxNameBytes:
 		return "", fmt.Errorf("session name of %d bytes, want 1 to %d: %w", len(name), maxNameBytes, paging.ErrInvalid)
-	case len(tenant)+1+len(name) > directory.MaxSessionBytes:
+	case len(tenant)+1+len(name) > dirstate.MaxSessionBytes:
 		return "", fmt.Errorf(
 			"session %q: session and tenant name %q exceed %d bytes together: %w",
 			name,
 			tenant,
-			directory.MaxSessionBytes-1,
+			dirstate.MaxSessionBytes-1,
 			paging.ErrInvalid,
 		)
 	}

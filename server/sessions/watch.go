@@ -5,9 +5,10 @@ import (
 	"fmt"
 	"strings"
 
+	dirstate "github.com/kvtier/kvtier/server/directory/state"
+
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
-	"github.com/kvtier/kvtier/server/directory"
 )
 
 const (
@@ -148,8 +149,8 @@ func (w *Watch) Take() (events []*kvtierv1.SessionEvent) {
 	records.mu.Unlock()
 
 	if all {
-		records.eachSession(func(rec *directory.Session) {
-			if w.tenant == "" || directory.TenantOf(rec.GetSession()) == w.tenant {
+		records.eachSession(func(rec *dirstate.Session) {
+			if w.tenant == "" || dirstate.TenantOf(rec.GetSession()) == w.tenant {
 				sessionNames = append(sessionNames, rec.GetSession())
 			}
 		})

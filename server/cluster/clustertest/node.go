@@ -11,10 +11,11 @@ import (
 	"sync/atomic"
 	"time"
 
+	dirstate "github.com/kvtier/kvtier/server/directory/state"
+
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/cluster"
-	"github.com/kvtier/kvtier/server/directory"
 	"github.com/kvtier/kvtier/server/placement"
 	"github.com/kvtier/kvtier/tier"
 	"github.com/kvtier/kvtier/tier/ram"
@@ -249,7 +250,7 @@ func (n *Node) SetSkew(d time.Duration) { n.skew.Store(int64(d)) }
 
 // StateOf returns the state of a node according to this node's replica.
 func (n *Node) StateOf(id placement.NodeID) kvtierv1.NodeState {
-	var rec directory.Node
-	n.Cluster.Directory().Read(func(s *directory.State) { rec, _ = s.Node(id) })
+	var rec dirstate.Node
+	n.Cluster.Directory().Read(func(s *dirstate.State) { rec, _ = s.Node(id) })
 	return rec.State
 }

@@ -11,7 +11,7 @@ import (
 	"github.com/kvtier/kvtier/cmd/kvtier/internal/cli"
 	"github.com/kvtier/kvtier/paging/units"
 	"github.com/kvtier/kvtier/server/atomicfile"
-	"github.com/kvtier/kvtier/server/directory"
+	dirstate "github.com/kvtier/kvtier/server/directory/state"
 	"github.com/spf13/cobra"
 )
 
@@ -71,7 +71,7 @@ func newSnapshotInspect(out *cli.Output) *cobra.Command {
 				return cli.Usagef("%w", err)
 			}
 			defer f.Close()
-			s, readErr := directory.InspectSnapshot(f)
+			s, readErr := dirstate.InspectSnapshot(f)
 			if readErr != nil && s.Version == 0 { // not even the header is readable
 				return cli.Usagef("%s: %w", args[0], readErr)
 			}
@@ -86,7 +86,7 @@ func newSnapshotInspect(out *cli.Output) *cobra.Command {
 	}
 }
 
-func printSnapshot(o *cli.Output, file string, s *directory.Summary, whole bool) error {
+func printSnapshot(o *cli.Output, file string, s *dirstate.Summary, whole bool) error {
 	found := snapshotOutput{
 		File: file, Whole: whole, Bytes: s.Bytes, Version: s.Version, Time: s.Time.UTC(), LogIndex: s.LogIndex, LogTerm: s.LogTerm,
 		Commands: s.Applied, Claims: s.Claims, Sessions: s.Sessions, Plans: s.Plans, Nodes: []snapshotNode{}, Namespaces: []snapshotNS{},

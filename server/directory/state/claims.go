@@ -1,4 +1,4 @@
-package directory
+package state
 
 import (
 	"encoding/binary"
@@ -9,74 +9,71 @@ import (
 	"github.com/kvtier/kvtier/server/placement"
 )
 
-// Shards is the number of shards that DropClaims names.
-const Shards = shardCount
+// Shards is the number of shards of the claim and session tables. A shard is the unit of resizing
+// and of snapshot locking. With 5 million claims, copying one takes well under a millisecond.
+const Shards = 256
 
-// shardCount is the number of shards of the claim table. A shard is what grows at once,
-// and what a snapshot reads while no claim is put: at 5 M claims about 20,000 claims of
-// 32 bytes, well under a millisecond.
-const shardCount = 256
+// BucketCount is the number of digests that a node and the directory compare.
+const BucketCount = 1024
 
-// bucketCount is the number of digests that an owner and the directory compare.
-const bucketCount = 1024
+// Buckets is a set of digest buckets.
+type Buckets [BucketCount]bool
 
-// Buckets names some of them.
-type Buckets [bucketCount]bool
+const bucketsPerShard = BucketCount / Shards
 
-const bucketsPerShard = bucketCount / shardCount
-
-// claim says that a node holds parts of a block. 32 bytes, no pointer: the
-// garbage collector never looks at claims.
+// claim records that a node holds parts of a block. It has no pointers, so the garbage collector
+// does not scan the table.
 type claim struct {
 	key   placement.BlockKey
 	parts paging.PartSet
-	node  uint16 // number of the holder, 0: the slot is empty
+	node  uint16 // the holder's number; 0 marks an empty slot
 }
 
-// claimTable holds claims in shards, each in the order of compareClaims. A block with
-// several holders has one claim each, side by side.
+// claimTable is a sharded hash table of claims. The claims of one block are adjacent.
 type claimTable struct {
-	shards   [shardCount]claimShard
+	shards   [Shards]claimShard
 	count    int64
-	captures []*capture // that go on
+	captures []*capture // active captures
 }
 
-// claimShard is a sorted array with gaps: a claim lies at its home, or after it with no
-// gap between. Keys are hashes, so two slots are looked at where the load is 0.7, and
-// a block that is not there is noticed as fast as one that is.
+// claimShard is an ordered hash table with linear probing: a sorted array with gaps. A claim is in
+// its home slot or follows it without a gap. At load 0.7, both hits and misses take about two
+// probes.
 type claimShard struct {
-	slots []claim // homes, then room for those that the last ones displace; the last slot is empty
+	slots []claim // the home slots plus an overflow tail; the last slot is always empty
 	homes int
 	used  int
 }
 
-// shardTail is the room after the homes: at a load of 0.8 one shard in a thousand needs
-// more at any time, and gets it.
+// shardTail is the initial overflow space. At load 0.8, about one shard in a thousand must extend
+// it.
 const shardTail = 16
 
-// shardOf takes bits that home does not use. It, home and compare take a pointer: a key by value is copied to the stack
-// and read back, and where that copy lies across two lines of the cache the processor reads it back only when all that
-// it has asked memory for before is there. A lookup of many keys then took three times as long.
+// shardOf uses key bits that home does not.
+//
+// Keys are passed by pointer here and in home and compare. A stack copy that straddles two cache
+// lines defeats store forwarding, which made batch lookups three times slower.
 func shardOf(k *placement.BlockKey) int { return int(k[15]) }
 
-// bucketOf is the digest bucket of a block: four buckets lie in one shard, so
-// that a repair looks at the shards of its buckets only.
+// bucketOf returns a block's digest bucket. Buckets nest within shards, so a repair scans only the
+// shards involved.
 func bucketOf(k *placement.BlockKey) int {
 	return shardOf(k)*bucketsPerShard + int(k[14])%bucketsPerShard
 }
 
-// home is the first slot to look at. It never falls while keys rise.
+// home returns the first slot to probe. It is monotonic in the key.
 func (s *claimShard) home(k *placement.BlockKey) int {
 	hi, _ := bits.Mul64(binary.BigEndian.Uint64(k[:]), uint64(s.homes))
 	return int(hi)
 }
 
-// touch reads where each key lies, mostly within two lines of the cache, and does nothing
-// with it. No read waits for another, so that the processor has many misses at the same
-// time; who looks the keys up one after another then finds them in its caches.
+// prefetch pulls the keys' slots into the CPU cache. Its loads are independent, so their cache
+// misses overlap.
 //
 //go:noinline
-func (t *claimTable) touch(keys []placement.BlockKey) (sum uint16) { //nolint:unparam // else nothing need be read
+func (t *claimTable) prefetch(
+	keys []placement.BlockKey,
+) (sum uint16) { //nolint:unparam // the result keeps the loads alive
 	for i := range keys {
 		if s := &t.shards[shardOf(&keys[i])]; s.homes > 0 {
 			at := s.home(&keys[i])
@@ -86,11 +83,10 @@ func (t *claimTable) touch(keys []placement.BlockKey) (sum uint16) { //nolint:un
 	return sum
 }
 
-// touchKeys is how many keys are touched before the first of them is looked up: what is
-// read fits into a first-level cache.
-const touchKeys = 128
+// prefetchKeys is the prefetch batch size, chosen to fit the L1 cache.
+const prefetchKeys = 128
 
-// find returns the slot of (k, node), or the one that it would take.
+// find returns the slot of (k, node), or its insertion point.
 func (s *claimShard) find(k *placement.BlockKey, node uint16) (int, bool) {
 	i := s.home(k)
 	for ; s.slots[i].node != 0; i++ {
@@ -113,8 +109,7 @@ func (t *claimTable) get(k placement.BlockKey, node uint16) paging.PartSet {
 	return 0
 }
 
-// put sets what node claims of k and returns what it claimed before. No parts
-// removes the claim.
+// put sets a claim and returns its previous parts. An empty set removes it.
 func (t *claimTable) put(k placement.BlockKey, node uint16, parts paging.PartSet) (before paging.PartSet) {
 	s := &t.shards[shardOf(&k)]
 	if parts == 0 {
@@ -123,30 +118,32 @@ func (t *claimTable) put(k placement.BlockKey, node uint16, parts paging.PartSet
 	if (s.used+1)*5 > s.homes*4 {
 		s.resize(max(12, s.homes+s.homes/3)) // keeps the load between 0.6 and 0.8: 40 to 53 bytes a claim
 	}
+
 	i, ok := s.find(&k, node)
 	if ok {
 		before = s.slots[i].parts
 	}
 	if before != parts {
-		t.changing(claim{key: k, parts: before, node: node})
+		t.notifyCaptures(claim{key: k, parts: before, node: node})
 	}
 	if ok {
 		s.slots[i].parts = parts
 		return before
 	}
+
 	s.insert(i, claim{key: k, parts: parts, node: node})
 	t.count++
 	return 0
 }
 
-// changing tells those who read the table of a claim that is about to change.
-func (t *claimTable) changing(was claim) {
+// notifyCaptures passes a claim's old value to the active captures.
+func (t *claimTable) notifyCaptures(old claim) {
 	for _, c := range t.captures {
-		c.note(shardOf(&was.key), was)
+		c.recordUndo(shardOf(&old.key), old)
 	}
 }
 
-// insert puts c into slot i and moves what lies there, up to the next gap, by one.
+// insert puts c into slot i, shifting later claims up to the next gap.
 func (s *claimShard) insert(i int, c claim) {
 	for s.used++; c.node != 0; i++ {
 		c, s.slots[i] = s.slots[i], c
@@ -156,14 +153,14 @@ func (s *claimShard) insert(i int, c claim) {
 	}
 }
 
-// extend makes more room for what the last homes displace, a popular block's holders say.
+// extend grows the overflow tail.
 func (s *claimShard) extend() {
 	old := s.slots
 	s.slots = make([]claim, len(old)+shardTail+len(old)/64)
 	copy(s.slots, old)
 }
 
-// resize spreads the claims over so many homes, in one pass.
+// resize rehashes the shard in one pass.
 func (s *claimShard) resize(homes int) {
 	old := s.slots
 	s.homes, s.slots = homes, make([]claim, homes+shardTail)
@@ -174,30 +171,33 @@ func (s *claimShard) resize(homes int) {
 		}
 		next = max(next, s.home(&old[i].key))
 		s.slots[next] = old[i]
-		if next++; next == len(s.slots) {
+		next++
+		if next == len(s.slots) {
 			s.extend()
 		}
 	}
 }
 
-// load adds claims of a shard in their order, all of which follow those that are there;
-// false if they do not. One by one, each would be put behind a run of all that came
-// before it, far from its home: 5 M claims took minutes.
+// load bulk-appends sorted claims to a shard, and returns false if they are out of order. Inserting
+// sorted keys one by one would be quadratic, because they cluster at the start of the table.
 func (t *claimTable) load(shard int, claims []claim) bool {
 	if len(claims) == 0 {
 		return true
 	}
+
 	s := &t.shards[shard]
 	end := len(s.slots)
 	for end > 0 && s.slots[end-1].node == 0 {
 		end--
 	}
+
 	all := slices.Concat(s.slots[:end], claims)
 	for i := max(1, end); i < len(all); i++ {
 		if compareClaims(all[i-1], all[i]) >= 0 {
 			return false
 		}
 	}
+
 	s.slots, s.used = all, s.used+len(claims)
 	s.resize(max(12, s.used+s.used/2))
 	t.count += int64(len(claims))
@@ -208,15 +208,18 @@ func (t *claimTable) remove(s *claimShard, k placement.BlockKey, node uint16) pa
 	if s.used == 0 {
 		return 0
 	}
+
 	i, ok := s.find(&k, node)
 	if !ok {
 		return 0
 	}
+
 	before := s.slots[i].parts
-	t.changing(s.slots[i])
+	t.notifyCaptures(s.slots[i])
 	s.used--
 	t.count--
-	// Those that were displaced move back by one.
+
+	// Shift displaced claims back towards their home slots.
 	for ; s.slots[i+1].node != 0 && s.home(&s.slots[i+1].key) <= i; i++ {
 		s.slots[i] = s.slots[i+1]
 	}
@@ -253,8 +256,8 @@ func order(less bool) int {
 	return 1
 }
 
-// claimHash is a claim's contribution to digests and to the state hash: sums and
-// exclusive ors of it do not depend on order.
+// claimHash returns a claim's contribution to its bucket's digest. Contributions are combined with
+// XOR, so order does not matter.
 func claimHash(k placement.BlockKey, parts paging.PartSet) uint64 {
 	h := binary.LittleEndian.Uint64(k[:]) ^ bits.RotateLeft64(binary.LittleEndian.Uint64(k[8:]), 31)
 	h = (h ^ uint64(parts)*0x9e3779b97f4a7c15) * 0xbf58476d1ce4e5b9

@@ -1,25 +1,26 @@
-package directory
+package state
 
-type requestID [16]byte
+// RequestID identifies a command across retries.
+type RequestID [16]byte
 
-func toRequestID(b []byte) (id requestID, ok bool) {
+func toRequestID(b []byte) (id RequestID, ok bool) {
 	return id, copy(id[:], b) == len(id) && len(b) == len(id)
 }
 
-// requestLog remembers the last maxRequests request ids and what they did, so
-// that a command retried after an unknown fate applies once.
-type requestLog struct {
-	results map[requestID]Result
+// dedupTable holds the results of the last maxRequests commands, so that a retry is applied only
+// once.
+type dedupTable struct {
+	results map[RequestID]Result
 	ring    []request // oldest at next once it is full
 	next    int
 }
 
 type request struct {
-	id     requestID
+	id     RequestID
 	result Result
 }
 
-func (l *requestLog) add(id requestID, r Result) {
+func (l *dedupTable) add(id RequestID, r Result) {
 	if len(l.ring) < maxRequests {
 		l.ring = append(l.ring, request{id, r})
 	} else {
@@ -31,6 +32,6 @@ func (l *requestLog) add(id requestID, r Result) {
 }
 
 // all returns a copy of the requests, oldest first.
-func (l *requestLog) all() []request {
+func (l *dedupTable) all() []request {
 	return append(append(make([]request, 0, len(l.ring)), l.ring[l.next:]...), l.ring[:l.next]...)
 }

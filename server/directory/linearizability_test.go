@@ -13,7 +13,10 @@ import (
 	"github.com/anishathalye/porcupine"
 
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/paging/testutil"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	dirstate "github.com/kvtier/kvtier/server/directory/state"
+	"github.com/kvtier/kvtier/server/directory/statetest"
 	"github.com/kvtier/kvtier/server/placement"
 )
 
@@ -27,8 +30,7 @@ const (
 // holdings is what each owner claims of one block.
 type holdings [linearOwners]paging.PartSet
 
-// access is one operation on one block: an owner sets what it claims, or
-// somebody reads what all claim.
+// access is a write of one node's claim on a block, or a read of all claims on it.
 type access struct {
 	key   int
 	write bool
@@ -47,7 +49,8 @@ var holdingsModel = porcupine.Model{
 	},
 	Init: func() any { return holdings{} },
 	Step: func(state, input, output any) (bool, any) {
-		h, a := state.(holdings), input.(access)
+		h := state.(holdings)
+		a := input.(access)
 		if !a.write {
 			return output.(holdings) == h, h
 		}
@@ -67,18 +70,17 @@ func violations(history []porcupine.Operation) int {
 	return n
 }
 
-// recorder collects a history. Its clock orders what happens at one instant of
-// fake time too.
+// recorder collects a history. Its logical clock also orders events at the same fake time.
 type recorder struct {
 	w     *network
 	seed  uint64
-	until int // so many operations
+	until int // number of operations to record
 
 	mu    sync.Mutex
 	clock int64
 	ops   []porcupine.Operation
 
-	troubles [4]int // by kind; of disturb alone
+	faults [4]int // counts by kind; owned by injectFaults
 }
 
 func (r *recorder) tick() int64 {
@@ -94,7 +96,7 @@ func (r *recorder) done() bool {
 	return len(r.ops) >= r.until
 }
 
-// add notes operations that ran together and have ended now.
+// add records operations that have just finished together.
 func (r *recorder) add(client int, call int64, accesses []access, outputs []holdings) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -108,7 +110,7 @@ func (r *recorder) add(client int, call int64, accesses []access, outputs []hold
 	}
 }
 
-func linearKey(i int) placement.BlockKey { return spreadKey(1000 + i) }
+func linearKey(i int) placement.BlockKey { return statetest.SpreadKey(1000 + i) }
 
 // anyNode is a node that is up, chosen at random.
 func (r *recorder) anyNode(random *rand.Rand) *Directory {
@@ -119,8 +121,8 @@ func (r *recorder) anyNode(random *rand.Rand) *Directory {
 	return up[random.IntN(len(up))].dir
 }
 
-// settle proposes a command, at ever other nodes, until its fate is known.
-func (r *recorder) settle(random *rand.Rand, c *kvtierv1.DirectoryCommand) Result {
+// proposeUntilKnown retries a command on random nodes until its outcome is known.
+func (r *recorder) proposeUntilKnown(random *rand.Rand, c *kvtierv1.DirectoryCommand) dirstate.Result {
 	for {
 		d := r.anyNode(random)
 		if d != nil {
@@ -138,64 +140,74 @@ func (r *recorder) settle(random *rand.Rand, c *kvtierv1.DirectoryCommand) Resul
 	}
 }
 
-// own is an owner: it claims and releases, sends batches that were answered long
-// ago once more, and now and then starts anew and sends a batch of its old life.
-func (r *recorder) own(t *testing.T, i int) {
+// runOwner claims and releases blocks. It also replays old batches, including some from before a
+// restart.
+func (r *recorder) runOwner(t *testing.T, i int) {
 	random := rand.New(rand.NewPCG(r.seed, uint64(100+i)))
-	o := &owner{id: nodeID(60 + i), incarnation: 1}
-	if res := r.settle(random, join(o.id, 1, "owner")); res != OK {
+	o := &owner{id: statetest.NodeID(60 + i), incarnation: 1}
+	if res := r.proposeUntilKnown(random, statetest.Join(o.id, 1, "owner")); res != dirstate.OK {
 		t.Errorf("join: %v", res)
 		return
 	}
+
 	var before *kvtierv1.DirectoryCommand // the last batch but one
 	var last *kvtierv1.DirectoryCommand
 	for !r.done() {
 		time.Sleep(time.Duration(random.IntN(12)) * time.Millisecond)
 		if random.IntN(400) == 0 {
-			o.incarnation, o.sequence = o.incarnation+1, 0
-			if res := r.settle(random, join(o.id, o.incarnation, "owner")); res != OK {
+			o.incarnation = o.incarnation + 1
+			o.sequence = 0
+			if res := r.proposeUntilKnown(random, statetest.Join(o.id, o.incarnation, "owner")); res != dirstate.OK {
 				t.Errorf("start %d: %v", o.incarnation, res)
 			}
 			if last != nil {
-				if res := r.settle(random, last); res != Stale {
-					t.Errorf("a batch of an older start: %v, want %v", res, Stale)
+				if res := r.proposeUntilKnown(random, last); res != dirstate.Stale {
+					t.Errorf("batch of an older incarnation: %v, want %v", res, dirstate.Stale)
 				}
 			}
-			before, last = nil, nil
+
+			before = nil
+			last = nil
 			continue
 		}
+
 		if before != nil && random.IntN(10) == 0 {
-			if res := r.settle(random, before); res != OK {
-				t.Errorf("a batch that was applied, once more: %v, want %v", res, OK)
+			if res := r.proposeUntilKnown(random, before); res != dirstate.OK {
+				t.Errorf("replayed batch: %v, want %v", res, dirstate.OK)
 			}
 			continue
 		}
+
 		var accesses []access
 		var changes []byte
 		for range 1 + random.IntN(3) {
 			a := access{key: random.IntN(linearKeys), write: true, owner: i, parts: paging.PartSet(random.Uint64N(4))}
 			accesses = append(accesses, a)
-			changes = AppendChange(changes, linearKey(a.key), a.parts)
+			changes = dirstate.AppendChange(changes, linearKey(a.key), a.parts)
 		}
+
 		if len(accesses) > 1 && accesses[0].key == accesses[len(accesses)-1].key {
 			continue // within a batch a block is named once
 		}
 		if len(accesses) > 2 && (accesses[1].key == accesses[0].key || accesses[1].key == accesses[2].key) {
 			continue
 		}
-		c := claimBatch(o, o.sequence+1, changes)
+
+		c := statetest.ClaimBatch(o.id, o.incarnation, o.sequence+1, changes)
 		call := r.tick()
-		if res := r.settle(random, c); res != OK {
+		if res := r.proposeUntilKnown(random, c); res != dirstate.OK {
 			t.Errorf("batch %d: %v", o.sequence+1, res)
 			return
 		}
+
 		r.add(i, call, accesses, nil)
 		o.sequence++
-		before, last = last, c
+		before = last
+		last = c
 	}
 }
 
-// read asks whoever believes that it leads.
+// read does linearizable reads on nodes that believe they lead.
 func (r *recorder) read(i int) {
 	random := rand.New(rand.NewPCG(r.seed, uint64(200+i)))
 	for !r.done() {
@@ -204,16 +216,18 @@ func (r *recorder) read(i int) {
 		if d == nil {
 			continue
 		}
+
 		accesses := []access{{key: random.IntN(linearKeys)}}
 		outputs := make([]holdings, 1)
 		call := r.tick()
 		ctx, cancel := context.WithTimeout(context.Background(), time.Second)
-		err := d.ReadLatest(ctx, func(s *State) {
+		err := d.ReadLatest(ctx, func(s *dirstate.State) {
 			outputs[0] = holdings{}
 			for _, h := range s.Locate(linearKey(accesses[0].key), nil) {
 				outputs[0][int(h.Node[0])-60] = h.Parts
 			}
 		})
+
 		cancel()
 		if err == nil {
 			r.add(linearOwners+i, call, accesses, outputs)
@@ -221,27 +235,28 @@ func (r *recorder) read(i int) {
 	}
 }
 
-// disturb kills leaders, cuts links and hangs disks, one trouble at a time.
-func (r *recorder) disturb(t *testing.T) {
+// injectFaults kills leaders, cuts links and hangs disks, one fault at a time.
+func (r *recorder) injectFaults(t *testing.T) {
 	random := rand.New(rand.NewPCG(r.seed, 300))
 	pause := func(least int) { time.Sleep(time.Duration(least+random.IntN(400)) * time.Millisecond) }
-	for round := random.IntN(len(r.troubles)); !r.done(); round++ {
+	for round := random.IntN(len(r.faults)); !r.done(); round++ {
 		pause(200)
 		victim := r.victim(random)
 		var others []placement.NodeID
 		for i := range 3 {
-			if id := nodeID(i + 1); id != victim {
+			if id := statetest.NodeID(i + 1); id != victim {
 				others = append(others, id)
 			}
 		}
-		kind := round % len(r.troubles)
-		r.troubles[kind]++
+
+		kind := round % len(r.faults)
+		r.faults[kind]++
 		switch kind {
 		case 0:
 			r.w.kill(t, victim)
 			pause(300)
 			r.w.start(t, victim, false)
-		case 1: // alone
+		case 1: // isolate the node
 			for _, id := range others {
 				r.w.setCut(victim, id, true)
 			}
@@ -249,7 +264,7 @@ func (r *recorder) disturb(t *testing.T) {
 			for _, id := range others {
 				r.w.setCut(victim, id, false)
 			}
-		case 2: // from one
+		case 2: // cut one link
 			r.w.setCut(victim, others[0], true)
 			pause(500)
 			r.w.setCut(victim, others[0], false)
@@ -261,14 +276,14 @@ func (r *recorder) disturb(t *testing.T) {
 	}
 }
 
-// victim is the leader, mostly.
+// victim picks a node, usually the leader.
 func (r *recorder) victim(random *rand.Rand) placement.NodeID {
 	for _, n := range r.w.upNodes() {
 		if random.IntN(4) > 0 && n.dir.Status().Role == "leader" {
 			return n.id
 		}
 	}
-	return nodeID(1 + random.IntN(3))
+	return statetest.NodeID(1 + random.IntN(3))
 }
 
 func (w *network) disk(id placement.NodeID) *testDisk {
@@ -277,10 +292,9 @@ func (w *network) disk(id placement.NodeID) *testDisk {
 	return w.nodes[id].disk
 }
 
-// linearHistory runs a troubled cluster until a history of so many operations
-// was made.
+// linearHistory records a history under faults.
 func linearHistory(t *testing.T, operations int) (history []porcupine.Operation) {
-	seed := testSeed(t)
+	seed := testutil.Seed(t)
 	synctest.Test(t, func(t *testing.T) {
 		w := newCluster(t, 3)
 		w.voters(t, 3)
@@ -293,50 +307,62 @@ func linearHistory(t *testing.T, operations int) (history []porcupine.Operation)
 			return lost.IntN(20) == 0
 		}
 		w.mu.Unlock()
+
 		r := &recorder{w: w, seed: seed, until: operations}
 		var clients sync.WaitGroup
 		for i := range linearOwners {
-			clients.Go(func() { r.own(t, i) })
+			clients.Go(func() { r.runOwner(t, i) })
 		}
+
 		for i := range linearReaders {
 			clients.Go(func() { r.read(i) })
 		}
-		r.disturb(t)
+
+		r.injectFaults(t)
 		clients.Wait()
 		history = r.ops
-		t.Logf("%d kills, %d nodes cut off, %d links cut, %d disks hung", r.troubles[0], r.troubles[1], r.troubles[2], r.troubles[3])
+		t.Logf(
+			"%d kills, %d nodes cut off, %d links cut, %d disks hung",
+			r.faults[0],
+			r.faults[1],
+			r.faults[2],
+			r.faults[3],
+		)
 	})
 	return history
 }
 
-// Claims, releases and linearizable reads behave as if they came one after
-// another, while leaders are killed, links are cut, disks hang and answers are
-// lost.
+// Claims, releases and reads stay linearizable under crashes, partitions, hung disks and lost
+// responses.
 func TestLinearizable(t *testing.T) {
-	history := linearHistory(t, linearOps)
+	t.Parallel()
+	history := linearHistory(t, testutil.Rounds(2000, 12_000))
 	reads := 0
 	for _, op := range history {
 		if !op.Input.(access).write {
 			reads++
 		}
 	}
+
 	t.Logf("%d operations, %d of them reads", len(history), reads)
 	if reads < len(history)/10 || reads > len(history)*9/10 {
-		t.Errorf("%d reads of %d operations: the history says little", reads, len(history))
+		t.Errorf("only %d of %d operations are reads", reads, len(history))
 	}
 	if n := violations(history); n != 0 {
 		t.Errorf("%d of %d blocks are not linearizable", n, linearKeys)
 	}
 }
 
-// The checker finds what it is there to find.
+// The checker rejects known-bad histories.
 func TestViolationsAreFound(t *testing.T) {
 	set := func(call, ret int64, parts paging.PartSet) porcupine.Operation {
 		return porcupine.Operation{Input: access{write: true, parts: parts}, Call: call, Return: ret}
 	}
+
 	get := func(call, ret int64, parts paging.PartSet) porcupine.Operation {
 		return porcupine.Operation{Input: access{}, Output: holdings{parts}, Call: call, Return: ret}
 	}
+
 	for want, history := range [][]porcupine.Operation{
 		{set(1, 2, 1), get(3, 4, 1), set(5, 9, 2), get(6, 7, 1), get(8, 10, 2)},
 		{set(1, 2, 1), set(3, 4, 2), get(5, 6, 1)}, // an older state

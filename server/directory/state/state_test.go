@@ -1,37 +1,18 @@
-package directory
+package state
 
 import (
 	"bytes"
 	"encoding/binary"
 	"errors"
 	"math/rand/v2"
-	"os"
-	"strconv"
 	"testing"
 
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/paging/testutil"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/server/directory/statetest"
 	"github.com/kvtier/kvtier/server/placement"
 )
-
-func testSeed(t testing.TB) uint64 {
-	seed, err := strconv.ParseUint(os.Getenv("KVTIER_SEED"), 10, 64)
-	if err != nil || seed == 0 {
-		seed = rand.Uint64()
-	}
-	t.Logf("KVTIER_SEED=%d repeats this run", seed)
-	return seed
-}
-
-func nodeID(i int) placement.NodeID { return placement.NodeID{0: byte(i), 15: 0xaa} }
-
-func randomKey(r *rand.Rand, space int) (k placement.BlockKey) {
-	// A small space, spread like hashes are.
-	x := uint64(r.IntN(space)+1) * 0x9e3779b97f4a7c15
-	binary.LittleEndian.PutUint64(k[:], x)
-	binary.LittleEndian.PutUint64(k[8:], x*0xbf58476d1ce4e5b9)
-	return k
-}
 
 // owner is a node's own side of the protocol, for tests.
 type owner struct {
@@ -45,8 +26,8 @@ type modelKey struct {
 	key  placement.BlockKey
 }
 
-// world drives replicas and a model with one history.
-type world struct {
+// modelTest drives replicas and a model with one history.
+type modelTest struct {
 	r        *rand.Rand
 	owners   []*owner
 	model    map[modelKey]paging.PartSet
@@ -54,13 +35,13 @@ type world struct {
 	millis   int64
 }
 
-func newWorld(seed uint64, nodes, replicas int) *world {
-	w := &world{r: rand.New(rand.NewPCG(seed, 1)), model: map[modelKey]paging.PartSet{}}
+func newModelTest(seed uint64, nodes, replicas int) *modelTest {
+	w := &modelTest{r: rand.New(rand.NewPCG(seed, 1)), model: map[modelKey]paging.PartSet{}}
 	for i := range nodes {
-		w.owners = append(w.owners, &owner{id: nodeID(i + 1), incarnation: 1})
+		w.owners = append(w.owners, &owner{id: statetest.NodeID(i + 1), incarnation: 1})
 	}
 	for range replicas {
-		w.replicas = append(w.replicas, NewState(1<<40))
+		w.replicas = append(w.replicas, New(1<<40))
 	}
 	for i := range nodes {
 		w.apply(w.join(i))
@@ -68,7 +49,7 @@ func newWorld(seed uint64, nodes, replicas int) *world {
 	return w
 }
 
-func (w *world) apply(c *kvtierv1.DirectoryCommand) Result {
+func (w *modelTest) apply(c *kvtierv1.DirectoryCommand) Result {
 	w.millis += int64(w.r.IntN(10)) - 2 // a leader's clock may be behind
 	c.NowUnixMs = w.millis
 	var first Result
@@ -86,19 +67,19 @@ func (w *world) apply(c *kvtierv1.DirectoryCommand) Result {
 	return first
 }
 
-func (w *world) join(i int) *kvtierv1.DirectoryCommand {
+func (w *modelTest) join(i int) *kvtierv1.DirectoryCommand {
 	o := w.owners[i]
 	return &kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_JoinNode{JoinNode: &kvtierv1.JoinNode{
 		Node: o.id[:], Incarnation: o.incarnation, Name: "n", PeerAddress: "127.0.0.1:1",
 	}}}
 }
 
-func (w *world) batch(i, changes int) (*kvtierv1.DirectoryCommand, func()) {
+func (w *modelTest) batch(i, changes int) (*kvtierv1.DirectoryCommand, func()) {
 	o := w.owners[i]
 	var b []byte
 	seen := map[placement.BlockKey]paging.PartSet{}
 	for range changes {
-		k := randomKey(w.r, 5000)
+		k := statetest.RandomKey(w.r, 5000)
 		if _, dup := seen[k]; dup {
 			continue
 		}
@@ -106,6 +87,7 @@ func (w *world) batch(i, changes int) (*kvtierv1.DirectoryCommand, func()) {
 		seen[k] = parts
 		b = AppendChange(b, k, parts)
 	}
+
 	commit := func() {
 		for k, parts := range seen {
 			if parts == 0 {
@@ -115,16 +97,10 @@ func (w *world) batch(i, changes int) (*kvtierv1.DirectoryCommand, func()) {
 			}
 		}
 	}
-	return claimBatch(o, o.sequence+1, b), commit
+	return statetest.ClaimBatch(o.id, o.incarnation, o.sequence+1, b), commit
 }
 
-func claimBatch(o *owner, sequence uint64, changes []byte) *kvtierv1.DirectoryCommand {
-	return &kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_ClaimBatch{ClaimBatch: &kvtierv1.ClaimBatch{
-		Node: o.id[:], Incarnation: o.incarnation, Sequence: sequence, Changes: changes,
-	}}}
-}
-
-func (w *world) check(t *testing.T) {
+func (w *modelTest) check(t *testing.T) {
 	t.Helper()
 	hash := w.replicas[0].Hash()
 	for i, s := range w.replicas {
@@ -135,19 +111,21 @@ func (w *world) check(t *testing.T) {
 			t.Fatalf("replica %d holds %d claims, model %d", i, got, len(w.model))
 		}
 	}
-	var digests [64][bucketCount]uint64
+
+	var digests [64][BucketCount]uint64
 	for mk, parts := range w.model {
 		bucket, c := ClaimDigest(mk.key, parts)
 		digests[mk.node][bucket] ^= c
 		holders := w.replicas[0].Locate(mk.key, nil)
 		found := false
 		for _, h := range holders {
-			found = found || h.Node == w.owners[mk.node].id && h.Parts == parts
+			found = found || (h.Node == w.owners[mk.node].id && h.Parts == parts)
 		}
 		if !found {
 			t.Fatalf("block %v of node %d with parts %b is not among %v", mk.key, mk.node, parts, holders)
 		}
 	}
+
 	for i, o := range w.owners {
 		if got, ok := w.replicas[0].Digests(o.id); !ok || *got != digests[i] {
 			t.Fatalf("digests of node %d differ from its inventory", i)
@@ -156,7 +134,7 @@ func (w *world) check(t *testing.T) {
 }
 
 // step does one random command and keeps the model.
-func (w *world) step(t *testing.T) {
+func (w *modelTest) step(t *testing.T) {
 	i := w.r.IntN(len(w.owners))
 	o := w.owners[i]
 	switch p := w.r.IntN(100); {
@@ -167,7 +145,7 @@ func (w *world) step(t *testing.T) {
 		}
 		o.sequence++
 		commit()
-		if p < 10 { // its fate was unknown: the same batch again changes nothing
+		if p < 10 { // a retry changes nothing
 			if r := w.apply(c); r != OK {
 				t.Fatalf("retried batch: %v", r)
 			}
@@ -191,31 +169,43 @@ func (w *world) step(t *testing.T) {
 		w.apply(w.join(i))
 		w.repair(t, i)
 	case p < 97:
-		w.apply(&kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_SetNodeState{SetNodeState: &kvtierv1.SetNodeState{
-			Node: o.id[:], Incarnation: o.incarnation, State: kvtierv1.NodeState_NODE_STATE_DRAINING,
-		}}})
+		w.apply(
+			&kvtierv1.DirectoryCommand{
+				Command: &kvtierv1.DirectoryCommand_SetNodeState{SetNodeState: &kvtierv1.SetNodeState{
+					Node: o.id[:], Incarnation: o.incarnation, State: kvtierv1.NodeState_NODE_STATE_DRAINING,
+				}},
+			},
+		)
 	default:
 		w.repair(t, i)
 	}
 }
 
 // repair sends a node's inventory in some buckets, whole.
-func (w *world) repair(t *testing.T, i int) {
+func (w *modelTest) repair(t *testing.T, i int) {
 	o := w.owners[i]
-	from := w.r.IntN(bucketCount)
-	to := min(bucketCount, from+1+w.r.IntN(200))
+	from := w.r.IntN(BucketCount)
+	to := min(BucketCount, from+1+w.r.IntN(200))
 	var buckets, claims []byte
 	for b := from; b < to; b++ {
 		buckets = binary.LittleEndian.AppendUint16(buckets, uint16(b))
 	}
+
 	for mk, parts := range w.model {
 		if b := bucketOf(&mk.key); mk.node == i && from <= b && b < to {
 			claims = AppendChange(claims, mk.key, parts)
 		}
 	}
+
 	c := &kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_ClaimRepair{ClaimRepair: &kvtierv1.ClaimRepair{
-		Node: o.id[:], Incarnation: o.incarnation, Sequence: o.sequence + 1, Buckets: buckets, Claims: claims, ResetsSequence: true,
+		Node:           o.id[:],
+		Incarnation:    o.incarnation,
+		Sequence:       o.sequence + 1,
+		Buckets:        buckets,
+		Claims:         claims,
+		ResetsSequence: true,
 	}}}
+
 	if r := w.apply(c); r != OK {
 		t.Fatalf("repair: %v", r)
 	}
@@ -223,15 +213,15 @@ func (w *world) repair(t *testing.T, i int) {
 }
 
 func TestReplicasAgreeThroughSnapshots(t *testing.T) {
-	seed := testSeed(t)
-	w := newWorld(seed, 5, 3)
-	for i := range randomSteps {
+	seed := testutil.Seed(t)
+	w := newModelTest(seed, 5, 3)
+	for i := range randomSteps() {
 		w.step(t)
-		if w.r.IntN(randomSteps/40) == 0 { // one replica goes through a snapshot
+		if w.r.IntN(randomSteps()/40) == 0 { // one replica goes through a snapshot
 			victim := w.r.IntN(3)
 			w.replicas[victim] = throughSnapshot(t, w.replicas[victim])
 		}
-		if i%(randomSteps/4) == 0 {
+		if i%(randomSteps()/4) == 0 {
 			w.check(t)
 		}
 	}
@@ -251,22 +241,24 @@ func throughSnapshot(t *testing.T, s *State) *State {
 	return restored
 }
 
-// A snapshot shows the moment it was taken, whatever is applied while it is
-// written.
-func TestSnapshotIsOneMoment(t *testing.T) {
-	w := newWorld(testSeed(t), 3, 1)
+// A snapshot is unaffected by commands applied while it is written.
+func TestSnapshotIsPointInTime(t *testing.T) {
+	w := newModelTest(testutil.Seed(t), 3, 1)
 	for range 300 {
 		w.step(t)
 	}
+
 	hash := w.replicas[0].Hash()
 	snap := w.replicas[0].Snapshot()
 	for range 300 {
 		w.step(t)
 	}
+
 	var buf bytes.Buffer
 	if err := snap.Write(&buf); err != nil {
 		t.Fatal(err)
 	}
+
 	restored, err := Restore(&buf, 1<<40)
 	if err != nil {
 		t.Fatal(err)
@@ -278,14 +270,16 @@ func TestSnapshotIsOneMoment(t *testing.T) {
 }
 
 func TestDamagedSnapshotIsRefused(t *testing.T) {
-	w := newWorld(testSeed(t), 3, 1)
+	w := newModelTest(testutil.Seed(t), 3, 1)
 	for range 100 {
 		w.step(t)
 	}
+
 	var buf bytes.Buffer
 	if err := w.replicas[0].Snapshot().Write(&buf); err != nil {
 		t.Fatal(err)
 	}
+
 	whole := buf.Bytes()
 	for range 200 {
 		b := bytes.Clone(whole)
@@ -294,18 +288,23 @@ func TestDamagedSnapshotIsRefused(t *testing.T) {
 		} else {
 			b[w.r.IntN(len(b))] ^= 1 << w.r.IntN(8)
 		}
-		if _, err := Restore(bytes.NewReader(b), 1<<40); !errors.Is(err, paging.ErrCorrupt) && !errors.Is(err, paging.ErrIncompatible) {
+		if _, err := Restore(
+			bytes.NewReader(b),
+			1<<40,
+		); !errors.Is(err, paging.ErrCorrupt) &&
+			!errors.Is(err, paging.ErrIncompatible) {
 			t.Fatalf("damaged snapshot: %v", err)
 		}
 	}
 }
 
 func FuzzRestore(f *testing.F) {
-	w := newWorld(7, 2, 1)
+	w := newModelTest(7, 2, 1)
 	var buf bytes.Buffer
 	if err := w.replicas[0].Snapshot().Write(&buf); err != nil {
 		f.Fatal(err)
 	}
+
 	f.Add(buf.Bytes())
 	f.Add([]byte{0})
 	f.Fuzz(func(t *testing.T, b []byte) {
@@ -316,13 +315,14 @@ func FuzzRestore(f *testing.F) {
 }
 
 func TestRequestAppliesOnce(t *testing.T) {
-	w := newWorld(testSeed(t), 1, 1)
+	w := newModelTest(testutil.Seed(t), 1, 1)
 	c := w.join(0)
 	c.GetJoinNode().Incarnation = 2
 	c.RequestId = bytes.Repeat([]byte{9}, 16)
 	if r := w.apply(c); r != OK {
 		t.Fatal(r)
 	}
+
 	c.GetJoinNode().Name = "changed by a retry"
 	if r := w.apply(c); r != OK {
 		t.Fatal(r)
@@ -330,6 +330,7 @@ func TestRequestAppliesOnce(t *testing.T) {
 	if got := w.replicas[0].Nodes()[0].Name; got != "n" {
 		t.Fatalf("a retry was applied: name %q", got)
 	}
+
 	w.replicas[0] = throughSnapshot(t, w.replicas[0])
 	w.apply(c)
 	if got := w.replicas[0].Nodes()[0].Name; got != "n" {
@@ -338,37 +339,54 @@ func TestRequestAppliesOnce(t *testing.T) {
 }
 
 func TestDeadNodeIsSkippedThenForgotten(t *testing.T) {
-	w := newWorld(testSeed(t), 2, 1)
+	w := newModelTest(testutil.Seed(t), 2, 1)
 	s := w.replicas[0]
 	k := placement.BlockKey{1}
 	for i, o := range w.owners {
-		w.apply(claimBatch(o, 1, AppendChange(nil, k, paging.PartSet(i+1))))
+		w.apply(statetest.ClaimBatch(o.id, o.incarnation, 1, AppendChange(nil, k, paging.PartSet(i+1))))
 	}
+
 	o := w.owners[0]
 	down := func(state kvtierv1.NodeState) Result {
-		return w.apply(&kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_SetNodeState{SetNodeState: &kvtierv1.SetNodeState{
-			Node: o.id[:], Incarnation: o.incarnation, State: state,
-		}}})
+		return w.apply(
+			&kvtierv1.DirectoryCommand{
+				Command: &kvtierv1.DirectoryCommand_SetNodeState{SetNodeState: &kvtierv1.SetNodeState{
+					Node: o.id[:], Incarnation: o.incarnation, State: state,
+				}},
+			},
+		)
 	}
+
 	down(kvtierv1.NodeState_NODE_STATE_DOWN)
 	if got := s.Locate(k, nil); len(got) != 1 || got[0].Node != w.owners[1].id {
 		t.Fatalf("holders while node 0 is down: %v", got)
 	}
+
 	drop := func() Result {
-		return w.apply(&kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_DropClaims{DropClaims: &kvtierv1.DropClaims{
-			Node: o.id[:], Incarnation: o.incarnation, ToShard: shardCount,
-		}}})
+		return w.apply(
+			&kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_DropClaims{DropClaims: &kvtierv1.DropClaims{
+				Node: o.id[:], Incarnation: o.incarnation, ToShard: Shards,
+			}}},
+		)
 	}
+
 	remove := func() Result {
-		return w.apply(&kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_RemoveNode{RemoveNode: &kvtierv1.RemoveNode{Node: o.id[:]}}})
+		return w.apply(
+			&kvtierv1.DirectoryCommand{
+				Command: &kvtierv1.DirectoryCommand_RemoveNode{RemoveNode: &kvtierv1.RemoveNode{Node: o.id[:]}},
+			},
+		)
 	}
+
 	if r := remove(); r != Stale {
 		t.Fatalf("a node with claims was removed: %v", r)
 	}
+
 	down(kvtierv1.NodeState_NODE_STATE_UP)
 	if r := drop(); r != Stale {
 		t.Fatalf("claims of a node that is up were dropped: %v", r)
 	}
+
 	down(kvtierv1.NodeState_NODE_STATE_DOWN)
 	if r := drop(); r != OK || s.Claims() != 1 {
 		t.Fatalf("drop: %v, %d claims left", r, s.Claims())
@@ -379,7 +397,9 @@ func TestDeadNodeIsSkippedThenForgotten(t *testing.T) {
 }
 
 func TestUnknownCommandStopsTheReplica(t *testing.T) {
-	if _, err := NewState(1).Apply(&kvtierv1.DirectoryCommand{}); !errors.Is(err, paging.ErrIncompatible) {
+	if _, err := New(1).Apply(&kvtierv1.DirectoryCommand{}); !errors.Is(err, paging.ErrIncompatible) {
 		t.Fatalf("a command of no kind: %v", err)
 	}
 }
+
+func randomSteps() int { return testutil.Rounds(4000, 100_000) }

@@ -1,4 +1,4 @@
-package directory
+package state
 
 import (
 	"bytes"
@@ -14,22 +14,36 @@ import (
 	"github.com/kvtier/kvtier/server/placement"
 )
 
-// sessionWorld is a state with nodes 1 to 4 and one namespace.
-type sessionWorld struct {
+// sessionFixture is a state with nodes 1 to 4 and one namespace.
+type sessionFixture struct {
 	t  *testing.T
 	s  *State
 	ns paging.NamespaceID
 }
 
-func newSessionWorld(t *testing.T) *sessionWorld {
-	w := &sessionWorld{t: t, s: NewState(1000)}
+func newSessionFixture(t *testing.T) *sessionFixture {
+	w := &sessionFixture{t: t, s: New(1000)}
 	ns := paging.Namespace{Tenant: "t", Layout: paging.Layout{
-		Model: "m", DType: "bf16", KVDType: "bf16", Attention: "gqa", Layers: 1, KVHeads: 1, HeadDim: 8, EngineLayout: "l", TP: 1, PP: 1, CP: 1,
-		HashAlgorithm: "h", BlockTokens: 16, Parts: []paging.Part{{Name: "kv", PageBytes: 4096, BlocksPerPage: 1}},
+		Model:         "m",
+		DType:         "bf16",
+		KVDType:       "bf16",
+		Attention:     "gqa",
+		Layers:        1,
+		KVHeads:       1,
+		HeadDim:       8,
+		EngineLayout:  "l",
+		TP:            1,
+		PP:            1,
+		CP:            1,
+		HashAlgorithm: "h",
+		BlockTokens:   16,
+		Parts:         []paging.Part{{Name: "kv", PageBytes: 4096, BlocksPerPage: 1}},
 	}}
+
 	w.ns = ns.ID()
 	w.must(OK, &kvtierv1.DirectoryCommand{NowUnixMs: 1, Command: &kvtierv1.DirectoryCommand_PutNamespace{
 		PutNamespace: &kvtierv1.PutNamespace{Namespace: paging.EncodeNamespace(&ns)}}})
+
 	for i := byte(1); i <= 4; i++ {
 		w.must(OK, joinNode(i, 1))
 	}
@@ -42,14 +56,22 @@ func nodeN(i byte) []byte {
 }
 
 func joinNode(i byte, incarnation uint64) *kvtierv1.DirectoryCommand {
-	return &kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_JoinNode{JoinNode: &kvtierv1.JoinNode{Node: nodeN(i), Incarnation: incarnation}}}
+	return &kvtierv1.DirectoryCommand{
+		Command: &kvtierv1.DirectoryCommand_JoinNode{
+			JoinNode: &kvtierv1.JoinNode{Node: nodeN(i), Incarnation: incarnation},
+		},
+	}
 }
 
 func nodeState(i byte, state kvtierv1.NodeState) *kvtierv1.DirectoryCommand {
-	return &kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_SetNodeState{SetNodeState: &kvtierv1.SetNodeState{Node: nodeN(i), Incarnation: 1, State: state}}}
+	return &kvtierv1.DirectoryCommand{
+		Command: &kvtierv1.DirectoryCommand_SetNodeState{
+			SetNodeState: &kvtierv1.SetNodeState{Node: nodeN(i), Incarnation: 1, State: state},
+		},
+	}
 }
 
-func (w *sessionWorld) must(want Result, c *kvtierv1.DirectoryCommand) {
+func (w *sessionFixture) must(want Result, c *kvtierv1.DirectoryCommand) {
 	w.t.Helper()
 	got, err := w.s.Apply(c)
 	if err != nil || got != want {
@@ -57,12 +79,19 @@ func (w *sessionWorld) must(want Result, c *kvtierv1.DirectoryCommand) {
 	}
 }
 
-// chainOf is a chain of so many blocks; salt makes another one.
+// chainOf returns a chain of the given length. Different salts give different chains.
 func chainOf(blocks uint64, salt byte) *kvtierv1.SessionChain {
 	if blocks == 0 {
 		return &kvtierv1.SessionChain{}
 	}
-	c := &kvtierv1.SessionChain{Blocks: blocks, Tokens: blocks * 16, Tip: bytes.Repeat([]byte{byte(blocks), salt}, 16), Hash: bytes.Repeat([]byte{salt, byte(blocks)}, 16)}
+
+	c := &kvtierv1.SessionChain{
+		Blocks: blocks,
+		Tokens: blocks * 16,
+		Tip:    bytes.Repeat([]byte{byte(blocks), salt}, 16),
+		Hash:   bytes.Repeat([]byte{salt, byte(blocks)}, 16),
+	}
+
 	if blocks >= paging.SegmentBlocks {
 		c.SegmentHash = bytes.Repeat([]byte{7}, 32)
 	}
@@ -70,46 +99,89 @@ func chainOf(blocks uint64, salt byte) *kvtierv1.SessionChain {
 }
 
 func change(node byte, epoch uint64, c *kvtierv1.SessionCommand) *kvtierv1.DirectoryCommand {
-	c.Node, c.Epoch = nodeN(node), epoch
+	c.Node = nodeN(node)
+	c.Epoch = epoch
 	if c.Session == "" {
 		c.Session = "s"
 	}
 	return &kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_Session{Session: c}}
 }
 
-func (w *sessionWorld) open(node byte) *kvtierv1.DirectoryCommand {
+func (w *sessionFixture) open(node byte) *kvtierv1.DirectoryCommand {
 	return change(node, 0, &kvtierv1.SessionCommand{Change: &kvtierv1.SessionCommand_Open{Open: &kvtierv1.OpenSession{
 		NamespaceId: w.ns[:], Chain: &kvtierv1.SessionChain{}, Retention: &kvtierv1.RetainSession{Priority: 10}}}})
 }
 
 func appendTo(node byte, epoch, sequence, blocks uint64) *kvtierv1.DirectoryCommand {
-	return change(node, epoch, &kvtierv1.SessionCommand{Change: &kvtierv1.SessionCommand_Append{Append: &kvtierv1.AppendSession{Sequence: sequence, Chain: chainOf(blocks, 1)}}})
+	return change(
+		node,
+		epoch,
+		&kvtierv1.SessionCommand{
+			Change: &kvtierv1.SessionCommand_Append{
+				Append: &kvtierv1.AppendSession{Sequence: sequence, Chain: chainOf(blocks, 1)},
+			},
+		},
+	)
 }
 
 func moveID(i byte) []byte { return bytes.Repeat([]byte{i}, 16) }
 
 func prepare(node byte, epoch uint64, move, target byte) *kvtierv1.DirectoryCommand {
-	return change(node, epoch, &kvtierv1.SessionCommand{Change: &kvtierv1.SessionCommand_Prepare{Prepare: &kvtierv1.PrepareMove{Move: moveID(move), Target: nodeN(target)}}})
+	return change(
+		node,
+		epoch,
+		&kvtierv1.SessionCommand{
+			Change: &kvtierv1.SessionCommand_Prepare{
+				Prepare: &kvtierv1.PrepareMove{Move: moveID(move), Target: nodeN(target)},
+			},
+		},
+	)
 }
 
 func freeze(node byte, epoch uint64, move byte) *kvtierv1.DirectoryCommand {
-	return change(node, epoch, &kvtierv1.SessionCommand{Change: &kvtierv1.SessionCommand_Freeze{Freeze: &kvtierv1.FreezeMove{Move: moveID(move)}}})
+	return change(
+		node,
+		epoch,
+		&kvtierv1.SessionCommand{
+			Change: &kvtierv1.SessionCommand_Freeze{Freeze: &kvtierv1.FreezeMove{Move: moveID(move)}},
+		},
+	)
 }
 
 func commitMove(node byte, epoch uint64, move byte) *kvtierv1.DirectoryCommand {
-	return change(node, epoch, &kvtierv1.SessionCommand{Change: &kvtierv1.SessionCommand_Commit{Commit: &kvtierv1.CommitMove{Move: moveID(move)}}})
+	return change(
+		node,
+		epoch,
+		&kvtierv1.SessionCommand{
+			Change: &kvtierv1.SessionCommand_Commit{Commit: &kvtierv1.CommitMove{Move: moveID(move)}},
+		},
+	)
 }
 
 func abort(node byte, epoch uint64, move byte) *kvtierv1.DirectoryCommand {
-	return change(node, epoch, &kvtierv1.SessionCommand{Change: &kvtierv1.SessionCommand_Abort{Abort: &kvtierv1.AbortMove{Move: moveID(move)}}})
+	return change(
+		node,
+		epoch,
+		&kvtierv1.SessionCommand{
+			Change: &kvtierv1.SessionCommand_Abort{Abort: &kvtierv1.AbortMove{Move: moveID(move)}},
+		},
+	)
 }
 
 func takeOver(node byte, epoch, sequence, blocks uint64) *kvtierv1.DirectoryCommand {
-	return change(node, epoch, &kvtierv1.SessionCommand{Change: &kvtierv1.SessionCommand_TakeOver{TakeOver: &kvtierv1.TakeOver{Chain: chainOf(blocks, 1), Sequence: sequence}}})
+	return change(
+		node,
+		epoch,
+		&kvtierv1.SessionCommand{
+			Change: &kvtierv1.SessionCommand_TakeOver{
+				TakeOver: &kvtierv1.TakeOver{Chain: chainOf(blocks, 1), Sequence: sequence},
+			},
+		},
+	)
 }
 
 func TestSessionMoves(t *testing.T) {
-	w := newSessionWorld(t)
+	w := newSessionFixture(t)
 	w.must(Unknown, appendTo(1, 1, 1, 1))
 	w.must(OK, w.open(1))
 	w.must(OK, w.open(1))       // again
@@ -133,10 +205,10 @@ func TestSessionMoves(t *testing.T) {
 	w.must(OK, appendTo(1, 1, 2, 2))
 	w.must(OK, freeze(1, 1, 1))
 	w.must(Frozen, appendTo(1, 1, 3, 3))
-	w.must(OK, appendTo(1, 1, 2, 2)) // what was applied before is still success
+	w.must(OK, appendTo(1, 1, 2, 2)) // a retry still succeeds
 	w.must(NotOwner, commitMove(1, 1, 2))
 	w.must(OK, commitMove(1, 1, 1))
-	w.must(Stale, commitMove(1, 1, 1)) // its fate is in the record: owner and epoch
+	w.must(Stale, commitMove(1, 1, 1)) // the epoch has moved on
 	w.must(Stale, appendTo(1, 1, 3, 3))
 	w.must(Stale, abort(1, 1, 1))
 	w.must(OK, appendTo(2, 2, 1, 3))
@@ -156,20 +228,44 @@ func TestSessionMoves(t *testing.T) {
 	w.must(Stale, takeOver(1, 2, 3, 3))
 	w.must(Stale, appendTo(2, 2, 4, 6))
 	x, _ := w.s.Session("s")
-	if x.GetEpoch() != 3 || !bytes.Equal(x.GetOwner(), nodeN(4)) || x.GetChain().GetBlocks() != 3 || x.GetMoves() != 2 || x.GetState() != active {
+	if x.GetEpoch() != 3 || !bytes.Equal(x.GetOwner(), nodeN(4)) || x.GetChain().GetBlocks() != 3 ||
+		x.GetMoves() != 2 ||
+		x.GetState() != active {
 		t.Errorf("session %v", x)
 	}
-	w.must(NotOwner, change(1, 3, &kvtierv1.SessionCommand{Change: &kvtierv1.SessionCommand_Close{Close: &kvtierv1.CloseSession{}}}))
-	w.must(Stale, change(1, 2, &kvtierv1.SessionCommand{Change: &kvtierv1.SessionCommand_Close{Close: &kvtierv1.CloseSession{Forced: true}}}))
-	w.must(OK, change(1, 3, &kvtierv1.SessionCommand{Change: &kvtierv1.SessionCommand_Close{Close: &kvtierv1.CloseSession{Forced: true}}}))
+
+	w.must(
+		NotOwner,
+		change(1, 3, &kvtierv1.SessionCommand{Change: &kvtierv1.SessionCommand_Close{Close: &kvtierv1.CloseSession{}}}),
+	)
+	w.must(
+		Stale,
+		change(
+			1,
+			2,
+			&kvtierv1.SessionCommand{
+				Change: &kvtierv1.SessionCommand_Close{Close: &kvtierv1.CloseSession{Forced: true}},
+			},
+		),
+	)
+	w.must(
+		OK,
+		change(
+			1,
+			3,
+			&kvtierv1.SessionCommand{
+				Change: &kvtierv1.SessionCommand_Close{Close: &kvtierv1.CloseSession{Forced: true}},
+			},
+		),
+	)
 	if w.s.Sessions() != 0 {
 		t.Error("it is still there")
 	}
 }
 
-// A node that is drained takes no session over but one that was moving to it.
+// A draining node can take over only a session that was migrating to it.
 func TestDrainedTargetTakesOver(t *testing.T) {
-	w := newSessionWorld(t)
+	w := newSessionFixture(t)
 	w.must(OK, w.open(1))
 	w.must(OK, prepare(1, 1, 1, 2))
 	w.must(OK, startDrain(1, 2))
@@ -179,35 +275,40 @@ func TestDrainedTargetTakesOver(t *testing.T) {
 	w.must(OK, takeOver(2, 1, 0, 0))
 }
 
-// An owner that appends although it is recorded as down is back: nobody takes its session
-// over, until it is silent again.
+// A recent append protects a session from takeover, even if its owner is marked down.
 func TestNoTakeOverFromAnOwnerThatIsBack(t *testing.T) {
-	w := newSessionWorld(t)
+	w := newSessionFixture(t)
 	at := func(ms int64, c *kvtierv1.DirectoryCommand) *kvtierv1.DirectoryCommand {
 		c.NowUnixMs = ms
 		return c
 	}
+
 	w.must(OK, at(1000, w.open(1)))
 	w.must(OK, at(2000, appendTo(1, 1, 1, 10)))
 	w.must(OK, at(7000, nodeState(1, kvtierv1.NodeState_NODE_STATE_DOWN)))
 	w.must(OK, at(9000, appendTo(1, 1, 2, 13)))
-	w.must(Stale, at(9001, takeOver(2, 1, 1, 10))) // by a record that was read before that
+	w.must(Stale, at(9001, takeOver(2, 1, 1, 10))) // based on a stale record
 	w.must(OwnerAlive, at(9002, takeOver(2, 1, 2, 13)))
-	w.must(OwnerAlive, at(9000+backMillis-1, takeOver(2, 1, 2, 13)))
-	w.must(OK, at(9000+backMillis, takeOver(2, 1, 2, 13)))
+	w.must(OwnerAlive, at(9000+rejoinMillis-1, takeOver(2, 1, 2, 13)))
+	w.must(OK, at(9000+rejoinMillis, takeOver(2, 1, 2, 13)))
 }
 
 func TestForkedSession(t *testing.T) {
-	w := newSessionWorld(t)
+	w := newSessionFixture(t)
 	w.must(OK, w.open(1))
 	w.must(OK, appendTo(1, 1, 1, 5))
 	fork := func(blocks uint64, parent string) *kvtierv1.DirectoryCommand {
-		return change(2, 0, &kvtierv1.SessionCommand{Session: "fork", Change: &kvtierv1.SessionCommand_Open{Open: &kvtierv1.OpenSession{
-			NamespaceId: w.ns[:], Parent: parent, Chain: chainOf(blocks, 1)}}})
+		return change(
+			2,
+			0,
+			&kvtierv1.SessionCommand{Session: "fork", Change: &kvtierv1.SessionCommand_Open{Open: &kvtierv1.OpenSession{
+				NamespaceId: w.ns[:], Parent: parent, Chain: chainOf(blocks, 1)}}},
+		)
 	}
+
 	w.must(Unknown, fork(3, "nobody"))
 	w.must(Invalid, fork(6, "s")) // longer than its parent
-	w.must(Invalid, fork(3, ""))  // a chain out of nothing
+	w.must(Invalid, fork(3, ""))  // a chain without a parent
 	w.must(OK, fork(3, "s"))
 	x, _ := w.s.Session("fork")
 	if x.GetChain().GetBlocks() != 3 || x.GetParent() != "s" || x.GetEpoch() != 1 {
@@ -216,11 +317,16 @@ func TestForkedSession(t *testing.T) {
 }
 
 func TestSessionsExpire(t *testing.T) {
-	w := newSessionWorld(t)
+	w := newSessionFixture(t)
 	w.must(OK, w.open(1))
 	x, _ := w.s.Session("s")
 	expire := &kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_ExpireSessions{
-		ExpireSessions: &kvtierv1.ExpireSessions{Sessions: []string{"s", "nobody"}, UsedUnixMs: []int64{x.GetUsedUnixMs(), 0}}}}
+		ExpireSessions: &kvtierv1.ExpireSessions{
+			Sessions:   []string{"s", "nobody"},
+			UsedUnixMs: []int64{x.GetUsedUnixMs(), 0},
+		},
+	}}
+
 	used := appendTo(1, 1, 1, 1)
 	used.NowUnixMs = 100
 	w.must(OK, used)
@@ -228,50 +334,73 @@ func TestSessionsExpire(t *testing.T) {
 	if w.s.Sessions() != 1 {
 		t.Fatal("a session that was used meanwhile is gone")
 	}
+
 	expire.GetExpireSessions().UsedUnixMs[0] = 100
 	w.must(OK, expire)
 	if w.s.Sessions() != 0 {
-		t.Error("a session whose time is over is there")
+		t.Error("an expired session still exists")
 	}
 }
 
-// A record has at most 400 bytes with the longest name and everything set; while it moves,
-// who asked for that and its limits come on top.
+// A record takes at most 400 bytes, plus the migration fields.
 func TestSessionRecordIsSmall(t *testing.T) {
 	x := &Session{
-		Session: string(bytes.Repeat([]byte{'s'}, MaxSessionBytes)), NamespaceId: make([]byte, 32), Owner: make([]byte, 16), Epoch: 1 << 20, Sequence: 1 << 30,
-		State: frozen, Chain: chainOf(1<<20, 1), Retention: &kvtierv1.RetainSession{Priority: 100, TtlMs: 1 << 40, Refresh: true}, UsedUnixMs: 1 << 41,
-		Move: make([]byte, 16), Target: make([]byte, 16), Second: make([]byte, 16), OpenedUnixMs: 1 << 41, Moves: 1000,
+		Session:      string(bytes.Repeat([]byte{'s'}, MaxSessionBytes)),
+		NamespaceId:  make([]byte, 32),
+		Owner:        make([]byte, 16),
+		Epoch:        1 << 20,
+		Sequence:     1 << 30,
+		State:        frozen,
+		Chain:        chainOf(1<<20, 1),
+		Retention:    &kvtierv1.RetainSession{Priority: 100, TtlMs: 1 << 40, Refresh: true},
+		UsedUnixMs:   1 << 41,
+		Move:         make([]byte, 16),
+		Target:       make([]byte, 16),
+		Second:       make([]byte, 16),
+		OpenedUnixMs: 1 << 41,
+		Moves:        1000,
 	}
+
 	if n := proto.Size(x); n > 400 {
 		t.Errorf("%d bytes", n)
 	}
-	w := newSessionWorld(t)
+
+	w := newSessionFixture(t)
 	w.must(OK, w.open(1))
 	asked := prepare(1, 1, 1, 2)
 	p := asked.GetSession().GetPrepare()
-	p.Who, p.BytesPerSecond, p.Tier, p.WithinMs = strings.Repeat("m", 200), 1<<40, kvtierv1.Tier_TIER_HBM, 1<<62
+	p.Who = strings.Repeat("m", 200)
+	p.BytesPerSecond = 1 << 40
+	p.Tier = kvtierv1.Tier_TIER_HBM
+	p.WithinMs = 1 << 62
 	asked.NowUnixMs = 1 << 41
 	w.must(OK, asked)
 	y, _ := w.s.Session("s")
-	x.Mover, x.MoveBytesPerSecond, x.MoveTier, x.MoveUntilUnixMs = y.GetMover(), y.GetMoveBytesPerSecond(), y.GetMoveTier(), y.GetMoveUntilUnixMs()
-	if n := proto.Size(x); n > 490 || len(x.GetMover()) != maxMover || x.GetMoveUntilUnixMs() != 1<<41+maxMoveMillis {
-		t.Errorf("%d bytes while it moves, who asked for that in %d", n, len(x.GetMover()))
+	x.Mover = y.GetMover()
+	x.MoveBytesPerSecond = y.GetMoveBytesPerSecond()
+	x.MoveTier = y.GetMoveTier()
+	x.MoveUntilUnixMs = y.GetMoveUntilUnixMs()
+	if n := proto.Size(
+		x,
+	); n > 490 || len(x.GetMover()) != maxRequesterBytes ||
+		x.GetMoveUntilUnixMs() != 1<<41+maxMoveMillis {
+		t.Errorf("%d bytes while migrating, with a requester of %d bytes", n, len(x.GetMover()))
 	}
 }
 
-// Random commands of nodes that know little: whatever the order, the epoch rises by
-// one with each change of the owner and never otherwise, appends are the owner's, and
-// a replica that went through a snapshot is the same.
+// Under random commands, the epoch increases by one exactly when the owner changes, only the owner
+// appends, and snapshots preserve the state.
 func TestRandomSessionCommands(t *testing.T) {
 	const seed = 1
 	r := rand.New(rand.NewPCG(seed, 0))
-	w := newSessionWorld(t)
+	w := newSessionFixture(t)
 	results := map[Result]int{}
 	for i := range 60_000 {
 		name := fmt.Sprint("s", r.IntN(5))
 		before, had := w.s.Session(name)
-		epoch, sequence, blocks := uint64(1), uint64(1), uint64(0)
+		epoch := uint64(1)
+		sequence := uint64(1)
+		blocks := uint64(0)
 		node := byte(1 + r.IntN(4))
 		if had {
 			epoch = max(1, before.GetEpoch()+uint64(r.IntN(3))-1)
@@ -281,6 +410,7 @@ func TestRandomSessionCommands(t *testing.T) {
 				node = before.GetOwner()[0]
 			}
 		}
+
 		move := byte(1 + r.IntN(3))
 		var c *kvtierv1.DirectoryCommand
 		switch r.IntN(12) {
@@ -299,15 +429,21 @@ func TestRandomSessionCommands(t *testing.T) {
 		case 10:
 			c = takeOver(node, epoch, sequence-min(sequence, uint64(r.IntN(2))), blocks-min(blocks, uint64(r.IntN(2))))
 		case 11:
-			c = nodeState(byte(1+r.IntN(4)), []kvtierv1.NodeState{kvtierv1.NodeState_NODE_STATE_UP, kvtierv1.NodeState_NODE_STATE_DOWN}[r.IntN(2)])
+			c = nodeState(
+				byte(1+r.IntN(4)),
+				[]kvtierv1.NodeState{kvtierv1.NodeState_NODE_STATE_UP, kvtierv1.NodeState_NODE_STATE_DOWN}[r.IntN(2)],
+			)
 		}
+
 		if x := c.GetSession(); x != nil {
 			x.Session = name
 		}
+
 		got, err := w.s.Apply(c)
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		results[got]++
 		after, has := w.s.Session(name)
 		switch {
@@ -322,10 +458,12 @@ func TestRandomSessionCommands(t *testing.T) {
 			(after.GetSequence() != before.GetSequence()+1 || before.GetState() == frozen || !bytes.Equal(c.GetSession().GetNode(), before.GetOwner())):
 			t.Fatalf("seed %d, step %d: %v became %v by %v", seed, i, before, after, c)
 		}
+
 		if i%5000 == 0 {
 			w.throughSnapshot()
 		}
 	}
+
 	for _, want := range []Result{OK, Stale, Gap, Unknown, Frozen, NotOwner, OwnerAlive, Full, Invalid} {
 		if results[want] == 0 {
 			t.Errorf("no command answered %v: %v", want, results)
@@ -334,52 +472,56 @@ func TestRandomSessionCommands(t *testing.T) {
 }
 
 // throughSnapshot replaces the state by one that was written and read.
-func (w *sessionWorld) throughSnapshot() {
+func (w *sessionFixture) throughSnapshot() {
 	w.t.Helper()
 	var b bytes.Buffer
 	snap := w.s.Snapshot()
 	hash := w.s.Hash()
-	w.must(OK, appendOrOpen(w)) // the snapshot is of the moment before
+	w.must(OK, appendOrOpen(w)) // must not appear in the snapshot
 	if err := snap.Write(&b); err != nil {
 		w.t.Fatal(err)
 	}
+
 	s, err := Restore(&b, 1000)
 	if err != nil {
 		w.t.Fatal(err)
 	}
 	if s.Hash() != hash {
-		w.t.Fatal("a state that went through a snapshot is another")
+		w.t.Fatal("the restored state differs")
 	}
 	w.s = s
 }
 
-func appendOrOpen(w *sessionWorld) *kvtierv1.DirectoryCommand {
+func appendOrOpen(w *sessionFixture) *kvtierv1.DirectoryCommand {
 	c := w.open(1)
 	c.GetSession().Session = "while-it-is-written"
 	return c
 }
 
-// Replicas that were configured with different budgets for claims go by the leader's:
-// the same commands make the same state.
+// All replicas use the leader's claim budget, whatever their own configuration.
 func TestClaimBudgetIsTheLeaders(t *testing.T) {
-	small, large := NewState(2), NewState(1000)
+	small, large := New(2), New(1000)
 	for _, s := range []*State{small, large} {
 		if r, err := s.Apply(joinNode(1, 1)); r != OK || err != nil {
 			t.Fatal(r, err)
 		}
+
 		var changes []byte
 		for i := range byte(10) {
 			changes = AppendChange(changes, placement.BlockKey{i}, 1)
 		}
+
 		r, err := s.Apply(&kvtierv1.DirectoryCommand{MaxClaims: 5, Command: &kvtierv1.DirectoryCommand_ClaimBatch{
 			ClaimBatch: &kvtierv1.ClaimBatch{Node: nodeN(1), Incarnation: 1, Sequence: 1, Changes: changes}}})
 		if r != Full || err != nil || s.Claims() != 5 || s.MaxClaims() != 5 {
 			t.Errorf("%v, %v: %d claims of %d", r, err, s.Claims(), s.MaxClaims())
 		}
 	}
+
 	if small.Hash() != large.Hash() {
 		t.Error("the states differ")
 	}
+
 	var b bytes.Buffer
 	if err := large.Snapshot().Write(&b); err != nil {
 		t.Fatal(err)
@@ -389,40 +531,48 @@ func TestClaimBudgetIsTheLeaders(t *testing.T) {
 	}
 }
 
-// A session that is opened under a name that was closed is of a higher epoch, so that
-// nothing that is late of the former one is taken for its own; after a snapshot too.
-func TestEpochsOfANameRise(t *testing.T) {
-	w := newSessionWorld(t)
+// A reused name gets a higher epoch, also after a snapshot.
+func TestReusedNameGetsHigherEpoch(t *testing.T) {
+	w := newSessionFixture(t)
 	w.must(OK, w.open(1))
 	w.must(OK, prepare(1, 1, 1, 2))
 	w.must(OK, freeze(1, 1, 1))
 	w.must(OK, commitMove(1, 1, 1))
-	w.must(OK, change(1, 2, &kvtierv1.SessionCommand{Change: &kvtierv1.SessionCommand_Close{Close: &kvtierv1.CloseSession{Forced: true}}}))
+	w.must(
+		OK,
+		change(
+			1,
+			2,
+			&kvtierv1.SessionCommand{
+				Change: &kvtierv1.SessionCommand_Close{Close: &kvtierv1.CloseSession{Forced: true}},
+			},
+		),
+	)
 	var b bytes.Buffer
 	if err := w.s.Snapshot().Write(&b); err != nil {
 		t.Fatal(err)
 	}
+
 	restored, err := Restore(&b, 1000)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	for _, s := range []*State{w.s, restored} {
 		w.s = s
 		w.must(OK, w.open(1))
 		if x, _ := s.Session("s"); x.GetEpoch() != 4 {
-			t.Errorf("epoch %d, want 4: names may have been kept for 3", x.GetEpoch())
+			t.Errorf("epoch %d, want 4: hashes may be stored for epoch 3", x.GetEpoch())
 		}
 		w.must(Stale, appendTo(1, 1, 1, 1))
 		w.must(OK, appendTo(1, 4, 1, 1))
 	}
 }
 
-// The audit trail names who asked for what was done to a session, also through a
-// snapshot: the caller of a move, or who started the plan that it is a step of. A move
-// that was given up names nobody afterwards, and neither does an engine that ends its own
-// session.
-func TestAuditNamesWhoAsked(t *testing.T) {
-	w := newSessionWorld(t)
+// The audit log names a migration's requester or its plan's author, also across a snapshot. An
+// aborted migration's requester is cleared, and an engine's own close is not audited.
+func TestAuditNamesRequester(t *testing.T) {
+	w := newSessionFixture(t)
 	last := func(want string) {
 		t.Helper()
 		var got string
@@ -431,10 +581,12 @@ func TestAuditNamesWhoAsked(t *testing.T) {
 			t.Errorf("%q, want %q", got, want)
 		}
 	}
+
 	by := func(who string, c *kvtierv1.DirectoryCommand) *kvtierv1.DirectoryCommand {
 		c.GetSession().GetPrepare().Who = who
 		return c
 	}
+
 	nodes := func(i byte) string { return w.s.nameOf(nodeN(i)) }
 	w.must(OK, w.open(1))
 	w.must(OK, by("maria", prepare(1, 1, 1, 2)))
@@ -442,10 +594,12 @@ func TestAuditNamesWhoAsked(t *testing.T) {
 	if err := w.s.Snapshot().Write(&b); err != nil {
 		t.Fatal(err)
 	}
+
 	var err error
 	if w.s, err = Restore(&b, 1000); err != nil {
 		t.Fatal(err)
 	}
+
 	w.must(OK, freeze(1, 1, 1))
 	w.must(OK, commitMove(1, 1, 1))
 	last("maria: session moved from " + nodes(1) + " to " + nodes(2) + ", epoch 2")
@@ -472,8 +626,15 @@ func TestAuditNamesWhoAsked(t *testing.T) {
 	last("engine of tenant t: session taken over from " + nodes(4) + " to " + nodes(1) + ", epoch 5")
 
 	closed := func(epoch uint64, who string) *kvtierv1.DirectoryCommand {
-		return change(2, epoch, &kvtierv1.SessionCommand{Change: &kvtierv1.SessionCommand_Close{Close: &kvtierv1.CloseSession{Forced: true, Who: who}}})
+		return change(
+			2,
+			epoch,
+			&kvtierv1.SessionCommand{
+				Change: &kvtierv1.SessionCommand_Close{Close: &kvtierv1.CloseSession{Forced: true, Who: who}},
+			},
+		)
 	}
+
 	w.must(OK, closed(5, "maria"))
 	last("maria: session closed by force owner " + nodes(1) + ", epoch 5")
 	w.must(OK, closed(5, "paul")) // nothing is there any more

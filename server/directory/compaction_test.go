@@ -7,38 +7,44 @@ import (
 	"time"
 
 	"github.com/hashicorp/raft"
+
+	"github.com/kvtier/kvtier/paging/testutil"
+	dirstate "github.com/kvtier/kvtier/server/directory/state"
+	"github.com/kvtier/kvtier/server/directory/statetest"
 )
 
-// A follower that was away while more entries were written than the log keeps
-// catches up through a snapshot, and is a full replica again.
+// A follower that has fallen behind the retained log catches up from a snapshot.
 func TestFollowerFarBehindCatchesUp(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := newCluster(t, 3)
 		w.voters(t, 3)
 		leader := w.leader(t, 5*time.Second)
-		var away = nodeID(1)
+		var away = statetest.NodeID(1)
 		if away == leader {
-			away = nodeID(2)
+			away = statetest.NodeID(2)
 		}
+
 		w.kill(t, away)
 		w.leader(t, 5*time.Second)
-		w.propose(t, leader, join(nodeID(50), 1, "before"), 5*time.Second)
+		w.propose(t, leader, statetest.Join(statetest.NodeID(50), 1, "before"), 5*time.Second)
 
 		const writers, entries = 64, trailingLogs + 1000
 		var done sync.WaitGroup
 		for i := range writers {
 			done.Go(func() {
 				for n := range entries / writers {
-					w.propose(t, leader, join(nodeID(100+i), uint64(n+1), "n"), 10*time.Second)
+					w.propose(t, leader, statetest.Join(statetest.NodeID(100+i), uint64(n+1), "n"), 10*time.Second)
 				}
 			})
 		}
+
 		done.Wait()
-		if err := w.node(leader).now.Load().raft.Snapshot().Error(); err != nil {
+		if err := w.node(leader).current.Load().raft.Snapshot().Error(); err != nil {
 			t.Fatal(err)
 		}
 		if first, err := w.disk(leader).FirstIndex(); err != nil || first < 500 {
-			t.Fatalf("the leader's log begins at %d (%v): nothing was cut off it", first, err)
+			t.Fatalf("the leader's log starts at %d (%v) and was not compacted", first, err)
 		}
 
 		w.start(t, away, false)
@@ -47,44 +53,47 @@ func TestFollowerFarBehindCatchesUp(t *testing.T) {
 		if err != nil || len(snapshots) == 0 || snapshots[0].Index < 500 {
 			t.Fatalf("it caught up without a snapshot: %+v, %v", snapshots, err)
 		}
+
 		// It votes: the leader and it are a quorum.
 		for _, n := range w.upNodes() {
 			if n.id != leader && n.id != away {
 				w.kill(t, n.id)
 			}
 		}
-		w.propose(t, away, join(nodeID(51), 1, "after"), 10*time.Second)
+		w.propose(t, away, statetest.Join(statetest.NodeID(51), 1, "after"), 10*time.Second)
 		w.agree(t, 10*time.Second)
 	})
 }
 
-// Large entries make a snapshot due long before their number does, and few of them stay
-// behind it.
+// Large entries trigger an early snapshot and a shorter trailing log.
 func TestLogIsBoundedInBytes(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := newCluster(t, 1)
-		id := nodeID(1)
+		id := statetest.NodeID(1)
 		w.kill(t, id)
 		w.bytes = 1 << 20
 		w.start(t, id, false)
 		w.leader(t, 10*time.Second)
 		o := &owner{id: id, incarnation: 1}
-		w.propose(t, id, join(id, 1, "n"), 5*time.Second)
+		w.propose(t, id, statetest.Join(id, 1, "n"), 5*time.Second)
 		const entries = 60 // of 96 KiB
 		for i := range entries {
 			var changes []byte
-			for j := range MaxBatchChanges {
-				changes = AppendChange(changes, spreadKey(i*MaxBatchChanges+j), 1)
+			for j := range dirstate.MaxBatchChanges {
+				changes = dirstate.AppendChange(changes, statetest.SpreadKey(i*dirstate.MaxBatchChanges+j), 1)
 			}
 			o.sequence++
-			w.propose(t, id, claimBatch(o, o.sequence, changes), 5*time.Second)
+			w.propose(t, id, statetest.ClaimBatch(o.id, o.incarnation, o.sequence, changes), 5*time.Second)
 		}
+
 		log := w.nodes[id].disk
-		w.waitFor(t, 3*snapshotEvery, "shorter log", func() bool {
+		testutil.EventuallyWithin(t, 3*snapshotCheckInterval, "shorter log", func() bool {
 			first, err := log.FirstIndex()
 			if err != nil {
 				t.Fatal(err)
 			}
+
 			var size int
 			last, _ := log.LastIndex()
 			for i := first; i <= last; i++ {
@@ -95,10 +104,11 @@ func TestLogIsBoundedInBytes(t *testing.T) {
 			}
 			return size <= 1<<20
 		})
+
 		w.kill(t, id)
 		w.start(t, id, false)
-		w.waitFor(t, 10*time.Second, "all claims after a restart", func() (all bool) {
-			w.node(id).Read(func(s *State) { all = s.Claims() == entries*MaxBatchChanges })
+		testutil.EventuallyWithin(t, 10*time.Second, "all claims after a restart", func() (all bool) {
+			w.node(id).Read(func(s *dirstate.State) { all = s.Claims() == entries*dirstate.MaxBatchChanges })
 			return all
 		})
 	})

@@ -1,44 +1,48 @@
-package directory
+package state
 
 import (
 	"bytes"
-	"encoding/binary"
 	"maps"
 	"math"
 	"math/rand/v2"
 	"runtime"
 	"slices"
+	"syscall"
 	"testing"
 	"time"
 
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/paging/testutil"
+	"github.com/kvtier/kvtier/server/directory/statetest"
 	"github.com/kvtier/kvtier/server/placement"
 )
 
 func TestClaimBudget(t *testing.T) {
-	s := NewState(10)
-	o := &owner{id: nodeID(1), incarnation: 1}
-	w := &world{owners: []*owner{o}, replicas: []*State{s}, r: rand.New(rand.NewPCG(1, 1))}
+	s := New(10)
+	o := &owner{id: statetest.NodeID(1), incarnation: 1}
+	w := &modelTest{owners: []*owner{o}, replicas: []*State{s}, r: rand.New(rand.NewPCG(1, 1))}
 	w.apply(w.join(0))
 	var b []byte
 	for i := range 12 {
 		b = AppendChange(b, placement.BlockKey{0: byte(i)}, 1)
 	}
-	if r := w.apply(claimBatch(o, 1, b)); r != Full || s.Claims() != 10 {
+
+	if r := w.apply(statetest.ClaimBatch(o.id, o.incarnation, 1, b)); r != Full || s.Claims() != 10 {
 		t.Fatalf("12 claims in a budget of 10: %v, %d held", r, s.Claims())
 	}
+
 	// A release makes room in the same batch, and a change of parts needs none.
 	b = AppendChange(nil, placement.BlockKey{0: 0}, 0)
 	b = AppendChange(b, placement.BlockKey{0: 11}, 1)
 	b = AppendChange(b, placement.BlockKey{0: 5}, 3)
-	if r := w.apply(claimBatch(o, 2, b)); r != OK || s.Claims() != 10 {
+	if r := w.apply(statetest.ClaimBatch(o.id, o.incarnation, 2, b)); r != OK || s.Claims() != 10 {
 		t.Fatalf("one released, one claimed: %v, %d held", r, s.Claims())
 	}
 }
 
 // TestClaimTable compares the table with a map under random operations.
 func TestClaimTable(t *testing.T) {
-	r := rand.New(rand.NewPCG(testSeed(t), 2))
+	r := rand.New(rand.NewPCG(testutil.Seed(t), 2))
 	var table claimTable
 	model := map[modelKey]paging.PartSet{}
 	type moment struct {
@@ -47,9 +51,10 @@ func TestClaimTable(t *testing.T) {
 		next    int // shard
 		count   int
 	}
+
 	var moments []*moment
 	for range 200_000 {
-		mk := modelKey{1 + r.IntN(4), randomKey(r, 3000)}
+		mk := modelKey{1 + r.IntN(4), statetest.RandomKey(r, 3000)}
 		parts := paging.PartSet(r.Uint64N(3))
 		if r.IntN(1000) == 0 && len(moments) < 3 {
 			moments = append(moments, &moment{capture: table.capture(), model: maps.Clone(model)})
@@ -62,13 +67,16 @@ func TestClaimTable(t *testing.T) {
 			if !slices.IsSortedFunc(claims, compareClaims) {
 				t.Fatalf("shard %d is not in order", m.next)
 			}
+
 			for _, c := range claims {
 				if want := m.model[modelKey{int(c.node), c.key}]; want != c.parts || shardOf(&c.key) != m.next {
 					t.Fatalf("shard %d: node %d had %b of %v, want %b", m.next, c.node, c.parts, c.key, want)
 				}
 			}
+
 			m.count += len(claims)
-			if m.next++; m.next == shardCount {
+			m.next++
+			if m.next == Shards {
 				if m.count != len(m.model) {
 					t.Fatalf("%d claims of one moment, want %d", m.count, len(m.model))
 				}
@@ -76,6 +84,7 @@ func TestClaimTable(t *testing.T) {
 				moments = slices.Delete(moments, i, i+1)
 			}
 		}
+
 		if got := table.put(mk.key, uint16(mk.node), parts); got != model[mk] {
 			t.Fatalf("put returned %b, want %b", got, model[mk])
 		}
@@ -85,18 +94,20 @@ func TestClaimTable(t *testing.T) {
 			model[mk] = parts
 		}
 	}
+
 	for mk, parts := range model {
 		if got := table.get(mk.key, uint16(mk.node)); got != parts {
 			t.Fatalf("get %v: %b, want %b", mk, got, parts)
 		}
 	}
+
 	if table.count != int64(len(model)) {
 		t.Fatalf("count %d, want %d", table.count, len(model))
 	}
 }
 
-// TestPopularBlocks gives the first and the last blocks of a shard many holders: they
-// displace others, at the end beyond the last home. All stay in order, and are found.
+// Many holders of a shard's first and last blocks displace other claims and overflow the tail. All
+// must stay sorted and reachable.
 func TestPopularBlocks(t *testing.T) {
 	const holders = 200
 	var table claimTable
@@ -107,6 +118,7 @@ func TestPopularBlocks(t *testing.T) {
 			keys = append(keys, k)
 		}
 	}
+
 	check := func(node, count int) {
 		t.Helper()
 		for _, k := range keys {
@@ -121,18 +133,22 @@ func TestPopularBlocks(t *testing.T) {
 				t.Fatalf("%v has %d holders, want %d", k, next-node, count)
 			}
 		}
+
 		s := &table.shards[0]
 		claims := slices.DeleteFunc(slices.Clone(s.slots), func(c claim) bool { return c.node == 0 })
-		if !slices.IsSortedFunc(claims, compareClaims) || len(claims) != s.used || s.used != count*len(keys) || s.slots[len(s.slots)-1].node != 0 {
+		if !slices.IsSortedFunc(claims, compareClaims) || len(claims) != s.used || s.used != count*len(keys) ||
+			s.slots[len(s.slots)-1].node != 0 {
 			t.Fatalf("%d claims out of order, or a shard without an end", s.used)
 		}
 	}
+
 	for node := holders; node > 0; node-- {
 		for _, k := range keys {
 			table.put(k, uint16(node), paging.PartSet(node))
 		}
 		check(node, holders-node+1)
 	}
+
 	for node := 1; node < holders; node++ {
 		for _, k := range keys {
 			table.put(k, uint16(node), 0)
@@ -142,28 +158,20 @@ func TestPopularBlocks(t *testing.T) {
 }
 
 func filled(n int) *State {
-	s := NewState(1 << 40)
-	o := &owner{id: nodeID(1), incarnation: 1}
-	w := &world{owners: []*owner{o}, replicas: []*State{s}, r: rand.New(rand.NewPCG(1, 1))}
+	s := New(1 << 40)
+	o := &owner{id: statetest.NodeID(1), incarnation: 1}
+	w := &modelTest{owners: []*owner{o}, replicas: []*State{s}, r: rand.New(rand.NewPCG(1, 1))}
 	w.apply(w.join(0))
 	var b []byte
 	for i := range n {
-		b = AppendChange(b, spreadKey(i), 1)
-		if len(b) == MaxBatchChanges*changeBytes || i == n-1 {
+		b = AppendChange(b, statetest.SpreadKey(i), 1)
+		if len(b) == MaxBatchChanges*ChangeBytes || i == n-1 {
 			o.sequence++
-			w.apply(claimBatch(o, o.sequence, b))
+			w.apply(statetest.ClaimBatch(o.id, o.incarnation, o.sequence, b))
 			b = b[:0]
 		}
 	}
 	return s
-}
-
-func spreadKey(i int) (k placement.BlockKey) {
-	x := (uint64(i) + 1) * 0x9e3779b97f4a7c15
-	x = (x ^ x>>30) * 0xbf58476d1ce4e5b9
-	binary.LittleEndian.PutUint64(k[:], x^x>>27)
-	binary.LittleEndian.PutUint64(k[8:], x*0x94d049bb133111eb^x>>31)
-	return k
 }
 
 // BenchmarkLocate512 looks 512 random present blocks of 1 M and of 5 M up.
@@ -182,8 +190,9 @@ func benchmarkLocate(b *testing.B, claims int) {
 	r := rand.New(rand.NewPCG(1, 2))
 	keys := make([]placement.BlockKey, 1<<20)
 	for i := range keys {
-		keys[i] = spreadKey(r.IntN(claims))
+		keys[i] = statetest.SpreadKey(r.IntN(claims))
 	}
+
 	var counts []int
 	var holders []Holder
 	b.ReportAllocs()
@@ -198,8 +207,7 @@ func benchmarkLocate(b *testing.B, claims int) {
 	b.ReportMetric(float64(after.HeapAlloc-before.HeapAlloc)/float64(claims), "bytes/claim")
 }
 
-// BenchmarkApplyBatch4096 applies large batches to 1 M claims, and to 5 M of which a
-// snapshot was begun before each.
+// BenchmarkApplyBatch4096 applies large batches to 1 M claims, and to 5 M during a snapshot.
 func BenchmarkApplyBatch4096(b *testing.B) {
 	b.Run("1M", func(b *testing.B) { benchmarkApply(b, 1_000_000, false) })
 	b.Run("5M-snapshot", func(b *testing.B) { benchmarkApply(b, 5_000_000, true) })
@@ -207,23 +215,28 @@ func BenchmarkApplyBatch4096(b *testing.B) {
 
 func benchmarkApply(b *testing.B, claims int, captured bool) {
 	s := filled(claims)
-	o := &owner{id: nodeID(1), incarnation: 1, sequence: s.Nodes()[0].Sequence}
+	o := &owner{id: statetest.NodeID(1), incarnation: 1, sequence: s.Nodes()[0].Sequence}
 	r := rand.New(rand.NewPCG(1, 2))
-	var turns [2][]byte // each changes all that the other one has set
+	var turns [2][]byte // alternating batches that overwrite each other
 	for range MaxBatchChanges {
-		k := spreadKey(r.IntN(2 * claims))
+		k := statetest.SpreadKey(r.IntN(2 * claims))
 		for i := range turns {
 			turns[i] = AppendChange(turns[i], k, paging.PartSet(1+i))
 		}
 	}
+
 	b.ReportAllocs()
 	for b.Loop() {
 		var snap *Snapshot
 		if captured {
 			snap = s.Snapshot()
 		}
+
 		o.sequence++
-		if r, err := s.Apply(claimBatch(o, o.sequence, turns[o.sequence%2])); r != OK || err != nil {
+		if r, err := s.Apply(
+			statetest.ClaimBatch(o.id, o.incarnation, o.sequence, turns[o.sequence%2]),
+		); r != OK ||
+			err != nil {
 			b.Fatal(r, err)
 		}
 		if captured {
@@ -232,32 +245,42 @@ func benchmarkApply(b *testing.B, claims int, captured bool) {
 	}
 }
 
-// A snapshot has the claims in the order of the table. Put one by one they would lie in
-// one long run until the table has grown: a node with 5 M claims took minutes to start.
+// Restore must bulk-load: inserting sorted claims one by one is quadratic.
 func TestRestoreTakesNoLongerThanClaiming(t *testing.T) {
 	s := filled(1)
 	n := s.numbers[s.Nodes()[0].number]
-	began := time.Now()
+	began := cpuTime(t)
 	for i := range 100_000 {
-		k := spreadKey(i)
+		k := statetest.SpreadKey(i)
 		k[15] = 7 // one shard, with several records
-		s.set(n, k, 1)
+		s.setClaim(n, k, 1)
 	}
-	claimed := time.Since(began)
+
+	claimed := cpuTime(t) - began
 	var b bytes.Buffer
 	if err := s.Snapshot().Write(&b); err != nil {
 		t.Fatal(err)
 	}
+
 	took := time.Duration(math.MaxInt64)
 	for try := 0; took > 10*claimed+100*time.Millisecond; try++ {
-		if try == 10 { // the machine may stand still in some
+		if try == 10 { // allow for garbage collection
 			t.Fatalf("restored in %v what was claimed in %v", took, claimed)
 		}
-		began = time.Now()
+		began = cpuTime(t)
 		again, err := Restore(bytes.NewReader(b.Bytes()), s.MaxClaims())
-		took = min(took, time.Since(began))
+		took = min(took, cpuTime(t)-began)
 		if err != nil || again.Claims() != s.Claims() || again.Hash() != s.Hash() {
 			t.Fatalf("%v, %d claims of %d", err, again.Claims(), s.Claims())
 		}
 	}
+}
+
+// cpuTime returns the process's user CPU time, which does not depend on the machine's load.
+func cpuTime(t *testing.T) time.Duration {
+	var usage syscall.Rusage
+	if err := syscall.Getrusage(syscall.RUSAGE_SELF, &usage); err != nil {
+		t.Fatal(err)
+	}
+	return time.Duration(usage.Utime.Nano())
 }

@@ -1,4 +1,4 @@
-package directory
+package state
 
 import (
 	"bytes"
@@ -9,14 +9,14 @@ import (
 	"github.com/kvtier/kvtier/server/placement"
 )
 
-// Locate appends the nodes that claim block k and are not known to be gone, in
-// the order of their numbers.
+// Locate appends the up or draining nodes that claim a block to out, sorted by ID.
 func (s *State) Locate(k placement.BlockKey, out []Holder) []Holder { return s.locate(&k, out) }
 
 func (s *State) locate(k *placement.BlockKey, out []Holder) []Holder {
 	first := len(out)
 	s.claims.each(k, func(number uint16, parts paging.PartSet) {
-		if n := s.numbers[number]; n.State == kvtierv1.NodeState_NODE_STATE_UP || n.State == kvtierv1.NodeState_NODE_STATE_DRAINING {
+		if n := s.numbers[number]; n.State == kvtierv1.NodeState_NODE_STATE_UP ||
+			n.State == kvtierv1.NodeState_NODE_STATE_DRAINING {
 			out = append(out, Holder{Node: n.ID, Parts: parts})
 		}
 	})
@@ -26,7 +26,7 @@ func (s *State) locate(k *placement.BlockKey, out []Holder) []Holder {
 	return out
 }
 
-// ClaimedByDown calls f with the nodes that claim block k and are down: a restart finds their claims.
+// ClaimedByDown calls f with each down node that claims a block.
 func (s *State) ClaimedByDown(k placement.BlockKey, f func(node placement.NodeID)) {
 	s.claims.each(&k, func(number uint16, _ paging.PartSet) {
 		if n := s.numbers[number]; n.State == kvtierv1.NodeState_NODE_STATE_DOWN {
@@ -35,14 +35,14 @@ func (s *State) ClaimedByDown(k placement.BlockKey, f func(node placement.NodeID
 	})
 }
 
-// LocateAll appends to counts, for each key, how many holders Locate has, and to holders
-// those one after another. Many keys at once cost a third of as many calls of Locate.
+// LocateAll is a batched Locate, about three times as fast. It appends each key's number of holders
+// to counts, and the holders themselves to holders.
 func (s *State) LocateAll(keys []placement.BlockKey, counts []int, holders []Holder) ([]int, []Holder) {
-	for some := range slices.Chunk(keys, touchKeys) {
-		s.claims.touch(some)
-		for i := range some {
+	for chunk := range slices.Chunk(keys, prefetchKeys) {
+		s.claims.prefetch(chunk)
+		for i := range chunk {
 			before := len(holders)
-			holders = s.locate(&some[i], holders)
+			holders = s.locate(&chunk[i], holders)
 			counts = append(counts, len(holders)-before)
 		}
 	}
@@ -76,9 +76,8 @@ func (s *State) Node(id placement.NodeID) (Node, bool) {
 	return c, true
 }
 
-// Digests returns the digest of each bucket of a node's claims, for its owner to
-// compare with ClaimDigest of its own; false if the node is not known.
-func (s *State) Digests(id placement.NodeID) (*[bucketCount]uint64, bool) {
+// Digests returns a copy of a node's per-bucket claim digests, or false for an unknown node.
+func (s *State) Digests(id placement.NodeID) (*[BucketCount]uint64, bool) {
 	n := s.nodes[id]
 	if n == nil {
 		return nil, false
@@ -87,38 +86,36 @@ func (s *State) Digests(id placement.NodeID) (*[bucketCount]uint64, bool) {
 	return &out, true
 }
 
-// ClaimDigest returns the bucket of a claim and what it contributes to that
-// bucket's digest: an owner accumulates contributions of its inventory by
-// exclusive or.
+// ClaimDigest returns a claim's bucket and the value to XOR into that bucket's digest.
 func ClaimDigest(k placement.BlockKey, parts paging.PartSet) (bucket int, contribution uint64) {
 	return bucketOf(&k), claimHash(k, parts)
 }
 
-// Namespace returns the canonical encoding of a namespace. Not to be modified.
+// Namespace returns a namespace's canonical encoding, which the caller must not modify.
 func (s *State) Namespace(id paging.NamespaceID) ([]byte, bool) {
 	ns, ok := s.namespaces[id]
 	return ns.GetNamespace(), ok
 }
 
-// Namespaces calls f with each namespace, in no order: its canonical encoding, not
-// to be modified, and when it was put last, to the hour.
+// Namespaces calls f with each namespace's encoding, which it must not modify, and the time of its
+// last announcement, to the hour.
 func (s *State) Namespaces(f func(id paging.NamespaceID, encoded []byte, putMillis int64)) {
 	for id, rec := range s.namespaces {
 		f(id, rec.GetNamespace(), rec.GetSinceUnixMs())
 	}
 }
 
-// MaxClaims is the claim budget in force: the leader's.
+// MaxClaims returns the claim budget, as set by the leader.
 func (s *State) MaxClaims() int64 { return s.maxClaims }
 
-// Claims is the number of claims held.
+// Claims returns the number of claims.
 func (s *State) Claims() int64 { return s.claims.count }
 
-// NowMillis is the clock of the state machine: the greatest time in any command.
+// NowMillis returns the state machine's clock: the latest timestamp of any command.
 func (s *State) NowMillis() int64 { return s.nowMillis }
 
-// StateName is the word that people use for a node's state.
-func StateName(s kvtierv1.NodeState) string {
+// NodeStateName returns the display name of a node state.
+func NodeStateName(s kvtierv1.NodeState) string {
 	switch s {
 	case kvtierv1.NodeState_NODE_STATE_UP:
 		return "up"

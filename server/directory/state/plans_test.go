@@ -1,4 +1,4 @@
-package directory
+package state
 
 import (
 	"bytes"
@@ -9,6 +9,7 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/kvtier/kvtier/paging/testutil"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/placement"
 )
@@ -16,60 +17,110 @@ import (
 func planN(i byte) []byte { return bytes.Repeat([]byte{i}, 16) }
 
 func moveStep(session string, from, to byte) *kvtierv1.PlanStep {
-	return &kvtierv1.PlanStep{Kind: kvtierv1.StepKind_STEP_KIND_MOVE, Session: session, Epoch: 1, From: nodeN(from), To: nodeN(to), Bytes: 10, Why: "because"}
+	return &kvtierv1.PlanStep{
+		Kind:    kvtierv1.StepKind_STEP_KIND_MOVE,
+		Session: session,
+		Epoch:   1,
+		From:    nodeN(from),
+		To:      nodeN(to),
+		Bytes:   10,
+		Why:     "because",
+	}
 }
 
 func startDrain(plan, node byte, steps ...*kvtierv1.PlanStep) *kvtierv1.DirectoryCommand {
-	return &kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_StartPlan{StartPlan: &kvtierv1.StartPlan{Plan: &kvtierv1.PlanRecord{
-		Plan: planN(plan), Kind: drainPlan, Node: nodeN(node), Who: "operator", Options: &kvtierv1.PlanOptions{DeadlineMs: 1000}, Steps: steps,
-	}}}}
+	return &kvtierv1.DirectoryCommand{
+		Command: &kvtierv1.DirectoryCommand_StartPlan{StartPlan: &kvtierv1.StartPlan{Plan: &kvtierv1.PlanRecord{
+			Plan:    planN(plan),
+			Kind:    drainPlan,
+			Node:    nodeN(node),
+			Who:     "operator",
+			Options: &kvtierv1.PlanOptions{DeadlineMs: 1000},
+			Steps:   steps,
+		}}},
+	}
 }
 
 func startRebalance(plan byte, steps ...*kvtierv1.PlanStep) *kvtierv1.DirectoryCommand {
 	c := startDrain(plan, 0, steps...)
-	c.GetStartPlan().Plan.Kind, c.GetStartPlan().Plan.Node = kvtierv1.PlanKind_PLAN_KIND_REBALANCE, nil
+	c.GetStartPlan().Plan.Kind = kvtierv1.PlanKind_PLAN_KIND_REBALANCE
+	c.GetStartPlan().Plan.Node = nil
 	return c
 }
 
 func stepResult(plan byte, round, step uint32, state kvtierv1.StepState) *kvtierv1.DirectoryCommand {
 	return &kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_StepPlan{StepPlan: &kvtierv1.StepPlan{
-		Plan: planN(plan), Round: round, Results: []*kvtierv1.StepResult{{Step: step, State: state, Reason: "so", DoneBytes: 7}}}}}
+		Plan:    planN(plan),
+		Round:   round,
+		Results: []*kvtierv1.StepResult{{Step: step, State: state, Reason: "so", DoneBytes: 7}},
+	}}}
 }
 
 func nextRound(plan byte, round uint32, steps ...*kvtierv1.PlanStep) *kvtierv1.DirectoryCommand {
-	return &kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_RoundPlan{RoundPlan: &kvtierv1.RoundPlan{Plan: planN(plan), Round: round, Steps: steps}}}
+	return &kvtierv1.DirectoryCommand{
+		Command: &kvtierv1.DirectoryCommand_RoundPlan{
+			RoundPlan: &kvtierv1.RoundPlan{Plan: planN(plan), Round: round, Steps: steps},
+		},
+	}
 }
 
-func turn(plan byte, state kvtierv1.PlanState) *kvtierv1.DirectoryCommand {
-	return &kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_TurnPlan{TurnPlan: &kvtierv1.TurnPlan{Plan: planN(plan), State: state, Why: "why"}}}
+func planState(plan byte, state kvtierv1.PlanState) *kvtierv1.DirectoryCommand {
+	return &kvtierv1.DirectoryCommand{
+		Command: &kvtierv1.DirectoryCommand_TurnPlan{
+			TurnPlan: &kvtierv1.TurnPlan{Plan: planN(plan), State: state, Why: "why"},
+		},
+	}
 }
 
-func bounds(plan byte, deadlineMillis uint64) *kvtierv1.DirectoryCommand {
+func planOptions(plan byte, deadlineMillis uint64) *kvtierv1.DirectoryCommand {
 	return &kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_BoundPlan{BoundPlan: &kvtierv1.BoundPlan{
 		Plan: planN(plan), Who: "operator", Options: &kvtierv1.PlanOptions{DeadlineMs: deadlineMillis}}}}
 }
 
 func undrain(node byte) *kvtierv1.DirectoryCommand {
-	return &kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_UndrainNode{UndrainNode: &kvtierv1.UndrainNode{Node: nodeN(node), Who: "operator"}}}
+	return &kvtierv1.DirectoryCommand{
+		Command: &kvtierv1.DirectoryCommand_UndrainNode{
+			UndrainNode: &kvtierv1.UndrainNode{Node: nodeN(node), Who: "operator"},
+		},
+	}
 }
 
-func note(what string) *kvtierv1.DirectoryCommand {
-	return &kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_AppendAudit{AppendAudit: &kvtierv1.AppendAudit{Who: "operator", What: what}}}
+func auditEntry(what string) *kvtierv1.DirectoryCommand {
+	return &kvtierv1.DirectoryCommand{
+		Command: &kvtierv1.DirectoryCommand_AppendAudit{
+			AppendAudit: &kvtierv1.AppendAudit{Who: "operator", What: what},
+		},
+	}
 }
 
 // everyPlanCommand is the part of the fixtures about sessions, plans and audit.
 func everyPlanCommand(a, b *owner) []*kvtierv1.DirectoryCommand {
-	step := &kvtierv1.PlanStep{Kind: kvtierv1.StepKind_STEP_KIND_MOVE, Session: "t/s", Epoch: 1, From: a.id[:], To: b.id[:], Bytes: 1}
+	step := &kvtierv1.PlanStep{
+		Kind:    kvtierv1.StepKind_STEP_KIND_MOVE,
+		Session: "t/s",
+		Epoch:   1,
+		From:    a.id[:],
+		To:      b.id[:],
+		Bytes:   1,
+	}
+
 	drain := startDrain(1, 0, step)
 	drain.GetStartPlan().Plan.Node = a.id[:]
 	back := undrain(0)
 	back.GetUndrainNode().Node = b.id[:]
 	return []*kvtierv1.DirectoryCommand{
-		back, drain, bounds(1, 2000), stepResult(1, 1, 0, stepDone), nextRound(1, 2), turn(1, planDone), startRebalance(2, step), note("looked"),
+		back,
+		drain,
+		planOptions(1, 2000),
+		stepResult(1, 1, 0, stepDone),
+		nextRound(1, 2),
+		planState(1, planDone),
+		startRebalance(2, step),
+		auditEntry("looked"),
 	}
 }
 
-func (w *sessionWorld) node(i byte) Node {
+func (w *sessionFixture) node(i byte) Node {
 	w.t.Helper()
 	n, ok := w.s.Node([16]byte{i})
 	if !ok {
@@ -78,7 +129,7 @@ func (w *sessionWorld) node(i byte) Node {
 	return n
 }
 
-func (w *sessionWorld) plan(i byte) *Plan {
+func (w *sessionFixture) plan(i byte) *Plan {
 	w.t.Helper()
 	p, ok := w.s.Plan(planN(i))
 	if !ok {
@@ -88,39 +139,41 @@ func (w *sessionWorld) plan(i byte) *Plan {
 }
 
 // trail is the audit trail as text.
-func (w *sessionWorld) trail() (out []string) {
+func (w *sessionFixture) trail() (out []string) {
 	w.s.Audit(func(r *AuditRecord) { out = append(out, r.GetWho()+": "+r.GetWhat()) })
 	return out
 }
 
-func TestBoundsOfAPlan(t *testing.T) {
-	w := newSessionWorld(t)
-	w.must(Unknown, bounds(1, 5000))
+func TestUpdatePlanOptions(t *testing.T) {
+	w := newSessionFixture(t)
+	w.must(Unknown, planOptions(1, 5000))
 	w.must(OK, startDrain(1, 1))
-	w.must(OK, bounds(1, 5000))
+	w.must(OK, planOptions(1, 5000))
 	if got := w.plan(1).GetOptions().GetDeadlineMs(); got != 5000 {
 		t.Errorf("a deadline of %d ms", got)
 	}
 	if trail := w.trail(); trail[len(trail)-1] != "operator: drain bounds changed" {
 		t.Errorf("%q", trail)
 	}
-	w.must(OK, turn(1, planCancelled))
-	w.must(Stale, bounds(1, 6000))
+	w.must(OK, planState(1, planCancelled))
+	w.must(Stale, planOptions(1, 6000))
 }
 
-// A plan of as many steps as fit is taken, however long their names are.
+// FitSteps agrees with the state machine's limits for any name length.
 func TestFitSteps(t *testing.T) {
-	w := newSessionWorld(t)
+	w := newSessionFixture(t)
 	for plan, length := range map[byte]int{1: 4, 2: MaxSessionBytes / 2, 3: MaxSessionBytes - 2} {
 		var steps []*kvtierv1.PlanStep
 		for i := range 2 * MaxPlanSteps {
 			steps = append(steps, moveStep(fmt.Sprintf("t/%0*d", length, i), 1, 2))
 			steps[i].Why = strings.Repeat("why ", 40)
 		}
+
 		n := FitSteps(steps)
 		if n < 1000 || n > MaxPlanSteps {
 			t.Errorf("%d steps of sessions with names of %d bytes fit", n, length)
 		}
+
 		for _, c := range []struct {
 			steps int
 			want  Result
@@ -133,32 +186,38 @@ func TestFitSteps(t *testing.T) {
 }
 
 func TestDrainOfANode(t *testing.T) {
-	w := newSessionWorld(t)
-	up, down, draining, left := kvtierv1.NodeState_NODE_STATE_UP, kvtierv1.NodeState_NODE_STATE_DOWN, kvtierv1.NodeState_NODE_STATE_DRAINING, kvtierv1.NodeState_NODE_STATE_LEFT
+	w := newSessionFixture(t)
+	up := kvtierv1.NodeState_NODE_STATE_UP
+	down := kvtierv1.NodeState_NODE_STATE_DOWN
+	draining := kvtierv1.NodeState_NODE_STATE_DRAINING
+	left := kvtierv1.NodeState_NODE_STATE_LEFT
 	w.must(Unknown, startDrain(1, 9))
 	w.must(OK, nodeState(4, down))
-	w.must(Stale, startDrain(1, 4)) // what it holds cannot be had
+	w.must(Stale, startDrain(1, 4)) // the node is down
 	w.must(OK, startDrain(1, 1, moveStep("t/a", 1, 2), moveStep("t/b", 1, 3)))
-	w.must(OK, startDrain(1, 1)) // the same again
+	w.must(OK, startDrain(1, 1)) // a retry
 	w.must(Full, startDrain(2, 1))
 	w.must(OK, startDrain(3, 2)) // another node
-	if n := w.node(1); n.State != draining || !n.Withdrawn() {
+	if n := w.node(1); n.State != draining || !n.Cordoned() {
 		t.Fatalf("%+v", n)
 	}
-	// It takes nothing new, and it stays draining whatever is seen of it.
+
+	// It accepts no sessions, and liveness updates do not undo the drain.
 	w.must(Full, w.open(1))
 	w.must(OK, w.open(3))
 	w.must(Full, prepare(3, 1, 1, 1))
 	for _, seen := range []kvtierv1.NodeState{down, up, left, up} {
 		w.must(OK, nodeState(1, seen))
 	}
+
 	w.must(OK, joinNode(1, 1))
 	w.s = throughSnapshot(t, w.s)
 	if n := w.node(1); n.State != draining {
 		t.Fatalf("%+v", n)
 	}
+
 	w.must(OK, stepResult(1, 1, 0, stepDone))
-	w.must(OK, stepResult(1, 1, 0, stepRunning)) // a late word changes nothing
+	w.must(OK, stepResult(1, 1, 0, stepRunning)) // a delayed update is ignored
 	w.must(Invalid, stepResult(1, 1, 2, stepDone))
 	w.must(Stale, nextRound(1, 1))
 	w.must(Gap, nextRound(1, 3))
@@ -166,30 +225,36 @@ func TestDrainOfANode(t *testing.T) {
 	w.must(OK, nextRound(1, 2, moveStep("t/b", 1, 4)))
 	w.must(Stale, stepResult(1, 1, 1, stepDone))
 	w.must(OK, stepResult(1, 2, 0, stepRunning))
-	w.must(OK, turn(1, planPaused))
-	w.must(OK, turn(1, planDone))
-	w.must(Stale, turn(1, planFailed))
+	w.must(OK, planState(1, planPaused))
+	w.must(OK, planState(1, planDone))
+	w.must(Stale, planState(1, planFailed))
 	p := w.plan(1)
-	if p.GetState() != planDone || p.GetMovedSessions() != 1 || p.GetCopiedBytes() != 7 || p.GetSteps()[0].GetState() != stepSkipped {
+	if p.GetState() != planDone || p.GetMovedSessions() != 1 || p.GetCopiedBytes() != 7 ||
+		p.GetSteps()[0].GetState() != stepSkipped {
 		t.Errorf("%v", p)
 	}
+
 	if n := w.node(1); n.State != left || !n.Drained() {
 		t.Fatalf("%+v", n)
 	}
-	w.must(OK, nodeState(1, up)) // it runs still
+
+	w.must(OK, nodeState(1, up)) // still running
 	w.must(OK, joinNode(1, 2))
 	if n := w.node(1); n.State != left {
-		t.Fatalf("a node that was emptied is %v when it starts", n.State)
+		t.Fatalf("a drained node is %v after a restart", n.State)
 	}
+
 	w.must(OK, undrain(1))
 	w.must(OK, undrain(1))
-	if n := w.node(1); n.State != up || n.Withdrawn() {
+	if n := w.node(1); n.State != up || n.Cordoned() {
 		t.Fatalf("%+v", n)
 	}
+
 	w.must(OK, undrain(2)) // in the middle
 	if n := w.node(2); n.State != up || w.plan(3).GetState() != planCancelled {
 		t.Fatalf("%+v, %v", n, w.plan(3))
 	}
+
 	w.must(Unknown, undrain(9))
 	want := []string{
 		"cluster: node up", "cluster: node up", "cluster: node up", "cluster: node up", "cluster: node down",
@@ -198,24 +263,29 @@ func TestDrainOfANode(t *testing.T) {
 		"cluster: node left", "cluster: drain done", "cluster: node up", "operator: node undrained",
 		"operator: drain cancelled", "cluster: node up", "operator: node undrained",
 	}
+
 	if got := w.trail(); !slices.Equal(got, want) {
 		t.Errorf("trail %s\nwant %s", strings.Join(got, "; "), strings.Join(want, "; "))
 	}
 }
 
-func TestRebalanceIsOne(t *testing.T) {
-	w := newSessionWorld(t)
+func TestOnlyOneRebalance(t *testing.T) {
+	w := newSessionFixture(t)
 	w.must(Invalid, startRebalance(1, moveStep("t/a", 1, 2), moveStep("t/a", 1, 3))) // twice
-	w.must(Invalid, startRebalance(1, &kvtierv1.PlanStep{Kind: kvtierv1.StepKind_STEP_KIND_COPY, From: nodeN(1), To: nodeN(2)}))
+	w.must(
+		Invalid,
+		startRebalance(1, &kvtierv1.PlanStep{Kind: kvtierv1.StepKind_STEP_KIND_COPY, From: nodeN(1), To: nodeN(2)}),
+	)
 	w.must(Invalid, startRebalance(1, make([]*kvtierv1.PlanStep, MaxPlanSteps+1)...))
 	w.must(OK, startRebalance(1, moveStep("t/a", 1, 2)))
 	w.must(Full, startRebalance(2))
-	w.must(Unknown, turn(2, planDone))
-	w.must(OK, turn(1, planCancelled))
+	w.must(Unknown, planState(2, planDone))
+	w.must(OK, planState(1, planCancelled))
 	for i := range byte(2 * maxEndedPlans) { // only the last ones are remembered
 		w.must(OK, startRebalance(10+i))
-		w.must(OK, turn(10+i, planDone))
+		w.must(OK, planState(10+i, planDone))
 	}
+
 	if n := len(w.s.Plans()); n != maxEndedPlans {
 		t.Errorf("%d plans are remembered, want %d", n, maxEndedPlans)
 	}
@@ -223,66 +293,96 @@ func TestRebalanceIsOne(t *testing.T) {
 }
 
 func TestAuditIsBounded(t *testing.T) {
-	w := newSessionWorld(t)
+	w := newSessionFixture(t)
 	long := strings.Repeat("é", 400)
-	w.must(OK, &kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_AppendAudit{AppendAudit: &kvtierv1.AppendAudit{Who: "x" + long, What: "x" + long, Subject: long, Outcome: "x" + long}}})
-	w.must(Invalid, &kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_AppendAudit{AppendAudit: &kvtierv1.AppendAudit{What: "no name"}}})
+	w.must(
+		OK,
+		&kvtierv1.DirectoryCommand{
+			Command: &kvtierv1.DirectoryCommand_AppendAudit{
+				AppendAudit: &kvtierv1.AppendAudit{
+					Who:     "x" + long,
+					What:    "x" + long,
+					Subject: long,
+					Outcome: "x" + long,
+				},
+			},
+		},
+	)
+	w.must(
+		Invalid,
+		&kvtierv1.DirectoryCommand{
+			Command: &kvtierv1.DirectoryCommand_AppendAudit{AppendAudit: &kvtierv1.AppendAudit{What: "no name"}},
+		},
+	)
 	w.s = throughSnapshot(t, w.s)
 	for i := range maxAudit + 10 {
-		w.must(OK, note(fmt.Sprint(i)))
+		w.must(OK, auditEntry(fmt.Sprint(i)))
 	}
+
 	w.s = throughSnapshot(t, w.s)
-	n, first, last := 0, uint64(0), ""
+	n := 0
+	first := uint64(0)
+	last := ""
 	w.s.Audit(func(r *AuditRecord) {
-		if n++; n == 1 {
+		n++
+		if n == 1 {
 			first = r.GetNumber()
 		}
 		last = r.GetWhat()
 	})
+
 	if n != maxAudit || first != 16 || last != fmt.Sprint(maxAudit+9) {
 		t.Errorf("%d records from number %d to %q", n, first, last)
 	}
 }
 
-// Sessions that have another owner, which engines cause by the thousand, push out no record
-// of anything else; of them the last are kept, and all of it in the order in which it was.
-func TestMovesPushOutNoActs(t *testing.T) {
-	w := newSessionWorld(t)
-	w.must(OK, note("drain started"))
+// Ownership changes do not push operator actions out of the audit log, and order is preserved.
+func TestMigrationsDoNotEvictAuditActions(t *testing.T) {
+	w := newSessionFixture(t)
+	w.must(OK, auditEntry("drain started"))
 	for range maxAudit + 10 {
-		w.must(OK, note(sessionMoved))
+		w.must(OK, auditEntry(sessionMoved))
 	}
-	w.must(OK, note("node undrained"))
+
+	w.must(OK, auditEntry("node undrained"))
 	w.s = throughSnapshot(t, w.s)
-	w.must(OK, note("drain started again"))
+	w.must(OK, auditEntry("drain started again"))
 	var got []string
 	moves, last := 0, uint64(0)
 	w.s.Audit(func(r *AuditRecord) {
 		if r.GetNumber() <= last {
 			t.Errorf("record %d comes after %d", r.GetNumber(), last)
 		}
-		if last = r.GetNumber(); r.GetWhat() == sessionMoved {
+		last = r.GetNumber()
+		if r.GetWhat() == sessionMoved {
 			moves++
 		} else {
 			got = append(got, r.GetWhat())
 		}
 	})
-	if want := []string{"drain started", "node undrained", "drain started again"}; moves != maxAudit || !slices.Equal(got[len(got)-3:], want) {
+
+	if want := []string{
+		"drain started",
+		"node undrained",
+		"drain started again",
+	}; moves != maxAudit ||
+		!slices.Equal(got[len(got)-3:], want) {
 		t.Errorf("%d moves, and %q", moves, got)
 	}
 }
 
-// Random commands of leaders that know little: the replicas agree through snapshots, at
-// most one plan of a kind runs for a node, a step that ended stays so, and who is
-// withdrawn is up only after somebody said so.
+// Under random commands, replicas agree across snapshots, duplicate plans are rejected, ended steps
+// stay ended, and only an undrain lifts a cordon.
 func TestRandomPlanCommands(t *testing.T) {
-	seed := testSeed(t)
+	seed := testutil.Seed(t)
 	r := rand.New(rand.NewPCG(seed, 0))
-	w := newSessionWorld(t)
-	other := newSessionWorld(t)
+	w := newSessionFixture(t)
+	other := newSessionFixture(t)
 	results := map[Result]int{}
 	for i := range 6000 {
-		plan, node, round := byte(1+i/60+r.IntN(6)), byte(1+r.IntN(4)), uint32(1+r.IntN(3))
+		plan := byte(1 + i/60 + r.IntN(6))
+		node := byte(1 + r.IntN(4))
+		round := uint32(1 + r.IntN(3))
 		var c *kvtierv1.DirectoryCommand
 		switch r.IntN(9) {
 		case 0, 1:
@@ -294,12 +394,16 @@ func TestRandomPlanCommands(t *testing.T) {
 		case 5:
 			c = nextRound(plan, round, moveStep("t/c", 1, 2))
 		case 6:
-			c = turn(plan, kvtierv1.PlanState(1+r.IntN(6)*r.IntN(2)))
+			c = planState(plan, kvtierv1.PlanState(1+r.IntN(6)*r.IntN(2)))
 		case 7:
 			c = undrain(node)
 		case 8:
-			c = nodeState(node, []kvtierv1.NodeState{kvtierv1.NodeState_NODE_STATE_UP, kvtierv1.NodeState_NODE_STATE_DOWN}[r.IntN(2)])
+			c = nodeState(
+				node,
+				[]kvtierv1.NodeState{kvtierv1.NodeState_NODE_STATE_UP, kvtierv1.NodeState_NODE_STATE_DOWN}[r.IntN(2)],
+			)
 		}
+
 		c.NowUnixMs = int64(i)
 		before, had := w.s.Plan(planN(plan))
 		was := w.node(node)
@@ -308,6 +412,7 @@ func TestRandomPlanCommands(t *testing.T) {
 		if err != nil || otherErr != nil || got != also {
 			t.Fatalf("step %d: %v, %v and %v, %v", i, got, err, also, otherErr)
 		}
+
 		results[got]++
 		if after, has := w.s.Plan(planN(plan)); had && has && after.GetRound() == before.GetRound() {
 			for k, x := range before.GetSteps() {
@@ -316,9 +421,14 @@ func TestRandomPlanCommands(t *testing.T) {
 				}
 			}
 		}
-		if now := w.node(node); was.Withdrawn() && now.State == kvtierv1.NodeState_NODE_STATE_UP && c.GetUndrainNode() == nil {
+
+		if now := w.node(
+			node,
+		); was.Cordoned() && now.State == kvtierv1.NodeState_NODE_STATE_UP &&
+			c.GetUndrainNode() == nil {
 			t.Fatalf("step %d: node %d is up by %v", i, node, c)
 		}
+
 		running := map[string]bool{}
 		for _, p := range w.s.Plans() {
 			key := p.GetKind().String() + string(p.GetNode())
@@ -327,6 +437,7 @@ func TestRandomPlanCommands(t *testing.T) {
 			}
 			running[key] = running[key] || !PlanEnded(p)
 		}
+
 		if i%500 == 0 {
 			w.s = throughSnapshot(t, w.s)
 			if w.s.Hash() != other.s.Hash() {
@@ -334,6 +445,7 @@ func TestRandomPlanCommands(t *testing.T) {
 			}
 		}
 	}
+
 	for _, want := range []Result{OK, Stale, Gap, Unknown, Full, Invalid} {
 		if results[want] == 0 {
 			t.Errorf("no command answered %v: %v", want, results)
@@ -341,28 +453,30 @@ func TestRandomPlanCommands(t *testing.T) {
 	}
 }
 
-// The least limits hold for all plans that run together, each of which has an equal part;
-// the nodes that send for a plan share that of all nodes.
-func TestMoveRate(t *testing.T) {
-	w := newSessionWorld(t)
+// The strictest limits are shared equally by all plans, and each plan's total by its senders.
+func TestMigrationRate(t *testing.T) {
+	w := newSessionFixture(t)
 	rates := func(want ...int64) {
 		t.Helper()
 		for i, want := range want {
-			if got := w.s.MoveRate(placement.NodeID{byte(i + 1)}); got != want {
+			if got := w.s.MigrationRate(placement.NodeID{byte(i + 1)}); got != want {
 				t.Errorf("node %d: %d bytes a second, want %d", i+1, got, want)
 			}
 		}
 	}
+
 	limited := func(c *kvtierv1.DirectoryCommand, node, total uint64) *kvtierv1.DirectoryCommand {
 		c.GetStartPlan().Plan.Options = &kvtierv1.PlanOptions{NodeBytesPerSecond: node, TotalBytesPerSecond: total}
 		return c
 	}
+
 	running := func(plan byte, steps ...uint32) {
 		t.Helper()
 		for _, i := range steps {
 			w.must(OK, stepResult(plan, 1, i, kvtierv1.StepState_STEP_STATE_RUNNING))
 		}
 	}
+
 	rates(0, 0, 0, 0)
 	w.must(OK, limited(startDrain(1, 1), 0, 0))
 	rates(0, 0, 0, 0) // no limit at all
@@ -374,21 +488,21 @@ func TestMoveRate(t *testing.T) {
 	rates(333, 333, 333, 0)
 	running(3, 1, 2)
 	rates(333, 333, 200, 200)
-	w.must(OK, turn(2, planDone))
+	w.must(OK, planState(2, planDone))
 	rates(600, 0, 300, 300)
-	w.must(OK, turn(1, planPaused))
-	rates(600, 0, 300, 300) // what moves at this moment goes on
-	w.must(OK, turn(1, planDone))
+	w.must(OK, planState(1, planPaused))
+	rates(600, 0, 300, 300) // running steps keep their share
+	w.must(OK, planState(1, planDone))
 	rates(0, 0, 600, 600)
 	w.must(OK, stepResult(3, 1, 0, stepDone))
 	rates(0, 0, 0, 1200)
-	w.must(OK, turn(3, planDone))
+	w.must(OK, planState(3, planDone))
 	rates(0, 0, 0, 0)
 	w.must(OK, limited(startDrain(4, 3), 1, 0))
 	w.must(OK, limited(startDrain(5, 4), 1, 0))
-	rates(0, 0, 1, 1) // never none at all
-	w.must(OK, turn(4, planDone))
-	w.must(OK, turn(5, planDone))
+	rates(0, 0, 1, 1) // never rounds down to unlimited
+	w.must(OK, planState(4, planDone))
+	w.must(OK, planState(5, planDone))
 	w.must(OK, undrain(3))
 	w.must(OK, limited(startDrain(6, 3), math.MaxUint64, 0))
 	rates(0, 0, math.MaxInt64, 0)

@@ -1,4 +1,4 @@
-package directory
+package state
 
 import (
 	"fmt"
@@ -10,20 +10,19 @@ import (
 	"github.com/kvtier/kvtier/server/placement"
 )
 
-// Bounds of the state. A command that would pass one changes nothing and
-// answers FULL.
+// Size limits. A command that would exceed one is rejected.
 const (
-	maxNodes      = 1024  // records of nodes, dead ones included
-	maxNamespaces = 65536 // records of namespaces
-	maxRequests   = 65536 // request ids remembered; the oldest is forgotten
-	maxNameBytes  = 64    // of a node's name
-	maxAddrBytes  = 256   // of an address
+	maxNodes      = 1024 // including dead nodes
+	maxNamespaces = 65536
+	maxRequests   = 65536 // entries in the dedupTable
+	maxNameBytes  = 64
+	maxAddrBytes  = 256
 )
 
-// Result is what a command did.
+// Result is the outcome of a command.
 type Result = kvtierv1.DirectoryResult
 
-// Results, see the wire format for their meaning.
+// Command results. See directory.proto.
 const (
 	OK      = kvtierv1.DirectoryResult_DIRECTORY_RESULT_OK
 	Stale   = kvtierv1.DirectoryResult_DIRECTORY_RESULT_STALE
@@ -33,23 +32,23 @@ const (
 	Invalid = kvtierv1.DirectoryResult_DIRECTORY_RESULT_INVALID
 )
 
-// Node is what the directory knows of a node.
+// Node is the directory's record of a node.
 type Node struct {
 	ID          placement.NodeID
 	Incarnation placement.Incarnation
 	Name        string
 	PeerAddress string
 	RPCAddress  string
-	Capacity    []TierBytes // rising by tier
+	Capacity    []TierBytes // sorted by tier
 	State       kvtierv1.NodeState
 	SinceMillis int64  // when State was entered
 	Sequence    uint64 // last claim sequence applied in this incarnation
-	Gap         bool   // a batch is missing: the owner must repair
+	Gap         bool   // claims may be missing; the node must repair them
 	Claims      int64  // claims held
 	Withdrawal  kvtierv1.Withdrawal
 
 	number  uint16
-	digests *[bucketCount]uint64
+	digests *[BucketCount]uint64
 }
 
 // TierBytes is the budget of one tier.
@@ -58,60 +57,63 @@ type TierBytes struct {
 	Bytes uint64
 }
 
-// Holder is one answer of Locate.
+// Holder is a node that claims parts of a block.
 type Holder struct {
 	Node  placement.NodeID
 	Parts paging.PartSet
 }
 
-// State is the state machine. Not safe for concurrent use: one goroutine
-// applies, and readers are kept out meanwhile.
+// State is the directory's state machine. Reads may run concurrently with each other, but not with
+// Apply or Snapshot.
 type State struct {
-	maxClaims int64
-	ruled     bool // a command said what maxClaims is
+	maxClaims           int64
+	maxClaimsFromLeader bool
 
 	nowMillis  int64
 	applied    uint64
 	nodes      map[placement.NodeID]*Node
-	numbers    []*Node                                          // by number; 0 is no node; nil: free
-	namespaces map[paging.NamespaceID]*kvtierv1.NamespaceRecord // each is replaced, never changed: snapshots have them too
+	numbers    []*Node                                          // by node number, starting at 1; nil entries are free
+	namespaces map[paging.NamespaceID]*kvtierv1.NamespaceRecord // records are immutable, because snapshots share them
 	claims     claimTable
 	sessions   sessionTable
-	requests   requestLog
+	requests   dedupTable
 	plans      map[planID]*Plan
-	trail      auditLog
+	auditLog   auditLog
 }
 
-// NewState returns an empty state that holds at most maxClaims claims, until a command
-// says otherwise.
-func NewState(maxClaims int64) *State {
+// New returns an empty state. maxClaims applies until a command carries the leader's budget.
+func New(maxClaims int64) *State {
 	return &State{
 		maxClaims:  maxClaims,
 		nodes:      map[placement.NodeID]*Node{},
 		numbers:    make([]*Node, 1),
 		namespaces: map[paging.NamespaceID]*kvtierv1.NamespaceRecord{},
-		requests:   requestLog{results: map[requestID]Result{}},
+		requests:   dedupTable{results: map[RequestID]Result{}},
 		plans:      map[planID]*Plan{},
 	}
 }
 
-// Apply does one command. The command is borrowed until it returns. An error
-// means a kind of command that this version does not know: the replica must
-// stop, as it can no longer follow the others.
+// Apply executes a command, which it does not retain. It returns an error only for an unknown
+// command type. The replica must then stop, because its state would diverge.
 func (s *State) Apply(c *kvtierv1.DirectoryCommand) (Result, error) {
 	s.nowMillis = max(s.nowMillis, c.GetNowUnixMs())
 	if c.GetMaxClaims() > 0 {
-		s.maxClaims, s.ruled = c.GetMaxClaims(), true
+		s.maxClaims = c.GetMaxClaims()
+		s.maxClaimsFromLeader = true
 	}
+
 	s.applied++
-	id, named := toRequestID(c.GetRequestId())
-	if named {
+
+	// A retried command returns its original result.
+	id, hasID := toRequestID(c.GetRequestId())
+	if hasID {
 		if r, done := s.requests.results[id]; done {
 			return r, nil
 		}
 	}
+
 	r, err := s.apply(c)
-	if err == nil && named {
+	if err == nil && hasID {
 		s.requests.add(id, r)
 	}
 	return r, err
@@ -138,73 +140,74 @@ func (s *State) apply(c *kvtierv1.DirectoryCommand) (Result, error) {
 	case *kvtierv1.DirectoryCommand_RemoveNamespace:
 		return s.removeNamespace(c.RemoveNamespace), nil
 	case *kvtierv1.DirectoryCommand_Session:
-		return s.session(c.Session), nil
+		return s.applySession(c.Session), nil
 	case *kvtierv1.DirectoryCommand_ExpireSessions:
 		return s.expireSessions(c.ExpireSessions), nil
-	default:
-		return s.applyPlan(c)
-	}
-}
-
-// applyPlan applies what operators do, and the plans that they start.
-func (s *State) applyPlan(c any) (Result, error) {
-	switch c := c.(type) {
 	case *kvtierv1.DirectoryCommand_StartPlan:
 		return s.startPlan(c.StartPlan), nil
 	case *kvtierv1.DirectoryCommand_StepPlan:
-		return s.stepPlan(c.StepPlan), nil
+		return s.updateSteps(c.StepPlan), nil
 	case *kvtierv1.DirectoryCommand_RoundPlan:
-		return s.roundPlan(c.RoundPlan), nil
+		return s.startRound(c.RoundPlan), nil
 	case *kvtierv1.DirectoryCommand_TurnPlan:
-		return s.turnPlan(c.TurnPlan), nil
+		return s.setPlanState(c.TurnPlan), nil
 	case *kvtierv1.DirectoryCommand_BoundPlan:
-		return s.boundPlan(c.BoundPlan), nil
+		return s.updatePlanOptions(c.BoundPlan), nil
 	case *kvtierv1.DirectoryCommand_UndrainNode:
 		return s.undrainNode(c.UndrainNode), nil
 	case *kvtierv1.DirectoryCommand_AppendAudit:
 		return s.appendAudit(c.AppendAudit), nil
 	}
-	return Invalid, fmt.Errorf("directory command of a kind that this version does not know: upgrade this node: %w", paging.ErrIncompatible)
+	return Invalid, fmt.Errorf("unknown directory command; upgrade this node: %w", paging.ErrIncompatible)
 }
 
-func toNodeID(b []byte) (id placement.NodeID, ok bool) {
+// DecodeNodeID converts a node ID from its wire form.
+func DecodeNodeID(b []byte) (id placement.NodeID, ok bool) {
 	return id, copy(id[:], b) == len(id) && len(b) == len(id)
 }
 
 func (s *State) joinNode(c *kvtierv1.JoinNode) Result {
-	id, ok := toNodeID(c.GetNode())
+	id, ok := DecodeNodeID(c.GetNode())
 	if !ok || c.GetIncarnation() == 0 || len(c.GetName()) > maxNameBytes ||
 		len(c.GetPeerAddress()) > maxAddrBytes || len(c.GetRpcAddress()) > maxAddrBytes || len(c.GetCapacity()) > 8 {
 		return Invalid
 	}
+
 	n := s.nodes[id]
 	if n == nil {
-		if n = s.addNode(id); n == nil {
+		n = s.addNode(id)
+		if n == nil {
 			return Full
 		}
 	}
+
 	inc := placement.Incarnation(c.GetIncarnation())
 	if inc < n.Incarnation {
 		return Stale
 	}
 	if inc > n.Incarnation {
-		// A new start numbers its batches from 1. Its claims stay: it compares
-		// digests and repairs what differs.
-		n.Incarnation, n.Sequence, n.Gap = inc, 0, n.Claims > 0
+		// A new incarnation restarts its sequence. It keeps its claims and reconciles them.
+		n.Incarnation = inc
+		n.Sequence = 0
+		n.Gap = n.Claims > 0
 	}
-	n.Name, n.PeerAddress, n.RPCAddress = c.GetName(), c.GetPeerAddress(), c.GetRpcAddress()
+
+	n.Name = c.GetName()
+	n.PeerAddress = c.GetPeerAddress()
+	n.RPCAddress = c.GetRpcAddress()
 	n.Capacity = n.Capacity[:0:0]
 	for _, t := range c.GetCapacity() {
 		n.Capacity = append(n.Capacity, TierBytes{t.GetTier(), t.GetBytes()})
 	}
-	s.enterSeen(n)
+	s.markAlive(n)
 	return OK
 }
 
-func (s *State) enter(n *Node, state kvtierv1.NodeState) {
+func (s *State) transition(n *Node, state kvtierv1.NodeState) {
 	if n.State != state {
-		s.audit(byCluster, "node "+StateName(state), s.nameOf(n.ID[:]), "")
-		n.State, n.SinceMillis = state, s.nowMillis
+		s.audit(byCluster, "node "+NodeStateName(state), s.nameOf(n.ID[:]), "")
+		n.State = state
+		n.SinceMillis = s.nowMillis
 	}
 }
 
@@ -213,23 +216,26 @@ func (s *State) addNode(id placement.NodeID) *Node {
 	if len(s.nodes) >= maxNodes {
 		return nil
 	}
+
 	number := slices.Index(s.numbers[1:], nil) + 1
 	if number == 0 {
 		number = len(s.numbers)
 		s.numbers = append(s.numbers, nil)
 	}
-	n := &Node{ID: id, number: uint16(number), digests: new([bucketCount]uint64)}
+
+	n := &Node{ID: id, number: uint16(number), digests: new([BucketCount]uint64)}
 	s.nodes[id] = n
 	s.numbers[number] = n
 	return n
 }
 
-// current finds a node in exactly this incarnation.
-func (s *State) current(node []byte, incarnation uint64) (*Node, Result) {
-	id, ok := toNodeID(node)
+// lookupIncarnation returns a node's record if the incarnation matches.
+func (s *State) lookupIncarnation(node []byte, incarnation uint64) (*Node, Result) {
+	id, ok := DecodeNodeID(node)
 	if !ok {
 		return nil, Invalid
 	}
+
 	n := s.nodes[id]
 	switch {
 	case n == nil:
@@ -243,30 +249,33 @@ func (s *State) current(node []byte, incarnation uint64) (*Node, Result) {
 }
 
 func (s *State) setNodeState(c *kvtierv1.SetNodeState) Result {
-	n, r := s.current(c.GetNode(), c.GetIncarnation())
+	n, r := s.lookupIncarnation(c.GetNode(), c.GetIncarnation())
 	if n == nil {
 		return r
 	}
-	if _, known := kvtierv1.NodeState_name[int32(c.GetState())]; !known || c.GetState() == kvtierv1.NodeState_NODE_STATE_UNSPECIFIED {
+	if _, known := kvtierv1.NodeState_name[int32(c.GetState())]; !known ||
+		c.GetState() == kvtierv1.NodeState_NODE_STATE_UNSPECIFIED {
 		return Invalid
 	}
+
 	switch c.GetState() {
-	case kvtierv1.NodeState_NODE_STATE_UP: // it is seen, which does not undo what an operator said
-		s.enterSeen(n)
+	case kvtierv1.NodeState_NODE_STATE_UP: // must not undo a cordon
+		s.markAlive(n)
 	case kvtierv1.NodeState_NODE_STATE_DRAINING:
 		n.Withdrawal = kvtierv1.Withdrawal_WITHDRAWAL_DRAINING
-		s.enter(n, c.GetState())
+		s.transition(n, c.GetState())
 	default:
-		s.enter(n, c.GetState())
+		s.transition(n, c.GetState())
 	}
 	return OK
 }
 
 func (s *State) removeNode(c *kvtierv1.RemoveNode) Result {
-	id, ok := toNodeID(c.GetNode())
+	id, ok := DecodeNodeID(c.GetNode())
 	if !ok {
 		return Invalid
 	}
+
 	n := s.nodes[id]
 	switch {
 	case n == nil:
@@ -274,6 +283,7 @@ func (s *State) removeNode(c *kvtierv1.RemoveNode) Result {
 	case n.State == kvtierv1.NodeState_NODE_STATE_UP || n.State == kvtierv1.NodeState_NODE_STATE_DRAINING || n.Claims > 0:
 		return Stale
 	}
+
 	delete(s.nodes, id)
 	s.numbers[n.number] = nil
 	return OK
@@ -284,9 +294,10 @@ func (s *State) putNamespace(c *kvtierv1.PutNamespace) Result {
 	if err != nil {
 		return Invalid
 	}
+
 	id := ns.ID()
 	if rec, known := s.namespaces[id]; known {
-		if s.nowMillis-rec.GetSinceUnixMs() >= namespaceFresh.Milliseconds() {
+		if s.nowMillis-rec.GetSinceUnixMs() >= namespaceRenewInterval.Milliseconds() {
 			s.namespaces[id] = &kvtierv1.NamespaceRecord{Namespace: rec.GetNamespace(), SinceUnixMs: s.nowMillis}
 		}
 		return OK
@@ -298,9 +309,8 @@ func (s *State) putNamespace(c *kvtierv1.PutNamespace) Result {
 	return OK
 }
 
-// namespaceFresh is how long a namespace that is named again is left as it is: not
-// every announcement changes the state.
-const namespaceFresh = time.Hour
+// namespaceRenewInterval is the granularity of namespace announcement times.
+const namespaceRenewInterval = time.Hour
 
 func (s *State) removeNamespace(c *kvtierv1.RemoveNamespace) Result {
 	var id paging.NamespaceID
@@ -308,8 +318,9 @@ func (s *State) removeNamespace(c *kvtierv1.RemoveNamespace) Result {
 		return Invalid
 	}
 	copy(id[:], c.GetNamespaceId())
-	if rec, known := s.namespaces[id]; known && c.GetPutBeforeUnixMs() != 0 && rec.GetSinceUnixMs() >= c.GetPutBeforeUnixMs() {
-		return Stale // named again meanwhile
+	if rec, known := s.namespaces[id]; known && c.GetPutBeforeUnixMs() != 0 &&
+		rec.GetSinceUnixMs() >= c.GetPutBeforeUnixMs() {
+		return Stale // announced again in the meantime
 	}
 	delete(s.namespaces, id)
 	return OK

@@ -1,4 +1,4 @@
-package directory
+package state
 
 import (
 	"bytes"
@@ -10,59 +10,106 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
-	"testing/synctest"
 
 	"google.golang.org/protobuf/encoding/protodelim"
-	"google.golang.org/protobuf/encoding/protowire"
 	"google.golang.org/protobuf/proto"
 
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/server/directory/statetest"
 )
 
-var rewrite = flag.Bool("rewrite", false, "write the fixtures of this version anew: only before it is released")
+var rewrite = flag.Bool("rewrite", false, "regenerate this version's fixtures; allowed only before its release")
 
-// Fixtures of a version: commands as they lie in the log, and the snapshot of
-// the state that they make. Those of older versions stay as they are.
+// Each version's fixtures are a log of commands and the resulting snapshot. Released ones never
+// change.
 const fixtures = "testdata/v1"
 
 // everyCommand is a history with each kind of command.
 func everyCommand() []*kvtierv1.DirectoryCommand {
-	a, b := &owner{id: nodeID(1), incarnation: 3}, &owner{id: nodeID(2), incarnation: 1}
-	gone := nodeID(3)
+	a := &owner{id: statetest.NodeID(1), incarnation: 3}
+	b := &owner{id: statetest.NodeID(2), incarnation: 1}
+	gone := statetest.NodeID(3)
 	ns := paging.Namespace{Tenant: "t", Layout: paging.Layout{
-		Model: "m", KVDType: "bf16", Attention: "gqa", Layers: 2, KVHeads: 2, HeadDim: 8, DType: "bf16", EngineLayout: "test/v1",
-		TP: 1, PP: 1, CP: 1, HashAlgorithm: "test/hash", BlockTokens: 16, Parts: []paging.Part{{Name: "a", PageBytes: 4096, BlocksPerPage: 1}},
+		Model:         "m",
+		KVDType:       "bf16",
+		Attention:     "gqa",
+		Layers:        2,
+		KVHeads:       2,
+		HeadDim:       8,
+		DType:         "bf16",
+		EngineLayout:  "test/v1",
+		TP:            1,
+		PP:            1,
+		CP:            1,
+		HashAlgorithm: "test/hash",
+		BlockTokens:   16,
+		Parts:         []paging.Part{{Name: "a", PageBytes: 4096, BlocksPerPage: 1}},
 	}}
-	encoded, id := paging.EncodeNamespace(&ns), ns.ID()
+
+	encoded := paging.EncodeNamespace(&ns)
+	id := ns.ID()
 	ns.Salt = []byte("s")
 	salted := paging.EncodeNamespace(&ns)
-	up, down := kvtierv1.NodeState_NODE_STATE_DRAINING, kvtierv1.NodeState_NODE_STATE_DOWN
-	joinA := join(a.id, a.incarnation, "a")
+	up := kvtierv1.NodeState_NODE_STATE_DRAINING
+	down := kvtierv1.NodeState_NODE_STATE_DOWN
+	joinA := statetest.Join(a.id, a.incarnation, "a")
 	joinA.RequestId = bytes.Repeat([]byte{7}, 16)
 	joinA.GetJoinNode().Capacity = []*kvtierv1.TierCapacity{{Tier: kvtierv1.Tier_TIER_RAM, Bytes: 1 << 30}}
 	changes := func(from, to int, parts paging.PartSet) (b []byte) {
 		for i := from; i < to; i++ {
-			b = AppendChange(b, spreadKey(i), parts)
+			b = AppendChange(b, statetest.SpreadKey(i), parts)
 		}
 		return b
 	}
-	bucket := bucketOf(new(spreadKey(70)))
+
+	bucket := bucketOf(new(statetest.SpreadKey(70)))
 	commands := []*kvtierv1.DirectoryCommand{
-		joinA, join(b.id, 1, "b"), join(gone, 1, "gone"),
+		joinA,
+		statetest.Join(b.id, 1, "b"),
+		statetest.Join(gone, 1, "gone"),
 		{Command: &kvtierv1.DirectoryCommand_PutNamespace{PutNamespace: &kvtierv1.PutNamespace{Namespace: encoded}}},
 		{Command: &kvtierv1.DirectoryCommand_PutNamespace{PutNamespace: &kvtierv1.PutNamespace{Namespace: salted}}},
-		{Command: &kvtierv1.DirectoryCommand_RemoveNamespace{RemoveNamespace: &kvtierv1.RemoveNamespace{NamespaceId: id[:]}}},
-		claimBatch(a, 1, changes(0, 100, 3)), claimBatch(b, 1, changes(50, 60, 1)), claimBatch(a, 2, changes(90, 95, 0)),
+		{
+			Command: &kvtierv1.DirectoryCommand_RemoveNamespace{
+				RemoveNamespace: &kvtierv1.RemoveNamespace{NamespaceId: id[:]},
+			},
+		},
+		statetest.ClaimBatch(
+			a.id,
+			a.incarnation,
+			1,
+			changes(0, 100, 3),
+		),
+		statetest.ClaimBatch(b.id, b.incarnation, 1, changes(50, 60, 1)),
+		statetest.ClaimBatch(a.id, a.incarnation, 2, changes(90, 95, 0)),
 		{Command: &kvtierv1.DirectoryCommand_Tick{Tick: &kvtierv1.Tick{}}},
 		{Command: &kvtierv1.DirectoryCommand_ClaimRepair{ClaimRepair: &kvtierv1.ClaimRepair{
-			Node: a.id[:], Incarnation: a.incarnation, Sequence: 3, Buckets: []byte{byte(bucket), byte(bucket >> 8)}, Claims: changes(70, 71, 1), ResetsSequence: true,
+			Node:           a.id[:],
+			Incarnation:    a.incarnation,
+			Sequence:       3,
+			Buckets:        []byte{byte(bucket), byte(bucket >> 8)},
+			Claims:         changes(70, 71, 1),
+			ResetsSequence: true,
 		}}},
-		{Command: &kvtierv1.DirectoryCommand_SetNodeState{SetNodeState: &kvtierv1.SetNodeState{Node: b.id[:], Incarnation: 1, State: up}}},
-		{Command: &kvtierv1.DirectoryCommand_DropClaims{DropClaims: &kvtierv1.DropClaims{Node: b.id[:], Incarnation: 1, FromShard: 0, ToShard: 128}}},
-		{Command: &kvtierv1.DirectoryCommand_SetNodeState{SetNodeState: &kvtierv1.SetNodeState{Node: gone[:], Incarnation: 1, State: down}}},
+		{
+			Command: &kvtierv1.DirectoryCommand_SetNodeState{
+				SetNodeState: &kvtierv1.SetNodeState{Node: b.id[:], Incarnation: 1, State: up},
+			},
+		},
+		{
+			Command: &kvtierv1.DirectoryCommand_DropClaims{
+				DropClaims: &kvtierv1.DropClaims{Node: b.id[:], Incarnation: 1, FromShard: 0, ToShard: 128},
+			},
+		},
+		{
+			Command: &kvtierv1.DirectoryCommand_SetNodeState{
+				SetNodeState: &kvtierv1.SetNodeState{Node: gone[:], Incarnation: 1, State: down},
+			},
+		},
 		{Command: &kvtierv1.DirectoryCommand_RemoveNode{RemoveNode: &kvtierv1.RemoveNode{Node: gone[:]}}},
 	}
+
 	commands = append(commands, everyPlanCommand(a, b)...)
 	for i, c := range commands {
 		c.NowUnixMs = 1_700_000_000_000 + int64(i)
@@ -70,10 +117,11 @@ func everyCommand() []*kvtierv1.DirectoryCommand {
 	return commands
 }
 
-// fold applies the commands of a log and tells what each did.
+// fold applies a log and returns each command's result.
 func fold(t testing.TB, log []byte) (*State, []Result) {
 	t.Helper()
-	s, in := NewState(1<<40), bytes.NewReader(log)
+	s := New(1 << 40)
+	in := bytes.NewReader(log)
 	var results []Result
 	for in.Len() > 0 {
 		c := &kvtierv1.DirectoryCommand{}
@@ -89,10 +137,11 @@ func fold(t testing.TB, log []byte) (*State, []Result) {
 	return s, results
 }
 
-// A log and a snapshot that version 1 wrote mean to this version what they meant
-// to version 1.
+// Version 1 logs and snapshots keep their meaning.
 func TestRecordsOfVersion1(t *testing.T) {
-	commands, snapshot, hash := filepath.Join(fixtures, "commands"), filepath.Join(fixtures, "snapshot"), filepath.Join(fixtures, "hash")
+	commands := filepath.Join(fixtures, "commands")
+	snapshot := filepath.Join(fixtures, "snapshot")
+	hash := filepath.Join(fixtures, "hash")
 	if *rewrite {
 		var log, snap bytes.Buffer
 		for _, c := range everyCommand() {
@@ -100,20 +149,24 @@ func TestRecordsOfVersion1(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
+
 		s, _ := fold(t, log.Bytes())
 		if err := s.Snapshot().Write(&snap); err != nil {
 			t.Fatal(err)
 		}
+
 		sum := s.Hash()
 		if err := os.MkdirAll(fixtures, 0o755); err != nil {
 			t.Fatal(err)
 		}
+
 		for path, b := range map[string][]byte{commands: log.Bytes(), snapshot: snap.Bytes(), hash: []byte(hex.EncodeToString(sum[:]) + "\n")} {
 			if err := os.WriteFile(path, b, 0o644); err != nil {
 				t.Fatal(err)
 			}
 		}
 	}
+
 	read := func(path string) []byte {
 		b, err := os.ReadFile(path)
 		if err != nil {
@@ -121,6 +174,7 @@ func TestRecordsOfVersion1(t *testing.T) {
 		}
 		return b
 	}
+
 	want := strings.TrimSpace(string(read(hash)))
 	s, results := fold(t, read(commands))
 	for i, r := range results {
@@ -128,14 +182,16 @@ func TestRecordsOfVersion1(t *testing.T) {
 			t.Errorf("command %d: %v", i, r)
 		}
 	}
+
 	for what, s := range map[string]*State{"log": s, "snapshot": mustRestore(t, read(snapshot))} {
 		if sum := s.Hash(); hex.EncodeToString(sum[:]) != want {
 			t.Errorf("the %s gives state %x, version 1 had %s", what, sum, want)
 		}
 	}
+
 	var again bytes.Buffer
 	if err := s.Snapshot().Write(&again); err != nil || !bytes.Equal(again.Bytes(), read(snapshot)) {
-		t.Errorf("this version writes another snapshot of that state (%v): raise snapshotVersion", err)
+		t.Errorf("the snapshot encoding has changed (%v); increase snapshotVersion", err)
 	}
 }
 
@@ -148,9 +204,9 @@ func mustRestore(t testing.TB, b []byte) *State {
 	return s
 }
 
-// A snapshot of a later version is refused, however it is whole.
+// A valid snapshot of a newer version is rejected.
 func TestLaterVersionIsRefused(t *testing.T) {
-	snap := NewState(1).Snapshot()
+	snap := New(1).Snapshot()
 	snap.header.Version = snapshotVersion + 1
 	var b bytes.Buffer
 	if err := snap.Write(&b); err != nil {
@@ -159,10 +215,14 @@ func TestLaterVersionIsRefused(t *testing.T) {
 	if _, err := Restore(&b, 1); !errors.Is(err, paging.ErrIncompatible) {
 		t.Errorf("%v, want %v", err, paging.ErrIncompatible)
 	}
-	// A record of a kind that is not known, too: field 99.
+
+	// So is an unknown record type (field 99).
 	var unknown bytes.Buffer
 	w := &recordWriter{w: &unknown, hash: sha256.New()}
-	header := &kvtierv1.DirectoryRecord{Record: &kvtierv1.DirectoryRecord_Header{Header: &kvtierv1.SnapshotHeader{Version: snapshotVersion}}}
+	header := &kvtierv1.DirectoryRecord{
+		Record: &kvtierv1.DirectoryRecord_Header{Header: &kvtierv1.SnapshotHeader{Version: snapshotVersion}},
+	}
+
 	other := &kvtierv1.DirectoryRecord{}
 	other.ProtoReflect().SetUnknown([]byte{0x9a, 0x06, 0x01, 0x00})
 	for _, r := range []*kvtierv1.DirectoryRecord{header, other} {
@@ -170,15 +230,15 @@ func TestLaterVersionIsRefused(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
+
 	if _, err := Restore(&unknown, 1); !errors.Is(err, paging.ErrIncompatible) {
 		t.Errorf("unknown record: %v, want %v", err, paging.ErrIncompatible)
 	}
 }
 
-// FuzzApply feeds logs to two replicas, one of which goes through a snapshot
-// after every command: whatever the log says, they stay equal, their counts are
-// those of their tables, and nothing panics. Logs are long: give -fuzzminimizetime
-// 10x, or most of the time goes into making them shorter.
+// FuzzApply feeds a log to two replicas, one of which is restored from a snapshot after every
+// command. They must stay equal and consistent. Run it with -fuzzminimizetime 10x, or minimizing
+// takes most of the time.
 func FuzzApply(f *testing.F) {
 	var log bytes.Buffer
 	for _, c := range everyCommand() {
@@ -186,9 +246,10 @@ func FuzzApply(f *testing.F) {
 			f.Fatal(err)
 		}
 	}
+
 	f.Add(log.Bytes(), int64(1<<40))
 	f.Add(log.Bytes(), int64(20))
-	w := newWorld(3, 3, 1)
+	w := newModelTest(3, 3, 1)
 	var history bytes.Buffer
 	for i := range 12 {
 		c, _ := w.batch(i%3, 20)
@@ -197,16 +258,18 @@ func FuzzApply(f *testing.F) {
 			f.Fatal(err)
 		}
 	}
+
 	f.Add(history.Bytes(), int64(1000))
 	f.Fuzz(func(t *testing.T, log []byte, budget int64) {
 		budget = min(max(budget, 0), 1<<40)
-		one, two := NewState(budget), NewState(budget)
+		one, two := New(budget), New(budget)
 		in := bytes.NewReader(log)
 		for range 64 {
 			c := &kvtierv1.DirectoryCommand{}
-			if err := (protodelim.UnmarshalOptions{MaxSize: maxCommandBytes}).UnmarshalFrom(in, c); err != nil {
+			if err := (protodelim.UnmarshalOptions{MaxSize: 512 << 10}).UnmarshalFrom(in, c); err != nil {
 				break
 			}
+
 			r1, err1 := one.Apply(proto.CloneOf(c))
 			r2, err2 := two.Apply(c)
 			if r1 != r2 || (err1 == nil) != (err2 == nil) {
@@ -217,6 +280,7 @@ func FuzzApply(f *testing.F) {
 			}
 			two = throughSnapshot(t, two)
 		}
+
 		if one.Hash() != two.Hash() {
 			t.Fatal("two replicas of one log differ")
 		}
@@ -229,7 +293,7 @@ func FuzzApply(f *testing.F) {
 func checkCounts(t *testing.T, s *State) {
 	t.Helper()
 	claims := map[uint16]int64{}
-	digests := map[uint16]*[bucketCount]uint64{}
+	digests := map[uint16]*[BucketCount]uint64{}
 	total := int64(0)
 	for i := range s.claims.shards {
 		for _, c := range s.claims.shards[i].slots {
@@ -239,44 +303,35 @@ func checkCounts(t *testing.T, s *State) {
 			total++
 			claims[c.node]++
 			if digests[c.node] == nil {
-				digests[c.node] = new([bucketCount]uint64)
+				digests[c.node] = new([BucketCount]uint64)
 			}
 			bucket, part := ClaimDigest(c.key, c.parts)
 			digests[c.node][bucket] ^= part
 		}
 	}
-	if total != s.claims.count || total > s.maxClaims && s.maxClaims > 0 {
+
+	if total != s.claims.count || (total > s.maxClaims && s.maxClaims > 0) {
 		t.Fatalf("%d claims, counted %d, budget %d", total, s.claims.count, s.maxClaims)
 	}
+
 	for _, n := range s.nodes {
 		want := digests[n.number]
 		if want == nil {
-			want = new([bucketCount]uint64)
+			want = new([BucketCount]uint64)
 		}
 		if claims[n.number] != n.Claims || *want != *n.digests {
-			t.Fatalf("node %v: %d claims, counted %d; digests equal: %v", n.ID, claims[n.number], n.Claims, *want == *n.digests)
+			t.Fatalf(
+				"node %v: %d claims, counted %d; digests equal: %v",
+				n.ID,
+				claims[n.number],
+				n.Claims,
+				*want == *n.digests,
+			)
 		}
 		delete(claims, n.number)
 	}
+
 	if len(claims) != 0 {
 		t.Fatalf("claims of nodes that are not there: %v", claims)
 	}
-}
-
-// A leader does not commit a command of a kind that only later versions know: its followers
-// could not apply it either.
-func TestLeaderRefusesUnknownCommands(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
-		w := newCluster(t, 1)
-		d := w.node(nodeID(1))
-		before := d.now.Load().raft.LastIndex()
-		later := protowire.AppendTag(nil, 99, protowire.BytesType)
-		later = protowire.AppendBytes(later, []byte("of a later version"))
-		if _, err := d.ProposeHere(t.Context(), later); !errors.Is(err, paging.ErrInvalid) {
-			t.Errorf("proposed: %v, want %v", err, paging.ErrInvalid)
-		}
-		if last := d.now.Load().raft.LastIndex(); last != before {
-			t.Errorf("the log went on from %d to %d", before, last)
-		}
-	})
 }

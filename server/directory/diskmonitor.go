@@ -1,0 +1,173 @@
+package directory
+
+import (
+	"errors"
+	"fmt"
+	"io"
+	"io/fs"
+	"strings"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/hashicorp/raft"
+
+	"github.com/kvtier/kvtier/paging"
+)
+
+// diskMonitor tracks the running and failed storage calls of one Raft instance.
+//
+// The first error ends that instance's use of the disk, since raft-wal accepts no writes after a
+// failure until it is reopened. Raft panics if it cannot save its term or read a committed entry,
+// so those calls pretend to succeed. This is safe because onFailure has already isolated the
+// replica and stopped its state machine.
+type diskMonitor struct {
+	onFailure func(error) // called before the first failing call returns
+	once      sync.Once
+	err       atomic.Pointer[error]
+
+	appended atomic.Bool // at least one append has succeeded
+
+	mu    sync.Mutex
+	next  uint64
+	since map[uint64]time.Time // start times of running calls
+}
+
+func newDiskMonitor(onFailure func(error)) *diskMonitor {
+	return &diskMonitor{onFailure: onFailure, since: map[uint64]time.Time{}}
+}
+
+// failure returns the first error, if any.
+func (w *diskMonitor) failure() error {
+	if err := w.err.Load(); err != nil {
+		return *err
+	}
+	return nil
+}
+
+func (w *diskMonitor) fail(err error) error {
+	w.once.Do(func() {
+		err = fmt.Errorf("directory log I/O failed: %w: %w", err, paging.ErrIO)
+		w.onFailure(err)
+		w.err.Store(&err)
+	})
+	return w.failure()
+}
+
+// write runs a write, unless an earlier call has failed.
+func (w *diskMonitor) write(do func() error) error {
+	if err := w.failure(); err != nil {
+		return err
+	}
+	defer w.begin()()
+	if err := do(); err != nil {
+		return w.fail(err)
+	}
+	return nil
+}
+
+func (w *diskMonitor) begin() (end func()) {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	id := w.next
+	w.next++
+	w.since[id] = time.Now()
+	return func() {
+		w.mu.Lock()
+		defer w.mu.Unlock()
+		delete(w.since, id)
+	}
+}
+
+// oldest returns the age of the oldest running call, or 0.
+func (w *diskMonitor) oldest() time.Duration {
+	w.mu.Lock()
+	defer w.mu.Unlock()
+	var longest time.Duration
+	for _, since := range w.since {
+		longest = max(longest, time.Since(since))
+	}
+	return longest
+}
+
+// monitoredLog reports a log store's calls to a diskMonitor.
+type monitoredLog struct {
+	raft.LogStore
+	disk *diskMonitor
+}
+
+// GetLog implements raft.LogStore. An unreadable entry is returned as a no-op.
+func (s monitoredLog) GetLog(index uint64, l *raft.Log) error {
+	err := s.LogStore.GetLog(index, l)
+	if err == nil || (errors.Is(err, raft.ErrLogNotFound) && s.disk.failure() == nil) {
+		return err
+	}
+	_ = s.disk.fail(err)
+	*l = raft.Log{Index: index, Type: raft.LogNoop}
+	return nil
+}
+
+// StoreLog implements raft.LogStore.
+func (s monitoredLog) StoreLog(l *raft.Log) error {
+	return s.disk.write(func() error { return s.LogStore.StoreLog(l) })
+}
+
+// StoreLogs implements raft.LogStore.
+func (s monitoredLog) StoreLogs(l []*raft.Log) error {
+	err := s.disk.write(func() error { return s.LogStore.StoreLogs(l) })
+	if err == nil {
+		s.disk.appended.Store(true)
+	}
+	return err
+}
+
+// DeleteRange implements raft.LogStore.
+func (s monitoredLog) DeleteRange(low, high uint64) error {
+	return s.disk.write(func() error { return s.LogStore.DeleteRange(low, high) })
+}
+
+// IsMonotonic implements raft.MonotonicLogStore.
+func (s monitoredLog) IsMonotonic() bool {
+	m, ok := s.LogStore.(raft.MonotonicLogStore)
+	return ok && m.IsMonotonic()
+}
+
+// monitoredStable reports a stable store's writes to a diskMonitor.
+type monitoredStable struct {
+	raft.StableStore
+	disk *diskMonitor
+}
+
+// Set implements raft.StableStore. Raft handles its errors by withholding the vote.
+func (s monitoredStable) Set(key, val []byte) error {
+	return s.disk.write(func() error { return s.StableStore.Set(key, val) })
+}
+
+// SetUint64 implements raft.StableStore. It hides errors, on which Raft would panic.
+func (s monitoredStable) SetUint64(key []byte, val uint64) error {
+	_ = s.disk.write(func() error { return s.StableStore.SetUint64(key, val) })
+	return nil
+}
+
+// monitoredSnapshots reports snapshot read failures to a diskMonitor. During startup Raft falls
+// back to an older snapshot. Later it might panic, so it gets an empty one instead of an error.
+type monitoredSnapshots struct {
+	raft.SnapshotStore
+	disk *diskMonitor
+	fsm  *fsm
+}
+
+// Open implements raft.SnapshotStore.
+func (s monitoredSnapshots) Open(id string) (*raft.SnapshotMeta, io.ReadCloser, error) {
+	meta, r, err := s.SnapshotStore.Open(id)
+	if err == nil {
+		s.fsm.snapshotIndex.Store(meta.Index)
+	}
+
+	// A missing snapshot has just been superseded.
+	if err == nil || !s.fsm.started.Load() || errors.Is(err, fs.ErrNotExist) || errors.Is(err, paging.ErrNotFound) {
+		return meta, r, err
+	}
+	_ = s.disk.fail(err)
+	return &raft.SnapshotMeta{ID: id}, io.NopCloser(strings.NewReader("")), nil
+}

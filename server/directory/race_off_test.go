@@ -1,7 +1,0 @@
-//go:build !race
-
-package directory
-
-const randomSteps = 100_000
-
-const linearOps = 12_000

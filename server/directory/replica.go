@@ -1,0 +1,336 @@
+package directory
+
+import (
+	"errors"
+	"fmt"
+	"os"
+	"sync"
+	"syscall"
+	"time"
+
+	"github.com/cenkalti/backoff/v5"
+	"github.com/hashicorp/raft"
+	wal "github.com/hashicorp/raft-wal"
+
+	"github.com/kvtier/kvtier/paging"
+)
+
+// replica is one Raft instance. After a disk failure, the Directory closes it and opens a new one.
+type replica struct {
+	raft            *raft.Raft
+	fsm             *fsm
+	transport       *raftTransport
+	stores          *Stores
+	disk            *diskMonitor
+	opened          time.Time
+	lastIndexAtOpen uint64
+	closed          bool // owned by watchdogLoop, then by Close
+
+	// restoring is held during a snapshot restore, in which Raft commits nothing and would panic on
+	// shutdown.
+	restoring chan struct{}
+
+	// Outstanding Raft futures.
+	calls struct {
+		sync.Mutex
+		refused bool // the replica is closing
+		running int
+		ended   chan struct{} // closed when refused is set and running reaches zero
+	}
+}
+
+// beginCall registers a Raft call. It returns false if the replica is closing.
+func (r *replica) beginCall() bool {
+	r.calls.Lock()
+	defer r.calls.Unlock()
+	if r.calls.refused {
+		return false
+	}
+	r.calls.running++
+	return true
+}
+
+func (r *replica) endCall() {
+	r.calls.Lock()
+	defer r.calls.Unlock()
+	r.calls.running--
+	if r.calls.running == 0 && r.calls.refused {
+		close(r.calls.ended)
+	}
+}
+
+// drainCalls rejects new calls and returns a channel that is closed when the running ones have
+// ended.
+func (r *replica) drainCalls() <-chan struct{} {
+	r.calls.Lock()
+	defer r.calls.Unlock()
+	if !r.calls.refused {
+		r.calls.refused = true
+		if r.calls.running == 0 {
+			close(r.calls.ended)
+		}
+	}
+	return r.calls.ended
+}
+
+// openWithTimeout opens the first Raft instance in a goroutine, because file system calls cannot be
+// cancelled.
+func (d *Directory) openWithTimeout(bootstrap bool) (*replica, error) {
+	type opened struct {
+		r   *replica
+		err error
+	}
+
+	done := make(chan opened)
+	abandoned := make(chan struct{}) // closed on timeout
+	go func() {
+		var o opened
+		o.r, o.err = d.openFirst(bootstrap)
+		select {
+		case done <- o:
+		case <-abandoned:
+			if o.err == nil {
+				_ = o.r.close(d.cfg.StallTimeout / 2)
+			}
+		}
+	}()
+
+	timer := time.NewTimer(d.cfg.OpenTimeout)
+	defer timer.Stop()
+
+	select {
+	case o := <-done:
+		return o.r, o.err
+	case <-timer.C:
+		close(abandoned)
+		return nil, fmt.Errorf(
+			"directory: opening %s timed out after %v because the disk is not responding; %s: %w",
+			d.cfg.Dir,
+			d.cfg.OpenTimeout,
+			diskAdvice,
+			paging.ErrIO,
+		)
+	}
+}
+
+const diskAdvice = "check the kernel log (dmesg), then restart the node or rejoin with another data directory"
+
+func (d *Directory) openFirst(bootstrap bool) (*replica, error) {
+	if d.cfg.Dir != "" {
+		if err := os.MkdirAll(d.cfg.Dir, 0o700); err != nil {
+			return nil, fmt.Errorf("directory: %w", err)
+		}
+	}
+	r, err := d.open(bootstrap)
+	if errors.Is(err, paging.ErrIO) || errors.Is(err, syscall.EIO) || errors.Is(err, wal.ErrCorrupt) {
+		return nil, fmt.Errorf("%w; %s", err, diskAdvice)
+	}
+	return r, err
+}
+
+func (d *Directory) open(bootstrap bool) (*replica, error) {
+	st, err := d.cfg.OpenStores(d.cfg.Dir)
+	if err != nil {
+		return nil, err
+	}
+
+	r := &replica{
+		stores:    st,
+		transport: newRaftTransport(&d.cfg),
+		opened:    time.Now(),
+		restoring: make(chan struct{}, 1),
+	}
+
+	r.calls.ended = make(chan struct{})
+	r.fsm = newFSM(d.cfg.MaxClaims, d.Fail, d.stateReplaced, d.feed)
+	r.disk = newDiskMonitor(func(err error) {
+		r.transport.isolated.Store(true)
+		r.fsm.stop(err)
+	})
+
+	r.fsm.disk = r.disk
+	if err := d.start(r, bootstrap); err != nil {
+		if failure := r.disk.failure(); failure != nil {
+			err = failure // the root cause
+		}
+		return nil, errors.Join(
+			fmt.Errorf("directory in %s: %w", d.cfg.Dir, errors.Join(err, r.fsm.restoreErr)),
+			r.transport.Close(),
+			st.Close(),
+		)
+	}
+	return r, nil
+}
+
+func (d *Directory) start(r *replica, bootstrap bool) error {
+	conf := d.cfg.raft()
+	log := &logCache{monitoredLog: monitoredLog{r.stores.Log, r.disk}}
+	stable := monitoredStable{r.stores.Stable, r.disk}
+	snapshots := monitoredSnapshots{r.stores.Snapshots, r.disk, r.fsm}
+	if bootstrap {
+		known, err := raft.HasExistingState(log, stable, snapshots)
+		if err != nil {
+			return err
+		}
+		if !known {
+			self := raft.Server{ID: conf.LocalID, Address: raft.ServerAddress(conf.LocalID)}
+			err := raft.BootstrapCluster(
+				conf,
+				log,
+				stable,
+				snapshots,
+				r.transport,
+				raft.Configuration{Servers: []raft.Server{self}},
+			)
+			if err != nil {
+				return err
+			}
+		}
+	}
+
+	var err error
+	if r.raft, err = raft.NewRaft(conf, r.fsm, log, stable, snapshots, r.transport); err != nil {
+		return err
+	}
+
+	r.lastIndexAtOpen = r.raft.LastIndex()
+	r.fsm.started.Store(true)
+	if err := r.disk.failure(); err != nil { // hidden from Raft; see diskMonitor
+		return errors.Join(err, r.raft.Shutdown().Error())
+	}
+	return nil
+}
+
+// close shuts Raft down. It is idempotent, and blocks while a store call hangs.
+func (r *replica) close(timeout time.Duration) error {
+	if r.closed {
+		return nil
+	}
+
+	r.closed = true
+
+	// Raft never answers futures that are still queued at shutdown, so wait for them first. An
+	// isolated leader fails them when it steps down, after a heartbeat or two.
+	timer := time.NewTimer(timeout)
+	defer timer.Stop()
+
+	select {
+	case <-r.drainCalls():
+	case <-timer.C:
+	}
+
+	r.restoring <- struct{}{} // never released
+	stopped := r.raft.Shutdown()
+	err := r.transport.Close() // aborts RPCs instead of waiting for their timeouts
+	return errors.Join(stopped.Error(), err, r.stores.Close())
+}
+
+const (
+	watchdogInterval = 100 * time.Millisecond
+	minReopenDelay   = time.Second
+	maxReopenDelay   = time.Minute // reached by doubling while no append succeeds
+	reopenCostFactor = 10          // wait at least this multiple of the time that opening took
+)
+
+// watchdogLoop isolates the replica when its disk hangs or fails, and restarts Raft when it
+// recovers. Without this, a leader with a hung disk would stay leader forever.
+func (d *Directory) watchdogLoop() {
+	var next time.Time // earliest time of the next restart
+	delays := backoff.ExponentialBackOff{InitialInterval: minReopenDelay, Multiplier: 2, MaxInterval: maxReopenDelay}
+	delay := delays.NextBackOff()
+	tick := time.NewTicker(watchdogInterval)
+	defer tick.Stop()
+
+	for {
+		select {
+		case <-d.ctx.Done():
+			return
+		case <-tick.C:
+		}
+
+		d.readableFSM() // switch over even if there are no readers
+		r := d.current.Load()
+		d.syncClock(r)
+		if err := r.limitLogBytes(d.cfg.snapshotBytes); err != nil {
+			d.log.Error("failed to update the snapshot threshold", "err", err)
+		}
+
+		switch took, failure := r.disk.oldest(), r.disk.failure(); {
+		case d.Err() != nil:
+		case took > d.cfg.StallTimeout:
+			d.isolate(
+				fmt.Sprintf(
+					"stalled disk: a write to the directory log in %s has been blocked for over %v",
+					d.cfg.Dir,
+					d.cfg.StallTimeout,
+				),
+			)
+		case failure != nil && d.stalled.Load() == nil:
+			d.isolate(fmt.Sprintf("failing disk: in %s %v", d.cfg.Dir, failure))
+		case d.stalled.Load() != nil && took == 0 && !time.Now().Before(next):
+			switch {
+			case r.closed: // the last reopen failed; keep the delay
+			case r.disk.appended.Load() || time.Since(r.opened) > maxReopenDelay:
+				delays.Reset()
+				delay = delays.NextBackOff()
+			default:
+				delay = delays.NextBackOff()
+			}
+			next = time.Now().Add(max(delay, reopenCostFactor*d.restart(r)))
+		}
+	}
+}
+
+// limitLogBytes makes Raft take a snapshot once limit bytes have been applied since the last one.
+// Raft itself only counts entries. It does not block.
+func (r *replica) limitLogBytes(limit int64) error {
+	entries := r.fsm.applied.entries.Load()
+	size := r.fsm.applied.bytes.Load()
+	conf := r.raft.ReloadableConfig()
+	threshold := uint64(snapshotEntries)
+	if size >= limit {
+		threshold = 1
+	}
+	if conf.SnapshotThreshold == threshold {
+		return nil
+	}
+
+	conf.SnapshotThreshold = threshold
+	if size >= limit {
+		conf.TrailingLogs = uint64(min(trailingLogs, max(1, limit/2*entries/size)))
+	}
+	return r.raft.ReloadConfig(conf)
+}
+
+// isolate disconnects the replica until its disk recovers.
+func (d *Directory) isolate(why string) {
+	if d.stalled.CompareAndSwap(nil, &why) {
+		d.current.Load().transport.isolated.Store(true)
+		d.log.Error("directory replica isolated", "why", why)
+	}
+}
+
+// restart tries to replace an isolated Raft instance and returns how long opening took.
+func (d *Directory) restart(old *replica) (took time.Duration) {
+	if err := old.close(d.cfg.StallTimeout / 2); err != nil {
+		d.log.Warn("failed to close the isolated directory replica", "err", err)
+	}
+
+	start := time.Now()
+	r, err := d.open(false)
+	took = time.Since(start)
+	switch {
+	case err == nil:
+		d.setReplica(r)
+		d.stalled.Store(nil)
+		d.log.Info("disk recovered; directory replica is rejoining")
+	case errors.Is(err, paging.ErrIncompatible):
+		d.Fail(fmt.Errorf("restart after its disk failed: %w", err))
+	default:
+		if why := fmt.Sprintf("failing disk: %v", err); why != d.Stalled() {
+			d.stalled.Store(&why)
+			d.log.Error("directory replica remains isolated", "err", err)
+		}
+	}
+	return took
+}

@@ -1,0 +1,204 @@
+package state
+
+import (
+	"bytes"
+	"fmt"
+	"slices"
+	"strings"
+
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+)
+
+// Audit log limits and fixed strings. They are part of the replicated state and must not change.
+const (
+	maxAudit         = 5_000 // records per ring
+	auditPerRecord   = 1024  // per snapshot record
+	maxAuditWho      = 128   // field lengths in bytes; longer text is truncated
+	maxAuditWhat     = 64
+	maxAuditSubject  = 160
+	maxAuditOutcome  = 256
+	byCluster        = "cluster" // the actor of automatic changes
+	sessionMoved     = "session moved"
+	sessionTakenOver = "session taken over"
+	sessionClosed    = "session closed by force"
+)
+
+// AuditRecord is an immutable entry of the audit log.
+type AuditRecord = kvtierv1.AuditRecord
+
+// auditLog keeps the most recent records. Ownership changes have their own ring, because they come
+// by the thousand and would otherwise push out operator actions.
+type auditLog struct {
+	actions, owners auditRing
+	last            uint64 // number of the last record
+}
+
+// auditRing holds up to maxAudit records.
+type auditRing struct {
+	ring []*AuditRecord // oldest at next once it is full
+	next int
+}
+
+// ringFor returns the ring that a record belongs to.
+func (l *auditLog) ringFor(r *AuditRecord) *auditRing {
+	if r.GetWhat() == sessionMoved || r.GetWhat() == sessionTakenOver {
+		return &l.owners
+	}
+	return &l.actions
+}
+
+func (l *auditLog) add(r *AuditRecord) {
+	if ring := l.ringFor(r); len(ring.ring) < maxAudit {
+		ring.ring = append(ring.ring, r)
+	} else {
+		ring.ring[ring.next] = r
+		ring.next = (ring.next + 1) % maxAudit
+	}
+	l.last = r.Number
+}
+
+// at returns the i-th oldest record, or nil at the end.
+func (l *auditRing) at(i int) *AuditRecord {
+	if i == len(l.ring) {
+		return nil
+	}
+	return l.ring[(l.next+i)%len(l.ring)]
+}
+
+// each merges the two rings, oldest first.
+func (l *auditLog) each(f func(*AuditRecord)) {
+	for i, k := 0, 0; ; {
+		act := l.actions.at(i)
+		owner := l.owners.at(k)
+		switch {
+		case act == nil && owner == nil:
+			return
+		case owner == nil || (act != nil && act.GetNumber() < owner.GetNumber()):
+			f(act)
+			i++
+		default:
+			f(owner)
+			k++
+		}
+	}
+}
+
+// audit appends a record with the current command's time.
+func (s *State) audit(who, what, subject, outcome string) {
+	s.auditLog.add(&AuditRecord{
+		Number:  s.auditLog.last + 1,
+		UnixMs:  s.nowMillis,
+		Who:     truncate(who, maxAuditWho),
+		What:    truncate(what, maxAuditWhat),
+		Subject: truncate(subject, maxAuditSubject),
+		Outcome: truncate(outcome, maxAuditOutcome),
+	})
+}
+
+// truncate shortens text to limit bytes of valid UTF-8, which protobuf requires of strings.
+func truncate(text string, limit int) string {
+	return strings.ToValidUTF8(text[:min(len(text), limit)], "")
+}
+
+// Audit calls f with each audit record, oldest first. f must not modify it.
+func (s *State) Audit(f func(*AuditRecord)) { s.auditLog.each(f) }
+
+func (s *State) appendAudit(c *kvtierv1.AppendAudit) Result {
+	if c.GetWho() == "" || c.GetWhat() == "" {
+		return Invalid
+	}
+	s.audit(c.GetWho(), c.GetWhat(), c.GetSubject(), c.GetOutcome())
+	return OK
+}
+
+// nameOf returns a node's display name.
+func (s *State) nameOf(node []byte) string {
+	id, ok := DecodeNodeID(node)
+	if n := s.nodes[id]; ok && n != nil && n.Name != "" {
+		return n.Name
+	}
+	return id.Short()
+}
+
+// auditOwner records an ownership change.
+func (s *State) auditOwner(who, what, why string, from, to *Session) {
+	s.audit(
+		who,
+		what,
+		to.GetSession(),
+		fmt.Sprintf(
+			"from %s to %s, epoch %d%s",
+			s.nameOf(from.GetOwner()),
+			s.nameOf(to.GetOwner()),
+			to.GetEpoch(),
+			why,
+		),
+	)
+}
+
+// migrationRequester returns who requested a session's migration. If it is a step of a plan, that
+// is the plan's author, and why describes the plan.
+func (s *State) migrationRequester(rec *Session) (who, why string) {
+	if rec.GetMover() != "" {
+		return rec.GetMover(), ""
+	}
+
+	var plan *Plan
+	for _, p := range s.plans { // map order is random, so pick the lowest ID
+		if PlanEnded(p) || (plan != nil && bytes.Compare(plan.GetPlan(), p.GetPlan()) < 0) {
+			continue
+		}
+		if slices.ContainsFunc(p.GetSteps(), func(step *kvtierv1.PlanStep) bool {
+			return step.GetSession() == rec.GetSession() && bytes.Equal(step.GetFrom(), rec.GetOwner()) &&
+				bytes.Equal(step.GetTo(), rec.GetTarget()) &&
+				!StepEnded(step)
+		}) {
+			plan = p
+		}
+	}
+
+	if plan == nil {
+		return byCluster, ""
+	}
+
+	why = ", " + planKindName(plan.GetKind())
+	if len(plan.GetNode()) > 0 {
+		why += " of " + s.nameOf(plan.GetNode())
+	}
+	return plan.GetWho(), why
+}
+
+func (s *State) restoreAudit(r *kvtierv1.AuditRecords) bool {
+	for _, rec := range r.GetRecords() {
+		if rec.GetNumber() <= s.auditLog.last || len(s.auditLog.ringFor(rec).ring) == maxAudit {
+			return false
+		}
+		s.auditLog.add(rec)
+	}
+	return true
+}
+
+// records batches the log for a snapshot.
+func (l *auditLog) records() (out []*kvtierv1.AuditRecords) {
+	l.each(func(r *AuditRecord) {
+		n := len(out) - 1
+		if n < 0 || len(out[n].Records) == auditPerRecord {
+			out = append(out, &kvtierv1.AuditRecords{})
+			n++
+		}
+		out[n].Records = append(out[n].Records, r)
+	})
+	return out
+}
+
+// AuditCommand returns a command that appends a record to the audit log.
+func AuditCommand(who, what, subject, outcome string) *kvtierv1.DirectoryCommand {
+	return &kvtierv1.DirectoryCommand{
+		Command: &kvtierv1.DirectoryCommand_AppendAudit{AppendAudit: &kvtierv1.AppendAudit{
+			Who:     truncate(who, maxAuditWho),
+			What:    truncate(what, maxAuditWhat),
+			Subject: truncate(subject, maxAuditSubject),
+			Outcome: truncate(outcome, maxAuditOutcome),
+		}},
+	}
+}

@@ -1,0 +1,100 @@
+package state
+
+import (
+	"bytes"
+	"errors"
+	"slices"
+	"strings"
+	"testing"
+	"time"
+
+	"github.com/google/go-cmp/cmp"
+
+	"github.com/kvtier/kvtier/paging"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/server/directory/statetest"
+)
+
+func TestInspectSnapshot(t *testing.T) {
+	s := New(1 << 40)
+	for _, c := range everyCommand() {
+		if _, err := s.Apply(c); err != nil {
+			t.Fatal(err)
+		}
+	}
+
+	snap := s.Snapshot()
+	snap.header.LogIndex = 42
+	snap.header.LogTerm = 7
+	var b bytes.Buffer
+	if err := snap.Write(&b); err != nil {
+		t.Fatal(err)
+	}
+
+	got, err := InspectSnapshot(bytes.NewReader(b.Bytes()))
+	if err != nil {
+		t.Fatal(err)
+	}
+
+	want := &Summary{
+		Version:    snapshotVersion,
+		Time:       time.UnixMilli(1_700_000_000_000 + int64(len(everyCommand())) - 1),
+		Applied:    uint64(len(everyCommand())),
+		LogIndex:   42,
+		LogTerm:    7,
+		Namespaces: []NamespaceSummary{{Tenant: "t", Model: "m"}},
+		Claims:     s.Claims(),
+		Requests:   1,
+		Plans:      2,
+		Audit:      14,
+		Bytes:      int64(b.Len()),
+	}
+
+	for _, n := range s.Nodes() {
+		want.Nodes = append(
+			want.Nodes,
+			NodeSummary{
+				ID:          n.ID,
+				Incarnation: n.Incarnation,
+				Name:        n.Name,
+				PeerAddress: n.PeerAddress,
+				State:       n.State,
+				Gap:         n.Gap,
+				Claims:      n.Claims,
+				number:      n.number,
+			},
+		)
+	}
+
+	for id := range s.namespaces {
+		want.Namespaces[0].ID = id
+	}
+
+	if diff := cmp.Diff(want, got, cmp.AllowUnexported(NodeSummary{})); diff != "" {
+		t.Errorf("summary (-want +got):\n%s", diff)
+	}
+	if want.Nodes[0].Claims == 0 || want.Nodes[0].State != kvtierv1.NodeState_NODE_STATE_LEFT {
+		t.Errorf("test setup: the state is too small: %+v", want.Nodes)
+	}
+
+	// A corrupt snapshot returns an error and a partial summary.
+	whole := b.Bytes()
+	for what, bytesOf := range map[string][]byte{
+		"cut":     whole[:len(whole)-3],
+		"goes on": append(slices.Clone(whole), 1),
+		"empty":   nil,
+		"a bit":   statetest.FlipBit(whole, len(whole)-5),
+	} {
+		part, err := InspectSnapshot(bytes.NewReader(bytesOf))
+		if !errors.Is(err, paging.ErrCorrupt) || part == nil {
+			t.Errorf("%s: %+v, %v", what, part, err)
+		}
+		if what == "cut" && part.Claims != want.Claims {
+			t.Errorf("%s: %d claims found, want %d", what, part.Claims, want.Claims)
+		}
+	}
+
+	if _, err := InspectSnapshot(strings.NewReader("no snapshot at all")); !errors.Is(err, paging.ErrCorrupt) {
+		t.Errorf("another file: %v", err)
+	}
+}

@@ -1,0 +1,555 @@
+package state
+
+import (
+	"bytes"
+	"cmp"
+	"fmt"
+	"maps"
+	"math"
+	"slices"
+	"strings"
+
+	"google.golang.org/protobuf/proto"
+
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/paging/check/failpoint"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/server/placement"
+)
+
+// Results of session commands. See directory.proto.
+const (
+	Frozen     = kvtierv1.DirectoryResult_DIRECTORY_RESULT_FROZEN
+	NotOwner   = kvtierv1.DirectoryResult_DIRECTORY_RESULT_NOT_OWNER
+	OwnerAlive = kvtierv1.DirectoryResult_DIRECTORY_RESULT_OWNER_ALIVE
+)
+
+// Session limits.
+const (
+	maxSessions       = 4 << 20
+	MaxSessionBytes   = 96 // length of a full name
+	maxPriority       = 100
+	maxRequesterBytes = 64
+	maxMoveMillis     = 366 * 24 * 3600 * 1000
+	rejoinMillis      = 10_000 // a returning node is marked up within this time
+)
+
+// Session is an immutable session record. Updates replace it, so readers and snapshots can share
+// it.
+type Session = kvtierv1.SessionRecord
+
+const (
+	active    = kvtierv1.SessionState_SESSION_STATE_ACTIVE
+	migrating = kvtierv1.SessionState_SESSION_STATE_MIGRATING
+	frozen    = kvtierv1.SessionState_SESSION_STATE_FROZEN
+)
+
+// sessionTable holds sessions by name, in copy-on-write shards.
+type sessionTable struct {
+	shards  [Shards]map[string]*Session
+	shared  [Shards]bool
+	count   int
+	tenants map[string]tenantSessions
+	closed  uint64   // see State.ClosedEpoch
+	touched []string // see State.TakeChangedSessions; not replicated
+}
+
+// tenantSessions holds a tenant's totals.
+type tenantSessions struct {
+	sessions int
+	blocks   uint64
+}
+
+func sessionShard(name string) int {
+	h := uint32(2166136261) // FNV-1a: the same on every replica
+	for i := range len(name) {
+		h = (h ^ uint32(name[i])) * 16777619
+	}
+	return int(h % Shards)
+}
+
+func (t *sessionTable) get(name string) *Session { return t.shards[sessionShard(name)][name] }
+
+func (t *sessionTable) writable(shard int) map[string]*Session {
+	switch {
+	case t.shards[shard] == nil:
+		t.shards[shard] = map[string]*Session{}
+	case t.shared[shard]:
+		t.shards[shard] = maps.Clone(t.shards[shard])
+	}
+	t.shared[shard] = false
+	return t.shards[shard]
+}
+
+func (t *sessionTable) put(s *Session) {
+	m := t.writable(sessionShard(s.Session))
+	tenant := TenantOf(s.Session)
+	totals := t.tenants[tenant]
+	if m[s.Session] == nil {
+		t.count++
+		totals.sessions++
+	}
+
+	totals.blocks += s.GetChain().GetBlocks() - m[s.Session].GetChain().GetBlocks()
+	if t.tenants == nil {
+		t.tenants = map[string]tenantSessions{}
+	}
+	t.tenants[tenant], m[s.Session] = totals, s
+	t.touched = append(t.touched, s.Session)
+}
+
+func (t *sessionTable) remove(name string) {
+	rec := t.get(name)
+	if rec == nil {
+		return
+	}
+
+	t.closed = max(t.closed, rec.Epoch+1) // a migration target may already store hashes for the next epoch
+	delete(t.writable(sessionShard(name)), name)
+	t.count--
+	tenant := TenantOf(name)
+	totals := t.tenants[tenant]
+	totals.sessions, totals.blocks = totals.sessions-1, totals.blocks-rec.GetChain().GetBlocks()
+	t.tenants[tenant] = totals
+	if totals.sessions == 0 {
+		delete(t.tenants, tenant)
+	}
+	t.touched = append(t.touched, name)
+}
+
+// TenantOf returns the tenant of a session named "tenant/name".
+func TenantOf(session string) string {
+	tenant, _, _ := strings.Cut(session, "/")
+	return tenant
+}
+
+// TakeChangedSessions returns the names of the sessions changed since the last call.
+func (s *State) TakeChangedSessions() []string {
+	out := s.sessions.touched
+	s.sessions.touched = nil
+	return out
+}
+
+// freeze shares all shards with a snapshot.
+func (t *sessionTable) freeze() *[Shards]map[string]*Session {
+	shards := t.shards
+	for i := range t.shared {
+		t.shared[i] = true
+	}
+	return &shards
+}
+
+// Session looks up a session, which the caller must not modify.
+func (s *State) Session(name string) (*Session, bool) {
+	rec := s.sessions.get(name)
+	return rec, rec != nil
+}
+
+// Sessions returns the number of sessions.
+func (s *State) Sessions() int { return s.sessions.count }
+
+// ClosedEpoch returns the highest epoch that a removed session may have used, or 0.
+func (s *State) ClosedEpoch() uint64 { return s.sessions.closed }
+
+// SessionBlocks returns the total length of a tenant's sessions. Shared blocks count once per
+// session, because each stores its own hashes.
+func (s *State) SessionBlocks(tenant string) uint64 { return s.sessions.tenants[tenant].blocks }
+
+// EachSession calls f with every session, in no order, until it returns false.
+func (s *State) EachSession(f func(*Session) bool) {
+	for i := range Shards {
+		if !s.SessionShard(i, f) {
+			return
+		}
+	}
+}
+
+// SessionShard calls f with the sessions of one shard until f returns false, and reports whether it
+// finished. Scanning shard by shard lets callers release the lock in between.
+func (s *State) SessionShard(shard int, f func(*Session) bool) bool {
+	for _, rec := range s.sessions.shards[shard] {
+		if !f(rec) {
+			return false
+		}
+	}
+	return true
+}
+
+// applySession applies a session command.
+func (s *State) applySession(c *kvtierv1.SessionCommand) Result {
+	node, ok := DecodeNodeID(c.GetNode())
+	if !ok || c.GetSession() == "" || len(c.GetSession()) > MaxSessionBytes {
+		return Invalid
+	}
+
+	rec := s.sessions.get(c.GetSession())
+	switch change := c.GetChange().(type) {
+	case *kvtierv1.SessionCommand_Open:
+		return s.openSession(c.GetSession(), node, rec, change.Open)
+	case *kvtierv1.SessionCommand_Close:
+		switch {
+		case rec == nil:
+			return OK
+		case c.GetEpoch() < rec.GetEpoch():
+			return Stale // a delayed close must not affect a reopened session
+		case !change.Close.GetForced():
+			if r := checkOwner(rec, c, node); r != OK {
+				return r
+			}
+		case change.Close.GetWho() != "":
+			s.audit(
+				change.Close.GetWho(),
+				sessionClosed,
+				c.GetSession(),
+				fmt.Sprintf("owner %s, epoch %d", s.nameOf(rec.GetOwner()), rec.GetEpoch()),
+			)
+		}
+		s.sessions.remove(c.GetSession())
+		return OK
+	case *kvtierv1.SessionCommand_TakeOver:
+		return s.takeOver(c, node, rec, change.TakeOver)
+	case *kvtierv1.SessionCommand_Commit:
+		return s.commitMigration(c, node, rec, change.Commit)
+	}
+
+	// All other commands come from the owner and edit a copy of the record.
+	if rec == nil {
+		return Unknown
+	}
+	if r := checkOwner(rec, c, node); r != OK {
+		return r
+	}
+
+	next := clone(rec)
+	var r Result
+	switch change := c.GetChange().(type) {
+	case *kvtierv1.SessionCommand_Append:
+		r = s.appendSession(rec, next, change.Append)
+	case *kvtierv1.SessionCommand_Retain:
+		r = retainSession(next, change.Retain)
+	case *kvtierv1.SessionCommand_Prepare:
+		r = s.prepareMigration(rec, next, change.Prepare)
+	case *kvtierv1.SessionCommand_Freeze:
+		r = freezeMigration(rec, next, change.Freeze)
+	case *kvtierv1.SessionCommand_Abort:
+		r = abortMigration(rec, next, change.Abort)
+	default:
+		return Invalid
+	}
+
+	if r == OK {
+		s.sessions.put(next)
+	}
+	return r
+}
+
+func clone(rec *Session) *Session { return proto.CloneOf(rec) }
+
+// NextOwner returns a session's record after an ownership change.
+func NextOwner(rec *Session, owner placement.NodeID) *Session {
+	next := clone(rec)
+	clearMigration(next)
+	next.Owner = slices.Clone(owner[:])
+	next.Epoch = rec.GetEpoch() + 1
+	next.Sequence = 0
+	next.Moves = rec.GetMoves() + 1
+	next.Second = nil
+	return next
+}
+
+// clearMigration returns a record to the active state.
+func clearMigration(rec *Session) {
+	rec.State = active
+	rec.Move = nil
+	rec.Target = nil
+	rec.Mover = ""
+	rec.MoveBytesPerSecond = 0
+	rec.MoveTier = kvtierv1.Tier_TIER_UNSPECIFIED
+	rec.MoveUntilUnixMs = 0
+}
+
+// checkOwner verifies that a command comes from the current owner in the current epoch.
+func checkOwner(rec *Session, c *kvtierv1.SessionCommand, node placement.NodeID) Result {
+	switch {
+	case failpoint.On("drop-epoch-check"):
+		return OK
+	case c.GetEpoch() < rec.GetEpoch():
+		return Stale
+	case c.GetEpoch() > rec.GetEpoch() || !bytes.Equal(rec.GetOwner(), node[:]):
+		return NotOwner
+	}
+	return OK
+}
+
+func validRetention(r *kvtierv1.RetainSession) bool { return r.GetPriority() <= maxPriority }
+
+func validChain(c *kvtierv1.SessionChain) bool {
+	if c.GetBlocks() == 0 {
+		return c.GetTokens() == 0 && len(c.GetTip()) == 0 && len(c.GetHash()) == 0 && len(c.GetSegmentHash()) == 0
+	}
+	full := c.GetBlocks() >= paging.SegmentBlocks
+	return len(c.GetTip()) == 32 && len(c.GetHash()) == 32 && full == (len(c.GetSegmentHash()) == 32) &&
+		(full || len(c.GetSegmentHash()) == 0)
+}
+
+func (s *State) openSession(name string, node placement.NodeID, rec *Session, c *kvtierv1.OpenSession) Result {
+	var ns paging.NamespaceID
+	if len(c.GetNamespaceId()) != len(ns) || !validRetention(c.GetRetention()) || !validChain(c.GetChain()) ||
+		len(c.GetParent()) > MaxSessionBytes {
+		return Invalid
+	}
+
+	copy(ns[:], c.GetNamespaceId())
+	owner := s.nodes[node]
+	if owner == nil {
+		return Unknown
+	}
+	if rec != nil {
+		if !bytes.Equal(rec.GetOwner(), node[:]) || !bytes.Equal(rec.GetNamespaceId(), ns[:]) {
+			return NotOwner
+		}
+		return OK // reopening changes nothing
+	}
+
+	if !acceptsSessions(owner) {
+		return Full // the node is cordoned
+	}
+	if _, known := s.namespaces[ns]; !known {
+		return Unknown
+	}
+	if limit := c.GetMaxSessions(); s.sessions.count >= maxSessions ||
+		(limit > 0 && s.sessions.tenants[TenantOf(name)].sessions >= int(limit)) {
+		return Full
+	}
+
+	if c.GetParent() != "" {
+		parent := s.sessions.get(c.GetParent())
+		switch {
+		case parent == nil:
+			return Unknown
+		case !bytes.Equal(parent.GetNamespaceId(), ns[:]) || c.GetChain().GetBlocks() > parent.GetChain().GetBlocks():
+			return Invalid
+		}
+	} else if c.GetChain().GetBlocks() != 0 {
+		return Invalid
+	}
+
+	// Start above the epoch of any earlier session with this name, which fences off its delayed
+	// commands and stored hashes.
+	s.sessions.put(&Session{
+		Session:      name,
+		NamespaceId:  slices.Clone(ns[:]),
+		Owner:        slices.Clone(node[:]),
+		Epoch:        s.sessions.closed + 1,
+		State:        active,
+		Chain:        proto.CloneOf(c.GetChain()),
+		Retention:    proto.CloneOf(c.GetRetention()),
+		Parent:       c.GetParent(),
+		UsedUnixMs:   s.nowMillis,
+		OpenedUnixMs: s.nowMillis,
+	})
+	return OK
+}
+
+func (s *State) appendSession(rec, next *Session, c *kvtierv1.AppendSession) Result {
+	if !validChain(c.GetChain()) || (len(c.GetSecond()) != 0 && len(c.GetSecond()) != len(placement.NodeID{})) {
+		return Invalid
+	}
+
+	switch {
+	case c.GetSequence() == rec.GetSequence() && proto.Equal(c.GetChain(), rec.GetChain()):
+		return OK // a retry
+	case c.GetSequence() <= rec.GetSequence():
+		return Stale
+	case c.GetSequence() > rec.GetSequence()+1:
+		return Gap
+	case rec.GetState() == frozen && !failpoint.On("drop-freeze"):
+		return Frozen
+	case c.GetChain().GetBlocks() < rec.GetChain().GetBlocks() || c.GetChain().GetTokens() < rec.GetChain().GetTokens():
+		return Invalid
+	}
+
+	next.Sequence = c.GetSequence()
+	next.Chain = proto.CloneOf(c.GetChain())
+	next.Second = slices.Clone(c.GetSecond())
+	if !c.GetUnused() {
+		next.UsedUnixMs = s.nowMillis
+	}
+	return OK
+}
+
+func retainSession(next *Session, c *kvtierv1.RetainSession) Result {
+	if !validRetention(c) {
+		return Invalid
+	}
+	next.Retention = proto.CloneOf(c)
+	return OK
+}
+
+func (s *State) prepareMigration(rec, next *Session, c *kvtierv1.PrepareMove) Result {
+	target, ok := DecodeNodeID(c.GetTarget())
+	if !ok || len(c.GetMove()) != len(RequestID{}) || bytes.Equal(rec.GetOwner(), target[:]) {
+		return Invalid
+	}
+	if rec.GetState() != active {
+		if bytes.Equal(rec.GetMove(), c.GetMove()) && bytes.Equal(rec.GetTarget(), target[:]) {
+			return OK // a retry
+		}
+		return NotOwner // already migrating
+	}
+
+	n := s.nodes[target]
+	switch {
+	case n == nil:
+		return Unknown
+	case n.State != kvtierv1.NodeState_NODE_STATE_UP:
+		return Full // the target is down or cordoned
+	}
+
+	next.State = migrating
+	next.Move = slices.Clone(c.GetMove())
+	next.Target = slices.Clone(target[:])
+	next.Mover = truncate(c.GetWho(), maxRequesterBytes)
+	next.MoveBytesPerSecond = c.GetBytesPerSecond()
+	next.MoveTier = c.GetTier()
+	if within := c.GetWithinMs(); within > 0 {
+		next.MoveUntilUnixMs = s.nowMillis + int64(min(within, maxMoveMillis))
+	}
+	return OK
+}
+
+func freezeMigration(rec, next *Session, c *kvtierv1.FreezeMove) Result {
+	if rec.GetState() == active || !bytes.Equal(rec.GetMove(), c.GetMove()) {
+		return NotOwner
+	}
+	next.State = frozen
+	return OK
+}
+
+func abortMigration(rec, next *Session, c *kvtierv1.AbortMove) Result {
+	if rec.GetState() == active {
+		return OK // already aborted, or never started
+	}
+	if !bytes.Equal(rec.GetMove(), c.GetMove()) {
+		return NotOwner
+	}
+	clearMigration(next)
+	return OK
+}
+
+// commitMigration makes the target the owner. The source proposes it under its own epoch, so a
+// delayed commit has no effect.
+func (s *State) commitMigration(
+	c *kvtierv1.SessionCommand,
+	node placement.NodeID,
+	rec *Session,
+	m *kvtierv1.CommitMove,
+) Result {
+	if rec == nil {
+		return Unknown
+	}
+	if r := checkOwner(rec, c, node); r != OK {
+		return r
+	}
+	if rec.GetState() != frozen || !bytes.Equal(rec.GetMove(), m.GetMove()) {
+		return NotOwner
+	}
+
+	target, _ := DecodeNodeID(rec.GetTarget())
+	if n := s.nodes[target]; n == nil || n.State == kvtierv1.NodeState_NODE_STATE_LEFT {
+		return Unknown
+	}
+
+	next := NextOwner(rec, target)
+	s.sessions.put(next)
+	who, why := s.migrationRequester(rec)
+	s.auditOwner(who, sessionMoved, why, rec, next)
+	return OK
+}
+
+// ownerAlive reports whether a session's owner may still be active: it is not marked down, or it
+// has used the session very recently despite that.
+func (s *State) ownerAlive(rec *Session, owner *Node) bool {
+	if owner == nil || owner.State == kvtierv1.NodeState_NODE_STATE_LEFT {
+		return false
+	}
+	return owner.State != kvtierv1.NodeState_NODE_STATE_DOWN ||
+		(rec.GetUsedUnixMs() > owner.SinceMillis && s.nowMillis-rec.GetUsedUnixMs() < rejoinMillis)
+}
+
+// takeOver makes another node the owner of a session whose owner is down.
+func (s *State) takeOver(c *kvtierv1.SessionCommand, node placement.NodeID, rec *Session, t *kvtierv1.TakeOver) Result {
+	if rec == nil || s.nodes[node] == nil {
+		return Unknown
+	}
+	if !validChain(t.GetChain()) || t.GetChain().GetBlocks() > rec.GetChain().GetBlocks() {
+		return Invalid
+	}
+
+	switch {
+	case c.GetEpoch() < rec.GetEpoch():
+		return Stale // another takeover won
+	case c.GetEpoch() > rec.GetEpoch():
+		return NotOwner
+	case t.GetSequence() != rec.GetSequence():
+		return Stale // the owner has committed an append since
+	}
+
+	if owner, _ := DecodeNodeID(rec.GetOwner()); owner == node || s.ownerAlive(rec, s.nodes[owner]) {
+		return OwnerAlive
+	}
+	if n := s.nodes[node]; !acceptsSessions(n) && (n.Drained() || !bytes.Equal(rec.GetTarget(), node[:])) {
+		return Full // a draining node may take over only what was migrating to it
+	}
+
+	next := NextOwner(rec, node)
+	next.Chain = proto.CloneOf(t.GetChain())
+	if t.GetWho() != "" { // an automatic takeover is not a use
+		next.UsedUnixMs = s.nowMillis
+	}
+
+	s.sessions.put(next)
+	s.auditOwner(cmp.Or(t.GetWho(), byCluster), sessionTakenOver, "", rec, next)
+	return OK
+}
+
+// Expired reports whether a session's TTL has run out.
+func (s *State) Expired(rec *Session) bool {
+	ttl := rec.GetRetention().GetTtlMs()
+	return ttl > 0 && s.nowMillis-rec.GetUsedUnixMs() > int64(min(ttl, math.MaxInt64)) && s.mayExpire(rec)
+}
+
+// mayExpire defers expiry during a migration, unless the source is down.
+func (s *State) mayExpire(rec *Session) bool {
+	owner, _ := DecodeNodeID(rec.GetOwner())
+	return rec.GetState() == active || !s.ownerAlive(rec, s.nodes[owner])
+}
+
+// expireSessions removes the listed sessions, except those used since the leader listed them.
+func (s *State) expireSessions(c *kvtierv1.ExpireSessions) Result {
+	if len(c.GetSessions()) != len(c.GetUsedUnixMs()) {
+		return Invalid
+	}
+	for i, name := range c.GetSessions() {
+		if rec := s.sessions.get(name); rec != nil && s.mayExpire(rec) && rec.GetUsedUnixMs() == c.GetUsedUnixMs()[i] {
+			s.sessions.remove(name)
+		}
+	}
+	return OK
+}
+
+func (s *State) restoreSession(rec *Session) bool {
+	if rec.GetSession() == "" || len(rec.GetSession()) > MaxSessionBytes || s.sessions.get(rec.GetSession()) != nil ||
+		rec.GetEpoch() == 0 {
+		return false
+	}
+	s.sessions.put(rec)
+	return true
+}
+
+// sortedSessions lists the sessions of a shard by name.
+func sortedSessions(shard map[string]*Session) []*Session {
+	return slices.SortedFunc(maps.Values(shard), func(a, b *Session) int {
+		return bytes.Compare([]byte(a.GetSession()), []byte(b.GetSession()))
+	})
+}

@@ -1,0 +1,321 @@
+package directory
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"maps"
+	"net"
+	"slices"
+	"sync"
+	"sync/atomic"
+	"time"
+
+	"github.com/hashicorp/go-hclog"
+	"github.com/hashicorp/raft"
+
+	"github.com/kvtier/kvtier/server/placement"
+)
+
+// errIsolated fails all RPCs to and from an isolated replica.
+var errIsolated = errors.New("replica is isolated because its disk is hung or failing")
+
+// raftTransport is a Raft transport that can be switched off. A leader with a hung disk keeps
+// sending heartbeats and so prevents an election (hashicorp/raft#503). Isolating it lets the others
+// elect a new one.
+type raftTransport struct {
+	*raft.NetworkTransport
+	isolated atomic.Bool
+	began    time.Time
+	contacts sync.Map // raft.ServerID -> *contact
+	consumer chan raft.RPC
+	done     chan struct{}
+	pump     sync.WaitGroup
+}
+
+// contact is what AppendEntries responses reveal about a follower.
+type contact struct {
+	at         atomic.Int64  // time of the last response, relative to raftTransport.began
+	matchIndex atomic.Uint64 // last log entry that the follower is known to have
+}
+
+func newRaftTransport(cfg *Config) *raftTransport {
+	ctx, cancel := context.WithCancel(context.Background())
+	layer := &streamLayer{peers: cfg.Peers, ctx: ctx, cancel: cancel, self: cfg.ID, dialed: map[*dialedConn]struct{}{}}
+	t := &raftTransport{
+		NetworkTransport: raft.NewNetworkTransportWithConfig(&raft.NetworkTransportConfig{
+			ServerAddressProvider: byID{}, Logger: hclog.NewNullLogger(), Stream: layer,
+			MaxPool: connPool, MaxRPCsInFlight: rpcsInFlight, Timeout: rpcTimeout,
+		}),
+		began:    time.Now(),
+		consumer: make(chan raft.RPC),
+		done:     make(chan struct{}),
+	}
+	t.pump.Go(t.receiveLoop)
+	return t
+}
+
+// receiveLoop forwards incoming RPCs to Raft.
+func (t *raftTransport) receiveLoop() {
+	for {
+		select {
+		case rpc := <-t.NetworkTransport.Consumer():
+			t.dispatch(rpc, func(rpc raft.RPC) {
+				select {
+				case t.consumer <- rpc:
+				case <-t.done:
+				}
+			})
+		case <-t.done:
+			return
+		}
+	}
+}
+
+// dispatch passes an RPC to Raft and relays the response.
+func (t *raftTransport) dispatch(rpc raft.RPC, deliver func(raft.RPC)) {
+	respond := rpc.RespChan
+	responses := make(chan raft.RPCResponse, 1)
+	rpc.RespChan = responses
+	resp := raft.RPCResponse{Error: errIsolated}
+	if !t.isolated.Load() {
+		deliver(rpc)
+		select {
+		case resp = <-responses:
+		case <-t.done:
+		}
+	}
+
+	// Check again: the response may rest on a term or an entry that the disk failed to store.
+	if t.isolated.Load() {
+		resp = raft.RPCResponse{Error: errIsolated}
+	}
+	respond <- resp
+}
+
+// Consumer implements raft.Transport.
+func (t *raftTransport) Consumer() <-chan raft.RPC { return t.consumer }
+
+// SetHeartbeatHandler implements raft.Transport.
+func (t *raftTransport) SetHeartbeatHandler(handle func(raft.RPC)) {
+	t.NetworkTransport.SetHeartbeatHandler(func(rpc raft.RPC) { t.dispatch(rpc, handle) })
+}
+
+// AppendEntries implements raft.Transport.
+//
+// Raft backs off for up to 10 s after repeated failures, which would delay a follower that has just
+// come back. A failed call therefore waits here for a successful heartbeat and retries, once per
+// possibly stale pooled connection.
+func (t *raftTransport) AppendEntries(
+	id raft.ServerID,
+	to raft.ServerAddress,
+	args *raft.AppendEntriesRequest,
+	resp *raft.AppendEntriesResponse,
+) error {
+	if t.isolated.Load() {
+		return errIsolated
+	}
+
+	heartbeat := args.PrevLogEntry == 0 && len(args.Entries) == 0 && args.LeaderCommitIndex == 0
+	for tries := 0; ; tries++ {
+		err := t.NetworkTransport.AppendEntries(id, to, args, resp)
+		if err == nil {
+			break
+		}
+		if heartbeat || tries > connPool || !t.awaitContact(id) {
+			return err
+		}
+	}
+
+	known, ok := t.contacts.Load(id)
+	if !ok {
+		known, _ = t.contacts.LoadOrStore(id, &contact{})
+	}
+
+	c := known.(*contact)
+	c.at.Store(int64(time.Since(t.began)))
+	if resp.Success && args.LeaderCommitIndex > 0 { // heartbeats say nothing about the log
+		c.matchIndex.Store(args.PrevLogEntry + uint64(len(args.Entries)))
+	}
+	return nil
+}
+
+// awaitContact waits up to a minute for a follower to respond again.
+func (t *raftTransport) awaitContact(id raft.ServerID) bool {
+	since := time.Now()
+	end := time.NewTimer(time.Minute)
+	defer end.Stop()
+
+	poll := time.NewTicker(contactPollInterval)
+	defer poll.Stop()
+
+	for {
+		select {
+		case <-poll.C:
+			if at, _ := t.lastContact(id); at.After(since) {
+				return !t.isolated.Load()
+			}
+		case <-end.C:
+			return false
+		case <-t.done:
+			return false
+		}
+	}
+}
+
+const contactPollInterval = 50 * time.Millisecond
+
+// lastContact returns the time of a follower's last response, or zero, and its match index.
+func (t *raftTransport) lastContact(id raft.ServerID) (at time.Time, matchIndex uint64) {
+	known, ok := t.contacts.Load(id)
+	if !ok {
+		return time.Time{}, 0
+	}
+	c := known.(*contact)
+	return t.began.Add(time.Duration(c.at.Load())), c.matchIndex.Load()
+}
+
+// RequestVote implements raft.Transport.
+func (t *raftTransport) RequestVote(
+	id raft.ServerID,
+	to raft.ServerAddress,
+	args *raft.RequestVoteRequest,
+	resp *raft.RequestVoteResponse,
+) error {
+	if t.isolated.Load() {
+		return errIsolated
+	}
+	return t.NetworkTransport.RequestVote(id, to, args, resp)
+}
+
+// RequestPreVote implements raft.WithPreVote.
+func (t *raftTransport) RequestPreVote(
+	id raft.ServerID,
+	to raft.ServerAddress,
+	args *raft.RequestPreVoteRequest,
+	resp *raft.RequestPreVoteResponse,
+) error {
+	if t.isolated.Load() {
+		return errIsolated
+	}
+	return t.NetworkTransport.RequestPreVote(id, to, args, resp)
+}
+
+// InstallSnapshot implements raft.Transport.
+func (t *raftTransport) InstallSnapshot(
+	id raft.ServerID,
+	to raft.ServerAddress,
+	args *raft.InstallSnapshotRequest,
+	resp *raft.InstallSnapshotResponse,
+	data io.Reader,
+) error {
+	if t.isolated.Load() {
+		return errIsolated
+	}
+	return t.NetworkTransport.InstallSnapshot(id, to, args, resp, data)
+}
+
+// Close implements raft.WithClose. It is idempotent.
+func (t *raftTransport) Close() error {
+	select {
+	case <-t.done:
+		return nil
+	default:
+	}
+	close(t.done)
+	err := t.NetworkTransport.Close()
+	t.pump.Wait()
+	return err
+}
+
+// byID uses node IDs as Raft addresses. Peers resolves them, so a cluster recovers even if all its
+// addresses change.
+type byID struct{}
+
+// ServerAddr implements raft.ServerAddressProvider.
+func (byID) ServerAddr(id raft.ServerID) (raft.ServerAddress, error) {
+	return raft.ServerAddress(id), nil
+}
+
+// streamLayer implements raft.StreamLayer on Peers.
+type streamLayer struct {
+	peers  Peers
+	ctx    context.Context // ends with Close
+	cancel context.CancelFunc
+	self   placement.NodeID
+
+	mu     sync.Mutex
+	closed bool
+	dialed map[*dialedConn]struct{} // open connections
+}
+
+// dialedConn is a tracked outgoing connection. Closing these on shutdown saves Raft from waiting
+// for RPC timeouts.
+type dialedConn struct {
+	net.Conn
+	s *streamLayer
+}
+
+// Close implements net.Conn.
+func (c *dialedConn) Close() error {
+	c.s.mu.Lock()
+	delete(c.s.dialed, c)
+	c.s.mu.Unlock()
+	return c.Conn.Close()
+}
+
+func (s *streamLayer) track(c net.Conn) (net.Conn, error) {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if s.closed {
+		return nil, errors.Join(errIsolated, c.Close())
+	}
+	d := &dialedConn{c, s}
+	s.dialed[d] = struct{}{}
+	return d, nil
+}
+
+// Accept implements net.Listener.
+func (s *streamLayer) Accept() (net.Conn, error) { return s.peers.Accept(s.ctx) }
+
+// Close implements net.Listener.
+func (s *streamLayer) Close() error {
+	s.cancel()
+	s.mu.Lock()
+	s.closed = true
+	open := slices.Collect(maps.Keys(s.dialed))
+	s.mu.Unlock()
+	var errs []error
+	for _, c := range open {
+		errs = append(errs, c.Close())
+	}
+	return errors.Join(errs...)
+}
+
+// Addr implements net.Listener.
+func (s *streamLayer) Addr() net.Addr { return nodeAddr(s.self) }
+
+// Dial implements raft.StreamLayer.
+func (s *streamLayer) Dial(address raft.ServerAddress, timeout time.Duration) (net.Conn, error) {
+	id, err := nodeOf(raft.ServerID(address))
+	if err != nil {
+		return nil, fmt.Errorf("dial replica: %w", err)
+	}
+	ctx, cancel := context.WithTimeout(s.ctx, timeout)
+	defer cancel()
+	c, err := s.peers.Dial(ctx, id)
+	if err != nil {
+		return nil, err
+	}
+	return s.track(c)
+}
+
+// nodeAddr is a node id as a network address.
+type nodeAddr placement.NodeID
+
+// Network implements net.Addr.
+func (nodeAddr) Network() string { return "kvtier" }
+
+// String implements net.Addr.
+func (a nodeAddr) String() string { return placement.NodeID(a).String() }
