@@ -63,7 +63,9 @@ class Reconnector:
             self._last_error = _unavailable(e)
 
         self.conn = first
-        self._thread = threading.Thread(target=self._reconnect_loop, args=(first,), name="kvtier-reconnect", daemon=True)
+        self._thread = threading.Thread(
+            target=self._reconnect_loop, args=(first,), name="kvtier-reconnect", daemon=True
+        )
         self._thread.start()
 
     def _connect(self) -> Connection:
