@@ -21,14 +21,15 @@ import (
 )
 
 func TestAdmin(t *testing.T) {
+	t.Parallel()
 	cfg := servertest.Config(t)
 	cfg.Origins = map[string]string{"ram": "flag"}
 	n := startNode(t, cfg)
-	e := n.raw(t, "", &kvtierv1.Hello{Engine: "vllm", EngineVersion: "1.2", GroupId: "g", GroupSecret: secret})
+	e := n.attachRaw(t, "", &kvtierv1.Hello{Engine: "vllm", EngineVersion: "1.2", GroupId: "g", GroupSecret: secret})
 	ns := e.register(4096, 1)
-	names := blockHashes(0, 30)
-	e.put(ns, names)
-	l := e.fetch(ns, names[:3], time.Minute)
+	hashes := blockHashes(0, 30)
+	e.put(ns, hashes)
+	l := e.fetch(ns, hashes[:3], time.Minute)
 	admin := kvtierv1.NewAdminServiceClient(e.conn)
 
 	status, err := admin.GetStatus(t.Context(), &kvtierv1.GetStatusRequest{})
@@ -72,7 +73,7 @@ func TestAdmin(t *testing.T) {
 	if len(listed) != 30 || !bytes.Equal(listed[0].GetNamespaceId(), ns) || listed[0].GetTenant() != "default" {
 		t.Errorf("%d blocks listed, the first %v", len(listed), listed[0])
 	}
-	block, err := admin.GetBlock(t.Context(), &kvtierv1.GetBlockRequest{Name: names[4].String()[:20], Verify: true})
+	block, err := admin.GetBlock(t.Context(), &kvtierv1.GetBlockRequest{Name: hashes[4].String()[:20], Verify: true})
 	if err != nil || len(block.GetPages()) != 1 || block.GetPages()[0].GetVerdict() != "ok" || block.GetBlock().GetPosition() != 4 {
 		t.Errorf("block: %v, %v", block, err)
 	}
@@ -91,9 +92,10 @@ func TestAdmin(t *testing.T) {
 	e.release(l.GetLeaseId())
 }
 
-// Ten scripted requests with known overlap: every counter has the value that one
-// computes by hand, and at every scrape requested = hits + missed.
-func TestCountersObeyTheirIdentities(t *testing.T) {
+// After each of ten requests with known overlap, the counters have their expected values and
+// requested = hits + misses.
+func TestCountersAreConsistent(t *testing.T) {
+	t.Parallel()
 	cfg := servertest.Config(t)
 	cfg.HTTPListen = "127.0.0.1:0"
 	n := startNode(t, cfg)
@@ -104,28 +106,28 @@ func TestCountersObeyTheirIdentities(t *testing.T) {
 	}
 	requested, hits := 0, 0
 	for i := range 10 {
-		names := blockHashes(0, 4*(i+1)) // each request extends the one before it
-		l, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: names})
+		hashes := blockHashes(0, 4*(i+1)) // each request extends the one before it
+		l, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes})
 		if err != nil || l.Usable != 4*i {
 			t.Fatalf("request %d: %d usable, %v", i, l.Usable, err)
 		}
 		if l.ID != 0 {
-			checkLease(t, l, names, 1)
+			checkLease(t, l, hashes, 1)
 		}
-		requested, hits = requested+len(names), hits+4*i
-		write(t, c, ns, names)
+		requested, hits = requested+len(hashes), hits+4*i
+		write(t, c, ns, hashes)
 		m := scrape(t, "http://"+n.HTTPAddr().String()+"/metrics")
 		for name, want := range map[string]int{
-			"kvtier_tier_requested_blocks_total":                    requested,
-			`kvtier_tier_hit_blocks_total{tier="ram"}`:              hits,
-			"kvtier_tier_missed_blocks_total":                       requested - hits,
-			"kvtier_tier_requested_tokens_total":                    16 * requested,
-			`kvtier_tier_hit_tokens_total{tier="ram"}`:              16 * hits,
-			"kvtier_tier_missed_tokens_total":                       16 * (requested - hits),
-			"kvtier_tier_committed_blocks_total":                    4 * (i + 1),
-			"kvtier_server_leases":                                  0,
-			"kvtier_server_reservations":                            0,
-			"kvtier_tier_missed_blocks_total{reason=\"not_found\"}": requested - hits,
+			"kvtier_tier_requested_blocks_total":                         requested,
+			`kvtier_tier_hit_blocks_total{tier="ram"}`:                   hits,
+			"kvtier_tier_missed_blocks_total":                            requested - hits,
+			"kvtier_tier_requested_tokens_total":                         16 * requested,
+			`kvtier_tier_hit_tokens_total{tier="ram"}`:                   16 * hits,
+			"kvtier_tier_missed_tokens_total":                            16 * (requested - hits),
+			"kvtier_tier_committed_blocks_total":                         4 * (i + 1),
+			"kvtier_server_leases":                                       0,
+			"kvtier_server_reservations":                                 0,
+			"kvtier_tier_miss_reason_blocks_total{reason=\"not_found\"}": requested - hits,
 		} {
 			if m[name] != fmt.Sprint(want) {
 				t.Errorf("request %d: %s is %q, want %d", i, name, m[name], want)
@@ -134,7 +136,7 @@ func TestCountersObeyTheirIdentities(t *testing.T) {
 	}
 }
 
-// scrape reads Prometheus text into a map.
+// scrape parses Prometheus text into a map.
 func scrape(t testing.TB, url string) map[string]string {
 	t.Helper()
 	res, err := http.Get(url)
@@ -155,8 +157,9 @@ func scrape(t testing.TB, url string) map[string]string {
 	return out
 }
 
-// Names and units of the metrics are as Prometheus wants them.
+// Metric names and units pass the Prometheus linter.
 func TestMetricNames(t *testing.T) {
+	t.Parallel()
 	cfg := twoTiers(t)
 	cfg.HTTPListen = "127.0.0.1:0"
 	n := startNode(t, cfg)
@@ -175,7 +178,8 @@ func TestMetricNames(t *testing.T) {
 	http.DefaultClient.CloseIdleConnections()
 }
 
-func TestHealthPages(t *testing.T) {
+func TestHealthEndpoints(t *testing.T) {
+	t.Parallel()
 	cfg := servertest.Config(t)
 	cfg.HTTPListen = "127.0.0.1:0"
 	n := startNode(t, cfg)
@@ -192,12 +196,13 @@ func TestHealthPages(t *testing.T) {
 	http.DefaultClient.CloseIdleConnections()
 }
 
-// What tables print shortened is enough to name a namespace or a block; what means several
-// is refused, and tells which.
-func TestPrefixesOfIDs(t *testing.T) {
+// The abbreviated IDs shown in tables are accepted as input. An ambiguous prefix is rejected with
+// its candidates.
+func TestIDPrefixes(t *testing.T) {
+	t.Parallel()
 	n := startNode(t, servertest.Config(t))
-	c, a := n.client(t, client.Config{Engine: "test"}), n.asker(t)
-	begins := map[string]paging.Namespace{} // by 4 digits, until two begin so
+	c, a := n.client(t, client.Config{Engine: "test"}), n.adminClient(t)
+	begins := map[string]paging.Namespace{} // by 4-digit prefix, until two collide
 	var ids []string
 	var digits string
 	for i := 0; ids == nil; i++ {
@@ -236,7 +241,7 @@ func TestPrefixesOfIDs(t *testing.T) {
 		t.Errorf("two namespaces: %v", err)
 	}
 	if _, _, err := a.Block(t.Context(), name, false); !tells(err) {
-		t.Errorf("two blocks of one name: %v", err)
+		t.Errorf("same hash in two namespaces: %v", err)
 	}
 	if _, err := a.Namespace(t.Context(), ids[0][:16]+"0000"); !errors.Is(err, paging.ErrUnknownNamespace) {
 		t.Errorf("none: %v", err)

@@ -9,26 +9,27 @@ import (
 
 	"github.com/kvtier/kvtier/client"
 	"github.com/kvtier/kvtier/client/admin"
+	"github.com/kvtier/kvtier/paging/testutil"
 	"github.com/kvtier/kvtier/server/auth"
 	"github.com/kvtier/kvtier/server/config"
 )
 
-// auditor looks at what every verb leaves in the audit trail.
+// auditor checks the audit records of operations.
 type auditor struct {
 	t     *testing.T
 	admin *admin.Client
 	seen  int
 }
 
-// must do something that leaves a record of that kind with whoever did it.
-func (a *auditor) must(who, what string, do func() error) {
+// expectRecord runs an operation and checks that it is audited with the right actor.
+func (a *auditor) expectRecord(who, what string, do func() error) {
 	a.t.Helper()
 	if err := do(); err != nil {
 		a.t.Errorf("%s: %v", what, err)
 		return
 	}
 	var new []admin.AuditRecord
-	eventually(a.t, "a record of "+what, func() bool {
+	testutil.Eventually(a.t, "a record of "+what, func() bool {
 		records, err := a.admin.Audit(a.t.Context(), time.Time{}, 10_000)
 		if err != nil {
 			a.t.Fatal(err)
@@ -47,9 +48,9 @@ func (a *auditor) must(who, what string, do func() error) {
 	})
 }
 
-// Every verb that changes something is remembered with the name of whoever asked: that of
-// its token.
-func TestEveryVerbIsRememberedWithItsCaller(t *testing.T) {
+// Every mutating call is audited with the name of the caller's token.
+func TestAuditRecordsTokenName(t *testing.T) {
+	t.Parallel()
 	tenants := twoTenants(t).Tenants
 	config := func(name, join string) config.Config {
 		cfg := clusterConfig(t, join)
@@ -59,28 +60,28 @@ func TestEveryVerbIsRememberedWithItsCaller(t *testing.T) {
 	first := startNode(t, config("first", ""))
 	startNode(t, config("second", first.PeerAddr()))
 	third := startNode(t, config("third", first.PeerAddr()))
-	near := first.client(t, client.Config{Engine: "test", Token: tokenA})
-	ns, err := near.RegisterNamespace(t.Context(), testNamespace(10000, 2))
+	local := first.client(t, client.Config{Engine: "test", Token: tokenA})
+	ns, err := local.RegisterNamespace(t.Context(), testNamespace(10000, 2))
 	if err != nil {
 		t.Fatal(err)
 	}
-	names := blockHashes(0, 100)
-	write(t, near, ns, names)
+	hashes := blockHashes(0, 100)
+	write(t, local, ns, hashes)
 	open := func(name string, n int) {
 		t.Helper()
-		s, err := near.OpenSession(t.Context(), client.SessionOptions{Name: name, Namespace: ns})
+		s, err := local.OpenSession(t.Context(), client.SessionOptions{Name: name, Namespace: ns})
 		if err != nil {
 			t.Fatal(err)
 		}
 		defer s.Close()
-		appendAll(t, s, names[:n])
+		appendAll(t, s, hashes[:n])
 	}
-	adminClient, err := admin.Open(patient(client.Config{Socket: first.Config.Socket, Token: tokenOps}))
+	adminClient, err := admin.Open(withLongTimeouts(client.Config{Socket: first.Config.Socket, Token: tokenOps}))
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer adminClient.Close()
-	eventually(t, "all nodes are up", func() bool {
+	testutil.Eventually(t, "all nodes are up", func() bool {
 		nodes, err := adminClient.Nodes(t.Context())
 		return err == nil && len(nodes) == 3 && nodes[0].State == "up" && nodes[1].State == "up" && nodes[2].State == "up"
 	})
@@ -99,12 +100,12 @@ func TestEveryVerbIsRememberedWithItsCaller(t *testing.T) {
 	}
 
 	open("moved", 10)
-	a.must(operator, "session moved", func() error { return migrate("moved", "second", 0) })
+	a.expectRecord(operator, "session moved", func() error { return migrate("moved", "second", 0) })
 	open("slow", 100)
-	a.must(operator, "session move cancelled", func() error {
+	a.expectRecord(operator, "session move cancelled", func() error {
 		ended := make(chan error, 1)
 		go func() { ended <- migrate("slow", "third", 10_000) }()
-		eventually(t, "the move is under way", func() bool {
+		testutil.Eventually(t, "the migration is running", func() bool {
 			s, err := adminClient.Session(t.Context(), "a", "slow")
 			return err == nil && s.State == "migrating"
 		})
@@ -112,31 +113,31 @@ func TestEveryVerbIsRememberedWithItsCaller(t *testing.T) {
 		<-ended
 		return err
 	})
-	a.must(operator, "session closed by force", func() error { return adminClient.CloseSession(t.Context(), "a", "moved") })
+	a.expectRecord(operator, "session closed by force", func() error { return adminClient.CloseSession(t.Context(), "a", "moved") })
 
-	a.must(operator, "session retention changed", func() error {
+	a.expectRecord(operator, "session retention changed", func() error {
 		return adminClient.RetainSession(t.Context(), "a", "slow", client.Retention{Priority: 70, TTL: time.Hour})
 	})
-	a.must(operator, "rebalance started", func() error { _, err := apply(first, third, "slow", 10_000); return err })
-	a.must(operator, "rebalance cancelled", func() error { _, err := adminClient.CancelPlan(t.Context(), ""); return err })
-	eventually(t, "its move has ended", func() bool {
+	a.expectRecord(operator, "rebalance started", func() error { _, err := apply(first, third, "slow", 10_000); return err })
+	a.expectRecord(operator, "rebalance cancelled", func() error { _, err := adminClient.CancelPlan(t.Context(), ""); return err })
+	testutil.Eventually(t, "its move has ended", func() bool {
 		s, err := adminClient.Session(t.Context(), "a", "slow")
 		return err == nil && s.State == "active"
 	})
-	a.must(operator, "session moved", func() error { _, err := apply(first, third, "slow", 0); return err })
+	a.expectRecord(operator, "session moved", func() error { _, err := apply(first, third, "slow", 0); return err })
 
 	drain := func() error {
 		_, err := adminClient.Drain(t.Context(), "third", admin.PlanOptions{}, false, func(*admin.Proposal, *admin.PlanStatus) {})
 		return err
 	}
-	a.must(operator, "drain started", drain)
-	a.must(operator, "node undrained", func() error { _, err := adminClient.Undrain(t.Context(), "third"); return err })
+	a.expectRecord(operator, "drain started", drain)
+	a.expectRecord(operator, "node undrained", func() error { _, err := adminClient.Undrain(t.Context(), "third"); return err })
 
 	var saved bytes.Buffer
 	if _, err := adminClient.SaveSnapshot(t.Context(), &saved); err != nil {
 		t.Fatal(err)
 	}
-	a.must(operator, "directory restored", func() error { _, _, err := adminClient.RestoreSnapshot(t.Context(), &saved); return err })
+	a.expectRecord(operator, "directory restored", func() error { _, _, err := adminClient.RestoreSnapshot(t.Context(), &saved); return err })
 }
 
 func nodeID(t *testing.T, adminClient *admin.Client, n testNode) string {
@@ -154,9 +155,10 @@ func nodeID(t *testing.T, adminClient *admin.Client, n testNode) string {
 	return ""
 }
 
-// Over TLS it is the name in the certificate. An engine that ends a session of its own
-// leaves no record: there may be many.
-func TestWhoIsRememberedByCertificate(t *testing.T) {
+// Over TLS, the actor is the certificate's name. An engine closing its own session is too common to
+// audit.
+func TestAuditRecordsCertificateName(t *testing.T) {
+	t.Parallel()
 	ca := newAuthority(t, "c")
 	cfg := clusterConfig(t, "")
 	cfg.Tenants, cfg.Name = twoTenants(t).Tenants, "one"
@@ -171,7 +173,7 @@ func TestWhoIsRememberedByCertificate(t *testing.T) {
 	}
 	conf := &tls.Config{RootCAs: x509.NewCertPool(), Certificates: []tls.Certificate{cert}}
 	conf.RootCAs.AddCert(ca.pair.Leaf)
-	adminClient, err := admin.Open(patient(client.Config{Address: n.Addr().String(), TLS: conf}))
+	adminClient, err := admin.Open(withLongTimeouts(client.Config{Address: n.Addr().String(), TLS: conf}))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -192,14 +194,14 @@ func TestWhoIsRememberedByCertificate(t *testing.T) {
 		t.Fatal(err)
 	}
 	a := &auditor{t: t, admin: adminClient}
-	a.must("client maria (operator)", "session closed by force", func() error { return adminClient.CloseSession(t.Context(), "", "theirs") })
+	a.expectRecord("client maria (operator)", "session closed by force", func() error { return adminClient.CloseSession(t.Context(), "", "theirs") })
 	records, err := adminClient.Audit(t.Context(), time.Time{}, 100)
 	if err != nil {
 		t.Fatal(err)
 	}
 	for _, r := range records {
 		if r.Subject == "a/own" {
-			t.Errorf("the end of an engine's own session is remembered: %+v", r)
+			t.Errorf("an engine closing its own session was audited: %+v", r)
 		}
 	}
 }

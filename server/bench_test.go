@@ -1,3 +1,5 @@
+//go:build e2e
+
 package server_test
 
 import (
@@ -9,9 +11,8 @@ import (
 	"github.com/kvtier/kvtier/server/servertest"
 )
 
-// BenchmarkFetch64 compares a fetch of 64 resident blocks from a node in another
-// process with an empty call of the same kind, alternating; each time another prefix; releases go one-way
-// outside the timed region.
+// BenchmarkFetch64 compares a 64-block hit on a node in another process with an empty call. Each
+// fetch uses a different prefix, and releases are not timed.
 func BenchmarkFetch64(b *testing.B) {
 	for name, unary := range map[string]bool{"stream": false, "unary": true} {
 		b.Run(name, func(b *testing.B) { benchmarkFetch(b, unary) })
@@ -30,9 +31,9 @@ func benchmarkFetch(b *testing.B, unary bool) {
 	if err != nil {
 		b.Fatal(err)
 	}
-	names := blockHashes(0, 10240)
-	for at := 0; at < len(names); at += 64 {
-		for _, o := range write(b, c, ns, names[at:at+64]) {
+	hashes := blockHashes(0, 10240)
+	for at := 0; at < len(hashes); at += 64 {
+		for _, o := range write(b, c, ns, hashes[at:at+64]) {
 			if o != client.OutcomeCommitted {
 				b.Fatal(o)
 			}
@@ -47,7 +48,7 @@ func benchmarkFetch(b *testing.B, unary bool) {
 			b.Fatal(err)
 		}
 		empty = append(empty, time.Since(start))
-		req := client.FetchRequest{Namespace: ns, Hashes: names[at : at+64]}
+		req := client.FetchRequest{Namespace: ns, Hashes: hashes[at : at+64]}
 		start = time.Now()
 		l, err := c.Fetch(b.Context(), req)
 		fetch = append(fetch, time.Since(start))
@@ -55,7 +56,7 @@ func benchmarkFetch(b *testing.B, unary bool) {
 			b.Fatal(err)
 		}
 		l.ReleaseAsync()
-		at = (at + 64) % len(names)
+		at = (at + 64) % len(hashes)
 	}
 	mid := func(d []time.Duration) time.Duration { slices.Sort(d); return d[len(d)/2] }
 	e, f := mid(empty), mid(fetch)

@@ -16,6 +16,7 @@ import (
 	"github.com/kvtier/kvtier/client"
 	"github.com/kvtier/kvtier/client/admin"
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/paging/testutil"
 	"github.com/kvtier/kvtier/server/config"
 
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
@@ -23,7 +24,7 @@ import (
 	"github.com/kvtier/kvtier/server/servertest"
 )
 
-// clusterConfig is a node of a cluster on this machine; join "" is the first.
+// clusterConfig returns the configuration of a loopback cluster member. An empty join bootstraps.
 func clusterConfig(t testing.TB, join string) config.Config {
 	t.Helper()
 	cfg := servertest.Config(t)
@@ -34,20 +35,21 @@ func clusterConfig(t testing.TB, join string) config.Config {
 	return cfg
 }
 
-// prefix fetches a prefix, checks every byte, and returns how long it was.
-func prefix(t testing.TB, c *client.Client, ns paging.NamespaceID, names []paging.BlockHash, parts int) int {
+// fetchPrefix fetches and verifies a prefix, and returns its length.
+func fetchPrefix(t testing.TB, c *client.Client, ns paging.NamespaceID, hashes []paging.BlockHash, parts int) int {
 	t.Helper()
-	l, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: names, Timeout: 20 * time.Second})
+	l, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes, Timeout: 20 * time.Second})
 	if err != nil {
 		t.Fatal(err)
 	}
-	checkLease(t, l, names, parts)
+	checkLease(t, l, hashes, parts)
 	return l.Rows
 }
 
-// Three nodes are one cache: what one of them has, all can fetch, also when it comes
-// from the disk of another, and after the node that had it alone was restarted.
+// Every node can fetch blocks from the others, including from their disks and after the only holder
+// restarts.
 func TestThreeNodesAreOneCache(t *testing.T) {
+	t.Parallel()
 	first := startNode(t, clusterConfig(t, ""))
 	nodes := []testNode{first, startNode(t, clusterConfig(t, first.PeerAddr())), startNode(t, clusterConfig(t, first.PeerAddr()))}
 	clients := make([]*client.Client, len(nodes))
@@ -64,15 +66,15 @@ func TestThreeNodesAreOneCache(t *testing.T) {
 	}
 	for i, c := range clients {
 		for j := range clients {
-			names := blockHashes(100*j, 20)
-			eventually(t, "every node sees every block", func() bool { return prefix(t, c, ns, names, 2) == 20 })
+			hashes := blockHashes(100*j, 20)
+			testutil.Eventually(t, "every node sees every block", func() bool { return fetchPrefix(t, c, ns, hashes, 2) == 20 })
 		}
 		if m := nodes[i].Metrics(); m.Hierarchy.RemotePages != 80 {
-			t.Errorf("node %d: %d pages came from others, want 80", i, m.Hierarchy.RemotePages)
+			t.Errorf("node %d fetched %d remote pages, want 80", i, m.Hierarchy.RemotePages)
 		}
 	}
 
-	// The second node alone has these, on its disk.
+	// These blocks exist only on the second node's disk.
 	own := blockHashes(5000, 20)
 	write(t, clients[1], ns, own)
 	if _, err := clients[1].Demote(t.Context(), ns, own, client.TierRAM); err != nil {
@@ -84,16 +86,17 @@ func TestThreeNodesAreOneCache(t *testing.T) {
 	if err := nodes[1].Stop(); err != nil {
 		t.Fatal(err)
 	}
-	if got := prefix(t, clients[2], ns, own, 2); got != 0 {
-		t.Errorf("%d blocks of a node that is stopped", got)
+	if got := fetchPrefix(t, clients[2], ns, own, 2); got != 0 {
+		t.Errorf("fetched %d blocks from a stopped node", got)
 	}
 	again := nodes[1].Config
 	again.Join = ""
 	nodes[1] = startNode(t, again)
-	eventually(t, "the blocks of the node are back", func() bool { return prefix(t, clients[2], ns, own, 2) == 20 })
+	testutil.Eventually(t, "the restarted node's blocks are available", func() bool { return fetchPrefix(t, clients[2], ns, own, 2) == 20 })
 }
 
-func TestJoinFindsNobody(t *testing.T) {
+func TestJoinWithUnreachableSeed(t *testing.T) {
+	t.Parallel()
 	cfg := clusterConfig(t, "127.0.0.1:1")
 	ctx, cancel := context.WithTimeout(t.Context(), 300*time.Millisecond)
 	defer cancel()
@@ -105,10 +108,10 @@ func TestJoinFindsNobody(t *testing.T) {
 	}
 }
 
-// asker asks a node what operators ask.
-func (n testNode) asker(t testing.TB) *admin.Client {
+// adminClient connects to the node's AdminService.
+func (n testNode) adminClient(t testing.TB) *admin.Client {
 	t.Helper()
-	a, err := admin.Open(patient(client.Config{Socket: n.Config.Socket}))
+	a, err := admin.Open(withLongTimeouts(client.Config{Socket: n.Config.Socket}))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -120,8 +123,9 @@ func (n testNode) asker(t testing.TB) *admin.Client {
 	return a
 }
 
-// Each reason why a block is a hit, or is not, as a person is told it.
+// Explain gives the right verdict for each kind of hit and miss.
 func TestExplain(t *testing.T) {
+	t.Parallel()
 	cfg := clusterConfig(t, "")
 	cfg.ClaimsGrace = 5 * time.Second
 	first := startNode(t, cfg)
@@ -140,27 +144,27 @@ func TestExplain(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	names := blockHashes(0, 7)
-	write(t, c1, ns, names[:1])
-	write(t, c1, ns, names[1:2])
-	write(t, c2, ns, names[2:3])
-	write(t, c2, ns, names[3:4])
-	write(t, c2, otherNS, names[4:5])
-	demoted, err := c1.Demote(t.Context(), ns, names[1:2], client.TierRAM)
+	hashes := blockHashes(0, 7)
+	write(t, c1, ns, hashes[:1])
+	write(t, c1, ns, hashes[1:2])
+	write(t, c2, ns, hashes[2:3])
+	write(t, c2, ns, hashes[3:4])
+	write(t, c2, otherNS, hashes[4:5])
+	demoted, err := c1.Demote(t.Context(), ns, hashes[1:2], client.TierRAM)
 	if err != nil {
 		t.Fatal(demoted, err)
 	}
-	if _, err := c2.Drop(t.Context(), ns, names[3:4]); err != nil {
+	if _, err := c2.Drop(t.Context(), ns, hashes[3:4]); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := c1.WriteBlocks(t.Context(), client.ReserveRequest{Namespace: ns, Hashes: names[6:7], Parts: 1}, client.CommitOptions{},
-		func(row, part int, dst []byte) error { fillPage(dst, names[6], part); return nil }); err != nil {
+	if _, err := c1.WriteBlocks(t.Context(), client.ReserveRequest{Namespace: ns, Hashes: hashes[6:7], Parts: 1}, client.CommitOptions{},
+		func(row, part int, dst []byte) error { fillPage(dst, hashes[6], part); return nil }); err != nil {
 		t.Fatal(err)
 	}
-	a := first.asker(t)
+	a := first.adminClient(t)
 	want := []string{"hit_here", "hit_disk", "hit_remote", "dropped", "layout_differs", "never_stored", "part_missing"}
-	eventually(t, "every block is explained", func() bool {
-		x, err := a.Explain(t.Context(), admin.ExplainRequest{Namespace: ns, Hashes: names})
+	testutil.Eventually(t, "every block is explained", func() bool {
+		x, err := a.Explain(t.Context(), admin.ExplainRequest{Namespace: ns, Hashes: hashes})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -174,8 +178,8 @@ func TestExplain(t *testing.T) {
 	if _, err := a.Explain(t.Context(), admin.ExplainRequest{Tokens: []uint32{1}}); !errors.Is(err, paging.ErrInvalid) {
 		t.Errorf("tokens without a namespace: %v", err)
 	}
-	// What another node is asked for is left out of an answer if it does not come at once.
-	eventually(t, "both nodes tell how they are", func() bool {
+	// A slow peer is omitted from a response, so retry.
+	testutil.Eventually(t, "both nodes report their usage", func() bool {
 		nodes, err := a.Nodes(t.Context())
 		return err == nil && len(nodes) == 2 && !slices.ContainsFunc(nodes, func(n admin.NodeStatus) bool {
 			return n.State != "up" || !n.Reachable || len(n.Tiers) != 2 || n.Claims == 0
@@ -185,8 +189,8 @@ func TestExplain(t *testing.T) {
 	if err != nil || s.Cluster == nil || s.Cluster.Leader == "" || s.Cluster.NodesSeen != 2 || s.Cluster.Claims == 0 {
 		t.Errorf("status: %+v, %v", s.Cluster, err)
 	}
-	eventually(t, "every block is located", func() bool {
-		at, usable, err := c2.Locate(t.Context(), ns, names[:3], false)
+	testutil.Eventually(t, "every block is located", func() bool {
+		at, usable, err := c2.Locate(t.Context(), ns, hashes[:3], false)
 		return err == nil && usable == 3 && len(at) == 2 && at[0].Usable == 2 && at[0].Tiers[client.TierRAM] == 1 && at[0].Tiers[client.TierNVMe] == 2
 	})
 	verdict := func(name paging.BlockHash) string {
@@ -196,15 +200,15 @@ func TestExplain(t *testing.T) {
 		}
 		return x.Blocks[0].Verdict
 	}
-	for i, seen := 0, false; !seen; i++ { // a claim is given up some milliseconds after its block
+	for i, seen := 0, false; !seen; i++ { // a stale claim lasts only milliseconds, so retry until one is observed
 		left := blockHashes(1000+i, 1)
 		write(t, c2, ns, left)
-		eventually(t, "the block is claimed", func() bool { return verdict(left[0]) == "hit_remote" })
+		testutil.Eventually(t, "the block is claimed", func() bool { return verdict(left[0]) == "hit_remote" })
 		if _, err := c2.Drop(t.Context(), ns, left); err != nil {
 			t.Fatal(err)
 		}
 		if seen = verdict(left[0]) == "claim_outdated"; i == 100 {
-			t.Fatal("a claim without a block was never seen")
+			t.Fatal("never observed a stale claim")
 		}
 	}
 	if err := c2.Close(); err != nil {
@@ -213,34 +217,37 @@ func TestExplain(t *testing.T) {
 	if err := second.Stop(); err != nil {
 		t.Fatal(err)
 	}
-	eventually(t, "the owner is known to be out of reach", func() bool { return verdict(names[2]) == "owner_unreachable" })
-	for range 2 { // not only the first time, when it was asked in vain
-		l, err := c1.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: names[2:3], First: 2, Timeout: time.Second})
+	testutil.Eventually(t, "the owner is reported unreachable", func() bool { return verdict(hashes[2]) == "owner_unreachable" })
+	for range 2 { // the second fetch already knows that the peer has failed
+		l, err := c1.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes[2:3], First: 2, Timeout: time.Second})
 		if err != nil {
 			t.Fatal(err)
 		}
-		if len(l.Misses) != 1 || l.Misses[0].Reason != client.ReasonUnreachable && verdict(names[2]) == "owner_unreachable" {
-			t.Errorf("what only a node has that is away: %+v, want unreachable", l.Misses)
+		if len(l.Misses) != 1 || l.Misses[0].Reason != client.ReasonUnreachable && verdict(hashes[2]) == "owner_unreachable" {
+			t.Errorf("fetch from a stopped node: %+v, want unreachable", l.Misses)
 		}
 		l.ReleaseAsync()
+	}
+	if testing.Short() {
+		return // the rest waits for failure detection
 	}
 	down := func(claims int64) bool {
 		nodes, err := a.Nodes(t.Context())
 		return err == nil && slices.ContainsFunc(nodes, func(n admin.NodeStatus) bool { return n.State == "down" && int64(n.Claims) >= claims })
 	}
-	eventually(t, "the directory has it as down", func() bool { return down(0) })
-	if got := verdict(names[2]); got != "owner_unreachable" && down(1) { // its claims are dropped soon
-		t.Errorf("what a node has that is recorded as down: %s", got)
+	testutil.Eventually(t, "the directory marks the node down", func() bool { return down(0) })
+	if got := verdict(hashes[2]); got != "owner_unreachable" && down(1) { // its claims are dropped soon
+		t.Errorf("verdict for a block on a down node: %s", got)
 	}
-	eventually(t, "its claims are dropped", func() bool { return verdict(names[2]) != "owner_unreachable" })
-	if got := verdict(names[2]); got != "unknown" {
-		t.Errorf("what a node stored that is away: %s", got)
+	testutil.Eventually(t, "its claims are dropped", func() bool { return verdict(hashes[2]) != "owner_unreachable" })
+	if got := verdict(hashes[2]); got != "unknown" {
+		t.Errorf("verdict after the claims were dropped: %s", got)
 	}
 }
 
-// A node that never served a model does not keep the others from knowing that a block of
-// it was never stored.
-func TestExplainWhereOneNodeServesTheModel(t *testing.T) {
+// A node that has never registered the namespace does not prevent the verdict "never stored".
+func TestExplainNamespaceOnOneNode(t *testing.T) {
+	t.Parallel()
 	first := startNode(t, clusterConfig(t, ""))
 	second := startNode(t, clusterConfig(t, first.PeerAddr()))
 	ns, err := first.client(t, client.Config{Engine: "test"}).RegisterNamespace(t.Context(), testNamespace(10000, 1))
@@ -248,17 +255,17 @@ func TestExplainWhereOneNodeServesTheModel(t *testing.T) {
 		t.Fatal(err)
 	}
 	for name, n := range map[string]testNode{"the node that serves it": first, "the other": second} {
-		a := n.asker(t)
-		eventually(t, name+" knows", func() bool {
+		a := n.adminClient(t)
+		testutil.Eventually(t, name+" knows", func() bool {
 			x, err := a.Explain(t.Context(), admin.ExplainRequest{Namespace: ns, Hashes: blockHashes(0, 1)})
 			return err == nil && x.Blocks[0].Verdict == "never_stored"
 		})
 	}
 }
 
-// A block that a node has and did not claim is a miss elsewhere, and nobody is told that
-// it was never stored.
-func TestExplainWhatIsNotClaimed(t *testing.T) {
+// An unclaimed block is a miss on other nodes, but is not reported as never stored.
+func TestExplainUnclaimedBlock(t *testing.T) {
+	t.Parallel()
 	cfg := clusterConfig(t, "")
 	cfg.MaxClaims = 20
 	first := startNode(t, cfg)
@@ -271,11 +278,11 @@ func TestExplainWhatIsNotClaimed(t *testing.T) {
 	if _, err := c2.RegisterNamespace(t.Context(), testNamespace(10000, 2)); err != nil {
 		t.Fatal(err)
 	}
-	names := blockHashes(0, 60)
-	write(t, c2, ns, names)
-	a := first.asker(t)
-	eventually(t, "the directory is full, and every block is explained", func() bool {
-		x, err := a.Explain(t.Context(), admin.ExplainRequest{Namespace: ns, Hashes: names})
+	hashes := blockHashes(0, 60)
+	write(t, c2, ns, hashes)
+	a := first.adminClient(t)
+	testutil.Eventually(t, "the directory is full, and every block is explained", func() bool {
+		x, err := a.Explain(t.Context(), admin.ExplainRequest{Namespace: ns, Hashes: hashes})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -285,19 +292,20 @@ func TestExplainWhatIsNotClaimed(t *testing.T) {
 				full++
 			}
 		}
-		return count["hit_remote"] > 0 && count["not_claimed"] >= 40 && full >= 40 && count["hit_remote"]+count["not_claimed"] == len(names)
+		return count["hit_remote"] > 0 && count["not_claimed"] >= 40 && full >= 40 && count["hit_remote"]+count["not_claimed"] == len(hashes)
 	})
 }
 
-// Why a block that was here is a miss now, or one of another tenant is.
-func TestExplainWhatIsGone(t *testing.T) {
+// Explain covers removed blocks and blocks of another tenant.
+func TestExplainRemovedBlock(t *testing.T) {
+	t.Parallel()
 	n := startNode(t, twoTenants(t))
-	e, other := n.raw(t, tokenA, &kvtierv1.Hello{}), n.raw(t, tokenB, &kvtierv1.Hello{})
+	e, other := n.attachRaw(t, tokenA, &kvtierv1.Hello{}), n.attachRaw(t, tokenB, &kvtierv1.Hello{})
 	const size = 64 << 10
 	ns := e.register(size, 1)
-	names := blockHashes(0, 4)
-	e.put(ns, names[:2])
-	e.fetch(ns, names[1:2], time.Millisecond)
+	hashes := blockHashes(0, 4)
+	e.put(ns, hashes[:2])
+	e.fetch(ns, hashes[1:2], time.Millisecond)
 	var revoked []uint64
 	for len(revoked) == 0 {
 		m, err := e.stream.Recv()
@@ -309,16 +317,16 @@ func TestExplainWhatIsGone(t *testing.T) {
 	if err := e.stream.Send(&kvtierv1.AttachRequest{Message: &kvtierv1.AttachRequest_Revoked{Revoked: &kvtierv1.Revoked{LeaseIds: revoked}}}); err != nil {
 		t.Fatal(err)
 	}
-	eventually(t, "the lease ends", func() bool { return n.Metrics().Leases == 0 })
-	fill(t, e, ns, size, 2*int(n.Config.RAMBytes))
-	other.put(other.register(size, 1), names[2:3])
-	e.reserve(ns, names[3:4], time.Minute)
-	a, err := admin.Open(patient(client.Config{Socket: n.Config.Socket, Token: tokenOps}))
+	testutil.Eventually(t, "the lease ends", func() bool { return n.Metrics().Leases == 0 })
+	churnRAM(t, e, ns, size, 2*int(n.Config.RAMBytes))
+	other.put(other.register(size, 1), hashes[2:3])
+	e.reserve(ns, hashes[3:4], time.Minute)
+	a, err := admin.Open(withLongTimeouts(client.Config{Socket: n.Config.Socket, Token: tokenOps}))
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer a.Close()
-	x, err := a.Explain(t.Context(), admin.ExplainRequest{Namespace: paging.NamespaceID(ns), Hashes: names})
+	x, err := a.Explain(t.Context(), admin.ExplainRequest{Namespace: paging.NamespaceID(ns), Hashes: hashes})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -329,9 +337,10 @@ func TestExplainWhatIsGone(t *testing.T) {
 	}
 }
 
-// The directory is saved from any node, and restored on the leader; claims that the
-// snapshot is behind of are repaired from the inventories.
-func TestSnapshotOfTheDirectory(t *testing.T) {
+// A snapshot can be saved on any node and restored on the leader. Newer claims are then rebuilt
+// from the nodes' contents.
+func TestDirectorySnapshot(t *testing.T) {
+	t.Parallel()
 	first := startNode(t, clusterConfig(t, ""))
 	second := startNode(t, clusterConfig(t, first.PeerAddr()))
 	c1, c2 := first.client(t, client.Config{Engine: "test"}), second.client(t, client.Config{Engine: "test"})
@@ -342,33 +351,33 @@ func TestSnapshotOfTheDirectory(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	names := blockHashes(0, 20)
-	write(t, c1, ns, names[:10])
-	eventually(t, "the second node sees them", func() bool { return prefix(t, c2, ns, names[:10], 1) == 10 })
+	hashes := blockHashes(0, 20)
+	write(t, c1, ns, hashes[:10])
+	testutil.Eventually(t, "the second node sees them", func() bool { return fetchPrefix(t, c2, ns, hashes[:10], 1) == 10 })
 	var saved bytes.Buffer
-	if n, err := second.asker(t).SaveSnapshot(t.Context(), &saved); err != nil || n == 0 {
+	if n, err := second.adminClient(t).SaveSnapshot(t.Context(), &saved); err != nil || n == 0 {
 		t.Fatal(n, err)
 	}
-	write(t, c1, ns, names[10:]) // the snapshot does not know of these
-	if _, _, err := second.asker(t).RestoreSnapshot(t.Context(), bytes.NewReader(saved.Bytes())); !errors.Is(err, paging.ErrUnavailable) {
-		t.Errorf("restored by a node that does not lead: %v", err)
+	write(t, c1, ns, hashes[10:]) // not in the snapshot
+	if _, _, err := second.adminClient(t).RestoreSnapshot(t.Context(), bytes.NewReader(saved.Bytes())); !errors.Is(err, paging.ErrUnavailable) {
+		t.Errorf("restore on a follower: %v", err)
 	}
 	damaged := slices.Clone(saved.Bytes())
 	damaged[len(damaged)/2] ^= 1
-	if _, _, err := first.asker(t).RestoreSnapshot(t.Context(), bytes.NewReader(damaged)); !errors.Is(err, paging.ErrCorrupt) {
+	if _, _, err := first.adminClient(t).RestoreSnapshot(t.Context(), bytes.NewReader(damaged)); !errors.Is(err, paging.ErrCorrupt) {
 		t.Errorf("restored a damaged one: %v", err)
 	}
-	nodes, _, err := first.asker(t).RestoreSnapshot(t.Context(), bytes.NewReader(saved.Bytes()))
+	nodes, _, err := first.adminClient(t).RestoreSnapshot(t.Context(), bytes.NewReader(saved.Bytes()))
 	if err != nil || nodes == 0 {
 		t.Fatal(nodes, err)
 	}
-	eventually(t, "what the snapshot is behind of is claimed again", func() bool { return prefix(t, c2, ns, names, 1) == 20 })
+	testutil.Eventually(t, "blocks newer than the snapshot are claimed again", func() bool { return fetchPrefix(t, c2, ns, hashes, 1) == 20 })
 }
 
-// A replica of one cluster never becomes one of another: without cluster.json the
-// node is refused, whether it is to begin a cluster or to join one, and may join when
-// the replica is removed as well.
+// A node with a replica but no cluster.json may neither bootstrap nor join, until the replica is
+// removed too.
 func TestReplicaWithoutItsClusterIsRefused(t *testing.T) {
+	t.Parallel()
 	other := startNode(t, clusterConfig(t, ""))
 	mine := startNode(t, clusterConfig(t, ""))
 	if err := mine.Stop(); err != nil {
@@ -393,18 +402,19 @@ func TestReplicaWithoutItsClusterIsRefused(t *testing.T) {
 	}
 	cfg := mine.Config
 	cfg.Bootstrap, cfg.Join = false, other.PeerAddr()
-	asker := startNode(t, cfg).asker(t)
-	eventually(t, "both know both", func() bool {
-		nodes, err := asker.Nodes(t.Context())
+	adminClient := startNode(t, cfg).adminClient(t)
+	testutil.Eventually(t, "both know both", func() bool {
+		nodes, err := adminClient.Nodes(t.Context())
 		return err == nil && len(nodes) == 2 && nodes[0].State == "up" && nodes[1].State == "up"
 	})
 }
 
-// A start that fails before the node has a replica leaves it of no cluster.
-func TestFailedFirstStartIsOfNoCluster(t *testing.T) {
+// A first start that fails before creating a replica leaves no cluster record.
+func TestFailedFirstStartLeavesNoClusterRecord(t *testing.T) {
+	t.Parallel()
 	other := startNode(t, clusterConfig(t, ""))
 	cfg := clusterConfig(t, "")
-	cfg.PeerListen = other.PeerAddr() // taken
+	cfg.PeerListen = other.PeerAddr() // already in use
 	if _, err := server.Open(t.Context(), cfg, server.Options{Drivers: servertest.Drivers()}); err == nil {
 		t.Fatal("two nodes on one peer port")
 	}
@@ -413,32 +423,33 @@ func TestFailedFirstStartIsOfNoCluster(t *testing.T) {
 	}
 }
 
-// Nodes that listen on all addresses tell others one that these can use, of each port.
-func TestNodesOnAllAddresses(t *testing.T) {
+// Nodes with wildcard listeners advertise a usable address for each port.
+func TestWildcardListeners(t *testing.T) {
+	t.Parallel()
 	open := func(join, advertise string) testNode {
 		cfg := clusterConfig(t, join)
 		cfg.Listen, cfg.PeerListen, cfg.GossipListen, cfg.Insecure = "0.0.0.0:0", "0.0.0.0:0", "0.0.0.0:0", true
 		cfg.PeerAdvertise = advertise
 		return startNode(t, cfg)
 	}
-	first := open("", "127.0.0.1:0") // a machine with several addresses does not say which
+	first := open("", "127.0.0.1:0") // explicit, because the machine may have several addresses
 	nodes := []testNode{first, open(first.PeerAddr(), ""), open(first.PeerAddr(), "")}
-	eventually(t, "all see all at addresses that can be used", func() bool {
+	testutil.Eventually(t, "all nodes advertise usable addresses", func() bool {
 		for _, n := range nodes {
-			known, err := n.asker(t).Nodes(t.Context())
+			known, err := n.adminClient(t).Nodes(t.Context())
 			if err != nil || len(known) != len(nodes) {
 				return false
 			}
 			for _, x := range known {
 				if strings.Contains(x.PeerAddress+x.RPCAddress, "0.0.0.0") || strings.Contains(x.PeerAddress+x.RPCAddress, "[::]") {
-					t.Fatalf("node %s is told at %s and %s", x.Name, x.PeerAddress, x.RPCAddress)
+					t.Fatalf("node %s advertises %s and %s", x.Name, x.PeerAddress, x.RPCAddress)
 				}
 				if !x.Reachable || !x.Seen || x.State != "up" {
 					return false
 				}
 			}
 		}
-		s, err := first.asker(t).Status(t.Context())
+		s, err := first.adminClient(t).Status(t.Context())
 		return err == nil && s.Cluster.Voters == 3 // they reach each other's peer ports
 	})
 	for _, n := range nodes {
@@ -448,8 +459,9 @@ func TestNodesOnAllAddresses(t *testing.T) {
 	}
 }
 
-// A node that cannot listen is refused before others hear of it: they would reckon with it.
-func TestNodeThatCannotListenJoinsNobody(t *testing.T) {
+// A node that cannot bind its sockets fails before the cluster learns of it.
+func TestListenFailurePreventsJoin(t *testing.T) {
+	t.Parallel()
 	cfg := clusterConfig(t, "")
 	cfg.HTTPListen = "127.0.0.1:0"
 	first := startNode(t, cfg)
@@ -466,17 +478,18 @@ func TestNodeThatCannotListenJoinsNobody(t *testing.T) {
 		}
 		for _, name := range []string{"cluster.json", "directory"} {
 			if _, err := os.Stat(filepath.Join(cfg.Dir, name)); !os.IsNotExist(err) {
-				t.Errorf("%s: it has become a node of the cluster: %s: %v", what, name, err)
+				t.Errorf("%s: the node joined the cluster: %s: %v", what, name, err)
 			}
 		}
 	}
-	if nodes, err := first.asker(t).Nodes(t.Context()); err != nil || len(nodes) != 1 {
+	if nodes, err := first.adminClient(t).Nodes(t.Context()); err != nil || len(nodes) != 1 {
 		t.Errorf("%d nodes are known: %v", len(nodes), err)
 	}
 }
 
-// A start that fails on the last thing that it opens gives back the ports before it.
+// A failure in the last startup step releases the ports bound earlier.
 func TestFailedStartReleasesItsPorts(t *testing.T) {
+	t.Parallel()
 	first := startNode(t, clusterConfig(t, ""))
 	free, err := new(net.ListenConfig).Listen(t.Context(), "tcp", "127.0.0.1:0")
 	if err != nil {
@@ -492,34 +505,35 @@ func TestFailedStartReleasesItsPorts(t *testing.T) {
 	}
 	again, err := new(net.ListenConfig).Listen(t.Context(), "tcp", cfg.HTTPListen)
 	if err != nil {
-		t.Fatalf("http-listen of a start that failed: %v", err)
+		t.Fatalf("rebinding http-listen after a failed start: %v", err)
 	}
 	if err := again.Close(); err != nil {
 		t.Error(err)
 	}
 }
 
-// A snapshot may be restored as soon as the node serves: the call waits for a leader.
+// RestoreSnapshot waits for a leader, so it works immediately after startup.
 func TestRestoreRightAfterTheStart(t *testing.T) {
+	t.Parallel()
 	var saved bytes.Buffer
-	if _, err := startNode(t, clusterConfig(t, "")).asker(t).SaveSnapshot(t.Context(), &saved); err != nil {
+	if _, err := startNode(t, clusterConfig(t, "")).adminClient(t).SaveSnapshot(t.Context(), &saved); err != nil {
 		t.Fatal(err)
 	}
-	asker := startNode(t, clusterConfig(t, "")).asker(t)
-	eventually(t, "it is restored", func() bool {
-		began := time.Now()
-		_, _, err := asker.RestoreSnapshot(t.Context(), bytes.NewReader(saved.Bytes()))
-		if err != nil && time.Since(began) < 5*time.Second { // a slow disk may take longer to have a leader
+	adminClient := startNode(t, clusterConfig(t, "")).adminClient(t)
+	testutil.Eventually(t, "it is restored", func() bool {
+		start := time.Now()
+		_, _, err := adminClient.RestoreSnapshot(t.Context(), bytes.NewReader(saved.Bytes()))
+		if err != nil && time.Since(start) < 5*time.Second { // only a lower bound, so load cannot break it
 			t.Fatalf("it did not wait: %v", err)
 		}
 		return err == nil
 	})
 }
 
-// A node is started from a copy of the data directory of one that runs: it is refused
-// with the address of that one, whether it asks that one or another, and nothing
-// changes at either. Without what makes it the same node it is one of its own.
+// A node started from a copy of a running node's data directory is refused with the original's
+// address, whichever seed it uses. Once its identity is removed it joins as a new node.
 func TestCopiedDataDirectoryIsRefused(t *testing.T) {
+	t.Parallel()
 	original := startNode(t, clusterConfig(t, ""))
 	third := startNode(t, clusterConfig(t, original.PeerAddr()))
 	c := original.client(t, client.Config{Engine: "test"})
@@ -527,9 +541,9 @@ func TestCopiedDataDirectoryIsRefused(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	names := blockHashes(0, 20)
-	write(t, c, ns, names)
-	if _, err := c.Demote(t.Context(), ns, names, client.TierRAM); err != nil {
+	hashes := blockHashes(0, 20)
+	write(t, c, ns, hashes)
+	if _, err := c.Demote(t.Context(), ns, hashes, client.TierRAM); err != nil {
 		t.Fatal(err)
 	}
 	if err := c.Close(); err != nil {
@@ -550,9 +564,9 @@ func TestCopiedDataDirectoryIsRefused(t *testing.T) {
 	if _, err := reader.RegisterNamespace(t.Context(), testNamespace(10000, 2)); err != nil {
 		t.Fatal(err)
 	}
-	asker := third.asker(t)
+	adminClient := third.adminClient(t)
 	known := func() string {
-		nodes, err := asker.Nodes(t.Context())
+		nodes, err := adminClient.Nodes(t.Context())
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -565,7 +579,7 @@ func TestCopiedDataDirectoryIsRefused(t *testing.T) {
 		return out.String()
 	}
 	var before string
-	eventually(t, "the original is back", func() bool {
+	testutil.Eventually(t, "the original is back", func() bool {
 		before = known()
 		return strings.Contains(before, original.PeerAddr()+" 20") && strings.Contains(before, third.PeerAddr())
 	})
@@ -574,21 +588,22 @@ func TestCopiedDataDirectoryIsRefused(t *testing.T) {
 		refused := original.Metrics().Cluster.Port.Refused["same_node"]
 		s, err := server.Open(t.Context(), copied, server.Options{Drivers: servertest.Drivers()})
 		if err == nil {
-			t.Fatal(errors.Join(errors.New("a copy of a node that runs was started"), s.Close()))
+			t.Fatal(errors.Join(errors.New("a copy of a running node started"), s.Close()))
 		}
 		for _, want := range []string{copied.Dir, original.PeerAddr(), "node.json", "is a copy"} {
 			if !errors.Is(err, paging.ErrIncompatible) || !strings.Contains(err.Error(), want) {
 				t.Errorf("join %q: %v, want %q", join, err, want)
 			}
 		}
-		eventually(t, "it is counted", func() bool { return original.Metrics().Cluster.Port.Refused["same_node"] > refused })
+		testutil.Eventually(t, "it is counted", func() bool { return original.Metrics().Cluster.Port.Refused["same_node"] > refused })
 	}
 	if third.Metrics().Cluster.Conflicts == 0 {
 		t.Error("the third node counted no conflict")
 	}
-	eventually(t, "the nodes are as before", func() bool { return known() == before }) // a busy one may be out of sight for a moment
-	if got := prefix(t, reader, ns, names, 2); got != len(names) {
-		t.Errorf("%d blocks of the original, want %d", got, len(names))
+	// A busy node can briefly drop out of gossip.
+	testutil.Eventually(t, "the node list is unchanged", func() bool { return known() == before })
+	if got := fetchPrefix(t, reader, ns, hashes, 2); got != len(hashes) {
+		t.Errorf("%d blocks of the original, want %d", got, len(hashes))
 	}
 
 	for _, name := range []string{"node.json", "cluster.json", "directory", "sessions"} {
@@ -598,5 +613,5 @@ func TestCopiedDataDirectoryIsRefused(t *testing.T) {
 	}
 	copied.Join = third.PeerAddr()
 	own := startNode(t, copied)
-	eventually(t, "a node of its own, with its pages", func() bool { return strings.Contains(known(), own.PeerAddr()+" 20") })
+	testutil.Eventually(t, "the copy joins as a new node with its pages", func() bool { return strings.Contains(known(), own.PeerAddr()+" 20") })
 }

@@ -10,6 +10,7 @@ import (
 
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/paging/shm"
+	"github.com/kvtier/kvtier/paging/testutil"
 	"github.com/kvtier/kvtier/server/auth"
 	"golang.org/x/sys/unix"
 
@@ -17,9 +18,9 @@ import (
 	"github.com/kvtier/kvtier/server/servertest"
 )
 
-// lingering is the only descriptor of a socket whose close waits, for a minute or until the
-// test ends, for a peer that reads nothing.
-func lingering(t *testing.T) int {
+// lingeringFD returns the only descriptor of a socket whose close blocks for a minute, or until the
+// test ends.
+func lingeringFD(t *testing.T) int {
 	t.Helper()
 	l, err := net.ListenTCP("tcp", &net.TCPAddr{IP: net.IPv4(127, 0, 0, 1)})
 	if err != nil {
@@ -54,46 +55,47 @@ func lingering(t *testing.T) int {
 	return fd
 }
 
-// What an engine sends as its region can be a file that nobody can close soon: neither other
-// engines wait for it, nor the node.
-func TestRegionThatCannotBeClosed(t *testing.T) {
+// An engine may send a descriptor whose close blocks. That must delay neither other engines nor
+// shutdown.
+func TestRegionFDWithBlockingClose(t *testing.T) {
+	t.Parallel()
 	n := startNode(t, servertest.Config(t))
 	over := make(chan struct{}, 2)
 	for _, kind := range []shm.Kind{
-		shm.KindRegion, // refused when it comes: there is no device
-		shm.KindFile,   // left over when the engine goes
+		shm.KindRegion, // rejected on arrival, because there is no device
+		shm.KindFile,   // closed when the engine detaches
 	} {
 		a, _, err := n.Server.Attachments().Attach(t.Context(), auth.Caller{Tenant: auth.DefaultTenant, Role: auth.RoleEngine, Local: true}, &kvtierv1.Hello{StagingBytes: 4096})
 		if err != nil {
 			t.Fatal(err)
 		}
-		fd := lingering(t)
+		fd := lingeringFD(t)
 		go func() {
 			a.ReceiveRegionFD(shm.Extent{ID: 1, Kind: kind, Bytes: 4096, FD: fd})
 			a.Detach()
 			over <- struct{}{}
 		}()
 	}
-	<-over // that one goes at once
-	other := n.raw(t, "", &kvtierv1.Hello{})
+	<-over // the second engine detaches immediately
+	other := n.attachRaw(t, "", &kvtierv1.Hello{})
 	other.reserve(other.register(4096, 1), blockHashes(0, 4), 50*time.Millisecond)
-	eventually(t, "the reservation of another engine expires", func() bool { return n.Metrics().ReservationsExpired == 1 })
+	testutil.Eventually(t, "the reservation of another engine expires", func() bool { return n.Metrics().ReservationsExpired == 1 })
 	if err := n.Stop(); err != nil {
 		t.Error(err)
 	}
 	<-over
 }
 
-// Descriptors of regions that were never registered, as their calls failed, keep no place that
-// later ones need.
-func TestRegionsThatWereNeverRegistered(t *testing.T) {
+// Descriptors that are never registered are evicted to make room for later ones.
+func TestUnregisteredRegionFDsAreEvicted(t *testing.T) {
+	t.Parallel()
 	n := startNode(t, servertest.Config(t))
 	a, _, err := n.Server.Attachments().Attach(t.Context(), auth.Caller{Tenant: auth.DefaultTenant, Role: auth.RoleEngine, Local: true}, &kvtierv1.Hello{StagingBytes: 4096})
 	if err != nil {
 		t.Fatal(err)
 	}
 	const regions = 17
-	var ends [regions]*os.File // of pipes whose other ends the node has
+	var ends [regions]*os.File // read ends; the node has the write ends
 	for i := range ends {
 		var fds [2]int
 		if err := unix.Pipe2(fds[:], unix.O_CLOEXEC|unix.O_NONBLOCK); err != nil {
@@ -104,7 +106,7 @@ func TestRegionsThatWereNeverRegistered(t *testing.T) {
 		a.ReceiveRegionFD(shm.Extent{ID: paging.ExtentID(i + 1), Kind: shm.KindFile, Bytes: 4096, FD: fds[1]})
 	}
 	if _, err := a.RegisterRegion(t.Context(), paging.NamespaceID{}, &kvtierv1.RegisterRegionRequest{Handle: regions}); !errors.Is(err, paging.ErrUnknownNamespace) {
-		t.Errorf("the last one, for a namespace that is not known: %v", err)
+		t.Errorf("registering the last descriptor with an unknown namespace: %v", err)
 	}
 	for _, i := range []int{0, regions - 1} {
 		if err := ends[i].SetReadDeadline(time.Now().Add(time.Minute)); err != nil {

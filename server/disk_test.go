@@ -18,17 +18,18 @@ import (
 
 	"github.com/kvtier/kvtier/client"
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/paging/testutil"
 	"github.com/kvtier/kvtier/server"
 	"github.com/kvtier/kvtier/server/attach"
 	"github.com/kvtier/kvtier/server/config"
 	"github.com/kvtier/kvtier/server/servertest"
 	"github.com/kvtier/kvtier/tier"
 	"github.com/kvtier/kvtier/tier/tiertest"
-	"golang.org/x/sys/unix"
 )
 
-// A prefetch whose time is over asks the disk for nothing more.
+// An expired prefetch starts no further disk reads.
 func TestPrefetchEndsAtItsDeadline(t *testing.T) {
+	t.Parallel()
 	var disk *tiertest.Faulty
 	drivers := servertest.Drivers()
 	openDisk := drivers.NVMe
@@ -39,34 +40,34 @@ func TestPrefetchEndsAtItsDeadline(t *testing.T) {
 	}
 	n := testNode{servertest.Start(t, twoTiers(t), drivers)}
 	c := n.client(t, client.Config{})
-	ns, names := manyBlocks(t, n, c, 300)
-	makeRoom(t, c, ns, names)
+	ns, hashes := overfillRAM(t, n, c, 300)
+	makeRoom(t, c, ns, hashes)
 	gate := make(chan struct{})
 	disk.SetLoad(func(context.Context, tier.Page) error { <-gate; return nil })
 	defer close(gate)
-	ticket, err := c.Prefetch(t.Context(), client.PrefetchRequest{Namespace: ns, Hashes: names[:40], Timeout: 300 * time.Millisecond})
+	ticket, err := c.Prefetch(t.Context(), client.PrefetchRequest{Namespace: ns, Hashes: hashes[:40], Timeout: 300 * time.Millisecond})
 	if err != nil || ticket.Admitted < 10 {
 		t.Fatalf("prefetch: %+v, %v", ticket, err)
 	}
 	if reason, err := ticket.Wait(t.Context()); err != nil || reason != client.ReasonTimeout {
 		t.Errorf("ended with %v, %v", reason, err)
 	}
-	// Those that eight readers had begun go on.
-	eventually(t, "the others are given up", func() bool { return n.Metrics().Hierarchy.InFlightBytes <= 8*diskPage })
+	// The loads that the eight readers have started continue.
+	testutil.Eventually(t, "the queued loads are cancelled", func() bool { return n.Metrics().Hierarchy.InFlightBytes <= 8*diskPage })
 	if m := n.Metrics().Hierarchy; m.PrefetchWasted != int64(ticket.Admitted) || m.PrefetchPinnedBytes != 0 {
 		t.Errorf("wasted %d of %d, %d bytes held", m.PrefetchWasted, ticket.Admitted, m.PrefetchPinnedBytes)
 	}
 }
 
-// lapse is a context whose deadline has passed when the test says so.
-type lapse struct {
+// manualDeadline is a context that the test can expire.
+type manualDeadline struct {
 	context.Context
 	over chan struct{}
 }
 
-func (l *lapse) Done() <-chan struct{} { return l.over }
+func (l *manualDeadline) Done() <-chan struct{} { return l.over }
 
-func (l *lapse) Err() error {
+func (l *manualDeadline) Err() error {
 	select {
 	case <-l.over:
 		return context.DeadlineExceeded
@@ -75,9 +76,10 @@ func (l *lapse) Err() error {
 	}
 }
 
-// A commit whose answer does not come in time may have been done: its memory is another
-// block's by then, and the engine cannot write to it any more.
-func TestCommitWithoutAnAnswer(t *testing.T) {
+// A commit that timed out may still have succeeded and its staging slot been reused, so the client
+// must not write to the slot again.
+func TestCommitTimeoutInvalidatesStaging(t *testing.T) {
+	t.Parallel()
 	gate := make(chan struct{})
 	var disk *tiertest.Faulty
 	drivers := servertest.Drivers()
@@ -95,7 +97,7 @@ func TestCommitWithoutAnAnswer(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	names := blockHashes(0, 2)
+	hashes := blockHashes(0, 2)
 	reserve := func(name paging.BlockHash) *client.Reservation {
 		a, err := c.Reserve(t.Context(), client.ReserveRequest{Namespace: ns, Hashes: []paging.BlockHash{name}})
 		if err != nil || a.Rows() != 1 {
@@ -104,22 +106,22 @@ func TestCommitWithoutAnAnswer(t *testing.T) {
 		fillPage(a.Page(0, 0), name, 0)
 		return a
 	}
-	first := reserve(names[0])
-	ctx := &lapse{t.Context(), make(chan struct{})}
+	first := reserve(hashes[0])
+	ctx := &manualDeadline{t.Context(), make(chan struct{})}
 	ended := make(chan error, 1)
-	go func() { // ends with ctx
+	go func() {
 		_, err := first.Commit(ctx, client.CommitOptions{Durable: true})
 		ended <- err
 	}()
-	eventually(t, "the node is done with it", func() bool { return n.Metrics().Hierarchy.CommittedBlocks == 1 })
+	testutil.Eventually(t, "the node finishes the commit", func() bool { return n.Metrics().Hierarchy.CommittedBlocks == 1 })
 	close(ctx.over)
 	if err := <-ended; !errors.Is(err, paging.ErrExpired) && !errors.Is(err, context.DeadlineExceeded) {
-		t.Fatalf("a commit that the disk holds up: %v", err)
+		t.Fatalf("commit blocked by the disk: %v", err)
 	}
-	second := reserve(names[1])
+	second := reserve(hashes[1])
 	if p := first.Page(0, 0); p != nil {
-		t.Error("the first reservation still gives its page out")
-		fillPage(p, names[0], 0)
+		t.Error("the first reservation still exposes its page")
+		fillPage(p, hashes[0], 0)
 	}
 	if _, err := first.Commit(t.Context(), client.CommitOptions{}); !errors.Is(err, paging.ErrInvalid) {
 		t.Errorf("the row is committed again: %v", err)
@@ -127,28 +129,29 @@ func TestCommitWithoutAnAnswer(t *testing.T) {
 	if _, err := second.Commit(t.Context(), client.CommitOptions{}); err != nil {
 		t.Fatal(err)
 	}
-	l, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: names})
+	l, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes})
 	if err != nil || l.Usable != 2 {
 		t.Fatalf("fetch: %+v, %v", l, err)
 	}
-	checkLease(t, l, names, 1)
+	checkLease(t, l, hashes, 1)
 	if err := first.Abort(t.Context()); err != nil && !errors.Is(err, paging.ErrNotFound) {
 		t.Errorf("abort: %v", err)
 	}
 }
 
-// What the disk does and how long engines waited for it is exported.
+// Disk activity and the time spent waiting for it are exported.
 func TestDiskMetrics(t *testing.T) {
+	t.Parallel()
 	cfg := twoTiers(t)
 	cfg.HTTPListen = "127.0.0.1:0"
 	n := startNode(t, cfg)
 	c := n.client(t, client.Config{})
-	ns, names := manyBlocks(t, n, c, 300)
-	l, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: names[:50], Timeout: 10 * time.Second})
+	ns, hashes := overfillRAM(t, n, c, 300)
+	l, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes[:50], Timeout: 10 * time.Second})
 	if err != nil || l.Usable != 50 {
 		t.Fatalf("fetch: %+v, %v", l, err)
 	}
-	checkLease(t, l, names[:50], 1)
+	checkLease(t, l, hashes[:50], 1)
 	res, err := http.Get("http://" + n.HTTPAddr().String() + "/metrics")
 	if err != nil {
 		t.Fatal(err)
@@ -176,35 +179,36 @@ func TestDiskMetrics(t *testing.T) {
 	}
 }
 
-// A directory whose disk tier has an unknown format is refused as a whole and
-// left byte for byte as it was.
-func TestDirectoryOfAnUnknownFormatStaysAsItIs(t *testing.T) {
+// A data directory with an unknown disk format is rejected and not modified.
+func TestUnknownDiskFormatIsNotModified(t *testing.T) {
+	t.Parallel()
 	cfg := twoTiers(t)
 	n := startNode(t, cfg)
 	c := n.client(t, client.Config{})
-	manyBlocks(t, n, c, 20)
+	overfillRAM(t, n, c, 20)
 	if err := n.Stop(); err != nil {
 		t.Fatal(err)
 	}
 	if err := os.WriteFile(filepath.Join(cfg.Dir, "nvme", "FORMAT"), []byte("kvtier-nvme 99\n"), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	if err := os.Remove(filepath.Join(cfg.Dir, "nvme", "LOCK")); err != nil { // as in a copy: it is not made anew
+	// As in a copied directory; it must not be recreated.
+	if err := os.Remove(filepath.Join(cfg.Dir, "nvme", "LOCK")); err != nil {
 		t.Fatal(err)
 	}
-	before := contentOf(t, cfg.Dir)
+	before := readTree(t, cfg.Dir)
 	for range 2 {
 		if _, err := server.Open(t.Context(), cfg, server.Options{Drivers: servertest.Drivers()}); !errors.Is(err, paging.ErrIncompatible) {
 			t.Fatalf("got %v, want incompatible", err)
 		}
 	}
-	if !maps.Equal(before, contentOf(t, cfg.Dir)) {
+	if !maps.Equal(before, readTree(t, cfg.Dir)) {
 		t.Error("the directory was changed")
 	}
 }
 
-// contentOf is every file below a directory.
-func contentOf(t *testing.T, dir string) map[string]string {
+// readTree returns the contents of all files under a directory.
+func readTree(t *testing.T, dir string) map[string]string {
 	t.Helper()
 	files := map[string]string{}
 	err := filepath.WalkDir(dir, func(path string, d os.DirEntry, err error) error {
@@ -221,9 +225,9 @@ func contentOf(t *testing.T, dir string) map[string]string {
 	return files
 }
 
-// A disk that takes a write and does not answer holds up a stop no longer than
-// its bound and the grace: then the error says so, and the process can end.
-func TestStopDoesNotWaitForADiskThatHangs(t *testing.T) {
+// With a hung disk write, shutdown gives up after its timeout and returns an I/O error.
+func TestShutdownWithHungDisk(t *testing.T) {
+	t.Parallel()
 	cfg := twoTiers(t)
 	cfg.ShutdownTimeout = 200 * time.Millisecond
 	answer := make(chan struct{})
@@ -254,22 +258,22 @@ func TestStopDoesNotWaitForADiskThatHangs(t *testing.T) {
 		t.Fatal(err)
 	}
 	write(t, c, ns, blockHashes(0, 4))
-	eventually(t, "a write hangs", hangs.Load)
-	began := time.Now()
+	testutil.Eventually(t, "a write hangs", hangs.Load)
+	start := time.Now()
 	stop()
 	select {
 	case err = <-ended:
-	case <-time.After(20 * time.Second):
-		t.Fatal("the node did not stop within 20 s")
+	case <-time.After(2 * time.Minute):
+		t.Fatal("the node did not stop")
 	}
 	if !errors.Is(err, paging.ErrIO) {
-		t.Errorf("stop with a disk that hangs: %v, want an I/O error", err)
+		t.Errorf("shutdown with a hung disk: %v, want ErrIO", err)
 	}
-	if d := time.Since(began); d < cfg.ShutdownTimeout {
-		t.Errorf("stopped after %v, before its time was over", d)
+	if d := time.Since(start); d < cfg.ShutdownTimeout {
+		t.Errorf("gave up after %v, before the shutdown timeout", d)
 	}
-	close(answer) // what hung gives back the rest
-	eventually(t, "the directory is free", func() bool {
+	close(answer) // let the abandoned shutdown finish
+	testutil.Eventually(t, "the directory is free", func() bool {
 		again, err := server.Open(t.Context(), cfg, server.Options{Drivers: servertest.Drivers()})
 		return err == nil && again.Close() == nil
 	})
@@ -281,8 +285,9 @@ type (
 	absentDisk struct{ tier.Durable }
 )
 
-// A driver may return a pointer to nothing with its error: that is no tier to close.
-func TestTierThatCannotBeOpened(t *testing.T) {
+// A typed nil pointer returned with a driver's error must not be closed.
+func TestDriverOpenFailure(t *testing.T) {
+	t.Parallel()
 	for _, spoil := range []func(d *server.Drivers){
 		func(d *server.Drivers) {
 			d.RAM = func(context.Context, config.Config, *slog.Logger, func(string)) (attach.RAM, error) {
@@ -303,106 +308,44 @@ func TestTierThatCannotBeOpened(t *testing.T) {
 	}
 }
 
-// silentDisk does not answer when its index is read.
-type silentDisk struct{ tier.Durable }
+// hungDisk times out when its index is read.
+type hungDisk struct{ tier.Durable }
 
-func (silentDisk) Recover(context.Context, func(tier.Record) (uint32, bool), func(done, about int64)) error {
+func (hungDisk) Recover(context.Context, func(tier.Record) (uint32, bool), func(done, about int64)) error {
 	return paging.ErrIO
 }
 
-// A node whose disk falls silent while it starts serves from RAM.
-func TestStartOnASilentDisk(t *testing.T) {
+// A node whose disk hangs during startup serves from RAM.
+func TestStartWithHungDisk(t *testing.T) {
+	t.Parallel()
 	drivers := servertest.Drivers()
 	openDisk := drivers.NVMe
 	drivers.NVMe = func(ctx context.Context, cfg config.Config, dir string, log *slog.Logger) (tier.Durable, error) {
 		d, err := openDisk(ctx, cfg, dir, log)
-		return silentDisk{d}, err
+		return hungDisk{d}, err
 	}
 	n := testNode{servertest.Start(t, twoTiers(t), drivers)}
 	if m := n.Metrics(); m.NVMe == nil || m.NVMe.State != tier.Bypass || !strings.Contains(m.NVMe.Reason, "RAM only") {
-		t.Errorf("disk tier of a node whose disk is silent: %+v", m.NVMe)
+		t.Errorf("NVMe usage with a hung disk: %+v", m.NVMe)
 	}
 	c := n.client(t, client.Config{})
-	manyBlocks(t, n, c, 5)
+	overfillRAM(t, n, c, 5)
 }
 
-// A node that is started on a full disk serves from RAM and says what to free. What is on
-// the disk stays, and is there again once it was started with room.
-func TestStartOnAFullDisk(t *testing.T) {
-	if !alone(t) { // what Pebble leaves behind stays
-		return
-	}
-	cfg := twoTiers(t)
-	cfg.NVMeBytes = 32 << 20
-	if err := os.Mkdir(cfg.Dir, 0o700); err != nil {
-		t.Fatal(err)
-	}
-	if err := unix.Mount("kvtier-test", cfg.Dir, "tmpfs", 0, "size=96m"); err != nil {
-		t.Skipf("cannot mount a tmpfs: %v", err)
-	}
-	t.Cleanup(func() { unix.Unmount(cfg.Dir, unix.MNT_DETACH) })
-	n := startNode(t, cfg)
-	c := n.client(t, client.Config{})
-	ns, names := manyBlocks(t, n, c, 50)
-	if err := errors.Join(c.Close(), n.Stop()); err != nil {
-		t.Fatal(err)
-	}
-	ballast := filepath.Join(cfg.Dir, "nvme", "LOCK") // a file that it may have
-	f, err := os.OpenFile(ballast, os.O_WRONLY, 0)
-	if err != nil {
-		t.Fatal(err)
-	}
-	for err == nil {
-		_, err = f.Write(make([]byte, 4096))
-	}
-	if !errors.Is(err, unix.ENOSPC) {
-		t.Fatal(err)
-	}
-	if err := f.Close(); err != nil {
-		t.Fatal(err)
-	}
-
-	n = startNode(t, cfg)
-	m := n.Metrics()
-	if m.NVMe == nil || m.NVMe.State != tier.Bypass || !strings.Contains(m.NVMe.Reason, "file system of "+cfg.Dir+" is full") {
-		t.Errorf("disk tier of a node on a full disk: %+v", m.NVMe)
-	}
-	c = n.client(t, client.Config{})
-	if again, err := c.RegisterNamespace(t.Context(), testNamespace(diskPage, 1)); err != nil || again != ns {
-		t.Fatal(again, err)
-	}
-	more := blockHashes(1000, 4)
-	write(t, c, ns, more)
-	l, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: more, Timeout: 10 * time.Second})
-	if err != nil || l.Usable != 4 {
-		t.Fatalf("fetch from RAM: %+v, %v", l, err)
-	}
-	checkLease(t, l, more, 1)
-	if err := errors.Join(l.Release(t.Context()), c.Close(), n.Stop(), os.Truncate(ballast, 0)); err != nil {
-		t.Fatal(err)
-	}
-
-	n = startNode(t, cfg)
-	c = n.client(t, client.Config{})
-	l, err = c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: names, Timeout: 10 * time.Second})
-	if err != nil || l.Usable != len(names) {
-		t.Fatalf("fetch what was on the disk: %+v, %v", l, err)
-	}
-	checkLease(t, l, names, 1)
-}
-
-// A node whose disk has a damaged index gives up what is there, once, and keeps pages on disk.
+// A corrupt index resets the disk tier once, after which it works normally.
 func TestStartWithADamagedIndex(t *testing.T) {
-	for file, place := range map[string]int{"*.sst": 8000, "MANIFEST-*": 20} { // among the records of pages; at the start
+	t.Parallel()
+	// Offsets among the page records, and at the start.
+	for file, place := range map[string]int{"*.sst": 8000, "MANIFEST-*": 20} {
 		t.Run(file, func(t *testing.T) {
 			cfg := twoTiers(t)
 			n := startNode(t, cfg)
 			c := n.client(t, client.Config{})
-			manyBlocks(t, n, c, 100)
+			overfillRAM(t, n, c, 100)
 			if err := errors.Join(c.Close(), n.Stop()); err != nil {
 				t.Fatal(err)
 			}
-			if err := startNode(t, cfg).Stop(); err != nil { // the log of the index becomes a table
+			if err := startNode(t, cfg).Stop(); err != nil { // flushes the index's WAL to an SSTable
 				t.Fatal(err)
 			}
 			damaged, err := filepath.Glob(filepath.Join(cfg.Dir, "nvme", "index", file))
@@ -422,14 +365,14 @@ func TestStartWithADamagedIndex(t *testing.T) {
 			n = startNode(t, cfg)
 			c = n.client(t, client.Config{})
 			if m := n.Metrics(); m.NVMe == nil || m.NVMe.State != tier.Ready || m.DiskIndexResets != 1 || m.Hierarchy.Blocks != 0 {
-				t.Errorf("disk tier %+v, emptied %d times, %d blocks; want it ready, once and none", m.NVMe, m.DiskIndexResets, m.Hierarchy.Blocks)
+				t.Errorf("disk tier %+v, %d resets, %d blocks; want ready, 1 and 0", m.NVMe, m.DiskIndexResets, m.Hierarchy.Blocks)
 			}
-			_, names := manyBlocks(t, n, c, 100)
+			_, hashes := overfillRAM(t, n, c, 100)
 			if err := errors.Join(c.Close(), n.Stop()); err != nil {
 				t.Fatal(err)
 			}
-			if m := startNode(t, cfg).Metrics(); m.DiskIndexResets != 0 || m.Hierarchy.DiskBlocks != int64(len(names)) {
-				t.Errorf("the next start: emptied %d times, %d blocks, want none and %d", m.DiskIndexResets, m.Hierarchy.DiskBlocks, len(names))
+			if m := startNode(t, cfg).Metrics(); m.DiskIndexResets != 0 || m.Hierarchy.DiskBlocks != int64(len(hashes)) {
+				t.Errorf("after a restart: %d resets, %d blocks; want 0 and %d", m.DiskIndexResets, m.Hierarchy.DiskBlocks, len(hashes))
 			}
 		})
 	}

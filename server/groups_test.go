@@ -8,14 +8,16 @@ import (
 
 	"github.com/kvtier/kvtier/client"
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/paging/testutil"
 	"github.com/kvtier/kvtier/proto/kvstatus"
+
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/servertest"
 )
 
 var secret = bytes.Repeat([]byte("s"), 16)
 
-// tensorParallel is a layout with a part per rank, and one that all ranks read.
+// tensorParallel returns a layout with one part per rank and one replicated part.
 func tensorParallel(ranks int) paging.Namespace {
 	ns := testNamespace(4096, 0)
 	ns.Layout.TP = uint32(ranks)
@@ -26,9 +28,10 @@ func tensorParallel(ranks int) paging.Namespace {
 	return ns
 }
 
-// The scheduler's fetch decides for all ranks; each worker adopts its parts; the
-// pins go when the last of them has released.
+// The scheduler fetches for all ranks, each worker adopts its parts, and the pages are unpinned
+// after the last release.
 func TestAdopt(t *testing.T) {
+	t.Parallel()
 	n := startNode(t, servertest.Config(t))
 	group := func(ranks ...uint32) *client.Client {
 		return n.client(t, client.Config{Group: "g", GroupSecret: secret, Ranks: ranks})
@@ -40,14 +43,14 @@ func TestAdopt(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	names := blockHashes(0, 4)
+	hashes := blockHashes(0, 4)
 	for _, w := range []*client.Client{w0, w1} {
 		if id, err := w.RegisterNamespace(t.Context(), layout); err != nil || id != ns {
 			t.Fatal(id, err)
 		}
-		write(t, w, ns, names)
+		write(t, w, ns, hashes)
 	}
-	l, err := scheduler.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: names, ForGroup: true})
+	l, err := scheduler.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes, ForGroup: true})
 	if err != nil || l.Usable != 4 || len(l.AdoptToken) != 16 {
 		t.Fatalf("fetch for the group: %+v, %v", l, err)
 	}
@@ -67,13 +70,13 @@ func TestAdopt(t *testing.T) {
 		for row := range al.Rows {
 			for _, part := range []int{rank, 2} {
 				v, ok := al.Page(row, part)
-				if !ok || !bytes.Equal(v.Bytes(), wantPage(4096, names[row], part)) {
+				if !ok || !bytes.Equal(v.Bytes(), wantPage(4096, hashes[row], part)) {
 					t.Errorf("rank %d row %d part %d: wrong page", rank, row, part)
 				}
 				v.Close()
 			}
 			if _, ok := al.Page(row, 1-rank); ok {
-				t.Errorf("rank %d was given the part of the other", rank)
+				t.Errorf("rank %d received another rank's part", rank)
 			}
 		}
 		adopted = append(adopted, al)
@@ -94,9 +97,9 @@ func TestAdopt(t *testing.T) {
 	}
 }
 
-// A rank that attached after a fetch finds parts of its own missing there, and takes no others
-// for them.
-func TestAdoptByARankThatCameLater(t *testing.T) {
+// A rank that attached after the fetch gets an error, never another rank's parts.
+func TestAdoptByLateRank(t *testing.T) {
+	t.Parallel()
 	n := startNode(t, servertest.Config(t))
 	group := func(ranks ...uint32) *client.Client {
 		return n.client(t, client.Config{Group: "g", GroupSecret: secret, Ranks: ranks})
@@ -106,15 +109,15 @@ func TestAdoptByARankThatCameLater(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	names := blockHashes(0, 4)
-	write(t, writer, ns, names[:2])
+	hashes := blockHashes(0, 4)
+	write(t, writer, ns, hashes[:2])
 	scheduler := group()
 	for _, c := range []*client.Client{scheduler, group(0)} {
 		if _, err := c.RegisterNamespace(t.Context(), tensorParallel(2)); err != nil {
 			t.Fatal(err)
 		}
 	}
-	l, err := scheduler.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: names, ForGroup: true, Mode: client.ModeSet})
+	l, err := scheduler.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes, ForGroup: true, Mode: client.ModeSet})
 	if err != nil || l.Usable != 2 {
 		t.Fatalf("%+v, %v", l, err)
 	}
@@ -128,9 +131,9 @@ func TestAdoptByARankThatCameLater(t *testing.T) {
 	}
 }
 
-// A part that all ranks read is adopted by each of them: the first does not end
-// the token for the second.
+// The first rank to adopt a replicated part does not invalidate the token for the others.
 func TestReplicatedPartIsAdoptedByEachRank(t *testing.T) {
+	t.Parallel()
 	n := startNode(t, servertest.Config(t))
 	layout := testNamespace(4096, 1)
 	layout.Layout.TP = 2
@@ -156,18 +159,19 @@ func TestReplicatedPartIsAdoptedByEachRank(t *testing.T) {
 		checkLease(t, al, blockHashes(0, 2), 1)
 	}
 	l.ReleaseAsync()
-	eventually(t, "nothing is pinned", func() bool { return n.Metrics().Hierarchy.LeasedBytes == 0 })
+	testutil.Eventually(t, "nothing is pinned", func() bool { return n.Metrics().Hierarchy.LeasedBytes == 0 })
 }
 
 func TestTokenEndsWithItsSchedulerOrGroup(t *testing.T) {
+	t.Parallel()
 	n := startNode(t, servertest.Config(t))
 	hello := func() *kvtierv1.Hello { return &kvtierv1.Hello{GroupId: "g", GroupSecret: secret} }
-	e := n.raw(t, "", hello())
+	e := n.attachRaw(t, "", hello())
 	ns := e.register(4096, 1)
-	names := blockHashes(0, 2)
-	e.put(ns, names)
+	hashes := blockHashes(0, 2)
+	e.put(ns, hashes)
 	decide := func() *kvtierv1.FetchResponse {
-		res, err := e.pages.Fetch(e.ctx, &kvtierv1.FetchRequest{Attachment: e.id, NamespaceId: ns, BlockHashes: packNames(names), ForGroup: true})
+		res, err := e.pages.Fetch(e.ctx, &kvtierv1.FetchRequest{Attachment: e.id, NamespaceId: ns, BlockHashes: packHashes(hashes), ForGroup: true})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -182,8 +186,8 @@ func TestTokenEndsWithItsSchedulerOrGroup(t *testing.T) {
 		t.Errorf("dropped: %d tokens, %d bytes", m.AdoptTokens, m.Hierarchy.LeasedBytes)
 	}
 	kept := decide()
-	// Another group, and a wrong secret, get nothing of it.
-	other := n.raw(t, "", &kvtierv1.Hello{GroupId: "h", GroupSecret: secret})
+	// The token is useless to another group, or without the secret.
+	other := n.attachRaw(t, "", &kvtierv1.Hello{GroupId: "h", GroupSecret: secret})
 	if _, err := other.pages.Adopt(other.ctx, &kvtierv1.AdoptRequest{Attachment: other.id, AdoptToken: kept.GetAdoptToken()}); !errors.Is(kvstatus.Err(err), paging.ErrNotFound) {
 		t.Errorf("adopt by another group: %v", err)
 	}
@@ -205,23 +209,24 @@ func TestTokenEndsWithItsSchedulerOrGroup(t *testing.T) {
 	if err := e.stream.CloseSend(); err != nil {
 		t.Fatal(err)
 	}
-	eventually(t, "the group ends", func() bool { m := n.Metrics(); return m.AdoptTokens == 0 && m.Hierarchy.LeasedBytes == 0 })
+	testutil.Eventually(t, "the group ends", func() bool { m := n.Metrics(); return m.AdoptTokens == 0 && m.Hierarchy.LeasedBytes == 0 })
 }
 
-// A fetch that goes on from a lease asks for the blocks after it.
-func TestFetchAfterALease(t *testing.T) {
+// A fetch with a prefix lease continues after that lease's blocks.
+func TestFetchWithPrefixLease(t *testing.T) {
+	t.Parallel()
 	n := startNode(t, servertest.Config(t))
-	e := n.raw(t, "", &kvtierv1.Hello{})
+	e := n.attachRaw(t, "", &kvtierv1.Hello{})
 	ns := e.register(4096, 1)
-	names := blockHashes(0, 8)
-	e.put(ns, names)
-	l := e.fetch(ns, names[:5], time.Minute)
-	res, err := e.pages.Fetch(e.ctx, &kvtierv1.FetchRequest{Attachment: e.id, NamespaceId: ns, BlockHashes: packNames(names[5:]), PrefixLease: l.GetLeaseId()})
+	hashes := blockHashes(0, 8)
+	e.put(ns, hashes)
+	l := e.fetch(ns, hashes[:5], time.Minute)
+	res, err := e.pages.Fetch(e.ctx, &kvtierv1.FetchRequest{Attachment: e.id, NamespaceId: ns, BlockHashes: packHashes(hashes[5:]), PrefixLease: l.GetLeaseId()})
 	if err != nil || res.GetUsableBlocks() != 3 {
 		t.Fatalf("%v, %v", res, err)
 	}
 	for i, s := range e.slots(res.GetSlots()) {
-		if !bytes.Equal(e.at(s), wantPage(4096, names[5+i], 0)) {
+		if !bytes.Equal(e.slotBytes(s), wantPage(4096, hashes[5+i], 0)) {
 			t.Errorf("block %d: wrong bytes", 5+i)
 		}
 	}

@@ -13,17 +13,16 @@ import (
 	"github.com/kvtier/kvtier/server/servertest"
 )
 
-// A resident prefix is leased and released with a fixed number of allocations,
-// however long it is, and without moving a byte of it.
+// A cache hit takes a constant number of allocations and copies no page data.
 func TestHitPathAllocations(t *testing.T) {
 	if raceEnabled {
-		t.Skip("counts only without the race detector")
+		t.Skip("the race detector changes allocation counts")
 	}
 	n := startNode(t, servertest.Config(t))
-	e := n.raw(t, "", &kvtierv1.Hello{})
+	e := n.attachRaw(t, "", &kvtierv1.Hello{})
 	ns := paging.NamespaceID(e.register(4096, 1))
-	names := blockHashes(0, 64)
-	e.put(ns[:], names)
+	hashes := blockHashes(0, 64)
+	e.put(ns[:], hashes)
 	caller := auth.Caller{Tenant: auth.DefaultTenant, Role: auth.RoleEngine, Local: true}
 	att, _, err := n.Server.Attachments().Attach(t.Context(), caller, &kvtierv1.Hello{StagingBytes: 4096})
 	if err != nil {
@@ -32,7 +31,7 @@ func TestHitPathAllocations(t *testing.T) {
 	defer att.Detach()
 	before := n.Metrics().Hierarchy
 	allocs := func(blocks int) float64 {
-		r := attach.FetchRequest{FetchRequest: tier.FetchRequest{Namespace: ns, Hashes: names[:blocks]}, Timeout: time.Second}
+		r := attach.FetchRequest{FetchRequest: tier.FetchRequest{Namespace: ns, Hashes: hashes[:blocks]}, Timeout: time.Second}
 		var res kvtierv1.FetchResponse
 		var lost []uint64
 		return testing.AllocsPerRun(500, func() {

@@ -18,21 +18,22 @@ import (
 	"testing"
 	"time"
 
+	"github.com/kvtier/kvtier/client"
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/paging/testutil"
+	"github.com/kvtier/kvtier/proto/kvstatus"
 	"github.com/kvtier/kvtier/server/config"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/credentials/insecure"
 
-	"github.com/kvtier/kvtier/client"
-	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/proto/kvstatus"
 	healthv1 "google.golang.org/grpc/health/grpc_health_v1"
 
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/servertest"
 )
 
-// certificate makes a certificate for 127.0.0.1 that signs itself.
+// certificate creates a self-signed certificate for 127.0.0.1.
 func certificate(t testing.TB) (config.TLS, *x509.CertPool) {
 	t.Helper()
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
@@ -66,52 +67,54 @@ func certificate(t testing.TB) (config.TLS, *x509.CertPool) {
 	return files, pool
 }
 
-// A client on another machine has the same API: its pages travel in streams.
+// A remote client has the same API, with pages sent over streams.
 func TestStreamedClient(t *testing.T) {
+	t.Parallel()
 	cfg := twoTenants(t)
 	files, pool := certificate(t)
 	cfg.TLS, cfg.Listen = files, "127.0.0.1:0"
 	n := startNode(t, cfg)
-	far, err := client.Open(t.Context(), patient(client.Config{Address: n.Addr().String(), TLS: &tls.Config{RootCAs: pool}, Token: tokenA}))
+	remote, err := client.Open(t.Context(), withLongTimeouts(client.Config{Address: n.Addr().String(), TLS: &tls.Config{RootCAs: pool}, Token: tokenA}))
 	if err != nil {
 		t.Fatal(err)
 	}
-	defer far.Close()
-	if err := far.Ready(t.Context()); err != nil {
+	defer remote.Close()
+	if err := remote.Ready(t.Context()); err != nil {
 		t.Fatal(err)
 	}
-	layout := testNamespace(1<<20+4096+17, 2) // two chunks a page, the second short
-	ns, err := far.RegisterNamespace(t.Context(), layout)
+	layout := testNamespace(1<<20+4096+17, 2) // two chunks per page, the second one short
+	ns, err := remote.RegisterNamespace(t.Context(), layout)
 	if err != nil {
 		t.Fatal(err)
 	}
-	names := blockHashes(0, 3)
-	for i, o := range write(t, far, ns, names) {
+	hashes := blockHashes(0, 3)
+	for i, o := range write(t, remote, ns, hashes) {
 		if o != client.OutcomeCommitted {
 			t.Errorf("block %d: %v", i, o)
 		}
 	}
-	for i, o := range write(t, far, ns, names) {
+	for i, o := range write(t, remote, ns, hashes) {
 		if o != client.OutcomeExists {
 			t.Errorf("block %d again: %v", i, o)
 		}
 	}
-	l, err := far.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: append(names, blockHashes(50, 1)...)})
+	l, err := remote.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: append(hashes, blockHashes(50, 1)...)})
 	if err != nil || l.Usable != 3 || len(l.Misses) != 1 {
 		t.Fatalf("fetch: %+v, %v", l, err)
 	}
-	checkLease(t, l, names, 2)
-	// What was written from afar is read in place here.
-	near := n.client(t, client.Config{Token: tokenA})
-	if _, err := near.RegisterNamespace(t.Context(), layout); err != nil {
+	checkLease(t, l, hashes, 2)
+	// A local client reads the streamed pages in place.
+	local := n.client(t, client.Config{Token: tokenA})
+	if _, err := local.RegisterNamespace(t.Context(), layout); err != nil {
 		t.Fatal(err)
 	}
-	l, err = near.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: names})
+	l, err = local.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes})
 	if err != nil || l.Usable != 3 {
 		t.Fatalf("fetch in place: %+v, %v", l, err)
 	}
-	checkLease(t, l, names, 2)
-	eventually(t, "nothing is held", func() bool { return n.Metrics().Hierarchy.Holds == 0 }) // after the last page was received
+	checkLease(t, l, hashes, 2)
+	// Pins are released shortly after the last page is sent.
+	testutil.Eventually(t, "nothing is pinned", func() bool { return n.Metrics().Hierarchy.Holds == 0 })
 	if read := n.Metrics().RPC.ReadPageBytes; read != 3*2*(1<<20+4096+17) {
 		t.Errorf("%d bytes read", read)
 	}
@@ -131,7 +134,8 @@ func dialTCP(t testing.TB, n testNode, creds credentials.TransportCredentials, t
 	return conn
 }
 
-func TestWhoIsLetInOverTCP(t *testing.T) {
+func TestTCPAuthorization(t *testing.T) {
+	t.Parallel()
 	cfg := twoTenants(t)
 	files, pool := certificate(t)
 	cfg.TLS, cfg.Listen = files, "127.0.0.1:0"
@@ -149,7 +153,7 @@ func TestWhoIsLetInOverTCP(t *testing.T) {
 		name  string
 		creds credentials.TransportCredentials
 		token string
-		pages error // of Lookup in a namespace that nobody has
+		pages error // expected from a Lookup in an unknown namespace
 		admin error
 	}{
 		{"engine", secure, tokenA, paging.ErrUnknownNamespace, paging.ErrDenied},
@@ -175,15 +179,16 @@ func TestWhoIsLetInOverTCP(t *testing.T) {
 	if err := kvstatus.Err(err); !errors.Is(err, paging.ErrIncompatible) {
 		t.Errorf("attach over TCP: %v", err)
 	}
-	// Health needs no token: whoever watches the node has none.
+	// Health checks need no token.
 	h, err := healthv1.NewHealthClient(dialTCP(t, n, secure, "")).Check(t.Context(), &healthv1.HealthCheckRequest{})
 	if err != nil || h.GetStatus() != healthv1.HealthCheckResponse_SERVING {
 		t.Errorf("health: %v, %v", h, err)
 	}
 }
 
-// Whoever has no token may watch the health of a node, and takes no engine's place with it.
-func TestStreamsWithoutATokenTakeNoPlaces(t *testing.T) {
+// Unauthenticated health watches do not count against max-calls-in-flight.
+func TestHealthStreamsHaveSeparateLimit(t *testing.T) {
+	t.Parallel()
 	cfg := servertest.Config(t)
 	cfg.Listen, cfg.MaxCallsInFlight = "127.0.0.1:0", 100
 	n := startNode(t, cfg)
@@ -206,26 +211,26 @@ func TestStreamsWithoutATokenTakeNoPlaces(t *testing.T) {
 		t.Errorf("%d of 120 streams were refused, want all but 64", refused)
 	}
 	if m := n.Metrics(); m.RPC.InFlight != 0 {
-		t.Errorf("they take %d places of calls", m.RPC.InFlight)
+		t.Errorf("health streams hold %d call permits", m.RPC.InFlight)
 	}
 }
 
-// A peer that does not read is cut at its deadline, its pages are let go, and
-// others do not notice.
-func TestSlowReaderIsCutAtItsDeadline(t *testing.T) {
+// A stalled reader's pages are unpinned at its deadline, and other clients are unaffected.
+func TestStalledReaderIsCancelledAtDeadline(t *testing.T) {
+	t.Parallel()
 	cfg := servertest.Config(t)
 	cfg.Listen = "127.0.0.1:0"
 	n := startNode(t, cfg)
-	e := n.raw(t, "", &kvtierv1.Hello{StagingBytes: 4 << 20})
+	e := n.attachRaw(t, "", &kvtierv1.Hello{StagingBytes: 4 << 20})
 	ns := e.register(1<<20, 1)
-	names := blockHashes(0, 12)
-	for at := range names {
-		e.put(ns, names[at:at+1])
+	hashes := blockHashes(0, 12)
+	for at := range hashes {
+		e.put(ns, hashes[at:at+1])
 	}
 	conn := dialTCP(t, n, insecure.NewCredentials(), "")
 	ctx, cancel := context.WithTimeout(t.Context(), 3*time.Second)
 	defer cancel()
-	s, err := kvtierv1.NewPagesServiceClient(conn).ReadPages(ctx, &kvtierv1.ReadPagesRequest{NamespaceId: ns, BlockHashes: packNames(names)})
+	s, err := kvtierv1.NewPagesServiceClient(conn).ReadPages(ctx, &kvtierv1.ReadPagesRequest{NamespaceId: ns, BlockHashes: packHashes(hashes)})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -235,21 +240,22 @@ func TestSlowReaderIsCutAtItsDeadline(t *testing.T) {
 	if m := n.Metrics(); m.Hierarchy.Holds != 1 {
 		t.Errorf("%d holds while streaming", m.Hierarchy.Holds)
 	}
-	// It reads nothing more; the engine beside it goes on.
+	// The reader stalls here while a local engine continues.
 	for range 20 {
-		l := e.fetch(ns, names, time.Minute)
+		l := e.fetch(ns, hashes, time.Minute)
 		e.release(l.GetLeaseId())
 	}
 	<-ctx.Done()
-	eventually(t, "the pages are let go", func() bool { return n.Metrics().Hierarchy.Holds == 0 })
+	testutil.Eventually(t, "the pages are unpinned", func() bool { return n.Metrics().Hierarchy.Holds == 0 })
 }
 
-// Streams of writes that are wrong or cut store nothing that is not right.
+// Malformed or truncated uploads never store incorrect data.
 func TestBrokenUploads(t *testing.T) {
+	t.Parallel()
 	cfg := servertest.Config(t)
 	cfg.Listen = "127.0.0.1:0"
 	n := startNode(t, cfg)
-	e := n.raw(t, "", &kvtierv1.Hello{})
+	e := n.attachRaw(t, "", &kvtierv1.Hello{})
 	const pageBytes = 8192
 	ns := e.register(pageBytes, 1)
 	pages := kvtierv1.NewPagesServiceClient(dialTCP(t, n, insecure.NewCredentials(), ""))
@@ -260,28 +266,28 @@ func TestBrokenUploads(t *testing.T) {
 			Block: block, Part: part, Offset: offset, Data: data, PageBytes: pageBytes, Checksum: sum,
 		}}}
 	}
-	upload := func(names []paging.BlockHash, chunks ...*kvtierv1.WritePagesRequest) ([]byte, error) {
+	upload := func(hashes []paging.BlockHash, chunks ...*kvtierv1.WritePagesRequest) ([]byte, error) {
 		s, err := pages.WritePages(ctx)
 		if err != nil {
 			return nil, err
 		}
-		header := &kvtierv1.WritePagesHeader{NamespaceId: ns, BlockHashes: packNames(names)}
+		header := &kvtierv1.WritePagesHeader{NamespaceId: ns, BlockHashes: packHashes(hashes)}
 		if err := s.Send(&kvtierv1.WritePagesRequest{Message: &kvtierv1.WritePagesRequest_Header{Header: header}}); err != nil {
 			return nil, err
 		}
 		for _, c := range chunks {
 			if err := s.Send(c); err != nil {
-				break // the answer says why
+				break // the response has the reason
 			}
 		}
 		res, err := s.CloseAndRecv()
 		return res.GetOutcomes(), kvstatus.Err(err)
 	}
-	names := blockHashes(0, 3)
-	good := func(i int) []byte { return wantPage(pageBytes, names[i], 0) }
+	hashes := blockHashes(0, 3)
+	good := func(i int) []byte { return wantPage(pageBytes, hashes[i], 0) }
 	sum := func(i int) uint64 { return paging.Checksum(good(i)) }
 
-	got, err := upload(names, chunk(0, 0, 0, good(0), sum(0)), chunk(1, 0, 0, good(1), sum(1)+1), chunk(2, 0, 0, good(2)[:100], sum(2)), chunk(2, 0, 100, good(2)[100:], sum(2)))
+	got, err := upload(hashes, chunk(0, 0, 0, good(0), sum(0)), chunk(1, 0, 0, good(1), sum(1)+1), chunk(2, 0, 0, good(2)[:100], sum(2)), chunk(2, 0, 100, good(2)[100:], sum(2)))
 	corrupt := byte(kvtierv1.WriteOutcome_WRITE_OUTCOME_CORRUPT)
 	if err != nil || !bytes.Equal(got, []byte{committed, corrupt, committed}) {
 		t.Errorf("one page with a wrong sum: %v, %v", got, err)
@@ -305,7 +311,7 @@ func TestBrokenUploads(t *testing.T) {
 	if m := n.Metrics(); m.Hierarchy.Reservations != 0 || m.RPC.CorruptUploads != 1 {
 		t.Errorf("%d reservations open, %d corrupt uploads", m.Hierarchy.Reservations, m.RPC.CorruptUploads)
 	}
-	res, err := e.pages.Lookup(e.ctx, &kvtierv1.LookupRequest{NamespaceId: ns, BlockHashes: packNames(append(names, more[0]))})
+	res, err := e.pages.Lookup(e.ctx, &kvtierv1.LookupRequest{NamespaceId: ns, BlockHashes: packHashes(append(hashes, more[0]))})
 	if err != nil || !bytes.Equal(res.GetTiers(), []byte{2, 0, 2, 0}) {
 		t.Errorf("stored: %v, %v", res.GetTiers(), err)
 	}

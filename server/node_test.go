@@ -9,15 +9,24 @@ import (
 
 	"github.com/kvtier/kvtier/client"
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/paging/testutil"
 	"github.com/kvtier/kvtier/server/config"
 	"github.com/kvtier/kvtier/server/servertest"
 )
 
-// slack is how much longer than promised things may take in tests: others run beside them,
-// on a busy machine.
-const slack = 5
+// longTimeout is for operations that must not wait for their timeout. See withoutWaiting.
+const longTimeout = 10 * time.Minute
 
-// testNode is a node that serves in this process.
+// withoutWaiting runs op, which uses longTimeout, and fails the test if op blocks.
+func withoutWaiting(t *testing.T, op func() error) error {
+	t.Helper()
+	done := make(chan error, 1)
+	go func() { done <- op() }()
+	testutil.Eventually(t, "the call returns before its timeout", func() bool { return len(done) > 0 })
+	return <-done
+}
+
+// testNode is an in-process node.
 type testNode struct{ *servertest.Node }
 
 func startNode(t testing.TB, cfg config.Config) testNode {
@@ -25,9 +34,8 @@ func startNode(t testing.TB, cfg config.Config) testNode {
 	return testNode{servertest.Start(t, cfg, servertest.Drivers())}
 }
 
-// patient is a client that takes neither a busy machine nor a slow disk for a node that
-// does not answer.
-func patient(cfg client.Config) client.Config {
+// withLongTimeouts makes a client tolerate a busy machine or a slow disk.
+func withLongTimeouts(cfg client.Config) client.Config {
 	cfg.CallTimeout, cfg.StallTimeout, cfg.DialTimeout = time.Minute, time.Minute, time.Minute
 	return cfg
 }
@@ -35,7 +43,7 @@ func patient(cfg client.Config) client.Config {
 func (n testNode) client(t testing.TB, cfg client.Config) *client.Client {
 	t.Helper()
 	cfg.Socket = n.Config.Socket
-	c, err := client.Open(t.Context(), patient(cfg))
+	c, err := client.Open(t.Context(), withLongTimeouts(cfg))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -59,15 +67,15 @@ func testNamespace(pageBytes uint64, parts int) paging.Namespace {
 }
 
 func blockHashes(from, n int) []paging.BlockHash {
-	names := make([]paging.BlockHash, n)
-	for i := range names {
-		binary.LittleEndian.PutUint64(names[i][:], uint64(from+i)*0x9e3779b97f4a7c15+1)
-		names[i][31] = byte(from + i)
+	hashes := make([]paging.BlockHash, n)
+	for i := range hashes {
+		binary.LittleEndian.PutUint64(hashes[i][:], uint64(from+i)*0x9e3779b97f4a7c15+1)
+		hashes[i][31] = byte(from + i)
 	}
-	return names
+	return hashes
 }
 
-// fillPage writes the content that a page of this block and part must have.
+// fillPage writes the expected contents of a page.
 func fillPage(dst []byte, name paging.BlockHash, part int) {
 	seed := binary.LittleEndian.Uint64(name[:]) + uint64(part)*7919
 	for i := range dst {
@@ -84,11 +92,11 @@ func wantPage(n int, name paging.BlockHash, part int) []byte {
 	return b
 }
 
-func write(t testing.TB, c *client.Client, ns paging.NamespaceID, names []paging.BlockHash) []client.Outcome {
+func write(t testing.TB, c *client.Client, ns paging.NamespaceID, hashes []paging.BlockHash) []client.Outcome {
 	t.Helper()
-	outcomes, err := c.WriteBlocks(t.Context(), client.ReserveRequest{Namespace: ns, Hashes: names}, client.CommitOptions{},
+	outcomes, err := c.WriteBlocks(t.Context(), client.ReserveRequest{Namespace: ns, Hashes: hashes}, client.CommitOptions{},
 		func(row, part int, dst []byte) error {
-			fillPage(dst, names[row], part)
+			fillPage(dst, hashes[row], part)
 			return nil
 		})
 	if err != nil {
@@ -97,8 +105,8 @@ func write(t testing.TB, c *client.Client, ns paging.NamespaceID, names []paging
 	return outcomes
 }
 
-// checkLease compares every page of a lease in place and releases it.
-func checkLease(t testing.TB, l *client.Lease, names []paging.BlockHash, parts int) {
+// checkLease verifies every page of a lease in place and releases it.
+func checkLease(t testing.TB, l *client.Lease, hashes []paging.BlockHash, parts int) {
 	t.Helper()
 	for row := range l.Rows {
 		for part := range parts {
@@ -106,7 +114,7 @@ func checkLease(t testing.TB, l *client.Lease, names []paging.BlockHash, parts i
 			if !ok {
 				t.Fatalf("row %d part %d: no page: %v", row, part, l.Err())
 			}
-			if want := wantPage(len(v.Bytes()), names[row], part); !bytes.Equal(v.Bytes(), want) {
+			if want := wantPage(len(v.Bytes()), hashes[row], part); !bytes.Equal(v.Bytes(), want) {
 				t.Errorf("row %d part %d: wrong bytes", row, part)
 			}
 			if err := v.Close(); err != nil {
@@ -120,34 +128,35 @@ func checkLease(t testing.TB, l *client.Lease, names []paging.BlockHash, parts i
 }
 
 func TestWriteAndReadInPlace(t *testing.T) {
+	t.Parallel()
 	n := startNode(t, servertest.Config(t))
 	c := n.client(t, client.Config{Engine: "test"})
 	ns, err := c.RegisterNamespace(t.Context(), testNamespace(10000, 2))
 	if err != nil {
 		t.Fatal(err)
 	}
-	names := blockHashes(0, 64)
-	for i, o := range write(t, c, ns, names) {
+	hashes := blockHashes(0, 64)
+	for i, o := range write(t, c, ns, hashes) {
 		if o != client.OutcomeCommitted {
 			t.Errorf("block %d: %v", i, o)
 		}
 	}
-	p, err := c.Lookup(t.Context(), ns, names, 0)
+	p, err := c.Lookup(t.Context(), ns, hashes, 0)
 	if err != nil || p.Usable != 64 {
 		t.Errorf("lookup: %+v, %v", p, err)
 	}
-	l, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: names})
+	l, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes})
 	if err != nil || l.Usable != 64 || l.UsableTokens != 64*16 {
 		t.Fatalf("fetch: %+v, %v", l, err)
 	}
 	if m := n.Metrics(); m.Leases != 1 || m.LeasedBytes != 64*2*10000 || m.Attachments != 1 {
 		t.Errorf("metrics while leased: %+v", m)
 	}
-	checkLease(t, l, names, 2)
+	checkLease(t, l, hashes, 2)
 	if m := n.Metrics(); m.Leases != 0 || m.LeasedBytes != 0 || m.Reservations != 0 {
 		t.Errorf("metrics after release: leases %d, bytes %d, reservations %d", m.Leases, m.LeasedBytes, m.Reservations)
 	}
-	if _, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: paging.NamespaceID{1}, Hashes: names}); !errors.Is(err, paging.ErrUnknownNamespace) {
+	if _, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: paging.NamespaceID{1}, Hashes: hashes}); !errors.Is(err, paging.ErrUnknownNamespace) {
 		t.Errorf("fetch from an unknown namespace: %v", err)
 	}
 }
@@ -158,3 +167,6 @@ func scribble(b []byte, x byte) {
 		b[i] = x
 	}
 }
+
+// childPage is the page size used by helper processes and the slot reuse test.
+const childPage = 64 << 10

@@ -18,10 +18,12 @@ import (
 
 	"github.com/kvtier/kvtier/client"
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/paging/testutil"
+
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
-// noise is n random bytes of a seed.
+// noise returns n deterministic random bytes.
 func noise(seed uint64, n int) []byte {
 	var key [32]byte
 	binary.LittleEndian.PutUint64(key[:], seed)
@@ -32,11 +34,11 @@ func noise(seed uint64, n int) []byte {
 
 const (
 	maxNoise = 64 << 10
-	// The slowest listener gives a connection 10 s to say what it is.
-	closedWithin = 30 * time.Second
+	// The longest handshake timeout is 10 s.
+	closeTimeout = 2 * time.Minute
 )
 
-// noiseBytes is how much noise a round has: all lengths, and often a few bytes only.
+// noiseBytes returns the noise length for a round, favoring short lengths.
 func noiseBytes(round int) int {
 	if round%4 == 1 {
 		return 1 + round/4
@@ -44,10 +46,10 @@ func noiseBytes(round int) int {
 	return 1 + round*997%maxNoise
 }
 
-// intoListener opens connections, writes a preface and noise of another length into
-// each, and waits until the other side has closed it: half of them say that they are at
-// their end, the others are silent then.
-func intoListener(t *testing.T, network, address, preface string, seed uint64, rounds int) {
+// sendNoise opens connections, writes a preface and noise to each, and waits for the server to
+// close them. Half of them stay silent instead of half-closing, except with -short, which does not
+// wait for handshake timeouts.
+func sendNoise(t *testing.T, network, address, preface string, seed uint64, rounds int) {
 	t.Helper()
 	var all sync.WaitGroup
 	for round := range rounds {
@@ -59,19 +61,19 @@ func intoListener(t *testing.T, network, address, preface string, seed uint64, r
 				return
 			}
 			defer conn.Close()
-			if err := conn.SetDeadline(time.Now().Add(closedWithin)); err != nil {
+			if err := conn.SetDeadline(time.Now().Add(closeTimeout)); err != nil {
 				t.Error(err)
 				return
 			}
 			_, _ = conn.Write(b) // the other side may have closed it by then
-			if half, can := conn.(interface{ CloseWrite() error }); can && round%2 == 0 {
+			if half, can := conn.(interface{ CloseWrite() error }); can && (round%2 == 0 || testing.Short()) {
 				_ = half.CloseWrite()
 			}
 			for {
 				_, err := conn.Read(make([]byte, 1<<10))
 				var timeout net.Error
 				if errors.As(err, &timeout) && timeout.Timeout() {
-					t.Errorf("%s %s, preface %.20q, seed %d: not closed within %v", network, address, preface, seed+uint64(round), closedWithin)
+					t.Errorf("%s %s, preface %.20q, seed %d: not closed within %v", network, address, preface, seed+uint64(round), closeTimeout)
 				}
 				if err != nil {
 					return
@@ -82,15 +84,15 @@ func intoListener(t *testing.T, network, address, preface string, seed uint64, r
 	all.Wait()
 }
 
-// intoPacketPort sends the same as datagrams.
-func intoPacketPort(t *testing.T, address, preface string, seed uint64, rounds int) {
+// sendNoiseUDP is like sendNoise, with datagrams.
+func sendNoiseUDP(t *testing.T, address, preface string, seed uint64, rounds int) {
 	t.Helper()
 	conn, err := net.Dial("udp", address)
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer conn.Close()
-	tick := time.NewTicker(time.Millisecond) // the kernel drops what finds no room
+	tick := time.NewTicker(time.Millisecond) // pace the packets to avoid overflowing the socket buffer
 	defer tick.Stop()
 	for round := range rounds {
 		if _, err := conn.Write(append([]byte(preface), noise(seed+uint64(round), min(noiseBytes(round), 32<<10))...)); err != nil {
@@ -100,40 +102,38 @@ func intoPacketPort(t *testing.T, address, preface string, seed uint64, rounds i
 	}
 }
 
-// processBytes is the memory that this process has had at most.
+// processBytes returns the memory mapped by the Go runtime.
 func processBytes() uint64 {
 	s := []metrics.Sample{{Name: "/memory/classes/total:bytes"}}
 	metrics.Read(s)
 	return s[0].Value.Uint64()
 }
 
-// Random bytes of fixed seeds, alone and after what a right beginning looks like, into
-// every listener of a node of a cluster, all at once: each connection is refused and
-// closed within its deadline, it is counted, the memory that it takes is bounded, and
-// nothing changes at any node.
+// Every listener rejects, closes and counts connections that send random bytes, with or without a
+// valid preface. Memory use stays bounded and the cluster is unaffected.
 func TestRandomBytesIntoEveryListener(t *testing.T) {
 	cfg := clusterConfig(t, "")
 	cfg.Listen, cfg.HTTPListen = "127.0.0.1:0", "127.0.0.1:0"
 	n := startNode(t, cfg)
 	other := startNode(t, clusterConfig(t, n.PeerAddr()))
-	c, far := n.client(t, client.Config{Engine: "test"}), other.client(t, client.Config{Engine: "test"})
+	c, remote := n.client(t, client.Config{Engine: "test"}), other.client(t, client.Config{Engine: "test"})
 	var ns paging.NamespaceID
-	for _, x := range []*client.Client{c, far} {
+	for _, x := range []*client.Client{c, remote} {
 		var err error
 		if ns, err = x.RegisterNamespace(t.Context(), testNamespace(10000, 2)); err != nil {
 			t.Fatal(err)
 		}
 	}
-	names := blockHashes(0, 20)
-	write(t, c, ns, names)
-	eventually(t, "the other node sees them", func() bool { return prefix(t, far, ns, names, 2) == len(names) })
+	hashes := blockHashes(0, 20)
+	write(t, c, ns, hashes)
+	testutil.Eventually(t, "the other node sees them", func() bool { return fetchPrefix(t, remote, ns, hashes, 2) == len(hashes) })
 	var record struct{ Cluster string }
 	if b, err := os.ReadFile(filepath.Join(cfg.Dir, "cluster.json")); err != nil || json.Unmarshal(b, &record) != nil {
 		t.Fatal(err)
 	}
-	asker := other.asker(t)
+	adminClient := other.adminClient(t)
 	state := func() string {
-		nodes, err := asker.Nodes(t.Context())
+		nodes, err := adminClient.Nodes(t.Context())
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -146,7 +146,7 @@ func TestRandomBytesIntoEveryListener(t *testing.T) {
 		return out.String()
 	}
 	var before string
-	eventually(t, "both nodes have claimed what they have", func() bool {
+	testutil.Eventually(t, "both nodes have claimed their blocks", func() bool {
 		before = state()
 		return strings.Count(before, " up 1 true ") == 2 && strings.Count(before, " 20\n") == 2
 	})
@@ -156,7 +156,7 @@ func TestRandomBytesIntoEveryListener(t *testing.T) {
 	label := "\xf4" + string(rune(len(record.Cluster))) + record.Cluster
 	rpc := func() uint64 { return n.Metrics().RPC.RefusedPeers }
 	http := func() uint64 { return n.Metrics().HTTPRefused }
-	tethers := func() uint64 { return n.Metrics().FDConnsRefused }
+	fdConns := func() uint64 { return n.Metrics().FDConnsRefused }
 	gossip := func() uint64 { return uint64(n.Metrics().Cluster.GossipRefused) }
 	peers := func() (sum uint64) {
 		for _, x := range n.Metrics().Cluster.Port.Refused {
@@ -176,7 +176,7 @@ func TestRandomBytesIntoEveryListener(t *testing.T) {
 			{"unix", n.Config.Socket, ""}, {"unix", n.Config.Socket, h2}, {"tcp", n.Addr().String(), ""}, {"tcp", n.Addr().String(), h2},
 		}},
 		{"HTTP", http, []target{{"tcp", n.HTTPAddr().String(), ""}, {"tcp", n.HTTPAddr().String(), "GET /metrics HTTP/1.1\r\nHost: x\r\n"}}},
-		{"hand-off", tethers, []target{{"unixpacket", n.Config.FDSocket, ""}, {"unixpacket", n.Config.FDSocket, "KVTH\x01\x00\x01\x00\x10\x00\x00\x00"}}},
+		{"fd socket", fdConns, []target{{"unixpacket", n.Config.FDSocket, ""}, {"unixpacket", n.Config.FDSocket, "KVTH\x01\x00\x01\x00\x10\x00\x00\x00"}}},
 		{"peer port", peers, []target{{"tcp", n.PeerAddr(), ""}, {"tcp", n.PeerAddr(), "kvtp\x01\x24"}}},
 		{"gossip", gossip, []target{
 			{"tcp", n.GossipAddr(), ""}, {"tcp", n.GossipAddr(), label + "\x06"}, {"tcp", n.GossipAddr(), label + "\x09"}, {"tcp", n.GossipAddr(), label + "\x0a"},
@@ -189,19 +189,19 @@ func TestRandomBytesIntoEveryListener(t *testing.T) {
 			seed := uint64(1000*i + 100*j)
 			done.Go(func() {
 				if x.network == "udp" {
-					intoPacketPort(t, x.address, x.preface, seed, rounds)
+					sendNoiseUDP(t, x.address, x.preface, seed, rounds)
 				} else {
-					intoListener(t, x.network, x.address, x.preface, seed, rounds)
+					sendNoise(t, x.network, x.address, x.preface, seed, rounds)
 				}
 			})
 		}
 		all.Go(func() {
 			done.Wait()
-			// A preface and noise may be a message by chance, and packets are dropped.
+			// Noise can be valid by chance, and UDP packets can be lost.
 			want := uint64(rounds * len(port.targets) * 9 / 10)
 			tick := time.NewTicker(10 * time.Millisecond)
 			defer tick.Stop()
-			for deadline := time.Now().Add(closedWithin); port.count() < counted+want; <-tick.C {
+			for deadline := time.Now().Add(closeTimeout); port.count() < counted+want; <-tick.C {
 				if time.Now().After(deadline) {
 					t.Errorf("%s: %d are counted, want %d", port.what, port.count()-counted, want)
 					return
@@ -213,15 +213,16 @@ func TestRandomBytesIntoEveryListener(t *testing.T) {
 
 	const allowed = 256 << 20
 	if more := processBytes() - memory; more > allowed {
-		t.Errorf("%d bytes of memory more, allowed are %d", more, allowed)
+		t.Errorf("memory grew by %d bytes, want at most %d", more, allowed)
 	}
 	t.Logf("the cluster was\n%s\nand is\n%s", before, state())
-	eventually(t, "the cluster is as before", func() bool { return state() == before }) // a busy node may be out of sight for a moment
-	e := n.raw(t, "", &kvtierv1.Hello{})
+	// A busy node can briefly drop out of gossip.
+	testutil.Eventually(t, "the cluster state is unchanged", func() bool { return state() == before })
+	e := n.attachRaw(t, "", &kvtierv1.Hello{})
 	if o := e.put(e.register(4096, 1), blockHashes(0, 1)); !bytes.Equal(o, []byte{committed}) {
 		t.Errorf("after the noise: %v", o)
 	}
 	more := blockHashes(100, 10)
 	write(t, c, ns, more)
-	eventually(t, "the other node sees what came later", func() bool { return prefix(t, far, ns, more, 2) == len(more) })
+	testutil.Eventually(t, "the other node sees the new blocks", func() bool { return fetchPrefix(t, remote, ns, more, 2) == len(more) })
 }

@@ -9,6 +9,7 @@ import (
 
 	"github.com/kvtier/kvtier/client"
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/paging/testutil"
 	"github.com/kvtier/kvtier/server/config"
 
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
@@ -16,7 +17,7 @@ import (
 	"github.com/kvtier/kvtier/server/servertest"
 )
 
-// twoTiers is a node whose RAM is much smaller than its disk.
+// twoTiers returns a configuration with much less RAM than disk.
 func twoTiers(t testing.TB) config.Config {
 	t.Helper()
 	cfg := servertest.Config(t)
@@ -28,47 +29,47 @@ func twoTiers(t testing.TB) config.Config {
 
 const diskPage = 64 << 10
 
-// manyBlocks writes more than RAM holds and waits until all is on disk.
-func manyBlocks(t testing.TB, n testNode, c *client.Client, blocks int) (paging.NamespaceID, []paging.BlockHash) {
+// overfillRAM writes more blocks than fit in RAM and waits until they are flushed.
+func overfillRAM(t testing.TB, n testNode, c *client.Client, blocks int) (paging.NamespaceID, []paging.BlockHash) {
 	t.Helper()
 	ns, err := c.RegisterNamespace(t.Context(), testNamespace(diskPage, 1))
 	if err != nil {
 		t.Fatal(err)
 	}
-	names := blockHashes(0, blocks)
-	for i, o := range write(t, c, ns, names) {
+	hashes := blockHashes(0, blocks)
+	for i, o := range write(t, c, ns, hashes) {
 		if o != client.OutcomeCommitted {
 			t.Fatalf("block %d: %v", i, o)
 		}
 	}
 	awaitOnDisk(t, n)
-	return ns, names
+	return ns, hashes
 }
 
-// awaitOnDisk waits until all that nobody uses is on disk. What is being written there
-// counts as used.
+// awaitOnDisk waits for write-back to finish. Pages being flushed count as leased.
 func awaitOnDisk(t testing.TB, n testNode) {
 	t.Helper()
-	eventually(t, "all is on disk", func() bool {
+	testutil.Eventually(t, "all is on disk", func() bool {
 		m := n.Metrics().Hierarchy
 		return m.DirtyBytes+m.LeasedBytes == 0
 	})
 }
 
 func TestPagesComeBackFromDiskAndSurviveARestart(t *testing.T) {
+	t.Parallel()
 	cfg := twoTiers(t)
 	n := startNode(t, cfg)
 	c := n.client(t, client.Config{})
-	ns, names := manyBlocks(t, n, c, 400) // 25 MiB
+	ns, hashes := overfillRAM(t, n, c, 400) // 25 MiB
 	read := func(n testNode) {
 		t.Helper()
 		fromDisk := n.Metrics().Hierarchy.DiskHitBlocks
-		for at := 0; at < len(names); at += 50 {
-			l, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: names[at : at+50], Mode: client.ModeSet, Timeout: 10 * time.Second})
+		for at := 0; at < len(hashes); at += 50 {
+			l, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes[at : at+50], Mode: client.ModeSet, Timeout: 10 * time.Second})
 			if err != nil || l.Usable != 50 {
 				t.Fatalf("from %d on: %+v, %v", at, l, err)
 			}
-			checkLease(t, l, names[at:at+50], 1)
+			checkLease(t, l, hashes[at:at+50], 1)
 		}
 		if n.Metrics().Hierarchy.DiskHitBlocks == fromDisk {
 			t.Error("nothing came from disk")
@@ -83,29 +84,30 @@ func TestPagesComeBackFromDiskAndSurviveARestart(t *testing.T) {
 	if err := c.Ready(t.Context()); err != nil {
 		t.Fatal(err)
 	}
-	eventually(t, "the client is back", func() bool { return again.Metrics().Attachments == 1 })
+	testutil.Eventually(t, "the client is back", func() bool { return again.Metrics().Attachments == 1 })
 	read(again)
 	if m := again.Metrics(); m.Hierarchy.Blocks != first.Hierarchy.Blocks || m.Hierarchy.CorruptPages != 0 {
 		t.Errorf("%d blocks after the restart, %d before", m.Hierarchy.Blocks, first.Hierarchy.Blocks)
 	}
 }
 
-// A fetch that waits for the disk does not hold up what comes after it on the
-// same stream, and without time it takes only what is there.
+// A fetch that waits for the disk does not block its stream. With a zero timeout it returns only
+// resident pages.
 func TestFetchFromDiskOnTheStream(t *testing.T) {
+	t.Parallel()
 	n := startNode(t, twoTiers(t))
 	c := n.client(t, client.Config{})
-	ns, names := manyBlocks(t, n, c, 300)
-	l, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: names, Mode: client.ModeSet})
+	ns, hashes := overfillRAM(t, n, c, 300)
+	l, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes, Mode: client.ModeSet})
 	if err != nil {
 		t.Fatal(err)
 	}
-	if l.Usable == 0 || l.Usable == len(names) || l.Misses[0].Reason != client.ReasonTimeout {
+	if l.Usable == 0 || l.Usable == len(hashes) || l.Misses[0].Reason != client.ReasonTimeout {
 		t.Errorf("without time: %d usable, %v", l.Usable, l.Misses)
 	}
 	for _, tier := range l.Tiers {
 		if tier == client.TierNVMe {
-			t.Error("without time: a block came from disk")
+			t.Error("a fetch with zero timeout read from disk")
 		}
 	}
 	if err := l.Release(t.Context()); err != nil {
@@ -114,17 +116,18 @@ func TestFetchFromDiskOnTheStream(t *testing.T) {
 	if m := n.Metrics().Hierarchy; m.RequestedBlocks != m.RAMHitBlocks+m.DiskHitBlocks+m.MissedBlocks || m.Fetches != 1 {
 		t.Errorf("%d fetches, requested %d = %d + %d + %d", m.Fetches, m.RequestedBlocks, m.RAMHitBlocks, m.DiskHitBlocks, m.MissedBlocks)
 	}
-	l, err = c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: names[:100], Timeout: 10 * time.Second})
+	l, err = c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes[:100], Timeout: 10 * time.Second})
 	if err != nil || l.Usable != 100 {
 		t.Fatalf("with time: %+v, %v", l, err)
 	}
-	checkLease(t, l, names[:100], 1)
+	checkLease(t, l, hashes[:100], 1)
 	if m := n.Metrics().Hierarchy; m.Fetches != 2 {
 		t.Errorf("a fetch from disk counted as %d", m.Fetches-1)
 	}
 }
 
 func TestDurableCommit(t *testing.T) {
+	t.Parallel()
 	cfg := twoTiers(t)
 	cfg.FlushAfter = time.Hour
 	n := startNode(t, cfg)
@@ -133,9 +136,9 @@ func TestDurableCommit(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	names := blockHashes(0, 5)
-	outcomes, err := c.WriteBlocks(t.Context(), client.ReserveRequest{Namespace: ns, Hashes: names}, client.CommitOptions{Durable: true},
-		func(row, part int, dst []byte) error { fillPage(dst, names[row], part); return nil })
+	hashes := blockHashes(0, 5)
+	outcomes, err := c.WriteBlocks(t.Context(), client.ReserveRequest{Namespace: ns, Hashes: hashes}, client.CommitOptions{Durable: true},
+		func(row, part int, dst []byte) error { fillPage(dst, hashes[row], part); return nil })
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -145,31 +148,31 @@ func TestDurableCommit(t *testing.T) {
 		}
 	}
 	if m := n.Metrics(); m.Hierarchy.StoredBlocks != 5 {
-		t.Errorf("%d blocks on disk when a durable commit answered, want 5", m.Hierarchy.StoredBlocks)
+		t.Errorf("%d blocks on disk after a durable commit, want 5", m.Hierarchy.StoredBlocks)
 	}
 }
 
-// A block that is only in RAM, as somebody committed it in a hurry, is on disk too when a
-// durable write of it is answered.
-func TestDurableWriteOfWhatIsStored(t *testing.T) {
+// A durable write of a block that is already in RAM flushes it before returning.
+func TestDurableWriteFlushesExistingBlock(t *testing.T) {
+	t.Parallel()
 	cfg := twoTiers(t)
 	cfg.FlushAfter, cfg.Listen = time.Hour, "127.0.0.1:0"
 	n := startNode(t, cfg)
-	far, err := client.Open(t.Context(), client.Config{Address: n.Addr().String()})
+	remote, err := client.Open(t.Context(), client.Config{Address: n.Addr().String()})
 	if err != nil {
 		t.Fatal(err)
 	}
-	defer far.Close()
-	for i, c := range []*client.Client{n.client(t, client.Config{}), far} {
+	defer remote.Close()
+	for i, c := range []*client.Client{n.client(t, client.Config{}), remote} {
 		ns, err := c.RegisterNamespace(t.Context(), testNamespace(diskPage, 1))
 		if err != nil {
 			t.Fatal(err)
 		}
-		names := blockHashes(100*i, 5)
+		hashes := blockHashes(100*i, 5)
 		write := func(durable bool, want client.Outcome) {
 			t.Helper()
-			out, err := c.WriteBlocks(t.Context(), client.ReserveRequest{Namespace: ns, Hashes: names, Timeout: 10 * time.Second}, client.CommitOptions{Durable: durable},
-				func(row, part int, dst []byte) error { fillPage(dst, names[row], part); return nil })
+			out, err := c.WriteBlocks(t.Context(), client.ReserveRequest{Namespace: ns, Hashes: hashes, Timeout: 10 * time.Second}, client.CommitOptions{Durable: durable},
+				func(row, part int, dst []byte) error { fillPage(dst, hashes[row], part); return nil })
 			if err != nil || slices.ContainsFunc(out, func(o client.Outcome) bool { return o != want }) {
 				t.Errorf("client %d, durable %v: %v, %v", i, durable, out, err)
 			}
@@ -178,23 +181,22 @@ func TestDurableWriteOfWhatIsStored(t *testing.T) {
 		before := n.Metrics().Hierarchy.StoredBlocks
 		write(true, client.OutcomeExists)
 		if got := n.Metrics().Hierarchy.StoredBlocks - before; got != 5 {
-			t.Errorf("client %d: %d of 5 blocks came to disk before the answer", i, got)
+			t.Errorf("client %d: %d of 5 blocks were flushed before the response", i, got)
 		}
 	}
 }
 
-// makeRoom drops the blocks that are in RAM: a prefetch takes no room from what
-// was used just now.
-func makeRoom(t testing.TB, c *client.Client, ns paging.NamespaceID, names []paging.BlockHash) {
+// makeRoom drops the blocks in RAM, because a prefetch does not evict recently used ones.
+func makeRoom(t testing.TB, c *client.Client, ns paging.NamespaceID, hashes []paging.BlockHash) {
 	t.Helper()
-	p, err := c.Lookup(t.Context(), ns, names, 0)
+	p, err := c.Lookup(t.Context(), ns, hashes, 0)
 	if err != nil {
 		t.Fatal(err)
 	}
 	var resident []paging.BlockHash
 	for i, tier := range p.Tiers {
 		if tier == client.TierRAM {
-			resident = append(resident, names[i])
+			resident = append(resident, hashes[i])
 		}
 	}
 	if _, err := c.Drop(t.Context(), ns, resident); err != nil {
@@ -202,13 +204,14 @@ func makeRoom(t testing.TB, c *client.Client, ns paging.NamespaceID, names []pag
 	}
 }
 
-// A prefetch reports each block once as it becomes ready, and its end.
+// A prefetch reports each block once when it is ready, and then completion.
 func TestPrefetch(t *testing.T) {
+	t.Parallel()
 	n := startNode(t, twoTiers(t))
 	c := n.client(t, client.Config{})
-	ns, names := manyBlocks(t, n, c, 300)
-	cold := names[:20] // written first, evicted first
-	makeRoom(t, c, ns, names)
+	ns, hashes := overfillRAM(t, n, c, 300)
+	cold := hashes[:20] // written first, evicted first
+	makeRoom(t, c, ns, hashes)
 	p, err := c.Lookup(t.Context(), ns, cold, 0)
 	if err != nil || p.Usable != 20 || p.Tiers[0] != client.TierNVMe {
 		t.Fatalf("lookup: %+v, %v", p, err)
@@ -230,15 +233,16 @@ func TestPrefetch(t *testing.T) {
 	}
 }
 
-// What a prefetch holds ends with its ticket or its attachment.
+// A prefetch's pins are released when it is cancelled or its engine detaches.
 func TestPrefetchEnds(t *testing.T) {
+	t.Parallel()
 	n := startNode(t, twoTiers(t))
 	c := n.client(t, client.Config{})
-	ns, names := manyBlocks(t, n, c, 300)
-	makeRoom(t, c, ns, names)
-	e := n.raw(t, "", &kvtierv1.Hello{})
+	ns, hashes := overfillRAM(t, n, c, 300)
+	makeRoom(t, c, ns, hashes)
+	e := n.attachRaw(t, "", &kvtierv1.Hello{})
 	begin := func() uint64 {
-		res, err := e.pages.Prefetch(e.ctx, &kvtierv1.PrefetchRequest{Attachment: e.id, NamespaceId: ns[:], BlockHashes: packNames(names[:10])})
+		res, err := e.pages.Prefetch(e.ctx, &kvtierv1.PrefetchRequest{Attachment: e.id, NamespaceId: ns[:], BlockHashes: packHashes(hashes[:10])})
 		if err != nil || res.GetTicket() == 0 {
 			t.Fatal(res, err)
 		}
@@ -248,24 +252,26 @@ func TestPrefetchEnds(t *testing.T) {
 	if _, err := e.pages.Cancel(e.ctx, &kvtierv1.CancelRequest{Attachment: e.id, Ticket: ticket}); err != nil {
 		t.Fatal(err)
 	}
-	eventually(t, "nothing is held after the cancel", func() bool { return n.Metrics().Hierarchy.PrefetchPinnedBytes == 0 })
-	eventually(t, "they are cold again", func() bool {
-		if _, err := c.Demote(t.Context(), ns, names[:10], client.TierNone); err != nil { // a load that had begun may end after the first
+	testutil.Eventually(t, "nothing is pinned after the cancel", func() bool { return n.Metrics().Hierarchy.PrefetchPinnedBytes == 0 })
+	testutil.Eventually(t, "they are cold again", func() bool {
+		// A load in flight may finish after the first Demote.
+		if _, err := c.Demote(t.Context(), ns, hashes[:10], client.TierNone); err != nil {
 			t.Fatal(err)
 		}
-		p, err := c.Lookup(t.Context(), ns, names[:10], 0)
+		p, err := c.Lookup(t.Context(), ns, hashes[:10], 0)
 		return err == nil && p.Tiers[0] == client.TierNVMe && p.Tiers[9] == client.TierNVMe
 	})
 	begin()
 	e.conn.Close()
 	e.tether.Close()
-	eventually(t, "nothing is held after the attachment", func() bool { m := n.Metrics(); return m.Hierarchy.PrefetchPinnedBytes == 0 && m.Prefetches == 0 })
+	testutil.Eventually(t, "nothing is pinned after detaching", func() bool { m := n.Metrics(); return m.Hierarchy.PrefetchPinnedBytes == 0 && m.Prefetches == 0 })
 }
 
-func TestRetentionVerbs(t *testing.T) {
+func TestRetentionCalls(t *testing.T) {
+	t.Parallel()
 	n := startNode(t, twoTiers(t))
 	c := n.client(t, client.Config{})
-	ns, names := manyBlocks(t, n, c, 20)
+	ns, hashes := overfillRAM(t, n, c, 20)
 	absent := blockHashes(9000, 1)
 	check := func(what string, got []client.ItemOutcome, err error, want ...client.ItemOutcome) {
 		t.Helper()
@@ -278,25 +284,26 @@ func TestRetentionVerbs(t *testing.T) {
 			}
 		}
 	}
-	two := []paging.BlockHash{names[0], absent[0]}
+	two := []paging.BlockHash{hashes[0], absent[0]}
 	got, err := c.Retain(t.Context(), ns, two, client.Retention{Priority: 80, TTL: time.Minute})
 	check("retain", got, err, client.ItemAccepted, client.ItemMissing)
 	got, err = c.Pin(t.Context(), ns, two, time.Minute)
 	check("pin", got, err, client.ItemAccepted, client.ItemMissing)
-	l, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: names[1:2], First: 1})
+	l, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes[1:2], First: 1})
 	if err != nil || l.Usable != 1 {
 		t.Fatal(l, err)
 	}
-	got, err = c.Drop(t.Context(), ns, names[1:3])
+	got, err = c.Drop(t.Context(), ns, hashes[1:3])
 	check("drop", got, err, client.ItemDeferred, client.ItemAccepted)
-	checkLease(t, l, names[1:2], 1)
-	got, err = c.Drop(t.Context(), ns, names[1:3])
+	checkLease(t, l, hashes[1:2], 1)
+	got, err = c.Drop(t.Context(), ns, hashes[1:3])
 	check("drop again", got, err, client.ItemMissing, client.ItemMissing)
-	got, err = c.Demote(t.Context(), ns, names[5:6], client.TierNone)
+	got, err = c.Demote(t.Context(), ns, hashes[5:6], client.TierNone)
 	check("demote", got, err, client.ItemAccepted)
 }
 
 func TestTwoNodesOnOneDirectory(t *testing.T) {
+	t.Parallel()
 	cfg := twoTiers(t)
 	startNode(t, cfg)
 	second := servertest.Config(t)
@@ -306,17 +313,17 @@ func TestTwoNodesOnOneDirectory(t *testing.T) {
 	}
 }
 
-// RAM full of leases: a fetch of what is on disk says so at once, whatever time
-// it was given.
+// When all RAM is leased, a fetch from disk reports no space instead of waiting.
 func TestFetchIntoFullRAM(t *testing.T) {
+	t.Parallel()
 	cfg := twoTiers(t)
 	n := startNode(t, cfg)
 	c := n.client(t, client.Config{})
-	ns, names := manyBlocks(t, n, c, 400)
+	ns, hashes := overfillRAM(t, n, c, 400)
 	var leases []*client.Lease
 	full := false
-	for at := 0; at+20 <= len(names) && !full; at += 20 {
-		l, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: names[at : at+20], Mode: client.ModeSet, Timeout: 10 * time.Second})
+	for at := 0; at+20 <= len(hashes) && !full; at += 20 {
+		l, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes[at : at+20], Mode: client.ModeSet, Timeout: 10 * time.Second})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -326,13 +333,13 @@ func TestFetchIntoFullRAM(t *testing.T) {
 	if !full {
 		t.Fatal("RAM did not fill up")
 	}
-	start := time.Now()
-	l, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: names[395:], Mode: client.ModeSet, Timeout: 10 * time.Second})
+	var l *client.Lease
+	err := withoutWaiting(t, func() (err error) {
+		l, err = c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes[395:], Mode: client.ModeSet, Timeout: longTimeout})
+		return err
+	})
 	if err != nil || l.Usable != 0 || l.Misses[0].Reason != client.ReasonNoSpace {
 		t.Errorf("fetch into full RAM: %+v, %v", l, err)
-	}
-	if d := time.Since(start); d > slack*time.Second {
-		t.Errorf("it took %v to say so", d)
 	}
 	for _, l := range append(leases, l) {
 		if err := l.Release(t.Context()); err != nil {
@@ -341,9 +348,10 @@ func TestFetchIntoFullRAM(t *testing.T) {
 	}
 }
 
-// What is stored under one cache salt is not there under another, in RAM, on
-// disk or after a restart, and a layout that differs in one field is as far away.
-func TestSaltsAndLayoutsAreApart(t *testing.T) {
+// Blocks are invisible under another cache salt or a slightly different layout: in RAM, on disk and
+// after a restart.
+func TestSaltsAndLayoutsAreIsolated(t *testing.T) {
+	t.Parallel()
 	cfg := twoTiers(t)
 	n := startNode(t, cfg)
 	c := n.client(t, client.Config{})
@@ -353,8 +361,8 @@ func TestSaltsAndLayoutsAreApart(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	names := blockHashes(0, 40)
-	write(t, c, ns, names)
+	hashes := blockHashes(0, 40)
+	write(t, c, ns, hashes)
 	otherSalt, otherLayout := salted, salted
 	otherSalt.Salt = []byte("s2")
 	otherLayout.Layout.KVDType += "_scaled"
@@ -364,7 +372,7 @@ func TestSaltsAndLayoutsAreApart(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		l, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: id, Hashes: names, Timeout: 10 * time.Second})
+		l, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: id, Hashes: hashes, Timeout: 10 * time.Second})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -373,13 +381,13 @@ func TestSaltsAndLayoutsAreApart(t *testing.T) {
 	}
 	check := func(when string) {
 		t.Helper()
-		if own, salt, layout := usable(salted), usable(otherSalt), usable(otherLayout); own != len(names) || salt != 0 || layout != 0 {
-			t.Errorf("%s: %d of %d blocks under their own salt, %d under another, %d under another layout", when, own, len(names), salt, layout)
+		if own, salt, layout := usable(salted), usable(otherSalt), usable(otherLayout); own != len(hashes) || salt != 0 || layout != 0 {
+			t.Errorf("%s: %d of %d blocks under their own salt, %d under another, %d under another layout", when, own, len(hashes), salt, layout)
 		}
 	}
 	check("in RAM")
 	awaitOnDisk(t, n)
-	if _, err := c.Demote(t.Context(), ns, names, client.TierRAM); err != nil {
+	if _, err := c.Demote(t.Context(), ns, hashes, client.TierRAM); err != nil {
 		t.Fatal(err)
 	}
 	check("demoted")

@@ -10,40 +10,41 @@ import (
 	"github.com/kvtier/kvtier/client"
 	"github.com/kvtier/kvtier/client/admin"
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/paging/testutil"
 )
 
-// An operator drains a node with a session and blocks of no session over the
-// AdminService of the other one, looks at the audit trail, and undrains it.
+// An operator drains a node through its peer's AdminService, checks the audit log and undrains it.
 func TestDrainByAnOperator(t *testing.T) {
+	t.Parallel()
 	cfg := clusterConfig(t, "")
 	cfg.Name = "first"
 	first := startNode(t, cfg)
 	cfg = clusterConfig(t, first.PeerAddr())
 	cfg.Name = "second"
 	second := startNode(t, cfg)
-	near, far := first.client(t, client.Config{Engine: "test"}), second.client(t, client.Config{Engine: "test", PrefillRate: 1000})
+	local, remote := first.client(t, client.Config{Engine: "test"}), second.client(t, client.Config{Engine: "test", PrefillRate: 1000})
 	var ns paging.NamespaceID
-	for _, c := range []*client.Client{near, far} {
+	for _, c := range []*client.Client{local, remote} {
 		var err error
 		if ns, err = c.RegisterNamespace(t.Context(), testNamespace(10000, 2)); err != nil {
 			t.Fatal(err)
 		}
 	}
-	names := blockHashes(0, 200)
-	write(t, far, ns, names)
-	s, err := far.OpenSession(t.Context(), client.SessionOptions{Name: "s", Namespace: ns})
+	hashes := blockHashes(0, 200)
+	write(t, remote, ns, hashes)
+	s, err := remote.OpenSession(t.Context(), client.SessionOptions{Name: "s", Namespace: ns})
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer s.Close()
-	appendAll(t, s, names[:50])
+	appendAll(t, s, hashes[:50])
 
-	adminClient, err := admin.Open(patient(client.Config{Socket: first.Config.Socket}))
+	adminClient, err := admin.Open(withLongTimeouts(client.Config{Socket: first.Config.Socket}))
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer adminClient.Close()
-	eventually(t, "both nodes are up", func() bool {
+	testutil.Eventually(t, "both nodes are up", func() bool {
 		nodes, err := adminClient.Nodes(t.Context())
 		return err == nil && len(nodes) == 2 && nodes[0].State == "up" && nodes[1].State == "up" && nodes[0].Claims+nodes[1].Claims >= 200
 	})
@@ -52,10 +53,10 @@ func TestDrainByAnOperator(t *testing.T) {
 		t.Fatal(err)
 	}
 	if move.MissingTokens == 0 || move.RecomputeS != float64(move.MissingTokens)/1000 {
-		t.Errorf("the engine computes 1000 tokens a second: %+v", move)
+		t.Errorf("plan with a prefill rate of 1000 tokens/s: %+v", move)
 	}
 	if _, err := adminClient.Drain(t.Context(), "nobody", admin.PlanOptions{}, false, func(*admin.Proposal, *admin.PlanStatus) {}); !errors.Is(err, paging.ErrNotFound) {
-		t.Errorf("drain of a node that is not there: %v", err)
+		t.Errorf("drain of an unknown node: %v", err)
 	}
 	var plan *admin.Proposal
 	for _, dry := range []bool{true, false} {
@@ -70,18 +71,18 @@ func TestDrainByAnOperator(t *testing.T) {
 		case len(plan.Steps) == 0 || plan.Steps[0].Kind != "move" || plan.Steps[0].Session != "default/s":
 			t.Errorf("proposal: %+v", plan)
 		case plan.ExpectedS <= 0:
-			t.Errorf("nobody knows how long it takes: %+v", plan)
+			t.Errorf("no duration estimate: %+v", plan)
 		case dry != (last == nil):
 			t.Errorf("after a dry run (%v): %+v", dry, last)
 		case !dry && (last.State != "done" || last.Moved != 1 || last.CopiedBytes < 150*2*10000):
 			t.Errorf("%+v", last)
 		}
 	}
-	if n := prefix(t, near, ns, names, 2); n != 200 {
+	if n := fetchPrefix(t, local, ns, hashes, 2); n != 200 {
 		t.Errorf("%d of 200 blocks after the drain", n)
 	}
-	if n := prefix(t, far, ns, names, 2); n != 200 {
-		t.Errorf("the node serves %d of 200 blocks when it has left", n)
+	if n := fetchPrefix(t, remote, ns, hashes, 2); n != 200 {
+		t.Errorf("the drained node serves %d of 200 blocks", n)
 	}
 	records, err := adminClient.Audit(t.Context(), time.Now().Add(-time.Hour), 0)
 	if err != nil {
@@ -92,12 +93,12 @@ func TestDrainByAnOperator(t *testing.T) {
 		started = started || r.What == "drain started" && r.Subject == "second" && r.Who == fmt.Sprintf("uid %d", os.Getuid())
 	}
 	if !started {
-		t.Errorf("the trail does not say who drained the node: %+v", records)
+		t.Errorf("the audit log lacks the drain's actor: %+v", records)
 	}
 	if name, err := adminClient.Undrain(t.Context(), "second"); err != nil || name != "second" {
 		t.Errorf("undrain: %q, %v", name, err)
 	}
-	eventually(t, "it takes part again", func() bool {
+	testutil.Eventually(t, "it takes part again", func() bool {
 		nodes, err := adminClient.Nodes(t.Context())
 		return err == nil && nodes[0].State == "up" && nodes[1].State == "up"
 	})
@@ -105,6 +106,6 @@ func TestDrainByAnOperator(t *testing.T) {
 		t.Error(err)
 	}
 	if _, err := adminClient.Plan(t.Context(), ""); !errors.Is(err, paging.ErrNotFound) {
-		t.Errorf("a rebalance that never was: %v", err)
+		t.Errorf("status without any rebalance: %v", err)
 	}
 }

@@ -15,18 +15,18 @@ import (
 	"github.com/kvtier/kvtier/server/servertest"
 )
 
-// Every wrong request gets a typed error that names what is wrong, and leaves
-// nothing behind.
-func TestWrongRequests(t *testing.T) {
+// Each invalid request gets a typed error that names the problem, and leaks nothing.
+func TestInvalidRequests(t *testing.T) {
+	t.Parallel()
 	n := startNode(t, servertest.Config(t))
-	e := n.raw(t, "", &kvtierv1.Hello{})
+	e := n.attachRaw(t, "", &kvtierv1.Hello{})
 	ns := e.register(4096, 2)
-	names := packNames(blockHashes(0, 3))
+	hashes := packHashes(blockHashes(0, 3))
 	tooMany := make([]byte, 65537*32)
-	twice := append(append([]byte(nil), names...), names[:32]...)
+	twice := append(append([]byte(nil), hashes...), hashes[:32]...)
 	other := append([]byte(nil), ns...)
 	other[0] ^= 1
-	half := packNames(blockHashes(0, 40000))
+	half := packHashes(blockHashes(0, 40000))
 
 	fetch := func(m *kvtierv1.FetchRequest) func(context.Context) error {
 		m.Attachment = e.id
@@ -42,21 +42,21 @@ func TestWrongRequests(t *testing.T) {
 		want error
 		text string
 	}{
-		{"unknown namespace", fetch(&kvtierv1.FetchRequest{NamespaceId: other, BlockHashes: names}), paging.ErrUnknownNamespace, "register"},
-		{"short namespace", fetch(&kvtierv1.FetchRequest{NamespaceId: ns[:31], BlockHashes: names}), paging.ErrInvalid, "namespace_id"},
-		{"wrong part", fetch(&kvtierv1.FetchRequest{NamespaceId: ns, BlockHashes: names, Parts: 4}), paging.ErrInvalid, "2 parts"},
+		{"unknown namespace", fetch(&kvtierv1.FetchRequest{NamespaceId: other, BlockHashes: hashes}), paging.ErrUnknownNamespace, "register"},
+		{"short namespace", fetch(&kvtierv1.FetchRequest{NamespaceId: ns[:31], BlockHashes: hashes}), paging.ErrInvalid, "namespace_id"},
+		{"wrong part", fetch(&kvtierv1.FetchRequest{NamespaceId: ns, BlockHashes: hashes, Parts: 4}), paging.ErrInvalid, "2 parts"},
 		{"no block", fetch(&kvtierv1.FetchRequest{NamespaceId: ns}), paging.ErrInvalid, "at least one"},
 		{"65,537 blocks", fetch(&kvtierv1.FetchRequest{NamespaceId: ns, BlockHashes: tooMany}), paging.ErrInvalid, "65536"},
 		{"80,000 pages", fetch(&kvtierv1.FetchRequest{NamespaceId: ns, BlockHashes: half}), paging.ErrInvalid, "65536"},
 		{"duplicate", fetch(&kvtierv1.FetchRequest{NamespaceId: ns, BlockHashes: twice}), paging.ErrInvalid, "block 3 repeats block 0"},
-		{"unknown lease", fetch(&kvtierv1.FetchRequest{NamespaceId: ns, BlockHashes: names, PrefixLease: 12}), paging.ErrNotFound, "prefix_lease"},
-		{"no group", fetch(&kvtierv1.FetchRequest{NamespaceId: ns, BlockHashes: names, ForGroup: true}), paging.ErrInvalid, "group"},
-		{"nvme slots", fetch(&kvtierv1.FetchRequest{NamespaceId: ns, BlockHashes: names, WantedTier: kvtierv1.Tier_TIER_NVME}), paging.ErrInvalid, "wanted_tier"},
-		{"negative time", fetch(&kvtierv1.FetchRequest{NamespaceId: ns, BlockHashes: names, Timeout: durationpb.New(-time.Second)}), paging.ErrInvalid, "timeout"},
-		{"reserve, wrong part", reserve(&kvtierv1.ReserveRequest{NamespaceId: ns, BlockHashes: names, Parts: 8}), paging.ErrInvalid, "2 parts"},
-		{"reserve, long ttl", reserve(&kvtierv1.ReserveRequest{NamespaceId: ns, BlockHashes: names, Ttl: durationpb.New(time.Hour)}), paging.ErrInvalid, "10m"},
+		{"unknown lease", fetch(&kvtierv1.FetchRequest{NamespaceId: ns, BlockHashes: hashes, PrefixLease: 12}), paging.ErrNotFound, "prefix_lease"},
+		{"no group", fetch(&kvtierv1.FetchRequest{NamespaceId: ns, BlockHashes: hashes, ForGroup: true}), paging.ErrInvalid, "group"},
+		{"nvme slots", fetch(&kvtierv1.FetchRequest{NamespaceId: ns, BlockHashes: hashes, WantedTier: kvtierv1.Tier_TIER_NVME}), paging.ErrInvalid, "wanted_tier"},
+		{"negative time", fetch(&kvtierv1.FetchRequest{NamespaceId: ns, BlockHashes: hashes, Timeout: durationpb.New(-time.Second)}), paging.ErrInvalid, "timeout"},
+		{"reserve, wrong part", reserve(&kvtierv1.ReserveRequest{NamespaceId: ns, BlockHashes: hashes, Parts: 8}), paging.ErrInvalid, "2 parts"},
+		{"reserve, long ttl", reserve(&kvtierv1.ReserveRequest{NamespaceId: ns, BlockHashes: hashes, Ttl: durationpb.New(time.Hour)}), paging.ErrInvalid, "10m"},
 		{"other attachment", func(ctx context.Context) error {
-			_, err := e.pages.Fetch(ctx, &kvtierv1.FetchRequest{Attachment: make([]byte, 16), NamespaceId: ns, BlockHashes: names})
+			_, err := e.pages.Fetch(ctx, &kvtierv1.FetchRequest{Attachment: make([]byte, 16), NamespaceId: ns, BlockHashes: hashes})
 			return err
 		}, paging.ErrUnknownAttachment, "attachment"},
 		{"unknown reservation", func(ctx context.Context) error {
@@ -80,7 +80,7 @@ func TestWrongRequests(t *testing.T) {
 			return err
 		}, paging.ErrInvalid, "layout"},
 		{"stream without deadline", func(ctx context.Context) error {
-			s, err := e.pages.ReadPages(ctx, &kvtierv1.ReadPagesRequest{NamespaceId: ns, BlockHashes: names})
+			s, err := e.pages.ReadPages(ctx, &kvtierv1.ReadPagesRequest{NamespaceId: ns, BlockHashes: hashes})
 			if err == nil {
 				_, err = s.Recv()
 			}
@@ -93,19 +93,20 @@ func TestWrongRequests(t *testing.T) {
 		}
 	}
 	if m := n.Metrics(); m.Leases+m.Reservations != 0 || m.Hierarchy.Holds+m.Hierarchy.Reservations != 0 {
-		t.Errorf("wrong requests left %d leases, %d reservations, %d holds", m.Leases, m.Reservations, m.Hierarchy.Holds)
+		t.Errorf("invalid requests leaked %d leases, %d reservations, %d pin sets", m.Leases, m.Reservations, m.Hierarchy.Holds)
 	}
 }
 
-// A call whose deadline passed before it began does nothing.
+// A call with an expired deadline has no effect.
 func TestExpiredDeadline(t *testing.T) {
+	t.Parallel()
 	n := startNode(t, servertest.Config(t))
-	e := n.raw(t, "", &kvtierv1.Hello{})
+	e := n.attachRaw(t, "", &kvtierv1.Hello{})
 	ns := e.register(4096, 1)
 	e.put(ns, blockHashes(0, 1))
 	ctx, cancel := context.WithTimeout(t.Context(), time.Nanosecond)
 	defer cancel()
-	_, err := e.pages.Fetch(ctx, &kvtierv1.FetchRequest{Attachment: e.id, NamespaceId: ns, BlockHashes: packNames(blockHashes(0, 1))})
+	_, err := e.pages.Fetch(ctx, &kvtierv1.FetchRequest{Attachment: e.id, NamespaceId: ns, BlockHashes: packHashes(blockHashes(0, 1))})
 	if err := kvstatus.Err(err); !errors.Is(err, paging.ErrExpired) {
 		t.Errorf("got %v, want expired", err)
 	}

@@ -9,16 +9,17 @@ import (
 	"testing"
 	"time"
 
-	"google.golang.org/grpc/status"
-
 	"github.com/kvtier/kvtier/client"
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/paging/testutil"
 	"github.com/kvtier/kvtier/proto/kvstatus"
+	"google.golang.org/grpc/status"
+
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/servertest"
 )
 
-// Outcomes as they are on the wire.
+// Wire values of the outcomes.
 const (
 	granted     = byte(kvtierv1.WriteOutcome_WRITE_OUTCOME_GRANTED)
 	exists      = byte(kvtierv1.WriteOutcome_WRITE_OUTCOME_EXISTS)
@@ -31,41 +32,43 @@ const (
 )
 
 func TestCommitAfterDeadline(t *testing.T) {
+	t.Parallel()
 	n := startNode(t, servertest.Config(t))
-	a, b := n.raw(t, "", &kvtierv1.Hello{}), n.raw(t, "", &kvtierv1.Hello{})
+	a, b := n.attachRaw(t, "", &kvtierv1.Hello{}), n.attachRaw(t, "", &kvtierv1.Hello{})
 	ns := a.register(4096, 1)
 	written := blockHashes(10, 4)
 	a.reserve(ns, written, time.Minute)
 	if o := b.reserve(ns, written, time.Minute); !bytes.Equal(o.GetOutcomes(), bytes.Repeat([]byte{inFlight}, 4)) || o.GetInFlightFor().AsDuration() <= 0 {
 		t.Errorf("while another writes: %v, in flight for %v", o.GetOutcomes(), o.GetInFlightFor().AsDuration())
 	}
-	names := blockHashes(0, 4)
-	r := a.reserve(ns, names, 50*time.Millisecond)
-	// What was set aside is free at once: another client can write the blocks.
-	eventually(t, "the blocks are free again", func() bool {
-		return bytes.Equal(b.put(ns, names), bytes.Repeat([]byte{committed}, 4))
+	hashes := blockHashes(0, 4)
+	r := a.reserve(ns, hashes, 50*time.Millisecond)
+	// The reserved space is freed at the deadline, so another client can write the blocks.
+	testutil.Eventually(t, "the blocks are free again", func() bool {
+		return bytes.Equal(b.put(ns, hashes), bytes.Repeat([]byte{committed}, 4))
 	})
 	if got := a.commit(r.GetReservation()); !bytes.Equal(got, bytes.Repeat([]byte{expired}, 4)) {
 		t.Errorf("late commit: %v, want all expired", got)
 	}
 	if _, err := a.pages.Commit(a.ctx, &kvtierv1.CommitRequest{Attachment: a.id, Reservation: r.GetReservation()}); !errors.Is(kvstatus.Err(err), paging.ErrNotFound) {
-		t.Errorf("the reservation goes on after it was answered: %v", err)
+		t.Errorf("the reservation is still open after its commit: %v", err)
 	}
-	l := a.fetch(ns, names, time.Minute)
+	l := a.fetch(ns, hashes, time.Minute)
 	for i, s := range a.slots(l.GetSlots()) {
-		if !bytes.Equal(a.at(s), wantPage(4096, names[i], 0)) {
+		if !bytes.Equal(a.slotBytes(s), wantPage(4096, hashes[i], 0)) {
 			t.Errorf("block %d: wrong bytes", i)
 		}
 	}
 	a.release(l.GetLeaseId())
 	if m := n.Metrics(); m.ReservationsExpired+uint64(m.Hierarchy.ExpiredReservations) == 0 || m.Reservations != 1 {
-		t.Errorf("late reservations %d, open %d, want the one in flight", m.ReservationsExpired, m.Reservations)
+		t.Errorf("%d expired and %d open reservations, want only the one in flight", m.ReservationsExpired, m.Reservations)
 	}
 }
 
 func TestCommitByAnotherAttachment(t *testing.T) {
+	t.Parallel()
 	n := startNode(t, servertest.Config(t))
-	a, b := n.raw(t, "", &kvtierv1.Hello{}), n.raw(t, "", &kvtierv1.Hello{})
+	a, b := n.attachRaw(t, "", &kvtierv1.Hello{}), n.attachRaw(t, "", &kvtierv1.Hello{})
 	ns := a.register(4096, 1)
 	r := a.reserve(ns, blockHashes(0, 1), time.Minute)
 	_, err := b.pages.Commit(b.ctx, &kvtierv1.CommitRequest{Attachment: b.id, Reservation: r.GetReservation()})
@@ -80,17 +83,18 @@ func TestCommitByAnotherAttachment(t *testing.T) {
 	}
 }
 
-// A client that writes into its staging while Commit runs and afterwards changes
-// nothing of a published page, whose checksum is that of the stored bytes.
+// Writing to staging during or after Commit cannot change a published page or invalidate its
+// checksum.
 func TestWriteIntoStagingDuringAndAfterCommit(t *testing.T) {
+	t.Parallel()
 	n := startNode(t, servertest.Config(t))
-	e := n.raw(t, "", &kvtierv1.Hello{})
+	e := n.attachRaw(t, "", &kvtierv1.Hello{})
 	const pageBytes = 256 << 10
 	ns := e.register(pageBytes, 1)
 	for round := range 20 {
-		names := blockHashes(round, 1)
-		r := e.reserve(ns, names, time.Minute)
-		staging := e.at(e.slots(r.GetSlots())[0])
+		hashes := blockHashes(round, 1)
+		r := e.reserve(ns, hashes, time.Minute)
+		staging := e.slotBytes(e.slots(r.GetSlots())[0])
 		stop := make(chan struct{})
 		var scribbler sync.WaitGroup
 		scribbler.Go(func() {
@@ -106,30 +110,31 @@ func TestWriteIntoStagingDuringAndAfterCommit(t *testing.T) {
 		if got := e.commit(r.GetReservation()); !bytes.Equal(got, []byte{committed}) {
 			t.Fatalf("round %d: %v", round, got)
 		}
-		l := e.fetch(ns, names, time.Minute)
+		l := e.fetch(ns, hashes, time.Minute)
 		slot := e.slots(l.GetSlots())[0]
-		first := bytes.Clone(e.at(slot))
+		first := bytes.Clone(e.slotBytes(slot))
 		close(stop)
 		scribbler.Wait()
 		scribble(staging, 0xee)
 		if sum := paging.Checksum(first); sum != slot.Sum {
 			t.Errorf("round %d: the page has checksum %x, announced %x", round, sum, slot.Sum)
 		}
-		if !bytes.Equal(first, e.at(slot)) {
+		if !bytes.Equal(first, e.slotBytes(slot)) {
 			t.Errorf("round %d: a published page changed", round)
 		}
 		e.release(l.GetLeaseId())
 	}
 }
 
-// Bytes that a client writes late, into staging of a reservation that expired, reach
-// no other reservation: the slots are given to nobody until the client ends it.
+// A late write to an expired reservation cannot corrupt another one, because its slots are not
+// reused until the client ends it.
 func TestLateFillOfAnExpiredReservation(t *testing.T) {
+	t.Parallel()
 	n := startNode(t, servertest.Config(t))
-	e := n.raw(t, "", &kvtierv1.Hello{})
+	e := n.attachRaw(t, "", &kvtierv1.Hello{})
 	ns := e.register(64<<10, 1)
 	late := e.reserve(ns, blockHashes(0, 2), 20*time.Millisecond)
-	eventually(t, "the reservation expires", func() bool { return n.Metrics().ReservationsExpired == 1 })
+	testutil.Eventually(t, "the reservation expires", func() bool { return n.Metrics().ReservationsExpired == 1 })
 
 	seen := map[paging.Slot]bool{}
 	lateSlots := e.slots(late.GetSlots())
@@ -137,21 +142,21 @@ func TestLateFillOfAnExpiredReservation(t *testing.T) {
 		seen[s] = true
 	}
 	for round := 1; round < 30; round++ {
-		names := blockHashes(10*round, 2)
-		r := e.reserve(ns, names, time.Minute)
+		hashes := blockHashes(10*round, 2)
+		r := e.reserve(ns, hashes, time.Minute)
 		for i, s := range e.slots(r.GetSlots()) {
 			if seen[s] {
-				t.Fatalf("round %d: staging of the expired reservation was given out again", round)
+				t.Fatalf("round %d: the expired reservation's staging was reused", round)
 			}
-			fillPage(e.at(s), names[i], 0)
+			fillPage(e.slotBytes(s), hashes[i], 0)
 		}
 		for _, s := range lateSlots { // the late fill
-			scribble(e.at(s), byte(round))
+			scribble(e.slotBytes(s), byte(round))
 		}
 		e.commit(r.GetReservation())
-		l := e.fetch(ns, names, time.Minute)
+		l := e.fetch(ns, hashes, time.Minute)
 		for i, s := range e.slots(l.GetSlots()) {
-			if !bytes.Equal(e.at(s), wantPage(64<<10, names[i], 0)) {
+			if !bytes.Equal(e.slotBytes(s), wantPage(64<<10, hashes[i], 0)) {
 				t.Fatalf("round %d: wrong bytes", round)
 			}
 		}
@@ -172,15 +177,16 @@ func TestLateFillOfAnExpiredReservation(t *testing.T) {
 		}
 	}
 	if !again {
-		t.Error("staging of a reservation that the client ended is never used again")
+		t.Error("staging was not reused after the reservation ended")
 	}
 }
 
-// Engines that do not say how much staging they want leave some: the workers of one
-// engine took all of it, and its scheduler was refused.
+// The default staging size always leaves room for another process, such as the scheduler after all
+// workers.
 func TestStagingForOneMoreEngine(t *testing.T) {
+	t.Parallel()
 	cfg := servertest.Config(t)
-	cfg.RAMBytes, cfg.StagingBytes = 64<<20, 0 // 16 MiB are for staging, 8 MiB of it by default for each
+	cfg.RAMBytes, cfg.StagingBytes = 64<<20, 0 // a 16 MiB staging budget, with a default of 8 MiB each
 	n := startNode(t, cfg)
 	ctx, cancel := context.WithTimeout(t.Context(), 30*time.Second)
 	defer cancel()
@@ -195,9 +201,10 @@ func TestStagingForOneMoreEngine(t *testing.T) {
 	}
 }
 
-// Staging of one page: 8 clients write 1,000 blocks each in rounds of one block,
-// most of them shared, and every block is stored once and right.
+// With one page of staging each, 8 clients write mostly overlapping blocks. Every block is stored
+// exactly once and correctly.
 func TestStagingOfOnePage(t *testing.T) {
+	t.Parallel()
 	cfg := servertest.Config(t)
 	cfg.RAMBytes = 64 << 20
 	n := startNode(t, cfg)
@@ -222,29 +229,29 @@ func TestStagingOfOnePage(t *testing.T) {
 		t.Fatal(err)
 	}
 	for k := range clients + 1 {
-		names := blockHashes(10000*k, own)
+		hashes := blockHashes(10000*k, own)
 		if k == 0 {
-			names = blockHashes(0, shared)
+			hashes = blockHashes(0, shared)
 		}
-		l, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: names})
-		if err != nil || l.Usable != len(names) {
+		l, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes})
+		if err != nil || l.Usable != len(hashes) {
 			t.Fatalf("set %d: %d usable, %v", k, l.Usable, err)
 		}
-		checkLease(t, l, names, 1)
+		checkLease(t, l, hashes, 1)
 	}
 	if m := n.Metrics(); m.Hierarchy.CommittedBlocks != shared+clients*own || m.Reservations != 0 {
 		t.Errorf("%d blocks were committed, want %d; %d reservations open", m.Hierarchy.CommittedBlocks, shared+clients*own, m.Reservations)
 	}
 }
 
-func writeInRounds(t testing.TB, c *client.Client, pageBytes uint64, names []paging.BlockHash) error {
+func writeInRounds(t testing.TB, c *client.Client, pageBytes uint64, hashes []paging.BlockHash) error {
 	ns, err := c.RegisterNamespace(t.Context(), testNamespace(pageBytes, 1))
 	if err != nil {
 		return err
 	}
-	outcomes, err := c.WriteBlocks(t.Context(), client.ReserveRequest{Namespace: ns, Hashes: names}, client.CommitOptions{},
+	outcomes, err := c.WriteBlocks(t.Context(), client.ReserveRequest{Namespace: ns, Hashes: hashes}, client.CommitOptions{},
 		func(row, part int, dst []byte) error {
-			fillPage(dst, names[row], part)
+			fillPage(dst, hashes[row], part)
 			return nil
 		})
 	if err != nil {
@@ -260,15 +267,16 @@ func writeInRounds(t testing.TB, c *client.Client, pageBytes uint64, names []pag
 	return nil
 }
 
-func TestReserveNamesWhyNot(t *testing.T) {
+func TestReserveOutcomes(t *testing.T) {
+	t.Parallel()
 	n := startNode(t, servertest.Config(t))
-	e := n.raw(t, "", &kvtierv1.Hello{StagingBytes: 32 << 10})
+	e := n.attachRaw(t, "", &kvtierv1.Hello{StagingBytes: 32 << 10})
 	ns := e.register(4096, 1)
 	stored := blockHashes(0, 2)
 	e.put(ns, stored)
-	names := append(append([]paging.BlockHash{}, stored...), blockHashes(10, 12)...)
-	names = append(names[:4], append([]paging.BlockHash{names[2]}, names[4:]...)...)
-	r := e.reserve(ns, names, time.Minute)
+	hashes := append(append([]paging.BlockHash{}, stored...), blockHashes(10, 12)...)
+	hashes = append(hashes[:4], append([]paging.BlockHash{hashes[2]}, hashes[4:]...)...)
+	r := e.reserve(ns, hashes, time.Minute)
 	o := r.GetOutcomes()
 	if o[0] != exists || o[1] != exists || o[2] != granted || o[4] != repeated || o[len(o)-1] != stagingFull {
 		t.Errorf("outcomes %v", o)
@@ -285,31 +293,32 @@ func TestReserveNamesWhyNot(t *testing.T) {
 	}
 	_, err := e.pages.Commit(e.ctx, &kvtierv1.CommitRequest{Attachment: e.id, Reservation: r.GetReservation(), Rows: []byte{0, 0, 0, 0}})
 	if !errors.Is(kvstatus.Err(err), paging.ErrNotFound) {
-		t.Errorf("after the last row: %v (%v), want the reservation over", err, status.Code(err))
+		t.Errorf("after the last row: %v (%v), want the reservation closed", err, status.Code(err))
 	}
 }
 
-// A client that lost the answer to Reserve ends the reservation by the token it
-// chose, on the stream, with an answer or one-way.
+// A client that lost the Reserve response can abort with the token it chose, with or without a
+// response.
 func TestAbortOnTheStream(t *testing.T) {
+	t.Parallel()
 	n := startNode(t, servertest.Config(t))
-	e := n.raw(t, "", &kvtierv1.Hello{})
+	e := n.attachRaw(t, "", &kvtierv1.Hello{})
 	ns := e.register(4096, 1)
 	token := []byte("0123456789abcdef")
 	reserve := func(token []byte) (*kvtierv1.ReserveResponse, error) {
 		return e.pages.Reserve(e.ctx, &kvtierv1.ReserveRequest{
-			Attachment: e.id, NamespaceId: ns, BlockHashes: packNames(blockHashes(0, 4)), Reservation: token,
+			Attachment: e.id, NamespaceId: ns, BlockHashes: packHashes(blockHashes(0, 4)), Reservation: token,
 		})
 	}
 	for request := range uint64(2) {
 		if r, err := reserve(token); err != nil || !bytes.Equal(r.GetReservation(), token) {
-			t.Fatalf("reserve with a token of the client: %x, %v", r.GetReservation(), err)
+			t.Fatalf("reserve with a client-chosen token: %x, %v", r.GetReservation(), err)
 		}
 		other, err := e.pages.Reserve(e.ctx, &kvtierv1.ReserveRequest{
-			Attachment: e.id, NamespaceId: ns, BlockHashes: packNames(blockHashes(9, 1)), Reservation: token,
+			Attachment: e.id, NamespaceId: ns, BlockHashes: packHashes(blockHashes(9, 1)), Reservation: token,
 		})
 		if !errors.Is(kvstatus.Err(err), paging.ErrInvalid) {
-			t.Errorf("a second reservation of one token: %v, %v", other, err)
+			t.Errorf("second reservation with the same token: %v, %v", other, err)
 		}
 		abort := &kvtierv1.AttachRequest{RequestId: request * 7, Message: &kvtierv1.AttachRequest_Abort{Abort: &kvtierv1.AbortRequest{Reservation: token}}}
 		if err := e.stream.Send(abort); err != nil {
@@ -324,7 +333,7 @@ func TestAbortOnTheStream(t *testing.T) {
 				break
 			}
 		}
-		eventually(t, "no reservation", func() bool { return n.Metrics().Reservations == 0 })
+		testutil.Eventually(t, "no reservation", func() bool { return n.Metrics().Reservations == 0 })
 	}
 	if _, err := reserve(token[:15]); !errors.Is(kvstatus.Err(err), paging.ErrInvalid) {
 		t.Errorf("a token of 15 bytes: %v", err)

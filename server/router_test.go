@@ -14,11 +14,12 @@ import (
 
 	"github.com/kvtier/kvtier/client"
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/paging/testutil"
 	"github.com/kvtier/kvtier/server/config"
 	"github.com/kvtier/kvtier/server/servertest"
 )
 
-// post sends JSON to a node's HTTP face and returns status and answer.
+// post sends JSON to the node's HTTP API and returns the status and body.
 func (n testNode) post(t testing.TB, path string, body any, token string) (int, string) {
 	t.Helper()
 	b, err := json.Marshal(body)
@@ -45,9 +46,8 @@ func (n testNode) post(t testing.TB, path string, body any, token string) (int, 
 	return resp.StatusCode, string(answer)
 }
 
-// answers waits until the node answers a query so: what another one does not tell at once
-// is left out.
-func (n testNode) answers(t testing.TB, want string, query map[string]any) {
+// awaitResponse repeats a query until it gives the expected result, because slow peers are omitted.
+func (n testNode) awaitResponse(t testing.TB, want string, query map[string]any) {
 	t.Helper()
 	var got string
 	defer func() {
@@ -55,13 +55,13 @@ func (n testNode) answers(t testing.TB, want string, query map[string]any) {
 			t.Logf("it answers %s, want %s", got, want)
 		}
 	}()
-	eventually(t, "the answer to a query", func() bool {
+	testutil.Eventually(t, "the query returns the expected result", func() bool {
 		_, got = n.post(t, "/query", query, "")
 		return got == want+"\n"
 	})
 }
 
-// longest reads the longest match of an instance out of an answer.
+// longest extracts an instance's longest match from a response.
 func longest(t testing.TB, answer, tenant, instance string) uint64 {
 	t.Helper()
 	var got map[string]map[string]struct {
@@ -79,9 +79,9 @@ func longest(t testing.TB, answer, tenant, instance string) uint64 {
 	return m.Longest
 }
 
-// A router that speaks the conductor's HTTP finds which engine has the longest prefix
-// of a prompt, by tokens and by the hashes of the engine's events.
-func TestRouterFace(t *testing.T) {
+// A router finds the engine with the longest prefix, by tokens or by event hashes.
+func TestRouterAPI(t *testing.T) {
+	t.Parallel()
 	cfg := clusterConfig(t, "")
 	cfg.HTTPListen, cfg.Name = "127.0.0.1:0", "first"
 	first := startNode(t, cfg)
@@ -95,9 +95,9 @@ func TestRouterFace(t *testing.T) {
 	for i := range tokens {
 		tokens[i] = uint32(i * 7919)
 	}
-	names, err := paging.HashTokens(&layout.Layout, tokens)
-	if err != nil || len(names) != 6 {
-		t.Fatal(len(names), err)
+	hashes, err := paging.HashTokens(&layout.Layout, tokens)
+	if err != nil || len(hashes) != 6 {
+		t.Fatal(len(hashes), err)
 	}
 	var ns paging.NamespaceID
 	for i, n := range []testNode{first, second} {
@@ -105,27 +105,27 @@ func TestRouterFace(t *testing.T) {
 		if ns, err = c.RegisterNamespace(t.Context(), layout); err != nil {
 			t.Fatal(err)
 		}
-		write(t, c, ns, names[:2+2*i])
+		write(t, c, ns, hashes[:2+2*i])
 	}
 	register := map[string]any{"endpoint": "tcp://10.0.0.1:5557", "type": "vLLM", "modelname": "m", "instance_id": "vllm-1", "block_size": 16, "dp_rank": 0}
 	if status, answer := second.post(t, "/register", register, ""); status != http.StatusOK {
 		t.Fatal(status, answer)
 	}
-	hashes := make([]uint64, len(names))
-	for i := range names {
-		hashes[i] = paging.VLLMEventHash(names[i][:])
+	eventHashes := make([]uint64, len(hashes))
+	for i := range hashes {
+		eventHashes[i] = paging.VLLMEventHash(hashes[i][:])
 	}
 	for path, body := range map[string]map[string]any{
 		"/query":         {"model": "m", "token_ids": tokens, "block_size": 16},
-		"/query_by_hash": {"model": "m", "seq_hashes": hashes, "block_size": 16},
+		"/query_by_hash": {"model": "m", "seq_hashes": eventHashes, "block_size": 16},
 	} {
-		eventually(t, path+" finds both nodes", func() bool {
+		testutil.Eventually(t, path+" finds both nodes", func() bool {
 			_, answer := first.post(t, path, body, "")
 			return longest(t, answer, "default", "first") == 32 && longest(t, answer, "default", "vllm-1") == 64
 		})
 	}
-	// What a tier has counts for those below it, and each instance of the tenant answers.
-	demoted, err := second.client(t, client.Config{Engine: "test"}).Demote(t.Context(), ns, names[2:4], client.TierRAM)
+	// Each tier's count includes the faster tiers, and all of the tenant's instances are listed.
+	demoted, err := second.client(t, client.Config{Engine: "test"}).Demote(t.Context(), ns, hashes[2:4], client.TierRAM)
 	if err != nil {
 		t.Fatal(demoted, err)
 	}
@@ -138,9 +138,11 @@ func TestRouterFace(t *testing.T) {
 		}
 	}
 	want := `{"default":{"vllm-1":{"longest_matched":64,"GPU":0,"CPU":32,"DISK":64,"DP":{"0":64}},"vllm-2":{"longest_matched":32,"GPU":0,"CPU":32,"DISK":32,"DP":{"0":32}}}}`
-	first.answers(t, want, map[string]any{"model": "m", "token_ids": tokens, "block_size": 16}) // once what was demoted has left RAM
+	// After the demoted blocks have left RAM.
+	first.awaitResponse(t, want, map[string]any{"model": "m", "token_ids": tokens, "block_size": 16})
 	want = `{"default":{"vllm-1":{"longest_matched":0,"GPU":0,"CPU":0,"DISK":0,"DP":{"0":0}},"vllm-2":{"longest_matched":0,"GPU":0,"CPU":0,"DISK":0,"DP":{"0":0}}}}`
-	second.answers(t, want, map[string]any{"model": "m", "token_ids": tokens[1:], "block_size": 16}) // a prompt that nobody has
+	// An uncached prompt.
+	second.awaitResponse(t, want, map[string]any{"model": "m", "token_ids": tokens[1:], "block_size": 16})
 	for _, id := range []string{"vllm-2", "vllm-3", "vllm-4"} {
 		if _, answer := first.post(t, "/unregister", map[string]any{"instance_id": id, "dp_rank": 0}, ""); !strings.Contains(answer, id) {
 			t.Errorf("unregister %s: %s", id, answer)
@@ -148,9 +150,9 @@ func TestRouterFace(t *testing.T) {
 	}
 	want = `{"scores":{},"frequencies":[],"instances":{"first":{"longest_matched":32,"gpu":0,"cpu":32,"disk":32,"dp":{"0":0}},` +
 		`"vllm-1":{"longest_matched":64,"gpu":0,"cpu":32,"disk":64,"dp":{"0":0}}}}`
-	first.answers(t, want, map[string]any{"model_name": "m", "token_ids": tokens}) // as Dynamo's indexer is asked
+	first.awaitResponse(t, want, map[string]any{"model_name": "m", "token_ids": tokens}) // Dynamo's format
 	body := map[string]any{"model": "m", "token_ids": tokens, "block_size": 16, "instance_id": "vllm-1"}
-	eventually(t, "one instance alone is answered", func() bool {
+	testutil.Eventually(t, "only the requested instance is listed", func() bool {
 		_, answer := first.post(t, "/query", body, "")
 		return !strings.Contains(answer, "first") && strings.Contains(answer, `"vllm-1":{"longest_matched":64`)
 	})
@@ -162,7 +164,7 @@ func TestRouterFace(t *testing.T) {
 		}
 	}
 	if status, _ := first.post(t, "/query", "no object", ""); status != http.StatusBadRequest {
-		t.Errorf("a body that is no query: %d", status)
+		t.Errorf("malformed query: status %d", status)
 	}
 	register["instance_id"] = ""
 	if status, _ := first.post(t, "/register", register, ""); status != http.StatusBadRequest {
@@ -178,8 +180,9 @@ func TestRouterFace(t *testing.T) {
 	}
 }
 
-// Salts that vLLM mixes into its hashes, as its releases do, and SGLang's signed hashes.
-func TestRouterKnowsEngines(t *testing.T) {
+// Covers both of vLLM's salt encodings, and SGLang's signed hashes.
+func TestRouterEngineHashFormats(t *testing.T) {
+	t.Parallel()
 	cfg := clusterConfig(t, "")
 	cfg.HTTPListen, cfg.Name = "127.0.0.1:0", "n"
 	n := startNode(t, cfg)
@@ -195,11 +198,11 @@ func TestRouterKnowsEngines(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		names, err := paging.HashTokens(&layout.Layout, tokens, spice...)
+		eventHashes, err := paging.HashTokens(&layout.Layout, tokens, spice...)
 		if err != nil {
 			t.Fatal(err)
 		}
-		write(t, c, ns, names[:1+i])
+		write(t, c, ns, eventHashes[:1+i])
 	}
 	layout := testNamespace(10000, 1)
 	layout.Layout.HashAlgorithm, layout.Layout.Model = paging.HashSGLang, "s"
@@ -207,14 +210,14 @@ func TestRouterKnowsEngines(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	names, err := paging.HashTokens(&layout.Layout, tokens)
+	eventHashes, err := paging.HashTokens(&layout.Layout, tokens)
 	if err != nil {
 		t.Fatal(err)
 	}
-	write(t, c, ns, names)
-	signed := make([]int64, len(names))
-	for i := range names {
-		signed[i] = paging.SGLangEventHash(names[i])
+	write(t, c, ns, eventHashes)
+	signed := make([]int64, len(eventHashes))
+	for i := range eventHashes {
+		signed[i] = paging.SGLangEventHash(eventHashes[i])
 	}
 	if !slices.ContainsFunc(signed, func(h int64) bool { return h < 0 }) {
 		t.Fatal("no hash is negative: choose other tokens")
@@ -229,14 +232,15 @@ func TestRouterKnowsEngines(t *testing.T) {
 			t.Errorf("salt %v: %s, want %d tokens", q["cache_salt"], answer, want)
 		}
 	}
-	eventually(t, "signed hashes are found", func() bool {
+	testutil.Eventually(t, "signed hashes are found", func() bool {
 		_, answer := n.post(t, "/query_by_hash", map[string]any{"model": "s", "seq_hashes": signed}, "")
 		return longest(t, answer, "default", "n") == 48
 	})
 }
 
-// Bodies that do not come hold up a few calls of routers, and no more memory than theirs.
-func TestRouterFaceIsBounded(t *testing.T) {
+// Requests with stalled bodies are limited in number, and so in memory.
+func TestRouterLimitsConcurrency(t *testing.T) {
+	t.Parallel()
 	cfg := servertest.Config(t)
 	cfg.HTTPListen = "127.0.0.1:0"
 	n := startNode(t, cfg)
@@ -245,7 +249,7 @@ func TestRouterFaceIsBounded(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
-		t.Cleanup(func() { _ = c.Close() }) // of a socket that has served
+		t.Cleanup(func() { _ = c.Close() })
 		if _, err := c.Write([]byte("POST /query_by_hash HTTP/1.1\r\nHost: n\r\nContent-Length: 100\r\n\r\n{")); err != nil {
 			t.Fatal(err)
 		}
@@ -254,15 +258,16 @@ func TestRouterFaceIsBounded(t *testing.T) {
 		begin()
 	}
 	query := map[string]any{"model": "m", "token_ids": []int{1}}
-	eventually(t, "a call too many is sent away", func() bool {
-		begin() // in place of one that came too late
+	testutil.Eventually(t, "a request over the limit is rejected", func() bool {
+		begin() // replaces one that timed out
 		status, _ := n.post(t, "/query", query, "")
 		return status == http.StatusServiceUnavailable
 	})
 }
 
-// Where tenants are configured a router sees those that its token is for.
-func TestRouterFaceNeedsAToken(t *testing.T) {
+// With tenants configured, a router sees only its token's tenant.
+func TestRouterRequiresToken(t *testing.T) {
+	t.Parallel()
 	cfg := clusterConfig(t, "")
 	cfg.HTTPListen = "127.0.0.1:0"
 	secret := "a-secret-of-sixteen-or-more"
@@ -277,7 +282,7 @@ func TestRouterFaceNeedsAToken(t *testing.T) {
 	}
 	delete(query, "tenant_id")
 	if status, answer := n.post(t, "/query", query, secret); status != http.StatusOK || !strings.Contains(answer, `"a"`) {
-		t.Errorf("the token says whose it is: %d %s", status, answer)
+		t.Errorf("tenant implied by the token: %d %s", status, answer)
 	}
 	query["tenant_id"] = "b"
 	if status, _ := n.post(t, "/query", query, secret); status != http.StatusForbidden {
@@ -285,8 +290,9 @@ func TestRouterFaceNeedsAToken(t *testing.T) {
 	}
 }
 
-// Certificates name tenants where none is configured: who shows none learns nothing of them.
-func TestRouterFaceKeepsTenantsOfCertificatesApart(t *testing.T) {
+// Tenants that exist only in certificates are hidden from unauthenticated HTTP callers.
+func TestRouterHidesCertificateTenants(t *testing.T) {
+	t.Parallel()
 	cfg := clusterConfig(t, "")
 	cfg.HTTPListen = "127.0.0.1:0"
 	n := startNode(t, cfg)
@@ -298,8 +304,8 @@ func TestRouterFaceKeepsTenantsOfCertificatesApart(t *testing.T) {
 	}
 }
 
-// Whoever may only look changes nothing that routers are told, of no tenant.
-func TestRouterFaceOfReaders(t *testing.T) {
+func TestRouterReadOnlyCannotRegister(t *testing.T) {
+	t.Parallel()
 	cfg := clusterConfig(t, "")
 	cfg.HTTPListen, cfg.Tenants = "127.0.0.1:0", twoTenants(t).Tenants
 	n := startNode(t, cfg)
@@ -313,8 +319,9 @@ func TestRouterFaceOfReaders(t *testing.T) {
 	}
 }
 
-// A tenant that registers all it can leaves room for the others, and hides none of theirs.
-func TestRouterFaceIsDivided(t *testing.T) {
+// One tenant's registrations cannot crowd out or hide another's.
+func TestRouterInstanceLimitIsFair(t *testing.T) {
+	t.Parallel()
 	cfg := clusterConfig(t, "")
 	cfg.HTTPListen, cfg.Tenants = "127.0.0.1:0", twoTenants(t).Tenants
 	n := startNode(t, cfg)
@@ -332,7 +339,7 @@ func TestRouterFaceIsDivided(t *testing.T) {
 	cfg = clusterConfig(t, n.PeerAddr())
 	cfg.HTTPListen, cfg.Tenants = "127.0.0.1:0", twoTenants(t).Tenants
 	other := startNode(t, cfg)
-	eventually(t, "another node names it", func() bool {
+	testutil.Eventually(t, "another node names it", func() bool {
 		_, answer := other.post(t, "/query", map[string]any{"model": "m", "token_ids": []int{1}}, tokenB)
 		return strings.Contains(answer, "theirs")
 	})

@@ -13,18 +13,18 @@ import (
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
-// A session of a million tokens: every call that names blocks names them by the session,
-// and answers as it does for their names.
+// Every call that takes block hashes gives the same result for the equivalent session range.
 func TestSessionRangeOfAMillionTokens(t *testing.T) {
-	const blocks, stored = 62_500, 3000 // of 16 tokens; the others were never written
+	t.Parallel()
+	const blocks, stored = 62_500, 3000 // 16 tokens per block
 	n := startNode(t, clusterConfig(t, ""))
 	c := n.client(t, client.Config{Engine: "test"})
 	ns, err := c.RegisterNamespace(t.Context(), testNamespace(64, 1))
 	if err != nil {
 		t.Fatal(err)
 	}
-	names := blockHashes(0, blocks)
-	write(t, c, ns, names[:stored])
+	hashes := blockHashes(0, blocks)
+	write(t, c, ns, hashes[:stored])
 	s, err := c.OpenSession(t.Context(), client.SessionOptions{Name: "long", Namespace: ns})
 	if err != nil {
 		t.Fatal(err)
@@ -32,7 +32,7 @@ func TestSessionRangeOfAMillionTokens(t *testing.T) {
 	defer s.Close()
 	ctx, cancel := context.WithTimeout(t.Context(), 60*time.Second)
 	defer cancel()
-	if err := errors.Join(s.Append(0, names), s.Wait(ctx)); err != nil {
+	if err := errors.Join(s.Append(0, hashes), s.Wait(ctx)); err != nil {
 		t.Fatal(err)
 	}
 	all := client.SessionRange{Session: "long"}
@@ -47,13 +47,13 @@ func TestSessionRangeOfAMillionTokens(t *testing.T) {
 		if err != nil || l.Rows != stored {
 			t.Fatalf("fetch: %v, %v", l, err)
 		}
-		checkLease(t, l, names, 1)
+		checkLease(t, l, hashes, 1)
 	}
 	l, err := c.Fetch(ctx, client.FetchRequest{Namespace: ns, Session: "long", From: 1000, To: 1010})
 	if err != nil || l.Rows != 10 {
 		t.Fatalf("fetch: %v, %v", l, err)
 	}
-	checkLease(t, l, names[1000:], 1)
+	checkLease(t, l, hashes[1000:], 1)
 
 	part := client.SessionRange{Session: "long", From: stored - 1, To: stored + 1}
 	for verb, do := range map[string]func(client.SessionRange) ([]client.ItemOutcome, error){
@@ -93,21 +93,21 @@ func TestSessionRangeOfAMillionTokens(t *testing.T) {
 	if l, err := c.Fetch(ctx, client.FetchRequest{Namespace: ns, Session: "long", Timeout: 10 * time.Second}); err != nil || l.Rows != 2000 {
 		t.Errorf("after the drop: %v, %v", l, err)
 	} else {
-		checkLease(t, l, names, 1)
+		checkLease(t, l, hashes, 1)
 	}
 }
 
-// What is wrong with a range is said by name.
-func TestWrongSessionRanges(t *testing.T) {
+func TestInvalidSessionRanges(t *testing.T) {
+	t.Parallel()
 	n := startNode(t, clusterConfig(t, ""))
-	e := n.raw(t, "", &kvtierv1.Hello{})
+	e := n.attachRaw(t, "", &kvtierv1.Hello{})
 	ns := e.register(4096, 1)
 	c := kvtierv1.NewSessionsServiceClient(e.conn)
-	names := packNames(blockHashes(0, 10))
+	hashes := packHashes(blockHashes(0, 10))
 	if _, err := c.OpenSession(e.ctx, &kvtierv1.OpenSessionRequest{Session: "s", NamespaceId: ns}); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := c.AppendSession(e.ctx, &kvtierv1.AppendSessionRequest{Session: "s", BlockHashes: names}); err != nil {
+	if _, err := c.AppendSession(e.ctx, &kvtierv1.AppendSessionRequest{Session: "s", BlockHashes: hashes}); err != nil {
 		t.Fatal(err)
 	}
 	other := slices.Clone(ns)
@@ -119,13 +119,13 @@ func TestWrongSessionRanges(t *testing.T) {
 		request *kvtierv1.FetchRequest
 		want    error
 	}{
-		"names and a range":   {&kvtierv1.FetchRequest{NamespaceId: ns, BlockHashes: names, SessionRange: of("s", 0, 0)}, paging.ErrInvalid},
-		"another namespace":   {&kvtierv1.FetchRequest{NamespaceId: other, SessionRange: of("s", 0, 0)}, paging.ErrInvalid},
-		"past its end":        {&kvtierv1.FetchRequest{NamespaceId: ns, SessionRange: of("s", 0, 11)}, paging.ErrInvalid},
-		"turned round":        {&kvtierv1.FetchRequest{NamespaceId: ns, SessionRange: of("s", 5, 4)}, paging.ErrInvalid},
-		"of nothing":          {&kvtierv1.FetchRequest{NamespaceId: ns, SessionRange: of("s", 10, 0)}, paging.ErrNotFound},
-		"no such session":     {&kvtierv1.FetchRequest{NamespaceId: ns, SessionRange: of("t", 0, 0)}, paging.ErrNotFound},
-		"a name that is none": {&kvtierv1.FetchRequest{NamespaceId: ns, SessionRange: of("a/b", 0, 0)}, paging.ErrInvalid},
+		"names and a range":    {&kvtierv1.FetchRequest{NamespaceId: ns, BlockHashes: hashes, SessionRange: of("s", 0, 0)}, paging.ErrInvalid},
+		"another namespace":    {&kvtierv1.FetchRequest{NamespaceId: other, SessionRange: of("s", 0, 0)}, paging.ErrInvalid},
+		"past its end":         {&kvtierv1.FetchRequest{NamespaceId: ns, SessionRange: of("s", 0, 11)}, paging.ErrInvalid},
+		"turned round":         {&kvtierv1.FetchRequest{NamespaceId: ns, SessionRange: of("s", 5, 4)}, paging.ErrInvalid},
+		"of nothing":           {&kvtierv1.FetchRequest{NamespaceId: ns, SessionRange: of("s", 10, 0)}, paging.ErrNotFound},
+		"no such session":      {&kvtierv1.FetchRequest{NamespaceId: ns, SessionRange: of("t", 0, 0)}, paging.ErrNotFound},
+		"invalid session name": {&kvtierv1.FetchRequest{NamespaceId: ns, SessionRange: of("a/b", 0, 0)}, paging.ErrInvalid},
 	} {
 		x.request.Attachment = e.id
 		if _, err := e.pages.Fetch(e.ctx, x.request); !errors.Is(kvstatus.Err(err), x.want) {
@@ -136,7 +136,7 @@ func TestWrongSessionRanges(t *testing.T) {
 			t.Fatal(err)
 		}
 		m, err := e.stream.Recv()
-		for err == nil && m.GetRequestId() == 0 { // an event
+		for err == nil && m.GetRequestId() == 0 { // skip events
 			m, err = e.stream.Recv()
 		}
 		if err != nil || !errors.Is(kvstatus.FromDetail(m.GetError()), x.want) {
@@ -144,6 +144,6 @@ func TestWrongSessionRanges(t *testing.T) {
 		}
 	}
 	if _, err := e.pages.Lookup(e.ctx, &kvtierv1.LookupRequest{SessionRange: of("s", 1, 0)}); !errors.Is(kvstatus.Err(err), paging.ErrInvalid) {
-		t.Errorf("a lookup in the middle: %v", err)
+		t.Errorf("lookup not starting at block 0: %v", err)
 	}
 }

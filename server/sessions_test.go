@@ -3,12 +3,14 @@ package server_test
 import (
 	"context"
 	"errors"
+	"strings"
 	"testing"
 	"time"
 
 	"github.com/kvtier/kvtier/client"
 	"github.com/kvtier/kvtier/client/admin"
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/paging/testutil"
 	"github.com/kvtier/kvtier/proto/kvstatus"
 	"github.com/kvtier/kvtier/server/config"
 
@@ -16,9 +18,10 @@ import (
 	"github.com/kvtier/kvtier/server/servertest"
 )
 
-// A session that an engine opened, appended to and lost to another node: its events,
-// what it reads by the session's name there and here, near and streamed.
-func TestSessionOfAnEngine(t *testing.T) {
+// An engine opens a session, appends to it and loses it to another node. Checks its events, and
+// local and streamed reads on both nodes.
+func TestSessionLifecycle(t *testing.T) {
+	t.Parallel()
 	listens := func(name, join string) config.Config {
 		cfg := clusterConfig(t, join)
 		cfg.Name, cfg.Listen = name, "127.0.0.1:0"
@@ -34,25 +37,25 @@ func TestSessionOfAnEngine(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	names := blockHashes(0, 300)
-	write(t, engines["first"], ns, names[:200])
+	hashes := blockHashes(0, 300)
+	write(t, engines["first"], ns, hashes[:200])
 	s, err := engines["first"].OpenSession(t.Context(), client.SessionOptions{Name: "s", Namespace: ns, Retention: &client.Retention{Priority: 50}})
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer s.Close()
-	appendAll(t, s, names[:200])
-	eventually(t, "the other node knows of it", func() bool {
+	appendAll(t, s, hashes[:200])
+	testutil.Eventually(t, "the other node sees the session", func() bool {
 		_, err := engines["second"].Fetch(t.Context(), client.FetchRequest{Namespace: ns, Session: "s"})
 		return err == nil
 	})
 
-	adminClient, err := admin.Open(patient(client.Config{Socket: second.Config.Socket}))
+	adminClient, err := admin.Open(withLongTimeouts(client.Config{Socket: second.Config.Socket}))
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer adminClient.Close()
-	eventually(t, "both nodes are in the directory", func() bool {
+	testutil.Eventually(t, "both nodes are in the directory", func() bool {
 		nodes, err := adminClient.Nodes(t.Context())
 		return err == nil && len(nodes) == 2 && nodes[0].State == "up" && nodes[1].State == "up"
 	})
@@ -62,11 +65,11 @@ func TestSessionOfAnEngine(t *testing.T) {
 			if err != nil || l.Rows != max(30, 200-170*min(int(by.To), 1)) {
 				t.Fatalf("%s, blocks %d to %d: %v, %v", name, by.From, by.To, l, err)
 			}
-			checkLease(t, l, names[by.From:], 2)
+			checkLease(t, l, hashes[by.From:], 2)
 		}
 	}
 	if _, err := engines["first"].Fetch(t.Context(), client.FetchRequest{Namespace: ns, Session: "nobody"}); !errors.Is(err, paging.ErrNotFound) {
-		t.Errorf("a session that is not: %v", err)
+		t.Errorf("unknown session: %v", err)
 	}
 
 	var plan *client.MigrationPlan
@@ -78,15 +81,15 @@ func TestSessionOfAnEngine(t *testing.T) {
 	if err != nil || !move.Moved() || plan == nil {
 		t.Fatalf("%+v, %v", move, err)
 	}
-	eventually(t, "the move is counted where it began", func() bool { return first.Metrics().Cluster.Sessions.MovesDone == 1 })
+	testutil.Eventually(t, "the source counts the migration", func() bool { return first.Metrics().Cluster.Sessions.MovesDone == 1 })
 	if m := first.Metrics().Cluster.Sessions; m.Known != 1 || m.Appends == 0 || m.AppendedBlocks != 200 || m.MovesAborted != 0 || m.Paused <= 0 {
 		t.Errorf("%+v", m)
 	}
-	eventually(t, "both replicas have it", func() bool {
+	testutil.Eventually(t, "both replicas have it", func() bool {
 		return first.Metrics().Cluster.Sessions.Owned == 0 && second.Metrics().Cluster.Sessions.Owned == 1
 	})
-	write(t, engines["first"], ns, names[200:210])
-	taken := s.Append(200, names[200:210])
+	write(t, engines["first"], ns, hashes[200:210])
+	taken := s.Append(200, hashes[200:210])
 	if taken != nil && !errors.Is(taken, paging.ErrMoved) {
 		t.Fatal(taken)
 	}
@@ -101,12 +104,12 @@ func TestSessionOfAnEngine(t *testing.T) {
 		case e := <-s.Events():
 			moved = e.Epoch == 2 && e.OwnerAddress == second.Addr().String()
 		case <-ctx.Done():
-			t.Fatal("no event tells that it moved")
+			t.Fatal("no migration event")
 		}
 	}
 	at, rest := s.Pending()
-	if taken != nil && at == 200 && len(rest) == 0 { // the event was faster than the append
-		rest = names[200:210]
+	if taken != nil && at == 200 && len(rest) == 0 { // the event arrived before the append
+		rest = hashes[200:210]
 	}
 	there, err := engines["second"].OpenSession(t.Context(), client.SessionOptions{Name: "s", Namespace: ns})
 	if err != nil {
@@ -121,22 +124,22 @@ func TestSessionOfAnEngine(t *testing.T) {
 	}
 	l, err := engines["second"].Fetch(ctx, client.FetchRequest{Namespace: ns, Session: "s", To: 200})
 	if err != nil || l.Rows != 200 {
-		t.Fatalf("nothing is to be copied or loaded any more: %v, %v", l, err)
+		t.Fatalf("want nothing left to copy or load: %v, %v", l, err)
 	}
 	for _, tier := range l.Tiers {
 		if tier != client.TierRAM {
 			t.Fatalf("a block comes from %v", tier)
 		}
 	}
-	checkLease(t, l, names, 2)
-	far := dialFar(t, second)
-	if _, err := far.RegisterNamespace(ctx, testNamespace(10000, 2)); err != nil {
+	checkLease(t, l, hashes, 2)
+	remote := dialRemote(t, second)
+	if _, err := remote.RegisterNamespace(ctx, testNamespace(10000, 2)); err != nil {
 		t.Fatal(err)
 	}
-	if l, err := far.Fetch(ctx, client.FetchRequest{Namespace: ns, Session: "s", From: 190}); err != nil || l.Rows < 10 {
+	if l, err := remote.Fetch(ctx, client.FetchRequest{Namespace: ns, Session: "s", From: 190}); err != nil || l.Rows < 10 {
 		t.Errorf("streamed: %v, %v", l, err)
 	} else {
-		checkLease(t, l, names[190:], 2)
+		checkLease(t, l, hashes[190:], 2)
 	}
 	detail, err := adminClient.Session(ctx, "", "s")
 	if err != nil || detail.Blocks != 210 || detail.Epoch != 2 || detail.Moves != 1 || len(detail.Runs) == 0 || len(detail.AtOwner) == 0 {
@@ -148,7 +151,7 @@ func TestSessionOfAnEngine(t *testing.T) {
 	if err := adminClient.CloseSession(ctx, "", "s"); err != nil {
 		t.Fatal(err)
 	}
-	if err := there.Append(210, names[210:211]); err != nil && !errors.Is(err, paging.ErrNotFound) {
+	if err := there.Append(210, hashes[210:211]); err != nil && !errors.Is(err, paging.ErrNotFound) {
 		t.Fatal(err)
 	}
 	if err := there.Wait(ctx); !errors.Is(err, paging.ErrNotFound) {
@@ -161,9 +164,9 @@ func withTimeout(r client.FetchRequest) client.FetchRequest {
 	return r
 }
 
-func appendAll(t *testing.T, s *client.Session, names []paging.BlockHash) {
+func appendAll(t *testing.T, s *client.Session, hashes []paging.BlockHash) {
 	t.Helper()
-	if err := s.Append(0, names); err != nil {
+	if err := s.Append(0, hashes); err != nil {
 		t.Fatal(err)
 	}
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
@@ -173,9 +176,9 @@ func appendAll(t *testing.T, s *client.Session, names []paging.BlockHash) {
 	}
 }
 
-func dialFar(t *testing.T, n testNode) *client.Client {
+func dialRemote(t *testing.T, n testNode) *client.Client {
 	t.Helper()
-	c, err := client.Open(t.Context(), patient(client.Config{Address: n.Addr().String(), Engine: "test"}))
+	c, err := client.Open(t.Context(), withLongTimeouts(client.Config{Address: n.Addr().String(), Engine: "test"}))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -187,8 +190,8 @@ func dialFar(t *testing.T, n testNode) *client.Client {
 	return c
 }
 
-// sessionEvent reads events of the attachment until one of a session is as wanted.
-func (e *rawEngine) sessionEvent(what string, wanted func(*kvtierv1.SessionEvent) bool) {
+// awaitSessionEvent reads the Attach stream until a session event matches.
+func (e *rawEngine) awaitSessionEvent(what string, wanted func(*kvtierv1.SessionEvent) bool) {
 	e.t.Helper()
 	for {
 		m, err := e.stream.Recv()
@@ -201,15 +204,15 @@ func (e *rawEngine) sessionEvent(what string, wanted func(*kvtierv1.SessionEvent
 	}
 }
 
-// An engine that opens a session with its attachment is told of it on its stream; who
-// watches is told on that of the watch; a node that stops ends both at once.
-func TestSessionFace(t *testing.T) {
+// Session events reach both the Attach stream and WatchSessions, and shutdown ends both.
+func TestSessionEvents(t *testing.T) {
+	t.Parallel()
 	n := startNode(t, clusterConfig(t, ""))
-	e := n.raw(t, "", &kvtierv1.Hello{})
+	e := n.attachRaw(t, "", &kvtierv1.Hello{})
 	ns := e.register(4096, 1)
 	c := kvtierv1.NewSessionsServiceClient(e.conn)
 	if _, err := c.OpenSession(t.Context(), &kvtierv1.OpenSessionRequest{Session: "s", NamespaceId: ns, Attachment: make([]byte, 16)}); !errors.Is(kvstatus.Err(err), paging.ErrUnknownAttachment) {
-		t.Errorf("open with nobody's attachment: %v", err)
+		t.Errorf("open with an unknown attachment: %v", err)
 	}
 	a, err := c.OpenSession(t.Context(), &kvtierv1.OpenSessionRequest{Session: "s", NamespaceId: ns, Attachment: e.id})
 	if err != nil {
@@ -218,7 +221,7 @@ func TestSessionFace(t *testing.T) {
 	if s := a.GetSession(); s.GetSession() != "s" || s.GetTenant() != "default" || s.GetEpoch() != 1 || s.GetState() != kvtierv1.SessionState_SESSION_STATE_ACTIVE {
 		t.Errorf("opened: %v", s)
 	}
-	e.sessionEvent("how it is", func(ev *kvtierv1.SessionEvent) bool { return ev.GetSession() == "s" && ev.GetEpoch() == 1 })
+	e.awaitSessionEvent("how it is", func(ev *kvtierv1.SessionEvent) bool { return ev.GetSession() == "s" && ev.GetEpoch() == 1 })
 	watch, err := c.WatchSessions(t.Context(), &kvtierv1.WatchSessionsRequest{Sessions: []string{"s", "other"}})
 	if err != nil {
 		t.Fatal(err)
@@ -232,16 +235,16 @@ func TestSessionFace(t *testing.T) {
 		seen[m.GetEvent().GetSession()] = m.GetEvent().GetGone()
 	}
 	if gone, known := seen["s"]; gone || !known || !seen["other"] {
-		t.Errorf("first events: %v, want s to be there and other to be gone", seen)
+		t.Errorf("initial events: %v, want s present and other absent", seen)
 	}
-	names := blockHashes(0, 40)
-	r, err := c.AppendSession(t.Context(), &kvtierv1.AppendSessionRequest{Session: "s", BlockHashes: packNames(names), Epoch: 1})
+	hashes := blockHashes(0, 40)
+	r, err := c.AppendSession(t.Context(), &kvtierv1.AppendSessionRequest{Session: "s", BlockHashes: packHashes(hashes), Epoch: 1})
 	if err != nil || r.GetBlocks() != 40 || r.GetTokens() != 640 {
 		t.Fatalf("append: %v, %v", r, err)
 	}
-	e.sessionEvent("what was appended", func(ev *kvtierv1.SessionEvent) bool { return ev.GetBlocks() == 40 })
+	e.awaitSessionEvent("what was appended", func(ev *kvtierv1.SessionEvent) bool { return ev.GetBlocks() == 40 })
 	got, err := c.GetSession(t.Context(), &kvtierv1.GetSessionRequest{Session: "s", FromBlock: 10, ToBlock: 20, Usage: true, Placement: true})
-	if err != nil || string(got.GetBlockHashes()) != string(packNames(names[10:20])) || got.GetSession().GetAbsentBlocks() != 40 {
+	if err != nil || string(got.GetBlockHashes()) != string(packHashes(hashes[10:20])) || got.GetSession().GetAbsentBlocks() != 40 {
 		t.Errorf("get: %v, %v", got, err)
 	}
 	list, err := c.ListSessions(t.Context(), &kvtierv1.ListSessionsRequest{})
@@ -251,9 +254,9 @@ func TestSessionFace(t *testing.T) {
 	if _, err := c.CloseSession(t.Context(), &kvtierv1.CloseSessionRequest{Session: "s"}); err != nil {
 		t.Error(err)
 	}
-	e.sessionEvent("its end", func(ev *kvtierv1.SessionEvent) bool { return ev.GetGone() })
+	e.awaitSessionEvent("its end", func(ev *kvtierv1.SessionEvent) bool { return ev.GetGone() })
 
-	// Only the node's stop ends a watch of which nothing happens.
+	// An idle watch is ended by shutdown itself, not by the later forced close.
 	idle, err := c.WatchSessions(t.Context(), &kvtierv1.WatchSessionsRequest{Sessions: []string{"other"}})
 	if err != nil {
 		t.Fatal(err)
@@ -261,20 +264,17 @@ func TestSessionFace(t *testing.T) {
 	if _, err := idle.Recv(); err != nil {
 		t.Fatal(err)
 	}
-	began := time.Now()
 	if err := n.Stop(); err != nil {
 		t.Error(err)
 	}
-	if took := time.Since(began); took > n.Config.ShutdownTimeout/2 {
-		t.Errorf("a stop took %v: the watches held it up", took)
-	}
-	if _, err := idle.Recv(); !errors.Is(kvstatus.Err(err), paging.ErrUnavailable) {
-		t.Errorf("a watch of a node that stopped: %v", err)
+	if _, err := idle.Recv(); !errors.Is(kvstatus.Err(err), paging.ErrUnavailable) || !strings.Contains(err.Error(), "shutting down") {
+		t.Errorf("watch after shutdown: %v", err)
 	}
 }
 
-// A node that is of no cluster says so, and how to make it one.
+// A standalone node rejects session calls and explains how to enable them.
 func TestNoSessionsWithoutACluster(t *testing.T) {
+	t.Parallel()
 	n := startNode(t, servertest.Config(t))
 	c := n.client(t, client.Config{Engine: "test"})
 	ns, err := c.RegisterNamespace(t.Context(), testNamespace(10000, 2))

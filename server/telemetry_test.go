@@ -4,7 +4,6 @@ import (
 	"net"
 	"sync/atomic"
 	"testing"
-	"time"
 
 	"google.golang.org/grpc"
 	"google.golang.org/protobuf/types/known/emptypb"
@@ -13,15 +12,14 @@ import (
 	"github.com/kvtier/kvtier/server/servertest"
 )
 
-// Spans of calls reach the collector that is configured, at the latest when the
-// node stops.
+// Spans reach the collector by the time the node has shut down.
 func TestTracesReachTheCollector(t *testing.T) {
 	var exports atomic.Int64
 	collector := grpc.NewServer(grpc.UnknownServiceHandler(func(_ any, s grpc.ServerStream) error {
 		if method, _ := grpc.MethodFromServerStream(s); method == "/opentelemetry.proto.collector.trace.v1.TraceService/Export" {
 			exports.Add(1)
 		}
-		var m emptypb.Empty // keeps what it does not know
+		var m emptypb.Empty // retains the payload as unknown fields
 		if err := s.RecvMsg(&m); err != nil {
 			return err
 		}
@@ -40,7 +38,7 @@ func TestTracesReachTheCollector(t *testing.T) {
 	cfg := servertest.Config(t)
 	cfg.OTLPEndpoint = l.Addr().String()
 	n := startNode(t, cfg)
-	e := n.raw(t, "", &kvtierv1.Hello{})
+	e := n.attachRaw(t, "", &kvtierv1.Hello{})
 	e.put(e.register(4096, 1), blockHashes(0, 1))
 	if err := n.Stop(); err != nil {
 		t.Fatal(err)
@@ -50,18 +48,14 @@ func TestTracesReachTheCollector(t *testing.T) {
 	}
 }
 
-// A collector that is not there costs neither the start nor the stop.
+// An unreachable collector blocks neither startup nor shutdown.
 func TestNoCollector(t *testing.T) {
 	cfg := servertest.Config(t)
-	cfg.OTLPEndpoint = "127.0.0.1:1"
+	cfg.OTLPEndpoint, cfg.ShutdownTimeout = "127.0.0.1:1", longTimeout
 	n := startNode(t, cfg)
-	e := n.raw(t, "", &kvtierv1.Hello{})
+	e := n.attachRaw(t, "", &kvtierv1.Hello{})
 	e.put(e.register(4096, 1), blockHashes(0, 1))
-	start := time.Now()
-	if err := n.Stop(); err != nil {
+	if err := withoutWaiting(t, n.Stop); err != nil {
 		t.Errorf("stop: %v", err)
-	}
-	if d := time.Since(start); d > cfg.ShutdownTimeout/2 {
-		t.Errorf("the stop took %v", d)
 	}
 }

@@ -11,6 +11,7 @@ import (
 
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/paging/shm"
+	"github.com/kvtier/kvtier/paging/testutil"
 	"github.com/kvtier/kvtier/proto/kvstatus"
 	"github.com/kvtier/kvtier/server/config"
 	"google.golang.org/protobuf/types/known/durationpb"
@@ -36,25 +37,26 @@ func twoTenants(t testing.TB) config.Config {
 	return cfg
 }
 
-// Tenant B learns nothing of A: not A's namespace, not its blocks, not its
-// leases, reservations or tokens, and no byte of it in anything B can map.
-func TestTenantsSeeNothingOfEachOther(t *testing.T) {
+// Tenant B cannot see or use A's namespaces, blocks, leases, reservations or tokens, and none of
+// A's data is in memory that B can map.
+func TestTenantIsolation(t *testing.T) {
+	t.Parallel()
 	n := startNode(t, twoTenants(t))
-	a, b := n.raw(t, tokenA, &kvtierv1.Hello{}), n.raw(t, tokenB, &kvtierv1.Hello{})
+	a, b := n.attachRaw(t, tokenA, &kvtierv1.Hello{}), n.attachRaw(t, tokenB, &kvtierv1.Hello{})
 	nsA, nsB := a.register(4096, 1), b.register(4096, 1)
 	if bytes.Equal(nsA, nsB) {
 		t.Fatal("two tenants share a namespace")
 	}
-	names := blockHashes(0, 64)
-	a.put(nsA, names)
-	lease := a.fetch(nsA, names, time.Minute)
+	hashes := blockHashes(0, 64)
+	a.put(nsA, hashes)
+	lease := a.fetch(nsA, hashes, time.Minute)
 	reservation := a.reserve(nsA, blockHashes(1000, 1), time.Minute)
 	b.put(nsB, blockHashes(2000, 64))
 
-	// A's namespace and one that nobody has are the same to B.
+	// To B, A's namespace is indistinguishable from an unknown one.
 	random := bytes.Repeat([]byte{7}, 32)
 	say := func(ns []byte) string {
-		_, err := b.pages.Lookup(b.ctx, &kvtierv1.LookupRequest{NamespaceId: ns, BlockHashes: packNames(names)})
+		_, err := b.pages.Lookup(b.ctx, &kvtierv1.LookupRequest{NamespaceId: ns, BlockHashes: packHashes(hashes)})
 		if err := kvstatus.Err(err); !errors.Is(err, paging.ErrUnknownNamespace) {
 			t.Errorf("lookup: %v, want unknown namespace", err)
 		}
@@ -63,18 +65,18 @@ func TestTenantsSeeNothingOfEachOther(t *testing.T) {
 	if own, other := say(nsA), say(random); own != other {
 		t.Errorf("A's namespace: %q, nobody's: %q", own, other)
 	}
-	// The same names in B's own namespace are not there.
-	res, err := b.pages.Lookup(b.ctx, &kvtierv1.LookupRequest{NamespaceId: nsB, BlockHashes: packNames(names)})
+	// The same hashes miss in B's own namespace.
+	res, err := b.pages.Lookup(b.ctx, &kvtierv1.LookupRequest{NamespaceId: nsB, BlockHashes: packHashes(hashes)})
 	if err != nil || res.GetUsableBlocks() != 0 || bytes.Contains(res.GetTiers(), []byte{2}) {
-		t.Errorf("A's names in B's namespace: %v, %v", res, err)
+		t.Errorf("A's hashes in B's namespace: %v, %v", res, err)
 	}
 	for what, ns := range map[string][]byte{"read": nsA, "drop": nsA} {
-		if _, err := b.pages.Drop(b.ctx, &kvtierv1.DropRequest{NamespaceId: ns, BlockHashes: packNames(names)}); !errors.Is(kvstatus.Err(err), paging.ErrUnknownNamespace) {
+		if _, err := b.pages.Drop(b.ctx, &kvtierv1.DropRequest{NamespaceId: ns, BlockHashes: packHashes(hashes)}); !errors.Is(kvstatus.Err(err), paging.ErrUnknownNamespace) {
 			t.Errorf("%s of A's blocks: %v", what, err)
 		}
 	}
-	// A's attachment, lease and reservation in B's hands.
-	if _, err := b.pages.Fetch(b.ctx, &kvtierv1.FetchRequest{Attachment: a.id, NamespaceId: nsA, BlockHashes: packNames(names)}); !errors.Is(kvstatus.Err(err), paging.ErrUnknownAttachment) {
+	// B tries to use A's attachment, lease and reservation IDs.
+	if _, err := b.pages.Fetch(b.ctx, &kvtierv1.FetchRequest{Attachment: a.id, NamespaceId: nsA, BlockHashes: packHashes(hashes)}); !errors.Is(kvstatus.Err(err), paging.ErrUnknownAttachment) {
 		t.Errorf("fetch with A's attachment: %v", err)
 	}
 	b.release(lease.GetLeaseId())
@@ -84,17 +86,17 @@ func TestTenantsSeeNothingOfEachOther(t *testing.T) {
 	if _, err := b.pages.Commit(b.ctx, &kvtierv1.CommitRequest{Attachment: b.id, Reservation: reservation.GetReservation()}); !errors.Is(kvstatus.Err(err), paging.ErrNotFound) {
 		t.Errorf("commit of A's reservation: %v", err)
 	}
-	scanFor(t, b, wantPage(4096, names[0], 0)[:64])
+	scanFor(t, b, wantPage(4096, hashes[0], 0)[:64])
 	scanFor(t, a, wantPage(4096, blockHashes(2000, 1)[0], 0)[:64])
-	if !bytes.Contains(allMapped(t, a), wantPage(4096, names[0], 0)[:64]) {
-		t.Error("A does not find its own bytes: the scan sees nothing")
+	if !bytes.Contains(allMapped(t, a), wantPage(4096, hashes[0], 0)[:64]) {
+		t.Error("test is ineffective: the scan does not find A's own data")
 	}
 }
 
-// allMapped is all memory that an engine was given.
+// allMapped returns all memory that an engine has been sent.
 func allMapped(t testing.TB, e *rawEngine) []byte {
 	t.Helper()
-	e.at(e.slots(e.fetch(e.register(4096, 1), blockHashes(lastWritten(e), 1), time.Minute).GetSlots())[0])
+	e.slotBytes(e.slots(e.fetch(e.register(4096, 1), blockHashes(lastWritten(e), 1), time.Minute).GetSlots())[0])
 	var all []byte
 	for _, m := range e.mapped {
 		all = append(all, m.Bytes()...)
@@ -102,7 +104,7 @@ func allMapped(t testing.TB, e *rawEngine) []byte {
 	return all
 }
 
-// lastWritten is the number of a block that the tests above wrote.
+// lastWritten returns the index of a block written earlier in the test.
 func lastWritten(e *rawEngine) int {
 	if e.token == tokenB {
 		return 2000
@@ -113,12 +115,13 @@ func lastWritten(e *rawEngine) int {
 func scanFor(t testing.TB, e *rawEngine, secret []byte) {
 	t.Helper()
 	if bytes.Contains(allMapped(t, e), secret) {
-		t.Error("an engine finds another tenant's bytes in memory it was given")
+		t.Error("another tenant's data is in the engine's mapped memory")
 	}
 }
 
-// A tether in the hands of another user is refused; so is one for nobody.
+// The fd socket rejects another user's attachment and an unknown one.
 func TestFDConnNeedsTheAttachment(t *testing.T) {
+	t.Parallel()
 	n := startNode(t, servertest.Config(t))
 	tether, err := shm.DialFD(t.Context(), n.Config.FDSocket)
 	if err != nil {
@@ -129,23 +132,24 @@ func TestFDConnNeedsTheAttachment(t *testing.T) {
 		t.Fatal(err)
 	}
 	if _, err := tether.RecvExtents(t.Context()); !errors.Is(err, paging.ErrClosed) {
-		t.Errorf("a tether for no attachment: %v, want it closed", err)
+		t.Errorf("fd socket with an unknown attachment: %v, want it closed", err)
 	}
-	eventually(t, "the refusal is counted", func() bool { return n.Metrics().FDConnsRefused == 1 })
+	testutil.Eventually(t, "the refusal is counted", func() bool { return n.Metrics().FDConnsRefused == 1 })
 }
 
-func TestQuotaOfATenant(t *testing.T) {
+func TestTenantQuota(t *testing.T) {
+	t.Parallel()
 	n := startNode(t, twoTenants(t))
-	a, b := n.raw(t, tokenA, &kvtierv1.Hello{}), n.raw(t, tokenB, &kvtierv1.Hello{})
+	a, b := n.attachRaw(t, tokenA, &kvtierv1.Hello{}), n.attachRaw(t, tokenB, &kvtierv1.Hello{})
 	nsA, nsB := a.register(256<<10, 1), b.register(256<<10, 1)
 	var outcome byte
 	for at := 0; at < 100 && outcome == 0; at++ {
-		names := blockHashes(at, 1)
-		if o := a.put(nsA, names)[0]; o != committed {
+		hashes := blockHashes(at, 1)
+		if o := a.put(nsA, hashes)[0]; o != committed {
 			outcome = o
 			break
 		}
-		a.fetch(nsA, names, time.Minute)
+		a.fetch(nsA, hashes, time.Minute)
 	}
 	if want := byte(kvtierv1.WriteOutcome_WRITE_OUTCOME_OVER_QUOTA); outcome != want {
 		t.Errorf("a tenant at its quota, all leased: outcome %d, want %d", outcome, want)
@@ -155,8 +159,7 @@ func TestQuotaOfATenant(t *testing.T) {
 	}
 }
 
-// attachError tries to attach an engine and reports how that went; the stream stays open
-// until the test ends.
+// attachError attaches an engine and returns the error. The stream stays open until the test ends.
 func (n testNode) attachError(t testing.TB, token string, hello *kvtierv1.Hello) error {
 	t.Helper()
 	hello.ProtocolVersion = kvstatus.ProtocolVersion
@@ -170,9 +173,9 @@ func (n testNode) attachError(t testing.TB, token string, hello *kvtierv1.Hello)
 	return kvstatus.Err(err)
 }
 
-// A tenant that attaches all it can, with all the staging it can have, leaves places and
-// staging for the engines of another.
+// One tenant cannot use up all attachments or all staging memory.
 func TestTenantCannotTakeAllAttachments(t *testing.T) {
+	t.Parallel()
 	for name, c := range map[string]struct {
 		staging uint64
 		want    error
@@ -190,25 +193,25 @@ func TestTenantCannotTakeAllAttachments(t *testing.T) {
 			if !errors.Is(err, c.want) {
 				t.Errorf("tenant A attaches for ever: %v, want %v", err, c.want)
 			}
-			b := n.raw(t, tokenB, &kvtierv1.Hello{})
+			b := n.attachRaw(t, tokenB, &kvtierv1.Hello{})
 			b.put(b.register(4096, 1), blockHashes(0, 4))
 		})
 	}
 }
 
-// Calls of a tenant that wait for fences which nobody signals leave places for those of
-// another; one that names no reservation does not wait at all.
+// One tenant's calls, blocked on fences, cannot use up all call permits. A commit of an unknown
+// reservation fails without waiting for its fence.
 func TestTenantCannotTakeAllCalls(t *testing.T) {
+	t.Parallel()
 	cfg := twoTenants(t)
 	cfg.MaxCallsInFlight = 12
 	n := startNode(t, cfg)
-	a, b := n.raw(t, tokenA, &kvtierv1.Hello{Fences: true}), n.raw(t, tokenB, &kvtierv1.Hello{})
+	a, b := n.attachRaw(t, tokenA, &kvtierv1.Hello{Fences: true}), n.attachRaw(t, tokenB, &kvtierv1.Hello{})
 	nsA, nsB := a.register(4096, 1), b.register(4096, 1)
 	never := &kvtierv1.Fence{Value: 1, Timeout: durationpb.New(time.Minute)}
-	began := time.Now()
 	_, err := a.pages.Commit(a.ctx, &kvtierv1.CommitRequest{Attachment: a.id, Reservation: make([]byte, 16), Wait: never})
-	if d := time.Since(began); !errors.Is(kvstatus.Err(err), paging.ErrNotFound) || d > 30*time.Second {
-		t.Errorf("commit of no reservation behind a fence: %v after %v", err, d)
+	if !errors.Is(kvstatus.Err(err), paging.ErrNotFound) { // waiting would give ErrExpired
+		t.Errorf("fenced commit of an unknown reservation: %v", err)
 	}
 	reservation := a.reserve(nsA, blockHashes(0, 1), time.Minute).GetReservation()
 	ctx, cancel := context.WithCancel(t.Context())
@@ -220,9 +223,9 @@ func TestTenantCannotTakeAllCalls(t *testing.T) {
 			_, _ = a.pages.Commit(ctx, &kvtierv1.CommitRequest{Attachment: a.id, Reservation: reservation, Wait: never}) // cancelled, or refused
 		})
 	}
-	eventually(t, "tenant A has all the calls that it can have", func() bool { return n.Metrics().RPC.Refused > 0 })
+	testutil.Eventually(t, "tenant A reaches its call limit", func() bool { return n.Metrics().RPC.Refused > 0 })
 	for range 20 {
-		if _, err := b.pages.Lookup(b.ctx, &kvtierv1.LookupRequest{NamespaceId: nsB, BlockHashes: packNames(blockHashes(0, 4))}); err != nil {
+		if _, err := b.pages.Lookup(b.ctx, &kvtierv1.LookupRequest{NamespaceId: nsB, BlockHashes: packHashes(blockHashes(0, 4))}); err != nil {
 			t.Fatalf("lookup of tenant B: %v", err)
 		}
 	}

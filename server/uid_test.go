@@ -20,8 +20,7 @@ import (
 	"github.com/kvtier/kvtier/server/servertest"
 )
 
-// dialAs connects to a unix socket as another user: the kernel notes the
-// effective user of the thread that connects.
+// dialAs connects as another user. The kernel records the effective UID of the connecting thread.
 func dialAs(uid int) func(context.Context, string) (net.Conn, error) {
 	return func(ctx context.Context, path string) (net.Conn, error) {
 		runtime.LockOSThread()
@@ -31,17 +30,17 @@ func dialAs(uid int) func(context.Context, string) (net.Conn, error) {
 		}
 		defer func() {
 			if _, _, errno := syscall.RawSyscall(syscall.SYS_SETRESUID, ^uintptr(0), 0, ^uintptr(0)); errno != 0 {
-				panic(errno) // the thread must not live on as another user
+				panic(errno) // the thread must not be reused with the wrong UID
 			}
 		}()
 		return (&net.Dialer{}).DialContext(ctx, "unix", path)
 	}
 }
 
-// On the unix socket a user is the tenant that the table says, and nobody else.
+// On the Unix socket, the caller's UID determines its tenant.
 func TestTenantByUser(t *testing.T) {
 	if os.Geteuid() != 0 {
-		t.Skip("needs root, to be other users")
+		t.Skip("switching users requires root")
 	}
 	cfg := servertest.Config(t)
 	cfg.Tenants = []config.Tenant{{Name: "a", UIDs: []uint32{61001}}, {Name: "b", UIDs: []uint32{61002}}}
@@ -64,7 +63,8 @@ func TestTenantByUser(t *testing.T) {
 			t.Fatal(err)
 		}
 		hello := &kvtierv1.Hello{ProtocolVersion: 1, StagingBytes: 4096}
-		if err := s.Send(&kvtierv1.AttachRequest{RequestId: 1, Message: &kvtierv1.AttachRequest_Hello{Hello: hello}}); err != nil && !errors.Is(err, io.EOF) { // refused already: Recv says why
+		// If already refused, Recv returns the reason.
+		if err := s.Send(&kvtierv1.AttachRequest{RequestId: 1, Message: &kvtierv1.AttachRequest_Hello{Hello: hello}}); err != nil && !errors.Is(err, io.EOF) {
 			t.Fatal(err)
 		}
 		m, err := s.Recv()

@@ -7,8 +7,8 @@ import (
 	"testing"
 	"time"
 
+	"github.com/kvtier/kvtier/paging/testutil"
 	"github.com/kvtier/kvtier/server/peer"
-
 	"github.com/kvtier/kvtier/server/placement"
 )
 
@@ -16,8 +16,8 @@ func pemOf(der []byte) []byte {
 	return pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: der})
 }
 
-// port is the peer port of a node.
-func port(t *testing.T, id placement.NodeID, s *peer.TLS, resolve map[placement.NodeID]string) *peer.Mux {
+// openPeerPort opens a node's peer port.
+func openPeerPort(t *testing.T, id placement.NodeID, s *peer.TLS, resolve map[placement.NodeID]string) *peer.Mux {
 	t.Helper()
 	m, err := peer.OpenMux(peer.MuxConfig{
 		ID: id, Cluster: "c", Listen: "127.0.0.1:0", TLS: s,
@@ -34,18 +34,7 @@ func port(t *testing.T, id placement.NodeID, s *peer.TLS, resolve map[placement.
 	return m
 }
 
-func eventually(t *testing.T, what string, ok func() bool) {
-	t.Helper()
-	tick := time.NewTicker(time.Millisecond)
-	defer tick.Stop()
-	for deadline := time.Now().Add(time.Minute); !ok(); <-tick.C {
-		if time.Now().After(deadline) {
-			t.Fatalf("%s: not within a minute", what)
-		}
-	}
-}
-
-// Who shows which certificate on the peer port, in both directions.
+// The peer port accepts only node certificates of its own cluster, in both directions.
 func TestPeersAreNodesOfTheCluster(t *testing.T) {
 	one, two := placement.NodeID{1}, placement.NodeID{2}
 	ca, caPair := newCA(t, "c")
@@ -56,9 +45,9 @@ func TestPeersAreNodesOfTheCluster(t *testing.T) {
 	for _, c := range []struct {
 		what    string
 		by      *Authority
-		with    *KeyPair // the authority that it believes
+		with    *KeyPair // the CA that it trusts
 		request CertRequest
-		past    time.Duration // issued so long ago
+		past    time.Duration // age of the certificate
 		refusal peer.Refusal
 		dialed  bool // by node one
 	}{
@@ -78,10 +67,10 @@ func TestPeersAreNodesOfTheCluster(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
-			careless := theirs.PeerConfig() // the refusals are to be those of node one
+			careless := theirs.PeerConfig() // accepts anything, so that every refusal comes from node one
 			careless.IsNode = func(*x509.Certificate) error { return nil }
 			addresses := map[placement.NodeID]string{}
-			a, b := port(t, one, ours.open().PeerConfig(), addresses), port(t, two, careless, addresses)
+			a, b := openPeerPort(t, one, ours.open().PeerConfig(), addresses), openPeerPort(t, two, careless, addresses)
 			addresses[one], addresses[two] = a.Addr().String(), b.Addr().String()
 			conn, err := b.Dial(t.Context(), one)
 			if (err == nil) != (c.refusal == peer.NotRefused) {
@@ -90,7 +79,7 @@ func TestPeersAreNodesOfTheCluster(t *testing.T) {
 			if err == nil {
 				closeAll(t, conn)
 			} else {
-				eventually(t, "the refusal is counted", func() bool { return a.Metrics().Refused[c.refusal.String()] == 1 })
+				testutil.Eventually(t, "the refusal is counted", func() bool { return a.Metrics().Refused[c.refusal.String()] == 1 })
 			}
 			conn, err = a.Dial(t.Context(), two)
 			if (err == nil) != c.dialed {
@@ -112,7 +101,7 @@ func closeAll(t *testing.T, conns ...net.Conn) {
 	}
 }
 
-// One authority may sign for two clusters; a node is of one.
+// Clusters stay separate even if they share a CA.
 func TestOneAuthorityTwoClusters(t *testing.T) {
 	ca, caPair := newCA(t, "c")
 	same, err := LoadAuthority(caPair.Cert, caPair.Key)
@@ -125,7 +114,7 @@ func TestOneAuthorityTwoClusters(t *testing.T) {
 	g.issue(same, caPair, CertRequest{Identity: Identity{Kind: Node, Name: "two"}})
 	addresses := map[placement.NodeID]string{}
 	one, two := placement.NodeID{1}, placement.NodeID{2}
-	a, b := port(t, one, f.open().PeerConfig(), addresses), port(t, two, g.open().PeerConfig(), addresses)
+	a, b := openPeerPort(t, one, f.open().PeerConfig(), addresses), openPeerPort(t, two, g.open().PeerConfig(), addresses)
 	addresses[one], addresses[two] = a.Addr().String(), b.Addr().String()
 	for _, d := range []struct {
 		mux *peer.Mux
@@ -138,8 +127,7 @@ func TestOneAuthorityTwoClusters(t *testing.T) {
 	}
 }
 
-// A cluster changes its authority while its nodes run and are connected: first
-// all believe both, then all show the new one, then nobody believes the old one.
+// A CA is rotated without downtime: trust both, switch the certificates, then drop the old CA.
 func TestAuthorityChangesWhileConnected(t *testing.T) {
 	old, oldPair := newCA(t, "c")
 	next, nextPair := newCA(t, "c")
@@ -152,7 +140,7 @@ func TestAuthorityChangesWhileConnected(t *testing.T) {
 		f := newFixture(t)
 		f.issue(old, oldPair, CertRequest{Identity: Identity{Kind: Node, Name: "n" + string(rune('a'+i))}})
 		files = append(files, f)
-		ports = append(ports, port(t, id, f.open().PeerConfig(), addresses))
+		ports = append(ports, openPeerPort(t, id, f.open().PeerConfig(), addresses))
 	}
 	for i, id := range ids {
 		addresses[id] = ports[i].Addr().String()
@@ -183,7 +171,7 @@ func TestAuthorityChangesWhileConnected(t *testing.T) {
 		c, s := connect()
 		closeAll(t, c, s)
 	}
-	// What was connected at first still is.
+	// The original connection still works.
 	if _, err := c0.Write([]byte("x")); err != nil {
 		t.Fatal(err)
 	}
@@ -194,11 +182,11 @@ func TestAuthorityChangesWhileConnected(t *testing.T) {
 	if _, err := s0.Read(b[:]); err != nil || b[0] != 'x' {
 		t.Errorf("the first connection: %q, %v", b, err)
 	}
-	// A node that was left behind is not let in.
+	// A node with a certificate from the old CA is refused.
 	files[0].issue(old, both, CertRequest{Identity: Identity{Kind: Node, Name: "late"}})
 	files[0].advance(ReloadInterval)
 	if conn, err := ports[0].Dial(t.Context(), ids[1]); err == nil {
 		closeAll(t, conn)
-		t.Error("a certificate of the old authority was let in")
+		t.Error("a certificate from the old CA was accepted")
 	}
 }

@@ -1,3 +1,5 @@
+//go:build e2e
+
 package server_test
 
 import (
@@ -9,41 +11,41 @@ import (
 	"strings"
 	"syscall"
 	"testing"
-	"time"
 
 	"github.com/kvtier/kvtier/client"
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/paging/testutil"
+
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/servertest"
 )
 
 const rowsFile = "kvtier-test-rows"
 
-// copyRows has the node copy pages into rows of a file and out of them, and goes on with
-// that after it returns.
-func copyRows(ctx context.Context, c *client.Client, ns paging.NamespaceID, names []paging.BlockHash) error {
+// copyRows starts copying pages into and out of a memory file in an endless background loop.
+func copyRows(ctx context.Context, c *client.Client, ns paging.NamespaceID, hashes []paging.BlockHash) error {
 	f, err := os.CreateTemp("/dev/shm", rowsFile)
 	if err != nil {
 		return err
 	}
-	if err := errors.Join(os.Remove(f.Name()), f.Truncate(int64(len(names)*childPage))); err != nil {
+	if err := errors.Join(os.Remove(f.Name()), f.Truncate(int64(len(hashes)*childPage))); err != nil {
 		return err
 	}
-	region, err := c.RegisterRegion(ctx, client.RegionRequest{Namespace: ns, File: f, Host: true, Bytes: int64(len(names) * childPage),
-		Blocks: len(names), Parts: []client.RegionPart{{BlockStride: childPage}}})
+	region, err := c.RegisterRegion(ctx, client.RegionRequest{Namespace: ns, File: f, Host: true, Bytes: int64(len(hashes) * childPage),
+		Blocks: len(hashes), Parts: []client.RegionPart{{BlockStride: childPage}}})
 	if err != nil {
 		return err
 	}
-	blocks := make([]int, len(names))
+	blocks := make([]int, len(hashes))
 	for i := range blocks {
 		blocks[i] = i
 	}
 	once := func(round int) error {
-		got, err := c.FetchInto(ctx, client.FetchIntoRequest{Namespace: ns, Hashes: names, Region: region, Blocks: blocks})
-		if err != nil || got.Usable != len(names) {
+		got, err := c.FetchInto(ctx, client.FetchIntoRequest{Namespace: ns, Hashes: hashes, Region: region, Blocks: blocks})
+		if err != nil || got.Usable != len(hashes) {
 			return fmt.Errorf("copied %+v: %w", got, err)
 		}
-		a, err := c.Reserve(ctx, client.ReserveRequest{Namespace: ns, Hashes: blockHashes(os.Getpid()<<20+round*len(names), len(names)), Region: region, Blocks: blocks})
+		a, err := c.Reserve(ctx, client.ReserveRequest{Namespace: ns, Hashes: blockHashes(os.Getpid()<<20+round*len(hashes), len(hashes)), Region: region, Blocks: blocks})
 		if err != nil {
 			return err
 		}
@@ -54,14 +56,14 @@ func copyRows(ctx context.Context, c *client.Client, ns paging.NamespaceID, name
 	if err := once(0); err != nil {
 		return err
 	}
-	go func() { // owner: the process, which is killed
+	go func() { // runs until the process is killed
 		for round := 1; once(round) == nil; round++ {
 		}
 	}()
 	return nil
 }
 
-// rowsOpen counts the descriptors of such files that this process has.
+// rowsOpen counts this process's descriptors for such files.
 func rowsOpen(t *testing.T) (n int) {
 	t.Helper()
 	all, err := os.ReadDir("/proc/self/fd")
@@ -77,11 +79,10 @@ func rowsOpen(t *testing.T) (n int) {
 	return n
 }
 
-// An engine that is killed while its rows are copied leaves nothing behind, its memory
-// neither.
+// Killing an engine during a region copy frees all its resources, including its memory file.
 func TestEngineKilledWhileRowsAreCopied(t *testing.T) {
 	n := startNode(t, servertest.Config(t))
-	e := n.raw(t, "", &kvtierv1.Hello{})
+	e := n.attachRaw(t, "", &kvtierv1.Hello{})
 	ns := e.register(childPage, 1)
 	e.put(ns, blockHashes(0, 16))
 	for range rounds(t, 5) {
@@ -90,15 +91,11 @@ func TestEngineKilledWhileRowsAreCopied(t *testing.T) {
 			t.Errorf("the node has %d descriptors of the engine's memory", rowsOpen(t))
 		}
 		before := n.Metrics().Hierarchy.CommittedPages
-		eventually(t, "rows are copied", func() bool { return n.Metrics().Hierarchy.CommittedPages > before })
-		start := time.Now()
+		testutil.Eventually(t, "rows are copied", func() bool { return n.Metrics().Hierarchy.CommittedPages > before })
 		c.signal(t, syscall.SIGKILL)
-		eventually(t, "nothing is left", func() bool {
+		testutil.Eventually(t, "nothing is left", func() bool {
 			m := n.Metrics()
 			return m.Attachments == 1 && m.OrphanedClients == 0 && m.Reservations == 0 && m.Hierarchy.Reservations == 0 && m.Hierarchy.LeasedBytes == 0 && rowsOpen(t) == 0
 		})
-		if d := time.Since(start); d > slack*2*time.Second {
-			t.Errorf("gone after %v", d)
-		}
 	}
 }

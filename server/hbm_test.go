@@ -8,13 +8,14 @@ import (
 	"github.com/kvtier/kvtier/client"
 	"github.com/kvtier/kvtier/client/admin"
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/paging/testutil"
 )
 
 const hotBlocks = 16
 
-// onlyOnDevice starts two nodes, of which the first has some blocks on its device and
-// nowhere else: an engine kept a lease on them while others passed through RAM and disk.
-func onlyOnDevice(t *testing.T) (nodes [2]testNode, clients [2]*client.Client, ns paging.NamespaceID, hot []paging.BlockHash) {
+// startWithHBMOnlyBlocks starts two nodes. The first has blocks only in HBM, because they stayed
+// leased while RAM and disk turned over.
+func startWithHBMOnlyBlocks(t *testing.T) (nodes [2]testNode, clients [2]*client.Client, ns paging.NamespaceID, hot []paging.BlockHash) {
 	t.Helper()
 	cfg := clusterConfig(t, "")
 	cfg.Name, cfg.HBMBytes, cfg.NVMeBytes = "first", 16<<20, 32<<20
@@ -29,7 +30,7 @@ func onlyOnDevice(t *testing.T) (nodes [2]testNode, clients [2]*client.Client, n
 			t.Fatal(err)
 		}
 	}
-	c, adminClient := clients[0], nodes[0].asker(t)
+	c, adminClient := clients[0], nodes[0].adminClient(t)
 	hot = blockHashes(0, hotBlocks)
 	write(t, c, ns, hot)
 	lease, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: hot, Wanted: client.TierHBM, Timeout: 10 * time.Second})
@@ -37,7 +38,7 @@ func onlyOnDevice(t *testing.T) (nodes [2]testNode, clients [2]*client.Client, n
 		t.Fatalf("%+v, %v", lease, err)
 	}
 	from := 1000
-	eventually(t, "RAM and disk are full of others", func() bool {
+	testutil.Eventually(t, "RAM and disk hold only other blocks", func() bool {
 		others := blockHashes(from, 500)
 		from += len(others)
 		write(t, c, ns, others)
@@ -49,7 +50,7 @@ func onlyOnDevice(t *testing.T) (nodes [2]testNode, clients [2]*client.Client, n
 			return !slices.Equal(b.Tiers, []client.Tier{client.TierHBM})
 		})
 	})
-	for ; from > 1000; from -= 500 { // there is room again
+	for ; from > 1000; from -= 500 { // free some space
 		if _, err := c.Drop(t.Context(), ns, blockHashes(from-500, 500)); err != nil {
 			t.Fatal(err)
 		}
@@ -60,13 +61,13 @@ func onlyOnDevice(t *testing.T) (nodes [2]testNode, clients [2]*client.Client, n
 	return nodes, clients, ns, hot
 }
 
-// What a node has on its device only, the others find and get, an operator is told of,
-// and a restart keeps.
-func TestClusterHasWhatIsOnADevice(t *testing.T) {
-	nodes, clients, ns, hot := onlyOnDevice(t)
-	eventually(t, "the second node has the first half", func() bool { return prefix(t, clients[1], ns, hot[:hotBlocks/2], 1) == hotBlocks/2 })
+// HBM-only blocks are visible to peers and operators, and survive a clean restart.
+func TestHBMOnlyBlocksAreShared(t *testing.T) {
+	t.Parallel()
+	nodes, clients, ns, hot := startWithHBMOnlyBlocks(t)
+	testutil.Eventually(t, "the second node has the first half", func() bool { return fetchPrefix(t, clients[1], ns, hot[:hotBlocks/2], 1) == hotBlocks/2 })
 	for _, n := range nodes {
-		x, err := n.asker(t).Explain(t.Context(), admin.ExplainRequest{Namespace: ns, Hashes: hot})
+		x, err := n.adminClient(t).Explain(t.Context(), admin.ExplainRequest{Namespace: ns, Hashes: hot})
 		if err != nil || x.Usable != hotBlocks {
 			t.Errorf("explain: %+v, %v", x, err)
 		}
@@ -86,20 +87,20 @@ func TestClusterHasWhatIsOnADevice(t *testing.T) {
 	if _, err := c.RegisterNamespace(t.Context(), testNamespace(64<<10, 1)); err != nil {
 		t.Fatal(err)
 	}
-	if got := prefix(t, c, ns, hot, 1); got != hotBlocks || again.Metrics().Hierarchy.RemotePages != 0 {
+	if got := fetchPrefix(t, c, ns, hot, 1); got != hotBlocks || again.Metrics().Hierarchy.RemotePages != 0 {
 		t.Errorf("%d of %d blocks after a restart, %d from the other node", got, hotBlocks, again.Metrics().Hierarchy.RemotePages)
 	}
 }
 
-// A drain copies what is on the device only.
-func TestDrainOfWhatIsOnADevice(t *testing.T) {
-	nodes, clients, ns, hot := onlyOnDevice(t)
+func TestDrainCopiesHBMOnlyBlocks(t *testing.T) {
+	t.Parallel()
+	nodes, clients, ns, hot := startWithHBMOnlyBlocks(t)
 	adminClient, err := admin.Open(client.Config{Socket: nodes[1].Config.Socket, CallTimeout: 20 * time.Second})
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer adminClient.Close()
-	eventually(t, "both nodes are up", func() bool {
+	testutil.Eventually(t, "both nodes are up", func() bool {
 		nodes, err := adminClient.Nodes(t.Context())
 		return err == nil && len(nodes) == 2 && nodes[0].State == "up" && nodes[1].State == "up"
 	})
@@ -113,7 +114,7 @@ func TestDrainOfWhatIsOnADevice(t *testing.T) {
 	if err := nodes[0].Stop(); err != nil {
 		t.Fatal(err)
 	}
-	if got := prefix(t, clients[1], ns, hot, 1); got != hotBlocks {
+	if got := fetchPrefix(t, clients[1], ns, hot, 1); got != hotBlocks {
 		t.Errorf("%d of %d blocks after the drain", got, hotBlocks)
 	}
 }

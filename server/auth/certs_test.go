@@ -25,7 +25,7 @@ import (
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
-func TestIdentityIsReadBack(t *testing.T) {
+func TestIdentityRoundTrip(t *testing.T) {
 	ca, _ := newCA(t, "prod-1")
 	for _, id := range []Identity{
 		{Kind: Node, Name: "a.example.org"},
@@ -48,7 +48,7 @@ func TestIdentityIsReadBack(t *testing.T) {
 	}
 }
 
-func TestIdentitiesThatAreNone(t *testing.T) {
+func TestInvalidIdentities(t *testing.T) {
 	for _, uris := range []string{
 		"kvtier://c/node/", "kvtier://c/node", "kvtier:///node/a", "kvtier://c/king/a", "kvtier://c/node/a/b", "kvtier://c/node/a?role=operator",
 		"kvtier://c/client/a", "kvtier://c/client/a?role=root", "kvtier://c/client/a?role=engine", "kvtier://c/client/a?role=engine&tenant=x%2Fy",
@@ -74,7 +74,7 @@ func TestIdentitiesThatAreNone(t *testing.T) {
 	}
 }
 
-func TestRequestsThatCannotBe(t *testing.T) {
+func TestInvalidCertRequests(t *testing.T) {
 	ca, _ := newCA(t, "c")
 	node := Identity{Kind: Node, Name: "a"}
 	for what, r := range map[string]CertRequest{
@@ -92,7 +92,7 @@ func TestRequestsThatCannotBe(t *testing.T) {
 		}
 	}
 	if _, err := ca.Issue(CertRequest{Identity: node}, time.Now().Add(2*AuthorityValidity)); !errors.Is(err, paging.ErrInvalid) {
-		t.Errorf("after the authority's end: %v", err)
+		t.Errorf("issue after the CA expired: %v", err)
 	}
 	// A certificate does not outlive its authority.
 	pair, err := ca.Issue(CertRequest{Identity: node, Validity: 2 * AuthorityValidity}, time.Now())
@@ -106,7 +106,7 @@ func TestRequestsThatCannotBe(t *testing.T) {
 	}
 }
 
-func TestAuthorityIsReadBack(t *testing.T) {
+func TestAuthorityRoundTrip(t *testing.T) {
 	_, one := newCA(t, "one")
 	_, two := newCA(t, "two")
 	a, err := LoadAuthority(one.Cert, one.Key)
@@ -172,7 +172,7 @@ func TestGossipKey(t *testing.T) {
 		t.Fatal(err)
 	}
 	if _, err := ReadGossipKey(path); !errors.Is(err, paging.ErrInvalid) {
-		t.Errorf("a file that others read: %v", err)
+		t.Errorf("world-readable key file: %v", err)
 	}
 	if err := os.Chmod(path, 0o600); err != nil {
 		t.Fatal(err)
@@ -182,12 +182,12 @@ func TestGossipKey(t *testing.T) {
 	}
 }
 
-// fixture is the files of a node, and a clock for its Source.
+// fixture holds a node's certificate files and a fake clock.
 type fixture struct {
 	t     *testing.T
 	files CertFiles
 	start time.Time
-	ahead atomic.Int64 // of start
+	ahead atomic.Int64 // offset from start
 	log   bytes.Buffer
 }
 
@@ -234,17 +234,17 @@ func (f *fixture) open() *CertReloader {
 	if err != nil {
 		f.t.Fatal(err)
 	}
-	s.timeout = time.Minute // each look is over, however busy the machine
+	s.timeout = time.Minute // always wait for the reload, even on a busy machine
 	return s
 }
 
-// in is whether the certificate in use is that of pair.
-func in(s *CertReloader, pair *KeyPair) bool {
+// inUse reports whether pair is the current certificate.
+func inUse(s *CertReloader, pair *KeyPair) bool {
 	c, err := s.Certificate()
 	return err == nil && bytes.Equal(c.Certificate[0], pair.Leaf.Raw)
 }
 
-func TestSourceTakesNewFilesAndKeepsOldOnes(t *testing.T) {
+func TestReloadAcceptsOnlyValidFiles(t *testing.T) {
 	f := newFixture(t)
 	ca, caPair := newCA(t, "c")
 	node := func(name string) CertRequest {
@@ -258,23 +258,23 @@ func TestSourceTakesNewFilesAndKeepsOldOnes(t *testing.T) {
 	}
 
 	second := f.issue(ca, caPair, node("second"))
-	if s.Status().Identity.Name != "first" || !in(s, first) {
-		t.Error("the files were looked at before it was time")
+	if s.Status().Identity.Name != "first" || !inUse(s, first) {
+		t.Error("files were reloaded before the interval passed")
 	}
-	if st := look(); st.Identity.Name != "second" || st.Reloads != 1 || !in(s, second) {
+	if st := look(); st.Identity.Name != "second" || st.Reloads != 1 || !inUse(s, second) {
 		t.Errorf("new files: %+v", st)
 	}
 	if st := look(); st.Reloads != 1 {
 		t.Errorf("the same files again: %+v", st)
 	}
 
-	// Between the two halves of a pair nothing is said.
+	// A half-replaced pair is not reported as a failure.
 	third, err := ca.Issue(node("third"), f.clock())
 	if err != nil {
 		t.Fatal(err)
 	}
 	f.put(f.files.Key, third.Key)
-	if st := look(); st.Failures != 0 || st.Reason != "" || !in(s, second) {
+	if st := look(); st.Failures != 0 || st.Reason != "" || !inUse(s, second) {
 		t.Errorf("half of a pair: %+v", st)
 	}
 	f.put(f.files.Cert, third.Cert)
@@ -302,7 +302,7 @@ func TestSourceTakesNewFilesAndKeepsOldOnes(t *testing.T) {
 			other, pair := newCA(t, "other")
 			f.issue(other, pair, node("good"))
 		},
-		"unknown word in name": func() { f.put(f.files.Cert, unknownWord(t, ca, third)) },
+		"unknown word in name": func() { f.put(f.files.Cert, certWithUnknownParam(t, ca, third)) },
 	} {
 		f.issue(ca, caPair, node("good"))
 		before := look()
@@ -318,15 +318,14 @@ func TestSourceTakesNewFilesAndKeepsOldOnes(t *testing.T) {
 		if st.Identity.Name != "good" || st.Reloads != before.Reloads || st.Failures != before.Failures+1 || st.Reason == "" {
 			t.Errorf("%s: %+v after %+v", what, st, before)
 		}
-		if n := strings.Count(f.log.String(), "new certificates are not used"); n != 1 {
+		if n := strings.Count(f.log.String(), "rejected new certificates"); n != 1 {
 			t.Errorf("%s: logged %d times, want once:\n%s", what, n, f.log.String())
 		}
 	}
 }
 
-// unknownWord is a certificate whose URI says something that this version does
-// not know, for the key of pair.
-func unknownWord(t *testing.T, ca *Authority, pair *KeyPair) []byte {
+// certWithUnknownParam returns a certificate for pair's key whose URI has an unknown parameter.
+func certWithUnknownParam(t *testing.T, ca *Authority, pair *KeyPair) []byte {
 	t.Helper()
 	template := *pair.Leaf
 	template.URIs = []*url.URL{{Scheme: scheme, Host: "c", Path: "/node/x", RawQuery: "only=reads"}}
@@ -337,7 +336,7 @@ func unknownWord(t *testing.T, ca *Authority, pair *KeyPair) []byte {
 	return pemOf(p)
 }
 
-func TestSourceNeedsGoodFilesAtFirst(t *testing.T) {
+func TestLoadCertsRejectsInvalidFiles(t *testing.T) {
 	f := newFixture(t)
 	if _, err := LoadCerts(f.files, nil); !errors.Is(err, fs.ErrNotExist) {
 		t.Errorf("no files: %v", err)
@@ -362,8 +361,8 @@ func TestSourceNeedsGoodFilesAtFirst(t *testing.T) {
 	}
 }
 
-// A file system that hangs holds up nobody for longer than a moment: what is in use stays.
-func TestSourceWhoseFilesHang(t *testing.T) {
+// A hung file system does not block callers, and the current certificate stays in use.
+func TestReloadWithHungFileSystem(t *testing.T) {
 	f := newFixture(t)
 	ca, caPair := newCA(t, "c")
 	mine := f.issue(ca, caPair, CertRequest{Identity: Identity{Kind: Node, Name: "n"}, Validity: 24 * time.Hour})
@@ -375,14 +374,14 @@ func TestSourceWhoseFilesHang(t *testing.T) {
 	began := time.Now()
 	for range 20 {
 		f.advance(ReloadInterval)
-		if !in(s, mine) {
+		if !inUse(s, mine) {
 			t.Fatal("another certificate is in use")
 		}
 	}
 	if took := time.Since(began); took > 10*reloadTimeout {
 		t.Errorf("20 looks took %v", took)
 	}
-	w, err := os.OpenFile(f.files.CA, os.O_WRONLY, 0) // ends the look
+	w, err := os.OpenFile(f.files.CA, os.O_WRONLY, 0) // unblocks the reload
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -16,9 +16,9 @@ import (
 	"github.com/kvtier/kvtier/tier/tiertest"
 )
 
-// A spare engine that has had nothing to do for days finds what it registered, up to a
-// bound; a day after it has gone that is forgotten.
-func TestSpareEngineKeepsItsNamespaces(t *testing.T) {
+// An idle engine's namespaces do not expire, up to a limit. They expire a day after it detaches.
+func TestIdleEngineKeepsNamespaces(t *testing.T) {
+	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		s, err := server.Open(t.Context(), servertest.Config(t), server.Options{Drivers: servertest.Drivers()})
 		if err != nil {
@@ -72,7 +72,7 @@ func TestSpareEngineKeepsItsNamespaces(t *testing.T) {
 		time.Sleep(25 * time.Hour)
 		s.Sweep()
 		if err := known(ids[1]); !errors.Is(err, paging.ErrUnknownNamespace) {
-			t.Errorf("of an engine that has gone: %v, want %v", err, paging.ErrUnknownNamespace)
+			t.Errorf("two days after detaching: %v, want %v", err, paging.ErrUnknownNamespace)
 		}
 	})
 }

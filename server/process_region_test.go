@@ -1,3 +1,5 @@
+//go:build e2e
+
 package server_test
 
 import (
@@ -13,17 +15,18 @@ import (
 
 	"github.com/kvtier/kvtier/client"
 	"github.com/kvtier/kvtier/paging/shm"
+	"github.com/kvtier/kvtier/paging/testutil"
 	"github.com/kvtier/kvtier/server/servertest"
 )
 
-// killedRegion names the memory of an engine, by which the node's mapping is found.
+// killedRegion is the memfd name by which the node's mapping is found.
 const killedRegion = "kvtier-region-of-the-killed"
 
-// runRegion has all that an engine can have on the device, until it is killed.
+// runRegion holds a lease, device staging and a region until it is killed.
 func runRegion(socket string) error {
 	ctx, cancel := context.WithTimeout(context.Background(), childLife)
 	defer cancel()
-	c, err := client.Open(ctx, patient(client.Config{Socket: socket, Engine: "region", StagingBytes: 1 << 20, DevicePool: true, DeviceStagingBytes: 1 << 20}))
+	c, err := client.Open(ctx, withLongTimeouts(client.Config{Socket: socket, Engine: "region", StagingBytes: 1 << 20, DevicePool: true, DeviceStagingBytes: 1 << 20}))
 	if err != nil {
 		return err
 	}
@@ -59,8 +62,7 @@ func runRegion(socket string) error {
 	return err
 }
 
-// An engine that is killed leaves nothing on the device: no lease, no working page, no
-// mapping of its region.
+// Killing an engine frees its leases, its device staging and the mapping of its region.
 func TestDeviceMemoryOfAKilledEngine(t *testing.T) {
 	cfg := servertest.Config(t)
 	cfg.HBMBytes = devicePool
@@ -70,7 +72,7 @@ func TestDeviceMemoryOfAKilledEngine(t *testing.T) {
 	if err := errors.Join(err, writeKV(t.Context(), c, ns, blockHashes(0, decodedBlocks))); err != nil {
 		t.Fatal(err)
 	}
-	eventually(t, "the pool has grown", func() bool { return !n.Metrics().HBM.Growing })
+	testutil.Eventually(t, "the pool has grown", func() bool { return !n.Metrics().HBM.Growing })
 	mapped := func() bool {
 		maps, err := os.ReadFile("/proc/self/maps")
 		if err != nil {
@@ -81,10 +83,10 @@ func TestDeviceMemoryOfAKilledEngine(t *testing.T) {
 	before := n.Metrics().HBM.HeldBytes
 	engine := n.child(t, "region")
 	if held := n.Metrics().HBM.HeldBytes; held != before+1<<20 || !mapped() {
-		t.Fatalf("held %d with working pages, before %d; the region is mapped: %v", held, before, mapped())
+		t.Fatalf("%d bytes held with device staging, %d before; region mapped: %v", held, before, mapped())
 	}
 	engine.signal(t, syscall.SIGKILL)
-	eventually(t, "everything is back", func() bool {
+	testutil.Eventually(t, "everything is back", func() bool {
 		m := n.Metrics()
 		return m.Leases == 0 && m.Attachments == 1 && m.OrphanedClients == 0 && m.HBM.HeldBytes == before && !mapped()
 	})

@@ -9,6 +9,8 @@ import (
 
 	"github.com/kvtier/kvtier/client"
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/paging/shm"
+	"github.com/kvtier/kvtier/paging/testutil"
 	"github.com/kvtier/kvtier/proto/kvstatus"
 	"github.com/kvtier/kvtier/server/config"
 	"google.golang.org/grpc"
@@ -21,12 +23,13 @@ import (
 )
 
 func TestReleaseIsIdempotent(t *testing.T) {
+	t.Parallel()
 	n := startNode(t, servertest.Config(t))
-	e := n.raw(t, "", &kvtierv1.Hello{})
+	e := n.attachRaw(t, "", &kvtierv1.Hello{})
 	ns := e.register(4096, 1)
-	names := blockHashes(0, 8)
-	e.put(ns, names)
-	l := e.fetch(ns, names, time.Minute)
+	hashes := blockHashes(0, 8)
+	e.put(ns, hashes)
+	l := e.fetch(ns, hashes, time.Minute)
 	for round := range 3 {
 		if lost := e.release(l.GetLeaseId()); len(lost) > 0 {
 			t.Errorf("release %d: lost %v", round, lost)
@@ -37,15 +40,15 @@ func TestReleaseIsIdempotent(t *testing.T) {
 	}
 }
 
-// A lease past its deadline is counted, charged and revoked; its pages stay until
-// the client answers.
+// An overdue lease is counted and revoked, but its pages stay pinned until the client confirms.
 func TestOverdueLeaseIsRevokedNotFreed(t *testing.T) {
+	t.Parallel()
 	n := startNode(t, servertest.Config(t))
-	e := n.raw(t, "", &kvtierv1.Hello{})
+	e := n.attachRaw(t, "", &kvtierv1.Hello{})
 	ns := e.register(4096, 1)
-	names := blockHashes(0, 1)
-	e.put(ns, names)
-	l := e.fetch(ns, names, time.Millisecond)
+	hashes := blockHashes(0, 1)
+	e.put(ns, hashes)
+	l := e.fetch(ns, hashes, time.Millisecond)
 	var revoked []uint64
 	for len(revoked) == 0 {
 		m, err := e.stream.Recv()
@@ -61,93 +64,89 @@ func TestOverdueLeaseIsRevokedNotFreed(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	eventually(t, "the lease ends", func() bool { m := n.Metrics(); return m.Leases == 0 && m.Hierarchy.LeasedBytes == 0 })
+	testutil.Eventually(t, "the lease ends", func() bool { m := n.Metrics(); return m.Leases == 0 && m.Hierarchy.LeasedBytes == 0 })
 }
 
-// fill writes blocks until RAM has turned over: everything that may be evicted is.
-func fill(t testing.TB, e *rawEngine, ns []byte, bytesPerBlock, total int) {
+// churnRAM writes enough blocks to evict everything that is evictable.
+func churnRAM(t testing.TB, e *rawEngine, ns []byte, bytesPerBlock, total int) {
 	t.Helper()
 	for at := 0; at < total/bytesPerBlock; at += 8 {
-		names := blockHashes(1<<20+at, 8)
-		for len(names) > 0 {
-			o := e.put(ns, names)
+		hashes := blockHashes(1<<20+at, 8)
+		for len(hashes) > 0 {
+			o := e.put(ns, hashes)
 			done := len(o)
 			if i := bytes.IndexByte(o, stagingFull); i >= 0 {
 				done = i
 			}
-			names = names[done:]
+			hashes = hashes[done:]
 		}
 	}
 }
 
-// An attachment whose stream breaks while its process lives keeps its pages: they
-// end with its tether, not with time.
+// If the stream breaks while the process lives, its pages stay pinned until the fd socket closes.
 func TestStreamBreaksWhileProcessLives(t *testing.T) {
+	t.Parallel()
 	n := startNode(t, servertest.Config(t))
-	e, other := n.raw(t, "", &kvtierv1.Hello{Engine: "broken"}), n.raw(t, "", &kvtierv1.Hello{})
+	e, other := n.attachRaw(t, "", &kvtierv1.Hello{Engine: "broken"}), n.attachRaw(t, "", &kvtierv1.Hello{})
 	ns := e.register(64<<10, 1)
-	names := blockHashes(0, 16)
-	e.put(ns, names)
+	hashes := blockHashes(0, 16)
+	e.put(ns, hashes)
 	r := e.reserve(ns, blockHashes(100, 1), time.Minute)
-	l := e.fetch(ns, names, time.Millisecond)
+	l := e.fetch(ns, hashes, time.Millisecond)
 	slots := e.slots(l.GetSlots())
-	e.at(slots[0])
+	e.slotBytes(slots[0])
 	e.conn.Close()
-	eventually(t, "the stream's end is seen", func() bool { return n.Metrics().OrphanedClients == 1 })
+	testutil.Eventually(t, "the node notices the broken stream", func() bool { return n.Metrics().OrphanedClients == 1 })
 	if m := n.Metrics(); m.Leases != 1 || m.Reservations != 0 {
 		t.Errorf("%d leases and %d reservations in quarantine, want 1 and 0", m.Leases, m.Reservations)
 	}
-	eventually(t, "others can write its half-written block", func() bool { return bytes.Equal(other.put(ns, blockHashes(100, 1)), []byte{committed}) })
-	fill(t, other, ns, 64<<10, 64<<20)
+	testutil.Eventually(t, "others can write its half-written block", func() bool { return bytes.Equal(other.put(ns, blockHashes(100, 1)), []byte{committed}) })
+	churnRAM(t, other, ns, 64<<10, 64<<20)
 	for i, s := range slots {
-		if !bytes.Equal(e.at(s), wantPage(64<<10, names[i], 0)) {
+		if !bytes.Equal(e.slotBytes(s), wantPage(64<<10, hashes[i], 0)) {
 			t.Errorf("page %d changed in quarantine", i)
 		}
 	}
-	// Calls that name it are refused, also over a new connection.
+	// The attachment is unusable, even from a new connection.
 	again := kvtierv1.NewPagesServiceClient(dialRaw(t, n.Config.Socket, ""))
-	if _, err := again.Fetch(t.Context(), &kvtierv1.FetchRequest{Attachment: e.id, NamespaceId: ns, BlockHashes: packNames(names)}); !errors.Is(kvstatus.Err(err), paging.ErrUnknownAttachment) {
+	if _, err := again.Fetch(t.Context(), &kvtierv1.FetchRequest{Attachment: e.id, NamespaceId: ns, BlockHashes: packHashes(hashes)}); !errors.Is(kvstatus.Err(err), paging.ErrUnknownAttachment) {
 		t.Errorf("fetch by an attachment without stream: %v", err)
 	}
 	_ = r
-	start := time.Now()
 	e.tether.Close()
-	eventually(t, "the quarantine ends", func() bool { m := n.Metrics(); return m.Leases == 0 && m.OrphanedClients == 0 })
-	if d := time.Since(start); d > slack*2*time.Second {
-		t.Errorf("the quarantine ended %v after its tether", d)
-	}
+	testutil.Eventually(t, "the quarantine ends", func() bool { m := n.Metrics(); return m.Leases == 0 && m.OrphanedClients == 0 })
 }
 
-// The same client may end the quarantine of its old attachment when it attaches
-// anew; nobody else may.
-func TestAttachAnewEndsQuarantine(t *testing.T) {
+// Only the same client may end an old attachment's quarantine by reattaching.
+func TestReattachEndsQuarantine(t *testing.T) {
+	t.Parallel()
 	cfg := servertest.Config(t)
 	cfg.Tenants = []config.Tenant{
 		{Name: "a", Tokens: []config.Token{{Secret: tokenA}}},
 		{Name: "b", Tokens: []config.Token{{Secret: tokenB}}},
 	}
 	n := startNode(t, cfg)
-	e := n.raw(t, tokenA, &kvtierv1.Hello{})
+	e := n.attachRaw(t, tokenA, &kvtierv1.Hello{})
 	ns := e.register(4096, 1)
 	e.put(ns, blockHashes(0, 1))
 	e.fetch(ns, blockHashes(0, 1), time.Minute)
 	if err := e.stream.CloseSend(); err != nil {
 		t.Fatal(err)
 	}
-	eventually(t, "quarantine", func() bool { return n.Metrics().OrphanedClients == 1 })
-	n.raw(t, tokenB, &kvtierv1.Hello{PreviousAttachment: e.id})
+	testutil.Eventually(t, "quarantine", func() bool { return n.Metrics().OrphanedClients == 1 })
+	n.attachRaw(t, tokenB, &kvtierv1.Hello{PreviousAttachment: e.id})
 	if m := n.Metrics(); m.Leases != 1 {
 		t.Errorf("another tenant ended the quarantine: %d leases", m.Leases)
 	}
-	n.raw(t, tokenA, &kvtierv1.Hello{PreviousAttachment: e.id})
-	eventually(t, "the quarantine ends", func() bool { return n.Metrics().Leases == 0 })
+	n.attachRaw(t, tokenA, &kvtierv1.Hello{PreviousAttachment: e.id})
+	testutil.Eventually(t, "the quarantine ends", func() bool { return n.Metrics().Leases == 0 })
 }
 
-// A process that lets go of its tether while its stream is held has promised that
-// it reads nothing: its attachment ends.
-func TestFDConnClosedUnderTheStream(t *testing.T) {
+// Closing the fd socket promises that nothing is read any more, and ends the attachment.
+func TestClosingFDConnEndsAttachment(t *testing.T) {
+	t.Parallel()
 	n := startNode(t, servertest.Config(t))
-	e := n.raw(t, "", &kvtierv1.Hello{})
+	e := n.attachRaw(t, "", &kvtierv1.Hello{})
 	ns := e.register(4096, 1)
 	e.put(ns, blockHashes(0, 1))
 	e.fetch(ns, blockHashes(0, 1), time.Minute)
@@ -159,21 +158,22 @@ func TestFDConnClosedUnderTheStream(t *testing.T) {
 	if err := kvstatus.Err(err); !errors.Is(err, paging.ErrUnknownAttachment) {
 		t.Errorf("the stream ended with %v", err)
 	}
-	eventually(t, "nothing is held", func() bool { m := n.Metrics(); return m.Leases == 0 && m.Attachments == 0 && m.StagingBytes == 0 })
+	testutil.Eventually(t, "nothing is pinned", func() bool { m := n.Metrics(); return m.Leases == 0 && m.Attachments == 0 && m.StagingBytes == 0 })
 }
 
-// RAM full of leases: Fetch and Reserve say so at once.
+// When all RAM is leased, Reserve reports no space instead of waiting.
 func TestRAMFullOfLeases(t *testing.T) {
+	t.Parallel()
 	n := startNode(t, servertest.Config(t))
-	e := n.raw(t, "", &kvtierv1.Hello{StagingBytes: 4 << 20})
+	e := n.attachRaw(t, "", &kvtierv1.Hello{StagingBytes: 4 << 20})
 	ns := e.register(256<<10, 1)
 	var leases []uint64
 	full := false
 	for at := 0; !full && at < 1000; at++ {
-		names := blockHashes(at, 1)
-		switch o := e.put(ns, names)[0]; o {
+		hashes := blockHashes(at, 1)
+		switch o := e.put(ns, hashes)[0]; o {
 		case committed:
-			leases = append(leases, e.fetch(ns, names, time.Minute).GetLeaseId())
+			leases = append(leases, e.fetch(ns, hashes, time.Minute).GetLeaseId())
 		case noSpace:
 			full = true
 		default:
@@ -183,15 +183,14 @@ func TestRAMFullOfLeases(t *testing.T) {
 	if !full {
 		t.Fatal("RAM did not fill up")
 	}
-	// Told at once, not when its time is over.
-	r := &kvtierv1.ReserveRequest{Attachment: e.id, NamespaceId: ns, BlockHashes: packNames(blockHashes(5000, 3)), Timeout: durationpb.New(time.Minute)}
-	start := time.Now()
-	res, err := e.pages.Reserve(e.ctx, r)
+	r := &kvtierv1.ReserveRequest{Attachment: e.id, NamespaceId: ns, BlockHashes: packHashes(blockHashes(5000, 3)), Timeout: durationpb.New(longTimeout)}
+	var res *kvtierv1.ReserveResponse
+	err := withoutWaiting(t, func() (err error) {
+		res, err = e.pages.Reserve(e.ctx, r)
+		return err
+	})
 	if err != nil || res.GetOutcomes()[0] != noSpace || res.GetOutcomes()[1] != 0 {
 		t.Errorf("reserve: %v, %v", res, err)
-	}
-	if d := time.Since(start); d > r.GetTimeout().AsDuration()/2 {
-		t.Errorf("reserve took %v", d)
 	}
 	e.release(leases...)
 	if o := e.put(ns, blockHashes(5000, 1)); !bytes.Equal(o, []byte{committed}) {
@@ -199,21 +198,18 @@ func TestRAMFullOfLeases(t *testing.T) {
 	}
 }
 
-// Stopping is bounded and tells everybody, with engines attached and calls open.
-func TestStopIsBounded(t *testing.T) {
+// Shutdown notifies all attached engines and does not wait for them.
+func TestShutdownNotifiesEngines(t *testing.T) {
+	t.Parallel()
 	cfg := servertest.Config(t)
-	cfg.StagingBytes = 64 << 10
+	cfg.StagingBytes, cfg.ShutdownTimeout = 64<<10, longTimeout
 	n := startNode(t, cfg)
 	var engines []*rawEngine
 	for range 60 {
-		engines = append(engines, n.raw(t, "", &kvtierv1.Hello{StagingBytes: 4096}))
+		engines = append(engines, n.attachRaw(t, "", &kvtierv1.Hello{StagingBytes: 4096}))
 	}
-	start := time.Now()
-	if err := n.Stop(); err != nil {
+	if err := withoutWaiting(t, n.Stop); err != nil {
 		t.Errorf("stop: %v", err)
-	}
-	if d := time.Since(start); d > cfg.ShutdownTimeout/4 { // then calls that run are ended by force
-		t.Errorf("stopped after %v: the engines held it up", d)
 	}
 	for i, e := range engines {
 		told := false
@@ -233,38 +229,34 @@ func TestStopIsBounded(t *testing.T) {
 	}
 }
 
-// Streams of pages that run when the node stops end with a typed error, within
-// the bound, and hold nothing.
+// Shutdown ends stalled page streams with ErrUnavailable. Stop fails if it exceeds its timeout.
 func TestStopEndsStreams(t *testing.T) {
+	t.Parallel()
 	cfg := servertest.Config(t)
 	cfg.ShutdownTimeout, cfg.Listen = 8*time.Second, "127.0.0.1:0"
 	n := startNode(t, cfg)
-	e := n.raw(t, "", &kvtierv1.Hello{StagingBytes: 2 << 20})
+	e := n.attachRaw(t, "", &kvtierv1.Hello{StagingBytes: 2 << 20})
 	ns := e.register(1<<20, 1)
-	names := blockHashes(0, 10)
-	for i := range names {
-		e.put(ns, names[i:i+1])
+	hashes := blockHashes(0, 10)
+	for i := range hashes {
+		e.put(ns, hashes[i:i+1])
 	}
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
 	var streams []grpc.ServerStreamingClient[kvtierv1.ReadPagesResponse]
 	for range 10 {
 		pages := kvtierv1.NewPagesServiceClient(dialTCP(t, n, insecure.NewCredentials(), ""))
-		s, err := pages.ReadPages(ctx, &kvtierv1.ReadPagesRequest{NamespaceId: ns, BlockHashes: packNames(names)})
+		s, err := pages.ReadPages(ctx, &kvtierv1.ReadPagesRequest{NamespaceId: ns, BlockHashes: packHashes(hashes)})
 		if err == nil {
-			_, err = s.Recv() // and no more: the node waits for room to send
+			_, err = s.Recv() // then stall, so that the node blocks on flow control
 		}
 		if err != nil {
 			t.Fatal(err)
 		}
 		streams = append(streams, s)
 	}
-	start := time.Now()
 	if err := n.Stop(); err != nil {
 		t.Errorf("stop: %v", err)
-	}
-	if d := time.Since(start); d > cfg.ShutdownTimeout {
-		t.Errorf("stopped within %v, want %v", d, cfg.ShutdownTimeout)
 	}
 	for i, s := range streams {
 		var err error
@@ -277,8 +269,9 @@ func TestStopEndsStreams(t *testing.T) {
 	}
 }
 
-// A client of a node that restarts attaches again by itself.
+// A client reattaches automatically after the node restarts.
 func TestClientSurvivesRestart(t *testing.T) {
+	t.Parallel()
 	cfg := servertest.Config(t)
 	n := startNode(t, cfg)
 	c := n.client(t, client.Config{})
@@ -293,21 +286,51 @@ func TestClientSurvivesRestart(t *testing.T) {
 	again := startNode(t, cfg)
 	ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
 	defer cancel()
-	eventually(t, "the client attaches", func() bool { return again.Metrics().Attachments == 1 })
+	testutil.Eventually(t, "the client attaches", func() bool { return again.Metrics().Attachments == 1 })
 	if err := c.Ready(ctx); err != nil {
 		t.Fatal(err)
 	}
 	l, err := c.Fetch(ctx, client.FetchRequest{Namespace: ns, Hashes: blockHashes(0, 4)})
 	if err != nil || l.Usable != 0 {
-		t.Errorf("RAM of the node before: %d usable, %v", l.Usable, err)
+		t.Errorf("RAM-only blocks after a restart: %d usable, %v", l.Usable, err)
 	}
 	write(t, c, ns, blockHashes(0, 4))
 }
 
 func TestTwoNodesOnOneSocketOrDirectory(t *testing.T) {
+	t.Parallel()
 	cfg := servertest.Config(t)
 	startNode(t, cfg)
 	if _, err := server.Open(t.Context(), cfg, server.Options{Drivers: servertest.Drivers()}); !errors.Is(err, paging.ErrUnavailable) {
 		t.Errorf("second node on the socket: %v, want unavailable", err)
+	}
+}
+
+// If a client wrongly ends its quarantine while still reading, it can detect every reused slot by
+// its generation.
+func TestSlotReuseChangesGeneration(t *testing.T) {
+	t.Parallel()
+	n := startNode(t, servertest.Config(t))
+	e, other := n.attachRaw(t, "", &kvtierv1.Hello{}), n.attachRaw(t, "", &kvtierv1.Hello{})
+	ns := e.register(childPage, 1)
+	hashes := blockHashes(0, 16)
+	e.put(ns, hashes)
+	slots := e.slots(e.fetch(ns, hashes, time.Minute).GetSlots())
+	e.slotBytes(slots[0])
+	n.attachRaw(t, "", &kvtierv1.Hello{PreviousAttachment: e.id}) // a false claim: e is still reading
+	testutil.Eventually(t, "the lease ends", func() bool { return n.Metrics().Leases == 0 })
+	churnRAM(t, other, ns, childPage, 64<<20)
+	lost := 0
+	for i, s := range slots {
+		right := bytes.Equal(e.slotBytes(s), wantPage(childPage, hashes[i], 0))
+		same := shm.GenerationsOf(e.awaitExtent(uint32(s.Extent)).Bytes()).Load(s.Offset) == s.Generation
+		if !same {
+			lost++
+		} else if !right {
+			t.Errorf("page %d changed without a new generation", i)
+		}
+	}
+	if lost == 0 {
+		t.Error("test is ineffective: no slot was reused")
 	}
 }

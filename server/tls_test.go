@@ -5,6 +5,7 @@ import (
 	"crypto/tls"
 	"crypto/x509"
 	"errors"
+	"log/slog"
 	"os"
 	"path/filepath"
 	"strings"
@@ -12,13 +13,14 @@ import (
 	"testing"
 	"time"
 
+	"github.com/kvtier/kvtier/client"
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/paging/testutil"
+	"github.com/kvtier/kvtier/proto/kvstatus"
 	"github.com/kvtier/kvtier/server/config"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials"
 
-	"github.com/kvtier/kvtier/client"
-	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/proto/kvstatus"
 	healthv1 "google.golang.org/grpc/health/grpc_health_v1"
 
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
@@ -27,7 +29,7 @@ import (
 	"github.com/kvtier/kvtier/server/servertest"
 )
 
-// authority signs for a cluster and writes the files of its nodes.
+// authority is a test CA.
 type authority struct {
 	t    testing.TB
 	ca   *auth.Authority
@@ -56,7 +58,7 @@ func (a *authority) issue(id auth.Identity, past time.Duration) *auth.KeyPair {
 	return pair
 }
 
-// node writes the files of a node.
+// node writes a node's certificate files.
 func (a *authority) node(files config.TLS, name string) {
 	a.t.Helper()
 	pair := a.issue(auth.Identity{Kind: auth.Node, Name: name}, 0)
@@ -66,7 +68,7 @@ func (a *authority) node(files config.TLS, name string) {
 	}
 }
 
-// creds are those of a client that shows pair; nil: nothing.
+// creds returns client credentials that present pair, which may be nil.
 func (a *authority) creds(pair *auth.KeyPair) credentials.TransportCredentials {
 	a.t.Helper()
 	conf := &tls.Config{RootCAs: x509.NewCertPool()}
@@ -76,7 +78,7 @@ func (a *authority) creds(pair *auth.KeyPair) credentials.TransportCredentials {
 		if err != nil {
 			a.t.Fatal(err)
 		}
-		// Shown whoever the node believes: a client that means harm does that.
+		// Present the certificate regardless of the server's CA list, as an attacker would.
 		conf.GetClientCertificate = func(*tls.CertificateRequestInfo) (*tls.Certificate, error) { return &cert, nil }
 	}
 	return credentials.NewTLS(conf)
@@ -87,8 +89,9 @@ func tlsFiles(t testing.TB) config.TLS {
 	return config.TLS{Cert: filepath.Join(dir, "cert"), Key: filepath.Join(dir, "key"), CA: filepath.Join(dir, "ca")}
 }
 
-// Where a certificate is needed, what it names decides, and a token beside it.
-func TestWhoIsLetInByCertificate(t *testing.T) {
+// Access is determined by the certificate's identity, unless a token overrides it.
+func TestCertificateAuthorization(t *testing.T) {
+	t.Parallel()
 	ca, foreign, elsewhere := newAuthority(t, "c"), newAuthority(t, "c"), newAuthority(t, "d")
 	cfg := twoTenants(t)
 	cfg.TLS, cfg.Listen = tlsFiles(t), "127.0.0.1:0"
@@ -103,8 +106,8 @@ func TestWhoIsLetInByCertificate(t *testing.T) {
 		name         string
 		shown        *auth.KeyPair
 		token        string
-		pages, admin error // of a Lookup in a namespace that nobody has, and of status
-		refused      bool  // the connection is counted as refused; those that are not come first
+		pages, admin error // expected from a Lookup in an unknown namespace, and from GetStatus
+		refused      bool  // counted as a refused connection; these cases come last
 	}{
 		{"engine", ca.issue(engine, 0), "", paging.ErrUnknownNamespace, paging.ErrDenied, false},
 		{"operator", ca.issue(holder(auth.RoleNameOperator, "a"), 0), "", paging.ErrUnknownNamespace, nil, false},
@@ -113,7 +116,7 @@ func TestWhoIsLetInByCertificate(t *testing.T) {
 		{"engine with an operator's token", ca.issue(engine, 0), tokenOps, paging.ErrUnknownNamespace, nil, false},
 		{"engine with a wrong token", ca.issue(engine, 0), tokenA + "x", paging.ErrDenied, paging.ErrDenied, false},
 		{"a node", ca.issue(auth.Identity{Kind: auth.Node, Name: "two"}, 0), "", paging.ErrDenied, paging.ErrDenied, false},
-		{"a tenant that is not there", ca.issue(holder(auth.RoleNameOperator, "z"), 0), tokenOps, paging.ErrDenied, paging.ErrDenied, true},
+		{"unknown tenant", ca.issue(holder(auth.RoleNameOperator, "z"), 0), tokenOps, paging.ErrDenied, paging.ErrDenied, true},
 		{"expired", ca.issue(engine, 2*time.Hour), tokenA, paging.ErrUnavailable, paging.ErrUnavailable, true},
 		{"another authority", foreign.issue(engine, 0), tokenA, paging.ErrUnavailable, paging.ErrUnavailable, true},
 		{"another cluster", elsewhere.issue(engine, 0), tokenA, paging.ErrUnavailable, paging.ErrUnavailable, true},
@@ -121,19 +124,19 @@ func TestWhoIsLetInByCertificate(t *testing.T) {
 	} {
 		before := n.Metrics().RPC.RefusedPeers
 		conn := dialTCP(t, n, ca.creds(c.shown), c.token)
-		if err := lookupNobody(t, conn); !errors.Is(err, c.pages) {
+		if err := lookupUnknown(t, conn); !errors.Is(err, c.pages) {
 			t.Errorf("%s: lookup: %v, want %v", c.name, err, c.pages)
 		}
 		if err := statusOf(t, conn); !errors.Is(err, c.admin) {
 			t.Errorf("%s: status: %v, want %v", c.name, err, c.admin)
 		}
-		// The client hears of it before the node has counted it.
+		// The client can see the failure before the node counts it.
 		count := func() uint64 { return n.Metrics().RPC.RefusedPeers }
 		if !c.refused && count() != 0 {
 			t.Errorf("%s: %d connections refused", c.name, count())
 		}
 		if c.refused {
-			eventually(t, c.name+" is counted", func() bool { return count() > before })
+			testutil.Eventually(t, c.name+" is counted", func() bool { return count() > before })
 		}
 		if err := conn.Close(); err != nil {
 			t.Error(err)
@@ -144,7 +147,7 @@ func TestWhoIsLetInByCertificate(t *testing.T) {
 	}
 }
 
-func lookupNobody(t testing.TB, conn *grpc.ClientConn) error {
+func lookupUnknown(t testing.TB, conn *grpc.ClientConn) error {
 	_, err := kvtierv1.NewPagesServiceClient(conn).Lookup(t.Context(), &kvtierv1.LookupRequest{NamespaceId: make([]byte, 32), BlockHashes: make([]byte, 32)})
 	return kvstatus.Err(err)
 }
@@ -154,8 +157,8 @@ func statusOf(t testing.TB, conn *grpc.ClientConn) error {
 	return kvstatus.Err(err)
 }
 
-// The files of a node change while clients are connected.
 func TestCertificatesAreReloadedWhileConnected(t *testing.T) {
+	t.Parallel()
 	ca, next := newAuthority(t, "c"), newAuthority(t, "c")
 	cfg := twoTenants(t)
 	cfg.TLS, cfg.Listen = tlsFiles(t), "127.0.0.1:0"
@@ -171,9 +174,9 @@ func TestCertificatesAreReloadedWhileConnected(t *testing.T) {
 	if err := os.WriteFile(cfg.TLS.Cert, []byte("nonsense"), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	eventually(t, "the bad file is told", func() bool { return n.Metrics().TLS.Failures == 1 })
+	testutil.Eventually(t, "the reload failure is reported", func() bool { return n.Metrics().TLS.Failures == 1 })
 	res, err := kvtierv1.NewAdminServiceClient(early).GetStatus(t.Context(), &kvtierv1.GetStatusRequest{})
-	if err != nil || !strings.Contains(strings.Join(res.GetProblems(), "\n"), "tls: the files are not used") {
+	if err != nil || !strings.Contains(strings.Join(res.GetProblems(), "\n"), "tls: reload failed") {
 		t.Errorf("problems: %v, %v", res.GetProblems(), err)
 	}
 	if err := statusOf(t, dialTCP(t, n, ca.creds(ca.issue(operator, 0)), "")); err != nil {
@@ -181,7 +184,7 @@ func TestCertificatesAreReloadedWhileConnected(t *testing.T) {
 	}
 
 	next.node(cfg.TLS, "renewed")
-	eventually(t, "the new files are taken", func() bool { return n.Metrics().TLS.Reloads == 1 })
+	testutil.Eventually(t, "the new certificate is loaded", func() bool { return n.Metrics().TLS.Reloads == 1 })
 	if st := n.Metrics().TLS; st.Identity.Name != "renewed" || st.Reason != "" {
 		t.Errorf("%+v", st)
 	}
@@ -196,8 +199,9 @@ func TestCertificatesAreReloadedWhileConnected(t *testing.T) {
 	}
 }
 
-// Noise into a listener with TLS is refused and counted; clients go on.
+// Noise on a TLS listener is refused and counted without affecting clients.
 func TestRandomBytesIntoTLS(t *testing.T) {
+	t.Parallel()
 	ca := newAuthority(t, "c")
 	cfg := twoTenants(t)
 	cfg.TLS, cfg.Listen = tlsFiles(t), "127.0.0.1:0"
@@ -207,10 +211,10 @@ func TestRandomBytesIntoTLS(t *testing.T) {
 	before, rounds := n.Metrics().RPC.RefusedPeers, rounds(t, 20)
 	prefaces := []string{"", "\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03", "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"}
 	for i, preface := range prefaces {
-		all.Go(func() { intoListener(t, "tcp", n.Addr().String(), preface, uint64(i), rounds) })
+		all.Go(func() { sendNoise(t, "tcp", n.Addr().String(), preface, uint64(i), rounds) })
 	}
 	all.Wait()
-	eventually(t, "all are counted", func() bool { return n.Metrics().RPC.RefusedPeers == before+uint64(rounds*len(prefaces)) })
+	testutil.Eventually(t, "all are counted", func() bool { return n.Metrics().RPC.RefusedPeers == before+uint64(rounds*len(prefaces)) })
 	conn := dialTCP(t, n, ca.creds(nil), "")
 	h, err := healthv1.NewHealthClient(conn).Check(t.Context(), &healthv1.HealthCheckRequest{})
 	if err != nil || h.GetStatus() != healthv1.HealthCheckResponse_SERVING {
@@ -218,8 +222,9 @@ func TestRandomBytesIntoTLS(t *testing.T) {
 	}
 }
 
-// A cluster whose nodes know each other by certificate, and whose gossip has a key.
-func TestClusterByCertificate(t *testing.T) {
+// A cluster with mutual TLS and encrypted gossip rejects misconfigured nodes with a specific error.
+func TestClusterMutualTLS(t *testing.T) {
+	t.Parallel()
 	ca, foreign, elsewhere := newAuthority(t, "c"), newAuthority(t, "c"), newAuthority(t, "d")
 	key := filepath.Join(t.TempDir(), "gossip.key")
 	if err := os.WriteFile(key, []byte(auth.NewGossipKey()), 0o600); err != nil {
@@ -233,57 +238,75 @@ func TestClusterByCertificate(t *testing.T) {
 	}
 	first := startNode(t, nodeConfig(ca, "one", ""))
 	second := startNode(t, nodeConfig(ca, "two", first.PeerAddr()))
-	near, far := first.client(t, client.Config{Engine: "test"}), second.client(t, client.Config{Engine: "test"})
+	local, remote := first.client(t, client.Config{Engine: "test"}), second.client(t, client.Config{Engine: "test"})
 	var ns paging.NamespaceID
-	for _, c := range []*client.Client{near, far} {
+	for _, c := range []*client.Client{local, remote} {
 		var err error
 		if ns, err = c.RegisterNamespace(t.Context(), testNamespace(100_000, 2)); err != nil {
 			t.Fatal(err)
 		}
 	}
-	names := blockHashes(0, 10)
-	write(t, near, ns, names)
-	eventually(t, "the other node sees every block", func() bool { return prefix(t, far, ns, names, 2) == len(names) })
+	hashes := blockHashes(0, 10)
+	write(t, local, ns, hashes)
+	testutil.Eventually(t, "the other node sees every block", func() bool { return fetchPrefix(t, remote, ns, hashes, 2) == len(hashes) })
 
 	clientCert := nodeConfig(ca, "three", first.PeerAddr())
 	pair := ca.issue(auth.Identity{Kind: auth.Client, Name: "three", Role: auth.RoleNameOperator}, 0)
 	if err := auth.WriteFiles([]auth.File{{Path: clientCert.TLS.Key, Bytes: pair.Key}, {Path: clientCert.TLS.Cert, Bytes: pair.Cert}}, true); err != nil {
 		t.Fatal(err)
 	}
-	half := nodeConfig(foreign, "three", first.PeerAddr()) // it believes the right authority, and shows another's certificate
+	half := nodeConfig(foreign, "three", first.PeerAddr()) // trusts the right CA but presents a foreign certificate
 	if err := os.WriteFile(half.TLS.CA, ca.pair.Cert, 0o600); err != nil {
 		t.Fatal(err)
 	}
 	bare := clusterConfig(t, first.PeerAddr())
 	bare.GossipKey = key
 	plain := startNode(t, clusterConfig(t, ""))
+	var joins sync.WaitGroup
 	for what, c := range map[string]struct {
 		cfg  config.Config
 		want string
 	}{
-		"another authority":            {nodeConfig(foreign, "three", first.PeerAddr()), "connected, but its certificate is not signed by this node's tls.ca"},
-		"its certificate alone":        {half, "connected, but it rejected this node's certificate"},
-		"another cluster":              {nodeConfig(elsewhere, "three", first.PeerAddr()), "may belong to another cluster"},
-		"no certificate":               {bare, "connected, but it uses TLS and this node does not"},
-		"a certificate, where none is": {nodeConfig(ca, "three", plain.PeerAddr()), "connected, but this node uses TLS and it does not"},
-		"a client's certificate":       {clientCert, "needs one that names a node"},
-		"a port where nobody is":       {nodeConfig(ca, "three", "127.0.0.1:1"), "no node answers"},
+		"another authority":      {nodeConfig(foreign, "three", first.PeerAddr()), "its certificate is not signed by this node's tls.ca"},
+		"its certificate alone":  {half, "it rejected this node's certificate"},
+		"another cluster":        {nodeConfig(elsewhere, "three", first.PeerAddr()), "it may belong to another cluster"},
+		"no certificate":         {bare, "it uses TLS and this node does not"},
+		"plaintext seed":         {nodeConfig(ca, "three", plain.PeerAddr()), "this node uses TLS and it does not"},
+		"a client's certificate": {clientCert, "needs a node certificate"},
+		"closed port":            {nodeConfig(ca, "three", "127.0.0.1:1"), "no seed responded"},
 	} {
-		c.cfg.NVMeBytes = 0 // the time is for the other nodes, not for a disk
-		ctx, cancel := context.WithTimeout(t.Context(), 2*time.Second)
-		s, err := server.Open(ctx, c.cfg, server.Options{Drivers: servertest.Drivers()})
-		cancel()
-		if err == nil {
-			err = s.Close()
-			t.Errorf("%s: joined (%v)", what, err)
-		} else if !strings.Contains(err.Error(), c.want) {
-			t.Errorf("%s: %v, want %q", what, err, c.want)
-		}
+		joins.Go(func() {
+			// Give up after the first full round of join attempts, however long startup takes.
+			ctx, cancel := context.WithCancel(t.Context())
+			defer cancel()
+			log := slog.New(slog.NewTextHandler(logTrigger{"cannot join the cluster yet", cancel}, nil))
+			s, err := server.Open(ctx, c.cfg, server.Options{Drivers: servertest.Drivers(), Logger: log})
+			if err == nil {
+				t.Errorf("%s: joined (%v)", what, s.Close())
+			} else if !strings.Contains(err.Error(), c.want) {
+				t.Errorf("%s: %v, want %q", what, err, c.want)
+			}
+		})
 	}
-	// Certificates are renewed, and the nodes go on.
+	joins.Wait()
+
+	// The cluster keeps working after certificate rotation.
 	ca.node(first.Config.TLS, "one")
 	ca.node(second.Config.TLS, "two")
 	more := blockHashes(100, 10)
-	write(t, near, ns, more)
-	eventually(t, "the other node sees what came later", func() bool { return prefix(t, far, ns, more, 2) == len(more) })
+	write(t, local, ns, more)
+	testutil.Eventually(t, "the other node sees the new blocks", func() bool { return fetchPrefix(t, remote, ns, more, 2) == len(more) })
+}
+
+// logTrigger is a log destination that calls fire when a line contains text.
+type logTrigger struct {
+	text string
+	fire func()
+}
+
+func (l logTrigger) Write(line []byte) (int, error) {
+	if strings.Contains(string(line), l.text) {
+		l.fire()
+	}
+	return len(line), nil
 }

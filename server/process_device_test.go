@@ -1,3 +1,5 @@
+//go:build e2e
+
 package server_test
 
 import (
@@ -18,12 +20,12 @@ import (
 	"github.com/kvtier/kvtier/gpu"
 	"github.com/kvtier/kvtier/gpu/host"
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/paging/testutil"
 	"github.com/kvtier/kvtier/server/metrics"
 	"github.com/kvtier/kvtier/server/servertest"
 )
 
-// Engines in processes of their own decode with paged attention over the pages of a
-// device pool, where they lie.
+// In these tests, engine processes run paged attention in place on the node's HBM pool.
 
 const (
 	devicePool    = 16 << 20
@@ -37,7 +39,7 @@ func decodedNamespace() paging.Namespace {
 	return testNamespace(uint64(decodedLayout.PageStride), 1)
 }
 
-// fillKV writes finite keys and values that follow from the block's name.
+// fillKV writes finite keys and values derived from the block hash.
 func fillKV(page []byte, name paging.BlockHash) {
 	r := rand.New(rand.NewPCG(uint64(name[0]), uint64(name[31])))
 	for i := 0; i < len(page); i += 2 {
@@ -45,10 +47,10 @@ func fillKV(page []byte, name paging.BlockHash) {
 	}
 }
 
-func writeKV(ctx context.Context, c *client.Client, ns paging.NamespaceID, names []paging.BlockHash) error {
-	_, err := c.WriteBlocks(ctx, client.ReserveRequest{Namespace: ns, Hashes: names}, client.CommitOptions{},
+func writeKV(ctx context.Context, c *client.Client, ns paging.NamespaceID, hashes []paging.BlockHash) error {
+	_, err := c.WriteBlocks(ctx, client.ReserveRequest{Namespace: ns, Hashes: hashes}, client.CommitOptions{},
 		func(row, _ int, dst []byte) error {
-			fillKV(dst, names[row])
+			fillKV(dst, hashes[row])
 			return nil
 		})
 	return err
@@ -78,29 +80,28 @@ func (d *decoder) close() error {
 	return errors.Join(d.own.Free(), d.stream.Close(), d.device.Close())
 }
 
-// held is what an engine holds of a pool. Its views keep the memory mapped and the
-// pages as they are, also when the node is gone.
-type held struct {
+// heldPages is an engine's lease on pool pages. Its views stay valid even after the node dies.
+type heldPages struct {
 	lease *client.Lease
 	pool  *client.Pool
 	table []int32
 	views []client.View
 }
 
-func hold(ctx context.Context, c *client.Client, names []paging.BlockHash) (*held, error) {
+func hold(ctx context.Context, c *client.Client, hashes []paging.BlockHash) (*heldPages, error) {
 	ns, err := c.RegisterNamespace(ctx, decodedNamespace())
 	if err != nil {
 		return nil, err
 	}
-	lease, err := c.Fetch(ctx, client.FetchRequest{Namespace: ns, Hashes: names, Wanted: client.TierHBM, Timeout: 20 * time.Second})
-	if err != nil || lease.Usable != len(names) {
+	lease, err := c.Fetch(ctx, client.FetchRequest{Namespace: ns, Hashes: hashes, Wanted: client.TierHBM, Timeout: 20 * time.Second})
+	if err != nil || lease.Usable != len(hashes) {
 		return nil, fmt.Errorf("fetched %+v: %w", lease, err)
 	}
-	h := &held{lease: lease}
+	h := &heldPages{lease: lease}
 	if h.pool, err = c.Pool(); err != nil {
 		return nil, err
 	}
-	for row := range names {
+	for row := range hashes {
 		slot, ok := lease.Slot(row, 0)
 		view, there := lease.Page(row, 0)
 		if !ok || !there {
@@ -111,15 +112,14 @@ func hold(ctx context.Context, c *client.Client, names []paging.BlockHash) (*hel
 	return h, nil
 }
 
-// decode attends to the pages many times, and compares each outcome with float64
-// over what was written.
-func (d *decoder) decode(ctx context.Context, h *held, names []paging.BlockHash) error {
+// decode repeatedly runs attention and compares each result with a float64 reference.
+func (d *decoder) decode(ctx context.Context, h *heldPages, hashes []paging.BlockHash) error {
 	mapped, err := d.device.Register(h.pool.Memory)
 	if err != nil {
 		return err
 	}
 	defer mapped.Free()
-	a := gpu.Attention{Layout: decodedLayout, QHeads: 8, QType: gpu.FP32, MaxPages: len(names), Table: h.table, SeqLens: []int32{int32(16*len(names) - 5)}}
+	a := gpu.Attention{Layout: decodedLayout, QHeads: 8, QType: gpu.FP32, MaxPages: len(hashes), Table: h.table, SeqLens: []int32{int32(16*len(hashes) - 5)}}
 	a.PageBytes, a.PageStride, a.Pages = decodedLayout.PageStride, h.pool.UnitBytes, int(int64(len(h.pool.Memory))/h.pool.UnitBytes)
 	a.Pool, a.Q, a.Out = mapped.Addr(), d.own.Addr(), d.own.Addr()+32<<10
 	q := d.own.Bytes()[:a.QBytes()]
@@ -127,10 +127,10 @@ func (d *decoder) decode(ctx context.Context, h *held, names []paging.BlockHash)
 	for i := 0; i < len(q); i += 4 {
 		gpu.FP32.Store(q[i:], float32(r.NormFloat64()))
 	}
-	plain := a // the same pages one after another
-	plain.Layout, plain.Table, plain.Pages = decodedLayout, nil, len(names)
-	all := make([]byte, decodedLayout.PoolBytes(len(names)))
-	for row, name := range names {
+	plain := a // the same pages, stored contiguously
+	plain.Layout, plain.Table, plain.Pages = decodedLayout, nil, len(hashes)
+	all := make([]byte, decodedLayout.PoolBytes(len(hashes)))
+	for row, name := range hashes {
 		plain.Table = append(plain.Table, int32(row))
 		fillKV(all[int64(row)*decodedLayout.PageStride:][:decodedLayout.PageStride], name)
 	}
@@ -146,15 +146,15 @@ func (d *decoder) decode(ctx context.Context, h *held, names []paging.BlockHash)
 	return nil
 }
 
-// decodingEngine decodes over what it holds of each pool that it came to.
+// decodingEngine decodes over the pages it holds in every pool it has attached to.
 type decodingEngine struct {
 	*client.Client
 	*decoder
-	holds []*held
+	holds []*heldPages
 }
 
-// obey does what a line says.
-func (e *decodingEngine) obey(ctx context.Context, line string) error {
+// execute runs one command from the parent.
+func (e *decodingEngine) execute(ctx context.Context, line string) error {
 	if strings.TrimSpace(line) == "attach" {
 		if err := e.Ready(ctx); err != nil {
 			return err
@@ -182,7 +182,7 @@ func (e *decodingEngine) obey(ctx context.Context, line string) error {
 func runDecoding(socket string) error {
 	ctx, cancel := context.WithTimeout(context.Background(), childLife)
 	defer cancel()
-	c, err := client.Open(ctx, patient(client.Config{Socket: socket, Engine: "decoding", StagingBytes: 1 << 20, DevicePool: true}))
+	c, err := client.Open(ctx, withLongTimeouts(client.Config{Socket: socket, Engine: "decoding", StagingBytes: 1 << 20, DevicePool: true}))
 	if err != nil {
 		return err
 	}
@@ -195,7 +195,7 @@ func runDecoding(socket string) error {
 	if err != nil {
 		return err
 	}
-	e := &decodingEngine{c, d, []*held{h}}
+	e := &decodingEngine{c, d, []*heldPages{h}}
 	fmt.Println("ready")
 	for in := bufio.NewReader(os.Stdin); ; {
 		line, err := in.ReadString('\n')
@@ -203,7 +203,7 @@ func runDecoding(socket string) error {
 			return d.close()
 		}
 		if err == nil {
-			err = e.obey(ctx, line)
+			err = e.execute(ctx, line)
 		}
 		if err != nil {
 			return err
@@ -211,12 +211,12 @@ func runDecoding(socket string) error {
 	}
 }
 
-// runFenced has a lease that ends with a fence which nobody raises, or lets go of its
-// tether with a lease, as a process does whose files are being closed. It lives on.
+// runFenced keeps a process alive with a lease that is either waiting for a fence that never fires,
+// or whose fd socket has been closed.
 func runFenced(mode, socket string) error {
 	ctx, cancel := context.WithTimeout(context.Background(), childLife)
 	defer cancel()
-	c, err := client.Open(ctx, patient(client.Config{Socket: socket, Engine: mode, StagingBytes: 1 << 20, DevicePool: true, Fences: true}))
+	c, err := client.Open(ctx, withLongTimeouts(client.Config{Socket: socket, Engine: mode, StagingBytes: 1 << 20, DevicePool: true, Fences: true}))
 	if err != nil {
 		return err
 	}
@@ -244,7 +244,7 @@ func runFenced(mode, socket string) error {
 	return err
 }
 
-// closeSockets closes every socket of this process, as the kernel does at its end.
+// closeSockets closes all sockets, as the kernel does when a process exits.
 func closeSockets() error {
 	files, err := os.ReadDir("/proc/self/fd")
 	if err != nil {
@@ -261,8 +261,8 @@ func closeSockets() error {
 	return nil
 }
 
-// say tells engines what to do, all at once, and then waits for what each answers.
-func say(t *testing.T, what, want string, engines ...*child) {
+// broadcast sends a command to all engines, then waits for their responses.
+func broadcast(t *testing.T, what, want string, engines ...*child) {
 	t.Helper()
 	for _, e := range engines {
 		fmt.Fprintln(e.in, what)
@@ -274,13 +274,12 @@ func say(t *testing.T, what, want string, engines ...*child) {
 	}
 }
 
-// A node that is killed while engines have its device pool mapped: they decode on
-// over the pages that they hold, attach to the next node by themselves, and there
-// decode over another pool while the old pages are still right.
-func TestNodeKilledUnderItsDevicePool(t *testing.T) {
+// When the node is killed, engines keep decoding their leased pages, reattach to the restarted
+// node, and use its new pool while the old pages stay correct.
+func TestEnginesSurviveNodeKill(t *testing.T) {
 	cfg := servertest.Config(t)
 	node := startChild(t, "device-node", cfg.Socket)
-	writer, err := client.Open(t.Context(), patient(client.Config{Socket: cfg.Socket, StagingBytes: 1 << 20}))
+	writer, err := client.Open(t.Context(), withLongTimeouts(client.Config{Socket: cfg.Socket, StagingBytes: 1 << 20}))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -296,13 +295,13 @@ func TestNodeKilledUnderItsDevicePool(t *testing.T) {
 		}
 		engines = append(engines, startChild(t, "decoding", cfg.Socket))
 	}
-	say(t, "decode", "right 1", engines...)
+	broadcast(t, "decode", "right 1", engines...)
 	for round := range 2 {
 		node.signal(t, syscall.SIGKILL)
 		if err := node.cmd.Wait(); err == nil {
 			t.Error("the node was not killed")
 		}
-		say(t, "decode", fmt.Sprint("right ", round+1), engines...)
+		broadcast(t, "decode", fmt.Sprint("right ", round+1), engines...)
 		node = startChild(t, "device-node", cfg.Socket)
 		if err := writer.Ready(t.Context()); err != nil {
 			t.Fatal(err)
@@ -313,13 +312,12 @@ func TestNodeKilledUnderItsDevicePool(t *testing.T) {
 		if err := writeKV(t.Context(), writer, ns, blockHashes(0, decodedBlocks)); err != nil {
 			t.Fatal(err)
 		}
-		say(t, "attach", fmt.Sprint("right ", round+2), engines...)
+		broadcast(t, "attach", fmt.Sprint("right ", round+2), engines...)
 	}
 }
 
-// Two engines decode over the same pages at the same time, while others pass
-// through the pool. One is killed in the midst of it: the other one goes on, and
-// what the dead one held goes back.
+// Two engines decode the same pages under eviction pressure. When one is killed, its lease is
+// released and the other continues.
 func TestTwoEnginesOnOnePool(t *testing.T) {
 	cfg := servertest.Config(t)
 	cfg.HBMBytes = devicePool
@@ -333,15 +331,15 @@ func TestTwoEnginesOnOnePool(t *testing.T) {
 		t.Fatal(err)
 	}
 	dies, stays := n.child(t, "decoding"), n.child(t, "decoding")
-	say(t, "decode", "right 1", dies, stays)
-	pass := func(from int) { // more than the pool takes
+	broadcast(t, "decode", "right 1", dies, stays)
+	pass := func(from int) { // more than fits in the pool
 		t.Helper()
 		for at := from; at < from+2*devicePool/int(decodedLayout.PageStride); at += 256 {
-			names := blockHashes(at, 256)
-			if err := writeKV(t.Context(), c, ns, names); err != nil {
+			hashes := blockHashes(at, 256)
+			if err := writeKV(t.Context(), c, ns, hashes); err != nil {
 				t.Fatal(err)
 			}
-			l, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: names, Wanted: client.TierHBM, Timeout: 20 * time.Second})
+			l, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes, Wanted: client.TierHBM, Timeout: 20 * time.Second})
 			if err != nil || l.Usable == 0 {
 				t.Fatalf("%+v, %v", l, err)
 			}
@@ -355,14 +353,14 @@ func TestTwoEnginesOnOnePool(t *testing.T) {
 	}
 	pass(1000)
 	if n.Metrics().Hierarchy.DeviceBlocks >= 2*devicePool/decodedLayout.PageStride || n.Metrics().Leases != 2 {
-		t.Errorf("%d blocks on the device, %d leases: want some evicted, and those of the engines kept", n.Metrics().Hierarchy.DeviceBlocks, n.Metrics().Leases)
+		t.Errorf("%d blocks in HBM and %d leases; want evictions, with the leases kept", n.Metrics().Hierarchy.DeviceBlocks, n.Metrics().Leases)
 	}
 	if line := stays.line(t); line != "right 1" {
 		t.Errorf("an engine beside another: %q", line)
 	}
 	fmt.Fprintln(dies.in, strings.Repeat("decode\n", 100))
 	dies.signal(t, syscall.SIGKILL)
-	eventually(t, "the lease of the dead engine ends", func() bool {
+	testutil.Eventually(t, "the lease of the dead engine ends", func() bool {
 		m := n.Metrics()
 		return m.Leases == 1 && m.Attachments == 2 && m.OrphanedClients == 0
 	})
@@ -373,10 +371,9 @@ func TestTwoEnginesOnOnePool(t *testing.T) {
 	}
 }
 
-// The socket of an engine is closed while its device still reads, as may happen when
-// a process is killed, or its device never reaches a fence: the pages stay until the
-// process has gone.
-func TestPagesStayUntilTheProcessHasGone(t *testing.T) {
+// A device may still be reading after its engine's socket closes, so pages stay pinned until the
+// process exits.
+func TestPagesStayPinnedUntilProcessExits(t *testing.T) {
 	cfg := servertest.Config(t)
 	cfg.HBMBytes = devicePool
 	n := startNode(t, cfg)
@@ -393,10 +390,10 @@ func TestPagesStayUntilTheProcessHasGone(t *testing.T) {
 		"fenced":     func(m *metrics.Snapshot) bool { return m.FencedLeases == 1 },
 	} {
 		engine := n.child(t, mode)
-		eventually(t, mode+": it waits", func() bool { m := n.Metrics(); return waits(&m) })
-		names := blockHashes(1000, 256)
-		for range 5 { // time in which the pages could go
-			if err := writeKV(t.Context(), c, ns, names); err != nil {
+		testutil.Eventually(t, mode+": it waits", func() bool { m := n.Metrics(); return waits(&m) })
+		hashes := blockHashes(1000, 256)
+		for range 5 { // give a premature release time to happen
+			if err := writeKV(t.Context(), c, ns, hashes); err != nil {
 				t.Fatal(err)
 			}
 		}
@@ -404,7 +401,7 @@ func TestPagesStayUntilTheProcessHasGone(t *testing.T) {
 			t.Errorf("%s: %d leases while the process lives", mode, m.Leases)
 		}
 		engine.signal(t, syscall.SIGKILL)
-		eventually(t, mode+": its lease ends", func() bool {
+		testutil.Eventually(t, mode+": its lease ends", func() bool {
 			m := n.Metrics()
 			return m.Leases == 0 && m.Attachments == 1 && m.OrphanedClients == 0
 		})

@@ -15,8 +15,8 @@ import (
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
-// rawEngine speaks the protocol message by message, so that tests can do what
-// package client never would.
+// rawEngine uses the wire protocol directly, so that tests can misbehave in ways package client
+// cannot.
 type rawEngine struct {
 	t      testing.TB
 	token  string
@@ -51,8 +51,8 @@ func (b bearer) GetRequestMetadata(context.Context, ...string) (map[string]strin
 
 func (bearer) RequireTransportSecurity() bool { return false }
 
-// raw attaches and takes the descriptors.
-func (n testNode) raw(t testing.TB, token string, hello *kvtierv1.Hello) *rawEngine {
+// attachRaw attaches a rawEngine and receives its descriptors.
+func (n testNode) attachRaw(t testing.TB, token string, hello *kvtierv1.Hello) *rawEngine {
 	t.Helper()
 	e := &rawEngine{t: t, token: token, ctx: t.Context(), conn: dialRaw(t, n.Config.Socket, token), mapped: map[paging.ExtentID]*shm.Memory{}}
 	e.pages = kvtierv1.NewPagesServiceClient(e.conn)
@@ -82,12 +82,12 @@ func (n testNode) raw(t testing.TB, token string, hello *kvtierv1.Hello) *rawEng
 	if err := e.tether.SendHello(e.ctx, shm.AttachmentID(e.id)); err != nil {
 		t.Fatal(err)
 	}
-	e.map1(m.GetWelcome().GetStagingExtent())
+	e.awaitExtent(m.GetWelcome().GetStagingExtent())
 	return e
 }
 
-// map1 takes descriptors until the extent is mapped.
-func (e *rawEngine) map1(id uint32) *shm.Memory {
+// awaitExtent receives descriptors until the extent is mapped.
+func (e *rawEngine) awaitExtent(id uint32) *shm.Memory {
 	e.t.Helper()
 	for e.mapped[paging.ExtentID(id)] == nil {
 		ctx, cancel := context.WithTimeout(e.ctx, time.Minute)
@@ -121,10 +121,10 @@ func (e *rawEngine) slots(packed []byte) []paging.Slot {
 	return out
 }
 
-// at is the memory of a slot.
-func (e *rawEngine) at(s paging.Slot) []byte {
+// slotBytes returns the memory of a slot.
+func (e *rawEngine) slotBytes(s paging.Slot) []byte {
 	e.t.Helper()
-	return e.map1(uint32(s.Extent)).Bytes()[s.Offset : s.Offset+uint64(s.Bytes)]
+	return e.awaitExtent(uint32(s.Extent)).Bytes()[s.Offset : s.Offset+uint64(s.Bytes)]
 }
 
 func (e *rawEngine) register(pageBytes uint64, parts int) []byte {
@@ -149,18 +149,18 @@ func wireLayout(pageBytes uint64, parts int) *kvtierv1.Layout {
 	return out
 }
 
-func packNames(names []paging.BlockHash) []byte {
+func packHashes(hashes []paging.BlockHash) []byte {
 	var b []byte
-	for _, n := range names {
+	for _, n := range hashes {
 		b = append(b, n[:]...)
 	}
 	return b
 }
 
-func (e *rawEngine) reserve(ns []byte, names []paging.BlockHash, ttl time.Duration) *kvtierv1.ReserveResponse {
+func (e *rawEngine) reserve(ns []byte, hashes []paging.BlockHash, ttl time.Duration) *kvtierv1.ReserveResponse {
 	e.t.Helper()
 	res, err := e.pages.Reserve(e.ctx, &kvtierv1.ReserveRequest{
-		Attachment: e.id, NamespaceId: ns, BlockHashes: packNames(names), Ttl: durationpb.New(ttl), Timeout: durationpb.New(10 * time.Millisecond),
+		Attachment: e.id, NamespaceId: ns, BlockHashes: packHashes(hashes), Ttl: durationpb.New(ttl), Timeout: durationpb.New(10 * time.Millisecond),
 	})
 	if err != nil {
 		e.t.Fatal(err)
@@ -178,9 +178,9 @@ func (e *rawEngine) commit(reservation []byte) []byte {
 }
 
 // put writes blocks of one part and returns their outcomes.
-func (e *rawEngine) put(ns []byte, names []paging.BlockHash) []byte {
+func (e *rawEngine) put(ns []byte, hashes []paging.BlockHash) []byte {
 	e.t.Helper()
-	r := e.reserve(ns, names, time.Minute)
+	r := e.reserve(ns, hashes, time.Minute)
 	if len(r.GetReservation()) == 0 {
 		return r.GetOutcomes()
 	}
@@ -188,16 +188,16 @@ func (e *rawEngine) put(ns []byte, names []paging.BlockHash) []byte {
 	slots := e.slots(r.GetSlots())
 	for i, o := range r.GetOutcomes() {
 		if o == byte(kvtierv1.WriteOutcome_WRITE_OUTCOME_GRANTED) {
-			fillPage(e.at(slots[row]), names[i], 0)
+			fillPage(e.slotBytes(slots[row]), hashes[i], 0)
 			row++
 		}
 	}
 	return e.commit(r.GetReservation())
 }
 
-func (e *rawEngine) fetch(ns []byte, names []paging.BlockHash, ttl time.Duration) *kvtierv1.FetchResponse {
+func (e *rawEngine) fetch(ns []byte, hashes []paging.BlockHash, ttl time.Duration) *kvtierv1.FetchResponse {
 	e.t.Helper()
-	res, err := e.pages.Fetch(e.ctx, &kvtierv1.FetchRequest{Attachment: e.id, NamespaceId: ns, BlockHashes: packNames(names), LeaseTtl: durationpb.New(ttl)})
+	res, err := e.pages.Fetch(e.ctx, &kvtierv1.FetchRequest{Attachment: e.id, NamespaceId: ns, BlockHashes: packHashes(hashes), LeaseTtl: durationpb.New(ttl)})
 	if err != nil {
 		e.t.Fatal(err)
 	}
@@ -211,19 +211,4 @@ func (e *rawEngine) release(leases ...uint64) []uint64 {
 		e.t.Fatal(err)
 	}
 	return res.GetLost()
-}
-
-// eventually waits until ok, without assuming how long that takes.
-func eventually(t testing.TB, what string, ok func() bool) {
-	t.Helper()
-	tick := time.NewTicker(2 * time.Millisecond)
-	defer tick.Stop()
-	deadline := time.After(time.Minute)
-	for !ok() {
-		select {
-		case <-tick.C:
-		case <-deadline:
-			t.Fatalf("%s: not within a minute", what)
-		}
-	}
 }

@@ -1,0 +1,74 @@
+package server_test
+
+import (
+	"errors"
+	"net"
+	"os"
+	"path/filepath"
+	"strings"
+	"testing"
+
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/server"
+	"github.com/kvtier/kvtier/server/servertest"
+)
+
+// A file named like a lock is foreign unless it is regular and empty.
+func TestForeignLockFileIsRefused(t *testing.T) {
+	t.Parallel()
+	for what, make := range map[string]func(path string) error{
+		"not empty": func(path string) error { return os.WriteFile(path, []byte("17\n"), 0o600) },
+		"a directory": func(path string) error {
+			return errors.Join(os.Mkdir(path, 0o700), os.WriteFile(filepath.Join(path, "pid"), nil, 0o600))
+		},
+		"a link": func(path string) error { return os.Symlink("/dev/null", path) },
+	} {
+		cfg := twoTiers(t)
+		if err := os.MkdirAll(cfg.Dir, 0o700); err != nil {
+			t.Fatal(err)
+		}
+		if err := make(filepath.Join(cfg.Dir, "other.lock")); err != nil {
+			t.Fatal(err)
+		}
+		if _, err := server.Open(t.Context(), cfg, server.Options{Drivers: servertest.Drivers()}); !errors.Is(err, paging.ErrIncompatible) || !strings.Contains(err.Error(), "other.lock") {
+			t.Errorf("%s: %v", what, err)
+		}
+	}
+}
+
+// Sockets may be inside the data directory. Those left by a crash do not prevent a restart, even
+// with a different socket path.
+func TestSocketsInTheDataDirectory(t *testing.T) {
+	t.Parallel()
+	cfg := twoTiers(t)
+	elsewhere := cfg.Socket
+	for _, at := range []string{"k.sock", "run/k.sock", "run/k.sock", "k.sock", elsewhere} {
+		if cfg.Socket = at; at != elsewhere {
+			cfg.Socket = filepath.Join(cfg.Dir, at)
+		}
+		n := startNode(t, cfg)
+		if _, err := os.Stat(cfg.Socket); err != nil {
+			t.Error(err)
+		}
+		if err := n.Stop(); err != nil {
+			t.Fatal(err)
+		}
+		for _, left := range []string{"k.sock", "kvtier-fd.sock", "kvtier-fd.sock~"} {
+			l, err := net.ListenUnix("unixpacket", &net.UnixAddr{Name: filepath.Join(filepath.Dir(cfg.Socket), left), Net: "unixpacket"})
+			if err != nil {
+				t.Fatal(err)
+			}
+			l.SetUnlinkOnClose(false)
+			if err := l.Close(); err != nil {
+				t.Error(err)
+			}
+		}
+	}
+	// The advice is to move the foreign file, not to abandon the directory.
+	if err := os.WriteFile(filepath.Join(cfg.Dir, "notes"), []byte("text"), 0o600); err != nil {
+		t.Fatal(err)
+	}
+	if _, err := server.Open(t.Context(), cfg, server.Options{Drivers: servertest.Drivers()}); !errors.Is(err, paging.ErrIncompatible) || !strings.Contains(err.Error(), "contains foreign file notes; move it elsewhere") {
+		t.Error(err)
+	}
+}

@@ -1,0 +1,446 @@
+//go:build e2e
+
+package server_test
+
+import (
+	"bufio"
+	"bytes"
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"os"
+	"os/exec"
+	"path/filepath"
+	"strings"
+	"syscall"
+	"testing"
+	"time"
+
+	"github.com/kvtier/kvtier/client"
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/paging/testutil"
+	"github.com/kvtier/kvtier/paging/units"
+	"github.com/kvtier/kvtier/server/config"
+	"github.com/kvtier/kvtier/tier"
+	"go.uber.org/goleak"
+	"golang.org/x/sys/unix"
+
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/server"
+	"github.com/kvtier/kvtier/server/servertest"
+)
+
+// childEnv makes the test binary act as a helper process. Its value is a mode and a socket path.
+const childEnv = "KVTIER_TEST_ENGINE"
+
+func TestMain(m *testing.M) {
+	if what := os.Getenv(childEnv); what != "" {
+		if err := runChild(what); err != nil {
+			fmt.Println("error:", err)
+			os.Exit(1)
+		}
+		os.Exit(0)
+	}
+	if os.Getenv(subprocessEnv) != "" {
+		os.Exit(m.Run())
+	}
+	goleak.VerifyTestMain(m)
+}
+
+const subprocessEnv = "KVTIER_SERVER_TEST_ALONE"
+
+// inSubprocess reports whether the test runs in its own process. If not, it reruns the test in one.
+// It is for tests that leak goroutines.
+func inSubprocess(t *testing.T) bool {
+	t.Helper()
+	if os.Getenv(subprocessEnv) != "" {
+		return true
+	}
+	cmd := exec.CommandContext(t.Context(), os.Args[0], "-test.run=^"+t.Name()+"$", "-test.v")
+	cmd.Env = append(os.Environ(), subprocessEnv+"=1")
+	out, err := cmd.CombinedOutput()
+	if strings.Contains(string(out), "--- SKIP") {
+		t.Skipf("%s", out)
+	}
+	if err != nil || !strings.Contains(string(out), "--- PASS: "+t.Name()) {
+		t.Errorf("%v\n%s", err, out)
+	}
+	return false
+}
+
+const (
+	childLife = 10 * time.Minute // upper bound; the test normally kills the child
+)
+
+// runNode runs a node, optionally with an HBM tier, until standard input closes.
+func runNode(socket string, device units.Size) error {
+	ctx, cancel := context.WithCancel(context.Background())
+	cfg := config.Config{Socket: socket, HTTPListen: config.Off, RAMBytes: 256 << 20, HBMBytes: device}
+	s, err := server.Open(ctx, cfg, server.Options{Drivers: servertest.Drivers()})
+	if err != nil {
+		cancel()
+		return err
+	}
+	go func() {
+		fmt.Println("ready")
+		_, _ = io.Copy(io.Discard, os.Stdin)
+		cancel()
+	}()
+	return s.Serve(ctx)
+}
+
+// runChild attaches, performs the mode's action and prints "ready". After a line of input it
+// verifies the pages it holds.
+func runChild(what string) error {
+	mode, socket, _ := strings.Cut(what, " ")
+	switch mode {
+	case "node":
+		return runNode(socket, 0)
+	case "locker":
+		return runLocker(socket)
+	case "device-node":
+		return runNode(socket, devicePool)
+	case "decoding":
+		return runDecoding(socket)
+	case "region":
+		return runRegion(socket)
+	case "fenced", "unfinished":
+		return runFenced(mode, socket)
+	}
+	ctx, cancel := context.WithTimeout(context.Background(), childLife)
+	defer cancel()
+	c, err := client.Open(ctx, withLongTimeouts(client.Config{Socket: socket, Engine: mode, MaxHold: time.Nanosecond}))
+	if err != nil {
+		return err
+	}
+	defer c.Close()
+	ns, err := c.RegisterNamespace(ctx, testNamespace(childPage, 1))
+	if err != nil {
+		return err
+	}
+	hashes := blockHashes(0, 16)
+	var lease *client.Lease
+	var views []client.View
+	switch mode {
+	case "reading", "stopped":
+		lease, err = c.Fetch(ctx, client.FetchRequest{Namespace: ns, Hashes: hashes, TTL: 100 * time.Millisecond})
+		if err != nil {
+			return err
+		}
+		for row := range lease.Rows {
+			v, ok := lease.Page(row, 0)
+			if !ok {
+				return fmt.Errorf("row %d: %w", row, lease.Err())
+			}
+			views = append(views, v)
+		}
+	case "filling":
+		a, err := c.Reserve(ctx, client.ReserveRequest{Namespace: ns, Hashes: blockHashes(1000, 4)})
+		if err != nil || a.Rows() != 4 {
+			return fmt.Errorf("reserved %d rows: %w", a.Rows(), err)
+		}
+		fillPage(a.Page(0, 0), hashes[0], 0)
+	case "copying":
+		if err := copyRows(ctx, c, ns, hashes); err != nil {
+			return err
+		}
+	}
+	fmt.Println("ready")
+	if _, err := bufio.NewReader(os.Stdin).ReadString('\n'); err != nil {
+		return err
+	}
+	right, lost, wrong := 0, 0, 0
+	for i, v := range views {
+		same := bytes.Equal(v.Bytes(), wantPage(childPage, hashes[i], 0))
+		switch err := v.Close(); {
+		case errors.Is(err, paging.ErrLost):
+			lost++
+		case same && err == nil:
+			right++
+		default:
+			wrong++
+		}
+	}
+	fmt.Println("right", right, "lost", lost, "wrong", wrong)
+	return nil
+}
+
+// child is a helper process.
+type child struct {
+	cmd *exec.Cmd
+	in  io.WriteCloser
+	out *bufio.Reader
+}
+
+func (n testNode) child(t testing.TB, mode string) *child {
+	t.Helper()
+	return startChild(t, mode, n.Config.Socket)
+}
+
+func startChild(t testing.TB, mode, socket string) *child {
+	t.Helper()
+	cmd := exec.Command(os.Args[0])
+	cmd.Env = append(os.Environ(), childEnv+"="+mode+" "+socket)
+	cmd.Stderr = os.Stderr
+	in, err := cmd.StdinPipe()
+	if err != nil {
+		t.Fatal(err)
+	}
+	out, err := cmd.StdoutPipe()
+	if err != nil {
+		t.Fatal(err)
+	}
+	if err := cmd.Start(); err != nil {
+		t.Fatal(err)
+	}
+	c := &child{cmd: cmd, in: in, out: bufio.NewReader(out)}
+	t.Cleanup(func() {
+		_ = cmd.Process.Signal(syscall.SIGCONT)
+		_ = cmd.Process.Kill()
+		_ = cmd.Wait()
+	})
+	if line := c.line(t); line != "ready" {
+		t.Fatalf("child %s says %q", mode, line)
+	}
+	return c
+}
+
+func (c *child) line(t testing.TB) string {
+	t.Helper()
+	s, err := c.out.ReadString('\n')
+	if err != nil {
+		t.Fatalf("engine: %v", err)
+	}
+	return strings.TrimSpace(s)
+}
+
+func (c *child) signal(t testing.TB, s os.Signal) {
+	t.Helper()
+	if err := c.cmd.Process.Signal(s); err != nil {
+		t.Fatal(err)
+	}
+}
+
+// Killing an engine while it reads or writes frees all its resources, and another engine can redo
+// its work.
+func TestEngineKilled(t *testing.T) {
+	n := startNode(t, servertest.Config(t))
+	e := n.attachRaw(t, "", &kvtierv1.Hello{})
+	ns := e.register(childPage, 1)
+	e.put(ns, blockHashes(0, 16))
+	base, maps := n.Metrics(), stagingMaps(t)
+	for range rounds(t, 3) {
+		for _, mode := range []string{"reading", "filling", "mapped"} {
+			c := n.child(t, mode)
+			held := n.Metrics()
+			if mode == "reading" && held.Leases == 0 || mode == "filling" && held.Reservations == 0 || held.Attachments != 2 {
+				t.Errorf("%s: %d leases, %d reservations, %d attachments before the kill", mode, held.Leases, held.Reservations, held.Attachments)
+			}
+			c.signal(t, syscall.SIGKILL)
+			testutil.Eventually(t, mode+" leaves nothing", func() bool {
+				m := n.Metrics()
+				return m.Attachments == 1 && m.OrphanedClients == 0 && m.Leases == 0 && m.Reservations == 0 &&
+					m.StagingBytes == base.StagingBytes && m.Hierarchy.LeasedBytes == 0 && m.Hierarchy.Reservations == 0
+			})
+		}
+	}
+	testutil.Eventually(t, "their staging memory is unmapped", func() bool { return stagingMaps(t) == maps })
+	if o := e.put(ns, blockHashes(1000, 4)); !bytes.Equal(o, bytes.Repeat([]byte{committed}, 4)) {
+		t.Errorf("the blocks that were being filled: %v", o)
+	}
+}
+
+// stagingMaps counts the staging extents mapped by this process.
+func stagingMaps(t testing.TB) int {
+	t.Helper()
+	b, err := os.ReadFile("/proc/self/maps")
+	if err != nil {
+		t.Fatal(err)
+	}
+	return bytes.Count(b, []byte("kvtier-staging"))
+}
+
+// An engine suspended past its lease deadline under eviction pressure either reads correct data
+// when resumed, or learns that the lease was lost.
+func TestEngineStopped(t *testing.T) {
+	n := startNode(t, servertest.Config(t))
+	e := n.attachRaw(t, "", &kvtierv1.Hello{})
+	ns := e.register(childPage, 1)
+	e.put(ns, blockHashes(0, 16))
+	c := n.child(t, "stopped")
+	c.signal(t, syscall.SIGSTOP)
+	testutil.Eventually(t, "its lease is overdue", func() bool { return n.Metrics().OverdueLeases == 1 })
+	churnRAM(t, e, ns, childPage, 64<<20)
+	if m := n.Metrics(); m.Leases != 1 || m.Hierarchy.EvictedBlocks == 0 {
+		t.Errorf("%d leases, %d blocks evicted: want its lease kept under pressure", m.Leases, m.Hierarchy.EvictedBlocks)
+	}
+	c.signal(t, syscall.SIGCONT)
+	fmt.Fprintln(c.in)
+	if line := c.line(t); line != "right 16 lost 0 wrong 0" {
+		t.Errorf("the engine says %q", line)
+	}
+	testutil.Eventually(t, "its lease ends", func() bool { return n.Metrics().Leases == 0 })
+}
+
+// A killed node leaves nothing that blocks its restart or leaks memory.
+func TestNodeKilled(t *testing.T) {
+	cfg := servertest.Config(t)
+	dir := filepath.Dir(cfg.Socket)
+	for round := range rounds(t, 4) {
+		node := startChild(t, "node", cfg.Socket)
+		c, err := client.Open(t.Context(), withLongTimeouts(client.Config{Socket: cfg.Socket}))
+		if err != nil {
+			t.Fatal(err)
+		}
+		ns, err := c.RegisterNamespace(t.Context(), testNamespace(4096, 1))
+		if err != nil {
+			t.Fatalf("round %d: %v", round, err)
+		}
+		write(t, c, ns, blockHashes(0, 8))
+		node.signal(t, syscall.SIGKILL)
+		if err := node.cmd.Wait(); err == nil {
+			t.Error("the node was not killed")
+		}
+		if _, err := c.Lookup(t.Context(), ns, blockHashes(0, 1), 0); !errors.Is(err, paging.ErrUnavailable) {
+			t.Errorf("round %d: call to a killed node: %v", round, err)
+		}
+		if err := c.Close(); err != nil {
+			t.Error(err)
+		}
+		entries, err := os.ReadDir(dir)
+		if err != nil {
+			t.Fatal(err)
+		}
+		for _, f := range entries {
+			if name := f.Name(); name != "s" && name != "s.lock" && name != "kvtier-fd.sock" {
+				t.Errorf("round %d: %s was left behind", round, name)
+			}
+		}
+	}
+	if b, err := os.ReadFile("/proc/self/maps"); err != nil || strings.Contains(string(b), "kvtier-ram") {
+		t.Errorf("memory of killed nodes is still mapped: %v", err)
+	}
+}
+
+// runLocker locks a file as a node does, until it is killed.
+func runLocker(path string) error {
+	f, err := os.Open(path)
+	if err == nil {
+		err = syscall.Flock(int(f.Fd()), syscall.LOCK_EX|syscall.LOCK_NB)
+	}
+	if err != nil {
+		return err
+	}
+	fmt.Println("ready")
+	_, err = os.Stdin.Read(make([]byte, 1))
+	return errors.Join(err, f.Close())
+}
+
+// A lock held by a live process blocks startup, and the error names the process. A lock file left
+// by a crash does not.
+func TestLockHeldByAnotherProcess(t *testing.T) {
+	cfg := twoTiers(t)
+	files := []string{cfg.Dir, cfg.Socket + ".lock"}
+	if err := os.MkdirAll(cfg.Dir, 0o700); err != nil {
+		t.Fatal(err)
+	}
+	for _, f := range files[1:] {
+		if err := os.WriteFile(f, nil, 0o400); err != nil { // read permission is enough to lock
+			t.Fatal(err)
+		}
+	}
+	for _, f := range files {
+		before := readTree(t, cfg.Dir)
+		locker := startChild(t, "locker", f)
+		s, err := server.Open(t.Context(), cfg, server.Options{Drivers: servertest.Drivers()})
+		if err == nil {
+			t.Fatal(errors.Join(errors.New(f+": opened under the lock of another process"), s.Close()))
+		}
+		for _, want := range []string{f + " is locked", fmt.Sprintf("(pid %d)", locker.cmd.Process.Pid), "stop that node"} {
+			if !errors.Is(err, paging.ErrUnavailable) || !strings.Contains(err.Error(), want) {
+				t.Errorf("%s: %v, want %q", f, err, want)
+			}
+		}
+		if after := readTree(t, cfg.Dir); f != files[1] && len(after) != len(before) {
+			t.Errorf("%s: %d files, were %d", f, len(after), len(before))
+		}
+		locker.signal(t, syscall.SIGKILL)
+		_ = locker.cmd.Wait() // it was killed
+	}
+	n := startNode(t, cfg)
+	again := twoTiers(t)
+	again.Dir = cfg.Dir
+	_, err := server.Open(t.Context(), again, server.Options{Drivers: servertest.Drivers()})
+	if !errors.Is(err, paging.ErrUnavailable) || !strings.Contains(err.Error(), fmt.Sprintf("(pid %d)", os.Getpid())) {
+		t.Errorf("a second node: %v", err)
+	}
+	if err := n.Stop(); err != nil {
+		t.Error(err)
+	}
+}
+
+// On a full disk, a node serves from RAM and reports the problem. The disk's contents are available
+// again after a restart with free space.
+func TestStartOnAFullDisk(t *testing.T) {
+	if !inSubprocess(t) { // Pebble leaks goroutines here
+		return
+	}
+	cfg := twoTiers(t)
+	cfg.NVMeBytes = 32 << 20
+	if err := os.Mkdir(cfg.Dir, 0o700); err != nil {
+		t.Fatal(err)
+	}
+	if err := unix.Mount("kvtier-test", cfg.Dir, "tmpfs", 0, "size=96m"); err != nil {
+		t.Skipf("cannot mount a tmpfs: %v", err)
+	}
+	t.Cleanup(func() { unix.Unmount(cfg.Dir, unix.MNT_DETACH) })
+	n := startNode(t, cfg)
+	c := n.client(t, client.Config{})
+	ns, hashes := overfillRAM(t, n, c, 50)
+	if err := errors.Join(c.Close(), n.Stop()); err != nil {
+		t.Fatal(err)
+	}
+	ballast := filepath.Join(cfg.Dir, "nvme", "LOCK") // a name that the node tolerates
+	f, err := os.OpenFile(ballast, os.O_WRONLY, 0)
+	if err != nil {
+		t.Fatal(err)
+	}
+	for err == nil {
+		_, err = f.Write(make([]byte, 4096))
+	}
+	if !errors.Is(err, unix.ENOSPC) {
+		t.Fatal(err)
+	}
+	if err := f.Close(); err != nil {
+		t.Fatal(err)
+	}
+
+	n = startNode(t, cfg)
+	m := n.Metrics()
+	if m.NVMe == nil || m.NVMe.State != tier.Bypass || !strings.Contains(m.NVMe.Reason, "file system of "+cfg.Dir+" is full") {
+		t.Errorf("NVMe usage with a full disk: %+v", m.NVMe)
+	}
+	c = n.client(t, client.Config{})
+	if again, err := c.RegisterNamespace(t.Context(), testNamespace(diskPage, 1)); err != nil || again != ns {
+		t.Fatal(again, err)
+	}
+	more := blockHashes(1000, 4)
+	write(t, c, ns, more)
+	l, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: more, Timeout: 10 * time.Second})
+	if err != nil || l.Usable != 4 {
+		t.Fatalf("fetch from RAM: %+v, %v", l, err)
+	}
+	checkLease(t, l, more, 1)
+	if err := errors.Join(l.Release(t.Context()), c.Close(), n.Stop(), os.Truncate(ballast, 0)); err != nil {
+		t.Fatal(err)
+	}
+
+	n = startNode(t, cfg)
+	c = n.client(t, client.Config{})
+	l, err = c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes, Timeout: 10 * time.Second})
+	if err != nil || l.Usable != len(hashes) {
+		t.Fatalf("fetch after freeing space: %+v, %v", l, err)
+	}
+	checkLease(t, l, hashes, 1)
+}
