@@ -129,6 +129,7 @@ linters:
             - "${base-path}/tier/policy/**"
             - "${base-path}/server/placement/**"
             - "${base-path}/server/migrate/**"
+            - "${base-path}/server/directory/state/**"
             - "!$test"
           deny:
             - pkg: os

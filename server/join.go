@@ -9,6 +9,8 @@ import (
 	"sync"
 	"time"
 
+	"github.com/kvtier/kvtier/server/loglimit"
+
 	"github.com/google/uuid"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server/auth"
@@ -16,7 +18,6 @@ import (
 	"github.com/kvtier/kvtier/server/config"
 	"github.com/kvtier/kvtier/server/datadir"
 	"github.com/kvtier/kvtier/server/peer"
-	"github.com/kvtier/kvtier/server/placement"
 )
 
 const (
@@ -169,14 +170,14 @@ func (j *joiner) probeAll(ctx context.Context, addresses []string) []probeResult
 // gossipResolver returns a function that maps peer addresses to the gossip addresses of those that
 // respond and belong to this cluster.
 func (j *joiner) gossipResolver() func(context.Context, []string) []string {
-	limiter := &placement.Seldom{Every: foreignClusterLogInterval}
+	limiter := &loglimit.Limiter{Interval: foreignClusterLogInterval}
 	return func(ctx context.Context, peers []string) (gossip []string) {
 		for _, r := range j.probeAll(ctx, peers) {
 			switch {
 			case r.err != nil:
 				j.log.Debug("seed did not respond", "address", r.address, "err", r.err)
 			case r.Cluster != j.record.Cluster:
-				if suppressed, ok := limiter.Due(r.address, time.Now()); ok {
+				if suppressed, ok := limiter.Allow(r.address, time.Now()); ok {
 					j.log.Warn("seed belongs to another cluster", "address", r.address,
 						"seed_cluster", r.Cluster, "cluster", j.record.Cluster, "suppressed", suppressed)
 				}

@@ -67,7 +67,7 @@ func TestClusterCommands(t *testing.T) {
 		{"snapshot save " + saved, exitOK, "saved"},
 		{"snapshot save " + saved, exitUsage, "exists"},
 		{"snapshot restore " + saved, exitOK, "1 node"},
-		{"snapshot restore " + prompt, exitFailed, "this is no snapshot"},
+		{"snapshot restore " + prompt, exitFailed, "not a directory snapshot"},
 		{"explain " + names[0].String(), exitOK, "hit here"},
 	} {
 		code, stdout, stderr := kvtier(t, append(strings.Fields(x.args), "--socket", socket)...)

@@ -76,7 +76,7 @@ func TestExitCodes(t *testing.T) {
 		{"rebalance status", exitFailed, "absent.sock"},
 		{"bench remote --page-bytes 1", exitUsage, "--page-bytes"},
 		{"snapshot inspect ../../server/directory/testdata/v1/snapshot", exitOK, "sessions"},
-		{"snapshot inspect root_test.go", exitUsage, "this is no snapshot"},
+		{"snapshot inspect root_test.go", exitUsage, "not a directory snapshot"},
 		{"snapshot inspect /absent", exitUsage, "/absent"},
 		{"snapshot inspect", exitUsage, "requires one argument"},
 		{"bench replay --damage 3", exitUsage, "--kill-at"},

@@ -156,7 +156,7 @@ func (n *Node) runLeaderTasks(now time.Time) {
 			records = append(records, placement.NodeRecord{
 				ID: x.ID, Incarnation: x.Incarnation, Status: placement.NodeStatus(x.State),
 				For: time.Duration(clock-x.SinceMillis) * time.Millisecond, Claims: x.Claims, Drained: x.Drained(),
-				Answers: now.Sub(n.Directory().LastContact(x.ID)) < n.cfg.DownAfter,
+				Responsive: now.Sub(n.Directory().LastContact(x.ID)) < n.cfg.DownAfter,
 			})
 		}
 
@@ -173,8 +173,8 @@ func (n *Node) runLeaderTasks(now time.Time) {
 		})
 	})
 
-	timeouts := placement.Patience{DownAfter: n.cfg.DownAfter, GraceTime: n.cfg.GraceTime, ForgetIn: nodeRecordTTL}
-	for _, action := range placement.NextTends(records, n.members.View().Members(now), n.cfg.ID, now.Sub(n.opened), timeouts) {
+	timeouts := placement.NodeTimeouts{DownAfter: n.cfg.DownAfter, GraceTime: n.cfg.GraceTime, ForgetAfter: nodeRecordTTL}
+	for _, action := range placement.NextNodeActions(records, n.members.View().Members(now), n.cfg.ID, now.Sub(n.opened), timeouts) {
 		if !n.applyNodeAction(action) {
 			return
 		}
@@ -189,7 +189,7 @@ func (n *Node) runLeaderTasks(now time.Time) {
 }
 
 // applyNodeAction proposes the commands for an action and reports whether they were committed.
-func (n *Node) applyNodeAction(action placement.Tend) bool {
+func (n *Node) applyNodeAction(action placement.NodeAction) bool {
 	id := action.Node.ID
 	inc := uint64(action.Node.Incarnation)
 	setState := func(s kvtierv1.NodeState) []*kvtierv1.DirectoryCommand {

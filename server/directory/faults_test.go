@@ -175,7 +175,7 @@ func TestStartOnABrokenDisk(t *testing.T) {
 			)
 			if err == nil {
 				t.Errorf("%s: opened, closed with %v", what, d.Close())
-			} else if !strings.Contains(err.Error(), "start the node again") {
+			} else if !strings.Contains(err.Error(), "restart the node") {
 				t.Errorf("%s: %q does not say what to do", what, err)
 			}
 

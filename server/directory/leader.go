@@ -250,7 +250,7 @@ func (l *retiringVoters) markRetired(replicas []placement.Replica, self placemen
 		switch {
 		case time.Since(x.requested) >= retireTTL:
 			delete(l.nodes, id)
-		case (i < 0 || replicas[i].Drained) && placement.Relieved(replicas, self):
+		case (i < 0 || replicas[i].Drained) && placement.CanStopDrained(replicas, self):
 			x.done = time.Now()
 		}
 	}

@@ -6,7 +6,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/kvtier/kvtier/server/placement"
+	"github.com/kvtier/kvtier/server/loglimit"
 )
 
 // repeatLogInterval throttles repeated lines. Raft logs an unreachable replica several times per
@@ -19,20 +19,20 @@ type logWriter struct {
 	log *slog.Logger
 
 	mu      sync.Mutex
-	limiter placement.Seldom
+	limiter loglimit.Limiter
 }
 
 func newLogWriter(log *slog.Logger) *logWriter {
-	return &logWriter{log: log, limiter: placement.Seldom{Every: repeatLogInterval}}
+	return &logWriter{log: log, limiter: loglimit.Limiter{Interval: repeatLogInterval}}
 }
 
 // Write implements io.Writer. Each call is one line.
 func (w *logWriter) Write(line []byte) (int, error) {
 	w.mu.Lock()
-	suppressed, allowed := w.limiter.Due(kindOf(line), time.Now())
+	suppressed, allowed := w.limiter.Allow(kindOf(line), time.Now())
 	w.mu.Unlock()
 	if allowed {
-		w.log.Warn("raft", "line", string(bytes.TrimSpace(line)), "more_like_it", suppressed)
+		w.log.Warn("raft", "line", string(bytes.TrimSpace(line)), "suppressed", suppressed)
 	}
 	return len(line), nil
 }

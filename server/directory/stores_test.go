@@ -231,7 +231,7 @@ func TestOpenOnAHungDiskIsBounded(t *testing.T) {
 				t.Fatalf("%s: %v after %v, want %v after 1m", at, err, took, paging.ErrIO)
 			}
 
-			for _, want := range []string{dir, "1m0s", "does not answer", "start the node again"} {
+			for _, want := range []string{dir, "1m0s", "is not responding", "restart the node"} {
 				if !strings.Contains(err.Error(), want) {
 					t.Errorf("%s: %q does not say %q", at, err, want)
 				}

@@ -1,12 +1,10 @@
-// Package member turns gossip into immutable views of the cluster. It decides
-// nothing, moves no ownership and carries no data: a view is a hint about who is
-// alive and where.
+// Package member runs gossip (hashicorp/memberlist) and publishes immutable views of the cluster. A
+// view is only a hint about which nodes are alive and where.
 //
-// Gossip is bound to one cluster by a label (the cluster's UUID) and encrypted
-// with the cluster's key: packets of others are dropped and counted. A node
-// keeps its name, the hex of its id, over restarts and changes of address; the
-// start with the higher incarnation is believed.
+// Gossip is labelled with the cluster's UUID and optionally encrypted; other packets are counted
+// and dropped. A node's gossip name is its ID, which survives restarts and address changes. The
+// highest incarnation wins.
 //
-// The library calls back under its own lock: the callbacks here only note what
-// changed and wake the one goroutine that builds the next view.
+// memberlist invokes callbacks under its own lock, so they only record the change and wake the
+// goroutine that builds the next view.
 package member

@@ -17,138 +17,159 @@ import (
 	"github.com/hashicorp/memberlist"
 
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/server/loglimit"
 	"github.com/kvtier/kvtier/server/placement"
 )
 
-// Times of gossip: a dead node is out of the view in 4 to 6 s at 64 nodes.
+// With these settings, a 64-node cluster detects a failure in 4 to 6 s.
 const (
-	probeInterval   = 500 * time.Millisecond
-	probeTimeout    = 200 * time.Millisecond
-	gossipInterval  = 100 * time.Millisecond
-	pushPull        = 10 * time.Second
-	suspicionMult   = 3
-	suspicionMost   = 2
-	reclaimAfter    = 100 * time.Millisecond // a dead node may come back under its name with another address
-	forgetAfter     = 24 * time.Hour
-	rejoinEvery     = time.Second
-	insistFor       = 15 * time.Second // after a start: others may hold the old address until they find it dead
-	lookForLost     = 5 * time.Second
-	lostAtOnce      = 4 // nodes that are asked; the next ones the next time
-	leaveWithin     = 2 * time.Second
-	warnEvery       = time.Minute
-	maxAwareness    = 2 // a slow machine may probe this much slower
-	streamTimeout   = 3 * time.Second
-	maxViewNodes    = 1024
-	maxClusterBytes = 255
+	probeInterval     = 500 * time.Millisecond
+	probeTimeout      = 200 * time.Millisecond
+	gossipInterval    = 100 * time.Millisecond
+	pushPull          = 10 * time.Second
+	suspicionMult     = 3
+	suspicionMaxMult  = 2
+	reclaimAfter      = 100 * time.Millisecond // after this, a dead node may return with a new address
+	forgetAfter       = 24 * time.Hour
+	rejoinInterval    = time.Second
+	startupJoinWindow = 15 * time.Second // peers keep our old address until they declare it dead
+	lostRetryInterval = 5 * time.Second
+	maxLostPerRetry   = 4 // round-robin
+	leaveTimeout      = 2 * time.Second
+	warnInterval      = time.Minute
+	maxAwareness      = 2 // a slow machine may probe this much slower
+	streamTimeout     = 3 * time.Second
+	maxViewNodes      = 1024
+	maxClusterBytes   = 255
 )
 
-// Config of a Members. Zero values mean the documented default.
+// Config configures Members.
 type Config struct {
 	ID          placement.NodeID
 	Incarnation placement.Incarnation
-	Name        string // for people
-	Cluster     string // the cluster's UUID, 1 to 255 bytes: gossip of another cluster is dropped
-	Key         []byte // gossip key, 16, 24 or 32 bytes; nil: not encrypted
+	Name        string // display name
+	Cluster     string // cluster UUID, 1 to 255 bytes
+	Key         []byte // 16, 24 or 32 bytes; nil disables encryption
 	Bind        string // IP literal and port to listen on
-	Advertise   string // IP literal and port told to others, port 0: that of Bind; "": Bind
+	Advertise   string // advertised IP and port; empty means Bind, and port 0 means Bind's port
 	PeerAddress string
 	RPCAddress  string
 	Seeds       []string // peer addresses, host:port, of nodes to join
-	// Find asks nodes at these peer addresses, and returns the gossip addresses of those that answer. nil if this node
-	// looks for no other.
+	// Find returns the gossip addresses of the nodes that respond at the given peer addresses. If
+	// it is nil, this node never initiates a join.
 	Find func(ctx context.Context, peers []string) []string
 
-	Logger *slog.Logger // state changes only; nil: none
+	Logger *slog.Logger // nil disables logging
 
 	transport memberlist.Transport // for tests
 }
 
-// Members is this node's part in gossip. All methods may be called at the same
-// time from many goroutines.
+// Members is the local gossip agent. It is safe for concurrent use.
 type Members struct {
-	cfg    Config
-	list   *memberlist.Memberlist
-	own    *delegate
-	events *events
-	view   atomic.Pointer[placement.View]
-	ctx    context.Context // ends with Close
-	cancel context.CancelFunc
-	loops  sync.WaitGroup
-	others *conflicts
-	lines  *logWriter
-	tried  chan struct{} // closed after the first try to join
-	warned time.Time     // owned by rejoin
+	cfg           Config
+	list          *memberlist.Memberlist
+	own           *delegate
+	events        *events
+	view          atomic.Pointer[placement.View]
+	ctx           context.Context // ends with Close
+	cancel        context.CancelFunc
+	loops         sync.WaitGroup
+	conflicts     *conflicts
+	lines         *logWriter
+	joinAttempted chan struct{}
+	lastWarning   time.Time // owned by rejoinLoop
 
-	unheard atomic.Bool
+	gossipBlocked atomic.Bool
 
 	mu      sync.Mutex
 	changed chan struct{} // closed and replaced at each new view
 	closed  bool
 }
 
-// Open starts gossip. Seeds that do not answer are no error: a node that is
-// alone is the first. On error nothing runs.
+// Open starts gossip and joins the seeds in the background. Unreachable seeds are not an error.
 func Open(cfg Config) (*Members, error) {
 	if cfg.Logger == nil {
 		cfg.Logger = slog.New(slog.DiscardHandler)
 	}
+
 	own := meta{id: cfg.ID, incarnation: cfg.Incarnation, name: cfg.Name, peer: cfg.PeerAddress, rpc: cfg.RPCAddress}
 	_, metaErr := own.encode()
-	lines := &logWriter{log: cfg.Logger, told: placement.Seldom{Every: warnEvery}}
-	conf, err := libraryConfig(&cfg, lines)
+	lines := &logWriter{log: cfg.Logger, limiter: loglimit.Limiter{Interval: warnInterval}}
+	conf, err := memberlistConfig(&cfg, lines)
 	if err := errors.Join(metaErr, err); err != nil {
 		return nil, fmt.Errorf("gossip: %w", err)
 	}
-	m := &Members{cfg: cfg, own: &delegate{}, events: newEvents(), changed: make(chan struct{}), tried: make(chan struct{}), lines: lines}
-	m.others = &conflicts{self: cfg.ID.String(), twins: make(chan string, 1)}
+
+	m := &Members{
+		cfg:           cfg,
+		own:           &delegate{},
+		events:        newEvents(),
+		changed:       make(chan struct{}),
+		joinAttempted: make(chan struct{}),
+		lines:         lines,
+	}
+
+	m.conflicts = &conflicts{self: cfg.ID.String(), duplicates: make(chan string, 1)}
 	m.own.meta.Store(&own)
 	m.ctx, m.cancel = context.WithCancel(context.Background())
 	m.view.Store(&placement.View{})
 	conf.Delegate = m.own
 	conf.Events = m.events
-	conf.Conflict = m.others
+	conf.Conflict = m.conflicts
 	if m.list, err = memberlist.Create(conf); err != nil {
 		m.cancel()
 		return nil, fmt.Errorf("gossip on %s: %w", cfg.Bind, err)
 	}
-	m.loops.Go(m.build)  // owner: Members; exits at Close
-	m.loops.Go(m.rejoin) // owner: Members; exits at Close
+
+	m.loops.Go(m.viewLoop)
+	m.loops.Go(m.rejoinLoop)
 	return m, nil
 }
 
-func libraryConfig(cfg *Config, lines *logWriter) (*memberlist.Config, error) {
+func memberlistConfig(cfg *Config, lines *logWriter) (*memberlist.Config, error) {
 	conf := memberlist.DefaultLANConfig()
 	var problems []error
 	if cfg.Cluster == "" || len(cfg.Cluster) > maxClusterBytes {
-		problems = append(problems, fmt.Errorf("cluster id of %d bytes, want 1 to %d", len(cfg.Cluster), maxClusterBytes))
+		problems = append(
+			problems,
+			fmt.Errorf("cluster id of %d bytes, want 1 to %d", len(cfg.Cluster), maxClusterBytes),
+		)
 	}
+
 	if n := len(cfg.Key); n != 0 && n != 16 && n != 24 && n != 32 {
 		problems = append(problems, fmt.Errorf("gossip key of %d bytes, want 16, 24 or 32", n))
 	}
+
 	var err error
-	if conf.BindAddr, conf.BindPort, err = literal(cfg.Bind); err != nil {
+	if conf.BindAddr, conf.BindPort, err = splitIPPort(cfg.Bind); err != nil {
 		problems = append(problems, err)
 	}
-	// The library takes the port to advertise from its own field even if the
-	// other one is set, so both always are.
-	conf.AdvertiseAddr, conf.AdvertisePort = conf.BindAddr, conf.BindPort
+
+	// memberlist does not default AdvertisePort to BindPort, so always set both.
+	conf.AdvertiseAddr = conf.BindAddr
+	conf.AdvertisePort = conf.BindPort
 	if cfg.Advertise != "" {
-		if conf.AdvertiseAddr, conf.AdvertisePort, err = literal(cfg.Advertise); err != nil {
+		if conf.AdvertiseAddr, conf.AdvertisePort, err = splitIPPort(cfg.Advertise); err != nil {
 			problems = append(problems, err)
 		}
 		if conf.AdvertisePort == 0 {
 			conf.AdvertisePort = conf.BindPort
 		}
 	}
+
 	if len(problems) > 0 {
 		return nil, fmt.Errorf("%w: %w", paging.ErrInvalid, errors.Join(problems...))
 	}
+
 	conf.Name = cfg.ID.String()
 	conf.Label = cfg.Cluster
 	conf.SecretKey = cfg.Key
-	conf.ProbeInterval, conf.ProbeTimeout = probeInterval, probeTimeout
-	conf.GossipInterval, conf.PushPullInterval = gossipInterval, pushPull
-	conf.SuspicionMult, conf.SuspicionMaxTimeoutMult = suspicionMult, suspicionMost
+	conf.ProbeInterval = probeInterval
+	conf.ProbeTimeout = probeTimeout
+	conf.GossipInterval = gossipInterval
+	conf.PushPullInterval = pushPull
+	conf.SuspicionMult = suspicionMult
+	conf.SuspicionMaxTimeoutMult = suspicionMaxMult
 	conf.AwarenessMaxMultiplier = maxAwareness
 	conf.DeadNodeReclaimTime = reclaimAfter
 	conf.TCPTimeout = streamTimeout
@@ -157,8 +178,8 @@ func libraryConfig(cfg *Config, lines *logWriter) (*memberlist.Config, error) {
 	return conf, nil
 }
 
-// literal splits ip:port; the library takes no names.
-func literal(addr string) (ip string, port int, err error) {
+// splitIPPort parses ip:port. memberlist does not accept host names.
+func splitIPPort(addr string) (ip string, port int, err error) {
 	host, service, err := net.SplitHostPort(addr)
 	if err != nil || net.ParseIP(host) == nil {
 		return "", 0, fmt.Errorf("gossip address %q is not ip:port", addr)
@@ -169,42 +190,50 @@ func literal(addr string) (ip string, port int, err error) {
 	return host, port, nil
 }
 
-// logWriter keeps the library's debug lines out of the log, and counts what came in and
-// was dropped: the library tells of that in its log only, with where it came from.
+// logWriter filters memberlist's log and counts dropped packets, which memberlist reports only
+// there.
 type logWriter struct {
 	log     *slog.Logger
 	refused atomic.Int64
 
-	mu   sync.Mutex
-	told placement.Seldom
+	mu      sync.Mutex
+	limiter loglimit.Limiter
 }
 
 func (w *logWriter) Write(line []byte) (int, error) {
 	if !bytes.Contains(line, []byte("[ERR]")) && !bytes.Contains(line, []byte("[WARN]")) {
 		return len(line), nil
 	}
+
 	text := string(bytes.TrimSpace(line))
 	w.log.Debug("gossip", "line", text)
 	if bytes.Contains(line, []byte(" from=")) {
 		w.refused.Add(1)
 		w.mu.Lock()
-		more, due := w.told.Due("", time.Now())
+		suppressed, allowed := w.limiter.Allow("", time.Now())
 		w.mu.Unlock()
-		if due {
-			w.log.Warn("gossip that came in is refused: it is of another cluster or key, or none", "more_like_it", more, "line", text)
+
+		if allowed {
+			w.log.Warn(
+				"dropped gossip packet: wrong cluster, wrong key or malformed",
+				"suppressed",
+				suppressed,
+				"line",
+				text,
+			)
 		}
 	}
 	return len(line), nil
 }
 
-// delegate says what this node is and takes no messages.
+// delegate supplies this node's metadata and ignores user messages.
 type delegate struct{ meta atomic.Pointer[meta] }
 
 // NodeMeta implements memberlist.Delegate.
 func (d *delegate) NodeMeta(int) []byte {
 	b, err := d.meta.Load().encode()
 	if err != nil {
-		return nil // Open has encoded it; leaving changes no length
+		return nil // unreachable: Open validated it
 	}
 	return b
 }
@@ -221,13 +250,12 @@ func (*delegate) LocalState(bool) []byte { return nil }
 // MergeRemoteState implements memberlist.Delegate.
 func (*delegate) MergeRemoteState([]byte, bool) {}
 
-// events notes what the library says. Its methods run under the library's lock:
-// they copy and return.
+// events collects membership changes. Its callbacks run under memberlist's lock and must not block.
 type events struct {
 	wake chan struct{}
 
-	mu  sync.Mutex
-	now map[string]change // by name: only the last counts, so it is bounded by the nodes
+	mu      sync.Mutex
+	pending map[string]change // the latest change per node
 }
 
 type change struct {
@@ -236,13 +264,13 @@ type change struct {
 }
 
 func newEvents() *events {
-	return &events{wake: make(chan struct{}, 1), now: map[string]change{}}
+	return &events{wake: make(chan struct{}, 1), pending: map[string]change{}}
 }
 
-func (e *events) note(n *memberlist.Node, seen bool) {
+func (e *events) record(n *memberlist.Node, seen bool) {
 	c := change{meta: slices.Clone(n.Meta), seen: seen}
 	e.mu.Lock()
-	e.now[n.Name] = c
+	e.pending[n.Name] = c
 	e.mu.Unlock()
 	select {
 	case e.wake <- struct{}{}:
@@ -251,50 +279,50 @@ func (e *events) note(n *memberlist.Node, seen bool) {
 }
 
 // NotifyJoin implements memberlist.EventDelegate.
-func (e *events) NotifyJoin(n *memberlist.Node) { e.note(n, true) }
+func (e *events) NotifyJoin(n *memberlist.Node) { e.record(n, true) }
 
 // NotifyUpdate implements memberlist.EventDelegate.
-func (e *events) NotifyUpdate(n *memberlist.Node) { e.note(n, true) }
+func (e *events) NotifyUpdate(n *memberlist.Node) { e.record(n, true) }
 
 // NotifyLeave implements memberlist.EventDelegate.
-func (e *events) NotifyLeave(n *memberlist.Node) { e.note(n, false) }
+func (e *events) NotifyLeave(n *memberlist.Node) { e.record(n, false) }
 
-func (e *events) take() map[string]change {
+func (e *events) drain() map[string]change {
 	e.mu.Lock()
 	defer e.mu.Unlock()
-	out := e.now
-	e.now = map[string]change{}
+	out := e.pending
+	e.pending = map[string]change{}
 	return out
 }
 
-// conflicts notes what is said of nodes that are at two addresses. Others keep to the
-// one they know until it is dead.
+// conflicts records nodes that are seen at two addresses. memberlist keeps the known address until
+// it is dead.
 type conflicts struct {
-	self  string // name of this node
-	count atomic.Int64
-	twins chan string // peer addresses of those with this node's name; holds one
+	self       string // name of this node
+	count      atomic.Int64
+	duplicates chan string // other peer addresses with this node's name; capacity 1
 }
 
 // NotifyConflict implements memberlist.ConflictDelegate. It runs under the library's lock.
 func (c *conflicts) NotifyConflict(_, other *memberlist.Node) {
 	c.count.Add(1)
-	if said, err := decodeMeta(other.Meta); err == nil && other.Name == c.self && !said.leaving {
+	if info, err := decodeMeta(other.Meta); err == nil && other.Name == c.self && !info.leaving {
 		select {
-		case c.twins <- said.peer:
+		case c.duplicates <- info.peer:
 		default: // one is enough
 		}
 	}
 }
 
-// build makes a new view of what changed.
-func (m *Members) build() {
+// viewLoop publishes a new view after each batch of changes.
+func (m *Members) viewLoop() {
 	for {
 		select {
 		case <-m.ctx.Done():
 			return
 		case <-m.events.wake:
 		}
-		m.publish(nextView(m.view.Load(), m.events.take(), time.Now()))
+		m.publish(nextView(m.view.Load(), m.events.drain(), time.Now()))
 	}
 }
 
@@ -306,8 +334,8 @@ func (m *Members) publish(v *placement.View) {
 	m.changed = make(chan struct{})
 }
 
-// nextView is the view after some changes: a node that is gone stays in it for a
-// day, so that others can tell how long it has been.
+// nextView applies changes to a view. Failed nodes stay in it for a day, so that their downtime is
+// known.
 func nextView(old *placement.View, changes map[string]change, now time.Time) *placement.View {
 	nodes := map[placement.NodeID]placement.NodeInfo{}
 	for _, n := range old.Nodes {
@@ -315,26 +343,37 @@ func nextView(old *placement.View, changes map[string]change, now time.Time) *pl
 			nodes[n.ID] = n
 		}
 	}
+
 	for name, c := range changes {
 		id, err := placement.ParseNodeID(name)
 		if err != nil {
-			continue // not one of ours: names are ids
+			continue // not a kvtier node
 		}
+
 		n, known := nodes[id]
 		if !known && len(nodes) >= maxViewNodes {
 			continue
 		}
+
 		left := false
-		if said, err := decodeMeta(c.meta); err == nil && said.id == id && said.incarnation >= n.Incarnation {
-			n.Incarnation, n.Name, n.PeerAddress, n.RPCAddress = said.incarnation, said.name, said.peer, said.rpc
-			left = said.leaving
+		if info, err := decodeMeta(c.meta); err == nil && info.id == id && info.incarnation >= n.Incarnation {
+			n.Incarnation = info.incarnation
+			n.Name = info.name
+			n.PeerAddress = info.peer
+			n.RPCAddress = info.rpc
+			left = info.leaving
 		}
-		if n.ID = id; !known || n.Seen != c.seen || n.Left != left {
+
+		n.ID = id
+		if !known || n.Seen != c.seen || n.Left != left {
 			n.Since = now
 		}
-		n.Seen, n.Left = c.seen, left
+
+		n.Seen = c.seen
+		n.Left = left
 		nodes[id] = n
 	}
+
 	v := &placement.View{Version: old.Version + 1, Nodes: make([]placement.NodeInfo, 0, len(nodes))}
 	for _, n := range nodes {
 		v.Nodes = append(v.Nodes, n)
@@ -343,35 +382,39 @@ func nextView(old *placement.View, changes map[string]change, now time.Time) *pl
 	return v
 }
 
-// rejoin contacts seeds for some time after the start, and again whenever this node is alone. It looks for nodes that
-// were lost as long as they are remembered: the library itself forgets a dead node after half a minute, and both sides of
-// a split that lasted longer would stay apart.
-func (m *Members) rejoin() {
-	tick := time.NewTicker(rejoinEvery)
+// rejoinLoop contacts the seeds after startup and whenever this node is alone. It also keeps
+// retrying failed nodes: memberlist forgets them after 30 s, so a longer partition would never
+// heal.
+func (m *Members) rejoinLoop() {
+	tick := time.NewTicker(rejoinInterval)
 	defer tick.Stop()
+
 	start := time.Now()
-	looked, turn := start, 0
+	lastRetry, turn := start, 0
 	for first := true; ; first = false {
 		var peers []string
-		lost, alone := m.lost()
+		lost, alone := m.lostPeers()
 		if len(lost) == 0 && !alone {
-			m.unheard.Store(false)
+			m.gossipBlocked.Store(false)
 		}
-		if len(lost) > 0 && time.Since(looked) >= lookForLost {
-			for i := range min(lostAtOnce, len(lost)) {
+		if len(lost) > 0 && time.Since(lastRetry) >= lostRetryInterval {
+			for i := range min(maxLostPerRetry, len(lost)) {
 				peers = append(peers, lost[(turn+i)%len(lost)])
 			}
-			looked, turn = time.Now(), turn+lostAtOnce
+			lastRetry = time.Now()
+			turn = turn + maxLostPerRetry
 		}
-		if time.Since(start) < insistFor || alone {
+
+		if time.Since(start) < startupJoinWindow || alone {
 			peers = append(peers, m.cfg.Seeds...)
 		}
 		if m.cfg.Find != nil && len(peers) > 0 {
 			m.join(m.cfg.Find(m.ctx, peers))
 		}
 		if first {
-			close(m.tried)
+			close(m.joinAttempted)
 		}
+
 		select {
 		case <-m.ctx.Done():
 			return
@@ -380,32 +423,39 @@ func (m *Members) rejoin() {
 	}
 }
 
-// join contacts nodes one by one: the library cannot be told to end a try, and Close
-// waits for it.
+// join contacts nodes one at a time, because memberlist's Join cannot be cancelled and Close waits
+// for it.
 func (m *Members) join(gossip []string) {
 	var errs []error
-	for _, at := range gossip {
+	for _, address := range gossip {
 		if m.ctx.Err() != nil {
 			return
 		}
-		if _, err := m.list.Join([]string{at}); err != nil {
+		if _, err := m.list.Join([]string{address}); err != nil {
 			errs = append(errs, err)
 		}
 	}
+
 	if len(gossip) > 0 {
-		m.unheard.Store(len(errs) == len(gossip))
+		m.gossipBlocked.Store(len(errs) == len(gossip))
 	}
 	if err := errors.Join(errs...); err != nil && len(errs) == len(gossip) {
-		if now := time.Now(); now.Sub(m.warned) >= warnEvery {
-			m.warned = now
-			m.cfg.Logger.Warn("nodes that answer on their peer port cannot be reached by gossip: is the gossip key the same, and are UDP and TCP open?", "gossip", gossip, "err", err)
+		if now := time.Now(); now.Sub(m.lastWarning) >= warnInterval {
+			m.lastWarning = now
+			m.cfg.Logger.Warn(
+				"peers respond on their peer port but not to gossip; check the gossip key and that UDP and TCP are open",
+				"gossip",
+				gossip,
+				"err",
+				err,
+			)
 		}
 	}
 }
 
-// lost are the peer addresses of nodes that are gone and did not leave, but for those which
-// other nodes have now.
-func (m *Members) lost() (peers []string, alone bool) {
+// lostPeers returns the peer addresses of failed nodes, except addresses that a live node has taken
+// over.
+func (m *Members) lostPeers() (peers []string, alone bool) {
 	alone = true
 	taken := map[string]bool{}
 	for _, n := range m.view.Load().Nodes {
@@ -418,47 +468,43 @@ func (m *Members) lost() (peers []string, alone bool) {
 			peers = append(peers, n.PeerAddress)
 		}
 	}
-	return slices.DeleteFunc(peers, func(at string) bool { return taken[at] }), alone
+	return slices.DeleteFunc(peers, func(address string) bool { return taken[address] }), alone
 }
 
-// View is the cluster as it is seen now. Never nil.
+// View returns the current view, which is never nil.
 func (m *Members) View() *placement.View { return m.view.Load() }
 
-// Changed is closed at the next new view.
+// Changed returns a channel that is closed when the view next changes.
 func (m *Members) Changed() <-chan struct{} {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	return m.changed
 }
 
-// JoinAttempted is closed when this node has tried for the first time to join others: what they
-// know of it has been heard.
-func (m *Members) JoinAttempted() <-chan struct{} { return m.tried }
+// JoinAttempted returns a channel that is closed after the first attempt to join.
+func (m *Members) JoinAttempted() <-chan struct{} { return m.joinAttempted }
 
-// Duplicates tells the peer address at which others see a node of this node's id: itself, as
-// it was before it restarted elsewhere, or another process with its identity.
-func (m *Members) Duplicates() <-chan string { return m.others.twins }
+// Duplicates delivers other peer addresses at which this node's ID was seen. Each is either its own
+// previous address or a duplicate process.
+func (m *Members) Duplicates() <-chan string { return m.conflicts.duplicates }
 
-// Conflicts counts what was said of nodes at another address than the one they are known
-// at: they restarted elsewhere, or two have one identity.
-func (m *Members) Conflicts() int64 { return m.others.count.Load() }
+// Conflicts counts gossip that placed a known node at a different address.
+func (m *Members) Conflicts() int64 { return m.conflicts.count.Load() }
 
-// GossipBlocked reports that other nodes answer on their peer port, and none of them to gossip.
-func (m *Members) GossipBlocked() bool { return m.unheard.Load() }
+// GossipBlocked reports whether other nodes respond on their peer port but not to gossip.
+func (m *Members) GossipBlocked() bool { return m.gossipBlocked.Load() }
 
-// Refused counts what came in and was dropped: gossip of another cluster or key, or none.
+// Refused counts packets that were not valid gossip of this cluster.
 func (m *Members) Refused() int64 { return m.lines.refused.Load() }
 
-// Address is the gossip address that others reach this node at.
+// Address returns the advertised gossip address.
 func (m *Members) Address() string { return m.list.LocalNode().Address() }
 
-// Leave tells the others that this node goes in good order, waits for that at
-// most 2 s, and stops. Without Leave, after Close, the others find out by
-// themselves. A second call, and one after Close, does nothing.
+// Leave announces a permanent departure, waiting up to 2 s, and then closes. It does nothing after
+// Leave or Close.
 func (m *Members) Leave() error { return m.stop(true) }
 
-// Close stops gossip at once and joins what was started. A second call does
-// nothing.
+// Close stops gossip without an announcement. It is idempotent.
 func (m *Members) Close() error { return m.stop(false) }
 
 func (m *Members) stop(leave bool) error {
@@ -466,17 +512,20 @@ func (m *Members) stop(leave bool) error {
 	closed := m.closed
 	m.closed = true
 	m.mu.Unlock()
+
 	if closed {
 		return nil
 	}
+
 	m.cancel()
 	var err error
-	if leave { // before Shutdown: afterwards the library panics
-		said := *m.own.meta.Load()
-		said.leaving = true
-		m.own.meta.Store(&said)
-		err = errors.Join(m.list.UpdateNode(leaveWithin/2), m.list.Leave(leaveWithin/2))
+	if leave { // memberlist panics if Leave follows Shutdown
+		info := *m.own.meta.Load()
+		info.leaving = true
+		m.own.meta.Store(&info)
+		err = errors.Join(m.list.UpdateNode(leaveTimeout/2), m.list.Leave(leaveTimeout/2))
 	}
+
 	err = errors.Join(err, m.list.Shutdown())
 	m.loops.Wait()
 	return err

@@ -17,6 +17,7 @@ import (
 	"go.uber.org/goleak"
 
 	"github.com/kvtier/kvtier/paging/check"
+	"github.com/kvtier/kvtier/paging/testutil"
 	"github.com/kvtier/kvtier/server/placement"
 )
 
@@ -25,32 +26,32 @@ func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 // fabric is a network in memory: packets may be dropped, streams are pipes.
 type fabric struct {
 	mu   sync.Mutex
-	at   map[string]*wire
-	cut  map[string]bool // addresses that nobody reaches
-	side map[string]bool // those on one side of a split
+	at   map[string]*fakeTransport
+	cut  map[string]bool // unreachable addresses
+	side map[string]bool // one side of a partition
 	free int
-	key  byte // of all nodes that are opened
+	key  byte // gossip key for new nodes
 }
 
 func newFabric(t *testing.T) *fabric {
 	// Runs last: probes that the library left running end by their timeouts.
 	t.Cleanup(func() { time.Sleep(2 * streamTimeout) })
-	return &fabric{at: map[string]*wire{}, cut: map[string]bool{}, key: 7}
+	return &fabric{at: map[string]*fakeTransport{}, cut: map[string]bool{}, key: 7}
 }
 
-// wire is one node's memberlist.Transport.
-type wire struct {
+// fakeTransport is one node's memberlist.Transport.
+type fakeTransport struct {
 	f       *fabric
 	addr    *net.TCPAddr
 	packets chan *memberlist.Packet
 	streams chan net.Conn
 }
 
-func (f *fabric) attach() *wire {
+func (f *fabric) attach() *fakeTransport {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	f.free++
-	w := &wire{
+	w := &fakeTransport{
 		f: f, addr: &net.TCPAddr{IP: net.IPv4(127, 0, 0, byte(f.free)), Port: 7442},
 		packets: make(chan *memberlist.Packet, 1024), streams: make(chan net.Conn, 64),
 	}
@@ -58,7 +59,7 @@ func (f *fabric) attach() *wire {
 	return w
 }
 
-func (f *fabric) reach(from, to string) *wire {
+func (f *fabric) reach(from, to string) *fakeTransport {
 	f.mu.Lock()
 	defer f.mu.Unlock()
 	if f.cut[from] || f.cut[to] || f.side[from] != f.side[to] {
@@ -73,7 +74,7 @@ func (f *fabric) setCut(addr string, cut bool) {
 	f.cut[addr] = cut
 }
 
-// split parts these from all others; nil: nobody.
+// split partitions the given addresses from the rest. nil heals the partition.
 func (f *fabric) split(side []string) {
 	f.mu.Lock()
 	defer f.mu.Unlock()
@@ -83,13 +84,13 @@ func (f *fabric) split(side []string) {
 	}
 }
 
-func (w *wire) FinalAdvertiseAddr(string, int) (net.IP, int, error) {
+func (w *fakeTransport) FinalAdvertiseAddr(string, int) (net.IP, int, error) {
 	return w.addr.IP, w.addr.Port, nil
 }
-func (w *wire) PacketCh() <-chan *memberlist.Packet { return w.packets }
-func (w *wire) StreamCh() <-chan net.Conn           { return w.streams }
+func (w *fakeTransport) PacketCh() <-chan *memberlist.Packet { return w.packets }
+func (w *fakeTransport) StreamCh() <-chan net.Conn           { return w.streams }
 
-func (w *wire) WriteTo(b []byte, to string) (time.Time, error) {
+func (w *fakeTransport) WriteTo(b []byte, to string) (time.Time, error) {
 	now := time.Now()
 	if peer := w.f.reach(w.addr.String(), to); peer != nil {
 		select {
@@ -100,7 +101,7 @@ func (w *wire) WriteTo(b []byte, to string) (time.Time, error) {
 	return now, nil
 }
 
-func (w *wire) DialTimeout(to string, _ time.Duration) (net.Conn, error) {
+func (w *fakeTransport) DialTimeout(to string, _ time.Duration) (net.Conn, error) {
 	peer := w.f.reach(w.addr.String(), to)
 	if peer == nil {
 		return nil, fmt.Errorf("%s is not reachable", to)
@@ -114,29 +115,53 @@ func (w *wire) DialTimeout(to string, _ time.Duration) (net.Conn, error) {
 	}
 }
 
-func (w *wire) Shutdown() error {
+func (w *fakeTransport) Shutdown() error {
 	w.f.mu.Lock()
 	defer w.f.mu.Unlock()
 	delete(w.f.at, w.addr.String())
 	return nil
 }
 
-func open(t *testing.T, f *fabric, i int, cluster string, incarnation placement.Incarnation, seeds ...string) (*Members, string) {
+func open(
+	t *testing.T,
+	f *fabric,
+	i int,
+	cluster string,
+	incarnation placement.Incarnation,
+	seeds ...string,
+) (*Members, string) {
 	t.Helper()
 	return openLogged(t, f, i, cluster, incarnation, nil, seeds...)
 }
 
-func openLogged(t *testing.T, f *fabric, i int, cluster string, incarnation placement.Incarnation, log *slog.Logger, seeds ...string) (*Members, string) {
+func openLogged(
+	t *testing.T,
+	f *fabric,
+	i int,
+	cluster string,
+	incarnation placement.Incarnation,
+	log *slog.Logger,
+	seeds ...string,
+) (*Members, string) {
 	t.Helper()
 	w := f.attach()
 	m, err := Open(Config{
-		ID: placement.NodeID{byte(i)}, Incarnation: incarnation, Name: fmt.Sprint("n", i), Cluster: cluster,
-		Key: bytes.Repeat([]byte{f.key}, 32), Bind: "127.0.0.1:7442", PeerAddress: w.addr.String(), transport: w, Logger: log,
-		Seeds: seeds, Find: func(_ context.Context, peers []string) []string { return peers },
+		ID:          placement.NodeID{byte(i)},
+		Incarnation: incarnation,
+		Name:        fmt.Sprint("n", i),
+		Cluster:     cluster,
+		Key:         bytes.Repeat([]byte{f.key}, 32),
+		Bind:        "127.0.0.1:7442",
+		PeerAddress: w.addr.String(),
+		transport:   w,
+		Logger:      log,
+		Seeds:       seeds,
+		Find:        func(_ context.Context, peers []string) []string { return peers },
 	})
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	t.Cleanup(func() {
 		if err := m.Close(); err != nil {
 			t.Errorf("close: %v", err)
@@ -155,19 +180,6 @@ func seen(m *Members) int {
 	return n
 }
 
-// waitFor waits in fake time and returns how long it took.
-func waitFor(t *testing.T, within time.Duration, what string, ok func() bool) time.Duration {
-	t.Helper()
-	start := time.Now()
-	for !ok() {
-		if time.Since(start) > within {
-			t.Fatalf("no %s within %v", what, within)
-		}
-		time.Sleep(50 * time.Millisecond)
-	}
-	return time.Since(start)
-}
-
 func TestNodesFindEachOtherAndSeeADeath(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFabric(t)
@@ -179,49 +191,75 @@ func TestNodesFindEachOtherAndSeeADeath(t *testing.T) {
 			all = append(all, m)
 			last = at
 		}
-		waitFor(t, 10*time.Second, "view of five nodes", func() bool { return seen(first) == 5 && seen(all[4]) == 5 })
+
+		testutil.EventuallyWithin(
+			t,
+			10*time.Second,
+			"view of five nodes",
+			func() bool { return seen(first) == 5 && seen(all[4]) == 5 },
+		)
 		f.setCut(last, true)
-		took := waitFor(t, 10*time.Second, "view of four nodes", func() bool { return seen(first) == 4 && seen(all[3]) == 4 })
+		took := testutil.EventuallyWithin(
+			t,
+			10*time.Second,
+			"view of four nodes",
+			func() bool { return seen(first) == 4 && seen(all[3]) == 4 },
+		)
 		if took > 5*time.Second {
 			t.Errorf("a dead node was seen after %v, more than 5 s", took)
 		}
+
 		dead, ok := first.View().Find(placement.NodeID{5})
 		if !ok || dead.Left || dead.Seen {
 			t.Errorf("the dead node is %+v in the view", dead)
 		}
+
 		f.setCut(last, false)
-		waitFor(t, 60*time.Second, "healed view", func() bool { return seen(first) == 5 && seen(all[4]) == 5 })
+		testutil.EventuallyWithin(
+			t,
+			60*time.Second,
+			"healed view",
+			func() bool { return seen(first) == 5 && seen(all[4]) == 5 },
+		)
 	})
 }
 
-// Both sides of a split find each other again however long it was, also where nobody was told whom to join: gossip itself
-// no longer knows who was dead for half a minute.
+// A partition heals even without seeds and after memberlist has forgotten the other side.
 func TestLongSplitHeals(t *testing.T) {
 	for _, side := range []int{1, 2} {
 		synctest.Test(t, func(t *testing.T) {
 			f := newFabric(t)
 			first, addr := open(t, f, 1, "c", 1)
-			all, at := []*Members{first}, []string{addr}
+			all := []*Members{first}
+			at := []string{addr}
 			for i := 2; i <= 4; i++ {
 				m, own := open(t, f, i, "c", 1, addr)
-				all, at = append(all, m), append(at, own)
+				all = append(all, m)
+				at = append(at, own)
 			}
+
 			sees := func(want ...int) func() bool {
 				return func() bool {
 					return !slices.ContainsFunc([]int{0, 1, 2, 3}, func(i int) bool { return seen(all[i]) != want[i] })
 				}
 			}
-			waitFor(t, 10*time.Second, "view of four nodes", sees(4, 4, 4, 4))
+
+			testutil.EventuallyWithin(t, 10*time.Second, "view of four nodes", sees(4, 4, 4, 4))
 			f.split(at[:side])
-			waitFor(t, 10*time.Second, "split", sees([][]int{{1, 3, 3, 3}, {2, 2, 2, 2}}[side-1]...))
+			testutil.EventuallyWithin(t, 10*time.Second, "split", sees([][]int{{1, 3, 3, 3}, {2, 2, 2, 2}}[side-1]...))
 			time.Sleep(5 * time.Minute)
 			f.split(nil)
-			t.Logf("%d | %d: together after %v", side, 4-side, waitFor(t, 15*time.Second, "one cluster", sees(4, 4, 4, 4)))
+			t.Logf(
+				"%d | %d: together after %v",
+				side,
+				4-side,
+				testutil.EventuallyWithin(t, 15*time.Second, "one cluster", sees(4, 4, 4, 4)),
+			)
 		})
 	}
 }
 
-// A node that is gone for good is not looked for at an address that another one has now.
+// A failed node is not retried at an address that another node now uses.
 func TestLostNodeWhoseAddressIsTaken(t *testing.T) {
 	id := func(i byte) placement.NodeID { return placement.NodeID{i} }
 	m := &Members{cfg: Config{ID: id(1)}}
@@ -233,26 +271,31 @@ func TestLostNodeWhoseAddressIsTaken(t *testing.T) {
 		{ID: id(5), PeerAddress: "a:2", Seen: true},
 		{ID: id(6), PeerAddress: "a:4", Left: true},
 	}})
-	if lost, alone := m.lost(); !slices.Equal(lost, []string{"a:3"}) || alone {
+
+	if lost, alone := m.lostPeers(); !slices.Equal(lost, []string{"a:3"}) || alone {
 		t.Errorf("it looks for %q, alone %v; want a:3, not alone", lost, alone)
 	}
 }
 
-// A cluster of the largest size that is supported: all find that one node is dead within 4 to 6 s, and that half of
-// them are within 6 to 10 s; nodes are probed in random order, so once in hundreds of times it takes longer.
+// At the maximum cluster size, one failure is usually detected in 4 to 6 s, and the loss of half
+// the nodes in 6 to 10 s. Probe order is random, so the limits are looser.
 func TestLargestCluster(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		size := 64
 		if check.Enabled { // under the race detector a node costs ten times as much
 			size = 16
 		}
+
 		f := newFabric(t)
 		first, addr := open(t, f, 1, "c", 1)
-		all, at := []*Members{first}, []string{addr}
+		all := []*Members{first}
+		at := []string{addr}
 		for i := 2; i <= size; i++ {
 			m, own := open(t, f, i, "c", 1, addr)
-			all, at = append(all, m), append(at, own)
+			all = append(all, m)
+			at = append(at, own)
 		}
+
 		everybody := func(among, want int) func() bool {
 			return func() bool {
 				for _, m := range all[:among] {
@@ -263,26 +306,34 @@ func TestLargestCluster(t *testing.T) {
 				return true
 			}
 		}
-		waitFor(t, 30*time.Second, "view of all nodes everywhere", everybody(size, size))
+
+		testutil.EventuallyWithin(t, 30*time.Second, "view of all nodes everywhere", everybody(size, size))
 		f.setCut(at[size-1], true)
-		t.Logf("one is dead: seen by all after %v", waitFor(t, 15*time.Second, "death that all have seen", everybody(size-1, size-1)))
+		t.Logf(
+			"one is dead: seen by all after %v",
+			testutil.EventuallyWithin(t, 15*time.Second, "death that all have seen", everybody(size-1, size-1)),
+		)
 		for _, a := range at[size/2:] {
 			f.setCut(a, true)
 		}
-		t.Logf("half are: after %v", waitFor(t, 30*time.Second, "view of the other half", everybody(size/2, size/2)))
+
+		t.Logf(
+			"half are: after %v",
+			testutil.EventuallyWithin(t, 30*time.Second, "view of the other half", everybody(size/2, size/2)),
+		)
 	})
 }
 
-func TestLeaveIsToldFromDeath(t *testing.T) {
+func TestLeaveDiffersFromFailure(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFabric(t)
 		first, addr := open(t, f, 1, "c", 1)
 		second, _ := open(t, f, 2, "c", 1, addr)
-		waitFor(t, 10*time.Second, "view of two", func() bool { return seen(first) == 2 })
+		testutil.EventuallyWithin(t, 10*time.Second, "view of two", func() bool { return seen(first) == 2 })
 		if err := second.Leave(); err != nil {
 			t.Fatal(err)
 		}
-		waitFor(t, 5*time.Second, "a node that left", func() bool {
+		testutil.EventuallyWithin(t, 5*time.Second, "a node that left", func() bool {
 			n, ok := first.View().Find(placement.NodeID{2})
 			return ok && n.Left && !n.Seen
 		})
@@ -297,27 +348,32 @@ func TestRestartOnAnotherAddress(t *testing.T) {
 		first, addr := open(t, f, 1, "c", 1)
 		_, third := open(t, f, 3, "c", 1, addr)
 		second, old := open(t, f, 2, "c", 1, addr)
-		waitFor(t, 10*time.Second, "view of three", func() bool { return seen(first) == 3 })
+		testutil.EventuallyWithin(t, 10*time.Second, "view of three", func() bool { return seen(first) == 3 })
 		f.setCut(old, true)
 		if err := second.Close(); err != nil {
 			t.Fatal(err)
 		}
+
 		_, now := open(t, f, 2, "c", 2, addr, third)
-		waitFor(t, 5*time.Second, "the node at its new address", func() bool {
+		testutil.EventuallyWithin(t, 5*time.Second, "the node at its new address", func() bool {
 			n, ok := first.View().Find(placement.NodeID{2})
 			return ok && n.Seen && n.Incarnation == 2 && n.PeerAddress == now
 		})
 	})
 }
 
-// A process with the identity of a node that runs, at another address and with a later
-// incarnation, changes nothing at the others, and is told where it is seen.
-func TestTwinChangesNothing(t *testing.T) {
+// A duplicate with a higher incarnation does not displace the running node, and learns of it.
+func TestDuplicateDoesNotDisplaceNode(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFabric(t)
 		first, addr := open(t, f, 1, "c", 1)
 		third, other := open(t, f, 3, "c", 1, addr)
-		waitFor(t, 10*time.Second, "view of two", func() bool { return seen(first) == 2 && seen(third) == 2 })
+		testutil.EventuallyWithin(
+			t,
+			10*time.Second,
+			"view of two",
+			func() bool { return seen(first) == 2 && seen(third) == 2 },
+		)
 		before, _ := third.View().Find(placement.NodeID{1})
 		for range 2 { // it is started again
 			twin, _ := open(t, f, 1, "c", 9, other)
@@ -325,32 +381,39 @@ func TestTwinChangesNothing(t *testing.T) {
 			select {
 			case at := <-twin.Duplicates():
 				if at != addr {
-					t.Errorf("the twin is said to be at %s, want %s", at, addr)
+					t.Errorf("duplicate reported at %s, want %s", at, addr)
 				}
 			default:
-				t.Error("the copy was not told of its twin at its first try")
+				t.Error("the duplicate was not notified on its first join")
 			}
+
 			time.Sleep(time.Minute)
 			if err := twin.Close(); err != nil {
 				t.Error(err)
 			}
 			time.Sleep(time.Minute)
 		}
+
 		for _, m := range []*Members{first, third} {
 			if n, _ := m.View().Find(placement.NodeID{1}); !n.Seen || n.Incarnation != 1 || n.PeerAddress != addr {
 				t.Errorf("the node itself is %+v", n)
 			}
 		}
+
 		if after, _ := third.View().Find(placement.NodeID{1}); after != before {
 			t.Errorf("%+v, was %+v", after, before)
 		}
 		if third.Conflicts() == 0 || len(first.Duplicates()) != 0 {
-			t.Errorf("%d conflicts at another node, %d twins at the first", third.Conflicts(), len(first.Duplicates()))
+			t.Errorf(
+				"%d conflicts on a peer, %d duplicates on the original",
+				third.Conflicts(),
+				len(first.Duplicates()),
+			)
 		}
 	})
 }
 
-// What a node of another cluster sends is counted, each time, and told of once a minute.
+// Another cluster's packets are all counted, and logged once per minute.
 func TestOtherClusterIsNeverListed(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFabric(t)
@@ -361,17 +424,18 @@ func TestOtherClusterIsNeverListed(t *testing.T) {
 		if seen(a) != 1 || seen(b) != 1 {
 			t.Errorf("clusters with different labels see %d and %d nodes, want 1 and 1", seen(a), seen(b))
 		}
+
 		synctest.Wait()
 		if n := a.Refused(); n < 50 { // it tries every second
 			t.Errorf("%d are counted as refused", n)
 		}
-		if n := strings.Count(out.String(), "is refused"); n < 1 || n > 2 {
-			t.Errorf("told of %d times in a minute:\n%s", n, &out)
+		if n := strings.Count(out.String(), "dropped gossip packet"); n < 1 || n > 2 {
+			t.Errorf("logged %d times in a minute:\n%s", n, &out)
 		}
 	})
 }
 
-// Who has not the key of a cluster neither sees it nor is seen.
+// A node with the wrong key neither sees nor is seen.
 func TestWrongGossipKey(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		f := newFabric(t)
@@ -383,33 +447,40 @@ func TestWrongGossipKey(t *testing.T) {
 			t.Errorf("nodes with different keys see %d and %d nodes; %d were refused", seen(a), seen(b), a.Refused())
 		}
 		if a.GossipBlocked() || !b.GossipBlocked() {
-			t.Errorf("that others do not hear it: the first says %v, the second, which looks for it, %v", a.GossipBlocked(), b.GossipBlocked())
+			t.Errorf("GossipBlocked: seed %v, joiner %v", a.GossipBlocked(), b.GossipBlocked())
 		}
 	})
 }
 
-// silentWire reaches nobody, and does not hear so before the time is over.
-type silentWire struct{ *wire }
+// blackHoleTransport makes every dial time out.
+type blackHoleTransport struct{ *fakeTransport }
 
-func (silentWire) DialTimeout(to string, within time.Duration) (net.Conn, error) {
+func (blackHoleTransport) DialTimeout(to string, within time.Duration) (net.Conn, error) {
 	time.Sleep(within)
 	return nil, fmt.Errorf("%s does not answer", to)
 }
 
-// A node whose gossip reaches none of many others stops as soon as any.
-func TestCloseWhileNobodyAnswers(t *testing.T) {
+// Close does not wait for every unreachable seed.
+func TestCloseWithUnreachableSeeds(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		var seeds []string
 		for i := range 60 {
 			seeds = append(seeds, fmt.Sprintf("127.0.1.%d:7442", i+1))
 		}
+
 		m, err := Open(Config{
-			ID: placement.NodeID{1}, Incarnation: 1, Cluster: "c", Bind: "127.0.0.1:7442", transport: silentWire{newFabric(t).attach()},
-			Seeds: seeds, Find: func(_ context.Context, peers []string) []string { return peers },
+			ID:          placement.NodeID{1},
+			Incarnation: 1,
+			Cluster:     "c",
+			Bind:        "127.0.0.1:7442",
+			transport:   blackHoleTransport{newFabric(t).attach()},
+			Seeds:       seeds,
+			Find:        func(_ context.Context, peers []string) []string { return peers },
 		})
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		time.Sleep(time.Second)
 		start := time.Now()
 		if err := m.Close(); err != nil {
@@ -423,7 +494,14 @@ func TestCloseWhileNobodyAnswers(t *testing.T) {
 
 func TestMetadataFitsOrIsRefused(t *testing.T) {
 	for n := range 600 { // of one text, then of two
-		m := meta{id: placement.NodeID{1}, incarnation: 9, name: strings.Repeat("n", n%300), peer: "[2001:db8::1]:65535", rpc: strings.Repeat("h", n/300*(n%300)) + ":1"}
+		m := meta{
+			id:          placement.NodeID{1},
+			incarnation: 9,
+			name:        strings.Repeat("n", n%300),
+			peer:        "[2001:db8::1]:65535",
+			rpc:         strings.Repeat("h", n/300*(n%300)) + ":1",
+		}
+
 		b, err := m.encode()
 		if err != nil {
 			continue
@@ -431,6 +509,7 @@ func TestMetadataFitsOrIsRefused(t *testing.T) {
 		if len(b) > maxMetaBytes {
 			t.Fatalf("%d bytes of metadata for a name of %d", len(b), n)
 		}
+
 		back, err := decodeMeta(b)
 		if err != nil || back != m {
 			t.Fatalf("%+v came back as %+v: %v", m, back, err)
@@ -438,7 +517,7 @@ func TestMetadataFitsOrIsRefused(t *testing.T) {
 	}
 }
 
-// A later version says more of a node, after what this one reads.
+// Fields appended by a newer version are ignored.
 func TestMetaOfALaterVersion(t *testing.T) {
 	m := meta{id: placement.NodeID{1}, incarnation: 9, name: "n", peer: "127.0.0.1:1", rpc: "127.0.0.1:2"}
 	b, err := m.encode()
@@ -456,6 +535,7 @@ func FuzzDecodeMeta(f *testing.F) {
 	if err != nil {
 		f.Fatal(err)
 	}
+
 	f.Add(b)
 	f.Add([]byte{metaVersion})
 	f.Fuzz(func(_ *testing.T, b []byte) {

@@ -1,32 +1,30 @@
-// Package migrate decides how one session moves from the node that owns it to
-// another. Machine is a pure state machine: events in, actions out, time as a field
-// of an event. It runs at the source; what the directory says is the truth, and a
-// machine ends only by what a record says.
+// Package migrate is the state machine of a live session migration. It pre-copies blocks in rounds
+// while appends continue, then freezes the session briefly for a final copy and the commit.
+//
+// Machine is pure: events, which carry the time, go in and actions come out. It runs on the source
+// and treats the directory's record as the truth.
 //
 //	preparing ─► asking ⇄ copying ─► freezing ─► final ⇄ final copy ─► committing ─► done
-//	     └───────────┴─────────┴──────────┴──────────┴──────────────────► aborting ─► aborted
+//	    └───────────┴─────────┴──────────┴──────────┴──────────────────► aborting ─► aborted
 //
-// # Duties of whoever runs it
+// # The caller's duties
 //
-//  1. Do the actions in the order in which they are given. Each may be done again.
-//  2. Hand in every change of the session's record, in the order of the log, with
-//     Recorded; what became of a proposal: its success by the record as it is then, even if
-//     that is what it was, else Refused or Unsure; what became of Ask and Copy; the states of both nodes; and a Tick at
-//     least every Limits.RetryAfter.
-//  3. After a restart call Resume for each record of this node that moves. A record that
-//     moves while no machine of this run moves it (a prepare that was thought lost and came
-//     late) is to be resumed and cancelled at once.
-//  4. Events of an earlier action may arrive late: they carry its Number and are ignored.
+//   - Execute the actions in order. They may be repeated.
+//   - Report every change of the record, in log order, as Recorded. Report a successful proposal
+//     the same way, even if the record did not change; otherwise send Refused or Unsure.
+//   - Report the result of each Query and Copy with its Number. Outdated results are ignored.
+//   - Send a Tick at least every Limits.RetryDelay.
+//   - After a restart, call Resume for each owned session that is migrating. If such a record
+//     appears later without a Machine, it comes from a delayed Prepare: resume and cancel it.
 //
-// A session whose owner is down is not the machine's: TakesOver says who goes on.
+// If the source fails, TakesOver determines which node continues.
 //
-// # What holds
+// # Invariants
 //
-// The epoch rises only in the directory, which takes a commit from the owner, at the
-// epoch, for the frozen session of this move alone: so there is one owner, whatever a
-// machine does. A machine proposes a commit only after the target, asked after the
-// freeze, said that it lacks nothing that the source has. While the fate of a commit is
-// not known the session stays frozen, as the directory has it; the commit is proposed
-// again until a record tells. All waits have a bound, but for that one: it ends when a
-// quorum answers.
+// The directory accepts a commit only from the owner, in the current epoch, for the frozen session
+// of this migration. So there is always one owner, whatever a Machine does.
+//
+// A Machine commits only after the target has confirmed, after the freeze, that it is missing
+// nothing. While the commit's outcome is unknown, the session stays frozen and the commit is
+// retried. Waiting for a quorum to decide is the only unbounded wait.
 package migrate

@@ -6,82 +6,81 @@ import (
 	"github.com/kvtier/kvtier/server/placement"
 )
 
-// Phase is what the directory says a session does.
+// Phase is a session's state in the directory.
 type Phase uint8
 
 // Phases.
 const (
-	Gone Phase = iota // it was closed, or is not known
+	Gone Phase = iota // closed or unknown
 	Active
 	Moving
 	Frozen
 )
 
-// Record is a session as the directory has it.
+// Record is the part of a session's directory record that the Machine needs.
 type Record struct {
 	Phase  Phase
 	Owner  placement.NodeID
 	Epoch  placement.Epoch
-	Move   placement.MoveID // while Moving or Frozen
-	Target placement.NodeID // likewise
+	Move   placement.MigrationID // while Moving or Frozen
+	Target placement.NodeID      // while Moving or Frozen
 }
 
 // EventKind is a kind of event.
 type EventKind uint8
 
-// Events.
+// Event kinds. Each comment lists the Event fields that the kind uses.
 const (
-	// Tick: time passed. Bytes that have arrived so far of the Copy under way.
+	// Tick reports the passage of time, and in Bytes the progress of the running Copy.
 	Tick EventKind = iota
-	// Recorded: the record of the session changed, or was read. Record.
+	// Recorded reports the current Record.
 	Recorded
-	// Refused: a proposal was applied and changed nothing, for a reason that does not end
-	// by itself. Proposal, Text.
+	// Refused reports that the directory rejected a Proposal, for the reason in Text.
 	Refused
-	// Unsure: what became of a proposal is not known. Proposal.
+	// Unsure reports that a Proposal's outcome is unknown.
 	Unsure
-	// Answered: the target said what it lacks. Number, Bytes, Blocks, Nowhere.
+	// Answered is the result of a Query: Number, Bytes, Blocks and Unavailable.
 	Answered
-	// Copied: all that was to be copied has arrived and was verified. Number, Bytes.
+	// Copied reports a complete, verified Copy: Number and Bytes.
 	Copied
-	// Failed: an Ask or a Copy did not end well. Number, Bytes that arrived, Failure.
+	// Failed reports a failed Query or Copy: Number, Failure and the Bytes transferred.
 	Failed
-	// TargetUnfit: the target is down, drains or left. Text.
+	// TargetUnfit reports that the target is down or cordoned, as described in Text.
 	TargetUnfit
-	// Cancel: somebody wants the move to end. Text.
+	// Cancel requests an abort, for the reason in Text.
 	Cancel
 )
 
-// Failure is why an Ask or a Copy failed.
+// Failure is the reason a Query or Copy failed.
 type Failure uint8
 
 // Failures.
 const (
-	// Unreachable: tried again.
+	// Unreachable is retried after a delay.
 	Unreachable Failure = iota
-	// Unreadable: pages at the source could not be read or were found damaged. They are
-	// dropped there, and asked about again: another node may have them.
+	// Unreadable means that source pages are unreadable or corrupt. The Machine queries again,
+	// because another node may have them.
 	Unreadable
-	// NoRoom at the target: the move ends.
+	// NoRoom means that the target is full. It aborts the migration.
 	NoRoom
-	// Incompatible: the target cannot hold pages of this layout: the move ends.
+	// Incompatible means that the target cannot store this layout. It aborts the migration.
 	Incompatible
-	// NoTier: the target has not the tier that the pages are to go to: the move ends.
+	// NoTier means that the target lacks the requested tier. It aborts the migration.
 	NoTier
 )
 
-// Event is what happened.
+// Event is an input to the Machine.
 type Event struct {
-	Kind     EventKind
-	Now      time.Time
-	Record   Record
-	Proposal ActionKind
-	Number   int   // of the Ask or Copy
-	Blocks   int   // that the target lacks and somebody has
-	Bytes    int64 // of them; or bytes that arrived
-	Nowhere  int   // blocks that nobody has any more: the chain is short by them
-	Failure  Failure
-	Text     string
+	Kind        EventKind
+	Now         time.Time
+	Record      Record
+	Proposal    ActionKind
+	Number      int   // identifies the Query or Copy
+	Blocks      int   // missing on the target and available to copy
+	Bytes       int64 // their size, or the bytes transferred
+	Unavailable int   // blocks that no node has
+	Failure     Failure
+	Text        string
 }
 
 // ActionKind is a kind of action.
@@ -89,38 +88,47 @@ type ActionKind uint8
 
 // Actions.
 const (
-	// Prepare, Freeze, Commit and Abort are proposed to the directory, at the epoch.
+	// Prepare, Freeze, Commit and Abort are directory proposals.
 	Prepare ActionKind = iota + 1
 	Freeze
 	Commit
 	Abort
-	// Ask the target what it lacks of the chain as it is now; what nobody has is counted
-	// apart. The answer is Answered, or Failed.
-	Ask
-	// Copy what the last Ask found lacking, the newest blocks last, pages on disk straight
-	// from there. The target verifies them after the last copy and publishes each block
-	// that is whole. The answer is Copied, or Failed.
+	// Query asks the target which blocks of the current chain it is missing. It results in Answered
+	// or Failed.
+	Query
+	// Copy transfers those blocks in chain order. It results in Copied or Failed.
 	Copy
-	// Stop what is being copied.
+	// Stop cancels the running Query or Copy.
 	Stop
-	// Notify those who watch the session of the state of the move.
+	// Notify publishes the migration's new state.
 	Notify
-	// Release what the move holds: leases at the source, what is set aside at the target.
+	// Release frees the migration's resources.
 	Release
 )
 
-var actionNames = [...]string{"none", "prepare", "freeze", "commit", "abort", "ask", "copy", "stop", "notify", "release"}
+var actionNames = [...]string{
+	"none",
+	"prepare",
+	"freeze",
+	"commit",
+	"abort",
+	"ask",
+	"copy",
+	"stop",
+	"notify",
+	"release",
+}
 
-// String is the lower-case verb.
+// String returns the action's name.
 func (k ActionKind) String() string { return actionNames[k] }
 
-// Action is what is to be done.
+// Action is an output of the Machine.
 type Action struct {
 	Kind   ActionKind
-	Epoch  placement.Epoch  // under which it is proposed: the source's
-	Move   placement.MoveID // likewise
+	Epoch  placement.Epoch // the source's epoch
+	Move   placement.MigrationID
 	Target placement.NodeID
-	Number int   // of an Ask or a Copy: to be handed back
-	State  State // of Notify
+	Number int   // must be echoed in the result of a Query or Copy
+	State  State // for Notify
 	Text   string
 }

@@ -45,10 +45,11 @@ func TestMachine(t *testing.T) {
 				actions := scriptLine(t, &m, &now, strings.Fields(line))
 				fmt.Fprintf(&out, "%s\n%s", line, actionsText(actions))
 			}
+
 			p := m.Progress()
-			fmt.Fprintf(&out, "= %v, round %d, lacked %d, sent %d", p.State, p.Round, p.Lacked, p.Sent)
-			if p.Nowhere > 0 {
-				fmt.Fprintf(&out, ", %d nowhere", p.Nowhere)
+			fmt.Fprintf(&out, "= %v, round %d, lacked %d, sent %d", p.State, p.Round, p.Missing, p.Sent)
+			if p.Unavailable > 0 {
+				fmt.Fprintf(&out, ", %d nowhere", p.Unavailable)
 			}
 			if p.State.Ended() {
 				fmt.Fprintf(&out, ", pause %v, %q", p.Pause, p.Why)
@@ -65,6 +66,7 @@ func scriptLine(t *testing.T, m *Machine, now *time.Time, f []string) (actions [
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		*now = now.Add(after)
 		tick := Event{Kind: Tick, Now: *now}
 		if len(f) > 1 {
@@ -74,8 +76,9 @@ func scriptLine(t *testing.T, m *Machine, now *time.Time, f []string) (actions [
 		}
 		return m.Step(tick)
 	}
+
 	e := Event{Now: *now, Number: m.number}
-	r := Record{Owner: nodeA, Epoch: 7, Move: placement.MoveID{1}, Target: nodeB}
+	r := Record{Owner: nodeA, Epoch: 7, Move: placement.MigrationID{1}, Target: nodeB}
 	var words []string
 	var limits Limits
 	for _, w := range f[1:] {
@@ -90,6 +93,7 @@ func scriptLine(t *testing.T, m *Machine, now *time.Time, f []string) (actions [
 			if _, err := fmt.Sscan(v, &n); err != nil {
 				t.Fatal(err)
 			}
+
 			switch k {
 			case "epoch":
 				r.Epoch = placement.Epoch(n)
@@ -98,18 +102,20 @@ func scriptLine(t *testing.T, m *Machine, now *time.Time, f []string) (actions [
 			case "number":
 				e.Number = n
 			case "nowhere":
-				e.Nowhere = n
+				e.Unavailable = n
 			case "minutes":
-				limits.Within = time.Duration(n) * time.Minute
+				limits.Timeout = time.Duration(n) * time.Minute
 			}
 		}
 	}
+
 	number := func(i int) (n int64) {
 		if i < len(words) {
 			_, _ = fmt.Sscan(words[i], &n)
 		}
 		return n
 	}
+
 	switch f[0] {
 	case "start":
 		*m, actions = Start(r.Move, r, nodeB, limits, *now)
@@ -123,14 +129,19 @@ func scriptLine(t *testing.T, m *Machine, now *time.Time, f []string) (actions [
 		*m = next
 		return actions
 	case "record":
-		e.Kind, e.Record = Recorded, r
+		e.Kind = Recorded
+		e.Record = r
 		e.Record.Phase = phases[words[0]]
 	case "lacks":
-		e.Kind, e.Blocks, e.Bytes = Answered, int(number(0)), number(1)
+		e.Kind = Answered
+		e.Blocks = int(number(0))
+		e.Bytes = number(1)
 	case "copied":
-		e.Kind, e.Bytes = Copied, number(0)
+		e.Kind = Copied
+		e.Bytes = number(0)
 	case "failed":
-		e.Kind, e.Bytes = Failed, number(1)
+		e.Kind = Failed
+		e.Bytes = number(1)
 		e.Failure = map[string]Failure{"unreachable": Unreachable, "unreadable": Unreadable, "noroom": NoRoom, "incompatible": Incompatible, "notier": NoTier}[words[0]]
 	case "refused", "unsure":
 		e.Kind = map[string]EventKind{"refused": Refused, "unsure": Unsure}[f[0]]
@@ -141,9 +152,11 @@ func scriptLine(t *testing.T, m *Machine, now *time.Time, f []string) (actions [
 		}
 		e.Text = "it is not so"
 	case "unfit":
-		e.Kind, e.Text = TargetUnfit, "is down"
+		e.Kind = TargetUnfit
+		e.Text = "is down"
 	case "cancel":
-		e.Kind, e.Text = Cancel, "cancelled by an operator"
+		e.Kind = Cancel
+		e.Text = "cancelled by an operator"
 	default:
 		t.Fatalf("%q", f)
 	}
@@ -162,6 +175,7 @@ func actionsText(actions []Action) string {
 		case a.Kind == Prepare || a.Kind == Freeze || a.Kind == Commit || a.Kind == Abort:
 			fmt.Fprintf(&b, " at epoch %d", a.Epoch)
 		}
+
 		if a.Text != "" {
 			fmt.Fprintf(&b, ": %s", a.Text)
 		}

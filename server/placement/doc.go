@@ -1,12 +1,9 @@
-// Package placement is the vocabulary of a cluster and its pure decisions: who
-// the nodes are, what they hold, where things should go. Every part of the
-// server may import it; it imports no part.
+// Package placement holds the cluster's basic types and its placement policies: planning drains and
+// rebalances, choosing Raft voters, marking nodes up or down, and picking a page's source.
 //
-// PlanDrain and PlanRebalance make a Plan from the Usage of a cluster. Who carries it
-// out checks each step again: a plan is made from what was true a moment ago.
-//
-// It has no goroutine, lock, clock, randomness or I/O: time and random numbers
-// arrive as arguments.
+// Everything here is a pure function of its arguments, without goroutines, clocks or I/O, so any
+// server package may import it. Plans are based on a snapshot; their executor must recheck each
+// step.
 package placement
 
 import (
@@ -16,25 +13,25 @@ import (
 	"github.com/kvtier/kvtier/paging"
 )
 
-// NodeID names a node: 16 bytes that its data directory keeps.
+// NodeID identifies a node. It is stored in the node's data directory.
 type NodeID [16]byte
 
-// String is lower-case hex.
+// String returns the ID in hex.
 func (id NodeID) String() string { return hex.EncodeToString(id[:]) }
 
-// Short is the first 8 hex digits, for people.
+// Short returns the first 8 hex digits, for display.
 func (id NodeID) Short() string { return hex.EncodeToString(id[:4]) }
 
-// Incarnation numbers the starts of a node; it rises at each.
+// Incarnation counts a node's starts.
 type Incarnation uint64
 
-// BlockKey names a block in the directory: the first 16 bytes of its storage key.
+// BlockKey identifies a block in the directory: the first 16 bytes of its storage key.
 type BlockKey [16]byte
 
-// String is lower-case hex.
+// String returns the key in hex.
 func (k BlockKey) String() string { return hex.EncodeToString(k[:]) }
 
-// ParseNodeID reads what NodeID.String wrote.
+// ParseNodeID is the inverse of NodeID.String.
 func ParseNodeID(s string) (id NodeID, err error) {
 	b, err := hex.DecodeString(s)
 	if err != nil || len(b) != len(id) {

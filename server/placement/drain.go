@@ -4,17 +4,18 @@ import (
 	"cmp"
 	"fmt"
 	"slices"
+
+	"github.com/kvtier/kvtier/paging/units"
 )
 
-// PlanDrain plans how nodes are emptied: their sessions move, the most important
-// first, and what nobody else holds is copied, hot blocks first. Nothing is placed on
-// any of them, nor on a node that is not up. ErrNoTarget: no other node is up.
-// ErrUnknownNode.
+// PlanDrain plans emptying nodes. Sessions migrate in order of importance; then unreplicated blocks
+// are copied, hot ones first. It returns ErrUnknownNode, or ErrNoTarget if no other node is up.
 func PlanDrain(u *Usage, nodes []NodeID, o Options) (*Plan, error) {
 	l, err := newLedger(u, o)
 	if err != nil {
 		return nil, err
 	}
+
 	drained := make([]bool, len(u.Nodes))
 	for _, id := range nodes {
 		i, known := l.index[id]
@@ -24,21 +25,23 @@ func PlanDrain(u *Usage, nodes []NodeID, o Options) (*Plan, error) {
 		drained[i] = true
 		l.nodes[i].target = false
 	}
+
 	if !slices.ContainsFunc(l.nodes, func(e nodeEntry) bool { return e.target }) {
-		return nil, fmt.Errorf("drain of %s: every node that is up would be drained, so nothing is left that could take %d sessions: %w",
+		return nil, fmt.Errorf("drain of %s: no live node would remain to take %d sessions: %w",
 			namesOf(l, drained), countAt(l, drained), ErrNoTarget)
 	}
+
 	d := drain{l: l, c: chooser{l: l}, plan: &Plan{}, drained: drained}
-	d.sessions()
+	d.placeSessions()
 	for i := range u.Nodes {
 		switch n := &u.Nodes[i]; {
-		case drained[i] && !d.ended():
-			d.sole(int32(i))
+		case drained[i] && !d.atLimit():
+			d.placeUnreplicated(int32(i))
 		case drained[i]:
 			d.plan.More = d.plan.More || n.SoleHotBytes+n.SoleColdBytes > 0
 		}
 	}
-	d.plan.expect(l)
+	d.plan.estimateDuration(l)
 	return d.plan, nil
 }
 
@@ -70,41 +73,43 @@ type drain struct {
 	drained []bool
 }
 
-// sessions places the sessions of the drained nodes. What does not fit is tried again
-// as long as something else was placed: a run of blocks that it shares may be at the
-// target then.
-func (d *drain) sessions() {
+// placeSessions assigns targets to the drained nodes' sessions. It retries those that do not fit
+// after any progress, because their shared blocks may have reached a target.
+func (d *drain) placeSessions() {
 	l := d.l
-	var wait []int
+	var pending []int
 	for i, at := range l.owner {
 		if at >= 0 && d.drained[at] {
-			wait = append(wait, i)
+			pending = append(pending, i)
 		}
 	}
-	slices.SortFunc(wait, func(a, b int) int { return byImportance(&l.usage.Sessions[a], &l.usage.Sessions[b]) })
-	for placed := true; placed && len(wait) > 0; {
+
+	slices.SortFunc(pending, func(a, b int) int { return byImportance(&l.usage.Sessions[a], &l.usage.Sessions[b]) })
+	for placed := true; placed && len(pending) > 0; {
 		placed = false
-		d.c.full = 0
+		d.c.tooLarge = 0
 		l.newPass()
 		var rest []int
-		for _, i := range wait {
-			if d.ended() || !d.place(i) {
+		for _, i := range pending {
+			if d.atLimit() || !d.place(i) {
 				rest = append(rest, i)
 			} else {
 				placed = true
 			}
 		}
-		wait = rest
+		pending = rest
 	}
-	if d.ended() {
-		d.plan.More = len(wait) > 0
+
+	if d.atLimit() {
+		d.plan.More = len(pending) > 0
 		return
 	}
-	for _, i := range wait {
+
+	for _, i := range pending {
 		s := &l.usage.Sessions[i]
 		bytes := s.Bytes.Sum() + l.sharedBytes(s)
 		d.plan.Unplaced = append(d.plan.Unplaced, Unplaced{Session: s.ID, Node: s.Owner, Bytes: bytes,
-			Why: "no node that is up has room for " + SizeText(bytes)})
+			Why: "no live node has room for " + units.FormatBytes(bytes)})
 	}
 }
 
@@ -118,11 +123,11 @@ func byImportance(a, b *SessionUsage) int {
 	return cmp.Compare(a.ID, b.ID)
 }
 
-func (d *drain) ended() bool { return d.plan.ended(&d.l.opts) }
+func (d *drain) atLimit() bool { return d.plan.atLimit(&d.l.opts) }
 
-// ended reports whether a limit of the plan is reached.
-func (p *Plan) ended(o *Options) bool {
-	return o.MaxMoves > 0 && len(p.Moves) >= o.MaxMoves || o.MaxBytes > 0 && p.Bytes >= o.MaxBytes
+// atLimit reports whether the plan has reached MaxMoves or MaxBytes.
+func (p *Plan) atLimit(o *Options) bool {
+	return (o.MaxMoves > 0 && len(p.Moves) >= o.MaxMoves) || (o.MaxBytes > 0 && p.Bytes >= o.MaxBytes)
 }
 
 func (d *drain) place(i int) bool {
@@ -131,43 +136,52 @@ func (d *drain) place(i int) bool {
 	if !ok {
 		return false
 	}
+
 	from := l.owner[i]
 	s := &l.usage.Sessions[i]
 	why := l.name(from) + " is drained; " + l.name(x.node) + " is " + loadText(l.nodes[x.node].load)
-	if shared := s.Bytes.Sum() + l.sharedBytes(s) - x.lacks; shared > 0 {
-		why += " and has " + SizeText(shared) + " of it"
+	if shared := s.Bytes.Sum() + l.sharedBytes(s) - x.missing; shared > 0 {
+		why += " and has " + units.FormatBytes(shared) + " of it"
 	}
-	l.move(i, x.node, x.lands)
+
+	l.move(i, x.node, x.tiers)
 	d.plan.add(l, i, from, x, why)
 	return true
 }
 
 func (p *Plan) add(l *ledger, i int, from int32, x choice, why string) {
 	s := &l.usage.Sessions[i]
-	p.Bytes += x.lacks
-	p.Moves = append(p.Moves, Move{Session: s.ID, From: l.nodes[from].usage.ID, To: l.nodes[x.node].usage.ID, Epoch: s.Epoch,
-		Bytes: x.lacks, Lands: x.lands, Why: why})
+	p.Bytes += x.missing
+	p.Moves = append(p.Moves, Move{
+		Session: s.ID,
+		From:    l.nodes[from].usage.ID,
+		To:      l.nodes[x.node].usage.ID,
+		Epoch:   s.Epoch,
+		Bytes:   x.missing,
+		Tiers:   x.tiers,
+		Why:     why,
+	})
 }
 
-// sole places what no other node holds.
-func (d *drain) sole(from int32) {
+// placeUnreplicated plans copies or drops of the blocks that only this node holds.
+func (d *drain) placeUnreplicated(from int32) {
 	n := d.l.nodes[from].usage
-	d.copySole(from, n.SoleHotBytes, true)
+	d.spreadCopies(from, n.SoleHotBytes, true)
 	if n.SoleColdBytes > 0 && d.l.opts.DropCold {
-		d.plan.Drops = append(d.plan.Drops, SoleDrop{Node: n.ID, Bytes: n.SoleColdBytes,
-			Why: SizeText(n.SoleColdBytes) + " that were not used lately are given up, as was asked"})
+		d.plan.Drops = append(d.plan.Drops, BlockDrop{Node: n.ID, Bytes: n.SoleColdBytes,
+			Why: units.FormatBytes(n.SoleColdBytes) + " of cold blocks are dropped as requested"})
 		return
 	}
-	d.copySole(from, n.SoleColdBytes, false)
+	d.spreadCopies(from, n.SoleColdBytes, false)
 }
 
-// copySole spreads bytes over the nodes that have room, the least loaded first, each up
-// to an equal part of what is left, so that one node does not get them all.
-func (d *drain) copySole(from int32, bytes int64, hot bool) {
+// spreadCopies divides bytes as evenly as possible among the targets.
+func (d *drain) spreadCopies(from int32, bytes int64, hot bool) {
 	l := d.l
 	if bytes <= 0 {
 		return
 	}
+
 	l.newPass()
 	targets := make([]int32, 0, l.order.Len())
 	for i := range l.nodes {
@@ -175,41 +189,51 @@ func (d *drain) copySole(from int32, bytes int64, hot bool) {
 			targets = append(targets, int32(i))
 		}
 	}
-	// Who has least room comes first: what does not fit there is for the others.
+
+	// Fill the smallest target first, so that the others absorb what it cannot take.
 	slices.SortStableFunc(targets, func(a, b int32) int { return cmp.Compare(l.nodes[a].room(), l.nodes[b].room()) })
 	for k, to := range targets {
 		e := &l.nodes[to]
 		part := min(e.room(), (bytes+int64(len(targets)-k)-1)/int64(len(targets)-k))
-		lands := e.landSole(part, hot)
-		part = lands.Sum()
+		tiers := e.fitBlocks(part, hot)
+		part = tiers.Sum()
 		if part == 0 {
 			continue
 		}
-		e.held, e.bytes = e.held.plus(lands), e.bytes+part
+
+		e.held = e.held.plus(tiers)
+		e.bytes = e.bytes + part
 		bytes -= part
 		d.plan.Bytes += part
-		d.plan.Copies = append(d.plan.Copies, SoleCopy{From: l.nodes[from].usage.ID, To: e.usage.ID, Hot: hot, Bytes: part, Lands: lands,
-			Why: l.name(from) + " is drained and nobody else holds them; " + l.name(to) + " takes its part"})
+		d.plan.Copies = append(d.plan.Copies, BlockCopy{
+			From:  l.nodes[from].usage.ID,
+			To:    e.usage.ID,
+			Hot:   hot,
+			Bytes: part,
+			Tiers: tiers,
+			Why:   "only " + l.name(from) + " holds these blocks; " + l.name(to) + " takes a share",
+		})
 	}
+
 	if bytes > 0 {
 		kind := "cold"
 		if hot {
 			kind = "hot"
 		}
 		d.plan.Unplaced = append(d.plan.Unplaced, Unplaced{Node: l.nodes[from].usage.ID, Bytes: bytes,
-			Why: "no node that is up has room for " + SizeText(bytes) + " of " + kind + " blocks that nobody else holds"})
+			Why: "no live node has room for " + units.FormatBytes(bytes) + " of unreplicated " + kind + " blocks"})
 	}
 }
 
-// landSole says where such blocks go: hot ones to RAM first, cold ones to disk first.
-func (e *nodeEntry) landSole(bytes int64, hot bool) (lands TierBytes) {
-	order := [...]Tier{NVMe, RAM}
+// fitBlocks assigns hot blocks to RAM first and cold blocks to disk first.
+func (e *nodeEntry) fitBlocks(bytes int64, hot bool) (tiers TierBytes) {
+	order := [...]int{NVMe, RAM}
 	if hot {
-		order = [...]Tier{RAM, NVMe}
+		order = [...]int{RAM, NVMe}
 	}
 	for _, t := range order {
-		lands[t] = min(bytes, max(0, e.limit[t]-e.held[t]))
-		bytes -= lands[t]
+		tiers[t] = min(bytes, max(0, e.limit[t]-e.held[t]))
+		bytes -= tiers[t]
 	}
-	return lands
+	return tiers
 }

@@ -5,7 +5,7 @@ import (
 	"time"
 )
 
-// NodeStatus is what the directory thinks of a node.
+// NodeStatus is a node's state in the directory.
 type NodeStatus uint8
 
 // Statuses. The numbers are those of the wire enum NodeState.
@@ -13,33 +13,33 @@ const (
 	Up       NodeStatus = 1
 	Down     NodeStatus = 2
 	Draining NodeStatus = 3
-	Departed NodeStatus = 4 // it left in good order
+	Departed NodeStatus = 4 // left gracefully
 )
 
-// NodeRecord is a node as the directory has it.
+// NodeRecord is the directory's view of a node.
 type NodeRecord struct {
 	ID          NodeID
 	Incarnation Incarnation
 	Status      NodeStatus
 	For         time.Duration // how long it has had this status
 	Claims      int64
-	Drained     bool // an operator emptied it: that it is seen does not bring it back
-	Answers     bool // its replica answered the leader lately: it is up, whatever gossip sees
+	Drained     bool // stays departed even while it is alive
+	Responsive  bool // recently responded to Raft, which overrides gossip
 }
 
-// Patience is how long a leader waits before it acts.
-type Patience struct {
-	DownAfter time.Duration // out of sight before it is recorded as down
-	GraceTime time.Duration // down before its claims are dropped
-	ForgetIn  time.Duration // down and without claims before it is forgotten
+// NodeTimeouts determines when the leader acts on a failed node.
+type NodeTimeouts struct {
+	DownAfter   time.Duration // time unreachable before it is marked down
+	GraceTime   time.Duration // time down before its claims are dropped
+	ForgetAfter time.Duration // time down before its record is removed
 }
 
-// TendKind is a kind of Tend.
-type TendKind uint8
+// NodeActionKind is the type of a NodeAction.
+type NodeActionKind uint8
 
-// Kinds of what a leader does about a node.
+// Node actions, in order of urgency.
 const (
-	MarkUp TendKind = iota + 1
+	MarkUp NodeActionKind = iota + 1
 	MarkDown
 	MarkDeparted
 	DropClaims
@@ -47,42 +47,48 @@ const (
 )
 
 // String is the lower-case name used in logs.
-func (k TendKind) String() string {
+func (k NodeActionKind) String() string {
 	return [...]string{"none", "up", "down", "left", "claims dropped", "forgotten"}[k]
 }
 
-// Tend is one thing that a leader does about a node.
-type Tend struct {
-	Kind TendKind
+// NodeAction is a change that the leader should make to a node's record.
+type NodeAction struct {
+	Kind NodeActionKind
 	Node NodeRecord
 }
 
-// NextTends is what the leader has to do about the nodes of the directory now, at
-// most one thing for each node. watched is how long the leader has been looking: a
-// node that it never saw has been out of its sight for so long.
-func NextTends(records []NodeRecord, members []Member, self NodeID, watched time.Duration, p Patience) (out []Tend) {
+// NextNodeActions returns the leader's due actions, at most one per node. uptime is the leader's,
+// and counts as the downtime of nodes that it has never seen.
+func NextNodeActions(
+	records []NodeRecord,
+	members []Member,
+	self NodeID,
+	uptime time.Duration,
+	p NodeTimeouts,
+) (out []NodeAction) {
 	byID := make(map[NodeID]Member, len(members))
 	for _, m := range members {
 		byID[m.ID] = m
 	}
+
 	for _, r := range records {
 		m, known := byID[r.ID]
 		if !known {
-			m = Member{ID: r.ID, Gone: watched}
+			m = Member{ID: r.ID, Gone: uptime}
 		}
-		if kind := tend(&r, m, r.ID == self, p); kind != 0 {
-			out = append(out, Tend{kind, r})
+		if kind := actionFor(&r, m, r.ID == self, p); kind != 0 {
+			out = append(out, NodeAction{kind, r})
 		}
 	}
-	slices.SortStableFunc(out, func(a, b Tend) int { return int(a.Kind) - int(b.Kind) }) // what readers see first
+	slices.SortStableFunc(out, func(a, b NodeAction) int { return int(a.Kind) - int(b.Kind) })
 	return out
 }
 
-func tend(r *NodeRecord, m Member, self bool, p Patience) TendKind {
-	alive := self || !m.Left && (m.Seen || r.Answers)
+func actionFor(r *NodeRecord, m Member, self bool, p NodeTimeouts) NodeActionKind {
+	alive := self || (!m.Left && (m.Seen || r.Responsive))
 	serves := r.Status == Up || r.Status == Draining
 	switch {
-	case alive && (r.Status == Down || r.Status == Departed && !r.Drained):
+	case alive && (r.Status == Down || (r.Status == Departed && !r.Drained)):
 		return MarkUp
 	case alive:
 		return 0
@@ -90,11 +96,11 @@ func tend(r *NodeRecord, m Member, self bool, p Patience) TendKind {
 		return MarkDeparted
 	case serves && m.Gone >= p.DownAfter:
 		return MarkDown
-	case serves, !m.Left && m.Gone < p.DownAfter: // it may just be back, or a new leader may not have heard of it yet
+	case serves, !m.Left && m.Gone < p.DownAfter: // it may have just returned, or a new leader may not know it yet
 		return 0
 	case r.Claims > 0 && r.For >= p.GraceTime:
 		return DropClaims
-	case r.Claims == 0 && r.For >= p.ForgetIn:
+	case r.Claims == 0 && r.For >= p.ForgetAfter:
 		return Forget
 	}
 	return 0

@@ -10,14 +10,11 @@ import (
 	"github.com/cockroachdb/datadriven"
 )
 
-// TestNodes replays scripts: a line per record of the directory, as "3 down 61s
-// claims 5", followed by what gossip says of the node: "seen" (default), "gone 12s",
-// "left", or "unseen": gossip never heard of it; "drained": an operator emptied it;
-// "answers": Raft reaches it. Node 1 leads and has looked for as
-// long as the command says, an hour if it does not; a node is down after 5 s, its
-// claims go after 1 min, its record after 24 h.
+// TestNodes runs scripts with one node per line, such as "3 down 61s claims 5". Optional flags are
+// "seen" (the default), "gone 12s", "left", "unseen" (unknown to gossip), "drained" and "answers"
+// (reachable by Raft). Node 1 leads, by default for an hour. The timeouts are 5 s, 1 min and 24 h.
 func TestNodes(t *testing.T) {
-	patience := Patience{DownAfter: 5 * time.Second, GraceTime: time.Minute, ForgetIn: 24 * time.Hour}
+	patience := NodeTimeouts{DownAfter: 5 * time.Second, GraceTime: time.Minute, ForgetAfter: 24 * time.Hour}
 	statuses := map[string]NodeStatus{"up": Up, "down": Down, "draining": Draining, "left": Departed}
 	datadriven.RunTest(t, "testdata/nodes", func(t *testing.T, d *datadriven.TestData) string {
 		watched := "1h"
@@ -29,6 +26,7 @@ func TestNodes(t *testing.T) {
 			}
 			return v
 		}
+
 		var records []NodeRecord
 		var members []Member
 		for line := range strings.Lines(d.Input) {
@@ -37,14 +35,16 @@ func TestNodes(t *testing.T) {
 			if err != nil || statuses[f[1]] == 0 {
 				d.Fatalf(t, "%q: %v", line, err)
 			}
+
 			r := NodeRecord{ID: NodeID{byte(n)}, Incarnation: 1, Status: statuses[f[1]], For: duration(f[2])}
-			m, heard := Member{ID: r.ID, Seen: true}, true
+			m := Member{ID: r.ID, Seen: true}
+			heard := true
 			for i := 3; i < len(f); i++ {
 				switch f[i] {
 				case "drained":
 					r.Drained = true
 				case "answers":
-					r.Answers = true
+					r.Responsive = true
 				case "claims":
 					i++
 					if r.Claims, err = strconv.ParseInt(f[i], 10, 64); err != nil {
@@ -52,22 +52,27 @@ func TestNodes(t *testing.T) {
 					}
 				case "gone":
 					i++
-					m.Seen, m.Gone = false, duration(f[i])
+					m.Seen = false
+					m.Gone = duration(f[i])
 				case "left":
-					m.Seen, m.Left = false, true
+					m.Seen = false
+					m.Left = true
 				case "unseen":
 					heard = false
 				}
 			}
+
 			records = append(records, r)
 			if heard {
 				members = append(members, m)
 			}
 		}
+
 		var out strings.Builder
-		for _, x := range NextTends(records, members, NodeID{1}, duration(watched), patience) {
+		for _, x := range NextNodeActions(records, members, NodeID{1}, duration(watched), patience) {
 			fmt.Fprintf(&out, "%d: %v\n", x.Node.ID[0], x.Kind)
 		}
+
 		if out.Len() == 0 {
 			return "nothing\n"
 		}

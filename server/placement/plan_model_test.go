@@ -6,9 +6,8 @@ import (
 	"testing"
 )
 
-// world is a model of a cluster, apart from the planner: what it says is checked
-// against this.
-type world struct {
+// clusterModel is an independent model for checking plans.
+type clusterModel struct {
 	u    *Usage
 	node map[NodeID]*NodeUsage
 }
@@ -21,24 +20,24 @@ func cloneUsage(u *Usage) *Usage {
 	return c
 }
 
-func newModel(u *Usage) *world {
-	w := &world{u: cloneUsage(u), node: map[NodeID]*NodeUsage{}}
+func newModel(u *Usage) *clusterModel {
+	w := &clusterModel{u: cloneUsage(u), node: map[NodeID]*NodeUsage{}}
 	for i := range w.u.Nodes {
 		w.node[w.u.Nodes[i].ID] = &w.u.Nodes[i]
 	}
 	return w
 }
 
-func (w *world) session(id SessionID) *SessionUsage {
+func (w *clusterModel) session(id SessionID) *SessionUsage {
 	i := slices.IndexFunc(w.u.Sessions, func(s SessionUsage) bool { return s.ID == id })
 	return &w.u.Sessions[i]
 }
 
-func (w *world) runAt(r int32, node NodeID) int {
+func (w *clusterModel) runAt(r int32, node NodeID) int {
 	return slices.IndexFunc(w.u.Shared[r].At, func(a RunAt) bool { return a.Node == node })
 }
 
-func (w *world) users(r int32, node NodeID) (n int) {
+func (w *clusterModel) users(r int32, node NodeID) (n int) {
 	for i := range w.u.Sessions {
 		if s := &w.u.Sessions[i]; s.Owner == node && slices.Contains(s.Shared, r) {
 			n++
@@ -47,8 +46,8 @@ func (w *world) users(r int32, node NodeID) (n int) {
 	return n
 }
 
-// lacks is what a node has to be sent of a session.
-func (w *world) lacks(s *SessionUsage, to NodeID) (sum int64) {
+// lacks returns the bytes of a session that a node is missing.
+func (w *clusterModel) lacks(s *SessionUsage, to NodeID) (sum int64) {
 	sum = s.Bytes.Sum()
 	for _, r := range s.Shared {
 		if w.runAt(r, to) < 0 && w.runAt(r, s.Owner) >= 0 {
@@ -58,41 +57,44 @@ func (w *world) lacks(s *SessionUsage, to NodeID) (sum int64) {
 	return sum
 }
 
-// put adds bytes to a node; what gives way is evicted for them.
+// put adds bytes to a node, evicting as needed.
 func (n *NodeUsage) put(b TierBytes) {
-	held := n.Used.minus(n.GivesWay).plus(b)
+	held := n.Used.minus(n.Evictable).plus(b)
 	for t := range b {
 		n.Used[t] = min(max(n.Used[t]+b[t], held[t]), max(n.Budget[t], held[t]))
-		n.GivesWay[t] = n.Used[t] - held[t]
+		n.Evictable[t] = n.Used[t] - held[t]
 	}
 }
 
-// move does what a move says. Blocks stay where they were as cache that gives way.
-func (w *world) move(m *Move) {
+// move applies a migration. The source's copy becomes evictable.
+func (w *clusterModel) move(m *Move) {
 	s := w.session(m.Session)
 	a, b := w.node[m.From], w.node[m.To]
-	left, lands := s.Bytes, m.Lands
-	b.put(m.Lands)
-	s.Owner, s.Epoch = m.To, s.Epoch+1
+	left, lands := s.Bytes, m.Tiers
+	b.put(m.Tiers)
+	s.Owner = m.To
+	s.Epoch = s.Epoch + 1
 	for _, r := range s.Shared {
 		x := w.runAt(r, m.From)
 		if x >= 0 && w.runAt(r, m.To) < 0 {
 			var at TierBytes
 			size := w.u.Shared[r].Bytes
-			for _, t := range []Tier{NVMe, RAM, HBM} {
+			for _, t := range []int{NVMe, RAM, HBM} {
 				at[t] = min(size, lands[t])
 				size -= at[t]
 			}
 			lands = lands.minus(at)
 			w.u.Shared[r].At = append(w.u.Shared[r].At, RunAt{m.To, at})
 		}
+
 		if x >= 0 && w.users(r, m.From) == 0 {
 			left = left.plus(w.u.Shared[r].At[x].Bytes)
 			w.u.Shared[r].At = slices.Delete(w.u.Shared[r].At, x, x+1)
 		}
 	}
+
 	s.Bytes = lands
-	a.GivesWay = a.GivesWay.plus(left)
+	a.Evictable = a.Evictable.plus(left)
 	a.HitBytesPerSecond -= s.HitBytesPerSecond
 	b.HitBytesPerSecond += s.HitBytesPerSecond
 }
@@ -102,14 +104,16 @@ func applyPlan(u *Usage, p *Plan) *Usage {
 	for i := range p.Moves {
 		w.move(&p.Moves[i])
 	}
+
 	for _, c := range p.Copies {
-		w.node[c.To].put(c.Lands)
+		w.node[c.To].put(c.Tiers)
 		if n := w.node[c.From]; c.Hot {
 			n.SoleHotBytes -= c.Bytes
 		} else {
 			n.SoleColdBytes -= c.Bytes
 		}
 	}
+
 	for _, d := range p.Drops {
 		w.node[d.Node].SoleColdBytes -= d.Bytes
 	}
@@ -127,19 +131,21 @@ func checkPlan(t *testing.T, u *Usage, p *Plan, o Options) {
 			t.Errorf("reason %q", why)
 		}
 	}
+
 	fits := func(id NodeID, lands TierBytes) {
 		t.Helper()
 		n := w.node[id]
 		if n.Status != Up {
-			t.Errorf("%d gets something and is not up", id[0])
+			t.Errorf("target %d is not up", id[0])
 		}
-		held := n.Used.minus(n.GivesWay).plus(lands)
+		held := n.Used.minus(n.Evictable).plus(lands)
 		for tier, b := range lands {
-			if b < 0 || b > 0 && held[tier] > int64(o.Fill*float64(n.Budget[tier])) {
+			if b < 0 || (b > 0 && held[tier] > int64(o.Fill*float64(n.Budget[tier]))) {
 				t.Errorf("tier %d of node %d holds %d of %d", tier, id[0], held[tier], n.Budget[tier])
 			}
 		}
 	}
+
 	var bytes int64
 	for i := range p.Moves {
 		m := &p.Moves[i]
@@ -147,29 +153,34 @@ func checkPlan(t *testing.T, u *Usage, p *Plan, o Options) {
 		if m.From != s.Owner || m.From == m.To || m.Epoch != s.Epoch {
 			t.Fatalf("move %+v of %+v", m, s)
 		}
-		if want := w.lacks(s, m.To); m.Bytes != want || m.Lands.Sum() != want {
-			t.Fatalf("move of %d bytes that land as %v, want %d", m.Bytes, m.Lands, want)
+		if want := w.lacks(s, m.To); m.Bytes != want || m.Tiers.Sum() != want {
+			t.Fatalf("move of %d bytes that land as %v, want %d", m.Bytes, m.Tiers, want)
 		}
-		fits(m.To, m.Lands)
+
+		fits(m.To, m.Tiers)
 		oneLine(m.Why)
 		w.move(m)
 		bytes += m.Bytes
 	}
+
 	for _, c := range p.Copies {
-		if c.Lands.Sum() != c.Bytes || c.Bytes <= 0 || c.From == c.To {
+		if c.Tiers.Sum() != c.Bytes || c.Bytes <= 0 || c.From == c.To {
 			t.Errorf("copy %+v", c)
 		}
-		fits(c.To, c.Lands)
-		w.node[c.To].put(c.Lands)
+		fits(c.To, c.Tiers)
+		w.node[c.To].put(c.Tiers)
 		oneLine(c.Why)
 		bytes += c.Bytes
 	}
+
 	for _, x := range p.Unplaced {
 		oneLine(x.Why)
 	}
+
 	for _, x := range p.Drops {
 		oneLine(x.Why)
 	}
+
 	if p.Bytes != bytes {
 		t.Errorf("a plan of %d bytes says %d", bytes, p.Bytes)
 	}

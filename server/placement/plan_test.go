@@ -24,6 +24,7 @@ func TestPlans(t *testing.T) {
 				u = parseUsage(t, d)
 				return ""
 			}
+
 			var p *Plan
 			var err error
 			o := parseOptions(t, d)
@@ -46,6 +47,7 @@ func TestPlans(t *testing.T) {
 			if err != nil {
 				return fmt.Sprintf("%v (no target: %v)\n", err, errors.Is(err, ErrNoTarget))
 			}
+
 			checkPlan(t, u, p, o)
 			if d.HasArg("apply") {
 				u = applyPlan(u, p)
@@ -110,7 +112,7 @@ func parseUsage(t *testing.T, d *datadriven.TestData) *Usage {
 				case "used":
 					n.Used = parseTiers(t, v)
 				case "gives":
-					n.GivesWay = parseTiers(t, v)
+					n.Evictable = parseTiers(t, v)
 				case "draining":
 					n.Status = Draining
 				case "down":
@@ -171,17 +173,39 @@ func parseUsage(t *testing.T, d *datadriven.TestData) *Usage {
 func planText(p *Plan) string {
 	var b strings.Builder
 	for _, m := range p.Moves {
-		fmt.Fprintf(&b, "move %s %d -> %d, %d bytes to %v: %s\n", m.Session, m.From[0], m.To[0], m.Bytes, m.Lands, m.Why)
+		fmt.Fprintf(
+			&b,
+			"move %s %d -> %d, %d bytes to %v: %s\n",
+			m.Session,
+			m.From[0],
+			m.To[0],
+			m.Bytes,
+			m.Tiers,
+			m.Why,
+		)
 	}
+
 	for _, c := range p.Copies {
-		fmt.Fprintf(&b, "copy %d -> %d, hot %v, %d bytes to %v: %s\n", c.From[0], c.To[0], c.Hot, c.Bytes, c.Lands, c.Why)
+		fmt.Fprintf(
+			&b,
+			"copy %d -> %d, hot %v, %d bytes to %v: %s\n",
+			c.From[0],
+			c.To[0],
+			c.Hot,
+			c.Bytes,
+			c.Tiers,
+			c.Why,
+		)
 	}
+
 	for _, x := range p.Drops {
 		fmt.Fprintf(&b, "drop at %d: %s\n", x.Node[0], x.Why)
 	}
+
 	for _, x := range p.Unplaced {
 		fmt.Fprintf(&b, "stays at %d: %q, %d bytes: %s\n", x.Node[0], x.Session, x.Bytes, x.Why)
 	}
+
 	if b.Len() == 0 {
 		b.WriteString("nothing to do\n")
 	}

@@ -44,7 +44,7 @@ func chooseScript(t *testing.T, d *datadriven.TestData) string {
 			case name == "speed":
 				_, err = fmt.Sscan(value, &c.BytesPerSecond)
 			case name == "out":
-				c.Out = true
+				c.Excluded = true
 			}
 			if err != nil {
 				d.Fatalf(t, "%q: %v", line, err)
@@ -52,6 +52,7 @@ func chooseScript(t *testing.T, d *datadriven.TestData) string {
 		}
 		copies = append(copies, c)
 	}
+
 	var out strings.Builder
 	for {
 		i, ok := ChooseCopy(copies, bytes)
@@ -59,7 +60,7 @@ func chooseScript(t *testing.T, d *datadriven.TestData) string {
 			return out.String() + "none\n"
 		}
 		fmt.Fprintf(&out, "%d\n", copies[i].Node[0])
-		copies[i].Out = true
+		copies[i].Excluded = true
 	}
 }
 
@@ -73,6 +74,7 @@ func healthScript(t *testing.T, d *datadriven.TestData) string {
 		if err != nil {
 			d.Fatalf(t, "%q: %v", line, err)
 		}
+
 		now := start.Add(at)
 		switch f[0] {
 		case "fail":
@@ -82,7 +84,8 @@ func healthScript(t *testing.T, d *datadriven.TestData) string {
 		case "serve":
 			h = h.Served()
 		}
-		fmt.Fprintf(&out, "out %v, due %v", h.Out(), h.Due(now))
+
+		fmt.Fprintf(&out, "out %v, due %v", h.Unhealthy(), h.ProbeDue(now))
 		if !h.ProbeAt.IsZero() {
 			fmt.Fprintf(&out, ", probe at %v", h.ProbeAt.Sub(start))
 		}

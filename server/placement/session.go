@@ -8,20 +8,20 @@ import (
 // SessionID is the name of a session.
 type SessionID string
 
-// Epoch is the fencing number of a session's ownership: it rises by one with each
-// change of the owner, and what is done under an older one changes nothing.
+// Epoch is a session's fencing token. It increases with every ownership change, and commands from
+// an older epoch are rejected.
 type Epoch uint64
 
-// MoveID names one move of a session.
-type MoveID [16]byte
+// MigrationID identifies one migration of a session.
+type MigrationID [16]byte
 
-// String is lower-case hex.
-func (id MoveID) String() string { return hex.EncodeToString(id[:]) }
+// String returns the ID in hex.
+func (id MigrationID) String() string { return hex.EncodeToString(id[:]) }
 
-// Errors of planning.
+// Planning errors.
 var (
-	// ErrNoTarget: no node may take what is to be moved.
-	ErrNoTarget = errors.New("no node can take it")
-	// ErrUnknownNode: the usage does not name the node.
+	// ErrNoTarget means that no node can receive data.
+	ErrNoTarget = errors.New("no eligible target node")
+	// ErrUnknownNode means that a node is not in the Usage.
 	ErrUnknownNode = errors.New("unknown node")
 )

@@ -1,22 +1,22 @@
 package placement
 
-import "time"
+import (
+	"cmp"
+	"time"
+)
 
-// Tier is a tier, from fast to slow.
-type Tier uint8
-
-// Tiers.
+// Indexes into TierBytes, from fast to slow.
 const (
-	HBM Tier = iota
+	HBM = iota
 	RAM
 	NVMe
 	tierCount
 )
 
-// TierBytes are bytes by tier.
+// TierBytes holds a byte count per local tier.
 type TierBytes [tierCount]int64
 
-// Sum is all of them.
+// Sum returns the total over all tiers.
 func (b TierBytes) Sum() int64 { return b[HBM] + b[RAM] + b[NVMe] }
 
 func (b TierBytes) plus(c TierBytes) TierBytes {
@@ -33,44 +33,40 @@ func (b TierBytes) minus(c TierBytes) TierBytes {
 	return b
 }
 
-// NodeUsage is a node as a planner sees it.
+// NodeUsage is the planner's view of a node.
 type NodeUsage struct {
 	ID     NodeID
-	Name   string     // for people; "": its short id
-	Status NodeStatus // only what is Up is given anything
+	Name   string     // display name; defaults to the short ID
+	Status NodeStatus // only Up nodes receive data
 
 	Budget TierBytes
 	Used   TierBytes
-	// GivesWay is the part of Used that is evicted without a loss when room is needed:
-	// blocks of no living session that are not pinned and have another copy, or are cold.
-	// A cache is always full, so room is what is free or gives way.
-	GivesWay TierBytes
+	// Evictable is the part of Used that counts as free space: unpinned blocks outside sessions
+	// that are cold or replicated.
+	Evictable TierBytes
 
-	BytesPerSecond    int64 // that it sends or receives; 0: not known, all count alike
-	HitBytesPerSecond int64 // of fetches that it serves, those of its sessions included
+	BytesPerSecond    int64 // link bandwidth; 0 if unknown
+	HitBytesPerSecond int64 // hit throughput, including that of its sessions
 
-	// Bytes of blocks that no session has and that no other node holds. Hot: those
-	// that were used lately, by whoever says so.
+	// Bytes of unreplicated blocks outside sessions.
 	SoleHotBytes, SoleColdBytes int64
 }
 
-// SessionUsage is a session as a planner sees it. Each block counts once, in the tier
-// that it is read from.
+// SessionUsage is the planner's view of a session. Each block counts in its fastest tier.
 type SessionUsage struct {
 	ID       SessionID
 	Owner    NodeID
 	Epoch    Epoch
-	Bytes    TierBytes // of blocks that no other session has
-	Shared   []int32   // runs of blocks that others have too, as indexes into Usage.Shared
+	Bytes    TierBytes // unshared blocks
+	Shared   []int32   // indexes into Usage.Shared
 	Tokens   int64
 	Idle     time.Duration // since it was used
 	Priority int           // 0 to 100
-	// HitBytesPerSecond is what is fetched of it. It moves with it.
+	// HitBytesPerSecond is the hit throughput, which follows the session when it migrates.
 	HitBytesPerSecond int64
 }
 
-// SharedRun is a run of blocks that several sessions begin with. It is copied to a
-// node once.
+// SharedRun is part of a prefix that several sessions share. It is copied to each node only once.
 type SharedRun struct {
 	Bytes int64
 	At    []RunAt // nodes that hold it
@@ -79,41 +75,39 @@ type SharedRun struct {
 // RunAt is a run at one node.
 type RunAt struct {
 	Node  NodeID
-	Bytes TierBytes // their sum is the run's
+	Bytes TierBytes // sums to SharedRun.Bytes
 }
 
-// Usage is what a plan is made from.
+// Usage is the planner's input.
 type Usage struct {
 	Nodes    []NodeUsage
 	Sessions []SessionUsage
 	Shared   []SharedRun
 }
 
-// Weights say what a balance is about. All zero: bytes alone.
+// Weights defines the load that a rebalance evens out. The zero value considers only bytes.
 type Weights struct {
-	Bytes       float64 // of blocks that do not give way
-	HotSessions float64 // sessions that were used within Options.HotWithin
-	HitTraffic  float64 // bytes a second of fetches
+	Bytes       float64 // bytes that cannot be evicted
+	HotSessions float64 // sessions used within Options.HotWindow
+	HitTraffic  float64 // hit throughput
 }
 
-// Options bound a plan. The zero value has the defaults.
+// Options tunes the planner. Zero values select the defaults.
 type Options struct {
 	Weights Weights
-	// Slack is how far a node may be above its share before anything moves, and what
-	// a move of nothing but shared blocks is worth. 0: 0.10. A plan goes on to half of it,
-	// so that the plan after next does not undo it when usage has moved a little.
+	// Slack is how far a node may exceed its share before sessions move; the default is 0.10. For
+	// hysteresis, a plan continues down to half of it.
 	Slack float64
-	// Fill is how much of a tier's budget a plan uses. 0: 0.95.
+	// Fill is the usable fraction of each tier. The default is 0.95.
 	Fill float64
-	// HotWithin is how long after its last use a session is hot. 0: one minute.
-	HotWithin time.Duration
-	// MaxMoves and MaxBytes end a plan: what is left is for the next one. 0: no limit.
+	// HotWindow is how long a session stays hot after its last use. The default is one minute.
+	HotWindow time.Duration
+	// MaxMoves and MaxBytes truncate the plan. 0 means unlimited.
 	MaxMoves int
 	MaxBytes int64
-	// BytesPerSecond is what a node may spend on moves, for the time that a plan is
-	// expected to take. 0: all that it has.
+	// BytesPerSecond caps each node's bandwidth in the duration estimate. 0 means no cap.
 	BytesPerSecond int64
-	// DropCold says that a drain does not copy sole copies that are cold.
+	// DropCold makes a drain discard unreplicated cold blocks.
 	DropCold bool
 }
 
@@ -121,14 +115,8 @@ func (o Options) withDefaults() Options {
 	if o.Weights == (Weights{}) {
 		o.Weights.Bytes = 1
 	}
-	if o.Slack == 0 {
-		o.Slack = 0.10
-	}
-	if o.Fill == 0 {
-		o.Fill = 0.95
-	}
-	if o.HotWithin == 0 {
-		o.HotWithin = time.Minute
-	}
+	o.Slack = cmp.Or(o.Slack, 0.10)
+	o.Fill = cmp.Or(o.Fill, 0.95)
+	o.HotWindow = cmp.Or(o.HotWindow, time.Minute)
 	return o
 }

@@ -9,31 +9,34 @@ import (
 type NodeInfo struct {
 	ID          NodeID
 	Incarnation Incarnation
-	Name        string // for people
+	Name        string // display name
 	PeerAddress string // host:port of its peer port
-	RPCAddress  string // host:port of its gRPC port; "": it has none
-	Seen        bool   // it answers
-	Left        bool   // it is leaving, or left, in good order
+	RPCAddress  string // host:port of its gRPC port, if any
+	Seen        bool   // currently alive
+	Left        bool   // announced its departure
 	Since       time.Time
 }
 
-// View is the cluster as gossip sees it at one moment: a hint about who is
-// alive, never more. It is immutable and may be shared.
+// View is an immutable snapshot of gossip membership. It is only a hint.
 type View struct {
-	Version uint64     // rises with each change
-	Nodes   []NodeInfo // in order of id; this node included
+	Version uint64     // increases with every change
+	Nodes   []NodeInfo // sorted by ID; includes the local node
 }
 
 // Find returns the record of a node.
 func (v *View) Find(id NodeID) (NodeInfo, bool) {
-	i, ok := slices.BinarySearchFunc(v.Nodes, id, func(n NodeInfo, id NodeID) int { return slices.Compare(n.ID[:], id[:]) })
+	i, ok := slices.BinarySearchFunc(
+		v.Nodes,
+		id,
+		func(n NodeInfo, id NodeID) int { return slices.Compare(n.ID[:], id[:]) },
+	)
 	if !ok {
 		return NodeInfo{}, false
 	}
 	return v.Nodes[i], true
 }
 
-// Members is the view as decisions about voters need it.
+// Members converts the view for NextChange and NextNodeActions.
 func (v *View) Members(now time.Time) []Member {
 	out := make([]Member, len(v.Nodes))
 	for i, n := range v.Nodes {

@@ -11,11 +11,10 @@ import (
 	"github.com/cockroachdb/datadriven"
 )
 
-// TestVoters replays scripts: a line per node, "1 voter" is a replica with a
-// vote, "2 follower" one without, "3" a member that is no replica; then "seen"
-// (default), "gone 12s" or "left"; "silent 12s": gossip sees it, and its replica does not follow
-// the leader; "unseen": the reverse; "drained": an operator emptied it; "forgotten": the
-// directory has no record of it. Node 1 leads unless the command says so.
+// TestVoters runs scripts with one node per line: "1 voter", "2 follower", or "3" for a member that
+// is not a replica. Optional flags are "seen" (the default), "gone 12s", "left", "silent 12s"
+// (gossip only), "unseen" (Raft only), "drained" and "forgotten" (no node record). Node 1 leads by
+// default.
 func TestVoters(t *testing.T) {
 	datadriven.RunTest(t, "testdata/voters", func(t *testing.T, d *datadriven.TestData) string {
 		leader := 1
@@ -28,7 +27,9 @@ func TestVoters(t *testing.T) {
 			if _, err := fmt.Sscan(f[0], &n); err != nil {
 				d.Fatalf(t, "%q: %v", line, err)
 			}
-			m, r := Member{ID: NodeID{n}, Seen: true}, Replica{ID: NodeID{n}, Follows: true}
+
+			m := Member{ID: NodeID{n}, Seen: true}
+			r := Replica{ID: NodeID{n}, Follows: true}
 			for i, word := range f[1:] {
 				switch word {
 				case "voter":
@@ -38,20 +39,25 @@ func TestVoters(t *testing.T) {
 				case "forgotten":
 					r.Unknown = true
 				case "left":
-					m.Left, m.Seen = true, false
+					m.Left = true
+					m.Seen = false
 				case "unseen":
-					m.Seen, m.Gone = false, time.Hour
+					m.Seen = false
+					m.Gone = time.Hour
 				case "gone", "silent":
 					since, err := time.ParseDuration(f[i+2])
 					if err != nil {
 						d.Fatalf(t, "%q: %v", line, err)
 					}
-					r.Follows, r.Away = false, since
+					r.Follows = false
+					r.Away = since
 					if word == "gone" {
-						m.Seen, m.Gone = false, since
+						m.Seen = false
+						m.Gone = since
 					}
 				}
 			}
+
 			members = append(members, m)
 			if len(f) > 1 {
 				replicas = append(replicas, r)
@@ -61,9 +67,8 @@ func TestVoters(t *testing.T) {
 	})
 }
 
-// Whatever nodes there are, which of them are drained or gone and who leads: no change
-// takes a quorum away that was there, changes come to an end, and then all that were drained
-// can be stopped at once without a loss of quorum, the leader too, whoever else is gone.
+// For any configuration, the changes preserve the quorum and terminate. Afterwards all drained
+// nodes can be stopped together.
 func TestVotersKeepTheQuorum(t *testing.T) {
 	r := rand.New(rand.NewPCG(1, 2))
 	settled := 0
@@ -73,17 +78,22 @@ func TestVotersKeepTheQuorum(t *testing.T) {
 		down := 0
 		for i := range 1 + r.IntN(9) {
 			id := NodeID{byte(i + 1)}
-			m, x := Member{ID: id, Seen: true}, Replica{ID: id, Voter: i == 0 || i < 5 && r.IntN(3) > 0, Follows: true, Drained: r.IntN(3) == 0}
+			m := Member{ID: id, Seen: true}
+			x := Replica{ID: id, Voter: i == 0 || i < 5 && r.IntN(3) > 0, Follows: true, Drained: r.IntN(3) == 0}
 			if i > 0 && r.IntN(4) == 0 {
-				if m.Seen = r.IntN(2) == 0; !m.Seen {
-					m.Gone, m.Left = time.Minute, r.IntN(3) == 0
+				m.Seen = r.IntN(2) == 0
+				if !m.Seen {
+					m.Gone = time.Minute
+					m.Left = r.IntN(3) == 0
 				}
-				x.Follows, x.Away = false, []time.Duration{time.Second, time.Minute}[r.IntN(2)]
+				x.Follows = false
+				x.Away = []time.Duration{time.Second, time.Minute}[r.IntN(2)]
 				down++
 			}
 			members = append(members, m)
 			replicas = append(replicas, x)
 		}
+
 		self := NodeID{1}
 		counts := func() (voters, answer, good, staying int) {
 			for _, x := range replicas {
@@ -102,6 +112,7 @@ func TestVotersKeepTheQuorum(t *testing.T) {
 			}
 			return voters, answer, good, staying
 		}
+
 		before := describe(replicas)
 		had, answered, _, _ := counts()
 		ended := false
@@ -111,13 +122,16 @@ func TestVotersKeepTheQuorum(t *testing.T) {
 				ended = true
 				break
 			}
+
 			voters, answer, _, _ := counts()
-			if to := replicas[slices.IndexFunc(replicas, func(x Replica) bool { return x.ID == c.Node })]; (c.Kind == Promote || c.Kind == HandOver) && (!to.Follows) {
+			if to := replicas[slices.IndexFunc(replicas, func(x Replica) bool { return x.ID == c.Node })]; (c.Kind == Promote || c.Kind == HandOver) &&
+				(!to.Follows) {
 				t.Fatalf("%s %d, which does not follow: %s", c.Kind, c.Node[0], before)
 			}
 			if c.Kind == HandOver {
 				self = c.Node
 			}
+
 			replicas = changed(replicas, c)
 			if v, a, _, _ := counts(); answer > voters/2 && a <= v/2 {
 				t.Fatalf("%s %d takes the quorum: %s", c.Kind, c.Node[0], before)
@@ -126,11 +140,15 @@ func TestVotersKeepTheQuorum(t *testing.T) {
 				t.Fatalf("the leader has no vote: %s", before)
 			}
 		}
+
 		if !ended {
 			t.Fatalf("never settles: %s", before)
 		}
+
 		voters, answer, good, staying := counts()
-		wait := slices.ContainsFunc(replicas, func(x Replica) bool { return x.Away == time.Second }) // it answers soon, or is given up
+
+		// It will recover or be replaced.
+		wait := slices.ContainsFunc(replicas, func(x Replica) bool { return x.Away == time.Second })
 		if !wait && voters%2 == 0 && answer > voters/2 {
 			t.Fatalf("%s becomes %s: an even number of voters", before, describe(replicas))
 		}
@@ -140,10 +158,19 @@ func TestVotersKeepTheQuorum(t *testing.T) {
 		if down > 0 {
 			settled++
 		}
-		if good <= voters/2 || slices.ContainsFunc(replicas, func(x Replica) bool { return x.ID == self && x.Drained }) {
-			t.Fatalf("%s, drained %v, becomes %s, led by %d: it cannot do without those", before, replicas, describe(replicas), self[0])
+
+		if good <= voters/2 ||
+			slices.ContainsFunc(replicas, func(x Replica) bool { return x.ID == self && x.Drained }) {
+			t.Fatalf(
+				"%s, drained %v, becomes %s, led by %d: the drained nodes are still needed",
+				before,
+				replicas,
+				describe(replicas),
+				self[0],
+			)
 		}
 	}
+
 	if settled < 1000 {
 		t.Errorf("%d cases only in which a node was gone", settled)
 	}
@@ -178,6 +205,7 @@ func changed(replicas []Replica, c Change) []Replica {
 			out = append(out, r)
 		}
 	}
+
 	if c.Kind == AddReplica {
 		out = append(out, Replica{ID: c.Node, Follows: true})
 	}

@@ -36,7 +36,7 @@ func checkOptions(opts *kvtierv1.PlanOptions) error {
 
 func toOptions(opts *kvtierv1.PlanOptions) placement.Options {
 	return placement.Options{
-		DropCold: opts.GetDropCold(), HotWithin: hotWindow(opts.GetHotWithinMs()),
+		DropCold: opts.GetDropCold(), HotWindow: hotWindow(opts.GetHotWithinMs()),
 		MaxMoves: dirstate.MaxPlanSteps / 2, // the other half is for copies
 	}
 }
@@ -80,7 +80,7 @@ func toProposal(p *placement.Plan) *kvtierv1.PlanProposal {
 				Bytes:   uint64(m.Bytes),
 				Why:     m.Why,
 			},
-			m.Lands,
+			m.Tiers,
 		)
 	}
 
@@ -95,7 +95,7 @@ func toProposal(p *placement.Plan) *kvtierv1.PlanProposal {
 				Hot:   c.Hot,
 				Why:   c.Why,
 			},
-			c.Lands,
+			c.Tiers,
 		)
 	}
 

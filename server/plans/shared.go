@@ -30,7 +30,7 @@ func encodeShared(c *placement.Chains) (out []*kvtierv1.SharedRun) {
 	for _, x := range c.Shared(maxSharedRuns) {
 		tip := cluster.ClaimKey(x.Tip.Namespace, x.Tip.Hash)
 		run := &kvtierv1.SharedRun{
-			Before:    uint32(x.Before + 1),
+			Before:    uint32(x.Parent + 1),
 			Tip:       binary.LittleEndian.Uint64(tip[:]),
 			HbmBytes:  uint64(x.Bytes[placement.HBM]),
 			RamBytes:  uint64(x.Bytes[placement.RAM]),

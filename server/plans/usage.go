@@ -235,7 +235,7 @@ func (r *Runner) localUsage(
 	return resp, nil
 }
 
-func tierIndex(t kvtierv1.Tier) (placement.Tier, bool) {
+func tierIndex(t kvtierv1.Tier) (int, bool) {
 	switch t {
 	case kvtierv1.Tier_TIER_HBM:
 		return placement.HBM, true
@@ -353,7 +353,7 @@ func decodeUsage(x *placement.NodeUsage, resp *kvtierv1.GetNodeUsageResponse) {
 		free := max(0, x.Used[t]-int64(use.GetSessionBytes()))
 		stays := min(free, hot)
 		hot -= stays
-		x.GivesWay[t] = free - stays
+		x.Evictable[t] = free - stays
 	}
 }
 

@@ -367,7 +367,7 @@ func TestStaleAppends(t *testing.T) {
 // shortTimeouts makes migrations time out quickly.
 func shortTimeouts(tc *testCluster) {
 	tc.configure = func(c *Config) {
-		c.Limits = migrate.Limits{AskWithin: time.Second, CopyWithin: 5 * time.Second, Within: 20 * time.Second}
+		c.Limits = migrate.Limits{QueryTimeout: time.Second, CopyStallTimeout: 5 * time.Second, Timeout: 20 * time.Second}
 	}
 }
 

@@ -84,7 +84,7 @@ func TestBlockQuotas(t *testing.T) {
 func TestLongCopy(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 2, func(tc *testCluster) {
-		tc.configure = func(c *Config) { c.Limits.CopyWithin = time.Second }
+		tc.configure = func(c *Config) { c.Limits.CopyStallTimeout = time.Second }
 	}, func(t *testing.T, tc *testCluster) {
 		a, b := tc.Nodes[0], tc.Nodes[1]
 		a.mustOpen("s", nil)
@@ -170,7 +170,7 @@ func TestMigrationToMissingTier(t *testing.T) {
 		a.grow("s", 1, 0, 10)
 		p, _, err := a.migrate("s", b, func(r *kvtierv1.MigrateSessionRequest) { r.Tier = kvtierv1.Tier_TIER_HBM })
 		if err != nil || p.GetState() != migrate.Aborted.String() ||
-			p.GetWhy() != "the target has not the tier that was asked for" {
+			p.GetWhy() != "the target does not have the requested tier" {
 			t.Errorf("%v, %v", p, err)
 		}
 		tc.owner("s", a)
@@ -264,7 +264,7 @@ func TestFailedMigrationsAreAudited(t *testing.T) {
 			r.Deadline = durationpb.New(3 * time.Second)
 		})
 
-		want(4, "maria: session move aborted t/s to node0: it took longer than it may")
+		want(4, "maria: session move aborted t/s to node0: the migration timed out")
 		for range maxAuditedFailures {
 			try("s", b, none)
 		}

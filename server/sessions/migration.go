@@ -29,7 +29,7 @@ const tickInterval = 50 * time.Millisecond
 type migration struct {
 	migrator *migrator
 	fullName string
-	id       placement.MoveID
+	id       placement.MigrationID
 	to       placement.NodeID
 	opts     migrationOptions
 	limiter  *cluster.RateLimiter
@@ -199,13 +199,13 @@ func (mg *migration) execute(actions []migrate.Action) {
 		switch action.Kind {
 		case migrate.Prepare, migrate.Freeze, migrate.Commit, migrate.Abort:
 			mg.workers.Go(func() { mg.propose(action) })
-		case migrate.Ask, migrate.Copy:
+		case migrate.Query, migrate.Copy:
 			ctx := mg.newWorkContext()
 			arrived := new(atomic.Int64) // a fresh counter, because a cancelled worker may still add to the old one
 			mg.arrived = arrived
 			mg.copyStart = time.Now()
 			mg.workers.Go(func() {
-				if action.Kind == migrate.Ask {
+				if action.Kind == migrate.Query {
 					mg.queryTarget(ctx, action)
 				} else {
 					mg.copyMissing(ctx, action, arrived)
@@ -353,7 +353,7 @@ func (mg *migration) queryTarget(ctx context.Context, action migrate.Action) {
 		mg.mu.Unlock()
 		event.Blocks = len(missing.rows)
 		event.Bytes = missing.bytes
-		event.Nowhere = missing.unavailable
+		event.Unavailable = missing.unavailable
 	}
 	mg.sendEvent(event)
 }
@@ -462,12 +462,12 @@ func (mg *migration) currentProgress() *kvtierv1.MoveProgress {
 	out := &kvtierv1.MoveProgress{
 		State:          p.State.String(),
 		Round:          uint32(p.Round),
-		LackedBytes:    uint64(p.Lacked),
+		LackedBytes:    uint64(p.Missing),
 		SentBytes:      uint64(p.Sent),
 		LeftBytes:      uint64(p.Left),
 		BytesPerSecond: uint64(p.Speed),
 		Pause:          durationpb.New(p.Pause),
-		NowhereBlocks:  uint64(p.Nowhere),
+		NowhereBlocks:  uint64(p.Unavailable),
 		Why:            p.Why,
 	}
 

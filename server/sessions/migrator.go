@@ -434,7 +434,7 @@ func (m *migrator) launch(rec *dirstate.Session, to placement.NodeID, opts migra
 		}
 		defer func() { <-m.slots }()
 		limits := m.cfg.Limits
-		limits.Within = opts.remaining() // time spent in the queue counts
+		limits.Timeout = opts.remaining() // time spent in the queue counts
 		fsm, actions := migrate.Start(mg.id, toRecord(rec), to, limits, time.Now())
 		mg.run(fsm, actions)
 	}()
@@ -493,14 +493,14 @@ func (m *migrator) optionsOf(rec *dirstate.Session) migrationOptions {
 func (m *migrator) resume(rec *dirstate.Session, startup bool) {
 	opts := m.optionsOf(rec)
 	limits := m.cfg.Limits
-	limits.Within = opts.remaining()
+	limits.Timeout = opts.remaining()
 	fsm, actions, ok := migrate.Resume(toRecord(rec), m.cfg.Self, limits, time.Now())
 	if !ok {
 		return
 	}
 
 	mg := newMigration(m, rec.GetSession(), targetOf(rec), opts)
-	mg.id = fsm.Move()
+	mg.id = fsm.ID()
 	mg.seen = true
 	mg.orphan = !startup
 	if err := m.register(mg); err != nil {

@@ -65,14 +65,14 @@ func (p *remote) candidate() placement.Copy {
 	defer p.mu.Unlock()
 	return placement.Copy{
 		Node: p.id, Distance: p.mu.rtt, QueuedBytes: p.assigned.Load() + p.mu.backlog,
-		BytesPerSecond: p.mu.speed, Out: p.mu.health.Out(),
+		BytesPerSecond: p.mu.speed, Excluded: p.mu.health.Unhealthy(),
 	}
 }
 
 func (p *remote) unhealthy() bool {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	return p.mu.health.Out()
+	return p.mu.health.Unhealthy()
 }
 
 // releaseBudget returns bytes to the per-peer and global budgets.
@@ -116,7 +116,7 @@ func (p *remote) recordPong(took time.Duration, backlog int64) {
 // markUnhealthy excludes the peer from source selection and closes its connections.
 func (p *remote) markUnhealthy(err error) {
 	p.mu.Lock()
-	wasUnhealthy := p.mu.health.Out()
+	wasUnhealthy := p.mu.health.Unhealthy()
 	p.mu.health = p.mu.health.Failed(time.Now())
 	control := p.mu.control
 	bulk := append([]*download(nil), p.mu.bulk...)
@@ -208,7 +208,7 @@ func (p *remote) bulkConn(ctx context.Context) (*download, error) {
 func (p *remote) existingBulkConn(turn int) (*download, error) {
 	p.mu.Lock()
 	defer p.mu.Unlock()
-	if p.mu.health.Out() {
+	if p.mu.health.Unhealthy() {
 		return nil, fmt.Errorf("node %s is marked unhealthy: %w", p.id.Short(), paging.ErrUnavailable)
 	}
 	p.mu.lastUsed = time.Now()
@@ -250,7 +250,7 @@ func (p *remote) state() PeerState {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	return PeerState{
-		Node: p.id, Out: p.mu.health.Out(), Failures: p.mu.health.Failures, Distance: p.mu.rtt,
+		Node: p.id, Out: p.mu.health.Unhealthy(), Failures: p.mu.health.Failures, Distance: p.mu.rtt,
 		BytesPerSecond: p.mu.speed, InFlightBytes: in,
 	}
 }

@@ -203,7 +203,7 @@ func (t *Transport) checkPeer(p *remote, now time.Time) {
 	c := p.mu.control
 	health := p.mu.health
 	idle := now.Sub(p.mu.lastUsed)
-	probe := c == nil && !p.mu.probing && (!health.Out() || health.Due(now))
+	probe := c == nil && !p.mu.probing && (!health.Unhealthy() || health.ProbeDue(now))
 	if probe {
 		select {
 		case t.probes <- struct{}{}:

@@ -84,10 +84,10 @@ func encodePlan(p *placement.Plan, nodes nodeList) ([]byte, error) {
 		f.Expected = p.Expected.String()
 	}
 	for _, m := range p.Moves {
-		f.Moves = append(f.Moves, planMove{string(m.Session), nodes.label(m.From), nodes.label(m.To), uint64(m.Epoch), tiersOf(m.Lands), m.Why})
+		f.Moves = append(f.Moves, planMove{string(m.Session), nodes.label(m.From), nodes.label(m.To), uint64(m.Epoch), tiersOf(m.Tiers), m.Why})
 	}
 	for _, c := range p.Copies {
-		f.Copies = append(f.Copies, planCopy{nodes.label(c.From), nodes.label(c.To), c.Hot, tiersOf(c.Lands), c.Why})
+		f.Copies = append(f.Copies, planCopy{nodes.label(c.From), nodes.label(c.To), c.Hot, tiersOf(c.Tiers), c.Why})
 	}
 	for _, d := range p.Drops {
 		f.Drops = append(f.Drops, planDrop{nodes.label(d.Node), d.Bytes, d.Why})
@@ -132,27 +132,27 @@ func decodePlan(data []byte, nodes nodeList) (*placement.Plan, error) {
 	seen := map[string]bool{}
 	for i, m := range f.Moves {
 		field := fmt.Sprintf("moves[%d]", i)
-		x := placement.Move{Session: placement.SessionID(m.Session), From: r.node(field, m.From), To: r.node(field, m.To), Epoch: placement.Epoch(m.Epoch), Lands: r.lands(field, m.Lands), Why: m.Why}
+		x := placement.Move{Session: placement.SessionID(m.Session), From: r.node(field, m.From), To: r.node(field, m.To), Epoch: placement.Epoch(m.Epoch), Tiers: r.lands(field, m.Lands), Why: m.Why}
 		r.check(m.Session != "" && m.Epoch > 0, "%s needs a session and its epoch", field)
 		r.check(x.From != x.To, "%s is from a node to itself", field)
 		r.check(!seen[m.Session] || m.Session == "", "%s moves session %q a second time", field, m.Session)
 		seen[m.Session] = true
-		x.Bytes = x.Lands.Sum()
+		x.Bytes = x.Tiers.Sum()
 		p.Bytes += x.Bytes
 		p.Moves = append(p.Moves, x)
 	}
 	for i, c := range f.Copies {
 		field := fmt.Sprintf("copies[%d]", i)
-		x := placement.SoleCopy{From: r.node(field, c.From), To: r.node(field, c.To), Hot: c.Hot, Lands: r.lands(field, c.Lands), Why: c.Why}
+		x := placement.BlockCopy{From: r.node(field, c.From), To: r.node(field, c.To), Hot: c.Hot, Tiers: r.lands(field, c.Lands), Why: c.Why}
 		r.check(x.From != x.To, "%s is from a node to itself", field)
-		x.Bytes = x.Lands.Sum()
+		x.Bytes = x.Tiers.Sum()
 		p.Bytes += x.Bytes
 		p.Copies = append(p.Copies, x)
 	}
 	for i, d := range f.Drops {
 		field := fmt.Sprintf("drops[%d]", i)
 		r.check(d.Bytes >= 0, "%s has negative size %d", field, d.Bytes)
-		p.Drops = append(p.Drops, placement.SoleDrop{Node: r.node(field, d.Node), Bytes: d.Bytes, Why: d.Why})
+		p.Drops = append(p.Drops, placement.BlockDrop{Node: r.node(field, d.Node), Bytes: d.Bytes, Why: d.Why})
 	}
 	for _, u := range f.Unplaced {
 		node, _ := nodes.find(u.Node) // informational; the node may have left

@@ -16,11 +16,11 @@ func TestPlanFile(t *testing.T) {
 	a, b := placement.NodeID{1}, placement.NodeID{2}
 	plan := &placement.Plan{
 		Moves: []placement.Move{
-			{Session: "s: 1", From: a, To: b, Epoch: 3, Bytes: 30, Lands: placement.TierBytes{0, 10, 20}, Why: "n1 is drained; n2 is at its share"},
+			{Session: "s: 1", From: a, To: b, Epoch: 3, Bytes: 30, Tiers: placement.TierBytes{0, 10, 20}, Why: "n1 is drained; n2 is at its share"},
 			{Session: "true", From: a, To: b, Epoch: 1, Why: "x"},
 		},
-		Copies:   []placement.SoleCopy{{From: a, To: b, Hot: true, Bytes: 7, Lands: placement.TierBytes{0, 7, 0}, Why: "y"}},
-		Drops:    []placement.SoleDrop{{Node: a, Bytes: 9, Why: "z"}},
+		Copies:   []placement.BlockCopy{{From: a, To: b, Hot: true, Bytes: 7, Tiers: placement.TierBytes{0, 7, 0}, Why: "y"}},
+		Drops:    []placement.BlockDrop{{Node: a, Bytes: 9, Why: "z"}},
 		Unplaced: []placement.Unplaced{{Session: "q", Node: a, Bytes: 5, Why: "no room"}, {Node: a, Bytes: 6, Why: "no room"}},
 		Bytes:    37, Expected: 1500 * time.Millisecond, More: true,
 	}

@@ -107,7 +107,7 @@ func proposalToPlan(p *admin.Proposal) (*placement.Plan, error) {
 		if s.Kind == "move" {
 			out.Moves = append(out.Moves, placement.Move{
 				Session: placement.SessionID(s.Session), From: node(s.From), To: node(s.To), Epoch: placement.Epoch(s.Epoch), Bytes: int64(s.Bytes),
-				Lands: placement.TierBytes{int64(s.HBMBytes), int64(s.RAMBytes), int64(s.NVMeBytes)}, Why: s.Why,
+				Tiers: placement.TierBytes{int64(s.HBMBytes), int64(s.RAMBytes), int64(s.NVMeBytes)}, Why: s.Why,
 			})
 		}
 	}

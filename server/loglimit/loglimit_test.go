@@ -1,4 +1,4 @@
-package placement
+package loglimit
 
 import (
 	"fmt"
@@ -6,8 +6,8 @@ import (
 	"time"
 )
 
-func TestSeldom(t *testing.T) {
-	s := Seldom{Every: time.Minute}
+func TestLimiter(t *testing.T) {
+	s := Limiter{Interval: time.Minute}
 	start := time.UnixMilli(1)
 	for _, c := range []struct {
 		after time.Duration
@@ -18,14 +18,15 @@ func TestSeldom(t *testing.T) {
 		{0, "a", 0, true}, {time.Second, "a", 0, false}, {2 * time.Second, "b", 0, true}, {59 * time.Second, "a", 0, false},
 		{time.Minute, "a", 2, true}, {61 * time.Second, "b", 0, false}, {3 * time.Minute, "a", 0, true}, {3 * time.Minute, "b", 1, true},
 	} {
-		if more, due := s.Due(c.kind, start.Add(c.after)); more != c.more || due != c.due {
+		if more, due := s.Allow(c.kind, start.Add(c.after)); more != c.more || due != c.due {
 			t.Errorf("%s after %v: %d, %v, want %d, %v", c.kind, c.after, more, due, c.more, c.due)
 		}
 	}
-	for i := range 10 * maxSeldom {
-		s.Due(fmt.Sprint(i), start)
-		if len(s.kinds) > maxSeldom {
-			t.Fatalf("%d kinds are kept, more than %d", len(s.kinds), maxSeldom)
+
+	for i := range 10 * maxKinds {
+		s.Allow(fmt.Sprint(i), start)
+		if len(s.kinds) > maxKinds {
+			t.Fatalf("%d kinds are kept, more than %d", len(s.kinds), maxKinds)
 		}
 	}
 }
