@@ -36,23 +36,31 @@ func TestAdmin(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if status.GetState() != "ready" || status.GetVersion() != "test" || status.GetAttachments() != 1 || status.GetLeases() != 1 || len(status.GetProblems()) != 0 {
+	if status.GetState() != "ready" || status.GetVersion() != "test" || status.GetAttachments() != 1 ||
+		status.GetLeases() != 1 ||
+		len(status.GetProblems()) != 0 {
 		t.Errorf("status: %v", status)
 	}
+
 	if got := status.GetCounters()["kvtier_tier_committed_blocks_total"]; got != 30 {
 		t.Errorf("committed blocks %v, want 30", got)
 	}
+
 	origin := ""
 	for _, c := range status.GetConfig() {
 		if c.GetName() == "ram" {
 			origin = c.GetValue() + " from " + c.GetOrigin()
 		}
 	}
+
 	if origin != "32MiB from flag" {
 		t.Errorf("ram is %q", origin)
 	}
+
 	tiers, err := admin.ListTiers(t.Context(), &kvtierv1.ListTiersRequest{})
-	if err != nil || len(tiers.GetTiers()) != 1 || tiers.GetTiers()[0].GetPageBytes() != 30*4096 || tiers.GetTiers()[0].GetLeasedBytes() != 3*4096 || tiers.GetTiers()[0].GetBlocks() != 30 {
+	if err != nil || len(tiers.GetTiers()) != 1 || tiers.GetTiers()[0].GetPageBytes() != 30*4096 ||
+		tiers.GetTiers()[0].GetLeasedBytes() != 3*4096 ||
+		tiers.GetTiers()[0].GetBlocks() != 30 {
 		t.Errorf("tiers: %v, %v", tiers, err)
 	}
 
@@ -65,28 +73,43 @@ func TestAdmin(t *testing.T) {
 		listed = append(listed, res.GetBlocks()...)
 		token = res.GetNextPageToken()
 	}
+
 	for i, b := range listed {
 		if i > 0 && bytes.Compare(listed[i-1].GetName(), b.GetName()) >= 0 {
 			t.Errorf("block %d is out of order", i)
 		}
 	}
+
 	if len(listed) != 30 || !bytes.Equal(listed[0].GetNamespaceId(), ns) || listed[0].GetTenant() != "default" {
 		t.Errorf("%d blocks listed, the first %v", len(listed), listed[0])
 	}
+
 	block, err := admin.GetBlock(t.Context(), &kvtierv1.GetBlockRequest{Name: hashes[4].String()[:20], Verify: true})
-	if err != nil || len(block.GetPages()) != 1 || block.GetPages()[0].GetVerdict() != "ok" || block.GetBlock().GetPosition() != 4 {
+	if err != nil || len(block.GetPages()) != 1 || block.GetPages()[0].GetVerdict() != "ok" ||
+		block.GetBlock().GetPosition() != 4 {
 		t.Errorf("block: %v, %v", block, err)
 	}
+
 	for name, want := range map[string]error{"abc": paging.ErrInvalid, "zzzzzz": paging.ErrInvalid, strings.Repeat("f", 64): paging.ErrNotFound} {
-		if _, err := admin.GetBlock(t.Context(), &kvtierv1.GetBlockRequest{Name: name}); !errors.Is(kvstatus.Err(err), want) {
+		if _, err := admin.GetBlock(
+			t.Context(),
+			&kvtierv1.GetBlockRequest{Name: name},
+		); !errors.Is(
+			kvstatus.Err(err),
+			want,
+		) {
 			t.Errorf("block %s: %v, want %v", name, err, want)
 		}
 	}
+
 	attachments, err := admin.ListAttachments(t.Context(), &kvtierv1.ListAttachmentsRequest{})
 	if err != nil || len(attachments.GetAttachments()) != 1 {
 		t.Fatal(attachments, err)
 	}
-	if a := attachments.GetAttachments()[0]; a.GetEngine() != "vllm 1.2" || a.GetGroup() != "g" || a.GetState() != "attached" || a.GetLeasedBytes() != 3*4096 || a.GetPid() == 0 {
+	if a := attachments.GetAttachments()[0]; a.GetEngine() != "vllm 1.2" || a.GetGroup() != "g" ||
+		a.GetState() != "attached" ||
+		a.GetLeasedBytes() != 3*4096 ||
+		a.GetPid() == 0 {
 		t.Errorf("attachment: %v", a)
 	}
 	e.release(l.GetLeaseId())
@@ -104,6 +127,7 @@ func TestCountersAreConsistent(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	requested, hits := 0, 0
 	for i := range 10 {
 		hashes := blockHashes(0, 4*(i+1)) // each request extends the one before it
@@ -114,7 +138,9 @@ func TestCountersAreConsistent(t *testing.T) {
 		if l.ID != 0 {
 			checkLease(t, l, hashes, 1)
 		}
-		requested, hits = requested+len(hashes), hits+4*i
+
+		requested = requested + len(hashes)
+		hits = hits + 4*i
 		write(t, c, ns, hashes)
 		m := scrape(t, "http://"+n.HTTPAddr().String()+"/metrics")
 		for name, want := range map[string]int{
@@ -144,10 +170,12 @@ func scrape(t testing.TB, url string) map[string]string {
 		t.Fatal(err)
 	}
 	defer res.Body.Close()
+
 	b, err := io.ReadAll(res.Body)
 	if err != nil || res.StatusCode != http.StatusOK {
 		t.Fatalf("%s: %v, %v\n%s", url, res.Status, err, b)
 	}
+
 	out := map[string]string{}
 	for line := range strings.Lines(string(b)) {
 		if i := strings.LastIndexByte(line, ' '); i > 0 && !strings.HasPrefix(line, "#") {
@@ -168,10 +196,12 @@ func TestMetricNames(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer res.Body.Close()
+
 	problems, err := promlint.New(res.Body).Lint()
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	for _, p := range problems {
 		t.Errorf("%s: %s", p.Metric, p.Text)
 	}
@@ -201,19 +231,22 @@ func TestHealthEndpoints(t *testing.T) {
 func TestIDPrefixes(t *testing.T) {
 	t.Parallel()
 	n := startNode(t, servertest.Config(t))
-	c, a := n.client(t, client.Config{Engine: "test"}), n.adminClient(t)
+	c := n.client(t, client.Config{Engine: "test"})
+	a := n.adminClient(t)
 	begins := map[string]paging.Namespace{} // by 4-digit prefix, until two collide
 	var ids []string
 	var digits string
 	for i := 0; ids == nil; i++ {
 		ns := testNamespace(1000, 1)
-		ns.Layout.Model, ns.Tenant = strconv.Itoa(i), "default"
+		ns.Layout.Model = strconv.Itoa(i)
+		ns.Tenant = "default"
 		digits = ns.ID().String()[:4]
 		other, known := begins[digits]
 		begins[digits] = ns
 		if !known {
 			continue
 		}
+
 		for _, x := range []paging.Namespace{other, ns} {
 			id, err := c.RegisterNamespace(t.Context(), x)
 			if err != nil {
@@ -223,6 +256,7 @@ func TestIDPrefixes(t *testing.T) {
 			ids = append(ids, id.String())
 		}
 	}
+
 	name := blockHashes(0, 1)[0].String()
 	for _, id := range ids {
 		for _, prefix := range []string{id, id[:16], strings.ToUpper(id[:17])} {
@@ -234,9 +268,12 @@ func TestIDPrefixes(t *testing.T) {
 			t.Errorf("its block: %+v, %v", b, err)
 		}
 	}
+
 	tells := func(err error) bool {
-		return errors.Is(err, paging.ErrInvalid) && strings.Contains(err.Error(), ids[0][:16]) && strings.Contains(err.Error(), ids[1][:16])
+		return errors.Is(err, paging.ErrInvalid) && strings.Contains(err.Error(), ids[0][:16]) &&
+			strings.Contains(err.Error(), ids[1][:16])
 	}
+
 	if _, err := a.Namespace(t.Context(), digits); !tells(err) {
 		t.Errorf("two namespaces: %v", err)
 	}
@@ -246,6 +283,7 @@ func TestIDPrefixes(t *testing.T) {
 	if _, err := a.Namespace(t.Context(), ids[0][:16]+"0000"); !errors.Is(err, paging.ErrUnknownNamespace) {
 		t.Errorf("none: %v", err)
 	}
+
 	for _, bad := range []string{"", "abc", "wxyz", name + "00"} {
 		if _, err := a.Namespace(t.Context(), bad); !errors.Is(err, paging.ErrInvalid) {
 			t.Errorf("%q: %v", bad, err)

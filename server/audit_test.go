@@ -28,12 +28,14 @@ func (a *auditor) expectRecord(who, what string, do func() error) {
 		a.t.Errorf("%s: %v", what, err)
 		return
 	}
+
 	var new []admin.AuditRecord
 	testutil.Eventually(a.t, "a record of "+what, func() bool {
 		records, err := a.admin.Audit(a.t.Context(), time.Time{}, 10_000)
 		if err != nil {
 			a.t.Fatal(err)
 		}
+
 		new = records[min(a.seen, len(records)):]
 		for _, r := range new {
 			if r.What == what {
@@ -54,9 +56,11 @@ func TestAuditRecordsTokenName(t *testing.T) {
 	tenants := twoTenants(t).Tenants
 	config := func(name, join string) config.Config {
 		cfg := clusterConfig(t, join)
-		cfg.Name, cfg.Tenants = name, tenants
+		cfg.Name = name
+		cfg.Tenants = tenants
 		return cfg
 	}
+
 	first := startNode(t, config("first", ""))
 	startNode(t, config("second", first.PeerAddr()))
 	third := startNode(t, config("third", first.PeerAddr()))
@@ -65,6 +69,7 @@ func TestAuditRecordsTokenName(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	hashes := blockHashes(0, 100)
 	write(t, local, ns, hashes)
 	open := func(name string, n int) {
@@ -76,27 +81,49 @@ func TestAuditRecordsTokenName(t *testing.T) {
 		defer s.Close()
 		appendAll(t, s, hashes[:n])
 	}
+
 	adminClient, err := admin.Open(withLongTimeouts(client.Config{Socket: first.Config.Socket, Token: tokenOps}))
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer adminClient.Close()
+
 	testutil.Eventually(t, "all nodes are up", func() bool {
 		nodes, err := adminClient.Nodes(t.Context())
-		return err == nil && len(nodes) == 3 && nodes[0].State == "up" && nodes[1].State == "up" && nodes[2].State == "up"
+		return err == nil && len(nodes) == 3 && nodes[0].State == "up" && nodes[1].State == "up" &&
+			nodes[2].State == "up"
 	})
+
 	const operator = "token on-call (operator of tenant b)"
 	a := &auditor{t: t, admin: adminClient}
 	migrate := func(session, to string, rate int64) error {
-		_, err := adminClient.MigrateSession(t.Context(), client.MigrateRequest{Session: session, Tenant: "a", To: to, MaxBytesPerSecond: rate}, func(*client.MigrationPlan, *client.MigrationProgress) {})
+		_, err := adminClient.MigrateSession(
+			t.Context(),
+			client.MigrateRequest{Session: session, Tenant: "a", To: to, MaxBytesPerSecond: rate},
+			func(*client.MigrationPlan, *client.MigrationProgress) {},
+		)
 		return err
 	}
+
 	apply := func(from, to testNode, session string, rate int64) (string, error) {
 		detail, err := adminClient.Session(t.Context(), "a", session)
 		if err != nil {
 			return "", err
 		}
-		return adminClient.ApplyPlan(t.Context(), []admin.PlanStep{{Kind: "move", Session: "a/" + session, From: detail.Owner, To: nodeID(t, adminClient, to), Epoch: detail.Epoch}}, admin.PlanOptions{NodeBytesPerSecond: rate})
+
+		return adminClient.ApplyPlan(
+			t.Context(),
+			[]admin.PlanStep{
+				{
+					Kind:    "move",
+					Session: "a/" + session,
+					From:    detail.Owner,
+					To:      nodeID(t, adminClient, to),
+					Epoch:   detail.Epoch,
+				},
+			},
+			admin.PlanOptions{NodeBytesPerSecond: rate},
+		)
 	}
 
 	open("moved", 10)
@@ -113,31 +140,62 @@ func TestAuditRecordsTokenName(t *testing.T) {
 		<-ended
 		return err
 	})
-	a.expectRecord(operator, "session closed by force", func() error { return adminClient.CloseSession(t.Context(), "a", "moved") })
+
+	a.expectRecord(
+		operator,
+		"session closed by force",
+		func() error { return adminClient.CloseSession(t.Context(), "a", "moved") },
+	)
 
 	a.expectRecord(operator, "session retention changed", func() error {
 		return adminClient.RetainSession(t.Context(), "a", "slow", client.Retention{Priority: 70, TTL: time.Hour})
 	})
-	a.expectRecord(operator, "rebalance started", func() error { _, err := apply(first, third, "slow", 10_000); return err })
-	a.expectRecord(operator, "rebalance cancelled", func() error { _, err := adminClient.CancelPlan(t.Context(), ""); return err })
+
+	a.expectRecord(
+		operator,
+		"rebalance started",
+		func() error { _, err := apply(first, third, "slow", 10_000); return err },
+	)
+	a.expectRecord(
+		operator,
+		"rebalance cancelled",
+		func() error { _, err := adminClient.CancelPlan(t.Context(), ""); return err },
+	)
 	testutil.Eventually(t, "its move has ended", func() bool {
 		s, err := adminClient.Session(t.Context(), "a", "slow")
 		return err == nil && s.State == "active"
 	})
+
 	a.expectRecord(operator, "session moved", func() error { _, err := apply(first, third, "slow", 0); return err })
 
 	drain := func() error {
-		_, err := adminClient.Drain(t.Context(), "third", admin.PlanOptions{}, false, func(*admin.Proposal, *admin.PlanStatus) {})
+		_, err := adminClient.Drain(
+			t.Context(),
+			"third",
+			admin.PlanOptions{},
+			false,
+			func(*admin.Proposal, *admin.PlanStatus) {},
+		)
 		return err
 	}
+
 	a.expectRecord(operator, "drain started", drain)
-	a.expectRecord(operator, "node undrained", func() error { _, err := adminClient.Undrain(t.Context(), "third"); return err })
+	a.expectRecord(
+		operator,
+		"node undrained",
+		func() error { _, err := adminClient.Undrain(t.Context(), "third"); return err },
+	)
 
 	var saved bytes.Buffer
 	if _, err := adminClient.SaveSnapshot(t.Context(), &saved); err != nil {
 		t.Fatal(err)
 	}
-	a.expectRecord(operator, "directory restored", func() error { _, _, err := adminClient.RestoreSnapshot(t.Context(), &saved); return err })
+
+	a.expectRecord(
+		operator,
+		"directory restored",
+		func() error { _, _, err := adminClient.RestoreSnapshot(t.Context(), &saved); return err },
+	)
 }
 
 func nodeID(t *testing.T, adminClient *admin.Client, n testNode) string {
@@ -146,6 +204,7 @@ func nodeID(t *testing.T, adminClient *admin.Client, n testNode) string {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	for _, x := range nodes {
 		if x.Name == n.Config.Name {
 			return x.Node
@@ -161,8 +220,10 @@ func TestAuditRecordsCertificateName(t *testing.T) {
 	t.Parallel()
 	ca := newAuthority(t, "c")
 	cfg := clusterConfig(t, "")
-	cfg.Tenants, cfg.Name = twoTenants(t).Tenants, "one"
-	cfg.TLS, cfg.Listen = tlsFiles(t), "127.0.0.1:0"
+	cfg.Tenants = twoTenants(t).Tenants
+	cfg.Name = "one"
+	cfg.TLS = tlsFiles(t)
+	cfg.Listen = "127.0.0.1:0"
 	cfg.TLS.ClientAuth = true
 	ca.node(cfg.TLS, "one")
 	n := startNode(t, cfg)
@@ -171,6 +232,7 @@ func TestAuditRecordsCertificateName(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	conf := &tls.Config{RootCAs: x509.NewCertPool(), Certificates: []tls.Certificate{cert}}
 	conf.RootCAs.AddCert(ca.pair.Leaf)
 	adminClient, err := admin.Open(withLongTimeouts(client.Config{Address: n.Addr().String(), TLS: conf}))
@@ -178,11 +240,13 @@ func TestAuditRecordsCertificateName(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer adminClient.Close()
+
 	engine := n.client(t, client.Config{Engine: "test", Token: tokenA})
 	ns, err := engine.RegisterNamespace(t.Context(), testNamespace(10000, 2))
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	for _, name := range []string{"own", "theirs"} {
 		s, err := engine.OpenSession(t.Context(), client.SessionOptions{Name: name, Namespace: ns})
 		if err != nil {
@@ -190,15 +254,22 @@ func TestAuditRecordsCertificateName(t *testing.T) {
 		}
 		s.Close()
 	}
+
 	if err := engine.CloseSession(t.Context(), "a", "own"); err != nil {
 		t.Fatal(err)
 	}
+
 	a := &auditor{t: t, admin: adminClient}
-	a.expectRecord("client maria (operator)", "session closed by force", func() error { return adminClient.CloseSession(t.Context(), "", "theirs") })
+	a.expectRecord(
+		"client maria (operator)",
+		"session closed by force",
+		func() error { return adminClient.CloseSession(t.Context(), "", "theirs") },
+	)
 	records, err := adminClient.Audit(t.Context(), time.Time{}, 100)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	for _, r := range records {
 		if r.Subject == "a/own" {
 			t.Errorf("an engine closing its own session was audited: %+v", r)

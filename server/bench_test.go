@@ -22,15 +22,20 @@ func BenchmarkFetch64(b *testing.B) {
 func benchmarkFetch(b *testing.B, unary bool) {
 	cfg := servertest.Config(b)
 	startChild(b, "node", cfg.Socket)
-	c, err := client.Open(b.Context(), client.Config{Socket: cfg.Socket, UnaryCalls: unary, StallTimeout: 5 * time.Second})
+	c, err := client.Open(
+		b.Context(),
+		client.Config{Socket: cfg.Socket, UnaryCalls: unary, StallTimeout: 5 * time.Second},
+	)
 	if err != nil {
 		b.Fatal(err)
 	}
 	defer c.Close()
+
 	ns, err := c.RegisterNamespace(b.Context(), testNamespace(4096, 1))
 	if err != nil {
 		b.Fatal(err)
 	}
+
 	hashes := blockHashes(0, 10240)
 	for at := 0; at < len(hashes); at += 64 {
 		for _, o := range write(b, c, ns, hashes[at:at+64]) {
@@ -39,6 +44,7 @@ func benchmarkFetch(b *testing.B, unary bool) {
 			}
 		}
 	}
+
 	var empty, fetch []time.Duration
 	at := 0
 	b.ReportAllocs()
@@ -47,6 +53,7 @@ func benchmarkFetch(b *testing.B, unary bool) {
 		if err := c.Renew(b.Context(), 0); err != nil {
 			b.Fatal(err)
 		}
+
 		empty = append(empty, time.Since(start))
 		req := client.FetchRequest{Namespace: ns, Hashes: hashes[at : at+64]}
 		start = time.Now()
@@ -58,6 +65,7 @@ func benchmarkFetch(b *testing.B, unary bool) {
 		l.ReleaseAsync()
 		at = (at + 64) % len(hashes)
 	}
+
 	mid := func(d []time.Duration) time.Duration { slices.Sort(d); return d[len(d)/2] }
 	e, f := mid(empty), mid(fetch)
 	b.ReportMetric(float64(e.Nanoseconds())/1e3, "empty-us")

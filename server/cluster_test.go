@@ -17,10 +17,9 @@ import (
 	"github.com/kvtier/kvtier/client/admin"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/paging/testutil"
-	"github.com/kvtier/kvtier/server/config"
-
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server"
+	"github.com/kvtier/kvtier/server/config"
 	"github.com/kvtier/kvtier/server/servertest"
 )
 
@@ -30,8 +29,10 @@ func clusterConfig(t testing.TB, join string) config.Config {
 	cfg := servertest.Config(t)
 	cfg.Dir = filepath.Join(filepath.Dir(cfg.Socket), "data")
 	cfg.NVMeBytes = 64 << 20
-	cfg.PeerListen, cfg.GossipListen = "127.0.0.1:0", "127.0.0.1:0"
-	cfg.Bootstrap, cfg.Join = join == "", join
+	cfg.PeerListen = "127.0.0.1:0"
+	cfg.GossipListen = "127.0.0.1:0"
+	cfg.Bootstrap = join == ""
+	cfg.Join = join
 	return cfg
 }
 
@@ -51,7 +52,12 @@ func fetchPrefix(t testing.TB, c *client.Client, ns paging.NamespaceID, hashes [
 func TestThreeNodesAreOneCache(t *testing.T) {
 	t.Parallel()
 	first := startNode(t, clusterConfig(t, ""))
-	nodes := []testNode{first, startNode(t, clusterConfig(t, first.PeerAddr())), startNode(t, clusterConfig(t, first.PeerAddr()))}
+	nodes := []testNode{
+		first,
+		startNode(t, clusterConfig(t, first.PeerAddr())),
+		startNode(t, clusterConfig(t, first.PeerAddr())),
+	}
+
 	clients := make([]*client.Client, len(nodes))
 	var ns paging.NamespaceID
 	for i, n := range nodes {
@@ -61,13 +67,19 @@ func TestThreeNodesAreOneCache(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
+
 	for i, c := range clients {
 		write(t, c, ns, blockHashes(100*i, 20))
 	}
+
 	for i, c := range clients {
 		for j := range clients {
 			hashes := blockHashes(100*j, 20)
-			testutil.Eventually(t, "every node sees every block", func() bool { return fetchPrefix(t, c, ns, hashes, 2) == 20 })
+			testutil.Eventually(
+				t,
+				"every node sees every block",
+				func() bool { return fetchPrefix(t, c, ns, hashes, 2) == 20 },
+			)
 		}
 		if m := nodes[i].Metrics(); m.Hierarchy.RemotePages != 80 {
 			t.Errorf("node %d fetched %d remote pages, want 80", i, m.Hierarchy.RemotePages)
@@ -83,16 +95,22 @@ func TestThreeNodesAreOneCache(t *testing.T) {
 	if err := clients[1].Close(); err != nil {
 		t.Error(err)
 	}
+
 	if err := nodes[1].Stop(); err != nil {
 		t.Fatal(err)
 	}
 	if got := fetchPrefix(t, clients[2], ns, own, 2); got != 0 {
 		t.Errorf("fetched %d blocks from a stopped node", got)
 	}
+
 	again := nodes[1].Config
 	again.Join = ""
 	nodes[1] = startNode(t, again)
-	testutil.Eventually(t, "the restarted node's blocks are available", func() bool { return fetchPrefix(t, clients[2], ns, own, 2) == 20 })
+	testutil.Eventually(
+		t,
+		"the restarted node's blocks are available",
+		func() bool { return fetchPrefix(t, clients[2], ns, own, 2) == 20 },
+	)
 }
 
 func TestJoinWithUnreachableSeed(t *testing.T) {
@@ -130,20 +148,24 @@ func TestExplain(t *testing.T) {
 	cfg.ClaimsGrace = 5 * time.Second
 	first := startNode(t, cfg)
 	second := startNode(t, clusterConfig(t, first.PeerAddr()))
-	c1, c2 := first.client(t, client.Config{Engine: "test"}), second.client(t, client.Config{Engine: "test"})
+	c1 := first.client(t, client.Config{Engine: "test"})
+	c2 := second.client(t, client.Config{Engine: "test"})
 	ns, err := c1.RegisterNamespace(t.Context(), testNamespace(10000, 2))
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	if _, err := c2.RegisterNamespace(t.Context(), testNamespace(10000, 2)); err != nil {
 		t.Fatal(err)
 	}
+
 	other := testNamespace(10000, 2)
 	other.Layout.Model = "another"
 	otherNS, err := c2.RegisterNamespace(t.Context(), other)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	hashes := blockHashes(0, 7)
 	write(t, c1, ns, hashes[:1])
 	write(t, c1, ns, hashes[1:2])
@@ -154,13 +176,19 @@ func TestExplain(t *testing.T) {
 	if err != nil {
 		t.Fatal(demoted, err)
 	}
+
 	if _, err := c2.Drop(t.Context(), ns, hashes[3:4]); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := c1.WriteBlocks(t.Context(), client.ReserveRequest{Namespace: ns, Hashes: hashes[6:7], Parts: 1}, client.CommitOptions{},
-		func(row, part int, dst []byte) error { fillPage(dst, hashes[6], part); return nil }); err != nil {
+	if _, err := c1.WriteBlocks(
+		t.Context(),
+		client.ReserveRequest{Namespace: ns, Hashes: hashes[6:7], Parts: 1},
+		client.CommitOptions{},
+		func(row, part int, dst []byte) error { fillPage(dst, hashes[6], part); return nil },
+	); err != nil {
 		t.Fatal(err)
 	}
+
 	a := first.adminClient(t)
 	want := []string{"hit_here", "hit_disk", "hit_remote", "dropped", "layout_differs", "never_stored", "part_missing"}
 	testutil.Eventually(t, "every block is explained", func() bool {
@@ -175,9 +203,11 @@ func TestExplain(t *testing.T) {
 		t.Logf("%v", got)
 		return slices.Equal(got, want) && x.Usable == 3 && strings.Contains(x.Blocks[4].Text, "model: ")
 	})
+
 	if _, err := a.Explain(t.Context(), admin.ExplainRequest{Tokens: []uint32{1}}); !errors.Is(err, paging.ErrInvalid) {
 		t.Errorf("tokens without a namespace: %v", err)
 	}
+
 	// A slow peer is omitted from a response, so retry.
 	testutil.Eventually(t, "both nodes report their usage", func() bool {
 		nodes, err := a.Nodes(t.Context())
@@ -185,14 +215,18 @@ func TestExplain(t *testing.T) {
 			return n.State != "up" || !n.Reachable || len(n.Tiers) != 2 || n.Claims == 0
 		})
 	})
+
 	s, err := a.Status(t.Context())
 	if err != nil || s.Cluster == nil || s.Cluster.Leader == "" || s.Cluster.NodesSeen != 2 || s.Cluster.Claims == 0 {
 		t.Errorf("status: %+v, %v", s.Cluster, err)
 	}
+
 	testutil.Eventually(t, "every block is located", func() bool {
 		at, usable, err := c2.Locate(t.Context(), ns, hashes[:3], false)
-		return err == nil && usable == 3 && len(at) == 2 && at[0].Usable == 2 && at[0].Tiers[client.TierRAM] == 1 && at[0].Tiers[client.TierNVMe] == 2
+		return err == nil && usable == 3 && len(at) == 2 && at[0].Usable == 2 && at[0].Tiers[client.TierRAM] == 1 &&
+			at[0].Tiers[client.TierNVMe] == 2
 	})
+
 	verdict := func(name paging.BlockHash) string {
 		x, err := a.Explain(t.Context(), admin.ExplainRequest{Namespace: ns, Hashes: []paging.BlockHash{name}})
 		if err != nil {
@@ -200,6 +234,7 @@ func TestExplain(t *testing.T) {
 		}
 		return x.Blocks[0].Verdict
 	}
+
 	for i, seen := 0, false; !seen; i++ { // a stale claim lasts only milliseconds, so retry until one is observed
 		left := blockHashes(1000+i, 1)
 		write(t, c2, ns, left)
@@ -207,38 +242,57 @@ func TestExplain(t *testing.T) {
 		if _, err := c2.Drop(t.Context(), ns, left); err != nil {
 			t.Fatal(err)
 		}
-		if seen = verdict(left[0]) == "claim_outdated"; i == 100 {
+		seen = verdict(left[0]) == "claim_outdated"
+		if i == 100 {
 			t.Fatal("never observed a stale claim")
 		}
 	}
+
 	if err := c2.Close(); err != nil {
 		t.Error(err)
 	}
 	if err := second.Stop(); err != nil {
 		t.Fatal(err)
 	}
-	testutil.Eventually(t, "the owner is reported unreachable", func() bool { return verdict(hashes[2]) == "owner_unreachable" })
+
+	testutil.Eventually(
+		t,
+		"the owner is reported unreachable",
+		func() bool { return verdict(hashes[2]) == "owner_unreachable" },
+	)
 	for range 2 { // the second fetch already knows that the peer has failed
-		l, err := c1.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes[2:3], First: 2, Timeout: time.Second})
+		l, err := c1.Fetch(
+			t.Context(),
+			client.FetchRequest{Namespace: ns, Hashes: hashes[2:3], First: 2, Timeout: time.Second},
+		)
 		if err != nil {
 			t.Fatal(err)
 		}
-		if len(l.Misses) != 1 || l.Misses[0].Reason != client.ReasonUnreachable && verdict(hashes[2]) == "owner_unreachable" {
+		if len(l.Misses) != 1 ||
+			(l.Misses[0].Reason != client.ReasonUnreachable && verdict(hashes[2]) == "owner_unreachable") {
 			t.Errorf("fetch from a stopped node: %+v, want unreachable", l.Misses)
 		}
 		l.ReleaseAsync()
 	}
+
 	if testing.Short() {
 		return // the rest waits for failure detection
 	}
+
 	down := func(claims int64) bool {
 		nodes, err := a.Nodes(t.Context())
-		return err == nil && slices.ContainsFunc(nodes, func(n admin.NodeStatus) bool { return n.State == "down" && int64(n.Claims) >= claims })
+		return err == nil &&
+			slices.ContainsFunc(
+				nodes,
+				func(n admin.NodeStatus) bool { return n.State == "down" && int64(n.Claims) >= claims },
+			)
 	}
+
 	testutil.Eventually(t, "the directory marks the node down", func() bool { return down(0) })
 	if got := verdict(hashes[2]); got != "owner_unreachable" && down(1) { // its claims are dropped soon
 		t.Errorf("verdict for a block on a down node: %s", got)
 	}
+
 	testutil.Eventually(t, "its claims are dropped", func() bool { return verdict(hashes[2]) != "owner_unreachable" })
 	if got := verdict(hashes[2]); got != "unknown" {
 		t.Errorf("verdict after the claims were dropped: %s", got)
@@ -254,6 +308,7 @@ func TestExplainNamespaceOnOneNode(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	for name, n := range map[string]testNode{"the node that serves it": first, "the other": second} {
 		a := n.adminClient(t)
 		testutil.Eventually(t, name+" knows", func() bool {
@@ -270,14 +325,17 @@ func TestExplainUnclaimedBlock(t *testing.T) {
 	cfg.MaxClaims = 20
 	first := startNode(t, cfg)
 	second := startNode(t, clusterConfig(t, first.PeerAddr()))
-	c1, c2 := first.client(t, client.Config{Engine: "test"}), second.client(t, client.Config{Engine: "test"})
+	c1 := first.client(t, client.Config{Engine: "test"})
+	c2 := second.client(t, client.Config{Engine: "test"})
 	ns, err := c1.RegisterNamespace(t.Context(), testNamespace(10000, 2))
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	if _, err := c2.RegisterNamespace(t.Context(), testNamespace(10000, 2)); err != nil {
 		t.Fatal(err)
 	}
+
 	hashes := blockHashes(0, 60)
 	write(t, c2, ns, hashes)
 	a := first.adminClient(t)
@@ -286,13 +344,16 @@ func TestExplainUnclaimedBlock(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		count, full := map[string]int{}, 0
 		for _, b := range x.Blocks {
-			if count[b.Verdict]++; strings.Contains(b.Text, "claim budget") {
+			count[b.Verdict]++
+			if strings.Contains(b.Text, "claim budget") {
 				full++
 			}
 		}
-		return count["hit_remote"] > 0 && count["not_claimed"] >= 40 && full >= 40 && count["hit_remote"]+count["not_claimed"] == len(hashes)
+		return count["hit_remote"] > 0 && count["not_claimed"] >= 40 && full >= 40 &&
+			count["hit_remote"]+count["not_claimed"] == len(hashes)
 	})
 }
 
@@ -300,7 +361,8 @@ func TestExplainUnclaimedBlock(t *testing.T) {
 func TestExplainRemovedBlock(t *testing.T) {
 	t.Parallel()
 	n := startNode(t, twoTenants(t))
-	e, other := n.attachRaw(t, tokenA, &kvtierv1.Hello{}), n.attachRaw(t, tokenB, &kvtierv1.Hello{})
+	e := n.attachRaw(t, tokenA, &kvtierv1.Hello{})
+	other := n.attachRaw(t, tokenB, &kvtierv1.Hello{})
 	const size = 64 << 10
 	ns := e.register(size, 1)
 	hashes := blockHashes(0, 4)
@@ -314,9 +376,15 @@ func TestExplainRemovedBlock(t *testing.T) {
 		}
 		revoked = m.GetRevocation().GetLeaseIds()
 	}
-	if err := e.stream.Send(&kvtierv1.AttachRequest{Message: &kvtierv1.AttachRequest_Revoked{Revoked: &kvtierv1.Revoked{LeaseIds: revoked}}}); err != nil {
+
+	if err := e.stream.Send(
+		&kvtierv1.AttachRequest{
+			Message: &kvtierv1.AttachRequest_Revoked{Revoked: &kvtierv1.Revoked{LeaseIds: revoked}},
+		},
+	); err != nil {
 		t.Fatal(err)
 	}
+
 	testutil.Eventually(t, "the lease ends", func() bool { return n.Metrics().Leases == 0 })
 	churnRAM(t, e, ns, size, 2*int(n.Config.RAMBytes))
 	other.put(other.register(size, 1), hashes[2:3])
@@ -326,10 +394,12 @@ func TestExplainRemovedBlock(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer a.Close()
+
 	x, err := a.Explain(t.Context(), admin.ExplainRequest{Namespace: paging.NamespaceID(ns), Hashes: hashes})
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	for i, want := range []string{"evicted", "lease_lost", "other_tenant", "in_flight"} {
 		if x.Blocks[i].Verdict != want {
 			t.Errorf("block %d: %s, want %s: %s", i, x.Blocks[i].Verdict, want, x.Blocks[i].Text)
@@ -343,7 +413,8 @@ func TestDirectorySnapshot(t *testing.T) {
 	t.Parallel()
 	first := startNode(t, clusterConfig(t, ""))
 	second := startNode(t, clusterConfig(t, first.PeerAddr()))
-	c1, c2 := first.client(t, client.Config{Engine: "test"}), second.client(t, client.Config{Engine: "test"})
+	c1 := first.client(t, client.Config{Engine: "test"})
+	c2 := second.client(t, client.Config{Engine: "test"})
 	var ns paging.NamespaceID
 	for _, c := range []*client.Client{c1, c2} {
 		var err error
@@ -351,27 +422,56 @@ func TestDirectorySnapshot(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
+
 	hashes := blockHashes(0, 20)
 	write(t, c1, ns, hashes[:10])
-	testutil.Eventually(t, "the second node sees them", func() bool { return fetchPrefix(t, c2, ns, hashes[:10], 1) == 10 })
+	testutil.Eventually(
+		t,
+		"the second node sees them",
+		func() bool { return fetchPrefix(t, c2, ns, hashes[:10], 1) == 10 },
+	)
 	var saved bytes.Buffer
 	if n, err := second.adminClient(t).SaveSnapshot(t.Context(), &saved); err != nil || n == 0 {
 		t.Fatal(n, err)
 	}
+
 	write(t, c1, ns, hashes[10:]) // not in the snapshot
-	if _, _, err := second.adminClient(t).RestoreSnapshot(t.Context(), bytes.NewReader(saved.Bytes())); !errors.Is(err, paging.ErrUnavailable) {
+	if _, _, err := second.adminClient(
+		t,
+	).RestoreSnapshot(
+		t.Context(),
+		bytes.NewReader(saved.Bytes()),
+	); !errors.Is(
+		err,
+		paging.ErrUnavailable,
+	) {
 		t.Errorf("restore on a follower: %v", err)
 	}
+
 	damaged := slices.Clone(saved.Bytes())
 	damaged[len(damaged)/2] ^= 1
-	if _, _, err := first.adminClient(t).RestoreSnapshot(t.Context(), bytes.NewReader(damaged)); !errors.Is(err, paging.ErrCorrupt) {
+	if _, _, err := first.adminClient(
+		t,
+	).RestoreSnapshot(
+		t.Context(),
+		bytes.NewReader(damaged),
+	); !errors.Is(
+		err,
+		paging.ErrCorrupt,
+	) {
 		t.Errorf("restored a damaged one: %v", err)
 	}
+
 	nodes, _, err := first.adminClient(t).RestoreSnapshot(t.Context(), bytes.NewReader(saved.Bytes()))
 	if err != nil || nodes == 0 {
 		t.Fatal(nodes, err)
 	}
-	testutil.Eventually(t, "blocks newer than the snapshot are claimed again", func() bool { return fetchPrefix(t, c2, ns, hashes, 1) == 20 })
+
+	testutil.Eventually(
+		t,
+		"blocks newer than the snapshot are claimed again",
+		func() bool { return fetchPrefix(t, c2, ns, hashes, 1) == 20 },
+	)
 }
 
 // A node with a replica but no cluster.json may neither bootstrap nor join, until the replica is
@@ -383,25 +483,38 @@ func TestReplicaWithoutItsClusterIsRefused(t *testing.T) {
 	if err := mine.Stop(); err != nil {
 		t.Fatal(err)
 	}
-	record, replica := filepath.Join(mine.Config.Dir, "cluster.json"), filepath.Join(mine.Config.Dir, "directory")
+
+	record := filepath.Join(mine.Config.Dir, "cluster.json")
+	replica := filepath.Join(mine.Config.Dir, "directory")
 	if err := os.Remove(record); err != nil {
 		t.Fatal(err)
 	}
+
 	for _, join := range []string{"", other.PeerAddr()} {
 		cfg := mine.Config
-		cfg.Bootstrap, cfg.Join = join == "", join
-		if _, err := server.Open(t.Context(), cfg, server.Options{Drivers: servertest.Drivers()}); !errors.Is(err, paging.ErrIncompatible) || !strings.Contains(err.Error(), replica) {
+		cfg.Bootstrap = join == ""
+		cfg.Join = join
+		if _, err := server.Open(
+			t.Context(),
+			cfg,
+			server.Options{Drivers: servertest.Drivers()},
+		); !errors.Is(err, paging.ErrIncompatible) ||
+			!strings.Contains(err.Error(), replica) {
 			t.Errorf("join %q: %v", join, err)
 		}
+
 		if _, err := os.Stat(record); !os.IsNotExist(err) {
 			t.Errorf("join %q: cluster.json: %v", join, err)
 		}
 	}
+
 	if err := os.RemoveAll(replica); err != nil {
 		t.Fatal(err)
 	}
+
 	cfg := mine.Config
-	cfg.Bootstrap, cfg.Join = false, other.PeerAddr()
+	cfg.Bootstrap = false
+	cfg.Join = other.PeerAddr()
 	adminClient := startNode(t, cfg).adminClient(t)
 	testutil.Eventually(t, "both know both", func() bool {
 		nodes, err := adminClient.Nodes(t.Context())
@@ -428,10 +541,14 @@ func TestWildcardListeners(t *testing.T) {
 	t.Parallel()
 	open := func(join, advertise string) testNode {
 		cfg := clusterConfig(t, join)
-		cfg.Listen, cfg.PeerListen, cfg.GossipListen, cfg.Insecure = "0.0.0.0:0", "0.0.0.0:0", "0.0.0.0:0", true
+		cfg.Listen = "0.0.0.0:0"
+		cfg.PeerListen = "0.0.0.0:0"
+		cfg.GossipListen = "0.0.0.0:0"
+		cfg.Insecure = true
 		cfg.PeerAdvertise = advertise
 		return startNode(t, cfg)
 	}
+
 	first := open("", "127.0.0.1:0") // explicit, because the machine may have several addresses
 	nodes := []testNode{first, open(first.PeerAddr(), ""), open(first.PeerAddr(), "")}
 	testutil.Eventually(t, "all nodes advertise usable addresses", func() bool {
@@ -440,8 +557,10 @@ func TestWildcardListeners(t *testing.T) {
 			if err != nil || len(known) != len(nodes) {
 				return false
 			}
+
 			for _, x := range known {
-				if strings.Contains(x.PeerAddress+x.RPCAddress, "0.0.0.0") || strings.Contains(x.PeerAddress+x.RPCAddress, "[::]") {
+				if strings.Contains(x.PeerAddress+x.RPCAddress, "0.0.0.0") ||
+					strings.Contains(x.PeerAddress+x.RPCAddress, "[::]") {
 					t.Fatalf("node %s advertises %s and %s", x.Name, x.PeerAddress, x.RPCAddress)
 				}
 				if !x.Reachable || !x.Seen || x.State != "up" {
@@ -452,6 +571,7 @@ func TestWildcardListeners(t *testing.T) {
 		s, err := first.adminClient(t).Status(t.Context())
 		return err == nil && s.Cluster.Voters == 3 // they reach each other's peer ports
 	})
+
 	for _, n := range nodes {
 		if strings.Contains(n.GossipAddr(), "0.0.0.0") {
 			t.Errorf("gossip is told at %s", n.GossipAddr())
@@ -482,6 +602,7 @@ func TestListenFailurePreventsJoin(t *testing.T) {
 			}
 		}
 	}
+
 	if nodes, err := first.adminClient(t).Nodes(t.Context()); err != nil || len(nodes) != 1 {
 		t.Errorf("%d nodes are known: %v", len(nodes), err)
 	}
@@ -495,14 +616,17 @@ func TestFailedStartReleasesItsPorts(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	cfg := clusterConfig(t, first.PeerAddr())
-	cfg.HTTPListen, cfg.PeerListen = free.Addr().String(), first.PeerAddr()
+	cfg.HTTPListen = free.Addr().String()
+	cfg.PeerListen = first.PeerAddr()
 	if err := free.Close(); err != nil {
 		t.Fatal(err)
 	}
 	if s, err := server.Open(t.Context(), cfg, server.Options{Drivers: servertest.Drivers()}); err == nil {
 		t.Fatal(errors.Join(errors.New("two nodes on one peer port"), s.Close()))
 	}
+
 	again, err := new(net.ListenConfig).Listen(t.Context(), "tcp", cfg.HTTPListen)
 	if err != nil {
 		t.Fatalf("rebinding http-listen after a failed start: %v", err)
@@ -519,6 +643,7 @@ func TestRestoreRightAfterTheStart(t *testing.T) {
 	if _, err := startNode(t, clusterConfig(t, "")).adminClient(t).SaveSnapshot(t.Context(), &saved); err != nil {
 		t.Fatal(err)
 	}
+
 	adminClient := startNode(t, clusterConfig(t, "")).adminClient(t)
 	testutil.Eventually(t, "it is restored", func() bool {
 		start := time.Now()
@@ -541,6 +666,7 @@ func TestCopiedDataDirectoryIsRefused(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	hashes := blockHashes(0, 20)
 	write(t, c, ns, hashes)
 	if _, err := c.Demote(t.Context(), ns, hashes, client.TierRAM); err != nil {
@@ -549,14 +675,17 @@ func TestCopiedDataDirectoryIsRefused(t *testing.T) {
 	if err := c.Close(); err != nil {
 		t.Error(err)
 	}
+
 	if err := original.Stop(); err != nil {
 		t.Fatal(err)
 	}
+
 	copied := clusterConfig(t, "")
 	copied.Bootstrap = false
 	if err := os.CopyFS(copied.Dir, os.DirFS(original.Config.Dir)); err != nil {
 		t.Fatal(err)
 	}
+
 	again := original.Config
 	again.Bootstrap = false
 	original = startNode(t, again)
@@ -564,6 +693,7 @@ func TestCopiedDataDirectoryIsRefused(t *testing.T) {
 	if _, err := reader.RegisterNamespace(t.Context(), testNamespace(10000, 2)); err != nil {
 		t.Fatal(err)
 	}
+
 	adminClient := third.adminClient(t)
 	known := func() string {
 		nodes, err := adminClient.Nodes(t.Context())
@@ -578,11 +708,13 @@ func TestCopiedDataDirectoryIsRefused(t *testing.T) {
 		}
 		return out.String()
 	}
+
 	var before string
 	testutil.Eventually(t, "the original is back", func() bool {
 		before = known()
 		return strings.Contains(before, original.PeerAddr()+" 20") && strings.Contains(before, third.PeerAddr())
 	})
+
 	for _, join := range []string{"", original.PeerAddr(), third.PeerAddr()} {
 		copied.Join = join
 		refused := original.Metrics().Cluster.Port.Refused["same_node"]
@@ -590,16 +722,24 @@ func TestCopiedDataDirectoryIsRefused(t *testing.T) {
 		if err == nil {
 			t.Fatal(errors.Join(errors.New("a copy of a running node started"), s.Close()))
 		}
+
 		for _, want := range []string{copied.Dir, original.PeerAddr(), "node.json", "is a copy"} {
 			if !errors.Is(err, paging.ErrIncompatible) || !strings.Contains(err.Error(), want) {
 				t.Errorf("join %q: %v, want %q", join, err, want)
 			}
 		}
-		testutil.Eventually(t, "it is counted", func() bool { return original.Metrics().Cluster.Port.Refused["same_node"] > refused })
+
+		testutil.Eventually(
+			t,
+			"it is counted",
+			func() bool { return original.Metrics().Cluster.Port.Refused["same_node"] > refused },
+		)
 	}
+
 	if third.Metrics().Cluster.Conflicts == 0 {
 		t.Error("the third node counted no conflict")
 	}
+
 	// A busy node can briefly drop out of gossip.
 	testutil.Eventually(t, "the node list is unchanged", func() bool { return known() == before })
 	if got := fetchPrefix(t, reader, ns, hashes, 2); got != len(hashes) {
@@ -611,7 +751,12 @@ func TestCopiedDataDirectoryIsRefused(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
+
 	copied.Join = third.PeerAddr()
 	own := startNode(t, copied)
-	testutil.Eventually(t, "the copy joins as a new node with its pages", func() bool { return strings.Contains(known(), own.PeerAddr()+" 20") })
+	testutil.Eventually(
+		t,
+		"the copy joins as a new node with its pages",
+		func() bool { return strings.Contains(known(), own.PeerAddr()+" 20") },
+	)
 }

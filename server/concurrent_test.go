@@ -52,12 +52,17 @@ func TestSameBlocksFromManyClients(t *testing.T) {
 			errs <- err
 		})
 	}
+
 	many := rounds(t, 60)
 	for k := range writers {
 		run(func(c *client.Client, ns paging.NamespaceID) error {
 			for i := range many {
-				_, err := c.WriteBlocks(t.Context(), client.ReserveRequest{Namespace: ns, Hashes: hashes}, client.CommitOptions{},
-					func(row, part int, dst []byte) error { fillPage(dst, hashes[row], part); return nil })
+				_, err := c.WriteBlocks(
+					t.Context(),
+					client.ReserveRequest{Namespace: ns, Hashes: hashes},
+					client.CommitOptions{},
+					func(row, part int, dst []byte) error { fillPage(dst, hashes[row], part); return nil },
+				)
 				if err == nil && k == 0 && i%3 == 0 {
 					_, err = c.Drop(t.Context(), ns, hashes[i%3:])
 				}
@@ -68,15 +73,18 @@ func TestSameBlocksFromManyClients(t *testing.T) {
 			return nil
 		})
 	}
+
 	for range readers {
 		run(func(c *client.Client, ns paging.NamespaceID) error {
 			found := 0
 			defer func() { hits <- found }()
+
 			for range many {
 				l, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes})
 				if err != nil {
 					return err
 				}
+
 				for row := range l.Rows {
 					for part := range 2 {
 						v, ok := l.Page(row, part)
@@ -89,6 +97,7 @@ func TestSameBlocksFromManyClients(t *testing.T) {
 						found++
 					}
 				}
+
 				if err := l.Release(t.Context()); err != nil {
 					return err
 				}
@@ -96,6 +105,7 @@ func TestSameBlocksFromManyClients(t *testing.T) {
 			return nil
 		})
 	}
+
 	all.Wait()
 	total := 0
 	for range writers + readers {
@@ -103,13 +113,17 @@ func TestSameBlocksFromManyClients(t *testing.T) {
 			t.Error(err)
 		}
 	}
+
 	for range readers {
 		total += <-hits
 	}
+
 	if total == 0 {
 		t.Error("test is ineffective: no read was a hit")
 	}
-	if m := n.Metrics(); m.Leases != 0 || m.Reservations != 0 || m.Hierarchy.Holds != 0 || m.Hierarchy.Reservations != 0 || m.Hierarchy.LeasedBytes != 0 {
+	if m := n.Metrics(); m.Leases != 0 || m.Reservations != 0 || m.Hierarchy.Holds != 0 ||
+		m.Hierarchy.Reservations != 0 ||
+		m.Hierarchy.LeasedBytes != 0 {
 		t.Errorf("left: %d leases, %d reservations, %d holds", m.Leases, m.Reservations, m.Hierarchy.Holds)
 	}
 }
@@ -127,9 +141,11 @@ func TestParallelPageStreams(t *testing.T) {
 	for i := range hashes {
 		e.put(ns, hashes[i:i+1])
 	}
+
 	pages := kvtierv1.NewPagesServiceClient(dialTCP(t, n, insecure.NewCredentials(), ""))
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
+
 	var all sync.WaitGroup
 	errs := make(chan error, 32)
 	for range cap(errs) {
@@ -142,12 +158,14 @@ func TestParallelPageStreams(t *testing.T) {
 			errs <- checkStream(s.Recv, len(hashes), pageBytes)
 		})
 	}
+
 	all.Wait()
 	for range cap(errs) {
 		if err := <-errs; err != nil {
 			t.Error(err)
 		}
 	}
+
 	// Pins are released shortly after the last page is sent.
 	testutil.Eventually(t, "nothing is pinned", func() bool { return n.Metrics().Hierarchy.Holds == 0 })
 }
@@ -157,6 +175,7 @@ func checkStream(recv func() (*kvtierv1.ReadPagesResponse, error), pages, pageBy
 	if m, err := recv(); err != nil || int(m.GetHeader().GetUsableBlocks()) != pages {
 		return fmt.Errorf("header %v: %w", m.GetHeader(), err)
 	}
+
 	for page := range pages {
 		var whole []byte
 		var sum uint64
@@ -166,10 +185,18 @@ func checkStream(recv func() (*kvtierv1.ReadPagesResponse, error), pages, pageBy
 				return err
 			}
 			if c := m.GetChunk(); int(c.GetBlock()) != page || int(c.GetOffset()) != len(whole) {
-				return fmt.Errorf("chunk of block %d at %d, want block %d at %d", c.GetBlock(), c.GetOffset(), page, len(whole))
+				return fmt.Errorf(
+					"chunk of block %d at %d, want block %d at %d",
+					c.GetBlock(),
+					c.GetOffset(),
+					page,
+					len(whole),
+				)
 			}
-			whole, sum = append(whole, m.GetChunk().GetData()...), m.GetChunk().GetChecksum()
+			whole = append(whole, m.GetChunk().GetData()...)
+			sum = m.GetChunk().GetChecksum()
 		}
+
 		if paging.Checksum(whole) != sum {
 			return fmt.Errorf("page %d does not match its checksum", page)
 		}

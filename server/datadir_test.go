@@ -30,7 +30,12 @@ func TestForeignLockFileIsRefused(t *testing.T) {
 		if err := make(filepath.Join(cfg.Dir, "other.lock")); err != nil {
 			t.Fatal(err)
 		}
-		if _, err := server.Open(t.Context(), cfg, server.Options{Drivers: servertest.Drivers()}); !errors.Is(err, paging.ErrIncompatible) || !strings.Contains(err.Error(), "other.lock") {
+		if _, err := server.Open(
+			t.Context(),
+			cfg,
+			server.Options{Drivers: servertest.Drivers()},
+		); !errors.Is(err, paging.ErrIncompatible) ||
+			!strings.Contains(err.Error(), "other.lock") {
 			t.Errorf("%s: %v", what, err)
 		}
 	}
@@ -43,9 +48,11 @@ func TestSocketsInTheDataDirectory(t *testing.T) {
 	cfg := twoTiers(t)
 	elsewhere := cfg.Socket
 	for _, at := range []string{"k.sock", "run/k.sock", "run/k.sock", "k.sock", elsewhere} {
-		if cfg.Socket = at; at != elsewhere {
+		cfg.Socket = at
+		if at != elsewhere {
 			cfg.Socket = filepath.Join(cfg.Dir, at)
 		}
+
 		n := startNode(t, cfg)
 		if _, err := os.Stat(cfg.Socket); err != nil {
 			t.Error(err)
@@ -53,8 +60,12 @@ func TestSocketsInTheDataDirectory(t *testing.T) {
 		if err := n.Stop(); err != nil {
 			t.Fatal(err)
 		}
+
 		for _, left := range []string{"k.sock", "kvtier-fd.sock", "kvtier-fd.sock~"} {
-			l, err := net.ListenUnix("unixpacket", &net.UnixAddr{Name: filepath.Join(filepath.Dir(cfg.Socket), left), Net: "unixpacket"})
+			l, err := net.ListenUnix(
+				"unixpacket",
+				&net.UnixAddr{Name: filepath.Join(filepath.Dir(cfg.Socket), left), Net: "unixpacket"},
+			)
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -64,11 +75,17 @@ func TestSocketsInTheDataDirectory(t *testing.T) {
 			}
 		}
 	}
+
 	// The advice is to move the foreign file, not to abandon the directory.
 	if err := os.WriteFile(filepath.Join(cfg.Dir, "notes"), []byte("text"), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := server.Open(t.Context(), cfg, server.Options{Drivers: servertest.Drivers()}); !errors.Is(err, paging.ErrIncompatible) || !strings.Contains(err.Error(), "contains foreign file notes; move it elsewhere") {
+	if _, err := server.Open(
+		t.Context(),
+		cfg,
+		server.Options{Drivers: servertest.Drivers()},
+	); !errors.Is(err, paging.ErrIncompatible) ||
+		!strings.Contains(err.Error(), "contains foreign file notes; move it elsewhere") {
 		t.Error(err)
 	}
 }

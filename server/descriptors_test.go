@@ -8,13 +8,13 @@ import (
 	"testing"
 	"time"
 
+	"golang.org/x/sys/unix"
+
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/paging/shm"
 	"github.com/kvtier/kvtier/paging/testutil"
-	"github.com/kvtier/kvtier/server/auth"
-	"golang.org/x/sys/unix"
-
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/server/auth"
 	"github.com/kvtier/kvtier/server/servertest"
 )
 
@@ -27,27 +27,33 @@ func lingeringFD(t *testing.T) int {
 		t.Fatal(err)
 	}
 	defer l.Close()
+
 	conn, err := net.DialTCP("tcp", nil, l.Addr().(*net.TCPAddr))
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer conn.Close()
+
 	peer, err := l.Accept()
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	t.Cleanup(func() { _ = peer.Close() })
 	if err := errors.Join(conn.SetLinger(60), conn.SetWriteDeadline(time.Now().Add(100*time.Millisecond))); err != nil {
 		t.Fatal(err)
 	}
+
 	for err == nil {
 		_, err = conn.Write(make([]byte, 1<<20))
 	}
+
 	f, fileErr := conn.File()
 	if !errors.Is(err, os.ErrDeadlineExceeded) || fileErr != nil {
 		t.Fatal(err, fileErr)
 	}
 	defer f.Close()
+
 	fd, err := unix.FcntlInt(f.Fd(), unix.F_DUPFD_CLOEXEC, 0)
 	if err != nil {
 		t.Fatal(err)
@@ -65,10 +71,15 @@ func TestRegionFDWithBlockingClose(t *testing.T) {
 		shm.KindRegion, // rejected on arrival, because there is no device
 		shm.KindFile,   // closed when the engine detaches
 	} {
-		a, _, err := n.Server.Attachments().Attach(t.Context(), auth.Caller{Tenant: auth.DefaultTenant, Role: auth.RoleEngine, Local: true}, &kvtierv1.Hello{StagingBytes: 4096})
+		a, _, err := n.Server.Attachments().Attach(
+			t.Context(),
+			auth.Caller{Tenant: auth.DefaultTenant, Role: auth.RoleEngine, Local: true},
+			&kvtierv1.Hello{StagingBytes: 4096},
+		)
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		fd := lingeringFD(t)
 		go func() {
 			a.ReceiveRegionFD(shm.Extent{ID: 1, Kind: kind, Bytes: 4096, FD: fd})
@@ -76,10 +87,15 @@ func TestRegionFDWithBlockingClose(t *testing.T) {
 			over <- struct{}{}
 		}()
 	}
+
 	<-over // the second engine detaches immediately
 	other := n.attachRaw(t, "", &kvtierv1.Hello{})
 	other.reserve(other.register(4096, 1), blockHashes(0, 4), 50*time.Millisecond)
-	testutil.Eventually(t, "the reservation of another engine expires", func() bool { return n.Metrics().ReservationsExpired == 1 })
+	testutil.Eventually(
+		t,
+		"the reservation of another engine expires",
+		func() bool { return n.Metrics().ReservationsExpired == 1 },
+	)
 	if err := n.Stop(); err != nil {
 		t.Error(err)
 	}
@@ -90,10 +106,15 @@ func TestRegionFDWithBlockingClose(t *testing.T) {
 func TestUnregisteredRegionFDsAreEvicted(t *testing.T) {
 	t.Parallel()
 	n := startNode(t, servertest.Config(t))
-	a, _, err := n.Server.Attachments().Attach(t.Context(), auth.Caller{Tenant: auth.DefaultTenant, Role: auth.RoleEngine, Local: true}, &kvtierv1.Hello{StagingBytes: 4096})
+	a, _, err := n.Server.Attachments().Attach(
+		t.Context(),
+		auth.Caller{Tenant: auth.DefaultTenant, Role: auth.RoleEngine, Local: true},
+		&kvtierv1.Hello{StagingBytes: 4096},
+	)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	const regions = 17
 	var ends [regions]*os.File // read ends; the node has the write ends
 	for i := range ends {
@@ -105,9 +126,18 @@ func TestUnregisteredRegionFDsAreEvicted(t *testing.T) {
 		defer ends[i].Close()
 		a.ReceiveRegionFD(shm.Extent{ID: paging.ExtentID(i + 1), Kind: shm.KindFile, Bytes: 4096, FD: fds[1]})
 	}
-	if _, err := a.RegisterRegion(t.Context(), paging.NamespaceID{}, &kvtierv1.RegisterRegionRequest{Handle: regions}); !errors.Is(err, paging.ErrUnknownNamespace) {
+
+	if _, err := a.RegisterRegion(
+		t.Context(),
+		paging.NamespaceID{},
+		&kvtierv1.RegisterRegionRequest{Handle: regions},
+	); !errors.Is(
+		err,
+		paging.ErrUnknownNamespace,
+	) {
 		t.Errorf("registering the last descriptor with an unknown namespace: %v", err)
 	}
+
 	for _, i := range []int{0, regions - 1} {
 		if err := ends[i].SetReadDeadline(time.Now().Add(time.Minute)); err != nil {
 			t.Fatal(err)

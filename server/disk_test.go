@@ -38,6 +38,7 @@ func TestPrefetchEndsAtItsDeadline(t *testing.T) {
 		disk = &tiertest.Faulty{Durable: d}
 		return disk, err
 	}
+
 	n := testNode{servertest.Start(t, twoTiers(t), drivers)}
 	c := n.client(t, client.Config{})
 	ns, hashes := overfillRAM(t, n, c, 300)
@@ -45,15 +46,24 @@ func TestPrefetchEndsAtItsDeadline(t *testing.T) {
 	gate := make(chan struct{})
 	disk.SetLoad(func(context.Context, tier.Page) error { <-gate; return nil })
 	defer close(gate)
-	ticket, err := c.Prefetch(t.Context(), client.PrefetchRequest{Namespace: ns, Hashes: hashes[:40], Timeout: 300 * time.Millisecond})
+
+	ticket, err := c.Prefetch(
+		t.Context(),
+		client.PrefetchRequest{Namespace: ns, Hashes: hashes[:40], Timeout: 300 * time.Millisecond},
+	)
 	if err != nil || ticket.Admitted < 10 {
 		t.Fatalf("prefetch: %+v, %v", ticket, err)
 	}
 	if reason, err := ticket.Wait(t.Context()); err != nil || reason != client.ReasonTimeout {
 		t.Errorf("ended with %v, %v", reason, err)
 	}
+
 	// The loads that the eight readers have started continue.
-	testutil.Eventually(t, "the queued loads are cancelled", func() bool { return n.Metrics().Hierarchy.InFlightBytes <= 8*diskPage })
+	testutil.Eventually(
+		t,
+		"the queued loads are cancelled",
+		func() bool { return n.Metrics().Hierarchy.InFlightBytes <= 8*diskPage },
+	)
 	if m := n.Metrics().Hierarchy; m.PrefetchWasted != int64(ticket.Admitted) || m.PrefetchPinnedBytes != 0 {
 		t.Errorf("wasted %d of %d, %d bytes held", m.PrefetchWasted, ticket.Admitted, m.PrefetchPinnedBytes)
 	}
@@ -90,13 +100,16 @@ func TestCommitTimeoutInvalidatesStaging(t *testing.T) {
 		disk.SetStore(func(context.Context, []tier.Page) error { <-gate; return nil })
 		return disk, err
 	}
+
 	n := testNode{servertest.Start(t, twoTiers(t), drivers)}
 	defer close(gate)
+
 	c := n.client(t, client.Config{})
 	ns, err := c.RegisterNamespace(t.Context(), testNamespace(diskPage, 1))
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	hashes := blockHashes(0, 2)
 	reserve := func(name paging.BlockHash) *client.Reservation {
 		a, err := c.Reserve(t.Context(), client.ReserveRequest{Namespace: ns, Hashes: []paging.BlockHash{name}})
@@ -106,6 +119,7 @@ func TestCommitTimeoutInvalidatesStaging(t *testing.T) {
 		fillPage(a.Page(0, 0), name, 0)
 		return a
 	}
+
 	first := reserve(hashes[0])
 	ctx := &manualDeadline{t.Context(), make(chan struct{})}
 	ended := make(chan error, 1)
@@ -113,11 +127,17 @@ func TestCommitTimeoutInvalidatesStaging(t *testing.T) {
 		_, err := first.Commit(ctx, client.CommitOptions{Durable: true})
 		ended <- err
 	}()
-	testutil.Eventually(t, "the node finishes the commit", func() bool { return n.Metrics().Hierarchy.CommittedBlocks == 1 })
+
+	testutil.Eventually(
+		t,
+		"the node finishes the commit",
+		func() bool { return n.Metrics().Hierarchy.CommittedBlocks == 1 },
+	)
 	close(ctx.over)
 	if err := <-ended; !errors.Is(err, paging.ErrExpired) && !errors.Is(err, context.DeadlineExceeded) {
 		t.Fatalf("commit blocked by the disk: %v", err)
 	}
+
 	second := reserve(hashes[1])
 	if p := first.Page(0, 0); p != nil {
 		t.Error("the first reservation still exposes its page")
@@ -126,13 +146,16 @@ func TestCommitTimeoutInvalidatesStaging(t *testing.T) {
 	if _, err := first.Commit(t.Context(), client.CommitOptions{}); !errors.Is(err, paging.ErrInvalid) {
 		t.Errorf("the row is committed again: %v", err)
 	}
+
 	if _, err := second.Commit(t.Context(), client.CommitOptions{}); err != nil {
 		t.Fatal(err)
 	}
+
 	l, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes})
 	if err != nil || l.Usable != 2 {
 		t.Fatalf("fetch: %+v, %v", l, err)
 	}
+
 	checkLease(t, l, hashes, 1)
 	if err := first.Abort(t.Context()); err != nil && !errors.Is(err, paging.ErrNotFound) {
 		t.Errorf("abort: %v", err)
@@ -151,15 +174,18 @@ func TestDiskMetrics(t *testing.T) {
 	if err != nil || l.Usable != 50 {
 		t.Fatalf("fetch: %+v, %v", l, err)
 	}
+
 	checkLease(t, l, hashes[:50], 1)
 	res, err := http.Get("http://" + n.HTTPAddr().String() + "/metrics")
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	text, err := io.ReadAll(res.Body)
 	if err := errors.Join(err, res.Body.Close()); err != nil {
 		t.Fatal(err)
 	}
+
 	http.DefaultClient.CloseIdleConnections()
 	values := map[string]float64{}
 	for _, m := range regexp.MustCompile(`(?m)^(kvtier_\w+) (\S+)$`).FindAllStringSubmatch(string(text), -1) {
@@ -167,11 +193,19 @@ func TestDiskMetrics(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
+
 	for name, least := range map[string]float64{
-		"kvtier_nvme_reads_total": 10, "kvtier_nvme_read_bytes_total": 10 * diskPage, "kvtier_nvme_read_seconds_total": 1e-6,
-		"kvtier_nvme_writes_total": 1, "kvtier_nvme_written_bytes_total": 300 * diskPage, "kvtier_nvme_write_seconds_total": 1e-6,
-		"kvtier_nvme_commits_total": 1, "kvtier_nvme_commit_seconds_total": 1e-6, "kvtier_nvme_segments": 1,
-		"kvtier_tier_load_waits_total": 1, "kvtier_tier_load_wait_seconds_total": 1e-6,
+		"kvtier_nvme_reads_total":             10,
+		"kvtier_nvme_read_bytes_total":        10 * diskPage,
+		"kvtier_nvme_read_seconds_total":      1e-6,
+		"kvtier_nvme_writes_total":            1,
+		"kvtier_nvme_written_bytes_total":     300 * diskPage,
+		"kvtier_nvme_write_seconds_total":     1e-6,
+		"kvtier_nvme_commits_total":           1,
+		"kvtier_nvme_commit_seconds_total":    1e-6,
+		"kvtier_nvme_segments":                1,
+		"kvtier_tier_load_waits_total":        1,
+		"kvtier_tier_load_wait_seconds_total": 1e-6,
 	} {
 		if values[name] < least {
 			t.Errorf("%s is %v, want at least %v", name, values[name], least)
@@ -189,19 +223,30 @@ func TestUnknownDiskFormatIsNotModified(t *testing.T) {
 	if err := n.Stop(); err != nil {
 		t.Fatal(err)
 	}
+
 	if err := os.WriteFile(filepath.Join(cfg.Dir, "nvme", "FORMAT"), []byte("kvtier-nvme 99\n"), 0o600); err != nil {
 		t.Fatal(err)
 	}
+
 	// As in a copied directory; it must not be recreated.
 	if err := os.Remove(filepath.Join(cfg.Dir, "nvme", "LOCK")); err != nil {
 		t.Fatal(err)
 	}
+
 	before := readTree(t, cfg.Dir)
 	for range 2 {
-		if _, err := server.Open(t.Context(), cfg, server.Options{Drivers: servertest.Drivers()}); !errors.Is(err, paging.ErrIncompatible) {
+		if _, err := server.Open(
+			t.Context(),
+			cfg,
+			server.Options{Drivers: servertest.Drivers()},
+		); !errors.Is(
+			err,
+			paging.ErrIncompatible,
+		) {
 			t.Fatalf("got %v, want incompatible", err)
 		}
 	}
+
 	if !maps.Equal(before, readTree(t, cfg.Dir)) {
 		t.Error("the directory was changed")
 	}
@@ -244,10 +289,12 @@ func TestShutdownWithHungDisk(t *testing.T) {
 		})
 		return disk, err
 	}
+
 	s, err := server.Open(t.Context(), cfg, server.Options{Drivers: drivers})
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	ctx, stop := context.WithCancel(t.Context())
 	ended := make(chan error, 1)
 	go func() { ended <- s.Serve(ctx) }()
@@ -257,6 +304,7 @@ func TestShutdownWithHungDisk(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	write(t, c, ns, blockHashes(0, 4))
 	testutil.Eventually(t, "a write hangs", hangs.Load)
 	start := time.Now()
@@ -266,12 +314,14 @@ func TestShutdownWithHungDisk(t *testing.T) {
 	case <-time.After(2 * time.Minute):
 		t.Fatal("the node did not stop")
 	}
+
 	if !errors.Is(err, paging.ErrIO) {
 		t.Errorf("shutdown with a hung disk: %v, want ErrIO", err)
 	}
 	if d := time.Since(start); d < cfg.ShutdownTimeout {
 		t.Errorf("gave up after %v, before the shutdown timeout", d)
 	}
+
 	close(answer) // let the abandoned shutdown finish
 	testutil.Eventually(t, "the directory is free", func() bool {
 		again, err := server.Open(t.Context(), cfg, server.Options{Drivers: servertest.Drivers()})
@@ -302,7 +352,14 @@ func TestDriverOpenFailure(t *testing.T) {
 	} {
 		drivers := servertest.Drivers()
 		spoil(&drivers)
-		if _, err := server.Open(t.Context(), twoTiers(t), server.Options{Drivers: drivers}); !errors.Is(err, paging.ErrIncompatible) {
+		if _, err := server.Open(
+			t.Context(),
+			twoTiers(t),
+			server.Options{Drivers: drivers},
+		); !errors.Is(
+			err,
+			paging.ErrIncompatible,
+		) {
 			t.Errorf("%v, want %v", err, paging.ErrIncompatible)
 		}
 	}
@@ -324,6 +381,7 @@ func TestStartWithHungDisk(t *testing.T) {
 		d, err := openDisk(ctx, cfg, dir, log)
 		return hungDisk{d}, err
 	}
+
 	n := testNode{servertest.Start(t, twoTiers(t), drivers)}
 	if m := n.Metrics(); m.NVMe == nil || m.NVMe.State != tier.Bypass || !strings.Contains(m.NVMe.Reason, "RAM only") {
 		t.Errorf("NVMe usage with a hung disk: %+v", m.NVMe)
@@ -335,6 +393,7 @@ func TestStartWithHungDisk(t *testing.T) {
 // A corrupt index resets the disk tier once, after which it works normally.
 func TestStartWithADamagedIndex(t *testing.T) {
 	t.Parallel()
+
 	// Offsets among the page records, and at the start.
 	for file, place := range map[string]int{"*.sst": 8000, "MANIFEST-*": 20} {
 		t.Run(file, func(t *testing.T) {
@@ -348,10 +407,12 @@ func TestStartWithADamagedIndex(t *testing.T) {
 			if err := startNode(t, cfg).Stop(); err != nil { // flushes the index's WAL to an SSTable
 				t.Fatal(err)
 			}
+
 			damaged, err := filepath.Glob(filepath.Join(cfg.Dir, "nvme", "index", file))
 			if err != nil || len(damaged) == 0 {
 				t.Fatal(damaged, err)
 			}
+
 			for _, name := range damaged {
 				b, err := os.ReadFile(name)
 				if err != nil {
@@ -362,17 +423,34 @@ func TestStartWithADamagedIndex(t *testing.T) {
 					t.Fatal(err)
 				}
 			}
+
 			n = startNode(t, cfg)
 			c = n.client(t, client.Config{})
-			if m := n.Metrics(); m.NVMe == nil || m.NVMe.State != tier.Ready || m.DiskIndexResets != 1 || m.Hierarchy.Blocks != 0 {
-				t.Errorf("disk tier %+v, %d resets, %d blocks; want ready, 1 and 0", m.NVMe, m.DiskIndexResets, m.Hierarchy.Blocks)
+			if m := n.Metrics(); m.NVMe == nil || m.NVMe.State != tier.Ready || m.DiskIndexResets != 1 ||
+				m.Hierarchy.Blocks != 0 {
+				t.Errorf(
+					"disk tier %+v, %d resets, %d blocks; want ready, 1 and 0",
+					m.NVMe,
+					m.DiskIndexResets,
+					m.Hierarchy.Blocks,
+				)
 			}
+
 			_, hashes := overfillRAM(t, n, c, 100)
 			if err := errors.Join(c.Close(), n.Stop()); err != nil {
 				t.Fatal(err)
 			}
-			if m := startNode(t, cfg).Metrics(); m.DiskIndexResets != 0 || m.Hierarchy.DiskBlocks != int64(len(hashes)) {
-				t.Errorf("after a restart: %d resets, %d blocks; want 0 and %d", m.DiskIndexResets, m.Hierarchy.DiskBlocks, len(hashes))
+			if m := startNode(
+				t,
+				cfg,
+			).Metrics(); m.DiskIndexResets != 0 ||
+				m.Hierarchy.DiskBlocks != int64(len(hashes)) {
+				t.Errorf(
+					"after a restart: %d resets, %d blocks; want 0 and %d",
+					m.DiskIndexResets,
+					m.Hierarchy.DiskBlocks,
+					len(hashes),
+				)
 			}
 		})
 	}

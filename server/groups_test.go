@@ -10,7 +10,6 @@ import (
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/paging/testutil"
 	"github.com/kvtier/kvtier/proto/kvstatus"
-
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/servertest"
 )
@@ -22,7 +21,10 @@ func tensorParallel(ranks int) paging.Namespace {
 	ns := testNamespace(4096, 0)
 	ns.Layout.TP = uint32(ranks)
 	for r := range ranks {
-		ns.Layout.Parts = append(ns.Layout.Parts, paging.Part{Name: string(rune('a' + r)), PageBytes: 4096, BlocksPerPage: 1, Ranks: []uint32{uint32(r)}})
+		ns.Layout.Parts = append(
+			ns.Layout.Parts,
+			paging.Part{Name: string(rune('a' + r)), PageBytes: 4096, BlocksPerPage: 1, Ranks: []uint32{uint32(r)}},
+		)
 	}
 	ns.Layout.Parts = append(ns.Layout.Parts, paging.Part{Name: "all", PageBytes: 4096, BlocksPerPage: 1})
 	return ns
@@ -36,6 +38,7 @@ func TestAdopt(t *testing.T) {
 	group := func(ranks ...uint32) *client.Client {
 		return n.client(t, client.Config{Group: "g", GroupSecret: secret, Ranks: ranks})
 	}
+
 	w0, w1 := group(0), group(1)
 	scheduler := group()
 	layout := tensorParallel(2)
@@ -43,6 +46,7 @@ func TestAdopt(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	hashes := blockHashes(0, 4)
 	for _, w := range []*client.Client{w0, w1} {
 		if id, err := w.RegisterNamespace(t.Context(), layout); err != nil || id != ns {
@@ -50,6 +54,7 @@ func TestAdopt(t *testing.T) {
 		}
 		write(t, w, ns, hashes)
 	}
+
 	l, err := scheduler.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes, ForGroup: true})
 	if err != nil || l.Usable != 4 || len(l.AdoptToken) != 16 {
 		t.Fatalf("fetch for the group: %+v, %v", l, err)
@@ -57,16 +62,19 @@ func TestAdopt(t *testing.T) {
 	if err := l.Release(t.Context()); err != nil {
 		t.Fatal(err)
 	}
+
 	pinned := n.Metrics().Hierarchy.LeasedBytes
 	if pinned != 4*3*4096 {
 		t.Errorf("the token pins %d bytes, want %d", pinned, 4*3*4096)
 	}
+
 	var adopted []*client.Lease
 	for rank, w := range []*client.Client{w0, w1} {
 		al, err := w.Adopt(t.Context(), l.AdoptToken, 0)
 		if err != nil || al.Usable != 4 || al.Parts != paging.PartSet(4|1<<rank) {
 			t.Fatalf("rank %d adopts: %+v, %v", rank, al, err)
 		}
+
 		for row := range al.Rows {
 			for _, part := range []int{rank, 2} {
 				v, ok := al.Page(row, part)
@@ -81,17 +89,26 @@ func TestAdopt(t *testing.T) {
 		}
 		adopted = append(adopted, al)
 	}
+
 	if m := n.Metrics(); m.AdoptTokens != 0 || m.Hierarchy.LeasedBytes != pinned {
-		t.Errorf("adopted by all: %d tokens, %d bytes pinned, want 0 and %d", m.AdoptTokens, m.Hierarchy.LeasedBytes, pinned)
+		t.Errorf(
+			"adopted by all: %d tokens, %d bytes pinned, want 0 and %d",
+			m.AdoptTokens,
+			m.Hierarchy.LeasedBytes,
+			pinned,
+		)
 	}
+
 	if _, err := w0.Adopt(t.Context(), l.AdoptToken, 0); !errors.Is(err, paging.ErrNotFound) {
 		t.Errorf("adopt after all did: %v", err)
 	}
+
 	for _, al := range adopted {
 		if err := al.Release(t.Context()); err != nil {
 			t.Error(err)
 		}
 	}
+
 	if m := n.Metrics(); m.Hierarchy.LeasedBytes != 0 || m.Leases != 0 {
 		t.Errorf("released by all: %d bytes pinned, %d leases", m.Hierarchy.LeasedBytes, m.Leases)
 	}
@@ -104,11 +121,13 @@ func TestAdoptByLateRank(t *testing.T) {
 	group := func(ranks ...uint32) *client.Client {
 		return n.client(t, client.Config{Group: "g", GroupSecret: secret, Ranks: ranks})
 	}
+
 	writer := n.client(t, client.Config{})
 	ns, err := writer.RegisterNamespace(t.Context(), tensorParallel(2))
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	hashes := blockHashes(0, 4)
 	write(t, writer, ns, hashes[:2])
 	scheduler := group()
@@ -117,11 +136,16 @@ func TestAdoptByLateRank(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
-	l, err := scheduler.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes, ForGroup: true, Mode: client.ModeSet})
+
+	l, err := scheduler.Fetch(
+		t.Context(),
+		client.FetchRequest{Namespace: ns, Hashes: hashes, ForGroup: true, Mode: client.ModeSet},
+	)
 	if err != nil || l.Usable != 2 {
 		t.Fatalf("%+v, %v", l, err)
 	}
 	defer l.ReleaseAsync()
+
 	late := group(1)
 	if _, err := late.RegisterNamespace(t.Context(), tensorParallel(2)); err != nil {
 		t.Fatal(err)
@@ -143,14 +167,17 @@ func TestReplicatedPartIsAdoptedByEachRank(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	if _, err := w1.RegisterNamespace(t.Context(), layout); err != nil {
 		t.Fatal(err)
 	}
+
 	write(t, w0, ns, blockHashes(0, 2))
 	l, err := w0.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: blockHashes(0, 2), ForGroup: true})
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	for rank, w := range []*client.Client{w0, w1} {
 		al, err := w.Adopt(t.Context(), l.AdoptToken, 0)
 		if err != nil {
@@ -171,26 +198,42 @@ func TestTokenEndsWithItsSchedulerOrGroup(t *testing.T) {
 	hashes := blockHashes(0, 2)
 	e.put(ns, hashes)
 	decide := func() *kvtierv1.FetchResponse {
-		res, err := e.pages.Fetch(e.ctx, &kvtierv1.FetchRequest{Attachment: e.id, NamespaceId: ns, BlockHashes: packHashes(hashes), ForGroup: true})
+		res, err := e.pages.Fetch(
+			e.ctx,
+			&kvtierv1.FetchRequest{Attachment: e.id, NamespaceId: ns, BlockHashes: packHashes(hashes), ForGroup: true},
+		)
 		if err != nil {
 			t.Fatal(err)
 		}
 		e.release(res.GetLeaseId())
 		return res
 	}
+
 	dropped := decide()
-	if _, err := e.pages.Release(e.ctx, &kvtierv1.ReleaseRequest{Attachment: e.id, AdoptTokens: [][]byte{dropped.GetAdoptToken()}}); err != nil {
+	if _, err := e.pages.Release(
+		e.ctx,
+		&kvtierv1.ReleaseRequest{Attachment: e.id, AdoptTokens: [][]byte{dropped.GetAdoptToken()}},
+	); err != nil {
 		t.Fatal(err)
 	}
 	if m := n.Metrics(); m.AdoptTokens != 0 || m.Hierarchy.LeasedBytes != 0 {
 		t.Errorf("dropped: %d tokens, %d bytes", m.AdoptTokens, m.Hierarchy.LeasedBytes)
 	}
+
 	kept := decide()
+
 	// The token is useless to another group, or without the secret.
 	other := n.attachRaw(t, "", &kvtierv1.Hello{GroupId: "h", GroupSecret: secret})
-	if _, err := other.pages.Adopt(other.ctx, &kvtierv1.AdoptRequest{Attachment: other.id, AdoptToken: kept.GetAdoptToken()}); !errors.Is(kvstatus.Err(err), paging.ErrNotFound) {
+	if _, err := other.pages.Adopt(
+		other.ctx,
+		&kvtierv1.AdoptRequest{Attachment: other.id, AdoptToken: kept.GetAdoptToken()},
+	); !errors.Is(
+		kvstatus.Err(err),
+		paging.ErrNotFound,
+	) {
 		t.Errorf("adopt by another group: %v", err)
 	}
+
 	wrong, err := other.pages.Attach(t.Context())
 	if err == nil {
 		err = wrong.Send(&kvtierv1.AttachRequest{RequestId: 1, Message: &kvtierv1.AttachRequest_Hello{
@@ -200,6 +243,7 @@ func TestTokenEndsWithItsSchedulerOrGroup(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	if _, err := wrong.Recv(); !errors.Is(kvstatus.Err(err), paging.ErrDenied) {
 		t.Errorf("join with a wrong secret: %v", err)
 	}
@@ -209,7 +253,12 @@ func TestTokenEndsWithItsSchedulerOrGroup(t *testing.T) {
 	if err := e.stream.CloseSend(); err != nil {
 		t.Fatal(err)
 	}
-	testutil.Eventually(t, "the group ends", func() bool { m := n.Metrics(); return m.AdoptTokens == 0 && m.Hierarchy.LeasedBytes == 0 })
+
+	testutil.Eventually(
+		t,
+		"the group ends",
+		func() bool { m := n.Metrics(); return m.AdoptTokens == 0 && m.Hierarchy.LeasedBytes == 0 },
+	)
 }
 
 // A fetch with a prefix lease continues after that lease's blocks.
@@ -221,10 +270,19 @@ func TestFetchWithPrefixLease(t *testing.T) {
 	hashes := blockHashes(0, 8)
 	e.put(ns, hashes)
 	l := e.fetch(ns, hashes[:5], time.Minute)
-	res, err := e.pages.Fetch(e.ctx, &kvtierv1.FetchRequest{Attachment: e.id, NamespaceId: ns, BlockHashes: packHashes(hashes[5:]), PrefixLease: l.GetLeaseId()})
+	res, err := e.pages.Fetch(
+		e.ctx,
+		&kvtierv1.FetchRequest{
+			Attachment:  e.id,
+			NamespaceId: ns,
+			BlockHashes: packHashes(hashes[5:]),
+			PrefixLease: l.GetLeaseId(),
+		},
+	)
 	if err != nil || res.GetUsableBlocks() != 3 {
 		t.Fatalf("%v, %v", res, err)
 	}
+
 	for i, s := range e.slots(res.GetSlots()) {
 		if !bytes.Equal(e.slotBytes(s), wantPage(4096, hashes[5+i], 0)) {
 			t.Errorf("block %d: wrong bytes", 5+i)

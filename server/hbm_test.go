@@ -15,10 +15,14 @@ const hotBlocks = 16
 
 // startWithHBMOnlyBlocks starts two nodes. The first has blocks only in HBM, because they stayed
 // leased while RAM and disk turned over.
-func startWithHBMOnlyBlocks(t *testing.T) (nodes [2]testNode, clients [2]*client.Client, ns paging.NamespaceID, hot []paging.BlockHash) {
+func startWithHBMOnlyBlocks(
+	t *testing.T,
+) (nodes [2]testNode, clients [2]*client.Client, ns paging.NamespaceID, hot []paging.BlockHash) {
 	t.Helper()
 	cfg := clusterConfig(t, "")
-	cfg.Name, cfg.HBMBytes, cfg.NVMeBytes = "first", 16<<20, 32<<20
+	cfg.Name = "first"
+	cfg.HBMBytes = 16 << 20
+	cfg.NVMeBytes = 32 << 20
 	nodes[0] = startNode(t, cfg)
 	cfg = clusterConfig(t, nodes[0].PeerAddr())
 	cfg.Name = "second"
@@ -30,13 +34,19 @@ func startWithHBMOnlyBlocks(t *testing.T) (nodes [2]testNode, clients [2]*client
 			t.Fatal(err)
 		}
 	}
-	c, adminClient := clients[0], nodes[0].adminClient(t)
+
+	c := clients[0]
+	adminClient := nodes[0].adminClient(t)
 	hot = blockHashes(0, hotBlocks)
 	write(t, c, ns, hot)
-	lease, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: hot, Wanted: client.TierHBM, Timeout: 10 * time.Second})
+	lease, err := c.Fetch(
+		t.Context(),
+		client.FetchRequest{Namespace: ns, Hashes: hot, Wanted: client.TierHBM, Timeout: 10 * time.Second},
+	)
 	if err != nil || lease.Usable != hotBlocks {
 		t.Fatalf("%+v, %v", lease, err)
 	}
+
 	from := 1000
 	testutil.Eventually(t, "RAM and disk hold only other blocks", func() bool {
 		others := blockHashes(from, 500)
@@ -50,11 +60,13 @@ func startWithHBMOnlyBlocks(t *testing.T) (nodes [2]testNode, clients [2]*client
 			return !slices.Equal(b.Tiers, []client.Tier{client.TierHBM})
 		})
 	})
+
 	for ; from > 1000; from -= 500 { // free some space
 		if _, err := c.Drop(t.Context(), ns, blockHashes(from-500, 500)); err != nil {
 			t.Fatal(err)
 		}
 	}
+
 	if err := lease.Release(t.Context()); err != nil {
 		t.Fatal(err)
 	}
@@ -65,13 +77,18 @@ func startWithHBMOnlyBlocks(t *testing.T) (nodes [2]testNode, clients [2]*client
 func TestHBMOnlyBlocksAreShared(t *testing.T) {
 	t.Parallel()
 	nodes, clients, ns, hot := startWithHBMOnlyBlocks(t)
-	testutil.Eventually(t, "the second node has the first half", func() bool { return fetchPrefix(t, clients[1], ns, hot[:hotBlocks/2], 1) == hotBlocks/2 })
+	testutil.Eventually(
+		t,
+		"the second node has the first half",
+		func() bool { return fetchPrefix(t, clients[1], ns, hot[:hotBlocks/2], 1) == hotBlocks/2 },
+	)
 	for _, n := range nodes {
 		x, err := n.adminClient(t).Explain(t.Context(), admin.ExplainRequest{Namespace: ns, Hashes: hot})
 		if err != nil || x.Usable != hotBlocks {
 			t.Errorf("explain: %+v, %v", x, err)
 		}
 	}
+
 	at, usable, err := clients[1].Locate(t.Context(), ns, hot, true)
 	if err != nil || usable != hotBlocks {
 		t.Errorf("locate: %+v, %d, %v", at, usable, err)
@@ -82,13 +99,19 @@ func TestHBMOnlyBlocksAreShared(t *testing.T) {
 	if err := nodes[0].Stop(); err != nil {
 		t.Fatal(err)
 	}
+
 	again := startNode(t, nodes[0].Config)
 	c := again.client(t, client.Config{Engine: "test"})
 	if _, err := c.RegisterNamespace(t.Context(), testNamespace(64<<10, 1)); err != nil {
 		t.Fatal(err)
 	}
 	if got := fetchPrefix(t, c, ns, hot, 1); got != hotBlocks || again.Metrics().Hierarchy.RemotePages != 0 {
-		t.Errorf("%d of %d blocks after a restart, %d from the other node", got, hotBlocks, again.Metrics().Hierarchy.RemotePages)
+		t.Errorf(
+			"%d of %d blocks after a restart, %d from the other node",
+			got,
+			hotBlocks,
+			again.Metrics().Hierarchy.RemotePages,
+		)
 	}
 }
 
@@ -100,14 +123,23 @@ func TestDrainCopiesHBMOnlyBlocks(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer adminClient.Close()
+
 	testutil.Eventually(t, "both nodes are up", func() bool {
 		nodes, err := adminClient.Nodes(t.Context())
 		return err == nil && len(nodes) == 2 && nodes[0].State == "up" && nodes[1].State == "up"
 	})
-	last, err := adminClient.Drain(t.Context(), "first", admin.PlanOptions{}, false, func(*admin.Proposal, *admin.PlanStatus) {})
+
+	last, err := adminClient.Drain(
+		t.Context(),
+		"first",
+		admin.PlanOptions{},
+		false,
+		func(*admin.Proposal, *admin.PlanStatus) {},
+	)
 	if err != nil || last.State != "done" {
 		t.Fatalf("%+v, %v", last, err)
 	}
+
 	if err := clients[0].Close(); err != nil {
 		t.Error(err)
 	}

@@ -5,12 +5,11 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/paging"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/attach"
 	"github.com/kvtier/kvtier/server/auth"
-	"github.com/kvtier/kvtier/tier"
-
-	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/servertest"
+	"github.com/kvtier/kvtier/tier"
 )
 
 // A cache hit takes a constant number of allocations and copies no page data.
@@ -18,6 +17,7 @@ func TestHitPathAllocations(t *testing.T) {
 	if raceEnabled {
 		t.Skip("the race detector changes allocation counts")
 	}
+
 	n := startNode(t, servertest.Config(t))
 	e := n.attachRaw(t, "", &kvtierv1.Hello{})
 	ns := paging.NamespaceID(e.register(4096, 1))
@@ -29,9 +29,14 @@ func TestHitPathAllocations(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer att.Detach()
+
 	before := n.Metrics().Hierarchy
 	allocs := func(blocks int) float64 {
-		r := attach.FetchRequest{FetchRequest: tier.FetchRequest{Namespace: ns, Hashes: hashes[:blocks]}, Timeout: time.Second}
+		r := attach.FetchRequest{
+			FetchRequest: tier.FetchRequest{Namespace: ns, Hashes: hashes[:blocks]},
+			Timeout:      time.Second,
+		}
+
 		var res kvtierv1.FetchResponse
 		var lost []uint64
 		return testing.AllocsPerRun(500, func() {
@@ -41,9 +46,11 @@ func TestHitPathAllocations(t *testing.T) {
 			lost = att.Release([]uint64{res.LeaseId}, nil, lost[:0])
 		})
 	}
+
 	if one, many := allocs(1), allocs(64); many > one || many > 10 {
 		t.Errorf("%v allocations for 64 blocks, %v for one", many, one)
 	}
+
 	after := n.Metrics().Hierarchy
 	if after.LoadedBytes != before.LoadedBytes || after.CommittedBytes != before.CommittedBytes {
 		t.Error("a hit moved bytes")

@@ -71,6 +71,7 @@ func (r *httpConnTracker) markRequests(h http.Handler) http.Handler {
 func (r *httpConnTracker) onStateChange(c net.Conn, state http.ConnState) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
+
 	t := r.open[c]
 	switch {
 	case t == nil:

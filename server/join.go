@@ -12,6 +12,7 @@ import (
 	"github.com/kvtier/kvtier/server/loglimit"
 
 	"github.com/google/uuid"
+
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server/auth"
 	"github.com/kvtier/kvtier/server/cluster"
@@ -47,7 +48,12 @@ func (j *joiner) useCertificates(certs *auth.CertReloader) error {
 		return nil
 	}
 	if id := certs.Identity(); id.Kind != auth.Node {
-		return fmt.Errorf("tls.cert %s identifies %s, but a cluster member needs a node certificate (kvtier cert issue --node NAME): %w", j.cfg.TLS.Cert, id, paging.ErrInvalid)
+		return fmt.Errorf(
+			"tls.cert %s identifies %s, but a cluster member needs a node certificate (kvtier cert issue --node NAME): %w",
+			j.cfg.TLS.Cert,
+			id,
+			paging.ErrInvalid,
+		)
 	}
 	j.tls = certs.PeerConfig()
 	return nil
@@ -67,7 +73,8 @@ func (j *joiner) resolveCluster(ctx context.Context) error {
 				"directory", j.dir.Path(datadir.DirectoryDir), "nodes", j.record.Peers)
 		}
 	case hasReplica:
-		// The replica may belong to a different cluster, whose Raft log would never converge with this one.
+		// The replica may belong to a different cluster, whose Raft log would never converge with
+		// this one.
 		return fmt.Errorf("%s holds a directory replica but %s is missing; restore that file or remove %s/ as well: %w",
 			j.dir.Path(datadir.DirectoryDir), datadir.ClusterFile, datadir.DirectoryDir, paging.ErrIncompatible)
 	case j.cfg.Bootstrap:
@@ -78,7 +85,8 @@ func (j *joiner) resolveCluster(ctx context.Context) error {
 			return err
 		}
 
-		// The seed may advertise a different address than the one it was reached at, so resolve again.
+		// The seed may advertise a different address than the one it was reached at, so resolve
+		// again.
 		j.record = &datadir.ClusterRecord{Cluster: seed.Cluster, Peers: []string{seed.address}}
 		if j.addresses, err = j.cfg.ResolveAddresses(ctx, j.record, seed.Gossip); err != nil {
 			return err
@@ -91,8 +99,10 @@ func (j *joiner) resolveCluster(ctx context.Context) error {
 func (j *joiner) awaitSeed(ctx context.Context) (probeResult, error) {
 	ctx, cancel := context.WithTimeout(ctx, joinTimeout)
 	defer cancel()
+
 	tick := time.NewTicker(joinRetryInterval)
 	defer tick.Stop()
+
 	var lastErr error
 	for {
 		var errs []error
@@ -103,6 +113,7 @@ func (j *joiner) awaitSeed(ctx context.Context) (probeResult, error) {
 			}
 			errs = append(errs, result.err)
 		}
+
 		if lastErr == nil {
 			j.log.Warn("cannot join the cluster yet; retrying", "timeout", joinTimeout, "err", errors.Join(errs...))
 		}
@@ -111,12 +122,16 @@ func (j *joiner) awaitSeed(ctx context.Context) (probeResult, error) {
 		if lastErr == nil || ctx.Err() == nil {
 			lastErr = errors.Join(errs...)
 		}
+
 		select {
 		case <-ctx.Done():
 			if errors.Is(lastErr, paging.ErrDenied) {
 				return probeResult{}, fmt.Errorf("join: %w", lastErr)
 			}
-			return probeResult{}, fmt.Errorf("join: no seed responded; start the first node with --bootstrap and check that its peer port is reachable: %w", lastErr)
+			return probeResult{}, fmt.Errorf(
+				"join: no seed responded; start the first node with --bootstrap and check that its peer port is reachable: %w",
+				lastErr,
+			)
 		case <-tick.C:
 		}
 	}
@@ -152,7 +167,10 @@ type probeResult struct {
 }
 
 func (j *joiner) probe(ctx context.Context, address string) probeResult {
-	intro, err := peer.Discover(ctx, peer.DiscoverConfig{ID: j.identity.Node, Address: address, TLS: j.tls, Insecure: j.cfg.Insecure})
+	intro, err := peer.Discover(
+		ctx,
+		peer.DiscoverConfig{ID: j.identity.Node, Address: address, TLS: j.tls, Insecure: j.cfg.Insecure},
+	)
 	return probeResult{intro, address, err}
 }
 
@@ -200,6 +218,7 @@ func (j *joiner) persistPeersLoop(members cluster.Members, stop <-chan struct{})
 				live = append(live, m.PeerAddress)
 			}
 		}
+
 		slices.Sort(live)
 
 		// Never record an empty list: that would allow the node to bootstrap again.
@@ -210,6 +229,7 @@ func (j *joiner) persistPeersLoop(members cluster.Members, stop <-chan struct{})
 				recorded = live
 			}
 		}
+
 		select {
 		case <-stop:
 			return

@@ -7,18 +7,18 @@ import (
 	"testing"
 	"time"
 
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/protobuf/types/known/durationpb"
+
 	"github.com/kvtier/kvtier/client"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/paging/shm"
 	"github.com/kvtier/kvtier/paging/testutil"
 	"github.com/kvtier/kvtier/proto/kvstatus"
-	"github.com/kvtier/kvtier/server/config"
-	"google.golang.org/grpc"
-	"google.golang.org/grpc/credentials/insecure"
-	"google.golang.org/protobuf/types/known/durationpb"
-
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server"
+	"github.com/kvtier/kvtier/server/config"
 	"github.com/kvtier/kvtier/server/servertest"
 )
 
@@ -35,7 +35,13 @@ func TestReleaseIsIdempotent(t *testing.T) {
 			t.Errorf("release %d: lost %v", round, lost)
 		}
 		if m := n.Metrics(); m.Leases != 0 || m.LeasedBytes != 0 || m.Hierarchy.LeasedBytes != 0 {
-			t.Errorf("release %d: %d leases, %d and %d bytes leased", round, m.Leases, m.LeasedBytes, m.Hierarchy.LeasedBytes)
+			t.Errorf(
+				"release %d: %d leases, %d and %d bytes leased",
+				round,
+				m.Leases,
+				m.LeasedBytes,
+				m.Hierarchy.LeasedBytes,
+			)
 		}
 	}
 }
@@ -57,14 +63,33 @@ func TestOverdueLeaseIsRevokedNotFreed(t *testing.T) {
 		}
 		revoked = m.GetRevocation().GetLeaseIds()
 	}
-	if m := n.Metrics(); revoked[0] != l.GetLeaseId() || m.OverdueLeases != 1 || m.Leases != 1 || m.Hierarchy.LeasedBytes == 0 {
-		t.Errorf("revoked %v of %d; overdue %d, leases %d, leased bytes %d", revoked, l.GetLeaseId(), m.OverdueLeases, m.Leases, m.Hierarchy.LeasedBytes)
+
+	if m := n.Metrics(); revoked[0] != l.GetLeaseId() || m.OverdueLeases != 1 || m.Leases != 1 ||
+		m.Hierarchy.LeasedBytes == 0 {
+		t.Errorf(
+			"revoked %v of %d; overdue %d, leases %d, leased bytes %d",
+			revoked,
+			l.GetLeaseId(),
+			m.OverdueLeases,
+			m.Leases,
+			m.Hierarchy.LeasedBytes,
+		)
 	}
-	err := e.stream.Send(&kvtierv1.AttachRequest{Message: &kvtierv1.AttachRequest_Revoked{Revoked: &kvtierv1.Revoked{LeaseIds: revoked}}})
+
+	err := e.stream.Send(
+		&kvtierv1.AttachRequest{
+			Message: &kvtierv1.AttachRequest_Revoked{Revoked: &kvtierv1.Revoked{LeaseIds: revoked}},
+		},
+	)
 	if err != nil {
 		t.Fatal(err)
 	}
-	testutil.Eventually(t, "the lease ends", func() bool { m := n.Metrics(); return m.Leases == 0 && m.Hierarchy.LeasedBytes == 0 })
+
+	testutil.Eventually(
+		t,
+		"the lease ends",
+		func() bool { m := n.Metrics(); return m.Leases == 0 && m.Hierarchy.LeasedBytes == 0 },
+	)
 }
 
 // churnRAM writes enough blocks to evict everything that is evictable.
@@ -87,7 +112,8 @@ func churnRAM(t testing.TB, e *rawEngine, ns []byte, bytesPerBlock, total int) {
 func TestStreamBreaksWhileProcessLives(t *testing.T) {
 	t.Parallel()
 	n := startNode(t, servertest.Config(t))
-	e, other := n.attachRaw(t, "", &kvtierv1.Hello{Engine: "broken"}), n.attachRaw(t, "", &kvtierv1.Hello{})
+	e := n.attachRaw(t, "", &kvtierv1.Hello{Engine: "broken"})
+	other := n.attachRaw(t, "", &kvtierv1.Hello{})
 	ns := e.register(64<<10, 1)
 	hashes := blockHashes(0, 16)
 	e.put(ns, hashes)
@@ -96,25 +122,46 @@ func TestStreamBreaksWhileProcessLives(t *testing.T) {
 	slots := e.slots(l.GetSlots())
 	e.slotBytes(slots[0])
 	e.conn.Close()
-	testutil.Eventually(t, "the node notices the broken stream", func() bool { return n.Metrics().OrphanedClients == 1 })
+	testutil.Eventually(
+		t,
+		"the node notices the broken stream",
+		func() bool { return n.Metrics().OrphanedClients == 1 },
+	)
 	if m := n.Metrics(); m.Leases != 1 || m.Reservations != 0 {
 		t.Errorf("%d leases and %d reservations in quarantine, want 1 and 0", m.Leases, m.Reservations)
 	}
-	testutil.Eventually(t, "others can write its half-written block", func() bool { return bytes.Equal(other.put(ns, blockHashes(100, 1)), []byte{committed}) })
+
+	testutil.Eventually(
+		t,
+		"others can write its half-written block",
+		func() bool { return bytes.Equal(other.put(ns, blockHashes(100, 1)), []byte{committed}) },
+	)
 	churnRAM(t, other, ns, 64<<10, 64<<20)
 	for i, s := range slots {
 		if !bytes.Equal(e.slotBytes(s), wantPage(64<<10, hashes[i], 0)) {
 			t.Errorf("page %d changed in quarantine", i)
 		}
 	}
+
 	// The attachment is unusable, even from a new connection.
 	again := kvtierv1.NewPagesServiceClient(dialRaw(t, n.Config.Socket, ""))
-	if _, err := again.Fetch(t.Context(), &kvtierv1.FetchRequest{Attachment: e.id, NamespaceId: ns, BlockHashes: packHashes(hashes)}); !errors.Is(kvstatus.Err(err), paging.ErrUnknownAttachment) {
+	if _, err := again.Fetch(
+		t.Context(),
+		&kvtierv1.FetchRequest{Attachment: e.id, NamespaceId: ns, BlockHashes: packHashes(hashes)},
+	); !errors.Is(
+		kvstatus.Err(err),
+		paging.ErrUnknownAttachment,
+	) {
 		t.Errorf("fetch by an attachment without stream: %v", err)
 	}
+
 	_ = r
 	e.tether.Close()
-	testutil.Eventually(t, "the quarantine ends", func() bool { m := n.Metrics(); return m.Leases == 0 && m.OrphanedClients == 0 })
+	testutil.Eventually(
+		t,
+		"the quarantine ends",
+		func() bool { m := n.Metrics(); return m.Leases == 0 && m.OrphanedClients == 0 },
+	)
 }
 
 // Only the same client may end an old attachment's quarantine by reattaching.
@@ -125,6 +172,7 @@ func TestReattachEndsQuarantine(t *testing.T) {
 		{Name: "a", Tokens: []config.Token{{Secret: tokenA}}},
 		{Name: "b", Tokens: []config.Token{{Secret: tokenB}}},
 	}
+
 	n := startNode(t, cfg)
 	e := n.attachRaw(t, tokenA, &kvtierv1.Hello{})
 	ns := e.register(4096, 1)
@@ -133,6 +181,7 @@ func TestReattachEndsQuarantine(t *testing.T) {
 	if err := e.stream.CloseSend(); err != nil {
 		t.Fatal(err)
 	}
+
 	testutil.Eventually(t, "quarantine", func() bool { return n.Metrics().OrphanedClients == 1 })
 	n.attachRaw(t, tokenB, &kvtierv1.Hello{PreviousAttachment: e.id})
 	if m := n.Metrics(); m.Leases != 1 {
@@ -155,10 +204,16 @@ func TestClosingFDConnEndsAttachment(t *testing.T) {
 	for err == nil {
 		_, err = e.stream.Recv()
 	}
+
 	if err := kvstatus.Err(err); !errors.Is(err, paging.ErrUnknownAttachment) {
 		t.Errorf("the stream ended with %v", err)
 	}
-	testutil.Eventually(t, "nothing is pinned", func() bool { m := n.Metrics(); return m.Leases == 0 && m.Attachments == 0 && m.StagingBytes == 0 })
+
+	testutil.Eventually(
+		t,
+		"nothing is pinned",
+		func() bool { m := n.Metrics(); return m.Leases == 0 && m.Attachments == 0 && m.StagingBytes == 0 },
+	)
 }
 
 // When all RAM is leased, Reserve reports no space instead of waiting.
@@ -180,10 +235,18 @@ func TestRAMFullOfLeases(t *testing.T) {
 			t.Fatalf("block %d: outcome %d", at, o)
 		}
 	}
+
 	if !full {
 		t.Fatal("RAM did not fill up")
 	}
-	r := &kvtierv1.ReserveRequest{Attachment: e.id, NamespaceId: ns, BlockHashes: packHashes(blockHashes(5000, 3)), Timeout: durationpb.New(longTimeout)}
+
+	r := &kvtierv1.ReserveRequest{
+		Attachment:  e.id,
+		NamespaceId: ns,
+		BlockHashes: packHashes(blockHashes(5000, 3)),
+		Timeout:     durationpb.New(longTimeout),
+	}
+
 	var res *kvtierv1.ReserveResponse
 	err := withoutWaiting(t, func() (err error) {
 		res, err = e.pages.Reserve(e.ctx, r)
@@ -192,6 +255,7 @@ func TestRAMFullOfLeases(t *testing.T) {
 	if err != nil || res.GetOutcomes()[0] != noSpace || res.GetOutcomes()[1] != 0 {
 		t.Errorf("reserve: %v, %v", res, err)
 	}
+
 	e.release(leases...)
 	if o := e.put(ns, blockHashes(5000, 1)); !bytes.Equal(o, []byte{committed}) {
 		t.Errorf("after the leases ended: %v", o)
@@ -202,15 +266,18 @@ func TestRAMFullOfLeases(t *testing.T) {
 func TestShutdownNotifiesEngines(t *testing.T) {
 	t.Parallel()
 	cfg := servertest.Config(t)
-	cfg.StagingBytes, cfg.ShutdownTimeout = 64<<10, longTimeout
+	cfg.StagingBytes = 64 << 10
+	cfg.ShutdownTimeout = longTimeout
 	n := startNode(t, cfg)
 	var engines []*rawEngine
 	for range 60 {
 		engines = append(engines, n.attachRaw(t, "", &kvtierv1.Hello{StagingBytes: 4096}))
 	}
+
 	if err := withoutWaiting(t, n.Stop); err != nil {
 		t.Errorf("stop: %v", err)
 	}
+
 	for i, e := range engines {
 		told := false
 		for {
@@ -223,6 +290,7 @@ func TestShutdownNotifiesEngines(t *testing.T) {
 			}
 			told = told || m.GetStopping() != nil
 		}
+
 		if !told {
 			t.Errorf("engine %d was not told", i)
 		}
@@ -233,7 +301,8 @@ func TestShutdownNotifiesEngines(t *testing.T) {
 func TestStopEndsStreams(t *testing.T) {
 	t.Parallel()
 	cfg := servertest.Config(t)
-	cfg.ShutdownTimeout, cfg.Listen = 8*time.Second, "127.0.0.1:0"
+	cfg.ShutdownTimeout = 8 * time.Second
+	cfg.Listen = "127.0.0.1:0"
 	n := startNode(t, cfg)
 	e := n.attachRaw(t, "", &kvtierv1.Hello{StagingBytes: 2 << 20})
 	ns := e.register(1<<20, 1)
@@ -241,8 +310,10 @@ func TestStopEndsStreams(t *testing.T) {
 	for i := range hashes {
 		e.put(ns, hashes[i:i+1])
 	}
+
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
+
 	var streams []grpc.ServerStreamingClient[kvtierv1.ReadPagesResponse]
 	for range 10 {
 		pages := kvtierv1.NewPagesServiceClient(dialTCP(t, n, insecure.NewCredentials(), ""))
@@ -255,9 +326,11 @@ func TestStopEndsStreams(t *testing.T) {
 		}
 		streams = append(streams, s)
 	}
+
 	if err := n.Stop(); err != nil {
 		t.Errorf("stop: %v", err)
 	}
+
 	for i, s := range streams {
 		var err error
 		for err == nil {
@@ -279,17 +352,21 @@ func TestClientSurvivesRestart(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	write(t, c, ns, blockHashes(0, 4))
 	if err := n.Stop(); err != nil {
 		t.Fatal(err)
 	}
+
 	again := startNode(t, cfg)
 	ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
 	defer cancel()
+
 	testutil.Eventually(t, "the client attaches", func() bool { return again.Metrics().Attachments == 1 })
 	if err := c.Ready(ctx); err != nil {
 		t.Fatal(err)
 	}
+
 	l, err := c.Fetch(ctx, client.FetchRequest{Namespace: ns, Hashes: blockHashes(0, 4)})
 	if err != nil || l.Usable != 0 {
 		t.Errorf("RAM-only blocks after a restart: %d usable, %v", l.Usable, err)
@@ -301,7 +378,14 @@ func TestTwoNodesOnOneSocketOrDirectory(t *testing.T) {
 	t.Parallel()
 	cfg := servertest.Config(t)
 	startNode(t, cfg)
-	if _, err := server.Open(t.Context(), cfg, server.Options{Drivers: servertest.Drivers()}); !errors.Is(err, paging.ErrUnavailable) {
+	if _, err := server.Open(
+		t.Context(),
+		cfg,
+		server.Options{Drivers: servertest.Drivers()},
+	); !errors.Is(
+		err,
+		paging.ErrUnavailable,
+	) {
 		t.Errorf("second node on the socket: %v, want unavailable", err)
 	}
 }
@@ -311,7 +395,8 @@ func TestTwoNodesOnOneSocketOrDirectory(t *testing.T) {
 func TestSlotReuseChangesGeneration(t *testing.T) {
 	t.Parallel()
 	n := startNode(t, servertest.Config(t))
-	e, other := n.attachRaw(t, "", &kvtierv1.Hello{}), n.attachRaw(t, "", &kvtierv1.Hello{})
+	e := n.attachRaw(t, "", &kvtierv1.Hello{})
+	other := n.attachRaw(t, "", &kvtierv1.Hello{})
 	ns := e.register(childPage, 1)
 	hashes := blockHashes(0, 16)
 	e.put(ns, hashes)
@@ -330,6 +415,7 @@ func TestSlotReuseChangesGeneration(t *testing.T) {
 			t.Errorf("page %d changed without a new generation", i)
 		}
 	}
+
 	if lost == 0 {
 		t.Error("test is ineffective: no slot was reused")
 	}

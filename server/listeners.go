@@ -30,6 +30,7 @@ func (l *listeners) open(ctx context.Context, cfg *config.Config) (err error) {
 			return fmt.Errorf("listen: %w", err)
 		}
 	}
+
 	gid, err := socketGroup(cfg.SocketGroup)
 	if err != nil {
 		return err
@@ -40,6 +41,7 @@ func (l *listeners) open(ctx context.Context, cfg *config.Config) (err error) {
 	if l.fd, err = shm.ListenFD(cfg.FDSocket, socketMode, gid); err != nil { //nolint:contextcheck // does not block
 		return err
 	}
+
 	if cfg.HTTPListen != config.Off {
 		tcp, err := listenTCP(ctx, cfg.HTTPListen)
 		if err != nil {
@@ -61,6 +63,7 @@ func (l *listeners) close(ctx context.Context) error {
 			errs = append(errs, err)
 		}
 	}
+
 	if l.fd != nil {
 		errs = append(errs, l.fd.Close())
 	}

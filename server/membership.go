@@ -39,15 +39,26 @@ func (m *membership) open(ctx context.Context, j *joiner, tiers *tierSet, rpcLis
 		return err
 	}
 	defer func() {
-		// A node that never got a replica has not joined, and may be pointed at another cluster next time.
+		// A node that never got a replica has not joined, and may be pointed at another cluster
+		// next time.
 		if err != nil && firstStart && !j.dir.Has(datadir.DirectoryDir) {
 			err = errors.Join(err, os.Remove(j.dir.Path(datadir.ClusterFile)))
 		}
 	}()
+
 	if m.sessionStore, err = sessions.OpenStore(j.dir.Path(datadir.SessionsDir), nil, j.log); err != nil {
 		return err
 	}
-	m.sessions = sessions.New(sessions.Config{Self: j.identity.Node, Store: m.sessionStore, MaxPerTenant: j.cfg.MaxSessions, PrefillRate: m.prefill.get, Logger: j.log})
+
+	m.sessions = sessions.New(
+		sessions.Config{
+			Self:         j.identity.Node,
+			Store:        m.sessionStore,
+			MaxPerTenant: j.cfg.MaxSessions,
+			PrefillRate:  m.prefill.get,
+			Logger:       j.log,
+		},
+	)
 	m.plans = plans.New(plans.Config{Self: j.identity.Node, Sessions: m.sessions, Tiers: tiers.usage, Logger: j.log})
 
 	m.cluster, err = m.newClusterNode(j, tiers, rpcListener) //nolint:contextcheck // outlives ctx
@@ -60,10 +71,19 @@ func (m *membership) open(ctx context.Context, j *joiner, tiers *tierSet, rpcLis
 	if err := m.cluster.Start(tiers.hier); err != nil {
 		return fmt.Errorf("cluster: %w", err)
 	}
+
 	m.sessions.Start(m.cluster, tiers.hier)
 	m.plans.Start(m.cluster, tiers.hier)
 	m.peers.cluster.Store(m.cluster)
-	j.log.Info("joined cluster", "cluster", j.record.Cluster, "bootstrapped", firstStart && j.cfg.Bootstrap, "peer_address", m.cluster.PeerAddress())
+	j.log.Info(
+		"joined cluster",
+		"cluster",
+		j.record.Cluster,
+		"bootstrapped",
+		firstStart && j.cfg.Bootstrap,
+		"peer_address",
+		m.cluster.PeerAddress(),
+	)
 	return nil
 }
 
@@ -79,6 +99,7 @@ func (m *membership) newClusterNode(j *joiner, tiers *tierSet, rpcListener net.A
 		Find:        j.gossipResolver(),
 		Logger:      j.log,
 	}
+
 	if j.cfg.GossipKey != "" {
 		if gossip.Key, err = auth.ReadGossipKey(j.cfg.GossipKey); err != nil {
 			return nil, fmt.Errorf("gossip-key: %w", err)
@@ -137,6 +158,7 @@ func (m *membership) close() (err error) {
 	if m.cluster != nil {
 		err = m.cluster.Close()
 	}
+
 	if m.sessionStore != nil {
 		err = errors.Join(err, m.sessionStore.Close())
 	}

@@ -29,11 +29,13 @@ func TestIdleEngineKeepsNamespaces(t *testing.T) {
 				t.Error(err)
 			}
 		}()
+
 		caller := auth.Caller{Tenant: auth.DefaultTenant, Role: auth.RoleEngine, Local: true}
 		att, _, err := s.Attachments().Attach(t.Context(), caller, &kvtierv1.Hello{StagingBytes: 4096})
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		var ids []paging.NamespaceID
 		for i := range attach.MaxKeptNamespaces + 1 {
 			ns := tiertest.Namespace(i)
@@ -47,10 +49,12 @@ func TestIdleEngineKeepsNamespaces(t *testing.T) {
 			}
 			ids = append(ids, id)
 		}
+
 		known := func(id paging.NamespaceID) error {
 			_, err := s.Hierarchy().Lookup(id, blockHashes(0, 1), 0)
 			return err
 		}
+
 		time.Sleep(75 * time.Hour)
 		s.Sweep()
 		req := tier.ReserveRequest{Namespace: ids[0], Hashes: blockHashes(0, 1), Deadline: time.Now().Add(time.Minute)}
@@ -60,15 +64,18 @@ func TestIdleEngineKeepsNamespaces(t *testing.T) {
 		if err := errors.Join(known(ids[1]), known(ids[attach.MaxKeptNamespaces-1])); err != nil {
 			t.Error(err)
 		}
+
 		if err := known(ids[attach.MaxKeptNamespaces]); !errors.Is(err, paging.ErrUnknownNamespace) {
 			t.Errorf("one beyond the bound: %v, want %v", err, paging.ErrUnknownNamespace)
 		}
+
 		att.Detach()
 		time.Sleep(23 * time.Hour)
 		s.Sweep()
 		if err := known(ids[1]); err != nil {
 			t.Errorf("a day later: %v", err)
 		}
+
 		time.Sleep(25 * time.Hour)
 		s.Sweep()
 		if err := known(ids[1]); !errors.Is(err, paging.ErrUnknownNamespace) {

@@ -18,18 +18,17 @@ import (
 	"testing"
 	"time"
 
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials"
+	"google.golang.org/grpc/credentials/insecure"
+	healthv1 "google.golang.org/grpc/health/grpc_health_v1"
+
 	"github.com/kvtier/kvtier/client"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/paging/testutil"
 	"github.com/kvtier/kvtier/proto/kvstatus"
-	"github.com/kvtier/kvtier/server/config"
-	"google.golang.org/grpc"
-	"google.golang.org/grpc/credentials"
-	"google.golang.org/grpc/credentials/insecure"
-
-	healthv1 "google.golang.org/grpc/health/grpc_health_v1"
-
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/server/config"
 	"github.com/kvtier/kvtier/server/servertest"
 )
 
@@ -40,28 +39,42 @@ func certificate(t testing.TB) (config.TLS, *x509.CertPool) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	template := &x509.Certificate{
-		SerialNumber: big.NewInt(1), Subject: pkix.Name{CommonName: "node"}, NotAfter: time.Now().Add(time.Hour),
-		IPAddresses: []net.IP{net.IPv4(127, 0, 0, 1)}, IsCA: true, BasicConstraintsValid: true,
-		KeyUsage: x509.KeyUsageDigitalSignature | x509.KeyUsageCertSign, ExtKeyUsage: []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth, x509.ExtKeyUsageClientAuth},
+		SerialNumber:          big.NewInt(1),
+		Subject:               pkix.Name{CommonName: "node"},
+		NotAfter:              time.Now().Add(time.Hour),
+		IPAddresses:           []net.IP{net.IPv4(127, 0, 0, 1)},
+		IsCA:                  true,
+		BasicConstraintsValid: true,
+		KeyUsage:              x509.KeyUsageDigitalSignature | x509.KeyUsageCertSign,
+		ExtKeyUsage:           []x509.ExtKeyUsage{x509.ExtKeyUsageServerAuth, x509.ExtKeyUsageClientAuth},
 	}
+
 	der, err := x509.CreateCertificate(rand.Reader, template, template, &key.PublicKey, key)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	keyDER, err := x509.MarshalPKCS8PrivateKey(key)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	dir := t.TempDir()
 	files := config.TLS{Cert: filepath.Join(dir, "cert.pem"), Key: filepath.Join(dir, "key.pem")}
 	certPEM := pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: der})
 	if err := os.WriteFile(files.Cert, certPEM, 0o600); err != nil {
 		t.Fatal(err)
 	}
-	if err := os.WriteFile(files.Key, pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: keyDER}), 0o600); err != nil {
+	if err := os.WriteFile(
+		files.Key,
+		pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: keyDER}),
+		0o600,
+	); err != nil {
 		t.Fatal(err)
 	}
+
 	pool := x509.NewCertPool()
 	pool.AppendCertsFromPEM(certPEM)
 	return files, pool
@@ -72,47 +85,64 @@ func TestStreamedClient(t *testing.T) {
 	t.Parallel()
 	cfg := twoTenants(t)
 	files, pool := certificate(t)
-	cfg.TLS, cfg.Listen = files, "127.0.0.1:0"
+	cfg.TLS = files
+	cfg.Listen = "127.0.0.1:0"
 	n := startNode(t, cfg)
-	remote, err := client.Open(t.Context(), withLongTimeouts(client.Config{Address: n.Addr().String(), TLS: &tls.Config{RootCAs: pool}, Token: tokenA}))
+	remote, err := client.Open(
+		t.Context(),
+		withLongTimeouts(client.Config{Address: n.Addr().String(), TLS: &tls.Config{RootCAs: pool}, Token: tokenA}),
+	)
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer remote.Close()
+
 	if err := remote.Ready(t.Context()); err != nil {
 		t.Fatal(err)
 	}
+
 	layout := testNamespace(1<<20+4096+17, 2) // two chunks per page, the second one short
 	ns, err := remote.RegisterNamespace(t.Context(), layout)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	hashes := blockHashes(0, 3)
 	for i, o := range write(t, remote, ns, hashes) {
 		if o != client.OutcomeCommitted {
 			t.Errorf("block %d: %v", i, o)
 		}
 	}
+
 	for i, o := range write(t, remote, ns, hashes) {
 		if o != client.OutcomeExists {
 			t.Errorf("block %d again: %v", i, o)
 		}
 	}
-	l, err := remote.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: append(hashes, blockHashes(50, 1)...)})
+
+	l, err := remote.Fetch(
+		t.Context(),
+		client.FetchRequest{Namespace: ns, Hashes: append(hashes, blockHashes(50, 1)...)},
+	)
 	if err != nil || l.Usable != 3 || len(l.Misses) != 1 {
 		t.Fatalf("fetch: %+v, %v", l, err)
 	}
+
 	checkLease(t, l, hashes, 2)
+
 	// A local client reads the streamed pages in place.
 	local := n.client(t, client.Config{Token: tokenA})
 	if _, err := local.RegisterNamespace(t.Context(), layout); err != nil {
 		t.Fatal(err)
 	}
+
 	l, err = local.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes})
 	if err != nil || l.Usable != 3 {
 		t.Fatalf("fetch in place: %+v, %v", l, err)
 	}
+
 	checkLease(t, l, hashes, 2)
+
 	// Pins are released shortly after the last page is sent.
 	testutil.Eventually(t, "nothing is pinned", func() bool { return n.Metrics().Hierarchy.Holds == 0 })
 	if read := n.Metrics().RPC.ReadPageBytes; read != 3*2*(1<<20+4096+17) {
@@ -138,17 +168,25 @@ func TestTCPAuthorization(t *testing.T) {
 	t.Parallel()
 	cfg := twoTenants(t)
 	files, pool := certificate(t)
-	cfg.TLS, cfg.Listen = files, "127.0.0.1:0"
+	cfg.TLS = files
+	cfg.Listen = "127.0.0.1:0"
 	n := startNode(t, cfg)
 	secure := credentials.NewTLS(&tls.Config{RootCAs: pool})
 	lookup := func(conn *grpc.ClientConn) error {
-		_, err := kvtierv1.NewPagesServiceClient(conn).Lookup(t.Context(), &kvtierv1.LookupRequest{NamespaceId: make([]byte, 32), BlockHashes: make([]byte, 32)})
+		_, err := kvtierv1.NewPagesServiceClient(
+			conn,
+		).Lookup(
+			t.Context(),
+			&kvtierv1.LookupRequest{NamespaceId: make([]byte, 32), BlockHashes: make([]byte, 32)},
+		)
 		return kvstatus.Err(err)
 	}
+
 	status := func(conn *grpc.ClientConn) error {
 		_, err := kvtierv1.NewAdminServiceClient(conn).GetStatus(t.Context(), &kvtierv1.GetStatusRequest{})
 		return kvstatus.Err(err)
 	}
+
 	for _, c := range []struct {
 		name  string
 		creds credentials.TransportCredentials
@@ -171,6 +209,7 @@ func TestTCPAuthorization(t *testing.T) {
 			t.Errorf("%s: status: %v, want %v", c.name, err, c.admin)
 		}
 	}
+
 	conn := dialTCP(t, n, secure, tokenA)
 	s, err := kvtierv1.NewPagesServiceClient(conn).Attach(t.Context())
 	if err == nil {
@@ -179,6 +218,7 @@ func TestTCPAuthorization(t *testing.T) {
 	if err := kvstatus.Err(err); !errors.Is(err, paging.ErrIncompatible) {
 		t.Errorf("attach over TCP: %v", err)
 	}
+
 	// Health checks need no token.
 	h, err := healthv1.NewHealthClient(dialTCP(t, n, secure, "")).Check(t.Context(), &healthv1.HealthCheckRequest{})
 	if err != nil || h.GetStatus() != healthv1.HealthCheckResponse_SERVING {
@@ -190,7 +230,8 @@ func TestTCPAuthorization(t *testing.T) {
 func TestHealthStreamsHaveSeparateLimit(t *testing.T) {
 	t.Parallel()
 	cfg := servertest.Config(t)
-	cfg.Listen, cfg.MaxCallsInFlight = "127.0.0.1:0", 100
+	cfg.Listen = "127.0.0.1:0"
+	cfg.MaxCallsInFlight = 100
 	n := startNode(t, cfg)
 	refused := 0
 	for range 10 {
@@ -207,6 +248,7 @@ func TestHealthStreamsHaveSeparateLimit(t *testing.T) {
 			}
 		}
 	}
+
 	if refused != 120-64 {
 		t.Errorf("%d of 120 streams were refused, want all but 64", refused)
 	}
@@ -227,19 +269,28 @@ func TestStalledReaderIsCancelledAtDeadline(t *testing.T) {
 	for at := range hashes {
 		e.put(ns, hashes[at:at+1])
 	}
+
 	conn := dialTCP(t, n, insecure.NewCredentials(), "")
 	ctx, cancel := context.WithTimeout(t.Context(), 3*time.Second)
 	defer cancel()
-	s, err := kvtierv1.NewPagesServiceClient(conn).ReadPages(ctx, &kvtierv1.ReadPagesRequest{NamespaceId: ns, BlockHashes: packHashes(hashes)})
+
+	s, err := kvtierv1.NewPagesServiceClient(
+		conn,
+	).ReadPages(
+		ctx,
+		&kvtierv1.ReadPagesRequest{NamespaceId: ns, BlockHashes: packHashes(hashes)},
+	)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	if m, err := s.Recv(); err != nil || m.GetHeader().GetUsableBlocks() != 12 {
 		t.Fatalf("header: %v, %v", m, err)
 	}
 	if m := n.Metrics(); m.Hierarchy.Holds != 1 {
 		t.Errorf("%d holds while streaming", m.Hierarchy.Holds)
 	}
+
 	// The reader stalls here while a local engine continues.
 	for range 20 {
 		l := e.fetch(ns, hashes, time.Minute)
@@ -261,20 +312,26 @@ func TestBrokenUploads(t *testing.T) {
 	pages := kvtierv1.NewPagesServiceClient(dialTCP(t, n, insecure.NewCredentials(), ""))
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
+
 	chunk := func(block, part uint32, offset uint64, data []byte, sum uint64) *kvtierv1.WritePagesRequest {
 		return &kvtierv1.WritePagesRequest{Message: &kvtierv1.WritePagesRequest_Chunk{Chunk: &kvtierv1.PageChunk{
 			Block: block, Part: part, Offset: offset, Data: data, PageBytes: pageBytes, Checksum: sum,
 		}}}
 	}
+
 	upload := func(hashes []paging.BlockHash, chunks ...*kvtierv1.WritePagesRequest) ([]byte, error) {
 		s, err := pages.WritePages(ctx)
 		if err != nil {
 			return nil, err
 		}
+
 		header := &kvtierv1.WritePagesHeader{NamespaceId: ns, BlockHashes: packHashes(hashes)}
-		if err := s.Send(&kvtierv1.WritePagesRequest{Message: &kvtierv1.WritePagesRequest_Header{Header: header}}); err != nil {
+		if err := s.Send(
+			&kvtierv1.WritePagesRequest{Message: &kvtierv1.WritePagesRequest_Header{Header: header}},
+		); err != nil {
 			return nil, err
 		}
+
 		for _, c := range chunks {
 			if err := s.Send(c); err != nil {
 				break // the response has the reason
@@ -283,15 +340,23 @@ func TestBrokenUploads(t *testing.T) {
 		res, err := s.CloseAndRecv()
 		return res.GetOutcomes(), kvstatus.Err(err)
 	}
+
 	hashes := blockHashes(0, 3)
 	good := func(i int) []byte { return wantPage(pageBytes, hashes[i], 0) }
 	sum := func(i int) uint64 { return paging.Checksum(good(i)) }
 
-	got, err := upload(hashes, chunk(0, 0, 0, good(0), sum(0)), chunk(1, 0, 0, good(1), sum(1)+1), chunk(2, 0, 0, good(2)[:100], sum(2)), chunk(2, 0, 100, good(2)[100:], sum(2)))
+	got, err := upload(
+		hashes,
+		chunk(0, 0, 0, good(0), sum(0)),
+		chunk(1, 0, 0, good(1), sum(1)+1),
+		chunk(2, 0, 0, good(2)[:100], sum(2)),
+		chunk(2, 0, 100, good(2)[100:], sum(2)),
+	)
 	corrupt := byte(kvtierv1.WriteOutcome_WRITE_OUTCOME_CORRUPT)
 	if err != nil || !bytes.Equal(got, []byte{committed, corrupt, committed}) {
 		t.Errorf("one page with a wrong sum: %v, %v", got, err)
 	}
+
 	more := blockHashes(10, 2)
 	for name, chunks := range map[string][]*kvtierv1.WritePagesRequest{
 		"cut page":         {chunk(0, 0, 0, good(0)[:100], 0)},
@@ -308,10 +373,15 @@ func TestBrokenUploads(t *testing.T) {
 			t.Errorf("%s: %v, want invalid", name, err)
 		}
 	}
+
 	if m := n.Metrics(); m.Hierarchy.Reservations != 0 || m.RPC.CorruptUploads != 1 {
 		t.Errorf("%d reservations open, %d corrupt uploads", m.Hierarchy.Reservations, m.RPC.CorruptUploads)
 	}
-	res, err := e.pages.Lookup(e.ctx, &kvtierv1.LookupRequest{NamespaceId: ns, BlockHashes: packHashes(append(hashes, more[0]))})
+
+	res, err := e.pages.Lookup(
+		e.ctx,
+		&kvtierv1.LookupRequest{NamespaceId: ns, BlockHashes: packHashes(append(hashes, more[0]))},
+	)
 	if err != nil || !bytes.Equal(res.GetTiers(), []byte{2, 0, 2, 0}) {
 		t.Errorf("stored: %v, %v", res.GetTiers(), err)
 	}

@@ -36,7 +36,9 @@ func startNode(t testing.TB, cfg config.Config) testNode {
 
 // withLongTimeouts makes a client tolerate a busy machine or a slow disk.
 func withLongTimeouts(cfg client.Config) client.Config {
-	cfg.CallTimeout, cfg.StallTimeout, cfg.DialTimeout = time.Minute, time.Minute, time.Minute
+	cfg.CallTimeout = time.Minute
+	cfg.StallTimeout = time.Minute
+	cfg.DialTimeout = time.Minute
 	return cfg
 }
 
@@ -47,6 +49,7 @@ func (n testNode) client(t testing.TB, cfg client.Config) *client.Client {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	t.Cleanup(func() {
 		if err := c.Close(); err != nil {
 			t.Errorf("close client: %v", err)
@@ -61,7 +64,10 @@ func testNamespace(pageBytes uint64, parts int) paging.Namespace {
 		EngineLayout: "test/v1", TP: 1, PP: 1, CP: 1, HashAlgorithm: "test/hash", BlockTokens: 16,
 	}}
 	for i := range parts {
-		ns.Layout.Parts = append(ns.Layout.Parts, paging.Part{Name: string(rune('a' + i)), PageBytes: pageBytes, BlocksPerPage: 1})
+		ns.Layout.Parts = append(
+			ns.Layout.Parts,
+			paging.Part{Name: string(rune('a' + i)), PageBytes: pageBytes, BlocksPerPage: 1},
+		)
 	}
 	return ns
 }
@@ -94,11 +100,15 @@ func wantPage(n int, name paging.BlockHash, part int) []byte {
 
 func write(t testing.TB, c *client.Client, ns paging.NamespaceID, hashes []paging.BlockHash) []client.Outcome {
 	t.Helper()
-	outcomes, err := c.WriteBlocks(t.Context(), client.ReserveRequest{Namespace: ns, Hashes: hashes}, client.CommitOptions{},
+	outcomes, err := c.WriteBlocks(
+		t.Context(),
+		client.ReserveRequest{Namespace: ns, Hashes: hashes},
+		client.CommitOptions{},
 		func(row, part int, dst []byte) error {
 			fillPage(dst, hashes[row], part)
 			return nil
-		})
+		},
+	)
 	if err != nil {
 		t.Fatalf("write: %v (%v)", err, outcomes)
 	}
@@ -122,6 +132,7 @@ func checkLease(t testing.TB, l *client.Lease, hashes []paging.BlockHash, parts 
 			}
 		}
 	}
+
 	if err := l.Release(t.Context()); err != nil {
 		t.Errorf("release: %v", err)
 	}
@@ -135,16 +146,19 @@ func TestWriteAndReadInPlace(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	hashes := blockHashes(0, 64)
 	for i, o := range write(t, c, ns, hashes) {
 		if o != client.OutcomeCommitted {
 			t.Errorf("block %d: %v", i, o)
 		}
 	}
+
 	p, err := c.Lookup(t.Context(), ns, hashes, 0)
 	if err != nil || p.Usable != 64 {
 		t.Errorf("lookup: %+v, %v", p, err)
 	}
+
 	l, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes})
 	if err != nil || l.Usable != 64 || l.UsableTokens != 64*16 {
 		t.Fatalf("fetch: %+v, %v", l, err)
@@ -152,11 +166,18 @@ func TestWriteAndReadInPlace(t *testing.T) {
 	if m := n.Metrics(); m.Leases != 1 || m.LeasedBytes != 64*2*10000 || m.Attachments != 1 {
 		t.Errorf("metrics while leased: %+v", m)
 	}
+
 	checkLease(t, l, hashes, 2)
 	if m := n.Metrics(); m.Leases != 0 || m.LeasedBytes != 0 || m.Reservations != 0 {
 		t.Errorf("metrics after release: leases %d, bytes %d, reservations %d", m.Leases, m.LeasedBytes, m.Reservations)
 	}
-	if _, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: paging.NamespaceID{1}, Hashes: hashes}); !errors.Is(err, paging.ErrUnknownNamespace) {
+	if _, err := c.Fetch(
+		t.Context(),
+		client.FetchRequest{Namespace: paging.NamespaceID{1}, Hashes: hashes},
+	); !errors.Is(
+		err,
+		paging.ErrUnknownNamespace,
+	) {
 		t.Errorf("fetch from an unknown namespace: %v", err)
 	}
 }

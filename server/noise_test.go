@@ -19,7 +19,6 @@ import (
 	"github.com/kvtier/kvtier/client"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/paging/testutil"
-
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
@@ -61,19 +60,29 @@ func sendNoise(t *testing.T, network, address, preface string, seed uint64, roun
 				return
 			}
 			defer conn.Close()
+
 			if err := conn.SetDeadline(time.Now().Add(closeTimeout)); err != nil {
 				t.Error(err)
 				return
 			}
+
 			_, _ = conn.Write(b) // the other side may have closed it by then
 			if half, can := conn.(interface{ CloseWrite() error }); can && (round%2 == 0 || testing.Short()) {
 				_ = half.CloseWrite()
 			}
+
 			for {
 				_, err := conn.Read(make([]byte, 1<<10))
 				var timeout net.Error
 				if errors.As(err, &timeout) && timeout.Timeout() {
-					t.Errorf("%s %s, preface %.20q, seed %d: not closed within %v", network, address, preface, seed+uint64(round), closeTimeout)
+					t.Errorf(
+						"%s %s, preface %.20q, seed %d: not closed within %v",
+						network,
+						address,
+						preface,
+						seed+uint64(round),
+						closeTimeout,
+					)
 				}
 				if err != nil {
 					return
@@ -92,10 +101,14 @@ func sendNoiseUDP(t *testing.T, address, preface string, seed uint64, rounds int
 		t.Fatal(err)
 	}
 	defer conn.Close()
+
 	tick := time.NewTicker(time.Millisecond) // pace the packets to avoid overflowing the socket buffer
 	defer tick.Stop()
+
 	for round := range rounds {
-		if _, err := conn.Write(append([]byte(preface), noise(seed+uint64(round), min(noiseBytes(round), 32<<10))...)); err != nil {
+		if _, err := conn.Write(
+			append([]byte(preface), noise(seed+uint64(round), min(noiseBytes(round), 32<<10))...),
+		); err != nil {
 			t.Error(err)
 		}
 		<-tick.C
@@ -113,10 +126,12 @@ func processBytes() uint64 {
 // valid preface. Memory use stays bounded and the cluster is unaffected.
 func TestRandomBytesIntoEveryListener(t *testing.T) {
 	cfg := clusterConfig(t, "")
-	cfg.Listen, cfg.HTTPListen = "127.0.0.1:0", "127.0.0.1:0"
+	cfg.Listen = "127.0.0.1:0"
+	cfg.HTTPListen = "127.0.0.1:0"
 	n := startNode(t, cfg)
 	other := startNode(t, clusterConfig(t, n.PeerAddr()))
-	c, remote := n.client(t, client.Config{Engine: "test"}), other.client(t, client.Config{Engine: "test"})
+	c := n.client(t, client.Config{Engine: "test"})
+	remote := other.client(t, client.Config{Engine: "test"})
 	var ns paging.NamespaceID
 	for _, x := range []*client.Client{c, remote} {
 		var err error
@@ -124,13 +139,19 @@ func TestRandomBytesIntoEveryListener(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
+
 	hashes := blockHashes(0, 20)
 	write(t, c, ns, hashes)
-	testutil.Eventually(t, "the other node sees them", func() bool { return fetchPrefix(t, remote, ns, hashes, 2) == len(hashes) })
+	testutil.Eventually(
+		t,
+		"the other node sees them",
+		func() bool { return fetchPrefix(t, remote, ns, hashes, 2) == len(hashes) },
+	)
 	var record struct{ Cluster string }
 	if b, err := os.ReadFile(filepath.Join(cfg.Dir, "cluster.json")); err != nil || json.Unmarshal(b, &record) != nil {
 		t.Fatal(err)
 	}
+
 	adminClient := other.adminClient(t)
 	state := func() string {
 		nodes, err := adminClient.Nodes(t.Context())
@@ -145,11 +166,13 @@ func TestRandomBytesIntoEveryListener(t *testing.T) {
 		fmt.Fprintln(&out, m.Attachments, m.Leases, m.Reservations, m.Hierarchy.Namespaces, m.Cluster.NodesSeen)
 		return out.String()
 	}
+
 	var before string
 	testutil.Eventually(t, "both nodes have claimed their blocks", func() bool {
 		before = state()
 		return strings.Count(before, " up 1 true ") == 2 && strings.Count(before, " 20\n") == 2
 	})
+
 	memory := processBytes()
 
 	const h2 = "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"
@@ -164,6 +187,7 @@ func TestRandomBytesIntoEveryListener(t *testing.T) {
 		}
 		return sum
 	}
+
 	rounds := rounds(t, 20)
 	type target struct{ network, address, preface string }
 	var all sync.WaitGroup
@@ -195,8 +219,10 @@ func TestRandomBytesIntoEveryListener(t *testing.T) {
 				}
 			})
 		}
+
 		all.Go(func() {
 			done.Wait()
+
 			// Noise can be valid by chance, and UDP packets can be lost.
 			want := uint64(rounds * len(port.targets) * 9 / 10)
 			tick := time.NewTicker(10 * time.Millisecond)
@@ -209,20 +235,28 @@ func TestRandomBytesIntoEveryListener(t *testing.T) {
 			}
 		})
 	}
+
 	all.Wait()
 
 	const allowed = 256 << 20
 	if more := processBytes() - memory; more > allowed {
 		t.Errorf("memory grew by %d bytes, want at most %d", more, allowed)
 	}
+
 	t.Logf("the cluster was\n%s\nand is\n%s", before, state())
+
 	// A busy node can briefly drop out of gossip.
 	testutil.Eventually(t, "the cluster state is unchanged", func() bool { return state() == before })
 	e := n.attachRaw(t, "", &kvtierv1.Hello{})
 	if o := e.put(e.register(4096, 1), blockHashes(0, 1)); !bytes.Equal(o, []byte{committed}) {
 		t.Errorf("after the noise: %v", o)
 	}
+
 	more := blockHashes(100, 10)
 	write(t, c, ns, more)
-	testutil.Eventually(t, "the other node sees the new blocks", func() bool { return fetchPrefix(t, remote, ns, more, 2) == len(more) })
+	testutil.Eventually(
+		t,
+		"the other node sees the new blocks",
+		func() bool { return fetchPrefix(t, remote, ns, more, 2) == len(more) },
+	)
 }

@@ -10,10 +10,9 @@ import (
 	"github.com/kvtier/kvtier/client"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/paging/testutil"
-	"github.com/kvtier/kvtier/server/config"
-
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server"
+	"github.com/kvtier/kvtier/server/config"
 	"github.com/kvtier/kvtier/server/servertest"
 )
 
@@ -22,7 +21,8 @@ func twoTiers(t testing.TB) config.Config {
 	t.Helper()
 	cfg := servertest.Config(t)
 	cfg.Dir = filepath.Join(filepath.Dir(cfg.Socket), "data")
-	cfg.RAMBytes, cfg.NVMeBytes = 16<<20, 128<<20
+	cfg.RAMBytes = 16 << 20
+	cfg.NVMeBytes = 128 << 20
 	cfg.FlushAfter = 10 * time.Millisecond
 	return cfg
 }
@@ -36,6 +36,7 @@ func overfillRAM(t testing.TB, n testNode, c *client.Client, blocks int) (paging
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	hashes := blockHashes(0, blocks)
 	for i, o := range write(t, c, ns, hashes) {
 		if o != client.OutcomeCommitted {
@@ -65,25 +66,37 @@ func TestPagesComeBackFromDiskAndSurviveARestart(t *testing.T) {
 		t.Helper()
 		fromDisk := n.Metrics().Hierarchy.DiskHitBlocks
 		for at := 0; at < len(hashes); at += 50 {
-			l, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes[at : at+50], Mode: client.ModeSet, Timeout: 10 * time.Second})
+			l, err := c.Fetch(
+				t.Context(),
+				client.FetchRequest{
+					Namespace: ns,
+					Hashes:    hashes[at : at+50],
+					Mode:      client.ModeSet,
+					Timeout:   10 * time.Second,
+				},
+			)
 			if err != nil || l.Usable != 50 {
 				t.Fatalf("from %d on: %+v, %v", at, l, err)
 			}
 			checkLease(t, l, hashes[at:at+50], 1)
 		}
+
 		if n.Metrics().Hierarchy.DiskHitBlocks == fromDisk {
 			t.Error("nothing came from disk")
 		}
 	}
+
 	read(n)
 	first := n.Metrics()
 	if err := n.Stop(); err != nil {
 		t.Fatal(err)
 	}
+
 	again := startNode(t, cfg)
 	if err := c.Ready(t.Context()); err != nil {
 		t.Fatal(err)
 	}
+
 	testutil.Eventually(t, "the client is back", func() bool { return again.Metrics().Attachments == 1 })
 	read(again)
 	if m := again.Metrics(); m.Hierarchy.Blocks != first.Hierarchy.Blocks || m.Hierarchy.CorruptPages != 0 {
@@ -102,24 +115,37 @@ func TestFetchFromDiskOnTheStream(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	if l.Usable == 0 || l.Usable == len(hashes) || l.Misses[0].Reason != client.ReasonTimeout {
 		t.Errorf("without time: %d usable, %v", l.Usable, l.Misses)
 	}
+
 	for _, tier := range l.Tiers {
 		if tier == client.TierNVMe {
 			t.Error("a fetch with zero timeout read from disk")
 		}
 	}
+
 	if err := l.Release(t.Context()); err != nil {
 		t.Fatal(err)
 	}
-	if m := n.Metrics().Hierarchy; m.RequestedBlocks != m.RAMHitBlocks+m.DiskHitBlocks+m.MissedBlocks || m.Fetches != 1 {
-		t.Errorf("%d fetches, requested %d = %d + %d + %d", m.Fetches, m.RequestedBlocks, m.RAMHitBlocks, m.DiskHitBlocks, m.MissedBlocks)
+	if m := n.Metrics().Hierarchy; m.RequestedBlocks != m.RAMHitBlocks+m.DiskHitBlocks+m.MissedBlocks ||
+		m.Fetches != 1 {
+		t.Errorf(
+			"%d fetches, requested %d = %d + %d + %d",
+			m.Fetches,
+			m.RequestedBlocks,
+			m.RAMHitBlocks,
+			m.DiskHitBlocks,
+			m.MissedBlocks,
+		)
 	}
+
 	l, err = c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes[:100], Timeout: 10 * time.Second})
 	if err != nil || l.Usable != 100 {
 		t.Fatalf("with time: %+v, %v", l, err)
 	}
+
 	checkLease(t, l, hashes[:100], 1)
 	if m := n.Metrics().Hierarchy; m.Fetches != 2 {
 		t.Errorf("a fetch from disk counted as %d", m.Fetches-1)
@@ -136,17 +162,24 @@ func TestDurableCommit(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	hashes := blockHashes(0, 5)
-	outcomes, err := c.WriteBlocks(t.Context(), client.ReserveRequest{Namespace: ns, Hashes: hashes}, client.CommitOptions{Durable: true},
-		func(row, part int, dst []byte) error { fillPage(dst, hashes[row], part); return nil })
+	outcomes, err := c.WriteBlocks(
+		t.Context(),
+		client.ReserveRequest{Namespace: ns, Hashes: hashes},
+		client.CommitOptions{Durable: true},
+		func(row, part int, dst []byte) error { fillPage(dst, hashes[row], part); return nil },
+	)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	for i, o := range outcomes {
 		if o != client.OutcomeCommitted {
 			t.Errorf("block %d: %v", i, o)
 		}
 	}
+
 	if m := n.Metrics(); m.Hierarchy.StoredBlocks != 5 {
 		t.Errorf("%d blocks on disk after a durable commit, want 5", m.Hierarchy.StoredBlocks)
 	}
@@ -156,27 +189,35 @@ func TestDurableCommit(t *testing.T) {
 func TestDurableWriteFlushesExistingBlock(t *testing.T) {
 	t.Parallel()
 	cfg := twoTiers(t)
-	cfg.FlushAfter, cfg.Listen = time.Hour, "127.0.0.1:0"
+	cfg.FlushAfter = time.Hour
+	cfg.Listen = "127.0.0.1:0"
 	n := startNode(t, cfg)
 	remote, err := client.Open(t.Context(), client.Config{Address: n.Addr().String()})
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer remote.Close()
+
 	for i, c := range []*client.Client{n.client(t, client.Config{}), remote} {
 		ns, err := c.RegisterNamespace(t.Context(), testNamespace(diskPage, 1))
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		hashes := blockHashes(100*i, 5)
 		write := func(durable bool, want client.Outcome) {
 			t.Helper()
-			out, err := c.WriteBlocks(t.Context(), client.ReserveRequest{Namespace: ns, Hashes: hashes, Timeout: 10 * time.Second}, client.CommitOptions{Durable: durable},
-				func(row, part int, dst []byte) error { fillPage(dst, hashes[row], part); return nil })
+			out, err := c.WriteBlocks(
+				t.Context(),
+				client.ReserveRequest{Namespace: ns, Hashes: hashes, Timeout: 10 * time.Second},
+				client.CommitOptions{Durable: durable},
+				func(row, part int, dst []byte) error { fillPage(dst, hashes[row], part); return nil },
+			)
 			if err != nil || slices.ContainsFunc(out, func(o client.Outcome) bool { return o != want }) {
 				t.Errorf("client %d, durable %v: %v, %v", i, durable, out, err)
 			}
 		}
+
 		write(false, client.OutcomeCommitted)
 		before := n.Metrics().Hierarchy.StoredBlocks
 		write(true, client.OutcomeExists)
@@ -193,12 +234,14 @@ func makeRoom(t testing.TB, c *client.Client, ns paging.NamespaceID, hashes []pa
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	var resident []paging.BlockHash
 	for i, tier := range p.Tiers {
 		if tier == client.TierRAM {
 			resident = append(resident, hashes[i])
 		}
 	}
+
 	if _, err := c.Drop(t.Context(), ns, resident); err != nil {
 		t.Fatal(err)
 	}
@@ -216,17 +259,23 @@ func TestPrefetch(t *testing.T) {
 	if err != nil || p.Usable != 20 || p.Tiers[0] != client.TierNVMe {
 		t.Fatalf("lookup: %+v, %v", p, err)
 	}
-	ticket, err := c.Prefetch(t.Context(), client.PrefetchRequest{Namespace: ns, Hashes: cold, Timeout: 20 * time.Second})
+
+	ticket, err := c.Prefetch(
+		t.Context(),
+		client.PrefetchRequest{Namespace: ns, Hashes: cold, Timeout: 20 * time.Second},
+	)
 	if err != nil || ticket.Admitted < 10 {
 		t.Fatalf("prefetch: %+v, %v", ticket, err)
 	}
 	if _, err := ticket.Wait(t.Context()); err != nil {
 		t.Fatalf("wait: %v", err)
 	}
+
 	l, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: cold[:ticket.Admitted]})
 	if err != nil || l.Usable != ticket.Admitted {
 		t.Fatalf("fetch without time: %+v, %v", l, err)
 	}
+
 	checkLease(t, l, cold, 1)
 	if m := n.Metrics().Hierarchy; m.PrefetchUseful != int64(ticket.Admitted) || m.PrefetchWasted != 0 {
 		t.Errorf("useful %d of %d, wasted %d", m.PrefetchUseful, ticket.Admitted, m.PrefetchWasted)
@@ -242,17 +291,26 @@ func TestPrefetchEnds(t *testing.T) {
 	makeRoom(t, c, ns, hashes)
 	e := n.attachRaw(t, "", &kvtierv1.Hello{})
 	begin := func() uint64 {
-		res, err := e.pages.Prefetch(e.ctx, &kvtierv1.PrefetchRequest{Attachment: e.id, NamespaceId: ns[:], BlockHashes: packHashes(hashes[:10])})
+		res, err := e.pages.Prefetch(
+			e.ctx,
+			&kvtierv1.PrefetchRequest{Attachment: e.id, NamespaceId: ns[:], BlockHashes: packHashes(hashes[:10])},
+		)
 		if err != nil || res.GetTicket() == 0 {
 			t.Fatal(res, err)
 		}
 		return res.GetTicket()
 	}
+
 	ticket := begin()
 	if _, err := e.pages.Cancel(e.ctx, &kvtierv1.CancelRequest{Attachment: e.id, Ticket: ticket}); err != nil {
 		t.Fatal(err)
 	}
-	testutil.Eventually(t, "nothing is pinned after the cancel", func() bool { return n.Metrics().Hierarchy.PrefetchPinnedBytes == 0 })
+
+	testutil.Eventually(
+		t,
+		"nothing is pinned after the cancel",
+		func() bool { return n.Metrics().Hierarchy.PrefetchPinnedBytes == 0 },
+	)
 	testutil.Eventually(t, "they are cold again", func() bool {
 		// A load in flight may finish after the first Demote.
 		if _, err := c.Demote(t.Context(), ns, hashes[:10], client.TierNone); err != nil {
@@ -261,10 +319,15 @@ func TestPrefetchEnds(t *testing.T) {
 		p, err := c.Lookup(t.Context(), ns, hashes[:10], 0)
 		return err == nil && p.Tiers[0] == client.TierNVMe && p.Tiers[9] == client.TierNVMe
 	})
+
 	begin()
 	e.conn.Close()
 	e.tether.Close()
-	testutil.Eventually(t, "nothing is pinned after detaching", func() bool { m := n.Metrics(); return m.Hierarchy.PrefetchPinnedBytes == 0 && m.Prefetches == 0 })
+	testutil.Eventually(
+		t,
+		"nothing is pinned after detaching",
+		func() bool { m := n.Metrics(); return m.Hierarchy.PrefetchPinnedBytes == 0 && m.Prefetches == 0 },
+	)
 }
 
 func TestRetentionCalls(t *testing.T) {
@@ -284,6 +347,7 @@ func TestRetentionCalls(t *testing.T) {
 			}
 		}
 	}
+
 	two := []paging.BlockHash{hashes[0], absent[0]}
 	got, err := c.Retain(t.Context(), ns, two, client.Retention{Priority: 80, TTL: time.Minute})
 	check("retain", got, err, client.ItemAccepted, client.ItemMissing)
@@ -293,6 +357,7 @@ func TestRetentionCalls(t *testing.T) {
 	if err != nil || l.Usable != 1 {
 		t.Fatal(l, err)
 	}
+
 	got, err = c.Drop(t.Context(), ns, hashes[1:3])
 	check("drop", got, err, client.ItemDeferred, client.ItemAccepted)
 	checkLease(t, l, hashes[1:2], 1)
@@ -307,8 +372,16 @@ func TestTwoNodesOnOneDirectory(t *testing.T) {
 	cfg := twoTiers(t)
 	startNode(t, cfg)
 	second := servertest.Config(t)
-	second.Dir, second.NVMeBytes = cfg.Dir, cfg.NVMeBytes
-	if _, err := server.Open(t.Context(), second, server.Options{Drivers: servertest.Drivers()}); !errors.Is(err, paging.ErrUnavailable) {
+	second.Dir = cfg.Dir
+	second.NVMeBytes = cfg.NVMeBytes
+	if _, err := server.Open(
+		t.Context(),
+		second,
+		server.Options{Drivers: servertest.Drivers()},
+	); !errors.Is(
+		err,
+		paging.ErrUnavailable,
+	) {
 		t.Errorf("second node on the directory: %v, want unavailable", err)
 	}
 }
@@ -323,24 +396,38 @@ func TestFetchIntoFullRAM(t *testing.T) {
 	var leases []*client.Lease
 	full := false
 	for at := 0; at+20 <= len(hashes) && !full; at += 20 {
-		l, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes[at : at+20], Mode: client.ModeSet, Timeout: 10 * time.Second})
+		l, err := c.Fetch(
+			t.Context(),
+			client.FetchRequest{
+				Namespace: ns,
+				Hashes:    hashes[at : at+20],
+				Mode:      client.ModeSet,
+				Timeout:   10 * time.Second,
+			},
+		)
 		if err != nil {
 			t.Fatal(err)
 		}
 		leases = append(leases, l)
 		full = l.Usable < 20
 	}
+
 	if !full {
 		t.Fatal("RAM did not fill up")
 	}
+
 	var l *client.Lease
 	err := withoutWaiting(t, func() (err error) {
-		l, err = c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes[395:], Mode: client.ModeSet, Timeout: longTimeout})
+		l, err = c.Fetch(
+			t.Context(),
+			client.FetchRequest{Namespace: ns, Hashes: hashes[395:], Mode: client.ModeSet, Timeout: longTimeout},
+		)
 		return err
 	})
 	if err != nil || l.Usable != 0 || l.Misses[0].Reason != client.ReasonNoSpace {
 		t.Errorf("fetch into full RAM: %+v, %v", l, err)
 	}
+
 	for _, l := range append(leases, l) {
 		if err := l.Release(t.Context()); err != nil {
 			t.Error(err)
@@ -361,9 +448,11 @@ func TestSaltsAndLayoutsAreIsolated(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	hashes := blockHashes(0, 40)
 	write(t, c, ns, hashes)
-	otherSalt, otherLayout := salted, salted
+	otherSalt := salted
+	otherLayout := salted
 	otherSalt.Salt = []byte("s2")
 	otherLayout.Layout.KVDType += "_scaled"
 	usable := func(of paging.Namespace) int {
@@ -379,21 +468,39 @@ func TestSaltsAndLayoutsAreIsolated(t *testing.T) {
 		defer l.ReleaseAsync()
 		return l.Usable
 	}
+
 	check := func(when string) {
 		t.Helper()
-		if own, salt, layout := usable(salted), usable(otherSalt), usable(otherLayout); own != len(hashes) || salt != 0 || layout != 0 {
-			t.Errorf("%s: %d of %d blocks under their own salt, %d under another, %d under another layout", when, own, len(hashes), salt, layout)
+		if own, salt, layout := usable(
+			salted,
+		), usable(
+			otherSalt,
+		), usable(
+			otherLayout,
+		); own != len(hashes) || salt != 0 ||
+			layout != 0 {
+			t.Errorf(
+				"%s: %d of %d blocks under their own salt, %d under another, %d under another layout",
+				when,
+				own,
+				len(hashes),
+				salt,
+				layout,
+			)
 		}
 	}
+
 	check("in RAM")
 	awaitOnDisk(t, n)
 	if _, err := c.Demote(t.Context(), ns, hashes, client.TierRAM); err != nil {
 		t.Fatal(err)
 	}
+
 	check("demoted")
 	if err := n.Stop(); err != nil {
 		t.Fatal(err)
 	}
+
 	again := startNode(t, cfg)
 	c = again.client(t, client.Config{})
 	check("after a restart")

@@ -31,7 +31,12 @@ func (p *deferredPeers) HasUnreachableHolder(ns paging.NamespaceID, hash paging.
 }
 
 // FetchRemote implements tier.Peers.
-func (p *deferredPeers) FetchRemote(ctx context.Context, ns paging.NamespaceID, pages []tier.RemotePage, done func(int, uint64, error)) {
+func (p *deferredPeers) FetchRemote(
+	ctx context.Context,
+	ns paging.NamespaceID,
+	pages []tier.RemotePage,
+	done func(int, uint64, error),
+) {
 	if c := p.cluster.Load(); c != nil {
 		c.FetchRemote(ctx, ns, pages, done)
 		return
@@ -53,7 +58,8 @@ type peerQueries struct {
 }
 
 func (q *peerQueries) enable(a *admin.Service, r *routerapi.API) {
-	q.admin, q.router = a, r
+	q.admin = a
+	q.router = r
 	q.ready.Store(true)
 }
 
@@ -73,14 +79,20 @@ func (q *peerQueries) GetBlockHistory(_ context.Context, req *kvtierv1.HistoryQu
 	return q.admin.BlockHistory(req)
 }
 
-func (q *peerQueries) ListInstances(_ context.Context, _ *kvtierv1.ListInstancesRequest) (*kvtierv1.ListInstancesResponse, error) {
+func (q *peerQueries) ListInstances(
+	_ context.Context,
+	_ *kvtierv1.ListInstancesRequest,
+) (*kvtierv1.ListInstancesResponse, error) {
 	if !q.ready.Load() {
 		return nil, errStarting
 	}
 	return q.router.ListInstances(), nil
 }
 
-func (q *peerQueries) ResolveEventHashes(_ context.Context, req *kvtierv1.ResolveEventHashesRequest) (*kvtierv1.ResolveEventHashesResponse, error) {
+func (q *peerQueries) ResolveEventHashes(
+	_ context.Context,
+	req *kvtierv1.ResolveEventHashesRequest,
+) (*kvtierv1.ResolveEventHashesResponse, error) {
 	if !q.ready.Load() {
 		return nil, errStarting
 	}

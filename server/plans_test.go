@@ -22,7 +22,8 @@ func TestDrainByAnOperator(t *testing.T) {
 	cfg = clusterConfig(t, first.PeerAddr())
 	cfg.Name = "second"
 	second := startNode(t, cfg)
-	local, remote := first.client(t, client.Config{Engine: "test"}), second.client(t, client.Config{Engine: "test", PrefillRate: 1000})
+	local := first.client(t, client.Config{Engine: "test"})
+	remote := second.client(t, client.Config{Engine: "test", PrefillRate: 1000})
 	var ns paging.NamespaceID
 	for _, c := range []*client.Client{local, remote} {
 		var err error
@@ -30,6 +31,7 @@ func TestDrainByAnOperator(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
+
 	hashes := blockHashes(0, 200)
 	write(t, remote, ns, hashes)
 	s, err := remote.OpenSession(t.Context(), client.SessionOptions{Name: "s", Namespace: ns})
@@ -37,6 +39,7 @@ func TestDrainByAnOperator(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer s.Close()
+
 	appendAll(t, s, hashes[:50])
 
 	adminClient, err := admin.Open(withLongTimeouts(client.Config{Socket: first.Config.Socket}))
@@ -44,27 +47,51 @@ func TestDrainByAnOperator(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer adminClient.Close()
+
 	testutil.Eventually(t, "both nodes are up", func() bool {
 		nodes, err := adminClient.Nodes(t.Context())
-		return err == nil && len(nodes) == 2 && nodes[0].State == "up" && nodes[1].State == "up" && nodes[0].Claims+nodes[1].Claims >= 200
+		return err == nil && len(nodes) == 2 && nodes[0].State == "up" && nodes[1].State == "up" &&
+			nodes[0].Claims+nodes[1].Claims >= 200
 	})
+
 	var move *client.MigrationPlan
-	if _, err := adminClient.MigrateSession(t.Context(), client.MigrateRequest{Session: "s", To: "first", DryRun: true}, func(p *client.MigrationPlan, _ *client.MigrationProgress) { move = p }); err != nil {
+	if _, err := adminClient.MigrateSession(
+		t.Context(),
+		client.MigrateRequest{Session: "s", To: "first", DryRun: true},
+		func(p *client.MigrationPlan, _ *client.MigrationProgress) { move = p },
+	); err != nil {
 		t.Fatal(err)
 	}
+
 	if move.MissingTokens == 0 || move.RecomputeS != float64(move.MissingTokens)/1000 {
 		t.Errorf("plan with a prefill rate of 1000 tokens/s: %+v", move)
 	}
-	if _, err := adminClient.Drain(t.Context(), "nobody", admin.PlanOptions{}, false, func(*admin.Proposal, *admin.PlanStatus) {}); !errors.Is(err, paging.ErrNotFound) {
+	if _, err := adminClient.Drain(
+		t.Context(),
+		"nobody",
+		admin.PlanOptions{},
+		false,
+		func(*admin.Proposal, *admin.PlanStatus) {},
+	); !errors.Is(
+		err,
+		paging.ErrNotFound,
+	) {
 		t.Errorf("drain of an unknown node: %v", err)
 	}
+
 	var plan *admin.Proposal
 	for _, dry := range []bool{true, false} {
-		last, err := adminClient.Drain(t.Context(), "second", admin.PlanOptions{}, dry, func(p *admin.Proposal, _ *admin.PlanStatus) {
-			if p != nil {
-				plan = p
-			}
-		})
+		last, err := adminClient.Drain(
+			t.Context(),
+			"second",
+			admin.PlanOptions{},
+			dry,
+			func(p *admin.Proposal, _ *admin.PlanStatus) {
+				if p != nil {
+					plan = p
+				}
+			},
+		)
 		switch {
 		case err != nil:
 			t.Fatal(err)
@@ -78,30 +105,37 @@ func TestDrainByAnOperator(t *testing.T) {
 			t.Errorf("%+v", last)
 		}
 	}
+
 	if n := fetchPrefix(t, local, ns, hashes, 2); n != 200 {
 		t.Errorf("%d of 200 blocks after the drain", n)
 	}
 	if n := fetchPrefix(t, remote, ns, hashes, 2); n != 200 {
 		t.Errorf("the drained node serves %d of 200 blocks", n)
 	}
+
 	records, err := adminClient.Audit(t.Context(), time.Now().Add(-time.Hour), 0)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	started := false
 	for _, r := range records {
-		started = started || r.What == "drain started" && r.Subject == "second" && r.Who == fmt.Sprintf("uid %d", os.Getuid())
+		started = started ||
+			(r.What == "drain started" && r.Subject == "second" && r.Who == fmt.Sprintf("uid %d", os.Getuid()))
 	}
+
 	if !started {
 		t.Errorf("the audit log lacks the drain's actor: %+v", records)
 	}
 	if name, err := adminClient.Undrain(t.Context(), "second"); err != nil || name != "second" {
 		t.Errorf("undrain: %q, %v", name, err)
 	}
+
 	testutil.Eventually(t, "it takes part again", func() bool {
 		nodes, err := adminClient.Nodes(t.Context())
 		return err == nil && nodes[0].State == "up" && nodes[1].State == "up"
 	})
+
 	if _, err := adminClient.PlanRebalance(t.Context(), admin.RebalanceRequest{Bytes: 1}); err != nil {
 		t.Error(err)
 	}

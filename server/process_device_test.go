@@ -93,14 +93,20 @@ func hold(ctx context.Context, c *client.Client, hashes []paging.BlockHash) (*he
 	if err != nil {
 		return nil, err
 	}
-	lease, err := c.Fetch(ctx, client.FetchRequest{Namespace: ns, Hashes: hashes, Wanted: client.TierHBM, Timeout: 20 * time.Second})
+
+	lease, err := c.Fetch(
+		ctx,
+		client.FetchRequest{Namespace: ns, Hashes: hashes, Wanted: client.TierHBM, Timeout: 20 * time.Second},
+	)
 	if err != nil || lease.Usable != len(hashes) {
 		return nil, fmt.Errorf("fetched %+v: %w", lease, err)
 	}
+
 	h := &heldPages{lease: lease}
 	if h.pool, err = c.Pool(); err != nil {
 		return nil, err
 	}
+
 	for row := range hashes {
 		slot, ok := lease.Slot(row, 0)
 		view, there := lease.Page(row, 0)
@@ -119,24 +125,45 @@ func (d *decoder) decode(ctx context.Context, h *heldPages, hashes []paging.Bloc
 		return err
 	}
 	defer mapped.Free()
-	a := gpu.Attention{Layout: decodedLayout, QHeads: 8, QType: gpu.FP32, MaxPages: len(hashes), Table: h.table, SeqLens: []int32{int32(16*len(hashes) - 5)}}
-	a.PageBytes, a.PageStride, a.Pages = decodedLayout.PageStride, h.pool.UnitBytes, int(int64(len(h.pool.Memory))/h.pool.UnitBytes)
-	a.Pool, a.Q, a.Out = mapped.Addr(), d.own.Addr(), d.own.Addr()+32<<10
+
+	a := gpu.Attention{
+		Layout:   decodedLayout,
+		QHeads:   8,
+		QType:    gpu.FP32,
+		MaxPages: len(hashes),
+		Table:    h.table,
+		SeqLens:  []int32{int32(16*len(hashes) - 5)},
+	}
+
+	a.PageBytes = decodedLayout.PageStride
+	a.PageStride = h.pool.UnitBytes
+	a.Pages = int(int64(len(h.pool.Memory)) / h.pool.UnitBytes)
+	a.Pool = mapped.Addr()
+	a.Q = d.own.Addr()
+	a.Out = d.own.Addr() + 32<<10
 	q := d.own.Bytes()[:a.QBytes()]
 	r := rand.New(rand.NewPCG(1, 2))
 	for i := 0; i < len(q); i += 4 {
 		gpu.FP32.Store(q[i:], float32(r.NormFloat64()))
 	}
+
 	plain := a // the same pages, stored contiguously
-	plain.Layout, plain.Table, plain.Pages = decodedLayout, nil, len(hashes)
+	plain.Layout = decodedLayout
+	plain.Table = nil
+	plain.Pages = len(hashes)
 	all := make([]byte, decodedLayout.PoolBytes(len(hashes)))
 	for row, name := range hashes {
 		plain.Table = append(plain.Table, int32(row))
 		fillKV(all[int64(row)*decodedLayout.PageStride:][:decodedLayout.PageStride], name)
 	}
+
 	want := plain.Reference(q, all)
 	for range decodeTimes {
-		if err := errors.Join(d.stream.Fill(a.Out, a.OutBytes(), 0xff), d.stream.Launch(&a), gpu.Sync(ctx, d.stream)); err != nil {
+		if err := errors.Join(
+			d.stream.Fill(a.Out, a.OutBytes(), 0xff),
+			d.stream.Launch(&a),
+			gpu.Sync(ctx, d.stream),
+		); err != nil {
 			return err
 		}
 		if rel := gpu.RelativeError(d.own.Bytes()[32<<10:][:a.OutBytes()], want); !(rel < 3e-6) {
@@ -165,6 +192,7 @@ func (e *decodingEngine) execute(ctx context.Context, line string) error {
 		}
 		e.holds = append(e.holds, h)
 	}
+
 	for i, h := range e.holds {
 		if err := e.decode(ctx, h, blockHashes(0, decodedBlocks)); err != nil {
 			return fmt.Errorf("pool %d: %w", i, err)
@@ -182,19 +210,26 @@ func (e *decodingEngine) execute(ctx context.Context, line string) error {
 func runDecoding(socket string) error {
 	ctx, cancel := context.WithTimeout(context.Background(), childLife)
 	defer cancel()
-	c, err := client.Open(ctx, withLongTimeouts(client.Config{Socket: socket, Engine: "decoding", StagingBytes: 1 << 20, DevicePool: true}))
+
+	c, err := client.Open(
+		ctx,
+		withLongTimeouts(client.Config{Socket: socket, Engine: "decoding", StagingBytes: 1 << 20, DevicePool: true}),
+	)
 	if err != nil {
 		return err
 	}
 	defer c.Close()
+
 	d, err := newDecoder()
 	if err != nil {
 		return err
 	}
+
 	h, err := hold(ctx, c, blockHashes(0, decodedBlocks))
 	if err != nil {
 		return err
 	}
+
 	e := &decodingEngine{c, d, []*heldPages{h}}
 	fmt.Println("ready")
 	for in := bufio.NewReader(os.Stdin); ; {
@@ -216,11 +251,18 @@ func runDecoding(socket string) error {
 func runFenced(mode, socket string) error {
 	ctx, cancel := context.WithTimeout(context.Background(), childLife)
 	defer cancel()
-	c, err := client.Open(ctx, withLongTimeouts(client.Config{Socket: socket, Engine: mode, StagingBytes: 1 << 20, DevicePool: true, Fences: true}))
+
+	c, err := client.Open(
+		ctx,
+		withLongTimeouts(
+			client.Config{Socket: socket, Engine: mode, StagingBytes: 1 << 20, DevicePool: true, Fences: true},
+		),
+	)
 	if err != nil {
 		return err
 	}
 	defer c.Close()
+
 	h, err := hold(ctx, c, blockHashes(0, decodedBlocks))
 	if err != nil {
 		return err
@@ -239,6 +281,7 @@ func runFenced(mode, socket string) error {
 	if err != nil {
 		return err
 	}
+
 	fmt.Println("ready")
 	_, err = io.Copy(io.Discard, os.Stdin)
 	return err
@@ -250,6 +293,7 @@ func closeSockets() error {
 	if err != nil {
 		return err
 	}
+
 	for _, f := range files {
 		to, err := os.Readlink("/proc/self/fd/" + f.Name())
 		if fd, bad := strconv.Atoi(f.Name()); err == nil && bad == nil && strings.HasPrefix(to, "socket:") {
@@ -284,10 +328,12 @@ func TestEnginesSurviveNodeKill(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer writer.Close()
+
 	ns, err := writer.RegisterNamespace(t.Context(), decodedNamespace())
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	var engines []*child
 	for range 2 {
 		if err := writeKV(t.Context(), writer, ns, blockHashes(0, decodedBlocks)); err != nil {
@@ -295,12 +341,14 @@ func TestEnginesSurviveNodeKill(t *testing.T) {
 		}
 		engines = append(engines, startChild(t, "decoding", cfg.Socket))
 	}
+
 	broadcast(t, "decode", "right 1", engines...)
 	for round := range 2 {
 		node.signal(t, syscall.SIGKILL)
 		if err := node.cmd.Wait(); err == nil {
 			t.Error("the node was not killed")
 		}
+
 		broadcast(t, "decode", fmt.Sprint("right ", round+1), engines...)
 		node = startChild(t, "device-node", cfg.Socket)
 		if err := writer.Ready(t.Context()); err != nil {
@@ -309,6 +357,7 @@ func TestEnginesSurviveNodeKill(t *testing.T) {
 		if _, err := writer.RegisterNamespace(t.Context(), decodedNamespace()); err != nil {
 			t.Fatal(err)
 		}
+
 		if err := writeKV(t.Context(), writer, ns, blockHashes(0, decodedBlocks)); err != nil {
 			t.Fatal(err)
 		}
@@ -327,10 +376,13 @@ func TestTwoEnginesOnOnePool(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	if err := writeKV(t.Context(), c, ns, blockHashes(0, decodedBlocks)); err != nil {
 		t.Fatal(err)
 	}
-	dies, stays := n.child(t, "decoding"), n.child(t, "decoding")
+
+	dies := n.child(t, "decoding")
+	stays := n.child(t, "decoding")
 	broadcast(t, "decode", "right 1", dies, stays)
 	pass := func(from int) { // more than fits in the pool
 		t.Helper()
@@ -339,7 +391,11 @@ func TestTwoEnginesOnOnePool(t *testing.T) {
 			if err := writeKV(t.Context(), c, ns, hashes); err != nil {
 				t.Fatal(err)
 			}
-			l, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes, Wanted: client.TierHBM, Timeout: 20 * time.Second})
+
+			l, err := c.Fetch(
+				t.Context(),
+				client.FetchRequest{Namespace: ns, Hashes: hashes, Wanted: client.TierHBM, Timeout: 20 * time.Second},
+			)
 			if err != nil || l.Usable == 0 {
 				t.Fatalf("%+v, %v", l, err)
 			}
@@ -348,22 +404,31 @@ func TestTwoEnginesOnOnePool(t *testing.T) {
 			}
 		}
 	}
+
 	for _, e := range []*child{dies, stays} {
 		fmt.Fprintln(e.in, "decode")
 	}
+
 	pass(1000)
 	if n.Metrics().Hierarchy.DeviceBlocks >= 2*devicePool/decodedLayout.PageStride || n.Metrics().Leases != 2 {
-		t.Errorf("%d blocks in HBM and %d leases; want evictions, with the leases kept", n.Metrics().Hierarchy.DeviceBlocks, n.Metrics().Leases)
+		t.Errorf(
+			"%d blocks in HBM and %d leases; want evictions, with the leases kept",
+			n.Metrics().Hierarchy.DeviceBlocks,
+			n.Metrics().Leases,
+		)
 	}
+
 	if line := stays.line(t); line != "right 1" {
 		t.Errorf("an engine beside another: %q", line)
 	}
+
 	fmt.Fprintln(dies.in, strings.Repeat("decode\n", 100))
 	dies.signal(t, syscall.SIGKILL)
 	testutil.Eventually(t, "the lease of the dead engine ends", func() bool {
 		m := n.Metrics()
 		return m.Leases == 1 && m.Attachments == 2 && m.OrphanedClients == 0
 	})
+
 	fmt.Fprintln(stays.in, "decode")
 	pass(10000)
 	if line := stays.line(t); line != "right 1" {
@@ -382,9 +447,11 @@ func TestPagesStayPinnedUntilProcessExits(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	if err := writeKV(t.Context(), c, ns, blockHashes(0, decodedBlocks)); err != nil {
 		t.Fatal(err)
 	}
+
 	for mode, waits := range map[string]func(m *metrics.Snapshot) bool{
 		"unfinished": func(m *metrics.Snapshot) bool { return m.OrphanedClients == 1 },
 		"fenced":     func(m *metrics.Snapshot) bool { return m.FencedLeases == 1 },
@@ -397,9 +464,11 @@ func TestPagesStayPinnedUntilProcessExits(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
+
 		if m := n.Metrics(); m.Leases != 1 || !waits(&m) {
 			t.Errorf("%s: %d leases while the process lives", mode, m.Leases)
 		}
+
 		engine.signal(t, syscall.SIGKILL)
 		testutil.Eventually(t, mode+": its lease ends", func() bool {
 			m := n.Metrics()

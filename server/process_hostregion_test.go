@@ -15,7 +15,6 @@ import (
 	"github.com/kvtier/kvtier/client"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/paging/testutil"
-
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/servertest"
 )
@@ -31,21 +30,42 @@ func copyRows(ctx context.Context, c *client.Client, ns paging.NamespaceID, hash
 	if err := errors.Join(os.Remove(f.Name()), f.Truncate(int64(len(hashes)*childPage))); err != nil {
 		return err
 	}
-	region, err := c.RegisterRegion(ctx, client.RegionRequest{Namespace: ns, File: f, Host: true, Bytes: int64(len(hashes) * childPage),
-		Blocks: len(hashes), Parts: []client.RegionPart{{BlockStride: childPage}}})
+
+	region, err := c.RegisterRegion(ctx, client.RegionRequest{
+		Namespace: ns,
+		File:      f,
+		Host:      true,
+		Bytes:     int64(len(hashes) * childPage),
+		Blocks:    len(hashes),
+		Parts:     []client.RegionPart{{BlockStride: childPage}},
+	})
 	if err != nil {
 		return err
 	}
+
 	blocks := make([]int, len(hashes))
 	for i := range blocks {
 		blocks[i] = i
 	}
+
 	once := func(round int) error {
-		got, err := c.FetchInto(ctx, client.FetchIntoRequest{Namespace: ns, Hashes: hashes, Region: region, Blocks: blocks})
+		got, err := c.FetchInto(
+			ctx,
+			client.FetchIntoRequest{Namespace: ns, Hashes: hashes, Region: region, Blocks: blocks},
+		)
 		if err != nil || got.Usable != len(hashes) {
 			return fmt.Errorf("copied %+v: %w", got, err)
 		}
-		a, err := c.Reserve(ctx, client.ReserveRequest{Namespace: ns, Hashes: blockHashes(os.Getpid()<<20+round*len(hashes), len(hashes)), Region: region, Blocks: blocks})
+
+		a, err := c.Reserve(
+			ctx,
+			client.ReserveRequest{
+				Namespace: ns,
+				Hashes:    blockHashes(os.Getpid()<<20+round*len(hashes), len(hashes)),
+				Region:    region,
+				Blocks:    blocks,
+			},
+		)
 		if err != nil {
 			return err
 		}
@@ -53,9 +73,11 @@ func copyRows(ctx context.Context, c *client.Client, ns paging.NamespaceID, hash
 		_, err = a.Commit(ctx, client.CommitOptions{})
 		return err
 	}
+
 	if err := once(0); err != nil {
 		return err
 	}
+
 	go func() { // runs until the process is killed
 		for round := 1; once(round) == nil; round++ {
 		}
@@ -70,6 +92,7 @@ func rowsOpen(t *testing.T) (n int) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	for _, fd := range all {
 		to, err := os.Readlink(filepath.Join("/proc/self/fd", fd.Name()))
 		if err == nil && strings.Contains(to, rowsFile) {
@@ -90,12 +113,16 @@ func TestEngineKilledWhileRowsAreCopied(t *testing.T) {
 		if rowsOpen(t) != 1 {
 			t.Errorf("the node has %d descriptors of the engine's memory", rowsOpen(t))
 		}
+
 		before := n.Metrics().Hierarchy.CommittedPages
 		testutil.Eventually(t, "rows are copied", func() bool { return n.Metrics().Hierarchy.CommittedPages > before })
 		c.signal(t, syscall.SIGKILL)
 		testutil.Eventually(t, "nothing is left", func() bool {
 			m := n.Metrics()
-			return m.Attachments == 1 && m.OrphanedClients == 0 && m.Reservations == 0 && m.Hierarchy.Reservations == 0 && m.Hierarchy.LeasedBytes == 0 && rowsOpen(t) == 0
+			return m.Attachments == 1 && m.OrphanedClients == 0 && m.Reservations == 0 &&
+				m.Hierarchy.Reservations == 0 &&
+				m.Hierarchy.LeasedBytes == 0 &&
+				rowsOpen(t) == 0
 		})
 	}
 }

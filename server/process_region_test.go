@@ -26,37 +26,74 @@ const killedRegion = "kvtier-region-of-the-killed"
 func runRegion(socket string) error {
 	ctx, cancel := context.WithTimeout(context.Background(), childLife)
 	defer cancel()
-	c, err := client.Open(ctx, withLongTimeouts(client.Config{Socket: socket, Engine: "region", StagingBytes: 1 << 20, DevicePool: true, DeviceStagingBytes: 1 << 20}))
+
+	c, err := client.Open(
+		ctx,
+		withLongTimeouts(
+			client.Config{
+				Socket:             socket,
+				Engine:             "region",
+				StagingBytes:       1 << 20,
+				DevicePool:         true,
+				DeviceStagingBytes: 1 << 20,
+			},
+		),
+	)
 	if err != nil {
 		return err
 	}
 	defer c.Close()
+
 	if _, err := hold(ctx, c, blockHashes(0, decodedBlocks)); err != nil {
 		return err
 	}
+
 	ns, err := c.RegisterNamespace(ctx, decodedNamespace())
 	if err != nil {
 		return err
 	}
+
 	page := decodedLayout.PageStride
 	memory, err := shm.CreateStaging(killedRegion, 16*page)
 	if err != nil {
 		return err
 	}
 	defer memory.Close()
+
 	f, err := os.OpenFile(fmt.Sprintf("/proc/self/fd/%d", memory.FD()), os.O_RDWR, 0)
 	if err != nil {
 		return err
 	}
 	defer f.Close()
-	region, err := c.RegisterRegion(ctx, client.RegionRequest{Namespace: ns, File: f, Bytes: memory.Size(), Blocks: 16, Parts: []client.RegionPart{{BlockStride: page}}})
+
+	region, err := c.RegisterRegion(
+		ctx,
+		client.RegionRequest{
+			Namespace: ns,
+			File:      f,
+			Bytes:     memory.Size(),
+			Blocks:    16,
+			Parts:     []client.RegionPart{{BlockStride: page}},
+		},
+	)
 	if err != nil {
 		return err
 	}
-	got, err := c.FetchInto(ctx, client.FetchIntoRequest{Namespace: ns, Hashes: blockHashes(0, 1), Region: region, Blocks: []int{3}, Timeout: 20 * time.Second})
+
+	got, err := c.FetchInto(
+		ctx,
+		client.FetchIntoRequest{
+			Namespace: ns,
+			Hashes:    blockHashes(0, 1),
+			Region:    region,
+			Blocks:    []int{3},
+			Timeout:   20 * time.Second,
+		},
+	)
 	if err != nil || got.Usable != 1 {
 		return fmt.Errorf("fetched into the region: %+v: %w", got, err)
 	}
+
 	fmt.Println("ready")
 	_, err = io.Copy(io.Discard, os.Stdin)
 	return err
@@ -72,6 +109,7 @@ func TestDeviceMemoryOfAKilledEngine(t *testing.T) {
 	if err := errors.Join(err, writeKV(t.Context(), c, ns, blockHashes(0, decodedBlocks))); err != nil {
 		t.Fatal(err)
 	}
+
 	testutil.Eventually(t, "the pool has grown", func() bool { return !n.Metrics().HBM.Growing })
 	mapped := func() bool {
 		maps, err := os.ReadFile("/proc/self/maps")
@@ -80,11 +118,13 @@ func TestDeviceMemoryOfAKilledEngine(t *testing.T) {
 		}
 		return strings.Contains(string(maps), killedRegion)
 	}
+
 	before := n.Metrics().HBM.HeldBytes
 	engine := n.child(t, "region")
 	if held := n.Metrics().HBM.HeldBytes; held != before+1<<20 || !mapped() {
 		t.Fatalf("%d bytes held with device staging, %d before; region mapped: %v", held, before, mapped())
 	}
+
 	engine.signal(t, syscall.SIGKILL)
 	testutil.Eventually(t, "everything is back", func() bool {
 		m := n.Metrics()

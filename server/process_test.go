@@ -17,18 +17,18 @@ import (
 	"testing"
 	"time"
 
+	"go.uber.org/goleak"
+	"golang.org/x/sys/unix"
+
 	"github.com/kvtier/kvtier/client"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/paging/testutil"
 	"github.com/kvtier/kvtier/paging/units"
-	"github.com/kvtier/kvtier/server/config"
-	"github.com/kvtier/kvtier/tier"
-	"go.uber.org/goleak"
-	"golang.org/x/sys/unix"
-
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server"
+	"github.com/kvtier/kvtier/server/config"
 	"github.com/kvtier/kvtier/server/servertest"
+	"github.com/kvtier/kvtier/tier"
 )
 
 // childEnv makes the test binary act as a helper process. Its value is a mode and a socket path.
@@ -57,6 +57,7 @@ func inSubprocess(t *testing.T) bool {
 	if os.Getenv(subprocessEnv) != "" {
 		return true
 	}
+
 	cmd := exec.CommandContext(t.Context(), os.Args[0], "-test.run=^"+t.Name()+"$", "-test.v")
 	cmd.Env = append(os.Environ(), subprocessEnv+"=1")
 	out, err := cmd.CombinedOutput()
@@ -82,6 +83,7 @@ func runNode(socket string, device units.Size) error {
 		cancel()
 		return err
 	}
+
 	go func() {
 		fmt.Println("ready")
 		_, _ = io.Copy(io.Discard, os.Stdin)
@@ -108,17 +110,21 @@ func runChild(what string) error {
 	case "fenced", "unfinished":
 		return runFenced(mode, socket)
 	}
+
 	ctx, cancel := context.WithTimeout(context.Background(), childLife)
 	defer cancel()
+
 	c, err := client.Open(ctx, withLongTimeouts(client.Config{Socket: socket, Engine: mode, MaxHold: time.Nanosecond}))
 	if err != nil {
 		return err
 	}
 	defer c.Close()
+
 	ns, err := c.RegisterNamespace(ctx, testNamespace(childPage, 1))
 	if err != nil {
 		return err
 	}
+
 	hashes := blockHashes(0, 16)
 	var lease *client.Lease
 	var views []client.View
@@ -146,11 +152,15 @@ func runChild(what string) error {
 			return err
 		}
 	}
+
 	fmt.Println("ready")
 	if _, err := bufio.NewReader(os.Stdin).ReadString('\n'); err != nil {
 		return err
 	}
-	right, lost, wrong := 0, 0, 0
+
+	right := 0
+	lost := 0
+	wrong := 0
 	for i, v := range views {
 		same := bytes.Equal(v.Bytes(), wantPage(childPage, hashes[i], 0))
 		switch err := v.Close(); {
@@ -187,6 +197,7 @@ func startChild(t testing.TB, mode, socket string) *child {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	out, err := cmd.StdoutPipe()
 	if err != nil {
 		t.Fatal(err)
@@ -194,12 +205,14 @@ func startChild(t testing.TB, mode, socket string) *child {
 	if err := cmd.Start(); err != nil {
 		t.Fatal(err)
 	}
+
 	c := &child{cmd: cmd, in: in, out: bufio.NewReader(out)}
 	t.Cleanup(func() {
 		_ = cmd.Process.Signal(syscall.SIGCONT)
 		_ = cmd.Process.Kill()
 		_ = cmd.Wait()
 	})
+
 	if line := c.line(t); line != "ready" {
 		t.Fatalf("child %s says %q", mode, line)
 	}
@@ -229,14 +242,23 @@ func TestEngineKilled(t *testing.T) {
 	e := n.attachRaw(t, "", &kvtierv1.Hello{})
 	ns := e.register(childPage, 1)
 	e.put(ns, blockHashes(0, 16))
-	base, maps := n.Metrics(), stagingMaps(t)
+	base := n.Metrics()
+	maps := stagingMaps(t)
 	for range rounds(t, 3) {
 		for _, mode := range []string{"reading", "filling", "mapped"} {
 			c := n.child(t, mode)
 			held := n.Metrics()
-			if mode == "reading" && held.Leases == 0 || mode == "filling" && held.Reservations == 0 || held.Attachments != 2 {
-				t.Errorf("%s: %d leases, %d reservations, %d attachments before the kill", mode, held.Leases, held.Reservations, held.Attachments)
+			if (mode == "reading" && held.Leases == 0) || (mode == "filling" && held.Reservations == 0) ||
+				held.Attachments != 2 {
+				t.Errorf(
+					"%s: %d leases, %d reservations, %d attachments before the kill",
+					mode,
+					held.Leases,
+					held.Reservations,
+					held.Attachments,
+				)
 			}
+
 			c.signal(t, syscall.SIGKILL)
 			testutil.Eventually(t, mode+" leaves nothing", func() bool {
 				m := n.Metrics()
@@ -245,6 +267,7 @@ func TestEngineKilled(t *testing.T) {
 			})
 		}
 	}
+
 	testutil.Eventually(t, "their staging memory is unmapped", func() bool { return stagingMaps(t) == maps })
 	if o := e.put(ns, blockHashes(1000, 4)); !bytes.Equal(o, bytes.Repeat([]byte{committed}, 4)) {
 		t.Errorf("the blocks that were being filled: %v", o)
@@ -273,8 +296,13 @@ func TestEngineStopped(t *testing.T) {
 	testutil.Eventually(t, "its lease is overdue", func() bool { return n.Metrics().OverdueLeases == 1 })
 	churnRAM(t, e, ns, childPage, 64<<20)
 	if m := n.Metrics(); m.Leases != 1 || m.Hierarchy.EvictedBlocks == 0 {
-		t.Errorf("%d leases, %d blocks evicted: want its lease kept under pressure", m.Leases, m.Hierarchy.EvictedBlocks)
+		t.Errorf(
+			"%d leases, %d blocks evicted: want its lease kept under pressure",
+			m.Leases,
+			m.Hierarchy.EvictedBlocks,
+		)
 	}
+
 	c.signal(t, syscall.SIGCONT)
 	fmt.Fprintln(c.in)
 	if line := c.line(t); line != "right 16 lost 0 wrong 0" {
@@ -293,10 +321,12 @@ func TestNodeKilled(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		ns, err := c.RegisterNamespace(t.Context(), testNamespace(4096, 1))
 		if err != nil {
 			t.Fatalf("round %d: %v", round, err)
 		}
+
 		write(t, c, ns, blockHashes(0, 8))
 		node.signal(t, syscall.SIGKILL)
 		if err := node.cmd.Wait(); err == nil {
@@ -305,19 +335,23 @@ func TestNodeKilled(t *testing.T) {
 		if _, err := c.Lookup(t.Context(), ns, blockHashes(0, 1), 0); !errors.Is(err, paging.ErrUnavailable) {
 			t.Errorf("round %d: call to a killed node: %v", round, err)
 		}
+
 		if err := c.Close(); err != nil {
 			t.Error(err)
 		}
+
 		entries, err := os.ReadDir(dir)
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		for _, f := range entries {
 			if name := f.Name(); name != "s" && name != "s.lock" && name != "kvtier-fd.sock" {
 				t.Errorf("round %d: %s was left behind", round, name)
 			}
 		}
 	}
+
 	if b, err := os.ReadFile("/proc/self/maps"); err != nil || strings.Contains(string(b), "kvtier-ram") {
 		t.Errorf("memory of killed nodes is still mapped: %v", err)
 	}
@@ -345,11 +379,13 @@ func TestLockHeldByAnotherProcess(t *testing.T) {
 	if err := os.MkdirAll(cfg.Dir, 0o700); err != nil {
 		t.Fatal(err)
 	}
+
 	for _, f := range files[1:] {
 		if err := os.WriteFile(f, nil, 0o400); err != nil { // read permission is enough to lock
 			t.Fatal(err)
 		}
 	}
+
 	for _, f := range files {
 		before := readTree(t, cfg.Dir)
 		locker := startChild(t, "locker", f)
@@ -357,17 +393,20 @@ func TestLockHeldByAnotherProcess(t *testing.T) {
 		if err == nil {
 			t.Fatal(errors.Join(errors.New(f+": opened under the lock of another process"), s.Close()))
 		}
+
 		for _, want := range []string{f + " is locked", fmt.Sprintf("(pid %d)", locker.cmd.Process.Pid), "stop that node"} {
 			if !errors.Is(err, paging.ErrUnavailable) || !strings.Contains(err.Error(), want) {
 				t.Errorf("%s: %v, want %q", f, err, want)
 			}
 		}
+
 		if after := readTree(t, cfg.Dir); f != files[1] && len(after) != len(before) {
 			t.Errorf("%s: %d files, were %d", f, len(after), len(before))
 		}
 		locker.signal(t, syscall.SIGKILL)
 		_ = locker.cmd.Wait() // it was killed
 	}
+
 	n := startNode(t, cfg)
 	again := twoTiers(t)
 	again.Dir = cfg.Dir
@@ -386,6 +425,7 @@ func TestStartOnAFullDisk(t *testing.T) {
 	if !inSubprocess(t) { // Pebble leaks goroutines here
 		return
 	}
+
 	cfg := twoTiers(t)
 	cfg.NVMeBytes = 32 << 20
 	if err := os.Mkdir(cfg.Dir, 0o700); err != nil {
@@ -394,6 +434,7 @@ func TestStartOnAFullDisk(t *testing.T) {
 	if err := unix.Mount("kvtier-test", cfg.Dir, "tmpfs", 0, "size=96m"); err != nil {
 		t.Skipf("cannot mount a tmpfs: %v", err)
 	}
+
 	t.Cleanup(func() { unix.Unmount(cfg.Dir, unix.MNT_DETACH) })
 	n := startNode(t, cfg)
 	c := n.client(t, client.Config{})
@@ -401,14 +442,17 @@ func TestStartOnAFullDisk(t *testing.T) {
 	if err := errors.Join(c.Close(), n.Stop()); err != nil {
 		t.Fatal(err)
 	}
+
 	ballast := filepath.Join(cfg.Dir, "nvme", "LOCK") // a name that the node tolerates
 	f, err := os.OpenFile(ballast, os.O_WRONLY, 0)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	for err == nil {
 		_, err = f.Write(make([]byte, 4096))
 	}
+
 	if !errors.Is(err, unix.ENOSPC) {
 		t.Fatal(err)
 	}
@@ -418,19 +462,23 @@ func TestStartOnAFullDisk(t *testing.T) {
 
 	n = startNode(t, cfg)
 	m := n.Metrics()
-	if m.NVMe == nil || m.NVMe.State != tier.Bypass || !strings.Contains(m.NVMe.Reason, "file system of "+cfg.Dir+" is full") {
+	if m.NVMe == nil || m.NVMe.State != tier.Bypass ||
+		!strings.Contains(m.NVMe.Reason, "file system of "+cfg.Dir+" is full") {
 		t.Errorf("NVMe usage with a full disk: %+v", m.NVMe)
 	}
+
 	c = n.client(t, client.Config{})
 	if again, err := c.RegisterNamespace(t.Context(), testNamespace(diskPage, 1)); err != nil || again != ns {
 		t.Fatal(again, err)
 	}
+
 	more := blockHashes(1000, 4)
 	write(t, c, ns, more)
 	l, err := c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: more, Timeout: 10 * time.Second})
 	if err != nil || l.Usable != 4 {
 		t.Fatalf("fetch from RAM: %+v, %v", l, err)
 	}
+
 	checkLease(t, l, more, 1)
 	if err := errors.Join(l.Release(t.Context()), c.Close(), n.Stop(), os.Truncate(ballast, 0)); err != nil {
 		t.Fatal(err)

@@ -54,7 +54,14 @@ func (bearer) RequireTransportSecurity() bool { return false }
 // attachRaw attaches a rawEngine and receives its descriptors.
 func (n testNode) attachRaw(t testing.TB, token string, hello *kvtierv1.Hello) *rawEngine {
 	t.Helper()
-	e := &rawEngine{t: t, token: token, ctx: t.Context(), conn: dialRaw(t, n.Config.Socket, token), mapped: map[paging.ExtentID]*shm.Memory{}}
+	e := &rawEngine{
+		t:      t,
+		token:  token,
+		ctx:    t.Context(),
+		conn:   dialRaw(t, n.Config.Socket, token),
+		mapped: map[paging.ExtentID]*shm.Memory{},
+	}
+
 	e.pages = kvtierv1.NewPagesServiceClient(e.conn)
 	hello.ProtocolVersion = kvstatus.ProtocolVersion
 	stream, err := e.pages.Attach(e.ctx)
@@ -64,21 +71,25 @@ func (n testNode) attachRaw(t testing.TB, token string, hello *kvtierv1.Hello) *
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	e.stream = stream
 	m, err := stream.Recv()
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	e.id = m.GetWelcome().GetAttachment()
 	if e.tether, err = shm.DialFD(e.ctx, m.GetWelcome().GetHandoffSocket()); err != nil {
 		t.Fatal(err)
 	}
+
 	t.Cleanup(func() {
 		e.tether.Close()
 		for _, mem := range e.mapped {
 			mem.Close()
 		}
 	})
+
 	if err := e.tether.SendHello(e.ctx, shm.AttachmentID(e.id)); err != nil {
 		t.Fatal(err)
 	}
@@ -96,6 +107,7 @@ func (e *rawEngine) awaitExtent(id uint32) *shm.Memory {
 		if err != nil {
 			e.t.Fatalf("wait for extent %d: %v", id, err)
 		}
+
 		for i := range extents {
 			mem, err := extents[i].Map()
 			if err != nil {
@@ -129,7 +141,10 @@ func (e *rawEngine) slotBytes(s paging.Slot) []byte {
 
 func (e *rawEngine) register(pageBytes uint64, parts int) []byte {
 	e.t.Helper()
-	res, err := e.pages.RegisterNamespace(e.ctx, &kvtierv1.RegisterNamespaceRequest{Layout: wireLayout(pageBytes, parts), Attachment: e.id})
+	res, err := e.pages.RegisterNamespace(
+		e.ctx,
+		&kvtierv1.RegisterNamespaceRequest{Layout: wireLayout(pageBytes, parts), Attachment: e.id},
+	)
 	if err != nil {
 		e.t.Fatal(err)
 	}
@@ -139,12 +154,26 @@ func (e *rawEngine) register(pageBytes uint64, parts int) []byte {
 func wireLayout(pageBytes uint64, parts int) *kvtierv1.Layout {
 	l := testNamespace(pageBytes, parts).Layout
 	out := &kvtierv1.Layout{
-		Model: l.Model, Dtype: l.DType, KvDtype: l.KVDType, Attention: l.Attention, Layers: l.Layers, KvHeads: l.KVHeads, HeadDim: l.HeadDim,
-		EngineLayout: l.EngineLayout, TensorParallel: 1, PipelineParallel: 1, ContextParallel: 1,
-		HashAlgorithm: l.HashAlgorithm, BlockTokens: l.BlockTokens,
+		Model:            l.Model,
+		Dtype:            l.DType,
+		KvDtype:          l.KVDType,
+		Attention:        l.Attention,
+		Layers:           l.Layers,
+		KvHeads:          l.KVHeads,
+		HeadDim:          l.HeadDim,
+		EngineLayout:     l.EngineLayout,
+		TensorParallel:   1,
+		PipelineParallel: 1,
+		ContextParallel:  1,
+		HashAlgorithm:    l.HashAlgorithm,
+		BlockTokens:      l.BlockTokens,
 	}
+
 	for _, p := range l.Parts {
-		out.Parts = append(out.Parts, &kvtierv1.Part{Name: p.Name, PageBytes: p.PageBytes, BlocksPerPage: p.BlocksPerPage})
+		out.Parts = append(
+			out.Parts,
+			&kvtierv1.Part{Name: p.Name, PageBytes: p.PageBytes, BlocksPerPage: p.BlocksPerPage},
+		)
 	}
 	return out
 }
@@ -160,7 +189,11 @@ func packHashes(hashes []paging.BlockHash) []byte {
 func (e *rawEngine) reserve(ns []byte, hashes []paging.BlockHash, ttl time.Duration) *kvtierv1.ReserveResponse {
 	e.t.Helper()
 	res, err := e.pages.Reserve(e.ctx, &kvtierv1.ReserveRequest{
-		Attachment: e.id, NamespaceId: ns, BlockHashes: packHashes(hashes), Ttl: durationpb.New(ttl), Timeout: durationpb.New(10 * time.Millisecond),
+		Attachment:  e.id,
+		NamespaceId: ns,
+		BlockHashes: packHashes(hashes),
+		Ttl:         durationpb.New(ttl),
+		Timeout:     durationpb.New(10 * time.Millisecond),
 	})
 	if err != nil {
 		e.t.Fatal(err)
@@ -184,6 +217,7 @@ func (e *rawEngine) put(ns []byte, hashes []paging.BlockHash) []byte {
 	if len(r.GetReservation()) == 0 {
 		return r.GetOutcomes()
 	}
+
 	row := 0
 	slots := e.slots(r.GetSlots())
 	for i, o := range r.GetOutcomes() {
@@ -197,7 +231,15 @@ func (e *rawEngine) put(ns []byte, hashes []paging.BlockHash) []byte {
 
 func (e *rawEngine) fetch(ns []byte, hashes []paging.BlockHash, ttl time.Duration) *kvtierv1.FetchResponse {
 	e.t.Helper()
-	res, err := e.pages.Fetch(e.ctx, &kvtierv1.FetchRequest{Attachment: e.id, NamespaceId: ns, BlockHashes: packHashes(hashes), LeaseTtl: durationpb.New(ttl)})
+	res, err := e.pages.Fetch(
+		e.ctx,
+		&kvtierv1.FetchRequest{
+			Attachment:  e.id,
+			NamespaceId: ns,
+			BlockHashes: packHashes(hashes),
+			LeaseTtl:    durationpb.New(ttl),
+		},
+	)
 	if err != nil {
 		e.t.Fatal(err)
 	}

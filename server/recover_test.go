@@ -28,6 +28,7 @@ func startThreeVoters(t *testing.T) *threeVoters {
 		w.nodes[i] = startNode(t, clusterConfig(t, join))
 		join = w.nodes[0].PeerAddr()
 	}
+
 	for i, n := range w.nodes {
 		c := n.client(t, client.Config{Engine: "test"})
 		w.register(t, c)
@@ -61,9 +62,14 @@ func (w *threeVoters) awaitHealthy(t *testing.T) {
 			s, err := a.Status(t.Context())
 			return err == nil && s.Cluster.Voters == 3 && s.Cluster.Leader != "" && s.Cluster.NodesSeen == 3
 		})
+
 		c := n.client(t, client.Config{Engine: "test"})
 		w.register(t, c)
-		testutil.Eventually(t, "every node has all blocks", func() bool { return fetchPrefix(t, c, w.ns, w.hashes, 2) == len(w.hashes) })
+		testutil.Eventually(
+			t,
+			"every node has all blocks",
+			func() bool { return fetchPrefix(t, c, w.ns, w.hashes, 2) == len(w.hashes) },
+		)
 	}
 }
 
@@ -80,7 +86,8 @@ func (w *threeVoters) stop(t *testing.T, nodes ...int) {
 func (w *threeVoters) restart(t *testing.T, i int, change func(*config.Config)) {
 	t.Helper()
 	cfg := w.nodes[i].Config
-	cfg.Bootstrap, cfg.Join = false, ""
+	cfg.Bootstrap = false
+	cfg.Join = ""
 	change(&cfg)
 	w.nodes[i] = startNode(t, cfg)
 }
@@ -109,15 +116,18 @@ func TestRecoveryFromLostQuorum(t *testing.T) {
 	if err := c.Close(); err != nil {
 		t.Error(err)
 	}
+
 	var saved bytes.Buffer
 	if _, err := w.nodes[0].adminClient(t).SaveSnapshot(t.Context(), &saved); err != nil {
 		t.Fatal(err)
 	}
+
 	w.stop(t, 0)
 	w.restart(t, 0, func(cfg *config.Config) { wipeClusterState(t, cfg); cfg.Bootstrap = true })
 	if nodes, _, err := w.nodes[0].adminClient(t).RestoreSnapshot(t.Context(), &saved); err != nil || nodes != 3 {
 		t.Fatal(nodes, err)
 	}
+
 	for _, i := range []int{1, 2} {
 		w.restart(t, i, func(cfg *config.Config) { wipeClusterState(t, cfg); cfg.Join = w.nodes[0].PeerAddr() })
 	}
@@ -149,13 +159,17 @@ func TestAddressReusedByAnotherCluster(t *testing.T) {
 			return err == nil && s.Cluster.NodesSeen == want
 		}
 	}
+
 	testutil.Eventually(t, "both see both", seen(first, 2))
-	peers, gossip := gone.PeerAddr(), gone.GossipAddr()
+	peers := gone.PeerAddr()
+	gossip := gone.GossipAddr()
 	if err := gone.Stop(); err != nil {
 		t.Fatal(err)
 	}
+
 	cfg := clusterConfig(t, "")
-	cfg.PeerListen, cfg.GossipListen = peers, gossip
+	cfg.PeerListen = peers
+	cfg.GossipListen = gossip
 	thief := startNode(t, cfg)
 	testutil.Eventually(t, "traffic for the stopped node is refused", func() bool {
 		m := thief.Metrics().Cluster
@@ -165,14 +179,17 @@ func TestAddressReusedByAnotherCluster(t *testing.T) {
 		}
 		return refused > 0
 	})
+
 	cfg = gone.Config
-	cfg.Bootstrap, cfg.Join = false, ""
+	cfg.Bootstrap = false
+	cfg.Join = ""
 	gone = startNode(t, cfg)
 	testutil.Eventually(t, "the node is found at its new address", seen(first, 2))
 	testutil.Eventually(t, "it finds the first", seen(gone, 2))
 	if !seen(thief, 1)() || !seen(first, 2)() {
 		t.Error("a node of another cluster is seen")
 	}
+
 	nodes, err := first.adminClient(t).Nodes(t.Context())
 	if err != nil || len(nodes) != 2 {
 		t.Errorf("nodes %+v, %v", nodes, err)
@@ -190,14 +207,17 @@ func TestLostReplicaDoesNotBootstrap(t *testing.T) {
 		b, err := os.ReadFile(record)
 		return err == nil && strings.Contains(string(b), second.PeerAddr())
 	})
+
 	if err := first.Stop(); err != nil {
 		t.Fatal(err)
 	}
 	if err := os.RemoveAll(filepath.Join(first.Config.Dir, "directory")); err != nil {
 		t.Fatal(err)
 	}
+
 	cfg := first.Config
-	cfg.Bootstrap, cfg.Join = true, ""
+	cfg.Bootstrap = true
+	cfg.Join = ""
 	s, err := startNode(t, cfg).adminClient(t).Status(t.Context())
 	if err != nil || s.Cluster.Voters != 0 {
 		t.Errorf("%+v, %v: want no voter", s.Cluster, err)

@@ -32,10 +32,12 @@ func TestInvalidRequests(t *testing.T) {
 		m.Attachment = e.id
 		return func(ctx context.Context) error { _, err := e.pages.Fetch(ctx, m); return err }
 	}
+
 	reserve := func(m *kvtierv1.ReserveRequest) func(context.Context) error {
 		m.Attachment = e.id
 		return func(ctx context.Context) error { _, err := e.pages.Reserve(ctx, m); return err }
 	}
+
 	for _, c := range []struct {
 		name string
 		do   func(context.Context) error
@@ -88,12 +90,18 @@ func TestInvalidRequests(t *testing.T) {
 		}, paging.ErrInvalid, "deadline"},
 	} {
 		err := kvstatus.Err(c.do(t.Context()))
-		if !errors.Is(err, c.want) || err != nil && !strings.Contains(err.Error(), c.text) {
+		if !errors.Is(err, c.want) || (err != nil && !strings.Contains(err.Error(), c.text)) {
 			t.Errorf("%s: got %v, want %v naming %q", c.name, err, c.want, c.text)
 		}
 	}
+
 	if m := n.Metrics(); m.Leases+m.Reservations != 0 || m.Hierarchy.Holds+m.Hierarchy.Reservations != 0 {
-		t.Errorf("invalid requests leaked %d leases, %d reservations, %d pin sets", m.Leases, m.Reservations, m.Hierarchy.Holds)
+		t.Errorf(
+			"invalid requests leaked %d leases, %d reservations, %d pin sets",
+			m.Leases,
+			m.Reservations,
+			m.Hierarchy.Holds,
+		)
 	}
 }
 
@@ -106,7 +114,11 @@ func TestExpiredDeadline(t *testing.T) {
 	e.put(ns, blockHashes(0, 1))
 	ctx, cancel := context.WithTimeout(t.Context(), time.Nanosecond)
 	defer cancel()
-	_, err := e.pages.Fetch(ctx, &kvtierv1.FetchRequest{Attachment: e.id, NamespaceId: ns, BlockHashes: packHashes(blockHashes(0, 1))})
+
+	_, err := e.pages.Fetch(
+		ctx,
+		&kvtierv1.FetchRequest{Attachment: e.id, NamespaceId: ns, BlockHashes: packHashes(blockHashes(0, 1))},
+	)
 	if err := kvstatus.Err(err); !errors.Is(err, paging.ErrExpired) {
 		t.Errorf("got %v, want expired", err)
 	}

@@ -9,12 +9,12 @@ import (
 	"testing"
 	"time"
 
+	"google.golang.org/grpc/status"
+
 	"github.com/kvtier/kvtier/client"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/paging/testutil"
 	"github.com/kvtier/kvtier/proto/kvstatus"
-	"google.golang.org/grpc/status"
-
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/servertest"
 )
@@ -34,48 +34,74 @@ const (
 func TestCommitAfterDeadline(t *testing.T) {
 	t.Parallel()
 	n := startNode(t, servertest.Config(t))
-	a, b := n.attachRaw(t, "", &kvtierv1.Hello{}), n.attachRaw(t, "", &kvtierv1.Hello{})
+	a := n.attachRaw(t, "", &kvtierv1.Hello{})
+	b := n.attachRaw(t, "", &kvtierv1.Hello{})
 	ns := a.register(4096, 1)
 	written := blockHashes(10, 4)
 	a.reserve(ns, written, time.Minute)
-	if o := b.reserve(ns, written, time.Minute); !bytes.Equal(o.GetOutcomes(), bytes.Repeat([]byte{inFlight}, 4)) || o.GetInFlightFor().AsDuration() <= 0 {
+	if o := b.reserve(
+		ns,
+		written,
+		time.Minute,
+	); !bytes.Equal(o.GetOutcomes(), bytes.Repeat([]byte{inFlight}, 4)) ||
+		o.GetInFlightFor().AsDuration() <= 0 {
 		t.Errorf("while another writes: %v, in flight for %v", o.GetOutcomes(), o.GetInFlightFor().AsDuration())
 	}
+
 	hashes := blockHashes(0, 4)
 	r := a.reserve(ns, hashes, 50*time.Millisecond)
+
 	// The reserved space is freed at the deadline, so another client can write the blocks.
 	testutil.Eventually(t, "the blocks are free again", func() bool {
 		return bytes.Equal(b.put(ns, hashes), bytes.Repeat([]byte{committed}, 4))
 	})
+
 	if got := a.commit(r.GetReservation()); !bytes.Equal(got, bytes.Repeat([]byte{expired}, 4)) {
 		t.Errorf("late commit: %v, want all expired", got)
 	}
-	if _, err := a.pages.Commit(a.ctx, &kvtierv1.CommitRequest{Attachment: a.id, Reservation: r.GetReservation()}); !errors.Is(kvstatus.Err(err), paging.ErrNotFound) {
+	if _, err := a.pages.Commit(
+		a.ctx,
+		&kvtierv1.CommitRequest{Attachment: a.id, Reservation: r.GetReservation()},
+	); !errors.Is(
+		kvstatus.Err(err),
+		paging.ErrNotFound,
+	) {
 		t.Errorf("the reservation is still open after its commit: %v", err)
 	}
+
 	l := a.fetch(ns, hashes, time.Minute)
 	for i, s := range a.slots(l.GetSlots()) {
 		if !bytes.Equal(a.slotBytes(s), wantPage(4096, hashes[i], 0)) {
 			t.Errorf("block %d: wrong bytes", i)
 		}
 	}
+
 	a.release(l.GetLeaseId())
 	if m := n.Metrics(); m.ReservationsExpired+uint64(m.Hierarchy.ExpiredReservations) == 0 || m.Reservations != 1 {
-		t.Errorf("%d expired and %d open reservations, want only the one in flight", m.ReservationsExpired, m.Reservations)
+		t.Errorf(
+			"%d expired and %d open reservations, want only the one in flight",
+			m.ReservationsExpired,
+			m.Reservations,
+		)
 	}
 }
 
 func TestCommitByAnotherAttachment(t *testing.T) {
 	t.Parallel()
 	n := startNode(t, servertest.Config(t))
-	a, b := n.attachRaw(t, "", &kvtierv1.Hello{}), n.attachRaw(t, "", &kvtierv1.Hello{})
+	a := n.attachRaw(t, "", &kvtierv1.Hello{})
+	b := n.attachRaw(t, "", &kvtierv1.Hello{})
 	ns := a.register(4096, 1)
 	r := a.reserve(ns, blockHashes(0, 1), time.Minute)
 	_, err := b.pages.Commit(b.ctx, &kvtierv1.CommitRequest{Attachment: b.id, Reservation: r.GetReservation()})
 	if !errors.Is(kvstatus.Err(err), paging.ErrNotFound) {
 		t.Errorf("commit by another attachment: %v, want not found", err)
 	}
-	if _, err := b.pages.Abort(b.ctx, &kvtierv1.AbortRequest{Attachment: b.id, Reservation: r.GetReservation()}); err != nil {
+
+	if _, err := b.pages.Abort(
+		b.ctx,
+		&kvtierv1.AbortRequest{Attachment: b.id, Reservation: r.GetReservation()},
+	); err != nil {
 		t.Errorf("abort of an unknown reservation: %v, want success", err)
 	}
 	if got := a.commit(r.GetReservation()); !bytes.Equal(got, []byte{committed}) {
@@ -107,9 +133,11 @@ func TestWriteIntoStagingDuringAndAfterCommit(t *testing.T) {
 				}
 			}
 		})
+
 		if got := e.commit(r.GetReservation()); !bytes.Equal(got, []byte{committed}) {
 			t.Fatalf("round %d: %v", round, got)
 		}
+
 		l := e.fetch(ns, hashes, time.Minute)
 		slot := e.slots(l.GetSlots())[0]
 		first := bytes.Clone(e.slotBytes(slot))
@@ -119,6 +147,7 @@ func TestWriteIntoStagingDuringAndAfterCommit(t *testing.T) {
 		if sum := paging.Checksum(first); sum != slot.Sum {
 			t.Errorf("round %d: the page has checksum %x, announced %x", round, sum, slot.Sum)
 		}
+
 		if !bytes.Equal(first, e.slotBytes(slot)) {
 			t.Errorf("round %d: a published page changed", round)
 		}
@@ -141,6 +170,7 @@ func TestLateFillOfAnExpiredReservation(t *testing.T) {
 	for _, s := range lateSlots {
 		seen[s] = true
 	}
+
 	for round := 1; round < 30; round++ {
 		hashes := blockHashes(10*round, 2)
 		r := e.reserve(ns, hashes, time.Minute)
@@ -150,9 +180,11 @@ func TestLateFillOfAnExpiredReservation(t *testing.T) {
 			}
 			fillPage(e.slotBytes(s), hashes[i], 0)
 		}
+
 		for _, s := range lateSlots { // the late fill
 			scribble(e.slotBytes(s), byte(round))
 		}
+
 		e.commit(r.GetReservation())
 		l := e.fetch(ns, hashes, time.Minute)
 		for i, s := range e.slots(l.GetSlots()) {
@@ -162,9 +194,11 @@ func TestLateFillOfAnExpiredReservation(t *testing.T) {
 		}
 		e.release(l.GetLeaseId())
 	}
+
 	if got := e.commit(late.GetReservation()); !bytes.Equal(got, []byte{expired, expired}) {
 		t.Errorf("late commit: %v", got)
 	}
+
 	// Now that the client ended it the staging is used again.
 	var again bool
 	for round := 100; round < 130 && !again; round++ {
@@ -172,10 +206,14 @@ func TestLateFillOfAnExpiredReservation(t *testing.T) {
 		for _, s := range e.slots(r.GetSlots()) {
 			again = again || seen[s]
 		}
-		if _, err := e.pages.Abort(e.ctx, &kvtierv1.AbortRequest{Attachment: e.id, Reservation: r.GetReservation()}); err != nil {
+		if _, err := e.pages.Abort(
+			e.ctx,
+			&kvtierv1.AbortRequest{Attachment: e.id, Reservation: r.GetReservation()},
+		); err != nil {
 			t.Fatal(err)
 		}
 	}
+
 	if !again {
 		t.Error("staging was not reused after the reservation ended")
 	}
@@ -186,10 +224,12 @@ func TestLateFillOfAnExpiredReservation(t *testing.T) {
 func TestStagingForOneMoreEngine(t *testing.T) {
 	t.Parallel()
 	cfg := servertest.Config(t)
-	cfg.RAMBytes, cfg.StagingBytes = 64<<20, 0 // a 16 MiB staging budget, with a default of 8 MiB each
+	cfg.RAMBytes = 64 << 20
+	cfg.StagingBytes = 0 // a 16 MiB staging budget, with a default of 8 MiB each
 	n := startNode(t, cfg)
 	ctx, cancel := context.WithTimeout(t.Context(), 30*time.Second)
 	defer cancel()
+
 	for i := range 6 {
 		c := n.client(t, client.Config{StagingBytes: map[bool]int64{true: 4096}[i%3 == 2]})
 		if err := c.Ready(ctx); err != nil {
@@ -217,17 +257,20 @@ func TestStagingOfOnePage(t *testing.T) {
 			errs <- writeInRounds(t, c, pageBytes, append(blockHashes(0, shared), blockHashes(10000*(k+1), own)...))
 		})
 	}
+
 	all.Wait()
 	for range clients {
 		if err := <-errs; err != nil {
 			t.Error(err)
 		}
 	}
+
 	c := n.client(t, client.Config{})
 	ns, err := c.RegisterNamespace(t.Context(), testNamespace(pageBytes, 1))
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	for k := range clients + 1 {
 		hashes := blockHashes(10000*k, own)
 		if k == 0 {
@@ -239,8 +282,14 @@ func TestStagingOfOnePage(t *testing.T) {
 		}
 		checkLease(t, l, hashes, 1)
 	}
+
 	if m := n.Metrics(); m.Hierarchy.CommittedBlocks != shared+clients*own || m.Reservations != 0 {
-		t.Errorf("%d blocks were committed, want %d; %d reservations open", m.Hierarchy.CommittedBlocks, shared+clients*own, m.Reservations)
+		t.Errorf(
+			"%d blocks were committed, want %d; %d reservations open",
+			m.Hierarchy.CommittedBlocks,
+			shared+clients*own,
+			m.Reservations,
+		)
 	}
 }
 
@@ -249,14 +298,20 @@ func writeInRounds(t testing.TB, c *client.Client, pageBytes uint64, hashes []pa
 	if err != nil {
 		return err
 	}
-	outcomes, err := c.WriteBlocks(t.Context(), client.ReserveRequest{Namespace: ns, Hashes: hashes}, client.CommitOptions{},
+
+	outcomes, err := c.WriteBlocks(
+		t.Context(),
+		client.ReserveRequest{Namespace: ns, Hashes: hashes},
+		client.CommitOptions{},
 		func(row, part int, dst []byte) error {
 			fillPage(dst, hashes[row], part)
 			return nil
-		})
+		},
+	)
 	if err != nil {
 		return err
 	}
+
 	for i, o := range outcomes {
 		switch o {
 		case client.OutcomeCommitted, client.OutcomeExists, client.OutcomeInFlight, client.OutcomeDuplicate:
@@ -281,17 +336,30 @@ func TestReserveOutcomes(t *testing.T) {
 	if o[0] != exists || o[1] != exists || o[2] != granted || o[4] != repeated || o[len(o)-1] != stagingFull {
 		t.Errorf("outcomes %v", o)
 	}
+
 	if got := len(r.GetSlots()) / paging.SlotBytes; got != bytes.Count(o, []byte{granted}) {
 		t.Errorf("%d slots for %d granted blocks", got, bytes.Count(o, []byte{granted}))
 	}
+
 	// Rows may be committed one by one.
 	for row := range len(r.GetSlots()) / paging.SlotBytes {
-		res, err := e.pages.Commit(e.ctx, &kvtierv1.CommitRequest{Attachment: e.id, Reservation: r.GetReservation(), Rows: []byte{byte(row), 0, 0, 0}})
+		res, err := e.pages.Commit(
+			e.ctx,
+			&kvtierv1.CommitRequest{
+				Attachment:  e.id,
+				Reservation: r.GetReservation(),
+				Rows:        []byte{byte(row), 0, 0, 0},
+			},
+		)
 		if err != nil || !bytes.Equal(res.GetOutcomes(), []byte{committed}) {
 			t.Fatalf("row %d: %v, %v", row, res.GetOutcomes(), err)
 		}
 	}
-	_, err := e.pages.Commit(e.ctx, &kvtierv1.CommitRequest{Attachment: e.id, Reservation: r.GetReservation(), Rows: []byte{0, 0, 0, 0}})
+
+	_, err := e.pages.Commit(
+		e.ctx,
+		&kvtierv1.CommitRequest{Attachment: e.id, Reservation: r.GetReservation(), Rows: []byte{0, 0, 0, 0}},
+	)
 	if !errors.Is(kvstatus.Err(err), paging.ErrNotFound) {
 		t.Errorf("after the last row: %v (%v), want the reservation closed", err, status.Code(err))
 	}
@@ -310,20 +378,29 @@ func TestAbortOnTheStream(t *testing.T) {
 			Attachment: e.id, NamespaceId: ns, BlockHashes: packHashes(blockHashes(0, 4)), Reservation: token,
 		})
 	}
+
 	for request := range uint64(2) {
 		if r, err := reserve(token); err != nil || !bytes.Equal(r.GetReservation(), token) {
 			t.Fatalf("reserve with a client-chosen token: %x, %v", r.GetReservation(), err)
 		}
+
 		other, err := e.pages.Reserve(e.ctx, &kvtierv1.ReserveRequest{
 			Attachment: e.id, NamespaceId: ns, BlockHashes: packHashes(blockHashes(9, 1)), Reservation: token,
 		})
+
 		if !errors.Is(kvstatus.Err(err), paging.ErrInvalid) {
 			t.Errorf("second reservation with the same token: %v, %v", other, err)
 		}
-		abort := &kvtierv1.AttachRequest{RequestId: request * 7, Message: &kvtierv1.AttachRequest_Abort{Abort: &kvtierv1.AbortRequest{Reservation: token}}}
+
+		abort := &kvtierv1.AttachRequest{
+			RequestId: request * 7,
+			Message:   &kvtierv1.AttachRequest_Abort{Abort: &kvtierv1.AbortRequest{Reservation: token}},
+		}
+
 		if err := e.stream.Send(abort); err != nil {
 			t.Fatal(err)
 		}
+
 		for request > 0 {
 			m, err := e.stream.Recv()
 			if err != nil {
@@ -335,6 +412,7 @@ func TestAbortOnTheStream(t *testing.T) {
 		}
 		testutil.Eventually(t, "no reservation", func() bool { return n.Metrics().Reservations == 0 })
 	}
+
 	if _, err := reserve(token[:15]); !errors.Is(kvstatus.Err(err), paging.ErrInvalid) {
 		t.Errorf("a token of 15 bytes: %v", err)
 	}

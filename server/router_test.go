@@ -26,19 +26,28 @@ func (n testNode) post(t testing.TB, path string, body any, token string) (int, 
 	if err != nil {
 		t.Fatal(err)
 	}
-	req, err := http.NewRequestWithContext(t.Context(), http.MethodPost, "http://"+n.HTTPAddr().String()+path, bytes.NewReader(b))
+
+	req, err := http.NewRequestWithContext(
+		t.Context(),
+		http.MethodPost,
+		"http://"+n.HTTPAddr().String()+path,
+		bytes.NewReader(b),
+	)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	if token != "" {
 		req.Header.Set("Authorization", "Bearer "+token)
 	}
+
 	client := &http.Client{Transport: &http.Transport{DisableKeepAlives: true}}
 	resp, err := client.Do(req)
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer resp.Body.Close()
+
 	answer, err := io.ReadAll(resp.Body)
 	if err != nil {
 		t.Fatal(err)
@@ -69,9 +78,11 @@ func longest(t testing.TB, answer, tenant, instance string) uint64 {
 		CPU     uint64            `json:"CPU"`
 		DP      map[string]uint64 `json:"DP"`
 	}
+
 	if err := json.Unmarshal([]byte(answer), &got); err != nil {
 		t.Fatalf("%v: %s", err, answer)
 	}
+
 	m := got[tenant][instance]
 	if m.Longest != m.CPU {
 		t.Errorf("%s: the longest match is in RAM: %s", instance, answer)
@@ -83,10 +94,12 @@ func longest(t testing.TB, answer, tenant, instance string) uint64 {
 func TestRouterAPI(t *testing.T) {
 	t.Parallel()
 	cfg := clusterConfig(t, "")
-	cfg.HTTPListen, cfg.Name = "127.0.0.1:0", "first"
+	cfg.HTTPListen = "127.0.0.1:0"
+	cfg.Name = "first"
 	first := startNode(t, cfg)
 	cfg = clusterConfig(t, first.PeerAddr())
-	cfg.HTTPListen, cfg.Name = "127.0.0.1:0", "second"
+	cfg.HTTPListen = "127.0.0.1:0"
+	cfg.Name = "second"
 	second := startNode(t, cfg)
 
 	layout := testNamespace(10000, 1)
@@ -95,10 +108,12 @@ func TestRouterAPI(t *testing.T) {
 	for i := range tokens {
 		tokens[i] = uint32(i * 7919)
 	}
+
 	hashes, err := paging.HashTokens(&layout.Layout, tokens)
 	if err != nil || len(hashes) != 6 {
 		t.Fatal(len(hashes), err)
 	}
+
 	var ns paging.NamespaceID
 	for i, n := range []testNode{first, second} {
 		c := n.client(t, client.Config{Engine: "test"})
@@ -107,14 +122,25 @@ func TestRouterAPI(t *testing.T) {
 		}
 		write(t, c, ns, hashes[:2+2*i])
 	}
-	register := map[string]any{"endpoint": "tcp://10.0.0.1:5557", "type": "vLLM", "modelname": "m", "instance_id": "vllm-1", "block_size": 16, "dp_rank": 0}
+
+	register := map[string]any{
+		"endpoint":    "tcp://10.0.0.1:5557",
+		"type":        "vLLM",
+		"modelname":   "m",
+		"instance_id": "vllm-1",
+		"block_size":  16,
+		"dp_rank":     0,
+	}
+
 	if status, answer := second.post(t, "/register", register, ""); status != http.StatusOK {
 		t.Fatal(status, answer)
 	}
+
 	eventHashes := make([]uint64, len(hashes))
 	for i := range hashes {
 		eventHashes[i] = paging.VLLMEventHash(hashes[i][:])
 	}
+
 	for path, body := range map[string]map[string]any{
 		"/query":         {"model": "m", "token_ids": tokens, "block_size": 16},
 		"/query_by_hash": {"model": "m", "seq_hashes": eventHashes, "block_size": 16},
@@ -124,11 +150,13 @@ func TestRouterAPI(t *testing.T) {
 			return longest(t, answer, "default", "first") == 32 && longest(t, answer, "default", "vllm-1") == 64
 		})
 	}
+
 	// Each tier's count includes the faster tiers, and all of the tenant's instances are listed.
 	demoted, err := second.client(t, client.Config{Engine: "test"}).Demote(t.Context(), ns, hashes[2:4], client.TierRAM)
 	if err != nil {
 		t.Fatal(demoted, err)
 	}
+
 	for id, other := range map[string]map[string]any{"vllm-2": {}, "vllm-3": {"block_size": 32}, "vllm-4": {"lora_name": "a"}} {
 		x := maps.Clone(register)
 		maps.Copy(x, other)
@@ -137,17 +165,29 @@ func TestRouterAPI(t *testing.T) {
 			t.Fatal(status, answer)
 		}
 	}
+
 	want := `{"default":{"vllm-1":{"longest_matched":64,"GPU":0,"CPU":32,"DISK":64,"DP":{"0":64}},"vllm-2":{"longest_matched":32,"GPU":0,"CPU":32,"DISK":32,"DP":{"0":32}}}}`
+
 	// After the demoted blocks have left RAM.
 	first.awaitResponse(t, want, map[string]any{"model": "m", "token_ids": tokens, "block_size": 16})
 	want = `{"default":{"vllm-1":{"longest_matched":0,"GPU":0,"CPU":0,"DISK":0,"DP":{"0":0}},"vllm-2":{"longest_matched":0,"GPU":0,"CPU":0,"DISK":0,"DP":{"0":0}}}}`
+
 	// An uncached prompt.
 	second.awaitResponse(t, want, map[string]any{"model": "m", "token_ids": tokens[1:], "block_size": 16})
 	for _, id := range []string{"vllm-2", "vllm-3", "vllm-4"} {
-		if _, answer := first.post(t, "/unregister", map[string]any{"instance_id": id, "dp_rank": 0}, ""); !strings.Contains(answer, id) {
+		if _, answer := first.post(
+			t,
+			"/unregister",
+			map[string]any{"instance_id": id, "dp_rank": 0},
+			"",
+		); !strings.Contains(
+			answer,
+			id,
+		) {
 			t.Errorf("unregister %s: %s", id, answer)
 		}
 	}
+
 	want = `{"scores":{},"frequencies":[],"instances":{"first":{"longest_matched":32,"gpu":0,"cpu":32,"disk":32,"dp":{"0":0}},` +
 		`"vllm-1":{"longest_matched":64,"gpu":0,"cpu":32,"disk":64,"dp":{"0":0}}}}`
 	first.awaitResponse(t, want, map[string]any{"model_name": "m", "token_ids": tokens}) // Dynamo's format
@@ -156,26 +196,44 @@ func TestRouterAPI(t *testing.T) {
 		_, answer := first.post(t, "/query", body, "")
 		return !strings.Contains(answer, "first") && strings.Contains(answer, `"vllm-1":{"longest_matched":64`)
 	})
+
 	for _, other := range []map[string]any{
 		{"model": "other", "token_ids": tokens}, {"model": "m", "token_ids": tokens, "block_size": 32}, {"model": "m", "token_ids": tokens, "cache_salt": "s"},
 	} {
-		if status, answer := first.post(t, "/query", other, ""); status != http.StatusOK || longest(t, answer, "default", "first") != 0 {
+		if status, answer := first.post(
+			t,
+			"/query",
+			other,
+			"",
+		); status != http.StatusOK ||
+			longest(t, answer, "default", "first") != 0 {
 			t.Errorf("%v: %d %s", other["model"], status, answer)
 		}
 	}
+
 	if status, _ := first.post(t, "/query", "no object", ""); status != http.StatusBadRequest {
 		t.Errorf("malformed query: status %d", status)
 	}
+
 	register["instance_id"] = ""
 	if status, _ := first.post(t, "/register", register, ""); status != http.StatusBadRequest {
 		t.Errorf("an instance without an id: %d", status)
 	}
+
 	register["instance_id"] = strings.Repeat("x", 1<<20)
 	if status, _ := first.post(t, "/register", register, ""); status != http.StatusBadRequest {
 		t.Errorf("an instance of 1 MiB: %d", status)
 	}
+
 	register["instance_id"] = "vllm-1"
-	if _, answer := second.post(t, "/unregister", register, ""); answer != fmt.Sprintln(`{"removed_instances":["vllm-1|default|0"],"status":"unregistered successfully"}`) {
+	if _, answer := second.post(
+		t,
+		"/unregister",
+		register,
+		"",
+	); answer != fmt.Sprintln(
+		`{"removed_instances":["vllm-1|default|0"],"status":"unregistered successfully"}`,
+	) {
 		t.Errorf("unregister: %s", answer)
 	}
 }
@@ -184,13 +242,15 @@ func TestRouterAPI(t *testing.T) {
 func TestRouterEngineHashFormats(t *testing.T) {
 	t.Parallel()
 	cfg := clusterConfig(t, "")
-	cfg.HTTPListen, cfg.Name = "127.0.0.1:0", "n"
+	cfg.HTTPListen = "127.0.0.1:0"
+	cfg.Name = "n"
 	n := startNode(t, cfg)
 	c := n.client(t, client.Config{Engine: "test"})
 	tokens := make([]uint32, 48)
 	for i := range tokens {
 		tokens[i] = uint32(i * 41)
 	}
+
 	for i, spice := range [][]paging.ExtraKey{nil, {paging.ExtraTagged("cache_salt", "new")}, {paging.ExtraText("old")}} {
 		layout := testNamespace(10000, 1)
 		layout.Layout.HashAlgorithm = paging.HashVLLMSHA256
@@ -204,24 +264,30 @@ func TestRouterEngineHashFormats(t *testing.T) {
 		}
 		write(t, c, ns, eventHashes[:1+i])
 	}
+
 	layout := testNamespace(10000, 1)
-	layout.Layout.HashAlgorithm, layout.Layout.Model = paging.HashSGLang, "s"
+	layout.Layout.HashAlgorithm = paging.HashSGLang
+	layout.Layout.Model = "s"
 	ns, err := c.RegisterNamespace(t.Context(), layout)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	eventHashes, err := paging.HashTokens(&layout.Layout, tokens)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	write(t, c, ns, eventHashes)
 	signed := make([]int64, len(eventHashes))
 	for i := range eventHashes {
 		signed[i] = paging.SGLangEventHash(eventHashes[i])
 	}
+
 	if !slices.ContainsFunc(signed, func(h int64) bool { return h < 0 }) {
 		t.Fatal("no hash is negative: choose other tokens")
 	}
+
 	for want, q := range map[uint64]map[string]any{
 		0:  {"model": "m", "token_ids": tokens, "cache_salt": "another"},
 		16: {"model": "m", "token_ids": tokens},
@@ -232,6 +298,7 @@ func TestRouterEngineHashFormats(t *testing.T) {
 			t.Errorf("salt %v: %s, want %d tokens", q["cache_salt"], answer, want)
 		}
 	}
+
 	testutil.Eventually(t, "signed hashes are found", func() bool {
 		_, answer := n.post(t, "/query_by_hash", map[string]any{"model": "s", "seq_hashes": signed}, "")
 		return longest(t, answer, "default", "n") == 48
@@ -250,13 +317,17 @@ func TestRouterLimitsConcurrency(t *testing.T) {
 			t.Fatal(err)
 		}
 		t.Cleanup(func() { _ = c.Close() })
-		if _, err := c.Write([]byte("POST /query_by_hash HTTP/1.1\r\nHost: n\r\nContent-Length: 100\r\n\r\n{")); err != nil {
+		if _, err := c.Write(
+			[]byte("POST /query_by_hash HTTP/1.1\r\nHost: n\r\nContent-Length: 100\r\n\r\n{"),
+		); err != nil {
 			t.Fatal(err)
 		}
 	}
+
 	for range 32 {
 		begin()
 	}
+
 	query := map[string]any{"model": "m", "token_ids": []int{1}}
 	testutil.Eventually(t, "a request over the limit is rejected", func() bool {
 		begin() // replaces one that timed out
@@ -277,13 +348,22 @@ func TestRouterRequiresToken(t *testing.T) {
 	if status, _ := n.post(t, "/query", query, ""); status != http.StatusForbidden {
 		t.Errorf("without a token: %d", status)
 	}
+
 	if status, answer := n.post(t, "/query", query, secret); status != http.StatusOK {
 		t.Errorf("with a token: %d %s", status, answer)
 	}
+
 	delete(query, "tenant_id")
-	if status, answer := n.post(t, "/query", query, secret); status != http.StatusOK || !strings.Contains(answer, `"a"`) {
+	if status, answer := n.post(
+		t,
+		"/query",
+		query,
+		secret,
+	); status != http.StatusOK ||
+		!strings.Contains(answer, `"a"`) {
 		t.Errorf("tenant implied by the token: %d %s", status, answer)
 	}
+
 	query["tenant_id"] = "b"
 	if status, _ := n.post(t, "/query", query, secret); status != http.StatusForbidden {
 		t.Errorf("another tenant's: %d", status)
@@ -297,7 +377,16 @@ func TestRouterHidesCertificateTenants(t *testing.T) {
 	cfg.HTTPListen = "127.0.0.1:0"
 	n := startNode(t, cfg)
 	for _, path := range []string{"/query", "/register", "/unregister"} {
-		body := map[string]any{"model": "m", "modelname": "m", "tenant_id": "chat", "token_ids": []int{1}, "instance_id": "i", "endpoint": "e", "type": "vLLM"}
+		body := map[string]any{
+			"model":       "m",
+			"modelname":   "m",
+			"tenant_id":   "chat",
+			"token_ids":   []int{1},
+			"instance_id": "i",
+			"endpoint":    "e",
+			"type":        "vLLM",
+		}
+
 		if status, answer := n.post(t, path, body, ""); status != http.StatusForbidden {
 			t.Errorf("%s as tenant chat, without a token: %d %s", path, status, answer)
 		}
@@ -307,10 +396,20 @@ func TestRouterHidesCertificateTenants(t *testing.T) {
 func TestRouterReadOnlyCannotRegister(t *testing.T) {
 	t.Parallel()
 	cfg := clusterConfig(t, "")
-	cfg.HTTPListen, cfg.Tenants = "127.0.0.1:0", twoTenants(t).Tenants
+	cfg.HTTPListen = "127.0.0.1:0"
+	cfg.Tenants = twoTenants(t).Tenants
 	n := startNode(t, cfg)
 	for _, tenant := range []string{"a", "b"} {
-		body := map[string]any{"model": "m", "modelname": "m", "tenant_id": tenant, "token_ids": []int{1}, "instance_id": "i", "endpoint": "e", "type": "vLLM"}
+		body := map[string]any{
+			"model":       "m",
+			"modelname":   "m",
+			"tenant_id":   tenant,
+			"token_ids":   []int{1},
+			"instance_id": "i",
+			"endpoint":    "e",
+			"type":        "vLLM",
+		}
+
 		for path, want := range map[string]int{"/query": http.StatusOK, "/register": http.StatusForbidden, "/unregister": http.StatusForbidden} {
 			if status, answer := n.post(t, path, body, tokenRead); status != want {
 				t.Errorf("%s of tenant %s: %d %s", path, tenant, status, answer)
@@ -323,21 +422,36 @@ func TestRouterReadOnlyCannotRegister(t *testing.T) {
 func TestRouterInstanceLimitIsFair(t *testing.T) {
 	t.Parallel()
 	cfg := clusterConfig(t, "")
-	cfg.HTTPListen, cfg.Tenants = "127.0.0.1:0", twoTenants(t).Tenants
+	cfg.HTTPListen = "127.0.0.1:0"
+	cfg.Tenants = twoTenants(t).Tenants
 	n := startNode(t, cfg)
 	register := func(token, id string) int {
-		status, _ := n.post(t, "/register", map[string]any{"modelname": "m", "instance_id": id, "endpoint": "e" + strings.Repeat("<", 400), "type": "vLLM"}, token)
+		status, _ := n.post(
+			t,
+			"/register",
+			map[string]any{
+				"modelname":   "m",
+				"instance_id": id,
+				"endpoint":    "e" + strings.Repeat("<", 400),
+				"type":        "vLLM",
+			},
+			token,
+		)
 		return status
 	}
+
 	taken := 0
 	for register(tokenA, fmt.Sprint(taken)) == http.StatusOK {
 		taken++
 	}
+
 	if taken < 100 || register(tokenB, "theirs") != http.StatusOK {
 		t.Errorf("tenant a has %d, and b has no room", taken)
 	}
+
 	cfg = clusterConfig(t, n.PeerAddr())
-	cfg.HTTPListen, cfg.Tenants = "127.0.0.1:0", twoTenants(t).Tenants
+	cfg.HTTPListen = "127.0.0.1:0"
+	cfg.Tenants = twoTenants(t).Tenants
 	other := startNode(t, cfg)
 	testutil.Eventually(t, "another node names it", func() bool {
 		_, answer := other.post(t, "/query", map[string]any{"model": "m", "token_ids": []int{1}}, tokenB)

@@ -93,6 +93,7 @@ func (s *Server) open(ctx context.Context, o Options) (err error) {
 	if s.dir, err = datadir.Open(s.cfg.Dir); err != nil {
 		return err
 	}
+
 	record, err := datadir.ReadCluster(s.cfg.Dir)
 	if err != nil {
 		return err
@@ -108,6 +109,7 @@ func (s *Server) open(ctx context.Context, o Options) (err error) {
 		}
 		peers = &s.member.peers
 	}
+
 	s.tiers = tierSet{cfg: s.cfg, opts: o}
 	if err := s.tiers.open(ctx, peers, s.extentsAdded); err != nil {
 		return err
@@ -123,10 +125,14 @@ func (s *Server) open(ctx context.Context, o Options) (err error) {
 		s.identity = datadir.NewIdentity()
 	}
 	if files := s.cfg.TLS; files.Cert != "" {
-		if s.certs, err = auth.LoadCerts(auth.CertFiles{Cert: files.Cert, Key: files.Key, CA: files.CA}, s.log); err != nil {
+		if s.certs, err = auth.LoadCerts(
+			auth.CertFiles{Cert: files.Cert, Key: files.Key, CA: files.CA},
+			s.log,
+		); err != nil {
 			return fmt.Errorf("tls: %w", err)
 		}
 	}
+
 	if s.tracing, err = openTracing(ctx, s.cfg.OTLPEndpoint, s.identity, s.log); err != nil {
 		return err
 	}
@@ -153,7 +159,13 @@ func (s *Server) open(ctx context.Context, o Options) (err error) {
 func (s *Server) buildServices(version string, started time.Time) {
 	hier := s.tiers.hier
 	accounts := newAccounts(s.cfg.Tenants)
-	locator := &locate.Locator{NodeID: s.identity.Node, NodeName: s.cfg.NodeName(), Hierarchy: hier, Cluster: s.member.cluster}
+	locator := &locate.Locator{
+		NodeID:    s.identity.Node,
+		NodeName:  s.cfg.NodeName(),
+		Hierarchy: hier,
+		Cluster:   s.member.cluster,
+	}
+
 	attachments := attach.NewManager(attach.Options{
 		Config:    s.cfg,
 		Hierarchy: hier,
@@ -162,6 +174,7 @@ func (s *Server) buildServices(version string, started time.Time) {
 		Accounts:  accounts,
 		Logger:    s.log,
 	})
+
 	s.attachments.Store(attachments)
 
 	s.monitor = &metrics.Monitor{
@@ -180,6 +193,7 @@ func (s *Server) buildServices(version string, started time.Time) {
 		Cluster:         s.member.cluster,
 		Sessions:        s.member.sessions,
 	}
+
 	adminService := &admin.Service{
 		Config:      s.cfg,
 		Identity:    s.identity,
@@ -192,6 +206,7 @@ func (s *Server) buildServices(version string, started time.Time) {
 		Sessions:    s.member.sessions,
 		Plans:       s.member.plans,
 	}
+
 	s.rpc = rpc.New(rpc.Config{
 		Identity:          s.identity,
 		Hierarchy:         hier,
@@ -206,6 +221,7 @@ func (s *Server) buildServices(version string, started time.Time) {
 		Stats:             s.tracing.handler(),
 		OnRegister:        s.member.announceNamespace,
 	})
+
 	s.monitor.RPC = s.rpc
 	s.router = routerapi.New(accounts, locator, hier)
 
@@ -282,6 +298,7 @@ func (s *Server) Serve(ctx context.Context) error {
 			}
 		})
 	}
+
 	l := &s.listeners
 	s.rpc.SetServing(true)
 	start("unix socket", func() error { return s.rpc.Serve(l.unix) })
@@ -291,9 +308,18 @@ func (s *Server) Serve(ctx context.Context) error {
 	if l.http != nil {
 		start("http listener", l.http.serve)
 	}
+
 	s.attachments.Load().StartFDServer(l.fd) //nolint:contextcheck // runs until Close
 	s.workers.Go(s.sweepLoop)
-	s.log.Info("node is serving", "node", s.identity.Node.Short(), "incarnation", s.identity.Incarnation, "socket", s.cfg.Socket)
+	s.log.Info(
+		"node is serving",
+		"node",
+		s.identity.Node.Short(),
+		"incarnation",
+		s.identity.Incarnation,
+		"socket",
+		s.cfg.Socket,
+	)
 
 	var err error
 	select {
@@ -342,6 +368,7 @@ func (s *Server) Close() error {
 func (s *Server) shutdown(timeout time.Duration) error {
 	ctx, cancel := context.WithTimeout(context.Background(), timeout)
 	defer cancel()
+
 	s.rpc.SetServing(false)
 	s.attachments.Load().BeginShutdown()
 
@@ -353,11 +380,16 @@ func (s *Server) shutdown(timeout time.Duration) error {
 		cancelDrain()
 		released <- s.release(ctx)
 	}()
+
 	select {
 	case err := <-released:
 		return err
 	case <-time.After(timeout + shutdownGrace):
-		return fmt.Errorf("shutdown did not finish within %v; the disk may be hung, so the process must exit: %w", timeout+shutdownGrace, paging.ErrIO)
+		return fmt.Errorf(
+			"shutdown did not finish within %v; the disk may be hung, so the process must exit: %w",
+			timeout+shutdownGrace,
+			paging.ErrIO,
+		)
 	}
 }
 
@@ -367,6 +399,7 @@ func (s *Server) release(ctx context.Context) error {
 	if s.rpc != nil {
 		s.rpc.Stop(ctx)
 	}
+
 	close(s.stopWorkers)
 	s.workers.Wait()
 
@@ -377,6 +410,7 @@ func (s *Server) release(ctx context.Context) error {
 		s.router.Close()
 		attachments.Close()
 	}
+
 	tiersErr := s.tiers.close(ctx)
 	s.tracing.close(ctx)
 	if s.dir != nil {

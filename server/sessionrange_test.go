@@ -23,6 +23,7 @@ func TestSessionRangeOfAMillionTokens(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	hashes := blockHashes(0, blocks)
 	write(t, c, ns, hashes[:stored])
 	s, err := c.OpenSession(t.Context(), client.SessionOptions{Name: "long", Namespace: ns})
@@ -30,18 +31,28 @@ func TestSessionRangeOfAMillionTokens(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer s.Close()
+
 	ctx, cancel := context.WithTimeout(t.Context(), 60*time.Second)
 	defer cancel()
+
 	if err := errors.Join(s.Append(0, hashes), s.Wait(ctx)); err != nil {
 		t.Fatal(err)
 	}
+
 	all := client.SessionRange{Session: "long"}
-	if d, err := c.Session(ctx, "", "long"); err != nil || d.Blocks != blocks || d.Tokens != 1_000_000 || d.AbsentBlocks != blocks-stored || len(d.Runs) != 2 {
+	if d, err := c.Session(
+		ctx,
+		"",
+		"long",
+	); err != nil || d.Blocks != blocks || d.Tokens != 1_000_000 || d.AbsentBlocks != blocks-stored ||
+		len(d.Runs) != 2 {
 		t.Errorf("%+v, %v", d, err)
 	}
+
 	if p, err := c.LookupSession(ctx, all, 0); err != nil || p.Usable != stored || len(p.Tiers) != blocks {
 		t.Errorf("lookup: %d usable of %d, %v", p.Usable, len(p.Tiers), err)
 	}
+
 	for _, to := range []uint64{0, blocks} {
 		l, err := c.Fetch(ctx, client.FetchRequest{Namespace: ns, Session: "long", To: to})
 		if err != nil || l.Rows != stored {
@@ -49,10 +60,12 @@ func TestSessionRangeOfAMillionTokens(t *testing.T) {
 		}
 		checkLease(t, l, hashes, 1)
 	}
+
 	l, err := c.Fetch(ctx, client.FetchRequest{Namespace: ns, Session: "long", From: 1000, To: 1010})
 	if err != nil || l.Rows != 10 {
 		t.Fatalf("fetch: %v, %v", l, err)
 	}
+
 	checkLease(t, l, hashes[1000:], 1)
 
 	part := client.SessionRange{Session: "long", From: stored - 1, To: stored + 1}
@@ -73,6 +86,7 @@ func TestSessionRangeOfAMillionTokens(t *testing.T) {
 			t.Errorf("%s of all: %d outcomes, %v", verb, len(out), err)
 		}
 	}
+
 	ticket, err := c.Prefetch(ctx, client.PrefetchRequest{Session: "long", To: 200})
 	if err != nil {
 		t.Fatal(err)
@@ -80,17 +94,28 @@ func TestSessionRangeOfAMillionTokens(t *testing.T) {
 	if why, err := ticket.Wait(ctx); err != nil || why != client.ReasonNone {
 		t.Errorf("prefetch: %v, %v", why, err)
 	}
+
 	ready := 0
 	for range ticket.Ready() {
 		ready++
 	}
+
 	if ready != 200 && ticket.ID != 0 {
 		t.Errorf("%d of 200 blocks became ready", ready)
 	}
-	if out, err := c.DropRange(ctx, client.SessionRange{Session: "long", From: 2000, To: 2500}); err != nil || slices.Contains(out, client.ItemMissing) {
+	if out, err := c.DropRange(
+		ctx,
+		client.SessionRange{Session: "long", From: 2000, To: 2500},
+	); err != nil ||
+		slices.Contains(out, client.ItemMissing) {
 		t.Errorf("drop: %v, %v", out, err)
 	}
-	if l, err := c.Fetch(ctx, client.FetchRequest{Namespace: ns, Session: "long", Timeout: 10 * time.Second}); err != nil || l.Rows != 2000 {
+
+	if l, err := c.Fetch(
+		ctx,
+		client.FetchRequest{Namespace: ns, Session: "long", Timeout: 10 * time.Second},
+	); err != nil ||
+		l.Rows != 2000 {
 		t.Errorf("after the drop: %v, %v", l, err)
 	} else {
 		checkLease(t, l, hashes, 1)
@@ -107,14 +132,17 @@ func TestInvalidSessionRanges(t *testing.T) {
 	if _, err := c.OpenSession(e.ctx, &kvtierv1.OpenSessionRequest{Session: "s", NamespaceId: ns}); err != nil {
 		t.Fatal(err)
 	}
+
 	if _, err := c.AppendSession(e.ctx, &kvtierv1.AppendSessionRequest{Session: "s", BlockHashes: hashes}); err != nil {
 		t.Fatal(err)
 	}
+
 	other := slices.Clone(ns)
 	other[0] ^= 1
 	of := func(session string, from, to uint64) *kvtierv1.SessionRange {
 		return &kvtierv1.SessionRange{Session: session, FromBlock: from, ToBlock: to}
 	}
+
 	for name, x := range map[string]struct {
 		request *kvtierv1.FetchRequest
 		want    error
@@ -131,10 +159,14 @@ func TestInvalidSessionRanges(t *testing.T) {
 		if _, err := e.pages.Fetch(e.ctx, x.request); !errors.Is(kvstatus.Err(err), x.want) {
 			t.Errorf("%s: %v, want %v", name, err, x.want)
 		}
+
 		x.request.Attachment = nil
-		if err := e.stream.Send(&kvtierv1.AttachRequest{RequestId: 7, Message: &kvtierv1.AttachRequest_Fetch{Fetch: x.request}}); err != nil {
+		if err := e.stream.Send(
+			&kvtierv1.AttachRequest{RequestId: 7, Message: &kvtierv1.AttachRequest_Fetch{Fetch: x.request}},
+		); err != nil {
 			t.Fatal(err)
 		}
+
 		m, err := e.stream.Recv()
 		for err == nil && m.GetRequestId() == 0 { // skip events
 			m, err = e.stream.Recv()
@@ -143,7 +175,14 @@ func TestInvalidSessionRanges(t *testing.T) {
 			t.Errorf("%s, on the stream: %v, %v, want %v", name, m, err, x.want)
 		}
 	}
-	if _, err := e.pages.Lookup(e.ctx, &kvtierv1.LookupRequest{SessionRange: of("s", 1, 0)}); !errors.Is(kvstatus.Err(err), paging.ErrInvalid) {
+
+	if _, err := e.pages.Lookup(
+		e.ctx,
+		&kvtierv1.LookupRequest{SessionRange: of("s", 1, 0)},
+	); !errors.Is(
+		kvstatus.Err(err),
+		paging.ErrInvalid,
+	) {
 		t.Errorf("lookup not starting at block 0: %v", err)
 	}
 }

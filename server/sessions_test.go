@@ -12,9 +12,8 @@ import (
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/paging/testutil"
 	"github.com/kvtier/kvtier/proto/kvstatus"
-	"github.com/kvtier/kvtier/server/config"
-
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/server/config"
 	"github.com/kvtier/kvtier/server/servertest"
 )
 
@@ -24,12 +23,18 @@ func TestSessionLifecycle(t *testing.T) {
 	t.Parallel()
 	listens := func(name, join string) config.Config {
 		cfg := clusterConfig(t, join)
-		cfg.Name, cfg.Listen = name, "127.0.0.1:0"
+		cfg.Name = name
+		cfg.Listen = "127.0.0.1:0"
 		return cfg
 	}
+
 	first := startNode(t, listens("first", ""))
 	second := startNode(t, listens("second", first.PeerAddr()))
-	engines := map[string]*client.Client{"first": first.client(t, client.Config{Engine: "test"}), "second": second.client(t, client.Config{Engine: "test"})}
+	engines := map[string]*client.Client{
+		"first":  first.client(t, client.Config{Engine: "test"}),
+		"second": second.client(t, client.Config{Engine: "test"}),
+	}
+
 	var ns paging.NamespaceID
 	for _, c := range engines {
 		var err error
@@ -37,13 +42,18 @@ func TestSessionLifecycle(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
+
 	hashes := blockHashes(0, 300)
 	write(t, engines["first"], ns, hashes[:200])
-	s, err := engines["first"].OpenSession(t.Context(), client.SessionOptions{Name: "s", Namespace: ns, Retention: &client.Retention{Priority: 50}})
+	s, err := engines["first"].OpenSession(
+		t.Context(),
+		client.SessionOptions{Name: "s", Namespace: ns, Retention: &client.Retention{Priority: 50}},
+	)
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer s.Close()
+
 	appendAll(t, s, hashes[:200])
 	testutil.Eventually(t, "the other node sees the session", func() bool {
 		_, err := engines["second"].Fetch(t.Context(), client.FetchRequest{Namespace: ns, Session: "s"})
@@ -55,10 +65,12 @@ func TestSessionLifecycle(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer adminClient.Close()
+
 	testutil.Eventually(t, "both nodes are in the directory", func() bool {
 		nodes, err := adminClient.Nodes(t.Context())
 		return err == nil && len(nodes) == 2 && nodes[0].State == "up" && nodes[1].State == "up"
 	})
+
 	for _, by := range []client.FetchRequest{{Namespace: ns, Session: "s"}, {Namespace: ns, Session: "s", From: 150, To: 180}} {
 		for name, c := range engines {
 			l, err := c.Fetch(t.Context(), withTimeout(by))
@@ -68,36 +80,59 @@ func TestSessionLifecycle(t *testing.T) {
 			checkLease(t, l, hashes[by.From:], 2)
 		}
 	}
-	if _, err := engines["first"].Fetch(t.Context(), client.FetchRequest{Namespace: ns, Session: "nobody"}); !errors.Is(err, paging.ErrNotFound) {
+
+	if _, err := engines["first"].Fetch(
+		t.Context(),
+		client.FetchRequest{Namespace: ns, Session: "nobody"},
+	); !errors.Is(
+		err,
+		paging.ErrNotFound,
+	) {
 		t.Errorf("unknown session: %v", err)
 	}
 
 	var plan *client.MigrationPlan
-	move, err := adminClient.MigrateSession(t.Context(), client.MigrateRequest{Session: "s", To: second.Config.Name}, func(p *client.MigrationPlan, _ *client.MigrationProgress) {
-		if p != nil {
-			plan = p
-		}
-	})
+	move, err := adminClient.MigrateSession(
+		t.Context(),
+		client.MigrateRequest{Session: "s", To: second.Config.Name},
+		func(p *client.MigrationPlan, _ *client.MigrationProgress) {
+			if p != nil {
+				plan = p
+			}
+		},
+	)
 	if err != nil || !move.Moved() || plan == nil {
 		t.Fatalf("%+v, %v", move, err)
 	}
-	testutil.Eventually(t, "the source counts the migration", func() bool { return first.Metrics().Cluster.Sessions.MovesDone == 1 })
-	if m := first.Metrics().Cluster.Sessions; m.Known != 1 || m.Appends == 0 || m.AppendedBlocks != 200 || m.MovesAborted != 0 || m.Paused <= 0 {
+
+	testutil.Eventually(
+		t,
+		"the source counts the migration",
+		func() bool { return first.Metrics().Cluster.Sessions.MovesDone == 1 },
+	)
+	if m := first.Metrics().Cluster.Sessions; m.Known != 1 || m.Appends == 0 || m.AppendedBlocks != 200 ||
+		m.MovesAborted != 0 ||
+		m.Paused <= 0 {
 		t.Errorf("%+v", m)
 	}
+
 	testutil.Eventually(t, "both replicas have it", func() bool {
 		return first.Metrics().Cluster.Sessions.Owned == 0 && second.Metrics().Cluster.Sessions.Owned == 1
 	})
+
 	write(t, engines["first"], ns, hashes[200:210])
 	taken := s.Append(200, hashes[200:210])
 	if taken != nil && !errors.Is(taken, paging.ErrMoved) {
 		t.Fatal(taken)
 	}
+
 	ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
 	defer cancel()
+
 	if err := s.Wait(ctx); !errors.Is(err, paging.ErrMoved) {
 		t.Errorf("an append at the former owner: %v", err)
 	}
+
 	moved := false
 	for !moved {
 		select {
@@ -107,47 +142,64 @@ func TestSessionLifecycle(t *testing.T) {
 			t.Fatal("no migration event")
 		}
 	}
+
 	at, rest := s.Pending()
 	if taken != nil && at == 200 && len(rest) == 0 { // the event arrived before the append
 		rest = hashes[200:210]
 	}
+
 	there, err := engines["second"].OpenSession(t.Context(), client.SessionOptions{Name: "s", Namespace: ns})
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer there.Close()
+
 	if err := there.Append(at, rest); err != nil {
 		t.Fatal(err)
 	}
 	if err := there.Wait(ctx); err != nil {
 		t.Fatal(err)
 	}
+
 	l, err := engines["second"].Fetch(ctx, client.FetchRequest{Namespace: ns, Session: "s", To: 200})
 	if err != nil || l.Rows != 200 {
 		t.Fatalf("want nothing left to copy or load: %v, %v", l, err)
 	}
+
 	for _, tier := range l.Tiers {
 		if tier != client.TierRAM {
 			t.Fatalf("a block comes from %v", tier)
 		}
 	}
+
 	checkLease(t, l, hashes, 2)
 	remote := dialRemote(t, second)
 	if _, err := remote.RegisterNamespace(ctx, testNamespace(10000, 2)); err != nil {
 		t.Fatal(err)
 	}
-	if l, err := remote.Fetch(ctx, client.FetchRequest{Namespace: ns, Session: "s", From: 190}); err != nil || l.Rows < 10 {
+	if l, err := remote.Fetch(
+		ctx,
+		client.FetchRequest{Namespace: ns, Session: "s", From: 190},
+	); err != nil ||
+		l.Rows < 10 {
 		t.Errorf("streamed: %v, %v", l, err)
 	} else {
 		checkLease(t, l, hashes[190:], 2)
 	}
+
 	detail, err := adminClient.Session(ctx, "", "s")
-	if err != nil || detail.Blocks != 210 || detail.Epoch != 2 || detail.Moves != 1 || len(detail.Runs) == 0 || len(detail.AtOwner) == 0 {
+	if err != nil || detail.Blocks != 210 || detail.Epoch != 2 || detail.Moves != 1 || len(detail.Runs) == 0 ||
+		len(detail.AtOwner) == 0 {
 		t.Errorf("%+v, %v", detail, err)
 	}
-	if list, more, err := adminClient.Sessions(ctx, client.SessionFilter{Usage: true, Node: second.Config.Name}); err != nil || len(list) != 1 || more {
+	if list, more, err := adminClient.Sessions(
+		ctx,
+		client.SessionFilter{Usage: true, Node: second.Config.Name},
+	); err != nil || len(list) != 1 ||
+		more {
 		t.Errorf("%+v, %v, %v", list, more, err)
 	}
+
 	if err := adminClient.CloseSession(ctx, "", "s"); err != nil {
 		t.Fatal(err)
 	}
@@ -211,21 +263,34 @@ func TestSessionEvents(t *testing.T) {
 	e := n.attachRaw(t, "", &kvtierv1.Hello{})
 	ns := e.register(4096, 1)
 	c := kvtierv1.NewSessionsServiceClient(e.conn)
-	if _, err := c.OpenSession(t.Context(), &kvtierv1.OpenSessionRequest{Session: "s", NamespaceId: ns, Attachment: make([]byte, 16)}); !errors.Is(kvstatus.Err(err), paging.ErrUnknownAttachment) {
+	if _, err := c.OpenSession(
+		t.Context(),
+		&kvtierv1.OpenSessionRequest{Session: "s", NamespaceId: ns, Attachment: make([]byte, 16)},
+	); !errors.Is(
+		kvstatus.Err(err),
+		paging.ErrUnknownAttachment,
+	) {
 		t.Errorf("open with an unknown attachment: %v", err)
 	}
+
 	a, err := c.OpenSession(t.Context(), &kvtierv1.OpenSessionRequest{Session: "s", NamespaceId: ns, Attachment: e.id})
 	if err != nil {
 		t.Fatal(err)
 	}
-	if s := a.GetSession(); s.GetSession() != "s" || s.GetTenant() != "default" || s.GetEpoch() != 1 || s.GetState() != kvtierv1.SessionState_SESSION_STATE_ACTIVE {
+	if s := a.GetSession(); s.GetSession() != "s" || s.GetTenant() != "default" || s.GetEpoch() != 1 ||
+		s.GetState() != kvtierv1.SessionState_SESSION_STATE_ACTIVE {
 		t.Errorf("opened: %v", s)
 	}
-	e.awaitSessionEvent("how it is", func(ev *kvtierv1.SessionEvent) bool { return ev.GetSession() == "s" && ev.GetEpoch() == 1 })
+
+	e.awaitSessionEvent(
+		"how it is",
+		func(ev *kvtierv1.SessionEvent) bool { return ev.GetSession() == "s" && ev.GetEpoch() == 1 },
+	)
 	watch, err := c.WatchSessions(t.Context(), &kvtierv1.WatchSessionsRequest{Sessions: []string{"s", "other"}})
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	seen := map[string]bool{}
 	for range 2 {
 		m, err := watch.Recv()
@@ -234,19 +299,30 @@ func TestSessionEvents(t *testing.T) {
 		}
 		seen[m.GetEvent().GetSession()] = m.GetEvent().GetGone()
 	}
+
 	if gone, known := seen["s"]; gone || !known || !seen["other"] {
 		t.Errorf("initial events: %v, want s present and other absent", seen)
 	}
+
 	hashes := blockHashes(0, 40)
-	r, err := c.AppendSession(t.Context(), &kvtierv1.AppendSessionRequest{Session: "s", BlockHashes: packHashes(hashes), Epoch: 1})
+	r, err := c.AppendSession(
+		t.Context(),
+		&kvtierv1.AppendSessionRequest{Session: "s", BlockHashes: packHashes(hashes), Epoch: 1},
+	)
 	if err != nil || r.GetBlocks() != 40 || r.GetTokens() != 640 {
 		t.Fatalf("append: %v, %v", r, err)
 	}
+
 	e.awaitSessionEvent("what was appended", func(ev *kvtierv1.SessionEvent) bool { return ev.GetBlocks() == 40 })
-	got, err := c.GetSession(t.Context(), &kvtierv1.GetSessionRequest{Session: "s", FromBlock: 10, ToBlock: 20, Usage: true, Placement: true})
-	if err != nil || string(got.GetBlockHashes()) != string(packHashes(hashes[10:20])) || got.GetSession().GetAbsentBlocks() != 40 {
+	got, err := c.GetSession(
+		t.Context(),
+		&kvtierv1.GetSessionRequest{Session: "s", FromBlock: 10, ToBlock: 20, Usage: true, Placement: true},
+	)
+	if err != nil || string(got.GetBlockHashes()) != string(packHashes(hashes[10:20])) ||
+		got.GetSession().GetAbsentBlocks() != 40 {
 		t.Errorf("get: %v, %v", got, err)
 	}
+
 	list, err := c.ListSessions(t.Context(), &kvtierv1.ListSessionsRequest{})
 	if err != nil || len(list.GetSessions()) != 1 || list.GetSessions()[0].GetBlocks() != 40 {
 		t.Errorf("list: %v, %v", list, err)
@@ -254,6 +330,7 @@ func TestSessionEvents(t *testing.T) {
 	if _, err := c.CloseSession(t.Context(), &kvtierv1.CloseSessionRequest{Session: "s"}); err != nil {
 		t.Error(err)
 	}
+
 	e.awaitSessionEvent("its end", func(ev *kvtierv1.SessionEvent) bool { return ev.GetGone() })
 
 	// An idle watch is ended by shutdown itself, not by the later forced close.
@@ -267,7 +344,9 @@ func TestSessionEvents(t *testing.T) {
 	if err := n.Stop(); err != nil {
 		t.Error(err)
 	}
-	if _, err := idle.Recv(); !errors.Is(kvstatus.Err(err), paging.ErrUnavailable) || !strings.Contains(err.Error(), "shutting down") {
+
+	if _, err := idle.Recv(); !errors.Is(kvstatus.Err(err), paging.ErrUnavailable) ||
+		!strings.Contains(err.Error(), "shutting down") {
 		t.Errorf("watch after shutdown: %v", err)
 	}
 }
@@ -281,7 +360,13 @@ func TestNoSessionsWithoutACluster(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if _, err := c.OpenSession(t.Context(), client.SessionOptions{Name: "s", Namespace: ns}); !errors.Is(err, paging.ErrIncompatible) {
+	if _, err := c.OpenSession(
+		t.Context(),
+		client.SessionOptions{Name: "s", Namespace: ns},
+	); !errors.Is(
+		err,
+		paging.ErrIncompatible,
+	) {
 		t.Errorf("%v", err)
 	}
 }

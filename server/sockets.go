@@ -12,9 +12,10 @@ import (
 	"strconv"
 	"syscall"
 
+	"golang.org/x/net/netutil"
+
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server/datadir"
-	"golang.org/x/net/netutil"
 )
 
 // socketMode lets the owner and the group use a socket.
@@ -29,12 +30,18 @@ func socketGroup(name string) (int, error) {
 	if wanted == "" {
 		wanted = defaultGroup
 	}
+
 	g, err := user.LookupGroup(wanted)
 	if err != nil {
 		if name == "" {
 			return -1, nil
 		}
-		return -1, fmt.Errorf("socket-group %q: %w; create the group or choose another: %w", name, err, paging.ErrInvalid)
+		return -1, fmt.Errorf(
+			"socket-group %q: %w; create the group or choose another: %w",
+			name,
+			err,
+			paging.ErrInvalid,
+		)
 	}
 	return strconv.Atoi(g.Gid)
 }
@@ -54,10 +61,12 @@ func listenUnix(path string, gid int) (*unixSocket, error) {
 	if err := os.MkdirAll(filepath.Dir(path), 0o755); err != nil {
 		return nil, fmt.Errorf("create socket directory: %w", err)
 	}
+
 	lock, err := datadir.Lock(path + datadir.SocketLockSuffix)
 	if err != nil {
 		return nil, err
 	}
+
 	s := &unixSocket{path: path, boundPath: path + "~", lock: lock}
 	if err := s.bind(gid); err != nil {
 		lock.Close()
@@ -73,10 +82,12 @@ func (s *unixSocket) bind(gid int) error {
 	if err := os.Remove(s.boundPath); err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return err
 	}
+
 	l, err := net.ListenUnix("unix", &net.UnixAddr{Name: s.boundPath, Net: "unix"})
 	if err != nil {
 		return err
 	}
+
 	l.SetUnlinkOnClose(false)
 	s.Listener = l
 	err = os.Chmod(s.boundPath, socketMode)
@@ -117,10 +128,12 @@ func listenTCP(ctx context.Context, addr string) (net.Listener, error) {
 			_ = syscall.SetsockoptString(int(fd), syscall.IPPROTO_TCP, syscall.TCP_CONGESTION, "cubic") // best effort
 		})
 	}}
+
 	l, err := lc.Listen(ctx, "tcp", addr)
 	if err != nil {
 		return nil, err
 	}
+
 	// Unauthenticated clients can hold connections open. Keep most descriptors for the tiers and
 	// Raft.
 	var files syscall.Rlimit

@@ -7,17 +7,17 @@ import (
 	"log/slog"
 	"time"
 
-	"github.com/kvtier/kvtier/server/config"
-	"github.com/kvtier/kvtier/server/datadir"
 	"go.opentelemetry.io/contrib/instrumentation/google.golang.org/grpc/otelgrpc"
 	"go.opentelemetry.io/otel"
 	"go.opentelemetry.io/otel/attribute"
 	"go.opentelemetry.io/otel/exporters/otlp/otlptrace/otlptracegrpc"
 	"go.opentelemetry.io/otel/propagation"
 	"go.opentelemetry.io/otel/sdk/resource"
-
 	sdktrace "go.opentelemetry.io/otel/sdk/trace"
 	"google.golang.org/grpc/stats"
+
+	"github.com/kvtier/kvtier/server/config"
+	"github.com/kvtier/kvtier/server/datadir"
 )
 
 // tracing exports one span per call to an OpenTelemetry collector, in background batches. Failed
@@ -36,19 +36,27 @@ func openTracing(ctx context.Context, endpoint string, id datadir.Identity, log 
 	if endpoint == "" {
 		return nil, nil
 	}
+
 	// OpenTelemetry reports export failures only to a process-wide handler.
-	otel.SetErrorHandler(otel.ErrorHandlerFunc(func(err error) { log.Warn("failed to export traces", "endpoint", endpoint, "error", err) }))
+	otel.SetErrorHandler(
+		otel.ErrorHandlerFunc(
+			func(err error) { log.Warn("failed to export traces", "endpoint", endpoint, "error", err) },
+		),
+	)
 	opts := []otlptracegrpc.Option{
 		otlptracegrpc.WithEndpoint(endpoint), otlptracegrpc.WithTimeout(traceExportTimeout),
 		otlptracegrpc.WithRetry(otlptracegrpc.RetryConfig{}),
 	}
+
 	if local, err := config.IsLoopback(endpoint); err == nil && local {
 		opts = append(opts, otlptracegrpc.WithInsecure())
 	}
+
 	exporter, err := otlptracegrpc.New(ctx, opts...)
 	if err != nil {
 		return nil, fmt.Errorf("otlp-endpoint %s: %w", endpoint, err)
 	}
+
 	provider := sdktrace.NewTracerProvider(
 		sdktrace.WithBatcher(exporter),
 		sdktrace.WithResource(resource.NewSchemaless(

@@ -16,7 +16,9 @@ import (
 func TestTracesReachTheCollector(t *testing.T) {
 	var exports atomic.Int64
 	collector := grpc.NewServer(grpc.UnknownServiceHandler(func(_ any, s grpc.ServerStream) error {
-		if method, _ := grpc.MethodFromServerStream(s); method == "/opentelemetry.proto.collector.trace.v1.TraceService/Export" {
+		if method, _ := grpc.MethodFromServerStream(
+			s,
+		); method == "/opentelemetry.proto.collector.trace.v1.TraceService/Export" {
 			exports.Add(1)
 		}
 		var m emptypb.Empty // retains the payload as unknown fields
@@ -25,16 +27,19 @@ func TestTracesReachTheCollector(t *testing.T) {
 		}
 		return s.SendMsg(&emptypb.Empty{})
 	}))
+
 	l, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	served := make(chan error, 1)
 	go func() { served <- collector.Serve(l) }()
 	t.Cleanup(func() {
 		collector.Stop()
 		<-served
 	})
+
 	cfg := servertest.Config(t)
 	cfg.OTLPEndpoint = l.Addr().String()
 	n := startNode(t, cfg)
@@ -43,6 +48,7 @@ func TestTracesReachTheCollector(t *testing.T) {
 	if err := n.Stop(); err != nil {
 		t.Fatal(err)
 	}
+
 	if exports.Load() == 0 {
 		t.Error("no span reached the collector")
 	}
@@ -51,7 +57,8 @@ func TestTracesReachTheCollector(t *testing.T) {
 // An unreachable collector blocks neither startup nor shutdown.
 func TestNoCollector(t *testing.T) {
 	cfg := servertest.Config(t)
-	cfg.OTLPEndpoint, cfg.ShutdownTimeout = "127.0.0.1:1", longTimeout
+	cfg.OTLPEndpoint = "127.0.0.1:1"
+	cfg.ShutdownTimeout = longTimeout
 	n := startNode(t, cfg)
 	e := n.attachRaw(t, "", &kvtierv1.Hello{})
 	e.put(e.register(4096, 1), blockHashes(0, 1))

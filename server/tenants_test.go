@@ -9,14 +9,14 @@ import (
 	"testing"
 	"time"
 
+	"google.golang.org/protobuf/types/known/durationpb"
+
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/paging/shm"
 	"github.com/kvtier/kvtier/paging/testutil"
 	"github.com/kvtier/kvtier/proto/kvstatus"
-	"github.com/kvtier/kvtier/server/config"
-	"google.golang.org/protobuf/types/known/durationpb"
-
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/server/config"
 	"github.com/kvtier/kvtier/server/servertest"
 )
 
@@ -32,7 +32,14 @@ func twoTenants(t testing.TB) config.Config {
 	cfg := servertest.Config(t)
 	cfg.Tenants = []config.Tenant{
 		{Name: "a", Tokens: []config.Token{{Secret: tokenA}}, RAMBytes: 8 << 20},
-		{Name: "b", Tokens: []config.Token{{Secret: tokenB}, {Name: "on-call", Secret: tokenOps, Role: "operator"}, {Secret: tokenRead, Role: "read-only"}}},
+		{
+			Name: "b",
+			Tokens: []config.Token{
+				{Secret: tokenB},
+				{Name: "on-call", Secret: tokenOps, Role: "operator"},
+				{Secret: tokenRead, Role: "read-only"},
+			},
+		},
 	}
 	return cfg
 }
@@ -42,11 +49,14 @@ func twoTenants(t testing.TB) config.Config {
 func TestTenantIsolation(t *testing.T) {
 	t.Parallel()
 	n := startNode(t, twoTenants(t))
-	a, b := n.attachRaw(t, tokenA, &kvtierv1.Hello{}), n.attachRaw(t, tokenB, &kvtierv1.Hello{})
-	nsA, nsB := a.register(4096, 1), b.register(4096, 1)
+	a := n.attachRaw(t, tokenA, &kvtierv1.Hello{})
+	b := n.attachRaw(t, tokenB, &kvtierv1.Hello{})
+	nsA := a.register(4096, 1)
+	nsB := b.register(4096, 1)
 	if bytes.Equal(nsA, nsB) {
 		t.Fatal("two tenants share a namespace")
 	}
+
 	hashes := blockHashes(0, 64)
 	a.put(nsA, hashes)
 	lease := a.fetch(nsA, hashes, time.Minute)
@@ -62,30 +72,54 @@ func TestTenantIsolation(t *testing.T) {
 		}
 		return strings.ReplaceAll(err.Error(), paging.NamespaceID(ns).Short(), "X")
 	}
+
 	if own, other := say(nsA), say(random); own != other {
 		t.Errorf("A's namespace: %q, nobody's: %q", own, other)
 	}
+
 	// The same hashes miss in B's own namespace.
 	res, err := b.pages.Lookup(b.ctx, &kvtierv1.LookupRequest{NamespaceId: nsB, BlockHashes: packHashes(hashes)})
 	if err != nil || res.GetUsableBlocks() != 0 || bytes.Contains(res.GetTiers(), []byte{2}) {
 		t.Errorf("A's hashes in B's namespace: %v, %v", res, err)
 	}
+
 	for what, ns := range map[string][]byte{"read": nsA, "drop": nsA} {
-		if _, err := b.pages.Drop(b.ctx, &kvtierv1.DropRequest{NamespaceId: ns, BlockHashes: packHashes(hashes)}); !errors.Is(kvstatus.Err(err), paging.ErrUnknownNamespace) {
+		if _, err := b.pages.Drop(
+			b.ctx,
+			&kvtierv1.DropRequest{NamespaceId: ns, BlockHashes: packHashes(hashes)},
+		); !errors.Is(
+			kvstatus.Err(err),
+			paging.ErrUnknownNamespace,
+		) {
 			t.Errorf("%s of A's blocks: %v", what, err)
 		}
 	}
+
 	// B tries to use A's attachment, lease and reservation IDs.
-	if _, err := b.pages.Fetch(b.ctx, &kvtierv1.FetchRequest{Attachment: a.id, NamespaceId: nsA, BlockHashes: packHashes(hashes)}); !errors.Is(kvstatus.Err(err), paging.ErrUnknownAttachment) {
+	if _, err := b.pages.Fetch(
+		b.ctx,
+		&kvtierv1.FetchRequest{Attachment: a.id, NamespaceId: nsA, BlockHashes: packHashes(hashes)},
+	); !errors.Is(
+		kvstatus.Err(err),
+		paging.ErrUnknownAttachment,
+	) {
 		t.Errorf("fetch with A's attachment: %v", err)
 	}
+
 	b.release(lease.GetLeaseId())
 	if m := n.Metrics(); m.Leases != 1 {
 		t.Errorf("B released A's lease: %d held", m.Leases)
 	}
-	if _, err := b.pages.Commit(b.ctx, &kvtierv1.CommitRequest{Attachment: b.id, Reservation: reservation.GetReservation()}); !errors.Is(kvstatus.Err(err), paging.ErrNotFound) {
+	if _, err := b.pages.Commit(
+		b.ctx,
+		&kvtierv1.CommitRequest{Attachment: b.id, Reservation: reservation.GetReservation()},
+	); !errors.Is(
+		kvstatus.Err(err),
+		paging.ErrNotFound,
+	) {
 		t.Errorf("commit of A's reservation: %v", err)
 	}
+
 	scanFor(t, b, wantPage(4096, hashes[0], 0)[:64])
 	scanFor(t, a, wantPage(4096, blockHashes(2000, 1)[0], 0)[:64])
 	if !bytes.Contains(allMapped(t, a), wantPage(4096, hashes[0], 0)[:64]) {
@@ -128,6 +162,7 @@ func TestFDConnNeedsTheAttachment(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer tether.Close()
+
 	if err := tether.SendHello(t.Context(), shm.AttachmentID{1, 2, 3}); err != nil {
 		t.Fatal(err)
 	}
@@ -140,8 +175,10 @@ func TestFDConnNeedsTheAttachment(t *testing.T) {
 func TestTenantQuota(t *testing.T) {
 	t.Parallel()
 	n := startNode(t, twoTenants(t))
-	a, b := n.attachRaw(t, tokenA, &kvtierv1.Hello{}), n.attachRaw(t, tokenB, &kvtierv1.Hello{})
-	nsA, nsB := a.register(256<<10, 1), b.register(256<<10, 1)
+	a := n.attachRaw(t, tokenA, &kvtierv1.Hello{})
+	b := n.attachRaw(t, tokenB, &kvtierv1.Hello{})
+	nsA := a.register(256<<10, 1)
+	nsB := b.register(256<<10, 1)
 	var outcome byte
 	for at := 0; at < 100 && outcome == 0; at++ {
 		hashes := blockHashes(at, 1)
@@ -151,6 +188,7 @@ func TestTenantQuota(t *testing.T) {
 		}
 		a.fetch(nsA, hashes, time.Minute)
 	}
+
 	if want := byte(kvtierv1.WriteOutcome_WRITE_OUTCOME_OVER_QUOTA); outcome != want {
 		t.Errorf("a tenant at its quota, all leased: outcome %d, want %d", outcome, want)
 	}
@@ -190,6 +228,7 @@ func TestTenantCannotTakeAllAttachments(t *testing.T) {
 					break
 				}
 			}
+
 			if !errors.Is(err, c.want) {
 				t.Errorf("tenant A attaches for ever: %v, want %v", err, c.want)
 			}
@@ -206,26 +245,40 @@ func TestTenantCannotTakeAllCalls(t *testing.T) {
 	cfg := twoTenants(t)
 	cfg.MaxCallsInFlight = 12
 	n := startNode(t, cfg)
-	a, b := n.attachRaw(t, tokenA, &kvtierv1.Hello{Fences: true}), n.attachRaw(t, tokenB, &kvtierv1.Hello{})
-	nsA, nsB := a.register(4096, 1), b.register(4096, 1)
+	a := n.attachRaw(t, tokenA, &kvtierv1.Hello{Fences: true})
+	b := n.attachRaw(t, tokenB, &kvtierv1.Hello{})
+	nsA := a.register(4096, 1)
+	nsB := b.register(4096, 1)
 	never := &kvtierv1.Fence{Value: 1, Timeout: durationpb.New(time.Minute)}
-	_, err := a.pages.Commit(a.ctx, &kvtierv1.CommitRequest{Attachment: a.id, Reservation: make([]byte, 16), Wait: never})
+	_, err := a.pages.Commit(
+		a.ctx,
+		&kvtierv1.CommitRequest{Attachment: a.id, Reservation: make([]byte, 16), Wait: never},
+	)
 	if !errors.Is(kvstatus.Err(err), paging.ErrNotFound) { // waiting would give ErrExpired
 		t.Errorf("fenced commit of an unknown reservation: %v", err)
 	}
+
 	reservation := a.reserve(nsA, blockHashes(0, 1), time.Minute).GetReservation()
 	ctx, cancel := context.WithCancel(t.Context())
 	var calls sync.WaitGroup
 	defer calls.Wait()
 	defer cancel()
+
 	for range 2 * cfg.MaxCallsInFlight {
 		calls.Go(func() {
-			_, _ = a.pages.Commit(ctx, &kvtierv1.CommitRequest{Attachment: a.id, Reservation: reservation, Wait: never}) // cancelled, or refused
+			_, _ = a.pages.Commit(
+				ctx,
+				&kvtierv1.CommitRequest{Attachment: a.id, Reservation: reservation, Wait: never},
+			) // cancelled, or refused
 		})
 	}
+
 	testutil.Eventually(t, "tenant A reaches its call limit", func() bool { return n.Metrics().RPC.Refused > 0 })
 	for range 20 {
-		if _, err := b.pages.Lookup(b.ctx, &kvtierv1.LookupRequest{NamespaceId: nsB, BlockHashes: packHashes(blockHashes(0, 4))}); err != nil {
+		if _, err := b.pages.Lookup(
+			b.ctx,
+			&kvtierv1.LookupRequest{NamespaceId: nsB, BlockHashes: packHashes(blockHashes(0, 4))},
+		); err != nil {
 			t.Fatalf("lookup of tenant B: %v", err)
 		}
 	}

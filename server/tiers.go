@@ -57,18 +57,26 @@ func (t *tierSet) open(ctx context.Context, peers tier.Peers, extentsAdded func(
 		}
 		t.hbm = hbm
 	}
+
 	ram, err := t.opts.Drivers.RAM(ctx, t.cfg, t.opts.Logger, extentsAdded)
 	if err != nil {
 		return fmt.Errorf("ram tier: %w", err)
 	}
+
 	t.ram = ram
 	if err := t.openDisk(ctx); err != nil {
 		return err
 	}
+
 	quotas := map[string]tier.Quota{}
 	for _, tenant := range t.cfg.Tenants {
-		quotas[tenant.Name] = tier.Quota{RAMBytes: int64(tenant.RAMBytes), DiskBytes: int64(tenant.NVMeBytes), DeviceBytes: int64(tenant.HBMBytes)}
+		quotas[tenant.Name] = tier.Quota{
+			RAMBytes:    int64(tenant.RAMBytes),
+			DiskBytes:   int64(tenant.NVMeBytes),
+			DeviceBytes: int64(tenant.HBMBytes),
+		}
 	}
+
 	err = t.openHierarchy(ctx, tier.Config{
 		Arena:        t.ram,
 		Device:       t.hbm,
@@ -97,12 +105,14 @@ func (t *tierSet) openDisk(ctx context.Context) error {
 	if t.opts.Drivers.NVMe == nil {
 		return fmt.Errorf("nvme: no disk driver is available; set nvme to 0: %w", paging.ErrInvalid)
 	}
+
 	disk, err := t.opts.Drivers.NVMe(ctx, t.cfg, t.cfg.NVMeDir(), t.opts.Logger)
 	if errors.Is(err, paging.ErrCorrupt) {
 		// After reporting a corrupt index, the driver starts empty on the next open.
 		t.recordIndexReset(err)
 		disk, err = t.opts.Drivers.NVMe(ctx, t.cfg, t.cfg.NVMeDir(), t.opts.Logger)
 	}
+
 	switch {
 	case err == nil:
 		t.nvme = disk
@@ -123,12 +133,14 @@ func (t *tierSet) openHierarchy(ctx context.Context, cfg tier.Config) (err error
 		if err == nil || t.nvme == nil || ctx.Err() != nil || !isDiskFault(err) {
 			return err
 		}
+
 		closeErr := t.nvme.Close()
 		t.nvme = nil
 		if retried || closeErr != nil || !errors.Is(err, paging.ErrCorrupt) {
 			t.disableDisk(errors.Join(err, closeErr))
 			continue
 		}
+
 		t.recordIndexReset(err)
 		if err := t.openDisk(ctx); err != nil {
 			return err
@@ -142,7 +154,10 @@ func (t *tierSet) recordIndexReset(cause error) {
 }
 
 func (t *tierSet) disableDisk(cause error) {
-	t.diskFailure = fmt.Sprintf("running with RAM only: %v; fix the disk and restart the node", withRemediation(t.cfg.Dir, cause))
+	t.diskFailure = fmt.Sprintf(
+		"running with RAM only: %v; fix the disk and restart the node",
+		withRemediation(t.cfg.Dir, cause),
+	)
 	t.opts.Logger.Error("nvme tier is disabled", "reason", t.diskFailure)
 }
 

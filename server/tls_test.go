@@ -13,19 +13,18 @@ import (
 	"testing"
 	"time"
 
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials"
+	healthv1 "google.golang.org/grpc/health/grpc_health_v1"
+
 	"github.com/kvtier/kvtier/client"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/paging/testutil"
 	"github.com/kvtier/kvtier/proto/kvstatus"
-	"github.com/kvtier/kvtier/server/config"
-	"google.golang.org/grpc"
-	"google.golang.org/grpc/credentials"
-
-	healthv1 "google.golang.org/grpc/health/grpc_health_v1"
-
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server"
 	"github.com/kvtier/kvtier/server/auth"
+	"github.com/kvtier/kvtier/server/config"
 	"github.com/kvtier/kvtier/server/servertest"
 )
 
@@ -62,7 +61,14 @@ func (a *authority) issue(id auth.Identity, past time.Duration) *auth.KeyPair {
 func (a *authority) node(files config.TLS, name string) {
 	a.t.Helper()
 	pair := a.issue(auth.Identity{Kind: auth.Node, Name: name}, 0)
-	err := auth.WriteFiles([]auth.File{{Path: files.Key, Bytes: pair.Key}, {Path: files.Cert, Bytes: pair.Cert}, {Path: files.CA, Bytes: a.pair.Cert}}, true)
+	err := auth.WriteFiles(
+		[]auth.File{
+			{Path: files.Key, Bytes: pair.Key},
+			{Path: files.Cert, Bytes: pair.Cert},
+			{Path: files.CA, Bytes: a.pair.Cert},
+		},
+		true,
+	)
 	if err != nil {
 		a.t.Fatal(err)
 	}
@@ -78,6 +84,7 @@ func (a *authority) creds(pair *auth.KeyPair) credentials.TransportCredentials {
 		if err != nil {
 			a.t.Fatal(err)
 		}
+
 		// Present the certificate regardless of the server's CA list, as an attacker would.
 		conf.GetClientCertificate = func(*tls.CertificateRequestInfo) (*tls.Certificate, error) { return &cert, nil }
 	}
@@ -92,15 +99,19 @@ func tlsFiles(t testing.TB) config.TLS {
 // Access is determined by the certificate's identity, unless a token overrides it.
 func TestCertificateAuthorization(t *testing.T) {
 	t.Parallel()
-	ca, foreign, elsewhere := newAuthority(t, "c"), newAuthority(t, "c"), newAuthority(t, "d")
+	ca := newAuthority(t, "c")
+	foreign := newAuthority(t, "c")
+	elsewhere := newAuthority(t, "d")
 	cfg := twoTenants(t)
-	cfg.TLS, cfg.Listen = tlsFiles(t), "127.0.0.1:0"
+	cfg.TLS = tlsFiles(t)
+	cfg.Listen = "127.0.0.1:0"
 	cfg.TLS.ClientAuth = true
 	ca.node(cfg.TLS, "one")
 	n := startNode(t, cfg)
 	holder := func(role, tenant string) auth.Identity {
 		return auth.Identity{Kind: auth.Client, Name: "x", Role: role, Tenant: tenant}
 	}
+
 	engine := holder(auth.RoleNameEngine, "a")
 	for _, c := range []struct {
 		name         string
@@ -130,6 +141,7 @@ func TestCertificateAuthorization(t *testing.T) {
 		if err := statusOf(t, conn); !errors.Is(err, c.admin) {
 			t.Errorf("%s: status: %v, want %v", c.name, err, c.admin)
 		}
+
 		// The client can see the failure before the node counts it.
 		count := func() uint64 { return n.Metrics().RPC.RefusedPeers }
 		if !c.refused && count() != 0 {
@@ -142,13 +154,19 @@ func TestCertificateAuthorization(t *testing.T) {
 			t.Error(err)
 		}
 	}
+
 	if m := n.Metrics(); m.Hierarchy.Namespaces != 0 || m.Attachments != 0 {
 		t.Errorf("something was changed: %+v", m)
 	}
 }
 
 func lookupUnknown(t testing.TB, conn *grpc.ClientConn) error {
-	_, err := kvtierv1.NewPagesServiceClient(conn).Lookup(t.Context(), &kvtierv1.LookupRequest{NamespaceId: make([]byte, 32), BlockHashes: make([]byte, 32)})
+	_, err := kvtierv1.NewPagesServiceClient(
+		conn,
+	).Lookup(
+		t.Context(),
+		&kvtierv1.LookupRequest{NamespaceId: make([]byte, 32), BlockHashes: make([]byte, 32)},
+	)
 	return kvstatus.Err(err)
 }
 
@@ -159,9 +177,11 @@ func statusOf(t testing.TB, conn *grpc.ClientConn) error {
 
 func TestCertificatesAreReloadedWhileConnected(t *testing.T) {
 	t.Parallel()
-	ca, next := newAuthority(t, "c"), newAuthority(t, "c")
+	ca := newAuthority(t, "c")
+	next := newAuthority(t, "c")
 	cfg := twoTenants(t)
-	cfg.TLS, cfg.Listen = tlsFiles(t), "127.0.0.1:0"
+	cfg.TLS = tlsFiles(t)
+	cfg.Listen = "127.0.0.1:0"
 	cfg.TLS.ClientAuth = true
 	ca.node(cfg.TLS, "one")
 	n := startNode(t, cfg)
@@ -174,6 +194,7 @@ func TestCertificatesAreReloadedWhileConnected(t *testing.T) {
 	if err := os.WriteFile(cfg.TLS.Cert, []byte("nonsense"), 0o600); err != nil {
 		t.Fatal(err)
 	}
+
 	testutil.Eventually(t, "the reload failure is reported", func() bool { return n.Metrics().TLS.Failures == 1 })
 	res, err := kvtierv1.NewAdminServiceClient(early).GetStatus(t.Context(), &kvtierv1.GetStatusRequest{})
 	if err != nil || !strings.Contains(strings.Join(res.GetProblems(), "\n"), "tls: reload failed") {
@@ -191,9 +212,17 @@ func TestCertificatesAreReloadedWhileConnected(t *testing.T) {
 	if err := statusOf(t, dialTCP(t, n, next.creds(next.issue(operator, 0)), "")); err != nil {
 		t.Errorf("by the new authority: %v", err)
 	}
-	if err := statusOf(t, dialTCP(t, n, next.creds(ca.issue(operator, 0)), "")); !errors.Is(err, paging.ErrUnavailable) {
+
+	if err := statusOf(
+		t,
+		dialTCP(t, n, next.creds(ca.issue(operator, 0)), ""),
+	); !errors.Is(
+		err,
+		paging.ErrUnavailable,
+	) {
 		t.Errorf("by the old authority: %v", err)
 	}
+
 	if err := statusOf(t, early); err != nil {
 		t.Errorf("connected before: %v", err)
 	}
@@ -204,17 +233,24 @@ func TestRandomBytesIntoTLS(t *testing.T) {
 	t.Parallel()
 	ca := newAuthority(t, "c")
 	cfg := twoTenants(t)
-	cfg.TLS, cfg.Listen = tlsFiles(t), "127.0.0.1:0"
+	cfg.TLS = tlsFiles(t)
+	cfg.Listen = "127.0.0.1:0"
 	ca.node(cfg.TLS, "one")
 	n := startNode(t, cfg)
 	var all sync.WaitGroup
-	before, rounds := n.Metrics().RPC.RefusedPeers, rounds(t, 20)
+	before := n.Metrics().RPC.RefusedPeers
+	rounds := rounds(t, 20)
 	prefaces := []string{"", "\x16\x03\x01\x02\x00\x01\x00\x01\xfc\x03\x03", "PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"}
 	for i, preface := range prefaces {
 		all.Go(func() { sendNoise(t, "tcp", n.Addr().String(), preface, uint64(i), rounds) })
 	}
+
 	all.Wait()
-	testutil.Eventually(t, "all are counted", func() bool { return n.Metrics().RPC.RefusedPeers == before+uint64(rounds*len(prefaces)) })
+	testutil.Eventually(
+		t,
+		"all are counted",
+		func() bool { return n.Metrics().RPC.RefusedPeers == before+uint64(rounds*len(prefaces)) },
+	)
 	conn := dialTCP(t, n, ca.creds(nil), "")
 	h, err := healthv1.NewHealthClient(conn).Check(t.Context(), &healthv1.HealthCheckRequest{})
 	if err != nil || h.GetStatus() != healthv1.HealthCheckResponse_SERVING {
@@ -225,20 +261,26 @@ func TestRandomBytesIntoTLS(t *testing.T) {
 // A cluster with mutual TLS and encrypted gossip rejects misconfigured nodes with a specific error.
 func TestClusterMutualTLS(t *testing.T) {
 	t.Parallel()
-	ca, foreign, elsewhere := newAuthority(t, "c"), newAuthority(t, "c"), newAuthority(t, "d")
+	ca := newAuthority(t, "c")
+	foreign := newAuthority(t, "c")
+	elsewhere := newAuthority(t, "d")
 	key := filepath.Join(t.TempDir(), "gossip.key")
 	if err := os.WriteFile(key, []byte(auth.NewGossipKey()), 0o600); err != nil {
 		t.Fatal(err)
 	}
+
 	nodeConfig := func(by *authority, name, join string) config.Config {
 		cfg := clusterConfig(t, join)
-		cfg.TLS, cfg.GossipKey = tlsFiles(t), key
+		cfg.TLS = tlsFiles(t)
+		cfg.GossipKey = key
 		by.node(cfg.TLS, name)
 		return cfg
 	}
+
 	first := startNode(t, nodeConfig(ca, "one", ""))
 	second := startNode(t, nodeConfig(ca, "two", first.PeerAddr()))
-	local, remote := first.client(t, client.Config{Engine: "test"}), second.client(t, client.Config{Engine: "test"})
+	local := first.client(t, client.Config{Engine: "test"})
+	remote := second.client(t, client.Config{Engine: "test"})
 	var ns paging.NamespaceID
 	for _, c := range []*client.Client{local, remote} {
 		var err error
@@ -246,19 +288,29 @@ func TestClusterMutualTLS(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
+
 	hashes := blockHashes(0, 10)
 	write(t, local, ns, hashes)
-	testutil.Eventually(t, "the other node sees every block", func() bool { return fetchPrefix(t, remote, ns, hashes, 2) == len(hashes) })
+	testutil.Eventually(
+		t,
+		"the other node sees every block",
+		func() bool { return fetchPrefix(t, remote, ns, hashes, 2) == len(hashes) },
+	)
 
 	clientCert := nodeConfig(ca, "three", first.PeerAddr())
 	pair := ca.issue(auth.Identity{Kind: auth.Client, Name: "three", Role: auth.RoleNameOperator}, 0)
-	if err := auth.WriteFiles([]auth.File{{Path: clientCert.TLS.Key, Bytes: pair.Key}, {Path: clientCert.TLS.Cert, Bytes: pair.Cert}}, true); err != nil {
+	if err := auth.WriteFiles(
+		[]auth.File{{Path: clientCert.TLS.Key, Bytes: pair.Key}, {Path: clientCert.TLS.Cert, Bytes: pair.Cert}},
+		true,
+	); err != nil {
 		t.Fatal(err)
 	}
+
 	half := nodeConfig(foreign, "three", first.PeerAddr()) // trusts the right CA but presents a foreign certificate
 	if err := os.WriteFile(half.TLS.CA, ca.pair.Cert, 0o600); err != nil {
 		t.Fatal(err)
 	}
+
 	bare := clusterConfig(t, first.PeerAddr())
 	bare.GossipKey = key
 	plain := startNode(t, clusterConfig(t, ""))
@@ -288,6 +340,7 @@ func TestClusterMutualTLS(t *testing.T) {
 			}
 		})
 	}
+
 	joins.Wait()
 
 	// The cluster keeps working after certificate rotation.
@@ -295,7 +348,11 @@ func TestClusterMutualTLS(t *testing.T) {
 	ca.node(second.Config.TLS, "two")
 	more := blockHashes(100, 10)
 	write(t, local, ns, more)
-	testutil.Eventually(t, "the other node sees the new blocks", func() bool { return fetchPrefix(t, remote, ns, more, 2) == len(more) })
+	testutil.Eventually(
+		t,
+		"the other node sees the new blocks",
+		func() bool { return fetchPrefix(t, remote, ns, more, 2) == len(more) },
+	)
 }
 
 // logTrigger is a log destination that calls fire when a line contains text.

@@ -10,13 +10,13 @@ import (
 	"syscall"
 	"testing"
 
-	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/proto/kvstatus"
-	"github.com/kvtier/kvtier/server/config"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials/insecure"
 
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/proto/kvstatus"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/server/config"
 	"github.com/kvtier/kvtier/server/servertest"
 )
 
@@ -25,7 +25,13 @@ func dialAs(uid int) func(context.Context, string) (net.Conn, error) {
 	return func(ctx context.Context, path string) (net.Conn, error) {
 		runtime.LockOSThread()
 		defer runtime.UnlockOSThread()
-		if _, _, errno := syscall.RawSyscall(syscall.SYS_SETRESUID, ^uintptr(0), uintptr(uid), ^uintptr(0)); errno != 0 {
+
+		if _, _, errno := syscall.RawSyscall(
+			syscall.SYS_SETRESUID,
+			^uintptr(0),
+			uintptr(uid),
+			^uintptr(0),
+		); errno != 0 {
 			return nil, errno
 		}
 		defer func() {
@@ -42,6 +48,7 @@ func TestTenantByUser(t *testing.T) {
 	if os.Geteuid() != 0 {
 		t.Skip("switching users requires root")
 	}
+
 	cfg := servertest.Config(t)
 	cfg.Tenants = []config.Tenant{{Name: "a", UIDs: []uint32{61001}}, {Name: "b", UIDs: []uint32{61002}}}
 	n := startNode(t, cfg)
@@ -51,25 +58,37 @@ func TestTenantByUser(t *testing.T) {
 	if err := os.Chmod(cfg.Socket[:len(cfg.Socket)-2], 0o755); err != nil {
 		t.Fatal(err)
 	}
+
 	tenantOf := func(uid int) (string, error, error) {
-		conn, err := grpc.NewClient("passthrough:///"+cfg.Socket, grpc.WithTransportCredentials(insecure.NewCredentials()), grpc.WithContextDialer(dialAs(uid)))
+		conn, err := grpc.NewClient(
+			"passthrough:///"+cfg.Socket,
+			grpc.WithTransportCredentials(insecure.NewCredentials()),
+			grpc.WithContextDialer(dialAs(uid)),
+		)
 		if err != nil {
 			t.Fatal(err)
 		}
 		defer conn.Close()
+
 		_, adminErr := kvtierv1.NewAdminServiceClient(conn).GetStatus(t.Context(), &kvtierv1.GetStatusRequest{})
 		s, err := kvtierv1.NewPagesServiceClient(conn).Attach(t.Context())
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		hello := &kvtierv1.Hello{ProtocolVersion: 1, StagingBytes: 4096}
+
 		// If already refused, Recv returns the reason.
-		if err := s.Send(&kvtierv1.AttachRequest{RequestId: 1, Message: &kvtierv1.AttachRequest_Hello{Hello: hello}}); err != nil && !errors.Is(err, io.EOF) {
+		if err := s.Send(
+			&kvtierv1.AttachRequest{RequestId: 1, Message: &kvtierv1.AttachRequest_Hello{Hello: hello}},
+		); err != nil &&
+			!errors.Is(err, io.EOF) {
 			t.Fatal(err)
 		}
 		m, err := s.Recv()
 		return m.GetWelcome().GetTenant(), kvstatus.Err(err), kvstatus.Err(adminErr)
 	}
+
 	for uid, want := range map[int]string{61001: "a", 61002: "b", 61003: "", 0: ""} {
 		tenant, err, adminErr := tenantOf(uid)
 		if tenant != want || (want == "") != errors.Is(err, paging.ErrDenied) {

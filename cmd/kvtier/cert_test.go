@@ -28,18 +28,25 @@ func TestCert(t *testing.T) {
 		}
 		return c
 	}
+
 	ca := made("cert", "ca", "--cluster", "prod")
 	if left := time.Until(ca.NotAfter); left < 9*365*24*time.Hour || ca.Cluster != "prod" {
 		t.Errorf("authority: %+v", ca)
 	}
+
 	node := made("cert", "issue", "--node", "a", "--host", "a.example.org", "--host", "10.0.0.1", "--valid-for", "48h")
-	if left := time.Until(node.NotAfter); node.Identity != "kvtier://prod/node/a" || left > 48*time.Hour || left < 47*time.Hour {
+	if left := time.Until(
+		node.NotAfter,
+	); node.Identity != "kvtier://prod/node/a" || left > 48*time.Hour ||
+		left < 47*time.Hour {
 		t.Errorf("node: %+v", node)
 	}
+
 	engine := made("cert", "issue", "--client", "vllm", "--tenant", "chat")
 	if engine.Identity != "kvtier://prod/client/vllm?role=engine&tenant=chat" {
 		t.Errorf("client: %+v", engine)
 	}
+
 	// A node can load the generated files.
 	for _, c := range []certOutput{node, engine} {
 		src, err := auth.LoadCerts(auth.CertFiles{Cert: c.Certificate, Key: c.Key, CA: c.CA}, nil)
@@ -52,10 +59,12 @@ func TestCert(t *testing.T) {
 			}
 		}
 	}
+
 	before, err := os.ReadFile(node.Key)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	key := filepath.Join(dir, "gossip.key")
 	for _, c := range []struct {
 		args string
@@ -82,6 +91,7 @@ func TestCert(t *testing.T) {
 			t.Errorf("kvtier %s: exit %d, want %d with %q\n%s%s", c.args, code, c.code, c.want, stdout, stderr)
 		}
 	}
+
 	if after, err := os.ReadFile(node.Key); err != nil || string(after) == string(before) {
 		t.Errorf("--force did not replace the key (%v)", err)
 	}

@@ -13,24 +13,51 @@ import (
 )
 
 func TestClusterCommands(t *testing.T) {
-	socket := startServe(t, "--bootstrap", "--name", "n1", "--peer-listen", "127.0.0.1:0", "--gossip-listen", "127.0.0.1:0")
+	socket := startServe(
+		t,
+		"--bootstrap",
+		"--name",
+		"n1",
+		"--peer-listen",
+		"127.0.0.1:0",
+		"--gossip-listen",
+		"127.0.0.1:0",
+	)
 	c := openClient(t, socket)
 	layout := paging.Layout{
-		Model: "kvtier-test", KVDType: "bfloat16", Attention: "gqa", Layers: 1, EngineLayout: "test", TP: 1, PP: 1, CP: 1,
-		HashAlgorithm: paging.HashSGLang, BlockTokens: 2, Parts: []paging.Part{{Name: "kv", PageBytes: 5000, BlocksPerPage: 1}},
+		Model:         "kvtier-test",
+		KVDType:       "bfloat16",
+		Attention:     "gqa",
+		Layers:        1,
+		EngineLayout:  "test",
+		TP:            1,
+		PP:            1,
+		CP:            1,
+		HashAlgorithm: paging.HashSGLang,
+		BlockTokens:   2,
+		Parts:         []paging.Part{{Name: "kv", PageBytes: 5000, BlocksPerPage: 1}},
 	}
+
 	ns, err := c.RegisterNamespace(t.Context(), paging.Namespace{Layout: layout})
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	names, err := paging.HashTokens(&layout, []uint32{1, 2, 3, 4})
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	nothing := func(int, int, []byte) error { return nil }
-	if _, err := c.WriteBlocks(t.Context(), client.ReserveRequest{Namespace: ns, Hashes: names[:1]}, client.CommitOptions{}, nothing); err != nil {
+	if _, err := c.WriteBlocks(
+		t.Context(),
+		client.ReserveRequest{Namespace: ns, Hashes: names[:1]},
+		client.CommitOptions{},
+		nothing,
+	); err != nil {
 		t.Fatal(err)
 	}
+
 	for began := time.Now(); ; { // wait for the block's claim
 		_, status, stderr := kvtier(t, "status", "--socket", socket)
 		if strings.Contains(strings.Join(strings.Fields(status), " "), "claims 1 of") {
@@ -40,11 +67,14 @@ func TestClusterCommands(t *testing.T) {
 			t.Fatalf("the block is not claimed:\n%s%s", status, stderr)
 		}
 	}
+
 	dir := t.TempDir()
-	prompt, saved := filepath.Join(dir, "prompt.json"), filepath.Join(dir, "directory.snap")
+	prompt := filepath.Join(dir, "prompt.json")
+	saved := filepath.Join(dir, "directory.snap")
 	if err := os.WriteFile(prompt, []byte("[1, 2, 3, 4]"), 0o600); err != nil {
 		t.Fatal(err)
 	}
+
 	for _, x := range []struct {
 		args string
 		code int
@@ -74,33 +104,55 @@ func TestClusterCommands(t *testing.T) {
 		if code != x.code || !strings.Contains(stdout+stderr, x.want) {
 			t.Errorf("kvtier %s: exit %d, want %d with %q\n%s%s", x.args, code, x.code, x.want, stdout, stderr)
 		}
-		if x.code == exitOK && strings.Contains(x.args, "json") && strings.Contains(x.args, "-o") && !json.Valid([]byte(stdout)) {
+		if x.code == exitOK && strings.Contains(x.args, "json") && strings.Contains(x.args, "-o") &&
+			!json.Valid([]byte(stdout)) {
 			t.Errorf("kvtier %s: not JSON:\n%s", x.args, stdout)
 		}
 	}
 }
 
 func TestSessionCommands(t *testing.T) {
-	socket := startServe(t, "--bootstrap", "--name", "n1", "--peer-listen", "127.0.0.1:0", "--gossip-listen", "127.0.0.1:0")
+	socket := startServe(
+		t,
+		"--bootstrap",
+		"--name",
+		"n1",
+		"--peer-listen",
+		"127.0.0.1:0",
+		"--gossip-listen",
+		"127.0.0.1:0",
+	)
 	c := openClient(t, socket)
 	ns, err := c.RegisterNamespace(t.Context(), paging.Namespace{Layout: paging.Layout{
-		Model: "kvtier-test", KVDType: "bfloat16", Attention: "gqa", Layers: 1, EngineLayout: "test", TP: 1, PP: 1, CP: 1,
-		HashAlgorithm: "test", BlockTokens: 16, Parts: []paging.Part{{Name: "kv", PageBytes: 5000, BlocksPerPage: 1}},
+		Model:         "kvtier-test",
+		KVDType:       "bfloat16",
+		Attention:     "gqa",
+		Layers:        1,
+		EngineLayout:  "test",
+		TP:            1,
+		PP:            1,
+		CP:            1,
+		HashAlgorithm: "test",
+		BlockTokens:   16,
+		Parts:         []paging.Part{{Name: "kv", PageBytes: 5000, BlocksPerPage: 1}},
 	}})
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	s, err := c.OpenSession(t.Context(), client.SessionOptions{Name: "chat-42", Namespace: ns})
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer s.Close()
+
 	if err := s.Append(0, []paging.BlockHash{{1}, {2}, {3}}); err != nil {
 		t.Fatal(err)
 	}
 	if err := s.Wait(t.Context()); err != nil {
 		t.Fatal(err)
 	}
+
 	for _, x := range []struct {
 		args string
 		code int

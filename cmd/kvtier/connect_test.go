@@ -12,7 +12,18 @@ import (
 // startTCPNode starts a cluster member and returns its client and peer addresses.
 func startTCPNode(t *testing.T, args ...string) (rpc, peers string) {
 	t.Helper()
-	socket := startServe(t, append(args, "--bootstrap", "--listen", "127.0.0.1:0", "--peer-listen", "127.0.0.1:0", "--gossip-listen", "127.0.0.1:0")...)
+	socket := startServe(
+		t,
+		append(
+			args,
+			"--bootstrap",
+			"--listen",
+			"127.0.0.1:0",
+			"--peer-listen",
+			"127.0.0.1:0",
+			"--gossip-listen",
+			"127.0.0.1:0",
+		)...)
 	for {
 		_, stdout, stderr := kvtier(t, "nodes", "-o", "json", "--socket", socket)
 		var out struct{ Nodes []admin.NodeStatus }
@@ -34,8 +45,17 @@ func TestConnectionErrorsAreDiagnosed(t *testing.T) {
 			t.Fatal(stderr)
 		}
 	}
+
 	ca, other := filepath.Join(dir, "ca.pem"), filepath.Join(dir, "other", "ca.pem")
-	cert := []string{"--tls-cert", filepath.Join(dir, "node-n.pem"), "--tls-key", filepath.Join(dir, "node-n-key.pem"), "--tls-ca", ca}
+	cert := []string{
+		"--tls-cert",
+		filepath.Join(dir, "node-n.pem"),
+		"--tls-key",
+		filepath.Join(dir, "node-n-key.pem"),
+		"--tls-ca",
+		ca,
+	}
+
 	secure, peers := startTCPNode(t, cert...)
 	strict, _ := startTCPNode(t, append(cert, "--tls-client-auth")...)
 	plain, plainPeers := startTCPNode(t)

@@ -33,18 +33,33 @@ type deviceTier struct {
 
 func (t *deviceTier) Close() error { return errors.Join(t.Arena.Close(), t.device.Close()) }
 
-func (d *drivers) openHBM(ctx context.Context, c config.Config, log *slog.Logger, added func(tenant string)) (attach.HBM, error) {
+func (d *drivers) openHBM(
+	ctx context.Context,
+	c config.Config,
+	log *slog.Logger,
+	added func(tenant string),
+) (attach.HBM, error) {
 	device, err := doctor.OpenDevice(doctor.LocalHost(), c, log)
 	if err != nil {
 		return nil, err
 	}
-	cfg := hbm.Config{Device: device, BudgetBytes: int64(c.HBMBytes), Quotas: map[string]int64{}, Added: added, Logger: log}
+
+	cfg := hbm.Config{
+		Device:      device,
+		BudgetBytes: int64(c.HBMBytes),
+		Quotas:      map[string]int64{},
+		Added:       added,
+		Logger:      log,
+	}
+
 	if device.Info().Driver == config.DeviceHost {
 		cfg.FreeMemory = doctor.LocalHost().FreeMemory
 	}
+
 	for _, t := range c.Tenants {
 		cfg.Quotas[t.Name] = int64(t.HBMBytes)
 	}
+
 	a, err := hbm.Open(ctx, cfg)
 	if err != nil {
 		return nil, errors.Join(err, device.Close())
@@ -53,17 +68,25 @@ func (d *drivers) openHBM(ctx context.Context, c config.Config, log *slog.Logger
 	return &deviceTier{a, device}, nil
 }
 
-func (d *drivers) openRAM(ctx context.Context, c config.Config, log *slog.Logger, added func(tenant string)) (attach.RAM, error) {
+func (d *drivers) openRAM(
+	ctx context.Context,
+	c config.Config,
+	log *slog.Logger,
+	added func(tenant string),
+) (attach.RAM, error) {
 	cfg := ram.Config{
 		BudgetBytes: int64(c.RAMBytes), Quotas: map[string]int64{}, HugePages: c.HugePages,
 		FreeMemory: doctor.LocalHost().FreeMemory, Added: added, Logger: log,
 	}
+
 	if d.hbm != nil {
 		cfg.Mapped = d.hbm.Register
 	}
+
 	for _, t := range c.Tenants {
 		cfg.Quotas[t.Name] = int64(t.RAMBytes)
 	}
+
 	if c.NUMANode != nil {
 		cfg.NUMANode = *c.NUMANode + 1
 	}

@@ -26,9 +26,17 @@ type child struct {
 func startChild(t *testing.T, args ...string) *child {
 	t.Helper()
 	printed := func() *lockedBuffer { return &lockedBuffer{first: make(chan struct{})} }
-	c := &child{t: t, cmd: exec.CommandContext(t.Context(), os.Args[0], args...), out: printed(), errors: printed(), ended: make(chan error, 1)}
+	c := &child{
+		t:      t,
+		cmd:    exec.CommandContext(t.Context(), os.Args[0], args...),
+		out:    printed(),
+		errors: printed(),
+		ended:  make(chan error, 1),
+	}
+
 	c.cmd.Env = append(os.Environ(), asCommand+"=1")
-	c.cmd.Stdout, c.cmd.Stderr = c.out, c.errors
+	c.cmd.Stdout = c.out
+	c.cmd.Stderr = c.errors
 	if err := c.cmd.Start(); err != nil {
 		t.Fatal(err)
 	}
@@ -42,6 +50,7 @@ func (c *child) interrupt() (code int, stderr string) {
 	if err := c.cmd.Process.Signal(os.Interrupt); err != nil {
 		c.t.Fatal(err)
 	}
+
 	select {
 	case <-c.ended:
 	case <-time.After(time.Minute):
@@ -68,36 +77,59 @@ func startPair(t *testing.T) *pair {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	t.Cleanup(func() { _ = adminClient.Close() })
 	nodes, err := adminClient.Nodes(t.Context())
 	if err != nil || len(nodes) != 1 {
 		t.Fatal(nodes, err)
 	}
+
 	startServe(t, append(peers, "--join", nodes[0].PeerAddress, "--name", "n2")...)
 	testutil.Eventually(t, "both nodes are up", func() bool {
 		nodes, err = adminClient.Nodes(t.Context())
-		return err == nil && len(nodes) == 2 && nodes[0].State == "up" && nodes[1].State == "up" && nodes[0].Reachable && nodes[1].Reachable
+		return err == nil && len(nodes) == 2 && nodes[0].State == "up" && nodes[1].State == "up" &&
+			nodes[0].Reachable &&
+			nodes[1].Reachable
 	})
+
 	c := openClient(t, first)
 	ns, err := c.RegisterNamespace(t.Context(), paging.Namespace{Layout: paging.Layout{
-		Model: "kvtier-test", KVDType: "bfloat16", Attention: "gqa", Layers: 1, EngineLayout: "test", TP: 1, PP: 1, CP: 1,
-		HashAlgorithm: "test", BlockTokens: 16, Parts: []paging.Part{{Name: "kv", PageBytes: 5000, BlocksPerPage: 1}},
+		Model:         "kvtier-test",
+		KVDType:       "bfloat16",
+		Attention:     "gqa",
+		Layers:        1,
+		EngineLayout:  "test",
+		TP:            1,
+		PP:            1,
+		CP:            1,
+		HashAlgorithm: "test",
+		BlockTokens:   16,
+		Parts:         []paging.Part{{Name: "kv", PageBytes: 5000, BlocksPerPage: 1}},
 	}})
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	names := make([]paging.BlockHash, 400)
 	for i := range names {
 		names[i] = paging.BlockHash{byte(i), byte(1 + i>>8)}
 	}
-	if _, err := c.WriteBlocks(t.Context(), client.ReserveRequest{Namespace: ns, Hashes: names}, client.CommitOptions{}, func(_, _ int, dst []byte) error { clear(dst); return nil }); err != nil {
+
+	if _, err := c.WriteBlocks(
+		t.Context(),
+		client.ReserveRequest{Namespace: ns, Hashes: names},
+		client.CommitOptions{},
+		func(_, _ int, dst []byte) error { clear(dst); return nil },
+	); err != nil {
 		t.Fatal(err)
 	}
+
 	s, err := c.OpenSession(t.Context(), client.SessionOptions{Name: "chat-42", Namespace: ns})
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer s.Close()
+
 	if err := s.Append(0, names[:200]); err != nil {
 		t.Fatal(err)
 	}
@@ -132,6 +164,7 @@ func (p *pair) nodeState(name string) string {
 // After Ctrl-C, a migration or drain continues, and the printed monitor and cancel commands work.
 func TestInterruptedCommandsContinue(t *testing.T) {
 	p := startPair(t)
+
 	// runSuggested runs the command that follows the given label in stderr.
 	runSuggested := func(stderr, line string) (code int, out string) {
 		t.Helper()
@@ -148,38 +181,63 @@ func TestInterruptedCommandsContinue(t *testing.T) {
 	move := startChild(t, "migrate", "chat-42", "--to", "n2", "--max-bandwidth", "4KiB", "--socket", p.first)
 	testutil.Eventually(t, "the session moves", func() bool { return p.state() == "migrating" })
 	code, stderr := move.interrupt()
-	if code != exitFailed || !strings.Contains(stderr, "interrupted: the migration of session chat-42 to n2 continues in the background") || strings.Contains(stderr, "context") {
+	if code != exitFailed ||
+		!strings.Contains(stderr, "interrupted: the migration of session chat-42 to n2 continues in the background") ||
+		strings.Contains(stderr, "context") {
 		t.Errorf("exit %d\n%s", code, stderr)
 	}
+
 	if code, out := runSuggested(stderr, "to monitor:"); code != exitOK || !strings.Contains(out, "migrating to n2") {
 		t.Errorf("the operation stopped: exit %d\n%s", code, out)
 	}
 	if code, out := runSuggested(stderr, "to cancel:"); code != exitOK {
 		t.Errorf("exit %d\n%s", code, out)
 	}
+
 	testutil.Eventually(t, "the move has ended", func() bool { return p.state() == "active" })
 
 	drain := startChild(t, "drain", "n1", "--max-bandwidth", "4KiB", "--socket", p.first)
 	testutil.Eventually(t, "the node is drained", func() bool { return p.state() == "migrating" })
 	code, stderr = drain.interrupt()
-	if code != exitFailed || !strings.Contains(stderr, "interrupted: the drain of n1 continues in the background") || strings.Contains(stderr, "context") {
+	if code != exitFailed || !strings.Contains(stderr, "interrupted: the drain of n1 continues in the background") ||
+		strings.Contains(stderr, "context") {
 		t.Errorf("exit %d\n%s", code, stderr)
 	}
-	if code, out := runSuggested(stderr, "to monitor:"); code != exitOK || !strings.Contains(out, "drain of n1, started by") || !strings.Contains(out, "running: ") {
+	if code, out := runSuggested(
+		stderr,
+		"to monitor:",
+	); code != exitOK || !strings.Contains(out, "drain of n1, started by") ||
+		!strings.Contains(out, "running: ") {
 		t.Errorf("the operation stopped: exit %d\n%s", code, out)
 	}
+
 	watch := stderr
 	again := startChild(t, "drain", "n1", "--socket", p.first)
-	testutil.Eventually(t, "the drain's plan is printed again", func() bool { return strings.Contains(again.out.String(), "plan:") })
+	testutil.Eventually(
+		t,
+		"the drain's plan is printed again",
+		func() bool { return strings.Contains(again.out.String(), "plan:") },
+	)
 	if code, stderr := again.interrupt(); code != exitFailed || !strings.Contains(stderr, "goes on in the background") {
 		t.Errorf("exit %d\n%s", code, stderr)
 	}
+
 	if code, out := runSuggested(stderr, "to cancel:"); code != exitOK {
 		t.Errorf("exit %d\n%s", code, out)
 	}
-	testutil.Eventually(t, "the node is back in service", func() bool { return p.nodeState("n1") == "up" && p.state() == "active" })
+
+	testutil.Eventually(
+		t,
+		"the node is back in service",
+		func() bool { return p.nodeState("n1") == "up" && p.state() == "active" },
+	)
+
 	// Checking the status must not start another drain.
-	if code, out := runSuggested(watch, "to monitor:"); code != exitOK || !strings.Contains(out, "cancelled: ") || p.nodeState("n1") != "up" {
+	if code, out := runSuggested(
+		watch,
+		"to monitor:",
+	); code != exitOK || !strings.Contains(out, "cancelled: ") ||
+		p.nodeState("n1") != "up" {
 		t.Errorf("exit %d, node %s\n%s", code, p.nodeState("n1"), out)
 	}
 }
@@ -194,6 +252,7 @@ func TestKilledCommandsContinue(t *testing.T) {
 		}
 		<-c.ended
 	}
+
 	move := startChild(t, "migrate", "chat-42", "--to", "n2", "--max-bandwidth", "4KiB", "--socket", p.first)
 	sent := func() uint64 {
 		if x := p.session(); x.Move != nil {
@@ -201,6 +260,7 @@ func TestKilledCommandsContinue(t *testing.T) {
 		}
 		return 0
 	}
+
 	testutil.Eventually(t, "the session moves", func() bool { return sent() > 0 })
 	kill(move)
 	before := sent()
@@ -208,14 +268,25 @@ func TestKilledCommandsContinue(t *testing.T) {
 	if code, out, stderr := kvtier(t, "migrate", "chat-42", "--cancel", "--socket", p.first); code != exitOK {
 		t.Errorf("exit %d\n%s%s", code, out, stderr)
 	}
+
 	testutil.Eventually(t, "the move has ended", func() bool { return p.state() == "active" })
 
 	drain := startChild(t, "drain", "n1", "--max-bandwidth", "4KiB", "--socket", p.first)
 	testutil.Eventually(t, "the node is drained", func() bool { return p.state() == "migrating" })
 	kill(drain)
-	if code, out, stderr := kvtier(t, "drain", "n1", "--max-bandwidth", "1GiB", "--socket", p.first); code != exitOK || !strings.Contains(out, "drain of n1: done") {
+	if code, out, stderr := kvtier(
+		t,
+		"drain",
+		"n1",
+		"--max-bandwidth",
+		"1GiB",
+		"--socket",
+		p.first,
+	); code != exitOK ||
+		!strings.Contains(out, "drain of n1: done") {
 		t.Errorf("exit %d\n%s%s", code, out, stderr)
 	}
+
 	if n := p.nodeState("n1"); n != "left" {
 		t.Errorf("the node is %s", n)
 	}

@@ -11,11 +11,11 @@ import (
 	"testing"
 	"time"
 
-	"github.com/kvtier/kvtier/cmd/kvtier/internal/golden"
 	"google.golang.org/grpc"
 	"google.golang.org/protobuf/types/known/durationpb"
 	"google.golang.org/protobuf/types/known/timestamppb"
 
+	"github.com/kvtier/kvtier/cmd/kvtier/internal/golden"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
@@ -32,20 +32,65 @@ var (
 
 func cannedPlan(kind kvtierv1.PlanKind, state kvtierv1.PlanState) *kvtierv1.PlanStatus {
 	p := &kvtierv1.PlanRecord{
-		Plan: bytes.Repeat([]byte{1}, 16), Kind: kind, Who: "client maria (operator)", State: state, Why: "cancelled", Round: 2,
-		StartedUnixMs: fixedTime.UnixMilli(), EndedUnixMs: fixedTime.Add(90 * time.Second).UnixMilli(), MovedSessions: 3, CopiedBytes: 1 << 30, LeftBytes: 5, LeftSessions: 1,
+		Plan:          bytes.Repeat([]byte{1}, 16),
+		Kind:          kind,
+		Who:           "client maria (operator)",
+		State:         state,
+		Why:           "cancelled",
+		Round:         2,
+		StartedUnixMs: fixedTime.UnixMilli(),
+		EndedUnixMs:   fixedTime.Add(90 * time.Second).UnixMilli(),
+		MovedSessions: 3,
+		CopiedBytes:   1 << 30,
+		LeftBytes:     5,
+		LeftSessions:  1,
 		Steps: []*kvtierv1.PlanStep{
-			{Kind: kvtierv1.StepKind_STEP_KIND_MOVE, Session: "blue/chat-42", Epoch: 3, From: node7, To: node8, Bytes: 1 << 20, Why: "gpu-7 is drained; gpu-8 is at its share", State: kvtierv1.StepState_STEP_STATE_DONE, DoneBytes: 1 << 20},
-			{Kind: kvtierv1.StepKind_STEP_KIND_MOVE, Session: "blue/chat-43", Epoch: 1, From: node7, To: node8, Bytes: 1 << 10, State: kvtierv1.StepState_STEP_STATE_FAILED, Reason: "the move ended: the target has no room"},
+			{
+				Kind:      kvtierv1.StepKind_STEP_KIND_MOVE,
+				Session:   "blue/chat-42",
+				Epoch:     3,
+				From:      node7,
+				To:        node8,
+				Bytes:     1 << 20,
+				Why:       "gpu-7 is drained; gpu-8 is at its share",
+				State:     kvtierv1.StepState_STEP_STATE_DONE,
+				DoneBytes: 1 << 20,
+			},
+			{
+				Kind:    kvtierv1.StepKind_STEP_KIND_MOVE,
+				Session: "blue/chat-43",
+				Epoch:   1,
+				From:    node7,
+				To:      node8,
+				Bytes:   1 << 10,
+				State:   kvtierv1.StepState_STEP_STATE_FAILED,
+				Reason:  "the move ended: the target has no room",
+			},
 		},
 	}
+
 	st := &kvtierv1.PlanStatus{Record: p}
 	if kind == kvtierv1.PlanKind_PLAN_KIND_DRAIN {
-		p.Node, st.NodeName = node7, "gpu-7"
-		p.Steps = append(p.Steps, &kvtierv1.PlanStep{Kind: kvtierv1.StepKind_STEP_KIND_COPY, From: node7, To: node8, Hot: true, Bytes: 4096, State: kvtierv1.StepState_STEP_STATE_DONE, DoneBytes: 4096})
+		p.Node = node7
+		st.NodeName = "gpu-7"
+		p.Steps = append(
+			p.Steps,
+			&kvtierv1.PlanStep{
+				Kind:      kvtierv1.StepKind_STEP_KIND_COPY,
+				From:      node7,
+				To:        node8,
+				Hot:       true,
+				Bytes:     4096,
+				State:     kvtierv1.StepState_STEP_STATE_DONE,
+				DoneBytes: 4096,
+			},
+		)
 	}
+
 	if state == kvtierv1.PlanState_PLAN_STATE_DONE {
-		p.Why, p.LeftBytes, p.LeftSessions = "", 0, 0
+		p.Why = ""
+		p.LeftBytes = 0
+		p.LeftSessions = 0
 	}
 	return st
 }
@@ -53,35 +98,93 @@ func cannedPlan(kind kvtierv1.PlanKind, state kvtierv1.PlanState) *kvtierv1.Plan
 func cannedProposal() *kvtierv1.PlanProposal {
 	return &kvtierv1.PlanProposal{
 		Steps: []*kvtierv1.PlannedStep{
-			{Step: &kvtierv1.PlanStep{Kind: kvtierv1.StepKind_STEP_KIND_MOVE, Session: "blue/chat-42", Epoch: 3, From: node7, To: node8, Bytes: 3 << 20, Why: "gpu-8 is at its share"}, HbmBytes: 1, RamBytes: 2, NvmeBytes: 3},
-			{Step: &kvtierv1.PlanStep{Kind: kvtierv1.StepKind_STEP_KIND_DROP, From: node7, Bytes: 9, Why: "they are cold"}},
+			{
+				Step: &kvtierv1.PlanStep{
+					Kind:    kvtierv1.StepKind_STEP_KIND_MOVE,
+					Session: "blue/chat-42",
+					Epoch:   3,
+					From:    node7,
+					To:      node8,
+					Bytes:   3 << 20,
+					Why:     "gpu-8 is at its share",
+				},
+				HbmBytes:  1,
+				RamBytes:  2,
+				NvmeBytes: 3,
+			},
+			{
+				Step: &kvtierv1.PlanStep{
+					Kind:  kvtierv1.StepKind_STEP_KIND_DROP,
+					From:  node7,
+					Bytes: 9,
+					Why:   "they are cold",
+				},
+			},
 		},
-		Unplaced: []*kvtierv1.PlanUnplaced{{Session: "red/agent-1", Node: node7, Bytes: 1 << 30, Why: "no node that is up has room for 1 GiB"}},
-		More:     true, Bytes: 3 << 20, Expected: durationpb.New(1500 * time.Millisecond),
+		Unplaced: []*kvtierv1.PlanUnplaced{
+			{Session: "red/agent-1", Node: node7, Bytes: 1 << 30, Why: "no node that is up has room for 1 GiB"},
+		},
+		More:     true,
+		Bytes:    3 << 20,
+		Expected: durationpb.New(1500 * time.Millisecond),
 	}
 }
 
 func cannedSession() *kvtierv1.SessionInfo {
 	return &kvtierv1.SessionInfo{
-		Session: "chat-42", Tenant: "blue", NamespaceId: bytes.Repeat([]byte{0xab}, 32), Model: "m", Owner: node7, OwnerName: "gpu-7", OwnerAddress: "10.0.0.7:7440", OwnerUp: true, Epoch: 3,
-		State: kvtierv1.SessionState_SESSION_STATE_MIGRATING, Target: node8, TargetName: "gpu-8", SecondName: "gpu-9", Blocks: 62_500, Tokens: 1_000_000,
-		Retention: &kvtierv1.Retention{Priority: 50, Ttl: durationpb.New(time.Hour)}, Idle: durationpb.New(1500 * time.Millisecond), Opened: timestamppb.New(fixedTime), Parent: "chat-41", Moves: 2,
-		AtOwner: []*kvtierv1.TierAmount{{Tier: kvtierv1.Tier_TIER_RAM, Blocks: 60_500, Bytes: 120 << 30}}, AbsentBlocks: 2000,
+		Session:      "chat-42",
+		Tenant:       "blue",
+		NamespaceId:  bytes.Repeat([]byte{0xab}, 32),
+		Model:        "m",
+		Owner:        node7,
+		OwnerName:    "gpu-7",
+		OwnerAddress: "10.0.0.7:7440",
+		OwnerUp:      true,
+		Epoch:        3,
+		State:        kvtierv1.SessionState_SESSION_STATE_MIGRATING,
+		Target:       node8,
+		TargetName:   "gpu-8",
+		SecondName:   "gpu-9",
+		Blocks:       62_500,
+		Tokens:       1_000_000,
+		Retention:    &kvtierv1.Retention{Priority: 50, Ttl: durationpb.New(time.Hour)},
+		Idle:         durationpb.New(1500 * time.Millisecond),
+		Opened:       timestamppb.New(fixedTime),
+		Parent:       "chat-41",
+		Moves:        2,
+		AtOwner:      []*kvtierv1.TierAmount{{Tier: kvtierv1.Tier_TIER_RAM, Blocks: 60_500, Bytes: 120 << 30}},
+		AbsentBlocks: 2000,
 	}
 }
 
-func (cannedNode) DrainNode(m *kvtierv1.DrainNodeRequest, s grpc.ServerStreamingServer[kvtierv1.DrainNodeResponse]) error {
-	if err := s.Send(&kvtierv1.DrainNodeResponse{Message: &kvtierv1.DrainNodeResponse_Proposal{Proposal: cannedProposal()}}); err != nil || m.GetDryRun() {
+func (cannedNode) DrainNode(
+	m *kvtierv1.DrainNodeRequest,
+	s grpc.ServerStreamingServer[kvtierv1.DrainNodeResponse],
+) error {
+	if err := s.Send(
+		&kvtierv1.DrainNodeResponse{Message: &kvtierv1.DrainNodeResponse_Proposal{Proposal: cannedProposal()}},
+	); err != nil ||
+		m.GetDryRun() {
 		return err
 	}
-	return s.Send(&kvtierv1.DrainNodeResponse{Message: &kvtierv1.DrainNodeResponse_Status{Status: cannedPlan(kvtierv1.PlanKind_PLAN_KIND_DRAIN, kvtierv1.PlanState_PLAN_STATE_DONE)}})
+
+	return s.Send(
+		&kvtierv1.DrainNodeResponse{
+			Message: &kvtierv1.DrainNodeResponse_Status{
+				Status: cannedPlan(kvtierv1.PlanKind_PLAN_KIND_DRAIN, kvtierv1.PlanState_PLAN_STATE_DONE),
+			},
+		},
+	)
 }
 
 func (cannedNode) UndrainNode(context.Context, *kvtierv1.UndrainNodeRequest) (*kvtierv1.UndrainNodeResponse, error) {
 	return &kvtierv1.UndrainNodeResponse{Node: node7, Name: "gpu-7"}, nil
 }
 
-func (cannedNode) PlanRebalance(context.Context, *kvtierv1.PlanRebalanceRequest) (*kvtierv1.PlanRebalanceResponse, error) {
+func (cannedNode) PlanRebalance(
+	context.Context,
+	*kvtierv1.PlanRebalanceRequest,
+) (*kvtierv1.PlanRebalanceResponse, error) {
 	return &kvtierv1.PlanRebalanceResponse{Proposal: cannedProposal()}, nil
 }
 
@@ -90,40 +193,84 @@ func (cannedNode) ApplyPlan(context.Context, *kvtierv1.ApplyPlanRequest) (*kvtie
 }
 
 func (cannedNode) GetPlan(context.Context, *kvtierv1.GetPlanRequest) (*kvtierv1.GetPlanResponse, error) {
-	return &kvtierv1.GetPlanResponse{Status: cannedPlan(kvtierv1.PlanKind_PLAN_KIND_REBALANCE, kvtierv1.PlanState_PLAN_STATE_DONE)}, nil
+	return &kvtierv1.GetPlanResponse{
+		Status: cannedPlan(kvtierv1.PlanKind_PLAN_KIND_REBALANCE, kvtierv1.PlanState_PLAN_STATE_DONE),
+	}, nil
 }
 
 func (cannedNode) ListPlans(context.Context, *kvtierv1.ListPlansRequest) (*kvtierv1.ListPlansResponse, error) {
-	return &kvtierv1.ListPlansResponse{Plans: []*kvtierv1.PlanStatus{cannedPlan(kvtierv1.PlanKind_PLAN_KIND_DRAIN, kvtierv1.PlanState_PLAN_STATE_DONE)}}, nil
+	return &kvtierv1.ListPlansResponse{
+		Plans: []*kvtierv1.PlanStatus{
+			cannedPlan(kvtierv1.PlanKind_PLAN_KIND_DRAIN, kvtierv1.PlanState_PLAN_STATE_DONE),
+		},
+	}, nil
 }
 
 func (cannedNode) CancelPlan(context.Context, *kvtierv1.CancelPlanRequest) (*kvtierv1.CancelPlanResponse, error) {
-	return &kvtierv1.CancelPlanResponse{Status: cannedPlan(kvtierv1.PlanKind_PLAN_KIND_REBALANCE, kvtierv1.PlanState_PLAN_STATE_CANCELLED)}, nil
+	return &kvtierv1.CancelPlanResponse{
+		Status: cannedPlan(kvtierv1.PlanKind_PLAN_KIND_REBALANCE, kvtierv1.PlanState_PLAN_STATE_CANCELLED),
+	}, nil
 }
 
 func (cannedNode) ListAudit(context.Context, *kvtierv1.ListAuditRequest) (*kvtierv1.ListAuditResponse, error) {
 	return &kvtierv1.ListAuditResponse{Records: []*kvtierv1.AuditRecord{
-		{Number: 7, UnixMs: fixedTime.UnixMilli(), Who: "token on-call (operator of tenant blue)", What: "session moved", Subject: "blue/chat-42", Outcome: "from gpu-6 to gpu-7, epoch 3"},
-		{Number: 8, UnixMs: fixedTime.Add(time.Minute).UnixMilli(), Who: "cluster", What: "node down", Subject: "gpu-6"},
+		{
+			Number:  7,
+			UnixMs:  fixedTime.UnixMilli(),
+			Who:     "token on-call (operator of tenant blue)",
+			What:    "session moved",
+			Subject: "blue/chat-42",
+			Outcome: "from gpu-6 to gpu-7, epoch 3",
+		},
+		{
+			Number:  8,
+			UnixMs:  fixedTime.Add(time.Minute).UnixMilli(),
+			Who:     "cluster",
+			What:    "node down",
+			Subject: "gpu-6",
+		},
 	}}, nil
 }
 
 func (cannedNode) GetStatus(context.Context, *kvtierv1.GetStatusRequest) (*kvtierv1.GetStatusResponse, error) {
 	return &kvtierv1.GetStatusResponse{
-		Node: node7, State: "ready", Attachments: 2, Leases: 3, Counters: map[string]float64{"kvtier_tier_fetches_total": 10}, Cluster: &kvtierv1.ClusterStatus{},
-		Problems: []string{"the disk is slow: look at it"},
+		Node:        node7,
+		State:       "ready",
+		Attachments: 2,
+		Leases:      3,
+		Counters:    map[string]float64{"kvtier_tier_fetches_total": 10},
+		Cluster:     &kvtierv1.ClusterStatus{},
+		Problems:    []string{"the disk is slow: look at it"},
 	}, nil
 }
 
 func (cannedNode) ListNodes(context.Context, *kvtierv1.ListNodesRequest) (*kvtierv1.ListNodesResponse, error) {
-	return &kvtierv1.ListNodesResponse{Nodes: []*kvtierv1.NodeStatus{{
-		Node: node7, Name: "gpu-7", Incarnation: 2, State: "draining", Seen: true, Reachable: true, Self: true, Leader: true, PeerAddress: "10.0.0.7:7441", RpcAddress: "10.0.0.7:7440", Claims: 5,
-		Distance: durationpb.New(200 * time.Microsecond), Tiers: []*kvtierv1.TierStatus{{Tier: kvtierv1.Tier_TIER_RAM, State: "ready", BudgetBytes: 1 << 30, PageBytes: 1 << 20}},
-		Problems: []string{"the disk is slow: look at it"},
-	}}}, nil
+	return &kvtierv1.ListNodesResponse{Nodes: []*kvtierv1.NodeStatus{
+		{
+			Node:        node7,
+			Name:        "gpu-7",
+			Incarnation: 2,
+			State:       "draining",
+			Seen:        true,
+			Reachable:   true,
+			Self:        true,
+			Leader:      true,
+			PeerAddress: "10.0.0.7:7441",
+			RpcAddress:  "10.0.0.7:7440",
+			Claims:      5,
+			Distance:    durationpb.New(200 * time.Microsecond),
+			Tiers: []*kvtierv1.TierStatus{
+				{Tier: kvtierv1.Tier_TIER_RAM, State: "ready", BudgetBytes: 1 << 30, PageBytes: 1 << 20},
+			},
+			Problems: []string{"the disk is slow: look at it"},
+		},
+	}}, nil
 }
 
-func (cannedNode) ListSessions(_ context.Context, m *kvtierv1.ListSessionsRequest) (*kvtierv1.ListSessionsResponse, error) {
+func (cannedNode) ListSessions(
+	_ context.Context,
+	m *kvtierv1.ListSessionsRequest,
+) (*kvtierv1.ListSessionsResponse, error) {
 	if m.GetState() == kvtierv1.SessionState_SESSION_STATE_FROZEN {
 		return &kvtierv1.ListSessionsResponse{}, nil
 	}
@@ -131,28 +278,63 @@ func (cannedNode) ListSessions(_ context.Context, m *kvtierv1.ListSessionsReques
 }
 
 func (cannedNode) GetSession(context.Context, *kvtierv1.GetSessionRequest) (*kvtierv1.GetSessionResponse, error) {
-	return &kvtierv1.GetSessionResponse{Session: cannedSession(), Runs: []*kvtierv1.SessionRun{{Blocks: 60_500, Places: []string{"gpu-7 RAM", "gpu-8"}}, {FirstBlock: 60_500, Blocks: 2000}}}, nil
+	return &kvtierv1.GetSessionResponse{
+		Session: cannedSession(),
+		Runs: []*kvtierv1.SessionRun{
+			{Blocks: 60_500, Places: []string{"gpu-7 RAM", "gpu-8"}},
+			{FirstBlock: 60_500, Blocks: 2000},
+		},
+	}, nil
 }
 
 func (cannedNode) CloseSession(context.Context, *kvtierv1.CloseSessionRequest) (*kvtierv1.CloseSessionResponse, error) {
 	return &kvtierv1.CloseSessionResponse{}, nil
 }
 
-func (cannedNode) CancelMigration(context.Context, *kvtierv1.CancelMigrationRequest) (*kvtierv1.CancelMigrationResponse, error) {
+func (cannedNode) CancelMigration(
+	context.Context,
+	*kvtierv1.CancelMigrationRequest,
+) (*kvtierv1.CancelMigrationResponse, error) {
 	return &kvtierv1.CancelMigrationResponse{}, nil
 }
 
-func (cannedNode) MigrateSession(m *kvtierv1.MigrateSessionRequest, s grpc.ServerStreamingServer[kvtierv1.MigrateSessionResponse]) error {
+func (cannedNode) MigrateSession(
+	m *kvtierv1.MigrateSessionRequest,
+	s grpc.ServerStreamingServer[kvtierv1.MigrateSessionResponse],
+) error {
 	plan := &kvtierv1.MovePlan{
-		Session: cannedSession(), TargetName: "gpu-8", LackingBlocks: 60_000, LackingBytes: 120 << 30, LackingTokens: 960_000, NowhereBlocks: 2000,
-		CopyTime: durationpb.New(96 * time.Second), RecomputeTime: durationpb.New(40 * time.Second), RecomputeIsCheaper: true,
+		Session:            cannedSession(),
+		TargetName:         "gpu-8",
+		LackingBlocks:      60_000,
+		LackingBytes:       120 << 30,
+		LackingTokens:      960_000,
+		NowhereBlocks:      2000,
+		CopyTime:           durationpb.New(96 * time.Second),
+		RecomputeTime:      durationpb.New(40 * time.Second),
+		RecomputeIsCheaper: true,
 	}
-	if err := s.Send(&kvtierv1.MigrateSessionResponse{Message: &kvtierv1.MigrateSessionResponse_Plan{Plan: plan}}); err != nil || m.GetDryRun() {
+
+	if err := s.Send(
+		&kvtierv1.MigrateSessionResponse{Message: &kvtierv1.MigrateSessionResponse_Plan{Plan: plan}},
+	); err != nil ||
+		m.GetDryRun() {
 		return err
 	}
-	return s.Send(&kvtierv1.MigrateSessionResponse{Message: &kvtierv1.MigrateSessionResponse_Progress{Progress: &kvtierv1.MoveProgress{
-		State: "done", Ended: true, Round: 3, LackedBytes: 120 << 30, SentBytes: 120 << 30, Pause: durationpb.New(12500 * time.Microsecond), Owner: node8, Epoch: 4,
-	}}})
+
+	return s.Send(
+		&kvtierv1.MigrateSessionResponse{
+			Message: &kvtierv1.MigrateSessionResponse_Progress{Progress: &kvtierv1.MoveProgress{
+				State:       "done",
+				Ended:       true,
+				Round:       3,
+				LackedBytes: 120 << 30,
+				SentBytes:   120 << 30,
+				Pause:       durationpb.New(12500 * time.Microsecond),
+				Owner:       node8,
+				Epoch:       4,
+			}},
+		},
+	)
 }
 
 // startCanned serves a cannedNode at a socket until the test ends.
@@ -163,6 +345,7 @@ func startCanned(t *testing.T) (socket string) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	s := grpc.NewServer()
 	kvtierv1.RegisterAdminServiceServer(s, cannedNode{})
 	kvtierv1.RegisterSessionsServiceServer(s, cannedNode{})
@@ -204,6 +387,7 @@ func TestJSONOutput(t *testing.T) {
 				t.Fatalf("%v\n%s", err, b)
 			}
 		}
+
 		code, stdout, stderr := kvtier(t, append(strings.Fields(x.args), "-o", "json", "--socket", socket)...)
 		if code != exitOK || !json.Valid([]byte(stdout)) {
 			t.Errorf("kvtier %s: exit %d\n%s%s", x.args, code, stdout, stderr)

@@ -12,6 +12,10 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/prometheus/client_golang/prometheus"
+	"github.com/spf13/cobra"
+	"github.com/spf13/pflag"
+
 	"github.com/kvtier/kvtier/cmd/kvtier/internal/cli"
 	"github.com/kvtier/kvtier/cmd/kvtier/internal/golden"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
@@ -19,9 +23,6 @@ import (
 	"github.com/kvtier/kvtier/server/config"
 	"github.com/kvtier/kvtier/server/metrics"
 	"github.com/kvtier/kvtier/server/rpc"
-	"github.com/prometheus/client_golang/prometheus"
-	"github.com/spf13/cobra"
-	"github.com/spf13/pflag"
 )
 
 // TestReferenceDocs keeps the generated pages of docs/reference in sync with the code.
@@ -55,12 +56,14 @@ func writeFlagTable(w io.Writer, flags *pflag.FlagSet, skip *pflag.FlagSet) {
 		if f.Hidden || (skip != nil && skip.Lookup(f.Name) != nil) {
 			return
 		}
+
 		fmt.Fprint(w, header)
 		header = ""
 		name := "--" + f.Name
 		if f.Shorthand != "" {
 			name = "-" + f.Shorthand + ", " + name
 		}
+
 		defaultText := ""
 		if f.Name == "threads" {
 			defaultText = "all CPUs"
@@ -92,16 +95,19 @@ func writeCLIReference(w io.Writer) {
 			shared = settings.Flags()
 			fmt.Fprint(w, "\nAccepts every [setting](configuration.md) as a flag.\n")
 		}
+
 		writeFlagTable(w, cmd.LocalFlags(), shared)
 		if cmd.Example != "" {
 			fmt.Fprintf(w, "\n```sh%s\n```\n", strings.ReplaceAll("\n"+cmd.Example, "\n  ", "\n"))
 		}
+
 		for _, sub := range cmd.Commands() {
 			if !sub.Hidden {
 				writeCommand(sub)
 			}
 		}
 	}
+
 	writeCommand(newRoot(io.Discard, io.Discard))
 	fmt.Fprint(w, "\n## Connection flags\n")
 	writeFlagTable(w, connection.PersistentFlags(), nil)
@@ -117,16 +123,21 @@ func writeConfigReference(w io.Writer) {
 	for _, s := range new(config.ProcessDefaults()).Settings() {
 		writeFlagRow(w, s.Name, s.Flag, userDefaults[s.Name])
 	}
-	fmt.Fprint(w, "\n## Default paths\n\n| Key | As root | Other users | Without the XDG variable |\n|---|---|---|---|\n",
+
+	fmt.Fprint(
+		w,
+		"\n## Default paths\n\n| Key | As root | Other users | Without the XDG variable |\n|---|---|---|---|\n",
 		"| `dir` | `/var/lib/kvtier` | `$XDG_STATE_HOME/kvtier` | `~/.local/state/kvtier` |\n",
 		"| `socket` | `/run/kvtier/kvtier.sock` | `$XDG_RUNTIME_DIR/kvtier/kvtier.sock` | ",
 		"`$TMPDIR/kvtier-UID/kvtier.sock` |\n",
 		"\n## Tenants\n\n",
 		"Tenants can be defined only in the file. Without any, all callers belong to the tenant `default`.\n\n",
-		"| Key | Description |\n|---|---|\n")
+		"| Key | Description |\n|---|---|\n",
+	)
 	for f := range reflect.TypeFor[config.Tenant]().Fields() {
 		fmt.Fprintf(w, "| `tenants[].%s` | %s |\n", f.Tag.Get("yaml"), f.Tag.Get("help"))
 	}
+
 	for f := range reflect.TypeFor[config.Token]().Fields() {
 		fmt.Fprintf(w, "| `tenants[].tokens[].%s` | %s |\n", f.Tag.Get("yaml"), f.Tag.Get("help"))
 	}
@@ -136,7 +147,10 @@ func writeConfigReference(w io.Writer) {
 var descPattern = regexp.MustCompile(`fqName: "(\w+)", help: "([^"]*)".*variableLabels: \{(.*?)\}`)
 
 func writeMetricsReference(w io.Writer) {
-	monitor := metrics.Monitor{RPC: rpc.New(rpc.Config{Accounts: auth.NewAccounts(nil, 0), Admin: kvtierv1.UnimplementedAdminServiceServer{}})}
+	monitor := metrics.Monitor{
+		RPC: rpc.New(rpc.Config{Accounts: auth.NewAccounts(nil, 0), Admin: kvtierv1.UnimplementedAdminServiceServer{}}),
+	}
+
 	descs := make(chan *prometheus.Desc)
 	go func() {
 		defer close(descs)
@@ -144,19 +158,31 @@ func writeMetricsReference(w io.Writer) {
 			c.Describe(descs)
 		}
 	}()
+
 	rowsBySubsystem := map[string][]string{}
 	for desc := range descs {
 		m := descPattern.FindStringSubmatch(desc.String())
-		name, help, labels := m[1], m[2], strings.ReplaceAll(m[3], ",", ", ")
+		name := m[1]
+		help := m[2]
+		labels := strings.ReplaceAll(m[3], ",", ", ")
 		subsystem := strings.Split(name, "_")[1]
-		rowsBySubsystem[subsystem] = append(rowsBySubsystem[subsystem], fmt.Sprintf("| `%s` | %s | %s |\n", name, labels, help))
+		rowsBySubsystem[subsystem] = append(
+			rowsBySubsystem[subsystem],
+			fmt.Sprintf("| `%s` | %s | %s |\n", name, labels, help),
+		)
 	}
+
 	fmt.Fprint(w, "# Metrics reference\n\n",
 		"A node serves Prometheus metrics at `/metrics` on its `http-listen` address. Names that end in\n",
 		"`_total` are counters, `kvtier_rpc_call_seconds` is a histogram, and the rest are gauges.\n")
 	for _, subsystem := range slices.Sorted(maps.Keys(rowsBySubsystem)) {
 		rows := rowsBySubsystem[subsystem]
 		slices.Sort(rows)
-		fmt.Fprintf(w, "\n## %s\n\n| Metric | Labels | Description |\n|---|---|---|\n%s", subsystem, strings.Join(rows, ""))
+		fmt.Fprintf(
+			w,
+			"\n## %s\n\n| Metric | Labels | Description |\n|---|---|---|\n%s",
+			subsystem,
+			strings.Join(rows, ""),
+		)
 	}
 }

@@ -10,11 +10,12 @@ import (
 	"strings"
 	"syscall"
 
+	"github.com/spf13/cobra"
+
 	"github.com/kvtier/kvtier/cmd/kvtier/internal/admincmd"
 	"github.com/kvtier/kvtier/cmd/kvtier/internal/benchcmd"
 	"github.com/kvtier/kvtier/cmd/kvtier/internal/cli"
 	"github.com/kvtier/kvtier/cmd/kvtier/internal/doctor"
-	"github.com/spf13/cobra"
 )
 
 // Exit codes.
@@ -67,12 +68,14 @@ same machine read them without copying, and the nodes of a cluster share them.
 		SilenceUsage:  true,
 		SilenceErrors: true,
 	}
+
 	root.SetOut(stdout)
 	root.SetErr(stderr)
 	root.CompletionOptions.HiddenDefaultCmd = true
 	root.SetFlagErrorFunc(func(cmd *cobra.Command, err error) error {
 		return cli.Usagef("%w (see %s --help)", err, cmd.CommandPath())
 	})
+
 	root.PersistentFlags().VarP(&out.Format, "output", "o", "output `format`: table or json")
 	root.AddCommand(newServe(out, stderr), doctor.Command(out))
 	root.AddCommand(admincmd.Commands(out, stderr)...)

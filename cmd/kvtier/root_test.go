@@ -11,9 +11,10 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/spf13/cobra"
+
 	"github.com/kvtier/kvtier/cmd/kvtier/internal/cli"
 	"github.com/kvtier/kvtier/paging"
-	"github.com/spf13/cobra"
 )
 
 // kvtier runs a command line and returns its exit code and what it printed.
@@ -147,17 +148,20 @@ func TestExamplesParse(t *testing.T) {
 	root := newRoot(io.Discard, io.Discard)
 	var walk func(cmd *cobra.Command)
 	walk = func(cmd *cobra.Command) {
-		if cmd.Runnable() && !cmd.HasSubCommands() && !cmd.Hidden && cmd.Parent().Name() != "bench" && cmd.Example == "" {
+		if cmd.Runnable() && !cmd.HasSubCommands() && !cmd.Hidden && cmd.Parent().Name() != "bench" &&
+			cmd.Example == "" {
 			t.Errorf("%s has no example", cmd.CommandPath())
 		}
+
 		for line := range strings.Lines(cmd.Example) {
 			line, _, _ = strings.Cut(line, " #")
 			args := strings.Fields(line)
 			if len(args) == 0 {
 				continue
 			}
+
 			found, rest, err := root.Find(args[1:])
-			if args[0] != "kvtier" || err != nil || found != cmd && found.Parent() != cmd {
+			if args[0] != "kvtier" || err != nil || (found != cmd && found.Parent() != cmd) {
 				t.Errorf("%q is not an example of %s: %v", line, cmd.CommandPath(), err)
 				continue
 			}
@@ -165,10 +169,12 @@ func TestExamplesParse(t *testing.T) {
 				t.Errorf("%q: %v", line, err)
 				continue
 			}
+
 			if err := found.ValidateArgs(found.Flags().Args()); err != nil {
 				t.Errorf("%q: %v", line, err)
 			}
 		}
+
 		for _, sub := range cmd.Commands() {
 			walk(sub)
 		}
@@ -186,6 +192,7 @@ func TestDamagedSnapshot(t *testing.T) {
 	if err := os.WriteFile(file, b[:len(b)-4], 0o600); err != nil {
 		t.Fatal(err)
 	}
+
 	code, stdout, stderr := kvtier(t, "snapshot", "inspect", file)
 	if code != exitFailed || !strings.Contains(stdout, "DAMAGED") || !strings.Contains(stderr, "corrupt") {
 		t.Errorf("exit %d\n%s%s", code, stdout, stderr)

@@ -8,11 +8,12 @@ import (
 	"log/slog"
 	"os"
 
+	"github.com/spf13/cobra"
+
 	"github.com/kvtier/kvtier/cmd/kvtier/internal/cli"
 	"github.com/kvtier/kvtier/cmd/kvtier/internal/doctor"
 	"github.com/kvtier/kvtier/server"
 	"github.com/kvtier/kvtier/server/config"
-	"github.com/spf13/cobra"
 )
 
 func newServe(out *cli.Output, stderr io.Writer) *cobra.Command {
@@ -30,6 +31,7 @@ A line starting with "ready" is printed once clients can connect.`,
 		Example: "  kvtier serve --ram 16GiB --nvme 200GiB\n  kvtier serve --config /etc/kvtier/kvtier.yaml --print-config",
 		Args:    cli.NoArgs,
 	}
+
 	loadConfig := cli.ConfigFlags(cmd)
 	printOnly := cmd.Flags().Bool("print-config", false, "print every setting with its value and origin, and exit")
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
@@ -63,6 +65,7 @@ func serve(ctx context.Context, c *config.Config, out *cli.Output, stderr io.Wri
 	if err := doctor.Preflight(ctx, *c, log); err != nil {
 		return err
 	}
+
 	s, err := server.Open(ctx, *c, server.Options{
 		Drivers: nodeDrivers(),
 		Logger:  log, Version: version, Progress: logIndexProgress(log),
@@ -99,19 +102,44 @@ func logIndexProgress(log *slog.Logger) func(done, total int64) {
 
 // printReady prints the node's addresses. Scripts wait for this line.
 func printReady(out *cli.Output, s *server.Server) error {
-	listen, http, peers, gossip := config.Off, config.Off, config.Off, config.Off
+	listen := config.Off
+	http := config.Off
+	peers := config.Off
+	gossip := config.Off
 	if a := s.Addr(); a != nil {
 		listen = a.String()
 	}
 	if a := s.HTTPAddr(); a != nil {
 		http = a.String()
 	}
+
 	if a := s.PeerAddr(); a != "" {
-		peers, gossip = a, s.GossipAddr()
+		peers = a
+		gossip = s.GossipAddr()
 	}
 	if out.IsJSON() {
-		return out.JSON(map[string]any{"state": "ready", "socket": s.Socket(), "listen": listen, "http": http, "peers": peers, "gossip": gossip, "pid": os.Getpid()})
+		return out.JSON(
+			map[string]any{
+				"state":  "ready",
+				"socket": s.Socket(),
+				"listen": listen,
+				"http":   http,
+				"peers":  peers,
+				"gossip": gossip,
+				"pid":    os.Getpid(),
+			},
+		)
 	}
-	_, err := fmt.Fprintf(out.W, "ready socket=%s listen=%s http=%s peers=%s gossip=%s pid=%d\n", s.Socket(), listen, http, peers, gossip, os.Getpid())
+
+	_, err := fmt.Fprintf(
+		out.W,
+		"ready socket=%s listen=%s http=%s peers=%s gossip=%s pid=%d\n",
+		s.Socket(),
+		listen,
+		http,
+		peers,
+		gossip,
+		os.Getpid(),
+	)
 	return err
 }

@@ -11,10 +11,11 @@ import (
 	"testing"
 	"time"
 
+	"go.uber.org/goleak"
+
 	"github.com/kvtier/kvtier/client"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server/config"
-	"go.uber.org/goleak"
 )
 
 // asCommand is the environment variable that makes the test binary act as kvtier.
@@ -63,7 +64,23 @@ func startLogged(t *testing.T, args ...string) (socket string, errs *lockedBuffe
 	out := &lockedBuffer{first: make(chan struct{})}
 	errs = &lockedBuffer{first: make(chan struct{})}
 	root := newRoot(out, errs)
-	root.SetArgs(append([]string{"serve", "--dir", filepath.Join(dir, "data"), "--socket", socket, "--ram", "16MiB", "--nvme", "32MiB", "--http-listen", "off"}, args...))
+	root.SetArgs(
+		append(
+			[]string{
+				"serve",
+				"--dir",
+				filepath.Join(dir, "data"),
+				"--socket",
+				socket,
+				"--ram",
+				"16MiB",
+				"--nvme",
+				"32MiB",
+				"--http-listen",
+				"off",
+			},
+			args...),
+	)
 	ctx, stop := context.WithCancel(t.Context())
 	done := make(chan error, 1)
 	go func() { done <- root.ExecuteContext(ctx) }()
@@ -73,6 +90,7 @@ func startLogged(t *testing.T, args ...string) (socket string, errs *lockedBuffe
 			t.Errorf("serve ended with %v\n%s", err, errs)
 		}
 	})
+
 	select {
 	case <-out.first:
 	case err := <-done:
@@ -103,7 +121,16 @@ func TestServeAndInspect(t *testing.T) {
 			t.Errorf("kvtier %s: not JSON:\n%s", c.args, stdout)
 		}
 	}
-	if code, _, stderr := kvtier(t, "blocks", "inspect", "0123456789", "--socket", socket); code != exitFailed || !strings.Contains(stderr, "not found") {
+
+	if code, _, stderr := kvtier(
+		t,
+		"blocks",
+		"inspect",
+		"0123456789",
+		"--socket",
+		socket,
+	); code != exitFailed ||
+		!strings.Contains(stderr, "not found") {
 		t.Errorf("an absent block: exit %d, %s", code, stderr)
 	}
 }
@@ -111,10 +138,20 @@ func TestServeAndInspect(t *testing.T) {
 // openClient returns a client with timeouts long enough for a busy machine.
 func openClient(t *testing.T, socket string) *client.Client {
 	t.Helper()
-	c, err := client.Open(t.Context(), client.Config{Socket: socket, Engine: "test", StallTimeout: time.Minute, CallTimeout: time.Minute, DialTimeout: time.Minute})
+	c, err := client.Open(
+		t.Context(),
+		client.Config{
+			Socket:       socket,
+			Engine:       "test",
+			StallTimeout: time.Minute,
+			CallTimeout:  time.Minute,
+			DialTimeout:  time.Minute,
+		},
+	)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	t.Cleanup(func() {
 		if err := c.Close(); err != nil {
 			t.Error(err)
@@ -128,15 +165,29 @@ func storeBlock(t *testing.T, socket string) string {
 	t.Helper()
 	c := openClient(t, socket)
 	ns, err := c.RegisterNamespace(t.Context(), paging.Namespace{Layout: paging.Layout{
-		Model: "kvtier-test", KVDType: "bfloat16", Attention: "gqa", Layers: 1, EngineLayout: "test", TP: 1, PP: 1, CP: 1,
-		HashAlgorithm: "test", BlockTokens: 16, Parts: []paging.Part{{Name: "kv", PageBytes: 5000, BlocksPerPage: 1}},
+		Model:         "kvtier-test",
+		KVDType:       "bfloat16",
+		Attention:     "gqa",
+		Layers:        1,
+		EngineLayout:  "test",
+		TP:            1,
+		PP:            1,
+		CP:            1,
+		HashAlgorithm: "test",
+		BlockTokens:   16,
+		Parts:         []paging.Part{{Name: "kv", PageBytes: 5000, BlocksPerPage: 1}},
 	}})
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	name := paging.BlockHash{0xab, 0xcd, 0xef, 0x01}
-	out, err := c.WriteBlocks(t.Context(), client.ReserveRequest{Namespace: ns, Hashes: []paging.BlockHash{name}}, client.CommitOptions{},
-		func(_, _ int, dst []byte) error { clear(dst); return nil })
+	out, err := c.WriteBlocks(
+		t.Context(),
+		client.ReserveRequest{Namespace: ns, Hashes: []paging.BlockHash{name}},
+		client.CommitOptions{},
+		func(_, _ int, dst []byte) error { clear(dst); return nil },
+	)
 	if err != nil || out[0] != client.OutcomeCommitted {
 		t.Fatalf("%v, %v", out, err)
 	}
@@ -148,7 +199,23 @@ func TestReadyLine(t *testing.T) {
 	out.first = make(chan struct{})
 	root := newRoot(&out, &bytes.Buffer{})
 	dir := t.TempDir()
-	root.SetArgs([]string{"serve", "-o", "json", "--nvme", "0", "--socket", filepath.Join(dir, "k.sock"), "--ram", "4MiB", "--listen", "127.0.0.1:0", "--http-listen", "off"})
+	root.SetArgs(
+		[]string{
+			"serve",
+			"-o",
+			"json",
+			"--nvme",
+			"0",
+			"--socket",
+			filepath.Join(dir, "k.sock"),
+			"--ram",
+			"4MiB",
+			"--listen",
+			"127.0.0.1:0",
+			"--http-listen",
+			"off",
+		},
+	)
 	ctx, stop := context.WithCancel(t.Context())
 	done := make(chan error, 1)
 	go func() { done <- root.ExecuteContext(ctx) }()
@@ -157,11 +224,17 @@ func TestReadyLine(t *testing.T) {
 	if err := <-done; err != nil {
 		t.Fatal(err)
 	}
+
 	var ready struct {
 		State, Socket, Listen, Peers string
 		PID                          int
 	}
-	if err := json.Unmarshal([]byte(out.String()), &ready); err != nil || ready.State != "ready" || ready.PID != os.Getpid() || strings.HasSuffix(ready.Listen, ":0") || ready.Peers != "off" {
+
+	if err := json.Unmarshal(
+		[]byte(out.String()),
+		&ready,
+	); err != nil || ready.State != "ready" || ready.PID != os.Getpid() || strings.HasSuffix(ready.Listen, ":0") ||
+		ready.Peers != "off" {
 		t.Errorf("%s: %v", out.String(), err)
 	}
 }
@@ -173,19 +246,27 @@ func TestPrintConfigShowsOrigins(t *testing.T) {
 	if code != exitOK {
 		t.Fatal(stderr)
 	}
+
 	var got struct{ Settings []config.Field }
 	if err := json.Unmarshal([]byte(stdout), &got); err != nil {
 		t.Fatal(err)
 	}
+
 	want := map[string][2]string{
-		"ram": {"2GiB", "flag"}, "nvme": {"3GiB", "file"}, "lease-ttl": {"7s", "env"}, "log-level": {"info", "default"}, "staging": {"64MiB", "default"},
+		"ram":       {"2GiB", "flag"},
+		"nvme":      {"3GiB", "file"},
+		"lease-ttl": {"7s", "env"},
+		"log-level": {"info", "default"},
+		"staging":   {"64MiB", "default"},
 	}
+
 	for _, s := range got.Settings {
 		if w, ok := want[s.Name]; ok && w != [2]string{s.Value, s.Origin} {
 			t.Errorf("%+v, want %v", s, w)
 		}
 		delete(want, s.Name)
 	}
+
 	if len(want) > 0 {
 		t.Errorf("not printed: %v", want)
 	}
@@ -208,7 +289,22 @@ func TestServeFailsPreflight(t *testing.T) {
 func TestTwoNodesOnOneDirectory(t *testing.T) {
 	socket := startServe(t)
 	dir := filepath.Join(filepath.Dir(socket), "data")
-	code, _, stderr := kvtier(t, "serve", "--dir", dir, "--socket", socket+"2", "--fd-socket", socket+"3", "--ram", "16MiB", "--nvme", "32MiB", "--http-listen", "off")
+	code, _, stderr := kvtier(
+		t,
+		"serve",
+		"--dir",
+		dir,
+		"--socket",
+		socket+"2",
+		"--fd-socket",
+		socket+"3",
+		"--ram",
+		"16MiB",
+		"--nvme",
+		"32MiB",
+		"--http-listen",
+		"off",
+	)
 	if code != exitFailed || !strings.Contains(stderr, dir+" is locked") || !strings.Contains(stderr, "(pid ") {
 		t.Errorf("exit %d, %s", code, stderr)
 	}

@@ -11,14 +11,13 @@ import (
 	"sync"
 	"time"
 
-	dirstate "github.com/kvtier/kvtier/server/directory/state"
-
-	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/server/locate"
 	"google.golang.org/protobuf/types/known/timestamppb"
 
+	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/cluster"
+	dirstate "github.com/kvtier/kvtier/server/directory/state"
+	"github.com/kvtier/kvtier/server/locate"
 	"github.com/kvtier/kvtier/server/placement"
 	"github.com/kvtier/kvtier/tier"
 )
@@ -38,10 +37,12 @@ func (s *Service) localHistory(ns paging.NamespaceID, hashes []paging.BlockHash)
 	if err != nil {
 		return nil, err
 	}
+
 	a := &kvtierv1.HistoryAnswer{}
 	if complete {
 		a.Since = timestamppb.New(s.Monitor.Started)
 	}
+
 	for _, g := range removals {
 		h := &kvtierv1.BlockHistory{Cause: kvtierv1.GoneCause(g.Reason), Parts: uint64(g.Held.Parts)}
 		h.Unclaimed = s.Cluster != nil && !s.Cluster.WouldClaim(&g.Held)
@@ -61,8 +62,13 @@ func decodeBlocks(id, packed []byte) (ns paging.NamespaceID, hashes []paging.Blo
 	if len(id) != len(ns) {
 		return ns, nil, invalid("namespace_id has %d bytes, want 32", len(id))
 	}
-	if len(packed) == 0 || len(packed)%len(paging.BlockHash{}) != 0 || len(packed)/len(paging.BlockHash{}) > maxExplainBlocks {
-		return ns, nil, invalid("block_hashes has %d bytes, want 32 for each of 1 to %d blocks", len(packed), maxExplainBlocks)
+	if len(packed) == 0 || len(packed)%len(paging.BlockHash{}) != 0 ||
+		len(packed)/len(paging.BlockHash{}) > maxExplainBlocks {
+		return ns, nil, invalid(
+			"block_hashes has %d bytes, want 32 for each of 1 to %d blocks",
+			len(packed),
+			maxExplainBlocks,
+		)
 	}
 	hashes, err = paging.UnpackHashes(packed)
 	return paging.NamespaceID(id), hashes, err
@@ -82,6 +88,7 @@ func (s *Service) Explain(ctx context.Context, m *kvtierv1.ExplainRequest) (*kvt
 			return &kvtierv1.ExplainResponse{NamespaceId: id}, nil
 		}
 	}
+
 	if len(id) == 0 && len(m.GetBlockHashes()) >= len(paging.BlockHash{}) {
 		found, err := s.namespaceOfBlock(paging.BlockHash(m.GetBlockHashes()))
 		if err != nil {
@@ -89,6 +96,7 @@ func (s *Service) Explain(ctx context.Context, m *kvtierv1.ExplainRequest) (*kvt
 		}
 		id = found[:]
 	}
+
 	packed := m.GetBlockHashes()
 	if len(m.GetTokens()) > 0 {
 		var err error
@@ -96,22 +104,33 @@ func (s *Service) Explain(ctx context.Context, m *kvtierv1.ExplainRequest) (*kvt
 			return nil, err
 		}
 	}
+
 	ns, hashes, err := decodeBlocks(id, packed)
 	if err != nil {
 		return nil, err
 	}
+
 	known, err := s.Locator.Namespace(ns)
 	if err != nil {
 		return nil, err
 	}
+
 	x := explanation{svc: s, id: ns, ns: known, hashes: hashes, nodes: map[placement.NodeID]string{}}
 	x.collect(ctx)
 	x.searchOtherNamespaces(ctx)
 	if err := ctx.Err(); err != nil {
 		return nil, err
 	}
+
 	out := &kvtierv1.ExplainResponse{NamespaceId: ns[:], Tenant: known.Tenant, Model: known.Layout.Model}
-	out.UsableBlocks = uint32(known.Layout.UsablePrefix(0, len(hashes), known.Layout.AllParts(), func(i int) paging.PartSet { return x.reachable[i] }))
+	out.UsableBlocks = uint32(
+		known.Layout.UsablePrefix(
+			0,
+			len(hashes),
+			known.Layout.AllParts(),
+			func(i int) paging.PartSet { return x.reachable[i] },
+		),
+	)
 	for i := range hashes {
 		b := x.verdict(i)
 		b.Name = hashes[i][:]
@@ -129,12 +148,18 @@ func (s *Service) namespaceOfBlock(hash paging.BlockHash) (id paging.NamespaceID
 			return id, nil
 		}
 	}
+
 	for id := range all {
 		if s.isClaimed(id, hash) {
 			return id, nil
 		}
 	}
-	return id, fmt.Errorf("block %s is not in any namespace; specify its expected namespace for details: %w", hash.Short(), paging.ErrNotFound)
+
+	return id, fmt.Errorf(
+		"block %s is not in any namespace; specify its expected namespace for details: %w",
+		hash.Short(),
+		paging.ErrNotFound,
+	)
 }
 
 // namespaceByPrefix resolves a unique hex prefix of a namespace ID.
@@ -142,15 +167,21 @@ func (s *Service) namespaceByPrefix(digits string) (paging.NamespaceID, error) {
 	if len(digits) < minPrefixDigits {
 		return paging.NamespaceID{}, invalid("namespace %q: want at least %d hex digits", digits, minPrefixDigits)
 	}
+
 	var found []paging.NamespaceID
 	for id := range s.Locator.Namespaces() {
 		if strings.HasPrefix(id.String(), strings.ToLower(digits)) {
 			found = append(found, id)
 		}
 	}
+
 	switch len(found) {
 	case 0:
-		return paging.NamespaceID{}, fmt.Errorf("no namespace ID starts with %s: %w", digits, paging.ErrUnknownNamespace)
+		return paging.NamespaceID{}, fmt.Errorf(
+			"no namespace ID starts with %s: %w",
+			digits,
+			paging.ErrUnknownNamespace,
+		)
 	case 1:
 		return found[0], nil
 	}
@@ -160,7 +191,11 @@ func (s *Service) namespaceByPrefix(digits string) (paging.NamespaceID, error) {
 
 func (s *Service) isClaimed(id paging.NamespaceID, hash paging.BlockHash) (claimed bool) {
 	if s.Cluster != nil {
-		s.Cluster.Holders(id, []paging.BlockHash{hash}, func(_ int, holders []dirstate.Holder) { claimed = len(holders) > 0 })
+		s.Cluster.Holders(
+			id,
+			[]paging.BlockHash{hash},
+			func(_ int, holders []dirstate.Holder) { claimed = len(holders) > 0 },
+		)
 	}
 	return claimed
 }
@@ -173,14 +208,17 @@ func (s *Service) hashTokens(id, tokens []byte) ([]byte, error) {
 	if len(tokens)%4 != 0 || len(tokens)/4 > maxExplainBlocks*1024 {
 		return nil, invalid("tokens has %d bytes, want 4 for each token", len(tokens))
 	}
+
 	ns, err := s.Locator.Namespace(paging.NamespaceID(id))
 	if err != nil {
 		return nil, err
 	}
+
 	list := make([]uint32, len(tokens)/4)
 	for i := range list {
 		list[i] = binary.LittleEndian.Uint32(tokens[4*i:])
 	}
+
 	hashes, err := paging.HashTokens(&ns.Layout, list)
 	if err != nil {
 		return nil, err
@@ -237,21 +275,28 @@ func (x *explanation) nameOf(id placement.NodeID) string {
 // collect queries this node, the directory and the peers.
 func (x *explanation) collect(ctx context.Context) {
 	s, count := x.svc, len(x.hashes)
-	x.local, x.tiers = make([]paging.PartSet, count), make([]paging.Tier, count)
+	x.local = make([]paging.PartSet, count)
+	x.tiers = make([]paging.Tier, count)
 	if held, tiers, err := s.Hierarchy.Held(x.id, x.hashes, 0); err == nil {
-		x.local, x.tiers = held, tiers
+		x.local = held
+		x.tiers = tiers
 	}
+
 	x.reachable = slices.Clone(x.local)
-	x.holders, x.claims = make([][]string, count), make([][]dirstate.Holder, count)
-	x.stale, x.unreachable = make([]string, count), make([]string, count)
+	x.holders = make([][]string, count)
+	x.claims = make([][]dirstate.Holder, count)
+	x.stale = make([]string, count)
+	x.unreachable = make([]string, count)
 	x.unclaimed = make([]unclaimedCopy, count)
-	x.removals, x.removedOn = make([]*kvtierv1.BlockHistory, count), make([]string, count)
+	x.removals = make([]*kvtierv1.BlockHistory, count)
+	x.removedOn = make([]string, count)
 	self := s.Locator.Self()
 	for i := range x.local {
 		if x.local[i] != 0 {
 			x.holders[i] = append(x.holders[i], self.Name)
 		}
 	}
+
 	x.complete = true
 	if a, err := s.localHistory(x.id, x.hashes); err == nil {
 		x.recordHistory(self.Name, a)
@@ -268,12 +313,15 @@ func (x *explanation) searchOtherNamespaces(ctx context.Context) {
 	var hashes []paging.BlockHash
 	for i, name := range x.hashes {
 		if len(x.holders[i]) == 0 && x.unclaimed[i].parts == 0 && x.stale[i] == "" && x.removals[i] == nil {
-			at, hashes = append(at, i), append(hashes, name)
+			at = append(at, i)
+			hashes = append(hashes, name)
 		}
 	}
+
 	if len(hashes) == 0 {
 		return
 	}
+
 	x.others = map[int]*paging.Namespace{}
 	for id, ns := range x.svc.Locator.Namespaces() {
 		if len(x.others) == len(hashes) || ctx.Err() != nil {
@@ -289,6 +337,7 @@ func (x *explanation) searchOtherNamespaces(ctx context.Context) {
 				}
 			}
 		}
+
 		if x.svc.Cluster != nil {
 			x.svc.Cluster.Holders(id, hashes, func(i int, holders []dirstate.Holder) {
 				if len(holders) > 0 {
@@ -307,6 +356,7 @@ func (x *explanation) collectFromPeers(ctx context.Context) {
 	for _, p := range s.Locator.VerifiedHoldings(ctx, x.id, x.hashes) {
 		actual[p.Node.ID] = p
 	}
+
 	for i, holders := range x.claims {
 		for _, h := range holders {
 			switch p := actual[h.Node]; {
@@ -322,6 +372,7 @@ func (x *explanation) collectFromPeers(ctx context.Context) {
 			}
 		}
 	}
+
 	// Holders omits nodes that are marked down.
 	s.Cluster.Directory().Read(func(state *dirstate.State) {
 		for i := range x.hashes {
@@ -340,12 +391,14 @@ func (x *explanation) collectPeerHistory(ctx context.Context) {
 	req := &kvtierv1.HistoryQuery{NamespaceId: x.id[:], BlockHashes: paging.PackHashes(x.hashes)}
 	ctx, cancel := context.WithTimeout(ctx, locate.PeerTimeout)
 	defer cancel()
+
 	var others []placement.NodeInfo
 	for _, info := range s.Cluster.Members().View().Nodes {
 		if info.ID != s.Identity.Node {
 			others = append(others, info)
 		}
 	}
+
 	responses := make([]*kvtierv1.HistoryAnswer, len(others))
 	var wg sync.WaitGroup
 	for k, info := range others {
@@ -356,15 +409,20 @@ func (x *explanation) collectPeerHistory(ctx context.Context) {
 			}
 		})
 	}
+
 	wg.Wait()
+
 	// A member missing from gossip was not asked, so the history is incomplete.
 	s.Cluster.Directory().Read(func(state *dirstate.State) {
 		for _, r := range state.Nodes() {
-			if r.ID != s.Identity.Node && !slices.ContainsFunc(others, func(o placement.NodeInfo) bool { return o.ID == r.ID }) {
-				x.complete, x.unresponsive = false, cmp.Or(r.Name, r.ID.Short())
+			if r.ID != s.Identity.Node &&
+				!slices.ContainsFunc(others, func(o placement.NodeInfo) bool { return o.ID == r.ID }) {
+				x.complete = false
+				x.unresponsive = cmp.Or(r.Name, r.ID.Short())
 			}
 		}
 	})
+
 	for k, a := range responses {
 		if a == nil {
 			x.complete, x.unresponsive = false, x.nameOf(others[k].ID)
@@ -385,9 +443,11 @@ func (x *explanation) recordUnclaimed(i int, node placement.NodeID, b *kvtierv1.
 			parts &^= h.Parts
 		}
 	}
+
 	if parts == 0 {
 		return
 	}
+
 	u := &x.unclaimed[i]
 	u.parts |= parts
 	u.nodes = append(u.nodes, x.nameOf(node))
@@ -401,6 +461,7 @@ func (x *explanation) recordHistory(name string, a *kvtierv1.HistoryAnswer) {
 	} else if t := a.GetSince().AsTime(); t.After(x.since) {
 		x.since = t
 	}
+
 	for i, b := range a.GetBlocks() {
 		if b.GetCause() == kvtierv1.GoneCause_GONE_CAUSE_UNSPECIFIED {
 			continue
@@ -416,9 +477,11 @@ func (x *explanation) verdict(i int) *kvtierv1.BlockExplanation {
 	required := x.ns.Layout.PagesAt(i, x.ns.Layout.AllParts())
 	b := &kvtierv1.BlockExplanation{Nodes: x.holders[i]}
 	result := func(v kvtierv1.Verdict, format string, args ...any) *kvtierv1.BlockExplanation {
-		b.Verdict, b.Text = v, fmt.Sprintf(format, args...)
+		b.Verdict = v
+		b.Text = fmt.Sprintf(format, args...)
 		return b
 	}
+
 	switch {
 	case x.local[i].Contains(required) && x.local[i] != 0 && x.tiers[i] == paging.TierNVMe:
 		return result(kvtierv1.Verdict_VERDICT_HIT_DISK, "on this node's disk")
@@ -431,19 +494,31 @@ func (x *explanation) verdict(i int) *kvtierv1.BlockExplanation {
 		if x.unclaimed[i].permanent {
 			reason = "the claim budget is full or the node is drained"
 		}
-		return result(kvtierv1.Verdict_VERDICT_NOT_CLAIMED, "on %s but not in the directory: %s", strings.Join(x.unclaimed[i].nodes, " and "), reason)
+		return result(
+			kvtierv1.Verdict_VERDICT_NOT_CLAIMED,
+			"on %s but not in the directory: %s",
+			strings.Join(x.unclaimed[i].nodes, " and "),
+			reason,
+		)
 	case x.reachable[i] != 0:
 		return result(kvtierv1.Verdict_VERDICT_PART_MISSING, "missing parts: %s", x.partNames(required&^x.reachable[i]))
 	case x.unreachable[i] != "":
 		return result(kvtierv1.Verdict_VERDICT_OWNER_UNREACHABLE, "on %s, which is unreachable", x.unreachable[i])
 	case x.stale[i] != "":
-		return result(kvtierv1.Verdict_VERDICT_CLAIM_OUTDATED, "claimed by %s, which no longer has it; the claim is being repaired", x.stale[i])
+		return result(
+			kvtierv1.Verdict_VERDICT_CLAIM_OUTDATED,
+			"claimed by %s, which no longer has it; the claim is being repaired",
+			x.stale[i],
+		)
 	}
 	return x.explainAbsent(i, result)
 }
 
 // explainAbsent explains a block that no node holds or claims.
-func (x *explanation) explainAbsent(i int, result func(kvtierv1.Verdict, string, ...any) *kvtierv1.BlockExplanation) *kvtierv1.BlockExplanation {
+func (x *explanation) explainAbsent(
+	i int,
+	result func(kvtierv1.Verdict, string, ...any) *kvtierv1.BlockExplanation,
+) *kvtierv1.BlockExplanation {
 	if g := x.removals[i]; g != nil {
 		when := g.GetAt().AsTime().UTC().Format(time.RFC3339)
 		switch g.GetCause() {
@@ -452,28 +527,59 @@ func (x *explanation) explainAbsent(i int, result func(kvtierv1.Verdict, string,
 		case kvtierv1.GoneCause_GONE_CAUSE_BEING_WRITTEN:
 			return result(kvtierv1.Verdict_VERDICT_IN_FLIGHT, "being written on %s", x.removedOn[i])
 		case kvtierv1.GoneCause_GONE_CAUSE_LEASE_LOST:
-			return result(kvtierv1.Verdict_VERDICT_LEASE_LOST, "evicted by %s at %s, after an overdue lease was revoked", x.removedOn[i], when)
+			return result(
+				kvtierv1.Verdict_VERDICT_LEASE_LOST,
+				"evicted by %s at %s, after an overdue lease was revoked",
+				x.removedOn[i],
+				when,
+			)
 		case kvtierv1.GoneCause_GONE_CAUSE_UNFINISHED:
-			return result(kvtierv1.Verdict_VERDICT_PART_MISSING, "dropped by %s at %s because some parts were not committed in time", x.removedOn[i], when)
+			return result(
+				kvtierv1.Verdict_VERDICT_PART_MISSING,
+				"dropped by %s at %s because some parts were not committed in time",
+				x.removedOn[i],
+				when,
+			)
 		default:
 			return result(kvtierv1.Verdict_VERDICT_EVICTED, "evicted by %s at %s", x.removedOn[i], when)
 		}
 	}
+
 	if other := x.others[i]; other != nil {
 		if other.Tenant != x.ns.Tenant {
-			return result(kvtierv1.Verdict_VERDICT_OTHER_TENANT, "stored only for tenant %s; tenants do not share blocks", other.Tenant)
+			return result(
+				kvtierv1.Verdict_VERDICT_OTHER_TENANT,
+				"stored only for tenant %s; tenants do not share blocks",
+				other.Tenant,
+			)
 		}
+
 		differs := paging.DiffLayouts(&x.ns.Layout, &other.Layout)
 		if differs == "" {
 			differs = "the cache salt"
 		}
-		return result(kvtierv1.Verdict_VERDICT_LAYOUT_DIFFERS, "stored in namespace %s, which differs: %s", other.ID().Short(), differs)
+
+		return result(
+			kvtierv1.Verdict_VERDICT_LAYOUT_DIFFERS,
+			"stored in namespace %s, which differs: %s",
+			other.ID().Short(),
+			differs,
+		)
 	}
+
 	if x.complete {
-		return result(kvtierv1.Verdict_VERDICT_NEVER_STORED, "not stored on any node since %s", x.since.UTC().Format(time.RFC3339))
+		return result(
+			kvtierv1.Verdict_VERDICT_NEVER_STORED,
+			"not stored on any node since %s",
+			x.since.UTC().Format(time.RFC3339),
+		)
 	}
 	if x.unresponsive != "" {
-		return result(kvtierv1.Verdict_VERDICT_UNKNOWN, "not on any responding node; no history available from %s", x.unresponsive)
+		return result(
+			kvtierv1.Verdict_VERDICT_UNKNOWN,
+			"not on any responding node; no history available from %s",
+			x.unresponsive,
+		)
 	}
 	return result(kvtierv1.Verdict_VERDICT_UNKNOWN, "not on any node; the removal history is incomplete")
 }

@@ -8,13 +8,12 @@ import (
 	"sync"
 	"time"
 
-	dirstate "github.com/kvtier/kvtier/server/directory/state"
-
-	"github.com/kvtier/kvtier/server/locate"
 	"google.golang.org/protobuf/types/known/durationpb"
 	"google.golang.org/protobuf/types/known/timestamppb"
 
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	dirstate "github.com/kvtier/kvtier/server/directory/state"
+	"github.com/kvtier/kvtier/server/locate"
 	"github.com/kvtier/kvtier/server/placement"
 	"github.com/kvtier/kvtier/server/transport"
 )
@@ -24,29 +23,47 @@ func (s *Service) clusterStatus() *kvtierv1.ClusterStatus {
 	if s.Cluster == nil {
 		return nil
 	}
+
 	d := s.Cluster.Directory()
-	st, claims, self := d.Status(), s.Cluster.Claims(), s.Locator.Self()
+	st := d.Status()
+	claims := s.Cluster.Claims()
+	self := s.Locator.Self()
 	out := &kvtierv1.ClusterStatus{
-		Cluster: s.Cluster.ID(), Name: self.Name, Role: st.Role, Voter: st.Voter, Voters: uint32(st.Voters), Replicas: uint32(st.Replicas),
-		Applied: st.Applied, Behind: st.Behind, Stalled: st.Stalled,
-		PendingClaims: uint64(claims.Pending), RefusedClaimBatches: uint64(claims.Full), PeerAddress: s.Cluster.PeerAddress(),
-		UnclaimedBlocks: uint64(s.Cluster.Unclaimed()),
+		Cluster:             s.Cluster.ID(),
+		Name:                self.Name,
+		Role:                st.Role,
+		Voter:               st.Voter,
+		Voters:              uint32(st.Voters),
+		Replicas:            uint32(st.Replicas),
+		Applied:             st.Applied,
+		Behind:              st.Behind,
+		Stalled:             st.Stalled,
+		PendingClaims:       uint64(claims.Pending),
+		RefusedClaimBatches: uint64(claims.Full),
+		PeerAddress:         s.Cluster.PeerAddress(),
+		UnclaimedBlocks:     uint64(s.Cluster.Unclaimed()),
 	}
+
 	if st.HasLeader {
 		out.Leader = st.Leader[:]
 	}
+
 	for _, m := range s.Cluster.Members().View().Nodes {
 		if m.Seen {
 			out.NodesSeen++
 		}
 	}
+
 	for _, p := range s.Cluster.Pages().Peers() {
 		if p.Out {
 			out.PeersOut++
 		}
 	}
+
 	d.Read(func(state *dirstate.State) {
-		out.Claims, out.MaxClaims, out.Nodes = uint64(state.Claims()), uint64(state.MaxClaims()), uint32(len(state.Nodes()))
+		out.Claims = uint64(state.Claims())
+		out.MaxClaims = uint64(state.MaxClaims())
+		out.Nodes = uint32(len(state.Nodes()))
 	})
 	return out
 }
@@ -55,10 +72,19 @@ func (s *Service) clusterStatus() *kvtierv1.ClusterStatus {
 func (s *Service) ListNodes(ctx context.Context, _ *kvtierv1.ListNodesRequest) (*kvtierv1.ListNodesResponse, error) {
 	if s.Cluster == nil {
 		self := s.Locator.Self()
-		x := &kvtierv1.NodeStatus{Node: self.ID[:], Name: self.Name, Incarnation: s.Identity.Incarnation, State: "up", Seen: true, Reachable: true, Self: true}
+		x := &kvtierv1.NodeStatus{
+			Node:        self.ID[:],
+			Name:        self.Name,
+			Incarnation: s.Identity.Incarnation,
+			State:       "up",
+			Seen:        true,
+			Reachable:   true,
+			Self:        true,
+		}
 		s.FillUsage(x)
 		return &kvtierv1.ListNodesResponse{Nodes: []*kvtierv1.NodeStatus{x}}, nil
 	}
+
 	// Membership comes from the local replica, usage from each node itself.
 	nodes := s.knownNodes()
 	s.collectUsage(ctx, nodes)
@@ -76,11 +102,18 @@ func (s *Service) knownNodes() map[placement.NodeID]*kvtierv1.NodeStatus {
 	d.Read(func(state *dirstate.State) {
 		for _, x := range state.Nodes() {
 			out[x.ID] = &kvtierv1.NodeStatus{
-				Node: x.ID[:], Name: x.Name, Incarnation: uint64(x.Incarnation), State: dirstate.NodeStateName(x.State), Since: timestamppb.New(time.UnixMilli(x.SinceMillis)),
-				PeerAddress: x.PeerAddress, RpcAddress: x.RPCAddress, Claims: uint64(x.Claims),
+				Node:        x.ID[:],
+				Name:        x.Name,
+				Incarnation: uint64(x.Incarnation),
+				State:       dirstate.NodeStateName(x.State),
+				Since:       timestamppb.New(time.UnixMilli(x.SinceMillis)),
+				PeerAddress: x.PeerAddress,
+				RpcAddress:  x.RPCAddress,
+				Claims:      uint64(x.Claims),
 			}
 		}
 	})
+
 	for _, m := range s.Cluster.Members().View().Nodes {
 		x := out[m.ID]
 		if x == nil {
@@ -89,13 +122,16 @@ func (s *Service) knownNodes() map[placement.NodeID]*kvtierv1.NodeStatus {
 		}
 		x.Seen = m.Seen
 		if m.Seen {
-			x.PeerAddress, x.RpcAddress = m.PeerAddress, m.RPCAddress
+			x.PeerAddress = m.PeerAddress
+			x.RpcAddress = m.RPCAddress
 		}
 	}
+
 	peers := map[placement.NodeID]transport.PeerState{}
 	for _, p := range s.Cluster.Pages().Peers() {
 		peers[p.Node] = p
 	}
+
 	leader, hasLeader := d.Leader()
 	for id, x := range out {
 		x.Self = id == s.Identity.Node
@@ -114,8 +150,12 @@ func (s *Service) FillUsage(x *kvtierv1.NodeStatus) {
 	x.Tiers = s.tierStatus(&m)
 	_, x.Problems = s.Monitor.Health()
 	x.Traffic = &kvtierv1.NodeTraffic{
-		Attachments: uint32(m.Attachments), Leases: uint64(m.Leases), Fetches: uint64(m.Hierarchy.Fetches),
-		RequestedBlocks: uint64(m.Hierarchy.RequestedBlocks), MissedBlocks: uint64(m.Hierarchy.MissedBlocks), RemoteBytes: uint64(m.Hierarchy.RemoteBytes),
+		Attachments:     uint32(m.Attachments),
+		Leases:          uint64(m.Leases),
+		Fetches:         uint64(m.Hierarchy.Fetches),
+		RequestedBlocks: uint64(m.Hierarchy.RequestedBlocks),
+		MissedBlocks:    uint64(m.Hierarchy.MissedBlocks),
+		RemoteBytes:     uint64(m.Hierarchy.RemoteBytes),
 	}
 }
 
@@ -123,6 +163,7 @@ func (s *Service) FillUsage(x *kvtierv1.NodeStatus) {
 func (s *Service) collectUsage(ctx context.Context, nodes map[placement.NodeID]*kvtierv1.NodeStatus) {
 	ctx, cancel := context.WithTimeout(ctx, locate.PeerTimeout)
 	defer cancel()
+
 	var wg sync.WaitGroup
 	for id, x := range nodes {
 		if x.GetSelf() {
@@ -131,9 +172,12 @@ func (s *Service) collectUsage(ctx context.Context, nodes map[placement.NodeID]*
 		if x.GetSelf() || !x.GetSeen() {
 			continue
 		}
+
 		wg.Go(func() {
 			if a, err := s.Cluster.Peer(id).GetNodeStatus(ctx, &kvtierv1.GetNodeStatusRequest{}); err == nil {
-				x.Tiers, x.Traffic, x.Problems = a.GetTiers(), a.GetTraffic(), a.GetProblems()
+				x.Tiers = a.GetTiers()
+				x.Traffic = a.GetTraffic()
+				x.Problems = a.GetProblems()
 			}
 		})
 	}

@@ -5,12 +5,11 @@ import (
 	"fmt"
 	"time"
 
-	dirstate "github.com/kvtier/kvtier/server/directory/state"
-
 	"google.golang.org/protobuf/proto"
 
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	dirstate "github.com/kvtier/kvtier/server/directory/state"
 	"github.com/kvtier/kvtier/server/plans"
 )
 
@@ -35,23 +34,31 @@ func (s *Service) DrainNode(m *kvtierv1.DrainNodeRequest, stream kvtierv1.AdminS
 	})
 }
 
-func (s *Service) drain(ctx context.Context, m *kvtierv1.DrainNodeRequest, stream kvtierv1.AdminService_DrainNodeServer) error {
+func (s *Service) drain(
+	ctx context.Context,
+	m *kvtierv1.DrainNodeRequest,
+	stream kvtierv1.AdminService_DrainNodeServer,
+) error {
 	r, err := s.planRunner()
 	if err != nil {
 		return err
 	}
+
 	node, err := s.Sessions.FindNode(m.GetNode())
 	if err != nil {
 		return err
 	}
+
 	p, err := r.ProposeDrain(ctx, node, m.GetOptions())
 	if err != nil {
 		return err
 	}
+
 	proposal := &kvtierv1.DrainNodeResponse{Message: &kvtierv1.DrainNodeResponse_Proposal{Proposal: p}}
 	if err := stream.Send(proposal); err != nil || m.GetDryRun() {
 		return err
 	}
+
 	id, err := r.Drain(ctx, node, p, m.GetOptions(), s.Accounts.CallerName(ctx))
 	if err != nil {
 		return err
@@ -60,9 +67,15 @@ func (s *Service) drain(ctx context.Context, m *kvtierv1.DrainNodeRequest, strea
 }
 
 // streamPlanStatus sends a plan's status until it finishes.
-func streamPlanStatus(ctx context.Context, r *plans.Runner, id []byte, stream kvtierv1.AdminService_DrainNodeServer) error {
+func streamPlanStatus(
+	ctx context.Context,
+	r *plans.Runner,
+	id []byte,
+	stream kvtierv1.AdminService_DrainNodeServer,
+) error {
 	tick := time.NewTicker(planPollInterval)
 	defer tick.Stop()
+
 	var last time.Time
 	var before *kvtierv1.PlanStatus
 	for {
@@ -70,14 +83,17 @@ func streamPlanStatus(ctx context.Context, r *plans.Runner, id []byte, stream kv
 		if err != nil {
 			return err
 		}
+
 		ended := dirstate.PlanEnded(st.GetRecord())
 		if ended || time.Since(last) >= planReportInterval || !proto.Equal(st, before) {
-			last, before = time.Now(), st
+			last = time.Now()
+			before = st
 			update := &kvtierv1.DrainNodeResponse{Message: &kvtierv1.DrainNodeResponse_Status{Status: st}}
 			if err := stream.Send(update); err != nil || ended {
 				return err
 			}
 		}
+
 		select {
 		case <-tick.C:
 		case <-ctx.Done():
@@ -87,15 +103,20 @@ func streamPlanStatus(ctx context.Context, r *plans.Runner, id []byte, stream kv
 }
 
 // UndrainNode returns a draining or drained node to service.
-func (s *Service) UndrainNode(ctx context.Context, m *kvtierv1.UndrainNodeRequest) (*kvtierv1.UndrainNodeResponse, error) {
+func (s *Service) UndrainNode(
+	ctx context.Context,
+	m *kvtierv1.UndrainNodeRequest,
+) (*kvtierv1.UndrainNodeResponse, error) {
 	r, err := s.planRunner()
 	if err != nil {
 		return nil, err
 	}
+
 	node, err := s.Sessions.FindNode(m.GetNode())
 	if err != nil {
 		return nil, err
 	}
+
 	out := &kvtierv1.UndrainNodeResponse{Node: node[:], Name: node.Short()}
 	s.Cluster.Directory().Read(func(st *dirstate.State) {
 		if n, ok := st.Node(node); ok && n.Name != "" {
@@ -106,7 +127,10 @@ func (s *Service) UndrainNode(ctx context.Context, m *kvtierv1.UndrainNodeReques
 }
 
 // PlanRebalance proposes session migrations without starting them.
-func (s *Service) PlanRebalance(ctx context.Context, m *kvtierv1.PlanRebalanceRequest) (*kvtierv1.PlanRebalanceResponse, error) {
+func (s *Service) PlanRebalance(
+	ctx context.Context,
+	m *kvtierv1.PlanRebalanceRequest,
+) (*kvtierv1.PlanRebalanceResponse, error) {
 	r, err := s.planRunner()
 	if err != nil {
 		return nil, err
@@ -175,6 +199,7 @@ func (s *Service) ListAudit(_ context.Context, m *kvtierv1.ListAuditRequest) (*k
 	if err != nil {
 		return nil, err
 	}
+
 	limit := int(m.GetLimit())
 	if limit == 0 {
 		limit = defaultAuditPage
@@ -182,6 +207,7 @@ func (s *Service) ListAudit(_ context.Context, m *kvtierv1.ListAuditRequest) (*k
 	if limit > maxAuditPage {
 		return nil, fmt.Errorf("limit is %d, at most %d: %w", limit, maxAuditPage, paging.ErrInvalid)
 	}
+
 	var since time.Time
 	if m.GetSince() != nil {
 		since = m.GetSince().AsTime()

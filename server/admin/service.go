@@ -6,7 +6,11 @@ import (
 	"fmt"
 	"strings"
 
+	"google.golang.org/protobuf/types/known/durationpb"
+	"google.golang.org/protobuf/types/known/timestamppb"
+
 	"github.com/kvtier/kvtier/paging"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/attach"
 	"github.com/kvtier/kvtier/server/auth"
 	"github.com/kvtier/kvtier/server/cluster"
@@ -16,10 +20,6 @@ import (
 	"github.com/kvtier/kvtier/server/metrics"
 	"github.com/kvtier/kvtier/server/plans"
 	"github.com/kvtier/kvtier/server/sessions"
-	"google.golang.org/protobuf/types/known/durationpb"
-	"google.golang.org/protobuf/types/known/timestamppb"
-
-	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/tier"
 )
 
@@ -59,6 +59,7 @@ func (s *Service) GetStatus(context.Context, *kvtierv1.GetStatusRequest) (*kvtie
 		Tiers:           s.tierStatus(&m),
 		Cluster:         s.clusterStatus(),
 	}
+
 	out.State, out.Problems = s.Monitor.Health()
 	for _, f := range s.Config.Fields() {
 		out.Config = append(out.Config, &kvtierv1.ConfigValue{Name: f.Name, Value: f.Value, Origin: f.Origin})
@@ -73,7 +74,10 @@ func (s *Service) ListTiers(context.Context, *kvtierv1.ListTiersRequest) (*kvtie
 }
 
 // ListAttachments lists attached and quarantined engines, oldest first.
-func (s *Service) ListAttachments(context.Context, *kvtierv1.ListAttachmentsRequest) (*kvtierv1.ListAttachmentsResponse, error) {
+func (s *Service) ListAttachments(
+	context.Context,
+	*kvtierv1.ListAttachmentsRequest,
+) (*kvtierv1.ListAttachmentsResponse, error) {
 	return &kvtierv1.ListAttachmentsResponse{Attachments: s.Attachments.List()}, nil
 }
 
@@ -99,24 +103,29 @@ func (s *Service) ListBlocks(_ context.Context, m *kvtierv1.ListBlocksRequest) (
 		ns := paging.NamespaceID(b)
 		q.Namespace = &ns
 	}
+
 	if q.Limit == 0 {
 		q.Limit = defaultBlockPage
 	}
 	if q.Limit > maxBlockPage {
 		return nil, invalid("page_size is %d, at most %d", q.Limit, maxBlockPage)
 	}
+
 	var err error
 	if q.After, err = parsePageToken(m.GetPageToken()); err != nil {
 		return nil, err
 	}
+
 	blocks, err := s.Hierarchy.Blocks(q)
 	if err != nil {
 		return nil, err
 	}
+
 	out := &kvtierv1.ListBlocksResponse{}
 	for i := range blocks {
 		out.Blocks = append(out.Blocks, encodeBlock(&blocks[i]))
 	}
+
 	if len(blocks) == q.Limit {
 		last := blocks[len(blocks)-1].ID
 		out.NextPageToken = last.Namespace.String() + last.Hash.String()
@@ -137,13 +146,23 @@ func parsePageToken(token string) (*paging.BlockID, error) {
 
 func encodeBlock(b *tier.BlockInfo) *kvtierv1.BlockInfo {
 	out := &kvtierv1.BlockInfo{
-		NamespaceId: b.ID.Namespace[:], Name: b.ID.Hash[:], Tenant: b.Tenant, Model: b.Model,
-		Parts: uint64(b.RAM | b.Disk | b.Device), Bytes: uint64(b.Bytes), Position: uint32(b.Position), Hits: uint32(b.Hits),
-		Priority: uint32(b.Priority), Leases: uint32(b.Leases), Idle: durationpb.New(b.Idle),
+		NamespaceId: b.ID.Namespace[:],
+		Name:        b.ID.Hash[:],
+		Tenant:      b.Tenant,
+		Model:       b.Model,
+		Parts:       uint64(b.RAM | b.Disk | b.Device),
+		Bytes:       uint64(b.Bytes),
+		Position:    uint32(b.Position),
+		Hits:        uint32(b.Hits),
+		Priority:    uint32(b.Priority),
+		Leases:      uint32(b.Leases),
+		Idle:        durationpb.New(b.Idle),
 	}
+
 	if b.Retained > 0 {
 		out.RetentionLeft = durationpb.New(b.Retained)
 	}
+
 	for _, k := range b.Tiers() {
 		out.Tiers = append(out.Tiers, kvtierv1.Tier(k))
 	}
@@ -156,10 +175,12 @@ func (s *Service) GetBlock(ctx context.Context, m *kvtierv1.GetBlockRequest) (*k
 	if err != nil {
 		return nil, err
 	}
+
 	info, pages, err := s.Hierarchy.Block(ctx, id, m.GetVerify())
 	if err != nil {
 		return nil, err
 	}
+
 	out := &kvtierv1.GetBlockResponse{Block: encodeBlock(&info)}
 	for _, p := range pages {
 		out.Pages = append(out.Pages, &kvtierv1.PageInfo{
@@ -178,32 +199,43 @@ func (s *Service) findBlock(ref string) (paging.BlockID, error) {
 		if err != nil {
 			return paging.BlockID{}, err
 		}
-		q.Namespace, ref = &id, rest
+		q.Namespace = &id
+		ref = rest
 	}
+
 	if len(ref) < minPrefixDigits || len(ref) > 64 {
 		return paging.BlockID{}, invalid("block hash has %d hex digits, want %d to 64", len(ref), minPrefixDigits)
 	}
+
 	// Query by whole bytes, then filter on a trailing odd digit.
 	prefix, err := hex.DecodeString(ref[:len(ref)&^1])
 	if err != nil {
 		return paging.BlockID{}, invalid("block hash %q is not hexadecimal", ref)
 	}
+
 	q.Prefix = prefix
 	blocks, err := s.Hierarchy.Blocks(q)
 	if err != nil {
 		return paging.BlockID{}, err
 	}
+
 	found := blocks[:0]
 	for _, b := range blocks {
 		if strings.HasPrefix(b.ID.Hash.String(), strings.ToLower(ref)) {
 			found = append(found, b)
 		}
 	}
+
 	switch {
 	case len(found) == 0:
 		return paging.BlockID{}, fmt.Errorf("no block hash starts with %s: %w", ref, paging.ErrNotFound)
 	case len(found) > 1:
-		return paging.BlockID{}, ambiguousPrefix(ref, "blocks", found, func(b tier.BlockInfo) string { return b.ID.Namespace.String()[:16] + "/" + b.ID.Hash.String()[:16] })
+		return paging.BlockID{}, ambiguousPrefix(
+			ref,
+			"blocks",
+			found,
+			func(b tier.BlockInfo) string { return b.ID.Namespace.String()[:16] + "/" + b.ID.Hash.String()[:16] },
+		)
 	}
 	return found[0].ID, nil
 }
@@ -227,24 +259,36 @@ func ambiguousPrefix[T any](prefix, what string, found []T, name func(T) string)
 func (s *Service) tierStatus(m *metrics.Snapshot) []*kvtierv1.TierStatus {
 	h := &m.Hierarchy
 	ram := usageStatus(kvtierv1.Tier_TIER_RAM, &m.RAM)
-	ram.LeasedBytes, ram.HitBlocks, ram.EvictedBlocks = uint64(h.LeasedBytes), uint64(h.RAMHitBlocks), uint64(h.EvictedBlocks)
+	ram.LeasedBytes = uint64(h.LeasedBytes)
+	ram.HitBlocks = uint64(h.RAMHitBlocks)
+	ram.EvictedBlocks = uint64(h.EvictedBlocks)
 	ram.InFlightBytes += uint64(m.StagingBytes)
-	ram.Blocks, ram.Policy, ram.Queue = uint64(h.RAMBlocks), h.RAMPolicy, uint64(h.LoadQueuePages)
+	ram.Blocks = uint64(h.RAMBlocks)
+	ram.Policy = h.RAMPolicy
+	ram.Queue = uint64(h.LoadQueuePages)
 	var all []*kvtierv1.TierStatus
 	if m.HBM != nil {
 		hbm := usageStatus(kvtierv1.Tier_TIER_HBM, m.HBM)
 		hbm.Device = s.Monitor.HBM.Pool().Driver
-		hbm.HitBlocks, hbm.EvictedBlocks = uint64(h.DeviceHitBlocks), uint64(h.DeviceEvictedBlocks)
-		hbm.Blocks, hbm.Policy, hbm.Queue = uint64(h.DeviceBlocks), h.RAMPolicy, uint64(h.DeviceQueuePages)
+		hbm.HitBlocks = uint64(h.DeviceHitBlocks)
+		hbm.EvictedBlocks = uint64(h.DeviceEvictedBlocks)
+		hbm.Blocks = uint64(h.DeviceBlocks)
+		hbm.Policy = h.RAMPolicy
+		hbm.Queue = uint64(h.DeviceQueuePages)
 		all = append(all, hbm)
 	}
+
 	all = append(all, ram)
 	if m.NVMe == nil {
 		return all
 	}
+
 	nvme := usageStatus(kvtierv1.Tier_TIER_NVME, m.NVMe)
-	nvme.HitBlocks, nvme.EvictedBlocks = uint64(h.DiskHitBlocks), uint64(h.DiskEvictedBlocks)
-	nvme.Blocks, nvme.Policy, nvme.Queue = uint64(h.DiskBlocks), h.DiskPolicy, uint64(h.WritebackQueueBlocks)
+	nvme.HitBlocks = uint64(h.DiskHitBlocks)
+	nvme.EvictedBlocks = uint64(h.DiskEvictedBlocks)
+	nvme.Blocks = uint64(h.DiskBlocks)
+	nvme.Policy = h.DiskPolicy
+	nvme.Queue = uint64(h.WritebackQueueBlocks)
 	nvme.CorruptPages = uint64(h.CorruptPages + h.IdentityPages)
 	nvme.IoErrors = uint64(h.LoadErrors + h.StoreErrors)
 	return append(all, nvme)
@@ -252,10 +296,18 @@ func (s *Service) tierStatus(m *metrics.Snapshot) []*kvtierv1.TierStatus {
 
 func usageStatus(kind kvtierv1.Tier, u *tier.Usage) *kvtierv1.TierStatus {
 	out := &kvtierv1.TierStatus{
-		Tier: kind, State: u.State.String(), Problem: u.Reason, BudgetBytes: uint64(u.BudgetBytes), CapacityBytes: uint64(u.HeldBytes),
-		PageBytes: uint64(u.PageBytes), InFlightBytes: uint64(u.InFlightBytes), Pages: uint64(u.Pages),
-		FreeBytes: uint64(max(0, u.HeldBytes-u.PageBytes-u.InFlightBytes)), Loaded: 1,
+		Tier:          kind,
+		State:         u.State.String(),
+		Problem:       u.Reason,
+		BudgetBytes:   uint64(u.BudgetBytes),
+		CapacityBytes: uint64(u.HeldBytes),
+		PageBytes:     uint64(u.PageBytes),
+		InFlightBytes: uint64(u.InFlightBytes),
+		Pages:         uint64(u.Pages),
+		FreeBytes:     uint64(max(0, u.HeldBytes-u.PageBytes-u.InFlightBytes)),
+		Loaded:        1,
 	}
+
 	if u.State == tier.Ready && u.Growing {
 		out.State = "growing"
 	}

@@ -6,11 +6,10 @@ import (
 	"fmt"
 	"time"
 
-	dirstate "github.com/kvtier/kvtier/server/directory/state"
-
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/directory"
+	dirstate "github.com/kvtier/kvtier/server/directory/state"
 )
 
 // snapshotChunkBytes is the payload size of one snapshot message.
@@ -48,6 +47,7 @@ func (s *Service) RestoreSnapshot(stream kvtierv1.AdminService_RestoreSnapshotSe
 	if s.Cluster == nil {
 		return errStandalone
 	}
+
 	d := s.Cluster.Directory()
 	awaitLeader(stream.Context(), d)
 	err := d.RestoreSnapshot(stream.Context(), &snapshotReader{stream: stream})
@@ -58,12 +58,21 @@ func (s *Service) RestoreSnapshot(stream kvtierv1.AdminService_RestoreSnapshotSe
 	if err != nil {
 		return err
 	}
-	if err := d.Audit(stream.Context(), s.Accounts.CallerName(stream.Context()), "directory restored", s.Config.Name, "from a saved snapshot"); err != nil {
+
+	if err := d.Audit(
+		stream.Context(),
+		s.Accounts.CallerName(stream.Context()),
+		"directory restored",
+		s.Config.Name,
+		"from a saved snapshot",
+	); err != nil {
 		return fmt.Errorf("the directory was restored, but writing the audit record failed: %w", err)
 	}
+
 	out := &kvtierv1.RestoreSnapshotResponse{}
 	d.Read(func(state *dirstate.State) {
-		out.Nodes, out.Claims = uint32(len(state.Nodes())), uint64(state.Claims())
+		out.Nodes = uint32(len(state.Nodes()))
+		out.Claims = uint64(state.Claims())
 	})
 	return stream.SendAndClose(out)
 }
@@ -78,8 +87,10 @@ const (
 func awaitLeader(ctx context.Context, d *directory.Directory) {
 	ctx, cancel := context.WithTimeout(ctx, leaderTimeout)
 	defer cancel()
+
 	tick := time.NewTicker(leaderPollInterval)
 	defer tick.Stop()
+
 	for {
 		if _, hasLeader := d.Leader(); hasLeader {
 			return

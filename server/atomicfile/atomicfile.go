@@ -19,6 +19,7 @@ func Write(path string, replace bool, fill func(*os.File) error) error {
 		return err
 	}
 	defer func() { _ = f.Cleanup() }()
+
 	if err := fill(f.File); err != nil {
 		return err
 	}

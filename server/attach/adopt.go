@@ -71,10 +71,12 @@ func (g *group) partsByRankLocked(l *paging.Layout, parts paging.PartSet) map[ui
 // markAdopted records that ranks have adopted parts. An empty list means all ranks.
 func (d *groupFetch) markAdopted(parts paging.PartSet, ranks []uint32) {
 	clearParts := func(rank uint32) {
-		if d.pending[rank] &^= parts; d.pending[rank] == 0 {
+		d.pending[rank] &^= parts
+		if d.pending[rank] == 0 {
 			delete(d.pending, rank)
 		}
 	}
+
 	if _, unranked := d.pending[anyRank]; unranked {
 		clearParts(anyRank)
 		return
@@ -85,6 +87,7 @@ func (d *groupFetch) markAdopted(parts paging.PartSet, ranks []uint32) {
 		}
 		return
 	}
+
 	for rank := range d.pending {
 		clearParts(rank)
 	}
@@ -95,20 +98,32 @@ func (g *group) registerFetch(fetch *groupFetch, parts paging.PartSet) (ID, erro
 	token := randomID()
 	g.mu.Lock()
 	defer g.mu.Unlock()
+
 	switch {
 	case g.fetches == nil:
 		return ID{}, fmt.Errorf("the group has ended: %w", paging.ErrUnknownAttachment)
 	case len(g.fetches) >= maxAdoptTokens:
-		return ID{}, fmt.Errorf("group has reached the limit of %d adopt tokens; adopt or release some: %w", maxAdoptTokens, paging.ErrUnavailable)
+		return ID{}, fmt.Errorf(
+			"group has reached the limit of %d adopt tokens; adopt or release some: %w",
+			maxAdoptTokens,
+			paging.ErrUnavailable,
+		)
 	}
+
 	fetch.pending = g.partsByRankLocked(fetch.layout, parts)
 	fetch.pages = len(fetch.pins.Slots) + len(fetch.pending)
 	if g.pages+fetch.pages > maxLeasedPages {
-		return ID{}, fmt.Errorf("group's adopt tokens would exceed the limit of %d pages; adopt or release some: %w", maxLeasedPages, paging.ErrUnavailable)
+		return ID{}, fmt.Errorf(
+			"group's adopt tokens would exceed the limit of %d pages; adopt or release some: %w",
+			maxLeasedPages,
+			paging.ErrUnavailable,
+		)
 	}
+
 	if err := g.quota.acquire(fetch.pages); err != nil {
 		return ID{}, err
 	}
+
 	g.pages += fetch.pages
 	g.fetches[token] = fetch
 	return token, nil
@@ -138,6 +153,7 @@ func (g *group) markAdopted(token ID, parts paging.PartSet, ranks []uint32) {
 		}
 	}
 	g.mu.Unlock()
+
 	if ok {
 		fetch.pins.Release()
 	}
@@ -174,6 +190,7 @@ func (g *group) expireTokens(now time.Time) (ended int) {
 		}
 	}
 	g.mu.Unlock()
+
 	for _, fetch := range old {
 		fetch.pins.Release()
 	}
@@ -187,6 +204,7 @@ func appendColumns(dst []byte, slots []paging.Slot, all, parts paging.PartSet) (
 	if columns == 0 {
 		return dst, 0
 	}
+
 	for row := 0; row < len(slots); row += columns {
 		for column, part := range all.All() {
 			if parts.Has(part) {

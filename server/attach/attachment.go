@@ -135,8 +135,11 @@ func (a *Attachment) Detach() {
 	if a.err == nil {
 		a.err = errDetached
 	}
-	reservations, namespaces := a.reservations, a.namespaces
-	a.reservations, a.namespaces = nil, nil
+
+	reservations := a.reservations
+	namespaces := a.namespaces
+	a.reservations = nil
+	a.namespaces = nil
 	for _, rsv := range reservations {
 		rsv.leaveRegion()
 	}
@@ -147,6 +150,7 @@ func (a *Attachment) Detach() {
 	for _, rsv := range reservations {
 		rsv.space.Abort()
 	}
+
 	a.mgr.hier.KeepNamespaces(-1, namespaces...)
 	if a.group != nil {
 		a.mgr.groups.leave(a.group, a.ranks)
@@ -164,6 +168,7 @@ func (a *Attachment) maybeFree() {
 		a.mu.Unlock()
 		return
 	}
+
 	a.state = gone
 	leased := a.leases.removeAll()
 	unregistered := a.regions.takePending()
@@ -223,6 +228,7 @@ func (a *Attachment) sweep(now time.Time) {
 	if len(overdue) > 0 && a.state == attached {
 		a.outbox.addRevocations(overdue, a.leases.allOverdue)
 	}
+
 	var expired []*reservation
 	for _, t := range a.reservations {
 		if !t.expired && !now.Before(t.deadline) {
@@ -245,7 +251,11 @@ func (a *Attachment) sweep(now time.Time) {
 // AddNamespace prepares the attachment for a newly registered namespace. It protects the namespace
 // from expiry, because a standby engine can be idle for days, and grows staging to fit its pages.
 // It returns the new staging extent and the total staging size, or zeros if staging did not grow.
-func (a *Attachment) AddNamespace(ctx context.Context, id paging.NamespaceID, layout *paging.Layout) (paging.ExtentID, uint64, error) {
+func (a *Attachment) AddNamespace(
+	ctx context.Context,
+	id paging.NamespaceID,
+	layout *paging.Layout,
+) (paging.ExtentID, uint64, error) {
 	a.mu.Lock()
 	if a.state == attached && len(a.namespaces) < MaxKeptNamespaces && !slices.Contains(a.namespaces, id) {
 		a.namespaces = append(a.namespaces, id)

@@ -32,7 +32,12 @@ func TestRefusedAttachLeaksNoContext(t *testing.T) {
 	if _, err := n.groups.join(groupKey{"t", "g"}, []byte("right"), nil); err != nil {
 		t.Fatal(err)
 	}
-	_, _, err := n.Attach(t.Context(), auth.Caller{Tenant: "t"}, &kvtierv1.Hello{GroupId: "g", GroupSecret: []byte("wrong")})
+
+	_, _, err := n.Attach(
+		t.Context(),
+		auth.Caller{Tenant: "t"},
+		&kvtierv1.Hello{GroupId: "g", GroupSecret: []byte("wrong")},
+	)
 	if !errors.Is(err, paging.ErrDenied) || ctx.waiting != 0 {
 		t.Errorf("Attach = %v with %d leaked contexts, want ErrDenied and 0", err, ctx.waiting)
 	}
@@ -53,20 +58,26 @@ func TestStagingCloseExcludesDescriptorSends(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	a, gone := &Attachment{}, false
-	a.mgr = &Manager{memory: memoryPool{stagingLimiter: auth.NewAccounts(nil, 0).NewLimiter(0), ram: &observedRAM{onRelease: func() {
-		gone = true
-		if a.sendFDMu.TryLock() {
-			t.Error("staging was closed without holding sendFDMu")
-		}
-	}}}}
+	a.mgr = &Manager{
+		memory: memoryPool{stagingLimiter: auth.NewAccounts(nil, 0).NewLimiter(0), ram: &observedRAM{onRelease: func() {
+			gone = true
+			if a.sendFDMu.TryLock() {
+				t.Error("staging was closed without holding sendFDMu")
+			}
+		}}},
+	}
+
 	if err := a.staging.addExtent(stagingExtent{id: 1, mem: mem}); err != nil {
 		t.Fatal(err)
 	}
+
 	a.staging.commits = 1
 	if unused := a.staging.takeExtents(); unused != nil {
 		t.Fatal("staging was taken during a commit")
 	}
+
 	a.endCommit(ID{}, &reservation{open: 1}, nil)
 	if !gone {
 		t.Error("staging was not freed")
@@ -79,11 +90,13 @@ func TestFreedStagingIsEmpty(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	kept, err := syscall.Dup(mem.FD())
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer func() { _ = syscall.Close(kept) }()
+
 	mem.Bytes()[0] = 1
 	blocks := func() int64 {
 		var s syscall.Stat_t
@@ -92,9 +105,11 @@ func TestFreedStagingIsEmpty(t *testing.T) {
 		}
 		return s.Blocks
 	}
+
 	if blocks() == 0 {
 		t.Fatal("staging that was written to has no memory")
 	}
+
 	n := &memoryPool{stagingLimiter: auth.NewAccounts(nil, 0).NewLimiter(0), ram: &observedRAM{onRelease: func() {}}}
 	n.freeStaging([]stagingExtent{{id: 1, mem: mem}})
 	if got := blocks(); got != 0 {

@@ -28,6 +28,7 @@ func (p *memoryPool) newDeviceStaging(wanted uint64) (deviceStaging, error) {
 		if err != nil {
 			return deviceStaging{}, fmt.Errorf("allocate device staging: %w", err)
 		}
+
 		id := p.nextExtentID()
 		slots := paging.NewAllocator(paging.AllocatorConfig{})
 		if err := slots.AddExtent(id, 0, uint64(mem.Bytes())); err != nil {

@@ -24,12 +24,14 @@ func (a *Attachment) mappableExtents() []shm.Extent {
 func (a *Attachment) connectFD() (<-chan struct{}, error) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
+
 	switch {
 	case a.state != attached:
 		return nil, errDetached
 	case a.hasFDConnLocked():
 		return nil, fmt.Errorf("attachment already has an fd socket connection: %w", paging.ErrInvalid)
 	}
+
 	a.addMappers(1)
 	a.wakeSender = make(chan struct{}, 1)
 	a.wakeSender <- struct{}{}
@@ -72,13 +74,15 @@ const deviceIdlePollInterval = 10 * time.Millisecond
 func (a *Attachment) awaitDeviceIdle(conn *shm.FDConn) error {
 	a.endStream(errFDConnClosed)
 	for {
-		ctx, cancel := a.ctx, context.CancelFunc(func() {})
+		ctx := a.ctx
+		cancel := context.CancelFunc(func() {})
 		if !a.usesPool || conn.Finished() {
 			if a.fencedLeases() == 0 {
 				return nil
 			}
 			ctx, cancel = context.WithTimeout(ctx, deviceIdlePollInterval)
 		}
+
 		err := conn.AwaitProcess(ctx)
 		cancel()
 		switch {

@@ -49,6 +49,7 @@ func (s *fdServer) serve(l *shm.Listener, workers *sync.WaitGroup) {
 				return
 			}
 		}
+
 		tenant := s.accounts.TenantOfUID(uint32(conn.Peer().UID))
 		if s.handshakes.TryAcquire(tenant, 1) != nil {
 			s.refused.Add(1)
@@ -63,6 +64,7 @@ func (s *fdServer) serve(l *shm.Listener, workers *sync.WaitGroup) {
 // finished.
 func (s *fdServer) serveConn(conn *shm.FDConn, handshakeDone func()) {
 	defer s.closeConn(conn)
+
 	a, deliver, err := s.handshake(conn)
 	handshakeDone()
 	if err != nil {
@@ -71,17 +73,26 @@ func (s *fdServer) serveConn(conn *shm.FDConn, handshakeDone func()) {
 		return
 	}
 	defer s.conns.Release(a.caller.Tenant, 1)
+
 	if a.usesPool || a.fences.id != 0 {
 		if err := conn.WatchProcess(); err != nil {
-			s.log.Warn("cannot watch the engine process; its device is assumed idle once its fd socket closes", "attachment", a.id.Short(), "error", err)
+			s.log.Warn(
+				"cannot watch the engine process; its device is assumed idle once its fd socket closes",
+				"attachment",
+				a.id.Short(),
+				"error",
+				err,
+			)
 		}
 	}
+
 	ctx, cancel := context.WithCancel(a.ctx)
 	sent := make(chan struct{})
 	go func() {
 		defer close(sent)
 		s.sendExtentsLoop(ctx, a, conn, deliver)
 	}()
+
 	for {
 		// Keep waiting even after the attachment is gone: the process may still map the tenant's
 		// memory.
@@ -91,6 +102,7 @@ func (s *fdServer) serveConn(conn *shm.FDConn, handshakeDone func()) {
 			a.endStream(fmt.Errorf("fd socket: %w", err))
 			continue
 		}
+
 		cancel()
 		<-sent
 		if err == nil {
@@ -119,6 +131,7 @@ func (s *fdServer) handshake(conn *shm.FDConn) (*Attachment, <-chan struct{}, er
 	if err != nil {
 		return nil, nil, err
 	}
+
 	a, err := s.attachments.findForUID(ID(id), uint32(conn.Peer().UID))
 	if err != nil {
 		return nil, nil, err
@@ -126,6 +139,7 @@ func (s *fdServer) handshake(conn *shm.FDConn) (*Attachment, <-chan struct{}, er
 	if err := s.conns.TryAcquire(a.caller.Tenant, 1); err != nil {
 		return nil, nil, fmt.Errorf("too many fd socket connections: %w", err)
 	}
+
 	deliver, err := a.connectFD()
 	if err != nil {
 		s.conns.Release(a.caller.Tenant, 1)
@@ -158,23 +172,32 @@ type descriptorKey struct {
 }
 
 // sendNewExtents sends the descriptors not yet in have, then announces them on the Attach stream.
-func (s *fdServer) sendNewExtents(ctx context.Context, a *Attachment, conn *shm.FDConn, sent map[descriptorKey]bool) error {
+func (s *fdServer) sendNewExtents(
+	ctx context.Context,
+	a *Attachment,
+	conn *shm.FDConn,
+	sent map[descriptorKey]bool,
+) error {
 	ctx, cancel := context.WithTimeout(ctx, sendTimeout)
 	defer cancel()
+
 	a.sendFDMu.Lock()
 	defer a.sendFDMu.Unlock()
+
 	var unsent []shm.Extent
 	for _, e := range a.mappableExtents() {
 		if !sent[descriptorKey{e.ID, e.Kind}] {
 			unsent = append(unsent, e)
 		}
 	}
+
 	if len(unsent) == 0 {
 		return nil
 	}
 	if err := conn.SendExtents(ctx, unsent); err != nil {
 		return err
 	}
+
 	var added []*kvtierv1.Extent
 	for _, e := range unsent {
 		sent[descriptorKey{e.ID, e.Kind}] = true

@@ -55,15 +55,22 @@ func (f *fenceTable) extents() []shm.Extent {
 func (a *Attachment) acquireFences(all ...*Fence) (slots shm.Fences, err error) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
+
 	if a.state == gone {
 		return shm.Fences{}, errDetached
 	}
 	if a.fences.mem != nil {
 		slots = shm.FencesOf(a.fences.mem.Bytes())
 	}
+
 	for _, f := range all {
 		if f != nil && int(f.Slot) >= slots.Slots() {
-			return shm.Fences{}, fmt.Errorf("fence slot %d is out of range: the attachment has %d slots (attach with fences enabled): %w", f.Slot, slots.Slots(), paging.ErrInvalid)
+			return shm.Fences{}, fmt.Errorf(
+				"fence slot %d is out of range: the attachment has %d slots (attach with fences enabled): %w",
+				f.Slot,
+				slots.Slots(),
+				paging.ErrInvalid,
+			)
 		}
 	}
 	a.fences.users++
@@ -178,10 +185,16 @@ func (f *fencedCall) await(ctx context.Context) error {
 	if w == nil {
 		return nil
 	}
+
 	f.wait = nil
-	ctx, cancel := context.WithTimeoutCause(ctx, w.Timeout, fmt.Errorf("the engine did not signal it within %v", w.Timeout))
+	ctx, cancel := context.WithTimeoutCause(
+		ctx,
+		w.Timeout,
+		fmt.Errorf("the engine did not signal it within %v", w.Timeout),
+	)
 	defer cancel()
 	defer context.AfterFunc(f.a.ctx, cancel)() //nolint:contextcheck // also cancelled when the attachment is gone
+
 	err := f.slots.Await(ctx, int(w.Slot), w.Value)
 	if err != nil {
 		f.a.mgr.counters.fencesExpired.Add(1)
@@ -195,14 +208,18 @@ func (a *Attachment) ReleaseAfter(ids []uint64, f *Fence) error {
 		return err
 	}
 	defer a.releaseFences() // runs after mu is unlocked
+
 	a.mu.Lock()
 	defer a.mu.Unlock()
+
 	for _, id := range ids {
 		a.leases.releaseAfter(id, *f)
 	}
+
 	if a.fences.polling || len(a.leases.fenced) == 0 || a.state == gone {
 		return nil
 	}
+
 	// Start one poller per attachment. It holds its own reference to the slots.
 	a.fences.polling = true
 	a.fences.users++
@@ -217,6 +234,7 @@ func (a *Attachment) ReleaseAfter(ids []uint64, f *Fence) error {
 func (a *Attachment) pollFences() {
 	tick := time.NewTicker(fencePollInterval)
 	defer tick.Stop()
+
 	for {
 		a.mu.Lock()
 		slots := shm.FencesOf(a.fences.mem.Bytes())
@@ -224,14 +242,17 @@ func (a *Attachment) pollFences() {
 		a.fences.polling = len(a.leases.fenced) > 0
 		waiting := a.fences.polling
 		a.mu.Unlock()
+
 		for _, h := range ended {
 			if !h.Release() {
 				a.mgr.counters.leasesLost.Add(1)
 			}
 		}
+
 		if !waiting {
 			return
 		}
+
 		select {
 		case <-tick.C:
 		case <-a.ctx.Done():

@@ -6,10 +6,11 @@ import (
 	"fmt"
 	"time"
 
+	"google.golang.org/protobuf/types/known/durationpb"
+
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/tier"
-	"google.golang.org/protobuf/types/known/durationpb"
 )
 
 // FetchRequest asks for a lease on pages.
@@ -28,7 +29,8 @@ func (a *Attachment) TryFetch(r *FetchRequest, resp *kvtierv1.FetchResponse) (bo
 	if err != nil {
 		return false, err
 	}
-	req.Resident, req.NoWait = r.Timeout <= 0, r.Timeout > 0
+	req.Resident = r.Timeout <= 0
+	req.NoWait = r.Timeout > 0
 	pages, err := a.mgr.hier.Fetch(a.mgr.ctx, req)
 	if err != nil || pages == nil {
 		return false, err
@@ -57,10 +59,14 @@ func (a *Attachment) resolveFetch(r *FetchRequest) (req tier.FetchRequest, layou
 	}
 	if r.Target == paging.TierHBM && !a.usesPool {
 		if a.mgr.memory.hbm == nil {
-			return req, nil, fmt.Errorf("cannot fetch to the HBM tier: this node has none (see --hbm): %w", paging.ErrInvalid)
+			return req, nil, fmt.Errorf(
+				"cannot fetch to the HBM tier: this node has none (see --hbm): %w",
+				paging.ErrInvalid,
+			)
 		}
 		return req, nil, fmt.Errorf("cannot fetch to HBM: attach with device_pool: %w", paging.ErrInvalid)
 	}
+
 	if layout, err = a.resolveLayout(r.Namespace); err != nil {
 		return req, nil, err
 	}
@@ -78,6 +84,7 @@ func (a *Attachment) resolveFetch(r *FetchRequest) (req tier.FetchRequest, layou
 	if err := CheckPageCount(len(r.Hashes), req.Parts); err != nil {
 		return req, nil, err
 	}
+
 	if r.PrefixLease != 0 {
 		req.First, err = a.prefixLeaseEnd(r)
 	}
@@ -88,6 +95,7 @@ func (a *Attachment) resolveFetch(r *FetchRequest) (req tier.FetchRequest, layou
 func (a *Attachment) prefixLeaseEnd(r *FetchRequest) (int, error) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
+
 	l, ok := a.leases.held[r.PrefixLease]
 	switch {
 	case !ok:
@@ -95,13 +103,24 @@ func (a *Attachment) prefixLeaseEnd(r *FetchRequest) (int, error) {
 	case l.namespace != r.Namespace:
 		return 0, fmt.Errorf("prefix_lease %d belongs to another namespace: %w", r.PrefixLease, paging.ErrInvalid)
 	case r.First != 0 && r.First != l.endBlock:
-		return 0, fmt.Errorf("first_block is %d, but prefix_lease ends at %d: %w", r.First, l.endBlock, paging.ErrInvalid)
+		return 0, fmt.Errorf(
+			"first_block is %d, but prefix_lease ends at %d: %w",
+			r.First,
+			l.endBlock,
+			paging.ErrInvalid,
+		)
 	}
 	return l.endBlock, nil
 }
 
 // grantLease takes ownership of pages, leases them and overwrites every field of resp.
-func (a *Attachment) grantLease(r *FetchRequest, resolved *tier.FetchRequest, layout *paging.Layout, pages *tier.PinnedPages, resp *kvtierv1.FetchResponse) (err error) {
+func (a *Attachment) grantLease(
+	r *FetchRequest,
+	resolved *tier.FetchRequest,
+	layout *paging.Layout,
+	pages *tier.PinnedPages,
+	resp *kvtierv1.FetchResponse,
+) (err error) {
 	parts := cmp.Or(r.Parts, resolved.Parts)
 	resp.Parts = uint64(parts)
 	resp.UsableBlocks = uint32(pages.Usable)
@@ -143,6 +162,7 @@ func (a *Attachment) grantLease(r *FetchRequest, resolved *tier.FetchRequest, la
 	if resp.LeaseTtl == nil {
 		resp.LeaseTtl = new(durationpb.Duration)
 	}
+
 	resp.LeaseTtl.Seconds = int64(ttl / time.Second)
 	resp.LeaseTtl.Nanos = int32(ttl % time.Second)
 
@@ -150,6 +170,7 @@ func (a *Attachment) grantLease(r *FetchRequest, resolved *tier.FetchRequest, la
 	for i := range pages.Slots {
 		bytes += int64(pages.Slots[i].Bytes)
 	}
+
 	resp.LeaseId, err = a.addLease(pins, r.Namespace, resolved.First+pages.Usable, len(pages.Slots), bytes, ttl)
 	if err != nil && resp.AdoptToken != nil {
 		a.group.releaseToken(ID(resp.AdoptToken))
@@ -158,7 +179,13 @@ func (a *Attachment) grantLease(r *FetchRequest, resolved *tier.FetchRequest, la
 }
 
 // addLease takes ownership of pins and returns the new lease's ID. On error it releases them.
-func (a *Attachment) addLease(pins pinSet, ns paging.NamespaceID, blocks, pages int, bytes int64, ttl time.Duration) (uint64, error) {
+func (a *Attachment) addLease(
+	pins pinSet,
+	ns paging.NamespaceID,
+	blocks, pages int,
+	bytes int64,
+	ttl time.Duration,
+) (uint64, error) {
 	id := a.mgr.nextID()
 	l := &lease{pins: pins, namespace: ns, endBlock: blocks, pages: pages, bytes: bytes, deadline: time.Now().Add(ttl)}
 	err := errDetached
@@ -179,6 +206,7 @@ func (a *Attachment) Adopt(token ID, parts paging.PartSet) (*kvtierv1.AdoptRespo
 	if a.group == nil {
 		return nil, fmt.Errorf("adopt requires an attachment with a group: %w", paging.ErrInvalid)
 	}
+
 	fetch, pins, err := a.group.acquireFetch(token)
 	if err != nil {
 		return nil, err
@@ -187,18 +215,36 @@ func (a *Attachment) Adopt(token ID, parts paging.PartSet) (*kvtierv1.AdoptRespo
 		pins.Release()
 		return nil, err
 	}
+
 	if !pins.Parts.Contains(parts) {
 		pins.Release()
-		return nil, fmt.Errorf("the group fetch lacks this rank's parts because the rank attached later; fetch again: %w", paging.ErrNotFound)
+		return nil, fmt.Errorf(
+			"the group fetch lacks this rank's parts because the rank attached later; fetch again: %w",
+			paging.ErrNotFound,
+		)
 	}
+
 	slots, bytes := appendColumns(nil, pins.Slots, pins.Parts, parts)
-	id, err := a.addLease(pins, fetch.namespace, fetch.first+fetch.usable, len(slots)/paging.SlotBytes, bytes, a.mgr.cfg.LeaseTTL)
+	id, err := a.addLease(
+		pins,
+		fetch.namespace,
+		fetch.first+fetch.usable,
+		len(slots)/paging.SlotBytes,
+		bytes,
+		a.mgr.cfg.LeaseTTL,
+	)
 	if err != nil {
 		// The token stays valid, so the rank can retry.
 		return nil, err
 	}
+
 	a.group.markAdopted(token, parts, a.ranks)
-	return &kvtierv1.AdoptResponse{LeaseId: id, UsableBlocks: uint32(fetch.usable), Slots: slots, Parts: uint64(parts)}, nil
+	return &kvtierv1.AdoptResponse{
+		LeaseId:      id,
+		UsableBlocks: uint32(fetch.usable),
+		Slots:        slots,
+		Parts:        uint64(parts),
+	}, nil
 }
 
 // Release ends leases and adopt tokens, ignoring unknown ones. It appends to lost the leases whose
@@ -208,6 +254,7 @@ func (a *Attachment) Release(ids []uint64, tokens []ID, lost []uint64) []uint64 
 		id   uint64
 		hold pinSet
 	}
+
 	// Unpin outside the lock. The array keeps typical calls free of allocations.
 	var buf [8]released
 	ended := buf[:0]
@@ -220,11 +267,13 @@ func (a *Attachment) Release(ids []uint64, tokens []ID, lost []uint64) []uint64 
 		ended = append(ended, released{id, h})
 	}
 	a.mu.Unlock()
+
 	for _, e := range ended {
 		if !e.hold.Release() {
 			lost = append(lost, e.id)
 		}
 	}
+
 	if a.group != nil {
 		for _, token := range tokens {
 			a.group.releaseToken(token)
@@ -243,9 +292,11 @@ func (a *Attachment) Renew(ids []uint64, ttl time.Duration, unknown []uint64) []
 	if ttl == 0 {
 		ttl = a.mgr.cfg.LeaseTTL
 	}
+
 	deadline := time.Now().Add(ttl)
 	a.mu.Lock()
 	defer a.mu.Unlock()
+
 	for _, id := range ids {
 		if !a.leases.renew(id, deadline) {
 			unknown = append(unknown, id)
@@ -269,6 +320,7 @@ func (a *Attachment) ConfirmRevoked(ids []uint64) {
 		}
 	}
 	a.mu.Unlock()
+
 	for _, h := range ended {
 		if taken, ok := h.(*tier.PinnedPages); ok {
 			taken.MarkRevoked()

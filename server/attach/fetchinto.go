@@ -32,6 +32,7 @@ func (a *Attachment) FetchInto(ctx context.Context, r *FetchIntoRequest) (*kvtie
 		return nil, err
 	}
 	defer fence.end()
+
 	layout, err := a.resolveLayout(r.Namespace)
 	if err != nil {
 		return nil, err
@@ -39,11 +40,13 @@ func (a *Attachment) FetchInto(ctx context.Context, r *FetchIntoRequest) (*kvtie
 	if err := checkBlocksDistinct(r.Blocks); err != nil {
 		return nil, err
 	}
+
 	reg, err := a.acquireRegion(r.Region, r.Namespace, r.Parts, r.Blocks, len(r.Hashes))
 	if err != nil {
 		return nil, err
 	}
 	defer a.releaseRegion(reg)
+
 	x := &regionCopy{
 		hier:     a.mgr.hier,
 		hbm:      a.mgr.memory.hbm,
@@ -55,9 +58,11 @@ func (a *Attachment) FetchInto(ctx context.Context, r *FetchIntoRequest) (*kvtie
 		fence:    &fence,
 		deadline: time.Now().Add(r.Timeout),
 	}
+
 	if err := x.run(ctx); err != nil {
 		return nil, err
 	}
+
 	return &kvtierv1.FetchIntoResponse{
 		UsableBlocks: uint32(x.done),
 		UsableTokens: uint64(x.done) * uint64(layout.BlockTokens),
@@ -71,7 +76,13 @@ func checkBlocksDistinct(blocks []uint32) error {
 	seen := make(map[uint32]int, len(blocks))
 	for i, b := range blocks {
 		if first, duplicate := seen[b]; duplicate {
-			return fmt.Errorf("region_blocks[%d] and [%d] are both %d: one page would overwrite the other: %w", first, i, b, paging.ErrInvalid)
+			return fmt.Errorf(
+				"region_blocks[%d] and [%d] are both %d: one page would overwrite the other: %w",
+				first,
+				i,
+				b,
+				paging.ErrInvalid,
+			)
 		}
 		seen[b] = i
 	}
@@ -137,16 +148,19 @@ func (x *regionCopy) countLeadingInHBM() (int, error) {
 	if x.region.file != nil {
 		return 0, nil
 	}
+
 	// Which pages a sliding window needs depends on the final prefix length, not yet known here.
 	for _, part := range x.parts.All() {
 		if x.layout.Parts[part].LastBlocks != 0 {
 			return 0, nil
 		}
 	}
+
 	p, err := x.hier.Lookup(r.Namespace, r.Hashes, x.parts)
 	if err != nil || r.First != 0 {
 		return 0, err
 	}
+
 	n := 0
 	for n < p.Usable && p.Tiers[n] == paging.TierHBM {
 		n++
@@ -163,6 +177,7 @@ func (x *regionCopy) copyChunk(ctx context.Context, via paging.Tier, hashes []pa
 		loadCtx, cancel = context.WithDeadline(ctx, x.deadline)
 		defer cancel()
 	}
+
 	h, err := x.hier.Fetch(loadCtx, tier.FetchRequest{
 		Namespace: x.request.Namespace,
 		Hashes:    hashes,
@@ -180,12 +195,14 @@ func (x *regionCopy) copyChunk(ctx context.Context, via paging.Tier, hashes []pa
 	if err := x.fence.await(ctx); err != nil {
 		return err
 	}
+
 	x.tiers = AppendEnums(x.tiers[:min(x.done, len(x.tiers))], h.Tiers)
 	x.misses = EncodeMisses(h.Misses, x.done)
 	if x.region.file != nil {
 		x.writeToFile(ctx, h)
 		return nil
 	}
+
 	firstCorrupt, err := x.scatter(h, via == paging.TierHBM)
 	if firstCorrupt < h.Usable {
 		// If the HBM copy was corrupt, run retries the block through RAM.
@@ -206,17 +223,37 @@ func (x *regionCopy) scatter(h *tier.PinnedPages, device bool) (firstBad int, er
 		if ref == 0 {
 			continue
 		}
+
 		var page []byte
 		if !device {
-			ref, page = 0, h.Page(row, column)
+			ref = 0
+			page = h.Page(row, column)
 		}
-		b.pages, b.refs, b.host = append(b.pages, tier.Page{Bytes: s.Bytes, Sum: s.Sum}), append(b.refs, ref), append(b.host, page)
-		b.dst, b.slotIndex = append(b.dst, x.region.spans(x.request.Blocks[x.done+row], partAtColumn(h.Parts, column))), append(b.slotIndex, i)
+
+		b.pages, b.refs, b.host = append(
+			b.pages,
+			tier.Page{Bytes: s.Bytes, Sum: s.Sum},
+		), append(
+			b.refs,
+			ref,
+		), append(
+			b.host,
+			page,
+		)
+		b.dst, b.slotIndex = append(
+			b.dst,
+			x.region.spans(x.request.Blocks[x.done+row], partAtColumn(h.Parts, column)),
+		), append(
+			b.slotIndex,
+			i,
+		)
 	}
+
 	errs := make([]error, len(b.pages))
 	if len(b.pages) > 0 {
 		x.hbm.Scatter(b.pages, b.refs, b.host, b.dst, errs)
 	}
+
 	firstBad = len(h.Tiers)
 	for j, err := range errs {
 		if done := paging.PendingIO(err); done != nil {
@@ -227,7 +264,9 @@ func (x *regionCopy) scatter(h *tier.PinnedPages, device bool) (firstBad int, er
 				x.fence.abandoned = true
 			}
 		}
-		if row := b.slotIndex[j] / h.Columns; errors.Is(err, paging.ErrCorrupt) && h.Damaged(row, b.slotIndex[j]%h.Columns) {
+
+		if row := b.slotIndex[j] / h.Columns; errors.Is(err, paging.ErrCorrupt) &&
+			h.Damaged(row, b.slotIndex[j]%h.Columns) {
 			firstBad, errs[j] = min(firstBad, row), nil
 		}
 	}

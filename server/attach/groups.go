@@ -44,22 +44,47 @@ type groupTable struct {
 func (gs *groupTable) join(key groupKey, secret []byte, ranks []uint32) (*group, error) {
 	gs.mu.Lock()
 	defer gs.mu.Unlock()
+
 	g := gs.byKey[key]
 	if g == nil {
-		g = &group{key: key, secret: append([]byte(nil), secret...), ranks: map[uint32]int{}, fetches: map[ID]*groupFetch{}, quota: leaseQuota{gs.pageLimiter, key.tenant}}
+		g = &group{
+			key:     key,
+			secret:  append([]byte(nil), secret...),
+			ranks:   map[uint32]int{},
+			fetches: map[ID]*groupFetch{},
+			quota:   leaseQuota{gs.pageLimiter, key.tenant},
+		}
 		if gs.byKey == nil {
 			gs.byKey = map[groupKey]*group{}
 		}
 		gs.byKey[key] = g
 	}
+
 	if subtle.ConstantTimeCompare(g.secret, secret) != 1 {
 		return nil, fmt.Errorf("wrong secret for group %q: %w", key.name, paging.ErrDenied)
 	}
+
 	g.mu.Lock()
 	defer g.mu.Unlock()
-	if added := slices.DeleteFunc(slices.Clone(ranks), func(r uint32) bool { return g.ranks[r] > 0 }); len(g.ranks)+len(added) > kvstatus.MaxRanks {
-		return nil, fmt.Errorf("group %q has %d ranks; adding %d would exceed the limit of %d: %w", key.name, len(g.ranks), len(added), kvstatus.MaxRanks, paging.ErrInvalid)
+
+	if added := slices.DeleteFunc(
+		slices.Clone(ranks),
+		func(r uint32) bool { return g.ranks[r] > 0 },
+	); len(
+		g.ranks,
+	)+len(
+		added,
+	) > kvstatus.MaxRanks {
+		return nil, fmt.Errorf(
+			"group %q has %d ranks; adding %d would exceed the limit of %d: %w",
+			key.name,
+			len(g.ranks),
+			len(added),
+			kvstatus.MaxRanks,
+			paging.ErrInvalid,
+		)
 	}
+
 	g.members++
 	for _, r := range ranks {
 		g.ranks[r]++
@@ -73,10 +98,12 @@ func (gs *groupTable) leave(g *group, ranks []uint32) {
 	g.mu.Lock()
 	g.members--
 	for _, r := range ranks {
-		if g.ranks[r]--; g.ranks[r] == 0 {
+		g.ranks[r]--
+		if g.ranks[r] == 0 {
 			delete(g.ranks, r)
 		}
 	}
+
 	var dropped []*groupFetch
 	if g.members == 0 {
 		delete(gs.byKey, g.key)
@@ -88,6 +115,7 @@ func (gs *groupTable) leave(g *group, ranks []uint32) {
 	}
 	g.mu.Unlock()
 	gs.mu.Unlock()
+
 	for _, fetch := range dropped {
 		fetch.pins.Release()
 	}

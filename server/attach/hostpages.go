@@ -34,10 +34,17 @@ func (h hostPage) WriteAt(p []byte, off int64) (int, error) {
 func (h hostPage) forEachSpan(p []byte, off int64, do func([]byte, int64) (int, error)) (n int, err error) {
 	piece := h.spans[0].Bytes
 	for n < len(p) && err == nil {
-		i, skip := (off+int64(n))/piece, (off+int64(n))%piece
+		i := (off + int64(n)) / piece
+		skip := (off + int64(n)) % piece
 		if i >= int64(len(h.spans)) {
-			return n, fmt.Errorf("offset %d is outside a page of %d bytes: %w", off+int64(n), piece*int64(len(h.spans)), paging.ErrInvalid)
+			return n, fmt.Errorf(
+				"offset %d is outside a page of %d bytes: %w",
+				off+int64(n),
+				piece*int64(len(h.spans)),
+				paging.ErrInvalid,
+			)
 		}
+
 		var done int
 		done, err = do(p[n:min(len(p), n+int(piece-skip))], int64(h.spans[i].Addr)+skip)
 		n += done

@@ -77,11 +77,22 @@ type leaseTable struct {
 // tryAdd inserts a new lease if the attachment's limits and the tenant's quota allow it.
 func (t *leaseTable) tryAdd(id uint64, l *lease) error {
 	if len(t.held) >= maxLeases {
-		return fmt.Errorf("attachment has reached the limit of %d leases; release some: %w", maxLeases, paging.ErrUnavailable)
+		return fmt.Errorf(
+			"attachment has reached the limit of %d leases; release some: %w",
+			maxLeases,
+			paging.ErrUnavailable,
+		)
 	}
 	if t.pages+l.pages > maxLeasedPages {
-		return fmt.Errorf("attachment leases %d pages; %d more would exceed the limit of %d: %w", t.pages, l.pages, maxLeasedPages, paging.ErrUnavailable)
+		return fmt.Errorf(
+			"attachment leases %d pages; %d more would exceed the limit of %d: %w",
+			t.pages,
+			l.pages,
+			maxLeasedPages,
+			paging.ErrUnavailable,
+		)
 	}
+
 	if err := t.quota.acquire(l.pages); err != nil {
 		return err
 	}
@@ -114,6 +125,7 @@ func (t *leaseTable) remove(id uint64) (h pinSet, ok bool) {
 	if !ok {
 		return nil, false
 	}
+
 	delete(t.held, id)
 	delete(t.fenced, id)
 	t.quota.release(l.pages)
@@ -136,6 +148,7 @@ func (t *leaseTable) releaseAfter(id uint64, f Fence) {
 		l.overdue = false
 		t.overdue--
 	}
+
 	if t.fenced == nil {
 		t.fenced = map[uint64]Fence{}
 	}
@@ -196,6 +209,7 @@ func (t *leaseTable) sweep(now time.Time) []uint64 {
 	if t.earliest.IsZero() || now.Before(t.earliest) {
 		return nil
 	}
+
 	t.earliest = time.Time{}
 	var due []uint64
 	for id, l := range t.held {

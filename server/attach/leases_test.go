@@ -46,18 +46,26 @@ func TestLeaseDeadlineCountsAndNeverFrees(t *testing.T) {
 	if due := ls.sweep(at(10)); !slices.Equal(due, []uint64{7}) {
 		t.Errorf("at the deadline: due %v, want [7]", due)
 	}
+
 	if due := ls.sweep(at(11)); due != nil {
 		t.Errorf("an overdue lease is reported twice: %v", due)
 	}
 	if ls.overdue != 1 || ls.bytes != 100 || h.released != 0 {
-		t.Errorf("overdue %d, bytes %d, released %d: want it counted, charged and held", ls.overdue, ls.bytes, h.released)
+		t.Errorf(
+			"overdue %d, bytes %d, released %d: want it counted, charged and held",
+			ls.overdue,
+			ls.bytes,
+			h.released,
+		)
 	}
+
 	if !ls.renew(7, at(20)) || ls.overdue != 0 {
 		t.Errorf("renew: overdue %d, want 0", ls.overdue)
 	}
 	if due := ls.sweep(at(20)); len(due) != 1 {
 		t.Errorf("after the renewed deadline: due %v", due)
 	}
+
 	got, ok := ls.remove(7)
 	if !ok || got != pinSet(h) || ls.bytes != 0 || ls.overdue != 0 {
 		t.Errorf("remove: ok %v, bytes %d, overdue %d", ok, ls.bytes, ls.overdue)
@@ -93,7 +101,8 @@ func TestLeasesAgreeWithModel(t *testing.T) {
 			delete(overdue, id)
 			delete(fenced, id)
 		case 4:
-			id, value := uint64(rnd.IntN(int(next)+1)), slot+uint64(rnd.IntN(20))
+			id := uint64(rnd.IntN(int(next) + 1))
+			value := slot + uint64(rnd.IntN(20))
 			ls.releaseAfter(id, Fence{Value: value})
 			if _, held := model[id]; held {
 				fenced[id] = value
@@ -109,11 +118,13 @@ func TestLeasesAgreeWithModel(t *testing.T) {
 					ended = ended[1:]
 				}
 			}
+
 			if len(ended) > 0 {
 				t.Fatalf("seed %d: %d leases ended before their fence", seed, len(ended))
 			}
 		case 3:
-			id, d := uint64(rnd.IntN(int(next)+1)), now+rnd.IntN(30)
+			id := uint64(rnd.IntN(int(next) + 1))
+			d := now + rnd.IntN(30)
 			_, held := model[id]
 			if _, fenced := fenced[id]; fenced {
 				held = false
@@ -121,26 +132,38 @@ func TestLeasesAgreeWithModel(t *testing.T) {
 			if ok := ls.renew(id, at(d)); ok != held {
 				t.Fatalf("seed %d: renew %d: %v, want %v", seed, id, ok, held)
 			}
+
 			if held {
 				model[id] = d
 				delete(overdue, id)
 			}
 		}
+
 		for _, id := range ls.sweep(at(now)) {
 			if _, fenced := fenced[id]; fenced || model[id] > now || overdue[id] {
 				t.Fatalf("seed %d: lease %d due at %d swept at %d", seed, id, model[id], now)
 			}
 			overdue[id] = true
 		}
+
 		for id, d := range model {
 			if _, fenced := fenced[id]; d <= now && !overdue[id] && !fenced {
 				t.Fatalf("seed %d: lease %d due at %d not swept at %d", seed, id, d, now)
 			}
 		}
+
 		if ls.overdue != len(overdue) || ls.bytes != int64(10*len(model)) {
-			t.Fatalf("seed %d: overdue %d want %d, bytes %d want %d", seed, ls.overdue, len(overdue), ls.bytes, 10*len(model))
+			t.Fatalf(
+				"seed %d: overdue %d want %d, bytes %d want %d",
+				seed,
+				ls.overdue,
+				len(overdue),
+				ls.bytes,
+				10*len(model),
+			)
 		}
 	}
+
 	if pins := ls.removeAll(); len(pins) != len(model) || ls.bytes != 0 {
 		t.Errorf("removeAll returned %d holds, want %d", len(pins), len(model))
 	}
@@ -158,21 +181,35 @@ func TestRevocationDoesNotEndFencedLease(t *testing.T) {
 	defer a.fences.mem.Close()
 	defer n.workers.Wait()
 	defer a.cancel()
-	read, unread := &fakePins{}, &fakePins{}
+
+	read := &fakePins{}
+	unread := &fakePins{}
 	a.leases.add(7, &lease{pins: read, deadline: at(0)})
 	a.leases.add(8, &lease{pins: unread, deadline: at(0)})
 	a.sweep(at(1))
 	if err := a.ReleaseAfter([]uint64{7}, &Fence{Value: 1}); err != nil {
 		t.Fatal(err)
 	}
+
 	revoked := a.TakeEvents()[0].GetRevocation().GetLeaseIds()
 	a.ConfirmRevoked(revoked)
 	if len(revoked) != 2 || a.fencedLeases() != 1 || read.released != 0 || unread.released != 1 {
-		t.Errorf("%d revoked, %d fenced, released %d and %d times; want 2, 1, 0 and 1", len(revoked), a.fencedLeases(), read.released, unread.released)
+		t.Errorf(
+			"%d revoked, %d fenced, released %d and %d times; want 2, 1, 0 and 1",
+			len(revoked),
+			a.fencedLeases(),
+			read.released,
+			unread.released,
+		)
 	}
+
 	a.Release([]uint64{7}, nil, nil) // a plain release overrides the fence
 	if a.fencedLeases() != 0 || read.released != 1 {
-		t.Errorf("after a plain release: %d fenced leases, released %d times; want 0 and 1", a.fencedLeases(), read.released)
+		t.Errorf(
+			"after a plain release: %d fenced leases, released %d times; want 0 and 1",
+			a.fencedLeases(),
+			read.released,
+		)
 	}
 }
 
@@ -188,10 +225,12 @@ func TestUnreadRevocationsAreBounded(t *testing.T) {
 		}
 		a.sweep(at(round))
 	}
+
 	revoked := a.TakeEvents()[0].GetRevocation().GetLeaseIds()
 	if n := len(revoked); n > maxLeases+held {
 		t.Errorf("%d revocations were kept for %d leases", n, held)
 	}
+
 	slices.Sort(revoked)
 	if n := len(slices.Compact(revoked)); n != held {
 		t.Errorf("%d leases were revoked, want %d", n, held)
@@ -207,6 +246,7 @@ func TestLeasedPagesAreBounded(t *testing.T) {
 		id, err := a.addLease(h, paging.NamespaceID{}, 1, maxLeasedPages/2, 1, time.Minute)
 		return h, id, err
 	}
+
 	_, first, err := lease()
 	if err != nil {
 		t.Fatal(err)
@@ -217,6 +257,7 @@ func TestLeasedPagesAreBounded(t *testing.T) {
 	if h, _, err := lease(); !errors.Is(err, paging.ErrUnavailable) || h.released != 1 {
 		t.Errorf("lease over the page limit: %v, pins released %d times", err, h.released)
 	}
+
 	a.leases.remove(first)
 	if _, _, err := lease(); err != nil {
 		t.Errorf("after one was released: %v", err)
@@ -231,16 +272,20 @@ func TestLeasedPagesOfANodeAreBounded(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	engine := func() *Attachment {
 		return &Attachment{mgr: n, leases: leaseTable{quota: leaseQuota{n.groups.pageLimiter, "t"}}}
 	}
+
 	a, b := engine(), engine()
 	lease := func(subset *Attachment, pages int) (id uint64, err error) {
 		return subset.addLease(&fakePins{}, paging.NamespaceID{}, 1, pages, 1, time.Minute)
 	}
+
 	if _, err := lease(a, 6); err != nil {
 		t.Fatal(err)
 	}
+
 	id, err := lease(b, 3)
 	if err != nil {
 		t.Fatal(err)
@@ -248,17 +293,27 @@ func TestLeasedPagesOfANodeAreBounded(t *testing.T) {
 	if _, err := lease(b, 2); !errors.Is(err, paging.ErrUnavailable) {
 		t.Errorf("11 pages of 10: %v", err)
 	}
+
 	register := func() error {
-		_, err := g.registerFetch(&groupFetch{pins: &sharedPins{PinnedPages: &tier.PinnedPages{Slots: make([]paging.Slot, 2)}}, layout: &paging.Layout{Parts: make([]paging.Part, 1)}}, 1)
+		_, err := g.registerFetch(
+			&groupFetch{
+				pins:   &sharedPins{PinnedPages: &tier.PinnedPages{Slots: make([]paging.Slot, 2)}},
+				layout: &paging.Layout{Parts: make([]paging.Part, 1)},
+			},
+			1,
+		)
 		return err
 	}
+
 	if err := register(); !errors.Is(err, paging.ErrUnavailable) {
 		t.Errorf("group fetch over the limit: %v", err)
 	}
+
 	b.leases.remove(id)
 	if err := register(); err != nil {
 		t.Errorf("after a lease ended: %v", err)
 	}
+
 	a.leases.removeAll()
 	n.groups.leave(g, nil)
 	if used := n.groups.pageLimiter.Used(); used != 0 {
@@ -273,25 +328,36 @@ func TestGroupFetchWithManyRanks(t *testing.T) {
 	for i := range ranks {
 		ranks[i] = uint32(i)
 	}
+
 	g, err := gs.join(groupKey{"t", "g"}, []byte("0123456789abcdef"), ranks)
 	if err != nil {
 		t.Fatal(err)
 	}
-	if _, err := gs.join(groupKey{"t", "g"}, []byte("0123456789abcdef"), []uint32{5000}); !errors.Is(err, paging.ErrInvalid) {
+	if _, err := gs.join(
+		groupKey{"t", "g"},
+		[]byte("0123456789abcdef"),
+		[]uint32{5000},
+	); !errors.Is(
+		err,
+		paging.ErrInvalid,
+	) {
 		t.Errorf("join over the rank limit: %v", err)
 	}
+
 	l := &paging.Layout{Parts: make([]paging.Part, paging.MaxParts)}
 	l.Parts[1].Ranks = []uint32{3, 7}
 	left := g.partsByRankLocked(l, l.AllParts())
 	if len(left) != len(ranks) || left[3] != l.AllParts() || left[4] != l.AllParts().Without(1) {
 		t.Errorf("%d readers, rank 3 reads %b, rank 4 %b", len(left), left[3], left[4])
 	}
+
 	d := &groupFetch{pending: left}
 	d.markAdopted(l.AllParts(), ranks[:1000])
 	d.markAdopted(l.AllParts().Without(0), ranks[1000:])
 	if len(d.pending) != len(ranks)-1000 || d.pending[1001] != paging.PartSet(1) {
 		t.Errorf("%d ranks are left", len(d.pending))
 	}
+
 	d.markAdopted(l.AllParts(), nil)
 	if len(d.pending) != 0 {
 		t.Errorf("%d ranks are left after all adopted", len(d.pending))
@@ -305,17 +371,27 @@ func TestRefusedAdoptionKeepsToken(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	pins := &sharedPins{PinnedPages: &tier.PinnedPages{Parts: 1, Columns: 1, Slots: make([]paging.Slot, 1)}}
 	pins.ref() // the token's reference
-	token, err := g.registerFetch(&groupFetch{pins: pins, layout: &paging.Layout{Parts: make([]paging.Part, 1)}, deadline: time.Now().Add(time.Minute)}, 1)
+	token, err := g.registerFetch(
+		&groupFetch{
+			pins:     pins,
+			layout:   &paging.Layout{Parts: make([]paging.Part, 1)},
+			deadline: time.Now().Add(time.Minute),
+		},
+		1,
+	)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	a := &Attachment{mgr: &Manager{}, group: g}
 	a.leases.pages = maxLeasedPages
 	if _, err := a.Adopt(token, 0); !errors.Is(err, paging.ErrUnavailable) || pins.refs.Load() != 1 {
 		t.Fatalf("adopt over the limit: %v, %d references", err, pins.refs.Load())
 	}
+
 	a.leases.pages = 0
 	if _, err := a.Adopt(token, 0); err != nil || g.tokenCount() != 0 || pins.refs.Load() != 1 {
 		t.Errorf("adopt again: %v, %d tokens, %d owners", err, g.tokenCount(), pins.refs.Load())

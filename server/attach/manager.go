@@ -11,6 +11,8 @@ import (
 	"sync/atomic"
 	"time"
 
+	"google.golang.org/protobuf/types/known/durationpb"
+
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/paging/shm"
 	"github.com/kvtier/kvtier/proto/kvstatus"
@@ -18,7 +20,6 @@ import (
 	"github.com/kvtier/kvtier/server/auth"
 	"github.com/kvtier/kvtier/server/config"
 	"github.com/kvtier/kvtier/tier"
-	"google.golang.org/protobuf/types/known/durationpb"
 )
 
 var errShuttingDown = fmt.Errorf("node is shutting down: %w", paging.ErrUnavailable)
@@ -74,6 +75,7 @@ func NewManager(o Options) *Manager {
 			maxStaging:     roundUpToUnit(int64(o.Config.MaxStagingBytes())),
 		},
 	}
+
 	m.ctx, m.cancel = context.WithCancel(context.Background())
 	m.serving, m.stopServing = context.WithCancel(m.ctx)
 	m.fdServer = fdServer{
@@ -107,13 +109,18 @@ func (m *Manager) StartFDServer(l *shm.Listener) {
 
 // Attach registers an engine process. hello must already be validated. The caller adds the node's
 // identity to the Welcome message, and must call Detach when the stream ends.
-func (m *Manager) Attach(ctx context.Context, caller auth.Caller, hello *kvtierv1.Hello) (*Attachment, *kvtierv1.Welcome, error) {
+func (m *Manager) Attach(
+	ctx context.Context,
+	caller auth.Caller,
+	hello *kvtierv1.Hello,
+) (*Attachment, *kvtierv1.Welcome, error) {
 	if err := m.CheckServing(); err != nil {
 		return nil, nil, err
 	}
 	if previous := hello.GetPreviousAttachment(); len(previous) > 0 {
 		m.endPrevious(caller, ID(previous))
 	}
+
 	a := &Attachment{
 		mgr:          m,
 		id:           randomID(),
@@ -129,12 +136,14 @@ func (m *Manager) Attach(ctx context.Context, caller auth.Caller, hello *kvtierv
 		reservations: map[ID]*reservation{},
 		leases:       leaseTable{quota: leaseQuota{m.groups.pageLimiter, caller.Tenant}},
 	}
+
 	var err error
 	if name := hello.GetGroupId(); name != "" {
 		if a.group, err = m.groups.join(groupKey{caller.Tenant, name}, hello.GetGroupSecret(), a.ranks); err != nil {
 			return nil, nil, err
 		}
 	}
+
 	a.ctx, a.cancel = context.WithCancel(m.ctx)
 
 	// Allocate the engine's memory before publishing the attachment, and roll back on any failure.
@@ -158,7 +167,20 @@ func (m *Manager) Attach(ctx context.Context, caller auth.Caller, hello *kvtierv
 		}
 		return nil, nil, err
 	}
-	m.log.Info("engine attached", "attachment", a.id.Short(), "engine", a.engine, "version", a.version, "tenant", caller.Tenant, "pid", caller.PID)
+
+	m.log.Info(
+		"engine attached",
+		"attachment",
+		a.id.Short(),
+		"engine",
+		a.engine,
+		"version",
+		a.version,
+		"tenant",
+		caller.Tenant,
+		"pid",
+		caller.PID,
+	)
 	return a, m.newWelcome(a), nil
 }
 
@@ -173,6 +195,7 @@ func (m *Manager) newWelcome(a *Attachment) *kvtierv1.Welcome {
 		StagingBytes:    uint64(a.staging.bytes),
 		LeaseTtl:        durationpb.New(m.cfg.LeaseTTL),
 	}
+
 	if a.device.mem != nil {
 		w.WorkingExtent = uint32(a.device.id)
 		w.WorkingBytes = uint64(a.device.mem.Bytes())
@@ -263,8 +286,13 @@ func (m *Manager) CheckServing() error {
 func (m *Manager) RunUntilShutdown(ctx context.Context, call func(context.Context) error) error {
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
-	stop := context.AfterFunc(m.serving, func() { cancel(errShuttingDown) }) //nolint:contextcheck // merges two contexts
+
+	stop := context.AfterFunc(
+		m.serving,
+		func() { cancel(errShuttingDown) },
+	) //nolint:contextcheck // merges two contexts
 	defer stop()
+
 	err := call(ctx)
 	if err != nil && errors.Is(context.Cause(ctx), errShuttingDown) {
 		return errShuttingDown

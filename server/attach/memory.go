@@ -70,9 +70,11 @@ func (p *memoryPool) describeArenas() []*kvtierv1.Arena {
 		{Id: ramArena, Tier: kvtierv1.Tier_TIER_RAM, Device: "host", SlotAlignBytes: paging.UnitBytes},
 		{Id: stagingArena, Device: "host", SlotAlignBytes: paging.UnitBytes},
 	}
+
 	if p.hbm == nil {
 		return arenas
 	}
+
 	pool := p.hbm.Pool()
 	onDevice := func(id uint32) *kvtierv1.Arena {
 		arena := &kvtierv1.Arena{Id: id, Device: pool.Driver, DeviceName: pool.Name, SlotAlignBytes: paging.UnitBytes}
@@ -81,6 +83,7 @@ func (p *memoryPool) describeArenas() []*kvtierv1.Arena {
 		}
 		return arena
 	}
+
 	hbm := onDevice(poolArena)
 	hbm.Tier = kvtierv1.Tier_TIER_HBM
 	hbm.ExtentBytes = uint64(pool.ExtentBytes)

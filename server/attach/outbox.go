@@ -4,9 +4,10 @@ import (
 	"sync"
 	"time"
 
+	"google.golang.org/protobuf/types/known/durationpb"
+
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/sessions"
-	"google.golang.org/protobuf/types/known/durationpb"
 )
 
 // outbox buffers notifications for an engine until its stream handler sends them. Its size is
@@ -77,7 +78,8 @@ func (o *outbox) closeWatch() {
 	if o.watch != nil {
 		o.watch.Close()
 	}
-	o.watch, o.watchClosed = nil, true
+	o.watch = nil
+	o.watchClosed = true
 }
 
 func (o *outbox) takeSessionEvents() []*kvtierv1.SessionEvent {
@@ -94,6 +96,7 @@ func (o *outbox) drain(progress []*kvtierv1.PrefetchProgress) (out []*kvtierv1.A
 	sessionEvents := o.takeSessionEvents()
 	o.mu.Lock()
 	defer o.mu.Unlock()
+
 	if len(o.extents) > 0 {
 		added := &kvtierv1.ExtentsAdded{Extents: o.extents}
 		out = append(out, &kvtierv1.AttachResponse{Message: &kvtierv1.AttachResponse_ExtentsAdded{ExtentsAdded: added}})
@@ -102,16 +105,22 @@ func (o *outbox) drain(progress []*kvtierv1.PrefetchProgress) (out []*kvtierv1.A
 		r := &kvtierv1.Revocation{LeaseIds: o.revoked, Reason: kvtierv1.RevocationReason_REVOCATION_REASON_OVERDUE}
 		out = append(out, &kvtierv1.AttachResponse{Message: &kvtierv1.AttachResponse_Revocation{Revocation: r}})
 	}
+
 	for _, p := range progress {
 		out = append(out, &kvtierv1.AttachResponse{Message: &kvtierv1.AttachResponse_Prefetch{Prefetch: p}})
 	}
+
 	for _, e := range sessionEvents {
 		out = append(out, &kvtierv1.AttachResponse{Message: &kvtierv1.AttachResponse_Session{Session: e}})
 	}
+
 	if o.shutdownTimeout > 0 {
 		notice := &kvtierv1.Stopping{Within: durationpb.New(o.shutdownTimeout)}
 		out = append(out, &kvtierv1.AttachResponse{Message: &kvtierv1.AttachResponse_Stopping{Stopping: notice}})
 	}
-	o.extents, o.revoked, o.shutdownTimeout = nil, nil, 0
+
+	o.extents = nil
+	o.revoked = nil
+	o.shutdownTimeout = 0
 	return out
 }

@@ -23,6 +23,7 @@ func (a *Attachment) Prefetch(req tier.PrefetchRequest) (*kvtierv1.PrefetchRespo
 	if err := a.mgr.CheckServing(); err != nil {
 		return nil, err
 	}
+
 	layout, err := a.resolveLayout(req.Namespace)
 	if err != nil {
 		return nil, err
@@ -39,12 +40,14 @@ func (a *Attachment) Prefetch(req tier.PrefetchRequest) (*kvtierv1.PrefetchRespo
 	for _, part := range req.Parts.All() {
 		blockBytes += roundUpToUnit(int64(layout.Parts[part].PageBytes))
 	}
+
 	budget := &a.mgr.prefetchBudget
 	blocks := budget.acquireUpTo(len(req.Hashes), blockBytes)
 	resp := &kvtierv1.PrefetchResponse{RefusedBlocks: uint32(len(req.Hashes) - blocks)}
 	if blocks == 0 {
 		return resp, nil
 	}
+
 	req.Hashes = req.Hashes[:blocks]
 	unused := int64(blocks) * blockBytes
 	defer func() { budget.release(unused) }()
@@ -53,6 +56,7 @@ func (a *Attachment) Prefetch(req tier.PrefetchRequest) (*kvtierv1.PrefetchRespo
 	if err != nil {
 		return nil, err
 	}
+
 	ticket := a.mgr.nextID()
 	ctx, cancel := context.WithDeadline(a.ctx, req.Deadline)
 	p := &prefetch{handle: handle, cancel: cancel, deadline: req.Deadline, reported: handle.Admitted == 0}
@@ -60,6 +64,7 @@ func (a *Attachment) Prefetch(req tier.PrefetchRequest) (*kvtierv1.PrefetchRespo
 		p.stop()
 		return nil, errDetached
 	}
+
 	resp.RefusedBlocks += uint32(handle.Refused)
 	if handle.Admitted == 0 {
 		return resp, nil
@@ -72,6 +77,7 @@ func (a *Attachment) Prefetch(req tier.PrefetchRequest) (*kvtierv1.PrefetchRespo
 		a.prefetches.trackProgress(ctx, p, a.outbox.signal)
 		budget.release(inFlight)
 	})
+
 	resp.Ticket = ticket
 	resp.AdmittedBlocks = uint32(handle.Admitted)
 	return resp, nil
@@ -139,7 +145,11 @@ func (t *prefetchTable) checkLimit() error {
 	if t.len() < maxPrefetches {
 		return nil
 	}
-	err := fmt.Errorf("attachment has reached the limit of %d prefetches; cancel some or wait: %w", maxPrefetches, paging.ErrUnavailable)
+	err := fmt.Errorf(
+		"attachment has reached the limit of %d prefetches; cancel some or wait: %w",
+		maxPrefetches,
+		paging.ErrUnavailable,
+	)
 	return kvstatus.WithRetry(err, time.Second)
 }
 
@@ -177,18 +187,23 @@ func (t *prefetchTable) trackProgress(ctx context.Context, p *prefetch, notify c
 		ready, done, reason, err := p.handle.Next(ctx)
 		if err != nil {
 			p.handle.Cancel()
-			done, reason = true, paging.ReasonCancelled
+			done = true
+			reason = paging.ReasonCancelled
 			if ctx.Err() == context.DeadlineExceeded {
 				reason = paging.ReasonTimeout
 			}
 		}
+
 		t.mu.Lock()
 		for _, block := range ready {
 			p.ready = binary.LittleEndian.AppendUint32(p.ready, uint32(block))
 		}
-		p.done, p.reason = done, reason
+
+		p.done = done
+		p.reason = reason
 		t.changed = true
 		t.mu.Unlock()
+
 		wake(notify)
 		if done {
 			return
@@ -200,15 +215,20 @@ func (t *prefetchTable) trackProgress(ctx context.Context, p *prefetch, notify c
 func (t *prefetchTable) takeProgress() (out []*kvtierv1.PrefetchProgress) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
+
 	if !t.changed {
 		return nil
 	}
+
 	t.changed = false
 	for ticket, p := range t.byTicket {
 		if p.reported || (len(p.ready) == 0 && !p.done) {
 			continue
 		}
-		out = append(out, &kvtierv1.PrefetchProgress{Ticket: ticket, Ready: p.ready, Done: p.done, Reason: kvtierv1.Reason(p.reason)})
+		out = append(
+			out,
+			&kvtierv1.PrefetchProgress{Ticket: ticket, Ready: p.ready, Done: p.done, Reason: kvtierv1.Reason(p.reason)},
+		)
 		p.reported = p.done
 		p.ready = nil
 	}

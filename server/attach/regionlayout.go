@@ -45,6 +45,7 @@ func (r *region) locateRow(block uint32, columns, parts paging.PartSet) stagedRo
 	} else {
 		row.spans = make([][]tier.Span, columns.Len())
 	}
+
 	for column, part := range columns.All() {
 		switch {
 		case !parts.Has(part):
@@ -63,35 +64,73 @@ func (r *region) locateRow(block uint32, columns, parts paging.PartSet) stagedRo
 func (r *region) setLayout(parts []*kvtierv1.RegionPart, bytes uint64) error {
 	for i, p := range parts {
 		if int(p.Part) >= len(r.layout.Parts) || r.parts.Has(int(p.Part)) {
-			return fmt.Errorf("parts[%d].part %d is a duplicate or exceeds the layout's %d parts: %w", i, p.Part, len(r.layout.Parts), paging.ErrInvalid)
+			return fmt.Errorf(
+				"parts[%d].part %d is a duplicate or exceeds the layout's %d parts: %w",
+				i,
+				p.Part,
+				len(r.layout.Parts),
+				paging.ErrInvalid,
+			)
 		}
+
 		if p.Pieces == 0 {
 			p.Pieces = 1
 		}
+
 		page := r.layout.Parts[p.Part].PageBytes
 		if p.Pieces > maxPieces || page%uint64(p.Pieces) != 0 {
-			return fmt.Errorf("parts[%d].pieces is %d: must be 1 to %d and divide the page size %d: %w", i, p.Pieces, maxPieces, page, paging.ErrInvalid)
+			return fmt.Errorf(
+				"parts[%d].pieces is %d: must be 1 to %d and divide the page size %d: %w",
+				i,
+				p.Pieces,
+				maxPieces,
+				page,
+				paging.ErrInvalid,
+			)
 		}
+
 		if p.Pieces == 1 {
 			p.PieceStride = 0
 		}
+
 		// Bound the inputs so that only the block stride product can overflow.
 		const limit = 1 << 46
 		if p.Offset > limit || p.BlockStride > limit || p.PieceStride > limit || r.blocks == 0 || r.blocks > 1<<31 {
-			return fmt.Errorf("parts[%d]: offset or stride exceeds 2^46, or block count %d is out of range: %w", i, r.blocks, paging.ErrInvalid)
+			return fmt.Errorf(
+				"parts[%d]: offset or stride exceeds 2^46, or block count %d is out of range: %w",
+				i,
+				r.blocks,
+				paging.ErrInvalid,
+			)
 		}
+
 		hi, end := bits.Mul64(uint64(r.blocks-1), p.BlockStride)
 		outside := hi != 0 || end > bytes // checked before the addition, which could wrap around
 		end += p.Offset + uint64(p.Pieces-1)*p.PieceStride + page/uint64(p.Pieces)
 		if outside || end > bytes {
-			return fmt.Errorf("parts[%d]: %d blocks end at byte %d, beyond the region size %d: %w", i, r.blocks, end, bytes, paging.ErrInvalid)
+			return fmt.Errorf(
+				"parts[%d]: %d blocks end at byte %d, beyond the region size %d: %w",
+				i,
+				r.blocks,
+				end,
+				bytes,
+				paging.ErrInvalid,
+			)
 		}
+
 		if !piecesDisjoint(p, page/uint64(p.Pieces), uint64(r.blocks)) {
-			return fmt.Errorf("parts[%d]: pages overlap with block_stride %d and piece_stride %d: %w", i, p.BlockStride, p.PieceStride, paging.ErrInvalid)
+			return fmt.Errorf(
+				"parts[%d]: pages overlap with block_stride %d and piece_stride %d: %w",
+				i,
+				p.BlockStride,
+				p.PieceStride,
+				paging.ErrInvalid,
+			)
 		}
 		r.placements[p.Part] = p
 		r.parts = r.parts.With(int(p.Part))
 	}
+
 	if r.parts == 0 {
 		return fmt.Errorf("region has no parts: %w", paging.ErrInvalid)
 	}
@@ -110,12 +149,27 @@ func (r *region) checkPartsDisjoint() error {
 	for _, part := range r.parts.All() {
 		p := r.placements[part]
 		for k := range uint64(p.Pieces) {
-			runs = append(runs, stridedRange{part, int64(p.Offset + k*p.PieceStride), int64(r.layout.Parts[part].PageBytes / uint64(p.Pieces)), int64(p.BlockStride)})
+			runs = append(
+				runs,
+				stridedRange{
+					part,
+					int64(p.Offset + k*p.PieceStride),
+					int64(r.layout.Parts[part].PageBytes / uint64(p.Pieces)),
+					int64(p.BlockStride),
+				},
+			)
 		}
 	}
+
 	if len(runs) > maxTotalPieces {
-		return fmt.Errorf("region has %d pieces in total, the limit is %d: %w", len(runs), maxTotalPieces, paging.ErrInvalid)
+		return fmt.Errorf(
+			"region has %d pieces in total, the limit is %d: %w",
+			len(runs),
+			maxTotalPieces,
+			paging.ErrInvalid,
+		)
 	}
+
 	for i := range runs {
 		for k := range runs[i+1:] {
 			if a, b := &runs[i], &runs[i+1+k]; a.part != b.part && a.overlaps(b, int64(r.blocks)) {
@@ -132,8 +186,10 @@ func (a *stridedRange) overlaps(b *stridedRange, blocks int64) bool {
 	if a.stride != b.stride || blocks == 1 {
 		return a.offset < b.offset+(blocks-1)*b.stride+b.bytes && b.offset < a.offset+(blocks-1)*a.stride+a.bytes
 	}
+
 	// Block x+d of a overlaps block x of b if from < d*stride < to. Test the smallest such d.
-	from, to := b.offset-a.offset-a.bytes, b.offset-a.offset+b.bytes
+	from := b.offset - a.offset - a.bytes
+	to := b.offset - a.offset + b.bytes
 	d := from / a.stride
 	if from >= 0 || d*a.stride == from {
 		d++

@@ -9,11 +9,12 @@ import (
 	"syscall"
 	"time"
 
+	"github.com/prometheus/procfs"
+
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/paging/shm"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/tier"
-	"github.com/prometheus/procfs"
 )
 
 // Limits per attachment.
@@ -53,6 +54,7 @@ func processAlive(pid int32) bool {
 	if pid == 0 {
 		return false
 	}
+
 	var stat procfs.ProcStat
 	proc, err := procfs.NewProc(int(pid))
 	if err == nil {
@@ -98,6 +100,7 @@ func (t *regionTable) addPending(fd regionFD) (unwanted *os.File) {
 		unwanted = t.pending[0].file
 		t.pending = slices.Delete(t.pending, 0, 1)
 	}
+
 	t.pending = append(t.pending, fd)
 	if t.arrived != nil {
 		close(t.arrived)
@@ -148,11 +151,16 @@ func (t *regionTable) takeIdle() (idle []tier.SharedMemory) {
 // add registers a region and returns its ID.
 func (t *regionTable) add(r *region) (uint32, error) {
 	if len(t.byID) >= maxRegions {
-		return 0, fmt.Errorf("attachment has reached the limit of %d regions; drop some: %w", maxRegions, paging.ErrUnavailable)
+		return 0, fmt.Errorf(
+			"attachment has reached the limit of %d regions; drop some: %w",
+			maxRegions,
+			paging.ErrUnavailable,
+		)
 	}
 	if t.byID == nil {
 		t.byID = map[uint32]*region{}
 	}
+
 	t.lastID++
 	t.byID[t.lastID] = r
 	return t.lastID, nil
@@ -162,28 +170,40 @@ func (t *regionTable) add(r *region) (uint32, error) {
 func (a *Attachment) awaitRegionFD(ctx context.Context, handle uint32) (regionFD, error) {
 	ctx, cancel := context.WithTimeout(ctx, regionFDTimeout)
 	defer cancel()
+
 	for {
 		a.mu.Lock()
 		fd, retry := a.regions.popPending(handle)
 		a.mu.Unlock()
+
 		if retry == nil {
 			return fd, nil
 		}
+
 		select {
 		case <-retry:
 		case <-ctx.Done():
-			return regionFD{}, fmt.Errorf("no descriptor with handle %d was accepted on the fd socket (device memory requires an HBM tier and device_pool): %w", handle, paging.ErrInvalid)
+			return regionFD{}, fmt.Errorf(
+				"no descriptor with handle %d was accepted on the fd socket (device memory requires an HBM tier and device_pool): %w",
+				handle,
+				paging.ErrInvalid,
+			)
 		}
 	}
 }
 
 // RegisterRegion validates the layout of memory exported by the engine and returns its region ID.
 // It retains r.Parts.
-func (a *Attachment) RegisterRegion(ctx context.Context, ns paging.NamespaceID, r *kvtierv1.RegisterRegionRequest) (uint32, error) {
+func (a *Attachment) RegisterRegion(
+	ctx context.Context,
+	ns paging.NamespaceID,
+	r *kvtierv1.RegisterRegionRequest,
+) (uint32, error) {
 	fd, err := a.awaitRegionFD(ctx, r.Handle)
 	if err != nil {
 		return 0, err
 	}
+
 	reg := &region{namespace: ns, blocks: r.Blocks}
 	if reg.layout, err = a.resolveLayout(ns); err == nil {
 		err = reg.setLayout(r.Parts, uint64(fd.bytes))
@@ -192,14 +212,18 @@ func (a *Attachment) RegisterRegion(ctx context.Context, ns paging.NamespaceID, 
 		a.closeUntrusted(fd.file)
 		return 0, err
 	}
+
 	if err := a.openRegion(reg, fd); err != nil {
 		return 0, err
 	}
+
 	a.mu.Lock()
 	defer a.mu.Unlock()
+
 	if a.state != attached {
 		return 0, errors.Join(errDetached, reg.mem.Close())
 	}
+
 	id, err := a.regions.add(reg)
 	if err != nil {
 		return 0, errors.Join(err, reg.mem.Close())
@@ -218,17 +242,28 @@ func (a *Attachment) openRegion(r *region, fd regionFD) (err error) {
 		return nil
 	}
 	defer a.closeUntrusted(fd.file)
+
 	if a.caller.PID == 0 {
-		return fmt.Errorf("cannot import device memory: the engine's process is not visible to the node; share the PID namespace (docker run --pid): %w", paging.ErrDenied)
+		return fmt.Errorf(
+			"cannot import device memory: the engine's process is not visible to the node; share the PID namespace (docker run --pid): %w",
+			paging.ErrDenied,
+		)
 	}
 	r.mem, err = a.mgr.memory.hbm.NewRegion(fd.file, fd.bytes)
 	return err
 }
 
 // acquireRegion validates an access to a region and takes a reference to it.
-func (a *Attachment) acquireRegion(id uint32, ns paging.NamespaceID, parts paging.PartSet, blocks []uint32, hashCount int) (*region, error) {
+func (a *Attachment) acquireRegion(
+	id uint32,
+	ns paging.NamespaceID,
+	parts paging.PartSet,
+	blocks []uint32,
+	hashCount int,
+) (*region, error) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
+
 	r := a.regions.byID[id]
 	switch {
 	case r == nil || a.state != attached:
@@ -236,13 +271,31 @@ func (a *Attachment) acquireRegion(id uint32, ns paging.NamespaceID, parts pagin
 	case r.namespace != ns:
 		return nil, fmt.Errorf("region %d holds pages of another namespace: %w", id, paging.ErrInvalid)
 	case !r.parts.Contains(parts):
-		return nil, fmt.Errorf("region %d has parts %#x, not %#x: %w", id, uint64(r.parts), uint64(parts), paging.ErrInvalid)
+		return nil, fmt.Errorf(
+			"region %d has parts %#x, not %#x: %w",
+			id,
+			uint64(r.parts),
+			uint64(parts),
+			paging.ErrInvalid,
+		)
 	case len(blocks) != hashCount:
-		return nil, fmt.Errorf("region_blocks has %d entries for %d block hashes: %w", len(blocks), hashCount, paging.ErrInvalid)
+		return nil, fmt.Errorf(
+			"region_blocks has %d entries for %d block hashes: %w",
+			len(blocks),
+			hashCount,
+			paging.ErrInvalid,
+		)
 	}
+
 	for i, b := range blocks {
 		if b >= r.blocks {
-			return nil, fmt.Errorf("region_blocks[%d] is %d, but the region has %d blocks: %w", i, b, r.blocks, paging.ErrInvalid)
+			return nil, fmt.Errorf(
+				"region_blocks[%d] is %d, but the region has %d blocks: %w",
+				i,
+				b,
+				r.blocks,
+				paging.ErrInvalid,
+			)
 		}
 	}
 	r.users++
@@ -266,8 +319,14 @@ func (a *Attachment) DropRegion(id uint32) error {
 	r := a.regions.byID[id]
 	if r != nil && r.users > 0 {
 		defer a.mu.Unlock()
-		return fmt.Errorf("region %d is in use by %d calls or reservations; finish them first: %w", id, r.users, paging.ErrUnavailable)
+		return fmt.Errorf(
+			"region %d is in use by %d calls or reservations; finish them first: %w",
+			id,
+			r.users,
+			paging.ErrUnavailable,
+		)
 	}
+
 	delete(a.regions.byID, id)
 	a.mu.Unlock()
 	if r != nil {

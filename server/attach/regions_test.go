@@ -7,10 +7,11 @@ import (
 	"os/exec"
 	"testing"
 
+	"golang.org/x/sys/unix"
+
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/paging/shm"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
-	"golang.org/x/sys/unix"
 )
 
 // Offsets that overflow 64 bits could reach memory outside the region.
@@ -39,7 +40,13 @@ func TestRegionRejectsOverlappingParts(t *testing.T) {
 		"in pieces, overlapping": {&kvtierv1.RegionPart{Part: 1, Offset: page, BlockStride: 4 * page, Pieces: 2, PieceStride: page}, paging.ErrInvalid},
 	} {
 		r := region{layout: &paging.Layout{Parts: []paging.Part{{PageBytes: page}, {PageBytes: page}}}, blocks: blocks}
-		if err := r.setLayout([]*kvtierv1.RegionPart{{BlockStride: 2 * page}, c.second}, 100*page); !errors.Is(err, c.want) {
+		if err := r.setLayout(
+			[]*kvtierv1.RegionPart{{BlockStride: 2 * page}, c.second},
+			100*page,
+		); !errors.Is(
+			err,
+			c.want,
+		) {
 			t.Errorf("%s: %v, want %v", name, err, c.want)
 		}
 	}
@@ -53,18 +60,22 @@ func TestRegionFromInvisibleProcess(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer memory.Close()
+
 	for kind, want := range map[shm.Kind]error{shm.KindRegion: paging.ErrDenied, shm.KindFile: nil} {
 		f, err := os.OpenFile(fmt.Sprintf("/proc/self/fd/%d", memory.FD()), os.O_RDWR, 0)
 		if err != nil {
 			t.Fatal(err)
 		}
-		r, a := region{}, Attachment{mgr: &Manager{serving: t.Context()}}
+
+		r := region{}
+		a := Attachment{mgr: &Manager{serving: t.Context()}}
 		if err := a.openRegion(&r, regionFD{1, f, memory.Size(), kind}); !errors.Is(err, want) {
 			t.Errorf("kind %d: %v, want %v", kind, err, want)
 		}
 		if r.mem != nil {
 			err = r.mem.Close()
 		}
+
 		if err := errors.Join(err, f.Close()); !errors.Is(err, os.ErrClosed) {
 			t.Errorf("kind %d: the descriptor stayed open: %v", kind, err)
 		}
@@ -77,6 +88,7 @@ func TestProcessAlive(t *testing.T) {
 	if err := c.Start(); err != nil {
 		t.Fatal(err)
 	}
+
 	pid := int32(c.Process.Pid)
 	if !processAlive(pid) {
 		t.Error("running process reported dead")
@@ -87,6 +99,7 @@ func TestProcessAlive(t *testing.T) {
 	if err := c.Process.Kill(); err != nil {
 		t.Fatal(err)
 	}
+
 	if err := unix.Waitid(unix.P_PID, c.Process.Pid, nil, unix.WEXITED|unix.WNOWAIT, nil); err != nil {
 		t.Fatal(err)
 	}
@@ -96,6 +109,7 @@ func TestProcessAlive(t *testing.T) {
 	if err := c.Wait(); err == nil {
 		t.Error("process exited normally, want it killed")
 	}
+
 	if processAlive(pid) {
 		t.Error("reaped process reported alive")
 	}

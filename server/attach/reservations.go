@@ -6,10 +6,11 @@ import (
 	"io"
 	"time"
 
+	"google.golang.org/protobuf/types/known/durationpb"
+
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/tier"
-	"google.golang.org/protobuf/types/known/durationpb"
 )
 
 // maxReservations limits the open reservations of one attachment.
@@ -117,18 +118,28 @@ func (a *Attachment) acquireSource(rsv *reservation, r *ReserveRequest) (err err
 		rsv.region, err = a.acquireRegion(r.Region, r.Namespace, rsv.parts, r.Blocks, len(r.Hashes))
 		if err == nil && rsv.region.file != nil && r.Device {
 			a.releaseRegion(rsv.region)
-			err = fmt.Errorf("cannot reserve in HBM from region %d, which is in host memory: %w", r.Region, paging.ErrInvalid)
+			err = fmt.Errorf(
+				"cannot reserve in HBM from region %d, which is in host memory: %w",
+				r.Region,
+				paging.ErrInvalid,
+			)
 		}
 		return err
 	}
+
 	if !r.Device {
 		return nil
 	}
+
 	rsv.onDevice = true
 	a.mu.Lock()
 	defer a.mu.Unlock()
+
 	if a.device.mem == nil {
-		return fmt.Errorf("cannot reserve in HBM: attach with the device pool and device staging enabled: %w", paging.ErrInvalid)
+		return fmt.Errorf(
+			"cannot reserve in HBM: attach with the device pool and device staging enabled: %w",
+			paging.ErrInvalid,
+		)
 	}
 	return nil
 }
@@ -174,14 +185,17 @@ func (a *Attachment) Reserve(ctx context.Context, r *ReserveRequest) (*kvtierv1.
 	if err := a.mgr.CheckServing(); err != nil {
 		return nil, err
 	}
+
 	layout, err := a.resolveLayout(r.Namespace)
 	if err != nil {
 		return nil, err
 	}
+
 	req := r.ReserveRequest
 	if req.Parts, err = resolvePartsOr(layout, r.Parts, layout.PartsOfRanks(a.ranks)); err != nil {
 		return nil, err
 	}
+
 	rsv := &reservation{parts: req.Parts, deadline: r.Deadline}
 	if err := a.acquireSource(rsv, r); err != nil {
 		return nil, err
@@ -193,10 +207,12 @@ func (a *Attachment) Reserve(ctx context.Context, r *ReserveRequest) (*kvtierv1.
 	if req.MaxRows, err = a.admitReservation(layout, rsv); err != nil {
 		return nil, err
 	}
+
 	space, outcomes, inFlightFor, err := a.mgr.hier.Reserve(ctx, req)
 	if err != nil {
 		return nil, err
 	}
+
 	resp := &kvtierv1.ReserveResponse{Parts: uint64(req.Parts)}
 	if inFlightFor != 0 {
 		resp.InFlightFor = durationpb.New(inFlightFor)
@@ -208,6 +224,7 @@ func (a *Attachment) Reserve(ctx context.Context, r *ReserveRequest) (*kvtierv1.
 			return nil, err
 		}
 	}
+
 	resp.Outcomes = AppendEnums(nil, outcomes)
 	for i := range rsv.rows {
 		resp.Slots = rsv.rows[i].appendSlots(resp.Slots)
@@ -219,12 +236,18 @@ func (a *Attachment) Reserve(ctx context.Context, r *ReserveRequest) (*kvtierv1.
 func (a *Attachment) admitReservation(l *paging.Layout, rsv *reservation) (int, error) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
+
 	switch {
 	case !a.activeLocked():
 		return 0, errDetached
 	case len(a.reservations) >= maxReservations:
-		return 0, fmt.Errorf("attachment has reached the limit of %d open reservations; commit or abort some: %w", maxReservations, paging.ErrUnavailable)
+		return 0, fmt.Errorf(
+			"attachment has reached the limit of %d open reservations; commit or abort some: %w",
+			maxReservations,
+			paging.ErrUnavailable,
+		)
 	}
+
 	switch {
 	case rsv.region != nil:
 		return 0, nil // unlimited: no staging is needed
@@ -236,19 +259,31 @@ func (a *Attachment) admitReservation(l *paging.Layout, rsv *reservation) (int, 
 
 // openReservation stages the granted rows, registers the reservation and returns its token, or nil
 // if no row could be staged. It updates outcomes for the rows that did not fit.
-func (a *Attachment) openReservation(l *paging.Layout, rsv *reservation, chosen *ID, outcomes []paging.Outcome) ([]byte, error) {
+func (a *Attachment) openReservation(
+	l *paging.Layout,
+	rsv *reservation,
+	chosen *ID,
+	outcomes []paging.Outcome,
+) ([]byte, error) {
 	token := randomID()
 	if chosen != nil {
 		token = *chosen
 	}
+
 	a.mu.Lock()
 	defer a.mu.Unlock()
+
 	if !a.activeLocked() {
 		return nil, errDetached
 	}
 	if _, open := a.reservations[token]; open {
-		return nil, fmt.Errorf("reservation %s is already open; choose another token: %w", token.Short(), paging.ErrInvalid)
+		return nil, fmt.Errorf(
+			"reservation %s is already open; choose another token: %w",
+			token.Short(),
+			paging.ErrInvalid,
+		)
 	}
+
 	// After the first row that does not fit, return all later rows too: a chain with a gap cannot
 	// be used as a prefix.
 	full := false
@@ -256,6 +291,7 @@ func (a *Attachment) openReservation(l *paging.Layout, rsv *reservation, chosen 
 		if o != paging.OutcomeGranted {
 			continue
 		}
+
 		var staged stagedRow
 		if !full {
 			var ok bool
@@ -269,10 +305,12 @@ func (a *Attachment) openReservation(l *paging.Layout, rsv *reservation, chosen 
 		}
 		rsv.rows = append(rsv.rows, reservationRow{stagedRow: staged, row: i})
 	}
+
 	if len(rsv.rows) == 0 {
 		rsv.space.Abort()
 		return nil, nil
 	}
+
 	rsv.open = len(rsv.rows)
 	if rsv.region != nil {
 		rsv.region.users++ // dropped by leaveRegion
@@ -315,16 +353,19 @@ func (a *Attachment) Commit(ctx context.Context, r *CommitRequest) ([]byte, erro
 		return nil, err
 	}
 	defer fence.end()
+
 	if err := a.checkReservation(r.Reservation); err != nil { // fail before waiting for the fence
 		return nil, err
 	}
 	if err := fence.await(ctx); err != nil {
 		return nil, err
 	}
+
 	rsv, rows, err := a.beginCommit(r)
 	if err != nil {
 		return nil, err
 	}
+
 	outcomes := make([]byte, len(rows))
 	if rsv == nil { // expired
 		for i := range outcomes {
@@ -332,16 +373,24 @@ func (a *Attachment) Commit(ctx context.Context, r *CommitRequest) ([]byte, erro
 		}
 		return outcomes, nil
 	}
+
 	// The source is checked again after the copy, so that torn pages are never published.
 	opt := r.CommitOptions
 	opt.SourceUnchanged = fence.notReached(r.Unless)
 	if rsv.region != nil && rsv.region.file == nil {
 		opt.SourceUnchanged = a.withLivenessCheck(opt.SourceUnchanged)
 	}
+
 	commits := make([]tier.CommitRow, len(rows))
 	for i, row := range rows {
-		commits[i] = tier.CommitRow{Row: rsv.rows[row].row, Src: rsv.rows[row].src, Device: rsv.rows[row].spans, From: rsv.rows[row].from}
+		commits[i] = tier.CommitRow{
+			Row:    rsv.rows[row].row,
+			Src:    rsv.rows[row].src,
+			Device: rsv.rows[row].spans,
+			From:   rsv.rows[row].from,
+		}
 	}
+
 	got, err := rsv.space.Commit(ctx, commits, opt)
 	a.endCommit(r.Reservation, rsv, rows)
 	if err != nil {
@@ -371,13 +420,16 @@ var errReservation = fmt.Errorf("reservation has ended or belongs to another att
 func (a *Attachment) beginCommit(r *CommitRequest) (*reservation, []uint32, error) {
 	a.mu.Lock()
 	defer a.mu.Unlock()
+
 	if a.state != attached {
 		return nil, nil, errDetached
 	}
+
 	rsv, ok := a.reservations[r.Reservation]
 	if !ok {
 		return nil, nil, errReservation
 	}
+
 	rows := r.Rows
 	if len(rows) == 0 {
 		rows = rsv.openRows()
@@ -389,6 +441,7 @@ func (a *Attachment) beginCommit(r *CommitRequest) (*reservation, []uint32, erro
 		a.finishRowsLocked(r.Reservation, rsv, rows)
 		return nil, rows, nil
 	}
+
 	for _, row := range rows {
 		rsv.rows[row].state = rowCommitting
 	}
@@ -412,7 +465,12 @@ func (t *reservation) checkRows(rows []uint32) error {
 	for _, row := range rows {
 		switch {
 		case int(row) >= len(t.rows):
-			return fmt.Errorf("row %d is out of range: the reservation has %d rows: %w", row, len(t.rows), paging.ErrInvalid)
+			return fmt.Errorf(
+				"row %d is out of range: the reservation has %d rows: %w",
+				row,
+				len(t.rows),
+				paging.ErrInvalid,
+			)
 		case t.rows[row].state != rowOpen || seen[row]:
 			return fmt.Errorf("row %d is already committed: %w", row, paging.ErrInvalid)
 		}
@@ -426,6 +484,7 @@ func (a *Attachment) endCommit(token ID, rsv *reservation, rows []uint32) {
 	a.mu.Lock()
 	a.staging.commits--
 	a.finishRowsLocked(token, rsv, rows)
+
 	// If the attachment was freed during the copy, the last commit frees its memory.
 	var unused []stagingExtent
 	var device []tier.SharedMemory
@@ -433,6 +492,7 @@ func (a *Attachment) endCommit(token ID, rsv *reservation, rows []uint32) {
 		unused, device = a.takeMemoryLocked()
 	}
 	a.mu.Unlock()
+
 	if unused != nil || device != nil {
 		a.sendFDMu.Lock()
 		defer a.sendFDMu.Unlock()
@@ -456,6 +516,7 @@ func (a *Attachment) finishRowsLocked(token ID, rsv *reservation, rows []uint32)
 			a.staging.freeSlots(r.locations)
 		}
 	}
+
 	if rsv.open == 0 {
 		rsv.space.Abort() // does not affect committed rows
 		rsv.leaveRegion()

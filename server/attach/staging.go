@@ -62,7 +62,9 @@ func (s *hostStaging) takeExtents() []stagingExtent {
 		return nil
 	}
 	extents := s.extents
-	s.extents, s.slots, s.bytes = nil, nil, 0
+	s.extents = nil
+	s.slots = nil
+	s.bytes = 0
 	return extents
 }
 
@@ -99,8 +101,14 @@ func roundUpToUnit[T int64 | uint64](n T) T {
 // paging.ErrNoSpace without waiting.
 func (p *memoryPool) reserveRAM(tenant string, bytes int64) error {
 	if err := p.stagingLimiter.TryAcquire(tenant, bytes); err != nil {
-		return fmt.Errorf("reserve %v of the staging budget: %v: %w", units.Size(bytes), err, paging.ErrNoSpace) //nolint:errorlint // must not also match ErrUnavailable
+		return fmt.Errorf(
+			"reserve %v of the staging budget: %v: %w",
+			units.Size(bytes),
+			err,
+			paging.ErrNoSpace,
+		) //nolint:errorlint // must not also match ErrUnavailable
 	}
+
 	err := p.ram.ReserveStaging(bytes)
 	if err != nil {
 		p.stagingLimiter.Release(tenant, bytes)
@@ -119,6 +127,7 @@ func (p *memoryPool) newStaging(ctx context.Context, tenant string, bytes int64)
 	if err := p.reserveRAM(tenant, bytes); err != nil {
 		return stagingExtent{}, fmt.Errorf("staging: %w", err)
 	}
+
 	id := p.nextExtentID()
 	mem, err := shm.CreateStaging(fmt.Sprintf("kvtier-staging-%d", id-firstStagingID), bytes)
 	if err == nil {
@@ -137,6 +146,7 @@ func (p *memoryPool) newStaging(ctx context.Context, tenant string, bytes int64)
 func (p *memoryPool) freeStaging(extents []stagingExtent) {
 	for _, e := range extents {
 		bytes := e.mem.Size()
+
 		// Discard frees the memory even if the engine keeps its descriptor.
 		if err := errors.Join(e.mem.Discard(), e.mem.Close()); err != nil {
 			p.log.Error("failed to free staging memory", "extent", e.id, "error", err)
@@ -164,6 +174,7 @@ func (a *Attachment) growStaging(ctx context.Context, bytes int64) error {
 	if err != nil {
 		return err
 	}
+
 	a.mu.Lock()
 	if a.state == attached {
 		err = a.staging.addExtent(e)
@@ -196,15 +207,18 @@ func (a *Attachment) growStagingUpTo(ctx context.Context, bytes, minimum int64) 
 func (a *Attachment) ensureStaging(ctx context.Context, page int64) (paging.ExtentID, uint64, error) {
 	a.growMu.Lock()
 	defer a.growMu.Unlock()
+
 	a.mu.Lock()
 	bytes := a.mgr.memory.stagingGrowth(&a.staging, page)
 	a.mu.Unlock()
+
 	if bytes == 0 {
 		return 0, 0, nil
 	}
 	if err := a.growStagingUpTo(ctx, bytes, roundUpToUnit(page)); err != nil {
 		return 0, 0, err
 	}
+
 	a.mu.Lock()
 	defer a.mu.Unlock()
 	return a.staging.newestExtent(), uint64(a.staging.bytes), nil

@@ -6,8 +6,9 @@ import (
 	"sync/atomic"
 	"time"
 
-	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"google.golang.org/protobuf/types/known/durationpb"
+
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
 // orphanThreshold is how long an fd socket may outlive its stream before it is reported.
@@ -53,9 +54,11 @@ func (m *Manager) Stats() Stats {
 		TokensExpired:       m.counters.tokensExpired.Load(),
 		FDConnsRefused:      m.fdServer.refused.Load(),
 	}
+
 	for _, a := range m.attachments.all() {
 		a.addStats(&s)
 	}
+
 	for _, g := range m.groups.all() {
 		s.AdoptTokens += g.tokenCount()
 	}
@@ -66,12 +69,14 @@ func (a *Attachment) addStats(s *Stats) {
 	s.Prefetches += a.prefetches.len()
 	a.mu.Lock()
 	defer a.mu.Unlock()
+
 	switch {
 	case a.state == attached:
 		s.Attachments++
 	case a.hasFDConnLocked():
 		s.OrphanedClients++
 	}
+
 	s.Leases += len(a.leases.held)
 	s.OverdueLeases += a.leases.overdue
 	s.FencedLeases += len(a.leases.fenced)
@@ -94,6 +99,7 @@ func (m *Manager) List() (out []*kvtierv1.AttachmentInfo) {
 func (a *Attachment) describe(now time.Time) *kvtierv1.AttachmentInfo {
 	a.mu.Lock()
 	defer a.mu.Unlock()
+
 	info := &kvtierv1.AttachmentInfo{
 		Id:           a.id.Short(),
 		Engine:       a.engine,
@@ -105,6 +111,7 @@ func (a *Attachment) describe(now time.Time) *kvtierv1.AttachmentInfo {
 		StagingBytes: uint64(a.staging.bytes),
 		Age:          durationpb.New(now.Sub(a.attachedAt)),
 	}
+
 	if a.version != "" {
 		info.Engine += " " + a.version
 	}
@@ -127,8 +134,17 @@ func (m *Manager) Problems() (out []string) {
 		orphaned := a.state == quarantined && a.hasFDConnLocked()
 		age := time.Since(a.streamEnded)
 		a.mu.Unlock()
+
 		if orphaned && age >= orphanThreshold {
-			out = append(out, fmt.Sprintf("process %d (%s) detached %v ago but keeps its fd socket open; stop it to unpin its pages", a.caller.PID, a.engine, age.Round(time.Second)))
+			out = append(
+				out,
+				fmt.Sprintf(
+					"process %d (%s) detached %v ago but keeps its fd socket open; stop it to unpin its pages",
+					a.caller.PID,
+					a.engine,
+					age.Round(time.Second),
+				),
+			)
 		}
 	}
 	return out

@@ -30,7 +30,12 @@ func ResolveParts(l *paging.Layout, parts paging.PartSet) (paging.PartSet, error
 
 func resolvePartsOr(l *paging.Layout, parts, fallback paging.PartSet) (paging.PartSet, error) {
 	if !l.AllParts().Contains(parts) {
-		return 0, fmt.Errorf("part set %#x: the layout has %d parts: %w", uint64(parts), len(l.Parts), paging.ErrInvalid)
+		return 0, fmt.Errorf(
+			"part set %#x: the layout has %d parts: %w",
+			uint64(parts),
+			len(l.Parts),
+			paging.ErrInvalid,
+		)
 	}
 	return cmp.Or(parts, fallback), nil
 }
@@ -38,7 +43,14 @@ func resolvePartsOr(l *paging.Layout, parts, fallback paging.PartSet) (paging.Pa
 // CheckPageCount returns paging.ErrInvalid if a call would cover more than paging.MaxCallPages.
 func CheckPageCount(blocks int, parts paging.PartSet) error {
 	if pages := blocks * parts.Len(); pages > paging.MaxCallPages {
-		return fmt.Errorf("%d blocks of %d parts make %d pages; the limit per call is %d: %w", blocks, parts.Len(), pages, paging.MaxCallPages, paging.ErrInvalid)
+		return fmt.Errorf(
+			"%d blocks of %d parts make %d pages; the limit per call is %d: %w",
+			blocks,
+			parts.Len(),
+			pages,
+			paging.MaxCallPages,
+			paging.ErrInvalid,
+		)
 	}
 	return nil
 }
@@ -56,7 +68,14 @@ func AppendEnums[E ~uint8](dst []byte, values []E) []byte {
 func EncodeMisses(misses []paging.MissRange, offset int) []*kvtierv1.MissRange {
 	var out []*kvtierv1.MissRange
 	for _, m := range misses {
-		out = append(out, &kvtierv1.MissRange{Block: uint32(offset + m.Block), Count: uint32(m.Count), Reason: kvtierv1.Reason(m.Reason)})
+		out = append(
+			out,
+			&kvtierv1.MissRange{
+				Block:  uint32(offset + m.Block),
+				Count:  uint32(m.Count),
+				Reason: kvtierv1.Reason(m.Reason),
+			},
+		)
 	}
 	return out
 }

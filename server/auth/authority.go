@@ -44,15 +44,22 @@ func NewAuthority(cluster string, now time.Time, validity time.Duration) (*Autho
 	if err := (Identity{Cluster: cluster, Kind: Node, Name: "ca"}).Validate(); err != nil {
 		return nil, nil, err
 	}
+
 	template := &x509.Certificate{
-		Subject: pkix.Name{CommonName: "kvtier " + cluster, Organization: []string{cluster}}, NotBefore: now.Add(-clockSkew), NotAfter: now.Add(validity),
-		IsCA: true, BasicConstraintsValid: true, MaxPathLenZero: true, // no intermediate CAs
-		KeyUsage: x509.KeyUsageCertSign | x509.KeyUsageCRLSign,
+		Subject:               pkix.Name{CommonName: "kvtier " + cluster, Organization: []string{cluster}},
+		NotBefore:             now.Add(-clockSkew),
+		NotAfter:              now.Add(validity),
+		IsCA:                  true,
+		BasicConstraintsValid: true,
+		MaxPathLenZero:        true, // no intermediate CAs
+		KeyUsage:              x509.KeyUsageCertSign | x509.KeyUsageCRLSign,
 	}
+
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	if err != nil {
 		return nil, nil, err
 	}
+
 	pair, err := sign(template, template, key, key)
 	if err != nil {
 		return nil, nil, err
@@ -67,14 +74,17 @@ func LoadAuthority(certPEM, keyPEM []byte) (*Authority, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	block, _ := pem.Decode(keyPEM)
 	if block == nil {
 		return nil, invalid("no PEM key found")
 	}
+
 	parsed, err := x509.ParsePKCS8PrivateKey(block.Bytes)
 	if err != nil {
 		return nil, fmt.Errorf("key: %w: %w", err, paging.ErrInvalid)
 	}
+
 	key, ok := parsed.(*ecdsa.PrivateKey)
 	cert := certs[0]
 	switch {
@@ -111,12 +121,21 @@ func (a *Authority) Issue(r CertRequest, now time.Time) (*KeyPair, error) {
 	if r.Validity < time.Minute {
 		return nil, invalid("validity %v is shorter than one minute", r.Validity)
 	}
+
 	template := &x509.Certificate{
-		Subject:   pkix.Name{CommonName: r.Identity.Name, Organization: []string{a.cluster}, OrganizationalUnit: []string{string(r.Identity.Kind)}},
-		NotBefore: now.Add(-clockSkew), NotAfter: now.Add(r.Validity), BasicConstraintsValid: true,
-		KeyUsage: x509.KeyUsageDigitalSignature, ExtKeyUsage: []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth},
-		DNSNames: r.Names,
+		Subject: pkix.Name{
+			CommonName:         r.Identity.Name,
+			Organization:       []string{a.cluster},
+			OrganizationalUnit: []string{string(r.Identity.Kind)},
+		},
+		NotBefore:             now.Add(-clockSkew),
+		NotAfter:              now.Add(r.Validity),
+		BasicConstraintsValid: true,
+		KeyUsage:              x509.KeyUsageDigitalSignature,
+		ExtKeyUsage:           []x509.ExtKeyUsage{x509.ExtKeyUsageClientAuth},
+		DNSNames:              r.Names,
 	}
+
 	template.URIs = append(template.URIs, r.Identity.URI())
 	if template.NotAfter.After(a.cert.NotAfter) {
 		template.NotAfter = a.cert.NotAfter
@@ -129,6 +148,7 @@ func (a *Authority) Issue(r CertRequest, now time.Time) (*KeyPair, error) {
 	} else if len(r.Hosts)+len(r.Names) > 0 {
 		return nil, invalid("hosts apply only to node certificates")
 	}
+
 	for _, h := range r.Hosts {
 		if ip := net.ParseIP(h); ip != nil {
 			template.IPAddresses = append(template.IPAddresses, ip)
@@ -138,6 +158,7 @@ func (a *Authority) Issue(r CertRequest, now time.Time) (*KeyPair, error) {
 			return nil, invalid("host %q is neither an IP address nor a DNS name", h)
 		}
 	}
+
 	key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
 	if err != nil {
 		return nil, err
@@ -150,19 +171,23 @@ func sign(template, parent *x509.Certificate, key *ecdsa.PrivateKey, signer cryp
 	if err != nil {
 		return nil, err
 	}
+
 	template.SerialNumber = serial
 	der, err := x509.CreateCertificate(rand.Reader, template, parent, &key.PublicKey, signer)
 	if err != nil {
 		return nil, fmt.Errorf("sign certificate: %w", err)
 	}
+
 	leaf, err := x509.ParseCertificate(der)
 	if err != nil {
 		return nil, err
 	}
+
 	keyDER, err := x509.MarshalPKCS8PrivateKey(key)
 	if err != nil {
 		return nil, err
 	}
+
 	return &KeyPair{
 		Cert: pem.EncodeToMemory(&pem.Block{Type: "CERTIFICATE", Bytes: der}),
 		Key:  pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: keyDER}),
@@ -174,18 +199,21 @@ func parseCertificates(b []byte) ([]*x509.Certificate, error) {
 	var certs []*x509.Certificate
 	for {
 		var block *pem.Block
-		if block, b = pem.Decode(b); block == nil {
+		block, b = pem.Decode(b)
+		if block == nil {
 			break
 		}
 		if block.Type != "CERTIFICATE" {
 			continue
 		}
+
 		c, err := x509.ParseCertificate(block.Bytes)
 		if err != nil {
 			return nil, fmt.Errorf("certificate: %w: %w", err, paging.ErrInvalid)
 		}
 		certs = append(certs, c)
 	}
+
 	if len(certs) == 0 {
 		return nil, invalid("no PEM certificate found")
 	}

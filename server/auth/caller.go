@@ -119,7 +119,13 @@ func (a *Accounts) TenantOfUID(uid uint32) string { return a.Local(uid, 0).Tenan
 // NewAccounts builds the credential table. Root and owner, the UID that owns the Unix socket, may
 // always use the AdminService over that socket.
 func NewAccounts(accounts []Account, owner uint32) *Accounts {
-	a := &Accounts{singleTenant: len(accounts) == 0, owner: owner, byUID: map[uint32]string{}, tenants: map[string]bool{}}
+	a := &Accounts{
+		singleTenant: len(accounts) == 0,
+		owner:        owner,
+		byUID:        map[uint32]string{},
+		tenants:      map[string]bool{},
+	}
+
 	for _, acc := range accounts {
 		a.tenants[acc.Tenant] = true
 		for _, uid := range acc.UIDs {
@@ -136,9 +142,11 @@ func NewAccounts(accounts []Account, owner uint32) *Accounts {
 func (a *Accounts) Local(uid uint32, pid int32) Caller {
 	c := Caller{Local: true, UID: uid, PID: pid, Admin: uid == 0 || uid == a.owner}
 	if a.singleTenant {
-		c.Tenant, c.Role = DefaultTenant, RoleEngine
+		c.Tenant = DefaultTenant
+		c.Role = RoleEngine
 	} else if t, ok := a.byUID[uid]; ok {
-		c.Tenant, c.Role = t, RoleEngine
+		c.Tenant = t
+		c.Role = RoleEngine
 	}
 	return c
 }
@@ -160,12 +168,17 @@ func (a *Accounts) FromIdentity(id Identity) (Caller, error) {
 	case Node:
 		return Caller{Node: id.Name}, nil
 	}
+
 	role, err := ParseRole(id.Role)
 	if err != nil {
 		return Caller{}, err
 	}
 	if id.Tenant != "" && !a.singleTenant && !a.tenants[id.Tenant] {
-		return Caller{}, fmt.Errorf("the certificate's tenant %q is not configured on this node: %w", id.Tenant, paging.ErrDenied)
+		return Caller{}, fmt.Errorf(
+			"the certificate's tenant %q is not configured on this node: %w",
+			id.Tenant,
+			paging.ErrDenied,
+		)
 	}
 	return Caller{Tenant: id.Tenant, Role: role, Admin: role.isAdmin(), Name: id.Name}, nil
 }
@@ -187,6 +200,7 @@ func (a *Accounts) withToken(c Caller, header string) (Caller, error) {
 	if !ok {
 		return c, fmt.Errorf("authorization header: want \"Bearer <token>\": %w", paging.ErrDenied)
 	}
+
 	// Compare every token in constant time, so that timing reveals nothing.
 	sum := sha256.Sum256([]byte(secret))
 	found := -1
@@ -195,11 +209,17 @@ func (a *Accounts) withToken(c Caller, header string) (Caller, error) {
 			found = i
 		}
 	}
+
 	if found < 0 {
 		return c, fmt.Errorf("unknown token: %w", paging.ErrDenied)
 	}
+
 	t := a.tokens[found]
-	c.Tenant, c.Role, c.Node, c.Name, c.Token = t.tenant, t.role, "", "", t.name
+	c.Tenant = t.tenant
+	c.Role = t.role
+	c.Node = ""
+	c.Name = ""
+	c.Token = t.name
 	c.Admin = t.role.isAdmin()
 	return c, nil
 }

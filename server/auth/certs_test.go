@@ -37,6 +37,7 @@ func TestIdentityRoundTrip(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		id.Cluster = "prod-1"
 		got, err := Identify(pair.Leaf)
 		if err != nil {
@@ -68,6 +69,7 @@ func TestInvalidIdentities(t *testing.T) {
 			t.Errorf("%s: %v, %v; want %v", uris, id, err, paging.ErrInvalid)
 		}
 	}
+
 	other := &x509.Certificate{URIs: []*url.URL{{Scheme: "spiffe", Host: "c", Path: "/node/a"}}}
 	if id, err := Identify(other); err != nil || id.Kind != Anonymous {
 		t.Errorf("a URI of somebody else: %v, %v", id, err)
@@ -91,14 +93,23 @@ func TestInvalidCertRequests(t *testing.T) {
 			t.Errorf("%s: %v, want %v", what, err, paging.ErrInvalid)
 		}
 	}
-	if _, err := ca.Issue(CertRequest{Identity: node}, time.Now().Add(2*AuthorityValidity)); !errors.Is(err, paging.ErrInvalid) {
+
+	if _, err := ca.Issue(
+		CertRequest{Identity: node},
+		time.Now().Add(2*AuthorityValidity),
+	); !errors.Is(
+		err,
+		paging.ErrInvalid,
+	) {
 		t.Errorf("issue after the CA expired: %v", err)
 	}
+
 	// A certificate does not outlive its authority.
 	pair, err := ca.Issue(CertRequest{Identity: node, Validity: 2 * AuthorityValidity}, time.Now())
 	if err != nil || pair.Leaf.NotAfter.After(ca.cert.NotAfter) {
 		t.Errorf("valid until %v, the authority until %v (%v)", pair.Leaf.NotAfter, ca.cert.NotAfter, err)
 	}
+
 	for _, cluster := range []string{"", "a.b", "a_b", "-a", strings.Repeat("a", 64)} {
 		if _, _, err := NewAuthority(cluster, time.Now(), time.Hour); !errors.Is(err, paging.ErrInvalid) {
 			t.Errorf("authority of %q: %v", cluster, err)
@@ -113,12 +124,17 @@ func TestAuthorityRoundTrip(t *testing.T) {
 	if err != nil || a.Cluster() != "one" {
 		t.Fatalf("%v, %v", a, err)
 	}
+
 	leaf, err := a.Issue(CertRequest{Identity: Identity{Kind: Node, Name: "a"}}, time.Now())
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	for what, pair := range map[string][2][]byte{
-		"another's key": {one.Cert, two.Key}, "no authority": {leaf.Cert, leaf.Key}, "no key": {one.Cert, one.Cert}, "nothing": {nil, nil},
+		"another's key": {one.Cert, two.Key},
+		"no authority":  {leaf.Cert, leaf.Key},
+		"no key":        {one.Cert, one.Cert},
+		"nothing":       {nil, nil},
 	} {
 		if _, err := LoadAuthority(pair[0], pair[1]); !errors.Is(err, paging.ErrInvalid) {
 			t.Errorf("%s: %v, want %v", what, err, paging.ErrInvalid)
@@ -128,10 +144,12 @@ func TestAuthorityRoundTrip(t *testing.T) {
 
 func TestFilesAreNotReplacedByAccident(t *testing.T) {
 	dir := t.TempDir()
-	key, cert := filepath.Join(dir, "k"), filepath.Join(dir, "c")
+	key := filepath.Join(dir, "k")
+	cert := filepath.Join(dir, "c")
 	if err := WriteFiles([]File{{cert, []byte("old")}}, false); err != nil {
 		t.Fatal(err)
 	}
+
 	both := []File{{key, []byte("new key")}, {cert, []byte("new cert")}}
 	if err := WriteFiles(both, false); !errors.Is(err, fs.ErrExist) {
 		t.Errorf("over an existing file: %v, want %v", err, fs.ErrExist)
@@ -142,6 +160,7 @@ func TestFilesAreNotReplacedByAccident(t *testing.T) {
 	if err := WriteFiles(both, true); err != nil {
 		t.Fatal(err)
 	}
+
 	for _, f := range both {
 		got, err := os.ReadFile(f.Path)
 		if err != nil || !bytes.Equal(got, f.Bytes) {
@@ -151,6 +170,7 @@ func TestFilesAreNotReplacedByAccident(t *testing.T) {
 			t.Errorf("%s: %v (%v)", f.Path, info.Mode(), err)
 		}
 	}
+
 	if left, err := os.ReadDir(dir); err != nil || len(left) != 2 {
 		t.Errorf("left behind: %v (%v)", left, err)
 	}
@@ -162,11 +182,16 @@ func TestGossipKey(t *testing.T) {
 	if err != nil || len(key) != GossipKeyBytes || NewGossipKey() == text {
 		t.Errorf("%x, %v", key, err)
 	}
+
 	for _, bad := range []string{"", "short", text[:20], text + text, "%%%"} {
-		if _, err := ParseGossipKey(bad); !errors.Is(err, paging.ErrInvalid) || bad != "" && strings.Contains(err.Error(), bad) {
+		if _, err := ParseGossipKey(
+			bad,
+		); !errors.Is(err, paging.ErrInvalid) ||
+			(bad != "" && strings.Contains(err.Error(), bad)) {
 			t.Errorf("%q: %v", bad, err)
 		}
 	}
+
 	path := filepath.Join(t.TempDir(), "key")
 	if err := os.WriteFile(path, []byte(text), 0o644); err != nil {
 		t.Fatal(err)
@@ -177,6 +202,7 @@ func TestGossipKey(t *testing.T) {
 	if err := os.Chmod(path, 0o600); err != nil {
 		t.Fatal(err)
 	}
+
 	if got, err := ReadGossipKey(path); err != nil || !bytes.Equal(got, key) {
 		t.Errorf("%x, %v; want %x", got, err, key)
 	}
@@ -193,7 +219,15 @@ type fixture struct {
 
 func newFixture(t *testing.T) *fixture {
 	dir := t.TempDir()
-	return &fixture{t: t, start: time.Now(), files: CertFiles{Cert: filepath.Join(dir, "cert"), Key: filepath.Join(dir, "key"), CA: filepath.Join(dir, "ca")}}
+	return &fixture{
+		t:     t,
+		start: time.Now(),
+		files: CertFiles{
+			Cert: filepath.Join(dir, "cert"),
+			Key:  filepath.Join(dir, "key"),
+			CA:   filepath.Join(dir, "ca"),
+		},
+	}
 }
 
 func newCA(t testing.TB, cluster string) (*Authority, *KeyPair) {
@@ -250,6 +284,7 @@ func TestReloadAcceptsOnlyValidFiles(t *testing.T) {
 	node := func(name string) CertRequest {
 		return CertRequest{Identity: Identity{Kind: Node, Name: name}, Validity: 24 * time.Hour}
 	}
+
 	first := f.issue(ca, caPair, node("first"))
 	s := f.open()
 	look := func() CertStatus {
@@ -273,10 +308,12 @@ func TestReloadAcceptsOnlyValidFiles(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	f.put(f.files.Key, third.Key)
 	if st := look(); st.Failures != 0 || st.Reason != "" || !inUse(s, second) {
 		t.Errorf("half of a pair: %+v", st)
 	}
+
 	f.put(f.files.Cert, third.Cert)
 	if st := look(); st.Identity.Name != "third" || st.Failures != 0 || st.Reloads != 2 {
 		t.Errorf("both halves: %+v", st)
@@ -309,13 +346,16 @@ func TestReloadAcceptsOnlyValidFiles(t *testing.T) {
 		if before.Reason != "" || before.Identity.Name != "good" {
 			t.Fatalf("%s: before: %+v", what, before)
 		}
+
 		f.log.Reset()
 		spoil()
 		for range 4 {
 			look()
 		}
+
 		st := s.Status()
-		if st.Identity.Name != "good" || st.Reloads != before.Reloads || st.Failures != before.Failures+1 || st.Reason == "" {
+		if st.Identity.Name != "good" || st.Reloads != before.Reloads || st.Failures != before.Failures+1 ||
+			st.Reason == "" {
 			t.Errorf("%s: %+v after %+v", what, st, before)
 		}
 		if n := strings.Count(f.log.String(), "rejected new certificates"); n != 1 {
@@ -341,12 +381,18 @@ func TestLoadCertsRejectsInvalidFiles(t *testing.T) {
 	if _, err := LoadCerts(f.files, nil); !errors.Is(err, fs.ErrNotExist) {
 		t.Errorf("no files: %v", err)
 	}
+
 	ca, caPair := newCA(t, "c")
 	f.issue(ca, caPair, CertRequest{Identity: Identity{Kind: Node, Name: "a"}})
 	f.put(f.files.Cert, caPair.Cert)
-	if _, err := LoadCerts(f.files, nil); !errors.Is(err, paging.ErrInvalid) || !strings.Contains(err.Error(), f.files.Cert) {
+	if _, err := LoadCerts(
+		f.files,
+		nil,
+	); !errors.Is(err, paging.ErrInvalid) ||
+		!strings.Contains(err.Error(), f.files.Cert) {
 		t.Errorf("another's certificate: %v", err)
 	}
+
 	f.issue(ca, caPair, CertRequest{Identity: Identity{Kind: Node, Name: "a"}})
 	s, err := LoadCerts(CertFiles{Cert: f.files.Cert, Key: f.files.Key}, nil)
 	if err != nil {
@@ -355,6 +401,7 @@ func TestLoadCertsRejectsInvalidFiles(t *testing.T) {
 	if _, err := s.Roots(); err == nil {
 		t.Error("roots without an authority")
 	}
+
 	conf, err := s.ServerConfig(false).GetConfigForClient(&tls.ClientHelloInfo{})
 	if err != nil || conf.ClientAuth != tls.NoClientCert {
 		t.Errorf("without an authority: %v, %v", conf, err)
@@ -371,6 +418,7 @@ func TestReloadWithHungFileSystem(t *testing.T) {
 	if err := errors.Join(os.Remove(f.files.CA), unix.Mkfifo(f.files.CA, 0o600)); err != nil {
 		t.Fatal(err)
 	}
+
 	began := time.Now()
 	for range 20 {
 		f.advance(ReloadInterval)
@@ -378,9 +426,11 @@ func TestReloadWithHungFileSystem(t *testing.T) {
 			t.Fatal("another certificate is in use")
 		}
 	}
+
 	if took := time.Since(began); took > 10*reloadTimeout {
 		t.Errorf("20 looks took %v", took)
 	}
+
 	w, err := os.OpenFile(f.files.CA, os.O_WRONLY, 0) // unblocks the reload
 	if err != nil {
 		t.Fatal(err)
@@ -388,6 +438,7 @@ func TestReloadWithHungFileSystem(t *testing.T) {
 	if err := w.Close(); err != nil {
 		t.Error(err)
 	}
+
 	for s.reloading.Load() {
 		runtime.Gosched()
 	}

@@ -29,6 +29,7 @@ func WriteFiles(files []File, replace bool) error {
 			}
 		}
 	}
+
 	for _, f := range files {
 		if err := atomicfile.WriteBytes(f.Path, f.Bytes, replace); err != nil {
 			return err
@@ -43,10 +44,12 @@ func ReadAuthority(certPath, keyPath string) (*Authority, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	key, err := readSmallFile(keyPath)
 	if err != nil {
 		return nil, err
 	}
+
 	a, err := LoadAuthority(cert, key)
 	if err != nil {
 		return nil, fmt.Errorf("authority %s and %s: %w", certPath, keyPath, err)
@@ -61,7 +64,12 @@ func readSecret(path string) ([]byte, error) {
 		return nil, err
 	}
 	if info.Mode().Perm()&0o077 != 0 {
-		return nil, fmt.Errorf("%s is accessible to other users (%v); run chmod 600 on it: %w", path, info.Mode().Perm(), paging.ErrInvalid)
+		return nil, fmt.Errorf(
+			"%s is accessible to other users (%v); run chmod 600 on it: %w",
+			path,
+			info.Mode().Perm(),
+			paging.ErrInvalid,
+		)
 	}
 	return readSmallFile(path)
 }

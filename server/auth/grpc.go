@@ -4,11 +4,12 @@ import (
 	"context"
 	"fmt"
 
-	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/proto/kvstatus"
 	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/peer"
+
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/proto/kvstatus"
 )
 
 // Peer is the result of a connection's handshake. A gRPC server's credentials must return it, or a
@@ -33,10 +34,12 @@ func (a *Accounts) Authenticate(ctx context.Context) (Caller, error) {
 	if !ok {
 		return Caller{}, fmt.Errorf("no peer: %w", paging.ErrDenied)
 	}
+
 	info, ok := p.AuthInfo.(interface{ handshakeResult() (Caller, error) })
 	if !ok {
 		return Caller{}, fmt.Errorf("unknown transport: %w", paging.ErrDenied)
 	}
+
 	caller, err := info.handshakeResult()
 	if err != nil {
 		return Caller{}, err
@@ -44,7 +47,11 @@ func (a *Accounts) Authenticate(ctx context.Context) (Caller, error) {
 	if a.singleTenant {
 		return caller, nil
 	}
-	if headers := metadata.ValueFromIncomingContext(ctx, kvstatus.AuthorizationKey); len(headers) > 0 && headers[0] != "" {
+	if headers := metadata.ValueFromIncomingContext(
+		ctx,
+		kvstatus.AuthorizationKey,
+	); len(headers) > 0 &&
+		headers[0] != "" {
 		return a.withToken(caller, headers[0])
 	}
 	return caller, nil
@@ -67,9 +74,17 @@ func (a *Accounts) RequireEngine(ctx context.Context) (Caller, error) {
 	case err != nil:
 		return c, err
 	case c.Tenant == "" && c.Local:
-		return c, fmt.Errorf("uid %d belongs to no tenant; add it to a tenant's uids or send a token: %w", c.UID, paging.ErrDenied)
+		return c, fmt.Errorf(
+			"uid %d belongs to no tenant; add it to a tenant's uids or send a token: %w",
+			c.UID,
+			paging.ErrDenied,
+		)
 	case c.Node != "":
-		return c, fmt.Errorf("the certificate identifies node %s; page access requires a client certificate or a token: %w", c.Node, paging.ErrDenied)
+		return c, fmt.Errorf(
+			"the certificate identifies node %s; page access requires a client certificate or a token: %w",
+			c.Node,
+			paging.ErrDenied,
+		)
 	case c.Role == RoleReadOnly:
 		return c, fmt.Errorf("the read-only role cannot access pages: %w", paging.ErrDenied)
 	case c.Tenant == "":
@@ -86,7 +101,10 @@ func (a *Accounts) RequireAdmin(ctx context.Context, mutates bool) error {
 	case err != nil:
 		return err
 	case !c.Admin:
-		return fmt.Errorf("the AdminService requires root, the socket's owner, or the operator or read-only role: %w", paging.ErrDenied)
+		return fmt.Errorf(
+			"the AdminService requires root, the socket's owner, or the operator or read-only role: %w",
+			paging.ErrDenied,
+		)
 	case mutates && c.Role == RoleReadOnly:
 		return fmt.Errorf("this call requires the operator role, but the caller is read-only: %w", paging.ErrDenied)
 	}

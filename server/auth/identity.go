@@ -45,7 +45,11 @@ const (
 func (id Identity) Validate() error {
 	switch {
 	case !validName(id.Cluster, maxClusterName, "-") || id.Cluster[0] == '-' || id.Cluster[len(id.Cluster)-1] == '-':
-		return invalid("cluster %q: want 1 to %d letters, digits or '-', not starting or ending with '-'", id.Cluster, maxClusterName)
+		return invalid(
+			"cluster %q: want 1 to %d letters, digits or '-', not starting or ending with '-'",
+			id.Cluster,
+			maxClusterName,
+		)
 	case !validName(id.Name, maxNameBytes, "-_."):
 		return invalid("name %q: want 1 to %d letters, digits, '-', '_' or '.'", id.Name, maxNameBytes)
 	case id.Kind == Node && (id.Role != "" || id.Tenant != ""):
@@ -131,6 +135,7 @@ func parseIdentity(u *url.URL) (Identity, error) {
 	if err := id.Validate(); err != nil {
 		return Identity{}, err
 	}
+
 	// The round trip rejects any component that this version does not understand.
 	if id.URI().String() != u.String() {
 		return Identity{}, invalid("want %s", id.URI())

@@ -28,13 +28,16 @@ func (a *Accounts) NewLimiter(total int64, more ...string) *FairLimiter {
 	if !s.multiTenant {
 		return s
 	}
+
 	s.usedBy = make(map[string]int64, len(a.tenants)+len(more))
 	for name := range a.tenants {
 		s.usedBy[name] = 0
 	}
+
 	for _, name := range more {
 		s.usedBy[name] = 0
 	}
+
 	s.share = total / 2 / int64(len(s.usedBy))
 	s.unusedShares = s.share * int64(len(s.usedBy))
 	return s
@@ -47,8 +50,16 @@ func (s *FairLimiter) PerTenant() bool { return s.multiTenant }
 func (s *FairLimiter) TryAcquire(tenant string, n int64) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	if room := s.roomLocked(tenant); n > room {
-		return fmt.Errorf("%d of %d in use, %d available to tenant %q: %w", s.used, s.total, max(0, room), tenant, paging.ErrUnavailable)
+		return fmt.Errorf(
+			"%d of %d in use, %d available to tenant %q: %w",
+			s.used,
+			s.total,
+			max(0, room),
+			tenant,
+			paging.ErrUnavailable,
+		)
 	}
 	s.addLocked(tenant, n)
 	return nil

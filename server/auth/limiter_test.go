@@ -28,6 +28,7 @@ func TestFairLimiter(t *testing.T) {
 			t.Errorf("acquiring over the limit: %v", err)
 		}
 	}
+
 	seed := testutil.Seed(t)
 	rng := rand.New(rand.NewPCG(seed, 1))
 	names := []string{"a", "b", "c", "", "unknown"}
@@ -35,13 +36,15 @@ func TestFairLimiter(t *testing.T) {
 	const share = 100 // half of 800, split four ways
 	used := map[string]int64{}
 	for range 10_000 {
-		name, n := names[rng.IntN(len(names))], rng.Int64N(200)
+		name := names[rng.IntN(len(names))]
+		n := rng.Int64N(200)
 		if rng.IntN(3) == 0 {
 			n = min(n, used[name])
 			s.Release(name, n)
 			used[name] -= n
 			continue
 		}
+
 		room := s.Available(name)
 		err := s.TryAcquire(name, n)
 		if (err == nil) != (n <= room) {
@@ -50,13 +53,16 @@ func TestFairLimiter(t *testing.T) {
 		if err != nil && name != names[4] && used[name]+n <= share {
 			t.Fatalf("%q holds %d and was denied %d within its share: %v", name, used[name], n, err)
 		}
+
 		if err == nil {
 			used[name] += n
 		}
+
 		var sum int64
 		for _, u := range used {
 			sum += u
 		}
+
 		if sum > 800 || sum != s.Used() {
 			t.Fatalf("%d of 800 permits are held, limiter reports %d", sum, s.Used())
 		}

@@ -26,6 +26,7 @@ func openPeerPort(t *testing.T, id placement.NodeID, s *peer.TLS, resolve map[pl
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	t.Cleanup(func() {
 		if err := m.Close(); err != nil {
 			t.Errorf("close: %v", err)
@@ -36,7 +37,8 @@ func openPeerPort(t *testing.T, id placement.NodeID, s *peer.TLS, resolve map[pl
 
 // The peer port accepts only node certificates of its own cluster, in both directions.
 func TestPeersAreNodesOfTheCluster(t *testing.T) {
-	one, two := placement.NodeID{1}, placement.NodeID{2}
+	one := placement.NodeID{1}
+	two := placement.NodeID{2}
 	ca, caPair := newCA(t, "c")
 	foreign, _ := newCA(t, "c")
 	elsewhere, elsewherePair := newCA(t, "d")
@@ -67,20 +69,28 @@ func TestPeersAreNodesOfTheCluster(t *testing.T) {
 			if err != nil {
 				t.Fatal(err)
 			}
+
 			careless := theirs.PeerConfig() // accepts anything, so that every refusal comes from node one
 			careless.IsNode = func(*x509.Certificate) error { return nil }
 			addresses := map[placement.NodeID]string{}
-			a, b := openPeerPort(t, one, ours.open().PeerConfig(), addresses), openPeerPort(t, two, careless, addresses)
+			a := openPeerPort(t, one, ours.open().PeerConfig(), addresses)
+			b := openPeerPort(t, two, careless, addresses)
 			addresses[one], addresses[two] = a.Addr().String(), b.Addr().String()
 			conn, err := b.Dial(t.Context(), one)
 			if (err == nil) != (c.refusal == peer.NotRefused) {
 				t.Fatalf("dials: %v", err)
 			}
+
 			if err == nil {
 				closeAll(t, conn)
 			} else {
-				testutil.Eventually(t, "the refusal is counted", func() bool { return a.Metrics().Refused[c.refusal.String()] == 1 })
+				testutil.Eventually(
+					t,
+					"the refusal is counted",
+					func() bool { return a.Metrics().Refused[c.refusal.String()] == 1 },
+				)
 			}
+
 			conn, err = a.Dial(t.Context(), two)
 			if (err == nil) != c.dialed {
 				t.Fatalf("is dialed: %v", err)
@@ -108,13 +118,16 @@ func TestOneAuthorityTwoClusters(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	same.cluster = "d"
 	f, g := newFixture(t), newFixture(t)
 	f.issue(ca, caPair, CertRequest{Identity: Identity{Kind: Node, Name: "one"}})
 	g.issue(same, caPair, CertRequest{Identity: Identity{Kind: Node, Name: "two"}})
 	addresses := map[placement.NodeID]string{}
-	one, two := placement.NodeID{1}, placement.NodeID{2}
-	a, b := openPeerPort(t, one, f.open().PeerConfig(), addresses), openPeerPort(t, two, g.open().PeerConfig(), addresses)
+	one := placement.NodeID{1}
+	two := placement.NodeID{2}
+	a := openPeerPort(t, one, f.open().PeerConfig(), addresses)
+	b := openPeerPort(t, two, g.open().PeerConfig(), addresses)
 	addresses[one], addresses[two] = a.Addr().String(), b.Addr().String()
 	for _, d := range []struct {
 		mux *peer.Mux
@@ -142,9 +155,11 @@ func TestAuthorityChangesWhileConnected(t *testing.T) {
 		files = append(files, f)
 		ports = append(ports, openPeerPort(t, id, f.open().PeerConfig(), addresses))
 	}
+
 	for i, id := range ids {
 		addresses[id] = ports[i].Addr().String()
 	}
+
 	// connect returns both ends of a connection.
 	connect := func() (net.Conn, net.Conn) {
 		t.Helper()
@@ -158,8 +173,10 @@ func TestAuthorityChangesWhileConnected(t *testing.T) {
 		}
 		return c, s
 	}
+
 	c0, s0 := connect()
 	defer closeAll(t, c0, s0)
+
 	for _, step := range []struct {
 		by       *Authority
 		believed *KeyPair
@@ -171,10 +188,12 @@ func TestAuthorityChangesWhileConnected(t *testing.T) {
 		c, s := connect()
 		closeAll(t, c, s)
 	}
+
 	// The original connection still works.
 	if _, err := c0.Write([]byte("x")); err != nil {
 		t.Fatal(err)
 	}
+
 	var b [1]byte
 	if err := s0.SetReadDeadline(time.Now().Add(time.Minute)); err != nil {
 		t.Fatal(err)
@@ -182,6 +201,7 @@ func TestAuthorityChangesWhileConnected(t *testing.T) {
 	if _, err := s0.Read(b[:]); err != nil || b[0] != 'x' {
 		t.Errorf("the first connection: %q, %v", b, err)
 	}
+
 	// A node with a certificate from the old CA is refused.
 	files[0].issue(old, both, CertRequest{Identity: Identity{Kind: Node, Name: "late"}})
 	files[0].advance(ReloadInterval)

@@ -81,15 +81,18 @@ func loadCerts(files CertFiles, log *slog.Logger, clock func() time.Time) (*Cert
 	if log == nil {
 		log = slog.New(slog.DiscardHandler)
 	}
+
 	s := &CertReloader{files: files, log: log, clock: clock, timeout: reloadTimeout}
 	b, sum, err := s.readFiles()
 	if err != nil {
 		return nil, err
 	}
+
 	m, err := s.parseFiles(b)
 	if err != nil {
 		return nil, err
 	}
+
 	m.sum = sum
 	s.bundle.Store(m)
 	s.lastCheck.Store(clock().UnixNano())
@@ -136,6 +139,7 @@ func (s *CertReloader) parseFiles(c fileContents) (*certBundle, error) {
 	if err != nil {
 		return nil, fmt.Errorf("certificate %s and key %s: %w: %w", s.files.Cert, s.files.Key, err, paging.ErrInvalid)
 	}
+
 	m := &certBundle{cert: &cert}
 	if m.identity, err = Identify(cert.Leaf); err != nil {
 		return nil, fmt.Errorf("%s: %w", s.files.Cert, err)
@@ -143,10 +147,12 @@ func (s *CertReloader) parseFiles(c fileContents) (*certBundle, error) {
 	if s.files.CA == "" {
 		return m, nil
 	}
+
 	roots, err := parseCertificates(c.ca)
 	if err != nil {
 		return nil, fmt.Errorf("%s: %w", s.files.CA, err)
 	}
+
 	m.roots = x509.NewCertPool()
 	for _, r := range roots {
 		m.roots.AddCert(r)
@@ -156,10 +162,13 @@ func (s *CertReloader) parseFiles(c fileContents) (*certBundle, error) {
 
 // current returns the certificates in use, reloading them first if a check is due.
 func (s *CertReloader) current() *certBundle {
-	now, last := s.clock().UnixNano(), s.lastCheck.Load()
+	now := s.clock().UnixNano()
+	last := s.lastCheck.Load()
+
 	// Now < last if the clock was set back.
 	if (now-last >= int64(ReloadInterval) || now < last) && s.reloading.CompareAndSwap(false, true) {
 		s.lastCheck.Store(now)
+
 		// Read on another goroutine, so that a hung file system cannot block handshakes.
 		done := make(chan struct{})
 		go func() {
@@ -167,8 +176,10 @@ func (s *CertReloader) current() *certBundle {
 			defer s.reloading.Store(false)
 			s.reload()
 		}()
+
 		timer := time.NewTimer(s.timeout)
 		defer timer.Stop()
+
 		select {
 		case <-done:
 		case <-timer.C:
@@ -185,6 +196,7 @@ func (s *CertReloader) reload() {
 	if err == nil && sum != old.sum {
 		m, err = s.parseFiles(c)
 	}
+
 	// Never replace a working certificate with one that would cut the node off from its cluster.
 	switch {
 	case err != nil || m == nil:
@@ -193,8 +205,10 @@ func (s *CertReloader) reload() {
 	case old.identity.Kind == Node && (m.identity.Kind != Node || m.identity.Cluster != old.identity.Cluster):
 		err = invalid("%s identifies %s, not a node of cluster %s", s.files.Cert, m.identity, old.identity.Cluster)
 	}
+
 	s.mu.Lock()
 	defer s.mu.Unlock()
+
 	switch {
 	case err != nil:
 		s.rejectLocked(sum, err)
@@ -205,20 +219,26 @@ func (s *CertReloader) reload() {
 		s.reloads.Add(1)
 		s.log.Info("certificates reloaded", "identity", m.identity.String(), "expires", m.cert.Leaf.NotAfter)
 	}
-	s.mu.failed, s.mu.pending, s.mu.reason = [sha256.Size]byte{}, false, ""
+
+	s.mu.failed = [sha256.Size]byte{}
+	s.mu.pending = false
+	s.mu.reason = ""
 }
 
 // rejectLocked records invalid files. A rotation replaces them one by one, so a failure is reported
 // only when the same contents are seen twice, and then only once.
 func (s *CertReloader) rejectLocked(sum [sha256.Size]byte, err error) {
-	if sum != s.mu.failed || !s.mu.pending && s.mu.reason == "" {
-		s.mu.failed, s.mu.pending = sum, true
+	if sum != s.mu.failed || (!s.mu.pending && s.mu.reason == "") {
+		s.mu.failed = sum
+		s.mu.pending = true
 		return
 	}
 	if !s.mu.pending {
 		return
 	}
-	s.mu.pending, s.mu.reason = false, err.Error()
+
+	s.mu.pending = false
+	s.mu.reason = err.Error()
 	s.failures.Add(1)
 	s.log.Warn("rejected new certificates; keeping the previous ones", "err", err)
 }
@@ -230,7 +250,13 @@ func (s *CertReloader) Status() CertStatus {
 	m := s.current()
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return CertStatus{Identity: m.identity, NotAfter: m.cert.Leaf.NotAfter, Reloads: s.reloads.Load(), Failures: s.failures.Load(), Reason: s.mu.reason}
+	return CertStatus{
+		Identity: m.identity,
+		NotAfter: m.cert.Leaf.NotAfter,
+		Reloads:  s.reloads.Load(),
+		Failures: s.failures.Load(),
+		Reason:   s.mu.reason,
+	}
 }
 
 // Identity returns the identity in the node's certificate.
@@ -258,13 +284,15 @@ func (s *CertReloader) ServerConfig(require bool) *tls.Config {
 		m, c := s.current(), base.Clone()
 		c.Certificates = []tls.Certificate{*m.cert}
 		if m.roots != nil {
-			c.ClientCAs, c.ClientAuth = m.roots, tls.VerifyClientCertIfGiven
+			c.ClientCAs = m.roots
+			c.ClientAuth = tls.VerifyClientCertIfGiven
 			if require {
 				c.ClientAuth = tls.RequireAndVerifyClientCert
 			}
 		}
 		return c, nil
 	}
+
 	// The base configuration must have a certificate source too.
 	conf.GetCertificate = func(*tls.ClientHelloInfo) (*tls.Certificate, error) { return s.Certificate() }
 	return conf
@@ -281,6 +309,7 @@ func (s *CertReloader) verifyPeer(cert *x509.Certificate) error {
 	if err != nil {
 		return fmt.Errorf("%w: %w", err, paging.ErrDenied)
 	}
+
 	own := s.Identity()
 	switch {
 	case own.Kind != Node:
@@ -299,7 +328,12 @@ func (s *CertReloader) ClientIdentity(cert *x509.Certificate) (Identity, error) 
 		return Identity{}, fmt.Errorf("%w: %w", err, paging.ErrDenied)
 	}
 	if own := s.Identity(); id.Kind != Anonymous && id.Cluster != own.Cluster {
-		return Identity{}, fmt.Errorf("certificate identifies %s, but this node belongs to cluster %q: %w", id, own.Cluster, paging.ErrDenied)
+		return Identity{}, fmt.Errorf(
+			"certificate identifies %s, but this node belongs to cluster %q: %w",
+			id,
+			own.Cluster,
+			paging.ErrDenied,
+		)
 	}
 	return id, nil
 }

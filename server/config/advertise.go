@@ -33,6 +33,7 @@ func (c *Config) chooseAddresses(routes []route, primary []netip.Addr) (Addresse
 	var p problems
 	peerHost, peer := c.chooseAddress(&p, "peer", c.PeerListen, c.PeerAdvertise, "", routes, primary)
 	gossipHost, gossip := c.chooseAddress(&p, "gossip", c.GossipListen, c.GossipAdvertise, peerHost, routes, primary)
+
 	// A loopback address is useless once any known node is on another machine.
 	for _, r := range routes {
 		if !r.remote {
@@ -51,16 +52,29 @@ func (c *Config) chooseAddresses(routes []route, primary []netip.Addr) (Addresse
 
 // chooseAddress returns the advertised host of one listener, and its value for Addresses. A
 // wildcard listener advertises preferred if it accepts that address.
-func (c *Config) chooseAddress(p *problems, name, listen, advertise, preferred string, routes []route, primary []netip.Addr) (host, advertised string) {
+func (c *Config) chooseAddress(
+	p *problems,
+	name, listen, advertise, preferred string,
+	routes []route,
+	primary []netip.Addr,
+) (host, advertised string) {
 	if advertise != "" {
 		return hostOf(advertise), advertise
 	}
-	if host = hostOf(listen); !isWildcard(host) {
+
+	host = hostOf(listen)
+	if !isWildcard(host) {
 		return host, ""
 	}
 	if ip, err := netip.ParseAddr(preferred); err != nil || !wildcardAccepts(host, ip) {
-		if ip = sourceAddress(host, routes, primary); !ip.IsValid() {
-			p.add(name+"-listen", "cannot choose an address to advertise for wildcard %s; set %s-advertise", listen, name)
+		ip = sourceAddress(host, routes, primary)
+		if !ip.IsValid() {
+			p.add(
+				name+"-listen",
+				"cannot choose an address to advertise for wildcard %s; set %s-advertise",
+				listen,
+				name,
+			)
 			return "", ""
 		}
 		preferred = ip.String()
@@ -98,7 +112,12 @@ func sourceAddress(listen string, routes []route, primary []netip.Addr) netip.Ad
 			loopback = r.from
 		}
 	}
-	if i := slices.IndexFunc(primary, func(ip netip.Addr) bool { return wildcardAccepts(listen, ip) }); i >= 0 && !loopback.IsValid() {
+
+	if i := slices.IndexFunc(
+		primary,
+		func(ip netip.Addr) bool { return wildcardAccepts(listen, ip) },
+	); i >= 0 &&
+		!loopback.IsValid() {
 		return primary[i]
 	}
 	return loopback
@@ -112,13 +131,13 @@ func hostOf(addr string) string {
 // isWildcard reports whether a listen host means all addresses.
 func isWildcard(host string) bool {
 	ip, err := netip.ParseAddr(host)
-	return host == "" || err == nil && ip.IsUnspecified()
+	return host == "" || (err == nil && ip.IsUnspecified())
 }
 
 // isLoopbackHost reports whether host always refers to the local machine.
 func isLoopbackHost(host string) bool {
 	ip, err := netip.ParseAddr(host)
-	return host == "localhost" || err == nil && ip.IsLoopback()
+	return host == "localhost" || (err == nil && ip.IsLoopback())
 }
 
 // wildcardAccepts reports whether a wildcard listener accepts connections to ip.
@@ -131,13 +150,15 @@ const resolveTimeout = time.Second
 func routesTo(ctx context.Context, nodes []string) (out []route) {
 	ctx, cancel := context.WithTimeout(ctx, resolveTimeout)
 	defer cancel()
+
 	for _, node := range nodes {
 		// Connecting a UDP socket selects a route without sending anything.
 		conn, err := new(net.Dialer).DialContext(ctx, "udp", node)
 		if err != nil {
 			continue
 		}
-		from, to := addrOf(conn.LocalAddr()), addrOf(conn.RemoteAddr())
+		from := addrOf(conn.LocalAddr())
+		to := addrOf(conn.RemoteAddr())
 		_ = conn.Close()
 		out = append(out, route{node, from, !from.IsLoopback() && from != to})
 	}
@@ -155,6 +176,7 @@ func machineAddresses(ctx context.Context) (primary []netip.Addr) {
 			primary = append(primary, r[0].from)
 			continue
 		}
+
 		var candidates []netip.Addr
 		for _, a := range all {
 			p, err := netip.ParsePrefix(a.String())
@@ -162,6 +184,7 @@ func machineAddresses(ctx context.Context) (primary []netip.Addr) {
 				candidates = append(candidates, p.Addr())
 			}
 		}
+
 		if len(candidates) == 1 {
 			primary = append(primary, candidates[0])
 		}
@@ -171,7 +194,11 @@ func machineAddresses(ctx context.Context) (primary []netip.Addr) {
 
 // ResolveAddresses picks addresses that the seeds, the recorded peers and others can reach. record
 // may be nil.
-func (c *Config) ResolveAddresses(ctx context.Context, record *datadir.ClusterRecord, others ...string) (Addresses, error) {
+func (c *Config) ResolveAddresses(
+	ctx context.Context,
+	record *datadir.ClusterRecord,
+	others ...string,
+) (Addresses, error) {
 	nodes := slices.Concat(others, c.Seeds())
 	if record != nil {
 		nodes = append(nodes, record.Peers...)
@@ -190,12 +217,15 @@ func resolveHost(ctx context.Context, addr string) string {
 	if err != nil || host == "" {
 		return addr
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, resolveTimeout)
 	defer cancel()
+
 	ips, err := net.DefaultResolver.LookupNetIP(ctx, "ip", host)
 	if err != nil || len(ips) == 0 {
 		return addr
 	}
+
 	// Prefer IPv4, like net.Listen.
 	slices.SortStableFunc(ips, func(a, b netip.Addr) int { return a.BitLen() - b.BitLen() })
 	return net.JoinHostPort(ips[0].Unmap().String(), port)
@@ -206,13 +236,15 @@ func resolveHost(ctx context.Context, addr string) string {
 func (c Config) Advertised(ctx context.Context) (peer, gossip, rpc string, err error) {
 	c = c.WithDefaults()
 	record, err := datadir.ReadCluster(c.Dir)
-	if err != nil || record == nil && !c.WantsCluster() {
+	if err != nil || (record == nil && !c.WantsCluster()) {
 		return "", "", "", err
 	}
+
 	a, err := c.ResolveAddresses(ctx, record)
 	if err != nil {
 		return "", "", "", err
 	}
+
 	withPort := func(advertised, listen string) string {
 		switch host, port, _ := net.SplitHostPort(advertised); {
 		case advertised == "":

@@ -28,41 +28,62 @@ func TestAdvertised(t *testing.T) {
 		},
 		"loopback, others elsewhere": {routes: []route{here, there}, primary: primary, err: "peer-listen: loopback address 127.0.0.1 is unreachable from the node at 10.0.0.1:7441; listen on an address such as 10.0.0.2"},
 		"loopback gossip, others elsewhere": {
-			cfg: Config{PeerListen: "10.0.0.2:7441"}, routes: []route{there}, err: "gossip-listen: loopback address 127.0.0.1",
+			cfg:    Config{PeerListen: "10.0.0.2:7441"},
+			routes: []route{there},
+			err:    "gossip-listen: loopback address 127.0.0.1",
 		},
 		"loopback advertised, others elsewhere": {
-			cfg: Config{PeerListen: ":7441", PeerAdvertise: "localhost:7441", GossipListen: "10.0.0.2:7442"}, routes: []route{there}, err: "peer-listen: loopback address localhost",
+			cfg:    Config{PeerListen: ":7441", PeerAdvertise: "localhost:7441", GossipListen: "10.0.0.2:7442"},
+			routes: []route{there},
+			err:    "peer-listen: loopback address localhost",
 		},
 		"one address": {
-			cfg: Config{PeerListen: "10.0.0.2:7441", GossipListen: "10.0.0.2:7442", Listen: "10.0.0.2:7440"}, routes: []route{there}, primary: primary, want: Addresses{},
+			cfg:     Config{PeerListen: "10.0.0.2:7441", GossipListen: "10.0.0.2:7442", Listen: "10.0.0.2:7440"},
+			routes:  []route{there},
+			primary: primary,
+			want:    Addresses{},
 		},
 		"gRPC for this machine only": {
-			cfg: Config{PeerListen: "10.0.0.2:7441", GossipListen: "10.0.0.2:7442", Listen: "127.0.0.1:7440"}, routes: []route{there}, want: Addresses{RPC: Off},
+			cfg:    Config{PeerListen: "10.0.0.2:7441", GossipListen: "10.0.0.2:7442", Listen: "127.0.0.1:7440"},
+			routes: []route{there},
+			want:   Addresses{RPC: Off},
 		},
 		"wildcard uses the route's source": {
-			cfg: Config{PeerListen: "0.0.0.0:7441", GossipListen: "[::]:7442", Listen: ":7440"}, routes: []route{here, there}, primary: primary,
-			want: Addresses{"10.0.0.2:0", "10.0.0.2:0", "10.0.0.2:0"},
+			cfg:     Config{PeerListen: "0.0.0.0:7441", GossipListen: "[::]:7442", Listen: ":7440"},
+			routes:  []route{here, there},
+			primary: primary,
+			want:    Addresses{"10.0.0.2:0", "10.0.0.2:0", "10.0.0.2:0"},
 		},
 		"all of IPv4": {
-			cfg: Config{PeerListen: "[::]:7441", GossipListen: "0.0.0.0:7442"}, routes: []route{there6}, primary: primary,
-			want: Addresses{"[fd00::2]:0", "192.168.1.5:0", Off},
+			cfg:     Config{PeerListen: "[::]:7441", GossipListen: "0.0.0.0:7442"},
+			routes:  []route{there6},
+			primary: primary,
+			want:    Addresses{"[fd00::2]:0", "192.168.1.5:0", Off},
 		},
 		"all addresses of the first node": {
-			cfg: Config{PeerListen: "0.0.0.0:7441", GossipListen: "0.0.0.0:7442"}, primary: primary, want: Addresses{"192.168.1.5:0", "192.168.1.5:0", Off},
+			cfg:     Config{PeerListen: "0.0.0.0:7441", GossipListen: "0.0.0.0:7442"},
+			primary: primary,
+			want:    Addresses{"192.168.1.5:0", "192.168.1.5:0", Off},
 		},
 		"all addresses, others here": {
-			cfg: Config{PeerListen: "0.0.0.0:7441", GossipListen: "0.0.0.0:7442"}, routes: []route{here}, primary: primary, want: Addresses{"127.0.0.1:0", "127.0.0.1:0", Off},
+			cfg:     Config{PeerListen: "0.0.0.0:7441", GossipListen: "0.0.0.0:7442"},
+			routes:  []route{here},
+			primary: primary,
+			want:    Addresses{"127.0.0.1:0", "127.0.0.1:0", Off},
 		},
 		"wildcard without a primary address": {
-			cfg: Config{PeerListen: "0.0.0.0:7441", GossipListen: "10.0.0.2:7442"}, err: "peer-listen: cannot choose an address to advertise for wildcard 0.0.0.0:7441; set peer-advertise",
+			cfg: Config{PeerListen: "0.0.0.0:7441", GossipListen: "10.0.0.2:7442"},
+			err: "peer-listen: cannot choose an address to advertise for wildcard 0.0.0.0:7441; set peer-advertise",
 		},
 		"explicit addresses": {
 			cfg:    Config{PeerListen: ":7441", PeerAdvertise: "gpu-7:17441", GossipListen: "0.0.0.0:7442", GossipAdvertise: "203.0.113.7:0", Listen: ":7440"},
-			routes: []route{there}, want: Addresses{"gpu-7:17441", "203.0.113.7:0", "gpu-7:0"},
+			routes: []route{there},
+			want:   Addresses{"gpu-7:17441", "203.0.113.7:0", "gpu-7:0"},
 		},
 		"gRPC behind another address": {
 			cfg:    Config{PeerListen: "10.0.0.2:7441", GossipListen: "10.0.0.2:7442", Listen: "127.0.0.1:7440", Advertise: "gpu-7.example:443"},
-			routes: []route{there}, want: Addresses{RPC: "gpu-7.example:443"},
+			routes: []route{there},
+			want:   Addresses{RPC: "gpu-7.example:443"},
 		},
 	} {
 		cfg := c.cfg.WithDefaults()
@@ -84,11 +105,16 @@ func TestRoutes(t *testing.T) {
 	if len(got) == 0 || !got[0].from.IsLoopback() || got[0].remote || got[0].to != "127.0.0.1:7441" {
 		t.Errorf("%+v", got)
 	}
+
 	for _, primary := range machineAddresses(t.Context()) {
 		if primary.IsLoopback() || primary.IsUnspecified() {
 			t.Errorf("the machine's address is %v", primary)
 		}
-		if got := routesTo(t.Context(), []string{netip.AddrPortFrom(primary, 7441).String()}); len(got) != 1 || got[0].remote {
+		if got := routesTo(
+			t.Context(),
+			[]string{netip.AddrPortFrom(primary, 7441).String()},
+		); len(got) != 1 ||
+			got[0].remote {
 			t.Errorf("the machine's own address: %+v", got)
 		}
 	}

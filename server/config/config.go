@@ -158,6 +158,7 @@ func (c Config) WithDefaults() Config {
 	if c.Dir != "" {
 		c.NVMeBytes = cmp.Or(c.NVMeBytes, defaultNVMeBytes)
 	}
+
 	c.Device = cmp.Or(c.Device, DeviceAuto)
 	c.Policy = cmp.Or(c.Policy, tier.DefaultPolicy)
 	c.FlushAfter = cmp.Or(c.FlushAfter, tier.DefaultFlushDelay)

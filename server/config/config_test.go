@@ -85,6 +85,7 @@ func TestFieldsHideSecretsAndShowOrigins(t *testing.T) {
 		RAMBytes: 1 << 30, Tenants: []Tenant{{Name: "a", Tokens: []Token{{Secret: "a-secret-of-some-length"}}}},
 		Origins: map[string]string{"ram": "flag", "tls.cert": "file"}, TLS: TLS{Cert: "c.pem", Key: "k.pem"},
 	}
+
 	byName := map[string]Field{}
 	for _, f := range cfg.Fields() {
 		if _, twice := byName[f.Name]; twice || f.Name == "" {
@@ -95,6 +96,7 @@ func TestFieldsHideSecretsAndShowOrigins(t *testing.T) {
 		}
 		byName[f.Name] = f
 	}
+
 	for name, want := range map[string]Field{
 		"ram":       {"ram", "1GiB", "flag"},
 		"tls.cert":  {"tls.cert", "c.pem", "file"},
@@ -114,11 +116,14 @@ func TestLimitsCoverAllTenants(t *testing.T) {
 	for i := range 9 {
 		cfg.Tenants = append(cfg.Tenants, Tenant{Name: fmt.Sprint("t", i)})
 	}
+
 	if err := cfg.Validate(); err != nil {
 		t.Errorf("two permits per tenant: %v", err)
 	}
+
 	cfg.Tenants = append(cfg.Tenants, Tenant{Name: "last"})
-	if err := cfg.Validate(); !errors.Is(err, paging.ErrInvalid) || !strings.Contains(err.Error(), "max-attachments: 20 is too low for 10 tenants: want at least 22") {
+	if err := cfg.Validate(); !errors.Is(err, paging.ErrInvalid) ||
+		!strings.Contains(err.Error(), "max-attachments: 20 is too low for 10 tenants: want at least 22") {
 		t.Errorf("one tenant too many: %v", err)
 	}
 }

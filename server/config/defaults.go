@@ -14,7 +14,9 @@ func ProcessDefaults() Config {
 	c := Config{Dir: DefaultDir(), Socket: DefaultSocket()}.WithDefaults()
 
 	// These are derived from settings that may still be overridden.
-	c.FDSocket, c.StagingBytes, c.PrefetchBytes = "", 0, 0
+	c.FDSocket = ""
+	c.StagingBytes = 0
+	c.PrefetchBytes = 0
 	c.Origins = map[string]string{}
 	return c
 }
@@ -43,6 +45,7 @@ func CheckSocketDir(socket string) error {
 	if filepath.Dir(socket) != dir {
 		return nil // chosen explicitly by the user
 	}
+
 	var st unix.Stat_t
 	err := unix.Lstat(dir, &st)
 	switch {
@@ -51,7 +54,12 @@ func CheckSocketDir(socket string) error {
 	case err != nil:
 		return fmt.Errorf("%s: %w", dir, err)
 	case st.Mode&unix.S_IFMT != unix.S_IFDIR || int(st.Uid) != os.Geteuid() || st.Mode&0o022 != 0:
-		return fmt.Errorf("socket directory %s is unsafe (owner %d, mode %#o); set XDG_RUNTIME_DIR, or point --socket to a directory you own", dir, st.Uid, st.Mode&0o7777)
+		return fmt.Errorf(
+			"socket directory %s is unsafe (owner %d, mode %#o); set XDG_RUNTIME_DIR, or point --socket to a directory you own",
+			dir,
+			st.Uid,
+			st.Mode&0o7777,
+		)
 	}
 	return nil
 }

@@ -11,9 +11,10 @@ import (
 	"strings"
 
 	"github.com/agnivade/levenshtein"
-	"github.com/kvtier/kvtier/tier/policy"
 	"github.com/spf13/pflag"
 	"go.yaml.in/yaml/v3"
+
+	"github.com/kvtier/kvtier/tier/policy"
 )
 
 // Origins of a value, as shown by --print-config.
@@ -36,7 +37,9 @@ var otherEnv = []string{
 const CUDALibraryEnv = "KVTIER_CUDA_LIBRARY"
 
 // injectedEnv matches the variables that Kubernetes injects for a Service named kvtier.
-var injectedEnv = regexp.MustCompile(`^KVTIER_([A-Z0-9_]+_)?(SERVICE_HOST|SERVICE_PORT(_[A-Z0-9_]+)?|PORT(_\d+_(TCP|UDP|SCTP)(_(PROTO|PORT|ADDR))?)?)$`)
+var injectedEnv = regexp.MustCompile(
+	`^KVTIER_([A-Z0-9_]+_)?(SERVICE_HOST|SERVICE_PORT(_[A-Z0-9_]+)?|PORT(_\d+_(TCP|UDP|SCTP)(_(PROTO|PORT|ADDR))?)?)$`,
+)
 
 // Loader reads a configuration. Flags override the environment, which overrides the file.
 type Loader struct {
@@ -58,10 +61,13 @@ func (l Loader) Load() (*Config, error) {
 		return nil, errors.Join(errs...)
 	}
 
-	// An explicit nvme of 0 means RAM only. With Dir set, WithDefaults would restore the default size.
+	// An explicit nvme of 0 means RAM only. With Dir set, WithDefaults would restore the default
+	// size.
 	if c.Origins["nvme"] != "" && c.NVMeBytes == 0 {
 		if c.WantsCluster() {
-			return nil, errors.New("nvme: 0 disables the data directory, which a cluster member needs; set it to at least 16MiB")
+			return nil, errors.New(
+				"nvme: 0 disables the data directory, which a cluster member needs; set it to at least 16MiB",
+			)
 		}
 		c.Dir = ""
 	}
@@ -74,6 +80,7 @@ func (c *Config) validateLoaded() []error {
 	if !slices.Contains(logFormats, c.LogFormat) {
 		errs = append(errs, fmt.Errorf("log-format: %q: want %s", c.LogFormat, strings.Join(logFormats, " or ")))
 	}
+
 	var level slog.Level
 	if err := level.UnmarshalText([]byte(c.LogLevel)); err != nil {
 		errs = append(errs, fmt.Errorf("log-level: %q: want debug, info, warn or error", c.LogLevel))
@@ -110,6 +117,7 @@ func readYAML(c *Config, all []Setting, file string, data []byte) []error {
 		}
 		return []error{fmt.Errorf("%s: %w", file, err)}
 	}
+
 	if len(doc.Content) != 1 || doc.Content[0].Kind != yaml.MappingNode {
 		return []error{fmt.Errorf("%s: want a mapping of \"name: value\" lines", file)}
 	}
@@ -124,13 +132,15 @@ func readMapping(c *Config, all []Setting, file, prefix string, mapping *yaml.No
 	var errs []error
 	seen := map[string]bool{}
 	for i := 0; i+1 < len(mapping.Content); i += 2 {
-		key, value := mapping.Content[i], mapping.Content[i+1]
+		key := mapping.Content[i]
+		value := mapping.Content[i+1]
 		name := prefix + key.Value
 		where := fmt.Sprintf("%s:%d", file, key.Line)
 		if seen[name] {
 			errs = append(errs, fmt.Errorf("%s: %s is given twice", where, name))
 			continue
 		}
+
 		seen[name] = true
 		nested := slices.ContainsFunc(all, func(s Setting) bool { return strings.HasPrefix(s.Name, name+".") })
 		if nested && value.Kind == yaml.MappingNode {
@@ -150,6 +160,7 @@ func readPair(c *Config, all []Setting, key string, value *yaml.Node) error {
 		}
 		return nil
 	}
+
 	i := slices.IndexFunc(all, func(s Setting) bool { return s.Name == key })
 	if i < 0 {
 		return unknownSetting(key, append(names(all), tenantsKey))
@@ -181,11 +192,13 @@ func (l Loader) readEnv(c *Config, all []Setting) []error {
 	for _, s := range all {
 		known = append(known, s.EnvName())
 	}
+
 	for _, entry := range l.Env {
 		name, value, _ := strings.Cut(entry, "=")
 		if !strings.HasPrefix(name, envPrefix) || slices.Contains(otherEnv, name) || injectedEnv.MatchString(name) {
 			continue
 		}
+
 		i := slices.Index(known, name)
 		if i < 0 {
 			errs = append(errs, fmt.Errorf("environment: %w", unknownSetting(name, known)))
@@ -203,6 +216,7 @@ func (l Loader) readFlags(c *Config, all []Setting) []error {
 	if l.Flags == nil {
 		return nil
 	}
+
 	l.Flags.Visit(func(f *pflag.Flag) {
 		i := slices.IndexFunc(all, func(s Setting) bool { return s.FlagName() == f.Name })
 		if i < 0 {
@@ -256,10 +270,12 @@ var syntaxHints = map[string]string{
 // Nearest returns the candidate that word is most likely a typo of, or "". It tolerates edits to a
 // third of the letters, and at least two.
 func Nearest(word string, candidates []string) string {
-	best, bestDistance := "", max(2, len(word)/3)+1
+	best := ""
+	bestDistance := max(2, len(word)/3) + 1
 	for _, c := range candidates {
 		if d := levenshtein.ComputeDistance(word, c); d < bestDistance {
-			best, bestDistance = c, d
+			best = c
+			bestDistance = d
 		}
 	}
 	return best

@@ -38,18 +38,27 @@ func TestPrecedence(t *testing.T) {
 		Env:   []string{"KVTIER_NVME=4GiB", "KVTIER_FLUSH_AFTER=2s", "HOME=/x"},
 		Flags: parsedFlags(t, "--flush-after", "3s"),
 	}
+
 	c, err := l.Load()
 	if err != nil {
 		t.Fatal(err)
 	}
 	if c.RAMBytes != 2<<30 || c.NVMeBytes != 4<<30 || c.FlushAfter != 3*time.Second || c.LeaseTTL != time.Minute {
-		t.Errorf("ram %v nvme %v flush-after %v lease-ttl %v, want 2GiB 4GiB 3s 1m", c.RAMBytes, c.NVMeBytes, c.FlushAfter, c.LeaseTTL)
+		t.Errorf(
+			"ram %v nvme %v flush-after %v lease-ttl %v, want 2GiB 4GiB 3s 1m",
+			c.RAMBytes,
+			c.NVMeBytes,
+			c.FlushAfter,
+			c.LeaseTTL,
+		)
 	}
+
 	for name, want := range map[string]string{"ram": originFile, "nvme": originEnv, "flush-after": originFlag, "lease-ttl": ""} {
 		if c.Origins[name] != want {
 			t.Errorf("origin of %s: %s, want %s", name, c.Origins[name], want)
 		}
 	}
+
 	if got := c.WithDefaults().FDSocket; got != "/from/kvtier-fd.sock" {
 		t.Errorf("fd socket %s is not next to the gRPC socket", got)
 	}
@@ -78,6 +87,7 @@ func TestSocketInASharedDirectory(t *testing.T) {
 			t.Errorf("%s: %v", c.what, err)
 		}
 	}
+
 	if err := CheckSocketDir("/tmp/other/kvtier.sock"); err != nil {
 		t.Errorf("explicit socket path: %v", err)
 	}
@@ -140,8 +150,11 @@ func TestConfigErrors(t *testing.T) {
 		{name: "not a mapping", yaml: "- ram\n", want: []string{"want a mapping of"}},
 		{name: "two documents", yaml: "ram: 1GiB\n---\nram: 2GiB\n", want: []string{"more than one document"}},
 		{name: "tenant key", yaml: "tenants:\n- name: a\n  uid: 3\n", want: []string{"tenants", "uid"}},
-		{name: "everything at once", yaml: "ram: 1KiB\nlog-level: loud\nmax-attachments: -1\nlisten: 0.0.0.0:7440\ntls:\n  cert: /x\n",
-			want: []string{"ram: 1KiB", "log-level", "max-attachments", "listen: 0.0.0.0:7440", "tls: cert and key"}},
+		{
+			name: "everything at once",
+			yaml: "ram: 1KiB\nlog-level: loud\nmax-attachments: -1\nlisten: 0.0.0.0:7440\ntls:\n  cert: /x\n",
+			want: []string{"ram: 1KiB", "log-level", "max-attachments", "listen: 0.0.0.0:7440", "tls: cert and key"},
+		},
 		{name: "typo in a nested key", yaml: "tls:\n  crt: /x\n", want: []string{":2: unknown setting tls.crt: did you mean tls.cert?"}},
 		{name: "tenants", yaml: "tenants:\n- name: a\n  uids: [1]\n- name: b\n  uids: [1]\n  ram: 1 parsec\n", want: []string{"parsec"}},
 		{name: "exposed metrics", args: []string{"--http-listen", "0.0.0.0:7445"}, want: []string{"http-listen"}},
@@ -155,10 +168,12 @@ func TestConfigErrors(t *testing.T) {
 			if c.yaml != "" {
 				l.File = writeConfig(t, c.yaml)
 			}
+
 			_, err := l.Load()
 			if err == nil {
 				t.Fatal("Load succeeded, want an error")
 			}
+
 			for _, want := range c.want {
 				if !strings.Contains(err.Error(), want) {
 					t.Errorf("error lacks %q:\n%v", want, err)

@@ -61,6 +61,7 @@ func (c *Config) validateSizes(p *problems) {
 	if c.RAMBytes < minRAMBytes {
 		p.add("ram", "%v is below the minimum of %v", c.RAMBytes, units.Size(minRAMBytes))
 	}
+
 	switch {
 	case c.NVMeBytes < 0:
 		p.add("nvme", "is negative")
@@ -69,12 +70,14 @@ func (c *Config) validateSizes(p *problems) {
 	case c.NVMeBytes > 0 && c.NVMeBytes < minNVMeBytes:
 		p.add("nvme", "%v is below the minimum of %v", c.NVMeBytes, units.Size(minNVMeBytes))
 	}
+
 	switch {
 	case c.HBMBytes < 0:
 		p.add("hbm", "is negative")
 	case c.HBMBytes > 0 && c.HBMBytes < minHBMBytes:
 		p.add("hbm", "%v is below the minimum of %v", c.HBMBytes, units.Size(minHBMBytes))
 	}
+
 	if _, _, err := ParseDevice(c.Device); err != nil {
 		p.add("device", "%v", err)
 	}
@@ -84,6 +87,7 @@ func (c *Config) validateSizes(p *problems) {
 	if c.PrefetchBytes < 0 || c.PrefetchBytes > c.RAMBytes {
 		p.add("prefetch", "%v is more than ram, %v", c.PrefetchBytes, c.RAMBytes)
 	}
+
 	if c.NUMANode != nil && (*c.NUMANode < 0 || *c.NUMANode > 1023) {
 		p.add("numa-node", "%d: want a node listed in /sys/devices/system/node", *c.NUMANode)
 	}
@@ -92,9 +96,15 @@ func (c *Config) validateSizes(p *problems) {
 func (c *Config) validateSockets(p *problems) {
 	for _, s := range [...]struct{ name, path string }{{"socket", c.Socket}, {"fd-socket", c.FDSocket}} {
 		if len(s.path) > maxSocketPath {
-			p.add(s.name, "the path has %d bytes, but Unix sockets allow only %d; choose a shorter one", len(s.path), maxSocketPath)
+			p.add(
+				s.name,
+				"the path has %d bytes, but Unix sockets allow only %d; choose a shorter one",
+				len(s.path),
+				maxSocketPath,
+			)
 		}
 	}
+
 	if c.Socket == c.FDSocket {
 		p.add("fd-socket", "must differ from socket")
 	}
@@ -114,6 +124,7 @@ func (c *Config) validateTimes(p *problems) {
 			p.add(t.name, "%v: want %v to %v", t.d, t.lowest, t.highest)
 		}
 	}
+
 	if c.MaxAttachments < 1 || c.MaxAttachments > maxAttachments {
 		p.add("max-attachments", "%d: want 1 to %d", c.MaxAttachments, maxAttachments)
 	}
@@ -132,6 +143,7 @@ func (c *Config) validateListeners(p *problems) {
 	if c.TLS.ClientAuth && c.TLS.CA == "" {
 		p.add("tls.client-auth", "requires tls.ca")
 	}
+
 	for _, l := range [...]struct {
 		name, addr string
 		secure     bool
@@ -143,14 +155,21 @@ func (c *Config) validateListeners(p *problems) {
 		if l.addr == Off {
 			continue
 		}
+
 		local, err := IsLoopback(l.addr)
 		switch {
 		case err != nil:
 			p.add(l.name, "%q: %v", l.addr, err)
 		case !local && !l.secure && !c.Insecure:
-			p.add(l.name, "%s is exposed to the network without TLS and authentication; %s, or set insecure: true", l.addr, l.remedy)
+			p.add(
+				l.name,
+				"%s is exposed to the network without TLS and authentication; %s, or set insecure: true",
+				l.addr,
+				l.remedy,
+			)
 		}
 	}
+
 	if c.OTLPEndpoint != "" {
 		if _, _, err := net.SplitHostPort(c.OTLPEndpoint); err != nil {
 			p.add("otlp-endpoint", "%q: want host:port", c.OTLPEndpoint)
@@ -171,9 +190,11 @@ func (c *Config) validateCluster(p *problems) {
 	if len(c.Name) > maxNodeName {
 		p.add("name", "%d bytes, at most %d", len(c.Name), maxNodeName)
 	}
+
 	if strings.ContainsFunc(c.Name, func(r rune) bool { return !unicode.IsPrint(r) }) {
 		p.add("name", "%q contains unprintable characters", c.Name)
 	}
+
 	addresses := map[string]string{"peer-listen": c.PeerListen, "gossip-listen": c.GossipListen}
 	for name, addr := range map[string]string{"advertise": c.Advertise, "peer-advertise": c.PeerAdvertise, "gossip-advertise": c.GossipAdvertise} {
 		if addr == "" {
@@ -185,25 +206,37 @@ func (c *Config) validateCluster(p *problems) {
 		}
 		addresses[name] = addr
 	}
+
 	if c.Advertise != "" && c.Listen == Off {
 		p.add("advertise", "requires listen")
 	}
+
 	for i, addr := range c.Seeds() {
 		addresses[fmt.Sprintf("join[%d]", i)] = addr
 	}
+
 	for _, name := range slices.Sorted(maps.Keys(addresses)) {
 		local, err := IsLoopback(addresses[name])
 		switch {
 		case err != nil:
 			p.add(name, "%q: %v", addresses[name], err)
 		case c.WantsCluster() && name == "peer-listen" && !local && (c.TLS.Cert == "" || c.TLS.CA == "") && !c.Insecure:
-			p.add(name, "%s is exposed to the network without TLS; set tls.cert, tls.key and tls.ca, or set insecure: true", addresses[name])
+			p.add(
+				name,
+				"%s is exposed to the network without TLS; set tls.cert, tls.key and tls.ca, or set insecure: true",
+				addresses[name],
+			)
 		case c.WantsCluster() && name == "gossip-listen" && !local && c.GossipKey == "" && !c.Insecure:
-			p.add(name, "%s is exposed to the network without encryption; set gossip-key, or set insecure: true", addresses[name])
+			p.add(
+				name,
+				"%s is exposed to the network without encryption; set gossip-key, or set insecure: true",
+				addresses[name],
+			)
 		case strings.HasPrefix(name, "gossip-") && !ipLiteral(addresses[name]):
 			p.add(name, "%q: want an IP address and a port", addresses[name])
 		}
 	}
+
 	if c.MaxSessions < 0 || c.MaxSessions > maxTenantSessions {
 		p.add("max-sessions", fmt.Sprintf("is not between 0 and %d", maxTenantSessions))
 	}
@@ -243,6 +276,7 @@ func IsLoopback(addr string) (bool, error) {
 	} else if n == 0 && host == "" {
 		return false, errors.New("has neither a host nor a port")
 	}
+
 	if host == "localhost" {
 		return true, nil
 	}
@@ -264,6 +298,7 @@ func (c *Config) validateTenants(p *problems) {
 		p.add("tenants", "%d tenants, at most %d", len(c.Tenants), maxTenants)
 		return
 	}
+
 	// auth.FairLimiter reserves half of each limit in equal shares, and no share may be zero.
 	if lowest := 2 * (len(c.Tenants) + 1); len(c.Tenants) > 1 {
 		for name, n := range map[string]int{"max-attachments": c.MaxAttachments, "max-calls-in-flight": c.MaxCallsInFlight} {
@@ -272,7 +307,10 @@ func (c *Config) validateTenants(p *problems) {
 			}
 		}
 	}
-	names, uids, secrets := map[string]bool{}, map[uint32]string{}, map[string]bool{}
+
+	names := map[string]bool{}
+	uids := map[uint32]string{}
+	secrets := map[string]bool{}
 	for i := range c.Tenants {
 		t := &c.Tenants[i]
 		at := fmt.Sprintf("tenants[%d]", i)
@@ -282,6 +320,7 @@ func (c *Config) validateTenants(p *problems) {
 		if names[t.Name] {
 			p.add(at+".name", "duplicate tenant %q", t.Name)
 		}
+
 		names[t.Name] = true
 		for _, uid := range t.UIDs {
 			if other, taken := uids[uid]; taken {
@@ -289,6 +328,7 @@ func (c *Config) validateTenants(p *problems) {
 			}
 			uids[uid] = t.Name
 		}
+
 		t.validateTokens(p, at, secrets)
 		if t.RAMBytes < 0 || t.RAMBytes > c.RAMBytes {
 			p.add(at+".ram", "%v is more than ram, %v", t.RAMBytes, c.RAMBytes)
@@ -314,6 +354,7 @@ func (t *Tenant) validateTokens(p *problems, at string, secrets map[string]bool)
 		if secrets[tok.Secret] {
 			p.add(name, "the secret is already used by another token")
 		}
+
 		secrets[tok.Secret] = true
 		if _, err := auth.ParseRole(tok.Role); err != nil {
 			p.add(name+".role", "%q: want engine, operator or read-only", tok.Role)

@@ -25,6 +25,7 @@ func ReadCluster(dir string) (*ClusterRecord, error) {
 	if dir == "" {
 		return nil, nil
 	}
+
 	path := filepath.Join(dir, ClusterFile)
 	b, err := os.ReadFile(path)
 	if errors.Is(err, fs.ErrNotExist) {
@@ -32,12 +33,25 @@ func ReadCluster(dir string) (*ClusterRecord, error) {
 	} else if err != nil {
 		return nil, err
 	}
+
 	var r ClusterRecord
 	if err := json.Unmarshal(b, &r); err != nil {
-		return nil, fmt.Errorf("%s is corrupt (%w); restore it or use an empty directory: %w", path, err, paging.ErrIncompatible)
+		return nil, fmt.Errorf(
+			"%s is corrupt (%w); restore it or use an empty directory: %w",
+			path,
+			err,
+			paging.ErrIncompatible,
+		)
 	}
+
 	if r.Format != clusterFormat || r.Cluster == "" {
-		return nil, fmt.Errorf("%s has format %d, this version reads %d: %w", path, r.Format, clusterFormat, paging.ErrIncompatible)
+		return nil, fmt.Errorf(
+			"%s has format %d, this version reads %d: %w",
+			path,
+			r.Format,
+			clusterFormat,
+			paging.ErrIncompatible,
+		)
 	}
 	return &r, nil
 }

@@ -71,6 +71,7 @@ func Open(path string) (*Dir, error) {
 	if err := checkContents(path); err != nil {
 		return nil, err
 	}
+
 	lock, err := lockDir(path)
 	if err != nil {
 		return nil, err
@@ -100,11 +101,14 @@ func checkContents(path string) error {
 	if err != nil {
 		return fmt.Errorf("data directory: %w", err)
 	}
+
 	remedy := "use an empty directory"
+
 	// Do not suggest abandoning cached pages.
 	if slices.ContainsFunc(entries, func(e fs.DirEntry) bool { return e.Name() == IdentityFile }) {
 		remedy = "move it elsewhere"
 	}
+
 	for _, e := range entries {
 		switch e.Name() {
 		case IdentityFile, ClusterFile, NVMeDir, DirectoryDir, SessionsDir, "lost+found":
@@ -113,9 +117,16 @@ func checkContents(path string) error {
 			if interruptedWrite || isSocketEntry(filepath.Join(path, e.Name()), e) {
 				continue
 			}
-			return fmt.Errorf("data directory %s contains foreign file %s; %s: %w", path, e.Name(), remedy, paging.ErrIncompatible)
+			return fmt.Errorf(
+				"data directory %s contains foreign file %s; %s: %w",
+				path,
+				e.Name(),
+				remedy,
+				paging.ErrIncompatible,
+			)
 		}
 	}
+
 	_, err = readIdentity(path)
 	if errors.Is(err, fs.ErrNotExist) {
 		return nil
@@ -132,10 +143,14 @@ func isEmptyFile(e fs.DirEntry) bool {
 // isSocketEntry reports whether e is a socket, a socket's lock file, or a directory of only those.
 func isSocketEntry(path string, e fs.DirEntry) bool {
 	if !e.IsDir() {
-		return e.Type() == fs.ModeSocket || strings.HasSuffix(e.Name(), SocketLockSuffix) && isEmptyFile(e)
+		return e.Type() == fs.ModeSocket || (strings.HasSuffix(e.Name(), SocketLockSuffix) && isEmptyFile(e))
 	}
 	inside, err := os.ReadDir(path)
-	return err == nil && !slices.ContainsFunc(inside, func(x fs.DirEntry) bool { return !isSocketEntry(filepath.Join(path, x.Name()), x) })
+	return err == nil &&
+		!slices.ContainsFunc(
+			inside,
+			func(x fs.DirEntry) bool { return !isSocketEntry(filepath.Join(path, x.Name()), x) },
+		)
 }
 
 func readIdentity(dir string) (Identity, error) {
@@ -144,13 +159,27 @@ func readIdentity(dir string) (Identity, error) {
 	if err != nil {
 		return Identity{}, err
 	}
+
 	var r identityRecord
 	if err := json.Unmarshal(b, &r); err != nil {
-		return Identity{}, fmt.Errorf("%s is corrupt (%w); restore it or use an empty directory: %w", path, err, paging.ErrIncompatible)
+		return Identity{}, fmt.Errorf(
+			"%s is corrupt (%w); restore it or use an empty directory: %w",
+			path,
+			err,
+			paging.ErrIncompatible,
+		)
 	}
+
 	if r.Format != identityFormat {
-		return Identity{}, fmt.Errorf("%s has format %d, this version reads %d: %w", path, r.Format, identityFormat, paging.ErrIncompatible)
+		return Identity{}, fmt.Errorf(
+			"%s has format %d, this version reads %d: %w",
+			path,
+			r.Format,
+			identityFormat,
+			paging.ErrIncompatible,
+		)
 	}
+
 	node, err := hex.DecodeString(r.Node)
 	if err != nil || len(node) != len(placement.NodeID{}) {
 		return Identity{}, fmt.Errorf("%s: node %q is not 16 bytes in hex: %w", path, r.Node, paging.ErrIncompatible)
@@ -164,6 +193,7 @@ func (d *Dir) BumpIncarnation() (Identity, error) {
 	if d.path == "" {
 		return NewIdentity(), nil
 	}
+
 	id, err := readIdentity(d.path)
 	switch {
 	case errors.Is(err, fs.ErrNotExist):

@@ -16,6 +16,7 @@ func TestIdentitySurvivesRestart(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	before, err := first.BumpIncarnation()
 	if err != nil {
 		t.Fatal(err)
@@ -23,12 +24,14 @@ func TestIdentitySurvivesRestart(t *testing.T) {
 	if _, err := Open(dir); !errors.Is(err, paging.ErrUnavailable) {
 		t.Errorf("a second node on the directory: %v, want unavailable", err)
 	}
+
 	first.Close()
 	second, err := Open(dir)
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer second.Close()
+
 	after, err := second.BumpIncarnation()
 	if err != nil {
 		t.Fatal(err)
@@ -52,13 +55,16 @@ func TestForeignDirectoriesAreNotModified(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
+
 		if _, err := Open(dir); !errors.Is(err, paging.ErrIncompatible) {
 			t.Errorf("%s: got %v, want incompatible", name, err)
 		}
+
 		entries, err := os.ReadDir(dir)
 		if err != nil || len(entries) != len(files) {
 			t.Errorf("%s: the directory holds %v, %v", name, entries, err)
 		}
+
 		for file, text := range files {
 			if got, err := os.ReadFile(filepath.Join(dir, file)); err != nil || string(got) != text {
 				t.Errorf("%s: %s is %q now, %v", name, file, got, err)

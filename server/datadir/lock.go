@@ -10,8 +10,9 @@ import (
 	"strings"
 	"syscall"
 
-	"github.com/kvtier/kvtier/paging"
 	"golang.org/x/sys/unix"
+
+	"github.com/kvtier/kvtier/paging"
 )
 
 // lockDir locks the directory itself, so that a failed start leaves no lock file behind.
@@ -39,7 +40,12 @@ func lockFile(f *os.File) (*os.File, error) {
 		holder := describeLockHolder(f)
 		f.Close()
 		if errors.Is(err, syscall.EWOULDBLOCK) {
-			return nil, fmt.Errorf("%s is locked by another node (%s); stop that node or use another path: %w", f.Name(), holder, paging.ErrUnavailable)
+			return nil, fmt.Errorf(
+				"%s is locked by another node (%s); stop that node or use another path: %w",
+				f.Name(),
+				holder,
+				paging.ErrUnavailable,
+			)
 		}
 		return nil, fmt.Errorf("lock %s: %w", f.Name(), err)
 	}

@@ -10,13 +10,12 @@ import (
 	"sync"
 	"time"
 
-	dirstate "github.com/kvtier/kvtier/server/directory/state"
-
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/attach"
 	"github.com/kvtier/kvtier/server/auth"
 	"github.com/kvtier/kvtier/server/cluster"
+	dirstate "github.com/kvtier/kvtier/server/directory/state"
 	"github.com/kvtier/kvtier/server/placement"
 	"github.com/kvtier/kvtier/tier"
 )
@@ -54,6 +53,7 @@ func (l *Locator) Namespace(id paging.NamespaceID) (*paging.Namespace, error) {
 	if ns, ok := l.Hierarchy.Namespace(id); ok {
 		return ns, nil
 	}
+
 	var encoded []byte
 	if l.Cluster != nil {
 		l.Cluster.Directory().Read(func(s *dirstate.State) {
@@ -73,6 +73,7 @@ func (l *Locator) Namespaces() map[paging.NamespaceID]*paging.Namespace {
 	for _, ns := range l.Hierarchy.Namespaces() {
 		out[ns.ID()] = ns
 	}
+
 	if l.Cluster == nil {
 		return out
 	}
@@ -82,6 +83,7 @@ func (l *Locator) Namespaces() map[paging.NamespaceID]*paging.Namespace {
 	l.Cluster.Directory().Read(func(s *dirstate.State) {
 		s.Namespaces(func(id paging.NamespaceID, b []byte, _ int64) { encoded[id] = slices.Clone(b) })
 	})
+
 	for id, b := range encoded {
 		if ns, err := paging.DecodeNamespace(b); err == nil && out[id] == nil {
 			out[id] = ns
@@ -92,7 +94,14 @@ func (l *Locator) Namespaces() map[paging.NamespaceID]*paging.Namespace {
 
 // Locate returns the prefix that each reachable node holds, longest first. Zero parts means all.
 // With claimsOnly it trusts the directory instead of asking the peers.
-func (l *Locator) Locate(ctx context.Context, caller auth.Caller, id paging.NamespaceID, hashes []paging.BlockHash, parts paging.PartSet, claimsOnly bool) (*kvtierv1.LocateResponse, error) {
+func (l *Locator) Locate(
+	ctx context.Context,
+	caller auth.Caller,
+	id paging.NamespaceID,
+	hashes []paging.BlockHash,
+	parts paging.PartSet,
+	claimsOnly bool,
+) (*kvtierv1.LocateResponse, error) {
 	ns, err := l.Namespace(id)
 	if err != nil {
 		return nil, err
@@ -103,6 +112,7 @@ func (l *Locator) Locate(ctx context.Context, caller auth.Caller, id paging.Name
 	if parts, err = attach.ResolveParts(&ns.Layout, parts); err != nil {
 		return nil, err
 	}
+
 	prefixLen := func(held []paging.PartSet) int {
 		return ns.Layout.UsablePrefix(0, len(hashes), parts, func(i int) paging.PartSet { return held[i] })
 	}
@@ -119,14 +129,17 @@ func (l *Locator) Locate(ctx context.Context, caller auth.Caller, id paging.Name
 			UsableBlocks: uint32(blocks),
 			UsableTokens: uint64(blocks) * uint64(ns.Layout.BlockTokens),
 		}
+
 		if h.Tiers != nil {
 			prefix.Tiers = prefixByTier(h.Tiers[:blocks])
 		}
+
 		for i := range union {
 			union[i] |= h.Parts[i]
 		}
 		resp.Nodes = append(resp.Nodes, prefix)
 	}
+
 	resp.UsableBlocks = uint32(prefixLen(union))
 	slices.SortStableFunc(resp.Nodes, func(a, b *kvtierv1.NodePrefix) int {
 		return cmp.Or(cmp.Compare(b.UsableBlocks, a.UsableBlocks), cmp.Compare(a.Name, b.Name))
@@ -149,7 +162,12 @@ func prefixByTier(slowest []paging.Tier) (out []*kvtierv1.TierBlocks) {
 }
 
 // findHoldings returns the reachable nodes that hold any of the blocks, the local one first.
-func (l *Locator) findHoldings(ctx context.Context, ns paging.NamespaceID, hashes []paging.BlockHash, claimsOnly bool) (out []*Holding) {
+func (l *Locator) findHoldings(
+	ctx context.Context,
+	ns paging.NamespaceID,
+	hashes []paging.BlockHash,
+	claimsOnly bool,
+) (out []*Holding) {
 	held, tiers, err := l.Hierarchy.Held(ns, hashes, 0)
 	if err == nil && slices.ContainsFunc(held, func(p paging.PartSet) bool { return p != 0 }) {
 		out = append(out, &Holding{Node: l.Self(), Parts: held, Tiers: tiers})
@@ -179,6 +197,7 @@ func (l *Locator) claimedHoldings(ns paging.NamespaceID, hashes []paging.BlockHa
 			byNode[h.Node].Parts[i] = h.Parts
 		}
 	})
+
 	return slices.SortedFunc(maps.Values(byNode), func(a, b *Holding) int {
 		return slices.Compare(a.Node.ID[:], b.Node.ID[:])
 	})
@@ -189,12 +208,14 @@ func (l *Locator) claimedHoldings(ns paging.NamespaceID, hashes []paging.BlockHa
 func (l *Locator) VerifiedHoldings(ctx context.Context, ns paging.NamespaceID, hashes []paging.BlockHash) []*Holding {
 	ctx, cancel := context.WithTimeout(ctx, PeerTimeout)
 	defer cancel()
+
 	holdings := l.claimedHoldings(ns, hashes)
 	var wg sync.WaitGroup
 	for _, h := range holdings {
 		wg.Go(func() {
 			if parts, tiers, err := l.Cluster.HeldBy(ctx, h.Node.ID, ns, hashes); err == nil {
-				h.Parts, h.Tiers = parts, tiers
+				h.Parts = parts
+				h.Tiers = tiers
 			}
 		})
 	}
@@ -204,12 +225,17 @@ func (l *Locator) VerifiedHoldings(ctx context.Context, ns paging.NamespaceID, h
 
 // QueryPeers calls query concurrently for every reachable peer, with PeerTimeout applied, and waits
 // for all calls.
-func (l *Locator) QueryPeers(ctx context.Context, query func(context.Context, placement.NodeID, kvtierv1.PeerServiceClient)) {
+func (l *Locator) QueryPeers(
+	ctx context.Context,
+	query func(context.Context, placement.NodeID, kvtierv1.PeerServiceClient),
+) {
 	if l.Cluster == nil {
 		return
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, PeerTimeout)
 	defer cancel()
+
 	var wg sync.WaitGroup
 	for _, info := range l.Cluster.Members().View().Nodes {
 		if info.ID != l.NodeID && l.Cluster.Reachable(info.ID) {

@@ -5,9 +5,10 @@ import (
 	"strings"
 	"time"
 
+	"github.com/prometheus/client_golang/prometheus"
+
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/tier"
-	"github.com/prometheus/client_golang/prometheus"
 )
 
 // series is one exported value: a counter if its name ends in _total, otherwise a gauge.
@@ -357,18 +358,78 @@ var (
 		}
 		return out
 	}()
-	hitBlocksDesc     = prometheus.NewDesc("kvtier_tier_hit_blocks_total", "Blocks served from the cache, by source tier.", []string{"tier"}, nil)
-	hitTokensDesc     = prometheus.NewDesc("kvtier_tier_hit_tokens_total", "Tokens served from the cache, by source tier.", []string{"tier"}, nil)
-	evictedBlocksDesc = prometheus.NewDesc("kvtier_tier_evicted_blocks_total", "Blocks evicted, by tier.", []string{"tier"}, nil)
-	missesDesc        = prometheus.NewDesc("kvtier_tier_miss_reason_blocks_total", "Missed blocks, by reason.", []string{"reason"}, nil)
-	transferPagesDesc = prometheus.NewDesc("kvtier_tier_transfer_pages_total", "Pages copied between local tiers.", []string{"src", "dst"}, nil)
-	transferBytesDesc = prometheus.NewDesc("kvtier_tier_transfer_bytes_total", "Page bytes copied between local tiers.", []string{"src", "dst"}, nil)
-	usageDesc         = prometheus.NewDesc("kvtier_tier_bytes", "Tier usage by state: budget, held, used, page, in_flight or dead.", []string{"tier", "state"}, nil)
-	readyDesc         = prometheus.NewDesc("kvtier_tier_ready", "1 if the tier stores pages, 0 if it is bypassed or closed.", []string{"tier"}, nil)
-	tenantDesc        = prometheus.NewDesc("kvtier_tenant_bytes", "Slot bytes used by a tenant in a tier.", []string{"tenant", "tier"}, nil)
-	migrationsDesc    = prometheus.NewDesc("kvtier_sessions_migrations_total", "Finished outgoing session migrations, by outcome.", []string{"outcome"}, nil)
-	portRefusedDesc   = prometheus.NewDesc("kvtier_peer_port_refused_total", "Peer connections refused, by reason.", []string{"reason"}, nil)
-	infoDesc          = prometheus.NewDesc("kvtier_node_info", "Always 1; the label holds the kvtier version.", []string{"version"}, nil)
+	hitBlocksDesc = prometheus.NewDesc(
+		"kvtier_tier_hit_blocks_total",
+		"Blocks served from the cache, by source tier.",
+		[]string{"tier"},
+		nil,
+	)
+	hitTokensDesc = prometheus.NewDesc(
+		"kvtier_tier_hit_tokens_total",
+		"Tokens served from the cache, by source tier.",
+		[]string{"tier"},
+		nil,
+	)
+	evictedBlocksDesc = prometheus.NewDesc(
+		"kvtier_tier_evicted_blocks_total",
+		"Blocks evicted, by tier.",
+		[]string{"tier"},
+		nil,
+	)
+	missesDesc = prometheus.NewDesc(
+		"kvtier_tier_miss_reason_blocks_total",
+		"Missed blocks, by reason.",
+		[]string{"reason"},
+		nil,
+	)
+	transferPagesDesc = prometheus.NewDesc(
+		"kvtier_tier_transfer_pages_total",
+		"Pages copied between local tiers.",
+		[]string{"src", "dst"},
+		nil,
+	)
+	transferBytesDesc = prometheus.NewDesc(
+		"kvtier_tier_transfer_bytes_total",
+		"Page bytes copied between local tiers.",
+		[]string{"src", "dst"},
+		nil,
+	)
+	usageDesc = prometheus.NewDesc(
+		"kvtier_tier_bytes",
+		"Tier usage by state: budget, held, used, page, in_flight or dead.",
+		[]string{"tier", "state"},
+		nil,
+	)
+	readyDesc = prometheus.NewDesc(
+		"kvtier_tier_ready",
+		"1 if the tier stores pages, 0 if it is bypassed or closed.",
+		[]string{"tier"},
+		nil,
+	)
+	tenantDesc = prometheus.NewDesc(
+		"kvtier_tenant_bytes",
+		"Slot bytes used by a tenant in a tier.",
+		[]string{"tenant", "tier"},
+		nil,
+	)
+	migrationsDesc = prometheus.NewDesc(
+		"kvtier_sessions_migrations_total",
+		"Finished outgoing session migrations, by outcome.",
+		[]string{"outcome"},
+		nil,
+	)
+	portRefusedDesc = prometheus.NewDesc(
+		"kvtier_peer_port_refused_total",
+		"Peer connections refused, by reason.",
+		[]string{"reason"},
+		nil,
+	)
+	infoDesc = prometheus.NewDesc(
+		"kvtier_node_info",
+		"Always 1; the label holds the kvtier version.",
+		[]string{"version"},
+		nil,
+	)
 )
 
 // Describe implements prometheus.Collector.
@@ -390,12 +451,15 @@ func (e *exporter) Collect(ch chan<- prometheus.Metric) {
 	for i := range scalarSeries {
 		ch <- prometheus.MustNewConstMetric(valueDescs[i], scalarSeries[i].kind(), scalarSeries[i].read(&m))
 	}
+
 	gauge := func(d *prometheus.Desc, v float64, labels ...string) {
 		ch <- prometheus.MustNewConstMetric(d, prometheus.GaugeValue, v, labels...)
 	}
+
 	counter := func(d *prometheus.Desc, v int64, labels ...string) {
 		ch <- prometheus.MustNewConstMetric(d, prometheus.CounterValue, float64(v), labels...)
 	}
+
 	gauge(infoDesc, 1, e.monitor.Version)
 	for _, t := range m.transfers() {
 		counter(transferPagesDesc, t.pages, t.src, t.dst)
@@ -414,6 +478,7 @@ func (e *exporter) Collect(ch chan<- prometheus.Metric) {
 		counter(evictedBlocksDesc, h.DeviceEvictedBlocks, "hbm")
 		collectUsage(gauge, "hbm", m.HBM)
 	}
+
 	if m.NVMe != nil {
 		counter(hitBlocksDesc, h.DiskHitBlocks, "nvme")
 		counter(hitTokensDesc, h.DiskHitTokens, "nvme")
@@ -431,11 +496,13 @@ func (e *exporter) Collect(ch chan<- prometheus.Metric) {
 			counter(portRefusedDesc, n, reason)
 		}
 	}
+
 	for r, n := range h.Misses {
 		if reason := paging.Reason(r); reason != paging.ReasonNone {
 			counter(missesDesc, n, reason.String())
 		}
 	}
+
 	for _, t := range e.monitor.Hierarchy.Tenants() {
 		gauge(tenantDesc, float64(t.RAMBytes), t.Tenant, "ram")
 		gauge(tenantDesc, float64(t.DiskBytes), t.Tenant, "nvme")

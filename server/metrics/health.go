@@ -40,9 +40,11 @@ func (m *Monitor) tierProblems() (out []string) {
 			out = append(out, fmt.Sprintf("tier %v is bypassed: %s", t, u.Reason))
 		}
 	}
+
 	if m.HBM != nil {
 		check(paging.TierHBM, m.HBM.Usage())
 	}
+
 	check(paging.TierRAM, m.RAM.Usage())
 	if u := m.diskUsage(); u != nil {
 		check(paging.TierNVMe, *u)
@@ -54,14 +56,21 @@ func (m *Monitor) certificateProblems() (out []string) {
 	if m.Certs == nil {
 		return nil
 	}
+
 	s := m.Certs.Status()
 	if s.Reason != "" {
 		out = append(out, "tls: reload failed, still using the previous certificate: "+s.Reason)
 	}
 	if left := time.Until(s.NotAfter); left <= 0 {
-		out = append(out, fmt.Sprintf("tls: the certificate expired on %s; replace it", s.NotAfter.Format(time.RFC3339)))
+		out = append(
+			out,
+			fmt.Sprintf("tls: the certificate expired on %s; replace it", s.NotAfter.Format(time.RFC3339)),
+		)
 	} else if left < certExpiryWarning {
-		out = append(out, fmt.Sprintf("tls: the certificate expires on %s; replace it", s.NotAfter.Format(time.RFC3339)))
+		out = append(
+			out,
+			fmt.Sprintf("tls: the certificate expires on %s; replace it", s.NotAfter.Format(time.RFC3339)),
+		)
 	}
 	return out
 }
@@ -70,6 +79,7 @@ func (m *Monitor) clusterProblems() (out []string) {
 	if m.Cluster == nil {
 		return nil
 	}
+
 	d := m.Cluster.Directory()
 	status := d.Status()
 	if err := d.Err(); err != nil {
@@ -78,6 +88,7 @@ func (m *Monitor) clusterProblems() (out []string) {
 	if status.Stalled != "" {
 		out = append(out, "directory: "+status.Stalled)
 	}
+
 	if reason := d.NoQuorum(); reason != "" {
 		out = append(out, "directory: "+reason+"; reads continue, but session ownership cannot change")
 	} else if !status.HasLeader {
@@ -87,6 +98,7 @@ func (m *Monitor) clusterProblems() (out []string) {
 		out = append(out, fmt.Sprintf("directory: unreachable voters: %s (%d of %d healthy); %s would lose quorum",
 			strings.Join(down, ", "), status.Voters-len(down), status.Voters, units.Count(margin, "more failure")))
 	}
+
 	if m.Cluster.Members().GossipBlocked() {
 		out = append(out, "gossip: peers are reachable but do not gossip; "+
 			"check that gossip-key matches and that the gossip-listen port is open for UDP and TCP")

@@ -7,20 +7,20 @@ import (
 	"sync/atomic"
 	"time"
 
-	dirstate "github.com/kvtier/kvtier/server/directory/state"
+	"github.com/prometheus/client_golang/prometheus"
+	"github.com/prometheus/client_golang/prometheus/promhttp"
 
 	"github.com/kvtier/kvtier/server/attach"
 	"github.com/kvtier/kvtier/server/auth"
 	"github.com/kvtier/kvtier/server/cluster"
 	"github.com/kvtier/kvtier/server/directory"
+	dirstate "github.com/kvtier/kvtier/server/directory/state"
 	"github.com/kvtier/kvtier/server/peer"
 	"github.com/kvtier/kvtier/server/placement"
 	"github.com/kvtier/kvtier/server/rpc"
 	"github.com/kvtier/kvtier/server/sessions"
 	"github.com/kvtier/kvtier/server/transport"
 	"github.com/kvtier/kvtier/tier"
-	"github.com/prometheus/client_golang/prometheus"
-	"github.com/prometheus/client_golang/prometheus/promhttp"
 )
 
 // maxScrapes limits concurrent requests to /metrics.
@@ -92,6 +92,7 @@ func (m *Monitor) Snapshot() Snapshot {
 		RAM:             m.RAM.Usage(),
 		NVMe:            m.diskUsage(),
 	}
+
 	if m.Certs != nil {
 		s.TLS = m.Certs.Status()
 	}
@@ -101,6 +102,7 @@ func (m *Monitor) Snapshot() Snapshot {
 	if disk, ok := m.NVMe.(interface{ IO() tier.IO }); ok {
 		s.NVMeIO = disk.IO()
 	}
+
 	if m.Cluster != nil {
 		s.Cluster = m.clusterSnapshot()
 	}
@@ -130,6 +132,7 @@ func (m *Monitor) clusterSnapshot() ClusterSnapshot {
 		Unclaimed:     c.Unclaimed(),
 		Sessions:      m.Sessions.Metrics(),
 	}
+
 	s.Leads = s.Directory.HasLeader && s.Directory.Leader == m.NodeID
 	c.Directory().Read(func(st *dirstate.State) { s.DirectoryClaims = st.Claims() })
 	for _, node := range c.Members().View().Nodes {

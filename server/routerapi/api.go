@@ -92,6 +92,7 @@ type instanceTable struct {
 func (r *instanceTable) put(x *instance) error {
 	r.mu.Lock()
 	defer r.mu.Unlock()
+
 	if r.all == nil {
 		r.all = map[string]*instance{}
 	}
@@ -183,12 +184,14 @@ func (api *API) registerInstance(_ context.Context, c auth.Caller, x *instance) 
 	if err := x.authorize(c); err != nil {
 		return nil, err
 	}
+
 	switch {
 	case x.ID == "" || x.Model == "" || x.Endpoint == "":
 		return nil, invalid("instance_id, modelname and endpoint are required")
 	case x.Type != "vLLM" && x.Type != "SGLang" && x.Type != "Mooncake":
 		return nil, invalid("type %q: want vLLM, SGLang or Mooncake", x.Type)
 	}
+
 	if err := x.checkSize(); err != nil {
 		return nil, err
 	}
@@ -243,13 +246,19 @@ func jsonHandler[Q any](api *API, handle func(context.Context, auth.Caller, *Q) 
 		if err == nil {
 			timer := time.NewTimer(queueTimeout)
 			defer timer.Stop()
+
 			select {
 			case api.calls <- struct{}{}:
 				defer func() { <-api.calls }()
 			case <-timer.C:
-				err = fmt.Errorf("%d router requests are already running; retry later: %w", maxRouterCalls, paging.ErrUnavailable)
+				err = fmt.Errorf(
+					"%d router requests are already running; retry later: %w",
+					maxRouterCalls,
+					paging.ErrUnavailable,
+				)
 			}
 		}
+
 		if err == nil {
 			q := new(Q)
 			if err = json.NewDecoder(http.MaxBytesReader(w, r.Body, maxRouterBody)).Decode(q); err != nil {
@@ -258,6 +267,7 @@ func jsonHandler[Q any](api *API, handle func(context.Context, auth.Caller, *Q) 
 				out, err = handle(r.Context(), c, q)
 			}
 		}
+
 		w.Header().Set("Content-Type", "application/json")
 		if err != nil {
 			w.WriteHeader(httpStatus(err))

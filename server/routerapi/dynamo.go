@@ -29,12 +29,19 @@ func (api *API) queryTokens(ctx context.Context, c auth.Caller, q *routerQuery) 
 	if q.ModelName == "" {
 		return api.query(ctx, c, q, false)
 	}
+
 	q.Model = q.ModelName
 	found, err := api.query(ctx, c, q, false)
 	if err != nil {
 		return nil, err
 	}
-	out := dynamoResponse{Scores: map[string]map[string]uint64{}, Frequencies: []uint64{}, Instances: map[string]dynamoMatch{}}
+
+	out := dynamoResponse{
+		Scores:      map[string]map[string]uint64{},
+		Frequencies: []uint64{},
+		Instances:   map[string]dynamoMatch{},
+	}
+
 	for id, m := range found[q.Tenant] {
 		if m.Longest == 0 {
 			continue

@@ -40,7 +40,8 @@ func (x *eventHashIndex) sweep(now time.Time) {
 	x.mu.Lock()
 	defer x.mu.Unlock()
 	if x.blocks != nil && now.Sub(x.lastUsed) >= indexIdleTimeout {
-		x.blocks, x.builtAt = nil, time.Time{}
+		x.blocks = nil
+		x.builtAt = time.Time{}
 	}
 }
 
@@ -50,12 +51,15 @@ func (x *eventHashIndex) scan() map[paging.NamespaceID]map[uint64]paging.BlockHa
 		layout *paging.Layout
 		blocks map[uint64]paging.BlockHash
 	}
+
 	spaces := map[paging.NamespaceID]*space{}
 	out := map[paging.NamespaceID]map[uint64]paging.BlockHash{}
 	for _, ns := range x.hier.Namespaces() {
-		id, blocks := ns.ID(), map[uint64]paging.BlockHash{}
+		id := ns.ID()
+		blocks := map[uint64]paging.BlockHash{}
 		spaces[id], out[id] = &space{&ns.Layout, blocks}, blocks
 	}
+
 	x.hier.HeldBlocks(func(b tier.HeldBlock) {
 		if s := spaces[b.ID.Namespace]; s != nil {
 			if h, ok := eventHash(s.layout, &b.ID.Hash); ok {
@@ -87,6 +91,7 @@ func (x *eventHashIndex) lookup(id paging.NamespaceID, hashes []uint64) []paging
 		x.building = make(chan struct{})
 		x.builder.Go(func() { x.rebuild(x.building, now) })
 	}
+
 	building := x.building
 	x.mu.Unlock()
 	if building != nil {
@@ -97,9 +102,11 @@ func (x *eventHashIndex) lookup(id paging.NamespaceID, hashes []uint64) []paging
 		case <-timer.C:
 		}
 	}
+
 	x.mu.Lock()
 	byEventHash := x.blocks[id] // immutable once built
 	x.mu.Unlock()
+
 	blocks := make([]paging.BlockHash, len(hashes))
 	for i, h := range hashes {
 		blocks[i] = byEventHash[h]
@@ -111,7 +118,9 @@ func (x *eventHashIndex) rebuild(done chan struct{}, start time.Time) {
 	blocks := x.scan()
 	x.mu.Lock()
 	defer x.mu.Unlock()
-	x.blocks, x.builtAt, x.building = blocks, time.Now(), nil
+	x.blocks = blocks
+	x.builtAt = time.Now()
+	x.building = nil
 	x.buildTime = x.builtAt.Sub(start)
 	close(done)
 }
@@ -120,7 +129,9 @@ func (x *eventHashIndex) rebuild(done chan struct{}, start time.Time) {
 const maxHashesPerPeerCall = 16384
 
 // ResolveEventHashes serves a peer's request to translate event hashes to block hashes.
-func (api *API) ResolveEventHashes(req *kvtierv1.ResolveEventHashesRequest) (*kvtierv1.ResolveEventHashesResponse, error) {
+func (api *API) ResolveEventHashes(
+	req *kvtierv1.ResolveEventHashesRequest,
+) (*kvtierv1.ResolveEventHashesResponse, error) {
 	if len(req.GetNamespaceId()) != len(paging.NamespaceID{}) || len(req.GetEventHashes()) > maxHashesPerPeerCall {
 		return nil, invalid("malformed namespace ID or too many event hashes")
 	}
@@ -150,11 +161,15 @@ func (api *API) resolveOnPeers(ctx context.Context, id paging.NamespaceID, hashe
 	api.locator.QueryPeers(ctx, func(ctx context.Context, _ placement.NodeID, peer kvtierv1.PeerServiceClient) {
 		for first := 0; first < len(hashes); first += maxHashesPerPeerCall {
 			batch := hashes[first:min(first+maxHashesPerPeerCall, len(hashes))]
-			resp, err := peer.ResolveEventHashes(ctx, &kvtierv1.ResolveEventHashesRequest{NamespaceId: id[:], EventHashes: batch})
+			resp, err := peer.ResolveEventHashes(
+				ctx,
+				&kvtierv1.ResolveEventHashesRequest{NamespaceId: id[:], EventHashes: batch},
+			)
 			b := resp.GetBlockHashes()
 			if err != nil || len(b) != len(batch)*len(paging.BlockHash{}) {
 				return
 			}
+
 			mu.Lock()
 			for i := range batch {
 				if block := &blocks[first+i]; *block == (paging.BlockHash{}) {

@@ -48,11 +48,13 @@ func (l *eventHashes) UnmarshalJSON(b []byte) error {
 	case start != json.Delim('['):
 		return fmt.Errorf("want a list of hashes, got %v", start)
 	}
+
 	for d.More() && len(*l) < maxQueryBlocks {
 		var x json.Number
 		if err := d.Decode(&x); err != nil {
 			return err
 		}
+
 		h, err := strconv.ParseUint(x.String(), 10, 64)
 		if err != nil {
 			signed, err := strconv.ParseInt(x.String(), 10, 64)
@@ -76,15 +78,22 @@ type match struct {
 }
 
 // query returns the match of each instance, which is that of its node, by tenant and instance ID.
-func (api *API) query(ctx context.Context, c auth.Caller, q *routerQuery, byHash bool) (map[string]map[string]*match, error) {
+func (api *API) query(
+	ctx context.Context,
+	c auth.Caller,
+	q *routerQuery,
+	byHash bool,
+) (map[string]map[string]*match, error) {
 	q.Tenant = cmp.Or(q.Tenant, c.Tenant, defaultTenant)
 	if q.Tenant != c.Tenant && !c.Admin {
 		return nil, fmt.Errorf("tenant_id %q is not the caller's tenant: %w", q.Tenant, paging.ErrDenied)
 	}
+
 	byNode, err := api.longestPrefixes(ctx, c, q, byHash)
 	if err != nil {
 		return nil, err
 	}
+
 	out := map[string]*match{}
 	for id, engines := range api.instancesByNode(ctx, q) {
 		prefix := byNode[id]
@@ -93,6 +102,7 @@ func (api *API) query(ctx context.Context, c auth.Caller, q *routerQuery, byHash
 			addMatch(out, x, prefix, q)
 		}
 	}
+
 	// Nodes without a registered instance are reported under their own name.
 	for _, prefix := range byNode {
 		addMatch(out, &instance{ID: prefix.Name}, prefix, q)
@@ -105,11 +115,13 @@ func addMatch(out map[string]*match, x *instance, prefix *kvtierv1.NodePrefix, q
 	if q.Instance != "" && x.ID != q.Instance {
 		return
 	}
+
 	m := out[x.ID]
 	if m == nil {
 		m = &match{DP: map[string]uint64{}}
 		out[x.ID] = m
 	}
+
 	var longest uint64
 	if prefix != nil {
 		longest = prefix.GetUsableTokens()
@@ -128,19 +140,27 @@ func addMatch(out map[string]*match, x *instance, prefix *kvtierv1.NodePrefix, q
 }
 
 // longestPrefixes returns each node's longest nonempty prefix over all namespaces that match q.
-func (api *API) longestPrefixes(ctx context.Context, c auth.Caller, q *routerQuery, byHash bool) (map[placement.NodeID]*kvtierv1.NodePrefix, error) {
+func (api *API) longestPrefixes(
+	ctx context.Context,
+	c auth.Caller,
+	q *routerQuery,
+	byHash bool,
+) (map[placement.NodeID]*kvtierv1.NodePrefix, error) {
 	byNode := map[placement.NodeID]*kvtierv1.NodePrefix{}
 	var hashErr error // returned only if no namespace could be queried
 	queried := false
 	for id, ns := range api.locator.Namespaces() {
-		if ns.Tenant != q.Tenant || ns.Layout.Model != q.Model || q.BlockSize != 0 && q.BlockSize != ns.Layout.BlockTokens {
+		if ns.Tenant != q.Tenant || ns.Layout.Model != q.Model ||
+			(q.BlockSize != 0 && q.BlockSize != ns.Layout.BlockTokens) {
 			continue
 		}
+
 		chains, err := api.candidateChains(ctx, id, ns, q, byHash)
 		if err != nil {
 			hashErr = err
 			continue
 		}
+
 		queried = true
 		for _, blocks := range chains {
 			res, err := api.locator.Locate(ctx, auth.Caller{Tenant: ns.Tenant, Admin: c.Admin}, id, blocks, 0, false)
@@ -154,6 +174,7 @@ func (api *API) longestPrefixes(ctx context.Context, c auth.Caller, q *routerQue
 			}
 		}
 	}
+
 	if queried {
 		return byNode, nil
 	}
@@ -161,18 +182,27 @@ func (api *API) longestPrefixes(ctx context.Context, c auth.Caller, q *routerQue
 }
 
 // candidateChains returns the block hash chains that the prompt could have in a namespace.
-func (api *API) candidateChains(ctx context.Context, id paging.NamespaceID, ns *paging.Namespace, q *routerQuery, byHash bool) (chains [][]paging.BlockHash, err error) {
+func (api *API) candidateChains(
+	ctx context.Context,
+	id paging.NamespaceID,
+	ns *paging.Namespace,
+	q *routerQuery,
+	byHash bool,
+) (chains [][]paging.BlockHash, err error) {
 	// A cache salt is either part of the namespace or, with vLLM, mixed into the first block's
 	// hash.
 	salted := q.Salt != "" && len(ns.Salt) == 0 && ns.Layout.HashAlgorithm != paging.HashSGLang
 	if string(ns.Salt) != q.Salt && !salted {
 		return nil, nil
 	}
+
 	add := func(blocks []paging.BlockHash) {
-		if blocks = blocks[:min(len(blocks), maxQueryBlocks)]; len(blocks) > 0 {
+		blocks = blocks[:min(len(blocks), maxQueryBlocks)]
+		if len(blocks) > 0 {
 			chains = append(chains, blocks)
 		}
 	}
+
 	if byHash {
 		hashes := q.SeqHashes
 		if len(hashes) == 0 {
@@ -181,14 +211,17 @@ func (api *API) candidateChains(ctx context.Context, id paging.NamespaceID, ns *
 		add(api.resolveChain(ctx, id, hashes))
 		return chains, nil
 	}
+
 	if q.LoRA != "" {
 		return nil, nil // the hashes depend on the adapter's path, which routers do not send
 	}
+
 	// vLLM versions encode the salt in two different ways, so try both.
 	saltVariants := [][]paging.ExtraKey{nil}
 	if salted {
 		saltVariants = [][]paging.ExtraKey{{paging.ExtraTagged("cache_salt", q.Salt)}, {paging.ExtraText(q.Salt)}}
 	}
+
 	for _, first := range saltVariants {
 		blocks, err := paging.HashTokens(&ns.Layout, q.TokenIDs, first...)
 		if err != nil {
@@ -212,6 +245,7 @@ func (api *API) instancesByNode(ctx context.Context, q *routerQuery) map[placeme
 			}
 		}
 	}
+
 	add(api.locator.NodeID, api.instances.list())
 	api.locator.QueryPeers(ctx, func(ctx context.Context, id placement.NodeID, peer kvtierv1.PeerServiceClient) {
 		if resp, err := peer.ListInstances(ctx, &kvtierv1.ListInstancesRequest{}); err == nil {

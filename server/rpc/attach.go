@@ -8,13 +8,13 @@ import (
 	"sync"
 	"time"
 
-	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/proto/kvstatus"
-	"github.com/kvtier/kvtier/server/attach"
-	"github.com/kvtier/kvtier/server/sessions"
 	"google.golang.org/grpc"
 
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/proto/kvstatus"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/server/attach"
+	"github.com/kvtier/kvtier/server/sessions"
 )
 
 // maxSlowFetches limits the fetches per stream that wait for I/O. Further ones fail with
@@ -33,16 +33,29 @@ func (p *pagesService) Attach(stream attachServer) error {
 		return err
 	}
 	if !caller.Local {
-		return fmt.Errorf("attach is only available on the Unix socket; use ReadPages and WritePages over TCP: %w", paging.ErrIncompatible)
+		return fmt.Errorf(
+			"attach is only available on the Unix socket; use ReadPages and WritePages over TCP: %w",
+			paging.ErrIncompatible,
+		)
 	}
-	s := &attachStream{stream: stream, sessions: p.Sessions, tenant: caller.Tenant, metrics: p.metrics, slow: make(chan struct{}, maxSlowFetches)}
+
+	s := &attachStream{
+		stream:   stream,
+		sessions: p.Sessions,
+		tenant:   caller.Tenant,
+		metrics:  p.metrics,
+		slow:     make(chan struct{}, maxSlowFetches),
+	}
+
 	s.reader.request = new(kvtierv1.AttachRequest)
+
 	// RecvMsg has no timeout, so the hello is read on the reader goroutine too.
 	readResult := make(chan error, 1)
 	attached := make(chan struct{})
 	p.streams.Go(func() { s.readLoop(readResult, attached) })
 	timer := time.NewTimer(helloTimeout)
 	defer timer.Stop()
+
 	select {
 	case err := <-readResult:
 		if err != nil {
@@ -51,21 +64,26 @@ func (p *pagesService) Attach(stream attachServer) error {
 	case <-timer.C:
 		return fmt.Errorf("no hello within %v: %w", helloTimeout, paging.ErrExpired)
 	}
+
 	hello := s.reader.request.GetHello()
 	if err := validateHello(hello); err != nil {
 		return err
 	}
+
 	att, welcome, err := p.Attachments.Attach(stream.Context(), caller, hello)
 	if err != nil {
 		return err
 	}
 	defer att.Detach()
+
 	s.att = att
-	welcome.Node, welcome.Incarnation = p.Identity.Node[:], p.Identity.Incarnation
+	welcome.Node = p.Identity.Node[:]
+	welcome.Incarnation = p.Identity.Incarnation
 	reply := &kvtierv1.AttachResponse{
 		RequestId: s.reader.request.GetRequestId(),
 		Message:   &kvtierv1.AttachResponse_Welcome{Welcome: welcome},
 	}
+
 	if err := s.send(reply); err != nil {
 		return err
 	}
@@ -142,16 +160,19 @@ func (s *attachStream) send(m *kvtierv1.AttachResponse) error {
 // handler to close attached, and finally reports the error that ended the stream.
 func (s *attachStream) readLoop(result chan<- error, attached <-chan struct{}) {
 	defer s.workers.Wait()
+
 	err := s.stream.RecvMsg(s.reader.request)
 	result <- err
 	if err != nil {
 		return
 	}
+
 	select {
 	case <-attached:
 	case <-s.stream.Context().Done():
 		return
 	}
+
 	for {
 		if err := s.stream.RecvMsg(s.reader.request); err != nil {
 			result <- err
@@ -233,12 +254,14 @@ func (s *attachStream) serveFetch(request uint64, m *kvtierv1.FetchRequest) erro
 		timer.end(paging.ErrInvalid)
 		return invalid("fetch requires a request_id")
 	}
+
 	// Fast path. A session range is excluded because resolving it may need another node.
 	if m.GetSessionRange() == nil {
 		if err := r.decoder.decodeFetch(m, &r.fetch); err != nil {
 			timer.end(err)
 			return s.sendError(request, err)
 		}
+
 		done, err := s.att.TryFetch(&r.fetch, &r.fetchReply.fetch)
 		switch {
 		case err != nil:
@@ -250,14 +273,23 @@ func (s *attachStream) serveFetch(request uint64, m *kvtierv1.FetchRequest) erro
 			return err
 		}
 	}
+
 	// Slow path: continue on another goroutine, so that later messages are not delayed.
 	select {
 	case s.slow <- struct{}{}:
 	default:
-		err := kvstatus.WithRetry(fmt.Errorf("%d fetches of this attachment are already waiting for I/O: %w", maxSlowFetches, paging.ErrUnavailable), 10*time.Millisecond)
+		err := kvstatus.WithRetry(
+			fmt.Errorf(
+				"%d fetches of this attachment are already waiting for I/O: %w",
+				maxSlowFetches,
+				paging.ErrUnavailable,
+			),
+			10*time.Millisecond,
+		)
 		timer.end(err)
 		return s.sendError(request, err)
 	}
+
 	r.request = new(kvtierv1.AttachRequest) // the worker now owns m
 	s.workers.Go(func() {
 		defer func() { <-s.slow }()
@@ -270,7 +302,13 @@ func (s *attachStream) serveFetch(request uint64, m *kvtierv1.FetchRequest) erro
 func (s *attachStream) resolveRange(m *kvtierv1.FetchRequest) error {
 	ctx, cancel := context.WithTimeout(s.stream.Context(), streamRangeTimeout)
 	defer cancel()
-	return resolveSessionRange(ctx, s.sessions, s.tenant, m.GetSessionRange(), chainFields{&m.NamespaceId, &m.BlockHashes, &m.FirstBlock, m.GetTimeout()})
+	return resolveSessionRange(
+		ctx,
+		s.sessions,
+		s.tenant,
+		m.GetSessionRange(),
+		chainFields{&m.NamespaceId, &m.BlockHashes, &m.FirstBlock, m.GetTimeout()},
+	)
 }
 
 // streamRangeTimeout limits the time to resolve a session range on the Attach stream.
@@ -287,8 +325,10 @@ func (s *attachStream) fetchSlow(request uint64, m *kvtierv1.FetchRequest) error
 	if err := dec.decodeFetch(m, &r); err != nil {
 		return s.sendError(request, err)
 	}
+
 	ctx, cancel := context.WithTimeout(s.stream.Context(), r.Timeout)
 	defer cancel()
+
 	if err := s.att.Fetch(ctx, &r, &reply.fetch); err != nil {
 		if sendErr := s.sendError(request, err); sendErr != nil {
 			return sendErr
@@ -304,6 +344,7 @@ func (s *attachStream) serveAdopt(request uint64, m *kvtierv1.AdoptRequest) erro
 		timer.end(paging.ErrInvalid)
 		return invalid("adopt requires a request_id")
 	}
+
 	token, err := decodeID("adopt_token", m.GetAdoptToken())
 	var out *kvtierv1.AdoptResponse
 	if err == nil {
@@ -313,6 +354,7 @@ func (s *attachStream) serveAdopt(request uint64, m *kvtierv1.AdoptRequest) erro
 		timer.end(err)
 		return s.sendError(request, err)
 	}
+
 	err = s.send(&kvtierv1.AttachResponse{RequestId: request, Message: &kvtierv1.AttachResponse_Adopt{Adopt: out}})
 	timer.end(err)
 	return err
@@ -325,6 +367,7 @@ func (s *attachStream) serveRelease(request uint64, m *kvtierv1.ReleaseRequest) 
 		timer.end(err)
 		return s.sendError(request, err)
 	}
+
 	s.reader.lost = s.reader.lost[:0]
 	if m.GetWait() != nil {
 		if err := releaseAfter(s.att, m, tokens); err != nil {
@@ -334,10 +377,12 @@ func (s *attachStream) serveRelease(request uint64, m *kvtierv1.ReleaseRequest) 
 	} else {
 		s.reader.lost = s.att.Release(m.GetLeaseIds(), tokens, s.reader.lost)
 	}
+
 	if request == 0 {
 		timer.end(nil)
 		return nil
 	}
+
 	a := &s.reader.releaseReply
 	a.release.Lost = s.reader.lost
 	a.message.Release = &a.release
@@ -369,11 +414,13 @@ func (s *attachStream) serveRenew(request uint64, m *kvtierv1.RenewRequest) erro
 		timer.end(err)
 		return s.sendError(request, err)
 	}
+
 	s.reader.lost = s.att.Renew(m.GetLeaseIds(), ttl, s.reader.lost[:0])
 	if request == 0 {
 		timer.end(nil)
 		return nil
 	}
+
 	a := &s.reader.renewReply
 	a.renew.Unknown = s.reader.lost
 	a.message.Renew = &a.renew

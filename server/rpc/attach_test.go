@@ -11,21 +11,21 @@ import (
 	"testing"
 	"time"
 
+	"go.uber.org/goleak"
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/credentials/insecure"
+	"google.golang.org/protobuf/types/known/durationpb"
+
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/paging/shm"
 	"github.com/kvtier/kvtier/paging/testutil"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/attach"
 	"github.com/kvtier/kvtier/server/auth"
 	"github.com/kvtier/kvtier/server/config"
 	"github.com/kvtier/kvtier/tier"
 	"github.com/kvtier/kvtier/tier/ram"
 	"github.com/kvtier/kvtier/tier/tiertest"
-	"go.uber.org/goleak"
-	"google.golang.org/grpc"
-	"google.golang.org/grpc/credentials/insecure"
-	"google.golang.org/protobuf/types/known/durationpb"
-
-	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
@@ -54,7 +54,12 @@ func (slowPeers) Locate(_ paging.NamespaceID, hashes []paging.BlockHash, parts [
 
 func (slowPeers) HasUnreachableHolder(paging.NamespaceID, paging.BlockHash) bool { return false }
 
-func (p slowPeers) FetchRemote(ctx context.Context, _ paging.NamespaceID, pages []tier.RemotePage, done func(int, uint64, error)) {
+func (p slowPeers) FetchRemote(
+	ctx context.Context,
+	_ paging.NamespaceID,
+	pages []tier.RemotePage,
+	done func(int, uint64, error),
+) {
 	select {
 	case <-p:
 	case <-ctx.Done():
@@ -85,14 +90,31 @@ func newTestNode(t testing.TB) *testNode {
 	arena, err := ram.Open(t.Context(), ram.Config{BudgetBytes: int64(cfg.RAMBytes)})
 	must(t, err)
 	n := &testNode{slow: make(slowPeers)}
-	n.Config = Config{Admin: kvtierv1.UnimplementedAdminServiceServer{}, Accounts: auth.NewAccounts(nil, 0), MaxCallsInFlight: 64}
-	n.Hierarchy, err = tier.Open(t.Context(), tier.Config{Arena: arena, MaxPageBytes: arena.MaxPageBytes(), Peers: n.slow})
+	n.Config = Config{
+		Admin:            kvtierv1.UnimplementedAdminServiceServer{},
+		Accounts:         auth.NewAccounts(nil, 0),
+		MaxCallsInFlight: 64,
+	}
+
+	n.Hierarchy, err = tier.Open(
+		t.Context(),
+		tier.Config{Arena: arena, MaxPageBytes: arena.MaxPageBytes(), Peers: n.slow},
+	)
 	must(t, err)
-	n.Attachments = attach.NewManager(attach.Options{Config: cfg, Hierarchy: n.Hierarchy, RAM: arena, Accounts: n.Accounts, Logger: slog.New(slog.DiscardHandler)})
+	n.Attachments = attach.NewManager(
+		attach.Options{
+			Config:    cfg,
+			Hierarchy: n.Hierarchy,
+			RAM:       arena,
+			Accounts:  n.Accounts,
+			Logger:    slog.New(slog.DiscardHandler),
+		},
+	)
 	t.Cleanup(func() {
 		n.Attachments.Close()
 		must(t, errors.Join(n.Hierarchy.Close(context.Background()), arena.Close()))
 	})
+
 	_, err = n.Hierarchy.RegisterNamespace(testNamespace)
 	must(t, err)
 	n.store(t, 0)
@@ -113,9 +135,13 @@ func (n *testNode) store(t testing.TB, content byte) {
 	must(t, err)
 	_, err = n.Hierarchy.Drop(testNamespace.ID(), hashes)
 	must(t, err)
-	r, _, _, err := n.Hierarchy.Reserve(t.Context(), tier.ReserveRequest{Namespace: testNamespace.ID(), Hashes: hashes, Deadline: time.Now().Add(time.Hour)})
+	r, _, _, err := n.Hierarchy.Reserve(
+		t.Context(),
+		tier.ReserveRequest{Namespace: testNamespace.ID(), Hashes: hashes, Deadline: time.Now().Add(time.Hour)},
+	)
 	must(t, err)
 	defer r.Abort()
+
 	page := bytes.Repeat([]byte{content}, testPageBytes)
 	for row := range hashes {
 		_, err := r.Commit(t.Context(), []tier.CommitRow{{Row: row, Src: [][]byte{page}}}, tier.CommitOptions{})
@@ -199,41 +225,54 @@ func TestStreamServesEachMessageType(t *testing.T) {
 	forGroup.GetFetch().ForGroup = true
 	send(t, s, 2, forGroup)
 	first := recv(t, s).GetFetch()
-	if first.GetUsableBlocks() != 3 || len(first.GetSlots()) != 3*paging.SlotBytes || first.GetLeaseTtl().AsDuration() != time.Minute {
+	if first.GetUsableBlocks() != 3 || len(first.GetSlots()) != 3*paging.SlotBytes ||
+		first.GetLeaseTtl().AsDuration() != time.Minute {
 		t.Errorf("fetch: %v", first)
 	}
 
 	// The reused response must not carry anything over from the previous one.
 	send(t, s, 3, fetchMessage(packedHashes(1), 0))
 	second := recv(t, s).GetFetch()
-	if second.GetLeaseId() == first.GetLeaseId() || len(second.GetSlots()) != paging.SlotBytes || len(second.GetTiers()) != 1 || second.GetAdoptToken() != nil {
+	if second.GetLeaseId() == first.GetLeaseId() || len(second.GetSlots()) != paging.SlotBytes ||
+		len(second.GetTiers()) != 1 ||
+		second.GetAdoptToken() != nil {
 		t.Errorf("second fetch: %v", second)
 	}
+
 	send(t, s, 3, fetchMessage(packedHashes(65)[64*32:], 0))
 	if miss := recv(t, s).GetFetch(); miss.GetLeaseId() != 0 || len(miss.GetSlots()) != 0 || miss.GetLeaseTtl() != nil {
 		t.Errorf("miss after a hit: %v", miss)
 	}
+
 	renew := &kvtierv1.RenewRequest{LeaseIds: []uint64{first.GetLeaseId(), 50}}
 	send(t, s, 4, &kvtierv1.AttachRequest{Message: &kvtierv1.AttachRequest_Renew{Renew: renew}})
 	if got := recv(t, s).GetRenew().GetUnknown(); !slices.Equal(got, []uint64{50}) {
 		t.Errorf("renew: unknown %v, want [50]", got)
 	}
+
 	send(t, s, 0, releaseMessage(&kvtierv1.ReleaseRequest{LeaseIds: []uint64{first.GetLeaseId()}}))
 	send(t, s, 5, releaseMessage(&kvtierv1.ReleaseRequest{LeaseIds: []uint64{second.GetLeaseId()}}))
 	if m := recv(t, s); m.GetRequestId() != 5 || m.GetRelease() == nil || node.Attachments.Stats().Leases != 0 {
 		t.Errorf("release: %v, want only a response to request 5 and no leases left", m)
 	}
+
 	adopt := &kvtierv1.AdoptRequest{AdoptToken: first.GetAdoptToken()}
 	send(t, s, 6, &kvtierv1.AttachRequest{Message: &kvtierv1.AttachRequest_Adopt{Adopt: adopt}})
 	adopted := recv(t, s).GetAdopt()
 	if adopted.GetParts() != 1 || !bytes.Equal(adopted.GetSlots(), first.GetSlots()) {
 		t.Errorf("adopt: %v", adopted)
 	}
-	waits := &kvtierv1.ReleaseRequest{LeaseIds: []uint64{adopted.GetLeaseId()}, Wait: &kvtierv1.Fence{Slot: 3, Value: 4}}
+
+	waits := &kvtierv1.ReleaseRequest{
+		LeaseIds: []uint64{adopted.GetLeaseId()},
+		Wait:     &kvtierv1.Fence{Slot: 3, Value: 4},
+	}
+
 	send(t, s, 51, releaseMessage(waits))
 	if m := recv(t, s); m.GetRequestId() != 51 || m.GetRelease() == nil || node.Attachments.Stats().FencedLeases != 1 {
 		t.Errorf("release after a fence: %v", m)
 	}
+
 	for name, corrupt := range map[string]func(r *kvtierv1.ReleaseRequest){
 		"with tokens": func(r *kvtierv1.ReleaseRequest) { r.AdoptTokens = [][]byte{make([]byte, 16)} },
 		"slot":        func(r *kvtierv1.ReleaseRequest) { r.Wait = &kvtierv1.Fence{Slot: 1 << 20, Value: 4} },
@@ -249,10 +288,23 @@ func TestStreamServesEachMessageType(t *testing.T) {
 			t.Errorf("release after a fence, %s: %v", name, m)
 		}
 	}
-	send(t, s, 7, &kvtierv1.AttachRequest{Message: &kvtierv1.AttachRequest_Adopt{Adopt: &kvtierv1.AdoptRequest{AdoptToken: make([]byte, 16)}}})
-	if got := recv(t, s); got.GetRequestId() != 7 || got.GetError().GetCode() != kvtierv1.ErrorCode_ERROR_CODE_NOT_FOUND {
+
+	send(
+		t,
+		s,
+		7,
+		&kvtierv1.AttachRequest{
+			Message: &kvtierv1.AttachRequest_Adopt{Adopt: &kvtierv1.AdoptRequest{AdoptToken: make([]byte, 16)}},
+		},
+	)
+	if got := recv(
+		t,
+		s,
+	); got.GetRequestId() != 7 ||
+		got.GetError().GetCode() != kvtierv1.ErrorCode_ERROR_CODE_NOT_FOUND {
 		t.Errorf("adopt with an unknown token: %v", got)
 	}
+
 	send(t, s, 8, fetchMessage(packedHashes(2)[:33], 0))
 	if got := recv(t, s); got.GetError().GetCode() != kvtierv1.ErrorCode_ERROR_CODE_INVALID {
 		t.Errorf("truncated hashes: %v", got)
@@ -282,8 +334,13 @@ func TestSlowFetchesAreBoundedAndEndAtTheirTimeout(t *testing.T) {
 	for i := range maxSlowFetches {
 		send(t, s, uint64(2+i), fetchMessage(slowHashes(), time.Minute))
 	}
+
 	send(t, s, 1000, fetchMessage(slowHashes(), time.Minute))
-	if m := recv(t, s); m.GetRequestId() != 1000 || m.GetError().GetCode() != kvtierv1.ErrorCode_ERROR_CODE_UNAVAILABLE || m.GetError().GetRetryAfter() == nil {
+	if m := recv(
+		t,
+		s,
+	); m.GetRequestId() != 1000 || m.GetError().GetCode() != kvtierv1.ErrorCode_ERROR_CODE_UNAVAILABLE ||
+		m.GetError().GetRetryAfter() == nil {
 		t.Errorf("one slow fetch too many: %v", m)
 	}
 
@@ -301,10 +358,12 @@ func TestStreamDeliversEvents(t *testing.T) {
 	l, err := shm.ListenFD(fdSocket, 0o600, -1)
 	must(t, err)
 	defer l.Close()
+
 	node.Attachments.StartFDServer(l)
 	fdConn, err := shm.DialFD(t.Context(), fdSocket)
 	must(t, err)
 	defer fdConn.Close()
+
 	must(t, fdConn.SendHello(t.Context(), [16]byte(attachment)))
 	if e := recv(t, s).GetExtentsAdded().GetExtents(); len(e) < 2 || e[0].GetId() == 0 {
 		t.Errorf("extents = %v, want RAM and staging", e)
@@ -313,14 +372,38 @@ func TestStreamDeliversEvents(t *testing.T) {
 	send(t, s, 2, fetchMessage(packedHashes(1), 0))
 	leases := []uint64{recv(t, s).GetFetch().GetLeaseId()}
 	node.Attachments.Sweep(time.Now().Add(time.Hour))
-	if e := recv(t, s).GetRevocation(); !slices.Equal(e.GetLeaseIds(), leases) || e.GetReason() != kvtierv1.RevocationReason_REVOCATION_REASON_OVERDUE {
+	if e := recv(
+		t,
+		s,
+	).GetRevocation(); !slices.Equal(e.GetLeaseIds(), leases) ||
+		e.GetReason() != kvtierv1.RevocationReason_REVOCATION_REASON_OVERDUE {
 		t.Errorf("revocation: %v", e)
 	}
-	send(t, s, 0, &kvtierv1.AttachRequest{Message: &kvtierv1.AttachRequest_Revoked{Revoked: &kvtierv1.Revoked{LeaseIds: leases}}})
+
+	send(
+		t,
+		s,
+		0,
+		&kvtierv1.AttachRequest{Message: &kvtierv1.AttachRequest_Revoked{Revoked: &kvtierv1.Revoked{LeaseIds: leases}}},
+	)
 	testutil.Eventually(t, "the revoked lease ends", func() bool { return node.Attachments.Stats().Leases == 0 })
 
-	prefetch, err := node.client.Prefetch(t.Context(), &kvtierv1.PrefetchRequest{Attachment: attachment, NamespaceId: testNamespaceID(), BlockHashes: slowHashes()[:32], Timeout: durationpb.New(time.Minute)})
+	// A prefetch does not wait for the arena to grow, so free a slot for it.
+	_, err = node.Hierarchy.Drop(testNamespace.ID(), []paging.BlockHash{{1}})
 	must(t, err)
+	prefetch, err := node.client.Prefetch(
+		t.Context(),
+		&kvtierv1.PrefetchRequest{
+			Attachment:  attachment,
+			NamespaceId: testNamespaceID(),
+			BlockHashes: slowHashes()[:32],
+			Timeout:     durationpb.New(time.Minute),
+		},
+	)
+	if err != nil || prefetch.GetAdmittedBlocks() != 1 {
+		t.Fatalf("prefetch: %v, %v", prefetch, err)
+	}
+
 	close(node.slow)
 	if e := recv(t, s).GetPrefetch(); e.GetTicket() != prefetch.GetTicket() || len(e.GetReady()) != 4 || !e.GetDone() {
 		t.Errorf("progress: %v", e)
@@ -340,8 +423,11 @@ func TestStreamDeliversEvents(t *testing.T) {
 
 func TestProtocolViolationsEndStream(t *testing.T) {
 	hello := func() *kvtierv1.AttachRequest {
-		return &kvtierv1.AttachRequest{Message: &kvtierv1.AttachRequest_Hello{Hello: &kvtierv1.Hello{ProtocolVersion: 1}}}
+		return &kvtierv1.AttachRequest{
+			Message: &kvtierv1.AttachRequest_Hello{Hello: &kvtierv1.Hello{ProtocolVersion: 1}},
+		}
 	}
+
 	for name, messages := range map[string][]*kvtierv1.AttachRequest{
 		"fetch first":   {fetchMessage(packedHashes(1), 0)},
 		"empty first":   {{}},
@@ -353,15 +439,18 @@ func TestProtocolViolationsEndStream(t *testing.T) {
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		for _, m := range messages {
 			if err := s.Send(m); err != nil {
 				break // the server ended it already
 			}
 		}
+
 		var last error
 		for last == nil {
 			_, last = s.Recv()
 		}
+
 		if errors.Is(last, context.Canceled) {
 			t.Errorf("%s: %v", name, last)
 		}

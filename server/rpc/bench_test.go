@@ -25,8 +25,16 @@ func BenchmarkStream(b *testing.B) {
 		send(b, s, 2, m)
 		lease := recv(b, s).GetFetch().GetLeaseId()
 		fetch = append(fetch, time.Since(start))
-		send(b, s, 0, &kvtierv1.AttachRequest{Message: &kvtierv1.AttachRequest_Release{Release: &kvtierv1.ReleaseRequest{LeaseIds: []uint64{lease}}}})
+		send(
+			b,
+			s,
+			0,
+			&kvtierv1.AttachRequest{
+				Message: &kvtierv1.AttachRequest_Release{Release: &kvtierv1.ReleaseRequest{LeaseIds: []uint64{lease}}},
+			},
+		)
 	}
+
 	b.ReportMetric(float64(median(empty).Nanoseconds())/1e3, "empty-us")
 	b.ReportMetric(float64(median(fetch).Nanoseconds())/1e3, "fetch-us")
 	b.ReportMetric(float64(median(fetch))/float64(median(empty)), "ratio")

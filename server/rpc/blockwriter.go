@@ -37,10 +37,15 @@ type blockWriter struct {
 	page []byte
 }
 
-func (p *pagesService) newBlockWriter(ctx context.Context, caller auth.Caller, h *kvtierv1.WritePagesHeader) (_ *blockWriter, err error) {
+func (p *pagesService) newBlockWriter(
+	ctx context.Context,
+	caller auth.Caller,
+	h *kvtierv1.WritePagesHeader,
+) (_ *blockWriter, err error) {
 	if h == nil {
 		return nil, invalid("the first message of WritePages must be the header")
 	}
+
 	w := &blockWriter{hier: p.Hierarchy, counters: &p.counters, first: int(h.GetFirstBlock()), block: -1}
 	w.deadline, _ = ctx.Deadline()
 	w.options.Durable = h.GetDurable()
@@ -50,9 +55,11 @@ func (p *pagesService) newBlockWriter(ctx context.Context, caller auth.Caller, h
 	if w.chain, err = p.resolveChain(caller, new(decoder), h, h.GetParts()); err != nil {
 		return nil, err
 	}
+
 	if err := attach.CheckPageCount(len(w.hashes), w.parts); err != nil {
 		return nil, err
 	}
+
 	w.outcomes = make([]byte, len(w.hashes))
 	w.buffers = make([][]byte, len(w.layout.Parts))
 
@@ -61,6 +68,7 @@ func (p *pagesService) newBlockWriter(ctx context.Context, caller auth.Caller, h
 	for _, part := range w.parts.All() {
 		blockBytes += int64(w.layout.Parts[part].PageBytes)
 	}
+
 	if w.releaseBudget, err = p.Attachments.ChargeStaging(caller.Tenant, blockBytes); err != nil {
 		return nil, fmt.Errorf("allocate receive buffer: %w", err)
 	}
@@ -72,12 +80,25 @@ func (p *pagesService) newBlockWriter(ctx context.Context, caller auth.Caller, h
 func (w *blockWriter) beginPage(ctx context.Context, block, part int, bytes uint64) ([]byte, error) {
 	switch {
 	case block < w.block || block >= len(w.outcomes):
-		return nil, fmt.Errorf("got block %d after block %d of %d; blocks must be in range and in ascending order: %w", block, w.block, len(w.outcomes), paging.ErrInvalid)
+		return nil, fmt.Errorf(
+			"got block %d after block %d of %d; blocks must be in range and in ascending order: %w",
+			block,
+			w.block,
+			len(w.outcomes),
+			paging.ErrInvalid,
+		)
 	case part >= len(w.layout.Parts) || !w.layout.PagesAt(w.first+block, w.parts).Has(part):
 		return nil, fmt.Errorf("block %d has no page of part %d in this write: %w", block, part, paging.ErrInvalid)
 	case bytes != w.layout.Parts[part].PageBytes:
-		return nil, fmt.Errorf("page has %d bytes, but part %q has pages of %d: %w", bytes, w.layout.Parts[part].Name, w.layout.Parts[part].PageBytes, paging.ErrInvalid)
+		return nil, fmt.Errorf(
+			"page has %d bytes, but part %q has pages of %d: %w",
+			bytes,
+			w.layout.Parts[part].Name,
+			w.layout.Parts[part].PageBytes,
+			paging.ErrInvalid,
+		)
 	}
+
 	if block != w.block {
 		if err := w.commitBlock(ctx); err != nil {
 			return nil, err
@@ -86,7 +107,9 @@ func (w *blockWriter) beginPage(ctx context.Context, block, part int, bytes uint
 			return nil, err
 		}
 	}
-	w.part, w.page = part, nil
+
+	w.part = part
+	w.page = nil
 	if w.want.Has(part) && !w.have.Has(part) {
 		if w.buffers[part] == nil {
 			w.buffers[part] = make([]byte, bytes)
@@ -117,6 +140,7 @@ func (w *blockWriter) reserveBlock(ctx context.Context, block int) error {
 	if err != nil {
 		return err
 	}
+
 	w.outcomes[block] = byte(outcomes[0])
 	if reservation != nil {
 		w.reservation, w.want = reservation, reservation.Parts(0)
@@ -126,10 +150,14 @@ func (w *blockWriter) reserveBlock(ctx context.Context, block int) error {
 
 // commitBlock commits the current block if it is complete and intact, and aborts it otherwise.
 func (w *blockWriter) commitBlock(ctx context.Context) error {
-	reservation, block := w.reservation, w.block
+	reservation := w.reservation
+	block := w.block
 	complete := w.have == w.want && !w.corrupt
 	corrupt := w.corrupt
-	w.reservation, w.want, w.have, w.corrupt = nil, 0, 0, false
+	w.reservation = nil
+	w.want = 0
+	w.have = 0
+	w.corrupt = false
 	switch {
 	case reservation == nil:
 		return nil
@@ -142,10 +170,12 @@ func (w *blockWriter) commitBlock(ctx context.Context) error {
 		w.outcomes[block] = byte(paging.OutcomeNotReached)
 		return nil
 	}
+
 	src := make([][]byte, 0, w.parts.Len())
 	for _, part := range w.parts.All() {
 		src = append(src, w.buffers[part])
 	}
+
 	got, err := reservation.Commit(ctx, []tier.CommitRow{{Row: 0, Src: src}}, w.options)
 	reservation.Abort() // does not affect a committed row
 	if err != nil {

@@ -5,10 +5,9 @@ import (
 	"fmt"
 
 	"github.com/kvtier/kvtier/paging"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/auth"
 	"github.com/kvtier/kvtier/server/locate"
-
-	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
 // clusterService implements kvtierv1.ClusterServiceServer.
@@ -23,6 +22,7 @@ func (s *clusterService) Locate(ctx context.Context, m *kvtierv1.LocateRequest) 
 	if err := contextError(ctx); err != nil {
 		return nil, err
 	}
+
 	caller, err := s.accounts.Authenticate(ctx)
 	if err != nil {
 		return nil, err
@@ -30,6 +30,7 @@ func (s *clusterService) Locate(ctx context.Context, m *kvtierv1.LocateRequest) 
 	if caller.Tenant == "" && !caller.Admin {
 		return nil, fmt.Errorf("locate requires a tenant or the operator role: %w", paging.ErrDenied)
 	}
+
 	ns, hashes, err := new(decoder).decodeChain(m)
 	if err != nil {
 		return nil, err

@@ -8,9 +8,10 @@ import (
 	"sync/atomic"
 	"syscall"
 
-	"github.com/kvtier/kvtier/server/auth"
 	"google.golang.org/grpc/credentials"
 	"google.golang.org/grpc/peer"
+
+	"github.com/kvtier/kvtier/server/auth"
 )
 
 // connInfo is the credentials.AuthInfo of an accepted connection.
@@ -28,7 +29,11 @@ type serverCredentials struct {
 	refused  *atomic.Uint64     // rejected connections
 }
 
-func newServerCredentials(accounts *auth.Accounts, certs *auth.CertReloader, requireClientCert bool) *serverCredentials {
+func newServerCredentials(
+	accounts *auth.Accounts,
+	certs *auth.CertReloader,
+	requireClientCert bool,
+) *serverCredentials {
 	t := &serverCredentials{accounts: accounts, certs: certs, refused: new(atomic.Uint64)}
 	if certs != nil {
 		t.tls = credentials.NewTLS(certs.ServerConfig(requireClientCert))
@@ -48,22 +53,26 @@ func (t *serverCredentials) ServerHandshake(conn net.Conn) (net.Conn, credential
 		info.Caller = t.accounts.Local(cred.Uid, cred.Pid)
 		return info.conn, info, nil
 	}
+
 	info := connInfo{Peer: auth.Peer{Caller: t.accounts.Anonymous()}}
 	if t.tls == nil {
 		info.SecurityLevel = credentials.NoSecurity
 		info.conn = newTrackedConn(t.checkPreface(conn), conn)
 		return info.conn, info, nil
 	}
+
 	secure, tlsInfo, err := t.tls.ServerHandshake(conn)
 	if err != nil {
 		t.refused.Add(1)
 		return nil, nil, err
 	}
+
 	info.SecurityLevel = credentials.PrivacyAndIntegrity
 	if client, ok := tlsInfo.(credentials.TLSInfo); ok && len(client.State.PeerCertificates) > 0 {
 		// crypto/tls has already verified the chain.
 		var identity auth.Identity
-		if identity, info.Denied = t.certs.ClientIdentity(client.State.PeerCertificates[0]); info.Denied == nil {
+		identity, info.Denied = t.certs.ClientIdentity(client.State.PeerCertificates[0])
+		if info.Denied == nil {
 			info.Caller, info.Denied = t.accounts.FromIdentity(identity)
 		}
 	}
@@ -104,6 +113,7 @@ func peerCredentials(conn *net.UnixConn) (*syscall.Ucred, error) {
 	if err != nil {
 		return nil, err
 	}
+
 	var cred *syscall.Ucred
 	var credErr error
 	if err := raw.Control(func(fd uintptr) {

@@ -7,13 +7,13 @@ import (
 	"math"
 	"time"
 
-	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/proto/kvstatus"
-	"github.com/kvtier/kvtier/server/attach"
-	"github.com/kvtier/kvtier/tier"
 	"google.golang.org/protobuf/types/known/durationpb"
 
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/proto/kvstatus"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/server/attach"
+	"github.com/kvtier/kvtier/tier"
 )
 
 func invalid(format string, args ...any) error {
@@ -75,9 +75,11 @@ func (r *duplicateFinder) find(hashes []paging.BlockHash) (first, second int, ok
 	for size < 2*len(hashes) {
 		size *= 2
 	}
+
 	if cap(r.table) < size {
 		r.table = make([]int32, size)
 	}
+
 	// Block hashes are normally uniform, so their own bits serve as the table hash. Fall back to a
 	// seeded hash if they were crafted to collide.
 	plain := func(name *paging.BlockHash) uint64 { return binary.LittleEndian.Uint64(name[8:]) }
@@ -92,7 +94,12 @@ func (r *duplicateFinder) find(hashes []paging.BlockHash) (first, second int, ok
 
 // probeForDuplicate inserts hashes into table, whose length is a power of two, until it finds a
 // duplicate or exhausts the probe budget.
-func probeForDuplicate(table []int32, hashes []paging.BlockHash, hash func(*paging.BlockHash) uint64, probes int) (first, second int, ok, gaveUp bool) {
+func probeForDuplicate(
+	table []int32,
+	hashes []paging.BlockHash,
+	hash func(*paging.BlockHash) uint64,
+	probes int,
+) (first, second int, ok, gaveUp bool) {
 	clear(table)
 	mask := uint64(len(table) - 1)
 	for i := range hashes {
@@ -105,7 +112,9 @@ func probeForDuplicate(table []int32, hashes []paging.BlockHash, hash func(*pagi
 			if hashes[at-1] == hashes[i] {
 				return int(at - 1), i, true, false
 			}
-			if probes--; probes < 0 {
+
+			probes--
+			if probes < 0 {
 				return 0, 0, false, true
 			}
 		}
@@ -126,6 +135,7 @@ func decodeDuration(field string, d *durationpb.Duration, def, limit time.Durati
 	if d == nil {
 		return def, nil
 	}
+
 	v := d.AsDuration()
 	switch {
 	case d.CheckValid() != nil || v < 0:
@@ -141,8 +151,13 @@ func decodeDuration(field string, d *durationpb.Duration, def, limit time.Durati
 // decodeIndexes unpacks little-endian uint32 values.
 func decodeIndexes(b []byte) ([]uint32, error) {
 	if len(b)%4 != 0 || len(b)/4 > paging.MaxCallBlocks {
-		return nil, invalid("index list has %d bytes: want 4 per entry and at most %d entries", len(b), paging.MaxCallBlocks)
+		return nil, invalid(
+			"index list has %d bytes: want 4 per entry and at most %d entries",
+			len(b),
+			paging.MaxCallBlocks,
+		)
 	}
+
 	out := make([]uint32, 0, len(b)/4)
 	for ; len(b) > 0; b = b[4:] {
 		out = append(out, binary.LittleEndian.Uint32(b))
@@ -175,6 +190,7 @@ func decodeLayout(l *kvtierv1.Layout) paging.Layout {
 		ISA: l.GetIsa(), HashAlgorithm: l.GetHashAlgorithm(), HashSeed: l.GetHashSeed(),
 		BlockTokens: l.GetBlockTokens(),
 	}
+
 	for _, p := range l.GetParts() {
 		out.Parts = append(out.Parts, paging.Part{
 			Name: p.GetName(), PageBytes: p.GetPageBytes(), BlocksPerPage: p.GetBlocksPerPage(),
@@ -189,6 +205,7 @@ func validateHello(h *kvtierv1.Hello) error {
 		return fmt.Errorf("client uses protocol version %d, this node requires %d; update the client: %w",
 			h.GetProtocolVersion(), kvstatus.ProtocolVersion, paging.ErrIncompatible)
 	}
+
 	for _, f := range [...]struct{ name, value string }{
 		{"engine", h.GetEngine()}, {"engine_version", h.GetEngineVersion()}, {"group_id", h.GetGroupId()},
 	} {
@@ -196,12 +213,18 @@ func validateHello(h *kvtierv1.Hello) error {
 			return invalid("hello.%s has %d bytes, at most %d", f.name, len(f.value), kvstatus.MaxNameBytes)
 		}
 	}
+
 	secret := len(h.GetGroupSecret())
 	switch {
 	case h.GetGroupId() == "" && secret > 0:
 		return invalid("hello.group_secret without group_id")
 	case h.GetGroupId() != "" && (secret < kvstatus.MinSecretBytes || secret > kvstatus.MaxSecretBytes):
-		return invalid("hello.group_secret has %d bytes, want %d to %d", secret, kvstatus.MinSecretBytes, kvstatus.MaxSecretBytes)
+		return invalid(
+			"hello.group_secret has %d bytes, want %d to %d",
+			secret,
+			kvstatus.MinSecretBytes,
+			kvstatus.MaxSecretBytes,
+		)
 	case len(h.GetRanks()) > kvstatus.MaxRanks:
 		return invalid("hello.ranks has %d ranks, at most %d", len(h.GetRanks()), kvstatus.MaxRanks)
 	}
@@ -258,6 +281,7 @@ func (s *decoder) decodeFetch(m *kvtierv1.FetchRequest, r *attach.FetchRequest) 
 	if r.Timeout, err = decodeDuration("timeout", m.GetTimeout(), 0, maxFetchTimeout); err != nil {
 		return err
 	}
+
 	if r.TTL, err = decodeDuration("lease_ttl", m.GetLeaseTtl(), 0, maxLeaseTTL); err != nil {
 		return err
 	}
@@ -292,6 +316,7 @@ func (s *decoder) decodeRelease(m *kvtierv1.ReleaseRequest) ([]attach.ID, error)
 	if n := len(m.GetLeaseIds()) + len(m.GetAdoptTokens()); n > kvstatus.MaxReleases {
 		return nil, invalid("cannot release %d leases; the limit per call is %d", n, kvstatus.MaxReleases)
 	}
+
 	s.tokens = s.tokens[:0]
 	for _, b := range m.GetAdoptTokens() {
 		token, err := decodeID("adopt_tokens", b)

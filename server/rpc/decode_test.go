@@ -9,11 +9,11 @@ import (
 	"testing"
 	"time"
 
-	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/server/attach"
 	"google.golang.org/protobuf/types/known/durationpb"
 
+	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/server/attach"
 )
 
 func packedHashes(n int) []byte {
@@ -72,6 +72,7 @@ func TestDuplicatesAmongCollidingHashes(t *testing.T) {
 	for i := range 65536 {
 		b[32*i+20], b[32*i+21], b[32*i+22] = byte(i), byte(i>>8), byte(i>>16) // bytes 8 to 15 stay equal
 	}
+
 	var s decoder
 	if _, err := s.decodeHashes(b); err != nil {
 		t.Error(err)
@@ -81,6 +82,7 @@ func TestDuplicatesAmongCollidingHashes(t *testing.T) {
 	if run := slices.Index(s.duplicates.table, 0); run > 1000 {
 		t.Errorf("the table starts with a run of %d colliding entries", run)
 	}
+
 	copy(b[32*65000:], b[32*3:32*4])
 	if _, err := s.decodeHashes(b); !errors.Is(err, paging.ErrInvalid) {
 		t.Errorf("duplicate among colliding hashes: %v", err)
@@ -92,9 +94,11 @@ func BenchmarkRepeats64(bench *testing.B) {
 	if err != nil {
 		bench.Fatal(err)
 	}
+
 	for i := range hashes {
 		binary.LittleEndian.PutUint64(hashes[i][8:], uint64(i)*0x9e3779b97f4a7c15)
 	}
+
 	var r duplicateFinder
 	bench.ReportAllocs()
 	for bench.Loop() {
@@ -165,6 +169,7 @@ func FuzzFetchRequest(f *testing.F) {
 			NamespaceId: ns, BlockHashes: hashes, Timeout: &durationpb.Duration{Seconds: timeout, Nanos: nanos},
 			Mode: kvtierv1.FetchMode(mode), WantedTier: kvtierv1.Tier(mode >> 8),
 		}
+
 		var s decoder
 		var r attach.FetchRequest
 		err := s.decodeFetch(m, &r)

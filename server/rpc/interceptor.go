@@ -8,10 +8,11 @@ import (
 	"sync/atomic"
 	"time"
 
+	"google.golang.org/grpc"
+
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/proto/kvstatus"
 	"github.com/kvtier/kvtier/server/auth"
-	"google.golang.org/grpc"
 )
 
 // Long-lived streams have their own limits and do not count as calls in flight.
@@ -27,7 +28,13 @@ const (
 )
 
 // mutatingMethods lists the AdminService methods that are denied to read-only callers.
-var mutatingMethods = map[string]bool{"RestoreSnapshot": true, "DrainNode": true, "UndrainNode": true, "ApplyPlan": true, "CancelPlan": true}
+var mutatingMethods = map[string]bool{
+	"RestoreSnapshot": true,
+	"DrainNode":       true,
+	"UndrainNode":     true,
+	"ApplyPlan":       true,
+	"CancelPlan":      true,
+}
 
 // interceptor limits, authorizes and measures calls, and converts their errors to gRPC statuses.
 type interceptor struct {
@@ -63,7 +70,12 @@ func (c *interceptor) admit(ctx context.Context, limiter *auth.FairLimiter, refu
 	return tenant, nil
 }
 
-func (c *interceptor) unary(ctx context.Context, req any, info *grpc.UnaryServerInfo, handler grpc.UnaryHandler) (resp any, err error) {
+func (c *interceptor) unary(
+	ctx context.Context,
+	req any,
+	info *grpc.UnaryServerInfo,
+	handler grpc.UnaryHandler,
+) (resp any, err error) {
 	tenant, err := c.admit(ctx, c.inFlight, tooManyCalls)
 	if err != nil {
 		return nil, kvstatus.Status(err)
@@ -77,10 +89,12 @@ func (c *interceptor) unary(ctx context.Context, req any, info *grpc.UnaryServer
 		ctx, cancel = context.WithDeadline(ctx, deadline.Add(-min(time.Until(deadline)/10, maxDeadlineMargin)))
 		defer cancel()
 	}
+
 	timer := c.metrics.forMethod(info.FullMethod).start()
 	if err = c.authorize(ctx, info.FullMethod); err == nil {
 		resp, err = handler(ctx, req)
 	}
+
 	timer.end(err)
 	if err != nil {
 		return nil, kvstatus.Status(err)
@@ -99,7 +113,12 @@ func (c *interceptor) authorize(ctx context.Context, method string) error {
 	return nil
 }
 
-func (c *interceptor) stream(srv any, ss grpc.ServerStream, info *grpc.StreamServerInfo, handler grpc.StreamHandler) error {
+func (c *interceptor) stream(
+	srv any,
+	ss grpc.ServerStream,
+	info *grpc.StreamServerInfo,
+	handler grpc.StreamHandler,
+) error {
 	switch {
 	case strings.HasSuffix(info.FullMethod, "/Attach"):
 	// Limited by max-attachments instead.
@@ -109,12 +128,20 @@ func (c *interceptor) stream(srv any, ss grpc.ServerStream, info *grpc.StreamSer
 			defer func() { <-c.openStreams }()
 		default:
 			c.refused.Add(1)
-			return kvstatus.Status(fmt.Errorf("limit of %d health and reflection streams reached: %w", maxOpenStreams, paging.ErrUnavailable))
+			return kvstatus.Status(
+				fmt.Errorf(
+					"limit of %d health and reflection streams reached: %w",
+					maxOpenStreams,
+					paging.ErrUnavailable,
+				),
+			)
 		}
 	default:
-		limiter, refusal := c.inFlight, tooManyCalls
+		limiter := c.inFlight
+		refusal := tooManyCalls
 		if strings.HasSuffix(info.FullMethod, "/WatchSessions") {
-			limiter, refusal = c.watches, "too many session watches"
+			limiter = c.watches
+			refusal = "too many session watches"
 		}
 		tenant, err := c.admit(ss.Context(), limiter, refusal)
 		if err != nil {
@@ -122,6 +149,7 @@ func (c *interceptor) stream(srv any, ss grpc.ServerStream, info *grpc.StreamSer
 		}
 		defer limiter.Release(tenant, 1)
 	}
+
 	timer := c.metrics.forMethod(info.FullMethod).start()
 	err := c.authorize(ss.Context(), info.FullMethod)
 	if err == nil {

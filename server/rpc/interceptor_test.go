@@ -5,13 +5,13 @@ import (
 	"errors"
 	"testing"
 
-	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/server/auth"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/peer"
 
+	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/server/auth"
 )
 
 const (
@@ -23,7 +23,14 @@ const (
 func testAccounts() *auth.Accounts {
 	return auth.NewAccounts([]auth.Account{
 		{Tenant: "a", UIDs: []uint32{1000}, Tokens: []auth.Token{{Secret: engineToken, Role: auth.RoleEngine}}},
-		{Tenant: "b", UIDs: []uint32{2000}, Tokens: []auth.Token{{Secret: operatorToken, Role: auth.RoleOperator}, {Secret: readToken, Role: auth.RoleReadOnly}}},
+		{
+			Tenant: "b",
+			UIDs:   []uint32{2000},
+			Tokens: []auth.Token{
+				{Secret: operatorToken, Role: auth.RoleOperator},
+				{Secret: readToken, Role: auth.RoleReadOnly},
+			},
+		},
 	}, 500)
 }
 
@@ -74,6 +81,7 @@ func TestAuthorization(t *testing.T) {
 			t.Errorf("%s: admin call: %v, want allowed %v", c.name, err, c.admin)
 		}
 	}
+
 	if _, err := a.RequireEngine(context.Background()); !errors.Is(err, paging.ErrDenied) {
 		t.Errorf("call without a peer: %v, want ErrDenied", err)
 	}
@@ -83,23 +91,41 @@ func TestAuthorization(t *testing.T) {
 // callers.
 func TestReadOnlyChangesNothing(t *testing.T) {
 	reads := map[string]bool{
-		"GetStatus": true, "ListTiers": true, "ListBlocks": true, "GetBlock": true, "ListAttachments": true, "ListNodes": true, "Explain": true,
-		"SaveSnapshot": true, "PlanRebalance": true, "GetPlan": true, "ListPlans": true, "ListAudit": true,
+		"GetStatus":       true,
+		"ListTiers":       true,
+		"ListBlocks":      true,
+		"GetBlock":        true,
+		"ListAttachments": true,
+		"ListNodes":       true,
+		"Explain":         true,
+		"SaveSnapshot":    true,
+		"PlanRebalance":   true,
+		"GetPlan":         true,
+		"ListPlans":       true,
+		"ListAudit":       true,
 	}
+
 	accounts := testAccounts()
 	c := newInterceptor(1, accounts)
 	var methods []string
 	for _, m := range kvtierv1.AdminService_ServiceDesc.Methods {
 		methods = append(methods, m.MethodName)
 	}
+
 	for _, s := range kvtierv1.AdminService_ServiceDesc.Streams {
 		methods = append(methods, s.StreamName)
 	}
+
 	if len(methods) <= len(reads) {
 		t.Fatalf("%d methods", len(methods))
 	}
+
 	for _, m := range methods {
-		if err := c.authorize(callContext(accounts.Anonymous(), "Bearer "+readToken), adminPrefix+m); (err == nil) != reads[m] || err != nil && !errors.Is(err, paging.ErrDenied) {
+		if err := c.authorize(
+			callContext(accounts.Anonymous(), "Bearer "+readToken),
+			adminPrefix+m,
+		); (err == nil) != reads[m] ||
+			(err != nil && !errors.Is(err, paging.ErrDenied)) {
 			t.Errorf("%s as read-only: %v", m, err)
 		}
 		if err := c.authorize(callContext(accounts.Anonymous(), "Bearer "+operatorToken), adminPrefix+m); err != nil {
@@ -115,9 +141,11 @@ func TestCallsInFlightAreBounded(t *testing.T) {
 			t.Fatal(err)
 		}
 	}
+
 	if _, err := c.admit(t.Context(), c.inFlight, tooManyCalls); !errors.Is(err, paging.ErrUnavailable) {
 		t.Errorf("call over the limit: %v, want ErrUnavailable", err)
 	}
+
 	c.inFlight.Release("", 1)
 	if _, err := c.admit(t.Context(), c.inFlight, tooManyCalls); err != nil {
 		t.Errorf("after a release: %v", err)
@@ -153,18 +181,24 @@ func (s fakeStream) Context() context.Context { return s.ctx }
 
 // One tenant cannot use up all session watches, and watches do not count as calls in flight.
 func TestWatchesAreLimitedPerTenant(t *testing.T) {
-	c := newInterceptor(2, auth.NewAccounts([]auth.Account{{Tenant: "a", Tokens: []auth.Token{{Secret: engineToken}}}, {Tenant: "b"}}, 0))
+	c := newInterceptor(
+		2,
+		auth.NewAccounts([]auth.Account{{Tenant: "a", Tokens: []auth.Token{{Secret: engineToken}}}, {Tenant: "b"}}, 0),
+	)
 	watch := &grpc.StreamServerInfo{FullMethod: "/kvtier.v1.SessionsService/WatchSessions"}
-	mine, others := fakeStream{ctx: callContext(c.accounts.Anonymous(), "Bearer "+engineToken)}, int64(0)
+	mine := fakeStream{ctx: callContext(c.accounts.Anonymous(), "Bearer "+engineToken)}
+	others := int64(0)
 	var open func() error
 	open = func() error {
 		return c.stream(nil, mine, watch, func(any, grpc.ServerStream) error {
-			if others = c.watches.Available("b"); c.watches.Available("a") > 0 {
+			others = c.watches.Available("b")
+			if c.watches.Available("a") > 0 {
 				return open()
 			}
 			return nil
 		})
 	}
+
 	if err := open(); err != nil || others < maxWatches/8 {
 		t.Errorf("%v; %d are left for the other tenant", err, others)
 	}

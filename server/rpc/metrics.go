@@ -54,13 +54,16 @@ func newCallMetrics() *callMetrics {
 		Help:    "Call latency by method. Messages on the Attach stream have the prefix stream/.",
 		Buckets: prometheus.ExponentialBuckets(1e-6, 2, 25),
 	}, []string{"method"})
+
 	failures := prometheus.NewCounterVec(prometheus.CounterOpts{
 		Name: "kvtier_rpc_errors_total",
 		Help: "Failed calls by method.",
 	}, []string{"method"})
+
 	series := func(method string) *methodMetrics {
 		return &methodMetrics{latency.WithLabelValues(method), failures.WithLabelValues(method)}
 	}
+
 	m := &callMetrics{
 		collectors: []prometheus.Collector{latency, failures},
 		byMethod:   map[string]*methodMetrics{},
@@ -70,6 +73,7 @@ func newCallMetrics() *callMetrics {
 		release:    series("stream/Release"),
 		renew:      series("stream/Renew"),
 	}
+
 	for _, service := range services {
 		prefix := "/" + service.ServiceName + "/"
 		for _, method := range service.Methods {

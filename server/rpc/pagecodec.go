@@ -7,9 +7,10 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/kvtier/kvtier/proto/kvstatus"
 	"google.golang.org/grpc/encoding"
 	"google.golang.org/grpc/mem"
+
+	"github.com/kvtier/kvtier/proto/kvstatus"
 )
 
 // pageCodec is gRPC's protobuf codec, except that it sends page data without copying it first. The
@@ -82,6 +83,7 @@ func (t *chunkTracker) wait(ctx context.Context, conn *trackedConn) {
 		t.mu.Unlock()
 		return
 	}
+
 	drained := make(chan struct{})
 	t.drained = drained
 	t.mu.Unlock()
@@ -91,12 +93,14 @@ func (t *chunkTracker) wait(ctx context.Context, conn *trackedConn) {
 		return
 	case <-ctx.Done():
 	}
+
 	t.detachUnread()
 
 	// The writer may be blocked mid-frame on a client that has stopped reading. Closing the
 	// connection is the only way to interrupt it.
 	stuck := time.AfterFunc(stuckWriteTimeout, conn.abort)
 	defer stuck.Stop()
+
 	select {
 	case <-drained:
 	case <-conn.writerDone:

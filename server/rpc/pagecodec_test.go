@@ -9,14 +9,14 @@ import (
 	"testing/synctest"
 	"time"
 
-	"github.com/kvtier/kvtier/paging/testutil"
-	"github.com/kvtier/kvtier/proto/kvstatus"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/credentials/insecure"
 	"google.golang.org/grpc/encoding"
 	"google.golang.org/grpc/mem"
 	"google.golang.org/protobuf/proto"
 
+	"github.com/kvtier/kvtier/paging/testutil"
+	"github.com/kvtier/kvtier/proto/kvstatus"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
@@ -30,14 +30,31 @@ func marshalChunk(t *testing.T, tracker *chunkTracker, data []byte, c kvstatus.C
 
 func TestChunkEncodingMatchesProtobuf(t *testing.T) {
 	for _, data := range [][]byte{{7}, bytes.Repeat([]byte{1, 2, 3}, 5000)} {
-		want := kvstatus.Chunk{Block: 9, Part: 63, Offset: 1 << 20, PageBytes: 1 << 21, Sum: ^uint64(0), Bytes: uint64(len(data))}
+		want := kvstatus.Chunk{
+			Block:     9,
+			Part:      63,
+			Offset:    1 << 20,
+			PageBytes: 1 << 21,
+			Sum:       ^uint64(0),
+			Bytes:     uint64(len(data)),
+		}
+
 		b := marshalChunk(t, newChunkTracker(), data, want).Materialize()
 		var m kvtierv1.ReadPagesResponse
 		if err := proto.Unmarshal(b, &m); err != nil {
 			t.Fatal(err)
 		}
+
 		c := m.GetChunk()
-		got := kvstatus.Chunk{Block: int(c.GetBlock()), Part: int(c.GetPart()), Offset: c.GetOffset(), PageBytes: c.GetPageBytes(), Sum: c.GetChecksum(), Bytes: uint64(len(c.GetData()))}
+		got := kvstatus.Chunk{
+			Block:     int(c.GetBlock()),
+			Part:      int(c.GetPart()),
+			Offset:    c.GetOffset(),
+			PageBytes: c.GetPageBytes(),
+			Sum:       c.GetChecksum(),
+			Bytes:     uint64(len(c.GetData())),
+		}
+
 		if got != want || !bytes.Equal(c.GetData(), data) {
 			t.Errorf("%+v became %+v", want, got)
 		}
@@ -58,16 +75,19 @@ func TestChunkTrackerWait(t *testing.T) {
 		{name: "stuck in a write", cancelled: true, read: true, want: stuckWriteTimeout},
 	} {
 		synctest.Test(t, func(t *testing.T) {
-			tracker, page := newChunkTracker(), make([]byte, 4096)
+			tracker := newChunkTracker()
+			page := make([]byte, 4096)
 			marshalChunk(t, tracker, page, kvstatus.Chunk{}).Free()
 			queued := marshalChunk(t, tracker, page, kvstatus.Chunk{})[1]
 			ours, theirs := net.Pipe()
 			defer theirs.Close()
+
 			conn := newTrackedConn(ours, ours)
 			go func() { _, _ = conn.Write([]byte("never read")) }()
 
 			ctx, cancel := context.WithCancel(t.Context())
 			defer cancel()
+
 			if c.cancelled {
 				cancel()
 			}
@@ -77,6 +97,7 @@ func TestChunkTrackerWait(t *testing.T) {
 			if c.freeAfter > 0 {
 				time.AfterFunc(c.freeAfter, queued.Free)
 			}
+
 			start := time.Now()
 			tracker.wait(ctx, conn)
 			if took := time.Since(start); took != c.want {
@@ -88,6 +109,7 @@ func TestChunkTrackerWait(t *testing.T) {
 			if !c.read && queued.ReadOnlyData()[0] != 0 {
 				t.Errorf("%s: gRPC can still read the unpinned page", c.name)
 			}
+
 			time.Sleep(time.Minute)
 			if closed := ours.SetDeadline(time.Time{}) != nil; closed != (c.want == stuckWriteTimeout) {
 				t.Errorf("%s: connection closed = %v", c.name, closed)
@@ -108,7 +130,10 @@ func TestCancelledStreamsReleasePins(t *testing.T) {
 	bystander, _ := node.attach(t)
 	for i := range testutil.Rounds(200, 2000) {
 		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
-		s, err := node.client.ReadPages(ctx, &kvtierv1.ReadPagesRequest{NamespaceId: testNamespaceID(), BlockHashes: packedHashes(64)})
+		s, err := node.client.ReadPages(
+			ctx,
+			&kvtierv1.ReadPagesRequest{NamespaceId: testNamespaceID(), BlockHashes: packedHashes(64)},
+		)
 		must(t, err)
 		for range 1 + i%4 {
 			_, err := s.Recv()
@@ -116,6 +141,7 @@ func TestCancelledStreamsReleasePins(t *testing.T) {
 		}
 		cancel()
 	}
+
 	node.awaitUnpinned(t)
 	send(t, bystander, 2, fetchMessage(packedHashes(1), 0))
 	recv(t, bystander)
@@ -128,31 +154,47 @@ func TestStalledClientNeverSeesReusedSlots(t *testing.T) {
 	addr := node.listen(t, "tcp", "127.0.0.1:0")
 	stopped, stop := context.WithCancel(t.Context())
 	socket := &stallingConn{stopped: stopped.Done(), stop: stop}
-	conn, err := grpc.NewClient("passthrough:"+addr, grpc.WithTransportCredentials(insecure.NewCredentials()), grpc.WithInitialWindowSize(1<<30), grpc.WithInitialConnWindowSize(1<<30),
+	conn, err := grpc.NewClient(
+		"passthrough:"+addr,
+		grpc.WithTransportCredentials(insecure.NewCredentials()),
+		grpc.WithInitialWindowSize(1<<30),
+		grpc.WithInitialConnWindowSize(1<<30),
 		grpc.WithContextDialer(func(ctx context.Context, addr string) (net.Conn, error) {
 			c, err := new(net.Dialer).DialContext(ctx, "tcp", addr)
 			socket.Conn = c
 			return socket, err
-		}))
+		}),
+	)
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer conn.Close()
+
 	ctx, cancel := context.WithTimeout(t.Context(), 5*time.Second)
 	defer cancel()
-	s, err := kvtierv1.NewPagesServiceClient(conn).ReadPages(ctx, &kvtierv1.ReadPagesRequest{NamespaceId: testNamespaceID(), BlockHashes: packedHashes(64)})
+
+	s, err := kvtierv1.NewPagesServiceClient(
+		conn,
+	).ReadPages(
+		ctx,
+		&kvtierv1.ReadPagesRequest{NamespaceId: testNamespaceID(), BlockHashes: packedHashes(64)},
+	)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	if _, err := s.Recv(); err != nil {
 		t.Fatal(err)
 	}
+
 	node.awaitUnpinned(t)
 	node.store(t, 0xff)
 	defer socket.Conn.Close()
+
 	if err := socket.SetReadDeadline(time.Now().Add(time.Minute)); err != nil {
 		t.Fatal(err)
 	}
+
 	rest, _ := io.ReadAll(socket.Conn) // ends because the node closed the connection
 	if i := bytes.Index(rest, bytes.Repeat([]byte{0xff}, 64)); i >= 0 || len(rest) == 0 {
 		t.Errorf("received %d bytes, with another page's data at offset %d", len(rest), i)

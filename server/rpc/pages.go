@@ -8,11 +8,10 @@ import (
 
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/proto/kvstatus"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/attach"
 	"github.com/kvtier/kvtier/server/auth"
 	"github.com/kvtier/kvtier/tier"
-
-	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
 // pagesService implements kvtierv1.PagesServiceServer.
@@ -51,21 +50,27 @@ func (p *pagesService) authenticate(ctx context.Context) (auth.Caller, error) {
 }
 
 // RegisterNamespace registers a namespace for the caller's tenant.
-func (p *pagesService) RegisterNamespace(ctx context.Context, m *kvtierv1.RegisterNamespaceRequest) (*kvtierv1.RegisterNamespaceResponse, error) {
+func (p *pagesService) RegisterNamespace(
+	ctx context.Context,
+	m *kvtierv1.RegisterNamespaceRequest,
+) (*kvtierv1.RegisterNamespaceResponse, error) {
 	caller, err := p.authenticate(ctx)
 	if err != nil {
 		return nil, err
 	}
+
 	switch {
 	case m.GetLayout() == nil:
 		return nil, invalid("layout is missing")
 	case len(m.GetSalt()) > kvstatus.MaxSaltBytes:
 		return nil, invalid("salt has %d bytes, at most %d", len(m.GetSalt()), kvstatus.MaxSaltBytes)
 	}
+
 	rate := m.GetPrefillTokensPerSecond()
 	if rate < 0 || math.IsNaN(rate) || math.IsInf(rate, 0) {
 		return nil, invalid("prefill rate is %v tokens per second", rate)
 	}
+
 	attachmentID, err := decodeOptionalID("attachment", m.GetAttachment())
 	if err != nil {
 		return nil, err
@@ -73,6 +78,7 @@ func (p *pagesService) RegisterNamespace(ctx context.Context, m *kvtierv1.Regist
 	if err := p.Attachments.CheckServing(); err != nil {
 		return nil, err
 	}
+
 	var att *attach.Attachment
 	if attachmentID != nil {
 		if att, err = p.Attachments.Find(caller, *attachmentID); err != nil {
@@ -89,13 +95,15 @@ func (p *pagesService) RegisterNamespace(ctx context.Context, m *kvtierv1.Regist
 	if p.OnRegister != nil {
 		p.OnRegister(ns, rate)
 	}
+
 	resp := &kvtierv1.RegisterNamespaceResponse{NamespaceId: nsID[:]}
 	if att != nil {
 		extent, bytes, err := att.AddNamespace(ctx, nsID, &ns.Layout)
 		if err != nil {
 			return nil, err
 		}
-		resp.StagingExtent, resp.StagingBytes = uint32(extent), bytes
+		resp.StagingExtent = uint32(extent)
+		resp.StagingBytes = bytes
 	}
 	return resp, nil
 }
@@ -127,22 +135,38 @@ func (p *pagesService) Lookup(ctx context.Context, m *kvtierv1.LookupRequest) (*
 		return nil, err
 	}
 	if m.GetSessionRange().GetFromBlock() != 0 {
-		return nil, invalid("session_range starts at block %d, but a lookup must start at block 0", m.GetSessionRange().GetFromBlock())
+		return nil, invalid(
+			"session_range starts at block %d, but a lookup must start at block 0",
+			m.GetSessionRange().GetFromBlock(),
+		)
 	}
-	if err := p.resolveSessionRange(ctx, m.GetSessionRange(), chainFields{&m.NamespaceId, &m.BlockHashes, nil, nil}); err != nil {
+
+	if err := p.resolveSessionRange(
+		ctx,
+		m.GetSessionRange(),
+		chainFields{&m.NamespaceId, &m.BlockHashes, nil, nil},
+	); err != nil {
 		return nil, err
 	}
+
 	s := p.decoders.Get().(*decoder)
 	defer p.decoders.Put(s)
+
 	c, err := p.resolveChain(caller, s, m, m.GetParts())
 	if err != nil {
 		return nil, err
 	}
+
 	res, err := p.Hierarchy.Lookup(c.namespace, c.hashes, c.parts)
 	if err != nil {
 		return nil, err
 	}
-	return &kvtierv1.LookupResponse{UsableBlocks: uint32(res.Usable), UsableTokens: res.Tokens, Tiers: attach.AppendEnums(nil, res.Tiers)}, nil
+
+	return &kvtierv1.LookupResponse{
+		UsableBlocks: uint32(res.Usable),
+		UsableTokens: res.Tokens,
+		Tiers:        attach.AppendEnums(nil, res.Tiers),
+	}, nil
 }
 
 // Fetch loads pages and returns a lease on them.
@@ -151,15 +175,22 @@ func (p *pagesService) Fetch(ctx context.Context, m *kvtierv1.FetchRequest) (*kv
 	if err != nil {
 		return nil, err
 	}
-	if err := p.resolveSessionRange(ctx, m.GetSessionRange(), chainFields{&m.NamespaceId, &m.BlockHashes, &m.FirstBlock, m.GetTimeout()}); err != nil {
+	if err := p.resolveSessionRange(
+		ctx,
+		m.GetSessionRange(),
+		chainFields{&m.NamespaceId, &m.BlockHashes, &m.FirstBlock, m.GetTimeout()},
+	); err != nil {
 		return nil, err
 	}
+
 	s := p.decoders.Get().(*decoder)
 	defer p.decoders.Put(s)
+
 	var r attach.FetchRequest
 	if err := s.decodeFetch(m, &r); err != nil {
 		return nil, err
 	}
+
 	resp := new(kvtierv1.FetchResponse)
 	done, err := att.TryFetch(&r, resp)
 	if err == nil && !done {
@@ -170,6 +201,7 @@ func (p *pagesService) Fetch(ctx context.Context, m *kvtierv1.FetchRequest) (*kv
 	if err != nil {
 		return nil, err
 	}
+
 	// A client that has given up never learns the lease ID, so it could not release the lease.
 	if err := contextError(ctx); err != nil {
 		var tokens []attach.ID
@@ -188,10 +220,12 @@ func (p *pagesService) Adopt(ctx context.Context, m *kvtierv1.AdoptRequest) (*kv
 	if err != nil {
 		return nil, err
 	}
+
 	token, err := decodeID("adopt_token", m.GetAdoptToken())
 	if err != nil {
 		return nil, err
 	}
+
 	out, err := att.Adopt(token, paging.PartSet(m.GetParts()))
 	if err != nil {
 		return nil, err
@@ -209,8 +243,10 @@ func (p *pagesService) Release(ctx context.Context, m *kvtierv1.ReleaseRequest) 
 	if err != nil {
 		return nil, err
 	}
+
 	s := p.decoders.Get().(*decoder)
 	defer p.decoders.Put(s)
+
 	tokens, err := s.decodeRelease(m)
 	if err != nil {
 		return nil, err
@@ -227,10 +263,12 @@ func (p *pagesService) Renew(ctx context.Context, m *kvtierv1.RenewRequest) (*kv
 		_, err := p.authenticate(ctx)
 		return &kvtierv1.RenewResponse{}, err
 	}
+
 	att, err := p.findAttachment(ctx, m.GetAttachment())
 	if err != nil {
 		return nil, err
 	}
+
 	ttl, err := decodeDuration("lease_ttl", m.GetLeaseTtl(), 0, maxLeaseTTL)
 	if err != nil {
 		return nil, err
@@ -244,8 +282,10 @@ func (p *pagesService) Reserve(ctx context.Context, m *kvtierv1.ReserveRequest) 
 	if err != nil {
 		return nil, err
 	}
+
 	s := p.decoders.Get().(*decoder)
 	defer p.decoders.Put(s)
+
 	r := attach.ReserveRequest{Region: m.GetRegionId()}
 	r.First = int(m.GetFirstBlock())
 	r.Parts = paging.PartSet(m.GetParts())
@@ -253,10 +293,12 @@ func (p *pagesService) Reserve(ctx context.Context, m *kvtierv1.ReserveRequest) 
 	if r.Namespace, err = decodeNamespaceID(m.GetNamespaceId()); err != nil {
 		return nil, err
 	}
+
 	ttl, err := decodeDuration("ttl", m.GetTtl(), kvstatus.DefaultReservationTTL, kvstatus.MaxReservationTTL)
 	if err != nil {
 		return nil, err
 	}
+
 	r.Deadline = time.Now().Add(ttl)
 	timeout, err := decodeDuration("timeout", m.GetTimeout(), kvstatus.DefaultReserveTime, maxFetchTimeout)
 	if err != nil {
@@ -265,21 +307,26 @@ func (p *pagesService) Reserve(ctx context.Context, m *kvtierv1.ReserveRequest) 
 	if r.Token, err = decodeOptionalID("reservation", m.GetReservation()); err != nil {
 		return nil, err
 	}
+
 	// Duplicate hashes are allowed here; they are reported through their outcomes.
 	if r.Hashes, err = appendHashes(s.hashes[:0], m.GetBlockHashes()); err != nil {
 		return nil, err
 	}
+
 	s.hashes = r.Hashes
 	target, err := decodeMemoryTier("tier", m.GetTier())
 	if err != nil {
 		return nil, err
 	}
+
 	r.Device = target == paging.TierHBM
 	if r.Blocks, err = decodeIndexes(m.GetRegionBlocks()); err != nil {
 		return nil, err
 	}
+
 	callCtx, cancel := context.WithTimeout(ctx, timeout)
 	defer cancel()
+
 	out, err := att.Reserve(callCtx, &r)
 	if err != nil {
 		return nil, err
@@ -302,6 +349,7 @@ func (p *pagesService) Commit(ctx context.Context, m *kvtierv1.CommitRequest) (*
 	if err != nil {
 		return nil, err
 	}
+
 	var r attach.CommitRequest
 	r.Durable = m.GetDurable()
 	if r.Reservation, err = decodeID("reservation", m.GetReservation()); err != nil {
@@ -310,6 +358,7 @@ func (p *pagesService) Commit(ctx context.Context, m *kvtierv1.CommitRequest) (*
 	if r.Rows, err = decodeIndexes(m.GetRows()); err != nil {
 		return nil, err
 	}
+
 	if r.Retention, err = decodeRetention(m.GetRetention()); err != nil {
 		return nil, err
 	}
@@ -319,6 +368,7 @@ func (p *pagesService) Commit(ctx context.Context, m *kvtierv1.CommitRequest) (*
 	if r.Unless, _, err = decodeFences(m.GetUnless(), nil); err != nil {
 		return nil, err
 	}
+
 	outcomes, err := att.Commit(ctx, &r)
 	if err != nil {
 		return nil, err
@@ -346,22 +396,36 @@ func (p *pagesService) Prefetch(ctx context.Context, m *kvtierv1.PrefetchRequest
 	if err != nil {
 		return nil, err
 	}
-	if err := p.resolveSessionRange(ctx, m.GetSessionRange(), chainFields{&m.NamespaceId, &m.BlockHashes, &m.FirstBlock, m.GetTimeout()}); err != nil {
+	if err := p.resolveSessionRange(
+		ctx,
+		m.GetSessionRange(),
+		chainFields{&m.NamespaceId, &m.BlockHashes, &m.FirstBlock, m.GetTimeout()},
+	); err != nil {
 		return nil, err
 	}
+
 	s := p.decoders.Get().(*decoder)
 	defer p.decoders.Put(s)
+
 	if m.GetPriority() > 100 {
 		return nil, invalid("priority is %d, at most 100", m.GetPriority())
 	}
 	if t := m.GetTier(); t != kvtierv1.Tier_TIER_UNSPECIFIED && t != kvtierv1.Tier_TIER_RAM {
 		return nil, invalid("tier is %v, but prefetch supports only TIER_RAM", t)
 	}
+
 	timeout, err := decodeDuration("timeout", m.GetTimeout(), kvstatus.DefaultPrefetch, kvstatus.MaxPrefetchTime)
 	if err != nil {
 		return nil, err
 	}
-	r := tier.PrefetchRequest{First: int(m.GetFirstBlock()), Parts: paging.PartSet(m.GetParts()), Priority: uint8(m.GetPriority()), Deadline: time.Now().Add(timeout)}
+
+	r := tier.PrefetchRequest{
+		First:    int(m.GetFirstBlock()),
+		Parts:    paging.PartSet(m.GetParts()),
+		Priority: uint8(m.GetPriority()),
+		Deadline: time.Now().Add(timeout),
+	}
+
 	if r.Namespace, r.Hashes, err = s.decodeChain(m); err != nil {
 		return nil, err
 	}
@@ -387,9 +451,14 @@ func (p *pagesService) Retain(ctx context.Context, m *kvtierv1.RetainRequest) (*
 	if ret == nil {
 		return nil, invalid("retention is missing")
 	}
-	if err := p.resolveSessionRange(ctx, m.GetSessionRange(), chainFields{&m.NamespaceId, &m.BlockHashes, nil, nil}); err != nil {
+	if err := p.resolveSessionRange(
+		ctx,
+		m.GetSessionRange(),
+		chainFields{&m.NamespaceId, &m.BlockHashes, nil, nil},
+	); err != nil {
 		return nil, err
 	}
+
 	c, err := p.resolveRetentionTarget(ctx, m)
 	if err != nil {
 		return nil, err
@@ -400,9 +469,14 @@ func (p *pagesService) Retain(ctx context.Context, m *kvtierv1.RetainRequest) (*
 
 // Demote moves blocks to a slower tier.
 func (p *pagesService) Demote(ctx context.Context, m *kvtierv1.DemoteRequest) (*kvtierv1.DemoteResponse, error) {
-	if err := p.resolveSessionRange(ctx, m.GetSessionRange(), chainFields{&m.NamespaceId, &m.BlockHashes, nil, nil}); err != nil {
+	if err := p.resolveSessionRange(
+		ctx,
+		m.GetSessionRange(),
+		chainFields{&m.NamespaceId, &m.BlockHashes, nil, nil},
+	); err != nil {
 		return nil, err
 	}
+
 	c, err := p.resolveRetentionTarget(ctx, m)
 	if err != nil {
 		return nil, err
@@ -413,9 +487,14 @@ func (p *pagesService) Demote(ctx context.Context, m *kvtierv1.DemoteRequest) (*
 
 // Drop removes blocks from this node.
 func (p *pagesService) Drop(ctx context.Context, m *kvtierv1.DropRequest) (*kvtierv1.DropResponse, error) {
-	if err := p.resolveSessionRange(ctx, m.GetSessionRange(), chainFields{&m.NamespaceId, &m.BlockHashes, nil, nil}); err != nil {
+	if err := p.resolveSessionRange(
+		ctx,
+		m.GetSessionRange(),
+		chainFields{&m.NamespaceId, &m.BlockHashes, nil, nil},
+	); err != nil {
 		return nil, err
 	}
+
 	c, err := p.resolveRetentionTarget(ctx, m)
 	if err != nil {
 		return nil, err
@@ -430,9 +509,14 @@ func (p *pagesService) Pin(ctx context.Context, m *kvtierv1.PinRequest) (*kvtier
 	if err != nil {
 		return nil, err
 	}
-	if err := p.resolveSessionRange(ctx, m.GetSessionRange(), chainFields{&m.NamespaceId, &m.BlockHashes, nil, nil}); err != nil {
+	if err := p.resolveSessionRange(
+		ctx,
+		m.GetSessionRange(),
+		chainFields{&m.NamespaceId, &m.BlockHashes, nil, nil},
+	); err != nil {
 		return nil, err
 	}
+
 	c, err := p.resolveRetentionTarget(ctx, m)
 	if err != nil {
 		return nil, err

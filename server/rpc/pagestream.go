@@ -8,13 +8,13 @@ import (
 	"sync/atomic"
 	"time"
 
+	"google.golang.org/grpc"
+
 	"github.com/kvtier/kvtier/proto/kvstatus"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/attach"
 	"github.com/kvtier/kvtier/server/auth"
 	"github.com/kvtier/kvtier/tier"
-	"google.golang.org/grpc"
-
-	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
 // streamCounters counts the page traffic of clients that do not use shared memory.
@@ -31,12 +31,17 @@ func (p *pagesService) admitPageStream(ctx context.Context) (auth.Caller, error)
 	if err != nil {
 		return caller, err
 	}
+
 	deadline, ok := ctx.Deadline()
 	if !ok {
 		return caller, invalid("a page stream needs a deadline of at most %v", kvstatus.MaxPageStream)
 	}
 	if left := time.Until(deadline); left > kvstatus.MaxPageStream+time.Minute {
-		return caller, invalid("the stream's deadline is in %v; the limit is %v", left.Round(time.Second), kvstatus.MaxPageStream)
+		return caller, invalid(
+			"the stream's deadline is in %v; the limit is %v",
+			left.Round(time.Second),
+			kvstatus.MaxPageStream,
+		)
 	}
 	return caller, p.Attachments.CheckServing()
 }
@@ -49,11 +54,13 @@ func (p *pagesService) ReadPages(m *kvtierv1.ReadPagesRequest, stream kvtierv1.P
 	if err != nil {
 		return err
 	}
+
 	pages, err := p.pinPages(ctx, caller, m)
 	if err != nil {
 		return err
 	}
 	defer pages.Release()
+
 	header := &kvtierv1.ReadPagesHeader{
 		UsableBlocks: uint32(pages.Usable),
 		UsableTokens: pages.Tokens,
@@ -61,7 +68,10 @@ func (p *pagesService) ReadPages(m *kvtierv1.ReadPagesRequest, stream kvtierv1.P
 		Misses:       attach.EncodeMisses(pages.Misses, 0),
 		Parts:        uint64(pages.Parts),
 	}
-	if err := stream.Send(&kvtierv1.ReadPagesResponse{Message: &kvtierv1.ReadPagesResponse_Header{Header: header}}); err != nil {
+
+	if err := stream.Send(
+		&kvtierv1.ReadPagesResponse{Message: &kvtierv1.ReadPagesResponse_Header{Header: header}},
+	); err != nil {
 		return err
 	}
 
@@ -72,16 +82,27 @@ func (p *pagesService) ReadPages(m *kvtierv1.ReadPagesRequest, stream kvtierv1.P
 	return err
 }
 
-func (p *pagesService) pinPages(ctx context.Context, caller auth.Caller, m *kvtierv1.ReadPagesRequest) (*tier.PinnedPages, error) {
-	if err := p.resolveSessionRange(ctx, m.GetSessionRange(), chainFields{&m.NamespaceId, &m.BlockHashes, &m.FirstBlock, nil}); err != nil {
+func (p *pagesService) pinPages(
+	ctx context.Context,
+	caller auth.Caller,
+	m *kvtierv1.ReadPagesRequest,
+) (*tier.PinnedPages, error) {
+	if err := p.resolveSessionRange(
+		ctx,
+		m.GetSessionRange(),
+		chainFields{&m.NamespaceId, &m.BlockHashes, &m.FirstBlock, nil},
+	); err != nil {
 		return nil, err
 	}
+
 	mode, err := decodeMode(m.GetMode())
 	if err != nil {
 		return nil, err
 	}
+
 	s := p.decoders.Get().(*decoder)
 	defer p.decoders.Put(s)
+
 	c, err := p.resolveChain(caller, s, m, m.GetParts())
 	if err != nil {
 		return nil, err
@@ -91,7 +112,17 @@ func (p *pagesService) pinPages(ctx context.Context, caller auth.Caller, m *kvti
 	deadline, _ := ctx.Deadline()
 	ctx, cancel := context.WithTimeout(ctx, time.Until(deadline)/2)
 	defer cancel()
-	return p.Hierarchy.Fetch(ctx, tier.FetchRequest{Namespace: c.namespace, Hashes: c.hashes, First: int(m.GetFirstBlock()), Parts: c.parts, Mode: mode})
+
+	return p.Hierarchy.Fetch(
+		ctx,
+		tier.FetchRequest{
+			Namespace: c.namespace,
+			Hashes:    c.hashes,
+			First:     int(m.GetFirstBlock()),
+			Parts:     c.parts,
+			Mode:      mode,
+		},
+	)
 }
 
 func (p *pagesService) sendPages(stream grpc.ServerStream, pages *tier.PinnedPages, tracker *chunkTracker) error {
@@ -101,8 +132,15 @@ func (p *pagesService) sendPages(stream grpc.ServerStream, pages *tier.PinnedPag
 			if page == nil {
 				continue
 			}
+
 			p.counters.readPageBytes.Add(uint64(len(page)))
-			chunk := kvstatus.Chunk{Block: row, Part: part, PageBytes: uint64(len(page)), Sum: pages.Slots[row*pages.Columns+column].Sum}
+			chunk := kvstatus.Chunk{
+				Block:     row,
+				Part:      part,
+				PageBytes: uint64(len(page)),
+				Sum:       pages.Slots[row*pages.Columns+column].Sum,
+			}
+
 			for data := range slices.Chunk(page, kvstatus.MaxChunkBytes) {
 				chunk.Bytes = uint64(len(data))
 				if err := stream.SendMsg(&chunkMessage{Chunk: chunk, data: data, tracker: tracker}); err != nil {
@@ -122,14 +160,17 @@ func (p *pagesService) WritePages(stream kvtierv1.PagesService_WritePagesServer)
 	if err != nil {
 		return err
 	}
+
 	first, err := stream.Recv()
 	if err != nil {
 		return ignoreEOF(err)
 	}
+
 	w, err := p.newBlockWriter(ctx, caller, first.GetHeader())
 	if err != nil {
 		return err
 	}
+
 	receiveErr := receivePages(ctx, w, stream)
 	outcomes, closeErr := w.close(ctx)
 	if err := errors.Join(receiveErr, closeErr); err != nil {
@@ -153,13 +194,20 @@ func receivePages(ctx context.Context, w *blockWriter, stream kvtierv1.PagesServ
 		m, err := stream.Recv()
 		if errors.Is(err, io.EOF) {
 			if page.open {
-				return invalid("the stream ended inside a page: block %d part %d has %d of %d bytes", page.block, page.part, page.have, page.bytes)
+				return invalid(
+					"the stream ended inside a page: block %d part %d has %d of %d bytes",
+					page.block,
+					page.part,
+					page.have,
+					page.bytes,
+				)
 			}
 			return nil
 		}
 		if err != nil {
 			return err
 		}
+
 		c := m.GetChunk()
 		if c == nil {
 			return invalid("expected a chunk after the WritePages header")
@@ -182,18 +230,26 @@ func (p *partialPage) addChunk(ctx context.Context, w *blockWriter, c *kvtierv1.
 		}
 		*p = partialPage{block: c.GetBlock(), part: c.GetPart(), bytes: c.GetPageBytes(), dst: dst, open: true}
 	case !p.open || c.GetBlock() != p.block || c.GetPart() != p.part || c.GetOffset() != p.have || c.GetPageBytes() != p.bytes:
-		return invalid("chunk of block %d part %d at offset %d does not continue the current page", c.GetBlock(), c.GetPart(), c.GetOffset())
+		return invalid(
+			"chunk of block %d part %d at offset %d does not continue the current page",
+			c.GetBlock(),
+			c.GetPart(),
+			c.GetOffset(),
+		)
 	}
+
 	if p.have+uint64(len(c.GetData())) > p.bytes {
 		return invalid("block %d part %d exceeds its declared %d bytes", p.block, p.part, p.bytes)
 	}
 	if p.dst != nil {
 		copy(p.dst[p.have:], c.GetData())
 	}
+
 	p.have += uint64(len(c.GetData()))
 	if p.have < p.bytes {
 		return nil
 	}
+
 	p.open = false
 	if p.dst == nil {
 		return nil

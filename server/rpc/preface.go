@@ -27,6 +27,7 @@ func (c *prefaceConn) Read(b []byte) (int, error) {
 	if c.offset >= prefaceBytes {
 		return n, err
 	}
+
 	valid := true
 	for _, x := range b[:n] {
 		if c.offset < prefaceBytes {
@@ -34,6 +35,7 @@ func (c *prefaceConn) Read(b []byte) (int, error) {
 			c.offset++
 		}
 	}
+
 	// A close without any data is a port probe, not an error.
 	ended := err != nil && c.offset < prefaceBytes && (c.offset > 0 || !errors.Is(err, io.EOF))
 	if !valid || ended {

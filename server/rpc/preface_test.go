@@ -35,6 +35,7 @@ func TestPrefaceConn(t *testing.T) {
 		b[at] ^= 1
 		return b
 	}
+
 	noise := make([]byte, 100)
 	r := rand.NewChaCha8([32]byte{1})
 	_, _ = r.Read(noise) // never fails

@@ -6,17 +6,20 @@ import (
 
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/paging/shm"
-	"github.com/kvtier/kvtier/server/attach"
-
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/server/attach"
 )
 
 // RegisterRegion registers memory exported by an engine.
-func (p *pagesService) RegisterRegion(ctx context.Context, m *kvtierv1.RegisterRegionRequest) (*kvtierv1.RegisterRegionResponse, error) {
+func (p *pagesService) RegisterRegion(
+	ctx context.Context,
+	m *kvtierv1.RegisterRegionRequest,
+) (*kvtierv1.RegisterRegionResponse, error) {
 	att, err := p.findAttachment(ctx, m.GetAttachment())
 	if err != nil {
 		return nil, err
 	}
+
 	ns, err := decodeNamespaceID(m.GetNamespaceId())
 	if err != nil {
 		return nil, err
@@ -24,6 +27,7 @@ func (p *pagesService) RegisterRegion(ctx context.Context, m *kvtierv1.RegisterR
 	if n := len(m.GetParts()); n > paging.MaxParts {
 		return nil, invalid("parts has %d entries, at most %d", n, paging.MaxParts)
 	}
+
 	region, err := att.RegisterRegion(ctx, ns, m)
 	if err != nil {
 		return nil, err
@@ -32,7 +36,10 @@ func (p *pagesService) RegisterRegion(ctx context.Context, m *kvtierv1.RegisterR
 }
 
 // DropRegion unregisters a region.
-func (p *pagesService) DropRegion(ctx context.Context, m *kvtierv1.DropRegionRequest) (*kvtierv1.DropRegionResponse, error) {
+func (p *pagesService) DropRegion(
+	ctx context.Context,
+	m *kvtierv1.DropRegionRequest,
+) (*kvtierv1.DropRegionResponse, error) {
 	att, err := p.findAttachment(ctx, m.GetAttachment())
 	if err != nil {
 		return nil, err
@@ -41,16 +48,25 @@ func (p *pagesService) DropRegion(ctx context.Context, m *kvtierv1.DropRegionReq
 }
 
 // FetchInto copies pages into a region.
-func (p *pagesService) FetchInto(ctx context.Context, m *kvtierv1.FetchIntoRequest) (*kvtierv1.FetchIntoResponse, error) {
+func (p *pagesService) FetchInto(
+	ctx context.Context,
+	m *kvtierv1.FetchIntoRequest,
+) (*kvtierv1.FetchIntoResponse, error) {
 	att, err := p.findAttachment(ctx, m.GetAttachment())
 	if err != nil {
 		return nil, err
 	}
-	if err := p.resolveSessionRange(ctx, m.GetSessionRange(), chainFields{&m.NamespaceId, &m.BlockHashes, &m.FirstBlock, m.GetTimeout()}); err != nil {
+	if err := p.resolveSessionRange(
+		ctx,
+		m.GetSessionRange(),
+		chainFields{&m.NamespaceId, &m.BlockHashes, &m.FirstBlock, m.GetTimeout()},
+	); err != nil {
 		return nil, err
 	}
+
 	s := p.decoders.Get().(*decoder)
 	defer p.decoders.Put(s)
+
 	r := attach.FetchIntoRequest{Region: m.GetRegionId()}
 	r.First = int(m.GetFirstBlock())
 	r.Parts = paging.PartSet(m.GetParts())
@@ -60,6 +76,7 @@ func (p *pagesService) FetchInto(ctx context.Context, m *kvtierv1.FetchIntoReque
 	if r.Timeout, err = decodeDuration("timeout", m.GetTimeout(), 0, maxFetchTimeout); err != nil {
 		return nil, err
 	}
+
 	if r.Blocks, err = decodeIndexes(m.GetRegionBlocks()); err != nil {
 		return nil, err
 	}
@@ -81,12 +98,16 @@ func decodeFences(wait, signal *kvtierv1.Fence) (*attach.Fence, *attach.Fence, e
 		if f == nil {
 			continue
 		}
+
 		timeout, err := decodeDuration("fence timeout", f.GetTimeout(), defaultFenceTimeout, maxFenceTimeout)
 		if err != nil {
 			return nil, nil, err
 		}
 		if f.GetValue() > shm.MaxFence {
-			return nil, nil, invalid("fence value %d must be below 2^63, because devices compare with wraparound", f.GetValue())
+			return nil, nil, invalid(
+				"fence value %d must be below 2^63, because devices compare with wraparound",
+				f.GetValue(),
+			)
 		}
 		out[i] = &attach.Fence{Slot: f.GetSlot(), Value: f.GetValue(), Timeout: timeout}
 	}

@@ -5,23 +5,22 @@ import (
 	"net"
 	"time"
 
+	"google.golang.org/grpc"
+	"google.golang.org/grpc/encoding"
+	"google.golang.org/grpc/health"
+	healthv1 "google.golang.org/grpc/health/grpc_health_v1"
+	"google.golang.org/grpc/reflection"
+	"google.golang.org/grpc/stats"
+
+	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/proto/kvstatus"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/attach"
 	"github.com/kvtier/kvtier/server/auth"
 	"github.com/kvtier/kvtier/server/datadir"
 	"github.com/kvtier/kvtier/server/locate"
 	"github.com/kvtier/kvtier/server/sessions"
 	"github.com/kvtier/kvtier/tier"
-	"google.golang.org/grpc"
-	"google.golang.org/grpc/encoding"
-	"google.golang.org/grpc/health"
-
-	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/proto/kvstatus"
-	healthv1 "google.golang.org/grpc/health/grpc_health_v1"
-	"google.golang.org/grpc/reflection"
-	"google.golang.org/grpc/stats"
-
-	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
 // handshakeTimeout limits connection setup, including TLS.
@@ -95,15 +94,20 @@ func New(cfg Config) *Server {
 		grpc.UnaryInterceptor(c.unary),
 		grpc.StreamInterceptor(c.stream),
 	}
+
 	if cfg.Stats != nil {
 		opts = append(opts, grpc.StatsHandler(cfg.Stats))
 	}
+
 	s := &Server{grpc: grpc.NewServer(opts...), health: health.NewServer(), interceptor: c, creds: creds}
 	s.pages = newPagesService(cfg, c.metrics)
 	kvtierv1.RegisterPagesServiceServer(s.grpc, s.pages)
 	kvtierv1.RegisterAdminServiceServer(s.grpc, cfg.Admin)
 	kvtierv1.RegisterClusterServiceServer(s.grpc, &clusterService{locator: cfg.Locator, accounts: cfg.Accounts})
-	kvtierv1.RegisterSessionsServiceServer(s.grpc, &sessionsService{sessions: cfg.Sessions, attachments: cfg.Attachments, accounts: cfg.Accounts})
+	kvtierv1.RegisterSessionsServiceServer(
+		s.grpc,
+		&sessionsService{sessions: cfg.Sessions, attachments: cfg.Attachments, accounts: cfg.Accounts},
+	)
 	healthv1.RegisterHealthServer(s.grpc, s.health)
 	reflection.Register(s.grpc)
 	s.SetServing(false)
@@ -134,6 +138,7 @@ func (s *Server) Stop(ctx context.Context) {
 		defer close(done)
 		s.grpc.GracefulStop()
 	}()
+
 	select {
 	case <-done:
 	case <-ctx.Done():

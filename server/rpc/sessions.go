@@ -7,16 +7,19 @@ import (
 	"math"
 	"time"
 
+	"google.golang.org/protobuf/types/known/durationpb"
+
 	"github.com/kvtier/kvtier/paging"
+	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/attach"
 	"github.com/kvtier/kvtier/server/auth"
 	"github.com/kvtier/kvtier/server/sessions"
-	"google.golang.org/protobuf/types/known/durationpb"
-
-	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
-var errStandalone = fmt.Errorf("sessions require a cluster; start the node with --bootstrap (a single node is enough) or --join: %w", paging.ErrIncompatible)
+var errStandalone = fmt.Errorf(
+	"sessions require a cluster; start the node with --bootstrap (a single node is enough) or --join: %w",
+	paging.ErrIncompatible,
+)
 
 // sessionsService implements kvtierv1.SessionsServiceServer. Each handler overwrites the request's
 // tenant and audit identity with authenticated values before passing it on.
@@ -41,10 +44,12 @@ func (s *sessionsService) authorize(ctx context.Context, tenant *string, need ac
 	if err := contextError(ctx); err != nil {
 		return err
 	}
+
 	c, err := s.accounts.Authenticate(ctx)
 	if err != nil {
 		return err
 	}
+
 	switch {
 	case c.Admin && c.Role == auth.RoleReadOnly && need == accessWrite:
 		return fmt.Errorf("the read-only role cannot modify sessions: %w", paging.ErrDenied)
@@ -57,6 +62,7 @@ func (s *sessionsService) authorize(ctx context.Context, tenant *string, need ac
 	default:
 		*tenant = c.Tenant
 	}
+
 	if s.sessions == nil {
 		return errStandalone
 	}
@@ -74,11 +80,15 @@ func (s *sessionsService) auditName(ctx context.Context, tenant string, forced b
 }
 
 // OpenSession opens a session and optionally subscribes an attachment to its events.
-func (s *sessionsService) OpenSession(ctx context.Context, m *kvtierv1.OpenSessionRequest) (resp *kvtierv1.OpenSessionResponse, err error) {
+func (s *sessionsService) OpenSession(
+	ctx context.Context,
+	m *kvtierv1.OpenSessionRequest,
+) (resp *kvtierv1.OpenSessionResponse, err error) {
 	m.Asker = s.accounts.CallerName(ctx)
 	if err := s.authorize(ctx, &m.Tenant, accessWrite); err != nil {
 		return nil, err
 	}
+
 	watcher, err := s.findWatcher(ctx, m)
 	if err != nil {
 		return nil, err
@@ -89,6 +99,7 @@ func (s *sessionsService) OpenSession(ctx context.Context, m *kvtierv1.OpenSessi
 		resp, err = s.sessions.Open(ctx, m)
 		return err
 	})
+
 	if err == nil && watcher != nil {
 		err = watcher.WatchSession(s.sessions, m.GetSession())
 	}
@@ -101,10 +112,12 @@ func (s *sessionsService) findWatcher(ctx context.Context, m *kvtierv1.OpenSessi
 	if err != nil || attachmentID == nil {
 		return nil, err
 	}
+
 	caller, err := s.accounts.Authenticate(ctx)
 	if err != nil {
 		return nil, err
 	}
+
 	att, err := s.attachments.FindActive(caller, *attachmentID)
 	if err == nil && caller.Tenant != m.GetTenant() {
 		return nil, invalid("the attachment belongs to tenant %q, but the session to %q", caller.Tenant, m.GetTenant())
@@ -113,7 +126,10 @@ func (s *sessionsService) findWatcher(ctx context.Context, m *kvtierv1.OpenSessi
 }
 
 // AppendSession appends block hashes to a session.
-func (s *sessionsService) AppendSession(ctx context.Context, m *kvtierv1.AppendSessionRequest) (*kvtierv1.AppendSessionResponse, error) {
+func (s *sessionsService) AppendSession(
+	ctx context.Context,
+	m *kvtierv1.AppendSessionRequest,
+) (*kvtierv1.AppendSessionResponse, error) {
 	if err := s.authorize(ctx, &m.Tenant, accessWrite); err != nil {
 		return nil, err
 	}
@@ -121,7 +137,10 @@ func (s *sessionsService) AppendSession(ctx context.Context, m *kvtierv1.AppendS
 }
 
 // GetSession describes a session.
-func (s *sessionsService) GetSession(ctx context.Context, m *kvtierv1.GetSessionRequest) (*kvtierv1.GetSessionResponse, error) {
+func (s *sessionsService) GetSession(
+	ctx context.Context,
+	m *kvtierv1.GetSessionRequest,
+) (*kvtierv1.GetSessionResponse, error) {
 	if err := s.authorize(ctx, &m.Tenant, accessRead); err != nil {
 		return nil, err
 	}
@@ -129,7 +148,10 @@ func (s *sessionsService) GetSession(ctx context.Context, m *kvtierv1.GetSession
 }
 
 // ListSessions lists sessions.
-func (s *sessionsService) ListSessions(ctx context.Context, m *kvtierv1.ListSessionsRequest) (*kvtierv1.ListSessionsResponse, error) {
+func (s *sessionsService) ListSessions(
+	ctx context.Context,
+	m *kvtierv1.ListSessionsRequest,
+) (*kvtierv1.ListSessionsResponse, error) {
 	if err := s.authorize(ctx, &m.Tenant, accessList); err != nil {
 		return nil, err
 	}
@@ -137,7 +159,10 @@ func (s *sessionsService) ListSessions(ctx context.Context, m *kvtierv1.ListSess
 }
 
 // ShareSession shares a session's blocks.
-func (s *sessionsService) ShareSession(ctx context.Context, m *kvtierv1.ShareSessionRequest) (*kvtierv1.ShareSessionResponse, error) {
+func (s *sessionsService) ShareSession(
+	ctx context.Context,
+	m *kvtierv1.ShareSessionRequest,
+) (*kvtierv1.ShareSessionResponse, error) {
 	if err := s.authorize(ctx, &m.Tenant, accessWrite); err != nil {
 		return nil, err
 	}
@@ -145,7 +170,10 @@ func (s *sessionsService) ShareSession(ctx context.Context, m *kvtierv1.ShareSes
 }
 
 // RetainSession sets a session's retention.
-func (s *sessionsService) RetainSession(ctx context.Context, m *kvtierv1.RetainSessionRequest) (*kvtierv1.RetainSessionResponse, error) {
+func (s *sessionsService) RetainSession(
+	ctx context.Context,
+	m *kvtierv1.RetainSessionRequest,
+) (*kvtierv1.RetainSessionResponse, error) {
 	m.Asker = s.auditName(ctx, m.GetTenant(), false)
 	if err := s.authorize(ctx, &m.Tenant, accessWrite); err != nil {
 		return nil, err
@@ -154,7 +182,10 @@ func (s *sessionsService) RetainSession(ctx context.Context, m *kvtierv1.RetainS
 }
 
 // CloseSession closes a session.
-func (s *sessionsService) CloseSession(ctx context.Context, m *kvtierv1.CloseSessionRequest) (*kvtierv1.CloseSessionResponse, error) {
+func (s *sessionsService) CloseSession(
+	ctx context.Context,
+	m *kvtierv1.CloseSessionRequest,
+) (*kvtierv1.CloseSessionResponse, error) {
 	m.Asker = s.auditName(ctx, m.GetTenant(), m.GetForced())
 	if err := s.authorize(ctx, &m.Tenant, accessWrite); err != nil {
 		return nil, err
@@ -163,7 +194,10 @@ func (s *sessionsService) CloseSession(ctx context.Context, m *kvtierv1.CloseSes
 }
 
 // CancelMigration aborts a session's migration.
-func (s *sessionsService) CancelMigration(ctx context.Context, m *kvtierv1.CancelMigrationRequest) (*kvtierv1.CancelMigrationResponse, error) {
+func (s *sessionsService) CancelMigration(
+	ctx context.Context,
+	m *kvtierv1.CancelMigrationRequest,
+) (*kvtierv1.CancelMigrationResponse, error) {
 	m.Asker = s.accounts.CallerName(ctx)
 	if err := s.authorize(ctx, &m.Tenant, accessWrite); err != nil {
 		return nil, err
@@ -172,7 +206,10 @@ func (s *sessionsService) CancelMigration(ctx context.Context, m *kvtierv1.Cance
 }
 
 // MigrateSession migrates a session and streams the progress.
-func (s *sessionsService) MigrateSession(m *kvtierv1.MigrateSessionRequest, stream kvtierv1.SessionsService_MigrateSessionServer) error {
+func (s *sessionsService) MigrateSession(
+	m *kvtierv1.MigrateSessionRequest,
+	stream kvtierv1.SessionsService_MigrateSessionServer,
+) error {
 	need := accessWrite
 	if m.GetDryRun() {
 		need = accessRead
@@ -187,7 +224,10 @@ func (s *sessionsService) MigrateSession(m *kvtierv1.MigrateSessionRequest, stre
 }
 
 // WatchSessions streams session events until the client cancels or the node shuts down.
-func (s *sessionsService) WatchSessions(m *kvtierv1.WatchSessionsRequest, stream kvtierv1.SessionsService_WatchSessionsServer) error {
+func (s *sessionsService) WatchSessions(
+	m *kvtierv1.WatchSessionsRequest,
+	stream kvtierv1.SessionsService_WatchSessionsServer,
+) error {
 	need := accessList
 	if len(m.GetSessions()) > 0 { // session names are scoped to one tenant
 		need = accessRead
@@ -195,11 +235,13 @@ func (s *sessionsService) WatchSessions(m *kvtierv1.WatchSessionsRequest, stream
 	if err := s.authorize(stream.Context(), &m.Tenant, need); err != nil {
 		return err
 	}
+
 	watch, err := s.sessions.Watch(m.GetTenant(), m.GetSessions())
 	if err != nil {
 		return err
 	}
 	defer watch.Close()
+
 	return s.attachments.RunUntilShutdown(stream.Context(), func(ctx context.Context) error {
 		for {
 			events, err := watch.Next(ctx)
@@ -247,7 +289,13 @@ func (f chainFields) rangeContext(ctx context.Context) (context.Context, context
 }
 
 // resolveSessionRange fills f with the namespace and block hashes of r. It does nothing for a nil r.
-func resolveSessionRange(ctx context.Context, source *sessions.Service, tenant string, r *kvtierv1.SessionRange, f chainFields) error {
+func resolveSessionRange(
+	ctx context.Context,
+	source *sessions.Service,
+	tenant string,
+	r *kvtierv1.SessionRange,
+	f chainFields,
+) error {
 	if r == nil {
 		return nil
 	}
@@ -257,18 +305,27 @@ func resolveSessionRange(ctx context.Context, source *sessions.Service, tenant s
 	if source == nil {
 		return errStandalone
 	}
+
 	ctx, cancel := f.rangeContext(ctx)
 	defer cancel()
+
 	ns, hashes, err := source.Hashes(ctx, tenant, r.GetSession(), r.GetFromBlock(), r.GetToBlock())
 	if err != nil {
 		return err
 	}
 	if len(hashes) == 0 {
-		return fmt.Errorf("session %q has no blocks at or after position %d: %w", r.GetSession(), r.GetFromBlock(), paging.ErrNotFound)
+		return fmt.Errorf(
+			"session %q has no blocks at or after position %d: %w",
+			r.GetSession(),
+			r.GetFromBlock(),
+			paging.ErrNotFound,
+		)
 	}
+
 	if given := *f.namespace; len(given) > 0 && !bytes.Equal(given, ns[:]) {
 		return invalid("namespace_id does not match session %q, which uses namespace %s", r.GetSession(), ns.Short())
 	}
+
 	*f.namespace = ns[:]
 	*f.hashes = paging.PackHashes(hashes)
 	if f.first != nil {

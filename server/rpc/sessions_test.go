@@ -7,11 +7,11 @@ import (
 	"testing/synctest"
 	"time"
 
-	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/server/auth"
 	"google.golang.org/protobuf/types/known/durationpb"
 
+	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/server/auth"
 )
 
 func TestSessionRangeTimeout(t *testing.T) {
@@ -37,7 +37,12 @@ type authorizedCall struct {
 
 // invoke calls a handler of a standalone node, which returns errStandalone once it has authorized
 // and rewritten the request.
-func invoke[Req interface{ GetTenant() string }, Resp any](ctx context.Context, got *authorizedCall, handler func(context.Context, Req) (Resp, error), req Req) error {
+func invoke[Req interface{ GetTenant() string }, Resp any](
+	ctx context.Context,
+	got *authorizedCall,
+	handler func(context.Context, Req) (Resp, error),
+	req Req,
+) error {
 	if _, err := handler(ctx, req); !errors.Is(err, errStandalone) {
 		return err
 	}
@@ -52,8 +57,11 @@ func invoke[Req interface{ GetTenant() string }, Resp any](ctx context.Context, 
 // cannot modify anything.
 func TestSessionAuthorization(t *testing.T) {
 	a := testAccounts()
-	engine, operator, reader := callContext(a.Anonymous(), "Bearer "+engineToken), callContext(a.Anonymous(), "Bearer "+operatorToken), callContext(a.Anonymous(), "Bearer "+readToken)
-	root, nobody := callContext(a.Local(0, 1), ""), callContext(a.Anonymous(), "")
+	engine := callContext(a.Anonymous(), "Bearer "+engineToken)
+	operator := callContext(a.Anonymous(), "Bearer "+operatorToken)
+	reader := callContext(a.Anonymous(), "Bearer "+readToken)
+	root := callContext(a.Local(0, 1), "")
+	nobody := callContext(a.Anonymous(), "")
 	node := callContext(auth.Caller{Node: "n1"}, "")
 	f := &authorizedCall{}
 	s := &sessionsService{accounts: a}
@@ -62,11 +70,13 @@ func TestSessionAuthorization(t *testing.T) {
 			return invoke(ctx, f, s.GetSession, &kvtierv1.GetSessionRequest{Tenant: tenant})
 		},
 	}
+
 	lists := map[string]func(context.Context, string) error{
 		"list": func(ctx context.Context, tenant string) error {
 			return invoke(ctx, f, s.ListSessions, &kvtierv1.ListSessionsRequest{Tenant: tenant})
 		},
 	}
+
 	writes := map[string]func(context.Context, string) error{
 		"open": func(ctx context.Context, tenant string) error {
 			return invoke(ctx, f, s.OpenSession, &kvtierv1.OpenSessionRequest{Tenant: tenant})
@@ -87,6 +97,7 @@ func TestSessionAuthorization(t *testing.T) {
 			return invoke(ctx, f, s.CancelMigration, &kvtierv1.CancelMigrationRequest{Tenant: tenant})
 		},
 	}
+
 	const all = "(all)"
 	for _, c := range []struct {
 		name                 string
@@ -119,6 +130,7 @@ func TestSessionAuthorization(t *testing.T) {
 				if got != group.want {
 					t.Errorf("%s: %s acts for %q, want %q (%v)", c.name, verb, got, group.want, err)
 				}
+
 				if group.want == "" && !errors.Is(err, c.why) {
 					t.Errorf("%s: %s: %v, want %v", c.name, verb, err, c.why)
 				}
@@ -131,24 +143,35 @@ func TestSessionAuthorization(t *testing.T) {
 // are not audited.
 func TestSessionAuditIdentity(t *testing.T) {
 	a := testAccounts()
-	engine, operator, root := callContext(a.Anonymous(), "Bearer "+engineToken), callContext(a.Anonymous(), "Bearer "+operatorToken), callContext(a.Local(0, 1), "")
+	engine := callContext(a.Anonymous(), "Bearer "+engineToken)
+	operator := callContext(a.Anonymous(), "Bearer "+operatorToken)
+	root := callContext(a.Local(0, 1), "")
 	f := &authorizedCall{}
 	s := &sessionsService{accounts: a}
 	const forged = "forged"
 	open := func(ctx context.Context, tenant string) error {
 		return invoke(ctx, f, s.OpenSession, &kvtierv1.OpenSessionRequest{Tenant: tenant, Asker: forged})
 	}
+
 	cancel := func(ctx context.Context, tenant string) error {
 		return invoke(ctx, f, s.CancelMigration, &kvtierv1.CancelMigrationRequest{Tenant: tenant, Asker: forged})
 	}
+
 	retain := func(ctx context.Context, tenant string) error {
 		return invoke(ctx, f, s.RetainSession, &kvtierv1.RetainSessionRequest{Tenant: tenant, Asker: forged})
 	}
+
 	ends := func(forced bool) func(context.Context, string) error {
 		return func(ctx context.Context, tenant string) error {
-			return invoke(ctx, f, s.CloseSession, &kvtierv1.CloseSessionRequest{Tenant: tenant, Forced: forced, Asker: forged})
+			return invoke(
+				ctx,
+				f,
+				s.CloseSession,
+				&kvtierv1.CloseSessionRequest{Tenant: tenant, Forced: forced, Asker: forged},
+			)
 		}
 	}
+
 	for _, c := range []struct {
 		what   string
 		ctx    context.Context

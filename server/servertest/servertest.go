@@ -35,6 +35,7 @@ type Node struct {
 // Config returns the configuration of a small RAM-only node without HTTP.
 func Config(t testing.TB) config.Config {
 	t.Helper()
+
 	// t.TempDir can exceed the length limit of a socket path.
 	dir, err := os.MkdirTemp("", "kvt")
 	if err != nil {
@@ -63,12 +64,20 @@ type deviceTier struct {
 
 func (t *deviceTier) Close() error { return errors.Join(t.Arena.Close(), t.device.Close()) }
 
-func (d *drivers) openHBM(ctx context.Context, cfg config.Config, log *slog.Logger, added func(string)) (attach.HBM, error) {
+func (d *drivers) openHBM(
+	ctx context.Context,
+	cfg config.Config,
+	log *slog.Logger,
+	added func(string),
+) (attach.HBM, error) {
 	device, err := host.Open(host.Config{MemoryBytes: int64(cfg.HBMBytes) + 1<<20, PageSum: paging.Checksum})
 	if err != nil {
 		return nil, err
 	}
-	if d.hbm, err = hbm.Open(ctx, hbm.Config{Device: device, BudgetBytes: int64(cfg.HBMBytes), Added: added, Logger: log}); err != nil {
+	if d.hbm, err = hbm.Open(
+		ctx,
+		hbm.Config{Device: device, BudgetBytes: int64(cfg.HBMBytes), Added: added, Logger: log},
+	); err != nil {
 		return nil, errors.Join(err, device.Close())
 	}
 	return &deviceTier{d.hbm, device}, nil
@@ -82,15 +91,29 @@ func openNVMe(ctx context.Context, cfg config.Config, dir string, log *slog.Logg
 	return t, nil
 }
 
-func (d *drivers) openRAM(ctx context.Context, cfg config.Config, log *slog.Logger, added func(string)) (attach.RAM, error) {
+func (d *drivers) openRAM(
+	ctx context.Context,
+	cfg config.Config,
+	log *slog.Logger,
+	added func(string),
+) (attach.RAM, error) {
 	quotas := map[string]int64{}
 	for _, t := range cfg.Tenants {
 		quotas[t.Name] = int64(t.RAMBytes)
 	}
-	c := ram.Config{BudgetBytes: int64(cfg.RAMBytes), Quotas: quotas, HugePages: cfg.HugePages, Added: added, Logger: log}
+
+	c := ram.Config{
+		BudgetBytes: int64(cfg.RAMBytes),
+		Quotas:      quotas,
+		HugePages:   cfg.HugePages,
+		Added:       added,
+		Logger:      log,
+	}
+
 	if d.hbm != nil {
 		c.Mapped = d.hbm.Register
 	}
+
 	arena, err := ram.Open(ctx, c)
 	if err != nil {
 		return nil, err
@@ -105,12 +128,14 @@ func Start(t testing.TB, cfg config.Config, drivers server.Drivers) *Node {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	ctx, cancel := context.WithCancel(context.Background())
 	n := &Node{Server: s, Config: cfg.WithDefaults(), stop: cancel, done: make(chan struct{})}
 	go func() {
 		defer close(n.done)
 		n.err = s.Serve(ctx)
 	}()
+
 	t.Cleanup(func() {
 		if err := n.Stop(); err != nil {
 			t.Errorf("node: %v", err)

@@ -4,8 +4,9 @@ package admincmd
 import (
 	"io"
 
-	"github.com/kvtier/kvtier/cmd/kvtier/internal/cli"
 	"github.com/spf13/cobra"
+
+	"github.com/kvtier/kvtier/cmd/kvtier/internal/cli"
 )
 
 // Commands returns the administration commands. They report progress on stderr.

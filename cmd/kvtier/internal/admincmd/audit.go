@@ -4,9 +4,10 @@ import (
 	"context"
 	"time"
 
+	"github.com/spf13/cobra"
+
 	"github.com/kvtier/kvtier/client/admin"
 	"github.com/kvtier/kvtier/cmd/kvtier/internal/cli"
-	"github.com/spf13/cobra"
 )
 
 func newAudit(out *cli.Output) *cobra.Command {
@@ -24,11 +25,13 @@ takeovers, and node state changes. The cluster keeps 5,000 session records and 5
 			if since < 0 || limit < 1 {
 				return cli.Usagef("--since must not be negative and --limit must be at least 1")
 			}
+
 			return target.Run(cmd.Context(), func(ctx context.Context, a *admin.Client) error {
 				var from time.Time
 				if since > 0 {
 					from = time.Now().Add(-since)
 				}
+
 				records, err := a.Audit(ctx, from, limit)
 				if err != nil {
 					return err
@@ -36,6 +39,7 @@ takeovers, and node state changes. The cluster keeps 5,000 session records and 5
 				if out.IsJSON() {
 					return out.JSON(map[string][]admin.AuditRecord{"records": records})
 				}
+
 				var rows [][]string
 				for _, r := range records {
 					rows = append(rows, []string{r.Time.Format(time.RFC3339), r.Who, r.What, r.Subject, r.Outcome})
@@ -44,6 +48,7 @@ takeovers, and node state changes. The cluster keeps 5,000 session records and 5
 			})
 		},
 	}
+
 	target.Bind(cmd)
 	cmd.Flags().DurationVar(&since, "since", 0, "show only records newer than this; 0 for all")
 	cmd.Flags().IntVar(&limit, "limit", 100, "maximum number of recent records, up to 10000")

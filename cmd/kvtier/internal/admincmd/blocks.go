@@ -6,12 +6,13 @@ import (
 	"fmt"
 	"strings"
 
+	"github.com/spf13/cobra"
+
 	"github.com/kvtier/kvtier/client"
 	"github.com/kvtier/kvtier/client/admin"
 	"github.com/kvtier/kvtier/cmd/kvtier/internal/cli"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/paging/units"
-	"github.com/spf13/cobra"
 )
 
 func newBlocks(out *cli.Output) *cobra.Command {
@@ -42,7 +43,13 @@ func newBlocksList(out *cli.Output, target *cli.Target) *cobra.Command {
 		Example: "  kvtier blocks list --tier nvme --limit 20",
 		Args:    cli.NoArgs,
 	}
-	cmd.Flags().StringVar(&namespace, "namespace", "", "filter by namespace `id` or a unique prefix of at least 4 hex digits")
+
+	cmd.Flags().StringVar(
+		&namespace,
+		"namespace",
+		"",
+		"filter by namespace `id` or a unique prefix of at least 4 hex digits",
+	)
 	cmd.Flags().StringVar(&tierName, "tier", "", "filter by `tier`: hbm, ram or nvme")
 	cmd.Flags().IntVarP(&limit, "limit", "n", 100, "maximum number of blocks; 0 for all")
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
@@ -50,6 +57,7 @@ func newBlocksList(out *cli.Output, target *cli.Target) *cobra.Command {
 		if err != nil {
 			return err
 		}
+
 		return target.Run(cmd.Context(), func(ctx context.Context, a *admin.Client) error {
 			if req.Namespace, err = findNamespace(ctx, a, namespace); err != nil {
 				return err
@@ -92,6 +100,7 @@ func blocksRequest(tierName string, limit int) (admin.BlocksRequest, error) {
 	default:
 		return req, cli.Usagef("--tier: %q is not one of hbm, ram, nvme", tierName)
 	}
+
 	if limit < 0 {
 		return req, cli.Usagef("--limit: %d is negative", limit)
 	}
@@ -108,10 +117,12 @@ func listBlocks(ctx context.Context, a *admin.Client, req admin.BlocksRequest, l
 		if limit > 0 {
 			req.Limit = min(blocksPerCall, limit-len(all.Blocks))
 		}
+
 		blocks, next, err := a.Blocks(ctx, req)
 		if err != nil {
 			return all, err
 		}
+
 		all.Blocks = append(all.Blocks, blocks...)
 		if next == "" {
 			return all, nil
@@ -127,9 +138,25 @@ func listBlocks(ctx context.Context, a *admin.Client, req admin.BlocksRequest, l
 func printBlocks(out *cli.Output, all blockList) error {
 	var rows [][]string
 	for _, b := range all.Blocks {
-		rows = append(rows, []string{b.Name[:min(16, len(b.Name))], b.Tenant, b.Model, tierNames(b.Tiers), fmt.Sprint(b.Position),
-			units.FormatBytes(int64(b.Bytes)), fmt.Sprint(b.Hits), fmt.Sprint(b.Priority), fmt.Sprint(b.Leases), formatSeconds(b.IdleS)})
+		rows = append(
+			rows,
+			[]string{
+				b.Name[:min(16, len(b.Name))],
+				b.Tenant,
+				b.Model,
+				tierNames(b.Tiers),
+				fmt.Sprint(b.Position),
+				units.FormatBytes(
+					int64(b.Bytes),
+				),
+				fmt.Sprint(b.Hits),
+				fmt.Sprint(b.Priority),
+				fmt.Sprint(b.Leases),
+				formatSeconds(b.IdleS),
+			},
+		)
 	}
+
 	err := out.Table(strings.Fields("block tenant model tiers position bytes hits priority leases idle"), rows)
 	if all.More && err == nil {
 		_, err = fmt.Fprintln(out.W, "output truncated; use --limit 0 to list all blocks")
@@ -159,7 +186,13 @@ func newBlocksInspect(out *cli.Output, target *cli.Target) *cobra.Command {
 		Example: "  kvtier blocks inspect 1f0c4be2 --verify\n  kvtier blocks inspect 9b1d07aa/1f0c4be2    # NAMESPACE/HASH",
 		Args:    cli.OneArg("a block hash"),
 	}
-	cmd.Flags().BoolVar(&verify, "verify", false, "verify the checksums of all stored copies; exit with 1 on a mismatch")
+
+	cmd.Flags().BoolVar(
+		&verify,
+		"verify",
+		false,
+		"verify the checksums of all stored copies; exit with 1 on a mismatch",
+	)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		return target.Run(cmd.Context(), func(ctx context.Context, a *admin.Client) error {
 			block, pages, err := a.Block(ctx, args[0], verify)
@@ -210,6 +243,7 @@ func printBlock(out *cli.Output, b *admin.BlockInfo, pages []admin.PageInfo) err
 	if err != nil {
 		return err
 	}
+
 	fmt.Fprintln(out.W)
 	var rows [][]string
 	for _, p := range pages {

@@ -10,12 +10,13 @@ import (
 	"strings"
 	"time"
 
+	"github.com/spf13/cobra"
+
 	"github.com/kvtier/kvtier/cmd/kvtier/internal/cli"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/server/auth"
 	"github.com/kvtier/kvtier/server/peer"
 	"github.com/kvtier/kvtier/server/placement"
-	"github.com/spf13/cobra"
 )
 
 // File names in a CA directory.
@@ -99,21 +100,34 @@ func newCertCA(out *cli.Output) *cobra.Command {
 			if validity < time.Hour {
 				return cli.Usagef("--valid-for: %v: want at least an hour", validity)
 			}
+
 			_, pair, err := auth.NewAuthority(cluster, time.Now(), validity)
 			if err == nil {
 				err = os.MkdirAll(dir, 0o700)
 			}
-			created := &certOutput{Cluster: cluster, Certificate: filepath.Join(dir, caFile), Key: filepath.Join(dir, caKeyFile)}
+
+			created := &certOutput{
+				Cluster:     cluster,
+				Certificate: filepath.Join(dir, caFile),
+				Key:         filepath.Join(dir, caKeyFile),
+			}
+
 			if err == nil {
-				err = auth.WriteFiles([]auth.File{{Path: created.Key, Bytes: pair.Key}, {Path: created.Certificate, Bytes: pair.Cert}}, force)
+				err = auth.WriteFiles(
+					[]auth.File{{Path: created.Key, Bytes: pair.Key}, {Path: created.Certificate, Bytes: pair.Cert}},
+					force,
+				)
 			}
 			if err != nil {
 				return certError(err)
 			}
-			created.Identity, created.NotAfter = "authority of "+cluster, pair.Leaf.NotAfter
+
+			created.Identity = "authority of " + cluster
+			created.NotAfter = pair.Leaf.NotAfter
 			return printCertificate(out, created)
 		},
 	}
+
 	flags := cmd.Flags()
 	flags.StringVar(&dir, "dir", "certs", "`directory` to write ca.pem and ca-key.pem into")
 	flags.StringVar(&cluster, "cluster", "kvtier", "cluster `name`, included in every certificate")
@@ -136,12 +150,16 @@ func newCertIssue(out *cli.Output) *cobra.Command {
 			if (node == "") == (client == "") {
 				return cli.Usagef("specify exactly one of --node and --client")
 			}
-			r.Identity.Kind, r.Identity.Name = auth.Client, client
+
+			r.Identity.Kind = auth.Client
+			r.Identity.Name = client
 			if node != "" {
-				r.Identity.Kind, r.Identity.Name = auth.Node, node
+				r.Identity.Kind = auth.Node
+				r.Identity.Name = node
 			} else if r.Identity.Role == "" {
 				r.Identity.Role = auth.RoleNameEngine
 			}
+
 			if id != "" {
 				raw, err := hex.DecodeString(id)
 				if err != nil || len(raw) != len(placement.NodeID{}) || node == "" {
@@ -149,6 +167,7 @@ func newCertIssue(out *cli.Output) *cobra.Command {
 				}
 				r.Names = []string{peer.NodeName(placement.NodeID(raw))}
 			}
+
 			created, err := issueCertificate(dir, to, force, &r)
 			if err != nil {
 				return certError(err)
@@ -156,13 +175,19 @@ func newCertIssue(out *cli.Output) *cobra.Command {
 			return printCertificate(out, created)
 		},
 	}
+
 	flags := cmd.Flags()
 	flags.StringVar(&dir, "dir", "certs", "`directory` that contains the CA")
 	flags.StringVar(&to, "to", "", "output `directory` (default: --dir)")
 	flags.StringVar(&node, "node", "", "issue a node certificate with this `name`")
 	flags.StringVar(&client, "client", "", "issue a client certificate with this `name`")
 	flags.StringVar(&id, "id", "", "restrict the certificate to the node with this `id`, as shown by kvtier status")
-	flags.StringArrayVar(&r.Hosts, "host", nil, "DNS `name` or IP address that clients reach the node by; may be repeated")
+	flags.StringArrayVar(
+		&r.Hosts,
+		"host",
+		nil,
+		"DNS `name` or IP address that clients reach the node by; may be repeated",
+	)
 	flags.StringVar(&r.Identity.Role, "role", "", "client `role`: engine (default), operator or read-only")
 	flags.StringVar(&r.Identity.Tenant, "tenant", "", "`tenant` that the client belongs to")
 	flags.DurationVar(&r.Validity, "valid-for", r.Validity, "validity period, capped at the CA's expiry")
@@ -180,6 +205,7 @@ func issueCertificate(dir, to string, force bool, r *auth.CertRequest) (*certOut
 	if err != nil {
 		return nil, err
 	}
+
 	pair, err := authority.Issue(*r, time.Now())
 	if err != nil {
 		return nil, err
@@ -190,10 +216,17 @@ func issueCertificate(dir, to string, force bool, r *auth.CertRequest) (*certOut
 	if err := os.MkdirAll(to, 0o700); err != nil {
 		return nil, err
 	}
+
 	base := filepath.Join(to, string(r.Identity.Kind)+"-"+r.Identity.Name)
-	created.Certificate, created.Key, created.Cluster, created.NotAfter = base+".pem", base+"-key.pem", authority.Cluster(), pair.Leaf.NotAfter
+	created.Certificate = base + ".pem"
+	created.Key = base + "-key.pem"
+	created.Cluster = authority.Cluster()
+	created.NotAfter = pair.Leaf.NotAfter
 	created.Identity = pair.Leaf.URIs[0].String()
-	return created, auth.WriteFiles([]auth.File{{Path: created.Key, Bytes: pair.Key}, {Path: created.Certificate, Bytes: pair.Cert}}, force)
+	return created, auth.WriteFiles(
+		[]auth.File{{Path: created.Key, Bytes: pair.Key}, {Path: created.Certificate, Bytes: pair.Cert}},
+		force,
+	)
 }
 
 func newCertGossipKey(out *cli.Output) *cobra.Command {
@@ -215,12 +248,14 @@ func newCertGossipKey(out *cli.Output) *cobra.Command {
 			if err := auth.WriteFiles([]auth.File{{Path: file, Bytes: []byte(key + "\n")}}, force); err != nil {
 				return certError(err)
 			}
+
 			if out.IsJSON() {
 				return out.JSON(map[string]string{"file": file})
 			}
 			return out.Table(nil, [][]string{{"written", file}})
 		},
 	}
+
 	cmd.Flags().StringVar(&file, "file", "", "output `file` (default: standard output)")
 	cmd.Flags().BoolVar(&force, "force", false, "replace an existing file")
 	return cmd

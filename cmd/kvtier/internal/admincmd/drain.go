@@ -10,11 +10,12 @@ import (
 	"strings"
 	"time"
 
+	"github.com/spf13/cobra"
+
 	"github.com/kvtier/kvtier/client/admin"
 	"github.com/kvtier/kvtier/cmd/kvtier/internal/cli"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/paging/units"
-	"github.com/spf13/cobra"
 )
 
 // drainOutput is the JSON output of drain. Both fields are null if the node was already drained.
@@ -38,10 +39,17 @@ func (f *planFlags) bind(cmd *cobra.Command) {
 }
 
 func (f *planFlags) options() (admin.PlanOptions, error) {
-	if f.deadline < 0 || f.hot < 0 || f.hot > 0 && f.hot < time.Millisecond || f.limit < 0 || f.total < 0 {
-		return admin.PlanOptions{}, cli.Usagef("--deadline and bandwidth limits must not be negative, and --hot-window must be at least 1ms")
+	if f.deadline < 0 || f.hot < 0 || (f.hot > 0 && f.hot < time.Millisecond) || f.limit < 0 || f.total < 0 {
+		return admin.PlanOptions{}, cli.Usagef(
+			"--deadline and bandwidth limits must not be negative, and --hot-window must be at least 1ms",
+		)
 	}
-	return admin.PlanOptions{NodeBytesPerSecond: int64(f.limit), TotalBytesPerSecond: int64(f.total), Deadline: f.deadline, HotWithin: f.hot}, nil
+	return admin.PlanOptions{
+		NodeBytesPerSecond:  int64(f.limit),
+		TotalBytesPerSecond: int64(f.total),
+		Deadline:            f.deadline,
+		HotWithin:           f.hot,
+	}, nil
 }
 
 func newDrain(out *cli.Output, stderr io.Writer) *cobra.Command {
@@ -70,6 +78,7 @@ stops and reports what remains (exit code 1); the node stays cordoned.`,
 			if err != nil {
 				return err
 			}
+
 			o.DropCold = drop
 			if status {
 				for _, other := range []string{"dry-run", "drop-cold", "max-bandwidth", "max-total-bandwidth", "deadline", "hot-window"} {
@@ -77,6 +86,7 @@ stops and reports what remains (exit code 1); the node stays cordoned.`,
 						return cli.Usagef("--status cannot be combined with --%s", other)
 					}
 				}
+
 				return target.Run(cmd.Context(), func(ctx context.Context, a *admin.Client) error {
 					p, err := a.DrainStatus(ctx, args[0])
 					if err != nil {
@@ -85,22 +95,32 @@ stops and reports what remains (exit code 1); the node stays cordoned.`,
 					return showPlan(ctx, out, a, p)
 				})
 			}
+
 			return target.Run(cmd.Context(), func(ctx context.Context, a *admin.Client) error {
 				return drain(ctx, out, stderr, a, args[0], o, dryRun)
 			})
 		},
 	}
+
 	target.Bind(cmd)
 	limits.bind(cmd)
 	cmd.Flags().BoolVar(&dryRun, "dry-run", false, "print the plan without running it")
 	cmd.Flags().BoolVar(&status, "status", false, "show the status of the current or last drain")
-	cmd.Flags().BoolVar(&drop, "drop-cold", false, "drop unique blocks not used within --hot-window instead of copying them")
+	cmd.Flags().BoolVar(
+		&drop,
+		"drop-cold",
+		false,
+		"drop unique blocks not used within --hot-window instead of copying them",
+	)
 	return cmd
 }
 
 // isRejection reports whether the node definitely refused a request, so that nothing is running.
 func isRejection(err error) bool {
-	return errors.Is(err, paging.ErrNotFound) || errors.Is(err, paging.ErrInvalid) || errors.Is(err, paging.ErrDenied) || errors.Is(err, paging.ErrNoSpace) || errors.Is(err, paging.ErrIncompatible)
+	return errors.Is(err, paging.ErrNotFound) || errors.Is(err, paging.ErrInvalid) ||
+		errors.Is(err, paging.ErrDenied) ||
+		errors.Is(err, paging.ErrNoSpace) ||
+		errors.Is(err, paging.ErrIncompatible)
 }
 
 // stillRunningError reports that the command stopped while its operation continues, with the
@@ -116,7 +136,15 @@ func stillRunningError(ctx context.Context, err error, what, watch, end string) 
 // errIncomplete reports a plan that ended with work remaining.
 var errIncomplete = errors.New("did not complete")
 
-func drain(ctx context.Context, out *cli.Output, stderr io.Writer, a *admin.Client, node string, o admin.PlanOptions, dryRun bool) error {
+func drain(
+	ctx context.Context,
+	out *cli.Output,
+	stderr io.Writer,
+	a *admin.Client,
+	node string,
+	o admin.PlanOptions,
+	dryRun bool,
+) error {
 	found := drainOutput{}
 	started := false
 	nodes, _ := a.Nodes(ctx) // a connection error is reported by the next call
@@ -125,10 +153,16 @@ func drain(ctx context.Context, out *cli.Output, stderr io.Writer, a *admin.Clie
 			if out.IsJSON() {
 				return out.JSON(drainOutput{})
 			}
-			_, err := fmt.Fprintf(out.W, "node %s is already drained and can be stopped; kvtier undrain %s returns it to service\n", n.Name, n.Name)
+			_, err := fmt.Fprintf(
+				out.W,
+				"node %s is already drained and can be stopped; kvtier undrain %s returns it to service\n",
+				n.Name,
+				n.Name,
+			)
 			return err
 		}
 	}
+
 	line := newStatusLine(stderr)
 	last, err := a.Drain(ctx, node, o, dryRun, func(p *admin.Proposal, st *admin.PlanStatus) {
 		if p != nil {
@@ -141,13 +175,21 @@ func drain(ctx context.Context, out *cli.Output, stderr io.Writer, a *admin.Clie
 		started = true
 		line.showPlan(st)
 	})
+
 	line.close()
 	if err != nil {
 		if started && !isRejection(err) {
-			return stillRunningError(ctx, err, fmt.Sprintf("the drain of %s continues", node), "kvtier drain "+node+" --status", "kvtier undrain "+node)
+			return stillRunningError(
+				ctx,
+				err,
+				fmt.Sprintf("the drain of %s continues", node),
+				"kvtier drain "+node+" --status",
+				"kvtier undrain "+node,
+			)
 		}
 		return err
 	}
+
 	found.Plan = last
 	if out.IsJSON() {
 		if err := out.JSON(found); err != nil {
@@ -165,12 +207,20 @@ func reportPlanResult(out *cli.Output, p *admin.PlanStatus) error {
 	if p == nil {
 		return fmt.Errorf("the plan %w, or its result is unknown", errIncomplete)
 	}
+
 	name := planName(p)
 	if p.State != "done" {
 		return fmt.Errorf("%s %w: %s", name, errIncomplete, cmp.Or(p.Why, p.State))
 	}
 	if !out.IsJSON() {
-		fmt.Fprintf(out.W, "%s: done in %s: %s moved, %s copied\n", name, formatSeconds(p.TookS), units.Count(int(p.Moved), "session"), units.FormatBytes(int64(p.CopiedBytes)))
+		fmt.Fprintf(
+			out.W,
+			"%s: done in %s: %s moved, %s copied\n",
+			name,
+			formatSeconds(p.TookS),
+			units.Count(int(p.Moved), "session"),
+			units.FormatBytes(int64(p.CopiedBytes)),
+		)
 		if p.Why != "" {
 			fmt.Fprintln(out.W, p.Why)
 		}
@@ -193,9 +243,13 @@ func printProposal(out *cli.Output, p *admin.Proposal, nodes nodeList) {
 	for _, s := range p.Steps {
 		kinds[s.Kind]++
 	}
+
 	// An entry with neither a session nor a size stands for a node that did not report its
 	// contents.
-	unreported := slices.ContainsFunc(p.Unplaced, func(u admin.PlanUnplaced) bool { return u.Session == "" && u.Bytes == 0 })
+	unreported := slices.ContainsFunc(
+		p.Unplaced,
+		func(u admin.PlanUnplaced) bool { return u.Session == "" && u.Bytes == 0 },
+	)
 	switch {
 	case len(p.Steps) == 0 && unreported:
 		fmt.Fprintln(out.W, "plan: no known data to move")
@@ -209,26 +263,41 @@ func printProposal(out *cli.Output, p *admin.Proposal, nodes nodeList) {
 		if n := kinds["drop"]; n > 0 {
 			fmt.Fprintf(out.W, ", %s of sessionless blocks", units.Count(n, "drop"))
 		}
+
 		fmt.Fprintf(out.W, ", %s", units.FormatBytes(int64(p.Bytes)))
 		if p.ExpectedS > 0 {
 			fmt.Fprintf(out.W, ", %s", formatEstimate(p.ExpectedS))
 		}
 		fmt.Fprintln(out.W)
 	}
+
 	var rows [][]string
 	for _, s := range p.Steps[:min(len(p.Steps), maxShownSteps)] {
 		what := s.Session
 		if what == "" {
 			what = "-"
 		}
-		rows = append(rows, []string{s.Kind, what, nodes.displayName(s.From), nodes.displayName(s.To), units.FormatBytes(int64(s.Bytes)), s.Why})
+
+		rows = append(
+			rows,
+			[]string{
+				s.Kind,
+				what,
+				nodes.displayName(s.From),
+				nodes.displayName(s.To),
+				units.FormatBytes(int64(s.Bytes)),
+				s.Why,
+			},
+		)
 	}
+
 	if len(rows) > 0 {
 		_ = out.Table([]string{"step", "session", "from", "to", "bytes", "reason"}, rows) // later writes would fail too
 	}
 	if n := len(p.Steps) - maxShownSteps; n > 0 {
 		fmt.Fprintf(out.W, "and %d more steps\n", n)
 	}
+
 	for _, u := range p.Unplaced[:min(len(p.Unplaced), maxShownSteps)] {
 		what := "sessionless blocks"
 		switch {
@@ -240,6 +309,7 @@ func printProposal(out *cli.Output, p *admin.Proposal, nodes nodeList) {
 		}
 		fmt.Fprintf(out.W, "not placed: %s (%s): %s\n", what, units.FormatBytes(int64(u.Bytes)), u.Why)
 	}
+
 	if p.More {
 		fmt.Fprintln(out.W, "the plan was truncated by a limit; another round is needed")
 	}
@@ -247,13 +317,20 @@ func printProposal(out *cli.Output, p *admin.Proposal, nodes nodeList) {
 
 // planLine formats a plan's progress as one line.
 func planLine(p *admin.PlanStatus) string {
-	line := fmt.Sprintf("%s: %s moved, %s copied", p.State, units.Count(int(p.Moved), "session"), units.FormatBytes(int64(p.CopiedBytes)))
+	line := fmt.Sprintf(
+		"%s: %s moved, %s copied",
+		p.State,
+		units.Count(int(p.Moved), "session"),
+		units.FormatBytes(int64(p.CopiedBytes)),
+	)
 	if p.Rate > 0 {
 		line += fmt.Sprintf(", %s/s", units.FormatBytes(int64(p.Rate)))
 	}
+
 	if p.LeftS > 0 {
 		line += ", about " + formatSeconds(p.LeftS) + " left"
 	}
+
 	switch {
 	case p.Doing != "":
 		line += "; " + p.Doing
@@ -293,7 +370,10 @@ blocks again and accepts new sessions. Data that was already moved is not moved 
 
 // undrainMessage describes a node's state after undrain.
 func undrainMessage(name string, nodes nodeList) string {
-	i := slices.IndexFunc(nodes, func(n admin.NodeStatus) bool { return n.Name == name || strings.HasPrefix(n.Node, name) })
+	i := slices.IndexFunc(
+		nodes,
+		func(n admin.NodeStatus) bool { return n.Name == name || strings.HasPrefix(n.Node, name) },
+	)
 	if i >= 0 && (!nodes[i].Seen || nodes[i].State == "down") {
 		return fmt.Sprintf("node %s is undrained but not responding; it will rejoin when it restarts", name)
 	}

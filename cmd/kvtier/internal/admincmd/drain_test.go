@@ -15,10 +15,16 @@ import (
 )
 
 func TestDrainJSON(t *testing.T) {
-	b, err := json.Marshal(drainOutput{Proposal: &admin.Proposal{Steps: []admin.PlanStep{{}}, Unplaced: []admin.PlanUnplaced{{}}}, Plan: &admin.PlanStatus{}})
+	b, err := json.Marshal(
+		drainOutput{
+			Proposal: &admin.Proposal{Steps: []admin.PlanStep{{}}, Unplaced: []admin.PlanUnplaced{{}}},
+			Plan:     &admin.PlanStatus{},
+		},
+	)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	const want = `{"proposal":{"steps":[{"kind":"","session":"","epoch":0,"from":"","to":"","bytes":0,"hot":false,"why":"","state":"","reason":"","done_bytes":0,"hbm_bytes":0,"ram_bytes":0,"nvme_bytes":0}],` +
 		`"unplaced":[{"session":"","node":"","bytes":0,"why":""}],"more":false,"bytes":0,"expected_s":0},` +
 		`"plan":{"plan":"","kind":"","node":"","state":"","why":"","who":"","round":0,"started":"0001-01-01T00:00:00Z","took_s":0,"sessions":0,"moved_sessions":0,"bytes":0,"copied_bytes":0,` +
@@ -35,8 +41,13 @@ func TestPausedPlanIsLogged(t *testing.T) {
 	for _, state := range []string{"running", "paused", "paused", "running", "running", "done"} {
 		l.showPlan(&admin.PlanStatus{State: state, Doing: "doing " + state})
 	}
+
 	l.close()
-	if got := strings.Split(strings.TrimSpace(b.String()), "\n"); len(got) != 2 || !strings.Contains(got[0], "doing paused") || !strings.Contains(got[1], "doing running") {
+	if got := strings.Split(
+		strings.TrimSpace(b.String()),
+		"\n",
+	); len(got) != 2 || !strings.Contains(got[0], "doing paused") ||
+		!strings.Contains(got[1], "doing running") {
 		t.Errorf("%q", got)
 	}
 }
@@ -45,19 +56,44 @@ func TestPausedPlanIsLogged(t *testing.T) {
 func TestReportPlanResult(t *testing.T) {
 	var b bytes.Buffer
 	out := &cli.Output{W: &b}
-	if err := reportPlanResult(out, &admin.PlanStatus{Kind: "drain", Node: "n", State: "done", Moved: 2, CopiedBytes: 1 << 20}); err != nil || !strings.Contains(b.String(), "drain of n: done in 0s: 2 sessions moved, 1 MiB copied") {
+	if err := reportPlanResult(
+		out,
+		&admin.PlanStatus{Kind: "drain", Node: "n", State: "done", Moved: 2, CopiedBytes: 1 << 20},
+	); err != nil ||
+		!strings.Contains(b.String(), "drain of n: done in 0s: 2 sessions moved, 1 MiB copied") {
 		t.Errorf("%q, %v", b.String(), err)
 	}
+
 	for _, p := range []*admin.PlanStatus{nil, {Kind: "drain", State: "failed", Why: "the deadline has passed"}, {State: "cancelled"}} {
-		if err := reportPlanResult(out, p); !errors.Is(err, errIncomplete) || p != nil && !strings.Contains(err.Error(), p.Why) {
+		if err := reportPlanResult(
+			out,
+			p,
+		); !errors.Is(err, errIncomplete) ||
+			(p != nil && !strings.Contains(err.Error(), p.Why)) {
 			t.Errorf("%+v: %v", p, err)
 		}
 	}
 }
 
 func TestProposalRoundTripsThroughFile(t *testing.T) {
-	a, b := strings.Repeat("01", 16), strings.Repeat("02", 16)
-	p := &admin.Proposal{Steps: []admin.PlanStep{{Kind: "move", Session: "t/s", Epoch: 3, From: a, To: b, Bytes: 30, RAMBytes: 10, NVMeBytes: 20, Why: "why"}}}
+	a := strings.Repeat("01", 16)
+	b := strings.Repeat("02", 16)
+	p := &admin.Proposal{
+		Steps: []admin.PlanStep{
+			{
+				Kind:      "move",
+				Session:   "t/s",
+				Epoch:     3,
+				From:      a,
+				To:        b,
+				Bytes:     30,
+				RAMBytes:  10,
+				NVMeBytes: 20,
+				Why:       "why",
+			},
+		},
+	}
+
 	file := filepath.Join(t.TempDir(), "plan.yaml")
 	if err := writePlan(file, p, nil); err != nil {
 		t.Fatal(err)
@@ -65,10 +101,12 @@ func TestProposalRoundTripsThroughFile(t *testing.T) {
 	if err := writePlan(file, p, nil); err == nil {
 		t.Error("an existing file was overwritten")
 	}
+
 	text, err := os.ReadFile(file)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	got, err := parseSteps(file, text, nil)
 	want := []admin.PlanStep{{Kind: "move", Session: "t/s", Epoch: 3, From: a, To: b, Bytes: 30, Why: "why"}}
 	if err != nil || !slices.Equal(got, want) {
@@ -77,9 +115,19 @@ func TestProposalRoundTripsThroughFile(t *testing.T) {
 }
 
 func TestUndrainMessage(t *testing.T) {
-	nodes := nodeList{{Name: "a", State: "up", Seen: true}, {Name: "b", State: "up"}, {Name: "c", State: "down"}, {Node: "0badcafe01", State: "down"}}
+	nodes := nodeList{
+		{Name: "a", State: "up", Seen: true},
+		{Name: "b", State: "up"},
+		{Name: "c", State: "down"},
+		{Node: "0badcafe01", State: "down"},
+	}
+
 	for name, again := range map[string]bool{"a": true, "b": false, "c": false, "0badcafe": false, "new": true} {
-		if got := undrainMessage(name, nodes); strings.Contains(got, "back in service") != again || strings.Contains(got, "when it restarts") == again {
+		if got := undrainMessage(
+			name,
+			nodes,
+		); strings.Contains(got, "back in service") != again ||
+			strings.Contains(got, "when it restarts") == again {
 			t.Errorf("%s: %s", name, got)
 		}
 	}
@@ -88,12 +136,24 @@ func TestUndrainMessage(t *testing.T) {
 // A killed node is not shown as up while the directory still lists it so.
 func TestUnresponsiveNode(t *testing.T) {
 	var b bytes.Buffer
-	nodes := []admin.NodeStatus{{Name: "a", State: "up", Seen: true, SinceS: 60}, {Name: "b", State: "up", SinceS: 60}, {Name: "c", State: "left", SinceS: 60}}
+	nodes := []admin.NodeStatus{
+		{Name: "a", State: "up", Seen: true, SinceS: 60},
+		{Name: "b", State: "up", SinceS: 60},
+		{Name: "c", State: "left", SinceS: 60},
+	}
+
 	if err := printNodes(&cli.Output{W: &b}, nodes); err != nil {
 		t.Fatal(err)
 	}
+
 	for i, want := range []string{"a up 1m0s unhealthy", "b unresponsive - no", "c left 1m0s no"} {
-		if line := strings.Join(strings.Fields(strings.Split(b.String(), "\n")[i+1]), " "); !strings.HasPrefix(line, want) {
+		if line := strings.Join(
+			strings.Fields(strings.Split(b.String(), "\n")[i+1]),
+			" ",
+		); !strings.HasPrefix(
+			line,
+			want,
+		) {
 			t.Errorf("%q, want %q", line, want)
 		}
 	}

@@ -11,10 +11,11 @@ import (
 	"strconv"
 	"strings"
 
+	"github.com/spf13/cobra"
+
 	"github.com/kvtier/kvtier/client/admin"
 	"github.com/kvtier/kvtier/cmd/kvtier/internal/cli"
 	"github.com/kvtier/kvtier/paging"
-	"github.com/spf13/cobra"
 )
 
 func newExplain(out *cli.Output) *cobra.Command {
@@ -33,7 +34,13 @@ requires --namespace, which determines the hash algorithm.`,
 		Example: "  kvtier explain 1f0c4be2\n  kvtier explain --namespace 9b1d07aa prompt.json",
 		Args:    cli.OneArg("a block hash or a token file"),
 	}
-	cmd.Flags().StringVar(&namespace, "namespace", "", "namespace `id` or a unique prefix of it (default: the one that contains the block)")
+
+	cmd.Flags().StringVar(
+		&namespace,
+		"namespace",
+		"",
+		"namespace `id` or a unique prefix of it (default: the one that contains the block)",
+	)
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		var req admin.ExplainRequest
 		tokens, isFile, err := readTokens(args[0])
@@ -43,10 +50,12 @@ requires --namespace, which determines the hash algorithm.`,
 		if isFile && namespace == "" {
 			return cli.Usagef("%s is a token file, which requires --namespace", args[0])
 		}
+
 		req.Tokens = tokens
 		if !isFile && strings.Trim(args[0], "0123456789abcdefABCDEF/") != "" {
 			return cli.Usagef("%s is neither a file nor a hexadecimal block hash", args[0])
 		}
+
 		return target.Run(cmd.Context(), func(ctx context.Context, a *admin.Client) error {
 			if req.Namespace, err = findNamespace(ctx, a, namespace); err != nil {
 				return err
@@ -56,6 +65,7 @@ requires --namespace, which determines the hash algorithm.`,
 					return err
 				}
 			}
+
 			x, err := a.Explain(ctx, req)
 			if err != nil {
 				return err
@@ -76,6 +86,7 @@ func resolveBlock(ctx context.Context, a *admin.Client, name string, req *admin.
 		req.Hashes = []paging.BlockHash{paging.BlockHash(full)}
 		return nil
 	}
+
 	var block admin.BlockInfo
 	err := paging.ErrNotFound
 	if given := req.Namespace != (paging.NamespaceID{}); given && !strings.Contains(name, "/") {
@@ -84,17 +95,27 @@ func resolveBlock(ctx context.Context, a *admin.Client, name string, req *admin.
 	if errors.Is(err, paging.ErrNotFound) { // the full hash may be known from another namespace
 		block, _, err = a.Block(ctx, name, false)
 	}
+
 	if errors.Is(err, paging.ErrNotFound) {
-		return fmt.Errorf("%s is neither a file nor the prefix of a block on this node; give all 64 digits: %w", name, err)
+		return fmt.Errorf(
+			"%s is neither a file nor the prefix of a block on this node; give all 64 digits: %w",
+			name,
+			err,
+		)
 	} else if err != nil {
 		return err
 	}
+
 	full, err := hex.DecodeString(block.Name)
 	if err != nil || len(full) != len(paging.BlockHash{}) {
 		return fmt.Errorf("the node returned a malformed block hash %q: %w", block.Name, paging.ErrInvalid)
 	}
+
 	req.Hashes = []paging.BlockHash{paging.BlockHash(full)}
-	if id, err := hex.DecodeString(block.Namespace); err == nil && len(id) == len(req.Namespace) && req.Namespace == (paging.NamespaceID{}) {
+	if id, err := hex.DecodeString(
+		block.Namespace,
+	); err == nil && len(id) == len(req.Namespace) &&
+		req.Namespace == (paging.NamespaceID{}) {
 		req.Namespace = paging.NamespaceID(id)
 	}
 	return nil
@@ -108,14 +129,20 @@ func readTokens(path string) ([]uint32, bool, error) {
 	} else if err != nil {
 		return nil, true, err
 	}
+
 	var tokens []uint32
 	if json.Unmarshal(b, &tokens) == nil {
 		return tokens, true, nil
 	}
+
 	for _, word := range strings.FieldsFunc(string(b), func(r rune) bool { return strings.ContainsRune(", \t\r\n", r) }) {
 		t, err := strconv.ParseUint(word, 10, 32)
 		if err != nil {
-			return nil, true, cli.Usagef("%s: %q is not a token ID; want a JSON array, or numbers separated by commas or whitespace", path, word)
+			return nil, true, cli.Usagef(
+				"%s: %q is not a token ID; want a JSON array, or numbers separated by commas or whitespace",
+				path,
+				word,
+			)
 		}
 		tokens = append(tokens, uint32(t))
 	}
@@ -123,10 +150,21 @@ func readTokens(path string) ([]uint32, bool, error) {
 }
 
 func printExplanation(out *cli.Output, x *admin.Explanation) error {
-	fmt.Fprintf(out.W, "namespace %s, tenant %s, model %s: %d of %d blocks could be served\n\n", x.Namespace[:min(16, len(x.Namespace))], x.Tenant, x.Model, x.Usable, len(x.Blocks))
+	fmt.Fprintf(
+		out.W,
+		"namespace %s, tenant %s, model %s: %d of %d blocks could be served\n\n",
+		x.Namespace[:min(16, len(x.Namespace))],
+		x.Tenant,
+		x.Model,
+		x.Usable,
+		len(x.Blocks),
+	)
 	var rows [][]string
 	for i, b := range x.Blocks {
-		rows = append(rows, []string{fmt.Sprint(i), b.Name[:min(16, len(b.Name))], strings.ReplaceAll(b.Verdict, "_", " "), b.Text})
+		rows = append(
+			rows,
+			[]string{fmt.Sprint(i), b.Name[:min(16, len(b.Name))], strings.ReplaceAll(b.Verdict, "_", " "), b.Text},
+		)
 	}
 	return out.Table([]string{"#", "block", "verdict", "reason"}, rows)
 }

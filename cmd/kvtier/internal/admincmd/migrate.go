@@ -8,11 +8,12 @@ import (
 	"strings"
 	"time"
 
+	"github.com/spf13/cobra"
+
 	"github.com/kvtier/kvtier/client"
 	"github.com/kvtier/kvtier/client/admin"
 	"github.com/kvtier/kvtier/cmd/kvtier/internal/cli"
 	"github.com/kvtier/kvtier/paging/units"
-	"github.com/spf13/cobra"
 )
 
 // migrateOutput is the JSON output of migrate.
@@ -42,13 +43,15 @@ The migration continues if this command is interrupted. Use --cancel to abort it
   kvtier migrate chat-42 --cancel`,
 		Args: cli.OneArg("a session"),
 		RunE: func(cmd *cobra.Command, args []string) (err error) {
-			r.Session, r.MaxBytesPerSecond = args[0], int64(limit)
+			r.Session = args[0]
+			r.MaxBytesPerSecond = int64(limit)
 			if r.Tier, err = parseTargetTier(tierName); err != nil {
 				return err
 			}
 			if (r.To == "") != cancel {
 				return cli.Usagef("specify exactly one of --to NODE and --cancel")
 			}
+
 			return target.Run(cmd.Context(), func(ctx context.Context, a *admin.Client) error {
 				if cancel {
 					return cancelMigration(ctx, out, a, r.Tenant, r.Session)
@@ -57,6 +60,7 @@ The migration continues if this command is interrupted. Use --cancel to abort it
 			})
 		},
 	}
+
 	target.Bind(cmd)
 	flags := cmd.Flags()
 	flags.StringVar(&r.To, "to", "", "target `node`, by name or ID prefix")
@@ -90,11 +94,18 @@ func cancelMigration(ctx context.Context, out *cli.Output, a *admin.Client, tena
 	if out.IsJSON() {
 		return out.JSON(map[string]string{"cancelled": session})
 	}
+
 	if before.State == "active" && before.Move == nil {
 		_, err = fmt.Fprintf(out.W, "session %s is not migrating; node %s owns it\n", session, before.OwnerName)
 		return err
 	}
-	_, err = fmt.Fprintf(out.W, "cancelling the migration of session %s; check its owner with kvtier sessions show %s\n", session, session)
+
+	_, err = fmt.Fprintf(
+		out.W,
+		"cancelling the migration of session %s; check its owner with kvtier sessions show %s\n",
+		session,
+		session,
+	)
 	return err
 }
 
@@ -114,6 +125,7 @@ func migrate(ctx context.Context, out *cli.Output, stderr io.Writer, a *admin.Cl
 		}
 		line.show(migrationLine(m))
 	})
+
 	line.close()
 	if err != nil {
 		if plan != nil && !r.DryRun {
@@ -121,15 +133,23 @@ func migrate(ctx context.Context, out *cli.Output, stderr io.Writer, a *admin.Cl
 			if r.Tenant != "" {
 				sessionArgs += " --tenant " + r.Tenant
 			}
-			return stillRunningError(ctx, err, fmt.Sprintf("the migration of session %s to %s continues", r.Session, plan.TargetName), "kvtier sessions show "+sessionArgs, "kvtier migrate "+sessionArgs+" --cancel")
+			return stillRunningError(
+				ctx,
+				err,
+				fmt.Sprintf("the migration of session %s to %s continues", r.Session, plan.TargetName),
+				"kvtier sessions show "+sessionArgs,
+				"kvtier migrate "+sessionArgs+" --cancel",
+			)
 		}
 		return err
 	}
+
 	if out.IsJSON() {
 		if err := out.JSON(migrateOutput{Plan: plan, Move: last, Moved: last != nil && last.Moved()}); err != nil {
 			return err
 		}
 	}
+
 	switch {
 	case r.DryRun:
 		return nil
@@ -140,10 +160,23 @@ func migrate(ctx context.Context, out *cli.Output, stderr io.Writer, a *admin.Cl
 		}
 		return fmt.Errorf("session %s: %w: %s", r.Session, errNotMigrated, reason)
 	case !out.IsJSON():
-		fmt.Fprintf(out.W, "migrated: %s sent in %s, appends paused for %.1f ms; node %s owns it at epoch %d\n",
-			units.FormatBytes(int64(last.SentBytes)), units.Count(int(last.Round), "round"), last.PauseMS, plan.TargetName, last.Epoch)
+		fmt.Fprintf(
+			out.W,
+			"migrated: %s sent in %s, appends paused for %.1f ms; node %s owns it at epoch %d\n",
+			units.FormatBytes(
+				int64(last.SentBytes),
+			),
+			units.Count(int(last.Round), "round"),
+			last.PauseMS,
+			plan.TargetName,
+			last.Epoch,
+		)
 		if last.LostBlocks > 0 {
-			fmt.Fprintf(out.W, "%d blocks were no longer cached; the engine will recompute them when needed\n", last.LostBlocks)
+			fmt.Fprintf(
+				out.W,
+				"%d blocks were no longer cached; the engine will recompute them when needed\n",
+				last.LostBlocks,
+			)
 		}
 	}
 	return nil
@@ -154,11 +187,23 @@ func printMigrationPlan(out *cli.Output, p *client.MigrationPlan, dryRun bool) {
 	if dryRun {
 		verb = "would copy"
 	}
-	fmt.Fprintf(out.W, "session %s (%d blocks, %d tokens) from %s to %s: %s %d blocks, %s", p.Session.Session, p.Session.Blocks, p.Session.Tokens,
-		p.Session.OwnerName, p.TargetName, verb, p.MissingBlocks, units.FormatBytes(int64(p.MissingBytes)))
+
+	fmt.Fprintf(
+		out.W,
+		"session %s (%d blocks, %d tokens) from %s to %s: %s %d blocks, %s",
+		p.Session.Session,
+		p.Session.Blocks,
+		p.Session.Tokens,
+		p.Session.OwnerName,
+		p.TargetName,
+		verb,
+		p.MissingBlocks,
+		units.FormatBytes(int64(p.MissingBytes)),
+	)
 	if p.CopyS > 0 {
 		fmt.Fprintf(out.W, ", %s", formatEstimate(p.CopyS))
 	}
+
 	fmt.Fprintln(out.W)
 	switch {
 	case p.RecomputeS > 0 && p.CopyS > 0 && p.RecomputeIsCheaper:
@@ -168,6 +213,7 @@ func printMigrationPlan(out *cli.Output, p *client.MigrationPlan, dryRun bool) {
 	case dryRun:
 		fmt.Fprintln(out.W, "recompute time is unknown: no engine has reported its prefill rate")
 	}
+
 	if p.LostBlocks > 0 {
 		fmt.Fprintf(out.W, "%d blocks are no longer cached on any node\n", p.LostBlocks)
 	}
@@ -178,6 +224,7 @@ func migrationLine(m *client.MigrationProgress) string {
 	if m.Round > 0 {
 		line += fmt.Sprintf(", round %d", m.Round)
 	}
+
 	line += fmt.Sprintf(": %s of %s", units.FormatBytes(int64(m.SentBytes)), units.FormatBytes(int64(m.MissingBytes)))
 	if m.BytesPerSecond > 0 {
 		line += fmt.Sprintf(", %s/s", units.FormatBytes(int64(m.BytesPerSecond)))

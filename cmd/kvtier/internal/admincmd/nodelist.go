@@ -43,18 +43,31 @@ func (r nodeList) find(text string) (placement.NodeID, error) {
 	if id, err := placement.ParseNodeID(text); err == nil {
 		return id, nil
 	}
+
 	var found, names []string
 	for _, n := range r {
 		names = append(names, n.Name)
-		if n.Name == text || len(text) >= minIDDigits && strings.HasPrefix(n.Node, strings.ToLower(text)) {
+		if n.Name == text || (len(text) >= minIDDigits && strings.HasPrefix(n.Node, strings.ToLower(text))) {
 			found = append(found, n.Node)
 		}
 	}
+
 	switch len(found) {
 	case 0:
-		return placement.NodeID{}, fmt.Errorf("node %q is not in the cluster, which has %s: %w", text, strings.Join(names, ", "), paging.ErrInvalid)
+		return placement.NodeID{}, fmt.Errorf(
+			"node %q is not in the cluster, which has %s: %w",
+			text,
+			strings.Join(names, ", "),
+			paging.ErrInvalid,
+		)
 	case 1:
 		return placement.ParseNodeID(found[0])
 	}
-	return placement.NodeID{}, fmt.Errorf("%d nodes match %q; use a longer ID (see kvtier nodes -o json): %w", len(found), text, paging.ErrInvalid)
+
+	return placement.NodeID{}, fmt.Errorf(
+		"%d nodes match %q; use a longer ID (see kvtier nodes -o json): %w",
+		len(found),
+		text,
+		paging.ErrInvalid,
+	)
 }

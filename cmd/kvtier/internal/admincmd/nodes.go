@@ -5,10 +5,11 @@ import (
 	"fmt"
 	"strings"
 
+	"github.com/spf13/cobra"
+
 	"github.com/kvtier/kvtier/client/admin"
 	"github.com/kvtier/kvtier/cmd/kvtier/internal/cli"
 	"github.com/kvtier/kvtier/paging/units"
-	"github.com/spf13/cobra"
 )
 
 func newNodes(out *cli.Output) *cobra.Command {
@@ -41,22 +42,46 @@ func printNodes(out *cli.Output, nodes []admin.NodeStatus) error {
 	var rows [][]string
 	for i := range nodes {
 		n := &nodes[i]
-		state, since, mark := displayState(n), formatSeconds(n.SinceS), ""
+		state := displayState(n)
+		since := formatSeconds(n.SinceS)
+		mark := ""
 		if state != n.State {
 			since = "-"
 		}
 		if n.Leader {
 			mark = "leader"
 		}
+
 		if n.Self {
 			mark = strings.TrimSpace(mark + " self")
 		}
-		rows = append(rows, []string{n.Name, n.Node[:min(8, len(n.Node))], state, since, reachability(n), tierUsage(n, "hbm"), tierUsage(n, "ram"), tierUsage(n, "nvme"),
-			fmt.Sprint(n.Claims), formatRTT(n), n.PeerAddress, mark})
+
+		rows = append(
+			rows,
+			[]string{
+				n.Name,
+				n.Node[:min(8, len(n.Node))],
+				state,
+				since,
+				reachability(n),
+				tierUsage(n, "hbm"),
+				tierUsage(n, "ram"),
+				tierUsage(n, "nvme"),
+				fmt.Sprint(n.Claims),
+				formatRTT(n),
+				n.PeerAddress,
+				mark,
+			},
+		)
 	}
-	if err := out.Table(strings.Fields("name id state since reachable hbm ram nvme claims rtt peer-address note"), rows); err != nil {
+
+	if err := out.Table(
+		strings.Fields("name id state since reachable hbm ram nvme claims rtt peer-address note"),
+		rows,
+	); err != nil {
 		return err
 	}
+
 	for _, p := range collectProblems(nodes) {
 		if _, err := fmt.Fprintf(out.W, "\n%s\n", p); err != nil {
 			return err
@@ -67,7 +92,8 @@ func printNodes(out *cli.Output, nodes []admin.NodeStatus) error {
 
 // collectProblems returns the problems of all nodes, without duplicates.
 func collectProblems(nodes []admin.NodeStatus) []string {
-	out, seen := []string{}, map[string]bool{}
+	out := []string{}
+	seen := map[string]bool{}
 	for i := range nodes {
 		for _, p := range nodes[i].Problems {
 			if !seen[p] {
@@ -121,19 +147,42 @@ func clusterRows(c *admin.ClusterStatus) [][]string {
 	if c == nil {
 		return [][]string{{"cluster", "none (standalone)"}}
 	}
+
 	leader := "no leader is known"
 	if c.Leader != "" {
 		leader = "leader " + c.Leader[:min(8, len(c.Leader))]
 	}
+
 	role := c.Role
 	if c.Voter {
 		role += ", voter"
 	}
+
 	return [][]string{
 		{"cluster", c.Cluster},
 		{"name", fmt.Sprintf("%s, peer address %s", c.Name, c.PeerAddress)},
-		{"directory", fmt.Sprintf("%s; this node: %s; %d voters, %d replicas; %d entries applied, %d behind", leader, role, c.Voters, c.Replicas, c.Applied, c.Behind)},
+		{
+			"directory",
+			fmt.Sprintf(
+				"%s; this node: %s; %d voters, %d replicas; %d entries applied, %d behind",
+				leader,
+				role,
+				c.Voters,
+				c.Replicas,
+				c.Applied,
+				c.Behind,
+			),
+		},
 		{"nodes", fmt.Sprintf("%d total, %d live, %d unhealthy", c.Nodes, c.NodesSeen, c.UnhealthyPeers)},
-		{"claims", fmt.Sprintf("%d of %d; this node has %d pending changes and %d unpublished blocks", c.Claims, c.MaxClaims, c.PendingClaims, c.UnclaimedBlocks)},
+		{
+			"claims",
+			fmt.Sprintf(
+				"%d of %d; this node has %d pending changes and %d unpublished blocks",
+				c.Claims,
+				c.MaxClaims,
+				c.PendingClaims,
+				c.UnclaimedBlocks,
+			),
+		},
 	}
 }

@@ -83,15 +83,29 @@ func encodePlan(p *placement.Plan, nodes nodeList) ([]byte, error) {
 	if p.Expected > 0 {
 		f.Expected = p.Expected.String()
 	}
+
 	for _, m := range p.Moves {
-		f.Moves = append(f.Moves, planMove{string(m.Session), nodes.label(m.From), nodes.label(m.To), uint64(m.Epoch), tiersOf(m.Tiers), m.Why})
+		f.Moves = append(
+			f.Moves,
+			planMove{
+				string(m.Session),
+				nodes.label(m.From),
+				nodes.label(m.To),
+				uint64(m.Epoch),
+				tiersOf(m.Tiers),
+				m.Why,
+			},
+		)
 	}
+
 	for _, c := range p.Copies {
 		f.Copies = append(f.Copies, planCopy{nodes.label(c.From), nodes.label(c.To), c.Hot, tiersOf(c.Tiers), c.Why})
 	}
+
 	for _, d := range p.Drops {
 		f.Drops = append(f.Drops, planDrop{nodes.label(d.Node), d.Bytes, d.Why})
 	}
+
 	for _, x := range p.Unplaced {
 		f.Unplaced = append(f.Unplaced, planUnplaced{string(x.Session), nodes.label(x.Node), x.Bytes, x.Why})
 	}
@@ -100,8 +114,10 @@ func encodePlan(p *placement.Plan, nodes nodeList) ([]byte, error) {
 }
 
 var (
-	versionLine = regexp.MustCompile(`(?m)^version:`)                                         // present in every plan file
-	goType      = regexp.MustCompile(`(unmarshal errors:\n *| (into|in type) admincmd\.\w+)`) // noise in YAML errors
+	versionLine = regexp.MustCompile(
+		`(?m)^version:`,
+	) // present in every plan file
+	goType = regexp.MustCompile(`(unmarshal errors:\n *| (into|in type) admincmd\.\w+)`) // noise in YAML errors
 )
 
 // decodePlan parses a possibly edited plan file and recomputes its totals. It reports all problems
@@ -109,19 +125,32 @@ var (
 func decodePlan(data []byte, nodes nodeList) (*placement.Plan, error) {
 	var f planFile
 	if len(data) > maxPlanBytes {
-		return nil, fmt.Errorf("plan file has %d bytes; the limit is %d: %w", len(data), maxPlanBytes, paging.ErrInvalid)
+		return nil, fmt.Errorf(
+			"plan file has %d bytes; the limit is %d: %w",
+			len(data),
+			maxPlanBytes,
+			paging.ErrInvalid,
+		)
 	}
+
 	if !versionLine.Match(data) {
 		return nil, fmt.Errorf("not a plan file; create one with kvtier rebalance plan -f FILE: %w", paging.ErrInvalid)
 	}
+
 	dec := yaml.NewDecoder(bytes.NewReader(data))
 	dec.KnownFields(true)
 	if err := dec.Decode(&f); err != nil {
-		return nil, fmt.Errorf("malformed plan file (create one with kvtier rebalance plan -f FILE): %s: %w", goType.ReplaceAllString(err.Error(), ""), paging.ErrInvalid)
+		return nil, fmt.Errorf(
+			"malformed plan file (create one with kvtier rebalance plan -f FILE): %s: %w",
+			goType.ReplaceAllString(err.Error(), ""),
+			paging.ErrInvalid,
+		)
 	}
+
 	if f.Version != planVersion {
 		return nil, fmt.Errorf("plan of version %d, want %d: %w", f.Version, planVersion, paging.ErrInvalid)
 	}
+
 	r := planReader{nodes: nodes}
 	p := &placement.Plan{More: f.More}
 	if f.Expected != "" {
@@ -129,10 +158,19 @@ func decodePlan(data []byte, nodes nodeList) (*placement.Plan, error) {
 		p.Expected, err = time.ParseDuration(f.Expected)
 		r.check(err == nil, "expected: %q is not a duration", f.Expected)
 	}
+
 	seen := map[string]bool{}
 	for i, m := range f.Moves {
 		field := fmt.Sprintf("moves[%d]", i)
-		x := placement.Move{Session: placement.SessionID(m.Session), From: r.node(field, m.From), To: r.node(field, m.To), Epoch: placement.Epoch(m.Epoch), Tiers: r.lands(field, m.Lands), Why: m.Why}
+		x := placement.Move{
+			Session: placement.SessionID(m.Session),
+			From:    r.node(field, m.From),
+			To:      r.node(field, m.To),
+			Epoch:   placement.Epoch(m.Epoch),
+			Tiers:   r.lands(field, m.Lands),
+			Why:     m.Why,
+		}
+
 		r.check(m.Session != "" && m.Epoch > 0, "%s needs a session and its epoch", field)
 		r.check(x.From != x.To, "%s is from a node to itself", field)
 		r.check(!seen[m.Session] || m.Session == "", "%s moves session %q a second time", field, m.Session)
@@ -141,23 +179,37 @@ func decodePlan(data []byte, nodes nodeList) (*placement.Plan, error) {
 		p.Bytes += x.Bytes
 		p.Moves = append(p.Moves, x)
 	}
+
 	for i, c := range f.Copies {
 		field := fmt.Sprintf("copies[%d]", i)
-		x := placement.BlockCopy{From: r.node(field, c.From), To: r.node(field, c.To), Hot: c.Hot, Tiers: r.lands(field, c.Lands), Why: c.Why}
+		x := placement.BlockCopy{
+			From:  r.node(field, c.From),
+			To:    r.node(field, c.To),
+			Hot:   c.Hot,
+			Tiers: r.lands(field, c.Lands),
+			Why:   c.Why,
+		}
+
 		r.check(x.From != x.To, "%s is from a node to itself", field)
 		x.Bytes = x.Tiers.Sum()
 		p.Bytes += x.Bytes
 		p.Copies = append(p.Copies, x)
 	}
+
 	for i, d := range f.Drops {
 		field := fmt.Sprintf("drops[%d]", i)
 		r.check(d.Bytes >= 0, "%s has negative size %d", field, d.Bytes)
 		p.Drops = append(p.Drops, placement.BlockDrop{Node: r.node(field, d.Node), Bytes: d.Bytes, Why: d.Why})
 	}
+
 	for _, u := range f.Unplaced {
 		node, _ := nodes.find(u.Node) // informational; the node may have left
-		p.Unplaced = append(p.Unplaced, placement.Unplaced{Session: placement.SessionID(u.Session), Node: node, Bytes: u.Bytes, Why: u.Why})
+		p.Unplaced = append(
+			p.Unplaced,
+			placement.Unplaced{Session: placement.SessionID(u.Session), Node: node, Bytes: u.Bytes, Why: u.Why},
+		)
 	}
+
 	if len(r.problems) > 0 {
 		return nil, errors.Join(r.problems...)
 	}

@@ -13,32 +13,52 @@ import (
 )
 
 func TestPlanFile(t *testing.T) {
-	a, b := placement.NodeID{1}, placement.NodeID{2}
+	a := placement.NodeID{1}
+	b := placement.NodeID{2}
 	plan := &placement.Plan{
 		Moves: []placement.Move{
-			{Session: "s: 1", From: a, To: b, Epoch: 3, Bytes: 30, Tiers: placement.TierBytes{0, 10, 20}, Why: "n1 is drained; n2 is at its share"},
+			{
+				Session: "s: 1",
+				From:    a,
+				To:      b,
+				Epoch:   3,
+				Bytes:   30,
+				Tiers:   placement.TierBytes{0, 10, 20},
+				Why:     "n1 is drained; n2 is at its share",
+			},
 			{Session: "true", From: a, To: b, Epoch: 1, Why: "x"},
 		},
-		Copies:   []placement.BlockCopy{{From: a, To: b, Hot: true, Bytes: 7, Tiers: placement.TierBytes{0, 7, 0}, Why: "y"}},
-		Drops:    []placement.BlockDrop{{Node: a, Bytes: 9, Why: "z"}},
-		Unplaced: []placement.Unplaced{{Session: "q", Node: a, Bytes: 5, Why: "no room"}, {Node: a, Bytes: 6, Why: "no room"}},
-		Bytes:    37, Expected: 1500 * time.Millisecond, More: true,
+		Copies: []placement.BlockCopy{
+			{From: a, To: b, Hot: true, Bytes: 7, Tiers: placement.TierBytes{0, 7, 0}, Why: "y"},
+		},
+		Drops: []placement.BlockDrop{{Node: a, Bytes: 9, Why: "z"}},
+		Unplaced: []placement.Unplaced{
+			{Session: "q", Node: a, Bytes: 5, Why: "no room"},
+			{Node: a, Bytes: 6, Why: "no room"},
+		},
+		Bytes:    37,
+		Expected: 1500 * time.Millisecond,
+		More:     true,
 	}
+
 	data, err := encodePlan(plan, nil)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	got, err := decodePlan(data, nil)
 	if err != nil || !cmp.Equal(got, plan) {
 		t.Fatalf("%v\n%s\n%s", err, cmp.Diff(plan, got), data)
 	}
 
 	text := string(data)
-	target, end := strings.Index(text, `    - session: "true"`), strings.Index(text, "copies:")
+	target := strings.Index(text, `    - session: "true"`)
+	end := strings.Index(text, "copies:")
 	got, err = decodePlan([]byte(text[:target]+text[end:]), nil)
 	if err != nil || len(got.Moves) != 1 || got.Bytes != 37 {
 		t.Errorf("a plan without a move: %+v, %v", got, err)
 	}
+
 	for _, edit := range [][2]string{
 		{"version: 1", "version: 2"},
 		{`to: "02`, `to: "01`},
@@ -64,29 +84,48 @@ func TestPlanFile(t *testing.T) {
 
 // Plan files use node names where unambiguous, and accept names and ID prefixes.
 func TestPlanFileNamesNodes(t *testing.T) {
-	a, b, c, d := placement.NodeID{0xa1}, placement.NodeID{0xb2}, placement.NodeID{0xc3, 1}, placement.NodeID{0xc3, 2}
-	nodes := nodeList{{Node: a.String(), Name: "gpu-7"}, {Node: b.String(), Name: "true"}, {Node: c.String(), Name: "twin"}, {Node: d.String(), Name: "twin"}}
-	plan := &placement.Plan{Moves: []placement.Move{{Session: "t/1", From: a, To: b, Epoch: 1}, {Session: "t/2", From: c, To: d, Epoch: 1}}}
+	a := placement.NodeID{0xa1}
+	b := placement.NodeID{0xb2}
+	c := placement.NodeID{0xc3, 1}
+	d := placement.NodeID{0xc3, 2}
+	nodes := nodeList{
+		{Node: a.String(), Name: "gpu-7"},
+		{Node: b.String(), Name: "true"},
+		{Node: c.String(), Name: "twin"},
+		{Node: d.String(), Name: "twin"},
+	}
+
+	plan := &placement.Plan{
+		Moves: []placement.Move{{Session: "t/1", From: a, To: b, Epoch: 1}, {Session: "t/2", From: c, To: d, Epoch: 1}},
+	}
+
 	data, err := encodePlan(plan, nodes)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	text := string(data)
 	for _, want := range []string{"from: gpu-7\n", `to: "true"`, "from: " + c.String(), "to: " + d.String()} {
 		if !strings.Contains(text, want) {
 			t.Errorf("%q is not in\n%s", want, text)
 		}
 	}
+
 	got, err := decodePlan(data, nodes)
 	if err != nil || !cmp.Equal(got, plan) {
 		t.Errorf("%v\n%s", err, cmp.Diff(plan, got))
 	}
+
 	gone := text + "unplaced:\n    - node: gpu-9\n      bytes: 1\n      why: did not tell in time\n"
 	if _, err := decodePlan([]byte(gone), nodes); err != nil {
 		t.Errorf("informational entry for a node that has left: %v", err)
 	}
+
 	for to, want := range map[string]placement.NodeID{"gpu-7": a, "A100": a, b.String(): b, "c302": d, "twin": {}, "gpu-8": {}, "a10": {}} {
-		got, err := decodePlan([]byte(strings.Replace(text, c.String()+"\n      to: "+d.String(), "\"true\"\n      to: \""+to+"\"", 1)), nodes)
+		got, err := decodePlan(
+			[]byte(strings.Replace(text, c.String()+"\n      to: "+d.String(), "\"true\"\n      to: \""+to+"\"", 1)),
+			nodes,
+		)
 		switch {
 		case want == placement.NodeID{} || want == b: // unknown, ambiguous, or the same as the source
 			if !errors.Is(err, paging.ErrInvalid) {
@@ -101,11 +140,16 @@ func TestPlanFileNamesNodes(t *testing.T) {
 // Errors explain how to create a plan file, or point to the bad line.
 func TestMalformedPlanFile(t *testing.T) {
 	for text, want := range map[string]string{
-		"": "not a plan file", "ram: 1GiB\n": "not a plan file", "\x00\x01": "not a plan file", "1, 2, 3": "not a plan file",
+		"":                                 "not a plan file",
+		"ram: 1GiB\n":                      "not a plan file",
+		"\x00\x01":                         "not a plan file",
+		"1, 2, 3":                          "not a plan file",
 		"version: 1\nmoves:\n- epoch: x\n": "line 3: cannot unmarshal !!str `x` into uint64",
 	} {
 		_, err := decodePlan([]byte(text), nil)
-		if !errors.Is(err, paging.ErrInvalid) || !strings.Contains(err.Error(), want) || !strings.Contains(err.Error(), "kvtier rebalance plan -f FILE") || strings.Contains(err.Error(), "admincmd.") {
+		if !errors.Is(err, paging.ErrInvalid) || !strings.Contains(err.Error(), want) ||
+			!strings.Contains(err.Error(), "kvtier rebalance plan -f FILE") ||
+			strings.Contains(err.Error(), "admincmd.") {
 			t.Errorf("%q: %v", text, err)
 		}
 	}

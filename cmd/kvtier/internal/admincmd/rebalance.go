@@ -9,12 +9,13 @@ import (
 	"os"
 	"time"
 
+	"github.com/spf13/cobra"
+
 	"github.com/kvtier/kvtier/client/admin"
 	"github.com/kvtier/kvtier/cmd/kvtier/internal/cli"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/paging/units"
 	"github.com/kvtier/kvtier/server/placement"
-	"github.com/spf13/cobra"
 )
 
 func newRebalance(out *cli.Output, stderr io.Writer) *cobra.Command {
@@ -30,7 +31,13 @@ it, and run it with "apply".`,
 		Args: cli.NoArgs,
 		RunE: cli.ShowHelp,
 	}
-	cmd.AddCommand(newRebalancePlan(out), newRebalanceApply(out, stderr), newRebalanceStatus(out), newRebalanceCancel(out))
+
+	cmd.AddCommand(
+		newRebalancePlan(out),
+		newRebalanceApply(out, stderr),
+		newRebalanceStatus(out),
+		newRebalanceCancel(out),
+	)
 	return cmd
 }
 
@@ -53,17 +60,21 @@ bytes, recently used sessions or hit traffic.`,
 			if r.Options, err = limits.options(); err != nil {
 				return err
 			}
-			if r.MaxBytes = int64(limit); r.MaxMoves < 0 || r.MaxBytes < 0 || r.Bytes < 0 || r.HotSessions < 0 || r.HitTraffic < 0 {
+
+			r.MaxBytes = int64(limit)
+			if r.MaxMoves < 0 || r.MaxBytes < 0 || r.Bytes < 0 || r.HotSessions < 0 || r.HitTraffic < 0 {
 				return cli.Usagef("weights and limits must not be negative")
 			}
 			if r.Slack <= 0 {
 				return cli.Usagef("--slack %v: must be positive, such as 0.05", r.Slack)
 			}
+
 			return target.Run(cmd.Context(), func(ctx context.Context, a *admin.Client) error {
 				p, err := a.PlanRebalance(ctx, r)
 				if err != nil {
 					return err
 				}
+
 				nodes, _ := a.Nodes(ctx) // on error, IDs are shown instead of names
 				if file != "" {
 					if err := writePlan(file, p, nodes); err != nil {
@@ -73,6 +84,7 @@ bytes, recently used sessions or hit traffic.`,
 				if out.IsJSON() {
 					return out.JSON(p)
 				}
+
 				printProposal(out, p, nodes)
 				if file != "" {
 					fmt.Fprintf(out.W, "written to %s; run it with: kvtier rebalance apply %s\n", file, file)
@@ -81,6 +93,7 @@ bytes, recently used sessions or hit traffic.`,
 			})
 		},
 	}
+
 	target.Bind(cmd)
 	limits.bind(cmd)
 	flags := cmd.Flags()
@@ -96,23 +109,43 @@ bytes, recently used sessions or hit traffic.`,
 
 // proposalToPlan converts a proposal for encodePlan.
 func proposalToPlan(p *admin.Proposal) (*placement.Plan, error) {
-	out := &placement.Plan{More: p.More, Bytes: int64(p.Bytes), Expected: time.Duration(p.ExpectedS * float64(time.Second))}
+	out := &placement.Plan{
+		More:     p.More,
+		Bytes:    int64(p.Bytes),
+		Expected: time.Duration(p.ExpectedS * float64(time.Second)),
+	}
+
 	var errs []error
 	node := func(text string) placement.NodeID {
 		id, err := placement.ParseNodeID(text)
 		errs = append(errs, err)
 		return id
 	}
+
 	for _, s := range p.Steps {
 		if s.Kind == "move" {
 			out.Moves = append(out.Moves, placement.Move{
-				Session: placement.SessionID(s.Session), From: node(s.From), To: node(s.To), Epoch: placement.Epoch(s.Epoch), Bytes: int64(s.Bytes),
-				Tiers: placement.TierBytes{int64(s.HBMBytes), int64(s.RAMBytes), int64(s.NVMeBytes)}, Why: s.Why,
+				Session: placement.SessionID(s.Session),
+				From:    node(s.From),
+				To:      node(s.To),
+				Epoch:   placement.Epoch(s.Epoch),
+				Bytes:   int64(s.Bytes),
+				Tiers:   placement.TierBytes{int64(s.HBMBytes), int64(s.RAMBytes), int64(s.NVMeBytes)},
+				Why:     s.Why,
 			})
 		}
 	}
+
 	for _, u := range p.Unplaced {
-		out.Unplaced = append(out.Unplaced, placement.Unplaced{Session: placement.SessionID(u.Session), Node: node(u.Node), Bytes: int64(u.Bytes), Why: u.Why})
+		out.Unplaced = append(
+			out.Unplaced,
+			placement.Unplaced{
+				Session: placement.SessionID(u.Session),
+				Node:    node(u.Node),
+				Bytes:   int64(u.Bytes),
+				Why:     u.Why,
+			},
+		)
 	}
 	return out, errors.Join(errs...)
 }
@@ -122,10 +155,12 @@ func writePlan(file string, p *admin.Proposal, nodes nodeList) error {
 	if err != nil {
 		return err
 	}
+
 	b, err := encodePlan(plan, nodes)
 	if err != nil {
 		return err
 	}
+
 	_, err = createFile(file, func(f *os.File) (int64, error) {
 		n, err := f.Write(b)
 		return int64(n), err
@@ -142,9 +177,21 @@ func parseSteps(file string, text []byte, nodes nodeList) ([]admin.PlanStep, err
 	if len(p.Copies)+len(p.Drops) > 0 {
 		return nil, cli.Usagef("%s: rebalance only migrates sessions; use kvtier drain to copy or drop blocks", file)
 	}
+
 	var steps []admin.PlanStep
 	for _, m := range p.Moves {
-		steps = append(steps, admin.PlanStep{Kind: "move", Session: string(m.Session), Epoch: uint64(m.Epoch), From: m.From.String(), To: m.To.String(), Bytes: uint64(m.Bytes), Why: m.Why})
+		steps = append(
+			steps,
+			admin.PlanStep{
+				Kind:    "move",
+				Session: string(m.Session),
+				Epoch:   uint64(m.Epoch),
+				From:    m.From.String(),
+				To:      m.To.String(),
+				Bytes:   uint64(m.Bytes),
+				Why:     m.Why,
+			},
+		)
 	}
 	return steps, nil
 }
@@ -165,19 +212,23 @@ skipped. The plan continues if this command is interrupted; see "rebalance statu
 			if err != nil {
 				return err
 			}
+
 			text, err := os.ReadFile(args[0])
 			if err != nil {
 				return cli.Usagef("%w", err)
 			}
+
 			return target.Run(cmd.Context(), func(ctx context.Context, a *admin.Client) error {
 				nodes, err := a.Nodes(ctx)
 				if err != nil {
 					return err
 				}
+
 				steps, err := parseSteps(args[0], text, nodes)
 				if err != nil {
 					return err
 				}
+
 				id, err := a.ApplyPlan(ctx, steps, o)
 				if err != nil {
 					return err
@@ -186,6 +237,7 @@ skipped. The plan continues if this command is interrupted; see "rebalance statu
 			})
 		},
 	}
+
 	target.Bind(cmd)
 	limits.bind(cmd)
 	return cmd
@@ -198,13 +250,22 @@ const planPollInterval = 500 * time.Millisecond
 func followPlan(ctx context.Context, out *cli.Output, stderr io.Writer, a *admin.Client, id string) error {
 	line := newStatusLine(stderr)
 	defer line.close()
+
 	tick := time.NewTicker(planPollInterval)
 	defer tick.Stop()
+
 	for {
 		p, err := a.Plan(ctx, id)
 		if err != nil {
-			return stillRunningError(ctx, err, "the rebalance continues", "kvtier rebalance status", "kvtier rebalance cancel")
+			return stillRunningError(
+				ctx,
+				err,
+				"the rebalance continues",
+				"kvtier rebalance status",
+				"kvtier rebalance cancel",
+			)
 		}
+
 		if p.Ended() {
 			line.close()
 			if out.IsJSON() {
@@ -214,27 +275,48 @@ func followPlan(ctx context.Context, out *cli.Output, stderr io.Writer, a *admin
 			}
 			return reportPlanResult(out, p)
 		}
+
 		line.showPlan(p)
 		select {
 		case <-tick.C:
 		case <-ctx.Done():
-			return stillRunningError(ctx, ctx.Err(), "the rebalance continues", "kvtier rebalance status", "kvtier rebalance cancel")
+			return stillRunningError(
+				ctx,
+				ctx.Err(),
+				"the rebalance continues",
+				"kvtier rebalance status",
+				"kvtier rebalance cancel",
+			)
 		}
 	}
 }
 
 func newRebalanceStatus(out *cli.Output) *cobra.Command {
-	return newPlanCommand(out, "status", "Show the current or last rebalance", func(ctx context.Context, a *admin.Client) (*admin.PlanStatus, error) { return a.Plan(ctx, "") })
+	return newPlanCommand(
+		out,
+		"status",
+		"Show the current or last rebalance",
+		func(ctx context.Context, a *admin.Client) (*admin.PlanStatus, error) { return a.Plan(ctx, "") },
+	)
 }
 
 func newRebalanceCancel(out *cli.Output) *cobra.Command {
-	return newPlanCommand(out, "cancel", "Cancel the rebalance and abort its running migrations", func(ctx context.Context, a *admin.Client) (*admin.PlanStatus, error) {
-		return a.CancelPlan(ctx, "")
-	})
+	return newPlanCommand(
+		out,
+		"cancel",
+		"Cancel the rebalance and abort its running migrations",
+		func(ctx context.Context, a *admin.Client) (*admin.PlanStatus, error) {
+			return a.CancelPlan(ctx, "")
+		},
+	)
 }
 
 // newPlanCommand returns a command that calls do and prints the resulting plan status.
-func newPlanCommand(out *cli.Output, verb, short string, do func(context.Context, *admin.Client) (*admin.PlanStatus, error)) *cobra.Command {
+func newPlanCommand(
+	out *cli.Output,
+	verb, short string,
+	do func(context.Context, *admin.Client) (*admin.PlanStatus, error),
+) *cobra.Command {
 	var target cli.Target
 	cmd := &cobra.Command{
 		Use:     verb,
@@ -264,13 +346,32 @@ func showPlan(ctx context.Context, out *cli.Output, a *admin.Client, p *admin.Pl
 	if out.IsJSON() {
 		return out.JSON(p)
 	}
+
 	all, _ := a.Nodes(ctx) // on error, IDs are shown instead of names
 	nodes := nodeList(all)
-	fmt.Fprintf(out.W, "%s, started by %s %s ago\n%s\n", planName(p), p.Who, formatSeconds(time.Since(p.Started).Seconds()), planLine(p))
+	fmt.Fprintf(
+		out.W,
+		"%s, started by %s %s ago\n%s\n",
+		planName(p),
+		p.Who,
+		formatSeconds(time.Since(p.Started).Seconds()),
+		planLine(p),
+	)
 	var rows [][]string
 	for _, s := range p.Steps[:min(len(p.Steps), maxShownSteps)] {
-		rows = append(rows, []string{cmp.Or(s.Session, "-"), nodes.displayName(s.From), nodes.displayName(s.To), units.FormatBytes(int64(s.Bytes)), s.State, s.Reason})
+		rows = append(
+			rows,
+			[]string{
+				cmp.Or(s.Session, "-"),
+				nodes.displayName(s.From),
+				nodes.displayName(s.To),
+				units.FormatBytes(int64(s.Bytes)),
+				s.State,
+				s.Reason,
+			},
+		)
 	}
+
 	if err := out.Table([]string{"session", "from", "to", "bytes", "state", "reason"}, rows); err != nil {
 		return err
 	}

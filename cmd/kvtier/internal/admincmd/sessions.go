@@ -10,12 +10,13 @@ import (
 	"strings"
 	"time"
 
+	"github.com/spf13/cobra"
+
 	"github.com/kvtier/kvtier/client"
 	"github.com/kvtier/kvtier/client/admin"
 	"github.com/kvtier/kvtier/cmd/kvtier/internal/cli"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/paging/units"
-	"github.com/spf13/cobra"
 )
 
 func newSessions(out *cli.Output) *cobra.Command {
@@ -45,6 +46,7 @@ priority, state (active, migrating or frozen) and idle time.`,
 			})
 		},
 	}
+
 	target.Bind(cmd)
 	flags := cmd.Flags()
 	flags.StringVar(&f.Tenant, "tenant", "", "filter by `tenant`")
@@ -61,6 +63,7 @@ func printSessions(out *cli.Output, sessions []client.SessionInfo, more bool) er
 		fmt.Fprintln(out.W, "no sessions")
 		return nil
 	}
+
 	var rows [][]string
 	for i := range sessions {
 		s := &sessions[i]
@@ -68,14 +71,38 @@ func printSessions(out *cli.Output, sessions []client.SessionInfo, more bool) er
 		if s.TargetName != "" {
 			state += " to " + s.TargetName
 		}
+
 		owner := s.OwnerName
 		if !s.OwnerUp {
 			owner += " (down)"
 		}
-		rows = append(rows, []string{s.Session, s.Tenant, owner, fmt.Sprint(s.Epoch), fmt.Sprint(s.Blocks), fmt.Sprint(s.Tokens),
-			bytesInTier(s, "hbm"), bytesInTier(s, "ram"), bytesInTier(s, "nvme"), fmt.Sprint(s.Priority), state, formatSeconds(s.IdleS)})
+
+		rows = append(
+			rows,
+			[]string{
+				s.Session,
+				s.Tenant,
+				owner,
+				fmt.Sprint(s.Epoch),
+				fmt.Sprint(s.Blocks),
+				fmt.Sprint(s.Tokens),
+				bytesInTier(
+					s,
+					"hbm",
+				),
+				bytesInTier(s, "ram"),
+				bytesInTier(s, "nvme"),
+				fmt.Sprint(s.Priority),
+				state,
+				formatSeconds(s.IdleS),
+			},
+		)
 	}
-	if err := out.Table(strings.Fields("session tenant node epoch blocks tokens hbm ram nvme priority state idle"), rows); err != nil {
+
+	if err := out.Table(
+		strings.Fields("session tenant node epoch blocks tokens hbm ram nvme priority state idle"),
+		rows,
+	); err != nil {
 		return err
 	}
 	if more {
@@ -131,6 +158,7 @@ func newSessionsShow(target *cli.Target, out *cli.Output) *cobra.Command {
 				if err != nil {
 					return err
 				}
+
 				detail := sessionOutput{SessionDetail: s}
 				if detail.History, err = sessionHistory(ctx, a, s.Tenant+"/"+s.Session); err != nil {
 					return err
@@ -168,10 +196,12 @@ func printSession(out *cli.Output, s *sessionOutput, nodes nodeList) error {
 	if s.TargetName != "" {
 		state += " to " + s.TargetName
 	}
+
 	owner := s.OwnerName
 	if !s.OwnerUp {
 		owner += " (down; opening the session on another node takes it over)"
 	}
+
 	rows := [][]string{
 		{"session", s.Session},
 		{"tenant", s.Tenant},
@@ -185,15 +215,21 @@ func printSession(out *cli.Output, s *sessionOutput, nodes nodeList) error {
 		{"used", formatSeconds(s.IdleS) + " ago"},
 		{"opened", s.Opened.Format(time.RFC3339)},
 	}
+
 	if s.Move != nil {
 		rows = append(rows, []string{"migration", migrationLine(s.Move)})
 	}
 	if s.Parent != "" {
 		rows = append(rows, []string{"parent", s.Parent})
 	}
+
 	for _, t := range s.AtOwner {
-		rows = append(rows, []string{"on owner", fmt.Sprintf("%s: %d blocks, %s", t.Tier, t.Blocks, units.FormatBytes(int64(t.Bytes)))})
+		rows = append(
+			rows,
+			[]string{"on owner", fmt.Sprintf("%s: %d blocks, %s", t.Tier, t.Blocks, units.FormatBytes(int64(t.Bytes)))},
+		)
 	}
+
 	if s.AbsentBlocks > 0 {
 		rows = append(rows, []string{"not on owner", fmt.Sprintf("%d blocks", s.AbsentBlocks)})
 	}
@@ -203,6 +239,7 @@ func printSession(out *cli.Output, s *sessionOutput, nodes nodeList) error {
 	if err := printHistory(out, s.History); err != nil || len(s.Runs) == 0 {
 		return err
 	}
+
 	fmt.Fprintln(out.W)
 	var places [][]string
 	for _, r := range s.Runs {
@@ -210,7 +247,10 @@ func printSession(out *cli.Output, s *sessionOutput, nodes nodeList) error {
 		if where == "" {
 			where = "not cached"
 		}
-		places = append(places, []string{fmt.Sprintf("%d to %d", r.First, r.First+r.Blocks-1), strconv.FormatUint(r.Blocks, 10), where})
+		places = append(
+			places,
+			[]string{fmt.Sprintf("%d to %d", r.First, r.First+r.Blocks-1), strconv.FormatUint(r.Blocks, 10), where},
+		)
 	}
 	return out.Table([]string{"blocks", "count", "where"}, places)
 }

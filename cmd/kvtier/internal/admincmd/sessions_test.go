@@ -15,17 +15,65 @@ import (
 func someSessions() []client.SessionInfo {
 	opened := time.Date(2026, 1, 2, 3, 4, 5, 0, time.UTC)
 	return []client.SessionInfo{
-		{Session: "chat-42", Tenant: "blue", Namespace: strings.Repeat("ab", 32), Model: "m", Owner: strings.Repeat("01", 16), OwnerName: "gpu-7", OwnerAddress: "10.0.0.7:7440", OwnerUp: true,
-			Epoch: 3, State: "migrating", Target: strings.Repeat("02", 16), TargetName: "gpu-8", BackupName: "gpu-9", Blocks: 62_500, Tokens: 1_000_000, Priority: 50, TTLS: 3600, IdleS: 1.5,
-			Opened: opened, Parent: "chat-41", Moves: 2, AtOwner: []client.TierAmount{{Tier: "hbm", Blocks: 500, Bytes: 1 << 30}, {Tier: "ram", Blocks: 60_000, Bytes: 120 << 30}}, AbsentBlocks: 2000,
-			Move: &client.MigrationProgress{State: "copying", Round: 2, MissingBytes: 120 << 30, SentBytes: 30 << 30, LeftBytes: 90 << 30, BytesPerSecond: 1 << 30, LeftS: 90, Owner: strings.Repeat("01", 16), Epoch: 3}},
-		{Session: "agent-1", Tenant: "red", Namespace: strings.Repeat("cd", 32), Owner: strings.Repeat("02", 16), OwnerName: "gpu-8", Epoch: 1, State: "active", Blocks: 3, Tokens: 48, Opened: opened, AtOwner: []client.TierAmount{}},
+		{
+			Session:      "chat-42",
+			Tenant:       "blue",
+			Namespace:    strings.Repeat("ab", 32),
+			Model:        "m",
+			Owner:        strings.Repeat("01", 16),
+			OwnerName:    "gpu-7",
+			OwnerAddress: "10.0.0.7:7440",
+			OwnerUp:      true,
+			Epoch:        3,
+			State:        "migrating",
+			Target:       strings.Repeat("02", 16),
+			TargetName:   "gpu-8",
+			BackupName:   "gpu-9",
+			Blocks:       62_500,
+			Tokens:       1_000_000,
+			Priority:     50,
+			TTLS:         3600,
+			IdleS:        1.5,
+			Opened:       opened,
+			Parent:       "chat-41",
+			Moves:        2,
+			AtOwner: []client.TierAmount{
+				{Tier: "hbm", Blocks: 500, Bytes: 1 << 30},
+				{Tier: "ram", Blocks: 60_000, Bytes: 120 << 30},
+			},
+			AbsentBlocks: 2000,
+			Move: &client.MigrationProgress{
+				State:          "copying",
+				Round:          2,
+				MissingBytes:   120 << 30,
+				SentBytes:      30 << 30,
+				LeftBytes:      90 << 30,
+				BytesPerSecond: 1 << 30,
+				LeftS:          90,
+				Owner:          strings.Repeat("01", 16),
+				Epoch:          3,
+			},
+		},
+		{
+			Session:   "agent-1",
+			Tenant:    "red",
+			Namespace: strings.Repeat("cd", 32),
+			Owner:     strings.Repeat("02", 16),
+			OwnerName: "gpu-8",
+			Epoch:     1,
+			State:     "active",
+			Blocks:    3,
+			Tokens:    48,
+			Opened:    opened,
+			AtOwner:   []client.TierAmount{},
+		},
 	}
 }
 
 func TestPrintedSessions(t *testing.T) {
 	var b bytes.Buffer
-	text, js := &cli.Output{W: &b}, &cli.Output{W: &b, Format: "json"}
+	text := &cli.Output{W: &b}
+	js := &cli.Output{W: &b, Format: "json"}
 	take := func(name string, err error) {
 		t.Helper()
 		if err != nil {
@@ -34,34 +82,114 @@ func TestPrintedSessions(t *testing.T) {
 		golden.Check(t, name, b.String())
 		b.Reset()
 	}
+
 	all := someSessions()
 	take("sessions.txt", printSessions(text, all, true))
 	take("sessions.json", js.JSON(map[string]any{"sessions": all, "more": false}))
-	detail := &sessionOutput{SessionDetail: &client.SessionDetail{SessionInfo: all[0], Runs: []client.SessionRun{
-		{First: 0, Blocks: 500, Places: []string{"gpu-7 HBM", "gpu-8"}}, {First: 500, Blocks: 60_000, Places: []string{"gpu-7 RAM"}}, {First: 60_500, Blocks: 2000, Places: []string{}}}},
-		History: []admin.AuditRecord{{Number: 7, Time: time.Unix(1_700_000_000, 0).UTC(), Who: "cluster", What: "session moved", Subject: "blue/chat-42", Outcome: "from gpu-6 to gpu-7, epoch 3"}}}
+	detail := &sessionOutput{
+		SessionDetail: &client.SessionDetail{
+			SessionInfo: all[0],
+			Runs: []client.SessionRun{
+				{
+					First:  0,
+					Blocks: 500,
+					Places: []string{"gpu-7 HBM", "gpu-8"},
+				},
+				{First: 500, Blocks: 60_000, Places: []string{"gpu-7 RAM"}},
+				{First: 60_500, Blocks: 2000, Places: []string{}},
+			},
+		},
+		History: []admin.AuditRecord{
+			{
+				Number:  7,
+				Time:    time.Unix(1_700_000_000, 0).UTC(),
+				Who:     "cluster",
+				What:    "session moved",
+				Subject: "blue/chat-42",
+				Outcome: "from gpu-6 to gpu-7, epoch 3",
+			},
+		},
+	}
+
 	take("session.txt", printSession(text, detail, nil))
 	take("session.json", js.JSON(detail))
 	lonely := &sessionOutput{SessionDetail: &client.SessionDetail{SessionInfo: all[1]}, History: []admin.AuditRecord{}}
 	take("session-lonely.txt", printSession(text, lonely, nil))
-	plan := &client.MigrationPlan{Session: all[0], TargetName: "gpu-8", MissingBlocks: 60_000, MissingBytes: 120 << 30, MissingTokens: 960_000, LostBlocks: 2000, CopyS: 96, RecomputeS: 40, RecomputeIsCheaper: true}
+	plan := &client.MigrationPlan{
+		Session:            all[0],
+		TargetName:         "gpu-8",
+		MissingBlocks:      60_000,
+		MissingBytes:       120 << 30,
+		MissingTokens:      960_000,
+		LostBlocks:         2000,
+		CopyS:              96,
+		RecomputeS:         40,
+		RecomputeIsCheaper: true,
+	}
+
 	printMigrationPlan(text, plan, true)
 	take("migrate-dry-run.txt", nil)
 	b.WriteString(migrationLine(all[0].Move) + "\n")
 	take("migrate-line.txt", nil)
-	done := &client.MigrationProgress{State: "done", Ended: true, Round: 3, MissingBytes: 120 << 30, SentBytes: 120 << 30, PauseMS: 12.5, Owner: all[0].Target, Epoch: 4}
+	done := &client.MigrationProgress{
+		State:        "done",
+		Ended:        true,
+		Round:        3,
+		MissingBytes: 120 << 30,
+		SentBytes:    120 << 30,
+		PauseMS:      12.5,
+		Owner:        all[0].Target,
+		Epoch:        4,
+	}
+
 	take("migrate.json", js.JSON(migrateOutput{Plan: plan, Move: done, Moved: done.Moved()}))
 	sample := topOutput{
-		Nodes:   []topNode{{NodeStatus: admin.NodeStatus{Node: strings.Repeat("01", 16), Name: "gpu-7", State: "up", Seen: true, Reachable: true, Tiers: []admin.TierStatus{}}}},
-		Traffic: topTraffic{FetchesPerS: 10, HitBlocksPerS: 640, HitRate: .5, RemoteBytesPS: 1 << 20, Leases: 3, Attachments: 1}, Moves: all[:1], Problems: []string{},
-		Plans: []admin.PlanStatus{{Kind: "drain", Node: "gpu-7", State: "running", Who: "uid 0", Moved: 3, Sessions: 5, CopiedBytes: 4 << 30, Bytes: 9 << 30, Rate: 1 << 30, LeftS: 5, Doing: "moving sessions, 2 left in this round", Steps: []admin.PlanStep{}}},
+		Nodes: []topNode{
+			{
+				NodeStatus: admin.NodeStatus{
+					Node:      strings.Repeat("01", 16),
+					Name:      "gpu-7",
+					State:     "up",
+					Seen:      true,
+					Reachable: true,
+					Tiers:     []admin.TierStatus{},
+				},
+			},
+		},
+		Traffic: topTraffic{
+			FetchesPerS:   10,
+			HitBlocksPerS: 640,
+			HitRate:       .5,
+			RemoteBytesPS: 1 << 20,
+			Leases:        3,
+			Attachments:   1,
+		},
+		Moves:    all[:1],
+		Problems: []string{},
+		Plans: []admin.PlanStatus{
+			{
+				Kind:        "drain",
+				Node:        "gpu-7",
+				State:       "running",
+				Who:         "uid 0",
+				Moved:       3,
+				Sessions:    5,
+				CopiedBytes: 4 << 30,
+				Bytes:       9 << 30,
+				Rate:        1 << 30,
+				LeftS:       5,
+				Doing:       "moving sessions, 2 left in this round",
+				Steps:       []admin.PlanStep{},
+			},
+		},
 	}
 	take("top.json", js.JSON(sample))
 	take("top-rest.txt", printOperations(&b, &sample))
 }
 
 func TestBackupStatus(t *testing.T) {
-	owner, other := admin.NodeStatus{Node: "01", State: "up"}, admin.NodeStatus{Node: "02", State: "up"}
+	owner := admin.NodeStatus{Node: "01", State: "up"}
+	other := admin.NodeStatus{Node: "02", State: "up"}
 	down := admin.NodeStatus{Node: "03", State: "down"}
 	for _, x := range []struct {
 		s     client.SessionInfo
@@ -75,7 +203,13 @@ func TestBackupStatus(t *testing.T) {
 		{client.SessionInfo{Blocks: 1}, nodeList{owner, other}, "will be chosen shortly"},
 	} {
 		x.s.Owner = owner.Node
-		if got := backupStatus(&sessionOutput{SessionDetail: &client.SessionDetail{SessionInfo: x.s}}, x.nodes); !strings.Contains(got, x.want) {
+		if got := backupStatus(
+			&sessionOutput{SessionDetail: &client.SessionDetail{SessionInfo: x.s}},
+			x.nodes,
+		); !strings.Contains(
+			got,
+			x.want,
+		) {
 			t.Errorf("%+v: %q, want %q", x.s, got, x.want)
 		}
 	}
@@ -86,8 +220,17 @@ func TestTopTraffic(t *testing.T) {
 	node := func(name string, incarnation uint64, t admin.NodeTraffic) admin.NodeStatus {
 		return admin.NodeStatus{Node: name, Incarnation: incarnation, Traffic: t}
 	}
-	before := []admin.NodeStatus{node("a", 1, admin.NodeTraffic{Fetches: 100, RequestedBlocks: 1000, MissedBlocks: 500}), node("b", 1, admin.NodeTraffic{Fetches: 7000})}
-	now := []admin.NodeStatus{node("a", 1, admin.NodeTraffic{Fetches: 120, RequestedBlocks: 1100, MissedBlocks: 525, Leases: 2}), node("b", 2, admin.NodeTraffic{Fetches: 5, Leases: 3})}
+
+	before := []admin.NodeStatus{
+		node("a", 1, admin.NodeTraffic{Fetches: 100, RequestedBlocks: 1000, MissedBlocks: 500}),
+		node("b", 1, admin.NodeTraffic{Fetches: 7000}),
+	}
+
+	now := []admin.NodeStatus{
+		node("a", 1, admin.NodeTraffic{Fetches: 120, RequestedBlocks: 1100, MissedBlocks: 525, Leases: 2}),
+		node("b", 2, admin.NodeTraffic{Fetches: 5, Leases: 3}),
+	}
+
 	each, all := computeTraffic(before, now, 2*time.Second)
 	if x := each[0].Now; x.FetchesPerS != 10 || x.HitBlocksPerS != 37.5 || x.HitRate != .75 || x.Leases != 2 {
 		t.Errorf("node a: %+v", x)

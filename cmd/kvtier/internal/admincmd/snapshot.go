@@ -7,12 +7,13 @@ import (
 	"strings"
 	"time"
 
+	"github.com/spf13/cobra"
+
 	"github.com/kvtier/kvtier/client/admin"
 	"github.com/kvtier/kvtier/cmd/kvtier/internal/cli"
 	"github.com/kvtier/kvtier/paging/units"
 	"github.com/kvtier/kvtier/server/atomicfile"
 	dirstate "github.com/kvtier/kvtier/server/directory/state"
-	"github.com/spf13/cobra"
 )
 
 func newSnapshot(out *cli.Output) *cobra.Command {
@@ -71,6 +72,7 @@ func newSnapshotInspect(out *cli.Output) *cobra.Command {
 				return cli.Usagef("%w", err)
 			}
 			defer f.Close()
+
 			s, readErr := dirstate.InspectSnapshot(f)
 			if readErr != nil && s.Version == 0 { // not even the header is readable
 				return cli.Usagef("%s: %w", args[0], readErr)
@@ -88,24 +90,43 @@ func newSnapshotInspect(out *cli.Output) *cobra.Command {
 
 func printSnapshot(o *cli.Output, file string, s *dirstate.Summary, whole bool) error {
 	found := snapshotOutput{
-		File: file, Whole: whole, Bytes: s.Bytes, Version: s.Version, Time: s.Time.UTC(), LogIndex: s.LogIndex, LogTerm: s.LogTerm,
-		Commands: s.Applied, Claims: s.Claims, Sessions: s.Sessions, Plans: s.Plans, Nodes: []snapshotNode{}, Namespaces: []snapshotNS{},
+		File:       file,
+		Whole:      whole,
+		Bytes:      s.Bytes,
+		Version:    s.Version,
+		Time:       s.Time.UTC(),
+		LogIndex:   s.LogIndex,
+		LogTerm:    s.LogTerm,
+		Commands:   s.Applied,
+		Claims:     s.Claims,
+		Sessions:   s.Sessions,
+		Plans:      s.Plans,
+		Nodes:      []snapshotNode{},
+		Namespaces: []snapshotNS{},
 	}
+
 	for i := range s.Nodes {
 		n := &s.Nodes[i]
 		state := strings.ToLower(strings.TrimPrefix(n.State.String(), "NODE_STATE_"))
-		found.Nodes = append(found.Nodes, snapshotNode{n.ID.String(), n.Name, uint64(n.Incarnation), n.PeerAddress, state, n.Gap, n.Claims})
+		found.Nodes = append(
+			found.Nodes,
+			snapshotNode{n.ID.String(), n.Name, uint64(n.Incarnation), n.PeerAddress, state, n.Gap, n.Claims},
+		)
 	}
+
 	for _, ns := range s.Namespaces {
 		found.Namespaces = append(found.Namespaces, snapshotNS{ns.ID.String(), ns.Tenant, ns.Model})
 	}
+
 	if o.IsJSON() {
 		return o.JSON(&found)
 	}
+
 	state := "intact"
 	if !whole {
 		state = "DAMAGED"
 	}
+
 	err := o.Table(nil, [][]string{
 		{"snapshot", file, state},
 		{"size", units.FormatBytes(found.Bytes), fmt.Sprintf("format version %d", found.Version)},
@@ -117,10 +138,14 @@ func printSnapshot(o *cli.Output, file string, s *dirstate.Summary, whole bool) 
 	if err != nil || len(found.Nodes) == 0 {
 		return err
 	}
+
 	fmt.Fprintln(o.W)
 	var rows [][]string
 	for _, n := range found.Nodes {
-		rows = append(rows, []string{n.Name, n.ID[:8], n.State, fmt.Sprint(n.Incarnation), fmt.Sprint(n.Claims), n.Address})
+		rows = append(
+			rows,
+			[]string{n.Name, n.ID[:8], n.State, fmt.Sprint(n.Incarnation), fmt.Sprint(n.Claims), n.Address},
+		)
 	}
 	return o.Table([]string{"node", "id", "state", "incarnation", "claims", "address"}, rows)
 }
@@ -143,7 +168,14 @@ sessions, plans and the audit log. This works on a running cluster and needs no 
 				if out.IsJSON() {
 					return out.JSON(map[string]any{"file": args[0], "bytes": bytes})
 				}
-				_, err = fmt.Fprintf(out.W, "saved %s to %s; check it with: kvtier snapshot inspect %s\n", units.FormatBytes(bytes), args[0], args[0])
+
+				_, err = fmt.Fprintf(
+					out.W,
+					"saved %s to %s; check it with: kvtier snapshot inspect %s\n",
+					units.FormatBytes(bytes),
+					args[0],
+					args[0],
+				)
 				return err
 			})
 		},
@@ -157,12 +189,14 @@ func createFile(path string, write func(*os.File) (int64, error)) (n int64, err 
 	if _, err := os.Lstat(path); err == nil {
 		return 0, cli.Usagef("%s already exists", path)
 	}
+
 	opened := false
 	err = atomicfile.Write(path, true, func(f *os.File) (err error) {
 		opened = true
 		n, err = write(f)
 		return err
 	})
+
 	if !opened {
 		return 0, cli.Usagef("%w", err)
 	}
@@ -189,6 +223,7 @@ permanently lost quorum. If other nodes are already running, --force is required
 				return cli.Usagef("%w", err)
 			}
 			defer f.Close()
+
 			return target.Run(cmd.Context(), func(ctx context.Context, a *admin.Client) error {
 				if !force {
 					if status, err := a.Status(ctx); err != nil {
@@ -197,6 +232,7 @@ permanently lost quorum. If other nodes are already running, --force is required
 						return err
 					}
 				}
+
 				nodes, claims, err := a.RestoreSnapshot(ctx, f)
 				if err != nil {
 					return err
@@ -204,11 +240,18 @@ permanently lost quorum. If other nodes are already running, --force is required
 				if out.IsJSON() {
 					return out.JSON(map[string]any{"nodes": nodes, "claims": claims})
 				}
-				_, err = fmt.Fprintf(out.W, "restored: %d nodes, %d claims; later session changes and audit records were discarded\n", nodes, claims)
+
+				_, err = fmt.Fprintf(
+					out.W,
+					"restored: %d nodes, %d claims; later session changes and audit records were discarded\n",
+					nodes,
+					claims,
+				)
 				return err
 			})
 		},
 	}
+
 	target.Bind(cmd)
 	cmd.Flags().BoolVar(&force, "force", false, "restore even if other nodes are running")
 	return cmd
@@ -219,5 +262,8 @@ func checkRestorable(c *admin.ClusterStatus) error {
 	if c == nil || c.NodesSeen <= 1 {
 		return nil
 	}
-	return fmt.Errorf("%d nodes are running, and restoring would discard newer session changes and audit records; back up with kvtier snapshot save FILE, then use --force", c.NodesSeen)
+	return fmt.Errorf(
+		"%d nodes are running, and restoring would discard newer session changes and audit records; back up with kvtier snapshot save FILE, then use --force",
+		c.NodesSeen,
+	)
 }

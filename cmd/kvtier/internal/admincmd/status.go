@@ -6,10 +6,11 @@ import (
 	"strings"
 	"time"
 
+	"github.com/spf13/cobra"
+
 	"github.com/kvtier/kvtier/client/admin"
 	"github.com/kvtier/kvtier/cmd/kvtier/internal/cli"
 	"github.com/kvtier/kvtier/paging/units"
-	"github.com/spf13/cobra"
 )
 
 // statusOutput is the JSON output of "status".
@@ -31,6 +32,7 @@ func newStatus(out *cli.Output) *cobra.Command {
 				if err != nil {
 					return err
 				}
+
 				attached, err := a.Attachments(ctx)
 				if err != nil {
 					return err
@@ -56,17 +58,21 @@ func printStatus(out *cli.Output, s *admin.Status, attached []admin.AttachmentIn
 		{"writes", fmt.Sprintf("%d in progress", s.Reservations)},
 		{"attachments", fmt.Sprintf("%d, plus %d orphaned", s.Attachments, s.OrphanedClients)},
 	}
+
 	rows = append(rows, clusterRows(s.Cluster)...)
 	for _, p := range s.Problems {
 		rows = append(rows, []string{"problem", p})
 	}
+
 	if err := out.Table(nil, rows); err != nil {
 		return err
 	}
+
 	fmt.Fprintln(out.W)
 	if err := printTiers(out, s.Tiers); err != nil || len(attached) == 0 {
 		return err
 	}
+
 	fmt.Fprintln(out.W)
 	rows = rows[:0]
 	for _, a := range attached {
@@ -77,7 +83,11 @@ func printStatus(out *cli.Output, s *admin.Status, attached []admin.AttachmentIn
 		rows = append(rows, []string{a.ID, a.Engine, a.Tenant, pid, a.State, fmt.Sprint(a.Leases),
 			units.FormatBytes(int64(a.LeasedBytes)), units.FormatBytes(int64(a.StagingBytes)), formatSeconds(a.AgeS)})
 	}
-	return out.Table([]string{"attachment", "engine", "tenant", "pid", "state", "leases", "leased", "staging", "age"}, rows)
+
+	return out.Table(
+		[]string{"attachment", "engine", "tenant", "pid", "state", "leases", "leased", "staging", "age"},
+		rows,
+	)
 }
 
 func formatSeconds(s float64) string {
@@ -116,15 +126,41 @@ func printTiers(out *cli.Output, tiers []admin.TierStatus) error {
 		if t.Loaded < 1 {
 			state = fmt.Sprintf("%s %.0f %%", state, 100*t.Loaded)
 		}
+
 		name := t.Tier
 		if t.Device != "" {
 			name += " (" + t.Device + ")"
 		}
-		rows = append(rows, []string{name, state, size(t.BudgetBytes), size(t.CapacityBytes), size(t.PageBytes), size(t.LeasedBytes),
-			size(t.InFlightBytes), fmt.Sprint(t.Blocks), fmt.Sprint(t.HitBlocks), fmt.Sprint(t.EvictedBlocks), fmt.Sprint(t.Queue),
-			fmt.Sprint(t.CorruptPages), fmt.Sprint(t.IOErrors), t.Policy})
+
+		rows = append(
+			rows,
+			[]string{
+				name,
+				state,
+				size(t.BudgetBytes),
+				size(t.CapacityBytes),
+				size(t.PageBytes),
+				size(t.LeasedBytes),
+				size(
+					t.InFlightBytes,
+				),
+				fmt.Sprint(t.Blocks),
+				fmt.Sprint(t.HitBlocks),
+				fmt.Sprint(t.EvictedBlocks),
+				fmt.Sprint(t.Queue),
+				fmt.Sprint(t.CorruptPages),
+				fmt.Sprint(t.IOErrors),
+				t.Policy,
+			},
+		)
 	}
-	err := out.Table(strings.Fields("tier state budget allocated pages leased in-flight blocks hits evicted queue corrupt io-errors policy"), rows)
+
+	err := out.Table(
+		strings.Fields(
+			"tier state budget allocated pages leased in-flight blocks hits evicted queue corrupt io-errors policy",
+		),
+		rows,
+	)
 	for _, t := range tiers {
 		if t.Problem != "" && err == nil {
 			_, err = fmt.Fprintf(out.W, "%s: %s\n", t.Tier, t.Problem)

@@ -8,11 +8,12 @@ import (
 	"strings"
 	"time"
 
+	"github.com/spf13/cobra"
+
 	"github.com/kvtier/kvtier/client"
 	"github.com/kvtier/kvtier/client/admin"
 	"github.com/kvtier/kvtier/cmd/kvtier/internal/cli"
 	"github.com/kvtier/kvtier/paging/units"
-	"github.com/spf13/cobra"
 )
 
 // topOutput is one sample of top.
@@ -63,6 +64,7 @@ rebalances and migrations. With --once, or without a terminal, print a single sa
 			})
 		},
 	}
+
 	target.Bind(cmd)
 	cmd.Flags().DurationVar(&interval, "interval", time.Second, "time between samples")
 	cmd.Flags().BoolVar(&once, "once", false, "print one sample and exit")
@@ -74,31 +76,43 @@ func top(ctx context.Context, out *cli.Output, a *admin.Client, interval time.Du
 	if err != nil {
 		return err
 	}
+
 	last := time.Now()
 	tick := time.NewTicker(interval)
 	defer tick.Stop()
+
 	for {
 		select {
 		case <-tick.C:
 		case <-ctx.Done():
 			return nil
 		}
+
 		status, err := a.Status(ctx)
 		if err != nil {
 			return err
 		}
+
 		nodes, err := a.Nodes(ctx)
 		if err != nil {
 			return err
 		}
-		sample := topOutput{Problems: collectProblems(nodes), Moves: []client.SessionInfo{}, Plans: []admin.PlanStatus{}}
+
+		sample := topOutput{
+			Problems: collectProblems(nodes),
+			Moves:    []client.SessionInfo{},
+			Plans:    []admin.PlanStatus{},
+		}
+
 		sample.Nodes, sample.Traffic = computeTraffic(before, nodes, time.Since(last))
-		before, last = nodes, time.Now()
+		before = nodes
+		last = time.Now()
 		if status.Cluster != nil {
 			if err := sample.addOperations(ctx, a); err != nil {
 				return err
 			}
 		}
+
 		if out.IsJSON() {
 			return out.JSON(sample)
 		}
@@ -131,12 +145,15 @@ func computeTraffic(before, now []admin.NodeStatus, took time.Duration) (out []t
 	for _, n := range before {
 		previous[fmt.Sprint(n.Node, n.Incarnation)] = n.Traffic
 	}
+
 	var sum admin.NodeTraffic
 	for _, n := range now {
-		t, since := n.Traffic, previous[fmt.Sprint(n.Node, n.Incarnation)]
+		t := n.Traffic
+		since := previous[fmt.Sprint(n.Node, n.Incarnation)]
 		if since == (admin.NodeTraffic{}) || t == (admin.NodeTraffic{}) {
 			since = t
 		}
+
 		t.Fetches -= since.Fetches
 		t.RequestedBlocks -= since.RequestedBlocks
 		t.MissedBlocks -= since.MissedBlocks
@@ -155,15 +172,30 @@ func computeTraffic(before, now []admin.NodeStatus, took time.Duration) (out []t
 func ratesOf(t admin.NodeTraffic, took time.Duration) topTraffic {
 	hits := float64(t.RequestedBlocks - t.MissedBlocks)
 	return topTraffic{
-		FetchesPerS: float64(t.Fetches) / took.Seconds(), HitBlocksPerS: hits / took.Seconds(), HitRate: hits / max(1, float64(t.RequestedBlocks)),
-		RemoteBytesPS: float64(t.RemoteBytes) / took.Seconds(), Leases: t.Leases, Attachments: t.Attachments,
+		FetchesPerS:   float64(t.Fetches) / took.Seconds(),
+		HitBlocksPerS: hits / took.Seconds(),
+		HitRate:       hits / max(1, float64(t.RequestedBlocks)),
+		RemoteBytesPS: float64(t.RemoteBytes) / took.Seconds(),
+		Leases:        t.Leases,
+		Attachments:   t.Attachments,
 	}
 }
 
 func printTop(out *cli.Output, sample *topOutput) error {
-	fmt.Fprintf(out.W, "%s  %d nodes  %d engines, %d leases  %.0f fetches/s, %.0f blocks/s hit (%.0f %%), %s/s from other nodes\n\n",
-		time.Now().Format(time.TimeOnly), len(sample.Nodes), sample.Traffic.Attachments, sample.Traffic.Leases, sample.Traffic.FetchesPerS, sample.Traffic.HitBlocksPerS,
-		100*sample.Traffic.HitRate, units.FormatBytes(int64(sample.Traffic.RemoteBytesPS)))
+	fmt.Fprintf(
+		out.W,
+		"%s  %d nodes  %d engines, %d leases  %.0f fetches/s, %.0f blocks/s hit (%.0f %%), %s/s from other nodes\n\n",
+		time.Now().Format(
+			time.TimeOnly,
+		),
+		len(sample.Nodes),
+		sample.Traffic.Attachments,
+		sample.Traffic.Leases,
+		sample.Traffic.FetchesPerS,
+		sample.Traffic.HitBlocksPerS,
+		100*sample.Traffic.HitRate,
+		units.FormatBytes(int64(sample.Traffic.RemoteBytesPS)),
+	)
 	var rows [][]string
 	for i := range sample.Nodes {
 		n := &sample.Nodes[i]
@@ -171,10 +203,31 @@ func printTop(out *cli.Output, sample *topOutput) error {
 		if n.Leader {
 			mark = "leader"
 		}
-		rows = append(rows, []string{n.Name, displayState(&n.NodeStatus), reachability(&n.NodeStatus), tierBar(&n.NodeStatus, "hbm"), tierBar(&n.NodeStatus, "ram"), tierBar(&n.NodeStatus, "nvme"),
-			fmt.Sprint(n.Now.Attachments), fmt.Sprint(n.Now.Leases), fmt.Sprintf("%.0f", n.Now.FetchesPerS), fmt.Sprintf("%.0f %%", 100*n.Now.HitRate), mark})
+
+		rows = append(
+			rows,
+			[]string{
+				n.Name,
+				displayState(&n.NodeStatus),
+				reachability(&n.NodeStatus),
+				tierBar(&n.NodeStatus, "hbm"),
+				tierBar(&n.NodeStatus, "ram"),
+				tierBar(&n.NodeStatus, "nvme"),
+				fmt.Sprint(
+					n.Now.Attachments,
+				),
+				fmt.Sprint(n.Now.Leases),
+				fmt.Sprintf("%.0f", n.Now.FetchesPerS),
+				fmt.Sprintf("%.0f %%", 100*n.Now.HitRate),
+				mark,
+			},
+		)
 	}
-	if err := out.Table(strings.Fields("node state reachable hbm ram nvme engines leases fetches/s hits note"), rows); err != nil {
+
+	if err := out.Table(
+		strings.Fields("node state reachable hbm ram nvme engines leases fetches/s hits note"),
+		rows,
+	); err != nil {
 		return err
 	}
 	return printOperations(out.W, sample)
@@ -184,18 +237,30 @@ func printOperations(w io.Writer, sample *topOutput) error {
 	if len(sample.Moves)+len(sample.Plans) > 0 {
 		fmt.Fprintln(w)
 	}
+
 	for i := range sample.Plans {
 		p := &sample.Plans[i]
 		fmt.Fprintf(w, "%s, %s\n", planName(p), planLine(p))
 	}
+
 	for i := range sample.Moves {
 		s := &sample.Moves[i]
 		progress := s.State
 		if s.Move != nil {
 			progress = migrationLine(s.Move)
 		}
-		fmt.Fprintf(w, "session %s of %s, from %s to %s, %s\n", s.Session, s.Tenant, s.OwnerName, s.TargetName, progress)
+
+		fmt.Fprintf(
+			w,
+			"session %s of %s, from %s to %s, %s\n",
+			s.Session,
+			s.Tenant,
+			s.OwnerName,
+			s.TargetName,
+			progress,
+		)
 	}
+
 	for _, p := range sample.Problems {
 		fmt.Fprintf(w, "\n%s", p)
 	}

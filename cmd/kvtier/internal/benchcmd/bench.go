@@ -7,12 +7,13 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/spf13/cobra"
+	"github.com/spf13/pflag"
+
 	"github.com/kvtier/kvtier/bench"
 	"github.com/kvtier/kvtier/cmd/kvtier/internal/cli"
 	"github.com/kvtier/kvtier/paging/units"
 	"github.com/kvtier/kvtier/tier/policy"
-	"github.com/spf13/cobra"
-	"github.com/spf13/pflag"
 )
 
 // workload is one bench subcommand.
@@ -40,12 +41,18 @@ ratios and hit rates are fractions, and *_us fields are in microseconds.`,
 		Args:    cli.NoArgs,
 		RunE:    cli.ShowHelp,
 	}
+
 	full := cmd.PersistentFlags().Bool("full", false, "use the larger size of the published results")
-	dir := cmd.PersistentFlags().String("temp-dir", "", "parent `directory` for temporary files (default: $TMPDIR or /tmp)")
+	dir := cmd.PersistentFlags().String(
+		"temp-dir",
+		"",
+		"parent `directory` for temporary files (default: $TMPDIR or /tmp)",
+	)
 	program := cmd.PersistentFlags().String("program", "", "the kvtier `binary` to run as the node; default: this one")
 	if err := cmd.PersistentFlags().MarkHidden("program"); err != nil {
 		panic(err)
 	}
+
 	node := func() bench.NodeConfig { return bench.NodeConfig{Program: *program} }
 	for _, w := range append([]workload{
 		policyWorkload(), replayWorkload(node, dir), localWorkload(node, dir), commitWorkload(node, dir),
@@ -76,7 +83,12 @@ func policyWorkload() workload {
 		bind: func(cmd *cobra.Command) {
 			flags := cmd.Flags()
 			flags.StringVar(&cfg.Trace, "trace", bench.ShortTrace, traceUsage)
-			flags.StringVar(&cfg.Policy, "policy", policy.Default, "eviction policy: "+strings.Join(policy.Names(), ", "))
+			flags.StringVar(
+				&cfg.Policy,
+				"policy",
+				policy.Default,
+				"eviction policy: "+strings.Join(policy.Names(), ", "),
+			)
 			flags.Int64Var(&cfg.Capacity, "capacity", 1000, "cache capacity in `blocks`")
 			flags.Int64Var(&cfg.BlockTokens, "block-tokens", bench.DefaultBlockTokens, "tokens per block")
 		},
@@ -101,7 +113,10 @@ const traceUsage = "JSON Lines trace `file` (optionally .gz), or the built-in " 
 func replayWorkload(node func() bench.NodeConfig, dir *string) workload {
 	var cfg bench.ReplayConfig
 	var trace string
-	blockBytes, hbm, ram, nvme := units.Size(64<<10), units.Size(0), units.Size(256<<20), units.Size(4<<30)
+	blockBytes := units.Size(64 << 10)
+	hbm := units.Size(0)
+	ram := units.Size(256 << 20)
+	nvme := units.Size(4 << 30)
 	var flagSet *pflag.FlagSet
 	var sim simulation
 	return workload{
@@ -117,7 +132,12 @@ With --simulate no node is started. Only eviction and replica selection are simu
 		bind: func(cmd *cobra.Command) {
 			flags := cmd.Flags()
 			flagSet = flags
-			flags.StringVar(&trace, "trace", bench.ShortTrace, traceUsage+"; with --full the default is "+bench.FullTrace)
+			flags.StringVar(
+				&trace,
+				"trace",
+				bench.ShortTrace,
+				traceUsage+"; with --full the default is "+bench.FullTrace,
+			)
 			flags.IntVar(&cfg.Requests, "requests", 0, "number of requests to replay; 0 for all")
 			flags.Var(&blockBytes, "block-bytes", "page size of each block")
 			flags.IntVar(&cfg.BlockTokens, "block-tokens", bench.DefaultBlockTokens, "tokens per block")
@@ -126,11 +146,21 @@ With --simulate no node is started. Only eviction and replica selection are simu
 			flags.Var(&nvme, "nvme", "size of the NVMe tier; 0 disables it; 16GiB with --full")
 			flags.IntVar(&cfg.Clients, "clients", 1, "number of concurrent requests")
 			flags.BoolVar(&cfg.Stream, "stream", false, "stream pages over TCP instead of using shared memory")
-			flags.Float64SliceVar(&cfg.KillAt, "kill-at", nil, "kill and restart the node at these `fractions` of the run")
+			flags.Float64SliceVar(
+				&cfg.KillAt,
+				"kill-at",
+				nil,
+				"kill and restart the node at these `fractions` of the run",
+			)
 			flags.IntVar(&cfg.DurableEvery, "durable-every", 0, "make every `n`th commit durable")
 			flags.Uint64Var(&cfg.Seed, "seed", 1, "random seed for page contents")
 			sim.bind(flags)
-			flags.IntVar(&cfg.DamageFlips, "damage", 0, "number of bits to flip in the segment files while the node is down")
+			flags.IntVar(
+				&cfg.DamageFlips,
+				"damage",
+				0,
+				"number of bits to flip in the segment files while the node is down",
+			)
 			if err := flags.MarkHidden("damage"); err != nil {
 				panic(err)
 			}
@@ -145,9 +175,11 @@ With --simulate no node is started. Only eviction and replica selection are simu
 			if err := checkReplay(&cfg, int64(blockBytes)); err != nil {
 				return nil, err
 			}
+
 			if err := sim.check(flagSet); err != nil {
 				return nil, err
 			}
+
 			var err error
 			if cfg.Trace, err = bench.OpenTrace(trace); err != nil {
 				return nil, &cli.UsageError{Err: err}
@@ -155,22 +187,33 @@ With --simulate no node is started. Only eviction and replica selection are simu
 			if sim.on {
 				return sim.run(&cfg)
 			}
-			cfg.BlockBytes, cfg.Node, cfg.TempDir, cfg.Progress = int64(blockBytes), node(), *dir, update
-			cfg.Node.HBM, cfg.Node.RAM, cfg.Node.NVMe = int64(hbm), int64(ram), int64(nvme)
+
+			cfg.BlockBytes = int64(blockBytes)
+			cfg.Node = node()
+			cfg.TempDir = *dir
+			cfg.Progress = update
+			cfg.Node.HBM = int64(hbm)
+			cfg.Node.RAM = int64(ram)
+			cfg.Node.NVMe = int64(nvme)
 			return bench.Replay(ctx, cfg)
 		},
 	}
 }
 
 func checkReplay(cfg *bench.ReplayConfig, blockBytes int64) error {
-	if cfg.Clients < 1 || cfg.BlockTokens < 1 || blockBytes < 1 || cfg.Requests < 0 || cfg.DurableEvery < 0 || cfg.DamageFlips < 0 {
-		return cli.Usagef("--clients, --block-tokens and --block-bytes must be at least 1; --requests, --durable-every and --damage must not be negative")
+	if cfg.Clients < 1 || cfg.BlockTokens < 1 || blockBytes < 1 || cfg.Requests < 0 || cfg.DurableEvery < 0 ||
+		cfg.DamageFlips < 0 {
+		return cli.Usagef(
+			"--clients, --block-tokens and --block-bytes must be at least 1; --requests, --durable-every and --damage must not be negative",
+		)
 	}
+
 	for _, at := range cfg.KillAt {
 		if at < 0 || at >= 1 {
 			return cli.Usagef("--kill-at: %v is outside [0, 1)", at)
 		}
 	}
+
 	if cfg.DamageFlips > 0 && len(cfg.KillAt) == 0 {
 		return cli.Usagef("--damage requires --kill-at")
 	}
@@ -180,12 +223,23 @@ func checkReplay(cfg *bench.ReplayConfig, blockBytes int64) error {
 func localWorkload(node func() bench.NodeConfig, dir *string) workload {
 	var seed uint64
 	return workload{
-		use: "local", short: "Compare the latency of a 64-page cache hit with an empty call",
-		bind: func(cmd *cobra.Command) { cmd.Flags().Uint64Var(&seed, "seed", 1, "random seed for the fetch order") },
+		use:   "local",
+		short: "Compare the latency of a 64-page cache hit with an empty call",
+		bind:  func(cmd *cobra.Command) { cmd.Flags().Uint64Var(&seed, "seed", 1, "random seed for the fetch order") },
 		run: func(ctx context.Context, full bool, update func(done, total int64)) (bench.Report, error) {
-			cfg := bench.LocalConfig{PageBytes: 64 << 10, Chains: 160, Calls: 20_000, Seed: seed, Node: node(), TempDir: *dir, Progress: update}
+			cfg := bench.LocalConfig{
+				PageBytes: 64 << 10,
+				Chains:    160,
+				Calls:     20_000,
+				Seed:      seed,
+				Node:      node(),
+				TempDir:   *dir,
+				Progress:  update,
+			}
+
 			if full {
-				cfg.Chains, cfg.Calls = 640, 100_000
+				cfg.Chains = 640
+				cfg.Calls = 100_000
 			}
 			return bench.Local(ctx, cfg)
 		},
@@ -198,7 +252,15 @@ func commitWorkload(node func() bench.NodeConfig, dir *string) workload {
 		use: "commit", short: "Compare commit throughput with memcpy plus checksum",
 		bind: func(cmd *cobra.Command) { cmd.Flags().Var(&pageBytes, "page-bytes", "page size") },
 		run: func(ctx context.Context, full bool, update func(done, total int64)) (bench.Report, error) {
-			cfg := bench.CommitConfig{PageBytes: int64(pageBytes), BatchBytes: 64 << 20, Bytes: 4 << 30, Node: node(), TempDir: *dir, Progress: update}
+			cfg := bench.CommitConfig{
+				PageBytes:  int64(pageBytes),
+				BatchBytes: 64 << 20,
+				Bytes:      4 << 30,
+				Node:       node(),
+				TempDir:    *dir,
+				Progress:   update,
+			}
+
 			if cfg.PageBytes < 1 || cfg.PageBytes > cfg.BatchBytes {
 				return nil, cli.Usagef("--page-bytes: want 1 to %s", units.FormatBytes(cfg.BatchBytes))
 			}
@@ -241,7 +303,8 @@ func nvmeWorkload(dir *string) workload {
 		run: func(ctx context.Context, full bool, update func(done, total int64)) (bench.Report, error) {
 			cfg := bench.NVMeConfig{Bytes: 1 << 30, Rounds: 3, TempDir: *dir, Progress: update}
 			if full {
-				cfg.Bytes, cfg.Rounds = 8<<30, 5
+				cfg.Bytes = 8 << 30
+				cfg.Rounds = 5
 			}
 			return bench.NVMe(ctx, cfg)
 		},

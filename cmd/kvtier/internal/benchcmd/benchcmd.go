@@ -5,8 +5,9 @@ package benchcmd
 import (
 	"io"
 
-	"github.com/kvtier/kvtier/cmd/kvtier/internal/cli"
 	"github.com/spf13/cobra"
+
+	"github.com/kvtier/kvtier/cmd/kvtier/internal/cli"
 )
 
 // Commands returns the bench and demo commands. They report progress on stderr.

@@ -5,9 +5,10 @@ import (
 	"fmt"
 	"io"
 
+	"github.com/spf13/cobra"
+
 	"github.com/kvtier/kvtier/bench"
 	"github.com/kvtier/kvtier/cmd/kvtier/internal/cli"
-	"github.com/spf13/cobra"
 )
 
 func newDemo(out *cli.Output, stderr io.Writer) *cobra.Command {
@@ -27,6 +28,7 @@ kills the Raft leader and another node, migrates a live session, and drains a no
 		Example: "  kvtier demo\n  kvtier demo --nodes 3",
 		Args:    cli.NoArgs,
 	}
+
 	cmd.Flags().StringVar(&dir, "temp-dir", "", "parent `directory` for temporary files (default: $TMPDIR or /tmp)")
 	cmd.Flags().IntVar(&nodes, "nodes", 1, fmt.Sprintf("`number` of nodes, up to %d", bench.MaxDemoNodes))
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
@@ -52,6 +54,7 @@ func demo(ctx context.Context, nodes int, dir string, update bench.Progress) (be
 		}
 		return rep, nil
 	}
+
 	rep, err := bench.DemoCluster(ctx, bench.DemoClusterConfig{Nodes: nodes, TempDir: dir, Progress: update})
 	if err != nil {
 		return nil, err

@@ -6,12 +6,13 @@ import (
 	"log/slog"
 	"runtime"
 
+	"github.com/spf13/cobra"
+
 	"github.com/kvtier/kvtier/bench"
 	"github.com/kvtier/kvtier/cmd/kvtier/internal/cli"
 	"github.com/kvtier/kvtier/cmd/kvtier/internal/doctor"
 	"github.com/kvtier/kvtier/paging/units"
 	"github.com/kvtier/kvtier/server/config"
-	"github.com/spf13/cobra"
 )
 
 func attentionWorkload() workload {
@@ -19,14 +20,20 @@ func attentionWorkload() workload {
 	return workload{
 		use: "attention", short: "Compare CPU paged attention with sequential memory reads",
 		bind: func(cmd *cobra.Command) {
-			cmd.Flags().IntVar(&cfg.Threads, "threads", runtime.GOMAXPROCS(0), "number of threads for the kernel and the baseline")
+			cmd.Flags().IntVar(
+				&cfg.Threads,
+				"threads",
+				runtime.GOMAXPROCS(0),
+				"number of threads for the kernel and the baseline",
+			)
 		},
 		run: func(ctx context.Context, full bool, update func(done, total int64)) (bench.Report, error) {
 			if cfg.Threads < 1 || cfg.Threads > 1024 {
 				return nil, cli.Usagef("--threads: want 1 to 1024")
 			}
 			if full {
-				cfg.MemoryBytes, cfg.Rounds = 2<<30, 20
+				cfg.MemoryBytes = 2 << 30
+				cfg.Rounds = 20
 			}
 			cfg.MemoryBytes = max(cfg.MemoryBytes, doctor.LocalHost().UncachedBytes(cfg.Threads))
 			cfg.Progress = update
@@ -40,20 +47,33 @@ func deviceWorkload() workload {
 	return workload{
 		use: "device", short: "Compare host-device page copies with memcpy",
 		bind: func(cmd *cobra.Command) {
-			cmd.Flags().StringVar(&device, "device", config.DeviceAuto, "`device` to measure: auto (CUDA if available), host (emulated) or cuda:N")
+			cmd.Flags().StringVar(
+				&device,
+				"device",
+				config.DeviceAuto,
+				"`device` to measure: auto (CUDA if available), host (emulated) or cuda:N",
+			)
 		},
 		run: func(ctx context.Context, full bool, update func(done, total int64)) (_ bench.Report, err error) {
 			if _, _, err := config.ParseDevice(device); err != nil {
 				return nil, cli.Usagef("--device: %v", err)
 			}
+
 			cfg := bench.DeviceConfig{Bytes: 256 << 20, Rounds: 5, Progress: update}
 			if full {
-				cfg.Bytes, cfg.Rounds = 1<<30, 20
+				cfg.Bytes = 1 << 30
+				cfg.Rounds = 20
 			}
+
 			// Room for two pools plus the emulated device's overhead.
-			if cfg.Device, err = doctor.OpenDevice(doctor.LocalHost(), config.Config{Device: device, HBMBytes: units.Size(2*cfg.Bytes) + 64<<20}, slog.New(slog.DiscardHandler)); err != nil {
+			if cfg.Device, err = doctor.OpenDevice(
+				doctor.LocalHost(),
+				config.Config{Device: device, HBMBytes: units.Size(2*cfg.Bytes) + 64<<20},
+				slog.New(slog.DiscardHandler),
+			); err != nil {
 				return nil, err
 			}
+
 			rep, err := bench.Device(ctx, cfg)
 			if err := errors.Join(err, cfg.Device.Close()); err != nil {
 				return nil, err

@@ -4,9 +4,10 @@ import (
 	"context"
 	"io"
 
+	"github.com/spf13/cobra"
+
 	"github.com/kvtier/kvtier/bench"
 	"github.com/kvtier/kvtier/cmd/kvtier/internal/cli"
-	"github.com/spf13/cobra"
 )
 
 func directoryWorkload(program, dir *string) workload {
@@ -17,9 +18,21 @@ Measure commit throughput, lookup latency, memory, propagation delay and leader 
 time. The exit code is 1 if a claim is missing or a released claim is still present.`,
 		bind: func(*cobra.Command) {},
 		run: func(ctx context.Context, full bool, update func(done, total int64)) (bench.Report, error) {
-			cfg := bench.DirectoryConfig{Claims: 1_000_000, More: 900_000, Sights: 200, Failovers: 3, Program: *program, TempDir: *dir, Progress: update}
+			cfg := bench.DirectoryConfig{
+				Claims:    1_000_000,
+				More:      900_000,
+				Sights:    200,
+				Failovers: 3,
+				Program:   *program,
+				TempDir:   *dir,
+				Progress:  update,
+			}
+
 			if full {
-				cfg.Claims, cfg.More, cfg.Sights, cfg.Failovers = 5_000_000, 3_000_000, 1000, 5
+				cfg.Claims = 5_000_000
+				cfg.More = 3_000_000
+				cfg.Sights = 1000
+				cfg.Failovers = 5
 			}
 			return bench.Directory(ctx, cfg)
 		},
@@ -31,9 +44,13 @@ time. The exit code is 1 if a claim is missing or a released claim is still pres
 func newDirectoryReplica(stdin io.Reader, stdout io.Writer) *cobra.Command {
 	var cfg bench.ReplicaConfig
 	cmd := &cobra.Command{
-		Use: "directory-replica", Short: "One process of bench directory", Hidden: true, Args: cli.NoArgs,
-		RunE: func(cmd *cobra.Command, _ []string) error { return bench.RunReplica(cmd.Context(), cfg, stdin, stdout) },
+		Use:    "directory-replica",
+		Short:  "One process of bench directory",
+		Hidden: true,
+		Args:   cli.NoArgs,
+		RunE:   func(cmd *cobra.Command, _ []string) error { return bench.RunReplica(cmd.Context(), cfg, stdin, stdout) },
 	}
+
 	flags := cmd.Flags()
 	flags.IntVar(&cfg.Node, "node", 0, "replica `number`")
 	flags.StringVar(&cfg.Dir, "dir", "", "`directory` for the Raft log")

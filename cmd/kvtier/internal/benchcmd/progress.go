@@ -4,9 +4,10 @@ import (
 	"io"
 	"os"
 
-	"github.com/kvtier/kvtier/cmd/kvtier/internal/cli"
 	"github.com/vbauerster/mpb/v8"
 	"github.com/vbauerster/mpb/v8/decor"
+
+	"github.com/kvtier/kvtier/cmd/kvtier/internal/cli"
 )
 
 // progress is a progress bar that is shown only on a terminal.

@@ -4,10 +4,11 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/spf13/pflag"
+
 	"github.com/kvtier/kvtier/bench"
 	"github.com/kvtier/kvtier/cmd/kvtier/internal/cli"
 	"github.com/kvtier/kvtier/tier/policy"
-	"github.com/spf13/pflag"
 )
 
 // simulation holds the flags of "bench replay --simulate".
@@ -20,8 +21,18 @@ func (s *simulation) bind(flags *pflag.FlagSet) {
 	flags.BoolVar(&s.on, "simulate", false, "simulate eviction and routing without starting a node")
 	flags.IntVar(&s.cfg.Nodes, "nodes", 10, "number of simulated nodes")
 	flags.Int64Var(&s.cfg.Capacity, "capacity", 5859, "capacity of each simulated node in `blocks`")
-	flags.StringVar(&s.cfg.Policy, "policy", "lru_rev", "simulated eviction policy: "+strings.Join(policy.Names(), ", "))
-	flags.StringVar(&s.cfg.Route, "route", bench.RouteRandom, "simulated request routing: "+strings.Join(bench.Routes(), " or "))
+	flags.StringVar(
+		&s.cfg.Policy,
+		"policy",
+		"lru_rev",
+		"simulated eviction policy: "+strings.Join(policy.Names(), ", "),
+	)
+	flags.StringVar(
+		&s.cfg.Route,
+		"route",
+		bench.RouteRandom,
+		"simulated request routing: "+strings.Join(bench.Routes(), " or "),
+	)
 	flags.BoolVar(&s.cfg.NoDirectory, "no-directory", false, "simulate nodes that cannot read from each other")
 }
 
@@ -29,18 +40,32 @@ func (s *simulation) bind(flags *pflag.FlagSet) {
 var simulateOnly = []string{"nodes", "capacity", "policy", "route", "no-directory"}
 
 // replayOnly lists the flags that conflict with --simulate.
-var replayOnly = []string{"block-bytes", "ram", "hbm", "nvme", "clients", "stream", "kill-at", "durable-every", "damage"}
+var replayOnly = []string{
+	"block-bytes",
+	"ram",
+	"hbm",
+	"nvme",
+	"clients",
+	"stream",
+	"kill-at",
+	"durable-every",
+	"damage",
+}
 
 func (s *simulation) check(flagSet *pflag.FlagSet) error {
-	rejected, reason := simulateOnly, "requires --simulate"
+	rejected := simulateOnly
+	reason := "requires --simulate"
 	if s.on {
-		rejected, reason = replayOnly, "cannot be used with --simulate"
+		rejected = replayOnly
+		reason = "cannot be used with --simulate"
 	}
+
 	for _, name := range rejected {
 		if flagSet.Changed(name) {
 			return cli.Usagef("--%s %s", name, reason)
 		}
 	}
+
 	switch c := &s.cfg; {
 	case c.Nodes < 1 || c.Nodes > 1024 || c.Capacity < 1:
 		return cli.Usagef("--nodes: 1 to 1024; --capacity: at least 1")
@@ -60,6 +85,8 @@ func (s *simulation) run(cfg *bench.ReplayConfig) (bench.Report, error) {
 		truncated.Requests = trace.Requests[:cfg.Requests]
 		trace = &truncated
 	}
-	s.cfg.Trace, s.cfg.BlockTokens, s.cfg.Seed = trace, int64(cfg.BlockTokens), cfg.Seed
+	s.cfg.Trace = trace
+	s.cfg.BlockTokens = int64(cfg.BlockTokens)
+	s.cfg.Seed = cfg.Seed
 	return bench.Simulate(s.cfg)
 }

@@ -3,10 +3,11 @@ package benchcmd
 import (
 	"context"
 
+	"github.com/spf13/cobra"
+
 	"github.com/kvtier/kvtier/bench"
 	"github.com/kvtier/kvtier/cmd/kvtier/internal/cli"
 	"github.com/kvtier/kvtier/paging/units"
-	"github.com/spf13/cobra"
 )
 
 // transferWorkloads returns the benchmarks that send pages over the network.
@@ -17,13 +18,23 @@ func transferWorkloads(node func() bench.NodeConfig, dir *string) []workload {
 			use: use, short: short,
 			bind: func(cmd *cobra.Command) { cmd.Flags().Var(&pageBytes, "page-bytes", "page size") },
 			run: func(ctx context.Context, full bool, update func(done, total int64)) (bench.Report, error) {
-				cfg := bench.TransferConfig{PageBytes: int64(pageBytes), Bytes: 512 << 20, Rounds: 12, Node: node(), TempDir: *dir, Progress: update}
+				cfg := bench.TransferConfig{
+					PageBytes: int64(pageBytes),
+					Bytes:     512 << 20,
+					Rounds:    12,
+					Node:      node(),
+					TempDir:   *dir,
+					Progress:  update,
+				}
+
 				if full {
-					cfg.Bytes, cfg.Rounds = 2<<30, 20
+					cfg.Bytes = 2 << 30
+					cfg.Rounds = 20
 				}
 				if cfg.PageBytes < 4<<10 || cfg.PageBytes > 64<<20 {
 					return nil, cli.Usagef("--page-bytes: want 4KiB to 64MiB")
 				}
+
 				rep, err := measure(ctx, cfg)
 				if err != nil {
 					return nil, err
@@ -32,6 +43,7 @@ func transferWorkloads(node func() bench.NodeConfig, dir *string) []workload {
 			},
 		}
 	}
+
 	return []workload{
 		migrateWorkload(node, dir),
 		drainWorkload(node, dir),
@@ -47,14 +59,25 @@ func migrateWorkload(node func() bench.NodeConfig, dir *string) workload {
 		bind: func(cmd *cobra.Command) { cmd.Flags().Var(&pageBytes, "page-bytes", "page size") },
 		run: func(ctx context.Context, full bool, update func(done, total int64)) (bench.Report, error) {
 			cfg := bench.MigrateConfig{
-				PageBytes: int64(pageBytes), Bytes: 512 << 20, Rounds: 5, Moves: 20, MoveBytes: 16 << 20, Node: node(), TempDir: *dir, Progress: update,
+				PageBytes: int64(pageBytes),
+				Bytes:     512 << 20,
+				Rounds:    5,
+				Moves:     20,
+				MoveBytes: 16 << 20,
+				Node:      node(),
+				TempDir:   *dir,
+				Progress:  update,
 			}
+
 			if full {
-				cfg.Bytes, cfg.Rounds, cfg.Moves = 2<<30, 7, 200
+				cfg.Bytes = 2 << 30
+				cfg.Rounds = 7
+				cfg.Moves = 200
 			}
 			if cfg.PageBytes < 4<<10 || cfg.PageBytes > cfg.MoveBytes {
 				return nil, cli.Usagef("--page-bytes: want 4KiB to 16MiB")
 			}
+
 			rep, err := bench.Migrate(ctx, cfg)
 			if err != nil {
 				return nil, err
@@ -74,10 +97,22 @@ client of another node fetches those blocks, then verify every byte on the remai
 The benchmark fails if a fetch fails, a block is lost or corrupt, or the copy rate is not
 within 0.5 to 1.05 times the limit. --full needs about two minutes and 40 GiB of disk.`,
 		bind: func(cmd *cobra.Command) {
-			cmd.Flags().Var(&limit, "max-bandwidth", "bandwidth limit of the drain (default 100MiB/s, or 200MiB/s with --full)")
+			cmd.Flags().Var(
+				&limit,
+				"max-bandwidth",
+				"bandwidth limit of the drain (default 100MiB/s, or 200MiB/s with --full)",
+			)
 		},
 		run: func(ctx context.Context, full bool, update func(done, total int64)) (bench.Report, error) {
-			cfg := bench.DrainConfig{PageBytes: 256 << 10, Bytes: 1 << 30, Limit: int64(limit), Node: node(), TempDir: *dir, Progress: update}
+			cfg := bench.DrainConfig{
+				PageBytes: 256 << 10,
+				Bytes:     1 << 30,
+				Limit:     int64(limit),
+				Node:      node(),
+				TempDir:   *dir,
+				Progress:  update,
+			}
+
 			if full {
 				cfg.Bytes = 10 << 30
 			}
@@ -87,9 +122,11 @@ within 0.5 to 1.05 times the limit. --full needs about two minutes and 40 GiB of
 					cfg.Limit = 200 << 20
 				}
 			}
+
 			if cfg.Limit < 1<<20 {
 				return nil, cli.Usagef("--max-bandwidth: want at least 1MiB")
 			}
+
 			rep, err := bench.Drain(ctx, cfg)
 			if err != nil {
 				return nil, err

@@ -3,8 +3,9 @@ package cli
 import (
 	"fmt"
 
-	"github.com/kvtier/kvtier/server/config"
 	"github.com/spf13/cobra"
+
+	"github.com/kvtier/kvtier/server/config"
 )
 
 // UsageError marks an error in the arguments or the configuration. It results in exit code 2.
@@ -30,11 +31,13 @@ func NoArgs(cmd *cobra.Command, args []string) error {
 	if !cmd.HasSubCommands() {
 		return Usagef("%s takes no argument, got %q", cmd.CommandPath(), args[0])
 	}
+
 	hint := "see " + cmd.CommandPath() + " --help"
 	var names []string
 	for _, sub := range cmd.Commands() {
 		names = append(names, sub.Name())
 	}
+
 	if near := config.Nearest(args[0], names); near != "" {
 		hint = fmt.Sprintf("did you mean %q?", near)
 	}

@@ -6,8 +6,9 @@ import (
 	"cmp"
 	"os"
 
-	"github.com/kvtier/kvtier/server/config"
 	"github.com/spf13/cobra"
+
+	"github.com/kvtier/kvtier/server/config"
 )
 
 // Version is the program version reported to nodes. Package main sets it at startup.

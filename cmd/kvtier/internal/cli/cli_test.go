@@ -16,6 +16,7 @@ func TestServerNameComesFromTheAddress(t *testing.T) {
 			t.Errorf("%s: the certificate must name %q, want %q", address, cfg.TLS.ServerName, want)
 		}
 	}
+
 	t.Setenv("KVTIER_ADDRESS", "node1")
 	if _, err := (&Target{tls: true}).config(); err == nil {
 		t.Error("an address without a port was accepted")
@@ -25,7 +26,7 @@ func TestServerNameComesFromTheAddress(t *testing.T) {
 func TestBandwidth(t *testing.T) {
 	for text, want := range map[string]Bandwidth{"2GiB/s": 2 << 30, "2GiB": 2 << 30, "0": 0, "500 MB/s": 5e8, "1GiB/h": -1, "/s": -1} {
 		var b Bandwidth
-		if err := b.Set(text); (err != nil) != (want < 0) || err == nil && b != want {
+		if err := b.Set(text); (err != nil) != (want < 0) || (err == nil && b != want) {
 			t.Errorf("%q: %d, %v", text, b, err)
 		}
 	}

@@ -11,12 +11,13 @@ import (
 	"os"
 	"strings"
 
+	"github.com/spf13/cobra"
+
 	"github.com/kvtier/kvtier/client"
 	"github.com/kvtier/kvtier/client/admin"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/proto/kvstatus"
 	"github.com/kvtier/kvtier/server/config"
-	"github.com/spf13/cobra"
 )
 
 // Target selects the node that a command connects to: from flags, then the environment, then the
@@ -31,13 +32,23 @@ type Target struct {
 func (t *Target) Bind(cmd *cobra.Command) {
 	flags := cmd.PersistentFlags()
 	flags.StringVar(&t.socket, "socket", "", "`path` of the node's Unix socket (env KVTIER_SOCKET)")
-	flags.StringVar(&t.address, "address", "", "connect to this `host:port` instead of the Unix socket (env KVTIER_ADDRESS)")
+	flags.StringVar(
+		&t.address,
+		"address",
+		"",
+		"connect to this `host:port` instead of the Unix socket (env KVTIER_ADDRESS)",
+	)
 	flags.StringVar(&t.token, "token", "", "bearer `token`, or @file to read it from a file (env KVTIER_TOKEN)")
 	flags.BoolVar(&t.tls, "tls", false, "use TLS with the system's root CAs")
 	flags.StringVar(&t.tlsCA, "tls-ca", "", "use TLS with the CA in this PEM `file` (env KVTIER_CA)")
 	flags.StringVar(&t.tlsCert, "tls-cert", "", "PEM `file` with the client certificate")
 	flags.StringVar(&t.tlsKey, "tls-key", "", "PEM `file` with the client's private key")
-	flags.StringVar(&t.tlsName, "tls-name", "", "expected server `name` in the node's certificate (default: the --address host)")
+	flags.StringVar(
+		&t.tlsName,
+		"tls-name",
+		"",
+		"expected server `name` in the node's certificate (default: the --address host)",
+	)
 }
 
 // config resolves the target. Its errors are usage errors.
@@ -52,6 +63,7 @@ func (t *Target) config() (client.Config, error) {
 			cfg.Socket = cmp.Or(os.Getenv("KVTIER_SOCKET"), config.DefaultSocket())
 		}
 	}
+
 	err := config.CheckSocketDir(cfg.Socket)
 	if err != nil {
 		return cfg, &UsageError{Err: err}
@@ -83,6 +95,7 @@ func (t *Target) tlsConfig(address string) (*tls.Config, error) {
 	if ca == "" && !t.tls && t.tlsCert == "" {
 		return nil, nil //nolint:nilnil // plaintext
 	}
+
 	cfg := &tls.Config{MinVersion: tls.VersionTLS13, ServerName: t.tlsName}
 	if ca != "" {
 		pem, err := os.ReadFile(ca)
@@ -94,6 +107,7 @@ func (t *Target) tlsConfig(address string) (*tls.Config, error) {
 			return nil, fmt.Errorf("--tls-ca: %s holds no certificate", ca)
 		}
 	}
+
 	if (t.tlsCert == "") != (t.tlsKey == "") {
 		return nil, errors.New("--tls-cert and --tls-key must be used together")
 	}
@@ -104,6 +118,7 @@ func (t *Target) tlsConfig(address string) (*tls.Config, error) {
 		}
 		cfg.Certificates = []tls.Certificate{pair}
 	}
+
 	if cfg.ServerName == "" {
 		host, _, err := net.SplitHostPort(address)
 		if err != nil {
@@ -121,11 +136,13 @@ func (t *Target) Run(ctx context.Context, do func(context.Context, *admin.Client
 	if err != nil {
 		return err
 	}
+
 	adminClient, err := admin.Open(cfg)
 	if err != nil {
 		return &UsageError{Err: err}
 	}
 	defer adminClient.Close() //nolint:errcheck // nothing to flush
+
 	err = do(ctx, adminClient)
 	if errors.Is(err, paging.ErrUnavailable) && !kvstatus.Told(err) {
 		return diagnoseConnection(ctx, cfg, err)

@@ -26,22 +26,34 @@ func diagnoseConnection(ctx context.Context, cfg client.Config, err error) error
 	if ctx.Err() != nil {
 		return err
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
 	defer cancel()
+
 	network, address := "unix", cfg.Socket
 	if cfg.Address != "" {
-		network, address = "tcp", cfg.Address
+		network = "tcp"
+		address = cfg.Address
 	}
+
 	conn, dialErr := (&net.Dialer{}).DialContext(ctx, network, address)
 	if errors.Is(dialErr, fs.ErrPermission) {
-		return fmt.Errorf("permission denied on socket %s; run as root or as a member of the node's socket-group", address)
+		return fmt.Errorf(
+			"permission denied on socket %s; run as root or as a member of the node's socket-group",
+			address,
+		)
 	} else if dialErr != nil {
 		if op, ok := errors.AsType[*net.OpError](dialErr); ok {
 			dialErr = op.Err
 		}
-		return fmt.Errorf("cannot connect to %s: %w\nis a node running there? Start one with kvtier serve, or set --socket or --address", address, dialErr)
+		return fmt.Errorf(
+			"cannot connect to %s: %w\nis a node running there? Start one with kvtier serve, or set --socket or --address",
+			address,
+			dialErr,
+		)
 	}
 	defer conn.Close() //nolint:errcheck // probe only
+
 	if network == "tcp" {
 		if why := diagnoseTLS(ctx, conn, cfg.TLS); why != "" {
 			return fmt.Errorf("connected to %s, but %s", address, why)
@@ -58,6 +70,7 @@ func diagnoseTLS(ctx context.Context, conn net.Conn, ours *tls.Config) string {
 	if ours != nil {
 		probeConfig = ours.Clone()
 	}
+
 	probeConfig.NextProtos = []string{"h2"}
 	c := tls.Client(conn, probeConfig)
 	err := c.HandshakeContext(ctx)
@@ -87,12 +100,18 @@ func explainHandshake(err error, used bool) string {
 	case errors.As(err, &authority):
 		return "its certificate is signed by an untrusted CA; use --tls-ca with the cluster's ca.pem"
 	case errors.As(err, &host):
-		return fmt.Sprintf("its certificate is for %s, not for %s; set the expected name with --tls-name", certificateHosts(host.Certificate), host.Host)
+		return fmt.Sprintf(
+			"its certificate is for %s, not for %s; set the expected name with --tls-name",
+			certificateHosts(host.Certificate),
+			host.Host,
+		)
 	case errors.As(err, &invalid):
 		return "its certificate is invalid: " + invalid.Error()
 	case errors.As(err, &remote) && remote.Op == "remote error":
 		return fmt.Sprintf("it requires a valid client certificate (%v); use --tls-cert and --tls-key", remote.Err)
-	case errors.As(err, &plain) && string(plain.RecordHeader[:4]) == "HTTP", errors.Is(err, io.EOF), errors.Is(err, syscall.ECONNRESET):
+	case errors.As(err, &plain) && string(plain.RecordHeader[:4]) == "HTTP",
+		errors.Is(err, io.EOF),
+		errors.Is(err, syscall.ECONNRESET):
 		return notGRPC
 	case errors.As(err, &plain) && used:
 		return "it does not use TLS; omit --tls, --tls-ca and KVTIER_CA"

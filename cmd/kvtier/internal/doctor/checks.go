@@ -9,9 +9,10 @@ import (
 	"strings"
 	"time"
 
+	"golang.org/x/sys/unix"
+
 	"github.com/kvtier/kvtier/paging/units"
 	"github.com/kvtier/kvtier/server/config"
-	"golang.org/x/sys/unix"
 )
 
 // Verdicts of a check.
@@ -92,15 +93,26 @@ func checkKernel(_ context.Context, h *Host, _ *config.Config) finding {
 	if err != nil {
 		return fail("kvtier runs on Linux 5.1 or newer", "cannot read the kernel version: %v", err)
 	}
+
 	var major, minor int
 	if _, err := fmt.Sscanf(release, "%d.%d", &major, &minor); err != nil {
 		return warn("", "cannot read version %q", release)
 	}
-	if major < 5 || major == 5 && minor < 1 {
-		return fail("boot Linux 5.1 or newer", "Linux %s cannot seal memory against writes (F_SEAL_FUTURE_WRITE)", release)
+	if major < 5 || (major == 5 && minor < 1) {
+		return fail(
+			"boot Linux 5.1 or newer",
+			"Linux %s cannot seal memory against writes (F_SEAL_FUTURE_WRITE)",
+			release,
+		)
 	}
+
 	if err := h.seals(); err != nil {
-		return fail("allow memfd_create and fcntl(F_ADD_SEALS) in the seccomp profile", "Linux %s, but memory cannot be sealed: %v", release, err)
+		return fail(
+			"allow memfd_create and fcntl(F_ADD_SEALS) in the seccomp profile",
+			"Linux %s, but memory cannot be sealed: %v",
+			release,
+			err,
+		)
 	}
 	return ok("Linux %s, with memory sealing", release)
 }
@@ -114,18 +126,27 @@ func checkMemory(_ context.Context, h *Host, c *config.Config) finding {
 	if err != nil {
 		return warn("mount /proc", "free memory is unknown: %v", err)
 	}
+
 	where := "the machine has " + units.FormatBytes(room) + " available"
 	if left, at, limited := h.cgroupHeadroom(); limited && left < room {
-		room, where = left, fmt.Sprintf("%s leaves %s", at, units.FormatBytes(left))
+		room = left
+		where = fmt.Sprintf("%s leaves %s", at, units.FormatBytes(left))
 	}
 	if c.HugePages && freeHugePageBytes(h) >= int64(c.RAMBytes) {
 		need -= int64(c.RAMBytes) // the arena comes out of the reserved pages
 	}
+
 	if room < need {
 		device := hostDeviceBytes(h, c)
 		fits := max(room-overheadBytes-device, 0) >> 20 << 20
-		return fail(fmt.Sprintf("lower ram to %s or raise the limit", strings.ReplaceAll(units.FormatBytes(fits), " ", "")),
-			"%s; ram %s plus %s of overhead need %s", where, units.FormatBytes(int64(c.RAMBytes)), units.FormatBytes(overheadBytes+device), units.FormatBytes(need))
+		return fail(
+			fmt.Sprintf("lower ram to %s or raise the limit", strings.ReplaceAll(units.FormatBytes(fits), " ", "")),
+			"%s; ram %s plus %s of overhead need %s",
+			where,
+			units.FormatBytes(int64(c.RAMBytes)),
+			units.FormatBytes(overheadBytes+device),
+			units.FormatBytes(need),
+		)
 	}
 	return ok("%s, the node needs %s", where, units.FormatBytes(need))
 }
@@ -141,16 +162,30 @@ func checkHugePages(_ context.Context, h *Host, c *config.Config) finding {
 	if err != nil {
 		return warn("", "the kernel has no huge pages: %v", err)
 	}
+
 	short := c.HugePages && freeHugePageBytes(h) < int64(c.RAMBytes)
 	if short && (shmemTHPEnabled(h) || h.canCollapse()) {
-		return ok("%d of %d huge pages of %s are free; the rest of the RAM tier gets transparent ones", free, total, units.FormatBytes(pageBytes))
+		return ok(
+			"%d of %d huge pages of %s are free; the rest of the RAM tier gets transparent ones",
+			free,
+			total,
+			units.FormatBytes(pageBytes),
+		)
 	}
+
 	if short {
 		pages := (int64(c.RAMBytes) + pageBytes - 1) / max(pageBytes, 1)
-		return fail(fmt.Sprintf("sysctl -w vm.nr_hugepages=%d (plus those in use), or "+
-			"echo advise > /sys/kernel/mm/transparent_hugepage/shmem_enabled, or set huge-pages: false", pages),
-			"huge-pages is set and ram is %s, but %d of %d huge pages of %s are free", units.FormatBytes(int64(c.RAMBytes)), free, total, units.FormatBytes(pageBytes))
+		return fail(
+			fmt.Sprintf("sysctl -w vm.nr_hugepages=%d (plus those in use), or "+
+				"echo advise > /sys/kernel/mm/transparent_hugepage/shmem_enabled, or set huge-pages: false", pages),
+			"huge-pages is set and ram is %s, but %d of %d huge pages of %s are free",
+			units.FormatBytes(int64(c.RAMBytes)),
+			free,
+			total,
+			units.FormatBytes(pageBytes),
+		)
 	}
+
 	if c.HugePages {
 		return ok("%d of %d huge pages of %s are free", free, total, units.FormatBytes(pageBytes))
 	}
@@ -177,14 +212,21 @@ func checkTHP(_ context.Context, h *Host, c *config.Config) finding {
 	switch {
 	case setting == "":
 		return warn("", "cannot read transparent_hugepage/shmem_enabled")
-	case strings.Contains(setting, "[always]"), strings.Contains(setting, "[within_size]"), strings.Contains(setting, "[force]"):
+	case strings.Contains(setting, "[always]"),
+		strings.Contains(setting, "[within_size]"),
+		strings.Contains(setting, "[force]"):
 		return ok("enabled for shared memory (shmem_enabled: %s)", setting)
 	case h.canCollapse():
 		return ok("not needed (shmem_enabled: %s): huge pages are created on request with MADV_COLLAPSE", setting)
 	case c.HugePages:
 		return ok("not needed: huge-pages is set")
 	}
-	return warn("echo within_size > /sys/kernel/mm/transparent_hugepage/shmem_enabled", "disabled for shared memory (shmem_enabled: %s)", setting)
+
+	return warn(
+		"echo within_size > /sys/kernel/mm/transparent_hugepage/shmem_enabled",
+		"disabled for shared memory (shmem_enabled: %s)",
+		setting,
+	)
 }
 
 func checkLocked(_ context.Context, h *Host, c *config.Config) finding {
@@ -192,13 +234,18 @@ func checkLocked(_ context.Context, h *Host, c *config.Config) finding {
 	if err != nil {
 		return warn("", "cannot read the locked memory limit: %v", err)
 	}
+
 	text := "unlimited"
 	if limit != math.MaxUint64 {
 		text = units.FormatBytes(int64(min(limit, math.MaxInt64)))
 	}
 	if limit < uint64(c.RAMBytes) && h.uid != 0 {
-		return warn("if an engine registers pages with a GPU or RDMA card, give it LimitMEMLOCK=infinity or ulimit -l unlimited",
-			"%s can be locked, less than ram %s", text, units.FormatBytes(int64(c.RAMBytes)))
+		return warn(
+			"if an engine registers pages with a GPU or RDMA card, give it LimitMEMLOCK=infinity or ulimit -l unlimited",
+			"%s can be locked, less than ram %s",
+			text,
+			units.FormatBytes(int64(c.RAMBytes)),
+		)
 	}
 	return ok("%s", text)
 }
@@ -211,13 +258,23 @@ func checkFiles(_ context.Context, h *Host, c *config.Config) finding {
 	if err != nil {
 		return warn("", "cannot read the open file limit: %v", err)
 	}
+
 	// Allow one descriptor per 256 MiB of disk and per GiB of RAM, plus a fixed base.
 	need := uint64(256) + uint64(c.NVMeBytes>>28) + uint64(c.RAMBytes>>30)
 	switch {
 	case limit < need:
-		return fail(fmt.Sprintf("LimitNOFILE=%d, or ulimit -n %[1]d", max(65536, 1<<bits.Len64(need))), "the limit is %d files, but a node of this size needs %d", limit, need)
+		return fail(
+			fmt.Sprintf("LimitNOFILE=%d, or ulimit -n %[1]d", max(65536, 1<<bits.Len64(need))),
+			"the limit is %d files, but a node of this size needs %d",
+			limit,
+			need,
+		)
 	case limit < minFiles:
-		return warn("LimitNOFILE=65536, or ulimit -n 65536", "the limit is %d files, enough for only a few clients", limit)
+		return warn(
+			"LimitNOFILE=65536, or ulimit -n 65536",
+			"the limit is %d files, enough for only a few clients",
+			limit,
+		)
 	}
 	return ok("%d", limit)
 }
@@ -268,32 +325,55 @@ func checkDiskSpace(_ context.Context, h *Host, c *config.Config) finding {
 	if c.NVMeDir() == "" {
 		return ok("not needed: there is no NVMe tier")
 	}
+
 	info, err := h.statDir(c.NVMeDir())
 	if err != nil {
 		return fail("set dir to a directory on the NVMe disk", "%v", err)
 	}
+
 	used, _ := h.dirBytes(c.NVMeDir())
 	if have := info.free + used; have < int64(c.NVMeBytes) {
 		verdict := fail
 		if used > 0 { // a node with existing data must be able to restart
 			verdict = warn
 		}
-		return verdict(fmt.Sprintf("lower nvme to %s or free space", strings.ReplaceAll(units.FormatBytes(have>>20<<20), " ", "")),
-			"%s has %s for the tier (%s already in use), nvme is %s", info.path, units.FormatBytes(have), units.FormatBytes(used), units.FormatBytes(int64(c.NVMeBytes)))
+
+		return verdict(
+			fmt.Sprintf("lower nvme to %s or free space", strings.ReplaceAll(units.FormatBytes(have>>20<<20), " ", "")),
+			"%s has %s for the tier (%s already in use), nvme is %s",
+			info.path,
+			units.FormatBytes(have),
+			units.FormatBytes(used),
+			units.FormatBytes(int64(c.NVMeBytes)),
+		)
 	}
-	return ok("%s free on %s (%s), nvme is %s", units.FormatBytes(info.free), info.path, info.fsType, units.FormatBytes(int64(c.NVMeBytes)))
+
+	return ok(
+		"%s free on %s (%s), nvme is %s",
+		units.FormatBytes(info.free),
+		info.path,
+		info.fsType,
+		units.FormatBytes(int64(c.NVMeBytes)),
+	)
 }
 
 func checkDirect(_ context.Context, h *Host, c *config.Config) finding {
 	if c.NVMeDir() == "" {
 		return ok("not needed: there is no NVMe tier")
 	}
+
 	info, err := h.statDir(c.NVMeDir())
 	if err != nil {
 		return fail("set dir to a directory on the NVMe disk", "%v", err)
 	}
 	if err := h.direct(info.path); err != nil {
-		return warn("put dir on ext4 or xfs on a local disk", "%s (%s) does not support O_DIRECT (%v); I/O goes through the page cache", info.path, info.fsType, err)
+		return warn(
+			"put dir on ext4 or xfs on a local disk",
+			"%s (%s) does not support O_DIRECT (%v); I/O goes through the page cache",
+			info.path,
+			info.fsType,
+			err,
+		)
 	}
 	return ok("%s (%s) supports O_DIRECT", info.path, info.fsType)
 }
@@ -305,6 +385,7 @@ func checkDiskSpeed(ctx context.Context, h *Host, c *config.Config) finding {
 	if c.NVMeDir() == "" {
 		return ok("not needed: there is no NVMe tier")
 	}
+
 	info, err := h.statDir(c.NVMeDir())
 	if err != nil {
 		return fail("set dir to a directory on the NVMe disk", "%v", err)
@@ -312,14 +393,22 @@ func checkDiskSpeed(ctx context.Context, h *Host, c *config.Config) finding {
 	if info.free < 2*probeBytes {
 		return warn("free some space", "not measured: %s has only %s free", info.path, units.FormatBytes(info.free))
 	}
+
 	ctx, cancel := context.WithTimeout(ctx, 10*time.Second)
 	defer cancel()
+
 	write, read, err := h.diskSpeed(ctx, info.path)
 	switch {
 	case err != nil:
 		return warn("", "not measured: %v", err)
 	case read < slowDiskBytesPerSecond:
-		return warn("put dir on a local NVMe disk", "%s writes %.2f and reads %.2f GB/s", info.path, write/1e9, read/1e9)
+		return warn(
+			"put dir on a local NVMe disk",
+			"%s writes %.2f and reads %.2f GB/s",
+			info.path,
+			write/1e9,
+			read/1e9,
+		)
 	}
 	return ok("%s writes %.2f and reads %.2f GB/s", info.path, write/1e9, read/1e9)
 }

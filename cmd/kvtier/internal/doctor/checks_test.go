@@ -13,11 +13,12 @@ import (
 	"testing"
 	"testing/fstest"
 
+	"github.com/prometheus/procfs"
+	"golang.org/x/sys/unix"
+
 	"github.com/kvtier/kvtier/gpu"
 	"github.com/kvtier/kvtier/gpu/cuda"
 	"github.com/kvtier/kvtier/server/config"
-	"github.com/prometheus/procfs"
-	"golang.org/x/sys/unix"
 )
 
 func never() bool { return false }
@@ -26,11 +27,17 @@ func never() bool { return false }
 func goodHost(t *testing.T) *Host {
 	h := &Host{
 		files: fstest.MapFS{
-			"proc/meminfo":                                     {Data: []byte("MemTotal: 67108864 kB\nMemAvailable:   33554432 kB\nHugePages_Total:    1024\nHugePages_Free:    1024\nHugepagesize:       2048 kB\n")},
-			"proc/self/cgroup":                                 {Data: []byte("0::/app\n")},
-			"sys/fs/cgroup/app/memory.max":                     {Data: []byte("17179869184\n")},
-			"sys/fs/cgroup/app/memory.current":                 {Data: []byte("1073741824\n")},
-			"sys/kernel/mm/transparent_hugepage/shmem_enabled": {Data: []byte("always [within_size] advise never deny force\n")},
+			"proc/meminfo": {
+				Data: []byte(
+					"MemTotal: 67108864 kB\nMemAvailable:   33554432 kB\nHugePages_Total:    1024\nHugePages_Free:    1024\nHugepagesize:       2048 kB\n",
+				),
+			},
+			"proc/self/cgroup":                 {Data: []byte("0::/app\n")},
+			"sys/fs/cgroup/app/memory.max":     {Data: []byte("17179869184\n")},
+			"sys/fs/cgroup/app/memory.current": {Data: []byte("1073741824\n")},
+			"sys/kernel/mm/transparent_hugepage/shmem_enabled": {
+				Data: []byte("always [within_size] advise never deny force\n"),
+			},
 		},
 		uid:    1000,
 		rlimit: func(int) (uint64, error) { return math.MaxUint64, nil },
@@ -44,6 +51,7 @@ func goodHost(t *testing.T) *Host {
 		canCollapse: func() bool { return true },
 		probe:       func() (cuda.Report, error) { return twoGPUs(), nil },
 	}
+
 	h.meminfo = func() (procfs.Meminfo, error) {
 		dir := t.TempDir()
 		if data, err := fs.ReadFile(h.files, "proc/meminfo"); err == nil {
@@ -58,7 +66,14 @@ func goodHost(t *testing.T) *Host {
 
 // twoGPUs reports two devices with peer access.
 func twoGPUs() cuda.Report {
-	d := cuda.DeviceReport{Name: "GPU", TotalBytes: 80 << 30, Compute: "9.0", VMM: true, PosixFD: true, Peers: []bool{true, true}}
+	d := cuda.DeviceReport{
+		Name:       "GPU",
+		TotalBytes: 80 << 30,
+		Compute:    "9.0",
+		VMM:        true,
+		PosixFD:    true,
+		Peers:      []bool{true, true},
+	}
 	r := cuda.Report{DriverVersion: 12080, BatchCopies: true, Devices: []cuda.DeviceReport{d, d}}
 	r.Devices[1].Ordinal = 1
 	return r
@@ -66,7 +81,8 @@ func twoGPUs() cuda.Report {
 
 func goodConfig() *config.Config {
 	c := config.ProcessDefaults().WithDefaults()
-	c.HugePages, c.RAMBytes = true, 1<<30
+	c.HugePages = true
+	c.RAMBytes = 1 << 30
 	return &c
 }
 
@@ -90,7 +106,8 @@ func TestChecksDetectProblems(t *testing.T) {
 	}{
 		{"no driver", func(h *Host, c *config.Config) {
 			h.probe = func() (cuda.Report, error) { return cuda.Report{}, gpu.ErrNoDevice }
-			c.HBMBytes, c.Device = 1<<30, "cuda:0"
+			c.HBMBytes = 1 << 30
+			c.Device = "cuda:0"
 		}, "CUDA driver", verdictFail, "no CUDA driver", "set device to host"},
 		{"no driver and none wanted", func(h *Host, _ *config.Config) {
 			h.probe = func() (cuda.Report, error) { return cuda.Report{}, gpu.ErrNoDevice }
@@ -99,17 +116,26 @@ func TestChecksDetectProblems(t *testing.T) {
 			h.probe = func() (cuda.Report, error) {
 				return cuda.Report{DriverVersion: 11080, Missing: []string{"cuGetProcAddress_v2"}}, gpu.ErrDriver
 			}
-			c.HBMBytes, c.Device = 1<<30, "cuda:0"
+			c.HBMBytes = 1 << 30
+			c.Device = "cuda:0"
 		}, "CUDA driver", verdictFail, "CUDA 11.8, which lacks cuGetProcAddress_v2", "525"},
-		{"no such device", func(_ *Host, c *config.Config) { c.HBMBytes, c.Device = 1<<30, "cuda:2" }, "CUDA devices", verdictFail, "cuda:1 GPU", "cuda:0 to cuda:1"},
-		{"small device", func(_ *Host, c *config.Config) { c.HBMBytes, c.Device = 90<<30, "cuda:0" }, "CUDA devices", verdictFail, "hbm is 90 GiB", "lower hbm"},
+		{"no such device", func(_ *Host, c *config.Config) {
+			c.HBMBytes = 1 << 30
+			c.Device = "cuda:2"
+		}, "CUDA devices", verdictFail, "cuda:1 GPU", "cuda:0 to cuda:1"},
+		{"small device", func(_ *Host, c *config.Config) {
+			c.HBMBytes = 90 << 30
+			c.Device = "cuda:0"
+		}, "CUDA devices", verdictFail, "hbm is 90 GiB", "lower hbm"},
 		{"old device", func(h *Host, c *config.Config) {
 			h.probe = func() (cuda.Report, error) { r := twoGPUs(); r.Devices[0].Compute = "7.5"; return r, nil }
-			c.HBMBytes, c.Device = 1<<30, "cuda:0"
+			c.HBMBytes = 1 << 30
+			c.Device = "cuda:0"
 		}, "CUDA devices", verdictFail, "compute 7.5", "8.0"},
 		{"no export", func(h *Host, c *config.Config) {
 			h.probe = func() (cuda.Report, error) { r := twoGPUs(); r.Devices[0].PosixFD = false; return r, nil }
-			c.HBMBytes, c.Device = 1<<30, "cuda:0"
+			c.HBMBytes = 1 << 30
+			c.Device = "cuda:0"
 		}, "CUDA devices", verdictWarn, "legacy IPC handles", "POSIX handles"},
 		{"MIG", func(h *Host, _ *config.Config) {
 			files(h, "proc/driver/nvidia/capabilities/gpu0/mig/gi1/access", "")
@@ -118,7 +144,10 @@ func TestChecksDetectProblems(t *testing.T) {
 		{"no peers", func(h *Host, _ *config.Config) {
 			h.probe = func() (cuda.Report, error) { r := twoGPUs(); r.Devices[0].Peers = []bool{true, false}; return r, nil }
 		}, "peer access", verdictWarn, "cuda:0 to cuda:1", "nvidia-smi topo"},
-		{"a host device in memory", func(h *Host, c *config.Config) { c.HBMBytes, c.Device = 30<<30, "host" }, "memory", verdictFail, "need", "lower"},
+		{"a host device in memory", func(h *Host, c *config.Config) {
+			c.HBMBytes = 30 << 30
+			c.Device = "host"
+		}, "memory", verdictFail, "need", "lower"},
 		{"old kernel", func(h *Host, _ *config.Config) { h.kernel = func() (string, error) { return "4.19.0", nil } },
 			"kernel", verdictFail, "4.19.0 cannot seal", "Linux 5.1"},
 		{"no seals", func(h *Host, _ *config.Config) { h.seals = func() error { return unix.EPERM } },
@@ -129,7 +158,8 @@ func TestChecksDetectProblems(t *testing.T) {
 		},
 			"memory", verdictFail, "512 MiB available", "lower ram to 256MiB"},
 		{"cgroup of 2 GiB, pool of 8 GiB", func(h *Host, c *config.Config) {
-			c.RAMBytes, c.HugePages = 8<<30, false
+			c.RAMBytes = 8 << 30
+			c.HugePages = false
 			files(h, "sys/fs/cgroup/app/memory.max", "2147483648\n")
 		}, "memory", verdictFail, "/sys/fs/cgroup/app/memory.max leaves 1 GiB", "lower ram to 768MiB"},
 		{"limit of a parent group", func(h *Host, c *config.Config) {
@@ -157,7 +187,10 @@ func TestChecksDetectProblems(t *testing.T) {
 			h.canCollapse = never
 			files(h, "sys/kernel/mm/transparent_hugepage/shmem_enabled", "always within_size [advise] never deny force\n")
 		}, "huge pages", verdictOK, "transparent", ""},
-		{"huge pages not used", func(h *Host, c *config.Config) { c.HugePages, h.canCollapse = false, never },
+		{"huge pages not used", func(h *Host, c *config.Config) {
+			c.HugePages = false
+			h.canCollapse = never
+		},
 			"huge pages", verdictWarn, "4 KiB", "vm.nr_hugepages"},
 		{"joined on request", func(_ *Host, c *config.Config) { c.HugePages = false },
 			"huge pages", verdictOK, "MADV_COLLAPSE", ""},
@@ -166,7 +199,8 @@ func TestChecksDetectProblems(t *testing.T) {
 			files(h, "sys/kernel/mm/transparent_hugepage/shmem_enabled", "always within_size advise [never] deny force\n")
 		}, "transparent huge pages", verdictOK, "on request", ""},
 		{"shmem_enabled never", func(h *Host, c *config.Config) {
-			c.HugePages, h.canCollapse = false, never
+			c.HugePages = false
+			h.canCollapse = never
 			files(h, "sys/kernel/mm/transparent_hugepage/shmem_enabled", "always within_size advise [never] deny force\n")
 		}, "transparent huge pages", verdictWarn, "never", "within_size"},
 		{"locked memory 64K", func(h *Host, _ *config.Config) { h.rlimit = func(int) (uint64, error) { return 64 << 10, nil } },
@@ -216,7 +250,8 @@ func TestChecksDetectProblems(t *testing.T) {
 func TestChecksRunOnLocalHost(t *testing.T) {
 	c := goodConfig()
 	c.Dir = t.TempDir()
-	c.Socket, c.HugePages = c.Dir+"/s.sock", false
+	c.Socket = c.Dir + "/s.sock"
+	c.HugePages = false
 	h := LocalHost()
 	h.diskSpeed = func(context.Context, string) (float64, float64, error) { return 1e9, 1e9, nil }
 	for _, f := range runChecks(t.Context(), h, c, false) {
@@ -228,15 +263,31 @@ func TestChecksRunOnLocalHost(t *testing.T) {
 
 func TestCheckAdvertised(t *testing.T) {
 	c := goodConfig()
-	c.Dir, c.Bootstrap = t.TempDir(), true
-	c.PeerListen, c.GossipListen, c.Listen = "10.0.0.2:7441", "10.0.0.2:7442", "0.0.0.0:7440"
-	if f := checkAdvertised(t.Context(), nil, c); f.Verdict != verdictOK || !strings.Contains(f.Found, "peer 10.0.0.2:7441, gossip 10.0.0.2:7442, clients 10.0.0.2:7440") {
+	c.Dir = t.TempDir()
+	c.Bootstrap = true
+	c.PeerListen = "10.0.0.2:7441"
+	c.GossipListen = "10.0.0.2:7442"
+	c.Listen = "0.0.0.0:7440"
+	if f := checkAdvertised(
+		t.Context(),
+		nil,
+		c,
+	); f.Verdict != verdictOK ||
+		!strings.Contains(f.Found, "peer 10.0.0.2:7441, gossip 10.0.0.2:7442, clients 10.0.0.2:7440") {
 		t.Errorf("%+v", f)
 	}
-	c.PeerListen, c.PeerAdvertise = "0.0.0.0:7441", "gpu-7:0"
-	if f := checkAdvertised(t.Context(), nil, c); f.Verdict != verdictOK || !strings.Contains(f.Found, "peer gpu-7:7441,") || !strings.Contains(f.Found, "clients gpu-7:7440") {
+
+	c.PeerListen = "0.0.0.0:7441"
+	c.PeerAdvertise = "gpu-7:0"
+	if f := checkAdvertised(
+		t.Context(),
+		nil,
+		c,
+	); f.Verdict != verdictOK || !strings.Contains(f.Found, "peer gpu-7:7441,") ||
+		!strings.Contains(f.Found, "clients gpu-7:7440") {
 		t.Errorf("%+v", f)
 	}
+
 	if err := os.WriteFile(filepath.Join(c.Dir, "cluster.json"), []byte("{"), 0o600); err != nil {
 		t.Fatal(err)
 	}
@@ -251,20 +302,28 @@ func TestServeWarnsOfASmallDisk(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	h, cfg := goodHost(t), goodConfig()
-	cfg.NVMeBytes, cfg.Dir = 1<<40, "data" // relative path
-	h.files.(fstest.MapFS)[strings.TrimPrefix(filepath.Join(here, "data", "nvme", "1"), "/")] = &fstest.MapFile{Data: []byte("pages")}
+	cfg.NVMeBytes = 1 << 40
+	cfg.Dir = "data" // relative path
+	h.files.(fstest.MapFS)[strings.TrimPrefix(filepath.Join(here, "data", "nvme", "1"), "/")] = &fstest.MapFile{
+		Data: []byte("pages"),
+	}
+
 	found := runChecks(t.Context(), h, cfg, true)
 	if err := startupError(found); err != nil {
 		t.Fatal(err)
 	}
+
 	var b bytes.Buffer
 	logDiskWarning(slog.New(slog.NewTextHandler(&b, nil)), found)
 	if !strings.Contains(b.String(), "nvme is 1 TiB") || !strings.Contains(b.String(), "lower nvme to 100GiB") {
 		t.Errorf("logged %q", b.String())
 	}
+
 	b.Reset()
-	if logDiskWarning(slog.New(slog.NewTextHandler(&b, nil)), runChecks(t.Context(), goodHost(t), goodConfig(), true)); b.Len() > 0 {
+	logDiskWarning(slog.New(slog.NewTextHandler(&b, nil)), runChecks(t.Context(), goodHost(t), goodConfig(), true))
+	if b.Len() > 0 {
 		t.Errorf("with a disk that is large enough: %s", b.String())
 	}
 }

@@ -16,10 +16,15 @@ func TestAutoWithoutCUDA(t *testing.T) {
 	t.Setenv(config.CUDALibraryEnv, filepath.Join(t.TempDir(), "none.so"))
 	for level, files := range map[string]fstest.MapFS{"INFO": {}, "WARN": {"proc/driver/nvidia/version": {}}} {
 		var log strings.Builder
-		d, err := OpenDevice(&Host{files: files}, config.Config{Device: config.DeviceAuto, HBMBytes: 1 << 20}, slog.New(slog.NewTextHandler(&log, nil)))
+		d, err := OpenDevice(
+			&Host{files: files},
+			config.Config{Device: config.DeviceAuto, HBMBytes: 1 << 20},
+			slog.New(slog.NewTextHandler(&log, nil)),
+		)
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		if d.Info().Driver != config.DeviceHost || !strings.Contains(log.String(), "level="+level) {
 			t.Errorf("device %s, log %q, want level %s", d.Info().Driver, log.String(), level)
 		}
@@ -35,6 +40,7 @@ func TestUncachedBytes(t *testing.T) {
 	for i, shared := range []string{"0-1\n", "0-1\n", "2-3\n", "2-3\n"} {
 		files[fmt.Sprintf("%scpu%d/cache/index3/shared_cpu_list", cpu, i)] = &fstest.MapFile{Data: []byte(shared)}
 	}
+
 	for _, x := range []struct {
 		files   fstest.MapFS
 		threads int

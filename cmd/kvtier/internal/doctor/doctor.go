@@ -8,9 +8,10 @@ import (
 	"fmt"
 	"log/slog"
 
+	"github.com/spf13/cobra"
+
 	"github.com/kvtier/kvtier/cmd/kvtier/internal/cli"
 	"github.com/kvtier/kvtier/server/config"
-	"github.com/spf13/cobra"
 )
 
 // Command returns the doctor command.
@@ -25,6 +26,7 @@ Each check reports ok, warn or fail, with a suggested fix. The exit code is 1 if
 		Example: "  kvtier doctor\n  kvtier doctor --ram 64GiB --nvme 1TiB",
 		Args:    cli.NoArgs,
 	}
+
 	loadConfig := cli.ConfigFlags(cmd)
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
 		c, err := loadConfig()
@@ -49,6 +51,7 @@ func printFindings(out *cli.Output, found []finding) error {
 			rows = append(rows, []string{"", "", "fix: " + f.Fix})
 		}
 	}
+
 	var err error
 	if out.IsJSON() {
 		err = out.JSON(map[string][]finding{"checks": found})

@@ -13,10 +13,11 @@ import (
 	"strings"
 	"time"
 
-	"github.com/kvtier/kvtier/gpu/cuda"
-	"github.com/kvtier/kvtier/paging/shm"
 	"github.com/prometheus/procfs"
 	"golang.org/x/sys/unix"
+
+	"github.com/kvtier/kvtier/gpu/cuda"
+	"github.com/kvtier/kvtier/paging/shm"
 )
 
 // Host gives access to the properties of a machine. Tests replace its fields.
@@ -59,7 +60,12 @@ func LocalHost() *Host {
 			err := unix.Uname(&u)
 			return unix.ByteSliceToString(u.Release[:]), err
 		},
-		statDir: statDir, direct: tryDirect, diskSpeed: measureDisk, seals: trySeals, canCollapse: shm.CanCollapseHugePages, probe: probeCUDA,
+		statDir:     statDir,
+		direct:      tryDirect,
+		diskSpeed:   measureDisk,
+		seals:       trySeals,
+		canCollapse: shm.CanCollapseHugePages,
+		probe:       probeCUDA,
 	}
 }
 
@@ -73,12 +79,15 @@ func statDir(dir string) (dirInfo, error) {
 		} else if !errors.Is(err, fs.ErrNotExist) || info.path == filepath.Dir(info.path) {
 			return info, err
 		}
-		info.path, info.exists = filepath.Dir(info.path), false
+		info.path = filepath.Dir(info.path)
+		info.exists = false
 	}
+
 	var st unix.Statfs_t
 	if err := unix.Statfs(info.path, &st); err != nil {
 		return info, fmt.Errorf("statfs %s: %w", info.path, err)
 	}
+
 	info.free = int64(st.Bavail) * st.Bsize
 	info.writable = unix.Access(info.path, unix.W_OK|unix.X_OK) == nil
 	info.fsType = fsName(st.Type)
@@ -123,6 +132,7 @@ func openDirectTemp(dir string, flags, bytes int) (*os.File, []byte, error) {
 	if err != nil {
 		return nil, nil, &fs.PathError{Op: "open with O_DIRECT in", Path: dir, Err: err}
 	}
+
 	buf, err := unix.Mmap(-1, 0, bytes, unix.PROT_READ|unix.PROT_WRITE, unix.MAP_PRIVATE|unix.MAP_ANON)
 	if err != nil {
 		return nil, nil, errors.Join(err, unix.Close(fd))
@@ -154,9 +164,11 @@ func measureDisk(ctx context.Context, dir string) (write, read float64, err erro
 	}
 	defer f.Close()
 	defer unix.Munmap(buf) //nolint:errcheck // a mapping made above
+
 	for i := range buf {
 		buf[i] = byte(i*7 + i>>8)
 	}
+
 	pass := func(op func(b []byte, at int64) (int, error)) (float64, error) {
 		start, done := time.Now(), int64(0)
 		for ; done < probeBytes && ctx.Err() == nil; done += probeChunkBytes {
@@ -169,6 +181,7 @@ func measureDisk(ctx context.Context, dir string) (write, read float64, err erro
 		}
 		return float64(done) / time.Since(start).Seconds(), ctx.Err()
 	}
+
 	if write, err = pass(f.WriteAt); err != nil {
 		return 0, 0, err
 	}
@@ -229,33 +242,51 @@ func (h *Host) cgroupHeadroom() (room int64, where string, ok bool) {
 	if err != nil {
 		return 0, "", false
 	}
+
 	for line := range strings.Lines(string(text)) {
 		parts := strings.SplitN(strings.TrimSpace(line), ":", 3)
 		if len(parts) != 3 {
 			continue
 		}
+
 		// Hierarchy 0 is cgroup v2. In v1, the memory controller has its own hierarchy.
 		switch {
 		case parts[0] == "0":
 			room, where, ok = h.minHeadroom("sys/fs/cgroup", parts[2], "memory.max", "memory.current", room, where, ok)
 		case strings.Contains(","+parts[1]+",", ",memory,"):
-			room, where, ok = h.minHeadroom("sys/fs/cgroup/memory", parts[2], "memory.limit_in_bytes", "memory.usage_in_bytes", room, where, ok)
+			room, where, ok = h.minHeadroom(
+				"sys/fs/cgroup/memory",
+				parts[2],
+				"memory.limit_in_bytes",
+				"memory.usage_in_bytes",
+				room,
+				where,
+				ok,
+			)
 		}
 	}
 	return room, where, ok
 }
 
 // minHeadroom lowers room to the smallest headroom of a cgroup and its ancestors.
-func (h *Host) minHeadroom(root, group, limitFile, usedFile string, room int64, where string, ok bool) (int64, string, bool) {
+func (h *Host) minHeadroom(
+	root, group, limitFile, usedFile string,
+	room int64,
+	where string,
+	ok bool,
+) (int64, string, bool) {
 	for dir := path.Clean("/" + group); ; dir = path.Dir(dir) {
 		at := path.Join(root, dir)
 		limit, err := h.readInt(path.Join(at, limitFile))
 		if err == nil && limit < 1<<60 {
 			used, _ := h.readInt(path.Join(at, usedFile))
 			if left := limit - used; !ok || left < room {
-				room, where, ok = left, "/"+path.Join(at, limitFile), true
+				room = left
+				where = "/" + path.Join(at, limitFile)
+				ok = true
 			}
 		}
+
 		if dir == "/" {
 			return room, where, ok
 		}
@@ -287,6 +318,7 @@ func (h *Host) dirBytes(dir string) (int64, error) {
 	if err != nil {
 		return 0, err
 	}
+
 	err = fs.WalkDir(h.files, strings.TrimPrefix(dir, "/"), func(_ string, d fs.DirEntry, err error) error {
 		if err != nil {
 			return err
