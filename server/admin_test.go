@@ -94,10 +94,7 @@ func TestAdmin(t *testing.T) {
 		if _, err := admin.GetBlock(
 			t.Context(),
 			&kvtierv1.GetBlockRequest{Name: name},
-		); !errors.Is(
-			kvstatus.Err(err),
-			want,
-		) {
+		); !errors.Is(kvstatus.Err(err), want) {
 			t.Errorf("block %s: %v, want %v", name, err, want)
 		}
 	}
@@ -269,15 +266,15 @@ func TestIDPrefixes(t *testing.T) {
 		}
 	}
 
-	tells := func(err error) bool {
+	listsCandidates := func(err error) bool {
 		return errors.Is(err, paging.ErrInvalid) && strings.Contains(err.Error(), ids[0][:16]) &&
 			strings.Contains(err.Error(), ids[1][:16])
 	}
 
-	if _, err := a.Namespace(t.Context(), digits); !tells(err) {
+	if _, err := a.Namespace(t.Context(), digits); !listsCandidates(err) {
 		t.Errorf("two namespaces: %v", err)
 	}
-	if _, _, err := a.Block(t.Context(), name, false); !tells(err) {
+	if _, _, err := a.Block(t.Context(), name, false); !listsCandidates(err) {
 		t.Errorf("same hash in two namespaces: %v", err)
 	}
 	if _, err := a.Namespace(t.Context(), ids[0][:16]+"0000"); !errors.Is(err, paging.ErrUnknownNamespace) {

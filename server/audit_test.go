@@ -97,11 +97,9 @@ func TestAuditRecordsTokenName(t *testing.T) {
 	const operator = "token on-call (operator of tenant b)"
 	a := &auditor{t: t, admin: adminClient}
 	migrate := func(session, to string, rate int64) error {
-		_, err := adminClient.MigrateSession(
-			t.Context(),
+		_, err := adminClient.MigrateSession(t.Context(),
 			client.MigrateRequest{Session: session, Tenant: "a", To: to, MaxBytesPerSecond: rate},
-			func(*client.MigrationPlan, *client.MigrationProgress) {},
-		)
+			func(*client.MigrationPlan, *client.MigrationProgress) {})
 		return err
 	}
 
@@ -141,26 +139,17 @@ func TestAuditRecordsTokenName(t *testing.T) {
 		return err
 	})
 
-	a.expectRecord(
-		operator,
-		"session closed by force",
-		func() error { return adminClient.CloseSession(t.Context(), "a", "moved") },
-	)
+	a.expectRecord(operator, "session closed by force",
+		func() error { return adminClient.CloseSession(t.Context(), "a", "moved") })
 
 	a.expectRecord(operator, "session retention changed", func() error {
 		return adminClient.RetainSession(t.Context(), "a", "slow", client.Retention{Priority: 70, TTL: time.Hour})
 	})
 
-	a.expectRecord(
-		operator,
-		"rebalance started",
-		func() error { _, err := apply(first, third, "slow", 10_000); return err },
-	)
-	a.expectRecord(
-		operator,
-		"rebalance cancelled",
-		func() error { _, err := adminClient.CancelPlan(t.Context(), ""); return err },
-	)
+	a.expectRecord(operator, "rebalance started",
+		func() error { _, err := apply(first, third, "slow", 10_000); return err })
+	a.expectRecord(operator, "rebalance cancelled",
+		func() error { _, err := adminClient.CancelPlan(t.Context(), ""); return err })
 	testutil.Eventually(t, "its move has ended", func() bool {
 		s, err := adminClient.Session(t.Context(), "a", "slow")
 		return err == nil && s.State == "active"
@@ -169,33 +158,22 @@ func TestAuditRecordsTokenName(t *testing.T) {
 	a.expectRecord(operator, "session moved", func() error { _, err := apply(first, third, "slow", 0); return err })
 
 	drain := func() error {
-		_, err := adminClient.Drain(
-			t.Context(),
-			"third",
-			admin.PlanOptions{},
-			false,
-			func(*admin.Proposal, *admin.PlanStatus) {},
-		)
+		_, err := adminClient.Drain(t.Context(), "third", admin.PlanOptions{}, false,
+			func(*admin.Proposal, *admin.PlanStatus) {})
 		return err
 	}
 
 	a.expectRecord(operator, "drain started", drain)
-	a.expectRecord(
-		operator,
-		"node undrained",
-		func() error { _, err := adminClient.Undrain(t.Context(), "third"); return err },
-	)
+	a.expectRecord(operator, "node undrained",
+		func() error { _, err := adminClient.Undrain(t.Context(), "third"); return err })
 
 	var saved bytes.Buffer
 	if _, err := adminClient.SaveSnapshot(t.Context(), &saved); err != nil {
 		t.Fatal(err)
 	}
 
-	a.expectRecord(
-		operator,
-		"directory restored",
-		func() error { _, _, err := adminClient.RestoreSnapshot(t.Context(), &saved); return err },
-	)
+	a.expectRecord(operator, "directory restored",
+		func() error { _, _, err := adminClient.RestoreSnapshot(t.Context(), &saved); return err })
 }
 
 func nodeID(t *testing.T, adminClient *admin.Client, n testNode) string {
@@ -260,11 +238,8 @@ func TestAuditRecordsCertificateName(t *testing.T) {
 	}
 
 	a := &auditor{t: t, admin: adminClient}
-	a.expectRecord(
-		"client maria (operator)",
-		"session closed by force",
-		func() error { return adminClient.CloseSession(t.Context(), "", "theirs") },
-	)
+	a.expectRecord("client maria (operator)", "session closed by force",
+		func() error { return adminClient.CloseSession(t.Context(), "", "theirs") })
 	records, err := adminClient.Audit(t.Context(), time.Time{}, 100)
 	if err != nil {
 		t.Fatal(err)

@@ -22,10 +22,8 @@ func BenchmarkFetch64(b *testing.B) {
 func benchmarkFetch(b *testing.B, unary bool) {
 	cfg := servertest.Config(b)
 	startChild(b, "node", cfg.Socket)
-	c, err := client.Open(
-		b.Context(),
-		client.Config{Socket: cfg.Socket, UnaryCalls: unary, StallTimeout: 5 * time.Second},
-	)
+	c, err := client.Open(b.Context(),
+		client.Config{Socket: cfg.Socket, UnaryCalls: unary, StallTimeout: 5 * time.Second})
 	if err != nil {
 		b.Fatal(err)
 	}

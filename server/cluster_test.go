@@ -75,11 +75,8 @@ func TestThreeNodesAreOneCache(t *testing.T) {
 	for i, c := range clients {
 		for j := range clients {
 			hashes := blockHashes(100*j, 20)
-			testutil.Eventually(
-				t,
-				"every node sees every block",
-				func() bool { return fetchPrefix(t, c, ns, hashes, 2) == 20 },
-			)
+			testutil.Eventually(t, "every node sees every block",
+				func() bool { return fetchPrefix(t, c, ns, hashes, 2) == 20 })
 		}
 		if m := nodes[i].Metrics(); m.Hierarchy.RemotePages != 80 {
 			t.Errorf("node %d fetched %d remote pages, want 80", i, m.Hierarchy.RemotePages)
@@ -106,11 +103,8 @@ func TestThreeNodesAreOneCache(t *testing.T) {
 	again := nodes[1].Config
 	again.Join = ""
 	nodes[1] = startNode(t, again)
-	testutil.Eventually(
-		t,
-		"the restarted node's blocks are available",
-		func() bool { return fetchPrefix(t, clients[2], ns, own, 2) == 20 },
-	)
+	testutil.Eventually(t, "the restarted node's blocks are available",
+		func() bool { return fetchPrefix(t, clients[2], ns, own, 2) == 20 })
 }
 
 func TestJoinWithUnreachableSeed(t *testing.T) {
@@ -119,7 +113,7 @@ func TestJoinWithUnreachableSeed(t *testing.T) {
 	ctx, cancel := context.WithTimeout(t.Context(), 300*time.Millisecond)
 	defer cancel()
 	if _, err := server.Open(ctx, cfg, server.Options{Drivers: servertest.Drivers()}); err == nil {
-		t.Fatal("joined nobody")
+		t.Fatal("Open succeeded without a reachable seed")
 	}
 	if _, err := os.Stat(filepath.Join(cfg.Dir, "cluster.json")); !os.IsNotExist(err) {
 		t.Errorf("cluster.json: %v", err)
@@ -180,12 +174,9 @@ func TestExplain(t *testing.T) {
 	if _, err := c2.Drop(t.Context(), ns, hashes[3:4]); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := c1.WriteBlocks(
-		t.Context(),
-		client.ReserveRequest{Namespace: ns, Hashes: hashes[6:7], Parts: 1},
+	if _, err := c1.WriteBlocks(t.Context(), client.ReserveRequest{Namespace: ns, Hashes: hashes[6:7], Parts: 1},
 		client.CommitOptions{},
-		func(row, part int, dst []byte) error { fillPage(dst, hashes[6], part); return nil },
-	); err != nil {
+		func(row, part int, dst []byte) error { fillPage(dst, hashes[6], part); return nil }); err != nil {
 		t.Fatal(err)
 	}
 
@@ -255,16 +246,11 @@ func TestExplain(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	testutil.Eventually(
-		t,
-		"the owner is reported unreachable",
-		func() bool { return verdict(hashes[2]) == "owner_unreachable" },
-	)
+	testutil.Eventually(t, "the owner is reported unreachable",
+		func() bool { return verdict(hashes[2]) == "owner_unreachable" })
 	for range 2 { // the second fetch already knows that the peer has failed
-		l, err := c1.Fetch(
-			t.Context(),
-			client.FetchRequest{Namespace: ns, Hashes: hashes[2:3], First: 2, Timeout: time.Second},
-		)
+		l, err := c1.Fetch(t.Context(),
+			client.FetchRequest{Namespace: ns, Hashes: hashes[2:3], First: 2, Timeout: time.Second})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -282,10 +268,8 @@ func TestExplain(t *testing.T) {
 	down := func(claims int64) bool {
 		nodes, err := a.Nodes(t.Context())
 		return err == nil &&
-			slices.ContainsFunc(
-				nodes,
-				func(n admin.NodeStatus) bool { return n.State == "down" && int64(n.Claims) >= claims },
-			)
+			slices.ContainsFunc(nodes,
+				func(n admin.NodeStatus) bool { return n.State == "down" && int64(n.Claims) >= claims })
 	}
 
 	testutil.Eventually(t, "the directory marks the node down", func() bool { return down(0) })
@@ -425,11 +409,8 @@ func TestDirectorySnapshot(t *testing.T) {
 
 	hashes := blockHashes(0, 20)
 	write(t, c1, ns, hashes[:10])
-	testutil.Eventually(
-		t,
-		"the second node sees them",
-		func() bool { return fetchPrefix(t, c2, ns, hashes[:10], 1) == 10 },
-	)
+	testutil.Eventually(t, "the second node sees them",
+		func() bool { return fetchPrefix(t, c2, ns, hashes[:10], 1) == 10 })
 	var saved bytes.Buffer
 	if n, err := second.adminClient(t).SaveSnapshot(t.Context(), &saved); err != nil || n == 0 {
 		t.Fatal(n, err)
@@ -441,10 +422,7 @@ func TestDirectorySnapshot(t *testing.T) {
 	).RestoreSnapshot(
 		t.Context(),
 		bytes.NewReader(saved.Bytes()),
-	); !errors.Is(
-		err,
-		paging.ErrUnavailable,
-	) {
+	); !errors.Is(err, paging.ErrUnavailable) {
 		t.Errorf("restore on a follower: %v", err)
 	}
 
@@ -455,10 +433,7 @@ func TestDirectorySnapshot(t *testing.T) {
 	).RestoreSnapshot(
 		t.Context(),
 		bytes.NewReader(damaged),
-	); !errors.Is(
-		err,
-		paging.ErrCorrupt,
-	) {
+	); !errors.Is(err, paging.ErrCorrupt) {
 		t.Errorf("restored a damaged one: %v", err)
 	}
 
@@ -467,11 +442,8 @@ func TestDirectorySnapshot(t *testing.T) {
 		t.Fatal(nodes, err)
 	}
 
-	testutil.Eventually(
-		t,
-		"blocks newer than the snapshot are claimed again",
-		func() bool { return fetchPrefix(t, c2, ns, hashes, 1) == 20 },
-	)
+	testutil.Eventually(t, "blocks newer than the snapshot are claimed again",
+		func() bool { return fetchPrefix(t, c2, ns, hashes, 1) == 20 })
 }
 
 // A node with a replica but no cluster.json may neither bootstrap nor join, until the replica is
@@ -494,11 +466,8 @@ func TestReplicaWithoutItsClusterIsRefused(t *testing.T) {
 		cfg := mine.Config
 		cfg.Bootstrap = join == ""
 		cfg.Join = join
-		if _, err := server.Open(
-			t.Context(),
-			cfg,
-			server.Options{Drivers: servertest.Drivers()},
-		); !errors.Is(err, paging.ErrIncompatible) ||
+		if _, err := server.Open(t.Context(), cfg,
+			server.Options{Drivers: servertest.Drivers()}); !errors.Is(err, paging.ErrIncompatible) ||
 			!strings.Contains(err.Error(), replica) {
 			t.Errorf("join %q: %v", join, err)
 		}
@@ -574,7 +543,7 @@ func TestWildcardListeners(t *testing.T) {
 
 	for _, n := range nodes {
 		if strings.Contains(n.GossipAddr(), "0.0.0.0") {
-			t.Errorf("gossip is told at %s", n.GossipAddr())
+			t.Errorf("gossip is advertised at %s", n.GossipAddr())
 		}
 	}
 }
@@ -729,11 +698,8 @@ func TestCopiedDataDirectoryIsRefused(t *testing.T) {
 			}
 		}
 
-		testutil.Eventually(
-			t,
-			"it is counted",
-			func() bool { return original.Metrics().Cluster.Port.Refused["same_node"] > refused },
-		)
+		testutil.Eventually(t, "it is counted",
+			func() bool { return original.Metrics().Cluster.Port.Refused["same_node"] > refused })
 	}
 
 	if third.Metrics().Cluster.Conflicts == 0 {
@@ -754,9 +720,6 @@ func TestCopiedDataDirectoryIsRefused(t *testing.T) {
 
 	copied.Join = third.PeerAddr()
 	own := startNode(t, copied)
-	testutil.Eventually(
-		t,
-		"the copy joins as a new node with its pages",
-		func() bool { return strings.Contains(known(), own.PeerAddr()+" 20") },
-	)
+	testutil.Eventually(t, "the copy joins as a new node with its pages",
+		func() bool { return strings.Contains(known(), own.PeerAddr()+" 20") })
 }

@@ -57,12 +57,9 @@ func TestSameBlocksFromManyClients(t *testing.T) {
 	for k := range writers {
 		run(func(c *client.Client, ns paging.NamespaceID) error {
 			for i := range many {
-				_, err := c.WriteBlocks(
-					t.Context(),
-					client.ReserveRequest{Namespace: ns, Hashes: hashes},
+				_, err := c.WriteBlocks(t.Context(), client.ReserveRequest{Namespace: ns, Hashes: hashes},
 					client.CommitOptions{},
-					func(row, part int, dst []byte) error { fillPage(dst, hashes[row], part); return nil },
-				)
+					func(row, part int, dst []byte) error { fillPage(dst, hashes[row], part); return nil })
 				if err == nil && k == 0 && i%3 == 0 {
 					_, err = c.Drop(t.Context(), ns, hashes[i%3:])
 				}
@@ -185,13 +182,8 @@ func checkStream(recv func() (*kvtierv1.ReadPagesResponse, error), pages, pageBy
 				return err
 			}
 			if c := m.GetChunk(); int(c.GetBlock()) != page || int(c.GetOffset()) != len(whole) {
-				return fmt.Errorf(
-					"chunk of block %d at %d, want block %d at %d",
-					c.GetBlock(),
-					c.GetOffset(),
-					page,
-					len(whole),
-				)
+				return fmt.Errorf("chunk of block %d at %d, want block %d at %d",
+					c.GetBlock(), c.GetOffset(), page, len(whole))
 			}
 			whole = append(whole, m.GetChunk().GetData()...)
 			sum = m.GetChunk().GetChecksum()

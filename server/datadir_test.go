@@ -30,11 +30,8 @@ func TestForeignLockFileIsRefused(t *testing.T) {
 		if err := make(filepath.Join(cfg.Dir, "other.lock")); err != nil {
 			t.Fatal(err)
 		}
-		if _, err := server.Open(
-			t.Context(),
-			cfg,
-			server.Options{Drivers: servertest.Drivers()},
-		); !errors.Is(err, paging.ErrIncompatible) ||
+		if _, err := server.Open(t.Context(), cfg,
+			server.Options{Drivers: servertest.Drivers()}); !errors.Is(err, paging.ErrIncompatible) ||
 			!strings.Contains(err.Error(), "other.lock") {
 			t.Errorf("%s: %v", what, err)
 		}
@@ -62,10 +59,8 @@ func TestSocketsInTheDataDirectory(t *testing.T) {
 		}
 
 		for _, left := range []string{"k.sock", "kvtier-fd.sock", "kvtier-fd.sock~"} {
-			l, err := net.ListenUnix(
-				"unixpacket",
-				&net.UnixAddr{Name: filepath.Join(filepath.Dir(cfg.Socket), left), Net: "unixpacket"},
-			)
+			l, err := net.ListenUnix("unixpacket",
+				&net.UnixAddr{Name: filepath.Join(filepath.Dir(cfg.Socket), left), Net: "unixpacket"})
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -80,11 +75,8 @@ func TestSocketsInTheDataDirectory(t *testing.T) {
 	if err := os.WriteFile(filepath.Join(cfg.Dir, "notes"), []byte("text"), 0o600); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := server.Open(
-		t.Context(),
-		cfg,
-		server.Options{Drivers: servertest.Drivers()},
-	); !errors.Is(err, paging.ErrIncompatible) ||
+	if _, err := server.Open(t.Context(), cfg,
+		server.Options{Drivers: servertest.Drivers()}); !errors.Is(err, paging.ErrIncompatible) ||
 		!strings.Contains(err.Error(), "contains foreign file notes; move it elsewhere") {
 		t.Error(err)
 	}

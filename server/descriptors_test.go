@@ -71,11 +71,9 @@ func TestRegionFDWithBlockingClose(t *testing.T) {
 		shm.KindRegion, // rejected on arrival, because there is no device
 		shm.KindFile,   // closed when the engine detaches
 	} {
-		a, _, err := n.Server.Attachments().Attach(
-			t.Context(),
+		a, _, err := n.Server.Attachments().Attach(t.Context(),
 			auth.Caller{Tenant: auth.DefaultTenant, Role: auth.RoleEngine, Local: true},
-			&kvtierv1.Hello{StagingBytes: 4096},
-		)
+			&kvtierv1.Hello{StagingBytes: 4096})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -91,11 +89,8 @@ func TestRegionFDWithBlockingClose(t *testing.T) {
 	<-over // the second engine detaches immediately
 	other := n.attachRaw(t, "", &kvtierv1.Hello{})
 	other.reserve(other.register(4096, 1), blockHashes(0, 4), 50*time.Millisecond)
-	testutil.Eventually(
-		t,
-		"the reservation of another engine expires",
-		func() bool { return n.Metrics().ReservationsExpired == 1 },
-	)
+	testutil.Eventually(t, "the reservation of another engine expires",
+		func() bool { return n.Metrics().ReservationsExpired == 1 })
 	if err := n.Stop(); err != nil {
 		t.Error(err)
 	}
@@ -106,11 +101,9 @@ func TestRegionFDWithBlockingClose(t *testing.T) {
 func TestUnregisteredRegionFDsAreEvicted(t *testing.T) {
 	t.Parallel()
 	n := startNode(t, servertest.Config(t))
-	a, _, err := n.Server.Attachments().Attach(
-		t.Context(),
+	a, _, err := n.Server.Attachments().Attach(t.Context(),
 		auth.Caller{Tenant: auth.DefaultTenant, Role: auth.RoleEngine, Local: true},
-		&kvtierv1.Hello{StagingBytes: 4096},
-	)
+		&kvtierv1.Hello{StagingBytes: 4096})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -131,10 +124,7 @@ func TestUnregisteredRegionFDsAreEvicted(t *testing.T) {
 		t.Context(),
 		paging.NamespaceID{},
 		&kvtierv1.RegisterRegionRequest{Handle: regions},
-	); !errors.Is(
-		err,
-		paging.ErrUnknownNamespace,
-	) {
+	); !errors.Is(err, paging.ErrUnknownNamespace) {
 		t.Errorf("registering the last descriptor with an unknown namespace: %v", err)
 	}
 

@@ -47,10 +47,8 @@ func TestPrefetchEndsAtItsDeadline(t *testing.T) {
 	disk.SetLoad(func(context.Context, tier.Page) error { <-gate; return nil })
 	defer close(gate)
 
-	ticket, err := c.Prefetch(
-		t.Context(),
-		client.PrefetchRequest{Namespace: ns, Hashes: hashes[:40], Timeout: 300 * time.Millisecond},
-	)
+	ticket, err := c.Prefetch(t.Context(),
+		client.PrefetchRequest{Namespace: ns, Hashes: hashes[:40], Timeout: 300 * time.Millisecond})
 	if err != nil || ticket.Admitted < 10 {
 		t.Fatalf("prefetch: %+v, %v", ticket, err)
 	}
@@ -59,11 +57,8 @@ func TestPrefetchEndsAtItsDeadline(t *testing.T) {
 	}
 
 	// The loads that the eight readers have started continue.
-	testutil.Eventually(
-		t,
-		"the queued loads are cancelled",
-		func() bool { return n.Metrics().Hierarchy.InFlightBytes <= 8*diskPage },
-	)
+	testutil.Eventually(t, "the queued loads are cancelled",
+		func() bool { return n.Metrics().Hierarchy.InFlightBytes <= 8*diskPage })
 	if m := n.Metrics().Hierarchy; m.PrefetchWasted != int64(ticket.Admitted) || m.PrefetchPinnedBytes != 0 {
 		t.Errorf("wasted %d of %d, %d bytes held", m.PrefetchWasted, ticket.Admitted, m.PrefetchPinnedBytes)
 	}
@@ -128,11 +123,8 @@ func TestCommitTimeoutInvalidatesStaging(t *testing.T) {
 		ended <- err
 	}()
 
-	testutil.Eventually(
-		t,
-		"the node finishes the commit",
-		func() bool { return n.Metrics().Hierarchy.CommittedBlocks == 1 },
-	)
+	testutil.Eventually(t, "the node finishes the commit",
+		func() bool { return n.Metrics().Hierarchy.CommittedBlocks == 1 })
 	close(ctx.over)
 	if err := <-ended; !errors.Is(err, paging.ErrExpired) && !errors.Is(err, context.DeadlineExceeded) {
 		t.Fatalf("commit blocked by the disk: %v", err)
@@ -239,10 +231,7 @@ func TestUnknownDiskFormatIsNotModified(t *testing.T) {
 			t.Context(),
 			cfg,
 			server.Options{Drivers: servertest.Drivers()},
-		); !errors.Is(
-			err,
-			paging.ErrIncompatible,
-		) {
+		); !errors.Is(err, paging.ErrIncompatible) {
 			t.Fatalf("got %v, want incompatible", err)
 		}
 	}
@@ -275,7 +264,7 @@ func TestShutdownWithHungDisk(t *testing.T) {
 	t.Parallel()
 	cfg := twoTiers(t)
 	cfg.ShutdownTimeout = 200 * time.Millisecond
-	answer := make(chan struct{})
+	unblock := make(chan struct{})
 	var hangs atomic.Bool
 	drivers := servertest.Drivers()
 	openDisk := drivers.NVMe
@@ -284,7 +273,7 @@ func TestShutdownWithHungDisk(t *testing.T) {
 		disk := &tiertest.Faulty{Durable: d}
 		disk.SetStore(func(context.Context, []tier.Page) error {
 			hangs.Store(true)
-			<-answer
+			<-unblock
 			return nil
 		})
 		return disk, err
@@ -322,7 +311,7 @@ func TestShutdownWithHungDisk(t *testing.T) {
 		t.Errorf("gave up after %v, before the shutdown timeout", d)
 	}
 
-	close(answer) // let the abandoned shutdown finish
+	close(unblock) // let the abandoned shutdown finish
 	testutil.Eventually(t, "the directory is free", func() bool {
 		again, err := server.Open(t.Context(), cfg, server.Options{Drivers: servertest.Drivers()})
 		return err == nil && again.Close() == nil
@@ -356,10 +345,7 @@ func TestDriverOpenFailure(t *testing.T) {
 			t.Context(),
 			twoTiers(t),
 			server.Options{Drivers: drivers},
-		); !errors.Is(
-			err,
-			paging.ErrIncompatible,
-		) {
+		); !errors.Is(err, paging.ErrIncompatible) {
 			t.Errorf("%v, want %v", err, paging.ErrIncompatible)
 		}
 	}
@@ -428,29 +414,18 @@ func TestStartWithADamagedIndex(t *testing.T) {
 			c = n.client(t, client.Config{})
 			if m := n.Metrics(); m.NVMe == nil || m.NVMe.State != tier.Ready || m.DiskIndexResets != 1 ||
 				m.Hierarchy.Blocks != 0 {
-				t.Errorf(
-					"disk tier %+v, %d resets, %d blocks; want ready, 1 and 0",
-					m.NVMe,
-					m.DiskIndexResets,
-					m.Hierarchy.Blocks,
-				)
+				t.Errorf("disk tier %+v, %d resets, %d blocks; want ready, 1 and 0",
+					m.NVMe, m.DiskIndexResets, m.Hierarchy.Blocks)
 			}
 
 			_, hashes := overfillRAM(t, n, c, 100)
 			if err := errors.Join(c.Close(), n.Stop()); err != nil {
 				t.Fatal(err)
 			}
-			if m := startNode(
-				t,
-				cfg,
-			).Metrics(); m.DiskIndexResets != 0 ||
+			if m := startNode(t, cfg).Metrics(); m.DiskIndexResets != 0 ||
 				m.Hierarchy.DiskBlocks != int64(len(hashes)) {
-				t.Errorf(
-					"after a restart: %d resets, %d blocks; want 0 and %d",
-					m.DiskIndexResets,
-					m.Hierarchy.DiskBlocks,
-					len(hashes),
-				)
+				t.Errorf("after a restart: %d resets, %d blocks; want 0 and %d",
+					m.DiskIndexResets, m.Hierarchy.DiskBlocks, len(hashes))
 			}
 		})
 	}

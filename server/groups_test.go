@@ -21,10 +21,8 @@ func tensorParallel(ranks int) paging.Namespace {
 	ns := testNamespace(4096, 0)
 	ns.Layout.TP = uint32(ranks)
 	for r := range ranks {
-		ns.Layout.Parts = append(
-			ns.Layout.Parts,
-			paging.Part{Name: string(rune('a' + r)), PageBytes: 4096, BlocksPerPage: 1, Ranks: []uint32{uint32(r)}},
-		)
+		ns.Layout.Parts = append(ns.Layout.Parts,
+			paging.Part{Name: string(rune('a' + r)), PageBytes: 4096, BlocksPerPage: 1, Ranks: []uint32{uint32(r)}})
 	}
 	ns.Layout.Parts = append(ns.Layout.Parts, paging.Part{Name: "all", PageBytes: 4096, BlocksPerPage: 1})
 	return ns
@@ -91,12 +89,8 @@ func TestAdopt(t *testing.T) {
 	}
 
 	if m := n.Metrics(); m.AdoptTokens != 0 || m.Hierarchy.LeasedBytes != pinned {
-		t.Errorf(
-			"adopted by all: %d tokens, %d bytes pinned, want 0 and %d",
-			m.AdoptTokens,
-			m.Hierarchy.LeasedBytes,
-			pinned,
-		)
+		t.Errorf("adopted by all: %d tokens, %d bytes pinned, want 0 and %d",
+			m.AdoptTokens, m.Hierarchy.LeasedBytes, pinned)
 	}
 
 	if _, err := w0.Adopt(t.Context(), l.AdoptToken, 0); !errors.Is(err, paging.ErrNotFound) {
@@ -137,10 +131,8 @@ func TestAdoptByLateRank(t *testing.T) {
 		}
 	}
 
-	l, err := scheduler.Fetch(
-		t.Context(),
-		client.FetchRequest{Namespace: ns, Hashes: hashes, ForGroup: true, Mode: client.ModeSet},
-	)
+	l, err := scheduler.Fetch(t.Context(),
+		client.FetchRequest{Namespace: ns, Hashes: hashes, ForGroup: true, Mode: client.ModeSet})
 	if err != nil || l.Usable != 2 {
 		t.Fatalf("%+v, %v", l, err)
 	}
@@ -198,10 +190,8 @@ func TestTokenEndsWithItsSchedulerOrGroup(t *testing.T) {
 	hashes := blockHashes(0, 2)
 	e.put(ns, hashes)
 	decide := func() *kvtierv1.FetchResponse {
-		res, err := e.pages.Fetch(
-			e.ctx,
-			&kvtierv1.FetchRequest{Attachment: e.id, NamespaceId: ns, BlockHashes: packHashes(hashes), ForGroup: true},
-		)
+		res, err := e.pages.Fetch(e.ctx,
+			&kvtierv1.FetchRequest{Attachment: e.id, NamespaceId: ns, BlockHashes: packHashes(hashes), ForGroup: true})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -210,10 +200,8 @@ func TestTokenEndsWithItsSchedulerOrGroup(t *testing.T) {
 	}
 
 	dropped := decide()
-	if _, err := e.pages.Release(
-		e.ctx,
-		&kvtierv1.ReleaseRequest{Attachment: e.id, AdoptTokens: [][]byte{dropped.GetAdoptToken()}},
-	); err != nil {
+	if _, err := e.pages.Release(e.ctx,
+		&kvtierv1.ReleaseRequest{Attachment: e.id, AdoptTokens: [][]byte{dropped.GetAdoptToken()}}); err != nil {
 		t.Fatal(err)
 	}
 	if m := n.Metrics(); m.AdoptTokens != 0 || m.Hierarchy.LeasedBytes != 0 {
@@ -227,10 +215,7 @@ func TestTokenEndsWithItsSchedulerOrGroup(t *testing.T) {
 	if _, err := other.pages.Adopt(
 		other.ctx,
 		&kvtierv1.AdoptRequest{Attachment: other.id, AdoptToken: kept.GetAdoptToken()},
-	); !errors.Is(
-		kvstatus.Err(err),
-		paging.ErrNotFound,
-	) {
+	); !errors.Is(kvstatus.Err(err), paging.ErrNotFound) {
 		t.Errorf("adopt by another group: %v", err)
 	}
 
@@ -254,11 +239,8 @@ func TestTokenEndsWithItsSchedulerOrGroup(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	testutil.Eventually(
-		t,
-		"the group ends",
-		func() bool { m := n.Metrics(); return m.AdoptTokens == 0 && m.Hierarchy.LeasedBytes == 0 },
-	)
+	testutil.Eventually(t, "the group ends",
+		func() bool { m := n.Metrics(); return m.AdoptTokens == 0 && m.Hierarchy.LeasedBytes == 0 })
 }
 
 // A fetch with a prefix lease continues after that lease's blocks.

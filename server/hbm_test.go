@@ -39,10 +39,8 @@ func startWithHBMOnlyBlocks(
 	adminClient := nodes[0].adminClient(t)
 	hot = blockHashes(0, hotBlocks)
 	write(t, c, ns, hot)
-	lease, err := c.Fetch(
-		t.Context(),
-		client.FetchRequest{Namespace: ns, Hashes: hot, Wanted: client.TierHBM, Timeout: 10 * time.Second},
-	)
+	lease, err := c.Fetch(t.Context(),
+		client.FetchRequest{Namespace: ns, Hashes: hot, Wanted: client.TierHBM, Timeout: 10 * time.Second})
 	if err != nil || lease.Usable != hotBlocks {
 		t.Fatalf("%+v, %v", lease, err)
 	}
@@ -77,11 +75,8 @@ func startWithHBMOnlyBlocks(
 func TestHBMOnlyBlocksAreShared(t *testing.T) {
 	t.Parallel()
 	nodes, clients, ns, hot := startWithHBMOnlyBlocks(t)
-	testutil.Eventually(
-		t,
-		"the second node has the first half",
-		func() bool { return fetchPrefix(t, clients[1], ns, hot[:hotBlocks/2], 1) == hotBlocks/2 },
-	)
+	testutil.Eventually(t, "the second node has the first half",
+		func() bool { return fetchPrefix(t, clients[1], ns, hot[:hotBlocks/2], 1) == hotBlocks/2 })
 	for _, n := range nodes {
 		x, err := n.adminClient(t).Explain(t.Context(), admin.ExplainRequest{Namespace: ns, Hashes: hot})
 		if err != nil || x.Usable != hotBlocks {
@@ -106,12 +101,8 @@ func TestHBMOnlyBlocksAreShared(t *testing.T) {
 		t.Fatal(err)
 	}
 	if got := fetchPrefix(t, c, ns, hot, 1); got != hotBlocks || again.Metrics().Hierarchy.RemotePages != 0 {
-		t.Errorf(
-			"%d of %d blocks after a restart, %d from the other node",
-			got,
-			hotBlocks,
-			again.Metrics().Hierarchy.RemotePages,
-		)
+		t.Errorf("%d of %d blocks after a restart, %d from the other node",
+			got, hotBlocks, again.Metrics().Hierarchy.RemotePages)
 	}
 }
 
@@ -129,13 +120,8 @@ func TestDrainCopiesHBMOnlyBlocks(t *testing.T) {
 		return err == nil && len(nodes) == 2 && nodes[0].State == "up" && nodes[1].State == "up"
 	})
 
-	last, err := adminClient.Drain(
-		t.Context(),
-		"first",
-		admin.PlanOptions{},
-		false,
-		func(*admin.Proposal, *admin.PlanStatus) {},
-	)
+	last, err := adminClient.Drain(t.Context(), "first", admin.PlanOptions{}, false,
+		func(*admin.Proposal, *admin.PlanStatus) {})
 	if err != nil || last.State != "done" {
 		t.Fatalf("%+v, %v", last, err)
 	}

@@ -50,10 +50,7 @@ func (j *joiner) useCertificates(certs *auth.CertReloader) error {
 	if id := certs.Identity(); id.Kind != auth.Node {
 		return fmt.Errorf(
 			"tls.cert %s identifies %s, but a cluster member needs a node certificate (kvtier cert issue --node NAME): %w",
-			j.cfg.TLS.Cert,
-			id,
-			paging.ErrInvalid,
-		)
+			j.cfg.TLS.Cert, id, paging.ErrInvalid)
 	}
 	j.tls = certs.PeerConfig()
 	return nil
@@ -130,8 +127,7 @@ func (j *joiner) awaitSeed(ctx context.Context) (probeResult, error) {
 			}
 			return probeResult{}, fmt.Errorf(
 				"join: no seed responded; start the first node with --bootstrap and check that its peer port is reachable: %w",
-				lastErr,
-			)
+				lastErr)
 		case <-tick.C:
 		}
 	}
@@ -167,10 +163,8 @@ type probeResult struct {
 }
 
 func (j *joiner) probe(ctx context.Context, address string) probeResult {
-	intro, err := peer.Discover(
-		ctx,
-		peer.DiscoverConfig{ID: j.identity.Node, Address: address, TLS: j.tls, Insecure: j.cfg.Insecure},
-	)
+	intro, err := peer.Discover(ctx,
+		peer.DiscoverConfig{ID: j.identity.Node, Address: address, TLS: j.tls, Insecure: j.cfg.Insecure})
 	return probeResult{intro, address, err}
 }
 

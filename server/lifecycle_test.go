@@ -35,13 +35,8 @@ func TestReleaseIsIdempotent(t *testing.T) {
 			t.Errorf("release %d: lost %v", round, lost)
 		}
 		if m := n.Metrics(); m.Leases != 0 || m.LeasedBytes != 0 || m.Hierarchy.LeasedBytes != 0 {
-			t.Errorf(
-				"release %d: %d leases, %d and %d bytes leased",
-				round,
-				m.Leases,
-				m.LeasedBytes,
-				m.Hierarchy.LeasedBytes,
-			)
+			t.Errorf("release %d: %d leases, %d and %d bytes leased",
+				round, m.Leases, m.LeasedBytes, m.Hierarchy.LeasedBytes)
 		}
 	}
 }
@@ -66,14 +61,8 @@ func TestOverdueLeaseIsRevokedNotFreed(t *testing.T) {
 
 	if m := n.Metrics(); revoked[0] != l.GetLeaseId() || m.OverdueLeases != 1 || m.Leases != 1 ||
 		m.Hierarchy.LeasedBytes == 0 {
-		t.Errorf(
-			"revoked %v of %d; overdue %d, leases %d, leased bytes %d",
-			revoked,
-			l.GetLeaseId(),
-			m.OverdueLeases,
-			m.Leases,
-			m.Hierarchy.LeasedBytes,
-		)
+		t.Errorf("revoked %v of %d; overdue %d, leases %d, leased bytes %d",
+			revoked, l.GetLeaseId(), m.OverdueLeases, m.Leases, m.Hierarchy.LeasedBytes)
 	}
 
 	err := e.stream.Send(
@@ -85,11 +74,8 @@ func TestOverdueLeaseIsRevokedNotFreed(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	testutil.Eventually(
-		t,
-		"the lease ends",
-		func() bool { m := n.Metrics(); return m.Leases == 0 && m.Hierarchy.LeasedBytes == 0 },
-	)
+	testutil.Eventually(t, "the lease ends",
+		func() bool { m := n.Metrics(); return m.Leases == 0 && m.Hierarchy.LeasedBytes == 0 })
 }
 
 // churnRAM writes enough blocks to evict everything that is evictable.
@@ -122,20 +108,14 @@ func TestStreamBreaksWhileProcessLives(t *testing.T) {
 	slots := e.slots(l.GetSlots())
 	e.slotBytes(slots[0])
 	e.conn.Close()
-	testutil.Eventually(
-		t,
-		"the node notices the broken stream",
-		func() bool { return n.Metrics().OrphanedClients == 1 },
-	)
+	testutil.Eventually(t, "the node notices the broken stream",
+		func() bool { return n.Metrics().OrphanedClients == 1 })
 	if m := n.Metrics(); m.Leases != 1 || m.Reservations != 0 {
 		t.Errorf("%d leases and %d reservations in quarantine, want 1 and 0", m.Leases, m.Reservations)
 	}
 
-	testutil.Eventually(
-		t,
-		"others can write its half-written block",
-		func() bool { return bytes.Equal(other.put(ns, blockHashes(100, 1)), []byte{committed}) },
-	)
+	testutil.Eventually(t, "others can write its half-written block",
+		func() bool { return bytes.Equal(other.put(ns, blockHashes(100, 1)), []byte{committed}) })
 	churnRAM(t, other, ns, 64<<10, 64<<20)
 	for i, s := range slots {
 		if !bytes.Equal(e.slotBytes(s), wantPage(64<<10, hashes[i], 0)) {
@@ -148,20 +128,14 @@ func TestStreamBreaksWhileProcessLives(t *testing.T) {
 	if _, err := again.Fetch(
 		t.Context(),
 		&kvtierv1.FetchRequest{Attachment: e.id, NamespaceId: ns, BlockHashes: packHashes(hashes)},
-	); !errors.Is(
-		kvstatus.Err(err),
-		paging.ErrUnknownAttachment,
-	) {
+	); !errors.Is(kvstatus.Err(err), paging.ErrUnknownAttachment) {
 		t.Errorf("fetch by an attachment without stream: %v", err)
 	}
 
 	_ = r
-	e.tether.Close()
-	testutil.Eventually(
-		t,
-		"the quarantine ends",
-		func() bool { m := n.Metrics(); return m.Leases == 0 && m.OrphanedClients == 0 },
-	)
+	e.fdConn.Close()
+	testutil.Eventually(t, "the quarantine ends",
+		func() bool { m := n.Metrics(); return m.Leases == 0 && m.OrphanedClients == 0 })
 }
 
 // Only the same client may end an old attachment's quarantine by reattaching.
@@ -199,7 +173,7 @@ func TestClosingFDConnEndsAttachment(t *testing.T) {
 	ns := e.register(4096, 1)
 	e.put(ns, blockHashes(0, 1))
 	e.fetch(ns, blockHashes(0, 1), time.Minute)
-	e.tether.Close()
+	e.fdConn.Close()
 	var err error
 	for err == nil {
 		_, err = e.stream.Recv()
@@ -209,11 +183,8 @@ func TestClosingFDConnEndsAttachment(t *testing.T) {
 		t.Errorf("the stream ended with %v", err)
 	}
 
-	testutil.Eventually(
-		t,
-		"nothing is pinned",
-		func() bool { m := n.Metrics(); return m.Leases == 0 && m.Attachments == 0 && m.StagingBytes == 0 },
-	)
+	testutil.Eventually(t, "nothing is pinned",
+		func() bool { m := n.Metrics(); return m.Leases == 0 && m.Attachments == 0 && m.StagingBytes == 0 })
 }
 
 // When all RAM is leased, Reserve reports no space instead of waiting.
@@ -279,7 +250,7 @@ func TestShutdownNotifiesEngines(t *testing.T) {
 	}
 
 	for i, e := range engines {
-		told := false
+		notified := false
 		for {
 			m, err := e.stream.Recv()
 			if err != nil {
@@ -288,11 +259,11 @@ func TestShutdownNotifiesEngines(t *testing.T) {
 				}
 				break
 			}
-			told = told || m.GetStopping() != nil
+			notified = notified || m.GetStopping() != nil
 		}
 
-		if !told {
-			t.Errorf("engine %d was not told", i)
+		if !notified {
+			t.Errorf("engine %d was not notified", i)
 		}
 	}
 }
@@ -382,10 +353,7 @@ func TestTwoNodesOnOneSocketOrDirectory(t *testing.T) {
 		t.Context(),
 		cfg,
 		server.Options{Drivers: servertest.Drivers()},
-	); !errors.Is(
-		err,
-		paging.ErrUnavailable,
-	) {
+	); !errors.Is(err, paging.ErrUnavailable) {
 		t.Errorf("second node on the socket: %v, want unavailable", err)
 	}
 }

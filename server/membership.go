@@ -75,15 +75,8 @@ func (m *membership) open(ctx context.Context, j *joiner, tiers *tierSet, rpcLis
 	m.sessions.Start(m.cluster, tiers.hier)
 	m.plans.Start(m.cluster, tiers.hier)
 	m.peers.cluster.Store(m.cluster)
-	j.log.Info(
-		"joined cluster",
-		"cluster",
-		j.record.Cluster,
-		"bootstrapped",
-		firstStart && j.cfg.Bootstrap,
-		"peer_address",
-		m.cluster.PeerAddress(),
-	)
+	j.log.Info("joined cluster", "cluster", j.record.Cluster, "bootstrapped", firstStart && j.cfg.Bootstrap,
+		"peer_address", m.cluster.PeerAddress())
 	return nil
 }
 

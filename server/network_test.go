@@ -67,11 +67,8 @@ func certificate(t testing.TB) (config.TLS, *x509.CertPool) {
 	if err := os.WriteFile(files.Cert, certPEM, 0o600); err != nil {
 		t.Fatal(err)
 	}
-	if err := os.WriteFile(
-		files.Key,
-		pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: keyDER}),
-		0o600,
-	); err != nil {
+	if err := os.WriteFile(files.Key, pem.EncodeToMemory(&pem.Block{Type: "PRIVATE KEY", Bytes: keyDER}),
+		0o600); err != nil {
 		t.Fatal(err)
 	}
 
@@ -88,10 +85,8 @@ func TestStreamedClient(t *testing.T) {
 	cfg.TLS = files
 	cfg.Listen = "127.0.0.1:0"
 	n := startNode(t, cfg)
-	remote, err := client.Open(
-		t.Context(),
-		withLongTimeouts(client.Config{Address: n.Addr().String(), TLS: &tls.Config{RootCAs: pool}, Token: tokenA}),
-	)
+	remote, err := client.Open(t.Context(),
+		withLongTimeouts(client.Config{Address: n.Addr().String(), TLS: &tls.Config{RootCAs: pool}, Token: tokenA}))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -120,10 +115,8 @@ func TestStreamedClient(t *testing.T) {
 		}
 	}
 
-	l, err := remote.Fetch(
-		t.Context(),
-		client.FetchRequest{Namespace: ns, Hashes: append(hashes, blockHashes(50, 1)...)},
-	)
+	l, err := remote.Fetch(t.Context(),
+		client.FetchRequest{Namespace: ns, Hashes: append(hashes, blockHashes(50, 1)...)})
 	if err != nil || l.Usable != 3 || len(l.Misses) != 1 {
 		t.Fatalf("fetch: %+v, %v", l, err)
 	}
@@ -175,10 +168,7 @@ func TestTCPAuthorization(t *testing.T) {
 	lookup := func(conn *grpc.ClientConn) error {
 		_, err := kvtierv1.NewPagesServiceClient(
 			conn,
-		).Lookup(
-			t.Context(),
-			&kvtierv1.LookupRequest{NamespaceId: make([]byte, 32), BlockHashes: make([]byte, 32)},
-		)
+		).Lookup(t.Context(), &kvtierv1.LookupRequest{NamespaceId: make([]byte, 32), BlockHashes: make([]byte, 32)})
 		return kvstatus.Err(err)
 	}
 
@@ -276,10 +266,7 @@ func TestStalledReaderIsCancelledAtDeadline(t *testing.T) {
 
 	s, err := kvtierv1.NewPagesServiceClient(
 		conn,
-	).ReadPages(
-		ctx,
-		&kvtierv1.ReadPagesRequest{NamespaceId: ns, BlockHashes: packHashes(hashes)},
-	)
+	).ReadPages(ctx, &kvtierv1.ReadPagesRequest{NamespaceId: ns, BlockHashes: packHashes(hashes)})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -327,8 +314,7 @@ func TestBrokenUploads(t *testing.T) {
 
 		header := &kvtierv1.WritePagesHeader{NamespaceId: ns, BlockHashes: packHashes(hashes)}
 		if err := s.Send(
-			&kvtierv1.WritePagesRequest{Message: &kvtierv1.WritePagesRequest_Header{Header: header}},
-		); err != nil {
+			&kvtierv1.WritePagesRequest{Message: &kvtierv1.WritePagesRequest_Header{Header: header}}); err != nil {
 			return nil, err
 		}
 
@@ -345,13 +331,8 @@ func TestBrokenUploads(t *testing.T) {
 	good := func(i int) []byte { return wantPage(pageBytes, hashes[i], 0) }
 	sum := func(i int) uint64 { return paging.Checksum(good(i)) }
 
-	got, err := upload(
-		hashes,
-		chunk(0, 0, 0, good(0), sum(0)),
-		chunk(1, 0, 0, good(1), sum(1)+1),
-		chunk(2, 0, 0, good(2)[:100], sum(2)),
-		chunk(2, 0, 100, good(2)[100:], sum(2)),
-	)
+	got, err := upload(hashes, chunk(0, 0, 0, good(0), sum(0)), chunk(1, 0, 0, good(1), sum(1)+1),
+		chunk(2, 0, 0, good(2)[:100], sum(2)), chunk(2, 0, 100, good(2)[100:], sum(2)))
 	corrupt := byte(kvtierv1.WriteOutcome_WRITE_OUTCOME_CORRUPT)
 	if err != nil || !bytes.Equal(got, []byte{committed, corrupt, committed}) {
 		t.Errorf("one page with a wrong sum: %v, %v", got, err)
@@ -378,10 +359,8 @@ func TestBrokenUploads(t *testing.T) {
 		t.Errorf("%d reservations open, %d corrupt uploads", m.Hierarchy.Reservations, m.RPC.CorruptUploads)
 	}
 
-	res, err := e.pages.Lookup(
-		e.ctx,
-		&kvtierv1.LookupRequest{NamespaceId: ns, BlockHashes: packHashes(append(hashes, more[0]))},
-	)
+	res, err := e.pages.Lookup(e.ctx,
+		&kvtierv1.LookupRequest{NamespaceId: ns, BlockHashes: packHashes(append(hashes, more[0]))})
 	if err != nil || !bytes.Equal(res.GetTiers(), []byte{2, 0, 2, 0}) {
 		t.Errorf("stored: %v, %v", res.GetTiers(), err)
 	}

@@ -64,10 +64,8 @@ func testNamespace(pageBytes uint64, parts int) paging.Namespace {
 		EngineLayout: "test/v1", TP: 1, PP: 1, CP: 1, HashAlgorithm: "test/hash", BlockTokens: 16,
 	}}
 	for i := range parts {
-		ns.Layout.Parts = append(
-			ns.Layout.Parts,
-			paging.Part{Name: string(rune('a' + i)), PageBytes: pageBytes, BlocksPerPage: 1},
-		)
+		ns.Layout.Parts = append(ns.Layout.Parts,
+			paging.Part{Name: string(rune('a' + i)), PageBytes: pageBytes, BlocksPerPage: 1})
 	}
 	return ns
 }
@@ -174,10 +172,7 @@ func TestWriteAndReadInPlace(t *testing.T) {
 	if _, err := c.Fetch(
 		t.Context(),
 		client.FetchRequest{Namespace: paging.NamespaceID{1}, Hashes: hashes},
-	); !errors.Is(
-		err,
-		paging.ErrUnknownNamespace,
-	) {
+	); !errors.Is(err, paging.ErrUnknownNamespace) {
 		t.Errorf("fetch from an unknown namespace: %v", err)
 	}
 }

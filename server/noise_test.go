@@ -75,14 +75,8 @@ func sendNoise(t *testing.T, network, address, preface string, seed uint64, roun
 				_, err := conn.Read(make([]byte, 1<<10))
 				var timeout net.Error
 				if errors.As(err, &timeout) && timeout.Timeout() {
-					t.Errorf(
-						"%s %s, preface %.20q, seed %d: not closed within %v",
-						network,
-						address,
-						preface,
-						seed+uint64(round),
-						closeTimeout,
-					)
+					t.Errorf("%s %s, preface %.20q, seed %d: not closed within %v",
+						network, address, preface, seed+uint64(round), closeTimeout)
 				}
 				if err != nil {
 					return
@@ -107,8 +101,7 @@ func sendNoiseUDP(t *testing.T, address, preface string, seed uint64, rounds int
 
 	for round := range rounds {
 		if _, err := conn.Write(
-			append([]byte(preface), noise(seed+uint64(round), min(noiseBytes(round), 32<<10))...),
-		); err != nil {
+			append([]byte(preface), noise(seed+uint64(round), min(noiseBytes(round), 32<<10))...)); err != nil {
 			t.Error(err)
 		}
 		<-tick.C
@@ -142,11 +135,8 @@ func TestRandomBytesIntoEveryListener(t *testing.T) {
 
 	hashes := blockHashes(0, 20)
 	write(t, c, ns, hashes)
-	testutil.Eventually(
-		t,
-		"the other node sees them",
-		func() bool { return fetchPrefix(t, remote, ns, hashes, 2) == len(hashes) },
-	)
+	testutil.Eventually(t, "the other node sees them",
+		func() bool { return fetchPrefix(t, remote, ns, hashes, 2) == len(hashes) })
 	var record struct{ Cluster string }
 	if b, err := os.ReadFile(filepath.Join(cfg.Dir, "cluster.json")); err != nil || json.Unmarshal(b, &record) != nil {
 		t.Fatal(err)
@@ -254,9 +244,6 @@ func TestRandomBytesIntoEveryListener(t *testing.T) {
 
 	more := blockHashes(100, 10)
 	write(t, c, ns, more)
-	testutil.Eventually(
-		t,
-		"the other node sees the new blocks",
-		func() bool { return fetchPrefix(t, remote, ns, more, 2) == len(more) },
-	)
+	testutil.Eventually(t, "the other node sees the new blocks",
+		func() bool { return fetchPrefix(t, remote, ns, more, 2) == len(more) })
 }

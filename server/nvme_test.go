@@ -131,14 +131,8 @@ func TestFetchFromDiskOnTheStream(t *testing.T) {
 	}
 	if m := n.Metrics().Hierarchy; m.RequestedBlocks != m.RAMHitBlocks+m.DiskHitBlocks+m.MissedBlocks ||
 		m.Fetches != 1 {
-		t.Errorf(
-			"%d fetches, requested %d = %d + %d + %d",
-			m.Fetches,
-			m.RequestedBlocks,
-			m.RAMHitBlocks,
-			m.DiskHitBlocks,
-			m.MissedBlocks,
-		)
+		t.Errorf("%d fetches, requested %d = %d + %d + %d",
+			m.Fetches, m.RequestedBlocks, m.RAMHitBlocks, m.DiskHitBlocks, m.MissedBlocks)
 	}
 
 	l, err = c.Fetch(t.Context(), client.FetchRequest{Namespace: ns, Hashes: hashes[:100], Timeout: 10 * time.Second})
@@ -164,12 +158,9 @@ func TestDurableCommit(t *testing.T) {
 	}
 
 	hashes := blockHashes(0, 5)
-	outcomes, err := c.WriteBlocks(
-		t.Context(),
-		client.ReserveRequest{Namespace: ns, Hashes: hashes},
+	outcomes, err := c.WriteBlocks(t.Context(), client.ReserveRequest{Namespace: ns, Hashes: hashes},
 		client.CommitOptions{Durable: true},
-		func(row, part int, dst []byte) error { fillPage(dst, hashes[row], part); return nil },
-	)
+		func(row, part int, dst []byte) error { fillPage(dst, hashes[row], part); return nil })
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -207,12 +198,10 @@ func TestDurableWriteFlushesExistingBlock(t *testing.T) {
 		hashes := blockHashes(100*i, 5)
 		write := func(durable bool, want client.Outcome) {
 			t.Helper()
-			out, err := c.WriteBlocks(
-				t.Context(),
+			out, err := c.WriteBlocks(t.Context(),
 				client.ReserveRequest{Namespace: ns, Hashes: hashes, Timeout: 10 * time.Second},
 				client.CommitOptions{Durable: durable},
-				func(row, part int, dst []byte) error { fillPage(dst, hashes[row], part); return nil },
-			)
+				func(row, part int, dst []byte) error { fillPage(dst, hashes[row], part); return nil })
 			if err != nil || slices.ContainsFunc(out, func(o client.Outcome) bool { return o != want }) {
 				t.Errorf("client %d, durable %v: %v, %v", i, durable, out, err)
 			}
@@ -260,10 +249,8 @@ func TestPrefetch(t *testing.T) {
 		t.Fatalf("lookup: %+v, %v", p, err)
 	}
 
-	ticket, err := c.Prefetch(
-		t.Context(),
-		client.PrefetchRequest{Namespace: ns, Hashes: cold, Timeout: 20 * time.Second},
-	)
+	ticket, err := c.Prefetch(t.Context(),
+		client.PrefetchRequest{Namespace: ns, Hashes: cold, Timeout: 20 * time.Second})
 	if err != nil || ticket.Admitted < 10 {
 		t.Fatalf("prefetch: %+v, %v", ticket, err)
 	}
@@ -291,10 +278,8 @@ func TestPrefetchEnds(t *testing.T) {
 	makeRoom(t, c, ns, hashes)
 	e := n.attachRaw(t, "", &kvtierv1.Hello{})
 	begin := func() uint64 {
-		res, err := e.pages.Prefetch(
-			e.ctx,
-			&kvtierv1.PrefetchRequest{Attachment: e.id, NamespaceId: ns[:], BlockHashes: packHashes(hashes[:10])},
-		)
+		res, err := e.pages.Prefetch(e.ctx,
+			&kvtierv1.PrefetchRequest{Attachment: e.id, NamespaceId: ns[:], BlockHashes: packHashes(hashes[:10])})
 		if err != nil || res.GetTicket() == 0 {
 			t.Fatal(res, err)
 		}
@@ -306,11 +291,8 @@ func TestPrefetchEnds(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	testutil.Eventually(
-		t,
-		"nothing is pinned after the cancel",
-		func() bool { return n.Metrics().Hierarchy.PrefetchPinnedBytes == 0 },
-	)
+	testutil.Eventually(t, "nothing is pinned after the cancel",
+		func() bool { return n.Metrics().Hierarchy.PrefetchPinnedBytes == 0 })
 	testutil.Eventually(t, "they are cold again", func() bool {
 		// A load in flight may finish after the first Demote.
 		if _, err := c.Demote(t.Context(), ns, hashes[:10], client.TierNone); err != nil {
@@ -322,12 +304,9 @@ func TestPrefetchEnds(t *testing.T) {
 
 	begin()
 	e.conn.Close()
-	e.tether.Close()
-	testutil.Eventually(
-		t,
-		"nothing is pinned after detaching",
-		func() bool { m := n.Metrics(); return m.Hierarchy.PrefetchPinnedBytes == 0 && m.Prefetches == 0 },
-	)
+	e.fdConn.Close()
+	testutil.Eventually(t, "nothing is pinned after detaching",
+		func() bool { m := n.Metrics(); return m.Hierarchy.PrefetchPinnedBytes == 0 && m.Prefetches == 0 })
 }
 
 func TestRetentionCalls(t *testing.T) {
@@ -378,10 +357,7 @@ func TestTwoNodesOnOneDirectory(t *testing.T) {
 		t.Context(),
 		second,
 		server.Options{Drivers: servertest.Drivers()},
-	); !errors.Is(
-		err,
-		paging.ErrUnavailable,
-	) {
+	); !errors.Is(err, paging.ErrUnavailable) {
 		t.Errorf("second node on the directory: %v, want unavailable", err)
 	}
 }
@@ -418,10 +394,8 @@ func TestFetchIntoFullRAM(t *testing.T) {
 
 	var l *client.Lease
 	err := withoutWaiting(t, func() (err error) {
-		l, err = c.Fetch(
-			t.Context(),
-			client.FetchRequest{Namespace: ns, Hashes: hashes[395:], Mode: client.ModeSet, Timeout: longTimeout},
-		)
+		l, err = c.Fetch(t.Context(),
+			client.FetchRequest{Namespace: ns, Hashes: hashes[395:], Mode: client.ModeSet, Timeout: longTimeout})
 		return err
 	})
 	if err != nil || l.Usable != 0 || l.Misses[0].Reason != client.ReasonNoSpace {
@@ -475,18 +449,10 @@ func TestSaltsAndLayoutsAreIsolated(t *testing.T) {
 			salted,
 		), usable(
 			otherSalt,
-		), usable(
-			otherLayout,
-		); own != len(hashes) || salt != 0 ||
+		), usable(otherLayout); own != len(hashes) || salt != 0 ||
 			layout != 0 {
-			t.Errorf(
-				"%s: %d of %d blocks under their own salt, %d under another, %d under another layout",
-				when,
-				own,
-				len(hashes),
-				salt,
-				layout,
-			)
+			t.Errorf("%s: %d of %d blocks under their own salt, %d under another, %d under another layout",
+				when, own, len(hashes), salt, layout)
 		}
 	}
 

@@ -55,11 +55,9 @@ func TestDrainByAnOperator(t *testing.T) {
 	})
 
 	var move *client.MigrationPlan
-	if _, err := adminClient.MigrateSession(
-		t.Context(),
+	if _, err := adminClient.MigrateSession(t.Context(),
 		client.MigrateRequest{Session: "s", To: "first", DryRun: true},
-		func(p *client.MigrationPlan, _ *client.MigrationProgress) { move = p },
-	); err != nil {
+		func(p *client.MigrationPlan, _ *client.MigrationProgress) { move = p }); err != nil {
 		t.Fatal(err)
 	}
 
@@ -72,10 +70,7 @@ func TestDrainByAnOperator(t *testing.T) {
 		admin.PlanOptions{},
 		false,
 		func(*admin.Proposal, *admin.PlanStatus) {},
-	); !errors.Is(
-		err,
-		paging.ErrNotFound,
-	) {
+	); !errors.Is(err, paging.ErrNotFound) {
 		t.Errorf("drain of an unknown node: %v", err)
 	}
 

@@ -94,10 +94,8 @@ func hold(ctx context.Context, c *client.Client, hashes []paging.BlockHash) (*he
 		return nil, err
 	}
 
-	lease, err := c.Fetch(
-		ctx,
-		client.FetchRequest{Namespace: ns, Hashes: hashes, Wanted: client.TierHBM, Timeout: 20 * time.Second},
-	)
+	lease, err := c.Fetch(ctx,
+		client.FetchRequest{Namespace: ns, Hashes: hashes, Wanted: client.TierHBM, Timeout: 20 * time.Second})
 	if err != nil || lease.Usable != len(hashes) {
 		return nil, fmt.Errorf("fetched %+v: %w", lease, err)
 	}
@@ -159,11 +157,8 @@ func (d *decoder) decode(ctx context.Context, h *heldPages, hashes []paging.Bloc
 
 	want := plain.Reference(q, all)
 	for range decodeTimes {
-		if err := errors.Join(
-			d.stream.Fill(a.Out, a.OutBytes(), 0xff),
-			d.stream.Launch(&a),
-			gpu.Sync(ctx, d.stream),
-		); err != nil {
+		if err := errors.Join(d.stream.Fill(a.Out, a.OutBytes(), 0xff), d.stream.Launch(&a),
+			gpu.Sync(ctx, d.stream)); err != nil {
 			return err
 		}
 		if rel := gpu.RelativeError(d.own.Bytes()[32<<10:][:a.OutBytes()], want); !(rel < 3e-6) {
@@ -211,10 +206,8 @@ func runDecoding(socket string) error {
 	ctx, cancel := context.WithTimeout(context.Background(), childLife)
 	defer cancel()
 
-	c, err := client.Open(
-		ctx,
-		withLongTimeouts(client.Config{Socket: socket, Engine: "decoding", StagingBytes: 1 << 20, DevicePool: true}),
-	)
+	c, err := client.Open(ctx,
+		withLongTimeouts(client.Config{Socket: socket, Engine: "decoding", StagingBytes: 1 << 20, DevicePool: true}))
 	if err != nil {
 		return err
 	}
@@ -255,8 +248,7 @@ func runFenced(mode, socket string) error {
 	c, err := client.Open(
 		ctx,
 		withLongTimeouts(
-			client.Config{Socket: socket, Engine: mode, StagingBytes: 1 << 20, DevicePool: true, Fences: true},
-		),
+			client.Config{Socket: socket, Engine: mode, StagingBytes: 1 << 20, DevicePool: true, Fences: true}),
 	)
 	if err != nil {
 		return err
@@ -313,7 +305,7 @@ func broadcast(t *testing.T, what, want string, engines ...*child) {
 	}
 	for i, e := range engines {
 		if line := e.line(t); line != want {
-			t.Fatalf("engine %d says %q, want %q", i, line, want)
+			t.Fatalf("engine %d printed %q, want %q", i, line, want)
 		}
 	}
 }
@@ -392,10 +384,8 @@ func TestTwoEnginesOnOnePool(t *testing.T) {
 				t.Fatal(err)
 			}
 
-			l, err := c.Fetch(
-				t.Context(),
-				client.FetchRequest{Namespace: ns, Hashes: hashes, Wanted: client.TierHBM, Timeout: 20 * time.Second},
-			)
+			l, err := c.Fetch(t.Context(),
+				client.FetchRequest{Namespace: ns, Hashes: hashes, Wanted: client.TierHBM, Timeout: 20 * time.Second})
 			if err != nil || l.Usable == 0 {
 				t.Fatalf("%+v, %v", l, err)
 			}
@@ -411,15 +401,12 @@ func TestTwoEnginesOnOnePool(t *testing.T) {
 
 	pass(1000)
 	if n.Metrics().Hierarchy.DeviceBlocks >= 2*devicePool/decodedLayout.PageStride || n.Metrics().Leases != 2 {
-		t.Errorf(
-			"%d blocks in HBM and %d leases; want evictions, with the leases kept",
-			n.Metrics().Hierarchy.DeviceBlocks,
-			n.Metrics().Leases,
-		)
+		t.Errorf("%d blocks in HBM and %d leases; want evictions, with the leases kept",
+			n.Metrics().Hierarchy.DeviceBlocks, n.Metrics().Leases)
 	}
 
 	if line := stays.line(t); line != "right 1" {
-		t.Errorf("an engine beside another: %q", line)
+		t.Errorf("second engine: %q", line)
 	}
 
 	fmt.Fprintln(dies.in, strings.Repeat("decode\n", 100))

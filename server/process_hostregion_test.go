@@ -49,10 +49,8 @@ func copyRows(ctx context.Context, c *client.Client, ns paging.NamespaceID, hash
 	}
 
 	once := func(round int) error {
-		got, err := c.FetchInto(
-			ctx,
-			client.FetchIntoRequest{Namespace: ns, Hashes: hashes, Region: region, Blocks: blocks},
-		)
+		got, err := c.FetchInto(ctx,
+			client.FetchIntoRequest{Namespace: ns, Hashes: hashes, Region: region, Blocks: blocks})
 		if err != nil || got.Usable != len(hashes) {
 			return fmt.Errorf("copied %+v: %w", got, err)
 		}

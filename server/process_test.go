@@ -214,7 +214,7 @@ func startChild(t testing.TB, mode, socket string) *child {
 	})
 
 	if line := c.line(t); line != "ready" {
-		t.Fatalf("child %s says %q", mode, line)
+		t.Fatalf("child %s printed %q", mode, line)
 	}
 	return c
 }
@@ -250,13 +250,8 @@ func TestEngineKilled(t *testing.T) {
 			held := n.Metrics()
 			if (mode == "reading" && held.Leases == 0) || (mode == "filling" && held.Reservations == 0) ||
 				held.Attachments != 2 {
-				t.Errorf(
-					"%s: %d leases, %d reservations, %d attachments before the kill",
-					mode,
-					held.Leases,
-					held.Reservations,
-					held.Attachments,
-				)
+				t.Errorf("%s: %d leases, %d reservations, %d attachments before the kill",
+					mode, held.Leases, held.Reservations, held.Attachments)
 			}
 
 			c.signal(t, syscall.SIGKILL)
@@ -296,17 +291,14 @@ func TestEngineStopped(t *testing.T) {
 	testutil.Eventually(t, "its lease is overdue", func() bool { return n.Metrics().OverdueLeases == 1 })
 	churnRAM(t, e, ns, childPage, 64<<20)
 	if m := n.Metrics(); m.Leases != 1 || m.Hierarchy.EvictedBlocks == 0 {
-		t.Errorf(
-			"%d leases, %d blocks evicted: want its lease kept under pressure",
-			m.Leases,
-			m.Hierarchy.EvictedBlocks,
-		)
+		t.Errorf("%d leases, %d blocks evicted: want its lease kept under pressure",
+			m.Leases, m.Hierarchy.EvictedBlocks)
 	}
 
 	c.signal(t, syscall.SIGCONT)
 	fmt.Fprintln(c.in)
 	if line := c.line(t); line != "right 16 lost 0 wrong 0" {
-		t.Errorf("the engine says %q", line)
+		t.Errorf("the engine printed %q", line)
 	}
 	testutil.Eventually(t, "its lease ends", func() bool { return n.Metrics().Leases == 0 })
 }

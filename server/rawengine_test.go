@@ -25,7 +25,7 @@ type rawEngine struct {
 	pages  kvtierv1.PagesServiceClient
 	stream grpc.BidiStreamingClient[kvtierv1.AttachRequest, kvtierv1.AttachResponse]
 	id     []byte
-	tether *shm.FDConn
+	fdConn *shm.FDConn
 	mapped map[paging.ExtentID]*shm.Memory
 }
 
@@ -79,18 +79,18 @@ func (n testNode) attachRaw(t testing.TB, token string, hello *kvtierv1.Hello) *
 	}
 
 	e.id = m.GetWelcome().GetAttachment()
-	if e.tether, err = shm.DialFD(e.ctx, m.GetWelcome().GetHandoffSocket()); err != nil {
+	if e.fdConn, err = shm.DialFD(e.ctx, m.GetWelcome().GetHandoffSocket()); err != nil {
 		t.Fatal(err)
 	}
 
 	t.Cleanup(func() {
-		e.tether.Close()
+		e.fdConn.Close()
 		for _, mem := range e.mapped {
 			mem.Close()
 		}
 	})
 
-	if err := e.tether.SendHello(e.ctx, shm.AttachmentID(e.id)); err != nil {
+	if err := e.fdConn.SendHello(e.ctx, shm.AttachmentID(e.id)); err != nil {
 		t.Fatal(err)
 	}
 	e.awaitExtent(m.GetWelcome().GetStagingExtent())
@@ -102,7 +102,7 @@ func (e *rawEngine) awaitExtent(id uint32) *shm.Memory {
 	e.t.Helper()
 	for e.mapped[paging.ExtentID(id)] == nil {
 		ctx, cancel := context.WithTimeout(e.ctx, time.Minute)
-		extents, err := e.tether.RecvExtents(ctx)
+		extents, err := e.fdConn.RecvExtents(ctx)
 		cancel()
 		if err != nil {
 			e.t.Fatalf("wait for extent %d: %v", id, err)
@@ -141,10 +141,8 @@ func (e *rawEngine) slotBytes(s paging.Slot) []byte {
 
 func (e *rawEngine) register(pageBytes uint64, parts int) []byte {
 	e.t.Helper()
-	res, err := e.pages.RegisterNamespace(
-		e.ctx,
-		&kvtierv1.RegisterNamespaceRequest{Layout: wireLayout(pageBytes, parts), Attachment: e.id},
-	)
+	res, err := e.pages.RegisterNamespace(e.ctx,
+		&kvtierv1.RegisterNamespaceRequest{Layout: wireLayout(pageBytes, parts), Attachment: e.id})
 	if err != nil {
 		e.t.Fatal(err)
 	}
@@ -170,10 +168,8 @@ func wireLayout(pageBytes uint64, parts int) *kvtierv1.Layout {
 	}
 
 	for _, p := range l.Parts {
-		out.Parts = append(
-			out.Parts,
-			&kvtierv1.Part{Name: p.Name, PageBytes: p.PageBytes, BlocksPerPage: p.BlocksPerPage},
-		)
+		out.Parts = append(out.Parts,
+			&kvtierv1.Part{Name: p.Name, PageBytes: p.PageBytes, BlocksPerPage: p.BlocksPerPage})
 	}
 	return out
 }

@@ -65,11 +65,8 @@ func (w *threeVoters) awaitHealthy(t *testing.T) {
 
 		c := n.client(t, client.Config{Engine: "test"})
 		w.register(t, c)
-		testutil.Eventually(
-			t,
-			"every node has all blocks",
-			func() bool { return fetchPrefix(t, c, w.ns, w.hashes, 2) == len(w.hashes) },
-		)
+		testutil.Eventually(t, "every node has all blocks",
+			func() bool { return fetchPrefix(t, c, w.ns, w.hashes, 2) == len(w.hashes) })
 	}
 }
 

@@ -96,12 +96,8 @@ func TestInvalidRequests(t *testing.T) {
 	}
 
 	if m := n.Metrics(); m.Leases+m.Reservations != 0 || m.Hierarchy.Holds+m.Hierarchy.Reservations != 0 {
-		t.Errorf(
-			"invalid requests leaked %d leases, %d reservations, %d pin sets",
-			m.Leases,
-			m.Reservations,
-			m.Hierarchy.Holds,
-		)
+		t.Errorf("invalid requests leaked %d leases, %d reservations, %d pin sets",
+			m.Leases, m.Reservations, m.Hierarchy.Holds)
 	}
 }
 
@@ -115,10 +111,8 @@ func TestExpiredDeadline(t *testing.T) {
 	ctx, cancel := context.WithTimeout(t.Context(), time.Nanosecond)
 	defer cancel()
 
-	_, err := e.pages.Fetch(
-		ctx,
-		&kvtierv1.FetchRequest{Attachment: e.id, NamespaceId: ns, BlockHashes: packHashes(blockHashes(0, 1))},
-	)
+	_, err := e.pages.Fetch(ctx,
+		&kvtierv1.FetchRequest{Attachment: e.id, NamespaceId: ns, BlockHashes: packHashes(blockHashes(0, 1))})
 	if err := kvstatus.Err(err); !errors.Is(err, paging.ErrExpired) {
 		t.Errorf("got %v, want expired", err)
 	}

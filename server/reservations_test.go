@@ -39,11 +39,7 @@ func TestCommitAfterDeadline(t *testing.T) {
 	ns := a.register(4096, 1)
 	written := blockHashes(10, 4)
 	a.reserve(ns, written, time.Minute)
-	if o := b.reserve(
-		ns,
-		written,
-		time.Minute,
-	); !bytes.Equal(o.GetOutcomes(), bytes.Repeat([]byte{inFlight}, 4)) ||
+	if o := b.reserve(ns, written, time.Minute); !bytes.Equal(o.GetOutcomes(), bytes.Repeat([]byte{inFlight}, 4)) ||
 		o.GetInFlightFor().AsDuration() <= 0 {
 		t.Errorf("while another writes: %v, in flight for %v", o.GetOutcomes(), o.GetInFlightFor().AsDuration())
 	}
@@ -62,10 +58,7 @@ func TestCommitAfterDeadline(t *testing.T) {
 	if _, err := a.pages.Commit(
 		a.ctx,
 		&kvtierv1.CommitRequest{Attachment: a.id, Reservation: r.GetReservation()},
-	); !errors.Is(
-		kvstatus.Err(err),
-		paging.ErrNotFound,
-	) {
+	); !errors.Is(kvstatus.Err(err), paging.ErrNotFound) {
 		t.Errorf("the reservation is still open after its commit: %v", err)
 	}
 
@@ -78,11 +71,8 @@ func TestCommitAfterDeadline(t *testing.T) {
 
 	a.release(l.GetLeaseId())
 	if m := n.Metrics(); m.ReservationsExpired+uint64(m.Hierarchy.ExpiredReservations) == 0 || m.Reservations != 1 {
-		t.Errorf(
-			"%d expired and %d open reservations, want only the one in flight",
-			m.ReservationsExpired,
-			m.Reservations,
-		)
+		t.Errorf("%d expired and %d open reservations, want only the one in flight",
+			m.ReservationsExpired, m.Reservations)
 	}
 }
 
@@ -98,10 +88,8 @@ func TestCommitByAnotherAttachment(t *testing.T) {
 		t.Errorf("commit by another attachment: %v, want not found", err)
 	}
 
-	if _, err := b.pages.Abort(
-		b.ctx,
-		&kvtierv1.AbortRequest{Attachment: b.id, Reservation: r.GetReservation()},
-	); err != nil {
+	if _, err := b.pages.Abort(b.ctx,
+		&kvtierv1.AbortRequest{Attachment: b.id, Reservation: r.GetReservation()}); err != nil {
 		t.Errorf("abort of an unknown reservation: %v, want success", err)
 	}
 	if got := a.commit(r.GetReservation()); !bytes.Equal(got, []byte{committed}) {
@@ -206,10 +194,8 @@ func TestLateFillOfAnExpiredReservation(t *testing.T) {
 		for _, s := range e.slots(r.GetSlots()) {
 			again = again || seen[s]
 		}
-		if _, err := e.pages.Abort(
-			e.ctx,
-			&kvtierv1.AbortRequest{Attachment: e.id, Reservation: r.GetReservation()},
-		); err != nil {
+		if _, err := e.pages.Abort(e.ctx,
+			&kvtierv1.AbortRequest{Attachment: e.id, Reservation: r.GetReservation()}); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -284,12 +270,8 @@ func TestStagingOfOnePage(t *testing.T) {
 	}
 
 	if m := n.Metrics(); m.Hierarchy.CommittedBlocks != shared+clients*own || m.Reservations != 0 {
-		t.Errorf(
-			"%d blocks were committed, want %d; %d reservations open",
-			m.Hierarchy.CommittedBlocks,
-			shared+clients*own,
-			m.Reservations,
-		)
+		t.Errorf("%d blocks were committed, want %d; %d reservations open",
+			m.Hierarchy.CommittedBlocks, shared+clients*own, m.Reservations)
 	}
 }
 
@@ -356,10 +338,8 @@ func TestReserveOutcomes(t *testing.T) {
 		}
 	}
 
-	_, err := e.pages.Commit(
-		e.ctx,
-		&kvtierv1.CommitRequest{Attachment: e.id, Reservation: r.GetReservation(), Rows: []byte{0, 0, 0, 0}},
-	)
+	_, err := e.pages.Commit(e.ctx,
+		&kvtierv1.CommitRequest{Attachment: e.id, Reservation: r.GetReservation(), Rows: []byte{0, 0, 0, 0}})
 	if !errors.Is(kvstatus.Err(err), paging.ErrNotFound) {
 		t.Errorf("after the last row: %v (%v), want the reservation closed", err, status.Code(err))
 	}

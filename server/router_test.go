@@ -27,12 +27,8 @@ func (n testNode) post(t testing.TB, path string, body any, token string) (int, 
 		t.Fatal(err)
 	}
 
-	req, err := http.NewRequestWithContext(
-		t.Context(),
-		http.MethodPost,
-		"http://"+n.HTTPAddr().String()+path,
-		bytes.NewReader(b),
-	)
+	req, err := http.NewRequestWithContext(t.Context(), http.MethodPost, "http://"+n.HTTPAddr().String()+path,
+		bytes.NewReader(b))
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -48,11 +44,11 @@ func (n testNode) post(t testing.TB, path string, body any, token string) (int, 
 	}
 	defer resp.Body.Close()
 
-	answer, err := io.ReadAll(resp.Body)
+	reply, err := io.ReadAll(resp.Body)
 	if err != nil {
 		t.Fatal(err)
 	}
-	return resp.StatusCode, string(answer)
+	return resp.StatusCode, string(reply)
 }
 
 // awaitResponse repeats a query until it gives the expected result, because slow peers are omitted.
@@ -61,7 +57,7 @@ func (n testNode) awaitResponse(t testing.TB, want string, query map[string]any)
 	var got string
 	defer func() {
 		if got != want+"\n" {
-			t.Logf("it answers %s, want %s", got, want)
+			t.Logf("got %s, want %s", got, want)
 		}
 	}()
 	testutil.Eventually(t, "the query returns the expected result", func() bool {
@@ -71,7 +67,7 @@ func (n testNode) awaitResponse(t testing.TB, want string, query map[string]any)
 }
 
 // longest extracts an instance's longest match from a response.
-func longest(t testing.TB, answer, tenant, instance string) uint64 {
+func longest(t testing.TB, reply, tenant, instance string) uint64 {
 	t.Helper()
 	var got map[string]map[string]struct {
 		Longest uint64            `json:"longest_matched"`
@@ -79,13 +75,13 @@ func longest(t testing.TB, answer, tenant, instance string) uint64 {
 		DP      map[string]uint64 `json:"DP"`
 	}
 
-	if err := json.Unmarshal([]byte(answer), &got); err != nil {
-		t.Fatalf("%v: %s", err, answer)
+	if err := json.Unmarshal([]byte(reply), &got); err != nil {
+		t.Fatalf("%v: %s", err, reply)
 	}
 
 	m := got[tenant][instance]
 	if m.Longest != m.CPU {
-		t.Errorf("%s: the longest match is in RAM: %s", instance, answer)
+		t.Errorf("%s: the longest match is in RAM: %s", instance, reply)
 	}
 	return m.Longest
 }
@@ -132,8 +128,8 @@ func TestRouterAPI(t *testing.T) {
 		"dp_rank":     0,
 	}
 
-	if status, answer := second.post(t, "/register", register, ""); status != http.StatusOK {
-		t.Fatal(status, answer)
+	if status, reply := second.post(t, "/register", register, ""); status != http.StatusOK {
+		t.Fatal(status, reply)
 	}
 
 	eventHashes := make([]uint64, len(hashes))
@@ -146,8 +142,8 @@ func TestRouterAPI(t *testing.T) {
 		"/query_by_hash": {"model": "m", "seq_hashes": eventHashes, "block_size": 16},
 	} {
 		testutil.Eventually(t, path+" finds both nodes", func() bool {
-			_, answer := first.post(t, path, body, "")
-			return longest(t, answer, "default", "first") == 32 && longest(t, answer, "default", "vllm-1") == 64
+			_, reply := first.post(t, path, body, "")
+			return longest(t, reply, "default", "first") == 32 && longest(t, reply, "default", "vllm-1") == 64
 		})
 	}
 
@@ -161,8 +157,8 @@ func TestRouterAPI(t *testing.T) {
 		x := maps.Clone(register)
 		maps.Copy(x, other)
 		x["instance_id"] = id
-		if status, answer := first.post(t, "/register", x, ""); status != http.StatusOK {
-			t.Fatal(status, answer)
+		if status, reply := first.post(t, "/register", x, ""); status != http.StatusOK {
+			t.Fatal(status, reply)
 		}
 	}
 
@@ -175,16 +171,13 @@ func TestRouterAPI(t *testing.T) {
 	// An uncached prompt.
 	second.awaitResponse(t, want, map[string]any{"model": "m", "token_ids": tokens[1:], "block_size": 16})
 	for _, id := range []string{"vllm-2", "vllm-3", "vllm-4"} {
-		if _, answer := first.post(
+		if _, reply := first.post(
 			t,
 			"/unregister",
 			map[string]any{"instance_id": id, "dp_rank": 0},
 			"",
-		); !strings.Contains(
-			answer,
-			id,
-		) {
-			t.Errorf("unregister %s: %s", id, answer)
+		); !strings.Contains(reply, id) {
+			t.Errorf("unregister %s: %s", id, reply)
 		}
 	}
 
@@ -193,21 +186,16 @@ func TestRouterAPI(t *testing.T) {
 	first.awaitResponse(t, want, map[string]any{"model_name": "m", "token_ids": tokens}) // Dynamo's format
 	body := map[string]any{"model": "m", "token_ids": tokens, "block_size": 16, "instance_id": "vllm-1"}
 	testutil.Eventually(t, "only the requested instance is listed", func() bool {
-		_, answer := first.post(t, "/query", body, "")
-		return !strings.Contains(answer, "first") && strings.Contains(answer, `"vllm-1":{"longest_matched":64`)
+		_, reply := first.post(t, "/query", body, "")
+		return !strings.Contains(reply, "first") && strings.Contains(reply, `"vllm-1":{"longest_matched":64`)
 	})
 
 	for _, other := range []map[string]any{
 		{"model": "other", "token_ids": tokens}, {"model": "m", "token_ids": tokens, "block_size": 32}, {"model": "m", "token_ids": tokens, "cache_salt": "s"},
 	} {
-		if status, answer := first.post(
-			t,
-			"/query",
-			other,
-			"",
-		); status != http.StatusOK ||
-			longest(t, answer, "default", "first") != 0 {
-			t.Errorf("%v: %d %s", other["model"], status, answer)
+		if status, reply := first.post(t, "/query", other, ""); status != http.StatusOK ||
+			longest(t, reply, "default", "first") != 0 {
+			t.Errorf("%v: %d %s", other["model"], status, reply)
 		}
 	}
 
@@ -226,15 +214,15 @@ func TestRouterAPI(t *testing.T) {
 	}
 
 	register["instance_id"] = "vllm-1"
-	if _, answer := second.post(
+	if _, reply := second.post(
 		t,
 		"/unregister",
 		register,
 		"",
-	); answer != fmt.Sprintln(
+	); reply != fmt.Sprintln(
 		`{"removed_instances":["vllm-1|default|0"],"status":"unregistered successfully"}`,
 	) {
-		t.Errorf("unregister: %s", answer)
+		t.Errorf("unregister: %s", reply)
 	}
 }
 
@@ -294,14 +282,14 @@ func TestRouterEngineHashFormats(t *testing.T) {
 		32: {"model": "m", "token_ids": tokens, "cache_salt": "new"},
 		48: {"model": "m", "token_ids": tokens, "cache_salt": "old"},
 	} {
-		if _, answer := n.post(t, "/query", q, ""); longest(t, answer, "default", "n") != want {
-			t.Errorf("salt %v: %s, want %d tokens", q["cache_salt"], answer, want)
+		if _, reply := n.post(t, "/query", q, ""); longest(t, reply, "default", "n") != want {
+			t.Errorf("salt %v: %s, want %d tokens", q["cache_salt"], reply, want)
 		}
 	}
 
 	testutil.Eventually(t, "signed hashes are found", func() bool {
-		_, answer := n.post(t, "/query_by_hash", map[string]any{"model": "s", "seq_hashes": signed}, "")
-		return longest(t, answer, "default", "n") == 48
+		_, reply := n.post(t, "/query_by_hash", map[string]any{"model": "s", "seq_hashes": signed}, "")
+		return longest(t, reply, "default", "n") == 48
 	})
 }
 
@@ -318,8 +306,7 @@ func TestRouterLimitsConcurrency(t *testing.T) {
 		}
 		t.Cleanup(func() { _ = c.Close() })
 		if _, err := c.Write(
-			[]byte("POST /query_by_hash HTTP/1.1\r\nHost: n\r\nContent-Length: 100\r\n\r\n{"),
-		); err != nil {
+			[]byte("POST /query_by_hash HTTP/1.1\r\nHost: n\r\nContent-Length: 100\r\n\r\n{")); err != nil {
 			t.Fatal(err)
 		}
 	}
@@ -349,19 +336,14 @@ func TestRouterRequiresToken(t *testing.T) {
 		t.Errorf("without a token: %d", status)
 	}
 
-	if status, answer := n.post(t, "/query", query, secret); status != http.StatusOK {
-		t.Errorf("with a token: %d %s", status, answer)
+	if status, reply := n.post(t, "/query", query, secret); status != http.StatusOK {
+		t.Errorf("with a token: %d %s", status, reply)
 	}
 
 	delete(query, "tenant_id")
-	if status, answer := n.post(
-		t,
-		"/query",
-		query,
-		secret,
-	); status != http.StatusOK ||
-		!strings.Contains(answer, `"a"`) {
-		t.Errorf("tenant implied by the token: %d %s", status, answer)
+	if status, reply := n.post(t, "/query", query, secret); status != http.StatusOK ||
+		!strings.Contains(reply, `"a"`) {
+		t.Errorf("tenant implied by the token: %d %s", status, reply)
 	}
 
 	query["tenant_id"] = "b"
@@ -387,8 +369,8 @@ func TestRouterHidesCertificateTenants(t *testing.T) {
 			"type":        "vLLM",
 		}
 
-		if status, answer := n.post(t, path, body, ""); status != http.StatusForbidden {
-			t.Errorf("%s as tenant chat, without a token: %d %s", path, status, answer)
+		if status, reply := n.post(t, path, body, ""); status != http.StatusForbidden {
+			t.Errorf("%s as tenant chat, without a token: %d %s", path, status, reply)
 		}
 	}
 }
@@ -411,8 +393,8 @@ func TestRouterReadOnlyCannotRegister(t *testing.T) {
 		}
 
 		for path, want := range map[string]int{"/query": http.StatusOK, "/register": http.StatusForbidden, "/unregister": http.StatusForbidden} {
-			if status, answer := n.post(t, path, body, tokenRead); status != want {
-				t.Errorf("%s of tenant %s: %d %s", path, tenant, status, answer)
+			if status, reply := n.post(t, path, body, tokenRead); status != want {
+				t.Errorf("%s of tenant %s: %d %s", path, tenant, status, reply)
 			}
 		}
 	}
@@ -454,7 +436,7 @@ func TestRouterInstanceLimitIsFair(t *testing.T) {
 	cfg.Tenants = twoTenants(t).Tenants
 	other := startNode(t, cfg)
 	testutil.Eventually(t, "another node names it", func() bool {
-		_, answer := other.post(t, "/query", map[string]any{"model": "m", "token_ids": []int{1}}, tokenB)
-		return strings.Contains(answer, "theirs")
+		_, reply := other.post(t, "/query", map[string]any{"model": "m", "token_ids": []int{1}}, tokenB)
+		return strings.Contains(reply, "theirs")
 	})
 }

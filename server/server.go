@@ -125,10 +125,8 @@ func (s *Server) open(ctx context.Context, o Options) (err error) {
 		s.identity = datadir.NewIdentity()
 	}
 	if files := s.cfg.TLS; files.Cert != "" {
-		if s.certs, err = auth.LoadCerts(
-			auth.CertFiles{Cert: files.Cert, Key: files.Key, CA: files.CA},
-			s.log,
-		); err != nil {
+		if s.certs, err = auth.LoadCerts(auth.CertFiles{Cert: files.Cert, Key: files.Key, CA: files.CA},
+			s.log); err != nil {
 			return fmt.Errorf("tls: %w", err)
 		}
 	}
@@ -311,15 +309,8 @@ func (s *Server) Serve(ctx context.Context) error {
 
 	s.attachments.Load().StartFDServer(l.fd) //nolint:contextcheck // runs until Close
 	s.workers.Go(s.sweepLoop)
-	s.log.Info(
-		"node is serving",
-		"node",
-		s.identity.Node.Short(),
-		"incarnation",
-		s.identity.Incarnation,
-		"socket",
-		s.cfg.Socket,
-	)
+	s.log.Info("node is serving", "node", s.identity.Node.Short(), "incarnation", s.identity.Incarnation,
+		"socket", s.cfg.Socket)
 
 	var err error
 	select {
@@ -385,11 +376,8 @@ func (s *Server) shutdown(timeout time.Duration) error {
 	case err := <-released:
 		return err
 	case <-time.After(timeout + shutdownGrace):
-		return fmt.Errorf(
-			"shutdown did not finish within %v; the disk may be hung, so the process must exit: %w",
-			timeout+shutdownGrace,
-			paging.ErrIO,
-		)
+		return fmt.Errorf("shutdown did not finish within %v; the disk may be hung, so the process must exit: %w",
+			timeout+shutdownGrace, paging.ErrIO)
 	}
 }
 

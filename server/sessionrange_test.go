@@ -40,11 +40,8 @@ func TestSessionRangeOfAMillionTokens(t *testing.T) {
 	}
 
 	all := client.SessionRange{Session: "long"}
-	if d, err := c.Session(
-		ctx,
-		"",
-		"long",
-	); err != nil || d.Blocks != blocks || d.Tokens != 1_000_000 || d.AbsentBlocks != blocks-stored ||
+	if d, err := c.Session(ctx, "",
+		"long"); err != nil || d.Blocks != blocks || d.Tokens != 1_000_000 || d.AbsentBlocks != blocks-stored ||
 		len(d.Runs) != 2 {
 		t.Errorf("%+v, %v", d, err)
 	}
@@ -103,18 +100,13 @@ func TestSessionRangeOfAMillionTokens(t *testing.T) {
 	if ready != 200 && ticket.ID != 0 {
 		t.Errorf("%d of 200 blocks became ready", ready)
 	}
-	if out, err := c.DropRange(
-		ctx,
-		client.SessionRange{Session: "long", From: 2000, To: 2500},
-	); err != nil ||
+	if out, err := c.DropRange(ctx, client.SessionRange{Session: "long", From: 2000, To: 2500}); err != nil ||
 		slices.Contains(out, client.ItemMissing) {
 		t.Errorf("drop: %v, %v", out, err)
 	}
 
-	if l, err := c.Fetch(
-		ctx,
-		client.FetchRequest{Namespace: ns, Session: "long", Timeout: 10 * time.Second},
-	); err != nil ||
+	if l, err := c.Fetch(ctx,
+		client.FetchRequest{Namespace: ns, Session: "long", Timeout: 10 * time.Second}); err != nil ||
 		l.Rows != 2000 {
 		t.Errorf("after the drop: %v, %v", l, err)
 	} else {
@@ -162,8 +154,7 @@ func TestInvalidSessionRanges(t *testing.T) {
 
 		x.request.Attachment = nil
 		if err := e.stream.Send(
-			&kvtierv1.AttachRequest{RequestId: 7, Message: &kvtierv1.AttachRequest_Fetch{Fetch: x.request}},
-		); err != nil {
+			&kvtierv1.AttachRequest{RequestId: 7, Message: &kvtierv1.AttachRequest_Fetch{Fetch: x.request}}); err != nil {
 			t.Fatal(err)
 		}
 
@@ -179,10 +170,7 @@ func TestInvalidSessionRanges(t *testing.T) {
 	if _, err := e.pages.Lookup(
 		e.ctx,
 		&kvtierv1.LookupRequest{SessionRange: of("s", 1, 0)},
-	); !errors.Is(
-		kvstatus.Err(err),
-		paging.ErrInvalid,
-	) {
+	); !errors.Is(kvstatus.Err(err), paging.ErrInvalid) {
 		t.Errorf("lookup not starting at block 0: %v", err)
 	}
 }

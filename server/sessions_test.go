@@ -45,10 +45,8 @@ func TestSessionLifecycle(t *testing.T) {
 
 	hashes := blockHashes(0, 300)
 	write(t, engines["first"], ns, hashes[:200])
-	s, err := engines["first"].OpenSession(
-		t.Context(),
-		client.SessionOptions{Name: "s", Namespace: ns, Retention: &client.Retention{Priority: 50}},
-	)
+	s, err := engines["first"].OpenSession(t.Context(),
+		client.SessionOptions{Name: "s", Namespace: ns, Retention: &client.Retention{Priority: 50}})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -84,10 +82,7 @@ func TestSessionLifecycle(t *testing.T) {
 	if _, err := engines["first"].Fetch(
 		t.Context(),
 		client.FetchRequest{Namespace: ns, Session: "nobody"},
-	); !errors.Is(
-		err,
-		paging.ErrNotFound,
-	) {
+	); !errors.Is(err, paging.ErrNotFound) {
 		t.Errorf("unknown session: %v", err)
 	}
 
@@ -105,11 +100,8 @@ func TestSessionLifecycle(t *testing.T) {
 		t.Fatalf("%+v, %v", move, err)
 	}
 
-	testutil.Eventually(
-		t,
-		"the source counts the migration",
-		func() bool { return first.Metrics().Cluster.Sessions.MovesDone == 1 },
-	)
+	testutil.Eventually(t, "the source counts the migration",
+		func() bool { return first.Metrics().Cluster.Sessions.MovesDone == 1 })
 	if m := first.Metrics().Cluster.Sessions; m.Known != 1 || m.Appends == 0 || m.AppendedBlocks != 200 ||
 		m.MovesAborted != 0 ||
 		m.Paused <= 0 {
@@ -177,10 +169,7 @@ func TestSessionLifecycle(t *testing.T) {
 	if _, err := remote.RegisterNamespace(ctx, testNamespace(10000, 2)); err != nil {
 		t.Fatal(err)
 	}
-	if l, err := remote.Fetch(
-		ctx,
-		client.FetchRequest{Namespace: ns, Session: "s", From: 190},
-	); err != nil ||
+	if l, err := remote.Fetch(ctx, client.FetchRequest{Namespace: ns, Session: "s", From: 190}); err != nil ||
 		l.Rows < 10 {
 		t.Errorf("streamed: %v, %v", l, err)
 	} else {
@@ -192,10 +181,8 @@ func TestSessionLifecycle(t *testing.T) {
 		len(detail.AtOwner) == 0 {
 		t.Errorf("%+v, %v", detail, err)
 	}
-	if list, more, err := adminClient.Sessions(
-		ctx,
-		client.SessionFilter{Usage: true, Node: second.Config.Name},
-	); err != nil || len(list) != 1 ||
+	if list, more, err := adminClient.Sessions(ctx,
+		client.SessionFilter{Usage: true, Node: second.Config.Name}); err != nil || len(list) != 1 ||
 		more {
 		t.Errorf("%+v, %v, %v", list, more, err)
 	}
@@ -266,10 +253,7 @@ func TestSessionEvents(t *testing.T) {
 	if _, err := c.OpenSession(
 		t.Context(),
 		&kvtierv1.OpenSessionRequest{Session: "s", NamespaceId: ns, Attachment: make([]byte, 16)},
-	); !errors.Is(
-		kvstatus.Err(err),
-		paging.ErrUnknownAttachment,
-	) {
+	); !errors.Is(kvstatus.Err(err), paging.ErrUnknownAttachment) {
 		t.Errorf("open with an unknown attachment: %v", err)
 	}
 
@@ -282,10 +266,8 @@ func TestSessionEvents(t *testing.T) {
 		t.Errorf("opened: %v", s)
 	}
 
-	e.awaitSessionEvent(
-		"how it is",
-		func(ev *kvtierv1.SessionEvent) bool { return ev.GetSession() == "s" && ev.GetEpoch() == 1 },
-	)
+	e.awaitSessionEvent("how it is",
+		func(ev *kvtierv1.SessionEvent) bool { return ev.GetSession() == "s" && ev.GetEpoch() == 1 })
 	watch, err := c.WatchSessions(t.Context(), &kvtierv1.WatchSessionsRequest{Sessions: []string{"s", "other"}})
 	if err != nil {
 		t.Fatal(err)
@@ -305,19 +287,15 @@ func TestSessionEvents(t *testing.T) {
 	}
 
 	hashes := blockHashes(0, 40)
-	r, err := c.AppendSession(
-		t.Context(),
-		&kvtierv1.AppendSessionRequest{Session: "s", BlockHashes: packHashes(hashes), Epoch: 1},
-	)
+	r, err := c.AppendSession(t.Context(),
+		&kvtierv1.AppendSessionRequest{Session: "s", BlockHashes: packHashes(hashes), Epoch: 1})
 	if err != nil || r.GetBlocks() != 40 || r.GetTokens() != 640 {
 		t.Fatalf("append: %v, %v", r, err)
 	}
 
 	e.awaitSessionEvent("what was appended", func(ev *kvtierv1.SessionEvent) bool { return ev.GetBlocks() == 40 })
-	got, err := c.GetSession(
-		t.Context(),
-		&kvtierv1.GetSessionRequest{Session: "s", FromBlock: 10, ToBlock: 20, Usage: true, Placement: true},
-	)
+	got, err := c.GetSession(t.Context(),
+		&kvtierv1.GetSessionRequest{Session: "s", FromBlock: 10, ToBlock: 20, Usage: true, Placement: true})
 	if err != nil || string(got.GetBlockHashes()) != string(packHashes(hashes[10:20])) ||
 		got.GetSession().GetAbsentBlocks() != 40 {
 		t.Errorf("get: %v, %v", got, err)
@@ -363,10 +341,7 @@ func TestNoSessionsWithoutACluster(t *testing.T) {
 	if _, err := c.OpenSession(
 		t.Context(),
 		client.SessionOptions{Name: "s", Namespace: ns},
-	); !errors.Is(
-		err,
-		paging.ErrIncompatible,
-	) {
+	); !errors.Is(err, paging.ErrIncompatible) {
 		t.Errorf("%v", err)
 	}
 }

@@ -36,12 +36,8 @@ func socketGroup(name string) (int, error) {
 		if name == "" {
 			return -1, nil
 		}
-		return -1, fmt.Errorf(
-			"socket-group %q: %w; create the group or choose another: %w",
-			name,
-			err,
-			paging.ErrInvalid,
-		)
+		return -1, fmt.Errorf("socket-group %q: %w; create the group or choose another: %w",
+			name, err, paging.ErrInvalid)
 	}
 	return strconv.Atoi(g.Gid)
 }

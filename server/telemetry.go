@@ -40,8 +40,7 @@ func openTracing(ctx context.Context, endpoint string, id datadir.Identity, log 
 	// OpenTelemetry reports export failures only to a process-wide handler.
 	otel.SetErrorHandler(
 		otel.ErrorHandlerFunc(
-			func(err error) { log.Warn("failed to export traces", "endpoint", endpoint, "error", err) },
-		),
+			func(err error) { log.Warn("failed to export traces", "endpoint", endpoint, "error", err) }),
 	)
 	opts := []otlptracegrpc.Option{
 		otlptracegrpc.WithEndpoint(endpoint), otlptracegrpc.WithTimeout(traceExportTimeout),
@@ -59,10 +58,8 @@ func openTracing(ctx context.Context, endpoint string, id datadir.Identity, log 
 
 	provider := sdktrace.NewTracerProvider(
 		sdktrace.WithBatcher(exporter),
-		sdktrace.WithResource(resource.NewSchemaless(
-			attribute.String("service.name", "kvtier"),
-			attribute.String("service.instance.id", hex.EncodeToString(id.Node[:])),
-		)),
+		sdktrace.WithResource(resource.NewSchemaless(attribute.String("service.name", "kvtier"),
+			attribute.String("service.instance.id", hex.EncodeToString(id.Node[:])))),
 	)
 	return &tracing{provider, log}, nil
 }
@@ -72,10 +69,8 @@ func (t *tracing) handler() stats.Handler {
 	if t == nil {
 		return nil
 	}
-	return otelgrpc.NewServerHandler(
-		otelgrpc.WithTracerProvider(t.provider),
-		otelgrpc.WithPropagators(propagation.TraceContext{}),
-	)
+	return otelgrpc.NewServerHandler(otelgrpc.WithTracerProvider(t.provider),
+		otelgrpc.WithPropagators(propagation.TraceContext{}))
 }
 
 // close flushes the remaining spans. A failure is only logged.

@@ -17,8 +17,7 @@ func TestTracesReachTheCollector(t *testing.T) {
 	var exports atomic.Int64
 	collector := grpc.NewServer(grpc.UnknownServiceHandler(func(_ any, s grpc.ServerStream) error {
 		if method, _ := grpc.MethodFromServerStream(
-			s,
-		); method == "/opentelemetry.proto.collector.trace.v1.TraceService/Export" {
+			s); method == "/opentelemetry.proto.collector.trace.v1.TraceService/Export" {
 			exports.Add(1)
 		}
 		var m emptypb.Empty // retains the payload as unknown fields

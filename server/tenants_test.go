@@ -65,7 +65,7 @@ func TestTenantIsolation(t *testing.T) {
 
 	// To B, A's namespace is indistinguishable from an unknown one.
 	random := bytes.Repeat([]byte{7}, 32)
-	say := func(ns []byte) string {
+	errorText := func(ns []byte) string {
 		_, err := b.pages.Lookup(b.ctx, &kvtierv1.LookupRequest{NamespaceId: ns, BlockHashes: packHashes(hashes)})
 		if err := kvstatus.Err(err); !errors.Is(err, paging.ErrUnknownNamespace) {
 			t.Errorf("lookup: %v, want unknown namespace", err)
@@ -73,8 +73,8 @@ func TestTenantIsolation(t *testing.T) {
 		return strings.ReplaceAll(err.Error(), paging.NamespaceID(ns).Short(), "X")
 	}
 
-	if own, other := say(nsA), say(random); own != other {
-		t.Errorf("A's namespace: %q, nobody's: %q", own, other)
+	if own, other := errorText(nsA), errorText(random); own != other {
+		t.Errorf("A's namespace: %q, unknown namespace: %q", own, other)
 	}
 
 	// The same hashes miss in B's own namespace.
@@ -87,10 +87,7 @@ func TestTenantIsolation(t *testing.T) {
 		if _, err := b.pages.Drop(
 			b.ctx,
 			&kvtierv1.DropRequest{NamespaceId: ns, BlockHashes: packHashes(hashes)},
-		); !errors.Is(
-			kvstatus.Err(err),
-			paging.ErrUnknownNamespace,
-		) {
+		); !errors.Is(kvstatus.Err(err), paging.ErrUnknownNamespace) {
 			t.Errorf("%s of A's blocks: %v", what, err)
 		}
 	}
@@ -99,10 +96,7 @@ func TestTenantIsolation(t *testing.T) {
 	if _, err := b.pages.Fetch(
 		b.ctx,
 		&kvtierv1.FetchRequest{Attachment: a.id, NamespaceId: nsA, BlockHashes: packHashes(hashes)},
-	); !errors.Is(
-		kvstatus.Err(err),
-		paging.ErrUnknownAttachment,
-	) {
+	); !errors.Is(kvstatus.Err(err), paging.ErrUnknownAttachment) {
 		t.Errorf("fetch with A's attachment: %v", err)
 	}
 
@@ -113,10 +107,7 @@ func TestTenantIsolation(t *testing.T) {
 	if _, err := b.pages.Commit(
 		b.ctx,
 		&kvtierv1.CommitRequest{Attachment: b.id, Reservation: reservation.GetReservation()},
-	); !errors.Is(
-		kvstatus.Err(err),
-		paging.ErrNotFound,
-	) {
+	); !errors.Is(kvstatus.Err(err), paging.ErrNotFound) {
 		t.Errorf("commit of A's reservation: %v", err)
 	}
 
@@ -157,16 +148,16 @@ func scanFor(t testing.TB, e *rawEngine, secret []byte) {
 func TestFDConnNeedsTheAttachment(t *testing.T) {
 	t.Parallel()
 	n := startNode(t, servertest.Config(t))
-	tether, err := shm.DialFD(t.Context(), n.Config.FDSocket)
+	fdConn, err := shm.DialFD(t.Context(), n.Config.FDSocket)
 	if err != nil {
 		t.Fatal(err)
 	}
-	defer tether.Close()
+	defer fdConn.Close()
 
-	if err := tether.SendHello(t.Context(), shm.AttachmentID{1, 2, 3}); err != nil {
+	if err := fdConn.SendHello(t.Context(), shm.AttachmentID{1, 2, 3}); err != nil {
 		t.Fatal(err)
 	}
-	if _, err := tether.RecvExtents(t.Context()); !errors.Is(err, paging.ErrClosed) {
+	if _, err := fdConn.RecvExtents(t.Context()); !errors.Is(err, paging.ErrClosed) {
 		t.Errorf("fd socket with an unknown attachment: %v, want it closed", err)
 	}
 	testutil.Eventually(t, "the refusal is counted", func() bool { return n.Metrics().FDConnsRefused == 1 })
@@ -217,7 +208,7 @@ func TestTenantCannotTakeAllAttachments(t *testing.T) {
 	for name, c := range map[string]struct {
 		staging uint64
 		want    error
-	}{"staging": {1 << 40, paging.ErrNoSpace}, "places": {4096, paging.ErrUnavailable}} {
+	}{"staging": {1 << 40, paging.ErrNoSpace}, "attachments": {4096, paging.ErrUnavailable}} {
 		t.Run(name, func(t *testing.T) {
 			cfg := twoTenants(t)
 			cfg.MaxAttachments = 16
@@ -250,10 +241,8 @@ func TestTenantCannotTakeAllCalls(t *testing.T) {
 	nsA := a.register(4096, 1)
 	nsB := b.register(4096, 1)
 	never := &kvtierv1.Fence{Value: 1, Timeout: durationpb.New(time.Minute)}
-	_, err := a.pages.Commit(
-		a.ctx,
-		&kvtierv1.CommitRequest{Attachment: a.id, Reservation: make([]byte, 16), Wait: never},
-	)
+	_, err := a.pages.Commit(a.ctx,
+		&kvtierv1.CommitRequest{Attachment: a.id, Reservation: make([]byte, 16), Wait: never})
 	if !errors.Is(kvstatus.Err(err), paging.ErrNotFound) { // waiting would give ErrExpired
 		t.Errorf("fenced commit of an unknown reservation: %v", err)
 	}
@@ -266,19 +255,15 @@ func TestTenantCannotTakeAllCalls(t *testing.T) {
 
 	for range 2 * cfg.MaxCallsInFlight {
 		calls.Go(func() {
-			_, _ = a.pages.Commit(
-				ctx,
-				&kvtierv1.CommitRequest{Attachment: a.id, Reservation: reservation, Wait: never},
-			) // cancelled, or refused
+			_, _ = a.pages.Commit(ctx,
+				&kvtierv1.CommitRequest{Attachment: a.id, Reservation: reservation, Wait: never}) // cancelled, or refused
 		})
 	}
 
 	testutil.Eventually(t, "tenant A reaches its call limit", func() bool { return n.Metrics().RPC.Refused > 0 })
 	for range 20 {
-		if _, err := b.pages.Lookup(
-			b.ctx,
-			&kvtierv1.LookupRequest{NamespaceId: nsB, BlockHashes: packHashes(blockHashes(0, 4))},
-		); err != nil {
+		if _, err := b.pages.Lookup(b.ctx,
+			&kvtierv1.LookupRequest{NamespaceId: nsB, BlockHashes: packHashes(blockHashes(0, 4))}); err != nil {
 			t.Fatalf("lookup of tenant B: %v", err)
 		}
 	}

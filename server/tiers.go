@@ -154,10 +154,8 @@ func (t *tierSet) recordIndexReset(cause error) {
 }
 
 func (t *tierSet) disableDisk(cause error) {
-	t.diskFailure = fmt.Sprintf(
-		"running with RAM only: %v; fix the disk and restart the node",
-		withRemediation(t.cfg.Dir, cause),
-	)
+	t.diskFailure = fmt.Sprintf("running with RAM only: %v; fix the disk and restart the node",
+		withRemediation(t.cfg.Dir, cause))
 	t.opts.Logger.Error("nvme tier is disabled", "reason", t.diskFailure)
 }
 

@@ -163,10 +163,7 @@ func TestCertificateAuthorization(t *testing.T) {
 func lookupUnknown(t testing.TB, conn *grpc.ClientConn) error {
 	_, err := kvtierv1.NewPagesServiceClient(
 		conn,
-	).Lookup(
-		t.Context(),
-		&kvtierv1.LookupRequest{NamespaceId: make([]byte, 32), BlockHashes: make([]byte, 32)},
-	)
+	).Lookup(t.Context(), &kvtierv1.LookupRequest{NamespaceId: make([]byte, 32), BlockHashes: make([]byte, 32)})
 	return kvstatus.Err(err)
 }
 
@@ -216,10 +213,7 @@ func TestCertificatesAreReloadedWhileConnected(t *testing.T) {
 	if err := statusOf(
 		t,
 		dialTCP(t, n, next.creds(ca.issue(operator, 0)), ""),
-	); !errors.Is(
-		err,
-		paging.ErrUnavailable,
-	) {
+	); !errors.Is(err, paging.ErrUnavailable) {
 		t.Errorf("by the old authority: %v", err)
 	}
 
@@ -246,11 +240,8 @@ func TestRandomBytesIntoTLS(t *testing.T) {
 	}
 
 	all.Wait()
-	testutil.Eventually(
-		t,
-		"all are counted",
-		func() bool { return n.Metrics().RPC.RefusedPeers == before+uint64(rounds*len(prefaces)) },
-	)
+	testutil.Eventually(t, "all are counted",
+		func() bool { return n.Metrics().RPC.RefusedPeers == before+uint64(rounds*len(prefaces)) })
 	conn := dialTCP(t, n, ca.creds(nil), "")
 	h, err := healthv1.NewHealthClient(conn).Check(t.Context(), &healthv1.HealthCheckRequest{})
 	if err != nil || h.GetStatus() != healthv1.HealthCheckResponse_SERVING {
@@ -291,18 +282,14 @@ func TestClusterMutualTLS(t *testing.T) {
 
 	hashes := blockHashes(0, 10)
 	write(t, local, ns, hashes)
-	testutil.Eventually(
-		t,
-		"the other node sees every block",
-		func() bool { return fetchPrefix(t, remote, ns, hashes, 2) == len(hashes) },
-	)
+	testutil.Eventually(t, "the other node sees every block",
+		func() bool { return fetchPrefix(t, remote, ns, hashes, 2) == len(hashes) })
 
 	clientCert := nodeConfig(ca, "three", first.PeerAddr())
 	pair := ca.issue(auth.Identity{Kind: auth.Client, Name: "three", Role: auth.RoleNameOperator}, 0)
 	if err := auth.WriteFiles(
 		[]auth.File{{Path: clientCert.TLS.Key, Bytes: pair.Key}, {Path: clientCert.TLS.Cert, Bytes: pair.Cert}},
-		true,
-	); err != nil {
+		true); err != nil {
 		t.Fatal(err)
 	}
 
@@ -348,11 +335,8 @@ func TestClusterMutualTLS(t *testing.T) {
 	ca.node(second.Config.TLS, "two")
 	more := blockHashes(100, 10)
 	write(t, local, ns, more)
-	testutil.Eventually(
-		t,
-		"the other node sees the new blocks",
-		func() bool { return fetchPrefix(t, remote, ns, more, 2) == len(more) },
-	)
+	testutil.Eventually(t, "the other node sees the new blocks",
+		func() bool { return fetchPrefix(t, remote, ns, more, 2) == len(more) })
 }
 
 // logTrigger is a log destination that calls fire when a line contains text.

@@ -26,12 +26,8 @@ func dialAs(uid int) func(context.Context, string) (net.Conn, error) {
 		runtime.LockOSThread()
 		defer runtime.UnlockOSThread()
 
-		if _, _, errno := syscall.RawSyscall(
-			syscall.SYS_SETRESUID,
-			^uintptr(0),
-			uintptr(uid),
-			^uintptr(0),
-		); errno != 0 {
+		if _, _, errno := syscall.RawSyscall(syscall.SYS_SETRESUID, ^uintptr(0), uintptr(uid),
+			^uintptr(0)); errno != 0 {
 			return nil, errno
 		}
 		defer func() {
@@ -60,11 +56,8 @@ func TestTenantByUser(t *testing.T) {
 	}
 
 	tenantOf := func(uid int) (string, error, error) {
-		conn, err := grpc.NewClient(
-			"passthrough:///"+cfg.Socket,
-			grpc.WithTransportCredentials(insecure.NewCredentials()),
-			grpc.WithContextDialer(dialAs(uid)),
-		)
+		conn, err := grpc.NewClient("passthrough:///"+cfg.Socket,
+			grpc.WithTransportCredentials(insecure.NewCredentials()), grpc.WithContextDialer(dialAs(uid)))
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -80,8 +73,7 @@ func TestTenantByUser(t *testing.T) {
 
 		// If already refused, Recv returns the reason.
 		if err := s.Send(
-			&kvtierv1.AttachRequest{RequestId: 1, Message: &kvtierv1.AttachRequest_Hello{Hello: hello}},
-		); err != nil &&
+			&kvtierv1.AttachRequest{RequestId: 1, Message: &kvtierv1.AttachRequest_Hello{Hello: hello}}); err != nil &&
 			!errors.Is(err, io.EOF) {
 			t.Fatal(err)
 		}

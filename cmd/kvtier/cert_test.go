@@ -35,9 +35,7 @@ func TestCert(t *testing.T) {
 	}
 
 	node := made("cert", "issue", "--node", "a", "--host", "a.example.org", "--host", "10.0.0.1", "--valid-for", "48h")
-	if left := time.Until(
-		node.NotAfter,
-	); node.Identity != "kvtier://prod/node/a" || left > 48*time.Hour ||
+	if left := time.Until(node.NotAfter); node.Identity != "kvtier://prod/node/a" || left > 48*time.Hour ||
 		left < 47*time.Hour {
 		t.Errorf("node: %+v", node)
 	}

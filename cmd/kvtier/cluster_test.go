@@ -13,16 +13,8 @@ import (
 )
 
 func TestClusterCommands(t *testing.T) {
-	socket := startServe(
-		t,
-		"--bootstrap",
-		"--name",
-		"n1",
-		"--peer-listen",
-		"127.0.0.1:0",
-		"--gossip-listen",
-		"127.0.0.1:0",
-	)
+	socket := startServe(t, "--bootstrap", "--name", "n1", "--peer-listen", "127.0.0.1:0", "--gossip-listen",
+		"127.0.0.1:0")
 	c := openClient(t, socket)
 	layout := paging.Layout{
 		Model:         "kvtier-test",
@@ -49,12 +41,8 @@ func TestClusterCommands(t *testing.T) {
 	}
 
 	nothing := func(int, int, []byte) error { return nil }
-	if _, err := c.WriteBlocks(
-		t.Context(),
-		client.ReserveRequest{Namespace: ns, Hashes: names[:1]},
-		client.CommitOptions{},
-		nothing,
-	); err != nil {
+	if _, err := c.WriteBlocks(t.Context(), client.ReserveRequest{Namespace: ns, Hashes: names[:1]},
+		client.CommitOptions{}, nothing); err != nil {
 		t.Fatal(err)
 	}
 
@@ -112,16 +100,8 @@ func TestClusterCommands(t *testing.T) {
 }
 
 func TestSessionCommands(t *testing.T) {
-	socket := startServe(
-		t,
-		"--bootstrap",
-		"--name",
-		"n1",
-		"--peer-listen",
-		"127.0.0.1:0",
-		"--gossip-listen",
-		"127.0.0.1:0",
-	)
+	socket := startServe(t, "--bootstrap", "--name", "n1", "--peer-listen", "127.0.0.1:0", "--gossip-listen",
+		"127.0.0.1:0")
 	c := openClient(t, socket)
 	ns, err := c.RegisterNamespace(t.Context(), paging.Namespace{Layout: paging.Layout{
 		Model:         "kvtier-test",

@@ -14,16 +14,8 @@ func startTCPNode(t *testing.T, args ...string) (rpc, peers string) {
 	t.Helper()
 	socket := startServe(
 		t,
-		append(
-			args,
-			"--bootstrap",
-			"--listen",
-			"127.0.0.1:0",
-			"--peer-listen",
-			"127.0.0.1:0",
-			"--gossip-listen",
-			"127.0.0.1:0",
-		)...)
+		append(args, "--bootstrap", "--listen", "127.0.0.1:0", "--peer-listen", "127.0.0.1:0", "--gossip-listen",
+			"127.0.0.1:0")...)
 	for {
 		_, stdout, stderr := kvtier(t, "nodes", "-o", "json", "--socket", socket)
 		var out struct{ Nodes []admin.NodeStatus }

@@ -19,36 +19,16 @@ func TestServeOnCUDA(t *testing.T) {
 	if !strings.Contains(log.String(), `msg="device opened" driver=cuda name="Stub GPU 0"`) {
 		t.Errorf("the log does not name the device:\n%s", log)
 	}
-	if code, stdout, stderr := kvtier(
-		t,
-		"tiers",
-		"--socket",
-		socket,
-	); code != exitOK ||
+	if code, stdout, stderr := kvtier(t, "tiers", "--socket", socket); code != exitOK ||
 		!strings.Contains(stdout, "hbm (cuda)") {
 		t.Errorf("exit %d, no HBM tier in\n%s%s", code, stdout, stderr)
 	}
 
 	t.Setenv(config.CUDALibraryEnv, library+".absent")
 	dir := t.TempDir()
-	code, stdout, stderr := kvtier(
-		t,
-		"serve",
-		"--dir",
-		filepath.Join(dir, "data"),
-		"--socket",
-		filepath.Join(dir, "k.sock"),
-		"--ram",
-		"16MiB",
-		"--nvme",
-		"32MiB",
-		"--http-listen",
-		"off",
-		"--hbm",
-		"64MiB",
-		"--device",
-		"cuda:0",
-	)
+	code, stdout, stderr := kvtier(t, "serve", "--dir", filepath.Join(dir, "data"), "--socket",
+		filepath.Join(dir, "k.sock"), "--ram", "16MiB", "--nvme", "32MiB", "--http-listen", "off", "--hbm", "64MiB",
+		"--device", "cuda:0")
 	if code != exitFailed || stdout != "" || !strings.Contains(stderr, "device cuda:0") ||
 		!strings.Contains(stderr, "kvtier doctor") {
 		t.Errorf("without a driver: exit %d, %s%s", code, stdout, stderr)

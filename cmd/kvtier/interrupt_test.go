@@ -115,12 +115,8 @@ func startPair(t *testing.T) *pair {
 		names[i] = paging.BlockHash{byte(i), byte(1 + i>>8)}
 	}
 
-	if _, err := c.WriteBlocks(
-		t.Context(),
-		client.ReserveRequest{Namespace: ns, Hashes: names},
-		client.CommitOptions{},
-		func(_, _ int, dst []byte) error { clear(dst); return nil },
-	); err != nil {
+	if _, err := c.WriteBlocks(t.Context(), client.ReserveRequest{Namespace: ns, Hashes: names},
+		client.CommitOptions{}, func(_, _ int, dst []byte) error { clear(dst); return nil }); err != nil {
 		t.Fatal(err)
 	}
 
@@ -203,22 +199,17 @@ func TestInterruptedCommandsContinue(t *testing.T) {
 		strings.Contains(stderr, "context") {
 		t.Errorf("exit %d\n%s", code, stderr)
 	}
-	if code, out := runSuggested(
-		stderr,
-		"to monitor:",
-	); code != exitOK || !strings.Contains(out, "drain of n1, started by") ||
+	if code, out := runSuggested(stderr,
+		"to monitor:"); code != exitOK || !strings.Contains(out, "drain of n1, started by") ||
 		!strings.Contains(out, "running: ") {
 		t.Errorf("the operation stopped: exit %d\n%s", code, out)
 	}
 
 	watch := stderr
 	again := startChild(t, "drain", "n1", "--socket", p.first)
-	testutil.Eventually(
-		t,
-		"the drain's plan is printed again",
-		func() bool { return strings.Contains(again.out.String(), "plan:") },
-	)
-	if code, stderr := again.interrupt(); code != exitFailed || !strings.Contains(stderr, "goes on in the background") {
+	testutil.Eventually(t, "the drain's plan is printed again",
+		func() bool { return strings.Contains(again.out.String(), "plan:") })
+	if code, stderr := again.interrupt(); code != exitFailed || !strings.Contains(stderr, "continues in the background") {
 		t.Errorf("exit %d\n%s", code, stderr)
 	}
 
@@ -226,17 +217,11 @@ func TestInterruptedCommandsContinue(t *testing.T) {
 		t.Errorf("exit %d\n%s", code, out)
 	}
 
-	testutil.Eventually(
-		t,
-		"the node is back in service",
-		func() bool { return p.nodeState("n1") == "up" && p.state() == "active" },
-	)
+	testutil.Eventually(t, "the node is back in service",
+		func() bool { return p.nodeState("n1") == "up" && p.state() == "active" })
 
 	// Checking the status must not start another drain.
-	if code, out := runSuggested(
-		watch,
-		"to monitor:",
-	); code != exitOK || !strings.Contains(out, "cancelled: ") ||
+	if code, out := runSuggested(watch, "to monitor:"); code != exitOK || !strings.Contains(out, "cancelled: ") ||
 		p.nodeState("n1") != "up" {
 		t.Errorf("exit %d, node %s\n%s", code, p.nodeState("n1"), out)
 	}
@@ -274,15 +259,8 @@ func TestKilledCommandsContinue(t *testing.T) {
 	drain := startChild(t, "drain", "n1", "--max-bandwidth", "4KiB", "--socket", p.first)
 	testutil.Eventually(t, "the node is drained", func() bool { return p.state() == "migrating" })
 	kill(drain)
-	if code, out, stderr := kvtier(
-		t,
-		"drain",
-		"n1",
-		"--max-bandwidth",
-		"1GiB",
-		"--socket",
-		p.first,
-	); code != exitOK ||
+	if code, out, stderr := kvtier(t, "drain", "n1", "--max-bandwidth", "1GiB", "--socket",
+		p.first); code != exitOK ||
 		!strings.Contains(out, "drain of n1: done") {
 		t.Errorf("exit %d\n%s%s", code, out, stderr)
 	}

@@ -162,8 +162,7 @@ func (cannedNode) DrainNode(
 	s grpc.ServerStreamingServer[kvtierv1.DrainNodeResponse],
 ) error {
 	if err := s.Send(
-		&kvtierv1.DrainNodeResponse{Message: &kvtierv1.DrainNodeResponse_Proposal{Proposal: cannedProposal()}},
-	); err != nil ||
+		&kvtierv1.DrainNodeResponse{Message: &kvtierv1.DrainNodeResponse_Proposal{Proposal: cannedProposal()}}); err != nil ||
 		m.GetDryRun() {
 		return err
 	}
@@ -315,8 +314,7 @@ func (cannedNode) MigrateSession(
 	}
 
 	if err := s.Send(
-		&kvtierv1.MigrateSessionResponse{Message: &kvtierv1.MigrateSessionResponse_Plan{Plan: plan}},
-	); err != nil ||
+		&kvtierv1.MigrateSessionResponse{Message: &kvtierv1.MigrateSessionResponse_Plan{Plan: plan}}); err != nil ||
 		m.GetDryRun() {
 		return err
 	}

@@ -124,16 +124,13 @@ func writeConfigReference(w io.Writer) {
 		writeFlagRow(w, s.Name, s.Flag, userDefaults[s.Name])
 	}
 
-	fmt.Fprint(
-		w,
+	fmt.Fprint(w,
 		"\n## Default paths\n\n| Key | As root | Other users | Without the XDG variable |\n|---|---|---|---|\n",
 		"| `dir` | `/var/lib/kvtier` | `$XDG_STATE_HOME/kvtier` | `~/.local/state/kvtier` |\n",
 		"| `socket` | `/run/kvtier/kvtier.sock` | `$XDG_RUNTIME_DIR/kvtier/kvtier.sock` | ",
-		"`$TMPDIR/kvtier-UID/kvtier.sock` |\n",
-		"\n## Tenants\n\n",
+		"`$TMPDIR/kvtier-UID/kvtier.sock` |\n", "\n## Tenants\n\n",
 		"Tenants can be defined only in the file. Without any, all callers belong to the tenant `default`.\n\n",
-		"| Key | Description |\n|---|---|\n",
-	)
+		"| Key | Description |\n|---|---|\n")
 	for f := range reflect.TypeFor[config.Tenant]().Fields() {
 		fmt.Fprintf(w, "| `tenants[].%s` | %s |\n", f.Tag.Get("yaml"), f.Tag.Get("help"))
 	}
@@ -166,10 +163,8 @@ func writeMetricsReference(w io.Writer) {
 		help := m[2]
 		labels := strings.ReplaceAll(m[3], ",", ", ")
 		subsystem := strings.Split(name, "_")[1]
-		rowsBySubsystem[subsystem] = append(
-			rowsBySubsystem[subsystem],
-			fmt.Sprintf("| `%s` | %s | %s |\n", name, labels, help),
-		)
+		rowsBySubsystem[subsystem] = append(rowsBySubsystem[subsystem],
+			fmt.Sprintf("| `%s` | %s | %s |\n", name, labels, help))
 	}
 
 	fmt.Fprint(w, "# Metrics reference\n\n",
@@ -178,11 +173,7 @@ func writeMetricsReference(w io.Writer) {
 	for _, subsystem := range slices.Sorted(maps.Keys(rowsBySubsystem)) {
 		rows := rowsBySubsystem[subsystem]
 		slices.Sort(rows)
-		fmt.Fprintf(
-			w,
-			"\n## %s\n\n| Metric | Labels | Description |\n|---|---|---|\n%s",
-			subsystem,
-			strings.Join(rows, ""),
-		)
+		fmt.Fprintf(w, "\n## %s\n\n| Metric | Labels | Description |\n|---|---|---|\n%s", subsystem,
+			strings.Join(rows, ""))
 	}
 }

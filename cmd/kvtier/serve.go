@@ -131,15 +131,7 @@ func printReady(out *cli.Output, s *server.Server) error {
 		)
 	}
 
-	_, err := fmt.Fprintf(
-		out.W,
-		"ready socket=%s listen=%s http=%s peers=%s gossip=%s pid=%d\n",
-		s.Socket(),
-		listen,
-		http,
-		peers,
-		gossip,
-		os.Getpid(),
-	)
+	_, err := fmt.Fprintf(out.W, "ready socket=%s listen=%s http=%s peers=%s gossip=%s pid=%d\n", s.Socket(), listen,
+		http, peers, gossip, os.Getpid())
 	return err
 }

@@ -122,14 +122,7 @@ func TestServeAndInspect(t *testing.T) {
 		}
 	}
 
-	if code, _, stderr := kvtier(
-		t,
-		"blocks",
-		"inspect",
-		"0123456789",
-		"--socket",
-		socket,
-	); code != exitFailed ||
+	if code, _, stderr := kvtier(t, "blocks", "inspect", "0123456789", "--socket", socket); code != exitFailed ||
 		!strings.Contains(stderr, "not found") {
 		t.Errorf("an absent block: exit %d, %s", code, stderr)
 	}
@@ -182,12 +175,8 @@ func storeBlock(t *testing.T, socket string) string {
 	}
 
 	name := paging.BlockHash{0xab, 0xcd, 0xef, 0x01}
-	out, err := c.WriteBlocks(
-		t.Context(),
-		client.ReserveRequest{Namespace: ns, Hashes: []paging.BlockHash{name}},
-		client.CommitOptions{},
-		func(_, _ int, dst []byte) error { clear(dst); return nil },
-	)
+	out, err := c.WriteBlocks(t.Context(), client.ReserveRequest{Namespace: ns, Hashes: []paging.BlockHash{name}},
+		client.CommitOptions{}, func(_, _ int, dst []byte) error { clear(dst); return nil })
 	if err != nil || out[0] != client.OutcomeCommitted {
 		t.Fatalf("%v, %v", out, err)
 	}
@@ -230,10 +219,8 @@ func TestReadyLine(t *testing.T) {
 		PID                          int
 	}
 
-	if err := json.Unmarshal(
-		[]byte(out.String()),
-		&ready,
-	); err != nil || ready.State != "ready" || ready.PID != os.Getpid() || strings.HasSuffix(ready.Listen, ":0") ||
+	if err := json.Unmarshal([]byte(out.String()),
+		&ready); err != nil || ready.State != "ready" || ready.PID != os.Getpid() || strings.HasSuffix(ready.Listen, ":0") ||
 		ready.Peers != "off" {
 		t.Errorf("%s: %v", out.String(), err)
 	}
@@ -289,22 +276,8 @@ func TestServeFailsPreflight(t *testing.T) {
 func TestTwoNodesOnOneDirectory(t *testing.T) {
 	socket := startServe(t)
 	dir := filepath.Join(filepath.Dir(socket), "data")
-	code, _, stderr := kvtier(
-		t,
-		"serve",
-		"--dir",
-		dir,
-		"--socket",
-		socket+"2",
-		"--fd-socket",
-		socket+"3",
-		"--ram",
-		"16MiB",
-		"--nvme",
-		"32MiB",
-		"--http-listen",
-		"off",
-	)
+	code, _, stderr := kvtier(t, "serve", "--dir", dir, "--socket", socket+"2", "--fd-socket", socket+"3", "--ram",
+		"16MiB", "--nvme", "32MiB", "--http-listen", "off")
 	if code != exitFailed || !strings.Contains(stderr, dir+" is locked") || !strings.Contains(stderr, "(pid ") {
 		t.Errorf("exit %d, %s", code, stderr)
 	}

@@ -64,11 +64,8 @@ func decodeBlocks(id, packed []byte) (ns paging.NamespaceID, hashes []paging.Blo
 	}
 	if len(packed) == 0 || len(packed)%len(paging.BlockHash{}) != 0 ||
 		len(packed)/len(paging.BlockHash{}) > maxExplainBlocks {
-		return ns, nil, invalid(
-			"block_hashes has %d bytes, want 32 for each of 1 to %d blocks",
-			len(packed),
-			maxExplainBlocks,
-		)
+		return ns, nil, invalid("block_hashes has %d bytes, want 32 for each of 1 to %d blocks",
+			len(packed), maxExplainBlocks)
 	}
 	hashes, err = paging.UnpackHashes(packed)
 	return paging.NamespaceID(id), hashes, err
@@ -124,12 +121,8 @@ func (s *Service) Explain(ctx context.Context, m *kvtierv1.ExplainRequest) (*kvt
 
 	out := &kvtierv1.ExplainResponse{NamespaceId: ns[:], Tenant: known.Tenant, Model: known.Layout.Model}
 	out.UsableBlocks = uint32(
-		known.Layout.UsablePrefix(
-			0,
-			len(hashes),
-			known.Layout.AllParts(),
-			func(i int) paging.PartSet { return x.reachable[i] },
-		),
+		known.Layout.UsablePrefix(0, len(hashes), known.Layout.AllParts(),
+			func(i int) paging.PartSet { return x.reachable[i] }),
 	)
 	for i := range hashes {
 		b := x.verdict(i)
@@ -155,11 +148,8 @@ func (s *Service) namespaceOfBlock(hash paging.BlockHash) (id paging.NamespaceID
 		}
 	}
 
-	return id, fmt.Errorf(
-		"block %s is not in any namespace; specify its expected namespace for details: %w",
-		hash.Short(),
-		paging.ErrNotFound,
-	)
+	return id, fmt.Errorf("block %s is not in any namespace; specify its expected namespace for details: %w",
+		hash.Short(), paging.ErrNotFound)
 }
 
 // namespaceByPrefix resolves a unique hex prefix of a namespace ID.
@@ -177,11 +167,8 @@ func (s *Service) namespaceByPrefix(digits string) (paging.NamespaceID, error) {
 
 	switch len(found) {
 	case 0:
-		return paging.NamespaceID{}, fmt.Errorf(
-			"no namespace ID starts with %s: %w",
-			digits,
-			paging.ErrUnknownNamespace,
-		)
+		return paging.NamespaceID{}, fmt.Errorf("no namespace ID starts with %s: %w",
+			digits, paging.ErrUnknownNamespace)
 	case 1:
 		return found[0], nil
 	}
@@ -191,11 +178,8 @@ func (s *Service) namespaceByPrefix(digits string) (paging.NamespaceID, error) {
 
 func (s *Service) isClaimed(id paging.NamespaceID, hash paging.BlockHash) (claimed bool) {
 	if s.Cluster != nil {
-		s.Cluster.Holders(
-			id,
-			[]paging.BlockHash{hash},
-			func(_ int, holders []dirstate.Holder) { claimed = len(holders) > 0 },
-		)
+		s.Cluster.Holders(id, []paging.BlockHash{hash},
+			func(_ int, holders []dirstate.Holder) { claimed = len(holders) > 0 })
 	}
 	return claimed
 }
@@ -494,22 +478,15 @@ func (x *explanation) verdict(i int) *kvtierv1.BlockExplanation {
 		if x.unclaimed[i].permanent {
 			reason = "the claim budget is full or the node is drained"
 		}
-		return result(
-			kvtierv1.Verdict_VERDICT_NOT_CLAIMED,
-			"on %s but not in the directory: %s",
-			strings.Join(x.unclaimed[i].nodes, " and "),
-			reason,
-		)
+		return result(kvtierv1.Verdict_VERDICT_NOT_CLAIMED, "on %s but not in the directory: %s",
+			strings.Join(x.unclaimed[i].nodes, " and "), reason)
 	case x.reachable[i] != 0:
 		return result(kvtierv1.Verdict_VERDICT_PART_MISSING, "missing parts: %s", x.partNames(required&^x.reachable[i]))
 	case x.unreachable[i] != "":
 		return result(kvtierv1.Verdict_VERDICT_OWNER_UNREACHABLE, "on %s, which is unreachable", x.unreachable[i])
 	case x.stale[i] != "":
-		return result(
-			kvtierv1.Verdict_VERDICT_CLAIM_OUTDATED,
-			"claimed by %s, which no longer has it; the claim is being repaired",
-			x.stale[i],
-		)
+		return result(kvtierv1.Verdict_VERDICT_CLAIM_OUTDATED,
+			"claimed by %s, which no longer has it; the claim is being repaired", x.stale[i])
 	}
 	return x.explainAbsent(i, result)
 }
@@ -527,19 +504,11 @@ func (x *explanation) explainAbsent(
 		case kvtierv1.GoneCause_GONE_CAUSE_BEING_WRITTEN:
 			return result(kvtierv1.Verdict_VERDICT_IN_FLIGHT, "being written on %s", x.removedOn[i])
 		case kvtierv1.GoneCause_GONE_CAUSE_LEASE_LOST:
-			return result(
-				kvtierv1.Verdict_VERDICT_LEASE_LOST,
-				"evicted by %s at %s, after an overdue lease was revoked",
-				x.removedOn[i],
-				when,
-			)
+			return result(kvtierv1.Verdict_VERDICT_LEASE_LOST,
+				"evicted by %s at %s, after an overdue lease was revoked", x.removedOn[i], when)
 		case kvtierv1.GoneCause_GONE_CAUSE_UNFINISHED:
-			return result(
-				kvtierv1.Verdict_VERDICT_PART_MISSING,
-				"dropped by %s at %s because some parts were not committed in time",
-				x.removedOn[i],
-				when,
-			)
+			return result(kvtierv1.Verdict_VERDICT_PART_MISSING,
+				"dropped by %s at %s because some parts were not committed in time", x.removedOn[i], when)
 		default:
 			return result(kvtierv1.Verdict_VERDICT_EVICTED, "evicted by %s at %s", x.removedOn[i], when)
 		}
@@ -547,11 +516,8 @@ func (x *explanation) explainAbsent(
 
 	if other := x.others[i]; other != nil {
 		if other.Tenant != x.ns.Tenant {
-			return result(
-				kvtierv1.Verdict_VERDICT_OTHER_TENANT,
-				"stored only for tenant %s; tenants do not share blocks",
-				other.Tenant,
-			)
+			return result(kvtierv1.Verdict_VERDICT_OTHER_TENANT,
+				"stored only for tenant %s; tenants do not share blocks", other.Tenant)
 		}
 
 		differs := paging.DiffLayouts(&x.ns.Layout, &other.Layout)
@@ -559,27 +525,17 @@ func (x *explanation) explainAbsent(
 			differs = "the cache salt"
 		}
 
-		return result(
-			kvtierv1.Verdict_VERDICT_LAYOUT_DIFFERS,
-			"stored in namespace %s, which differs: %s",
-			other.ID().Short(),
-			differs,
-		)
+		return result(kvtierv1.Verdict_VERDICT_LAYOUT_DIFFERS, "stored in namespace %s, which differs: %s",
+			other.ID().Short(), differs)
 	}
 
 	if x.complete {
-		return result(
-			kvtierv1.Verdict_VERDICT_NEVER_STORED,
-			"not stored on any node since %s",
-			x.since.UTC().Format(time.RFC3339),
-		)
+		return result(kvtierv1.Verdict_VERDICT_NEVER_STORED, "not stored on any node since %s",
+			x.since.UTC().Format(time.RFC3339))
 	}
 	if x.unresponsive != "" {
-		return result(
-			kvtierv1.Verdict_VERDICT_UNKNOWN,
-			"not on any responding node; no history available from %s",
-			x.unresponsive,
-		)
+		return result(kvtierv1.Verdict_VERDICT_UNKNOWN, "not on any responding node; no history available from %s",
+			x.unresponsive)
 	}
 	return result(kvtierv1.Verdict_VERDICT_UNKNOWN, "not on any node; the removal history is incomplete")
 }

@@ -230,12 +230,8 @@ func (s *Service) findBlock(ref string) (paging.BlockID, error) {
 	case len(found) == 0:
 		return paging.BlockID{}, fmt.Errorf("no block hash starts with %s: %w", ref, paging.ErrNotFound)
 	case len(found) > 1:
-		return paging.BlockID{}, ambiguousPrefix(
-			ref,
-			"blocks",
-			found,
-			func(b tier.BlockInfo) string { return b.ID.Namespace.String()[:16] + "/" + b.ID.Hash.String()[:16] },
-		)
+		return paging.BlockID{}, ambiguousPrefix(ref, "blocks", found,
+			func(b tier.BlockInfo) string { return b.ID.Namespace.String()[:16] + "/" + b.ID.Hash.String()[:16] })
 	}
 	return found[0].ID, nil
 }

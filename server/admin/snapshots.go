@@ -59,13 +59,8 @@ func (s *Service) RestoreSnapshot(stream kvtierv1.AdminService_RestoreSnapshotSe
 		return err
 	}
 
-	if err := d.Audit(
-		stream.Context(),
-		s.Accounts.CallerName(stream.Context()),
-		"directory restored",
-		s.Config.Name,
-		"from a saved snapshot",
-	); err != nil {
+	if err := d.Audit(stream.Context(), s.Accounts.CallerName(stream.Context()), "directory restored", s.Config.Name,
+		"from a saved snapshot"); err != nil {
 		return fmt.Errorf("the directory was restored, but writing the audit record failed: %w", err)
 	}
 

@@ -103,21 +103,15 @@ func (g *group) registerFetch(fetch *groupFetch, parts paging.PartSet) (ID, erro
 	case g.fetches == nil:
 		return ID{}, fmt.Errorf("the group has ended: %w", paging.ErrUnknownAttachment)
 	case len(g.fetches) >= maxAdoptTokens:
-		return ID{}, fmt.Errorf(
-			"group has reached the limit of %d adopt tokens; adopt or release some: %w",
-			maxAdoptTokens,
-			paging.ErrUnavailable,
-		)
+		return ID{}, fmt.Errorf("group has reached the limit of %d adopt tokens; adopt or release some: %w",
+			maxAdoptTokens, paging.ErrUnavailable)
 	}
 
 	fetch.pending = g.partsByRankLocked(fetch.layout, parts)
 	fetch.pages = len(fetch.pins.Slots) + len(fetch.pending)
 	if g.pages+fetch.pages > maxLeasedPages {
-		return ID{}, fmt.Errorf(
-			"group's adopt tokens would exceed the limit of %d pages; adopt or release some: %w",
-			maxLeasedPages,
-			paging.ErrUnavailable,
-		)
+		return ID{}, fmt.Errorf("group's adopt tokens would exceed the limit of %d pages; adopt or release some: %w",
+			maxLeasedPages, paging.ErrUnavailable)
 	}
 
 	if err := g.quota.acquire(fetch.pages); err != nil {

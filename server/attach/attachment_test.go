@@ -33,11 +33,8 @@ func TestRefusedAttachLeaksNoContext(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	_, _, err := n.Attach(
-		t.Context(),
-		auth.Caller{Tenant: "t"},
-		&kvtierv1.Hello{GroupId: "g", GroupSecret: []byte("wrong")},
-	)
+	_, _, err := n.Attach(t.Context(), auth.Caller{Tenant: "t"},
+		&kvtierv1.Hello{GroupId: "g", GroupSecret: []byte("wrong")})
 	if !errors.Is(err, paging.ErrDenied) || ctx.waiting != 0 {
 		t.Errorf("Attach = %v with %d leaked contexts, want ErrDenied and 0", err, ctx.waiting)
 	}

@@ -82,8 +82,8 @@ func (d *deviceStaging) allocRow(l *paging.Layout, columns, parts paging.PartSet
 }
 
 // freeSlots returns slots to the allocator.
-func (d *deviceStaging) freeSlots(places []paging.Location) {
-	for _, p := range places {
+func (d *deviceStaging) freeSlots(locations []paging.Location) {
+	for _, p := range locations {
 		if p.Extent != 0 && p.Extent == d.id {
 			d.slots.Free(p)
 		}

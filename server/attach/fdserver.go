@@ -60,7 +60,7 @@ func (s *fdServer) serve(l *shm.Listener, workers *sync.WaitGroup) {
 	}
 }
 
-// serveConn serves one process until it disconnects. It calls greeted when the handshake has
+// serveConn serves one process until it disconnects. It calls handshakeDone when the handshake has
 // finished.
 func (s *fdServer) serveConn(conn *shm.FDConn, handshakeDone func()) {
 	defer s.closeConn(conn)
@@ -76,13 +76,8 @@ func (s *fdServer) serveConn(conn *shm.FDConn, handshakeDone func()) {
 
 	if a.usesPool || a.fences.id != 0 {
 		if err := conn.WatchProcess(); err != nil {
-			s.log.Warn(
-				"cannot watch the engine process; its device is assumed idle once its fd socket closes",
-				"attachment",
-				a.id.Short(),
-				"error",
-				err,
-			)
+			s.log.Warn("cannot watch the engine process; its device is assumed idle once its fd socket closes",
+				"attachment", a.id.Short(), "error", err)
 		}
 	}
 
@@ -118,7 +113,7 @@ func (s *fdServer) serveConn(conn *shm.FDConn, handshakeDone func()) {
 	}
 }
 
-// closeConn closes t and logs any error.
+// closeConn closes conn and logs any error.
 func (s *fdServer) closeConn(t *shm.FDConn) {
 	if err := t.Close(); err != nil {
 		s.log.Error("failed to close fd socket connection", "error", err)

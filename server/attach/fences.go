@@ -67,10 +67,7 @@ func (a *Attachment) acquireFences(all ...*Fence) (slots shm.Fences, err error) 
 		if f != nil && int(f.Slot) >= slots.Slots() {
 			return shm.Fences{}, fmt.Errorf(
 				"fence slot %d is out of range: the attachment has %d slots (attach with fences enabled): %w",
-				f.Slot,
-				slots.Slots(),
-				paging.ErrInvalid,
-			)
+				f.Slot, slots.Slots(), paging.ErrInvalid)
 		}
 	}
 	a.fences.users++
@@ -187,11 +184,8 @@ func (f *fencedCall) await(ctx context.Context) error {
 	}
 
 	f.wait = nil
-	ctx, cancel := context.WithTimeoutCause(
-		ctx,
-		w.Timeout,
-		fmt.Errorf("the engine did not signal it within %v", w.Timeout),
-	)
+	ctx, cancel := context.WithTimeoutCause(ctx, w.Timeout,
+		fmt.Errorf("the engine did not signal it within %v", w.Timeout))
 	defer cancel()
 	defer context.AfterFunc(f.a.ctx, cancel)() //nolint:contextcheck // also cancelled when the attachment is gone
 

@@ -59,10 +59,8 @@ func (a *Attachment) resolveFetch(r *FetchRequest) (req tier.FetchRequest, layou
 	}
 	if r.Target == paging.TierHBM && !a.usesPool {
 		if a.mgr.memory.hbm == nil {
-			return req, nil, fmt.Errorf(
-				"cannot fetch to the HBM tier: this node has none (see --hbm): %w",
-				paging.ErrInvalid,
-			)
+			return req, nil, fmt.Errorf("cannot fetch to the HBM tier: this node has none (see --hbm): %w",
+				paging.ErrInvalid)
 		}
 		return req, nil, fmt.Errorf("cannot fetch to HBM: attach with device_pool: %w", paging.ErrInvalid)
 	}
@@ -103,12 +101,8 @@ func (a *Attachment) prefixLeaseEnd(r *FetchRequest) (int, error) {
 	case l.namespace != r.Namespace:
 		return 0, fmt.Errorf("prefix_lease %d belongs to another namespace: %w", r.PrefixLease, paging.ErrInvalid)
 	case r.First != 0 && r.First != l.endBlock:
-		return 0, fmt.Errorf(
-			"first_block is %d, but prefix_lease ends at %d: %w",
-			r.First,
-			l.endBlock,
-			paging.ErrInvalid,
-		)
+		return 0, fmt.Errorf("first_block is %d, but prefix_lease ends at %d: %w",
+			r.First, l.endBlock, paging.ErrInvalid)
 	}
 	return l.endBlock, nil
 }
@@ -220,19 +214,12 @@ func (a *Attachment) Adopt(token ID, parts paging.PartSet) (*kvtierv1.AdoptRespo
 		pins.Release()
 		return nil, fmt.Errorf(
 			"the group fetch lacks this rank's parts because the rank attached later; fetch again: %w",
-			paging.ErrNotFound,
-		)
+			paging.ErrNotFound)
 	}
 
 	slots, bytes := appendColumns(nil, pins.Slots, pins.Parts, parts)
-	id, err := a.addLease(
-		pins,
-		fetch.namespace,
-		fetch.first+fetch.usable,
-		len(slots)/paging.SlotBytes,
-		bytes,
-		a.mgr.cfg.LeaseTTL,
-	)
+	id, err := a.addLease(pins, fetch.namespace, fetch.first+fetch.usable, len(slots)/paging.SlotBytes, bytes,
+		a.mgr.cfg.LeaseTTL)
 	if err != nil {
 		// The token stays valid, so the rank can retry.
 		return nil, err

@@ -76,13 +76,8 @@ func checkBlocksDistinct(blocks []uint32) error {
 	seen := make(map[uint32]int, len(blocks))
 	for i, b := range blocks {
 		if first, duplicate := seen[b]; duplicate {
-			return fmt.Errorf(
-				"region_blocks[%d] and [%d] are both %d: one page would overwrite the other: %w",
-				first,
-				i,
-				b,
-				paging.ErrInvalid,
-			)
+			return fmt.Errorf("region_blocks[%d] and [%d] are both %d: one page would overwrite the other: %w",
+				first, i, b, paging.ErrInvalid)
 		}
 		seen[b] = i
 	}
@@ -236,17 +231,11 @@ func (x *regionCopy) scatter(h *tier.PinnedPages, device bool) (firstBad int, er
 		), append(
 			b.refs,
 			ref,
-		), append(
-			b.host,
-			page,
-		)
+		), append(b.host, page)
 		b.dst, b.slotIndex = append(
 			b.dst,
 			x.region.spans(x.request.Blocks[x.done+row], partAtColumn(h.Parts, column)),
-		), append(
-			b.slotIndex,
-			i,
-		)
+		), append(b.slotIndex, i)
 	}
 
 	errs := make([]error, len(b.pages))

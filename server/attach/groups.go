@@ -72,17 +72,9 @@ func (gs *groupTable) join(key groupKey, secret []byte, ranks []uint32) (*group,
 		func(r uint32) bool { return g.ranks[r] > 0 },
 	); len(
 		g.ranks,
-	)+len(
-		added,
-	) > kvstatus.MaxRanks {
-		return nil, fmt.Errorf(
-			"group %q has %d ranks; adding %d would exceed the limit of %d: %w",
-			key.name,
-			len(g.ranks),
-			len(added),
-			kvstatus.MaxRanks,
-			paging.ErrInvalid,
-		)
+	)+len(added) > kvstatus.MaxRanks {
+		return nil, fmt.Errorf("group %q has %d ranks; adding %d would exceed the limit of %d: %w",
+			key.name, len(g.ranks), len(added), kvstatus.MaxRanks, paging.ErrInvalid)
 	}
 
 	g.members++

@@ -37,12 +37,8 @@ func (h hostPage) forEachSpan(p []byte, off int64, do func([]byte, int64) (int, 
 		i := (off + int64(n)) / piece
 		skip := (off + int64(n)) % piece
 		if i >= int64(len(h.spans)) {
-			return n, fmt.Errorf(
-				"offset %d is outside a page of %d bytes: %w",
-				off+int64(n),
-				piece*int64(len(h.spans)),
-				paging.ErrInvalid,
-			)
+			return n, fmt.Errorf("offset %d is outside a page of %d bytes: %w",
+				off+int64(n), piece*int64(len(h.spans)), paging.ErrInvalid)
 		}
 
 		var done int

@@ -77,20 +77,12 @@ type leaseTable struct {
 // tryAdd inserts a new lease if the attachment's limits and the tenant's quota allow it.
 func (t *leaseTable) tryAdd(id uint64, l *lease) error {
 	if len(t.held) >= maxLeases {
-		return fmt.Errorf(
-			"attachment has reached the limit of %d leases; release some: %w",
-			maxLeases,
-			paging.ErrUnavailable,
-		)
+		return fmt.Errorf("attachment has reached the limit of %d leases; release some: %w",
+			maxLeases, paging.ErrUnavailable)
 	}
 	if t.pages+l.pages > maxLeasedPages {
-		return fmt.Errorf(
-			"attachment leases %d pages; %d more would exceed the limit of %d: %w",
-			t.pages,
-			l.pages,
-			maxLeasedPages,
-			paging.ErrUnavailable,
-		)
+		return fmt.Errorf("attachment leases %d pages; %d more would exceed the limit of %d: %w",
+			t.pages, l.pages, maxLeasedPages, paging.ErrUnavailable)
 	}
 
 	if err := t.quota.acquire(l.pages); err != nil {

@@ -51,12 +51,8 @@ func TestLeaseDeadlineCountsAndNeverFrees(t *testing.T) {
 		t.Errorf("an overdue lease is reported twice: %v", due)
 	}
 	if ls.overdue != 1 || ls.bytes != 100 || h.released != 0 {
-		t.Errorf(
-			"overdue %d, bytes %d, released %d: want it counted, charged and held",
-			ls.overdue,
-			ls.bytes,
-			h.released,
-		)
+		t.Errorf("overdue %d, bytes %d, released %d: want it counted, charged and held",
+			ls.overdue, ls.bytes, h.released)
 	}
 
 	if !ls.renew(7, at(20)) || ls.overdue != 0 {
@@ -153,14 +149,8 @@ func TestLeasesAgreeWithModel(t *testing.T) {
 		}
 
 		if ls.overdue != len(overdue) || ls.bytes != int64(10*len(model)) {
-			t.Fatalf(
-				"seed %d: overdue %d want %d, bytes %d want %d",
-				seed,
-				ls.overdue,
-				len(overdue),
-				ls.bytes,
-				10*len(model),
-			)
+			t.Fatalf("seed %d: overdue %d want %d, bytes %d want %d",
+				seed, ls.overdue, len(overdue), ls.bytes, 10*len(model))
 		}
 	}
 
@@ -194,22 +184,14 @@ func TestRevocationDoesNotEndFencedLease(t *testing.T) {
 	revoked := a.TakeEvents()[0].GetRevocation().GetLeaseIds()
 	a.ConfirmRevoked(revoked)
 	if len(revoked) != 2 || a.fencedLeases() != 1 || read.released != 0 || unread.released != 1 {
-		t.Errorf(
-			"%d revoked, %d fenced, released %d and %d times; want 2, 1, 0 and 1",
-			len(revoked),
-			a.fencedLeases(),
-			read.released,
-			unread.released,
-		)
+		t.Errorf("%d revoked, %d fenced, released %d and %d times; want 2, 1, 0 and 1",
+			len(revoked), a.fencedLeases(), read.released, unread.released)
 	}
 
 	a.Release([]uint64{7}, nil, nil) // a plain release overrides the fence
 	if a.fencedLeases() != 0 || read.released != 1 {
-		t.Errorf(
-			"after a plain release: %d fenced leases, released %d times; want 0 and 1",
-			a.fencedLeases(),
-			read.released,
-		)
+		t.Errorf("after a plain release: %d fenced leases, released %d times; want 0 and 1",
+			a.fencedLeases(), read.released)
 	}
 }
 
@@ -337,10 +319,7 @@ func TestGroupFetchWithManyRanks(t *testing.T) {
 		groupKey{"t", "g"},
 		[]byte("0123456789abcdef"),
 		[]uint32{5000},
-	); !errors.Is(
-		err,
-		paging.ErrInvalid,
-	) {
+	); !errors.Is(err, paging.ErrInvalid) {
 		t.Errorf("join over the rank limit: %v", err)
 	}
 

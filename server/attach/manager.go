@@ -168,19 +168,8 @@ func (m *Manager) Attach(
 		return nil, nil, err
 	}
 
-	m.log.Info(
-		"engine attached",
-		"attachment",
-		a.id.Short(),
-		"engine",
-		a.engine,
-		"version",
-		a.version,
-		"tenant",
-		caller.Tenant,
-		"pid",
-		caller.PID,
-	)
+	m.log.Info("engine attached", "attachment", a.id.Short(), "engine", a.engine, "version", a.version,
+		"tenant", caller.Tenant, "pid", caller.PID)
 	return a, m.newWelcome(a), nil
 }
 
@@ -287,10 +276,8 @@ func (m *Manager) RunUntilShutdown(ctx context.Context, call func(context.Contex
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
 
-	stop := context.AfterFunc(
-		m.serving,
-		func() { cancel(errShuttingDown) },
-	) //nolint:contextcheck // merges two contexts
+	stop := context.AfterFunc(m.serving,
+		func() { cancel(errShuttingDown) }) //nolint:contextcheck // merges two contexts
 	defer stop()
 
 	err := call(ctx)

@@ -145,11 +145,8 @@ func (t *prefetchTable) checkLimit() error {
 	if t.len() < maxPrefetches {
 		return nil
 	}
-	err := fmt.Errorf(
-		"attachment has reached the limit of %d prefetches; cancel some or wait: %w",
-		maxPrefetches,
-		paging.ErrUnavailable,
-	)
+	err := fmt.Errorf("attachment has reached the limit of %d prefetches; cancel some or wait: %w",
+		maxPrefetches, paging.ErrUnavailable)
 	return kvstatus.WithRetry(err, time.Second)
 }
 
@@ -225,10 +222,8 @@ func (t *prefetchTable) takeProgress() (out []*kvtierv1.PrefetchProgress) {
 		if p.reported || (len(p.ready) == 0 && !p.done) {
 			continue
 		}
-		out = append(
-			out,
-			&kvtierv1.PrefetchProgress{Ticket: ticket, Ready: p.ready, Done: p.done, Reason: kvtierv1.Reason(p.reason)},
-		)
+		out = append(out,
+			&kvtierv1.PrefetchProgress{Ticket: ticket, Ready: p.ready, Done: p.done, Reason: kvtierv1.Reason(p.reason)})
 		p.reported = p.done
 		p.ready = nil
 	}

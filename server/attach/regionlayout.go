@@ -64,13 +64,8 @@ func (r *region) locateRow(block uint32, columns, parts paging.PartSet) stagedRo
 func (r *region) setLayout(parts []*kvtierv1.RegionPart, bytes uint64) error {
 	for i, p := range parts {
 		if int(p.Part) >= len(r.layout.Parts) || r.parts.Has(int(p.Part)) {
-			return fmt.Errorf(
-				"parts[%d].part %d is a duplicate or exceeds the layout's %d parts: %w",
-				i,
-				p.Part,
-				len(r.layout.Parts),
-				paging.ErrInvalid,
-			)
+			return fmt.Errorf("parts[%d].part %d is a duplicate or exceeds the layout's %d parts: %w",
+				i, p.Part, len(r.layout.Parts), paging.ErrInvalid)
 		}
 
 		if p.Pieces == 0 {
@@ -79,14 +74,8 @@ func (r *region) setLayout(parts []*kvtierv1.RegionPart, bytes uint64) error {
 
 		page := r.layout.Parts[p.Part].PageBytes
 		if p.Pieces > maxPieces || page%uint64(p.Pieces) != 0 {
-			return fmt.Errorf(
-				"parts[%d].pieces is %d: must be 1 to %d and divide the page size %d: %w",
-				i,
-				p.Pieces,
-				maxPieces,
-				page,
-				paging.ErrInvalid,
-			)
+			return fmt.Errorf("parts[%d].pieces is %d: must be 1 to %d and divide the page size %d: %w",
+				i, p.Pieces, maxPieces, page, paging.ErrInvalid)
 		}
 
 		if p.Pieces == 1 {
@@ -96,36 +85,21 @@ func (r *region) setLayout(parts []*kvtierv1.RegionPart, bytes uint64) error {
 		// Bound the inputs so that only the block stride product can overflow.
 		const limit = 1 << 46
 		if p.Offset > limit || p.BlockStride > limit || p.PieceStride > limit || r.blocks == 0 || r.blocks > 1<<31 {
-			return fmt.Errorf(
-				"parts[%d]: offset or stride exceeds 2^46, or block count %d is out of range: %w",
-				i,
-				r.blocks,
-				paging.ErrInvalid,
-			)
+			return fmt.Errorf("parts[%d]: offset or stride exceeds 2^46, or block count %d is out of range: %w",
+				i, r.blocks, paging.ErrInvalid)
 		}
 
 		hi, end := bits.Mul64(uint64(r.blocks-1), p.BlockStride)
 		outside := hi != 0 || end > bytes // checked before the addition, which could wrap around
 		end += p.Offset + uint64(p.Pieces-1)*p.PieceStride + page/uint64(p.Pieces)
 		if outside || end > bytes {
-			return fmt.Errorf(
-				"parts[%d]: %d blocks end at byte %d, beyond the region size %d: %w",
-				i,
-				r.blocks,
-				end,
-				bytes,
-				paging.ErrInvalid,
-			)
+			return fmt.Errorf("parts[%d]: %d blocks end at byte %d, beyond the region size %d: %w",
+				i, r.blocks, end, bytes, paging.ErrInvalid)
 		}
 
 		if !piecesDisjoint(p, page/uint64(p.Pieces), uint64(r.blocks)) {
-			return fmt.Errorf(
-				"parts[%d]: pages overlap with block_stride %d and piece_stride %d: %w",
-				i,
-				p.BlockStride,
-				p.PieceStride,
-				paging.ErrInvalid,
-			)
+			return fmt.Errorf("parts[%d]: pages overlap with block_stride %d and piece_stride %d: %w",
+				i, p.BlockStride, p.PieceStride, paging.ErrInvalid)
 		}
 		r.placements[p.Part] = p
 		r.parts = r.parts.With(int(p.Part))
@@ -162,12 +136,8 @@ func (r *region) checkPartsDisjoint() error {
 	}
 
 	if len(runs) > maxTotalPieces {
-		return fmt.Errorf(
-			"region has %d pieces in total, the limit is %d: %w",
-			len(runs),
-			maxTotalPieces,
-			paging.ErrInvalid,
-		)
+		return fmt.Errorf("region has %d pieces in total, the limit is %d: %w",
+			len(runs), maxTotalPieces, paging.ErrInvalid)
 	}
 
 	for i := range runs {

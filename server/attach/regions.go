@@ -151,11 +151,8 @@ func (t *regionTable) takeIdle() (idle []tier.SharedMemory) {
 // add registers a region and returns its ID.
 func (t *regionTable) add(r *region) (uint32, error) {
 	if len(t.byID) >= maxRegions {
-		return 0, fmt.Errorf(
-			"attachment has reached the limit of %d regions; drop some: %w",
-			maxRegions,
-			paging.ErrUnavailable,
-		)
+		return 0, fmt.Errorf("attachment has reached the limit of %d regions; drop some: %w",
+			maxRegions, paging.ErrUnavailable)
 	}
 	if t.byID == nil {
 		t.byID = map[uint32]*region{}
@@ -185,9 +182,7 @@ func (a *Attachment) awaitRegionFD(ctx context.Context, handle uint32) (regionFD
 		case <-ctx.Done():
 			return regionFD{}, fmt.Errorf(
 				"no descriptor with handle %d was accepted on the fd socket (device memory requires an HBM tier and device_pool): %w",
-				handle,
-				paging.ErrInvalid,
-			)
+				handle, paging.ErrInvalid)
 		}
 	}
 }
@@ -246,8 +241,7 @@ func (a *Attachment) openRegion(r *region, fd regionFD) (err error) {
 	if a.caller.PID == 0 {
 		return fmt.Errorf(
 			"cannot import device memory: the engine's process is not visible to the node; share the PID namespace (docker run --pid): %w",
-			paging.ErrDenied,
-		)
+			paging.ErrDenied)
 	}
 	r.mem, err = a.mgr.memory.hbm.NewRegion(fd.file, fd.bytes)
 	return err
@@ -271,31 +265,17 @@ func (a *Attachment) acquireRegion(
 	case r.namespace != ns:
 		return nil, fmt.Errorf("region %d holds pages of another namespace: %w", id, paging.ErrInvalid)
 	case !r.parts.Contains(parts):
-		return nil, fmt.Errorf(
-			"region %d has parts %#x, not %#x: %w",
-			id,
-			uint64(r.parts),
-			uint64(parts),
-			paging.ErrInvalid,
-		)
+		return nil, fmt.Errorf("region %d has parts %#x, not %#x: %w",
+			id, uint64(r.parts), uint64(parts), paging.ErrInvalid)
 	case len(blocks) != hashCount:
-		return nil, fmt.Errorf(
-			"region_blocks has %d entries for %d block hashes: %w",
-			len(blocks),
-			hashCount,
-			paging.ErrInvalid,
-		)
+		return nil, fmt.Errorf("region_blocks has %d entries for %d block hashes: %w",
+			len(blocks), hashCount, paging.ErrInvalid)
 	}
 
 	for i, b := range blocks {
 		if b >= r.blocks {
-			return nil, fmt.Errorf(
-				"region_blocks[%d] is %d, but the region has %d blocks: %w",
-				i,
-				b,
-				r.blocks,
-				paging.ErrInvalid,
-			)
+			return nil, fmt.Errorf("region_blocks[%d] is %d, but the region has %d blocks: %w",
+				i, b, r.blocks, paging.ErrInvalid)
 		}
 	}
 	r.users++
@@ -319,12 +299,8 @@ func (a *Attachment) DropRegion(id uint32) error {
 	r := a.regions.byID[id]
 	if r != nil && r.users > 0 {
 		defer a.mu.Unlock()
-		return fmt.Errorf(
-			"region %d is in use by %d calls or reservations; finish them first: %w",
-			id,
-			r.users,
-			paging.ErrUnavailable,
-		)
+		return fmt.Errorf("region %d is in use by %d calls or reservations; finish them first: %w",
+			id, r.users, paging.ErrUnavailable)
 	}
 
 	delete(a.regions.byID, id)

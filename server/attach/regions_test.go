@@ -43,10 +43,7 @@ func TestRegionRejectsOverlappingParts(t *testing.T) {
 		if err := r.setLayout(
 			[]*kvtierv1.RegionPart{{BlockStride: 2 * page}, c.second},
 			100*page,
-		); !errors.Is(
-			err,
-			c.want,
-		) {
+		); !errors.Is(err, c.want) {
 			t.Errorf("%s: %v, want %v", name, err, c.want)
 		}
 	}

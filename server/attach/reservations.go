@@ -73,11 +73,11 @@ func (s *hostStaging) allocRow(l *paging.Layout, columns, parts paging.PartSet) 
 }
 
 // freeSlots returns slots to the allocator.
-func (s *hostStaging) freeSlots(places []paging.Location) {
+func (s *hostStaging) freeSlots(locations []paging.Location) {
 	if s.slots == nil {
 		return
 	}
-	for _, p := range places {
+	for _, p := range locations {
 		if p.Extent != 0 {
 			s.slots.Free(p)
 		}
@@ -118,11 +118,8 @@ func (a *Attachment) acquireSource(rsv *reservation, r *ReserveRequest) (err err
 		rsv.region, err = a.acquireRegion(r.Region, r.Namespace, rsv.parts, r.Blocks, len(r.Hashes))
 		if err == nil && rsv.region.file != nil && r.Device {
 			a.releaseRegion(rsv.region)
-			err = fmt.Errorf(
-				"cannot reserve in HBM from region %d, which is in host memory: %w",
-				r.Region,
-				paging.ErrInvalid,
-			)
+			err = fmt.Errorf("cannot reserve in HBM from region %d, which is in host memory: %w",
+				r.Region, paging.ErrInvalid)
 		}
 		return err
 	}
@@ -136,10 +133,8 @@ func (a *Attachment) acquireSource(rsv *reservation, r *ReserveRequest) (err err
 	defer a.mu.Unlock()
 
 	if a.device.mem == nil {
-		return fmt.Errorf(
-			"cannot reserve in HBM: attach with the device pool and device staging enabled: %w",
-			paging.ErrInvalid,
-		)
+		return fmt.Errorf("cannot reserve in HBM: attach with the device pool and device staging enabled: %w",
+			paging.ErrInvalid)
 	}
 	return nil
 }
@@ -241,11 +236,8 @@ func (a *Attachment) admitReservation(l *paging.Layout, rsv *reservation) (int, 
 	case !a.activeLocked():
 		return 0, errDetached
 	case len(a.reservations) >= maxReservations:
-		return 0, fmt.Errorf(
-			"attachment has reached the limit of %d open reservations; commit or abort some: %w",
-			maxReservations,
-			paging.ErrUnavailable,
-		)
+		return 0, fmt.Errorf("attachment has reached the limit of %d open reservations; commit or abort some: %w",
+			maxReservations, paging.ErrUnavailable)
 	}
 
 	switch {
@@ -277,11 +269,8 @@ func (a *Attachment) openReservation(
 		return nil, errDetached
 	}
 	if _, open := a.reservations[token]; open {
-		return nil, fmt.Errorf(
-			"reservation %s is already open; choose another token: %w",
-			token.Short(),
-			paging.ErrInvalid,
-		)
+		return nil, fmt.Errorf("reservation %s is already open; choose another token: %w",
+			token.Short(), paging.ErrInvalid)
 	}
 
 	// After the first row that does not fit, return all later rows too: a chain with a gap cannot
@@ -465,12 +454,8 @@ func (t *reservation) checkRows(rows []uint32) error {
 	for _, row := range rows {
 		switch {
 		case int(row) >= len(t.rows):
-			return fmt.Errorf(
-				"row %d is out of range: the reservation has %d rows: %w",
-				row,
-				len(t.rows),
-				paging.ErrInvalid,
-			)
+			return fmt.Errorf("row %d is out of range: the reservation has %d rows: %w",
+				row, len(t.rows), paging.ErrInvalid)
 		case t.rows[row].state != rowOpen || seen[row]:
 			return fmt.Errorf("row %d is already committed: %w", row, paging.ErrInvalid)
 		}

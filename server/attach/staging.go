@@ -101,12 +101,8 @@ func roundUpToUnit[T int64 | uint64](n T) T {
 // paging.ErrNoSpace without waiting.
 func (p *memoryPool) reserveRAM(tenant string, bytes int64) error {
 	if err := p.stagingLimiter.TryAcquire(tenant, bytes); err != nil {
-		return fmt.Errorf(
-			"reserve %v of the staging budget: %v: %w",
-			units.Size(bytes),
-			err,
-			paging.ErrNoSpace,
-		) //nolint:errorlint // must not also match ErrUnavailable
+		return fmt.Errorf("reserve %v of the staging budget: %v: %w",
+			units.Size(bytes), err, paging.ErrNoSpace) //nolint:errorlint // must not also match ErrUnavailable
 	}
 
 	err := p.ram.ReserveStaging(bytes)

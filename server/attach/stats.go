@@ -140,10 +140,7 @@ func (m *Manager) Problems() (out []string) {
 				out,
 				fmt.Sprintf(
 					"process %d (%s) detached %v ago but keeps its fd socket open; stop it to unpin its pages",
-					a.caller.PID,
-					a.engine,
-					age.Round(time.Second),
-				),
+					a.caller.PID, a.engine, age.Round(time.Second)),
 			)
 		}
 	}

@@ -30,12 +30,8 @@ func ResolveParts(l *paging.Layout, parts paging.PartSet) (paging.PartSet, error
 
 func resolvePartsOr(l *paging.Layout, parts, fallback paging.PartSet) (paging.PartSet, error) {
 	if !l.AllParts().Contains(parts) {
-		return 0, fmt.Errorf(
-			"part set %#x: the layout has %d parts: %w",
-			uint64(parts),
-			len(l.Parts),
-			paging.ErrInvalid,
-		)
+		return 0, fmt.Errorf("part set %#x: the layout has %d parts: %w",
+			uint64(parts), len(l.Parts), paging.ErrInvalid)
 	}
 	return cmp.Or(parts, fallback), nil
 }
@@ -43,14 +39,8 @@ func resolvePartsOr(l *paging.Layout, parts, fallback paging.PartSet) (paging.Pa
 // CheckPageCount returns paging.ErrInvalid if a call would cover more than paging.MaxCallPages.
 func CheckPageCount(blocks int, parts paging.PartSet) error {
 	if pages := blocks * parts.Len(); pages > paging.MaxCallPages {
-		return fmt.Errorf(
-			"%d blocks of %d parts make %d pages; the limit per call is %d: %w",
-			blocks,
-			parts.Len(),
-			pages,
-			paging.MaxCallPages,
-			paging.ErrInvalid,
-		)
+		return fmt.Errorf("%d blocks of %d parts make %d pages; the limit per call is %d: %w",
+			blocks, parts.Len(), pages, paging.MaxCallPages, paging.ErrInvalid)
 	}
 	return nil
 }

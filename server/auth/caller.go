@@ -67,7 +67,7 @@ func UnknownNamespace(id paging.NamespaceID) error {
 
 // String describes the caller for the audit log.
 func (c Caller) String() string {
-	role := [...]string{"nobody", "engine", "read-only", "operator"}[c.Role]
+	role := [...]string{"anonymous", "engine", "read-only", "operator"}[c.Role]
 	switch {
 	case c.Node != "":
 		return "node " + c.Node
@@ -174,11 +174,8 @@ func (a *Accounts) FromIdentity(id Identity) (Caller, error) {
 		return Caller{}, err
 	}
 	if id.Tenant != "" && !a.singleTenant && !a.tenants[id.Tenant] {
-		return Caller{}, fmt.Errorf(
-			"the certificate's tenant %q is not configured on this node: %w",
-			id.Tenant,
-			paging.ErrDenied,
-		)
+		return Caller{}, fmt.Errorf("the certificate's tenant %q is not configured on this node: %w",
+			id.Tenant, paging.ErrDenied)
 	}
 	return Caller{Tenant: id.Tenant, Role: role, Admin: role.isAdmin(), Name: id.Name}, nil
 }

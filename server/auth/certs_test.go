@@ -72,7 +72,7 @@ func TestInvalidIdentities(t *testing.T) {
 
 	other := &x509.Certificate{URIs: []*url.URL{{Scheme: "spiffe", Host: "c", Path: "/node/a"}}}
 	if id, err := Identify(other); err != nil || id.Kind != Anonymous {
-		t.Errorf("a URI of somebody else: %v, %v", id, err)
+		t.Errorf("foreign URI: %v, %v", id, err)
 	}
 }
 
@@ -97,10 +97,7 @@ func TestInvalidCertRequests(t *testing.T) {
 	if _, err := ca.Issue(
 		CertRequest{Identity: node},
 		time.Now().Add(2*AuthorityValidity),
-	); !errors.Is(
-		err,
-		paging.ErrInvalid,
-	) {
+	); !errors.Is(err, paging.ErrInvalid) {
 		t.Errorf("issue after the CA expired: %v", err)
 	}
 
@@ -184,9 +181,7 @@ func TestGossipKey(t *testing.T) {
 	}
 
 	for _, bad := range []string{"", "short", text[:20], text + text, "%%%"} {
-		if _, err := ParseGossipKey(
-			bad,
-		); !errors.Is(err, paging.ErrInvalid) ||
+		if _, err := ParseGossipKey(bad); !errors.Is(err, paging.ErrInvalid) ||
 			(bad != "" && strings.Contains(err.Error(), bad)) {
 			t.Errorf("%q: %v", bad, err)
 		}
@@ -385,10 +380,7 @@ func TestLoadCertsRejectsInvalidFiles(t *testing.T) {
 	ca, caPair := newCA(t, "c")
 	f.issue(ca, caPair, CertRequest{Identity: Identity{Kind: Node, Name: "a"}})
 	f.put(f.files.Cert, caPair.Cert)
-	if _, err := LoadCerts(
-		f.files,
-		nil,
-	); !errors.Is(err, paging.ErrInvalid) ||
+	if _, err := LoadCerts(f.files, nil); !errors.Is(err, paging.ErrInvalid) ||
 		!strings.Contains(err.Error(), f.files.Cert) {
 		t.Errorf("another's certificate: %v", err)
 	}

@@ -64,12 +64,8 @@ func readSecret(path string) ([]byte, error) {
 		return nil, err
 	}
 	if info.Mode().Perm()&0o077 != 0 {
-		return nil, fmt.Errorf(
-			"%s is accessible to other users (%v); run chmod 600 on it: %w",
-			path,
-			info.Mode().Perm(),
-			paging.ErrInvalid,
-		)
+		return nil, fmt.Errorf("%s is accessible to other users (%v); run chmod 600 on it: %w",
+			path, info.Mode().Perm(), paging.ErrInvalid)
 	}
 	return readSmallFile(path)
 }

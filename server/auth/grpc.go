@@ -47,10 +47,7 @@ func (a *Accounts) Authenticate(ctx context.Context) (Caller, error) {
 	if a.singleTenant {
 		return caller, nil
 	}
-	if headers := metadata.ValueFromIncomingContext(
-		ctx,
-		kvstatus.AuthorizationKey,
-	); len(headers) > 0 &&
+	if headers := metadata.ValueFromIncomingContext(ctx, kvstatus.AuthorizationKey); len(headers) > 0 &&
 		headers[0] != "" {
 		return a.withToken(caller, headers[0])
 	}
@@ -74,17 +71,12 @@ func (a *Accounts) RequireEngine(ctx context.Context) (Caller, error) {
 	case err != nil:
 		return c, err
 	case c.Tenant == "" && c.Local:
-		return c, fmt.Errorf(
-			"uid %d belongs to no tenant; add it to a tenant's uids or send a token: %w",
-			c.UID,
-			paging.ErrDenied,
-		)
+		return c, fmt.Errorf("uid %d belongs to no tenant; add it to a tenant's uids or send a token: %w",
+			c.UID, paging.ErrDenied)
 	case c.Node != "":
 		return c, fmt.Errorf(
 			"the certificate identifies node %s; page access requires a client certificate or a token: %w",
-			c.Node,
-			paging.ErrDenied,
-		)
+			c.Node, paging.ErrDenied)
 	case c.Role == RoleReadOnly:
 		return c, fmt.Errorf("the read-only role cannot access pages: %w", paging.ErrDenied)
 	case c.Tenant == "":
@@ -101,10 +93,8 @@ func (a *Accounts) RequireAdmin(ctx context.Context, mutates bool) error {
 	case err != nil:
 		return err
 	case !c.Admin:
-		return fmt.Errorf(
-			"the AdminService requires root, the socket's owner, or the operator or read-only role: %w",
-			paging.ErrDenied,
-		)
+		return fmt.Errorf("the AdminService requires root, the socket's owner, or the operator or read-only role: %w",
+			paging.ErrDenied)
 	case mutates && c.Role == RoleReadOnly:
 		return fmt.Errorf("this call requires the operator role, but the caller is read-only: %w", paging.ErrDenied)
 	}

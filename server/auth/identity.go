@@ -45,11 +45,8 @@ const (
 func (id Identity) Validate() error {
 	switch {
 	case !validName(id.Cluster, maxClusterName, "-") || id.Cluster[0] == '-' || id.Cluster[len(id.Cluster)-1] == '-':
-		return invalid(
-			"cluster %q: want 1 to %d letters, digits or '-', not starting or ending with '-'",
-			id.Cluster,
-			maxClusterName,
-		)
+		return invalid("cluster %q: want 1 to %d letters, digits or '-', not starting or ending with '-'",
+			id.Cluster, maxClusterName)
 	case !validName(id.Name, maxNameBytes, "-_."):
 		return invalid("name %q: want 1 to %d letters, digits, '-', '_' or '.'", id.Name, maxNameBytes)
 	case id.Kind == Node && (id.Role != "" || id.Tenant != ""):

@@ -52,14 +52,8 @@ func (s *FairLimiter) TryAcquire(tenant string, n int64) error {
 	defer s.mu.Unlock()
 
 	if room := s.roomLocked(tenant); n > room {
-		return fmt.Errorf(
-			"%d of %d in use, %d available to tenant %q: %w",
-			s.used,
-			s.total,
-			max(0, room),
-			tenant,
-			paging.ErrUnavailable,
-		)
+		return fmt.Errorf("%d of %d in use, %d available to tenant %q: %w",
+			s.used, s.total, max(0, room), tenant, paging.ErrUnavailable)
 	}
 	s.addLocked(tenant, n)
 	return nil

@@ -84,11 +84,8 @@ func TestPeersAreNodesOfTheCluster(t *testing.T) {
 			if err == nil {
 				closeAll(t, conn)
 			} else {
-				testutil.Eventually(
-					t,
-					"the refusal is counted",
-					func() bool { return a.Metrics().Refused[c.refusal.String()] == 1 },
-				)
+				testutil.Eventually(t, "the refusal is counted",
+					func() bool { return a.Metrics().Refused[c.refusal.String()] == 1 })
 			}
 
 			conn, err = a.Dial(t.Context(), two)

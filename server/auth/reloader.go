@@ -328,12 +328,8 @@ func (s *CertReloader) ClientIdentity(cert *x509.Certificate) (Identity, error) 
 		return Identity{}, fmt.Errorf("%w: %w", err, paging.ErrDenied)
 	}
 	if own := s.Identity(); id.Kind != Anonymous && id.Cluster != own.Cluster {
-		return Identity{}, fmt.Errorf(
-			"certificate identifies %s, but this node belongs to cluster %q: %w",
-			id,
-			own.Cluster,
-			paging.ErrDenied,
-		)
+		return Identity{}, fmt.Errorf("certificate identifies %s, but this node belongs to cluster %q: %w",
+			id, own.Cluster, paging.ErrDenied)
 	}
 	return id, nil
 }

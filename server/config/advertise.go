@@ -69,12 +69,8 @@ func (c *Config) chooseAddress(
 	if ip, err := netip.ParseAddr(preferred); err != nil || !wildcardAccepts(host, ip) {
 		ip = sourceAddress(host, routes, primary)
 		if !ip.IsValid() {
-			p.add(
-				name+"-listen",
-				"cannot choose an address to advertise for wildcard %s; set %s-advertise",
-				listen,
-				name,
-			)
+			p.add(name+"-listen", "cannot choose an address to advertise for wildcard %s; set %s-advertise", listen,
+				name)
 			return "", ""
 		}
 		preferred = ip.String()
@@ -113,10 +109,7 @@ func sourceAddress(listen string, routes []route, primary []netip.Addr) netip.Ad
 		}
 	}
 
-	if i := slices.IndexFunc(
-		primary,
-		func(ip netip.Addr) bool { return wildcardAccepts(listen, ip) },
-	); i >= 0 &&
+	if i := slices.IndexFunc(primary, func(ip netip.Addr) bool { return wildcardAccepts(listen, ip) }); i >= 0 &&
 		!loopback.IsValid() {
 		return primary[i]
 	}

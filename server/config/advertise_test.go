@@ -110,10 +110,7 @@ func TestRoutes(t *testing.T) {
 		if primary.IsLoopback() || primary.IsUnspecified() {
 			t.Errorf("the machine's address is %v", primary)
 		}
-		if got := routesTo(
-			t.Context(),
-			[]string{netip.AddrPortFrom(primary, 7441).String()},
-		); len(got) != 1 ||
+		if got := routesTo(t.Context(), []string{netip.AddrPortFrom(primary, 7441).String()}); len(got) != 1 ||
 			got[0].remote {
 			t.Errorf("the machine's own address: %+v", got)
 		}

@@ -66,8 +66,7 @@ func (l Loader) Load() (*Config, error) {
 	if c.Origins["nvme"] != "" && c.NVMeBytes == 0 {
 		if c.WantsCluster() {
 			return nil, errors.New(
-				"nvme: 0 disables the data directory, which a cluster member needs; set it to at least 16MiB",
-			)
+				"nvme: 0 disables the data directory, which a cluster member needs; set it to at least 16MiB")
 		}
 		c.Dir = ""
 	}

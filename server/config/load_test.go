@@ -44,13 +44,8 @@ func TestPrecedence(t *testing.T) {
 		t.Fatal(err)
 	}
 	if c.RAMBytes != 2<<30 || c.NVMeBytes != 4<<30 || c.FlushAfter != 3*time.Second || c.LeaseTTL != time.Minute {
-		t.Errorf(
-			"ram %v nvme %v flush-after %v lease-ttl %v, want 2GiB 4GiB 3s 1m",
-			c.RAMBytes,
-			c.NVMeBytes,
-			c.FlushAfter,
-			c.LeaseTTL,
-		)
+		t.Errorf("ram %v nvme %v flush-after %v lease-ttl %v, want 2GiB 4GiB 3s 1m",
+			c.RAMBytes, c.NVMeBytes, c.FlushAfter, c.LeaseTTL)
 	}
 
 	for name, want := range map[string]string{"ram": originFile, "nvme": originEnv, "flush-after": originFlag, "lease-ttl": ""} {

@@ -96,12 +96,8 @@ func (c *Config) validateSizes(p *problems) {
 func (c *Config) validateSockets(p *problems) {
 	for _, s := range [...]struct{ name, path string }{{"socket", c.Socket}, {"fd-socket", c.FDSocket}} {
 		if len(s.path) > maxSocketPath {
-			p.add(
-				s.name,
-				"the path has %d bytes, but Unix sockets allow only %d; choose a shorter one",
-				len(s.path),
-				maxSocketPath,
-			)
+			p.add(s.name, "the path has %d bytes, but Unix sockets allow only %d; choose a shorter one", len(s.path),
+				maxSocketPath)
 		}
 	}
 
@@ -161,12 +157,8 @@ func (c *Config) validateListeners(p *problems) {
 		case err != nil:
 			p.add(l.name, "%q: %v", l.addr, err)
 		case !local && !l.secure && !c.Insecure:
-			p.add(
-				l.name,
-				"%s is exposed to the network without TLS and authentication; %s, or set insecure: true",
-				l.addr,
-				l.remedy,
-			)
+			p.add(l.name, "%s is exposed to the network without TLS and authentication; %s, or set insecure: true",
+				l.addr, l.remedy)
 		}
 	}
 
@@ -221,17 +213,12 @@ func (c *Config) validateCluster(p *problems) {
 		case err != nil:
 			p.add(name, "%q: %v", addresses[name], err)
 		case c.WantsCluster() && name == "peer-listen" && !local && (c.TLS.Cert == "" || c.TLS.CA == "") && !c.Insecure:
-			p.add(
-				name,
+			p.add(name,
 				"%s is exposed to the network without TLS; set tls.cert, tls.key and tls.ca, or set insecure: true",
-				addresses[name],
-			)
+				addresses[name])
 		case c.WantsCluster() && name == "gossip-listen" && !local && c.GossipKey == "" && !c.Insecure:
-			p.add(
-				name,
-				"%s is exposed to the network without encryption; set gossip-key, or set insecure: true",
-				addresses[name],
-			)
+			p.add(name, "%s is exposed to the network without encryption; set gossip-key, or set insecure: true",
+				addresses[name])
 		case strings.HasPrefix(name, "gossip-") && !ipLiteral(addresses[name]):
 			p.add(name, "%q: want an IP address and a port", addresses[name])
 		}

@@ -36,22 +36,13 @@ func ReadCluster(dir string) (*ClusterRecord, error) {
 
 	var r ClusterRecord
 	if err := json.Unmarshal(b, &r); err != nil {
-		return nil, fmt.Errorf(
-			"%s is corrupt (%w); restore it or use an empty directory: %w",
-			path,
-			err,
-			paging.ErrIncompatible,
-		)
+		return nil, fmt.Errorf("%s is corrupt (%w); restore it or use an empty directory: %w",
+			path, err, paging.ErrIncompatible)
 	}
 
 	if r.Format != clusterFormat || r.Cluster == "" {
-		return nil, fmt.Errorf(
-			"%s has format %d, this version reads %d: %w",
-			path,
-			r.Format,
-			clusterFormat,
-			paging.ErrIncompatible,
-		)
+		return nil, fmt.Errorf("%s has format %d, this version reads %d: %w",
+			path, r.Format, clusterFormat, paging.ErrIncompatible)
 	}
 	return &r, nil
 }

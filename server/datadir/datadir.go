@@ -117,13 +117,8 @@ func checkContents(path string) error {
 			if interruptedWrite || isSocketEntry(filepath.Join(path, e.Name()), e) {
 				continue
 			}
-			return fmt.Errorf(
-				"data directory %s contains foreign file %s; %s: %w",
-				path,
-				e.Name(),
-				remedy,
-				paging.ErrIncompatible,
-			)
+			return fmt.Errorf("data directory %s contains foreign file %s; %s: %w",
+				path, e.Name(), remedy, paging.ErrIncompatible)
 		}
 	}
 
@@ -147,10 +142,8 @@ func isSocketEntry(path string, e fs.DirEntry) bool {
 	}
 	inside, err := os.ReadDir(path)
 	return err == nil &&
-		!slices.ContainsFunc(
-			inside,
-			func(x fs.DirEntry) bool { return !isSocketEntry(filepath.Join(path, x.Name()), x) },
-		)
+		!slices.ContainsFunc(inside,
+			func(x fs.DirEntry) bool { return !isSocketEntry(filepath.Join(path, x.Name()), x) })
 }
 
 func readIdentity(dir string) (Identity, error) {
@@ -162,22 +155,13 @@ func readIdentity(dir string) (Identity, error) {
 
 	var r identityRecord
 	if err := json.Unmarshal(b, &r); err != nil {
-		return Identity{}, fmt.Errorf(
-			"%s is corrupt (%w); restore it or use an empty directory: %w",
-			path,
-			err,
-			paging.ErrIncompatible,
-		)
+		return Identity{}, fmt.Errorf("%s is corrupt (%w); restore it or use an empty directory: %w",
+			path, err, paging.ErrIncompatible)
 	}
 
 	if r.Format != identityFormat {
-		return Identity{}, fmt.Errorf(
-			"%s has format %d, this version reads %d: %w",
-			path,
-			r.Format,
-			identityFormat,
-			paging.ErrIncompatible,
-		)
+		return Identity{}, fmt.Errorf("%s has format %d, this version reads %d: %w",
+			path, r.Format, identityFormat, paging.ErrIncompatible)
 	}
 
 	node, err := hex.DecodeString(r.Node)

@@ -40,12 +40,8 @@ func lockFile(f *os.File) (*os.File, error) {
 		holder := describeLockHolder(f)
 		f.Close()
 		if errors.Is(err, syscall.EWOULDBLOCK) {
-			return nil, fmt.Errorf(
-				"%s is locked by another node (%s); stop that node or use another path: %w",
-				f.Name(),
-				holder,
-				paging.ErrUnavailable,
-			)
+			return nil, fmt.Errorf("%s is locked by another node (%s); stop that node or use another path: %w",
+				f.Name(), holder, paging.ErrUnavailable)
 		}
 		return nil, fmt.Errorf("lock %s: %w", f.Name(), err)
 	}

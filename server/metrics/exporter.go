@@ -358,78 +358,30 @@ var (
 		}
 		return out
 	}()
-	hitBlocksDesc = prometheus.NewDesc(
-		"kvtier_tier_hit_blocks_total",
-		"Blocks served from the cache, by source tier.",
-		[]string{"tier"},
-		nil,
-	)
-	hitTokensDesc = prometheus.NewDesc(
-		"kvtier_tier_hit_tokens_total",
-		"Tokens served from the cache, by source tier.",
-		[]string{"tier"},
-		nil,
-	)
-	evictedBlocksDesc = prometheus.NewDesc(
-		"kvtier_tier_evicted_blocks_total",
-		"Blocks evicted, by tier.",
-		[]string{"tier"},
-		nil,
-	)
-	missesDesc = prometheus.NewDesc(
-		"kvtier_tier_miss_reason_blocks_total",
-		"Missed blocks, by reason.",
-		[]string{"reason"},
-		nil,
-	)
-	transferPagesDesc = prometheus.NewDesc(
-		"kvtier_tier_transfer_pages_total",
-		"Pages copied between local tiers.",
-		[]string{"src", "dst"},
-		nil,
-	)
-	transferBytesDesc = prometheus.NewDesc(
-		"kvtier_tier_transfer_bytes_total",
-		"Page bytes copied between local tiers.",
-		[]string{"src", "dst"},
-		nil,
-	)
-	usageDesc = prometheus.NewDesc(
-		"kvtier_tier_bytes",
-		"Tier usage by state: budget, held, used, page, in_flight or dead.",
-		[]string{"tier", "state"},
-		nil,
-	)
-	readyDesc = prometheus.NewDesc(
-		"kvtier_tier_ready",
-		"1 if the tier stores pages, 0 if it is bypassed or closed.",
-		[]string{"tier"},
-		nil,
-	)
-	tenantDesc = prometheus.NewDesc(
-		"kvtier_tenant_bytes",
-		"Slot bytes used by a tenant in a tier.",
-		[]string{"tenant", "tier"},
-		nil,
-	)
-	migrationsDesc = prometheus.NewDesc(
-		"kvtier_sessions_migrations_total",
-		"Finished outgoing session migrations, by outcome.",
-		[]string{"outcome"},
-		nil,
-	)
-	portRefusedDesc = prometheus.NewDesc(
-		"kvtier_peer_port_refused_total",
-		"Peer connections refused, by reason.",
-		[]string{"reason"},
-		nil,
-	)
-	infoDesc = prometheus.NewDesc(
-		"kvtier_node_info",
-		"Always 1; the label holds the kvtier version.",
-		[]string{"version"},
-		nil,
-	)
+	hitBlocksDesc = prometheus.NewDesc("kvtier_tier_hit_blocks_total",
+		"Blocks served from the cache, by source tier.", []string{"tier"}, nil)
+	hitTokensDesc = prometheus.NewDesc("kvtier_tier_hit_tokens_total",
+		"Tokens served from the cache, by source tier.", []string{"tier"}, nil)
+	evictedBlocksDesc = prometheus.NewDesc("kvtier_tier_evicted_blocks_total", "Blocks evicted, by tier.",
+		[]string{"tier"}, nil)
+	missesDesc = prometheus.NewDesc("kvtier_tier_miss_reason_blocks_total", "Missed blocks, by reason.",
+		[]string{"reason"}, nil)
+	transferPagesDesc = prometheus.NewDesc("kvtier_tier_transfer_pages_total", "Pages copied between local tiers.",
+		[]string{"src", "dst"}, nil)
+	transferBytesDesc = prometheus.NewDesc("kvtier_tier_transfer_bytes_total",
+		"Page bytes copied between local tiers.", []string{"src", "dst"}, nil)
+	usageDesc = prometheus.NewDesc("kvtier_tier_bytes",
+		"Tier usage by state: budget, held, used, page, in_flight or dead.", []string{"tier", "state"}, nil)
+	readyDesc = prometheus.NewDesc("kvtier_tier_ready", "1 if the tier stores pages, 0 if it is bypassed or closed.",
+		[]string{"tier"}, nil)
+	tenantDesc = prometheus.NewDesc("kvtier_tenant_bytes", "Slot bytes used by a tenant in a tier.",
+		[]string{"tenant", "tier"}, nil)
+	migrationsDesc = prometheus.NewDesc("kvtier_sessions_migrations_total",
+		"Finished outgoing session migrations, by outcome.", []string{"outcome"}, nil)
+	portRefusedDesc = prometheus.NewDesc("kvtier_peer_port_refused_total", "Peer connections refused, by reason.",
+		[]string{"reason"}, nil)
+	infoDesc = prometheus.NewDesc("kvtier_node_info", "Always 1; the label holds the kvtier version.",
+		[]string{"version"}, nil)
 )
 
 // Describe implements prometheus.Collector.

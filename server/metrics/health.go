@@ -62,15 +62,11 @@ func (m *Monitor) certificateProblems() (out []string) {
 		out = append(out, "tls: reload failed, still using the previous certificate: "+s.Reason)
 	}
 	if left := time.Until(s.NotAfter); left <= 0 {
-		out = append(
-			out,
-			fmt.Sprintf("tls: the certificate expired on %s; replace it", s.NotAfter.Format(time.RFC3339)),
-		)
+		out = append(out,
+			fmt.Sprintf("tls: the certificate expired on %s; replace it", s.NotAfter.Format(time.RFC3339)))
 	} else if left < certExpiryWarning {
-		out = append(
-			out,
-			fmt.Sprintf("tls: the certificate expires on %s; replace it", s.NotAfter.Format(time.RFC3339)),
-		)
+		out = append(out,
+			fmt.Sprintf("tls: the certificate expires on %s; replace it", s.NotAfter.Format(time.RFC3339)))
 	}
 	return out
 }

@@ -251,11 +251,8 @@ func jsonHandler[Q any](api *API, handle func(context.Context, auth.Caller, *Q) 
 			case api.calls <- struct{}{}:
 				defer func() { <-api.calls }()
 			case <-timer.C:
-				err = fmt.Errorf(
-					"%d router requests are already running; retry later: %w",
-					maxRouterCalls,
-					paging.ErrUnavailable,
-				)
+				err = fmt.Errorf("%d router requests are already running; retry later: %w",
+					maxRouterCalls, paging.ErrUnavailable)
 			}
 		}
 

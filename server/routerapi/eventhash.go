@@ -161,10 +161,8 @@ func (api *API) resolveOnPeers(ctx context.Context, id paging.NamespaceID, hashe
 	api.locator.QueryPeers(ctx, func(ctx context.Context, _ placement.NodeID, peer kvtierv1.PeerServiceClient) {
 		for first := 0; first < len(hashes); first += maxHashesPerPeerCall {
 			batch := hashes[first:min(first+maxHashesPerPeerCall, len(hashes))]
-			resp, err := peer.ResolveEventHashes(
-				ctx,
-				&kvtierv1.ResolveEventHashesRequest{NamespaceId: id[:], EventHashes: batch},
-			)
+			resp, err := peer.ResolveEventHashes(ctx,
+				&kvtierv1.ResolveEventHashesRequest{NamespaceId: id[:], EventHashes: batch})
 			b := resp.GetBlockHashes()
 			if err != nil || len(b) != len(batch)*len(paging.BlockHash{}) {
 				return

@@ -33,10 +33,8 @@ func (p *pagesService) Attach(stream attachServer) error {
 		return err
 	}
 	if !caller.Local {
-		return fmt.Errorf(
-			"attach is only available on the Unix socket; use ReadPages and WritePages over TCP: %w",
-			paging.ErrIncompatible,
-		)
+		return fmt.Errorf("attach is only available on the Unix socket; use ReadPages and WritePages over TCP: %w",
+			paging.ErrIncompatible)
 	}
 
 	s := &attachStream{
@@ -279,11 +277,8 @@ func (s *attachStream) serveFetch(request uint64, m *kvtierv1.FetchRequest) erro
 	case s.slow <- struct{}{}:
 	default:
 		err := kvstatus.WithRetry(
-			fmt.Errorf(
-				"%d fetches of this attachment are already waiting for I/O: %w",
-				maxSlowFetches,
-				paging.ErrUnavailable,
-			),
+			fmt.Errorf("%d fetches of this attachment are already waiting for I/O: %w",
+				maxSlowFetches, paging.ErrUnavailable),
 			10*time.Millisecond,
 		)
 		timer.end(err)
@@ -302,13 +297,8 @@ func (s *attachStream) serveFetch(request uint64, m *kvtierv1.FetchRequest) erro
 func (s *attachStream) resolveRange(m *kvtierv1.FetchRequest) error {
 	ctx, cancel := context.WithTimeout(s.stream.Context(), streamRangeTimeout)
 	defer cancel()
-	return resolveSessionRange(
-		ctx,
-		s.sessions,
-		s.tenant,
-		m.GetSessionRange(),
-		chainFields{&m.NamespaceId, &m.BlockHashes, &m.FirstBlock, m.GetTimeout()},
-	)
+	return resolveSessionRange(ctx, s.sessions, s.tenant, m.GetSessionRange(),
+		chainFields{&m.NamespaceId, &m.BlockHashes, &m.FirstBlock, m.GetTimeout()})
 }
 
 // streamRangeTimeout limits the time to resolve a session range on the Attach stream.

@@ -30,7 +30,10 @@ import (
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
-const testPageBytes = 256 << 10
+const (
+	testBlocks    = 16
+	testPageBytes = 1 << 20 // larger than gRPC's write buffer, so that a write can block mid-page
+)
 
 var testNamespace = func() *paging.Namespace {
 	ns := tiertest.Namespace(0)
@@ -69,7 +72,7 @@ func (p slowPeers) FetchRemote(
 	}
 }
 
-// testNode is a Server over a real RAM tier that holds zero pages for packedHashes(64).
+// testNode is a Server over a real RAM tier that holds zero pages for packedHashes(testBlocks).
 type testNode struct {
 	Config
 	server *Server
@@ -96,10 +99,8 @@ func newTestNode(t testing.TB) *testNode {
 		MaxCallsInFlight: 64,
 	}
 
-	n.Hierarchy, err = tier.Open(
-		t.Context(),
-		tier.Config{Arena: arena, MaxPageBytes: arena.MaxPageBytes(), Peers: n.slow},
-	)
+	n.Hierarchy, err = tier.Open(t.Context(),
+		tier.Config{Arena: arena, MaxPageBytes: arena.MaxPageBytes(), Peers: n.slow})
 	must(t, err)
 	n.Attachments = attach.NewManager(
 		attach.Options{
@@ -128,17 +129,15 @@ func newTestNode(t testing.TB) *testNode {
 	return n
 }
 
-// store replaces the node's 64 blocks with pages of the given byte.
+// store replaces the node's blocks with pages of the given byte.
 func (n *testNode) store(t testing.TB, content byte) {
 	t.Helper()
-	hashes, err := paging.UnpackHashes(packedHashes(64))
+	hashes, err := paging.UnpackHashes(packedHashes(testBlocks))
 	must(t, err)
 	_, err = n.Hierarchy.Drop(testNamespace.ID(), hashes)
 	must(t, err)
-	r, _, _, err := n.Hierarchy.Reserve(
-		t.Context(),
-		tier.ReserveRequest{Namespace: testNamespace.ID(), Hashes: hashes, Deadline: time.Now().Add(time.Hour)},
-	)
+	r, _, _, err := n.Hierarchy.Reserve(t.Context(),
+		tier.ReserveRequest{Namespace: testNamespace.ID(), Hashes: hashes, Deadline: time.Now().Add(time.Hour)})
 	must(t, err)
 	defer r.Abort()
 
@@ -297,10 +296,7 @@ func TestStreamServesEachMessageType(t *testing.T) {
 			Message: &kvtierv1.AttachRequest_Adopt{Adopt: &kvtierv1.AdoptRequest{AdoptToken: make([]byte, 16)}},
 		},
 	)
-	if got := recv(
-		t,
-		s,
-	); got.GetRequestId() != 7 ||
+	if got := recv(t, s); got.GetRequestId() != 7 ||
 		got.GetError().GetCode() != kvtierv1.ErrorCode_ERROR_CODE_NOT_FOUND {
 		t.Errorf("adopt with an unknown token: %v", got)
 	}
@@ -336,10 +332,8 @@ func TestSlowFetchesAreBoundedAndEndAtTheirTimeout(t *testing.T) {
 	}
 
 	send(t, s, 1000, fetchMessage(slowHashes(), time.Minute))
-	if m := recv(
-		t,
-		s,
-	); m.GetRequestId() != 1000 || m.GetError().GetCode() != kvtierv1.ErrorCode_ERROR_CODE_UNAVAILABLE ||
+	if m := recv(t,
+		s); m.GetRequestId() != 1000 || m.GetError().GetCode() != kvtierv1.ErrorCode_ERROR_CODE_UNAVAILABLE ||
 		m.GetError().GetRetryAfter() == nil {
 		t.Errorf("one slow fetch too many: %v", m)
 	}
@@ -372,20 +366,13 @@ func TestStreamDeliversEvents(t *testing.T) {
 	send(t, s, 2, fetchMessage(packedHashes(1), 0))
 	leases := []uint64{recv(t, s).GetFetch().GetLeaseId()}
 	node.Attachments.Sweep(time.Now().Add(time.Hour))
-	if e := recv(
-		t,
-		s,
-	).GetRevocation(); !slices.Equal(e.GetLeaseIds(), leases) ||
+	if e := recv(t, s).GetRevocation(); !slices.Equal(e.GetLeaseIds(), leases) ||
 		e.GetReason() != kvtierv1.RevocationReason_REVOCATION_REASON_OVERDUE {
 		t.Errorf("revocation: %v", e)
 	}
 
-	send(
-		t,
-		s,
-		0,
-		&kvtierv1.AttachRequest{Message: &kvtierv1.AttachRequest_Revoked{Revoked: &kvtierv1.Revoked{LeaseIds: leases}}},
-	)
+	send(t, s, 0,
+		&kvtierv1.AttachRequest{Message: &kvtierv1.AttachRequest_Revoked{Revoked: &kvtierv1.Revoked{LeaseIds: leases}}})
 	testutil.Eventually(t, "the revoked lease ends", func() bool { return node.Attachments.Stats().Leases == 0 })
 
 	// A prefetch does not wait for the arena to grow, so free a slot for it.

@@ -8,11 +8,11 @@ import (
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
-// BenchmarkStream compares a 64-block fetch with an empty call on the same stream. Releases are not
+// BenchmarkStream compares a cache hit with an empty call on the same stream. Releases are not
 // timed.
 func BenchmarkStream(b *testing.B) {
 	s, _ := newTestNode(b).attach(b)
-	hashes := packedHashes(64)
+	hashes := packedHashes(testBlocks)
 	var empty, fetch []time.Duration
 	b.ReportAllocs()
 	for b.Loop() {

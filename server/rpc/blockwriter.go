@@ -82,21 +82,12 @@ func (w *blockWriter) beginPage(ctx context.Context, block, part int, bytes uint
 	case block < w.block || block >= len(w.outcomes):
 		return nil, fmt.Errorf(
 			"got block %d after block %d of %d; blocks must be in range and in ascending order: %w",
-			block,
-			w.block,
-			len(w.outcomes),
-			paging.ErrInvalid,
-		)
+			block, w.block, len(w.outcomes), paging.ErrInvalid)
 	case part >= len(w.layout.Parts) || !w.layout.PagesAt(w.first+block, w.parts).Has(part):
 		return nil, fmt.Errorf("block %d has no page of part %d in this write: %w", block, part, paging.ErrInvalid)
 	case bytes != w.layout.Parts[part].PageBytes:
-		return nil, fmt.Errorf(
-			"page has %d bytes, but part %q has pages of %d: %w",
-			bytes,
-			w.layout.Parts[part].Name,
-			w.layout.Parts[part].PageBytes,
-			paging.ErrInvalid,
-		)
+		return nil, fmt.Errorf("page has %d bytes, but part %q has pages of %d: %w",
+			bytes, w.layout.Parts[part].Name, w.layout.Parts[part].PageBytes, paging.ErrInvalid)
 	}
 
 	if block != w.block {

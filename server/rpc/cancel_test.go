@@ -52,10 +52,8 @@ func TestCancelledCallReleasesGrant(t *testing.T) {
 		t.Errorf("fetch: %v, %+v", err, node.Attachments.Stats())
 	}
 
-	_, err = p.Reserve(
-		ctx,
-		&kvtierv1.ReserveRequest{Attachment: id, NamespaceId: testNamespaceID(), BlockHashes: packedHashes(65)[64*32:]},
-	)
+	_, err = p.Reserve(ctx,
+		&kvtierv1.ReserveRequest{Attachment: id, NamespaceId: testNamespaceID(), BlockHashes: packedHashes(65)[64*32:]})
 	if !errors.Is(err, context.Canceled) || granted() {
 		t.Errorf("reserve: %v, %+v", err, node.Attachments.Stats())
 	}

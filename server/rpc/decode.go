@@ -151,11 +151,8 @@ func decodeDuration(field string, d *durationpb.Duration, def, limit time.Durati
 // decodeIndexes unpacks little-endian uint32 values.
 func decodeIndexes(b []byte) ([]uint32, error) {
 	if len(b)%4 != 0 || len(b)/4 > paging.MaxCallBlocks {
-		return nil, invalid(
-			"index list has %d bytes: want 4 per entry and at most %d entries",
-			len(b),
-			paging.MaxCallBlocks,
-		)
+		return nil, invalid("index list has %d bytes: want 4 per entry and at most %d entries",
+			len(b), paging.MaxCallBlocks)
 	}
 
 	out := make([]uint32, 0, len(b)/4)
@@ -219,12 +216,8 @@ func validateHello(h *kvtierv1.Hello) error {
 	case h.GetGroupId() == "" && secret > 0:
 		return invalid("hello.group_secret without group_id")
 	case h.GetGroupId() != "" && (secret < kvstatus.MinSecretBytes || secret > kvstatus.MaxSecretBytes):
-		return invalid(
-			"hello.group_secret has %d bytes, want %d to %d",
-			secret,
-			kvstatus.MinSecretBytes,
-			kvstatus.MaxSecretBytes,
-		)
+		return invalid("hello.group_secret has %d bytes, want %d to %d",
+			secret, kvstatus.MinSecretBytes, kvstatus.MaxSecretBytes)
 	case len(h.GetRanks()) > kvstatus.MaxRanks:
 		return invalid("hello.ranks has %d ranks, at most %d", len(h.GetRanks()), kvstatus.MaxRanks)
 	}

@@ -129,11 +129,8 @@ func (c *interceptor) stream(
 		default:
 			c.refused.Add(1)
 			return kvstatus.Status(
-				fmt.Errorf(
-					"limit of %d health and reflection streams reached: %w",
-					maxOpenStreams,
-					paging.ErrUnavailable,
-				),
+				fmt.Errorf("limit of %d health and reflection streams reached: %w",
+					maxOpenStreams, paging.ErrUnavailable),
 			)
 		}
 	default:

@@ -121,10 +121,8 @@ func TestReadOnlyChangesNothing(t *testing.T) {
 	}
 
 	for _, m := range methods {
-		if err := c.authorize(
-			callContext(accounts.Anonymous(), "Bearer "+readToken),
-			adminPrefix+m,
-		); (err == nil) != reads[m] ||
+		if err := c.authorize(callContext(accounts.Anonymous(), "Bearer "+readToken),
+			adminPrefix+m); (err == nil) != reads[m] ||
 			(err != nil && !errors.Is(err, paging.ErrDenied)) {
 			t.Errorf("%s as read-only: %v", m, err)
 		}
@@ -181,10 +179,8 @@ func (s fakeStream) Context() context.Context { return s.ctx }
 
 // One tenant cannot use up all session watches, and watches do not count as calls in flight.
 func TestWatchesAreLimitedPerTenant(t *testing.T) {
-	c := newInterceptor(
-		2,
-		auth.NewAccounts([]auth.Account{{Tenant: "a", Tokens: []auth.Token{{Secret: engineToken}}}, {Tenant: "b"}}, 0),
-	)
+	c := newInterceptor(2,
+		auth.NewAccounts([]auth.Account{{Tenant: "a", Tokens: []auth.Token{{Secret: engineToken}}}, {Tenant: "b"}}, 0))
 	watch := &grpc.StreamServerInfo{FullMethod: "/kvtier.v1.SessionsService/WatchSessions"}
 	mine := fakeStream{ctx: callContext(c.accounts.Anonymous(), "Bearer "+engineToken)}
 	others := int64(0)

@@ -130,10 +130,8 @@ func TestCancelledStreamsReleasePins(t *testing.T) {
 	bystander, _ := node.attach(t)
 	for i := range testutil.Rounds(200, 2000) {
 		ctx, cancel := context.WithTimeout(t.Context(), time.Minute)
-		s, err := node.client.ReadPages(
-			ctx,
-			&kvtierv1.ReadPagesRequest{NamespaceId: testNamespaceID(), BlockHashes: packedHashes(64)},
-		)
+		s, err := node.client.ReadPages(ctx,
+			&kvtierv1.ReadPagesRequest{NamespaceId: testNamespaceID(), BlockHashes: packedHashes(testBlocks)})
 		must(t, err)
 		for range 1 + i%4 {
 			_, err := s.Recv()
@@ -175,10 +173,8 @@ func TestStalledClientNeverSeesReusedSlots(t *testing.T) {
 
 	s, err := kvtierv1.NewPagesServiceClient(
 		conn,
-	).ReadPages(
-		ctx,
-		&kvtierv1.ReadPagesRequest{NamespaceId: testNamespaceID(), BlockHashes: packedHashes(64)},
-	)
+	).ReadPages(ctx,
+		&kvtierv1.ReadPagesRequest{NamespaceId: testNamespaceID(), BlockHashes: packedHashes(testBlocks)})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -191,11 +187,14 @@ func TestStalledClientNeverSeesReusedSlots(t *testing.T) {
 	node.store(t, 0xff)
 	defer socket.Conn.Close()
 
-	if err := socket.SetReadDeadline(time.Now().Add(time.Minute)); err != nil {
-		t.Fatal(err)
+	// Normally the node has closed the connection. It stays open if the writer blocked between two
+	// pages, so also stop once no more data arrives.
+	var received bytes.Buffer
+	for n := int64(1); n > 0; {
+		must(t, socket.SetReadDeadline(time.Now().Add(2*time.Second)))
+		n, _ = received.ReadFrom(socket.Conn)
 	}
-
-	rest, _ := io.ReadAll(socket.Conn) // ends because the node closed the connection
+	rest := received.Bytes()
 	if i := bytes.Index(rest, bytes.Repeat([]byte{0xff}, 64)); i >= 0 || len(rest) == 0 {
 		t.Errorf("received %d bytes, with another page's data at offset %d", len(rest), i)
 	}

@@ -135,17 +135,12 @@ func (p *pagesService) Lookup(ctx context.Context, m *kvtierv1.LookupRequest) (*
 		return nil, err
 	}
 	if m.GetSessionRange().GetFromBlock() != 0 {
-		return nil, invalid(
-			"session_range starts at block %d, but a lookup must start at block 0",
-			m.GetSessionRange().GetFromBlock(),
-		)
+		return nil, invalid("session_range starts at block %d, but a lookup must start at block 0",
+			m.GetSessionRange().GetFromBlock())
 	}
 
-	if err := p.resolveSessionRange(
-		ctx,
-		m.GetSessionRange(),
-		chainFields{&m.NamespaceId, &m.BlockHashes, nil, nil},
-	); err != nil {
+	if err := p.resolveSessionRange(ctx, m.GetSessionRange(),
+		chainFields{&m.NamespaceId, &m.BlockHashes, nil, nil}); err != nil {
 		return nil, err
 	}
 
@@ -175,11 +170,8 @@ func (p *pagesService) Fetch(ctx context.Context, m *kvtierv1.FetchRequest) (*kv
 	if err != nil {
 		return nil, err
 	}
-	if err := p.resolveSessionRange(
-		ctx,
-		m.GetSessionRange(),
-		chainFields{&m.NamespaceId, &m.BlockHashes, &m.FirstBlock, m.GetTimeout()},
-	); err != nil {
+	if err := p.resolveSessionRange(ctx, m.GetSessionRange(),
+		chainFields{&m.NamespaceId, &m.BlockHashes, &m.FirstBlock, m.GetTimeout()}); err != nil {
 		return nil, err
 	}
 
@@ -396,11 +388,8 @@ func (p *pagesService) Prefetch(ctx context.Context, m *kvtierv1.PrefetchRequest
 	if err != nil {
 		return nil, err
 	}
-	if err := p.resolveSessionRange(
-		ctx,
-		m.GetSessionRange(),
-		chainFields{&m.NamespaceId, &m.BlockHashes, &m.FirstBlock, m.GetTimeout()},
-	); err != nil {
+	if err := p.resolveSessionRange(ctx, m.GetSessionRange(),
+		chainFields{&m.NamespaceId, &m.BlockHashes, &m.FirstBlock, m.GetTimeout()}); err != nil {
 		return nil, err
 	}
 
@@ -451,11 +440,8 @@ func (p *pagesService) Retain(ctx context.Context, m *kvtierv1.RetainRequest) (*
 	if ret == nil {
 		return nil, invalid("retention is missing")
 	}
-	if err := p.resolveSessionRange(
-		ctx,
-		m.GetSessionRange(),
-		chainFields{&m.NamespaceId, &m.BlockHashes, nil, nil},
-	); err != nil {
+	if err := p.resolveSessionRange(ctx, m.GetSessionRange(),
+		chainFields{&m.NamespaceId, &m.BlockHashes, nil, nil}); err != nil {
 		return nil, err
 	}
 
@@ -469,11 +455,8 @@ func (p *pagesService) Retain(ctx context.Context, m *kvtierv1.RetainRequest) (*
 
 // Demote moves blocks to a slower tier.
 func (p *pagesService) Demote(ctx context.Context, m *kvtierv1.DemoteRequest) (*kvtierv1.DemoteResponse, error) {
-	if err := p.resolveSessionRange(
-		ctx,
-		m.GetSessionRange(),
-		chainFields{&m.NamespaceId, &m.BlockHashes, nil, nil},
-	); err != nil {
+	if err := p.resolveSessionRange(ctx, m.GetSessionRange(),
+		chainFields{&m.NamespaceId, &m.BlockHashes, nil, nil}); err != nil {
 		return nil, err
 	}
 
@@ -487,11 +470,8 @@ func (p *pagesService) Demote(ctx context.Context, m *kvtierv1.DemoteRequest) (*
 
 // Drop removes blocks from this node.
 func (p *pagesService) Drop(ctx context.Context, m *kvtierv1.DropRequest) (*kvtierv1.DropResponse, error) {
-	if err := p.resolveSessionRange(
-		ctx,
-		m.GetSessionRange(),
-		chainFields{&m.NamespaceId, &m.BlockHashes, nil, nil},
-	); err != nil {
+	if err := p.resolveSessionRange(ctx, m.GetSessionRange(),
+		chainFields{&m.NamespaceId, &m.BlockHashes, nil, nil}); err != nil {
 		return nil, err
 	}
 
@@ -509,11 +489,8 @@ func (p *pagesService) Pin(ctx context.Context, m *kvtierv1.PinRequest) (*kvtier
 	if err != nil {
 		return nil, err
 	}
-	if err := p.resolveSessionRange(
-		ctx,
-		m.GetSessionRange(),
-		chainFields{&m.NamespaceId, &m.BlockHashes, nil, nil},
-	); err != nil {
+	if err := p.resolveSessionRange(ctx, m.GetSessionRange(),
+		chainFields{&m.NamespaceId, &m.BlockHashes, nil, nil}); err != nil {
 		return nil, err
 	}
 

@@ -37,11 +37,8 @@ func (p *pagesService) admitPageStream(ctx context.Context) (auth.Caller, error)
 		return caller, invalid("a page stream needs a deadline of at most %v", kvstatus.MaxPageStream)
 	}
 	if left := time.Until(deadline); left > kvstatus.MaxPageStream+time.Minute {
-		return caller, invalid(
-			"the stream's deadline is in %v; the limit is %v",
-			left.Round(time.Second),
-			kvstatus.MaxPageStream,
-		)
+		return caller, invalid("the stream's deadline is in %v; the limit is %v",
+			left.Round(time.Second), kvstatus.MaxPageStream)
 	}
 	return caller, p.Attachments.CheckServing()
 }
@@ -70,8 +67,7 @@ func (p *pagesService) ReadPages(m *kvtierv1.ReadPagesRequest, stream kvtierv1.P
 	}
 
 	if err := stream.Send(
-		&kvtierv1.ReadPagesResponse{Message: &kvtierv1.ReadPagesResponse_Header{Header: header}},
-	); err != nil {
+		&kvtierv1.ReadPagesResponse{Message: &kvtierv1.ReadPagesResponse_Header{Header: header}}); err != nil {
 		return err
 	}
 
@@ -87,11 +83,8 @@ func (p *pagesService) pinPages(
 	caller auth.Caller,
 	m *kvtierv1.ReadPagesRequest,
 ) (*tier.PinnedPages, error) {
-	if err := p.resolveSessionRange(
-		ctx,
-		m.GetSessionRange(),
-		chainFields{&m.NamespaceId, &m.BlockHashes, &m.FirstBlock, nil},
-	); err != nil {
+	if err := p.resolveSessionRange(ctx, m.GetSessionRange(),
+		chainFields{&m.NamespaceId, &m.BlockHashes, &m.FirstBlock, nil}); err != nil {
 		return nil, err
 	}
 
@@ -194,13 +187,8 @@ func receivePages(ctx context.Context, w *blockWriter, stream kvtierv1.PagesServ
 		m, err := stream.Recv()
 		if errors.Is(err, io.EOF) {
 			if page.open {
-				return invalid(
-					"the stream ended inside a page: block %d part %d has %d of %d bytes",
-					page.block,
-					page.part,
-					page.have,
-					page.bytes,
-				)
+				return invalid("the stream ended inside a page: block %d part %d has %d of %d bytes",
+					page.block, page.part, page.have, page.bytes)
 			}
 			return nil
 		}
@@ -230,12 +218,8 @@ func (p *partialPage) addChunk(ctx context.Context, w *blockWriter, c *kvtierv1.
 		}
 		*p = partialPage{block: c.GetBlock(), part: c.GetPart(), bytes: c.GetPageBytes(), dst: dst, open: true}
 	case !p.open || c.GetBlock() != p.block || c.GetPart() != p.part || c.GetOffset() != p.have || c.GetPageBytes() != p.bytes:
-		return invalid(
-			"chunk of block %d part %d at offset %d does not continue the current page",
-			c.GetBlock(),
-			c.GetPart(),
-			c.GetOffset(),
-		)
+		return invalid("chunk of block %d part %d at offset %d does not continue the current page",
+			c.GetBlock(), c.GetPart(), c.GetOffset())
 	}
 
 	if p.have+uint64(len(c.GetData())) > p.bytes {

@@ -56,11 +56,8 @@ func (p *pagesService) FetchInto(
 	if err != nil {
 		return nil, err
 	}
-	if err := p.resolveSessionRange(
-		ctx,
-		m.GetSessionRange(),
-		chainFields{&m.NamespaceId, &m.BlockHashes, &m.FirstBlock, m.GetTimeout()},
-	); err != nil {
+	if err := p.resolveSessionRange(ctx, m.GetSessionRange(),
+		chainFields{&m.NamespaceId, &m.BlockHashes, &m.FirstBlock, m.GetTimeout()}); err != nil {
 		return nil, err
 	}
 
@@ -104,10 +101,8 @@ func decodeFences(wait, signal *kvtierv1.Fence) (*attach.Fence, *attach.Fence, e
 			return nil, nil, err
 		}
 		if f.GetValue() > shm.MaxFence {
-			return nil, nil, invalid(
-				"fence value %d must be below 2^63, because devices compare with wraparound",
-				f.GetValue(),
-			)
+			return nil, nil, invalid("fence value %d must be below 2^63, because devices compare with wraparound",
+				f.GetValue())
 		}
 		out[i] = &attach.Fence{Slot: f.GetSlot(), Value: f.GetValue(), Timeout: timeout}
 	}

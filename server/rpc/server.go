@@ -104,10 +104,8 @@ func New(cfg Config) *Server {
 	kvtierv1.RegisterPagesServiceServer(s.grpc, s.pages)
 	kvtierv1.RegisterAdminServiceServer(s.grpc, cfg.Admin)
 	kvtierv1.RegisterClusterServiceServer(s.grpc, &clusterService{locator: cfg.Locator, accounts: cfg.Accounts})
-	kvtierv1.RegisterSessionsServiceServer(
-		s.grpc,
-		&sessionsService{sessions: cfg.Sessions, attachments: cfg.Attachments, accounts: cfg.Accounts},
-	)
+	kvtierv1.RegisterSessionsServiceServer(s.grpc,
+		&sessionsService{sessions: cfg.Sessions, attachments: cfg.Attachments, accounts: cfg.Accounts})
 	healthv1.RegisterHealthServer(s.grpc, s.health)
 	reflection.Register(s.grpc)
 	s.SetServing(false)

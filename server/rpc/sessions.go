@@ -314,12 +314,8 @@ func resolveSessionRange(
 		return err
 	}
 	if len(hashes) == 0 {
-		return fmt.Errorf(
-			"session %q has no blocks at or after position %d: %w",
-			r.GetSession(),
-			r.GetFromBlock(),
-			paging.ErrNotFound,
-		)
+		return fmt.Errorf("session %q has no blocks at or after position %d: %w",
+			r.GetSession(), r.GetFromBlock(), paging.ErrNotFound)
 	}
 
 	if given := *f.namespace; len(given) > 0 && !bytes.Equal(given, ns[:]) {

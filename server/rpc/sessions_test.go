@@ -61,7 +61,7 @@ func TestSessionAuthorization(t *testing.T) {
 	operator := callContext(a.Anonymous(), "Bearer "+operatorToken)
 	reader := callContext(a.Anonymous(), "Bearer "+readToken)
 	root := callContext(a.Local(0, 1), "")
-	nobody := callContext(a.Anonymous(), "")
+	anonymous := callContext(a.Anonymous(), "")
 	node := callContext(auth.Caller{Node: "n1"}, "")
 	f := &authorizedCall{}
 	s := &sessionsService{accounts: a}
@@ -113,7 +113,7 @@ func TestSessionAuthorization(t *testing.T) {
 		{"reader", reader, "a", "a", "a", "", paging.ErrDenied},
 		{"root of no tenant", root, "", "", all, "", paging.ErrInvalid},
 		{"root, names one", root, "a", "a", "a", "a", nil},
-		{"anonymous", nobody, "a", "", "", "", paging.ErrDenied},
+		{"anonymous", anonymous, "a", "", "", "", paging.ErrDenied},
 		{"node", node, "a", "", "", "", paging.ErrDenied},
 	} {
 		for _, group := range []struct {
@@ -163,12 +163,8 @@ func TestSessionAuditIdentity(t *testing.T) {
 
 	ends := func(forced bool) func(context.Context, string) error {
 		return func(ctx context.Context, tenant string) error {
-			return invoke(
-				ctx,
-				f,
-				s.CloseSession,
-				&kvtierv1.CloseSessionRequest{Tenant: tenant, Forced: forced, Asker: forged},
-			)
+			return invoke(ctx, f, s.CloseSession,
+				&kvtierv1.CloseSessionRequest{Tenant: tenant, Forced: forced, Asker: forged})
 		}
 	}
 

@@ -74,10 +74,8 @@ func (d *drivers) openHBM(
 	if err != nil {
 		return nil, err
 	}
-	if d.hbm, err = hbm.Open(
-		ctx,
-		hbm.Config{Device: device, BudgetBytes: int64(cfg.HBMBytes), Added: added, Logger: log},
-	); err != nil {
+	if d.hbm, err = hbm.Open(ctx,
+		hbm.Config{Device: device, BudgetBytes: int64(cfg.HBMBytes), Added: added, Logger: log}); err != nil {
 		return nil, errors.Join(err, device.Close())
 	}
 	return &deviceTier{d.hbm, device}, nil

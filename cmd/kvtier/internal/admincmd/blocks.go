@@ -44,12 +44,8 @@ func newBlocksList(out *cli.Output, target *cli.Target) *cobra.Command {
 		Args:    cli.NoArgs,
 	}
 
-	cmd.Flags().StringVar(
-		&namespace,
-		"namespace",
-		"",
-		"filter by namespace `id` or a unique prefix of at least 4 hex digits",
-	)
+	cmd.Flags().StringVar(&namespace, "namespace", "",
+		"filter by namespace `id` or a unique prefix of at least 4 hex digits")
 	cmd.Flags().StringVar(&tierName, "tier", "", "filter by `tier`: hbm, ram or nvme")
 	cmd.Flags().IntVarP(&limit, "limit", "n", 100, "maximum number of blocks; 0 for all")
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
@@ -146,9 +142,7 @@ func printBlocks(out *cli.Output, all blockList) error {
 				b.Model,
 				tierNames(b.Tiers),
 				fmt.Sprint(b.Position),
-				units.FormatBytes(
-					int64(b.Bytes),
-				),
+				units.FormatBytes(int64(b.Bytes)),
 				fmt.Sprint(b.Hits),
 				fmt.Sprint(b.Priority),
 				fmt.Sprint(b.Leases),
@@ -187,12 +181,8 @@ func newBlocksInspect(out *cli.Output, target *cli.Target) *cobra.Command {
 		Args:    cli.OneArg("a block hash"),
 	}
 
-	cmd.Flags().BoolVar(
-		&verify,
-		"verify",
-		false,
-		"verify the checksums of all stored copies; exit with 1 on a mismatch",
-	)
+	cmd.Flags().BoolVar(&verify, "verify", false,
+		"verify the checksums of all stored copies; exit with 1 on a mismatch")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		return target.Run(cmd.Context(), func(ctx context.Context, a *admin.Client) error {
 			block, pages, err := a.Block(ctx, args[0], verify)

@@ -115,8 +115,7 @@ func newCertCA(out *cli.Output) *cobra.Command {
 			if err == nil {
 				err = auth.WriteFiles(
 					[]auth.File{{Path: created.Key, Bytes: pair.Key}, {Path: created.Certificate, Bytes: pair.Cert}},
-					force,
-				)
+					force)
 			}
 			if err != nil {
 				return certError(err)
@@ -182,12 +181,8 @@ func newCertIssue(out *cli.Output) *cobra.Command {
 	flags.StringVar(&node, "node", "", "issue a node certificate with this `name`")
 	flags.StringVar(&client, "client", "", "issue a client certificate with this `name`")
 	flags.StringVar(&id, "id", "", "restrict the certificate to the node with this `id`, as shown by kvtier status")
-	flags.StringArrayVar(
-		&r.Hosts,
-		"host",
-		nil,
-		"DNS `name` or IP address that clients reach the node by; may be repeated",
-	)
+	flags.StringArrayVar(&r.Hosts, "host", nil,
+		"DNS `name` or IP address that clients reach the node by; may be repeated")
 	flags.StringVar(&r.Identity.Role, "role", "", "client `role`: engine (default), operator or read-only")
 	flags.StringVar(&r.Identity.Tenant, "tenant", "", "`tenant` that the client belongs to")
 	flags.DurationVar(&r.Validity, "valid-for", r.Validity, "validity period, capped at the CA's expiry")
@@ -224,9 +219,7 @@ func issueCertificate(dir, to string, force bool, r *auth.CertRequest) (*certOut
 	created.NotAfter = pair.Leaf.NotAfter
 	created.Identity = pair.Leaf.URIs[0].String()
 	return created, auth.WriteFiles(
-		[]auth.File{{Path: created.Key, Bytes: pair.Key}, {Path: created.Certificate, Bytes: pair.Cert}},
-		force,
-	)
+		[]auth.File{{Path: created.Key, Bytes: pair.Key}, {Path: created.Certificate, Bytes: pair.Cert}}, force)
 }
 
 func newCertGossipKey(out *cli.Output) *cobra.Command {

@@ -41,8 +41,7 @@ func (f *planFlags) bind(cmd *cobra.Command) {
 func (f *planFlags) options() (admin.PlanOptions, error) {
 	if f.deadline < 0 || f.hot < 0 || (f.hot > 0 && f.hot < time.Millisecond) || f.limit < 0 || f.total < 0 {
 		return admin.PlanOptions{}, cli.Usagef(
-			"--deadline and bandwidth limits must not be negative, and --hot-window must be at least 1ms",
-		)
+			"--deadline and bandwidth limits must not be negative, and --hot-window must be at least 1ms")
 	}
 	return admin.PlanOptions{
 		NodeBytesPerSecond:  int64(f.limit),
@@ -106,12 +105,8 @@ stops and reports what remains (exit code 1); the node stays cordoned.`,
 	limits.bind(cmd)
 	cmd.Flags().BoolVar(&dryRun, "dry-run", false, "print the plan without running it")
 	cmd.Flags().BoolVar(&status, "status", false, "show the status of the current or last drain")
-	cmd.Flags().BoolVar(
-		&drop,
-		"drop-cold",
-		false,
-		"drop unique blocks not used within --hot-window instead of copying them",
-	)
+	cmd.Flags().BoolVar(&drop, "drop-cold", false,
+		"drop unique blocks not used within --hot-window instead of copying them")
 	return cmd
 }
 
@@ -153,12 +148,9 @@ func drain(
 			if out.IsJSON() {
 				return out.JSON(drainOutput{})
 			}
-			_, err := fmt.Fprintf(
-				out.W,
-				"node %s is already drained and can be stopped; kvtier undrain %s returns it to service\n",
-				n.Name,
-				n.Name,
-			)
+			_, err := fmt.Fprintf(out.W,
+				"node %s is already drained and can be stopped; kvtier undrain %s returns it to service\n", n.Name,
+				n.Name)
 			return err
 		}
 	}
@@ -179,13 +171,8 @@ func drain(
 	line.close()
 	if err != nil {
 		if started && !isRejection(err) {
-			return stillRunningError(
-				ctx,
-				err,
-				fmt.Sprintf("the drain of %s continues", node),
-				"kvtier drain "+node+" --status",
-				"kvtier undrain "+node,
-			)
+			return stillRunningError(ctx, err, fmt.Sprintf("the drain of %s continues", node),
+				"kvtier drain "+node+" --status", "kvtier undrain "+node)
 		}
 		return err
 	}
@@ -213,14 +200,8 @@ func reportPlanResult(out *cli.Output, p *admin.PlanStatus) error {
 		return fmt.Errorf("%s %w: %s", name, errIncomplete, cmp.Or(p.Why, p.State))
 	}
 	if !out.IsJSON() {
-		fmt.Fprintf(
-			out.W,
-			"%s: done in %s: %s moved, %s copied\n",
-			name,
-			formatSeconds(p.TookS),
-			units.Count(int(p.Moved), "session"),
-			units.FormatBytes(int64(p.CopiedBytes)),
-		)
+		fmt.Fprintf(out.W, "%s: done in %s: %s moved, %s copied\n", name, formatSeconds(p.TookS),
+			units.Count(int(p.Moved), "session"), units.FormatBytes(int64(p.CopiedBytes)))
 		if p.Why != "" {
 			fmt.Fprintln(out.W, p.Why)
 		}
@@ -246,10 +227,8 @@ func printProposal(out *cli.Output, p *admin.Proposal, nodes nodeList) {
 
 	// An entry with neither a session nor a size stands for a node that did not report its
 	// contents.
-	unreported := slices.ContainsFunc(
-		p.Unplaced,
-		func(u admin.PlanUnplaced) bool { return u.Session == "" && u.Bytes == 0 },
-	)
+	unreported := slices.ContainsFunc(p.Unplaced,
+		func(u admin.PlanUnplaced) bool { return u.Session == "" && u.Bytes == 0 })
 	switch {
 	case len(p.Steps) == 0 && unreported:
 		fmt.Fprintln(out.W, "plan: no known data to move")
@@ -317,12 +296,8 @@ func printProposal(out *cli.Output, p *admin.Proposal, nodes nodeList) {
 
 // planLine formats a plan's progress as one line.
 func planLine(p *admin.PlanStatus) string {
-	line := fmt.Sprintf(
-		"%s: %s moved, %s copied",
-		p.State,
-		units.Count(int(p.Moved), "session"),
-		units.FormatBytes(int64(p.CopiedBytes)),
-	)
+	line := fmt.Sprintf("%s: %s moved, %s copied",
+		p.State, units.Count(int(p.Moved), "session"), units.FormatBytes(int64(p.CopiedBytes)))
 	if p.Rate > 0 {
 		line += fmt.Sprintf(", %s/s", units.FormatBytes(int64(p.Rate)))
 	}
@@ -370,10 +345,8 @@ blocks again and accepts new sessions. Data that was already moved is not moved 
 
 // undrainMessage describes a node's state after undrain.
 func undrainMessage(name string, nodes nodeList) string {
-	i := slices.IndexFunc(
-		nodes,
-		func(n admin.NodeStatus) bool { return n.Name == name || strings.HasPrefix(n.Node, name) },
-	)
+	i := slices.IndexFunc(nodes,
+		func(n admin.NodeStatus) bool { return n.Name == name || strings.HasPrefix(n.Node, name) })
 	if i >= 0 && (!nodes[i].Seen || nodes[i].State == "down") {
 		return fmt.Sprintf("node %s is undrained but not responding; it will rejoin when it restarts", name)
 	}

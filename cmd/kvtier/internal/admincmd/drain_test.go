@@ -43,10 +43,8 @@ func TestPausedPlanIsLogged(t *testing.T) {
 	}
 
 	l.close()
-	if got := strings.Split(
-		strings.TrimSpace(b.String()),
-		"\n",
-	); len(got) != 2 || !strings.Contains(got[0], "doing paused") ||
+	if got := strings.Split(strings.TrimSpace(b.String()),
+		"\n"); len(got) != 2 || !strings.Contains(got[0], "doing paused") ||
 		!strings.Contains(got[1], "doing running") {
 		t.Errorf("%q", got)
 	}
@@ -56,19 +54,14 @@ func TestPausedPlanIsLogged(t *testing.T) {
 func TestReportPlanResult(t *testing.T) {
 	var b bytes.Buffer
 	out := &cli.Output{W: &b}
-	if err := reportPlanResult(
-		out,
-		&admin.PlanStatus{Kind: "drain", Node: "n", State: "done", Moved: 2, CopiedBytes: 1 << 20},
-	); err != nil ||
+	if err := reportPlanResult(out,
+		&admin.PlanStatus{Kind: "drain", Node: "n", State: "done", Moved: 2, CopiedBytes: 1 << 20}); err != nil ||
 		!strings.Contains(b.String(), "drain of n: done in 0s: 2 sessions moved, 1 MiB copied") {
 		t.Errorf("%q, %v", b.String(), err)
 	}
 
 	for _, p := range []*admin.PlanStatus{nil, {Kind: "drain", State: "failed", Why: "the deadline has passed"}, {State: "cancelled"}} {
-		if err := reportPlanResult(
-			out,
-			p,
-		); !errors.Is(err, errIncomplete) ||
+		if err := reportPlanResult(out, p); !errors.Is(err, errIncomplete) ||
 			(p != nil && !strings.Contains(err.Error(), p.Why)) {
 			t.Errorf("%+v: %v", p, err)
 		}
@@ -123,10 +116,7 @@ func TestUndrainMessage(t *testing.T) {
 	}
 
 	for name, again := range map[string]bool{"a": true, "b": false, "c": false, "0badcafe": false, "new": true} {
-		if got := undrainMessage(
-			name,
-			nodes,
-		); strings.Contains(got, "back in service") != again ||
+		if got := undrainMessage(name, nodes); strings.Contains(got, "back in service") != again ||
 			strings.Contains(got, "when it restarts") == again {
 			t.Errorf("%s: %s", name, got)
 		}
@@ -150,10 +140,7 @@ func TestUnresponsiveNode(t *testing.T) {
 		if line := strings.Join(
 			strings.Fields(strings.Split(b.String(), "\n")[i+1]),
 			" ",
-		); !strings.HasPrefix(
-			line,
-			want,
-		) {
+		); !strings.HasPrefix(line, want) {
 			t.Errorf("%q, want %q", line, want)
 		}
 	}

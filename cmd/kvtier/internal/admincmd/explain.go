@@ -35,12 +35,8 @@ requires --namespace, which determines the hash algorithm.`,
 		Args:    cli.OneArg("a block hash or a token file"),
 	}
 
-	cmd.Flags().StringVar(
-		&namespace,
-		"namespace",
-		"",
-		"namespace `id` or a unique prefix of it (default: the one that contains the block)",
-	)
+	cmd.Flags().StringVar(&namespace, "namespace", "",
+		"namespace `id` or a unique prefix of it (default: the one that contains the block)")
 	cmd.RunE = func(cmd *cobra.Command, args []string) error {
 		var req admin.ExplainRequest
 		tokens, isFile, err := readTokens(args[0])
@@ -97,11 +93,8 @@ func resolveBlock(ctx context.Context, a *admin.Client, name string, req *admin.
 	}
 
 	if errors.Is(err, paging.ErrNotFound) {
-		return fmt.Errorf(
-			"%s is neither a file nor the prefix of a block on this node; give all 64 digits: %w",
-			name,
-			err,
-		)
+		return fmt.Errorf("%s is neither a file nor the prefix of a block on this node; give all 64 digits: %w",
+			name, err)
 	} else if err != nil {
 		return err
 	}
@@ -112,9 +105,7 @@ func resolveBlock(ctx context.Context, a *admin.Client, name string, req *admin.
 	}
 
 	req.Hashes = []paging.BlockHash{paging.BlockHash(full)}
-	if id, err := hex.DecodeString(
-		block.Namespace,
-	); err == nil && len(id) == len(req.Namespace) &&
+	if id, err := hex.DecodeString(block.Namespace); err == nil && len(id) == len(req.Namespace) &&
 		req.Namespace == (paging.NamespaceID{}) {
 		req.Namespace = paging.NamespaceID(id)
 	}
@@ -140,9 +131,7 @@ func readTokens(path string) ([]uint32, bool, error) {
 		if err != nil {
 			return nil, true, cli.Usagef(
 				"%s: %q is not a token ID; want a JSON array, or numbers separated by commas or whitespace",
-				path,
-				word,
-			)
+				path, word)
 		}
 		tokens = append(tokens, uint32(t))
 	}
@@ -150,21 +139,12 @@ func readTokens(path string) ([]uint32, bool, error) {
 }
 
 func printExplanation(out *cli.Output, x *admin.Explanation) error {
-	fmt.Fprintf(
-		out.W,
-		"namespace %s, tenant %s, model %s: %d of %d blocks could be served\n\n",
-		x.Namespace[:min(16, len(x.Namespace))],
-		x.Tenant,
-		x.Model,
-		x.Usable,
-		len(x.Blocks),
-	)
+	fmt.Fprintf(out.W, "namespace %s, tenant %s, model %s: %d of %d blocks could be served\n\n",
+		x.Namespace[:min(16, len(x.Namespace))], x.Tenant, x.Model, x.Usable, len(x.Blocks))
 	var rows [][]string
 	for i, b := range x.Blocks {
-		rows = append(
-			rows,
-			[]string{fmt.Sprint(i), b.Name[:min(16, len(b.Name))], strings.ReplaceAll(b.Verdict, "_", " "), b.Text},
-		)
+		rows = append(rows,
+			[]string{fmt.Sprint(i), b.Name[:min(16, len(b.Name))], strings.ReplaceAll(b.Verdict, "_", " "), b.Text})
 	}
 	return out.Table([]string{"#", "block", "verdict", "reason"}, rows)
 }

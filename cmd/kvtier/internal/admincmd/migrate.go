@@ -100,12 +100,8 @@ func cancelMigration(ctx context.Context, out *cli.Output, a *admin.Client, tena
 		return err
 	}
 
-	_, err = fmt.Fprintf(
-		out.W,
-		"cancelling the migration of session %s; check its owner with kvtier sessions show %s\n",
-		session,
-		session,
-	)
+	_, err = fmt.Fprintf(out.W,
+		"cancelling the migration of session %s; check its owner with kvtier sessions show %s\n", session, session)
 	return err
 }
 
@@ -133,13 +129,9 @@ func migrate(ctx context.Context, out *cli.Output, stderr io.Writer, a *admin.Cl
 			if r.Tenant != "" {
 				sessionArgs += " --tenant " + r.Tenant
 			}
-			return stillRunningError(
-				ctx,
-				err,
+			return stillRunningError(ctx, err,
 				fmt.Sprintf("the migration of session %s to %s continues", r.Session, plan.TargetName),
-				"kvtier sessions show "+sessionArgs,
-				"kvtier migrate "+sessionArgs+" --cancel",
-			)
+				"kvtier sessions show "+sessionArgs, "kvtier migrate "+sessionArgs+" --cancel")
 		}
 		return err
 	}
@@ -163,20 +155,15 @@ func migrate(ctx context.Context, out *cli.Output, stderr io.Writer, a *admin.Cl
 		fmt.Fprintf(
 			out.W,
 			"migrated: %s sent in %s, appends paused for %.1f ms; node %s owns it at epoch %d\n",
-			units.FormatBytes(
-				int64(last.SentBytes),
-			),
+			units.FormatBytes(int64(last.SentBytes)),
 			units.Count(int(last.Round), "round"),
 			last.PauseMS,
 			plan.TargetName,
 			last.Epoch,
 		)
 		if last.LostBlocks > 0 {
-			fmt.Fprintf(
-				out.W,
-				"%d blocks were no longer cached; the engine will recompute them when needed\n",
-				last.LostBlocks,
-			)
+			fmt.Fprintf(out.W, "%d blocks were no longer cached; the engine will recompute them when needed\n",
+				last.LostBlocks)
 		}
 	}
 	return nil
@@ -188,18 +175,9 @@ func printMigrationPlan(out *cli.Output, p *client.MigrationPlan, dryRun bool) {
 		verb = "would copy"
 	}
 
-	fmt.Fprintf(
-		out.W,
-		"session %s (%d blocks, %d tokens) from %s to %s: %s %d blocks, %s",
-		p.Session.Session,
-		p.Session.Blocks,
-		p.Session.Tokens,
-		p.Session.OwnerName,
-		p.TargetName,
-		verb,
-		p.MissingBlocks,
-		units.FormatBytes(int64(p.MissingBytes)),
-	)
+	fmt.Fprintf(out.W, "session %s (%d blocks, %d tokens) from %s to %s: %s %d blocks, %s", p.Session.Session,
+		p.Session.Blocks, p.Session.Tokens, p.Session.OwnerName, p.TargetName, verb, p.MissingBlocks,
+		units.FormatBytes(int64(p.MissingBytes)))
 	if p.CopyS > 0 {
 		fmt.Fprintf(out.W, ", %s", formatEstimate(p.CopyS))
 	}

@@ -54,20 +54,12 @@ func (r nodeList) find(text string) (placement.NodeID, error) {
 
 	switch len(found) {
 	case 0:
-		return placement.NodeID{}, fmt.Errorf(
-			"node %q is not in the cluster, which has %s: %w",
-			text,
-			strings.Join(names, ", "),
-			paging.ErrInvalid,
-		)
+		return placement.NodeID{}, fmt.Errorf("node %q is not in the cluster, which has %s: %w",
+			text, strings.Join(names, ", "), paging.ErrInvalid)
 	case 1:
 		return placement.ParseNodeID(found[0])
 	}
 
-	return placement.NodeID{}, fmt.Errorf(
-		"%d nodes match %q; use a longer ID (see kvtier nodes -o json): %w",
-		len(found),
-		text,
-		paging.ErrInvalid,
-	)
+	return placement.NodeID{}, fmt.Errorf("%d nodes match %q; use a longer ID (see kvtier nodes -o json): %w",
+		len(found), text, paging.ErrInvalid)
 }

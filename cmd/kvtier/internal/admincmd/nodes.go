@@ -75,10 +75,8 @@ func printNodes(out *cli.Output, nodes []admin.NodeStatus) error {
 		)
 	}
 
-	if err := out.Table(
-		strings.Fields("name id state since reachable hbm ram nvme claims rtt peer-address note"),
-		rows,
-	); err != nil {
+	if err := out.Table(strings.Fields("name id state since reachable hbm ram nvme claims rtt peer-address note"),
+		rows); err != nil {
 		return err
 	}
 
@@ -163,26 +161,14 @@ func clusterRows(c *admin.ClusterStatus) [][]string {
 		{"name", fmt.Sprintf("%s, peer address %s", c.Name, c.PeerAddress)},
 		{
 			"directory",
-			fmt.Sprintf(
-				"%s; this node: %s; %d voters, %d replicas; %d entries applied, %d behind",
-				leader,
-				role,
-				c.Voters,
-				c.Replicas,
-				c.Applied,
-				c.Behind,
-			),
+			fmt.Sprintf("%s; this node: %s; %d voters, %d replicas; %d entries applied, %d behind",
+				leader, role, c.Voters, c.Replicas, c.Applied, c.Behind),
 		},
 		{"nodes", fmt.Sprintf("%d total, %d live, %d unhealthy", c.Nodes, c.NodesSeen, c.UnhealthyPeers)},
 		{
 			"claims",
-			fmt.Sprintf(
-				"%d of %d; this node has %d pending changes and %d unpublished blocks",
-				c.Claims,
-				c.MaxClaims,
-				c.PendingClaims,
-				c.UnclaimedBlocks,
-			),
+			fmt.Sprintf("%d of %d; this node has %d pending changes and %d unpublished blocks",
+				c.Claims, c.MaxClaims, c.PendingClaims, c.UnclaimedBlocks),
 		},
 	}
 }

@@ -125,12 +125,8 @@ var (
 func decodePlan(data []byte, nodes nodeList) (*placement.Plan, error) {
 	var f planFile
 	if len(data) > maxPlanBytes {
-		return nil, fmt.Errorf(
-			"plan file has %d bytes; the limit is %d: %w",
-			len(data),
-			maxPlanBytes,
-			paging.ErrInvalid,
-		)
+		return nil, fmt.Errorf("plan file has %d bytes; the limit is %d: %w",
+			len(data), maxPlanBytes, paging.ErrInvalid)
 	}
 
 	if !versionLine.Match(data) {
@@ -140,11 +136,8 @@ func decodePlan(data []byte, nodes nodeList) (*placement.Plan, error) {
 	dec := yaml.NewDecoder(bytes.NewReader(data))
 	dec.KnownFields(true)
 	if err := dec.Decode(&f); err != nil {
-		return nil, fmt.Errorf(
-			"malformed plan file (create one with kvtier rebalance plan -f FILE): %s: %w",
-			goType.ReplaceAllString(err.Error(), ""),
-			paging.ErrInvalid,
-		)
+		return nil, fmt.Errorf("malformed plan file (create one with kvtier rebalance plan -f FILE): %s: %w",
+			goType.ReplaceAllString(err.Error(), ""), paging.ErrInvalid)
 	}
 
 	if f.Version != planVersion {
@@ -204,10 +197,8 @@ func decodePlan(data []byte, nodes nodeList) (*placement.Plan, error) {
 
 	for _, u := range f.Unplaced {
 		node, _ := nodes.find(u.Node) // informational; the node may have left
-		p.Unplaced = append(
-			p.Unplaced,
-			placement.Unplaced{Session: placement.SessionID(u.Session), Node: node, Bytes: u.Bytes, Why: u.Why},
-		)
+		p.Unplaced = append(p.Unplaced,
+			placement.Unplaced{Session: placement.SessionID(u.Session), Node: node, Bytes: u.Bytes, Why: u.Why})
 	}
 
 	if len(r.problems) > 0 {

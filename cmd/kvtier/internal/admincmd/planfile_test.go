@@ -116,7 +116,7 @@ func TestPlanFileNamesNodes(t *testing.T) {
 		t.Errorf("%v\n%s", err, cmp.Diff(plan, got))
 	}
 
-	gone := text + "unplaced:\n    - node: gpu-9\n      bytes: 1\n      why: did not tell in time\n"
+	gone := text + "unplaced:\n    - node: gpu-9\n      bytes: 1\n      why: timed out\n"
 	if _, err := decodePlan([]byte(gone), nodes); err != nil {
 		t.Errorf("informational entry for a node that has left: %v", err)
 	}
@@ -124,8 +124,7 @@ func TestPlanFileNamesNodes(t *testing.T) {
 	for to, want := range map[string]placement.NodeID{"gpu-7": a, "A100": a, b.String(): b, "c302": d, "twin": {}, "gpu-8": {}, "a10": {}} {
 		got, err := decodePlan(
 			[]byte(strings.Replace(text, c.String()+"\n      to: "+d.String(), "\"true\"\n      to: \""+to+"\"", 1)),
-			nodes,
-		)
+			nodes)
 		switch {
 		case want == placement.NodeID{} || want == b: // unknown, ambiguous, or the same as the source
 			if !errors.Is(err, paging.ErrInvalid) {

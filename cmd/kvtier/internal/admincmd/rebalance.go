@@ -32,12 +32,8 @@ it, and run it with "apply".`,
 		RunE: cli.ShowHelp,
 	}
 
-	cmd.AddCommand(
-		newRebalancePlan(out),
-		newRebalanceApply(out, stderr),
-		newRebalanceStatus(out),
-		newRebalanceCancel(out),
-	)
+	cmd.AddCommand(newRebalancePlan(out), newRebalanceApply(out, stderr), newRebalanceStatus(out),
+		newRebalanceCancel(out))
 	return cmd
 }
 
@@ -257,13 +253,8 @@ func followPlan(ctx context.Context, out *cli.Output, stderr io.Writer, a *admin
 	for {
 		p, err := a.Plan(ctx, id)
 		if err != nil {
-			return stillRunningError(
-				ctx,
-				err,
-				"the rebalance continues",
-				"kvtier rebalance status",
-				"kvtier rebalance cancel",
-			)
+			return stillRunningError(ctx, err, "the rebalance continues", "kvtier rebalance status",
+				"kvtier rebalance cancel")
 		}
 
 		if p.Ended() {
@@ -280,24 +271,15 @@ func followPlan(ctx context.Context, out *cli.Output, stderr io.Writer, a *admin
 		select {
 		case <-tick.C:
 		case <-ctx.Done():
-			return stillRunningError(
-				ctx,
-				ctx.Err(),
-				"the rebalance continues",
-				"kvtier rebalance status",
-				"kvtier rebalance cancel",
-			)
+			return stillRunningError(ctx, ctx.Err(), "the rebalance continues", "kvtier rebalance status",
+				"kvtier rebalance cancel")
 		}
 	}
 }
 
 func newRebalanceStatus(out *cli.Output) *cobra.Command {
-	return newPlanCommand(
-		out,
-		"status",
-		"Show the current or last rebalance",
-		func(ctx context.Context, a *admin.Client) (*admin.PlanStatus, error) { return a.Plan(ctx, "") },
-	)
+	return newPlanCommand(out, "status", "Show the current or last rebalance",
+		func(ctx context.Context, a *admin.Client) (*admin.PlanStatus, error) { return a.Plan(ctx, "") })
 }
 
 func newRebalanceCancel(out *cli.Output) *cobra.Command {
@@ -349,14 +331,8 @@ func showPlan(ctx context.Context, out *cli.Output, a *admin.Client, p *admin.Pl
 
 	all, _ := a.Nodes(ctx) // on error, IDs are shown instead of names
 	nodes := nodeList(all)
-	fmt.Fprintf(
-		out.W,
-		"%s, started by %s %s ago\n%s\n",
-		planName(p),
-		p.Who,
-		formatSeconds(time.Since(p.Started).Seconds()),
-		planLine(p),
-	)
+	fmt.Fprintf(out.W, "%s, started by %s %s ago\n%s\n", planName(p), p.Who,
+		formatSeconds(time.Since(p.Started).Seconds()), planLine(p))
 	var rows [][]string
 	for _, s := range p.Steps[:min(len(p.Steps), maxShownSteps)] {
 		rows = append(

@@ -86,10 +86,7 @@ func printSessions(out *cli.Output, sessions []client.SessionInfo, more bool) er
 				fmt.Sprint(s.Epoch),
 				fmt.Sprint(s.Blocks),
 				fmt.Sprint(s.Tokens),
-				bytesInTier(
-					s,
-					"hbm",
-				),
+				bytesInTier(s, "hbm"),
 				bytesInTier(s, "ram"),
 				bytesInTier(s, "nvme"),
 				fmt.Sprint(s.Priority),
@@ -99,10 +96,8 @@ func printSessions(out *cli.Output, sessions []client.SessionInfo, more bool) er
 		)
 	}
 
-	if err := out.Table(
-		strings.Fields("session tenant node epoch blocks tokens hbm ram nvme priority state idle"),
-		rows,
-	); err != nil {
+	if err := out.Table(strings.Fields("session tenant node epoch blocks tokens hbm ram nvme priority state idle"),
+		rows); err != nil {
 		return err
 	}
 	if more {
@@ -224,10 +219,8 @@ func printSession(out *cli.Output, s *sessionOutput, nodes nodeList) error {
 	}
 
 	for _, t := range s.AtOwner {
-		rows = append(
-			rows,
-			[]string{"on owner", fmt.Sprintf("%s: %d blocks, %s", t.Tier, t.Blocks, units.FormatBytes(int64(t.Bytes)))},
-		)
+		rows = append(rows,
+			[]string{"on owner", fmt.Sprintf("%s: %d blocks, %s", t.Tier, t.Blocks, units.FormatBytes(int64(t.Bytes)))})
 	}
 
 	if s.AbsentBlocks > 0 {
@@ -241,18 +234,16 @@ func printSession(out *cli.Output, s *sessionOutput, nodes nodeList) error {
 	}
 
 	fmt.Fprintln(out.W)
-	var places [][]string
+	var locations [][]string
 	for _, r := range s.Runs {
 		where := strings.Join(r.Places, ", ")
 		if where == "" {
 			where = "not cached"
 		}
-		places = append(
-			places,
-			[]string{fmt.Sprintf("%d to %d", r.First, r.First+r.Blocks-1), strconv.FormatUint(r.Blocks, 10), where},
-		)
+		locations = append(locations,
+			[]string{fmt.Sprintf("%d to %d", r.First, r.First+r.Blocks-1), strconv.FormatUint(r.Blocks, 10), where})
 	}
-	return out.Table([]string{"blocks", "count", "where"}, places)
+	return out.Table([]string{"blocks", "count", "where"}, locations)
 }
 
 func printHistory(out *cli.Output, history []admin.AuditRecord) error {

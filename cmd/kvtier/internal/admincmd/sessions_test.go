@@ -206,10 +206,7 @@ func TestBackupStatus(t *testing.T) {
 		if got := backupStatus(
 			&sessionOutput{SessionDetail: &client.SessionDetail{SessionInfo: x.s}},
 			x.nodes,
-		); !strings.Contains(
-			got,
-			x.want,
-		) {
+		); !strings.Contains(got, x.want) {
 			t.Errorf("%+v: %q, want %q", x.s, got, x.want)
 		}
 	}

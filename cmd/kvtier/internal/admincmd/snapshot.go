@@ -108,10 +108,8 @@ func printSnapshot(o *cli.Output, file string, s *dirstate.Summary, whole bool) 
 	for i := range s.Nodes {
 		n := &s.Nodes[i]
 		state := strings.ToLower(strings.TrimPrefix(n.State.String(), "NODE_STATE_"))
-		found.Nodes = append(
-			found.Nodes,
-			snapshotNode{n.ID.String(), n.Name, uint64(n.Incarnation), n.PeerAddress, state, n.Gap, n.Claims},
-		)
+		found.Nodes = append(found.Nodes,
+			snapshotNode{n.ID.String(), n.Name, uint64(n.Incarnation), n.PeerAddress, state, n.Gap, n.Claims})
 	}
 
 	for _, ns := range s.Namespaces {
@@ -142,10 +140,8 @@ func printSnapshot(o *cli.Output, file string, s *dirstate.Summary, whole bool) 
 	fmt.Fprintln(o.W)
 	var rows [][]string
 	for _, n := range found.Nodes {
-		rows = append(
-			rows,
-			[]string{n.Name, n.ID[:8], n.State, fmt.Sprint(n.Incarnation), fmt.Sprint(n.Claims), n.Address},
-		)
+		rows = append(rows,
+			[]string{n.Name, n.ID[:8], n.State, fmt.Sprint(n.Incarnation), fmt.Sprint(n.Claims), n.Address})
 	}
 	return o.Table([]string{"node", "id", "state", "incarnation", "claims", "address"}, rows)
 }
@@ -169,13 +165,8 @@ sessions, plans and the audit log. This works on a running cluster and needs no 
 					return out.JSON(map[string]any{"file": args[0], "bytes": bytes})
 				}
 
-				_, err = fmt.Fprintf(
-					out.W,
-					"saved %s to %s; check it with: kvtier snapshot inspect %s\n",
-					units.FormatBytes(bytes),
-					args[0],
-					args[0],
-				)
+				_, err = fmt.Fprintf(out.W, "saved %s to %s; check it with: kvtier snapshot inspect %s\n",
+					units.FormatBytes(bytes), args[0], args[0])
 				return err
 			})
 		},
@@ -241,12 +232,9 @@ permanently lost quorum. If other nodes are already running, --force is required
 					return out.JSON(map[string]any{"nodes": nodes, "claims": claims})
 				}
 
-				_, err = fmt.Fprintf(
-					out.W,
-					"restored: %d nodes, %d claims; later session changes and audit records were discarded\n",
-					nodes,
-					claims,
-				)
+				_, err = fmt.Fprintf(out.W,
+					"restored: %d nodes, %d claims; later session changes and audit records were discarded\n", nodes,
+					claims)
 				return err
 			})
 		},
@@ -264,6 +252,5 @@ func checkRestorable(c *admin.ClusterStatus) error {
 	}
 	return fmt.Errorf(
 		"%d nodes are running, and restoring would discard newer session changes and audit records; back up with kvtier snapshot save FILE, then use --force",
-		c.NodesSeen,
-	)
+		c.NodesSeen)
 }

@@ -12,9 +12,7 @@ func TestRestoreOfLiveClusterRequiresForce(t *testing.T) {
 	if err := errors.Join(checkRestorable(nil), checkRestorable(&admin.ClusterStatus{NodesSeen: 1})); err != nil {
 		t.Error(err)
 	}
-	if err := checkRestorable(
-		&admin.ClusterStatus{NodesSeen: 3},
-	); err == nil ||
+	if err := checkRestorable(&admin.ClusterStatus{NodesSeen: 3}); err == nil ||
 		!strings.Contains(err.Error(), "--force") {
 		t.Errorf("of three nodes: %v", err)
 	}

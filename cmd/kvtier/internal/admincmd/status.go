@@ -84,10 +84,8 @@ func printStatus(out *cli.Output, s *admin.Status, attached []admin.AttachmentIn
 			units.FormatBytes(int64(a.LeasedBytes)), units.FormatBytes(int64(a.StagingBytes)), formatSeconds(a.AgeS)})
 	}
 
-	return out.Table(
-		[]string{"attachment", "engine", "tenant", "pid", "state", "leases", "leased", "staging", "age"},
-		rows,
-	)
+	return out.Table([]string{"attachment", "engine", "tenant", "pid", "state", "leases", "leased", "staging", "age"},
+		rows)
 }
 
 func formatSeconds(s float64) string {
@@ -141,9 +139,7 @@ func printTiers(out *cli.Output, tiers []admin.TierStatus) error {
 				size(t.CapacityBytes),
 				size(t.PageBytes),
 				size(t.LeasedBytes),
-				size(
-					t.InFlightBytes,
-				),
+				size(t.InFlightBytes),
 				fmt.Sprint(t.Blocks),
 				fmt.Sprint(t.HitBlocks),
 				fmt.Sprint(t.EvictedBlocks),
@@ -157,8 +153,7 @@ func printTiers(out *cli.Output, tiers []admin.TierStatus) error {
 
 	err := out.Table(
 		strings.Fields(
-			"tier state budget allocated pages leased in-flight blocks hits evicted queue corrupt io-errors policy",
-		),
+			"tier state budget allocated pages leased in-flight blocks hits evicted queue corrupt io-errors policy"),
 		rows,
 	)
 	for _, t := range tiers {

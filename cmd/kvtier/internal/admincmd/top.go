@@ -185,9 +185,7 @@ func printTop(out *cli.Output, sample *topOutput) error {
 	fmt.Fprintf(
 		out.W,
 		"%s  %d nodes  %d engines, %d leases  %.0f fetches/s, %.0f blocks/s hit (%.0f %%), %s/s from other nodes\n\n",
-		time.Now().Format(
-			time.TimeOnly,
-		),
+		time.Now().Format(time.TimeOnly),
 		len(sample.Nodes),
 		sample.Traffic.Attachments,
 		sample.Traffic.Leases,
@@ -213,9 +211,7 @@ func printTop(out *cli.Output, sample *topOutput) error {
 				tierBar(&n.NodeStatus, "hbm"),
 				tierBar(&n.NodeStatus, "ram"),
 				tierBar(&n.NodeStatus, "nvme"),
-				fmt.Sprint(
-					n.Now.Attachments,
-				),
+				fmt.Sprint(n.Now.Attachments),
 				fmt.Sprint(n.Now.Leases),
 				fmt.Sprintf("%.0f", n.Now.FetchesPerS),
 				fmt.Sprintf("%.0f %%", 100*n.Now.HitRate),
@@ -224,10 +220,8 @@ func printTop(out *cli.Output, sample *topOutput) error {
 		)
 	}
 
-	if err := out.Table(
-		strings.Fields("node state reachable hbm ram nvme engines leases fetches/s hits note"),
-		rows,
-	); err != nil {
+	if err := out.Table(strings.Fields("node state reachable hbm ram nvme engines leases fetches/s hits note"),
+		rows); err != nil {
 		return err
 	}
 	return printOperations(out.W, sample)
@@ -250,15 +244,8 @@ func printOperations(w io.Writer, sample *topOutput) error {
 			progress = migrationLine(s.Move)
 		}
 
-		fmt.Fprintf(
-			w,
-			"session %s of %s, from %s to %s, %s\n",
-			s.Session,
-			s.Tenant,
-			s.OwnerName,
-			s.TargetName,
-			progress,
-		)
+		fmt.Fprintf(w, "session %s of %s, from %s to %s, %s\n", s.Session, s.Tenant, s.OwnerName, s.TargetName,
+			progress)
 	}
 
 	for _, p := range sample.Problems {

@@ -43,11 +43,8 @@ ratios and hit rates are fractions, and *_us fields are in microseconds.`,
 	}
 
 	full := cmd.PersistentFlags().Bool("full", false, "use the larger size of the published results")
-	dir := cmd.PersistentFlags().String(
-		"temp-dir",
-		"",
-		"parent `directory` for temporary files (default: $TMPDIR or /tmp)",
-	)
+	dir := cmd.PersistentFlags().String("temp-dir", "",
+		"parent `directory` for temporary files (default: $TMPDIR or /tmp)")
 	program := cmd.PersistentFlags().String("program", "", "the kvtier `binary` to run as the node; default: this one")
 	if err := cmd.PersistentFlags().MarkHidden("program"); err != nil {
 		panic(err)
@@ -83,12 +80,8 @@ func policyWorkload() workload {
 		bind: func(cmd *cobra.Command) {
 			flags := cmd.Flags()
 			flags.StringVar(&cfg.Trace, "trace", bench.ShortTrace, traceUsage)
-			flags.StringVar(
-				&cfg.Policy,
-				"policy",
-				policy.Default,
-				"eviction policy: "+strings.Join(policy.Names(), ", "),
-			)
+			flags.StringVar(&cfg.Policy, "policy", policy.Default,
+				"eviction policy: "+strings.Join(policy.Names(), ", "))
 			flags.Int64Var(&cfg.Capacity, "capacity", 1000, "cache capacity in `blocks`")
 			flags.Int64Var(&cfg.BlockTokens, "block-tokens", bench.DefaultBlockTokens, "tokens per block")
 		},
@@ -132,12 +125,8 @@ With --simulate no node is started. Only eviction and replica selection are simu
 		bind: func(cmd *cobra.Command) {
 			flags := cmd.Flags()
 			flagSet = flags
-			flags.StringVar(
-				&trace,
-				"trace",
-				bench.ShortTrace,
-				traceUsage+"; with --full the default is "+bench.FullTrace,
-			)
+			flags.StringVar(&trace, "trace", bench.ShortTrace,
+				traceUsage+"; with --full the default is "+bench.FullTrace)
 			flags.IntVar(&cfg.Requests, "requests", 0, "number of requests to replay; 0 for all")
 			flags.Var(&blockBytes, "block-bytes", "page size of each block")
 			flags.IntVar(&cfg.BlockTokens, "block-tokens", bench.DefaultBlockTokens, "tokens per block")
@@ -146,21 +135,13 @@ With --simulate no node is started. Only eviction and replica selection are simu
 			flags.Var(&nvme, "nvme", "size of the NVMe tier; 0 disables it; 16GiB with --full")
 			flags.IntVar(&cfg.Clients, "clients", 1, "number of concurrent requests")
 			flags.BoolVar(&cfg.Stream, "stream", false, "stream pages over TCP instead of using shared memory")
-			flags.Float64SliceVar(
-				&cfg.KillAt,
-				"kill-at",
-				nil,
-				"kill and restart the node at these `fractions` of the run",
-			)
+			flags.Float64SliceVar(&cfg.KillAt, "kill-at", nil,
+				"kill and restart the node at these `fractions` of the run")
 			flags.IntVar(&cfg.DurableEvery, "durable-every", 0, "make every `n`th commit durable")
 			flags.Uint64Var(&cfg.Seed, "seed", 1, "random seed for page contents")
 			sim.bind(flags)
-			flags.IntVar(
-				&cfg.DamageFlips,
-				"damage",
-				0,
-				"number of bits to flip in the segment files while the node is down",
-			)
+			flags.IntVar(&cfg.DamageFlips, "damage", 0,
+				"number of bits to flip in the segment files while the node is down")
 			if err := flags.MarkHidden("damage"); err != nil {
 				panic(err)
 			}
@@ -204,8 +185,7 @@ func checkReplay(cfg *bench.ReplayConfig, blockBytes int64) error {
 	if cfg.Clients < 1 || cfg.BlockTokens < 1 || blockBytes < 1 || cfg.Requests < 0 || cfg.DurableEvery < 0 ||
 		cfg.DamageFlips < 0 {
 		return cli.Usagef(
-			"--clients, --block-tokens and --block-bytes must be at least 1; --requests, --durable-every and --damage must not be negative",
-		)
+			"--clients, --block-tokens and --block-bytes must be at least 1; --requests, --durable-every and --damage must not be negative")
 	}
 
 	for _, at := range cfg.KillAt {

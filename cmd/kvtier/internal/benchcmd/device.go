@@ -20,12 +20,8 @@ func attentionWorkload() workload {
 	return workload{
 		use: "attention", short: "Compare CPU paged attention with sequential memory reads",
 		bind: func(cmd *cobra.Command) {
-			cmd.Flags().IntVar(
-				&cfg.Threads,
-				"threads",
-				runtime.GOMAXPROCS(0),
-				"number of threads for the kernel and the baseline",
-			)
+			cmd.Flags().IntVar(&cfg.Threads, "threads", runtime.GOMAXPROCS(0),
+				"number of threads for the kernel and the baseline")
 		},
 		run: func(ctx context.Context, full bool, update func(done, total int64)) (bench.Report, error) {
 			if cfg.Threads < 1 || cfg.Threads > 1024 {
@@ -47,12 +43,8 @@ func deviceWorkload() workload {
 	return workload{
 		use: "device", short: "Compare host-device page copies with memcpy",
 		bind: func(cmd *cobra.Command) {
-			cmd.Flags().StringVar(
-				&device,
-				"device",
-				config.DeviceAuto,
-				"`device` to measure: auto (CUDA if available), host (emulated) or cuda:N",
-			)
+			cmd.Flags().StringVar(&device, "device", config.DeviceAuto,
+				"`device` to measure: auto (CUDA if available), host (emulated) or cuda:N")
 		},
 		run: func(ctx context.Context, full bool, update func(done, total int64)) (_ bench.Report, err error) {
 			if _, _, err := config.ParseDevice(device); err != nil {
@@ -66,11 +58,9 @@ func deviceWorkload() workload {
 			}
 
 			// Room for two pools plus the emulated device's overhead.
-			if cfg.Device, err = doctor.OpenDevice(
-				doctor.LocalHost(),
+			if cfg.Device, err = doctor.OpenDevice(doctor.LocalHost(),
 				config.Config{Device: device, HBMBytes: units.Size(2*cfg.Bytes) + 64<<20},
-				slog.New(slog.DiscardHandler),
-			); err != nil {
+				slog.New(slog.DiscardHandler)); err != nil {
 				return nil, err
 			}
 

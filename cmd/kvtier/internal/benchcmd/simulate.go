@@ -21,18 +21,10 @@ func (s *simulation) bind(flags *pflag.FlagSet) {
 	flags.BoolVar(&s.on, "simulate", false, "simulate eviction and routing without starting a node")
 	flags.IntVar(&s.cfg.Nodes, "nodes", 10, "number of simulated nodes")
 	flags.Int64Var(&s.cfg.Capacity, "capacity", 5859, "capacity of each simulated node in `blocks`")
-	flags.StringVar(
-		&s.cfg.Policy,
-		"policy",
-		"lru_rev",
-		"simulated eviction policy: "+strings.Join(policy.Names(), ", "),
-	)
-	flags.StringVar(
-		&s.cfg.Route,
-		"route",
-		bench.RouteRandom,
-		"simulated request routing: "+strings.Join(bench.Routes(), " or "),
-	)
+	flags.StringVar(&s.cfg.Policy, "policy", "lru_rev",
+		"simulated eviction policy: "+strings.Join(policy.Names(), ", "))
+	flags.StringVar(&s.cfg.Route, "route", bench.RouteRandom,
+		"simulated request routing: "+strings.Join(bench.Routes(), " or "))
 	flags.BoolVar(&s.cfg.NoDirectory, "no-directory", false, "simulate nodes that cannot read from each other")
 }
 

@@ -97,11 +97,8 @@ client of another node fetches those blocks, then verify every byte on the remai
 The benchmark fails if a fetch fails, a block is lost or corrupt, or the copy rate is not
 within 0.5 to 1.05 times the limit. --full needs about two minutes and 40 GiB of disk.`,
 		bind: func(cmd *cobra.Command) {
-			cmd.Flags().Var(
-				&limit,
-				"max-bandwidth",
-				"bandwidth limit of the drain (default 100MiB/s, or 200MiB/s with --full)",
-			)
+			cmd.Flags().Var(&limit, "max-bandwidth",
+				"bandwidth limit of the drain (default 100MiB/s, or 200MiB/s with --full)")
 		},
 		run: func(ctx context.Context, full bool, update func(done, total int64)) (bench.Report, error) {
 			cfg := bench.DrainConfig{

@@ -32,23 +32,15 @@ type Target struct {
 func (t *Target) Bind(cmd *cobra.Command) {
 	flags := cmd.PersistentFlags()
 	flags.StringVar(&t.socket, "socket", "", "`path` of the node's Unix socket (env KVTIER_SOCKET)")
-	flags.StringVar(
-		&t.address,
-		"address",
-		"",
-		"connect to this `host:port` instead of the Unix socket (env KVTIER_ADDRESS)",
-	)
+	flags.StringVar(&t.address, "address", "",
+		"connect to this `host:port` instead of the Unix socket (env KVTIER_ADDRESS)")
 	flags.StringVar(&t.token, "token", "", "bearer `token`, or @file to read it from a file (env KVTIER_TOKEN)")
 	flags.BoolVar(&t.tls, "tls", false, "use TLS with the system's root CAs")
 	flags.StringVar(&t.tlsCA, "tls-ca", "", "use TLS with the CA in this PEM `file` (env KVTIER_CA)")
 	flags.StringVar(&t.tlsCert, "tls-cert", "", "PEM `file` with the client certificate")
 	flags.StringVar(&t.tlsKey, "tls-key", "", "PEM `file` with the client's private key")
-	flags.StringVar(
-		&t.tlsName,
-		"tls-name",
-		"",
-		"expected server `name` in the node's certificate (default: the --address host)",
-	)
+	flags.StringVar(&t.tlsName, "tls-name", "",
+		"expected server `name` in the node's certificate (default: the --address host)")
 }
 
 // config resolves the target. Its errors are usage errors.

@@ -38,19 +38,15 @@ func diagnoseConnection(ctx context.Context, cfg client.Config, err error) error
 
 	conn, dialErr := (&net.Dialer{}).DialContext(ctx, network, address)
 	if errors.Is(dialErr, fs.ErrPermission) {
-		return fmt.Errorf(
-			"permission denied on socket %s; run as root or as a member of the node's socket-group",
-			address,
-		)
+		return fmt.Errorf("permission denied on socket %s; run as root or as a member of the node's socket-group",
+			address)
 	} else if dialErr != nil {
 		if op, ok := errors.AsType[*net.OpError](dialErr); ok {
 			dialErr = op.Err
 		}
 		return fmt.Errorf(
 			"cannot connect to %s: %w\nis a node running there? Start one with kvtier serve, or set --socket or --address",
-			address,
-			dialErr,
-		)
+			address, dialErr)
 	}
 	defer conn.Close() //nolint:errcheck // probe only
 
@@ -100,11 +96,8 @@ func explainHandshake(err error, used bool) string {
 	case errors.As(err, &authority):
 		return "its certificate is signed by an untrusted CA; use --tls-ca with the cluster's ca.pem"
 	case errors.As(err, &host):
-		return fmt.Sprintf(
-			"its certificate is for %s, not for %s; set the expected name with --tls-name",
-			certificateHosts(host.Certificate),
-			host.Host,
-		)
+		return fmt.Sprintf("its certificate is for %s, not for %s; set the expected name with --tls-name",
+			certificateHosts(host.Certificate), host.Host)
 	case errors.As(err, &invalid):
 		return "its certificate is invalid: " + invalid.Error()
 	case errors.As(err, &remote) && remote.Op == "remote error":

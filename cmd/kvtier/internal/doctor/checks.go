@@ -99,20 +99,13 @@ func checkKernel(_ context.Context, h *Host, _ *config.Config) finding {
 		return warn("", "cannot read version %q", release)
 	}
 	if major < 5 || (major == 5 && minor < 1) {
-		return fail(
-			"boot Linux 5.1 or newer",
-			"Linux %s cannot seal memory against writes (F_SEAL_FUTURE_WRITE)",
-			release,
-		)
+		return fail("boot Linux 5.1 or newer", "Linux %s cannot seal memory against writes (F_SEAL_FUTURE_WRITE)",
+			release)
 	}
 
 	if err := h.seals(); err != nil {
-		return fail(
-			"allow memfd_create and fcntl(F_ADD_SEALS) in the seccomp profile",
-			"Linux %s, but memory cannot be sealed: %v",
-			release,
-			err,
-		)
+		return fail("allow memfd_create and fcntl(F_ADD_SEALS) in the seccomp profile",
+			"Linux %s, but memory cannot be sealed: %v", release, err)
 	}
 	return ok("Linux %s, with memory sealing", release)
 }
@@ -141,12 +134,8 @@ func checkMemory(_ context.Context, h *Host, c *config.Config) finding {
 		fits := max(room-overheadBytes-device, 0) >> 20 << 20
 		return fail(
 			fmt.Sprintf("lower ram to %s or raise the limit", strings.ReplaceAll(units.FormatBytes(fits), " ", "")),
-			"%s; ram %s plus %s of overhead need %s",
-			where,
-			units.FormatBytes(int64(c.RAMBytes)),
-			units.FormatBytes(overheadBytes+device),
-			units.FormatBytes(need),
-		)
+			"%s; ram %s plus %s of overhead need %s", where, units.FormatBytes(int64(c.RAMBytes)),
+			units.FormatBytes(overheadBytes+device), units.FormatBytes(need))
 	}
 	return ok("%s, the node needs %s", where, units.FormatBytes(need))
 }
@@ -165,12 +154,8 @@ func checkHugePages(_ context.Context, h *Host, c *config.Config) finding {
 
 	short := c.HugePages && freeHugePageBytes(h) < int64(c.RAMBytes)
 	if short && (shmemTHPEnabled(h) || h.canCollapse()) {
-		return ok(
-			"%d of %d huge pages of %s are free; the rest of the RAM tier gets transparent ones",
-			free,
-			total,
-			units.FormatBytes(pageBytes),
-		)
+		return ok("%d of %d huge pages of %s are free; the rest of the RAM tier gets transparent ones",
+			free, total, units.FormatBytes(pageBytes))
 	}
 
 	if short {
@@ -222,11 +207,8 @@ func checkTHP(_ context.Context, h *Host, c *config.Config) finding {
 		return ok("not needed: huge-pages is set")
 	}
 
-	return warn(
-		"echo within_size > /sys/kernel/mm/transparent_hugepage/shmem_enabled",
-		"disabled for shared memory (shmem_enabled: %s)",
-		setting,
-	)
+	return warn("echo within_size > /sys/kernel/mm/transparent_hugepage/shmem_enabled",
+		"disabled for shared memory (shmem_enabled: %s)", setting)
 }
 
 func checkLocked(_ context.Context, h *Host, c *config.Config) finding {
@@ -242,10 +224,7 @@ func checkLocked(_ context.Context, h *Host, c *config.Config) finding {
 	if limit < uint64(c.RAMBytes) && h.uid != 0 {
 		return warn(
 			"if an engine registers pages with a GPU or RDMA card, give it LimitMEMLOCK=infinity or ulimit -l unlimited",
-			"%s can be locked, less than ram %s",
-			text,
-			units.FormatBytes(int64(c.RAMBytes)),
-		)
+			"%s can be locked, less than ram %s", text, units.FormatBytes(int64(c.RAMBytes)))
 	}
 	return ok("%s", text)
 }
@@ -263,18 +242,11 @@ func checkFiles(_ context.Context, h *Host, c *config.Config) finding {
 	need := uint64(256) + uint64(c.NVMeBytes>>28) + uint64(c.RAMBytes>>30)
 	switch {
 	case limit < need:
-		return fail(
-			fmt.Sprintf("LimitNOFILE=%d, or ulimit -n %[1]d", max(65536, 1<<bits.Len64(need))),
-			"the limit is %d files, but a node of this size needs %d",
-			limit,
-			need,
-		)
+		return fail(fmt.Sprintf("LimitNOFILE=%d, or ulimit -n %[1]d", max(65536, 1<<bits.Len64(need))),
+			"the limit is %d files, but a node of this size needs %d", limit, need)
 	case limit < minFiles:
-		return warn(
-			"LimitNOFILE=65536, or ulimit -n 65536",
-			"the limit is %d files, enough for only a few clients",
-			limit,
-		)
+		return warn("LimitNOFILE=65536, or ulimit -n 65536", "the limit is %d files, enough for only a few clients",
+			limit)
 	}
 	return ok("%d", limit)
 }
@@ -340,21 +312,12 @@ func checkDiskSpace(_ context.Context, h *Host, c *config.Config) finding {
 
 		return verdict(
 			fmt.Sprintf("lower nvme to %s or free space", strings.ReplaceAll(units.FormatBytes(have>>20<<20), " ", "")),
-			"%s has %s for the tier (%s already in use), nvme is %s",
-			info.path,
-			units.FormatBytes(have),
-			units.FormatBytes(used),
-			units.FormatBytes(int64(c.NVMeBytes)),
-		)
+			"%s has %s for the tier (%s already in use), nvme is %s", info.path, units.FormatBytes(have),
+			units.FormatBytes(used), units.FormatBytes(int64(c.NVMeBytes)))
 	}
 
-	return ok(
-		"%s free on %s (%s), nvme is %s",
-		units.FormatBytes(info.free),
-		info.path,
-		info.fsType,
-		units.FormatBytes(int64(c.NVMeBytes)),
-	)
+	return ok("%s free on %s (%s), nvme is %s",
+		units.FormatBytes(info.free), info.path, info.fsType, units.FormatBytes(int64(c.NVMeBytes)))
 }
 
 func checkDirect(_ context.Context, h *Host, c *config.Config) finding {
@@ -367,13 +330,8 @@ func checkDirect(_ context.Context, h *Host, c *config.Config) finding {
 		return fail("set dir to a directory on the NVMe disk", "%v", err)
 	}
 	if err := h.direct(info.path); err != nil {
-		return warn(
-			"put dir on ext4 or xfs on a local disk",
-			"%s (%s) does not support O_DIRECT (%v); I/O goes through the page cache",
-			info.path,
-			info.fsType,
-			err,
-		)
+		return warn("put dir on ext4 or xfs on a local disk",
+			"%s (%s) does not support O_DIRECT (%v); I/O goes through the page cache", info.path, info.fsType, err)
 	}
 	return ok("%s (%s) supports O_DIRECT", info.path, info.fsType)
 }
@@ -402,13 +360,8 @@ func checkDiskSpeed(ctx context.Context, h *Host, c *config.Config) finding {
 	case err != nil:
 		return warn("", "not measured: %v", err)
 	case read < slowDiskBytesPerSecond:
-		return warn(
-			"put dir on a local NVMe disk",
-			"%s writes %.2f and reads %.2f GB/s",
-			info.path,
-			write/1e9,
-			read/1e9,
-		)
+		return warn("put dir on a local NVMe disk", "%s writes %.2f and reads %.2f GB/s", info.path, write/1e9,
+			read/1e9)
 	}
 	return ok("%s writes %.2f and reads %.2f GB/s", info.path, write/1e9, read/1e9)
 }

@@ -29,8 +29,7 @@ func goodHost(t *testing.T) *Host {
 		files: fstest.MapFS{
 			"proc/meminfo": {
 				Data: []byte(
-					"MemTotal: 67108864 kB\nMemAvailable:   33554432 kB\nHugePages_Total:    1024\nHugePages_Free:    1024\nHugepagesize:       2048 kB\n",
-				),
+					"MemTotal: 67108864 kB\nMemAvailable:   33554432 kB\nHugePages_Total:    1024\nHugePages_Free:    1024\nHugepagesize:       2048 kB\n"),
 			},
 			"proc/self/cgroup":                 {Data: []byte("0::/app\n")},
 			"sys/fs/cgroup/app/memory.max":     {Data: []byte("17179869184\n")},
@@ -214,7 +213,7 @@ func TestChecksDetectProblems(t *testing.T) {
 		}, "socket directory", verdictFail, "user 1000 cannot write to /run", "install -d"},
 		{"disk too small", func(_ *Host, c *config.Config) { c.NVMeBytes = 1 << 40 },
 			"disk space", verdictFail, "nvme is 1 TiB", "lower nvme to 100GiB"},
-		{"disk too small for what is there already", func(h *Host, c *config.Config) {
+		{"disk too small for existing data", func(h *Host, c *config.Config) {
 			c.NVMeBytes = 1 << 40
 			files(h, strings.TrimPrefix(c.NVMeDir(), "/")+"/segments/1", "pages")
 		},
@@ -268,22 +267,15 @@ func TestCheckAdvertised(t *testing.T) {
 	c.PeerListen = "10.0.0.2:7441"
 	c.GossipListen = "10.0.0.2:7442"
 	c.Listen = "0.0.0.0:7440"
-	if f := checkAdvertised(
-		t.Context(),
-		nil,
-		c,
-	); f.Verdict != verdictOK ||
+	if f := checkAdvertised(t.Context(), nil, c); f.Verdict != verdictOK ||
 		!strings.Contains(f.Found, "peer 10.0.0.2:7441, gossip 10.0.0.2:7442, clients 10.0.0.2:7440") {
 		t.Errorf("%+v", f)
 	}
 
 	c.PeerListen = "0.0.0.0:7441"
 	c.PeerAdvertise = "gpu-7:0"
-	if f := checkAdvertised(
-		t.Context(),
-		nil,
-		c,
-	); f.Verdict != verdictOK || !strings.Contains(f.Found, "peer gpu-7:7441,") ||
+	if f := checkAdvertised(t.Context(), nil,
+		c); f.Verdict != verdictOK || !strings.Contains(f.Found, "peer gpu-7:7441,") ||
 		!strings.Contains(f.Found, "clients gpu-7:7440") {
 		t.Errorf("%+v", f)
 	}

@@ -31,26 +31,18 @@ func OpenDevice(h *Host, c config.Config, log *slog.Logger) (gpu.Device, error) 
 			log.Info("device opened", "driver", "cuda", "name", device.Info().Name, "arch", device.Info().Arch)
 			return device, nil
 		case kind == config.DeviceCUDA:
-			return nil, fmt.Errorf(
-				"device %s: %w (run kvtier doctor for details): %w",
-				c.Device,
-				err,
-				paging.ErrUnavailable,
-			)
+			return nil, fmt.Errorf("device %s: %w (run kvtier doctor for details): %w",
+				c.Device, err, paging.ErrUnavailable)
 		case errors.Is(err, gpu.ErrNoDevice) && !h.hasNVIDIADriver():
 			log.Info("no CUDA device; emulating one in host memory", "reason", err)
 		default: // the GPU is unsupported, faulty or not ready; a degraded node is better than none
-			log.Warn(
-				"CUDA device is unusable; emulating one in host memory until restart (see kvtier doctor)",
-				"err",
-				err,
-			)
+			log.Warn("CUDA device is unusable; emulating one in host memory until restart (see kvtier doctor)",
+				"err", err)
 		}
 	}
 
 	return hostdevice.Open(
-		hostdevice.Config{MemoryBytes: int64(c.HBMBytes) + deviceOverheadBytes, PageSum: paging.Checksum},
-	)
+		hostdevice.Config{MemoryBytes: int64(c.HBMBytes) + deviceOverheadBytes, PageSum: paging.Checksum})
 }
 
 // hasNVIDIADriver reports whether the NVIDIA kernel module is loaded.

@@ -41,20 +41,12 @@ func checkCUDADriver(_ context.Context, h *Host, c *config.Config) finding {
 	version := fmt.Sprintf("driver with CUDA %d.%d", r.DriverVersion/1000, r.DriverVersion%1000/10)
 	switch {
 	case errors.Is(err, gpu.ErrNoDevice) && r.DriverVersion == 0:
-		return cudaUnavailable(
-			c,
+		return cudaUnavailable(c,
 			"install the NVIDIA driver (in a container, the NVIDIA Container Toolkit), or set "+config.CUDALibraryEnv,
-			"no CUDA driver (%v)",
-			err,
-		)
+			"no CUDA driver (%v)", err)
 	case len(r.Missing) > 0:
-		return cudaUnavailable(
-			c,
-			"update the driver to 525 or newer (CUDA 12)",
-			"%s, which lacks %s",
-			version,
-			strings.Join(r.Missing, ", "),
-		)
+		return cudaUnavailable(c, "update the driver to 525 or newer (CUDA 12)", "%s, which lacks %s", version,
+			strings.Join(r.Missing, ", "))
 	case err != nil:
 		return cudaUnavailable(c, "check dmesg and nvidia-smi", "%s, but: %v", version, err)
 	}
@@ -75,48 +67,31 @@ func checkCUDADevices(_ context.Context, h *Host, c *config.Config) finding {
 	kind, ordinal, err := config.ParseDevice(c.Device)
 	var names []string
 	for _, d := range r.Devices {
-		names = append(
-			names,
-			fmt.Sprintf("cuda:%d %s, %s, compute %s", d.Ordinal, d.Name, units.FormatBytes(d.TotalBytes), d.Compute),
-		)
+		names = append(names,
+			fmt.Sprintf("cuda:%d %s, %s, compute %s", d.Ordinal, d.Name, units.FormatBytes(d.TotalBytes), d.Compute))
 		if major, _, _ := strings.Cut(d.Compute, "."); d.Ordinal == ordinal && len(major) == 1 && major < minCompute {
-			return cudaUnavailable(
-				c,
+			return cudaUnavailable(c,
 				"use a device of compute "+minCompute+".0 or later (A100, A10, L4, H100 and newer)",
-				"cuda:%d %s has compute %s, too old for the kernels",
-				d.Ordinal,
-				d.Name,
-				d.Compute,
-			)
+				"cuda:%d %s has compute %s, too old for the kernels", d.Ordinal, d.Name, d.Compute)
 		}
 
 		if !d.VMM || !d.PosixFD {
 			return warn(
 				"use a device and driver with virtual memory management and POSIX handles (some vGPU profiles have none)",
 				"cuda:%d %s cannot export memory as a descriptor; legacy IPC handles are used, which die with the node",
-				d.Ordinal,
-				d.Name,
-			)
+				d.Ordinal, d.Name)
 		}
 	}
 
 	if err == nil && kind == config.DeviceCUDA && ordinal >= len(r.Devices) {
-		return fail(
-			fmt.Sprintf("set device to cuda:0 to cuda:%d", len(r.Devices)-1),
-			"device is %s: %s",
-			c.Device,
-			strings.Join(names, "; "),
-		)
+		return fail(fmt.Sprintf("set device to cuda:0 to cuda:%d", len(r.Devices)-1), "device is %s: %s", c.Device,
+			strings.Join(names, "; "))
 	}
 
 	if err == nil && kind != config.DeviceHost && c.HBMBytes > 0 && ordinal < len(r.Devices) &&
 		int64(c.HBMBytes) > r.Devices[ordinal].TotalBytes {
-		return fail(
-			"lower hbm: leave room for the model and its activations",
-			"hbm is %s: %s",
-			units.FormatBytes(int64(c.HBMBytes)),
-			names[ordinal],
-		)
+		return fail("lower hbm: leave room for the model and its activations", "hbm is %s: %s",
+			units.FormatBytes(int64(c.HBMBytes)), names[ordinal])
 	}
 	return ok("%s", strings.Join(names, "; "))
 }
@@ -154,11 +129,8 @@ func checkPeers(_ context.Context, h *Host, _ *config.Config) finding {
 	}
 
 	if len(isolated) > 0 {
-		return warn(
-			"run one node per isolated device; see nvidia-smi topo -m, and check ACS and IOMMU settings",
-			"no peer access: %s",
-			strings.Join(isolated, ", "),
-		)
+		return warn("run one node per isolated device; see nvidia-smi topo -m, and check ACS and IOMMU settings",
+			"no peer access: %s", strings.Join(isolated, ", "))
 	}
 	return ok("enabled between all devices")
 }

@@ -254,15 +254,8 @@ func (h *Host) cgroupHeadroom() (room int64, where string, ok bool) {
 		case parts[0] == "0":
 			room, where, ok = h.minHeadroom("sys/fs/cgroup", parts[2], "memory.max", "memory.current", room, where, ok)
 		case strings.Contains(","+parts[1]+",", ",memory,"):
-			room, where, ok = h.minHeadroom(
-				"sys/fs/cgroup/memory",
-				parts[2],
-				"memory.limit_in_bytes",
-				"memory.usage_in_bytes",
-				room,
-				where,
-				ok,
-			)
+			room, where, ok = h.minHeadroom("sys/fs/cgroup/memory", parts[2], "memory.limit_in_bytes",
+				"memory.usage_in_bytes", room, where, ok)
 		}
 	}
 	return room, where, ok
