@@ -101,9 +101,9 @@ func TestSessionLifecycle(t *testing.T) {
 	}
 
 	testutil.Eventually(t, "the source counts the migration",
-		func() bool { return first.Metrics().Cluster.Sessions.MovesDone == 1 })
+		func() bool { return first.Metrics().Cluster.Sessions.MigrationsDone == 1 })
 	if m := first.Metrics().Cluster.Sessions; m.Known != 1 || m.Appends == 0 || m.AppendedBlocks != 200 ||
-		m.MovesAborted != 0 ||
+		m.MigrationsAborted != 0 ||
 		m.Paused <= 0 {
 		t.Errorf("%+v", m)
 	}

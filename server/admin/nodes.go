@@ -55,7 +55,7 @@ func (s *Service) clusterStatus() *kvtierv1.ClusterStatus {
 	}
 
 	for _, p := range s.Cluster.Pages().Peers() {
-		if p.Out {
+		if p.Unhealthy {
 			out.PeersOut++
 		}
 	}
@@ -138,7 +138,7 @@ func (s *Service) knownNodes() map[placement.NodeID]*kvtierv1.NodeStatus {
 		x.Leader = hasLeader && id == leader
 		x.Reachable = x.Self || s.Cluster.Reachable(id)
 		if p, ok := peers[id]; ok {
-			x.Distance = durationpb.New(p.Distance)
+			x.Distance = durationpb.New(p.RTT)
 		}
 	}
 	return out

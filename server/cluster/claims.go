@@ -107,13 +107,8 @@ func (n *Node) applyClaimBudget() {
 	slices.Sort(ranks)
 	excess := int64(len(ranks)) - share
 	if n.unclaimed.Swap(excess) == 0 {
-		n.log.Warn(
-			"claim budget exceeded; the coldest blocks are not visible to peers",
-			"blocks",
-			len(ranks),
-			"share",
-			share,
-		)
+		n.log.Warn("claim budget exceeded; the coldest blocks are not visible to peers",
+			"blocks", len(ranks), "share", share)
 	}
 	n.minClaimRank.Store(ranks[excess])
 }

@@ -72,8 +72,8 @@ type Config struct {
 	// they fail with paging.ErrIncompatible.
 	PeerService kvtierv1.PeerServiceServer
 
-	// MoveBandwidth limits migration and drain traffic, in bytes per second. 0 means unlimited.
-	MoveBandwidth int64
+	// MigrationBandwidth limits migration and drain traffic, in bytes per second. 0 means unlimited.
+	MigrationBandwidth int64
 
 	MaxClaims int64 // the directory's claim budget
 	// DownAfter is how long a node must be unreachable before the leader marks it down. The default

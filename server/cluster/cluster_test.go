@@ -135,13 +135,8 @@ func TestBrokenDataPort(t *testing.T) {
 					time.Second,
 				); got.usable != len(both) ||
 					got.took > 50*time.Millisecond {
-					t.Errorf(
-						"%d of %d blocks that another node has, in %v: %v",
-						got.usable,
-						len(both),
-						got.took,
-						got.misses,
-					)
+					t.Errorf("%d of %d blocks that another node has, in %v: %v",
+						got.usable, len(both), got.took, got.misses)
 				}
 
 				tc.Net.Heal()

@@ -87,26 +87,14 @@ func (m *testNode) claimDiff(owner *testNode) (difference string) {
 		if rec.Claims != int64(len(held)) || rec.Incarnation != owner.Incarnation {
 			difference = fmt.Sprintf(
 				"node %d has %d claims of node %d in incarnation %d, which holds %d in incarnation %d",
-				m.Index,
-				rec.Claims,
-				owner.Index,
-				rec.Incarnation,
-				len(held),
-				owner.Incarnation,
-			)
+				m.Index, rec.Claims, owner.Index, rec.Incarnation, len(held), owner.Incarnation)
 			return
 		}
 
 		for _, b := range held {
 			if claimed := claimOf(s, cluster.ClaimKey(b.ID.Namespace, b.ID.Hash), owner.ID); claimed != b.Parts {
-				difference = fmt.Sprintf(
-					"node %d has parts %b of block %s claimed by node %d, which holds %b",
-					m.Index,
-					claimed,
-					b.ID.Hash.Short(),
-					owner.Index,
-					b.Parts,
-				)
+				difference = fmt.Sprintf("node %d has parts %b of block %s claimed by node %d, which holds %b",
+					m.Index, claimed, b.ID.Hash.Short(), owner.Index, b.Parts)
 				return
 			}
 		}

@@ -83,12 +83,8 @@ func (s peerService) GetMissingParts(
 		return nil, err
 	}
 	if len(req.GetParts()) != len(hashes) {
-		return nil, fmt.Errorf(
-			"got %d part sets for %d blocks: %w",
-			len(req.GetParts()),
-			len(hashes),
-			paging.ErrInvalid,
-		)
+		return nil, fmt.Errorf("got %d part sets for %d blocks: %w",
+			len(req.GetParts()), len(hashes), paging.ErrInvalid)
 	}
 
 	h, ns, err := s.registerNamespace(req.GetNamespace())
@@ -122,12 +118,8 @@ func (s peerService) PullBlocks(
 		return nil, err
 	}
 	if len(hashes) == 0 || len(req.GetPositions()) != len(hashes) {
-		return nil, fmt.Errorf(
-			"got %d positions for %d blocks: %w",
-			len(req.GetPositions()),
-			len(hashes),
-			paging.ErrInvalid,
-		)
+		return nil, fmt.Errorf("got %d positions for %d blocks: %w",
+			len(req.GetPositions()), len(hashes), paging.ErrInvalid)
 	}
 
 	h, ns, err := s.registerNamespace(req.GetNamespace())

@@ -249,14 +249,8 @@ func (tc *testCluster) checkUnion(r *rand.Rand) {
 			// Fetching may have evicted other local blocks.
 			after := tc.union(x.ns, hashes, x.all)
 			if !ok || got.usable < min(want, after) || got.usable > max(want, after) {
-				tc.T.Errorf(
-					"node %d got %d blocks of chain %d, all hold %d: %v",
-					m.Index,
-					got.usable,
-					c,
-					want,
-					got.misses,
-				)
+				tc.T.Errorf("node %d got %d blocks of chain %d, all hold %d: %v",
+					m.Index, got.usable, c, want, got.misses)
 			}
 		}
 	}

@@ -122,12 +122,12 @@ func (l *RateLimiter) adjust(delta int64) time.Duration {
 }
 
 // RateLimiter returns the limiter shared by all migrations and drains leaving this node. Its rate
-// is the lower of Config.MoveBandwidth and the node's share of the running plans' limits. Each node
+// is the lower of Config.MigrationBandwidth and the node's share of the running plans' limits. Each node
 // computes that from its own replica, so the limit survives a leader change.
 func (n *Node) RateLimiter() *RateLimiter { return n.limiter }
 
 func (n *Node) migrationRate() int64 {
-	rate := n.cfg.MoveBandwidth
+	rate := n.cfg.MigrationBandwidth
 	if d := n.Directory(); d != nil {
 		var share int64
 		d.Read(func(s *dirstate.State) { share = s.MigrationRate(n.cfg.ID) })

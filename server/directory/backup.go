@@ -112,11 +112,8 @@ func (d *Directory) spool(ctx context.Context, r io.Reader) (_ *os.File, size in
 		return nil, 0, fmt.Errorf("restore directory: %w", err)
 	}
 	if size > maxBackupBytes {
-		return nil, 0, fmt.Errorf(
-			"directory snapshot of more than %d bytes: %w",
-			int64(maxBackupBytes),
-			paging.ErrInvalid,
-		)
+		return nil, 0, fmt.Errorf("directory snapshot of more than %d bytes: %w",
+			int64(maxBackupBytes), paging.ErrInvalid)
 	}
 
 	if _, err := f.Seek(0, io.SeekStart); err != nil {
@@ -130,12 +127,8 @@ func (d *Directory) spool(ctx context.Context, r io.Reader) (_ *os.File, size in
 		return nil, 0, err
 	}
 	if s.Claims() > d.cfg.MaxClaims {
-		return nil, 0, fmt.Errorf(
-			"directory snapshot with %d claims, the budget is %d: %w",
-			s.Claims(),
-			d.cfg.MaxClaims,
-			paging.ErrNoSpace,
-		)
+		return nil, 0, fmt.Errorf("directory snapshot with %d claims, the budget is %d: %w",
+			s.Claims(), d.cfg.MaxClaims, paging.ErrNoSpace)
 	}
 
 	if _, err := in.ReadByte(); !errors.Is(err, io.EOF) {

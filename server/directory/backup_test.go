@@ -125,14 +125,14 @@ func TestRestoreRefused(t *testing.T) {
 			from []byte
 			want error
 		}{
-			"a follower":   {t.Context(), w.upOther(leader), whole, paging.ErrUnavailable},
-			"a bit":        {t.Context(), d, flipped, paging.ErrCorrupt},
-			"cut":          {t.Context(), d, whole[:len(whole)-1], paging.ErrCorrupt},
-			"goes on":      {t.Context(), d, append(slices.Clone(whole), 0), paging.ErrCorrupt},
-			"nothing":      {t.Context(), d, nil, paging.ErrCorrupt},
-			"later":        {t.Context(), d, later.Bytes(), paging.ErrIncompatible},
-			"many claims":  {t.Context(), d, big.Bytes(), paging.ErrNoSpace},
-			"caller ended": {ended, d, whole, context.Canceled},
+			"a follower":    {t.Context(), w.upOther(leader), whole, paging.ErrUnavailable},
+			"a bit":         {t.Context(), d, flipped, paging.ErrCorrupt},
+			"cut":           {t.Context(), d, whole[:len(whole)-1], paging.ErrCorrupt},
+			"trailing data": {t.Context(), d, append(slices.Clone(whole), 0), paging.ErrCorrupt},
+			"nothing":       {t.Context(), d, nil, paging.ErrCorrupt},
+			"later":         {t.Context(), d, later.Bytes(), paging.ErrIncompatible},
+			"many claims":   {t.Context(), d, big.Bytes(), paging.ErrNoSpace},
+			"caller ended":  {ended, d, whole, context.Canceled},
 		} {
 			if err := c.at.RestoreSnapshot(c.ctx, bytes.NewReader(c.from)); !errors.Is(err, c.want) {
 				t.Errorf("%s: %v, want %v", what, err, c.want)

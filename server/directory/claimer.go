@@ -99,10 +99,8 @@ type ClaimerMetrics struct {
 func NewClaimer(cfg ClaimerConfig) (*Claimer, error) {
 	self, ok := dirstate.DecodeNodeID(cfg.Self.GetNode())
 	if !ok || cfg.Self.GetIncarnation() == 0 || cfg.Directory == nil || cfg.Inventory == nil {
-		return nil, fmt.Errorf(
-			"claimer: a node id, an incarnation, a directory and an inventory are needed: %w",
-			paging.ErrInvalid,
-		)
+		return nil, fmt.Errorf("claimer: a node id, an incarnation, a directory and an inventory are needed: %w",
+			paging.ErrInvalid)
 	}
 
 	cfg.BatchInterval = cmp.Or(cfg.BatchInterval, 5*time.Millisecond)
@@ -276,11 +274,7 @@ func (c *Claimer) join() error {
 		c.updateMetrics(func(m *ClaimerMetrics) { m.Refused++ })
 		return fmt.Errorf(
 			"the directory rejected node %s, incarnation %d (%v): another process has its ID, or its data directory is outdated: %w",
-			c.self.Short(),
-			c.cfg.Self.GetIncarnation(),
-			r,
-			paging.ErrDenied,
-		)
+			c.self.Short(), c.cfg.Self.GetIncarnation(), r, paging.ErrDenied)
 	}
 
 	c.joined = true
@@ -435,8 +429,8 @@ func (c *Claimer) awaitDigests() (*[dirstate.BucketCount]uint64, error) {
 	tick := time.NewTicker(catchUpPollInterval)
 	defer tick.Stop()
 
-	begun := time.Now()
-	for time.Since(begun) < claimProposeTimeout {
+	start := time.Now()
+	for time.Since(start) < claimProposeTimeout {
 		var digests *[dirstate.BucketCount]uint64
 		gap, last := false, uint64(0)
 		c.cfg.Directory.Read(func(s *dirstate.State) {
@@ -454,7 +448,7 @@ func (c *Claimer) awaitDigests() (*[dirstate.BucketCount]uint64, error) {
 		if digests != nil {
 			return digests, nil
 		}
-		if ahead := last > c.sequence; time.Since(begun) >= sequenceWaitTimeout && (ahead || (c.gapped && gap)) {
+		if ahead := last > c.sequence; time.Since(start) >= sequenceWaitTimeout && (ahead || (c.gapped && gap)) {
 			// Continue from the directory's sequence, or new batches would be ignored as retries.
 			if ahead {
 				c.sequence = last

@@ -30,7 +30,7 @@ func (w *network) rejoins(t *testing.T, id placement.NodeID, mend func()) {
 		func() bool { return d.Stalled() != "" },
 	)
 	if !strings.Contains(d.Stalled(), "disk") {
-		t.Errorf("stalled says %q", d.Stalled())
+		t.Errorf("Stalled() = %q", d.Stalled())
 	}
 
 	if err := d.Err(); err != nil {
@@ -338,7 +338,7 @@ func TestLogIsOpenedUntilItWorks(t *testing.T) {
 		disk.setHang(false)
 		time.Sleep(3 * time.Second)
 		if why := w.node(leader).Stalled(); !strings.Contains(why, "open refused by the test") {
-			t.Errorf("stalled says %q", why)
+			t.Errorf("Stalled() = %q", why)
 		}
 		w.rejoins(t, leader, func() { time.Sleep(5 * time.Second) })
 	})

@@ -153,27 +153,13 @@ func (d *Directory) reconfigure(r *replica, l *leaderState) bool {
 		return false
 	}
 	if err := d.applyChange(r, change, f.Index()); err != nil {
-		d.log.Warn(
-			"failed to change the directory configuration",
-			"change",
-			change.Kind.String(),
-			"node",
-			change.Node.Short(),
-			"err",
-			err,
-		)
+		d.log.Warn("failed to change the directory configuration",
+			"change", change.Kind.String(), "node", change.Node.Short(), "err", err)
 		return false
 	}
 
-	d.log.Info(
-		"directory configuration changed",
-		"change",
-		change.Kind.String(),
-		"node",
-		change.Node.Short(),
-		"why",
-		change.Why,
-	)
+	d.log.Info("directory configuration changed",
+		"change", change.Kind.String(), "node", change.Node.Short(), "why", change.Why)
 	return change.Kind != placement.HandOver
 }
 

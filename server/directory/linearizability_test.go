@@ -321,13 +321,8 @@ func linearHistory(t *testing.T, operations int) (history []porcupine.Operation)
 		r.injectFaults(t)
 		clients.Wait()
 		history = r.ops
-		t.Logf(
-			"%d kills, %d nodes cut off, %d links cut, %d disks hung",
-			r.faults[0],
-			r.faults[1],
-			r.faults[2],
-			r.faults[3],
-		)
+		t.Logf("%d kills, %d nodes cut off, %d links cut, %d disks hung",
+			r.faults[0], r.faults[1], r.faults[2], r.faults[3])
 	})
 	return history
 }

@@ -106,12 +106,8 @@ func (d *Directory) propose(ctx context.Context, command []byte) (dirstate.Resul
 	if leader != d.cfg.ID {
 		r, err := d.cfg.Peers.Forward(ctx, leader, command)
 		if err != nil {
-			return dirstate.Invalid, fmt.Errorf(
-				"forward to leader %s: %w: %w",
-				leader.Short(),
-				err,
-				paging.ErrUnavailable,
-			)
+			return dirstate.Invalid, fmt.Errorf("forward to leader %s: %w: %w",
+				leader.Short(), err, paging.ErrUnavailable)
 		}
 		return r, nil
 	}
@@ -122,12 +118,8 @@ func (d *Directory) propose(ctx context.Context, command []byte) (dirstate.Resul
 // this node is the leader.
 func (d *Directory) ProposeHere(ctx context.Context, command []byte) (dirstate.Result, error) {
 	if len(command) > maxCommandBytes {
-		return dirstate.Invalid, fmt.Errorf(
-			"directory command of %d bytes, more than %d: %w",
-			len(command),
-			maxCommandBytes,
-			paging.ErrInvalid,
-		)
+		return dirstate.Invalid, fmt.Errorf("directory command of %d bytes, more than %d: %w",
+			len(command), maxCommandBytes, paging.ErrInvalid)
 	}
 
 	if why := d.Stalled(); why != "" {

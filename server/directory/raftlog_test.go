@@ -21,15 +21,8 @@ func TestRaftLinesAreLimited(t *testing.T) {
 		log := hclog.New(&hclog.LoggerOptions{Name: "raft", Level: hclog.Error, Output: w, DisableTime: true})
 		for i := range 61 { // a minute
 			for _, peer := range []string{"aa", "bb"} {
-				log.Error(
-					"failed to heartbeat to",
-					"peer",
-					peer,
-					"backoff time",
-					time.Duration(i),
-					"error",
-					fmt.Sprint(i),
-				)
+				log.Error("failed to heartbeat to",
+					"peer", peer, "backoff time", time.Duration(i), "error", fmt.Sprint(i))
 			}
 
 			if i == 10 {

@@ -103,13 +103,8 @@ func (d *Directory) openWithTimeout(bootstrap bool) (*replica, error) {
 		return o.r, o.err
 	case <-timer.C:
 		close(abandoned)
-		return nil, fmt.Errorf(
-			"directory: opening %s timed out after %v because the disk is not responding; %s: %w",
-			d.cfg.Dir,
-			d.cfg.OpenTimeout,
-			diskAdvice,
-			paging.ErrIO,
-		)
+		return nil, fmt.Errorf("directory: opening %s timed out after %v because the disk is not responding; %s: %w",
+			d.cfg.Dir, d.cfg.OpenTimeout, diskAdvice, paging.ErrIO)
 	}
 }
 
@@ -259,11 +254,8 @@ func (d *Directory) watchdogLoop() {
 		case d.Err() != nil:
 		case took > d.cfg.StallTimeout:
 			d.isolate(
-				fmt.Sprintf(
-					"stalled disk: a write to the directory log in %s has been blocked for over %v",
-					d.cfg.Dir,
-					d.cfg.StallTimeout,
-				),
+				fmt.Sprintf("stalled disk: a write to the directory log in %s has been blocked for over %v",
+					d.cfg.Dir, d.cfg.StallTimeout),
 			)
 		case failure != nil && d.stalled.Load() == nil:
 			d.isolate(fmt.Sprintf("failing disk: in %s %v", d.cfg.Dir, failure))

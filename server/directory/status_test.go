@@ -35,12 +35,8 @@ func TestAppliedCanBeRead(t *testing.T) {
 			}
 
 			if st := d.Status(); st.Applied != shown || st.Behind == 0 {
-				t.Errorf(
-					"entry %d is said to be applied, %d are behind, and Read shows %d",
-					st.Applied,
-					st.Behind,
-					shown,
-				)
+				t.Errorf("entry %d is said to be applied, %d are behind, and Read shows %d",
+					st.Applied, st.Behind, shown)
 			}
 		})
 

@@ -54,7 +54,7 @@ func TestUnreachableReplicasGetNoVote(t *testing.T) {
 			}
 		}
 
-		commits("nobody is reached")
+		commits("no replica is reachable")
 		w.setMute(statetest.NodeID(2), false)
 		commits("one is reached")
 		w.kill(t, statetest.NodeID(2))

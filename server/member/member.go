@@ -214,13 +214,8 @@ func (w *logWriter) Write(line []byte) (int, error) {
 		w.mu.Unlock()
 
 		if allowed {
-			w.log.Warn(
-				"dropped gossip packet: wrong cluster, wrong key or malformed",
-				"suppressed",
-				suppressed,
-				"line",
-				text,
-			)
+			w.log.Warn("dropped gossip packet: wrong cluster, wrong key or malformed",
+				"suppressed", suppressed, "line", text)
 		}
 	}
 	return len(line), nil
@@ -444,11 +439,7 @@ func (m *Members) join(gossip []string) {
 			m.lastWarning = now
 			m.cfg.Logger.Warn(
 				"peers respond on their peer port but not to gossip; check the gossip key and that UDP and TCP are open",
-				"gossip",
-				gossip,
-				"err",
-				err,
-			)
+				"gossip", gossip, "err", err)
 		}
 	}
 }

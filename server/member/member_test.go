@@ -249,12 +249,8 @@ func TestLongSplitHeals(t *testing.T) {
 			testutil.EventuallyWithin(t, 10*time.Second, "split", sees([][]int{{1, 3, 3, 3}, {2, 2, 2, 2}}[side-1]...))
 			time.Sleep(5 * time.Minute)
 			f.split(nil)
-			t.Logf(
-				"%d | %d: together after %v",
-				side,
-				4-side,
-				testutil.EventuallyWithin(t, 15*time.Second, "one cluster", sees(4, 4, 4, 4)),
-			)
+			t.Logf("%d | %d: together after %v",
+				side, 4-side, testutil.EventuallyWithin(t, 15*time.Second, "one cluster", sees(4, 4, 4, 4)))
 		})
 	}
 }
@@ -309,18 +305,14 @@ func TestLargestCluster(t *testing.T) {
 
 		testutil.EventuallyWithin(t, 30*time.Second, "view of all nodes everywhere", everybody(size, size))
 		f.setCut(at[size-1], true)
-		t.Logf(
-			"one is dead: seen by all after %v",
-			testutil.EventuallyWithin(t, 15*time.Second, "death that all have seen", everybody(size-1, size-1)),
-		)
+		t.Logf("one is dead: seen by all after %v",
+			testutil.EventuallyWithin(t, 15*time.Second, "death that all have seen", everybody(size-1, size-1)))
 		for _, a := range at[size/2:] {
 			f.setCut(a, true)
 		}
 
-		t.Logf(
-			"half are: after %v",
-			testutil.EventuallyWithin(t, 30*time.Second, "view of the other half", everybody(size/2, size/2)),
-		)
+		t.Logf("half are: after %v",
+			testutil.EventuallyWithin(t, 30*time.Second, "view of the other half", everybody(size/2, size/2)))
 	})
 }
 
@@ -404,11 +396,8 @@ func TestDuplicateDoesNotDisplaceNode(t *testing.T) {
 			t.Errorf("%+v, was %+v", after, before)
 		}
 		if third.Conflicts() == 0 || len(first.Duplicates()) != 0 {
-			t.Errorf(
-				"%d conflicts on a peer, %d duplicates on the original",
-				third.Conflicts(),
-				len(first.Duplicates()),
-			)
+			t.Errorf("%d conflicts on a peer, %d duplicates on the original",
+				third.Conflicts(), len(first.Duplicates()))
 		}
 	})
 }

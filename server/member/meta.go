@@ -24,7 +24,7 @@ type meta struct {
 	leaving     bool // memberlist's callbacks do not distinguish leaving from failing
 }
 
-// flags of the second byte.
+// flagLeaving is a bit of the flags byte.
 const flagLeaving = 1
 
 // encode writes the version, flags, ID and incarnation, then three length-prefixed strings.
@@ -38,12 +38,8 @@ func (m *meta) encode() ([]byte, error) {
 	b = binary.LittleEndian.AppendUint64(b, uint64(m.incarnation))
 	for _, s := range []string{m.name, m.peer, m.rpc} {
 		if len(s) > 255 {
-			return nil, fmt.Errorf(
-				"node name or address %.40q... has %d bytes, more than 255: %w",
-				s,
-				len(s),
-				paging.ErrInvalid,
-			)
+			return nil, fmt.Errorf("node name or address %.40q... has %d bytes, more than 255: %w",
+				s, len(s), paging.ErrInvalid)
 		}
 		b = append(append(b, byte(len(s))), s...)
 	}
@@ -51,10 +47,7 @@ func (m *meta) encode() ([]byte, error) {
 	if len(b) > maxMetaBytes {
 		return nil, fmt.Errorf(
 			"node name and addresses need %d bytes of gossip metadata, more than %d: use shorter ones: %w",
-			len(b),
-			maxMetaBytes,
-			paging.ErrInvalid,
-		)
+			len(b), maxMetaBytes, paging.ErrInvalid)
 	}
 	return b, nil
 }

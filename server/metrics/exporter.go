@@ -216,7 +216,7 @@ var scalarSeries = []series{
 	{"cluster_nodes_seen", "Live nodes according to gossip, including this one; 0 if standalone.",
 		func(m *Snapshot) float64 { return float64(m.Cluster.NodesSeen) }},
 	{"cluster_unhealthy_peers", "Peers excluded from reads after recent failures.",
-		func(m *Snapshot) float64 { return float64(m.Cluster.Pages.PeersOut) }},
+		func(m *Snapshot) float64 { return float64(m.Cluster.Pages.UnhealthyPeers) }},
 	{"directory_leader", "1 if this node is the Raft leader.",
 		func(m *Snapshot) float64 { return boolValue(m.Cluster.Leads) }},
 	{"directory_leader_known", "1 if a leader is known.",
@@ -258,9 +258,9 @@ var scalarSeries = []series{
 	{"sessions_lost_blocks_total", "Block hashes lost in session takeovers.",
 		func(m *Snapshot) float64 { return float64(m.Cluster.Sessions.LostBlocks) }},
 	{"sessions_migrating", "Running or queued outgoing migrations.",
-		func(m *Snapshot) float64 { return float64(m.Cluster.Sessions.Moving) }},
+		func(m *Snapshot) float64 { return float64(m.Cluster.Sessions.Migrating) }},
 	{"sessions_migration_bytes_total", "Page bytes sent by session migrations.",
-		func(m *Snapshot) float64 { return float64(m.Cluster.Sessions.MovedBytes) }},
+		func(m *Snapshot) float64 { return float64(m.Cluster.Sessions.MigratedBytes) }},
 	{"sessions_migration_pause_seconds_total", "Time appends were paused by completed migrations.",
 		func(m *Snapshot) float64 { return m.Cluster.Sessions.Paused.Seconds() }},
 	{"transport_received_pages_total", "Pages received and verified.",
@@ -270,7 +270,7 @@ var scalarSeries = []series{
 	{"transport_corrupt_pages_total", "Received pages discarded for a checksum mismatch.",
 		func(m *Snapshot) float64 { return float64(m.Cluster.Pages.PagesCorrupt) }},
 	{"transport_source_failovers_total", "Page reads retried on another peer.",
-		func(m *Snapshot) float64 { return float64(m.Cluster.Pages.FellThrough) }},
+		func(m *Snapshot) float64 { return float64(m.Cluster.Pages.SourceFailovers) }},
 	{"transport_in_flight_bytes", "Bytes requested from peers and not yet received.",
 		func(m *Snapshot) float64 { return float64(m.Cluster.Pages.InFlightBytes) }},
 	{"transport_peer_failures_total", "Times a peer was marked unhealthy.",
@@ -282,13 +282,13 @@ var scalarSeries = []series{
 	{"transport_loaded_bytes_total", "Bytes read from disk for other nodes.",
 		func(m *Snapshot) float64 { return float64(m.Cluster.Pages.BytesLoaded) }},
 	{"transport_corruption_reports_total", "Sent pages that the receiver reported as corrupt.",
-		func(m *Snapshot) float64 { return float64(m.Cluster.Pages.Doubts) }},
+		func(m *Snapshot) float64 { return float64(m.Cluster.Pages.CorruptionReports) }},
 	{"transport_violations_total", "Connections closed for a protocol violation.",
 		func(m *Snapshot) float64 { return float64(m.Cluster.Pages.Violations) }},
 	{"transport_timeouts_total", "Connections closed because the peer timed out.",
 		func(m *Snapshot) float64 { return float64(m.Cluster.Pages.Timeouts) }},
 	{"transport_truncated_frames_total", "Connections that ended in the middle of a frame.",
-		func(m *Snapshot) float64 { return float64(m.Cluster.Pages.Cuts) }},
+		func(m *Snapshot) float64 { return float64(m.Cluster.Pages.TruncatedFrames) }},
 	{"gossip_refused_total", "Gossip packets dropped: wrong cluster, wrong key or malformed.",
 		func(m *Snapshot) float64 { return float64(m.Cluster.GossipRefused) }},
 	{"gossip_conflicts_total", "Gossip address conflicts: a node moved, or two nodes share an ID.",
@@ -441,9 +441,9 @@ func (e *exporter) Collect(ch chan<- prometheus.Metric) {
 		counter(hitBlocksDesc, h.RemoteHitBlocks, "remote")
 		counter(hitTokensDesc, h.RemoteHitTokens, "remote")
 		x := &m.Cluster.Sessions
-		counter(migrationsDesc, x.MovesDone, "done")
-		counter(migrationsDesc, x.MovesAborted, "aborted")
-		counter(migrationsDesc, x.MovesSuperseded, "superseded")
+		counter(migrationsDesc, x.MigrationsDone, "done")
+		counter(migrationsDesc, x.MigrationsAborted, "aborted")
+		counter(migrationsDesc, x.MigrationsSuperseded, "superseded")
 		for reason, n := range m.Cluster.Port.Refused {
 			counter(portRefusedDesc, n, reason)
 		}

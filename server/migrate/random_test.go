@@ -26,7 +26,7 @@ type cluster struct {
 	chain  int // blocks of the session
 	has    map[int]bool
 	asked  *Action
-	copies []int // blocks of the copy under way
+	copies []int // blocks of the running copy
 	copy   Action
 
 	m       Machine
@@ -161,7 +161,7 @@ func (c *cluster) turn(faults bool) {
 		if (c.running && c.record.Phase >= Moving && c.record.Move != c.m.id) ||
 			(c.sourceUp && !c.running && c.record.Phase >= Moving && c.record.Owner == nodeA) {
 			c.restart()
-			c.step(Event{Kind: Cancel, Text: "nobody moves it"})
+			c.step(Event{Kind: Cancel, Text: "orphaned"})
 		}
 		if c.running && c.m.state.Ended() {
 			c.running = false

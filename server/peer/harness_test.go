@@ -19,8 +19,8 @@ func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 // cluster is a set of in-process nodes.
 type cluster struct {
 	t   *testing.T
-	net Network             // nil: TCP
-	ca  *peertest.Authority // nil: no TLS
+	net Network             // nil means TCP
+	ca  *peertest.Authority // nil means no TLS
 
 	mu    sync.Mutex
 	addrs map[placement.NodeID]string

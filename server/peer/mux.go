@@ -75,8 +75,7 @@ func (c MuxConfig) withDefaults() (MuxConfig, error) {
 			problems,
 			fmt.Errorf(
 				"peer port %s can be reached from other machines without TLS: configure TLS, listen on 127.0.0.1, or allow it as insecure",
-				c.Listen,
-			),
+				c.Listen),
 		)
 	}
 
@@ -274,14 +273,8 @@ func (m *Mux) DialKind(ctx context.Context, node placement.NodeID, kind Kind) (*
 		return nil, fmt.Errorf("%s connection to %s: %w", kind, address, err)
 	}
 
-	return nil, fmt.Errorf(
-		"%s connection to node %s at %s: %w: %w",
-		kind,
-		node.Short(),
-		address,
-		paging.ErrUnavailable,
-		err,
-	)
+	return nil, fmt.Errorf("%s connection to node %s at %s: %w: %w",
+		kind, node.Short(), address, paging.ErrUnavailable, err)
 }
 
 func (m *Mux) connect(ctx context.Context, address string, node placement.NodeID, kind Kind) (*Conn, error) {

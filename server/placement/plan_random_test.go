@@ -134,13 +134,8 @@ func TestRandomRebalance(t *testing.T) {
 			t.Errorf("seed %d: the most loaded node was %.2f above its share and is %.2f", seed, before, now)
 		}
 		if p2, _ := PlanRebalance(after, o); !p2.Empty() {
-			t.Fatalf(
-				"seed %d: after a plan of %d moves another one of %d: %s",
-				seed,
-				len(p.Moves),
-				len(p2.Moves),
-				planText(p2),
-			)
+			t.Fatalf("seed %d: after a plan of %d moves another one of %d: %s",
+				seed, len(p.Moves), len(p2.Moves), planText(p2))
 		}
 
 		if !p.Empty() {
@@ -256,12 +251,8 @@ func checkDrained(t *testing.T, before, after *Usage, drained map[NodeID]bool, p
 
 	for i := range after.Nodes {
 		if n := &after.Nodes[i]; drained[n.ID] && n.SoleHotBytes+n.SoleColdBytes != sole[n.ID] {
-			t.Errorf(
-				"node %d has %d unreplicated bytes; the plan reports %d",
-				n.ID[0],
-				n.SoleHotBytes+n.SoleColdBytes,
-				sole[n.ID],
-			)
+			t.Errorf("node %d has %d unreplicated bytes; the plan reports %d",
+				n.ID[0], n.SoleHotBytes+n.SoleColdBytes, sole[n.ID])
 		}
 	}
 }

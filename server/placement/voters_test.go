@@ -161,13 +161,8 @@ func TestVotersKeepTheQuorum(t *testing.T) {
 
 		if good <= voters/2 ||
 			slices.ContainsFunc(replicas, func(x Replica) bool { return x.ID == self && x.Drained }) {
-			t.Fatalf(
-				"%s, drained %v, becomes %s, led by %d: the drained nodes are still needed",
-				before,
-				replicas,
-				describe(replicas),
-				self[0],
-			)
+			t.Fatalf("%s, drained %v, becomes %s, led by %d: the drained nodes are still needed",
+				before, replicas, describe(replicas), self[0])
 		}
 	}
 

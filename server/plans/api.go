@@ -237,11 +237,8 @@ func (r *Runner) updateOptions(ctx context.Context, id []byte, opts *kvtierv1.Pl
 		return nil
 	}
 	if elapsed := now - p.GetStartedUnixMs(); opts.GetDeadlineMs() > 0 && elapsed >= int64(opts.GetDeadlineMs()) {
-		return fmt.Errorf(
-			"the deadline counts from the start of the drain, which was %v ago: %w",
-			time.Duration(elapsed)*time.Millisecond,
-			paging.ErrInvalid,
-		)
+		return fmt.Errorf("the deadline counts from the start of the drain, which was %v ago: %w",
+			time.Duration(elapsed)*time.Millisecond, paging.ErrInvalid)
 	}
 
 	// A rejection only means that the plan has just ended.
@@ -287,8 +284,7 @@ func (r *Runner) startPlan(ctx context.Context, p *kvtierv1.PlanRecord) ([]byte,
 	case dirstate.Full:
 		return nil, fmt.Errorf(
 			"a plan of this kind is already running; see \"kvtier rebalance status\" or \"kvtier nodes\": %w",
-			paging.ErrNoSpace,
-		)
+			paging.ErrNoSpace)
 	case dirstate.Stale:
 		return nil, fmt.Errorf("cannot drain a node that is down or has left: %w", paging.ErrUnavailable)
 	case dirstate.Unknown:
@@ -297,11 +293,7 @@ func (r *Runner) startPlan(ctx context.Context, p *kvtierv1.PlanRecord) ([]byte,
 
 	return nil, fmt.Errorf(
 		"the directory rejected the plan (%v); the limits are %d steps, %d KiB and one step per session: %w",
-		result,
-		dirstate.MaxPlanSteps,
-		dirstate.MaxPlanBytes>>10,
-		paging.ErrInvalid,
-	)
+		result, dirstate.MaxPlanSteps, dirstate.MaxPlanBytes>>10, paging.ErrInvalid)
 }
 
 // awaitPlan waits until the local replica shows a plan.
@@ -524,11 +516,8 @@ func (r *Runner) Cancel(ctx context.Context, id []byte, requester string) (*kvti
 				break
 			}
 			if !sleep(ctx, driveInterval/10) {
-				return nil, fmt.Errorf(
-					"the local directory replica is behind: %w: %w",
-					paging.ErrUnavailable,
-					ctx.Err(),
-				)
+				return nil, fmt.Errorf("the local directory replica is behind: %w: %w",
+					paging.ErrUnavailable, ctx.Err())
 			}
 		}
 	}

@@ -307,12 +307,8 @@ func (d *decision) finishRebalance(p *dirstate.Plan) {
 
 	d.newState = done
 	if failures > 0 {
-		d.newState, d.why = failed, fmt.Sprintf(
-			"%d of %d sessions were not migrated: %s",
-			failures,
-			len(p.GetSteps()),
-			why,
-		)
+		d.newState, d.why = failed, fmt.Sprintf("%d of %d sessions were not migrated: %s",
+			failures, len(p.GetSteps()), why)
 	}
 }
 
@@ -326,19 +322,15 @@ func (d *decision) finishDrain(p *dirstate.Plan, obs *observation) {
 				d.newState = failed
 				d.why = fmt.Sprintf(
 					"the node cannot take over %s from failed sources (see its log); start those nodes or open the sessions elsewhere",
-					units.Count(n, "session"),
-				)
+					units.Count(n, "session"))
 			}
 			return
 		}
 
 		if obs.stalls >= maxStalls {
 			d.newState = failed
-			d.why = fmt.Sprintf(
-				"%s could not be moved: %s",
-				units.Count(n, "session"),
-				lastReason(p, cmp.Or(obs.reason, "no live node has room")),
-			)
+			d.why = fmt.Sprintf("%s could not be moved: %s",
+				units.Count(n, "session"), lastReason(p, cmp.Or(obs.reason, "no live node has room")))
 			return
 		}
 		d.replan, d.status = true, fmt.Sprintf("replanning, %d sessions left", n)
@@ -378,12 +370,8 @@ func (d *decision) finishDrain(p *dirstate.Plan, obs *observation) {
 		d.recordCopyResults(p, e)
 	case obs.stalls >= maxStalls:
 		d.newState = failed
-		d.why = fmt.Sprintf(
-			"%s (%s) could not be copied: %s",
-			units.Count(int(e.GetLeftBlocks()), "block"),
-			units.FormatBytes(int64(e.GetLeftBytes())),
-			e.GetWhy(),
-		)
+		d.why = fmt.Sprintf("%s (%s) could not be copied: %s",
+			units.Count(int(e.GetLeftBlocks()), "block"), units.FormatBytes(int64(e.GetLeftBytes())), e.GetWhy())
 		d.recordCopyResults(p, e)
 	default:
 		d.replan, d.status = true, fmt.Sprintf("replanning, %d blocks left", e.GetLeftBlocks())
@@ -401,15 +389,12 @@ func (d *decision) awaitBackups(obs *observation) {
 	}
 
 	d.newState = failed
-	d.why = fmt.Sprintf(
-		"no other node accepts the backups of %s; see the owners' logs",
-		units.Count(n.backups, "session"),
-	)
+	d.why = fmt.Sprintf("no other node accepts the backups of %s; see the owners' logs",
+		units.Count(n.backups, "session"))
 	if n.orphans == n.backups {
 		d.why = fmt.Sprintf(
 			"the node has the only record of %s whose owners are down; start the owners, open the sessions elsewhere, or discard them with --drop-cold",
-			units.Count(n.backups, "session"),
-		)
+			units.Count(n.backups, "session"))
 	}
 }
 

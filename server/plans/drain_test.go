@@ -204,7 +204,7 @@ func TestUndrainDuringDrain(t *testing.T) {
 		rest := tc.Running(x)
 		populate(x, rest[0])
 		id := rest[0].drain(x, slow)
-		tc.Eventually(10*time.Second, "the drain is under way", func() bool {
+		tc.Eventually(10*time.Second, "the drain to start", func() bool {
 			s, err := rest[0].runner.Status(context.Background(), id)
 			return err == nil && s.GetLive().GetDoneBytes() > 0
 		})

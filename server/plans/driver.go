@@ -118,13 +118,8 @@ func (d *driver) abortMigrations(p *dirstate.Plan) {
 					step.GetSession(),
 				); err != nil &&
 					!errors.Is(err, paging.ErrNotFound) {
-					d.r.log.Warn(
-						"could not cancel a migration of an ended plan",
-						"session",
-						step.GetSession(),
-						"err",
-						err,
-					)
+					d.r.log.Warn("could not cancel a migration of an ended plan",
+						"session", step.GetSession(), "err", err)
 				}
 			}
 		}
@@ -203,12 +198,8 @@ func (d *driver) changeState(ctx context.Context, p *dirstate.Plan, dec *decisio
 				blocks = "an unknown amount of unreplicated data (the node is not responding)"
 			}
 
-			c.Why = fmt.Sprintf(
-				"%s; left: %s, and %s",
-				dec.why,
-				units.Count(int(c.GetLeftSessions()), "session"),
-				blocks,
-			)
+			c.Why = fmt.Sprintf("%s; left: %s, and %s",
+				dec.why, units.Count(int(c.GetLeftSessions()), "session"), blocks)
 		}
 	}
 
@@ -216,15 +207,8 @@ func (d *driver) changeState(ctx context.Context, p *dirstate.Plan, dec *decisio
 		ctx,
 		&kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_TurnPlan{TurnPlan: c}},
 	); err == nil {
-		d.r.log.Info(
-			"plan changed",
-			"plan",
-			fmt.Sprintf("%x", d.plan[:4]),
-			"state",
-			dec.newState.String(),
-			"why",
-			c.GetWhy(),
-		)
+		d.r.log.Info("plan changed",
+			"plan", fmt.Sprintf("%x", d.plan[:4]), "state", dec.newState.String(), "why", c.GetWhy())
 	}
 }
 

@@ -78,10 +78,8 @@ func (r *Runner) ensureEvacuation(
 	req *kvtierv1.EvacuateRequest,
 ) (*evacuation, error) { //nolint:contextcheck // the attempt outlives the call
 	if p := r.plan(req.GetPlan()); p == nil || dirstate.PlanEnded(p) || idOf(p.GetNode()) != r.cfg.Self {
-		return nil, fmt.Errorf(
-			"no active drain for this node in the local directory replica: %w",
-			paging.ErrUnavailable,
-		)
+		return nil, fmt.Errorf("no active drain for this node in the local directory replica: %w",
+			paging.ErrUnavailable)
 	}
 
 	r.mu.Lock()
@@ -278,11 +276,8 @@ func (e *evacuation) describeLost(left []unreplicatedBlock) string {
 		return ""
 	}
 
-	return fmt.Sprintf(
-		"%s (%s) could not be read from the node's disk and are lost: no other node has them",
-		units.Count(blocks, "block"),
-		units.FormatBytes(bytes),
-	)
+	return fmt.Sprintf("%s (%s) could not be read from the node's disk and are lost: no other node has them",
+		units.Count(blocks, "block"), units.FormatBytes(bytes))
 }
 
 // merge appends the blocks of more that are not in todo.

@@ -146,7 +146,7 @@ func TestNodeBandwidthLimitIsShared(t *testing.T) {
 		const limit = 100 << 10
 		x := tc.Follower()
 		x.Crash()
-		tc.MoveBandwidth = limit
+		tc.MigrationBandwidth = limit
 		x.Start()
 		tc.Eventually(
 			20*time.Second,

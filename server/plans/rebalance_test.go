@@ -126,14 +126,8 @@ func TestLeaderDiesDuringRebalance(t *testing.T) {
 			// Only steps that target the failed node may fail.
 			if (s.GetState() == stepDone && (at.owner != to || at.epoch != 2)) ||
 				(s.GetState() != stepDone && to != leader.ID) {
-				t.Errorf(
-					"step %d is %v (%s), the session at node %d since epoch %d",
-					i,
-					s.GetState(),
-					s.GetReason(),
-					at.owner[0]-1,
-					at.epoch,
-				)
+				t.Errorf("step %d is %v (%s), the session at node %d since epoch %d",
+					i, s.GetState(), s.GetReason(), at.owner[0]-1, at.epoch)
 			}
 		}
 
@@ -226,13 +220,8 @@ func TestDriverMovedTheSessionBefore(t *testing.T) {
 
 		p := leader.mustEnd(id, done)
 		if s := p.GetSteps()[0]; s.GetState() != stepDone || s.GetDoneBytes() == 0 || leader.owner("a") != rest[1] {
-			t.Errorf(
-				"the step ended %v (%s), %d bytes; the session is at node %d",
-				s.GetState(),
-				s.GetReason(),
-				s.GetDoneBytes(),
-				leader.owner("a").Index,
-			)
+			t.Errorf("the step ended %v (%s), %d bytes; the session is at node %d",
+				s.GetState(), s.GetReason(), s.GetDoneBytes(), leader.owner("a").Index)
 		}
 	})
 }

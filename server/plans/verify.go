@@ -212,10 +212,10 @@ func (e *evacuation) markFailingDisks(h *holdings, blocks []tier.HeldBlock) {
 func (e *evacuation) queryCapacity(ctx context.Context, h *holdings) map[placement.NodeID]int64 {
 	since := e.hotFor()
 	var mu sync.Mutex
-	var asked sync.WaitGroup
+	var calls sync.WaitGroup
 	rooms := map[placement.NodeID]int64{}
 	for id := range h.up {
-		asked.Go(func() {
+		calls.Go(func() {
 			if usage, err := e.r.usageAt(
 				ctx,
 				id,
@@ -227,7 +227,7 @@ func (e *evacuation) queryCapacity(ctx context.Context, h *holdings) map[placeme
 			}
 		})
 	}
-	asked.Wait()
+	calls.Wait()
 	return rooms
 }
 

@@ -21,7 +21,7 @@ func (s *Service) Append(
 	ctx context.Context,
 	req *kvtierv1.AppendSessionRequest,
 ) (*kvtierv1.AppendSessionResponse, error) {
-	fullName, names, err := s.parseRequest(req.GetTenant(), req.GetSession(), req.GetBlockHashes())
+	fullName, hashes, err := s.parseRequest(req.GetTenant(), req.GetSession(), req.GetBlockHashes())
 	if err != nil {
 		return nil, err
 	}
@@ -42,7 +42,7 @@ func (s *Service) Append(
 	}
 
 	oldLen := state.chain.End().Blocks
-	added, err := trimOverlap(state.chain, req.GetFirstBlock(), names)
+	added, err := trimOverlap(state.chain, req.GetFirstBlock(), hashes)
 	if err != nil {
 		return nil, fmt.Errorf("session %q: %w", req.GetSession(), err)
 	}
@@ -75,7 +75,7 @@ func (s *Service) Append(
 		s.appends.Add(1)
 		s.appendedBlocks.Add(int64(len(added)))
 		s.retainBlocks(rec, added)
-	} else if len(names) > 0 {
+	} else if len(hashes) > 0 {
 		// A pure repeat still goes through the log: another node may have just closed the session.
 		state.stageAppend(completeBackup(state))
 		if err := s.hashes.commitPendingLocked(ctx, fullName, state); err != nil {
@@ -91,13 +91,8 @@ func (s *Service) Append(
 func (s *Service) checkBlockQuota(fullName string, current, more uint64) error {
 	tenant, name := splitName(fullName)
 	if current+more > maxBlocks {
-		return fmt.Errorf(
-			"session %q has %d blocks and the limit is %d; continue in a new session: %w",
-			name,
-			current,
-			maxBlocks,
-			paging.ErrOverQuota,
-		)
+		return fmt.Errorf("session %q has %d blocks and the limit is %d; continue in a new session: %w",
+			name, current, maxBlocks, paging.ErrOverQuota)
 	}
 
 	limit := max(maxBlocks, uint64(s.cfg.MaxPerTenant)*blocksPerSession)
@@ -106,45 +101,32 @@ func (s *Service) checkBlockQuota(fullName string, current, more uint64) error {
 	if total+more > limit {
 		return fmt.Errorf(
 			"session %q: the tenant's sessions have %d blocks and the limit is %d; close some or let them expire: %w",
-			name,
-			total,
-			limit,
-			paging.ErrOverQuota,
-		)
+			name, total, limit, paging.ErrOverQuota)
 	}
 	return nil
 }
 
 // trimOverlap checks hashes, which start at position first, against the chain and returns those
 // that extend it.
-func trimOverlap(c *paging.SessionChain, first uint64, names []paging.BlockHash) ([]paging.BlockHash, error) {
+func trimOverlap(c *paging.SessionChain, first uint64, hashes []paging.BlockHash) ([]paging.BlockHash, error) {
 	end := c.End().Blocks
 	if first > end {
-		return nil, fmt.Errorf(
-			"cannot append at block %d: the session ends at block %d: %w",
-			first,
-			end,
-			paging.ErrInvalid,
-		)
+		return nil, fmt.Errorf("cannot append at block %d: the session ends at block %d: %w",
+			first, end, paging.ErrInvalid)
 	}
 
-	known, err := c.Hashes(first, min(end, first+uint64(len(names))))
+	known, err := c.Hashes(first, min(end, first+uint64(len(hashes))))
 	if err != nil {
 		return nil, err
 	}
 
 	for i := range known {
-		if known[i] != names[i] {
+		if known[i] != hashes[i] {
 			at := first + uint64(i)
 			return nil, fmt.Errorf(
 				"block %d is %s, not %s: the chains diverge; share the first %d blocks under a new name, or close the session first: %w",
-				at,
-				known[i].Short(),
-				names[i].Short(),
-				at,
-				paging.ErrInvalid,
-			)
+				at, known[i].Short(), hashes[i].Short(), at, paging.ErrInvalid)
 		}
 	}
-	return names[len(known):], nil
+	return hashes[len(known):], nil
 }

@@ -8,8 +8,8 @@ import (
 
 // Audit actions for failed migrations. The directory audits successful ones itself.
 const (
-	moveRefused = "session move refused"
-	moveAborted = "session move aborted"
+	auditRefused = "session move refused"
+	auditAborted = "session move aborted"
 )
 
 const (
@@ -49,11 +49,8 @@ func (m *migrator) auditFailure(requester, action, fullName, why string) {
 		return
 	}
 	if last {
-		m.log.Warn(
-			"too many failed migrations; not auditing more from this requester for up to an hour",
-			"who",
-			requester,
-		)
+		m.log.Warn("too many failed migrations; not auditing more from this requester for up to an hour",
+			"who", requester)
 	}
 
 	ctx, cancel := context.WithTimeout(m.ctx, auditTimeout)

@@ -32,8 +32,8 @@ func TestLeaderWithAWrongClock(t *testing.T) {
 			})
 
 			time.Sleep(20 * time.Second)
-			if names, err := a.hashes("s"); err != nil || len(names) != 10 {
-				t.Errorf("%d hashes, %v", len(names), err)
+			if hashes, err := a.hashes("s"); err != nil || len(hashes) != 10 {
+				t.Errorf("%d hashes, %v", len(hashes), err)
 			}
 			if idle := a.get("s").GetIdle().AsDuration(); idle > time.Minute+time.Minute/4 {
 				t.Errorf("idle time is %v", idle)

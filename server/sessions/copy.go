@@ -205,26 +205,26 @@ type missingBlocks struct {
 func (m *migrator) findMissing(
 	ctx context.Context,
 	ns *paging.Namespace,
-	names []paging.BlockHash,
+	hashes []paging.BlockHash,
 	to placement.NodeID,
 	skipUnreadable bool,
 ) (missing missingBlocks, err error) {
 	id := ns.ID()
-	missing.blocks = make([]cluster.Block, len(names))
-	missing.parts = make([]paging.PartSet, len(names))
+	missing.blocks = make([]cluster.Block, len(hashes))
+	missing.parts = make([]paging.PartSet, len(hashes))
 	all := ns.Layout.AllParts()
-	here := make([]paging.PartSet, len(names))
+	here := make([]paging.PartSet, len(hashes))
 	lookup := m.tier.Held
 	if skipUnreadable {
 		lookup = m.tier.Readable
 	}
 
-	eachHeld(lookup, id, names, func(i int, parts paging.PartSet, _ paging.Tier) {
+	eachHeld(lookup, id, hashes, func(i int, parts paging.PartSet, _ paging.Tier) {
 		here[i] = parts
 		if parts == 0 { // perhaps another node has it
 			parts = ns.Layout.PagesAt(i, all)
 		}
-		missing.blocks[i] = cluster.Block{Hash: names[i], Parts: parts, Position: uint32(i)}
+		missing.blocks[i] = cluster.Block{Hash: hashes[i], Parts: parts, Position: uint32(i)}
 	})
 
 	if err := m.cluster.MissingParts(ctx, to, ns, missing.blocks, missing.parts); err != nil {
@@ -245,7 +245,7 @@ func (m *migrator) findMissing(
 	// The target can fetch blocks that this node lacks from third nodes.
 	for _, i := range absent {
 		var elsewhere paging.PartSet
-		m.cluster.Holders(id, names[i:i+1], func(_ int, holders []dirstate.Holder) {
+		m.cluster.Holders(id, hashes[i:i+1], func(_ int, holders []dirstate.Holder) {
 			for _, h := range holders {
 				// Our own claim on a lost block lingers briefly, so ignore it.
 				if h.Node != to && h.Node != m.cfg.Self && m.cluster.Reachable(h.Node) {

@@ -203,13 +203,8 @@ func (e *env) movedError(rec *dirstate.Session) error {
 		where += " (" + node.RPCAddress + ")"
 	}
 
-	return fmt.Errorf(
-		"session %q is owned by node %s, since epoch %d: %w",
-		name,
-		where,
-		rec.GetEpoch(),
-		paging.ErrMoved,
-	)
+	return fmt.Errorf("session %q is owned by node %s, since epoch %d: %w",
+		name, where, rec.GetEpoch(), paging.ErrMoved)
 }
 
 // forwardError explains why a call did not reach a session's owner. It returns nil and the owner's
@@ -223,10 +218,7 @@ func (e *env) forwardError(owner placement.NodeID, fullName string, err error) e
 	if !e.isServing(owner) {
 		return fmt.Errorf(
 			"the owner of session %q, node %s, is down; open the session on another node to take it over: %w",
-			fullName,
-			node.Name,
-			paging.ErrUnavailable,
-		)
+			fullName, node.Name, paging.ErrUnavailable)
 	}
 	return fmt.Errorf("the owner of session %q, node %s, does not answer: %w", fullName, node.Name, err)
 }
@@ -234,29 +226,29 @@ func (e *env) forwardError(owner placement.NodeID, fullName string, err error) e
 // eachLocalBlock calls f with the local parts and tier of each block, in order.
 func (e *env) eachLocalBlock(
 	ns paging.NamespaceID,
-	names []paging.BlockHash,
+	hashes []paging.BlockHash,
 	f func(i int, parts paging.PartSet, kind paging.Tier),
 ) {
-	eachHeld(e.tier.Held, ns, names, f)
+	eachHeld(e.tier.Held, ns, hashes, f)
 }
 
 // eachHeld is like eachLocalBlock with a custom lookup: Hierarchy.Held or Hierarchy.Readable.
 func eachHeld(
 	lookup func(paging.NamespaceID, []paging.BlockHash, paging.PartSet) ([]paging.PartSet, []paging.Tier, error),
 	ns paging.NamespaceID,
-	names []paging.BlockHash,
+	hashes []paging.BlockHash,
 	f func(i int, parts paging.PartSet, kind paging.Tier),
 ) {
 	first := 0
-	for step := range slices.Chunk(names, usageChunk) {
-		parts, kinds, err := lookup(ns, step, 0)
-		for i := range step {
+	for chunk := range slices.Chunk(hashes, usageChunk) {
+		parts, kinds, err := lookup(ns, chunk, 0)
+		for i := range chunk {
 			if err != nil { // unknown namespace, so nothing is held
 				f(first+i, 0, paging.TierNone)
 			} else {
 				f(first+i, parts[i], kinds[i])
 			}
 		}
-		first += len(step)
+		first += len(chunk)
 	}
 }

@@ -51,13 +51,13 @@ func blocksAbsentAfterMove(t *testing.T) (n int) {
 func wrongPagesAfterMove(t *testing.T) (wrong int) {
 	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
 		a, b := tc.Nodes[0], tc.Nodes[1]
-		names := chain(1, 0, 100)
+		hashes := chain(1, 0, 100)
 		a.mustOpen("s", nil)
 		a.grow("s", 1, 0, 100)
 		fetch := func(m *testNode) *tier.PinnedPages {
 			hold, err := m.Tiers.Fetch(
 				t.Context(),
-				tier.FetchRequest{Namespace: tc.NamespaceID, Hashes: names, Mode: tier.ModeSet},
+				tier.FetchRequest{Namespace: tc.NamespaceID, Hashes: hashes, Mode: tier.ModeSet},
 			)
 			if err != nil {
 				t.Fatal(err)
@@ -75,8 +75,8 @@ func wrongPagesAfterMove(t *testing.T) (wrong int) {
 		hold = fetch(b)
 		defer hold.Release()
 
-		for row := range names {
-			if p := hold.Page(row, 0); p != nil && !bytes.Equal(p, clustertest.Page(tc.NamespaceID, names[row])) {
+		for row := range hashes {
+			if p := hold.Page(row, 0); p != nil && !bytes.Equal(p, clustertest.Page(tc.NamespaceID, hashes[row])) {
 				wrong++
 			}
 		}

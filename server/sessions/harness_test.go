@@ -80,11 +80,13 @@ func (m *testNode) newServices(clusterCfg *cluster.Config) ([]clustertest.Servic
 }
 
 // put writes blocks with their standard contents.
-func (m *testNode) put(names []paging.BlockHash, first int) { m.Write(names, first, clustertest.Page) }
+func (m *testNode) put(hashes []paging.BlockHash, first int) {
+	m.Write(hashes, first, clustertest.Page)
+}
 
 // pin keeps blocks in RAM until release is called.
-func (m *testNode) pin(names []paging.BlockHash) (release func()) {
-	pinned := m.Pin(names)
+func (m *testNode) pin(hashes []paging.BlockHash) (release func()) {
+	pinned := m.Pin(hashes)
 	return func() { pinned.Release() }
 }
 
@@ -116,7 +118,7 @@ func (m *testNode) mustOpen(
 func (m *testNode) append(
 	session string,
 	first int,
-	names []paging.BlockHash,
+	hashes []paging.BlockHash,
 ) (*kvtierv1.AppendSessionResponse, error) {
 	ctx, cancel := context.WithTimeout(context.Background(), 5*time.Second)
 	defer cancel()
@@ -126,7 +128,7 @@ func (m *testNode) append(
 			Session:     session,
 			Tenant:      "t",
 			FirstBlock:  uint64(first),
-			BlockHashes: paging.PackHashes(names),
+			BlockHashes: paging.PackHashes(hashes),
 		},
 	)
 }
@@ -134,9 +136,9 @@ func (m *testNode) append(
 // grow stores blocks at a node and appends them to a session.
 func (m *testNode) grow(session string, c, first, n int) {
 	m.tc.T.Helper()
-	names := chain(c, first, n)
-	m.put(names, first)
-	if a, err := m.append(session, first, names); err != nil || a.GetBlocks() != uint64(first+n) {
+	hashes := chain(c, first, n)
+	m.put(hashes, first)
+	if a, err := m.append(session, first, hashes); err != nil || a.GetBlocks() != uint64(first+n) {
 		m.tc.T.Fatalf("append of blocks %d to %d: %v, %v", first, first+n, a, err)
 	}
 }

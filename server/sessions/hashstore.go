@@ -138,11 +138,7 @@ func (h *hashStore) loadLocked(ctx context.Context, state *sessionState, rec *di
 			_, name := splitName(fullName)
 			return fmt.Errorf(
 				"the hashes of %d of %d blocks of session %q were lost with the nodes that stored them; reopen it with the engine's chain, or close it: %w",
-				end.Blocks-uint64(len(stored)),
-				end.Blocks,
-				name,
-				paging.ErrLost,
-			)
+				end.Blocks-uint64(len(stored)), end.Blocks, name, paging.ErrLost)
 		}
 
 		if err := h.cfg.Store.Put(fullName, rec.GetEpoch(), 0, stored); err != nil {
@@ -187,14 +183,14 @@ func (h *hashStore) loadLocked(ctx context.Context, state *sessionState, rec *di
 
 // publishLocked makes the committed prefix visible to lock-free readers.
 func (state *sessionState) publishLocked() {
-	names, _ := state.chain.Hashes(0, state.applied.Blocks) // never fails: the chain has them
-	state.committed.Store(&committed{state.epoch, state.sequence, names})
+	hashes, _ := state.chain.Hashes(0, state.applied.Blocks) // never fails: the chain has them
+	state.committed.Store(&committed{state.epoch, state.sequence, hashes})
 }
 
 // committedHashes returns the cached, committed hashes of an owned session, and whether they are up
 // to date with rec. The caller must not modify them. It avoids the session lock, which an append
 // holds across disk, network and Raft latency.
-func (h *hashStore) committedHashes(rec *dirstate.Session) (names []paging.BlockHash, current bool) {
+func (h *hashStore) committedHashes(rec *dirstate.Session) (hashes []paging.BlockHash, current bool) {
 	h.mu.Lock()
 	defer h.mu.Unlock()
 
@@ -435,21 +431,16 @@ func (h *hashStore) readAll(ctx context.Context, rec *dirstate.Session) ([]pagin
 			return nil, err
 		}
 		defer release()
-		names, err := state.chain.Hashes(0, state.chain.End().Blocks)
-		return slices.Clone(names), err
+		hashes, err := state.chain.Hashes(0, state.chain.End().Blocks)
+		return slices.Clone(hashes), err
 	}
 
-	names, _, err := h.recoverHashes(ctx, rec)
-	if err == nil && uint64(len(names)) < rec.GetChain().GetBlocks() {
-		err = fmt.Errorf(
-			"only %d of %d block hashes of session %q are currently available: %w",
-			len(names),
-			rec.GetChain().GetBlocks(),
-			rec.GetSession(),
-			paging.ErrUnavailable,
-		)
+	hashes, _, err := h.recoverHashes(ctx, rec)
+	if err == nil && uint64(len(hashes)) < rec.GetChain().GetBlocks() {
+		err = fmt.Errorf("only %d of %d block hashes of session %q are currently available: %w",
+			len(hashes), rec.GetChain().GetBlocks(), rec.GetSession(), paging.ErrUnavailable)
 	}
-	return names, err
+	return hashes, err
 }
 
 // readRange returns a range of a session's hashes. Engines call it on every request, so for a
@@ -467,36 +458,30 @@ func (h *hashStore) readRange(
 			_, name := splitName(rec.GetSession())
 			return fmt.Errorf(
 				"invalid block range %d to %d: session %q has %d blocks, and the limit per call is %d: %w",
-				from,
-				to,
-				name,
-				length,
-				maxCallHashes,
-				paging.ErrInvalid,
-			)
+				from, to, name, length, maxCallHashes, paging.ErrInvalid)
 		}
 		return nil
 	}
 
 	if ownerOf(rec) != h.cfg.Self {
-		names, err := h.readAll(ctx, rec) // only a whole chain can be verified
+		hashes, err := h.readAll(ctx, rec) // only a whole chain can be verified
 		if err != nil {
 			return nil, err
 		}
-		if err := checkRange(uint64(len(names))); err != nil {
+		if err := checkRange(uint64(len(hashes))); err != nil {
 			return nil, err
 		}
-		return names[from:to], nil
+		return hashes[from:to], nil
 	}
 
 	// Within an epoch the chain only grows, so an older snapshot is valid for an explicit range.
-	if names, current := h.committedHashes(rec); current || to > 0 {
+	if hashes, current := h.committedHashes(rec); current || to > 0 {
 		end := to
 		if end == 0 {
-			end = uint64(len(names))
+			end = uint64(len(hashes))
 		}
-		if from <= end && end <= uint64(len(names)) && end-from <= maxCallHashes {
-			return names[from:end:end], nil
+		if from <= end && end <= uint64(len(hashes)) && end-from <= maxCallHashes {
+			return hashes[from:end:end], nil
 		}
 	}
 
@@ -509,6 +494,6 @@ func (h *hashStore) readRange(
 	if err := checkRange(state.chain.End().Blocks); err != nil {
 		return nil, err
 	}
-	names, err := state.chain.Hashes(from, to)
-	return slices.Clone(names), err
+	hashes, err := state.chain.Hashes(from, to)
+	return slices.Clone(hashes), err
 }

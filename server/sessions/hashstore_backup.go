@@ -38,16 +38,16 @@ func (h *hashStore) persistAndReplicateLocked(
 		sent <- nil
 	} else {
 		from := min(first, state.backupLen)
-		names, err := state.chain.Hashes(from, end.Blocks)
+		hashes, err := state.chain.Hashes(from, end.Blocks)
 		if err != nil {
 			return err
 		}
 
-		names = slices.Clone(names)
+		hashes = slices.Clone(hashes)
 		go func() {
 			ctx, cancel := context.WithTimeout(ctx, backupTimeout)
 			defer cancel()
-			err := h.sendHashes(ctx, second, fullName, state.epoch, from, names)
+			err := h.sendHashes(ctx, second, fullName, state.epoch, from, hashes)
 			if errors.Is(err, paging.ErrNotFound) && from > 0 { // the backup lacks the earlier hashes
 				var all []paging.BlockHash
 				if all, err = state.chain.Hashes(0, end.Blocks); err == nil {
@@ -58,9 +58,9 @@ func (h *hashStore) persistAndReplicateLocked(
 		}()
 	}
 
-	names, err := state.chain.Hashes(first, end.Blocks)
+	hashes, err := state.chain.Hashes(first, end.Blocks)
 	if err == nil {
-		err = h.cfg.Store.Put(fullName, state.epoch, first, names)
+		err = h.cfg.Store.Put(fullName, state.epoch, first, hashes)
 	}
 	if e := <-sent; e != nil {
 		h.log.Warn("failed to back up session hashes", "session", fullName, "node", second.Short(), "err", e)
@@ -106,29 +106,29 @@ func (h *hashStore) sendHashes(
 	to placement.NodeID,
 	fullName string,
 	epoch, first uint64,
-	names []paging.BlockHash,
+	hashes []paging.BlockHash,
 ) error {
-	for len(names) > 0 {
-		n := min(len(names), hashesPerCall)
+	for len(hashes) > 0 {
+		n := min(len(hashes), hashesPerCall)
 		req := &kvtierv1.PutSessionHashesRequest{
 			Session:     fullName,
 			Epoch:       epoch,
 			FirstBlock:  first,
-			BlockHashes: paging.PackHashes(names[:n]),
+			BlockHashes: paging.PackHashes(hashes[:n]),
 		}
 
 		if _, err := h.cluster.Peer(to).PutSessionHashes(ctx, req); err != nil {
 			return err
 		}
 		first = first + uint64(n)
-		names = names[n:]
+		hashes = hashes[n:]
 	}
 	return nil
 }
 
 // storeBackup stores block hashes that a session's owner sent to this node.
-func (h *hashStore) storeBackup(ctx context.Context, q *kvtierv1.PutSessionHashesRequest) error {
-	names, err := decodeHashes(q.GetBlockHashes())
+func (h *hashStore) storeBackup(ctx context.Context, req *kvtierv1.PutSessionHashesRequest) error {
+	hashes, err := decodeHashes(req.GetBlockHashes())
 	if err != nil {
 		return err
 	}
@@ -137,25 +137,25 @@ func (h *hashStore) storeBackup(ctx context.Context, q *kvtierv1.PutSessionHashe
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
 
-	_, release, err := h.lockSession(ctx, q.GetSession())
+	_, release, err := h.lockSession(ctx, req.GetSession())
 	if err != nil {
 		return err
 	}
 
-	rec := h.records.get(q.GetSession())
+	rec := h.records.get(req.GetSession())
 	defer func() {
 		release()
 		if rec == nil || ownerOf(rec) != h.cfg.Self {
-			h.evict(q.GetSession())
+			h.evict(req.GetSession())
 		}
 	}()
 
-	if len(names) == 0 ||
-		(rec != nil && (rec.GetEpoch() > q.GetEpoch() || (rec.GetEpoch() == q.GetEpoch() && ownerOf(rec) == h.cfg.Self))) {
+	if len(hashes) == 0 ||
+		(rec != nil && (rec.GetEpoch() > req.GetEpoch() || (rec.GetEpoch() == req.GetEpoch() && ownerOf(rec) == h.cfg.Self))) {
 		return nil // the epoch is over, or this node owns it and has the authoritative copy
 	}
-	h.markWritten(q.GetSession())
-	return h.cfg.Store.PutIfChanged(q.GetSession(), q.GetEpoch(), q.GetFirstBlock(), names)
+	h.markWritten(req.GetSession())
+	return h.cfg.Store.PutIfChanged(req.GetSession(), req.GetEpoch(), req.GetFirstBlock(), hashes)
 }
 
 // takeOver makes this node the owner of a session whose owner is down. The chain is truncated to
@@ -240,17 +240,8 @@ func (h *hashStore) takeOver(
 	latest = dirstate.NextOwner(rec, h.cfg.Self)
 	latest.Chain = chainOf(at)
 	h.records.setProvisional(latest)
-	h.log.Info(
-		"took over session from a failed owner",
-		"session",
-		fullName,
-		"epoch",
-		epoch,
-		"blocks",
-		at.Blocks,
-		"lost",
-		lost,
-	)
+	h.log.Info("took over session from a failed owner",
+		"session", fullName, "epoch", epoch, "blocks", at.Blocks, "lost", lost)
 	rec, err = h.records.await(
 		ctx,
 		fullName,
@@ -290,25 +281,25 @@ func (h *hashStore) restoreFromEngine(
 func (h *hashStore) recoverHashes(
 	ctx context.Context,
 	rec *dirstate.Session,
-) (names []paging.BlockHash, silent placement.NodeID, err error) {
+) (hashes []paging.BlockHash, silent placement.NodeID, err error) {
 	end := endOf(rec.GetChain())
 	found, verified, err := h.cfg.Store.longestVerified(rec.GetSession(), end)
 	if err != nil {
 		return nil, silent, err
 	}
 
-	asked := map[placement.NodeID]bool{h.cfg.Self: true, {}: true}
+	polledAt := map[placement.NodeID]bool{h.cfg.Self: true, {}: true}
 	for _, id := range h.recoveryCandidates(rec) {
 		if verified == end.Blocks {
 			break
 		}
 
 		// A node that is marked down but reachable may have just come back.
-		if asked[id] || (!h.isServing(id) && !h.cluster.Reachable(id)) {
+		if polledAt[id] || (!h.isServing(id) && !h.cluster.Reachable(id)) {
 			continue
 		}
 
-		asked[id] = true
+		polledAt[id] = true
 		more, err := h.fetchHashes(ctx, id, rec)
 		if err != nil && !errors.Is(err, paging.ErrNotFound) {
 			silent = id
@@ -397,12 +388,8 @@ func (h *hashStore) restartingHolder(rec *dirstate.Session) placement.NodeID {
 func (h *hashStore) unreachableHolderError(rec *dirstate.Session, silent placement.NodeID) error {
 	node, _ := h.nodeRecord(silent)
 	_, name := splitName(rec.GetSession())
-	return fmt.Errorf(
-		"the hashes of session %q may exist only on node %s, which is not responding; try again: %w",
-		name,
-		node.Name,
-		paging.ErrUnavailable,
-	)
+	return fmt.Errorf("the hashes of session %q may exist only on node %s, which is not responding; try again: %w",
+		name, node.Name, paging.ErrUnavailable)
 }
 
 // sameChain reports whether two records have the same epoch and sequence. The second may be nil.

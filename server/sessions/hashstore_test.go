@@ -73,12 +73,12 @@ func TestHashesOfARange(t *testing.T) {
 
 		for _, x := range []struct{ from, to, want uint64 }{{0, 10, 10}, {59_990, 0, 10}, {30_000, 30_001, 1}, {0, 0, blocks}, {blocks, 0, 0}} {
 			for _, m := range tc.Nodes {
-				ns, names, err := m.svc.Hashes(t.Context(), "t", "s", x.from, x.to)
-				if err != nil || ns != tc.NamespaceID || uint64(len(names)) != x.want {
-					t.Fatalf("node %d, blocks %d to %d: %d hashes, %v", m.Index, x.from, x.to, len(names), err)
+				ns, hashes, err := m.svc.Hashes(t.Context(), "t", "s", x.from, x.to)
+				if err != nil || ns != tc.NamespaceID || uint64(len(hashes)) != x.want {
+					t.Fatalf("node %d, blocks %d to %d: %d hashes, %v", m.Index, x.from, x.to, len(hashes), err)
 				}
-				for i := range names {
-					if names[i] != all[x.from+uint64(i)] {
+				for i := range hashes {
+					if hashes[i] != all[x.from+uint64(i)] {
 						t.Fatalf("node %d, blocks %d to %d: wrong hash at %d", m.Index, x.from, x.to, i)
 					}
 				}
@@ -124,20 +124,20 @@ func TestHashesDuringAnAppend(t *testing.T) {
 		}()
 
 		time.Sleep(100 * time.Millisecond)
-		names := func(from, to uint64) ([]paging.BlockHash, error) {
+		hashes := func(from, to uint64) ([]paging.BlockHash, error) {
 			ctx, cancel := context.WithTimeout(t.Context(), 50*time.Millisecond)
 			defer cancel()
-			_, names, err := a.svc.Hashes(ctx, "t", "s", from, to)
-			return names, err
+			_, hashes, err := a.svc.Hashes(ctx, "t", "s", from, to)
+			return hashes, err
 		}
 
 		for _, to := range []uint64{0, 50} {
-			if got, err := names(10, to); err != nil || !slices.Equal(got, chain(1, 10, 40)) {
+			if got, err := hashes(10, to); err != nil || !slices.Equal(got, chain(1, 10, 40)) {
 				t.Errorf("blocks 10 to %d: %d hashes, %v", to, len(got), err)
 			}
 		}
 
-		if _, err := names(10, 52); !errors.Is(err, paging.ErrExpired) {
+		if _, err := hashes(10, 52); !errors.Is(err, paging.ErrExpired) {
 			t.Errorf("blocks that are being appended: %v", err)
 		}
 		if err := <-appended; !errors.Is(err, paging.ErrUnavailable) {
@@ -150,7 +150,7 @@ func TestHashesDuringAnAppend(t *testing.T) {
 			"the append",
 			func() bool { _, err := a.append("s", 50, chain(1, 50, 2)); return err == nil },
 		)
-		if got, err := names(0, 0); err != nil || !slices.Equal(got, chain(1, 0, 52)) {
+		if got, err := hashes(0, 0); err != nil || !slices.Equal(got, chain(1, 0, 52)) {
 			t.Errorf("%d hashes, %v", len(got), err)
 		}
 	})
@@ -185,11 +185,11 @@ func TestBackupAfterALongSplit(t *testing.T) {
 			func() bool { return a.svc.hashes.chooseBackup("t/s", placement.NodeID{}) == b.ID },
 		)
 		kept := func() int {
-			names, err := b.store.Hashes("t/s", 1)
+			hashes, err := b.store.Hashes("t/s", 1)
 			if err != nil {
 				t.Fatal(err)
 			}
-			return len(names)
+			return len(hashes)
 		}
 
 		if _, err := a.append("s", 0, chain(1, 0, 10)); !errors.Is(err, paging.ErrUnavailable) || kept() != 10 {
@@ -209,8 +209,8 @@ func TestBackupAfterALongSplit(t *testing.T) {
 		)
 		if second := a.backup("s"); second == nil {
 			t.Error("no backup")
-		} else if names, err := second.store.Hashes("t/s", 1); err != nil || len(names) != 10 {
-			t.Errorf("recorded backup %d has %d hashes, %v", second.Index, len(names), err)
+		} else if hashes, err := second.store.Hashes("t/s", 1); err != nil || len(hashes) != 10 {
+			t.Errorf("recorded backup %d has %d hashes, %v", second.Index, len(hashes), err)
 		}
 	})
 }

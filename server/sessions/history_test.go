@@ -187,7 +187,7 @@ func (c *client) flushUnknown() {
 // append extends the chain as a node sees it.
 func (c *client) append(at int, p *process) {
 	ctx, cancel := context.WithTimeout(context.Background(), 3*time.Second)
-	_, names, err := p.svc.Hashes(ctx, "t", c.name, 0, 0)
+	_, hashes, err := p.svc.Hashes(ctx, "t", c.name, 0, 0)
 	cancel()
 	if err != nil {
 		return
@@ -198,10 +198,10 @@ func (c *client) append(at int, p *process) {
 		blocks = binary.BigEndian.AppendUint32(blocks, c.tag.Add(1))
 	}
 
-	q := opInput{session: c.session, verb: opAppend, node: at, first: len(names), blocks: string(blocks)}
+	q := opInput{session: c.session, verb: opAppend, node: at, first: len(hashes), blocks: string(blocks)}
 	if c.random.IntN(4) == 0 && q.first > 0 { // some of it is there already
 		q.first--
-		q.blocks = tagsOf(names[q.first:]) + q.blocks
+		q.blocks = tagsOf(hashes[q.first:]) + q.blocks
 	}
 
 	fresh := hashesOfTags(q.first, q.blocks)
@@ -221,7 +221,7 @@ func (c *client) append(at int, p *process) {
 }
 
 // storeSome stores blocks at a node that may be stopped meanwhile.
-func (m *testNode) storeSome(p *process, names []paging.BlockHash, first int) {
+func (m *testNode) storeSome(p *process, hashes []paging.BlockHash, first int) {
 	ctx, cancel := context.WithTimeout(context.Background(), time.Second)
 	defer cancel()
 
@@ -229,7 +229,7 @@ func (m *testNode) storeSome(p *process, names []paging.BlockHash, first int) {
 		ctx,
 		tier.ReserveRequest{
 			Namespace: m.tc.NamespaceID,
-			Hashes:    names,
+			Hashes:    hashes,
 			First:     first,
 			Deadline:  time.Now().Add(time.Second),
 		},
@@ -242,7 +242,7 @@ func (m *testNode) storeSome(p *process, names []paging.BlockHash, first int) {
 	var rows []tier.CommitRow
 	for i, o := range out {
 		if o == paging.OutcomeGranted {
-			rows = append(rows, tier.CommitRow{Row: i, Src: [][]byte{clustertest.Page(m.tc.NamespaceID, names[i])}})
+			rows = append(rows, tier.CommitRow{Row: i, Src: [][]byte{clustertest.Page(m.tc.NamespaceID, hashes[i])}})
 		}
 	}
 	_, _ = a.Commit(ctx, rows, tier.CommitOptions{}) // best effort
@@ -423,14 +423,8 @@ func linearHistory(t *testing.T, seed uint64, operations int) (history []porcupi
 		history = r.ops
 		t.Logf(
 			"seed %d: known and unknown outcomes: appends %v, opens %v, migrating opens %v, migrations %v, closes %v, reads %v",
-			seed,
-			r.counts[opAppend],
-			r.counts[opOpen],
-			r.counts[opBring],
-			r.counts[migrates],
-			r.counts[opClose],
-			r.counts[opRead],
-		)
+			seed, r.counts[opAppend], r.counts[opOpen], r.counts[opBring], r.counts[migrates], r.counts[opClose],
+			r.counts[opRead])
 	})
 	return history
 }
@@ -453,7 +447,7 @@ func (r *recorder) finish(t *testing.T) {
 		}
 
 		var m *testNode
-		var names []paging.BlockHash
+		var hashes []paging.BlockHash
 		r.tc.Eventually(40*time.Second, "the hashes of "+name, func() (ok bool) {
 			x := r.tc.Nodes[0].svc.records.get("t/" + name)
 			m = nil
@@ -462,7 +456,7 @@ func (r *recorder) finish(t *testing.T) {
 			}
 			m = r.tc.Nodes[r.tc.indexOf(x)]
 			n, err := m.hashes(name)
-			names = n
+			hashes = n
 			return err == nil && uint64(len(n)) == x.GetChain().GetBlocks() &&
 				hashOf(tagsOf(n)) == endOf(x.GetChain()).Hash
 		})
@@ -470,6 +464,6 @@ func (r *recorder) finish(t *testing.T) {
 		if m == nil {
 			continue
 		}
-		r.tc.checkConverged(name, m, names)
+		r.tc.checkConverged(name, m, hashes)
 	}
 }

@@ -114,19 +114,19 @@ func TestMillionTokensMigration(t *testing.T) {
 		b := tc.Nodes[1]
 		c := tc.Nodes[2]
 		const blocks, stored = 62_500, 700
-		names := chain(1, 0, blocks)
+		hashes := chain(1, 0, blocks)
 		a.mustOpen("s", nil)
-		a.put(names[:stored], 0)
+		a.put(hashes[:stored], 0)
 		if got, err := a.append(
 			"s",
 			0,
-			names,
+			hashes,
 		); err != nil ||
 			got.GetTokens() != uint64(blocks*tc.Namespace.Layout.BlockTokens) {
 			t.Fatalf("%v, %v", got, err)
 		}
 
-		b.put(names[:100], 0)
+		b.put(hashes[:100], 0)
 		if p := a.mustMove(
 			"s",
 			b,
@@ -136,7 +136,7 @@ func TestMillionTokensMigration(t *testing.T) {
 		}
 
 		tc.owner("s", b)
-		if n := b.ReadLocal(names[:stored]); n != stored {
+		if n := b.ReadLocal(hashes[:stored]); n != stored {
 			t.Errorf("%d of %d blocks are at the target", n, stored)
 		}
 

@@ -33,8 +33,8 @@ func (m *testNode) closeSession(session string) {
 func (m *testNode) hashes(session string) ([]paging.BlockHash, error) {
 	ctx, cancel := context.WithTimeout(context.Background(), 15*time.Second)
 	defer cancel()
-	_, names, err := m.svc.Hashes(ctx, "t", session, 0, 0)
-	return names, err
+	_, hashes, err := m.svc.Hashes(ctx, "t", session, 0, 0)
+	return hashes, err
 }
 
 // waitCaughtUp waits until a restarted node agrees with the others.
@@ -116,8 +116,8 @@ func TestClosedMigrationLeavesNothing(t *testing.T) {
 		)
 		b.mustOpen("s", nil)
 		b.grow("s", 2, 0, 3)
-		if names, err := b.hashes("s"); err != nil || !slices.Equal(names, chain(2, 0, 3)) {
-			t.Errorf("%d hashes, %v", len(names), err)
+		if hashes, err := b.hashes("s"); err != nil || !slices.Equal(hashes, chain(2, 0, 3)) {
+			t.Errorf("%d hashes, %v", len(hashes), err)
 		}
 	})
 }
@@ -222,8 +222,8 @@ func TestRefusedAppendIsNotKept(t *testing.T) {
 		a.Start()
 		a.waitCaughtUp("s")
 		a.grow("s", 1, 1020, 10)
-		if names, err := a.hashes("s"); err != nil || !slices.Equal(names, chain(1, 0, 1030)) {
-			t.Errorf("%d hashes, %v", len(names), err)
+		if hashes, err := a.hashes("s"); err != nil || !slices.Equal(hashes, chain(1, 0, 1030)) {
+			t.Errorf("%d hashes, %v", len(hashes), err)
 		}
 	})
 }
@@ -325,8 +325,8 @@ func TestHashesAreLost(t *testing.T) {
 		}
 
 		restart(a)
-		if names, err := a.hashes("s"); err != nil || !slices.Equal(names, chain(1, 0, 1500)) {
-			t.Fatalf("lost at the owner: %d, %v", len(names), err)
+		if hashes, err := a.hashes("s"); err != nil || !slices.Equal(hashes, chain(1, 0, 1500)) {
+			t.Fatalf("lost at the owner: %d, %v", len(hashes), err)
 		}
 
 		restart(second)
@@ -335,8 +335,8 @@ func TestHashesAreLost(t *testing.T) {
 		a.wipeStore()
 		a.Start()
 		a.waitCaughtUp("s")
-		if names, err := a.hashes("s"); err != nil || len(names) != 1501 {
-			t.Fatalf("lost at the backup, then at the owner: %d, %v", len(names), err)
+		if hashes, err := a.hashes("s"); err != nil || len(hashes) != 1501 {
+			t.Fatalf("lost at the backup, then at the owner: %d, %v", len(hashes), err)
 		}
 
 		restart(a, second)
@@ -556,8 +556,8 @@ func TestConcurrentCalls(t *testing.T) {
 		a.Crash()
 		a.Start()
 		a.waitCaughtUp("f")
-		if names, err := a.hashes("f"); err != nil || !slices.Equal(names, chain(1+won%2, 0, 30+won)) {
-			t.Errorf("fork %d: %d hashes, %v", won, len(names), err)
+		if hashes, err := a.hashes("f"); err != nil || !slices.Equal(hashes, chain(1+won%2, 0, 30+won)) {
+			t.Errorf("fork %d: %d hashes, %v", won, len(hashes), err)
 		}
 
 		a.Crash()
@@ -576,21 +576,21 @@ func TestConcurrentCalls(t *testing.T) {
 		calls.Wait()
 
 		// A delayed write from the former owner is ignored.
-		q := &kvtierv1.PutSessionHashesRequest{
+		req := &kvtierv1.PutSessionHashesRequest{
 			Session:     "t/s",
 			Epoch:       b.svc.records.get("t/s").GetEpoch(),
 			BlockHashes: paging.PackHashes(chain(9, 0, 2)),
 		}
 
-		if err := b.svc.hashes.storeBackup(t.Context(), q); err != nil {
+		if err := b.svc.hashes.storeBackup(t.Context(), req); err != nil {
 			t.Error(err)
 		}
-		if names, err := b.svc.cfg.Store.Hashes(
+		if hashes, err := b.svc.cfg.Store.Hashes(
 			"t/s",
 			b.svc.records.get("t/s").GetEpoch(),
 		); err != nil ||
-			!slices.Equal(names, chain(1, 0, 63)) {
-			t.Errorf("%d hashes are stored, %v", len(names), err)
+			!slices.Equal(hashes, chain(1, 0, 63)) {
+			t.Errorf("%d hashes are stored, %v", len(hashes), err)
 		}
 	})
 }
@@ -602,13 +602,13 @@ func TestDelayedBackupWriteDoesNotTruncate(t *testing.T) {
 	}
 	defer s.Close()
 
-	keep := func(first uint64, names []paging.BlockHash, want []paging.BlockHash) {
+	keep := func(first uint64, hashes []paging.BlockHash, want []paging.BlockHash) {
 		t.Helper()
-		if err := s.PutIfChanged("s", 1, first, names); err != nil {
+		if err := s.PutIfChanged("s", 1, first, hashes); err != nil {
 			t.Fatal(err)
 		}
 		if got, err := s.Hashes("s", 1); err != nil || !slices.Equal(got, want) {
-			t.Errorf("%d hashes from %d: %d are stored, want %d; %v", len(names), first, len(got), len(want), err)
+			t.Errorf("%d hashes from %d: %d are stored, want %d; %v", len(hashes), first, len(got), len(want), err)
 		}
 	}
 
@@ -706,14 +706,14 @@ func TestUseKeepsASession(t *testing.T) {
 		a.grow("s", 1, 0, 3)
 		for range 18 {
 			time.Sleep(5 * time.Second)
-			if names, err := a.hashes("s"); err != nil || len(names) != 3 {
-				t.Fatalf("a session that is used: %d hashes, %v", len(names), err)
+			if hashes, err := a.hashes("s"); err != nil || len(hashes) != 3 {
+				t.Fatalf("a session that is used: %d hashes, %v", len(hashes), err)
 			}
 		}
 
 		time.Sleep(20*time.Second + 2*expireInterval)
-		if names, err := a.hashes("s"); !errors.Is(err, paging.ErrNotFound) {
-			t.Errorf("unused session: %d hashes, %v", len(names), err)
+		if hashes, err := a.hashes("s"); !errors.Is(err, paging.ErrNotFound) {
+			t.Errorf("unused session: %d hashes, %v", len(hashes), err)
 		}
 	})
 }

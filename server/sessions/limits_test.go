@@ -28,9 +28,9 @@ func TestBlockQuotas(t *testing.T) {
 			a := tc.Nodes[0]
 			a.mustOpen("long", nil)
 			a.mustOpen("short", nil)
-			names := chain(1, 0, maxBlocks)
+			hashes := chain(1, 0, maxBlocks)
 			for first := 0; first < maxBlocks; first += maxCallHashes {
-				if _, err := a.append("long", first, names[first:first+maxCallHashes]); err != nil {
+				if _, err := a.append("long", first, hashes[first:first+maxCallHashes]); err != nil {
 					t.Fatal(err)
 				}
 			}
@@ -62,7 +62,7 @@ func TestBlockQuotas(t *testing.T) {
 			if got, err := a.append(
 				"long",
 				maxBlocks-1,
-				names[maxBlocks-1:],
+				hashes[maxBlocks-1:],
 			); err != nil ||
 				got.GetBlocks() != maxBlocks {
 				t.Errorf("repeated append: %v, %v", got, err)

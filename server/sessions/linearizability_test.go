@@ -80,15 +80,8 @@ func (out opOutput) String() string {
 }
 
 func (o modelState) String() string {
-	return fmt.Sprintf(
-		"{exists %v, owner %d, epoch %d (at least: %v), %d blocks: %s}",
-		o.exists,
-		o.owner,
-		o.epoch,
-		o.epochIsLowerBound,
-		len(o.blocks)/tagBytes,
-		tagged(o.blocks),
-	)
+	return fmt.Sprintf("{exists %v, owner %d, epoch %d (at least: %v), %d blocks: %s}",
+		o.exists, o.owner, o.epoch, o.epochIsLowerBound, len(o.blocks)/tagBytes, tagged(o.blocks))
 }
 
 // opOutput is an operation's result. If sure is false, it may or may not have taken effect.
@@ -221,18 +214,18 @@ func hashOf(blocks string) [32]byte {
 	return h
 }
 
-func hashesOfTags(first int, blocks string) (names []paging.BlockHash) {
+func hashesOfTags(first int, blocks string) (hashes []paging.BlockHash) {
 	for i := 0; i < len(blocks); i += tagBytes {
-		names = append(names, chain(int(binary.BigEndian.Uint32([]byte(blocks[i:i+tagBytes]))), first+i/tagBytes, 1)[0])
+		hashes = append(hashes, chain(int(binary.BigEndian.Uint32([]byte(blocks[i:i+tagBytes]))), first+i/tagBytes, 1)[0])
 	}
-	return names
+	return hashes
 }
 
 // tagsOf is the inverse of hashesOfTags.
-func tagsOf(names []paging.BlockHash) string {
-	b := make([]byte, 0, tagBytes*len(names))
-	for i := range names {
-		b = binary.BigEndian.AppendUint32(b, uint32(binary.LittleEndian.Uint64(names[i][:])>>32))
+func tagsOf(hashes []paging.BlockHash) string {
+	b := make([]byte, 0, tagBytes*len(hashes))
+	for i := range hashes {
+		b = binary.BigEndian.AppendUint32(b, uint32(binary.LittleEndian.Uint64(hashes[i][:])>>32))
 	}
 	return string(b)
 }

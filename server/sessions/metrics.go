@@ -20,10 +20,10 @@ type Metrics struct {
 	LostBlocks     int64 // blocks whose hashes could not be recovered in a takeover
 
 	// Outgoing migrations by outcome.
-	MovesDone, MovesAborted, MovesSuperseded int64
-	Moving                                   int           // running or queued
-	MovedBytes                               int64         // sent by finished migrations
-	Paused                                   time.Duration // total time that successful migrations blocked appends
+	MigrationsDone, MigrationsAborted, MigrationsSuperseded int64
+	Migrating                                               int           // running or queued
+	MigratedBytes                                           int64         // sent by finished migrations
+	Paused                                                  time.Duration // total time that successful migrations blocked appends
 }
 
 // Metrics returns a snapshot of the metrics.
@@ -34,11 +34,11 @@ func (s *Service) Metrics() Metrics {
 	}
 
 	e, running := s.migrator.stats()
-	out.Moving = running
-	out.MovesDone = e.done
-	out.MovesAborted = e.aborted
-	out.MovesSuperseded = e.superseded
-	out.MovedBytes = e.bytes
+	out.Migrating = running
+	out.MigrationsDone = e.done
+	out.MigrationsAborted = e.aborted
+	out.MigrationsSuperseded = e.superseded
+	out.MigratedBytes = e.bytes
 	out.Paused = e.paused
 	if s.ready() != nil {
 		return out

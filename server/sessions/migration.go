@@ -111,7 +111,7 @@ func (mg *migration) waitForSlot() bool {
 		why = "the node is shutting down"
 	}
 
-	mg.migrator.auditFailure(mg.opts.requester, moveAborted, mg.fullName, mg.auditDetail(why))
+	mg.migrator.auditFailure(mg.opts.requester, auditAborted, mg.fullName, mg.auditDetail(why))
 	mg.migrator.finish(mg, &kvtierv1.MoveProgress{State: migrate.Aborted.String(), Ended: true, Why: why})
 	return false
 }
@@ -133,7 +133,7 @@ func (mg *migration) run(fsm migrate.Machine, actions []migrate.Action) {
 		s := mg.fsm.Progress().State
 		p.Ended = s.Ended() // false on shutdown: the migration resumes later, or the target takes over
 		if (s == migrate.Aborted || s == migrate.Superseded) && !mg.orphan {
-			mg.migrator.auditFailure(mg.opts.requester, moveAborted, mg.fullName, mg.auditDetail(p.GetWhy()))
+			mg.migrator.auditFailure(mg.opts.requester, auditAborted, mg.fullName, mg.auditDetail(p.GetWhy()))
 		}
 		mg.migrator.finish(mg, p)
 	}()
@@ -215,17 +215,8 @@ func (mg *migration) execute(actions []migrate.Action) {
 			mg.stopWork()
 			mg.arrived = new(atomic.Int64) // ignore late progress from the cancelled worker
 		case migrate.Notify:
-			mg.migrator.log.Info(
-				"session migration",
-				"session",
-				mg.fullName,
-				"to",
-				mg.to.Short(),
-				"state",
-				action.State.String(),
-				"why",
-				action.Text,
-			)
+			mg.migrator.log.Info("session migration",
+				"session", mg.fullName, "to", mg.to.Short(), "state", action.State.String(), "why", action.Text)
 			mg.publish()
 		}
 	}
@@ -335,15 +326,8 @@ func (mg *migration) queryTarget(ctx context.Context, action migrate.Action) {
 	case err != nil && ctx.Err() != nil && ctx.Err() != context.DeadlineExceeded:
 		return
 	case err != nil:
-		mg.migrator.log.Warn(
-			"failed to query the migration target",
-			"session",
-			mg.fullName,
-			"to",
-			mg.to.Short(),
-			"err",
-			err,
-		)
+		mg.migrator.log.Warn("failed to query the migration target",
+			"session", mg.fullName, "to", mg.to.Short(), "err", err)
 		event.Kind = migrate.Failed
 		event.Failure = failureOf(err)
 	default:
@@ -363,7 +347,7 @@ func (mg *migration) syncTarget(
 	epoch uint64,
 ) (missing missingBlocks, end paging.SessionEnd, err error) {
 	m := mg.migrator
-	names, end, err := mg.committedChain(ctx)
+	hashes, end, err := mg.committedChain(ctx)
 	if err != nil {
 		return missing, end, err
 	}
@@ -371,7 +355,7 @@ func (mg *migration) syncTarget(
 	kept := make(chan error, 1)
 
 	// Both calls count towards the pause, so run them in parallel.
-	go func() { kept <- mg.sendNewHashes(ctx, epoch, names) }()
+	go func() { kept <- mg.sendNewHashes(ctx, epoch, hashes) }()
 	defer func() { err = errors.Join(<-kept, err) }()
 
 	rec := m.records.get(mg.fullName)
@@ -390,35 +374,35 @@ func (mg *migration) syncTarget(
 	mg.mu.Lock()
 	skipUnreadable := mg.skipUnreadable
 	mg.mu.Unlock()
-	missing, err = m.findMissing(ctx, ns, names, mg.to, skipUnreadable)
+	missing, err = m.findMissing(ctx, ns, hashes, mg.to, skipUnreadable)
 	return missing, end, err
 }
 
 // sendNewHashes sends the hashes that the target does not have yet.
-func (mg *migration) sendNewHashes(ctx context.Context, epoch uint64, names []paging.BlockHash) error {
+func (mg *migration) sendNewHashes(ctx context.Context, epoch uint64, hashes []paging.BlockHash) error {
 	m := mg.migrator
 	mg.mu.Lock()
 	sent := mg.hashesSent
 	mg.mu.Unlock()
 
-	if sent >= uint64(len(names)) {
+	if sent >= uint64(len(hashes)) {
 		return nil
 	}
 
-	err := m.hashes.sendHashes(ctx, mg.to, mg.fullName, epoch, sent, names[sent:])
+	err := m.hashes.sendHashes(ctx, mg.to, mg.fullName, epoch, sent, hashes[sent:])
 	if errors.Is(err, paging.ErrNotFound) && sent > 0 {
-		err = m.hashes.sendHashes(ctx, mg.to, mg.fullName, epoch, 0, names)
+		err = m.hashes.sendHashes(ctx, mg.to, mg.fullName, epoch, 0, hashes)
 	}
 	if err == nil {
 		mg.mu.Lock()
-		mg.hashesSent = uint64(len(names))
+		mg.hashesSent = uint64(len(hashes))
 		mg.mu.Unlock()
 	}
 	return err
 }
 
 // committedChain resolves any pending append and returns the committed chain.
-func (mg *migration) committedChain(ctx context.Context) (names []paging.BlockHash, end paging.SessionEnd, err error) {
+func (mg *migration) committedChain(ctx context.Context) (hashes []paging.BlockHash, end paging.SessionEnd, err error) {
 	for range 2 { // if the freeze rejects the pending append, read again after its rollback
 		_, state, release, err := mg.migrator.hashes.lockOwned(ctx, mg.fullName)
 		if err != nil {
@@ -426,12 +410,12 @@ func (mg *migration) committedChain(ctx context.Context) (names []paging.BlockHa
 		}
 		if err = mg.migrator.hashes.commitPendingLocked(ctx, mg.fullName, state); err == nil {
 			end = state.chain.End()
-			names, err = state.chain.Hashes(0, end.Blocks)
+			hashes, err = state.chain.Hashes(0, end.Blocks)
 		}
 
 		release()
 		if !errors.Is(err, paging.ErrFrozen) {
-			return names, end, err
+			return hashes, end, err
 		}
 	}
 	return nil, end, fmt.Errorf("session %q: %w", mg.fullName, paging.ErrFrozen)

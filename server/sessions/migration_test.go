@@ -135,26 +135,26 @@ func TestDivergentCopiesAreNotMixed(t *testing.T) {
 		a := tc.Nodes[0]
 		b := tc.Nodes[1]
 		c := tc.Nodes[2]
-		names := chain(1, 0, 100)
+		hashes := chain(1, 0, 100)
 		a.mustOpen("s", nil)
 		a.grow("s", 1, 0, 100)
-		b.Write(names[:60], 0, otherBytes)
+		b.Write(hashes[:60], 0, otherBytes)
 		if p := a.mustMove("s", b); p.GetSentBytes() != 40*pageBytes {
 			t.Errorf("%v", p)
 		}
 
 		for _, m := range []*testNode{b, c, a} { // c fetches everything remotely
 			ctx, cancel := context.WithTimeout(t.Context(), 5*time.Second)
-			hold, err := m.Tiers.Fetch(ctx, tier.FetchRequest{Namespace: tc.NamespaceID, Hashes: names})
+			hold, err := m.Tiers.Fetch(ctx, tier.FetchRequest{Namespace: tc.NamespaceID, Hashes: hashes})
 			cancel()
 			if err != nil || hold.Usable != 100 {
 				t.Fatalf("node %d: %v", m.Index, err)
 			}
 
-			for row := range names {
+			for row := range hashes {
 				page := hold.Page(row, 0)
-				want := clustertest.Page(tc.NamespaceID, names[row])
-				other := otherBytes(tc.NamespaceID, names[row])
+				want := clustertest.Page(tc.NamespaceID, hashes[row])
+				other := otherBytes(tc.NamespaceID, hashes[row])
 				switch {
 				case m == b && row < 60 && !bytes.Equal(page, other), (m == a || row >= 60) && !bytes.Equal(page, want),
 					!bytes.Equal(page, want) && !bytes.Equal(page, other):
@@ -167,9 +167,9 @@ func TestDivergentCopiesAreNotMixed(t *testing.T) {
 }
 
 // has counts the blocks that a node holds, ignoring gaps.
-func (m *testNode) has(names []paging.BlockHash) (n int) {
+func (m *testNode) has(hashes []paging.BlockHash) (n int) {
 	m.tc.T.Helper()
-	parts, _, err := m.Tiers.Held(m.tc.NamespaceID, names, 0)
+	parts, _, err := m.Tiers.Held(m.tc.NamespaceID, hashes, 0)
 	if err != nil {
 		m.tc.T.Fatal(err)
 	}
@@ -201,18 +201,18 @@ func TestDiskFailsAtTheSource(t *testing.T) {
 				tc.RAMMiB = 8
 				b.Start()
 				b.waitCaughtUp("s")
-				names := chain(1, 0, 600)
+				hashes := chain(1, 0, 600)
 				a.mustOpen("s", nil)
 				a.grow("s", 1, 0, 600)
 				a.FaultyDisk.SetLoad(load)
 				p := a.mustMove("s", b)
-				have := b.has(names)
-				if have == 0 || p.GetNowhereBlocks() == 0 || have+int(p.GetNowhereBlocks()) != len(names) ||
+				have := b.has(hashes)
+				if have == 0 || p.GetNowhereBlocks() == 0 || have+int(p.GetNowhereBlocks()) != len(hashes) ||
 					p.GetSentBytes() != uint64(have)*pageBytes {
-					t.Errorf("%d of %d blocks are at the target, %v", have, len(names), p)
+					t.Errorf("%d of %d blocks are at the target, %v", have, len(hashes), p)
 				}
 				a.FaultyDisk.SetLoad(nil)
-				tc.checkConverged("s", b, names)
+				tc.checkConverged("s", b, hashes)
 			})
 		})
 	}

@@ -112,7 +112,7 @@ func (m *migrator) finish(mg *migration, p *kvtierv1.MoveProgress) {
 	}
 
 	m.outcomes.count(p)
-	if _, again := m.ended[mg.fullName]; !again {
+	if _, exists := m.ended[mg.fullName]; !exists {
 		m.order = append(m.order, mg.fullName)
 	}
 	if mg.orphan && m.ended[mg.fullName] != nil {
@@ -316,11 +316,7 @@ func (m *migrator) startLocal(
 		(opts.tier != paging.TierNone && opts.tier != paging.TierRAM && opts.tier != paging.TierHBM) {
 		return nil, fmt.Errorf(
 			"invalid migration deadline %v or tier %v: the limit is %v, and the tier must be RAM or HBM: %w",
-			timeout,
-			opts.tier,
-			maxMigrationTimeout,
-			paging.ErrInvalid,
-		)
+			timeout, opts.tier, maxMigrationTimeout, paging.ErrInvalid)
 	}
 
 	node, ok := m.nodeRecord(to)
@@ -345,11 +341,8 @@ func (m *migrator) startLocal(
 	plan, err := m.estimate(ctx, rec, to, opts.rate, req.GetDryRun())
 	if errors.Is(err, errTargetUnresponsive) {
 		m.log.Warn("migration target is not responding", "session", fullName, "to", to.Short(), "err", err)
-		return nil, fmt.Errorf(
-			"node %s is not responding; check it with \"kvtier nodes\": %w",
-			node.Name,
-			paging.ErrUnavailable,
-		)
+		return nil, fmt.Errorf("node %s is not responding; check it with \"kvtier nodes\": %w",
+			node.Name, paging.ErrUnavailable)
 	} else if err != nil {
 		return nil, err
 	}
@@ -374,7 +367,7 @@ func (m *migrator) estimate(
 	rate int64,
 	dry bool,
 ) (*kvtierv1.MovePlan, error) {
-	names, err := m.hashes.readAll(ctx, rec)
+	hashes, err := m.hashes.readAll(ctx, rec)
 	if err != nil {
 		return nil, err
 	}
@@ -384,7 +377,7 @@ func (m *migrator) estimate(
 		return nil, err
 	}
 
-	missing, err := m.findMissing(ctx, ns, names, to, false)
+	missing, err := m.findMissing(ctx, ns, hashes, to, false)
 	if errors.Is(err, paging.ErrUnavailable) {
 		return nil, fmt.Errorf("%w: %w", errTargetUnresponsive, err)
 	} else if err != nil {
@@ -449,12 +442,8 @@ func (m *migrator) register(mg *migration) error {
 
 	if other := m.running[mg.fullName]; other != nil {
 		_, name := splitName(mg.fullName)
-		return fmt.Errorf(
-			"session %q is already migrating to node %s; cancel that first: %w",
-			name,
-			other.to.Short(),
-			paging.ErrInvalid,
-		)
+		return fmt.Errorf("session %q is already migrating to node %s; cancel that first: %w",
+			name, other.to.Short(), paging.ErrInvalid)
 	}
 
 	if len(m.running) >= maxRunning || m.closed {

@@ -49,10 +49,7 @@ func (s *Service) Open(ctx context.Context, req *kvtierv1.OpenSessionRequest) (*
 		case namespaceOf(rec) != ns:
 			return nil, fmt.Errorf(
 				"session %q uses a different layout or model (namespace %s); close it first or use another name: %w",
-				req.GetSession(),
-				namespaceOf(rec).Short(),
-				paging.ErrInvalid,
-			)
+				req.GetSession(), namespaceOf(rec).Short(), paging.ErrInvalid)
 		case ownerOf(rec) == s.cfg.Self:
 			return s.reopen(ctx, rec, engineHashes, req)
 		case !s.isServing(ownerOf(rec)):
@@ -84,8 +81,8 @@ func (s *Service) Open(ctx context.Context, req *kvtierv1.OpenSessionRequest) (*
 // awaitNewerOwner reports whether rec is out of date. If the session is migrating here, or its
 // recorded owner says that it has moved, it waits for the replica to show the new owner.
 func (s *Service) awaitNewerOwner(ctx context.Context, rec *dirstate.Session) bool {
-	waitForEpoch := func(within time.Duration) bool {
-		ctx, cancel := context.WithTimeout(ctx, within)
+	waitForEpoch := func(timeout time.Duration) bool {
+		ctx, cancel := context.WithTimeout(ctx, timeout)
 		defer cancel()
 		_, err := s.records.await(
 			ctx,
@@ -102,14 +99,14 @@ func (s *Service) awaitNewerOwner(ctx context.Context, rec *dirstate.Session) bo
 		return false
 	}
 
-	within, cancel := context.WithTimeout(ctx, time.Second)
+	callCtx, cancel := context.WithTimeout(ctx, time.Second)
 	defer cancel()
 
 	tenant, name := splitName(rec.GetSession())
 	_, err := s.cluster.Peer(
 		ownerOf(rec),
 	).GetSession(
-		within,
+		callCtx,
 		&kvtierv1.GetSessionRequest{Tenant: tenant, Session: name},
 	)
 	return errors.Is(err, paging.ErrMoved) && waitForEpoch(directoryTimeout)
@@ -139,12 +136,8 @@ func (s *Service) create(
 	// must look exactly like an unknown one.
 	known, ok := s.tier.Namespace(ns)
 	if !ok || known.Tenant != req.GetTenant() {
-		return fmt.Errorf(
-			"session %q: namespace %s is not registered at this node: %w",
-			req.GetSession(),
-			ns.Short(),
-			paging.ErrUnknownNamespace,
-		)
+		return fmt.Errorf("session %q: namespace %s is not registered at this node: %w",
+			req.GetSession(), ns.Short(), paging.ErrUnknownNamespace)
 	}
 
 	ctx, cancel := context.WithTimeout(ctx, directoryTimeout)
@@ -173,11 +166,8 @@ func (s *Service) create(
 			select {
 			case <-time.After(20 * time.Millisecond):
 			case <-ctx.Done():
-				return fmt.Errorf(
-					"session %q: the namespace or this node is not in the directory yet: %w",
-					req.GetSession(),
-					paging.ErrUnavailable,
-				)
+				return fmt.Errorf("session %q: the namespace or this node is not in the directory yet: %w",
+					req.GetSession(), paging.ErrUnavailable)
 			}
 		default:
 			return err
@@ -190,19 +180,11 @@ func (s *Service) sessionLimitError(session string) error {
 	if node, ok := s.nodeRecord(s.cfg.Self); ok && node.Cordoned() {
 		return fmt.Errorf(
 			"session %q: node %s is being drained and accepts no sessions; open it at another node or run \"kvtier undrain %s\": %w",
-			session,
-			node.Name,
-			node.Name,
-			paging.ErrUnavailable,
-		)
+			session, node.Name, node.Name, paging.ErrUnavailable)
 	}
 
-	return fmt.Errorf(
-		"session %q: the tenant has reached its limit of %d sessions; close some or let them expire: %w",
-		session,
-		s.cfg.MaxPerTenant,
-		paging.ErrOverQuota,
-	)
+	return fmt.Errorf("session %q: the tenant has reached its limit of %d sessions; close some or let them expire: %w",
+		session, s.cfg.MaxPerTenant, paging.ErrOverQuota)
 }
 
 // reopen opens a session that this node already owns.
@@ -287,12 +269,12 @@ func (s *Service) Share(
 		return nil, err
 	}
 
-	names, c, err := s.forkChainLocked(rec, state, req)
+	hashes, c, err := s.forkChainLocked(rec, state, req)
 	release()
 	if err != nil {
 		return nil, err
 	}
-	info, err := s.createFork(ctx, rec, req, names, c)
+	info, err := s.createFork(ctx, rec, req, hashes, c)
 	return &kvtierv1.ShareSessionResponse{Session: info}, err
 }
 
@@ -308,13 +290,8 @@ func (s *Service) forkChainLocked(
 		blocks = end.Blocks
 	}
 	if blocks > end.Blocks {
-		return nil, nil, fmt.Errorf(
-			"session %q has %d blocks; cannot fork at %d: %w",
-			req.GetSession(),
-			end.Blocks,
-			blocks,
-			paging.ErrInvalid,
-		)
+		return nil, nil, fmt.Errorf("session %q has %d blocks; cannot fork at %d: %w",
+			req.GetSession(), end.Blocks, blocks, paging.ErrInvalid)
 	}
 
 	tokens, err := s.tokensOf(rec, int(blocks))
@@ -326,8 +303,8 @@ func (s *Service) forkChainLocked(
 	if err != nil {
 		return nil, nil, err
 	}
-	names, err := c.Hashes(0, blocks)
-	return names, c, err
+	hashes, err := c.Hashes(0, blocks)
+	return hashes, c, err
 }
 
 // createFork stores a fork's hashes and commits its record.
@@ -335,7 +312,7 @@ func (s *Service) createFork(
 	ctx context.Context,
 	rec *dirstate.Session,
 	req *kvtierv1.ShareSessionRequest,
-	names []paging.BlockHash,
+	hashes []paging.BlockHash,
 	c *paging.SessionChain,
 ) (*kvtierv1.SessionInfo, error) {
 	fork, _ := joinName(req.GetTenant(), req.GetFork())
@@ -349,7 +326,7 @@ func (s *Service) createFork(
 	if latest := s.records.get(fork); latest != nil {
 		return nil, exists
 	}
-	if err := s.checkBlockQuota(fork, 0, uint64(len(names))); err != nil {
+	if err := s.checkBlockQuota(fork, 0, uint64(len(hashes))); err != nil {
 		return nil, err
 	}
 
@@ -362,7 +339,7 @@ func (s *Service) createFork(
 
 	// The directory assigns the epoch, so store the hashes under epoch 0. Recovery searches all
 	// epochs.
-	if err := s.cfg.Store.Put(fork, 0, 0, names); err != nil {
+	if err := s.cfg.Store.Put(fork, 0, 0, hashes); err != nil {
 		return nil, err
 	}
 

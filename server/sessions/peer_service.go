@@ -61,11 +61,8 @@ func (p peerService) NotifyOwner(
 
 	node := req.GetRecord()
 	if ownerOf(node) != p.service.cfg.Self || node.GetSession() == "" {
-		return nil, fmt.Errorf(
-			"node %s handed over a session that belongs to another node: %w",
-			peer.Caller(ctx).Short(),
-			paging.ErrInvalid,
-		)
+		return nil, fmt.Errorf("node %s handed over a session that belongs to another node: %w",
+			peer.Caller(ctx).Short(), paging.ErrInvalid)
 	}
 
 	p.service.records.setProvisional(node)

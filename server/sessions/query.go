@@ -42,34 +42,28 @@ func (s *Service) Get(ctx context.Context, req *kvtierv1.GetSessionRequest) (*kv
 		return out, nil
 	}
 
-	names, err := s.hashes.readAll(ctx, rec)
+	hashes, err := s.hashes.readAll(ctx, rec)
 	if err != nil {
 		return nil, err
 	}
 	if to := req.GetToBlock(); to > 0 {
 		from := req.GetFromBlock()
-		to = min(to, uint64(len(names)))
+		to = min(to, uint64(len(hashes)))
 		if from > to || to-from > maxCallHashes {
-			return nil, fmt.Errorf(
-				"invalid block range %d to %d (%d blocks in session %q): %w",
-				from,
-				to,
-				len(names),
-				req.GetSession(),
-				paging.ErrInvalid,
-			)
+			return nil, fmt.Errorf("invalid block range %d to %d (%d blocks in session %q): %w",
+				from, to, len(hashes), req.GetSession(), paging.ErrInvalid)
 		}
-		out.BlockHashes = paging.PackHashes(names[from:to])
+		out.BlockHashes = paging.PackHashes(hashes[from:to])
 	}
 
 	if req.GetUsage() && ownerOf(rec) == s.cfg.Self {
-		u := s.tierUsage(namespaceOf(rec), names)
+		u := s.tierUsage(namespaceOf(rec), hashes)
 		out.Session.AtOwner = u.GetTiers()
 		out.Session.AbsentBlocks = u.GetAbsentBlocks()
 		out.Session.Move = s.migrator.runningProgress(rec.GetSession())
 	}
 	if req.GetPlacement() {
-		out.Runs = s.placementRuns(rec, names)
+		out.Runs = s.placementRuns(rec, hashes)
 	}
 	return out, nil
 }
@@ -83,7 +77,7 @@ func (s *Service) Hashes(
 	ctx context.Context,
 	tenant, session string,
 	from, to uint64,
-) (ns paging.NamespaceID, names []paging.BlockHash, err error) {
+) (ns paging.NamespaceID, hashes []paging.BlockHash, err error) {
 	fullName, _, err := s.parseRequest(tenant, session, nil)
 	if err != nil {
 		return ns, nil, err
@@ -93,29 +87,29 @@ func (s *Service) Hashes(
 	if rec == nil {
 		return ns, nil, s.unknownSessionError(fullName)
 	}
-	if names, err = s.hashes.readRange(ctx, rec, from, to); err != nil {
+	if hashes, err = s.hashes.readRange(ctx, rec, from, to); err != nil {
 		return ns, nil, err
 	}
 	if ownerOf(rec) == s.cfg.Self && rec.GetRetention().GetRefresh() {
 		s.touch(rec) //nolint:contextcheck // outlives the call
 	}
-	return namespaceOf(rec), names, nil
+	return namespaceOf(rec), hashes, nil
 }
 
 // usageChunk limits the blocks examined per hold of the tier lock.
 const usageChunk = 4096
 
 // tierUsage sums up local blocks by tier.
-func (s *Service) tierUsage(ns paging.NamespaceID, names []paging.BlockHash) *kvtierv1.SessionUsage {
+func (s *Service) tierUsage(ns paging.NamespaceID, hashes []paging.BlockHash) *kvtierv1.SessionUsage {
 	u := &kvtierv1.SessionUsage{}
 	layout, err := s.namespace(ns)
 	if err != nil {
-		u.AbsentBlocks = uint64(len(names))
+		u.AbsentBlocks = uint64(len(hashes))
 		return u
 	}
 
 	amounts := map[paging.Tier]*kvtierv1.TierAmount{}
-	s.eachLocalBlock(ns, names, func(_ int, parts paging.PartSet, kind paging.Tier) {
+	s.eachLocalBlock(ns, hashes, func(_ int, parts paging.PartSet, kind paging.Tier) {
 		if kind == paging.TierNone {
 			u.AbsentBlocks++
 			return
@@ -138,7 +132,7 @@ func (s *Service) tierUsage(ns paging.NamespaceID, names []paging.BlockHash) *kv
 }
 
 // placementRuns groups a session's blocks into runs that are stored in the same places.
-func (s *Service) placementRuns(rec *dirstate.Session, names []paging.BlockHash) (out []*kvtierv1.SessionRun) {
+func (s *Service) placementRuns(rec *dirstate.Session, hashes []paging.BlockHash) (out []*kvtierv1.SessionRun) {
 	ns := namespaceOf(rec)
 	nodes := map[placement.NodeID]string{}
 	s.directory().Read(func(dir *dirstate.State) {
@@ -147,10 +141,10 @@ func (s *Service) placementRuns(rec *dirstate.Session, names []paging.BlockHash)
 		}
 	})
 
-	here := make([]paging.Tier, len(names))
-	s.eachLocalBlock(ns, names, func(i int, _ paging.PartSet, kind paging.Tier) { here[i] = kind })
+	here := make([]paging.Tier, len(hashes))
+	s.eachLocalBlock(ns, hashes, func(i int, _ paging.PartSet, kind paging.Tier) { here[i] = kind })
 	var places []string
-	s.cluster.Holders(ns, names, func(i int, holders []dirstate.Holder) {
+	s.cluster.Holders(ns, hashes, func(i int, holders []dirstate.Holder) {
 		places = places[:0]
 		if here[i] != paging.TierNone {
 			places = append(places, nodes[s.cfg.Self]+" "+strings.ToUpper(here[i].String()))
@@ -281,22 +275,14 @@ func (s *Service) FindNode(name string) (placement.NodeID, error) {
 
 	switch len(found) {
 	case 0:
-		return placement.NodeID{}, fmt.Errorf(
-			"node %q is not in the cluster, which has %s: %w",
-			name,
-			strings.Join(known, ", "),
-			paging.ErrNotFound,
-		)
+		return placement.NodeID{}, fmt.Errorf("node %q is not in the cluster, which has %s: %w",
+			name, strings.Join(known, ", "), paging.ErrNotFound)
 	case 1:
 		return found[0].ID, nil
 	}
 
-	return placement.NodeID{}, fmt.Errorf(
-		"%d nodes match %q; use a longer ID prefix from \"kvtier nodes\": %w",
-		len(found),
-		name,
-		paging.ErrInvalid,
-	)
+	return placement.NodeID{}, fmt.Errorf("%d nodes match %q; use a longer ID prefix from \"kvtier nodes\": %w",
+		len(found), name, paging.ErrInvalid)
 }
 
 // SessionUsage asks the owners, in parallel, which tiers hold the sessions' blocks. If an owner
@@ -319,10 +305,10 @@ func (s *Service) SessionUsage(ctx context.Context, sessions []string) (map[stri
 	var calls sync.WaitGroup
 	for owner, all := range byOwner {
 		calls.Go(func() {
-			for step := range slices.Chunk(all, maxList) {
-				usages := s.usageAt(ctx, owner, step)
+			for chunk := range slices.Chunk(all, maxList) {
+				usages := s.usageAt(ctx, owner, chunk)
 				mu.Lock()
-				for i, fullName := range step {
+				for i, fullName := range chunk {
 					if i < len(usages) && usages[i].GetKnown() {
 						out[fullName] = usages[i]
 					} else if u := s.estimateUsage(fullName); u != nil {
@@ -397,9 +383,9 @@ func (s *Service) Chains(ctx context.Context, sessions []string) (*placement.Cha
 
 		ns := namespaceOf(rec)
 		layout, err := s.namespace(ns)
-		var names []paging.BlockHash
+		var hashes []paging.BlockHash
 		if err == nil && ctx.Err() == nil {
-			names, err = s.hashes.readAll(ctx, rec)
+			hashes, err = s.hashes.readAll(ctx, rec)
 		}
 		if err != nil || ctx.Err() != nil {
 			out.Add(fullName, ns, nil, func(int, int) (b placement.TierBytes) {
@@ -411,8 +397,8 @@ func (s *Service) Chains(ctx context.Context, sessions []string) (*placement.Cha
 			continue
 		}
 
-		out.Add(fullName, ns, names, func(from, to int) (b placement.TierBytes) {
-			s.eachLocalBlock(ns, names[from:to], func(_ int, parts paging.PartSet, kind paging.Tier) {
+		out.Add(fullName, ns, hashes, func(from, to int) (b placement.TierBytes) {
+			s.eachLocalBlock(ns, hashes[from:to], func(_ int, parts paging.PartSet, kind paging.Tier) {
 				if kind != paging.TierNone {
 					b[kind-paging.TierHBM] += int64(layout.Layout.BytesOf(parts))
 				}
@@ -429,12 +415,12 @@ func (s *Service) localUsage(ctx context.Context, fullName string) *kvtierv1.Ses
 		return nil
 	}
 
-	names, err := s.hashes.readAll(ctx, rec)
+	hashes, err := s.hashes.readAll(ctx, rec)
 	if err != nil {
 		return nil
 	}
 
-	u := s.tierUsage(namespaceOf(rec), names)
+	u := s.tierUsage(namespaceOf(rec), hashes)
 	u.Known = true
 	u.Move = s.migrator.runningProgress(fullName)
 	return u

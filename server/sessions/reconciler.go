@@ -186,10 +186,10 @@ func (r *reconciler) maintenanceLoop() {
 	tick := time.NewTicker(maintenanceInterval)
 	defer tick.Stop()
 
-	begun := time.Now()
-	lastExpiry := begun
-	lastSweep := begun
-	lastRepair := begun
+	start := time.Now()
+	lastExpiry := start
+	lastSweep := start
+	lastRepair := start
 	resumed := false
 	var candidates map[string]uint64
 	repairShard, expireShard := 0, 0 // next shard for each incremental scan
@@ -266,13 +266,8 @@ func (r *reconciler) takeOverIncoming(logErrors bool) {
 			r.mu.Unlock()
 
 			if logErrors {
-				r.log.Warn(
-					"cannot take over an incoming session from its failed owner",
-					"session",
-					fullName,
-					"err",
-					err,
-				)
+				r.log.Warn("cannot take over an incoming session from its failed owner",
+					"session", fullName, "err", err)
 			}
 		}
 		cancel()
@@ -282,7 +277,7 @@ func (r *reconciler) takeOverIncoming(logErrors bool) {
 // expireSessions removes expired sessions, starting at a shard and running for up to
 // expireTimeSlice. It returns where to resume and whether to do so on the next tick.
 func (r *reconciler) expireSessions(shard int) (next int, more bool) {
-	for begun := time.Now(); shard < dirstate.Shards && time.Since(begun) < expireTimeSlice; {
+	for start := time.Now(); shard < dirstate.Shards && time.Since(start) < expireTimeSlice; {
 		c := &kvtierv1.ExpireSessions{}
 		for shard < dirstate.Shards && len(c.GetSessions()) < maxExpire {
 			r.directory().Read(func(dir *dirstate.State) {

@@ -161,17 +161,11 @@ func (v *recordView) proposeWithID(
 		}
 		return r, fmt.Errorf("session %q is owned by another node, or is in another state: %w", name, paging.ErrMoved)
 	case dirstate.Gap:
-		return r, fmt.Errorf(
-			"session %q: the directory is at an earlier state than this node; try again: %w",
-			name,
-			paging.ErrUnavailable,
-		)
+		return r, fmt.Errorf("session %q: the directory is at an earlier state than this node; try again: %w",
+			name, paging.ErrUnavailable)
 	case dirstate.OwnerAlive:
-		return r, fmt.Errorf(
-			"session %q: cannot take it over because its owner is not marked down; try again: %w",
-			name,
-			paging.ErrUnavailable,
-		)
+		return r, fmt.Errorf("session %q: cannot take it over because its owner is not marked down; try again: %w",
+			name, paging.ErrUnavailable)
 	}
 	return r, fmt.Errorf("session %q: directory rejected the change (%v): %w", name, r, paging.ErrInvalid)
 }

@@ -48,9 +48,9 @@ func TestMigrationToASmallTarget(t *testing.T) {
 			}
 		}()
 
-		begun := time.Now()
+		start := time.Now()
 		a.mustMove("s", b)
-		took := time.Since(begun)
+		took := time.Since(start)
 		close(stop)
 		<-ended
 		if written == 0 && took > 50*time.Millisecond {

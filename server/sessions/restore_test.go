@@ -73,8 +73,8 @@ func TestAppendAfterARestore(t *testing.T) {
 			if took := time.Since(start); took > time.Second {
 				t.Errorf("appended after %v", took)
 			}
-			if names, err := owner.hashes(session); err != nil || !slices.Equal(names, chain(1, 0, 14)) {
-				t.Errorf("%d hashes, %v", len(names), err)
+			if hashes, err := owner.hashes(session); err != nil || !slices.Equal(hashes, chain(1, 0, 14)) {
+				t.Errorf("%d hashes, %v", len(hashes), err)
 			}
 
 			tc.Eventually(

@@ -46,11 +46,7 @@ func toRetain(r *kvtierv1.Retention) (*kvtierv1.RetainSession, error) {
 	if r.GetPriority() > maxPriority || ttl < 0 || (ttl > 0 && ttl < time.Millisecond) {
 		return nil, fmt.Errorf(
 			"invalid retention: priority %d, TTL %v; priority must be 0 to %d, and TTL 0 or at least 1 ms: %w",
-			r.GetPriority(),
-			ttl,
-			maxPriority,
-			paging.ErrInvalid,
-		)
+			r.GetPriority(), ttl, maxPriority, paging.ErrInvalid)
 	}
 
 	return &kvtierv1.RetainSession{
@@ -69,17 +65,17 @@ func fromRetain(r *kvtierv1.RetainSession) *kvtierv1.Retention {
 }
 
 // retainBlocks applies a session's retention, if it has one, to local blocks.
-func (e *env) retainBlocks(rec *dirstate.Session, names []paging.BlockHash) {
+func (e *env) retainBlocks(rec *dirstate.Session, hashes []paging.BlockHash) {
 	if r := rec.GetRetention(); r.GetPriority() != 0 || r.GetTtlMs() != 0 {
-		e.applyRetention(rec, r, names)
+		e.applyRetention(rec, r, hashes)
 	}
 }
 
 // applyRetention sets the retention of a session's local blocks.
-func (e *env) applyRetention(rec *dirstate.Session, r *kvtierv1.RetainSession, names []paging.BlockHash) {
-	for step := range slices.Chunk(names, retainChunk) {
+func (e *env) applyRetention(rec *dirstate.Session, r *kvtierv1.RetainSession, hashes []paging.BlockHash) {
+	for chunk := range slices.Chunk(hashes, retainChunk) {
 		// This fails only for an unknown namespace, which has no local blocks.
-		_, _ = e.tier.Retain(namespaceOf(rec), step, retentionOf(r))
+		_, _ = e.tier.Retain(namespaceOf(rec), chunk, retentionOf(r))
 	}
 }
 
@@ -118,9 +114,9 @@ func (s *Service) Retain(
 		return nil, err
 	}
 
-	names, err := state.chain.Hashes(0, state.chain.End().Blocks)
+	hashes, err := state.chain.Hashes(0, state.chain.End().Blocks)
 	if err == nil {
-		s.applyRetention(rec, retention, names)
+		s.applyRetention(rec, retention, hashes)
 	}
 	if requester := req.GetAsker(); requester != "" && err == nil {
 		if err := s.directory().Audit(
@@ -130,11 +126,8 @@ func (s *Service) Retain(
 			fullName,
 			fmt.Sprintf("priority %d, time to live %v", retention.GetPriority(), millis(retention.GetTtlMs())),
 		); err != nil {
-			return nil, fmt.Errorf(
-				"retention of session %q was changed, but writing the audit log failed: %w",
-				req.GetSession(),
-				err,
-			)
+			return nil, fmt.Errorf("retention of session %q was changed, but writing the audit log failed: %w",
+				req.GetSession(), err)
 		}
 	}
 	return &kvtierv1.RetainSessionResponse{}, err

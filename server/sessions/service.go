@@ -134,22 +134,14 @@ func joinName(tenant, name string) (string, error) {
 	case name == "" || len(name) > maxNameBytes:
 		return "", fmt.Errorf("session name of %d bytes, want 1 to %d: %w", len(name), maxNameBytes, paging.ErrInvalid)
 	case len(tenant)+1+len(name) > dirstate.MaxSessionBytes:
-		return "", fmt.Errorf(
-			"session %q: session and tenant name %q exceed %d bytes together: %w",
-			name,
-			tenant,
-			dirstate.MaxSessionBytes-1,
-			paging.ErrInvalid,
-		)
+		return "", fmt.Errorf("session %q: session and tenant name %q exceed %d bytes together: %w",
+			name, tenant, dirstate.MaxSessionBytes-1, paging.ErrInvalid)
 	}
 
 	for _, r := range name {
 		if r <= ' ' || r == '/' || r == 0x7f || r == '�' {
-			return "", fmt.Errorf(
-				"session name %q must be printable and contain no spaces or \"/\": %w",
-				name,
-				paging.ErrInvalid,
-			)
+			return "", fmt.Errorf("session name %q must be printable and contain no spaces or \"/\": %w",
+				name, paging.ErrInvalid)
 		}
 	}
 	return tenant + "/" + name, nil
@@ -197,13 +189,13 @@ func chainOf(e paging.SessionEnd) *kvtierv1.SessionChain {
 func (s *Service) parseRequest(
 	tenant, session string,
 	packed []byte,
-) (fullName string, names []paging.BlockHash, err error) {
+) (fullName string, hashes []paging.BlockHash, err error) {
 	if err := s.ready(); err != nil {
 		return "", nil, err
 	}
 	if fullName, err = joinName(tenant, session); err != nil {
 		return "", nil, err
 	}
-	names, err = decodeHashes(packed)
-	return fullName, names, err
+	hashes, err = decodeHashes(packed)
+	return fullName, hashes, err
 }

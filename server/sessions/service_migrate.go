@@ -31,15 +31,15 @@ func (s *Service) Migrate(
 	var source placement.NodeID
 	var plan *kvtierv1.MovePlan
 	if err == nil {
-		q := proto.CloneOf(req)
-		q.To = to.String()
-		source, plan, err = s.migrator.startAtOwner(ctx, fullName, q)
+		req := proto.CloneOf(req)
+		req.To = to.String()
+		source, plan, err = s.migrator.startAtOwner(ctx, fullName, req)
 	}
 	if err != nil {
 		if !req.GetDryRun() {
 			s.migrator.auditFailure(
 				req.GetAsker(),
-				moveRefused,
+				auditRefused,
 				fullName,
 				fmt.Sprintf("to %s: %v", req.GetTo(), err),
 			) //nolint:contextcheck // the record outlives the call
@@ -52,13 +52,13 @@ func (s *Service) Migrate(
 		return err
 	}
 
-	begun := time.Now()
+	start := time.Now()
 	lastResponse := time.Now()
 	last := time.Time{}
 	epoch := plan.GetSession().GetEpoch()
 	var before *kvtierv1.MoveProgress
 	for {
-		asked := time.Now()
+		polledAt := time.Now()
 		p, err := s.migrator.progressAt(ctx, source, fullName, true)
 		if err == nil {
 			lastResponse = time.Now()
@@ -68,9 +68,7 @@ func (s *Service) Migrate(
 		if err != nil && time.Since(lastResponse) >= sourceSilentTimeout {
 			return fmt.Errorf(
 				"cannot get migration status of session %q; the migration will finish or abort on its own; check the owner with \"kvtier sessions show\": %w",
-				req.GetSession(),
-				err,
-			)
+				req.GetSession(), err)
 		}
 
 		changed := time.Since(last) >= pollInterval && !proto.Equal(p, before)
@@ -86,9 +84,9 @@ func (s *Service) Migrate(
 		}
 
 		// If the source did not hold the poll, pace it so that the end is reported at most 3% late.
-		interval := min(max(asked.Sub(begun)/32, minPollInterval), pollInterval)
+		interval := min(max(polledAt.Sub(start)/32, minPollInterval), pollInterval)
 		select {
-		case <-time.After(interval - time.Since(asked)):
+		case <-time.After(interval - time.Since(polledAt)):
 		case <-ctx.Done():
 			return ctx.Err()
 		case <-s.ctx.Done():
@@ -168,11 +166,8 @@ func (s *Service) CancelMigration(
 	}
 
 	if err := s.cluster.Directory().Audit(ctx, req.GetAsker(), "session move cancelled", fullName, ""); err != nil {
-		return nil, fmt.Errorf(
-			"migration of session %q was cancelled, but writing the audit log failed: %w",
-			req.GetSession(),
-			err,
-		)
+		return nil, fmt.Errorf("migration of session %q was cancelled, but writing the audit log failed: %w",
+			req.GetSession(), err)
 	}
 	return a, nil
 }
@@ -193,12 +188,12 @@ func (s *Service) StartMigration(
 	if err := s.ready(); err != nil {
 		return err
 	}
-	q := &kvtierv1.MigrateSessionRequest{
+	req := &kvtierv1.MigrateSessionRequest{
 		To:                to.String(),
 		MaxBytesPerSecond: uint64(max(0, rate)),
 		Deadline:          durationpb.New(timeout),
 	}
-	_, _, err := s.migrator.startAtOwner(ctx, fullName, q)
+	_, _, err := s.migrator.startAtOwner(ctx, fullName, req)
 	return err
 }
 

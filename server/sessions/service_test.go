@@ -60,15 +60,15 @@ func TestSessionGrows(t *testing.T) {
 			"a backup to be recorded",
 			func() bool { return b.get("s").GetSecondName() != "" && b.get("s").GetBlocks() == 1150 },
 		)
-		if ns, names, err := b.svc.Hashes(
+		if ns, hashes, err := b.svc.Hashes(
 			t.Context(),
 			"t",
 			"s",
 			1000,
 			1100,
 		); err != nil || ns != tc.NamespaceID ||
-			!slices.Equal(names, chain(1, 1000, 100)) {
-			t.Errorf("hashes at another node: %d, %v", len(names), err)
+			!slices.Equal(hashes, chain(1, 1000, 100)) {
+			t.Errorf("hashes at another node: %d, %v", len(hashes), err)
 		}
 
 		got, err := b.svc.Get(

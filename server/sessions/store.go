@@ -67,25 +67,25 @@ func parseKey(k []byte) (session string, epoch, first uint64, ok bool) {
 
 // Put durably replaces the hashes from position first on. It returns paging.ErrNotFound if earlier
 // hashes are missing.
-func (s *Store) Put(session string, epoch, first uint64, names []paging.BlockHash) error {
-	names = slices.Clone(names)
-	return s.write(session, func(p chunkDB) error { return p.put(session, epoch, first, names) })
+func (s *Store) Put(session string, epoch, first uint64, hashes []paging.BlockHash) error {
+	hashes = slices.Clone(hashes)
+	return s.write(session, func(p chunkDB) error { return p.put(session, epoch, first, hashes) })
 }
 
 // PutIfChanged is like Put, but does nothing if the hashes are already stored. A delayed or
 // repeated message therefore cannot truncate the chain.
-func (s *Store) PutIfChanged(session string, epoch, first uint64, names []paging.BlockHash) error {
-	names = slices.Clone(names)
+func (s *Store) PutIfChanged(session string, epoch, first uint64, hashes []paging.BlockHash) error {
+	hashes = slices.Clone(hashes)
 	return s.write(session, func(p chunkDB) error {
 		from := first / paging.SegmentBlocks * paging.SegmentBlocks
-		kept, err := p.read(session, epoch, from, first+uint64(len(names)))
+		kept, err := p.read(session, epoch, from, first+uint64(len(hashes)))
 		if n := uint64(
 			len(kept),
 		); err != nil ||
-			(n == first-from+uint64(len(names)) && slices.Equal(kept[first-from:], names)) {
+			(n == first-from+uint64(len(hashes)) && slices.Equal(kept[first-from:], hashes)) {
 			return err
 		}
-		return p.put(session, epoch, first, names)
+		return p.put(session, epoch, first, hashes)
 	})
 }
 
@@ -93,11 +93,11 @@ func (s *Store) PutIfChanged(session string, epoch, first uint64, names []paging
 func (s *Store) Truncate(session string, epoch, to uint64) error {
 	return s.write(session, func(p chunkDB) error {
 		from := to / paging.SegmentBlocks * paging.SegmentBlocks
-		names, err := p.read(session, epoch, from, to)
+		hashes, err := p.read(session, epoch, from, to)
 		if err != nil {
 			return err
 		}
-		return p.replace(session, epoch, from, names)
+		return p.replace(session, epoch, from, hashes)
 	})
 }
 
@@ -125,11 +125,11 @@ func storeError(session string, err error) error {
 // Hashes returns the stored chain, which may be empty. Its tail may come from a failed Put and not
 // be durable.
 func (s *Store) Hashes(session string, epoch uint64) ([]paging.BlockHash, error) {
-	names, err := chunkDB{s.db.Pebble()}.read(session, epoch, 0, math.MaxUint64)
+	hashes, err := chunkDB{s.db.Pebble()}.read(session, epoch, 0, math.MaxUint64)
 	if err != nil {
 		return nil, storeError(session, err)
 	}
-	return names, nil
+	return hashes, nil
 }
 
 // has reports whether the hash at a position is stored.
@@ -179,7 +179,7 @@ func (s *Store) each(lower, upper []byte, f func(session string, epoch uint64)) 
 func (s *Store) longestVerified(
 	session string,
 	end paging.SessionEnd,
-) (names []paging.BlockHash, verified uint64, err error) {
+) (hashes []paging.BlockHash, verified uint64, err error) {
 	epochs, err := s.Epochs(session)
 	if err != nil {
 		return nil, 0, err
@@ -191,21 +191,21 @@ func (s *Store) longestVerified(
 			return nil, 0, err
 		}
 		if n := paging.VerifiedPrefix(kept, end); n > verified {
-			names = kept[:n]
+			hashes = kept[:n]
 			verified = n
 		}
 		if verified == end.Blocks {
 			break
 		}
 	}
-	return names, verified, nil
+	return hashes, verified, nil
 }
 
 // chunkDB implements the chunk layout on one Pebble instance.
 type chunkDB struct{ *pebble.DB }
 
-func (p chunkDB) put(session string, epoch, first uint64, names []paging.BlockHash) error {
-	if failpoint.On("lose-segment") && first/paging.SegmentBlocks < (first+uint64(len(names)))/paging.SegmentBlocks {
+func (p chunkDB) put(session string, epoch, first uint64, hashes []paging.BlockHash) error {
+	if failpoint.On("lose-segment") && first/paging.SegmentBlocks < (first+uint64(len(hashes)))/paging.SegmentBlocks {
 		return nil
 	}
 
@@ -218,15 +218,15 @@ func (p chunkDB) put(session string, epoch, first uint64, names []paging.BlockHa
 		return errGap
 	}
 
-	if from+paging.SegmentBlocks > first+uint64(len(names)) {
+	if from+paging.SegmentBlocks > first+uint64(len(hashes)) {
 		from = first
 		head = nil // no segment fills up, so there is nothing to merge
 	}
-	return p.replace(session, epoch, from, slices.Concat(head, names))
+	return p.replace(session, epoch, from, slices.Concat(head, hashes))
 }
 
 // replace durably replaces everything from the chunk boundary from on.
-func (p chunkDB) replace(session string, epoch, from uint64, names []paging.BlockHash) error {
+func (p chunkDB) replace(session string, epoch, from uint64, hashes []paging.BlockHash) error {
 	b := p.NewBatch()
 	if over, err := p.hasChunkFrom(session, epoch, from); err != nil {
 		return err
@@ -240,13 +240,13 @@ func (p chunkDB) replace(session string, epoch, from uint64, names []paging.Bloc
 		}
 	}
 
-	for len(names) > 0 {
-		n := min(uint64(len(names)), paging.SegmentBlocks-from%paging.SegmentBlocks)
-		if err := b.Set(chunkKey(session, epoch, from), paging.PackHashes(names[:n]), nil); err != nil {
+	for len(hashes) > 0 {
+		n := min(uint64(len(hashes)), paging.SegmentBlocks-from%paging.SegmentBlocks)
+		if err := b.Set(chunkKey(session, epoch, from), paging.PackHashes(hashes[:n]), nil); err != nil {
 			return err
 		}
 		from = from + n
-		names = names[n:]
+		hashes = hashes[n:]
 	}
 	return errors.Join(b.Commit(pebble.Sync), b.Close())
 }
@@ -262,8 +262,8 @@ func (p chunkDB) hasChunkFrom(session string, epoch, from uint64) (bool, error) 
 	if err != nil {
 		return false, err
 	}
-	some := it.First()
-	return some, it.Close()
+	found := it.First()
+	return found, it.Close()
 }
 
 func (p chunkDB) has(session string, epoch, at uint64) bool {
@@ -283,7 +283,7 @@ func (p chunkDB) has(session string, epoch, at uint64) bool {
 }
 
 // read returns the hashes in [from, to). from must be a chunk boundary.
-func (p chunkDB) read(session string, epoch, from, to uint64) (names []paging.BlockHash, err error) {
+func (p chunkDB) read(session string, epoch, from, to uint64) (hashes []paging.BlockHash, err error) {
 	if from == to {
 		return nil, nil
 	}
@@ -299,13 +299,13 @@ func (p chunkDB) read(session string, epoch, from, to uint64) (names []paging.Bl
 	for ok := it.First(); ok; ok = it.Next() {
 		_, _, first, fits := parseKey(it.Key())
 		v := it.Value()
-		if !fits || len(v)%32 != 0 || first < from || first-from > uint64(len(names)) {
-			return names, nil // everything after a gap is unusable
+		if !fits || len(v)%32 != 0 || first < from || first-from > uint64(len(hashes)) {
+			return hashes, nil // everything after a gap is unusable
 		}
-		names = names[:first-from]
+		hashes = hashes[:first-from]
 		for ; len(v) > 0; v = v[32:] {
-			names = append(names, paging.BlockHash(v[:32]))
+			hashes = append(hashes, paging.BlockHash(v[:32]))
 		}
 	}
-	return names[:min(uint64(len(names)), to-from)], it.Error()
+	return hashes[:min(uint64(len(hashes)), to-from)], it.Error()
 }

@@ -12,7 +12,7 @@ import (
 func TestUsageWithUnresponsiveOwner(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 4, nil, func(t *testing.T, tc *testCluster) {
-		asked := tc.Nodes[0]
+		polledAt := tc.Nodes[0]
 		for i, m := range tc.Nodes {
 			session := string(rune('a' + i))
 			m.mustOpen(session, nil)
@@ -22,7 +22,7 @@ func TestUsageWithUnresponsiveOwner(t *testing.T) {
 		all := []string{"t/a", "t/b", "t/c", "t/d", "t/nobody"}
 		tc.Eventually(10*time.Second, "all sessions are known", func() bool {
 			for _, fullName := range all[:4] {
-				if asked.svc.records.get(fullName).GetChain().GetBlocks() != 100 {
+				if polledAt.svc.records.get(fullName).GetChain().GetBlocks() != 100 {
 					return false
 				}
 			}
@@ -30,12 +30,12 @@ func TestUsageWithUnresponsiveOwner(t *testing.T) {
 		})
 
 		silent := tc.Nodes[1]
-		tc.Net.SetCut(asked.Index, silent.Index, true)
-		tc.Net.SetCut(silent.Index, asked.Index, true)
+		tc.Net.SetCut(polledAt.Index, silent.Index, true)
+		tc.Net.SetCut(silent.Index, polledAt.Index, true)
 		ctx, cancel := context.WithTimeout(t.Context(), 4*time.Second)
 		defer cancel()
 
-		got, err := asked.svc.SessionUsage(ctx, all)
+		got, err := polledAt.svc.SessionUsage(ctx, all)
 		if err != nil || len(got) != 4 {
 			t.Fatalf("%d sessions, %v", len(got), err)
 		}

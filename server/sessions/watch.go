@@ -100,7 +100,7 @@ func (w *Watch) Add(session string) error {
 	if w.sessionNames == nil {
 		w.sessionNames = map[string]struct{}{}
 	}
-	if _, again := w.sessionNames[fullName]; !again && len(w.sessionNames) >= w.limit {
+	if _, exists := w.sessionNames[fullName]; !exists && len(w.sessionNames) >= w.limit {
 		return fmt.Errorf("already watching the maximum of %d sessions: %w", w.limit, paging.ErrInvalid)
 	}
 
@@ -176,7 +176,7 @@ func (w *Watch) remove(sessionNames []string) {
 	w.records.mu.Lock()
 	defer w.records.mu.Unlock()
 	for _, fullName := range sessionNames {
-		if _, again := w.pending[fullName]; !again {
+		if _, exists := w.pending[fullName]; !exists {
 			delete(w.sessionNames, fullName)
 		}
 	}

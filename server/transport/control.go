@@ -45,11 +45,8 @@ func (t *Transport) Monitor(ctx context.Context, node placement.NodeID) (context
 
 	p := t.remote(node)
 	if p == nil {
-		return nil, fmt.Errorf(
-			"connect to node %s: it is the local node, or there are too many peers: %w",
-			node.Short(),
-			paging.ErrUnavailable,
-		)
+		return nil, fmt.Errorf("connect to node %s: it is the local node, or there are too many peers: %w",
+			node.Short(), paging.ErrUnavailable)
 	}
 
 	c, err := p.controlConn(ctx)
@@ -69,7 +66,7 @@ func (p *remote) controlConn(ctx context.Context) (*control, error) {
 		return c, nil
 	}
 	if p.unhealthy() {
-		return nil, fmt.Errorf("node %s failed lately: %w", p.id.Short(), paging.ErrUnavailable)
+		return nil, fmt.Errorf("node %s is marked unhealthy: %w", p.id.Short(), paging.ErrUnavailable)
 	}
 	return p.dialControl(ctx)
 }
@@ -169,12 +166,12 @@ func (c *control) readPongs() error {
 // was outstanding.
 func (p *remote) onControlClosed(c *control, err error, pingOutstanding bool) {
 	p.mu.Lock()
-	mine := p.mu.control == c
-	if mine {
+	current := p.mu.control == c
+	if current {
 		p.mu.control = nil
 	}
 	p.mu.Unlock()
-	if mine && pingOutstanding && p.t.ctx.Err() == nil {
+	if current && pingOutstanding && p.t.ctx.Err() == nil {
 		p.t.metrics.recordClose(err)
 		p.markUnhealthy(err)
 	}
@@ -190,7 +187,7 @@ func (p *remote) reportCorruption(id paging.PageID) {
 		_ = c.out.send(
 			header{kind: frameCorruptionReport},
 			encodeCorruptionReport(&id),
-		) // if too much waits, the next receiver will tell
+		)
 	}
 }
 

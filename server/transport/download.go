@@ -270,15 +270,8 @@ func (d *download) handlePageFrame(h *header) error {
 	fits := h.length > 0 && h.offset == p.received && h.length <= uint32(len(p.slot))-p.received
 	sameCopy := p.received == 0 || p.sum == h.value
 	if p.done || !fits || !sameCopy {
-		return fmt.Errorf(
-			"bad fragment of page %d: offset %d, %d bytes; want offset %d of %d: %w",
-			h.index,
-			h.offset,
-			h.length,
-			p.received,
-			len(p.slot),
-			paging.ErrInvalid,
-		)
+		return fmt.Errorf("bad fragment of page %d: offset %d, %d bytes; want offset %d of %d: %w",
+			h.index, h.offset, h.length, p.received, len(p.slot), paging.ErrInvalid)
 	}
 
 	p.sum = h.value

@@ -50,12 +50,8 @@ func TestCutMidPage(t *testing.T) {
 			}
 
 			if r := sink.result(2); !errors.Is(r.Err, paging.ErrUnavailable) {
-				t.Errorf(
-					"cut at %d: page held only by the broken source: %v, want %v",
-					at,
-					r.Err,
-					paging.ErrUnavailable,
-				)
+				t.Errorf("cut at %d: page held only by the broken source: %v, want %v",
+					at, r.Err, paging.ErrUnavailable)
 			}
 
 			if local.Reachable(a.id) {
@@ -229,7 +225,7 @@ func TestSlowReaderIsDisconnected(t *testing.T) {
 		}
 
 		synctest.Wait()
-		if got := a.Metrics(); a.src.pins.Load() != 0 || got.PinnedBytes != 0 || got.OwedBytes != 0 ||
+		if got := a.Metrics(); a.src.pins.Load() != 0 || got.PinnedBytes != 0 || got.BacklogBytes != 0 ||
 			got.Timeouts != 1 {
 			t.Errorf("%d pins, %+v", a.src.pins.Load(), got)
 		}
@@ -472,7 +468,7 @@ func TestSilentPeerIsNoticed(t *testing.T) {
 				if local.Reachable(a.id) {
 					t.Error("the peer is still healthy after 2 s")
 				}
-				if p := local.Peers(); len(p) != 1 || !p[0].Out || p[0].Failures == 0 || local.Metrics().PeersOut != 1 {
+				if p := local.Peers(); len(p) != 1 || !p[0].Unhealthy || p[0].Failures == 0 || local.Metrics().UnhealthyPeers != 1 {
 					t.Errorf("peers: %+v", p)
 				}
 			})

@@ -29,13 +29,8 @@ type FetchRequest struct {
 
 func (r *FetchRequest) validate() error {
 	if len(r.Pages) > maxFetchPages || r.Sink == nil {
-		return fmt.Errorf(
-			"fetch of %d pages, at most %d, sink %v: %w",
-			len(r.Pages),
-			maxFetchPages,
-			r.Sink != nil,
-			paging.ErrInvalid,
-		)
+		return fmt.Errorf("fetch of %d pages, at most %d, sink %v: %w",
+			len(r.Pages), maxFetchPages, r.Sink != nil, paging.ErrInvalid)
 	}
 
 	for i := range r.Pages {

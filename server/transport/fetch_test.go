@@ -38,7 +38,7 @@ func TestPagesArrive(t *testing.T) {
 		testutil.Eventually(
 			t,
 			"the source to unpin its pages",
-			func() bool { m := a.Metrics(); return m.PinnedBytes == 0 && m.OwedBytes == 0 },
+			func() bool { m := a.Metrics(); return m.PinnedBytes == 0 && m.BacklogBytes == 0 },
 		)
 		m, s := b.Metrics(), a.Metrics()
 		if m.PagesReceived != int64(len(pages)) || s.PagesLoaded != 7 || s.BytesSent != m.BytesReceived {
@@ -370,7 +370,7 @@ func TestClosedTransport(t *testing.T) {
 
 		wg.Wait()
 		if r := sink.result(0); !errors.Is(r.Err, paging.ErrClosed) {
-			t.Errorf("a fetch under way: %v, want %v", r.Err, paging.ErrClosed)
+			t.Errorf("running fetch: %v, want %v", r.Err, paging.ErrClosed)
 		}
 		if err := local.Fetch(t.Context(), sink.req); !errors.Is(err, paging.ErrClosed) {
 			t.Errorf("a fetch after: %v, want %v", err, paging.ErrClosed)

@@ -150,13 +150,8 @@ func readHeader(r io.Reader, reader role, scratch []byte, have int) (header, err
 	case !ok:
 		return h, fmt.Errorf("unexpected frame of kind %d: %w", h.kind, paging.ErrInvalid)
 	case h.length > limit:
-		return h, fmt.Errorf(
-			"frame of kind %d with %d bytes, more than %d: %w",
-			h.kind,
-			h.length,
-			limit,
-			paging.ErrInvalid,
-		)
+		return h, fmt.Errorf("frame of kind %d with %d bytes, more than %d: %w",
+			h.kind, h.length, limit, paging.ErrInvalid)
 	}
 	return h, nil
 }

@@ -132,14 +132,8 @@ func TestRequest(t *testing.T) {
 		3,
 	); block != 1 || part != 5 || length != 77 || got.Len() != 5 ||
 		got.Bytes() != 2*(4096+77)+1<<20 {
-		t.Errorf(
-			"page 3 is block %d part %d with %d bytes of %d pages, %d bytes",
-			block,
-			part,
-			length,
-			got.Len(),
-			got.Bytes(),
-		)
+		t.Errorf("page 3 is block %d part %d with %d bytes of %d pages, %d bytes",
+			block, part, length, got.Len(), got.Bytes())
 	}
 }
 

@@ -146,8 +146,8 @@ const (
 // cluster is a set of in-process nodes.
 type cluster struct {
 	t   *testing.T
-	net peer.Network        // nil: TCP
-	ca  *peertest.Authority // nil: no TLS
+	net peer.Network        // nil means TCP
+	ca  *peertest.Authority // nil means no TLS
 
 	mu    sync.Mutex
 	addrs map[placement.NodeID]string

@@ -103,13 +103,8 @@ func TestInFlightIsBounded(t *testing.T) {
 	fetch(t, local, sink)
 	sink.checkAllPages()
 	if peak.Load() > total || peakPerPeer.Load() > perPeer {
-		t.Errorf(
-			"%d bytes in flight, %d of one peer, more than %d and %d",
-			peak.Load(),
-			peakPerPeer.Load(),
-			total,
-			perPeer,
-		)
+		t.Errorf("%d bytes in flight, %d of one peer, more than %d and %d",
+			peak.Load(), peakPerPeer.Load(), total, perPeer)
 	}
 
 	if peak.Load() < perPeer {
@@ -175,7 +170,7 @@ func TestServingIsBounded(t *testing.T) {
 	testutil.Eventually(
 		t,
 		"the source to unpin its pages",
-		func() bool { m := a.Metrics(); return m.PinnedBytes == 0 && m.OwedBytes == 0 },
+		func() bool { m := a.Metrics(); return m.PinnedBytes == 0 && m.BacklogBytes == 0 },
 	)
 }
 
@@ -273,14 +268,14 @@ func TestTooManyRequests(t *testing.T) {
 		}
 
 		synctest.Wait()
-		if got := a.Metrics(); got.Violations != 0 || got.OwedBytes != maxOpenRequests*4096 {
-			t.Fatalf("%d violations, %d bytes owed", got.Violations, got.OwedBytes)
+		if got := a.Metrics(); got.Violations != 0 || got.BacklogBytes != maxOpenRequests*4096 {
+			t.Fatalf("%d violations, %d bytes of backlog", got.Violations, got.BacklogBytes)
 		}
 
 		sendRequest(t, greedy, maxOpenRequests, requestOf([3]int{0, 0, 4096}))
 		synctest.Wait()
-		if got := a.Metrics(); got.Violations != 1 || got.OwedBytes != 0 || a.src.pins.Load() != 0 {
-			t.Errorf("%d violations, %d bytes owed, %d pins", got.Violations, got.OwedBytes, a.src.pins.Load())
+		if got := a.Metrics(); got.Violations != 1 || got.BacklogBytes != 0 || a.src.pins.Load() != 0 {
+			t.Errorf("%d violations, %d bytes of backlog, %d pins", got.Violations, got.BacklogBytes, a.src.pins.Load())
 		}
 	})
 }

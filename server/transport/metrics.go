@@ -59,61 +59,61 @@ func (c *counters) recordClose(err error) {
 // Metrics holds a Transport's counters and gauges.
 type Metrics struct {
 	// Fetching.
-	Fetches       int64            // calls
-	PagesReceived int64            // verified
-	BytesReceived int64            // size of the verified pages
-	PagesCorrupt  int64            // discarded after a checksum mismatch
-	PagesJoined   int64            // deduplicated with a concurrent Fetch
-	FellThrough   int64            // times a source failed to deliver a page
-	PagesFailed   map[string]int64 // pages that no source delivered, by reason
-	InFlightBytes int64            // requested and not yet received
-	PeerFailures  int64            // times a peer was marked unhealthy
-	PeersOut      int64            // peers currently marked unhealthy
+	Fetches         int64            // calls
+	PagesReceived   int64            // verified
+	BytesReceived   int64            // size of the verified pages
+	PagesCorrupt    int64            // discarded after a checksum mismatch
+	PagesJoined     int64            // deduplicated with a concurrent Fetch
+	SourceFailovers int64            // times a source failed to deliver a page
+	PagesFailed     map[string]int64 // pages that no source delivered, by reason
+	InFlightBytes   int64            // requested and not yet received
+	PeerFailures    int64            // times a peer was marked unhealthy
+	UnhealthyPeers  int64            // peers currently marked unhealthy
 
 	// Serving.
-	PagesSent     int64 // complete pages
-	BytesSent     int64 // including partial pages
-	PagesMissing  int64 // requested but absent or unreadable
-	PagesLoaded   int64 // read from disk for peers
-	BytesLoaded   int64
-	LoadsFailed   int64
-	Doubts        int64 // sent pages that failed their checksum at the receiver
-	OwedBytes     int64 // page bytes of open requests
-	PinnedBytes   int64 // page bytes of admitted requests
-	BufferedBytes int64 // size of the disk load buffers
+	PagesSent         int64 // complete pages
+	BytesSent         int64 // including partial pages
+	PagesMissing      int64 // requested but absent or unreadable
+	PagesLoaded       int64 // read from disk for peers
+	BytesLoaded       int64
+	LoadsFailed       int64
+	CorruptionReports int64 // sent pages that failed their checksum at the receiver
+	BacklogBytes      int64 // page bytes of open requests
+	PinnedBytes       int64 // page bytes of admitted requests
+	BufferedBytes     int64 // size of the disk load buffers
 
 	// Connections in both directions.
-	Violations int64 // closed after a protocol error
-	Timeouts   int64 // closed because the peer was slow, silent or idle
-	Cuts       int64 // ended in the middle of a frame
+	Violations      int64 // closed after a protocol error
+	Timeouts        int64 // closed because the peer was slow, silent or idle
+	TruncatedFrames int64 // ended in the middle of a frame
 }
 
 // Metrics returns a snapshot of the counters.
 func (t *Transport) Metrics() Metrics {
 	c := &t.metrics
 	m := Metrics{
-		Fetches:       c.fetches.Load(),
-		PagesReceived: c.pagesReceived.Load(),
-		BytesReceived: c.bytesReceived.Load(),
-		PagesCorrupt:  c.pagesCorrupt.Load(),
-		PagesJoined:   c.pagesJoined.Load(),
-		FellThrough:   c.sourceFailovers.Load(),
-		PagesFailed:   map[string]int64{},
-		InFlightBytes: t.inflight.inUse(),
-		PeerFailures:  c.peerFailures.Load(),
-		PagesSent:     c.pagesSent.Load(),
-		BytesSent:     c.bytesSent.Load(),
-		PagesMissing:  c.pagesMissing.Load(),
-		PagesLoaded:   c.pagesLoaded.Load(),
-		BytesLoaded:   c.bytesLoaded.Load(),
-		LoadsFailed:   c.loadsFailed.Load(),
-		Doubts:        c.corruptionReports.Load(),
-		OwedBytes:     c.backlog.Load(),
-		PinnedBytes:   t.serving.inUse(),
-		BufferedBytes: t.loader.heldBytes(),
-		Violations:    c.violations.Load(),
-		Timeouts:      c.timeouts.Load(),
-		Cuts:          c.truncatedFrames.Load(),
+		Fetches:           c.fetches.Load(),
+		PagesReceived:     c.pagesReceived.Load(),
+		BytesReceived:     c.bytesReceived.Load(),
+		PagesCorrupt:      c.pagesCorrupt.Load(),
+		PagesJoined:       c.pagesJoined.Load(),
+		SourceFailovers:   c.sourceFailovers.Load(),
+		PagesFailed:       map[string]int64{},
+		InFlightBytes:     t.inflight.inUse(),
+		PeerFailures:      c.peerFailures.Load(),
+		PagesSent:         c.pagesSent.Load(),
+		BytesSent:         c.bytesSent.Load(),
+		PagesMissing:      c.pagesMissing.Load(),
+		PagesLoaded:       c.pagesLoaded.Load(),
+		BytesLoaded:       c.bytesLoaded.Load(),
+		LoadsFailed:       c.loadsFailed.Load(),
+		CorruptionReports: c.corruptionReports.Load(),
+		BacklogBytes:      c.backlog.Load(),
+		PinnedBytes:       t.serving.inUse(),
+		BufferedBytes:     t.loader.heldBytes(),
+		Violations:        c.violations.Load(),
+		Timeouts:          c.timeouts.Load(),
+		TruncatedFrames:   c.truncatedFrames.Load(),
 	}
 
 	for _, s := range sentinels {
@@ -122,7 +122,7 @@ func (t *Transport) Metrics() Metrics {
 
 	for _, p := range t.peers() {
 		if p.unhealthy() {
-			m.PeersOut++
+			m.UnhealthyPeers++
 		}
 	}
 	return m

@@ -238,9 +238,9 @@ func (p *remote) dial(ctx context.Context, kind peer.Kind) (*peer.Conn, error) {
 // PeerState is a Transport's view of a peer.
 type PeerState struct {
 	Node           placement.NodeID
-	Out            bool          // excluded from source selection after a failure
+	Unhealthy      bool          // excluded from source selection after a failure
 	Failures       int           // consecutive failures
-	Distance       time.Duration // round-trip time; 0 if unknown
+	RTT            time.Duration // round-trip time; 0 if unknown
 	BytesPerSecond float64       // 0 if unknown
 	InFlightBytes  int64         // requested and not yet received
 }
@@ -250,7 +250,7 @@ func (p *remote) state() PeerState {
 	p.mu.Lock()
 	defer p.mu.Unlock()
 	return PeerState{
-		Node: p.id, Out: p.mu.health.Unhealthy(), Failures: p.mu.health.Failures, Distance: p.mu.rtt,
+		Node: p.id, Unhealthy: p.mu.health.Unhealthy(), Failures: p.mu.health.Failures, RTT: p.mu.rtt,
 		BytesPerSecond: p.mu.speed, InFlightBytes: in,
 	}
 }

@@ -109,13 +109,8 @@ func decodeRequest(b []byte) (*PageRequest, error) {
 	b = b[requestFixedBytes:]
 	if parts == 0 || parts > paging.MaxParts || blocks == 0 || blocks > maxRequestBlocks ||
 		len(b) != parts*requestPartBytes+blocks*requestBlockBytes {
-		return nil, fmt.Errorf(
-			"page request of %d parts and %d blocks with %d bytes: %w",
-			parts,
-			blocks,
-			len(b),
-			paging.ErrInvalid,
-		)
+		return nil, fmt.Errorf("page request of %d parts and %d blocks with %d bytes: %w",
+			parts, blocks, len(b), paging.ErrInvalid)
 	}
 
 	last := -1
@@ -147,13 +142,8 @@ func (r *PageRequest) decodeBlocks(b []byte) error {
 		}
 
 		if p.Parts == 0 || !declared.Contains(p.Parts) || len(r.rows)+p.Parts.Len() > maxRequestPages {
-			return fmt.Errorf(
-				"page request with parts %x of %x, %d pages: %w",
-				uint64(p.Parts),
-				uint64(declared),
-				len(r.rows)+p.Parts.Len(),
-				paging.ErrInvalid,
-			)
+			return fmt.Errorf("page request with parts %x of %x, %d pages: %w",
+				uint64(p.Parts), uint64(declared), len(r.rows)+p.Parts.Len(), paging.ErrInvalid)
 		}
 
 		requested |= p.Parts

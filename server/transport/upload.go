@@ -148,12 +148,8 @@ func (u *upload) enqueue(id uint64, req *PageRequest) error {
 	defer u.mu.Unlock()
 
 	if _, duplicate := u.mu.open[id]; duplicate || len(u.mu.open) >= maxOpenRequests {
-		return fmt.Errorf(
-			"request %d is a duplicate or over the limit (%d open): %w",
-			id,
-			len(u.mu.open),
-			paging.ErrInvalid,
-		)
+		return fmt.Errorf("request %d is a duplicate or over the limit (%d open): %w",
+			id, len(u.mu.open), paging.ErrInvalid)
 	}
 
 	u.mu.open[id] = s

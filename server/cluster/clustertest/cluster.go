@@ -27,12 +27,12 @@ type Env struct {
 	NamespaceID     paging.NamespaceID
 	ExtraNamespaces []*paging.Namespace
 
-	RAMMiB        int64
-	DiskMiB       int64 // applies when the cluster starts
-	TickTiers     bool  // run the tiers' periodic maintenance
-	GraceTime     time.Duration
-	MoveBandwidth int64
-	ClockSkew     map[int]time.Duration // initial skew by node index
+	RAMMiB             int64
+	DiskMiB            int64 // applies when the cluster starts
+	TickTiers          bool  // run the tiers' periodic maintenance
+	GraceTime          time.Duration
+	MigrationBandwidth int64
+	ClockSkew          map[int]time.Duration // initial skew by node index
 }
 
 // Wrapper is a test's own node type. It embeds *Node and adds the services and helpers of the

@@ -148,18 +148,18 @@ func (n *Node) open() (err error) {
 func (n *Node) clusterConfig() cluster.Config {
 	name := fmt.Sprint("node", n.Index)
 	cfg := cluster.Config{
-		ID:            n.ID,
-		Incarnation:   n.Incarnation,
-		Name:          name,
-		Cluster:       "test",
-		Bootstrap:     n.Index == 0,
-		OpenStores:    n.Raft.Open,
-		Clock:         n.Now,
-		PeerListen:    fmt.Sprintf("10.0.0.%d:7441", n.Index+1),
-		Network:       n.env.Net.Port(n.Index),
-		PeerService:   kvtierv1.UnimplementedPeerServiceServer{},
-		GraceTime:     n.env.GraceTime,
-		MoveBandwidth: n.env.MoveBandwidth,
+		ID:                 n.ID,
+		Incarnation:        n.Incarnation,
+		Name:               name,
+		Cluster:            "test",
+		Bootstrap:          n.Index == 0,
+		OpenStores:         n.Raft.Open,
+		Clock:              n.Now,
+		PeerListen:         fmt.Sprintf("10.0.0.%d:7441", n.Index+1),
+		Network:            n.env.Net.Port(n.Index),
+		PeerService:        kvtierv1.UnimplementedPeerServiceServer{},
+		GraceTime:          n.env.GraceTime,
+		MigrationBandwidth: n.env.MigrationBandwidth,
 		Gossip: func(address string) (cluster.Members, error) {
 			info := placement.NodeInfo{ID: n.ID, Incarnation: n.Incarnation, Name: name, PeerAddress: address}
 			return n.env.Gossip.Join(n.Index, info), nil

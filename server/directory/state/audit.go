@@ -126,13 +126,8 @@ func (s *State) auditOwner(who, what, why string, from, to *Session) {
 		who,
 		what,
 		to.GetSession(),
-		fmt.Sprintf(
-			"from %s to %s, epoch %d%s",
-			s.nameOf(from.GetOwner()),
-			s.nameOf(to.GetOwner()),
-			to.GetEpoch(),
-			why,
-		),
+		fmt.Sprintf("from %s to %s, epoch %d%s",
+			s.nameOf(from.GetOwner()), s.nameOf(to.GetOwner()), to.GetEpoch(), why),
 	)
 }
 

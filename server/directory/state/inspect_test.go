@@ -80,10 +80,10 @@ func TestInspectSnapshot(t *testing.T) {
 	// A corrupt snapshot returns an error and a partial summary.
 	whole := b.Bytes()
 	for what, bytesOf := range map[string][]byte{
-		"cut":     whole[:len(whole)-3],
-		"goes on": append(slices.Clone(whole), 1),
-		"empty":   nil,
-		"a bit":   statetest.FlipBit(whole, len(whole)-5),
+		"cut":           whole[:len(whole)-3],
+		"trailing data": append(slices.Clone(whole), 1),
+		"empty":         nil,
+		"a bit":         statetest.FlipBit(whole, len(whole)-5),
 	} {
 		part, err := InspectSnapshot(bytes.NewReader(bytesOf))
 		if !errors.Is(err, paging.ErrCorrupt) || part == nil {

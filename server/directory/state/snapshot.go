@@ -294,12 +294,8 @@ func readRecords(r io.Reader, visit func(i int, record *kvtierv1.DirectoryRecord
 			return fmt.Errorf("directory snapshot, record %d: header out of place: %w", i, paging.ErrCorrupt)
 		}
 		if v := record.GetHeader().GetVersion(); i == 0 && v != snapshotVersion {
-			return fmt.Errorf(
-				"directory snapshot: format version %d, this program reads %d: %w",
-				v,
-				snapshotVersion,
-				paging.ErrIncompatible,
-			)
+			return fmt.Errorf("directory snapshot: format version %d, this program reads %d: %w",
+				v, snapshotVersion, paging.ErrIncompatible)
 		}
 
 		if err := visit(i, record); err != nil {

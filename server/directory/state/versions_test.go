@@ -320,13 +320,8 @@ func checkCounts(t *testing.T, s *State) {
 			want = new([BucketCount]uint64)
 		}
 		if claims[n.number] != n.Claims || *want != *n.digests {
-			t.Fatalf(
-				"node %v: %d claims, counted %d; digests equal: %v",
-				n.ID,
-				claims[n.number],
-				n.Claims,
-				*want == *n.digests,
-			)
+			t.Fatalf("node %v: %d claims, counted %d; digests equal: %v",
+				n.ID, claims[n.number], n.Claims, *want == *n.digests)
 		}
 		delete(claims, n.number)
 	}
