@@ -64,8 +64,8 @@ func TestExitCodes(t *testing.T) {
 		{"bench replay --simulate --nodes 0", exitUsage, "--nodes"},
 		{"bench replay --simulate --route nearest", exitUsage, "want one of random"},
 		{"bench replay --simulate --policy lfru", exitUsage, "want one of"},
-		{"snapshot inspect ../../server/directory/testdata/v1/snapshot", exitOK, "left"},
-		{"snapshot inspect ../../server/directory/testdata/v1/snapshot -o json", exitOK, `"whole": true`},
+		{"snapshot inspect ../../server/directory/state/testdata/v1/snapshot", exitOK, "left"},
+		{"snapshot inspect ../../server/directory/state/testdata/v1/snapshot -o json", exitOK, `"whole": true`},
 		{"drain", exitUsage, "requires one argument, a node"},
 		{"drain a --deadline -1s", exitUsage, "not be negative"},
 		{"drain a --max-bandwidth fast", exitUsage, "fast"},
@@ -76,7 +76,7 @@ func TestExitCodes(t *testing.T) {
 		{"rebalance plan --bytes -1", exitUsage, "not be negative"},
 		{"rebalance status", exitFailed, "absent.sock"},
 		{"bench remote --page-bytes 1", exitUsage, "--page-bytes"},
-		{"snapshot inspect ../../server/directory/testdata/v1/snapshot", exitOK, "sessions"},
+		{"snapshot inspect ../../server/directory/state/testdata/v1/snapshot", exitOK, "sessions"},
 		{"snapshot inspect root_test.go", exitUsage, "not a directory snapshot"},
 		{"snapshot inspect /absent", exitUsage, "/absent"},
 		{"snapshot inspect", exitUsage, "requires one argument"},
@@ -185,7 +185,7 @@ func TestExamplesParse(t *testing.T) {
 // Inspecting a truncated snapshot prints the readable part and fails.
 func TestDamagedSnapshot(t *testing.T) {
 	file := filepath.Join(t.TempDir(), "snapshot")
-	b, err := os.ReadFile("../../server/directory/testdata/v1/snapshot")
+	b, err := os.ReadFile("../../server/directory/state/testdata/v1/snapshot")
 	if err != nil {
 		t.Fatal(err)
 	}
