@@ -150,7 +150,7 @@ func TestAuditRecordsTokenName(t *testing.T) {
 		func() error { _, err := apply(first, third, "slow", 10_000); return err })
 	a.expectRecord(operator, "rebalance cancelled",
 		func() error { _, err := adminClient.CancelPlan(t.Context(), ""); return err })
-	testutil.Eventually(t, "its move has ended", func() bool {
+	testutil.Eventually(t, "the migration ends", func() bool {
 		s, err := adminClient.Session(t.Context(), "a", "slow")
 		return err == nil && s.State == "active"
 	})

@@ -409,7 +409,7 @@ func TestDirectorySnapshot(t *testing.T) {
 
 	hashes := blockHashes(0, 20)
 	write(t, c1, ns, hashes[:10])
-	testutil.Eventually(t, "the second node sees them",
+	testutil.Eventually(t, "the second node sees the blocks",
 		func() bool { return fetchPrefix(t, c2, ns, hashes[:10], 1) == 10 })
 	var saved bytes.Buffer
 	if n, err := second.adminClient(t).SaveSnapshot(t.Context(), &saved); err != nil || n == 0 {
@@ -434,7 +434,7 @@ func TestDirectorySnapshot(t *testing.T) {
 		t.Context(),
 		bytes.NewReader(damaged),
 	); !errors.Is(err, paging.ErrCorrupt) {
-		t.Errorf("restored a damaged one: %v", err)
+		t.Errorf("restore of a corrupt snapshot: %v", err)
 	}
 
 	nodes, _, err := first.adminClient(t).RestoreSnapshot(t.Context(), bytes.NewReader(saved.Bytes()))
@@ -563,7 +563,7 @@ func TestListenFailurePreventsJoin(t *testing.T) {
 		cfg := clusterConfig(t, first.PeerAddr())
 		take(&cfg)
 		if s, err := server.Open(t.Context(), cfg, server.Options{Drivers: servertest.Drivers()}); err == nil {
-			t.Fatal(errors.Join(fmt.Errorf("%s: two nodes on one", what), s.Close()))
+			t.Fatal(errors.Join(fmt.Errorf("%s: two nodes share one address", what), s.Close()))
 		}
 		for _, name := range []string{"cluster.json", "directory"} {
 			if _, err := os.Stat(filepath.Join(cfg.Dir, name)); !os.IsNotExist(err) {
@@ -614,11 +614,11 @@ func TestRestoreRightAfterTheStart(t *testing.T) {
 	}
 
 	adminClient := startNode(t, clusterConfig(t, "")).adminClient(t)
-	testutil.Eventually(t, "it is restored", func() bool {
+	testutil.Eventually(t, "the snapshot is restored", func() bool {
 		start := time.Now()
 		_, _, err := adminClient.RestoreSnapshot(t.Context(), bytes.NewReader(saved.Bytes()))
 		if err != nil && time.Since(start) < 5*time.Second { // only a lower bound, so load cannot break it
-			t.Fatalf("it did not wait: %v", err)
+			t.Fatalf("restore did not wait for a leader: %v", err)
 		}
 		return err == nil
 	})
@@ -698,7 +698,7 @@ func TestCopiedDataDirectoryIsRefused(t *testing.T) {
 			}
 		}
 
-		testutil.Eventually(t, "it is counted",
+		testutil.Eventually(t, "the counter is updated",
 			func() bool { return original.Metrics().Cluster.Port.Refused["same_node"] > refused })
 	}
 

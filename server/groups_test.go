@@ -94,7 +94,7 @@ func TestAdopt(t *testing.T) {
 	}
 
 	if _, err := w0.Adopt(t.Context(), l.AdoptToken, 0); !errors.Is(err, paging.ErrNotFound) {
-		t.Errorf("adopt after all did: %v", err)
+		t.Errorf("adopt after every rank has adopted: %v", err)
 	}
 
 	for _, al := range adopted {

@@ -135,7 +135,7 @@ func TestRandomBytesIntoEveryListener(t *testing.T) {
 
 	hashes := blockHashes(0, 20)
 	write(t, c, ns, hashes)
-	testutil.Eventually(t, "the other node sees them",
+	testutil.Eventually(t, "the other node sees the blocks",
 		func() bool { return fetchPrefix(t, remote, ns, hashes, 2) == len(hashes) })
 	var record struct{ Cluster string }
 	if b, err := os.ReadFile(filepath.Join(cfg.Dir, "cluster.json")); err != nil || json.Unmarshal(b, &record) != nil {

@@ -50,7 +50,7 @@ func overfillRAM(t testing.TB, n testNode, c *client.Client, blocks int) (paging
 // awaitOnDisk waits for write-back to finish. Pages being flushed count as leased.
 func awaitOnDisk(t testing.TB, n testNode) {
 	t.Helper()
-	testutil.Eventually(t, "all is on disk", func() bool {
+	testutil.Eventually(t, "write-back finishes", func() bool {
 		m := n.Metrics().Hierarchy
 		return m.DirtyBytes+m.LeasedBytes == 0
 	})
@@ -97,7 +97,7 @@ func TestPagesComeBackFromDiskAndSurviveARestart(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	testutil.Eventually(t, "the client is back", func() bool { return again.Metrics().Attachments == 1 })
+	testutil.Eventually(t, "the client reattaches", func() bool { return again.Metrics().Attachments == 1 })
 	read(again)
 	if m := again.Metrics(); m.Hierarchy.Blocks != first.Hierarchy.Blocks || m.Hierarchy.CorruptPages != 0 {
 		t.Errorf("%d blocks after the restart, %d before", m.Hierarchy.Blocks, first.Hierarchy.Blocks)
@@ -293,7 +293,7 @@ func TestPrefetchEnds(t *testing.T) {
 
 	testutil.Eventually(t, "nothing is pinned after the cancel",
 		func() bool { return n.Metrics().Hierarchy.PrefetchPinnedBytes == 0 })
-	testutil.Eventually(t, "they are cold again", func() bool {
+	testutil.Eventually(t, "the blocks leave RAM again", func() bool {
 		// A load in flight may finish after the first Demote.
 		if _, err := c.Demote(t.Context(), ns, hashes[:10], client.TierNone); err != nil {
 			t.Fatal(err)

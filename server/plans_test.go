@@ -126,7 +126,7 @@ func TestDrainByAnOperator(t *testing.T) {
 		t.Errorf("undrain: %q, %v", name, err)
 	}
 
-	testutil.Eventually(t, "it takes part again", func() bool {
+	testutil.Eventually(t, "the node is back in service", func() bool {
 		nodes, err := adminClient.Nodes(t.Context())
 		return err == nil && nodes[0].State == "up" && nodes[1].State == "up"
 	})

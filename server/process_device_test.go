@@ -419,7 +419,7 @@ func TestTwoEnginesOnOnePool(t *testing.T) {
 	fmt.Fprintln(stays.in, "decode")
 	pass(10000)
 	if line := stays.line(t); line != "right 1" {
-		t.Errorf("the engine that stays: %q", line)
+		t.Errorf("surviving engine: %q", line)
 	}
 }
 

@@ -115,7 +115,7 @@ func TestEngineKilledWhileRowsAreCopied(t *testing.T) {
 		before := n.Metrics().Hierarchy.CommittedPages
 		testutil.Eventually(t, "rows are copied", func() bool { return n.Metrics().Hierarchy.CommittedPages > before })
 		c.signal(t, syscall.SIGKILL)
-		testutil.Eventually(t, "nothing is left", func() bool {
+		testutil.Eventually(t, "all resources are released", func() bool {
 			m := n.Metrics()
 			return m.Attachments == 1 && m.OrphanedClients == 0 && m.Reservations == 0 &&
 				m.Hierarchy.Reservations == 0 &&

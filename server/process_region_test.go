@@ -126,7 +126,7 @@ func TestDeviceMemoryOfAKilledEngine(t *testing.T) {
 	}
 
 	engine.signal(t, syscall.SIGKILL)
-	testutil.Eventually(t, "everything is back", func() bool {
+	testutil.Eventually(t, "all resources are released", func() bool {
 		m := n.Metrics()
 		return m.Leases == 0 && m.Attachments == 1 && m.OrphanedClients == 0 && m.HBM.HeldBytes == before && !mapped()
 	})

@@ -288,7 +288,7 @@ func TestEngineStopped(t *testing.T) {
 	e.put(ns, blockHashes(0, 16))
 	c := n.child(t, "stopped")
 	c.signal(t, syscall.SIGSTOP)
-	testutil.Eventually(t, "its lease is overdue", func() bool { return n.Metrics().OverdueLeases == 1 })
+	testutil.Eventually(t, "the lease is overdue", func() bool { return n.Metrics().OverdueLeases == 1 })
 	churnRAM(t, e, ns, childPage, 64<<20)
 	if m := n.Metrics(); m.Leases != 1 || m.Hierarchy.EvictedBlocks == 0 {
 		t.Errorf("%d leases, %d blocks evicted: want its lease kept under pressure",
@@ -300,7 +300,7 @@ func TestEngineStopped(t *testing.T) {
 	if line := c.line(t); line != "right 16 lost 0 wrong 0" {
 		t.Errorf("the engine printed %q", line)
 	}
-	testutil.Eventually(t, "its lease ends", func() bool { return n.Metrics().Leases == 0 })
+	testutil.Eventually(t, "the lease ends", func() bool { return n.Metrics().Leases == 0 })
 }
 
 // A killed node leaves nothing that blocks its restart or leaks memory.
@@ -368,12 +368,12 @@ func runLocker(path string) error {
 func TestLockHeldByAnotherProcess(t *testing.T) {
 	cfg := twoTiers(t)
 	files := []string{cfg.Dir, cfg.Socket + ".lock"}
-	if err := os.MkdirAll(cfg.Dir, 0o700); err != nil {
+	if err := startNode(t, cfg).Stop(); err != nil { // populate the directory
 		t.Fatal(err)
 	}
 
 	for _, f := range files[1:] {
-		if err := os.WriteFile(f, nil, 0o400); err != nil { // read permission is enough to lock
+		if err := os.Chmod(f, 0o400); err != nil { // read permission is enough to lock
 			t.Fatal(err)
 		}
 	}

@@ -182,7 +182,7 @@ func TestAddressReusedByAnotherCluster(t *testing.T) {
 	cfg.Join = ""
 	gone = startNode(t, cfg)
 	testutil.Eventually(t, "the node is found at its new address", seen(first, 2))
-	testutil.Eventually(t, "it finds the first", seen(gone, 2))
+	testutil.Eventually(t, "the node finds the first node", seen(gone, 2))
 	if !seen(thief, 1)() || !seen(first, 2)() {
 		t.Error("a node of another cluster is seen")
 	}

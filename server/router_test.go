@@ -435,7 +435,7 @@ func TestRouterInstanceLimitIsFair(t *testing.T) {
 	cfg.HTTPListen = "127.0.0.1:0"
 	cfg.Tenants = twoTenants(t).Tenants
 	other := startNode(t, cfg)
-	testutil.Eventually(t, "another node names it", func() bool {
+	testutil.Eventually(t, "a peer lists the instance", func() bool {
 		_, reply := other.post(t, "/query", map[string]any{"model": "m", "token_ids": []int{1}}, tokenB)
 		return strings.Contains(reply, "theirs")
 	})

@@ -108,7 +108,7 @@ func TestSessionLifecycle(t *testing.T) {
 		t.Errorf("%+v", m)
 	}
 
-	testutil.Eventually(t, "both replicas have it", func() bool {
+	testutil.Eventually(t, "both replicas are up to date", func() bool {
 		return first.Metrics().Cluster.Sessions.Owned == 0 && second.Metrics().Cluster.Sessions.Owned == 1
 	})
 

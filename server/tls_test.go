@@ -240,7 +240,7 @@ func TestRandomBytesIntoTLS(t *testing.T) {
 	}
 
 	all.Wait()
-	testutil.Eventually(t, "all are counted",
+	testutil.Eventually(t, "all refusals are counted",
 		func() bool { return n.Metrics().RPC.RefusedPeers == before+uint64(rounds*len(prefaces)) })
 	conn := dialTCP(t, n, ca.creds(nil), "")
 	h, err := healthv1.NewHealthClient(conn).Check(t.Context(), &healthv1.HealthCheckRequest{})

@@ -190,7 +190,7 @@ func TestInterruptedCommandsContinue(t *testing.T) {
 		t.Errorf("exit %d\n%s", code, out)
 	}
 
-	testutil.Eventually(t, "the move has ended", func() bool { return p.state() == "active" })
+	testutil.Eventually(t, "the migration ends", func() bool { return p.state() == "active" })
 
 	drain := startChild(t, "drain", "n1", "--max-bandwidth", "4KiB", "--socket", p.first)
 	testutil.Eventually(t, "the node is drained", func() bool { return p.state() == "migrating" })
@@ -254,7 +254,7 @@ func TestKilledCommandsContinue(t *testing.T) {
 		t.Errorf("exit %d\n%s%s", code, out, stderr)
 	}
 
-	testutil.Eventually(t, "the move has ended", func() bool { return p.state() == "active" })
+	testutil.Eventually(t, "the migration ends", func() bool { return p.state() == "active" })
 
 	drain := startChild(t, "drain", "n1", "--max-bandwidth", "4KiB", "--socket", p.first)
 	testutil.Eventually(t, "the node is drained", func() bool { return p.state() == "migrating" })
