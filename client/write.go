@@ -281,7 +281,7 @@ func (res *Reservation) endCommit(rows []int, outcomes []byte, err error) {
 	// Rows can be reopened only if the node certainly has not reassigned their memory.
 	refused := errors.Is(err, paging.ErrExpired) ||
 		(errors.Is(err, paging.ErrUnavailable) && kvstatus.RetryAfter(err) > 0)
-	untouched := res.staged != nil || (refused && kvstatus.Told(err))
+	untouched := res.staged != nil || (refused && kvstatus.FromNode(err))
 	for i, row := range rows {
 		switch {
 		case err != nil && untouched:

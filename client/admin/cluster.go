@@ -225,7 +225,7 @@ func (c *Client) Explain(ctx context.Context, r ExplainRequest) (*Explanation, e
 	for _, b := range resp.GetBlocks() {
 		out.Blocks = append(out.Blocks, BlockExplanation{
 			Name:    hex.EncodeToString(b.GetName()),
-			Verdict: kvstatus.Word(b.GetVerdict()),
+			Verdict: kvstatus.VerdictName(b.GetVerdict()),
 			Text:    b.GetText(),
 			Nodes:   append([]string{}, b.GetNodes()...),
 		})

@@ -2,7 +2,7 @@ package kvstatus
 
 import "google.golang.org/protobuf/encoding/protowire"
 
-// Numbers of the fields of a page stream, as in pages.proto.
+// Field numbers of the page stream messages in pages.proto.
 const (
 	FieldHeader = 1 // of ReadPagesResponse
 	FieldChunk  = 2 // of ReadPagesResponse and WritePagesRequest
@@ -18,12 +18,12 @@ const (
 // Chunk is a PageChunk without its bytes.
 type Chunk struct {
 	Block, Part              int
-	Offset, PageBytes, Bytes uint64 // where the bytes lie, of what, how many
+	Offset, PageBytes, Bytes uint64 // the chunk's offset, the page size and the chunk size
 	Sum                      uint64
 }
 
-// Head encodes a ReadPagesResponse or WritePagesRequest with this chunk, up to the
-// bytes of the page, which come last: they need not be copied to be sent.
+// Head encodes a ReadPagesResponse or WritePagesRequest up to the chunk's data. The data comes
+// last, so it can be sent without a copy.
 func (c *Chunk) Head() []byte {
 	var fields []byte
 	fields = protowire.AppendVarint(protowire.AppendTag(fields, FieldBlock, protowire.VarintType), uint64(c.Block))

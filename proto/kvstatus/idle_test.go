@@ -29,8 +29,8 @@ func (l *countingListener) Accept() (net.Conn, error) {
 	return conn, err
 }
 
-// A channel that is idle for 15 minutes, without a stream and with one, is not
-// cut for its pings, and serves the next call on the same connection.
+// A connection that is idle for 15 minutes, with or without a stream, is not closed for pinging too
+// often.
 func TestIdleChannelStaysUp(t *testing.T) {
 	for name, streaming := range map[string]bool{"channel": false, "stream": true} {
 		t.Run(name, func(t *testing.T) {

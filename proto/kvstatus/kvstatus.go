@@ -20,8 +20,7 @@ type row struct {
 	code   codes.Code
 }
 
-// table maps each sentinel to its detail and status code. A more special error
-// stands before the one it also is.
+// table maps each sentinel to its detail and status code. More specific errors come first.
 var table = []row{
 	{paging.ErrIdentity, kvtierv1.ErrorCode_ERROR_CODE_IDENTITY_MISMATCH, codes.DataLoss},
 	{paging.ErrCorrupt, kvtierv1.ErrorCode_ERROR_CODE_CORRUPT, codes.DataLoss},
@@ -45,9 +44,8 @@ var table = []row{
 	{context.Canceled, kvtierv1.ErrorCode_ERROR_CODE_UNSPECIFIED, codes.Canceled},
 }
 
-// bare maps the status codes that gRPC itself makes, which carry no detail. The
-// deadline is that of the caller's context, even where the other side's word of it comes
-// before the context's own.
+// bare maps statuses without a detail, which gRPC itself produces. DeadlineExceeded maps to the
+// context error even if the server reports it first.
 var bare = map[codes.Code]error{
 	codes.Canceled:          context.Canceled,
 	codes.DeadlineExceeded:  fmt.Errorf("%w (%w)", paging.ErrExpired, context.DeadlineExceeded),
@@ -61,7 +59,7 @@ var bare = map[codes.Code]error{
 	codes.Aborted:           paging.ErrLost,
 }
 
-// retryError carries the time after which trying again may help.
+// retryError adds a suggested retry delay to an error.
 type retryError struct {
 	err   error
 	after time.Duration
@@ -70,7 +68,7 @@ type retryError struct {
 func (e *retryError) Error() string { return e.err.Error() }
 func (e *retryError) Unwrap() error { return e.err }
 
-// WithRetry says that trying again may help after d. nil stays nil.
+// WithRetry adds a suggested retry delay to err. It returns nil for nil.
 func WithRetry(err error, d time.Duration) error {
 	if err == nil || d <= 0 {
 		return err
@@ -78,7 +76,7 @@ func WithRetry(err error, d time.Duration) error {
 	return &retryError{err: err, after: d}
 }
 
-// RetryAfter is the time that WithRetry gave; 0 is unknown.
+// RetryAfter returns the delay set by WithRetry, or 0.
 func RetryAfter(err error) time.Duration {
 	if re, ok := errors.AsType[*retryError](err); ok {
 		return re.after
@@ -86,15 +84,13 @@ func RetryAfter(err error) time.Duration {
 	return 0
 }
 
-// Detail turns err, which is not nil, into the detail that a stream message or
-// a status carries.
+// Detail encodes a non-nil error.
 func Detail(err error) *kvtierv1.ErrorDetail {
 	d, _ := detail(err)
 	return d
 }
 
-// Status turns err into the error that a gRPC handler returns. nil stays nil; an
-// error that is a status already is returned as it is.
+// Status converts err for return from a gRPC handler. nil and existing statuses pass through.
 func Status(err error) error {
 	if err == nil {
 		return nil
@@ -129,18 +125,18 @@ func detail(err error) (*kvtierv1.ErrorDetail, codes.Code) {
 type remoteError struct {
 	text     string
 	sentinel error
-	told     bool // by kvtier: else it is what gRPC made of a call that failed
+	fromNode bool // sent by a kvtier node, rather than produced by gRPC
 }
 
 func (e *remoteError) Error() string { return e.text }
 func (e *remoteError) Unwrap() error { return e.sentinel }
 
-// FromDetail turns a detail back into an error that is the sentinel it names.
-// A code that this version does not know is paging.ErrIncompatible. nil is nil.
+// FromDetail decodes an error. An unknown code becomes paging.ErrIncompatible, and nil stays nil.
 func FromDetail(d *kvtierv1.ErrorDetail) error {
 	if d == nil {
 		return nil
 	}
+
 	sentinel := paging.ErrIncompatible
 	for _, r := range table {
 		if r.detail == d.GetCode() {
@@ -148,19 +144,21 @@ func FromDetail(d *kvtierv1.ErrorDetail) error {
 			break
 		}
 	}
-	return WithRetry(&remoteError{text: d.GetMessage(), sentinel: sentinel, told: true}, d.GetRetryAfter().AsDuration())
+
+	return WithRetry(
+		&remoteError{text: d.GetMessage(), sentinel: sentinel, fromNode: true},
+		d.GetRetryAfter().AsDuration(),
+	)
 }
 
-// Told reports whether err is what a node answered, rather than what became of a call that
-// did not reach one.
-func Told(err error) bool {
+// FromNode reports whether err was returned by a node, as opposed to a transport failure.
+func FromNode(err error) bool {
 	re, ok := errors.AsType[*remoteError](err)
-	return ok && re.told
+	return ok && re.fromNode
 }
 
-// Err turns the error of a gRPC call into one that is a sentinel of package
-// paging, context.Canceled, or paging.ErrUnavailable for what says nothing
-// better. nil stays nil; io.EOF and errors that are no status stay as they are.
+// Err converts a gRPC error to one that matches a paging sentinel or a context error, with
+// paging.ErrUnavailable as the fallback. nil, io.EOF and other non-status errors pass through.
 func Err(err error) error {
 	if err == nil {
 		return nil

@@ -55,8 +55,7 @@ func TestSentinelsStayDistinct(t *testing.T) {
 	}
 }
 
-// Every exported sentinel of package paging must be in the table, and every code
-// of the wire used: a new one is added to both.
+// Every paging sentinel and every wire code must be in the table.
 func TestTableIsComplete(t *testing.T) {
 	file, err := parser.ParseFile(token.NewFileSet(), "../../paging/errors.go", nil, 0)
 	if err != nil {
@@ -116,7 +115,7 @@ func TestBareStatus(t *testing.T) {
 
 	plain := errors.New("no status")
 	if got := Err(plain); got != plain { //nolint:errorlint // identity is the point
-		t.Errorf("an error that is no status became %v", got)
+		t.Errorf("a non-status error became %v", got)
 	}
 }
 

@@ -6,16 +6,16 @@ import (
 	"google.golang.org/grpc/keepalive"
 )
 
-// ProtocolVersion is the version of the wire protocol that this code speaks.
+// ProtocolVersion is the current wire protocol version.
 const ProtocolVersion = 1
 
-// Bounds of messages. No message needs a raised gRPC limit (4 MiB).
+// Message limits. They keep every message below gRPC's default of 4 MiB.
 const (
-	// MaxChunkBytes is the most bytes of a page in one message of a page stream.
+	// MaxChunkBytes is the largest page chunk in a stream message.
 	MaxChunkBytes = 1 << 20
 	// MaxNameBytes bounds engine names, versions and group ids.
 	MaxNameBytes = 64
-	// MaxRanks bounds the ranks that a member of a group names, and those of a group.
+	// MaxRanks limits the ranks of an attachment and of a group.
 	MaxRanks = 1024
 	// MinSecretBytes and MaxSecretBytes bound a group's secret.
 	MinSecretBytes = 16
@@ -29,24 +29,24 @@ const (
 	MaxReleases = 65536
 )
 
-// Bounds of the times that a call may name.
+// Limits on the durations in a request.
 const (
 	MaxReservationTTL     = 10 * time.Minute
 	DefaultReservationTTL = time.Minute
 	DefaultReserveTime    = time.Second
 	MaxPrefetchTime       = 10 * time.Minute
 	DefaultPrefetch       = 30 * time.Second
-	// MaxPageStream bounds the deadline of ReadPages and WritePages, which must
-	// have one: a slow peer is cut when it passes.
+	// MaxPageStream limits the required deadline of ReadPages and WritePages, so that a slow client
+	// cannot hold pages indefinitely.
 	MaxPageStream = 10 * time.Minute
 )
 
 // AuthorizationKey is the metadata key that carries "Bearer <token>".
 const AuthorizationKey = "authorization"
 
-// Keepalive times. A client pings an idle link after KeepaliveTime and gives it
-// up KeepaliveTimeout later; a server tolerates pings down to keepaliveMin, so
-// that clocks and jitter never make it cut a well-behaved client.
+// Keepalive settings. A client pings after KeepaliveTime of inactivity and disconnects
+// KeepaliveTimeout later. Servers accept pings as often as keepaliveMin, which leaves a margin for
+// jitter.
 const (
 	KeepaliveTime    = 30 * time.Second
 	KeepaliveTimeout = 10 * time.Second
@@ -54,14 +54,13 @@ const (
 	maxIdle          = 30 * time.Minute
 )
 
-// ClientKeepalive is what every client of kvtier uses.
+// ClientKeepalive returns the keepalive parameters for clients.
 func ClientKeepalive() keepalive.ClientParameters {
 	return keepalive.ClientParameters{Time: KeepaliveTime, Timeout: KeepaliveTimeout, PermitWithoutStream: true}
 }
 
-// ServerKeepalive is what every server of kvtier uses. The server pings too, at
-// half the pace: it notices a peer that vanished while only it listens. A connection
-// without a call is closed after half an hour; a client opens another with its next call.
+// ServerKeepalive returns the keepalive parameters for servers. They ping half as often as clients,
+// to detect dead peers, and close connections that have had no calls for 30 minutes.
 func ServerKeepalive() keepalive.ServerParameters {
 	return keepalive.ServerParameters{
 		Time:              2 * KeepaliveTime,
@@ -70,7 +69,7 @@ func ServerKeepalive() keepalive.ServerParameters {
 	}
 }
 
-// ServerEnforcement is the ping policy of every server of kvtier.
+// ServerEnforcement returns the ping policy for servers.
 func ServerEnforcement() keepalive.EnforcementPolicy {
 	return keepalive.EnforcementPolicy{MinTime: keepaliveMin, PermitWithoutStream: true}
 }

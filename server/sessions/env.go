@@ -210,7 +210,7 @@ func (e *env) movedError(rec *dirstate.Session) error {
 // forwardError explains why a call did not reach a session's owner. It returns nil and the owner's
 // own errors unchanged.
 func (e *env) forwardError(owner placement.NodeID, fullName string, err error) error {
-	if err == nil || kvstatus.Told(err) {
+	if err == nil || kvstatus.FromNode(err) {
 		return err
 	}
 

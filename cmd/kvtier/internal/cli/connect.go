@@ -136,7 +136,7 @@ func (t *Target) Run(ctx context.Context, do func(context.Context, *admin.Client
 	defer adminClient.Close() //nolint:errcheck // nothing to flush
 
 	err = do(ctx, adminClient)
-	if errors.Is(err, paging.ErrUnavailable) && !kvstatus.Told(err) {
+	if errors.Is(err, paging.ErrUnavailable) && !kvstatus.FromNode(err) {
 		return diagnoseConnection(ctx, cfg, err)
 	}
 	return err

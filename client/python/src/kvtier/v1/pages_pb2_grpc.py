@@ -26,7 +26,7 @@ if _version_not_supported:
 
 
 class PagesServiceStub(object):
-    """PagesService stores, finds and hands out pages.
+    """PagesService stores and serves pages.
     """
 
     def __init__(self, channel):
@@ -143,78 +143,71 @@ class PagesServiceStub(object):
 
 
 class PagesServiceServicer(object):
-    """PagesService stores, finds and hands out pages.
+    """PagesService stores and serves pages.
     """
 
     def Attach(self, request_iterator, context):
-        """Attach makes the caller an attachment of this node for as long as the
-        stream is held. The first message is hello, the first answer welcome. The
-        same stream carries fetch, adopt, release and renew (half the latency of a
-        unary call) and the node's events. Unix socket only: FAILED_PRECONDITION
-        elsewhere.
+        """Attach registers a co-located engine for the lifetime of the stream, which starts with Hello
+        and Welcome. The stream carries the node's events, and also Fetch, Adopt, Release and Renew at
+        half the latency of a unary call. It fails with FAILED_PRECONDITION except on the Unix socket.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def RegisterNamespace(self, request, context):
-        """RegisterNamespace makes a namespace known to the node and returns its id.
-        Idempotent. The tenant is the caller's; a tenant in the message is not read.
+        """RegisterNamespace registers a namespace for the caller's tenant and returns its id. Idempotent.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Lookup(self, request, context):
-        """Lookup tells the usable prefix of a chain of blocks and the tier of each
-        block. It pins nothing and promises nothing.
+        """Lookup returns the usable prefix of a chain and each block's tier. It pins nothing.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Fetch(self, request, context):
-        """Fetch makes the pages of the usable prefix (or of a set) present in the
-        wanted tier and returns a lease on them. What cannot be had in time is a
-        shortfall, not an error.
+        """Fetch loads the usable prefix, or a set of blocks, into the target tier and returns a lease on
+        the pages. Blocks that do not arrive in time are misses, not errors.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Adopt(self, request, context):
-        """Adopt gives a worker of the same group the slots of its parts of a decision
-        that Fetch made with for_group: no new decision, no I/O.
+        """Adopt leases a worker's parts of a group fetch (see for_group). It does no lookup or I/O.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Release(self, request, context):
-        """Release ends leases. Idempotent. On the attachment stream it may go one-way.
+        """Release ends leases. Idempotent. On the attachment stream it needs no response.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Renew(self, request, context):
-        """Renew extends the deadlines of leases. With no lease it does nothing, which
-        makes it the cheapest call there is.
+        """Renew extends leases. With no leases it is a no-op, which is useful as a ping.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Reserve(self, request, context):
-        """Reserve grants staging slots for a leading part of the blocks asked for and
-        sets aside their destination, so that Commit cannot fail for room.
+        """Reserve allocates staging and cache slots for a leading run of blocks, so that Commit cannot
+        run out of space.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Commit(self, request, context):
-        """Commit publishes filled pages: copied, summed, immutable from then on.
+        """Commit copies, checksums and publishes filled pages. They are immutable afterwards.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -228,8 +221,8 @@ class PagesServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Prefetch(self, request, context):
-        """Prefetch starts bringing pages into a tier and returns a ticket at once.
-        Readiness is reported on the attachment stream.
+        """Prefetch starts loading pages and returns a ticket immediately. Progress is reported on the
+        attachment stream.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -257,15 +250,15 @@ class PagesServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Drop(self, request, context):
-        """Drop forgets blocks in every tier of this node.
+        """Drop removes blocks from every tier of this node.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Pin(self, request, context):
-        """Pin keeps blocks in RAM for a time: at most 24 h and at most a quarter of
-        the tier and of the tenant's quota; what exceeds that is clipped.
+        """Pin keeps blocks in RAM for up to 24 h. Pins are clipped to a quarter of the tier and of the
+        tenant's quota.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -279,33 +272,30 @@ class PagesServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def WritePages(self, request_iterator, context):
-        """WritePages stores pages streamed by a client that is not co-located. The
-        first message is the header.
+        """WritePages stores pages streamed by a client that is not co-located. The first message is the
+        header.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def RegisterRegion(self, request, context):
-        """RegisterRegion makes memory of the engine known, on the device of the node's HBM
-        tier, so that pages can be copied into it and out of it there. Its descriptor was
-        sent over the hand-off socket.
+        """RegisterRegion registers engine memory that the node copies pages to and from. Send its
+        descriptor over the fd socket first.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def DropRegion(self, request, context):
-        """DropRegion ends a region: when it returns the node uses the memory no more.
-        Idempotent.
+        """DropRegion unregisters a region. The node has stopped using it on return. Idempotent.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def FetchInto(self, request, context):
-        """FetchInto copies the pages of the usable prefix into blocks of a region. When it
-        returns they are there, and nothing is held.
+        """FetchInto copies the usable prefix into a region. It leaves no lease behind.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -428,7 +418,7 @@ def add_PagesServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class PagesService(object):
-    """PagesService stores, finds and hands out pages.
+    """PagesService stores and serves pages.
     """
 
     @staticmethod

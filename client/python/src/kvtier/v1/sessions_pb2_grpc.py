@@ -26,9 +26,9 @@ if _version_not_supported:
 
 
 class SessionsServiceStub(object):
-    """SessionsService opens, grows, finds and moves sessions. Open and append go to the
-    node that the engine is attached to, every other call to any node. A session is named by its tenant and its name: callers with a tenant see
-    their own, operators name the tenant.
+    """SessionsService manages sessions. Open and append go to the engine's own node; other calls work
+    on any node. A session is identified by tenant and name. Engines see their own tenant's sessions,
+    and operators specify the tenant.
     """
 
     def __init__(self, channel):
@@ -90,85 +90,82 @@ class SessionsServiceStub(object):
 
 
 class SessionsServiceServicer(object):
-    """SessionsService opens, grows, finds and moves sessions. Open and append go to the
-    node that the engine is attached to, every other call to any node. A session is named by its tenant and its name: callers with a tenant see
-    their own, operators name the tenant.
+    """SessionsService manages sessions. Open and append go to the engine's own node; other calls work
+    on any node. A session is identified by tenant and name. Engines see their own tenant's sessions,
+    and operators specify the tenant.
     """
 
     def OpenSession(self, request, context):
-        """OpenSession opens a session at this node, or opens it again. It takes a session
-        over whose owner is down, as far as its chain can be read or is given.
+        """OpenSession creates or reopens a session on this node. If its owner is down, this node takes it
+        over with as much of the chain as can be recovered.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def AppendSession(self, request, context):
-        """AppendSession says which blocks come next. Idempotent: blocks that the session has
-        already are compared. ERROR_CODE_FROZEN while it is handed over, ERROR_CODE_MOVED
-        once another node owns it, UNAVAILABLE without a quorum: the engine keeps what it
-        has to append, and goes on decoding.
-        ERROR_CODE_OVER_QUOTA once it, or all sessions of the tenant, have as many blocks as
-        they may: nothing more is appended.
+        """AppendSession appends blocks. It is idempotent: overlapping blocks are compared.
+
+        It fails with FROZEN during a handover, MOVED once another node owns the session, and
+        UNAVAILABLE without a quorum. The engine should then buffer its appends and keep decoding.
+        OVER_QUOTA means that the session or tenant has reached its block limit.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def GetSession(self, request, context):
-        """GetSession tells of one session, with the places of its blocks if asked.
+        """GetSession describes a session and, optionally, where its blocks are.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ListSessions(self, request, context):
-        """ListSessions lists sessions in order of tenant and name, a page of them a call.
+        """ListSessions lists sessions by tenant and name, with pagination.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def ShareSession(self, request, context):
-        """ShareSession opens a session that goes on from another one: both use the same
-        blocks, of which none is copied.
+        """ShareSession forks a session. The fork shares its blocks without copying.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def RetainSession(self, request, context):
-        """RetainSession changes how long a session's blocks are worth keeping.
+        """RetainSession sets the retention of a session's blocks.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def CloseSession(self, request, context):
-        """CloseSession ends a session. Its blocks stay as any cached block does. Idempotent.
+        """CloseSession ends a session. Its blocks remain as ordinary cache entries. Idempotent.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def WatchSessions(self, request, context):
-        """WatchSessions tells what becomes of sessions: first how each is, then each change.
+        """WatchSessions streams each session's current state and then its changes.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def MigrateSession(self, request, context):
-        """MigrateSession moves a session to another node and tells how far it is. The move
-        goes on if the caller goes away; CancelMigration ends it.
+        """MigrateSession migrates a session and streams progress. The migration continues if the caller
+        disconnects; use CancelMigration to stop it.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def CancelMigration(self, request, context):
-        """CancelMigration ends a move: its source keeps the session, unless the target owns
-        it by then. Idempotent.
+        """CancelMigration aborts a migration unless it has already committed. Idempotent.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -236,9 +233,9 @@ def add_SessionsServiceServicer_to_server(servicer, server):
 
  # This class is part of an EXPERIMENTAL API.
 class SessionsService(object):
-    """SessionsService opens, grows, finds and moves sessions. Open and append go to the
-    node that the engine is attached to, every other call to any node. A session is named by its tenant and its name: callers with a tenant see
-    their own, operators name the tenant.
+    """SessionsService manages sessions. Open and append go to the engine's own node; other calls work
+    on any node. A session is identified by tenant and name. Engines see their own tenant's sessions,
+    and operators specify the tenant.
     """
 
     @staticmethod
