@@ -387,7 +387,7 @@ func (n *testNode) Attach(stream grpc.BidiStreamingServer[kvtierv1.AttachRequest
 		ProtocolVersion: kvstatus.ProtocolVersion,
 		Node:            make([]byte, 16),
 		Incarnation:     n.incarnation,
-		HandoffSocket:   filepath.Join(n.dir, "fd"),
+		FdSocket:        filepath.Join(n.dir, "fd"),
 		Tenant:          testTenant,
 		Arenas:          []*kvtierv1.Arena{{Id: 1, Tier: kvtierv1.Tier_TIER_RAM, Device: "host"}},
 		StagingExtent:   uint32(a.staging.id),

@@ -68,7 +68,7 @@ func decodeSession(s *kvtierv1.SessionInfo) SessionInfo {
 		State:        sessionState(s.GetState()),
 		Target:       hex.EncodeToString(s.GetTarget()),
 		TargetName:   s.GetTargetName(),
-		BackupName:   s.GetSecondName(),
+		BackupName:   s.GetBackupName(),
 		Blocks:       s.GetBlocks(),
 		Tokens:       s.GetTokens(),
 		Priority:     s.GetRetention().GetPriority(),
@@ -443,10 +443,10 @@ func (c SessionCalls) MigrateSession(
 			report(&MigrationPlan{
 				Session:            decodeSession(p.GetSession()),
 				TargetName:         p.GetTargetName(),
-				MissingBlocks:      p.GetLackingBlocks(),
-				MissingBytes:       p.GetLackingBytes(),
-				MissingTokens:      p.GetLackingTokens(),
-				LostBlocks:         p.GetNowhereBlocks(),
+				MissingBlocks:      p.GetMissingBlocks(),
+				MissingBytes:       p.GetMissingBytes(),
+				MissingTokens:      p.GetMissingTokens(),
+				LostBlocks:         p.GetLostBlocks(),
 				CopyS:              p.GetCopyTime().AsDuration().Seconds(),
 				RecomputeS:         p.GetRecomputeTime().AsDuration().Seconds(),
 				RecomputeIsCheaper: p.GetRecomputeIsCheaper(),
@@ -458,18 +458,18 @@ func (c SessionCalls) MigrateSession(
 	}
 }
 
-func decodeProgress(p *kvtierv1.MoveProgress) *MigrationProgress {
+func decodeProgress(p *kvtierv1.MigrationProgress) *MigrationProgress {
 	return &MigrationProgress{
 		State:          p.GetState(),
 		Ended:          p.GetEnded(),
 		Round:          p.GetRound(),
-		MissingBytes:   p.GetLackedBytes(),
+		MissingBytes:   p.GetMissingBytes(),
 		SentBytes:      p.GetSentBytes(),
 		LeftBytes:      p.GetLeftBytes(),
 		BytesPerSecond: p.GetBytesPerSecond(),
 		LeftS:          p.GetLeft().AsDuration().Seconds(),
 		PauseMS:        float64(p.GetPause().AsDuration()) / float64(time.Millisecond),
-		LostBlocks:     p.GetNowhereBlocks(),
+		LostBlocks:     p.GetLostBlocks(),
 		Why:            p.GetWhy(),
 		Owner:          hex.EncodeToString(p.GetOwner()),
 		Epoch:          p.GetEpoch(),

@@ -72,7 +72,7 @@ func (p *shmPlane) handshake(ctx context.Context) error {
 
 	w := msg.GetWelcome()
 	switch {
-	case w == nil || len(w.GetAttachment()) != kvstatus.AttachmentBytes || w.GetHandoffSocket() == "":
+	case w == nil || len(w.GetAttachment()) != kvstatus.AttachmentBytes || w.GetFdSocket() == "":
 		return fmt.Errorf("attach: the node's welcome is malformed: %w", paging.ErrIncompatible)
 	case w.GetProtocolVersion() != kvstatus.ProtocolVersion:
 		return fmt.Errorf(
@@ -115,7 +115,7 @@ func (p *shmPlane) handshake(ctx context.Context) error {
 
 // openFDSocket connects to the fd socket named in w and prepares to map the node's extents.
 func (p *shmPlane) openFDSocket(ctx context.Context, w *kvtierv1.Welcome) error {
-	fdConn, err := shm.DialFD(ctx, w.GetHandoffSocket())
+	fdConn, err := shm.DialFD(ctx, w.GetFdSocket())
 	if errors.Is(err, paging.ErrDenied) {
 		return fmt.Errorf("attach: %w", err)
 	}
@@ -152,16 +152,16 @@ func (p *shmPlane) attachError(err error) error {
 // which lets the node free its leases immediately.
 func (c *Client) hello() *kvtierv1.Hello {
 	h := &kvtierv1.Hello{
-		ProtocolVersion: kvstatus.ProtocolVersion,
-		Engine:          c.cfg.Engine,
-		EngineVersion:   c.cfg.EngineVersion,
-		GroupId:         c.cfg.Group,
-		GroupSecret:     c.cfg.GroupSecret,
-		StagingBytes:    uint64(c.cfg.StagingBytes),
-		Ranks:           c.cfg.Ranks,
-		DevicePool:      c.cfg.DevicePool,
-		WorkingBytes:    uint64(c.cfg.DeviceStagingBytes),
-		Fences:          c.cfg.Fences,
+		ProtocolVersion:    kvstatus.ProtocolVersion,
+		Engine:             c.cfg.Engine,
+		EngineVersion:      c.cfg.EngineVersion,
+		GroupId:            c.cfg.Group,
+		GroupSecret:        c.cfg.GroupSecret,
+		StagingBytes:       uint64(c.cfg.StagingBytes),
+		Ranks:              c.cfg.Ranks,
+		DevicePool:         c.cfg.DevicePool,
+		DeviceStagingBytes: uint64(c.cfg.DeviceStagingBytes),
+		Fences:             c.cfg.Fences,
 	}
 
 	c.mu.Lock()

@@ -79,7 +79,7 @@ func (n testNode) attachRaw(t testing.TB, token string, hello *kvtierv1.Hello) *
 	}
 
 	e.id = m.GetWelcome().GetAttachment()
-	if e.fdConn, err = shm.DialFD(e.ctx, m.GetWelcome().GetHandoffSocket()); err != nil {
+	if e.fdConn, err = shm.DialFD(e.ctx, m.GetWelcome().GetFdSocket()); err != nil {
 		t.Fatal(err)
 	}
 

@@ -144,7 +144,7 @@ func cannedSession() *kvtierv1.SessionInfo {
 		State:        kvtierv1.SessionState_SESSION_STATE_MIGRATING,
 		Target:       node8,
 		TargetName:   "gpu-8",
-		SecondName:   "gpu-9",
+		BackupName:   "gpu-9",
 		Blocks:       62_500,
 		Tokens:       1_000_000,
 		Retention:    &kvtierv1.Retention{Priority: 50, Ttl: durationpb.New(time.Hour)},
@@ -301,13 +301,13 @@ func (cannedNode) MigrateSession(
 	m *kvtierv1.MigrateSessionRequest,
 	s grpc.ServerStreamingServer[kvtierv1.MigrateSessionResponse],
 ) error {
-	plan := &kvtierv1.MovePlan{
+	plan := &kvtierv1.MigrationPlan{
 		Session:            cannedSession(),
 		TargetName:         "gpu-8",
-		LackingBlocks:      60_000,
-		LackingBytes:       120 << 30,
-		LackingTokens:      960_000,
-		NowhereBlocks:      2000,
+		MissingBlocks:      60_000,
+		MissingBytes:       120 << 30,
+		MissingTokens:      960_000,
+		LostBlocks:         2000,
 		CopyTime:           durationpb.New(96 * time.Second),
 		RecomputeTime:      durationpb.New(40 * time.Second),
 		RecomputeIsCheaper: true,
@@ -321,15 +321,15 @@ func (cannedNode) MigrateSession(
 
 	return s.Send(
 		&kvtierv1.MigrateSessionResponse{
-			Message: &kvtierv1.MigrateSessionResponse_Progress{Progress: &kvtierv1.MoveProgress{
-				State:       "done",
-				Ended:       true,
-				Round:       3,
-				LackedBytes: 120 << 30,
-				SentBytes:   120 << 30,
-				Pause:       durationpb.New(12500 * time.Microsecond),
-				Owner:       node8,
-				Epoch:       4,
+			Message: &kvtierv1.MigrateSessionResponse_Progress{Progress: &kvtierv1.MigrationProgress{
+				State:        "done",
+				Ended:        true,
+				Round:        3,
+				MissingBytes: 120 << 30,
+				SentBytes:    120 << 30,
+				Pause:        durationpb.New(12500 * time.Microsecond),
+				Owner:        node8,
+				Epoch:        4,
 			}},
 		},
 	)

@@ -23,7 +23,7 @@ import (
 )
 
 // BlockHistory serves a peer's request for the history of blocks on this node.
-func (s *Service) BlockHistory(req *kvtierv1.HistoryQuery) (*kvtierv1.HistoryAnswer, error) {
+func (s *Service) BlockHistory(req *kvtierv1.GetBlockHistoryRequest) (*kvtierv1.GetBlockHistoryResponse, error) {
 	ns, hashes, err := decodeBlocks(req.GetNamespaceId(), req.GetBlockHashes())
 	if err != nil {
 		return nil, err
@@ -32,13 +32,13 @@ func (s *Service) BlockHistory(req *kvtierv1.HistoryQuery) (*kvtierv1.HistoryAns
 }
 
 // localHistory reports what this node holds of each block, or when and why it was removed.
-func (s *Service) localHistory(ns paging.NamespaceID, hashes []paging.BlockHash) (*kvtierv1.HistoryAnswer, error) {
+func (s *Service) localHistory(ns paging.NamespaceID, hashes []paging.BlockHash) (*kvtierv1.GetBlockHistoryResponse, error) {
 	removals, complete, err := s.Hierarchy.History(ns, hashes)
 	if err != nil {
 		return nil, err
 	}
 
-	a := &kvtierv1.HistoryAnswer{}
+	a := &kvtierv1.GetBlockHistoryResponse{}
 	if complete {
 		a.Since = timestamppb.New(s.Monitor.Started)
 	}
@@ -372,7 +372,7 @@ func (x *explanation) collectFromPeers(ctx context.Context) {
 // collectPeerHistory asks every peer for its history of the blocks.
 func (x *explanation) collectPeerHistory(ctx context.Context) {
 	s := x.svc
-	req := &kvtierv1.HistoryQuery{NamespaceId: x.id[:], BlockHashes: paging.PackHashes(x.hashes)}
+	req := &kvtierv1.GetBlockHistoryRequest{NamespaceId: x.id[:], BlockHashes: paging.PackHashes(x.hashes)}
 	ctx, cancel := context.WithTimeout(ctx, locate.PeerTimeout)
 	defer cancel()
 
@@ -383,7 +383,7 @@ func (x *explanation) collectPeerHistory(ctx context.Context) {
 		}
 	}
 
-	responses := make([]*kvtierv1.HistoryAnswer, len(others))
+	responses := make([]*kvtierv1.GetBlockHistoryResponse, len(others))
 	var wg sync.WaitGroup
 	for k, info := range others {
 		wg.Go(func() {
@@ -439,7 +439,7 @@ func (x *explanation) recordUnclaimed(i int, node placement.NodeID, b *kvtierv1.
 }
 
 // recordHistory merges one node's history, keeping the latest removal of each block.
-func (x *explanation) recordHistory(name string, a *kvtierv1.HistoryAnswer) {
+func (x *explanation) recordHistory(name string, a *kvtierv1.GetBlockHistoryResponse) {
 	if a.GetSince() == nil {
 		x.complete = false
 	} else if t := a.GetSince().AsTime(); t.After(x.since) {

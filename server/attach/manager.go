@@ -148,8 +148,8 @@ func (m *Manager) Attach(
 
 	// Allocate the engine's memory before publishing the attachment, and roll back on any failure.
 	err = a.growStagingUpTo(ctx, m.memory.initialStagingSize(caller.Tenant, hello.GetStagingBytes()), paging.UnitBytes)
-	if err == nil && a.usesPool && hello.GetWorkingBytes() > 0 {
-		a.device, err = m.memory.newDeviceStaging(hello.GetWorkingBytes())
+	if err == nil && a.usesPool && hello.GetDeviceStagingBytes() > 0 {
+		a.device, err = m.memory.newDeviceStaging(hello.GetDeviceStagingBytes())
 	}
 	if err == nil && hello.GetFences() {
 		err = a.fences.open(m.memory.nextExtentID())
@@ -177,7 +177,7 @@ func (m *Manager) newWelcome(a *Attachment) *kvtierv1.Welcome {
 	w := &kvtierv1.Welcome{
 		Attachment:      a.id[:],
 		ProtocolVersion: kvstatus.ProtocolVersion,
-		HandoffSocket:   m.cfg.FDSocket,
+		FdSocket:        m.cfg.FDSocket,
 		Tenant:          a.caller.Tenant,
 		Arenas:          m.memory.describeArenas(),
 		StagingExtent:   uint32(a.staging.newestExtent()),
@@ -186,8 +186,8 @@ func (m *Manager) newWelcome(a *Attachment) *kvtierv1.Welcome {
 	}
 
 	if a.device.mem != nil {
-		w.WorkingExtent = uint32(a.device.id)
-		w.WorkingBytes = uint64(a.device.mem.Bytes())
+		w.DeviceStagingExtent = uint32(a.device.id)
+		w.DeviceStagingBytes = uint64(a.device.mem.Bytes())
 	}
 	if a.fences.mem != nil {
 		w.FenceExtent = uint32(a.fences.id)

@@ -87,6 +87,6 @@ func (p *memoryPool) describeArenas() []*kvtierv1.Arena {
 	hbm := onDevice(poolArena)
 	hbm.Tier = kvtierv1.Tier_TIER_HBM
 	hbm.ExtentBytes = uint64(pool.ExtentBytes)
-	hbm.Places = uint32(pool.MaxExtents)
+	hbm.MaxExtents = uint32(pool.MaxExtents)
 	return append(arenas, hbm, onDevice(deviceStagingArena))
 }

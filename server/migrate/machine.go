@@ -41,7 +41,7 @@ var stateNames = [...]string{
 	"superseded",
 }
 
-// String returns the name that MoveProgress reports to clients.
+// String returns the name that MigrationProgress reports to clients.
 func (s State) String() string { return stateNames[s] }
 
 // Ended reports whether s is terminal.

@@ -245,8 +245,8 @@ func (r *Runner) updateOptions(ctx context.Context, id []byte, opts *kvtierv1.Pl
 	_, err := r.propose(
 		ctx,
 		&kvtierv1.DirectoryCommand{
-			Command: &kvtierv1.DirectoryCommand_BoundPlan{
-				BoundPlan: &kvtierv1.BoundPlan{Plan: id, Options: next, Who: requester},
+			Command: &kvtierv1.DirectoryCommand_SetPlanOptions{
+				SetPlanOptions: &kvtierv1.SetPlanOptions{Plan: id, Options: next, Who: requester},
 			},
 		},
 	)
@@ -498,7 +498,7 @@ func (r *Runner) Cancel(ctx context.Context, id []byte, requester string) (*kvti
 
 	result, err := r.propose(
 		ctx,
-		&kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_TurnPlan{TurnPlan: &kvtierv1.TurnPlan{
+		&kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_SetPlanState{SetPlanState: &kvtierv1.SetPlanState{
 			Plan:  st.GetRecord().GetPlan(),
 			State: kvtierv1.PlanState_PLAN_STATE_CANCELLED,
 			Why:   "cancelled",

@@ -105,7 +105,7 @@ func TestDrainOfTheBackup(t *testing.T) {
 		second := func(name string) (id [16]byte) {
 			a.Cluster.Directory().Read(func(s *dirstate.State) {
 				rec, _ := s.Session("t/" + name)
-				id = idOf(rec.GetSecond())
+				id = idOf(rec.GetBackup())
 			})
 			return id
 		}

@@ -42,7 +42,7 @@ type observation struct {
 	// session returns a session's ownership, or false if it does not exist.
 	session func(string) (ownership, bool)
 	// moves holds the known migration progress by step index.
-	moves map[int]*kvtierv1.MoveProgress
+	moves map[int]*kvtierv1.MigrationProgress
 	// sessions counts the sessions that block a drain.
 	sessions sessionCount
 	// evacuated is the progress of the latest evacuation attempt, if known.
@@ -191,7 +191,7 @@ func decide(p *dirstate.Plan, obs *observation) decision {
 func evaluateStep(
 	p *dirstate.Plan,
 	step *kvtierv1.PlanStep,
-	progress *kvtierv1.MoveProgress,
+	progress *kvtierv1.MigrationProgress,
 	obs *observation,
 ) (state kvtierv1.StepState, reason, wait string) {
 	current, known := obs.session(step.GetSession())
@@ -204,9 +204,9 @@ func evaluateStep(
 		return stepSkipped, "the session was closed or has expired", ""
 	case current.owner == to && step.GetState() == stepPending:
 		return stepSkipped, "the session is already on " + ownerName, ""
-	case current.owner == to && progress.GetNowhereBlocks() > 0:
+	case current.owner == to && progress.GetLostBlocks() > 0:
 		return stepDone, units.Count(
-			int(progress.GetNowhereBlocks()),
+			int(progress.GetLostBlocks()),
 			"block",
 		) + " could not be read or had been evicted", ""
 	case current.owner == to:

@@ -133,8 +133,8 @@ func (d *driver) iterate(p *dirstate.Plan) (moving bool) {
 	obs := d.observe(ctx, p)
 	dec := decide(p, obs)
 	if len(dec.results) > 0 {
-		if _, err := d.r.propose(ctx, &kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_StepPlan{
-			StepPlan: &kvtierv1.StepPlan{Plan: d.plan, Round: p.GetRound(), Results: dec.results}}}); err != nil {
+		if _, err := d.r.propose(ctx, &kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_UpdatePlanSteps{
+			UpdatePlanSteps: &kvtierv1.UpdatePlanSteps{Plan: d.plan, Round: p.GetRound(), Results: dec.results}}}); err != nil {
 			return false // no quorum; try again later
 		}
 	}
@@ -161,7 +161,7 @@ func (d *driver) iterate(p *dirstate.Plan) (moving bool) {
 // changeState proposes the plan's new state. Before a drain is marked done, it makes sure that the
 // node is safe to stop.
 func (d *driver) changeState(ctx context.Context, p *dirstate.Plan, dec *decision) {
-	c := &kvtierv1.TurnPlan{Plan: d.plan, State: dec.newState, Why: dec.why, LeftBytes: dec.leftBytes}
+	c := &kvtierv1.SetPlanState{Plan: d.plan, State: dec.newState, Why: dec.why, LeftBytes: dec.leftBytes}
 	if dec.newState == done && p.GetKind() == drainKind {
 		retired := d.r.directory().RetireVoter(idOf(p.GetNode()))
 		if d.retireStart.IsZero() {
@@ -205,7 +205,7 @@ func (d *driver) changeState(ctx context.Context, p *dirstate.Plan, dec *decisio
 
 	if _, err := d.r.propose(
 		ctx,
-		&kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_TurnPlan{TurnPlan: c}},
+		&kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_SetPlanState{SetPlanState: c}},
 	); err == nil {
 		d.r.log.Info("plan changed",
 			"plan", fmt.Sprintf("%x", d.plan[:4]), "state", dec.newState.String(), "why", c.GetWhy())
@@ -258,7 +258,7 @@ func (r *Runner) session(name string) (at ownership, known bool) {
 func (d *driver) observe(ctx context.Context, p *dirstate.Plan) *observation {
 	r := d.r
 	obs := &observation{
-		moves:     map[int]*kvtierv1.MoveProgress{},
+		moves:     map[int]*kvtierv1.MigrationProgress{},
 		session:   r.session,
 		stalls:    d.stalls,
 		reason:    d.reason,
@@ -299,7 +299,7 @@ func (d *driver) observe(ctx context.Context, p *dirstate.Plan) *observation {
 		if m, err := progress(callCtx, from, step.GetSession()); err == nil {
 			obs.moves[i] = m
 		} else if errors.Is(err, paging.ErrNotFound) { // the source restarted
-			obs.moves[i] = &kvtierv1.MoveProgress{Ended: true, Why: "the source has no record of it"}
+			obs.moves[i] = &kvtierv1.MigrationProgress{Ended: true, Why: "the source has no record of it"}
 		}
 
 		silent[from] = callCtx.Err() != nil
@@ -358,7 +358,7 @@ func (r *Runner) countSessions(node placement.NodeID, dropOrphans bool) (n sessi
 					n.stranded++
 				}
 			}
-		case len(rec.GetSecond()) == 0 || idOf(rec.GetSecond()) != node:
+		case len(rec.GetBackup()) == 0 || idOf(rec.GetBackup()) != node:
 		case state == nodeDown || state == 0: // 0 means removed
 			if !dropOrphans {
 				n.backups = n.backups + 1
@@ -421,8 +421,8 @@ func (d *driver) startSteps(ctx context.Context, p *dirstate.Plan, dec *decision
 	if len(results) == 0 {
 		return false
 	}
-	if _, err := d.r.propose(ctx, &kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_StepPlan{
-		StepPlan: &kvtierv1.StepPlan{Plan: d.plan, Round: p.GetRound(), Results: results}}}); err != nil {
+	if _, err := d.r.propose(ctx, &kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_UpdatePlanSteps{
+		UpdatePlanSteps: &kvtierv1.UpdatePlanSteps{Plan: d.plan, Round: p.GetRound(), Results: results}}}); err != nil {
 		d.r.log.Warn("failed to record plan progress", "err", err)
 	}
 	return true
@@ -518,8 +518,8 @@ func (d *driver) nextRound(ctx context.Context, p *dirstate.Plan) {
 	}
 
 	d.nextAttempt()
-	if _, err := d.r.propose(ctx, &kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_RoundPlan{
-		RoundPlan: &kvtierv1.RoundPlan{
+	if _, err := d.r.propose(ctx, &kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_StartPlanRound{
+		StartPlanRound: &kvtierv1.StartPlanRound{
 			Plan:        d.plan,
 			Round:       p.GetRound() + 1,
 			Steps:       stepsOf(toProposal(plan)),

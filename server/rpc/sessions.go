@@ -84,7 +84,7 @@ func (s *sessionsService) OpenSession(
 	ctx context.Context,
 	m *kvtierv1.OpenSessionRequest,
 ) (resp *kvtierv1.OpenSessionResponse, err error) {
-	m.Asker = s.accounts.CallerName(ctx)
+	m.Requester = s.accounts.CallerName(ctx)
 	if err := s.authorize(ctx, &m.Tenant, accessWrite); err != nil {
 		return nil, err
 	}
@@ -174,7 +174,7 @@ func (s *sessionsService) RetainSession(
 	ctx context.Context,
 	m *kvtierv1.RetainSessionRequest,
 ) (*kvtierv1.RetainSessionResponse, error) {
-	m.Asker = s.auditName(ctx, m.GetTenant(), false)
+	m.Requester = s.auditName(ctx, m.GetTenant(), false)
 	if err := s.authorize(ctx, &m.Tenant, accessWrite); err != nil {
 		return nil, err
 	}
@@ -186,7 +186,7 @@ func (s *sessionsService) CloseSession(
 	ctx context.Context,
 	m *kvtierv1.CloseSessionRequest,
 ) (*kvtierv1.CloseSessionResponse, error) {
-	m.Asker = s.auditName(ctx, m.GetTenant(), m.GetForced())
+	m.Requester = s.auditName(ctx, m.GetTenant(), m.GetForced())
 	if err := s.authorize(ctx, &m.Tenant, accessWrite); err != nil {
 		return nil, err
 	}
@@ -198,7 +198,7 @@ func (s *sessionsService) CancelMigration(
 	ctx context.Context,
 	m *kvtierv1.CancelMigrationRequest,
 ) (*kvtierv1.CancelMigrationResponse, error) {
-	m.Asker = s.accounts.CallerName(ctx)
+	m.Requester = s.accounts.CallerName(ctx)
 	if err := s.authorize(ctx, &m.Tenant, accessWrite); err != nil {
 		return nil, err
 	}
@@ -214,7 +214,7 @@ func (s *sessionsService) MigrateSession(
 	if m.GetDryRun() {
 		need = accessRead
 	}
-	m.Asker = s.accounts.CallerName(stream.Context())
+	m.Requester = s.accounts.CallerName(stream.Context())
 	if err := s.authorize(stream.Context(), &m.Tenant, need); err != nil {
 		return err
 	}

@@ -47,8 +47,8 @@ func invoke[Req interface{ GetTenant() string }, Resp any](
 		return err
 	}
 	*got = authorizedCall{called: true, tenant: req.GetTenant()}
-	if audited, ok := any(req).(interface{ GetAsker() string }); ok {
-		got.asker = audited.GetAsker()
+	if audited, ok := any(req).(interface{ GetRequester() string }); ok {
+		got.asker = audited.GetRequester()
 	}
 	return nil
 }
@@ -150,21 +150,21 @@ func TestSessionAuditIdentity(t *testing.T) {
 	s := &sessionsService{accounts: a}
 	const forged = "forged"
 	open := func(ctx context.Context, tenant string) error {
-		return invoke(ctx, f, s.OpenSession, &kvtierv1.OpenSessionRequest{Tenant: tenant, Asker: forged})
+		return invoke(ctx, f, s.OpenSession, &kvtierv1.OpenSessionRequest{Tenant: tenant, Requester: forged})
 	}
 
 	cancel := func(ctx context.Context, tenant string) error {
-		return invoke(ctx, f, s.CancelMigration, &kvtierv1.CancelMigrationRequest{Tenant: tenant, Asker: forged})
+		return invoke(ctx, f, s.CancelMigration, &kvtierv1.CancelMigrationRequest{Tenant: tenant, Requester: forged})
 	}
 
 	retain := func(ctx context.Context, tenant string) error {
-		return invoke(ctx, f, s.RetainSession, &kvtierv1.RetainSessionRequest{Tenant: tenant, Asker: forged})
+		return invoke(ctx, f, s.RetainSession, &kvtierv1.RetainSessionRequest{Tenant: tenant, Requester: forged})
 	}
 
 	ends := func(forced bool) func(context.Context, string) error {
 		return func(ctx context.Context, tenant string) error {
 			return invoke(ctx, f, s.CloseSession,
-				&kvtierv1.CloseSessionRequest{Tenant: tenant, Forced: forced, Asker: forged})
+				&kvtierv1.CloseSessionRequest{Tenant: tenant, Forced: forced, Requester: forged})
 		}
 	}
 

@@ -24,7 +24,7 @@ func TestDryRunEstimate(t *testing.T) {
 			tc.Net.SetDelay(x[0], x[1], time.Millisecond)
 		}
 
-		ask := func(limit uint64) *kvtierv1.MovePlan {
+		ask := func(limit uint64) *kvtierv1.MigrationPlan {
 			t.Helper()
 			_, plan, err := tc.Nodes[2].migrate("s", b, func(r *kvtierv1.MigrateSessionRequest) {
 				r.DryRun = true
@@ -66,7 +66,7 @@ func TestDryRunEstimate(t *testing.T) {
 		tc.owner("s", a)
 		if again := ask(
 			0,
-		); again.GetLackingBlocks() != n || again.GetCopyTime().AsDuration() > time.Second ||
+		); again.GetMissingBlocks() != n || again.GetCopyTime().AsDuration() > time.Second ||
 			again.GetRecomputeIsCheaper() {
 			t.Errorf("after a throttled migration: %v", again)
 		}

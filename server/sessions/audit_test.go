@@ -43,7 +43,7 @@ func TestRequesterIsAudited(t *testing.T) {
 		if p, _, err := a.migrate(
 			"s",
 			c,
-			func(r *kvtierv1.MigrateSessionRequest) { r.Asker = "maria" },
+			func(r *kvtierv1.MigrateSessionRequest) { r.Requester = "maria" },
 		); err != nil ||
 			p.GetOwner() == nil {
 			t.Fatal(p, err)
@@ -52,21 +52,21 @@ func TestRequesterIsAudited(t *testing.T) {
 		want("session moved", "maria")
 		b.mustOpen("s", func(r *kvtierv1.OpenSessionRequest) {
 			r.Elsewhere = kvtierv1.Elsewhere_ELSEWHERE_BRING
-			r.Asker = "engine of t"
+			r.Requester = "engine of t"
 		})
 
 		want("session moved", "engine of t")
 		tc.owner("s", b)
 		b.Crash()
 		tc.Eventually(30*time.Second, "it is taken over", func() bool {
-			_, err := c.open("s", func(r *kvtierv1.OpenSessionRequest) { r.Asker = "another engine of t" })
+			_, err := c.open("s", func(r *kvtierv1.OpenSessionRequest) { r.Requester = "another engine of t" })
 			return err == nil
 		})
 
 		want("session taken over", "another engine of t")
 		if _, err := a.svc.CloseSession(
 			t.Context(),
-			&kvtierv1.CloseSessionRequest{Session: "s", Tenant: "t", Asker: "paul"},
+			&kvtierv1.CloseSessionRequest{Session: "s", Tenant: "t", Requester: "paul"},
 		); err != nil {
 			t.Fatal(err)
 		}

@@ -175,7 +175,7 @@ func (e *env) sessionInfo(rec *dirstate.Session) *kvtierv1.SessionInfo {
 		i.OwnerUp = owner.State == kvtierv1.NodeState_NODE_STATE_UP ||
 			owner.State == kvtierv1.NodeState_NODE_STATE_DRAINING
 		i.TargetName = nameOf(dir, rec.GetTarget()).Name
-		i.SecondName = nameOf(dir, rec.GetSecond()).Name
+		i.BackupName = nameOf(dir, rec.GetBackup()).Name
 		i.Idle = durationpb.New(millis(uint64(max(0, dir.NowMillis()-rec.GetUsedUnixMs()))))
 	})
 	return i

@@ -372,7 +372,7 @@ func shortTimeouts(tc *testCluster) {
 }
 
 // waitForMigration returns a migration's final progress.
-func (m *testNode) waitForMigration(session string) (p *kvtierv1.MoveProgress) {
+func (m *testNode) waitForMigration(session string) (p *kvtierv1.MigrationProgress) {
 	m.tc.T.Helper()
 	m.tc.Eventually(2*time.Minute, "the migration of "+session+" ended", func() bool {
 		var err error

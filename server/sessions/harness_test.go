@@ -157,7 +157,7 @@ func (m *testNode) migrate(
 	session string,
 	to *testNode,
 	configure func(*kvtierv1.MigrateSessionRequest),
-) (last *kvtierv1.MoveProgress, plan *kvtierv1.MovePlan, err error) {
+) (last *kvtierv1.MigrationProgress, plan *kvtierv1.MigrationPlan, err error) {
 	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
 	defer cancel()
 
@@ -177,7 +177,7 @@ func (m *testNode) migrate(
 	return last, plan, err
 }
 
-func (m *testNode) mustMove(session string, to *testNode) *kvtierv1.MoveProgress {
+func (m *testNode) mustMove(session string, to *testNode) *kvtierv1.MigrationProgress {
 	m.tc.T.Helper()
 	p, _, err := m.migrate(session, to, nil)
 	if err != nil || p.GetState() != migrate.Done.String() {

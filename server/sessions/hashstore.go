@@ -308,7 +308,7 @@ func (state *sessionState) stageAppend(second []byte) {
 	state.pending = &kvtierv1.AppendSession{
 		Sequence: state.sequence + 1,
 		Chain:    chainOf(state.chain.End()),
-		Second:   second,
+		Backup:   second,
 	}
 	state.requestID = make([]byte, 16)
 	_, _ = rand.Read(state.requestID) // never fails
@@ -327,13 +327,13 @@ func completeBackup(state *sessionState) []byte {
 // append stays pending. The session must be locked.
 func (h *hashStore) commitPendingLocked(ctx context.Context, fullName string, state *sessionState) error {
 	for state.pending != nil {
-		if len(state.pending.GetSecond()) > 0 && time.Since(state.backedUpAt) > sweepGrace/2 {
+		if len(state.pending.GetBackup()) > 0 && time.Since(state.backedUpAt) > sweepGrace/2 {
 			// No record names the backup yet, so it may have swept the hashes. Send them again.
 			state.backupLen = 0
 			if err := h.persistAndReplicateLocked(ctx, state, fullName, state.chain.End().Blocks); err != nil {
 				return err
 			}
-			state.pending.Second = completeBackup(state)
+			state.pending.Backup = completeBackup(state)
 			state.backedUpAt = time.Now()
 		}
 

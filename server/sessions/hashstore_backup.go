@@ -316,7 +316,7 @@ func (h *hashStore) recoverHashes(
 // recoveryCandidates lists the nodes that the record names, then all nodes, since former owners
 // have copies too.
 func (h *hashStore) recoveryCandidates(rec *dirstate.Session) (ids []placement.NodeID) {
-	for _, b := range [][]byte{rec.GetOwner(), rec.GetSecond(), rec.GetTarget()} {
+	for _, b := range [][]byte{rec.GetOwner(), rec.GetBackup(), rec.GetTarget()} {
 		var id placement.NodeID
 		copy(id[:], b)
 		ids = append(ids, id)
@@ -371,7 +371,7 @@ func (h *hashStore) fetchHashes(
 func (h *hashStore) restartingHolder(rec *dirstate.Session) placement.NodeID {
 	var now int64
 	h.directory().Read(func(dir *dirstate.State) { now = dir.NowMillis() })
-	for _, b := range [][]byte{rec.GetOwner(), rec.GetSecond()} {
+	for _, b := range [][]byte{rec.GetOwner(), rec.GetBackup()} {
 		var id placement.NodeID
 		copy(id[:], b)
 		node, ok := h.nodeRecord(id)

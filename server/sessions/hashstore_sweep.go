@@ -111,7 +111,7 @@ func (h *hashStore) deleteObsolete(fullName string) error {
 // isResponsible reports whether this node is a session's owner, backup or migration target.
 func (h *hashStore) isResponsible(rec *dirstate.Session) bool {
 	var second placement.NodeID
-	copy(second[:], rec.GetSecond())
+	copy(second[:], rec.GetBackup())
 	return ownerOf(rec) == h.cfg.Self || second == h.cfg.Self || targetOf(rec) == h.cfg.Self
 }
 
@@ -120,5 +120,5 @@ func (h *hashStore) isResponsible(rec *dirstate.Session) bool {
 func (h *hashStore) isReplicatedElsewhere(rec *dirstate.Session) bool {
 	var second placement.NodeID
 	return rec.GetChain().GetBlocks() == 0 ||
-		(copy(second[:], rec.GetSecond()) > 0 && h.isServing(second) && h.isServing(ownerOf(rec)))
+		(copy(second[:], rec.GetBackup()) > 0 && h.isServing(second) && h.isServing(ownerOf(rec)))
 }

@@ -17,7 +17,7 @@ import (
 // backup returns a session's backup node, or nil.
 func (m *testNode) backup(session string) *testNode {
 	var id placement.NodeID
-	if copy(id[:], m.svc.records.get("t/"+session).GetSecond()) == 0 {
+	if copy(id[:], m.svc.records.get("t/"+session).GetBackup()) == 0 {
 		return nil
 	}
 	return m.tc.Nodes[id[0]-1]

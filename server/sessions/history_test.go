@@ -285,7 +285,7 @@ func (c *client) move(p *process, to int) {
 	defer cancel()
 
 	call := c.tick()
-	var last *kvtierv1.MoveProgress
+	var last *kvtierv1.MigrationProgress
 	begun := false
 	err := p.svc.Migrate(
 		ctx,

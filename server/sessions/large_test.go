@@ -74,7 +74,7 @@ func TestTwoMigrationsOfOneSession(t *testing.T) {
 			})
 
 			var calls sync.WaitGroup
-			ends := make([]*kvtierv1.MoveProgress, 2)
+			ends := make([]*kvtierv1.MigrationProgress, 2)
 			errs := make([]error, 2)
 			for k := range ends {
 				calls.Go(func() {
@@ -130,7 +130,7 @@ func TestMillionTokensMigration(t *testing.T) {
 		if p := a.mustMove(
 			"s",
 			b,
-		); p.GetSentBytes() != (stored-100)*pageBytes || p.GetNowhereBlocks() != blocks-stored ||
+		); p.GetSentBytes() != (stored-100)*pageBytes || p.GetLostBlocks() != blocks-stored ||
 			p.GetPause().AsDuration() > 50*time.Millisecond {
 			t.Errorf("%v", p)
 		}

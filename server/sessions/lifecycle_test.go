@@ -206,11 +206,11 @@ func TestRefusedAppendIsNotKept(t *testing.T) {
 		state.stageAppend(nil)
 		command(
 			&kvtierv1.SessionCommand{
-				Change: &kvtierv1.SessionCommand_Prepare{Prepare: &kvtierv1.PrepareMove{Move: id, Target: b.ID[:]}},
+				Change: &kvtierv1.SessionCommand_Prepare{Prepare: &kvtierv1.PrepareMigration{Move: id, Target: b.ID[:]}},
 			},
 		)
 		command(
-			&kvtierv1.SessionCommand{Change: &kvtierv1.SessionCommand_Freeze{Freeze: &kvtierv1.FreezeMove{Move: id}}},
+			&kvtierv1.SessionCommand{Change: &kvtierv1.SessionCommand_Freeze{Freeze: &kvtierv1.FreezeMigration{Move: id}}},
 		)
 		if err := a.svc.hashes.commitPendingLocked(t.Context(), "t/s", state); !errors.Is(err, paging.ErrFrozen) {
 			t.Fatalf("an append of a frozen session: %v", err)
@@ -247,7 +247,7 @@ func TestLatePrepare(t *testing.T) {
 				a.ID,
 				x.GetEpoch(),
 				&kvtierv1.SessionCommand{Change: &kvtierv1.SessionCommand_Prepare{
-					Prepare: &kvtierv1.PrepareMove{Move: make([]byte, 16), Target: to.ID[:]}}},
+					Prepare: &kvtierv1.PrepareMigration{Move: make([]byte, 16), Target: to.ID[:]}}},
 			); err != nil {
 				t.Fatal(err)
 			}
@@ -304,7 +304,7 @@ func TestHashesAreLost(t *testing.T) {
 		var second *testNode
 		tc.Eventually(time.Second, "a backup", func() bool {
 			for _, m := range tc.Nodes {
-				if a.get("s").GetSecondName() == "node"+string(rune('0'+m.Index)) {
+				if a.get("s").GetBackupName() == "node"+string(rune('0'+m.Index)) {
 					second = m
 				}
 			}
@@ -417,7 +417,7 @@ func TestTakeOverWaitsForHashes(t *testing.T) {
 		a.mustOpen("s", nil)
 		a.grow("s", 1, 0, 100)
 		var second, taker *testNode
-		tc.Eventually(time.Second, "a backup", func() bool { return a.get("s").GetSecondName() != "" })
+		tc.Eventually(time.Second, "a backup", func() bool { return a.get("s").GetBackupName() != "" })
 		for _, m := range tc.Nodes[:3] {
 			switch n, _ := m.svc.cfg.Store.Hashes("t/s", 1); {
 			case len(n) == 100:

@@ -130,7 +130,7 @@ func TestMigrationKeepsItsLimits(t *testing.T) {
 				MaxBytesPerSecond: 1,
 				Tier:              kvtierv1.Tier_TIER_HBM,
 				Deadline:          durationpb.New(40 * time.Second),
-				Asker:             "maria",
+				Requester:         "maria",
 			},
 		)
 		time.Sleep(2 * time.Second)
@@ -241,7 +241,7 @@ func TestFailedMigrationsAreAudited(t *testing.T) {
 		try := func(session string, to *testNode, change func(*kvtierv1.MigrateSessionRequest)) {
 			t.Helper()
 			p, _, err := c.migrate(session, to, func(r *kvtierv1.MigrateSessionRequest) {
-				r.Asker = "maria"
+				r.Requester = "maria"
 				change(r)
 			})
 			if err == nil && p.GetState() == migrate.Done.String() {

@@ -65,7 +65,7 @@ type outcomeCounts struct {
 	paused                           time.Duration
 }
 
-func (e *outcomeCounts) count(p *kvtierv1.MoveProgress) {
+func (e *outcomeCounts) count(p *kvtierv1.MigrationProgress) {
 	switch p.GetState() {
 	case migrate.Done.String():
 		e.done++

@@ -58,7 +58,7 @@ type migration struct {
 	end            paging.SessionEnd // end of the chain at that query
 	skipUnreadable bool              // a copy hit unreadable pages, so later queries skip them
 
-	progress *kvtierv1.MoveProgress // replaced, never modified; guarded by migrator.mu
+	progress *kvtierv1.MigrationProgress // replaced, never modified; guarded by migrator.mu
 }
 
 func newMigration(m *migrator, fullName string, to placement.NodeID, o migrationOptions) *migration {
@@ -73,7 +73,7 @@ func newMigration(m *migrator, fullName string, to placement.NodeID, o migration
 		cancel:   make(chan string, 1),
 		stopped:  make(chan struct{}),
 		ended:    make(chan struct{}),
-		progress: &kvtierv1.MoveProgress{State: "waiting"},
+		progress: &kvtierv1.MigrationProgress{State: "waiting"},
 		arrived:  new(atomic.Int64),
 	}
 	_, _ = rand.Read(mg.id[:]) // never fails
@@ -112,7 +112,7 @@ func (mg *migration) waitForSlot() bool {
 	}
 
 	mg.migrator.auditFailure(mg.opts.requester, auditAborted, mg.fullName, mg.auditDetail(why))
-	mg.migrator.finish(mg, &kvtierv1.MoveProgress{State: migrate.Aborted.String(), Ended: true, Why: why})
+	mg.migrator.finish(mg, &kvtierv1.MigrationProgress{State: migrate.Aborted.String(), Ended: true, Why: why})
 	return false
 }
 
@@ -258,7 +258,7 @@ func (mg *migration) propose(action migrate.Action) {
 	switch action.Kind {
 	case migrate.Prepare:
 		r.Phase = migrate.Moving
-		c.Change = &kvtierv1.SessionCommand_Prepare{Prepare: &kvtierv1.PrepareMove{
+		c.Change = &kvtierv1.SessionCommand_Prepare{Prepare: &kvtierv1.PrepareMigration{
 			Move:           mg.id[:],
 			Target:         mg.to[:],
 			Who:            mg.opts.requester,
@@ -268,13 +268,13 @@ func (mg *migration) propose(action migrate.Action) {
 		}}
 	case migrate.Freeze:
 		r.Phase = migrate.Frozen
-		c.Change = &kvtierv1.SessionCommand_Freeze{Freeze: &kvtierv1.FreezeMove{Move: mg.id[:]}}
+		c.Change = &kvtierv1.SessionCommand_Freeze{Freeze: &kvtierv1.FreezeMigration{Move: mg.id[:]}}
 	case migrate.Commit:
 		r = migrate.Record{Phase: migrate.Active, Owner: mg.to, Epoch: action.Epoch + 1}
-		c.Change = &kvtierv1.SessionCommand_Commit{Commit: &kvtierv1.CommitMove{Move: mg.id[:]}}
+		c.Change = &kvtierv1.SessionCommand_Commit{Commit: &kvtierv1.CommitMigration{Move: mg.id[:]}}
 	default:
 		r = migrate.Record{Phase: migrate.Active, Owner: self, Epoch: action.Epoch}
-		c.Change = &kvtierv1.SessionCommand_Abort{Abort: &kvtierv1.AbortMove{Move: mg.id[:]}}
+		c.Change = &kvtierv1.SessionCommand_Abort{Abort: &kvtierv1.AbortMigration{Move: mg.id[:]}}
 	}
 
 	event := migrate.Event{Kind: migrate.Recorded, Record: r, Proposal: action.Kind}
@@ -437,21 +437,21 @@ func failureOf(err error) migrate.Failure {
 }
 
 // currentProgress returns the progress to report, including the running copy.
-func (mg *migration) currentProgress() *kvtierv1.MoveProgress {
+func (mg *migration) currentProgress() *kvtierv1.MigrationProgress {
 	p := mg.fsm.Progress()
 	if n := mg.arrived.Load(); n > 0 && (p.State == migrate.Copying || p.State == migrate.FinalCopy) {
 		p.Sent, p.Left, p.Speed = p.Sent+n, max(0, p.Left-n), float64(n)/max(time.Since(mg.copyStart).Seconds(), 1e-3)
 	}
 
-	out := &kvtierv1.MoveProgress{
+	out := &kvtierv1.MigrationProgress{
 		State:          p.State.String(),
 		Round:          uint32(p.Round),
-		LackedBytes:    uint64(p.Missing),
+		MissingBytes:   uint64(p.Missing),
 		SentBytes:      uint64(p.Sent),
 		LeftBytes:      uint64(p.Left),
 		BytesPerSecond: uint64(p.Speed),
 		Pause:          durationpb.New(p.Pause),
-		NowhereBlocks:  uint64(p.Unavailable),
+		LostBlocks:     uint64(p.Unavailable),
 		Why:            p.Why,
 	}
 

@@ -207,7 +207,7 @@ func TestDiskFailsAtTheSource(t *testing.T) {
 				a.FaultyDisk.SetLoad(load)
 				p := a.mustMove("s", b)
 				have := b.has(hashes)
-				if have == 0 || p.GetNowhereBlocks() == 0 || have+int(p.GetNowhereBlocks()) != len(hashes) ||
+				if have == 0 || p.GetLostBlocks() == 0 || have+int(p.GetLostBlocks()) != len(hashes) ||
 					p.GetSentBytes() != uint64(have)*pageBytes {
 					t.Errorf("%d of %d blocks are at the target, %v", have, len(hashes), p)
 				}
@@ -316,7 +316,7 @@ func TestSourceDiesWhileAnotherNodeWaits(t *testing.T) {
 		if have := target.ReadLocal(
 			chain(1, 0, 200),
 		); err != nil || p.GetState() != migrate.Done.String() || have == 200 ||
-			int(p.GetNowhereBlocks()) != 200-have {
+			int(p.GetLostBlocks()) != 200-have {
 			t.Errorf("the new owner has %d of 200 blocks; reported: %v, %v", have, p, err)
 		}
 	})

@@ -48,7 +48,7 @@ type migrator struct {
 	mu       sync.Mutex
 	closed   bool
 	running  map[string]*migration
-	ended    map[string]*kvtierv1.MoveProgress
+	ended    map[string]*kvtierv1.MigrationProgress
 	order    []string // keys of ended, oldest first
 	outcomes outcomeCounts
 
@@ -63,7 +63,7 @@ func newMigrator(e *env, records *recordView, hashes *hashStore) *migrator {
 		slots:    make(chan struct{}, e.cfg.MaxMigrations),
 		awaiting: make(chan struct{}, maxAwaiting),
 		running:  map[string]*migration{},
-		ended:    map[string]*kvtierv1.MoveProgress{},
+		ended:    map[string]*kvtierv1.MigrationProgress{},
 	}
 }
 
@@ -102,7 +102,7 @@ func (m *migrator) notifyAll() {
 }
 
 // finish unregisters a migration and keeps its result.
-func (m *migrator) finish(mg *migration, p *kvtierv1.MoveProgress) {
+func (m *migrator) finish(mg *migration, p *kvtierv1.MigrationProgress) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	defer close(mg.ended)
@@ -145,7 +145,7 @@ func (m *migrator) progressAt(
 	at placement.NodeID,
 	fullName string,
 	awaitEnd bool,
-) (*kvtierv1.MoveProgress, error) {
+) (*kvtierv1.MigrationProgress, error) {
 	if at == m.cfg.Self {
 		if awaitEnd {
 			m.awaitEnd(ctx, fullName)
@@ -200,7 +200,7 @@ func (m *migrator) abortLocal(fullName string) {
 }
 
 // localProgress returns the state of this node's latest migration of a session.
-func (m *migrator) localProgress(fullName string) (*kvtierv1.MoveProgress, error) {
+func (m *migrator) localProgress(fullName string) (*kvtierv1.MigrationProgress, error) {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if mg := m.running[fullName]; mg != nil {
@@ -213,7 +213,7 @@ func (m *migrator) localProgress(fullName string) (*kvtierv1.MoveProgress, error
 }
 
 // runningProgress returns the progress of a running local migration, or nil.
-func (m *migrator) runningProgress(fullName string) *kvtierv1.MoveProgress {
+func (m *migrator) runningProgress(fullName string) *kvtierv1.MigrationProgress {
 	m.mu.Lock()
 	defer m.mu.Unlock()
 	if mg := m.running[fullName]; mg != nil {
@@ -228,7 +228,7 @@ func (m *migrator) startAtOwner(
 	ctx context.Context,
 	fullName string,
 	req *kvtierv1.MigrateSessionRequest,
-) (placement.NodeID, *kvtierv1.MovePlan, error) {
+) (placement.NodeID, *kvtierv1.MigrationPlan, error) {
 	rec := m.records.lookup(ctx, fullName)
 	if rec == nil {
 		return placement.NodeID{}, nil, m.unknownSessionError(fullName)
@@ -249,7 +249,7 @@ func (m *migrator) startAtOwner(
 func (m *migrator) migrateToSelf(ctx context.Context, rec *dirstate.Session, requester string) error {
 	fullName := rec.GetSession()
 	owner := ownerOf(rec)
-	req := &kvtierv1.MigrateSessionRequest{To: m.cfg.Self.String(), Asker: requester}
+	req := &kvtierv1.MigrateSessionRequest{To: m.cfg.Self.String(), Requester: requester}
 	if deadline, ok := ctx.Deadline(); ok {
 		req.Deadline = durationpb.New(max(time.Second, time.Until(deadline)))
 	}
@@ -283,7 +283,7 @@ func (m *migrator) migrateToSelf(ctx context.Context, rec *dirstate.Session, req
 
 		p, err := m.progressAt(ctx, owner, fullName, false)
 		if errors.Is(err, paging.ErrNotFound) && targetOf(m.records.get(fullName)) != m.cfg.Self {
-			p = &kvtierv1.MoveProgress{Ended: true, Why: "the owner restarted before the migration began"}
+			p = &kvtierv1.MigrationProgress{Ended: true, Why: "the owner restarted before the migration began"}
 			err = nil
 		}
 		if err == nil && p.GetEnded() && p.GetState() != migrate.Done.String() {
@@ -298,7 +298,7 @@ func (m *migrator) startLocal(
 	ctx context.Context,
 	fullName string,
 	req *kvtierv1.MigrateSessionRequest,
-) (*kvtierv1.MovePlan, error) {
+) (*kvtierv1.MigrationPlan, error) {
 	var to placement.NodeID
 	if b, err := hex.DecodeString(req.GetTo()); err != nil || copy(to[:], b) != len(to) {
 		return nil, fmt.Errorf("invalid target node %q for session %q: %w", req.GetTo(), fullName, paging.ErrInvalid)
@@ -309,7 +309,7 @@ func (m *migrator) startLocal(
 		rate:      int64(req.GetMaxBytesPerSecond()),
 		deadline:  time.Now().Add(timeout),
 		tier:      paging.Tier(req.GetTier()),
-		requester: req.GetAsker(),
+		requester: req.GetRequester(),
 	}
 
 	if timeout < 0 || timeout > maxMigrationTimeout || opts.rate < 0 ||
@@ -366,7 +366,7 @@ func (m *migrator) estimate(
 	to placement.NodeID,
 	rate int64,
 	dry bool,
-) (*kvtierv1.MovePlan, error) {
+) (*kvtierv1.MigrationPlan, error) {
 	hashes, err := m.hashes.readAll(ctx, rec)
 	if err != nil {
 		return nil, err
@@ -401,12 +401,12 @@ func (m *migrator) estimate(
 		tokens,
 		migrate.Rates{PrefillTokensPerSecond: m.cfg.PrefillRate(namespaceOf(rec)), BytesPerSecond: speed},
 	)
-	return &kvtierv1.MovePlan{
+	return &kvtierv1.MigrationPlan{
 		Session:            m.sessionInfo(rec),
-		LackingBlocks:      uint64(len(missing.rows)),
-		LackingBytes:       uint64(missing.bytes),
-		LackingTokens:      uint64(tokens),
-		NowhereBlocks:      uint64(missing.unavailable),
+		MissingBlocks:      uint64(len(missing.rows)),
+		MissingBytes:       uint64(missing.bytes),
+		MissingTokens:      uint64(tokens),
+		LostBlocks:         uint64(missing.unavailable),
 		CopyTime:           durationpb.New(a.Copy),
 		RecomputeTime:      durationpb.New(a.Recompute),
 		RecomputeIsCheaper: a.Cheaper,

@@ -53,7 +53,7 @@ func (s *Service) Open(ctx context.Context, req *kvtierv1.OpenSessionRequest) (*
 		case ownerOf(rec) == s.cfg.Self:
 			return s.reopen(ctx, rec, engineHashes, req)
 		case !s.isServing(ownerOf(rec)):
-			err := s.hashes.takeOver(ctx, rec, engineHashes, req.GetAsker(), false)
+			err := s.hashes.takeOver(ctx, rec, engineHashes, req.GetRequester(), false)
 			if errors.Is(err, paging.ErrMoved) || errors.Is(err, paging.ErrNotFound) {
 				if _, err := s.records.await(
 					ctx,
@@ -67,7 +67,7 @@ func (s *Service) Open(ctx context.Context, req *kvtierv1.OpenSessionRequest) (*
 				return nil, err
 			}
 		case req.GetElsewhere() == kvtierv1.Elsewhere_ELSEWHERE_BRING:
-			if err := s.migrator.migrateToSelf(ctx, rec, req.GetAsker()); err != nil {
+			if err := s.migrator.migrateToSelf(ctx, rec, req.GetRequester()); err != nil {
 				return nil, err
 			}
 		case s.awaitNewerOwner(ctx, rec):
@@ -401,7 +401,7 @@ func (s *Service) CloseSession(
 			epoch,
 			&kvtierv1.SessionCommand{
 				Change: &kvtierv1.SessionCommand_Close{
-					Close: &kvtierv1.CloseSession{Forced: true, Who: req.GetAsker()},
+					Close: &kvtierv1.CloseSession{Forced: true, Who: req.GetRequester()},
 				},
 			},
 		)

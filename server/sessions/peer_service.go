@@ -87,7 +87,7 @@ func (p peerService) GetSessionUsage(
 func (p peerService) GetMigration(
 	ctx context.Context,
 	req *kvtierv1.GetMigrationRequest,
-) (*kvtierv1.MoveProgress, error) {
+) (*kvtierv1.MigrationProgress, error) {
 	if err := p.service.ready(); err != nil {
 		return nil, err
 	}
@@ -127,7 +127,7 @@ func (p peerService) ShareSession(
 func (p peerService) StartMigration(
 	ctx context.Context,
 	req *kvtierv1.MigrateSessionRequest,
-) (*kvtierv1.MovePlan, error) {
+) (*kvtierv1.MigrationPlan, error) {
 	fullName, err := p.checkOwner(req.GetTenant(), req.GetSession())
 	if err != nil {
 		return nil, err

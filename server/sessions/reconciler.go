@@ -347,7 +347,7 @@ func (r *reconciler) repairBackups(from int) (next int, more bool) {
 		r.directory().Read(func(dir *dirstate.State) {
 			dir.SessionShard(next, func(rec *dirstate.Session) bool {
 				var second placement.NodeID
-				copy(second[:], rec.GetSecond())
+				copy(second[:], rec.GetBackup())
 				node, ok := dir.Node(second)
 				gone := !ok || node.State == kvtierv1.NodeState_NODE_STATE_DOWN ||
 					node.State == kvtierv1.NodeState_NODE_STATE_LEFT ||

@@ -80,7 +80,7 @@ func TestSingleNodeHasNoBackup(t *testing.T) {
 		a := tc.Nodes[0]
 		a.mustOpen("s", nil)
 		a.grow("s", 1, 0, 3)
-		if second := a.get("s").GetSecondName(); second != "" {
+		if second := a.get("s").GetBackupName(); second != "" {
 			t.Errorf("the backup is %q", second)
 		}
 	})
@@ -96,7 +96,7 @@ func TestMigrationHistoryIsBounded(t *testing.T) {
 		if err := m.migrator.register(v); err != nil {
 			t.Fatal(err)
 		}
-		m.migrator.finish(v, &kvtierv1.MoveProgress{Ended: true})
+		m.migrator.finish(v, &kvtierv1.MigrationProgress{Ended: true})
 		m.migrator.wg.Done()
 	}
 

@@ -118,7 +118,7 @@ func (s *Service) Retain(
 	if err == nil {
 		s.applyRetention(rec, retention, hashes)
 	}
-	if requester := req.GetAsker(); requester != "" && err == nil {
+	if requester := req.GetRequester(); requester != "" && err == nil {
 		if err := s.directory().Audit(
 			ctx,
 			requester,

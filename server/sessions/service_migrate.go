@@ -29,7 +29,7 @@ func (s *Service) Migrate(
 
 	to, err := s.FindNode(req.GetTo())
 	var source placement.NodeID
-	var plan *kvtierv1.MovePlan
+	var plan *kvtierv1.MigrationPlan
 	if err == nil {
 		req := proto.CloneOf(req)
 		req.To = to.String()
@@ -38,7 +38,7 @@ func (s *Service) Migrate(
 	if err != nil {
 		if !req.GetDryRun() {
 			s.migrator.auditFailure(
-				req.GetAsker(),
+				req.GetRequester(),
 				auditRefused,
 				fullName,
 				fmt.Sprintf("to %s: %v", req.GetTo(), err),
@@ -56,7 +56,7 @@ func (s *Service) Migrate(
 	lastResponse := time.Now()
 	last := time.Time{}
 	epoch := plan.GetSession().GetEpoch()
-	var before *kvtierv1.MoveProgress
+	var before *kvtierv1.MigrationProgress
 	for {
 		polledAt := time.Now()
 		p, err := s.migrator.progressAt(ctx, source, fullName, true)
@@ -102,11 +102,11 @@ func (s *Service) inferOutcome(
 	fullName string,
 	epoch uint64,
 	to placement.NodeID,
-	before *kvtierv1.MoveProgress,
+	before *kvtierv1.MigrationProgress,
 	sourceErr error,
-) (*kvtierv1.MoveProgress, error) {
+) (*kvtierv1.MigrationProgress, error) {
 	rec := s.records.get(fullName)
-	p := &kvtierv1.MoveProgress{
+	p := &kvtierv1.MigrationProgress{
 		State:     migrate.Aborted.String(),
 		Ended:     true,
 		Owner:     rec.GetOwner(),
@@ -129,7 +129,7 @@ func (s *Service) inferOutcome(
 			return nil, sourceErr // the new owner has not reported its usage yet
 		}
 		p.State = migrate.Done.String()
-		p.NowhereBlocks = at.GetSession().GetAbsentBlocks()
+		p.LostBlocks = at.GetSession().GetAbsentBlocks()
 	default:
 		node, _ := s.nodeRecord(ownerOf(rec))
 		p.Why = "the owner is down; node " + node.Name + " took the session over"
@@ -161,11 +161,11 @@ func (s *Service) CancelMigration(
 		ctx,
 		fullName,
 	); err != nil || progress == nil || progress.GetEnded() ||
-		req.GetAsker() == "" {
+		req.GetRequester() == "" {
 		return a, err
 	}
 
-	if err := s.cluster.Directory().Audit(ctx, req.GetAsker(), "session move cancelled", fullName, ""); err != nil {
+	if err := s.cluster.Directory().Audit(ctx, req.GetRequester(), "session move cancelled", fullName, ""); err != nil {
 		return nil, fmt.Errorf("migration of session %q was cancelled, but writing the audit log failed: %w",
 			req.GetSession(), err)
 	}
@@ -203,7 +203,7 @@ func (s *Service) MigrationProgress(
 	ctx context.Context,
 	at placement.NodeID,
 	fullName string,
-) (*kvtierv1.MoveProgress, error) {
+) (*kvtierv1.MigrationProgress, error) {
 	if err := s.ready(); err != nil {
 		return nil, err
 	}
@@ -215,7 +215,7 @@ func (s *Service) AwaitMigration(
 	ctx context.Context,
 	at placement.NodeID,
 	fullName string,
-) (*kvtierv1.MoveProgress, error) {
+) (*kvtierv1.MigrationProgress, error) {
 	if err := s.ready(); err != nil {
 		return nil, err
 	}

@@ -58,7 +58,7 @@ func TestSessionGrows(t *testing.T) {
 		tc.Eventually(
 			time.Second,
 			"a backup to be recorded",
-			func() bool { return b.get("s").GetSecondName() != "" && b.get("s").GetBlocks() == 1150 },
+			func() bool { return b.get("s").GetBackupName() != "" && b.get("s").GetBlocks() == 1150 },
 		)
 		if ns, hashes, err := b.svc.Hashes(
 			t.Context(),
@@ -120,12 +120,12 @@ func TestSessionMigrates(t *testing.T) {
 		a.grow("s", 1, 0, 300)
 		b.put(chain(1, 0, 100), 0)
 		_, plan, err := tc.Nodes[2].migrate("s", b, func(r *kvtierv1.MigrateSessionRequest) { r.DryRun = true })
-		if err != nil || plan.GetLackingBlocks() != 200 || plan.GetLackingBytes() != 200*pageBytes {
+		if err != nil || plan.GetMissingBlocks() != 200 || plan.GetMissingBytes() != 200*pageBytes {
 			t.Fatalf("%v, %v", plan, err)
 		}
 
 		p := tc.Nodes[2].mustMove("s", b)
-		if p.GetSentBytes() != 200*pageBytes || p.GetLackedBytes() != p.GetSentBytes() {
+		if p.GetSentBytes() != 200*pageBytes || p.GetMissingBytes() != p.GetSentBytes() {
 			t.Errorf("%v", p)
 		}
 		if epoch := tc.owner("s", b); epoch != 2 {
@@ -171,7 +171,7 @@ func TestAppendsDuringMigration(t *testing.T) {
 		a, b := tc.Nodes[0], tc.Nodes[1]
 		a.mustOpen("s", nil)
 		a.grow("s", 1, 0, 200)
-		done := make(chan *kvtierv1.MoveProgress)
+		done := make(chan *kvtierv1.MigrationProgress)
 		go func() { done <- a.mustMove("s", b) }()
 		at, n := a, 200
 		var longest time.Duration
@@ -215,11 +215,11 @@ func TestTakeOver(t *testing.T) {
 		a, b := tc.Nodes[2], tc.Nodes[1]
 		a.mustOpen("s", nil)
 		a.grow("s", 1, 0, 1500)
-		second := tc.Nodes[0].get("s").GetSecondName()
+		second := tc.Nodes[0].get("s").GetBackupName()
 		tc.Eventually(
 			time.Second,
 			"a backup to be recorded",
-			func() bool { second = tc.Nodes[0].get("s").GetSecondName(); return second != "" },
+			func() bool { second = tc.Nodes[0].get("s").GetBackupName(); return second != "" },
 		)
 		a.Crash()
 		if _, err := b.open("s", nil); !errors.Is(err, paging.ErrMoved) {
@@ -404,7 +404,7 @@ func TestBackupAfterMigration(t *testing.T) {
 		a.mustOpen("s", nil)
 		a.grow("s", 1, 0, 5)
 		a.mustMove("s", b)
-		tc.Eventually(4*time.Second, "a backup to be recorded", func() bool { return b.get("s").GetSecondName() != "" })
+		tc.Eventually(4*time.Second, "a backup to be recorded", func() bool { return b.get("s").GetBackupName() != "" })
 	})
 }
 

@@ -104,7 +104,7 @@ func TestMigrationIsNotAUse(t *testing.T) {
 			tc.Eventually(
 				time.Minute,
 				"a backup to be recorded",
-				func() bool { return len(at.svc.records.get("t/s").GetSecond()) > 0 },
+				func() bool { return len(at.svc.records.get("t/s").GetBackup()) > 0 },
 			)
 			if i, since := at.get("s").GetIdle().AsDuration(), time.Since(used); i > since || i < since-time.Second {
 				t.Errorf("idle for %v, want %v", i, since)

@@ -60,7 +60,7 @@ func NewPool(w *kvtierv1.Welcome) (*PoolRange, error) {
 		}
 
 		p := &PoolRange{PoolInfo: PoolInfo{Device: a.GetDevice(), Name: a.GetDeviceName(), UUID: a.GetDeviceUuid(),
-			ExtentBytes: int64(a.GetExtentBytes()), MaxExtents: int(a.GetPlaces()), UnitBytes: paging.UnitBytes}}
+			ExtentBytes: int64(a.GetExtentBytes()), MaxExtents: int(a.GetMaxExtents()), UnitBytes: paging.UnitBytes}}
 		if p.ExtentBytes <= 0 || p.ExtentBytes%paging.UnitBytes != 0 || p.MaxExtents < 1 ||
 			p.MaxExtents > maxPoolExtents ||
 			p.ExtentBytes > maxPoolBytes/int64(p.MaxExtents) {
@@ -72,8 +72,8 @@ func NewPool(w *kvtierv1.Welcome) (*PoolRange, error) {
 			)
 		}
 
-		p.stagingExtent = paging.ExtentID(w.GetWorkingExtent())
-		p.DeviceStagingBytes = int64(w.GetWorkingBytes())
+		p.stagingExtent = paging.ExtentID(w.GetDeviceStagingExtent())
+		p.DeviceStagingBytes = int64(w.GetDeviceStagingBytes())
 		if p.DeviceStagingBytes < 0 || p.DeviceStagingBytes > maxPoolBytes ||
 			p.DeviceStagingBytes%paging.UnitBytes != 0 {
 			return nil, fmt.Errorf(

@@ -363,8 +363,8 @@ func (x *TierBlocks) GetBlocks() uint32 {
 	return 0
 }
 
-// HistoryQuery requests a peer's removal history for blocks.
-type HistoryQuery struct {
+// GetBlockHistoryRequest requests a peer's removal history for blocks.
+type GetBlockHistoryRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Namespace id, 32 bytes.
 	NamespaceId []byte `protobuf:"bytes,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
@@ -374,20 +374,20 @@ type HistoryQuery struct {
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *HistoryQuery) Reset() {
-	*x = HistoryQuery{}
+func (x *GetBlockHistoryRequest) Reset() {
+	*x = GetBlockHistoryRequest{}
 	mi := &file_kvtier_v1_cluster_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *HistoryQuery) String() string {
+func (x *GetBlockHistoryRequest) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*HistoryQuery) ProtoMessage() {}
+func (*GetBlockHistoryRequest) ProtoMessage() {}
 
-func (x *HistoryQuery) ProtoReflect() protoreflect.Message {
+func (x *GetBlockHistoryRequest) ProtoReflect() protoreflect.Message {
 	mi := &file_kvtier_v1_cluster_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -399,27 +399,27 @@ func (x *HistoryQuery) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use HistoryQuery.ProtoReflect.Descriptor instead.
-func (*HistoryQuery) Descriptor() ([]byte, []int) {
+// Deprecated: Use GetBlockHistoryRequest.ProtoReflect.Descriptor instead.
+func (*GetBlockHistoryRequest) Descriptor() ([]byte, []int) {
 	return file_kvtier_v1_cluster_proto_rawDescGZIP(), []int{4}
 }
 
-func (x *HistoryQuery) GetNamespaceId() []byte {
+func (x *GetBlockHistoryRequest) GetNamespaceId() []byte {
 	if x != nil {
 		return x.NamespaceId
 	}
 	return nil
 }
 
-func (x *HistoryQuery) GetBlockHashes() []byte {
+func (x *GetBlockHistoryRequest) GetBlockHashes() []byte {
 	if x != nil {
 		return x.BlockHashes
 	}
 	return nil
 }
 
-// HistoryAnswer is the response to a HistoryQuery.
-type HistoryAnswer struct {
+// GetBlockHistoryResponse is the response to a GetBlockHistoryRequest.
+type GetBlockHistoryResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// One per requested block.
 	Blocks []*BlockHistory `protobuf:"bytes,1,rep,name=blocks,proto3" json:"blocks,omitempty"`
@@ -429,20 +429,20 @@ type HistoryAnswer struct {
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *HistoryAnswer) Reset() {
-	*x = HistoryAnswer{}
+func (x *GetBlockHistoryResponse) Reset() {
+	*x = GetBlockHistoryResponse{}
 	mi := &file_kvtier_v1_cluster_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *HistoryAnswer) String() string {
+func (x *GetBlockHistoryResponse) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*HistoryAnswer) ProtoMessage() {}
+func (*GetBlockHistoryResponse) ProtoMessage() {}
 
-func (x *HistoryAnswer) ProtoReflect() protoreflect.Message {
+func (x *GetBlockHistoryResponse) ProtoReflect() protoreflect.Message {
 	mi := &file_kvtier_v1_cluster_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -454,19 +454,19 @@ func (x *HistoryAnswer) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use HistoryAnswer.ProtoReflect.Descriptor instead.
-func (*HistoryAnswer) Descriptor() ([]byte, []int) {
+// Deprecated: Use GetBlockHistoryResponse.ProtoReflect.Descriptor instead.
+func (*GetBlockHistoryResponse) Descriptor() ([]byte, []int) {
 	return file_kvtier_v1_cluster_proto_rawDescGZIP(), []int{5}
 }
 
-func (x *HistoryAnswer) GetBlocks() []*BlockHistory {
+func (x *GetBlockHistoryResponse) GetBlocks() []*BlockHistory {
 	if x != nil {
 		return x.Blocks
 	}
 	return nil
 }
 
-func (x *HistoryAnswer) GetSince() *timestamppb.Timestamp {
+func (x *GetBlockHistoryResponse) GetSince() *timestamppb.Timestamp {
 	if x != nil {
 		return x.Since
 	}
@@ -572,11 +572,11 @@ const file_kvtier_v1_cluster_proto_rawDesc = "" +
 	"\n" +
 	"TierBlocks\x12#\n" +
 	"\x04tier\x18\x01 \x01(\x0e2\x0f.kvtier.v1.TierR\x04tier\x12\x16\n" +
-	"\x06blocks\x18\x02 \x01(\rR\x06blocks\"T\n" +
-	"\fHistoryQuery\x12!\n" +
+	"\x06blocks\x18\x02 \x01(\rR\x06blocks\"^\n" +
+	"\x16GetBlockHistoryRequest\x12!\n" +
 	"\fnamespace_id\x18\x01 \x01(\fR\vnamespaceId\x12!\n" +
-	"\fblock_hashes\x18\x02 \x01(\fR\vblockHashes\"r\n" +
-	"\rHistoryAnswer\x12/\n" +
+	"\fblock_hashes\x18\x02 \x01(\fR\vblockHashes\"|\n" +
+	"\x17GetBlockHistoryResponse\x12/\n" +
 	"\x06blocks\x18\x01 \x03(\v2\x17.kvtier.v1.BlockHistoryR\x06blocks\x120\n" +
 	"\x05since\x18\x02 \x01(\v2\x1a.google.protobuf.TimestampR\x05since\"\x9a\x01\n" +
 	"\fBlockHistory\x12*\n" +
@@ -609,23 +609,23 @@ func file_kvtier_v1_cluster_proto_rawDescGZIP() []byte {
 var file_kvtier_v1_cluster_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
 var file_kvtier_v1_cluster_proto_msgTypes = make([]protoimpl.MessageInfo, 7)
 var file_kvtier_v1_cluster_proto_goTypes = []any{
-	(GoneCause)(0),                // 0: kvtier.v1.GoneCause
-	(*LocateRequest)(nil),         // 1: kvtier.v1.LocateRequest
-	(*LocateResponse)(nil),        // 2: kvtier.v1.LocateResponse
-	(*NodePrefix)(nil),            // 3: kvtier.v1.NodePrefix
-	(*TierBlocks)(nil),            // 4: kvtier.v1.TierBlocks
-	(*HistoryQuery)(nil),          // 5: kvtier.v1.HistoryQuery
-	(*HistoryAnswer)(nil),         // 6: kvtier.v1.HistoryAnswer
-	(*BlockHistory)(nil),          // 7: kvtier.v1.BlockHistory
-	(Tier)(0),                     // 8: kvtier.v1.Tier
-	(*timestamppb.Timestamp)(nil), // 9: google.protobuf.Timestamp
+	(GoneCause)(0),                  // 0: kvtier.v1.GoneCause
+	(*LocateRequest)(nil),           // 1: kvtier.v1.LocateRequest
+	(*LocateResponse)(nil),          // 2: kvtier.v1.LocateResponse
+	(*NodePrefix)(nil),              // 3: kvtier.v1.NodePrefix
+	(*TierBlocks)(nil),              // 4: kvtier.v1.TierBlocks
+	(*GetBlockHistoryRequest)(nil),  // 5: kvtier.v1.GetBlockHistoryRequest
+	(*GetBlockHistoryResponse)(nil), // 6: kvtier.v1.GetBlockHistoryResponse
+	(*BlockHistory)(nil),            // 7: kvtier.v1.BlockHistory
+	(Tier)(0),                       // 8: kvtier.v1.Tier
+	(*timestamppb.Timestamp)(nil),   // 9: google.protobuf.Timestamp
 }
 var file_kvtier_v1_cluster_proto_depIdxs = []int32{
 	3, // 0: kvtier.v1.LocateResponse.nodes:type_name -> kvtier.v1.NodePrefix
 	4, // 1: kvtier.v1.NodePrefix.tiers:type_name -> kvtier.v1.TierBlocks
 	8, // 2: kvtier.v1.TierBlocks.tier:type_name -> kvtier.v1.Tier
-	7, // 3: kvtier.v1.HistoryAnswer.blocks:type_name -> kvtier.v1.BlockHistory
-	9, // 4: kvtier.v1.HistoryAnswer.since:type_name -> google.protobuf.Timestamp
+	7, // 3: kvtier.v1.GetBlockHistoryResponse.blocks:type_name -> kvtier.v1.BlockHistory
+	9, // 4: kvtier.v1.GetBlockHistoryResponse.since:type_name -> google.protobuf.Timestamp
 	0, // 5: kvtier.v1.BlockHistory.cause:type_name -> kvtier.v1.GoneCause
 	9, // 6: kvtier.v1.BlockHistory.at:type_name -> google.protobuf.Timestamp
 	1, // 7: kvtier.v1.ClusterService.Locate:input_type -> kvtier.v1.LocateRequest

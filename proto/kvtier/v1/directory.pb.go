@@ -142,56 +142,56 @@ func (SessionState) EnumDescriptor() ([]byte, []int) {
 	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{1}
 }
 
-// Withdrawal records whether an operator has taken a node out of service.
-type Withdrawal int32
+// Cordon records whether an operator has taken a node out of service.
+type Cordon int32
 
 const (
 	// In service.
-	Withdrawal_WITHDRAWAL_UNSPECIFIED Withdrawal = 0
+	Cordon_CORDON_UNSPECIFIED Cordon = 0
 	// Being drained.
-	Withdrawal_WITHDRAWAL_DRAINING Withdrawal = 1
+	Cordon_CORDON_DRAINING Cordon = 1
 	// Drained and left.
-	Withdrawal_WITHDRAWAL_DRAINED Withdrawal = 2
+	Cordon_CORDON_DRAINED Cordon = 2
 )
 
-// Enum value maps for Withdrawal.
+// Enum value maps for Cordon.
 var (
-	Withdrawal_name = map[int32]string{
-		0: "WITHDRAWAL_UNSPECIFIED",
-		1: "WITHDRAWAL_DRAINING",
-		2: "WITHDRAWAL_DRAINED",
+	Cordon_name = map[int32]string{
+		0: "CORDON_UNSPECIFIED",
+		1: "CORDON_DRAINING",
+		2: "CORDON_DRAINED",
 	}
-	Withdrawal_value = map[string]int32{
-		"WITHDRAWAL_UNSPECIFIED": 0,
-		"WITHDRAWAL_DRAINING":    1,
-		"WITHDRAWAL_DRAINED":     2,
+	Cordon_value = map[string]int32{
+		"CORDON_UNSPECIFIED": 0,
+		"CORDON_DRAINING":    1,
+		"CORDON_DRAINED":     2,
 	}
 )
 
-func (x Withdrawal) Enum() *Withdrawal {
-	p := new(Withdrawal)
+func (x Cordon) Enum() *Cordon {
+	p := new(Cordon)
 	*p = x
 	return p
 }
 
-func (x Withdrawal) String() string {
+func (x Cordon) String() string {
 	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
 }
 
-func (Withdrawal) Descriptor() protoreflect.EnumDescriptor {
+func (Cordon) Descriptor() protoreflect.EnumDescriptor {
 	return file_kvtier_v1_directory_proto_enumTypes[2].Descriptor()
 }
 
-func (Withdrawal) Type() protoreflect.EnumType {
+func (Cordon) Type() protoreflect.EnumType {
 	return &file_kvtier_v1_directory_proto_enumTypes[2]
 }
 
-func (x Withdrawal) Number() protoreflect.EnumNumber {
+func (x Cordon) Number() protoreflect.EnumNumber {
 	return protoreflect.EnumNumber(x)
 }
 
-// Deprecated: Use Withdrawal.Descriptor instead.
-func (Withdrawal) EnumDescriptor() ([]byte, []int) {
+// Deprecated: Use Cordon.Descriptor instead.
+func (Cordon) EnumDescriptor() ([]byte, []int) {
 	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{2}
 }
 
@@ -542,12 +542,12 @@ type DirectoryCommand struct {
 	//	*DirectoryCommand_Session
 	//	*DirectoryCommand_ExpireSessions
 	//	*DirectoryCommand_StartPlan
-	//	*DirectoryCommand_StepPlan
-	//	*DirectoryCommand_RoundPlan
-	//	*DirectoryCommand_TurnPlan
+	//	*DirectoryCommand_UpdatePlanSteps
+	//	*DirectoryCommand_StartPlanRound
+	//	*DirectoryCommand_SetPlanState
 	//	*DirectoryCommand_UndrainNode
 	//	*DirectoryCommand_AppendAudit
-	//	*DirectoryCommand_BoundPlan
+	//	*DirectoryCommand_SetPlanOptions
 	Command       isDirectoryCommand_Command `protobuf_oneof:"command"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -719,28 +719,28 @@ func (x *DirectoryCommand) GetStartPlan() *StartPlan {
 	return nil
 }
 
-func (x *DirectoryCommand) GetStepPlan() *StepPlan {
+func (x *DirectoryCommand) GetUpdatePlanSteps() *UpdatePlanSteps {
 	if x != nil {
-		if x, ok := x.Command.(*DirectoryCommand_StepPlan); ok {
-			return x.StepPlan
+		if x, ok := x.Command.(*DirectoryCommand_UpdatePlanSteps); ok {
+			return x.UpdatePlanSteps
 		}
 	}
 	return nil
 }
 
-func (x *DirectoryCommand) GetRoundPlan() *RoundPlan {
+func (x *DirectoryCommand) GetStartPlanRound() *StartPlanRound {
 	if x != nil {
-		if x, ok := x.Command.(*DirectoryCommand_RoundPlan); ok {
-			return x.RoundPlan
+		if x, ok := x.Command.(*DirectoryCommand_StartPlanRound); ok {
+			return x.StartPlanRound
 		}
 	}
 	return nil
 }
 
-func (x *DirectoryCommand) GetTurnPlan() *TurnPlan {
+func (x *DirectoryCommand) GetSetPlanState() *SetPlanState {
 	if x != nil {
-		if x, ok := x.Command.(*DirectoryCommand_TurnPlan); ok {
-			return x.TurnPlan
+		if x, ok := x.Command.(*DirectoryCommand_SetPlanState); ok {
+			return x.SetPlanState
 		}
 	}
 	return nil
@@ -764,10 +764,10 @@ func (x *DirectoryCommand) GetAppendAudit() *AppendAudit {
 	return nil
 }
 
-func (x *DirectoryCommand) GetBoundPlan() *BoundPlan {
+func (x *DirectoryCommand) GetSetPlanOptions() *SetPlanOptions {
 	if x != nil {
-		if x, ok := x.Command.(*DirectoryCommand_BoundPlan); ok {
-			return x.BoundPlan
+		if x, ok := x.Command.(*DirectoryCommand_SetPlanOptions); ok {
+			return x.SetPlanOptions
 		}
 	}
 	return nil
@@ -837,19 +837,19 @@ type DirectoryCommand_StartPlan struct {
 	StartPlan *StartPlan `protobuf:"bytes,15,opt,name=start_plan,json=startPlan,proto3,oneof"`
 }
 
-type DirectoryCommand_StepPlan struct {
+type DirectoryCommand_UpdatePlanSteps struct {
 	// Record the progress of plan steps.
-	StepPlan *StepPlan `protobuf:"bytes,16,opt,name=step_plan,json=stepPlan,proto3,oneof"`
+	UpdatePlanSteps *UpdatePlanSteps `protobuf:"bytes,16,opt,name=update_plan_steps,json=updatePlanSteps,proto3,oneof"`
 }
 
-type DirectoryCommand_RoundPlan struct {
+type DirectoryCommand_StartPlanRound struct {
 	// Start a plan's next round.
-	RoundPlan *RoundPlan `protobuf:"bytes,17,opt,name=round_plan,json=roundPlan,proto3,oneof"`
+	StartPlanRound *StartPlanRound `protobuf:"bytes,17,opt,name=start_plan_round,json=startPlanRound,proto3,oneof"`
 }
 
-type DirectoryCommand_TurnPlan struct {
+type DirectoryCommand_SetPlanState struct {
 	// Pause, resume or end a plan.
-	TurnPlan *TurnPlan `protobuf:"bytes,18,opt,name=turn_plan,json=turnPlan,proto3,oneof"`
+	SetPlanState *SetPlanState `protobuf:"bytes,18,opt,name=set_plan_state,json=setPlanState,proto3,oneof"`
 }
 
 type DirectoryCommand_UndrainNode struct {
@@ -862,9 +862,9 @@ type DirectoryCommand_AppendAudit struct {
 	AppendAudit *AppendAudit `protobuf:"bytes,20,opt,name=append_audit,json=appendAudit,proto3,oneof"`
 }
 
-type DirectoryCommand_BoundPlan struct {
+type DirectoryCommand_SetPlanOptions struct {
 	// Change a running plan's limits.
-	BoundPlan *BoundPlan `protobuf:"bytes,21,opt,name=bound_plan,json=boundPlan,proto3,oneof"`
+	SetPlanOptions *SetPlanOptions `protobuf:"bytes,21,opt,name=set_plan_options,json=setPlanOptions,proto3,oneof"`
 }
 
 func (*DirectoryCommand_JoinNode) isDirectoryCommand_Command() {}
@@ -891,17 +891,17 @@ func (*DirectoryCommand_ExpireSessions) isDirectoryCommand_Command() {}
 
 func (*DirectoryCommand_StartPlan) isDirectoryCommand_Command() {}
 
-func (*DirectoryCommand_StepPlan) isDirectoryCommand_Command() {}
+func (*DirectoryCommand_UpdatePlanSteps) isDirectoryCommand_Command() {}
 
-func (*DirectoryCommand_RoundPlan) isDirectoryCommand_Command() {}
+func (*DirectoryCommand_StartPlanRound) isDirectoryCommand_Command() {}
 
-func (*DirectoryCommand_TurnPlan) isDirectoryCommand_Command() {}
+func (*DirectoryCommand_SetPlanState) isDirectoryCommand_Command() {}
 
 func (*DirectoryCommand_UndrainNode) isDirectoryCommand_Command() {}
 
 func (*DirectoryCommand_AppendAudit) isDirectoryCommand_Command() {}
 
-func (*DirectoryCommand_BoundPlan) isDirectoryCommand_Command() {}
+func (*DirectoryCommand_SetPlanOptions) isDirectoryCommand_Command() {}
 
 // Tick moves the clock of the state machine.
 type Tick struct {
@@ -1659,7 +1659,7 @@ func (x *SessionCommand) GetRetain() *RetainSession {
 	return nil
 }
 
-func (x *SessionCommand) GetPrepare() *PrepareMove {
+func (x *SessionCommand) GetPrepare() *PrepareMigration {
 	if x != nil {
 		if x, ok := x.Change.(*SessionCommand_Prepare); ok {
 			return x.Prepare
@@ -1668,7 +1668,7 @@ func (x *SessionCommand) GetPrepare() *PrepareMove {
 	return nil
 }
 
-func (x *SessionCommand) GetFreeze() *FreezeMove {
+func (x *SessionCommand) GetFreeze() *FreezeMigration {
 	if x != nil {
 		if x, ok := x.Change.(*SessionCommand_Freeze); ok {
 			return x.Freeze
@@ -1677,7 +1677,7 @@ func (x *SessionCommand) GetFreeze() *FreezeMove {
 	return nil
 }
 
-func (x *SessionCommand) GetCommit() *CommitMove {
+func (x *SessionCommand) GetCommit() *CommitMigration {
 	if x != nil {
 		if x, ok := x.Change.(*SessionCommand_Commit); ok {
 			return x.Commit
@@ -1686,7 +1686,7 @@ func (x *SessionCommand) GetCommit() *CommitMove {
 	return nil
 }
 
-func (x *SessionCommand) GetAbort() *AbortMove {
+func (x *SessionCommand) GetAbort() *AbortMigration {
 	if x != nil {
 		if x, ok := x.Change.(*SessionCommand_Abort); ok {
 			return x.Abort
@@ -1730,22 +1730,22 @@ type SessionCommand_Retain struct {
 
 type SessionCommand_Prepare struct {
 	// Start a migration.
-	Prepare *PrepareMove `protobuf:"bytes,8,opt,name=prepare,proto3,oneof"`
+	Prepare *PrepareMigration `protobuf:"bytes,8,opt,name=prepare,proto3,oneof"`
 }
 
 type SessionCommand_Freeze struct {
 	// Reject appends while the final delta is copied.
-	Freeze *FreezeMove `protobuf:"bytes,9,opt,name=freeze,proto3,oneof"`
+	Freeze *FreezeMigration `protobuf:"bytes,9,opt,name=freeze,proto3,oneof"`
 }
 
 type SessionCommand_Commit struct {
 	// Transfer ownership to the target at the next epoch.
-	Commit *CommitMove `protobuf:"bytes,10,opt,name=commit,proto3,oneof"`
+	Commit *CommitMigration `protobuf:"bytes,10,opt,name=commit,proto3,oneof"`
 }
 
 type SessionCommand_Abort struct {
 	// Abort the migration.
-	Abort *AbortMove `protobuf:"bytes,11,opt,name=abort,proto3,oneof"`
+	Abort *AbortMigration `protobuf:"bytes,11,opt,name=abort,proto3,oneof"`
 }
 
 type SessionCommand_TakeOver struct {
@@ -1944,7 +1944,7 @@ type AppendSession struct {
 	// The chain with the blocks that were added.
 	Chain *SessionChain `protobuf:"bytes,2,opt,name=chain,proto3" json:"chain,omitempty"`
 	// Node with the backup copy of the block hashes, 16 bytes. Empty: none.
-	Second []byte `protobuf:"bytes,3,opt,name=second,proto3" json:"second,omitempty"`
+	Backup []byte `protobuf:"bytes,3,opt,name=backup,proto3" json:"backup,omitempty"`
 	// Only the backup changes, which does not count as using the session.
 	Unused        bool `protobuf:"varint,4,opt,name=unused,proto3" json:"unused,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -1995,9 +1995,9 @@ func (x *AppendSession) GetChain() *SessionChain {
 	return nil
 }
 
-func (x *AppendSession) GetSecond() []byte {
+func (x *AppendSession) GetBackup() []byte {
 	if x != nil {
-		return x.Second
+		return x.Backup
 	}
 	return nil
 }
@@ -2128,8 +2128,8 @@ func (x *RetainSession) GetRefresh() bool {
 	return false
 }
 
-// PrepareMove starts a migration.
-type PrepareMove struct {
+// PrepareMigration starts a migration.
+type PrepareMigration struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Migration id, 16 bytes.
 	Move []byte `protobuf:"bytes,1,opt,name=move,proto3" json:"move,omitempty"`
@@ -2147,20 +2147,20 @@ type PrepareMove struct {
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *PrepareMove) Reset() {
-	*x = PrepareMove{}
+func (x *PrepareMigration) Reset() {
+	*x = PrepareMigration{}
 	mi := &file_kvtier_v1_directory_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *PrepareMove) String() string {
+func (x *PrepareMigration) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*PrepareMove) ProtoMessage() {}
+func (*PrepareMigration) ProtoMessage() {}
 
-func (x *PrepareMove) ProtoReflect() protoreflect.Message {
+func (x *PrepareMigration) ProtoReflect() protoreflect.Message {
 	mi := &file_kvtier_v1_directory_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -2172,55 +2172,55 @@ func (x *PrepareMove) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use PrepareMove.ProtoReflect.Descriptor instead.
-func (*PrepareMove) Descriptor() ([]byte, []int) {
+// Deprecated: Use PrepareMigration.ProtoReflect.Descriptor instead.
+func (*PrepareMigration) Descriptor() ([]byte, []int) {
 	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{17}
 }
 
-func (x *PrepareMove) GetMove() []byte {
+func (x *PrepareMigration) GetMove() []byte {
 	if x != nil {
 		return x.Move
 	}
 	return nil
 }
 
-func (x *PrepareMove) GetTarget() []byte {
+func (x *PrepareMigration) GetTarget() []byte {
 	if x != nil {
 		return x.Target
 	}
 	return nil
 }
 
-func (x *PrepareMove) GetWho() string {
+func (x *PrepareMigration) GetWho() string {
 	if x != nil {
 		return x.Who
 	}
 	return ""
 }
 
-func (x *PrepareMove) GetBytesPerSecond() uint64 {
+func (x *PrepareMigration) GetBytesPerSecond() uint64 {
 	if x != nil {
 		return x.BytesPerSecond
 	}
 	return 0
 }
 
-func (x *PrepareMove) GetTier() Tier {
+func (x *PrepareMigration) GetTier() Tier {
 	if x != nil {
 		return x.Tier
 	}
 	return Tier_TIER_UNSPECIFIED
 }
 
-func (x *PrepareMove) GetWithinMs() uint64 {
+func (x *PrepareMigration) GetWithinMs() uint64 {
 	if x != nil {
 		return x.WithinMs
 	}
 	return 0
 }
 
-// FreezeMove blocks appends until the migration ends.
-type FreezeMove struct {
+// FreezeMigration blocks appends until the migration ends.
+type FreezeMigration struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Migration id, 16 bytes.
 	Move          []byte `protobuf:"bytes,1,opt,name=move,proto3" json:"move,omitempty"`
@@ -2228,20 +2228,20 @@ type FreezeMove struct {
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *FreezeMove) Reset() {
-	*x = FreezeMove{}
+func (x *FreezeMigration) Reset() {
+	*x = FreezeMigration{}
 	mi := &file_kvtier_v1_directory_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *FreezeMove) String() string {
+func (x *FreezeMigration) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*FreezeMove) ProtoMessage() {}
+func (*FreezeMigration) ProtoMessage() {}
 
-func (x *FreezeMove) ProtoReflect() protoreflect.Message {
+func (x *FreezeMigration) ProtoReflect() protoreflect.Message {
 	mi := &file_kvtier_v1_directory_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -2253,20 +2253,20 @@ func (x *FreezeMove) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use FreezeMove.ProtoReflect.Descriptor instead.
-func (*FreezeMove) Descriptor() ([]byte, []int) {
+// Deprecated: Use FreezeMigration.ProtoReflect.Descriptor instead.
+func (*FreezeMigration) Descriptor() ([]byte, []int) {
 	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{18}
 }
 
-func (x *FreezeMove) GetMove() []byte {
+func (x *FreezeMigration) GetMove() []byte {
 	if x != nil {
 		return x.Move
 	}
 	return nil
 }
 
-// CommitMove transfers ownership to the target.
-type CommitMove struct {
+// CommitMigration transfers ownership to the target.
+type CommitMigration struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Migration id, 16 bytes.
 	Move          []byte `protobuf:"bytes,1,opt,name=move,proto3" json:"move,omitempty"`
@@ -2274,20 +2274,20 @@ type CommitMove struct {
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *CommitMove) Reset() {
-	*x = CommitMove{}
+func (x *CommitMigration) Reset() {
+	*x = CommitMigration{}
 	mi := &file_kvtier_v1_directory_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *CommitMove) String() string {
+func (x *CommitMigration) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*CommitMove) ProtoMessage() {}
+func (*CommitMigration) ProtoMessage() {}
 
-func (x *CommitMove) ProtoReflect() protoreflect.Message {
+func (x *CommitMigration) ProtoReflect() protoreflect.Message {
 	mi := &file_kvtier_v1_directory_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -2299,20 +2299,20 @@ func (x *CommitMove) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use CommitMove.ProtoReflect.Descriptor instead.
-func (*CommitMove) Descriptor() ([]byte, []int) {
+// Deprecated: Use CommitMigration.ProtoReflect.Descriptor instead.
+func (*CommitMigration) Descriptor() ([]byte, []int) {
 	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{19}
 }
 
-func (x *CommitMove) GetMove() []byte {
+func (x *CommitMigration) GetMove() []byte {
 	if x != nil {
 		return x.Move
 	}
 	return nil
 }
 
-// AbortMove ends a migration and leaves ownership with the source.
-type AbortMove struct {
+// AbortMigration ends a migration and leaves ownership with the source.
+type AbortMigration struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Migration id, 16 bytes.
 	Move          []byte `protobuf:"bytes,1,opt,name=move,proto3" json:"move,omitempty"`
@@ -2320,20 +2320,20 @@ type AbortMove struct {
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *AbortMove) Reset() {
-	*x = AbortMove{}
+func (x *AbortMigration) Reset() {
+	*x = AbortMigration{}
 	mi := &file_kvtier_v1_directory_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *AbortMove) String() string {
+func (x *AbortMigration) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*AbortMove) ProtoMessage() {}
+func (*AbortMigration) ProtoMessage() {}
 
-func (x *AbortMove) ProtoReflect() protoreflect.Message {
+func (x *AbortMigration) ProtoReflect() protoreflect.Message {
 	mi := &file_kvtier_v1_directory_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -2345,12 +2345,12 @@ func (x *AbortMove) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use AbortMove.ProtoReflect.Descriptor instead.
-func (*AbortMove) Descriptor() ([]byte, []int) {
+// Deprecated: Use AbortMigration.ProtoReflect.Descriptor instead.
+func (*AbortMigration) Descriptor() ([]byte, []int) {
 	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{20}
 }
 
-func (x *AbortMove) GetMove() []byte {
+func (x *AbortMigration) GetMove() []byte {
 	if x != nil {
 		return x.Move
 	}
@@ -2503,7 +2503,7 @@ type SessionRecord struct {
 	// Migration target node id, 16 bytes. Empty unless migrating.
 	Target []byte `protobuf:"bytes,11,opt,name=target,proto3" json:"target,omitempty"`
 	// Node with the backup copy of the block hashes, 16 bytes. Empty: none.
-	Second []byte `protobuf:"bytes,12,opt,name=second,proto3" json:"second,omitempty"`
+	Backup []byte `protobuf:"bytes,12,opt,name=backup,proto3" json:"backup,omitempty"`
 	// Session that this one was forked from, if any.
 	Parent string `protobuf:"bytes,13,opt,name=parent,proto3" json:"parent,omitempty"`
 	// When it was opened, in Unix milliseconds.
@@ -2629,9 +2629,9 @@ func (x *SessionRecord) GetTarget() []byte {
 	return nil
 }
 
-func (x *SessionRecord) GetSecond() []byte {
+func (x *SessionRecord) GetBackup() []byte {
 	if x != nil {
-		return x.Second
+		return x.Backup
 	}
 	return nil
 }
@@ -3123,8 +3123,8 @@ func (x *StartPlan) GetPlan() *PlanRecord {
 	return nil
 }
 
-// StepPlan records the progress of steps.
-type StepPlan struct {
+// UpdatePlanSteps records the progress of steps.
+type UpdatePlanSteps struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The plan, 16 bytes.
 	Plan []byte `protobuf:"bytes,1,opt,name=plan,proto3" json:"plan,omitempty"`
@@ -3136,20 +3136,20 @@ type StepPlan struct {
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *StepPlan) Reset() {
-	*x = StepPlan{}
+func (x *UpdatePlanSteps) Reset() {
+	*x = UpdatePlanSteps{}
 	mi := &file_kvtier_v1_directory_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *StepPlan) String() string {
+func (x *UpdatePlanSteps) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*StepPlan) ProtoMessage() {}
+func (*UpdatePlanSteps) ProtoMessage() {}
 
-func (x *StepPlan) ProtoReflect() protoreflect.Message {
+func (x *UpdatePlanSteps) ProtoReflect() protoreflect.Message {
 	mi := &file_kvtier_v1_directory_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -3161,26 +3161,26 @@ func (x *StepPlan) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use StepPlan.ProtoReflect.Descriptor instead.
-func (*StepPlan) Descriptor() ([]byte, []int) {
+// Deprecated: Use UpdatePlanSteps.ProtoReflect.Descriptor instead.
+func (*UpdatePlanSteps) Descriptor() ([]byte, []int) {
 	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{28}
 }
 
-func (x *StepPlan) GetPlan() []byte {
+func (x *UpdatePlanSteps) GetPlan() []byte {
 	if x != nil {
 		return x.Plan
 	}
 	return nil
 }
 
-func (x *StepPlan) GetRound() uint32 {
+func (x *UpdatePlanSteps) GetRound() uint32 {
 	if x != nil {
 		return x.Round
 	}
 	return 0
 }
 
-func (x *StepPlan) GetResults() []*StepResult {
+func (x *UpdatePlanSteps) GetResults() []*StepResult {
 	if x != nil {
 		return x.Results
 	}
@@ -3260,8 +3260,8 @@ func (x *StepResult) GetDoneBytes() uint64 {
 	return 0
 }
 
-// RoundPlan begins the next round of a plan.
-type RoundPlan struct {
+// StartPlanRound begins the next round of a plan.
+type StartPlanRound struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The plan, 16 bytes.
 	Plan []byte `protobuf:"bytes,1,opt,name=plan,proto3" json:"plan,omitempty"`
@@ -3275,20 +3275,20 @@ type RoundPlan struct {
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *RoundPlan) Reset() {
-	*x = RoundPlan{}
+func (x *StartPlanRound) Reset() {
+	*x = StartPlanRound{}
 	mi := &file_kvtier_v1_directory_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *RoundPlan) String() string {
+func (x *StartPlanRound) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*RoundPlan) ProtoMessage() {}
+func (*StartPlanRound) ProtoMessage() {}
 
-func (x *RoundPlan) ProtoReflect() protoreflect.Message {
+func (x *StartPlanRound) ProtoReflect() protoreflect.Message {
 	mi := &file_kvtier_v1_directory_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -3300,41 +3300,41 @@ func (x *RoundPlan) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use RoundPlan.ProtoReflect.Descriptor instead.
-func (*RoundPlan) Descriptor() ([]byte, []int) {
+// Deprecated: Use StartPlanRound.ProtoReflect.Descriptor instead.
+func (*StartPlanRound) Descriptor() ([]byte, []int) {
 	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{30}
 }
 
-func (x *RoundPlan) GetPlan() []byte {
+func (x *StartPlanRound) GetPlan() []byte {
 	if x != nil {
 		return x.Plan
 	}
 	return nil
 }
 
-func (x *RoundPlan) GetRound() uint32 {
+func (x *StartPlanRound) GetRound() uint32 {
 	if x != nil {
 		return x.Round
 	}
 	return 0
 }
 
-func (x *RoundPlan) GetSteps() []*PlanStep {
+func (x *StartPlanRound) GetSteps() []*PlanStep {
 	if x != nil {
 		return x.Steps
 	}
 	return nil
 }
 
-func (x *RoundPlan) GetCopiedBytes() uint64 {
+func (x *StartPlanRound) GetCopiedBytes() uint64 {
 	if x != nil {
 		return x.CopiedBytes
 	}
 	return 0
 }
 
-// TurnPlan pauses, resumes or ends a plan. When a drain completes, its node leaves the cluster.
-type TurnPlan struct {
+// SetPlanState pauses, resumes or ends a plan. When a drain completes, its node leaves the cluster.
+type SetPlanState struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The plan, 16 bytes.
 	Plan []byte `protobuf:"bytes,1,opt,name=plan,proto3" json:"plan,omitempty"`
@@ -3354,20 +3354,20 @@ type TurnPlan struct {
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *TurnPlan) Reset() {
-	*x = TurnPlan{}
+func (x *SetPlanState) Reset() {
+	*x = SetPlanState{}
 	mi := &file_kvtier_v1_directory_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *TurnPlan) String() string {
+func (x *SetPlanState) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*TurnPlan) ProtoMessage() {}
+func (*SetPlanState) ProtoMessage() {}
 
-func (x *TurnPlan) ProtoReflect() protoreflect.Message {
+func (x *SetPlanState) ProtoReflect() protoreflect.Message {
 	mi := &file_kvtier_v1_directory_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -3379,62 +3379,62 @@ func (x *TurnPlan) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use TurnPlan.ProtoReflect.Descriptor instead.
-func (*TurnPlan) Descriptor() ([]byte, []int) {
+// Deprecated: Use SetPlanState.ProtoReflect.Descriptor instead.
+func (*SetPlanState) Descriptor() ([]byte, []int) {
 	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{31}
 }
 
-func (x *TurnPlan) GetPlan() []byte {
+func (x *SetPlanState) GetPlan() []byte {
 	if x != nil {
 		return x.Plan
 	}
 	return nil
 }
 
-func (x *TurnPlan) GetState() PlanState {
+func (x *SetPlanState) GetState() PlanState {
 	if x != nil {
 		return x.State
 	}
 	return PlanState_PLAN_STATE_UNSPECIFIED
 }
 
-func (x *TurnPlan) GetWhy() string {
+func (x *SetPlanState) GetWhy() string {
 	if x != nil {
 		return x.Why
 	}
 	return ""
 }
 
-func (x *TurnPlan) GetWho() string {
+func (x *SetPlanState) GetWho() string {
 	if x != nil {
 		return x.Who
 	}
 	return ""
 }
 
-func (x *TurnPlan) GetLeftBytes() uint64 {
+func (x *SetPlanState) GetLeftBytes() uint64 {
 	if x != nil {
 		return x.LeftBytes
 	}
 	return 0
 }
 
-func (x *TurnPlan) GetLeftSessions() uint64 {
+func (x *SetPlanState) GetLeftSessions() uint64 {
 	if x != nil {
 		return x.LeftSessions
 	}
 	return 0
 }
 
-func (x *TurnPlan) GetCopiedBytes() uint64 {
+func (x *SetPlanState) GetCopiedBytes() uint64 {
 	if x != nil {
 		return x.CopiedBytes
 	}
 	return 0
 }
 
-// BoundPlan changes a running plan's limits.
-type BoundPlan struct {
+// SetPlanOptions changes a running plan's limits.
+type SetPlanOptions struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The plan, 16 bytes.
 	Plan []byte `protobuf:"bytes,1,opt,name=plan,proto3" json:"plan,omitempty"`
@@ -3446,20 +3446,20 @@ type BoundPlan struct {
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *BoundPlan) Reset() {
-	*x = BoundPlan{}
+func (x *SetPlanOptions) Reset() {
+	*x = SetPlanOptions{}
 	mi := &file_kvtier_v1_directory_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *BoundPlan) String() string {
+func (x *SetPlanOptions) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*BoundPlan) ProtoMessage() {}
+func (*SetPlanOptions) ProtoMessage() {}
 
-func (x *BoundPlan) ProtoReflect() protoreflect.Message {
+func (x *SetPlanOptions) ProtoReflect() protoreflect.Message {
 	mi := &file_kvtier_v1_directory_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -3471,26 +3471,26 @@ func (x *BoundPlan) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use BoundPlan.ProtoReflect.Descriptor instead.
-func (*BoundPlan) Descriptor() ([]byte, []int) {
+// Deprecated: Use SetPlanOptions.ProtoReflect.Descriptor instead.
+func (*SetPlanOptions) Descriptor() ([]byte, []int) {
 	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{32}
 }
 
-func (x *BoundPlan) GetPlan() []byte {
+func (x *SetPlanOptions) GetPlan() []byte {
 	if x != nil {
 		return x.Plan
 	}
 	return nil
 }
 
-func (x *BoundPlan) GetOptions() *PlanOptions {
+func (x *SetPlanOptions) GetOptions() *PlanOptions {
 	if x != nil {
 		return x.Options
 	}
 	return nil
 }
 
-func (x *BoundPlan) GetWho() string {
+func (x *SetPlanOptions) GetWho() string {
 	if x != nil {
 		return x.Who
 	}
@@ -4085,7 +4085,7 @@ type NodeRecord struct {
 	// Its number in claim records.
 	Number uint32 `protobuf:"varint,6,opt,name=number,proto3" json:"number,omitempty"`
 	// Drain state, which determines the node's state when it returns.
-	Withdrawal    Withdrawal `protobuf:"varint,7,opt,name=withdrawal,proto3,enum=kvtier.v1.Withdrawal" json:"withdrawal,omitempty"`
+	Cordon        Cordon `protobuf:"varint,7,opt,name=cordon,proto3,enum=kvtier.v1.Cordon" json:"cordon,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -4162,11 +4162,11 @@ func (x *NodeRecord) GetNumber() uint32 {
 	return 0
 }
 
-func (x *NodeRecord) GetWithdrawal() Withdrawal {
+func (x *NodeRecord) GetCordon() Cordon {
 	if x != nil {
-		return x.Withdrawal
+		return x.Cordon
 	}
-	return Withdrawal_WITHDRAWAL_UNSPECIFIED
+	return Cordon_CORDON_UNSPECIFIED
 }
 
 // NamespaceRecord is a namespace in a snapshot.
@@ -4385,7 +4385,7 @@ var File_kvtier_v1_directory_proto protoreflect.FileDescriptor
 
 const file_kvtier_v1_directory_proto_rawDesc = "" +
 	"\n" +
-	"\x19kvtier/v1/directory.proto\x12\tkvtier.v1\x1a\x15kvtier/v1/types.proto\"\x8f\t\n" +
+	"\x19kvtier/v1/directory.proto\x12\tkvtier.v1\x1a\x15kvtier/v1/types.proto\"\xd2\t\n" +
 	"\x10DirectoryCommand\x12\x1d\n" +
 	"\n" +
 	"request_id\x18\x01 \x01(\fR\trequestId\x12\x1e\n" +
@@ -4408,15 +4408,13 @@ const file_kvtier_v1_directory_proto_rawDesc = "" +
 	"\asession\x18\f \x01(\v2\x19.kvtier.v1.SessionCommandH\x00R\asession\x12D\n" +
 	"\x0fexpire_sessions\x18\r \x01(\v2\x19.kvtier.v1.ExpireSessionsH\x00R\x0eexpireSessions\x125\n" +
 	"\n" +
-	"start_plan\x18\x0f \x01(\v2\x14.kvtier.v1.StartPlanH\x00R\tstartPlan\x122\n" +
-	"\tstep_plan\x18\x10 \x01(\v2\x13.kvtier.v1.StepPlanH\x00R\bstepPlan\x125\n" +
-	"\n" +
-	"round_plan\x18\x11 \x01(\v2\x14.kvtier.v1.RoundPlanH\x00R\troundPlan\x122\n" +
-	"\tturn_plan\x18\x12 \x01(\v2\x13.kvtier.v1.TurnPlanH\x00R\bturnPlan\x12;\n" +
+	"start_plan\x18\x0f \x01(\v2\x14.kvtier.v1.StartPlanH\x00R\tstartPlan\x12H\n" +
+	"\x11update_plan_steps\x18\x10 \x01(\v2\x1a.kvtier.v1.UpdatePlanStepsH\x00R\x0fupdatePlanSteps\x12E\n" +
+	"\x10start_plan_round\x18\x11 \x01(\v2\x19.kvtier.v1.StartPlanRoundH\x00R\x0estartPlanRound\x12?\n" +
+	"\x0eset_plan_state\x18\x12 \x01(\v2\x17.kvtier.v1.SetPlanStateH\x00R\fsetPlanState\x12;\n" +
 	"\fundrain_node\x18\x13 \x01(\v2\x16.kvtier.v1.UndrainNodeH\x00R\vundrainNode\x12;\n" +
-	"\fappend_audit\x18\x14 \x01(\v2\x16.kvtier.v1.AppendAuditH\x00R\vappendAudit\x125\n" +
-	"\n" +
-	"bound_plan\x18\x15 \x01(\v2\x14.kvtier.v1.BoundPlanH\x00R\tboundPlanB\t\n" +
+	"\fappend_audit\x18\x14 \x01(\v2\x16.kvtier.v1.AppendAuditH\x00R\vappendAudit\x12E\n" +
+	"\x10set_plan_options\x18\x15 \x01(\v2\x19.kvtier.v1.SetPlanOptionsH\x00R\x0esetPlanOptionsB\t\n" +
 	"\acommand\"\x06\n" +
 	"\x04Tick\"\xcd\x01\n" +
 	"\bJoinNode\x12\x12\n" +
@@ -4461,7 +4459,7 @@ const file_kvtier_v1_directory_proto_rawDesc = "" +
 	"\vincarnation\x18\x02 \x01(\x04R\vincarnation\x12\x1d\n" +
 	"\n" +
 	"from_shard\x18\x03 \x01(\rR\tfromShard\x12\x19\n" +
-	"\bto_shard\x18\x04 \x01(\rR\atoShard\"\x9d\x04\n" +
+	"\bto_shard\x18\x04 \x01(\rR\atoShard\"\xb1\x04\n" +
 	"\x0eSessionCommand\x12\x18\n" +
 	"\asession\x18\x01 \x01(\tR\asession\x12\x12\n" +
 	"\x04node\x18\x02 \x01(\fR\x04node\x12\x14\n" +
@@ -4469,12 +4467,12 @@ const file_kvtier_v1_directory_proto_rawDesc = "" +
 	"\x04open\x18\x04 \x01(\v2\x16.kvtier.v1.OpenSessionH\x00R\x04open\x122\n" +
 	"\x06append\x18\x05 \x01(\v2\x18.kvtier.v1.AppendSessionH\x00R\x06append\x12/\n" +
 	"\x05close\x18\x06 \x01(\v2\x17.kvtier.v1.CloseSessionH\x00R\x05close\x122\n" +
-	"\x06retain\x18\a \x01(\v2\x18.kvtier.v1.RetainSessionH\x00R\x06retain\x122\n" +
-	"\aprepare\x18\b \x01(\v2\x16.kvtier.v1.PrepareMoveH\x00R\aprepare\x12/\n" +
-	"\x06freeze\x18\t \x01(\v2\x15.kvtier.v1.FreezeMoveH\x00R\x06freeze\x12/\n" +
+	"\x06retain\x18\a \x01(\v2\x18.kvtier.v1.RetainSessionH\x00R\x06retain\x127\n" +
+	"\aprepare\x18\b \x01(\v2\x1b.kvtier.v1.PrepareMigrationH\x00R\aprepare\x124\n" +
+	"\x06freeze\x18\t \x01(\v2\x1a.kvtier.v1.FreezeMigrationH\x00R\x06freeze\x124\n" +
 	"\x06commit\x18\n" +
-	" \x01(\v2\x15.kvtier.v1.CommitMoveH\x00R\x06commit\x12,\n" +
-	"\x05abort\x18\v \x01(\v2\x14.kvtier.v1.AbortMoveH\x00R\x05abort\x122\n" +
+	" \x01(\v2\x1a.kvtier.v1.CommitMigrationH\x00R\x06commit\x121\n" +
+	"\x05abort\x18\v \x01(\v2\x19.kvtier.v1.AbortMigrationH\x00R\x05abort\x122\n" +
 	"\ttake_over\x18\f \x01(\v2\x13.kvtier.v1.TakeOverH\x00R\btakeOverB\b\n" +
 	"\x06change\"\xd2\x01\n" +
 	"\vOpenSession\x12!\n" +
@@ -4492,7 +4490,7 @@ const file_kvtier_v1_directory_proto_rawDesc = "" +
 	"\rAppendSession\x12\x1a\n" +
 	"\bsequence\x18\x01 \x01(\x04R\bsequence\x12-\n" +
 	"\x05chain\x18\x02 \x01(\v2\x17.kvtier.v1.SessionChainR\x05chain\x12\x16\n" +
-	"\x06second\x18\x03 \x01(\fR\x06second\x12\x16\n" +
+	"\x06backup\x18\x03 \x01(\fR\x06backup\x12\x16\n" +
 	"\x06unused\x18\x04 \x01(\bR\x06unused\"8\n" +
 	"\fCloseSession\x12\x16\n" +
 	"\x06forced\x18\x01 \x01(\bR\x06forced\x12\x10\n" +
@@ -4500,21 +4498,19 @@ const file_kvtier_v1_directory_proto_rawDesc = "" +
 	"\rRetainSession\x12\x1a\n" +
 	"\bpriority\x18\x01 \x01(\rR\bpriority\x12\x15\n" +
 	"\x06ttl_ms\x18\x02 \x01(\x04R\x05ttlMs\x12\x18\n" +
-	"\arefresh\x18\x03 \x01(\bR\arefresh\"\xb7\x01\n" +
-	"\vPrepareMove\x12\x12\n" +
+	"\arefresh\x18\x03 \x01(\bR\arefresh\"\xbc\x01\n" +
+	"\x10PrepareMigration\x12\x12\n" +
 	"\x04move\x18\x01 \x01(\fR\x04move\x12\x16\n" +
 	"\x06target\x18\x02 \x01(\fR\x06target\x12\x10\n" +
 	"\x03who\x18\x03 \x01(\tR\x03who\x12(\n" +
 	"\x10bytes_per_second\x18\x04 \x01(\x04R\x0ebytesPerSecond\x12#\n" +
 	"\x04tier\x18\x05 \x01(\x0e2\x0f.kvtier.v1.TierR\x04tier\x12\x1b\n" +
-	"\twithin_ms\x18\x06 \x01(\x04R\bwithinMs\" \n" +
-	"\n" +
-	"FreezeMove\x12\x12\n" +
-	"\x04move\x18\x01 \x01(\fR\x04move\" \n" +
-	"\n" +
-	"CommitMove\x12\x12\n" +
-	"\x04move\x18\x01 \x01(\fR\x04move\"\x1f\n" +
-	"\tAbortMove\x12\x12\n" +
+	"\twithin_ms\x18\x06 \x01(\x04R\bwithinMs\"%\n" +
+	"\x0fFreezeMigration\x12\x12\n" +
+	"\x04move\x18\x01 \x01(\fR\x04move\"%\n" +
+	"\x0fCommitMigration\x12\x12\n" +
+	"\x04move\x18\x01 \x01(\fR\x04move\"$\n" +
+	"\x0eAbortMigration\x12\x12\n" +
 	"\x04move\x18\x01 \x01(\fR\x04move\"g\n" +
 	"\bTakeOver\x12-\n" +
 	"\x05chain\x18\x01 \x01(\v2\x17.kvtier.v1.SessionChainR\x05chain\x12\x10\n" +
@@ -4538,7 +4534,7 @@ const file_kvtier_v1_directory_proto_rawDesc = "" +
 	"\x04move\x18\n" +
 	" \x01(\fR\x04move\x12\x16\n" +
 	"\x06target\x18\v \x01(\fR\x06target\x12\x16\n" +
-	"\x06second\x18\f \x01(\fR\x06second\x12\x16\n" +
+	"\x06backup\x18\f \x01(\fR\x06backup\x12\x16\n" +
 	"\x06parent\x18\r \x01(\tR\x06parent\x12$\n" +
 	"\x0eopened_unix_ms\x18\x0e \x01(\x03R\fopenedUnixMs\x12\x14\n" +
 	"\x05moves\x18\x0f \x01(\rR\x05moves\x12\x14\n" +
@@ -4587,8 +4583,8 @@ const file_kvtier_v1_directory_proto_rawDesc = "" +
 	"left_bytes\x18\x0e \x01(\x04R\tleftBytes\x12#\n" +
 	"\rleft_sessions\x18\x0f \x01(\x04R\fleftSessions\"6\n" +
 	"\tStartPlan\x12)\n" +
-	"\x04plan\x18\x01 \x01(\v2\x15.kvtier.v1.PlanRecordR\x04plan\"e\n" +
-	"\bStepPlan\x12\x12\n" +
+	"\x04plan\x18\x01 \x01(\v2\x15.kvtier.v1.PlanRecordR\x04plan\"l\n" +
+	"\x0fUpdatePlanSteps\x12\x12\n" +
 	"\x04plan\x18\x01 \x01(\fR\x04plan\x12\x14\n" +
 	"\x05round\x18\x02 \x01(\rR\x05round\x12/\n" +
 	"\aresults\x18\x03 \x03(\v2\x15.kvtier.v1.StepResultR\aresults\"\x83\x01\n" +
@@ -4598,13 +4594,13 @@ const file_kvtier_v1_directory_proto_rawDesc = "" +
 	"\x05state\x18\x02 \x01(\x0e2\x14.kvtier.v1.StepStateR\x05state\x12\x16\n" +
 	"\x06reason\x18\x03 \x01(\tR\x06reason\x12\x1d\n" +
 	"\n" +
-	"done_bytes\x18\x04 \x01(\x04R\tdoneBytes\"\x83\x01\n" +
-	"\tRoundPlan\x12\x12\n" +
+	"done_bytes\x18\x04 \x01(\x04R\tdoneBytes\"\x88\x01\n" +
+	"\x0eStartPlanRound\x12\x12\n" +
 	"\x04plan\x18\x01 \x01(\fR\x04plan\x12\x14\n" +
 	"\x05round\x18\x02 \x01(\rR\x05round\x12)\n" +
 	"\x05steps\x18\x03 \x03(\v2\x13.kvtier.v1.PlanStepR\x05steps\x12!\n" +
-	"\fcopied_bytes\x18\x04 \x01(\x04R\vcopiedBytes\"\xd5\x01\n" +
-	"\bTurnPlan\x12\x12\n" +
+	"\fcopied_bytes\x18\x04 \x01(\x04R\vcopiedBytes\"\xd9\x01\n" +
+	"\fSetPlanState\x12\x12\n" +
 	"\x04plan\x18\x01 \x01(\fR\x04plan\x12*\n" +
 	"\x05state\x18\x02 \x01(\x0e2\x14.kvtier.v1.PlanStateR\x05state\x12\x10\n" +
 	"\x03why\x18\x03 \x01(\tR\x03why\x12\x10\n" +
@@ -4612,8 +4608,8 @@ const file_kvtier_v1_directory_proto_rawDesc = "" +
 	"\n" +
 	"left_bytes\x18\x05 \x01(\x04R\tleftBytes\x12#\n" +
 	"\rleft_sessions\x18\x06 \x01(\x04R\fleftSessions\x12!\n" +
-	"\fcopied_bytes\x18\a \x01(\x04R\vcopiedBytes\"c\n" +
-	"\tBoundPlan\x12\x12\n" +
+	"\fcopied_bytes\x18\a \x01(\x04R\vcopiedBytes\"h\n" +
+	"\x0eSetPlanOptions\x12\x12\n" +
 	"\x04plan\x18\x01 \x01(\fR\x04plan\x120\n" +
 	"\aoptions\x18\x02 \x01(\v2\x16.kvtier.v1.PlanOptionsR\aoptions\x12\x10\n" +
 	"\x03who\x18\x03 \x01(\tR\x03who\"3\n" +
@@ -4653,7 +4649,7 @@ const file_kvtier_v1_directory_proto_rawDesc = "" +
 	"\blog_term\x18\x05 \x01(\x04R\alogTerm\x12\x1d\n" +
 	"\n" +
 	"max_claims\x18\x06 \x01(\x03R\tmaxClaims\x12!\n" +
-	"\fclosed_epoch\x18\a \x01(\x04R\vclosedEpoch\"\x86\x02\n" +
+	"\fclosed_epoch\x18\a \x01(\x04R\vclosedEpoch\"\xfa\x01\n" +
 	"\n" +
 	"NodeRecord\x12+\n" +
 	"\x06joined\x18\x01 \x01(\v2\x13.kvtier.v1.JoinNodeR\x06joined\x12*\n" +
@@ -4661,10 +4657,8 @@ const file_kvtier_v1_directory_proto_rawDesc = "" +
 	"\rsince_unix_ms\x18\x03 \x01(\x03R\vsinceUnixMs\x12\x1a\n" +
 	"\bsequence\x18\x04 \x01(\x04R\bsequence\x12\x10\n" +
 	"\x03gap\x18\x05 \x01(\bR\x03gap\x12\x16\n" +
-	"\x06number\x18\x06 \x01(\rR\x06number\x125\n" +
-	"\n" +
-	"withdrawal\x18\a \x01(\x0e2\x15.kvtier.v1.WithdrawalR\n" +
-	"withdrawal\"S\n" +
+	"\x06number\x18\x06 \x01(\rR\x06number\x12)\n" +
+	"\x06cordon\x18\a \x01(\x0e2\x11.kvtier.v1.CordonR\x06cordon\"S\n" +
 	"\x0fNamespaceRecord\x12\x1c\n" +
 	"\tnamespace\x18\x01 \x01(\fR\tnamespace\x12\"\n" +
 	"\rsince_unix_ms\x18\x02 \x01(\x03R\vsinceUnixMs\"<\n" +
@@ -4688,12 +4682,11 @@ const file_kvtier_v1_directory_proto_rawDesc = "" +
 	"\x19SESSION_STATE_UNSPECIFIED\x10\x00\x12\x18\n" +
 	"\x14SESSION_STATE_ACTIVE\x10\x01\x12\x1b\n" +
 	"\x17SESSION_STATE_MIGRATING\x10\x02\x12\x18\n" +
-	"\x14SESSION_STATE_FROZEN\x10\x03*Y\n" +
-	"\n" +
-	"Withdrawal\x12\x1a\n" +
-	"\x16WITHDRAWAL_UNSPECIFIED\x10\x00\x12\x17\n" +
-	"\x13WITHDRAWAL_DRAINING\x10\x01\x12\x16\n" +
-	"\x12WITHDRAWAL_DRAINED\x10\x02*S\n" +
+	"\x14SESSION_STATE_FROZEN\x10\x03*I\n" +
+	"\x06Cordon\x12\x16\n" +
+	"\x12CORDON_UNSPECIFIED\x10\x00\x12\x13\n" +
+	"\x0fCORDON_DRAINING\x10\x01\x12\x12\n" +
+	"\x0eCORDON_DRAINED\x10\x02*S\n" +
 	"\bPlanKind\x12\x19\n" +
 	"\x15PLAN_KIND_UNSPECIFIED\x10\x00\x12\x13\n" +
 	"\x0fPLAN_KIND_DRAIN\x10\x01\x12\x17\n" +
@@ -4746,7 +4739,7 @@ var file_kvtier_v1_directory_proto_msgTypes = make([]protoimpl.MessageInfo, 44)
 var file_kvtier_v1_directory_proto_goTypes = []any{
 	(NodeState)(0),           // 0: kvtier.v1.NodeState
 	(SessionState)(0),        // 1: kvtier.v1.SessionState
-	(Withdrawal)(0),          // 2: kvtier.v1.Withdrawal
+	(Cordon)(0),              // 2: kvtier.v1.Cordon
 	(PlanKind)(0),            // 3: kvtier.v1.PlanKind
 	(PlanState)(0),           // 4: kvtier.v1.PlanState
 	(StepKind)(0),            // 5: kvtier.v1.StepKind
@@ -4769,10 +4762,10 @@ var file_kvtier_v1_directory_proto_goTypes = []any{
 	(*AppendSession)(nil),    // 22: kvtier.v1.AppendSession
 	(*CloseSession)(nil),     // 23: kvtier.v1.CloseSession
 	(*RetainSession)(nil),    // 24: kvtier.v1.RetainSession
-	(*PrepareMove)(nil),      // 25: kvtier.v1.PrepareMove
-	(*FreezeMove)(nil),       // 26: kvtier.v1.FreezeMove
-	(*CommitMove)(nil),       // 27: kvtier.v1.CommitMove
-	(*AbortMove)(nil),        // 28: kvtier.v1.AbortMove
+	(*PrepareMigration)(nil), // 25: kvtier.v1.PrepareMigration
+	(*FreezeMigration)(nil),  // 26: kvtier.v1.FreezeMigration
+	(*CommitMigration)(nil),  // 27: kvtier.v1.CommitMigration
+	(*AbortMigration)(nil),   // 28: kvtier.v1.AbortMigration
 	(*TakeOver)(nil),         // 29: kvtier.v1.TakeOver
 	(*ExpireSessions)(nil),   // 30: kvtier.v1.ExpireSessions
 	(*SessionRecord)(nil),    // 31: kvtier.v1.SessionRecord
@@ -4780,11 +4773,11 @@ var file_kvtier_v1_directory_proto_goTypes = []any{
 	(*PlanStep)(nil),         // 33: kvtier.v1.PlanStep
 	(*PlanRecord)(nil),       // 34: kvtier.v1.PlanRecord
 	(*StartPlan)(nil),        // 35: kvtier.v1.StartPlan
-	(*StepPlan)(nil),         // 36: kvtier.v1.StepPlan
+	(*UpdatePlanSteps)(nil),  // 36: kvtier.v1.UpdatePlanSteps
 	(*StepResult)(nil),       // 37: kvtier.v1.StepResult
-	(*RoundPlan)(nil),        // 38: kvtier.v1.RoundPlan
-	(*TurnPlan)(nil),         // 39: kvtier.v1.TurnPlan
-	(*BoundPlan)(nil),        // 40: kvtier.v1.BoundPlan
+	(*StartPlanRound)(nil),   // 38: kvtier.v1.StartPlanRound
+	(*SetPlanState)(nil),     // 39: kvtier.v1.SetPlanState
+	(*SetPlanOptions)(nil),   // 40: kvtier.v1.SetPlanOptions
 	(*UndrainNode)(nil),      // 41: kvtier.v1.UndrainNode
 	(*AppendAudit)(nil),      // 42: kvtier.v1.AppendAudit
 	(*AuditRecord)(nil),      // 43: kvtier.v1.AuditRecord
@@ -4811,12 +4804,12 @@ var file_kvtier_v1_directory_proto_depIdxs = []int32{
 	19, // 9: kvtier.v1.DirectoryCommand.session:type_name -> kvtier.v1.SessionCommand
 	30, // 10: kvtier.v1.DirectoryCommand.expire_sessions:type_name -> kvtier.v1.ExpireSessions
 	35, // 11: kvtier.v1.DirectoryCommand.start_plan:type_name -> kvtier.v1.StartPlan
-	36, // 12: kvtier.v1.DirectoryCommand.step_plan:type_name -> kvtier.v1.StepPlan
-	38, // 13: kvtier.v1.DirectoryCommand.round_plan:type_name -> kvtier.v1.RoundPlan
-	39, // 14: kvtier.v1.DirectoryCommand.turn_plan:type_name -> kvtier.v1.TurnPlan
+	36, // 12: kvtier.v1.DirectoryCommand.update_plan_steps:type_name -> kvtier.v1.UpdatePlanSteps
+	38, // 13: kvtier.v1.DirectoryCommand.start_plan_round:type_name -> kvtier.v1.StartPlanRound
+	39, // 14: kvtier.v1.DirectoryCommand.set_plan_state:type_name -> kvtier.v1.SetPlanState
 	41, // 15: kvtier.v1.DirectoryCommand.undrain_node:type_name -> kvtier.v1.UndrainNode
 	42, // 16: kvtier.v1.DirectoryCommand.append_audit:type_name -> kvtier.v1.AppendAudit
-	40, // 17: kvtier.v1.DirectoryCommand.bound_plan:type_name -> kvtier.v1.BoundPlan
+	40, // 17: kvtier.v1.DirectoryCommand.set_plan_options:type_name -> kvtier.v1.SetPlanOptions
 	11, // 18: kvtier.v1.JoinNode.capacity:type_name -> kvtier.v1.TierCapacity
 	52, // 19: kvtier.v1.TierCapacity.tier:type_name -> kvtier.v1.Tier
 	0,  // 20: kvtier.v1.SetNodeState.state:type_name -> kvtier.v1.NodeState
@@ -4824,15 +4817,15 @@ var file_kvtier_v1_directory_proto_depIdxs = []int32{
 	22, // 22: kvtier.v1.SessionCommand.append:type_name -> kvtier.v1.AppendSession
 	23, // 23: kvtier.v1.SessionCommand.close:type_name -> kvtier.v1.CloseSession
 	24, // 24: kvtier.v1.SessionCommand.retain:type_name -> kvtier.v1.RetainSession
-	25, // 25: kvtier.v1.SessionCommand.prepare:type_name -> kvtier.v1.PrepareMove
-	26, // 26: kvtier.v1.SessionCommand.freeze:type_name -> kvtier.v1.FreezeMove
-	27, // 27: kvtier.v1.SessionCommand.commit:type_name -> kvtier.v1.CommitMove
-	28, // 28: kvtier.v1.SessionCommand.abort:type_name -> kvtier.v1.AbortMove
+	25, // 25: kvtier.v1.SessionCommand.prepare:type_name -> kvtier.v1.PrepareMigration
+	26, // 26: kvtier.v1.SessionCommand.freeze:type_name -> kvtier.v1.FreezeMigration
+	27, // 27: kvtier.v1.SessionCommand.commit:type_name -> kvtier.v1.CommitMigration
+	28, // 28: kvtier.v1.SessionCommand.abort:type_name -> kvtier.v1.AbortMigration
 	29, // 29: kvtier.v1.SessionCommand.take_over:type_name -> kvtier.v1.TakeOver
 	24, // 30: kvtier.v1.OpenSession.retention:type_name -> kvtier.v1.RetainSession
 	21, // 31: kvtier.v1.OpenSession.chain:type_name -> kvtier.v1.SessionChain
 	21, // 32: kvtier.v1.AppendSession.chain:type_name -> kvtier.v1.SessionChain
-	52, // 33: kvtier.v1.PrepareMove.tier:type_name -> kvtier.v1.Tier
+	52, // 33: kvtier.v1.PrepareMigration.tier:type_name -> kvtier.v1.Tier
 	21, // 34: kvtier.v1.TakeOver.chain:type_name -> kvtier.v1.SessionChain
 	1,  // 35: kvtier.v1.SessionRecord.state:type_name -> kvtier.v1.SessionState
 	21, // 36: kvtier.v1.SessionRecord.chain:type_name -> kvtier.v1.SessionChain
@@ -4845,11 +4838,11 @@ var file_kvtier_v1_directory_proto_depIdxs = []int32{
 	33, // 43: kvtier.v1.PlanRecord.steps:type_name -> kvtier.v1.PlanStep
 	4,  // 44: kvtier.v1.PlanRecord.state:type_name -> kvtier.v1.PlanState
 	34, // 45: kvtier.v1.StartPlan.plan:type_name -> kvtier.v1.PlanRecord
-	37, // 46: kvtier.v1.StepPlan.results:type_name -> kvtier.v1.StepResult
+	37, // 46: kvtier.v1.UpdatePlanSteps.results:type_name -> kvtier.v1.StepResult
 	6,  // 47: kvtier.v1.StepResult.state:type_name -> kvtier.v1.StepState
-	33, // 48: kvtier.v1.RoundPlan.steps:type_name -> kvtier.v1.PlanStep
-	4,  // 49: kvtier.v1.TurnPlan.state:type_name -> kvtier.v1.PlanState
-	32, // 50: kvtier.v1.BoundPlan.options:type_name -> kvtier.v1.PlanOptions
+	33, // 48: kvtier.v1.StartPlanRound.steps:type_name -> kvtier.v1.PlanStep
+	4,  // 49: kvtier.v1.SetPlanState.state:type_name -> kvtier.v1.PlanState
+	32, // 50: kvtier.v1.SetPlanOptions.options:type_name -> kvtier.v1.PlanOptions
 	43, // 51: kvtier.v1.AuditRecords.records:type_name -> kvtier.v1.AuditRecord
 	46, // 52: kvtier.v1.DirectoryRecord.header:type_name -> kvtier.v1.SnapshotHeader
 	47, // 53: kvtier.v1.DirectoryRecord.node:type_name -> kvtier.v1.NodeRecord
@@ -4862,7 +4855,7 @@ var file_kvtier_v1_directory_proto_depIdxs = []int32{
 	44, // 60: kvtier.v1.DirectoryRecord.audit:type_name -> kvtier.v1.AuditRecords
 	10, // 61: kvtier.v1.NodeRecord.joined:type_name -> kvtier.v1.JoinNode
 	0,  // 62: kvtier.v1.NodeRecord.state:type_name -> kvtier.v1.NodeState
-	2,  // 63: kvtier.v1.NodeRecord.withdrawal:type_name -> kvtier.v1.Withdrawal
+	2,  // 63: kvtier.v1.NodeRecord.cordon:type_name -> kvtier.v1.Cordon
 	64, // [64:64] is the sub-list for method output_type
 	64, // [64:64] is the sub-list for method input_type
 	64, // [64:64] is the sub-list for extension type_name
@@ -4889,12 +4882,12 @@ func file_kvtier_v1_directory_proto_init() {
 		(*DirectoryCommand_Session)(nil),
 		(*DirectoryCommand_ExpireSessions)(nil),
 		(*DirectoryCommand_StartPlan)(nil),
-		(*DirectoryCommand_StepPlan)(nil),
-		(*DirectoryCommand_RoundPlan)(nil),
-		(*DirectoryCommand_TurnPlan)(nil),
+		(*DirectoryCommand_UpdatePlanSteps)(nil),
+		(*DirectoryCommand_StartPlanRound)(nil),
+		(*DirectoryCommand_SetPlanState)(nil),
 		(*DirectoryCommand_UndrainNode)(nil),
 		(*DirectoryCommand_AppendAudit)(nil),
-		(*DirectoryCommand_BoundPlan)(nil),
+		(*DirectoryCommand_SetPlanOptions)(nil),
 	}
 	file_kvtier_v1_directory_proto_msgTypes[11].OneofWrappers = []any{
 		(*SessionCommand_Open)(nil),

@@ -506,7 +506,7 @@ type Hello struct {
 	// Also send the device pool's descriptors, which fetches to HBM need.
 	DevicePool bool `protobuf:"varint,9,opt,name=device_pool,json=devicePool,proto3" json:"device_pool,omitempty"`
 	// Requested device staging in bytes: engine-writable memory for Reserve with tier HBM. 0: none.
-	WorkingBytes uint64 `protobuf:"varint,10,opt,name=working_bytes,json=workingBytes,proto3" json:"working_bytes,omitempty"`
+	DeviceStagingBytes uint64 `protobuf:"varint,10,opt,name=device_staging_bytes,json=deviceStagingBytes,proto3" json:"device_staging_bytes,omitempty"`
 	// Also send a page of fence slots; see Fence.
 	Fences        bool `protobuf:"varint,11,opt,name=fences,proto3" json:"fences,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -606,9 +606,9 @@ func (x *Hello) GetDevicePool() bool {
 	return false
 }
 
-func (x *Hello) GetWorkingBytes() uint64 {
+func (x *Hello) GetDeviceStagingBytes() uint64 {
 	if x != nil {
-		return x.WorkingBytes
+		return x.DeviceStagingBytes
 	}
 	return 0
 }
@@ -1151,7 +1151,7 @@ type Welcome struct {
 	// Incremented at each start of the node.
 	Incarnation uint64 `protobuf:"varint,4,opt,name=incarnation,proto3" json:"incarnation,omitempty"`
 	// Path of the fd socket.
-	HandoffSocket string `protobuf:"bytes,5,opt,name=handoff_socket,json=handoffSocket,proto3" json:"handoff_socket,omitempty"`
+	FdSocket string `protobuf:"bytes,5,opt,name=fd_socket,json=fdSocket,proto3" json:"fd_socket,omitempty"`
 	// Tenant of the attachment, as authenticated.
 	Tenant string `protobuf:"bytes,6,opt,name=tenant,proto3" json:"tenant,omitempty"`
 	// Arenas that slots may refer to.
@@ -1163,9 +1163,9 @@ type Welcome struct {
 	// Default lease TTL.
 	LeaseTtl *durationpb.Duration `protobuf:"bytes,10,opt,name=lease_ttl,json=leaseTtl,proto3" json:"lease_ttl,omitempty"`
 	// Extent id of the device staging. 0: none.
-	WorkingExtent uint32 `protobuf:"varint,11,opt,name=working_extent,json=workingExtent,proto3" json:"working_extent,omitempty"`
+	DeviceStagingExtent uint32 `protobuf:"varint,11,opt,name=device_staging_extent,json=deviceStagingExtent,proto3" json:"device_staging_extent,omitempty"`
 	// Granted device staging size in bytes.
-	WorkingBytes uint64 `protobuf:"varint,12,opt,name=working_bytes,json=workingBytes,proto3" json:"working_bytes,omitempty"`
+	DeviceStagingBytes uint64 `protobuf:"varint,12,opt,name=device_staging_bytes,json=deviceStagingBytes,proto3" json:"device_staging_bytes,omitempty"`
 	// Extent id of the fence page on the fd socket. 0: none.
 	FenceExtent uint32 `protobuf:"varint,13,opt,name=fence_extent,json=fenceExtent,proto3" json:"fence_extent,omitempty"`
 	// Number of fence slots.
@@ -1232,9 +1232,9 @@ func (x *Welcome) GetIncarnation() uint64 {
 	return 0
 }
 
-func (x *Welcome) GetHandoffSocket() string {
+func (x *Welcome) GetFdSocket() string {
 	if x != nil {
-		return x.HandoffSocket
+		return x.FdSocket
 	}
 	return ""
 }
@@ -1274,16 +1274,16 @@ func (x *Welcome) GetLeaseTtl() *durationpb.Duration {
 	return nil
 }
 
-func (x *Welcome) GetWorkingExtent() uint32 {
+func (x *Welcome) GetDeviceStagingExtent() uint32 {
 	if x != nil {
-		return x.WorkingExtent
+		return x.DeviceStagingExtent
 	}
 	return 0
 }
 
-func (x *Welcome) GetWorkingBytes() uint64 {
+func (x *Welcome) GetDeviceStagingBytes() uint64 {
 	if x != nil {
-		return x.WorkingBytes
+		return x.DeviceStagingBytes
 	}
 	return 0
 }
@@ -1317,7 +1317,7 @@ type Arena struct {
 	ExtentBytes uint64 `protobuf:"varint,5,opt,name=extent_bytes,json=extentBytes,proto3" json:"extent_bytes,omitempty"`
 	// Device pool only: extent count at full size, at most 1,024. An extent's pool index is its id
 	// modulo 1,024, so it can be mapped at index × extent_bytes in one address range.
-	Places uint32 `protobuf:"varint,6,opt,name=places,proto3" json:"places,omitempty"`
+	MaxExtents uint32 `protobuf:"varint,6,opt,name=max_extents,json=maxExtents,proto3" json:"max_extents,omitempty"`
 	// UUID of the device, 16 bytes: ordinals differ between processes. Empty: host memory.
 	DeviceUuid []byte `protobuf:"bytes,7,opt,name=device_uuid,json=deviceUuid,proto3" json:"device_uuid,omitempty"`
 	// Device name, for display. Empty: host memory.
@@ -1391,9 +1391,9 @@ func (x *Arena) GetExtentBytes() uint64 {
 	return 0
 }
 
-func (x *Arena) GetPlaces() uint32 {
+func (x *Arena) GetMaxExtents() uint32 {
 	if x != nil {
-		return x.Places
+		return x.MaxExtents
 	}
 	return 0
 }
@@ -2219,9 +2219,7 @@ type MissRange struct {
 	// Number of consecutive blocks with this reason.
 	Count uint32 `protobuf:"varint,2,opt,name=count,proto3" json:"count,omitempty"`
 	// The reason.
-	Reason Reason `protobuf:"varint,3,opt,name=reason,proto3,enum=kvtier.v1.Reason" json:"reason,omitempty"`
-	// Time after which asking again may help. 0: unknown.
-	RetryAfter    *durationpb.Duration `protobuf:"bytes,4,opt,name=retry_after,json=retryAfter,proto3" json:"retry_after,omitempty"`
+	Reason        Reason `protobuf:"varint,3,opt,name=reason,proto3,enum=kvtier.v1.Reason" json:"reason,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2275,13 +2273,6 @@ func (x *MissRange) GetReason() Reason {
 		return x.Reason
 	}
 	return Reason_REASON_UNSPECIFIED
-}
-
-func (x *MissRange) GetRetryAfter() *durationpb.Duration {
-	if x != nil {
-		return x.RetryAfter
-	}
-	return nil
 }
 
 // AdoptRequest is the request for Adopt.
@@ -5116,7 +5107,7 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\x05renew\x18\x06 \x01(\v2\x17.kvtier.v1.RenewRequestH\x00R\x05renew\x12.\n" +
 	"\arevoked\x18\a \x01(\v2\x12.kvtier.v1.RevokedH\x00R\arevoked\x12/\n" +
 	"\x05abort\x18\b \x01(\v2\x17.kvtier.v1.AbortRequestH\x00R\x05abortB\t\n" +
-	"\amessage\"\xf9\x02\n" +
+	"\amessage\"\x86\x03\n" +
 	"\x05Hello\x12)\n" +
 	"\x10protocol_version\x18\x01 \x01(\rR\x0fprotocolVersion\x12\x16\n" +
 	"\x06engine\x18\x02 \x01(\tR\x06engine\x12%\n" +
@@ -5127,9 +5118,9 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\x13previous_attachment\x18\a \x01(\fR\x12previousAttachment\x12\x14\n" +
 	"\x05ranks\x18\b \x03(\rR\x05ranks\x12\x1f\n" +
 	"\vdevice_pool\x18\t \x01(\bR\n" +
-	"devicePool\x12#\n" +
-	"\rworking_bytes\x18\n" +
-	" \x01(\x04R\fworkingBytes\x12\x16\n" +
+	"devicePool\x120\n" +
+	"\x14device_staging_bytes\x18\n" +
+	" \x01(\x04R\x12deviceStagingBytes\x12\x16\n" +
 	"\x06fences\x18\v \x01(\bR\x06fences\"f\n" +
 	"\x05Fence\x12\x12\n" +
 	"\x04slot\x18\x01 \x01(\rR\x04slot\x12\x14\n" +
@@ -5168,33 +5159,34 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\asession\x18\x01 \x01(\tR\asession\x12\x1d\n" +
 	"\n" +
 	"from_block\x18\x02 \x01(\x04R\tfromBlock\x12\x19\n" +
-	"\bto_block\x18\x03 \x01(\x04R\atoBlock\"\x87\x04\n" +
+	"\bto_block\x18\x03 \x01(\x04R\atoBlock\"\x97\x04\n" +
 	"\aWelcome\x12\x1e\n" +
 	"\n" +
 	"attachment\x18\x01 \x01(\fR\n" +
 	"attachment\x12)\n" +
 	"\x10protocol_version\x18\x02 \x01(\rR\x0fprotocolVersion\x12\x12\n" +
 	"\x04node\x18\x03 \x01(\fR\x04node\x12 \n" +
-	"\vincarnation\x18\x04 \x01(\x04R\vincarnation\x12%\n" +
-	"\x0ehandoff_socket\x18\x05 \x01(\tR\rhandoffSocket\x12\x16\n" +
+	"\vincarnation\x18\x04 \x01(\x04R\vincarnation\x12\x1b\n" +
+	"\tfd_socket\x18\x05 \x01(\tR\bfdSocket\x12\x16\n" +
 	"\x06tenant\x18\x06 \x01(\tR\x06tenant\x12(\n" +
 	"\x06arenas\x18\a \x03(\v2\x10.kvtier.v1.ArenaR\x06arenas\x12%\n" +
 	"\x0estaging_extent\x18\b \x01(\rR\rstagingExtent\x12#\n" +
 	"\rstaging_bytes\x18\t \x01(\x04R\fstagingBytes\x126\n" +
 	"\tlease_ttl\x18\n" +
-	" \x01(\v2\x19.google.protobuf.DurationR\bleaseTtl\x12%\n" +
-	"\x0eworking_extent\x18\v \x01(\rR\rworkingExtent\x12#\n" +
-	"\rworking_bytes\x18\f \x01(\x04R\fworkingBytes\x12!\n" +
+	" \x01(\v2\x19.google.protobuf.DurationR\bleaseTtl\x122\n" +
+	"\x15device_staging_extent\x18\v \x01(\rR\x13deviceStagingExtent\x120\n" +
+	"\x14device_staging_bytes\x18\f \x01(\x04R\x12deviceStagingBytes\x12!\n" +
 	"\ffence_extent\x18\r \x01(\rR\vfenceExtent\x12\x1f\n" +
 	"\vfence_slots\x18\x0e \x01(\rR\n" +
-	"fenceSlots\"\xfb\x01\n" +
+	"fenceSlots\"\x84\x02\n" +
 	"\x05Arena\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\rR\x02id\x12#\n" +
 	"\x04tier\x18\x02 \x01(\x0e2\x0f.kvtier.v1.TierR\x04tier\x12\x16\n" +
 	"\x06device\x18\x03 \x01(\tR\x06device\x12(\n" +
 	"\x10slot_align_bytes\x18\x04 \x01(\rR\x0eslotAlignBytes\x12!\n" +
-	"\fextent_bytes\x18\x05 \x01(\x04R\vextentBytes\x12\x16\n" +
-	"\x06places\x18\x06 \x01(\rR\x06places\x12\x1f\n" +
+	"\fextent_bytes\x18\x05 \x01(\x04R\vextentBytes\x12\x1f\n" +
+	"\vmax_extents\x18\x06 \x01(\rR\n" +
+	"maxExtents\x12\x1f\n" +
 	"\vdevice_uuid\x18\a \x01(\fR\n" +
 	"deviceUuid\x12\x1f\n" +
 	"\vdevice_name\x18\b \x01(\tR\n" +
@@ -5261,13 +5253,11 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\vadopt_token\x18\a \x01(\fR\n" +
 	"adoptToken\x126\n" +
 	"\tlease_ttl\x18\b \x01(\v2\x19.google.protobuf.DurationR\bleaseTtl\x12\x14\n" +
-	"\x05parts\x18\t \x01(\x04R\x05parts\"\x9e\x01\n" +
+	"\x05parts\x18\t \x01(\x04R\x05parts\"h\n" +
 	"\tMissRange\x12\x14\n" +
 	"\x05block\x18\x01 \x01(\rR\x05block\x12\x14\n" +
 	"\x05count\x18\x02 \x01(\rR\x05count\x12)\n" +
-	"\x06reason\x18\x03 \x01(\x0e2\x11.kvtier.v1.ReasonR\x06reason\x12:\n" +
-	"\vretry_after\x18\x04 \x01(\v2\x19.google.protobuf.DurationR\n" +
-	"retryAfter\"e\n" +
+	"\x06reason\x18\x03 \x01(\x0e2\x11.kvtier.v1.ReasonR\x06reasonJ\x04\b\x04\x10\x05\"e\n" +
 	"\fAdoptRequest\x12\x1e\n" +
 	"\n" +
 	"attachment\x18\x01 \x01(\fR\n" +
@@ -5663,90 +5653,89 @@ var file_kvtier_v1_pages_proto_depIdxs = []int32{
 	23, // 34: kvtier.v1.FetchResponse.misses:type_name -> kvtier.v1.MissRange
 	64, // 35: kvtier.v1.FetchResponse.lease_ttl:type_name -> google.protobuf.Duration
 	69, // 36: kvtier.v1.MissRange.reason:type_name -> kvtier.v1.Reason
-	64, // 37: kvtier.v1.MissRange.retry_after:type_name -> google.protobuf.Duration
-	6,  // 38: kvtier.v1.ReleaseRequest.wait:type_name -> kvtier.v1.Fence
-	64, // 39: kvtier.v1.RenewRequest.lease_ttl:type_name -> google.protobuf.Duration
-	64, // 40: kvtier.v1.ReserveRequest.ttl:type_name -> google.protobuf.Duration
-	64, // 41: kvtier.v1.ReserveRequest.timeout:type_name -> google.protobuf.Duration
-	67, // 42: kvtier.v1.ReserveRequest.tier:type_name -> kvtier.v1.Tier
-	64, // 43: kvtier.v1.ReserveResponse.in_flight_for:type_name -> google.protobuf.Duration
-	41, // 44: kvtier.v1.CommitRequest.retention:type_name -> kvtier.v1.Retention
-	6,  // 45: kvtier.v1.CommitRequest.wait:type_name -> kvtier.v1.Fence
-	6,  // 46: kvtier.v1.CommitRequest.signal:type_name -> kvtier.v1.Fence
-	6,  // 47: kvtier.v1.CommitRequest.unless:type_name -> kvtier.v1.Fence
-	67, // 48: kvtier.v1.PrefetchRequest.tier:type_name -> kvtier.v1.Tier
-	64, // 49: kvtier.v1.PrefetchRequest.timeout:type_name -> google.protobuf.Duration
-	9,  // 50: kvtier.v1.PrefetchRequest.session_range:type_name -> kvtier.v1.SessionRange
-	69, // 51: kvtier.v1.PrefetchProgress.reason:type_name -> kvtier.v1.Reason
-	64, // 52: kvtier.v1.Retention.ttl:type_name -> google.protobuf.Duration
-	41, // 53: kvtier.v1.RetainRequest.retention:type_name -> kvtier.v1.Retention
-	9,  // 54: kvtier.v1.RetainRequest.session_range:type_name -> kvtier.v1.SessionRange
-	67, // 55: kvtier.v1.DemoteRequest.from:type_name -> kvtier.v1.Tier
-	9,  // 56: kvtier.v1.DemoteRequest.session_range:type_name -> kvtier.v1.SessionRange
-	9,  // 57: kvtier.v1.DropRequest.session_range:type_name -> kvtier.v1.SessionRange
-	64, // 58: kvtier.v1.PinRequest.ttl:type_name -> google.protobuf.Duration
-	9,  // 59: kvtier.v1.PinRequest.session_range:type_name -> kvtier.v1.SessionRange
-	1,  // 60: kvtier.v1.ReadPagesRequest.mode:type_name -> kvtier.v1.FetchMode
-	9,  // 61: kvtier.v1.ReadPagesRequest.session_range:type_name -> kvtier.v1.SessionRange
-	52, // 62: kvtier.v1.ReadPagesResponse.header:type_name -> kvtier.v1.ReadPagesHeader
-	53, // 63: kvtier.v1.ReadPagesResponse.chunk:type_name -> kvtier.v1.PageChunk
-	23, // 64: kvtier.v1.ReadPagesHeader.misses:type_name -> kvtier.v1.MissRange
-	55, // 65: kvtier.v1.WritePagesRequest.header:type_name -> kvtier.v1.WritePagesHeader
-	53, // 66: kvtier.v1.WritePagesRequest.chunk:type_name -> kvtier.v1.PageChunk
-	41, // 67: kvtier.v1.WritePagesHeader.retention:type_name -> kvtier.v1.Retention
-	58, // 68: kvtier.v1.RegisterRegionRequest.parts:type_name -> kvtier.v1.RegionPart
-	64, // 69: kvtier.v1.FetchIntoRequest.timeout:type_name -> google.protobuf.Duration
-	9,  // 70: kvtier.v1.FetchIntoRequest.session_range:type_name -> kvtier.v1.SessionRange
-	6,  // 71: kvtier.v1.FetchIntoRequest.wait:type_name -> kvtier.v1.Fence
-	6,  // 72: kvtier.v1.FetchIntoRequest.signal:type_name -> kvtier.v1.Fence
-	23, // 73: kvtier.v1.FetchIntoResponse.misses:type_name -> kvtier.v1.MissRange
-	4,  // 74: kvtier.v1.PagesService.Attach:input_type -> kvtier.v1.AttachRequest
-	17, // 75: kvtier.v1.PagesService.RegisterNamespace:input_type -> kvtier.v1.RegisterNamespaceRequest
-	19, // 76: kvtier.v1.PagesService.Lookup:input_type -> kvtier.v1.LookupRequest
-	21, // 77: kvtier.v1.PagesService.Fetch:input_type -> kvtier.v1.FetchRequest
-	24, // 78: kvtier.v1.PagesService.Adopt:input_type -> kvtier.v1.AdoptRequest
-	26, // 79: kvtier.v1.PagesService.Release:input_type -> kvtier.v1.ReleaseRequest
-	28, // 80: kvtier.v1.PagesService.Renew:input_type -> kvtier.v1.RenewRequest
-	30, // 81: kvtier.v1.PagesService.Reserve:input_type -> kvtier.v1.ReserveRequest
-	32, // 82: kvtier.v1.PagesService.Commit:input_type -> kvtier.v1.CommitRequest
-	34, // 83: kvtier.v1.PagesService.Abort:input_type -> kvtier.v1.AbortRequest
-	36, // 84: kvtier.v1.PagesService.Prefetch:input_type -> kvtier.v1.PrefetchRequest
-	39, // 85: kvtier.v1.PagesService.Cancel:input_type -> kvtier.v1.CancelRequest
-	42, // 86: kvtier.v1.PagesService.Retain:input_type -> kvtier.v1.RetainRequest
-	44, // 87: kvtier.v1.PagesService.Demote:input_type -> kvtier.v1.DemoteRequest
-	46, // 88: kvtier.v1.PagesService.Drop:input_type -> kvtier.v1.DropRequest
-	48, // 89: kvtier.v1.PagesService.Pin:input_type -> kvtier.v1.PinRequest
-	50, // 90: kvtier.v1.PagesService.ReadPages:input_type -> kvtier.v1.ReadPagesRequest
-	54, // 91: kvtier.v1.PagesService.WritePages:input_type -> kvtier.v1.WritePagesRequest
-	57, // 92: kvtier.v1.PagesService.RegisterRegion:input_type -> kvtier.v1.RegisterRegionRequest
-	60, // 93: kvtier.v1.PagesService.DropRegion:input_type -> kvtier.v1.DropRegionRequest
-	62, // 94: kvtier.v1.PagesService.FetchInto:input_type -> kvtier.v1.FetchIntoRequest
-	7,  // 95: kvtier.v1.PagesService.Attach:output_type -> kvtier.v1.AttachResponse
-	18, // 96: kvtier.v1.PagesService.RegisterNamespace:output_type -> kvtier.v1.RegisterNamespaceResponse
-	20, // 97: kvtier.v1.PagesService.Lookup:output_type -> kvtier.v1.LookupResponse
-	22, // 98: kvtier.v1.PagesService.Fetch:output_type -> kvtier.v1.FetchResponse
-	25, // 99: kvtier.v1.PagesService.Adopt:output_type -> kvtier.v1.AdoptResponse
-	27, // 100: kvtier.v1.PagesService.Release:output_type -> kvtier.v1.ReleaseResponse
-	29, // 101: kvtier.v1.PagesService.Renew:output_type -> kvtier.v1.RenewResponse
-	31, // 102: kvtier.v1.PagesService.Reserve:output_type -> kvtier.v1.ReserveResponse
-	33, // 103: kvtier.v1.PagesService.Commit:output_type -> kvtier.v1.CommitResponse
-	35, // 104: kvtier.v1.PagesService.Abort:output_type -> kvtier.v1.AbortResponse
-	37, // 105: kvtier.v1.PagesService.Prefetch:output_type -> kvtier.v1.PrefetchResponse
-	40, // 106: kvtier.v1.PagesService.Cancel:output_type -> kvtier.v1.CancelResponse
-	43, // 107: kvtier.v1.PagesService.Retain:output_type -> kvtier.v1.RetainResponse
-	45, // 108: kvtier.v1.PagesService.Demote:output_type -> kvtier.v1.DemoteResponse
-	47, // 109: kvtier.v1.PagesService.Drop:output_type -> kvtier.v1.DropResponse
-	49, // 110: kvtier.v1.PagesService.Pin:output_type -> kvtier.v1.PinResponse
-	51, // 111: kvtier.v1.PagesService.ReadPages:output_type -> kvtier.v1.ReadPagesResponse
-	56, // 112: kvtier.v1.PagesService.WritePages:output_type -> kvtier.v1.WritePagesResponse
-	59, // 113: kvtier.v1.PagesService.RegisterRegion:output_type -> kvtier.v1.RegisterRegionResponse
-	61, // 114: kvtier.v1.PagesService.DropRegion:output_type -> kvtier.v1.DropRegionResponse
-	63, // 115: kvtier.v1.PagesService.FetchInto:output_type -> kvtier.v1.FetchIntoResponse
-	95, // [95:116] is the sub-list for method output_type
-	74, // [74:95] is the sub-list for method input_type
-	74, // [74:74] is the sub-list for extension type_name
-	74, // [74:74] is the sub-list for extension extendee
-	0,  // [0:74] is the sub-list for field type_name
+	6,  // 37: kvtier.v1.ReleaseRequest.wait:type_name -> kvtier.v1.Fence
+	64, // 38: kvtier.v1.RenewRequest.lease_ttl:type_name -> google.protobuf.Duration
+	64, // 39: kvtier.v1.ReserveRequest.ttl:type_name -> google.protobuf.Duration
+	64, // 40: kvtier.v1.ReserveRequest.timeout:type_name -> google.protobuf.Duration
+	67, // 41: kvtier.v1.ReserveRequest.tier:type_name -> kvtier.v1.Tier
+	64, // 42: kvtier.v1.ReserveResponse.in_flight_for:type_name -> google.protobuf.Duration
+	41, // 43: kvtier.v1.CommitRequest.retention:type_name -> kvtier.v1.Retention
+	6,  // 44: kvtier.v1.CommitRequest.wait:type_name -> kvtier.v1.Fence
+	6,  // 45: kvtier.v1.CommitRequest.signal:type_name -> kvtier.v1.Fence
+	6,  // 46: kvtier.v1.CommitRequest.unless:type_name -> kvtier.v1.Fence
+	67, // 47: kvtier.v1.PrefetchRequest.tier:type_name -> kvtier.v1.Tier
+	64, // 48: kvtier.v1.PrefetchRequest.timeout:type_name -> google.protobuf.Duration
+	9,  // 49: kvtier.v1.PrefetchRequest.session_range:type_name -> kvtier.v1.SessionRange
+	69, // 50: kvtier.v1.PrefetchProgress.reason:type_name -> kvtier.v1.Reason
+	64, // 51: kvtier.v1.Retention.ttl:type_name -> google.protobuf.Duration
+	41, // 52: kvtier.v1.RetainRequest.retention:type_name -> kvtier.v1.Retention
+	9,  // 53: kvtier.v1.RetainRequest.session_range:type_name -> kvtier.v1.SessionRange
+	67, // 54: kvtier.v1.DemoteRequest.from:type_name -> kvtier.v1.Tier
+	9,  // 55: kvtier.v1.DemoteRequest.session_range:type_name -> kvtier.v1.SessionRange
+	9,  // 56: kvtier.v1.DropRequest.session_range:type_name -> kvtier.v1.SessionRange
+	64, // 57: kvtier.v1.PinRequest.ttl:type_name -> google.protobuf.Duration
+	9,  // 58: kvtier.v1.PinRequest.session_range:type_name -> kvtier.v1.SessionRange
+	1,  // 59: kvtier.v1.ReadPagesRequest.mode:type_name -> kvtier.v1.FetchMode
+	9,  // 60: kvtier.v1.ReadPagesRequest.session_range:type_name -> kvtier.v1.SessionRange
+	52, // 61: kvtier.v1.ReadPagesResponse.header:type_name -> kvtier.v1.ReadPagesHeader
+	53, // 62: kvtier.v1.ReadPagesResponse.chunk:type_name -> kvtier.v1.PageChunk
+	23, // 63: kvtier.v1.ReadPagesHeader.misses:type_name -> kvtier.v1.MissRange
+	55, // 64: kvtier.v1.WritePagesRequest.header:type_name -> kvtier.v1.WritePagesHeader
+	53, // 65: kvtier.v1.WritePagesRequest.chunk:type_name -> kvtier.v1.PageChunk
+	41, // 66: kvtier.v1.WritePagesHeader.retention:type_name -> kvtier.v1.Retention
+	58, // 67: kvtier.v1.RegisterRegionRequest.parts:type_name -> kvtier.v1.RegionPart
+	64, // 68: kvtier.v1.FetchIntoRequest.timeout:type_name -> google.protobuf.Duration
+	9,  // 69: kvtier.v1.FetchIntoRequest.session_range:type_name -> kvtier.v1.SessionRange
+	6,  // 70: kvtier.v1.FetchIntoRequest.wait:type_name -> kvtier.v1.Fence
+	6,  // 71: kvtier.v1.FetchIntoRequest.signal:type_name -> kvtier.v1.Fence
+	23, // 72: kvtier.v1.FetchIntoResponse.misses:type_name -> kvtier.v1.MissRange
+	4,  // 73: kvtier.v1.PagesService.Attach:input_type -> kvtier.v1.AttachRequest
+	17, // 74: kvtier.v1.PagesService.RegisterNamespace:input_type -> kvtier.v1.RegisterNamespaceRequest
+	19, // 75: kvtier.v1.PagesService.Lookup:input_type -> kvtier.v1.LookupRequest
+	21, // 76: kvtier.v1.PagesService.Fetch:input_type -> kvtier.v1.FetchRequest
+	24, // 77: kvtier.v1.PagesService.Adopt:input_type -> kvtier.v1.AdoptRequest
+	26, // 78: kvtier.v1.PagesService.Release:input_type -> kvtier.v1.ReleaseRequest
+	28, // 79: kvtier.v1.PagesService.Renew:input_type -> kvtier.v1.RenewRequest
+	30, // 80: kvtier.v1.PagesService.Reserve:input_type -> kvtier.v1.ReserveRequest
+	32, // 81: kvtier.v1.PagesService.Commit:input_type -> kvtier.v1.CommitRequest
+	34, // 82: kvtier.v1.PagesService.Abort:input_type -> kvtier.v1.AbortRequest
+	36, // 83: kvtier.v1.PagesService.Prefetch:input_type -> kvtier.v1.PrefetchRequest
+	39, // 84: kvtier.v1.PagesService.Cancel:input_type -> kvtier.v1.CancelRequest
+	42, // 85: kvtier.v1.PagesService.Retain:input_type -> kvtier.v1.RetainRequest
+	44, // 86: kvtier.v1.PagesService.Demote:input_type -> kvtier.v1.DemoteRequest
+	46, // 87: kvtier.v1.PagesService.Drop:input_type -> kvtier.v1.DropRequest
+	48, // 88: kvtier.v1.PagesService.Pin:input_type -> kvtier.v1.PinRequest
+	50, // 89: kvtier.v1.PagesService.ReadPages:input_type -> kvtier.v1.ReadPagesRequest
+	54, // 90: kvtier.v1.PagesService.WritePages:input_type -> kvtier.v1.WritePagesRequest
+	57, // 91: kvtier.v1.PagesService.RegisterRegion:input_type -> kvtier.v1.RegisterRegionRequest
+	60, // 92: kvtier.v1.PagesService.DropRegion:input_type -> kvtier.v1.DropRegionRequest
+	62, // 93: kvtier.v1.PagesService.FetchInto:input_type -> kvtier.v1.FetchIntoRequest
+	7,  // 94: kvtier.v1.PagesService.Attach:output_type -> kvtier.v1.AttachResponse
+	18, // 95: kvtier.v1.PagesService.RegisterNamespace:output_type -> kvtier.v1.RegisterNamespaceResponse
+	20, // 96: kvtier.v1.PagesService.Lookup:output_type -> kvtier.v1.LookupResponse
+	22, // 97: kvtier.v1.PagesService.Fetch:output_type -> kvtier.v1.FetchResponse
+	25, // 98: kvtier.v1.PagesService.Adopt:output_type -> kvtier.v1.AdoptResponse
+	27, // 99: kvtier.v1.PagesService.Release:output_type -> kvtier.v1.ReleaseResponse
+	29, // 100: kvtier.v1.PagesService.Renew:output_type -> kvtier.v1.RenewResponse
+	31, // 101: kvtier.v1.PagesService.Reserve:output_type -> kvtier.v1.ReserveResponse
+	33, // 102: kvtier.v1.PagesService.Commit:output_type -> kvtier.v1.CommitResponse
+	35, // 103: kvtier.v1.PagesService.Abort:output_type -> kvtier.v1.AbortResponse
+	37, // 104: kvtier.v1.PagesService.Prefetch:output_type -> kvtier.v1.PrefetchResponse
+	40, // 105: kvtier.v1.PagesService.Cancel:output_type -> kvtier.v1.CancelResponse
+	43, // 106: kvtier.v1.PagesService.Retain:output_type -> kvtier.v1.RetainResponse
+	45, // 107: kvtier.v1.PagesService.Demote:output_type -> kvtier.v1.DemoteResponse
+	47, // 108: kvtier.v1.PagesService.Drop:output_type -> kvtier.v1.DropResponse
+	49, // 109: kvtier.v1.PagesService.Pin:output_type -> kvtier.v1.PinResponse
+	51, // 110: kvtier.v1.PagesService.ReadPages:output_type -> kvtier.v1.ReadPagesResponse
+	56, // 111: kvtier.v1.PagesService.WritePages:output_type -> kvtier.v1.WritePagesResponse
+	59, // 112: kvtier.v1.PagesService.RegisterRegion:output_type -> kvtier.v1.RegisterRegionResponse
+	61, // 113: kvtier.v1.PagesService.DropRegion:output_type -> kvtier.v1.DropRegionResponse
+	63, // 114: kvtier.v1.PagesService.FetchInto:output_type -> kvtier.v1.FetchIntoResponse
+	94, // [94:115] is the sub-list for method output_type
+	73, // [73:94] is the sub-list for method input_type
+	73, // [73:73] is the sub-list for extension type_name
+	73, // [73:73] is the sub-list for extension extendee
+	0,  // [0:73] is the sub-list for field type_name
 }
 
 func init() { file_kvtier_v1_pages_proto_init() }

@@ -1649,7 +1649,7 @@ type SessionUsage struct {
 	// Whether the receiver owns the session. If not, the other fields are empty.
 	Known bool `protobuf:"varint,3,opt,name=known,proto3" json:"known,omitempty"`
 	// Progress of the running migration, if any.
-	Move          *MoveProgress `protobuf:"bytes,4,opt,name=move,proto3" json:"move,omitempty"`
+	Move          *MigrationProgress `protobuf:"bytes,4,opt,name=move,proto3" json:"move,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1705,7 +1705,7 @@ func (x *SessionUsage) GetKnown() bool {
 	return false
 }
 
-func (x *SessionUsage) GetMove() *MoveProgress {
+func (x *SessionUsage) GetMove() *MigrationProgress {
 	if x != nil {
 		return x.Move
 	}
@@ -2155,12 +2155,12 @@ const file_kvtier_v1_peers_proto_rawDesc = "" +
 	"\fnamespace_id\x18\x01 \x01(\fR\vnamespaceId\x12!\n" +
 	"\fevent_hashes\x18\x02 \x03(\x06R\veventHashes\"?\n" +
 	"\x1aResolveEventHashesResponse\x12!\n" +
-	"\fblock_hashes\x18\x01 \x01(\fR\vblockHashes\"\xa3\x01\n" +
+	"\fblock_hashes\x18\x01 \x01(\fR\vblockHashes\"\xa8\x01\n" +
 	"\fSessionUsage\x12+\n" +
 	"\x05tiers\x18\x01 \x03(\v2\x15.kvtier.v1.TierAmountR\x05tiers\x12#\n" +
 	"\rabsent_blocks\x18\x02 \x01(\x04R\fabsentBlocks\x12\x14\n" +
-	"\x05known\x18\x03 \x01(\bR\x05known\x12+\n" +
-	"\x04move\x18\x04 \x01(\v2\x17.kvtier.v1.MoveProgressR\x04move\"\xaa\x01\n" +
+	"\x05known\x18\x03 \x01(\bR\x05known\x120\n" +
+	"\x04move\x18\x04 \x01(\v2\x1c.kvtier.v1.MigrationProgressR\x04move\"\xaa\x01\n" +
 	"\tSharedRun\x12\x16\n" +
 	"\x06before\x18\x01 \x01(\rR\x06before\x12\x10\n" +
 	"\x03tip\x18\x02 \x01(\x06R\x03tip\x12\x1b\n" +
@@ -2192,7 +2192,7 @@ const file_kvtier_v1_peers_proto_rawDesc = "" +
 	"\x0freplay_endpoint\x18\n" +
 	" \x01(\tR\x0ereplayEndpointB\n" +
 	"\n" +
-	"\b_dp_rank2\x84\x0e\n" +
+	"\b_dp_rank2\xa2\x0e\n" +
 	"\vPeerService\x12@\n" +
 	"\aPropose\x12\x19.kvtier.v1.ProposeRequest\x1a\x1a.kvtier.v1.ProposeResponse\x12R\n" +
 	"\rGetHeldBlocks\x12\x1f.kvtier.v1.GetHeldBlocksRequest\x1a .kvtier.v1.GetHeldBlocksResponse\x12X\n" +
@@ -2207,14 +2207,14 @@ const file_kvtier_v1_peers_proto_rawDesc = "" +
 	"\n" +
 	"GetSession\x12\x1c.kvtier.v1.GetSessionRequest\x1a\x1d.kvtier.v1.GetSessionResponse\x12R\n" +
 	"\rRetainSession\x12\x1f.kvtier.v1.RetainSessionRequest\x1a .kvtier.v1.RetainSessionResponse\x12O\n" +
-	"\fShareSession\x12\x1e.kvtier.v1.ShareSessionRequest\x1a\x1f.kvtier.v1.ShareSessionResponse\x12G\n" +
-	"\x0eStartMigration\x12 .kvtier.v1.MigrateSessionRequest\x1a\x13.kvtier.v1.MovePlan\x12X\n" +
-	"\x0fCancelMigration\x12!.kvtier.v1.CancelMigrationRequest\x1a\".kvtier.v1.CancelMigrationResponse\x12G\n" +
-	"\fGetMigration\x12\x1e.kvtier.v1.GetMigrationRequest\x1a\x17.kvtier.v1.MoveProgress\x12O\n" +
+	"\fShareSession\x12\x1e.kvtier.v1.ShareSessionRequest\x1a\x1f.kvtier.v1.ShareSessionResponse\x12L\n" +
+	"\x0eStartMigration\x12 .kvtier.v1.MigrateSessionRequest\x1a\x18.kvtier.v1.MigrationPlan\x12X\n" +
+	"\x0fCancelMigration\x12!.kvtier.v1.CancelMigrationRequest\x1a\".kvtier.v1.CancelMigrationResponse\x12L\n" +
+	"\fGetMigration\x12\x1e.kvtier.v1.GetMigrationRequest\x1a\x1c.kvtier.v1.MigrationProgress\x12O\n" +
 	"\fGetNodeUsage\x12\x1e.kvtier.v1.GetNodeUsageRequest\x1a\x1f.kvtier.v1.GetNodeUsageResponse\x12C\n" +
 	"\bEvacuate\x12\x1a.kvtier.v1.EvacuateRequest\x1a\x1b.kvtier.v1.EvacuateResponse\x12I\n" +
-	"\x0fGetPlanProgress\x12!.kvtier.v1.GetPlanProgressRequest\x1a\x13.kvtier.v1.PlanLive\x12D\n" +
-	"\x0fGetBlockHistory\x12\x17.kvtier.v1.HistoryQuery\x1a\x18.kvtier.v1.HistoryAnswer\x12G\n" +
+	"\x0fGetPlanProgress\x12!.kvtier.v1.GetPlanProgressRequest\x1a\x13.kvtier.v1.PlanLive\x12X\n" +
+	"\x0fGetBlockHistory\x12!.kvtier.v1.GetBlockHistoryRequest\x1a\".kvtier.v1.GetBlockHistoryResponse\x12G\n" +
 	"\rGetNodeStatus\x12\x1f.kvtier.v1.GetNodeStatusRequest\x1a\x15.kvtier.v1.NodeStatus\x12R\n" +
 	"\rListInstances\x12\x1f.kvtier.v1.ListInstancesRequest\x1a .kvtier.v1.ListInstancesResponse\x12a\n" +
 	"\x12ResolveEventHashes\x12$.kvtier.v1.ResolveEventHashesRequest\x1a%.kvtier.v1.ResolveEventHashesResponseB3Z1github.com/kvtier/kvtier/proto/kvtier/v1;kvtierv1b\x06proto3"
@@ -2271,20 +2271,20 @@ var file_kvtier_v1_peers_proto_goTypes = []any{
 	(*SessionChain)(nil),               // 35: kvtier.v1.SessionChain
 	(*SessionRecord)(nil),              // 36: kvtier.v1.SessionRecord
 	(*TierAmount)(nil),                 // 37: kvtier.v1.TierAmount
-	(*MoveProgress)(nil),               // 38: kvtier.v1.MoveProgress
+	(*MigrationProgress)(nil),          // 38: kvtier.v1.MigrationProgress
 	(*GetSessionRequest)(nil),          // 39: kvtier.v1.GetSessionRequest
 	(*RetainSessionRequest)(nil),       // 40: kvtier.v1.RetainSessionRequest
 	(*ShareSessionRequest)(nil),        // 41: kvtier.v1.ShareSessionRequest
 	(*MigrateSessionRequest)(nil),      // 42: kvtier.v1.MigrateSessionRequest
 	(*CancelMigrationRequest)(nil),     // 43: kvtier.v1.CancelMigrationRequest
-	(*HistoryQuery)(nil),               // 44: kvtier.v1.HistoryQuery
+	(*GetBlockHistoryRequest)(nil),     // 44: kvtier.v1.GetBlockHistoryRequest
 	(*GetSessionResponse)(nil),         // 45: kvtier.v1.GetSessionResponse
 	(*RetainSessionResponse)(nil),      // 46: kvtier.v1.RetainSessionResponse
 	(*ShareSessionResponse)(nil),       // 47: kvtier.v1.ShareSessionResponse
-	(*MovePlan)(nil),                   // 48: kvtier.v1.MovePlan
+	(*MigrationPlan)(nil),              // 48: kvtier.v1.MigrationPlan
 	(*CancelMigrationResponse)(nil),    // 49: kvtier.v1.CancelMigrationResponse
 	(*PlanLive)(nil),                   // 50: kvtier.v1.PlanLive
-	(*HistoryAnswer)(nil),              // 51: kvtier.v1.HistoryAnswer
+	(*GetBlockHistoryResponse)(nil),    // 51: kvtier.v1.GetBlockHistoryResponse
 	(*NodeStatus)(nil),                 // 52: kvtier.v1.NodeStatus
 }
 var file_kvtier_v1_peers_proto_depIdxs = []int32{
@@ -2300,7 +2300,7 @@ var file_kvtier_v1_peers_proto_depIdxs = []int32{
 	32, // 9: kvtier.v1.EvacuateResponse.targets:type_name -> kvtier.v1.EvacuateTarget
 	33, // 10: kvtier.v1.ListInstancesResponse.instances:type_name -> kvtier.v1.EngineInstance
 	37, // 11: kvtier.v1.SessionUsage.tiers:type_name -> kvtier.v1.TierAmount
-	38, // 12: kvtier.v1.SessionUsage.move:type_name -> kvtier.v1.MoveProgress
+	38, // 12: kvtier.v1.SessionUsage.move:type_name -> kvtier.v1.MigrationProgress
 	34, // 13: kvtier.v1.TierUse.tier:type_name -> kvtier.v1.Tier
 	0,  // 14: kvtier.v1.PeerService.Propose:input_type -> kvtier.v1.ProposeRequest
 	2,  // 15: kvtier.v1.PeerService.GetHeldBlocks:input_type -> kvtier.v1.GetHeldBlocksRequest
@@ -2320,7 +2320,7 @@ var file_kvtier_v1_peers_proto_depIdxs = []int32{
 	19, // 29: kvtier.v1.PeerService.GetNodeUsage:input_type -> kvtier.v1.GetNodeUsageRequest
 	21, // 30: kvtier.v1.PeerService.Evacuate:input_type -> kvtier.v1.EvacuateRequest
 	23, // 31: kvtier.v1.PeerService.GetPlanProgress:input_type -> kvtier.v1.GetPlanProgressRequest
-	44, // 32: kvtier.v1.PeerService.GetBlockHistory:input_type -> kvtier.v1.HistoryQuery
+	44, // 32: kvtier.v1.PeerService.GetBlockHistory:input_type -> kvtier.v1.GetBlockHistoryRequest
 	24, // 33: kvtier.v1.PeerService.GetNodeStatus:input_type -> kvtier.v1.GetNodeStatusRequest
 	25, // 34: kvtier.v1.PeerService.ListInstances:input_type -> kvtier.v1.ListInstancesRequest
 	27, // 35: kvtier.v1.PeerService.ResolveEventHashes:input_type -> kvtier.v1.ResolveEventHashesRequest
@@ -2336,13 +2336,13 @@ var file_kvtier_v1_peers_proto_depIdxs = []int32{
 	45, // 45: kvtier.v1.PeerService.GetSession:output_type -> kvtier.v1.GetSessionResponse
 	46, // 46: kvtier.v1.PeerService.RetainSession:output_type -> kvtier.v1.RetainSessionResponse
 	47, // 47: kvtier.v1.PeerService.ShareSession:output_type -> kvtier.v1.ShareSessionResponse
-	48, // 48: kvtier.v1.PeerService.StartMigration:output_type -> kvtier.v1.MovePlan
+	48, // 48: kvtier.v1.PeerService.StartMigration:output_type -> kvtier.v1.MigrationPlan
 	49, // 49: kvtier.v1.PeerService.CancelMigration:output_type -> kvtier.v1.CancelMigrationResponse
-	38, // 50: kvtier.v1.PeerService.GetMigration:output_type -> kvtier.v1.MoveProgress
+	38, // 50: kvtier.v1.PeerService.GetMigration:output_type -> kvtier.v1.MigrationProgress
 	20, // 51: kvtier.v1.PeerService.GetNodeUsage:output_type -> kvtier.v1.GetNodeUsageResponse
 	22, // 52: kvtier.v1.PeerService.Evacuate:output_type -> kvtier.v1.EvacuateResponse
 	50, // 53: kvtier.v1.PeerService.GetPlanProgress:output_type -> kvtier.v1.PlanLive
-	51, // 54: kvtier.v1.PeerService.GetBlockHistory:output_type -> kvtier.v1.HistoryAnswer
+	51, // 54: kvtier.v1.PeerService.GetBlockHistory:output_type -> kvtier.v1.GetBlockHistoryResponse
 	52, // 55: kvtier.v1.PeerService.GetNodeStatus:output_type -> kvtier.v1.NodeStatus
 	26, // 56: kvtier.v1.PeerService.ListInstances:output_type -> kvtier.v1.ListInstancesResponse
 	28, // 57: kvtier.v1.PeerService.ResolveEventHashes:output_type -> kvtier.v1.ResolveEventHashesResponse

@@ -80,11 +80,11 @@ type PeerServiceClient interface {
 	ShareSession(ctx context.Context, in *ShareSessionRequest, opts ...grpc.CallOption) (*ShareSessionResponse, error)
 	// StartMigration makes the owner start a migration, or only plan it in a dry run. The target is a
 	// node ID in hex.
-	StartMigration(ctx context.Context, in *MigrateSessionRequest, opts ...grpc.CallOption) (*MovePlan, error)
+	StartMigration(ctx context.Context, in *MigrateSessionRequest, opts ...grpc.CallOption) (*MigrationPlan, error)
 	// CancelMigration is forwarded to the session's owner.
 	CancelMigration(ctx context.Context, in *CancelMigrationRequest, opts ...grpc.CallOption) (*CancelMigrationResponse, error)
 	// GetMigration reports the latest migration of a session that the receiver ran.
-	GetMigration(ctx context.Context, in *GetMigrationRequest, opts ...grpc.CallOption) (*MoveProgress, error)
+	GetMigration(ctx context.Context, in *GetMigrationRequest, opts ...grpc.CallOption) (*MigrationProgress, error)
 	// GetNodeUsage returns the planner's input for the receiver.
 	GetNodeUsage(ctx context.Context, in *GetNodeUsageRequest, opts ...grpc.CallOption) (*GetNodeUsageResponse, error)
 	// Evacuate makes a draining node copy its unreplicated blocks to other nodes and reports the
@@ -93,7 +93,7 @@ type PeerServiceClient interface {
 	// GetPlanProgress asks the leader for the live progress of a plan.
 	GetPlanProgress(ctx context.Context, in *GetPlanProgressRequest, opts ...grpc.CallOption) (*PlanLive, error)
 	// GetBlockHistory reports when and why blocks left the receiver.
-	GetBlockHistory(ctx context.Context, in *HistoryQuery, opts ...grpc.CallOption) (*HistoryAnswer, error)
+	GetBlockHistory(ctx context.Context, in *GetBlockHistoryRequest, opts ...grpc.CallOption) (*GetBlockHistoryResponse, error)
 	// GetNodeStatus returns the receiver's tiers, traffic and problems.
 	GetNodeStatus(ctx context.Context, in *GetNodeStatusRequest, opts ...grpc.CallOption) (*NodeStatus, error)
 	// ListInstances returns the engine instances that routers registered with the receiver.
@@ -230,9 +230,9 @@ func (c *peerServiceClient) ShareSession(ctx context.Context, in *ShareSessionRe
 	return out, nil
 }
 
-func (c *peerServiceClient) StartMigration(ctx context.Context, in *MigrateSessionRequest, opts ...grpc.CallOption) (*MovePlan, error) {
+func (c *peerServiceClient) StartMigration(ctx context.Context, in *MigrateSessionRequest, opts ...grpc.CallOption) (*MigrationPlan, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	out := new(MovePlan)
+	out := new(MigrationPlan)
 	err := c.cc.Invoke(ctx, PeerService_StartMigration_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
@@ -250,9 +250,9 @@ func (c *peerServiceClient) CancelMigration(ctx context.Context, in *CancelMigra
 	return out, nil
 }
 
-func (c *peerServiceClient) GetMigration(ctx context.Context, in *GetMigrationRequest, opts ...grpc.CallOption) (*MoveProgress, error) {
+func (c *peerServiceClient) GetMigration(ctx context.Context, in *GetMigrationRequest, opts ...grpc.CallOption) (*MigrationProgress, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	out := new(MoveProgress)
+	out := new(MigrationProgress)
 	err := c.cc.Invoke(ctx, PeerService_GetMigration_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
@@ -290,9 +290,9 @@ func (c *peerServiceClient) GetPlanProgress(ctx context.Context, in *GetPlanProg
 	return out, nil
 }
 
-func (c *peerServiceClient) GetBlockHistory(ctx context.Context, in *HistoryQuery, opts ...grpc.CallOption) (*HistoryAnswer, error) {
+func (c *peerServiceClient) GetBlockHistory(ctx context.Context, in *GetBlockHistoryRequest, opts ...grpc.CallOption) (*GetBlockHistoryResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	out := new(HistoryAnswer)
+	out := new(GetBlockHistoryResponse)
 	err := c.cc.Invoke(ctx, PeerService_GetBlockHistory_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
@@ -364,11 +364,11 @@ type PeerServiceServer interface {
 	ShareSession(context.Context, *ShareSessionRequest) (*ShareSessionResponse, error)
 	// StartMigration makes the owner start a migration, or only plan it in a dry run. The target is a
 	// node ID in hex.
-	StartMigration(context.Context, *MigrateSessionRequest) (*MovePlan, error)
+	StartMigration(context.Context, *MigrateSessionRequest) (*MigrationPlan, error)
 	// CancelMigration is forwarded to the session's owner.
 	CancelMigration(context.Context, *CancelMigrationRequest) (*CancelMigrationResponse, error)
 	// GetMigration reports the latest migration of a session that the receiver ran.
-	GetMigration(context.Context, *GetMigrationRequest) (*MoveProgress, error)
+	GetMigration(context.Context, *GetMigrationRequest) (*MigrationProgress, error)
 	// GetNodeUsage returns the planner's input for the receiver.
 	GetNodeUsage(context.Context, *GetNodeUsageRequest) (*GetNodeUsageResponse, error)
 	// Evacuate makes a draining node copy its unreplicated blocks to other nodes and reports the
@@ -377,7 +377,7 @@ type PeerServiceServer interface {
 	// GetPlanProgress asks the leader for the live progress of a plan.
 	GetPlanProgress(context.Context, *GetPlanProgressRequest) (*PlanLive, error)
 	// GetBlockHistory reports when and why blocks left the receiver.
-	GetBlockHistory(context.Context, *HistoryQuery) (*HistoryAnswer, error)
+	GetBlockHistory(context.Context, *GetBlockHistoryRequest) (*GetBlockHistoryResponse, error)
 	// GetNodeStatus returns the receiver's tiers, traffic and problems.
 	GetNodeStatus(context.Context, *GetNodeStatusRequest) (*NodeStatus, error)
 	// ListInstances returns the engine instances that routers registered with the receiver.
@@ -430,13 +430,13 @@ func (UnimplementedPeerServiceServer) RetainSession(context.Context, *RetainSess
 func (UnimplementedPeerServiceServer) ShareSession(context.Context, *ShareSessionRequest) (*ShareSessionResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ShareSession not implemented")
 }
-func (UnimplementedPeerServiceServer) StartMigration(context.Context, *MigrateSessionRequest) (*MovePlan, error) {
+func (UnimplementedPeerServiceServer) StartMigration(context.Context, *MigrateSessionRequest) (*MigrationPlan, error) {
 	return nil, status.Error(codes.Unimplemented, "method StartMigration not implemented")
 }
 func (UnimplementedPeerServiceServer) CancelMigration(context.Context, *CancelMigrationRequest) (*CancelMigrationResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method CancelMigration not implemented")
 }
-func (UnimplementedPeerServiceServer) GetMigration(context.Context, *GetMigrationRequest) (*MoveProgress, error) {
+func (UnimplementedPeerServiceServer) GetMigration(context.Context, *GetMigrationRequest) (*MigrationProgress, error) {
 	return nil, status.Error(codes.Unimplemented, "method GetMigration not implemented")
 }
 func (UnimplementedPeerServiceServer) GetNodeUsage(context.Context, *GetNodeUsageRequest) (*GetNodeUsageResponse, error) {
@@ -448,7 +448,7 @@ func (UnimplementedPeerServiceServer) Evacuate(context.Context, *EvacuateRequest
 func (UnimplementedPeerServiceServer) GetPlanProgress(context.Context, *GetPlanProgressRequest) (*PlanLive, error) {
 	return nil, status.Error(codes.Unimplemented, "method GetPlanProgress not implemented")
 }
-func (UnimplementedPeerServiceServer) GetBlockHistory(context.Context, *HistoryQuery) (*HistoryAnswer, error) {
+func (UnimplementedPeerServiceServer) GetBlockHistory(context.Context, *GetBlockHistoryRequest) (*GetBlockHistoryResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method GetBlockHistory not implemented")
 }
 func (UnimplementedPeerServiceServer) GetNodeStatus(context.Context, *GetNodeStatusRequest) (*NodeStatus, error) {
@@ -806,7 +806,7 @@ func _PeerService_GetPlanProgress_Handler(srv interface{}, ctx context.Context, 
 }
 
 func _PeerService_GetBlockHistory_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
-	in := new(HistoryQuery)
+	in := new(GetBlockHistoryRequest)
 	if err := dec(in); err != nil {
 		return nil, err
 	}
@@ -818,7 +818,7 @@ func _PeerService_GetBlockHistory_Handler(srv interface{}, ctx context.Context, 
 		FullMethod: PeerService_GetBlockHistory_FullMethodName,
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
-		return srv.(PeerServiceServer).GetBlockHistory(ctx, req.(*HistoryQuery))
+		return srv.(PeerServiceServer).GetBlockHistory(ctx, req.(*GetBlockHistoryRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }

@@ -122,14 +122,14 @@ type SessionInfo struct {
 	// The owner is recorded as up, or as draining.
 	OwnerUp bool `protobuf:"varint,19,opt,name=owner_up,json=ownerUp,proto3" json:"owner_up,omitempty"`
 	// Name of the node with the backup copy of the block hashes, if any.
-	SecondName string `protobuf:"bytes,20,opt,name=second_name,json=secondName,proto3" json:"second_name,omitempty"`
+	BackupName string `protobuf:"bytes,20,opt,name=backup_name,json=backupName,proto3" json:"backup_name,omitempty"`
 	// Usage on the owner, counting each block in its fastest tier. Empty: not requested, or no
 	// response.
 	AtOwner []*TierAmount `protobuf:"bytes,21,rep,name=at_owner,json=atOwner,proto3" json:"at_owner,omitempty"`
 	// Blocks that the owner does not have now. Valid with at_owner.
 	AbsentBlocks uint64 `protobuf:"varint,22,opt,name=absent_blocks,json=absentBlocks,proto3" json:"absent_blocks,omitempty"`
 	// Progress of the running migration. Like at_owner, it is only set on request.
-	Move          *MoveProgress `protobuf:"bytes,23,opt,name=move,proto3" json:"move,omitempty"`
+	Move          *MigrationProgress `protobuf:"bytes,23,opt,name=move,proto3" json:"move,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -297,9 +297,9 @@ func (x *SessionInfo) GetOwnerUp() bool {
 	return false
 }
 
-func (x *SessionInfo) GetSecondName() string {
+func (x *SessionInfo) GetBackupName() string {
 	if x != nil {
-		return x.SecondName
+		return x.BackupName
 	}
 	return ""
 }
@@ -318,7 +318,7 @@ func (x *SessionInfo) GetAbsentBlocks() uint64 {
 	return 0
 }
 
-func (x *SessionInfo) GetMove() *MoveProgress {
+func (x *SessionInfo) GetMove() *MigrationProgress {
 	if x != nil {
 		return x.Move
 	}
@@ -408,7 +408,7 @@ type OpenSessionRequest struct {
 	// Attachment that receives the session's events, 16 bytes. Empty: none.
 	Attachment []byte `protobuf:"bytes,7,opt,name=attachment,proto3" json:"attachment,omitempty"`
 	// The authenticated caller. The receiving node overwrites any value from the client.
-	Asker         string `protobuf:"bytes,8,opt,name=asker,proto3" json:"asker,omitempty"`
+	Requester     string `protobuf:"bytes,8,opt,name=requester,proto3" json:"requester,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -492,9 +492,9 @@ func (x *OpenSessionRequest) GetAttachment() []byte {
 	return nil
 }
 
-func (x *OpenSessionRequest) GetAsker() string {
+func (x *OpenSessionRequest) GetRequester() string {
 	if x != nil {
-		return x.Asker
+		return x.Requester
 	}
 	return ""
 }
@@ -1222,7 +1222,7 @@ type RetainSessionRequest struct {
 	Retention *Retention `protobuf:"bytes,3,opt,name=retention,proto3" json:"retention,omitempty"`
 	// The authenticated operator, if one specified the tenant. The receiving node overwrites any
 	// value from the client.
-	Asker         string `protobuf:"bytes,4,opt,name=asker,proto3" json:"asker,omitempty"`
+	Requester     string `protobuf:"bytes,4,opt,name=requester,proto3" json:"requester,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1278,9 +1278,9 @@ func (x *RetainSessionRequest) GetRetention() *Retention {
 	return nil
 }
 
-func (x *RetainSessionRequest) GetAsker() string {
+func (x *RetainSessionRequest) GetRequester() string {
 	if x != nil {
-		return x.Asker
+		return x.Requester
 	}
 	return ""
 }
@@ -1332,7 +1332,7 @@ type CloseSessionRequest struct {
 	// Record the close in the audit log. An operator's close is always recorded.
 	Forced bool `protobuf:"varint,3,opt,name=forced,proto3" json:"forced,omitempty"`
 	// The authenticated caller. The receiving node overwrites any value from the client.
-	Asker         string `protobuf:"bytes,4,opt,name=asker,proto3" json:"asker,omitempty"`
+	Requester     string `protobuf:"bytes,4,opt,name=requester,proto3" json:"requester,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1388,9 +1388,9 @@ func (x *CloseSessionRequest) GetForced() bool {
 	return false
 }
 
-func (x *CloseSessionRequest) GetAsker() string {
+func (x *CloseSessionRequest) GetRequester() string {
 	if x != nil {
-		return x.Asker
+		return x.Requester
 	}
 	return ""
 }
@@ -1551,7 +1551,7 @@ type MigrateSessionRequest struct {
 	// Destination tier, RAM or HBM. Unspecified: RAM.
 	Tier Tier `protobuf:"varint,7,opt,name=tier,proto3,enum=kvtier.v1.Tier" json:"tier,omitempty"`
 	// The authenticated caller. The receiving node overwrites any value from the client.
-	Asker         string `protobuf:"bytes,8,opt,name=asker,proto3" json:"asker,omitempty"`
+	Requester     string `protobuf:"bytes,8,opt,name=requester,proto3" json:"requester,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1635,9 +1635,9 @@ func (x *MigrateSessionRequest) GetTier() Tier {
 	return Tier_TIER_UNSPECIFIED
 }
 
-func (x *MigrateSessionRequest) GetAsker() string {
+func (x *MigrateSessionRequest) GetRequester() string {
 	if x != nil {
-		return x.Asker
+		return x.Requester
 	}
 	return ""
 }
@@ -1693,7 +1693,7 @@ func (x *MigrateSessionResponse) GetMessage() isMigrateSessionResponse_Message {
 	return nil
 }
 
-func (x *MigrateSessionResponse) GetPlan() *MovePlan {
+func (x *MigrateSessionResponse) GetPlan() *MigrationPlan {
 	if x != nil {
 		if x, ok := x.Message.(*MigrateSessionResponse_Plan); ok {
 			return x.Plan
@@ -1702,7 +1702,7 @@ func (x *MigrateSessionResponse) GetPlan() *MovePlan {
 	return nil
 }
 
-func (x *MigrateSessionResponse) GetProgress() *MoveProgress {
+func (x *MigrateSessionResponse) GetProgress() *MigrationProgress {
 	if x != nil {
 		if x, ok := x.Message.(*MigrateSessionResponse_Progress); ok {
 			return x.Progress
@@ -1717,33 +1717,33 @@ type isMigrateSessionResponse_Message interface {
 
 type MigrateSessionResponse_Plan struct {
 	// First message, and the only one of a dry run.
-	Plan *MovePlan `protobuf:"bytes,1,opt,name=plan,proto3,oneof"`
+	Plan *MigrationPlan `protobuf:"bytes,1,opt,name=plan,proto3,oneof"`
 }
 
 type MigrateSessionResponse_Progress struct {
 	// Progress, sent at least once per second. The last message has ended set.
-	Progress *MoveProgress `protobuf:"bytes,2,opt,name=progress,proto3,oneof"`
+	Progress *MigrationProgress `protobuf:"bytes,2,opt,name=progress,proto3,oneof"`
 }
 
 func (*MigrateSessionResponse_Plan) isMigrateSessionResponse_Message() {}
 
 func (*MigrateSessionResponse_Progress) isMigrateSessionResponse_Message() {}
 
-// MovePlan estimates the cost of a migration.
-type MovePlan struct {
+// MigrationPlan estimates the cost of a migration.
+type MigrationPlan struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The session.
 	Session *SessionInfo `protobuf:"bytes,1,opt,name=session,proto3" json:"session,omitempty"`
 	// Name of the target.
 	TargetName string `protobuf:"bytes,2,opt,name=target_name,json=targetName,proto3" json:"target_name,omitempty"`
 	// Blocks that must be copied to the target.
-	LackingBlocks uint64 `protobuf:"varint,3,opt,name=lacking_blocks,json=lackingBlocks,proto3" json:"lacking_blocks,omitempty"`
+	MissingBlocks uint64 `protobuf:"varint,3,opt,name=missing_blocks,json=missingBlocks,proto3" json:"missing_blocks,omitempty"`
 	// Bytes in those blocks.
-	LackingBytes uint64 `protobuf:"varint,4,opt,name=lacking_bytes,json=lackingBytes,proto3" json:"lacking_bytes,omitempty"`
+	MissingBytes uint64 `protobuf:"varint,4,opt,name=missing_bytes,json=missingBytes,proto3" json:"missing_bytes,omitempty"`
 	// Tokens in those blocks.
-	LackingTokens uint64 `protobuf:"varint,5,opt,name=lacking_tokens,json=lackingTokens,proto3" json:"lacking_tokens,omitempty"`
+	MissingTokens uint64 `protobuf:"varint,5,opt,name=missing_tokens,json=missingTokens,proto3" json:"missing_tokens,omitempty"`
 	// Blocks that no node has any more.
-	NowhereBlocks uint64 `protobuf:"varint,6,opt,name=nowhere_blocks,json=nowhereBlocks,proto3" json:"nowhere_blocks,omitempty"`
+	LostBlocks uint64 `protobuf:"varint,6,opt,name=lost_blocks,json=lostBlocks,proto3" json:"lost_blocks,omitempty"`
 	// Time to copy them at the rate that was measured last. 0: unknown.
 	CopyTime *durationpb.Duration `protobuf:"bytes,7,opt,name=copy_time,json=copyTime,proto3" json:"copy_time,omitempty"`
 	// Time to recompute them at the engine's reported prefill rate. 0: unknown.
@@ -1754,20 +1754,20 @@ type MovePlan struct {
 	sizeCache          protoimpl.SizeCache
 }
 
-func (x *MovePlan) Reset() {
-	*x = MovePlan{}
+func (x *MigrationPlan) Reset() {
+	*x = MigrationPlan{}
 	mi := &file_kvtier_v1_sessions_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *MovePlan) String() string {
+func (x *MigrationPlan) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*MovePlan) ProtoMessage() {}
+func (*MigrationPlan) ProtoMessage() {}
 
-func (x *MovePlan) ProtoReflect() protoreflect.Message {
+func (x *MigrationPlan) ProtoReflect() protoreflect.Message {
 	mi := &file_kvtier_v1_sessions_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -1779,76 +1779,76 @@ func (x *MovePlan) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use MovePlan.ProtoReflect.Descriptor instead.
-func (*MovePlan) Descriptor() ([]byte, []int) {
+// Deprecated: Use MigrationPlan.ProtoReflect.Descriptor instead.
+func (*MigrationPlan) Descriptor() ([]byte, []int) {
 	return file_kvtier_v1_sessions_proto_rawDescGZIP(), []int{21}
 }
 
-func (x *MovePlan) GetSession() *SessionInfo {
+func (x *MigrationPlan) GetSession() *SessionInfo {
 	if x != nil {
 		return x.Session
 	}
 	return nil
 }
 
-func (x *MovePlan) GetTargetName() string {
+func (x *MigrationPlan) GetTargetName() string {
 	if x != nil {
 		return x.TargetName
 	}
 	return ""
 }
 
-func (x *MovePlan) GetLackingBlocks() uint64 {
+func (x *MigrationPlan) GetMissingBlocks() uint64 {
 	if x != nil {
-		return x.LackingBlocks
+		return x.MissingBlocks
 	}
 	return 0
 }
 
-func (x *MovePlan) GetLackingBytes() uint64 {
+func (x *MigrationPlan) GetMissingBytes() uint64 {
 	if x != nil {
-		return x.LackingBytes
+		return x.MissingBytes
 	}
 	return 0
 }
 
-func (x *MovePlan) GetLackingTokens() uint64 {
+func (x *MigrationPlan) GetMissingTokens() uint64 {
 	if x != nil {
-		return x.LackingTokens
+		return x.MissingTokens
 	}
 	return 0
 }
 
-func (x *MovePlan) GetNowhereBlocks() uint64 {
+func (x *MigrationPlan) GetLostBlocks() uint64 {
 	if x != nil {
-		return x.NowhereBlocks
+		return x.LostBlocks
 	}
 	return 0
 }
 
-func (x *MovePlan) GetCopyTime() *durationpb.Duration {
+func (x *MigrationPlan) GetCopyTime() *durationpb.Duration {
 	if x != nil {
 		return x.CopyTime
 	}
 	return nil
 }
 
-func (x *MovePlan) GetRecomputeTime() *durationpb.Duration {
+func (x *MigrationPlan) GetRecomputeTime() *durationpb.Duration {
 	if x != nil {
 		return x.RecomputeTime
 	}
 	return nil
 }
 
-func (x *MovePlan) GetRecomputeIsCheaper() bool {
+func (x *MigrationPlan) GetRecomputeIsCheaper() bool {
 	if x != nil {
 		return x.RecomputeIsCheaper
 	}
 	return false
 }
 
-// MoveProgress is the progress of a migration.
-type MoveProgress struct {
+// MigrationProgress is the progress of a migration.
+type MigrationProgress struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// State: "waiting" (for other migrations), "preparing", "asking", "copying", "freezing", "final",
 	// "final copy", "committing", "aborting", "done", "aborted" or "superseded".
@@ -1858,7 +1858,7 @@ type MoveProgress struct {
 	// Round of copying, from 1.
 	Round uint32 `protobuf:"varint,3,opt,name=round,proto3" json:"round,omitempty"`
 	// Total bytes to copy, including concurrent appends.
-	LackedBytes uint64 `protobuf:"varint,4,opt,name=lacked_bytes,json=lackedBytes,proto3" json:"lacked_bytes,omitempty"`
+	MissingBytes uint64 `protobuf:"varint,4,opt,name=missing_bytes,json=missingBytes,proto3" json:"missing_bytes,omitempty"`
 	// Bytes sent.
 	SentBytes uint64 `protobuf:"varint,5,opt,name=sent_bytes,json=sentBytes,proto3" json:"sent_bytes,omitempty"`
 	// Estimated bytes remaining.
@@ -1870,7 +1870,7 @@ type MoveProgress struct {
 	// How long appends were frozen.
 	Pause *durationpb.Duration `protobuf:"bytes,9,opt,name=pause,proto3" json:"pause,omitempty"`
 	// Blocks that no node has any more.
-	NowhereBlocks uint64 `protobuf:"varint,10,opt,name=nowhere_blocks,json=nowhereBlocks,proto3" json:"nowhere_blocks,omitempty"`
+	LostBlocks uint64 `protobuf:"varint,10,opt,name=lost_blocks,json=lostBlocks,proto3" json:"lost_blocks,omitempty"`
 	// Why the migration failed, if it did.
 	Why string `protobuf:"bytes,11,opt,name=why,proto3" json:"why,omitempty"`
 	// Node that owns the session now, 16 bytes.
@@ -1881,20 +1881,20 @@ type MoveProgress struct {
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *MoveProgress) Reset() {
-	*x = MoveProgress{}
+func (x *MigrationProgress) Reset() {
+	*x = MigrationProgress{}
 	mi := &file_kvtier_v1_sessions_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *MoveProgress) String() string {
+func (x *MigrationProgress) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*MoveProgress) ProtoMessage() {}
+func (*MigrationProgress) ProtoMessage() {}
 
-func (x *MoveProgress) ProtoReflect() protoreflect.Message {
+func (x *MigrationProgress) ProtoReflect() protoreflect.Message {
 	mi := &file_kvtier_v1_sessions_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -1906,96 +1906,96 @@ func (x *MoveProgress) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use MoveProgress.ProtoReflect.Descriptor instead.
-func (*MoveProgress) Descriptor() ([]byte, []int) {
+// Deprecated: Use MigrationProgress.ProtoReflect.Descriptor instead.
+func (*MigrationProgress) Descriptor() ([]byte, []int) {
 	return file_kvtier_v1_sessions_proto_rawDescGZIP(), []int{22}
 }
 
-func (x *MoveProgress) GetState() string {
+func (x *MigrationProgress) GetState() string {
 	if x != nil {
 		return x.State
 	}
 	return ""
 }
 
-func (x *MoveProgress) GetEnded() bool {
+func (x *MigrationProgress) GetEnded() bool {
 	if x != nil {
 		return x.Ended
 	}
 	return false
 }
 
-func (x *MoveProgress) GetRound() uint32 {
+func (x *MigrationProgress) GetRound() uint32 {
 	if x != nil {
 		return x.Round
 	}
 	return 0
 }
 
-func (x *MoveProgress) GetLackedBytes() uint64 {
+func (x *MigrationProgress) GetMissingBytes() uint64 {
 	if x != nil {
-		return x.LackedBytes
+		return x.MissingBytes
 	}
 	return 0
 }
 
-func (x *MoveProgress) GetSentBytes() uint64 {
+func (x *MigrationProgress) GetSentBytes() uint64 {
 	if x != nil {
 		return x.SentBytes
 	}
 	return 0
 }
 
-func (x *MoveProgress) GetLeftBytes() uint64 {
+func (x *MigrationProgress) GetLeftBytes() uint64 {
 	if x != nil {
 		return x.LeftBytes
 	}
 	return 0
 }
 
-func (x *MoveProgress) GetBytesPerSecond() uint64 {
+func (x *MigrationProgress) GetBytesPerSecond() uint64 {
 	if x != nil {
 		return x.BytesPerSecond
 	}
 	return 0
 }
 
-func (x *MoveProgress) GetLeft() *durationpb.Duration {
+func (x *MigrationProgress) GetLeft() *durationpb.Duration {
 	if x != nil {
 		return x.Left
 	}
 	return nil
 }
 
-func (x *MoveProgress) GetPause() *durationpb.Duration {
+func (x *MigrationProgress) GetPause() *durationpb.Duration {
 	if x != nil {
 		return x.Pause
 	}
 	return nil
 }
 
-func (x *MoveProgress) GetNowhereBlocks() uint64 {
+func (x *MigrationProgress) GetLostBlocks() uint64 {
 	if x != nil {
-		return x.NowhereBlocks
+		return x.LostBlocks
 	}
 	return 0
 }
 
-func (x *MoveProgress) GetWhy() string {
+func (x *MigrationProgress) GetWhy() string {
 	if x != nil {
 		return x.Why
 	}
 	return ""
 }
 
-func (x *MoveProgress) GetOwner() []byte {
+func (x *MigrationProgress) GetOwner() []byte {
 	if x != nil {
 		return x.Owner
 	}
 	return nil
 }
 
-func (x *MoveProgress) GetEpoch() uint64 {
+func (x *MigrationProgress) GetEpoch() uint64 {
 	if x != nil {
 		return x.Epoch
 	}
@@ -2010,7 +2010,7 @@ type CancelMigrationRequest struct {
 	// Tenant, for operators only. Other callers always use their own.
 	Tenant string `protobuf:"bytes,2,opt,name=tenant,proto3" json:"tenant,omitempty"`
 	// The authenticated caller. The receiving node overwrites any value from the client.
-	Asker         string `protobuf:"bytes,3,opt,name=asker,proto3" json:"asker,omitempty"`
+	Requester     string `protobuf:"bytes,3,opt,name=requester,proto3" json:"requester,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2059,9 +2059,9 @@ func (x *CancelMigrationRequest) GetTenant() string {
 	return ""
 }
 
-func (x *CancelMigrationRequest) GetAsker() string {
+func (x *CancelMigrationRequest) GetRequester() string {
 	if x != nil {
-		return x.Asker
+		return x.Requester
 	}
 	return ""
 }
@@ -2107,7 +2107,7 @@ var File_kvtier_v1_sessions_proto protoreflect.FileDescriptor
 
 const file_kvtier_v1_sessions_proto_rawDesc = "" +
 	"\n" +
-	"\x18kvtier/v1/sessions.proto\x12\tkvtier.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x19kvtier/v1/directory.proto\x1a\x15kvtier/v1/pages.proto\x1a\x15kvtier/v1/types.proto\"\x85\x06\n" +
+	"\x18kvtier/v1/sessions.proto\x12\tkvtier.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x19kvtier/v1/directory.proto\x1a\x15kvtier/v1/pages.proto\x1a\x15kvtier/v1/types.proto\"\x8a\x06\n" +
 	"\vSessionInfo\x12\x18\n" +
 	"\asession\x18\x01 \x01(\tR\asession\x12\x16\n" +
 	"\x06tenant\x18\x02 \x01(\tR\x06tenant\x12!\n" +
@@ -2131,16 +2131,16 @@ const file_kvtier_v1_sessions_proto_rawDesc = "" +
 	"\x06parent\x18\x11 \x01(\tR\x06parent\x12\x14\n" +
 	"\x05moves\x18\x12 \x01(\rR\x05moves\x12\x19\n" +
 	"\bowner_up\x18\x13 \x01(\bR\aownerUp\x12\x1f\n" +
-	"\vsecond_name\x18\x14 \x01(\tR\n" +
-	"secondName\x120\n" +
+	"\vbackup_name\x18\x14 \x01(\tR\n" +
+	"backupName\x120\n" +
 	"\bat_owner\x18\x15 \x03(\v2\x15.kvtier.v1.TierAmountR\aatOwner\x12#\n" +
-	"\rabsent_blocks\x18\x16 \x01(\x04R\fabsentBlocks\x12+\n" +
-	"\x04move\x18\x17 \x01(\v2\x17.kvtier.v1.MoveProgressR\x04move\"_\n" +
+	"\rabsent_blocks\x18\x16 \x01(\x04R\fabsentBlocks\x120\n" +
+	"\x04move\x18\x17 \x01(\v2\x1c.kvtier.v1.MigrationProgressR\x04move\"_\n" +
 	"\n" +
 	"TierAmount\x12#\n" +
 	"\x04tier\x18\x01 \x01(\x0e2\x0f.kvtier.v1.TierR\x04tier\x12\x16\n" +
 	"\x06blocks\x18\x02 \x01(\x04R\x06blocks\x12\x14\n" +
-	"\x05bytes\x18\x03 \x01(\x04R\x05bytes\"\xaa\x02\n" +
+	"\x05bytes\x18\x03 \x01(\x04R\x05bytes\"\xb2\x02\n" +
 	"\x12OpenSessionRequest\x12\x18\n" +
 	"\asession\x18\x01 \x01(\tR\asession\x12\x16\n" +
 	"\x06tenant\x18\x02 \x01(\tR\x06tenant\x12!\n" +
@@ -2150,8 +2150,8 @@ const file_kvtier_v1_sessions_proto_rawDesc = "" +
 	"\telsewhere\x18\x06 \x01(\x0e2\x14.kvtier.v1.ElsewhereR\telsewhere\x12\x1e\n" +
 	"\n" +
 	"attachment\x18\a \x01(\fR\n" +
-	"attachment\x12\x14\n" +
-	"\x05asker\x18\b \x01(\tR\x05asker\"\x87\x01\n" +
+	"attachment\x12\x1c\n" +
+	"\trequester\x18\b \x01(\tR\trequester\"\x87\x01\n" +
 	"\x13OpenSessionResponse\x120\n" +
 	"\asession\x18\x01 \x01(\v2\x16.kvtier.v1.SessionInfoR\asession\x12\x1d\n" +
 	"\n" +
@@ -2206,24 +2206,24 @@ const file_kvtier_v1_sessions_proto_rawDesc = "" +
 	"\x06blocks\x18\x04 \x01(\x04R\x06blocks\x122\n" +
 	"\tretention\x18\x05 \x01(\v2\x14.kvtier.v1.RetentionR\tretention\"H\n" +
 	"\x14ShareSessionResponse\x120\n" +
-	"\asession\x18\x01 \x01(\v2\x16.kvtier.v1.SessionInfoR\asession\"\x92\x01\n" +
+	"\asession\x18\x01 \x01(\v2\x16.kvtier.v1.SessionInfoR\asession\"\x9a\x01\n" +
 	"\x14RetainSessionRequest\x12\x18\n" +
 	"\asession\x18\x01 \x01(\tR\asession\x12\x16\n" +
 	"\x06tenant\x18\x02 \x01(\tR\x06tenant\x122\n" +
-	"\tretention\x18\x03 \x01(\v2\x14.kvtier.v1.RetentionR\tretention\x12\x14\n" +
-	"\x05asker\x18\x04 \x01(\tR\x05asker\"\x17\n" +
-	"\x15RetainSessionResponse\"u\n" +
+	"\tretention\x18\x03 \x01(\v2\x14.kvtier.v1.RetentionR\tretention\x12\x1c\n" +
+	"\trequester\x18\x04 \x01(\tR\trequester\"\x17\n" +
+	"\x15RetainSessionResponse\"}\n" +
 	"\x13CloseSessionRequest\x12\x18\n" +
 	"\asession\x18\x01 \x01(\tR\asession\x12\x16\n" +
 	"\x06tenant\x18\x02 \x01(\tR\x06tenant\x12\x16\n" +
-	"\x06forced\x18\x03 \x01(\bR\x06forced\x12\x14\n" +
-	"\x05asker\x18\x04 \x01(\tR\x05asker\"\x16\n" +
+	"\x06forced\x18\x03 \x01(\bR\x06forced\x12\x1c\n" +
+	"\trequester\x18\x04 \x01(\tR\trequester\"\x16\n" +
 	"\x14CloseSessionResponse\"J\n" +
 	"\x14WatchSessionsRequest\x12\x1a\n" +
 	"\bsessions\x18\x01 \x03(\tR\bsessions\x12\x16\n" +
 	"\x06tenant\x18\x02 \x01(\tR\x06tenant\"F\n" +
 	"\x15WatchSessionsResponse\x12-\n" +
-	"\x05event\x18\x01 \x01(\v2\x17.kvtier.v1.SessionEventR\x05event\"\x95\x02\n" +
+	"\x05event\x18\x01 \x01(\v2\x17.kvtier.v1.SessionEventR\x05event\"\x9d\x02\n" +
 	"\x15MigrateSessionRequest\x12\x18\n" +
 	"\asession\x18\x01 \x01(\tR\asession\x12\x16\n" +
 	"\x06tenant\x18\x02 \x01(\tR\x06tenant\x12\x0e\n" +
@@ -2231,44 +2231,46 @@ const file_kvtier_v1_sessions_proto_rawDesc = "" +
 	"\adry_run\x18\x04 \x01(\bR\x06dryRun\x12/\n" +
 	"\x14max_bytes_per_second\x18\x05 \x01(\x04R\x11maxBytesPerSecond\x125\n" +
 	"\bdeadline\x18\x06 \x01(\v2\x19.google.protobuf.DurationR\bdeadline\x12#\n" +
-	"\x04tier\x18\a \x01(\x0e2\x0f.kvtier.v1.TierR\x04tier\x12\x14\n" +
-	"\x05asker\x18\b \x01(\tR\x05asker\"\x85\x01\n" +
-	"\x16MigrateSessionResponse\x12)\n" +
-	"\x04plan\x18\x01 \x01(\v2\x13.kvtier.v1.MovePlanH\x00R\x04plan\x125\n" +
-	"\bprogress\x18\x02 \x01(\v2\x17.kvtier.v1.MoveProgressH\x00R\bprogressB\t\n" +
-	"\amessage\"\xa3\x03\n" +
-	"\bMovePlan\x120\n" +
+	"\x04tier\x18\a \x01(\x0e2\x0f.kvtier.v1.TierR\x04tier\x12\x1c\n" +
+	"\trequester\x18\b \x01(\tR\trequester\"\x8f\x01\n" +
+	"\x16MigrateSessionResponse\x12.\n" +
+	"\x04plan\x18\x01 \x01(\v2\x18.kvtier.v1.MigrationPlanH\x00R\x04plan\x12:\n" +
+	"\bprogress\x18\x02 \x01(\v2\x1c.kvtier.v1.MigrationProgressH\x00R\bprogressB\t\n" +
+	"\amessage\"\xa2\x03\n" +
+	"\rMigrationPlan\x120\n" +
 	"\asession\x18\x01 \x01(\v2\x16.kvtier.v1.SessionInfoR\asession\x12\x1f\n" +
 	"\vtarget_name\x18\x02 \x01(\tR\n" +
 	"targetName\x12%\n" +
-	"\x0elacking_blocks\x18\x03 \x01(\x04R\rlackingBlocks\x12#\n" +
-	"\rlacking_bytes\x18\x04 \x01(\x04R\flackingBytes\x12%\n" +
-	"\x0elacking_tokens\x18\x05 \x01(\x04R\rlackingTokens\x12%\n" +
-	"\x0enowhere_blocks\x18\x06 \x01(\x04R\rnowhereBlocks\x126\n" +
+	"\x0emissing_blocks\x18\x03 \x01(\x04R\rmissingBlocks\x12#\n" +
+	"\rmissing_bytes\x18\x04 \x01(\x04R\fmissingBytes\x12%\n" +
+	"\x0emissing_tokens\x18\x05 \x01(\x04R\rmissingTokens\x12\x1f\n" +
+	"\vlost_blocks\x18\x06 \x01(\x04R\n" +
+	"lostBlocks\x126\n" +
 	"\tcopy_time\x18\a \x01(\v2\x19.google.protobuf.DurationR\bcopyTime\x12@\n" +
 	"\x0erecompute_time\x18\b \x01(\v2\x19.google.protobuf.DurationR\rrecomputeTime\x120\n" +
-	"\x14recompute_is_cheaper\x18\t \x01(\bR\x12recomputeIsCheaper\"\xa0\x03\n" +
-	"\fMoveProgress\x12\x14\n" +
+	"\x14recompute_is_cheaper\x18\t \x01(\bR\x12recomputeIsCheaper\"\xa1\x03\n" +
+	"\x11MigrationProgress\x12\x14\n" +
 	"\x05state\x18\x01 \x01(\tR\x05state\x12\x14\n" +
 	"\x05ended\x18\x02 \x01(\bR\x05ended\x12\x14\n" +
-	"\x05round\x18\x03 \x01(\rR\x05round\x12!\n" +
-	"\flacked_bytes\x18\x04 \x01(\x04R\vlackedBytes\x12\x1d\n" +
+	"\x05round\x18\x03 \x01(\rR\x05round\x12#\n" +
+	"\rmissing_bytes\x18\x04 \x01(\x04R\fmissingBytes\x12\x1d\n" +
 	"\n" +
 	"sent_bytes\x18\x05 \x01(\x04R\tsentBytes\x12\x1d\n" +
 	"\n" +
 	"left_bytes\x18\x06 \x01(\x04R\tleftBytes\x12(\n" +
 	"\x10bytes_per_second\x18\a \x01(\x04R\x0ebytesPerSecond\x12-\n" +
 	"\x04left\x18\b \x01(\v2\x19.google.protobuf.DurationR\x04left\x12/\n" +
-	"\x05pause\x18\t \x01(\v2\x19.google.protobuf.DurationR\x05pause\x12%\n" +
-	"\x0enowhere_blocks\x18\n" +
-	" \x01(\x04R\rnowhereBlocks\x12\x10\n" +
+	"\x05pause\x18\t \x01(\v2\x19.google.protobuf.DurationR\x05pause\x12\x1f\n" +
+	"\vlost_blocks\x18\n" +
+	" \x01(\x04R\n" +
+	"lostBlocks\x12\x10\n" +
 	"\x03why\x18\v \x01(\tR\x03why\x12\x14\n" +
 	"\x05owner\x18\f \x01(\fR\x05owner\x12\x14\n" +
-	"\x05epoch\x18\r \x01(\x04R\x05epoch\"`\n" +
+	"\x05epoch\x18\r \x01(\x04R\x05epoch\"h\n" +
 	"\x16CancelMigrationRequest\x12\x18\n" +
 	"\asession\x18\x01 \x01(\tR\asession\x12\x16\n" +
-	"\x06tenant\x18\x02 \x01(\tR\x06tenant\x12\x14\n" +
-	"\x05asker\x18\x03 \x01(\tR\x05asker\"\x19\n" +
+	"\x06tenant\x18\x02 \x01(\tR\x06tenant\x12\x1c\n" +
+	"\trequester\x18\x03 \x01(\tR\trequester\"\x19\n" +
 	"\x17CancelMigrationResponse*Q\n" +
 	"\tElsewhere\x12\x19\n" +
 	"\x15ELSEWHERE_UNSPECIFIED\x10\x00\x12\x14\n" +
@@ -2324,8 +2326,8 @@ var file_kvtier_v1_sessions_proto_goTypes = []any{
 	(*WatchSessionsResponse)(nil),   // 19: kvtier.v1.WatchSessionsResponse
 	(*MigrateSessionRequest)(nil),   // 20: kvtier.v1.MigrateSessionRequest
 	(*MigrateSessionResponse)(nil),  // 21: kvtier.v1.MigrateSessionResponse
-	(*MovePlan)(nil),                // 22: kvtier.v1.MovePlan
-	(*MoveProgress)(nil),            // 23: kvtier.v1.MoveProgress
+	(*MigrationPlan)(nil),           // 22: kvtier.v1.MigrationPlan
+	(*MigrationProgress)(nil),       // 23: kvtier.v1.MigrationProgress
 	(*CancelMigrationRequest)(nil),  // 24: kvtier.v1.CancelMigrationRequest
 	(*CancelMigrationResponse)(nil), // 25: kvtier.v1.CancelMigrationResponse
 	(SessionState)(0),               // 26: kvtier.v1.SessionState
@@ -2341,7 +2343,7 @@ var file_kvtier_v1_sessions_proto_depIdxs = []int32{
 	28, // 2: kvtier.v1.SessionInfo.idle:type_name -> google.protobuf.Duration
 	29, // 3: kvtier.v1.SessionInfo.opened:type_name -> google.protobuf.Timestamp
 	2,  // 4: kvtier.v1.SessionInfo.at_owner:type_name -> kvtier.v1.TierAmount
-	23, // 5: kvtier.v1.SessionInfo.move:type_name -> kvtier.v1.MoveProgress
+	23, // 5: kvtier.v1.SessionInfo.move:type_name -> kvtier.v1.MigrationProgress
 	30, // 6: kvtier.v1.TierAmount.tier:type_name -> kvtier.v1.Tier
 	27, // 7: kvtier.v1.OpenSessionRequest.retention:type_name -> kvtier.v1.Retention
 	0,  // 8: kvtier.v1.OpenSessionRequest.elsewhere:type_name -> kvtier.v1.Elsewhere
@@ -2357,13 +2359,13 @@ var file_kvtier_v1_sessions_proto_depIdxs = []int32{
 	31, // 18: kvtier.v1.WatchSessionsResponse.event:type_name -> kvtier.v1.SessionEvent
 	28, // 19: kvtier.v1.MigrateSessionRequest.deadline:type_name -> google.protobuf.Duration
 	30, // 20: kvtier.v1.MigrateSessionRequest.tier:type_name -> kvtier.v1.Tier
-	22, // 21: kvtier.v1.MigrateSessionResponse.plan:type_name -> kvtier.v1.MovePlan
-	23, // 22: kvtier.v1.MigrateSessionResponse.progress:type_name -> kvtier.v1.MoveProgress
-	1,  // 23: kvtier.v1.MovePlan.session:type_name -> kvtier.v1.SessionInfo
-	28, // 24: kvtier.v1.MovePlan.copy_time:type_name -> google.protobuf.Duration
-	28, // 25: kvtier.v1.MovePlan.recompute_time:type_name -> google.protobuf.Duration
-	28, // 26: kvtier.v1.MoveProgress.left:type_name -> google.protobuf.Duration
-	28, // 27: kvtier.v1.MoveProgress.pause:type_name -> google.protobuf.Duration
+	22, // 21: kvtier.v1.MigrateSessionResponse.plan:type_name -> kvtier.v1.MigrationPlan
+	23, // 22: kvtier.v1.MigrateSessionResponse.progress:type_name -> kvtier.v1.MigrationProgress
+	1,  // 23: kvtier.v1.MigrationPlan.session:type_name -> kvtier.v1.SessionInfo
+	28, // 24: kvtier.v1.MigrationPlan.copy_time:type_name -> google.protobuf.Duration
+	28, // 25: kvtier.v1.MigrationPlan.recompute_time:type_name -> google.protobuf.Duration
+	28, // 26: kvtier.v1.MigrationProgress.left:type_name -> google.protobuf.Duration
+	28, // 27: kvtier.v1.MigrationProgress.pause:type_name -> google.protobuf.Duration
 	3,  // 28: kvtier.v1.SessionsService.OpenSession:input_type -> kvtier.v1.OpenSessionRequest
 	5,  // 29: kvtier.v1.SessionsService.AppendSession:input_type -> kvtier.v1.AppendSessionRequest
 	7,  // 30: kvtier.v1.SessionsService.GetSession:input_type -> kvtier.v1.GetSessionRequest

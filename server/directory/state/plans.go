@@ -163,7 +163,7 @@ func (s *State) startPlan(c *kvtierv1.StartPlan) Result {
 		case n.State != kvtierv1.NodeState_NODE_STATE_UP && n.State != kvtierv1.NodeState_NODE_STATE_DRAINING:
 			return Stale // its data is unreachable
 		}
-		n.Withdrawal = kvtierv1.Withdrawal_WITHDRAWAL_DRAINING
+		n.Cordon = kvtierv1.Cordon_CORDON_DRAINING
 		s.transition(n, kvtierv1.NodeState_NODE_STATE_DRAINING)
 	case kvtierv1.PlanKind_PLAN_KIND_REBALANCE:
 		if len(p.GetNode()) != 0 {
@@ -237,7 +237,7 @@ func copyPlan(p *Plan) *Plan {
 	}
 }
 
-func (s *State) updateSteps(c *kvtierv1.StepPlan) Result {
+func (s *State) updateSteps(c *kvtierv1.UpdatePlanSteps) Result {
 	id, p, r := s.runningPlan(c.GetPlan())
 	if p == nil {
 		return r
@@ -267,7 +267,7 @@ func (s *State) updateSteps(c *kvtierv1.StepPlan) Result {
 	return OK
 }
 
-func (s *State) startRound(c *kvtierv1.RoundPlan) Result {
+func (s *State) startRound(c *kvtierv1.StartPlanRound) Result {
 	id, p, r := s.runningPlan(c.GetPlan())
 	if p == nil {
 		return r
@@ -308,7 +308,7 @@ func PlanTotals(p *Plan) (sessions, bytes uint64) {
 	return sessions, bytes
 }
 
-func (s *State) setPlanState(c *kvtierv1.TurnPlan) Result {
+func (s *State) setPlanState(c *kvtierv1.SetPlanState) Result {
 	id, p, r := s.runningPlan(c.GetPlan())
 	if p == nil {
 		return r
@@ -338,7 +338,7 @@ func (s *State) setPlanState(c *kvtierv1.TurnPlan) Result {
 }
 
 // updatePlanOptions replaces an active plan's options.
-func (s *State) updatePlanOptions(c *kvtierv1.BoundPlan) Result {
+func (s *State) updatePlanOptions(c *kvtierv1.SetPlanOptions) Result {
 	id, p, r := s.runningPlan(c.GetPlan())
 	if p == nil {
 		return r
@@ -376,7 +376,7 @@ func (s *State) endPlan(p *Plan, who string) {
 	if p.GetKind() == drainPlan {
 		id, _ := DecodeNodeID(p.GetNode())
 		if n := s.nodes[id]; n != nil && p.State == planDone && n.State == kvtierv1.NodeState_NODE_STATE_DRAINING {
-			n.Withdrawal = kvtierv1.Withdrawal_WITHDRAWAL_DRAINED
+			n.Cordon = kvtierv1.Cordon_CORDON_DRAINED
 			s.transition(n, kvtierv1.NodeState_NODE_STATE_LEFT)
 		}
 	}
@@ -425,11 +425,11 @@ func (s *State) undrainNode(c *kvtierv1.UndrainNode) Result {
 	}
 
 	s.prunePlans()
-	if n.Withdrawal == kvtierv1.Withdrawal_WITHDRAWAL_UNSPECIFIED {
+	if n.Cordon == kvtierv1.Cordon_CORDON_UNSPECIFIED {
 		return OK
 	}
 
-	n.Withdrawal = kvtierv1.Withdrawal_WITHDRAWAL_UNSPECIFIED
+	n.Cordon = kvtierv1.Cordon_CORDON_UNSPECIFIED
 	if n.State == kvtierv1.NodeState_NODE_STATE_DRAINING || n.State == kvtierv1.NodeState_NODE_STATE_LEFT {
 		s.transition(n, kvtierv1.NodeState_NODE_STATE_UP)
 	}
@@ -510,17 +510,17 @@ func (s *State) restorePlan(p *Plan) bool {
 }
 
 // Cordoned reports whether the node is draining or drained.
-func (n *Node) Cordoned() bool { return n.Withdrawal != kvtierv1.Withdrawal_WITHDRAWAL_UNSPECIFIED }
+func (n *Node) Cordoned() bool { return n.Cordon != kvtierv1.Cordon_CORDON_UNSPECIFIED }
 
 // Drained reports whether the node has been drained.
-func (n *Node) Drained() bool { return n.Withdrawal == kvtierv1.Withdrawal_WITHDRAWAL_DRAINED }
+func (n *Node) Drained() bool { return n.Cordon == kvtierv1.Cordon_CORDON_DRAINED }
 
 // markAlive sets the state of a live node, respecting a cordon.
 func (s *State) markAlive(n *Node) {
-	switch n.Withdrawal {
-	case kvtierv1.Withdrawal_WITHDRAWAL_DRAINING:
+	switch n.Cordon {
+	case kvtierv1.Cordon_CORDON_DRAINING:
 		s.transition(n, kvtierv1.NodeState_NODE_STATE_DRAINING)
-	case kvtierv1.Withdrawal_WITHDRAWAL_DRAINED:
+	case kvtierv1.Cordon_CORDON_DRAINED:
 		s.transition(n, kvtierv1.NodeState_NODE_STATE_LEFT)
 	default:
 		s.transition(n, kvtierv1.NodeState_NODE_STATE_UP)
@@ -530,7 +530,7 @@ func (s *State) markAlive(n *Node) {
 // acceptsSessions reports whether new sessions may be placed on a node.
 func acceptsSessions(n *Node) bool {
 	return n.State != kvtierv1.NodeState_NODE_STATE_DRAINING &&
-		n.Withdrawal == kvtierv1.Withdrawal_WITHDRAWAL_UNSPECIFIED
+		n.Cordon == kvtierv1.Cordon_CORDON_UNSPECIFIED
 }
 
 // NodeCordoned reports whether a node is cordoned, and whether its drain has finished.

@@ -49,7 +49,7 @@ func startRebalance(plan byte, steps ...*kvtierv1.PlanStep) *kvtierv1.DirectoryC
 }
 
 func stepResult(plan byte, round, step uint32, state kvtierv1.StepState) *kvtierv1.DirectoryCommand {
-	return &kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_StepPlan{StepPlan: &kvtierv1.StepPlan{
+	return &kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_UpdatePlanSteps{UpdatePlanSteps: &kvtierv1.UpdatePlanSteps{
 		Plan:    planN(plan),
 		Round:   round,
 		Results: []*kvtierv1.StepResult{{Step: step, State: state, Reason: "so", DoneBytes: 7}},
@@ -58,22 +58,22 @@ func stepResult(plan byte, round, step uint32, state kvtierv1.StepState) *kvtier
 
 func nextRound(plan byte, round uint32, steps ...*kvtierv1.PlanStep) *kvtierv1.DirectoryCommand {
 	return &kvtierv1.DirectoryCommand{
-		Command: &kvtierv1.DirectoryCommand_RoundPlan{
-			RoundPlan: &kvtierv1.RoundPlan{Plan: planN(plan), Round: round, Steps: steps},
+		Command: &kvtierv1.DirectoryCommand_StartPlanRound{
+			StartPlanRound: &kvtierv1.StartPlanRound{Plan: planN(plan), Round: round, Steps: steps},
 		},
 	}
 }
 
 func planState(plan byte, state kvtierv1.PlanState) *kvtierv1.DirectoryCommand {
 	return &kvtierv1.DirectoryCommand{
-		Command: &kvtierv1.DirectoryCommand_TurnPlan{
-			TurnPlan: &kvtierv1.TurnPlan{Plan: planN(plan), State: state, Why: "why"},
+		Command: &kvtierv1.DirectoryCommand_SetPlanState{
+			SetPlanState: &kvtierv1.SetPlanState{Plan: planN(plan), State: state, Why: "why"},
 		},
 	}
 }
 
 func planOptions(plan byte, deadlineMillis uint64) *kvtierv1.DirectoryCommand {
-	return &kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_BoundPlan{BoundPlan: &kvtierv1.BoundPlan{
+	return &kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_SetPlanOptions{SetPlanOptions: &kvtierv1.SetPlanOptions{
 		Plan: planN(plan), Who: "operator", Options: &kvtierv1.PlanOptions{DeadlineMs: deadlineMillis}}}}
 }
 

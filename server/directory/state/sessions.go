@@ -253,7 +253,7 @@ func NextOwner(rec *Session, owner placement.NodeID) *Session {
 	next.Epoch = rec.GetEpoch() + 1
 	next.Sequence = 0
 	next.Moves = rec.GetMoves() + 1
-	next.Second = nil
+	next.Backup = nil
 	return next
 }
 
@@ -352,7 +352,7 @@ func (s *State) openSession(name string, node placement.NodeID, rec *Session, c 
 }
 
 func (s *State) appendSession(rec, next *Session, c *kvtierv1.AppendSession) Result {
-	if !validChain(c.GetChain()) || (len(c.GetSecond()) != 0 && len(c.GetSecond()) != len(placement.NodeID{})) {
+	if !validChain(c.GetChain()) || (len(c.GetBackup()) != 0 && len(c.GetBackup()) != len(placement.NodeID{})) {
 		return Invalid
 	}
 
@@ -371,7 +371,7 @@ func (s *State) appendSession(rec, next *Session, c *kvtierv1.AppendSession) Res
 
 	next.Sequence = c.GetSequence()
 	next.Chain = proto.CloneOf(c.GetChain())
-	next.Second = slices.Clone(c.GetSecond())
+	next.Backup = slices.Clone(c.GetBackup())
 	if !c.GetUnused() {
 		next.UsedUnixMs = s.nowMillis
 	}
@@ -386,7 +386,7 @@ func retainSession(next *Session, c *kvtierv1.RetainSession) Result {
 	return OK
 }
 
-func (s *State) prepareMigration(rec, next *Session, c *kvtierv1.PrepareMove) Result {
+func (s *State) prepareMigration(rec, next *Session, c *kvtierv1.PrepareMigration) Result {
 	target, ok := DecodeNodeID(c.GetTarget())
 	if !ok || len(c.GetMove()) != len(RequestID{}) || bytes.Equal(rec.GetOwner(), target[:]) {
 		return Invalid
@@ -418,7 +418,7 @@ func (s *State) prepareMigration(rec, next *Session, c *kvtierv1.PrepareMove) Re
 	return OK
 }
 
-func freezeMigration(rec, next *Session, c *kvtierv1.FreezeMove) Result {
+func freezeMigration(rec, next *Session, c *kvtierv1.FreezeMigration) Result {
 	if rec.GetState() == active || !bytes.Equal(rec.GetMove(), c.GetMove()) {
 		return NotOwner
 	}
@@ -426,7 +426,7 @@ func freezeMigration(rec, next *Session, c *kvtierv1.FreezeMove) Result {
 	return OK
 }
 
-func abortMigration(rec, next *Session, c *kvtierv1.AbortMove) Result {
+func abortMigration(rec, next *Session, c *kvtierv1.AbortMigration) Result {
 	if rec.GetState() == active {
 		return OK // already aborted, or never started
 	}
@@ -443,7 +443,7 @@ func (s *State) commitMigration(
 	c *kvtierv1.SessionCommand,
 	node placement.NodeID,
 	rec *Session,
-	m *kvtierv1.CommitMove,
+	m *kvtierv1.CommitMigration,
 ) Result {
 	if rec == nil {
 		return Unknown

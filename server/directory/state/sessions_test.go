@@ -132,7 +132,7 @@ func prepare(node byte, epoch uint64, move, target byte) *kvtierv1.DirectoryComm
 		epoch,
 		&kvtierv1.SessionCommand{
 			Change: &kvtierv1.SessionCommand_Prepare{
-				Prepare: &kvtierv1.PrepareMove{Move: moveID(move), Target: nodeN(target)},
+				Prepare: &kvtierv1.PrepareMigration{Move: moveID(move), Target: nodeN(target)},
 			},
 		},
 	)
@@ -143,7 +143,7 @@ func freeze(node byte, epoch uint64, move byte) *kvtierv1.DirectoryCommand {
 		node,
 		epoch,
 		&kvtierv1.SessionCommand{
-			Change: &kvtierv1.SessionCommand_Freeze{Freeze: &kvtierv1.FreezeMove{Move: moveID(move)}},
+			Change: &kvtierv1.SessionCommand_Freeze{Freeze: &kvtierv1.FreezeMigration{Move: moveID(move)}},
 		},
 	)
 }
@@ -153,7 +153,7 @@ func commitMove(node byte, epoch uint64, move byte) *kvtierv1.DirectoryCommand {
 		node,
 		epoch,
 		&kvtierv1.SessionCommand{
-			Change: &kvtierv1.SessionCommand_Commit{Commit: &kvtierv1.CommitMove{Move: moveID(move)}},
+			Change: &kvtierv1.SessionCommand_Commit{Commit: &kvtierv1.CommitMigration{Move: moveID(move)}},
 		},
 	)
 }
@@ -163,7 +163,7 @@ func abort(node byte, epoch uint64, move byte) *kvtierv1.DirectoryCommand {
 		node,
 		epoch,
 		&kvtierv1.SessionCommand{
-			Change: &kvtierv1.SessionCommand_Abort{Abort: &kvtierv1.AbortMove{Move: moveID(move)}},
+			Change: &kvtierv1.SessionCommand_Abort{Abort: &kvtierv1.AbortMigration{Move: moveID(move)}},
 		},
 	)
 }
@@ -356,7 +356,7 @@ func TestSessionRecordIsSmall(t *testing.T) {
 		UsedUnixMs:   1 << 41,
 		Move:         make([]byte, 16),
 		Target:       make([]byte, 16),
-		Second:       make([]byte, 16),
+		Backup:       make([]byte, 16),
 		OpenedUnixMs: 1 << 41,
 		Moves:        1000,
 	}

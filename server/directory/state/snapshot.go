@@ -106,7 +106,7 @@ func (n *Node) record() *kvtierv1.NodeRecord {
 		Sequence:    n.Sequence,
 		Gap:         n.Gap,
 		Number:      uint32(n.number),
-		Withdrawal:  n.Withdrawal,
+		Cordon:      n.Cordon,
 	}
 }
 
@@ -371,7 +371,7 @@ func (s *State) restoreNode(r *kvtierv1.NodeRecord) error {
 		SinceMillis: r.GetSinceUnixMs(),
 		Sequence:    r.GetSequence(),
 		Gap:         r.GetGap(),
-		Withdrawal:  r.GetWithdrawal(),
+		Cordon:      r.GetCordon(),
 		number:      uint16(number),
 		digests:     new([BucketCount]uint64),
 	}

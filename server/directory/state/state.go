@@ -45,7 +45,7 @@ type Node struct {
 	Sequence    uint64 // last claim sequence applied in this incarnation
 	Gap         bool   // claims may be missing; the node must repair them
 	Claims      int64  // claims held
-	Withdrawal  kvtierv1.Withdrawal
+	Cordon      kvtierv1.Cordon
 
 	number  uint16
 	digests *[BucketCount]uint64
@@ -145,14 +145,14 @@ func (s *State) apply(c *kvtierv1.DirectoryCommand) (Result, error) {
 		return s.expireSessions(c.ExpireSessions), nil
 	case *kvtierv1.DirectoryCommand_StartPlan:
 		return s.startPlan(c.StartPlan), nil
-	case *kvtierv1.DirectoryCommand_StepPlan:
-		return s.updateSteps(c.StepPlan), nil
-	case *kvtierv1.DirectoryCommand_RoundPlan:
-		return s.startRound(c.RoundPlan), nil
-	case *kvtierv1.DirectoryCommand_TurnPlan:
-		return s.setPlanState(c.TurnPlan), nil
-	case *kvtierv1.DirectoryCommand_BoundPlan:
-		return s.updatePlanOptions(c.BoundPlan), nil
+	case *kvtierv1.DirectoryCommand_UpdatePlanSteps:
+		return s.updateSteps(c.UpdatePlanSteps), nil
+	case *kvtierv1.DirectoryCommand_StartPlanRound:
+		return s.startRound(c.StartPlanRound), nil
+	case *kvtierv1.DirectoryCommand_SetPlanState:
+		return s.setPlanState(c.SetPlanState), nil
+	case *kvtierv1.DirectoryCommand_SetPlanOptions:
+		return s.updatePlanOptions(c.SetPlanOptions), nil
 	case *kvtierv1.DirectoryCommand_UndrainNode:
 		return s.undrainNode(c.UndrainNode), nil
 	case *kvtierv1.DirectoryCommand_AppendAudit:
@@ -262,7 +262,7 @@ func (s *State) setNodeState(c *kvtierv1.SetNodeState) Result {
 	case kvtierv1.NodeState_NODE_STATE_UP: // must not undo a cordon
 		s.markAlive(n)
 	case kvtierv1.NodeState_NODE_STATE_DRAINING:
-		n.Withdrawal = kvtierv1.Withdrawal_WITHDRAWAL_DRAINING
+		n.Cordon = kvtierv1.Cordon_CORDON_DRAINING
 		s.transition(n, c.GetState())
 	default:
 		s.transition(n, c.GetState())

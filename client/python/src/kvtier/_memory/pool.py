@@ -80,7 +80,7 @@ class PoolMapping(ABC):
             arena.device_uuid,
             ordinal,
             arena.extent_bytes,
-            arena.places,
+            arena.max_extents,
             address,
         )
         self.address = address
@@ -122,7 +122,7 @@ class HostPoolMapping(PoolMapping):
 
     def __init__(self, arena: pb.Arena, fd_conn: FDConn) -> None:
         self._fd_conn = fd_conn
-        size = _range_bytes(arena.places, arena.extent_bytes)
+        size = _range_bytes(arena.max_extents, arena.extent_bytes)
         try:  # gaps read as zeros, so printing an array over the whole range does not fault
             self._memory = mmap.mmap(-1, size, flags=mmap.MAP_PRIVATE | mmap.MAP_ANONYMOUS, prot=mmap.PROT_READ)
         except OSError as e:
@@ -214,7 +214,7 @@ class CudaPoolMapping(PoolMapping):
     """
 
     def __init__(self, arena: pb.Arena, fd_conn: FDConn) -> None:
-        size = _range_bytes(arena.places, arena.extent_bytes)
+        size = _range_bytes(arena.max_extents, arena.extent_bytes)
         try:
             self._device = Device(arena.device_uuid)
             try:
@@ -318,10 +318,10 @@ def map_pool(arenas: Any, fd_conn: FDConn) -> PoolMapping | None:
         if arena.tier != types_pb2.TIER_HBM:
             continue
         fits = (
-            0 < arena.places <= _MAX_POOL_EXTENTS and 0 < _range_bytes(arena.places, arena.extent_bytes) <= _MAX_BYTES
+            0 < arena.max_extents <= _MAX_POOL_EXTENTS and 0 < _range_bytes(arena.max_extents, arena.extent_bytes) <= _MAX_BYTES
         )
         if not fits or arena.extent_bytes % UNIT_BYTES:
-            raise VersionError(f"unsupported device pool: {arena.places} extents of {arena.extent_bytes} bytes")
+            raise VersionError(f"unsupported device pool: {arena.max_extents} extents of {arena.extent_bytes} bytes")
         fd_conn.device = True
         return HostPoolMapping(arena, fd_conn) if arena.device == HOST else CudaPoolMapping(arena, fd_conn)
     return None

@@ -201,7 +201,7 @@ class Connection:
         if message.HasField("error"):
             raise from_detail(message.error, "attach")
         welcome = message.welcome
-        if len(welcome.attachment) != 16 or not welcome.handoff_socket:
+        if len(welcome.attachment) != 16 or not welcome.fd_socket:
             raise VersionError("attach: the node's welcome is malformed")
         if welcome.protocol_version != PROTOCOL_VERSION:
             raise VersionError(
@@ -211,7 +211,7 @@ class Connection:
         self.attachment = welcome.attachment
         self.tenant = welcome.tenant
         self.ttl = from_duration(welcome.lease_ttl) or _DEFAULT_TTL
-        self._fd_conn = FDConn(welcome.handoff_socket, welcome.attachment, self.timeouts.dial)
+        self._fd_conn = FDConn(welcome.fd_socket, welcome.attachment, self.timeouts.dial)
         self.extents = ExtentSet(self._fd_conn, map_pool(welcome.arenas, self._fd_conn) if device_pool else None)
 
     def connect_remote(self, address: str) -> None:

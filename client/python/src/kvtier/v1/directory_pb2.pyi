@@ -23,11 +23,11 @@ class SessionState(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     SESSION_STATE_MIGRATING: _ClassVar[SessionState]
     SESSION_STATE_FROZEN: _ClassVar[SessionState]
 
-class Withdrawal(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
+class Cordon(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     __slots__ = ()
-    WITHDRAWAL_UNSPECIFIED: _ClassVar[Withdrawal]
-    WITHDRAWAL_DRAINING: _ClassVar[Withdrawal]
-    WITHDRAWAL_DRAINED: _ClassVar[Withdrawal]
+    CORDON_UNSPECIFIED: _ClassVar[Cordon]
+    CORDON_DRAINING: _ClassVar[Cordon]
+    CORDON_DRAINED: _ClassVar[Cordon]
 
 class PlanKind(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     __slots__ = ()
@@ -81,9 +81,9 @@ SESSION_STATE_UNSPECIFIED: SessionState
 SESSION_STATE_ACTIVE: SessionState
 SESSION_STATE_MIGRATING: SessionState
 SESSION_STATE_FROZEN: SessionState
-WITHDRAWAL_UNSPECIFIED: Withdrawal
-WITHDRAWAL_DRAINING: Withdrawal
-WITHDRAWAL_DRAINED: Withdrawal
+CORDON_UNSPECIFIED: Cordon
+CORDON_DRAINING: Cordon
+CORDON_DRAINED: Cordon
 PLAN_KIND_UNSPECIFIED: PlanKind
 PLAN_KIND_DRAIN: PlanKind
 PLAN_KIND_REBALANCE: PlanKind
@@ -115,7 +115,7 @@ DIRECTORY_RESULT_NOT_OWNER: DirectoryResult
 DIRECTORY_RESULT_OWNER_ALIVE: DirectoryResult
 
 class DirectoryCommand(_message.Message):
-    __slots__ = ("request_id", "now_unix_ms", "max_claims", "join_node", "set_node_state", "remove_node", "put_namespace", "remove_namespace", "claim_batch", "claim_repair", "drop_claims", "tick", "session", "expire_sessions", "start_plan", "step_plan", "round_plan", "turn_plan", "undrain_node", "append_audit", "bound_plan")
+    __slots__ = ("request_id", "now_unix_ms", "max_claims", "join_node", "set_node_state", "remove_node", "put_namespace", "remove_namespace", "claim_batch", "claim_repair", "drop_claims", "tick", "session", "expire_sessions", "start_plan", "update_plan_steps", "start_plan_round", "set_plan_state", "undrain_node", "append_audit", "set_plan_options")
     REQUEST_ID_FIELD_NUMBER: _ClassVar[int]
     NOW_UNIX_MS_FIELD_NUMBER: _ClassVar[int]
     MAX_CLAIMS_FIELD_NUMBER: _ClassVar[int]
@@ -131,12 +131,12 @@ class DirectoryCommand(_message.Message):
     SESSION_FIELD_NUMBER: _ClassVar[int]
     EXPIRE_SESSIONS_FIELD_NUMBER: _ClassVar[int]
     START_PLAN_FIELD_NUMBER: _ClassVar[int]
-    STEP_PLAN_FIELD_NUMBER: _ClassVar[int]
-    ROUND_PLAN_FIELD_NUMBER: _ClassVar[int]
-    TURN_PLAN_FIELD_NUMBER: _ClassVar[int]
+    UPDATE_PLAN_STEPS_FIELD_NUMBER: _ClassVar[int]
+    START_PLAN_ROUND_FIELD_NUMBER: _ClassVar[int]
+    SET_PLAN_STATE_FIELD_NUMBER: _ClassVar[int]
     UNDRAIN_NODE_FIELD_NUMBER: _ClassVar[int]
     APPEND_AUDIT_FIELD_NUMBER: _ClassVar[int]
-    BOUND_PLAN_FIELD_NUMBER: _ClassVar[int]
+    SET_PLAN_OPTIONS_FIELD_NUMBER: _ClassVar[int]
     request_id: bytes
     now_unix_ms: int
     max_claims: int
@@ -152,13 +152,13 @@ class DirectoryCommand(_message.Message):
     session: SessionCommand
     expire_sessions: ExpireSessions
     start_plan: StartPlan
-    step_plan: StepPlan
-    round_plan: RoundPlan
-    turn_plan: TurnPlan
+    update_plan_steps: UpdatePlanSteps
+    start_plan_round: StartPlanRound
+    set_plan_state: SetPlanState
     undrain_node: UndrainNode
     append_audit: AppendAudit
-    bound_plan: BoundPlan
-    def __init__(self, request_id: _Optional[bytes] = ..., now_unix_ms: _Optional[int] = ..., max_claims: _Optional[int] = ..., join_node: _Optional[_Union[JoinNode, _Mapping]] = ..., set_node_state: _Optional[_Union[SetNodeState, _Mapping]] = ..., remove_node: _Optional[_Union[RemoveNode, _Mapping]] = ..., put_namespace: _Optional[_Union[PutNamespace, _Mapping]] = ..., remove_namespace: _Optional[_Union[RemoveNamespace, _Mapping]] = ..., claim_batch: _Optional[_Union[ClaimBatch, _Mapping]] = ..., claim_repair: _Optional[_Union[ClaimRepair, _Mapping]] = ..., drop_claims: _Optional[_Union[DropClaims, _Mapping]] = ..., tick: _Optional[_Union[Tick, _Mapping]] = ..., session: _Optional[_Union[SessionCommand, _Mapping]] = ..., expire_sessions: _Optional[_Union[ExpireSessions, _Mapping]] = ..., start_plan: _Optional[_Union[StartPlan, _Mapping]] = ..., step_plan: _Optional[_Union[StepPlan, _Mapping]] = ..., round_plan: _Optional[_Union[RoundPlan, _Mapping]] = ..., turn_plan: _Optional[_Union[TurnPlan, _Mapping]] = ..., undrain_node: _Optional[_Union[UndrainNode, _Mapping]] = ..., append_audit: _Optional[_Union[AppendAudit, _Mapping]] = ..., bound_plan: _Optional[_Union[BoundPlan, _Mapping]] = ...) -> None: ...
+    set_plan_options: SetPlanOptions
+    def __init__(self, request_id: _Optional[bytes] = ..., now_unix_ms: _Optional[int] = ..., max_claims: _Optional[int] = ..., join_node: _Optional[_Union[JoinNode, _Mapping]] = ..., set_node_state: _Optional[_Union[SetNodeState, _Mapping]] = ..., remove_node: _Optional[_Union[RemoveNode, _Mapping]] = ..., put_namespace: _Optional[_Union[PutNamespace, _Mapping]] = ..., remove_namespace: _Optional[_Union[RemoveNamespace, _Mapping]] = ..., claim_batch: _Optional[_Union[ClaimBatch, _Mapping]] = ..., claim_repair: _Optional[_Union[ClaimRepair, _Mapping]] = ..., drop_claims: _Optional[_Union[DropClaims, _Mapping]] = ..., tick: _Optional[_Union[Tick, _Mapping]] = ..., session: _Optional[_Union[SessionCommand, _Mapping]] = ..., expire_sessions: _Optional[_Union[ExpireSessions, _Mapping]] = ..., start_plan: _Optional[_Union[StartPlan, _Mapping]] = ..., update_plan_steps: _Optional[_Union[UpdatePlanSteps, _Mapping]] = ..., start_plan_round: _Optional[_Union[StartPlanRound, _Mapping]] = ..., set_plan_state: _Optional[_Union[SetPlanState, _Mapping]] = ..., undrain_node: _Optional[_Union[UndrainNode, _Mapping]] = ..., append_audit: _Optional[_Union[AppendAudit, _Mapping]] = ..., set_plan_options: _Optional[_Union[SetPlanOptions, _Mapping]] = ...) -> None: ...
 
 class Tick(_message.Message):
     __slots__ = ()
@@ -279,12 +279,12 @@ class SessionCommand(_message.Message):
     append: AppendSession
     close: CloseSession
     retain: RetainSession
-    prepare: PrepareMove
-    freeze: FreezeMove
-    commit: CommitMove
-    abort: AbortMove
+    prepare: PrepareMigration
+    freeze: FreezeMigration
+    commit: CommitMigration
+    abort: AbortMigration
     take_over: TakeOver
-    def __init__(self, session: _Optional[str] = ..., node: _Optional[bytes] = ..., epoch: _Optional[int] = ..., open: _Optional[_Union[OpenSession, _Mapping]] = ..., append: _Optional[_Union[AppendSession, _Mapping]] = ..., close: _Optional[_Union[CloseSession, _Mapping]] = ..., retain: _Optional[_Union[RetainSession, _Mapping]] = ..., prepare: _Optional[_Union[PrepareMove, _Mapping]] = ..., freeze: _Optional[_Union[FreezeMove, _Mapping]] = ..., commit: _Optional[_Union[CommitMove, _Mapping]] = ..., abort: _Optional[_Union[AbortMove, _Mapping]] = ..., take_over: _Optional[_Union[TakeOver, _Mapping]] = ...) -> None: ...
+    def __init__(self, session: _Optional[str] = ..., node: _Optional[bytes] = ..., epoch: _Optional[int] = ..., open: _Optional[_Union[OpenSession, _Mapping]] = ..., append: _Optional[_Union[AppendSession, _Mapping]] = ..., close: _Optional[_Union[CloseSession, _Mapping]] = ..., retain: _Optional[_Union[RetainSession, _Mapping]] = ..., prepare: _Optional[_Union[PrepareMigration, _Mapping]] = ..., freeze: _Optional[_Union[FreezeMigration, _Mapping]] = ..., commit: _Optional[_Union[CommitMigration, _Mapping]] = ..., abort: _Optional[_Union[AbortMigration, _Mapping]] = ..., take_over: _Optional[_Union[TakeOver, _Mapping]] = ...) -> None: ...
 
 class OpenSession(_message.Message):
     __slots__ = ("namespace_id", "retention", "parent", "chain", "max_sessions")
@@ -315,16 +315,16 @@ class SessionChain(_message.Message):
     def __init__(self, blocks: _Optional[int] = ..., tokens: _Optional[int] = ..., tip: _Optional[bytes] = ..., hash: _Optional[bytes] = ..., segment_hash: _Optional[bytes] = ...) -> None: ...
 
 class AppendSession(_message.Message):
-    __slots__ = ("sequence", "chain", "second", "unused")
+    __slots__ = ("sequence", "chain", "backup", "unused")
     SEQUENCE_FIELD_NUMBER: _ClassVar[int]
     CHAIN_FIELD_NUMBER: _ClassVar[int]
-    SECOND_FIELD_NUMBER: _ClassVar[int]
+    BACKUP_FIELD_NUMBER: _ClassVar[int]
     UNUSED_FIELD_NUMBER: _ClassVar[int]
     sequence: int
     chain: SessionChain
-    second: bytes
+    backup: bytes
     unused: bool
-    def __init__(self, sequence: _Optional[int] = ..., chain: _Optional[_Union[SessionChain, _Mapping]] = ..., second: _Optional[bytes] = ..., unused: bool = ...) -> None: ...
+    def __init__(self, sequence: _Optional[int] = ..., chain: _Optional[_Union[SessionChain, _Mapping]] = ..., backup: _Optional[bytes] = ..., unused: bool = ...) -> None: ...
 
 class CloseSession(_message.Message):
     __slots__ = ("forced", "who")
@@ -344,7 +344,7 @@ class RetainSession(_message.Message):
     refresh: bool
     def __init__(self, priority: _Optional[int] = ..., ttl_ms: _Optional[int] = ..., refresh: bool = ...) -> None: ...
 
-class PrepareMove(_message.Message):
+class PrepareMigration(_message.Message):
     __slots__ = ("move", "target", "who", "bytes_per_second", "tier", "within_ms")
     MOVE_FIELD_NUMBER: _ClassVar[int]
     TARGET_FIELD_NUMBER: _ClassVar[int]
@@ -360,19 +360,19 @@ class PrepareMove(_message.Message):
     within_ms: int
     def __init__(self, move: _Optional[bytes] = ..., target: _Optional[bytes] = ..., who: _Optional[str] = ..., bytes_per_second: _Optional[int] = ..., tier: _Optional[_Union[_types_pb2.Tier, str]] = ..., within_ms: _Optional[int] = ...) -> None: ...
 
-class FreezeMove(_message.Message):
+class FreezeMigration(_message.Message):
     __slots__ = ("move",)
     MOVE_FIELD_NUMBER: _ClassVar[int]
     move: bytes
     def __init__(self, move: _Optional[bytes] = ...) -> None: ...
 
-class CommitMove(_message.Message):
+class CommitMigration(_message.Message):
     __slots__ = ("move",)
     MOVE_FIELD_NUMBER: _ClassVar[int]
     move: bytes
     def __init__(self, move: _Optional[bytes] = ...) -> None: ...
 
-class AbortMove(_message.Message):
+class AbortMigration(_message.Message):
     __slots__ = ("move",)
     MOVE_FIELD_NUMBER: _ClassVar[int]
     move: bytes
@@ -397,7 +397,7 @@ class ExpireSessions(_message.Message):
     def __init__(self, sessions: _Optional[_Iterable[str]] = ..., used_unix_ms: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class SessionRecord(_message.Message):
-    __slots__ = ("session", "namespace_id", "owner", "epoch", "sequence", "state", "chain", "retention", "used_unix_ms", "move", "target", "second", "parent", "opened_unix_ms", "moves", "mover", "move_bytes_per_second", "move_tier", "move_until_unix_ms")
+    __slots__ = ("session", "namespace_id", "owner", "epoch", "sequence", "state", "chain", "retention", "used_unix_ms", "move", "target", "backup", "parent", "opened_unix_ms", "moves", "mover", "move_bytes_per_second", "move_tier", "move_until_unix_ms")
     SESSION_FIELD_NUMBER: _ClassVar[int]
     NAMESPACE_ID_FIELD_NUMBER: _ClassVar[int]
     OWNER_FIELD_NUMBER: _ClassVar[int]
@@ -409,7 +409,7 @@ class SessionRecord(_message.Message):
     USED_UNIX_MS_FIELD_NUMBER: _ClassVar[int]
     MOVE_FIELD_NUMBER: _ClassVar[int]
     TARGET_FIELD_NUMBER: _ClassVar[int]
-    SECOND_FIELD_NUMBER: _ClassVar[int]
+    BACKUP_FIELD_NUMBER: _ClassVar[int]
     PARENT_FIELD_NUMBER: _ClassVar[int]
     OPENED_UNIX_MS_FIELD_NUMBER: _ClassVar[int]
     MOVES_FIELD_NUMBER: _ClassVar[int]
@@ -428,7 +428,7 @@ class SessionRecord(_message.Message):
     used_unix_ms: int
     move: bytes
     target: bytes
-    second: bytes
+    backup: bytes
     parent: str
     opened_unix_ms: int
     moves: int
@@ -436,7 +436,7 @@ class SessionRecord(_message.Message):
     move_bytes_per_second: int
     move_tier: _types_pb2.Tier
     move_until_unix_ms: int
-    def __init__(self, session: _Optional[str] = ..., namespace_id: _Optional[bytes] = ..., owner: _Optional[bytes] = ..., epoch: _Optional[int] = ..., sequence: _Optional[int] = ..., state: _Optional[_Union[SessionState, str]] = ..., chain: _Optional[_Union[SessionChain, _Mapping]] = ..., retention: _Optional[_Union[RetainSession, _Mapping]] = ..., used_unix_ms: _Optional[int] = ..., move: _Optional[bytes] = ..., target: _Optional[bytes] = ..., second: _Optional[bytes] = ..., parent: _Optional[str] = ..., opened_unix_ms: _Optional[int] = ..., moves: _Optional[int] = ..., mover: _Optional[str] = ..., move_bytes_per_second: _Optional[int] = ..., move_tier: _Optional[_Union[_types_pb2.Tier, str]] = ..., move_until_unix_ms: _Optional[int] = ...) -> None: ...
+    def __init__(self, session: _Optional[str] = ..., namespace_id: _Optional[bytes] = ..., owner: _Optional[bytes] = ..., epoch: _Optional[int] = ..., sequence: _Optional[int] = ..., state: _Optional[_Union[SessionState, str]] = ..., chain: _Optional[_Union[SessionChain, _Mapping]] = ..., retention: _Optional[_Union[RetainSession, _Mapping]] = ..., used_unix_ms: _Optional[int] = ..., move: _Optional[bytes] = ..., target: _Optional[bytes] = ..., backup: _Optional[bytes] = ..., parent: _Optional[str] = ..., opened_unix_ms: _Optional[int] = ..., moves: _Optional[int] = ..., mover: _Optional[str] = ..., move_bytes_per_second: _Optional[int] = ..., move_tier: _Optional[_Union[_types_pb2.Tier, str]] = ..., move_until_unix_ms: _Optional[int] = ...) -> None: ...
 
 class PlanOptions(_message.Message):
     __slots__ = ("node_bytes_per_second", "total_bytes_per_second", "deadline_ms", "drop_cold", "hot_within_ms")
@@ -517,7 +517,7 @@ class StartPlan(_message.Message):
     plan: PlanRecord
     def __init__(self, plan: _Optional[_Union[PlanRecord, _Mapping]] = ...) -> None: ...
 
-class StepPlan(_message.Message):
+class UpdatePlanSteps(_message.Message):
     __slots__ = ("plan", "round", "results")
     PLAN_FIELD_NUMBER: _ClassVar[int]
     ROUND_FIELD_NUMBER: _ClassVar[int]
@@ -539,7 +539,7 @@ class StepResult(_message.Message):
     done_bytes: int
     def __init__(self, step: _Optional[int] = ..., state: _Optional[_Union[StepState, str]] = ..., reason: _Optional[str] = ..., done_bytes: _Optional[int] = ...) -> None: ...
 
-class RoundPlan(_message.Message):
+class StartPlanRound(_message.Message):
     __slots__ = ("plan", "round", "steps", "copied_bytes")
     PLAN_FIELD_NUMBER: _ClassVar[int]
     ROUND_FIELD_NUMBER: _ClassVar[int]
@@ -551,7 +551,7 @@ class RoundPlan(_message.Message):
     copied_bytes: int
     def __init__(self, plan: _Optional[bytes] = ..., round: _Optional[int] = ..., steps: _Optional[_Iterable[_Union[PlanStep, _Mapping]]] = ..., copied_bytes: _Optional[int] = ...) -> None: ...
 
-class TurnPlan(_message.Message):
+class SetPlanState(_message.Message):
     __slots__ = ("plan", "state", "why", "who", "left_bytes", "left_sessions", "copied_bytes")
     PLAN_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
@@ -569,7 +569,7 @@ class TurnPlan(_message.Message):
     copied_bytes: int
     def __init__(self, plan: _Optional[bytes] = ..., state: _Optional[_Union[PlanState, str]] = ..., why: _Optional[str] = ..., who: _Optional[str] = ..., left_bytes: _Optional[int] = ..., left_sessions: _Optional[int] = ..., copied_bytes: _Optional[int] = ...) -> None: ...
 
-class BoundPlan(_message.Message):
+class SetPlanOptions(_message.Message):
     __slots__ = ("plan", "options", "who")
     PLAN_FIELD_NUMBER: _ClassVar[int]
     OPTIONS_FIELD_NUMBER: _ClassVar[int]
@@ -662,22 +662,22 @@ class SnapshotHeader(_message.Message):
     def __init__(self, version: _Optional[int] = ..., now_unix_ms: _Optional[int] = ..., applied: _Optional[int] = ..., log_index: _Optional[int] = ..., log_term: _Optional[int] = ..., max_claims: _Optional[int] = ..., closed_epoch: _Optional[int] = ...) -> None: ...
 
 class NodeRecord(_message.Message):
-    __slots__ = ("joined", "state", "since_unix_ms", "sequence", "gap", "number", "withdrawal")
+    __slots__ = ("joined", "state", "since_unix_ms", "sequence", "gap", "number", "cordon")
     JOINED_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
     SINCE_UNIX_MS_FIELD_NUMBER: _ClassVar[int]
     SEQUENCE_FIELD_NUMBER: _ClassVar[int]
     GAP_FIELD_NUMBER: _ClassVar[int]
     NUMBER_FIELD_NUMBER: _ClassVar[int]
-    WITHDRAWAL_FIELD_NUMBER: _ClassVar[int]
+    CORDON_FIELD_NUMBER: _ClassVar[int]
     joined: JoinNode
     state: NodeState
     since_unix_ms: int
     sequence: int
     gap: bool
     number: int
-    withdrawal: Withdrawal
-    def __init__(self, joined: _Optional[_Union[JoinNode, _Mapping]] = ..., state: _Optional[_Union[NodeState, str]] = ..., since_unix_ms: _Optional[int] = ..., sequence: _Optional[int] = ..., gap: bool = ..., number: _Optional[int] = ..., withdrawal: _Optional[_Union[Withdrawal, str]] = ...) -> None: ...
+    cordon: Cordon
+    def __init__(self, joined: _Optional[_Union[JoinNode, _Mapping]] = ..., state: _Optional[_Union[NodeState, str]] = ..., since_unix_ms: _Optional[int] = ..., sequence: _Optional[int] = ..., gap: bool = ..., number: _Optional[int] = ..., cordon: _Optional[_Union[Cordon, str]] = ...) -> None: ...
 
 class NamespaceRecord(_message.Message):
     __slots__ = ("namespace", "since_unix_ms")

@@ -97,7 +97,7 @@ class AttachRequest(_message.Message):
     def __init__(self, request_id: _Optional[int] = ..., hello: _Optional[_Union[Hello, _Mapping]] = ..., fetch: _Optional[_Union[FetchRequest, _Mapping]] = ..., adopt: _Optional[_Union[AdoptRequest, _Mapping]] = ..., release: _Optional[_Union[ReleaseRequest, _Mapping]] = ..., renew: _Optional[_Union[RenewRequest, _Mapping]] = ..., revoked: _Optional[_Union[Revoked, _Mapping]] = ..., abort: _Optional[_Union[AbortRequest, _Mapping]] = ...) -> None: ...
 
 class Hello(_message.Message):
-    __slots__ = ("protocol_version", "engine", "engine_version", "group_id", "group_secret", "staging_bytes", "previous_attachment", "ranks", "device_pool", "working_bytes", "fences")
+    __slots__ = ("protocol_version", "engine", "engine_version", "group_id", "group_secret", "staging_bytes", "previous_attachment", "ranks", "device_pool", "device_staging_bytes", "fences")
     PROTOCOL_VERSION_FIELD_NUMBER: _ClassVar[int]
     ENGINE_FIELD_NUMBER: _ClassVar[int]
     ENGINE_VERSION_FIELD_NUMBER: _ClassVar[int]
@@ -107,7 +107,7 @@ class Hello(_message.Message):
     PREVIOUS_ATTACHMENT_FIELD_NUMBER: _ClassVar[int]
     RANKS_FIELD_NUMBER: _ClassVar[int]
     DEVICE_POOL_FIELD_NUMBER: _ClassVar[int]
-    WORKING_BYTES_FIELD_NUMBER: _ClassVar[int]
+    DEVICE_STAGING_BYTES_FIELD_NUMBER: _ClassVar[int]
     FENCES_FIELD_NUMBER: _ClassVar[int]
     protocol_version: int
     engine: str
@@ -118,9 +118,9 @@ class Hello(_message.Message):
     previous_attachment: bytes
     ranks: _containers.RepeatedScalarFieldContainer[int]
     device_pool: bool
-    working_bytes: int
+    device_staging_bytes: int
     fences: bool
-    def __init__(self, protocol_version: _Optional[int] = ..., engine: _Optional[str] = ..., engine_version: _Optional[str] = ..., group_id: _Optional[str] = ..., group_secret: _Optional[bytes] = ..., staging_bytes: _Optional[int] = ..., previous_attachment: _Optional[bytes] = ..., ranks: _Optional[_Iterable[int]] = ..., device_pool: bool = ..., working_bytes: _Optional[int] = ..., fences: bool = ...) -> None: ...
+    def __init__(self, protocol_version: _Optional[int] = ..., engine: _Optional[str] = ..., engine_version: _Optional[str] = ..., group_id: _Optional[str] = ..., group_secret: _Optional[bytes] = ..., staging_bytes: _Optional[int] = ..., previous_attachment: _Optional[bytes] = ..., ranks: _Optional[_Iterable[int]] = ..., device_pool: bool = ..., device_staging_bytes: _Optional[int] = ..., fences: bool = ...) -> None: ...
 
 class Fence(_message.Message):
     __slots__ = ("slot", "value", "timeout")
@@ -195,45 +195,45 @@ class SessionRange(_message.Message):
     def __init__(self, session: _Optional[str] = ..., from_block: _Optional[int] = ..., to_block: _Optional[int] = ...) -> None: ...
 
 class Welcome(_message.Message):
-    __slots__ = ("attachment", "protocol_version", "node", "incarnation", "handoff_socket", "tenant", "arenas", "staging_extent", "staging_bytes", "lease_ttl", "working_extent", "working_bytes", "fence_extent", "fence_slots")
+    __slots__ = ("attachment", "protocol_version", "node", "incarnation", "fd_socket", "tenant", "arenas", "staging_extent", "staging_bytes", "lease_ttl", "device_staging_extent", "device_staging_bytes", "fence_extent", "fence_slots")
     ATTACHMENT_FIELD_NUMBER: _ClassVar[int]
     PROTOCOL_VERSION_FIELD_NUMBER: _ClassVar[int]
     NODE_FIELD_NUMBER: _ClassVar[int]
     INCARNATION_FIELD_NUMBER: _ClassVar[int]
-    HANDOFF_SOCKET_FIELD_NUMBER: _ClassVar[int]
+    FD_SOCKET_FIELD_NUMBER: _ClassVar[int]
     TENANT_FIELD_NUMBER: _ClassVar[int]
     ARENAS_FIELD_NUMBER: _ClassVar[int]
     STAGING_EXTENT_FIELD_NUMBER: _ClassVar[int]
     STAGING_BYTES_FIELD_NUMBER: _ClassVar[int]
     LEASE_TTL_FIELD_NUMBER: _ClassVar[int]
-    WORKING_EXTENT_FIELD_NUMBER: _ClassVar[int]
-    WORKING_BYTES_FIELD_NUMBER: _ClassVar[int]
+    DEVICE_STAGING_EXTENT_FIELD_NUMBER: _ClassVar[int]
+    DEVICE_STAGING_BYTES_FIELD_NUMBER: _ClassVar[int]
     FENCE_EXTENT_FIELD_NUMBER: _ClassVar[int]
     FENCE_SLOTS_FIELD_NUMBER: _ClassVar[int]
     attachment: bytes
     protocol_version: int
     node: bytes
     incarnation: int
-    handoff_socket: str
+    fd_socket: str
     tenant: str
     arenas: _containers.RepeatedCompositeFieldContainer[Arena]
     staging_extent: int
     staging_bytes: int
     lease_ttl: _duration_pb2.Duration
-    working_extent: int
-    working_bytes: int
+    device_staging_extent: int
+    device_staging_bytes: int
     fence_extent: int
     fence_slots: int
-    def __init__(self, attachment: _Optional[bytes] = ..., protocol_version: _Optional[int] = ..., node: _Optional[bytes] = ..., incarnation: _Optional[int] = ..., handoff_socket: _Optional[str] = ..., tenant: _Optional[str] = ..., arenas: _Optional[_Iterable[_Union[Arena, _Mapping]]] = ..., staging_extent: _Optional[int] = ..., staging_bytes: _Optional[int] = ..., lease_ttl: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., working_extent: _Optional[int] = ..., working_bytes: _Optional[int] = ..., fence_extent: _Optional[int] = ..., fence_slots: _Optional[int] = ...) -> None: ...
+    def __init__(self, attachment: _Optional[bytes] = ..., protocol_version: _Optional[int] = ..., node: _Optional[bytes] = ..., incarnation: _Optional[int] = ..., fd_socket: _Optional[str] = ..., tenant: _Optional[str] = ..., arenas: _Optional[_Iterable[_Union[Arena, _Mapping]]] = ..., staging_extent: _Optional[int] = ..., staging_bytes: _Optional[int] = ..., lease_ttl: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., device_staging_extent: _Optional[int] = ..., device_staging_bytes: _Optional[int] = ..., fence_extent: _Optional[int] = ..., fence_slots: _Optional[int] = ...) -> None: ...
 
 class Arena(_message.Message):
-    __slots__ = ("id", "tier", "device", "slot_align_bytes", "extent_bytes", "places", "device_uuid", "device_name")
+    __slots__ = ("id", "tier", "device", "slot_align_bytes", "extent_bytes", "max_extents", "device_uuid", "device_name")
     ID_FIELD_NUMBER: _ClassVar[int]
     TIER_FIELD_NUMBER: _ClassVar[int]
     DEVICE_FIELD_NUMBER: _ClassVar[int]
     SLOT_ALIGN_BYTES_FIELD_NUMBER: _ClassVar[int]
     EXTENT_BYTES_FIELD_NUMBER: _ClassVar[int]
-    PLACES_FIELD_NUMBER: _ClassVar[int]
+    MAX_EXTENTS_FIELD_NUMBER: _ClassVar[int]
     DEVICE_UUID_FIELD_NUMBER: _ClassVar[int]
     DEVICE_NAME_FIELD_NUMBER: _ClassVar[int]
     id: int
@@ -241,10 +241,10 @@ class Arena(_message.Message):
     device: str
     slot_align_bytes: int
     extent_bytes: int
-    places: int
+    max_extents: int
     device_uuid: bytes
     device_name: str
-    def __init__(self, id: _Optional[int] = ..., tier: _Optional[_Union[_types_pb2.Tier, str]] = ..., device: _Optional[str] = ..., slot_align_bytes: _Optional[int] = ..., extent_bytes: _Optional[int] = ..., places: _Optional[int] = ..., device_uuid: _Optional[bytes] = ..., device_name: _Optional[str] = ...) -> None: ...
+    def __init__(self, id: _Optional[int] = ..., tier: _Optional[_Union[_types_pb2.Tier, str]] = ..., device: _Optional[str] = ..., slot_align_bytes: _Optional[int] = ..., extent_bytes: _Optional[int] = ..., max_extents: _Optional[int] = ..., device_uuid: _Optional[bytes] = ..., device_name: _Optional[str] = ...) -> None: ...
 
 class ExtentsAdded(_message.Message):
     __slots__ = ("extents",)
@@ -377,16 +377,14 @@ class FetchResponse(_message.Message):
     def __init__(self, lease_id: _Optional[int] = ..., usable_blocks: _Optional[int] = ..., usable_tokens: _Optional[int] = ..., slots: _Optional[bytes] = ..., tiers: _Optional[bytes] = ..., misses: _Optional[_Iterable[_Union[MissRange, _Mapping]]] = ..., adopt_token: _Optional[bytes] = ..., lease_ttl: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., parts: _Optional[int] = ...) -> None: ...
 
 class MissRange(_message.Message):
-    __slots__ = ("block", "count", "reason", "retry_after")
+    __slots__ = ("block", "count", "reason")
     BLOCK_FIELD_NUMBER: _ClassVar[int]
     COUNT_FIELD_NUMBER: _ClassVar[int]
     REASON_FIELD_NUMBER: _ClassVar[int]
-    RETRY_AFTER_FIELD_NUMBER: _ClassVar[int]
     block: int
     count: int
     reason: _types_pb2.Reason
-    retry_after: _duration_pb2.Duration
-    def __init__(self, block: _Optional[int] = ..., count: _Optional[int] = ..., reason: _Optional[_Union[_types_pb2.Reason, str]] = ..., retry_after: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ...) -> None: ...
+    def __init__(self, block: _Optional[int] = ..., count: _Optional[int] = ..., reason: _Optional[_Union[_types_pb2.Reason, str]] = ...) -> None: ...
 
 class AdoptRequest(_message.Message):
     __slots__ = ("attachment", "adopt_token", "parts")

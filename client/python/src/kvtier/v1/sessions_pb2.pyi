@@ -24,7 +24,7 @@ ELSEWHERE_REFUSE: Elsewhere
 ELSEWHERE_BRING: Elsewhere
 
 class SessionInfo(_message.Message):
-    __slots__ = ("session", "tenant", "namespace_id", "model", "owner", "owner_name", "owner_address", "epoch", "state", "target", "target_name", "blocks", "tokens", "retention", "idle", "opened", "parent", "moves", "owner_up", "second_name", "at_owner", "absent_blocks", "move")
+    __slots__ = ("session", "tenant", "namespace_id", "model", "owner", "owner_name", "owner_address", "epoch", "state", "target", "target_name", "blocks", "tokens", "retention", "idle", "opened", "parent", "moves", "owner_up", "backup_name", "at_owner", "absent_blocks", "move")
     SESSION_FIELD_NUMBER: _ClassVar[int]
     TENANT_FIELD_NUMBER: _ClassVar[int]
     NAMESPACE_ID_FIELD_NUMBER: _ClassVar[int]
@@ -44,7 +44,7 @@ class SessionInfo(_message.Message):
     PARENT_FIELD_NUMBER: _ClassVar[int]
     MOVES_FIELD_NUMBER: _ClassVar[int]
     OWNER_UP_FIELD_NUMBER: _ClassVar[int]
-    SECOND_NAME_FIELD_NUMBER: _ClassVar[int]
+    BACKUP_NAME_FIELD_NUMBER: _ClassVar[int]
     AT_OWNER_FIELD_NUMBER: _ClassVar[int]
     ABSENT_BLOCKS_FIELD_NUMBER: _ClassVar[int]
     MOVE_FIELD_NUMBER: _ClassVar[int]
@@ -67,11 +67,11 @@ class SessionInfo(_message.Message):
     parent: str
     moves: int
     owner_up: bool
-    second_name: str
+    backup_name: str
     at_owner: _containers.RepeatedCompositeFieldContainer[TierAmount]
     absent_blocks: int
-    move: MoveProgress
-    def __init__(self, session: _Optional[str] = ..., tenant: _Optional[str] = ..., namespace_id: _Optional[bytes] = ..., model: _Optional[str] = ..., owner: _Optional[bytes] = ..., owner_name: _Optional[str] = ..., owner_address: _Optional[str] = ..., epoch: _Optional[int] = ..., state: _Optional[_Union[_directory_pb2.SessionState, str]] = ..., target: _Optional[bytes] = ..., target_name: _Optional[str] = ..., blocks: _Optional[int] = ..., tokens: _Optional[int] = ..., retention: _Optional[_Union[_pages_pb2.Retention, _Mapping]] = ..., idle: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., opened: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., parent: _Optional[str] = ..., moves: _Optional[int] = ..., owner_up: bool = ..., second_name: _Optional[str] = ..., at_owner: _Optional[_Iterable[_Union[TierAmount, _Mapping]]] = ..., absent_blocks: _Optional[int] = ..., move: _Optional[_Union[MoveProgress, _Mapping]] = ...) -> None: ...
+    move: MigrationProgress
+    def __init__(self, session: _Optional[str] = ..., tenant: _Optional[str] = ..., namespace_id: _Optional[bytes] = ..., model: _Optional[str] = ..., owner: _Optional[bytes] = ..., owner_name: _Optional[str] = ..., owner_address: _Optional[str] = ..., epoch: _Optional[int] = ..., state: _Optional[_Union[_directory_pb2.SessionState, str]] = ..., target: _Optional[bytes] = ..., target_name: _Optional[str] = ..., blocks: _Optional[int] = ..., tokens: _Optional[int] = ..., retention: _Optional[_Union[_pages_pb2.Retention, _Mapping]] = ..., idle: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., opened: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., parent: _Optional[str] = ..., moves: _Optional[int] = ..., owner_up: bool = ..., backup_name: _Optional[str] = ..., at_owner: _Optional[_Iterable[_Union[TierAmount, _Mapping]]] = ..., absent_blocks: _Optional[int] = ..., move: _Optional[_Union[MigrationProgress, _Mapping]] = ...) -> None: ...
 
 class TierAmount(_message.Message):
     __slots__ = ("tier", "blocks", "bytes")
@@ -84,7 +84,7 @@ class TierAmount(_message.Message):
     def __init__(self, tier: _Optional[_Union[_types_pb2.Tier, str]] = ..., blocks: _Optional[int] = ..., bytes: _Optional[int] = ...) -> None: ...
 
 class OpenSessionRequest(_message.Message):
-    __slots__ = ("session", "tenant", "namespace_id", "retention", "block_hashes", "elsewhere", "attachment", "asker")
+    __slots__ = ("session", "tenant", "namespace_id", "retention", "block_hashes", "elsewhere", "attachment", "requester")
     SESSION_FIELD_NUMBER: _ClassVar[int]
     TENANT_FIELD_NUMBER: _ClassVar[int]
     NAMESPACE_ID_FIELD_NUMBER: _ClassVar[int]
@@ -92,7 +92,7 @@ class OpenSessionRequest(_message.Message):
     BLOCK_HASHES_FIELD_NUMBER: _ClassVar[int]
     ELSEWHERE_FIELD_NUMBER: _ClassVar[int]
     ATTACHMENT_FIELD_NUMBER: _ClassVar[int]
-    ASKER_FIELD_NUMBER: _ClassVar[int]
+    REQUESTER_FIELD_NUMBER: _ClassVar[int]
     session: str
     tenant: str
     namespace_id: bytes
@@ -100,8 +100,8 @@ class OpenSessionRequest(_message.Message):
     block_hashes: bytes
     elsewhere: Elsewhere
     attachment: bytes
-    asker: str
-    def __init__(self, session: _Optional[str] = ..., tenant: _Optional[str] = ..., namespace_id: _Optional[bytes] = ..., retention: _Optional[_Union[_pages_pb2.Retention, _Mapping]] = ..., block_hashes: _Optional[bytes] = ..., elsewhere: _Optional[_Union[Elsewhere, str]] = ..., attachment: _Optional[bytes] = ..., asker: _Optional[str] = ...) -> None: ...
+    requester: str
+    def __init__(self, session: _Optional[str] = ..., tenant: _Optional[str] = ..., namespace_id: _Optional[bytes] = ..., retention: _Optional[_Union[_pages_pb2.Retention, _Mapping]] = ..., block_hashes: _Optional[bytes] = ..., elsewhere: _Optional[_Union[Elsewhere, str]] = ..., attachment: _Optional[bytes] = ..., requester: _Optional[str] = ...) -> None: ...
 
 class OpenSessionResponse(_message.Message):
     __slots__ = ("session", "taken_over", "lost_blocks")
@@ -220,32 +220,32 @@ class ShareSessionResponse(_message.Message):
     def __init__(self, session: _Optional[_Union[SessionInfo, _Mapping]] = ...) -> None: ...
 
 class RetainSessionRequest(_message.Message):
-    __slots__ = ("session", "tenant", "retention", "asker")
+    __slots__ = ("session", "tenant", "retention", "requester")
     SESSION_FIELD_NUMBER: _ClassVar[int]
     TENANT_FIELD_NUMBER: _ClassVar[int]
     RETENTION_FIELD_NUMBER: _ClassVar[int]
-    ASKER_FIELD_NUMBER: _ClassVar[int]
+    REQUESTER_FIELD_NUMBER: _ClassVar[int]
     session: str
     tenant: str
     retention: _pages_pb2.Retention
-    asker: str
-    def __init__(self, session: _Optional[str] = ..., tenant: _Optional[str] = ..., retention: _Optional[_Union[_pages_pb2.Retention, _Mapping]] = ..., asker: _Optional[str] = ...) -> None: ...
+    requester: str
+    def __init__(self, session: _Optional[str] = ..., tenant: _Optional[str] = ..., retention: _Optional[_Union[_pages_pb2.Retention, _Mapping]] = ..., requester: _Optional[str] = ...) -> None: ...
 
 class RetainSessionResponse(_message.Message):
     __slots__ = ()
     def __init__(self) -> None: ...
 
 class CloseSessionRequest(_message.Message):
-    __slots__ = ("session", "tenant", "forced", "asker")
+    __slots__ = ("session", "tenant", "forced", "requester")
     SESSION_FIELD_NUMBER: _ClassVar[int]
     TENANT_FIELD_NUMBER: _ClassVar[int]
     FORCED_FIELD_NUMBER: _ClassVar[int]
-    ASKER_FIELD_NUMBER: _ClassVar[int]
+    REQUESTER_FIELD_NUMBER: _ClassVar[int]
     session: str
     tenant: str
     forced: bool
-    asker: str
-    def __init__(self, session: _Optional[str] = ..., tenant: _Optional[str] = ..., forced: bool = ..., asker: _Optional[str] = ...) -> None: ...
+    requester: str
+    def __init__(self, session: _Optional[str] = ..., tenant: _Optional[str] = ..., forced: bool = ..., requester: _Optional[str] = ...) -> None: ...
 
 class CloseSessionResponse(_message.Message):
     __slots__ = ()
@@ -266,7 +266,7 @@ class WatchSessionsResponse(_message.Message):
     def __init__(self, event: _Optional[_Union[_pages_pb2.SessionEvent, _Mapping]] = ...) -> None: ...
 
 class MigrateSessionRequest(_message.Message):
-    __slots__ = ("session", "tenant", "to", "dry_run", "max_bytes_per_second", "deadline", "tier", "asker")
+    __slots__ = ("session", "tenant", "to", "dry_run", "max_bytes_per_second", "deadline", "tier", "requester")
     SESSION_FIELD_NUMBER: _ClassVar[int]
     TENANT_FIELD_NUMBER: _ClassVar[int]
     TO_FIELD_NUMBER: _ClassVar[int]
@@ -274,7 +274,7 @@ class MigrateSessionRequest(_message.Message):
     MAX_BYTES_PER_SECOND_FIELD_NUMBER: _ClassVar[int]
     DEADLINE_FIELD_NUMBER: _ClassVar[int]
     TIER_FIELD_NUMBER: _ClassVar[int]
-    ASKER_FIELD_NUMBER: _ClassVar[int]
+    REQUESTER_FIELD_NUMBER: _ClassVar[int]
     session: str
     tenant: str
     to: str
@@ -282,78 +282,78 @@ class MigrateSessionRequest(_message.Message):
     max_bytes_per_second: int
     deadline: _duration_pb2.Duration
     tier: _types_pb2.Tier
-    asker: str
-    def __init__(self, session: _Optional[str] = ..., tenant: _Optional[str] = ..., to: _Optional[str] = ..., dry_run: bool = ..., max_bytes_per_second: _Optional[int] = ..., deadline: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., tier: _Optional[_Union[_types_pb2.Tier, str]] = ..., asker: _Optional[str] = ...) -> None: ...
+    requester: str
+    def __init__(self, session: _Optional[str] = ..., tenant: _Optional[str] = ..., to: _Optional[str] = ..., dry_run: bool = ..., max_bytes_per_second: _Optional[int] = ..., deadline: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., tier: _Optional[_Union[_types_pb2.Tier, str]] = ..., requester: _Optional[str] = ...) -> None: ...
 
 class MigrateSessionResponse(_message.Message):
     __slots__ = ("plan", "progress")
     PLAN_FIELD_NUMBER: _ClassVar[int]
     PROGRESS_FIELD_NUMBER: _ClassVar[int]
-    plan: MovePlan
-    progress: MoveProgress
-    def __init__(self, plan: _Optional[_Union[MovePlan, _Mapping]] = ..., progress: _Optional[_Union[MoveProgress, _Mapping]] = ...) -> None: ...
+    plan: MigrationPlan
+    progress: MigrationProgress
+    def __init__(self, plan: _Optional[_Union[MigrationPlan, _Mapping]] = ..., progress: _Optional[_Union[MigrationProgress, _Mapping]] = ...) -> None: ...
 
-class MovePlan(_message.Message):
-    __slots__ = ("session", "target_name", "lacking_blocks", "lacking_bytes", "lacking_tokens", "nowhere_blocks", "copy_time", "recompute_time", "recompute_is_cheaper")
+class MigrationPlan(_message.Message):
+    __slots__ = ("session", "target_name", "missing_blocks", "missing_bytes", "missing_tokens", "lost_blocks", "copy_time", "recompute_time", "recompute_is_cheaper")
     SESSION_FIELD_NUMBER: _ClassVar[int]
     TARGET_NAME_FIELD_NUMBER: _ClassVar[int]
-    LACKING_BLOCKS_FIELD_NUMBER: _ClassVar[int]
-    LACKING_BYTES_FIELD_NUMBER: _ClassVar[int]
-    LACKING_TOKENS_FIELD_NUMBER: _ClassVar[int]
-    NOWHERE_BLOCKS_FIELD_NUMBER: _ClassVar[int]
+    MISSING_BLOCKS_FIELD_NUMBER: _ClassVar[int]
+    MISSING_BYTES_FIELD_NUMBER: _ClassVar[int]
+    MISSING_TOKENS_FIELD_NUMBER: _ClassVar[int]
+    LOST_BLOCKS_FIELD_NUMBER: _ClassVar[int]
     COPY_TIME_FIELD_NUMBER: _ClassVar[int]
     RECOMPUTE_TIME_FIELD_NUMBER: _ClassVar[int]
     RECOMPUTE_IS_CHEAPER_FIELD_NUMBER: _ClassVar[int]
     session: SessionInfo
     target_name: str
-    lacking_blocks: int
-    lacking_bytes: int
-    lacking_tokens: int
-    nowhere_blocks: int
+    missing_blocks: int
+    missing_bytes: int
+    missing_tokens: int
+    lost_blocks: int
     copy_time: _duration_pb2.Duration
     recompute_time: _duration_pb2.Duration
     recompute_is_cheaper: bool
-    def __init__(self, session: _Optional[_Union[SessionInfo, _Mapping]] = ..., target_name: _Optional[str] = ..., lacking_blocks: _Optional[int] = ..., lacking_bytes: _Optional[int] = ..., lacking_tokens: _Optional[int] = ..., nowhere_blocks: _Optional[int] = ..., copy_time: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., recompute_time: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., recompute_is_cheaper: bool = ...) -> None: ...
+    def __init__(self, session: _Optional[_Union[SessionInfo, _Mapping]] = ..., target_name: _Optional[str] = ..., missing_blocks: _Optional[int] = ..., missing_bytes: _Optional[int] = ..., missing_tokens: _Optional[int] = ..., lost_blocks: _Optional[int] = ..., copy_time: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., recompute_time: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., recompute_is_cheaper: bool = ...) -> None: ...
 
-class MoveProgress(_message.Message):
-    __slots__ = ("state", "ended", "round", "lacked_bytes", "sent_bytes", "left_bytes", "bytes_per_second", "left", "pause", "nowhere_blocks", "why", "owner", "epoch")
+class MigrationProgress(_message.Message):
+    __slots__ = ("state", "ended", "round", "missing_bytes", "sent_bytes", "left_bytes", "bytes_per_second", "left", "pause", "lost_blocks", "why", "owner", "epoch")
     STATE_FIELD_NUMBER: _ClassVar[int]
     ENDED_FIELD_NUMBER: _ClassVar[int]
     ROUND_FIELD_NUMBER: _ClassVar[int]
-    LACKED_BYTES_FIELD_NUMBER: _ClassVar[int]
+    MISSING_BYTES_FIELD_NUMBER: _ClassVar[int]
     SENT_BYTES_FIELD_NUMBER: _ClassVar[int]
     LEFT_BYTES_FIELD_NUMBER: _ClassVar[int]
     BYTES_PER_SECOND_FIELD_NUMBER: _ClassVar[int]
     LEFT_FIELD_NUMBER: _ClassVar[int]
     PAUSE_FIELD_NUMBER: _ClassVar[int]
-    NOWHERE_BLOCKS_FIELD_NUMBER: _ClassVar[int]
+    LOST_BLOCKS_FIELD_NUMBER: _ClassVar[int]
     WHY_FIELD_NUMBER: _ClassVar[int]
     OWNER_FIELD_NUMBER: _ClassVar[int]
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     state: str
     ended: bool
     round: int
-    lacked_bytes: int
+    missing_bytes: int
     sent_bytes: int
     left_bytes: int
     bytes_per_second: int
     left: _duration_pb2.Duration
     pause: _duration_pb2.Duration
-    nowhere_blocks: int
+    lost_blocks: int
     why: str
     owner: bytes
     epoch: int
-    def __init__(self, state: _Optional[str] = ..., ended: bool = ..., round: _Optional[int] = ..., lacked_bytes: _Optional[int] = ..., sent_bytes: _Optional[int] = ..., left_bytes: _Optional[int] = ..., bytes_per_second: _Optional[int] = ..., left: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., pause: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., nowhere_blocks: _Optional[int] = ..., why: _Optional[str] = ..., owner: _Optional[bytes] = ..., epoch: _Optional[int] = ...) -> None: ...
+    def __init__(self, state: _Optional[str] = ..., ended: bool = ..., round: _Optional[int] = ..., missing_bytes: _Optional[int] = ..., sent_bytes: _Optional[int] = ..., left_bytes: _Optional[int] = ..., bytes_per_second: _Optional[int] = ..., left: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., pause: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., lost_blocks: _Optional[int] = ..., why: _Optional[str] = ..., owner: _Optional[bytes] = ..., epoch: _Optional[int] = ...) -> None: ...
 
 class CancelMigrationRequest(_message.Message):
-    __slots__ = ("session", "tenant", "asker")
+    __slots__ = ("session", "tenant", "requester")
     SESSION_FIELD_NUMBER: _ClassVar[int]
     TENANT_FIELD_NUMBER: _ClassVar[int]
-    ASKER_FIELD_NUMBER: _ClassVar[int]
+    REQUESTER_FIELD_NUMBER: _ClassVar[int]
     session: str
     tenant: str
-    asker: str
-    def __init__(self, session: _Optional[str] = ..., tenant: _Optional[str] = ..., asker: _Optional[str] = ...) -> None: ...
+    requester: str
+    def __init__(self, session: _Optional[str] = ..., tenant: _Optional[str] = ..., requester: _Optional[str] = ...) -> None: ...
 
 class CancelMigrationResponse(_message.Message):
     __slots__ = ()
