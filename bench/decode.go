@@ -10,7 +10,6 @@ import (
 	"github.com/kvtier/kvtier/gpu"
 	"github.com/kvtier/kvtier/gpu/host"
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/paging/check/failpoint"
 )
 
 // The attention that the demo decodes with: pages of 64 KiB hold the keys and
@@ -98,9 +97,6 @@ func (d *decoder) attention(p *client.Pool, lease *client.Lease, rows int) (*gpu
 			return nil, fmt.Errorf("no slot of block %d: %w", row, lease.Err())
 		}
 		a.Table = append(a.Table, int32(p.Offset(slot)/p.UnitBytes))
-	}
-	if failpoint.On("wrong-block-table") && rows > 1 {
-		a.Table[0] = a.Table[1]
 	}
 	a.Q, a.Out, a.Pool = d.own.Addr(), d.own.Addr()+decoderBytes/2, d.pool.Addr()
 	for i := int64(0); i < a.QBytes(); i += 4 {

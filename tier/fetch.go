@@ -6,7 +6,6 @@ import (
 
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/paging/check"
-	"github.com/kvtier/kvtier/paging/check/failpoint"
 )
 
 // PinnedPages is the result of Fetch. Its pages stay in place until Release. Callers must not
@@ -478,11 +477,6 @@ func (f *fetch) grantLocked() *PinnedPages {
 			}
 
 			pinned.ids[i] = id
-			if failpoint.On("reuse-leased-slot") {
-				h.drainAccessBufferLocked()
-				pinned.ids[i] = 0
-				h.unpinLocked(id, b)
-			}
 		} else if f.req.Mode == ModeSet && f.ns.pagesAt(f.position(i), f.parts) != 0 {
 			continue
 		}

@@ -12,7 +12,6 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/paging/check/failpoint"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	dirstate "github.com/kvtier/kvtier/server/directory/state"
 )
@@ -282,10 +281,6 @@ func raftError(err error) error {
 // is valid only if it returns nil: leadership is confirmed after the read. On a follower it returns
 // paging.ErrUnavailable.
 func (d *Directory) ReadLatest(ctx context.Context, fn func(*dirstate.State)) error {
-	if failpoint.On("read-cut-off") && d.current.Load().raft.State() == raft.Leader {
-		d.Read(fn)
-		return nil
-	}
 	if why := d.Stalled(); why != "" {
 		return fmt.Errorf("%s: %w", why, paging.ErrUnavailable)
 	}

@@ -17,7 +17,6 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/paging/check/failpoint"
 	"github.com/kvtier/kvtier/paging/units"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/cluster"
@@ -189,11 +188,6 @@ func (e *evacuation) planActive() bool {
 // run copies blocks in passes until peers hold everything that the last pass saw, or a pass makes
 // no progress. Engines may keep writing, so their last blocks can be lost.
 func (e *evacuation) run(ctx context.Context) {
-	if failpoint.On("drain-copies-nothing") {
-		e.updateProgress(func(p *kvtierv1.EvacuateResponse) { p.Ended = true })
-		return
-	}
-
 	why := ""
 	left := []unreplicatedBlock(nil)
 	for range maxPasses {

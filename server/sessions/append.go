@@ -7,7 +7,6 @@ import (
 	dirstate "github.com/kvtier/kvtier/server/directory/state"
 
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/paging/check/failpoint"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 )
 
@@ -47,7 +46,7 @@ func (s *Service) Append(
 		return nil, fmt.Errorf("session %q: %w", req.GetSession(), err)
 	}
 	if len(added) > 0 {
-		if rec.GetState() == kvtierv1.SessionState_SESSION_STATE_FROZEN && !failpoint.On("drop-freeze") {
+		if rec.GetState() == kvtierv1.SessionState_SESSION_STATE_FROZEN {
 			return nil, fmt.Errorf("session %q is being handed over: %w", req.GetSession(), paging.ErrFrozen)
 		}
 		if err := s.checkBlockQuota(fullName, oldLen, uint64(len(added))); err != nil {

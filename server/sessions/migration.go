@@ -15,7 +15,6 @@ import (
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/paging/check/failpoint"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/cluster"
 	"github.com/kvtier/kvtier/server/migrate"
@@ -366,9 +365,6 @@ func (mg *migration) syncTarget(
 	ns, err := m.namespace(namespaceOf(rec))
 	if err != nil {
 		return missing, end, err
-	}
-	if failpoint.On("skip-target-check") {
-		return missing, end, nil
 	}
 
 	mg.mu.Lock()

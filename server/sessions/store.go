@@ -14,7 +14,6 @@ import (
 	"github.com/cockroachdb/pebble/v2/vfs"
 
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/paging/check/failpoint"
 	"github.com/kvtier/kvtier/tier/pebbledb"
 )
 
@@ -205,10 +204,6 @@ func (s *Store) longestVerified(
 type chunkDB struct{ *pebble.DB }
 
 func (p chunkDB) put(session string, epoch, first uint64, hashes []paging.BlockHash) error {
-	if failpoint.On("lose-segment") && first/paging.SegmentBlocks < (first+uint64(len(hashes)))/paging.SegmentBlocks {
-		return nil
-	}
-
 	from := first / paging.SegmentBlocks * paging.SegmentBlocks
 	head, err := p.read(session, epoch, from, first)
 	if err != nil {

@@ -9,7 +9,6 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/paging/check/failpoint"
 	"github.com/kvtier/kvtier/server/peer"
 )
 
@@ -351,7 +350,7 @@ func (d *download) verifyPage(b *pageBatch, p *batchPage) {
 	if d.isCancelled(b) {
 		return
 	}
-	if sum != p.sum && !failpoint.On("skip-receive-verify") {
+	if sum != p.sum {
 		d.t.metrics.pagesCorrupt.Add(1)
 		d.remote.reportCorruption(b.call.pageID(p.index))
 		b.call.failOver(p.index, paging.ReasonCorrupt, d.remote.id)

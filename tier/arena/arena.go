@@ -10,7 +10,6 @@ import (
 	"sync/atomic"
 
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/paging/check/failpoint"
 	"github.com/kvtier/kvtier/paging/shm"
 	"github.com/kvtier/kvtier/tier"
 )
@@ -181,9 +180,7 @@ func (a *Arena[M]) Alloc(name string, bytes, owner uint32) (tier.Ref, error) {
 	r := refOf(p)
 
 	// Invalidate stale references before any byte of the slot is overwritten.
-	if !failpoint.On("reuse-leased-slot") {
-		a.extentOf(r).incrementGenerations(p.Offset, SlotSize(bytes))
-	}
+	a.extentOf(r).incrementGenerations(p.Offset, SlotSize(bytes))
 	return r, nil
 }
 

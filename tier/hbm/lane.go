@@ -12,7 +12,6 @@ import (
 
 	"github.com/kvtier/kvtier/gpu"
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/paging/check/failpoint"
 	"github.com/kvtier/kvtier/tier"
 )
 
@@ -198,10 +197,6 @@ func (l *lane) copyIn(resolve addrResolver, items []item) error {
 
 		batch = append(batch, it.from...)
 		if it.src == nil {
-			continue
-		}
-		if failpoint.On("skip-device-copy") {
-			it.acceptAnySum = true
 			continue
 		}
 

@@ -6,7 +6,6 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/paging/check/failpoint"
 	"github.com/kvtier/kvtier/tier"
 )
 
@@ -148,9 +147,7 @@ func (t *Tier) commitGroup(runs []*run, removes []tier.Ref) {
 	runs = t.dropAbandoned(runs)
 
 	// Page bytes must be durable before any record points to them.
-	if !failpoint.On("publish-first") {
-		runs = t.syncSegments(runs)
-	}
+	runs = t.syncSegments(runs)
 	if len(runs) == 0 && len(removes) == 0 {
 		return
 	}

@@ -8,7 +8,6 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/paging/check/failpoint"
 	"github.com/kvtier/kvtier/tier"
 )
 
@@ -43,9 +42,6 @@ func (t *Tier) Load(ctx context.Context, p tier.Page, r tier.Ref, dst []byte) er
 
 	if err := t.beginRead(rd, p); err != nil {
 		return err
-	}
-	if failpoint.On("neighbour-page") {
-		rd.offset = t.neighbour(rd)
 	}
 	if rd.inline {
 		t.read(rd)
@@ -200,10 +196,6 @@ func (t *Tier) reader() {
 
 // verify checks dst against the page's checksum, and tells a misplaced page from plain corruption.
 func (t *Tier) verify(ctx context.Context, p tier.Page, dst []byte) error {
-	if failpoint.On("skip-verify") || failpoint.On("neighbour-page") {
-		return nil
-	}
-
 	sum := paging.Checksum(dst)
 	if sum == p.Sum {
 		return nil
@@ -280,13 +272,4 @@ func (m *manifest) find(ctx context.Context, sum uint64, bytes uint32) *record {
 		return nil
 	}
 	return &found
-}
-
-// neighbour is the failpoint of that name: the offset of the slot beside.
-func (t *Tier) neighbour(rd *read) int64 {
-	size := int64(roundUp(len(rd.dst)))
-	if rd.offset >= size {
-		return rd.offset - size
-	}
-	return min(rd.offset+size, rd.seg.bytes-size)
 }

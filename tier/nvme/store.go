@@ -9,7 +9,6 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/paging/check/failpoint"
 	"github.com/kvtier/kvtier/tier"
 	"github.com/kvtier/kvtier/tier/pebbledb"
 )
@@ -312,10 +311,6 @@ func (t *Tier) writer(clock *ioClock) {
 func (t *Tier) writeRun(clock *ioClock, r *run) error {
 	r.syncFailures = r.seg.syncFailures.Load()
 	bufs := r.call.src[r.first:r.end]
-	if failpoint.On("publish-first") {
-		t.writeLater(r, bufs)
-		return nil
-	}
 
 	began := time.Now()
 	var err error
@@ -373,23 +368,4 @@ func (t *Tier) writeFailed(s *segment, err error) error {
 		t.bypass(err.Error())
 	}
 	return err
-}
-
-// writeLater is the failpoint publish-first: the bytes follow long after the
-// record.
-func (t *Tier) writeLater(r *run, bufs [][]byte) {
-	late := make([][]byte, len(bufs))
-	for i, b := range bufs {
-		late[i] = slices.Clone(b)
-	}
-
-	t.workers.Go(func() {
-		select {
-		case <-t.closing:
-		case <-time.After(50 * time.Millisecond):
-			if err := r.seg.file.WriteAt(late, r.offset); err != nil {
-				t.log.Warn("withFailpoint write", "error", err)
-			}
-		}
-	})
 }

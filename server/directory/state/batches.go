@@ -5,7 +5,6 @@ import (
 	"slices"
 
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/paging/check/failpoint"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/placement"
 )
@@ -56,9 +55,6 @@ func (s *State) claimBatch(c *kvtierv1.ClaimBatch) Result {
 
 	switch n.checkSequence(c.GetSequence()) {
 	case Stale:
-		if failpoint.On("apply-older-sequences") {
-			return s.applyChanges(n, changes)
-		}
 		return OK
 	case Gap:
 		n.Gap = true
@@ -83,9 +79,6 @@ func (s *State) applyChanges(n *Node, changes []byte) Result {
 			k, parts := decodeChange(chunk)
 			if parts != 0 && s.claims.count >= s.maxClaims && s.claims.get(k, n.number) == 0 {
 				result = Full
-				continue
-			}
-			if parts == 0 && failpoint.On("drop-claim-releases") {
 				continue
 			}
 			s.setClaim(n, k, parts)

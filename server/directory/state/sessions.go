@@ -12,7 +12,6 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/paging/check/failpoint"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/placement"
 )
@@ -271,8 +270,6 @@ func clearMigration(rec *Session) {
 // checkOwner verifies that a command comes from the current owner in the current epoch.
 func checkOwner(rec *Session, c *kvtierv1.SessionCommand, node placement.NodeID) Result {
 	switch {
-	case failpoint.On("drop-epoch-check"):
-		return OK
 	case c.GetEpoch() < rec.GetEpoch():
 		return Stale
 	case c.GetEpoch() > rec.GetEpoch() || !bytes.Equal(rec.GetOwner(), node[:]):
@@ -363,7 +360,7 @@ func (s *State) appendSession(rec, next *Session, c *kvtierv1.AppendSession) Res
 		return Stale
 	case c.GetSequence() > rec.GetSequence()+1:
 		return Gap
-	case rec.GetState() == frozen && !failpoint.On("drop-freeze"):
+	case rec.GetState() == frozen:
 		return Frozen
 	case c.GetChain().GetBlocks() < rec.GetChain().GetBlocks() || c.GetChain().GetTokens() < rec.GetChain().GetTokens():
 		return Invalid

@@ -1,0 +1,20 @@
+package main
+
+import (
+	"go/parser"
+	"go/token"
+	"testing"
+)
+
+// A refactoring that removes an anchor should fail "make test", not only the slower e2e suite.
+func TestPatchesApply(t *testing.T) {
+	sources, err := applyPatches("../../../..")
+	if err != nil {
+		t.Fatal(err)
+	}
+	for file, source := range sources {
+		if _, err := parser.ParseFile(token.NewFileSet(), file, source, 0); err != nil {
+			t.Error(err)
+		}
+	}
+}
