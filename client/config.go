@@ -17,7 +17,7 @@ import (
 	"github.com/kvtier/kvtier/client/internal/conn"
 	"github.com/kvtier/kvtier/client/internal/pagestream"
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/proto/kvstatus"
+	"github.com/kvtier/kvtier/proto/wire"
 )
 
 // Config configures a Client. Exactly one of Socket and Address must be set. All other fields are
@@ -137,16 +137,16 @@ func (c *Config) validate() error {
 	}
 
 	for name, s := range map[string]string{"Engine": c.Engine, "EngineVersion": c.EngineVersion, "Group": c.Group} {
-		if len(s) > kvstatus.MaxNameBytes {
-			bad("%s has %d bytes, at most %d", name, len(s), kvstatus.MaxNameBytes)
+		if len(s) > wire.MaxNameBytes {
+			bad("%s has %d bytes, at most %d", name, len(s), wire.MaxNameBytes)
 		}
 	}
 
 	if n := len(
 		c.GroupSecret,
 	); (c.Group != "" || n > 0) &&
-		(n < kvstatus.MinSecretBytes || n > kvstatus.MaxSecretBytes) {
-		bad("GroupSecret has %d bytes, want %d to %d", n, kvstatus.MinSecretBytes, kvstatus.MaxSecretBytes)
+		(n < wire.MinSecretBytes || n > wire.MaxSecretBytes) {
+		bad("GroupSecret has %d bytes, want %d to %d", n, wire.MinSecretBytes, wire.MaxSecretBytes)
 	}
 	if c.Group == "" && len(c.GroupSecret) > 0 {
 		bad("GroupSecret requires Group")

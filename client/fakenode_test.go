@@ -22,6 +22,7 @@ import (
 	"github.com/kvtier/kvtier/paging/shm"
 	"github.com/kvtier/kvtier/proto/kvstatus"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/proto/wire"
 )
 
 const testTenant = "default"
@@ -161,7 +162,7 @@ func (n *testNode) run() error {
 
 	n.base, n.stopBase = context.WithCancel(context.Background())
 	n.server = grpc.NewServer(
-		grpc.KeepaliveParams(kvstatus.ServerKeepalive()), grpc.KeepaliveEnforcementPolicy(kvstatus.ServerEnforcement()),
+		grpc.KeepaliveParams(wire.ServerKeepalive()), grpc.KeepaliveEnforcementPolicy(wire.ServerEnforcement()),
 		grpc.InitialWindowSize(1<<20), grpc.InitialConnWindowSize(1<<20), grpc.WaitForHandlers(true),
 	)
 	kvtierv1.RegisterPagesServiceServer(n.server, n)
@@ -353,7 +354,7 @@ func (n *testNode) Attach(stream grpc.BidiStreamingServer[kvtierv1.AttachRequest
 	if n.refuse != nil {
 		return kvstatus.Status(n.refuse)
 	}
-	if h.GetProtocolVersion() != kvstatus.ProtocolVersion {
+	if h.GetProtocolVersion() != wire.ProtocolVersion {
 		return kvstatus.Status(fmt.Errorf("protocol %d: %w", h.GetProtocolVersion(), paging.ErrIncompatible))
 	}
 
@@ -384,7 +385,7 @@ func (n *testNode) Attach(stream grpc.BidiStreamingServer[kvtierv1.AttachRequest
 	n.attachments[a.id] = a
 	welcome := &kvtierv1.Welcome{
 		Attachment:      a.id[:],
-		ProtocolVersion: kvstatus.ProtocolVersion,
+		ProtocolVersion: wire.ProtocolVersion,
 		Node:            make([]byte, 16),
 		Incarnation:     n.incarnation,
 		FdSocket:        filepath.Join(n.dir, "fd"),

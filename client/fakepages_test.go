@@ -16,6 +16,7 @@ import (
 	"github.com/kvtier/kvtier/paging/shm"
 	"github.com/kvtier/kvtier/proto/kvstatus"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/proto/wire"
 )
 
 // The fake node's page RPCs.
@@ -278,7 +279,7 @@ func (n *testNode) Reserve(ctx context.Context, r *kvtierv1.ReserveRequest) (out
 
 	hashes := unpack(r.GetBlockHashes())
 	resp := &kvtierv1.ReserveResponse{Outcomes: make([]byte, len(hashes)), Parts: uint64(parts)}
-	ttl := kvstatus.DefaultReservationTTL
+	ttl := wire.DefaultReservationTTL
 	if r.GetTtl() != nil {
 		ttl = r.GetTtl().AsDuration()
 	}

@@ -16,8 +16,8 @@ import (
 	"github.com/kvtier/kvtier/client"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/paging/testutil"
-	"github.com/kvtier/kvtier/proto/kvstatus"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/proto/wire"
 )
 
 // mapped counts this process's mappings of test extents, both the client's and the node's.
@@ -287,7 +287,7 @@ func TestReleasesReachNodeAfterRecovery(t *testing.T) {
 		t.Errorf("abort while the breaker is open: %v", err)
 	}
 
-	token := bytes.Repeat([]byte{7}, kvstatus.AttachmentBytes)
+	token := bytes.Repeat([]byte{7}, wire.AttachmentBytes)
 	if err := c.DropGroupFetch(token); err != nil {
 		t.Errorf("drop a group fetch while the breaker is open: %v", err)
 	}

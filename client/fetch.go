@@ -8,8 +8,8 @@ import (
 
 	"github.com/kvtier/kvtier/client/internal/conn"
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/proto/kvstatus"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/proto/wire"
 )
 
 // responseMargin is the part of the caller's deadline reserved for the response.
@@ -213,7 +213,7 @@ func (c *Client) DropGroupFetch(token []byte) error {
 	}
 
 	// A malformed token would make the node silently reject the releases batched with it.
-	if len(token) != kvstatus.AttachmentBytes {
+	if len(token) != wire.AttachmentBytes {
 		return fmt.Errorf("drop group fetch: invalid token of %d bytes: %w", len(token), paging.ErrInvalid)
 	}
 	l.shm.abandonLease(0, token)

@@ -15,8 +15,8 @@ import (
 
 	"github.com/kvtier/kvtier/client"
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/proto/kvstatus"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/proto/wire"
 )
 
 // network describes a simulated network between a client and a node.
@@ -35,7 +35,7 @@ func withNetwork(t *testing.T, d network, test func(*testing.T, *testNode, clien
 		var calls atomic.Int64
 		server := grpc.NewServer(
 			grpc.WaitForHandlers(true),
-			grpc.KeepaliveEnforcementPolicy(kvstatus.ServerEnforcement()),
+			grpc.KeepaliveEnforcementPolicy(wire.ServerEnforcement()),
 			grpc.UnaryInterceptor(
 				func(ctx context.Context, req any, _ *grpc.UnaryServerInfo, handle grpc.UnaryHandler) (any, error) {
 					time.Sleep(d.rtt)

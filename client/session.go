@@ -136,7 +136,7 @@ func (s *Session) open(ctx context.Context, l *link, hashes []paging.BlockHash) 
 		req.Retention = retention
 		req.BlockHashes = paging.PackHashes(hashes)
 		if s.opts.Bring {
-			req.Elsewhere = kvtierv1.Elsewhere_ELSEWHERE_BRING
+			req.Elsewhere = kvtierv1.Elsewhere_ELSEWHERE_MIGRATE
 			budget = migrationTimeout
 		}
 	}

@@ -76,7 +76,7 @@ func decodeSession(s *kvtierv1.SessionInfo) SessionInfo {
 		IdleS:        s.GetIdle().AsDuration().Seconds(),
 		Opened:       s.GetOpened().AsTime(),
 		Parent:       s.GetParent(),
-		Moves:        s.GetMoves(),
+		Moves:        s.GetMigrations(),
 		AtOwner:      []TierAmount{},
 		AbsentBlocks: s.GetAbsentBlocks(),
 	}
@@ -88,8 +88,8 @@ func decodeSession(s *kvtierv1.SessionInfo) SessionInfo {
 		)
 	}
 
-	if s.GetMove() != nil {
-		out.Move = decodeProgress(s.GetMove())
+	if s.GetMigration() != nil {
+		out.Move = decodeProgress(s.GetMigration())
 	}
 	return out
 }
@@ -254,7 +254,7 @@ func (c SessionCalls) Session(ctx context.Context, tenant, session string) (*Ses
 	for _, r := range resp.GetRuns() {
 		out.Runs = append(
 			out.Runs,
-			SessionRun{First: r.GetFirstBlock(), Blocks: r.GetBlocks(), Places: append([]string{}, r.GetPlaces()...)},
+			SessionRun{First: r.GetFirstBlock(), Blocks: r.GetBlocks(), Places: append([]string{}, r.GetLocations()...)},
 		)
 	}
 	return out, nil
@@ -465,12 +465,12 @@ func decodeProgress(p *kvtierv1.MigrationProgress) *MigrationProgress {
 		Round:          p.GetRound(),
 		MissingBytes:   p.GetMissingBytes(),
 		SentBytes:      p.GetSentBytes(),
-		LeftBytes:      p.GetLeftBytes(),
+		LeftBytes:      p.GetRemainingBytes(),
 		BytesPerSecond: p.GetBytesPerSecond(),
-		LeftS:          p.GetLeft().AsDuration().Seconds(),
+		LeftS:          p.GetTimeRemaining().AsDuration().Seconds(),
 		PauseMS:        float64(p.GetPause().AsDuration()) / float64(time.Millisecond),
 		LostBlocks:     p.GetLostBlocks(),
-		Why:            p.GetWhy(),
+		Why:            p.GetReason(),
 		Owner:          hex.EncodeToString(p.GetOwner()),
 		Epoch:          p.GetEpoch(),
 	}

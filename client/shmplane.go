@@ -13,6 +13,7 @@ import (
 	"github.com/kvtier/kvtier/paging/shm"
 	"github.com/kvtier/kvtier/proto/kvstatus"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/proto/wire"
 )
 
 // defaultTTL is the lease TTL assumed if the node does not announce one.
@@ -72,13 +73,13 @@ func (p *shmPlane) handshake(ctx context.Context) error {
 
 	w := msg.GetWelcome()
 	switch {
-	case w == nil || len(w.GetAttachment()) != kvstatus.AttachmentBytes || w.GetFdSocket() == "":
+	case w == nil || len(w.GetAttachment()) != wire.AttachmentBytes || w.GetFdSocket() == "":
 		return fmt.Errorf("attach: the node's welcome is malformed: %w", paging.ErrIncompatible)
-	case w.GetProtocolVersion() != kvstatus.ProtocolVersion:
+	case w.GetProtocolVersion() != wire.ProtocolVersion:
 		return fmt.Errorf(
 			"attach: the node speaks protocol %d, this client %d: %w",
 			w.GetProtocolVersion(),
-			kvstatus.ProtocolVersion,
+			wire.ProtocolVersion,
 			paging.ErrIncompatible,
 		)
 	}
@@ -152,7 +153,7 @@ func (p *shmPlane) attachError(err error) error {
 // which lets the node free its leases immediately.
 func (c *Client) hello() *kvtierv1.Hello {
 	h := &kvtierv1.Hello{
-		ProtocolVersion:    kvstatus.ProtocolVersion,
+		ProtocolVersion:    wire.ProtocolVersion,
 		Engine:             c.cfg.Engine,
 		EngineVersion:      c.cfg.EngineVersion,
 		GroupId:            c.cfg.Group,
@@ -210,7 +211,7 @@ func (p *shmPlane) handleEvent(msg *kvtierv1.AttachResponse) {
 	case *kvtierv1.AttachResponse_Session:
 		p.client.sessions.handleEvent(m.Session)
 	case *kvtierv1.AttachResponse_Stopping:
-		p.client.log.Info("node is stopping", "within", m.Stopping.GetWithin().AsDuration())
+		p.client.log.Info("node is stopping", "within", m.Stopping.GetTimeout().AsDuration())
 	case *kvtierv1.AttachResponse_Fetch:
 		p.abandonLease(m.Fetch.GetLeaseId(), m.Fetch.GetAdoptToken())
 	case *kvtierv1.AttachResponse_Adopt:

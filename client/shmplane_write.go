@@ -7,21 +7,21 @@ import (
 
 	"github.com/kvtier/kvtier/client/internal/conn"
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/proto/kvstatus"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/proto/wire"
 )
 
 // reserve requests slots in the shared staging area.
 func (p *shmPlane) reserve(ctx context.Context, res *Reservation, r *ReserveRequest, packed []byte) error {
 	budget := p.client.cfg.CallTimeout + r.Timeout
 	if r.Timeout == 0 {
-		budget += kvstatus.DefaultReserveTime
+		budget += wire.DefaultReserveTimeout
 	}
 
 	req := &kvtierv1.ReserveRequest{
 		Attachment: p.id, NamespaceId: r.Namespace[:], BlockHashes: packed, FirstBlock: uint32(r.First),
 		Parts: uint64(r.Parts), Ttl: conn.EncodeDuration(r.TTL), Timeout: conn.EncodeDuration(r.Timeout),
-		Reservation: make([]byte, kvstatus.AttachmentBytes), Tier: kvtierv1.Tier(r.Tier), Durable: r.Durable,
+		Reservation: make([]byte, wire.AttachmentBytes), Tier: kvtierv1.Tier(r.Tier), Durable: r.Durable,
 	}
 
 	if r.Region != nil {
@@ -59,7 +59,7 @@ func (p *shmPlane) reserve(ctx context.Context, res *Reservation, r *ReserveRequ
 	res.token = resp.GetReservation()
 	res.slots = resp.GetSlots()
 	if err := p.acceptReservation(ctx, res, p.client.namespace(r.Namespace), len(r.Hashes)); err != nil {
-		if len(res.token) == kvstatus.AttachmentBytes {
+		if len(res.token) == wire.AttachmentBytes {
 			_ = p.abort(p.Ctx, res) //nolint:contextcheck // best effort, even if ctx has ended
 		}
 		return fmt.Errorf("reserve: %w", err)
@@ -81,7 +81,7 @@ func (p *shmPlane) acceptReservation(ctx context.Context, res *Reservation, ns *
 
 	res.cols = res.Parts.Len()
 	want := len(res.blocks) * res.cols * paging.SlotBytes
-	usable := want > 0 && len(res.token) == kvstatus.AttachmentBytes
+	usable := want > 0 && len(res.token) == wire.AttachmentBytes
 	if len(res.slots) != want || (len(res.blocks) > 0 && !usable) {
 		return fmt.Errorf(
 			"malformed slot table: %d bytes for %d rows of %d parts: %w",

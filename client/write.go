@@ -226,7 +226,7 @@ func (o *CommitOptions) encode(plane dataPlane) (req *kvtierv1.CommitRequest, er
 		return nil, err
 	}
 
-	if req.Unless, err = o.Unless.encode(plane); err != nil {
+	if req.AbortFence, err = o.Unless.encode(plane); err != nil {
 		return nil, err
 	}
 	return req, nil

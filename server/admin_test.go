@@ -75,7 +75,7 @@ func TestAdmin(t *testing.T) {
 	}
 
 	for i, b := range listed {
-		if i > 0 && bytes.Compare(listed[i-1].GetName(), b.GetName()) >= 0 {
+		if i > 0 && bytes.Compare(listed[i-1].GetBlockHash(), b.GetBlockHash()) >= 0 {
 			t.Errorf("block %d is out of order", i)
 		}
 	}
@@ -84,7 +84,7 @@ func TestAdmin(t *testing.T) {
 		t.Errorf("%d blocks listed, the first %v", len(listed), listed[0])
 	}
 
-	block, err := admin.GetBlock(t.Context(), &kvtierv1.GetBlockRequest{Name: hashes[4].String()[:20], Verify: true})
+	block, err := admin.GetBlock(t.Context(), &kvtierv1.GetBlockRequest{BlockHash: hashes[4].String()[:20], Verify: true})
 	if err != nil || len(block.GetPages()) != 1 || block.GetPages()[0].GetVerdict() != "ok" ||
 		block.GetBlock().GetPosition() != 4 {
 		t.Errorf("block: %v, %v", block, err)
@@ -93,7 +93,7 @@ func TestAdmin(t *testing.T) {
 	for name, want := range map[string]error{"abc": paging.ErrInvalid, "zzzzzz": paging.ErrInvalid, strings.Repeat("f", 64): paging.ErrNotFound} {
 		if _, err := admin.GetBlock(
 			t.Context(),
-			&kvtierv1.GetBlockRequest{Name: name},
+			&kvtierv1.GetBlockRequest{BlockHash: name},
 		); !errors.Is(kvstatus.Err(err), want) {
 			t.Errorf("block %s: %v, want %v", name, err, want)
 		}

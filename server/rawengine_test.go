@@ -11,8 +11,8 @@ import (
 
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/paging/shm"
-	"github.com/kvtier/kvtier/proto/kvstatus"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/proto/wire"
 )
 
 // rawEngine uses the wire protocol directly, so that tests can misbehave in ways package client
@@ -46,7 +46,7 @@ func dialRaw(t testing.TB, socket, token string) *grpc.ClientConn {
 type bearer string
 
 func (b bearer) GetRequestMetadata(context.Context, ...string) (map[string]string, error) {
-	return map[string]string{kvstatus.AuthorizationKey: "Bearer " + string(b)}, nil
+	return map[string]string{wire.AuthorizationKey: "Bearer " + string(b)}, nil
 }
 
 func (bearer) RequireTransportSecurity() bool { return false }
@@ -63,7 +63,7 @@ func (n testNode) attachRaw(t testing.TB, token string, hello *kvtierv1.Hello) *
 	}
 
 	e.pages = kvtierv1.NewPagesServiceClient(e.conn)
-	hello.ProtocolVersion = kvstatus.ProtocolVersion
+	hello.ProtocolVersion = wire.ProtocolVersion
 	stream, err := e.pages.Attach(e.ctx)
 	if err == nil {
 		err = stream.Send(&kvtierv1.AttachRequest{RequestId: 1, Message: &kvtierv1.AttachRequest_Hello{Hello: hello}})

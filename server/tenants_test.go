@@ -16,6 +16,7 @@ import (
 	"github.com/kvtier/kvtier/paging/testutil"
 	"github.com/kvtier/kvtier/proto/kvstatus"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/proto/wire"
 	"github.com/kvtier/kvtier/server/config"
 	"github.com/kvtier/kvtier/server/servertest"
 )
@@ -191,7 +192,7 @@ func TestTenantQuota(t *testing.T) {
 // attachError attaches an engine and returns the error. The stream stays open until the test ends.
 func (n testNode) attachError(t testing.TB, token string, hello *kvtierv1.Hello) error {
 	t.Helper()
-	hello.ProtocolVersion = kvstatus.ProtocolVersion
+	hello.ProtocolVersion = wire.ProtocolVersion
 	stream, err := kvtierv1.NewPagesServiceClient(dialRaw(t, n.Config.Socket, token)).Attach(t.Context())
 	if err == nil {
 		err = stream.Send(&kvtierv1.AttachRequest{RequestId: 1, Message: &kvtierv1.AttachRequest_Hello{Hello: hello}})

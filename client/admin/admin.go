@@ -247,7 +247,7 @@ func (c *Client) Blocks(ctx context.Context, r BlocksRequest) ([]BlockInfo, stri
 func decodeBlock(b *kvtierv1.BlockInfo) BlockInfo {
 	out := BlockInfo{
 		Namespace: hex.EncodeToString(b.GetNamespaceId()),
-		Name:      hex.EncodeToString(b.GetName()),
+		Name:      hex.EncodeToString(b.GetBlockHash()),
 		Tenant:    b.GetTenant(),
 		Model:     b.GetModel(),
 		Tiers:     []paging.Tier{},
@@ -276,7 +276,7 @@ func (c *Client) Block(ctx context.Context, name string, verify bool) (BlockInfo
 		c,
 		"block "+name,
 		c.service.GetBlock,
-		&kvtierv1.GetBlockRequest{Name: name, Verify: verify},
+		&kvtierv1.GetBlockRequest{BlockHash: name, Verify: verify},
 	)
 	if err != nil {
 		return BlockInfo{}, nil, err
@@ -291,7 +291,7 @@ func (c *Client) Block(ctx context.Context, name string, verify bool) (BlockInfo
 			Bytes:    p.GetBytes(),
 			Checksum: fmt.Sprintf("%016x", p.GetChecksum()),
 			Tier:     paging.Tier(p.GetTier()),
-			Place:    p.GetPlace(),
+			Place:    p.GetLocation(),
 			Verdict:  p.GetVerdict(),
 		}
 	}
@@ -333,7 +333,7 @@ func (c *Client) Attachments(ctx context.Context) ([]AttachmentInfo, error) {
 			LeasedBytes:  at.GetLeasedBytes(),
 			StagingBytes: at.GetStagingBytes(),
 			AgeS:         at.GetAge().AsDuration().Seconds(),
-			OrphanForS:   at.GetOrphanFor().AsDuration().Seconds(),
+			OrphanForS:   at.GetOrphanedFor().AsDuration().Seconds(),
 		}
 	}
 	return out, nil

@@ -42,9 +42,9 @@ func (*adminNode) ListTiers(context.Context, *kvtierv1.ListTiersRequest) (*kvtie
 func (n *adminNode) ListBlocks(_ context.Context, r *kvtierv1.ListBlocksRequest) (*kvtierv1.ListBlocksResponse, error) {
 	n.listed = r
 	return &kvtierv1.ListBlocksResponse{Blocks: []*kvtierv1.BlockInfo{{
-		Name:  []byte{1, 2},
-		Tiers: []kvtierv1.Tier{kvtierv1.Tier_TIER_RAM, kvtierv1.Tier_TIER_NVME},
-		Idle:  durationpb.New(1500 * time.Millisecond),
+		BlockHash: []byte{1, 2},
+		Tiers:     []kvtierv1.Tier{kvtierv1.Tier_TIER_RAM, kvtierv1.Tier_TIER_NVME},
+		Idle:      durationpb.New(1500 * time.Millisecond),
 	}}, NextPageToken: "next"}, nil
 }
 
@@ -53,7 +53,7 @@ func (*adminNode) GetBlock(_ context.Context, r *kvtierv1.GetBlockRequest) (*kvt
 	if r.GetVerify() {
 		p.Verdict = "ok"
 	}
-	return &kvtierv1.GetBlockResponse{Block: &kvtierv1.BlockInfo{Name: []byte{1}}, Pages: []*kvtierv1.PageInfo{p}}, nil
+	return &kvtierv1.GetBlockResponse{Block: &kvtierv1.BlockInfo{BlockHash: []byte{1}}, Pages: []*kvtierv1.PageInfo{p}}, nil
 }
 
 func (*adminNode) ListAttachments(

@@ -53,11 +53,11 @@ func decodeCluster(c *kvtierv1.ClusterStatus) *ClusterStatus {
 		Voters:              c.GetVoters(),
 		Replicas:            c.GetReplicas(),
 		Applied:             c.GetApplied(),
-		Behind:              c.GetBehind(),
+		Behind:              c.GetApplyLag(),
 		Stalled:             c.GetStalled(),
 		NodesSeen:           c.GetNodesSeen(),
 		Nodes:               c.GetNodes(),
-		UnhealthyPeers:      c.GetPeersOut(),
+		UnhealthyPeers:      c.GetUnhealthyPeers(),
 		Claims:              c.GetClaims(),
 		MaxClaims:           c.GetMaxClaims(),
 		PendingClaims:       c.GetPendingClaims(),
@@ -224,7 +224,7 @@ func (c *Client) Explain(ctx context.Context, r ExplainRequest) (*Explanation, e
 
 	for _, b := range resp.GetBlocks() {
 		out.Blocks = append(out.Blocks, BlockExplanation{
-			Name:    hex.EncodeToString(b.GetName()),
+			Name:    hex.EncodeToString(b.GetBlockHash()),
 			Verdict: kvstatus.VerdictName(b.GetVerdict()),
 			Text:    b.GetText(),
 			Nodes:   append([]string{}, b.GetNodes()...),

@@ -31,7 +31,7 @@ func (o PlanOptions) encode() *kvtierv1.PlanOptions {
 		TotalBytesPerSecond: uint64(max(0, o.TotalBytesPerSecond)),
 		DeadlineMs:          uint64(max(0, o.Deadline.Milliseconds())),
 		DropCold:            o.DropCold,
-		HotWithinMs:         uint64(max(0, o.HotWithin.Milliseconds())),
+		HotWindowMs:         uint64(max(0, o.HotWithin.Milliseconds())),
 	}
 }
 
@@ -111,7 +111,7 @@ func decodeStep(s *kvtierv1.PlanStep) PlanStep {
 		To:        hex.EncodeToString(s.GetTo()),
 		Bytes:     s.GetBytes(),
 		Hot:       s.GetHot(),
-		Why:       s.GetWhy(),
+		Why:       s.GetRationale(),
 		Reason:    s.GetReason(),
 		DoneBytes: s.GetDoneBytes(),
 	}
@@ -146,7 +146,7 @@ func decodeProposal(p *kvtierv1.PlanProposal) *Proposal {
 				Session: u.GetSession(),
 				Node:    hex.EncodeToString(u.GetNode()),
 				Bytes:   u.GetBytes(),
-				Why:     u.GetWhy(),
+				Why:     u.GetReason(),
 			},
 		)
 	}
@@ -160,15 +160,15 @@ func decodePlan(st *kvtierv1.PlanStatus) *PlanStatus {
 		Kind:         enumName(p.GetKind().String(), "PLAN_KIND_"),
 		Node:         st.GetNodeName(),
 		State:        enumName(p.GetState().String(), "PLAN_STATE_"),
-		Why:          p.GetWhy(),
-		Who:          p.GetWho(),
+		Why:          p.GetReason(),
+		Who:          p.GetRequester(),
 		Round:        p.GetRound(),
 		Started:      time.UnixMilli(p.GetStartedUnixMs()).UTC(),
-		Moved:        p.GetMovedSessions(),
+		Moved:        p.GetMigratedSessions(),
 		CopiedBytes:  p.GetCopiedBytes(),
-		LeftSessions: p.GetLeftSessions(),
-		LeftBytes:    p.GetLeftBytes(),
-		Doing:        live.GetDoing(),
+		LeftSessions: p.GetRemainingSessions(),
+		LeftBytes:    p.GetRemainingBytes(),
+		Doing:        live.GetActivity(),
 		Steps:        []PlanStep{},
 	}
 
@@ -194,7 +194,7 @@ func decodePlan(st *kvtierv1.PlanStatus) *PlanStatus {
 		out.Bytes = live.GetBytes()
 		out.CopiedBytes = live.GetDoneBytes()
 		out.Rate = live.GetBytesPerSecond()
-		out.LeftS = live.GetLeft().AsDuration().Seconds()
+		out.LeftS = live.GetTimeRemaining().AsDuration().Seconds()
 	}
 	return out
 }
@@ -259,7 +259,7 @@ type RebalanceRequest struct {
 func (c *Client) PlanRebalance(ctx context.Context, r RebalanceRequest) (*Proposal, error) {
 	resp, err := callUnary(ctx, c, "plan a rebalance", c.service.PlanRebalance, &kvtierv1.PlanRebalanceRequest{
 		WeightBytes: r.Bytes, WeightHotSessions: r.HotSessions, WeightHitTraffic: r.HitTraffic, Slack: r.Slack,
-		MaxMoves: uint32(max(0, r.MaxMoves)), MaxBytes: uint64(max(0, r.MaxBytes)), Options: r.Options.encode(),
+		MaxMigrations: uint32(max(0, r.MaxMoves)), MaxBytes: uint64(max(0, r.MaxBytes)), Options: r.Options.encode(),
 	})
 	if err != nil {
 		return nil, err
@@ -282,13 +282,13 @@ func (c *Client) ApplyPlan(ctx context.Context, steps []PlanStep, o PlanOptions)
 		req.Steps = append(
 			req.Steps,
 			&kvtierv1.PlanStep{
-				Kind:    kvtierv1.StepKind_STEP_KIND_MOVE,
-				Session: s.Session,
-				Epoch:   s.Epoch,
-				From:    from,
-				To:      to,
-				Bytes:   s.Bytes,
-				Why:     s.Why,
+				Kind:      kvtierv1.StepKind_STEP_KIND_MOVE,
+				Session:   s.Session,
+				Epoch:     s.Epoch,
+				From:      from,
+				To:        to,
+				Bytes:     s.Bytes,
+				Rationale: s.Why,
 			},
 		)
 	}
@@ -365,8 +365,8 @@ func (c *Client) Audit(ctx context.Context, since time.Time, limit int) ([]Audit
 			AuditRecord{
 				Number:  x.GetNumber(),
 				Time:    time.UnixMilli(x.GetUnixMs()).UTC(),
-				Who:     x.GetWho(),
-				What:    x.GetWhat(),
+				Who:     x.GetRequester(),
+				What:    x.GetAction(),
 				Subject: x.GetSubject(),
 				Outcome: x.GetOutcome(),
 			},

@@ -32,18 +32,18 @@ var (
 
 func cannedPlan(kind kvtierv1.PlanKind, state kvtierv1.PlanState) *kvtierv1.PlanStatus {
 	p := &kvtierv1.PlanRecord{
-		Plan:          bytes.Repeat([]byte{1}, 16),
-		Kind:          kind,
-		Who:           "client maria (operator)",
-		State:         state,
-		Why:           "cancelled",
-		Round:         2,
-		StartedUnixMs: fixedTime.UnixMilli(),
-		EndedUnixMs:   fixedTime.Add(90 * time.Second).UnixMilli(),
-		MovedSessions: 3,
-		CopiedBytes:   1 << 30,
-		LeftBytes:     5,
-		LeftSessions:  1,
+		Plan:              bytes.Repeat([]byte{1}, 16),
+		Kind:              kind,
+		Requester:         "client maria (operator)",
+		State:             state,
+		Reason:            "cancelled",
+		Round:             2,
+		StartedUnixMs:     fixedTime.UnixMilli(),
+		EndedUnixMs:       fixedTime.Add(90 * time.Second).UnixMilli(),
+		MigratedSessions:  3,
+		CopiedBytes:       1 << 30,
+		RemainingBytes:    5,
+		RemainingSessions: 1,
 		Steps: []*kvtierv1.PlanStep{
 			{
 				Kind:      kvtierv1.StepKind_STEP_KIND_MOVE,
@@ -52,7 +52,7 @@ func cannedPlan(kind kvtierv1.PlanKind, state kvtierv1.PlanState) *kvtierv1.Plan
 				From:      node7,
 				To:        node8,
 				Bytes:     1 << 20,
-				Why:       "gpu-7 is drained; gpu-8 is at its share",
+				Rationale: "gpu-7 is drained; gpu-8 is at its share",
 				State:     kvtierv1.StepState_STEP_STATE_DONE,
 				DoneBytes: 1 << 20,
 			},
@@ -88,9 +88,9 @@ func cannedPlan(kind kvtierv1.PlanKind, state kvtierv1.PlanState) *kvtierv1.Plan
 	}
 
 	if state == kvtierv1.PlanState_PLAN_STATE_DONE {
-		p.Why = ""
-		p.LeftBytes = 0
-		p.LeftSessions = 0
+		p.Reason = ""
+		p.RemainingBytes = 0
+		p.RemainingSessions = 0
 	}
 	return st
 }
@@ -100,13 +100,13 @@ func cannedProposal() *kvtierv1.PlanProposal {
 		Steps: []*kvtierv1.PlannedStep{
 			{
 				Step: &kvtierv1.PlanStep{
-					Kind:    kvtierv1.StepKind_STEP_KIND_MOVE,
-					Session: "blue/chat-42",
-					Epoch:   3,
-					From:    node7,
-					To:      node8,
-					Bytes:   3 << 20,
-					Why:     "gpu-8 is at its share",
+					Kind:      kvtierv1.StepKind_STEP_KIND_MOVE,
+					Session:   "blue/chat-42",
+					Epoch:     3,
+					From:      node7,
+					To:        node8,
+					Bytes:     3 << 20,
+					Rationale: "gpu-8 is at its share",
 				},
 				HbmBytes:  1,
 				RamBytes:  2,
@@ -114,15 +114,15 @@ func cannedProposal() *kvtierv1.PlanProposal {
 			},
 			{
 				Step: &kvtierv1.PlanStep{
-					Kind:  kvtierv1.StepKind_STEP_KIND_DROP,
-					From:  node7,
-					Bytes: 9,
-					Why:   "they are cold",
+					Kind:      kvtierv1.StepKind_STEP_KIND_DROP,
+					From:      node7,
+					Bytes:     9,
+					Rationale: "they are cold",
 				},
 			},
 		},
 		Unplaced: []*kvtierv1.PlanUnplaced{
-			{Session: "red/agent-1", Node: node7, Bytes: 1 << 30, Why: "no node that is up has room for 1 GiB"},
+			{Session: "red/agent-1", Node: node7, Bytes: 1 << 30, Reason: "no node that is up has room for 1 GiB"},
 		},
 		More:     true,
 		Bytes:    3 << 20,
@@ -151,7 +151,7 @@ func cannedSession() *kvtierv1.SessionInfo {
 		Idle:         durationpb.New(1500 * time.Millisecond),
 		Opened:       timestamppb.New(fixedTime),
 		Parent:       "chat-41",
-		Moves:        2,
+		Migrations:   2,
 		AtOwner:      []*kvtierv1.TierAmount{{Tier: kvtierv1.Tier_TIER_RAM, Blocks: 60_500, Bytes: 120 << 30}},
 		AbsentBlocks: 2000,
 	}
@@ -214,19 +214,19 @@ func (cannedNode) CancelPlan(context.Context, *kvtierv1.CancelPlanRequest) (*kvt
 func (cannedNode) ListAudit(context.Context, *kvtierv1.ListAuditRequest) (*kvtierv1.ListAuditResponse, error) {
 	return &kvtierv1.ListAuditResponse{Records: []*kvtierv1.AuditRecord{
 		{
-			Number:  7,
-			UnixMs:  fixedTime.UnixMilli(),
-			Who:     "token on-call (operator of tenant blue)",
-			What:    "session moved",
-			Subject: "blue/chat-42",
-			Outcome: "from gpu-6 to gpu-7, epoch 3",
+			Number:    7,
+			UnixMs:    fixedTime.UnixMilli(),
+			Requester: "token on-call (operator of tenant blue)",
+			Action:    "session moved",
+			Subject:   "blue/chat-42",
+			Outcome:   "from gpu-6 to gpu-7, epoch 3",
 		},
 		{
-			Number:  8,
-			UnixMs:  fixedTime.Add(time.Minute).UnixMilli(),
-			Who:     "cluster",
-			What:    "node down",
-			Subject: "gpu-6",
+			Number:    8,
+			UnixMs:    fixedTime.Add(time.Minute).UnixMilli(),
+			Requester: "cluster",
+			Action:    "node down",
+			Subject:   "gpu-6",
 		},
 	}}, nil
 }
@@ -280,7 +280,7 @@ func (cannedNode) GetSession(context.Context, *kvtierv1.GetSessionRequest) (*kvt
 	return &kvtierv1.GetSessionResponse{
 		Session: cannedSession(),
 		Runs: []*kvtierv1.SessionRun{
-			{Blocks: 60_500, Places: []string{"gpu-7 RAM", "gpu-8"}},
+			{Blocks: 60_500, Locations: []string{"gpu-7 RAM", "gpu-8"}},
 			{FirstBlock: 60_500, Blocks: 2000},
 		},
 	}, nil

@@ -124,9 +124,3 @@ func TestUnknownCodeIsIncompatible(t *testing.T) {
 		t.Errorf("got %v, want incompatible", err)
 	}
 }
-
-func TestKeepaliveAgrees(t *testing.T) {
-	if ServerEnforcement().MinTime >= ClientKeepalive().Time {
-		t.Error("the server would cut off its own clients")
-	}
-}

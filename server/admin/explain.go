@@ -44,7 +44,7 @@ func (s *Service) localHistory(ns paging.NamespaceID, hashes []paging.BlockHash)
 	}
 
 	for _, g := range removals {
-		h := &kvtierv1.BlockHistory{Cause: kvtierv1.GoneCause(g.Reason), Parts: uint64(g.Held.Parts)}
+		h := &kvtierv1.BlockHistory{Cause: kvtierv1.AbsenceCause(g.Reason), Parts: uint64(g.Held.Parts)}
 		h.Unclaimed = s.Cluster != nil && !s.Cluster.WouldClaim(&g.Held)
 		if g.Reason != tier.RemovalUnknown {
 			h.At = timestamppb.New(g.At)
@@ -126,7 +126,7 @@ func (s *Service) Explain(ctx context.Context, m *kvtierv1.ExplainRequest) (*kvt
 	)
 	for i := range hashes {
 		b := x.verdict(i)
-		b.Name = hashes[i][:]
+		b.BlockHash = hashes[i][:]
 		out.Blocks = append(out.Blocks, b)
 	}
 	return out, nil
@@ -447,7 +447,7 @@ func (x *explanation) recordHistory(name string, a *kvtierv1.GetBlockHistoryResp
 	}
 
 	for i, b := range a.GetBlocks() {
-		if b.GetCause() == kvtierv1.GoneCause_GONE_CAUSE_UNSPECIFIED {
+		if b.GetCause() == kvtierv1.AbsenceCause_ABSENCE_CAUSE_UNSPECIFIED {
 			continue
 		}
 		if x.removals[i] == nil || b.GetAt().AsTime().After(x.removals[i].GetAt().AsTime()) {
@@ -499,14 +499,14 @@ func (x *explanation) explainAbsent(
 	if g := x.removals[i]; g != nil {
 		when := g.GetAt().AsTime().UTC().Format(time.RFC3339)
 		switch g.GetCause() {
-		case kvtierv1.GoneCause_GONE_CAUSE_DROPPED:
+		case kvtierv1.AbsenceCause_ABSENCE_CAUSE_DROPPED:
 			return result(kvtierv1.Verdict_VERDICT_DROPPED, "dropped by %s at %s", x.removedOn[i], when)
-		case kvtierv1.GoneCause_GONE_CAUSE_BEING_WRITTEN:
+		case kvtierv1.AbsenceCause_ABSENCE_CAUSE_BEING_WRITTEN:
 			return result(kvtierv1.Verdict_VERDICT_IN_FLIGHT, "being written on %s", x.removedOn[i])
-		case kvtierv1.GoneCause_GONE_CAUSE_LEASE_LOST:
+		case kvtierv1.AbsenceCause_ABSENCE_CAUSE_LEASE_LOST:
 			return result(kvtierv1.Verdict_VERDICT_LEASE_LOST,
 				"evicted by %s at %s, after an overdue lease was revoked", x.removedOn[i], when)
-		case kvtierv1.GoneCause_GONE_CAUSE_UNFINISHED:
+		case kvtierv1.AbsenceCause_ABSENCE_CAUSE_UNFINISHED:
 			return result(kvtierv1.Verdict_VERDICT_PART_MISSING,
 				"dropped by %s at %s because some parts were not committed in time", x.removedOn[i], when)
 		default:

@@ -36,7 +36,7 @@ func (s *Service) clusterStatus() *kvtierv1.ClusterStatus {
 		Voters:              uint32(st.Voters),
 		Replicas:            uint32(st.Replicas),
 		Applied:             st.Applied,
-		Behind:              st.Behind,
+		ApplyLag:            st.Behind,
 		Stalled:             st.Stalled,
 		PendingClaims:       uint64(claims.Pending),
 		RefusedClaimBatches: uint64(claims.Full),
@@ -56,7 +56,7 @@ func (s *Service) clusterStatus() *kvtierv1.ClusterStatus {
 
 	for _, p := range s.Cluster.Pages().Peers() {
 		if p.Unhealthy {
-			out.PeersOut++
+			out.UnhealthyPeers++
 		}
 	}
 

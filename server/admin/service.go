@@ -147,7 +147,7 @@ func parsePageToken(token string) (*paging.BlockID, error) {
 func encodeBlock(b *tier.BlockInfo) *kvtierv1.BlockInfo {
 	out := &kvtierv1.BlockInfo{
 		NamespaceId: b.ID.Namespace[:],
-		Name:        b.ID.Hash[:],
+		BlockHash:   b.ID.Hash[:],
 		Tenant:      b.Tenant,
 		Model:       b.Model,
 		Parts:       uint64(b.RAM | b.Disk | b.Device),
@@ -171,7 +171,7 @@ func encodeBlock(b *tier.BlockInfo) *kvtierv1.BlockInfo {
 
 // GetBlock describes the block with a given hash prefix, and its pages.
 func (s *Service) GetBlock(ctx context.Context, m *kvtierv1.GetBlockRequest) (*kvtierv1.GetBlockResponse, error) {
-	id, err := s.findBlock(m.GetName())
+	id, err := s.findBlock(m.GetBlockHash())
 	if err != nil {
 		return nil, err
 	}
@@ -185,7 +185,7 @@ func (s *Service) GetBlock(ctx context.Context, m *kvtierv1.GetBlockRequest) (*k
 	for _, p := range pages {
 		out.Pages = append(out.Pages, &kvtierv1.PageInfo{
 			Part: uint32(p.Part), PartName: p.PartName, Key: p.Key[:], Bytes: uint64(p.Bytes), Checksum: p.Sum,
-			Tier: kvtierv1.Tier(p.Tier), Place: p.Place, Verdict: p.Verdict,
+			Tier: kvtierv1.Tier(p.Tier), Location: p.Place, Verdict: p.Verdict,
 		})
 	}
 	return out, nil

@@ -8,7 +8,7 @@ import (
 	"sync"
 
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/proto/kvstatus"
+	"github.com/kvtier/kvtier/proto/wire"
 	"github.com/kvtier/kvtier/server/auth"
 )
 
@@ -72,9 +72,9 @@ func (gs *groupTable) join(key groupKey, secret []byte, ranks []uint32) (*group,
 		func(r uint32) bool { return g.ranks[r] > 0 },
 	); len(
 		g.ranks,
-	)+len(added) > kvstatus.MaxRanks {
+	)+len(added) > wire.MaxRanks {
 		return nil, fmt.Errorf("group %q has %d ranks; adding %d would exceed the limit of %d: %w",
-			key.name, len(g.ranks), len(added), kvstatus.MaxRanks, paging.ErrInvalid)
+			key.name, len(g.ranks), len(added), wire.MaxRanks, paging.ErrInvalid)
 	}
 
 	g.members++

@@ -9,7 +9,7 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/proto/kvstatus"
+	"github.com/kvtier/kvtier/proto/wire"
 	"github.com/kvtier/kvtier/server/auth"
 	"github.com/kvtier/kvtier/tier"
 )
@@ -306,7 +306,7 @@ func TestLeasedPagesOfANodeAreBounded(t *testing.T) {
 // A group fetch keeps one entry per rank, and each rank adopts only the parts it reads.
 func TestGroupFetchWithManyRanks(t *testing.T) {
 	var gs groupTable
-	ranks := make([]uint32, kvstatus.MaxRanks)
+	ranks := make([]uint32, wire.MaxRanks)
 	for i := range ranks {
 		ranks[i] = uint32(i)
 	}

@@ -15,8 +15,8 @@ import (
 
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/paging/shm"
-	"github.com/kvtier/kvtier/proto/kvstatus"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/proto/wire"
 	"github.com/kvtier/kvtier/server/auth"
 	"github.com/kvtier/kvtier/server/config"
 	"github.com/kvtier/kvtier/tier"
@@ -176,7 +176,7 @@ func (m *Manager) Attach(
 func (m *Manager) newWelcome(a *Attachment) *kvtierv1.Welcome {
 	w := &kvtierv1.Welcome{
 		Attachment:      a.id[:],
-		ProtocolVersion: kvstatus.ProtocolVersion,
+		ProtocolVersion: wire.ProtocolVersion,
 		FdSocket:        m.cfg.FDSocket,
 		Tenant:          a.caller.Tenant,
 		Arenas:          m.memory.describeArenas(),

@@ -115,7 +115,7 @@ func (o *outbox) drain(progress []*kvtierv1.PrefetchProgress) (out []*kvtierv1.A
 	}
 
 	if o.shutdownTimeout > 0 {
-		notice := &kvtierv1.Stopping{Within: durationpb.New(o.shutdownTimeout)}
+		notice := &kvtierv1.Stopping{Timeout: durationpb.New(o.shutdownTimeout)}
 		out = append(out, &kvtierv1.AttachResponse{Message: &kvtierv1.AttachResponse_Stopping{Stopping: notice}})
 	}
 

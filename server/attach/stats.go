@@ -119,7 +119,7 @@ func (a *Attachment) describe(now time.Time) *kvtierv1.AttachmentInfo {
 		info.Group = a.group.key.name
 	}
 	if a.state != attached {
-		info.OrphanFor = durationpb.New(now.Sub(a.streamEnded))
+		info.OrphanedFor = durationpb.New(now.Sub(a.streamEnded))
 		if a.hasFDConnLocked() && now.Sub(a.streamEnded) >= orphanThreshold {
 			info.State = "orphan"
 		}

@@ -9,7 +9,7 @@ import (
 	"google.golang.org/grpc/peer"
 
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/proto/kvstatus"
+	"github.com/kvtier/kvtier/proto/wire"
 )
 
 // Peer is the result of a connection's handshake. A gRPC server's credentials must return it, or a
@@ -47,7 +47,7 @@ func (a *Accounts) Authenticate(ctx context.Context) (Caller, error) {
 	if a.singleTenant {
 		return caller, nil
 	}
-	if headers := metadata.ValueFromIncomingContext(ctx, kvstatus.AuthorizationKey); len(headers) > 0 &&
+	if headers := metadata.ValueFromIncomingContext(ctx, wire.AuthorizationKey); len(headers) > 0 &&
 		headers[0] != "" {
 		return a.withToken(caller, headers[0])
 	}

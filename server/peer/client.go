@@ -17,6 +17,7 @@ import (
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/proto/kvstatus"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/proto/wire"
 	"github.com/kvtier/kvtier/server/placement"
 )
 
@@ -137,7 +138,7 @@ func (c *Clients) newGRPCClient(alive context.Context, node placement.NodeID) (*
 			},
 			MinConnectTimeout: c.mux.cfg.HandshakeTimeout,
 		}),
-		grpc.WithKeepaliveParams(kvstatus.ClientKeepalive()),
+		grpc.WithKeepaliveParams(wire.ClientKeepalive()),
 		grpc.WithStaticStreamWindowSize(windowBytes),
 		grpc.WithStaticConnWindowSize(windowBytes),
 		grpc.WithDefaultCallOptions(grpc.MaxCallSendMsgSize(maxMessageBytes), grpc.MaxCallRecvMsgSize(maxMessageBytes)),

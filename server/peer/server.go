@@ -13,6 +13,7 @@ import (
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/proto/kvstatus"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/proto/wire"
 	"github.com/kvtier/kvtier/server/placement"
 )
 
@@ -54,8 +55,8 @@ func Serve(mux *Mux, service kvtierv1.PeerServiceServer) *Server {
 	s.grpc = grpc.NewServer(
 		grpc.UnaryInterceptor(s.intercept),
 		grpc.ConnectionTimeout(mux.cfg.HandshakeTimeout),
-		grpc.KeepaliveParams(kvstatus.ServerKeepalive()),
-		grpc.KeepaliveEnforcementPolicy(kvstatus.ServerEnforcement()),
+		grpc.KeepaliveParams(wire.ServerKeepalive()),
+		grpc.KeepaliveEnforcementPolicy(wire.ServerEnforcement()),
 		grpc.MaxRecvMsgSize(maxMessageBytes),
 		grpc.MaxSendMsgSize(maxMessageBytes),
 		grpc.StaticStreamWindowSize(windowBytes),

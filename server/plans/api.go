@@ -25,7 +25,7 @@ func checkOptions(opts *kvtierv1.PlanOptions) error {
 	if limit := uint64(
 		maxOptionDuration.Milliseconds(),
 	); opts.GetDeadlineMs() > limit ||
-		opts.GetHotWithinMs() > limit {
+		opts.GetHotWindowMs() > limit {
 		return fmt.Errorf("deadline and hot window must be at most %v: %w", maxOptionDuration, paging.ErrInvalid)
 	}
 	if opts.GetNodeBytesPerSecond() > 1<<50 || opts.GetTotalBytesPerSecond() > 1<<50 {
@@ -36,7 +36,7 @@ func checkOptions(opts *kvtierv1.PlanOptions) error {
 
 func toOptions(opts *kvtierv1.PlanOptions) placement.Options {
 	return placement.Options{
-		DropCold: opts.GetDropCold(), HotWindow: hotWindow(opts.GetHotWithinMs()),
+		DropCold: opts.GetDropCold(), HotWindow: hotWindow(opts.GetHotWindowMs()),
 		MaxMoves: dirstate.MaxPlanSteps / 2, // the other half is for copies
 	}
 }
@@ -72,13 +72,13 @@ func toProposal(p *placement.Plan) *kvtierv1.PlanProposal {
 		m := &p.Moves[i]
 		add(
 			&kvtierv1.PlanStep{
-				Kind:    moveKind,
-				Session: string(m.Session),
-				Epoch:   uint64(m.Epoch),
-				From:    bytes.Clone(m.From[:]),
-				To:      bytes.Clone(m.To[:]),
-				Bytes:   uint64(m.Bytes),
-				Why:     m.Why,
+				Kind:      moveKind,
+				Session:   string(m.Session),
+				Epoch:     uint64(m.Epoch),
+				From:      bytes.Clone(m.From[:]),
+				To:        bytes.Clone(m.To[:]),
+				Bytes:     uint64(m.Bytes),
+				Rationale: m.Why,
 			},
 			m.Tiers,
 		)
@@ -88,12 +88,12 @@ func toProposal(p *placement.Plan) *kvtierv1.PlanProposal {
 		c := &p.Copies[i]
 		add(
 			&kvtierv1.PlanStep{
-				Kind:  copyKind,
-				From:  bytes.Clone(c.From[:]),
-				To:    bytes.Clone(c.To[:]),
-				Bytes: uint64(c.Bytes),
-				Hot:   c.Hot,
-				Why:   c.Why,
+				Kind:      copyKind,
+				From:      bytes.Clone(c.From[:]),
+				To:        bytes.Clone(c.To[:]),
+				Bytes:     uint64(c.Bytes),
+				Hot:       c.Hot,
+				Rationale: c.Why,
 			},
 			c.Tiers,
 		)
@@ -103,10 +103,10 @@ func toProposal(p *placement.Plan) *kvtierv1.PlanProposal {
 		x := &p.Drops[i]
 		add(
 			&kvtierv1.PlanStep{
-				Kind:  kvtierv1.StepKind_STEP_KIND_DROP,
-				From:  bytes.Clone(x.Node[:]),
-				Bytes: uint64(x.Bytes),
-				Why:   x.Why,
+				Kind:      kvtierv1.StepKind_STEP_KIND_DROP,
+				From:      bytes.Clone(x.Node[:]),
+				Bytes:     uint64(x.Bytes),
+				Rationale: x.Why,
 			},
 			placement.TierBytes{},
 		)
@@ -128,7 +128,7 @@ func toProposal(p *placement.Plan) *kvtierv1.PlanProposal {
 				Session: string(u.Session),
 				Node:    bytes.Clone(u.Node[:]),
 				Bytes:   uint64(u.Bytes),
-				Why:     u.Why,
+				Reason:  u.Why,
 			},
 		)
 	}
@@ -211,7 +211,7 @@ func (r *Runner) Drain(
 
 	id, err := r.startPlan(
 		ctx,
-		&kvtierv1.PlanRecord{Kind: drainKind, Node: node[:], Options: opts, Who: requester, Steps: stepsOf(p)},
+		&kvtierv1.PlanRecord{Kind: drainKind, Node: node[:], Options: opts, Requester: requester, Steps: stepsOf(p)},
 	)
 	if errors.Is(err, paging.ErrNoSpace) {
 		if other := r.activePlan(drainKind, node); other != nil {
@@ -246,7 +246,7 @@ func (r *Runner) updateOptions(ctx context.Context, id []byte, opts *kvtierv1.Pl
 		ctx,
 		&kvtierv1.DirectoryCommand{
 			Command: &kvtierv1.DirectoryCommand_SetPlanOptions{
-				SetPlanOptions: &kvtierv1.SetPlanOptions{Plan: id, Options: next, Who: requester},
+				SetPlanOptions: &kvtierv1.SetPlanOptions{Plan: id, Options: next, Requester: requester},
 			},
 		},
 	)
@@ -317,7 +317,7 @@ func (r *Runner) Undrain(ctx context.Context, node placement.NodeID, requester s
 		ctx,
 		&kvtierv1.DirectoryCommand{
 			Command: &kvtierv1.DirectoryCommand_UndrainNode{
-				UndrainNode: &kvtierv1.UndrainNode{Node: node[:], Who: requester},
+				UndrainNode: &kvtierv1.UndrainNode{Node: node[:], Requester: requester},
 			},
 		},
 	)
@@ -362,7 +362,7 @@ func (r *Runner) ProposeRebalance(
 
 	options.Slack = req.GetSlack()
 	options.MaxMoves = dirstate.MaxPlanSteps
-	if n := req.GetMaxMoves(); n > 0 {
+	if n := req.GetMaxMigrations(); n > 0 {
 		options.MaxMoves = min(int(n), dirstate.MaxPlanSteps)
 	}
 
@@ -388,7 +388,7 @@ func (r *Runner) Apply(
 	}
 	return r.startPlan(
 		ctx,
-		&kvtierv1.PlanRecord{Kind: kvtierv1.PlanKind_PLAN_KIND_REBALANCE, Options: opts, Who: requester, Steps: steps},
+		&kvtierv1.PlanRecord{Kind: kvtierv1.PlanKind_PLAN_KIND_REBALANCE, Options: opts, Requester: requester, Steps: steps},
 	)
 }
 
@@ -480,7 +480,7 @@ func (r *Runner) Running(ctx context.Context) ([]*kvtierv1.PlanStatus, error) {
 			return nil, err
 		}
 		p := proto.CloneOf(st.GetRecord())
-		p.MovedSessions, p.CopiedBytes = dirstate.PlanTotals(p)
+		p.MigratedSessions, p.CopiedBytes = dirstate.PlanTotals(p)
 		p.Steps = nil
 		st.Record = p
 		out = append(out, st)
@@ -499,10 +499,10 @@ func (r *Runner) Cancel(ctx context.Context, id []byte, requester string) (*kvti
 	result, err := r.propose(
 		ctx,
 		&kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_SetPlanState{SetPlanState: &kvtierv1.SetPlanState{
-			Plan:  st.GetRecord().GetPlan(),
-			State: kvtierv1.PlanState_PLAN_STATE_CANCELLED,
-			Why:   "cancelled",
-			Who:   requester,
+			Plan:      st.GetRecord().GetPlan(),
+			State:     kvtierv1.PlanState_PLAN_STATE_CANCELLED,
+			Reason:    "cancelled",
+			Requester: requester,
 		}}},
 	)
 	if err != nil {

@@ -57,12 +57,12 @@ func TestDrainWithoutRoom(t *testing.T) {
 		x.put(3, 3000)
 		time.Sleep(20 * time.Second) // wait for write-back
 		p := y.waitForPlan(y.drain(x, nil), 10*time.Minute)
-		if p.GetState() != failed || !strings.Contains(p.GetWhy(), "room") ||
-			p.GetLeftBytes() < 3000*pageBytes-(4<<20)-uint64(tc.RAMMiB<<20) {
-			t.Errorf("the drain is %v, %d bytes are left: %s", p.GetState(), p.GetLeftBytes(), p.GetWhy())
+		if p.GetState() != failed || !strings.Contains(p.GetReason(), "room") ||
+			p.GetRemainingBytes() < 3000*pageBytes-(4<<20)-uint64(tc.RAMMiB<<20) {
+			t.Errorf("the drain is %v, %d bytes are left: %s", p.GetState(), p.GetRemainingBytes(), p.GetReason())
 		}
 
-		t.Logf("%v: %s; the other node has %d", p.GetState(), p.GetWhy(), y.has(3, 3000))
+		t.Logf("%v: %s; the other node has %d", p.GetState(), p.GetReason(), y.has(3, 3000))
 		if s, n := y.StateOf(x.ID), x.has(3, 3000); s != draining || n != 3000 {
 			t.Errorf("the node is %v, and has %d blocks", s, n)
 		}
@@ -138,9 +138,9 @@ func TestDrainToAFullNode(t *testing.T) {
 		x.put(3, 2500)
 		time.Sleep(5 * time.Minute)
 		p := y.waitForPlan(y.drain(x, nil), 10*time.Minute)
-		t.Logf("%v: %s; y has %d", p.GetState(), p.GetWhy(), y.has(3, 2500))
+		t.Logf("%v: %s; y has %d", p.GetState(), p.GetReason(), y.has(3, 2500))
 		if p.GetState() != done || y.has(3, 2500) != 2500 {
-			t.Errorf("%v: %s", p.GetState(), p.GetWhy())
+			t.Errorf("%v: %s", p.GetState(), p.GetReason())
 		}
 	})
 }
@@ -171,8 +171,8 @@ func TestDrainOfABrokenDisk(t *testing.T) {
 		time.Sleep(5 * time.Second)
 		p := rest[0].mustEnd(rest[0].drain(x, nil), done)
 		for _, want := range []string{"blocks of 1 session could not be read", "10 blocks (40 KiB) could not be read"} {
-			if !strings.Contains(p.GetWhy(), want) {
-				t.Errorf("the drain ended with %q, want %q", p.GetWhy(), want)
+			if !strings.Contains(p.GetReason(), want) {
+				t.Errorf("the drain ended with %q, want %q", p.GetReason(), want)
 			}
 		}
 
@@ -200,8 +200,8 @@ func TestDrainWithUnreadableDisk(t *testing.T) {
 
 		time.Sleep(5 * time.Second)
 		p := rest[0].mustEnd(rest[0].drain(x, nil), failed)
-		if !strings.Contains(p.GetWhy(), "40 blocks (160 KiB) could not be copied") || rest[0].owner("a") == x {
-			t.Errorf("the drain ended with %q, the session is at node %d", p.GetWhy(), rest[0].owner("a").Index)
+		if !strings.Contains(p.GetReason(), "40 blocks (160 KiB) could not be copied") || rest[0].owner("a") == x {
+			t.Errorf("the drain ended with %q, the session is at node %d", p.GetReason(), rest[0].owner("a").Index)
 		}
 		time.Sleep(2 * time.Minute) // cold
 		rest[0].mustEnd(rest[0].drain(x, &kvtierv1.PlanOptions{DropCold: true}), done)

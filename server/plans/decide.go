@@ -221,7 +221,7 @@ func evaluateStep(
 		// A rebalance retries when the target is back. A drain picks another target instead.
 		return stepPending, "", "target node " + targetName + " is down"
 	case progress.GetEnded():
-		return stepFailed, "migration failed: " + progress.GetWhy(), ""
+		return stepFailed, "migration failed: " + progress.GetReason(), ""
 	case target == nodeDown && since < nodeDownTimeout:
 		return step.GetState(), "", "target node " + targetName + " is down"
 	case target != nodeUp:
@@ -342,9 +342,9 @@ func (d *decision) finishDrain(p *dirstate.Plan, obs *observation) {
 	case e == nil || !e.GetEnded():
 		d.evacuate = true
 		d.status = "copying unreplicated blocks"
-	case e.GetLeftBlocks() == 0 && obs.sessions.backups > 0:
+	case e.GetRemainingBlocks() == 0 && obs.sessions.backups > 0:
 		d.awaitBackups(obs)
-	case e.GetLeftBlocks() == 0:
+	case e.GetRemainingBlocks() == 0:
 		d.newState = done
 		var why []string
 		if n := e.GetDroppedBlocks(); n > 0 {
@@ -361,8 +361,8 @@ func (d *decision) finishDrain(p *dirstate.Plan, obs *observation) {
 		if incomplete > 0 {
 			why = append(why, "blocks of "+units.Count(incomplete, "session")+" could not be read or had been evicted")
 		}
-		if e.GetWhy() != "" {
-			why = append(why, e.GetWhy())
+		if e.GetReason() != "" {
+			why = append(why, e.GetReason())
 		}
 
 		d.why = strings.Join(why, "; ")
@@ -371,12 +371,12 @@ func (d *decision) finishDrain(p *dirstate.Plan, obs *observation) {
 	case obs.stalls >= maxStalls:
 		d.newState = failed
 		d.why = fmt.Sprintf("%s (%s) could not be copied: %s",
-			units.Count(int(e.GetLeftBlocks()), "block"), units.FormatBytes(int64(e.GetLeftBytes())), e.GetWhy())
+			units.Count(int(e.GetRemainingBlocks()), "block"), units.FormatBytes(int64(e.GetRemainingBytes())), e.GetReason())
 		d.recordCopyResults(p, e)
 	default:
-		d.replan, d.status = true, fmt.Sprintf("replanning, %d blocks left", e.GetLeftBlocks())
+		d.replan, d.status = true, fmt.Sprintf("replanning, %d blocks left", e.GetRemainingBlocks())
 	}
-	d.leftBytes = e.GetLeftBytes()
+	d.leftBytes = e.GetRemainingBytes()
 }
 
 // awaitBackups waits for the node's session backups to move. Without them, losing an owner would
@@ -420,9 +420,9 @@ func (d *decision) recordCopyResults(p *dirstate.Plan, e *kvtierv1.EvacuateRespo
 			dropped = 0
 		}
 
-		if e.GetLeftBlocks() > 0 {
+		if e.GetRemainingBlocks() > 0 {
 			r.State = stepFailed
-			r.Reason = e.GetWhy()
+			r.Reason = e.GetReason()
 		}
 		d.results = append(d.results, r)
 	}

@@ -45,7 +45,7 @@ func TestLastMigrationFails(t *testing.T) {
 	v := &observation{
 		node:    func(placement.NodeID) (kvtierv1.NodeState, string, time.Duration) { return nodeUp, "n", time.Hour },
 		session: func(string) (ownership, bool) { return ownership{from, 3}, true },
-		moves:   map[int]*kvtierv1.MigrationProgress{0: {Ended: true, Why: "the disk is full"}},
+		moves:   map[int]*kvtierv1.MigrationProgress{0: {Ended: true, Reason: "the disk is full"}},
 	}
 
 	d := decide(p, v)
@@ -75,7 +75,7 @@ func TestMigrationWhoseTargetIsDown(t *testing.T) {
 				return map[bool]kvtierv1.NodeState{false: nodeUp, true: nodeDown}[id == to], "n", since
 			},
 			session: func(string) (ownership, bool) { return ownership{from, 3}, true },
-			moves:   map[int]*kvtierv1.MigrationProgress{0: {Ended: true, Why: "it is down"}},
+			moves:   map[int]*kvtierv1.MigrationProgress{0: {Ended: true, Reason: "it is down"}},
 		})
 		if len(d.results) != 1 || d.results[0].GetState() != want {
 			t.Errorf("down for %v: %+v, want %v", since, d, want)

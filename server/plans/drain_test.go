@@ -107,7 +107,7 @@ func TestDrain(t *testing.T) {
 			t.Errorf("%d of %d fetches failed", bad, fetches)
 		}
 
-		if p.GetLeftBytes() != 0 {
+		if p.GetRemainingBytes() != 0 {
 			t.Errorf("%v", p)
 		}
 
@@ -120,7 +120,7 @@ func TestDrain(t *testing.T) {
 		mustHave(t, []*testNode{x}) // it keeps serving
 		var trail []string
 		rest[0].Cluster.Directory().Read(func(s *dirstate.State) {
-			s.Audit(func(r *dirstate.AuditRecord) { trail = append(trail, r.GetWho()+": "+r.GetWhat()) })
+			s.Audit(func(r *dirstate.AuditRecord) { trail = append(trail, r.GetRequester()+": "+r.GetAction()) })
 		})
 
 		for _, want := range []string{"operator: drain started", "operator: session moved", "cluster: drain done", "cluster: node left"} {
@@ -339,7 +339,7 @@ func TestDeadline(t *testing.T) {
 			t.Errorf("a deadline of 6 s took %v", took)
 		}
 
-		if (p.GetLeftSessions() == 0 && p.GetLeftBytes() == 0) || !strings.Contains(p.GetWhy(), "deadline") {
+		if (p.GetRemainingSessions() == 0 && p.GetRemainingBytes() == 0) || !strings.Contains(p.GetReason(), "deadline") {
 			t.Errorf("%v", p)
 		}
 		if s := rest[0].StateOf(x.ID); s != draining {
@@ -360,9 +360,9 @@ func TestDeadlineDuringEvacuation(t *testing.T) {
 			rest[0].drain(x, &kvtierv1.PlanOptions{NodeBytesPerSecond: 50 * pageBytes, DeadlineMs: 6000}),
 			failed,
 		)
-		if copied := p.GetCopiedBytes(); copied < 100*pageBytes || copied+p.GetLeftBytes() > 520*pageBytes ||
-			copied+p.GetLeftBytes() < 480*pageBytes {
-			t.Errorf("%d bytes were copied and %d are left, of %d", copied, p.GetLeftBytes(), 500*pageBytes)
+		if copied := p.GetCopiedBytes(); copied < 100*pageBytes || copied+p.GetRemainingBytes() > 520*pageBytes ||
+			copied+p.GetRemainingBytes() < 480*pageBytes {
+			t.Errorf("%d bytes were copied and %d are left, of %d", copied, p.GetRemainingBytes(), 500*pageBytes)
 		}
 	})
 }
@@ -375,8 +375,8 @@ func TestDropCold(t *testing.T) {
 		x.put(5, 50)
 		time.Sleep(10 * time.Second)
 		populate(x, rest[0])
-		p := rest[0].mustEnd(rest[0].drain(x, &kvtierv1.PlanOptions{DropCold: true, HotWithinMs: 5000}), done)
-		if !strings.Contains(p.GetWhy(), "50 cold blocks were dropped") {
+		p := rest[0].mustEnd(rest[0].drain(x, &kvtierv1.PlanOptions{DropCold: true, HotWindowMs: 5000}), done)
+		if !strings.Contains(p.GetReason(), "50 cold blocks were dropped") {
 			t.Errorf("%v", p)
 		}
 
@@ -585,9 +585,9 @@ func TestDrainWhileItsEnginesWrite(t *testing.T) {
 		before := int(written.Load())
 		close(stop)
 		<-ended
-		t.Logf("%v after %v: %q, %d blocks were written", p.GetState(), took, p.GetWhy(), before)
-		if p.GetState() != done || took > 20*time.Second || !strings.Contains(p.GetWhy(), "still writing") {
-			t.Errorf("the drain is %v after %v: %s", p.GetState(), took, p.GetWhy())
+		t.Logf("%v after %v: %q, %d blocks were written", p.GetState(), took, p.GetReason(), before)
+		if p.GetState() != done || took > 20*time.Second || !strings.Contains(p.GetReason(), "still writing") {
+			t.Errorf("the drain is %v after %v: %s", p.GetState(), took, p.GetReason())
 		}
 
 		checkDrained(t, tc, x)
@@ -613,7 +613,7 @@ func TestDrainedNodeDies(t *testing.T) {
 		x.Crash()
 		tc.Eventually(time.Minute, "the plan waits", func() bool {
 			p := rest[0].runner.plan(id)
-			return p.GetState() == paused && strings.Contains(p.GetWhy(), "is down")
+			return p.GetState() == paused && strings.Contains(p.GetReason(), "is down")
 		})
 
 		x.Start()

@@ -56,7 +56,7 @@ type driver struct {
 	failingSince   map[route]time.Time // since when migrations on a route have failed to start
 
 	mu   sync.Mutex
-	live *kvtierv1.PlanLive
+	live *kvtierv1.PlanProgress
 }
 
 // route is a source and a target.
@@ -161,7 +161,7 @@ func (d *driver) iterate(p *dirstate.Plan) (moving bool) {
 // changeState proposes the plan's new state. Before a drain is marked done, it makes sure that the
 // node is safe to stop.
 func (d *driver) changeState(ctx context.Context, p *dirstate.Plan, dec *decision) {
-	c := &kvtierv1.SetPlanState{Plan: d.plan, State: dec.newState, Why: dec.why, LeftBytes: dec.leftBytes}
+	c := &kvtierv1.SetPlanState{Plan: d.plan, State: dec.newState, Reason: dec.why, RemainingBytes: dec.leftBytes}
 	if dec.newState == done && p.GetKind() == drainKind {
 		retired := d.r.directory().RetireVoter(idOf(p.GetNode()))
 		if d.retireStart.IsZero() {
@@ -179,8 +179,8 @@ func (d *driver) changeState(ctx context.Context, p *dirstate.Plan, dec *decisio
 		}
 
 		if !retired {
-			c.Why = strings.TrimSuffix(
-				"stopping the node now may lose the directory's quorum (see kvtier nodes); "+c.Why,
+			c.Reason = strings.TrimSuffix(
+				"stopping the node now may lose the directory's quorum (see kvtier nodes); "+c.Reason,
 				"; ",
 			)
 		}
@@ -192,14 +192,14 @@ func (d *driver) changeState(ctx context.Context, p *dirstate.Plan, dec *decisio
 	if dec.newState == failed {
 		if p.GetKind() == drainKind {
 			var known bool
-			c.LeftSessions, c.LeftBytes, known = d.r.remainingWork(ctx, p)
-			blocks := units.FormatBytes(int64(c.GetLeftBytes())) + " that no other node holds"
+			c.RemainingSessions, c.RemainingBytes, known = d.r.remainingWork(ctx, p)
+			blocks := units.FormatBytes(int64(c.GetRemainingBytes())) + " that no other node holds"
 			if !known {
 				blocks = "an unknown amount of unreplicated data (the node is not responding)"
 			}
 
-			c.Why = fmt.Sprintf("%s; left: %s, and %s",
-				dec.why, units.Count(int(c.GetLeftSessions()), "session"), blocks)
+			c.Reason = fmt.Sprintf("%s; left: %s, and %s",
+				dec.why, units.Count(int(c.GetRemainingSessions()), "session"), blocks)
 		}
 	}
 
@@ -208,7 +208,7 @@ func (d *driver) changeState(ctx context.Context, p *dirstate.Plan, dec *decisio
 		&kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_SetPlanState{SetPlanState: c}},
 	); err == nil {
 		d.r.log.Info("plan changed",
-			"plan", fmt.Sprintf("%x", d.plan[:4]), "state", dec.newState.String(), "why", c.GetWhy())
+			"plan", fmt.Sprintf("%x", d.plan[:4]), "state", dec.newState.String(), "why", c.GetReason())
 	}
 }
 
@@ -232,12 +232,12 @@ func (r *Runner) remainingWork(ctx context.Context, p *dirstate.Plan) (sessions,
 	if resp, err := r.usageAt(
 		ctx,
 		node,
-		&kvtierv1.GetNodeUsageRequest{HotWithinMs: p.GetOptions().GetHotWithinMs()},
+		&kvtierv1.GetNodeUsageRequest{HotWindowMs: p.GetOptions().GetHotWindowMs()},
 	); err == nil {
 		known = true
-		bytes = resp.GetSoleHotBytes()
+		bytes = resp.GetUnreplicatedHotBytes()
 		if !p.GetOptions().GetDropCold() {
-			bytes += resp.GetSoleColdBytes()
+			bytes += resp.GetUnreplicatedColdBytes()
 		}
 	}
 	return uint64(r.countSessions(node, false).owned), bytes, known
@@ -299,7 +299,7 @@ func (d *driver) observe(ctx context.Context, p *dirstate.Plan) *observation {
 		if m, err := progress(callCtx, from, step.GetSession()); err == nil {
 			obs.moves[i] = m
 		} else if errors.Is(err, paging.ErrNotFound) { // the source restarted
-			obs.moves[i] = &kvtierv1.MigrationProgress{Ended: true, Why: "the source has no record of it"}
+			obs.moves[i] = &kvtierv1.MigrationProgress{Ended: true, Reason: "the source has no record of it"}
 		}
 
 		silent[from] = callCtx.Err() != nil
@@ -469,7 +469,7 @@ func (d *driver) stepTimeout(p *dirstate.Plan) time.Duration {
 // madeProgress reports whether a round migrated a session or left fewer blocks than ever before.
 // Bytes copied do not count, because the targets may have evicted them.
 func (d *driver) madeProgress(p *dirstate.Plan) bool {
-	moved := int64(p.GetMovedSessions())
+	moved := int64(p.GetMigratedSessions())
 	for _, step := range p.GetSteps() {
 		if step.GetKind() == moveKind && step.GetState() == stepDone {
 			moved++
@@ -478,9 +478,9 @@ func (d *driver) madeProgress(p *dirstate.Plan) bool {
 
 	progressed := moved > d.moved
 	d.moved = max(d.moved, moved)
-	if d.last.GetEnded() && d.last.GetLeftBlocks() < d.minLeft {
+	if d.last.GetEnded() && d.last.GetRemainingBlocks() < d.minLeft {
 		progressed = true
-		d.minLeft = d.last.GetLeftBlocks()
+		d.minLeft = d.last.GetRemainingBlocks()
 	}
 	return progressed
 }
@@ -555,7 +555,7 @@ func (d *driver) evacuate(ctx context.Context, p *dirstate.Plan) {
 		Attempt:        d.attempt,
 		BytesPerSecond: o.GetNodeBytesPerSecond(),
 		DropCold:       o.GetDropCold(),
-		HotWithinMs:    o.GetHotWithinMs(),
+		HotWindowMs:    o.GetHotWindowMs(),
 	}
 
 	if total := o.GetTotalBytesPerSecond(); total > 0 && (req.BytesPerSecond == 0 || total < req.BytesPerSecond) {
@@ -582,7 +582,7 @@ func (d *driver) evacuate(ctx context.Context, p *dirstate.Plan) {
 
 // publishProgress updates the progress that Status reports.
 func (d *driver) publishProgress(p *dirstate.Plan, obs *observation, dec *decision) {
-	live := &kvtierv1.PlanLive{DoneBytes: p.GetCopiedBytes() + uint64(d.copied), Doing: dec.status}
+	live := &kvtierv1.PlanProgress{DoneBytes: p.GetCopiedBytes() + uint64(d.copied), Activity: dec.status}
 	for i, step := range p.GetSteps() {
 		if step.GetKind() != moveKind {
 			continue
@@ -597,7 +597,7 @@ func (d *driver) publishProgress(p *dirstate.Plan, obs *observation, dec *decisi
 
 	live.DoneBytes += d.last.GetCopiedBytes()
 	if d.last != nil {
-		live.Bytes += d.last.GetCopiedBytes() + d.last.GetLeftBytes()
+		live.Bytes += d.last.GetCopiedBytes() + d.last.GetRemainingBytes()
 	} else {
 		for _, step := range p.GetSteps() {
 			if step.GetKind() == copyKind {
@@ -622,7 +622,7 @@ func (d *driver) publishProgress(p *dirstate.Plan, obs *observation, dec *decisi
 		live.GetDoneBytes()-p.GetCopiedBytes()-uint64(d.copied),
 	); rest > 0 &&
 		live.GetBytesPerSecond() > 0 {
-		live.Left = durationpb.New(
+		live.TimeRemaining = durationpb.New(
 			time.Duration(float64(rest) / float64(live.GetBytesPerSecond()) * float64(time.Second)),
 		)
 	}
@@ -633,7 +633,7 @@ func (d *driver) publishProgress(p *dirstate.Plan, obs *observation, dec *decisi
 }
 
 // localProgress returns the progress of a plan that this node drives.
-func (r *Runner) localProgress(req *kvtierv1.GetPlanProgressRequest) (*kvtierv1.PlanLive, error) {
+func (r *Runner) localProgress(req *kvtierv1.GetPlanProgressRequest) (*kvtierv1.PlanProgress, error) {
 	if err := r.ready(); err != nil {
 		return nil, err
 	}
@@ -648,5 +648,5 @@ func (r *Runner) localProgress(req *kvtierv1.GetPlanProgressRequest) (*kvtierv1.
 
 	d.mu.Lock()
 	defer d.mu.Unlock()
-	return cmp.Or(d.live, &kvtierv1.PlanLive{}), nil
+	return cmp.Or(d.live, &kvtierv1.PlanProgress{}), nil
 }

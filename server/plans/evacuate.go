@@ -144,7 +144,7 @@ func (r *Runner) ensureEvacuation(
 // hasOptions reports whether the attempt runs with the options in req.
 func (e *evacuation) hasOptions(req *kvtierv1.EvacuateRequest) bool {
 	return e.request.GetBytesPerSecond() == req.GetBytesPerSecond() && e.request.GetDropCold() == req.GetDropCold() &&
-		e.request.GetHotWithinMs() == req.GetHotWithinMs()
+		e.request.GetHotWindowMs() == req.GetHotWindowMs()
 }
 
 // interrupted reports whether the attempt stopped without a result, because its plan appeared to
@@ -245,7 +245,7 @@ func (e *evacuation) run(ctx context.Context) {
 
 	e.updateProgress(func(p *kvtierv1.EvacuateResponse) {
 		p.Ended = true
-		p.Why = why
+		p.Reason = why
 	})
 }
 
@@ -300,8 +300,8 @@ func (e *evacuation) reportRemaining(left []unreplicatedBlock) {
 		bytes += uint64(left[i].bytes)
 	}
 	e.updateProgress(func(p *kvtierv1.EvacuateResponse) {
-		p.LeftBlocks = uint64(len(left))
-		p.LeftBytes = bytes
+		p.RemainingBlocks = uint64(len(left))
+		p.RemainingBytes = bytes
 	})
 }
 
@@ -325,8 +325,8 @@ func (e *evacuation) scan(ctx context.Context) ([]unreplicatedBlock, *holdings) 
 	})
 
 	e.updateProgress(func(p *kvtierv1.EvacuateResponse) {
-		p.LeftBlocks = left
-		p.LeftBytes = leftBytes
+		p.RemainingBlocks = left
+		p.RemainingBytes = leftBytes
 		p.DroppedBlocks = dropped
 		p.DroppedBytes = droppedBytes
 	})
@@ -349,7 +349,7 @@ func (e *evacuation) hotFor() time.Duration {
 	return time.Duration(
 		now-e.r.plan(e.plan).GetStartedUnixMs(),
 	)*time.Millisecond + hotWindow(
-		e.request.GetHotWithinMs(),
+		e.request.GetHotWindowMs(),
 	)
 }
 
@@ -511,8 +511,8 @@ func (e *evacuation) sendBatch(
 		e.mu.Lock()
 		e.sent[to] += n
 		e.progress.CopiedBytes += uint64(n)
-		e.progress.LeftBlocks -= min(e.progress.LeftBlocks, uint64(len(got)))
-		e.progress.LeftBytes -= min(e.progress.LeftBytes, uint64(n))
+		e.progress.RemainingBlocks -= min(e.progress.RemainingBlocks, uint64(len(got)))
+		e.progress.RemainingBytes -= min(e.progress.RemainingBytes, uint64(n))
 		e.mu.Unlock()
 
 		if len(got) > 0 || hasRoom {

@@ -175,7 +175,7 @@ func (m *testNode) mustEnd(id []byte, want kvtierv1.PlanState) *dirstate.Plan {
 	m.tc.T.Helper()
 	p := m.waitForPlan(id, 5*time.Minute)
 	if p.GetState() != want {
-		m.tc.T.Fatalf("the plan ended %v (%s), want %v: %v", p.GetState(), p.GetWhy(), want, p)
+		m.tc.T.Fatalf("the plan ended %v (%s), want %v: %v", p.GetState(), p.GetReason(), want, p)
 	}
 	return p
 }

@@ -151,7 +151,7 @@ func TestDrainWhileATargetIsOutOfReach(t *testing.T) {
 		}
 
 		p := lead.mustEnd(id, done)
-		t.Logf("%v: %q", time.Duration(p.GetEndedUnixMs()-p.GetStartedUnixMs())*time.Millisecond, p.GetWhy())
+		t.Logf("%v: %q", time.Duration(p.GetEndedUnixMs()-p.GetStartedUnixMs())*time.Millisecond, p.GetReason())
 		for i := range 9 {
 			if o := lead.owner(fmt.Sprint("s", i)); o == x || o == rest[0] {
 				t.Errorf("session %d is at node %d", i, o.Index)
@@ -181,8 +181,8 @@ func TestDrainWithBlockedTakeover(t *testing.T) {
 		}
 
 		x.Crash()
-		if p := lead.mustEnd(lead.drain(y, nil), failed); !strings.Contains(p.GetWhy(), "cannot take over 1 session") {
-			t.Errorf("it ended with %q", p.GetWhy())
+		if p := lead.mustEnd(lead.drain(y, nil), failed); !strings.Contains(p.GetReason(), "cannot take over 1 session") {
+			t.Errorf("it ended with %q", p.GetReason())
 		}
 	})
 }

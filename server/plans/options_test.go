@@ -68,7 +68,7 @@ func TestEnableDropColdDuringDrain(t *testing.T) {
 		begun := time.Now()
 		p := rest[0].mustEnd(id, done)
 		if took := time.Since(begun); took > 10*time.Second || rest[0].has(3, 1000)+rest[1].has(3, 1000) == 1000 {
-			t.Errorf("it took %v: %v", took, p.GetWhy())
+			t.Errorf("it took %v: %v", took, p.GetReason())
 		}
 	})
 }
@@ -133,11 +133,11 @@ func TestDropColdOfALongDrain(t *testing.T) {
 		x.put(3, 3000)
 		time.Sleep(20 * time.Second) // wait for write-back
 		p := y.waitForPlan(
-			y.drain(x, &kvtierv1.PlanOptions{DropCold: true, HotWithinMs: 25_000, NodeBytesPerSecond: 30 * pageBytes}),
+			y.drain(x, &kvtierv1.PlanOptions{DropCold: true, HotWindowMs: 25_000, NodeBytesPerSecond: 30 * pageBytes}),
 			10*time.Minute,
 		)
-		if p.GetState() != failed || !strings.Contains(p.GetWhy(), "room") {
-			t.Errorf("%v: %s; the other node has %d of 3000", p.GetState(), p.GetWhy(), y.has(3, 3000))
+		if p.GetState() != failed || !strings.Contains(p.GetReason(), "room") {
+			t.Errorf("%v: %s; the other node has %d of 3000", p.GetState(), p.GetReason(), y.has(3, 3000))
 		}
 	})
 }

@@ -32,7 +32,7 @@ func (p peerService) Evacuate(ctx context.Context, req *kvtierv1.EvacuateRequest
 func (p peerService) GetPlanProgress(
 	_ context.Context,
 	req *kvtierv1.GetPlanProgressRequest,
-) (*kvtierv1.PlanLive, error) {
+) (*kvtierv1.PlanProgress, error) {
 	return p.runner.localProgress(req)
 }
 
@@ -71,7 +71,7 @@ func (r *Runner) progressAt(
 	ctx context.Context,
 	node placement.NodeID,
 	req *kvtierv1.GetPlanProgressRequest,
-) (*kvtierv1.PlanLive, error) {
+) (*kvtierv1.PlanProgress, error) {
 	ctx, cancel := context.WithTimeout(ctx, callTimeout)
 	defer cancel()
 

@@ -71,7 +71,7 @@ func TestRebalanceIsCancelled(t *testing.T) {
 		rest := tc.Running(x)
 		id, steps := startSlowRebalance(tc, x, rest[0])
 		all, err := rest[0].runner.Running(t.Context())
-		if err != nil || len(all) != 1 || all[0].GetRecord().GetMovedSessions() == 0 ||
+		if err != nil || len(all) != 1 || all[0].GetRecord().GetMigratedSessions() == 0 ||
 			len(all[0].GetRecord().GetSteps()) != 0 {
 			t.Errorf("running plans: %v, %v", all, err)
 		}
@@ -170,8 +170,8 @@ func TestPlanPauses(t *testing.T) {
 			context.Background(),
 			id,
 		); err != nil ||
-			st.GetRecord().GetWhy() != "target node "+name+" is down" {
-			t.Errorf("%v, %v", st.GetRecord().GetWhy(), err)
+			st.GetRecord().GetReason() != "target node "+name+" is down" {
+			t.Errorf("%v, %v", st.GetRecord().GetReason(), err)
 		}
 
 		victim.Start()
@@ -251,7 +251,7 @@ func TestPlanWithoutASilentNode(t *testing.T) {
 		}
 
 		if out := plan.GetUnplaced(); len(out) != 1 || idOf(out[0].GetNode()) != silent.ID ||
-			!strings.Contains(out[0].GetWhy(), "did not report its usage in time") {
+			!strings.Contains(out[0].GetReason(), "did not report its usage in time") {
 			t.Errorf("left out: %v", out)
 		}
 		tc.Net.Heal()

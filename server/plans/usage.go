@@ -197,22 +197,22 @@ func (r *Runner) localUsage(
 
 	sessions := own.Bytes()
 	resp := &kvtierv1.GetNodeUsageResponse{Shared: encodeShared(own)}
-	hot := time.Now().Add(-hotWindow(req.GetHotWithinMs())).Unix()
+	hot := time.Now().Add(-hotWindow(req.GetHotWindowMs())).Unix()
 	r.holdings().eachUnreplicated(func(b unreplicatedBlock) {
 		if int64(b.lastUsed) >= hot {
-			resp.SoleHotBytes += uint64(b.bytes)
+			resp.UnreplicatedHotBytes += uint64(b.bytes)
 		} else {
-			resp.SoleColdBytes += uint64(b.bytes)
+			resp.UnreplicatedColdBytes += uint64(b.bytes)
 		}
 	})
 
 	// Session blocks migrate with their sessions. Subtract them proportionally from hot and cold.
-	if all := resp.SoleHotBytes + resp.SoleColdBytes; all > 0 {
+	if all := resp.UnreplicatedHotBytes + resp.UnreplicatedColdBytes; all > 0 {
 		rest := 1 - min(1, float64(sessions.Sum())/float64(all))
-		resp.SoleHotBytes, resp.SoleColdBytes = uint64(
-			rest*float64(resp.SoleHotBytes),
+		resp.UnreplicatedHotBytes, resp.UnreplicatedColdBytes = uint64(
+			rest*float64(resp.UnreplicatedHotBytes),
 		), uint64(
-			rest*float64(resp.SoleColdBytes),
+			rest*float64(resp.UnreplicatedColdBytes),
 		)
 	}
 
@@ -302,7 +302,7 @@ func (r *Runner) gatherUsage(
 		}
 
 		calls.Go(func() {
-			resp, err := r.usageAt(ctx, n.ID, &kvtierv1.GetNodeUsageRequest{HotWithinMs: o.GetHotWithinMs()})
+			resp, err := r.usageAt(ctx, n.ID, &kvtierv1.GetNodeUsageRequest{HotWindowMs: o.GetHotWindowMs()})
 			x := placement.NodeUsage{ID: n.ID, Name: n.Name, Status: placement.NodeStatus(n.State)}
 			decodeUsage(&x, resp)
 			mu.Lock()
@@ -321,7 +321,7 @@ func (r *Runner) gatherUsage(
 	slices.SortFunc(u.Nodes, func(resp, b placement.NodeUsage) int { return slices.Compare(resp.ID[:], b.ID[:]) })
 	slices.SortFunc(silent, func(resp, b placement.Unplaced) int { return slices.Compare(resp.Node[:], b.Node[:]) })
 	u.Sessions = sessions
-	apportionTraffic(u, usage, hotWindow(o.GetHotWithinMs()))
+	apportionTraffic(u, usage, hotWindow(o.GetHotWindowMs()))
 	applyShared(u, shared)
 	return u, silent, err
 }
@@ -337,8 +337,8 @@ func unresponsiveNote(n *dirstate.Node, drained bool) placement.Unplaced {
 
 // decodeUsage fills in a node's usage from its report.
 func decodeUsage(x *placement.NodeUsage, resp *kvtierv1.GetNodeUsageResponse) {
-	x.SoleHotBytes = int64(resp.GetSoleHotBytes())
-	x.SoleColdBytes = int64(resp.GetSoleColdBytes())
+	x.SoleHotBytes = int64(resp.GetUnreplicatedHotBytes())
+	x.SoleColdBytes = int64(resp.GetUnreplicatedColdBytes())
 	x.HitBytesPerSecond = int64(resp.GetHitBytesPerSecond())
 	hot := x.SoleHotBytes
 	for _, use := range resp.GetTiers() {

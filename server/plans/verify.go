@@ -219,7 +219,7 @@ func (e *evacuation) queryCapacity(ctx context.Context, h *holdings) map[placeme
 			if usage, err := e.r.usageAt(
 				ctx,
 				id,
-				&kvtierv1.GetNodeUsageRequest{HotWithinMs: uint64(since.Milliseconds())},
+				&kvtierv1.GetNodeUsageRequest{HotWindowMs: uint64(since.Milliseconds())},
 			); err == nil {
 				mu.Lock()
 				defer mu.Unlock()
@@ -238,7 +238,7 @@ func capacityOf(usage *kvtierv1.GetNodeUsageResponse) (room int64) {
 			room = int64(
 				maxFill*float64(use.GetBudgetBytes()),
 			) - int64(
-				min(use.GetSessionBytes()+usage.GetSoleHotBytes(), math.MaxInt64),
+				min(use.GetSessionBytes()+usage.GetUnreplicatedHotBytes(), math.MaxInt64),
 			)
 		}
 	}

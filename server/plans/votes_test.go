@@ -170,8 +170,8 @@ func TestDrainOfAVoterThatIsNeeded(t *testing.T) {
 		if took := time.Duration(
 			p.GetEndedUnixMs()-p.GetStartedUnixMs(),
 		) * time.Millisecond; took < retireVoterTimeout ||
-			!strings.Contains(p.GetWhy(), "quorum") {
-			t.Errorf("it ended after %v: %q", took, p.GetWhy())
+			!strings.Contains(p.GetReason(), "quorum") {
+			t.Errorf("it ended after %v: %q", took, p.GetReason())
 		}
 
 		if n := y.has(9, 50); n != 50 {
@@ -194,10 +194,10 @@ func TestDeadlineWhileAVoteIsNeeded(t *testing.T) {
 			x.drain(x, &kvtierv1.PlanOptions{DeadlineMs: 12_000}),
 			done,
 		); !strings.Contains(
-			p.GetWhy(),
+			p.GetReason(),
 			"quorum",
 		) {
-			t.Errorf("it ended with %q", p.GetWhy())
+			t.Errorf("it ended with %q", p.GetReason())
 		}
 	})
 }
@@ -224,8 +224,8 @@ func TestVoteTransferIsRetried(t *testing.T) {
 			}
 
 			y.Raft.Hang(false)
-			if p := y.mustEnd(id, done); p.GetWhy() != "" {
-				t.Errorf("cut %v: it ended with %q", cut, p.GetWhy())
+			if p := y.mustEnd(id, done); p.GetReason() != "" {
+				t.Errorf("cut %v: it ended with %q", cut, p.GetReason())
 			}
 
 			tc.stopDrained(x)

@@ -398,7 +398,7 @@ func TestStreamDeliversEvents(t *testing.T) {
 
 	// The shutdown notice arrives before the stream ends.
 	node.Attachments.BeginShutdown()
-	if e := recv(t, s).GetStopping().GetWithin().AsDuration(); e != time.Second {
+	if e := recv(t, s).GetStopping().GetTimeout().AsDuration(); e != time.Second {
 		t.Errorf("stopping within %v, want 1s", e)
 	}
 	if _, err := s.Recv(); err == nil {

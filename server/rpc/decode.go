@@ -10,8 +10,8 @@ import (
 	"google.golang.org/protobuf/types/known/durationpb"
 
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/proto/kvstatus"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/proto/wire"
 	"github.com/kvtier/kvtier/server/attach"
 	"github.com/kvtier/kvtier/tier"
 )
@@ -30,8 +30,8 @@ func decodeNamespaceID(b []byte) (paging.NamespaceID, error) {
 
 // decodeID decodes an attachment ID, reservation token or adopt token.
 func decodeID(field string, b []byte) (attach.ID, error) {
-	if len(b) != kvstatus.AttachmentBytes {
-		return attach.ID{}, invalid("%s has %d bytes, want %d", field, len(b), kvstatus.AttachmentBytes)
+	if len(b) != wire.AttachmentBytes {
+		return attach.ID{}, invalid("%s has %d bytes, want %d", field, len(b), wire.AttachmentBytes)
 	}
 	return attach.ID(b), nil
 }
@@ -198,16 +198,16 @@ func decodeLayout(l *kvtierv1.Layout) paging.Layout {
 }
 
 func validateHello(h *kvtierv1.Hello) error {
-	if h.GetProtocolVersion() < kvstatus.ProtocolVersion {
+	if h.GetProtocolVersion() < wire.ProtocolVersion {
 		return fmt.Errorf("client uses protocol version %d, this node requires %d; update the client: %w",
-			h.GetProtocolVersion(), kvstatus.ProtocolVersion, paging.ErrIncompatible)
+			h.GetProtocolVersion(), wire.ProtocolVersion, paging.ErrIncompatible)
 	}
 
 	for _, f := range [...]struct{ name, value string }{
 		{"engine", h.GetEngine()}, {"engine_version", h.GetEngineVersion()}, {"group_id", h.GetGroupId()},
 	} {
-		if len(f.value) > kvstatus.MaxNameBytes {
-			return invalid("hello.%s has %d bytes, at most %d", f.name, len(f.value), kvstatus.MaxNameBytes)
+		if len(f.value) > wire.MaxNameBytes {
+			return invalid("hello.%s has %d bytes, at most %d", f.name, len(f.value), wire.MaxNameBytes)
 		}
 	}
 
@@ -215,11 +215,11 @@ func validateHello(h *kvtierv1.Hello) error {
 	switch {
 	case h.GetGroupId() == "" && secret > 0:
 		return invalid("hello.group_secret without group_id")
-	case h.GetGroupId() != "" && (secret < kvstatus.MinSecretBytes || secret > kvstatus.MaxSecretBytes):
+	case h.GetGroupId() != "" && (secret < wire.MinSecretBytes || secret > wire.MaxSecretBytes):
 		return invalid("hello.group_secret has %d bytes, want %d to %d",
-			secret, kvstatus.MinSecretBytes, kvstatus.MaxSecretBytes)
-	case len(h.GetRanks()) > kvstatus.MaxRanks:
-		return invalid("hello.ranks has %d ranks, at most %d", len(h.GetRanks()), kvstatus.MaxRanks)
+			secret, wire.MinSecretBytes, wire.MaxSecretBytes)
+	case len(h.GetRanks()) > wire.MaxRanks:
+		return invalid("hello.ranks has %d ranks, at most %d", len(h.GetRanks()), wire.MaxRanks)
 	}
 	_, err := decodeOptionalID("hello.previous_attachment", h.GetPreviousAttachment())
 	return err
@@ -306,8 +306,8 @@ func decodeMode(m kvtierv1.FetchMode) (tier.Mode, error) {
 
 // decodeRelease checks the size of a release and returns its adopt tokens.
 func (s *decoder) decodeRelease(m *kvtierv1.ReleaseRequest) ([]attach.ID, error) {
-	if n := len(m.GetLeaseIds()) + len(m.GetAdoptTokens()); n > kvstatus.MaxReleases {
-		return nil, invalid("cannot release %d leases; the limit per call is %d", n, kvstatus.MaxReleases)
+	if n := len(m.GetLeaseIds()) + len(m.GetAdoptTokens()); n > wire.MaxReleases {
+		return nil, invalid("cannot release %d leases; the limit per call is %d", n, wire.MaxReleases)
 	}
 
 	s.tokens = s.tokens[:0]

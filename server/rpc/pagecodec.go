@@ -10,7 +10,7 @@ import (
 	"google.golang.org/grpc/encoding"
 	"google.golang.org/grpc/mem"
 
-	"github.com/kvtier/kvtier/proto/kvstatus"
+	"github.com/kvtier/kvtier/proto/wire"
 )
 
 // pageCodec is gRPC's protobuf codec, except that it sends page data without copying it first. The
@@ -19,7 +19,7 @@ type pageCodec struct{ encoding.CodecV2 }
 
 // chunkMessage is a ReadPagesResponse whose data points into a pinned page.
 type chunkMessage struct {
-	kvstatus.Chunk
+	wire.Chunk
 	data    []byte
 	tracker *chunkTracker
 }

@@ -16,11 +16,11 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/kvtier/kvtier/paging/testutil"
-	"github.com/kvtier/kvtier/proto/kvstatus"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/proto/wire"
 )
 
-func marshalChunk(t *testing.T, tracker *chunkTracker, data []byte, c kvstatus.Chunk) mem.BufferSlice {
+func marshalChunk(t *testing.T, tracker *chunkTracker, data []byte, c wire.Chunk) mem.BufferSlice {
 	t.Helper()
 	c.Bytes = uint64(len(data))
 	b, err := pageCodec{encoding.GetCodecV2("proto")}.Marshal(&chunkMessage{Chunk: c, data: data, tracker: tracker})
@@ -30,7 +30,7 @@ func marshalChunk(t *testing.T, tracker *chunkTracker, data []byte, c kvstatus.C
 
 func TestChunkEncodingMatchesProtobuf(t *testing.T) {
 	for _, data := range [][]byte{{7}, bytes.Repeat([]byte{1, 2, 3}, 5000)} {
-		want := kvstatus.Chunk{
+		want := wire.Chunk{
 			Block:     9,
 			Part:      63,
 			Offset:    1 << 20,
@@ -46,7 +46,7 @@ func TestChunkEncodingMatchesProtobuf(t *testing.T) {
 		}
 
 		c := m.GetChunk()
-		got := kvstatus.Chunk{
+		got := wire.Chunk{
 			Block:     int(c.GetBlock()),
 			Part:      int(c.GetPart()),
 			Offset:    c.GetOffset(),
@@ -77,8 +77,8 @@ func TestChunkTrackerWait(t *testing.T) {
 		synctest.Test(t, func(t *testing.T) {
 			tracker := newChunkTracker()
 			page := make([]byte, 4096)
-			marshalChunk(t, tracker, page, kvstatus.Chunk{}).Free()
-			queued := marshalChunk(t, tracker, page, kvstatus.Chunk{})[1]
+			marshalChunk(t, tracker, page, wire.Chunk{}).Free()
+			queued := marshalChunk(t, tracker, page, wire.Chunk{})[1]
 			ours, theirs := net.Pipe()
 			defer theirs.Close()
 

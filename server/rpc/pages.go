@@ -7,8 +7,8 @@ import (
 	"time"
 
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/proto/kvstatus"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/proto/wire"
 	"github.com/kvtier/kvtier/server/attach"
 	"github.com/kvtier/kvtier/server/auth"
 	"github.com/kvtier/kvtier/tier"
@@ -62,8 +62,8 @@ func (p *pagesService) RegisterNamespace(
 	switch {
 	case m.GetLayout() == nil:
 		return nil, invalid("layout is missing")
-	case len(m.GetSalt()) > kvstatus.MaxSaltBytes:
-		return nil, invalid("salt has %d bytes, at most %d", len(m.GetSalt()), kvstatus.MaxSaltBytes)
+	case len(m.GetSalt()) > wire.MaxSaltBytes:
+		return nil, invalid("salt has %d bytes, at most %d", len(m.GetSalt()), wire.MaxSaltBytes)
 	}
 
 	rate := m.GetPrefillTokensPerSecond()
@@ -286,13 +286,13 @@ func (p *pagesService) Reserve(ctx context.Context, m *kvtierv1.ReserveRequest) 
 		return nil, err
 	}
 
-	ttl, err := decodeDuration("ttl", m.GetTtl(), kvstatus.DefaultReservationTTL, kvstatus.MaxReservationTTL)
+	ttl, err := decodeDuration("ttl", m.GetTtl(), wire.DefaultReservationTTL, wire.MaxReservationTTL)
 	if err != nil {
 		return nil, err
 	}
 
 	r.Deadline = time.Now().Add(ttl)
-	timeout, err := decodeDuration("timeout", m.GetTimeout(), kvstatus.DefaultReserveTime, maxFetchTimeout)
+	timeout, err := decodeDuration("timeout", m.GetTimeout(), wire.DefaultReserveTimeout, maxFetchTimeout)
 	if err != nil {
 		return nil, err
 	}
@@ -357,7 +357,7 @@ func (p *pagesService) Commit(ctx context.Context, m *kvtierv1.CommitRequest) (*
 	if r.Wait, r.Signal, err = decodeFences(m.GetWait(), m.GetSignal()); err != nil {
 		return nil, err
 	}
-	if r.Unless, _, err = decodeFences(m.GetUnless(), nil); err != nil {
+	if r.Unless, _, err = decodeFences(m.GetAbortFence(), nil); err != nil {
 		return nil, err
 	}
 
@@ -403,7 +403,7 @@ func (p *pagesService) Prefetch(ctx context.Context, m *kvtierv1.PrefetchRequest
 		return nil, invalid("tier is %v, but prefetch supports only TIER_RAM", t)
 	}
 
-	timeout, err := decodeDuration("timeout", m.GetTimeout(), kvstatus.DefaultPrefetch, kvstatus.MaxPrefetchTime)
+	timeout, err := decodeDuration("timeout", m.GetTimeout(), wire.DefaultPrefetchTimeout, wire.MaxPrefetchTimeout)
 	if err != nil {
 		return nil, err
 	}

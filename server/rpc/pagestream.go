@@ -10,8 +10,8 @@ import (
 
 	"google.golang.org/grpc"
 
-	"github.com/kvtier/kvtier/proto/kvstatus"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/proto/wire"
 	"github.com/kvtier/kvtier/server/attach"
 	"github.com/kvtier/kvtier/server/auth"
 	"github.com/kvtier/kvtier/tier"
@@ -34,11 +34,11 @@ func (p *pagesService) admitPageStream(ctx context.Context) (auth.Caller, error)
 
 	deadline, ok := ctx.Deadline()
 	if !ok {
-		return caller, invalid("a page stream needs a deadline of at most %v", kvstatus.MaxPageStream)
+		return caller, invalid("a page stream needs a deadline of at most %v", wire.MaxPageStreamDuration)
 	}
-	if left := time.Until(deadline); left > kvstatus.MaxPageStream+time.Minute {
+	if left := time.Until(deadline); left > wire.MaxPageStreamDuration+time.Minute {
 		return caller, invalid("the stream's deadline is in %v; the limit is %v",
-			left.Round(time.Second), kvstatus.MaxPageStream)
+			left.Round(time.Second), wire.MaxPageStreamDuration)
 	}
 	return caller, p.Attachments.CheckServing()
 }
@@ -127,14 +127,14 @@ func (p *pagesService) sendPages(stream grpc.ServerStream, pages *tier.PinnedPag
 			}
 
 			p.counters.readPageBytes.Add(uint64(len(page)))
-			chunk := kvstatus.Chunk{
+			chunk := wire.Chunk{
 				Block:     row,
 				Part:      part,
 				PageBytes: uint64(len(page)),
 				Sum:       pages.Slots[row*pages.Columns+column].Sum,
 			}
 
-			for data := range slices.Chunk(page, kvstatus.MaxChunkBytes) {
+			for data := range slices.Chunk(page, wire.MaxChunkBytes) {
 				chunk.Bytes = uint64(len(data))
 				if err := stream.SendMsg(&chunkMessage{Chunk: chunk, data: data, tracker: tracker}); err != nil {
 					return err
@@ -209,8 +209,8 @@ func receivePages(ctx context.Context, w *blockWriter, stream kvtierv1.PagesServ
 // addChunk appends one chunk. A page's chunks must be contiguous and in order.
 func (p *partialPage) addChunk(ctx context.Context, w *blockWriter, c *kvtierv1.PageChunk) error {
 	switch {
-	case len(c.GetData()) == 0 || len(c.GetData()) > kvstatus.MaxChunkBytes:
-		return invalid("a chunk of %d bytes, want 1 to %d", len(c.GetData()), kvstatus.MaxChunkBytes)
+	case len(c.GetData()) == 0 || len(c.GetData()) > wire.MaxChunkBytes:
+		return invalid("a chunk of %d bytes, want 1 to %d", len(c.GetData()), wire.MaxChunkBytes)
 	case c.GetOffset() == 0:
 		dst, err := w.beginPage(ctx, int(c.GetBlock()), int(c.GetPart()), c.GetPageBytes())
 		if err != nil {

@@ -13,8 +13,8 @@ import (
 	"google.golang.org/grpc/stats"
 
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/proto/kvstatus"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/proto/wire"
 	"github.com/kvtier/kvtier/server/attach"
 	"github.com/kvtier/kvtier/server/auth"
 	"github.com/kvtier/kvtier/server/datadir"
@@ -81,8 +81,8 @@ func New(cfg Config) *Server {
 	creds := newServerCredentials(cfg.Accounts, cfg.Certs, cfg.RequireClientCert)
 	opts := []grpc.ServerOption{
 		grpc.Creds(creds),
-		grpc.KeepaliveParams(kvstatus.ServerKeepalive()),
-		grpc.KeepaliveEnforcementPolicy(kvstatus.ServerEnforcement()),
+		grpc.KeepaliveParams(wire.ServerKeepalive()),
+		grpc.KeepaliveEnforcementPolicy(wire.ServerEnforcement()),
 		grpc.MaxConcurrentStreams(uint32(cfg.MaxCallsInFlight)),
 		grpc.ConnectionTimeout(handshakeTimeout),
 		grpc.ReadBufferSize(ioBufferBytes),

@@ -23,8 +23,8 @@ func TestRequesterIsAudited(t *testing.T) {
 			tc.Eventually(10*time.Second, what, func() bool {
 				a.Cluster.Directory().Read(func(s *dirstate.State) {
 					s.Audit(func(r *dirstate.AuditRecord) {
-						if r.GetWhat() == what {
-							requester = r.GetWho()
+						if r.GetAction() == what {
+							requester = r.GetRequester()
 						}
 					})
 				})
@@ -51,7 +51,7 @@ func TestRequesterIsAudited(t *testing.T) {
 
 		want("session moved", "maria")
 		b.mustOpen("s", func(r *kvtierv1.OpenSessionRequest) {
-			r.Elsewhere = kvtierv1.Elsewhere_ELSEWHERE_BRING
+			r.Elsewhere = kvtierv1.Elsewhere_ELSEWHERE_MIGRATE
 			r.Requester = "engine of t"
 		})
 

@@ -150,7 +150,7 @@ func (e *env) sessionInfo(rec *dirstate.Session) *kvtierv1.SessionInfo {
 		Retention:   fromRetain(rec.GetRetention()),
 		Opened:      timestamppb.New(time.UnixMilli(rec.GetOpenedUnixMs())),
 		Parent:      parent,
-		Moves:       rec.GetMoves(),
+		Migrations:  rec.GetMigrations(),
 	}
 
 	if ns, err := e.namespace(namespaceOf(rec)); err == nil {

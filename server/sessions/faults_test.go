@@ -402,7 +402,7 @@ func TestLinkDuringCopy(t *testing.T) {
 		tc.Net.SetCut(1, 2, true)
 		tc.Net.SetCut(2, 1, true)
 		p := a.waitForMigration("s")
-		if p.GetState() != migrate.Aborted.String() || p.GetWhy() == "" {
+		if p.GetState() != migrate.Aborted.String() || p.GetReason() == "" {
 			t.Errorf("%v", p)
 		}
 
@@ -479,7 +479,7 @@ func TestTargetIsFull(t *testing.T) {
 		}
 
 		p, _, err := a.migrate("s", b, nil)
-		if err != nil || p.GetState() != migrate.Aborted.String() || p.GetWhy() != "the target has no room" {
+		if err != nil || p.GetState() != migrate.Aborted.String() || p.GetReason() != "the target has no room" {
 			t.Errorf("%v, %v", p, err)
 		}
 
@@ -664,7 +664,7 @@ func TestMigrateOnOpenSurvivesOwnerRestart(t *testing.T) {
 					Session:     "s",
 					Tenant:      "t",
 					NamespaceId: tc.NamespaceID[:],
-					Elsewhere:   kvtierv1.Elsewhere_ELSEWHERE_BRING,
+					Elsewhere:   kvtierv1.Elsewhere_ELSEWHERE_MIGRATE,
 				},
 			)
 			ended <- err

@@ -230,7 +230,7 @@ func (h *hashStore) takeOver(
 		h.cfg.Self,
 		rec.GetEpoch(),
 		&kvtierv1.SessionCommand{Change: &kvtierv1.SessionCommand_TakeOver{
-			TakeOver: &kvtierv1.TakeOver{Chain: chainOf(at), Who: requester, Sequence: rec.GetSequence()}}},
+			TakeOver: &kvtierv1.TakeOver{Chain: chainOf(at), Requester: requester, Sequence: rec.GetSequence()}}},
 	); err != nil {
 		return err
 	}

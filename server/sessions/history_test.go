@@ -257,7 +257,7 @@ func (c *client) openAt(at int, v verb) {
 	_, _ = c.try(2, q, func(ctx context.Context, p *process) (opOutput, error) {
 		r := &kvtierv1.OpenSessionRequest{Session: c.name, Tenant: "t", NamespaceId: c.tc.NamespaceID[:]}
 		if v == opBring {
-			r.Elsewhere = kvtierv1.Elsewhere_ELSEWHERE_BRING
+			r.Elsewhere = kvtierv1.Elsewhere_ELSEWHERE_MIGRATE
 		}
 		a, err := p.svc.Open(ctx, r)
 		return opOutput{

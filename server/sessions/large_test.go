@@ -42,7 +42,7 @@ func TestTargetBecomesFullHalfWay(t *testing.T) {
 		if p := a.waitForMigration(
 			"s",
 		); p.GetState() != migrate.Aborted.String() ||
-			p.GetWhy() != "the target has no room" {
+			p.GetReason() != "the target has no room" {
 			t.Errorf("%v", p)
 		}
 

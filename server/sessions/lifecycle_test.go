@@ -206,11 +206,11 @@ func TestRefusedAppendIsNotKept(t *testing.T) {
 		state.stageAppend(nil)
 		command(
 			&kvtierv1.SessionCommand{
-				Change: &kvtierv1.SessionCommand_Prepare{Prepare: &kvtierv1.PrepareMigration{Move: id, Target: b.ID[:]}},
+				Change: &kvtierv1.SessionCommand_Prepare{Prepare: &kvtierv1.PrepareMigration{Migration: id, Target: b.ID[:]}},
 			},
 		)
 		command(
-			&kvtierv1.SessionCommand{Change: &kvtierv1.SessionCommand_Freeze{Freeze: &kvtierv1.FreezeMigration{Move: id}}},
+			&kvtierv1.SessionCommand{Change: &kvtierv1.SessionCommand_Freeze{Freeze: &kvtierv1.FreezeMigration{Migration: id}}},
 		)
 		if err := a.svc.hashes.commitPendingLocked(t.Context(), "t/s", state); !errors.Is(err, paging.ErrFrozen) {
 			t.Fatalf("an append of a frozen session: %v", err)
@@ -247,7 +247,7 @@ func TestLatePrepare(t *testing.T) {
 				a.ID,
 				x.GetEpoch(),
 				&kvtierv1.SessionCommand{Change: &kvtierv1.SessionCommand_Prepare{
-					Prepare: &kvtierv1.PrepareMigration{Move: make([]byte, 16), Target: to.ID[:]}}},
+					Prepare: &kvtierv1.PrepareMigration{Migration: make([]byte, 16), Target: to.ID[:]}}},
 			); err != nil {
 				t.Fatal(err)
 			}
@@ -283,7 +283,7 @@ func TestLatePrepare(t *testing.T) {
 			a.ID,
 			"t/s",
 		); err != nil || p.GetState() == migrate.Done.String() ||
-			p.GetWhy() == "orphaned migration" {
+			p.GetReason() == "orphaned migration" {
 			t.Errorf("%v, %v", p, err)
 		}
 		a.mustMove("s", b)

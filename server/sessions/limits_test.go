@@ -170,7 +170,7 @@ func TestMigrationToMissingTier(t *testing.T) {
 		a.grow("s", 1, 0, 10)
 		p, _, err := a.migrate("s", b, func(r *kvtierv1.MigrateSessionRequest) { r.Tier = kvtierv1.Tier_TIER_HBM })
 		if err != nil || p.GetState() != migrate.Aborted.String() ||
-			p.GetWhy() != "the target does not have the requested tier" {
+			p.GetReason() != "the target does not have the requested tier" {
 			t.Errorf("%v, %v", p, err)
 		}
 		tc.owner("s", a)
@@ -219,10 +219,10 @@ func TestFailedMigrationsAreAudited(t *testing.T) {
 		trail := func() (lines []string) {
 			a.Cluster.Directory().Read(func(s *dirstate.State) {
 				s.Audit(func(r *dirstate.AuditRecord) {
-					if strings.HasPrefix(r.GetWhat(), "session") {
+					if strings.HasPrefix(r.GetAction(), "session") {
 						lines = append(
 							lines,
-							fmt.Sprintf("%s: %s %s %s", r.GetWho(), r.GetWhat(), r.GetSubject(), r.GetOutcome()),
+							fmt.Sprintf("%s: %s %s %s", r.GetRequester(), r.GetAction(), r.GetSubject(), r.GetOutcome()),
 						)
 					}
 				})

@@ -111,7 +111,7 @@ func (mg *migration) waitForSlot() bool {
 	}
 
 	mg.migrator.auditFailure(mg.opts.requester, auditAborted, mg.fullName, mg.auditDetail(why))
-	mg.migrator.finish(mg, &kvtierv1.MigrationProgress{State: migrate.Aborted.String(), Ended: true, Why: why})
+	mg.migrator.finish(mg, &kvtierv1.MigrationProgress{State: migrate.Aborted.String(), Ended: true, Reason: why})
 	return false
 }
 
@@ -132,7 +132,7 @@ func (mg *migration) run(fsm migrate.Machine, actions []migrate.Action) {
 		s := mg.fsm.Progress().State
 		p.Ended = s.Ended() // false on shutdown: the migration resumes later, or the target takes over
 		if (s == migrate.Aborted || s == migrate.Superseded) && !mg.orphan {
-			mg.migrator.auditFailure(mg.opts.requester, auditAborted, mg.fullName, mg.auditDetail(p.GetWhy()))
+			mg.migrator.auditFailure(mg.opts.requester, auditAborted, mg.fullName, mg.auditDetail(p.GetReason()))
 		}
 		mg.migrator.finish(mg, p)
 	}()
@@ -258,22 +258,22 @@ func (mg *migration) propose(action migrate.Action) {
 	case migrate.Prepare:
 		r.Phase = migrate.Moving
 		c.Change = &kvtierv1.SessionCommand_Prepare{Prepare: &kvtierv1.PrepareMigration{
-			Move:           mg.id[:],
+			Migration:      mg.id[:],
 			Target:         mg.to[:],
-			Who:            mg.opts.requester,
+			Requester:      mg.opts.requester,
 			BytesPerSecond: uint64(mg.opts.rate),
 			Tier:           kvtierv1.Tier(mg.opts.tier),
-			WithinMs:       uint64(mg.opts.remaining().Milliseconds()),
+			TimeoutMs:      uint64(mg.opts.remaining().Milliseconds()),
 		}}
 	case migrate.Freeze:
 		r.Phase = migrate.Frozen
-		c.Change = &kvtierv1.SessionCommand_Freeze{Freeze: &kvtierv1.FreezeMigration{Move: mg.id[:]}}
+		c.Change = &kvtierv1.SessionCommand_Freeze{Freeze: &kvtierv1.FreezeMigration{Migration: mg.id[:]}}
 	case migrate.Commit:
 		r = migrate.Record{Phase: migrate.Active, Owner: mg.to, Epoch: action.Epoch + 1}
-		c.Change = &kvtierv1.SessionCommand_Commit{Commit: &kvtierv1.CommitMigration{Move: mg.id[:]}}
+		c.Change = &kvtierv1.SessionCommand_Commit{Commit: &kvtierv1.CommitMigration{Migration: mg.id[:]}}
 	default:
 		r = migrate.Record{Phase: migrate.Active, Owner: self, Epoch: action.Epoch}
-		c.Change = &kvtierv1.SessionCommand_Abort{Abort: &kvtierv1.AbortMigration{Move: mg.id[:]}}
+		c.Change = &kvtierv1.SessionCommand_Abort{Abort: &kvtierv1.AbortMigration{Migration: mg.id[:]}}
 	}
 
 	event := migrate.Event{Kind: migrate.Recorded, Record: r, Proposal: action.Kind}
@@ -444,15 +444,15 @@ func (mg *migration) currentProgress() *kvtierv1.MigrationProgress {
 		Round:          uint32(p.Round),
 		MissingBytes:   uint64(p.Missing),
 		SentBytes:      uint64(p.Sent),
-		LeftBytes:      uint64(p.Left),
+		RemainingBytes: uint64(p.Left),
 		BytesPerSecond: uint64(p.Speed),
 		Pause:          durationpb.New(p.Pause),
 		LostBlocks:     uint64(p.Unavailable),
-		Why:            p.Why,
+		Reason:         p.Why,
 	}
 
 	if p.Speed > 0 {
-		out.Left = durationpb.New(time.Duration(float64(p.Left) / p.Speed * float64(time.Second)))
+		out.TimeRemaining = durationpb.New(time.Duration(float64(p.Left) / p.Speed * float64(time.Second)))
 	}
 	if rec := mg.migrator.records.get(mg.fullName); rec != nil {
 		out.Owner = rec.GetOwner()

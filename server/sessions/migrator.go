@@ -283,11 +283,11 @@ func (m *migrator) migrateToSelf(ctx context.Context, rec *dirstate.Session, req
 
 		p, err := m.progressAt(ctx, owner, fullName, false)
 		if errors.Is(err, paging.ErrNotFound) && targetOf(m.records.get(fullName)) != m.cfg.Self {
-			p = &kvtierv1.MigrationProgress{Ended: true, Why: "the owner restarted before the migration began"}
+			p = &kvtierv1.MigrationProgress{Ended: true, Reason: "the owner restarted before the migration began"}
 			err = nil
 		}
 		if err == nil && p.GetEnded() && p.GetState() != migrate.Done.String() {
-			return fmt.Errorf("session %q was not migrated: %s: %w", fullName, p.GetWhy(), paging.ErrUnavailable)
+			return fmt.Errorf("session %q was not migrated: %s: %w", fullName, p.GetReason(), paging.ErrUnavailable)
 		}
 	}
 }
@@ -462,17 +462,17 @@ func (m *migrator) register(mg *migration) error {
 // optionsOf recovers a migration's options from the session record.
 func (m *migrator) optionsOf(rec *dirstate.Session) migrationOptions {
 	timeout := defaultMigrationTimeout
-	if until := rec.GetMoveUntilUnixMs(); until != 0 {
+	if until := rec.GetMigrationDeadlineUnixMs(); until != 0 {
 		m.directory().Read(
 			func(dir *dirstate.State) { timeout = time.Duration(until-dir.NowMillis()) * time.Millisecond },
 		)
 	}
 
 	return migrationOptions{
-		rate:      int64(rec.GetMoveBytesPerSecond()),
+		rate:      int64(rec.GetMigrationBytesPerSecond()),
 		deadline:  time.Now().Add(timeout),
-		tier:      paging.Tier(rec.GetMoveTier()),
-		requester: rec.GetMover(),
+		tier:      paging.Tier(rec.GetMigrationTier()),
+		requester: rec.GetMigrationRequester(),
 	}
 }
 
@@ -519,7 +519,7 @@ func toRecord(rec *dirstate.Session) (r migrate.Record) {
 	r.Owner = ownerOf(rec)
 	r.Target = targetOf(rec)
 	r.Epoch = placement.Epoch(rec.GetEpoch())
-	copy(r.Move[:], rec.GetMove())
+	copy(r.Move[:], rec.GetMigration())
 	switch rec.GetState() {
 	case kvtierv1.SessionState_SESSION_STATE_MIGRATING:
 		r.Phase = migrate.Moving

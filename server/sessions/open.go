@@ -66,7 +66,7 @@ func (s *Service) Open(ctx context.Context, req *kvtierv1.OpenSessionRequest) (*
 			} else if err != nil {
 				return nil, err
 			}
-		case req.GetElsewhere() == kvtierv1.Elsewhere_ELSEWHERE_BRING:
+		case req.GetElsewhere() == kvtierv1.Elsewhere_ELSEWHERE_MIGRATE:
 			if err := s.migrator.migrateToSelf(ctx, rec, req.GetRequester()); err != nil {
 				return nil, err
 			}
@@ -401,7 +401,7 @@ func (s *Service) CloseSession(
 			epoch,
 			&kvtierv1.SessionCommand{
 				Change: &kvtierv1.SessionCommand_Close{
-					Close: &kvtierv1.CloseSession{Forced: true, Who: req.GetRequester()},
+					Close: &kvtierv1.CloseSession{Forced: true, Requester: req.GetRequester()},
 				},
 			},
 		)

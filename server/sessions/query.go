@@ -60,7 +60,7 @@ func (s *Service) Get(ctx context.Context, req *kvtierv1.GetSessionRequest) (*kv
 		u := s.tierUsage(namespaceOf(rec), hashes)
 		out.Session.AtOwner = u.GetTiers()
 		out.Session.AbsentBlocks = u.GetAbsentBlocks()
-		out.Session.Move = s.migrator.runningProgress(rec.GetSession())
+		out.Session.Migration = s.migrator.runningProgress(rec.GetSession())
 	}
 	if req.GetPlacement() {
 		out.Runs = s.placementRuns(rec, hashes)
@@ -157,11 +157,11 @@ func (s *Service) placementRuns(rec *dirstate.Session, hashes []paging.BlockHash
 		}
 
 		slices.Sort(places)
-		if n := len(out); n > 0 && slices.Equal(out[n-1].GetPlaces(), places) {
+		if n := len(out); n > 0 && slices.Equal(out[n-1].GetLocations(), places) {
 			out[n-1].Blocks++
 			return
 		}
-		out = append(out, &kvtierv1.SessionRun{FirstBlock: uint64(i), Blocks: 1, Places: slices.Clone(places)})
+		out = append(out, &kvtierv1.SessionRun{FirstBlock: uint64(i), Blocks: 1, Locations: slices.Clone(places)})
 	})
 	return out
 }
@@ -242,7 +242,7 @@ func (s *Service) List(ctx context.Context, req *kvtierv1.ListSessionsRequest) (
 			if u := usage[fullName[i]]; u.GetKnown() {
 				out.Sessions[i].AtOwner = u.GetTiers()
 				out.Sessions[i].AbsentBlocks = u.GetAbsentBlocks()
-				out.Sessions[i].Move = u.GetMove()
+				out.Sessions[i].Migration = u.GetMigration()
 			}
 		}
 	}
@@ -422,7 +422,7 @@ func (s *Service) localUsage(ctx context.Context, fullName string) *kvtierv1.Ses
 
 	u := s.tierUsage(namespaceOf(rec), hashes)
 	u.Known = true
-	u.Move = s.migrator.runningProgress(fullName)
+	u.Migration = s.migrator.runningProgress(fullName)
 	return u
 }
 

@@ -117,7 +117,7 @@ func (s *Service) inferOutcome(
 
 	switch {
 	case rec == nil && s.caughtUp():
-		p.Why = "the session was closed or has expired"
+		p.Reason = "the session was closed or has expired"
 	case rec.GetEpoch() != epoch+1: // no new owner yet, or several since
 		return nil, sourceErr
 	case ownerOf(rec) == to:
@@ -132,7 +132,7 @@ func (s *Service) inferOutcome(
 		p.LostBlocks = at.GetSession().GetAbsentBlocks()
 	default:
 		node, _ := s.nodeRecord(ownerOf(rec))
-		p.Why = "the owner is down; node " + node.Name + " took the session over"
+		p.Reason = "the owner is down; node " + node.Name + " took the session over"
 	}
 	return p, nil
 }

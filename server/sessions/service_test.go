@@ -155,7 +155,7 @@ func TestSessionMigrates(t *testing.T) {
 		}
 		if _, err := b.open(
 			"s",
-			func(r *kvtierv1.OpenSessionRequest) { r.Elsewhere = kvtierv1.Elsewhere_ELSEWHERE_BRING },
+			func(r *kvtierv1.OpenSessionRequest) { r.Elsewhere = kvtierv1.Elsewhere_ELSEWHERE_MIGRATE },
 		); err != nil {
 			t.Errorf("migrate on open: %v", err)
 		}
@@ -424,7 +424,7 @@ func TestMigrationIsCancelled(t *testing.T) {
 		time.Sleep(time.Second)
 		p, err := b.svc.MigrationProgress(t.Context(), a.ID, "t/s")
 		if err != nil || p.GetState() != migrate.Copying.String() || p.GetSentBytes() == 0 ||
-			p.GetSentBytes()+p.GetLeftBytes() != 500*pageBytes ||
+			p.GetSentBytes()+p.GetRemainingBytes() != 500*pageBytes ||
 			p.GetBytesPerSecond() == 0 {
 			t.Errorf("%v, %v", p, err)
 		}
@@ -437,7 +437,7 @@ func TestMigrationIsCancelled(t *testing.T) {
 			return err == nil && p.GetEnded()
 		})
 
-		if p.GetState() != migrate.Aborted.String() || p.GetWhy() != "cancelled" {
+		if p.GetState() != migrate.Aborted.String() || p.GetReason() != "cancelled" {
 			t.Errorf("%v", p)
 		}
 

@@ -14,7 +14,7 @@ import (
 	"google.golang.org/grpc/mem"
 
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/proto/kvstatus"
+	"github.com/kvtier/kvtier/proto/wire"
 )
 
 // Setting the HTTP/2 flow-control windows disables gRPC's bandwidth estimator, which would add a
@@ -58,7 +58,7 @@ func (e Endpoint) Validate() error {
 // Dial creates a gRPC client, which connects on first use. Proxy settings are ignored.
 func (e Endpoint) Dial() (*grpc.ClientConn, error) {
 	opts := []grpc.DialOption{
-		grpc.WithKeepaliveParams(kvstatus.ClientKeepalive()),
+		grpc.WithKeepaliveParams(wire.ClientKeepalive()),
 		grpc.WithDisableServiceConfig(),
 		grpc.WithDisableRetry(),
 		grpc.WithIdleTimeout(0),
@@ -118,7 +118,7 @@ func isLoopback(address string) bool {
 type bearer string
 
 func (b bearer) GetRequestMetadata(context.Context, ...string) (map[string]string, error) {
-	return map[string]string{kvstatus.AuthorizationKey: "Bearer " + string(b)}, nil
+	return map[string]string{wire.AuthorizationKey: "Bearer " + string(b)}, nil
 }
 
 func (bearer) RequireTransportSecurity() bool { return false }

@@ -8,6 +8,7 @@ import (
 
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/proto/kvstatus"
+	"github.com/kvtier/kvtier/proto/wire"
 )
 
 // Transfer tracks a page stream and cancels it if it is idle for too long. Until data starts to
@@ -25,7 +26,7 @@ type Transfer struct {
 // StartTransfer starts tracking a page stream and returns the context to run it with. The caller must
 // close the Transfer.
 func (c *Conn) StartTransfer(ctx context.Context, limit time.Duration) (*Transfer, context.Context) {
-	ctx, cancel := context.WithTimeout(ctx, kvstatus.MaxPageStream)
+	ctx, cancel := context.WithTimeout(ctx, wire.MaxPageStreamDuration)
 	s := &Transfer{cancel: cancel, limit: limit, parent: c, breakerCtx: c.beginRPC()}
 	s.stopBreaker = context.AfterFunc(s.breakerCtx, cancel)
 	s.idle = time.AfterFunc(s.limit, cancel)

@@ -15,8 +15,8 @@ import (
 
 	"github.com/kvtier/kvtier/client/internal/conn"
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/proto/kvstatus"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/proto/wire"
 )
 
 // pageCodec extends gRPC's protobuf codec to avoid copies of page data. A received chunk is copied
@@ -46,7 +46,7 @@ func (c pageCodec) Marshal(v any) (mem.BufferSlice, error) {
 
 // outgoingChunk is a WritePagesRequest that carries a chunk of a page.
 type outgoingChunk struct {
-	kvstatus.Chunk
+	wire.Chunk
 	data []byte
 }
 
@@ -64,9 +64,9 @@ func (in *Receiver) decode(data mem.BufferSlice) error {
 		}
 
 		switch {
-		case kind == protowire.BytesType && number == kvstatus.FieldHeader:
+		case kind == protowire.BytesType && number == wire.FieldHeader:
 			in.decodeErr = in.decodeHeader(r, bytes)
-		case kind == protowire.BytesType && number == kvstatus.FieldChunk:
+		case kind == protowire.BytesType && number == wire.FieldChunk:
 			in.decodeErr = in.decodeChunk(data, r, bytes)
 		default:
 			in.decodeErr = skip(r, bytes)
@@ -90,7 +90,7 @@ func (in *Receiver) decodeHeader(r *mem.Reader, bytes uint64) error {
 // decodeChunk decodes a PageChunk. Fields can come in any order, so the data is skipped at first
 // and copied through a second reader once its destination is known.
 func (in *Receiver) decodeChunk(data mem.BufferSlice, r *mem.Reader, bytes uint64) error {
-	var c kvstatus.Chunk
+	var c wire.Chunk
 	total, dataAt := data.Len(), 0
 	for end := r.Remaining() - int(bytes); r.Remaining() > end; {
 		number, kind, value, err := readField(r)
@@ -99,7 +99,7 @@ func (in *Receiver) decodeChunk(data mem.BufferSlice, r *mem.Reader, bytes uint6
 		}
 
 		switch {
-		case kind == protowire.BytesType && number == kvstatus.FieldData:
+		case kind == protowire.BytesType && number == wire.FieldData:
 			dataAt = total - r.Remaining()
 			c.Bytes = value
 			err = skip(r, value)
@@ -122,22 +122,22 @@ func (in *Receiver) decodeChunk(data mem.BufferSlice, r *mem.Reader, bytes uint6
 	return in.handleChunk(&c, from)
 }
 
-func setChunkField(c *kvstatus.Chunk, number protowire.Number, value uint64) error {
+func setChunkField(c *wire.Chunk, number protowire.Number, value uint64) error {
 	switch number {
-	case kvstatus.FieldBlock, kvstatus.FieldPart:
+	case wire.FieldBlock, wire.FieldPart:
 		if value > math.MaxInt32 {
 			return errMalformed
 		}
-		if number == kvstatus.FieldBlock {
+		if number == wire.FieldBlock {
 			c.Block = int(value)
 		} else {
 			c.Part = int(value)
 		}
-	case kvstatus.FieldOffset:
+	case wire.FieldOffset:
 		c.Offset = value
-	case kvstatus.FieldPageBytes:
+	case wire.FieldPageBytes:
 		c.PageBytes = value
-	case kvstatus.FieldChecksum:
+	case wire.FieldChecksum:
 		c.Sum = value
 	}
 	return nil
@@ -230,16 +230,16 @@ func (p *FramePool) Put(b *[]byte) {
 // change until the call ends.
 func SendPage(transfer *conn.Transfer, stream grpc.ClientStream, block, part int, page []byte) error {
 	sum := paging.Checksum(page)
-	for offset := 0; offset < len(page); offset += kvstatus.MaxChunkBytes {
+	for offset := 0; offset < len(page); offset += wire.MaxChunkBytes {
 		out := &outgoingChunk{
-			Chunk: kvstatus.Chunk{
+			Chunk: wire.Chunk{
 				Block:     block,
 				Part:      part,
 				Offset:    uint64(offset),
 				PageBytes: uint64(len(page)),
 				Sum:       sum,
 			},
-			data: page[offset:min(offset+kvstatus.MaxChunkBytes, len(page))],
+			data: page[offset:min(offset+wire.MaxChunkBytes, len(page))],
 		}
 
 		out.Bytes = uint64(len(out.data))

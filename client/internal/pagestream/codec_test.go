@@ -9,8 +9,8 @@ import (
 	"google.golang.org/protobuf/proto"
 
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/proto/kvstatus"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/proto/wire"
 )
 
 // splitFrames splits a message into buffers of n bytes, as HTTP/2 framing does.
@@ -26,7 +26,7 @@ func splitFrames(b []byte, n int) mem.BufferSlice {
 
 func TestMarshalMatchesProtobuf(t *testing.T) {
 	page := bytes.Repeat([]byte{1, 2, 3}, 5000)
-	for _, p := range []kvstatus.Chunk{
+	for _, p := range []wire.Chunk{
 		{Bytes: uint64(len(page))},
 		{Block: 3, Part: 63, Offset: 1 << 20, PageBytes: 128 << 20, Bytes: uint64(len(page)), Sum: ^uint64(0)},
 	} {
@@ -41,7 +41,7 @@ func TestMarshalMatchesProtobuf(t *testing.T) {
 		}
 
 		c := m.GetChunk()
-		got := kvstatus.Chunk{
+		got := wire.Chunk{
 			Block:     int(c.GetBlock()),
 			Part:      int(c.GetPart()),
 			Offset:    c.GetOffset(),

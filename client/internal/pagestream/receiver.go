@@ -11,8 +11,8 @@ import (
 
 	"github.com/kvtier/kvtier/client/internal/conn"
 	"github.com/kvtier/kvtier/paging"
-	"github.com/kvtier/kvtier/proto/kvstatus"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
+	"github.com/kvtier/kvtier/proto/wire"
 )
 
 // Page is a verified page in private memory.
@@ -98,7 +98,7 @@ func (in *Receiver) handleHeader(h *kvtierv1.ReadPagesHeader) error {
 
 // handleChunk copies a chunk's data from r into its page. Chunks must arrive in order, one page at a
 // time.
-func (in *Receiver) handleChunk(c *kvstatus.Chunk, r io.Reader) error {
+func (in *Receiver) handleChunk(c *wire.Chunk, r io.Reader) error {
 	block, part := c.Block, c.Part
 	if block >= in.Rows || part >= len(in.Layout.Parts) || !in.Parts.Has(part) {
 		return fmt.Errorf("unrequested chunk for block %d part %d: %w", block, part, paging.ErrInvalid)
@@ -128,7 +128,7 @@ func (in *Receiver) handleChunk(c *kvstatus.Chunk, r io.Reader) error {
 	}
 
 	inOrder := in.page != nil && block == in.block && part == in.part && c.Offset == in.done
-	if !inOrder || c.Bytes == 0 || c.Bytes > kvstatus.MaxChunkBytes || c.Bytes > uint64(len(in.page))-in.done {
+	if !inOrder || c.Bytes == 0 || c.Bytes > wire.MaxChunkBytes || c.Bytes > uint64(len(in.page))-in.done {
 		return fmt.Errorf(
 			"chunk of %d bytes at offset %d of block %d part %d is out of order: %w",
 			c.Bytes,

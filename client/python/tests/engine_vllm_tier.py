@@ -455,7 +455,7 @@ def test_fence_protects_rows_reused_while_node_hangs(
             return real(self, method, request, operation, *overrides)
         node.freeze()
         if not taken_back:
-            request.ClearField("unless")
+            request.ClearField("abort_fence")
         calls.append(method.future(request, timeout=30, metadata=self.metadata))
         raise kvtier.UnavailableError("the node does not answer")
 

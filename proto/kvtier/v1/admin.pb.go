@@ -359,7 +359,7 @@ type ClusterStatus struct {
 	// Last entry of the log that this replica applied.
 	Applied uint64 `protobuf:"varint,8,opt,name=applied,proto3" json:"applied,omitempty"`
 	// Local log entries not yet applied.
-	Behind uint64 `protobuf:"varint,9,opt,name=behind,proto3" json:"behind,omitempty"`
+	ApplyLag uint64 `protobuf:"varint,9,opt,name=apply_lag,json=applyLag,proto3" json:"apply_lag,omitempty"`
 	// Why this replica is isolated. Empty: it is healthy.
 	Stalled string `protobuf:"bytes,10,opt,name=stalled,proto3" json:"stalled,omitempty"`
 	// Live gossip members, including this node.
@@ -377,7 +377,7 @@ type ClusterStatus struct {
 	// Address of this node's peer port.
 	PeerAddress string `protobuf:"bytes,17,opt,name=peer_address,json=peerAddress,proto3" json:"peer_address,omitempty"`
 	// Peers skipped for reads because of recent failures.
-	PeersOut uint32 `protobuf:"varint,18,opt,name=peers_out,json=peersOut,proto3" json:"peers_out,omitempty"`
+	UnhealthyPeers uint32 `protobuf:"varint,18,opt,name=unhealthy_peers,json=unhealthyPeers,proto3" json:"unhealthy_peers,omitempty"`
 	// Cold local blocks left out of the directory because of the claim limit.
 	UnclaimedBlocks uint64 `protobuf:"varint,19,opt,name=unclaimed_blocks,json=unclaimedBlocks,proto3" json:"unclaimed_blocks,omitempty"`
 	unknownFields   protoimpl.UnknownFields
@@ -470,9 +470,9 @@ func (x *ClusterStatus) GetApplied() uint64 {
 	return 0
 }
 
-func (x *ClusterStatus) GetBehind() uint64 {
+func (x *ClusterStatus) GetApplyLag() uint64 {
 	if x != nil {
-		return x.Behind
+		return x.ApplyLag
 	}
 	return 0
 }
@@ -533,9 +533,9 @@ func (x *ClusterStatus) GetPeerAddress() string {
 	return ""
 }
 
-func (x *ClusterStatus) GetPeersOut() uint32 {
+func (x *ClusterStatus) GetUnhealthyPeers() uint32 {
 	if x != nil {
-		return x.PeersOut
+		return x.UnhealthyPeers
 	}
 	return 0
 }
@@ -1037,7 +1037,7 @@ type GetBlockRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The block hash in hex, or a unique prefix of at least 4 digits. Use NAMESPACE/HASH if several
 	// namespaces have it.
-	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	BlockHash string `protobuf:"bytes,1,opt,name=block_hash,json=blockHash,proto3" json:"block_hash,omitempty"`
 	// Read the stored copies and compare their checksums.
 	Verify        bool `protobuf:"varint,2,opt,name=verify,proto3" json:"verify,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -1074,9 +1074,9 @@ func (*GetBlockRequest) Descriptor() ([]byte, []int) {
 	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{9}
 }
 
-func (x *GetBlockRequest) GetName() string {
+func (x *GetBlockRequest) GetBlockHash() string {
 	if x != nil {
-		return x.Name
+		return x.BlockHash
 	}
 	return ""
 }
@@ -1149,7 +1149,7 @@ type BlockInfo struct {
 	// Namespace id, 32 bytes.
 	NamespaceId []byte `protobuf:"bytes,1,opt,name=namespace_id,json=namespaceId,proto3" json:"namespace_id,omitempty"`
 	// Block hash, 32 bytes.
-	Name []byte `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
+	BlockHash []byte `protobuf:"bytes,2,opt,name=block_hash,json=blockHash,proto3" json:"block_hash,omitempty"`
 	// Tenant.
 	Tenant string `protobuf:"bytes,3,opt,name=tenant,proto3" json:"tenant,omitempty"`
 	// Model of the layout.
@@ -1213,9 +1213,9 @@ func (x *BlockInfo) GetNamespaceId() []byte {
 	return nil
 }
 
-func (x *BlockInfo) GetName() []byte {
+func (x *BlockInfo) GetBlockHash() []byte {
 	if x != nil {
-		return x.Name
+		return x.BlockHash
 	}
 	return nil
 }
@@ -1313,7 +1313,7 @@ type PageInfo struct {
 	// Tier of this copy.
 	Tier Tier `protobuf:"varint,6,opt,name=tier,proto3,enum=kvtier.v1.Tier" json:"tier,omitempty"`
 	// Location, such as "extent 3 offset 4096".
-	Place string `protobuf:"bytes,7,opt,name=place,proto3" json:"place,omitempty"`
+	Location string `protobuf:"bytes,7,opt,name=location,proto3" json:"location,omitempty"`
 	// With verify: "ok", or what is wrong.
 	Verdict       string `protobuf:"bytes,8,opt,name=verdict,proto3" json:"verdict,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -1392,9 +1392,9 @@ func (x *PageInfo) GetTier() Tier {
 	return Tier_TIER_UNSPECIFIED
 }
 
-func (x *PageInfo) GetPlace() string {
+func (x *PageInfo) GetLocation() string {
 	if x != nil {
-		return x.Place
+		return x.Location
 	}
 	return ""
 }
@@ -1513,7 +1513,7 @@ type AttachmentInfo struct {
 	// Time since it attached.
 	Age *durationpb.Duration `protobuf:"bytes,10,opt,name=age,proto3" json:"age,omitempty"`
 	// Time since its stream ended. 0: still attached.
-	OrphanFor     *durationpb.Duration `protobuf:"bytes,11,opt,name=orphan_for,json=orphanFor,proto3" json:"orphan_for,omitempty"`
+	OrphanedFor   *durationpb.Duration `protobuf:"bytes,11,opt,name=orphaned_for,json=orphanedFor,proto3" json:"orphaned_for,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1618,9 +1618,9 @@ func (x *AttachmentInfo) GetAge() *durationpb.Duration {
 	return nil
 }
 
-func (x *AttachmentInfo) GetOrphanFor() *durationpb.Duration {
+func (x *AttachmentInfo) GetOrphanedFor() *durationpb.Duration {
 	if x != nil {
-		return x.OrphanFor
+		return x.OrphanedFor
 	}
 	return nil
 }
@@ -2132,7 +2132,7 @@ func (x *ExplainResponse) GetBlocks() []*BlockExplanation {
 type BlockExplanation struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Block hash, 32 bytes.
-	Name []byte `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	BlockHash []byte `protobuf:"bytes,1,opt,name=block_hash,json=blockHash,proto3" json:"block_hash,omitempty"`
 	// The reason.
 	Verdict Verdict `protobuf:"varint,2,opt,name=verdict,proto3,enum=kvtier.v1.Verdict" json:"verdict,omitempty"`
 	// A human-readable explanation.
@@ -2173,9 +2173,9 @@ func (*BlockExplanation) Descriptor() ([]byte, []int) {
 	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{22}
 }
 
-func (x *BlockExplanation) GetName() []byte {
+func (x *BlockExplanation) GetBlockHash() []byte {
 	if x != nil {
-		return x.Name
+		return x.BlockHash
 	}
 	return nil
 }
@@ -2469,7 +2469,7 @@ type PlanUnplaced struct {
 	// Bytes.
 	Bytes uint64 `protobuf:"varint,3,opt,name=bytes,proto3" json:"bytes,omitempty"`
 	// A one-line reason.
-	Why           string `protobuf:"bytes,4,opt,name=why,proto3" json:"why,omitempty"`
+	Reason        string `protobuf:"bytes,4,opt,name=reason,proto3" json:"reason,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2525,9 +2525,9 @@ func (x *PlanUnplaced) GetBytes() uint64 {
 	return 0
 }
 
-func (x *PlanUnplaced) GetWhy() string {
+func (x *PlanUnplaced) GetReason() string {
 	if x != nil {
-		return x.Why
+		return x.Reason
 	}
 	return ""
 }
@@ -2614,8 +2614,8 @@ func (x *PlanProposal) GetExpected() *durationpb.Duration {
 	return nil
 }
 
-// PlanLive is a running plan's current progress.
-type PlanLive struct {
+// PlanProgress is a running plan's current progress.
+type PlanProgress struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Bytes to be copied in this round, as far as is known.
 	Bytes uint64 `protobuf:"varint,1,opt,name=bytes,proto3" json:"bytes,omitempty"`
@@ -2624,27 +2624,27 @@ type PlanLive struct {
 	// Recent throughput. 0: unknown.
 	BytesPerSecond uint64 `protobuf:"varint,3,opt,name=bytes_per_second,json=bytesPerSecond,proto3" json:"bytes_per_second,omitempty"`
 	// Estimated time remaining. 0: unknown.
-	Left *durationpb.Duration `protobuf:"bytes,4,opt,name=left,proto3" json:"left,omitempty"`
+	TimeRemaining *durationpb.Duration `protobuf:"bytes,4,opt,name=time_remaining,json=timeRemaining,proto3" json:"time_remaining,omitempty"`
 	// A one-line description of the current activity.
-	Doing         string `protobuf:"bytes,5,opt,name=doing,proto3" json:"doing,omitempty"`
+	Activity      string `protobuf:"bytes,5,opt,name=activity,proto3" json:"activity,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
-func (x *PlanLive) Reset() {
-	*x = PlanLive{}
+func (x *PlanProgress) Reset() {
+	*x = PlanProgress{}
 	mi := &file_kvtier_v1_admin_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
 
-func (x *PlanLive) String() string {
+func (x *PlanProgress) String() string {
 	return protoimpl.X.MessageStringOf(x)
 }
 
-func (*PlanLive) ProtoMessage() {}
+func (*PlanProgress) ProtoMessage() {}
 
-func (x *PlanLive) ProtoReflect() protoreflect.Message {
+func (x *PlanProgress) ProtoReflect() protoreflect.Message {
 	mi := &file_kvtier_v1_admin_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
@@ -2656,42 +2656,42 @@ func (x *PlanLive) ProtoReflect() protoreflect.Message {
 	return mi.MessageOf(x)
 }
 
-// Deprecated: Use PlanLive.ProtoReflect.Descriptor instead.
-func (*PlanLive) Descriptor() ([]byte, []int) {
+// Deprecated: Use PlanProgress.ProtoReflect.Descriptor instead.
+func (*PlanProgress) Descriptor() ([]byte, []int) {
 	return file_kvtier_v1_admin_proto_rawDescGZIP(), []int{30}
 }
 
-func (x *PlanLive) GetBytes() uint64 {
+func (x *PlanProgress) GetBytes() uint64 {
 	if x != nil {
 		return x.Bytes
 	}
 	return 0
 }
 
-func (x *PlanLive) GetDoneBytes() uint64 {
+func (x *PlanProgress) GetDoneBytes() uint64 {
 	if x != nil {
 		return x.DoneBytes
 	}
 	return 0
 }
 
-func (x *PlanLive) GetBytesPerSecond() uint64 {
+func (x *PlanProgress) GetBytesPerSecond() uint64 {
 	if x != nil {
 		return x.BytesPerSecond
 	}
 	return 0
 }
 
-func (x *PlanLive) GetLeft() *durationpb.Duration {
+func (x *PlanProgress) GetTimeRemaining() *durationpb.Duration {
 	if x != nil {
-		return x.Left
+		return x.TimeRemaining
 	}
 	return nil
 }
 
-func (x *PlanLive) GetDoing() string {
+func (x *PlanProgress) GetActivity() string {
 	if x != nil {
-		return x.Doing
+		return x.Activity
 	}
 	return ""
 }
@@ -2702,7 +2702,7 @@ type PlanStatus struct {
 	// The directory's record.
 	Record *PlanRecord `protobuf:"bytes,1,opt,name=record,proto3" json:"record,omitempty"`
 	// Progress from the leader. Absent: not running, or no response.
-	Live *PlanLive `protobuf:"bytes,2,opt,name=live,proto3" json:"live,omitempty"`
+	Live *PlanProgress `protobuf:"bytes,2,opt,name=live,proto3" json:"live,omitempty"`
 	// Drain only: the node's name.
 	NodeName      string `protobuf:"bytes,3,opt,name=node_name,json=nodeName,proto3" json:"node_name,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -2746,7 +2746,7 @@ func (x *PlanStatus) GetRecord() *PlanRecord {
 	return nil
 }
 
-func (x *PlanStatus) GetLive() *PlanLive {
+func (x *PlanStatus) GetLive() *PlanProgress {
 	if x != nil {
 		return x.Live
 	}
@@ -3024,7 +3024,7 @@ type PlanRebalanceRequest struct {
 	// Tolerated fraction above a node's fair share. 0: 0.1.
 	Slack float64 `protobuf:"fixed64,4,opt,name=slack,proto3" json:"slack,omitempty"`
 	// Maximum migrations. 0: the limit of 2,048.
-	MaxMoves uint32 `protobuf:"varint,5,opt,name=max_moves,json=maxMoves,proto3" json:"max_moves,omitempty"`
+	MaxMigrations uint32 `protobuf:"varint,5,opt,name=max_migrations,json=maxMigrations,proto3" json:"max_migrations,omitempty"`
 	// Maximum bytes that are copied. 0: no limit.
 	MaxBytes uint64 `protobuf:"varint,6,opt,name=max_bytes,json=maxBytes,proto3" json:"max_bytes,omitempty"`
 	// Limits to assume for the time estimate.
@@ -3091,9 +3091,9 @@ func (x *PlanRebalanceRequest) GetSlack() float64 {
 	return 0
 }
 
-func (x *PlanRebalanceRequest) GetMaxMoves() uint32 {
+func (x *PlanRebalanceRequest) GetMaxMigrations() uint32 {
 	if x != nil {
-		return x.MaxMoves
+		return x.MaxMigrations
 	}
 	return 0
 }
@@ -3661,7 +3661,7 @@ const file_kvtier_v1_admin_proto_rawDesc = "" +
 	"\acluster\x18\x0f \x01(\v2\x18.kvtier.v1.ClusterStatusR\acluster\x1a;\n" +
 	"\rCountersEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\x01R\x05value:\x028\x01\"\xb1\x04\n" +
+	"\x05value\x18\x02 \x01(\x01R\x05value:\x028\x01\"\xc2\x04\n" +
 	"\rClusterStatus\x12\x18\n" +
 	"\acluster\x18\x01 \x01(\tR\acluster\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x16\n" +
@@ -3670,8 +3670,8 @@ const file_kvtier_v1_admin_proto_rawDesc = "" +
 	"\x05voter\x18\x05 \x01(\bR\x05voter\x12\x16\n" +
 	"\x06voters\x18\x06 \x01(\rR\x06voters\x12\x1a\n" +
 	"\breplicas\x18\a \x01(\rR\breplicas\x12\x18\n" +
-	"\aapplied\x18\b \x01(\x04R\aapplied\x12\x16\n" +
-	"\x06behind\x18\t \x01(\x04R\x06behind\x12\x18\n" +
+	"\aapplied\x18\b \x01(\x04R\aapplied\x12\x1b\n" +
+	"\tapply_lag\x18\t \x01(\x04R\bapplyLag\x12\x18\n" +
 	"\astalled\x18\n" +
 	" \x01(\tR\astalled\x12\x1d\n" +
 	"\n" +
@@ -3682,8 +3682,8 @@ const file_kvtier_v1_admin_proto_rawDesc = "" +
 	"max_claims\x18\x0e \x01(\x04R\tmaxClaims\x12%\n" +
 	"\x0epending_claims\x18\x0f \x01(\x04R\rpendingClaims\x122\n" +
 	"\x15refused_claim_batches\x18\x10 \x01(\x04R\x13refusedClaimBatches\x12!\n" +
-	"\fpeer_address\x18\x11 \x01(\tR\vpeerAddress\x12\x1b\n" +
-	"\tpeers_out\x18\x12 \x01(\rR\bpeersOut\x12)\n" +
+	"\fpeer_address\x18\x11 \x01(\tR\vpeerAddress\x12'\n" +
+	"\x0funhealthy_peers\x18\x12 \x01(\rR\x0eunhealthyPeers\x12)\n" +
 	"\x10unclaimed_blocks\x18\x13 \x01(\x04R\x0funclaimedBlocks\"O\n" +
 	"\vConfigValue\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n" +
@@ -3725,16 +3725,18 @@ const file_kvtier_v1_admin_proto_rawDesc = "" +
 	"page_token\x18\x04 \x01(\tR\tpageToken\"j\n" +
 	"\x12ListBlocksResponse\x12,\n" +
 	"\x06blocks\x18\x01 \x03(\v2\x14.kvtier.v1.BlockInfoR\x06blocks\x12&\n" +
-	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"=\n" +
-	"\x0fGetBlockRequest\x12\x12\n" +
-	"\x04name\x18\x01 \x01(\tR\x04name\x12\x16\n" +
+	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"H\n" +
+	"\x0fGetBlockRequest\x12\x1d\n" +
+	"\n" +
+	"block_hash\x18\x01 \x01(\tR\tblockHash\x12\x16\n" +
 	"\x06verify\x18\x02 \x01(\bR\x06verify\"i\n" +
 	"\x10GetBlockResponse\x12*\n" +
 	"\x05block\x18\x01 \x01(\v2\x14.kvtier.v1.BlockInfoR\x05block\x12)\n" +
-	"\x05pages\x18\x02 \x03(\v2\x13.kvtier.v1.PageInfoR\x05pages\"\x98\x03\n" +
+	"\x05pages\x18\x02 \x03(\v2\x13.kvtier.v1.PageInfoR\x05pages\"\xa3\x03\n" +
 	"\tBlockInfo\x12!\n" +
-	"\fnamespace_id\x18\x01 \x01(\fR\vnamespaceId\x12\x12\n" +
-	"\x04name\x18\x02 \x01(\fR\x04name\x12\x16\n" +
+	"\fnamespace_id\x18\x01 \x01(\fR\vnamespaceId\x12\x1d\n" +
+	"\n" +
+	"block_hash\x18\x02 \x01(\fR\tblockHash\x12\x16\n" +
 	"\x06tenant\x18\x03 \x01(\tR\x06tenant\x12\x14\n" +
 	"\x05model\x18\x04 \x01(\tR\x05model\x12%\n" +
 	"\x05tiers\x18\x05 \x03(\x0e2\x0f.kvtier.v1.TierR\x05tiers\x12\x14\n" +
@@ -3746,19 +3748,19 @@ const file_kvtier_v1_admin_proto_rawDesc = "" +
 	" \x01(\rR\bpriority\x12\x16\n" +
 	"\x06leases\x18\v \x01(\rR\x06leases\x12-\n" +
 	"\x04idle\x18\f \x01(\v2\x19.google.protobuf.DurationR\x04idle\x12@\n" +
-	"\x0eretention_left\x18\r \x01(\v2\x19.google.protobuf.DurationR\rretentionLeft\"\xd4\x01\n" +
+	"\x0eretention_left\x18\r \x01(\v2\x19.google.protobuf.DurationR\rretentionLeft\"\xda\x01\n" +
 	"\bPageInfo\x12\x12\n" +
 	"\x04part\x18\x01 \x01(\rR\x04part\x12\x1b\n" +
 	"\tpart_name\x18\x02 \x01(\tR\bpartName\x12\x10\n" +
 	"\x03key\x18\x03 \x01(\fR\x03key\x12\x14\n" +
 	"\x05bytes\x18\x04 \x01(\x04R\x05bytes\x12\x1a\n" +
 	"\bchecksum\x18\x05 \x01(\x06R\bchecksum\x12#\n" +
-	"\x04tier\x18\x06 \x01(\x0e2\x0f.kvtier.v1.TierR\x04tier\x12\x14\n" +
-	"\x05place\x18\a \x01(\tR\x05place\x12\x18\n" +
+	"\x04tier\x18\x06 \x01(\x0e2\x0f.kvtier.v1.TierR\x04tier\x12\x1a\n" +
+	"\blocation\x18\a \x01(\tR\blocation\x12\x18\n" +
 	"\averdict\x18\b \x01(\tR\averdict\"\x18\n" +
 	"\x16ListAttachmentsRequest\"V\n" +
 	"\x17ListAttachmentsResponse\x12;\n" +
-	"\vattachments\x18\x01 \x03(\v2\x19.kvtier.v1.AttachmentInfoR\vattachments\"\xd5\x02\n" +
+	"\vattachments\x18\x01 \x03(\v2\x19.kvtier.v1.AttachmentInfoR\vattachments\"\xd9\x02\n" +
 	"\x0eAttachmentInfo\x12\x0e\n" +
 	"\x02id\x18\x01 \x01(\tR\x02id\x12\x16\n" +
 	"\x06engine\x18\x02 \x01(\tR\x06engine\x12\x16\n" +
@@ -3770,9 +3772,8 @@ const file_kvtier_v1_admin_proto_rawDesc = "" +
 	"\fleased_bytes\x18\b \x01(\x04R\vleasedBytes\x12#\n" +
 	"\rstaging_bytes\x18\t \x01(\x04R\fstagingBytes\x12+\n" +
 	"\x03age\x18\n" +
-	" \x01(\v2\x19.google.protobuf.DurationR\x03age\x128\n" +
-	"\n" +
-	"orphan_for\x18\v \x01(\v2\x19.google.protobuf.DurationR\torphanFor\"\x12\n" +
+	" \x01(\v2\x19.google.protobuf.DurationR\x03age\x12<\n" +
+	"\forphaned_for\x18\v \x01(\v2\x19.google.protobuf.DurationR\vorphanedFor\"\x12\n" +
 	"\x10ListNodesRequest\"@\n" +
 	"\x11ListNodesResponse\x12+\n" +
 	"\x05nodes\x18\x01 \x03(\v2\x15.kvtier.v1.NodeStatusR\x05nodes\"\x8a\x04\n" +
@@ -3812,9 +3813,10 @@ const file_kvtier_v1_admin_proto_rawDesc = "" +
 	"\x06tenant\x18\x02 \x01(\tR\x06tenant\x12\x14\n" +
 	"\x05model\x18\x03 \x01(\tR\x05model\x12#\n" +
 	"\rusable_blocks\x18\x04 \x01(\rR\fusableBlocks\x123\n" +
-	"\x06blocks\x18\x05 \x03(\v2\x1b.kvtier.v1.BlockExplanationR\x06blocks\"~\n" +
-	"\x10BlockExplanation\x12\x12\n" +
-	"\x04name\x18\x01 \x01(\fR\x04name\x12,\n" +
+	"\x06blocks\x18\x05 \x03(\v2\x1b.kvtier.v1.BlockExplanationR\x06blocks\"\x89\x01\n" +
+	"\x10BlockExplanation\x12\x1d\n" +
+	"\n" +
+	"block_hash\x18\x01 \x01(\fR\tblockHash\x12,\n" +
 	"\averdict\x18\x02 \x01(\x0e2\x12.kvtier.v1.VerdictR\averdict\x12\x12\n" +
 	"\x04text\x18\x03 \x01(\tR\x04text\x12\x14\n" +
 	"\x05nodes\x18\x04 \x03(\tR\x05nodes\"\x15\n" +
@@ -3831,29 +3833,29 @@ const file_kvtier_v1_admin_proto_rawDesc = "" +
 	"\thbm_bytes\x18\x02 \x01(\x04R\bhbmBytes\x12\x1b\n" +
 	"\tram_bytes\x18\x03 \x01(\x04R\bramBytes\x12\x1d\n" +
 	"\n" +
-	"nvme_bytes\x18\x04 \x01(\x04R\tnvmeBytes\"d\n" +
+	"nvme_bytes\x18\x04 \x01(\x04R\tnvmeBytes\"j\n" +
 	"\fPlanUnplaced\x12\x18\n" +
 	"\asession\x18\x01 \x01(\tR\asession\x12\x12\n" +
 	"\x04node\x18\x02 \x01(\fR\x04node\x12\x14\n" +
-	"\x05bytes\x18\x03 \x01(\x04R\x05bytes\x12\x10\n" +
-	"\x03why\x18\x04 \x01(\tR\x03why\"\xd2\x01\n" +
+	"\x05bytes\x18\x03 \x01(\x04R\x05bytes\x12\x16\n" +
+	"\x06reason\x18\x04 \x01(\tR\x06reason\"\xd2\x01\n" +
 	"\fPlanProposal\x12,\n" +
 	"\x05steps\x18\x01 \x03(\v2\x16.kvtier.v1.PlannedStepR\x05steps\x123\n" +
 	"\bunplaced\x18\x02 \x03(\v2\x17.kvtier.v1.PlanUnplacedR\bunplaced\x12\x12\n" +
 	"\x04more\x18\x03 \x01(\bR\x04more\x12\x14\n" +
 	"\x05bytes\x18\x04 \x01(\x04R\x05bytes\x125\n" +
-	"\bexpected\x18\x05 \x01(\v2\x19.google.protobuf.DurationR\bexpected\"\xae\x01\n" +
-	"\bPlanLive\x12\x14\n" +
+	"\bexpected\x18\x05 \x01(\v2\x19.google.protobuf.DurationR\bexpected\"\xcb\x01\n" +
+	"\fPlanProgress\x12\x14\n" +
 	"\x05bytes\x18\x01 \x01(\x04R\x05bytes\x12\x1d\n" +
 	"\n" +
 	"done_bytes\x18\x02 \x01(\x04R\tdoneBytes\x12(\n" +
-	"\x10bytes_per_second\x18\x03 \x01(\x04R\x0ebytesPerSecond\x12-\n" +
-	"\x04left\x18\x04 \x01(\v2\x19.google.protobuf.DurationR\x04left\x12\x14\n" +
-	"\x05doing\x18\x05 \x01(\tR\x05doing\"\x81\x01\n" +
+	"\x10bytes_per_second\x18\x03 \x01(\x04R\x0ebytesPerSecond\x12@\n" +
+	"\x0etime_remaining\x18\x04 \x01(\v2\x19.google.protobuf.DurationR\rtimeRemaining\x12\x1a\n" +
+	"\bactivity\x18\x05 \x01(\tR\bactivity\"\x85\x01\n" +
 	"\n" +
 	"PlanStatus\x12-\n" +
-	"\x06record\x18\x01 \x01(\v2\x15.kvtier.v1.PlanRecordR\x06record\x12'\n" +
-	"\x04live\x18\x02 \x01(\v2\x13.kvtier.v1.PlanLiveR\x04live\x12\x1b\n" +
+	"\x06record\x18\x01 \x01(\v2\x15.kvtier.v1.PlanRecordR\x06record\x12+\n" +
+	"\x04live\x18\x02 \x01(\v2\x17.kvtier.v1.PlanProgressR\x04live\x12\x1b\n" +
 	"\tnode_name\x18\x03 \x01(\tR\bnodeName\"q\n" +
 	"\x10DrainNodeRequest\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\tR\x04node\x12\x17\n" +
@@ -3867,13 +3869,13 @@ const file_kvtier_v1_admin_proto_rawDesc = "" +
 	"\x04node\x18\x01 \x01(\tR\x04node\"=\n" +
 	"\x13UndrainNodeResponse\x12\x12\n" +
 	"\x04node\x18\x01 \x01(\fR\x04node\x12\x12\n" +
-	"\x04name\x18\x02 \x01(\tR\x04name\"\x99\x02\n" +
+	"\x04name\x18\x02 \x01(\tR\x04name\"\xa3\x02\n" +
 	"\x14PlanRebalanceRequest\x12!\n" +
 	"\fweight_bytes\x18\x01 \x01(\x01R\vweightBytes\x12.\n" +
 	"\x13weight_hot_sessions\x18\x02 \x01(\x01R\x11weightHotSessions\x12,\n" +
 	"\x12weight_hit_traffic\x18\x03 \x01(\x01R\x10weightHitTraffic\x12\x14\n" +
-	"\x05slack\x18\x04 \x01(\x01R\x05slack\x12\x1b\n" +
-	"\tmax_moves\x18\x05 \x01(\rR\bmaxMoves\x12\x1b\n" +
+	"\x05slack\x18\x04 \x01(\x01R\x05slack\x12%\n" +
+	"\x0emax_migrations\x18\x05 \x01(\rR\rmaxMigrations\x12\x1b\n" +
 	"\tmax_bytes\x18\x06 \x01(\x04R\bmaxBytes\x120\n" +
 	"\aoptions\x18\a \x01(\v2\x16.kvtier.v1.PlanOptionsR\aoptions\"L\n" +
 	"\x15PlanRebalanceResponse\x123\n" +
@@ -3986,7 +3988,7 @@ var file_kvtier_v1_admin_proto_goTypes = []any{
 	(*PlannedStep)(nil),             // 28: kvtier.v1.PlannedStep
 	(*PlanUnplaced)(nil),            // 29: kvtier.v1.PlanUnplaced
 	(*PlanProposal)(nil),            // 30: kvtier.v1.PlanProposal
-	(*PlanLive)(nil),                // 31: kvtier.v1.PlanLive
+	(*PlanProgress)(nil),            // 31: kvtier.v1.PlanProgress
 	(*PlanStatus)(nil),              // 32: kvtier.v1.PlanStatus
 	(*DrainNodeRequest)(nil),        // 33: kvtier.v1.DrainNodeRequest
 	(*DrainNodeResponse)(nil),       // 34: kvtier.v1.DrainNodeResponse
@@ -4031,7 +4033,7 @@ var file_kvtier_v1_admin_proto_depIdxs = []int32{
 	51, // 14: kvtier.v1.PageInfo.tier:type_name -> kvtier.v1.Tier
 	16, // 15: kvtier.v1.ListAttachmentsResponse.attachments:type_name -> kvtier.v1.AttachmentInfo
 	52, // 16: kvtier.v1.AttachmentInfo.age:type_name -> google.protobuf.Duration
-	52, // 17: kvtier.v1.AttachmentInfo.orphan_for:type_name -> google.protobuf.Duration
+	52, // 17: kvtier.v1.AttachmentInfo.orphaned_for:type_name -> google.protobuf.Duration
 	19, // 18: kvtier.v1.ListNodesResponse.nodes:type_name -> kvtier.v1.NodeStatus
 	50, // 19: kvtier.v1.NodeStatus.since:type_name -> google.protobuf.Timestamp
 	7,  // 20: kvtier.v1.NodeStatus.tiers:type_name -> kvtier.v1.TierStatus
@@ -4043,9 +4045,9 @@ var file_kvtier_v1_admin_proto_depIdxs = []int32{
 	28, // 26: kvtier.v1.PlanProposal.steps:type_name -> kvtier.v1.PlannedStep
 	29, // 27: kvtier.v1.PlanProposal.unplaced:type_name -> kvtier.v1.PlanUnplaced
 	52, // 28: kvtier.v1.PlanProposal.expected:type_name -> google.protobuf.Duration
-	52, // 29: kvtier.v1.PlanLive.left:type_name -> google.protobuf.Duration
+	52, // 29: kvtier.v1.PlanProgress.time_remaining:type_name -> google.protobuf.Duration
 	54, // 30: kvtier.v1.PlanStatus.record:type_name -> kvtier.v1.PlanRecord
-	31, // 31: kvtier.v1.PlanStatus.live:type_name -> kvtier.v1.PlanLive
+	31, // 31: kvtier.v1.PlanStatus.live:type_name -> kvtier.v1.PlanProgress
 	55, // 32: kvtier.v1.DrainNodeRequest.options:type_name -> kvtier.v1.PlanOptions
 	30, // 33: kvtier.v1.DrainNodeResponse.proposal:type_name -> kvtier.v1.PlanProposal
 	32, // 34: kvtier.v1.DrainNodeResponse.status:type_name -> kvtier.v1.PlanStatus

@@ -24,68 +24,68 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
-// GoneCause explains why a block is not on a node.
-type GoneCause int32
+// AbsenceCause explains why a block is not on a node.
+type AbsenceCause int32
 
 const (
 	// Present, never stored, or too old for the history.
-	GoneCause_GONE_CAUSE_UNSPECIFIED GoneCause = 0
+	AbsenceCause_ABSENCE_CAUSE_UNSPECIFIED AbsenceCause = 0
 	// Evicted to free space.
-	GoneCause_GONE_CAUSE_EVICTED GoneCause = 1
+	AbsenceCause_ABSENCE_CAUSE_EVICTED AbsenceCause = 1
 	// By request, or because its copy was damaged.
-	GoneCause_GONE_CAUSE_DROPPED GoneCause = 2
+	AbsenceCause_ABSENCE_CAUSE_DROPPED AbsenceCause = 2
 	// Some parts did not arrive in time.
-	GoneCause_GONE_CAUSE_UNFINISHED GoneCause = 3
+	AbsenceCause_ABSENCE_CAUSE_UNFINISHED AbsenceCause = 3
 	// Evicted after its lease was revoked.
-	GoneCause_GONE_CAUSE_LEASE_LOST GoneCause = 4
+	AbsenceCause_ABSENCE_CAUSE_LEASE_LOST AbsenceCause = 4
 	// Still being written.
-	GoneCause_GONE_CAUSE_BEING_WRITTEN GoneCause = 5
+	AbsenceCause_ABSENCE_CAUSE_BEING_WRITTEN AbsenceCause = 5
 )
 
-// Enum value maps for GoneCause.
+// Enum value maps for AbsenceCause.
 var (
-	GoneCause_name = map[int32]string{
-		0: "GONE_CAUSE_UNSPECIFIED",
-		1: "GONE_CAUSE_EVICTED",
-		2: "GONE_CAUSE_DROPPED",
-		3: "GONE_CAUSE_UNFINISHED",
-		4: "GONE_CAUSE_LEASE_LOST",
-		5: "GONE_CAUSE_BEING_WRITTEN",
+	AbsenceCause_name = map[int32]string{
+		0: "ABSENCE_CAUSE_UNSPECIFIED",
+		1: "ABSENCE_CAUSE_EVICTED",
+		2: "ABSENCE_CAUSE_DROPPED",
+		3: "ABSENCE_CAUSE_UNFINISHED",
+		4: "ABSENCE_CAUSE_LEASE_LOST",
+		5: "ABSENCE_CAUSE_BEING_WRITTEN",
 	}
-	GoneCause_value = map[string]int32{
-		"GONE_CAUSE_UNSPECIFIED":   0,
-		"GONE_CAUSE_EVICTED":       1,
-		"GONE_CAUSE_DROPPED":       2,
-		"GONE_CAUSE_UNFINISHED":    3,
-		"GONE_CAUSE_LEASE_LOST":    4,
-		"GONE_CAUSE_BEING_WRITTEN": 5,
+	AbsenceCause_value = map[string]int32{
+		"ABSENCE_CAUSE_UNSPECIFIED":   0,
+		"ABSENCE_CAUSE_EVICTED":       1,
+		"ABSENCE_CAUSE_DROPPED":       2,
+		"ABSENCE_CAUSE_UNFINISHED":    3,
+		"ABSENCE_CAUSE_LEASE_LOST":    4,
+		"ABSENCE_CAUSE_BEING_WRITTEN": 5,
 	}
 )
 
-func (x GoneCause) Enum() *GoneCause {
-	p := new(GoneCause)
+func (x AbsenceCause) Enum() *AbsenceCause {
+	p := new(AbsenceCause)
 	*p = x
 	return p
 }
 
-func (x GoneCause) String() string {
+func (x AbsenceCause) String() string {
 	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
 }
 
-func (GoneCause) Descriptor() protoreflect.EnumDescriptor {
+func (AbsenceCause) Descriptor() protoreflect.EnumDescriptor {
 	return file_kvtier_v1_cluster_proto_enumTypes[0].Descriptor()
 }
 
-func (GoneCause) Type() protoreflect.EnumType {
+func (AbsenceCause) Type() protoreflect.EnumType {
 	return &file_kvtier_v1_cluster_proto_enumTypes[0]
 }
 
-func (x GoneCause) Number() protoreflect.EnumNumber {
+func (x AbsenceCause) Number() protoreflect.EnumNumber {
 	return protoreflect.EnumNumber(x)
 }
 
-// Deprecated: Use GoneCause.Descriptor instead.
-func (GoneCause) EnumDescriptor() ([]byte, []int) {
+// Deprecated: Use AbsenceCause.Descriptor instead.
+func (AbsenceCause) EnumDescriptor() ([]byte, []int) {
 	return file_kvtier_v1_cluster_proto_rawDescGZIP(), []int{0}
 }
 
@@ -477,7 +477,7 @@ func (x *GetBlockHistoryResponse) GetSince() *timestamppb.Timestamp {
 type BlockHistory struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Why it was removed.
-	Cause GoneCause `protobuf:"varint,1,opt,name=cause,proto3,enum=kvtier.v1.GoneCause" json:"cause,omitempty"`
+	Cause AbsenceCause `protobuf:"varint,1,opt,name=cause,proto3,enum=kvtier.v1.AbsenceCause" json:"cause,omitempty"`
 	// When it was removed. Absent: unknown.
 	At *timestamppb.Timestamp `protobuf:"bytes,2,opt,name=at,proto3" json:"at,omitempty"`
 	// Part set currently stored.
@@ -518,11 +518,11 @@ func (*BlockHistory) Descriptor() ([]byte, []int) {
 	return file_kvtier_v1_cluster_proto_rawDescGZIP(), []int{6}
 }
 
-func (x *BlockHistory) GetCause() GoneCause {
+func (x *BlockHistory) GetCause() AbsenceCause {
 	if x != nil {
 		return x.Cause
 	}
-	return GoneCause_GONE_CAUSE_UNSPECIFIED
+	return AbsenceCause_ABSENCE_CAUSE_UNSPECIFIED
 }
 
 func (x *BlockHistory) GetAt() *timestamppb.Timestamp {
@@ -578,19 +578,19 @@ const file_kvtier_v1_cluster_proto_rawDesc = "" +
 	"\fblock_hashes\x18\x02 \x01(\fR\vblockHashes\"|\n" +
 	"\x17GetBlockHistoryResponse\x12/\n" +
 	"\x06blocks\x18\x01 \x03(\v2\x17.kvtier.v1.BlockHistoryR\x06blocks\x120\n" +
-	"\x05since\x18\x02 \x01(\v2\x1a.google.protobuf.TimestampR\x05since\"\x9a\x01\n" +
-	"\fBlockHistory\x12*\n" +
-	"\x05cause\x18\x01 \x01(\x0e2\x14.kvtier.v1.GoneCauseR\x05cause\x12*\n" +
+	"\x05since\x18\x02 \x01(\v2\x1a.google.protobuf.TimestampR\x05since\"\x9d\x01\n" +
+	"\fBlockHistory\x12-\n" +
+	"\x05cause\x18\x01 \x01(\x0e2\x17.kvtier.v1.AbsenceCauseR\x05cause\x12*\n" +
 	"\x02at\x18\x02 \x01(\v2\x1a.google.protobuf.TimestampR\x02at\x12\x14\n" +
 	"\x05parts\x18\x03 \x01(\x04R\x05parts\x12\x1c\n" +
-	"\tunclaimed\x18\x04 \x01(\bR\tunclaimed*\xab\x01\n" +
-	"\tGoneCause\x12\x1a\n" +
-	"\x16GONE_CAUSE_UNSPECIFIED\x10\x00\x12\x16\n" +
-	"\x12GONE_CAUSE_EVICTED\x10\x01\x12\x16\n" +
-	"\x12GONE_CAUSE_DROPPED\x10\x02\x12\x19\n" +
-	"\x15GONE_CAUSE_UNFINISHED\x10\x03\x12\x19\n" +
-	"\x15GONE_CAUSE_LEASE_LOST\x10\x04\x12\x1c\n" +
-	"\x18GONE_CAUSE_BEING_WRITTEN\x10\x052O\n" +
+	"\tunclaimed\x18\x04 \x01(\bR\tunclaimed*\xc0\x01\n" +
+	"\fAbsenceCause\x12\x1d\n" +
+	"\x19ABSENCE_CAUSE_UNSPECIFIED\x10\x00\x12\x19\n" +
+	"\x15ABSENCE_CAUSE_EVICTED\x10\x01\x12\x19\n" +
+	"\x15ABSENCE_CAUSE_DROPPED\x10\x02\x12\x1c\n" +
+	"\x18ABSENCE_CAUSE_UNFINISHED\x10\x03\x12\x1c\n" +
+	"\x18ABSENCE_CAUSE_LEASE_LOST\x10\x04\x12\x1f\n" +
+	"\x1bABSENCE_CAUSE_BEING_WRITTEN\x10\x052O\n" +
 	"\x0eClusterService\x12=\n" +
 	"\x06Locate\x12\x18.kvtier.v1.LocateRequest\x1a\x19.kvtier.v1.LocateResponseB3Z1github.com/kvtier/kvtier/proto/kvtier/v1;kvtierv1b\x06proto3"
 
@@ -609,7 +609,7 @@ func file_kvtier_v1_cluster_proto_rawDescGZIP() []byte {
 var file_kvtier_v1_cluster_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
 var file_kvtier_v1_cluster_proto_msgTypes = make([]protoimpl.MessageInfo, 7)
 var file_kvtier_v1_cluster_proto_goTypes = []any{
-	(GoneCause)(0),                  // 0: kvtier.v1.GoneCause
+	(AbsenceCause)(0),               // 0: kvtier.v1.AbsenceCause
 	(*LocateRequest)(nil),           // 1: kvtier.v1.LocateRequest
 	(*LocateResponse)(nil),          // 2: kvtier.v1.LocateResponse
 	(*NodePrefix)(nil),              // 3: kvtier.v1.NodePrefix
@@ -626,7 +626,7 @@ var file_kvtier_v1_cluster_proto_depIdxs = []int32{
 	8, // 2: kvtier.v1.TierBlocks.tier:type_name -> kvtier.v1.Tier
 	7, // 3: kvtier.v1.GetBlockHistoryResponse.blocks:type_name -> kvtier.v1.BlockHistory
 	9, // 4: kvtier.v1.GetBlockHistoryResponse.since:type_name -> google.protobuf.Timestamp
-	0, // 5: kvtier.v1.BlockHistory.cause:type_name -> kvtier.v1.GoneCause
+	0, // 5: kvtier.v1.BlockHistory.cause:type_name -> kvtier.v1.AbsenceCause
 	9, // 6: kvtier.v1.BlockHistory.at:type_name -> google.protobuf.Timestamp
 	1, // 7: kvtier.v1.ClusterService.Locate:input_type -> kvtier.v1.LocateRequest
 	2, // 8: kvtier.v1.ClusterService.Locate:output_type -> kvtier.v1.LocateResponse

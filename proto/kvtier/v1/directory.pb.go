@@ -2015,7 +2015,7 @@ type CloseSession struct {
 	// Node and epoch are not checked.
 	Forced bool `protobuf:"varint,1,opt,name=forced,proto3" json:"forced,omitempty"`
 	// Caller of a forced close, for the audit log. Empty: the engine, which is not audited.
-	Who           string `protobuf:"bytes,2,opt,name=who,proto3" json:"who,omitempty"`
+	Requester     string `protobuf:"bytes,2,opt,name=requester,proto3" json:"requester,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2057,9 +2057,9 @@ func (x *CloseSession) GetForced() bool {
 	return false
 }
 
-func (x *CloseSession) GetWho() string {
+func (x *CloseSession) GetRequester() string {
 	if x != nil {
-		return x.Who
+		return x.Requester
 	}
 	return ""
 }
@@ -2132,17 +2132,17 @@ func (x *RetainSession) GetRefresh() bool {
 type PrepareMigration struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Migration id, 16 bytes.
-	Move []byte `protobuf:"bytes,1,opt,name=move,proto3" json:"move,omitempty"`
+	Migration []byte `protobuf:"bytes,1,opt,name=migration,proto3" json:"migration,omitempty"`
 	// Target node id, 16 bytes.
 	Target []byte `protobuf:"bytes,2,opt,name=target,proto3" json:"target,omitempty"`
 	// Requester, for the audit log. Empty: the cluster.
-	Who string `protobuf:"bytes,3,opt,name=who,proto3" json:"who,omitempty"`
+	Requester string `protobuf:"bytes,3,opt,name=requester,proto3" json:"requester,omitempty"`
 	// Rate limit for this migration. 0: none.
 	BytesPerSecond uint64 `protobuf:"varint,4,opt,name=bytes_per_second,json=bytesPerSecond,proto3" json:"bytes_per_second,omitempty"`
 	// Destination tier. Unspecified: RAM.
 	Tier Tier `protobuf:"varint,5,opt,name=tier,proto3,enum=kvtier.v1.Tier" json:"tier,omitempty"`
 	// Remaining timeout in milliseconds. 0: unspecified.
-	WithinMs      uint64 `protobuf:"varint,6,opt,name=within_ms,json=withinMs,proto3" json:"within_ms,omitempty"`
+	TimeoutMs     uint64 `protobuf:"varint,6,opt,name=timeout_ms,json=timeoutMs,proto3" json:"timeout_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2177,9 +2177,9 @@ func (*PrepareMigration) Descriptor() ([]byte, []int) {
 	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{17}
 }
 
-func (x *PrepareMigration) GetMove() []byte {
+func (x *PrepareMigration) GetMigration() []byte {
 	if x != nil {
-		return x.Move
+		return x.Migration
 	}
 	return nil
 }
@@ -2191,9 +2191,9 @@ func (x *PrepareMigration) GetTarget() []byte {
 	return nil
 }
 
-func (x *PrepareMigration) GetWho() string {
+func (x *PrepareMigration) GetRequester() string {
 	if x != nil {
-		return x.Who
+		return x.Requester
 	}
 	return ""
 }
@@ -2212,9 +2212,9 @@ func (x *PrepareMigration) GetTier() Tier {
 	return Tier_TIER_UNSPECIFIED
 }
 
-func (x *PrepareMigration) GetWithinMs() uint64 {
+func (x *PrepareMigration) GetTimeoutMs() uint64 {
 	if x != nil {
-		return x.WithinMs
+		return x.TimeoutMs
 	}
 	return 0
 }
@@ -2223,7 +2223,7 @@ func (x *PrepareMigration) GetWithinMs() uint64 {
 type FreezeMigration struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Migration id, 16 bytes.
-	Move          []byte `protobuf:"bytes,1,opt,name=move,proto3" json:"move,omitempty"`
+	Migration     []byte `protobuf:"bytes,1,opt,name=migration,proto3" json:"migration,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2258,9 +2258,9 @@ func (*FreezeMigration) Descriptor() ([]byte, []int) {
 	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{18}
 }
 
-func (x *FreezeMigration) GetMove() []byte {
+func (x *FreezeMigration) GetMigration() []byte {
 	if x != nil {
-		return x.Move
+		return x.Migration
 	}
 	return nil
 }
@@ -2269,7 +2269,7 @@ func (x *FreezeMigration) GetMove() []byte {
 type CommitMigration struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Migration id, 16 bytes.
-	Move          []byte `protobuf:"bytes,1,opt,name=move,proto3" json:"move,omitempty"`
+	Migration     []byte `protobuf:"bytes,1,opt,name=migration,proto3" json:"migration,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2304,9 +2304,9 @@ func (*CommitMigration) Descriptor() ([]byte, []int) {
 	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{19}
 }
 
-func (x *CommitMigration) GetMove() []byte {
+func (x *CommitMigration) GetMigration() []byte {
 	if x != nil {
-		return x.Move
+		return x.Migration
 	}
 	return nil
 }
@@ -2315,7 +2315,7 @@ func (x *CommitMigration) GetMove() []byte {
 type AbortMigration struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Migration id, 16 bytes.
-	Move          []byte `protobuf:"bytes,1,opt,name=move,proto3" json:"move,omitempty"`
+	Migration     []byte `protobuf:"bytes,1,opt,name=migration,proto3" json:"migration,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2350,9 +2350,9 @@ func (*AbortMigration) Descriptor() ([]byte, []int) {
 	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{20}
 }
 
-func (x *AbortMigration) GetMove() []byte {
+func (x *AbortMigration) GetMigration() []byte {
 	if x != nil {
-		return x.Move
+		return x.Migration
 	}
 	return nil
 }
@@ -2363,7 +2363,7 @@ type TakeOver struct {
 	// The recovered chain, which may be shorter than before.
 	Chain *SessionChain `protobuf:"bytes,1,opt,name=chain,proto3" json:"chain,omitempty"`
 	// Requester, for the audit log. Empty: the cluster, which does not count as using the session.
-	Who string `protobuf:"bytes,2,opt,name=who,proto3" json:"who,omitempty"`
+	Requester string `protobuf:"bytes,2,opt,name=requester,proto3" json:"requester,omitempty"`
 	// Append sequence at recovery. The command is stale if the owner has appended since.
 	Sequence      uint64 `protobuf:"varint,3,opt,name=sequence,proto3" json:"sequence,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -2407,9 +2407,9 @@ func (x *TakeOver) GetChain() *SessionChain {
 	return nil
 }
 
-func (x *TakeOver) GetWho() string {
+func (x *TakeOver) GetRequester() string {
 	if x != nil {
-		return x.Who
+		return x.Requester
 	}
 	return ""
 }
@@ -2499,7 +2499,7 @@ type SessionRecord struct {
 	// Last use, in Unix milliseconds.
 	UsedUnixMs int64 `protobuf:"varint,9,opt,name=used_unix_ms,json=usedUnixMs,proto3" json:"used_unix_ms,omitempty"`
 	// Current migration's id, 16 bytes.
-	Move []byte `protobuf:"bytes,10,opt,name=move,proto3" json:"move,omitempty"`
+	Migration []byte `protobuf:"bytes,10,opt,name=migration,proto3" json:"migration,omitempty"`
 	// Migration target node id, 16 bytes. Empty unless migrating.
 	Target []byte `protobuf:"bytes,11,opt,name=target,proto3" json:"target,omitempty"`
 	// Node with the backup copy of the block hashes, 16 bytes. Empty: none.
@@ -2509,17 +2509,17 @@ type SessionRecord struct {
 	// When it was opened, in Unix milliseconds.
 	OpenedUnixMs int64 `protobuf:"varint,14,opt,name=opened_unix_ms,json=openedUnixMs,proto3" json:"opened_unix_ms,omitempty"`
 	// Number of migrations and takeovers.
-	Moves uint32 `protobuf:"varint,15,opt,name=moves,proto3" json:"moves,omitempty"`
+	Migrations uint32 `protobuf:"varint,15,opt,name=migrations,proto3" json:"migrations,omitempty"`
 	// Current migration's requester, truncated to 64 bytes. Empty: the cluster or a plan.
-	Mover string `protobuf:"bytes,16,opt,name=mover,proto3" json:"mover,omitempty"`
+	MigrationRequester string `protobuf:"bytes,16,opt,name=migration_requester,json=migrationRequester,proto3" json:"migration_requester,omitempty"`
 	// Current migration's rate limit. 0: none.
-	MoveBytesPerSecond uint64 `protobuf:"varint,17,opt,name=move_bytes_per_second,json=moveBytesPerSecond,proto3" json:"move_bytes_per_second,omitempty"`
+	MigrationBytesPerSecond uint64 `protobuf:"varint,17,opt,name=migration_bytes_per_second,json=migrationBytesPerSecond,proto3" json:"migration_bytes_per_second,omitempty"`
 	// Current migration's destination tier. Unspecified: RAM.
-	MoveTier Tier `protobuf:"varint,18,opt,name=move_tier,json=moveTier,proto3,enum=kvtier.v1.Tier" json:"move_tier,omitempty"`
+	MigrationTier Tier `protobuf:"varint,18,opt,name=migration_tier,json=migrationTier,proto3,enum=kvtier.v1.Tier" json:"migration_tier,omitempty"`
 	// Current migration's deadline, in Unix milliseconds. 0: unspecified.
-	MoveUntilUnixMs int64 `protobuf:"varint,19,opt,name=move_until_unix_ms,json=moveUntilUnixMs,proto3" json:"move_until_unix_ms,omitempty"`
-	unknownFields   protoimpl.UnknownFields
-	sizeCache       protoimpl.SizeCache
+	MigrationDeadlineUnixMs int64 `protobuf:"varint,19,opt,name=migration_deadline_unix_ms,json=migrationDeadlineUnixMs,proto3" json:"migration_deadline_unix_ms,omitempty"`
+	unknownFields           protoimpl.UnknownFields
+	sizeCache               protoimpl.SizeCache
 }
 
 func (x *SessionRecord) Reset() {
@@ -2615,9 +2615,9 @@ func (x *SessionRecord) GetUsedUnixMs() int64 {
 	return 0
 }
 
-func (x *SessionRecord) GetMove() []byte {
+func (x *SessionRecord) GetMigration() []byte {
 	if x != nil {
-		return x.Move
+		return x.Migration
 	}
 	return nil
 }
@@ -2650,37 +2650,37 @@ func (x *SessionRecord) GetOpenedUnixMs() int64 {
 	return 0
 }
 
-func (x *SessionRecord) GetMoves() uint32 {
+func (x *SessionRecord) GetMigrations() uint32 {
 	if x != nil {
-		return x.Moves
+		return x.Migrations
 	}
 	return 0
 }
 
-func (x *SessionRecord) GetMover() string {
+func (x *SessionRecord) GetMigrationRequester() string {
 	if x != nil {
-		return x.Mover
+		return x.MigrationRequester
 	}
 	return ""
 }
 
-func (x *SessionRecord) GetMoveBytesPerSecond() uint64 {
+func (x *SessionRecord) GetMigrationBytesPerSecond() uint64 {
 	if x != nil {
-		return x.MoveBytesPerSecond
+		return x.MigrationBytesPerSecond
 	}
 	return 0
 }
 
-func (x *SessionRecord) GetMoveTier() Tier {
+func (x *SessionRecord) GetMigrationTier() Tier {
 	if x != nil {
-		return x.MoveTier
+		return x.MigrationTier
 	}
 	return Tier_TIER_UNSPECIFIED
 }
 
-func (x *SessionRecord) GetMoveUntilUnixMs() int64 {
+func (x *SessionRecord) GetMigrationDeadlineUnixMs() int64 {
 	if x != nil {
-		return x.MoveUntilUnixMs
+		return x.MigrationDeadlineUnixMs
 	}
 	return 0
 }
@@ -2698,7 +2698,7 @@ type PlanOptions struct {
 	// Discard cold blocks instead of copying them.
 	DropCold bool `protobuf:"varint,4,opt,name=drop_cold,json=dropCold,proto3" json:"drop_cold,omitempty"`
 	// How long a session or block counts as hot after use, in milliseconds. 0: one minute.
-	HotWithinMs   uint64 `protobuf:"varint,5,opt,name=hot_within_ms,json=hotWithinMs,proto3" json:"hot_within_ms,omitempty"`
+	HotWindowMs   uint64 `protobuf:"varint,5,opt,name=hot_window_ms,json=hotWindowMs,proto3" json:"hot_window_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2761,9 +2761,9 @@ func (x *PlanOptions) GetDropCold() bool {
 	return false
 }
 
-func (x *PlanOptions) GetHotWithinMs() uint64 {
+func (x *PlanOptions) GetHotWindowMs() uint64 {
 	if x != nil {
-		return x.HotWithinMs
+		return x.HotWindowMs
 	}
 	return 0
 }
@@ -2786,7 +2786,7 @@ type PlanStep struct {
 	// Copy only: whether the blocks are hot.
 	Hot bool `protobuf:"varint,7,opt,name=hot,proto3" json:"hot,omitempty"`
 	// Why it is in the plan, in one line.
-	Why string `protobuf:"bytes,8,opt,name=why,proto3" json:"why,omitempty"`
+	Rationale string `protobuf:"bytes,8,opt,name=rationale,proto3" json:"rationale,omitempty"`
 	// Current state.
 	State StepState `protobuf:"varint,9,opt,name=state,proto3,enum=kvtier.v1.StepState" json:"state,omitempty"`
 	// Why it failed or was skipped.
@@ -2876,9 +2876,9 @@ func (x *PlanStep) GetHot() bool {
 	return false
 }
 
-func (x *PlanStep) GetWhy() string {
+func (x *PlanStep) GetRationale() string {
 	if x != nil {
-		return x.Why
+		return x.Rationale
 	}
 	return ""
 }
@@ -2916,13 +2916,13 @@ type PlanRecord struct {
 	// Limits.
 	Options *PlanOptions `protobuf:"bytes,4,opt,name=options,proto3" json:"options,omitempty"`
 	// Who started it.
-	Who string `protobuf:"bytes,5,opt,name=who,proto3" json:"who,omitempty"`
+	Requester string `protobuf:"bytes,5,opt,name=requester,proto3" json:"requester,omitempty"`
 	// Steps of this round, at most 2,048.
 	Steps []*PlanStep `protobuf:"bytes,6,rep,name=steps,proto3" json:"steps,omitempty"`
 	// Current state.
 	State PlanState `protobuf:"varint,7,opt,name=state,proto3,enum=kvtier.v1.PlanState" json:"state,omitempty"`
 	// A one-line reason for the state.
-	Why string `protobuf:"bytes,8,opt,name=why,proto3" json:"why,omitempty"`
+	Reason string `protobuf:"bytes,8,opt,name=reason,proto3" json:"reason,omitempty"`
 	// Round number, from 1. A drain is replanned until nothing is left.
 	Round uint32 `protobuf:"varint,9,opt,name=round,proto3" json:"round,omitempty"`
 	// When it began, in Unix milliseconds.
@@ -2930,15 +2930,15 @@ type PlanRecord struct {
 	// When it ended. 0: it has not.
 	EndedUnixMs int64 `protobuf:"varint,11,opt,name=ended_unix_ms,json=endedUnixMs,proto3" json:"ended_unix_ms,omitempty"`
 	// Sessions that were moved in earlier rounds.
-	MovedSessions uint64 `protobuf:"varint,12,opt,name=moved_sessions,json=movedSessions,proto3" json:"moved_sessions,omitempty"`
+	MigratedSessions uint64 `protobuf:"varint,12,opt,name=migrated_sessions,json=migratedSessions,proto3" json:"migrated_sessions,omitempty"`
 	// Bytes copied in earlier rounds. Once ended, it includes the last round's non-session blocks.
 	CopiedBytes uint64 `protobuf:"varint,13,opt,name=copied_bytes,json=copiedBytes,proto3" json:"copied_bytes,omitempty"`
 	// Bytes discarded, or remaining at the end.
-	LeftBytes uint64 `protobuf:"varint,14,opt,name=left_bytes,json=leftBytes,proto3" json:"left_bytes,omitempty"`
+	RemainingBytes uint64 `protobuf:"varint,14,opt,name=remaining_bytes,json=remainingBytes,proto3" json:"remaining_bytes,omitempty"`
 	// Sessions that were left when it ended.
-	LeftSessions  uint64 `protobuf:"varint,15,opt,name=left_sessions,json=leftSessions,proto3" json:"left_sessions,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	RemainingSessions uint64 `protobuf:"varint,15,opt,name=remaining_sessions,json=remainingSessions,proto3" json:"remaining_sessions,omitempty"`
+	unknownFields     protoimpl.UnknownFields
+	sizeCache         protoimpl.SizeCache
 }
 
 func (x *PlanRecord) Reset() {
@@ -2999,9 +2999,9 @@ func (x *PlanRecord) GetOptions() *PlanOptions {
 	return nil
 }
 
-func (x *PlanRecord) GetWho() string {
+func (x *PlanRecord) GetRequester() string {
 	if x != nil {
-		return x.Who
+		return x.Requester
 	}
 	return ""
 }
@@ -3020,9 +3020,9 @@ func (x *PlanRecord) GetState() PlanState {
 	return PlanState_PLAN_STATE_UNSPECIFIED
 }
 
-func (x *PlanRecord) GetWhy() string {
+func (x *PlanRecord) GetReason() string {
 	if x != nil {
-		return x.Why
+		return x.Reason
 	}
 	return ""
 }
@@ -3048,9 +3048,9 @@ func (x *PlanRecord) GetEndedUnixMs() int64 {
 	return 0
 }
 
-func (x *PlanRecord) GetMovedSessions() uint64 {
+func (x *PlanRecord) GetMigratedSessions() uint64 {
 	if x != nil {
-		return x.MovedSessions
+		return x.MigratedSessions
 	}
 	return 0
 }
@@ -3062,16 +3062,16 @@ func (x *PlanRecord) GetCopiedBytes() uint64 {
 	return 0
 }
 
-func (x *PlanRecord) GetLeftBytes() uint64 {
+func (x *PlanRecord) GetRemainingBytes() uint64 {
 	if x != nil {
-		return x.LeftBytes
+		return x.RemainingBytes
 	}
 	return 0
 }
 
-func (x *PlanRecord) GetLeftSessions() uint64 {
+func (x *PlanRecord) GetRemainingSessions() uint64 {
 	if x != nil {
-		return x.LeftSessions
+		return x.RemainingSessions
 	}
 	return 0
 }
@@ -3341,13 +3341,13 @@ type SetPlanState struct {
 	// The new state.
 	State PlanState `protobuf:"varint,2,opt,name=state,proto3,enum=kvtier.v1.PlanState" json:"state,omitempty"`
 	// A one-line reason.
-	Why string `protobuf:"bytes,3,opt,name=why,proto3" json:"why,omitempty"`
+	Reason string `protobuf:"bytes,3,opt,name=reason,proto3" json:"reason,omitempty"`
 	// Requester. Empty: the cluster.
-	Who string `protobuf:"bytes,4,opt,name=who,proto3" json:"who,omitempty"`
+	Requester string `protobuf:"bytes,4,opt,name=requester,proto3" json:"requester,omitempty"`
 	// Bytes that are left.
-	LeftBytes uint64 `protobuf:"varint,5,opt,name=left_bytes,json=leftBytes,proto3" json:"left_bytes,omitempty"`
+	RemainingBytes uint64 `protobuf:"varint,5,opt,name=remaining_bytes,json=remainingBytes,proto3" json:"remaining_bytes,omitempty"`
 	// Sessions that are left.
-	LeftSessions uint64 `protobuf:"varint,6,opt,name=left_sessions,json=leftSessions,proto3" json:"left_sessions,omitempty"`
+	RemainingSessions uint64 `protobuf:"varint,6,opt,name=remaining_sessions,json=remainingSessions,proto3" json:"remaining_sessions,omitempty"`
 	// Bytes of non-session blocks copied in the last round.
 	CopiedBytes   uint64 `protobuf:"varint,7,opt,name=copied_bytes,json=copiedBytes,proto3" json:"copied_bytes,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -3398,30 +3398,30 @@ func (x *SetPlanState) GetState() PlanState {
 	return PlanState_PLAN_STATE_UNSPECIFIED
 }
 
-func (x *SetPlanState) GetWhy() string {
+func (x *SetPlanState) GetReason() string {
 	if x != nil {
-		return x.Why
+		return x.Reason
 	}
 	return ""
 }
 
-func (x *SetPlanState) GetWho() string {
+func (x *SetPlanState) GetRequester() string {
 	if x != nil {
-		return x.Who
+		return x.Requester
 	}
 	return ""
 }
 
-func (x *SetPlanState) GetLeftBytes() uint64 {
+func (x *SetPlanState) GetRemainingBytes() uint64 {
 	if x != nil {
-		return x.LeftBytes
+		return x.RemainingBytes
 	}
 	return 0
 }
 
-func (x *SetPlanState) GetLeftSessions() uint64 {
+func (x *SetPlanState) GetRemainingSessions() uint64 {
 	if x != nil {
-		return x.LeftSessions
+		return x.RemainingSessions
 	}
 	return 0
 }
@@ -3441,7 +3441,7 @@ type SetPlanOptions struct {
 	// The complete new limits.
 	Options *PlanOptions `protobuf:"bytes,2,opt,name=options,proto3" json:"options,omitempty"`
 	// Requester.
-	Who           string `protobuf:"bytes,3,opt,name=who,proto3" json:"who,omitempty"`
+	Requester     string `protobuf:"bytes,3,opt,name=requester,proto3" json:"requester,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3490,9 +3490,9 @@ func (x *SetPlanOptions) GetOptions() *PlanOptions {
 	return nil
 }
 
-func (x *SetPlanOptions) GetWho() string {
+func (x *SetPlanOptions) GetRequester() string {
 	if x != nil {
-		return x.Who
+		return x.Requester
 	}
 	return ""
 }
@@ -3503,7 +3503,7 @@ type UndrainNode struct {
 	// The node, 16 bytes.
 	Node []byte `protobuf:"bytes,1,opt,name=node,proto3" json:"node,omitempty"`
 	// Requester.
-	Who           string `protobuf:"bytes,2,opt,name=who,proto3" json:"who,omitempty"`
+	Requester     string `protobuf:"bytes,2,opt,name=requester,proto3" json:"requester,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -3545,9 +3545,9 @@ func (x *UndrainNode) GetNode() []byte {
 	return nil
 }
 
-func (x *UndrainNode) GetWho() string {
+func (x *UndrainNode) GetRequester() string {
 	if x != nil {
-		return x.Who
+		return x.Requester
 	}
 	return ""
 }
@@ -3556,9 +3556,9 @@ func (x *UndrainNode) GetWho() string {
 type AppendAudit struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Actor, at most 128 bytes.
-	Who string `protobuf:"bytes,1,opt,name=who,proto3" json:"who,omitempty"`
+	Requester string `protobuf:"bytes,1,opt,name=requester,proto3" json:"requester,omitempty"`
 	// Action, at most 64 bytes.
-	What string `protobuf:"bytes,2,opt,name=what,proto3" json:"what,omitempty"`
+	Action string `protobuf:"bytes,2,opt,name=action,proto3" json:"action,omitempty"`
 	// Subject, at most 160 bytes.
 	Subject string `protobuf:"bytes,3,opt,name=subject,proto3" json:"subject,omitempty"`
 	// Outcome, at most 256 bytes.
@@ -3597,16 +3597,16 @@ func (*AppendAudit) Descriptor() ([]byte, []int) {
 	return file_kvtier_v1_directory_proto_rawDescGZIP(), []int{34}
 }
 
-func (x *AppendAudit) GetWho() string {
+func (x *AppendAudit) GetRequester() string {
 	if x != nil {
-		return x.Who
+		return x.Requester
 	}
 	return ""
 }
 
-func (x *AppendAudit) GetWhat() string {
+func (x *AppendAudit) GetAction() string {
 	if x != nil {
-		return x.What
+		return x.Action
 	}
 	return ""
 }
@@ -3633,9 +3633,9 @@ type AuditRecord struct {
 	// When, by the clock of the state machine, in Unix milliseconds.
 	UnixMs int64 `protobuf:"varint,2,opt,name=unix_ms,json=unixMs,proto3" json:"unix_ms,omitempty"`
 	// Actor, or "cluster" for automatic actions.
-	Who string `protobuf:"bytes,3,opt,name=who,proto3" json:"who,omitempty"`
+	Requester string `protobuf:"bytes,3,opt,name=requester,proto3" json:"requester,omitempty"`
 	// Action.
-	What string `protobuf:"bytes,4,opt,name=what,proto3" json:"what,omitempty"`
+	Action string `protobuf:"bytes,4,opt,name=action,proto3" json:"action,omitempty"`
 	// Subject.
 	Subject string `protobuf:"bytes,5,opt,name=subject,proto3" json:"subject,omitempty"`
 	// Outcome.
@@ -3688,16 +3688,16 @@ func (x *AuditRecord) GetUnixMs() int64 {
 	return 0
 }
 
-func (x *AuditRecord) GetWho() string {
+func (x *AuditRecord) GetRequester() string {
 	if x != nil {
-		return x.Who
+		return x.Requester
 	}
 	return ""
 }
 
-func (x *AuditRecord) GetWhat() string {
+func (x *AuditRecord) GetAction() string {
 	if x != nil {
-		return x.What
+		return x.Action
 	}
 	return ""
 }
@@ -4491,35 +4491,36 @@ const file_kvtier_v1_directory_proto_rawDesc = "" +
 	"\bsequence\x18\x01 \x01(\x04R\bsequence\x12-\n" +
 	"\x05chain\x18\x02 \x01(\v2\x17.kvtier.v1.SessionChainR\x05chain\x12\x16\n" +
 	"\x06backup\x18\x03 \x01(\fR\x06backup\x12\x16\n" +
-	"\x06unused\x18\x04 \x01(\bR\x06unused\"8\n" +
+	"\x06unused\x18\x04 \x01(\bR\x06unused\"D\n" +
 	"\fCloseSession\x12\x16\n" +
-	"\x06forced\x18\x01 \x01(\bR\x06forced\x12\x10\n" +
-	"\x03who\x18\x02 \x01(\tR\x03who\"\\\n" +
+	"\x06forced\x18\x01 \x01(\bR\x06forced\x12\x1c\n" +
+	"\trequester\x18\x02 \x01(\tR\trequester\"\\\n" +
 	"\rRetainSession\x12\x1a\n" +
 	"\bpriority\x18\x01 \x01(\rR\bpriority\x12\x15\n" +
 	"\x06ttl_ms\x18\x02 \x01(\x04R\x05ttlMs\x12\x18\n" +
-	"\arefresh\x18\x03 \x01(\bR\arefresh\"\xbc\x01\n" +
-	"\x10PrepareMigration\x12\x12\n" +
-	"\x04move\x18\x01 \x01(\fR\x04move\x12\x16\n" +
-	"\x06target\x18\x02 \x01(\fR\x06target\x12\x10\n" +
-	"\x03who\x18\x03 \x01(\tR\x03who\x12(\n" +
+	"\arefresh\x18\x03 \x01(\bR\arefresh\"\xd4\x01\n" +
+	"\x10PrepareMigration\x12\x1c\n" +
+	"\tmigration\x18\x01 \x01(\fR\tmigration\x12\x16\n" +
+	"\x06target\x18\x02 \x01(\fR\x06target\x12\x1c\n" +
+	"\trequester\x18\x03 \x01(\tR\trequester\x12(\n" +
 	"\x10bytes_per_second\x18\x04 \x01(\x04R\x0ebytesPerSecond\x12#\n" +
-	"\x04tier\x18\x05 \x01(\x0e2\x0f.kvtier.v1.TierR\x04tier\x12\x1b\n" +
-	"\twithin_ms\x18\x06 \x01(\x04R\bwithinMs\"%\n" +
-	"\x0fFreezeMigration\x12\x12\n" +
-	"\x04move\x18\x01 \x01(\fR\x04move\"%\n" +
-	"\x0fCommitMigration\x12\x12\n" +
-	"\x04move\x18\x01 \x01(\fR\x04move\"$\n" +
-	"\x0eAbortMigration\x12\x12\n" +
-	"\x04move\x18\x01 \x01(\fR\x04move\"g\n" +
+	"\x04tier\x18\x05 \x01(\x0e2\x0f.kvtier.v1.TierR\x04tier\x12\x1d\n" +
+	"\n" +
+	"timeout_ms\x18\x06 \x01(\x04R\ttimeoutMs\"/\n" +
+	"\x0fFreezeMigration\x12\x1c\n" +
+	"\tmigration\x18\x01 \x01(\fR\tmigration\"/\n" +
+	"\x0fCommitMigration\x12\x1c\n" +
+	"\tmigration\x18\x01 \x01(\fR\tmigration\".\n" +
+	"\x0eAbortMigration\x12\x1c\n" +
+	"\tmigration\x18\x01 \x01(\fR\tmigration\"s\n" +
 	"\bTakeOver\x12-\n" +
-	"\x05chain\x18\x01 \x01(\v2\x17.kvtier.v1.SessionChainR\x05chain\x12\x10\n" +
-	"\x03who\x18\x02 \x01(\tR\x03who\x12\x1a\n" +
+	"\x05chain\x18\x01 \x01(\v2\x17.kvtier.v1.SessionChainR\x05chain\x12\x1c\n" +
+	"\trequester\x18\x02 \x01(\tR\trequester\x12\x1a\n" +
 	"\bsequence\x18\x03 \x01(\x04R\bsequence\"N\n" +
 	"\x0eExpireSessions\x12\x1a\n" +
 	"\bsessions\x18\x01 \x03(\tR\bsessions\x12 \n" +
 	"\fused_unix_ms\x18\x02 \x03(\x03R\n" +
-	"usedUnixMs\"\x88\x05\n" +
+	"usedUnixMs\"\xdb\x05\n" +
 	"\rSessionRecord\x12\x18\n" +
 	"\asession\x18\x01 \x01(\tR\asession\x12!\n" +
 	"\fnamespace_id\x18\x02 \x01(\fR\vnamespaceId\x12\x14\n" +
@@ -4530,25 +4531,27 @@ const file_kvtier_v1_directory_proto_rawDesc = "" +
 	"\x05chain\x18\a \x01(\v2\x17.kvtier.v1.SessionChainR\x05chain\x126\n" +
 	"\tretention\x18\b \x01(\v2\x18.kvtier.v1.RetainSessionR\tretention\x12 \n" +
 	"\fused_unix_ms\x18\t \x01(\x03R\n" +
-	"usedUnixMs\x12\x12\n" +
-	"\x04move\x18\n" +
-	" \x01(\fR\x04move\x12\x16\n" +
+	"usedUnixMs\x12\x1c\n" +
+	"\tmigration\x18\n" +
+	" \x01(\fR\tmigration\x12\x16\n" +
 	"\x06target\x18\v \x01(\fR\x06target\x12\x16\n" +
 	"\x06backup\x18\f \x01(\fR\x06backup\x12\x16\n" +
 	"\x06parent\x18\r \x01(\tR\x06parent\x12$\n" +
-	"\x0eopened_unix_ms\x18\x0e \x01(\x03R\fopenedUnixMs\x12\x14\n" +
-	"\x05moves\x18\x0f \x01(\rR\x05moves\x12\x14\n" +
-	"\x05mover\x18\x10 \x01(\tR\x05mover\x121\n" +
-	"\x15move_bytes_per_second\x18\x11 \x01(\x04R\x12moveBytesPerSecond\x12,\n" +
-	"\tmove_tier\x18\x12 \x01(\x0e2\x0f.kvtier.v1.TierR\bmoveTier\x12+\n" +
-	"\x12move_until_unix_ms\x18\x13 \x01(\x03R\x0fmoveUntilUnixMs\"\xd7\x01\n" +
+	"\x0eopened_unix_ms\x18\x0e \x01(\x03R\fopenedUnixMs\x12\x1e\n" +
+	"\n" +
+	"migrations\x18\x0f \x01(\rR\n" +
+	"migrations\x12/\n" +
+	"\x13migration_requester\x18\x10 \x01(\tR\x12migrationRequester\x12;\n" +
+	"\x1amigration_bytes_per_second\x18\x11 \x01(\x04R\x17migrationBytesPerSecond\x126\n" +
+	"\x0emigration_tier\x18\x12 \x01(\x0e2\x0f.kvtier.v1.TierR\rmigrationTier\x12;\n" +
+	"\x1amigration_deadline_unix_ms\x18\x13 \x01(\x03R\x17migrationDeadlineUnixMs\"\xd7\x01\n" +
 	"\vPlanOptions\x121\n" +
 	"\x15node_bytes_per_second\x18\x01 \x01(\x04R\x12nodeBytesPerSecond\x123\n" +
 	"\x16total_bytes_per_second\x18\x02 \x01(\x04R\x13totalBytesPerSecond\x12\x1f\n" +
 	"\vdeadline_ms\x18\x03 \x01(\x04R\n" +
 	"deadlineMs\x12\x1b\n" +
 	"\tdrop_cold\x18\x04 \x01(\bR\bdropCold\x12\"\n" +
-	"\rhot_within_ms\x18\x05 \x01(\x04R\vhotWithinMs\"\xa4\x02\n" +
+	"\rhot_window_ms\x18\x05 \x01(\x04R\vhotWindowMs\"\xb0\x02\n" +
 	"\bPlanStep\x12'\n" +
 	"\x04kind\x18\x01 \x01(\x0e2\x13.kvtier.v1.StepKindR\x04kind\x12\x18\n" +
 	"\asession\x18\x02 \x01(\tR\asession\x12\x14\n" +
@@ -4556,32 +4559,31 @@ const file_kvtier_v1_directory_proto_rawDesc = "" +
 	"\x04from\x18\x04 \x01(\fR\x04from\x12\x0e\n" +
 	"\x02to\x18\x05 \x01(\fR\x02to\x12\x14\n" +
 	"\x05bytes\x18\x06 \x01(\x04R\x05bytes\x12\x10\n" +
-	"\x03hot\x18\a \x01(\bR\x03hot\x12\x10\n" +
-	"\x03why\x18\b \x01(\tR\x03why\x12*\n" +
+	"\x03hot\x18\a \x01(\bR\x03hot\x12\x1c\n" +
+	"\trationale\x18\b \x01(\tR\trationale\x12*\n" +
 	"\x05state\x18\t \x01(\x0e2\x14.kvtier.v1.StepStateR\x05state\x12\x16\n" +
 	"\x06reason\x18\n" +
 	" \x01(\tR\x06reason\x12\x1d\n" +
 	"\n" +
-	"done_bytes\x18\v \x01(\x04R\tdoneBytes\"\xfa\x03\n" +
+	"done_bytes\x18\v \x01(\x04R\tdoneBytes\"\xa6\x04\n" +
 	"\n" +
 	"PlanRecord\x12\x12\n" +
 	"\x04plan\x18\x01 \x01(\fR\x04plan\x12'\n" +
 	"\x04kind\x18\x02 \x01(\x0e2\x13.kvtier.v1.PlanKindR\x04kind\x12\x12\n" +
 	"\x04node\x18\x03 \x01(\fR\x04node\x120\n" +
-	"\aoptions\x18\x04 \x01(\v2\x16.kvtier.v1.PlanOptionsR\aoptions\x12\x10\n" +
-	"\x03who\x18\x05 \x01(\tR\x03who\x12)\n" +
+	"\aoptions\x18\x04 \x01(\v2\x16.kvtier.v1.PlanOptionsR\aoptions\x12\x1c\n" +
+	"\trequester\x18\x05 \x01(\tR\trequester\x12)\n" +
 	"\x05steps\x18\x06 \x03(\v2\x13.kvtier.v1.PlanStepR\x05steps\x12*\n" +
-	"\x05state\x18\a \x01(\x0e2\x14.kvtier.v1.PlanStateR\x05state\x12\x10\n" +
-	"\x03why\x18\b \x01(\tR\x03why\x12\x14\n" +
+	"\x05state\x18\a \x01(\x0e2\x14.kvtier.v1.PlanStateR\x05state\x12\x16\n" +
+	"\x06reason\x18\b \x01(\tR\x06reason\x12\x14\n" +
 	"\x05round\x18\t \x01(\rR\x05round\x12&\n" +
 	"\x0fstarted_unix_ms\x18\n" +
 	" \x01(\x03R\rstartedUnixMs\x12\"\n" +
-	"\rended_unix_ms\x18\v \x01(\x03R\vendedUnixMs\x12%\n" +
-	"\x0emoved_sessions\x18\f \x01(\x04R\rmovedSessions\x12!\n" +
-	"\fcopied_bytes\x18\r \x01(\x04R\vcopiedBytes\x12\x1d\n" +
-	"\n" +
-	"left_bytes\x18\x0e \x01(\x04R\tleftBytes\x12#\n" +
-	"\rleft_sessions\x18\x0f \x01(\x04R\fleftSessions\"6\n" +
+	"\rended_unix_ms\x18\v \x01(\x03R\vendedUnixMs\x12+\n" +
+	"\x11migrated_sessions\x18\f \x01(\x04R\x10migratedSessions\x12!\n" +
+	"\fcopied_bytes\x18\r \x01(\x04R\vcopiedBytes\x12'\n" +
+	"\x0fremaining_bytes\x18\x0e \x01(\x04R\x0eremainingBytes\x12-\n" +
+	"\x12remaining_sessions\x18\x0f \x01(\x04R\x11remainingSessions\"6\n" +
 	"\tStartPlan\x12)\n" +
 	"\x04plan\x18\x01 \x01(\v2\x15.kvtier.v1.PlanRecordR\x04plan\"l\n" +
 	"\x0fUpdatePlanSteps\x12\x12\n" +
@@ -4599,33 +4601,32 @@ const file_kvtier_v1_directory_proto_rawDesc = "" +
 	"\x04plan\x18\x01 \x01(\fR\x04plan\x12\x14\n" +
 	"\x05round\x18\x02 \x01(\rR\x05round\x12)\n" +
 	"\x05steps\x18\x03 \x03(\v2\x13.kvtier.v1.PlanStepR\x05steps\x12!\n" +
-	"\fcopied_bytes\x18\x04 \x01(\x04R\vcopiedBytes\"\xd9\x01\n" +
+	"\fcopied_bytes\x18\x04 \x01(\x04R\vcopiedBytes\"\xff\x01\n" +
 	"\fSetPlanState\x12\x12\n" +
 	"\x04plan\x18\x01 \x01(\fR\x04plan\x12*\n" +
-	"\x05state\x18\x02 \x01(\x0e2\x14.kvtier.v1.PlanStateR\x05state\x12\x10\n" +
-	"\x03why\x18\x03 \x01(\tR\x03why\x12\x10\n" +
-	"\x03who\x18\x04 \x01(\tR\x03who\x12\x1d\n" +
-	"\n" +
-	"left_bytes\x18\x05 \x01(\x04R\tleftBytes\x12#\n" +
-	"\rleft_sessions\x18\x06 \x01(\x04R\fleftSessions\x12!\n" +
-	"\fcopied_bytes\x18\a \x01(\x04R\vcopiedBytes\"h\n" +
+	"\x05state\x18\x02 \x01(\x0e2\x14.kvtier.v1.PlanStateR\x05state\x12\x16\n" +
+	"\x06reason\x18\x03 \x01(\tR\x06reason\x12\x1c\n" +
+	"\trequester\x18\x04 \x01(\tR\trequester\x12'\n" +
+	"\x0fremaining_bytes\x18\x05 \x01(\x04R\x0eremainingBytes\x12-\n" +
+	"\x12remaining_sessions\x18\x06 \x01(\x04R\x11remainingSessions\x12!\n" +
+	"\fcopied_bytes\x18\a \x01(\x04R\vcopiedBytes\"t\n" +
 	"\x0eSetPlanOptions\x12\x12\n" +
 	"\x04plan\x18\x01 \x01(\fR\x04plan\x120\n" +
-	"\aoptions\x18\x02 \x01(\v2\x16.kvtier.v1.PlanOptionsR\aoptions\x12\x10\n" +
-	"\x03who\x18\x03 \x01(\tR\x03who\"3\n" +
+	"\aoptions\x18\x02 \x01(\v2\x16.kvtier.v1.PlanOptionsR\aoptions\x12\x1c\n" +
+	"\trequester\x18\x03 \x01(\tR\trequester\"?\n" +
 	"\vUndrainNode\x12\x12\n" +
-	"\x04node\x18\x01 \x01(\fR\x04node\x12\x10\n" +
-	"\x03who\x18\x02 \x01(\tR\x03who\"g\n" +
-	"\vAppendAudit\x12\x10\n" +
-	"\x03who\x18\x01 \x01(\tR\x03who\x12\x12\n" +
-	"\x04what\x18\x02 \x01(\tR\x04what\x12\x18\n" +
+	"\x04node\x18\x01 \x01(\fR\x04node\x12\x1c\n" +
+	"\trequester\x18\x02 \x01(\tR\trequester\"w\n" +
+	"\vAppendAudit\x12\x1c\n" +
+	"\trequester\x18\x01 \x01(\tR\trequester\x12\x16\n" +
+	"\x06action\x18\x02 \x01(\tR\x06action\x12\x18\n" +
 	"\asubject\x18\x03 \x01(\tR\asubject\x12\x18\n" +
-	"\aoutcome\x18\x04 \x01(\tR\aoutcome\"\x98\x01\n" +
+	"\aoutcome\x18\x04 \x01(\tR\aoutcome\"\xa8\x01\n" +
 	"\vAuditRecord\x12\x16\n" +
 	"\x06number\x18\x01 \x01(\x04R\x06number\x12\x17\n" +
-	"\aunix_ms\x18\x02 \x01(\x03R\x06unixMs\x12\x10\n" +
-	"\x03who\x18\x03 \x01(\tR\x03who\x12\x12\n" +
-	"\x04what\x18\x04 \x01(\tR\x04what\x12\x18\n" +
+	"\aunix_ms\x18\x02 \x01(\x03R\x06unixMs\x12\x1c\n" +
+	"\trequester\x18\x03 \x01(\tR\trequester\x12\x16\n" +
+	"\x06action\x18\x04 \x01(\tR\x06action\x12\x18\n" +
 	"\asubject\x18\x05 \x01(\tR\asubject\x12\x18\n" +
 	"\aoutcome\x18\x06 \x01(\tR\aoutcome\"@\n" +
 	"\fAuditRecords\x120\n" +
@@ -4830,7 +4831,7 @@ var file_kvtier_v1_directory_proto_depIdxs = []int32{
 	1,  // 35: kvtier.v1.SessionRecord.state:type_name -> kvtier.v1.SessionState
 	21, // 36: kvtier.v1.SessionRecord.chain:type_name -> kvtier.v1.SessionChain
 	24, // 37: kvtier.v1.SessionRecord.retention:type_name -> kvtier.v1.RetainSession
-	52, // 38: kvtier.v1.SessionRecord.move_tier:type_name -> kvtier.v1.Tier
+	52, // 38: kvtier.v1.SessionRecord.migration_tier:type_name -> kvtier.v1.Tier
 	5,  // 39: kvtier.v1.PlanStep.kind:type_name -> kvtier.v1.StepKind
 	6,  // 40: kvtier.v1.PlanStep.state:type_name -> kvtier.v1.StepState
 	3,  // 41: kvtier.v1.PlanRecord.kind:type_name -> kvtier.v1.PlanKind

@@ -1627,7 +1627,7 @@ func (x *Revoked) GetLeaseIds() []uint64 {
 type Stopping struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Time until the node closes its sockets.
-	Within        *durationpb.Duration `protobuf:"bytes,1,opt,name=within,proto3" json:"within,omitempty"`
+	Timeout       *durationpb.Duration `protobuf:"bytes,1,opt,name=timeout,proto3" json:"timeout,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1662,9 +1662,9 @@ func (*Stopping) Descriptor() ([]byte, []int) {
 	return file_kvtier_v1_pages_proto_rawDescGZIP(), []int{12}
 }
 
-func (x *Stopping) GetWithin() *durationpb.Duration {
+func (x *Stopping) GetTimeout() *durationpb.Duration {
 	if x != nil {
-		return x.Within
+		return x.Timeout
 	}
 	return nil
 }
@@ -2893,10 +2893,10 @@ type CommitRequest struct {
 	Wait *Fence `protobuf:"bytes,6,opt,name=wait,proto3" json:"wait,omitempty"`
 	// Signalled once the node has finished reading the pages. Absent: none.
 	Signal *Fence `protobuf:"bytes,7,opt,name=signal,proto3" json:"signal,omitempty"`
-	// Cancellation fence. Rows not fully read when it is reached are discarded as NOT_REACHED, so the
+	// Cancellation fence. Rows not fully read when it is reached are discarded, so the
 	// engine can reuse its memory without waiting for the response. Absent: the pages stay unchanged
 	// until the response.
-	Unless        *Fence `protobuf:"bytes,8,opt,name=unless,proto3" json:"unless,omitempty"`
+	AbortFence    *Fence `protobuf:"bytes,8,opt,name=abort_fence,json=abortFence,proto3" json:"abort_fence,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2980,9 +2980,9 @@ func (x *CommitRequest) GetSignal() *Fence {
 	return nil
 }
 
-func (x *CommitRequest) GetUnless() *Fence {
+func (x *CommitRequest) GetAbortFence() *Fence {
 	if x != nil {
-		return x.Unless
+		return x.AbortFence
 	}
 	return nil
 }
@@ -5202,9 +5202,9 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\tlease_ids\x18\x01 \x03(\x04R\bleaseIds\x123\n" +
 	"\x06reason\x18\x02 \x01(\x0e2\x1b.kvtier.v1.RevocationReasonR\x06reason\"&\n" +
 	"\aRevoked\x12\x1b\n" +
-	"\tlease_ids\x18\x01 \x03(\x04R\bleaseIds\"=\n" +
-	"\bStopping\x121\n" +
-	"\x06within\x18\x01 \x01(\v2\x19.google.protobuf.DurationR\x06within\"\xb4\x01\n" +
+	"\tlease_ids\x18\x01 \x03(\x04R\bleaseIds\"?\n" +
+	"\bStopping\x123\n" +
+	"\atimeout\x18\x01 \x01(\v2\x19.google.protobuf.DurationR\atimeout\"\xb4\x01\n" +
 	"\x18RegisterNamespaceRequest\x12)\n" +
 	"\x06layout\x18\x01 \x01(\v2\x11.kvtier.v1.LayoutR\x06layout\x12\x12\n" +
 	"\x04salt\x18\x02 \x01(\fR\x04salt\x129\n" +
@@ -5309,7 +5309,7 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\boutcomes\x18\x02 \x01(\fR\boutcomes\x12\x14\n" +
 	"\x05slots\x18\x03 \x01(\fR\x05slots\x12=\n" +
 	"\rin_flight_for\x18\x04 \x01(\v2\x19.google.protobuf.DurationR\vinFlightFor\x12\x14\n" +
-	"\x05parts\x18\x05 \x01(\x04R\x05parts\"\xad\x02\n" +
+	"\x05parts\x18\x05 \x01(\x04R\x05parts\"\xb6\x02\n" +
 	"\rCommitRequest\x12\x1e\n" +
 	"\n" +
 	"attachment\x18\x01 \x01(\fR\n" +
@@ -5319,8 +5319,9 @@ const file_kvtier_v1_pages_proto_rawDesc = "" +
 	"\adurable\x18\x04 \x01(\bR\adurable\x122\n" +
 	"\tretention\x18\x05 \x01(\v2\x14.kvtier.v1.RetentionR\tretention\x12$\n" +
 	"\x04wait\x18\x06 \x01(\v2\x10.kvtier.v1.FenceR\x04wait\x12(\n" +
-	"\x06signal\x18\a \x01(\v2\x10.kvtier.v1.FenceR\x06signal\x12(\n" +
-	"\x06unless\x18\b \x01(\v2\x10.kvtier.v1.FenceR\x06unless\",\n" +
+	"\x06signal\x18\a \x01(\v2\x10.kvtier.v1.FenceR\x06signal\x121\n" +
+	"\vabort_fence\x18\b \x01(\v2\x10.kvtier.v1.FenceR\n" +
+	"abortFence\",\n" +
 	"\x0eCommitResponse\x12\x1a\n" +
 	"\boutcomes\x18\x01 \x01(\fR\boutcomes\"P\n" +
 	"\fAbortRequest\x12\x1e\n" +
@@ -5642,7 +5643,7 @@ var file_kvtier_v1_pages_proto_depIdxs = []int32{
 	67, // 23: kvtier.v1.Arena.tier:type_name -> kvtier.v1.Tier
 	13, // 24: kvtier.v1.ExtentsAdded.extents:type_name -> kvtier.v1.Extent
 	0,  // 25: kvtier.v1.Revocation.reason:type_name -> kvtier.v1.RevocationReason
-	64, // 26: kvtier.v1.Stopping.within:type_name -> google.protobuf.Duration
+	64, // 26: kvtier.v1.Stopping.timeout:type_name -> google.protobuf.Duration
 	68, // 27: kvtier.v1.RegisterNamespaceRequest.layout:type_name -> kvtier.v1.Layout
 	9,  // 28: kvtier.v1.LookupRequest.session_range:type_name -> kvtier.v1.SessionRange
 	1,  // 29: kvtier.v1.FetchRequest.mode:type_name -> kvtier.v1.FetchMode
@@ -5662,7 +5663,7 @@ var file_kvtier_v1_pages_proto_depIdxs = []int32{
 	41, // 43: kvtier.v1.CommitRequest.retention:type_name -> kvtier.v1.Retention
 	6,  // 44: kvtier.v1.CommitRequest.wait:type_name -> kvtier.v1.Fence
 	6,  // 45: kvtier.v1.CommitRequest.signal:type_name -> kvtier.v1.Fence
-	6,  // 46: kvtier.v1.CommitRequest.unless:type_name -> kvtier.v1.Fence
+	6,  // 46: kvtier.v1.CommitRequest.abort_fence:type_name -> kvtier.v1.Fence
 	67, // 47: kvtier.v1.PrefetchRequest.tier:type_name -> kvtier.v1.Tier
 	64, // 48: kvtier.v1.PrefetchRequest.timeout:type_name -> google.protobuf.Duration
 	9,  // 49: kvtier.v1.PrefetchRequest.session_range:type_name -> kvtier.v1.SessionRange

@@ -1039,7 +1039,7 @@ func (x *GetMigrationRequest) GetAwaitEnd() bool {
 type GetNodeUsageRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// A block is hot for this many milliseconds after its last use.
-	HotWithinMs   uint64 `protobuf:"varint,1,opt,name=hot_within_ms,json=hotWithinMs,proto3" json:"hot_within_ms,omitempty"`
+	HotWindowMs   uint64 `protobuf:"varint,1,opt,name=hot_window_ms,json=hotWindowMs,proto3" json:"hot_window_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1074,9 +1074,9 @@ func (*GetNodeUsageRequest) Descriptor() ([]byte, []int) {
 	return file_kvtier_v1_peers_proto_rawDescGZIP(), []int{19}
 }
 
-func (x *GetNodeUsageRequest) GetHotWithinMs() uint64 {
+func (x *GetNodeUsageRequest) GetHotWindowMs() uint64 {
 	if x != nil {
-		return x.HotWithinMs
+		return x.HotWindowMs
 	}
 	return 0
 }
@@ -1087,9 +1087,9 @@ type GetNodeUsageResponse struct {
 	// Usage per tier.
 	Tiers []*TierUse `protobuf:"bytes,1,rep,name=tiers,proto3" json:"tiers,omitempty"`
 	// Bytes of hot blocks that belong to no local session and that no other live node holds.
-	SoleHotBytes uint64 `protobuf:"varint,2,opt,name=sole_hot_bytes,json=soleHotBytes,proto3" json:"sole_hot_bytes,omitempty"`
-	// Like sole_hot_bytes, for cold blocks.
-	SoleColdBytes uint64 `protobuf:"varint,3,opt,name=sole_cold_bytes,json=soleColdBytes,proto3" json:"sole_cold_bytes,omitempty"`
+	UnreplicatedHotBytes uint64 `protobuf:"varint,2,opt,name=unreplicated_hot_bytes,json=unreplicatedHotBytes,proto3" json:"unreplicated_hot_bytes,omitempty"`
+	// Like unreplicated_hot_bytes, for cold blocks.
+	UnreplicatedColdBytes uint64 `protobuf:"varint,3,opt,name=unreplicated_cold_bytes,json=unreplicatedColdBytes,proto3" json:"unreplicated_cold_bytes,omitempty"`
 	// Recent throughput of cache hits.
 	HitBytesPerSecond uint64 `protobuf:"varint,4,opt,name=hit_bytes_per_second,json=hitBytesPerSecond,proto3" json:"hit_bytes_per_second,omitempty"`
 	// Block runs that local sessions share, parents first, at most 8,192.
@@ -1135,16 +1135,16 @@ func (x *GetNodeUsageResponse) GetTiers() []*TierUse {
 	return nil
 }
 
-func (x *GetNodeUsageResponse) GetSoleHotBytes() uint64 {
+func (x *GetNodeUsageResponse) GetUnreplicatedHotBytes() uint64 {
 	if x != nil {
-		return x.SoleHotBytes
+		return x.UnreplicatedHotBytes
 	}
 	return 0
 }
 
-func (x *GetNodeUsageResponse) GetSoleColdBytes() uint64 {
+func (x *GetNodeUsageResponse) GetUnreplicatedColdBytes() uint64 {
 	if x != nil {
-		return x.SoleColdBytes
+		return x.UnreplicatedColdBytes
 	}
 	return 0
 }
@@ -1177,7 +1177,7 @@ type EvacuateRequest struct {
 	// Drop cold blocks instead of copying them.
 	DropCold bool `protobuf:"varint,5,opt,name=drop_cold,json=dropCold,proto3" json:"drop_cold,omitempty"`
 	// A block is hot for this many milliseconds after its last use.
-	HotWithinMs   uint64 `protobuf:"varint,6,opt,name=hot_within_ms,json=hotWithinMs,proto3" json:"hot_within_ms,omitempty"`
+	HotWindowMs   uint64 `protobuf:"varint,6,opt,name=hot_window_ms,json=hotWindowMs,proto3" json:"hot_window_ms,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1247,9 +1247,9 @@ func (x *EvacuateRequest) GetDropCold() bool {
 	return false
 }
 
-func (x *EvacuateRequest) GetHotWithinMs() uint64 {
+func (x *EvacuateRequest) GetHotWindowMs() uint64 {
 	if x != nil {
-		return x.HotWithinMs
+		return x.HotWindowMs
 	}
 	return 0
 }
@@ -1264,15 +1264,15 @@ type EvacuateResponse struct {
 	// Total bytes copied.
 	CopiedBytes uint64 `protobuf:"varint,3,opt,name=copied_bytes,json=copiedBytes,proto3" json:"copied_bytes,omitempty"`
 	// Blocks that are still unreplicated.
-	LeftBlocks uint64 `protobuf:"varint,4,opt,name=left_blocks,json=leftBlocks,proto3" json:"left_blocks,omitempty"`
+	RemainingBlocks uint64 `protobuf:"varint,4,opt,name=remaining_blocks,json=remainingBlocks,proto3" json:"remaining_blocks,omitempty"`
 	// Size of those blocks.
-	LeftBytes uint64 `protobuf:"varint,5,opt,name=left_bytes,json=leftBytes,proto3" json:"left_bytes,omitempty"`
+	RemainingBytes uint64 `protobuf:"varint,5,opt,name=remaining_bytes,json=remainingBytes,proto3" json:"remaining_bytes,omitempty"`
 	// Cold blocks that were dropped.
 	DroppedBlocks uint64 `protobuf:"varint,6,opt,name=dropped_blocks,json=droppedBlocks,proto3" json:"dropped_blocks,omitempty"`
 	// Size of those blocks.
 	DroppedBytes uint64 `protobuf:"varint,7,opt,name=dropped_bytes,json=droppedBytes,proto3" json:"dropped_bytes,omitempty"`
 	// One-line explanation of why blocks remain.
-	Why string `protobuf:"bytes,8,opt,name=why,proto3" json:"why,omitempty"`
+	Reason string `protobuf:"bytes,8,opt,name=reason,proto3" json:"reason,omitempty"`
 	// The attempt being reported: the requested one or a later one.
 	Attempt       uint32 `protobuf:"varint,9,opt,name=attempt,proto3" json:"attempt,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -1330,16 +1330,16 @@ func (x *EvacuateResponse) GetCopiedBytes() uint64 {
 	return 0
 }
 
-func (x *EvacuateResponse) GetLeftBlocks() uint64 {
+func (x *EvacuateResponse) GetRemainingBlocks() uint64 {
 	if x != nil {
-		return x.LeftBlocks
+		return x.RemainingBlocks
 	}
 	return 0
 }
 
-func (x *EvacuateResponse) GetLeftBytes() uint64 {
+func (x *EvacuateResponse) GetRemainingBytes() uint64 {
 	if x != nil {
-		return x.LeftBytes
+		return x.RemainingBytes
 	}
 	return 0
 }
@@ -1358,9 +1358,9 @@ func (x *EvacuateResponse) GetDroppedBytes() uint64 {
 	return 0
 }
 
-func (x *EvacuateResponse) GetWhy() string {
+func (x *EvacuateResponse) GetReason() string {
 	if x != nil {
-		return x.Why
+		return x.Reason
 	}
 	return ""
 }
@@ -1649,7 +1649,7 @@ type SessionUsage struct {
 	// Whether the receiver owns the session. If not, the other fields are empty.
 	Known bool `protobuf:"varint,3,opt,name=known,proto3" json:"known,omitempty"`
 	// Progress of the running migration, if any.
-	Move          *MigrationProgress `protobuf:"bytes,4,opt,name=move,proto3" json:"move,omitempty"`
+	Migration     *MigrationProgress `protobuf:"bytes,4,opt,name=migration,proto3" json:"migration,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1705,9 +1705,9 @@ func (x *SessionUsage) GetKnown() bool {
 	return false
 }
 
-func (x *SessionUsage) GetMove() *MigrationProgress {
+func (x *SessionUsage) GetMigration() *MigrationProgress {
 	if x != nil {
-		return x.Move
+		return x.Migration
 	}
 	return nil
 }
@@ -2119,11 +2119,11 @@ const file_kvtier_v1_peers_proto_rawDesc = "" +
 	"\asession\x18\x02 \x01(\tR\asession\x12\x1b\n" +
 	"\tawait_end\x18\x01 \x01(\bR\bawaitEnd\"9\n" +
 	"\x13GetNodeUsageRequest\x12\"\n" +
-	"\rhot_within_ms\x18\x01 \x01(\x04R\vhotWithinMs\"\xed\x01\n" +
+	"\rhot_window_ms\x18\x01 \x01(\x04R\vhotWindowMs\"\x8d\x02\n" +
 	"\x14GetNodeUsageResponse\x12(\n" +
-	"\x05tiers\x18\x01 \x03(\v2\x12.kvtier.v1.TierUseR\x05tiers\x12$\n" +
-	"\x0esole_hot_bytes\x18\x02 \x01(\x04R\fsoleHotBytes\x12&\n" +
-	"\x0fsole_cold_bytes\x18\x03 \x01(\x04R\rsoleColdBytes\x12/\n" +
+	"\x05tiers\x18\x01 \x03(\v2\x12.kvtier.v1.TierUseR\x05tiers\x124\n" +
+	"\x16unreplicated_hot_bytes\x18\x02 \x01(\x04R\x14unreplicatedHotBytes\x126\n" +
+	"\x17unreplicated_cold_bytes\x18\x03 \x01(\x04R\x15unreplicatedColdBytes\x12/\n" +
 	"\x14hit_bytes_per_second\x18\x04 \x01(\x04R\x11hitBytesPerSecond\x12,\n" +
 	"\x06shared\x18\x05 \x03(\v2\x14.kvtier.v1.SharedRunR\x06shared\"\xdf\x01\n" +
 	"\x0fEvacuateRequest\x12\x12\n" +
@@ -2132,18 +2132,16 @@ const file_kvtier_v1_peers_proto_rawDesc = "" +
 	"\atargets\x18\x03 \x03(\v2\x19.kvtier.v1.EvacuateTargetR\atargets\x12(\n" +
 	"\x10bytes_per_second\x18\x04 \x01(\x04R\x0ebytesPerSecond\x12\x1b\n" +
 	"\tdrop_cold\x18\x05 \x01(\bR\bdropCold\x12\"\n" +
-	"\rhot_within_ms\x18\x06 \x01(\x04R\vhotWithinMs\"\xb8\x02\n" +
+	"\rhot_window_ms\x18\x06 \x01(\x04R\vhotWindowMs\"\xd2\x02\n" +
 	"\x10EvacuateResponse\x12\x14\n" +
 	"\x05ended\x18\x01 \x01(\bR\x05ended\x123\n" +
 	"\atargets\x18\x02 \x03(\v2\x19.kvtier.v1.EvacuateTargetR\atargets\x12!\n" +
-	"\fcopied_bytes\x18\x03 \x01(\x04R\vcopiedBytes\x12\x1f\n" +
-	"\vleft_blocks\x18\x04 \x01(\x04R\n" +
-	"leftBlocks\x12\x1d\n" +
-	"\n" +
-	"left_bytes\x18\x05 \x01(\x04R\tleftBytes\x12%\n" +
+	"\fcopied_bytes\x18\x03 \x01(\x04R\vcopiedBytes\x12)\n" +
+	"\x10remaining_blocks\x18\x04 \x01(\x04R\x0fremainingBlocks\x12'\n" +
+	"\x0fremaining_bytes\x18\x05 \x01(\x04R\x0eremainingBytes\x12%\n" +
 	"\x0edropped_blocks\x18\x06 \x01(\x04R\rdroppedBlocks\x12#\n" +
-	"\rdropped_bytes\x18\a \x01(\x04R\fdroppedBytes\x12\x10\n" +
-	"\x03why\x18\b \x01(\tR\x03why\x12\x18\n" +
+	"\rdropped_bytes\x18\a \x01(\x04R\fdroppedBytes\x12\x16\n" +
+	"\x06reason\x18\b \x01(\tR\x06reason\x12\x18\n" +
 	"\aattempt\x18\t \x01(\rR\aattempt\",\n" +
 	"\x16GetPlanProgressRequest\x12\x12\n" +
 	"\x04plan\x18\x01 \x01(\fR\x04plan\"\x16\n" +
@@ -2155,12 +2153,12 @@ const file_kvtier_v1_peers_proto_rawDesc = "" +
 	"\fnamespace_id\x18\x01 \x01(\fR\vnamespaceId\x12!\n" +
 	"\fevent_hashes\x18\x02 \x03(\x06R\veventHashes\"?\n" +
 	"\x1aResolveEventHashesResponse\x12!\n" +
-	"\fblock_hashes\x18\x01 \x01(\fR\vblockHashes\"\xa8\x01\n" +
+	"\fblock_hashes\x18\x01 \x01(\fR\vblockHashes\"\xb2\x01\n" +
 	"\fSessionUsage\x12+\n" +
 	"\x05tiers\x18\x01 \x03(\v2\x15.kvtier.v1.TierAmountR\x05tiers\x12#\n" +
 	"\rabsent_blocks\x18\x02 \x01(\x04R\fabsentBlocks\x12\x14\n" +
-	"\x05known\x18\x03 \x01(\bR\x05known\x120\n" +
-	"\x04move\x18\x04 \x01(\v2\x1c.kvtier.v1.MigrationProgressR\x04move\"\xaa\x01\n" +
+	"\x05known\x18\x03 \x01(\bR\x05known\x12:\n" +
+	"\tmigration\x18\x04 \x01(\v2\x1c.kvtier.v1.MigrationProgressR\tmigration\"\xaa\x01\n" +
 	"\tSharedRun\x12\x16\n" +
 	"\x06before\x18\x01 \x01(\rR\x06before\x12\x10\n" +
 	"\x03tip\x18\x02 \x01(\x06R\x03tip\x12\x1b\n" +
@@ -2192,7 +2190,7 @@ const file_kvtier_v1_peers_proto_rawDesc = "" +
 	"\x0freplay_endpoint\x18\n" +
 	" \x01(\tR\x0ereplayEndpointB\n" +
 	"\n" +
-	"\b_dp_rank2\xa2\x0e\n" +
+	"\b_dp_rank2\xa6\x0e\n" +
 	"\vPeerService\x12@\n" +
 	"\aPropose\x12\x19.kvtier.v1.ProposeRequest\x1a\x1a.kvtier.v1.ProposeResponse\x12R\n" +
 	"\rGetHeldBlocks\x12\x1f.kvtier.v1.GetHeldBlocksRequest\x1a .kvtier.v1.GetHeldBlocksResponse\x12X\n" +
@@ -2212,8 +2210,8 @@ const file_kvtier_v1_peers_proto_rawDesc = "" +
 	"\x0fCancelMigration\x12!.kvtier.v1.CancelMigrationRequest\x1a\".kvtier.v1.CancelMigrationResponse\x12L\n" +
 	"\fGetMigration\x12\x1e.kvtier.v1.GetMigrationRequest\x1a\x1c.kvtier.v1.MigrationProgress\x12O\n" +
 	"\fGetNodeUsage\x12\x1e.kvtier.v1.GetNodeUsageRequest\x1a\x1f.kvtier.v1.GetNodeUsageResponse\x12C\n" +
-	"\bEvacuate\x12\x1a.kvtier.v1.EvacuateRequest\x1a\x1b.kvtier.v1.EvacuateResponse\x12I\n" +
-	"\x0fGetPlanProgress\x12!.kvtier.v1.GetPlanProgressRequest\x1a\x13.kvtier.v1.PlanLive\x12X\n" +
+	"\bEvacuate\x12\x1a.kvtier.v1.EvacuateRequest\x1a\x1b.kvtier.v1.EvacuateResponse\x12M\n" +
+	"\x0fGetPlanProgress\x12!.kvtier.v1.GetPlanProgressRequest\x1a\x17.kvtier.v1.PlanProgress\x12X\n" +
 	"\x0fGetBlockHistory\x12!.kvtier.v1.GetBlockHistoryRequest\x1a\".kvtier.v1.GetBlockHistoryResponse\x12G\n" +
 	"\rGetNodeStatus\x12\x1f.kvtier.v1.GetNodeStatusRequest\x1a\x15.kvtier.v1.NodeStatus\x12R\n" +
 	"\rListInstances\x12\x1f.kvtier.v1.ListInstancesRequest\x1a .kvtier.v1.ListInstancesResponse\x12a\n" +
@@ -2283,7 +2281,7 @@ var file_kvtier_v1_peers_proto_goTypes = []any{
 	(*ShareSessionResponse)(nil),       // 47: kvtier.v1.ShareSessionResponse
 	(*MigrationPlan)(nil),              // 48: kvtier.v1.MigrationPlan
 	(*CancelMigrationResponse)(nil),    // 49: kvtier.v1.CancelMigrationResponse
-	(*PlanLive)(nil),                   // 50: kvtier.v1.PlanLive
+	(*PlanProgress)(nil),               // 50: kvtier.v1.PlanProgress
 	(*GetBlockHistoryResponse)(nil),    // 51: kvtier.v1.GetBlockHistoryResponse
 	(*NodeStatus)(nil),                 // 52: kvtier.v1.NodeStatus
 }
@@ -2300,7 +2298,7 @@ var file_kvtier_v1_peers_proto_depIdxs = []int32{
 	32, // 9: kvtier.v1.EvacuateResponse.targets:type_name -> kvtier.v1.EvacuateTarget
 	33, // 10: kvtier.v1.ListInstancesResponse.instances:type_name -> kvtier.v1.EngineInstance
 	37, // 11: kvtier.v1.SessionUsage.tiers:type_name -> kvtier.v1.TierAmount
-	38, // 12: kvtier.v1.SessionUsage.move:type_name -> kvtier.v1.MigrationProgress
+	38, // 12: kvtier.v1.SessionUsage.migration:type_name -> kvtier.v1.MigrationProgress
 	34, // 13: kvtier.v1.TierUse.tier:type_name -> kvtier.v1.Tier
 	0,  // 14: kvtier.v1.PeerService.Propose:input_type -> kvtier.v1.ProposeRequest
 	2,  // 15: kvtier.v1.PeerService.GetHeldBlocks:input_type -> kvtier.v1.GetHeldBlocksRequest
@@ -2341,7 +2339,7 @@ var file_kvtier_v1_peers_proto_depIdxs = []int32{
 	38, // 50: kvtier.v1.PeerService.GetMigration:output_type -> kvtier.v1.MigrationProgress
 	20, // 51: kvtier.v1.PeerService.GetNodeUsage:output_type -> kvtier.v1.GetNodeUsageResponse
 	22, // 52: kvtier.v1.PeerService.Evacuate:output_type -> kvtier.v1.EvacuateResponse
-	50, // 53: kvtier.v1.PeerService.GetPlanProgress:output_type -> kvtier.v1.PlanLive
+	50, // 53: kvtier.v1.PeerService.GetPlanProgress:output_type -> kvtier.v1.PlanProgress
 	51, // 54: kvtier.v1.PeerService.GetBlockHistory:output_type -> kvtier.v1.GetBlockHistoryResponse
 	52, // 55: kvtier.v1.PeerService.GetNodeStatus:output_type -> kvtier.v1.NodeStatus
 	26, // 56: kvtier.v1.PeerService.ListInstances:output_type -> kvtier.v1.ListInstancesResponse

@@ -91,7 +91,7 @@ type PeerServiceClient interface {
 	// progress. Repeating a request polls the same attempt.
 	Evacuate(ctx context.Context, in *EvacuateRequest, opts ...grpc.CallOption) (*EvacuateResponse, error)
 	// GetPlanProgress asks the leader for the live progress of a plan.
-	GetPlanProgress(ctx context.Context, in *GetPlanProgressRequest, opts ...grpc.CallOption) (*PlanLive, error)
+	GetPlanProgress(ctx context.Context, in *GetPlanProgressRequest, opts ...grpc.CallOption) (*PlanProgress, error)
 	// GetBlockHistory reports when and why blocks left the receiver.
 	GetBlockHistory(ctx context.Context, in *GetBlockHistoryRequest, opts ...grpc.CallOption) (*GetBlockHistoryResponse, error)
 	// GetNodeStatus returns the receiver's tiers, traffic and problems.
@@ -280,9 +280,9 @@ func (c *peerServiceClient) Evacuate(ctx context.Context, in *EvacuateRequest, o
 	return out, nil
 }
 
-func (c *peerServiceClient) GetPlanProgress(ctx context.Context, in *GetPlanProgressRequest, opts ...grpc.CallOption) (*PlanLive, error) {
+func (c *peerServiceClient) GetPlanProgress(ctx context.Context, in *GetPlanProgressRequest, opts ...grpc.CallOption) (*PlanProgress, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
-	out := new(PlanLive)
+	out := new(PlanProgress)
 	err := c.cc.Invoke(ctx, PeerService_GetPlanProgress_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
@@ -375,7 +375,7 @@ type PeerServiceServer interface {
 	// progress. Repeating a request polls the same attempt.
 	Evacuate(context.Context, *EvacuateRequest) (*EvacuateResponse, error)
 	// GetPlanProgress asks the leader for the live progress of a plan.
-	GetPlanProgress(context.Context, *GetPlanProgressRequest) (*PlanLive, error)
+	GetPlanProgress(context.Context, *GetPlanProgressRequest) (*PlanProgress, error)
 	// GetBlockHistory reports when and why blocks left the receiver.
 	GetBlockHistory(context.Context, *GetBlockHistoryRequest) (*GetBlockHistoryResponse, error)
 	// GetNodeStatus returns the receiver's tiers, traffic and problems.
@@ -445,7 +445,7 @@ func (UnimplementedPeerServiceServer) GetNodeUsage(context.Context, *GetNodeUsag
 func (UnimplementedPeerServiceServer) Evacuate(context.Context, *EvacuateRequest) (*EvacuateResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Evacuate not implemented")
 }
-func (UnimplementedPeerServiceServer) GetPlanProgress(context.Context, *GetPlanProgressRequest) (*PlanLive, error) {
+func (UnimplementedPeerServiceServer) GetPlanProgress(context.Context, *GetPlanProgressRequest) (*PlanProgress, error) {
 	return nil, status.Error(codes.Unimplemented, "method GetPlanProgress not implemented")
 }
 func (UnimplementedPeerServiceServer) GetBlockHistory(context.Context, *GetBlockHistoryRequest) (*GetBlockHistoryResponse, error) {

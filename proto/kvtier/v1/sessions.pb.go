@@ -36,7 +36,7 @@ const (
 	// It fails with ERROR_CODE_MOVED, which names the owner.
 	Elsewhere_ELSEWHERE_REFUSE Elsewhere = 1
 	// Migrate the session to this node first.
-	Elsewhere_ELSEWHERE_BRING Elsewhere = 2
+	Elsewhere_ELSEWHERE_MIGRATE Elsewhere = 2
 )
 
 // Enum value maps for Elsewhere.
@@ -44,12 +44,12 @@ var (
 	Elsewhere_name = map[int32]string{
 		0: "ELSEWHERE_UNSPECIFIED",
 		1: "ELSEWHERE_REFUSE",
-		2: "ELSEWHERE_BRING",
+		2: "ELSEWHERE_MIGRATE",
 	}
 	Elsewhere_value = map[string]int32{
 		"ELSEWHERE_UNSPECIFIED": 0,
 		"ELSEWHERE_REFUSE":      1,
-		"ELSEWHERE_BRING":       2,
+		"ELSEWHERE_MIGRATE":     2,
 	}
 )
 
@@ -118,7 +118,7 @@ type SessionInfo struct {
 	// Session that this one was forked from, if any.
 	Parent string `protobuf:"bytes,17,opt,name=parent,proto3" json:"parent,omitempty"`
 	// Number of migrations and takeovers.
-	Moves uint32 `protobuf:"varint,18,opt,name=moves,proto3" json:"moves,omitempty"`
+	Migrations uint32 `protobuf:"varint,18,opt,name=migrations,proto3" json:"migrations,omitempty"`
 	// The owner is recorded as up, or as draining.
 	OwnerUp bool `protobuf:"varint,19,opt,name=owner_up,json=ownerUp,proto3" json:"owner_up,omitempty"`
 	// Name of the node with the backup copy of the block hashes, if any.
@@ -129,7 +129,7 @@ type SessionInfo struct {
 	// Blocks that the owner does not have now. Valid with at_owner.
 	AbsentBlocks uint64 `protobuf:"varint,22,opt,name=absent_blocks,json=absentBlocks,proto3" json:"absent_blocks,omitempty"`
 	// Progress of the running migration. Like at_owner, it is only set on request.
-	Move          *MigrationProgress `protobuf:"bytes,23,opt,name=move,proto3" json:"move,omitempty"`
+	Migration     *MigrationProgress `protobuf:"bytes,23,opt,name=migration,proto3" json:"migration,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -283,9 +283,9 @@ func (x *SessionInfo) GetParent() string {
 	return ""
 }
 
-func (x *SessionInfo) GetMoves() uint32 {
+func (x *SessionInfo) GetMigrations() uint32 {
 	if x != nil {
-		return x.Moves
+		return x.Migrations
 	}
 	return 0
 }
@@ -318,9 +318,9 @@ func (x *SessionInfo) GetAbsentBlocks() uint64 {
 	return 0
 }
 
-func (x *SessionInfo) GetMove() *MigrationProgress {
+func (x *SessionInfo) GetMigration() *MigrationProgress {
 	if x != nil {
-		return x.Move
+		return x.Migration
 	}
 	return nil
 }
@@ -872,7 +872,7 @@ type SessionRun struct {
 	// Blocks.
 	Blocks uint64 `protobuf:"varint,2,opt,name=blocks,proto3" json:"blocks,omitempty"`
 	// Node names, with the tier for the owner. Empty: not stored anywhere.
-	Places        []string `protobuf:"bytes,3,rep,name=places,proto3" json:"places,omitempty"`
+	Locations     []string `protobuf:"bytes,3,rep,name=locations,proto3" json:"locations,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -921,9 +921,9 @@ func (x *SessionRun) GetBlocks() uint64 {
 	return 0
 }
 
-func (x *SessionRun) GetPlaces() []string {
+func (x *SessionRun) GetLocations() []string {
 	if x != nil {
-		return x.Places
+		return x.Locations
 	}
 	return nil
 }
@@ -1862,17 +1862,17 @@ type MigrationProgress struct {
 	// Bytes sent.
 	SentBytes uint64 `protobuf:"varint,5,opt,name=sent_bytes,json=sentBytes,proto3" json:"sent_bytes,omitempty"`
 	// Estimated bytes remaining.
-	LeftBytes uint64 `protobuf:"varint,6,opt,name=left_bytes,json=leftBytes,proto3" json:"left_bytes,omitempty"`
+	RemainingBytes uint64 `protobuf:"varint,6,opt,name=remaining_bytes,json=remainingBytes,proto3" json:"remaining_bytes,omitempty"`
 	// Recent throughput. 0: unknown.
 	BytesPerSecond uint64 `protobuf:"varint,7,opt,name=bytes_per_second,json=bytesPerSecond,proto3" json:"bytes_per_second,omitempty"`
 	// Estimated time remaining. 0: unknown.
-	Left *durationpb.Duration `protobuf:"bytes,8,opt,name=left,proto3" json:"left,omitempty"`
+	TimeRemaining *durationpb.Duration `protobuf:"bytes,8,opt,name=time_remaining,json=timeRemaining,proto3" json:"time_remaining,omitempty"`
 	// How long appends were frozen.
 	Pause *durationpb.Duration `protobuf:"bytes,9,opt,name=pause,proto3" json:"pause,omitempty"`
 	// Blocks that no node has any more.
 	LostBlocks uint64 `protobuf:"varint,10,opt,name=lost_blocks,json=lostBlocks,proto3" json:"lost_blocks,omitempty"`
 	// Why the migration failed, if it did.
-	Why string `protobuf:"bytes,11,opt,name=why,proto3" json:"why,omitempty"`
+	Reason string `protobuf:"bytes,11,opt,name=reason,proto3" json:"reason,omitempty"`
 	// Node that owns the session now, 16 bytes.
 	Owner []byte `protobuf:"bytes,12,opt,name=owner,proto3" json:"owner,omitempty"`
 	// Epoch now.
@@ -1946,9 +1946,9 @@ func (x *MigrationProgress) GetSentBytes() uint64 {
 	return 0
 }
 
-func (x *MigrationProgress) GetLeftBytes() uint64 {
+func (x *MigrationProgress) GetRemainingBytes() uint64 {
 	if x != nil {
-		return x.LeftBytes
+		return x.RemainingBytes
 	}
 	return 0
 }
@@ -1960,9 +1960,9 @@ func (x *MigrationProgress) GetBytesPerSecond() uint64 {
 	return 0
 }
 
-func (x *MigrationProgress) GetLeft() *durationpb.Duration {
+func (x *MigrationProgress) GetTimeRemaining() *durationpb.Duration {
 	if x != nil {
-		return x.Left
+		return x.TimeRemaining
 	}
 	return nil
 }
@@ -1981,9 +1981,9 @@ func (x *MigrationProgress) GetLostBlocks() uint64 {
 	return 0
 }
 
-func (x *MigrationProgress) GetWhy() string {
+func (x *MigrationProgress) GetReason() string {
 	if x != nil {
-		return x.Why
+		return x.Reason
 	}
 	return ""
 }
@@ -2107,7 +2107,7 @@ var File_kvtier_v1_sessions_proto protoreflect.FileDescriptor
 
 const file_kvtier_v1_sessions_proto_rawDesc = "" +
 	"\n" +
-	"\x18kvtier/v1/sessions.proto\x12\tkvtier.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x19kvtier/v1/directory.proto\x1a\x15kvtier/v1/pages.proto\x1a\x15kvtier/v1/types.proto\"\x8a\x06\n" +
+	"\x18kvtier/v1/sessions.proto\x12\tkvtier.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x19kvtier/v1/directory.proto\x1a\x15kvtier/v1/pages.proto\x1a\x15kvtier/v1/types.proto\"\x9e\x06\n" +
 	"\vSessionInfo\x12\x18\n" +
 	"\asession\x18\x01 \x01(\tR\asession\x12\x16\n" +
 	"\x06tenant\x18\x02 \x01(\tR\x06tenant\x12!\n" +
@@ -2128,14 +2128,16 @@ const file_kvtier_v1_sessions_proto_rawDesc = "" +
 	"\tretention\x18\x0e \x01(\v2\x14.kvtier.v1.RetentionR\tretention\x12-\n" +
 	"\x04idle\x18\x0f \x01(\v2\x19.google.protobuf.DurationR\x04idle\x122\n" +
 	"\x06opened\x18\x10 \x01(\v2\x1a.google.protobuf.TimestampR\x06opened\x12\x16\n" +
-	"\x06parent\x18\x11 \x01(\tR\x06parent\x12\x14\n" +
-	"\x05moves\x18\x12 \x01(\rR\x05moves\x12\x19\n" +
+	"\x06parent\x18\x11 \x01(\tR\x06parent\x12\x1e\n" +
+	"\n" +
+	"migrations\x18\x12 \x01(\rR\n" +
+	"migrations\x12\x19\n" +
 	"\bowner_up\x18\x13 \x01(\bR\aownerUp\x12\x1f\n" +
 	"\vbackup_name\x18\x14 \x01(\tR\n" +
 	"backupName\x120\n" +
 	"\bat_owner\x18\x15 \x03(\v2\x15.kvtier.v1.TierAmountR\aatOwner\x12#\n" +
-	"\rabsent_blocks\x18\x16 \x01(\x04R\fabsentBlocks\x120\n" +
-	"\x04move\x18\x17 \x01(\v2\x1c.kvtier.v1.MigrationProgressR\x04move\"_\n" +
+	"\rabsent_blocks\x18\x16 \x01(\x04R\fabsentBlocks\x12:\n" +
+	"\tmigration\x18\x17 \x01(\v2\x1c.kvtier.v1.MigrationProgressR\tmigration\"_\n" +
 	"\n" +
 	"TierAmount\x12#\n" +
 	"\x04tier\x18\x01 \x01(\x0e2\x0f.kvtier.v1.TierR\x04tier\x12\x16\n" +
@@ -2180,13 +2182,13 @@ const file_kvtier_v1_sessions_proto_rawDesc = "" +
 	"\x12GetSessionResponse\x120\n" +
 	"\asession\x18\x01 \x01(\v2\x16.kvtier.v1.SessionInfoR\asession\x12!\n" +
 	"\fblock_hashes\x18\x02 \x01(\fR\vblockHashes\x12)\n" +
-	"\x04runs\x18\x03 \x03(\v2\x15.kvtier.v1.SessionRunR\x04runs\"]\n" +
+	"\x04runs\x18\x03 \x03(\v2\x15.kvtier.v1.SessionRunR\x04runs\"c\n" +
 	"\n" +
 	"SessionRun\x12\x1f\n" +
 	"\vfirst_block\x18\x01 \x01(\x04R\n" +
 	"firstBlock\x12\x16\n" +
-	"\x06blocks\x18\x02 \x01(\x04R\x06blocks\x12\x16\n" +
-	"\x06places\x18\x03 \x03(\tR\x06places\"\xf1\x01\n" +
+	"\x06blocks\x18\x02 \x01(\x04R\x06blocks\x12\x1c\n" +
+	"\tlocations\x18\x03 \x03(\tR\tlocations\"\xf1\x01\n" +
 	"\x13ListSessionsRequest\x12\x16\n" +
 	"\x06tenant\x18\x01 \x01(\tR\x06tenant\x12\x12\n" +
 	"\x04node\x18\x02 \x01(\tR\x04node\x12-\n" +
@@ -2248,34 +2250,33 @@ const file_kvtier_v1_sessions_proto_rawDesc = "" +
 	"lostBlocks\x126\n" +
 	"\tcopy_time\x18\a \x01(\v2\x19.google.protobuf.DurationR\bcopyTime\x12@\n" +
 	"\x0erecompute_time\x18\b \x01(\v2\x19.google.protobuf.DurationR\rrecomputeTime\x120\n" +
-	"\x14recompute_is_cheaper\x18\t \x01(\bR\x12recomputeIsCheaper\"\xa1\x03\n" +
+	"\x14recompute_is_cheaper\x18\t \x01(\bR\x12recomputeIsCheaper\"\xc4\x03\n" +
 	"\x11MigrationProgress\x12\x14\n" +
 	"\x05state\x18\x01 \x01(\tR\x05state\x12\x14\n" +
 	"\x05ended\x18\x02 \x01(\bR\x05ended\x12\x14\n" +
 	"\x05round\x18\x03 \x01(\rR\x05round\x12#\n" +
 	"\rmissing_bytes\x18\x04 \x01(\x04R\fmissingBytes\x12\x1d\n" +
 	"\n" +
-	"sent_bytes\x18\x05 \x01(\x04R\tsentBytes\x12\x1d\n" +
-	"\n" +
-	"left_bytes\x18\x06 \x01(\x04R\tleftBytes\x12(\n" +
-	"\x10bytes_per_second\x18\a \x01(\x04R\x0ebytesPerSecond\x12-\n" +
-	"\x04left\x18\b \x01(\v2\x19.google.protobuf.DurationR\x04left\x12/\n" +
+	"sent_bytes\x18\x05 \x01(\x04R\tsentBytes\x12'\n" +
+	"\x0fremaining_bytes\x18\x06 \x01(\x04R\x0eremainingBytes\x12(\n" +
+	"\x10bytes_per_second\x18\a \x01(\x04R\x0ebytesPerSecond\x12@\n" +
+	"\x0etime_remaining\x18\b \x01(\v2\x19.google.protobuf.DurationR\rtimeRemaining\x12/\n" +
 	"\x05pause\x18\t \x01(\v2\x19.google.protobuf.DurationR\x05pause\x12\x1f\n" +
 	"\vlost_blocks\x18\n" +
 	" \x01(\x04R\n" +
-	"lostBlocks\x12\x10\n" +
-	"\x03why\x18\v \x01(\tR\x03why\x12\x14\n" +
+	"lostBlocks\x12\x16\n" +
+	"\x06reason\x18\v \x01(\tR\x06reason\x12\x14\n" +
 	"\x05owner\x18\f \x01(\fR\x05owner\x12\x14\n" +
 	"\x05epoch\x18\r \x01(\x04R\x05epoch\"h\n" +
 	"\x16CancelMigrationRequest\x12\x18\n" +
 	"\asession\x18\x01 \x01(\tR\asession\x12\x16\n" +
 	"\x06tenant\x18\x02 \x01(\tR\x06tenant\x12\x1c\n" +
 	"\trequester\x18\x03 \x01(\tR\trequester\"\x19\n" +
-	"\x17CancelMigrationResponse*Q\n" +
+	"\x17CancelMigrationResponse*S\n" +
 	"\tElsewhere\x12\x19\n" +
 	"\x15ELSEWHERE_UNSPECIFIED\x10\x00\x12\x14\n" +
-	"\x10ELSEWHERE_REFUSE\x10\x01\x12\x13\n" +
-	"\x0fELSEWHERE_BRING\x10\x022\xce\x06\n" +
+	"\x10ELSEWHERE_REFUSE\x10\x01\x12\x15\n" +
+	"\x11ELSEWHERE_MIGRATE\x10\x022\xce\x06\n" +
 	"\x0fSessionsService\x12L\n" +
 	"\vOpenSession\x12\x1d.kvtier.v1.OpenSessionRequest\x1a\x1e.kvtier.v1.OpenSessionResponse\x12R\n" +
 	"\rAppendSession\x12\x1f.kvtier.v1.AppendSessionRequest\x1a .kvtier.v1.AppendSessionResponse\x12I\n" +
@@ -2343,7 +2344,7 @@ var file_kvtier_v1_sessions_proto_depIdxs = []int32{
 	28, // 2: kvtier.v1.SessionInfo.idle:type_name -> google.protobuf.Duration
 	29, // 3: kvtier.v1.SessionInfo.opened:type_name -> google.protobuf.Timestamp
 	2,  // 4: kvtier.v1.SessionInfo.at_owner:type_name -> kvtier.v1.TierAmount
-	23, // 5: kvtier.v1.SessionInfo.move:type_name -> kvtier.v1.MigrationProgress
+	23, // 5: kvtier.v1.SessionInfo.migration:type_name -> kvtier.v1.MigrationProgress
 	30, // 6: kvtier.v1.TierAmount.tier:type_name -> kvtier.v1.Tier
 	27, // 7: kvtier.v1.OpenSessionRequest.retention:type_name -> kvtier.v1.Retention
 	0,  // 8: kvtier.v1.OpenSessionRequest.elsewhere:type_name -> kvtier.v1.Elsewhere
@@ -2364,7 +2365,7 @@ var file_kvtier_v1_sessions_proto_depIdxs = []int32{
 	1,  // 23: kvtier.v1.MigrationPlan.session:type_name -> kvtier.v1.SessionInfo
 	28, // 24: kvtier.v1.MigrationPlan.copy_time:type_name -> google.protobuf.Duration
 	28, // 25: kvtier.v1.MigrationPlan.recompute_time:type_name -> google.protobuf.Duration
-	28, // 26: kvtier.v1.MigrationProgress.left:type_name -> google.protobuf.Duration
+	28, // 26: kvtier.v1.MigrationProgress.time_remaining:type_name -> google.protobuf.Duration
 	28, // 27: kvtier.v1.MigrationProgress.pause:type_name -> google.protobuf.Duration
 	3,  // 28: kvtier.v1.SessionsService.OpenSession:input_type -> kvtier.v1.OpenSessionRequest
 	5,  // 29: kvtier.v1.SessionsService.AppendSession:input_type -> kvtier.v1.AppendSessionRequest

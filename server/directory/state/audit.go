@@ -41,7 +41,7 @@ type auditRing struct {
 
 // ringFor returns the ring that a record belongs to.
 func (l *auditLog) ringFor(r *AuditRecord) *auditRing {
-	if r.GetWhat() == sessionMoved || r.GetWhat() == sessionTakenOver {
+	if r.GetAction() == sessionMoved || r.GetAction() == sessionTakenOver {
 		return &l.owners
 	}
 	return &l.actions
@@ -86,12 +86,12 @@ func (l *auditLog) each(f func(*AuditRecord)) {
 // audit appends a record with the current command's time.
 func (s *State) audit(who, what, subject, outcome string) {
 	s.auditLog.add(&AuditRecord{
-		Number:  s.auditLog.last + 1,
-		UnixMs:  s.nowMillis,
-		Who:     truncate(who, maxAuditWho),
-		What:    truncate(what, maxAuditWhat),
-		Subject: truncate(subject, maxAuditSubject),
-		Outcome: truncate(outcome, maxAuditOutcome),
+		Number:    s.auditLog.last + 1,
+		UnixMs:    s.nowMillis,
+		Requester: truncate(who, maxAuditWho),
+		Action:    truncate(what, maxAuditWhat),
+		Subject:   truncate(subject, maxAuditSubject),
+		Outcome:   truncate(outcome, maxAuditOutcome),
 	})
 }
 
@@ -104,10 +104,10 @@ func truncate(text string, limit int) string {
 func (s *State) Audit(f func(*AuditRecord)) { s.auditLog.each(f) }
 
 func (s *State) appendAudit(c *kvtierv1.AppendAudit) Result {
-	if c.GetWho() == "" || c.GetWhat() == "" {
+	if c.GetRequester() == "" || c.GetAction() == "" {
 		return Invalid
 	}
-	s.audit(c.GetWho(), c.GetWhat(), c.GetSubject(), c.GetOutcome())
+	s.audit(c.GetRequester(), c.GetAction(), c.GetSubject(), c.GetOutcome())
 	return OK
 }
 
@@ -134,8 +134,8 @@ func (s *State) auditOwner(who, what, why string, from, to *Session) {
 // migrationRequester returns who requested a session's migration. If it is a step of a plan, that
 // is the plan's author, and why describes the plan.
 func (s *State) migrationRequester(rec *Session) (who, why string) {
-	if rec.GetMover() != "" {
-		return rec.GetMover(), ""
+	if rec.GetMigrationRequester() != "" {
+		return rec.GetMigrationRequester(), ""
 	}
 
 	var plan *Plan
@@ -160,7 +160,7 @@ func (s *State) migrationRequester(rec *Session) (who, why string) {
 	if len(plan.GetNode()) > 0 {
 		why += " of " + s.nameOf(plan.GetNode())
 	}
-	return plan.GetWho(), why
+	return plan.GetRequester(), why
 }
 
 func (s *State) restoreAudit(r *kvtierv1.AuditRecords) bool {
@@ -190,10 +190,10 @@ func (l *auditLog) records() (out []*kvtierv1.AuditRecords) {
 func AuditCommand(who, what, subject, outcome string) *kvtierv1.DirectoryCommand {
 	return &kvtierv1.DirectoryCommand{
 		Command: &kvtierv1.DirectoryCommand_AppendAudit{AppendAudit: &kvtierv1.AppendAudit{
-			Who:     truncate(who, maxAuditWho),
-			What:    truncate(what, maxAuditWhat),
-			Subject: truncate(subject, maxAuditSubject),
-			Outcome: truncate(outcome, maxAuditOutcome),
+			Requester: truncate(who, maxAuditWho),
+			Action:    truncate(what, maxAuditWhat),
+			Subject:   truncate(subject, maxAuditSubject),
+			Outcome:   truncate(outcome, maxAuditOutcome),
 		}},
 	}
 }

@@ -95,7 +95,7 @@ func validSteps(kind kvtierv1.PlanKind, steps []*kvtierv1.PlanStep) bool {
 			return false
 		}
 
-		if !from || len(x.GetWhy()) > maxPlanText {
+		if !from || len(x.GetRationale()) > maxPlanText {
 			return false
 		}
 	}
@@ -129,7 +129,7 @@ func freshSteps(steps []*kvtierv1.PlanStep) []*kvtierv1.PlanStep {
 func (s *State) startPlan(c *kvtierv1.StartPlan) Result {
 	p := c.GetPlan()
 	id, ok := toPlanID(p.GetPlan())
-	if !ok || proto.Size(p) > MaxPlanBytes || p.GetWho() == "" || !validSteps(p.GetKind(), p.GetSteps()) {
+	if !ok || proto.Size(p) > MaxPlanBytes || p.GetRequester() == "" || !validSteps(p.GetKind(), p.GetSteps()) {
 		return Invalid
 	}
 	if s.plans[id] != nil {
@@ -178,7 +178,7 @@ func (s *State) startPlan(c *kvtierv1.StartPlan) Result {
 		Kind:          p.GetKind(),
 		Node:          slices.Clone(p.GetNode()),
 		Options:       proto.CloneOf(p.GetOptions()),
-		Who:           truncate(p.GetWho(), maxAuditWho),
+		Requester:     truncate(p.GetRequester(), maxAuditWho),
 		Steps:         freshSteps(p.GetSteps()),
 		State:         planRunning,
 		Round:         1,
@@ -186,7 +186,7 @@ func (s *State) startPlan(c *kvtierv1.StartPlan) Result {
 	}
 
 	s.audit(
-		p.GetWho(),
+		p.GetRequester(),
 		planKindName(p.GetKind())+" started",
 		s.planSubject(p),
 		fmt.Sprintf("%d steps", len(p.GetSteps())),
@@ -219,21 +219,21 @@ func (s *State) runningPlan(b []byte) (planID, *Plan, Result) {
 // copyPlan makes a shallow copy with its own slice of steps.
 func copyPlan(p *Plan) *Plan {
 	return &Plan{
-		Plan:          p.Plan,
-		Kind:          p.Kind,
-		Node:          p.Node,
-		Options:       p.Options,
-		Who:           p.Who,
-		Steps:         slices.Clone(p.Steps),
-		State:         p.State,
-		Why:           p.Why,
-		Round:         p.Round,
-		StartedUnixMs: p.StartedUnixMs,
-		EndedUnixMs:   p.EndedUnixMs,
-		MovedSessions: p.MovedSessions,
-		CopiedBytes:   p.CopiedBytes,
-		LeftBytes:     p.LeftBytes,
-		LeftSessions:  p.LeftSessions,
+		Plan:              p.Plan,
+		Kind:              p.Kind,
+		Node:              p.Node,
+		Options:           p.Options,
+		Requester:         p.Requester,
+		Steps:             slices.Clone(p.Steps),
+		State:             p.State,
+		Reason:            p.Reason,
+		Round:             p.Round,
+		StartedUnixMs:     p.StartedUnixMs,
+		EndedUnixMs:       p.EndedUnixMs,
+		MigratedSessions:  p.MigratedSessions,
+		CopiedBytes:       p.CopiedBytes,
+		RemainingBytes:    p.RemainingBytes,
+		RemainingSessions: p.RemainingSessions,
 	}
 }
 
@@ -283,7 +283,7 @@ func (s *State) startRound(c *kvtierv1.StartPlanRound) Result {
 	}
 
 	next := copyPlan(p)
-	next.MovedSessions, next.CopiedBytes = PlanTotals(p)
+	next.MigratedSessions, next.CopiedBytes = PlanTotals(p)
 	next.CopiedBytes += c.GetCopiedBytes()
 	next.Round = c.GetRound()
 	next.Steps = freshSteps(c.GetSteps())
@@ -294,7 +294,7 @@ func (s *State) startRound(c *kvtierv1.StartPlanRound) Result {
 // PlanTotals returns the sessions migrated and the bytes copied so far. Evacuated blocks count only
 // once their round has ended.
 func PlanTotals(p *Plan) (sessions, bytes uint64) {
-	sessions = p.GetMovedSessions()
+	sessions = p.GetMigratedSessions()
 	bytes = p.GetCopiedBytes()
 	for _, x := range p.GetSteps() {
 		if x.GetKind() != kvtierv1.StepKind_STEP_KIND_MOVE {
@@ -319,11 +319,11 @@ func (s *State) setPlanState(c *kvtierv1.SetPlanState) Result {
 
 	next := copyPlan(p)
 	next.State = c.GetState()
-	next.Why = truncate(c.GetWhy(), maxPlanText)
-	next.LeftBytes = c.GetLeftBytes()
-	next.LeftSessions = c.GetLeftSessions()
+	next.Reason = truncate(c.GetReason(), maxPlanText)
+	next.RemainingBytes = c.GetRemainingBytes()
+	next.RemainingSessions = c.GetRemainingSessions()
 	next.CopiedBytes += c.GetCopiedBytes()
-	who := c.GetWho()
+	who := c.GetRequester()
 	if who == "" {
 		who = byCluster
 	}
@@ -343,14 +343,14 @@ func (s *State) updatePlanOptions(c *kvtierv1.SetPlanOptions) Result {
 	if p == nil {
 		return r
 	}
-	if c.GetWho() == "" {
+	if c.GetRequester() == "" {
 		return Invalid
 	}
 
 	next := copyPlan(p)
 	next.Options = proto.CloneOf(c.GetOptions())
 	s.plans[id] = next
-	s.audit(c.GetWho(), planKindName(p.GetKind())+" bounds changed", s.planSubject(p), "")
+	s.audit(c.GetRequester(), planKindName(p.GetKind())+" bounds changed", s.planSubject(p), "")
 	return OK
 }
 
@@ -381,7 +381,7 @@ func (s *State) endPlan(p *Plan, who string) {
 		}
 	}
 	words := map[kvtierv1.PlanState]string{planDone: " done", planFailed: " stopped", planCancelled: " cancelled"}
-	s.audit(who, planKindName(p.GetKind())+words[p.State], s.planSubject(p), p.GetWhy())
+	s.audit(who, planKindName(p.GetKind())+words[p.State], s.planSubject(p), p.GetReason())
 }
 
 // prunePlans drops the oldest ended plan if there are too many.
@@ -405,7 +405,7 @@ func (s *State) prunePlans() {
 
 func (s *State) undrainNode(c *kvtierv1.UndrainNode) Result {
 	id, ok := DecodeNodeID(c.GetNode())
-	if !ok || c.GetWho() == "" {
+	if !ok || c.GetRequester() == "" {
 		return Invalid
 	}
 
@@ -418,8 +418,8 @@ func (s *State) undrainNode(c *kvtierv1.UndrainNode) Result {
 		if !PlanEnded(p) && p.GetKind() == drainPlan && bytes.Equal(p.GetNode(), id[:]) { // at most one
 			next := copyPlan(p)
 			next.State = planCancelled
-			next.Why = "the node is to take part again"
-			s.endPlan(next, c.GetWho())
+			next.Reason = "the node is to take part again"
+			s.endPlan(next, c.GetRequester())
 			s.plans[key] = next
 		}
 	}
@@ -433,7 +433,7 @@ func (s *State) undrainNode(c *kvtierv1.UndrainNode) Result {
 	if n.State == kvtierv1.NodeState_NODE_STATE_DRAINING || n.State == kvtierv1.NodeState_NODE_STATE_LEFT {
 		s.transition(n, kvtierv1.NodeState_NODE_STATE_UP)
 	}
-	s.audit(c.GetWho(), "node undrained", s.nameOf(id[:]), "")
+	s.audit(c.GetRequester(), "node undrained", s.nameOf(id[:]), "")
 	return OK
 }
 

@@ -18,25 +18,25 @@ func planN(i byte) []byte { return bytes.Repeat([]byte{i}, 16) }
 
 func moveStep(session string, from, to byte) *kvtierv1.PlanStep {
 	return &kvtierv1.PlanStep{
-		Kind:    kvtierv1.StepKind_STEP_KIND_MOVE,
-		Session: session,
-		Epoch:   1,
-		From:    nodeN(from),
-		To:      nodeN(to),
-		Bytes:   10,
-		Why:     "because",
+		Kind:      kvtierv1.StepKind_STEP_KIND_MOVE,
+		Session:   session,
+		Epoch:     1,
+		From:      nodeN(from),
+		To:        nodeN(to),
+		Bytes:     10,
+		Rationale: "because",
 	}
 }
 
 func startDrain(plan, node byte, steps ...*kvtierv1.PlanStep) *kvtierv1.DirectoryCommand {
 	return &kvtierv1.DirectoryCommand{
 		Command: &kvtierv1.DirectoryCommand_StartPlan{StartPlan: &kvtierv1.StartPlan{Plan: &kvtierv1.PlanRecord{
-			Plan:    planN(plan),
-			Kind:    drainPlan,
-			Node:    nodeN(node),
-			Who:     "operator",
-			Options: &kvtierv1.PlanOptions{DeadlineMs: 1000},
-			Steps:   steps,
+			Plan:      planN(plan),
+			Kind:      drainPlan,
+			Node:      nodeN(node),
+			Requester: "operator",
+			Options:   &kvtierv1.PlanOptions{DeadlineMs: 1000},
+			Steps:     steps,
 		}}},
 	}
 }
@@ -67,20 +67,20 @@ func nextRound(plan byte, round uint32, steps ...*kvtierv1.PlanStep) *kvtierv1.D
 func planState(plan byte, state kvtierv1.PlanState) *kvtierv1.DirectoryCommand {
 	return &kvtierv1.DirectoryCommand{
 		Command: &kvtierv1.DirectoryCommand_SetPlanState{
-			SetPlanState: &kvtierv1.SetPlanState{Plan: planN(plan), State: state, Why: "why"},
+			SetPlanState: &kvtierv1.SetPlanState{Plan: planN(plan), State: state, Reason: "why"},
 		},
 	}
 }
 
 func planOptions(plan byte, deadlineMillis uint64) *kvtierv1.DirectoryCommand {
 	return &kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_SetPlanOptions{SetPlanOptions: &kvtierv1.SetPlanOptions{
-		Plan: planN(plan), Who: "operator", Options: &kvtierv1.PlanOptions{DeadlineMs: deadlineMillis}}}}
+		Plan: planN(plan), Requester: "operator", Options: &kvtierv1.PlanOptions{DeadlineMs: deadlineMillis}}}}
 }
 
 func undrain(node byte) *kvtierv1.DirectoryCommand {
 	return &kvtierv1.DirectoryCommand{
 		Command: &kvtierv1.DirectoryCommand_UndrainNode{
-			UndrainNode: &kvtierv1.UndrainNode{Node: nodeN(node), Who: "operator"},
+			UndrainNode: &kvtierv1.UndrainNode{Node: nodeN(node), Requester: "operator"},
 		},
 	}
 }
@@ -88,7 +88,7 @@ func undrain(node byte) *kvtierv1.DirectoryCommand {
 func auditEntry(what string) *kvtierv1.DirectoryCommand {
 	return &kvtierv1.DirectoryCommand{
 		Command: &kvtierv1.DirectoryCommand_AppendAudit{
-			AppendAudit: &kvtierv1.AppendAudit{Who: "operator", What: what},
+			AppendAudit: &kvtierv1.AppendAudit{Requester: "operator", Action: what},
 		},
 	}
 }
@@ -140,7 +140,7 @@ func (w *sessionFixture) plan(i byte) *Plan {
 
 // trail is the audit trail as text.
 func (w *sessionFixture) trail() (out []string) {
-	w.s.Audit(func(r *AuditRecord) { out = append(out, r.GetWho()+": "+r.GetWhat()) })
+	w.s.Audit(func(r *AuditRecord) { out = append(out, r.GetRequester()+": "+r.GetAction()) })
 	return out
 }
 
@@ -166,7 +166,7 @@ func TestFitSteps(t *testing.T) {
 		var steps []*kvtierv1.PlanStep
 		for i := range 2 * MaxPlanSteps {
 			steps = append(steps, moveStep(fmt.Sprintf("t/%0*d", length, i), 1, 2))
-			steps[i].Why = strings.Repeat("why ", 40)
+			steps[i].Rationale = strings.Repeat("why ", 40)
 		}
 
 		n := FitSteps(steps)
@@ -229,7 +229,7 @@ func TestDrainOfANode(t *testing.T) {
 	w.must(OK, planState(1, planDone))
 	w.must(Stale, planState(1, planFailed))
 	p := w.plan(1)
-	if p.GetState() != planDone || p.GetMovedSessions() != 1 || p.GetCopiedBytes() != 7 ||
+	if p.GetState() != planDone || p.GetMigratedSessions() != 1 || p.GetCopiedBytes() != 7 ||
 		p.GetSteps()[0].GetState() != stepSkipped {
 		t.Errorf("%v", p)
 	}
@@ -300,10 +300,10 @@ func TestAuditIsBounded(t *testing.T) {
 		&kvtierv1.DirectoryCommand{
 			Command: &kvtierv1.DirectoryCommand_AppendAudit{
 				AppendAudit: &kvtierv1.AppendAudit{
-					Who:     "x" + long,
-					What:    "x" + long,
-					Subject: long,
-					Outcome: "x" + long,
+					Requester: "x" + long,
+					Action:    "x" + long,
+					Subject:   long,
+					Outcome:   "x" + long,
 				},
 			},
 		},
@@ -311,7 +311,7 @@ func TestAuditIsBounded(t *testing.T) {
 	w.must(
 		Invalid,
 		&kvtierv1.DirectoryCommand{
-			Command: &kvtierv1.DirectoryCommand_AppendAudit{AppendAudit: &kvtierv1.AppendAudit{What: "no name"}},
+			Command: &kvtierv1.DirectoryCommand_AppendAudit{AppendAudit: &kvtierv1.AppendAudit{Action: "no name"}},
 		},
 	)
 	w.s = throughSnapshot(t, w.s)
@@ -328,7 +328,7 @@ func TestAuditIsBounded(t *testing.T) {
 		if n == 1 {
 			first = r.GetNumber()
 		}
-		last = r.GetWhat()
+		last = r.GetAction()
 	})
 
 	if n != maxAudit || first != 16 || last != fmt.Sprint(maxAudit+9) {
@@ -354,10 +354,10 @@ func TestMigrationsDoNotEvictAuditActions(t *testing.T) {
 			t.Errorf("record %d comes after %d", r.GetNumber(), last)
 		}
 		last = r.GetNumber()
-		if r.GetWhat() == sessionMoved {
+		if r.GetAction() == sessionMoved {
 			moves++
 		} else {
-			got = append(got, r.GetWhat())
+			got = append(got, r.GetAction())
 		}
 	})
 

@@ -195,9 +195,9 @@ func (s *State) applySession(c *kvtierv1.SessionCommand) Result {
 			if r := checkOwner(rec, c, node); r != OK {
 				return r
 			}
-		case change.Close.GetWho() != "":
+		case change.Close.GetRequester() != "":
 			s.audit(
-				change.Close.GetWho(),
+				change.Close.GetRequester(),
 				sessionClosed,
 				c.GetSession(),
 				fmt.Sprintf("owner %s, epoch %d", s.nameOf(rec.GetOwner()), rec.GetEpoch()),
@@ -251,7 +251,7 @@ func NextOwner(rec *Session, owner placement.NodeID) *Session {
 	next.Owner = slices.Clone(owner[:])
 	next.Epoch = rec.GetEpoch() + 1
 	next.Sequence = 0
-	next.Moves = rec.GetMoves() + 1
+	next.Migrations = rec.GetMigrations() + 1
 	next.Backup = nil
 	return next
 }
@@ -259,12 +259,12 @@ func NextOwner(rec *Session, owner placement.NodeID) *Session {
 // clearMigration returns a record to the active state.
 func clearMigration(rec *Session) {
 	rec.State = active
-	rec.Move = nil
+	rec.Migration = nil
 	rec.Target = nil
-	rec.Mover = ""
-	rec.MoveBytesPerSecond = 0
-	rec.MoveTier = kvtierv1.Tier_TIER_UNSPECIFIED
-	rec.MoveUntilUnixMs = 0
+	rec.MigrationRequester = ""
+	rec.MigrationBytesPerSecond = 0
+	rec.MigrationTier = kvtierv1.Tier_TIER_UNSPECIFIED
+	rec.MigrationDeadlineUnixMs = 0
 }
 
 // checkOwner verifies that a command comes from the current owner in the current epoch.
@@ -385,11 +385,11 @@ func retainSession(next *Session, c *kvtierv1.RetainSession) Result {
 
 func (s *State) prepareMigration(rec, next *Session, c *kvtierv1.PrepareMigration) Result {
 	target, ok := DecodeNodeID(c.GetTarget())
-	if !ok || len(c.GetMove()) != len(RequestID{}) || bytes.Equal(rec.GetOwner(), target[:]) {
+	if !ok || len(c.GetMigration()) != len(RequestID{}) || bytes.Equal(rec.GetOwner(), target[:]) {
 		return Invalid
 	}
 	if rec.GetState() != active {
-		if bytes.Equal(rec.GetMove(), c.GetMove()) && bytes.Equal(rec.GetTarget(), target[:]) {
+		if bytes.Equal(rec.GetMigration(), c.GetMigration()) && bytes.Equal(rec.GetTarget(), target[:]) {
 			return OK // a retry
 		}
 		return NotOwner // already migrating
@@ -404,19 +404,19 @@ func (s *State) prepareMigration(rec, next *Session, c *kvtierv1.PrepareMigratio
 	}
 
 	next.State = migrating
-	next.Move = slices.Clone(c.GetMove())
+	next.Migration = slices.Clone(c.GetMigration())
 	next.Target = slices.Clone(target[:])
-	next.Mover = truncate(c.GetWho(), maxRequesterBytes)
-	next.MoveBytesPerSecond = c.GetBytesPerSecond()
-	next.MoveTier = c.GetTier()
-	if within := c.GetWithinMs(); within > 0 {
-		next.MoveUntilUnixMs = s.nowMillis + int64(min(within, maxMoveMillis))
+	next.MigrationRequester = truncate(c.GetRequester(), maxRequesterBytes)
+	next.MigrationBytesPerSecond = c.GetBytesPerSecond()
+	next.MigrationTier = c.GetTier()
+	if within := c.GetTimeoutMs(); within > 0 {
+		next.MigrationDeadlineUnixMs = s.nowMillis + int64(min(within, maxMoveMillis))
 	}
 	return OK
 }
 
 func freezeMigration(rec, next *Session, c *kvtierv1.FreezeMigration) Result {
-	if rec.GetState() == active || !bytes.Equal(rec.GetMove(), c.GetMove()) {
+	if rec.GetState() == active || !bytes.Equal(rec.GetMigration(), c.GetMigration()) {
 		return NotOwner
 	}
 	next.State = frozen
@@ -427,7 +427,7 @@ func abortMigration(rec, next *Session, c *kvtierv1.AbortMigration) Result {
 	if rec.GetState() == active {
 		return OK // already aborted, or never started
 	}
-	if !bytes.Equal(rec.GetMove(), c.GetMove()) {
+	if !bytes.Equal(rec.GetMigration(), c.GetMigration()) {
 		return NotOwner
 	}
 	clearMigration(next)
@@ -448,7 +448,7 @@ func (s *State) commitMigration(
 	if r := checkOwner(rec, c, node); r != OK {
 		return r
 	}
-	if rec.GetState() != frozen || !bytes.Equal(rec.GetMove(), m.GetMove()) {
+	if rec.GetState() != frozen || !bytes.Equal(rec.GetMigration(), m.GetMigration()) {
 		return NotOwner
 	}
 
@@ -501,12 +501,12 @@ func (s *State) takeOver(c *kvtierv1.SessionCommand, node placement.NodeID, rec 
 
 	next := NextOwner(rec, node)
 	next.Chain = proto.CloneOf(t.GetChain())
-	if t.GetWho() != "" { // an automatic takeover is not a use
+	if t.GetRequester() != "" { // an automatic takeover is not a use
 		next.UsedUnixMs = s.nowMillis
 	}
 
 	s.sessions.put(next)
-	s.auditOwner(cmp.Or(t.GetWho(), byCluster), sessionTakenOver, "", rec, next)
+	s.auditOwner(cmp.Or(t.GetRequester(), byCluster), sessionTakenOver, "", rec, next)
 	return OK
 }
 

@@ -132,7 +132,7 @@ func prepare(node byte, epoch uint64, move, target byte) *kvtierv1.DirectoryComm
 		epoch,
 		&kvtierv1.SessionCommand{
 			Change: &kvtierv1.SessionCommand_Prepare{
-				Prepare: &kvtierv1.PrepareMigration{Move: moveID(move), Target: nodeN(target)},
+				Prepare: &kvtierv1.PrepareMigration{Migration: moveID(move), Target: nodeN(target)},
 			},
 		},
 	)
@@ -143,7 +143,7 @@ func freeze(node byte, epoch uint64, move byte) *kvtierv1.DirectoryCommand {
 		node,
 		epoch,
 		&kvtierv1.SessionCommand{
-			Change: &kvtierv1.SessionCommand_Freeze{Freeze: &kvtierv1.FreezeMigration{Move: moveID(move)}},
+			Change: &kvtierv1.SessionCommand_Freeze{Freeze: &kvtierv1.FreezeMigration{Migration: moveID(move)}},
 		},
 	)
 }
@@ -153,7 +153,7 @@ func commitMove(node byte, epoch uint64, move byte) *kvtierv1.DirectoryCommand {
 		node,
 		epoch,
 		&kvtierv1.SessionCommand{
-			Change: &kvtierv1.SessionCommand_Commit{Commit: &kvtierv1.CommitMigration{Move: moveID(move)}},
+			Change: &kvtierv1.SessionCommand_Commit{Commit: &kvtierv1.CommitMigration{Migration: moveID(move)}},
 		},
 	)
 }
@@ -163,7 +163,7 @@ func abort(node byte, epoch uint64, move byte) *kvtierv1.DirectoryCommand {
 		node,
 		epoch,
 		&kvtierv1.SessionCommand{
-			Change: &kvtierv1.SessionCommand_Abort{Abort: &kvtierv1.AbortMigration{Move: moveID(move)}},
+			Change: &kvtierv1.SessionCommand_Abort{Abort: &kvtierv1.AbortMigration{Migration: moveID(move)}},
 		},
 	)
 }
@@ -229,7 +229,7 @@ func TestSessionMoves(t *testing.T) {
 	w.must(Stale, appendTo(2, 2, 4, 6))
 	x, _ := w.s.Session("s")
 	if x.GetEpoch() != 3 || !bytes.Equal(x.GetOwner(), nodeN(4)) || x.GetChain().GetBlocks() != 3 ||
-		x.GetMoves() != 2 ||
+		x.GetMigrations() != 2 ||
 		x.GetState() != active {
 		t.Errorf("session %v", x)
 	}
@@ -354,11 +354,11 @@ func TestSessionRecordIsSmall(t *testing.T) {
 		Chain:        chainOf(1<<20, 1),
 		Retention:    &kvtierv1.RetainSession{Priority: 100, TtlMs: 1 << 40, Refresh: true},
 		UsedUnixMs:   1 << 41,
-		Move:         make([]byte, 16),
+		Migration:    make([]byte, 16),
 		Target:       make([]byte, 16),
 		Backup:       make([]byte, 16),
 		OpenedUnixMs: 1 << 41,
-		Moves:        1000,
+		Migrations:   1000,
 	}
 
 	if n := proto.Size(x); n > 400 {
@@ -369,22 +369,22 @@ func TestSessionRecordIsSmall(t *testing.T) {
 	w.must(OK, w.open(1))
 	asked := prepare(1, 1, 1, 2)
 	p := asked.GetSession().GetPrepare()
-	p.Who = strings.Repeat("m", 200)
+	p.Requester = strings.Repeat("m", 200)
 	p.BytesPerSecond = 1 << 40
 	p.Tier = kvtierv1.Tier_TIER_HBM
-	p.WithinMs = 1 << 62
+	p.TimeoutMs = 1 << 62
 	asked.NowUnixMs = 1 << 41
 	w.must(OK, asked)
 	y, _ := w.s.Session("s")
-	x.Mover = y.GetMover()
-	x.MoveBytesPerSecond = y.GetMoveBytesPerSecond()
-	x.MoveTier = y.GetMoveTier()
-	x.MoveUntilUnixMs = y.GetMoveUntilUnixMs()
+	x.MigrationRequester = y.GetMigrationRequester()
+	x.MigrationBytesPerSecond = y.GetMigrationBytesPerSecond()
+	x.MigrationTier = y.GetMigrationTier()
+	x.MigrationDeadlineUnixMs = y.GetMigrationDeadlineUnixMs()
 	if n := proto.Size(
 		x,
-	); n > 490 || len(x.GetMover()) != maxRequesterBytes ||
-		x.GetMoveUntilUnixMs() != 1<<41+maxMoveMillis {
-		t.Errorf("%d bytes while migrating, with a requester of %d bytes", n, len(x.GetMover()))
+	); n > 490 || len(x.GetMigrationRequester()) != maxRequesterBytes ||
+		x.GetMigrationDeadlineUnixMs() != 1<<41+maxMoveMillis {
+		t.Errorf("%d bytes while migrating, with a requester of %d bytes", n, len(x.GetMigrationRequester()))
 	}
 }
 
@@ -576,14 +576,14 @@ func TestAuditNamesRequester(t *testing.T) {
 	last := func(want string) {
 		t.Helper()
 		var got string
-		w.s.Audit(func(r *AuditRecord) { got = r.GetWho() + ": " + r.GetWhat() + " " + r.GetOutcome() })
+		w.s.Audit(func(r *AuditRecord) { got = r.GetRequester() + ": " + r.GetAction() + " " + r.GetOutcome() })
 		if got != want {
 			t.Errorf("%q, want %q", got, want)
 		}
 	}
 
 	by := func(who string, c *kvtierv1.DirectoryCommand) *kvtierv1.DirectoryCommand {
-		c.GetSession().GetPrepare().Who = who
+		c.GetSession().GetPrepare().Requester = who
 		return c
 	}
 
@@ -621,7 +621,7 @@ func TestAuditNamesRequester(t *testing.T) {
 
 	w.must(OK, nodeState(4, kvtierv1.NodeState_NODE_STATE_DOWN))
 	take := takeOver(1, 4, 0, 0)
-	take.GetSession().GetTakeOver().Who = "engine of tenant t"
+	take.GetSession().GetTakeOver().Requester = "engine of tenant t"
 	w.must(OK, take)
 	last("engine of tenant t: session taken over from " + nodes(4) + " to " + nodes(1) + ", epoch 5")
 
@@ -630,7 +630,7 @@ func TestAuditNamesRequester(t *testing.T) {
 			2,
 			epoch,
 			&kvtierv1.SessionCommand{
-				Change: &kvtierv1.SessionCommand_Close{Close: &kvtierv1.CloseSession{Forced: true, Who: who}},
+				Change: &kvtierv1.SessionCommand_Close{Close: &kvtierv1.CloseSession{Forced: true, Requester: who}},
 			},
 		)
 	}

@@ -116,7 +116,9 @@ class HostRows:
             granted = [i for i, outcome in enumerate(outcomes) if outcome is WriteOutcome.GRANTED]
             if granted:
                 commit = pb.CommitRequest(
-                    attachment=conn.attachment, reservation=reservation, unless=pb.Fence(slot=slot, value=cancel_value)
+                    attachment=conn.attachment,
+                    reservation=reservation,
+                    abort_fence=pb.Fence(slot=slot, value=cancel_value),
                 )
                 committed: pb.CommitResponse = conn.unary(conn.pages.Commit, commit, "commit", call_timeout)
                 for i, outcome in zip(granted, decode_write_outcomes(committed.outcomes), strict=True):

@@ -117,7 +117,7 @@ class Session:
             session=name,
             namespace_id=ns.id,
             block_hashes=pack_hashes(hashes) if hashes else b"",
-            elsewhere=pb.ELSEWHERE_BRING if bring else pb.ELSEWHERE_REFUSE,
+            elsewhere=pb.ELSEWHERE_MIGRATE if bring else pb.ELSEWHERE_REFUSE,
         )
         if retention is not None:
             request.retention.CopyFrom(retention.to_proto())
@@ -363,7 +363,7 @@ def migrate(
         p = m.progress
         if not m.HasField("progress"):
             return None
-        return MigrationProgress(p.state, p.ended, p.sent_bytes, p.left_bytes, from_duration(p.pause), p.why)
+        return MigrationProgress(p.state, p.ended, p.sent_bytes, p.remaining_bytes, from_duration(p.pause), p.reason)
 
     conn = client._connection()
     return EventStream(conn, conn.sessions.MigrateSession, "migrate session", request, decode, lambda p: p.ended)

@@ -372,7 +372,7 @@ class Connection:
         elif kind == "prefetch":
             self._handle_progress(message.prefetch)
         elif kind == "stopping":
-            log.info("node is stopping within %.1f s", from_duration(message.stopping.within))
+            log.info("node is stopping within %.1f s", from_duration(message.stopping.timeout))
         elif kind == "fetch":
             self.abandon(message.fetch.lease_id, message.fetch.adopt_token)
         elif kind == "adopt":

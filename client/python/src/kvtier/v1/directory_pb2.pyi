@@ -327,12 +327,12 @@ class AppendSession(_message.Message):
     def __init__(self, sequence: _Optional[int] = ..., chain: _Optional[_Union[SessionChain, _Mapping]] = ..., backup: _Optional[bytes] = ..., unused: bool = ...) -> None: ...
 
 class CloseSession(_message.Message):
-    __slots__ = ("forced", "who")
+    __slots__ = ("forced", "requester")
     FORCED_FIELD_NUMBER: _ClassVar[int]
-    WHO_FIELD_NUMBER: _ClassVar[int]
+    REQUESTER_FIELD_NUMBER: _ClassVar[int]
     forced: bool
-    who: str
-    def __init__(self, forced: bool = ..., who: _Optional[str] = ...) -> None: ...
+    requester: str
+    def __init__(self, forced: bool = ..., requester: _Optional[str] = ...) -> None: ...
 
 class RetainSession(_message.Message):
     __slots__ = ("priority", "ttl_ms", "refresh")
@@ -345,48 +345,48 @@ class RetainSession(_message.Message):
     def __init__(self, priority: _Optional[int] = ..., ttl_ms: _Optional[int] = ..., refresh: bool = ...) -> None: ...
 
 class PrepareMigration(_message.Message):
-    __slots__ = ("move", "target", "who", "bytes_per_second", "tier", "within_ms")
-    MOVE_FIELD_NUMBER: _ClassVar[int]
+    __slots__ = ("migration", "target", "requester", "bytes_per_second", "tier", "timeout_ms")
+    MIGRATION_FIELD_NUMBER: _ClassVar[int]
     TARGET_FIELD_NUMBER: _ClassVar[int]
-    WHO_FIELD_NUMBER: _ClassVar[int]
+    REQUESTER_FIELD_NUMBER: _ClassVar[int]
     BYTES_PER_SECOND_FIELD_NUMBER: _ClassVar[int]
     TIER_FIELD_NUMBER: _ClassVar[int]
-    WITHIN_MS_FIELD_NUMBER: _ClassVar[int]
-    move: bytes
+    TIMEOUT_MS_FIELD_NUMBER: _ClassVar[int]
+    migration: bytes
     target: bytes
-    who: str
+    requester: str
     bytes_per_second: int
     tier: _types_pb2.Tier
-    within_ms: int
-    def __init__(self, move: _Optional[bytes] = ..., target: _Optional[bytes] = ..., who: _Optional[str] = ..., bytes_per_second: _Optional[int] = ..., tier: _Optional[_Union[_types_pb2.Tier, str]] = ..., within_ms: _Optional[int] = ...) -> None: ...
+    timeout_ms: int
+    def __init__(self, migration: _Optional[bytes] = ..., target: _Optional[bytes] = ..., requester: _Optional[str] = ..., bytes_per_second: _Optional[int] = ..., tier: _Optional[_Union[_types_pb2.Tier, str]] = ..., timeout_ms: _Optional[int] = ...) -> None: ...
 
 class FreezeMigration(_message.Message):
-    __slots__ = ("move",)
-    MOVE_FIELD_NUMBER: _ClassVar[int]
-    move: bytes
-    def __init__(self, move: _Optional[bytes] = ...) -> None: ...
+    __slots__ = ("migration",)
+    MIGRATION_FIELD_NUMBER: _ClassVar[int]
+    migration: bytes
+    def __init__(self, migration: _Optional[bytes] = ...) -> None: ...
 
 class CommitMigration(_message.Message):
-    __slots__ = ("move",)
-    MOVE_FIELD_NUMBER: _ClassVar[int]
-    move: bytes
-    def __init__(self, move: _Optional[bytes] = ...) -> None: ...
+    __slots__ = ("migration",)
+    MIGRATION_FIELD_NUMBER: _ClassVar[int]
+    migration: bytes
+    def __init__(self, migration: _Optional[bytes] = ...) -> None: ...
 
 class AbortMigration(_message.Message):
-    __slots__ = ("move",)
-    MOVE_FIELD_NUMBER: _ClassVar[int]
-    move: bytes
-    def __init__(self, move: _Optional[bytes] = ...) -> None: ...
+    __slots__ = ("migration",)
+    MIGRATION_FIELD_NUMBER: _ClassVar[int]
+    migration: bytes
+    def __init__(self, migration: _Optional[bytes] = ...) -> None: ...
 
 class TakeOver(_message.Message):
-    __slots__ = ("chain", "who", "sequence")
+    __slots__ = ("chain", "requester", "sequence")
     CHAIN_FIELD_NUMBER: _ClassVar[int]
-    WHO_FIELD_NUMBER: _ClassVar[int]
+    REQUESTER_FIELD_NUMBER: _ClassVar[int]
     SEQUENCE_FIELD_NUMBER: _ClassVar[int]
     chain: SessionChain
-    who: str
+    requester: str
     sequence: int
-    def __init__(self, chain: _Optional[_Union[SessionChain, _Mapping]] = ..., who: _Optional[str] = ..., sequence: _Optional[int] = ...) -> None: ...
+    def __init__(self, chain: _Optional[_Union[SessionChain, _Mapping]] = ..., requester: _Optional[str] = ..., sequence: _Optional[int] = ...) -> None: ...
 
 class ExpireSessions(_message.Message):
     __slots__ = ("sessions", "used_unix_ms")
@@ -397,7 +397,7 @@ class ExpireSessions(_message.Message):
     def __init__(self, sessions: _Optional[_Iterable[str]] = ..., used_unix_ms: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class SessionRecord(_message.Message):
-    __slots__ = ("session", "namespace_id", "owner", "epoch", "sequence", "state", "chain", "retention", "used_unix_ms", "move", "target", "backup", "parent", "opened_unix_ms", "moves", "mover", "move_bytes_per_second", "move_tier", "move_until_unix_ms")
+    __slots__ = ("session", "namespace_id", "owner", "epoch", "sequence", "state", "chain", "retention", "used_unix_ms", "migration", "target", "backup", "parent", "opened_unix_ms", "migrations", "migration_requester", "migration_bytes_per_second", "migration_tier", "migration_deadline_unix_ms")
     SESSION_FIELD_NUMBER: _ClassVar[int]
     NAMESPACE_ID_FIELD_NUMBER: _ClassVar[int]
     OWNER_FIELD_NUMBER: _ClassVar[int]
@@ -407,16 +407,16 @@ class SessionRecord(_message.Message):
     CHAIN_FIELD_NUMBER: _ClassVar[int]
     RETENTION_FIELD_NUMBER: _ClassVar[int]
     USED_UNIX_MS_FIELD_NUMBER: _ClassVar[int]
-    MOVE_FIELD_NUMBER: _ClassVar[int]
+    MIGRATION_FIELD_NUMBER: _ClassVar[int]
     TARGET_FIELD_NUMBER: _ClassVar[int]
     BACKUP_FIELD_NUMBER: _ClassVar[int]
     PARENT_FIELD_NUMBER: _ClassVar[int]
     OPENED_UNIX_MS_FIELD_NUMBER: _ClassVar[int]
-    MOVES_FIELD_NUMBER: _ClassVar[int]
-    MOVER_FIELD_NUMBER: _ClassVar[int]
-    MOVE_BYTES_PER_SECOND_FIELD_NUMBER: _ClassVar[int]
-    MOVE_TIER_FIELD_NUMBER: _ClassVar[int]
-    MOVE_UNTIL_UNIX_MS_FIELD_NUMBER: _ClassVar[int]
+    MIGRATIONS_FIELD_NUMBER: _ClassVar[int]
+    MIGRATION_REQUESTER_FIELD_NUMBER: _ClassVar[int]
+    MIGRATION_BYTES_PER_SECOND_FIELD_NUMBER: _ClassVar[int]
+    MIGRATION_TIER_FIELD_NUMBER: _ClassVar[int]
+    MIGRATION_DEADLINE_UNIX_MS_FIELD_NUMBER: _ClassVar[int]
     session: str
     namespace_id: bytes
     owner: bytes
@@ -426,34 +426,34 @@ class SessionRecord(_message.Message):
     chain: SessionChain
     retention: RetainSession
     used_unix_ms: int
-    move: bytes
+    migration: bytes
     target: bytes
     backup: bytes
     parent: str
     opened_unix_ms: int
-    moves: int
-    mover: str
-    move_bytes_per_second: int
-    move_tier: _types_pb2.Tier
-    move_until_unix_ms: int
-    def __init__(self, session: _Optional[str] = ..., namespace_id: _Optional[bytes] = ..., owner: _Optional[bytes] = ..., epoch: _Optional[int] = ..., sequence: _Optional[int] = ..., state: _Optional[_Union[SessionState, str]] = ..., chain: _Optional[_Union[SessionChain, _Mapping]] = ..., retention: _Optional[_Union[RetainSession, _Mapping]] = ..., used_unix_ms: _Optional[int] = ..., move: _Optional[bytes] = ..., target: _Optional[bytes] = ..., backup: _Optional[bytes] = ..., parent: _Optional[str] = ..., opened_unix_ms: _Optional[int] = ..., moves: _Optional[int] = ..., mover: _Optional[str] = ..., move_bytes_per_second: _Optional[int] = ..., move_tier: _Optional[_Union[_types_pb2.Tier, str]] = ..., move_until_unix_ms: _Optional[int] = ...) -> None: ...
+    migrations: int
+    migration_requester: str
+    migration_bytes_per_second: int
+    migration_tier: _types_pb2.Tier
+    migration_deadline_unix_ms: int
+    def __init__(self, session: _Optional[str] = ..., namespace_id: _Optional[bytes] = ..., owner: _Optional[bytes] = ..., epoch: _Optional[int] = ..., sequence: _Optional[int] = ..., state: _Optional[_Union[SessionState, str]] = ..., chain: _Optional[_Union[SessionChain, _Mapping]] = ..., retention: _Optional[_Union[RetainSession, _Mapping]] = ..., used_unix_ms: _Optional[int] = ..., migration: _Optional[bytes] = ..., target: _Optional[bytes] = ..., backup: _Optional[bytes] = ..., parent: _Optional[str] = ..., opened_unix_ms: _Optional[int] = ..., migrations: _Optional[int] = ..., migration_requester: _Optional[str] = ..., migration_bytes_per_second: _Optional[int] = ..., migration_tier: _Optional[_Union[_types_pb2.Tier, str]] = ..., migration_deadline_unix_ms: _Optional[int] = ...) -> None: ...
 
 class PlanOptions(_message.Message):
-    __slots__ = ("node_bytes_per_second", "total_bytes_per_second", "deadline_ms", "drop_cold", "hot_within_ms")
+    __slots__ = ("node_bytes_per_second", "total_bytes_per_second", "deadline_ms", "drop_cold", "hot_window_ms")
     NODE_BYTES_PER_SECOND_FIELD_NUMBER: _ClassVar[int]
     TOTAL_BYTES_PER_SECOND_FIELD_NUMBER: _ClassVar[int]
     DEADLINE_MS_FIELD_NUMBER: _ClassVar[int]
     DROP_COLD_FIELD_NUMBER: _ClassVar[int]
-    HOT_WITHIN_MS_FIELD_NUMBER: _ClassVar[int]
+    HOT_WINDOW_MS_FIELD_NUMBER: _ClassVar[int]
     node_bytes_per_second: int
     total_bytes_per_second: int
     deadline_ms: int
     drop_cold: bool
-    hot_within_ms: int
-    def __init__(self, node_bytes_per_second: _Optional[int] = ..., total_bytes_per_second: _Optional[int] = ..., deadline_ms: _Optional[int] = ..., drop_cold: bool = ..., hot_within_ms: _Optional[int] = ...) -> None: ...
+    hot_window_ms: int
+    def __init__(self, node_bytes_per_second: _Optional[int] = ..., total_bytes_per_second: _Optional[int] = ..., deadline_ms: _Optional[int] = ..., drop_cold: bool = ..., hot_window_ms: _Optional[int] = ...) -> None: ...
 
 class PlanStep(_message.Message):
-    __slots__ = ("kind", "session", "epoch", "to", "bytes", "hot", "why", "state", "reason", "done_bytes")
+    __slots__ = ("kind", "session", "epoch", "to", "bytes", "hot", "rationale", "state", "reason", "done_bytes")
     KIND_FIELD_NUMBER: _ClassVar[int]
     SESSION_FIELD_NUMBER: _ClassVar[int]
     EPOCH_FIELD_NUMBER: _ClassVar[int]
@@ -461,7 +461,7 @@ class PlanStep(_message.Message):
     TO_FIELD_NUMBER: _ClassVar[int]
     BYTES_FIELD_NUMBER: _ClassVar[int]
     HOT_FIELD_NUMBER: _ClassVar[int]
-    WHY_FIELD_NUMBER: _ClassVar[int]
+    RATIONALE_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
     REASON_FIELD_NUMBER: _ClassVar[int]
     DONE_BYTES_FIELD_NUMBER: _ClassVar[int]
@@ -471,45 +471,45 @@ class PlanStep(_message.Message):
     to: bytes
     bytes: int
     hot: bool
-    why: str
+    rationale: str
     state: StepState
     reason: str
     done_bytes: int
-    def __init__(self, kind: _Optional[_Union[StepKind, str]] = ..., session: _Optional[str] = ..., epoch: _Optional[int] = ..., to: _Optional[bytes] = ..., bytes: _Optional[int] = ..., hot: bool = ..., why: _Optional[str] = ..., state: _Optional[_Union[StepState, str]] = ..., reason: _Optional[str] = ..., done_bytes: _Optional[int] = ..., **kwargs) -> None: ...
+    def __init__(self, kind: _Optional[_Union[StepKind, str]] = ..., session: _Optional[str] = ..., epoch: _Optional[int] = ..., to: _Optional[bytes] = ..., bytes: _Optional[int] = ..., hot: bool = ..., rationale: _Optional[str] = ..., state: _Optional[_Union[StepState, str]] = ..., reason: _Optional[str] = ..., done_bytes: _Optional[int] = ..., **kwargs) -> None: ...
 
 class PlanRecord(_message.Message):
-    __slots__ = ("plan", "kind", "node", "options", "who", "steps", "state", "why", "round", "started_unix_ms", "ended_unix_ms", "moved_sessions", "copied_bytes", "left_bytes", "left_sessions")
+    __slots__ = ("plan", "kind", "node", "options", "requester", "steps", "state", "reason", "round", "started_unix_ms", "ended_unix_ms", "migrated_sessions", "copied_bytes", "remaining_bytes", "remaining_sessions")
     PLAN_FIELD_NUMBER: _ClassVar[int]
     KIND_FIELD_NUMBER: _ClassVar[int]
     NODE_FIELD_NUMBER: _ClassVar[int]
     OPTIONS_FIELD_NUMBER: _ClassVar[int]
-    WHO_FIELD_NUMBER: _ClassVar[int]
+    REQUESTER_FIELD_NUMBER: _ClassVar[int]
     STEPS_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
-    WHY_FIELD_NUMBER: _ClassVar[int]
+    REASON_FIELD_NUMBER: _ClassVar[int]
     ROUND_FIELD_NUMBER: _ClassVar[int]
     STARTED_UNIX_MS_FIELD_NUMBER: _ClassVar[int]
     ENDED_UNIX_MS_FIELD_NUMBER: _ClassVar[int]
-    MOVED_SESSIONS_FIELD_NUMBER: _ClassVar[int]
+    MIGRATED_SESSIONS_FIELD_NUMBER: _ClassVar[int]
     COPIED_BYTES_FIELD_NUMBER: _ClassVar[int]
-    LEFT_BYTES_FIELD_NUMBER: _ClassVar[int]
-    LEFT_SESSIONS_FIELD_NUMBER: _ClassVar[int]
+    REMAINING_BYTES_FIELD_NUMBER: _ClassVar[int]
+    REMAINING_SESSIONS_FIELD_NUMBER: _ClassVar[int]
     plan: bytes
     kind: PlanKind
     node: bytes
     options: PlanOptions
-    who: str
+    requester: str
     steps: _containers.RepeatedCompositeFieldContainer[PlanStep]
     state: PlanState
-    why: str
+    reason: str
     round: int
     started_unix_ms: int
     ended_unix_ms: int
-    moved_sessions: int
+    migrated_sessions: int
     copied_bytes: int
-    left_bytes: int
-    left_sessions: int
-    def __init__(self, plan: _Optional[bytes] = ..., kind: _Optional[_Union[PlanKind, str]] = ..., node: _Optional[bytes] = ..., options: _Optional[_Union[PlanOptions, _Mapping]] = ..., who: _Optional[str] = ..., steps: _Optional[_Iterable[_Union[PlanStep, _Mapping]]] = ..., state: _Optional[_Union[PlanState, str]] = ..., why: _Optional[str] = ..., round: _Optional[int] = ..., started_unix_ms: _Optional[int] = ..., ended_unix_ms: _Optional[int] = ..., moved_sessions: _Optional[int] = ..., copied_bytes: _Optional[int] = ..., left_bytes: _Optional[int] = ..., left_sessions: _Optional[int] = ...) -> None: ...
+    remaining_bytes: int
+    remaining_sessions: int
+    def __init__(self, plan: _Optional[bytes] = ..., kind: _Optional[_Union[PlanKind, str]] = ..., node: _Optional[bytes] = ..., options: _Optional[_Union[PlanOptions, _Mapping]] = ..., requester: _Optional[str] = ..., steps: _Optional[_Iterable[_Union[PlanStep, _Mapping]]] = ..., state: _Optional[_Union[PlanState, str]] = ..., reason: _Optional[str] = ..., round: _Optional[int] = ..., started_unix_ms: _Optional[int] = ..., ended_unix_ms: _Optional[int] = ..., migrated_sessions: _Optional[int] = ..., copied_bytes: _Optional[int] = ..., remaining_bytes: _Optional[int] = ..., remaining_sessions: _Optional[int] = ...) -> None: ...
 
 class StartPlan(_message.Message):
     __slots__ = ("plan",)
@@ -552,68 +552,68 @@ class StartPlanRound(_message.Message):
     def __init__(self, plan: _Optional[bytes] = ..., round: _Optional[int] = ..., steps: _Optional[_Iterable[_Union[PlanStep, _Mapping]]] = ..., copied_bytes: _Optional[int] = ...) -> None: ...
 
 class SetPlanState(_message.Message):
-    __slots__ = ("plan", "state", "why", "who", "left_bytes", "left_sessions", "copied_bytes")
+    __slots__ = ("plan", "state", "reason", "requester", "remaining_bytes", "remaining_sessions", "copied_bytes")
     PLAN_FIELD_NUMBER: _ClassVar[int]
     STATE_FIELD_NUMBER: _ClassVar[int]
-    WHY_FIELD_NUMBER: _ClassVar[int]
-    WHO_FIELD_NUMBER: _ClassVar[int]
-    LEFT_BYTES_FIELD_NUMBER: _ClassVar[int]
-    LEFT_SESSIONS_FIELD_NUMBER: _ClassVar[int]
+    REASON_FIELD_NUMBER: _ClassVar[int]
+    REQUESTER_FIELD_NUMBER: _ClassVar[int]
+    REMAINING_BYTES_FIELD_NUMBER: _ClassVar[int]
+    REMAINING_SESSIONS_FIELD_NUMBER: _ClassVar[int]
     COPIED_BYTES_FIELD_NUMBER: _ClassVar[int]
     plan: bytes
     state: PlanState
-    why: str
-    who: str
-    left_bytes: int
-    left_sessions: int
+    reason: str
+    requester: str
+    remaining_bytes: int
+    remaining_sessions: int
     copied_bytes: int
-    def __init__(self, plan: _Optional[bytes] = ..., state: _Optional[_Union[PlanState, str]] = ..., why: _Optional[str] = ..., who: _Optional[str] = ..., left_bytes: _Optional[int] = ..., left_sessions: _Optional[int] = ..., copied_bytes: _Optional[int] = ...) -> None: ...
+    def __init__(self, plan: _Optional[bytes] = ..., state: _Optional[_Union[PlanState, str]] = ..., reason: _Optional[str] = ..., requester: _Optional[str] = ..., remaining_bytes: _Optional[int] = ..., remaining_sessions: _Optional[int] = ..., copied_bytes: _Optional[int] = ...) -> None: ...
 
 class SetPlanOptions(_message.Message):
-    __slots__ = ("plan", "options", "who")
+    __slots__ = ("plan", "options", "requester")
     PLAN_FIELD_NUMBER: _ClassVar[int]
     OPTIONS_FIELD_NUMBER: _ClassVar[int]
-    WHO_FIELD_NUMBER: _ClassVar[int]
+    REQUESTER_FIELD_NUMBER: _ClassVar[int]
     plan: bytes
     options: PlanOptions
-    who: str
-    def __init__(self, plan: _Optional[bytes] = ..., options: _Optional[_Union[PlanOptions, _Mapping]] = ..., who: _Optional[str] = ...) -> None: ...
+    requester: str
+    def __init__(self, plan: _Optional[bytes] = ..., options: _Optional[_Union[PlanOptions, _Mapping]] = ..., requester: _Optional[str] = ...) -> None: ...
 
 class UndrainNode(_message.Message):
-    __slots__ = ("node", "who")
+    __slots__ = ("node", "requester")
     NODE_FIELD_NUMBER: _ClassVar[int]
-    WHO_FIELD_NUMBER: _ClassVar[int]
+    REQUESTER_FIELD_NUMBER: _ClassVar[int]
     node: bytes
-    who: str
-    def __init__(self, node: _Optional[bytes] = ..., who: _Optional[str] = ...) -> None: ...
+    requester: str
+    def __init__(self, node: _Optional[bytes] = ..., requester: _Optional[str] = ...) -> None: ...
 
 class AppendAudit(_message.Message):
-    __slots__ = ("who", "what", "subject", "outcome")
-    WHO_FIELD_NUMBER: _ClassVar[int]
-    WHAT_FIELD_NUMBER: _ClassVar[int]
+    __slots__ = ("requester", "action", "subject", "outcome")
+    REQUESTER_FIELD_NUMBER: _ClassVar[int]
+    ACTION_FIELD_NUMBER: _ClassVar[int]
     SUBJECT_FIELD_NUMBER: _ClassVar[int]
     OUTCOME_FIELD_NUMBER: _ClassVar[int]
-    who: str
-    what: str
+    requester: str
+    action: str
     subject: str
     outcome: str
-    def __init__(self, who: _Optional[str] = ..., what: _Optional[str] = ..., subject: _Optional[str] = ..., outcome: _Optional[str] = ...) -> None: ...
+    def __init__(self, requester: _Optional[str] = ..., action: _Optional[str] = ..., subject: _Optional[str] = ..., outcome: _Optional[str] = ...) -> None: ...
 
 class AuditRecord(_message.Message):
-    __slots__ = ("number", "unix_ms", "who", "what", "subject", "outcome")
+    __slots__ = ("number", "unix_ms", "requester", "action", "subject", "outcome")
     NUMBER_FIELD_NUMBER: _ClassVar[int]
     UNIX_MS_FIELD_NUMBER: _ClassVar[int]
-    WHO_FIELD_NUMBER: _ClassVar[int]
-    WHAT_FIELD_NUMBER: _ClassVar[int]
+    REQUESTER_FIELD_NUMBER: _ClassVar[int]
+    ACTION_FIELD_NUMBER: _ClassVar[int]
     SUBJECT_FIELD_NUMBER: _ClassVar[int]
     OUTCOME_FIELD_NUMBER: _ClassVar[int]
     number: int
     unix_ms: int
-    who: str
-    what: str
+    requester: str
+    action: str
     subject: str
     outcome: str
-    def __init__(self, number: _Optional[int] = ..., unix_ms: _Optional[int] = ..., who: _Optional[str] = ..., what: _Optional[str] = ..., subject: _Optional[str] = ..., outcome: _Optional[str] = ...) -> None: ...
+    def __init__(self, number: _Optional[int] = ..., unix_ms: _Optional[int] = ..., requester: _Optional[str] = ..., action: _Optional[str] = ..., subject: _Optional[str] = ..., outcome: _Optional[str] = ...) -> None: ...
 
 class AuditRecords(_message.Message):
     __slots__ = ("records",)

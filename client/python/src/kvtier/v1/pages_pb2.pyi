@@ -277,10 +277,10 @@ class Revoked(_message.Message):
     def __init__(self, lease_ids: _Optional[_Iterable[int]] = ...) -> None: ...
 
 class Stopping(_message.Message):
-    __slots__ = ("within",)
-    WITHIN_FIELD_NUMBER: _ClassVar[int]
-    within: _duration_pb2.Duration
-    def __init__(self, within: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ...) -> None: ...
+    __slots__ = ("timeout",)
+    TIMEOUT_FIELD_NUMBER: _ClassVar[int]
+    timeout: _duration_pb2.Duration
+    def __init__(self, timeout: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ...) -> None: ...
 
 class RegisterNamespaceRequest(_message.Message):
     __slots__ = ("layout", "salt", "prefill_tokens_per_second", "attachment")
@@ -485,7 +485,7 @@ class ReserveResponse(_message.Message):
     def __init__(self, reservation: _Optional[bytes] = ..., outcomes: _Optional[bytes] = ..., slots: _Optional[bytes] = ..., in_flight_for: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., parts: _Optional[int] = ...) -> None: ...
 
 class CommitRequest(_message.Message):
-    __slots__ = ("attachment", "reservation", "rows", "durable", "retention", "wait", "signal", "unless")
+    __slots__ = ("attachment", "reservation", "rows", "durable", "retention", "wait", "signal", "abort_fence")
     ATTACHMENT_FIELD_NUMBER: _ClassVar[int]
     RESERVATION_FIELD_NUMBER: _ClassVar[int]
     ROWS_FIELD_NUMBER: _ClassVar[int]
@@ -493,7 +493,7 @@ class CommitRequest(_message.Message):
     RETENTION_FIELD_NUMBER: _ClassVar[int]
     WAIT_FIELD_NUMBER: _ClassVar[int]
     SIGNAL_FIELD_NUMBER: _ClassVar[int]
-    UNLESS_FIELD_NUMBER: _ClassVar[int]
+    ABORT_FENCE_FIELD_NUMBER: _ClassVar[int]
     attachment: bytes
     reservation: bytes
     rows: bytes
@@ -501,8 +501,8 @@ class CommitRequest(_message.Message):
     retention: Retention
     wait: Fence
     signal: Fence
-    unless: Fence
-    def __init__(self, attachment: _Optional[bytes] = ..., reservation: _Optional[bytes] = ..., rows: _Optional[bytes] = ..., durable: bool = ..., retention: _Optional[_Union[Retention, _Mapping]] = ..., wait: _Optional[_Union[Fence, _Mapping]] = ..., signal: _Optional[_Union[Fence, _Mapping]] = ..., unless: _Optional[_Union[Fence, _Mapping]] = ...) -> None: ...
+    abort_fence: Fence
+    def __init__(self, attachment: _Optional[bytes] = ..., reservation: _Optional[bytes] = ..., rows: _Optional[bytes] = ..., durable: bool = ..., retention: _Optional[_Union[Retention, _Mapping]] = ..., wait: _Optional[_Union[Fence, _Mapping]] = ..., signal: _Optional[_Union[Fence, _Mapping]] = ..., abort_fence: _Optional[_Union[Fence, _Mapping]] = ...) -> None: ...
 
 class CommitResponse(_message.Message):
     __slots__ = ("outcomes",)

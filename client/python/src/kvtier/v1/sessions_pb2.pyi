@@ -18,13 +18,13 @@ class Elsewhere(int, metaclass=_enum_type_wrapper.EnumTypeWrapper):
     __slots__ = ()
     ELSEWHERE_UNSPECIFIED: _ClassVar[Elsewhere]
     ELSEWHERE_REFUSE: _ClassVar[Elsewhere]
-    ELSEWHERE_BRING: _ClassVar[Elsewhere]
+    ELSEWHERE_MIGRATE: _ClassVar[Elsewhere]
 ELSEWHERE_UNSPECIFIED: Elsewhere
 ELSEWHERE_REFUSE: Elsewhere
-ELSEWHERE_BRING: Elsewhere
+ELSEWHERE_MIGRATE: Elsewhere
 
 class SessionInfo(_message.Message):
-    __slots__ = ("session", "tenant", "namespace_id", "model", "owner", "owner_name", "owner_address", "epoch", "state", "target", "target_name", "blocks", "tokens", "retention", "idle", "opened", "parent", "moves", "owner_up", "backup_name", "at_owner", "absent_blocks", "move")
+    __slots__ = ("session", "tenant", "namespace_id", "model", "owner", "owner_name", "owner_address", "epoch", "state", "target", "target_name", "blocks", "tokens", "retention", "idle", "opened", "parent", "migrations", "owner_up", "backup_name", "at_owner", "absent_blocks", "migration")
     SESSION_FIELD_NUMBER: _ClassVar[int]
     TENANT_FIELD_NUMBER: _ClassVar[int]
     NAMESPACE_ID_FIELD_NUMBER: _ClassVar[int]
@@ -42,12 +42,12 @@ class SessionInfo(_message.Message):
     IDLE_FIELD_NUMBER: _ClassVar[int]
     OPENED_FIELD_NUMBER: _ClassVar[int]
     PARENT_FIELD_NUMBER: _ClassVar[int]
-    MOVES_FIELD_NUMBER: _ClassVar[int]
+    MIGRATIONS_FIELD_NUMBER: _ClassVar[int]
     OWNER_UP_FIELD_NUMBER: _ClassVar[int]
     BACKUP_NAME_FIELD_NUMBER: _ClassVar[int]
     AT_OWNER_FIELD_NUMBER: _ClassVar[int]
     ABSENT_BLOCKS_FIELD_NUMBER: _ClassVar[int]
-    MOVE_FIELD_NUMBER: _ClassVar[int]
+    MIGRATION_FIELD_NUMBER: _ClassVar[int]
     session: str
     tenant: str
     namespace_id: bytes
@@ -65,13 +65,13 @@ class SessionInfo(_message.Message):
     idle: _duration_pb2.Duration
     opened: _timestamp_pb2.Timestamp
     parent: str
-    moves: int
+    migrations: int
     owner_up: bool
     backup_name: str
     at_owner: _containers.RepeatedCompositeFieldContainer[TierAmount]
     absent_blocks: int
-    move: MigrationProgress
-    def __init__(self, session: _Optional[str] = ..., tenant: _Optional[str] = ..., namespace_id: _Optional[bytes] = ..., model: _Optional[str] = ..., owner: _Optional[bytes] = ..., owner_name: _Optional[str] = ..., owner_address: _Optional[str] = ..., epoch: _Optional[int] = ..., state: _Optional[_Union[_directory_pb2.SessionState, str]] = ..., target: _Optional[bytes] = ..., target_name: _Optional[str] = ..., blocks: _Optional[int] = ..., tokens: _Optional[int] = ..., retention: _Optional[_Union[_pages_pb2.Retention, _Mapping]] = ..., idle: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., opened: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., parent: _Optional[str] = ..., moves: _Optional[int] = ..., owner_up: bool = ..., backup_name: _Optional[str] = ..., at_owner: _Optional[_Iterable[_Union[TierAmount, _Mapping]]] = ..., absent_blocks: _Optional[int] = ..., move: _Optional[_Union[MigrationProgress, _Mapping]] = ...) -> None: ...
+    migration: MigrationProgress
+    def __init__(self, session: _Optional[str] = ..., tenant: _Optional[str] = ..., namespace_id: _Optional[bytes] = ..., model: _Optional[str] = ..., owner: _Optional[bytes] = ..., owner_name: _Optional[str] = ..., owner_address: _Optional[str] = ..., epoch: _Optional[int] = ..., state: _Optional[_Union[_directory_pb2.SessionState, str]] = ..., target: _Optional[bytes] = ..., target_name: _Optional[str] = ..., blocks: _Optional[int] = ..., tokens: _Optional[int] = ..., retention: _Optional[_Union[_pages_pb2.Retention, _Mapping]] = ..., idle: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., opened: _Optional[_Union[datetime.datetime, _timestamp_pb2.Timestamp, _Mapping]] = ..., parent: _Optional[str] = ..., migrations: _Optional[int] = ..., owner_up: bool = ..., backup_name: _Optional[str] = ..., at_owner: _Optional[_Iterable[_Union[TierAmount, _Mapping]]] = ..., absent_blocks: _Optional[int] = ..., migration: _Optional[_Union[MigrationProgress, _Mapping]] = ...) -> None: ...
 
 class TierAmount(_message.Message):
     __slots__ = ("tier", "blocks", "bytes")
@@ -164,14 +164,14 @@ class GetSessionResponse(_message.Message):
     def __init__(self, session: _Optional[_Union[SessionInfo, _Mapping]] = ..., block_hashes: _Optional[bytes] = ..., runs: _Optional[_Iterable[_Union[SessionRun, _Mapping]]] = ...) -> None: ...
 
 class SessionRun(_message.Message):
-    __slots__ = ("first_block", "blocks", "places")
+    __slots__ = ("first_block", "blocks", "locations")
     FIRST_BLOCK_FIELD_NUMBER: _ClassVar[int]
     BLOCKS_FIELD_NUMBER: _ClassVar[int]
-    PLACES_FIELD_NUMBER: _ClassVar[int]
+    LOCATIONS_FIELD_NUMBER: _ClassVar[int]
     first_block: int
     blocks: int
-    places: _containers.RepeatedScalarFieldContainer[str]
-    def __init__(self, first_block: _Optional[int] = ..., blocks: _Optional[int] = ..., places: _Optional[_Iterable[str]] = ...) -> None: ...
+    locations: _containers.RepeatedScalarFieldContainer[str]
+    def __init__(self, first_block: _Optional[int] = ..., blocks: _Optional[int] = ..., locations: _Optional[_Iterable[str]] = ...) -> None: ...
 
 class ListSessionsRequest(_message.Message):
     __slots__ = ("tenant", "node", "state", "idle", "usage", "page_size", "page_token")
@@ -316,18 +316,18 @@ class MigrationPlan(_message.Message):
     def __init__(self, session: _Optional[_Union[SessionInfo, _Mapping]] = ..., target_name: _Optional[str] = ..., missing_blocks: _Optional[int] = ..., missing_bytes: _Optional[int] = ..., missing_tokens: _Optional[int] = ..., lost_blocks: _Optional[int] = ..., copy_time: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., recompute_time: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., recompute_is_cheaper: bool = ...) -> None: ...
 
 class MigrationProgress(_message.Message):
-    __slots__ = ("state", "ended", "round", "missing_bytes", "sent_bytes", "left_bytes", "bytes_per_second", "left", "pause", "lost_blocks", "why", "owner", "epoch")
+    __slots__ = ("state", "ended", "round", "missing_bytes", "sent_bytes", "remaining_bytes", "bytes_per_second", "time_remaining", "pause", "lost_blocks", "reason", "owner", "epoch")
     STATE_FIELD_NUMBER: _ClassVar[int]
     ENDED_FIELD_NUMBER: _ClassVar[int]
     ROUND_FIELD_NUMBER: _ClassVar[int]
     MISSING_BYTES_FIELD_NUMBER: _ClassVar[int]
     SENT_BYTES_FIELD_NUMBER: _ClassVar[int]
-    LEFT_BYTES_FIELD_NUMBER: _ClassVar[int]
+    REMAINING_BYTES_FIELD_NUMBER: _ClassVar[int]
     BYTES_PER_SECOND_FIELD_NUMBER: _ClassVar[int]
-    LEFT_FIELD_NUMBER: _ClassVar[int]
+    TIME_REMAINING_FIELD_NUMBER: _ClassVar[int]
     PAUSE_FIELD_NUMBER: _ClassVar[int]
     LOST_BLOCKS_FIELD_NUMBER: _ClassVar[int]
-    WHY_FIELD_NUMBER: _ClassVar[int]
+    REASON_FIELD_NUMBER: _ClassVar[int]
     OWNER_FIELD_NUMBER: _ClassVar[int]
     EPOCH_FIELD_NUMBER: _ClassVar[int]
     state: str
@@ -335,15 +335,15 @@ class MigrationProgress(_message.Message):
     round: int
     missing_bytes: int
     sent_bytes: int
-    left_bytes: int
+    remaining_bytes: int
     bytes_per_second: int
-    left: _duration_pb2.Duration
+    time_remaining: _duration_pb2.Duration
     pause: _duration_pb2.Duration
     lost_blocks: int
-    why: str
+    reason: str
     owner: bytes
     epoch: int
-    def __init__(self, state: _Optional[str] = ..., ended: bool = ..., round: _Optional[int] = ..., missing_bytes: _Optional[int] = ..., sent_bytes: _Optional[int] = ..., left_bytes: _Optional[int] = ..., bytes_per_second: _Optional[int] = ..., left: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., pause: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., lost_blocks: _Optional[int] = ..., why: _Optional[str] = ..., owner: _Optional[bytes] = ..., epoch: _Optional[int] = ...) -> None: ...
+    def __init__(self, state: _Optional[str] = ..., ended: bool = ..., round: _Optional[int] = ..., missing_bytes: _Optional[int] = ..., sent_bytes: _Optional[int] = ..., remaining_bytes: _Optional[int] = ..., bytes_per_second: _Optional[int] = ..., time_remaining: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., pause: _Optional[_Union[datetime.timedelta, _duration_pb2.Duration, _Mapping]] = ..., lost_blocks: _Optional[int] = ..., reason: _Optional[str] = ..., owner: _Optional[bytes] = ..., epoch: _Optional[int] = ...) -> None: ...
 
 class CancelMigrationRequest(_message.Message):
     __slots__ = ("session", "tenant", "requester")

@@ -1,4 +1,4 @@
-package kvstatus
+package wire
 
 import (
 	"context"
@@ -100,5 +100,11 @@ func idleChannel(t *testing.T, streaming bool) {
 	cancel()
 	if streaming {
 		<-ended
+	}
+}
+
+func TestKeepaliveAgrees(t *testing.T) {
+	if ServerEnforcement().MinTime >= ClientKeepalive().Time {
+		t.Error("the server would cut off its own clients")
 	}
 }

@@ -1,4 +1,6 @@
-package kvstatus
+// Package wire holds the protocol details that nodes and clients share: request limits, keepalive
+// settings and the encoding of page chunks.
+package wire
 
 import (
 	"time"
@@ -31,14 +33,14 @@ const (
 
 // Limits on the durations in a request.
 const (
-	MaxReservationTTL     = 10 * time.Minute
-	DefaultReservationTTL = time.Minute
-	DefaultReserveTime    = time.Second
-	MaxPrefetchTime       = 10 * time.Minute
-	DefaultPrefetch       = 30 * time.Second
-	// MaxPageStream limits the required deadline of ReadPages and WritePages, so that a slow client
+	MaxReservationTTL      = 10 * time.Minute
+	DefaultReservationTTL  = time.Minute
+	DefaultReserveTimeout  = time.Second
+	MaxPrefetchTimeout     = 10 * time.Minute
+	DefaultPrefetchTimeout = 30 * time.Second
+	// MaxPageStreamDuration limits the required deadline of ReadPages and WritePages, so that a slow client
 	// cannot hold pages indefinitely.
-	MaxPageStream = 10 * time.Minute
+	MaxPageStreamDuration = 10 * time.Minute
 )
 
 // AuthorizationKey is the metadata key that carries "Bearer <token>".

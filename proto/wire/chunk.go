@@ -1,4 +1,4 @@
-package kvstatus
+package wire
 
 import "google.golang.org/protobuf/encoding/protowire"
 
