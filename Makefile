@@ -54,7 +54,7 @@ gpu-check: $(CUDA_STUB) ## Package bin/gpu-check; copy it to a GPU machine and s
 	$(GO) build -ldflags '$(LDFLAGS)' -o $(GPU_CHECK)/check ./bench/gpucheck
 	$(GO) test -ldflags '-s -w' -c -o $(GPU_CHECK)/conformance.test ./gpu/cuda
 	cp $(CUDA_STUB) bench/gpucheck/consumer.py bench/gpucheck/run.sh $(GPU_CHECK)/
-	cp client/python/src/kvtier/_memory/cuda.py $(GPU_CHECK)/
+	cp client/python/src/kvtier/_memory/cuda.py $(GPU_CHECK)/kvtier_cuda.py
 	cp gpu/cuda/kernels/*.cu gpu/cuda/kernels/*.h gpu/cuda/kernels/*.ptx.gz $(GPU_CHECK)/kernels/
 	@test $$(du -sm $(GPU_CHECK) | cut -f1) -le 64 || { echo "$(GPU_CHECK) exceeds 64 MiB"; exit 1; }
 

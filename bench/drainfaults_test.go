@@ -113,7 +113,7 @@ func (c *faultCluster) drainAt(ctx context.Context, asked, node int, tell func(*
 		}
 	})
 	if err == nil && last.State != "done" {
-		err = fmt.Errorf("it ended %s: %s: %w", last.State, last.Why, paging.ErrUnavailable)
+		err = fmt.Errorf("it ended %s: %s: %w", last.State, last.Reason, paging.ErrUnavailable)
 	}
 	return err
 }

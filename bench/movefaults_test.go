@@ -101,7 +101,7 @@ func (c *faultCluster) moveUnder(number, source int, f moveFault) (state string,
 		case last.Moved():
 			over <- "moved"
 		default:
-			over <- last.State + ": " + last.Why
+			over <- last.State + ": " + last.Reason
 		}
 		_ = adminClient.Close() // of a client that is not needed any more
 	}()

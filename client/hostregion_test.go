@@ -358,7 +358,7 @@ func TestHostRegionTruncatedDuringCopy(t *testing.T) {
 	rows := []int{0, 1, 2, 3, 4, 5, 6, 7}
 	write(t, c, ns, hashes)
 	into := client.FetchIntoRequest{Namespace: ns, Hashes: hashes, Region: region, Blocks: rows}
-	mend := func() {
+	repair := func() {
 		if err := errors.Join(
 			h.Truncate(0),
 			h.Truncate(hostBlocks*hostRow),
@@ -376,7 +376,7 @@ func TestHostRegionTruncatedDuringCopy(t *testing.T) {
 			case <-stop:
 				return
 			default:
-				mend()
+				repair()
 			}
 		}
 	})
@@ -395,7 +395,7 @@ func TestHostRegionTruncatedDuringCopy(t *testing.T) {
 
 	close(stop)
 	cutting.Wait()
-	mend()
+	repair()
 	if got, err := c.FetchInto(t.Context(), into); err != nil || got.Usable != len(hashes) {
 		t.Errorf("after restoring the file: %+v, %v", got, err)
 	}

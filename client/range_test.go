@@ -111,8 +111,8 @@ func TestStreamedRanges(t *testing.T) {
 	}{
 		{client.FetchRequest{Namespace: ns, Session: "s", From: 38, To: 41}, paging.ErrInvalid},
 		{client.FetchRequest{Namespace: ns, Session: "s", From: 40}, paging.ErrNotFound},
-		{client.FetchRequest{Namespace: ns, Session: "nobody"}, paging.ErrNotFound},
-		{client.FetchRequest{Namespace: ns, Session: "nobody", To: 3}, paging.ErrNotFound},
+		{client.FetchRequest{Namespace: ns, Session: "missing"}, paging.ErrNotFound},
+		{client.FetchRequest{Namespace: ns, Session: "missing", To: 3}, paging.ErrNotFound},
 	} {
 		if _, err := remote.Fetch(t.Context(), x.r); !errors.Is(err, x.want) {
 			t.Errorf("blocks %d to %d of %s: %v, want %v", x.r.From, x.r.To, x.r.Session, err, x.want)

@@ -226,9 +226,9 @@ func (c SessionCalls) Sessions(ctx context.Context, f SessionFilter) (out []Sess
 
 // SessionRun is a run of consecutive blocks that are stored in the same locations.
 type SessionRun struct {
-	First  uint64   `json:"first_block"`
-	Blocks uint64   `json:"blocks"`
-	Places []string `json:"places"` // empty if the blocks are not stored
+	First     uint64   `json:"first_block"`
+	Blocks    uint64   `json:"blocks"`
+	Locations []string `json:"places"` // empty if the blocks are not stored
 }
 
 // SessionDetail is a session with the locations of its blocks.
@@ -254,7 +254,7 @@ func (c SessionCalls) Session(ctx context.Context, tenant, session string) (*Ses
 	for _, r := range resp.GetRuns() {
 		out.Runs = append(
 			out.Runs,
-			SessionRun{First: r.GetFirstBlock(), Blocks: r.GetBlocks(), Places: append([]string{}, r.GetLocations()...)},
+			SessionRun{First: r.GetFirstBlock(), Blocks: r.GetBlocks(), Locations: append([]string{}, r.GetLocations()...)},
 		)
 	}
 	return out, nil
@@ -384,12 +384,12 @@ type MigrationProgress struct {
 	Round          uint32  `json:"round"`
 	MissingBytes   uint64  `json:"missing_bytes"`
 	SentBytes      uint64  `json:"sent_bytes"`
-	LeftBytes      uint64  `json:"left_bytes"`
+	RemainingBytes uint64  `json:"left_bytes"`
 	BytesPerSecond uint64  `json:"bytes_per_s"`
-	LeftS          float64 `json:"left_s"`
+	RemainingS     float64 `json:"left_s"`
 	PauseMS        float64 `json:"pause_ms"` // how long appends were rejected
 	LostBlocks     uint64  `json:"lost_blocks"`
-	Why            string  `json:"why"`   // reason for a failure
+	Reason         string  `json:"why"`   // reason for a failure
 	Owner          string  `json:"owner"` // node id, hex
 	Epoch          uint64  `json:"epoch"`
 }
@@ -465,12 +465,12 @@ func decodeProgress(p *kvtierv1.MigrationProgress) *MigrationProgress {
 		Round:          p.GetRound(),
 		MissingBytes:   p.GetMissingBytes(),
 		SentBytes:      p.GetSentBytes(),
-		LeftBytes:      p.GetRemainingBytes(),
+		RemainingBytes: p.GetRemainingBytes(),
 		BytesPerSecond: p.GetBytesPerSecond(),
-		LeftS:          p.GetTimeRemaining().AsDuration().Seconds(),
+		RemainingS:     p.GetTimeRemaining().AsDuration().Seconds(),
 		PauseMS:        float64(p.GetPause().AsDuration()) / float64(time.Millisecond),
 		LostBlocks:     p.GetLostBlocks(),
-		Why:            p.GetReason(),
+		Reason:         p.GetReason(),
 		Owner:          hex.EncodeToString(p.GetOwner()),
 		Epoch:          p.GetEpoch(),
 	}

@@ -89,7 +89,7 @@ func TestReclaimWithRoom(t *testing.T) {
 	p, _ := a.Alloc(4096, 1)
 	a.Free(p) // another class's cached empty slab counts as free space
 	if owners, ok := a.Reclaim(4*mib, none); !ok || len(owners) != 0 {
-		t.Errorf("reclaim %v, %v; want nobody", owners, ok)
+		t.Errorf("reclaim %v, %v; want no owner", owners, ok)
 	}
 	if _, ok := a.Alloc(4*mib, 1); !ok {
 		t.Error("no room")

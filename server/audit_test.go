@@ -38,9 +38,9 @@ func (a *auditor) expectRecord(who, what string, do func() error) {
 
 		new = records[min(a.seen, len(records)):]
 		for _, r := range new {
-			if r.What == what {
-				if r.Who != who {
-					a.t.Errorf("%s of %s: by %q, want %q", what, r.Subject, r.Who, who)
+			if r.Action == what {
+				if r.Requester != who {
+					a.t.Errorf("%s of %s: by %q, want %q", what, r.Subject, r.Requester, who)
 				}
 				a.seen = len(records)
 				return true

@@ -142,7 +142,7 @@ func (j *joiner) checkDuplicateID(ctx context.Context) error {
 	defer cancel()
 	for _, result := range j.probeAll(ctx, j.knownPeers()) {
 		var refused *peer.RefusedError
-		if errors.As(result.err, &refused) && refused.Why == peer.SameNode {
+		if errors.As(result.err, &refused) && refused.Reason == peer.SameNode {
 			return j.explainDuplicateID(&cluster.DuplicateNodeIDError{Address: result.address})
 		}
 	}

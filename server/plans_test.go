@@ -66,7 +66,7 @@ func TestDrainByAnOperator(t *testing.T) {
 	}
 	if _, err := adminClient.Drain(
 		t.Context(),
-		"nobody",
+		"missing",
 		admin.PlanOptions{},
 		false,
 		func(*admin.Proposal, *admin.PlanStatus) {},
@@ -116,7 +116,7 @@ func TestDrainByAnOperator(t *testing.T) {
 	started := false
 	for _, r := range records {
 		started = started ||
-			(r.What == "drain started" && r.Subject == "second" && r.Who == fmt.Sprintf("uid %d", os.Getuid()))
+			(r.Action == "drain started" && r.Subject == "second" && r.Requester == fmt.Sprintf("uid %d", os.Getuid()))
 	}
 
 	if !started {

@@ -88,8 +88,8 @@ func TestSessionRangeOfAMillionTokens(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if why, err := ticket.Wait(ctx); err != nil || why != client.ReasonNone {
-		t.Errorf("prefetch: %v, %v", why, err)
+	if reason, err := ticket.Wait(ctx); err != nil || reason != client.ReasonNone {
+		t.Errorf("prefetch: %v, %v", reason, err)
 	}
 
 	ready := 0

@@ -81,7 +81,7 @@ func TestSessionLifecycle(t *testing.T) {
 
 	if _, err := engines["first"].Fetch(
 		t.Context(),
-		client.FetchRequest{Namespace: ns, Session: "nobody"},
+		client.FetchRequest{Namespace: ns, Session: "missing"},
 	); !errors.Is(err, paging.ErrNotFound) {
 		t.Errorf("unknown session: %v", err)
 	}

@@ -154,9 +154,9 @@ func BenchmarkIndex(b *testing.B) {
 		runtime.ReadMemStats(&before)
 		d := &emptyDisk{ns: plain(256 << 10), pages: pages}
 		d.Durable = tiertest.NewMap(paging.TierNVMe, 1<<50)
-		began := time.Now()
+		start := time.Now()
 		k := open(b, d.ns, 1<<20, tier.Config{Durable: d})
-		b.ReportMetric(float64(time.Since(began).Nanoseconds())/pages, "ns/page")
+		b.ReportMetric(float64(time.Since(start).Nanoseconds())/pages, "ns/page")
 		runtime.GC()
 		runtime.ReadMemStats(&after)
 		b.ReportMetric(float64(after.HeapAlloc-before.HeapAlloc)/pages, "B/page")

@@ -220,7 +220,7 @@ func TestDeviceIsSmallerThanThePrefix(t *testing.T) {
 			t.Errorf("got %d of 50 blocks with space for 32", pinned.Usable)
 		}
 		if last := pinned.Misses[len(pinned.Misses)-1]; last.Reason != paging.ReasonNoSpace {
-			t.Errorf("shortfall %+v", last)
+			t.Errorf("miss range %+v", last)
 		}
 		pinned.Release()
 	})

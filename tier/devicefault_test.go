@@ -196,9 +196,9 @@ func TestOffloadWithPendingIO(t *testing.T) {
 		k.fetchToHBM(hashes).Release()
 		last := []paging.BlockHash{k.onlyOnDevice(hashes)}
 		device.fail = true
-		began := time.Now()
-		if k.usable(last) != 0 || time.Since(began) > 0 || len(device.copies) != 1 {
-			t.Errorf("%d pages of a device that failed, after %v", len(device.copies), time.Since(began))
+		start := time.Now()
+		if k.usable(last) != 0 || time.Since(start) > 0 || len(device.copies) != 1 {
+			t.Errorf("%d pages of a device that failed, after %v", len(device.copies), time.Since(start))
 		}
 
 		others := chain(2, 0, 80) // more than there is room for

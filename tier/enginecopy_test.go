@@ -149,8 +149,8 @@ func TestWriteToEngine(t *testing.T) {
 	pinned := k.fetch(t.Context(), tier.FetchRequest{Hashes: hashes})
 	defer pinned.Release()
 
-	if why := pinned.WriteTo(t.Context(), r.to); slices.Max(why) != paging.ReasonNone {
-		t.Errorf("%v", why)
+	if reason := pinned.WriteTo(t.Context(), r.to); slices.Max(reason) != paging.ReasonNone {
+		t.Errorf("%v", reason)
 	}
 
 	for i, name := range hashes {
@@ -166,9 +166,9 @@ func TestWriteToEngine(t *testing.T) {
 		return nil
 	}
 
-	for i, why := range pinned.WriteTo(t.Context(), r.to) {
-		if (why == paging.ReasonIO) != (i == 5) {
-			t.Errorf("row %d, with writes to row 5 failing: %v", i, why)
+	for i, reason := range pinned.WriteTo(t.Context(), r.to) {
+		if (reason == paging.ReasonIO) != (i == 5) {
+			t.Errorf("row %d, with writes to row 5 failing: %v", i, reason)
 		}
 	}
 
@@ -180,11 +180,11 @@ func TestWriteToEngine(t *testing.T) {
 		return nil
 	}
 
-	why := pinned.WriteTo(ctx, r.to)
+	reason := pinned.WriteTo(ctx, r.to)
 	pieces := r.pieces.Load()
 	clear(r.b) // the engine owns the memory again
-	if why[0] != paging.ReasonNone || why[7] != paging.ReasonCancelled {
-		t.Errorf("cancelled in the middle: %v", why)
+	if reason[0] != paging.ReasonNone || reason[7] != paging.ReasonCancelled {
+		t.Errorf("cancelled in the middle: %v", reason)
 	}
 
 	pinned.Release()
@@ -202,14 +202,14 @@ func TestDamagedPageToAnEngine(t *testing.T) {
 	pinned := k.fetch(t.Context(), tier.FetchRequest{Hashes: hashes})
 	pinned.Page(1, 0)[7000] ^= 4
 	for range 2 { // the second time it is dropped already
-		if why := pinned.WriteTo(
+		if reason := pinned.WriteTo(
 			t.Context(),
 			r.to,
 		); !slices.Equal(
-			why,
+			reason,
 			[]paging.Reason{paging.ReasonNone, paging.ReasonCorrupt, paging.ReasonNone},
 		) {
-			t.Errorf("%v", why)
+			t.Errorf("%v", reason)
 		}
 	}
 

@@ -144,7 +144,7 @@ func (f *fetch) recordAllocFailure(r paging.Reason, resident paging.PartSet) {
 	case resident != 0:
 		f.allocFailures = 0
 	default:
-		f.allocFailures = f.allocFailures + 1
+		f.allocFailures++
 		f.allocFailReason = r
 	}
 }
@@ -346,7 +346,7 @@ func (f *fetch) waitLocked(ctx context.Context, w *waiter, stalled bool) {
 	}
 
 	*waits++
-	began := time.Now()
+	start := time.Now()
 	h.mu.Unlock()
 
 	if stalled {
@@ -360,7 +360,7 @@ func (f *fetch) waitLocked(ctx context.Context, w *waiter, stalled bool) {
 	case <-h.ctx.Done():
 	}
 	h.mu.Lock()
-	*waited += time.Since(began)
+	*waited += time.Since(start)
 }
 
 // missReason returns why the load failed. It returns ReasonNone if another caller started the load

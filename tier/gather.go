@@ -162,7 +162,7 @@ func (res *Reservation) gatherRowLocked(g *gatherBatch, i int, r CommitRow) {
 			var ref Ref
 			if res.onDevice {
 				ref = res.device[at]
-			} else if got, _, why := res.h.allocDeviceLocked(res.ns, part, row.id); why == paging.ReasonNone {
+			} else if got, _, reason := res.h.allocDeviceLocked(res.ns, part, row.id); reason == paging.ReasonNone {
 				ref = got
 			}
 

@@ -100,9 +100,9 @@ func TestFetchDeadline(t *testing.T) {
 		hashes := chain(1, 0, 20)
 		k.toDisk(hashes)
 		disk.SetLoad(func(context.Context, tier.Page) error { time.Sleep(30 * time.Second); return nil })
-		began := time.Now()
+		start := time.Now()
 		pinned := k.fetch(within(t, 2*time.Second), tier.FetchRequest{Hashes: hashes})
-		if d := time.Since(began); d != 2*time.Second || pinned.Usable != 0 {
+		if d := time.Since(start); d != 2*time.Second || pinned.Usable != 0 {
 			t.Errorf("usable %d after %v", pinned.Usable, d)
 		}
 
@@ -160,7 +160,7 @@ func TestFullOfLeases(t *testing.T) {
 		}
 
 		leases := k.fetch(t.Context(), tier.FetchRequest{Hashes: hashes})
-		began := time.Now()
+		start := time.Now()
 		pinned := k.fetch(within(t, time.Minute), tier.FetchRequest{Hashes: chain(9, 0, 1)})
 		if pinned.Usable != 0 || pinned.Misses[0].Reason != paging.ReasonNoSpace {
 			t.Errorf("fetch: usable %d, %+v", pinned.Usable, pinned.Misses)
@@ -177,7 +177,7 @@ func TestFullOfLeases(t *testing.T) {
 			t.Errorf("reserve: %v", out)
 		}
 
-		if d := time.Since(began); d != 0 {
+		if d := time.Since(start); d != 0 {
 			t.Errorf("answered after %v, want at once", d)
 		}
 

@@ -48,7 +48,7 @@ func TestListing(t *testing.T) {
 		}{
 			{tier.BlockQuery{Tier: paging.TierNVMe}, 30}, {tier.BlockQuery{Tier: paging.TierRAM}, 10}, {tier.BlockQuery{Tier: paging.TierHBM}, 0},
 			{tier.BlockQuery{Namespace: &k.id, Tenant: k.ns.Tenant}, 40}, {tier.BlockQuery{Namespace: &other}, 0},
-			{tier.BlockQuery{Tenant: "nobody"}, 0}, {tier.BlockQuery{Prefix: want[5][:]}, 1},
+			{tier.BlockQuery{Tenant: "missing"}, 0}, {tier.BlockQuery{Prefix: want[5][:]}, 1},
 		} {
 			x.q.Limit = 100
 			if got, err := k.Blocks(x.q); err != nil || len(got) != x.want {

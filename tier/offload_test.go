@@ -29,13 +29,13 @@ func (k *kit) serve(hashes []paging.BlockHash) (pages int) {
 
 	for i, name := range hashes {
 		for part, p := range k.ns.Layout.Parts {
-			b, _, load, why := s.Page(i, part)
+			b, _, load, reason := s.Page(i, part)
 			if load {
 				b = make([]byte, p.PageBytes)
 				if _, err := s.Load(k.t.Context(), i, part, b); err != nil {
 					continue // its tier fails
 				}
-			} else if why != paging.ReasonNone {
+			} else if reason != paging.ReasonNone {
 				continue
 			}
 

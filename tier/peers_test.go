@@ -61,11 +61,11 @@ func (n *neighbour) copy(ctx context.Context, ns paging.NamespaceID, p tier.Remo
 	}
 	defer s.Close()
 
-	b, sum, disk, why := s.Page(0, p.Part)
+	b, sum, disk, reason := s.Page(0, p.Part)
 	switch {
 	case disk:
 		return s.Load(ctx, 0, p.Part, p.Dst)
-	case why != paging.ReasonNone:
+	case reason != paging.ReasonNone:
 		return 0, paging.ErrNotFound
 	}
 	copy(p.Dst, b)
@@ -395,11 +395,11 @@ func TestCloseEndsPrefetchesFromOtherNodes(t *testing.T) {
 			t.Fatal(err)
 		}
 
-		began := time.Now()
+		start := time.Now()
 		if err := k.Close(within(t, time.Minute)); err != nil {
 			t.Error(err)
 		}
-		if took := time.Since(began); took > time.Second {
+		if took := time.Since(start); took > time.Second {
 			t.Errorf("Close took %v", took)
 		}
 	})
@@ -482,15 +482,15 @@ func TestPeerReader(t *testing.T) {
 			t.Fatal(err)
 		}
 
-		b, sum, disk, why := s.Page(0, 0)
-		if disk || why != paging.ReasonNone || paging.Checksum(b) != sum ||
+		b, sum, disk, reason := s.Page(0, 0)
+		if disk || reason != paging.ReasonNone || paging.Checksum(b) != sum ||
 			string(b) != string(k.content(hashes[0], 0)) {
 			t.Error("the page in RAM is not served right")
 		}
 
-		_, _, disk, why = s.Page(1, 0)
-		if !disk || why != paging.ReasonNone {
-			t.Errorf("the page on disk: disk %v, %v", disk, why)
+		_, _, disk, reason = s.Page(1, 0)
+		if !disk || reason != paging.ReasonNone {
+			t.Errorf("the page on disk: disk %v, %v", disk, reason)
 		}
 
 		dst := make([]byte, pageBytes)
@@ -504,9 +504,9 @@ func TestPeerReader(t *testing.T) {
 			t.Errorf("load: %v", err)
 		}
 
-		_, _, _, why = s.Page(2, 0)
-		if why != paging.ReasonNotFound {
-			t.Errorf("the page that is not there: %v", why)
+		_, _, _, reason = s.Page(2, 0)
+		if reason != paging.ReasonNotFound {
+			t.Errorf("the page that is not there: %v", reason)
 		}
 
 		s.Close()

@@ -350,7 +350,7 @@ func (h *Hierarchy) awaitRoomLocked(ctx context.Context, t *tenant) bool {
 	cleaned := h.mu.cleaned
 	h.mu.metrics.WritebackStalls++
 	t.stalledCalls++
-	began := time.Now()
+	start := time.Now()
 	h.mu.Unlock()
 
 	h.wakeWriter()
@@ -360,7 +360,7 @@ func (h *Hierarchy) awaitRoomLocked(ctx context.Context, t *tenant) bool {
 	}
 
 	h.mu.Lock()
-	h.mu.metrics.WritebackStallTime += time.Since(began)
+	h.mu.metrics.WritebackStallTime += time.Since(start)
 	t.stalledCalls--
 	return !h.mu.closed && ctx.Err() == nil
 }

@@ -281,14 +281,14 @@ func TestDemote(t *testing.T) {
 func ready(t *testing.T, p *tier.PrefetchHandle) (rows []int, reason paging.Reason) {
 	t.Helper()
 	for {
-		got, done, why, err := p.Next(t.Context())
+		got, done, reason, err := p.Next(t.Context())
 		if err != nil {
 			t.Fatal(err)
 		}
 		rows = append(rows, got...)
 		if done {
 			slices.Sort(rows)
-			return rows, why
+			return rows, reason
 		}
 	}
 }

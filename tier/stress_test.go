@@ -180,9 +180,9 @@ func TestCloseWhileTheDiskHangs(t *testing.T) {
 		})
 
 		synctest.Wait()
-		began := time.Now()
+		start := time.Now()
 		k.Close(within(t, 3*time.Second)) // returns an error, because the fetch above is not released
-		if d := time.Since(began); d != 3*time.Second {
+		if d := time.Since(start); d != 3*time.Second {
 			t.Errorf("closed after %v", d)
 		}
 

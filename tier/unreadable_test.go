@@ -22,15 +22,15 @@ func TestRewriteBlockOnUnresponsiveDisk(t *testing.T) {
 			t.Fatalf("%d blocks usable on an unresponsive disk", n)
 		}
 
-		began := time.Now()
+		start := time.Now()
 		if out := k.put(
 			hashes[1:],
 			1,
 			0,
 			tier.CommitOptions{Durable: true},
 		); !all(out, paging.OutcomeCommitted) ||
-			time.Since(began) > time.Second {
-			t.Errorf("stored again: %v, after %v", out, time.Since(began))
+			time.Since(start) > time.Second {
+			t.Errorf("stored again: %v, after %v", out, time.Since(start))
 		}
 
 		other := k.content(hashes[0], 0)

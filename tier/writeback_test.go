@@ -141,13 +141,13 @@ func TestReserveWritebackWaitHonoursDeadline(t *testing.T) {
 	inBubble(t, func(t *testing.T, k *kit, disk *tiertest.Faulty) {
 		disk.SetStore(func(context.Context, []tier.Page) error { time.Sleep(time.Minute); return nil })
 		k.put(chain(1, 0, ramPages), 0, 0, tier.CommitOptions{})
-		began := time.Now()
+		start := time.Now()
 		a, out, _, err := k.Reserve(
 			within(t, time.Second),
 			tier.ReserveRequest{Namespace: k.id, Hashes: chain(2, 0, 1), Deadline: time.Now().Add(time.Minute)},
 		)
-		if err != nil || a != nil || out[0] != paging.OutcomeNoSpace || time.Since(began) != time.Second {
-			t.Errorf("%v, %v after %v", out, err, time.Since(began))
+		if err != nil || a != nil || out[0] != paging.OutcomeNoSpace || time.Since(start) != time.Second {
+			t.Errorf("%v, %v after %v", out, err, time.Since(start))
 		}
 	})
 }
@@ -340,11 +340,11 @@ func TestCloseWritesTheHottestFirst(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), 1500*time.Millisecond)
 		defer cancel()
 
-		began := time.Now()
+		start := time.Now()
 		if err := k.Close(ctx); err != nil {
 			t.Errorf("close: %v", err)
 		}
-		if d := time.Since(began); d > 4*time.Second {
+		if d := time.Since(start); d > 4*time.Second {
 			t.Errorf("closed after %v", d)
 		}
 		if _, err := k.Fetch(
@@ -479,7 +479,7 @@ func TestDurableCommitFailsFast(t *testing.T) {
 		k.put(chain(1, 0, 1), 0, 0, tier.CommitOptions{Retention: &paging.Retention{Priority: 50}})
 		synctest.Wait() // keep the disk busy
 		name := chain(2, 0, 1)
-		began := time.Now()
+		start := time.Now()
 		stored := make(chan []paging.Outcome)
 		go func() { stored <- k.put(name, 0, 0, tier.CommitOptions{Durable: true}) }()
 		synctest.Wait()
@@ -489,8 +489,8 @@ func TestDurableCommitFailsFast(t *testing.T) {
 		if _, err := k.Drop(k.id, name); err != nil {
 			t.Fatal(err)
 		}
-		if out := <-stored; out[0] != paging.OutcomeNotDurable || time.Since(began) > 0 {
-			t.Errorf("dropped: %v after %v", out, time.Since(began))
+		if out := <-stored; out[0] != paging.OutcomeNotDurable || time.Since(start) > 0 {
+			t.Errorf("dropped: %v after %v", out, time.Since(start))
 		}
 	})
 
@@ -505,15 +505,15 @@ func TestDurableCommitFailsFast(t *testing.T) {
 			1<<20,
 			tier.Config{Durable: disk, Quotas: map[string]tier.Quota{ns.Tenant: {DiskBytes: pageBytes / 2}}},
 		)
-		began := time.Now()
+		start := time.Now()
 		if out := k.put(
 			chain(1, 0, 1),
 			0,
 			0,
 			tier.CommitOptions{Durable: true},
 		); out[0] != paging.OutcomeNotDurable ||
-			time.Since(began) > 0 {
-			t.Errorf("over the quota: %v after %v", out, time.Since(began))
+			time.Since(start) > 0 {
+			t.Errorf("over the quota: %v after %v", out, time.Since(start))
 		}
 	})
 }
@@ -670,10 +670,10 @@ func TestDurableWaitEndsOnEviction(t *testing.T) {
 		go k.put(busy, 0, 1, tier.CommitOptions{Durable: true})
 		synctest.Wait()
 		reserve(name, 2, false)
-		began := time.Now()
+		start := time.Now()
 		go func() {
-			if out := reserve(name, 1, true); out[0] != paging.OutcomeNotDurable || time.Since(began) > 2*time.Second {
-				t.Errorf("%v after %v", out, time.Since(began))
+			if out := reserve(name, 1, true); out[0] != paging.OutcomeNotDurable || time.Since(start) > 2*time.Second {
+				t.Errorf("%v after %v", out, time.Since(start))
 			}
 		}()
 

@@ -7,7 +7,7 @@ import json
 import sys
 import time
 
-from cuda import Device, Memory  # copied from the Python client by make gpu-check
+from kvtier_cuda import Device, Memory  # copied from the Python client by make gpu-check
 
 
 def compare(torch, address, want):

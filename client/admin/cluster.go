@@ -26,7 +26,7 @@ type ClusterStatus struct {
 	Voters              uint32 `json:"voters"`
 	Replicas            uint32 `json:"replicas"`
 	Applied             uint64 `json:"applied"`
-	Behind              uint64 `json:"behind"`  // log entries not yet applied
+	ApplyLag            uint64 `json:"behind"`  // log entries not yet applied
 	Stalled             string `json:"stalled"` // why the replica is isolated, if it is
 	NodesSeen           uint32 `json:"nodes_seen"`
 	Nodes               uint32 `json:"nodes"`
@@ -53,7 +53,7 @@ func decodeCluster(c *kvtierv1.ClusterStatus) *ClusterStatus {
 		Voters:              c.GetVoters(),
 		Replicas:            c.GetReplicas(),
 		Applied:             c.GetApplied(),
-		Behind:              c.GetApplyLag(),
+		ApplyLag:            c.GetApplyLag(),
 		Stalled:             c.GetStalled(),
 		NodesSeen:           c.GetNodesSeen(),
 		Nodes:               c.GetNodes(),

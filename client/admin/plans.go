@@ -22,7 +22,7 @@ type PlanOptions struct {
 	TotalBytesPerSecond int64         // across all nodes
 	Deadline            time.Duration // the plan then stops and reports the remainder
 	DropCold            bool          // drain only: discard cold data instead of copying it
-	HotWithin           time.Duration // data used this recently is hot; default 1 min
+	HotWindow           time.Duration // data used this recently is hot; default 1 min
 }
 
 func (o PlanOptions) encode() *kvtierv1.PlanOptions {
@@ -31,20 +31,20 @@ func (o PlanOptions) encode() *kvtierv1.PlanOptions {
 		TotalBytesPerSecond: uint64(max(0, o.TotalBytesPerSecond)),
 		DeadlineMs:          uint64(max(0, o.Deadline.Milliseconds())),
 		DropCold:            o.DropCold,
-		HotWindowMs:         uint64(max(0, o.HotWithin.Milliseconds())),
+		HotWindowMs:         uint64(max(0, o.HotWindow.Milliseconds())),
 	}
 }
 
 // PlanStep is one step of a plan.
 type PlanStep struct {
-	Kind    string `json:"kind"`    // "move", "copy" or "drop"
-	Session string `json:"session"` // "tenant/name", for a move
-	Epoch   uint64 `json:"epoch"`   // the session's epoch when planned
-	From    string `json:"from"`    // node id, hex
-	To      string `json:"to"`      // node id, hex; empty for a drop
-	Bytes   uint64 `json:"bytes"`   // estimated
-	Hot     bool   `json:"hot"`     // for a copy: the data was used recently
-	Why     string `json:"why"`
+	Kind      string `json:"kind"`    // "move", "copy" or "drop"
+	Session   string `json:"session"` // "tenant/name", for a move
+	Epoch     uint64 `json:"epoch"`   // the session's epoch when planned
+	From      string `json:"from"`    // node id, hex
+	To        string `json:"to"`      // node id, hex; empty for a drop
+	Bytes     uint64 `json:"bytes"`   // estimated
+	Hot       bool   `json:"hot"`     // for a copy: the data was used recently
+	Rationale string `json:"why"`
 	// State is "pending", "running", "done", "failed" or "skipped", and empty in a proposal.
 	State     string `json:"state"`
 	Reason    string `json:"reason"` // why it failed or was skipped
@@ -62,7 +62,7 @@ type PlanUnplaced struct {
 	Session string `json:"session"`
 	Node    string `json:"node"` // id, hex
 	Bytes   uint64 `json:"bytes"`
-	Why     string `json:"why"`
+	Reason  string `json:"why"`
 }
 
 // Proposal is a plan that has not been started.
@@ -76,25 +76,25 @@ type Proposal struct {
 
 // PlanStatus reports the progress of a drain or rebalance.
 type PlanStatus struct {
-	Plan         string     `json:"plan"`  // id, hex
-	Kind         string     `json:"kind"`  // "drain" or "rebalance"
-	Node         string     `json:"node"`  // name of the drained node
-	State        string     `json:"state"` // "running", "paused", "done", "failed" or "cancelled"
-	Why          string     `json:"why"`
-	Who          string     `json:"who"` // the caller who started it
-	Round        uint32     `json:"round"`
-	Started      time.Time  `json:"started"`
-	TookS        float64    `json:"took_s"`         // so far
-	Sessions     int        `json:"sessions"`       // to migrate in this round
-	Moved        uint64     `json:"moved_sessions"` // in all rounds
-	Bytes        uint64     `json:"bytes"`          // estimated for this round
-	CopiedBytes  uint64     `json:"copied_bytes"`   // in all rounds
-	Rate         uint64     `json:"bytes_per_second"`
-	LeftS        float64    `json:"left_s"`        // estimated seconds left; 0 if unknown
-	LeftSessions uint64     `json:"left_sessions"` // remaining when the plan ended
-	LeftBytes    uint64     `json:"left_bytes"`    // remaining when the plan ended
-	Doing        string     `json:"doing"`
-	Steps        []PlanStep `json:"steps"` // in this round
+	Plan              string     `json:"plan"`  // id, hex
+	Kind              string     `json:"kind"`  // "drain" or "rebalance"
+	Node              string     `json:"node"`  // name of the drained node
+	State             string     `json:"state"` // "running", "paused", "done", "failed" or "cancelled"
+	Reason            string     `json:"why"`
+	Requester         string     `json:"who"` // the caller who started it
+	Round             uint32     `json:"round"`
+	Started           time.Time  `json:"started"`
+	TookS             float64    `json:"took_s"`         // so far
+	Sessions          int        `json:"sessions"`       // to migrate in this round
+	Moved             uint64     `json:"moved_sessions"` // in all rounds
+	Bytes             uint64     `json:"bytes"`          // estimated for this round
+	CopiedBytes       uint64     `json:"copied_bytes"`   // in all rounds
+	Rate              uint64     `json:"bytes_per_second"`
+	RemainingS        float64    `json:"left_s"`        // estimated seconds left; 0 if unknown
+	RemainingSessions uint64     `json:"left_sessions"` // remaining when the plan ended
+	RemainingBytes    uint64     `json:"left_bytes"`    // remaining when the plan ended
+	Activity          string     `json:"doing"`
+	Steps             []PlanStep `json:"steps"` // in this round
 }
 
 // Ended reports whether the plan has ended.
@@ -111,7 +111,7 @@ func decodeStep(s *kvtierv1.PlanStep) PlanStep {
 		To:        hex.EncodeToString(s.GetTo()),
 		Bytes:     s.GetBytes(),
 		Hot:       s.GetHot(),
-		Why:       s.GetRationale(),
+		Rationale: s.GetRationale(),
 		Reason:    s.GetReason(),
 		DoneBytes: s.GetDoneBytes(),
 	}
@@ -146,7 +146,7 @@ func decodeProposal(p *kvtierv1.PlanProposal) *Proposal {
 				Session: u.GetSession(),
 				Node:    hex.EncodeToString(u.GetNode()),
 				Bytes:   u.GetBytes(),
-				Why:     u.GetReason(),
+				Reason:  u.GetReason(),
 			},
 		)
 	}
@@ -156,20 +156,20 @@ func decodeProposal(p *kvtierv1.PlanProposal) *Proposal {
 func decodePlan(st *kvtierv1.PlanStatus) *PlanStatus {
 	p, live := st.GetRecord(), st.GetLive()
 	out := &PlanStatus{
-		Plan:         hex.EncodeToString(p.GetPlan()),
-		Kind:         enumName(p.GetKind().String(), "PLAN_KIND_"),
-		Node:         st.GetNodeName(),
-		State:        enumName(p.GetState().String(), "PLAN_STATE_"),
-		Why:          p.GetReason(),
-		Who:          p.GetRequester(),
-		Round:        p.GetRound(),
-		Started:      time.UnixMilli(p.GetStartedUnixMs()).UTC(),
-		Moved:        p.GetMigratedSessions(),
-		CopiedBytes:  p.GetCopiedBytes(),
-		LeftSessions: p.GetRemainingSessions(),
-		LeftBytes:    p.GetRemainingBytes(),
-		Doing:        live.GetActivity(),
-		Steps:        []PlanStep{},
+		Plan:              hex.EncodeToString(p.GetPlan()),
+		Kind:              enumName(p.GetKind().String(), "PLAN_KIND_"),
+		Node:              st.GetNodeName(),
+		State:             enumName(p.GetState().String(), "PLAN_STATE_"),
+		Reason:            p.GetReason(),
+		Requester:         p.GetRequester(),
+		Round:             p.GetRound(),
+		Started:           time.UnixMilli(p.GetStartedUnixMs()).UTC(),
+		Moved:             p.GetMigratedSessions(),
+		CopiedBytes:       p.GetCopiedBytes(),
+		RemainingSessions: p.GetRemainingSessions(),
+		RemainingBytes:    p.GetRemainingBytes(),
+		Activity:          live.GetActivity(),
+		Steps:             []PlanStep{},
 	}
 
 	out.TookS = time.Since(out.Started).Seconds()
@@ -194,7 +194,7 @@ func decodePlan(st *kvtierv1.PlanStatus) *PlanStatus {
 		out.Bytes = live.GetBytes()
 		out.CopiedBytes = live.GetDoneBytes()
 		out.Rate = live.GetBytesPerSecond()
-		out.LeftS = live.GetTimeRemaining().AsDuration().Seconds()
+		out.RemainingS = live.GetTimeRemaining().AsDuration().Seconds()
 	}
 	return out
 }
@@ -288,7 +288,7 @@ func (c *Client) ApplyPlan(ctx context.Context, steps []PlanStep, o PlanOptions)
 				From:      from,
 				To:        to,
 				Bytes:     s.Bytes,
-				Rationale: s.Why,
+				Rationale: s.Rationale,
 			},
 		)
 	}
@@ -337,12 +337,12 @@ func (c *Client) CancelPlan(ctx context.Context, id string) (*PlanStatus, error)
 
 // AuditRecord is one record of the audit trail.
 type AuditRecord struct {
-	Number  uint64    `json:"number"`
-	Time    time.Time `json:"time"`
-	Who     string    `json:"who"` // the caller, or "cluster" for automatic actions
-	What    string    `json:"what"`
-	Subject string    `json:"subject"`
-	Outcome string    `json:"outcome"`
+	Number    uint64    `json:"number"`
+	Time      time.Time `json:"time"`
+	Requester string    `json:"who"` // the caller, or "cluster" for automatic actions
+	Action    string    `json:"what"`
+	Subject   string    `json:"subject"`
+	Outcome   string    `json:"outcome"`
 }
 
 // Audit returns the latest limit records (default 100) after since, oldest first. A zero since
@@ -363,12 +363,12 @@ func (c *Client) Audit(ctx context.Context, since time.Time, limit int) ([]Audit
 		out = append(
 			out,
 			AuditRecord{
-				Number:  x.GetNumber(),
-				Time:    time.UnixMilli(x.GetUnixMs()).UTC(),
-				Who:     x.GetRequester(),
-				What:    x.GetAction(),
-				Subject: x.GetSubject(),
-				Outcome: x.GetOutcome(),
+				Number:    x.GetNumber(),
+				Time:      time.UnixMilli(x.GetUnixMs()).UTC(),
+				Requester: x.GetRequester(),
+				Action:    x.GetAction(),
+				Subject:   x.GetSubject(),
+				Outcome:   x.GetOutcome(),
 			},
 		)
 	}

@@ -46,12 +46,12 @@ func TestClusterCommands(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	for began := time.Now(); ; { // wait for the block's claim
+	for start := time.Now(); ; { // wait for the block's claim
 		_, status, stderr := kvtier(t, "status", "--socket", socket)
 		if strings.Contains(strings.Join(strings.Fields(status), " "), "claims 1 of") {
 			break
 		}
-		if time.Since(began) > time.Minute {
+		if time.Since(start) > time.Minute {
 			t.Fatalf("the block is not claimed:\n%s%s", status, stderr)
 		}
 	}
@@ -140,13 +140,13 @@ func TestSessionCommands(t *testing.T) {
 	}{
 		{"sessions", exitOK, "chat-42"},
 		{"sessions --node n1 --tenant default --state active --limit 1 -o json", exitOK, `"blocks": 3`},
-		{"sessions --tenant nobody", exitOK, "no sessions"},
+		{"sessions --tenant missing", exitOK, "no sessions"},
 		{"sessions --idle 24h", exitOK, "no sessions"},
 		{"sessions --state molten", exitFailed, "want active, migrating or frozen"},
 		{"sessions --node n9", exitFailed, "n1"},
 		{"sessions show chat-42", exitOK, "0 to 2"},
 		{"sessions show chat-42 -o json", exitOK, `"runs": [`},
-		{"sessions show nobody", exitFailed, "does not exist"},
+		{"sessions show missing", exitFailed, "does not exist"},
 		{"migrate chat-42", exitUsage, "--to NODE"},
 		{"migrate chat-42 --to n1 --cancel", exitUsage, "--cancel"},
 		{"migrate chat-42 --to n1 --tier tape", exitUsage, "ram or hbm"},

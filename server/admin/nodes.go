@@ -36,7 +36,7 @@ func (s *Service) clusterStatus() *kvtierv1.ClusterStatus {
 		Voters:              uint32(st.Voters),
 		Replicas:            uint32(st.Replicas),
 		Applied:             st.Applied,
-		ApplyLag:            st.Behind,
+		ApplyLag:            st.ApplyLag,
 		Stalled:             st.Stalled,
 		PendingClaims:       uint64(claims.Pending),
 		RefusedClaimBatches: uint64(claims.Full),

@@ -80,7 +80,7 @@ func TestInvalidCertRequests(t *testing.T) {
 	ca, _ := newCA(t, "c")
 	node := Identity{Kind: Node, Name: "a"}
 	for what, r := range map[string]CertRequest{
-		"nobody":            {},
+		"missing":           {},
 		"engine, no tenant": {Identity: Identity{Kind: Client, Name: "a", Role: RoleNameEngine}},
 		"role":              {Identity: Identity{Kind: Client, Name: "a", Role: "root"}},
 		"node with a role":  {Identity: Identity{Kind: Node, Name: "a", Role: RoleNameOperator}},
@@ -411,7 +411,7 @@ func TestReloadWithHungFileSystem(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	began := time.Now()
+	start := time.Now()
 	for range 20 {
 		f.advance(ReloadInterval)
 		if !inUse(s, mine) {
@@ -419,7 +419,7 @@ func TestReloadWithHungFileSystem(t *testing.T) {
 		}
 	}
 
-	if took := time.Since(began); took > 10*reloadTimeout {
+	if took := time.Since(start); took > 10*reloadTimeout {
 		t.Errorf("20 looks took %v", took)
 	}
 

@@ -56,7 +56,7 @@ func TestNodesAreOneCache(t *testing.T) {
 func TestCloseIsolatedLeader(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
-		leader := tc.LeaderWithin(5 * time.Second)
+		leader := tc.WaitForLeader(5 * time.Second)
 		tc.Net.Isolate(leader.Index, len(tc.Nodes), true)
 		var waiting sync.WaitGroup
 		for range 20 {
@@ -535,7 +535,7 @@ func TestNamespaceExpiry(t *testing.T) {
 func TestDuplicateIDAfterStartup(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
-		leader := tc.LeaderWithin(5 * time.Second)
+		leader := tc.WaitForLeader(5 * time.Second)
 		hashes := chain(1, 0, 8)
 		leader.put(tc.NamespaceID, hashes, 0, onePart)
 		tc.waitForClaims()
@@ -568,8 +568,8 @@ func TestDuplicateIDAfterStartup(t *testing.T) {
 			"the replica to stop",
 			func() bool { return leader.Cluster.Directory().Err() != nil },
 		)
-		var why *cluster.DuplicateNodeIDError
-		if err := leader.Cluster.Directory().Err(); !errors.As(err, &why) || why.Address != at {
+		var reason *cluster.DuplicateNodeIDError
+		if err := leader.Cluster.Directory().Err(); !errors.As(err, &reason) || reason.Address != at {
 			t.Errorf("replica error: %v", err)
 		}
 
@@ -593,7 +593,7 @@ func TestDuplicateIDAfterStartup(t *testing.T) {
 			ctx,
 			joinCommand(10),
 		); !errors.Is(err, paging.ErrUnavailable) ||
-			!errors.As(err, &why) {
+			!errors.As(err, &reason) {
 			t.Errorf("proposal on the duplicate: %v", err)
 		}
 

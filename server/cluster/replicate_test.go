@@ -41,13 +41,13 @@ func TestReplicateTo(t *testing.T) {
 		}
 
 		before := target.Tiers.Metrics()
-		bytes, why, err := source.ReplicateTo(t.Context(), target.ID, tc.tp, blocks[1:], bothTwo, paging.TierRAM)
+		bytes, reason, err := source.ReplicateTo(t.Context(), target.ID, tc.tp, blocks[1:], bothTwo, paging.TierRAM)
 		if err != nil || bytes != 5*pageBytes {
 			t.Fatalf("%d bytes, %v", bytes, err)
 		}
 
 		for i, want := range []paging.Reason{paging.ReasonNone, paging.ReasonNone, paging.ReasonNone, paging.ReasonNotFound, paging.ReasonNotFound} {
-			if got := why[i]; got != want && (want == paging.ReasonNone || got == paging.ReasonNone) {
+			if got := reason[i]; got != want && (want == paging.ReasonNone || got == paging.ReasonNone) {
 				t.Errorf("block %d: %v, want %v", i+1, got, want)
 			}
 		}

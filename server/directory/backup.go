@@ -39,13 +39,13 @@ func (d *Directory) SaveSnapshot(w io.Writer) error {
 // It returns paging.ErrCorrupt, paging.ErrIncompatible, paging.ErrNoSpace if the snapshot exceeds
 // MaxClaims, or paging.ErrUnavailable without leadership and a quorum.
 func (d *Directory) RestoreSnapshot(ctx context.Context, r io.Reader) error {
-	if why := d.Stalled(); why != "" {
-		return fmt.Errorf("%s: %w", why, paging.ErrUnavailable)
+	if reason := d.Stalled(); reason != "" {
+		return fmt.Errorf("%s: %w", reason, paging.ErrUnavailable)
 	}
 
 	current := d.current.Load()
-	if why := d.NoQuorum(); why != "" {
-		return fmt.Errorf("the directory has %s: %w", why, paging.ErrUnavailable)
+	if reason := d.NoQuorum(); reason != "" {
+		return fmt.Errorf("the directory has %s: %w", reason, paging.ErrUnavailable)
 	}
 	if current.raft.State() != raft.Leader {
 		return fmt.Errorf("this node is not the directory leader: %w", paging.ErrUnavailable)

@@ -126,8 +126,8 @@ func TestLongReplay(t *testing.T) {
 		w.start(t, id, false)
 		d := w.node(id)
 		took := testutil.EventuallyWithin(t, time.Minute, "all that was committed", func() (all bool) {
-			if why := d.Stalled(); why != "" {
-				t.Fatal(why)
+			if reason := d.Stalled(); reason != "" {
+				t.Fatal(reason)
 			}
 			d.Read(func(s *dirstate.State) {
 				all = hasNode(s, statetest.NodeID(50)) && nodeRecord(s, statetest.NodeID(50)).Incarnation == entries

@@ -115,8 +115,8 @@ func (d *Directory) Err() error {
 
 // Stalled returns why the replica is temporarily isolated, or "".
 func (d *Directory) Stalled() string {
-	if why := d.stalled.Load(); why != nil {
-		return *why
+	if reason := d.stalled.Load(); reason != nil {
+		return *reason
 	}
 	return ""
 }
@@ -239,7 +239,7 @@ type Status struct {
 	VoterIDs  []placement.NodeID
 	Replicas  int
 	Applied   uint64 // log index of the last command visible to Read; 0 right after a snapshot
-	Behind    uint64 // local log entries not yet applied
+	ApplyLag  uint64 // local log entries not yet applied
 	Stalled   string
 }
 
@@ -249,7 +249,7 @@ func (d *Directory) Status() Status {
 	s := Status{Role: roleName(r.raft.State()), Applied: d.readableFSM().index.Load(), Stalled: d.Stalled()}
 	s.Leader, s.HasLeader = d.Leader()
 	if last := r.raft.LastIndex(); last > s.Applied {
-		s.Behind = last - s.Applied
+		s.ApplyLag = last - s.Applied
 	}
 	if f := r.raft.GetConfiguration(); f.Error() == nil {
 		for _, server := range f.Configuration().Servers {

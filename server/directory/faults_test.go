@@ -20,7 +20,7 @@ import (
 )
 
 // rejoins repairs a node's disk and waits until the node has caught up.
-func (w *network) rejoins(t *testing.T, id placement.NodeID, mend func()) {
+func (w *network) rejoins(t *testing.T, id placement.NodeID, repair func()) {
 	t.Helper()
 	d := w.node(id)
 	testutil.EventuallyWithin(
@@ -37,7 +37,7 @@ func (w *network) rejoins(t *testing.T, id placement.NodeID, mend func()) {
 		t.Errorf("the replica failed permanently: %v", err)
 	}
 
-	mend()
+	repair()
 	testutil.EventuallyWithin(t, 10*time.Second, "return of the replica", func() bool { return d.Stalled() == "" })
 	w.agree(t, 10*time.Second)
 }
@@ -337,8 +337,8 @@ func TestLogIsOpenedUntilItWorks(t *testing.T) {
 		time.Sleep(3 * time.Second)
 		disk.setHang(false)
 		time.Sleep(3 * time.Second)
-		if why := w.node(leader).Stalled(); !strings.Contains(why, "open refused by the test") {
-			t.Errorf("Stalled() = %q", why)
+		if reason := w.node(leader).Stalled(); !strings.Contains(reason, "open refused by the test") {
+			t.Errorf("Stalled() = %q", reason)
 		}
 		w.rejoins(t, leader, func() { time.Sleep(5 * time.Second) })
 	})

@@ -159,7 +159,7 @@ func (d *Directory) reconfigure(r *replica, l *leaderState) bool {
 	}
 
 	d.log.Info("directory configuration changed",
-		"change", change.Kind.String(), "node", change.Node.Short(), "why", change.Why)
+		"change", change.Kind.String(), "node", change.Node.Short(), "why", change.Reason)
 	return change.Kind != placement.HandOver
 }
 

@@ -155,7 +155,7 @@ func (r *recorder) runOwner(t *testing.T, i int) {
 	for !r.done() {
 		time.Sleep(time.Duration(random.IntN(12)) * time.Millisecond)
 		if random.IntN(400) == 0 {
-			o.incarnation = o.incarnation + 1
+			o.incarnation++
 			o.sequence = 0
 			if res := r.proposeUntilKnown(random, statetest.Join(o.id, o.incarnation, "owner")); res != dirstate.OK {
 				t.Errorf("start %d: %v", o.incarnation, res)

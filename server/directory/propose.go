@@ -44,16 +44,16 @@ func (d *Directory) Propose(ctx context.Context, c *kvtierv1.DirectoryCommand) (
 	ctx, cancel := withDeadline(ctx)
 	defer cancel()
 
-	began := time.Now()
+	start := time.Now()
 	delays := backoff.ExponentialBackOff{InitialInterval: minRetryDelay, Multiplier: 2, MaxInterval: maxRetryDelay}
 	for {
 		r, err := d.attempt(ctx, b)
 		if err == nil || !errors.Is(err, paging.ErrUnavailable) {
 			return r, err
 		}
-		if time.Since(began) >= noQuorumGrace {
-			if why := d.NoQuorum(); why != "" {
-				return dirstate.Invalid, fmt.Errorf("the directory has %s: %w", why, paging.ErrUnavailable)
+		if time.Since(start) >= noQuorumGrace {
+			if reason := d.NoQuorum(); reason != "" {
+				return dirstate.Invalid, fmt.Errorf("the directory has %s: %w", reason, paging.ErrUnavailable)
 			}
 		}
 
@@ -71,8 +71,8 @@ func (d *Directory) Propose(ctx context.Context, c *kvtierv1.DirectoryCommand) (
 }
 
 // Audit appends a record to the cluster's audit log. It fails like Propose.
-func (d *Directory) Audit(ctx context.Context, who, what, subject, outcome string) error {
-	_, err := d.Propose(ctx, dirstate.AuditCommand(who, what, subject, outcome))
+func (d *Directory) Audit(ctx context.Context, requester, what, subject, outcome string) error {
+	_, err := d.Propose(ctx, dirstate.AuditCommand(requester, what, subject, outcome))
 	return err
 }
 
@@ -121,8 +121,8 @@ func (d *Directory) ProposeHere(ctx context.Context, command []byte) (dirstate.R
 			len(command), maxCommandBytes, paging.ErrInvalid)
 	}
 
-	if why := d.Stalled(); why != "" {
-		return dirstate.Invalid, fmt.Errorf("%s: %w", why, paging.ErrUnavailable)
+	if reason := d.Stalled(); reason != "" {
+		return dirstate.Invalid, fmt.Errorf("%s: %w", reason, paging.ErrUnavailable)
 	}
 
 	var c kvtierv1.DirectoryCommand
@@ -166,7 +166,7 @@ func entriesOf(c *kvtierv1.DirectoryCommand) ([][]byte, error) {
 			return entries, nil
 		}
 		batch.Changes = rest
-		batch.Sequence = batch.Sequence + 1
+		batch.Sequence++
 	}
 }
 
@@ -281,8 +281,8 @@ func raftError(err error) error {
 // is valid only if it returns nil: leadership is confirmed after the read. On a follower it returns
 // paging.ErrUnavailable.
 func (d *Directory) ReadLatest(ctx context.Context, fn func(*dirstate.State)) error {
-	if why := d.Stalled(); why != "" {
-		return fmt.Errorf("%s: %w", why, paging.ErrUnavailable)
+	if reason := d.Stalled(); reason != "" {
+		return fmt.Errorf("%s: %w", reason, paging.ErrUnavailable)
 	}
 
 	r := d.current.Load()

@@ -295,10 +295,10 @@ func (r *replica) limitLogBytes(limit int64) error {
 }
 
 // isolate disconnects the replica until its disk recovers.
-func (d *Directory) isolate(why string) {
-	if d.stalled.CompareAndSwap(nil, &why) {
+func (d *Directory) isolate(reason string) {
+	if d.stalled.CompareAndSwap(nil, &reason) {
 		d.current.Load().transport.isolated.Store(true)
-		d.log.Error("directory replica isolated", "why", why)
+		d.log.Error("directory replica isolated", "why", reason)
 	}
 }
 
@@ -319,8 +319,8 @@ func (d *Directory) restart(old *replica) (took time.Duration) {
 	case errors.Is(err, paging.ErrIncompatible):
 		d.Fail(fmt.Errorf("restart after its disk failed: %w", err))
 	default:
-		if why := fmt.Sprintf("failing disk: %v", err); why != d.Stalled() {
-			d.stalled.Store(&why)
+		if reason := fmt.Sprintf("failing disk: %v", err); reason != d.Stalled() {
+			d.stalled.Store(&reason)
 			d.log.Error("directory replica remains isolated", "err", err)
 		}
 	}

@@ -34,15 +34,15 @@ func TestAppliedCanBeRead(t *testing.T) {
 				runtime.Gosched()
 			}
 
-			if st := d.Status(); st.Applied != shown || st.Behind == 0 {
+			if st := d.Status(); st.Applied != shown || st.ApplyLag == 0 {
 				t.Errorf("entry %d is said to be applied, %d are behind, and Read shows %d",
-					st.Applied, st.Behind, shown)
+					st.Applied, st.ApplyLag, shown)
 			}
 		})
 
 		proposing.Wait()
-		if st := d.Status(); st.Behind != 0 {
-			t.Errorf("%d are behind at the end", st.Behind)
+		if st := d.Status(); st.ApplyLag != 0 {
+			t.Errorf("%d are behind at the end", st.ApplyLag)
 		}
 	})
 }
@@ -94,10 +94,10 @@ func TestLostQuorumIsReported(t *testing.T) {
 		ctx, cancel := context.WithTimeout(t.Context(), 5*time.Second)
 		defer cancel()
 
-		began := time.Now()
+		start := time.Now()
 		_, err := d.Propose(ctx, statetest.Join(statetest.NodeID(51), 1, "by one"))
 		if took := time.Since(
-			began,
+			start,
 		); !errors.Is(err, paging.ErrUnavailable) || !strings.Contains(err.Error(), "of 3 voters, these are unreachable: gpu-2, gpu-3;") ||
 			took > 2*time.Second {
 			t.Errorf("after %v: %v", took, err)
@@ -105,8 +105,8 @@ func TestLostQuorumIsReported(t *testing.T) {
 
 		w.start(t, statetest.NodeID(2), false)
 		w.propose(t, first, statetest.Join(statetest.NodeID(52), 1, "by two again"), 10*time.Second)
-		if why := d.NoQuorum(); why != "" {
-			t.Errorf("with two of three: %s", why)
+		if reason := d.NoQuorum(); reason != "" {
+			t.Errorf("with two of three: %s", reason)
 		}
 	})
 }

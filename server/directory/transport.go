@@ -27,7 +27,7 @@ var errIsolated = errors.New("replica is isolated because its disk is hung or fa
 type raftTransport struct {
 	*raft.NetworkTransport
 	isolated atomic.Bool
-	began    time.Time
+	start    time.Time
 	contacts sync.Map // raft.ServerID -> *contact
 	consumer chan raft.RPC
 	done     chan struct{}
@@ -48,7 +48,7 @@ func newRaftTransport(cfg *Config) *raftTransport {
 			ServerAddressProvider: byID{}, Logger: hclog.NewNullLogger(), Stream: layer,
 			MaxPool: connPool, MaxRPCsInFlight: rpcsInFlight, Timeout: rpcTimeout,
 		}),
-		began:    time.Now(),
+		start:    time.Now(),
 		consumer: make(chan raft.RPC),
 		done:     make(chan struct{}),
 	}
@@ -134,7 +134,7 @@ func (t *raftTransport) AppendEntries(
 	}
 
 	c := known.(*contact)
-	c.at.Store(int64(time.Since(t.began)))
+	c.at.Store(int64(time.Since(t.start)))
 	if resp.Success && args.LeaderCommitIndex > 0 { // heartbeats say nothing about the log
 		c.matchIndex.Store(args.PrevLogEntry + uint64(len(args.Entries)))
 	}
@@ -173,7 +173,7 @@ func (t *raftTransport) lastContact(id raft.ServerID) (at time.Time, matchIndex 
 		return time.Time{}, 0
 	}
 	c := known.(*contact)
-	return t.began.Add(time.Duration(c.at.Load())), c.matchIndex.Load()
+	return t.start.Add(time.Duration(c.at.Load())), c.matchIndex.Load()
 }
 
 // RequestVote implements raft.Transport.

@@ -226,7 +226,7 @@ var scalarSeries = []series{
 	{"directory_applied_total", "Raft log entries applied by this replica.",
 		func(m *Snapshot) float64 { return float64(m.Cluster.Directory.Applied) }},
 	{"directory_apply_lag_entries", "Raft log entries stored but not yet applied.",
-		func(m *Snapshot) float64 { return float64(m.Cluster.Directory.Behind) }},
+		func(m *Snapshot) float64 { return float64(m.Cluster.Directory.ApplyLag) }},
 	{"directory_claims", "Claims (block location records) in the directory.",
 		func(m *Snapshot) float64 { return float64(m.Cluster.DirectoryClaims) }},
 	{"claims_pending", "Local block changes not yet published to the directory.",

@@ -4,8 +4,8 @@
 // Machine is pure: events, which carry the time, go in and actions come out. It runs on the source
 // and treats the directory's record as the truth.
 //
-//	preparing ─► asking ⇄ copying ─► freezing ─► final ⇄ final copy ─► committing ─► done
-//	    └───────────┴─────────┴──────────┴──────────┴──────────────────► aborting ─► aborted
+//	preparing ─► checking ⇄ copying ─► freezing ─► final ⇄ final copy ─► committing ─► done
+//	    └────────────┴──────────┴──────────┴──────────┴──────────────────► aborting ─► aborted
 //
 // # The caller's duties
 //

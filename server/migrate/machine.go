@@ -14,7 +14,7 @@ type State uint8
 const (
 	idle State = iota // before the first action
 	Preparing
-	Asking // querying the target
+	Checking // querying the target
 	Copying
 	Freezing
 	Final     // querying the target while frozen
@@ -29,7 +29,7 @@ const (
 var stateNames = [...]string{
 	"idle",
 	"preparing",
-	"asking",
+	"checking",
 	"copying",
 	"freezing",
 	"final",
@@ -118,7 +118,7 @@ type Progress struct {
 	Unavailable int   // blocks that no node has
 	Pause       time.Duration
 	Speed       float64 // bytes per second of the latest Copy; 0 if unknown
-	Why         string  // set if the migration did not succeed
+	Reason      string  // set if the migration did not succeed
 }
 
 // Start begins migrating an active session from its owner to target.
@@ -139,7 +139,7 @@ func Resume(r Record, self placement.NodeID, l Limits, now time.Time) (m Machine
 		m.frozenAt = now
 		return m, m.startQuery(Final, now), true
 	}
-	return m, m.startQuery(Asking, now), true
+	return m, m.startQuery(Checking, now), true
 }
 
 // TakesOver reports whether self should take over from a failed owner on its own. Only a
@@ -202,33 +202,33 @@ func (m *Machine) startWork(s State, k ActionKind, now time.Time) (out []Action)
 }
 
 // abort starts aborting. A commit that is already proposed may still win.
-func (m *Machine) abort(why string, now time.Time) (out []Action) {
+func (m *Machine) abort(reason string, now time.Time) (out []Action) {
 	if m.state == Aborting {
 		return nil
 	}
-	m.progress.Why = why
+	m.progress.Reason = reason
 	if m.waiting {
 		out = append(out, m.newAction(Stop))
 	}
 	out = append(out, m.propose(Aborting, now)...)
-	out[len(out)-1].Text = why
+	out[len(out)-1].Text = reason
 	return out
 }
 
 // finish enters a terminal state.
-func (m *Machine) finish(s State, why string) (out []Action) {
+func (m *Machine) finish(s State, reason string) (out []Action) {
 	if m.waiting {
 		out = append(out, m.newAction(Stop))
 	}
 
 	m.waiting = false
 	if s == Done {
-		m.progress.Why = ""
-	} else if m.progress.Why == "" {
-		m.progress.Why = why
+		m.progress.Reason = ""
+	} else if m.progress.Reason == "" {
+		m.progress.Reason = reason
 	}
 
 	a := m.enter(s)
-	a.Text = m.progress.Why
+	a.Text = m.progress.Reason
 	return append(out, m.newAction(Release), a)
 }

@@ -52,7 +52,7 @@ func TestMachine(t *testing.T) {
 				fmt.Fprintf(&out, ", %d nowhere", p.Unavailable)
 			}
 			if p.State.Ended() {
-				fmt.Fprintf(&out, ", pause %v, %q", p.Pause, p.Why)
+				fmt.Fprintf(&out, ", pause %v, %q", p.Pause, p.Reason)
 			}
 			return out.String() + "\n"
 		})

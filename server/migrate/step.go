@@ -73,7 +73,7 @@ func (m *Machine) onRecord(e Event) []Action {
 		return m.finish(Aborted, "aborted in the directory")
 	case Moving:
 		if m.state == Preparing {
-			return m.startQuery(Asking, e.Now)
+			return m.startQuery(Checking, e.Now)
 		}
 	case Frozen:
 		if m.state == Freezing {
@@ -162,10 +162,10 @@ func (m *Machine) estimate(bytes int64) time.Duration {
 	return timeFor(bytes, m.speed)
 }
 
-// queryState returns Asking before the freeze and Final after it.
+// queryState returns Checking before the freeze and Final after it.
 func (m *Machine) queryState() State {
 	if m.frozenAt.IsZero() {
-		return Asking
+		return Checking
 	}
 	return Final
 }

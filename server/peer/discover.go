@@ -111,7 +111,7 @@ func (m *Mux) IsDuplicate(ctx context.Context, address string) bool {
 	defer cancel()
 	_, err := m.requestIntroduction(ctx, address)
 	var refused *RefusedError
-	return errors.As(err, &refused) && refused.Why == SameNode && refused.Node != m.processID
+	return errors.As(err, &refused) && refused.Reason == SameNode && refused.Node != m.processID
 }
 
 const discoverTimeout = 3 * time.Second
@@ -143,7 +143,7 @@ func (m *Mux) requestIntroduction(ctx context.Context, address string) (intro In
 	case err != nil:
 		return intro, m.diagnoseHandshake(err)
 	case w.refusal != NotRefused:
-		return intro, &RefusedError{Why: w.refusal, Node: w.node}
+		return intro, &RefusedError{Reason: w.refusal, Node: w.node}
 	}
 
 	if intro, err = readIntroduction(conn); err == nil {
@@ -158,22 +158,22 @@ func (m *Mux) diagnoseHandshake(err error) error {
 	var authority x509.UnknownAuthorityError
 	var plain tls.RecordHeaderError
 	var remote *net.OpError
-	var why string
+	var reason string
 	switch {
 	case errors.Is(err, errCertMismatch):
-		why = "its certificate does not belong to a node of this cluster"
+		reason = "its certificate does not belong to a node of this cluster"
 	case errors.As(err, &authority):
-		why = "its certificate is not signed by this node's tls.ca; it may belong to another cluster"
+		reason = "its certificate is not signed by this node's tls.ca; it may belong to another cluster"
 	case errors.As(err, &remote) && remote.Op == "remote error":
-		why = "it rejected this node's certificate"
+		reason = "it rejected this node's certificate"
 	case errors.Is(err, errBadHandshake):
-		why = "it is not a peer port"
+		reason = "it is not a peer port"
 	case !errors.As(err, &plain) && !errors.Is(err, io.EOF) && !errors.Is(err, io.ErrUnexpectedEOF) && !errors.Is(err, syscall.ECONNRESET):
 		return err
 	case m.cfg.TLS == nil:
-		why = "it uses TLS and this node does not (set tls.cert, tls.key and tls.ca), or it is not a peer port"
+		reason = "it uses TLS and this node does not (set tls.cert, tls.key and tls.ca), or it is not a peer port"
 	default:
-		why = "this node uses TLS and it does not, or it is not a peer port"
+		reason = "this node uses TLS and it does not, or it is not a peer port"
 	}
-	return fmt.Errorf("connected, but %s: %w (%w)", why, err, paging.ErrDenied)
+	return fmt.Errorf("connected, but %s: %w (%w)", reason, err, paging.ErrDenied)
 }

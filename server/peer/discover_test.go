@@ -36,7 +36,7 @@ func TestDiscover(t *testing.T) {
 	}
 	if _, err := Discover(
 		t.Context(),
-		DiscoverConfig{ID: placement.NodeID{9}, Address: "nobody:1", Network: net},
+		DiscoverConfig{ID: placement.NodeID{9}, Address: "missing:1", Network: net},
 	); !errors.Is(
 		err,
 		paging.ErrUnavailable,
@@ -48,7 +48,7 @@ func TestDiscover(t *testing.T) {
 	if _, err := Discover(
 		t.Context(),
 		DiscoverConfig{ID: placement.NodeID{1}, Address: "one:1", Network: net},
-	); !errors.As(err, &refused) || refused.Why != SameNode ||
+	); !errors.As(err, &refused) || refused.Reason != SameNode ||
 		!errors.Is(err, paging.ErrDenied) {
 		t.Errorf("the node itself: %v", err)
 	}
@@ -91,7 +91,7 @@ func TestIsDuplicate(t *testing.T) {
 		m       *Mux
 		address string
 		want    bool
-	}{{one, "one:1", false}, {one, "copy:1", true}, {copied, "one:1", true}, {one, "two:1", false}, {one, "nobody:1", false}} {
+	}{{one, "one:1", false}, {one, "copy:1", true}, {copied, "one:1", true}, {one, "two:1", false}, {one, "missing:1", false}} {
 		if got := c.m.IsDuplicate(t.Context(), c.address); got != c.want {
 			t.Errorf("%s asks %s: %v, want %v", c.m.Addr(), c.address, got, c.want)
 		}

@@ -92,21 +92,21 @@ func (r Refusal) String() string {
 // WrongVersion, to paging.ErrUnavailable for Overloaded and WrongKind, and otherwise to
 // paging.ErrDenied.
 type RefusedError struct {
-	Why  Refusal
-	Node placement.NodeID // the refusing node; for SameNode, its process ID
+	Reason Refusal
+	Node   placement.NodeID // the refusing node; for SameNode, its process ID
 }
 
 // Error implements error.
 func (e *RefusedError) Error() string {
-	if e.Why == SameNode {
+	if e.Reason == SameNode {
 		return "the remote node has the same node ID as this one"
 	}
-	return fmt.Sprintf("node %s refused the connection: %s", e.Node.Short(), e.Why)
+	return fmt.Sprintf("node %s refused the connection: %s", e.Node.Short(), e.Reason)
 }
 
 // Unwrap returns the sentinel for the refusal.
 func (e *RefusedError) Unwrap() error {
-	switch e.Why {
+	switch e.Reason {
 	case WrongVersion:
 		return paging.ErrIncompatible
 	case Overloaded, WrongKind:
@@ -281,7 +281,7 @@ func (m *Mux) clientHandshake(c net.Conn, kind Kind, to placement.NodeID) (versi
 	case err != nil:
 		return 0, err
 	case w.refusal != NotRefused:
-		return 0, &RefusedError{Why: w.refusal, Node: to}
+		return 0, &RefusedError{Reason: w.refusal, Node: to}
 	case w.node != to:
 		return 0, fmt.Errorf("reached node %s instead: %w", w.node.Short(), paging.ErrDenied)
 	case w.version < m.cfg.Versions.Oldest || w.version > m.cfg.Versions.Newest:

@@ -383,13 +383,13 @@ func (m *Mux) untrack(c net.Conn) {
 // serveConn runs the handshake on an incoming connection and dispatches it by kind.
 func (m *Mux) serveConn(raw net.Conn) {
 	ctx, cancel := context.WithTimeout(m.ctx, m.cfg.HandshakeTimeout)
-	conn, kind, why := m.serverHandshake(ctx, raw)
+	conn, kind, reason := m.serverHandshake(ctx, raw)
 	cancel()
 	if !m.finishHandshake(raw) {
-		why = Overloaded
+		reason = Overloaded
 	}
-	if why != NotRefused {
-		m.refused[why].Add(1)
+	if reason != NotRefused {
+		m.refused[reason].Add(1)
 		closeQuietly(raw)
 		m.untrack(raw)
 		return
@@ -471,11 +471,11 @@ func (m *Mux) serverHandshake(ctx context.Context, raw net.Conn) (*Conn, Kind, R
 }
 
 // timeoutOr returns TooSlow if ctx has ended, and otherwise why.
-func (m *Mux) timeoutOr(ctx context.Context, why Refusal) Refusal {
+func (m *Mux) timeoutOr(ctx context.Context, reason Refusal) Refusal {
 	if ctx.Err() != nil {
 		return TooSlow
 	}
-	return why
+	return reason
 }
 
 // MuxMetrics holds the peer port's counters.

@@ -115,7 +115,7 @@ func TestRefusals(t *testing.T) {
 	}
 
 	for _, c := range []struct {
-		why    Refusal
+		reason Refusal
 		change func(h *hello)
 		want   error
 	}{
@@ -142,27 +142,27 @@ func TestRefusals(t *testing.T) {
 		}
 
 		w, err := readWelcome(conn)
-		if err != nil || w.refusal != c.why {
-			t.Errorf("%s: %+v, %v", c.why, w, err)
+		if err != nil || w.refusal != c.reason {
+			t.Errorf("%s: %+v, %v", c.reason, w, err)
 		}
-		if c.why == WrongCluster && w.node != (placement.NodeID{}) {
+		if c.reason == WrongCluster && w.node != (placement.NodeID{}) {
 			t.Errorf("node %s revealed its ID to another cluster", w.node)
 		}
-		if c.why == SameNode && w.node != n.mux.processID {
+		if c.reason == SameNode && w.node != n.mux.processID {
 			t.Errorf("process ID %s, want %s", w.node, n.mux.processID)
 		}
 
-		if e := (&RefusedError{Why: w.refusal}); !errors.Is(e, c.want) {
-			t.Errorf("%s: %v, want %v", c.why, e, c.want)
+		if e := (&RefusedError{Reason: w.refusal}); !errors.Is(e, c.want) {
+			t.Errorf("%s: %v, want %v", c.reason, e, c.want)
 		}
 		if _, err := conn.Read(make([]byte, 1)); err == nil {
-			t.Errorf("%s: the connection stays open", c.why)
+			t.Errorf("%s: the connection stays open", c.reason)
 		}
 
 		testutil.Eventually(
 			t,
 			"the refusal to be counted",
-			func() bool { return n.mux.Metrics().Refused[c.why.String()] == 1 },
+			func() bool { return n.mux.Metrics().Refused[c.reason.String()] == 1 },
 		)
 		closeQuietly(conn)
 	}
@@ -179,7 +179,7 @@ func TestDialerSeesRefusals(t *testing.T) {
 	if _, err := stranger.mux.Dial(
 		t.Context(),
 		a.id,
-	); !errors.As(err, &refused) || refused.Why != WrongCluster ||
+	); !errors.As(err, &refused) || refused.Reason != WrongCluster ||
 		!errors.Is(err, paging.ErrDenied) {
 		t.Errorf("another cluster: %v", err)
 	}
@@ -187,14 +187,14 @@ func TestDialerSeesRefusals(t *testing.T) {
 	if _, err := newer.mux.Dial(
 		t.Context(),
 		a.id,
-	); !errors.As(err, &refused) || refused.Why != WrongVersion ||
+	); !errors.As(err, &refused) || refused.Reason != WrongVersion ||
 		!errors.Is(err, paging.ErrIncompatible) {
 		t.Errorf("another version: %v", err)
 	}
 	if _, err := b.mux.Dial(
 		t.Context(),
 		placement.NodeID{4},
-	); !errors.As(err, &refused) || refused.Why != WrongNode ||
+	); !errors.As(err, &refused) || refused.Reason != WrongNode ||
 		!errors.Is(err, paging.ErrDenied) {
 		t.Errorf("a stolen address: %v", err)
 	}

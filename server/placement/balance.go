@@ -150,14 +150,14 @@ func (b *balance) tryMove(i int) bool {
 		return false
 	}
 
-	why := l.name(from) + " is " + loadText(a.load) + ", " + l.name(x.node) + " " + loadText(l.nodes[x.node].load)
+	reason := l.name(from) + " is " + loadText(a.load) + ", " + l.name(x.node) + " " + loadText(l.nodes[x.node].load)
 	if s.Idle >= time.Second {
-		why += "; idle for " + s.Idle.Truncate(time.Second).String()
+		reason += "; idle for " + s.Idle.Truncate(time.Second).String()
 	}
 
 	l.move(i, x.node, x.tiers)
 	b.movedTwice = b.movedTwice || b.moved[i]
 	b.moved[i] = true
-	b.plan.add(l, i, from, x, why)
+	b.plan.add(l, i, from, x, reason)
 	return true
 }

@@ -37,7 +37,7 @@ func collapseMoves(u *Usage, o Options, p *Plan) (direct *Plan, l *ledger, ok bo
 			return nil, nil, false
 		}
 		l.move(i, to, tiers)
-		direct.add(l, i, from, choice{node: to, missing: missing.Sum(), tiers: tiers}, m.Why)
+		direct.add(l, i, from, choice{node: to, missing: missing.Sum(), tiers: tiers}, m.Reason)
 	}
 	return direct, l, true
 }

@@ -109,7 +109,7 @@ func (d *drain) placeSessions() {
 		s := &l.usage.Sessions[i]
 		bytes := s.Bytes.Sum() + l.sharedBytes(s)
 		d.plan.Unplaced = append(d.plan.Unplaced, Unplaced{Session: s.ID, Node: s.Owner, Bytes: bytes,
-			Why: "no live node has room for " + units.FormatBytes(bytes)})
+			Reason: "no live node has room for " + units.FormatBytes(bytes)})
 	}
 }
 
@@ -139,17 +139,17 @@ func (d *drain) place(i int) bool {
 
 	from := l.owner[i]
 	s := &l.usage.Sessions[i]
-	why := l.name(from) + " is drained; " + l.name(x.node) + " is " + loadText(l.nodes[x.node].load)
+	reason := l.name(from) + " is drained; " + l.name(x.node) + " is " + loadText(l.nodes[x.node].load)
 	if shared := s.Bytes.Sum() + l.sharedBytes(s) - x.missing; shared > 0 {
-		why += " and has " + units.FormatBytes(shared) + " of it"
+		reason += " and has " + units.FormatBytes(shared) + " of it"
 	}
 
 	l.move(i, x.node, x.tiers)
-	d.plan.add(l, i, from, x, why)
+	d.plan.add(l, i, from, x, reason)
 	return true
 }
 
-func (p *Plan) add(l *ledger, i int, from int32, x choice, why string) {
+func (p *Plan) add(l *ledger, i int, from int32, x choice, reason string) {
 	s := &l.usage.Sessions[i]
 	p.Bytes += x.missing
 	p.Moves = append(p.Moves, Move{
@@ -159,7 +159,7 @@ func (p *Plan) add(l *ledger, i int, from int32, x choice, why string) {
 		Epoch:   s.Epoch,
 		Bytes:   x.missing,
 		Tiers:   x.tiers,
-		Why:     why,
+		Reason:  reason,
 	})
 }
 
@@ -169,7 +169,7 @@ func (d *drain) placeUnreplicated(from int32) {
 	d.spreadCopies(from, n.SoleHotBytes, true)
 	if n.SoleColdBytes > 0 && d.l.opts.DropCold {
 		d.plan.Drops = append(d.plan.Drops, BlockDrop{Node: n.ID, Bytes: n.SoleColdBytes,
-			Why: units.FormatBytes(n.SoleColdBytes) + " of cold blocks are dropped as requested"})
+			Reason: units.FormatBytes(n.SoleColdBytes) + " of cold blocks are dropped as requested"})
 		return
 	}
 	d.spreadCopies(from, n.SoleColdBytes, false)
@@ -206,12 +206,12 @@ func (d *drain) spreadCopies(from int32, bytes int64, hot bool) {
 		bytes -= part
 		d.plan.Bytes += part
 		d.plan.Copies = append(d.plan.Copies, BlockCopy{
-			From:  l.nodes[from].usage.ID,
-			To:    e.usage.ID,
-			Hot:   hot,
-			Bytes: part,
-			Tiers: tiers,
-			Why:   "only " + l.name(from) + " holds these blocks; " + l.name(to) + " takes a share",
+			From:   l.nodes[from].usage.ID,
+			To:     e.usage.ID,
+			Hot:    hot,
+			Bytes:  part,
+			Tiers:  tiers,
+			Reason: "only " + l.name(from) + " holds these blocks; " + l.name(to) + " takes a share",
 		})
 	}
 
@@ -221,7 +221,7 @@ func (d *drain) spreadCopies(from int32, bytes int64, hot bool) {
 			kind = "hot"
 		}
 		d.plan.Unplaced = append(d.plan.Unplaced, Unplaced{Node: l.nodes[from].usage.ID, Bytes: bytes,
-			Why: "no live node has room for " + units.FormatBytes(bytes) + " of unreplicated " + kind + " blocks"})
+			Reason: "no live node has room for " + units.FormatBytes(bytes) + " of unreplicated " + kind + " blocks"})
 	}
 }
 

@@ -26,7 +26,7 @@ type Move struct {
 	Epoch    Epoch     // the step is skipped if the epoch has changed
 	Bytes    int64     // missing on the target
 	Tiers    TierBytes // Bytes by destination tier
-	Why      string    // one line
+	Reason   string    // one line
 }
 
 // BlockCopy copies unreplicated blocks that belong to no session.
@@ -35,14 +35,14 @@ type BlockCopy struct {
 	Hot      bool
 	Bytes    int64
 	Tiers    TierBytes
-	Why      string // one line
+	Reason   string // one line
 }
 
 // BlockDrop discards unreplicated cold blocks.
 type BlockDrop struct {
-	Node  NodeID
-	Bytes int64
-	Why   string // one line
+	Node   NodeID
+	Bytes  int64
+	Reason string // one line
 }
 
 // Unplaced is data that has to stay on its node.
@@ -50,7 +50,7 @@ type Unplaced struct {
 	Session SessionID // empty for other blocks or, with zero Bytes, for a node left out of the plan
 	Node    NodeID
 	Bytes   int64
-	Why     string // one line
+	Reason  string // one line
 }
 
 // estimateDuration sets Expected to the transfer time of the busiest node.

@@ -73,7 +73,7 @@ func (w *clusterModel) move(m *Move) {
 	left, lands := s.Bytes, m.Tiers
 	b.put(m.Tiers)
 	s.Owner = m.To
-	s.Epoch = s.Epoch + 1
+	s.Epoch++
 	for _, r := range s.Shared {
 		x := w.runAt(r, m.From)
 		if x >= 0 && w.runAt(r, m.To) < 0 {
@@ -125,10 +125,10 @@ func checkPlan(t *testing.T, u *Usage, p *Plan, o Options) {
 	t.Helper()
 	o = o.withDefaults()
 	w := newModel(u)
-	oneLine := func(why string) {
+	oneLine := func(reason string) {
 		t.Helper()
-		if why == "" || strings.Contains(why, "\n") || len(why) > 200 {
-			t.Errorf("reason %q", why)
+		if reason == "" || strings.Contains(reason, "\n") || len(reason) > 200 {
+			t.Errorf("reason %q", reason)
 		}
 	}
 
@@ -158,7 +158,7 @@ func checkPlan(t *testing.T, u *Usage, p *Plan, o Options) {
 		}
 
 		fits(m.To, m.Tiers)
-		oneLine(m.Why)
+		oneLine(m.Reason)
 		w.move(m)
 		bytes += m.Bytes
 	}
@@ -169,16 +169,16 @@ func checkPlan(t *testing.T, u *Usage, p *Plan, o Options) {
 		}
 		fits(c.To, c.Tiers)
 		w.node[c.To].put(c.Tiers)
-		oneLine(c.Why)
+		oneLine(c.Reason)
 		bytes += c.Bytes
 	}
 
 	for _, x := range p.Unplaced {
-		oneLine(x.Why)
+		oneLine(x.Reason)
 	}
 
 	for _, x := range p.Drops {
-		oneLine(x.Why)
+		oneLine(x.Reason)
 	}
 
 	if p.Bytes != bytes {

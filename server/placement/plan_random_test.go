@@ -139,7 +139,7 @@ func TestRandomRebalance(t *testing.T) {
 		}
 
 		if !p.Empty() {
-			plans = plans + 1
+			plans++
 			moves = moves + len(p.Moves)
 			noPingPong(t, r, seed, after, p, o)
 		}
@@ -175,7 +175,7 @@ func noPingPong(t *testing.T, r *rand.Rand, seed uint64, u *Usage, p *Plan, o Op
 
 	for _, m := range again.Moves {
 		if a, moved := from[m.Session]; moved && a == m.To && len(u.Shared) == 0 {
-			t.Errorf("seed %d: %s goes back to %d: %s", seed, m.Session, m.To[0], m.Why)
+			t.Errorf("seed %d: %s goes back to %d: %s", seed, m.Session, m.To[0], m.Reason)
 		}
 	}
 }

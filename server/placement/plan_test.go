@@ -181,7 +181,7 @@ func planText(p *Plan) string {
 			m.To[0],
 			m.Bytes,
 			m.Tiers,
-			m.Why,
+			m.Reason,
 		)
 	}
 
@@ -194,16 +194,16 @@ func planText(p *Plan) string {
 			c.Hot,
 			c.Bytes,
 			c.Tiers,
-			c.Why,
+			c.Reason,
 		)
 	}
 
 	for _, x := range p.Drops {
-		fmt.Fprintf(&b, "drop at %d: %s\n", x.Node[0], x.Why)
+		fmt.Fprintf(&b, "drop at %d: %s\n", x.Node[0], x.Reason)
 	}
 
 	for _, x := range p.Unplaced {
-		fmt.Fprintf(&b, "stays at %d: %q, %d bytes: %s\n", x.Node[0], x.Session, x.Bytes, x.Why)
+		fmt.Fprintf(&b, "stays at %d: %q, %d bytes: %s\n", x.Node[0], x.Session, x.Bytes, x.Reason)
 	}
 
 	if b.Len() == 0 {

@@ -44,9 +44,9 @@ func (k ChangeKind) String() string {
 
 // Change is one change of the directory's configuration.
 type Change struct {
-	Kind ChangeKind
-	Node NodeID
-	Why  string
+	Kind   ChangeKind
+	Node   NodeID
+	Reason string
 }
 
 // votersFor returns the desired number of voters for n nodes. Two nodes get one voter, because two

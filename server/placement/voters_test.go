@@ -179,7 +179,7 @@ func decide(replicas []Replica, members []Member, self NodeID) string {
 		if !ok {
 			return out.String() + "settled: " + describe(replicas) + "\n"
 		}
-		fmt.Fprintf(&out, "%s %d: %s\n", c.Kind, c.Node[0], c.Why)
+		fmt.Fprintf(&out, "%s %d: %s\n", c.Kind, c.Node[0], c.Reason)
 		if c.Kind == HandOver {
 			self = c.Node
 		}

@@ -78,7 +78,7 @@ func toProposal(p *placement.Plan) *kvtierv1.PlanProposal {
 				From:      bytes.Clone(m.From[:]),
 				To:        bytes.Clone(m.To[:]),
 				Bytes:     uint64(m.Bytes),
-				Rationale: m.Why,
+				Rationale: m.Reason,
 			},
 			m.Tiers,
 		)
@@ -93,7 +93,7 @@ func toProposal(p *placement.Plan) *kvtierv1.PlanProposal {
 				To:        bytes.Clone(c.To[:]),
 				Bytes:     uint64(c.Bytes),
 				Hot:       c.Hot,
-				Rationale: c.Why,
+				Rationale: c.Reason,
 			},
 			c.Tiers,
 		)
@@ -106,7 +106,7 @@ func toProposal(p *placement.Plan) *kvtierv1.PlanProposal {
 				Kind:      kvtierv1.StepKind_STEP_KIND_DROP,
 				From:      bytes.Clone(x.Node[:]),
 				Bytes:     uint64(x.Bytes),
-				Rationale: x.Why,
+				Rationale: x.Reason,
 			},
 			placement.TierBytes{},
 		)
@@ -128,7 +128,7 @@ func toProposal(p *placement.Plan) *kvtierv1.PlanProposal {
 				Session: string(u.Session),
 				Node:    bytes.Clone(u.Node[:]),
 				Bytes:   uint64(u.Bytes),
-				Reason:  u.Why,
+				Reason:  u.Reason,
 			},
 		)
 	}

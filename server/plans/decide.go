@@ -71,7 +71,7 @@ type decision struct {
 	start     []int              // steps to start
 	rate      int64              // bytes per second for each; 0 means unlimited
 	newState  kvtierv1.PlanState // 0 means no change
-	why       string             // reason for newState
+	reason    string             // reason for newState
 	replan    bool               // plan the next round
 	evacuate  bool               // start or poll the evacuation
 	leftBytes uint64             // reported with newState
@@ -102,7 +102,7 @@ func decide(p *dirstate.Plan, obs *observation) decision {
 	d := decision{}
 	if ms := p.GetOptions().GetDeadlineMs(); ms > 0 && obs.nowMillis >= p.GetStartedUnixMs()+int64(ms) {
 		d.newState = failed
-		d.why = "the deadline has passed"
+		d.reason = "the deadline has passed"
 		return d
 	}
 
@@ -163,7 +163,7 @@ func decide(p *dirstate.Plan, obs *observation) decision {
 		d.status = wait
 		if p.GetState() == running {
 			d.newState = paused
-			d.why = wait
+			d.reason = wait
 		}
 		return d
 	case p.GetState() == paused:
@@ -297,18 +297,18 @@ func (d *decision) selectSteps(p *dirstate.Plan, startable []int, all *inFlight,
 }
 
 func (d *decision) finishRebalance(p *dirstate.Plan) {
-	failures, why := 0, ""
+	failures, reason := 0, ""
 	for _, step := range p.GetSteps() {
 		if step.GetState() == stepFailed {
 			failures++
-			why = step.GetSession() + ": " + step.GetReason()
+			reason = step.GetSession() + ": " + step.GetReason()
 		}
 	}
 
 	d.newState = done
 	if failures > 0 {
-		d.newState, d.why = failed, fmt.Sprintf("%d of %d sessions were not migrated: %s",
-			failures, len(p.GetSteps()), why)
+		d.newState, d.reason = failed, fmt.Sprintf("%d of %d sessions were not migrated: %s",
+			failures, len(p.GetSteps()), reason)
 	}
 }
 
@@ -320,7 +320,7 @@ func (d *decision) finishDrain(p *dirstate.Plan, obs *observation) {
 			d.status = "waiting for " + units.Count(n, "migration") + " started outside the drain (see kvtier sessions)"
 			if n == obs.sessions.stranded && obs.blockedFor >= handoverTimeout {
 				d.newState = failed
-				d.why = fmt.Sprintf(
+				d.reason = fmt.Sprintf(
 					"the node cannot take over %s from failed sources (see its log); start those nodes or open the sessions elsewhere",
 					units.Count(n, "session"))
 			}
@@ -329,7 +329,7 @@ func (d *decision) finishDrain(p *dirstate.Plan, obs *observation) {
 
 		if obs.stalls >= maxStalls {
 			d.newState = failed
-			d.why = fmt.Sprintf("%s could not be moved: %s",
+			d.reason = fmt.Sprintf("%s could not be moved: %s",
 				units.Count(n, "session"), lastReason(p, cmp.Or(obs.reason, "no live node has room")))
 			return
 		}
@@ -346,9 +346,9 @@ func (d *decision) finishDrain(p *dirstate.Plan, obs *observation) {
 		d.awaitBackups(obs)
 	case e.GetRemainingBlocks() == 0:
 		d.newState = done
-		var why []string
+		var reason []string
 		if n := e.GetDroppedBlocks(); n > 0 {
-			why = append(why, fmt.Sprintf("%d cold blocks were dropped as requested", n))
+			reason = append(reason, fmt.Sprintf("%d cold blocks were dropped as requested", n))
 		}
 
 		incomplete := 0 // sessions of this round that lost blocks
@@ -359,18 +359,18 @@ func (d *decision) finishDrain(p *dirstate.Plan, obs *observation) {
 		}
 
 		if incomplete > 0 {
-			why = append(why, "blocks of "+units.Count(incomplete, "session")+" could not be read or had been evicted")
+			reason = append(reason, "blocks of "+units.Count(incomplete, "session")+" could not be read or had been evicted")
 		}
 		if e.GetReason() != "" {
-			why = append(why, e.GetReason())
+			reason = append(reason, e.GetReason())
 		}
 
-		d.why = strings.Join(why, "; ")
+		d.reason = strings.Join(reason, "; ")
 		d.status = "transferring the node's Raft vote"
 		d.recordCopyResults(p, e)
 	case obs.stalls >= maxStalls:
 		d.newState = failed
-		d.why = fmt.Sprintf("%s (%s) could not be copied: %s",
+		d.reason = fmt.Sprintf("%s (%s) could not be copied: %s",
 			units.Count(int(e.GetRemainingBlocks()), "block"), units.FormatBytes(int64(e.GetRemainingBytes())), e.GetReason())
 		d.recordCopyResults(p, e)
 	default:
@@ -389,10 +389,10 @@ func (d *decision) awaitBackups(obs *observation) {
 	}
 
 	d.newState = failed
-	d.why = fmt.Sprintf("no other node accepts the backups of %s; see the owners' logs",
+	d.reason = fmt.Sprintf("no other node accepts the backups of %s; see the owners' logs",
 		units.Count(n.backups, "session"))
 	if n.orphans == n.backups {
-		d.why = fmt.Sprintf(
+		d.reason = fmt.Sprintf(
 			"the node has the only record of %s whose owners are down; start the owners, open the sessions elsewhere, or discard them with --drop-cold",
 			units.Count(n.backups, "session"))
 	}
@@ -430,11 +430,11 @@ func (d *decision) recordCopyResults(p *dirstate.Plan, e *kvtierv1.EvacuateRespo
 
 // lastReason returns the reason of the round's last failed step, or fallback.
 func lastReason(p *dirstate.Plan, fallback string) string {
-	why := fallback
+	reason := fallback
 	for _, step := range p.GetSteps() {
 		if step.GetState() == stepFailed {
-			why = step.GetReason()
+			reason = step.GetReason()
 		}
 	}
-	return why
+	return reason
 }

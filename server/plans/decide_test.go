@@ -56,7 +56,7 @@ func TestLastMigrationFails(t *testing.T) {
 	x.State = d.results[0].GetState()
 	x.Reason = d.results[0].GetReason()
 	d = decide(p, v)
-	if d.newState != failed || d.why != "1 of 1 sessions were not migrated: t/s: migration failed: the disk is full" {
+	if d.newState != failed || d.reason != "1 of 1 sessions were not migrated: t/s: migration failed: the disk is full" {
 		t.Errorf("once that is on record: %+v", d)
 	}
 }
@@ -91,7 +91,7 @@ func TestBackupsBlockDrain(t *testing.T) {
 		sessions sessionCount
 		stall    time.Duration
 		turn     kvtierv1.PlanState
-		why      string
+		reason   string
 	}{
 		{sessionCount{backups: 3}, 0, 0, ""},
 		{sessionCount{backups: 3, orphans: 2}, handoverTimeout, failed, "no other node accepts"},
@@ -104,7 +104,7 @@ func TestBackupsBlockDrain(t *testing.T) {
 			blockedFor: c.stall,
 			evacuated:  &kvtierv1.EvacuateResponse{Ended: true},
 		})
-		if d.newState != c.turn || !strings.Contains(d.why, c.why) || d.replan || d.evacuate {
+		if d.newState != c.turn || !strings.Contains(d.reason, c.reason) || d.replan || d.evacuate {
 			t.Errorf("%+v after %v: %+v", c.sessions, c.stall, d)
 		}
 	}

@@ -161,7 +161,7 @@ func (d *driver) iterate(p *dirstate.Plan) (moving bool) {
 // changeState proposes the plan's new state. Before a drain is marked done, it makes sure that the
 // node is safe to stop.
 func (d *driver) changeState(ctx context.Context, p *dirstate.Plan, dec *decision) {
-	c := &kvtierv1.SetPlanState{Plan: d.plan, State: dec.newState, Reason: dec.why, RemainingBytes: dec.leftBytes}
+	c := &kvtierv1.SetPlanState{Plan: d.plan, State: dec.newState, Reason: dec.reason, RemainingBytes: dec.leftBytes}
 	if dec.newState == done && p.GetKind() == drainKind {
 		retired := d.r.directory().RetireVoter(idOf(p.GetNode()))
 		if d.retireStart.IsZero() {
@@ -199,7 +199,7 @@ func (d *driver) changeState(ctx context.Context, p *dirstate.Plan, dec *decisio
 			}
 
 			c.Reason = fmt.Sprintf("%s; left: %s, and %s",
-				dec.why, units.Count(int(c.GetRemainingSessions()), "session"), blocks)
+				dec.reason, units.Count(int(c.GetRemainingSessions()), "session"), blocks)
 		}
 	}
 
@@ -361,8 +361,8 @@ func (r *Runner) countSessions(node placement.NodeID, dropOrphans bool) (n sessi
 		case len(rec.GetBackup()) == 0 || idOf(rec.GetBackup()) != node:
 		case state == nodeDown || state == 0: // 0 means removed
 			if !dropOrphans {
-				n.backups = n.backups + 1
-				n.orphans = n.orphans + 1
+				n.backups++
+				n.orphans++
 			}
 		case up > 1 || (up == 1 && state != nodeUp): // only if another node could hold the backup
 			n.backups++

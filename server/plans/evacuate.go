@@ -188,10 +188,10 @@ func (e *evacuation) planActive() bool {
 // run copies blocks in passes until peers hold everything that the last pass saw, or a pass makes
 // no progress. Engines may keep writing, so their last blocks can be lost.
 func (e *evacuation) run(ctx context.Context) {
-	why := ""
+	reason := ""
 	left := []unreplicatedBlock(nil)
 	for range maxPasses {
-		began := time.Now()
+		start := time.Now()
 		todo, h := e.scan(ctx)
 		todo = merge(todo, left)
 
@@ -208,7 +208,7 @@ func (e *evacuation) run(ctx context.Context) {
 			e.capacity = e.queryCapacity(ctx, h)
 		}
 		if len(todo) > 0 && len(h.up) == 0 {
-			why = "no other node is up"
+			reason = "no other node is up"
 			break
 		}
 
@@ -222,14 +222,14 @@ func (e *evacuation) run(ctx context.Context) {
 		e.reportRemaining(left)
 		switch {
 		case len(left) > 0:
-			why = cmp.Or(e.blocked, problem, "other nodes did not keep the copied blocks: they are full or went down")
+			reason = cmp.Or(e.blocked, problem, "other nodes did not keep the copied blocks: they are full or went down")
 		case fresh > 0:
-			why = "engines are still writing to the node; their latest blocks were not copied"
+			reason = "engines are still writing to the node; their latest blocks were not copied"
 		default:
-			why = ""
+			reason = ""
 		}
 
-		complete := len(left) == 0 && (fresh == 0 || time.Since(began) < quickPass)
+		complete := len(left) == 0 && (fresh == 0 || time.Since(start) < quickPass)
 		stuck := len(left) > 0 && (e.blocked != "" || (len(todo) > 0 && copied == 0))
 		if complete || stuck {
 			break
@@ -240,12 +240,12 @@ func (e *evacuation) run(ctx context.Context) {
 		return
 	}
 	if lost := e.describeLost(left); lost != "" {
-		why = strings.TrimSuffix(lost+"; "+why, "; ")
+		reason = strings.TrimSuffix(lost+"; "+reason, "; ")
 	}
 
 	e.updateProgress(func(p *kvtierv1.EvacuateResponse) {
 		p.Ended = true
-		p.Reason = why
+		p.Reason = reason
 	})
 }
 
@@ -418,7 +418,7 @@ func makeBatches(h *holdings, todo []unreplicatedBlock, batchLimit, groupLimit i
 }
 
 // copyPass copies the blocks and returns how many arrived and the last failure.
-func (e *evacuation) copyPass(ctx context.Context, todo []unreplicatedBlock, h *holdings) (copied int, why string) {
+func (e *evacuation) copyPass(ctx context.Context, todo []unreplicatedBlock, h *holdings) (copied int, reason string) {
 	var arrived []unreplicatedBlock
 	nodeLimiter := e.r.cluster.RateLimiter()
 	groupLimit := int64(maxBatchBytes)
@@ -437,7 +437,7 @@ func (e *evacuation) copyPass(ctx context.Context, todo []unreplicatedBlock, h *
 
 		got, sent, problem := e.sendBatch(ctx, c, h)
 		if problem != "" {
-			why = problem
+			reason = problem
 		}
 
 		arrived = append(arrived, got...)
@@ -446,7 +446,7 @@ func (e *evacuation) copyPass(ctx context.Context, todo []unreplicatedBlock, h *
 		}
 	}
 	e.awaitClaims(ctx, arrived)
-	return len(arrived), why
+	return len(arrived), reason
 }
 
 // sendBatch copies a batch to the best target, trying others if it is full. sent excludes blocks

@@ -82,7 +82,7 @@ func (e *evacuation) verifyReplicated(ctx context.Context, seen *blockSet) (left
 	// Poll the remaining blocks for as long as their number keeps shrinking.
 	interval := claimPollInterval
 	for until := time.Now().Add(flushTimeout); len(pending) > 0 && time.Now().Before(until) && sleep(ctx, interval); {
-		began := time.Now()
+		start := time.Now()
 		h = e.r.holdings()
 		still, lost := h.queryHolders(ctx, pending)
 		if len(still) < len(pending) {
@@ -90,7 +90,7 @@ func (e *evacuation) verifyReplicated(ctx context.Context, seen *blockSet) (left
 		}
 		pending = still
 		unclaimed = append(unclaimed, lost...)
-		interval = max(claimPollInterval, 4*time.Since(began)) // back off if a poll is expensive
+		interval = max(claimPollInterval, 4*time.Since(start)) // back off if a poll is expensive
 	}
 
 	e.markFailingDisks(h, pending)

@@ -30,9 +30,9 @@ func TestSessionRangeTimeout(t *testing.T) {
 
 // authorizedCall records a request as it would reach the session manager.
 type authorizedCall struct {
-	called bool
-	tenant string
-	asker  string
+	called    bool
+	tenant    string
+	requester string
 }
 
 // invoke calls a handler of a standalone node, which returns errStandalone once it has authorized
@@ -48,7 +48,7 @@ func invoke[Req interface{ GetTenant() string }, Resp any](
 	}
 	*got = authorizedCall{called: true, tenant: req.GetTenant()}
 	if audited, ok := any(req).(interface{ GetRequester() string }); ok {
-		got.asker = audited.GetRequester()
+		got.requester = audited.GetRequester()
 	}
 	return nil
 }
@@ -104,7 +104,7 @@ func TestSessionAuthorization(t *testing.T) {
 		ctx                  context.Context
 		named                string
 		reads, lists, writes string // expected tenant; empty if denied
-		why                  error
+		reason               error
 	}{
 		{"engine", engine, "", "a", "a", "a", nil},
 		{"engine, names another", engine, "b", "a", "a", "a", nil},
@@ -131,8 +131,8 @@ func TestSessionAuthorization(t *testing.T) {
 					t.Errorf("%s: %s acts for %q, want %q (%v)", c.name, verb, got, group.want, err)
 				}
 
-				if group.want == "" && !errors.Is(err, c.why) {
-					t.Errorf("%s: %s: %v, want %v", c.name, verb, err, c.why)
+				if group.want == "" && !errors.Is(err, c.reason) {
+					t.Errorf("%s: %s: %v, want %v", c.name, verb, err, c.reason)
 				}
 			}
 		}
@@ -187,8 +187,8 @@ func TestSessionAuditIdentity(t *testing.T) {
 		{"end by root", root, "a", ends(false), "uid 0"},
 	} {
 		*f = authorizedCall{}
-		if err := c.do(c.ctx, c.tenant); err != nil || f.asker != c.want {
-			t.Errorf("%s by %q: %v; want %q", c.what, f.asker, err, c.want)
+		if err := c.do(c.ctx, c.tenant); err != nil || f.requester != c.want {
+			t.Errorf("%s by %q: %v; want %q", c.what, f.requester, err, c.want)
 		}
 	}
 }

@@ -39,7 +39,7 @@ func (f *auditLimiter) allow(requester string, now time.Time) (ok, last bool) {
 
 // auditFailure records a failed migration in the audit log. It does nothing without a requester;
 // plans audit their own steps.
-func (m *migrator) auditFailure(requester, action, fullName, why string) {
+func (m *migrator) auditFailure(requester, action, fullName, reason string) {
 	if requester == "" {
 		return
 	}
@@ -56,7 +56,7 @@ func (m *migrator) auditFailure(requester, action, fullName, why string) {
 	ctx, cancel := context.WithTimeout(m.ctx, auditTimeout)
 	defer cancel()
 
-	if err := m.directory().Audit(ctx, requester, action, fullName, why); err != nil {
-		m.log.Warn("could not audit a failed migration", "session", fullName, "who", requester, "why", why, "err", err)
+	if err := m.directory().Audit(ctx, requester, action, fullName, reason); err != nil {
+		m.log.Warn("could not audit a failed migration", "session", fullName, "who", requester, "why", reason, "err", err)
 	}
 }

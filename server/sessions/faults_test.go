@@ -144,7 +144,7 @@ func (tc *testCluster) waitIdleWithin(d time.Duration) {
 	})
 }
 
-var allStates = []string{"preparing", "asking", "copying", "freezing", "final", "final copy", "committing", "aborting"}
+var allStates = []string{"preparing", "checking", "copying", "freezing", "final", "final copy", "committing", "aborting"}
 
 // Whichever node crashes in whichever migration state, the session ends up with one owner and its
 // acknowledged chain.
@@ -152,10 +152,10 @@ func TestKilledAtEachState(t *testing.T) {
 	t.Parallel()
 	few := map[string][]string{
 		"source": {"copying", "final copy", "committing"},
-		"target": {"asking", "freezing", "final"},
+		"target": {"checking", "freezing", "final"},
 	}
 
-	for v, victim := range []string{"source", "target", "leader", "asking node"} {
+	for v, victim := range []string{"source", "target", "leader", "requester"} {
 		for _, comesBack := range []bool{false, true} {
 			which := allStates
 			if os.Getenv("KVTIER_TORTURE") == "" && comesBack == (v%2 == 0) {
@@ -222,7 +222,7 @@ func killedAtStates(t *testing.T, victim string, comesBack bool, which []string)
 
 			source := free[i%4]
 			target := free[(i+1)%4]
-			asking := free[(i+2)%4]
+			requester := free[(i+2)%4]
 			taker := free[(i+3)%4]
 			session := "at-" + state
 			source.mustOpen(session, nil)
@@ -236,7 +236,7 @@ func killedAtStates(t *testing.T, victim string, comesBack bool, which []string)
 
 			told := make(chan error, 1)
 			go func() {
-				_, _, err := asking.migrate(
+				_, _, err := requester.migrate(
 					session,
 					target,
 					func(r *kvtierv1.MigrateSessionRequest) { r.MaxBytesPerSecond = 400 * pageBytes },
@@ -255,7 +255,7 @@ func killedAtStates(t *testing.T, victim string, comesBack bool, which []string)
 				}
 			}
 
-			dead := map[string]*testNode{"source": source, "target": target, "leader": leader, "asking node": asking}[victim]
+			dead := map[string]*testNode{"source": source, "target": target, "leader": leader, "requester": requester}[victim]
 			dead.Crash()
 			if comesBack {
 				time.Sleep(300 * time.Millisecond)

@@ -39,7 +39,7 @@ func (h *hashStore) sweep(now time.Time, previous map[string]uint64) map[string]
 			if at, seenBefore := previous[fullName]; seenBefore {
 				candidates[fullName] = at
 			} else {
-				candidates[fullName] = st.Applied + st.Behind
+				candidates[fullName] = st.Applied + st.ApplyLag
 			}
 			return
 		}

@@ -170,7 +170,7 @@ func TestBackupAfterALongSplit(t *testing.T) {
 		tc.Eventually(
 			time.Second,
 			"b has applied its log",
-			func() bool { return b.svc.records.get("t/s") != nil && b.Cluster.Directory().Status().Behind == 0 },
+			func() bool { return b.svc.records.get("t/s") != nil && b.Cluster.Directory().Status().ApplyLag == 0 },
 		)
 		for _, m := range tc.Nodes[:3] {
 			for _, cut := range []*testNode{a, b} {

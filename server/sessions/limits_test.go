@@ -35,14 +35,14 @@ func TestBlockQuotas(t *testing.T) {
 				}
 			}
 
-			refused := func(session string, first int, why string) {
+			refused := func(session string, first int, reason string) {
 				t.Helper()
 				if _, err := a.append(
 					session,
 					first,
 					chain(1, first, 1),
 				); !errors.Is(err, paging.ErrOverQuota) ||
-					!strings.Contains(err.Error(), why) {
+					!strings.Contains(err.Error(), reason) {
 					t.Errorf("one more block of %s: %v", session, err)
 				}
 			}
@@ -257,8 +257,8 @@ func TestFailedMigrationsAreAudited(t *testing.T) {
 		want(1, `maria: session move refused t/s to node1: session "s" is already on node node1`)
 		try("s", a, func(r *kvtierv1.MigrateSessionRequest) { r.To = "node9" })
 		want(2, "maria: session move refused t/s to node9: ")
-		try("nobody", a, none)
-		want(3, "maria: session move refused t/nobody to node0: ")
+		try("missing", a, none)
+		want(3, "maria: session move refused t/missing to node0: ")
 		try("s", a, func(r *kvtierv1.MigrateSessionRequest) {
 			r.MaxBytesPerSecond = pageBytes
 			r.Deadline = durationpb.New(3 * time.Second)

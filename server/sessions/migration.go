@@ -87,9 +87,9 @@ func (mg *migration) wake() {
 }
 
 // abort asks the migration to stop.
-func (mg *migration) abort(why string) {
+func (mg *migration) abort(reason string) {
 	select {
-	case mg.cancel <- why:
+	case mg.cancel <- reason:
 	default: // already requested
 	}
 }
@@ -100,25 +100,25 @@ func (mg *migration) waitForSlot() bool {
 	wait := time.NewTimer(mg.opts.remaining())
 	defer wait.Stop()
 
-	why := "timed out waiting for other migrations"
+	reason := "timed out waiting for other migrations"
 	select {
 	case mg.migrator.slots <- struct{}{}:
 		return true
-	case why = <-mg.cancel:
+	case reason = <-mg.cancel:
 	case <-wait.C:
 	case <-mg.migrator.ctx.Done():
-		why = "the node is shutting down"
+		reason = "the node is shutting down"
 	}
 
-	mg.migrator.auditFailure(mg.opts.requester, auditAborted, mg.fullName, mg.auditDetail(why))
-	mg.migrator.finish(mg, &kvtierv1.MigrationProgress{State: migrate.Aborted.String(), Ended: true, Reason: why})
+	mg.migrator.auditFailure(mg.opts.requester, auditAborted, mg.fullName, mg.auditDetail(reason))
+	mg.migrator.finish(mg, &kvtierv1.MigrationProgress{State: migrate.Aborted.String(), Ended: true, Reason: reason})
 	return false
 }
 
 // auditDetail formats a failure for the audit log.
-func (mg *migration) auditDetail(why string) string {
+func (mg *migration) auditDetail(reason string) string {
 	node, _ := mg.migrator.nodeRecord(mg.to)
-	return fmt.Sprintf("to %s: %s", cmp.Or(node.Name, mg.to.Short()), why)
+	return fmt.Sprintf("to %s: %s", cmp.Or(node.Name, mg.to.Short()), reason)
 }
 
 // run drives the state machine until the migration ends or the node shuts down.
@@ -147,12 +147,12 @@ func (mg *migration) run(fsm migrate.Machine, actions []migrate.Action) {
 			mg.proposed = mg.proposed || event.Kind == migrate.Recorded
 		case <-mg.changed:
 			event = mg.recordEvent(event)
-		case why := <-mg.cancel:
-			event = migrate.Event{Kind: migrate.Cancel, Text: why}
+		case reason := <-mg.cancel:
+			event = migrate.Event{Kind: migrate.Cancel, Text: reason}
 		case <-tick.C:
 			// The tick is still delivered afterwards, because the abort may need a retry.
-			if why := mg.targetProblem(); why != "" {
-				mg.execute(mg.fsm.Step(migrate.Event{Kind: migrate.TargetUnfit, Now: time.Now(), Text: why}))
+			if reason := mg.targetProblem(); reason != "" {
+				mg.execute(mg.fsm.Step(migrate.Event{Kind: migrate.TargetUnfit, Now: time.Now(), Text: reason}))
 			}
 		case <-mg.migrator.ctx.Done():
 			return
@@ -448,7 +448,7 @@ func (mg *migration) currentProgress() *kvtierv1.MigrationProgress {
 		BytesPerSecond: uint64(p.Speed),
 		Pause:          durationpb.New(p.Pause),
 		LostBlocks:     uint64(p.Unavailable),
-		Reason:         p.Why,
+		Reason:         p.Reason,
 	}
 
 	if p.Speed > 0 {

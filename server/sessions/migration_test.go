@@ -286,7 +286,7 @@ func TestSourceDiesWhileAnotherNodeWaits(t *testing.T) {
 	withCluster(t, 3, nil, func(t *testing.T, tc *testCluster) {
 		source := tc.Nodes[0]
 		target := tc.Nodes[1]
-		asking := tc.Nodes[2]
+		requester := tc.Nodes[2]
 		if tc.Leader() == source {
 			source, target = target, source
 		}
@@ -308,7 +308,7 @@ func TestSourceDiesWhileAnotherNodeWaits(t *testing.T) {
 			}
 		}()
 
-		p, _, err := asking.migrate(
+		p, _, err := requester.migrate(
 			"s",
 			target,
 			func(r *kvtierv1.MigrateSessionRequest) { r.MaxBytesPerSecond = 20 * pageBytes },

@@ -10,7 +10,7 @@ import (
 
 // A session on another tenant's namespace would let its owner probe, retain and migrate that
 // tenant's blocks.
-func TestOpenRejectsForeignHashespace(t *testing.T) {
+func TestOpenRejectsForeignNamespace(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 1, nil, func(t *testing.T, tc *testCluster) {
 		node := tc.Nodes[0]

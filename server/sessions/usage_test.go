@@ -19,7 +19,7 @@ func TestUsageWithUnresponsiveOwner(t *testing.T) {
 			m.grow(session, 1+i, 0, 100)
 		}
 
-		all := []string{"t/a", "t/b", "t/c", "t/d", "t/nobody"}
+		all := []string{"t/a", "t/b", "t/c", "t/d", "t/missing"}
 		tc.Eventually(10*time.Second, "all sessions are known", func() bool {
 			for _, fullName := range all[:4] {
 				if polledAt.svc.records.get(fullName).GetChain().GetBlocks() != 100 {
@@ -78,7 +78,7 @@ func TestChainsOfForks(t *testing.T) {
 		late, cancel := context.WithCancel(t.Context())
 		cancel()
 		check := func(ctx context.Context, want int64) {
-			got, err := m.svc.Chains(ctx, []string{"t/a", "t/b", "t/nobody"})
+			got, err := m.svc.Chains(ctx, []string{"t/a", "t/b", "t/missing"})
 			if err != nil || got.Bytes().Sum() != want*pageBytes {
 				t.Errorf("%v, %v, want %d blocks", got.Bytes(), err, want)
 			}

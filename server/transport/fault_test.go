@@ -488,14 +488,14 @@ func TestSourceAnswersOnlyPings(t *testing.T) {
 
 		var stalls, calls int
 		for start := time.Now(); time.Since(start) < time.Minute; calls++ {
-			began := time.Now()
+			start := time.Now()
 			ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
 			sink := newSink(t, want(0, 0, 70000, a))
 			if err := local.Fetch(ctx, sink.req); err != nil {
 				t.Fatal(err)
 			}
 			cancel()
-			if time.Since(began) > 0 {
+			if time.Since(start) > 0 {
 				stalls++
 			}
 			time.Sleep(100 * time.Millisecond)
@@ -525,13 +525,13 @@ func TestManyWaitForASilentConnection(t *testing.T) {
 			calls.Go(func() {
 				ctx, cancel := context.WithTimeout(t.Context(), 10*time.Second)
 				defer cancel()
-				began := time.Now()
+				start := time.Now()
 				if err := local.Fetch(
 					ctx,
 					newSink(t, want(i, 0, 70000, a)).req,
 				); err != nil ||
-					time.Since(began) > 3*time.Second {
-					t.Errorf("%v after %v", err, time.Since(began))
+					time.Since(start) > 3*time.Second {
+					t.Errorf("%v after %v", err, time.Since(start))
 				}
 			})
 			time.Sleep(100 * time.Millisecond)

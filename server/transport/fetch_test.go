@@ -121,7 +121,7 @@ func TestPageFailureReasons(t *testing.T) {
 	a.src.put(hashOf(1), 0, 4096, true)
 	b.src.put(hashOf(2), 0, 4096, false)
 	a.src.load = func(context.Context, *storedPage) error { return fmt.Errorf("bad sector: %w", paging.ErrIO) }
-	nobody := want(10, 0, 4096)
+	unowned := want(10, 0, 4096)
 	unknown := want(11, 0, 4096)
 	unknown.Owners = []placement.NodeID{{99}}
 	self := want(12, 0, 4096, local)
@@ -136,7 +136,7 @@ func TestPageFailureReasons(t *testing.T) {
 		want(0, 0, 4097, a),
 		want(1, 0, 4096, a),
 		want(2, 0, 4096, a, b),
-		nobody,
+		unowned,
 		unknown,
 		self,
 		want(13, 0, 4096, a),
@@ -150,9 +150,9 @@ func TestPageFailureReasons(t *testing.T) {
 
 	fetch(t, local, sink)
 	for i, want := range []struct {
-		why  paging.Reason
-		is   error
-		from *node
+		reason paging.Reason
+		is     error
+		from   *node
 	}{
 		{paging.ReasonNotFound, paging.ErrNotFound, a},
 		{ReasonMismatch, paging.ErrUnknownNamespace, a},
@@ -164,14 +164,14 @@ func TestPageFailureReasons(t *testing.T) {
 		{paging.ReasonNoSpace, paging.ErrNoSpace, nil},
 	} {
 		r := sink.result(i)
-		if want.why == paging.ReasonNone {
+		if want.reason == paging.ReasonNone {
 			sink.checkPage(i)
 			continue
 		}
 
 		var e *PageError
-		if !errors.As(r.Err, &e) || e.Reason != want.why || !errors.Is(r.Err, want.is) {
-			t.Errorf("page %d: %v, want %v", i, r.Err, want.why)
+		if !errors.As(r.Err, &e) || e.Reason != want.reason || !errors.Is(r.Err, want.is) {
+			t.Errorf("page %d: %v, want %v", i, r.Err, want.reason)
 		}
 		if want.from != nil && e.From != want.from.id {
 			t.Errorf("page %d: from %s, want %s", i, e.From.Short(), want.from.id.Short())

@@ -31,7 +31,7 @@ type counters struct {
 	truncatedFrames atomic.Int64
 }
 
-func (c *counters) recordOutcome(why paging.Reason) { c.outcomes[why].Add(1) }
+func (c *counters) recordOutcome(reason paging.Reason) { c.outcomes[reason].Add(1) }
 
 // recordLoad counts a disk read on behalf of a peer.
 func (c *counters) recordLoad(bytes int64, err error) {

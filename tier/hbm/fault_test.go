@@ -131,7 +131,7 @@ func TestCopiesAfterAFailure(t *testing.T) {
 		{"no fence", gpu.ErrLost, nil, nil, time.Second, true, true},
 		{"no fence after a failure", gpu.ErrLost, gpu.ErrLost, nil, time.Second, true, true},
 		{"an engine has filled the device", nil, gpu.ErrNoMemory, nil, time.Second, false, false},
-		{"memory that nobody knows", nil, nil, func(at tier.Span) [][]tier.Span { return [][]tier.Span{{at}, {unknown}} }, time.Second, false, false},
+		{"unregistered memory", nil, nil, func(at tier.Span) [][]tier.Span { return [][]tier.Span{{at}, {unknown}} }, time.Second, false, false},
 		{"device full, slow copies", nil, nil, func(at tier.Span) [][]tier.Span { return [][]tier.Span{{at}, {unknown}} }, 2 * batchTimeout, true, true},
 	} {
 		t.Run(c.name, func(t *testing.T) {

@@ -132,9 +132,9 @@ func newRawBench(b *testing.B, bytes uint32, writers int) *rawBench {
 }
 
 func (s *rawBench) timed(what string, f func()) {
-	began := time.Now()
+	start := time.Now()
 	f()
-	s.times[what] = append(s.times[what], time.Since(began))
+	s.times[what] = append(s.times[what], time.Since(start))
 }
 
 func (s *rawBench) round(b *testing.B) {
@@ -288,11 +288,11 @@ func BenchmarkRecover(b *testing.B) {
 		b.StopTimer()
 		tr := mustOpenOnly(b, cfg)
 		b.StartTimer()
-		began := time.Now()
+		start := time.Now()
 		if err := tr.Recover(b.Context(), func(tier.Record) (uint32, bool) { return 1, true }, nil); err != nil {
 			b.Fatal(err)
 		}
-		spent += time.Since(began)
+		spent += time.Since(start)
 		b.StopTimer()
 		tr.Close()
 		b.StartTimer()

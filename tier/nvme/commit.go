@@ -143,7 +143,7 @@ func (t *Tier) committer(clock *ioClock) {
 }
 
 func (t *Tier) commitGroup(runs []*run, removes []tier.Ref) {
-	began := time.Now()
+	start := time.Now()
 	runs = t.dropAbandoned(runs)
 
 	// Page bytes must be durable before any record points to them.
@@ -164,7 +164,7 @@ func (t *Tier) commitGroup(runs []*run, removes []tier.Ref) {
 
 	t.counters.groups.Add(1)
 	t.counters.groupPages.Add(int64(len(records)))
-	t.counters.commitTime.observe(time.Since(began))
+	t.counters.commitTime.observe(time.Since(start))
 	t.publish(runs)
 	t.finishDeletes(removes)
 }

@@ -138,10 +138,10 @@ func (t *Tier) zeroFill(clock *ioClock, f file) error {
 			return paging.ErrClosed
 		}
 
-		began := time.Now()
+		start := time.Now()
 		clock.begin()
 		err := f.WriteAt([][]byte{zeros[:n]}, off)
-		t.pace.endWrite(n, time.Since(began))
+		t.pace.endWrite(n, time.Since(start))
 		if err != nil {
 			return err
 		}

@@ -31,7 +31,7 @@ func (t *Tier) Load(ctx context.Context, p tier.Page, r tier.Ref, dst []byte) er
 		return fmt.Errorf("load: page has %d bytes but the buffer has %d: %w", p.Bytes, len(dst), paging.ErrInvalid)
 	}
 
-	began := time.Now()
+	start := time.Now()
 	rd := &read{
 		ref:    r,
 		offset: int64(locationOf(r).Offset),
@@ -50,7 +50,7 @@ func (t *Tier) Load(ctx context.Context, p tier.Page, r tier.Ref, dst []byte) er
 		return err
 	}
 
-	t.counters.readTime.observe(time.Since(began))
+	t.counters.readTime.observe(time.Since(start))
 	if rd.err != nil {
 		return rd.err
 	}

@@ -357,12 +357,12 @@ func TestPacer(t *testing.T) {
 func TestWriteCap(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		p := newPacer(1 << 20)
-		began := time.Now()
+		start := time.Now()
 		for range 30 {
 			p.beginWrite(1 << 18)
 			p.endWrite(1<<18, 0)
 		}
-		if d := time.Since(began); d < 7*time.Second || d > 8*time.Second {
+		if d := time.Since(start); d < 7*time.Second || d > 8*time.Second {
 			t.Errorf("7.5 MiB at 1 MiB/s took %v", d)
 		}
 	})
@@ -377,7 +377,7 @@ func TestCloseEndsTheWaitForTheCap(t *testing.T) {
 		}
 
 		p.endWrite(1<<20, 0)
-		began := time.Now()
+		start := time.Now()
 		late := make(chan bool)
 		go func() { late <- p.beginWrite(1) }() // due in 12 days
 		synctest.Wait()
@@ -386,7 +386,7 @@ func TestCloseEndsTheWaitForTheCap(t *testing.T) {
 			t.Error("the write that waited began after close")
 		}
 
-		if d := time.Since(began); d != 0 {
+		if d := time.Since(start); d != 0 {
 			t.Errorf("close took %v", d)
 		}
 		if p.writes != 0 || p.bytes != 0 {

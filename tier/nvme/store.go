@@ -312,7 +312,7 @@ func (t *Tier) writeRun(clock *ioClock, r *run) error {
 	r.syncFailures = r.seg.syncFailures.Load()
 	bufs := r.call.src[r.first:r.end]
 
-	began := time.Now()
+	start := time.Now()
 	var err error
 	if len(bufs) == 1 {
 		err = t.writeChunks(clock, r, bufs[0])
@@ -326,7 +326,7 @@ func (t *Tier) writeRun(clock *ioClock, r *run) error {
 	t.writesFailing.Store(0)
 	t.counters.writes.Add(1)
 	t.counters.writeBytes.Add(r.bytes)
-	t.counters.writeTime.observe(time.Since(began))
+	t.counters.writeTime.observe(time.Since(start))
 	return nil
 }
 
@@ -346,11 +346,11 @@ func (t *Tier) writeAt(clock *ioClock, s *segment, bufs [][]byte, offset, bytes 
 	if !t.pace.beginWrite(bytes) {
 		return paging.ErrClosed
 	}
-	began := time.Now()
+	start := time.Now()
 	clock.begin()
 	err := s.file.WriteAt(bufs, offset)
 	clock.end()
-	t.pace.endWrite(bytes, time.Since(began))
+	t.pace.endWrite(bytes, time.Since(start))
 	return err
 }
 

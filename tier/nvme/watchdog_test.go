@@ -73,9 +73,9 @@ func testHungDiskDuringOpen(t *testing.T, where string) {
 		}
 
 		index.on.Store(true)
-		began := time.Now()
+		start := time.Now()
 		err = tr.Recover(t.Context(), func(tier.Record) (uint32, bool) { return 1, true }, nil)
-		if d := time.Since(began); d > releaseTimeout {
+		if d := time.Since(start); d > releaseTimeout {
 			t.Errorf("returned after %v; it waited for a hung read", d)
 		}
 
@@ -112,14 +112,14 @@ func testSlowDisk(t *testing.T) {
 	cfg.stallTimeout = 2 * time.Second
 	tr = mustOpenOnly(t, cfg)
 	var read atomic.Int32
-	began := time.Now()
+	start := time.Now()
 	err := tr.Recover(t.Context(), func(tier.Record) (uint32, bool) {
 		<-time.After(150 * time.Millisecond)
 		read.Add(1)
 		return 1, true
 	}, nil)
-	if err != nil || read.Load() != 20 || time.Since(began) < cfg.stallTimeout {
-		t.Errorf("%d records in %v: %v", read.Load(), time.Since(began), err)
+	if err != nil || read.Load() != 20 || time.Since(start) < cfg.stallTimeout {
+		t.Errorf("%d records in %v: %v", read.Load(), time.Since(start), err)
 	}
 }
 
@@ -144,10 +144,10 @@ func TestHungDirectory(t *testing.T) {
 					tr.Free(fill(t, tr, 0, 65_536)...)
 				}
 
-				began := time.Now()
+				start := time.Now()
 				wantState(t, tr, tier.Bypass)
 				if d, reason := time.Since(
-					began,
+					start,
 				), tr.Usage().Reason; d > 2*tr.cfg.HangTimeout ||
 					!strings.Contains(reason, "hung") {
 					t.Errorf("bypass after %v for the reason %q", d, reason)

@@ -236,8 +236,8 @@ func (in *instance) close(timeout time.Duration) error {
 	})
 
 	if errors.Is(err, errFenced) {
-		if why := in.failure(); !errors.Is(why, errFenced) { // it failed while closing
-			return fmt.Errorf("database abandoned: %w: %w", why, paging.ErrIO)
+		if reason := in.failure(); !errors.Is(reason, errFenced) { // it failed while closing
+			return fmt.Errorf("database abandoned: %w: %w", reason, paging.ErrIO)
 		}
 		return fmt.Errorf("database did not close within %v: %w", timeout, paging.ErrIO)
 	}

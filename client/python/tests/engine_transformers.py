@@ -275,7 +275,7 @@ def test_node_killed_restarted_and_absent(nodes: Nodes) -> None:
         assert set(hit.tiers) == {kvtier.Tier.NVME}
         assert torch.equal(prefixes.generate(ids, **models.options()), want)
 
-    with kvtier.Client(str(node.directory / "nobody.sock")) as client:
+    with kvtier.Client(str(node.directory / "missing.sock")) as client:
         prefixes = PrefixCache(client, model, block_tokens=BLOCK)
         assert torch.equal(prefixes.generate(ids, **models.options()), want), (
             "a cache created without a node still generates"

@@ -65,16 +65,16 @@ class Router:
         return [event for _, payload in sorted(batches.items()) for event in self.decoder.decode(payload).events]
 
     def replay(self, start: int) -> dict[int, bytes]:
-        asking = zmq.Context.instance().socket(zmq.DEALER)
-        asking.setsockopt(zmq.RCVTIMEO, 10_000)
-        asking.connect(self.replay_at)
-        asking.send_multipart([b"", start.to_bytes(8, "big")])
+        replay_socket = zmq.Context.instance().socket(zmq.DEALER)
+        replay_socket.setsockopt(zmq.RCVTIMEO, 10_000)
+        replay_socket.connect(self.replay_at)
+        replay_socket.send_multipart([b"", start.to_bytes(8, "big")])
         out: dict[int, bytes] = {}
 
         while True:
-            _, _, sequence, payload = asking.recv_multipart()
+            _, _, sequence, payload = replay_socket.recv_multipart()
             if sequence == ZmqEventPublisher.END_SEQ:
-                asking.close(0)
+                replay_socket.close(0)
                 return out
             out[int.from_bytes(sequence, "big")] = payload
 

@@ -328,7 +328,7 @@ def test_abandoned_reserve_frees_staging(nodes: Nodes) -> None:
         finally:
             node.thaw()
 
-        eventually("mend", lambda: client.attached)
+        eventually("reconnection", lambda: client.attached)
 
         def granted() -> bool:
             with client.reserve(ns, chain(1, 8)) as reservation:

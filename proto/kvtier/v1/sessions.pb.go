@@ -1850,7 +1850,7 @@ func (x *MigrationPlan) GetRecomputeIsCheaper() bool {
 // MigrationProgress is the progress of a migration.
 type MigrationProgress struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// State: "waiting" (for other migrations), "preparing", "asking", "copying", "freezing", "final",
+	// State: "waiting" (for other migrations), "preparing", "checking", "copying", "freezing", "final",
 	// "final copy", "committing", "aborting", "done", "aborted" or "superseded".
 	State string `protobuf:"bytes,1,opt,name=state,proto3" json:"state,omitempty"`
 	// Set in the last message.

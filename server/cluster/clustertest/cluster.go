@@ -122,11 +122,11 @@ func (c *Cluster[N]) Running(except ...N) []N {
 // Leader waits until all running nodes follow the same running leader, and returns it.
 func (c *Cluster[N]) Leader() N {
 	c.T.Helper()
-	return c.LeaderWithin(20 * time.Second)
+	return c.WaitForLeader(20 * time.Second)
 }
 
-// LeaderWithin is Leader with an explicit timeout.
-func (c *Cluster[N]) LeaderWithin(timeout time.Duration) (leader N) {
+// WaitForLeader is Leader with an explicit timeout.
+func (c *Cluster[N]) WaitForLeader(timeout time.Duration) (leader N) {
 	c.T.Helper()
 	c.Eventually(timeout, "agreement on a leader", func() bool {
 		running := c.Running()

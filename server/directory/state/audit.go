@@ -84,11 +84,11 @@ func (l *auditLog) each(f func(*AuditRecord)) {
 }
 
 // audit appends a record with the current command's time.
-func (s *State) audit(who, what, subject, outcome string) {
+func (s *State) audit(requester, what, subject, outcome string) {
 	s.auditLog.add(&AuditRecord{
 		Number:    s.auditLog.last + 1,
 		UnixMs:    s.nowMillis,
-		Requester: truncate(who, maxAuditWho),
+		Requester: truncate(requester, maxAuditWho),
 		Action:    truncate(what, maxAuditWhat),
 		Subject:   truncate(subject, maxAuditSubject),
 		Outcome:   truncate(outcome, maxAuditOutcome),
@@ -121,19 +121,19 @@ func (s *State) nameOf(node []byte) string {
 }
 
 // auditOwner records an ownership change.
-func (s *State) auditOwner(who, what, why string, from, to *Session) {
+func (s *State) auditOwner(requester, what, reason string, from, to *Session) {
 	s.audit(
-		who,
+		requester,
 		what,
 		to.GetSession(),
 		fmt.Sprintf("from %s to %s, epoch %d%s",
-			s.nameOf(from.GetOwner()), s.nameOf(to.GetOwner()), to.GetEpoch(), why),
+			s.nameOf(from.GetOwner()), s.nameOf(to.GetOwner()), to.GetEpoch(), reason),
 	)
 }
 
 // migrationRequester returns who requested a session's migration. If it is a step of a plan, that
 // is the plan's author, and why describes the plan.
-func (s *State) migrationRequester(rec *Session) (who, why string) {
+func (s *State) migrationRequester(rec *Session) (requester, reason string) {
 	if rec.GetMigrationRequester() != "" {
 		return rec.GetMigrationRequester(), ""
 	}
@@ -156,11 +156,11 @@ func (s *State) migrationRequester(rec *Session) (who, why string) {
 		return byCluster, ""
 	}
 
-	why = ", " + planKindName(plan.GetKind())
+	reason = ", " + planKindName(plan.GetKind())
 	if len(plan.GetNode()) > 0 {
-		why += " of " + s.nameOf(plan.GetNode())
+		reason += " of " + s.nameOf(plan.GetNode())
 	}
-	return plan.GetRequester(), why
+	return plan.GetRequester(), reason
 }
 
 func (s *State) restoreAudit(r *kvtierv1.AuditRecords) bool {
@@ -187,10 +187,10 @@ func (l *auditLog) records() (out []*kvtierv1.AuditRecords) {
 }
 
 // AuditCommand returns a command that appends a record to the audit log.
-func AuditCommand(who, what, subject, outcome string) *kvtierv1.DirectoryCommand {
+func AuditCommand(requester, what, subject, outcome string) *kvtierv1.DirectoryCommand {
 	return &kvtierv1.DirectoryCommand{
 		Command: &kvtierv1.DirectoryCommand_AppendAudit{AppendAudit: &kvtierv1.AppendAudit{
-			Requester: truncate(who, maxAuditWho),
+			Requester: truncate(requester, maxAuditWho),
 			Action:    truncate(what, maxAuditWhat),
 			Subject:   truncate(subject, maxAuditSubject),
 			Outcome:   truncate(outcome, maxAuditOutcome),

@@ -249,14 +249,14 @@ func benchmarkApply(b *testing.B, claims int, captured bool) {
 func TestRestoreTakesNoLongerThanClaiming(t *testing.T) {
 	s := filled(1)
 	n := s.numbers[s.Nodes()[0].number]
-	began := cpuTime(t)
+	start := cpuTime(t)
 	for i := range 100_000 {
 		k := statetest.SpreadKey(i)
 		k[15] = 7 // one shard, with several records
 		s.setClaim(n, k, 1)
 	}
 
-	claimed := cpuTime(t) - began
+	claimed := cpuTime(t) - start
 	var b bytes.Buffer
 	if err := s.Snapshot().Write(&b); err != nil {
 		t.Fatal(err)
@@ -267,9 +267,9 @@ func TestRestoreTakesNoLongerThanClaiming(t *testing.T) {
 		if try == 10 { // allow for garbage collection
 			t.Fatalf("restored in %v what was claimed in %v", took, claimed)
 		}
-		began = cpuTime(t)
+		start = cpuTime(t)
 		again, err := Restore(bytes.NewReader(b.Bytes()), s.MaxClaims())
-		took = min(took, cpuTime(t)-began)
+		took = min(took, cpuTime(t)-start)
 		if err != nil || again.Claims() != s.Claims() || again.Hash() != s.Hash() {
 			t.Fatalf("%v, %d claims of %d", err, again.Claims(), s.Claims())
 		}

@@ -323,13 +323,13 @@ func (s *State) setPlanState(c *kvtierv1.SetPlanState) Result {
 	next.RemainingBytes = c.GetRemainingBytes()
 	next.RemainingSessions = c.GetRemainingSessions()
 	next.CopiedBytes += c.GetCopiedBytes()
-	who := c.GetRequester()
-	if who == "" {
-		who = byCluster
+	requester := c.GetRequester()
+	if requester == "" {
+		requester = byCluster
 	}
 
 	if PlanEnded(next) {
-		s.endPlan(next, who)
+		s.endPlan(next, requester)
 	}
 
 	s.plans[id] = next
@@ -363,7 +363,7 @@ func (s *State) planSubject(p *Plan) string {
 }
 
 // endPlan skips a plan's unfinished steps and, after a successful drain, marks the node as drained.
-func (s *State) endPlan(p *Plan, who string) {
+func (s *State) endPlan(p *Plan, requester string) {
 	p.EndedUnixMs = s.nowMillis
 	for i, x := range p.Steps {
 		if !StepEnded(x) {
@@ -381,7 +381,7 @@ func (s *State) endPlan(p *Plan, who string) {
 		}
 	}
 	words := map[kvtierv1.PlanState]string{planDone: " done", planFailed: " stopped", planCancelled: " cancelled"}
-	s.audit(who, planKindName(p.GetKind())+words[p.State], s.planSubject(p), p.GetReason())
+	s.audit(requester, planKindName(p.GetKind())+words[p.State], s.planSubject(p), p.GetReason())
 }
 
 // prunePlans drops the oldest ended plan if there are too many.

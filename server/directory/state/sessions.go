@@ -459,8 +459,8 @@ func (s *State) commitMigration(
 
 	next := NextOwner(rec, target)
 	s.sessions.put(next)
-	who, why := s.migrationRequester(rec)
-	s.auditOwner(who, sessionMoved, why, rec, next)
+	requester, reason := s.migrationRequester(rec)
+	s.auditOwner(requester, sessionMoved, reason, rec, next)
 	return OK
 }
 

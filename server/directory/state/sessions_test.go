@@ -306,7 +306,7 @@ func TestForkedSession(t *testing.T) {
 		)
 	}
 
-	w.must(Unknown, fork(3, "nobody"))
+	w.must(Unknown, fork(3, "missing"))
 	w.must(Invalid, fork(6, "s")) // longer than its parent
 	w.must(Invalid, fork(3, ""))  // a chain without a parent
 	w.must(OK, fork(3, "s"))
@@ -322,7 +322,7 @@ func TestSessionsExpire(t *testing.T) {
 	x, _ := w.s.Session("s")
 	expire := &kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_ExpireSessions{
 		ExpireSessions: &kvtierv1.ExpireSessions{
-			Sessions:   []string{"s", "nobody"},
+			Sessions:   []string{"s", "missing"},
 			UsedUnixMs: []int64{x.GetUsedUnixMs(), 0},
 		},
 	}}

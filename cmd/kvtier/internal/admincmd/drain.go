@@ -47,7 +47,7 @@ func (f *planFlags) options() (admin.PlanOptions, error) {
 		NodeBytesPerSecond:  int64(f.limit),
 		TotalBytesPerSecond: int64(f.total),
 		Deadline:            f.deadline,
-		HotWithin:           f.hot,
+		HotWindow:           f.hot,
 	}, nil
 }
 
@@ -197,13 +197,13 @@ func reportPlanResult(out *cli.Output, p *admin.PlanStatus) error {
 
 	name := planName(p)
 	if p.State != "done" {
-		return fmt.Errorf("%s %w: %s", name, errIncomplete, cmp.Or(p.Why, p.State))
+		return fmt.Errorf("%s %w: %s", name, errIncomplete, cmp.Or(p.Reason, p.State))
 	}
 	if !out.IsJSON() {
 		fmt.Fprintf(out.W, "%s: done in %s: %s moved, %s copied\n", name, formatSeconds(p.TookS),
 			units.Count(int(p.Moved), "session"), units.FormatBytes(int64(p.CopiedBytes)))
-		if p.Why != "" {
-			fmt.Fprintln(out.W, p.Why)
+		if p.Reason != "" {
+			fmt.Fprintln(out.W, p.Reason)
 		}
 	}
 	return nil
@@ -265,7 +265,7 @@ func printProposal(out *cli.Output, p *admin.Proposal, nodes nodeList) {
 				nodes.displayName(s.From),
 				nodes.displayName(s.To),
 				units.FormatBytes(int64(s.Bytes)),
-				s.Why,
+				s.Rationale,
 			},
 		)
 	}
@@ -283,10 +283,10 @@ func printProposal(out *cli.Output, p *admin.Proposal, nodes nodeList) {
 		case u.Session != "":
 			what = "session " + u.Session
 		case u.Bytes == 0: // concerns the whole node
-			fmt.Fprintln(out.W, u.Why)
+			fmt.Fprintln(out.W, u.Reason)
 			continue
 		}
-		fmt.Fprintf(out.W, "not placed: %s (%s): %s\n", what, units.FormatBytes(int64(u.Bytes)), u.Why)
+		fmt.Fprintf(out.W, "not placed: %s (%s): %s\n", what, units.FormatBytes(int64(u.Bytes)), u.Reason)
 	}
 
 	if p.More {
@@ -302,15 +302,15 @@ func planLine(p *admin.PlanStatus) string {
 		line += fmt.Sprintf(", %s/s", units.FormatBytes(int64(p.Rate)))
 	}
 
-	if p.LeftS > 0 {
-		line += ", about " + formatSeconds(p.LeftS) + " left"
+	if p.RemainingS > 0 {
+		line += ", about " + formatSeconds(p.RemainingS) + " left"
 	}
 
 	switch {
-	case p.Doing != "":
-		line += "; " + p.Doing
-	case p.Why != "":
-		line += "; " + p.Why
+	case p.Activity != "":
+		line += "; " + p.Activity
+	case p.Reason != "":
+		line += "; " + p.Reason
 	}
 	return line
 }

@@ -39,7 +39,7 @@ func TestPausedPlanIsLogged(t *testing.T) {
 	var b bytes.Buffer
 	l := newStatusLine(&b)
 	for _, state := range []string{"running", "paused", "paused", "running", "running", "done"} {
-		l.showPlan(&admin.PlanStatus{State: state, Doing: "doing " + state})
+		l.showPlan(&admin.PlanStatus{State: state, Activity: "doing " + state})
 	}
 
 	l.close()
@@ -60,9 +60,9 @@ func TestReportPlanResult(t *testing.T) {
 		t.Errorf("%q, %v", b.String(), err)
 	}
 
-	for _, p := range []*admin.PlanStatus{nil, {Kind: "drain", State: "failed", Why: "the deadline has passed"}, {State: "cancelled"}} {
+	for _, p := range []*admin.PlanStatus{nil, {Kind: "drain", State: "failed", Reason: "the deadline has passed"}, {State: "cancelled"}} {
 		if err := reportPlanResult(out, p); !errors.Is(err, errIncomplete) ||
-			(p != nil && !strings.Contains(err.Error(), p.Why)) {
+			(p != nil && !strings.Contains(err.Error(), p.Reason)) {
 			t.Errorf("%+v: %v", p, err)
 		}
 	}
@@ -82,7 +82,7 @@ func TestProposalRoundTripsThroughFile(t *testing.T) {
 				Bytes:     30,
 				RAMBytes:  10,
 				NVMeBytes: 20,
-				Why:       "why",
+				Rationale: "why",
 			},
 		},
 	}
@@ -101,7 +101,7 @@ func TestProposalRoundTripsThroughFile(t *testing.T) {
 	}
 
 	got, err := parseSteps(file, text, nil)
-	want := []admin.PlanStep{{Kind: "move", Session: "t/s", Epoch: 3, From: a, To: b, Bytes: 30, Why: "why"}}
+	want := []admin.PlanStep{{Kind: "move", Session: "t/s", Epoch: 3, From: a, To: b, Bytes: 30, Rationale: "why"}}
 	if err != nil || !slices.Equal(got, want) {
 		t.Errorf("%+v, %v", got, err)
 	}

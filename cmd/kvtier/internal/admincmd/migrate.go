@@ -148,7 +148,7 @@ func migrate(ctx context.Context, out *cli.Output, stderr io.Writer, a *admin.Cl
 	case last == nil || !last.Moved():
 		reason := "unknown reason"
 		if last != nil {
-			reason = last.Why
+			reason = last.Reason
 		}
 		return fmt.Errorf("session %s: %w: %s", r.Session, errNotMigrated, reason)
 	case !out.IsJSON():
@@ -207,8 +207,8 @@ func migrationLine(m *client.MigrationProgress) string {
 	if m.BytesPerSecond > 0 {
 		line += fmt.Sprintf(", %s/s", units.FormatBytes(int64(m.BytesPerSecond)))
 	}
-	if m.LeftS > 0 {
-		line += ", " + formatSeconds(m.LeftS) + " left"
+	if m.RemainingS > 0 {
+		line += ", " + formatSeconds(m.RemainingS) + " left"
 	}
 	return line
 }

@@ -162,7 +162,7 @@ func clusterRows(c *admin.ClusterStatus) [][]string {
 		{
 			"directory",
 			fmt.Sprintf("%s; this node: %s; %d voters, %d replicas; %d entries applied, %d behind",
-				leader, role, c.Voters, c.Replicas, c.Applied, c.Behind),
+				leader, role, c.Voters, c.Replicas, c.Applied, c.ApplyLag),
 		},
 		{"nodes", fmt.Sprintf("%d total, %d live, %d unhealthy", c.Nodes, c.NodesSeen, c.UnhealthyPeers)},
 		{

@@ -43,28 +43,28 @@ type planMove struct {
 	To      string    `yaml:"to"`
 	Epoch   uint64    `yaml:"epoch"`
 	Lands   planTiers `yaml:"lands,flow"`
-	Why     string    `yaml:"why,omitempty"`
+	Reason  string    `yaml:"why,omitempty"`
 }
 
 type planCopy struct {
-	From  string    `yaml:"from"`
-	To    string    `yaml:"to"`
-	Hot   bool      `yaml:"hot"`
-	Lands planTiers `yaml:"lands,flow"`
-	Why   string    `yaml:"why,omitempty"`
+	From   string    `yaml:"from"`
+	To     string    `yaml:"to"`
+	Hot    bool      `yaml:"hot"`
+	Lands  planTiers `yaml:"lands,flow"`
+	Reason string    `yaml:"why,omitempty"`
 }
 
 type planDrop struct {
-	Node  string `yaml:"node"`
-	Bytes int64  `yaml:"bytes"`
-	Why   string `yaml:"why,omitempty"`
+	Node   string `yaml:"node"`
+	Bytes  int64  `yaml:"bytes"`
+	Reason string `yaml:"why,omitempty"`
 }
 
 type planUnplaced struct {
 	Session string `yaml:"session,omitempty"`
 	Node    string `yaml:"node"`
 	Bytes   int64  `yaml:"bytes"`
-	Why     string `yaml:"why,omitempty"`
+	Reason  string `yaml:"why,omitempty"`
 }
 
 func tiersOf(b placement.TierBytes) planTiers {
@@ -93,21 +93,21 @@ func encodePlan(p *placement.Plan, nodes nodeList) ([]byte, error) {
 				nodes.label(m.To),
 				uint64(m.Epoch),
 				tiersOf(m.Tiers),
-				m.Why,
+				m.Reason,
 			},
 		)
 	}
 
 	for _, c := range p.Copies {
-		f.Copies = append(f.Copies, planCopy{nodes.label(c.From), nodes.label(c.To), c.Hot, tiersOf(c.Tiers), c.Why})
+		f.Copies = append(f.Copies, planCopy{nodes.label(c.From), nodes.label(c.To), c.Hot, tiersOf(c.Tiers), c.Reason})
 	}
 
 	for _, d := range p.Drops {
-		f.Drops = append(f.Drops, planDrop{nodes.label(d.Node), d.Bytes, d.Why})
+		f.Drops = append(f.Drops, planDrop{nodes.label(d.Node), d.Bytes, d.Reason})
 	}
 
 	for _, x := range p.Unplaced {
-		f.Unplaced = append(f.Unplaced, planUnplaced{string(x.Session), nodes.label(x.Node), x.Bytes, x.Why})
+		f.Unplaced = append(f.Unplaced, planUnplaced{string(x.Session), nodes.label(x.Node), x.Bytes, x.Reason})
 	}
 	b, err := yaml.Marshal(f)
 	return append([]byte(planHeader), b...), err
@@ -161,7 +161,7 @@ func decodePlan(data []byte, nodes nodeList) (*placement.Plan, error) {
 			To:      r.node(field, m.To),
 			Epoch:   placement.Epoch(m.Epoch),
 			Tiers:   r.lands(field, m.Lands),
-			Why:     m.Why,
+			Reason:  m.Reason,
 		}
 
 		r.check(m.Session != "" && m.Epoch > 0, "%s needs a session and its epoch", field)
@@ -176,11 +176,11 @@ func decodePlan(data []byte, nodes nodeList) (*placement.Plan, error) {
 	for i, c := range f.Copies {
 		field := fmt.Sprintf("copies[%d]", i)
 		x := placement.BlockCopy{
-			From:  r.node(field, c.From),
-			To:    r.node(field, c.To),
-			Hot:   c.Hot,
-			Tiers: r.lands(field, c.Lands),
-			Why:   c.Why,
+			From:   r.node(field, c.From),
+			To:     r.node(field, c.To),
+			Hot:    c.Hot,
+			Tiers:  r.lands(field, c.Lands),
+			Reason: c.Reason,
 		}
 
 		r.check(x.From != x.To, "%s is from a node to itself", field)
@@ -192,13 +192,13 @@ func decodePlan(data []byte, nodes nodeList) (*placement.Plan, error) {
 	for i, d := range f.Drops {
 		field := fmt.Sprintf("drops[%d]", i)
 		r.check(d.Bytes >= 0, "%s has negative size %d", field, d.Bytes)
-		p.Drops = append(p.Drops, placement.BlockDrop{Node: r.node(field, d.Node), Bytes: d.Bytes, Why: d.Why})
+		p.Drops = append(p.Drops, placement.BlockDrop{Node: r.node(field, d.Node), Bytes: d.Bytes, Reason: d.Reason})
 	}
 
 	for _, u := range f.Unplaced {
 		node, _ := nodes.find(u.Node) // informational; the node may have left
 		p.Unplaced = append(p.Unplaced,
-			placement.Unplaced{Session: placement.SessionID(u.Session), Node: node, Bytes: u.Bytes, Why: u.Why})
+			placement.Unplaced{Session: placement.SessionID(u.Session), Node: node, Bytes: u.Bytes, Reason: u.Reason})
 	}
 
 	if len(r.problems) > 0 {

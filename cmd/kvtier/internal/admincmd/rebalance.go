@@ -127,7 +127,7 @@ func proposalToPlan(p *admin.Proposal) (*placement.Plan, error) {
 				Epoch:   placement.Epoch(s.Epoch),
 				Bytes:   int64(s.Bytes),
 				Tiers:   placement.TierBytes{int64(s.HBMBytes), int64(s.RAMBytes), int64(s.NVMeBytes)},
-				Why:     s.Why,
+				Reason:  s.Rationale,
 			})
 		}
 	}
@@ -139,7 +139,7 @@ func proposalToPlan(p *admin.Proposal) (*placement.Plan, error) {
 				Session: placement.SessionID(u.Session),
 				Node:    node(u.Node),
 				Bytes:   int64(u.Bytes),
-				Why:     u.Why,
+				Reason:  u.Reason,
 			},
 		)
 	}
@@ -179,13 +179,13 @@ func parseSteps(file string, text []byte, nodes nodeList) ([]admin.PlanStep, err
 		steps = append(
 			steps,
 			admin.PlanStep{
-				Kind:    "move",
-				Session: string(m.Session),
-				Epoch:   uint64(m.Epoch),
-				From:    m.From.String(),
-				To:      m.To.String(),
-				Bytes:   uint64(m.Bytes),
-				Why:     m.Why,
+				Kind:      "move",
+				Session:   string(m.Session),
+				Epoch:     uint64(m.Epoch),
+				From:      m.From.String(),
+				To:        m.To.String(),
+				Bytes:     uint64(m.Bytes),
+				Rationale: m.Reason,
 			},
 		)
 	}
@@ -331,7 +331,7 @@ func showPlan(ctx context.Context, out *cli.Output, a *admin.Client, p *admin.Pl
 
 	all, _ := a.Nodes(ctx) // on error, IDs are shown instead of names
 	nodes := nodeList(all)
-	fmt.Fprintf(out.W, "%s, started by %s %s ago\n%s\n", planName(p), p.Who,
+	fmt.Fprintf(out.W, "%s, started by %s %s ago\n%s\n", planName(p), p.Requester,
 		formatSeconds(time.Since(p.Started).Seconds()), planLine(p))
 	var rows [][]string
 	for _, s := range p.Steps[:min(len(p.Steps), maxShownSteps)] {

@@ -236,7 +236,7 @@ func printSession(out *cli.Output, s *sessionOutput, nodes nodeList) error {
 	fmt.Fprintln(out.W)
 	var locations [][]string
 	for _, r := range s.Runs {
-		where := strings.Join(r.Places, ", ")
+		where := strings.Join(r.Locations, ", ")
 		if where == "" {
 			where = "not cached"
 		}
@@ -253,7 +253,7 @@ func printHistory(out *cli.Output, history []admin.AuditRecord) error {
 	fmt.Fprintln(out.W)
 	var rows [][]string
 	for _, r := range history {
-		rows = append(rows, []string{r.Time.Format(time.RFC3339), r.What, r.Outcome, r.Who})
+		rows = append(rows, []string{r.Time.Format(time.RFC3339), r.Action, r.Outcome, r.Requester})
 	}
 	return out.Table([]string{"time", "action", "outcome", "actor"}, rows)
 }

@@ -51,8 +51,8 @@ func diagnoseConnection(ctx context.Context, cfg client.Config, err error) error
 	defer conn.Close() //nolint:errcheck // probe only
 
 	if network == "tcp" {
-		if why := diagnoseTLS(ctx, conn, cfg.TLS); why != "" {
-			return fmt.Errorf("connected to %s, but %s", address, why)
+		if reason := diagnoseTLS(ctx, conn, cfg.TLS); reason != "" {
+			return fmt.Errorf("connected to %s, but %s", address, reason)
 		}
 	}
 	return err
