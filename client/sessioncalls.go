@@ -254,7 +254,11 @@ func (c SessionCalls) Session(ctx context.Context, tenant, session string) (*Ses
 	for _, r := range resp.GetRuns() {
 		out.Runs = append(
 			out.Runs,
-			SessionRun{First: r.GetFirstBlock(), Blocks: r.GetBlocks(), Locations: append([]string{}, r.GetLocations()...)},
+			SessionRun{
+				First:     r.GetFirstBlock(),
+				Blocks:    r.GetBlocks(),
+				Locations: append([]string{}, r.GetLocations()...),
+			},
 		)
 	}
 	return out, nil

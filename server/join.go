@@ -50,7 +50,10 @@ func (j *joiner) useCertificates(certs *auth.CertReloader) error {
 	if id := certs.Identity(); id.Kind != auth.Node {
 		return fmt.Errorf(
 			"tls.cert %s identifies %s, but a cluster member needs a node certificate (kvtier cert issue --node NAME): %w",
-			j.cfg.TLS.Cert, id, paging.ErrInvalid)
+			j.cfg.TLS.Cert,
+			id,
+			paging.ErrInvalid,
+		)
 	}
 	j.tls = certs.PeerConfig()
 	return nil
@@ -127,7 +130,8 @@ func (j *joiner) awaitSeed(ctx context.Context) (probeResult, error) {
 			}
 			return probeResult{}, fmt.Errorf(
 				"join: no seed responded; start the first node with --bootstrap and check that its peer port is reachable: %w",
-				lastErr)
+				lastErr,
+			)
 		case <-tick.C:
 		}
 	}

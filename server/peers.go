@@ -72,7 +72,10 @@ func (q *peerQueries) GetNodeStatus(_ context.Context, _ *kvtierv1.GetNodeStatus
 	return status, nil
 }
 
-func (q *peerQueries) GetBlockHistory(_ context.Context, req *kvtierv1.GetBlockHistoryRequest) (*kvtierv1.GetBlockHistoryResponse, error) {
+func (q *peerQueries) GetBlockHistory(
+	_ context.Context,
+	req *kvtierv1.GetBlockHistoryRequest,
+) (*kvtierv1.GetBlockHistoryResponse, error) {
 	if !q.ready.Load() {
 		return nil, errStarting
 	}

@@ -154,7 +154,11 @@ func TestInvalidSessionRanges(t *testing.T) {
 
 		x.request.Attachment = nil
 		if err := e.stream.Send(
-			&kvtierv1.AttachRequest{RequestId: 7, Message: &kvtierv1.AttachRequest_Fetch{Fetch: x.request}}); err != nil {
+			&kvtierv1.AttachRequest{
+				RequestId: 7,
+				Message:   &kvtierv1.AttachRequest_Fetch{Fetch: x.request},
+			},
+		); err != nil {
 			t.Fatal(err)
 		}
 

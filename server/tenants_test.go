@@ -256,8 +256,14 @@ func TestTenantCannotTakeAllCalls(t *testing.T) {
 
 	for range 2 * cfg.MaxCallsInFlight {
 		calls.Go(func() {
-			_, _ = a.pages.Commit(ctx,
-				&kvtierv1.CommitRequest{Attachment: a.id, Reservation: reservation, Wait: never}) // cancelled, or refused
+			_, _ = a.pages.Commit(
+				ctx,
+				&kvtierv1.CommitRequest{
+					Attachment:  a.id,
+					Reservation: reservation,
+					Wait:        never,
+				},
+			) // cancelled, or refused
 		})
 	}
 

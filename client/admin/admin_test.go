@@ -53,7 +53,10 @@ func (*adminNode) GetBlock(_ context.Context, r *kvtierv1.GetBlockRequest) (*kvt
 	if r.GetVerify() {
 		p.Verdict = "ok"
 	}
-	return &kvtierv1.GetBlockResponse{Block: &kvtierv1.BlockInfo{BlockHash: []byte{1}}, Pages: []*kvtierv1.PageInfo{p}}, nil
+	return &kvtierv1.GetBlockResponse{
+		Block: &kvtierv1.BlockInfo{BlockHash: []byte{1}},
+		Pages: []*kvtierv1.PageInfo{p},
+	}, nil
 }
 
 func (*adminNode) ListAttachments(

@@ -209,7 +209,8 @@ func TestInterruptedCommandsContinue(t *testing.T) {
 	again := startChild(t, "drain", "n1", "--socket", p.first)
 	testutil.Eventually(t, "the drain's plan is printed again",
 		func() bool { return strings.Contains(again.out.String(), "plan:") })
-	if code, stderr := again.interrupt(); code != exitFailed || !strings.Contains(stderr, "continues in the background") {
+	if code, stderr := again.interrupt(); code != exitFailed ||
+		!strings.Contains(stderr, "continues in the background") {
 		t.Errorf("exit %d\n%s", code, stderr)
 	}
 

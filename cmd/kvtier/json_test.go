@@ -162,7 +162,10 @@ func (cannedNode) DrainNode(
 	s grpc.ServerStreamingServer[kvtierv1.DrainNodeResponse],
 ) error {
 	if err := s.Send(
-		&kvtierv1.DrainNodeResponse{Message: &kvtierv1.DrainNodeResponse_Proposal{Proposal: cannedProposal()}}); err != nil ||
+		&kvtierv1.DrainNodeResponse{
+			Message: &kvtierv1.DrainNodeResponse_Proposal{Proposal: cannedProposal()},
+		},
+	); err != nil ||
 		m.GetDryRun() {
 		return err
 	}

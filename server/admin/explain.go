@@ -32,7 +32,10 @@ func (s *Service) BlockHistory(req *kvtierv1.GetBlockHistoryRequest) (*kvtierv1.
 }
 
 // localHistory reports what this node holds of each block, or when and why it was removed.
-func (s *Service) localHistory(ns paging.NamespaceID, hashes []paging.BlockHash) (*kvtierv1.GetBlockHistoryResponse, error) {
+func (s *Service) localHistory(
+	ns paging.NamespaceID,
+	hashes []paging.BlockHash,
+) (*kvtierv1.GetBlockHistoryResponse, error) {
 	removals, complete, err := s.Hierarchy.History(ns, hashes)
 	if err != nil {
 		return nil, err

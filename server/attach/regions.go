@@ -182,7 +182,9 @@ func (a *Attachment) awaitRegionFD(ctx context.Context, handle uint32) (regionFD
 		case <-ctx.Done():
 			return regionFD{}, fmt.Errorf(
 				"no descriptor with handle %d was accepted on the fd socket (device memory requires an HBM tier and device_pool): %w",
-				handle, paging.ErrInvalid)
+				handle,
+				paging.ErrInvalid,
+			)
 		}
 	}
 }
@@ -241,7 +243,8 @@ func (a *Attachment) openRegion(r *region, fd regionFD) (err error) {
 	if a.caller.PID == 0 {
 		return fmt.Errorf(
 			"cannot import device memory: the engine's process is not visible to the node; share the PID namespace (docker run --pid): %w",
-			paging.ErrDenied)
+			paging.ErrDenied,
+		)
 	}
 	r.mem, err = a.mgr.memory.hbm.NewRegion(fd.file, fd.bytes)
 	return err

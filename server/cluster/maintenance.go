@@ -173,7 +173,11 @@ func (n *Node) runLeaderTasks(now time.Time) {
 		})
 	})
 
-	timeouts := placement.NodeTimeouts{DownAfter: n.cfg.DownAfter, GraceTime: n.cfg.GraceTime, ForgetAfter: nodeRecordTTL}
+	timeouts := placement.NodeTimeouts{
+		DownAfter:   n.cfg.DownAfter,
+		GraceTime:   n.cfg.GraceTime,
+		ForgetAfter: nodeRecordTTL,
+	}
 	for _, action := range placement.NextNodeActions(records, n.members.View().Members(now), n.cfg.ID, now.Sub(n.opened), timeouts) {
 		if !n.applyNodeAction(action) {
 			return

@@ -56,7 +56,10 @@ func CheckSocketDir(socket string) error {
 	case st.Mode&unix.S_IFMT != unix.S_IFDIR || int(st.Uid) != os.Geteuid() || st.Mode&0o022 != 0:
 		return fmt.Errorf(
 			"socket directory %s is unsafe (owner %d, mode %#o); set XDG_RUNTIME_DIR, or point --socket to a directory you own",
-			dir, st.Uid, st.Mode&0o7777)
+			dir,
+			st.Uid,
+			st.Mode&0o7777,
+		)
 	}
 	return nil
 }

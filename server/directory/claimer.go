@@ -274,7 +274,11 @@ func (c *Claimer) join() error {
 		c.updateMetrics(func(m *ClaimerMetrics) { m.Refused++ })
 		return fmt.Errorf(
 			"the directory rejected node %s, incarnation %d (%v): another process has its ID, or its data directory is outdated: %w",
-			c.self.Short(), c.cfg.Self.GetIncarnation(), r, paging.ErrDenied)
+			c.self.Short(),
+			c.cfg.Self.GetIncarnation(),
+			r,
+			paging.ErrDenied,
+		)
 	}
 
 	c.joined = true

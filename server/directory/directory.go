@@ -226,7 +226,9 @@ func (d *Directory) NoQuorum() string {
 	slices.Sort(gone)
 	return fmt.Sprintf(
 		"no quorum: of %d voters, these are unreachable: %s; start them or, if they are permanently lost, see quorum recovery in docs/guides/cluster.md",
-		voters, strings.Join(gone, ", "))
+		voters,
+		strings.Join(gone, ", "),
+	)
 }
 
 // Status describes a replica for operators.

@@ -439,7 +439,11 @@ func (m *Members) join(gossip []string) {
 			m.lastWarning = now
 			m.cfg.Logger.Warn(
 				"peers respond on their peer port but not to gossip; check the gossip key and that UDP and TCP are open",
-				"gossip", gossip, "err", err)
+				"gossip",
+				gossip,
+				"err",
+				err,
+			)
 		}
 	}
 }

@@ -75,7 +75,8 @@ func (c MuxConfig) withDefaults() (MuxConfig, error) {
 			problems,
 			fmt.Errorf(
 				"peer port %s can be reached from other machines without TLS: configure TLS, listen on 127.0.0.1, or allow it as insecure",
-				c.Listen),
+				c.Listen,
+			),
 		)
 	}
 

@@ -388,7 +388,12 @@ func (r *Runner) Apply(
 	}
 	return r.startPlan(
 		ctx,
-		&kvtierv1.PlanRecord{Kind: kvtierv1.PlanKind_PLAN_KIND_REBALANCE, Options: opts, Requester: requester, Steps: steps},
+		&kvtierv1.PlanRecord{
+			Kind:      kvtierv1.PlanKind_PLAN_KIND_REBALANCE,
+			Options:   opts,
+			Requester: requester,
+			Steps:     steps,
+		},
 	)
 }
 
@@ -498,12 +503,14 @@ func (r *Runner) Cancel(ctx context.Context, id []byte, requester string) (*kvti
 
 	result, err := r.propose(
 		ctx,
-		&kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_SetPlanState{SetPlanState: &kvtierv1.SetPlanState{
-			Plan:      st.GetRecord().GetPlan(),
-			State:     kvtierv1.PlanState_PLAN_STATE_CANCELLED,
-			Reason:    "cancelled",
-			Requester: requester,
-		}}},
+		&kvtierv1.DirectoryCommand{
+			Command: &kvtierv1.DirectoryCommand_SetPlanState{SetPlanState: &kvtierv1.SetPlanState{
+				Plan:      st.GetRecord().GetPlan(),
+				State:     kvtierv1.PlanState_PLAN_STATE_CANCELLED,
+				Reason:    "cancelled",
+				Requester: requester,
+			}},
+		},
 	)
 	if err != nil {
 		return nil, err

@@ -322,7 +322,8 @@ func (d *decision) finishDrain(p *dirstate.Plan, obs *observation) {
 				d.newState = failed
 				d.reason = fmt.Sprintf(
 					"the node cannot take over %s from failed sources (see its log); start those nodes or open the sessions elsewhere",
-					units.Count(n, "session"))
+					units.Count(n, "session"),
+				)
 			}
 			return
 		}
@@ -359,7 +360,10 @@ func (d *decision) finishDrain(p *dirstate.Plan, obs *observation) {
 		}
 
 		if incomplete > 0 {
-			reason = append(reason, "blocks of "+units.Count(incomplete, "session")+" could not be read or had been evicted")
+			reason = append(
+				reason,
+				"blocks of "+units.Count(incomplete, "session")+" could not be read or had been evicted",
+			)
 		}
 		if e.GetReason() != "" {
 			reason = append(reason, e.GetReason())
@@ -370,8 +374,15 @@ func (d *decision) finishDrain(p *dirstate.Plan, obs *observation) {
 		d.recordCopyResults(p, e)
 	case obs.stalls >= maxStalls:
 		d.newState = failed
-		d.reason = fmt.Sprintf("%s (%s) could not be copied: %s",
-			units.Count(int(e.GetRemainingBlocks()), "block"), units.FormatBytes(int64(e.GetRemainingBytes())), e.GetReason())
+		d.reason = fmt.Sprintf(
+			"%s (%s) could not be copied: %s",
+			units.Count(
+				int(e.GetRemainingBlocks()),
+				"block",
+			),
+			units.FormatBytes(int64(e.GetRemainingBytes())),
+			e.GetReason(),
+		)
 		d.recordCopyResults(p, e)
 	default:
 		d.replan, d.status = true, fmt.Sprintf("replanning, %d blocks left", e.GetRemainingBlocks())
@@ -394,7 +405,8 @@ func (d *decision) awaitBackups(obs *observation) {
 	if n.orphans == n.backups {
 		d.reason = fmt.Sprintf(
 			"the node has the only record of %s whose owners are down; start the owners, open the sessions elsewhere, or discard them with --drop-cold",
-			units.Count(n.backups, "session"))
+			units.Count(n.backups, "session"),
+		)
 	}
 }
 

@@ -56,7 +56,8 @@ func TestLastMigrationFails(t *testing.T) {
 	x.State = d.results[0].GetState()
 	x.Reason = d.results[0].GetReason()
 	d = decide(p, v)
-	if d.newState != failed || d.reason != "1 of 1 sessions were not migrated: t/s: migration failed: the disk is full" {
+	if d.newState != failed ||
+		d.reason != "1 of 1 sessions were not migrated: t/s: migration failed: the disk is full" {
 		t.Errorf("once that is on record: %+v", d)
 	}
 }

@@ -339,7 +339,8 @@ func TestDeadline(t *testing.T) {
 			t.Errorf("a deadline of 6 s took %v", took)
 		}
 
-		if (p.GetRemainingSessions() == 0 && p.GetRemainingBytes() == 0) || !strings.Contains(p.GetReason(), "deadline") {
+		if (p.GetRemainingSessions() == 0 && p.GetRemainingBytes() == 0) ||
+			!strings.Contains(p.GetReason(), "deadline") {
 			t.Errorf("%v", p)
 		}
 		if s := rest[0].StateOf(x.ID); s != draining {

@@ -134,7 +134,12 @@ func (d *driver) iterate(p *dirstate.Plan) (moving bool) {
 	dec := decide(p, obs)
 	if len(dec.results) > 0 {
 		if _, err := d.r.propose(ctx, &kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_UpdatePlanSteps{
-			UpdatePlanSteps: &kvtierv1.UpdatePlanSteps{Plan: d.plan, Round: p.GetRound(), Results: dec.results}}}); err != nil {
+			UpdatePlanSteps: &kvtierv1.UpdatePlanSteps{
+				Plan:    d.plan,
+				Round:   p.GetRound(),
+				Results: dec.results,
+			},
+		}}); err != nil {
 			return false // no quorum; try again later
 		}
 	}

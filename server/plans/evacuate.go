@@ -222,7 +222,11 @@ func (e *evacuation) run(ctx context.Context) {
 		e.reportRemaining(left)
 		switch {
 		case len(left) > 0:
-			reason = cmp.Or(e.blocked, problem, "other nodes did not keep the copied blocks: they are full or went down")
+			reason = cmp.Or(
+				e.blocked,
+				problem,
+				"other nodes did not keep the copied blocks: they are full or went down",
+			)
 		case fresh > 0:
 			reason = "engines are still writing to the node; their latest blocks were not copied"
 		default:

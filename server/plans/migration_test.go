@@ -181,7 +181,13 @@ func TestDrainWithBlockedTakeover(t *testing.T) {
 		}
 
 		x.Crash()
-		if p := lead.mustEnd(lead.drain(y, nil), failed); !strings.Contains(p.GetReason(), "cannot take over 1 session") {
+		if p := lead.mustEnd(
+			lead.drain(y, nil),
+			failed,
+		); !strings.Contains(
+			p.GetReason(),
+			"cannot take over 1 session",
+		) {
 			t.Errorf("it ended with %q", p.GetReason())
 		}
 	})

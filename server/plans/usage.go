@@ -328,7 +328,10 @@ func (r *Runner) gatherUsage(
 
 // unresponsiveNote tells the operator how an unresponsive node affects the plan.
 func unresponsiveNote(n *dirstate.Node, drained bool) placement.Unplaced {
-	x := placement.Unplaced{Node: n.ID, Reason: n.Name + " did not report its usage in time and is left out of the plan"}
+	x := placement.Unplaced{
+		Node:   n.ID,
+		Reason: n.Name + " did not report its usage in time and is left out of the plan",
+	}
 	if drained {
 		x.Reason = n.Name + " did not report its usage in time; session sizes are estimated, and other blocks are planned during the copy"
 	}

@@ -124,7 +124,12 @@ func trimOverlap(c *paging.SessionChain, first uint64, hashes []paging.BlockHash
 			at := first + uint64(i)
 			return nil, fmt.Errorf(
 				"block %d is %s, not %s: the chains diverge; share the first %d blocks under a new name, or close the session first: %w",
-				at, known[i].Short(), hashes[i].Short(), at, paging.ErrInvalid)
+				at,
+				known[i].Short(),
+				hashes[i].Short(),
+				at,
+				paging.ErrInvalid,
+			)
 		}
 	}
 	return hashes[len(known):], nil

@@ -57,6 +57,16 @@ func (m *migrator) auditFailure(requester, action, fullName, reason string) {
 	defer cancel()
 
 	if err := m.directory().Audit(ctx, requester, action, fullName, reason); err != nil {
-		m.log.Warn("could not audit a failed migration", "session", fullName, "who", requester, "why", reason, "err", err)
+		m.log.Warn(
+			"could not audit a failed migration",
+			"session",
+			fullName,
+			"who",
+			requester,
+			"why",
+			reason,
+			"err",
+			err,
+		)
 	}
 }

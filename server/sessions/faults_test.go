@@ -144,7 +144,16 @@ func (tc *testCluster) waitIdleWithin(d time.Duration) {
 	})
 }
 
-var allStates = []string{"preparing", "checking", "copying", "freezing", "final", "final copy", "committing", "aborting"}
+var allStates = []string{
+	"preparing",
+	"checking",
+	"copying",
+	"freezing",
+	"final",
+	"final copy",
+	"committing",
+	"aborting",
+}
 
 // Whichever node crashes in whichever migration state, the session ends up with one owner and its
 // acknowledged chain.
@@ -367,7 +376,11 @@ func TestStaleAppends(t *testing.T) {
 // shortTimeouts makes migrations time out quickly.
 func shortTimeouts(tc *testCluster) {
 	tc.configure = func(c *Config) {
-		c.Limits = migrate.Limits{QueryTimeout: time.Second, CopyStallTimeout: 5 * time.Second, Timeout: 20 * time.Second}
+		c.Limits = migrate.Limits{
+			QueryTimeout:     time.Second,
+			CopyStallTimeout: 5 * time.Second,
+			Timeout:          20 * time.Second,
+		}
 	}
 }
 

@@ -138,7 +138,11 @@ func (h *hashStore) loadLocked(ctx context.Context, state *sessionState, rec *di
 			_, name := splitName(fullName)
 			return fmt.Errorf(
 				"the hashes of %d of %d blocks of session %q were lost with the nodes that stored them; reopen it with the engine's chain, or close it: %w",
-				end.Blocks-uint64(len(stored)), end.Blocks, name, paging.ErrLost)
+				end.Blocks-uint64(len(stored)),
+				end.Blocks,
+				name,
+				paging.ErrLost,
+			)
 		}
 
 		if err := h.cfg.Store.Put(fullName, rec.GetEpoch(), 0, stored); err != nil {

@@ -423,8 +423,14 @@ func linearHistory(t *testing.T, seed uint64, operations int) (history []porcupi
 		history = r.ops
 		t.Logf(
 			"seed %d: known and unknown outcomes: appends %v, opens %v, migrating opens %v, migrations %v, closes %v, reads %v",
-			seed, r.counts[opAppend], r.counts[opOpen], r.counts[opBring], r.counts[migrates], r.counts[opClose],
-			r.counts[opRead])
+			seed,
+			r.counts[opAppend],
+			r.counts[opOpen],
+			r.counts[opBring],
+			r.counts[migrates],
+			r.counts[opClose],
+			r.counts[opRead],
+		)
 	})
 	return history
 }

@@ -206,11 +206,15 @@ func TestRefusedAppendIsNotKept(t *testing.T) {
 		state.stageAppend(nil)
 		command(
 			&kvtierv1.SessionCommand{
-				Change: &kvtierv1.SessionCommand_Prepare{Prepare: &kvtierv1.PrepareMigration{Migration: id, Target: b.ID[:]}},
+				Change: &kvtierv1.SessionCommand_Prepare{
+					Prepare: &kvtierv1.PrepareMigration{Migration: id, Target: b.ID[:]},
+				},
 			},
 		)
 		command(
-			&kvtierv1.SessionCommand{Change: &kvtierv1.SessionCommand_Freeze{Freeze: &kvtierv1.FreezeMigration{Migration: id}}},
+			&kvtierv1.SessionCommand{
+				Change: &kvtierv1.SessionCommand_Freeze{Freeze: &kvtierv1.FreezeMigration{Migration: id}},
+			},
 		)
 		if err := a.svc.hashes.commitPendingLocked(t.Context(), "t/s", state); !errors.Is(err, paging.ErrFrozen) {
 			t.Fatalf("an append of a frozen session: %v", err)

@@ -222,7 +222,13 @@ func TestFailedMigrationsAreAudited(t *testing.T) {
 					if strings.HasPrefix(r.GetAction(), "session") {
 						lines = append(
 							lines,
-							fmt.Sprintf("%s: %s %s %s", r.GetRequester(), r.GetAction(), r.GetSubject(), r.GetOutcome()),
+							fmt.Sprintf(
+								"%s: %s %s %s",
+								r.GetRequester(),
+								r.GetAction(),
+								r.GetSubject(),
+								r.GetOutcome(),
+							),
 						)
 					}
 				})

@@ -216,7 +216,10 @@ func hashOf(blocks string) [32]byte {
 
 func hashesOfTags(first int, blocks string) (hashes []paging.BlockHash) {
 	for i := 0; i < len(blocks); i += tagBytes {
-		hashes = append(hashes, chain(int(binary.BigEndian.Uint32([]byte(blocks[i:i+tagBytes]))), first+i/tagBytes, 1)[0])
+		hashes = append(
+			hashes,
+			chain(int(binary.BigEndian.Uint32([]byte(blocks[i:i+tagBytes]))), first+i/tagBytes, 1)[0],
+		)
 	}
 	return hashes
 }

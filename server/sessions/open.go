@@ -180,7 +180,11 @@ func (s *Service) sessionLimitError(session string) error {
 	if node, ok := s.nodeRecord(s.cfg.Self); ok && node.Cordoned() {
 		return fmt.Errorf(
 			"session %q: node %s is being drained and accepts no sessions; open it at another node or run \"kvtier undrain %s\": %w",
-			session, node.Name, node.Name, paging.ErrUnavailable)
+			session,
+			node.Name,
+			node.Name,
+			paging.ErrUnavailable,
+		)
 	}
 
 	return fmt.Errorf("session %q: the tenant has reached its limit of %d sessions; close some or let them expire: %w",

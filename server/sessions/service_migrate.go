@@ -68,7 +68,9 @@ func (s *Service) Migrate(
 		if err != nil && time.Since(lastResponse) >= sourceSilentTimeout {
 			return fmt.Errorf(
 				"cannot get migration status of session %q; the migration will finish or abort on its own; check the owner with \"kvtier sessions show\": %w",
-				req.GetSession(), err)
+				req.GetSession(),
+				err,
+			)
 		}
 
 		changed := time.Since(last) >= pollInterval && !proto.Equal(p, before)

@@ -468,7 +468,8 @@ func TestSilentPeerIsNoticed(t *testing.T) {
 				if local.Reachable(a.id) {
 					t.Error("the peer is still healthy after 2 s")
 				}
-				if p := local.Peers(); len(p) != 1 || !p[0].Unhealthy || p[0].Failures == 0 || local.Metrics().UnhealthyPeers != 1 {
+				if p := local.Peers(); len(p) != 1 || !p[0].Unhealthy || p[0].Failures == 0 ||
+					local.Metrics().UnhealthyPeers != 1 {
 					t.Errorf("peers: %+v", p)
 				}
 			})

@@ -49,11 +49,13 @@ func startRebalance(plan byte, steps ...*kvtierv1.PlanStep) *kvtierv1.DirectoryC
 }
 
 func stepResult(plan byte, round, step uint32, state kvtierv1.StepState) *kvtierv1.DirectoryCommand {
-	return &kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_UpdatePlanSteps{UpdatePlanSteps: &kvtierv1.UpdatePlanSteps{
-		Plan:    planN(plan),
-		Round:   round,
-		Results: []*kvtierv1.StepResult{{Step: step, State: state, Reason: "so", DoneBytes: 7}},
-	}}}
+	return &kvtierv1.DirectoryCommand{
+		Command: &kvtierv1.DirectoryCommand_UpdatePlanSteps{UpdatePlanSteps: &kvtierv1.UpdatePlanSteps{
+			Plan:    planN(plan),
+			Round:   round,
+			Results: []*kvtierv1.StepResult{{Step: step, State: state, Reason: "so", DoneBytes: 7}},
+		}},
+	}
 }
 
 func nextRound(plan byte, round uint32, steps ...*kvtierv1.PlanStep) *kvtierv1.DirectoryCommand {
@@ -73,8 +75,10 @@ func planState(plan byte, state kvtierv1.PlanState) *kvtierv1.DirectoryCommand {
 }
 
 func planOptions(plan byte, deadlineMillis uint64) *kvtierv1.DirectoryCommand {
-	return &kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_SetPlanOptions{SetPlanOptions: &kvtierv1.SetPlanOptions{
-		Plan: planN(plan), Requester: "operator", Options: &kvtierv1.PlanOptions{DeadlineMs: deadlineMillis}}}}
+	return &kvtierv1.DirectoryCommand{
+		Command: &kvtierv1.DirectoryCommand_SetPlanOptions{SetPlanOptions: &kvtierv1.SetPlanOptions{
+			Plan: planN(plan), Requester: "operator", Options: &kvtierv1.PlanOptions{DeadlineMs: deadlineMillis}}},
+	}
 }
 
 func undrain(node byte) *kvtierv1.DirectoryCommand {

@@ -252,5 +252,6 @@ func checkRestorable(c *admin.ClusterStatus) error {
 	}
 	return fmt.Errorf(
 		"%d nodes are running, and restoring would discard newer session changes and audit records; back up with kvtier snapshot save FILE, then use --force",
-		c.NodesSeen)
+		c.NodesSeen,
+	)
 }

@@ -46,7 +46,9 @@ func diagnoseConnection(ctx context.Context, cfg client.Config, err error) error
 		}
 		return fmt.Errorf(
 			"cannot connect to %s: %w\nis a node running there? Start one with kvtier serve, or set --socket or --address",
-			address, dialErr)
+			address,
+			dialErr,
+		)
 	}
 	defer conn.Close() //nolint:errcheck // probe only
 

@@ -224,7 +224,10 @@ func checkLocked(_ context.Context, h *Host, c *config.Config) finding {
 	if limit < uint64(c.RAMBytes) && h.uid != 0 {
 		return warn(
 			"if an engine registers pages with a GPU or RDMA card, give it LimitMEMLOCK=infinity or ulimit -l unlimited",
-			"%s can be locked, less than ram %s", text, units.FormatBytes(int64(c.RAMBytes)))
+			"%s can be locked, less than ram %s",
+			text,
+			units.FormatBytes(int64(c.RAMBytes)),
+		)
 	}
 	return ok("%s", text)
 }

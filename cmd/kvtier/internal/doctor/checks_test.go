@@ -29,7 +29,8 @@ func goodHost(t *testing.T) *Host {
 		files: fstest.MapFS{
 			"proc/meminfo": {
 				Data: []byte(
-					"MemTotal: 67108864 kB\nMemAvailable:   33554432 kB\nHugePages_Total:    1024\nHugePages_Free:    1024\nHugepagesize:       2048 kB\n"),
+					"MemTotal: 67108864 kB\nMemAvailable:   33554432 kB\nHugePages_Total:    1024\nHugePages_Free:    1024\nHugepagesize:       2048 kB\n",
+				),
 			},
 			"proc/self/cgroup":                 {Data: []byte("0::/app\n")},
 			"sys/fs/cgroup/app/memory.max":     {Data: []byte("17179869184\n")},

@@ -79,7 +79,9 @@ func checkCUDADevices(_ context.Context, h *Host, c *config.Config) finding {
 			return warn(
 				"use a device and driver with virtual memory management and POSIX handles (some vGPU profiles have none)",
 				"cuda:%d %s cannot export memory as a descriptor; legacy IPC handles are used, which die with the node",
-				d.Ordinal, d.Name)
+				d.Ordinal,
+				d.Name,
+			)
 		}
 	}
 
