@@ -1,0 +1,50 @@
+site_name: kvtier
+site_description: A tiered KV cache for LLM inference
+site_dir: bin/site
+exclude_docs: requirements.txt
+not_in_nav: adr/0*.md
+
+theme:
+  name: material
+  font: false
+  features:
+    - content.code.copy
+    - navigation.sections
+
+validation:
+  omitted_files: warn
+  unrecognized_links: warn
+  anchors: warn
+
+markdown_extensions:
+  - admonition
+  - toc:
+      permalink: true
+  - pymdownx.superfences:
+      custom_fences:
+        - name: mermaid
+          class: mermaid
+          format: !!python/name:pymdownx.superfences.fence_code_format
+
+nav:
+  - Overview: index.md
+  - Quick start: quickstart.md
+  - Guides:
+      - guides/engines.md
+      - guides/device-pool.md
+      - guides/sessions.md
+      - guides/cluster.md
+      - guides/operations.md
+      - guides/routers.md
+      - guides/benchmarks.md
+  - Reference:
+      - reference/cli.md
+      - reference/configuration.md
+      - reference/metrics.md
+      - reference/formats.md
+      - glossary.md
+  - Design:
+      - design/architecture.md
+      - design/failures.md
+      - design/locking.md
+      - Decision records: adr/index.md
