@@ -1,4 +1,4 @@
-"""Reuse a cached prefix with vLLM's offline engine. Tested on CPU only; see docs/engines.md for
+"""Reuse a cached prefix with vLLM's offline engine. Tested on CPU only; see docs/guides/engines.md for
 GPUs.
 
     kvtier serve &

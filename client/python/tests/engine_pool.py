@@ -1,4 +1,4 @@
-"""Runs PyTorch attention over an emulated device pool, as described in docs/engines-pool.md."""
+"""Runs PyTorch attention over an emulated device pool, as described in docs/guides/device-pool.md."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Block hashes compatible with vLLM and SGLang, and page checksums (see docs/formats.md)."""
+"""Block hashes compatible with vLLM and SGLang, and page checksums (see docs/reference/formats.md)."""
 
 from __future__ import annotations
 

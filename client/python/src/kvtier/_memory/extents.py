@@ -27,7 +27,7 @@ from kvtier._memory.pool import PoolMapping
 from kvtier.errors import InvalidError, StorageError, UnavailableError
 from kvtier.types import UNIT_BYTES
 
-# A 32-byte slot reference (see docs/formats.md). A length of 0 means that there is no page.
+# A 32-byte slot reference (see docs/reference/formats.md). A length of 0 means that there is no page.
 SLOT = np.dtype([("extent", "<u4"), ("bytes", "<u4"), ("offset", "<u8"), ("generation", "<u8"), ("sum", "<u8")])
 
 SlotTable = npt.NDArray[np.void]

@@ -1,4 +1,4 @@
-"""Maps the node's device pool into one contiguous address range (see docs/engines-pool.md)."""
+"""Maps the node's device pool into one contiguous address range (see docs/guides/device-pool.md)."""
 
 from __future__ import annotations
 
