@@ -4,6 +4,7 @@ import (
 	"context"
 	"fmt"
 
+	"github.com/kvtier/kvtier/bench/report"
 	"github.com/kvtier/kvtier/gpu"
 	"github.com/kvtier/kvtier/gpu/host/attn"
 )
@@ -13,7 +14,7 @@ type AttentionConfig struct {
 	Threads     int
 	MemoryBytes int64 // that the sequences rotate over, of each element type
 	Rounds      int
-	Progress    Progress
+	Progress    report.Progress
 }
 
 // AttentionFigures are those of one element type.
@@ -45,7 +46,7 @@ const attentionTolerance = 3e-6
 // sequential reads of the same memory with as many threads, alternating.
 func Attention(ctx context.Context, cfg AttentionConfig) (*AttentionReport, error) {
 	rep := &AttentionReport{Threads: cfg.Threads}
-	step := stepper(cfg.Progress, 3)
+	step := report.Stepper(cfg.Progress, 3)
 	for _, x := range []struct {
 		t   gpu.DType
 		out *AttentionFigures
@@ -63,15 +64,15 @@ func Attention(ctx context.Context, cfg AttentionConfig) (*AttentionReport, erro
 }
 
 // Rows implements Report.
-func (r *AttentionReport) Rows() []Row {
-	rows := []Row{{"workload", "4096 tokens, 32 query heads over 8 KV heads of 128",
-		fmt.Sprintf("pages of 64 tokens, %d threads, %s, beside sequential reads of the same memory", r.Threads, r.BF16.InstructionSet)}}
+func (r *AttentionReport) Rows() []report.Row {
+	rows := []report.Row{report.NewRow("workload", "4096 tokens, 32 query heads over 8 KV heads of 128",
+		fmt.Sprintf("pages of 64 tokens, %d threads, %s, beside sequential reads of the same memory", r.Threads, r.BF16.InstructionSet))}
 	for _, x := range []struct {
 		name string
 		f    *AttentionFigures
 	}{{"bf16", &r.BF16}, {"fp16", &r.FP16}, {"fp32", &r.FP32}} {
-		rows = append(rows, Row{x.name, formatRate(x.f.BytesPerS),
-			fmt.Sprintf("%s of the %s of a read, %s; %.2f ms a sequence; relative error %.1g, at most 3e-06", ratio2(x.f.Ratio), formatRate(x.f.ReadBandwidth), goal(x.f.Ratio >= .8, "at least 0.80"), x.f.MS, x.f.RelErr)})
+		rows = append(rows, report.NewRow(x.name, report.FormatRate(x.f.BytesPerS),
+			fmt.Sprintf("%s of the %s of a read, %s; %.2f ms a sequence; relative error %.1g, at most 3e-06", report.FormatRatio(x.f.Ratio), report.FormatRate(x.f.ReadBandwidth), report.FormatTarget(x.f.Ratio >= .8, "at least 0.80"), x.f.MS, x.f.RelErr)))
 	}
 	return rows
 }

@@ -6,8 +6,12 @@ import (
 	"fmt"
 	"time"
 
+	"github.com/kvtier/kvtier/bench/harness"
+	"github.com/kvtier/kvtier/bench/report"
+	"github.com/kvtier/kvtier/bench/workload"
 	"github.com/kvtier/kvtier/client"
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/paging/units"
 )
 
 // CommitConfig describes "bench commit".
@@ -15,7 +19,7 @@ type CommitConfig struct {
 	PageBytes  int64
 	BatchBytes int64 // of one commit
 	Bytes      int64 // in all
-	Node       NodeConfig
+	Node       harness.NodeConfig
 	TempDir    string
 	Progress   func(done, total int64)
 }
@@ -25,7 +29,7 @@ type CommitConfig struct {
 // the timed region; both sides copy pages that were just filled into memory
 // that was not touched for a while.
 func Commit(ctx context.Context, cfg CommitConfig) (_ *CommitReport, err error) {
-	work, err := NewWorkspace(cfg.TempDir, 0)
+	work, err := harness.NewWorkspace(cfg.TempDir, 0)
 	if err != nil {
 		return nil, err
 	}
@@ -33,17 +37,17 @@ func Commit(ctx context.Context, cfg CommitConfig) (_ *CommitReport, err error) 
 	cfg.Node.Dir, cfg.Node.NVMe = work.Dir, 0
 	cfg.Node.RAM = max(localRAM, 12*cfg.BatchBytes)
 	cfg.Node.Args = append([]string{"--http-listen", "off"}, cfg.Node.Args...)
-	d, err := StartDaemon(ctx, cfg.Node)
+	d, err := harness.StartDaemon(ctx, cfg.Node)
 	if err != nil {
 		return nil, err
 	}
-	defer func() { err = errors.Join(err, stopDaemon(ctx, d)) }()
-	c, err := openClient(ctx, client.Config{Socket: d.Socket(), Engine: "bench", StagingBytes: cfg.BatchBytes})
+	defer func() { err = errors.Join(err, harness.StopDaemon(ctx, d)) }()
+	c, err := workload.OpenClient(ctx, client.Config{Socket: d.Socket(), Engine: "bench", StagingBytes: cfg.BatchBytes})
 	if err != nil {
 		return nil, err
 	}
 	defer c.Close() //nolint:errcheck // the workload is over
-	ns, err := c.RegisterNamespace(ctx, namespaceOf("commit", 16, cfg.PageBytes))
+	ns, err := c.RegisterNamespace(ctx, workload.NamespaceOf("commit", 16, cfg.PageBytes))
 	if err != nil {
 		return nil, err
 	}
@@ -57,14 +61,14 @@ type commits struct {
 	cfg      *CommitConfig
 	client   *client.Client
 	ns       paging.NamespaceID
-	content  Content
+	content  workload.Content
 	pages    int    // of a batch
 	src, dst []byte // of the bound: filled like staging; rotated through like an arena
 	next     uint64 // number of the next block
 
 	committed, copied     time.Duration
 	committedBytes, bytes int64
-	times                 Latency
+	times                 report.Latency
 	sum                   uint64 // keeps the compiler from dropping the bound
 }
 
@@ -73,7 +77,7 @@ const warmBatches = 8
 
 func (b *commits) run(ctx context.Context) (*CommitReport, error) {
 	rounds := int(max(1, b.cfg.Bytes/b.cfg.BatchBytes))
-	step := stepper(b.cfg.Progress, int64(warmBatches+rounds))
+	step := report.Stepper(b.cfg.Progress, int64(warmBatches+rounds))
 	for i := range warmBatches + rounds {
 		if i == warmBatches {
 			b.committed, b.copied, b.committedBytes, b.bytes = 0, 0, 0, 0
@@ -102,10 +106,10 @@ func (b *commits) run(ctx context.Context) (*CommitReport, error) {
 func (b *commits) commit(ctx context.Context) error {
 	names := make([]paging.BlockHash, b.pages)
 	for i := range names {
-		names[i] = TraceBlock(b.next)
+		names[i] = workload.TraceBlock(b.next)
 		b.next++
 	}
-	a, err := b.client.Reserve(ctx, client.ReserveRequest{Namespace: b.ns, Hashes: names, Timeout: reserveTime})
+	a, err := b.client.Reserve(ctx, client.ReserveRequest{Namespace: b.ns, Hashes: names, Timeout: workload.ReserveTime})
 	if err != nil {
 		return err
 	}
@@ -148,3 +152,27 @@ func (b *commits) bound(round int) {
 	b.copied += time.Since(start)
 	b.bytes += int64(b.pages * n)
 }
+
+// CommitReport is the answer of "bench commit".
+type CommitReport struct {
+	PageBytes               int64            `json:"page_bytes"`
+	BatchPages              int              `json:"batch_pages"`
+	Bytes                   int64            `json:"bytes"`
+	CommitBytesPerS         float64          `json:"commit_bytes_per_s"`
+	MemcpyChecksumBytesPerS float64          `json:"memcpy_checksum_bytes_per_s"`
+	Ratio                   float64          `json:"ratio"`
+	CommitUS                report.Quantiles `json:"commit_us"`
+}
+
+// Rows implements Report.
+func (r *CommitReport) Rows() []report.Row {
+	return []report.Row{
+		report.NewRow("workload", units.FormatBytes(r.Bytes), fmt.Sprintf("%d pages of %s a commit", r.BatchPages, units.FormatBytes(r.PageBytes))),
+		report.NewRow("commit", report.FormatRate(r.CommitBytesPerS), r.CommitUS.String()),
+		report.NewRow("memcpy, then XXH3", report.FormatRate(r.MemcpyChecksumBytesPerS), ""),
+		report.NewRow("ratio", report.FormatRatio(r.Ratio), report.FormatTarget(r.Ratio >= .9, "at least 0.90")),
+	}
+}
+
+// Err implements Report.
+func (r *CommitReport) Err() error { return nil }

@@ -9,9 +9,11 @@ import (
 	"slices"
 	"time"
 
+	"github.com/kvtier/kvtier/bench/report"
 	"github.com/kvtier/kvtier/gpu"
 	"github.com/kvtier/kvtier/gpu/host"
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/paging/units"
 )
 
 // DeviceConfig describes "bench device".
@@ -22,7 +24,7 @@ type DeviceConfig struct {
 	// Bytes are copied in each direction and round, for each page size.
 	Bytes    int64
 	Rounds   int
-	Progress Progress
+	Progress report.Progress
 }
 
 // DeviceCopies are the rates of one page size, in the best round. Ratios are those to
@@ -70,7 +72,7 @@ func Device(ctx context.Context, cfg DeviceConfig) (_ *DeviceReport, err error) 
 	defer func() { err = errors.Join(err, b.close()) }()
 	info := cfg.Device.Info()
 	rep := &DeviceReport{Driver: info.Driver, Device: info.Name, BatchBytes: cfg.Bytes}
-	step := stepper(cfg.Progress, int64(len(devicePages)*cfg.Rounds))
+	step := report.Stepper(cfg.Progress, int64(len(devicePages)*cfg.Rounds))
 	for _, page := range devicePages {
 		c, err := b.measure(ctx, page, step)
 		if err != nil {
@@ -111,7 +113,7 @@ func (b *deviceBench) open() (err error) {
 	}
 	for i := range b.pools {
 		if b.pools[i], err = b.cfg.Device.Alloc(bytes, gpu.Pool); err != nil {
-			return fmt.Errorf("pool of %s on the device: %w", FormatBytes(bytes), err)
+			return fmt.Errorf("pool of %s on the device: %w", units.FormatBytes(bytes), err)
 		}
 	}
 	if b.sums, err = b.cfg.Device.Alloc(8*bytes/devicePages[0], gpu.Private); err != nil {
@@ -170,7 +172,7 @@ func (b *deviceBench) measure(ctx context.Context, page int64, step func()) (Dev
 		for _, x := range work {
 			took, err := b.timed(ctx, func() error { return b.stream.Copy(x.batch) })
 			if err != nil {
-				return c, fmt.Errorf("copy pages of %s: %w", FormatBytes(page), err)
+				return c, fmt.Errorf("copy pages of %s: %w", units.FormatBytes(page), err)
 			}
 			best(x.rate, took)
 		}
@@ -234,7 +236,7 @@ func (b *deviceBench) sum(ctx context.Context, c *DeviceCopies, pages timedBatch
 	}
 	took, err := b.timed(ctx, func() error { return b.stream.Launch(&k) })
 	if err != nil {
-		return fmt.Errorf("sum pages of %s: %w", FormatBytes(c.PageBytes), err)
+		return fmt.Errorf("sum pages of %s: %w", units.FormatBytes(c.PageBytes), err)
 	}
 	best(pages.rate, took)
 	n := min(64, len(pages.batch))
@@ -256,13 +258,13 @@ func (b *deviceBench) sum(ctx context.Context, c *DeviceCopies, pages timedBatch
 }
 
 // Rows implements Report.
-func (r *DeviceReport) Rows() []Row {
-	rows := []Row{{"device", r.Device, fmt.Sprintf("%s, batches of %s, pages in random order", r.Driver, FormatBytes(r.BatchBytes))}}
+func (r *DeviceReport) Rows() []report.Row {
+	rows := []report.Row{report.NewRow("device", r.Device, fmt.Sprintf("%s, batches of %s, pages in random order", r.Driver, units.FormatBytes(r.BatchBytes)))}
 	for _, c := range r.Copies {
 		rows = append(rows,
-			Row{"pages of " + FormatBytes(c.PageBytes), "up " + formatRate(c.UpBytesPerS) + "  down " + formatRate(c.DownBytesPerS) + "  on it " + formatRate(c.OnBytesPerS),
-				fmt.Sprintf("%s, %s and %s of %s, %s; %d wrong; sums %s, %d wrong", ratio2(c.UpRatio), ratio2(c.DownRatio), ratio2(c.OnRatio), c.bound(), goal(min(c.UpRatio, c.DownRatio, c.OnRatio) >= .9, "at least 0.90"),
-					c.WrongPages, formatRate(c.ChecksumsPerS), c.WrongChecksums)})
+			report.NewRow("pages of "+units.FormatBytes(c.PageBytes), "up "+report.FormatRate(c.UpBytesPerS)+"  down "+report.FormatRate(c.DownBytesPerS)+"  on it "+report.FormatRate(c.OnBytesPerS),
+				fmt.Sprintf("%s, %s and %s of %s, %s; %d wrong; sums %s, %d wrong", report.FormatRatio(c.UpRatio), report.FormatRatio(c.DownRatio), report.FormatRatio(c.OnRatio), c.bound(), report.FormatTarget(min(c.UpRatio, c.DownRatio, c.OnRatio) >= .9, "at least 0.90"),
+					c.WrongPages, report.FormatRate(c.ChecksumsPerS), c.WrongChecksums)))
 	}
 	return rows
 }
@@ -270,19 +272,19 @@ func (r *DeviceReport) Rows() []Row {
 // bound says what the ratios are to.
 func (c *DeviceCopies) bound() string {
 	if c.BusUpPerS == 0 {
-		return "memcpy's " + formatRate(c.MemcpyPerS)
+		return "memcpy's " + report.FormatRate(c.MemcpyPerS)
 	}
-	return fmt.Sprintf("one copy's %s, %s and %s", formatRate(c.BusUpPerS), formatRate(c.BusDownPerS), formatRate(c.WholeOnPerS))
+	return fmt.Sprintf("one copy's %s, %s and %s", report.FormatRate(c.BusUpPerS), report.FormatRate(c.BusDownPerS), report.FormatRate(c.WholeOnPerS))
 }
 
 // Err implements Report.
 func (r *DeviceReport) Err() error {
 	for _, c := range r.Copies {
 		if c.WrongPages > 0 {
-			return fmt.Errorf("%d pages of %s came back with other bytes", c.WrongPages, FormatBytes(c.PageBytes))
+			return fmt.Errorf("%d pages of %s came back with other bytes", c.WrongPages, units.FormatBytes(c.PageBytes))
 		}
 		if c.WrongChecksums > 0 {
-			return fmt.Errorf("%d wrong checksums of pages of %s", c.WrongChecksums, FormatBytes(c.PageBytes))
+			return fmt.Errorf("%d wrong checksums of pages of %s", c.WrongChecksums, units.FormatBytes(c.PageBytes))
 		}
 	}
 	return nil

@@ -81,27 +81,3 @@ func TestDeviceThatLeavesPagesOut(t *testing.T) {
 		t.Error("pages that were left out were not counted")
 	}
 }
-
-func TestContentOfKeysAndValues(t *testing.T) {
-	c := Content{Seed: 7, KV: true}
-	page := make([]byte, 4096)
-	id := paging.PageID{Part: 1}
-	c.Fill(page, id)
-	if at := c.Check(page, id); at != -1 {
-		t.Errorf("its own page differs at %d", at)
-	}
-	id.Part = 2
-	if c.Check(page, id) < 0 {
-		t.Error("another page counts as this one")
-	}
-	for i := 0; i < len(page); i += 2 {
-		if exponent := uint16(page[i]) | uint16(page[i+1])<<8; exponent&0x7f80 != 0x3f00 {
-			t.Fatalf("element %d is %#x", i/2, exponent)
-		}
-	}
-	page[100] ^= 1
-	id.Part = 1
-	if at := c.Check(page, id); at != 96 {
-		t.Errorf("a flipped bit was found at %d, want 96", at)
-	}
-}

@@ -15,6 +15,10 @@ import (
 	"sync"
 	"syscall"
 	"time"
+
+	"github.com/kvtier/kvtier/bench/harness"
+	"github.com/kvtier/kvtier/bench/report"
+	"github.com/kvtier/kvtier/paging/units"
 )
 
 // DirectoryConfig describes "bench directory".
@@ -27,10 +31,10 @@ type DirectoryConfig struct {
 	Within   time.Duration
 	Program  string // of the processes; empty: the running one
 	TempDir  string
-	Progress Progress
+	Progress report.Progress
 }
 
-const directoryNodes = 3
+const DirectoryNodes = 3
 
 // logBytesPerClaim is what a claim takes in the logs of one node, with room for
 // what is written again after a restart.
@@ -39,7 +43,7 @@ const logBytesPerClaim = 40
 // Directory runs a directory of three processes whose logs are synced at each
 // commit, and measures it: see DirectoryReport.
 func Directory(ctx context.Context, cfg DirectoryConfig) (_ *DirectoryReport, err error) {
-	work, err := NewWorkspace(cfg.TempDir, directoryNodes*logBytesPerClaim*(cfg.Claims+3*cfg.More))
+	work, err := harness.NewWorkspace(cfg.TempDir, DirectoryNodes*logBytesPerClaim*(cfg.Claims+3*cfg.More))
 	if err != nil {
 		return nil, err
 	}
@@ -57,9 +61,9 @@ func Directory(ctx context.Context, cfg DirectoryConfig) (_ *DirectoryReport, er
 type directoryRun struct {
 	cfg   *DirectoryConfig
 	dir   string
-	nodes [directoryNodes]*replicaProcess
-	held  [directoryNodes]int64
-	empty [directoryNodes]int64 // heap before there were claims
+	nodes [DirectoryNodes]*replicaProcess
+	held  [DirectoryNodes]int64
+	empty [DirectoryNodes]int64 // heap before there were claims
 	rep   DirectoryReport
 }
 
@@ -113,7 +117,7 @@ func (b *directoryRun) launch(i int) error {
 		"--max-claims", strconv.FormatInt(2*(b.cfg.Claims+b.cfg.More)+1<<20, 10))
 	// Each process is a node and has its share of the cores, as it has its own machine
 	// elsewhere: with more threads than cores a pause is mostly the others' time slices.
-	p.cmd.Env = append(cleanEnv(os.Environ()), fmt.Sprintf("GOMAXPROCS=%d", max(1, runtime.NumCPU()/directoryNodes)))
+	p.cmd.Env = append(harness.CleanEnv(os.Environ()), fmt.Sprintf("GOMAXPROCS=%d", max(1, runtime.NumCPU()/DirectoryNodes)))
 	p.cmd.Stderr = p.log
 	p.cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true, Pdeathsig: syscall.SIGKILL}
 	if p.in, err = p.cmd.StdinPipe(); err != nil {
@@ -126,7 +130,7 @@ func (b *directoryRun) launch(i int) error {
 		return err
 	}
 	p.cmd.Stdout = w
-	if err := launch(p.cmd, func(error) { close(p.exited) }); err != nil {
+	if err := harness.Launch(p.cmd, func(error) { close(p.exited) }); err != nil {
 		return errors.Join(fmt.Errorf("start %s: %w", program, err), r.Close(), w.Close(), p.log.Close())
 	}
 	b.nodes[i] = p
@@ -254,15 +258,15 @@ func (b *directoryRun) voters(ctx context.Context) error {
 		}
 		agree := 0
 		for _, a := range answers {
-			if a.Leader == answers[0].Leader && a.Leader > 0 && a.Count == directoryNodes {
+			if a.Leader == answers[0].Leader && a.Leader > 0 && a.Count == DirectoryNodes {
 				agree++
 			}
 		}
-		if agree == directoryNodes {
+		if agree == DirectoryNodes {
 			return nil
 		}
 		if time.Now().After(deadline) {
-			return fmt.Errorf("no %d voters within %v", directoryNodes, votersWithin)
+			return fmt.Errorf("no %d voters within %v", DirectoryNodes, votersWithin)
 		}
 		select {
 		case <-tick.C:
@@ -275,7 +279,7 @@ func (b *directoryRun) voters(ctx context.Context) error {
 // claim lets each node claim its share of n blocks, or release it, and returns
 // the time until all nodes have applied all.
 func (b *directoryRun) claim(ctx context.Context, n int64) (time.Duration, error) {
-	do, share := "claim", func(i int) int64 { return n/directoryNodes + min(1, max(0, n%directoryNodes-int64(i))) }
+	do, share := "claim", func(i int) int64 { return n/DirectoryNodes + min(1, max(0, n%DirectoryNodes-int64(i))) }
 	if n < 0 {
 		do, n = "release", -n
 	}
@@ -366,7 +370,7 @@ func (b *directoryRun) save(ctx context.Context) error {
 	if b.rep.WrongClaims > 0 { // no number of claims is reached any more
 		return nil
 	}
-	paced := order{Do: "pace", Count: max(directoryNodes, int64(b.rep.ClaimsPerS/10)) / directoryNodes}
+	paced := order{Do: "pace", Count: max(DirectoryNodes, int64(b.rep.ClaimsPerS/10)) / DirectoryNodes}
 	for i, p := range b.nodes {
 		if _, err := p.do(&order{Do: "save"}); err != nil {
 			return err
@@ -381,7 +385,7 @@ func (b *directoryRun) save(ctx context.Context) error {
 		}
 		b.rep.Snapshots += saved.Count
 		b.rep.ApplyStallMS = max(b.rep.ApplyStallMS, applied[i].Apply.Seconds()*1e3)
-		b.rep.ApplyMS = max(b.rep.ApplyMS, applied[(i+1)%directoryNodes].Apply.Seconds()*1e3)
+		b.rep.ApplyMS = max(b.rep.ApplyMS, applied[(i+1)%DirectoryNodes].Apply.Seconds()*1e3)
 	}
 	b.step(4)
 	_, err := b.all(ctx, same(order{Do: "await", Count: b.total(), Within: b.cfg.Within}))
@@ -389,15 +393,15 @@ func (b *directoryRun) save(ctx context.Context) error {
 }
 
 // worse has the larger of each quantile.
-func worse(a, b Quantiles) Quantiles {
-	return Quantiles{P50: max(a.P50, b.P50), P95: max(a.P95, b.P95), P99: max(a.P99, b.P99), Max: max(a.Max, b.Max)}
+func worse(a, b report.Quantiles) report.Quantiles {
+	return report.Quantiles{P50: max(a.P50, b.P50), P95: max(a.P95, b.P95), P99: max(a.P99, b.P99), Max: max(a.Max, b.Max)}
 }
 
 // watch measures the time from a claim on one node to its sight on another.
 func (b *directoryRun) watch(ctx context.Context) error {
-	var took Latency
+	var took report.Latency
 	for n := range b.cfg.Sights {
-		from, to := n%directoryNodes, (n+1+n/directoryNodes%2)%directoryNodes
+		from, to := n%DirectoryNodes, (n+1+n/DirectoryNodes%2)%DirectoryNodes
 		key := b.held[from]
 		answers, err := b.all(ctx, func(i int) *order {
 			switch i {
@@ -420,24 +424,24 @@ func (b *directoryRun) watch(ctx context.Context) error {
 }
 
 // millis makes microseconds milliseconds.
-func millis(q Quantiles) Quantiles {
-	return Quantiles{P50: q.P50 / 1e3, P95: q.P95 / 1e3, P99: q.P99 / 1e3, Max: q.Max / 1e3}
+func millis(q report.Quantiles) report.Quantiles {
+	return report.Quantiles{P50: q.P50 / 1e3, P95: q.P95 / 1e3, P99: q.P99 / 1e3, Max: q.Max / 1e3}
 }
 
 // failover kills leaders, and measures the time until a claim of another node is
 // committed. Each comes back and catches up before the next one goes.
 func (b *directoryRun) failover(ctx context.Context) error {
-	var took Latency
+	var took report.Latency
 	for range b.cfg.Failovers {
 		a, err := b.nodes[0].do(&order{Do: "leader"})
 		if err != nil {
 			return err
 		}
-		if a.Leader < 1 || a.Leader > directoryNodes {
+		if a.Leader < 1 || a.Leader > DirectoryNodes {
 			return errors.New("the directory has no leader")
 		}
 		leader := a.Leader - 1
-		other := (leader + 1) % directoryNodes
+		other := (leader + 1) % DirectoryNodes
 		killed := time.Now()
 		b.nodes[leader].kill()
 		if a, err = b.nodes[other].do(&order{Do: "put"}); err != nil {
@@ -482,51 +486,51 @@ func (b *directoryRun) restart(ctx context.Context, i int) error {
 // DirectoryReport is the answer of "bench directory": three processes on this
 // machine, every commit synced to the logs of two of them.
 type DirectoryReport struct {
-	Preloaded     int64     `json:"preloaded"` // claims
-	PreloadS      float64   `json:"preload_s"`
-	Claimed       int64     `json:"claimed"`         // more, while the rate was measured
-	ClaimsPerS    float64   `json:"claims_per_s"`    // until all three have applied all
-	Lookup512US   Quantiles `json:"lookup512_us"`    // 512 random present blocks, of the slowest node
-	BytesPerClaim float64   `json:"bytes_per_claim"` // of heap, of the largest node, with the preloaded claims
-	HeapBytes     int64     `json:"heap_bytes"`      // all of it
+	Preloaded     int64            `json:"preloaded"` // claims
+	PreloadS      float64          `json:"preload_s"`
+	Claimed       int64            `json:"claimed"`         // more, while the rate was measured
+	ClaimsPerS    float64          `json:"claims_per_s"`    // until all three have applied all
+	Lookup512US   report.Quantiles `json:"lookup512_us"`    // 512 random present blocks, of the slowest node
+	BytesPerClaim float64          `json:"bytes_per_claim"` // of heap, of the largest node, with the preloaded claims
+	HeapBytes     int64            `json:"heap_bytes"`      // all of it
 	// The longest that a command waited for the state and took to be applied, on the worst
 	// node. At the full rate, and at a tenth of it: on the node that writes snapshots all
 	// the time, and on one that writes none, in the same seconds.
-	ApplyBusyMS  float64   `json:"apply_busy_ms"`
-	ApplyStallMS float64   `json:"apply_stall_ms"`
-	ApplyMS      float64   `json:"apply_ms"`
-	Snapshots    int64     `json:"snapshots"`   // written meanwhile
-	VisibleMS    Quantiles `json:"visible_ms"`  // claim on one node to sight on another, in milliseconds
-	FailoverMS   float64   `json:"failover_ms"` // kill of the leader to a commit elsewhere, the worst, in milliseconds
-	Failovers    int       `json:"failovers"`   // leaders killed
+	ApplyBusyMS  float64          `json:"apply_busy_ms"`
+	ApplyStallMS float64          `json:"apply_stall_ms"`
+	ApplyMS      float64          `json:"apply_ms"`
+	Snapshots    int64            `json:"snapshots"`   // written meanwhile
+	VisibleMS    report.Quantiles `json:"visible_ms"`  // claim on one node to sight on another, in milliseconds
+	FailoverMS   float64          `json:"failover_ms"` // kill of the leader to a commit elsewhere, the worst, in milliseconds
+	Failovers    int              `json:"failovers"`   // leaders killed
 	// While claims are made, of the worst node. A pause is mostly the time until the
 	// last thread has stopped, and a thread stops when the machine lets it run: three
 	// processes that keep two cores busy wait for each other's time slices.
-	GCPauseUS    Quantiles `json:"gc_pause_us"`
-	GCStoppingUS Quantiles `json:"gc_stopping_us"` // of these, until all threads had stopped
-	LateUS       Quantiles `json:"late_us"`        // by how much a thread that sleeps 5 ms sleeps too long, beside them
-	WrongClaims  int64     `json:"wrong_claims"`   // missing, or there although they were released
+	GCPauseUS    report.Quantiles `json:"gc_pause_us"`
+	GCStoppingUS report.Quantiles `json:"gc_stopping_us"` // of these, until all threads had stopped
+	LateUS       report.Quantiles `json:"late_us"`        // by how much a thread that sleeps 5 ms sleeps too long, beside them
+	WrongClaims  int64            `json:"wrong_claims"`   // missing, or there although they were released
 }
 
 // Rows implements Report.
-func (r *DirectoryReport) Rows() []Row {
-	ms := func(q Quantiles) string {
-		return Quantiles{P50: q.P50 * 1e3, P95: q.P95 * 1e3, P99: q.P99 * 1e3, Max: q.Max * 1e3}.String()
+func (r *DirectoryReport) Rows() []report.Row {
+	ms := func(q report.Quantiles) string {
+		return report.Quantiles{P50: q.P50 * 1e3, P95: q.P95 * 1e3, P99: q.P99 * 1e3, Max: q.Max * 1e3}.String()
 	}
-	return []Row{
-		{"claims preloaded", fmt.Sprint(r.Preloaded), fmt.Sprintf("in %.1f s", r.PreloadS)},
-		{"claims a second", fmt.Sprintf("%.0f", r.ClaimsPerS), fmt.Sprintf("%d more, applied by all three; %s", r.Claimed, goal(r.ClaimsPerS >= 300_000, "at least 300000"))},
-		{"lookup of 512", r.Lookup512US.String(), "random present blocks; " + goal(r.Lookup512US.P50 <= 100, "p50 at most 100 us")},
-		{"memory per claim", fmt.Sprintf("%.1f B", r.BytesPerClaim), fmt.Sprintf("of a heap of %s with those preloaded; %s", FormatBytes(r.HeapBytes), goal(r.BytesPerClaim <= 64, "at most 64 B, and 400 MiB for 5 M"))},
-		{"longest Apply during snapshots", fmt.Sprintf("%.1f ms", r.ApplyStallMS),
-			fmt.Sprintf("%d of them, at a tenth of that rate; %.1f ms on a node beside it that writes none; %s", r.Snapshots, r.ApplyMS, goal(r.ApplyStallMS < 10, "below 10 ms"))},
-		{"longest Apply at the full rate", fmt.Sprintf("%.1f ms", r.ApplyBusyMS), "no snapshots; three processes share this machine's processors"},
-		{"visible elsewhere", ms(r.VisibleMS), goal(r.VisibleMS.P99 <= 50, "p99 at most 50 ms")},
-		{"leader killed", fmt.Sprintf("%.0f ms", r.FailoverMS), fmt.Sprintf("to a commit, the worst of %d; %s", r.Failovers, goal(r.FailoverMS <= 2000, "at most 2 s"))},
-		{"pauses of the collector", fmt.Sprintf("p50 %s  p99 %s  max %s", micros(r.GCPauseUS.P50), micros(r.GCPauseUS.P99), micros(r.GCPauseUS.Max)), goal(r.GCPauseUS.P99 < 1000, "p99 below 1 ms")},
-		{"of these, until all threads stopped", r.GCStoppingUS.String(), "those that the machine does not run meanwhile stop late"},
-		{"a thread that only sleeps is late by", r.LateUS.String(), "the machine's share of a pause"},
-		{"wrong claims", fmt.Sprint(r.WrongClaims), "must be 0"},
+	return []report.Row{
+		report.NewRow("claims preloaded", fmt.Sprint(r.Preloaded), fmt.Sprintf("in %.1f s", r.PreloadS)),
+		report.NewRow("claims a second", fmt.Sprintf("%.0f", r.ClaimsPerS), fmt.Sprintf("%d more, applied by all three; %s", r.Claimed, report.FormatTarget(r.ClaimsPerS >= 300_000, "at least 300000"))),
+		report.NewRow("lookup of 512", r.Lookup512US.String(), "random present blocks; "+report.FormatTarget(r.Lookup512US.P50 <= 100, "p50 at most 100 us")),
+		report.NewRow("memory per claim", fmt.Sprintf("%.1f B", r.BytesPerClaim), fmt.Sprintf("of a heap of %s with those preloaded; %s", units.FormatBytes(r.HeapBytes), report.FormatTarget(r.BytesPerClaim <= 64, "at most 64 B, and 400 MiB for 5 M"))),
+		report.NewRow("longest Apply during snapshots", fmt.Sprintf("%.1f ms", r.ApplyStallMS),
+			fmt.Sprintf("%d of them, at a tenth of that rate; %.1f ms on a node beside it that writes none; %s", r.Snapshots, r.ApplyMS, report.FormatTarget(r.ApplyStallMS < 10, "below 10 ms"))),
+		report.NewRow("longest Apply at the full rate", fmt.Sprintf("%.1f ms", r.ApplyBusyMS), "no snapshots; three processes share this machine's processors"),
+		report.NewRow("visible elsewhere", ms(r.VisibleMS), report.FormatTarget(r.VisibleMS.P99 <= 50, "p99 at most 50 ms")),
+		report.NewRow("leader killed", fmt.Sprintf("%.0f ms", r.FailoverMS), fmt.Sprintf("to a commit, the worst of %d; %s", r.Failovers, report.FormatTarget(r.FailoverMS <= 2000, "at most 2 s"))),
+		report.NewRow("pauses of the collector", fmt.Sprintf("p50 %s  p99 %s  max %s", report.FormatMicros(r.GCPauseUS.P50), report.FormatMicros(r.GCPauseUS.P99), report.FormatMicros(r.GCPauseUS.Max)), report.FormatTarget(r.GCPauseUS.P99 < 1000, "p99 below 1 ms")),
+		report.NewRow("of these, until all threads stopped", r.GCStoppingUS.String(), "those that the machine does not run meanwhile stop late"),
+		report.NewRow("a thread that only sleeps is late by", r.LateUS.String(), "the machine's share of a pause"),
+		report.NewRow("wrong claims", fmt.Sprint(r.WrongClaims), "must be 0"),
 	}
 }
 

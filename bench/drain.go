@@ -9,9 +9,13 @@ import (
 	"sync"
 	"time"
 
+	"github.com/kvtier/kvtier/bench/harness"
+	"github.com/kvtier/kvtier/bench/report"
+	"github.com/kvtier/kvtier/bench/workload"
 	"github.com/kvtier/kvtier/client"
 	"github.com/kvtier/kvtier/client/admin"
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/paging/units"
 )
 
 // DrainConfig describes "bench drain".
@@ -19,9 +23,9 @@ type DrainConfig struct {
 	PageBytes int64
 	Bytes     int64 // that only the drained node holds, most of them on its disk
 	Limit     int64 // bytes a second
-	Node      NodeConfig
+	Node      harness.NodeConfig
 	TempDir   string
-	Progress  Progress
+	Progress  report.Progress
 }
 
 // Load beside a drain: so little that it does not copy by itself what the drain is to
@@ -37,7 +41,7 @@ const (
 // Drain empties one of three daemons while a client of another one fetches its blocks,
 // stops it, and checks every byte of what it had at the others.
 func Drain(ctx context.Context, cfg DrainConfig) (_ *DrainReport, err error) {
-	work, err := NewWorkspace(cfg.TempDir, 3*cfg.Bytes)
+	work, err := harness.NewWorkspace(cfg.TempDir, 3*cfg.Bytes)
 	if err != nil {
 		return nil, err
 	}
@@ -53,20 +57,20 @@ func Drain(ctx context.Context, cfg DrainConfig) (_ *DrainReport, err error) {
 	node.RAM, node.NVMe, node.HBM = drainRAM, cfg.Bytes*5/4+64<<20, 0
 	first := ""
 	for i := range 3 {
-		if err := b.start(ctx, node, filepath.Join(work.Dir, nodeName(i)), append([]string{"--http-listen", "off"}, memberArgs(i, first)...)); err != nil {
+		if err := b.start(ctx, node, filepath.Join(work.Dir, harness.NodeName(i)), append([]string{"--http-listen", "off"}, harness.MemberArgs(i, first)...)); err != nil {
 			return nil, err
 		}
 		first = b.daemons[0].Ready("peers")
 	}
 	source := b.daemons[1]
-	if b.writer, err = openClient(ctx, client.Config{Socket: source.Socket(), Engine: "bench", StagingBytes: 16 << 20}); err != nil {
+	if b.writer, err = workload.OpenClient(ctx, client.Config{Socket: source.Socket(), Engine: "bench", StagingBytes: 16 << 20}); err != nil {
 		return nil, err
 	}
-	if b.reader, err = openClient(ctx, client.Config{Socket: b.daemons[0].Socket(), Engine: "bench"}); err != nil {
+	if b.reader, err = workload.OpenClient(ctx, client.Config{Socket: b.daemons[0].Socket(), Engine: "bench"}); err != nil {
 		return nil, err
 	}
 	for _, d := range b.daemons {
-		if err := awaitGrown(ctx, d.Socket()); err != nil {
+		if err := harness.AwaitGrown(ctx, d.Socket()); err != nil {
 			return nil, err
 		}
 	}
@@ -94,7 +98,7 @@ func Drain(ctx context.Context, cfg DrainConfig) (_ *DrainReport, err error) {
 		return nil, err
 	}
 	b.writer = nil
-	if err := stopDaemon(ctx, source); err != nil {
+	if err := harness.StopDaemon(ctx, source); err != nil {
 		return nil, err
 	}
 	b.daemons = slices.Delete(b.daemons, 1, 2)
@@ -115,7 +119,7 @@ func (r *DrainReport) drain(ctx context.Context, b *transfer, limit int64, told 
 	var marks []mark
 	o := admin.PlanOptions{NodeBytesPerSecond: limit, Deadline: drainWithin}
 	start := time.Now()
-	last, err := adminClient.Drain(ctx, nodeName(1), o, false, func(_ *admin.Proposal, p *admin.PlanStatus) {
+	last, err := adminClient.Drain(ctx, harness.NodeName(1), o, false, func(_ *admin.Proposal, p *admin.PlanStatus) {
 		if p == nil || p.CopiedBytes == 0 || len(marks) > 0 && marks[len(marks)-1].bytes == p.CopiedBytes {
 			return
 		}
@@ -142,7 +146,7 @@ func (r *DrainReport) drain(ctx context.Context, b *transfer, limit int64, told 
 func (r *DrainReport) audit(ctx context.Context, b *transfer, told func(read int64)) error {
 	read := int64(0)
 	for names := range slices.Chunk(b.names, int(max(1, transferCall/b.cfg.PageBytes/2))) {
-		lease, err := b.reader.Fetch(ctx, client.FetchRequest{Namespace: b.ns, Hashes: names, Mode: client.ModeSet, Timeout: fetchTime})
+		lease, err := b.reader.Fetch(ctx, client.FetchRequest{Namespace: b.ns, Hashes: names, Mode: client.ModeSet, Timeout: workload.FetchTime})
 		if err != nil {
 			return err
 		}
@@ -196,7 +200,7 @@ func startDrainLoad(ctx context.Context, b *transfer) *drainLoad {
 			case <-tick.C:
 			}
 			name := b.names[i*7919%len(b.names)] // spread over all of them
-			lease, err := b.reader.Fetch(ctx, client.FetchRequest{Namespace: b.ns, Hashes: []paging.BlockHash{name}, Mode: client.ModeSet, Timeout: fetchTime})
+			lease, err := b.reader.Fetch(ctx, client.FetchRequest{Namespace: b.ns, Hashes: []paging.BlockHash{name}, Mode: client.ModeSet, Timeout: workload.FetchTime})
 			if ctx.Err() != nil {
 				if err == nil {
 					_ = lease.Release(context.WithoutCancel(ctx)) // the run has ended
@@ -246,13 +250,13 @@ type DrainReport struct {
 }
 
 // Rows implements Report.
-func (r *DrainReport) Rows() []Row {
+func (r *DrainReport) Rows() []report.Row {
 	part := r.Bandwidth / float64(r.BandwidthLimit)
-	return []Row{
-		{"drained", FormatBytes(r.Bytes), fmt.Sprintf("%s copied in %.1f s", FormatBytes(r.Copied), r.Seconds)},
-		{"bandwidth", formatRate(r.Bandwidth), fmt.Sprintf("%s of the limit of %s; %s", ratio2(part), formatRate(float64(r.BandwidthLimit)), goal(part >= .95 && part <= 1.05, ".95 to 1.05"))},
-		{"failed fetches", fmt.Sprint(r.FailedFetches), fmt.Sprintf("of %d, must be 0; hit rate lower by %s, %s", r.Fetches, rate4(r.HitRateDrop), goal(r.HitRateDrop <= .01, "at most .01"))},
-		{"lost blocks", fmt.Sprint(r.LostBlocks), fmt.Sprintf("%d wrong pages, when it was stopped", r.WrongPages)},
+	return []report.Row{
+		report.NewRow("drained", units.FormatBytes(r.Bytes), fmt.Sprintf("%s copied in %.1f s", units.FormatBytes(r.Copied), r.Seconds)),
+		report.NewRow("bandwidth", report.FormatRate(r.Bandwidth), fmt.Sprintf("%s of the limit of %s; %s", report.FormatRatio(part), report.FormatRate(float64(r.BandwidthLimit)), report.FormatTarget(part >= .95 && part <= 1.05, ".95 to 1.05"))),
+		report.NewRow("failed fetches", fmt.Sprint(r.FailedFetches), fmt.Sprintf("of %d, must be 0; hit rate lower by %s, %s", r.Fetches, report.FormatFraction(r.HitRateDrop), report.FormatTarget(r.HitRateDrop <= .01, "at most .01"))),
+		report.NewRow("lost blocks", fmt.Sprint(r.LostBlocks), fmt.Sprintf("%d wrong pages, when it was stopped", r.WrongPages)),
 	}
 }
 
@@ -268,10 +272,10 @@ func (r *DrainReport) Err() error {
 		errs = append(errs, fmt.Errorf("%d blocks are lost and %d pages wrong after the node was stopped", r.LostBlocks, r.WrongPages))
 	}
 	if r.BandwidthLimit > 0 && r.Bandwidth > 1.05*float64(r.BandwidthLimit) {
-		errs = append(errs, fmt.Errorf("%s, more than 1.05 times the limit of %s", formatRate(r.Bandwidth), formatRate(float64(r.BandwidthLimit))))
+		errs = append(errs, fmt.Errorf("%s, more than 1.05 times the limit of %s", report.FormatRate(r.Bandwidth), report.FormatRate(float64(r.BandwidthLimit))))
 	}
 	if r.Bandwidth > 0 && r.Bandwidth < drainSlowest*float64(r.BandwidthLimit) {
-		errs = append(errs, fmt.Errorf("%s, less than half of the limit of %s: what holds the drain up?", formatRate(r.Bandwidth), formatRate(float64(r.BandwidthLimit))))
+		errs = append(errs, fmt.Errorf("%s, less than half of the limit of %s: what holds the drain up?", report.FormatRate(r.Bandwidth), report.FormatRate(float64(r.BandwidthLimit))))
 	}
 	return errors.Join(errs...)
 }

@@ -8,7 +8,11 @@ import (
 	"runtime"
 	"time"
 
+	"github.com/kvtier/kvtier/bench/harness"
+	"github.com/kvtier/kvtier/bench/report"
+	"github.com/kvtier/kvtier/bench/workload"
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/paging/units"
 	"github.com/kvtier/kvtier/tier"
 	"github.com/kvtier/kvtier/tier/nvme"
 	"github.com/kvtier/kvtier/tier/ram"
@@ -18,7 +22,7 @@ import (
 type IndexConfig struct {
 	Pages    int
 	TempDir  string
-	Progress Progress
+	Progress report.Progress
 }
 
 const (
@@ -33,12 +37,12 @@ const (
 // page: index, policies and tables of both tiers. What an empty node of the
 // same configuration takes is subtracted.
 func Index(ctx context.Context, cfg IndexConfig) (_ *IndexReport, err error) {
-	work, err := NewWorkspace(cfg.TempDir, 2*int64(cfg.Pages)*indexPage)
+	work, err := harness.NewWorkspace(cfg.TempDir, 2*int64(cfg.Pages)*indexPage)
 	if err != nil {
 		return nil, err
 	}
 	defer func() { err = errors.Join(err, work.Close()) }()
-	b := &indexed{cfg: &cfg, ns: namespaceOf("index", 16, indexPage), page: make([]byte, indexPage)}
+	b := &indexed{cfg: &cfg, ns: workload.NamespaceOf("index", 16, indexPage), page: make([]byte, indexPage)}
 	b.ns.Tenant = "default"
 	empty, _, _, err := b.reopen(ctx, filepath.Join(work.Dir, "empty"))
 	if err != nil {
@@ -114,8 +118,8 @@ func (b *indexed) fill(ctx context.Context, dir string) error {
 		return err
 	}
 	chains := (b.cfg.Pages + indexChain - 1) / indexChain
-	steps := stepper(b.cfg.Progress, int64(chains))
-	err = parallel(indexWriters, chains, func(_, i int) error {
+	steps := report.Stepper(b.cfg.Progress, int64(chains))
+	err = harness.Parallel(indexWriters, chains, func(_, i int) error {
 		err := b.fillChain(ctx, t, i)
 		steps()
 		return err
@@ -126,7 +130,7 @@ func (b *indexed) fill(ctx context.Context, dir string) error {
 func (b *indexed) fillChain(ctx context.Context, t *tiers, i int) error {
 	names := make([]paging.BlockHash, min(indexChain, b.cfg.Pages-i*indexChain))
 	for j := range names {
-		names[j] = TraceBlock(uint64(i*indexChain + j))
+		names[j] = workload.TraceBlock(uint64(i*indexChain + j))
 	}
 	for first := 0; first < len(names); {
 		a, outcomes, _, err := t.hier.Reserve(ctx, tier.ReserveRequest{
@@ -175,3 +179,24 @@ func heapBytes() int64 {
 	runtime.ReadMemStats(&m)
 	return int64(m.HeapAlloc)
 }
+
+// IndexReport is the answer of "bench index".
+type IndexReport struct {
+	Pages        int64   `json:"pages"`
+	BytesPerPage float64 `json:"bytes_per_page"` // of memory, index and policies of the tiers
+	LoadS        float64 `json:"load_s"`
+	HeapBytes    int64   `json:"heap_bytes"`
+}
+
+// Rows implements Report.
+func (r *IndexReport) Rows() []report.Row {
+	return []report.Row{
+		report.NewRow("pages on NVMe", fmt.Sprint(r.Pages), ""),
+		report.NewRow("memory per page", fmt.Sprintf("%.1f B", r.BytesPerPage), report.FormatTarget(r.BytesPerPage <= 200, "at most 200 B")),
+		report.NewRow("load at start", fmt.Sprintf("%.2f s", r.LoadS), ""),
+		report.NewRow("heap", units.FormatBytes(r.HeapBytes), ""),
+	}
+}
+
+// Err implements Report.
+func (r *IndexReport) Err() error { return nil }

@@ -8,8 +8,13 @@ import (
 	"os/exec"
 	"time"
 
+	"github.com/kvtier/kvtier/bench/baseline"
+	"github.com/kvtier/kvtier/bench/harness"
+	"github.com/kvtier/kvtier/bench/report"
+	"github.com/kvtier/kvtier/bench/workload"
 	"github.com/kvtier/kvtier/client"
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/paging/units"
 )
 
 // LocalConfig describes "bench local".
@@ -18,7 +23,7 @@ type LocalConfig struct {
 	Chains    int // of 64 blocks, all resident
 	Calls     int // of each kind
 	Seed      uint64
-	Node      NodeConfig // its Dir, RAM and NVMe are set by the workload
+	Node      harness.NodeConfig // its Dir, RAM and NVMe are set by the workload
 	TempDir   string
 	Progress  func(done, total int64)
 }
@@ -35,7 +40,7 @@ const (
 // same kind on the same socket, alternating, on the attachment stream and as
 // unary calls. Releases go one-way outside the timed region.
 func Local(ctx context.Context, cfg LocalConfig) (_ *LocalReport, err error) {
-	work, err := NewWorkspace(cfg.TempDir, 0)
+	work, err := harness.NewWorkspace(cfg.TempDir, 0)
 	if err != nil {
 		return nil, err
 	}
@@ -44,11 +49,11 @@ func Local(ctx context.Context, cfg LocalConfig) (_ *LocalReport, err error) {
 	// A quarter of the budget is kept for staging, and some of the rest is slack.
 	cfg.Node.RAM = max(localRAM, int64(cfg.Chains)*fetchPages*slotBytes(cfg.PageBytes)*3/2)
 	cfg.Node.Args = append([]string{"--http-listen", "off"}, cfg.Node.Args...)
-	d, err := StartDaemon(ctx, cfg.Node)
+	d, err := harness.StartDaemon(ctx, cfg.Node)
 	if err != nil {
 		return nil, err
 	}
-	defer func() { err = errors.Join(err, stopDaemon(ctx, d)) }()
+	defer func() { err = errors.Join(err, harness.StopDaemon(ctx, d)) }()
 	idle, err := d.PrivateBytes()
 	if err != nil {
 		return nil, err
@@ -58,7 +63,7 @@ func Local(ctx context.Context, cfg LocalConfig) (_ *LocalReport, err error) {
 	if err := l.open(ctx, d.Socket()); err != nil {
 		return nil, err
 	}
-	if err := awaitGrown(ctx, d.Socket()); err != nil {
+	if err := harness.AwaitGrown(ctx, d.Socket()); err != nil {
 		return nil, err
 	}
 	if err := l.fill(ctx); err != nil {
@@ -85,16 +90,6 @@ func slotBytes(pageBytes int64) int64 {
 	return (pageBytes + paging.UnitBytes - 1) / paging.UnitBytes * paging.UnitBytes
 }
 
-// stopDaemon ends a daemon whose workload is over.
-func stopDaemon(ctx context.Context, d *Daemon) error {
-	if ctx.Err() != nil {
-		return errors.Join(ctx.Err(), d.Kill())
-	}
-	ctx, cancel := context.WithTimeout(ctx, stopWithin)
-	defer cancel()
-	return d.Stop(ctx)
-}
-
 // local is one run.
 type local struct {
 	cfg     *LocalConfig
@@ -102,23 +97,23 @@ type local struct {
 	stream  *client.Client
 	unary   *client.Client
 	ns      paging.NamespaceID
-	content Content
+	content workload.Content
 	chains  [][]paging.BlockHash
-	maps    sharedReadOnly
+	maps    workload.SharedReadOnly
 
-	fetch, empty, unaryFetch, unaryEmpty, release Latency
+	fetch, empty, unaryFetch, unaryEmpty, release report.Latency
 	wrong                                         int64
 }
 
 func (l *local) open(ctx context.Context, socket string) (err error) {
-	l.content = Content{Seed: l.cfg.Seed}
-	if l.stream, err = openClient(ctx, client.Config{Socket: socket, Engine: "bench-stream"}); err != nil {
+	l.content = workload.Content{Seed: l.cfg.Seed}
+	if l.stream, err = workload.OpenClient(ctx, client.Config{Socket: socket, Engine: "bench-stream"}); err != nil {
 		return err
 	}
-	if l.unary, err = openClient(ctx, client.Config{Socket: socket, Engine: "bench-unary", UnaryCalls: true}); err != nil {
+	if l.unary, err = workload.OpenClient(ctx, client.Config{Socket: socket, Engine: "bench-unary", UnaryCalls: true}); err != nil {
 		return err
 	}
-	ns := namespaceOf("local", 16, l.cfg.PageBytes)
+	ns := workload.NamespaceOf("local", 16, l.cfg.PageBytes)
 	if l.ns, err = l.stream.RegisterNamespace(ctx, ns); err != nil {
 		return err
 	}
@@ -139,7 +134,7 @@ func (l *local) fill(ctx context.Context) error {
 	for i := range l.cfg.Chains {
 		names := make([]paging.BlockHash, fetchPages)
 		for j := range names {
-			names[j] = TraceBlock(uint64(i*fetchPages + j))
+			names[j] = workload.TraceBlock(uint64(i*fetchPages + j))
 		}
 		l.chains = append(l.chains, names)
 		outcomes, err := l.stream.WriteBlocks(ctx, client.ReserveRequest{Namespace: l.ns, Hashes: names}, client.CommitOptions{},
@@ -164,7 +159,7 @@ func (l *local) fill(ctx context.Context) error {
 var copyCounters = []string{"kvtier_server_read_page_bytes_total", `kvtier_tier_transfer_bytes_total{dst="ram",src="nvme"}`, "kvtier_tier_committed_bytes_total"}
 
 func copiedBytes(ctx context.Context, socket string) (int64, error) {
-	return sumOfCounters(ctx, socket, copyCounters...)
+	return harness.SumOfCounters(ctx, socket, copyCounters...)
 }
 
 func (l *local) page(name paging.BlockHash, part int) paging.PageID {
@@ -180,10 +175,10 @@ func (l *local) measure(ctx context.Context) error {
 		func(ctx context.Context, i int) error { return l.timedFetch(ctx, l.unary, &l.unaryFetch, i) },
 		func(ctx context.Context, _ int) error { return l.timedEmpty(ctx, l.unary, &l.unaryEmpty) },
 	}
-	step := stepper(l.cfg.Progress, int64(localWarm+l.cfg.Calls))
+	step := report.Stepper(l.cfg.Progress, int64(localWarm+l.cfg.Calls))
 	for i := range localWarm + l.cfg.Calls {
 		if i == localWarm {
-			for _, times := range []*Latency{&l.fetch, &l.empty, &l.unaryFetch, &l.unaryEmpty, &l.release} {
+			for _, times := range []*report.Latency{&l.fetch, &l.empty, &l.unaryFetch, &l.unaryEmpty, &l.release} {
 				times.Reset()
 			}
 		}
@@ -197,7 +192,7 @@ func (l *local) measure(ctx context.Context) error {
 	return nil
 }
 
-func (l *local) timedFetch(ctx context.Context, c *client.Client, times *Latency, i int) error {
+func (l *local) timedFetch(ctx context.Context, c *client.Client, times *report.Latency, i int) error {
 	names := l.chains[l.rng.IntN(len(l.chains))]
 	start := time.Now()
 	lease, err := c.Fetch(ctx, client.FetchRequest{Namespace: l.ns, Hashes: names})
@@ -226,7 +221,7 @@ func (l *local) look(lease *client.Lease, names []paging.BlockHash, whole bool) 
 		if !ok {
 			return fmt.Errorf("no view of block %d: %w", row, lease.Err())
 		}
-		inside, err := l.maps.holds(view.Bytes())
+		inside, err := l.maps.Holds(view.Bytes())
 		if err != nil {
 			return err
 		}
@@ -243,7 +238,7 @@ func (l *local) look(lease *client.Lease, names []paging.BlockHash, whole bool) 
 	return nil
 }
 
-func (l *local) timedEmpty(ctx context.Context, c *client.Client, times *Latency) error {
+func (l *local) timedEmpty(ctx context.Context, c *client.Client, times *report.Latency) error {
 	start := time.Now()
 	if err := c.Renew(ctx, 0); err != nil {
 		return err
@@ -272,19 +267,19 @@ const redisChains = 16
 // without redis-server leaves the figure out.
 func (l *local) redis(ctx context.Context, dir string, rep *LocalReport) error {
 	chains := l.chains[:min(redisChains, len(l.chains))]
-	r, err := startRedis(ctx, dir, int64(len(chains)*fetchPages)*l.cfg.PageBytes*2+64<<20)
+	r, err := baseline.StartRedis(ctx, dir, int64(len(chains)*fetchPages)*l.cfg.PageBytes*2+64<<20)
 	if errors.Is(err, exec.ErrNotFound) {
 		return nil
 	}
 	if err != nil {
 		return err
 	}
-	defer r.close()
+	defer r.Close()
 	page := make([]byte, l.cfg.PageBytes)
 	for _, names := range chains {
 		for _, name := range names {
 			l.content.Fill(page, l.page(name, 0))
-			if err := r.set(name[:], page); err != nil {
+			if err := r.Set(name[:], page); err != nil {
 				return fmt.Errorf("store in redis: %w", err)
 			}
 		}
@@ -302,11 +297,11 @@ func (l *local) redis(ctx context.Context, dir string, rep *LocalReport) error {
 	return nil
 }
 
-func (l *local) redisGets(ctx context.Context, r *redis, chains [][]paging.BlockHash, dst []byte, depth int) (Quantiles, error) {
-	var times Latency
+func (l *local) redisGets(ctx context.Context, r *baseline.Redis, chains [][]paging.BlockHash, dst []byte, depth int) (report.Quantiles, error) {
+	var times report.Latency
 	for i := range redisRepeats {
 		if ctx.Err() != nil {
-			return Quantiles{}, ctx.Err()
+			return report.Quantiles{}, ctx.Err()
 		}
 		names := chains[i%len(chains)]
 		keys := make([][]byte, len(names))
@@ -314,15 +309,66 @@ func (l *local) redisGets(ctx context.Context, r *redis, chains [][]paging.Block
 			keys[j] = names[j][:]
 		}
 		start := time.Now()
-		if err := r.get(keys, dst, depth); err != nil {
-			return Quantiles{}, err
+		if err := r.Get(keys, dst, depth); err != nil {
+			return report.Quantiles{}, err
 		}
 		times.Add(time.Since(start))
 		for j, name := range names {
 			if l.content.Check(dst[int64(j)*l.cfg.PageBytes:][:l.cfg.PageBytes], l.page(name, 0)) >= 0 {
-				return Quantiles{}, fmt.Errorf("value of key %d: %w", j, paging.ErrCorrupt)
+				return report.Quantiles{}, fmt.Errorf("value of key %d: %w", j, paging.ErrCorrupt)
 			}
 		}
 	}
 	return times.Quantiles(), nil
+}
+
+// LocalReport is the answer of "bench local".
+type LocalReport struct {
+	PageBytes        int64             `json:"page_bytes"`
+	ResidentBlocks   int               `json:"resident_blocks"`
+	Calls            int               `json:"calls"` // of each kind
+	Fetch64US        report.Quantiles  `json:"fetch64_us"`
+	EmptyCallUS      report.Quantiles  `json:"empty_call_us"`
+	Ratio            float64           `json:"ratio"`
+	UnaryFetch64US   report.Quantiles  `json:"unary_fetch64_us"`
+	UnaryEmptyCallUS report.Quantiles  `json:"unary_empty_call_us"`
+	UnaryRatio       float64           `json:"unary_ratio"`
+	ReleaseUS        report.Quantiles  `json:"release_us"` // the client's one-way call
+	BytesCopied      int64             `json:"bytes_copied"`
+	WrongPages       int64             `json:"wrong_pages"`
+	IdleBytes        int64             `json:"idle_bytes"` // memory of the node beside its arenas, before the first client
+	RedisGet64US     *report.Quantiles `json:"redis_get64_us,omitempty"`
+	RedisDepth       int               `json:"redis_depth,omitempty"` // pipelined GETs, the best of several
+}
+
+// Rows implements Report.
+func (r *LocalReport) Rows() []report.Row {
+	rows := []report.Row{
+		report.NewRow("workload", fmt.Sprintf("64 pages of %s", units.FormatBytes(r.PageBytes)), fmt.Sprintf("%d resident blocks, %d calls of each kind, alternating", r.ResidentBlocks, r.Calls)),
+		report.NewRow("fetch, stream", r.Fetch64US.String(), ""),
+		report.NewRow("empty call, stream", r.EmptyCallUS.String(), ""),
+		report.NewRow("ratio", report.FormatRatio(r.Ratio), report.FormatTarget(r.Ratio <= 1.3, "at most 1.30")),
+		report.NewRow("fetch, unary", r.UnaryFetch64US.String(), ""),
+		report.NewRow("empty call, unary", r.UnaryEmptyCallUS.String(), ""),
+		report.NewRow("ratio", report.FormatRatio(r.UnaryRatio), report.FormatTarget(r.UnaryRatio <= 1.3, "at most 1.30")),
+		report.NewRow("release, one-way", r.ReleaseUS.String(), "outside the timed region"),
+		report.NewRow("bytes copied", fmt.Sprint(r.BytesCopied), "must be 0"),
+		report.NewRow("idle node", units.FormatBytes(r.IdleBytes), "of memory beside its arenas, "+report.FormatTarget(r.IdleBytes <= 100<<20, "at most 100 MiB")),
+		report.NewRow("wrong pages", fmt.Sprint(r.WrongPages), "must be 0"),
+	}
+	if r.RedisGet64US != nil {
+		rows = append(rows, report.NewRow("redis GET, same bytes", r.RedisGet64US.String(),
+			fmt.Sprintf("%.0f times the fetch; %d GETs in a pipeline", r.RedisGet64US.P50/r.Fetch64US.P50, r.RedisDepth)))
+	} else {
+		rows = append(rows, report.NewRow("redis GET, same bytes", "not measured", "redis-server is not installed"))
+	}
+	return rows
+}
+
+// Err implements Report.
+func (r *LocalReport) Err() error {
+	if r.BytesCopied != 0 || r.WrongPages != 0 {
+		return fmt.Errorf("%d bytes copied, %d wrong pages: both must be 0", r.BytesCopied, r.WrongPages)
+	}
+	return nil
 }

@@ -9,9 +9,14 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/kvtier/kvtier/bench/baseline"
+	"github.com/kvtier/kvtier/bench/harness"
+	"github.com/kvtier/kvtier/bench/report"
+	"github.com/kvtier/kvtier/bench/workload"
 	"github.com/kvtier/kvtier/client"
 	"github.com/kvtier/kvtier/client/admin"
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/paging/units"
 )
 
 // MigrateConfig describes "bench migrate".
@@ -21,9 +26,9 @@ type MigrateConfig struct {
 	Rounds    int   // moves of it, after one that is not counted
 	Moves     int   // of the sessions whose pause is measured
 	MoveBytes int64 // of each of those
-	Node      NodeConfig
+	Node      harness.NodeConfig
 	TempDir   string
-	Progress  Progress
+	Progress  report.Progress
 }
 
 // Times of the engine that appends while its session moves.
@@ -49,14 +54,14 @@ type migration struct {
 	firstTook, nextTook []float64 // of the first fetch after a move, and of the same again
 	moveCPU, copyCPU    time.Duration
 	sent, lacked        uint64
-	pauses, calm        Latency
+	pauses, calm        report.Latency
 	failed              int64
 }
 
 // Migrate moves a session to and fro between two nodes beside a plain copy of the same
 // bytes, and many small ones whose engine goes on appending meanwhile.
 func Migrate(ctx context.Context, cfg MigrateConfig) (_ *MigrateReport, err error) {
-	work, err := NewWorkspace(cfg.TempDir, 2*cfg.Bytes)
+	work, err := harness.NewWorkspace(cfg.TempDir, 2*cfg.Bytes)
 	if err != nil {
 		return nil, err
 	}
@@ -68,7 +73,7 @@ func Migrate(ctx context.Context, cfg MigrateConfig) (_ *MigrateReport, err erro
 	if err := b.open(ctx, work.Dir, node, "migrate"); err != nil {
 		return nil, err
 	}
-	step := stepper(cfg.Progress, int64(cfg.Rounds+1+cfg.Moves))
+	step := report.Stepper(cfg.Progress, int64(cfg.Rounds+1+cfg.Moves))
 	if err := b.toAndFro(ctx, step); err != nil {
 		return nil, err
 	}
@@ -82,31 +87,31 @@ func Migrate(ctx context.Context, cfg MigrateConfig) (_ *MigrateReport, err erro
 }
 
 // open starts two such nodes and a small one.
-func (b *migration) open(ctx context.Context, dir string, node NodeConfig, workload string) error {
+func (b *migration) open(ctx context.Context, dir string, node harness.NodeConfig, model string) error {
 	device := node.HBM > 0
 	first := ""
 	for i := range 3 {
 		if i == 2 {
 			node.RAM, node.NVMe, node.HBM = localRAM/4, 64<<20, 0
 		}
-		args := append([]string{"--http-listen", "off", "--flush-after", "24h"}, memberArgs(i, first)...)
-		if err := b.start(ctx, node, filepath.Join(dir, nodeName(i)), args); err != nil {
+		args := append([]string{"--http-listen", "off", "--flush-after", "24h"}, harness.MemberArgs(i, first)...)
+		if err := b.start(ctx, node, filepath.Join(dir, harness.NodeName(i)), args); err != nil {
 			return err
 		}
 		if i == 0 {
 			first = b.daemons[0].Ready("peers")
 		}
 	}
-	layout := namespaceOf(workload, 16, b.cfg.PageBytes)
+	layout := workload.NamespaceOf(model, 16, b.cfg.PageBytes)
 	for i := range b.nodes {
 		var err error
-		if b.nodes[i], err = openClient(ctx, client.Config{Socket: b.daemons[i].Socket(), Engine: "bench", StagingBytes: min(transferCall/2, node.RAM/8), DevicePool: device}); err != nil {
+		if b.nodes[i], err = workload.OpenClient(ctx, client.Config{Socket: b.daemons[i].Socket(), Engine: "bench", StagingBytes: min(transferCall/2, node.RAM/8), DevicePool: device}); err != nil {
 			return err
 		}
 		if b.ns, err = b.nodes[i].RegisterNamespace(ctx, layout); err != nil {
 			return err
 		}
-		if err := awaitGrown(ctx, b.daemons[i].Socket()); err != nil {
+		if err := harness.AwaitGrown(ctx, b.daemons[i].Socket()); err != nil {
 			return err
 		}
 	}
@@ -132,7 +137,7 @@ func (b *migration) awaitNodes(ctx context.Context) error {
 				up++
 			}
 			for i := range b.ids {
-				if n.Name == nodeName(i) {
+				if n.Name == harness.NodeName(i) {
 					b.ids[i] = n.Node
 				}
 			}
@@ -159,7 +164,7 @@ func (b *migration) close(ctx context.Context) error {
 
 // write stores blocks at a node.
 func (b *migration) write(ctx context.Context, node int, first int, names []paging.BlockHash) error {
-	outcomes, err := b.nodes[node].WriteBlocks(ctx, client.ReserveRequest{Namespace: b.ns, Hashes: names, First: first, Timeout: reserveTime}, client.CommitOptions{},
+	outcomes, err := b.nodes[node].WriteBlocks(ctx, client.ReserveRequest{Namespace: b.ns, Hashes: names, First: first, Timeout: workload.ReserveTime}, client.CommitOptions{},
 		func(row, part int, dst []byte) error {
 			b.content.Fill(dst, b.page(names[row], part))
 			return nil
@@ -189,7 +194,7 @@ func (b *migration) drop(ctx context.Context, node int, names []paging.BlockHash
 func (b *migration) move(ctx context.Context, session string, to int) (*client.MigrationProgress, error) {
 	ctx, cancel := context.WithTimeout(ctx, moveTime)
 	defer cancel()
-	p, err := b.admin.MigrateSession(ctx, client.MigrateRequest{Session: session, To: nodeName(to), Tier: b.tier}, func(*client.MigrationPlan, *client.MigrationProgress) {})
+	p, err := b.admin.MigrateSession(ctx, client.MigrateRequest{Session: session, To: harness.NodeName(to), Tier: b.tier}, func(*client.MigrationPlan, *client.MigrationProgress) {})
 	if err != nil {
 		return nil, err
 	}
@@ -202,7 +207,7 @@ func (b *migration) move(ctx context.Context, session string, to int) (*client.M
 // toAndFro moves one large session, alternating with a plain copy of its bytes.
 func (b *migration) toAndFro(ctx context.Context, step func()) error {
 	for i := range b.cfg.Bytes / b.cfg.PageBytes {
-		b.names = append(b.names, TraceBlock(uint64(i)))
+		b.names = append(b.names, workload.TraceBlock(uint64(i)))
 	}
 	if err := b.write(ctx, 0, 0, b.names); err != nil {
 		return err
@@ -218,7 +223,7 @@ func (b *migration) toAndFro(ctx context.Context, step func()) error {
 	if err := s.Wait(ctx); err != nil {
 		return err
 	}
-	if b.plain, err = newTCPCopy(ctx, b.content, b.cfg.PageBytes, int64(len(b.names))*b.cfg.PageBytes); err != nil {
+	if b.plain, err = baseline.NewTCPCopy(ctx, b.content, b.cfg.PageBytes, int64(len(b.names))*b.cfg.PageBytes); err != nil {
 		return err
 	}
 	for round := range b.cfg.Rounds + 1 {
@@ -247,14 +252,14 @@ func (b *migration) toAndFro(ctx context.Context, step func()) error {
 		}
 		// Blocks that were hit twice are written down, which neither what is measured next
 		// nor what it is held against has a part in.
-		if err := awaitOnDisk(ctx, b.daemons[to].Socket(), len(b.names)); err != nil {
+		if err := harness.AwaitOnDisk(ctx, b.daemons[to].Socket(), len(b.names)); err != nil {
 			return err
 		}
-		before, start = selfCPU(), time.Now()
-		if err := b.plain.run(); err != nil {
+		before, start = harness.SelfCPU(), time.Now()
+		if err := b.plain.Run(); err != nil {
 			return err
 		}
-		b.copyCPU += selfCPU() - before
+		b.copyCPU += harness.SelfCPU() - before
 		b.copyTook = append(b.copyTook, time.Since(start).Seconds())
 		if err := b.drop(ctx, 1-to, b.names); err != nil {
 			return err
@@ -333,7 +338,7 @@ type movingEngine struct {
 func (e *movingEngine) begin(ctx context.Context, blocks int) (err error) {
 	e.first = e.at
 	for i := range blocks {
-		e.names = append(e.names, TraceBlock(e.chain+uint64(i)))
+		e.names = append(e.names, workload.TraceBlock(e.chain+uint64(i)))
 	}
 	if err := e.b.write(ctx, e.at, 0, e.names); err != nil {
 		return err
@@ -382,7 +387,7 @@ func (e *movingEngine) appendFor(ctx context.Context, moved *atomic.Bool) (longe
 // where it did.
 func (e *movingEngine) append(ctx context.Context) error {
 	at := len(e.names)
-	name := TraceBlock(e.chain + uint64(at))
+	name := workload.TraceBlock(e.chain + uint64(at))
 	e.names = append(e.names, name)
 	if err := e.b.write(ctx, e.at, at, e.names[at:]); err != nil {
 		return err
@@ -474,28 +479,28 @@ func (b *migration) report() *MigrateReport {
 	pauses, calm := b.pauses.Quantiles(), b.calm.Quantiles()
 	r := &MigrateReport{
 		PageBytes: b.cfg.PageBytes, Bytes: int64(len(b.names)) * b.cfg.PageBytes, Rounds: b.cfg.Rounds,
-		Seconds: median(b.moveTook), CopySeconds: median(b.copyTook),
+		Seconds: report.Median(b.moveTook), CopySeconds: report.Median(b.copyTook),
 		Moves: b.cfg.Moves, PauseMS: pauses.P99 / 1e3, PauseP50MS: pauses.P50 / 1e3, CalmMS: calm.P99 / 1e3,
 		BytesSent: b.sent, BytesLacking: b.lacked, AbsentBlocks: b.failed, WrongPages: b.wrong,
 	}
 	r.RatioToCopy = r.Seconds / r.CopySeconds
 	r.CPURatio = b.moveCPU.Seconds() / b.copyCPU.Seconds()
-	r.FirstFetchRatio = median(b.firstTook) / median(b.nextTook)
+	r.FirstFetchRatio = report.Median(b.firstTook) / report.Median(b.nextTook)
 	return r
 }
 
 // Rows implements Report.
-func (r *MigrateReport) Rows() []Row {
-	return []Row{
-		{"workload", FormatBytes(r.Bytes), fmt.Sprintf("%d moves of it, %d of small sessions under appends every %v; pages of %s, three processes on loopback", r.Rounds, r.Moves, appendEvery, FormatBytes(r.PageBytes))},
-		{"one move", fmt.Sprintf("%.2f s", r.Seconds), "verified at the target, owned there at the end"},
-		{"plain TCP and XXH3", fmt.Sprintf("%.2f s", r.CopySeconds), "alternating, in one process; the disks are at rest before both"},
-		{"ratio to plain copy", ratio2(r.RatioToCopy), fmt.Sprintf("%s; %s of its processor time", goal(r.RatioToCopy <= 1.15, "at most 1.15"), ratio2(r.CPURatio))},
-		{"sent", FormatBytes(int64(r.BytesSent)), fmt.Sprintf("of %s that the targets lacked; must be at most 1.05 of it", FormatBytes(int64(r.BytesLacking)))}, //nolint:gosec // bytes of a machine
-		{"first fetch there", ratio2(r.FirstFetchRatio), "of the same again, from RAM; " + goal(r.FirstFetchRatio <= 1.2, "at most 1.2")},
-		{"pause p99", fmt.Sprintf("%.1f ms", r.PauseMS), fmt.Sprintf("between two appends; p50 %.1f ms; %.1f ms without a move; %s", r.PauseP50MS, r.CalmMS, goal(r.PauseMS <= 50, "at most 50 ms"))},
-		{"absent blocks", fmt.Sprint(r.AbsentBlocks), "at the new node; must be 0"},
-		{"wrong pages", fmt.Sprint(r.WrongPages), "must be 0"},
+func (r *MigrateReport) Rows() []report.Row {
+	return []report.Row{
+		report.NewRow("workload", units.FormatBytes(r.Bytes), fmt.Sprintf("%d moves of it, %d of small sessions under appends every %v; pages of %s, three processes on loopback", r.Rounds, r.Moves, appendEvery, units.FormatBytes(r.PageBytes))),
+		report.NewRow("one move", fmt.Sprintf("%.2f s", r.Seconds), "verified at the target, owned there at the end"),
+		report.NewRow("plain TCP and XXH3", fmt.Sprintf("%.2f s", r.CopySeconds), "alternating, in one process; the disks are at rest before both"),
+		report.NewRow("ratio to plain copy", report.FormatRatio(r.RatioToCopy), fmt.Sprintf("%s; %s of its processor time", report.FormatTarget(r.RatioToCopy <= 1.15, "at most 1.15"), report.FormatRatio(r.CPURatio))),
+		report.NewRow("sent", units.FormatBytes(int64(r.BytesSent)), fmt.Sprintf("of %s that the targets lacked; must be at most 1.05 of it", units.FormatBytes(int64(r.BytesLacking)))), //nolint:gosec // bytes of a machine
+		report.NewRow("first fetch there", report.FormatRatio(r.FirstFetchRatio), "of the same again, from RAM; "+report.FormatTarget(r.FirstFetchRatio <= 1.2, "at most 1.2")),
+		report.NewRow("pause p99", fmt.Sprintf("%.1f ms", r.PauseMS), fmt.Sprintf("between two appends; p50 %.1f ms; %.1f ms without a move; %s", r.PauseP50MS, r.CalmMS, report.FormatTarget(r.PauseMS <= 50, "at most 50 ms"))),
+		report.NewRow("absent blocks", fmt.Sprint(r.AbsentBlocks), "at the new node; must be 0"),
+		report.NewRow("wrong pages", fmt.Sprint(r.WrongPages), "must be 0"),
 	}
 }
 

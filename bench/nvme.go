@@ -10,7 +10,12 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	"github.com/kvtier/kvtier/bench/baseline"
+	"github.com/kvtier/kvtier/bench/harness"
+	"github.com/kvtier/kvtier/bench/report"
+	"github.com/kvtier/kvtier/bench/workload"
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/paging/units"
 	"github.com/kvtier/kvtier/tier"
 	"github.com/kvtier/kvtier/tier/nvme"
 )
@@ -20,7 +25,7 @@ type NVMeConfig struct {
 	Bytes    int64 // that each side holds, a multiple of 64 MiB
 	Rounds   int
 	TempDir  string
-	Progress Progress
+	Progress report.Progress
 }
 
 const (
@@ -39,18 +44,18 @@ const (
 // taken at the depth at which it is fastest: the number of writers, or the
 // number of writes that the tier itself keeps on their way.
 func NVMe(ctx context.Context, cfg NVMeConfig) (_ *NVMeReport, err error) {
-	work, err := NewWorkspace(cfg.TempDir, 5*cfg.Bytes)
+	work, err := harness.NewWorkspace(cfg.TempDir, 5*cfg.Bytes)
 	if err != nil {
 		return nil, err
 	}
 	defer func() { err = errors.Join(err, work.Close()) }()
 	b := &disk{cfg: &cfg, dir: work.Dir, rng: rand.New(rand.NewPCG(1, 2))}
-	if b.chunk, err = alignedMemory(min(nvmeChunk, cfg.Bytes/4)); err != nil {
+	if b.chunk, err = baseline.AlignedMemory(min(nvmeChunk, cfg.Bytes/4)); err != nil {
 		return nil, err
 	}
 	defer unix.Munmap(b.chunk) //nolint:errcheck // mapped above
 	rep := &NVMeReport{PageBytes: nvmePage, Bytes: cfg.Bytes}
-	b.step = stepper(cfg.Progress, b.steps())
+	b.step = report.Stepper(cfg.Progress, b.steps())
 	if err := b.small(ctx, rep); err != nil {
 		return nil, err
 	}
@@ -86,7 +91,7 @@ type store struct {
 	tier    *nvme.Tier
 	ns      paging.Namespace
 	id      paging.NamespaceID
-	content Content
+	content workload.Content
 	config  nvme.Config
 	page    int
 	pages   []tier.Page // by number
@@ -94,7 +99,7 @@ type store struct {
 }
 
 func (b *disk) newStore(ctx context.Context, name string, page int, bytes int64) (*store, error) {
-	s := &store{disk: b, page: page, ns: namespaceOf("nvme", 16, int64(page))}
+	s := &store{disk: b, page: page, ns: workload.NamespaceOf("nvme", 16, int64(page))}
 	s.ns.Tenant = "default"
 	s.id = s.ns.ID()
 	// An eighth more than what is kept: a freed slot is free again only once its
@@ -102,7 +107,7 @@ func (b *disk) newStore(ctx context.Context, name string, page int, bytes int64)
 	budget := bytes + bytes/8
 	s.config = nvme.Config{Dir: filepath.Join(b.dir, name), BudgetBytes: budget, PreallocateBytes: budget}
 	for i := range int(bytes) / page {
-		id := paging.PageID{BlockID: paging.BlockID{Namespace: s.id, Hash: TraceBlock(uint64(i))}}
+		id := paging.PageID{BlockID: paging.BlockID{Namespace: s.id, Hash: workload.TraceBlock(uint64(i))}}
 		s.pages = append(s.pages, tier.Page{ID: id, Key: paging.StorageKey(s.id, id.Hash, 0), Bytes: uint32(page)})
 	}
 	s.refs = make([]tier.Ref, len(s.pages))
@@ -163,7 +168,7 @@ func (s *store) prepare(first int) (count int) {
 // write stores prepared pages with two writers.
 func (s *store) write(ctx context.Context, first, count int) error {
 	size := min(nvmeBatch, nvmeBatchMost/s.page)
-	return parallel(nvmeWriters, (count+size-1)/size, func(_, batch int) error {
+	return harness.Parallel(nvmeWriters, (count+size-1)/size, func(_, batch int) error {
 		from := batch * size
 		to := min(from+size, count)
 		src, owners := make([][]byte, 0, size), make([]uint32, 0, size)
@@ -184,7 +189,7 @@ func (s *store) free(first, count int) {
 // read loads pages in the given order with so many readers and checks every byte.
 func (s *store) read(ctx context.Context, order []int, readers int, dst []byte) error {
 	wrong := make([]int64, readers)
-	err := parallel(readers, len(order), func(w, i int) error {
+	err := harness.Parallel(readers, len(order), func(w, i int) error {
 		page, buf := order[i], dst[w*s.page:][:s.page]
 		if err := s.tier.Load(ctx, s.pages[page], s.refs[page], buf); err != nil {
 			return err
@@ -207,11 +212,11 @@ func (b *disk) small(ctx context.Context, rep *NVMeReport) (err error) {
 		return err
 	}
 	defer func() { err = errors.Join(err, s.tier.Close()) }()
-	raw, err := newRawFile(filepath.Join(b.dir, "raw"), b.cfg.Bytes, b.chunk)
+	raw, err := baseline.NewRawFile(filepath.Join(b.dir, "raw"), b.cfg.Bytes, b.chunk)
 	if err != nil {
 		return err
 	}
-	defer raw.f.Close()
+	defer raw.File.Close()
 	ours, theirs, err := b.writeRounds(ctx, s, raw, b.cfg.Rounds)
 	if err != nil {
 		return fmt.Errorf("write: %w", err)
@@ -236,11 +241,11 @@ func (b *disk) large(ctx context.Context, rep *NVMeReport) (err error) {
 		return err
 	}
 	defer func() { err = errors.Join(err, s.tier.Close()) }()
-	raw, err := newRawFile(filepath.Join(b.dir, "raw2m"), b.cfg.Bytes, b.chunk)
+	raw, err := baseline.NewRawFile(filepath.Join(b.dir, "raw2m"), b.cfg.Bytes, b.chunk)
 	if err != nil {
 		return err
 	}
-	defer raw.f.Close()
+	defer raw.File.Close()
 	if rep.Write2MBytesPerS, rep.RawWrite2MBytesPerS, err = b.writeRounds(ctx, s, raw, 1); err != nil {
 		return err
 	}
@@ -250,7 +255,7 @@ func (b *disk) large(ctx context.Context, rep *NVMeReport) (err error) {
 
 // writeRounds writes everything over and over, chunk by chunk, the sides in
 // turn; in the last round all pages are stored. Rates are medians over chunks.
-func (b *disk) writeRounds(ctx context.Context, s *store, raw *rawFile, rounds int) (ours, theirs float64, err error) {
+func (b *disk) writeRounds(ctx context.Context, s *store, raw *baseline.RawFile, rounds int) (ours, theirs float64, err error) {
 	var tierRates []float64
 	var rawRates [2][]float64
 	for round := range rounds {
@@ -266,7 +271,7 @@ func (b *disk) writeRounds(ctx context.Context, s *store, raw *rawFile, rounds i
 			}
 			tierRates = append(tierRates, rate)
 			for i, depth := range [...]int{nvmeWriters, rawDepth} {
-				if rate, err = timed(len(src), func() error { return raw.write(src, at, s.page, depth) }); err != nil {
+				if rate, err = timed(len(src), func() error { return raw.Write(src, at, s.page, depth) }); err != nil {
 					return 0, 0, err
 				}
 				rawRates[i] = append(rawRates[i], rate)
@@ -275,11 +280,11 @@ func (b *disk) writeRounds(ctx context.Context, s *store, raw *rawFile, rounds i
 			b.step()
 		}
 	}
-	return median(tierRates), max(median(rawRates[0]), median(rawRates[1])), nil
+	return report.Median(tierRates), max(report.Median(rawRates[0]), report.Median(rawRates[1])), nil
 }
 
 // readRounds reads every page in random order, in stretches, the sides in turn.
-func (b *disk) readRounds(ctx context.Context, s *store, raw *rawFile, readers int) (ours, theirs float64, err error) {
+func (b *disk) readRounds(ctx context.Context, s *store, raw *baseline.RawFile, readers int) (ours, theirs float64, err error) {
 	order := b.rng.Perm(len(s.pages))
 	var tierRates, rawRates []float64
 	for i := range readStretches {
@@ -292,9 +297,9 @@ func (b *disk) readRounds(ctx context.Context, s *store, raw *rawFile, readers i
 		}
 		tierRates = append(tierRates, rate)
 		rate, err = timed(bytes, func() error {
-			return parallel(readers, len(part), func(w, i int) error {
+			return harness.Parallel(readers, len(part), func(w, i int) error {
 				buf := s.chunk[w*s.page:][:s.page]
-				if _, err := raw.f.ReadAt(buf, int64(part[i]*s.page)); err != nil {
+				if _, err := raw.File.ReadAt(buf, int64(part[i]*s.page)); err != nil {
 					return err
 				}
 				if s.content.Check(buf, s.pages[part[i]].ID) >= 0 {
@@ -308,7 +313,7 @@ func (b *disk) readRounds(ctx context.Context, s *store, raw *rawFile, readers i
 		}
 		rawRates = append(rawRates, rate)
 	}
-	return median(tierRates), median(rawRates), nil
+	return report.Median(tierRates), report.Median(rawRates), nil
 }
 
 // reopenCold closes the tier, which drops its block cache, drops the page cache
@@ -318,7 +323,7 @@ func (s *store) reopenCold(ctx context.Context, rep *NVMeReport) error {
 		return err
 	}
 	var err error
-	if rep.CachedBytes, err = dropCaches(s.dir); err != nil {
+	if rep.CachedBytes, err = baseline.DropCaches(s.dir); err != nil {
 		return err
 	}
 	if err := s.open(ctx); err != nil {
@@ -335,14 +340,14 @@ func (s *store) reopenCold(ctx context.Context, rep *NVMeReport) error {
 // churn replaces random runs of pages until twice the budget was written while
 // one reader reads others, and measures what it costs.
 func (b *disk) churn(ctx context.Context, s *store, rep *NVMeReport) error {
-	var times Latency
+	var times report.Latency
 	var pageBytes int64
-	dst, err := alignedMemory(nvmePage)
+	dst, err := baseline.AlignedMemory(nvmePage)
 	if err != nil {
 		return err
 	}
 	defer unix.Munmap(dst) //nolint:errcheck // mapped above
-	before, err := writtenBytes()
+	before, err := baseline.WrittenBytes()
 	if err != nil {
 		return err
 	}
@@ -366,18 +371,18 @@ func (b *disk) churn(ctx context.Context, s *store, rep *NVMeReport) error {
 		pageBytes += int64(count * s.page)
 		b.step()
 	}
-	after, err := writtenBytes()
+	after, err := baseline.WrittenBytes()
 	if err != nil {
 		return err
 	}
-	space, err := diskBytes(s.config.Dir)
+	space, err := baseline.DiskBytes(s.config.Dir)
 	rep.ReadUnderWriteUS = times.Quantiles()
 	rep.WriteAmplification = float64(after-before) / float64(pageBytes)
 	rep.SpaceAmplification = float64(space) / float64(s.tier.Usage().PageBytes)
 	return err
 }
 
-func (s *store) readUntil(ctx context.Context, stop <-chan struct{}, first, count int, dst []byte, times *Latency) error {
+func (s *store) readUntil(ctx context.Context, stop <-chan struct{}, first, count int, dst []byte, times *report.Latency) error {
 	rng := rand.New(rand.NewPCG(3, 4))
 	for {
 		select {
@@ -398,4 +403,58 @@ func timed(bytes int, do func() error) (float64, error) {
 	start := time.Now()
 	err := do()
 	return float64(bytes) / time.Since(start).Seconds(), err
+}
+
+// NVMeReport is the answer of "bench nvme".
+type NVMeReport struct {
+	PageBytes           int64            `json:"page_bytes"`
+	Bytes               int64            `json:"bytes"` // written by each side
+	WriteBytesPerS      float64          `json:"write_bytes_per_s"`
+	ReadBytesPerS       float64          `json:"read_bytes_per_s"`
+	RawWriteBytesPerS   float64          `json:"raw_write_bytes_per_s"`
+	RawReadBytesPerS    float64          `json:"raw_read_bytes_per_s"`
+	WriteRatio          float64          `json:"write_ratio"`
+	ReadRatio           float64          `json:"read_ratio"`
+	WriteAmplification  float64          `json:"write_amplification"`
+	SpaceAmplification  float64          `json:"space_amplification"`
+	ReadUnderWriteUS    report.Quantiles `json:"read_under_write_us"`
+	CachedBytes         int64            `json:"cached_bytes"` // of the files in the page cache when the cold read began
+	WrongPages          int64            `json:"wrong_pages"`
+	Read4BytesPerS      float64          `json:"read4_bytes_per_s"` // 4 readers
+	RawRead4BytesPerS   float64          `json:"raw_read4_bytes_per_s"`
+	Write2MBytesPerS    float64          `json:"write_2m_bytes_per_s"` // pages of 2 MiB
+	RawWrite2MBytesPerS float64          `json:"raw_write_2m_bytes_per_s"`
+	Read2MBytesPerS     float64          `json:"read_2m_bytes_per_s"`
+	RawRead2MBytesPerS  float64          `json:"raw_read_2m_bytes_per_s"`
+}
+
+// Rows implements Report.
+func (r *NVMeReport) Rows() []report.Row {
+	beside := func(ours, raw float64) string {
+		return fmt.Sprintf("%s of the raw file's %s", report.FormatRatio(ours/raw), report.FormatRate(raw))
+	}
+	return []report.Row{
+		report.NewRow("workload", units.FormatBytes(r.Bytes), fmt.Sprintf("pages of %s, 2 writers, 1 reader, alternating with a raw file", units.FormatBytes(r.PageBytes))),
+		report.NewRow("write", report.FormatRate(r.WriteBytesPerS), beside(r.WriteBytesPerS, r.RawWriteBytesPerS)+", "+report.FormatTarget(r.WriteRatio >= .8, "at least 0.80")),
+		report.NewRow("read, cold", report.FormatRate(r.ReadBytesPerS), beside(r.ReadBytesPerS, r.RawReadBytesPerS)+", "+report.FormatTarget(r.ReadRatio >= .85, "at least 0.85")),
+		report.NewRow("write amplification", report.FormatRatio(r.WriteAmplification), report.FormatTarget(r.WriteAmplification <= 1.15, "at most 1.15")),
+		report.NewRow("space amplification", report.FormatRatio(r.SpaceAmplification), "after writing twice the budget, "+report.FormatTarget(r.SpaceAmplification <= 1.2, "at most 1.20")),
+		report.NewRow("read while writing", r.ReadUnderWriteUS.String(), ""),
+		report.NewRow("read, 4 readers", report.FormatRate(r.Read4BytesPerS), beside(r.Read4BytesPerS, r.RawRead4BytesPerS)),
+		report.NewRow("write, 2 MiB pages", report.FormatRate(r.Write2MBytesPerS), beside(r.Write2MBytesPerS, r.RawWrite2MBytesPerS)),
+		report.NewRow("read, 2 MiB pages", report.FormatRate(r.Read2MBytesPerS), beside(r.Read2MBytesPerS, r.RawRead2MBytesPerS)),
+		report.NewRow("in the page cache", units.FormatBytes(r.CachedBytes), "when the cold read began"),
+		report.NewRow("wrong pages", fmt.Sprint(r.WrongPages), "must be 0"),
+	}
+}
+
+// Err implements Report.
+func (r *NVMeReport) Err() error {
+	if r.WrongPages != 0 {
+		return fmt.Errorf("%d wrong pages", r.WrongPages)
+	}
+	if r.CachedBytes > 0 {
+		return fmt.Errorf("%s were in the page cache when the cold read began: the read is not cold", units.FormatBytes(r.CachedBytes))
+	}
+	return nil
 }

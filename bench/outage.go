@@ -6,6 +6,8 @@ import (
 	"slices"
 	"time"
 
+	"github.com/kvtier/kvtier/bench/harness"
+	"github.com/kvtier/kvtier/bench/workload"
 	"github.com/kvtier/kvtier/client"
 	"github.com/kvtier/kvtier/paging"
 )
@@ -24,83 +26,82 @@ type Outage struct {
 	FoundMS float64 `json:"found_ms"`
 }
 
-// killed says which node is to be killed.
-type killed int
+// Killed says which node is to be killed.
+type Killed int
 
 const (
-	killLeader killed = iota + 1
-	killOther
+	KillLeader Killed = iota + 1
+	KillOther
 )
 
 // killPoints are the requests at which a node is killed.
-func (r *clusterRun) killPoints() map[int]killed {
-	if !r.cfg.kills {
+func (r *ClusterRun) killPoints() map[int]Killed {
+	if !r.Config.Kills {
 		return nil
 	}
-	return map[int]killed{r.cfg.requests / 3: killLeader, r.cfg.requests * 2 / 3: killOther}
+	return map[int]Killed{r.Config.Requests / 3: KillLeader, r.Config.Requests * 2 / 3: KillOther}
 }
 
-// outage is one that is prepared.
-type outage struct {
-	victim int
+// PlannedOutage is one that is prepared.
+type PlannedOutage struct {
+	Victim int
 	leader bool
-	own    []paging.BlockHash // that the victim alone has
+	Own    []paging.BlockHash // that the victim alone has
 }
 
 // Bounds of an outage.
 const (
-	ownBlocks     = 8
-	recoverWithin = 30 * time.Second
+	OwnBlocks     = 8
+	RecoverWithin = 30 * time.Second
 	findWithin    = 10 * time.Second // twice what gossip and a client may take; later is never
-	lookEvery     = 5 * time.Millisecond
 )
 
-// prepare chooses the victim and stores blocks on it that it alone has, which the
+// Prepare chooses the victim and stores blocks on it that it alone has, which the
 // others know of.
-func (r *clusterRun) prepare(ctx context.Context, k killed) (*outage, error) {
-	ctx, cancel := context.WithTimeout(ctx, recoverWithin)
+func (r *ClusterRun) Prepare(ctx context.Context, k Killed) (*PlannedOutage, error) {
+	ctx, cancel := context.WithTimeout(ctx, RecoverWithin)
 	defer cancel()
-	leader, err := r.fleet.leader(ctx)
+	leader, err := r.Fleet.Leader(ctx)
 	if err != nil {
 		return nil, err
 	}
-	o := &outage{victim: leader, leader: true}
-	if k == killOther {
-		o.victim, o.leader = r.other(leader), false
+	o := &PlannedOutage{Victim: leader, leader: true}
+	if k == KillOther {
+		o.Victim, o.leader = r.other(leader), false
 	}
-	if o.own, err = r.plant(ctx, o.victim, ownBlocks, true); err != nil {
+	if o.Own, err = r.Plant(ctx, o.Victim, OwnBlocks, true); err != nil {
 		return nil, err
 	}
-	if err := r.countLoaded(ctx, o.victim); err != nil {
+	if err := r.countLoaded(ctx, o.Victim); err != nil {
 		return nil, err
 	}
-	return o, r.see(ctx, (o.victim+1)%len(r.engines), o.own)
+	return o, r.see(ctx, (o.Victim+1)%len(r.Engines), o.Own)
 }
 
 // other is a node beside the leader, one that was not killed yet if there is one.
-func (r *clusterRun) other(leader int) int {
-	for step := 1; step < len(r.engines); step++ {
-		i := (leader + step) % len(r.engines)
-		if !slices.ContainsFunc(r.outages, func(o Outage) bool { return o.Node == nodeName(i) }) {
+func (r *ClusterRun) other(leader int) int {
+	for step := 1; step < len(r.Engines); step++ {
+		i := (leader + step) % len(r.Engines)
+		if !slices.ContainsFunc(r.Outages, func(o Outage) bool { return o.Node == harness.NodeName(i) }) {
 			return i
 		}
 	}
-	return (leader + 1) % len(r.engines)
+	return (leader + 1) % len(r.Engines)
 }
 
-// endure kills the victim, which has fallen, and brings it back.
-func (r *clusterRun) endure(ctx context.Context, o *outage) error {
-	ctx, cancel := context.WithTimeout(ctx, recoverWithin)
+// Endure kills the victim, which has fallen, and brings it back.
+func (r *ClusterRun) Endure(ctx context.Context, o *PlannedOutage) error {
+	ctx, cancel := context.WithTimeout(ctx, RecoverWithin)
 	defer cancel()
-	n, e := r.fleet.nodes[o.victim], r.engines[o.victim]
-	report := Outage{Node: nodeName(o.victim), Leader: o.leader}
-	writer, reader := (o.victim+1)%len(r.engines), (o.victim+2)%len(r.engines)
+	n, e := r.Fleet.Nodes[o.Victim], r.Engines[o.Victim]
+	result := Outage{Node: harness.NodeName(o.Victim), Leader: o.leader}
+	writer, reader := (o.Victim+1)%len(r.Engines), (o.Victim+2)%len(r.Engines)
 	start := time.Now()
 	var again time.Time
-	err := n.crash(ctx, func() (err error) {
-		if reader != o.victim {
-			err = r.ownership(ctx, writer, reader)
-			report.OwnershipMS = sinceMS(start)
+	err := n.Crash(ctx, func() (err error) {
+		if reader != o.Victim {
+			err = r.Ownership(ctx, writer, reader)
+			result.OwnershipMS = sinceMS(start)
 		}
 		again = time.Now()
 		return err
@@ -108,31 +109,31 @@ func (r *clusterRun) endure(ctx context.Context, o *outage) error {
 	if err != nil {
 		return err
 	}
-	report.ReadyMS = sinceMS(again)
-	if err := ready(ctx, e, r.namespace()); err != nil {
+	result.ReadyMS = sinceMS(again)
+	if err := workload.AwaitReattach(ctx, e, r.Namespace()); err != nil {
 		return err
 	}
-	if err := r.find(ctx, writer, o.own); err != nil {
-		r.lostDurable += int64(len(o.own))
-		r.tally.note("%v", err)
+	if err := r.Find(ctx, writer, o.Own); err != nil {
+		r.LostDurable += int64(len(o.Own))
+		r.Tally.Note("%v", err)
 	}
-	report.FoundMS = sinceMS(again)
-	if reader == o.victim {
-		if err := r.ownership(ctx, writer, reader); err != nil {
+	result.FoundMS = sinceMS(again)
+	if reader == o.Victim {
+		if err := r.Ownership(ctx, writer, reader); err != nil {
 			return err
 		}
-		report.OwnershipMS = sinceMS(start)
+		result.OwnershipMS = sinceMS(start)
 	}
-	r.outages = append(r.outages, report)
-	n.recovered()
+	r.Outages = append(r.Outages, result)
+	n.Recovered()
 	return nil
 }
 
 func sinceMS(since time.Time) float64 { return float64(time.Since(since).Microseconds()) / 1e3 }
 
-// ownership waits until what one node stores now is seen on another.
-func (r *clusterRun) ownership(ctx context.Context, writer, reader int) error {
-	names, err := r.plant(ctx, writer, 1, false)
+// Ownership waits until what one node stores now is seen on another.
+func (r *ClusterRun) Ownership(ctx context.Context, writer, reader int) error {
+	names, err := r.Plant(ctx, writer, 1, false)
 	if err != nil {
 		return err
 	}
@@ -142,18 +143,18 @@ func (r *clusterRun) ownership(ctx context.Context, writer, reader int) error {
 // firstProbe numbers the blocks outside of the trace.
 const firstProbe = 1 << 62
 
-// plant stores a chain of new blocks on a node.
-func (r *clusterRun) plant(ctx context.Context, node, count int, durable bool) ([]paging.BlockHash, error) {
-	e := r.engines[node]
+// Plant stores a chain of new blocks on a node.
+func (r *ClusterRun) Plant(ctx context.Context, node, count int, durable bool) ([]paging.BlockHash, error) {
+	e := r.Engines[node]
 	names := make([]paging.BlockHash, count)
 	for i := range names {
 		r.probes++
-		names[i] = TraceBlock(firstProbe + r.probes)
+		names[i] = workload.TraceBlock(firstProbe + r.probes)
 	}
-	outcomes, err := e.client.WriteBlocks(ctx, client.ReserveRequest{Namespace: e.ns, Hashes: names, Timeout: reserveTime}, client.CommitOptions{Durable: durable},
+	outcomes, err := e.Client.WriteBlocks(ctx, client.ReserveRequest{Namespace: e.Namespace, Hashes: names, Timeout: workload.ReserveTime}, client.CommitOptions{Durable: durable},
 		func(row, part int, dst []byte) error {
-			e.ledger.willCommit(names[row])
-			e.content.Fill(dst, e.page(names[row], part))
+			e.Ledger.WillCommit(names[row])
+			e.Content.Fill(dst, e.Page(names[row], part))
 			return nil
 		})
 	if err != nil {
@@ -168,10 +169,10 @@ func (r *clusterRun) plant(ctx context.Context, node, count int, durable bool) (
 }
 
 // see waits until a node knows where the blocks are.
-func (r *clusterRun) see(ctx context.Context, node int, names []paging.BlockHash) error {
-	e := r.engines[node]
-	err := poll(ctx, func() (bool, error) {
-		p, err := e.client.Lookup(ctx, e.ns, names, 0)
+func (r *ClusterRun) see(ctx context.Context, node int, names []paging.BlockHash) error {
+	e := r.Engines[node]
+	err := harness.Poll(ctx, func() (bool, error) {
+		p, err := e.Client.Lookup(ctx, e.Namespace, names, 0)
 		return p.Usable == len(names), err
 	})
 	if err != nil {
@@ -180,17 +181,17 @@ func (r *clusterRun) see(ctx context.Context, node int, names []paging.BlockHash
 	return nil
 }
 
-// find waits until a node has fetched the blocks, whose bytes are checked.
-func (r *clusterRun) find(ctx context.Context, node int, names []paging.BlockHash) error {
+// Find waits until a node has fetched the blocks, whose bytes are checked.
+func (r *ClusterRun) Find(ctx context.Context, node int, names []paging.BlockHash) error {
 	ctx, cancel := context.WithTimeout(ctx, findWithin)
 	defer cancel()
-	e := r.engines[node]
-	err := poll(ctx, func() (bool, error) {
-		lease, err := e.client.Fetch(ctx, client.FetchRequest{Namespace: e.ns, Hashes: names, Timeout: fetchTime})
+	e := r.Engines[node]
+	err := harness.Poll(ctx, func() (bool, error) {
+		lease, err := e.Client.Fetch(ctx, client.FetchRequest{Namespace: e.Namespace, Hashes: names, Timeout: workload.FetchTime})
 		if err != nil {
 			return false, err
 		}
-		e.check(lease, names) // a wrong page is counted
+		e.Check(lease, names) // a wrong page is counted
 		return lease.Usable == len(names), lease.Release(ctx)
 	})
 	if err != nil {

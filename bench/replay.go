@@ -9,6 +9,9 @@ import (
 	"sync"
 	"time"
 
+	"github.com/kvtier/kvtier/bench/harness"
+	"github.com/kvtier/kvtier/bench/report"
+	"github.com/kvtier/kvtier/bench/workload"
 	"github.com/kvtier/kvtier/client"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/tier/policy/sim"
@@ -40,17 +43,17 @@ type ReplayConfig struct {
 	// Seed of contents and damage.
 	Seed uint64
 	// Node starts the daemon; its Dir is set by the replay.
-	Node NodeConfig
+	Node harness.NodeConfig
 	// TempDir is where the working directory is made. Empty: the system's.
 	TempDir string
 	// Progress, if not nil, is told how many of how many requests are done.
-	Progress Progress
+	Progress report.Progress
 }
 
 // Replay plays the trace and reports what the clients saw. The error is what
 // kept the run from its end; what was found is in the report.
 func Replay(ctx context.Context, cfg ReplayConfig) (_ *ReplayReport, err error) {
-	work, err := NewWorkspace(cfg.TempDir, cfg.Node.NVMe)
+	work, err := harness.NewWorkspace(cfg.TempDir, cfg.Node.NVMe)
 	if err != nil {
 		return nil, err
 	}
@@ -61,15 +64,15 @@ func Replay(ctx context.Context, cfg ReplayConfig) (_ *ReplayReport, err error) 
 		cfg.Node.Args = append(cfg.Node.Args, "--listen", "127.0.0.1:0")
 	}
 	start := time.Now()
-	n, err := startNode(ctx, cfg.Node)
+	n, err := harness.StartNode(ctx, cfg.Node)
 	if err != nil {
 		return nil, err
 	}
-	defer func() { err = errors.Join(err, n.close(ctx)) }()
+	defer func() { err = errors.Join(err, n.Close(ctx)) }()
 	if cfg.Stream { // the port stays over restarts
-		n.cfg.Args = append(n.cfg.Args, "--listen", n.daemon.Ready("listen"))
+		n.Config.Args = append(n.Config.Args, "--listen", n.Daemon.Ready("listen"))
 	}
-	r := &replay{cfg: &cfg, node: n, ledger: newLedger()}
+	r := &replay{cfg: &cfg, node: n, ledger: workload.NewLedger()}
 	if r.best, err = cfg.Trace.Best(r.requests(), cfg.BlockTokens); err != nil {
 		return nil, err
 	}
@@ -89,10 +92,10 @@ func Replay(ctx context.Context, cfg ReplayConfig) (_ *ReplayReport, err error) 
 // replay is one run.
 type replay struct {
 	cfg     *ReplayConfig
-	node    *node
-	ledger  *ledger
-	tally   tally
-	engines []*engine
+	node    *harness.Node
+	ledger  *workload.Ledger
+	tally   workload.Tally
+	engines []*workload.Engine
 	best    sim.Result // of a cache without limit
 
 	loaded     int64 // bytes that the node read from disk for requests, up to countLoaded
@@ -103,21 +106,21 @@ type replay struct {
 
 func (r *replay) openEngines(ctx context.Context) error {
 	for i := range r.cfg.Clients {
-		c, err := openClient(ctx, r.clientConfig(i))
+		c, err := workload.OpenClient(ctx, r.clientConfig(i))
 		if err != nil {
 			return fmt.Errorf("client %d: %w", i, err)
 		}
-		e := &engine{client: c, content: Content{Seed: r.cfg.Seed, KV: r.cfg.Decodes > 0}, ledger: r.ledger, tally: &r.tally, parts: 1, private: r.cfg.Stream}
+		e := &workload.Engine{Client: c, Content: workload.Content{Seed: r.cfg.Seed, KV: r.cfg.Decodes > 0}, Ledger: r.ledger, Tally: &r.tally, Parts: 1, Private: r.cfg.Stream}
 		r.engines = append(r.engines, e)
 		if r.cfg.Node.HBM > 0 && !r.cfg.Stream {
-			e.wanted = client.TierHBM
+			e.Wanted = client.TierHBM
 		}
 		if r.cfg.Decodes > 0 {
-			if e.decoder, err = newDecoder(r.cfg.Seed + uint64(i)); err != nil {
+			if e.Decoder, err = workload.NewDecoder(r.cfg.Seed + uint64(i)); err != nil {
 				return err
 			}
 		}
-		e.ns, err = c.RegisterNamespace(ctx, r.namespace())
+		e.Namespace, err = c.RegisterNamespace(ctx, r.namespace())
 		if err != nil {
 			return err
 		}
@@ -126,7 +129,7 @@ func (r *replay) openEngines(ctx context.Context) error {
 }
 
 func (r *replay) namespace() paging.Namespace {
-	return namespaceOf("replay", r.cfg.BlockTokens, r.cfg.BlockBytes)
+	return workload.NamespaceOf("replay", r.cfg.BlockTokens, r.cfg.BlockBytes)
 }
 
 func (r *replay) clientConfig(i int) client.Config {
@@ -134,18 +137,18 @@ func (r *replay) clientConfig(i int) client.Config {
 	staging := min(stagingMost, r.cfg.Node.RAM/8/int64(r.cfg.Clients))
 	cfg := client.Config{Engine: fmt.Sprintf("bench-%d", i), StagingBytes: staging, DevicePool: r.cfg.Node.HBM > 0}
 	if r.cfg.Stream {
-		cfg.Address = r.node.daemon.Ready("listen")
+		cfg.Address = r.node.Daemon.Ready("listen")
 	} else {
-		cfg.Socket = r.node.daemon.Socket()
+		cfg.Socket = r.node.Daemon.Socket()
 	}
 	return cfg
 }
 
 func (r *replay) closeEngines() {
 	for _, e := range r.engines {
-		e.client.Close() //nolint:errcheck // the workload is over
-		if e.decoder != nil {
-			e.decoder.close() //nolint:errcheck // as above
+		e.Client.Close() //nolint:errcheck // the workload is over
+		if e.Decoder != nil {
+			e.Decoder.Close() //nolint:errcheck // as above
 		}
 	}
 }
@@ -156,13 +159,13 @@ func (r *replay) closeEngines() {
 func (r *replay) play(ctx context.Context) error {
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
-	jobs := make(chan *chain)
+	jobs := make(chan *workload.Chain)
 	var workers, crashes sync.WaitGroup
-	step := stepper(r.cfg.Progress, int64(r.requests()))
+	step := report.Stepper(r.cfg.Progress, int64(r.requests()))
 	for _, e := range r.engines {
 		workers.Go(func() { // owner: play; ends when jobs is closed; one per client
 			for c := range jobs {
-				e.play(ctx, r.node, c)
+				e.Play(ctx, r.node, c)
 				step()
 			}
 		})
@@ -191,13 +194,13 @@ func (r *replay) requests() int {
 	return n
 }
 
-func (r *replay) dispatch(ctx context.Context, jobs chan<- *chain, crash func()) {
+func (r *replay) dispatch(ctx context.Context, jobs chan<- *workload.Chain, crash func()) {
 	kills := map[int]bool{}
 	for _, at := range r.cfg.KillAt {
 		kills[int(at*float64(r.requests()))] = true
 	}
 	for i := range r.requests() {
-		if r.node.awaitUp(ctx) != nil {
+		if r.node.AwaitUp(ctx) != nil {
 			return
 		}
 		select {
@@ -207,9 +210,9 @@ func (r *replay) dispatch(ctx context.Context, jobs chan<- *chain, crash func())
 		}
 		if kills[i] {
 			if err := r.countLoaded(ctx); err != nil {
-				r.tally.note("counters of the node: %v", err)
+				r.tally.Note("counters of the node: %v", err)
 			}
-			r.node.fall()
+			r.node.Fall()
 			crash()
 		}
 	}
@@ -218,7 +221,7 @@ func (r *replay) dispatch(ctx context.Context, jobs chan<- *chain, crash func())
 // countLoaded adds what this process of the node has read from disk. A kill that
 // follows takes with it what the request that is in flight reads until then.
 func (r *replay) countLoaded(ctx context.Context) error {
-	n, err := sumOfCounters(ctx, r.node.daemon.Socket(), loadedCounter)
+	n, err := harness.SumOfCounters(ctx, r.node.Daemon.Socket(), harness.LoadedCounter)
 	if err != nil {
 		return err
 	}
@@ -227,9 +230,9 @@ func (r *replay) countLoaded(ctx context.Context) error {
 	return nil
 }
 
-func (r *replay) chain(i int) *chain {
-	c := r.cfg.Trace.chain(i, r.cfg.BlockTokens, r.cfg.DurableEvery)
-	c.decode = r.cfg.Decodes > 0 && i%max(1, r.requests()/r.cfg.Decodes) == 0
+func (r *replay) chain(i int) *workload.Chain {
+	c := r.cfg.Trace.Chain(i, r.cfg.BlockTokens, r.cfg.DurableEvery)
+	c.Decode = r.cfg.Decodes > 0 && i%max(1, r.requests()/r.cfg.Decodes) == 0
 	return c
 }
 
@@ -243,8 +246,8 @@ const auditBlocks = 64
 // again and reads back everything that was committed.
 func (r *replay) outage(ctx context.Context) error {
 	r.kills++
-	err := r.node.crash(ctx, func() error {
-		flipped, err := flipBits(filepath.Join(r.node.cfg.Dir, "data"), r.cfg.DamageFlips, rand.New(rand.NewPCG(r.cfg.Seed, uint64(r.kills))))
+	err := r.node.Crash(ctx, func() error {
+		flipped, err := harness.FlipBits(filepath.Join(r.node.Config.Dir, "data"), r.cfg.DamageFlips, rand.New(rand.NewPCG(r.cfg.Seed, uint64(r.kills))))
 		r.flipped += int64(flipped)
 		return err
 	})
@@ -252,42 +255,28 @@ func (r *replay) outage(ctx context.Context) error {
 		return err
 	}
 	for _, e := range r.engines {
-		if err := ready(ctx, e, r.namespace()); err != nil {
+		if err := workload.AwaitReattach(ctx, e, r.namespace()); err != nil {
 			return err
 		}
 	}
 	batch := int(max(1, min(auditBlocks, r.cfg.Node.RAM/4/r.cfg.BlockBytes)))
-	names, _ := r.ledger.all()
-	recovered, lost, err := r.engines[0].audit(ctx, names, batch)
+	names, _ := r.ledger.All()
+	recovered, lost, err := r.engines[0].Audit(ctx, names, batch)
 	if err != nil {
 		return fmt.Errorf("reading back after the restart: %w", err)
 	}
 	r.audited, r.recovered, r.lostDurable = int64(len(names)), recovered, r.lostDurable+lost
-	if r.loadedBase, err = sumOfCounters(ctx, r.node.daemon.Socket(), loadedCounter); err != nil {
+	if r.loadedBase, err = harness.SumOfCounters(ctx, r.node.Daemon.Socket(), harness.LoadedCounter); err != nil {
 		return err
 	}
-	r.node.recovered()
+	r.node.Recovered()
 	return nil
 }
 
-// reattachTime is the bound of the way back after a restart (docs/failure.md).
-const reattachTime = 5 * time.Second
-
-// ready waits until a client has found the node again and its namespace is known.
-func ready(ctx context.Context, e *engine, ns paging.Namespace) error {
-	ctx, cancel := context.WithTimeout(ctx, reattachTime)
-	defer cancel()
-	if err := e.client.Ready(ctx); err != nil {
-		return fmt.Errorf("a client did not find the node again within %v: %w", reattachTime, err)
-	}
-	_, err := e.client.RegisterNamespace(ctx, ns)
-	return err
-}
-
 func (r *replay) report(took time.Duration) *ReplayReport {
-	rep := r.tally.report(int64(r.requests()), r.best, r.loaded)
+	rep := newReplayReport(&r.tally, int64(r.requests()), r.best, r.loaded)
 	rep.LostDurableBlocks, rep.RecoveredPages, rep.AuditedPages = r.lostDurable, r.recovered, r.audited
 	rep.Kills, rep.FlippedBits = r.kills, r.flipped
-	rep.Seconds, rep.RestartSeconds = took.Seconds(), r.node.worst.Seconds()
+	rep.Seconds, rep.RestartSeconds = took.Seconds(), r.node.Worst.Seconds()
 	return rep
 }

@@ -1,4 +1,4 @@
-package bench
+package bench_test
 
 import (
 	"encoding/json"
@@ -10,29 +10,33 @@ import (
 	"slices"
 	"strings"
 	"testing"
+
+	"github.com/kvtier/kvtier/bench"
+	"github.com/kvtier/kvtier/bench/demo"
+	"github.com/kvtier/kvtier/bench/report"
 )
 
 var rewrite = flag.Bool("rewrite", false, "write the key lists anew")
 
 // reports is one of each, filled so that optional parts show.
-func reports() map[string]Report {
-	return map[string]Report{
-		"policy":     &PolicyReport{},
-		"simulate":   &SimulateReport{},
-		"replay":     &ReplayReport{Kills: 1, FlippedBits: 1, FirstErrors: []string{"x"}},
-		"demo":       &DemoReport{ReplayReport{FirstErrors: []string{"x"}}},
-		"demo-nodes": &ClusterReport{ReplayReport: ReplayReport{FirstErrors: []string{"x"}}, Outages: []Outage{{}}, Session: &SessionAct{}},
-		"local":      &LocalReport{RedisGet64US: &Quantiles{}, RedisDepth: 1},
-		"nvme":       &NVMeReport{},
-		"commit":     &CommitReport{},
-		"index":      &IndexReport{},
-		"crash":      &CrashReport{FirstErrors: []string{"x"}},
-		"directory":  &DirectoryReport{},
-		"attention":  &AttentionReport{},
-		"device":     &DeviceReport{Copies: []DeviceCopies{{PageBytes: 4096}}},
-		"transfer":   &TransferReport{},
-		"migrate":    &MigrateReport{},
-		"drain":      &DrainReport{},
+func reports() map[string]report.Report {
+	return map[string]report.Report{
+		"policy":     &bench.PolicyReport{},
+		"simulate":   &bench.SimulateReport{},
+		"replay":     &bench.ReplayReport{Kills: 1, FlippedBits: 1, FirstErrors: []string{"x"}},
+		"demo":       &demo.NodeReport{bench.ReplayReport{FirstErrors: []string{"x"}}},
+		"demo-nodes": &demo.ClusterReport{ReplayReport: bench.ReplayReport{FirstErrors: []string{"x"}}, Outages: []bench.Outage{{}}, Session: &bench.SessionAct{}},
+		"local":      &bench.LocalReport{RedisGet64US: &report.Quantiles{}, RedisDepth: 1},
+		"nvme":       &bench.NVMeReport{},
+		"commit":     &bench.CommitReport{},
+		"index":      &bench.IndexReport{},
+		"crash":      &bench.CrashReport{FirstErrors: []string{"x"}},
+		"directory":  &bench.DirectoryReport{},
+		"attention":  &bench.AttentionReport{},
+		"device":     &bench.DeviceReport{Copies: []bench.DeviceCopies{{PageBytes: 4096}}},
+		"transfer":   &bench.TransferReport{},
+		"migrate":    &bench.MigrateReport{},
+		"drain":      &bench.DrainReport{},
 	}
 }
 
@@ -132,19 +136,19 @@ func TestPromisedKeys(t *testing.T) {
 }
 
 func TestReplayReportFindsWhatIsWrong(t *testing.T) {
-	good := ReplayReport{Requests: 10, ServedRequests: 9, UnavailableRequests: 1, HitBlocks: 3, HitByTier: HitByTier{RAM: 1, NVMe: 2}}
+	good := bench.ReplayReport{Requests: 10, ServedRequests: 9, UnavailableRequests: 1, HitBlocks: 3, HitByTier: bench.HitByTier{RAM: 1, NVMe: 2}}
 	if err := good.Err(); err != nil {
 		t.Fatalf("a good report: %v", err)
 	}
-	for name, spoil := range map[string]func(*ReplayReport){
-		"requests do not add up": func(r *ReplayReport) { r.ServedRequests-- },
-		"hits do not add up":     func(r *ReplayReport) { r.HitByTier.RAM++ },
-		"wrong page":             func(r *ReplayReport) { r.WrongPages = 1 },
-		"lost page":              func(r *ReplayReport) { r.LostPages = 1 },
-		"phantom":                func(r *ReplayReport) { r.PhantomBlocks = 1 },
-		"durable lost":           func(r *ReplayReport) { r.LostDurableBlocks = 1 },
-		"failed":                 func(r *ReplayReport) { r.FailedRequests, r.ServedRequests = 1, 8 },
-		"corrupt, not damaged":   func(r *ReplayReport) { r.CorruptPages = 1 },
+	for name, spoil := range map[string]func(*bench.ReplayReport){
+		"requests do not add up": func(r *bench.ReplayReport) { r.ServedRequests-- },
+		"hits do not add up":     func(r *bench.ReplayReport) { r.HitByTier.RAM++ },
+		"wrong page":             func(r *bench.ReplayReport) { r.WrongPages = 1 },
+		"lost page":              func(r *bench.ReplayReport) { r.LostPages = 1 },
+		"phantom":                func(r *bench.ReplayReport) { r.PhantomBlocks = 1 },
+		"durable lost":           func(r *bench.ReplayReport) { r.LostDurableBlocks = 1 },
+		"failed":                 func(r *bench.ReplayReport) { r.FailedRequests, r.ServedRequests = 1, 8 },
+		"corrupt, not damaged":   func(r *bench.ReplayReport) { r.CorruptPages = 1 },
 	} {
 		r := good
 		spoil(&r)
@@ -161,20 +165,20 @@ func TestReplayReportFindsWhatIsWrong(t *testing.T) {
 
 // What a move or a drain may never do is an error, whatever else it reached.
 func TestMovesThatWentWrongFail(t *testing.T) {
-	move := MigrateReport{BytesSent: 105, BytesLacking: 100, PauseMS: 500, RatioToCopy: 3}
-	drain := DrainReport{Fetches: 100, Bandwidth: 100 << 20, BandwidthLimit: 100 << 20}
+	move := bench.MigrateReport{BytesSent: 105, BytesLacking: 100, PauseMS: 500, RatioToCopy: 3}
+	drain := bench.DrainReport{Fetches: 100, Bandwidth: 100 << 20, BandwidthLimit: 100 << 20}
 	if err := errors.Join(move.Err(), drain.Err()); err != nil {
 		t.Fatalf("slow, and right: %v", err)
 	}
-	for want, r := range map[string]Report{
-		"3 wrong pages":                       &MigrateReport{WrongPages: 3},
-		"2 blocks were not at the node":       &MigrateReport{AbsentBlocks: 2},
-		"106 bytes sent for 100":              &MigrateReport{BytesSent: 106, BytesLacking: 100},
-		"1 of 100 fetches failed":             &DrainReport{Fetches: 100, FailedFetches: 1},
-		"4 blocks are lost and 0 pages wrong": &DrainReport{LostBlocks: 4},
-		"0 blocks are lost and 5 pages wrong": &DrainReport{WrongPages: 5},
-		"more than 1.05 times the limit":      &DrainReport{Bandwidth: 106, BandwidthLimit: 100},
-		"less than half of the limit":         &DrainReport{Bandwidth: 49, BandwidthLimit: 100},
+	for want, r := range map[string]report.Report{
+		"3 wrong pages":                       &bench.MigrateReport{WrongPages: 3},
+		"2 blocks were not at the node":       &bench.MigrateReport{AbsentBlocks: 2},
+		"106 bytes sent for 100":              &bench.MigrateReport{BytesSent: 106, BytesLacking: 100},
+		"1 of 100 fetches failed":             &bench.DrainReport{Fetches: 100, FailedFetches: 1},
+		"4 blocks are lost and 0 pages wrong": &bench.DrainReport{LostBlocks: 4},
+		"0 blocks are lost and 5 pages wrong": &bench.DrainReport{WrongPages: 5},
+		"more than 1.05 times the limit":      &bench.DrainReport{Bandwidth: 106, BandwidthLimit: 100},
+		"less than half of the limit":         &bench.DrainReport{Bandwidth: 49, BandwidthLimit: 100},
 	} {
 		if err := r.Err(); err == nil || !strings.Contains(err.Error(), want) {
 			t.Errorf("%v, want %q", err, want)
@@ -185,29 +189,21 @@ func TestMovesThatWentWrongFail(t *testing.T) {
 func TestEveryReportHasATable(t *testing.T) {
 	for name, r := range reports() {
 		var b strings.Builder
-		if err := WriteTable(&b, r); err != nil || len(b.String()) < 50 {
+		if err := report.WriteTable(&b, r); err != nil || len(b.String()) < 50 {
 			t.Errorf("%s: %q, %v", name, b.String(), err)
-		}
-	}
-}
-
-func TestFormatBytes(t *testing.T) {
-	for n, want := range map[int64]string{0: "0 B", 1023: "1023 B", 1024: "1 KiB", 1536: "1.5 KiB", 64 << 20: "64 MiB", 5 << 40: "5 TiB"} {
-		if got := FormatBytes(n); got != want {
-			t.Errorf("%d: %q, want %q", n, got, want)
 		}
 	}
 }
 
 // A figure that misses its goal says so beside it; what is wrong or lost is an error.
 func TestMissedGoals(t *testing.T) {
-	missed := func(r Report) (n int) {
+	missed := func(r report.Report) (n int) {
 		for _, row := range r.Rows() {
-			n += strings.Count(row.Beside, ", missed")
+			n += strings.Count(row.Note, ", missed")
 		}
 		return n
 	}
-	r := &MigrateReport{RatioToCopy: 1.15, FirstFetchRatio: 1.2, PauseMS: 50, BytesSent: 105, BytesLacking: 100}
+	r := &bench.MigrateReport{RatioToCopy: 1.15, FirstFetchRatio: 1.2, PauseMS: 50, BytesSent: 105, BytesLacking: 100}
 	if n := missed(r); n != 0 || r.Err() != nil {
 		t.Errorf("%d goals are missed, %v", n, r.Err())
 	}
@@ -215,7 +211,7 @@ func TestMissedGoals(t *testing.T) {
 	if n := missed(r); n != 3 || r.Err() != nil {
 		t.Errorf("%d goals are missed, want 3; %v", n, r.Err())
 	}
-	for _, bad := range []*MigrateReport{{WrongPages: 1}, {AbsentBlocks: 1}, {BytesSent: 106, BytesLacking: 100}} {
+	for _, bad := range []*bench.MigrateReport{{WrongPages: 1}, {AbsentBlocks: 1}, {BytesSent: 106, BytesLacking: 100}} {
 		if bad.Err() == nil {
 			t.Errorf("no error for %+v", bad)
 		}

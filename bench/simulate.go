@@ -6,6 +6,7 @@ import (
 	"slices"
 	"time"
 
+	"github.com/kvtier/kvtier/bench/report"
 	"github.com/kvtier/kvtier/server/placement"
 	"github.com/kvtier/kvtier/tier/policy/sim"
 )
@@ -93,19 +94,19 @@ type SimulateReport struct {
 }
 
 // Rows implements Report.
-func (r *SimulateReport) Rows() []Row {
+func (r *SimulateReport) Rows() []report.Row {
 	finds := "what any node has"
 	if !r.Directory {
 		finds = "what it has itself"
 	}
-	return []Row{
-		{"nodes", fmt.Sprint(r.Nodes), fmt.Sprintf("%s, each of %d blocks of %d tokens", r.Policy, r.Capacity, r.BlockTokens)},
-		{"trace", r.Trace, fmt.Sprintf("%d requests, %d blocks", r.Requests, r.Blocks)},
-		{"route", r.Route, "a node finds " + finds},
-		{"block hit rate", rate4(r.Hit), "of at most " + rate4(r.BestHit) + " in one cache of all nodes that knows the future"},
-		{"token hit rate", rate4(r.TokenHit), ""},
-		{"hits", fmt.Sprint(r.LocalHitBlocks + r.RemoteHitBlocks), fmt.Sprintf("blocks: %d local, %d remote", r.LocalHitBlocks, r.RemoteHitBlocks)},
-		{"blocks evicted", fmt.Sprint(r.Evicted), ""},
+	return []report.Row{
+		report.NewRow("nodes", fmt.Sprint(r.Nodes), fmt.Sprintf("%s, each of %d blocks of %d tokens", r.Policy, r.Capacity, r.BlockTokens)),
+		report.NewRow("trace", r.Trace, fmt.Sprintf("%d requests, %d blocks", r.Requests, r.Blocks)),
+		report.NewRow("route", r.Route, "a node finds "+finds),
+		report.NewRow("block hit rate", report.FormatFraction(r.Hit), "of at most "+report.FormatFraction(r.BestHit)+" in one cache of all nodes that knows the future"),
+		report.NewRow("token hit rate", report.FormatFraction(r.TokenHit), ""),
+		report.NewRow("hits", fmt.Sprint(r.LocalHitBlocks+r.RemoteHitBlocks), fmt.Sprintf("blocks: %d local, %d remote", r.LocalHitBlocks, r.RemoteHitBlocks)),
+		report.NewRow("blocks evicted", fmt.Sprint(r.Evicted), ""),
 	}
 }
 

@@ -13,7 +13,7 @@ func TestSimulatedDirectory(t *testing.T) {
 		t.Fatal(err)
 	}
 	cfg := SimulateConfig{Trace: trace, Policy: "lru_rev", Capacity: 5859, BlockTokens: DefaultBlockTokens, Nodes: 10, Route: RouteRandom, Seed: 1}
-	if raceEnabled {
+	if testing.Short() {
 		cfg.Trace = &Trace{Name: trace.Name, Requests: trace.Requests[:4000]}
 	}
 	with, err := Simulate(cfg)
@@ -29,7 +29,7 @@ func TestSimulatedDirectory(t *testing.T) {
 	if err != nil || without.Err() != nil {
 		t.Fatal(err, without.Err())
 	}
-	if raceEnabled {
+	if testing.Short() {
 		if with.Hit < 2*without.Hit {
 			t.Errorf("hit rate %v with a directory, %v without", with.Hit, without.Hit)
 		}

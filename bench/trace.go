@@ -11,6 +11,7 @@ import (
 	"path/filepath"
 	"strings"
 
+	"github.com/kvtier/kvtier/bench/workload"
 	"github.com/kvtier/kvtier/tier/policy/sim"
 )
 
@@ -19,6 +20,9 @@ import (
 //
 //go:embed testdata/conversation_500.jsonl testdata/conversation_trace.jsonl.gz
 var embedded embed.FS
+
+// DefaultBlockTokens is the block size of the public traces.
+const DefaultBlockTokens = 512
 
 // Names of traces that are part of the program.
 const (
@@ -86,28 +90,13 @@ func (t *Trace) Best(n, blockTokens int) (sim.Result, error) {
 	return sim.Replay("lru", unlimited, sim.Trace{Requests: t.Requests[:n], BlockTokens: int64(blockTokens)})
 }
 
-// PolicyConfig describes "bench policy".
-type PolicyConfig struct {
-	Trace       string // as for OpenTrace
-	Policy      string
-	Capacity    int64 // blocks
-	BlockTokens int64
-}
-
-// Policy replays a trace through an eviction policy alone.
-func Policy(cfg PolicyConfig) (*PolicyReport, error) {
-	trace, err := OpenTrace(cfg.Trace)
-	if err != nil {
-		return nil, err
+// Chain is the blocks of request i; each durableEvery-th commits as durable, 0: none.
+func (t *Trace) Chain(i, blockTokens, durableEvery int) *workload.Chain {
+	req := &t.Requests[i]
+	c := &workload.Chain{Tokens: req.InputTokens, BlockTokens: int64(blockTokens)}
+	c.Durable = durableEvery > 0 && i%durableEvery == 0
+	for _, id := range req.Blocks {
+		c.Names = append(c.Names, workload.TraceBlock(id))
 	}
-	workload := sim.Trace{Requests: trace.Requests, BlockTokens: cfg.BlockTokens}
-	res, err := sim.Replay(cfg.Policy, cfg.Capacity, workload)
-	if err != nil {
-		return nil, err
-	}
-	return &PolicyReport{
-		Trace: trace.Name, Policy: cfg.Policy, Capacity: cfg.Capacity, BlockTokens: cfg.BlockTokens,
-		Requests: res.Requests, Blocks: res.Blocks, Hit: res.HitRate(), TokenHit: res.TokenHitRate(), Evicted: res.Evicted,
-		BestHit: sim.Optimal(cfg.Capacity, workload).HitRate(),
-	}, nil
+	return c
 }

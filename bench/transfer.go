@@ -12,8 +12,13 @@ import (
 	"sync/atomic"
 	"time"
 
+	"github.com/kvtier/kvtier/bench/baseline"
+	"github.com/kvtier/kvtier/bench/harness"
+	"github.com/kvtier/kvtier/bench/report"
+	"github.com/kvtier/kvtier/bench/workload"
 	"github.com/kvtier/kvtier/client"
 	"github.com/kvtier/kvtier/paging"
+	"github.com/kvtier/kvtier/paging/units"
 )
 
 // TransferConfig describes "bench remote" and "bench stream".
@@ -21,9 +26,9 @@ type TransferConfig struct {
 	PageBytes int64
 	Bytes     int64 // of a round
 	Rounds    int
-	Node      NodeConfig
+	Node      harness.NodeConfig
 	TempDir   string
-	Progress  Progress
+	Progress  report.Progress
 }
 
 // transferCall is the most that one Fetch asks for: what an engine waits for at
@@ -55,10 +60,10 @@ func (b *transfer) openPair(ctx context.Context, dir string) error {
 		at := "127.0.0.1"
 		if b.link != nil {
 			var err error
-			if node.Program, err = b.link.program(i, b.cfg.Node.Program); err != nil {
+			if node.Program, err = b.link.Program(i, b.cfg.Node.Program); err != nil {
 				return err
 			}
-			at = b.link.address(i)
+			at = b.link.Address(i)
 			args = append(args, "--insecure")
 		}
 		args = append(args, "--peer-listen", at+":0", "--gossip-listen", at+":0")
@@ -73,7 +78,7 @@ func (b *transfer) openPair(ctx context.Context, dir string) error {
 		}
 	}
 	var err error
-	b.reader, err = openClient(ctx, client.Config{Socket: b.daemons[1].Socket(), Engine: "bench"})
+	b.reader, err = workload.OpenClient(ctx, client.Config{Socket: b.daemons[1].Socket(), Engine: "bench"})
 	b.pair = true
 	return err
 }
@@ -97,12 +102,12 @@ func (b *transfer) openStream(ctx context.Context, dir string) error {
 	args := []string{"--http-listen", "off", "--listen", "127.0.0.1:0"}
 	if b.link != nil {
 		var err error
-		if node.Program, err = b.link.program(0, b.cfg.Node.Program); err != nil {
+		if node.Program, err = b.link.Program(0, b.cfg.Node.Program); err != nil {
 			return err
 		}
-		args = []string{"--http-listen", "off", "--listen", b.link.address(0) + ":0", "--insecure"}
+		args = []string{"--http-listen", "off", "--listen", b.link.Address(0) + ":0", "--insecure"}
 		reader.Dial = func(ctx context.Context, network, address string) (net.Conn, error) {
-			return b.link.dial(ctx, 1, network, address)
+			return b.link.Dial(ctx, 1, network, address)
 		}
 	}
 	if err := b.start(ctx, node, filepath.Join(dir, "a"), args); err != nil {
@@ -110,22 +115,22 @@ func (b *transfer) openStream(ctx context.Context, dir string) error {
 	}
 	var err error
 	reader.Address = b.daemons[0].Ready("listen")
-	b.reader, err = openClient(ctx, reader)
+	b.reader, err = workload.OpenClient(ctx, reader)
 	return err
 }
 
 // transfer is one run. One goroutine uses it.
 type transfer struct {
 	cfg     *TransferConfig
-	daemons []*Daemon
+	daemons []*harness.Daemon
 	writer  *client.Client
 	reader  *client.Client
 	pair    bool // two nodes: what is written at the source is on its disk, and the reader's node drops what was fetched after each round
 	ns      paging.NamespaceID
-	content Content
+	content workload.Content
 	names   []paging.BlockHash
-	plain   *tcpCopy
-	link    *slowLink         // between source and reader; nil: loopback
+	plain   *baseline.TCPCopy
+	link    *harness.SlowLink // between source and reader; nil: loopback
 	filled  func(bytes int64) // is told how much fill has written; nil: nobody
 
 	took, plainTook, cpu, plainCPU time.Duration // of a round
@@ -139,13 +144,13 @@ type transferOpen func(b *transfer, ctx context.Context, dir string) error
 func transferRun(ctx context.Context, cfg *TransferConfig, open transferOpen) (*TransferReport, error) {
 	r, err := transferLocal(ctx, cfg, open)
 	if err == nil {
-		r.LimitedTransfer, err = limited(ctx, *cfg, open)
+		r.LimitedTransfer, err = runLimitedTransfer(ctx, *cfg, open)
 	}
 	return r, err
 }
 
 func transferLocal(ctx context.Context, cfg *TransferConfig, open transferOpen) (_ *TransferReport, err error) {
-	work, err := NewWorkspace(cfg.TempDir, 2*cfg.Bytes)
+	work, err := harness.NewWorkspace(cfg.TempDir, 2*cfg.Bytes)
 	if err != nil {
 		return nil, err
 	}
@@ -157,7 +162,7 @@ func transferLocal(ctx context.Context, cfg *TransferConfig, open transferOpen) 
 	if err := b.ready(ctx); err != nil {
 		return nil, err
 	}
-	if b.plain, err = newTCPCopy(ctx, b.content, cfg.PageBytes, int64(len(b.names))*cfg.PageBytes); err != nil {
+	if b.plain, err = baseline.NewTCPCopy(ctx, b.content, cfg.PageBytes, int64(len(b.names))*cfg.PageBytes); err != nil {
 		return nil, err
 	}
 	return b.measure(ctx)
@@ -165,24 +170,24 @@ func transferLocal(ctx context.Context, cfg *TransferConfig, open transferOpen) 
 
 // ready fills the first node, when all of them have their memory.
 func (b *transfer) ready(ctx context.Context) (err error) {
-	if b.writer, err = openClient(ctx, client.Config{Socket: b.daemons[0].Socket(), Engine: "bench", StagingBytes: transferCall / 2}); err != nil {
+	if b.writer, err = workload.OpenClient(ctx, client.Config{Socket: b.daemons[0].Socket(), Engine: "bench", StagingBytes: transferCall / 2}); err != nil {
 		return err
 	}
 	for _, d := range b.daemons {
-		if err := awaitGrown(ctx, d.Socket()); err != nil {
+		if err := harness.AwaitGrown(ctx, d.Socket()); err != nil {
 			return err
 		}
 	}
 	return b.fill(ctx)
 }
 
-func (b *transfer) start(ctx context.Context, cfg NodeConfig, dir string, args []string) error {
+func (b *transfer) start(ctx context.Context, cfg harness.NodeConfig, dir string, args []string) error {
 	if err := os.MkdirAll(dir, 0o700); err != nil {
 		return err
 	}
 	cfg.Dir = dir
 	cfg.Args = append(args, cfg.Args...)
-	d, err := StartDaemon(ctx, cfg)
+	d, err := harness.StartDaemon(ctx, cfg)
 	if err != nil {
 		return err
 	}
@@ -198,10 +203,10 @@ func (b *transfer) close(ctx context.Context) error {
 		}
 	}
 	for _, d := range b.daemons {
-		errs = append(errs, stopDaemon(ctx, d))
+		errs = append(errs, harness.StopDaemon(ctx, d))
 	}
 	if b.plain != nil {
-		errs = append(errs, b.plain.close())
+		errs = append(errs, b.plain.Close())
 	}
 	return errors.Join(errs...)
 }
@@ -209,7 +214,7 @@ func (b *transfer) close(ctx context.Context) error {
 // fill stores the pages of a round at the first node, and waits until the reader
 // knows of them.
 func (b *transfer) fill(ctx context.Context) error {
-	layout := namespaceOf("transfer", 16, b.cfg.PageBytes)
+	layout := workload.NamespaceOf("transfer", 16, b.cfg.PageBytes)
 	for _, c := range []*client.Client{b.writer, b.reader} {
 		var err error
 		if b.ns, err = c.RegisterNamespace(ctx, layout); err != nil {
@@ -217,9 +222,9 @@ func (b *transfer) fill(ctx context.Context) error {
 		}
 	}
 	for i := range b.cfg.Bytes / b.cfg.PageBytes {
-		b.names = append(b.names, TraceBlock(uint64(i)))
+		b.names = append(b.names, workload.TraceBlock(uint64(i)))
 	}
-	outcomes, err := b.writer.WriteBlocks(ctx, client.ReserveRequest{Namespace: b.ns, Hashes: b.names, Timeout: reserveTime}, client.CommitOptions{Durable: b.pair},
+	outcomes, err := b.writer.WriteBlocks(ctx, client.ReserveRequest{Namespace: b.ns, Hashes: b.names, Timeout: workload.ReserveTime}, client.CommitOptions{Durable: b.pair},
 		func(row, part int, dst []byte) error {
 			b.content.Fill(dst, b.page(b.names[row], part))
 			if b.filled != nil {
@@ -262,7 +267,7 @@ const iperfEvery = 3
 // measure alternates the two copies. Figures are medians of rounds: what else the
 // machine does meanwhile meets one side or the other, and not always the same.
 func (b *transfer) measure(ctx context.Context) (*TransferReport, error) {
-	step := stepper(b.cfg.Progress, int64(b.cfg.Rounds+1))
+	step := report.Stepper(b.cfg.Progress, int64(b.cfg.Rounds+1))
 	bytes := float64(len(b.names)) * float64(b.cfg.PageBytes)
 	var rates, plainRates, ratios, cpus, cpuRatios, iperfs []float64
 	for round := range b.cfg.Rounds + 1 {
@@ -284,7 +289,7 @@ func (b *transfer) measure(ctx context.Context) (*TransferReport, error) {
 		ratios = append(ratios, b.plainTook.Seconds()/b.took.Seconds())
 		cpus, cpuRatios = append(cpus, b.cpu.Seconds()/bytes*1e9), append(cpuRatios, b.cpu.Seconds()/b.plainCPU.Seconds())
 		if round%iperfEvery == 1 {
-			rate, err := iperf(ctx)
+			rate, err := baseline.IPerfLoopback(ctx)
 			if err != nil {
 				return nil, err
 			}
@@ -293,26 +298,26 @@ func (b *transfer) measure(ctx context.Context) (*TransferReport, error) {
 	}
 	return &TransferReport{
 		PageBytes: b.cfg.PageBytes, Bytes: int64(bytes) * int64(b.cfg.Rounds), Rounds: b.cfg.Rounds, WrongPages: b.wrong,
-		BytesPerS: median(rates), TCPVerifiedBytesPerS: median(plainRates), IPerf3BytesPerS: median(iperfs), RatioToTCP: median(ratios),
-		CPUSecondsPerGB: median(cpus), CPURatio: median(cpuRatios),
+		BytesPerS: report.Median(rates), TCPVerifiedBytesPerS: report.Median(plainRates), IPerf3BytesPerS: report.Median(iperfs), RatioToTCP: report.Median(ratios),
+		CPUSecondsPerGB: report.Median(cpus), CPURatio: report.Median(cpuRatios),
 	}, nil
 }
 
 func (b *transfer) copyPlain(context.Context) error {
-	cpu, start := selfCPU(), time.Now()
-	if err := b.plain.run(); err != nil {
+	cpu, start := harness.SelfCPU(), time.Now()
+	if err := b.plain.Run(); err != nil {
 		return err
 	}
 	b.plainTook += time.Since(start)
-	b.plainCPU += selfCPU() - cpu
+	b.plainCPU += harness.SelfCPU() - cpu
 	return nil
 }
 
 // allCPU is the processor time of the daemons and of this process.
 func (b *transfer) allCPU() (time.Duration, error) {
-	sum := selfCPU()
+	sum := harness.SelfCPU()
 	for _, d := range b.daemons {
-		cpu, err := cpuOf(d.PID())
+		cpu, err := harness.ProcessCPU(d.PID())
 		if err != nil {
 			return 0, err
 		}
@@ -365,7 +370,7 @@ func (b *transfer) fetchCalls(ctx context.Context, calls [][]paging.BlockHash) e
 	for range min(callsInFlight, len(calls)) {
 		running.Go(func() { // owner: this call; exits with the last call
 			for i := next.Add(1) - 1; i < int64(len(calls)); i = next.Add(1) - 1 {
-				leases[i], errs[i] = b.reader.Fetch(ctx, client.FetchRequest{Namespace: b.ns, Hashes: calls[i], Mode: client.ModeSet, Timeout: fetchTime})
+				leases[i], errs[i] = b.reader.Fetch(ctx, client.FetchRequest{Namespace: b.ns, Hashes: calls[i], Mode: client.ModeSet, Timeout: workload.FetchTime})
 			}
 		})
 	}
@@ -421,28 +426,28 @@ type TransferReport struct {
 }
 
 // Rows implements Report.
-func (r *TransferReport) Rows() []Row {
+func (r *TransferReport) Rows() []report.Row {
 	cpu := ""
 	if r.mostCPU > 0 {
-		cpu = goal(r.CPURatio <= r.mostCPU, "at most "+ratio2(r.mostCPU))
+		cpu = report.FormatTarget(r.CPURatio <= r.mostCPU, "at most "+report.FormatRatio(r.mostCPU))
 	}
-	rows := []Row{
-		{"workload", FormatBytes(r.Bytes), fmt.Sprintf("%d rounds, pages of %s, over loopback", r.Rounds, FormatBytes(r.PageBytes))},
-		{"fetched", formatRate(r.BytesPerS), fmt.Sprintf("%.2f CPU s/GB at both ends", r.CPUSecondsPerGB)},
-		{"plain TCP and XXH3", formatRate(r.TCPVerifiedBytesPerS), "alternating, in one process"},
+	rows := []report.Row{
+		report.NewRow("workload", units.FormatBytes(r.Bytes), fmt.Sprintf("%d rounds, pages of %s, over loopback", r.Rounds, units.FormatBytes(r.PageBytes))),
+		report.NewRow("fetched", report.FormatRate(r.BytesPerS), fmt.Sprintf("%.2f CPU s/GB at both ends", r.CPUSecondsPerGB)),
+		report.NewRow("plain TCP and XXH3", report.FormatRate(r.TCPVerifiedBytesPerS), "alternating, in one process"),
 	}
 	if r.IPerf3BytesPerS > 0 {
-		rows = append(rows, Row{"iperf3", formatRate(r.IPerf3BytesPerS), "cubic, nothing checked"})
+		rows = append(rows, report.NewRow("iperf3", report.FormatRate(r.IPerf3BytesPerS), "cubic, nothing checked"))
 	}
-	rows = append(rows, []Row{
-		{"ratio to plain TCP", ratio2(r.RatioToTCP), goal(r.RatioToTCP >= r.leastRatio, "at least "+ratio2(r.leastRatio))},
-		{"CPU ratio", ratio2(r.CPURatio), cpu},
-		{"wrong pages", fmt.Sprint(r.WrongPages), "must be 0"},
+	rows = append(rows, []report.Row{
+		report.NewRow("ratio to plain TCP", report.FormatRatio(r.RatioToTCP), report.FormatTarget(r.RatioToTCP >= r.leastRatio, "at least "+report.FormatRatio(r.leastRatio))),
+		report.NewRow("CPU ratio", report.FormatRatio(r.CPURatio), cpu),
+		report.NewRow("wrong pages", fmt.Sprint(r.WrongPages), "must be 0"),
 	}...)
 	if l := &r.LimitedTransfer; l.LimitedNotMeasured != "" {
-		rows = append(rows, Row{"over 5 Gbit/s", "not measured", l.LimitedNotMeasured})
+		rows = append(rows, report.NewRow("over 5 Gbit/s", "not measured", l.LimitedNotMeasured))
 	} else {
-		rows = append(rows, Row{"over 5 Gbit/s", formatRate(l.LimitedBytesPerS), fmt.Sprintf("%s of iperf3's %s; %s", ratio2(l.LimitedRatioToIPerf3), formatRate(l.LimitedIPerf3BytesPerS), goal(l.LimitedRatioToIPerf3 >= .95, "at least 0.95"))})
+		rows = append(rows, report.NewRow("over 5 Gbit/s", report.FormatRate(l.LimitedBytesPerS), fmt.Sprintf("%s of iperf3's %s; %s", report.FormatRatio(l.LimitedRatioToIPerf3), report.FormatRate(l.LimitedIPerf3BytesPerS), report.FormatTarget(l.LimitedRatioToIPerf3 >= .95, "at least 0.95"))))
 	}
 	return rows
 }

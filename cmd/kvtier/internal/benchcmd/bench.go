@@ -11,6 +11,8 @@ import (
 	"github.com/spf13/pflag"
 
 	"github.com/kvtier/kvtier/bench"
+	"github.com/kvtier/kvtier/bench/harness"
+	"github.com/kvtier/kvtier/bench/report"
 	"github.com/kvtier/kvtier/cmd/kvtier/internal/cli"
 	"github.com/kvtier/kvtier/paging/units"
 	"github.com/kvtier/kvtier/tier/policy"
@@ -21,7 +23,7 @@ type workload struct {
 	use, short, long string
 	bind             func(cmd *cobra.Command)
 	// run executes the benchmark. full selects the size used for published results.
-	run func(ctx context.Context, full bool, update func(done, total int64)) (bench.Report, error)
+	run func(ctx context.Context, full bool, update func(done, total int64)) (report.Report, error)
 }
 
 func newBench(out *cli.Output, stderr io.Writer) *cobra.Command {
@@ -50,7 +52,7 @@ ratios and hit rates are fractions, and *_us fields are in microseconds.`,
 		panic(err)
 	}
 
-	node := func() bench.NodeConfig { return bench.NodeConfig{Program: *program} }
+	node := func() harness.NodeConfig { return harness.NodeConfig{Program: *program} }
 	for _, w := range append([]workload{
 		policyWorkload(), replayWorkload(node, dir), localWorkload(node, dir), commitWorkload(node, dir),
 		attentionWorkload(), deviceWorkload(),
@@ -85,7 +87,7 @@ func policyWorkload() workload {
 			flags.Int64Var(&cfg.Capacity, "capacity", 1000, "cache capacity in `blocks`")
 			flags.Int64Var(&cfg.BlockTokens, "block-tokens", bench.DefaultBlockTokens, "tokens per block")
 		},
-		run: func(context.Context, bool, func(done, total int64)) (bench.Report, error) {
+		run: func(context.Context, bool, func(done, total int64)) (report.Report, error) {
 			if cfg.Capacity < 1 || cfg.BlockTokens < 1 {
 				return nil, cli.Usagef("--capacity and --block-tokens: want at least 1")
 			}
@@ -103,7 +105,7 @@ func policyWorkload() workload {
 
 const traceUsage = "JSON Lines trace `file` (optionally .gz), or the built-in " + bench.ShortTrace + " or " + bench.FullTrace
 
-func replayWorkload(node func() bench.NodeConfig, dir *string) workload {
+func replayWorkload(node func() harness.NodeConfig, dir *string) workload {
 	var cfg bench.ReplayConfig
 	var trace string
 	blockBytes := units.Size(64 << 10)
@@ -146,7 +148,7 @@ With --simulate no node is started. Only eviction and replica selection are simu
 				panic(err)
 			}
 		},
-		run: func(ctx context.Context, full bool, update func(done, total int64)) (bench.Report, error) {
+		run: func(ctx context.Context, full bool, update func(done, total int64)) (report.Report, error) {
 			if full && !flagSet.Changed("trace") {
 				trace = bench.FullTrace
 			}
@@ -200,13 +202,13 @@ func checkReplay(cfg *bench.ReplayConfig, blockBytes int64) error {
 	return nil
 }
 
-func localWorkload(node func() bench.NodeConfig, dir *string) workload {
+func localWorkload(node func() harness.NodeConfig, dir *string) workload {
 	var seed uint64
 	return workload{
 		use:   "local",
 		short: "Compare the latency of a 64-page cache hit with an empty call",
 		bind:  func(cmd *cobra.Command) { cmd.Flags().Uint64Var(&seed, "seed", 1, "random seed for the fetch order") },
-		run: func(ctx context.Context, full bool, update func(done, total int64)) (bench.Report, error) {
+		run: func(ctx context.Context, full bool, update func(done, total int64)) (report.Report, error) {
 			cfg := bench.LocalConfig{
 				PageBytes: 64 << 10,
 				Chains:    160,
@@ -226,12 +228,12 @@ func localWorkload(node func() bench.NodeConfig, dir *string) workload {
 	}
 }
 
-func commitWorkload(node func() bench.NodeConfig, dir *string) workload {
+func commitWorkload(node func() harness.NodeConfig, dir *string) workload {
 	pageBytes := units.Size(256 << 10)
 	return workload{
 		use: "commit", short: "Compare commit throughput with memcpy plus checksum",
 		bind: func(cmd *cobra.Command) { cmd.Flags().Var(&pageBytes, "page-bytes", "page size") },
-		run: func(ctx context.Context, full bool, update func(done, total int64)) (bench.Report, error) {
+		run: func(ctx context.Context, full bool, update func(done, total int64)) (report.Report, error) {
 			cfg := bench.CommitConfig{
 				PageBytes:  int64(pageBytes),
 				BatchBytes: 64 << 20,
@@ -252,7 +254,7 @@ func commitWorkload(node func() bench.NodeConfig, dir *string) workload {
 	}
 }
 
-func crashWorkload(node func() bench.NodeConfig, dir *string) workload {
+func crashWorkload(node func() harness.NodeConfig, dir *string) workload {
 	var rounds int
 	var seed uint64
 	return workload{
@@ -264,7 +266,7 @@ leaks. The seed determines the load but not the exact timing of the kills.`,
 			cmd.Flags().IntVar(&rounds, "rounds", 20, "number of kills; multiplied by 10 with --full")
 			cmd.Flags().Uint64Var(&seed, "seed", 1, "random seed for the load")
 		},
-		run: func(ctx context.Context, full bool, update func(done, total int64)) (bench.Report, error) {
+		run: func(ctx context.Context, full bool, update func(done, total int64)) (report.Report, error) {
 			if rounds < 1 {
 				return nil, cli.Usagef("--rounds: want at least 1")
 			}
@@ -280,7 +282,7 @@ func nvmeWorkload(dir *string) workload {
 	return workload{
 		use: "nvme", short: "Compare NVMe tier throughput with raw O_DIRECT file I/O",
 		bind: func(*cobra.Command) {},
-		run: func(ctx context.Context, full bool, update func(done, total int64)) (bench.Report, error) {
+		run: func(ctx context.Context, full bool, update func(done, total int64)) (report.Report, error) {
 			cfg := bench.NVMeConfig{Bytes: 1 << 30, Rounds: 3, TempDir: *dir, Progress: update}
 			if full {
 				cfg.Bytes = 8 << 30
@@ -295,7 +297,7 @@ func indexWorkload(dir *string) workload {
 	return workload{
 		use: "index", short: "Measure index memory per page and startup time",
 		bind: func(*cobra.Command) {},
-		run: func(ctx context.Context, full bool, update func(done, total int64)) (bench.Report, error) {
+		run: func(ctx context.Context, full bool, update func(done, total int64)) (report.Report, error) {
 			cfg := bench.IndexConfig{Pages: 500_000, TempDir: *dir, Progress: update}
 			if full {
 				cfg.Pages = 4_000_000
@@ -306,8 +308,8 @@ func indexWorkload(dir *string) workload {
 }
 
 // printReport prints a benchmark's results and returns its correctness error, if any.
-func printReport(o *cli.Output, r bench.Report) error {
-	write := func() error { return bench.WriteTable(o.W, r) }
+func printReport(o *cli.Output, r report.Report) error {
+	write := func() error { return report.WriteTable(o.W, r) }
 	if o.IsJSON() {
 		write = func() error { return o.JSON(r) }
 	}

@@ -7,7 +7,9 @@ import (
 
 	"github.com/spf13/cobra"
 
-	"github.com/kvtier/kvtier/bench"
+	"github.com/kvtier/kvtier/bench/demo"
+	"github.com/kvtier/kvtier/bench/harness"
+	"github.com/kvtier/kvtier/bench/report"
 	"github.com/kvtier/kvtier/cmd/kvtier/internal/cli"
 )
 
@@ -30,13 +32,13 @@ kills the Raft leader and another node, migrates a live session, and drains a no
 	}
 
 	cmd.Flags().StringVar(&dir, "temp-dir", "", "parent `directory` for temporary files (default: $TMPDIR or /tmp)")
-	cmd.Flags().IntVar(&nodes, "nodes", 1, fmt.Sprintf("`number` of nodes, up to %d", bench.MaxDemoNodes))
+	cmd.Flags().IntVar(&nodes, "nodes", 1, fmt.Sprintf("`number` of nodes, up to %d", demo.MaxNodes))
 	cmd.RunE = func(cmd *cobra.Command, _ []string) error {
-		if nodes < 1 || nodes > bench.MaxDemoNodes {
-			return cli.Usagef("--nodes: want 1 to %d", bench.MaxDemoNodes)
+		if nodes < 1 || nodes > demo.MaxNodes {
+			return cli.Usagef("--nodes: want 1 to %d", demo.MaxNodes)
 		}
 		bar := newProgress(stderr, "requests")
-		rep, err := demo(cmd.Context(), nodes, dir, bar.update)
+		rep, err := runDemo(cmd.Context(), nodes, dir, bar.update)
 		bar.close()
 		if err != nil {
 			return err
@@ -46,16 +48,16 @@ kills the Raft leader and another node, migrates a live session, and drains a no
 	return cmd
 }
 
-func demo(ctx context.Context, nodes int, dir string, update bench.Progress) (bench.Report, error) {
-	if nodes < bench.MinDemoNodes {
-		rep, err := bench.Demo(ctx, bench.NodeConfig{}, dir, update)
+func runDemo(ctx context.Context, nodes int, dir string, update report.Progress) (report.Report, error) {
+	if nodes < demo.MinNodes {
+		rep, err := demo.Run(ctx, harness.NodeConfig{}, dir, update)
 		if err != nil {
 			return nil, err
 		}
 		return rep, nil
 	}
 
-	rep, err := bench.DemoCluster(ctx, bench.DemoClusterConfig{Nodes: nodes, TempDir: dir, Progress: update})
+	rep, err := demo.RunCluster(ctx, demo.Config{Nodes: nodes, TempDir: dir, Progress: update})
 	if err != nil {
 		return nil, err
 	}

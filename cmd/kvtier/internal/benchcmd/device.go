@@ -9,6 +9,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/kvtier/kvtier/bench"
+	"github.com/kvtier/kvtier/bench/report"
 	"github.com/kvtier/kvtier/cmd/kvtier/internal/cli"
 	"github.com/kvtier/kvtier/cmd/kvtier/internal/doctor"
 	"github.com/kvtier/kvtier/paging/units"
@@ -23,7 +24,7 @@ func attentionWorkload() workload {
 			cmd.Flags().IntVar(&cfg.Threads, "threads", runtime.GOMAXPROCS(0),
 				"number of threads for the kernel and the baseline")
 		},
-		run: func(ctx context.Context, full bool, update func(done, total int64)) (bench.Report, error) {
+		run: func(ctx context.Context, full bool, update func(done, total int64)) (report.Report, error) {
 			if cfg.Threads < 1 || cfg.Threads > 1024 {
 				return nil, cli.Usagef("--threads: want 1 to 1024")
 			}
@@ -46,7 +47,7 @@ func deviceWorkload() workload {
 			cmd.Flags().StringVar(&device, "device", config.DeviceAuto,
 				"`device` to measure: auto (CUDA if available), host (emulated) or cuda:N")
 		},
-		run: func(ctx context.Context, full bool, update func(done, total int64)) (_ bench.Report, err error) {
+		run: func(ctx context.Context, full bool, update func(done, total int64)) (_ report.Report, err error) {
 			if _, _, err := config.ParseDevice(device); err != nil {
 				return nil, cli.Usagef("--device: %v", err)
 			}

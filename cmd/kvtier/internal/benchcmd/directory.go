@@ -7,6 +7,7 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/kvtier/kvtier/bench"
+	"github.com/kvtier/kvtier/bench/report"
 	"github.com/kvtier/kvtier/cmd/kvtier/internal/cli"
 )
 
@@ -17,7 +18,7 @@ func directoryWorkload(program, dir *string) workload {
 Measure commit throughput, lookup latency, memory, propagation delay and leader failover
 time. The exit code is 1 if a claim is missing or a released claim is still present.`,
 		bind: func(*cobra.Command) {},
-		run: func(ctx context.Context, full bool, update func(done, total int64)) (bench.Report, error) {
+		run: func(ctx context.Context, full bool, update func(done, total int64)) (report.Report, error) {
 			cfg := bench.DirectoryConfig{
 				Claims:    1_000_000,
 				More:      900_000,

@@ -7,6 +7,7 @@ import (
 	"github.com/spf13/pflag"
 
 	"github.com/kvtier/kvtier/bench"
+	"github.com/kvtier/kvtier/bench/report"
 	"github.com/kvtier/kvtier/cmd/kvtier/internal/cli"
 	"github.com/kvtier/kvtier/tier/policy"
 )
@@ -70,7 +71,7 @@ func (s *simulation) check(flagSet *pflag.FlagSet) error {
 }
 
 // run simulates the trace, block size and seed in cfg.
-func (s *simulation) run(cfg *bench.ReplayConfig) (bench.Report, error) {
+func (s *simulation) run(cfg *bench.ReplayConfig) (report.Report, error) {
 	trace := cfg.Trace
 	if cfg.Requests > 0 && cfg.Requests < len(trace.Requests) {
 		truncated := *trace

@@ -6,18 +6,20 @@ import (
 	"github.com/spf13/cobra"
 
 	"github.com/kvtier/kvtier/bench"
+	"github.com/kvtier/kvtier/bench/harness"
+	"github.com/kvtier/kvtier/bench/report"
 	"github.com/kvtier/kvtier/cmd/kvtier/internal/cli"
 	"github.com/kvtier/kvtier/paging/units"
 )
 
 // transferWorkloads returns the benchmarks that send pages over the network.
-func transferWorkloads(node func() bench.NodeConfig, dir *string) []workload {
+func transferWorkloads(node func() harness.NodeConfig, dir *string) []workload {
 	newTransfer := func(use, short string, measure func(context.Context, bench.TransferConfig) (*bench.TransferReport, error)) workload {
 		pageBytes := units.Size(256 << 10)
 		return workload{
 			use: use, short: short,
 			bind: func(cmd *cobra.Command) { cmd.Flags().Var(&pageBytes, "page-bytes", "page size") },
-			run: func(ctx context.Context, full bool, update func(done, total int64)) (bench.Report, error) {
+			run: func(ctx context.Context, full bool, update func(done, total int64)) (report.Report, error) {
 				cfg := bench.TransferConfig{
 					PageBytes: int64(pageBytes),
 					Bytes:     512 << 20,
@@ -52,12 +54,12 @@ func transferWorkloads(node func() bench.NodeConfig, dir *string) []workload {
 	}
 }
 
-func migrateWorkload(node func() bench.NodeConfig, dir *string) workload {
+func migrateWorkload(node func() harness.NodeConfig, dir *string) workload {
 	pageBytes := units.Size(256 << 10)
 	return workload{
 		use: "migrate", short: "Measure session migration throughput and pause time",
 		bind: func(cmd *cobra.Command) { cmd.Flags().Var(&pageBytes, "page-bytes", "page size") },
-		run: func(ctx context.Context, full bool, update func(done, total int64)) (bench.Report, error) {
+		run: func(ctx context.Context, full bool, update func(done, total int64)) (report.Report, error) {
 			cfg := bench.MigrateConfig{
 				PageBytes: int64(pageBytes),
 				Bytes:     512 << 20,
@@ -87,7 +89,7 @@ func migrateWorkload(node func() bench.NodeConfig, dir *string) workload {
 	}
 }
 
-func drainWorkload(node func() bench.NodeConfig, dir *string) workload {
+func drainWorkload(node func() harness.NodeConfig, dir *string) workload {
 	var limit cli.Bandwidth
 	return workload{
 		use: "drain", short: "Drain a node under load and verify that nothing is lost",
@@ -100,7 +102,7 @@ within 0.5 to 1.05 times the limit. --full needs about two minutes and 40 GiB of
 			cmd.Flags().Var(&limit, "max-bandwidth",
 				"bandwidth limit of the drain (default 100MiB/s, or 200MiB/s with --full)")
 		},
-		run: func(ctx context.Context, full bool, update func(done, total int64)) (bench.Report, error) {
+		run: func(ctx context.Context, full bool, update func(done, total int64)) (report.Report, error) {
 			cfg := bench.DrainConfig{
 				PageBytes: 256 << 10,
 				Bytes:     1 << 30,

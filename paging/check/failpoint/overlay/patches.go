@@ -10,7 +10,7 @@ type patch struct {
 var patches = []patch{
 	{
 		// Attention reads one page in place of another.
-		file:        "bench/decode.go",
+		file:        "bench/workload/decode.go",
 		anchor:      "a.Q, a.Out, a.Pool =",
 		replacement: `if failpoint.On("wrong-block-table") && rows > 1 { a.Table[0] = a.Table[1] }; $0`,
 	},

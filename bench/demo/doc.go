@@ -1,0 +1,2 @@
+// Package demo implements "kvtier demo", which replays a production trace while killing nodes.
+package demo

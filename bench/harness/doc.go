@@ -1,0 +1,2 @@
+// Package harness starts, monitors and kills the kvtier daemons that benchmarks run against.
+package harness

@@ -1,0 +1,62 @@
+package bench
+
+import (
+	"fmt"
+
+	"github.com/kvtier/kvtier/bench/report"
+	"github.com/kvtier/kvtier/tier/policy/sim"
+)
+
+// PolicyConfig describes "bench policy".
+type PolicyConfig struct {
+	Trace       string // as for OpenTrace
+	Policy      string
+	Capacity    int64 // blocks
+	BlockTokens int64
+}
+
+// Policy replays a trace through an eviction policy alone.
+func Policy(cfg PolicyConfig) (*PolicyReport, error) {
+	trace, err := OpenTrace(cfg.Trace)
+	if err != nil {
+		return nil, err
+	}
+	input := sim.Trace{Requests: trace.Requests, BlockTokens: cfg.BlockTokens}
+	res, err := sim.Replay(cfg.Policy, cfg.Capacity, input)
+	if err != nil {
+		return nil, err
+	}
+	return &PolicyReport{
+		Trace: trace.Name, Policy: cfg.Policy, Capacity: cfg.Capacity, BlockTokens: cfg.BlockTokens,
+		Requests: res.Requests, Blocks: res.Blocks, Hit: res.HitRate(), TokenHit: res.TokenHitRate(), Evicted: res.Evicted,
+		BestHit: sim.Optimal(cfg.Capacity, input).HitRate(),
+	}, nil
+}
+
+// PolicyReport is the answer of "bench policy".
+type PolicyReport struct {
+	Trace       string  `json:"trace"`
+	Policy      string  `json:"policy"`
+	Capacity    int64   `json:"capacity"` // blocks
+	BlockTokens int64   `json:"block_tokens"`
+	Requests    int64   `json:"requests"`
+	Blocks      int64   `json:"blocks"`
+	Hit         float64 `json:"hit"`
+	TokenHit    float64 `json:"token_hit"`
+	BestHit     float64 `json:"best_hit"` // block hits of a cache of this capacity that knows the future
+	Evicted     int64   `json:"evicted"`
+}
+
+// Rows implements Report.
+func (r *PolicyReport) Rows() []report.Row {
+	return []report.Row{
+		report.NewRow("policy", r.Policy, fmt.Sprintf("%d blocks of %d tokens", r.Capacity, r.BlockTokens)),
+		report.NewRow("trace", r.Trace, fmt.Sprintf("%d requests, %d blocks", r.Requests, r.Blocks)),
+		report.NewRow("block hit rate", report.FormatFraction(r.Hit), "of at most "+report.FormatFraction(r.BestHit)+" with knowledge of the future"),
+		report.NewRow("token hit rate", report.FormatFraction(r.TokenHit), ""),
+		report.NewRow("blocks evicted", fmt.Sprint(r.Evicted), ""),
+	}
+}
+
+// Err implements Report: a simulation cannot fail.
+func (r *PolicyReport) Err() error { return nil }

@@ -1,0 +1,2 @@
+// Package report collects latencies and formats benchmark results.
+package report

@@ -1,0 +1,3 @@
+// Package workload simulates inference engines that write deterministic pages and verify every
+// byte they read.
+package workload
