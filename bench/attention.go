@@ -9,55 +9,67 @@ import (
 	"github.com/kvtier/kvtier/gpu/host/attn"
 )
 
-// AttentionConfig describes "bench attention".
+// AttentionConfig configures "bench attention".
 type AttentionConfig struct {
 	Threads     int
-	MemoryBytes int64 // that the sequences rotate over, of each element type
+	MemoryBytes int64 // working set per element type
 	Rounds      int
 	Progress    report.Progress
 }
 
-// AttentionFigures are those of one element type.
-type AttentionFigures struct {
+// AttentionResult holds the measurements for one element type.
+type AttentionResult struct {
 	BytesPerS         float64 `json:"bytes_per_s"`
 	ReadBandwidth     float64 `json:"read_bandwidth_bytes_per_s"`
 	Ratio             float64 `json:"ratio"`
 	RelErr            float64 `json:"relerr"`
-	MS                float64 `json:"ms"` // decode of one sequence
+	MS                float64 `json:"ms"` // milliseconds to decode one sequence
 	Sequences         int     `json:"sequences"`
 	WorkingSetBytes   int64   `json:"working_set_bytes"`
 	InstructionSet    string  `json:"isa"`
 	ToleranceExceeded bool    `json:"tolerance_exceeded"`
 }
 
-// AttentionReport is the answer of "bench attention".
+// AttentionReport is the result of "bench attention".
 type AttentionReport struct {
-	Threads int              `json:"threads"`
-	BF16    AttentionFigures `json:"bf16"`
-	FP16    AttentionFigures `json:"fp16"`
-	FP32    AttentionFigures `json:"fp32"`
+	Threads int             `json:"threads"`
+	BF16    AttentionResult `json:"bf16"`
+	FP16    AttentionResult `json:"fp16"`
+	FP32    AttentionResult `json:"fp32"`
 }
 
-// attentionTolerance is the error against float64 up to which a result is right.
+// attentionTolerance is the maximum relative error against a float64 reference.
 const attentionTolerance = 3e-6
 
-// Attention measures paged decode attention on the CPU (4096 tokens, 32 query
-// heads over 8 KV heads of 128, pages of 64 tokens in random order) against
-// sequential reads of the same memory with as many threads, alternating.
+// Attention compares CPU paged decode attention with sequential reads of the same memory by the
+// same number of threads. It uses 4096 tokens in shuffled 64-token pages, 32 query heads, 8 KV
+// heads and a head dimension of 128.
 func Attention(ctx context.Context, cfg AttentionConfig) (*AttentionReport, error) {
 	rep := &AttentionReport{Threads: cfg.Threads}
 	step := report.Stepper(cfg.Progress, 3)
 	for _, x := range []struct {
 		t   gpu.DType
-		out *AttentionFigures
+		out *AttentionResult
 	}{{gpu.BF16, &rep.BF16}, {gpu.FP16, &rep.FP16}, {gpu.FP32, &rep.FP32}} {
-		m, err := attn.Measure(ctx, attn.Measurement{Type: x.t, Threads: cfg.Threads, MemoryBytes: cfg.MemoryBytes, Rounds: cfg.Rounds})
+		m, err := attn.Measure(
+			ctx,
+			attn.Measurement{Type: x.t, Threads: cfg.Threads, MemoryBytes: cfg.MemoryBytes, Rounds: cfg.Rounds},
+		)
 		if err != nil {
 			return nil, err
 		}
-		*x.out = AttentionFigures{BytesPerS: m.BytesPerSec, ReadBandwidth: m.ReadBytesPerSec, Ratio: m.Ratio, RelErr: m.RelErr,
-			MS: float64(m.PerSequence.Microseconds()) / 1e3, Sequences: m.Sequences, WorkingSetBytes: m.MemoryBytes,
-			InstructionSet: m.ISA.String(), ToleranceExceeded: !(m.RelErr <= attentionTolerance)}
+
+		*x.out = AttentionResult{
+			BytesPerS:         m.BytesPerSec,
+			ReadBandwidth:     m.ReadBytesPerSec,
+			Ratio:             m.Ratio,
+			RelErr:            m.RelErr,
+			MS:                float64(m.PerSequence.Microseconds()) / 1e3,
+			Sequences:         m.Sequences,
+			WorkingSetBytes:   m.MemoryBytes,
+			InstructionSet:    m.ISA.String(),
+			ToleranceExceeded: !(m.RelErr <= attentionTolerance),
+		}
 		step()
 	}
 	return rep, nil
@@ -65,23 +77,33 @@ func Attention(ctx context.Context, cfg AttentionConfig) (*AttentionReport, erro
 
 // Rows implements Report.
 func (r *AttentionReport) Rows() []report.Row {
-	rows := []report.Row{report.NewRow("workload", "4096 tokens, 32 query heads over 8 KV heads of 128",
-		fmt.Sprintf("pages of 64 tokens, %d threads, %s, beside sequential reads of the same memory", r.Threads, r.BF16.InstructionSet))}
+	rows := []report.Row{report.NewRow("workload", "4096 tokens, 32 query heads, 8 KV heads, dim 128",
+		fmt.Sprintf("64-token pages, %d threads, %s; baseline: sequential reads", r.Threads, r.BF16.InstructionSet))}
 	for _, x := range []struct {
 		name string
-		f    *AttentionFigures
+		f    *AttentionResult
 	}{{"bf16", &r.BF16}, {"fp16", &r.FP16}, {"fp32", &r.FP32}} {
-		rows = append(rows, report.NewRow(x.name, report.FormatRate(x.f.BytesPerS),
-			fmt.Sprintf("%s of the %s of a read, %s; %.2f ms a sequence; relative error %.1g, at most 3e-06", report.FormatRatio(x.f.Ratio), report.FormatRate(x.f.ReadBandwidth), report.FormatTarget(x.f.Ratio >= .8, "at least 0.80"), x.f.MS, x.f.RelErr)))
+		rows = append(rows, report.NewRow(
+			x.name,
+			report.FormatRate(x.f.BytesPerS),
+			fmt.Sprintf(
+				"%sx baseline (%s), %s; %.2f ms per sequence; relative error %.1g (limit 3e-06)",
+				report.FormatRatio(x.f.Ratio),
+				report.FormatRate(x.f.ReadBandwidth),
+				report.FormatTarget(x.f.Ratio >= .8, "at least 0.80"),
+				x.f.MS,
+				x.f.RelErr,
+			),
+		))
 	}
 	return rows
 }
 
 // Err implements Report.
 func (r *AttentionReport) Err() error {
-	for _, f := range []*AttentionFigures{&r.BF16, &r.FP16, &r.FP32} {
+	for _, f := range []*AttentionResult{&r.BF16, &r.FP16, &r.FP32} {
 		if f.ToleranceExceeded {
-			return fmt.Errorf("relative error %g against float64, at most %g", f.RelErr, attentionTolerance)
+			return fmt.Errorf("relative error %g against float64 exceeds %g", f.RelErr, attentionTolerance)
 		}
 	}
 	return nil

@@ -16,7 +16,7 @@ import (
 	"github.com/kvtier/kvtier/tier/policy/sim"
 )
 
-// ClusterConfig describes a replay whose requests are spread over several nodes.
+// ClusterConfig configures a replay across several nodes.
 type ClusterConfig struct {
 	Trace        *Trace
 	Requests     int
@@ -24,122 +24,147 @@ type ClusterConfig struct {
 	BlockTokens  int
 	DurableEvery int
 	Nodes        int
-	Alone        bool   // no cluster: each node finds only what it has itself
-	Kills        bool   // the leader at a third of the run, another node at two thirds
-	Seed         uint64 // of contents and routes
+	Standalone   bool   // run independent nodes instead of a cluster
+	Kills        bool   // kill the leader at 1/3 of the run and a follower at 2/3
+	Seed         uint64 // seeds page contents and routing
 	Node         harness.NodeConfig
 	TempDir      string
-	Step         func() // after each request
+	Step         func() // called after each request
 }
 
-// ClusterRun is one run.
+// ClusterRun holds the state of a multi-node replay. The demo and the fault tests both use it.
 type ClusterRun struct {
 	Config  *ClusterConfig
 	Fleet   *harness.Fleet
-	Engines []*workload.Engine // one for each node
+	Engines []*workload.Engine // one per node
 	Ledger  *workload.Ledger
-	Tally   workload.Tally
-	best    sim.Result // of a cache without limit
+	Stats   workload.Stats
+	best    sim.Result // result with an unlimited cache
 
-	probes    uint64 // number of the last block outside of the trace
-	Outages   []Outage
-	Meanwhile atomic.Int64 // requests served while a node was down
-	loaded    int64        // bytes that the nodes read from disk
+	probes             uint64 // number of probe blocks written
+	Outages            []Outage
+	ServedDuringOutage atomic.Int64 // requests served while a node was down
+	loaded             int64        // bytes that the nodes read from disk
 
 	audited, recovered, LostDurable int64
 }
 
-// PlayCluster plays the trace, each request on a node that is chosen at random, or
-// on the next one if that is down.
-func PlayCluster(ctx context.Context, cfg *ClusterConfig) (_ *ClusterRun, err error) {
+// ReplayCluster replays the trace, sending each request to a random node that is up.
+func ReplayCluster(ctx context.Context, cfg *ClusterConfig) (_ *ClusterRun, err error) {
 	work, err := harness.NewWorkspace(cfg.TempDir, int64(cfg.Nodes)*cfg.Node.NVMe)
 	if err != nil {
 		return nil, err
 	}
 	defer func() { err = errors.Join(err, work.Close()) }()
+
 	r := &ClusterRun{Config: cfg, Ledger: workload.NewLedger()}
 	if r.best, err = cfg.Trace.Best(cfg.Requests, cfg.BlockTokens); err != nil {
 		return nil, err
 	}
-	if r.Fleet, err = harness.StartFleet(ctx, cfg.Node, work.Dir, cfg.Nodes, cfg.Alone); err != nil {
+	if r.Fleet, err = harness.StartFleet(ctx, cfg.Node, work.Dir, cfg.Nodes, cfg.Standalone); err != nil {
 		return nil, err
 	}
 	defer func() { err = errors.Join(err, r.Fleet.Close(ctx)) }()
 	defer r.CloseEngines()
+
 	if err := r.OpenEngines(ctx); err != nil {
 		return nil, err
 	}
-	if !cfg.Alone {
-		if err := r.Fleet.Settle(ctx); err != nil {
+	if !cfg.Standalone {
+		if err := r.Fleet.AwaitStable(ctx); err != nil {
 			return nil, err
 		}
 	}
+
 	if err := r.play(ctx); err != nil {
 		return nil, err
 	}
+
 	for i := range r.Fleet.Nodes {
 		if err := r.countLoaded(ctx, i); err != nil {
 			return nil, err
 		}
 	}
+
 	if cfg.Kills {
 		return r, r.audit(ctx)
 	}
 	return r, nil
 }
 
+// Namespace returns the namespace that the replay uses.
 func (r *ClusterRun) Namespace() paging.Namespace {
-	return workload.NamespaceOf("replay", r.Config.BlockTokens, r.Config.BlockBytes)
+	return workload.NewNamespace("replay", r.Config.BlockTokens, r.Config.BlockBytes)
 }
 
+// OpenEngines connects one engine to each node. Call CloseEngines even if it fails.
 func (r *ClusterRun) OpenEngines(ctx context.Context) error {
 	for i, n := range r.Fleet.Nodes {
-		c, err := workload.OpenClient(ctx, client.Config{Socket: n.Daemon.Socket(), Engine: fmt.Sprintf("bench-%d", i+1), StagingBytes: min(stagingMost, r.Config.Node.RAM/8)})
+		c, err := workload.OpenClient(
+			ctx,
+			client.Config{
+				Socket:       n.Daemon.Socket(),
+				Engine:       fmt.Sprintf("bench-%d", i+1),
+				StagingBytes: min(maxStagingBytes, r.Config.Node.RAM/8),
+			},
+		)
 		if err != nil {
-			return fmt.Errorf("client of node %d: %w", i+1, err)
+			return fmt.Errorf("connect to node %d: %w", i+1, err)
 		}
-		e := &workload.Engine{Client: c, Content: workload.Content{Seed: r.Config.Seed}, Ledger: r.Ledger, Tally: &r.Tally, Parts: 1}
+
+		e := &workload.Engine{
+			Client:  c,
+			Content: workload.Content{Seed: r.Config.Seed},
+			Ledger:  r.Ledger,
+			Stats:   &r.Stats,
+			Parts:   1,
+		}
+
 		r.Engines = append(r.Engines, e)
 		if e.Namespace, err = c.RegisterNamespace(ctx, r.Namespace()); err != nil {
-			return fmt.Errorf("client of node %d: %w", i+1, err)
+			return fmt.Errorf("register namespace on node %d: %w", i+1, err)
 		}
 	}
 	return nil
 }
 
+// CloseEngines closes the engines' clients.
 func (r *ClusterRun) CloseEngines() {
 	for _, e := range r.Engines {
-		e.Client.Close() //nolint:errcheck // the workload is over
+		e.Client.Close() //nolint:errcheck // results are already recorded
 	}
 }
 
-// job is a request, handed to the engine of one node.
+// job is a request assigned to one node's engine.
 type job struct {
 	chain *workload.Chain
-	down  bool // a node is down when it begins
+	down  bool // some node was down at dispatch
 }
 
-// play hands the requests to the engines, in order; each engine does one at a time.
+// play dispatches the requests in order. Each engine serves one request at a time.
 func (r *ClusterRun) play(ctx context.Context) error {
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
+
 	var workers, outages sync.WaitGroup
 	jobs := make([]chan job, len(r.Engines))
 	for i, e := range r.Engines {
 		jobs[i] = make(chan job)
-		workers.Go(func() { // owner: play; ends when its jobs are closed; one for each node
+		workers.Go(func() {
 			for j := range jobs[i] {
-				if e.Play(ctx, r.Fleet.Nodes[i], j.chain) && j.down {
-					r.Meanwhile.Add(1)
+				if e.RunRequest(ctx, r.Fleet.Nodes[i], j.chain) && j.down {
+					r.ServedDuringOutage.Add(1)
 				}
 				r.Config.Step()
 			}
 		})
 	}
+
 	err := r.dispatch(ctx, jobs, &outages, cancel)
 	for i := range jobs {
 		close(jobs[i])
 	}
+
 	workers.Wait()
 	outages.Wait()
 	if ctx.Err() != nil {
@@ -148,40 +173,50 @@ func (r *ClusterRun) play(ctx context.Context) error {
 	return err
 }
 
-// holdAt is the part of the run that waits for all nodes to be back, so that they
-// are used again before it ends.
-const holdAt = 0.9
+// recoveryBarrier is the fraction of the run at which dispatch waits for all nodes to recover, so
+// that restarted nodes serve requests before the run ends.
+const recoveryBarrier = 0.9
 
-// dispatch chooses the node of each request. At its turn to be killed a node gets
-// the next request, so that it dies in the middle of one.
-func (r *ClusterRun) dispatch(ctx context.Context, jobs []chan job, outages *sync.WaitGroup, cancel context.CancelCauseFunc) error {
+// dispatch routes each request and triggers the planned outages.
+func (r *ClusterRun) dispatch(
+	ctx context.Context,
+	jobs []chan job,
+	outages *sync.WaitGroup,
+	cancel context.CancelCauseFunc,
+) error {
 	random := rand.New(rand.NewPCG(r.Config.Seed, 0))
 	kills := r.killPoints()
-	hold := int(holdAt * float64(r.Config.Requests))
+	hold := int(recoveryBarrier * float64(r.Config.Requests))
 	for i := range r.Config.Requests {
 		chosen := random.IntN(len(jobs))
 		kill, killing := kills[i]
 		if killing || i == hold {
+			// Outages must not overlap, or the cluster would lose quorum.
 			outages.Wait()
 		}
+
 		var o *PlannedOutage
 		if killing && ctx.Err() == nil {
 			var err error
-			if o, err = r.Prepare(ctx, kill); err != nil {
+			if o, err = r.PrepareOutage(ctx, kill); err != nil {
 				return err
 			}
+
+			// Route this request to the victim so that it dies mid-request.
 			chosen = o.Victim
 		}
-		at, down := r.upFrom(chosen)
+
+		at, down := r.nextLiveNode(chosen)
 		select {
 		case jobs[at] <- job{r.Config.Trace.Chain(i, r.Config.BlockTokens, r.Config.DurableEvery), down}:
 		case <-ctx.Done():
 			return ctx.Err()
 		}
+
 		if o != nil {
-			r.Fleet.Nodes[o.Victim].Fall()
-			outages.Go(func() { // owner: play, which waits for it; one at a time; ends with the outage
-				if err := r.Endure(ctx, o); err != nil {
+			r.Fleet.Nodes[o.Victim].BeginOutage()
+			outages.Go(func() {
+				if err := r.RunOutage(ctx, o); err != nil {
 					cancel(err)
 				}
 			})
@@ -190,8 +225,8 @@ func (r *ClusterRun) dispatch(ctx context.Context, jobs []chan job, outages *syn
 	return nil
 }
 
-// upFrom is the first node from i on that is up, and whether any is down.
-func (r *ClusterRun) upFrom(i int) (at int, down bool) {
+// nextLiveNode returns the first live node at or after i, and whether any node is down.
+func (r *ClusterRun) nextLiveNode(i int) (at int, down bool) {
 	at = -1
 	for j := range r.Fleet.Nodes {
 		if k := (i + j) % len(r.Fleet.Nodes); r.Fleet.Nodes[k].State().Down {
@@ -203,32 +238,37 @@ func (r *ClusterRun) upFrom(i int) (at int, down bool) {
 	return max(at, 0), down
 }
 
-// countLoaded adds what the process of a node has read from disk so far.
+// countLoaded adds the bytes that the node's current process has read from disk.
 func (r *ClusterRun) countLoaded(ctx context.Context, node int) error {
-	n, err := harness.SumOfCounters(ctx, harness.SocketIn(r.Fleet.Nodes[node].Config.Dir), harness.LoadedCounter)
+	n, err := harness.SumCounters(ctx, harness.SocketIn(r.Fleet.Nodes[node].Config.Dir), harness.LoadedCounter)
 	r.loaded += n
 	return err
 }
 
-// audit reads back, in the end, what was committed, each block from the node that it
-// was committed to: elsewhere a copy of it would take room.
+// audit reads every committed block back from the node that stored it. Reading it elsewhere would
+// create a copy and could evict other blocks.
 func (r *ClusterRun) audit(ctx context.Context) error {
 	batch := int(max(1, min(auditBlocks, r.Config.Node.RAM/4/r.Config.BlockBytes)))
 	for i, e := range r.Engines {
 		recovered, lost, err := e.Audit(ctx, e.Stored, batch)
 		if err != nil {
-			return fmt.Errorf("reading back from node %d in the end: %w", i+1, err)
+			return fmt.Errorf("final audit of node %d: %w", i+1, err)
 		}
 		r.audited += int64(len(e.Stored))
-		r.recovered, r.LostDurable = r.recovered+recovered, r.LostDurable+lost
+		r.recovered = r.recovered + recovered
+		r.LostDurable = r.LostDurable + lost
 	}
 	return nil
 }
 
-func (r *ClusterRun) Report(took time.Duration) *ReplayReport {
-	rep := newReplayReport(&r.Tally, int64(r.Config.Requests), r.best, r.loaded)
-	rep.LostDurableBlocks, rep.RecoveredPages, rep.AuditedPages = r.LostDurable, r.recovered, r.audited
-	rep.Kills, rep.Seconds = int64(len(r.Outages)), took.Seconds()
+// Report returns the results of the run.
+func (r *ClusterRun) Report(elapsed time.Duration) *ReplayReport {
+	rep := newReplayReport(&r.Stats, int64(r.Config.Requests), r.best, r.loaded)
+	rep.LostDurableBlocks = r.LostDurable
+	rep.RecoveredPages = r.recovered
+	rep.AuditedPages = r.audited
+	rep.Kills = int64(len(r.Outages))
+	rep.Seconds = elapsed.Seconds()
 	for _, o := range r.Outages {
 		rep.RestartSeconds = max(rep.RestartSeconds, o.ReadyMS/1e3)
 	}

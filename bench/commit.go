@@ -14,27 +14,27 @@ import (
 	"github.com/kvtier/kvtier/paging/units"
 )
 
-// CommitConfig describes "bench commit".
+// CommitConfig configures "bench commit".
 type CommitConfig struct {
 	PageBytes  int64
-	BatchBytes int64 // of one commit
-	Bytes      int64 // in all
+	BatchBytes int64 // bytes per commit
+	Bytes      int64 // total bytes to commit
 	Node       harness.NodeConfig
 	TempDir    string
 	Progress   func(done, total int64)
 }
 
-// Commit measures the commit of filled pages against copying the same bytes and
-// then summing them, in this process, alternating. Reserve and fill are outside
-// the timed region; both sides copy pages that were just filled into memory
-// that was not touched for a while.
+// Commit compares commit throughput with an in-process memcpy followed by a checksum. Reserving and
+// filling pages is not timed. Both sides copy freshly written pages into cache-cold memory.
 func Commit(ctx context.Context, cfg CommitConfig) (_ *CommitReport, err error) {
 	work, err := harness.NewWorkspace(cfg.TempDir, 0)
 	if err != nil {
 		return nil, err
 	}
 	defer func() { err = errors.Join(err, work.Close()) }()
-	cfg.Node.Dir, cfg.Node.NVMe = work.Dir, 0
+
+	cfg.Node.Dir = work.Dir
+	cfg.Node.NVMe = 0
 	cfg.Node.RAM = max(localRAM, 12*cfg.BatchBytes)
 	cfg.Node.Args = append([]string{"--http-listen", "off"}, cfg.Node.Args...)
 	d, err := harness.StartDaemon(ctx, cfg.Node)
@@ -42,58 +42,68 @@ func Commit(ctx context.Context, cfg CommitConfig) (_ *CommitReport, err error) 
 		return nil, err
 	}
 	defer func() { err = errors.Join(err, harness.StopDaemon(ctx, d)) }()
+
 	c, err := workload.OpenClient(ctx, client.Config{Socket: d.Socket(), Engine: "bench", StagingBytes: cfg.BatchBytes})
 	if err != nil {
 		return nil, err
 	}
-	defer c.Close() //nolint:errcheck // the workload is over
-	ns, err := c.RegisterNamespace(ctx, workload.NamespaceOf("commit", 16, cfg.PageBytes))
+	defer c.Close() //nolint:errcheck // results are already recorded
+
+	ns, err := c.RegisterNamespace(ctx, workload.NewNamespace("commit", 16, cfg.PageBytes))
 	if err != nil {
 		return nil, err
 	}
-	b := &commits{cfg: &cfg, client: c, ns: ns, pages: int(cfg.BatchBytes / cfg.PageBytes)}
-	b.src, b.dst = make([]byte, cfg.BatchBytes), make([]byte, 8*cfg.BatchBytes)
+
+	b := &commitBench{cfg: &cfg, client: c, ns: ns, pages: int(cfg.BatchBytes / cfg.PageBytes)}
+	b.src = make([]byte, cfg.BatchBytes)
+	b.dst = make([]byte, 8*cfg.BatchBytes)
 	return b.run(ctx)
 }
 
-// commits is one run.
-type commits struct {
+// commitBench holds the state of one Commit run.
+type commitBench struct {
 	cfg      *CommitConfig
 	client   *client.Client
 	ns       paging.NamespaceID
 	content  workload.Content
-	pages    int    // of a batch
-	src, dst []byte // of the bound: filled like staging; rotated through like an arena
-	next     uint64 // number of the next block
+	pages    int    // pages per batch
+	src, dst []byte // baseline buffers that mimic staging and the arena
+	next     uint64 // next block ID
 
 	committed, copied     time.Duration
 	committedBytes, bytes int64
 	times                 report.Latency
-	sum                   uint64 // keeps the compiler from dropping the bound
+	sum                   uint64 // keeps the compiler from eliminating the baseline
 }
 
-// warmBatches are not counted: they touch the memory of both sides.
-const warmBatches = 8
+// warmupBatches fault in the memory of both sides and are not measured.
+const warmupBatches = 8
 
-func (b *commits) run(ctx context.Context) (*CommitReport, error) {
+func (b *commitBench) run(ctx context.Context) (*CommitReport, error) {
 	rounds := int(max(1, b.cfg.Bytes/b.cfg.BatchBytes))
-	step := report.Stepper(b.cfg.Progress, int64(warmBatches+rounds))
-	for i := range warmBatches + rounds {
-		if i == warmBatches {
-			b.committed, b.copied, b.committedBytes, b.bytes = 0, 0, 0, 0
+	step := report.Stepper(b.cfg.Progress, int64(warmupBatches+rounds))
+	for i := range warmupBatches + rounds {
+		if i == warmupBatches {
+			b.committed = 0
+			b.copied = 0
+			b.committedBytes = 0
+			b.bytes = 0
 			b.times.Reset()
 		}
+
+		// Alternate the order so that neither side always runs with warm CPU caches.
 		if i%2 == 0 {
-			b.bound(i)
+			b.runBaseline(i)
 		}
 		if err := b.commit(ctx); err != nil {
 			return nil, err
 		}
 		if i%2 == 1 {
-			b.bound(i)
+			b.runBaseline(i)
 		}
 		step()
 	}
+
 	r := &CommitReport{
 		PageBytes: b.cfg.PageBytes, BatchPages: b.pages, Bytes: b.committedBytes, CommitUS: b.times.Quantiles(),
 		CommitBytesPerS:         float64(b.committedBytes) / b.committed.Seconds(),
@@ -103,46 +113,59 @@ func (b *commits) run(ctx context.Context) (*CommitReport, error) {
 	return r, nil
 }
 
-func (b *commits) commit(ctx context.Context) error {
-	names := make([]paging.BlockHash, b.pages)
-	for i := range names {
-		names[i] = workload.TraceBlock(b.next)
+func (b *commitBench) commit(ctx context.Context) error {
+	hashes := make([]paging.BlockHash, b.pages)
+	for i := range hashes {
+		hashes[i] = workload.TraceBlock(b.next)
 		b.next++
 	}
-	a, err := b.client.Reserve(ctx, client.ReserveRequest{Namespace: b.ns, Hashes: names, Timeout: workload.ReserveTime})
+
+	reservation, err := b.client.Reserve(
+		ctx,
+		client.ReserveRequest{Namespace: b.ns, Hashes: hashes, Timeout: workload.ReserveTimeout},
+	)
 	if err != nil {
 		return err
 	}
-	defer a.Abort(context.WithoutCancel(ctx)) //nolint:errcheck // its deadline ends it otherwise
-	if a.Rows() == 0 {
-		return fmt.Errorf("no block granted (%v): %w", a.Outcomes[0], paging.ErrNoSpace)
+	defer reservation.Abort(context.WithoutCancel(ctx)) //nolint:errcheck // the reservation expires if Abort fails
+
+	if reservation.Rows() == 0 {
+		return fmt.Errorf("no block granted (%v): %w", reservation.Outcomes[0], paging.ErrNoSpace)
 	}
-	for row := range a.Rows() {
-		b.content.Fill(a.Page(row, 0), paging.PageID{BlockID: paging.BlockID{Namespace: b.ns, Hash: names[row]}})
+
+	for row := range reservation.Rows() {
+		b.content.Fill(
+			reservation.Page(row, 0),
+			paging.PageID{BlockID: paging.BlockID{Namespace: b.ns, Hash: hashes[row]}},
+		)
 	}
+
 	start := time.Now()
-	outcomes, err := a.Commit(ctx, client.CommitOptions{})
-	took := time.Since(start)
+	outcomes, err := reservation.Commit(ctx, client.CommitOptions{})
+	elapsed := time.Since(start)
 	if err != nil {
 		return err
 	}
+
 	for i, o := range outcomes {
 		if o != client.OutcomeCommitted {
 			return fmt.Errorf("commit of row %d: %v: %w", i, o, paging.ErrInvalid)
 		}
 	}
-	b.times.Add(took)
-	b.committed += took
-	b.committedBytes += int64(a.Rows()) * b.cfg.PageBytes
+
+	b.times.Add(elapsed)
+	b.committed += elapsed
+	b.committedBytes += int64(reservation.Rows()) * b.cfg.PageBytes
 	return nil
 }
 
-// bound copies and then sums the same number of pages.
-func (b *commits) bound(round int) {
+// runBaseline copies and checksums one batch of pages.
+func (b *commitBench) runBaseline(round int) {
 	n := int(b.cfg.PageBytes)
 	for i := range b.pages {
 		b.content.Fill(b.src[i*n:][:n], paging.PageID{Part: i})
 	}
+
 	dst := b.dst[int64(round%8)*b.cfg.BatchBytes:]
 	start := time.Now()
 	for i := range b.pages {
@@ -153,7 +176,7 @@ func (b *commits) bound(round int) {
 	b.bytes += int64(b.pages * n)
 }
 
-// CommitReport is the answer of "bench commit".
+// CommitReport is the result of "bench commit".
 type CommitReport struct {
 	PageBytes               int64            `json:"page_bytes"`
 	BatchPages              int              `json:"batch_pages"`
@@ -167,7 +190,11 @@ type CommitReport struct {
 // Rows implements Report.
 func (r *CommitReport) Rows() []report.Row {
 	return []report.Row{
-		report.NewRow("workload", units.FormatBytes(r.Bytes), fmt.Sprintf("%d pages of %s a commit", r.BatchPages, units.FormatBytes(r.PageBytes))),
+		report.NewRow(
+			"workload",
+			units.FormatBytes(r.Bytes),
+			fmt.Sprintf("%d pages of %s per commit", r.BatchPages, units.FormatBytes(r.PageBytes)),
+		),
 		report.NewRow("commit", report.FormatRate(r.CommitBytesPerS), r.CommitUS.String()),
 		report.NewRow("memcpy, then XXH3", report.FormatRate(r.MemcpyChecksumBytesPerS), ""),
 		report.NewRow("ratio", report.FormatRatio(r.Ratio), report.FormatTarget(r.Ratio >= .9, "at least 0.90")),

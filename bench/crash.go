@@ -16,127 +16,149 @@ import (
 	"github.com/kvtier/kvtier/paging"
 )
 
-// CrashConfig describes "bench crash": rounds of a write load that is ended by
-// SIGKILL of the daemon.
+// CrashConfig configures "bench crash".
 type CrashConfig struct {
 	Rounds   int
 	Seed     uint64
-	Node     harness.NodeConfig // its Dir is set; RAM and NVMe that are 0 get sizes that make demotion and churn happen
+	Node     harness.NodeConfig // Dir is overwritten; zero RAM selects small tiers that force eviction
 	TempDir  string
 	Progress report.Progress
 }
 
-// Shape of the load. The blocks that are alive when a round begins take at most a
-// quarter of the NVMe budget and those that a round writes at most half of it, so
-// that nothing but a fault can take a durable one away, however fast the disk is.
+// Load parameters. Live blocks use at most a quarter of the NVMe budget when a round starts, and a
+// round writes at most half of it. Durable blocks are therefore never evicted, and a missing one
+// indicates a bug.
 const (
-	crashRAM       = 32 << 20
-	crashNVMe      = 256 << 20
-	crashWriters   = 2
-	crashChain     = 12 // blocks of a chain
-	crashMinLoad   = 5 * time.Millisecond
-	crashMaxLoad   = 300 * time.Millisecond
-	crashAlive     = 4               // the NVMe budget over this is the most that is alive when a round begins
-	crashWritten   = 2               // the NVMe budget over this is the most that a round writes
-	crashProbes    = 64              // names that were never committed, asked for in every round
-	crashBlockSize = 64<<10 + 16<<10 // room of a block's two pages
+	crashRAM          = 32 << 20
+	crashNVMe         = 256 << 20
+	crashWriters      = 2
+	crashChain        = 12 // blocks per chain
+	crashMinLoad      = 5 * time.Millisecond
+	crashMaxLoad      = 300 * time.Millisecond
+	crashLiveDivisor  = 4               // live data is limited to 1/4 of the NVMe budget
+	crashWriteDivisor = 2               // a round writes at most 1/2 of the NVMe budget
+	crashProbes       = 64              // uncommitted hashes fetched per round
+	crashBlockSize    = 64<<10 + 16<<10 // slot bytes of a block's two pages
 )
 
-// crashPages are the lengths of the two pages of a block: two slab classes, one
-// of them with a length that is no multiple of the slot unit.
+// crashPages holds a block's page sizes. They fall in different slab classes, and one is unaligned.
 var crashPages = []int64{64 << 10, 13_000}
 
-// Crash kills the daemon at random points of a write load, starts it again and
-// checks: every durable block is back, every page right, no block is served
-// that was never committed, and in the end all space can be used.
+// Crash repeatedly kills the daemon under write load and restarts it. It verifies that durable
+// blocks survive, pages are intact, uncommitted blocks are never served and no space leaks.
 func Crash(ctx context.Context, cfg CrashConfig) (_ *CrashReport, err error) {
 	if cfg.Node.RAM == 0 {
-		cfg.Node.RAM, cfg.Node.NVMe = crashRAM, crashNVMe
+		cfg.Node.RAM = crashRAM
+		cfg.Node.NVMe = crashNVMe
 	}
+
 	work, err := harness.NewWorkspace(cfg.TempDir, cfg.Node.NVMe)
 	if err != nil {
 		return nil, err
 	}
 	defer func() { err = errors.Join(err, work.Close()) }()
+
 	cfg.Node.Dir = work.Dir
-	cfg.Node.Args = append([]string{"--http-listen", "off", "--flush-after", "200ms", "--staging", "4MiB"}, cfg.Node.Args...)
+	cfg.Node.Args = append(
+		[]string{"--http-listen", "off", "--flush-after", "200ms", "--staging", "4MiB"},
+		cfg.Node.Args...)
 	start := time.Now()
 	n, err := harness.StartNode(ctx, cfg.Node)
 	if err != nil {
 		return nil, err
 	}
 	defer func() { err = errors.Join(err, n.Close(ctx)) }()
-	c := &crashes{cfg: &cfg, node: n, ledger: workload.NewLedger(), rng: rand.New(rand.NewPCG(cfg.Seed, 1))}
+
+	c := &crashBench{cfg: &cfg, node: n, ledger: workload.NewLedger(), rng: rand.New(rand.NewPCG(cfg.Seed, 1))}
 	defer c.close()
+
 	if err := c.open(ctx); err != nil {
 		return nil, err
 	}
+
 	step := report.Stepper(cfg.Progress, int64(cfg.Rounds))
 	for round := range cfg.Rounds {
-		if err := c.round(ctx, round); err != nil {
-			return nil, fmt.Errorf("round %d of seed %d: %w", round, cfg.Seed, err)
+		if err := c.runRound(ctx, round); err != nil {
+			return nil, fmt.Errorf("round %d (seed %d): %w", round, cfg.Seed, err)
 		}
 		step()
 	}
+
 	if err := c.refill(ctx); err != nil {
-		return nil, fmt.Errorf("filling the tier after %d crashes of seed %d: %w", cfg.Rounds, cfg.Seed, err)
+		return nil, fmt.Errorf("refill the tier after %d crashes (seed %d): %w", cfg.Rounds, cfg.Seed, err)
 	}
 	return c.report(time.Since(start)), nil
 }
 
-// crashes is one run.
-type crashes struct {
+// crashBench holds the state of one Crash run.
+type crashBench struct {
 	cfg     *CrashConfig
 	node    *harness.Node
 	ledger  *workload.Ledger
-	tally   workload.Tally
+	stats   workload.Stats
 	rng     *rand.Rand
 	engines []*workload.Engine
-	next    uint64 // number of the next block that is named
+	next    uint64 // next block ID
 
 	checked, recovered, lostDurable, leaked int64
 }
 
-func (c *crashes) open(ctx context.Context) error {
+func (c *crashBench) open(ctx context.Context) error {
 	for i := range crashWriters {
-		cl, err := workload.OpenClient(ctx, client.Config{Socket: c.node.Daemon.Socket(), Engine: fmt.Sprintf("bench-%d", i), StagingBytes: 4 << 20})
+		cl, err := workload.OpenClient(
+			ctx,
+			client.Config{Socket: c.node.Daemon.Socket(), Engine: fmt.Sprintf("bench-%d", i), StagingBytes: 4 << 20},
+		)
 		if err != nil {
 			return err
 		}
-		e := &workload.Engine{Client: cl, Content: workload.Content{Seed: c.cfg.Seed}, Ledger: c.ledger, Tally: &c.tally, Parts: len(crashPages)}
+
+		e := &workload.Engine{
+			Client:  cl,
+			Content: workload.Content{Seed: c.cfg.Seed},
+			Ledger:  c.ledger,
+			Stats:   &c.stats,
+			Parts:   len(crashPages),
+		}
+
 		c.engines = append(c.engines, e)
-		if e.Namespace, err = cl.RegisterNamespace(ctx, workload.NamespaceOf("crash", 16, crashPages...)); err != nil {
+		if e.Namespace, err = cl.RegisterNamespace(ctx, workload.NewNamespace("crash", 16, crashPages...)); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-func (c *crashes) close() {
+func (c *crashBench) close() {
 	for _, e := range c.engines {
-		e.Client.Close() //nolint:errcheck // the workload is over
+		e.Client.Close() //nolint:errcheck // results are already recorded
 	}
 }
 
-// round loads the node for a random time, kills it, starts it again and audits.
-func (c *crashes) round(ctx context.Context, round int) error {
+// runRound writes for a random duration, then kills, restarts and audits the node.
+func (c *crashBench) runRound(ctx context.Context, round int) error {
 	if err := c.dropOldest(ctx); err != nil {
 		return err
 	}
+
 	load := crashMinLoad + time.Duration(c.rng.Int64N(int64(crashMaxLoad-crashMinLoad)))
 	loadCtx, stop := context.WithCancel(ctx)
 	defer stop()
+
 	var writers sync.WaitGroup
 	for i, e := range c.engines {
 		rng := rand.New(rand.NewPCG(c.cfg.Seed, uint64(2+round*crashWriters+i)))
-		first := c.next + uint64(i)<<40                        // writers name blocks of their own
-		writers.Go(func() { c.write(loadCtx, e, rng, first) }) // owner: round; ends with loadCtx or the node
+		first := c.next + uint64(i)<<40 // disjoint ID range per writer
+		writers.Go(func() { c.write(loadCtx, e, rng, first) })
 	}
+
 	select {
 	case <-time.After(load):
 	case <-ctx.Done():
 	}
-	c.node.Fall()
+
+	// Mark the outage first so that writers do not count the resulting errors as failures.
+	c.node.BeginOutage()
 	err := c.node.Crash(ctx, nil)
 	stop()
 	writers.Wait()
@@ -144,34 +166,36 @@ func (c *crashes) round(ctx context.Context, round int) error {
 	if err != nil {
 		return err
 	}
+
 	for _, e := range c.engines {
-		if err := workload.AwaitReattach(ctx, e, workload.NamespaceOf("crash", 16, crashPages...)); err != nil {
+		if err := workload.AwaitReattach(ctx, e, workload.NewNamespace("crash", 16, crashPages...)); err != nil {
 			return err
 		}
 	}
-	c.node.Recovered()
+	c.node.EndOutage()
 	return c.audit(ctx)
 }
 
-// write stores chains until the node dies: some as durable, some filled and left
-// open for a while before they are aborted.
-func (c *crashes) write(ctx context.Context, e *workload.Engine, rng *rand.Rand, first uint64) {
-	var left *client.Reservation
-	most := uint64(c.cfg.Node.NVMe / crashWritten / crashBlockSize / crashWriters)
-	for end := first + most; first+crashChain <= end; first += crashChain {
-		ch := &workload.Chain{Names: make([]paging.BlockHash, crashChain), BlockTokens: 16, Tokens: 16 * crashChain}
-		for i := range ch.Names {
-			ch.Names[i] = workload.TraceBlock(first + uint64(i))
+// write stores chains until the node dies. Some are durable, and some are filled but never
+// committed.
+func (c *crashBench) write(ctx context.Context, e *workload.Engine, rng *rand.Rand, first uint64) {
+	var pending *client.Reservation
+	maxBlocks := uint64(c.cfg.Node.NVMe / crashWriteDivisor / crashBlockSize / crashWriters)
+	for end := first + maxBlocks; first+crashChain <= end; first += crashChain {
+		ch := &workload.Chain{Hashes: make([]paging.BlockHash, crashChain), BlockTokens: 16, Tokens: 16 * crashChain}
+		for i := range ch.Hashes {
+			ch.Hashes[i] = workload.TraceBlock(first + uint64(i))
 		}
+
 		var err error
 		m := c.node.State()
 		switch rng.IntN(8) {
 		case 0, 1:
-			if left != nil { // staging comes back when a reservation ends, not before
-				err = left.Abort(ctx)
+			if pending != nil { // abort it to free its staging memory
+				err = pending.Abort(ctx)
 			}
 			if err == nil {
-				left, err = e.Abandon(ctx, ch.Names)
+				pending, err = e.FillWithoutCommit(ctx, ch.Hashes)
 			}
 		case 2, 3, 4:
 			ch.Durable = true
@@ -179,102 +203,126 @@ func (c *crashes) write(ctx context.Context, e *workload.Engine, rng *rand.Rand,
 		default:
 			err = e.Store(ctx, ch, 0)
 		}
+
 		if err == nil {
 			continue
 		}
 		if ctx.Err() == nil && !c.node.WasDown(m) {
-			c.tally.Failed.Add(1)
-			c.tally.Note("write: %v", err)
+			c.stats.Failed.Add(1)
+			c.stats.RecordError("write: %v", err)
 		}
 		return
 	}
 }
 
-// dropOldest keeps what is alive under its share of the budget.
-func (c *crashes) dropOldest(ctx context.Context) error {
-	most := int(c.cfg.Node.NVMe / crashAlive / crashBlockSize)
-	names := c.ledger.ForgetAbove(most)
-	return c.drop(ctx, names)
+// dropOldest keeps live data within its share of the NVMe budget.
+func (c *crashBench) dropOldest(ctx context.Context) error {
+	maxBlocks := int(c.cfg.Node.NVMe / crashLiveDivisor / crashBlockSize)
+	hashes := c.ledger.TrimTo(maxBlocks)
+	return c.drop(ctx, hashes)
 }
 
-func (c *crashes) drop(ctx context.Context, names []paging.BlockHash) error {
-	for some := range slices.Chunk(names, 4096) {
-		if _, err := c.engines[0].Client.Drop(ctx, c.engines[0].Namespace, some); err != nil {
+func (c *crashBench) drop(ctx context.Context, hashes []paging.BlockHash) error {
+	for batch := range slices.Chunk(hashes, 4096) {
+		if _, err := c.engines[0].Client.Drop(ctx, c.engines[0].Namespace, batch); err != nil {
 			return err
 		}
 	}
 	return nil
 }
 
-// audit reads back everything that was committed, and asks for what never was.
-func (c *crashes) audit(ctx context.Context) error {
+// audit verifies all committed blocks and checks that uncommitted blocks miss.
+func (c *crashBench) audit(ctx context.Context) error {
 	e := c.engines[0]
-	names, _ := c.ledger.All()
-	recovered, lost, err := e.Audit(ctx, names, auditBlocks)
+	hashes, _ := c.ledger.LiveBlocks()
+	recovered, lost, err := e.Audit(ctx, hashes, auditBlocks)
 	if err != nil {
-		return fmt.Errorf("reading back: %w", err)
+		return fmt.Errorf("read back committed blocks: %w", err)
 	}
-	c.checked += int64(len(names))
+
+	c.checked += int64(len(hashes))
 	c.recovered += recovered
 	c.lostDurable += lost
-	never := c.ledger.NeverCommitted(crashProbes)
+	uncommitted := c.ledger.NeverCommitted(crashProbes)
 	for range crashProbes {
-		never = append(never, workload.TraceBlock(1<<63+c.rng.Uint64N(1<<40)))
+		uncommitted = append(uncommitted, workload.TraceBlock(1<<63+c.rng.Uint64N(1<<40)))
 	}
-	lease, err := e.Client.Fetch(ctx, client.FetchRequest{Namespace: e.Namespace, Hashes: never, Mode: client.ModeSet, Timeout: workload.FetchTime})
+
+	lease, err := e.Client.Fetch(
+		ctx,
+		client.FetchRequest{
+			Namespace: e.Namespace,
+			Hashes:    uncommitted,
+			Mode:      client.ModeSet,
+			Timeout:   workload.FetchTimeout,
+		},
+	)
 	if err != nil {
-		return fmt.Errorf("asking for blocks that were never committed: %w", err)
+		return fmt.Errorf("fetch uncommitted blocks: %w", err)
 	}
+
 	for row := range lease.Rows {
 		if lease.Tiers[row] != client.TierNone {
-			c.tally.Phantom.Add(1)
-			c.tally.Note("block %s was never committed and is served from %v", never[row].Short(), lease.Tiers[row])
+			c.stats.Phantom.Add(1)
+			c.stats.RecordError("uncommitted block %s was served from %v", uncommitted[row].Short(), lease.Tiers[row])
 		}
 	}
 	return lease.Release(ctx)
 }
 
-// refillShare of the NVMe budget must be writable once everything was dropped:
-// the rest is slack of slots and of segments that are not full.
+// refillShare is the fraction of the NVMe budget that must be writable once the tier is empty. The
+// rest allows for slot padding and partial segments.
 const refillShare = 0.8
 
-// refill drops everything and fills the tier with durable blocks again: space
-// that a crash leaked is missing then.
-func (c *crashes) refill(ctx context.Context) error {
+// refill drops all blocks and fills the tier again. Blocks that no longer fit indicate leaked
+// space.
+func (c *crashBench) refill(ctx context.Context) error {
 	if err := c.drop(ctx, c.ledger.ForgetAll()); err != nil {
 		return err
 	}
+
 	e := c.engines[0]
 	want := int(refillShare * float64(c.cfg.Node.NVMe) / crashBlockSize)
 	for n := 0; n < want; n += crashChain {
 		ch := &workload.Chain{Durable: true}
 		for i := range crashChain {
-			ch.Names = append(ch.Names, workload.TraceBlock(c.next+uint64(n+i)))
+			ch.Hashes = append(ch.Hashes, workload.TraceBlock(c.next+uint64(n+i)))
 		}
 		if err := e.Store(ctx, ch, 0); err != nil {
 			return err
 		}
 	}
-	names, durable := c.ledger.All()
-	recovered, _, err := e.Audit(ctx, names, auditBlocks)
-	missing := int64(len(names)) - min(recovered, int64(durable))
+
+	hashes, durable := c.ledger.LiveBlocks()
+	recovered, _, err := e.Audit(ctx, hashes, auditBlocks)
+	missing := int64(len(hashes)) - min(recovered, int64(durable))
 	c.leaked = missing * crashBlockSize
 	return err
 }
 
-func (c *crashes) report(took time.Duration) *CrashReport {
-	t := &c.tally
+func (c *crashBench) report(elapsed time.Duration) *CrashReport {
+	t := &c.stats
 	return &CrashReport{
-		Seed: c.cfg.Seed, Rounds: c.cfg.Rounds,
-		CommittedBlocks: t.Committed.Load(), DurableBlocks: t.Durable.Load(), LostDurableBlocks: c.lostDurable,
-		CheckedBlocks: c.checked, RecoveredBlocks: c.recovered,
-		WrongPages: t.Wrong.Load(), LostPages: t.Lost.Load(), CorruptPages: t.Corrupt.Load(), PhantomBlocks: t.Phantom.Load(),
-		LeakedBytes: c.leaked, FailedRequests: t.Failed.Load(),
-		RecoveryMS: float64(c.node.Worst.Microseconds()) / 1e3, Seconds: took.Seconds(), FirstErrors: t.Errors(),
+		Seed:              c.cfg.Seed,
+		Rounds:            c.cfg.Rounds,
+		CommittedBlocks:   t.Committed.Load(),
+		DurableBlocks:     t.Durable.Load(),
+		LostDurableBlocks: c.lostDurable,
+		CheckedBlocks:     c.checked,
+		RecoveredBlocks:   c.recovered,
+		WrongPages:        t.Wrong.Load(),
+		LostPages:         t.Lost.Load(),
+		CorruptPages:      t.Corrupt.Load(),
+		PhantomBlocks:     t.Phantom.Load(),
+		LeakedBytes:       c.leaked,
+		FailedRequests:    t.Failed.Load(),
+		RecoveryMS:        float64(c.node.LongestOutage.Microseconds()) / 1e3,
+		Seconds:           elapsed.Seconds(),
+		FirstErrors:       t.Errors(),
 	}
 }
 
-// CrashReport is the answer of "bench crash".
+// CrashReport is the result of "bench crash".
 type CrashReport struct {
 	Seed              uint64   `json:"seed"`
 	Rounds            int      `json:"rounds"`
@@ -285,11 +333,11 @@ type CrashReport struct {
 	RecoveredBlocks   int64    `json:"recovered_blocks"`
 	WrongPages        int64    `json:"wrong_pages"`
 	PhantomBlocks     int64    `json:"phantom_blocks"`
-	LostPages         int64    `json:"lost_pages"`    // reused under a lease
-	CorruptPages      int64    `json:"corrupt_pages"` // nothing was damaged: a page is right or absent
-	LeakedBytes       int64    `json:"leaked_bytes"`  // of the NVMe budget, in no page and not free
+	LostPages         int64    `json:"lost_pages"`    // reused while leased
+	CorruptPages      int64    `json:"corrupt_pages"` // a kill must not corrupt pages
+	LeakedBytes       int64    `json:"leaked_bytes"`  // NVMe space neither used nor free
 	FailedRequests    int64    `json:"failed_requests"`
-	RecoveryMS        float64  `json:"recovery_ms"` // the worst, kill to ready
+	RecoveryMS        float64  `json:"recovery_ms"` // maximum, from kill to ready
 	Seconds           float64  `json:"seconds"`
 	FirstErrors       []string `json:"first_errors,omitempty"`
 }
@@ -298,18 +346,23 @@ type CrashReport struct {
 func (r *CrashReport) Rows() []report.Row {
 	rows := []report.Row{
 		report.NewRow("rounds", fmt.Sprint(r.Rounds), fmt.Sprintf("seed %d", r.Seed)),
-		report.NewRow("blocks committed", fmt.Sprint(r.CommittedBlocks), fmt.Sprintf("%d as durable", r.DurableBlocks)),
+		report.NewRow("blocks committed", fmt.Sprint(r.CommittedBlocks), fmt.Sprintf("%d durable", r.DurableBlocks)),
 		report.NewRow("blocks recovered", fmt.Sprint(r.RecoveredBlocks), fmt.Sprintf("of %d checked", r.CheckedBlocks)),
 		report.NewRow("lost durable blocks", fmt.Sprint(r.LostDurableBlocks), "must be 0"),
 		report.NewRow("wrong pages", fmt.Sprint(r.WrongPages), "must be 0"),
 		report.NewRow("phantom blocks", fmt.Sprint(r.PhantomBlocks), "must be 0"),
 		report.NewRow("leaked bytes", fmt.Sprint(r.LeakedBytes), "must be 0"),
 		report.NewRow("failed requests", fmt.Sprint(r.FailedRequests), "must be 0"),
-		report.NewRow("corrupt pages", fmt.Sprint(r.CorruptPages), "must be 0: nothing was damaged"),
-		report.NewRow("lost pages", fmt.Sprint(r.LostPages), "must be 0: a leased page stays"),
-		report.NewRow("recovery", fmt.Sprintf("%.0f ms", r.RecoveryMS), "the worst; "+report.FormatTarget(r.RecoveryMS <= 5000, "at most 5000 ms")),
+		report.NewRow("corrupt pages", fmt.Sprint(r.CorruptPages), "must be 0"),
+		report.NewRow("lost pages", fmt.Sprint(r.LostPages), "reused while leased; must be 0"),
+		report.NewRow(
+			"recovery",
+			fmt.Sprintf("%.0f ms", r.RecoveryMS),
+			"slowest restart; "+report.FormatTarget(r.RecoveryMS <= 5000, "at most 5000 ms"),
+		),
 		report.NewRow("time", fmt.Sprintf("%.1f s", r.Seconds), ""),
 	}
+
 	for _, e := range r.FirstErrors {
 		rows = append(rows, report.NewRow("error", e, ""))
 	}
@@ -321,6 +374,15 @@ func (r *CrashReport) Err() error {
 	if r.LostDurableBlocks|r.WrongPages|r.LostPages|r.PhantomBlocks|r.CorruptPages|r.LeakedBytes|r.FailedRequests == 0 {
 		return nil
 	}
-	return fmt.Errorf("%d lost durable blocks, %d wrong, %d lost and %d corrupt pages, %d phantom blocks, %d leaked bytes, %d failed requests: all must be 0",
-		r.LostDurableBlocks, r.WrongPages, r.LostPages, r.CorruptPages, r.PhantomBlocks, r.LeakedBytes, r.FailedRequests)
+
+	return fmt.Errorf(
+		"%d lost durable blocks, %d wrong, %d lost and %d corrupt pages, %d phantom blocks, %d leaked bytes, %d failed requests: all must be 0",
+		r.LostDurableBlocks,
+		r.WrongPages,
+		r.LostPages,
+		r.CorruptPages,
+		r.PhantomBlocks,
+		r.LeakedBytes,
+		r.FailedRequests,
+	)
 }

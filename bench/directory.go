@@ -21,35 +21,36 @@ import (
 	"github.com/kvtier/kvtier/paging/units"
 )
 
-// DirectoryConfig describes "bench directory".
+// DirectoryConfig configures "bench directory".
 type DirectoryConfig struct {
-	Claims    int64 // preloaded
-	More      int64 // claimed while the rate is measured, then released
-	Sights    int   // claims of which it is measured when another node sees them
-	Failovers int   // leaders killed
-	// Within bounds the time until all nodes have applied what was claimed. 0: 30 s.
-	Within   time.Duration
-	Program  string // of the processes; empty: the running one
-	TempDir  string
-	Progress report.Progress
+	Claims             int64 // claims to preload
+	ExtraClaims        int64 // claims added to measure throughput, then released
+	PropagationSamples int   // samples of propagation delay
+	Failovers          int   // number of leader kills
+	// ApplyTimeout limits the wait for all nodes to apply the claims. The default is 30 s.
+	ApplyTimeout time.Duration
+	Program      string // kvtier binary; defaults to the current executable
+	TempDir      string
+	Progress     report.Progress
 }
 
 const DirectoryNodes = 3
 
-// logBytesPerClaim is what a claim takes in the logs of one node, with room for
-// what is written again after a restart.
+// logBytesPerClaim estimates a claim's size in one node's Raft log, including rewrites after a
+// restart.
 const logBytesPerClaim = 40
 
-// Directory runs a directory of three processes whose logs are synced at each
-// commit, and measures it: see DirectoryReport.
+// Directory measures a three-process Raft directory that syncs every commit.
 func Directory(ctx context.Context, cfg DirectoryConfig) (_ *DirectoryReport, err error) {
-	work, err := harness.NewWorkspace(cfg.TempDir, DirectoryNodes*logBytesPerClaim*(cfg.Claims+3*cfg.More))
+	work, err := harness.NewWorkspace(cfg.TempDir, DirectoryNodes*logBytesPerClaim*(cfg.Claims+3*cfg.ExtraClaims))
 	if err != nil {
 		return nil, err
 	}
+
 	b := &directoryRun{cfg: &cfg, dir: work.Dir}
 	defer func() { b.close(); err = errors.Join(err, work.Close()) }()
-	for _, stage := range []func(context.Context) error{b.start, b.preload, b.measure, b.watch, b.failover} {
+
+	for _, stage := range []func(context.Context) error{b.start, b.preload, b.measure, b.measurePropagation, b.measureFailover} {
 		if err := stage(ctx); err != nil {
 			return nil, err
 		}
@@ -57,14 +58,14 @@ func Directory(ctx context.Context, cfg DirectoryConfig) (_ *DirectoryReport, er
 	return &b.rep, nil
 }
 
-// directoryRun is one run. One goroutine uses it.
+// directoryRun holds the state of one Directory run.
 type directoryRun struct {
-	cfg   *DirectoryConfig
-	dir   string
-	nodes [DirectoryNodes]*replicaProcess
-	held  [DirectoryNodes]int64
-	empty [DirectoryNodes]int64 // heap before there were claims
-	rep   DirectoryReport
+	cfg      *DirectoryConfig
+	dir      string
+	nodes    [DirectoryNodes]*replicaProcess
+	held     [DirectoryNodes]int64
+	baseHeap [DirectoryNodes]int64 // heap bytes before preloading
+	rep      DirectoryReport
 }
 
 func (b *directoryRun) total() (n int64) {
@@ -80,7 +81,7 @@ func (b *directoryRun) step(done int64) {
 	}
 }
 
-// replicaProcess is one process and the pipes to it. One order at a time.
+// replicaProcess controls a replica over pipes, one request at a time.
 type replicaProcess struct {
 	cmd         *exec.Cmd
 	in          io.WriteCloser
@@ -97,58 +98,86 @@ func (b *directoryRun) launch(i int) error {
 	if old != nil {
 		p.incarnation = old.incarnation + 1
 	}
+
 	program := b.cfg.Program
 	if program == "" {
 		var err error
 		if program, err = os.Executable(); err != nil {
-			return fmt.Errorf("find the kvtier program: %w", err)
+			return fmt.Errorf("locate the kvtier binary: %w", err)
 		}
 	}
+
 	dir := filepath.Join(b.dir, strconv.Itoa(i+1))
 	if err := os.MkdirAll(dir, 0o700); err != nil {
 		return err
 	}
+
 	var err error
 	if p.log, err = os.OpenFile(filepath.Join(dir, "log.txt"), os.O_CREATE|os.O_APPEND|os.O_WRONLY, 0o600); err != nil {
 		return err
 	}
-	p.cmd = exec.Command(program, "bench", "directory-replica", "--node", strconv.Itoa(i+1), "--dir", filepath.Join(dir, "raft"),
-		"--incarnation", strconv.Itoa(p.incarnation), "--held", strconv.FormatInt(b.held[i], 10),
-		"--max-claims", strconv.FormatInt(2*(b.cfg.Claims+b.cfg.More)+1<<20, 10))
-	// Each process is a node and has its share of the cores, as it has its own machine
-	// elsewhere: with more threads than cores a pause is mostly the others' time slices.
-	p.cmd.Env = append(harness.CleanEnv(os.Environ()), fmt.Sprintf("GOMAXPROCS=%d", max(1, runtime.NumCPU()/DirectoryNodes)))
+
+	p.cmd = exec.Command(
+		program,
+		"bench",
+		"directory-replica",
+		"--node",
+		strconv.Itoa(i+1),
+		"--dir",
+		filepath.Join(dir, "raft"),
+		"--incarnation",
+		strconv.Itoa(p.incarnation),
+		"--held",
+		strconv.FormatInt(b.held[i], 10),
+		"--max-claims",
+		strconv.FormatInt(2*(b.cfg.Claims+b.cfg.ExtraClaims)+1<<20, 10),
+	)
+
+	// Divide the cores between the replicas. With more threads than cores, pauses would mostly
+	// measure the other replicas' time slices.
+	p.cmd.Env = append(
+		harness.CleanEnv(os.Environ()),
+		fmt.Sprintf("GOMAXPROCS=%d", max(1, runtime.NumCPU()/DirectoryNodes)),
+	)
 	p.cmd.Stderr = p.log
 	p.cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true, Pdeathsig: syscall.SIGKILL}
 	if p.in, err = p.cmd.StdinPipe(); err != nil {
 		return err
 	}
-	// A pipe of our own: the one of exec is closed by Wait, perhaps before the
-	// last answer was read.
+
+	// Avoid StdoutPipe, which Wait may close before the last response is read.
 	r, w, err := os.Pipe()
 	if err != nil {
 		return err
 	}
+
 	p.cmd.Stdout = w
 	if err := harness.Launch(p.cmd, func(error) { close(p.exited) }); err != nil {
 		return errors.Join(fmt.Errorf("start %s: %w", program, err), r.Close(), w.Close(), p.log.Close())
 	}
+
 	b.nodes[i] = p
 	p.out = bufio.NewScanner(r)
 	if err := w.Close(); err != nil {
 		return err
 	}
-	a, err := p.answer()
+
+	a, err := p.readResponse()
 	p.address = a.Address
 	return err
 }
 
-// answer reads one answer. It ends with the process at the latest.
-func (p *replicaProcess) answer() (a answer, err error) {
+// readResponse blocks until the replica responds or exits.
+func (p *replicaProcess) readResponse() (a replicaResponse, err error) {
 	if !p.out.Scan() {
 		tail, _ := os.ReadFile(p.log.Name())
-		return a, fmt.Errorf("a process of the directory ended: %w\n%s", errors.Join(p.out.Err(), io.ErrUnexpectedEOF), tail[max(0, len(tail)-2000):])
+		return a, fmt.Errorf(
+			"directory replica exited: %w\n%s",
+			errors.Join(p.out.Err(), io.ErrUnexpectedEOF),
+			tail[max(0, len(tail)-2000):],
+		)
 	}
+
 	if err := json.Unmarshal(p.out.Bytes(), &a); err != nil {
 		return a, err
 	}
@@ -158,23 +187,24 @@ func (p *replicaProcess) answer() (a answer, err error) {
 	return a, err
 }
 
-func (p *replicaProcess) do(o *order) (answer, error) {
-	b, err := json.Marshal(o)
+func (p *replicaProcess) call(req *replicaRequest) (replicaResponse, error) {
+	b, err := json.Marshal(req)
 	if err == nil {
 		_, err = p.in.Write(append(b, '\n'))
 	}
 	if err != nil {
-		return answer{}, fmt.Errorf("order to a process of the directory: %w", err)
+		return replicaResponse{}, fmt.Errorf("send request to directory replica: %w", err)
 	}
-	a, err := p.answer()
+
+	a, err := p.readResponse()
 	if err != nil {
-		err = fmt.Errorf("%s: %w", o.Do, err)
+		err = fmt.Errorf("%s: %w", req.Op, err)
 	}
 	return a, err
 }
 
 func (p *replicaProcess) kill() {
-	_ = p.cmd.Process.Kill() // gone already is what is wanted
+	_ = p.cmd.Process.Kill() // it may have exited already
 	<-p.exited
 	p.in.Close()
 	p.log.Close()
@@ -188,86 +218,99 @@ func (b *directoryRun) close() {
 	}
 }
 
-// all gives each node an order at the same time, and returns their answers.
-func (b *directoryRun) all(ctx context.Context, order func(i int) *order) ([]answer, error) {
-	answers := make([]answer, len(b.nodes))
+// callAll sends requests to all nodes concurrently, skipping nodes whose request is nil.
+func (b *directoryRun) callAll(ctx context.Context, requestFor func(i int) *replicaRequest) ([]replicaResponse, error) {
+	responses := make([]replicaResponse, len(b.nodes))
 	errs := make([]error, len(b.nodes))
-	stop := context.AfterFunc(ctx, func() { // what they wait for ends with them
+
+	// Pipe reads ignore ctx, so unblock them by killing the replicas.
+	stop := context.AfterFunc(ctx, func() {
 		for _, p := range b.nodes {
 			_ = p.cmd.Process.Kill()
 		}
 	})
 	defer stop()
-	var wait sync.WaitGroup
+
+	var wg sync.WaitGroup
 	for i, p := range b.nodes {
-		if o := order(i); o != nil {
-			wait.Go(func() { answers[i], errs[i] = p.do(o) })
+		if req := requestFor(i); req != nil {
+			wg.Go(func() { responses[i], errs[i] = p.call(req) })
 		}
 	}
-	wait.Wait()
-	return answers, errors.Join(errors.Join(errs...), ctx.Err())
+	wg.Wait()
+	return responses, errors.Join(errors.Join(errs...), ctx.Err())
 }
 
-func same(o order) func(int) *order { return func(int) *order { return &o } }
+func broadcast(req replicaRequest) func(int) *replicaRequest {
+	return func(int) *replicaRequest { return &req }
+}
 
-func (b *directoryRun) tellAddresses(ctx context.Context) error {
+func (b *directoryRun) sendAddresses(ctx context.Context) error {
 	at := map[int]string{}
 	for i, p := range b.nodes {
 		at[i+1] = p.address
 	}
-	_, err := b.all(ctx, same(order{Do: "peers", Addresses: at}))
+	_, err := b.callAll(ctx, broadcast(replicaRequest{Op: "peers", Addresses: at}))
 	return err
 }
 
-// start makes a cluster of three voters.
+// start forms a cluster of three voters.
 func (b *directoryRun) start(ctx context.Context) error {
 	for i := range b.nodes {
 		if err := b.launch(i); err != nil {
 			return err
 		}
 	}
-	if err := b.tellAddresses(ctx); err != nil {
+
+	if err := b.sendAddresses(ctx); err != nil {
 		return err
 	}
-	for _, o := range []order{{Do: "open"}, {Do: "ready"}} {
-		if _, err := b.all(ctx, same(o)); err != nil {
+
+	for _, req := range []replicaRequest{{Op: "open"}, {Op: "ready"}} {
+		if _, err := b.callAll(ctx, broadcast(req)); err != nil {
 			return err
 		}
 	}
-	if err := b.voters(ctx); err != nil {
+
+	if err := b.awaitVoters(ctx); err != nil {
 		return err
 	}
-	memory, err := b.all(ctx, same(order{Do: "memory"}))
+
+	memory, err := b.callAll(ctx, broadcast(replicaRequest{Op: "memory"}))
 	for i, a := range memory {
-		b.empty[i] = a.HeapBytes
+		b.baseHeap[i] = a.HeapBytes
 	}
 	b.step(1)
 	return err
 }
 
-const votersWithin = 20 * time.Second
+const votersTimeout = 20 * time.Second
 
-// voters waits until all three vote.
-func (b *directoryRun) voters(ctx context.Context) error {
+// awaitVoters waits until all nodes are voters and agree on the leader.
+func (b *directoryRun) awaitVoters(ctx context.Context) error {
 	tick := time.NewTicker(50 * time.Millisecond)
 	defer tick.Stop()
-	for deadline := time.Now().Add(votersWithin); ; {
-		answers, err := b.all(ctx, same(order{Do: "leader"}))
+
+	for deadline := time.Now().Add(votersTimeout); ; {
+		responses, err := b.callAll(ctx, broadcast(replicaRequest{Op: "leader"}))
 		if err != nil {
 			return err
 		}
+
 		agree := 0
-		for _, a := range answers {
-			if a.Leader == answers[0].Leader && a.Leader > 0 && a.Count == DirectoryNodes {
+		for _, a := range responses {
+			if a.Leader == responses[0].Leader && a.Leader > 0 && a.Count == DirectoryNodes {
 				agree++
 			}
 		}
+
 		if agree == DirectoryNodes {
 			return nil
 		}
 		if time.Now().After(deadline) {
-			return fmt.Errorf("no %d voters within %v", DirectoryNodes, votersWithin)
+			return fmt.Errorf("cluster did not reach %d voters within %v", DirectoryNodes, votersTimeout)
 		}
+
 		select {
 		case <-tick.C:
 		case <-ctx.Done():
@@ -276,77 +319,93 @@ func (b *directoryRun) voters(ctx context.Context) error {
 	}
 }
 
-// claim lets each node claim its share of n blocks, or release it, and returns
-// the time until all nodes have applied all.
+// claim adds n claims across the nodes, or releases -n if n is negative. It returns the time until
+// every node has applied them.
 func (b *directoryRun) claim(ctx context.Context, n int64) (time.Duration, error) {
-	do, share := "claim", func(i int) int64 { return n/DirectoryNodes + min(1, max(0, n%DirectoryNodes-int64(i))) }
+	do := "claim"
+	share := func(i int) int64 { return n/DirectoryNodes + min(1, max(0, n%DirectoryNodes-int64(i))) }
 	if n < 0 {
-		do, n = "release", -n
+		do = "release"
+		n = -n
 	}
-	answers, err := b.all(ctx, func(i int) *order { return &order{Do: do, Count: share(i)} })
+
+	responses, err := b.callAll(ctx, func(i int) *replicaRequest { return &replicaRequest{Op: do, Count: share(i)} })
 	if err != nil {
 		return 0, err
 	}
-	first := answers[0].From
-	for i, a := range answers {
+
+	first := responses[0].From
+	for i, a := range responses {
 		b.held[i] = a.Count
 		first = min(first, a.From)
 	}
-	answers, err = b.all(ctx, same(order{Do: "await", Count: b.total(), Within: b.cfg.Within}))
+
+	responses, err = b.callAll(
+		ctx,
+		broadcast(replicaRequest{Op: "await", Count: b.total(), Timeout: b.cfg.ApplyTimeout}),
+	)
 	var last int64
-	for _, a := range answers {
+	for _, a := range responses {
 		last = max(last, a.To)
 		if err != nil {
 			b.rep.WrongClaims += max(a.Count-b.total(), b.total()-a.Count)
 		}
 	}
 	if err != nil && b.rep.WrongClaims > 0 && ctx.Err() == nil {
-		err = nil // the report tells
+		err = nil // reported as WrongClaims
 	}
 	return time.Duration(last - first), err
 }
 
 func (b *directoryRun) preload(ctx context.Context) error {
-	took, err := b.claim(ctx, b.cfg.Claims)
+	elapsed, err := b.claim(ctx, b.cfg.Claims)
 	if err != nil {
 		return err
 	}
-	b.rep.Preloaded, b.rep.PreloadS = b.cfg.Claims, took.Seconds()
+	b.rep.Preloaded = b.cfg.Claims
+	b.rep.PreloadS = elapsed.Seconds()
 	b.step(2)
 	return nil
 }
 
-// measure takes memory, the rate of claims, the pauses meanwhile, and lookups, and
-// releases what was claimed for it.
+// measure records memory use, claim throughput, GC pauses and lookup latency, and then releases the
+// extra claims.
 func (b *directoryRun) measure(ctx context.Context) error {
-	if _, err := b.nodes[0].do(&order{Do: "settle"}); err != nil {
+	if _, err := b.nodes[0].call(&replicaRequest{Op: "settle"}); err != nil {
 		return err
 	}
-	memory, err := b.all(ctx, same(order{Do: "memory"})) // and the pauses from now on
+
+	memory, err := b.callAll(ctx, broadcast(replicaRequest{Op: "memory"})) // also resets the pause statistics
 	if err != nil {
 		return err
 	}
+
 	for i, a := range memory {
 		b.rep.HeapBytes = max(b.rep.HeapBytes, a.HeapBytes)
-		b.rep.BytesPerClaim = max(b.rep.BytesPerClaim, float64(a.HeapBytes-b.empty[i])/float64(max(1, a.Count)))
+		b.rep.BytesPerClaim = max(b.rep.BytesPerClaim, float64(a.HeapBytes-b.baseHeap[i])/float64(max(1, a.Count)))
 	}
-	took, err := b.claim(ctx, b.cfg.More)
+
+	elapsed, err := b.claim(ctx, b.cfg.ExtraClaims)
 	if err != nil {
 		return err
 	}
-	b.rep.Claimed, b.rep.ClaimsPerS = b.cfg.More, float64(b.cfg.More)/took.Seconds()
-	paused, err := b.all(ctx, same(order{Do: "memory"}))
+
+	b.rep.Claimed, b.rep.ClaimsPerS = b.cfg.ExtraClaims, float64(b.cfg.ExtraClaims)/elapsed.Seconds()
+	paused, err := b.callAll(ctx, broadcast(replicaRequest{Op: "memory"}))
 	if err != nil {
 		return err
 	}
+
 	for _, a := range paused {
-		b.rep.GCPauseUS = worse(b.rep.GCPauseUS, a.Pauses)
-		b.rep.GCStoppingUS = worse(b.rep.GCStoppingUS, a.Stopping)
-		b.rep.LateUS = worse(b.rep.LateUS, a.Late)
+		b.rep.GCPauseUS = maxQuantiles(b.rep.GCPauseUS, a.Pauses)
+		b.rep.GCStoppingUS = maxQuantiles(b.rep.GCStoppingUS, a.Stopping)
+		b.rep.LateUS = maxQuantiles(b.rep.LateUS, a.Late)
 		b.rep.ApplyBusyMS = max(b.rep.ApplyBusyMS, a.Apply.Seconds()*1e3)
 	}
-	for i, p := range b.nodes { // one after another: each alone on the machine
-		a, err := p.do(&order{Do: "lookup", Held: b.held[:]})
+
+	// Run lookups on one node at a time to avoid CPU contention.
+	for i, p := range b.nodes {
+		a, err := p.call(&replicaRequest{Op: "lookup", Held: b.held[:]})
 		if err != nil {
 			return err
 		}
@@ -355,60 +414,71 @@ func (b *directoryRun) measure(ctx context.Context) error {
 			b.rep.Lookup512US = a.Latency[0]
 		}
 	}
-	if _, err := b.claim(ctx, -b.cfg.More); err != nil {
+
+	if _, err := b.claim(ctx, -b.cfg.ExtraClaims); err != nil {
 		return err
 	}
 	b.step(3)
-	return b.save(ctx)
+	return b.measureSnapshotStalls(ctx)
 }
 
-// save lets all nodes claim and release at a tenth of the rate that they reach, one after
-// another of which writes snapshots all the time: how long do commands wait there, and how
-// long on another node, which writes none? At the full rate three processes keep this
-// machine busy, and a command waits for a processor.
-func (b *directoryRun) save(ctx context.Context) error {
-	if b.rep.WrongClaims > 0 { // no number of claims is reached any more
+// measureSnapshotStalls compares apply latency on a node that writes snapshots continuously with a
+// node that writes none. It runs at a tenth of peak throughput, because at the full rate CPU
+// contention would dominate.
+func (b *directoryRun) measureSnapshotStalls(ctx context.Context) error {
+	if b.rep.WrongClaims > 0 { // the expected claim count is unreachable
 		return nil
 	}
-	paced := order{Do: "pace", Count: max(DirectoryNodes, int64(b.rep.ClaimsPerS/10)) / DirectoryNodes}
+
+	paced := replicaRequest{Op: "pace", Count: max(DirectoryNodes, int64(b.rep.ClaimsPerS/10)) / DirectoryNodes}
 	for i, p := range b.nodes {
-		if _, err := p.do(&order{Do: "save"}); err != nil {
+		if _, err := p.call(&replicaRequest{Op: "save"}); err != nil {
 			return err
 		}
-		applied, err := b.all(ctx, same(paced))
+
+		applied, err := b.callAll(ctx, broadcast(paced))
 		if err != nil {
 			return err
 		}
-		saved, err := p.do(&order{Do: "saved"})
+
+		saved, err := p.call(&replicaRequest{Op: "saved"})
 		if err != nil {
 			return err
 		}
+
 		b.rep.Snapshots += saved.Count
 		b.rep.ApplyStallMS = max(b.rep.ApplyStallMS, applied[i].Apply.Seconds()*1e3)
 		b.rep.ApplyMS = max(b.rep.ApplyMS, applied[(i+1)%DirectoryNodes].Apply.Seconds()*1e3)
 	}
+
 	b.step(4)
-	_, err := b.all(ctx, same(order{Do: "await", Count: b.total(), Within: b.cfg.Within}))
+	_, err := b.callAll(ctx, broadcast(replicaRequest{Op: "await", Count: b.total(), Timeout: b.cfg.ApplyTimeout}))
 	return err
 }
 
-// worse has the larger of each quantile.
-func worse(a, b report.Quantiles) report.Quantiles {
-	return report.Quantiles{P50: max(a.P50, b.P50), P95: max(a.P95, b.P95), P99: max(a.P99, b.P99), Max: max(a.Max, b.Max)}
+// maxQuantiles returns the element-wise maximum.
+func maxQuantiles(a, b report.Quantiles) report.Quantiles {
+	return report.Quantiles{
+		P50: max(a.P50, b.P50),
+		P95: max(a.P95, b.P95),
+		P99: max(a.P99, b.P99),
+		Max: max(a.Max, b.Max),
+	}
 }
 
-// watch measures the time from a claim on one node to its sight on another.
-func (b *directoryRun) watch(ctx context.Context) error {
-	var took report.Latency
-	for n := range b.cfg.Sights {
-		from, to := n%DirectoryNodes, (n+1+n/DirectoryNodes%2)%DirectoryNodes
+// measurePropagation measures how long a claim takes to become visible on another node.
+func (b *directoryRun) measurePropagation(ctx context.Context) error {
+	var elapsed report.Latency
+	for n := range b.cfg.PropagationSamples {
+		from := n % DirectoryNodes
+		to := (n + 1 + n/DirectoryNodes%2) % DirectoryNodes
 		key := b.held[from]
-		answers, err := b.all(ctx, func(i int) *order {
+		responses, err := b.callAll(ctx, func(i int) *replicaRequest {
 			switch i {
 			case from:
-				return &order{Do: "put"}
+				return &replicaRequest{Op: "put"}
 			case to:
-				return &order{Do: "see", Node: from + 1, Key: key}
+				return &replicaRequest{Op: "see", Node: from + 1, Key: key}
 			}
 			return nil
 		})
@@ -416,44 +486,48 @@ func (b *directoryRun) watch(ctx context.Context) error {
 			return err
 		}
 		b.held[from]++
-		took.Add(time.Duration(answers[to].To - answers[from].From))
+		elapsed.Add(time.Duration(responses[to].To - responses[from].From))
 	}
-	b.rep.VisibleMS = millis(took.Quantiles())
+
+	b.rep.VisibleMS = toMillis(elapsed.Quantiles())
 	b.step(5)
 	return nil
 }
 
-// millis makes microseconds milliseconds.
-func millis(q report.Quantiles) report.Quantiles {
+// toMillis converts quantiles from microseconds to milliseconds.
+func toMillis(q report.Quantiles) report.Quantiles {
 	return report.Quantiles{P50: q.P50 / 1e3, P95: q.P95 / 1e3, P99: q.P99 / 1e3, Max: q.Max / 1e3}
 }
 
-// failover kills leaders, and measures the time until a claim of another node is
-// committed. Each comes back and catches up before the next one goes.
-func (b *directoryRun) failover(ctx context.Context) error {
-	var took report.Latency
+// measureFailover measures the time from killing the leader to the next commit. Each killed node
+// restarts and catches up before the next kill.
+func (b *directoryRun) measureFailover(ctx context.Context) error {
+	var elapsed report.Latency
 	for range b.cfg.Failovers {
-		a, err := b.nodes[0].do(&order{Do: "leader"})
+		a, err := b.nodes[0].call(&replicaRequest{Op: "leader"})
 		if err != nil {
 			return err
 		}
 		if a.Leader < 1 || a.Leader > DirectoryNodes {
 			return errors.New("the directory has no leader")
 		}
+
 		leader := a.Leader - 1
 		other := (leader + 1) % DirectoryNodes
 		killed := time.Now()
 		b.nodes[leader].kill()
-		if a, err = b.nodes[other].do(&order{Do: "put"}); err != nil {
+		if a, err = b.nodes[other].call(&replicaRequest{Op: "put"}); err != nil {
 			return err
 		}
+
 		b.held[other]++
-		took.Add(time.Duration(a.To - killed.UnixNano()))
+		elapsed.Add(time.Duration(a.To - killed.UnixNano()))
 		if err := b.restart(ctx, leader); err != nil {
 			return err
 		}
 	}
-	b.rep.FailoverMS = millis(took.Quantiles()).Max
+
+	b.rep.FailoverMS = toMillis(elapsed.Quantiles()).Max
 	b.rep.Failovers = b.cfg.Failovers
 	b.step(6)
 	return nil
@@ -463,53 +537,56 @@ func (b *directoryRun) restart(ctx context.Context, i int) error {
 	if err := b.launch(i); err != nil {
 		return err
 	}
-	if err := b.tellAddresses(ctx); err != nil {
+	if err := b.sendAddresses(ctx); err != nil {
 		return err
 	}
-	for _, o := range []order{{Do: "open"}, {Do: "ready"}} {
-		if _, err := b.nodes[i].do(&o); err != nil {
+
+	for _, req := range []replicaRequest{{Op: "open"}, {Op: "ready"}} {
+		if _, err := b.nodes[i].call(&req); err != nil {
 			return err
 		}
 	}
-	answers, err := b.all(ctx, same(order{Do: "await", Count: b.total(), Within: b.cfg.Within}))
+
+	responses, err := b.callAll(
+		ctx,
+		broadcast(replicaRequest{Op: "await", Count: b.total(), Timeout: b.cfg.ApplyTimeout}),
+	)
 	if err != nil && ctx.Err() == nil {
-		for _, a := range answers {
+		for _, a := range responses {
 			b.rep.WrongClaims += max(a.Count-b.total(), b.total()-a.Count)
 		}
 		if b.rep.WrongClaims > 0 {
-			return nil // the report tells
+			return nil // reported as WrongClaims
 		}
 	}
-	return errors.Join(err, b.voters(ctx))
+	return errors.Join(err, b.awaitVoters(ctx))
 }
 
-// DirectoryReport is the answer of "bench directory": three processes on this
-// machine, every commit synced to the logs of two of them.
+// DirectoryReport is the result of "bench directory".
 type DirectoryReport struct {
 	Preloaded     int64            `json:"preloaded"` // claims
 	PreloadS      float64          `json:"preload_s"`
-	Claimed       int64            `json:"claimed"`         // more, while the rate was measured
-	ClaimsPerS    float64          `json:"claims_per_s"`    // until all three have applied all
-	Lookup512US   report.Quantiles `json:"lookup512_us"`    // 512 random present blocks, of the slowest node
-	BytesPerClaim float64          `json:"bytes_per_claim"` // of heap, of the largest node, with the preloaded claims
-	HeapBytes     int64            `json:"heap_bytes"`      // all of it
-	// The longest that a command waited for the state and took to be applied, on the worst
-	// node. At the full rate, and at a tenth of it: on the node that writes snapshots all
-	// the time, and on one that writes none, in the same seconds.
+	Claimed       int64            `json:"claimed"`         // claims in the throughput phase
+	ClaimsPerS    float64          `json:"claims_per_s"`    // applied on all nodes
+	Lookup512US   report.Quantiles `json:"lookup512_us"`    // 512 random hits, slowest node
+	BytesPerClaim float64          `json:"bytes_per_claim"` // heap after preloading, largest node
+	HeapBytes     int64            `json:"heap_bytes"`      // total heap
+	// Maximum apply latency, including lock waits. ApplyBusyMS is measured at full throughput.
+	// ApplyStallMS and ApplyMS are measured at a tenth of it, with and without concurrent
+	// snapshots.
 	ApplyBusyMS  float64          `json:"apply_busy_ms"`
 	ApplyStallMS float64          `json:"apply_stall_ms"`
 	ApplyMS      float64          `json:"apply_ms"`
-	Snapshots    int64            `json:"snapshots"`   // written meanwhile
-	VisibleMS    report.Quantiles `json:"visible_ms"`  // claim on one node to sight on another, in milliseconds
-	FailoverMS   float64          `json:"failover_ms"` // kill of the leader to a commit elsewhere, the worst, in milliseconds
+	Snapshots    int64            `json:"snapshots"`   // snapshots written
+	VisibleMS    report.Quantiles `json:"visible_ms"`  // propagation delay
+	FailoverMS   float64          `json:"failover_ms"` // maximum time from leader kill to commit
 	Failovers    int              `json:"failovers"`   // leaders killed
-	// While claims are made, of the worst node. A pause is mostly the time until the
-	// last thread has stopped, and a thread stops when the machine lets it run: three
-	// processes that keep two cores busy wait for each other's time slices.
+	// GC pauses under load on the worst node. With few cores, most of a pause is spent waiting for
+	// descheduled threads to stop.
 	GCPauseUS    report.Quantiles `json:"gc_pause_us"`
-	GCStoppingUS report.Quantiles `json:"gc_stopping_us"` // of these, until all threads had stopped
-	LateUS       report.Quantiles `json:"late_us"`        // by how much a thread that sleeps 5 ms sleeps too long, beside them
-	WrongClaims  int64            `json:"wrong_claims"`   // missing, or there although they were released
+	GCStoppingUS report.Quantiles `json:"gc_stopping_us"` // part of the pause spent stopping threads
+	LateUS       report.Quantiles `json:"late_us"`        // wakeup delay of a thread that sleeps 5 ms
+	WrongClaims  int64            `json:"wrong_claims"`   // missing, or present after release
 }
 
 // Rows implements Report.
@@ -517,19 +594,73 @@ func (r *DirectoryReport) Rows() []report.Row {
 	ms := func(q report.Quantiles) string {
 		return report.Quantiles{P50: q.P50 * 1e3, P95: q.P95 * 1e3, P99: q.P99 * 1e3, Max: q.Max * 1e3}.String()
 	}
+
 	return []report.Row{
 		report.NewRow("claims preloaded", fmt.Sprint(r.Preloaded), fmt.Sprintf("in %.1f s", r.PreloadS)),
-		report.NewRow("claims a second", fmt.Sprintf("%.0f", r.ClaimsPerS), fmt.Sprintf("%d more, applied by all three; %s", r.Claimed, report.FormatTarget(r.ClaimsPerS >= 300_000, "at least 300000"))),
-		report.NewRow("lookup of 512", r.Lookup512US.String(), "random present blocks; "+report.FormatTarget(r.Lookup512US.P50 <= 100, "p50 at most 100 us")),
-		report.NewRow("memory per claim", fmt.Sprintf("%.1f B", r.BytesPerClaim), fmt.Sprintf("of a heap of %s with those preloaded; %s", units.FormatBytes(r.HeapBytes), report.FormatTarget(r.BytesPerClaim <= 64, "at most 64 B, and 400 MiB for 5 M"))),
-		report.NewRow("longest Apply during snapshots", fmt.Sprintf("%.1f ms", r.ApplyStallMS),
-			fmt.Sprintf("%d of them, at a tenth of that rate; %.1f ms on a node beside it that writes none; %s", r.Snapshots, r.ApplyMS, report.FormatTarget(r.ApplyStallMS < 10, "below 10 ms"))),
-		report.NewRow("longest Apply at the full rate", fmt.Sprintf("%.1f ms", r.ApplyBusyMS), "no snapshots; three processes share this machine's processors"),
-		report.NewRow("visible elsewhere", ms(r.VisibleMS), report.FormatTarget(r.VisibleMS.P99 <= 50, "p99 at most 50 ms")),
-		report.NewRow("leader killed", fmt.Sprintf("%.0f ms", r.FailoverMS), fmt.Sprintf("to a commit, the worst of %d; %s", r.Failovers, report.FormatTarget(r.FailoverMS <= 2000, "at most 2 s"))),
-		report.NewRow("pauses of the collector", fmt.Sprintf("p50 %s  p99 %s  max %s", report.FormatMicros(r.GCPauseUS.P50), report.FormatMicros(r.GCPauseUS.P99), report.FormatMicros(r.GCPauseUS.Max)), report.FormatTarget(r.GCPauseUS.P99 < 1000, "p99 below 1 ms")),
-		report.NewRow("of these, until all threads stopped", r.GCStoppingUS.String(), "those that the machine does not run meanwhile stop late"),
-		report.NewRow("a thread that only sleeps is late by", r.LateUS.String(), "the machine's share of a pause"),
+		report.NewRow(
+			"claims per second",
+			fmt.Sprintf("%.0f", r.ClaimsPerS),
+			fmt.Sprintf(
+				"%d claims applied on all nodes; %s",
+				r.Claimed,
+				report.FormatTarget(r.ClaimsPerS >= 300_000, "at least 300000"),
+			),
+		),
+		report.NewRow(
+			"512-block lookup",
+			r.Lookup512US.String(),
+			"random hits; "+report.FormatTarget(r.Lookup512US.P50 <= 100, "p50 at most 100 us"),
+		),
+		report.NewRow(
+			"memory per claim",
+			fmt.Sprintf("%.1f B", r.BytesPerClaim),
+			fmt.Sprintf(
+				"%s heap after preloading; %s",
+				units.FormatBytes(r.HeapBytes),
+				report.FormatTarget(r.BytesPerClaim <= 64, "at most 64 B, and 400 MiB for 5 M"),
+			),
+		),
+		report.NewRow(
+			"max apply latency, snapshotting",
+			fmt.Sprintf("%.1f ms", r.ApplyStallMS),
+			fmt.Sprintf(
+				"%d snapshots at 1/10 load; %.1f ms without snapshots; %s",
+				r.Snapshots,
+				r.ApplyMS,
+				report.FormatTarget(r.ApplyStallMS < 10, "below 10 ms"),
+			),
+		),
+		report.NewRow(
+			"max apply latency, full load",
+			fmt.Sprintf("%.1f ms", r.ApplyBusyMS),
+			"no snapshots; three replicas share the CPUs",
+		),
+		report.NewRow(
+			"propagation delay",
+			ms(r.VisibleMS),
+			report.FormatTarget(r.VisibleMS.P99 <= 50, "p99 at most 50 ms"),
+		),
+		report.NewRow(
+			"leader failover",
+			fmt.Sprintf("%.0f ms", r.FailoverMS),
+			fmt.Sprintf(
+				"kill to next commit, worst of %d; %s",
+				r.Failovers,
+				report.FormatTarget(r.FailoverMS <= 2000, "at most 2 s"),
+			),
+		),
+		report.NewRow(
+			"GC pauses",
+			fmt.Sprintf(
+				"p50 %s  p99 %s  max %s",
+				report.FormatMicros(r.GCPauseUS.P50),
+				report.FormatMicros(r.GCPauseUS.P99),
+				report.FormatMicros(r.GCPauseUS.Max),
+			),
+			report.FormatTarget(r.GCPauseUS.P99 < 1000, "p99 below 1 ms"),
+		),
+		report.NewRow("  stopping threads", r.GCStoppingUS.String(), "includes waiting for descheduled threads"),
+		report.NewRow("scheduler delay", r.LateUS.String(), "baseline: wakeup delay of an idle thread"),
 		report.NewRow("wrong claims", fmt.Sprint(r.WrongClaims), "must be 0"),
 	}
 }

@@ -19,69 +19,63 @@ import (
 	"sync/atomic"
 	"time"
 
-	dirstate "github.com/kvtier/kvtier/server/directory/state"
-
-	"github.com/kvtier/kvtier/server/peer"
-
 	"golang.org/x/sys/unix"
 
 	"github.com/kvtier/kvtier/bench/report"
 	"github.com/kvtier/kvtier/paging"
 	kvtierv1 "github.com/kvtier/kvtier/proto/kvtier/v1"
 	"github.com/kvtier/kvtier/server/directory"
+	dirstate "github.com/kvtier/kvtier/server/directory/state"
+	"github.com/kvtier/kvtier/server/peer"
 	"github.com/kvtier/kvtier/server/placement"
 )
 
-// ReplicaConfig describes one process of "bench directory".
+// ReplicaConfig configures one replica process of "bench directory".
 type ReplicaConfig struct {
 	Node        int    // 1, 2, 3
-	Dir         string // of its log; kept over restarts
+	Dir         string // Raft log directory, preserved across restarts
 	Incarnation uint64
-	Held        int64 // claims that it made in earlier incarnations
+	Held        int64 // claims made by earlier incarnations
 	MaxClaims   int64
 }
 
-// order is what the parent asks of a replica, one JSON object a line.
-type order struct {
-	Do        string         `json:"do"`
-	Addresses map[int]string `json:"addresses,omitempty"` // peers: of all nodes
-	Count     int64          `json:"count,omitempty"`     // claim, release: so many; pace: a second; await: of all nodes
-	Node      int            `json:"node,omitempty"`      // see: whose claim
-	Key       int64          `json:"key,omitempty"`       // put, see: which
-	Held      []int64        `json:"held,omitempty"`      // lookup: claims of each node, from node 1
-	Within    time.Duration  `json:"within,omitempty"`    // await: nanoseconds; 0: replicaPatience
+// replicaRequest is a command from the parent process, sent as one line of JSON. Field comments
+// start with the operations that use the field.
+type replicaRequest struct {
+	Op        string         `json:"do"`
+	Addresses map[int]string `json:"addresses,omitempty"` // peers: address of each node
+	Count     int64          `json:"count,omitempty"`     // claim, release, await: claims; pace: changes per second
+	Node      int            `json:"node,omitempty"`      // see: node that made the claim
+	Key       int64          `json:"key,omitempty"`       // see: index of the claim
+	Held      []int64        `json:"held,omitempty"`      // lookup: claim count of each node
+	Timeout   time.Duration  `json:"within,omitempty"`    // await: defaults to convergeTimeout
 }
 
-// answer to an order.
-type answer struct {
+// replicaResponse is the reply to a replicaRequest.
+type replicaResponse struct {
 	Error     string             `json:"error,omitempty"`
 	Address   string             `json:"address,omitempty"`
 	From      int64              `json:"from,omitempty"` // Unix nanoseconds
 	To        int64              `json:"to,omitempty"`
-	Count     int64              `json:"count"` // claims here; lookup: blocks not found
+	Count     int64              `json:"count"` // claim count; for lookup, misses
 	Leader    int                `json:"leader,omitempty"`
-	Latency   []report.Quantiles `json:"latency,omitempty"` // lookup: one
+	Latency   []report.Quantiles `json:"latency,omitempty"` // lookup: a single entry
 	HeapBytes int64              `json:"heap_bytes,omitempty"`
-	// memory: since the order before, in microseconds. Pauses: of the collector;
-	// Stopping: of these, until all threads had stopped; Late: by how much the machine
-	// let a thread sleep longer than it wanted.
+	// GC pauses, their thread-stopping phase, and scheduler delay since the last "memory" request.
 	Pauses, Stopping, Late report.Quantiles
-	// memory: the longest that a command waited and took to be applied since the order
-	// before; pace: meanwhile.
+	// Apply is the maximum apply latency since the last "memory" request, or during "pace".
 	Apply time.Duration `json:"apply,omitempty"`
 }
 
-// How long a replica waits for what it was asked to wait for, and how often it
-// looks.
 const (
-	replicaPatience = 30 * time.Second
-	replicaLook     = 200 * time.Microsecond
-	replicaPending  = 512 << 10 // claims that wait in the claimer
-	lookupKeys      = 512
-	lookupRounds    = 4000
+	convergeTimeout     = 30 * time.Second
+	replicaPollInterval = 200 * time.Microsecond
+	maxPendingClaims    = 512 << 10 // maximum claims queued in the claimer
+	lookupKeys          = 512
+	lookupRounds        = 4000
 )
 
-// benchKey is the key of a node's i-th claim: all nodes can tell it.
+// benchKey deterministically derives the key of a node's ith claim.
 func benchKey(node int, i int64) (k placement.BlockKey) {
 	x := uint64(i)<<8 | uint64(node)
 	mix := func() uint64 { // splitmix64
@@ -97,8 +91,7 @@ func benchKey(node int, i int64) (k placement.BlockKey) {
 
 func benchNode(node int) placement.NodeID { return placement.NodeID{0: byte(node), 15: 0xbe} }
 
-// replica is one process of "bench directory": the product's directory and
-// claimer over the product's peer port.
+// replica runs the production directory, claimer and peer transport without the rest of a node.
 type replica struct {
 	kvtierv1.UnimplementedPeerServiceServer
 
@@ -109,47 +102,51 @@ type replica struct {
 	dir     *directory.Directory
 	claimer *directory.Claimer
 	held    atomic.Int64
-	// At the order "memory" before.
+	// Histograms as of the last "memory" request.
 	pauses, stopping *metrics.Float64Histogram
 
 	late atomic.Pointer[report.Latency]
 
-	saving chan struct{} // closed at the order "saved"
-	saved  chan answer   // receives when that is done
+	saving chan struct{}        // closed to stop the snapshot loop
+	saved  chan replicaResponse // receives the snapshot loop's result
 
 	mu        sync.Mutex
 	addresses map[placement.NodeID]string
 }
 
-// RunReplica is the process: it does the orders on in until its end, and answers
-// each on out.
+// RunReplica serves requests from in until EOF and writes the responses to out.
 func RunReplica(ctx context.Context, cfg ReplicaConfig, in io.Reader, out io.Writer) (err error) {
 	r := &replica{cfg: cfg, addresses: map[placement.NodeID]string{}}
 	r.held.Store(cfg.Held)
-	r.mux, err = peer.OpenMux(peer.MuxConfig{ID: benchNode(cfg.Node), Cluster: "bench", Listen: "127.0.0.1:0", Resolve: r.resolve})
+	r.mux, err = peer.OpenMux(
+		peer.MuxConfig{ID: benchNode(cfg.Node), Cluster: "bench", Listen: "127.0.0.1:0", Resolve: r.resolve},
+	)
 	if err != nil {
 		return err
 	}
 	defer func() { err = errors.Join(err, r.close()) }()
+
 	r.late.Store(new(report.Latency))
 	ctx, cancel := context.WithCancel(ctx)
-	var bystander sync.WaitGroup
-	defer bystander.Wait()
+	var probe sync.WaitGroup
+	defer probe.Wait()
 	defer cancel()
-	bystander.Go(func() { r.bystand(ctx) }) // owner: this call; exits within a nap of its end
+
+	probe.Go(func() { r.probeScheduler(ctx) })
 	r.clients = peer.NewClients(r.mux, nil)
 	r.server = peer.Serve(r.mux, r)
 	enc := json.NewEncoder(out)
-	if err := enc.Encode(answer{Address: r.mux.Addr().String()}); err != nil {
+	if err := enc.Encode(replicaResponse{Address: r.mux.Addr().String()}); err != nil {
 		return err
 	}
+
 	lines := bufio.NewScanner(in)
 	for lines.Scan() {
-		var o order
-		if err := json.Unmarshal(lines.Bytes(), &o); err != nil {
-			return fmt.Errorf("order: %w", err)
+		var req replicaRequest
+		if err := json.Unmarshal(lines.Bytes(), &req); err != nil {
+			return fmt.Errorf("decode request: %w", err)
 		}
-		a, err := r.do(ctx, &o)
+		a, err := r.handle(ctx, &req)
 		if err != nil {
 			a.Error = err.Error()
 		}
@@ -206,8 +203,8 @@ func (r *replica) Propose(ctx context.Context, req *kvtierv1.ProposeRequest) (*k
 	return &kvtierv1.ProposeResponse{Result: uint32(res)}, err
 }
 
-// Members implements directory.Peers: all nodes, whether they live or not, so that
-// those that live need not choose other voters while one is restarted.
+// Members implements directory.Peers. It reports every node as alive, so that restarts do not
+// change the voter set.
 func (r *replica) Members() []placement.Member {
 	r.mu.Lock()
 	defer r.mu.Unlock()
@@ -229,38 +226,42 @@ func (r *replica) Held(buckets *dirstate.Buckets, f func(placement.BlockKey, pag
 	}
 }
 
-func (r *replica) do(ctx context.Context, o *order) (a answer, err error) {
-	switch o.Do {
+func (r *replica) handle(ctx context.Context, req *replicaRequest) (a replicaResponse, err error) {
+	switch req.Op {
 	case "peers":
 		r.mu.Lock()
 		defer r.mu.Unlock()
-		for node, address := range o.Addresses {
+		for node, address := range req.Addresses {
 			r.addresses[benchNode(node)] = address
 		}
 	case "open":
 		err = r.open()
 	case "ready":
-		err = r.until(ctx, "first comparison with the directory", func() bool { return r.claimer.Metrics().Compares > 0 })
+		err = r.waitFor(
+			ctx,
+			"initial directory reconciliation",
+			func() bool { return r.claimer.Metrics().Compares > 0 },
+		)
 	case "claim":
-		a, err = r.change(ctx, o.Count)
+		a, err = r.changeClaims(ctx, req.Count)
 	case "release":
-		a, err = r.change(ctx, -o.Count)
+		a, err = r.changeClaims(ctx, -req.Count)
 	case "pace":
-		a, err = r.pace(ctx, o.Count)
+		a, err = r.pace(ctx, req.Count)
 	case "await":
-		a, err = r.await(ctx, o.Count, o.Within)
+		a, err = r.awaitClaimCount(ctx, req.Count, req.Timeout)
 	case "put":
 		a, err = r.put(ctx)
 	case "see":
-		a, err = r.see(ctx, o.Node, o.Key)
+		a, err = r.awaitClaim(ctx, req.Node, req.Key)
 	case "lookup":
-		a, err = r.lookup(o.Held)
+		a, err = r.lookup(req.Held)
 	case "settle":
-		err = r.settle(ctx)
+		err = r.flushLogCache(ctx)
 	case "memory":
-		a = r.memory()
+		a = r.memoryStats()
 	case "save":
-		r.save()
+		r.startSnapshots()
 	case "saved":
 		close(r.saving)
 		a = <-r.saved
@@ -271,33 +272,50 @@ func (r *replica) do(ctx context.Context, o *order) (a answer, err error) {
 		}
 		a.Count = int64(r.dir.Status().Voters)
 	default:
-		err = fmt.Errorf("order %q: %w", o.Do, paging.ErrInvalid)
+		err = fmt.Errorf("unknown operation %q: %w", req.Op, paging.ErrInvalid)
 	}
 	return a, err
 }
 
 func (r *replica) open() (err error) {
-	cfg := directory.Config{ID: benchNode(r.cfg.Node), Dir: r.cfg.Dir, Peers: r, Bootstrap: r.cfg.Node == 1, MaxClaims: r.cfg.MaxClaims}
+	cfg := directory.Config{
+		ID:        benchNode(r.cfg.Node),
+		Dir:       r.cfg.Dir,
+		Peers:     r,
+		Bootstrap: r.cfg.Node == 1,
+		MaxClaims: r.cfg.MaxClaims,
+	}
+
 	if r.dir, err = directory.Open(cfg); err != nil {
 		return err
 	}
+
 	id := benchNode(r.cfg.Node)
 	r.claimer, err = directory.NewClaimer(directory.ClaimerConfig{
-		Directory: r.dir, Inventory: r,
-		Self: &kvtierv1.JoinNode{Node: id[:], Incarnation: r.cfg.Incarnation, Name: fmt.Sprint(r.cfg.Node), PeerAddress: r.mux.Addr().String()},
+		Directory: r.dir,
+		Inventory: r,
+		Self: &kvtierv1.JoinNode{
+			Node:        id[:],
+			Incarnation: r.cfg.Incarnation,
+			Name:        fmt.Sprint(r.cfg.Node),
+			PeerAddress: r.mux.Addr().String(),
+		},
 	})
 	return err
 }
 
-// change claims n more blocks, or releases the last -n. It returns when all are
-// on their way: await tells when they are applied.
-func (r *replica) change(ctx context.Context, n int64) (a answer, err error) {
-	from, parts := r.held.Load(), paging.PartSet(1)
+// changeClaims queues n new claims, or releases the last -n. It does not wait for them to be
+// applied.
+func (r *replica) changeClaims(ctx context.Context, n int64) (a replicaResponse, err error) {
+	from := r.held.Load()
+	parts := paging.PartSet(1)
 	if n < 0 {
-		n, parts = -n, 0
+		n = -n
+		parts = 0
 		from -= n
 		r.held.Store(from)
 	}
+
 	a.From = time.Now().UnixNano()
 	for i := from; i < from+n && err == nil; i++ {
 		if parts != 0 {
@@ -305,32 +323,39 @@ func (r *replica) change(ctx context.Context, n int64) (a answer, err error) {
 		}
 		r.claimer.Set(benchKey(r.cfg.Node, i), parts)
 		if i%4096 == 0 {
-			err = r.until(ctx, "room for claims", func() bool { return r.claimer.Metrics().Pending < replicaPending })
+			err = r.waitFor(
+				ctx,
+				"space in the claim queue",
+				func() bool { return r.claimer.Metrics().Pending < maxPendingClaims },
+			)
 		}
 	}
 	a.Count = r.held.Load()
 	return a, err
 }
 
-// How long "pace" claims, how often, and after how many steps it releases what it claimed.
+// Duration and tick interval of a paced run, and the number of ticks before a claim is released.
 const (
-	paceFor  = 1500 * time.Millisecond
-	paceStep = 5 * time.Millisecond
-	paceLag  = 20
+	paceDuration = 1500 * time.Millisecond
+	paceStep     = 5 * time.Millisecond
+	paceLag      = 20
 )
 
-// pace claims and releases at a steady rate of changes a second, and leaves all as it was.
-func (r *replica) pace(ctx context.Context, rate int64) (a answer, err error) {
-	const steps = int64(paceFor / paceStep)
-	each := max(1, rate*int64(paceStep)/int64(2*time.Second))
+// pace claims and releases blocks at rate changes per second, leaving the claim set unchanged.
+func (r *replica) pace(ctx context.Context, rate int64) (a replicaResponse, err error) {
+	const steps = int64(paceDuration / paceStep)
+	perStep := max(1, rate*int64(paceStep)/int64(2*time.Second))
 	set := func(step int64, parts paging.PartSet) {
-		for i := range each {
-			r.claimer.Set(benchKey(r.cfg.Node, r.held.Load()+step*each+i), parts)
+		for i := range perStep {
+			r.claimer.Set(benchKey(r.cfg.Node, r.held.Load()+step*perStep+i), parts)
 		}
 	}
+
+	// Reading the maximum resets it.
 	r.dir.LongestApply()
 	tick := time.NewTicker(paceStep)
 	defer tick.Stop()
+
 	for step := range steps + paceLag {
 		if step < steps {
 			set(step, 1)
@@ -348,27 +373,29 @@ func (r *replica) pace(ctx context.Context, rate int64) (a answer, err error) {
 	return a, nil
 }
 
-// until waits for a condition.
-func (r *replica) until(ctx context.Context, what string, ok func() bool) error {
-	return r.within(ctx, 0, what, ok)
+// waitFor polls ok with the default timeout.
+func (r *replica) waitFor(ctx context.Context, what string, ok func() bool) error {
+	return r.waitWithTimeout(ctx, 0, what, ok)
 }
 
-func (*replica) within(ctx context.Context, patience time.Duration, what string, ok func() bool) error {
+func (*replica) waitWithTimeout(ctx context.Context, timeout time.Duration, what string, ok func() bool) error {
 	if ok() {
 		return nil
 	}
-	if patience == 0 {
-		patience = replicaPatience
+	if timeout == 0 {
+		timeout = convergeTimeout
 	}
-	tick := time.NewTicker(replicaLook)
+
+	tick := time.NewTicker(replicaPollInterval)
 	defer tick.Stop()
-	for deadline := time.Now().Add(patience); !ok(); {
+
+	for deadline := time.Now().Add(timeout); !ok(); {
 		select {
 		case <-ctx.Done():
 			return ctx.Err()
 		case <-tick.C:
 			if time.Now().After(deadline) {
-				return fmt.Errorf("no %s within %v: %w", what, patience, paging.ErrUnavailable)
+				return fmt.Errorf("waiting for %s timed out after %v: %w", what, timeout, paging.ErrUnavailable)
 			}
 		}
 	}
@@ -380,49 +407,52 @@ func (r *replica) claims() (n int64) {
 	return n
 }
 
-// await waits until exactly so many claims are applied here.
-func (r *replica) await(ctx context.Context, n int64, within time.Duration) (answer, error) {
-	err := r.within(ctx, within, fmt.Sprintf("%d claims", n), func() bool { return r.claims() == n })
-	return answer{To: time.Now().UnixNano(), Count: r.claims()}, err
+// awaitClaimCount waits until the local state has exactly n claims.
+func (r *replica) awaitClaimCount(ctx context.Context, n int64, timeout time.Duration) (replicaResponse, error) {
+	err := r.waitWithTimeout(ctx, timeout, fmt.Sprintf("%d claims", n), func() bool { return r.claims() == n })
+	return replicaResponse{To: time.Now().UnixNano(), Count: r.claims()}, err
 }
 
 // put claims one more block and waits until it is committed.
-func (r *replica) put(ctx context.Context) (a answer, err error) {
+func (r *replica) put(ctx context.Context) (a replicaResponse, err error) {
 	i := r.held.Add(1) - 1
 	before := r.claimer.Metrics().Changes
 	a.From = time.Now().UnixNano()
 	r.claimer.Set(benchKey(r.cfg.Node, i), 1)
-	err = r.until(ctx, "commit of a claim", func() bool { return r.claimer.Metrics().Changes > before })
-	a.To, a.Count = time.Now().UnixNano(), i
+	err = r.waitFor(ctx, "commit of a claim", func() bool { return r.claimer.Metrics().Changes > before })
+	a.To = time.Now().UnixNano()
+	a.Count = i
 	return a, err
 }
 
-// see waits until a claim of another node is in the replica here.
-func (r *replica) see(ctx context.Context, node int, key int64) (answer, error) {
+// awaitClaim waits until another node's claim is visible locally.
+func (r *replica) awaitClaim(ctx context.Context, node int, key int64) (replicaResponse, error) {
 	k := []placement.BlockKey{benchKey(node, key)}
 	var counts []int
 	var holders []dirstate.Holder
-	err := r.until(ctx, "sight of a claim", func() bool {
+	err := r.waitFor(ctx, "a remote claim", func() bool {
 		counts, holders = r.dir.Locate(k, counts[:0], holders[:0])
 		return len(holders) > 0
 	})
-	return answer{To: time.Now().UnixNano()}, err
+	return replicaResponse{To: time.Now().UnixNano()}, err
 }
 
-// lookup asks for random present blocks, again and again.
-func (r *replica) lookup(held []int64) (answer, error) {
+// lookup measures repeated lookups of random claimed blocks.
+func (r *replica) lookup(held []int64) (replicaResponse, error) {
 	var total int64
 	for _, n := range held {
 		total += n
 	}
+
 	if total == 0 {
-		return answer{}, fmt.Errorf("lookup of nothing: %w", paging.ErrInvalid)
+		return replicaResponse{}, fmt.Errorf("no claims to look up: %w", paging.ErrInvalid)
 	}
+
 	random := rand.New(rand.NewPCG(1, uint64(r.cfg.Node)))
 	keys := make([]placement.BlockKey, lookupKeys)
 	var counts []int
 	var holders []dirstate.Holder
-	var took report.Latency
+	var elapsed report.Latency
 	missing := int64(0)
 	for range lookupRounds {
 		for i := range keys {
@@ -433,24 +463,25 @@ func (r *replica) lookup(held []int64) (answer, error) {
 			}
 			keys[i] = benchKey(node, at)
 		}
+
 		start := time.Now()
 		counts, holders = r.dir.Locate(keys, counts[:0], holders[:0])
-		took.Add(time.Since(start))
+		elapsed.Add(time.Since(start))
 		for _, n := range counts {
 			if n == 0 {
 				missing++
 			}
 		}
 	}
-	return answer{Latency: []report.Quantiles{took.Quantiles()}, Count: missing}, nil
+	return replicaResponse{Latency: []report.Quantiles{elapsed.Quantiles()}, Count: missing}, nil
 }
 
-// settle pushes large entries out of the cache of the log, so that the memory
-// that is left is that of the state.
-func (r *replica) settle(ctx context.Context) error {
+// flushLogCache displaces large entries from the Raft log cache, so that heap measurements reflect
+// only the directory state.
+func (r *replica) flushLogCache(ctx context.Context) error {
 	const entries, callers = 600, 30
 	errs := make(chan error, callers)
-	for range callers { // owner: this call; bound: callers
+	for range callers {
 		go func() {
 			var err error
 			for range entries / callers {
@@ -462,6 +493,7 @@ func (r *replica) settle(ctx context.Context) error {
 			errs <- err
 		}()
 	}
+
 	var all []error
 	for range callers {
 		all = append(all, <-errs)
@@ -469,19 +501,20 @@ func (r *replica) settle(ctx context.Context) error {
 	return errors.Join(all...)
 }
 
-// save writes snapshots of the directory, one after another, until the order "saved".
-func (r *replica) save() {
-	r.saving, r.saved = make(chan struct{}), make(chan answer, 1)
-	go func() { // owner: the replica; exits with the snapshot that is written when "saved" comes
-		var a answer
-		for over := false; !over && a.Error == ""; {
-			if err := r.saveOne(); err != nil {
+// startSnapshots writes snapshots continuously until the "saved" request.
+func (r *replica) startSnapshots() {
+	r.saving = make(chan struct{})
+	r.saved = make(chan replicaResponse, 1)
+	go func() {
+		var a replicaResponse
+		for done := false; !done && a.Error == ""; {
+			if err := r.writeSnapshot(); err != nil {
 				a.Error = err.Error()
 			}
 			a.Count++
 			select {
 			case <-r.saving:
-				over = true
+				done = true
 			default:
 			}
 		}
@@ -489,7 +522,7 @@ func (r *replica) save() {
 	}()
 }
 
-func (r *replica) saveOne() (err error) {
+func (r *replica) writeSnapshot() (err error) {
 	f, err := os.Create(r.cfg.Dir + ".saved")
 	if err != nil {
 		return err
@@ -498,28 +531,31 @@ func (r *replica) saveOne() (err error) {
 	return r.dir.SaveSnapshot(f)
 }
 
-// memory is the heap, and the pauses since it was asked before.
-func (r *replica) memory() (a answer) {
-	a.Pauses = since("/sched/pauses/total/gc:seconds", &r.pauses)
-	a.Stopping = since("/sched/pauses/stopping/gc:seconds", &r.stopping)
+// memoryStats returns the heap size and the pauses since the previous call.
+func (r *replica) memoryStats() (a replicaResponse) {
+	a.Pauses = histogramDelta("/sched/pauses/total/gc:seconds", &r.pauses)
+	a.Stopping = histogramDelta("/sched/pauses/stopping/gc:seconds", &r.stopping)
 	a.Late = r.late.Swap(new(report.Latency)).Quantiles()
 	runtime.GC()
 	var m runtime.MemStats
 	runtime.ReadMemStats(&m)
 	a.HeapBytes = int64(m.HeapAlloc)
 	if r.dir != nil {
-		a.Count, a.Apply = r.claims(), r.dir.LongestApply()
+		a.Count = r.claims()
+		a.Apply = r.dir.LongestApply()
 	}
 	return a
 }
 
-// since is what a histogram of the runtime has counted since before, in microseconds:
-// the upper ends of its buckets.
-func since(name string, before **metrics.Float64Histogram) report.Quantiles {
+// histogramDelta returns the quantiles of a runtime histogram's samples since *before, and updates
+// *before. Values are bucket upper bounds in microseconds.
+func histogramDelta(name string, before **metrics.Float64Histogram) report.Quantiles {
 	sample := []metrics.Sample{{Name: name}}
-	if metrics.Read(sample); sample[0].Value.Kind() != metrics.KindFloat64Histogram {
+	metrics.Read(sample)
+	if sample[0].Value.Kind() != metrics.KindFloat64Histogram {
 		return report.Quantiles{}
 	}
+
 	now := sample[0].Value.Float64Histogram()
 	counts := slices.Clone(now.Counts)
 	var total uint64
@@ -529,12 +565,16 @@ func since(name string, before **metrics.Float64Histogram) report.Quantiles {
 		}
 		total += counts[i]
 	}
+
 	*before = now
 	at := func(q float64) (us float64) {
-		need, seen := uint64(math.Ceil(q*float64(total))), uint64(0)
+		need := uint64(math.Ceil(q * float64(total)))
+		seen := uint64(0)
 		for i, n := range counts {
-			if seen += n; n > 0 && seen >= need {
-				if us = now.Buckets[i+1]; math.IsInf(us, 1) {
+			seen += n
+			if n > 0 && seen >= need {
+				us = now.Buckets[i+1]
+				if math.IsInf(us, 1) {
 					us = now.Buckets[i]
 				}
 				break
@@ -545,19 +585,19 @@ func since(name string, before **metrics.Float64Histogram) report.Quantiles {
 	return report.Quantiles{P50: at(.5), P95: at(.95), P99: at(.99), Max: at(1)}
 }
 
-// nap is how long the bystander sleeps.
-const nap = 5 * time.Millisecond
+// probeSleep is the sleep interval of the scheduler probe.
+const probeSleep = 5 * time.Millisecond
 
-// bystand notes how late a thread goes on that only sleeps: what the machine, which has
-// other threads to run, adds to every pause of this process.
-func (r *replica) bystand(ctx context.Context) {
+// probeScheduler records how late a sleeping thread wakes up, which estimates the OS scheduler's
+// contribution to pauses.
+func (r *replica) probeScheduler(ctx context.Context) {
 	runtime.LockOSThread()
 	defer runtime.UnlockOSThread()
 	for ctx.Err() == nil {
 		began := time.Now()
-		left := unix.NsecToTimespec(int64(nap))
-		if err := unix.Nanosleep(&left, nil); err == nil { // else a signal woke it
-			r.late.Load().Add(time.Since(began) - nap)
+		left := unix.NsecToTimespec(int64(probeSleep))
+		if err := unix.Nanosleep(&left, nil); err == nil { // skip sleeps interrupted by a signal
+			r.late.Load().Add(time.Since(began) - probeSleep)
 		}
 	}
 }

@@ -4,7 +4,7 @@ import (
 	"testing"
 )
 
-// Keys are the same in every process, and differ by node and number.
+// Keys must be unique across nodes and indexes.
 func TestDirectoryKeys(t *testing.T) {
 	seen := map[[16]byte]bool{}
 	for node := 1; node <= DirectoryNodes; node++ {
@@ -13,6 +13,6 @@ func TestDirectoryKeys(t *testing.T) {
 		}
 	}
 	if len(seen) != DirectoryNodes*10_000 {
-		t.Errorf("%d keys of %d differ", len(seen), DirectoryNodes*10_000)
+		t.Errorf("got %d distinct keys, want %d", len(seen), DirectoryNodes*10_000)
 	}
 }

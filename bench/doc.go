@@ -1,15 +1,12 @@
-// Package bench holds the workloads behind "kvtier bench" and "kvtier demo":
-// trace replay against a real daemon process, the measurements that are printed
-// beside their bound, and the crash rounds.
+// Package bench implements the benchmarks behind "kvtier bench".
 //
-// Three rules hold for every workload. The bytes of a page derive from what the
-// page is, so any mix-up of pages is found by the reader. What is counted is
-// what the client saw and verified, never what the daemon claims; requests =
-// served + unavailable + failed is asserted. The two sides of a ratio alternate
-// within one run on the same machine.
+// Every benchmark follows three rules. Page contents derive from the page's identity, so the reader
+// detects any mix-up. Hits count only after the client has verified them. A measurement alternates
+// with its baseline within one run, so that both see the same machine load.
 //
-// Workloads start the daemon as a child process (the same binary with "serve"),
-// stop it by its own process id, and remove the directories they made, also
-// when the context ends. Nothing here is safe for concurrent use unless its
-// comment says so.
+// Benchmarks run daemons as child processes, and stop them and remove their files even if the
+// context is canceled. Types are not safe for concurrent use unless documented otherwise.
+//
+// Subpackages provide process management (harness), simulated engines (workload), reference
+// measurements (baseline) and output (report).
 package bench

@@ -18,7 +18,7 @@ import (
 	"github.com/kvtier/kvtier/tier/ram"
 )
 
-// IndexConfig describes "bench index".
+// IndexConfig configures "bench index".
 type IndexConfig struct {
 	Pages    int
 	TempDir  string
@@ -28,64 +28,73 @@ type IndexConfig struct {
 const (
 	indexRAM     = 256 << 20
 	indexPage    = 4 << 10
-	indexChain   = 4096 // blocks of one commit
+	indexChain   = 4096 // blocks per commit
 	indexWriters = 4
 )
 
-// Index fills the NVMe tier with pages of 4 KiB, opens everything again and
-// measures how long the index takes to load and what memory it takes for each
-// page: index, policies and tables of both tiers. What an empty node of the
-// same configuration takes is subtracted.
+// Index fills the NVMe tier with 4 KiB pages, reopens it, and measures the load time and the heap
+// used per page. The heap of an empty node is subtracted.
 func Index(ctx context.Context, cfg IndexConfig) (_ *IndexReport, err error) {
 	work, err := harness.NewWorkspace(cfg.TempDir, 2*int64(cfg.Pages)*indexPage)
 	if err != nil {
 		return nil, err
 	}
 	defer func() { err = errors.Join(err, work.Close()) }()
-	b := &indexed{cfg: &cfg, ns: workload.NamespaceOf("index", 16, indexPage), page: make([]byte, indexPage)}
+
+	b := &indexBench{cfg: &cfg, ns: workload.NewNamespace("index", 16, indexPage), page: make([]byte, indexPage)}
 	b.ns.Tenant = "default"
 	empty, _, _, err := b.reopen(ctx, filepath.Join(work.Dir, "empty"))
 	if err != nil {
 		return nil, err
 	}
+
 	dir := filepath.Join(work.Dir, "full")
 	if err := b.fill(ctx, dir); err != nil {
 		return nil, err
 	}
+
 	full, pages, load, err := b.reopen(ctx, dir)
 	if err != nil {
 		return nil, err
 	}
 	if pages == 0 {
-		return nil, fmt.Errorf("no page came back: %w", paging.ErrNotFound)
+		return nil, fmt.Errorf("no pages were recovered: %w", paging.ErrNotFound)
 	}
-	return &IndexReport{Pages: pages, BytesPerPage: float64(full-empty) / float64(pages), LoadS: load.Seconds(), HeapBytes: full}, nil
+
+	return &IndexReport{
+		Pages:        pages,
+		BytesPerPage: float64(full-empty) / float64(pages),
+		LoadS:        load.Seconds(),
+		HeapBytes:    full,
+	}, nil
 }
 
-// indexed is one run.
-type indexed struct {
+// indexBench holds the state of one Index run.
+type indexBench struct {
 	cfg  *IndexConfig
 	ns   paging.Namespace
 	page []byte
 }
 
-// tiers is a hierarchy over both tiers, without a node around it.
+// tiers is an in-process RAM and NVMe hierarchy.
 type tiers struct {
 	hier *tier.Hierarchy
 	ram  *ram.Arena
 	nvme *nvme.Tier
 }
 
-func (b *indexed) open(ctx context.Context, dir string) (t *tiers, err error) {
+func (b *indexBench) open(ctx context.Context, dir string) (t *tiers, err error) {
 	t = &tiers{}
 	defer func() {
 		if err != nil {
 			err = errors.Join(err, t.close(ctx))
 		}
 	}()
+
 	if t.ram, err = ram.Open(ctx, ram.Config{BudgetBytes: indexRAM, StagingBytes: -1}); err != nil {
 		return t, err
 	}
+
 	budget := int64(b.cfg.Pages)*indexPage*5/4 + 64<<20
 	if t.nvme, err = nvme.Open(ctx, nvme.Config{Dir: dir, BudgetBytes: budget}); err != nil {
 		return t, err
@@ -111,12 +120,13 @@ func (t *tiers) close(ctx context.Context) error {
 	return errors.Join(errs...)
 }
 
-// fill stores the pages as durable, in chains.
-func (b *indexed) fill(ctx context.Context, dir string) error {
+// fill commits all pages durably.
+func (b *indexBench) fill(ctx context.Context, dir string) error {
 	t, err := b.open(ctx, dir)
 	if err != nil {
 		return err
 	}
+
 	chains := (b.cfg.Pages + indexChain - 1) / indexChain
 	steps := report.Stepper(b.cfg.Progress, int64(chains))
 	err = harness.Parallel(indexWriters, chains, func(_, i int) error {
@@ -127,63 +137,70 @@ func (b *indexed) fill(ctx context.Context, dir string) error {
 	return errors.Join(err, t.close(ctx))
 }
 
-func (b *indexed) fillChain(ctx context.Context, t *tiers, i int) error {
-	names := make([]paging.BlockHash, min(indexChain, b.cfg.Pages-i*indexChain))
-	for j := range names {
-		names[j] = workload.TraceBlock(uint64(i*indexChain + j))
+func (b *indexBench) fillChain(ctx context.Context, t *tiers, i int) error {
+	hashes := make([]paging.BlockHash, min(indexChain, b.cfg.Pages-i*indexChain))
+	for j := range hashes {
+		hashes[j] = workload.TraceBlock(uint64(i*indexChain + j))
 	}
-	for first := 0; first < len(names); {
-		a, outcomes, _, err := t.hier.Reserve(ctx, tier.ReserveRequest{
-			Namespace: b.ns.ID(), Hashes: names[first:], First: first, MaxRows: 1024, Deadline: time.Now().Add(time.Minute),
+
+	for first := 0; first < len(hashes); {
+		reservation, outcomes, _, err := t.hier.Reserve(ctx, tier.ReserveRequest{
+			Namespace: b.ns.ID(),
+			Hashes:    hashes[first:],
+			First:     first,
+			MaxRows:   1024,
+			Deadline:  time.Now().Add(time.Minute),
 		})
 		if err != nil {
 			return err
 		}
+
 		var rows []tier.CommitRow
 		for j, o := range outcomes {
 			if o == paging.OutcomeGranted {
 				rows = append(rows, tier.CommitRow{Row: j, Src: [][]byte{b.page}})
 			}
 		}
+
 		if len(rows) == 0 {
 			return fmt.Errorf("block %d of chain %d: %v: %w", first, i, outcomes[0], paging.ErrNoSpace)
 		}
-		if _, err := a.Commit(ctx, rows, tier.CommitOptions{Durable: true}); err != nil {
+		if _, err := reservation.Commit(ctx, rows, tier.CommitOptions{Durable: true}); err != nil {
 			return err
 		}
-		a.Abort()
+		reservation.Abort()
 		first += len(rows)
 	}
 	return nil
 }
 
-// reopen opens the tiers and returns the heap that they take, the pages on disk,
-// and how long it took.
-func (b *indexed) reopen(ctx context.Context, dir string) (heap, pages int64, took time.Duration, err error) {
+// reopen opens the tiers and returns their heap use, page count and load time.
+func (b *indexBench) reopen(ctx context.Context, dir string) (heap, pages int64, elapsed time.Duration, err error) {
 	before := heapBytes()
 	start := time.Now()
 	t, err := b.open(ctx, dir)
 	if err != nil {
 		return 0, 0, 0, err
 	}
-	took = time.Since(start)
-	heap, pages = heapBytes()-before, t.nvme.Usage().Pages
-	return heap, pages, took, t.close(ctx)
+	elapsed = time.Since(start)
+	heap = heapBytes() - before
+	pages = t.nvme.Usage().Pages
+	return heap, pages, elapsed, t.close(ctx)
 }
 
-// heapBytes is the live heap.
+// heapBytes returns the size of the live heap.
 func heapBytes() int64 {
 	runtime.GC()
-	runtime.GC() // what finalizers of the first held
+	runtime.GC() // collects objects that finalizers kept alive
 	var m runtime.MemStats
 	runtime.ReadMemStats(&m)
 	return int64(m.HeapAlloc)
 }
 
-// IndexReport is the answer of "bench index".
+// IndexReport is the result of "bench index".
 type IndexReport struct {
 	Pages        int64   `json:"pages"`
-	BytesPerPage float64 `json:"bytes_per_page"` // of memory, index and policies of the tiers
+	BytesPerPage float64 `json:"bytes_per_page"` // heap for indexes and eviction policies
 	LoadS        float64 `json:"load_s"`
 	HeapBytes    int64   `json:"heap_bytes"`
 }
@@ -192,8 +209,12 @@ type IndexReport struct {
 func (r *IndexReport) Rows() []report.Row {
 	return []report.Row{
 		report.NewRow("pages on NVMe", fmt.Sprint(r.Pages), ""),
-		report.NewRow("memory per page", fmt.Sprintf("%.1f B", r.BytesPerPage), report.FormatTarget(r.BytesPerPage <= 200, "at most 200 B")),
-		report.NewRow("load at start", fmt.Sprintf("%.2f s", r.LoadS), ""),
+		report.NewRow(
+			"memory per page",
+			fmt.Sprintf("%.1f B", r.BytesPerPage),
+			report.FormatTarget(r.BytesPerPage <= 200, "at most 200 B"),
+		),
+		report.NewRow("index load time", fmt.Sprintf("%.2f s", r.LoadS), ""),
 		report.NewRow("heap", units.FormatBytes(r.HeapBytes), ""),
 	}
 }

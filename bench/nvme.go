@@ -20,96 +20,99 @@ import (
 	"github.com/kvtier/kvtier/tier/nvme"
 )
 
-// NVMeConfig describes "bench nvme".
+// NVMeConfig configures "bench nvme".
 type NVMeConfig struct {
-	Bytes    int64 // that each side holds, a multiple of 64 MiB
+	Bytes    int64 // data set size; a multiple of 64 MiB
 	Rounds   int
 	TempDir  string
 	Progress report.Progress
 }
 
 const (
-	nvmePage      = 256 << 10
-	nvmeLargePage = 2 << 20
-	nvmeChunk     = 256 << 20 // at most written by one side before the other's turn
-	nvmeWriters   = 2
-	nvmeBatch     = 32       // pages of one Store, and
-	nvmeBatchMost = 16 << 20 // their bytes at most: as the Hierarchy demotes them
-	rawDepth      = 8        // writes that the tier has on their way: the raw file may have as many
-	nvmeReaders   = 4
-	readStretches = 8
+	nvmePage          = 256 << 10
+	nvmeLargePage     = 2 << 20
+	nvmeChunk         = 256 << 20 // maximum bytes written before switching sides
+	nvmeWriters       = 2
+	nvmeBatch         = 32       // pages per Store call
+	nvmeMaxBatchBytes = 16 << 20 // bytes per Store call, matching write-back
+	rawDepth          = 8        // matches the tier's write queue depth
+	nvmeReaders       = 4
+	readBatches       = 8
 )
 
-// NVMe measures the tier against a raw O_DIRECT file. The raw file's writes are
-// taken at the depth at which it is fastest: the number of writers, or the
-// number of writes that the tier itself keeps on their way.
+// NVMe compares the NVMe tier with a raw O_DIRECT file. The write baseline uses the faster of two
+// queue depths: the number of writers and the tier's own depth.
 func NVMe(ctx context.Context, cfg NVMeConfig) (_ *NVMeReport, err error) {
 	work, err := harness.NewWorkspace(cfg.TempDir, 5*cfg.Bytes)
 	if err != nil {
 		return nil, err
 	}
 	defer func() { err = errors.Join(err, work.Close()) }()
-	b := &disk{cfg: &cfg, dir: work.Dir, rng: rand.New(rand.NewPCG(1, 2))}
+
+	b := &nvmeBench{cfg: &cfg, dir: work.Dir, rng: rand.New(rand.NewPCG(1, 2))}
 	if b.chunk, err = baseline.AlignedMemory(min(nvmeChunk, cfg.Bytes/4)); err != nil {
 		return nil, err
 	}
 	defer unix.Munmap(b.chunk) //nolint:errcheck // mapped above
+
 	rep := &NVMeReport{PageBytes: nvmePage, Bytes: cfg.Bytes}
 	b.step = report.Stepper(cfg.Progress, b.steps())
-	if err := b.small(ctx, rep); err != nil {
+	if err := b.measureSmallPages(ctx, rep); err != nil {
 		return nil, err
 	}
-	if err := b.large(ctx, rep); err != nil {
+	if err := b.measureLargePages(ctx, rep); err != nil {
 		return nil, fmt.Errorf("pages of 2 MiB: %w", err)
 	}
+
 	rep.WriteRatio = rep.WriteBytesPerS / rep.RawWriteBytesPerS
 	rep.ReadRatio = rep.ReadBytesPerS / rep.RawReadBytesPerS
 	rep.WrongPages = b.wrong
 	return rep, nil
 }
 
-// disk is one run.
-type disk struct {
+// nvmeBench holds the state of one NVMe run.
+type nvmeBench struct {
 	cfg   *NVMeConfig
 	dir   string
 	chunk []byte
 	rng   *rand.Rand
-	step  func() // called at each chunk written or read by the tier
+	step  func() // reports progress after each chunk
 	wrong int64
 }
 
-// steps is how often step is called: chunks written in rounds, with large pages
-// and as churn, and stretches read.
-func (b *disk) steps() int64 {
+// steps returns the total number of progress steps in the write, churn and read phases.
+func (b *nvmeBench) steps() int64 {
 	chunks := b.cfg.Bytes / int64(len(b.chunk))
-	return chunks*int64(b.cfg.Rounds) + chunks + 2*chunks + 3*readStretches
+	return chunks*int64(b.cfg.Rounds) + chunks + 2*chunks + 3*readBatches
 }
 
-// store is a tier with the pages that it holds.
+// store is an NVMe tier and its test pages.
 type store struct {
-	*disk
+	*nvmeBench
 	tier    *nvme.Tier
 	ns      paging.Namespace
 	id      paging.NamespaceID
 	content workload.Content
 	config  nvme.Config
 	page    int
-	pages   []tier.Page // by number
-	refs    []tier.Ref  // 0: not stored
+	pages   []tier.Page
+	refs    []tier.Ref // parallel to pages; 0 if not stored
 }
 
-func (b *disk) newStore(ctx context.Context, name string, page int, bytes int64) (*store, error) {
-	s := &store{disk: b, page: page, ns: workload.NamespaceOf("nvme", 16, int64(page))}
+func (b *nvmeBench) newStore(ctx context.Context, name string, page int, bytes int64) (*store, error) {
+	s := &store{nvmeBench: b, page: page, ns: workload.NewNamespace("nvme", 16, int64(page))}
 	s.ns.Tenant = "default"
 	s.id = s.ns.ID()
-	// An eighth more than what is kept: a freed slot is free again only once its
-	// record is gone, and nobody shall wait for that.
+
+	// Add headroom so that writes never wait for freed slots, which become reusable only after
+	// their records are deleted.
 	budget := bytes + bytes/8
 	s.config = nvme.Config{Dir: filepath.Join(b.dir, name), BudgetBytes: budget, PreallocateBytes: budget}
 	for i := range int(bytes) / page {
 		id := paging.PageID{BlockID: paging.BlockID{Namespace: s.id, Hash: workload.TraceBlock(uint64(i))}}
 		s.pages = append(s.pages, tier.Page{ID: id, Key: paging.StorageKey(s.id, id.Hash, 0), Bytes: uint32(page)})
 	}
+
 	s.refs = make([]tier.Ref, len(s.pages))
 	if err := s.open(ctx); err != nil {
 		return nil, err
@@ -124,10 +127,12 @@ func (s *store) open(ctx context.Context) (err error) {
 	if s.tier, err = nvme.Open(ctx, s.config); err != nil {
 		return err
 	}
+
 	byKey := make(map[paging.Key]int, len(s.pages))
 	for i := range s.pages {
 		byKey[s.pages[i].Key] = i
 	}
+
 	clear(s.refs)
 	err = s.tier.Recover(ctx, func(r tier.Record) (uint32, bool) {
 		i, ok := byKey[r.Key]
@@ -139,8 +144,8 @@ func (s *store) open(ctx context.Context) (err error) {
 	return errors.Join(err, s.tier.PutNamespace(&s.ns))
 }
 
-// awaitPrewritten waits until the tier has all its segments: like the raw file,
-// they are written once before anything is measured.
+// awaitPrewritten waits for segment preallocation, so that the tier starts in the same state as the
+// raw file.
 func (s *store) awaitPrewritten(ctx context.Context) error {
 	tick := time.NewTicker(20 * time.Millisecond)
 	defer tick.Stop()
@@ -154,7 +159,7 @@ func (s *store) awaitPrewritten(ctx context.Context) error {
 	return nil
 }
 
-// prepare fills the chunk with pages from one on and sums them.
+// prepare fills the chunk with pages starting at first and computes their checksums.
 func (s *store) prepare(first int) (count int) {
 	count = min(len(s.chunk)/s.page, len(s.pages)-first)
 	for i := range count {
@@ -167,26 +172,28 @@ func (s *store) prepare(first int) (count int) {
 
 // write stores prepared pages with two writers.
 func (s *store) write(ctx context.Context, first, count int) error {
-	size := min(nvmeBatch, nvmeBatchMost/s.page)
+	size := min(nvmeBatch, nvmeMaxBatchBytes/s.page)
 	return harness.Parallel(nvmeWriters, (count+size-1)/size, func(_, batch int) error {
 		from := batch * size
 		to := min(from+size, count)
-		src, owners := make([][]byte, 0, size), make([]uint32, 0, size)
+		src := make([][]byte, 0, size)
+		owners := make([]uint32, 0, size)
 		for i := from; i < to; i++ {
-			src, owners = append(src, s.chunk[i*s.page:][:s.page]), append(owners, uint32(first+i))
+			src = append(src, s.chunk[i*s.page:][:s.page])
+			owners = append(owners, uint32(first+i))
 		}
 		return s.tier.Store(ctx, s.pages[first+from:first+to], src, owners, s.refs[first+from:first+to])
 	})
 }
 
-// free gives pages back.
+// free releases the pages' slots.
 func (s *store) free(first, count int) {
 	refs := s.refs[first : first+count]
 	s.tier.Free(refs...)
 	clear(refs)
 }
 
-// read loads pages in the given order with so many readers and checks every byte.
+// read loads and verifies the given pages with concurrent readers.
 func (s *store) read(ctx context.Context, order []int, readers int, dst []byte) error {
 	wrong := make([]int64, readers)
 	err := harness.Parallel(readers, len(order), func(w, i int) error {
@@ -199,53 +206,61 @@ func (s *store) read(ctx context.Context, order []int, readers int, dst []byte) 
 		}
 		return nil
 	})
+
 	for _, n := range wrong {
 		s.wrong += n
 	}
 	return err
 }
 
-// small measures pages of 256 KiB: writes, cold reads, churn.
-func (b *disk) small(ctx context.Context, rep *NVMeReport) (err error) {
+// measureSmallPages measures writes, cold reads and churn with 256 KiB pages.
+func (b *nvmeBench) measureSmallPages(ctx context.Context, rep *NVMeReport) (err error) {
 	s, err := b.newStore(ctx, "tier", nvmePage, b.cfg.Bytes)
 	if err != nil {
 		return err
 	}
 	defer func() { err = errors.Join(err, s.tier.Close()) }()
+
 	raw, err := baseline.NewRawFile(filepath.Join(b.dir, "raw"), b.cfg.Bytes, b.chunk)
 	if err != nil {
 		return err
 	}
 	defer raw.File.Close()
-	ours, theirs, err := b.writeRounds(ctx, s, raw, b.cfg.Rounds)
+
+	tierRate, rawRate, err := b.writeRounds(ctx, s, raw, b.cfg.Rounds)
 	if err != nil {
 		return fmt.Errorf("write: %w", err)
 	}
-	rep.WriteBytesPerS, rep.RawWriteBytesPerS = ours, theirs
+
+	rep.WriteBytesPerS = tierRate
+	rep.RawWriteBytesPerS = rawRate
 	if err := s.reopenCold(ctx, rep); err != nil {
 		return err
 	}
 	if rep.ReadBytesPerS, rep.RawReadBytesPerS, err = b.readRounds(ctx, s, raw, 1); err != nil {
 		return fmt.Errorf("read: %w", err)
 	}
+
 	if rep.Read4BytesPerS, rep.RawRead4BytesPerS, err = b.readRounds(ctx, s, raw, nvmeReaders); err != nil {
 		return fmt.Errorf("read: %w", err)
 	}
 	return b.churn(ctx, s, rep)
 }
 
-// large measures pages of 2 MiB: writes and reads.
-func (b *disk) large(ctx context.Context, rep *NVMeReport) (err error) {
+// measureLargePages measures writes and reads with 2 MiB pages.
+func (b *nvmeBench) measureLargePages(ctx context.Context, rep *NVMeReport) (err error) {
 	s, err := b.newStore(ctx, "tier2m", nvmeLargePage, b.cfg.Bytes)
 	if err != nil {
 		return err
 	}
 	defer func() { err = errors.Join(err, s.tier.Close()) }()
+
 	raw, err := baseline.NewRawFile(filepath.Join(b.dir, "raw2m"), b.cfg.Bytes, b.chunk)
 	if err != nil {
 		return err
 	}
 	defer raw.File.Close()
+
 	if rep.Write2MBytesPerS, rep.RawWrite2MBytesPerS, err = b.writeRounds(ctx, s, raw, 1); err != nil {
 		return err
 	}
@@ -253,9 +268,14 @@ func (b *disk) large(ctx context.Context, rep *NVMeReport) (err error) {
 	return err
 }
 
-// writeRounds writes everything over and over, chunk by chunk, the sides in
-// turn; in the last round all pages are stored. Rates are medians over chunks.
-func (b *disk) writeRounds(ctx context.Context, s *store, raw *baseline.RawFile, rounds int) (ours, theirs float64, err error) {
+// writeRounds rewrites all pages in each round, alternating between the tier and the raw file after
+// each chunk. It returns the median rates and leaves all pages stored.
+func (b *nvmeBench) writeRounds(
+	ctx context.Context,
+	s *store,
+	raw *baseline.RawFile,
+	rounds int,
+) (tierRate, rawRate float64, err error) {
 	var tierRates []float64
 	var rawRates [2][]float64
 	for round := range rounds {
@@ -263,15 +283,21 @@ func (b *disk) writeRounds(ctx context.Context, s *store, raw *baseline.RawFile,
 			if round > 0 {
 				s.free(first, min(len(s.chunk)/s.page, len(s.pages)-first))
 			}
+
 			count := s.prepare(first)
-			src, at := s.chunk[:count*s.page], int64(first*s.page)
-			rate, err := timed(len(src), func() error { return s.write(ctx, first, count) })
+			src := s.chunk[:count*s.page]
+			at := int64(first * s.page)
+			rate, err := measureRate(len(src), func() error { return s.write(ctx, first, count) })
 			if err != nil {
 				return 0, 0, err
 			}
+
 			tierRates = append(tierRates, rate)
 			for i, depth := range [...]int{nvmeWriters, rawDepth} {
-				if rate, err = timed(len(src), func() error { return raw.Write(src, at, s.page, depth) }); err != nil {
+				if rate, err = measureRate(
+					len(src),
+					func() error { return raw.Write(src, at, s.page, depth) },
+				); err != nil {
 					return 0, 0, err
 				}
 				rawRates[i] = append(rawRates[i], rate)
@@ -283,20 +309,26 @@ func (b *disk) writeRounds(ctx context.Context, s *store, raw *baseline.RawFile,
 	return report.Median(tierRates), max(report.Median(rawRates[0]), report.Median(rawRates[1])), nil
 }
 
-// readRounds reads every page in random order, in stretches, the sides in turn.
-func (b *disk) readRounds(ctx context.Context, s *store, raw *baseline.RawFile, readers int) (ours, theirs float64, err error) {
+// readRounds reads all pages in random order, alternating between the tier and the raw file.
+func (b *nvmeBench) readRounds(
+	ctx context.Context,
+	s *store,
+	raw *baseline.RawFile,
+	readers int,
+) (tierRate, rawRate float64, err error) {
 	order := b.rng.Perm(len(s.pages))
 	var tierRates, rawRates []float64
-	for i := range readStretches {
-		part := order[i*len(order)/readStretches : (i+1)*len(order)/readStretches]
+	for i := range readBatches {
+		part := order[i*len(order)/readBatches : (i+1)*len(order)/readBatches]
 		b.step()
 		bytes := len(part) * s.page
-		rate, err := timed(bytes, func() error { return s.read(ctx, part, readers, s.chunk) })
+		rate, err := measureRate(bytes, func() error { return s.read(ctx, part, readers, s.chunk) })
 		if err != nil {
 			return 0, 0, err
 		}
+
 		tierRates = append(tierRates, rate)
-		rate, err = timed(bytes, func() error {
+		rate, err = measureRate(bytes, func() error {
 			return harness.Parallel(readers, len(part), func(w, i int) error {
 				buf := s.chunk[w*s.page:][:s.page]
 				if _, err := raw.File.ReadAt(buf, int64(part[i]*s.page)); err != nil {
@@ -316,12 +348,12 @@ func (b *disk) readRounds(ctx context.Context, s *store, raw *baseline.RawFile, 
 	return report.Median(tierRates), report.Median(rawRates), nil
 }
 
-// reopenCold closes the tier, which drops its block cache, drops the page cache
-// of its files, and opens it again.
+// reopenCold reopens the tier with an empty block cache and OS page cache.
 func (s *store) reopenCold(ctx context.Context, rep *NVMeReport) error {
 	if err := s.tier.Close(); err != nil {
 		return err
 	}
+
 	var err error
 	if rep.CachedBytes, err = baseline.DropCaches(s.dir); err != nil {
 		return err
@@ -329,17 +361,18 @@ func (s *store) reopenCold(ctx context.Context, rep *NVMeReport) error {
 	if err := s.open(ctx); err != nil {
 		return err
 	}
+
 	for i, ref := range s.refs {
 		if ref == 0 {
-			return fmt.Errorf("page %d is gone after reopening: %w", i, paging.ErrNotFound)
+			return fmt.Errorf("page %d is missing after reopening: %w", i, paging.ErrNotFound)
 		}
 	}
 	return nil
 }
 
-// churn replaces random runs of pages until twice the budget was written while
-// one reader reads others, and measures what it costs.
-func (b *disk) churn(ctx context.Context, s *store, rep *NVMeReport) error {
+// churn rewrites random page ranges until it has written twice the data set. It measures write and
+// space amplification and the latency of a concurrent reader.
+func (b *nvmeBench) churn(ctx context.Context, s *store, rep *NVMeReport) error {
 	var times report.Latency
 	var pageBytes int64
 	dst, err := baseline.AlignedMemory(nvmePage)
@@ -347,22 +380,27 @@ func (b *disk) churn(ctx context.Context, s *store, rep *NVMeReport) error {
 		return err
 	}
 	defer unix.Munmap(dst) //nolint:errcheck // mapped above
+
 	before, err := baseline.WrittenBytes()
 	if err != nil {
 		return err
 	}
-	half := len(s.pages) / 2 // the first half is read, the second replaced; then the other way round
+
+	// Read one half while rewriting the other, so that the reader never sees a freed page.
+	half := len(s.pages) / 2
 	for turn := 0; pageBytes < 2*b.cfg.Bytes; turn++ {
 		first, readFirst := half, 0
 		if turn%2 == 1 {
-			first, readFirst = 0, half
+			first = 0
+			readFirst = half
 		}
+
 		first += b.rng.IntN(max(1, half-len(s.chunk)/s.page+1))
 		s.free(first, min(len(s.chunk)/s.page, half))
 		count := min(s.prepare(first), half)
 		stop := make(chan struct{})
 		done := make(chan error)
-		go func() { done <- s.readUntil(ctx, stop, readFirst, half, dst, &times) }() // owner: churn; ends with stop
+		go func() { done <- s.readUntil(ctx, stop, readFirst, half, dst, &times) }()
 		err := s.write(ctx, first, count)
 		close(stop)
 		if err := errors.Join(err, <-done); err != nil {
@@ -371,10 +409,12 @@ func (b *disk) churn(ctx context.Context, s *store, rep *NVMeReport) error {
 		pageBytes += int64(count * s.page)
 		b.step()
 	}
+
 	after, err := baseline.WrittenBytes()
 	if err != nil {
 		return err
 	}
+
 	space, err := baseline.DiskBytes(s.config.Dir)
 	rep.ReadUnderWriteUS = times.Quantiles()
 	rep.WriteAmplification = float64(after-before) / float64(pageBytes)
@@ -382,7 +422,13 @@ func (b *disk) churn(ctx context.Context, s *store, rep *NVMeReport) error {
 	return err
 }
 
-func (s *store) readUntil(ctx context.Context, stop <-chan struct{}, first, count int, dst []byte, times *report.Latency) error {
+func (s *store) readUntil(
+	ctx context.Context,
+	stop <-chan struct{},
+	first, count int,
+	dst []byte,
+	times *report.Latency,
+) error {
 	rng := rand.New(rand.NewPCG(3, 4))
 	for {
 		select {
@@ -398,17 +444,17 @@ func (s *store) readUntil(ctx context.Context, stop <-chan struct{}, first, coun
 	}
 }
 
-// timed returns bytes per second.
-func timed(bytes int, do func() error) (float64, error) {
+// measureRate runs do and returns its throughput in bytes per second.
+func measureRate(bytes int, do func() error) (float64, error) {
 	start := time.Now()
 	err := do()
 	return float64(bytes) / time.Since(start).Seconds(), err
 }
 
-// NVMeReport is the answer of "bench nvme".
+// NVMeReport is the result of "bench nvme".
 type NVMeReport struct {
 	PageBytes           int64            `json:"page_bytes"`
-	Bytes               int64            `json:"bytes"` // written by each side
+	Bytes               int64            `json:"bytes"` // data set size
 	WriteBytesPerS      float64          `json:"write_bytes_per_s"`
 	ReadBytesPerS       float64          `json:"read_bytes_per_s"`
 	RawWriteBytesPerS   float64          `json:"raw_write_bytes_per_s"`
@@ -418,7 +464,7 @@ type NVMeReport struct {
 	WriteAmplification  float64          `json:"write_amplification"`
 	SpaceAmplification  float64          `json:"space_amplification"`
 	ReadUnderWriteUS    report.Quantiles `json:"read_under_write_us"`
-	CachedBytes         int64            `json:"cached_bytes"` // of the files in the page cache when the cold read began
+	CachedBytes         int64            `json:"cached_bytes"` // in the page cache before the cold read
 	WrongPages          int64            `json:"wrong_pages"`
 	Read4BytesPerS      float64          `json:"read4_bytes_per_s"` // 4 readers
 	RawRead4BytesPerS   float64          `json:"raw_read4_bytes_per_s"`
@@ -430,19 +476,67 @@ type NVMeReport struct {
 
 // Rows implements Report.
 func (r *NVMeReport) Rows() []report.Row {
-	beside := func(ours, raw float64) string {
-		return fmt.Sprintf("%s of the raw file's %s", report.FormatRatio(ours/raw), report.FormatRate(raw))
+	versusRaw := func(rate, raw float64) string {
+		return fmt.Sprintf("%sx raw file (%s)", report.FormatRatio(rate/raw), report.FormatRate(raw))
 	}
+
 	return []report.Row{
-		report.NewRow("workload", units.FormatBytes(r.Bytes), fmt.Sprintf("pages of %s, 2 writers, 1 reader, alternating with a raw file", units.FormatBytes(r.PageBytes))),
-		report.NewRow("write", report.FormatRate(r.WriteBytesPerS), beside(r.WriteBytesPerS, r.RawWriteBytesPerS)+", "+report.FormatTarget(r.WriteRatio >= .8, "at least 0.80")),
-		report.NewRow("read, cold", report.FormatRate(r.ReadBytesPerS), beside(r.ReadBytesPerS, r.RawReadBytesPerS)+", "+report.FormatTarget(r.ReadRatio >= .85, "at least 0.85")),
-		report.NewRow("write amplification", report.FormatRatio(r.WriteAmplification), report.FormatTarget(r.WriteAmplification <= 1.15, "at most 1.15")),
-		report.NewRow("space amplification", report.FormatRatio(r.SpaceAmplification), "after writing twice the budget, "+report.FormatTarget(r.SpaceAmplification <= 1.2, "at most 1.20")),
+		report.NewRow(
+			"workload",
+			units.FormatBytes(r.Bytes),
+			fmt.Sprintf(
+				"pages of %s, 2 writers, 1 reader, alternating with a raw file",
+				units.FormatBytes(r.PageBytes),
+			),
+		),
+		report.NewRow(
+			"write",
+			report.FormatRate(r.WriteBytesPerS),
+			versusRaw(
+				r.WriteBytesPerS,
+				r.RawWriteBytesPerS,
+			)+", "+report.FormatTarget(
+				r.WriteRatio >= .8,
+				"at least 0.80",
+			),
+		),
+		report.NewRow(
+			"read, cold",
+			report.FormatRate(r.ReadBytesPerS),
+			versusRaw(
+				r.ReadBytesPerS,
+				r.RawReadBytesPerS,
+			)+", "+report.FormatTarget(
+				r.ReadRatio >= .85,
+				"at least 0.85",
+			),
+		),
+		report.NewRow(
+			"write amplification",
+			report.FormatRatio(r.WriteAmplification),
+			report.FormatTarget(r.WriteAmplification <= 1.15, "at most 1.15"),
+		),
+		report.NewRow(
+			"space amplification",
+			report.FormatRatio(r.SpaceAmplification),
+			"after writing twice the budget, "+report.FormatTarget(r.SpaceAmplification <= 1.2, "at most 1.20"),
+		),
 		report.NewRow("read while writing", r.ReadUnderWriteUS.String(), ""),
-		report.NewRow("read, 4 readers", report.FormatRate(r.Read4BytesPerS), beside(r.Read4BytesPerS, r.RawRead4BytesPerS)),
-		report.NewRow("write, 2 MiB pages", report.FormatRate(r.Write2MBytesPerS), beside(r.Write2MBytesPerS, r.RawWrite2MBytesPerS)),
-		report.NewRow("read, 2 MiB pages", report.FormatRate(r.Read2MBytesPerS), beside(r.Read2MBytesPerS, r.RawRead2MBytesPerS)),
+		report.NewRow(
+			"read, 4 readers",
+			report.FormatRate(r.Read4BytesPerS),
+			versusRaw(r.Read4BytesPerS, r.RawRead4BytesPerS),
+		),
+		report.NewRow(
+			"write, 2 MiB pages",
+			report.FormatRate(r.Write2MBytesPerS),
+			versusRaw(r.Write2MBytesPerS, r.RawWrite2MBytesPerS),
+		),
+		report.NewRow(
+			"read, 2 MiB pages",
+			report.FormatRate(r.Read2MBytesPerS),
+			versusRaw(r.Read2MBytesPerS, r.RawRead2MBytesPerS),
+		),
 		report.NewRow("in the page cache", units.FormatBytes(r.CachedBytes), "when the cold read began"),
 		report.NewRow("wrong pages", fmt.Sprint(r.WrongPages), "must be 0"),
 	}
@@ -454,7 +548,7 @@ func (r *NVMeReport) Err() error {
 		return fmt.Errorf("%d wrong pages", r.WrongPages)
 	}
 	if r.CachedBytes > 0 {
-		return fmt.Errorf("%s were in the page cache when the cold read began: the read is not cold", units.FormatBytes(r.CachedBytes))
+		return fmt.Errorf("cold read is invalid: %s remained in the page cache", units.FormatBytes(r.CachedBytes))
 	}
 	return nil
 }

@@ -12,74 +12,79 @@ import (
 	"github.com/kvtier/kvtier/paging"
 )
 
-// Outage is what a node that was killed with SIGKILL cost the cluster.
+// Outage records how the cluster recovered from the SIGKILL of one node.
 type Outage struct {
 	Node   string `json:"node"`
-	Leader bool   `json:"leader"` // of the directory
-	// OwnershipMS is the time from the kill until a block that was stored on one node
-	// afterwards was seen on another: ownership is written again. Of two nodes none
-	// is left to see it before the killed one is back.
+	Leader bool   `json:"leader"` // the node was the Raft leader
+	// OwnershipMS is the time from the kill until a newly stored block is visible on another node.
+	// In a two-node cluster this includes the restart.
 	OwnershipMS float64 `json:"ownership_ms"`
-	ReadyMS     float64 `json:"ready_ms"` // from its start to ready
-	// FoundMS is the time from its start until blocks that it alone has were fetched
-	// from another node.
+	ReadyMS     float64 `json:"ready_ms"` // from restart to ready
+	// FoundMS is the time from the restart until a peer has fetched blocks that only this node
+	// holds.
 	FoundMS float64 `json:"found_ms"`
 }
 
-// Killed says which node is to be killed.
-type Killed int
+// KillTarget selects the node to kill.
+type KillTarget int
 
+// Kill targets.
 const (
-	KillLeader Killed = iota + 1
-	KillOther
+	KillLeader KillTarget = iota + 1
+	KillFollower
 )
 
-// killPoints are the requests at which a node is killed.
-func (r *ClusterRun) killPoints() map[int]Killed {
+// killPoints maps request indexes to the node to kill.
+func (r *ClusterRun) killPoints() map[int]KillTarget {
 	if !r.Config.Kills {
 		return nil
 	}
-	return map[int]Killed{r.Config.Requests / 3: KillLeader, r.Config.Requests * 2 / 3: KillOther}
+	return map[int]KillTarget{r.Config.Requests / 3: KillLeader, r.Config.Requests * 2 / 3: KillFollower}
 }
 
-// PlannedOutage is one that is prepared.
+// PlannedOutage is an outage set up by PrepareOutage.
 type PlannedOutage struct {
 	Victim int
 	leader bool
-	Own    []paging.BlockHash // that the victim alone has
+	Probes []paging.BlockHash // blocks that only the victim holds
 }
 
-// Bounds of an outage.
+// Outage parameters.
 const (
-	OwnBlocks     = 8
-	RecoverWithin = 30 * time.Second
-	findWithin    = 10 * time.Second // twice what gossip and a client may take; later is never
+	ProbeBlocks        = 8
+	RecoveryTimeout    = 30 * time.Second
+	remoteFetchTimeout = 10 * time.Second // twice the expected gossip and reconnect time
 )
 
-// Prepare chooses the victim and stores blocks on it that it alone has, which the
-// others know of.
-func (r *ClusterRun) Prepare(ctx context.Context, k Killed) (*PlannedOutage, error) {
-	ctx, cancel := context.WithTimeout(ctx, RecoverWithin)
+// PrepareOutage chooses a victim, stores unique durable blocks on it and waits until a peer can
+// locate them.
+func (r *ClusterRun) PrepareOutage(ctx context.Context, k KillTarget) (*PlannedOutage, error) {
+	ctx, cancel := context.WithTimeout(ctx, RecoveryTimeout)
 	defer cancel()
+
 	leader, err := r.Fleet.Leader(ctx)
 	if err != nil {
 		return nil, err
 	}
+
 	o := &PlannedOutage{Victim: leader, leader: true}
-	if k == KillOther {
-		o.Victim, o.leader = r.other(leader), false
+	if k == KillFollower {
+		o.Victim = r.pickFollower(leader)
+		o.leader = false
 	}
-	if o.Own, err = r.Plant(ctx, o.Victim, OwnBlocks, true); err != nil {
+	if o.Probes, err = r.StoreProbes(ctx, o.Victim, ProbeBlocks, true); err != nil {
 		return nil, err
 	}
+
+	// Read the victim's counters now, because the restart resets them.
 	if err := r.countLoaded(ctx, o.Victim); err != nil {
 		return nil, err
 	}
-	return o, r.see(ctx, (o.Victim+1)%len(r.Engines), o.Own)
+	return o, r.awaitVisible(ctx, (o.Victim+1)%len(r.Engines), o.Probes)
 }
 
-// other is a node beside the leader, one that was not killed yet if there is one.
-func (r *ClusterRun) other(leader int) int {
+// pickFollower returns a follower, preferring one that has not been killed yet.
+func (r *ClusterRun) pickFollower(leader int) int {
 	for step := 1; step < len(r.Engines); step++ {
 		i := (leader + step) % len(r.Engines)
 		if !slices.ContainsFunc(r.Outages, func(o Outage) bool { return o.Node == harness.NodeName(i) }) {
@@ -89,113 +94,132 @@ func (r *ClusterRun) other(leader int) int {
 	return (leader + 1) % len(r.Engines)
 }
 
-// Endure kills the victim, which has fallen, and brings it back.
-func (r *ClusterRun) Endure(ctx context.Context, o *PlannedOutage) error {
-	ctx, cancel := context.WithTimeout(ctx, RecoverWithin)
+// RunOutage kills and restarts the victim and records the recovery times. The caller must have
+// called BeginOutage on the victim.
+func (r *ClusterRun) RunOutage(ctx context.Context, o *PlannedOutage) error {
+	ctx, cancel := context.WithTimeout(ctx, RecoveryTimeout)
 	defer cancel()
-	n, e := r.Fleet.Nodes[o.Victim], r.Engines[o.Victim]
+
+	n := r.Fleet.Nodes[o.Victim]
+	e := r.Engines[o.Victim]
 	result := Outage{Node: harness.NodeName(o.Victim), Leader: o.leader}
-	writer, reader := (o.Victim+1)%len(r.Engines), (o.Victim+2)%len(r.Engines)
+	writer := (o.Victim + 1) % len(r.Engines)
+	reader := (o.Victim + 2) % len(r.Engines)
 	start := time.Now()
-	var again time.Time
+	var restartedAt time.Time
 	err := n.Crash(ctx, func() (err error) {
 		if reader != o.Victim {
-			err = r.Ownership(ctx, writer, reader)
+			err = r.AwaitPropagation(ctx, writer, reader)
 			result.OwnershipMS = sinceMS(start)
 		}
-		again = time.Now()
+		restartedAt = time.Now()
 		return err
 	})
 	if err != nil {
 		return err
 	}
-	result.ReadyMS = sinceMS(again)
+
+	result.ReadyMS = sinceMS(restartedAt)
 	if err := workload.AwaitReattach(ctx, e, r.Namespace()); err != nil {
 		return err
 	}
-	if err := r.Find(ctx, writer, o.Own); err != nil {
-		r.LostDurable += int64(len(o.Own))
-		r.Tally.Note("%v", err)
+	if err := r.AwaitFetch(ctx, writer, o.Probes); err != nil {
+		r.LostDurable += int64(len(o.Probes))
+		r.Stats.RecordError("%v", err)
 	}
-	result.FoundMS = sinceMS(again)
+
+	result.FoundMS = sinceMS(restartedAt)
+
+	// With two nodes, only the restarted victim can observe a new block.
 	if reader == o.Victim {
-		if err := r.Ownership(ctx, writer, reader); err != nil {
+		if err := r.AwaitPropagation(ctx, writer, reader); err != nil {
 			return err
 		}
 		result.OwnershipMS = sinceMS(start)
 	}
+
 	r.Outages = append(r.Outages, result)
-	n.Recovered()
+	n.EndOutage()
 	return nil
 }
 
 func sinceMS(since time.Time) float64 { return float64(time.Since(since).Microseconds()) / 1e3 }
 
-// Ownership waits until what one node stores now is seen on another.
-func (r *ClusterRun) Ownership(ctx context.Context, writer, reader int) error {
-	names, err := r.Plant(ctx, writer, 1, false)
+// AwaitPropagation stores a block on writer and waits until reader can locate it.
+func (r *ClusterRun) AwaitPropagation(ctx context.Context, writer, reader int) error {
+	hashes, err := r.StoreProbes(ctx, writer, 1, false)
 	if err != nil {
 		return err
 	}
-	return r.see(ctx, reader, names)
+	return r.awaitVisible(ctx, reader, hashes)
 }
 
-// firstProbe numbers the blocks outside of the trace.
+// firstProbe keeps probe block IDs clear of trace IDs.
 const firstProbe = 1 << 62
 
-// Plant stores a chain of new blocks on a node.
-func (r *ClusterRun) Plant(ctx context.Context, node, count int, durable bool) ([]paging.BlockHash, error) {
+// StoreProbes stores a chain of new blocks on a node.
+func (r *ClusterRun) StoreProbes(ctx context.Context, node, count int, durable bool) ([]paging.BlockHash, error) {
 	e := r.Engines[node]
-	names := make([]paging.BlockHash, count)
-	for i := range names {
+	hashes := make([]paging.BlockHash, count)
+	for i := range hashes {
 		r.probes++
-		names[i] = workload.TraceBlock(firstProbe + r.probes)
+		hashes[i] = workload.TraceBlock(firstProbe + r.probes)
 	}
-	outcomes, err := e.Client.WriteBlocks(ctx, client.ReserveRequest{Namespace: e.Namespace, Hashes: names, Timeout: workload.ReserveTime}, client.CommitOptions{Durable: durable},
+
+	outcomes, err := e.Client.WriteBlocks(
+		ctx,
+		client.ReserveRequest{Namespace: e.Namespace, Hashes: hashes, Timeout: workload.ReserveTimeout},
+		client.CommitOptions{Durable: durable},
 		func(row, part int, dst []byte) error {
-			e.Ledger.WillCommit(names[row])
-			e.Content.Fill(dst, e.Page(names[row], part))
+			e.Ledger.BeginCommit(hashes[row])
+			e.Content.Fill(dst, e.PageID(hashes[row], part))
 			return nil
-		})
+		},
+	)
 	if err != nil {
 		return nil, fmt.Errorf("store on node %d: %w", node+1, err)
 	}
+
 	for _, o := range outcomes {
 		if o != client.OutcomeCommitted {
 			return nil, fmt.Errorf("store on node %d: %v: %w", node+1, o, paging.ErrNoSpace)
 		}
 	}
-	return names, nil
+	return hashes, nil
 }
 
-// see waits until a node knows where the blocks are.
-func (r *ClusterRun) see(ctx context.Context, node int, names []paging.BlockHash) error {
+// awaitVisible waits until a node can locate the blocks.
+func (r *ClusterRun) awaitVisible(ctx context.Context, node int, hashes []paging.BlockHash) error {
 	e := r.Engines[node]
 	err := harness.Poll(ctx, func() (bool, error) {
-		p, err := e.Client.Lookup(ctx, e.Namespace, names, 0)
-		return p.Usable == len(names), err
+		p, err := e.Client.Lookup(ctx, e.Namespace, hashes, 0)
+		return p.Usable == len(hashes), err
 	})
 	if err != nil {
-		return fmt.Errorf("node %d does not learn of a block of another: %w", node+1, err)
+		return fmt.Errorf("wait for node %d to locate remote blocks: %w", node+1, err)
 	}
 	return nil
 }
 
-// Find waits until a node has fetched the blocks, whose bytes are checked.
-func (r *ClusterRun) Find(ctx context.Context, node int, names []paging.BlockHash) error {
-	ctx, cancel := context.WithTimeout(ctx, findWithin)
+// AwaitFetch retries until a node has fetched all the blocks, and verifies them.
+func (r *ClusterRun) AwaitFetch(ctx context.Context, node int, hashes []paging.BlockHash) error {
+	ctx, cancel := context.WithTimeout(ctx, remoteFetchTimeout)
 	defer cancel()
+
 	e := r.Engines[node]
 	err := harness.Poll(ctx, func() (bool, error) {
-		lease, err := e.Client.Fetch(ctx, client.FetchRequest{Namespace: e.Namespace, Hashes: names, Timeout: workload.FetchTime})
+		lease, err := e.Client.Fetch(
+			ctx,
+			client.FetchRequest{Namespace: e.Namespace, Hashes: hashes, Timeout: workload.FetchTimeout},
+		)
 		if err != nil {
 			return false, err
 		}
-		e.Check(lease, names) // a wrong page is counted
-		return lease.Usable == len(names), lease.Release(ctx)
+		e.VerifyPrefix(lease, hashes) // records wrong pages in the statistics
+		return lease.Usable == len(hashes), lease.Release(ctx)
 	})
 	if err != nil {
-		return fmt.Errorf("node %d does not find the blocks of another: %w", node+1, err)
+		return fmt.Errorf("wait for node %d to fetch remote blocks: %w", node+1, err)
 	}
 	return nil
 }

@@ -7,7 +7,7 @@ import (
 	"github.com/kvtier/kvtier/tier/policy/sim"
 )
 
-// PolicyConfig describes "bench policy".
+// PolicyConfig configures "bench policy".
 type PolicyConfig struct {
 	Trace       string // as for OpenTrace
 	Policy      string
@@ -15,25 +15,34 @@ type PolicyConfig struct {
 	BlockTokens int64
 }
 
-// Policy replays a trace through an eviction policy alone.
+// Policy simulates an eviction policy on a trace.
 func Policy(cfg PolicyConfig) (*PolicyReport, error) {
 	trace, err := OpenTrace(cfg.Trace)
 	if err != nil {
 		return nil, err
 	}
+
 	input := sim.Trace{Requests: trace.Requests, BlockTokens: cfg.BlockTokens}
 	res, err := sim.Replay(cfg.Policy, cfg.Capacity, input)
 	if err != nil {
 		return nil, err
 	}
+
 	return &PolicyReport{
-		Trace: trace.Name, Policy: cfg.Policy, Capacity: cfg.Capacity, BlockTokens: cfg.BlockTokens,
-		Requests: res.Requests, Blocks: res.Blocks, Hit: res.HitRate(), TokenHit: res.TokenHitRate(), Evicted: res.Evicted,
-		BestHit: sim.Optimal(cfg.Capacity, input).HitRate(),
+		Trace:       trace.Name,
+		Policy:      cfg.Policy,
+		Capacity:    cfg.Capacity,
+		BlockTokens: cfg.BlockTokens,
+		Requests:    res.Requests,
+		Blocks:      res.Blocks,
+		Hit:         res.HitRate(),
+		TokenHit:    res.TokenHitRate(),
+		Evicted:     res.Evicted,
+		BestHit:     sim.Optimal(cfg.Capacity, input).HitRate(),
 	}, nil
 }
 
-// PolicyReport is the answer of "bench policy".
+// PolicyReport is the result of "bench policy".
 type PolicyReport struct {
 	Trace       string  `json:"trace"`
 	Policy      string  `json:"policy"`
@@ -43,7 +52,7 @@ type PolicyReport struct {
 	Blocks      int64   `json:"blocks"`
 	Hit         float64 `json:"hit"`
 	TokenHit    float64 `json:"token_hit"`
-	BestHit     float64 `json:"best_hit"` // block hits of a cache of this capacity that knows the future
+	BestHit     float64 `json:"best_hit"` // block hit rate of the offline optimum
 	Evicted     int64   `json:"evicted"`
 }
 
@@ -52,7 +61,11 @@ func (r *PolicyReport) Rows() []report.Row {
 	return []report.Row{
 		report.NewRow("policy", r.Policy, fmt.Sprintf("%d blocks of %d tokens", r.Capacity, r.BlockTokens)),
 		report.NewRow("trace", r.Trace, fmt.Sprintf("%d requests, %d blocks", r.Requests, r.Blocks)),
-		report.NewRow("block hit rate", report.FormatFraction(r.Hit), "of at most "+report.FormatFraction(r.BestHit)+" with knowledge of the future"),
+		report.NewRow(
+			"block hit rate",
+			report.FormatFraction(r.Hit),
+			"offline optimum "+report.FormatFraction(r.BestHit),
+		),
 		report.NewRow("token hit rate", report.FormatFraction(r.TokenHit), ""),
 		report.NewRow("blocks evicted", fmt.Sprint(r.Evicted), ""),
 	}

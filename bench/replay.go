@@ -17,61 +17,64 @@ import (
 	"github.com/kvtier/kvtier/tier/policy/sim"
 )
 
-// ReplayConfig describes a replay of a trace through a daemon process.
+// ReplayConfig configures "bench replay".
 type ReplayConfig struct {
 	Trace *Trace
-	// Requests is how many of the trace's requests are played. 0: all.
+	// Requests is the number of requests to replay. Zero means all.
 	Requests int
-	// BlockBytes is the page of one block; BlockTokens its tokens.
+	// BlockBytes and BlockTokens are the page size and token count of a block.
 	BlockBytes  int64
 	BlockTokens int
-	// Clients play requests at a time, in the order of the trace.
+	// Clients is the number of concurrent requests.
 	Clients int
-	// Stream makes the clients use TCP as if they were on another machine.
+	// Stream makes the clients use TCP instead of shared memory.
 	Stream bool
-	// KillAt are the positions in the run (0 to 1) at which the daemon is killed
-	// in the middle of a request and started again.
+	// KillAt lists the fractions of the run at which the daemon is killed mid-request and
+	// restarted.
 	KillAt []float64
-	// DamageFlips is how many bits are flipped in the segment files, at random
-	// places, while the daemon is down.
+	// DamageFlips is the number of random bits to flip in the segment files during each outage.
 	DamageFlips int
-	// Decodes is about how many of the requests run attention over the pages that
-	// they fetched, in place; their blocks must be pages of decodeLayout. 0: none.
+	// Decodes is the approximate number of requests that also run attention. If it is nonzero,
+	// BlockBytes must match workload.DecodeLayout.
 	Decodes int
-	// DurableEvery makes each n-th request commit as durable. 0: none.
+	// DurableEvery makes every nth request commit durably. Zero means none.
 	DurableEvery int
-	// Seed of contents and damage.
+	// Seed determines page contents and bit flips.
 	Seed uint64
-	// Node starts the daemon; its Dir is set by the replay.
+	// Node configures the daemon. Its Dir is overwritten.
 	Node harness.NodeConfig
-	// TempDir is where the working directory is made. Empty: the system's.
+	// TempDir is the parent of the working directory. It defaults to os.TempDir.
 	TempDir string
-	// Progress, if not nil, is told how many of how many requests are done.
+	// Progress, if set, is called after each request.
 	Progress report.Progress
 }
 
-// Replay plays the trace and reports what the clients saw. The error is what
-// kept the run from its end; what was found is in the report.
+// Replay replays the trace through a daemon. It returns an error only if the run could not finish;
+// the report's Err method covers correctness failures.
 func Replay(ctx context.Context, cfg ReplayConfig) (_ *ReplayReport, err error) {
 	work, err := harness.NewWorkspace(cfg.TempDir, cfg.Node.NVMe)
 	if err != nil {
 		return nil, err
 	}
 	defer func() { err = errors.Join(err, work.Close()) }()
+
 	cfg.Node.Dir = work.Dir
 	cfg.Node.Args = append([]string{"--http-listen", "off"}, cfg.Node.Args...)
 	if cfg.Stream {
 		cfg.Node.Args = append(cfg.Node.Args, "--listen", "127.0.0.1:0")
 	}
+
 	start := time.Now()
 	n, err := harness.StartNode(ctx, cfg.Node)
 	if err != nil {
 		return nil, err
 	}
 	defer func() { err = errors.Join(err, n.Close(ctx)) }()
-	if cfg.Stream { // the port stays over restarts
-		n.Config.Args = append(n.Config.Args, "--listen", n.Daemon.Ready("listen"))
+
+	if cfg.Stream { // keep the same port across restarts
+		n.Config.Args = append(n.Config.Args, "--listen", n.Daemon.ReadyField("listen"))
 	}
+
 	r := &replay{cfg: &cfg, node: n, ledger: workload.NewLedger()}
 	if r.best, err = cfg.Trace.Best(r.requests(), cfg.BlockTokens); err != nil {
 		return nil, err
@@ -80,6 +83,7 @@ func Replay(ctx context.Context, cfg ReplayConfig) (_ *ReplayReport, err error) 
 		return nil, err
 	}
 	defer r.closeEngines()
+
 	if err := r.play(ctx); err != nil {
 		return nil, err
 	}
@@ -89,19 +93,19 @@ func Replay(ctx context.Context, cfg ReplayConfig) (_ *ReplayReport, err error) 
 	return r.report(time.Since(start)), nil
 }
 
-// replay is one run.
+// replay holds the state of one Replay run.
 type replay struct {
 	cfg     *ReplayConfig
 	node    *harness.Node
 	ledger  *workload.Ledger
-	tally   workload.Tally
+	stats   workload.Stats
 	engines []*workload.Engine
-	best    sim.Result // of a cache without limit
+	best    sim.Result // result with an unlimited cache
 
-	loaded     int64 // bytes that the node read from disk for requests, up to countLoaded
-	loadedBase int64 // what this process of the node had read for something else
+	loaded     int64 // bytes read from disk to serve requests
+	loadedBase int64 // counter value already accounted for
 
-	kills, audited, recovered, lostDurable, flipped int64 // of the goroutine that crashes the node
+	kills, audited, recovered, lostDurable, flipped int64 // written only by runOutage
 }
 
 func (r *replay) openEngines(ctx context.Context) error {
@@ -110,16 +114,26 @@ func (r *replay) openEngines(ctx context.Context) error {
 		if err != nil {
 			return fmt.Errorf("client %d: %w", i, err)
 		}
-		e := &workload.Engine{Client: c, Content: workload.Content{Seed: r.cfg.Seed, KV: r.cfg.Decodes > 0}, Ledger: r.ledger, Tally: &r.tally, Parts: 1, Private: r.cfg.Stream}
+
+		e := &workload.Engine{
+			Client:   c,
+			Content:  workload.Content{Seed: r.cfg.Seed, KV: r.cfg.Decodes > 0},
+			Ledger:   r.ledger,
+			Stats:    &r.stats,
+			Parts:    1,
+			Streamed: r.cfg.Stream,
+		}
+
 		r.engines = append(r.engines, e)
 		if r.cfg.Node.HBM > 0 && !r.cfg.Stream {
-			e.Wanted = client.TierHBM
+			e.WantedTier = client.TierHBM
 		}
 		if r.cfg.Decodes > 0 {
 			if e.Decoder, err = workload.NewDecoder(r.cfg.Seed + uint64(i)); err != nil {
 				return err
 			}
 		}
+
 		e.Namespace, err = c.RegisterNamespace(ctx, r.namespace())
 		if err != nil {
 			return err
@@ -129,15 +143,15 @@ func (r *replay) openEngines(ctx context.Context) error {
 }
 
 func (r *replay) namespace() paging.Namespace {
-	return workload.NamespaceOf("replay", r.cfg.BlockTokens, r.cfg.BlockBytes)
+	return workload.NewNamespace("replay", r.cfg.BlockTokens, r.cfg.BlockBytes)
 }
 
 func (r *replay) clientConfig(i int) client.Config {
-	// Together the clients take an eighth of RAM to write into, as one may at most.
-	staging := min(stagingMost, r.cfg.Node.RAM/8/int64(r.cfg.Clients))
+	// Limit total staging to an eighth of RAM, the maximum for a single client.
+	staging := min(maxStagingBytes, r.cfg.Node.RAM/8/int64(r.cfg.Clients))
 	cfg := client.Config{Engine: fmt.Sprintf("bench-%d", i), StagingBytes: staging, DevicePool: r.cfg.Node.HBM > 0}
 	if r.cfg.Stream {
-		cfg.Address = r.node.Daemon.Ready("listen")
+		cfg.Address = r.node.Daemon.ReadyField("listen")
 	} else {
 		cfg.Socket = r.node.Daemon.Socket()
 	}
@@ -146,37 +160,38 @@ func (r *replay) clientConfig(i int) client.Config {
 
 func (r *replay) closeEngines() {
 	for _, e := range r.engines {
-		e.Client.Close() //nolint:errcheck // the workload is over
+		e.Client.Close() //nolint:errcheck // results are already recorded
 		if e.Decoder != nil {
 			e.Decoder.Close() //nolint:errcheck // as above
 		}
 	}
 }
 
-// play hands the requests to the engines, in order, and waits for the last one.
-// While the node is down none begins: what is measured is what the node keeps,
-// not how fast a client can be refused.
+// play dispatches the requests in order and waits for them to finish.
 func (r *replay) play(ctx context.Context) error {
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
+
 	jobs := make(chan *workload.Chain)
 	var workers, crashes sync.WaitGroup
 	step := report.Stepper(r.cfg.Progress, int64(r.requests()))
 	for _, e := range r.engines {
-		workers.Go(func() { // owner: play; ends when jobs is closed; one per client
+		workers.Go(func() {
 			for c := range jobs {
-				e.Play(ctx, r.node, c)
+				e.RunRequest(ctx, r.node, c)
 				step()
 			}
 		})
 	}
+
 	r.dispatch(ctx, jobs, func() {
-		crashes.Go(func() { // owner: play; ends with the outage; one at a time, the dispatcher waits for it
-			if err := r.outage(ctx); err != nil {
+		crashes.Go(func() {
+			if err := r.runOutage(ctx); err != nil {
 				cancel(err)
 			}
 		})
 	})
+
 	close(jobs)
 	workers.Wait()
 	crashes.Wait()
@@ -199,29 +214,34 @@ func (r *replay) dispatch(ctx context.Context, jobs chan<- *workload.Chain, cras
 	for _, at := range r.cfg.KillAt {
 		kills[int(at*float64(r.requests()))] = true
 	}
+
 	for i := range r.requests() {
+		// Pause during outages. Otherwise the rest of the trace would fail fast before the node is
+		// back.
 		if r.node.AwaitUp(ctx) != nil {
 			return
 		}
+
 		select {
 		case jobs <- r.chain(i):
 		case <-ctx.Done():
 			return
 		}
+
 		if kills[i] {
 			if err := r.countLoaded(ctx); err != nil {
-				r.tally.Note("counters of the node: %v", err)
+				r.stats.RecordError("read node counters: %v", err)
 			}
-			r.node.Fall()
+			r.node.BeginOutage()
 			crash()
 		}
 	}
 }
 
-// countLoaded adds what this process of the node has read from disk. A kill that
-// follows takes with it what the request that is in flight reads until then.
+// countLoaded adds the node's disk reads since the last call. Reads between this call and a kill
+// are not counted.
 func (r *replay) countLoaded(ctx context.Context) error {
-	n, err := harness.SumOfCounters(ctx, r.node.Daemon.Socket(), harness.LoadedCounter)
+	n, err := harness.SumCounters(ctx, r.node.Daemon.Socket(), harness.LoadedCounter)
 	if err != nil {
 		return err
 	}
@@ -236,47 +256,61 @@ func (r *replay) chain(i int) *workload.Chain {
 	return c
 }
 
-const stagingMost = 64 << 20
+const maxStagingBytes = 64 << 20
 
-// auditBlocks is the most blocks of one call of the audit; their bytes stay
-// under a quarter of the RAM budget.
+// auditBlocks is the maximum number of blocks per audit fetch.
 const auditBlocks = 64
 
-// outage kills the node, damages what it stored if that is asked for, starts it
-// again and reads back everything that was committed.
-func (r *replay) outage(ctx context.Context) error {
+// runOutage kills the node, optionally corrupts its files, restarts it and verifies all committed
+// blocks.
+func (r *replay) runOutage(ctx context.Context) error {
 	r.kills++
 	err := r.node.Crash(ctx, func() error {
-		flipped, err := harness.FlipBits(filepath.Join(r.node.Config.Dir, "data"), r.cfg.DamageFlips, rand.New(rand.NewPCG(r.cfg.Seed, uint64(r.kills))))
+		flipped, err := harness.FlipBits(
+			filepath.Join(r.node.Config.Dir, "data"),
+			r.cfg.DamageFlips,
+			rand.New(rand.NewPCG(r.cfg.Seed, uint64(r.kills))),
+		)
 		r.flipped += int64(flipped)
 		return err
 	})
 	if err != nil {
 		return err
 	}
+
 	for _, e := range r.engines {
 		if err := workload.AwaitReattach(ctx, e, r.namespace()); err != nil {
 			return err
 		}
 	}
+
+	// Keep each batch within a quarter of RAM so that it can be leased at once.
 	batch := int(max(1, min(auditBlocks, r.cfg.Node.RAM/4/r.cfg.BlockBytes)))
-	names, _ := r.ledger.All()
-	recovered, lost, err := r.engines[0].Audit(ctx, names, batch)
+	hashes, _ := r.ledger.LiveBlocks()
+	recovered, lost, err := r.engines[0].Audit(ctx, hashes, batch)
 	if err != nil {
-		return fmt.Errorf("reading back after the restart: %w", err)
+		return fmt.Errorf("audit after restart: %w", err)
 	}
-	r.audited, r.recovered, r.lostDurable = int64(len(names)), recovered, r.lostDurable+lost
-	if r.loadedBase, err = harness.SumOfCounters(ctx, r.node.Daemon.Socket(), harness.LoadedCounter); err != nil {
+
+	r.audited = int64(len(hashes))
+	r.recovered = recovered
+	r.lostDurable = r.lostDurable + lost
+
+	// Exclude the audit's disk reads from the results.
+	if r.loadedBase, err = harness.SumCounters(ctx, r.node.Daemon.Socket(), harness.LoadedCounter); err != nil {
 		return err
 	}
-	r.node.Recovered()
+	r.node.EndOutage()
 	return nil
 }
 
-func (r *replay) report(took time.Duration) *ReplayReport {
-	rep := newReplayReport(&r.tally, int64(r.requests()), r.best, r.loaded)
-	rep.LostDurableBlocks, rep.RecoveredPages, rep.AuditedPages = r.lostDurable, r.recovered, r.audited
-	rep.Kills, rep.FlippedBits = r.kills, r.flipped
-	rep.Seconds, rep.RestartSeconds = took.Seconds(), r.node.Worst.Seconds()
+func (r *replay) report(elapsed time.Duration) *ReplayReport {
+	rep := newReplayReport(&r.stats, int64(r.requests()), r.best, r.loaded)
+	rep.LostDurableBlocks = r.lostDurable
+	rep.RecoveredPages = r.recovered
+	rep.AuditedPages = r.audited
+	rep.Kills = r.kills
+	rep.FlippedBits = r.flipped
+	rep.Seconds, rep.RestartSeconds = elapsed.Seconds(), r.node.LongestOutage.Seconds()
 	return rep
 }

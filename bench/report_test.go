@@ -16,37 +16,42 @@ import (
 	"github.com/kvtier/kvtier/bench/report"
 )
 
-var rewrite = flag.Bool("rewrite", false, "write the key lists anew")
+var rewrite = flag.Bool("rewrite", false, "regenerate testdata/keys")
 
-// reports is one of each, filled so that optional parts show.
+// reports returns one report of each type, with optional fields set.
 func reports() map[string]report.Report {
 	return map[string]report.Report{
-		"policy":     &bench.PolicyReport{},
-		"simulate":   &bench.SimulateReport{},
-		"replay":     &bench.ReplayReport{Kills: 1, FlippedBits: 1, FirstErrors: []string{"x"}},
-		"demo":       &demo.NodeReport{bench.ReplayReport{FirstErrors: []string{"x"}}},
-		"demo-nodes": &demo.ClusterReport{ReplayReport: bench.ReplayReport{FirstErrors: []string{"x"}}, Outages: []bench.Outage{{}}, Session: &bench.SessionAct{}},
-		"local":      &bench.LocalReport{RedisGet64US: &report.Quantiles{}, RedisDepth: 1},
-		"nvme":       &bench.NVMeReport{},
-		"commit":     &bench.CommitReport{},
-		"index":      &bench.IndexReport{},
-		"crash":      &bench.CrashReport{FirstErrors: []string{"x"}},
-		"directory":  &bench.DirectoryReport{},
-		"attention":  &bench.AttentionReport{},
-		"device":     &bench.DeviceReport{Copies: []bench.DeviceCopies{{PageBytes: 4096}}},
-		"transfer":   &bench.TransferReport{},
-		"migrate":    &bench.MigrateReport{},
-		"drain":      &bench.DrainReport{},
+		"policy":   &bench.PolicyReport{},
+		"simulate": &bench.SimulateReport{},
+		"replay":   &bench.ReplayReport{Kills: 1, FlippedBits: 1, FirstErrors: []string{"x"}},
+		"demo":     &demo.NodeReport{bench.ReplayReport{FirstErrors: []string{"x"}}},
+		"demo-nodes": &demo.ClusterReport{
+			ReplayReport: bench.ReplayReport{FirstErrors: []string{"x"}},
+			Outages:      []bench.Outage{{}},
+			Session:      &bench.SessionReport{},
+		},
+		"local":     &bench.LocalReport{RedisGet64US: &report.Quantiles{}, RedisDepth: 1},
+		"nvme":      &bench.NVMeReport{},
+		"commit":    &bench.CommitReport{},
+		"index":     &bench.IndexReport{},
+		"crash":     &bench.CrashReport{FirstErrors: []string{"x"}},
+		"directory": &bench.DirectoryReport{},
+		"attention": &bench.AttentionReport{},
+		"device":    &bench.DeviceReport{Copies: []bench.DeviceCopies{{PageBytes: 4096}}},
+		"transfer":  &bench.TransferReport{},
+		"migrate":   &bench.MigrateReport{},
+		"drain":     &bench.DrainReport{},
 	}
 }
 
-// keys lists every key of a JSON object with its kind, nested ones by a path.
+// keys lists the dotted path and type of every key in a JSON object.
 func keys(prefix string, v any) []string {
 	var out []string
 	object, ok := v.(map[string]any)
 	if !ok {
 		return []string{prefix + " " + strings.ReplaceAll(reflect.TypeOf(v).String(), "interface {}", "any")}
 	}
+
 	for k, inner := range object {
 		path := k
 		if prefix != "" {
@@ -58,18 +63,19 @@ func keys(prefix string, v any) []string {
 	return out
 }
 
-// TestReportKeys holds the keys of every report: others read them. A key may be
-// added; one that goes or changes its kind is a break, recorded in the changelog.
+// The JSON keys are a public interface. Removing a key or changing its type is a breaking change.
 func TestReportKeys(t *testing.T) {
 	for name, r := range reports() {
 		data, err := json.Marshal(r)
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		var v any
 		if err := json.Unmarshal(data, &v); err != nil {
 			t.Fatal(err)
 		}
+
 		got := strings.Join(keys("", v), "\n") + "\n"
 		file := filepath.Join("testdata", "keys", name+".txt")
 		if *rewrite {
@@ -80,6 +86,7 @@ func TestReportKeys(t *testing.T) {
 				t.Fatal(err)
 			}
 		}
+
 		want, err := os.ReadFile(file)
 		if err != nil {
 			t.Fatal(err)
@@ -90,10 +97,8 @@ func TestReportKeys(t *testing.T) {
 	}
 }
 
-// TestPromisedKeys are those that the documentation promises, whatever else a
-// report has.
-func TestPromisedKeys(t *testing.T) {
-	promised := map[string]string{
+func TestDocumentedKeys(t *testing.T) {
+	documented := map[string]string{
 		"policy": "hit token_hit",
 		"replay": "requests blocks hit_blocks hit_by_tier token_hit wrong_pages failed_requests fetch_us commit_us bytes_by_path",
 		"local":  "fetch64_us empty_call_us ratio unary_ratio release_us bytes_copied redis_get64_us",
@@ -108,16 +113,19 @@ func TestPromisedKeys(t *testing.T) {
 		"demo-nodes": "requests wrong_pages failed_requests unavailable_requests hit_by_tier token_hit recovered_pages fetch_us seconds remote_hit_blocks hit_without_directory recovery_ms",
 		"demo":       "requests wrong_pages failed_requests unavailable_requests hit_by_tier token_hit recovered_pages fetch_us seconds decoded_requests wrong_decodes decode_relerr",
 	}
+
 	all := reports()
-	for name, list := range promised {
+	for name, list := range documented {
 		data, err := json.Marshal(all[name])
 		if err != nil {
 			t.Fatal(err)
 		}
+
 		var object map[string]any
 		if err := json.Unmarshal(data, &object); err != nil {
 			t.Fatal(err)
 		}
+
 		for key := range strings.FieldsSeq(list) {
 			v, ok := object[key]
 			if !ok {
@@ -135,50 +143,63 @@ func TestPromisedKeys(t *testing.T) {
 	}
 }
 
-func TestReplayReportFindsWhatIsWrong(t *testing.T) {
-	good := bench.ReplayReport{Requests: 10, ServedRequests: 9, UnavailableRequests: 1, HitBlocks: 3, HitByTier: bench.HitByTier{RAM: 1, NVMe: 2}}
-	if err := good.Err(); err != nil {
-		t.Fatalf("a good report: %v", err)
+func TestReplayReportErr(t *testing.T) {
+	good := bench.ReplayReport{
+		Requests:            10,
+		ServedRequests:      9,
+		UnavailableRequests: 1,
+		HitBlocks:           3,
+		HitByTier:           bench.HitByTier{RAM: 1, NVMe: 2},
 	}
-	for name, spoil := range map[string]func(*bench.ReplayReport){
+
+	if err := good.Err(); err != nil {
+		t.Fatalf("valid report: %v", err)
+	}
+
+	for name, mutate := range map[string]func(*bench.ReplayReport){
 		"requests do not add up": func(r *bench.ReplayReport) { r.ServedRequests-- },
 		"hits do not add up":     func(r *bench.ReplayReport) { r.HitByTier.RAM++ },
 		"wrong page":             func(r *bench.ReplayReport) { r.WrongPages = 1 },
 		"lost page":              func(r *bench.ReplayReport) { r.LostPages = 1 },
 		"phantom":                func(r *bench.ReplayReport) { r.PhantomBlocks = 1 },
 		"durable lost":           func(r *bench.ReplayReport) { r.LostDurableBlocks = 1 },
-		"failed":                 func(r *bench.ReplayReport) { r.FailedRequests, r.ServedRequests = 1, 8 },
-		"corrupt, not damaged":   func(r *bench.ReplayReport) { r.CorruptPages = 1 },
+		"failed": func(r *bench.ReplayReport) {
+			r.FailedRequests = 1
+			r.ServedRequests = 8
+		},
+		"corrupt, not damaged": func(r *bench.ReplayReport) { r.CorruptPages = 1 },
 	} {
 		r := good
-		spoil(&r)
+		mutate(&r)
 		if r.Err() == nil {
 			t.Errorf("%s: no error", name)
 		}
 	}
+
 	damaged := good
-	damaged.CorruptPages, damaged.FlippedBits = 1, 1
+	damaged.CorruptPages = 1
+	damaged.FlippedBits = 1
 	if err := damaged.Err(); err != nil {
-		t.Errorf("corruption that was caused on purpose and found: %v", err)
+		t.Errorf("injected corruption was reported as an error: %v", err)
 	}
 }
 
-// What a move or a drain may never do is an error, whatever else it reached.
-func TestMovesThatWentWrongFail(t *testing.T) {
-	move := bench.MigrateReport{BytesSent: 105, BytesLacking: 100, PauseMS: 500, RatioToCopy: 3}
+func TestMigrateAndDrainReportErr(t *testing.T) {
+	move := bench.MigrateReport{BytesSent: 105, BytesMissing: 100, PauseMS: 500, RatioToCopy: 3}
 	drain := bench.DrainReport{Fetches: 100, Bandwidth: 100 << 20, BandwidthLimit: 100 << 20}
 	if err := errors.Join(move.Err(), drain.Err()); err != nil {
-		t.Fatalf("slow, and right: %v", err)
+		t.Fatalf("slow but correct runs must pass: %v", err)
 	}
+
 	for want, r := range map[string]report.Report{
-		"3 wrong pages":                       &bench.MigrateReport{WrongPages: 3},
-		"2 blocks were not at the node":       &bench.MigrateReport{AbsentBlocks: 2},
-		"106 bytes sent for 100":              &bench.MigrateReport{BytesSent: 106, BytesLacking: 100},
-		"1 of 100 fetches failed":             &bench.DrainReport{Fetches: 100, FailedFetches: 1},
-		"4 blocks are lost and 0 pages wrong": &bench.DrainReport{LostBlocks: 4},
-		"0 blocks are lost and 5 pages wrong": &bench.DrainReport{WrongPages: 5},
-		"more than 1.05 times the limit":      &bench.DrainReport{Bandwidth: 106, BandwidthLimit: 100},
-		"less than half of the limit":         &bench.DrainReport{Bandwidth: 49, BandwidthLimit: 100},
+		"3 wrong pages":                   &bench.MigrateReport{WrongPages: 3},
+		"2 blocks were missing":           &bench.MigrateReport{AbsentBlocks: 2},
+		"106 bytes sent for 100":          &bench.MigrateReport{BytesSent: 106, BytesMissing: 100},
+		"1 of 100 fetches failed":         &bench.DrainReport{Fetches: 100, FailedFetches: 1},
+		"4 lost blocks and 0 wrong pages": &bench.DrainReport{LostBlocks: 4},
+		"0 lost blocks and 5 wrong pages": &bench.DrainReport{WrongPages: 5},
+		"more than 1.05 times the limit":  &bench.DrainReport{Bandwidth: 106, BandwidthLimit: 100},
+		"less than half of the limit":     &bench.DrainReport{Bandwidth: 49, BandwidthLimit: 100},
 	} {
 		if err := r.Err(); err == nil || !strings.Contains(err.Error(), want) {
 			t.Errorf("%v, want %q", err, want)
@@ -195,23 +216,28 @@ func TestEveryReportHasATable(t *testing.T) {
 	}
 }
 
-// A figure that misses its goal says so beside it; what is wrong or lost is an error.
-func TestMissedGoals(t *testing.T) {
+// A missed target is noted in the table. Only correctness failures are errors.
+func TestMissedTargets(t *testing.T) {
 	missed := func(r report.Report) (n int) {
 		for _, row := range r.Rows() {
 			n += strings.Count(row.Note, ", missed")
 		}
 		return n
 	}
-	r := &bench.MigrateReport{RatioToCopy: 1.15, FirstFetchRatio: 1.2, PauseMS: 50, BytesSent: 105, BytesLacking: 100}
+
+	r := &bench.MigrateReport{RatioToCopy: 1.15, FirstFetchRatio: 1.2, PauseMS: 50, BytesSent: 105, BytesMissing: 100}
 	if n := missed(r); n != 0 || r.Err() != nil {
-		t.Errorf("%d goals are missed, %v", n, r.Err())
+		t.Errorf("%d missed targets, want 0; error: %v", n, r.Err())
 	}
-	r.RatioToCopy, r.FirstFetchRatio, r.PauseMS = 1.16, 1.21, 50.1
+
+	r.RatioToCopy = 1.16
+	r.FirstFetchRatio = 1.21
+	r.PauseMS = 50.1
 	if n := missed(r); n != 3 || r.Err() != nil {
-		t.Errorf("%d goals are missed, want 3; %v", n, r.Err())
+		t.Errorf("%d missed targets, want 3; error: %v", n, r.Err())
 	}
-	for _, bad := range []*bench.MigrateReport{{WrongPages: 1}, {AbsentBlocks: 1}, {BytesSent: 106, BytesLacking: 100}} {
+
+	for _, bad := range []*bench.MigrateReport{{WrongPages: 1}, {AbsentBlocks: 1}, {BytesSent: 106, BytesMissing: 100}} {
 		if bad.Err() == nil {
 			t.Errorf("no error for %+v", bad)
 		}

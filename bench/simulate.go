@@ -11,33 +11,34 @@ import (
 	"github.com/kvtier/kvtier/tier/policy/sim"
 )
 
-// Ways of spreading requests over the nodes of a simulation.
+// Request routing strategies.
 const (
 	RouteRandom     = "random"
 	RouteRoundRobin = "round-robin"
 )
 
-// Routes lists the ways of spreading requests.
+// Routes returns the supported routing strategies.
 func Routes() []string { return []string{RouteRandom, RouteRoundRobin} }
 
-// SimulateConfig describes "bench replay --simulate".
+// SimulateConfig configures "bench replay --simulate".
 type SimulateConfig struct {
 	Trace       *Trace
 	Policy      string
-	Capacity    int64 // blocks of each node
+	Capacity    int64 // blocks per node
 	BlockTokens int64
 	Nodes       int
 	Route       string // one of Routes
-	NoDirectory bool   // a node finds only what it has itself
-	Seed        uint64 // of the random route
+	NoDirectory bool   // disables remote hits
+	Seed        uint64 // seeds random routing
 }
 
-// Simulate replays a trace through the eviction policies of the nodes of a
-// cluster and the choice of a copy, without bytes and without a network.
+// Simulate replays a trace through a cluster's eviction policies and replica selection, without
+// data or networking.
 func Simulate(cfg SimulateConfig) (*SimulateReport, error) {
 	if !slices.Contains(Routes(), cfg.Route) {
 		return nil, fmt.Errorf("route %q: want one of %v", cfg.Route, Routes())
 	}
+
 	random := rand.New(rand.NewPCG(cfg.Seed, 0))
 	c := sim.Cluster{Nodes: cfg.Nodes, Route: func(i int) int { return i % cfg.Nodes }}
 	if cfg.Route == RouteRandom {
@@ -46,41 +47,49 @@ func Simulate(cfg SimulateConfig) (*SimulateReport, error) {
 	if !cfg.NoDirectory {
 		c.Source = leastLoaded
 	}
+
 	t := sim.Trace{Requests: cfg.Trace.Requests, BlockTokens: cfg.BlockTokens}
 	res, err := sim.ReplayCluster(cfg.Policy, cfg.Capacity, t, c)
 	if err != nil {
 		return nil, err
 	}
+
 	return &SimulateReport{
 		PolicyReport: PolicyReport{
-			Trace: cfg.Trace.Name, Policy: cfg.Policy, Capacity: cfg.Capacity, BlockTokens: cfg.BlockTokens,
-			Requests: res.Requests, Blocks: res.Blocks, Hit: res.HitRate(), TokenHit: res.TokenHitRate(), Evicted: res.Evicted,
-			BestHit: sim.Optimal(cfg.Capacity*int64(cfg.Nodes), t).HitRate(),
+			Trace:       cfg.Trace.Name,
+			Policy:      cfg.Policy,
+			Capacity:    cfg.Capacity,
+			BlockTokens: cfg.BlockTokens,
+			Requests:    res.Requests,
+			Blocks:      res.Blocks,
+			Hit:         res.HitRate(),
+			TokenHit:    res.TokenHitRate(),
+			Evicted:     res.Evicted,
+			BestHit:     sim.Optimal(cfg.Capacity*int64(cfg.Nodes), t).HitRate(),
 		},
 		Nodes: cfg.Nodes, Route: cfg.Route, Directory: !cfg.NoDirectory, Seed: cfg.Seed,
 		LocalHitBlocks: res.LocalHits, RemoteHitBlocks: res.RemoteHits, hitBlocks: res.Hits,
 	}, nil
 }
 
-// What a copy costs in a simulation: all nodes are as far and as fast as each
-// other, so what was asked of each decides.
+// All simulated nodes are equally distant, so only their load affects replica selection.
 const (
 	simulatedBlockBytes = 1 << 20
 	simulatedDistance   = 100 * time.Microsecond
 )
 
-// leastLoaded is the product's choice between copies.
-func leastLoaded(holders []int, asked []int64) int {
+// leastLoaded picks a holder with the production replica selection logic.
+func leastLoaded(holders []int, load []int64) int {
 	copies := make([]placement.Copy, len(holders))
 	for i, node := range holders {
-		copies[i] = placement.Copy{Distance: simulatedDistance, QueuedBytes: asked[node] * simulatedBlockBytes}
+		copies[i] = placement.Copy{Distance: simulatedDistance, QueuedBytes: load[node] * simulatedBlockBytes}
 	}
 	best, _ := placement.ChooseCopy(copies, simulatedBlockBytes)
 	return holders[best]
 }
 
-// SimulateReport is the answer of "bench replay --simulate". Capacity is that of
-// each node, BestHit that of one cache of all nodes' capacity.
+// SimulateReport is the result of "bench replay --simulate". Capacity is per node. BestHit assumes
+// a single cache with the combined capacity.
 type SimulateReport struct {
 	PolicyReport
 	Nodes           int    `json:"nodes"`
@@ -95,17 +104,30 @@ type SimulateReport struct {
 
 // Rows implements Report.
 func (r *SimulateReport) Rows() []report.Row {
-	finds := "what any node has"
+	remoteHits := "enabled"
 	if !r.Directory {
-		finds = "what it has itself"
+		remoteHits = "disabled"
 	}
+
 	return []report.Row{
-		report.NewRow("nodes", fmt.Sprint(r.Nodes), fmt.Sprintf("%s, each of %d blocks of %d tokens", r.Policy, r.Capacity, r.BlockTokens)),
+		report.NewRow(
+			"nodes",
+			fmt.Sprint(r.Nodes),
+			fmt.Sprintf("%s, %d blocks of %d tokens per node", r.Policy, r.Capacity, r.BlockTokens),
+		),
 		report.NewRow("trace", r.Trace, fmt.Sprintf("%d requests, %d blocks", r.Requests, r.Blocks)),
-		report.NewRow("route", r.Route, "a node finds "+finds),
-		report.NewRow("block hit rate", report.FormatFraction(r.Hit), "of at most "+report.FormatFraction(r.BestHit)+" in one cache of all nodes that knows the future"),
+		report.NewRow("route", r.Route, "remote hits "+remoteHits),
+		report.NewRow(
+			"block hit rate",
+			report.FormatFraction(r.Hit),
+			"offline optimum "+report.FormatFraction(r.BestHit)+" for the combined capacity",
+		),
 		report.NewRow("token hit rate", report.FormatFraction(r.TokenHit), ""),
-		report.NewRow("hits", fmt.Sprint(r.LocalHitBlocks+r.RemoteHitBlocks), fmt.Sprintf("blocks: %d local, %d remote", r.LocalHitBlocks, r.RemoteHitBlocks)),
+		report.NewRow(
+			"hits",
+			fmt.Sprint(r.LocalHitBlocks+r.RemoteHitBlocks),
+			fmt.Sprintf("blocks: %d local, %d remote", r.LocalHitBlocks, r.RemoteHitBlocks),
+		),
 		report.NewRow("blocks evicted", fmt.Sprint(r.Evicted), ""),
 	}
 }
@@ -113,7 +135,12 @@ func (r *SimulateReport) Rows() []report.Row {
 // Err implements Report.
 func (r *SimulateReport) Err() error {
 	if r.LocalHitBlocks+r.RemoteHitBlocks != r.hitBlocks {
-		return fmt.Errorf("%d local and %d remote hits are not %d", r.LocalHitBlocks, r.RemoteHitBlocks, r.hitBlocks)
+		return fmt.Errorf(
+			"hit count mismatch: %d local + %d remote != %d",
+			r.LocalHitBlocks,
+			r.RemoteHitBlocks,
+			r.hitBlocks,
+		)
 	}
 	return nil
 }

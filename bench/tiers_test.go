@@ -2,15 +2,23 @@ package bench
 
 import "testing"
 
-func TestNVMeIsMeasured(t *testing.T) {
+func TestNVMeBenchmark(t *testing.T) {
 	var done, total int64
-	r, err := NVMe(t.Context(), NVMeConfig{Bytes: 64 << 20, Rounds: 2, TempDir: t.TempDir(), Progress: func(d, n int64) { done, total = d, n }})
+	r, err := NVMe(
+		t.Context(),
+		NVMeConfig{Bytes: 64 << 20, Rounds: 2, TempDir: t.TempDir(), Progress: func(d, n int64) {
+			done = d
+			total = n
+		}},
+	)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	if err := r.Err(); err != nil {
 		t.Error(err)
 	}
+
 	for name, v := range map[string]float64{
 		"write": r.WriteRatio, "read": r.ReadRatio, "read under write": r.ReadUnderWriteUS.P50,
 		"4 readers": r.Read4BytesPerS, "2 MiB write": r.Write2MBytesPerS, "2 MiB read": r.Read2MBytesPerS,
@@ -19,6 +27,7 @@ func TestNVMeIsMeasured(t *testing.T) {
 			t.Errorf("%s: %v", name, v)
 		}
 	}
+
 	if r.WriteAmplification < 1 || r.WriteAmplification > 1.15 || r.SpaceAmplification < 1 || r.SpaceAmplification > 2 {
 		t.Errorf("write amplification %v, space amplification %v", r.WriteAmplification, r.SpaceAmplification)
 	}
@@ -27,12 +36,12 @@ func TestNVMeIsMeasured(t *testing.T) {
 	}
 }
 
-func TestIndexIsMeasured(t *testing.T) {
+func TestIndexBenchmark(t *testing.T) {
 	r, err := Index(t.Context(), IndexConfig{Pages: 20_000, TempDir: t.TempDir()})
 	if err != nil {
 		t.Fatal(err)
 	}
 	if r.Pages != 20_000 || r.BytesPerPage <= 0 || r.LoadS <= 0 {
-		t.Errorf("%+v", r)
+		t.Errorf("unexpected result: %+v", r)
 	}
 }

@@ -15,8 +15,7 @@ import (
 	"github.com/kvtier/kvtier/tier/policy/sim"
 )
 
-// embedded holds the conversation trace of kvcache-ai/Mooncake and its first 500
-// requests; testdata has the licence.
+// embedded holds Mooncake's conversation trace. See testdata/README.md for its source and licence.
 //
 //go:embed testdata/conversation_500.jsonl testdata/conversation_trace.jsonl.gz
 var embedded embed.FS
@@ -24,13 +23,13 @@ var embedded embed.FS
 // DefaultBlockTokens is the block size of the public traces.
 const DefaultBlockTokens = 512
 
-// Names of traces that are part of the program.
+// Names of the embedded traces.
 const (
 	ShortTrace = "conversation_500" // the first 500 requests of FullTrace
 	FullTrace  = "conversation"     // 12,031 requests, 288,500 blocks
 )
 
-// Trace is a list of requests in the order in which they are played.
+// Trace is a sequence of requests to replay.
 type Trace struct {
 	Name     string
 	Requests []sim.Request
@@ -54,13 +53,14 @@ func OpenTrace(name string) (*Trace, error) {
 	if err != nil {
 		return nil, fmt.Errorf("trace: %w", err)
 	}
-	defer f.Close() //nolint:errcheck // only read
+	defer f.Close() //nolint:errcheck // read-only use
+
 	requests, err := readTrace(f, strings.HasSuffix(file, ".gz"))
 	if err != nil {
 		return nil, fmt.Errorf("trace %s: %w", name, err)
 	}
 	if len(requests) == 0 {
-		return nil, fmt.Errorf("trace %s has no request", name)
+		return nil, fmt.Errorf("trace %s is empty", name)
 	}
 	return &Trace{Name: filepath.Base(name), Requests: requests}, nil
 }
@@ -79,24 +79,25 @@ func readTrace(r io.Reader, compressed bool) ([]sim.Request, error) {
 	return sim.ParseTrace(data)
 }
 
-// maxTraceBytes bounds a trace: the published ones have some tens of MiB.
+// maxTraceBytes limits the decompressed size of a trace. Public traces are tens of MiB.
 const maxTraceBytes = 1 << 30
 
-// unlimited is a cache that evicts nothing.
+// unlimited is a capacity at which nothing is evicted.
 const unlimited = math.MaxInt64 / 2
 
-// Best is the most that any cache could hit in the first n requests.
+// Best simulates the first n requests with an unlimited cache, giving an upper bound on the hit
+// rate.
 func (t *Trace) Best(n, blockTokens int) (sim.Result, error) {
 	return sim.Replay("lru", unlimited, sim.Trace{Requests: t.Requests[:n], BlockTokens: int64(blockTokens)})
 }
 
-// Chain is the blocks of request i; each durableEvery-th commits as durable, 0: none.
+// Chain returns the blocks of request i. Every durableEvery-th request is durable; zero means none.
 func (t *Trace) Chain(i, blockTokens, durableEvery int) *workload.Chain {
 	req := &t.Requests[i]
 	c := &workload.Chain{Tokens: req.InputTokens, BlockTokens: int64(blockTokens)}
 	c.Durable = durableEvery > 0 && i%durableEvery == 0
 	for _, id := range req.Blocks {
-		c.Names = append(c.Names, workload.TraceBlock(id))
+		c.Hashes = append(c.Hashes, workload.TraceBlock(id))
 	}
 	return c
 }

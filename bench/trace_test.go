@@ -2,11 +2,12 @@ package bench
 
 import "testing"
 
-func TestEmbeddedTraceIsTheFile(t *testing.T) {
+func TestEmbeddedTrace(t *testing.T) {
 	embedded, err := OpenTrace(ShortTrace)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	file, err := OpenTrace("testdata/conversation_500.jsonl")
 	if err != nil {
 		t.Fatal(err)
@@ -14,9 +15,15 @@ func TestEmbeddedTraceIsTheFile(t *testing.T) {
 	if len(embedded.Requests) != 500 || len(file.Requests) != 500 {
 		t.Errorf("%d and %d requests, want 500", len(embedded.Requests), len(file.Requests))
 	}
+
 	best, err := embedded.Best(500, DefaultBlockTokens)
 	if err != nil || best.HitRate() != .1612 || best.TokenHitRate() != .1639 {
-		t.Errorf("the most to hit is %v and %v in tokens, %v", best.HitRate(), best.TokenHitRate(), err)
+		t.Errorf(
+			"best block and token hit rates = %v and %v, want .1612 and .1639; error: %v",
+			best.HitRate(),
+			best.TokenHitRate(),
+			err,
+		)
 	}
 }
 
@@ -29,7 +36,7 @@ func TestCompressedTrace(t *testing.T) {
 	}
 }
 
-func TestTracesThatCannotBeRead(t *testing.T) {
+func TestOpenTraceErrors(t *testing.T) {
 	for _, file := range []string{"testdata/absent", "testdata", "testdata/README.md", "/dev/null"} {
 		if _, err := OpenTrace(file); err == nil {
 			t.Errorf("%s: no error", file)

@@ -11,46 +11,48 @@ import (
 	"github.com/kvtier/kvtier/bench/report"
 )
 
-// limitedRate is that of a link at which the network, and not the machine, is what
-// limits a transfer.
+// limitedRate is low enough that the network, not the CPU, is the bottleneck.
 const limitedRate = "5gbit"
 
-// LimitedTransfer is the same transfer over a link of 5 Gbit/s between two network
-// namespaces, alternating with iperf3: medians of rounds.
+// LimitedTransfer compares median throughput with iperf3 over a 5 Gbit/s link.
 type LimitedTransfer struct {
 	LimitedBytesPerS       float64 `json:"limited_bytes_per_s"`
 	LimitedIPerf3BytesPerS float64 `json:"limited_iperf3_bytes_per_s"`
-	LimitedRatioToIPerf3   float64 `json:"limited_ratio_to_iperf3"` // 0: not measured
-	LimitedNotMeasured     string  `json:"limited_not_measured"`    // why; empty: it was
+	LimitedRatioToIPerf3   float64 `json:"limited_ratio_to_iperf3"` // 0 if skipped
+	LimitedNotMeasured     string  `json:"limited_not_measured"`    // reason for skipping, if any
 }
 
-// limitedRounds is how often each side of the limited link is measured.
+// limitedRounds is the number of measured rounds.
 const limitedRounds = 5
 
-// runLimitedTransfer measures a transfer over a limited link, if one can be had.
+// runLimitedTransfer measures a transfer over a rate-limited link. If iperf3 or namespaces are
+// unavailable, it records the reason and succeeds.
 func runLimitedTransfer(ctx context.Context, cfg TransferConfig, open transferOpen) (r LimitedTransfer, _ error) {
 	if _, err := exec.LookPath("iperf3"); err != nil {
-		r.LimitedNotMeasured = "there is no iperf3 beside which to measure: " + err.Error()
+		r.LimitedNotMeasured = "iperf3 is unavailable: " + err.Error()
 		return r, nil
 	}
+
 	cfg.Bytes = max(cfg.PageBytes, cfg.Bytes/2)
 	work, err := harness.NewWorkspace(cfg.TempDir, 2*cfg.Bytes)
 	if err != nil {
 		return r, err
 	}
-	defer func() { _ = work.Close() }() // temporary files; the system removes what is left
+	defer func() { _ = work.Close() }() // best-effort cleanup
+
 	l, err := harness.NewSlowLink(ctx, work.Dir, limitedRate)
 	if err != nil {
 		if ctx.Err() != nil {
 			return r, ctx.Err()
 		}
-		r.LimitedNotMeasured = "no limited link between two network namespaces: " + err.Error()
+		r.LimitedNotMeasured = "cannot create a rate-limited link: " + err.Error()
 		return r, nil
 	}
+
 	b := &transfer{cfg: &cfg, link: l}
 	err = open(b, ctx, work.Dir)
 	if err == nil {
-		err = b.ready(ctx)
+		err = b.prepare(ctx)
 	}
 	if err == nil {
 		err = b.measureLimited(ctx, &r)
@@ -61,23 +63,28 @@ func runLimitedTransfer(ctx context.Context, cfg TransferConfig, open transferOp
 func (b *transfer) measureLimited(ctx context.Context, r *LimitedTransfer) error {
 	var rates, iperfs []float64
 	for round := range limitedRounds + 1 {
-		if round == 1 { // the one before it touched all memory
-			rates, iperfs = nil, nil
+		if round == 1 { // discard the warm-up round
+			rates = nil
+			iperfs = nil
 		}
-		b.took = 0
+
+		b.elapsed = 0
 		if err := b.fetch(ctx); err != nil {
 			return err
 		}
-		rates = append(rates, float64(len(b.names))*float64(b.cfg.PageBytes)/b.took.Seconds())
+
+		rates = append(rates, float64(len(b.hashes))*float64(b.cfg.PageBytes)/b.elapsed.Seconds())
 		rate, err := baseline.IPerfOverLink(ctx, b.link)
 		if err != nil {
 			return err
 		}
 		iperfs = append(iperfs, rate)
 	}
+
 	if b.wrong > 0 {
 		return fmt.Errorf("%d wrong pages over the limited link", b.wrong)
 	}
+
 	r.LimitedBytesPerS = report.Median(rates)
 	r.LimitedIPerf3BytesPerS = report.Median(iperfs)
 	r.LimitedRatioToIPerf3 = r.LimitedBytesPerS / r.LimitedIPerf3BytesPerS

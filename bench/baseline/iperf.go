@@ -12,12 +12,12 @@ import (
 	"github.com/kvtier/kvtier/bench/harness"
 )
 
-const iperfSeconds = "1" // second
+const iperfSeconds = "1"
 
-// IPerfLoopback measures what iperf3 moves over loopback in a second, with the same
-// congestion control; 0 where it is not installed.
+// IPerfLoopback returns iperf3's loopback throughput in bytes per second, or 0 if it is not
+// installed.
 func IPerfLoopback(ctx context.Context) (float64, error) {
-	path, _ := exec.LookPath("iperf3") // an error is that there is none
+	path, _ := exec.LookPath("iperf3")
 	if path == "" {
 		return 0, nil
 	}
@@ -26,29 +26,32 @@ func IPerfLoopback(ctx context.Context) (float64, error) {
 		return 0, err
 	}
 	port := strconv.Itoa(l.Addr().(*net.TCPAddr).Port)
-	l.Close()
+	_ = l.Close()
 	return runIPerf(ctx, "127.0.0.1", port, []string{path}, []string{path})
 }
 
-// IPerfOverLink is iperf from the first end of a link to the second.
+// IPerfOverLink returns iperf3's throughput across l in bytes per second.
 func IPerfOverLink(ctx context.Context, l *harness.SlowLink) (float64, error) {
-	at := func(i int) []string { return []string{"ip", "netns", "exec", l.Spaces[i], "iperf3"} }
-	return runIPerf(ctx, l.Address(1), "5201", at(1), at(0)) // nobody else is there, so the port is free
+	at := func(i int) []string { return []string{"ip", "netns", "exec", l.Namespaces[i], "iperf3"} }
+	return runIPerf(ctx, l.Address(1), "5201", at(1), at(0)) // the port is free in a private namespace
 }
 
 func runIPerf(ctx context.Context, address, port string, receiver, sender []string) (float64, error) {
 	ctx, cancel := context.WithTimeout(ctx, 20*time.Second)
 	defer cancel()
+
 	receiver = append(receiver, "-s", "-1", "-B", address, "-p", port)
-	sender = append(sender, "-c", address, "-p", port, "-t", iperfSeconds, "-l", "256K", "-C", congestion, "-J")
+	sender = append(sender, "-c", address, "-p", port, "-t", iperfSeconds, "-l", "256K", "-C", congestionControl, "-J")
 	server := exec.CommandContext(ctx, receiver[0], receiver[1:]...)
 	if err := server.Start(); err != nil {
 		return 0, fmt.Errorf("iperf3: %w", err)
 	}
 	defer server.Wait() //nolint:errcheck // ends with the client, or with ctx
+
 	tick := time.NewTicker(50 * time.Millisecond)
 	defer tick.Stop()
-	for tries := 0; ; tries++ { // until it listens
+
+	for tries := 0; ; tries++ { // retry until the server is listening
 		rate, err := parseIPerfRate(exec.CommandContext(ctx, sender[0], sender[1:]...).Output())
 		if err == nil {
 			return rate, nil
@@ -61,8 +64,8 @@ func runIPerf(ctx context.Context, address, port string, receiver, sender []stri
 	}
 }
 
-// parseIPerfRate is the rate that iperf3 reports. One that cannot connect says so in its
-// report, and not always by its exit code.
+// parseIPerfRate extracts bytes per second from iperf3's JSON output. iperf3 may report a
+// connection error there and still exit with status 0.
 func parseIPerfRate(output []byte, err error) (float64, error) {
 	var r struct {
 		Error string `json:"error"`
@@ -72,11 +75,12 @@ func parseIPerfRate(output []byte, err error) (float64, error) {
 			} `json:"sum_received"`
 		} `json:"end"`
 	}
+
 	if err == nil {
 		err = json.Unmarshal(output, &r)
 	}
 	if err == nil && (r.Error != "" || r.End.Received.BitsPerSecond <= 0) {
-		err = fmt.Errorf("it reports no rate: %q", r.Error)
+		err = fmt.Errorf("no throughput reported: %q", r.Error)
 	}
 	return r.End.Received.BitsPerSecond / 8, err
 }

@@ -7,71 +7,73 @@ import (
 	"os"
 	"path/filepath"
 
-	"golang.org/x/sys/unix"
-
 	"github.com/prometheus/procfs"
+	"golang.org/x/sys/unix"
 
 	"github.com/kvtier/kvtier/bench/harness"
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/paging/units"
 )
 
-// AlignedMemory is n bytes that start at a page of the machine, as O_DIRECT
-// wants it. The caller unmaps it.
+// AlignedMemory maps n page-aligned bytes for O_DIRECT I/O. The caller must unmap them.
 func AlignedMemory(n int64) ([]byte, error) {
 	b, err := unix.Mmap(-1, 0, int(n), unix.PROT_READ|unix.PROT_WRITE, unix.MAP_PRIVATE|unix.MAP_ANON|unix.MAP_POPULATE)
 	if err != nil {
-		return nil, fmt.Errorf("memory of %s: %w", units.FormatBytes(n), err)
+		return nil, fmt.Errorf("map %s of memory: %w", units.FormatBytes(n), err)
 	}
 	return b, nil
 }
 
-// RawFile is the bound of the NVMe tier: one file that was written in full
-// before, opened with O_DIRECT.
+// RawFile is a prewritten O_DIRECT file, the baseline for the NVMe tier.
 type RawFile struct {
 	File *os.File
 }
 
-// NewRawFile makes the file and writes it once, so that later writes convert no
-// unwritten extents.
+// NewRawFile creates and fills the file, so that measured writes do not pay for extent conversion.
 func NewRawFile(path string, bytes int64, chunk []byte) (*RawFile, error) {
 	f, err := os.OpenFile(path, os.O_CREATE|os.O_EXCL|os.O_RDWR|unix.O_DIRECT, 0o600)
 	if errors.Is(err, unix.EINVAL) {
-		return nil, fmt.Errorf("%s: this file system does not take O_DIRECT, choose another by --temp-dir: %w", path, err)
+		return nil, fmt.Errorf(
+			"%s: the file system does not support O_DIRECT; choose another with --temp-dir: %w",
+			path,
+			err,
+		)
 	}
 	if err != nil {
 		return nil, err
 	}
-	for at := int64(0); at < bytes; at += int64(len(chunk)) {
-		if _, err := f.WriteAt(chunk[:min(int64(len(chunk)), bytes-at)], at); err != nil {
+
+	for offset := int64(0); offset < bytes; offset += int64(len(chunk)) {
+		if _, err := f.WriteAt(chunk[:min(int64(len(chunk)), bytes-offset)], offset); err != nil {
 			return nil, errors.Join(err, f.Close())
 		}
 	}
 	return &RawFile{f}, f.Sync()
 }
 
-// Write stores src at an offset in pieces of page bytes, with so many writers at
-// a time, and syncs.
-func (r *RawFile) Write(src []byte, at int64, page, writers int) error {
+// Write writes src at the given offset, one page per call from concurrent writers, and then syncs.
+func (r *RawFile) Write(src []byte, offset int64, page, writers int) error {
 	err := harness.Parallel(writers, len(src)/page, func(_, i int) error {
-		_, err := r.File.WriteAt(src[i*page:][:page], at+int64(i*page))
+		_, err := r.File.WriteAt(src[i*page:][:page], offset+int64(i*page))
 		return err
 	})
 	return errors.Join(err, unix.Fdatasync(int(r.File.Fd())))
 }
 
-// DropCaches asks the kernel to forget the pages of every file under dir and
-// returns how many bytes it still holds; -1 if the kernel does not tell.
+// DropCaches evicts the files under dir from the page cache. It returns the bytes still cached, or
+// -1 if that is unknown.
 func DropCaches(dir string) (cached int64, err error) {
 	err = filepath.WalkDir(dir, func(path string, d fs.DirEntry, err error) error {
 		if err != nil || !d.Type().IsRegular() {
 			return err
 		}
+
 		f, err := os.Open(path)
 		if err != nil {
 			return err
 		}
 		defer f.Close()
+
 		n, err := dropFile(f)
 		if cached >= 0 {
 			cached += n
@@ -92,14 +94,15 @@ func dropFile(f *os.File) (int64, error) {
 	if err := unix.Fadvise(fd, 0, 0, unix.FADV_DONTNEED); err != nil {
 		return 0, fmt.Errorf("drop the page cache of %s: %w", f.Name(), err)
 	}
+
 	var stat unix.Cachestat_t
 	if err := unix.Cachestat(uint(fd), &unix.CachestatRange{}, &stat, 0); err != nil {
-		return -1, nil //nolint:nilerr // Linux before 6.5 does not tell
+		return -1, nil //nolint:nilerr // cachestat needs Linux 6.5
 	}
 	return int64(stat.Cache) * paging.UnitBytes, nil
 }
 
-// DiskBytes is the space that the files under dir take on disk.
+// DiskBytes returns the disk space allocated to the files under dir.
 func DiskBytes(dir string) (sum int64, err error) {
 	err = filepath.WalkDir(dir, func(path string, d fs.DirEntry, err error) error {
 		if err != nil || !d.Type().IsRegular() {
@@ -115,7 +118,7 @@ func DiskBytes(dir string) (sum int64, err error) {
 	return sum, err
 }
 
-// WrittenBytes is what this process has sent to disks so far.
+// WrittenBytes returns the bytes that this process has written to storage.
 func WrittenBytes() (int64, error) {
 	proc, err := procfs.Self()
 	if err != nil {

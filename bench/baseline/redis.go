@@ -17,8 +17,9 @@ import (
 	"github.com/kvtier/kvtier/bench/harness"
 )
 
-// Redis is a redis-server on a unix socket of its own, and a connection to it:
-// what the zero-copy fetch is held against. Not safe for concurrent use.
+// Redis is a private redis-server and a Unix socket connection to it, the baseline for zero-copy
+// fetches. Its minimal client reads values into the caller's buffer, so that allocation does not
+// slow the baseline. It is not safe for concurrent use.
 type Redis struct {
 	cmd    *exec.Cmd
 	exited chan struct{}
@@ -27,16 +28,17 @@ type Redis struct {
 	out    *bufio.Writer
 }
 
-// redisReady bounds the wait for the server's socket.
-const redisReady = 10 * time.Second
+// redisStartTimeout limits the wait for the server's socket.
+const redisStartTimeout = 10 * time.Second
 
-// StartRedis starts a redis-server that keeps at most maxBytes and writes
-// nothing to disk. exec.ErrNotFound: there is none on this machine.
+// StartRedis starts an in-memory server limited to maxBytes. It returns exec.ErrNotFound if
+// redis-server is not installed.
 func StartRedis(ctx context.Context, dir string, maxBytes int64) (*Redis, error) {
 	program, err := exec.LookPath("redis-server")
 	if err != nil {
 		return nil, err
 	}
+
 	socket := filepath.Join(dir, "redis.sock")
 	r := &Redis{exited: make(chan struct{})}
 	r.cmd = exec.Command(program, "--port", "0", "--unixsocket", socket, "--save", "", "--appendonly", "no",
@@ -45,6 +47,7 @@ func StartRedis(ctx context.Context, dir string, maxBytes int64) (*Redis, error)
 	if err := harness.Launch(r.cmd, func(error) { close(r.exited) }); err != nil {
 		return nil, fmt.Errorf("start redis-server: %w", err)
 	}
+
 	if err := r.connect(ctx, socket); err != nil {
 		r.Close()
 		return nil, err
@@ -53,25 +56,29 @@ func StartRedis(ctx context.Context, dir string, maxBytes int64) (*Redis, error)
 }
 
 func (r *Redis) connect(ctx context.Context, socket string) error {
-	ctx, cancel := context.WithTimeout(ctx, redisReady)
+	ctx, cancel := context.WithTimeout(ctx, redisStartTimeout)
 	defer cancel()
+
 	for {
 		conn, err := new(net.Dialer).DialContext(ctx, "unix", socket)
 		if err == nil {
 			r.conn = conn
-			r.in, r.out = bufio.NewReaderSize(conn, 1<<20), bufio.NewWriterSize(conn, 64<<10)
+			r.in = bufio.NewReaderSize(conn, 1<<20)
+			r.out = bufio.NewWriterSize(conn, 64<<10)
 			return nil
 		}
+
 		select {
 		case <-r.exited:
-			return fmt.Errorf("redis-server ended: %w", err)
+			return fmt.Errorf("redis-server exited: %w", err)
 		case <-ctx.Done():
-			return fmt.Errorf("redis-server does not answer: %w", err)
+			return fmt.Errorf("connect to redis-server: %w", err)
 		case <-time.After(10 * time.Millisecond):
 		}
 	}
 }
 
+// Close kills the server and waits for it to exit.
 func (r *Redis) Close() {
 	if r.conn != nil {
 		r.conn.Close() //nolint:errcheck // the server is killed
@@ -80,7 +87,7 @@ func (r *Redis) Close() {
 	<-r.exited
 }
 
-func (r *Redis) command(args ...[]byte) {
+func (r *Redis) writeCommand(args ...[]byte) {
 	fmt.Fprintf(r.out, "*%d\r\n", len(args))
 	for _, a := range args {
 		fmt.Fprintf(r.out, "$%d\r\n", len(a))
@@ -91,7 +98,7 @@ func (r *Redis) command(args ...[]byte) {
 
 // Set stores one value.
 func (r *Redis) Set(key, value []byte) error {
-	r.command([]byte("SET"), key, value)
+	r.writeCommand([]byte("SET"), key, value)
 	if err := r.out.Flush(); err != nil {
 		return err
 	}
@@ -102,17 +109,16 @@ func (r *Redis) Set(key, value []byte) error {
 	return err
 }
 
-// Get reads the values of keys into dst, one after another, with at most depth
-// GETs on their way at a time.
+// Get reads the keys' values consecutively into dst, pipelining up to depth requests.
 func (r *Redis) Get(keys [][]byte, dst []byte, depth int) error {
 	for sent, got := 0, 0; got < len(keys); got++ {
 		for ; sent < len(keys) && sent < got+depth; sent++ {
-			r.command([]byte("GET"), keys[sent])
+			r.writeCommand([]byte("GET"), keys[sent])
 		}
 		if err := r.out.Flush(); err != nil {
 			return err
 		}
-		n, err := r.value(dst)
+		n, err := r.readValue(dst)
 		if err != nil {
 			return err
 		}
@@ -121,12 +127,13 @@ func (r *Redis) Get(keys [][]byte, dst []byte, depth int) error {
 	return nil
 }
 
-// value reads one bulk reply into the beginning of dst.
-func (r *Redis) value(dst []byte) (int, error) {
+// readValue reads one bulk reply into the beginning of dst.
+func (r *Redis) readValue(dst []byte) (int, error) {
 	line, err := r.in.ReadSlice('\n')
 	if err != nil {
 		return 0, err
 	}
+
 	n, err := strconv.Atoi(string(bytes.TrimSpace(bytes.TrimPrefix(line, []byte("$")))))
 	if err != nil || line[0] != '$' || n < 0 || n > len(dst) {
 		return 0, fmt.Errorf("redis GET: reply %q for a buffer of %d bytes", line, len(dst))

@@ -12,33 +12,31 @@ import (
 	"github.com/kvtier/kvtier/bench/report"
 )
 
-// Sizes of the demo of a cluster: each node is as small as the one of the demo, and
-// keeps its share of the trace on disk, and copies.
 const (
-	demoClusterNVMe = 256 << 20 // of each node, beside its share of demoNVMe
-	// MinNodes is the smallest cluster of the demo.
+	demoClusterNVMe = 256 << 20 // per node, for copies, on top of its share of demoNVMe
+	// MinNodes is the smallest supported cluster.
 	MinNodes = 2
-	// MaxNodes is the largest: its processes share one machine.
+	// MaxNodes is the largest supported cluster. All nodes share one machine.
 	MaxNodes = 5
 )
 
-// Config describes "demo --nodes".
+// Config configures "demo --nodes".
 type Config struct {
-	Nodes    int // MinDemoNodes to MaxDemoNodes
+	Nodes    int // MinNodes to MaxNodes
 	Node     harness.NodeConfig
 	TempDir  string
-	Requests int // of the trace; 0: all
+	Requests int // number of requests to replay; 0 for all
 	Progress report.Progress
 }
 
-// RunCluster replays the embedded trace through nodes that know nothing of each
-// other, and then through the same nodes as a cluster, of which the leader and then
-// another node are killed.
+// RunCluster replays the embedded trace through standalone nodes as a baseline, and then through a
+// cluster whose leader and one follower are killed. It ends with a session migration and a drain.
 func RunCluster(ctx context.Context, cfg Config) (*ClusterReport, error) {
 	trace, err := bench.OpenTrace(bench.ShortTrace)
 	if err != nil {
 		return nil, err
 	}
+
 	n := len(trace.Requests)
 	if cfg.Requests > 0 {
 		n = min(n, cfg.Requests)
@@ -46,51 +44,76 @@ func RunCluster(ctx context.Context, cfg Config) (*ClusterReport, error) {
 	if cfg.Node.RAM == 0 {
 		cfg.Node.RAM, cfg.Node.NVMe = demoRAM, int64(demoNVMe/cfg.Nodes+demoClusterNVMe)
 	}
+
 	cfg.Node.Args = append([]string{"--http-listen", "off"}, cfg.Node.Args...)
-	step := report.Stepper(cfg.Progress, int64(2*n+bench.ActSteps))
+	step := report.Stepper(cfg.Progress, int64(2*n+bench.ScenarioSteps))
 	run := bench.ClusterConfig{
-		Trace: trace, Requests: n, BlockBytes: demoBlockBytes, BlockTokens: bench.DefaultBlockTokens, DurableEvery: 8,
-		Nodes: cfg.Nodes, Alone: true, Seed: 1, Node: cfg.Node, TempDir: cfg.TempDir, Step: step,
+		Trace:        trace,
+		Requests:     n,
+		BlockBytes:   demoBlockBytes,
+		BlockTokens:  bench.DefaultBlockTokens,
+		DurableEvery: 8,
+		Nodes:        cfg.Nodes,
+		Standalone:   true,
+		Seed:         1,
+		Node:         cfg.Node,
+		TempDir:      cfg.TempDir,
+		Step:         step,
 	}
+
 	start := time.Now()
-	apart, err := bench.PlayCluster(ctx, &run)
+	standalone, err := bench.ReplayCluster(ctx, &run)
 	if err != nil {
-		return nil, fmt.Errorf("without a directory: %w", err)
+		return nil, fmt.Errorf("standalone baseline: %w", err)
 	}
-	run.Alone, run.Kills = false, true
-	together, err := bench.PlayCluster(ctx, &run)
+
+	run.Standalone = false
+	run.Kills = true
+	clustered, err := bench.ReplayCluster(ctx, &run)
 	if err != nil {
 		return nil, err
 	}
-	act, err := bench.PlayAct(ctx, harness.NodeConfig{Program: cfg.Node.Program, Env: cfg.Node.Env}, cfg.TempDir, step)
+
+	session, err := bench.RunSessionScenario(
+		ctx,
+		harness.NodeConfig{Program: cfg.Node.Program, Env: cfg.Node.Env},
+		cfg.TempDir,
+		step,
+	)
 	if err != nil {
-		return nil, fmt.Errorf("a session that moves: %w", err)
+		return nil, fmt.Errorf("session migration: %w", err)
 	}
-	r := newClusterReport(apart, together, time.Since(start))
-	r.Session = act
+
+	r := newClusterReport(standalone, clustered, time.Since(start))
+	r.Session = session
 	return r, nil
 }
 
-// ClusterReport is the answer of "demo --nodes": a replay through a cluster.
+// ClusterReport is the result of "demo --nodes".
 type ClusterReport struct {
 	bench.ReplayReport
-	Nodes               int               `json:"nodes"`
-	RemoteHitBlocks     int64             `json:"remote_hit_blocks"`     // hits that came from another node
-	HitWithoutDirectory float64           `json:"hit_without_directory"` // of the same nodes, each by itself, none killed
-	ServedMeanwhile     int64             `json:"served_meanwhile"`      // requests, while a node was down
-	RecoveryMS          float64           `json:"recovery_ms"`           // the worst of all outages
-	Outages             []bench.Outage    `json:"outages"`
-	Session             *bench.SessionAct `json:"session"` // the act in which a session moves
+	Nodes               int                  `json:"nodes"`
+	RemoteHitBlocks     int64                `json:"remote_hit_blocks"`     // hits served by a peer
+	HitWithoutDirectory float64              `json:"hit_without_directory"` // standalone baseline
+	ServedDuringOutage  int64                `json:"served_meanwhile"`      // requests served during outages
+	RecoveryMS          float64              `json:"recovery_ms"`           // slowest recovery
+	Outages             []bench.Outage       `json:"outages"`
+	Session             *bench.SessionReport `json:"session"`
 
-	apart *bench.ReplayReport
+	standalone *bench.ReplayReport
 }
 
-func newClusterReport(apart, together *bench.ClusterRun, took time.Duration) *ClusterReport {
+func newClusterReport(standalone, clustered *bench.ClusterRun, elapsed time.Duration) *ClusterReport {
 	r := &ClusterReport{
-		ReplayReport: *together.Report(took), Nodes: together.Config.Nodes,
-		ServedMeanwhile: together.Meanwhile.Load(), Outages: together.Outages, apart: apart.Report(took),
+		ReplayReport:       *clustered.Report(elapsed),
+		Nodes:              clustered.Config.Nodes,
+		ServedDuringOutage: clustered.ServedDuringOutage.Load(),
+		Outages:            clustered.Outages,
+		standalone:         standalone.Report(elapsed),
 	}
-	r.RemoteHitBlocks, r.HitWithoutDirectory = r.HitByTier.Remote, r.apart.Hit
+
+	r.RemoteHitBlocks = r.HitByTier.Remote
+	r.HitWithoutDirectory = r.standalone.Hit
 	for _, o := range r.Outages {
 		r.RecoveryMS = max(r.RecoveryMS, o.OwnershipMS, o.FoundMS)
 	}
@@ -101,29 +124,72 @@ func newClusterReport(apart, together *bench.ClusterRun, took time.Duration) *Cl
 func (r *ClusterReport) Rows() []report.Row {
 	single := r.ReplayReport.Rows()
 	rows := []report.Row{
-		report.NewRow("nodes", fmt.Sprint(r.Nodes), "one cluster on this machine; each request goes to one of them at random"),
-		report.NewRow("requests", fmt.Sprint(r.Requests), fmt.Sprintf("%d served, %d while their node was down, %d failed", r.ServedRequests, r.UnavailableRequests, r.FailedRequests)),
-		report.NewRow("hit rate, blocks", report.FormatFraction(r.Hit), fmt.Sprintf("of at most %s with any cache (%d of %d blocks)", report.FormatFraction(r.BestHit), r.HitBlocks, r.Blocks)),
-		report.NewRow("  without directory", report.FormatFraction(r.HitWithoutDirectory), "the same nodes, each by itself, none killed"),
-		report.NewRow("  from the node's RAM", fmt.Sprint(r.HitByTier.RAM), report.FormatPercent(r.HitByTier.RAM, r.HitBlocks)),
-		report.NewRow("  from its NVMe", fmt.Sprint(r.HitByTier.NVMe), report.FormatPercent(r.HitByTier.NVMe, r.HitBlocks)),
-		report.NewRow("  from other nodes", fmt.Sprint(r.RemoteHitBlocks), report.FormatPercent(r.RemoteHitBlocks, r.HitBlocks)),
+		report.NewRow("nodes", fmt.Sprint(r.Nodes), "local cluster with random request routing"),
+		report.NewRow(
+			"requests",
+			fmt.Sprint(r.Requests),
+			fmt.Sprintf(
+				"%d served, %d while their node was down, %d failed",
+				r.ServedRequests,
+				r.UnavailableRequests,
+				r.FailedRequests,
+			),
+		),
+		report.NewRow(
+			"hit rate, blocks",
+			report.FormatFraction(r.Hit),
+			fmt.Sprintf("upper bound %s (%d of %d blocks)", report.FormatFraction(r.BestHit), r.HitBlocks, r.Blocks),
+		),
+		report.NewRow(
+			"  without directory",
+			report.FormatFraction(r.HitWithoutDirectory),
+			"baseline: standalone nodes, no kills",
+		),
+		report.NewRow(
+			"  from local RAM",
+			fmt.Sprint(r.HitByTier.RAM),
+			report.FormatPercent(r.HitByTier.RAM, r.HitBlocks),
+		),
+		report.NewRow(
+			"  from local NVMe",
+			fmt.Sprint(r.HitByTier.NVMe),
+			report.FormatPercent(r.HitByTier.NVMe, r.HitBlocks),
+		),
+		report.NewRow(
+			"  from other nodes",
+			fmt.Sprint(r.RemoteHitBlocks),
+			report.FormatPercent(r.RemoteHitBlocks, r.HitBlocks),
+		),
 	}
+
+	// Reuse the single-node rows, replacing the kill count with one row per outage.
 	from := slices.IndexFunc(single, func(row report.Row) bool { return row.Name == "stored" })
 	to := slices.IndexFunc(single, func(row report.Row) bool { return row.Name == "kills (SIGKILL)" })
 	if to < 0 {
 		to = len(single) - 1
 	}
+
 	rows = append(rows, single[from:to]...)
 	for _, o := range r.Outages {
 		name := "node killed (SIGKILL)"
 		if o.Leader {
 			name = "leader killed (SIGKILL)"
 		}
-		rows = append(rows, report.NewRow(name, o.Node, fmt.Sprintf("blocks stored after %s are known to others; ready %s after its start, its blocks found after %s",
-			report.FormatMicros(1e3*o.OwnershipMS), report.FormatMicros(1e3*o.ReadyMS), report.FormatMicros(1e3*o.FoundMS))))
+
+		rows = append(
+			rows,
+			report.NewRow(name, o.Node, fmt.Sprintf(
+				"directory writable after %s; restarted in %s, serving peers after %s",
+				report.FormatMicros(
+					1e3*o.OwnershipMS,
+				),
+				report.FormatMicros(1e3*o.ReadyMS),
+				report.FormatMicros(1e3*o.FoundMS),
+			)),
+		)
 	}
-	rows = append(rows, report.NewRow("served meanwhile", fmt.Sprint(r.ServedMeanwhile), "requests, while a node was down"))
+
+	rows = append(rows, report.NewRow("served during outages", fmt.Sprint(r.ServedDuringOutage), "requests"))
 	for _, row := range single[to:] {
 		if row.Name != "kills (SIGKILL)" {
 			rows = append(rows, row)
@@ -134,8 +200,8 @@ func (r *ClusterReport) Rows() []report.Row {
 
 // Err implements Report.
 func (r *ClusterReport) Err() error {
-	if err := r.apart.Err(); err != nil {
-		return errors.Join(r.ReplayReport.Err(), fmt.Errorf("without a directory: %w", err))
+	if err := r.standalone.Err(); err != nil {
+		return errors.Join(r.ReplayReport.Err(), fmt.Errorf("standalone baseline: %w", err))
 	}
 	return errors.Join(r.ReplayReport.Err(), r.Session.Err())
 }

@@ -8,30 +8,40 @@ import (
 	"github.com/kvtier/kvtier/bench/report"
 )
 
-// Sizes of the demo: the whole trace fits on the NVMe tier and a fraction of a
-// per cent of a real node's memory is all that the RAM tier has, so that most
-// hits come back from NVMe.
+// The whole trace fits in the NVMe tier, while RAM is small enough that most hits come from NVMe.
 const (
 	demoRAM        = 64 << 20
 	demoNVMe       = 1 << 30
 	demoHBM        = 64 << 20
-	demoDecodes    = 48 // requests that are decoded with attention
+	demoDecodes    = 48 // requests that also run attention
 	demoBlockBytes = 64 << 10
 )
 
-// Run replays the embedded trace through a node that is killed in the middle.
-// node.Dir is set by it; RAM and NVMe that are 0 get the demo's sizes.
+// Run replays the embedded trace through one node, killing and restarting it halfway. It overwrites
+// node.Dir and uses default tier sizes if node.RAM is zero.
 func Run(ctx context.Context, node harness.NodeConfig, tempDir string, progress report.Progress) (*NodeReport, error) {
 	trace, err := bench.OpenTrace(bench.ShortTrace)
 	if err != nil {
 		return nil, err
 	}
 	if node.RAM == 0 {
-		node.RAM, node.NVMe, node.HBM = demoRAM, demoNVMe, demoHBM
+		node.RAM = demoRAM
+		node.NVMe = demoNVMe
+		node.HBM = demoHBM
 	}
+
 	rep, err := bench.Replay(ctx, bench.ReplayConfig{
-		Trace: trace, BlockBytes: demoBlockBytes, BlockTokens: bench.DefaultBlockTokens, Clients: 1,
-		KillAt: []float64{0.5}, DurableEvery: 8, Decodes: demoDecodes, Seed: 1, Node: node, TempDir: tempDir, Progress: progress,
+		Trace:        trace,
+		BlockBytes:   demoBlockBytes,
+		BlockTokens:  bench.DefaultBlockTokens,
+		Clients:      1,
+		KillAt:       []float64{0.5},
+		DurableEvery: 8,
+		Decodes:      demoDecodes,
+		Seed:         1,
+		Node:         node,
+		TempDir:      tempDir,
+		Progress:     progress,
 	})
 	if err != nil {
 		return nil, err
@@ -39,7 +49,7 @@ func Run(ctx context.Context, node harness.NodeConfig, tempDir string, progress 
 	return &NodeReport{ReplayReport: *rep}, nil
 }
 
-// NodeReport is the answer of "demo": a replay with a kill in the middle.
+// NodeReport is the result of the single-node demo.
 type NodeReport struct {
 	bench.ReplayReport
 }

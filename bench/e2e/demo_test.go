@@ -14,7 +14,7 @@ import (
 	"github.com/kvtier/kvtier/bench/report"
 )
 
-// clusterTempDir is short: the sockets of nodes lie below it.
+// clusterTempDir returns a directory whose path is short enough for Unix sockets.
 func clusterTempDir(t testing.TB) string {
 	t.Helper()
 	dir, err := os.MkdirTemp("", "kvt")
@@ -29,59 +29,79 @@ func TestDemoCluster(t *testing.T) {
 	dir := clusterTempDir(t)
 	var last, total int64
 	r, err := demo.RunCluster(t.Context(), demo.Config{
-		Nodes: 3, Requests: 240, Node: harness.NodeConfig{Program: daemonBinary(t)}, TempDir: dir, Progress: func(done, of int64) { last, total = done, of },
+		Nodes:    3,
+		Requests: 240,
+		Node:     harness.NodeConfig{Program: daemonBinary(t)},
+		TempDir:  dir,
+		Progress: func(done, of int64) {
+			last = done
+			total = of
+		},
 	})
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	if err := r.Err(); err != nil {
 		t.Errorf("%v\n%+v", err, r)
 	}
-	if r.RemoteHitBlocks == 0 || r.Hit <= r.HitWithoutDirectory || r.HitWithoutDirectory == 0 || r.ServedMeanwhile == 0 {
-		t.Errorf("the cluster is no better than its nodes: %+v", r)
+	if r.RemoteHitBlocks == 0 || r.Hit <= r.HitWithoutDirectory || r.HitWithoutDirectory == 0 ||
+		r.ServedDuringOutage == 0 {
+		t.Errorf("the cluster did not outperform standalone nodes: %+v", r)
 	}
-	if len(r.Outages) != 2 || !r.Outages[0].Leader || r.Outages[1].Leader || r.Outages[0].Node == r.Outages[1].Node || r.RecoveryMS <= 0 {
-		t.Errorf("outages %+v", r.Outages)
+	if len(r.Outages) != 2 || !r.Outages[0].Leader || r.Outages[1].Leader || r.Outages[0].Node == r.Outages[1].Node ||
+		r.RecoveryMS <= 0 {
+		t.Errorf("outages = %+v, want the leader and then a follower", r.Outages)
 	}
-	if last != total || total != 2*r.Requests+bench.ActSteps {
+
+	if last != total || total != 2*r.Requests+bench.ScenarioSteps {
 		t.Errorf("progress ended at %d of %d", last, total)
 	}
-	if s := r.Session; s == nil || s.BytesCopied < bench.ActBytes || s.Bytes < s.BytesCopied || s.Decodes != 4 || s.PauseMS <= 0 || s.DrainedBytes == 0 || s.Fetches == 0 {
-		t.Errorf("the session that moves: %+v", s)
+	if s := r.Session; s == nil || s.BytesCopied < bench.ScenarioBytes || s.Bytes < s.BytesCopied || s.Decodes != 4 ||
+		s.PauseMS <= 0 ||
+		s.DrainedBytes == 0 ||
+		s.Fetches == 0 {
+		t.Errorf("unexpected session result: %+v", s)
 	}
+
 	checkClusterReport(t, r)
 	if left, err := os.ReadDir(dir); err != nil || len(left) > 0 {
-		t.Errorf("left behind: %v, %v", left, err)
+		t.Errorf("leftover files: %v, error: %v", left, err)
 	}
 }
 
-// checkClusterReport looks for what people and programs are promised.
+// checkClusterReport checks the documented JSON keys and table rows.
 func checkClusterReport(t *testing.T, r *demo.ClusterReport) {
 	t.Helper()
 	text, err := json.Marshal(r)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	var keys map[string]any
 	if err := json.Unmarshal(text, &keys); err != nil {
 		t.Fatal(err)
 	}
+
 	for _, key := range []string{"requests", "served_requests", "wrong_pages", "hit_by_tier", "remote_hit_blocks", "hit_without_directory", "recovery_ms", "session"} {
 		if _, ok := keys[key]; !ok {
 			t.Errorf("the report has no %s", key)
 		}
 	}
+
 	var table strings.Builder
 	if err := report.WriteTable(&table, r); err != nil {
 		t.Fatal(err)
 	}
-	for _, row := range []string{"without directory", "from other nodes", "leader killed", "node killed", "wrong pages", "lost durable blocks", "session moved", "pause", "node drained", "failed fetches"} {
+
+	for _, row := range []string{"without directory", "from other nodes", "leader killed", "node killed", "wrong pages", "lost durable blocks", "session migrated", "pause", "node drained", "failed fetches"} {
 		if !strings.Contains(table.String(), row) {
 			t.Errorf("the table has no row %q:\n%s", row, &table)
 		}
 	}
+
 	r.FailedRequests++
 	if err := r.Err(); err == nil || !strings.Contains(err.Error(), "failed") {
-		t.Errorf("a failed request is no error: %v", err)
+		t.Errorf("Err() = %v, want a failed-request error", err)
 	}
 }

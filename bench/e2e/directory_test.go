@@ -8,18 +8,33 @@ import (
 	"github.com/kvtier/kvtier/bench"
 )
 
-// A small run of the three processes: everything is measured, nothing is lost.
 func TestDirectoryWorkload(t *testing.T) {
 	skipIfShort(t)
-	r, err := bench.Directory(t.Context(), bench.DirectoryConfig{Claims: 20_000, More: 10_000, Sights: 6, Failovers: 1, Program: daemonBinary(t), TempDir: t.TempDir()})
+	r, err := bench.Directory(
+		t.Context(),
+		bench.DirectoryConfig{
+			Claims:             20_000,
+			ExtraClaims:        10_000,
+			PropagationSamples: 6,
+			Failovers:          1,
+			Program:            daemonBinary(t),
+			TempDir:            t.TempDir(),
+		},
+	)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	if err := r.Err(); err != nil {
 		t.Error(err)
 	}
-	if r.ClaimsPerS <= 0 || r.Lookup512US.P50 <= 0 || r.BytesPerClaim <= 0 || r.VisibleMS.P50 <= 0 || r.GCPauseUS.Max < r.GCStoppingUS.Max || r.LateUS.Max <= 0 || r.ApplyMS <= 0 || r.ApplyStallMS <= 0 || r.Snapshots < bench.DirectoryNodes ||
+	if r.ClaimsPerS <= 0 || r.Lookup512US.P50 <= 0 || r.BytesPerClaim <= 0 || r.VisibleMS.P50 <= 0 ||
+		r.GCPauseUS.Max < r.GCStoppingUS.Max ||
+		r.LateUS.Max <= 0 ||
+		r.ApplyMS <= 0 ||
+		r.ApplyStallMS <= 0 ||
+		r.Snapshots < bench.DirectoryNodes ||
 		r.FailoverMS <= 0 {
-		t.Errorf("%+v", r)
+		t.Errorf("unexpected result: %+v", r)
 	}
 }

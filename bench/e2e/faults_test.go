@@ -23,36 +23,55 @@ import (
 	"github.com/kvtier/kvtier/paging"
 )
 
-// faultCluster is three daemons on addresses of their own under a load that never
-// ends by itself.
+// faultCluster is a three-node cluster under continuous load.
 type faultCluster struct {
 	*bench.ClusterRun
 	t    *testing.T
-	net  *testNet // nil: not permitted, the nodes are on addresses of the loopback
+	net  *testNet // nil if namespaces are unavailable and the nodes use loopback
 	stop atomic.Bool
 	load sync.WaitGroup
 }
 
 const faultNodes = 3
 
-// loadEvery is the time between two requests of one node's engine.
-const loadEvery = 20 * time.Millisecond
+// requestInterval is the time between requests on each node.
+const requestInterval = 20 * time.Millisecond
 
-// startFaultCluster starts the nodes, and the load when they are one cluster.
-// prepare may change where node i keeps its data.
+// startFaultCluster starts the cluster and its load. If set, prepare is called on each node's
+// directory first.
 func startFaultCluster(t *testing.T, prepare func(i int, dir string)) *faultCluster {
 	t.Helper()
 	trace, err := bench.OpenTrace(bench.ShortTrace)
 	if err != nil {
 		t.Fatal(err)
 	}
-	c := &faultCluster{t: t, ClusterRun: &bench.ClusterRun{Ledger: workload.NewLedger(), Fleet: &harness.Fleet{}, Config: &bench.ClusterConfig{
-		Trace: trace, Requests: len(trace.Requests), BlockBytes: 16 << 10, BlockTokens: bench.DefaultBlockTokens, Nodes: faultNodes, Seed: 1,
-		Node: harness.NodeConfig{Program: daemonBinary(t), RAM: 32 << 20, NVMe: 192 << 20, Args: []string{"--http-listen", "off", "--insecure"}},
-	}}}
-	if c.net, err = newTestNet(t, faultNodes); err != nil {
-		t.Logf("no network namespaces here (%v): the nodes are on 127.0.0.x, and only processes fail", err)
+
+	c := &faultCluster{
+		t: t,
+		ClusterRun: &bench.ClusterRun{
+			Ledger: workload.NewLedger(),
+			Fleet:  &harness.Fleet{},
+			Config: &bench.ClusterConfig{
+				Trace:       trace,
+				Requests:    len(trace.Requests),
+				BlockBytes:  16 << 10,
+				BlockTokens: bench.DefaultBlockTokens,
+				Nodes:       faultNodes,
+				Seed:        1,
+				Node: harness.NodeConfig{
+					Program: daemonBinary(t),
+					RAM:     32 << 20,
+					NVMe:    192 << 20,
+					Args:    []string{"--http-listen", "off", "--insecure"},
+				},
+			},
+		},
 	}
+
+	if c.net, err = newTestNet(t, faultNodes); err != nil {
+		t.Logf("network namespaces are unavailable (%v); using loopback and skipping network faults", err)
+	}
+
 	dir := clusterTempDir(t)
 	for i := range faultNodes {
 		at := filepath.Join(dir, harness.NodeName(i))
@@ -63,6 +82,7 @@ func startFaultCluster(t *testing.T, prepare func(i int, dir string)) *faultClus
 			prepare(i, at)
 		}
 	}
+
 	t.Cleanup(c.close)
 	for i := range faultNodes {
 		cfg := c.Config.Node
@@ -70,8 +90,9 @@ func startFaultCluster(t *testing.T, prepare func(i int, dir string)) *faultClus
 		at := fmt.Sprintf("127.0.0.%d", i+11)
 		if c.net != nil {
 			at = c.net.address(i)
-			cfg.Program = c.net.program(i, cfg.Program, dir)
+			cfg.Program = c.net.wrap(i, cfg.Program, dir)
 		}
+
 		cfg.Args = append(slices.Clone(cfg.Args), c.addresses(i, at)...)
 		n, err := harness.StartNode(t.Context(), cfg)
 		if err != nil {
@@ -79,37 +100,50 @@ func startFaultCluster(t *testing.T, prepare func(i int, dir string)) *faultClus
 		}
 		c.Fleet.Nodes = append(c.Fleet.Nodes, n)
 	}
+
 	if err := c.OpenEngines(t.Context()); err != nil {
 		t.Fatal(err)
 	}
-	if err := c.Fleet.Settle(t.Context()); err != nil {
+	if err := c.Fleet.AwaitStable(t.Context()); err != nil {
 		t.Fatal(err)
 	}
-	c.begin()
+	c.startLoad()
 	return c
 }
 
-// Ports of the nodes, outside of the range that the system gives away.
-const faultPeers, faultGossip = 27441, 27442
+// These ports are outside the ephemeral range.
+const peerPort, gossipPort = 27441, 27442
 
 func (c *faultCluster) addresses(i int, at string) []string {
-	args := []string{"--name", harness.NodeName(i), "--peer-listen", fmt.Sprintf("%s:%d", at, faultPeers), "--gossip-listen", fmt.Sprintf("%s:%d", at, faultGossip)}
+	args := []string{
+		"--name",
+		harness.NodeName(i),
+		"--peer-listen",
+		fmt.Sprintf("%s:%d", at, peerPort),
+		"--gossip-listen",
+		fmt.Sprintf("%s:%d", at, gossipPort),
+	}
+
 	if i == 0 {
 		return append(args, "--bootstrap")
 	}
-	return append(args, "--join", c.Fleet.Nodes[0].Daemon.Ready("peers"))
+	return append(args, "--join", c.Fleet.Nodes[0].Daemon.ReadyField("peers"))
 }
 
-// begin plays requests of the trace on each node, in random order.
-func (c *faultCluster) begin() {
+// startLoad sends random trace requests to every node until close is called.
+func (c *faultCluster) startLoad() {
 	for i, e := range c.Engines {
-		c.load.Go(func() { // owner: the test; ends with close; one for each node
+		c.load.Go(func() {
 			random := rand.New(rand.NewPCG(c.Config.Seed, uint64(i)))
-			tick := time.NewTicker(loadEvery)
+			tick := time.NewTicker(requestInterval)
 			defer tick.Stop()
 			for !c.stop.Load() {
 				<-tick.C
-				e.Play(context.Background(), c.Fleet.Nodes[i], c.Config.Trace.Chain(random.IntN(c.Config.Requests), c.Config.BlockTokens, 0))
+				e.RunRequest(
+					context.Background(),
+					c.Fleet.Nodes[i],
+					c.Config.Trace.Chain(random.IntN(c.Config.Requests), c.Config.BlockTokens, 0),
+				)
 			}
 		})
 	}
@@ -119,14 +153,14 @@ func (c *faultCluster) close() {
 	c.stop.Store(true)
 	c.load.Wait()
 	c.CloseEngines()
-	ctx, cancel := context.WithTimeout(context.Background(), harness.StopWithin)
+	ctx, cancel := context.WithTimeout(context.Background(), harness.StopTimeout)
 	defer cancel()
 	if err := c.Fleet.Close(ctx); err != nil {
 		c.t.Errorf("stop: %v", err)
 	}
 }
 
-// leader is the node that leads now.
+// leader returns the index of the current leader.
 func (c *faultCluster) leader() int {
 	c.t.Helper()
 	leader, err := c.Fleet.Leader(c.t.Context())
@@ -136,44 +170,77 @@ func (c *faultCluster) leader() int {
 	return leader
 }
 
-// fault is one thing that goes wrong and is mended again.
+// fault is a failure that the cluster must recover from.
 type fault struct {
-	name    string
-	short   bool // part of every run of the tests
-	network bool // needs namespaces
-	down    bool // a node is down meanwhile, and its requests are refused
-	// do makes the fault and mends it. It tells how long ownership could not change,
-	// and from the mending on how long until all is as before.
-	do func(c *faultCluster) (resumed, mended time.Duration)
+	name       string
+	byDefault  bool // runs without KVTIER_TORTURE
+	needsNetns bool // needs namespaces
+	down       bool // takes a node down, so unavailable requests are expected
+	// inject causes and then repairs the fault. It returns how long the directory was unwritable
+	// and how long recovery lasted after the repair.
+	inject func(c *faultCluster) (failover, recovery time.Duration)
 }
 
 func faults() []fault {
 	return []fault{
-		{"SIGKILL of the leader", true, false, true, func(c *faultCluster) (resumed, mended time.Duration) { return c.kill(bench.KillLeader) }},
-		{"SIGKILL of a follower", false, false, true, func(c *faultCluster) (resumed, mended time.Duration) { return c.kill(bench.KillOther) }},
-		{"a follower gone until all say so", false, false, true, (*faultCluster).mourn},
-		{"all nodes restarted one after another", true, false, true, (*faultCluster).roll},
+		{
+			"SIGKILL of the leader",
+			true,
+			false,
+			true,
+			func(c *faultCluster) (failover, recovery time.Duration) { return c.kill(bench.KillLeader) },
+		},
+		{
+			"SIGKILL of a follower",
+			false,
+			false,
+			true,
+			func(c *faultCluster) (failover, recovery time.Duration) { return c.kill(bench.KillFollower) },
+		},
+		{"follower down until declared dead", false, false, true, (*faultCluster).killUntilDetected},
+		{"rolling restart", true, false, true, (*faultCluster).rollingRestart},
 		{"SIGSTOP of the leader for 10 s", false, false, true, (*faultCluster).freeze},
-		{"link of the leader cut", true, true, false, func(c *faultCluster) (resumed, mended time.Duration) {
+		{"link of the leader cut", true, true, false, func(c *faultCluster) (failover, recovery time.Duration) {
 			port := c.net.port(c.leader())
-			return c.apart(func() { c.net.ip(c.net.hub(), "link set %s down", port) }, func() { c.net.ip(c.net.hub(), "link set %s up", port) })
+			return c.partitionLeader(
+				func() { c.net.ip(c.net.hub(), "link set %s down", port) },
+				func() { c.net.ip(c.net.hub(), "link set %s up", port) },
+			)
 		}},
-		{"the leader hears nothing", true, true, false, func(c *faultCluster) (resumed, mended time.Duration) {
-			port := c.net.port(c.leader())
-			return c.apart(func() { c.net.tc("qdisc add dev %s root blackhole", port) }, func() { c.net.tc("qdisc del dev %s root", port) })
-		}},
-		{"link of the leader at 20 Mbit/s", false, true, false, func(c *faultCluster) (resumed, mended time.Duration) {
-			port := c.net.port(c.leader())
-			return c.apart(func() { c.net.tc("qdisc add dev %s root tbf rate 20mbit burst 64kb latency 200ms", port) }, func() { c.net.tc("qdisc del dev %s root", port) })
-		}},
-		{"restart with another address", false, true, true, (*faultCluster).move},
-		{"random bytes into every port", true, true, false, (*faultCluster).noise},
-		{"a node of another cluster joins", false, true, false, (*faultCluster).stranger},
+		{
+			"inbound traffic to the leader dropped",
+			true,
+			true,
+			false,
+			func(c *faultCluster) (failover, recovery time.Duration) {
+				port := c.net.port(c.leader())
+				return c.partitionLeader(
+					func() { c.net.tc("qdisc add dev %s root blackhole", port) },
+					func() { c.net.tc("qdisc del dev %s root", port) },
+				)
+			},
+		},
+		{
+			"link of the leader at 20 Mbit/s",
+			false,
+			true,
+			false,
+			func(c *faultCluster) (failover, recovery time.Duration) {
+				port := c.net.port(c.leader())
+				return c.partitionLeader(
+					func() { c.net.tc("qdisc add dev %s root tbf rate 20mbit burst 64kb latency 200ms", port) },
+					func() { c.net.tc("qdisc del dev %s root", port) },
+				)
+			},
+		},
+		{"restart with another address", false, true, true, (*faultCluster).changeAddress},
+		{"random bytes into every port", true, true, false, (*faultCluster).sendGarbage},
+		{"a node of another cluster joins", false, true, false, (*faultCluster).joinForeignNode},
 	}
 }
 
-// check fails the test, but lets the load end first.
-func (c *faultCluster) check(err error) {
+// must fails the test if err is not nil.
+func (c *faultCluster) must(err error) {
 	c.t.Helper()
 	if err != nil {
 		c.t.Fatal(err)
@@ -182,36 +249,35 @@ func (c *faultCluster) check(err error) {
 
 func ms(f float64) time.Duration { return time.Duration(f * float64(time.Millisecond)) }
 
-func (c *faultCluster) kill(k bench.Killed) (resumed, mended time.Duration) {
-	o, err := c.Prepare(c.t.Context(), k)
-	c.check(err)
-	c.Fleet.Nodes[o.Victim].Fall()
-	c.check(c.Endure(c.t.Context(), o))
+func (c *faultCluster) kill(k bench.KillTarget) (failover, recovery time.Duration) {
+	o, err := c.PrepareOutage(c.t.Context(), k)
+	c.must(err)
+	c.Fleet.Nodes[o.Victim].BeginOutage()
+	c.must(c.RunOutage(c.t.Context(), o))
 	last := c.Outages[len(c.Outages)-1]
 	return ms(last.OwnershipMS), ms(last.FoundMS)
 }
 
-// others tells how long ownership does not change beside the victim.
-func (c *faultCluster) others(victim int) time.Duration {
+// timeFailover returns the time until the surviving nodes can update the directory.
+func (c *faultCluster) timeFailover(victim int) time.Duration {
 	start := time.Now()
-	ctx, cancel := context.WithTimeout(c.t.Context(), bench.RecoverWithin)
+	ctx, cancel := context.WithTimeout(c.t.Context(), bench.RecoveryTimeout)
 	defer cancel()
-	c.check(c.Ownership(ctx, (victim+1)%faultNodes, (victim+2)%faultNodes))
+	c.must(c.AwaitPropagation(ctx, (victim+1)%faultNodes, (victim+2)%faultNodes))
 	return time.Since(start)
 }
 
-// back tells how long it takes until others find what the victim has, and what it
-// stores now.
-func (c *faultCluster) back(victim int, o *bench.PlannedOutage) time.Duration {
+// timeRejoin returns the time until peers can find both the victim's old and new blocks.
+func (c *faultCluster) timeRejoin(victim int, o *bench.PlannedOutage) time.Duration {
 	start := time.Now()
-	ctx, cancel := context.WithTimeout(c.t.Context(), bench.RecoverWithin)
+	ctx, cancel := context.WithTimeout(c.t.Context(), bench.RecoveryTimeout)
 	defer cancel()
-	c.check(c.Find(ctx, (victim+1)%faultNodes, o.Own))
-	c.check(c.Ownership(ctx, victim, (victim+2)%faultNodes))
+	c.must(c.AwaitFetch(ctx, (victim+1)%faultNodes, o.Probes))
+	c.must(c.AwaitPropagation(ctx, victim, (victim+2)%faultNodes))
 	return time.Since(start)
 }
 
-// pause lets a fault last.
+// pause waits for d or until the test ends.
 func (c *faultCluster) pause(d time.Duration) {
 	timer := time.NewTimer(d)
 	defer timer.Stop()
@@ -221,21 +287,22 @@ func (c *faultCluster) pause(d time.Duration) {
 	}
 }
 
-// mournWithin is twice the time in which a dead node is out of sight: the machine is busy.
-const mournWithin = 10 * time.Second
+// detectionTimeout limits the wait for gossip to declare a node dead.
+const detectionTimeout = 10 * time.Second
 
-// mourn kills a follower, and starts it again when both others see that it is dead.
-func (c *faultCluster) mourn() (resumed, mended time.Duration) {
-	o, err := c.Prepare(c.t.Context(), bench.KillOther)
-	c.check(err)
+// killUntilDetected kills a follower and restarts it once both peers have declared it dead.
+func (c *faultCluster) killUntilDetected() (failover, recovery time.Duration) {
+	o, err := c.PrepareOutage(c.t.Context(), bench.KillFollower)
+	c.must(err)
 	n := c.Fleet.Nodes[o.Victim]
-	n.Fall()
-	var again time.Time
-	c.check(n.Crash(c.t.Context(), func() error {
+	n.BeginOutage()
+	var restartedAt time.Time
+	c.must(n.Crash(c.t.Context(), func() error {
 		start := time.Now()
-		resumed = c.others(o.Victim)
-		ctx, cancel := context.WithTimeout(c.t.Context(), mournWithin)
+		failover = c.timeFailover(o.Victim)
+		ctx, cancel := context.WithTimeout(c.t.Context(), detectionTimeout)
 		defer cancel()
+
 		for _, i := range []int{(o.Victim + 1) % faultNodes, (o.Victim + 2) % faultNodes} {
 			if err := harness.Poll(ctx, func() (bool, error) {
 				s, err := c.Fleet.Status(ctx, i)
@@ -244,144 +311,162 @@ func (c *faultCluster) mourn() (resumed, mended time.Duration) {
 				return err
 			}
 		}
-		c.t.Logf("all saw after %v that a node was dead", time.Since(start))
-		again = time.Now()
+
+		c.t.Logf("failure detected by all nodes after %v", time.Since(start))
+		restartedAt = time.Now()
 		return nil
 	}))
-	c.check(workload.AwaitReattach(c.t.Context(), c.Engines[o.Victim], c.Namespace()))
-	c.back(o.Victim, o)
-	n.Recovered()
-	return resumed, time.Since(again)
+
+	c.must(workload.AwaitReattach(c.t.Context(), c.Engines[o.Victim], c.Namespace()))
+	c.timeRejoin(o.Victim, o)
+	n.EndOutage()
+	return failover, time.Since(restartedAt)
 }
 
-// roll stops and starts all nodes, one after another, as an upgrade does. After each, all
-// nodes have what any had on its disk.
-func (c *faultCluster) roll() (resumed, mended time.Duration) {
+// rollingRestart restarts each node in turn. After each restart, every node must be able to fetch
+// all durable blocks.
+func (c *faultCluster) rollingRestart() (failover, recovery time.Duration) {
 	ctx := c.t.Context()
-	var own []paging.BlockHash
+	var unique []paging.BlockHash
 	for i := range c.Fleet.Nodes {
-		names, err := c.Plant(ctx, i, bench.OwnBlocks, true)
-		c.check(err)
-		own = append(own, names...)
+		hashes, err := c.StoreProbes(ctx, i, bench.ProbeBlocks, true)
+		c.must(err)
+		unique = append(unique, hashes...)
 	}
+
 	for i, n := range c.Fleet.Nodes {
-		n.Fall()
-		c.check(n.Again(ctx, func(d *harness.Daemon) error {
-			ctx, cancel := context.WithTimeout(ctx, harness.StopWithin)
+		n.BeginOutage()
+		c.must(n.Restart(ctx, func(d *harness.Daemon) error {
+			ctx, cancel := context.WithTimeout(ctx, harness.StopTimeout)
 			defer cancel()
 			return d.Stop(ctx)
-		}, func() error { resumed = max(resumed, c.others(i)); return nil }))
+		}, func() error { failover = max(failover, c.timeFailover(i)); return nil }))
+
 		start := time.Now()
-		c.check(workload.AwaitReattach(ctx, c.Engines[i], c.Namespace()))
+		c.must(workload.AwaitReattach(ctx, c.Engines[i], c.Namespace()))
 		for j := range c.Engines {
-			for at := 0; at < len(own); at += bench.OwnBlocks {
-				c.check(c.Find(ctx, j, own[at:at+bench.OwnBlocks]))
+			for at := 0; at < len(unique); at += bench.ProbeBlocks {
+				c.must(c.AwaitFetch(ctx, j, unique[at:at+bench.ProbeBlocks]))
 			}
 		}
-		n.Recovered()
-		mended = max(mended, time.Since(start))
+		n.EndOutage()
+		recovery = max(recovery, time.Since(start))
 	}
-	return resumed, mended
+	return failover, recovery
 }
 
 const (
-	stoppedFor = 10 * time.Second
-	apartFor   = 3 * time.Second
+	freezeDuration = 10 * time.Second
+	faultDuration  = 3 * time.Second
 )
 
-func (c *faultCluster) freeze() (resumed, mended time.Duration) {
-	o, err := c.Prepare(c.t.Context(), bench.KillLeader)
-	c.check(err)
+func (c *faultCluster) freeze() (failover, recovery time.Duration) {
+	o, err := c.PrepareOutage(c.t.Context(), bench.KillLeader)
+	c.must(err)
 	n := c.Fleet.Nodes[o.Victim]
-	n.Fall()
-	start, pid := time.Now(), n.Daemon.PID()
-	c.check(syscall.Kill(pid, syscall.SIGSTOP))
-	resumed = c.others(o.Victim)
-	c.pause(stoppedFor - time.Since(start))
-	c.check(syscall.Kill(pid, syscall.SIGCONT))
-	again := time.Now()
-	c.check(workload.AwaitReattach(c.t.Context(), c.Engines[o.Victim], c.Namespace()))
-	c.back(o.Victim, o)
-	n.Recovered()
-	return resumed, time.Since(again)
+	n.BeginOutage()
+	start := time.Now()
+	pid := n.Daemon.PID()
+	c.must(syscall.Kill(pid, syscall.SIGSTOP))
+	failover = c.timeFailover(o.Victim)
+	c.pause(freezeDuration - time.Since(start))
+	c.must(syscall.Kill(pid, syscall.SIGCONT))
+	resumedAt := time.Now()
+	c.must(workload.AwaitReattach(c.t.Context(), c.Engines[o.Victim], c.Namespace()))
+	c.timeRejoin(o.Victim, o)
+	n.EndOutage()
+	return failover, time.Since(resumedAt)
 }
 
-// apart breaks the link of the leader. Nobody is down: no request may be refused.
-func (c *faultCluster) apart(cut, heal func()) (resumed, mended time.Duration) {
-	o, err := c.Prepare(c.t.Context(), bench.KillLeader)
-	c.check(err)
+// partitionLeader disrupts the leader's link. All nodes stay up, so no request may be refused.
+func (c *faultCluster) partitionLeader(cut, heal func()) (failover, recovery time.Duration) {
+	o, err := c.PrepareOutage(c.t.Context(), bench.KillLeader)
+	c.must(err)
 	cut()
-	resumed = c.others(o.Victim)
-	c.pause(apartFor)
+	failover = c.timeFailover(o.Victim)
+	c.pause(faultDuration)
 	heal()
-	return resumed, c.back(o.Victim, o)
+	return failover, c.timeRejoin(o.Victim, o)
 }
 
-// move restarts a follower under an address that nobody knows.
-func (c *faultCluster) move() (resumed, mended time.Duration) {
-	o, err := c.Prepare(c.t.Context(), bench.KillOther)
-	c.check(err)
+// changeAddress restarts a follower with a new IP address.
+func (c *faultCluster) changeAddress() (failover, recovery time.Duration) {
+	o, err := c.PrepareOutage(c.t.Context(), bench.KillFollower)
+	c.must(err)
 	v := o.Victim
 	n := c.Fleet.Nodes[v]
-	n.Fall()
-	n.Config.Args = append(n.Config.Args, c.addresses(v, c.net.elsewhere(v))[:6]...)
+	n.BeginOutage()
+	n.Config.Args = append(n.Config.Args, c.addresses(v, c.net.altAddress(v))[:6]...)
 	start := time.Now()
-	c.check(n.Crash(c.t.Context(), func() error {
-		c.net.ip(c.net.space(v), "address del %s/24 dev eth0", c.net.address(v))
-		c.net.ip(c.net.space(v), "address add %s/24 dev eth0", c.net.elsewhere(v))
+	c.must(n.Crash(c.t.Context(), func() error {
+		c.net.ip(c.net.namespace(v), "address del %s/24 dev eth0", c.net.address(v))
+		c.net.ip(c.net.namespace(v), "address add %s/24 dev eth0", c.net.altAddress(v))
 		return nil
 	}))
-	c.check(workload.AwaitReattach(c.t.Context(), c.Engines[v], c.Namespace()))
-	c.back(v, o)
-	n.Recovered()
+
+	c.must(workload.AwaitReattach(c.t.Context(), c.Engines[v], c.Namespace()))
+	c.timeRejoin(v, o)
+	n.EndOutage()
 	return 0, time.Since(start)
 }
 
-// noise sends random bytes to every port that other nodes use.
-func (c *faultCluster) noise() (resumed, mended time.Duration) {
-	o, err := c.Prepare(c.t.Context(), bench.KillLeader)
-	c.check(err)
+// sendGarbage sends random bytes to every peer and gossip port.
+func (c *faultCluster) sendGarbage() (failover, recovery time.Duration) {
+	o, err := c.PrepareOutage(c.t.Context(), bench.KillLeader)
+	c.must(err)
 	for _, n := range c.Fleet.Nodes {
 		for _, what := range []string{"peers", "gossip"} {
-			host, port, _ := strings.Cut(n.Daemon.Ready(what), ":")
+			host, port, _ := strings.Cut(n.Daemon.ReadyField(what), ":")
 			script := filepath.Join(n.Config.Dir, "noise")
-			text := fmt.Sprintf("for i in 1 2 3 4 5 6 7 8; do head -c 20000 /dev/urandom >/dev/tcp/%s/%s; head -c 1000 /dev/urandom >/dev/udp/%s/%s; done 2>/dev/null\ntrue\n", host, port, host, port)
-			c.check(os.WriteFile(script, []byte(text), 0o600))
+			text := fmt.Sprintf(
+				"for i in 1 2 3 4 5 6 7 8; do head -c 20000 /dev/urandom >/dev/tcp/%s/%s; head -c 1000 /dev/urandom >/dev/udp/%s/%s; done 2>/dev/null\ntrue\n",
+				host,
+				port,
+				host,
+				port,
+			)
+			c.must(os.WriteFile(script, []byte(text), 0o600))
 			c.net.run(c.net.hub(), "bash "+script)
 		}
 	}
-	return c.others(o.Victim), c.back(o.Victim, o)
+	return c.timeFailover(o.Victim), c.timeRejoin(o.Victim, o)
 }
 
-// stranger starts a node of another cluster that is told to join this one.
-func (c *faultCluster) stranger() (resumed, mended time.Duration) {
-	o, err := c.Prepare(c.t.Context(), bench.KillLeader)
-	c.check(err)
+// joinForeignNode bootstraps a separate cluster and then tries to join its node to this one.
+func (c *faultCluster) joinForeignNode() (failover, recovery time.Duration) {
+	o, err := c.PrepareOutage(c.t.Context(), bench.KillLeader)
+	c.must(err)
 	cfg := c.Config.Node
 	cfg.Dir = clusterTempDir(c.t)
-	cfg.Program = c.net.programIn(c.net.hub(), daemonBinary(c.t), cfg.Dir)
-	cfg.Args = append(slices.Clone(cfg.Args), "--name", "stranger",
-		"--peer-listen", fmt.Sprintf("10.77.0.254:%d", faultPeers), "--gossip-listen", fmt.Sprintf("10.77.0.254:%d", faultGossip))
-	for _, args := range [][]string{{"--bootstrap"}, {"--join", c.Fleet.Nodes[0].Daemon.Ready("peers")}} {
-		again := cfg
-		again.Args = append(slices.Clone(cfg.Args), args...)
-		d, err := harness.StartDaemon(c.t.Context(), again)
-		c.check(err)
-		c.pause(apartFor)
+	cfg.Program = c.net.wrapIn(c.net.hub(), daemonBinary(c.t), cfg.Dir)
+	cfg.Args = append(
+		slices.Clone(cfg.Args),
+		"--name",
+		"stranger",
+		"--peer-listen",
+		fmt.Sprintf("10.77.0.254:%d", peerPort),
+		"--gossip-listen",
+		fmt.Sprintf("10.77.0.254:%d", gossipPort),
+	)
+	for _, args := range [][]string{{"--bootstrap"}, {"--join", c.Fleet.Nodes[0].Daemon.ReadyField("peers")}} {
+		attempt := cfg
+		attempt.Args = append(slices.Clone(cfg.Args), args...)
+		d, err := harness.StartDaemon(c.t.Context(), attempt)
+		c.must(err)
+		c.pause(faultDuration)
 		s, err := c.Fleet.Status(c.t.Context(), o.Victim)
-		c.check(err)
+		c.must(err)
 		if s.Cluster.Nodes != faultNodes || s.Cluster.NodesSeen != faultNodes {
-			c.t.Errorf("a node of another cluster is seen: %+v", s.Cluster)
+			c.t.Errorf("a foreign node was admitted: %+v", s.Cluster)
 		}
-		c.check(d.Kill())
+		c.must(d.Kill())
 	}
-	return c.others(o.Victim), c.back(o.Victim, o)
+	return c.timeFailover(o.Victim), c.timeRejoin(o.Victim, o)
 }
 
-// TestFaultsOfRealNodes makes each fault happen to daemons in network namespaces
-// under load: no request fails that was not asked of a node that is down, no page is
-// wrong, and all is as before within a bound. All of them run in make torture.
-func TestFaultsOfRealNodes(t *testing.T) {
+// During each fault, live nodes must serve every request with correct data, and the cluster must
+// recover.
+func TestClusterSurvivesFaults(t *testing.T) {
 	startFaultCluster(t, nil).run(faults())
 }
 
@@ -394,26 +479,51 @@ func (c *faultCluster) shouldSkip(i int, byDefault, needsNetns bool) bool {
 	return !byDefault && os.Getenv("KVTIER_TORTURE") == ""
 }
 
-// run makes the faults, one after the other, and prints what each cost.
+// run injects the faults in sequence and logs their impact.
 func (c *faultCluster) run(all []fault) {
 	t := c.t
 	var table strings.Builder
 	w := tabwriter.NewWriter(&table, 0, 8, 2, ' ', 0)
-	fmt.Fprintln(w, "fault\trequests\tunavailable\tfailed\twrong pages\townership resumed\tall as before")
+	fmt.Fprintln(w, "fault\trequests\tunavailable\tfailed\twrong pages\tfailover\trecovery")
 	for i, f := range all {
-		if c.shouldSkip(i, f.short, f.network) {
+		if c.shouldSkip(i, f.byDefault, f.needsNetns) {
 			continue
 		}
-		served, unavailable, failed, wrong := c.Tally.Served.Load(), c.Tally.Unavailable.Load(), c.Tally.Failed.Load(), c.Tally.Wrong.Load()
-		resumed, mended := f.do(c)
-		if err := c.Fleet.Settle(t.Context()); err != nil {
+
+		served := c.Stats.Served.Load()
+		unavailable := c.Stats.Unavailable.Load()
+		failed := c.Stats.Failed.Load()
+		wrong := c.Stats.Wrong.Load()
+		failover, recovery := f.inject(c)
+		if err := c.Fleet.AwaitStable(t.Context()); err != nil {
 			t.Fatalf("after %s: %v", f.name, err)
 		}
-		unavailable, failed, wrong = c.Tally.Unavailable.Load()-unavailable, c.Tally.Failed.Load()-failed, c.Tally.Wrong.Load()-wrong
-		fmt.Fprintf(w, "%s\t%d\t%d\t%d\t%d\t%.2f s\t%.2f s\n", f.name, c.Tally.Served.Load()-served, unavailable, failed, wrong, resumed.Seconds(), mended.Seconds())
+
+		unavailable = c.Stats.Unavailable.Load() - unavailable
+		failed = c.Stats.Failed.Load() - failed
+		wrong = c.Stats.Wrong.Load() - wrong
+		fmt.Fprintf(
+			w,
+			"%s\t%d\t%d\t%d\t%d\t%.2f s\t%.2f s\n",
+			f.name,
+			c.Stats.Served.Load()-served,
+			unavailable,
+			failed,
+			wrong,
+			failover.Seconds(),
+			recovery.Seconds(),
+		)
 		if failed != 0 || wrong != 0 || c.LostDurable != 0 {
-			t.Errorf("%s: %d requests failed, %d pages wrong, %d durable blocks lost: %v", f.name, failed, wrong, c.LostDurable, c.Tally.Errors())
+			t.Errorf(
+				"%s: %d requests failed, %d pages wrong, %d durable blocks lost: %v",
+				f.name,
+				failed,
+				wrong,
+				c.LostDurable,
+				c.Stats.Errors(),
+			)
 		}
+
 		if !f.down && unavailable != 0 {
 			t.Errorf("%s: %d requests were refused although no node was down", f.name, unavailable)
 		}

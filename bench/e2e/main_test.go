@@ -47,12 +47,15 @@ var buildDaemon = sync.OnceValues(func() (path string, err error) {
 	if buildDir, err = os.MkdirTemp("", "kvtier-test-"); err != nil {
 		return "", err
 	}
+
 	path = filepath.Join(buildDir, "kvtier")
 	args := []string{"build", "-o", path}
 	if raceEnabled {
 		args = append(args, "-race", "-tags", "pebblegozstd")
 	}
-	if out, err := exec.Command("go", append(args, "github.com/kvtier/kvtier/cmd/kvtier")...).CombinedOutput(); err != nil {
+	if out, err := exec.Command(
+		"go",
+		append(args, "github.com/kvtier/kvtier/cmd/kvtier")...).CombinedOutput(); err != nil {
 		return "", fmt.Errorf("build kvtier: %w\n%s", err, out)
 	}
 	return path, nil

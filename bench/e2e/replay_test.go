@@ -16,22 +16,32 @@ import (
 	"github.com/kvtier/kvtier/paging/testutil"
 )
 
-// smallReplay is the demo with pages of 4 KiB, fewer requests and tiers in
-// proportion.
+// smallReplay returns a scaled-down replay with 4 KiB pages.
 func smallReplay(t *testing.T) bench.ReplayConfig {
 	t.Helper()
 	trace, err := bench.OpenTrace(bench.ShortTrace)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	return bench.ReplayConfig{
-		Trace: trace, Requests: 200, BlockBytes: 4 << 10, BlockTokens: bench.DefaultBlockTokens, Clients: 1, Seed: 1,
-		Node:    harness.NodeConfig{Program: daemonBinary(t), RAM: 2 << 20, NVMe: 32 << 20, Args: []string{"--staging", "128KiB"}},
+		Trace:       trace,
+		Requests:    200,
+		BlockBytes:  4 << 10,
+		BlockTokens: bench.DefaultBlockTokens,
+		Clients:     1,
+		Seed:        1,
+		Node: harness.NodeConfig{
+			Program: daemonBinary(t),
+			RAM:     2 << 20,
+			NVMe:    32 << 20,
+			Args:    []string{"--staging", "128KiB"},
+		},
 		TempDir: t.TempDir(),
 	}
 }
 
-// mustReplay plays and fails the test for anything that must not be.
+// mustReplay runs a replay and fails the test on any correctness error or leftover file.
 func mustReplay(t *testing.T, cfg bench.ReplayConfig) *bench.ReplayReport {
 	t.Helper()
 	r, err := bench.Replay(t.Context(), cfg)
@@ -41,31 +51,39 @@ func mustReplay(t *testing.T, cfg bench.ReplayConfig) *bench.ReplayReport {
 	if err := r.Err(); err != nil {
 		t.Errorf("%v\n%+v", err, r)
 	}
+
 	if r.HitBlocks == 0 || r.CommittedBlocks == 0 {
 		t.Errorf("nothing hit or stored: %+v", r)
 	}
+
 	left, err := os.ReadDir(cfg.TempDir)
 	if err != nil || len(left) > 0 {
-		t.Errorf("left behind: %v, %v", left, err)
+		t.Errorf("leftover files: %v, error: %v", left, err)
 	}
 	return r
 }
 
-func TestReplayHitsAsMuchAsAnyCache(t *testing.T) {
+func TestReplayReachesOptimalHitRate(t *testing.T) {
 	t.Parallel()
 	cfg := smallReplay(t)
 	var last, total int64
-	cfg.Progress = func(done, of int64) { last, total = done, of }
+	cfg.Progress = func(done, of int64) {
+		last = done
+		total = of
+	}
+
 	r := mustReplay(t, cfg)
 	if r.Hit != r.BestHit || r.TokenHit != r.BestTokenHit {
-		t.Errorf("the NVMe tier has room for all: hit %v and %v in tokens, want %v and %v", r.Hit, r.TokenHit, r.BestHit, r.BestTokenHit)
+		t.Errorf("block and token hit rates = %v and %v, want %v and %v", r.Hit, r.TokenHit, r.BestHit, r.BestTokenHit)
 	}
 	if r.HitByTier.NVMe == 0 || r.BytesByPath.InPlace != r.HitBlocks*cfg.BlockBytes {
 		t.Errorf("hits %+v, bytes %+v", r.HitByTier, r.BytesByPath)
 	}
-	if want := r.HitByTier.NVMe * cfg.BlockBytes; r.BytesByPath.NVMeRead < want || r.BytesByPath.NVMeRead > want+want/10 {
-		t.Errorf("the node read %d bytes from disk for hits of %d", r.BytesByPath.NVMeRead, want)
+	if want := r.HitByTier.NVMe * cfg.BlockBytes; r.BytesByPath.NVMeRead < want ||
+		r.BytesByPath.NVMeRead > want+want/10 {
+		t.Errorf("read %d bytes from disk for %d bytes of NVMe hits", r.BytesByPath.NVMeRead, want)
 	}
+
 	if last != total || total != int64(cfg.Requests) {
 		t.Errorf("progress ended at %d of %d", last, total)
 	}
@@ -74,27 +92,31 @@ func TestReplayHitsAsMuchAsAnyCache(t *testing.T) {
 func TestReplaySurvivesKills(t *testing.T) {
 	t.Parallel()
 	cfg := smallReplay(t)
-	cfg.KillAt, cfg.DurableEvery = []float64{0.3, 0.7}, 4
+	cfg.KillAt = []float64{0.3, 0.7}
+	cfg.DurableEvery = 4
 	r := mustReplay(t, cfg)
 	if r.Kills != 2 || r.RecoveredPages == 0 || r.DurableBlocks == 0 || r.UnavailableRequests > 2 {
-		t.Errorf("%+v", r)
+		t.Errorf("unexpected result: %+v", r)
 	}
 }
 
 func TestReplayWithManyClients(t *testing.T) {
 	t.Parallel()
 	cfg := smallReplay(t)
-	cfg.Clients, cfg.KillAt = 4, []float64{0.5}
+	cfg.Clients = 4
+	cfg.KillAt = []float64{0.5}
 	mustReplay(t, cfg)
 }
 
-func TestReplayFromAnotherMachine(t *testing.T) {
+func TestReplayOverTCP(t *testing.T) {
 	t.Parallel()
 	cfg := smallReplay(t)
-	cfg.Stream, cfg.Requests, cfg.KillAt = true, 100, []float64{0.5}
+	cfg.Stream = true
+	cfg.Requests = 100
+	cfg.KillAt = []float64{0.5}
 	r := mustReplay(t, cfg)
 	if r.BytesByPath.InPlace != 0 || r.BytesByPath.StreamRead == 0 || r.BytesByPath.StreamSent == 0 {
-		t.Errorf("%+v", r.BytesByPath)
+		t.Errorf("unexpected result: %+v", r.BytesByPath)
 	}
 }
 
@@ -108,19 +130,20 @@ func TestReplayWithoutDisk(t *testing.T) {
 	}
 }
 
-// TestReplayFindsDamage flips bits of stored pages: they are found by the node,
-// served as misses and counted, and nothing else is lost.
-func TestReplayFindsDamage(t *testing.T) {
+// The node must detect bit flips on disk and report the affected pages as misses.
+func TestReplayDetectsCorruption(t *testing.T) {
 	t.Parallel()
 	cfg := smallReplay(t)
-	cfg.KillAt, cfg.DamageFlips, cfg.DurableEvery = []float64{0.5}, 400, 1
+	cfg.KillAt = []float64{0.5}
+	cfg.DamageFlips = 400
+	cfg.DurableEvery = 1
 	r := mustReplay(t, cfg)
 	if r.FlippedBits != 400 || r.CorruptPages == 0 {
 		t.Errorf("%d bits flipped, %d pages found corrupt", r.FlippedBits, r.CorruptPages)
 	}
 }
 
-func TestReplayEndsWithItsContext(t *testing.T) {
+func TestReplayStopsOnCancel(t *testing.T) {
 	t.Parallel()
 	cfg := smallReplay(t)
 	ctx, cancel := context.WithCancel(t.Context())
@@ -129,22 +152,26 @@ func TestReplayEndsWithItsContext(t *testing.T) {
 			cancel()
 		}
 	}
+
 	if _, err := bench.Replay(ctx, cfg); err == nil {
-		t.Error("no error")
+		t.Error("canceled replay succeeded")
 	}
 	if left, err := os.ReadDir(cfg.TempDir); err != nil || len(left) > 0 {
-		t.Errorf("left behind: %v, %v", left, err)
+		t.Errorf("leftover files: %v, error: %v", left, err)
 	}
 }
 
-func TestDaemonThatCannotStart(t *testing.T) {
+func TestStartDaemonErrors(t *testing.T) {
 	dir := t.TempDir()
 	_, err := harness.StartDaemon(t.Context(), harness.NodeConfig{Program: daemonBinary(t), Dir: dir, RAM: 1, NVMe: 0})
 	if err == nil {
 		t.Fatal("a node with one byte of RAM started")
 	}
-	if _, err := harness.StartDaemon(t.Context(), harness.NodeConfig{Program: filepath.Join(dir, "absent"), Dir: dir}); err == nil {
-		t.Fatal("a program that does not exist started")
+	if _, err := harness.StartDaemon(
+		t.Context(),
+		harness.NodeConfig{Program: filepath.Join(dir, "absent"), Dir: dir},
+	); err == nil {
+		t.Fatal("StartDaemon succeeded with a missing binary")
 	}
 }
 
@@ -155,42 +182,78 @@ func TestCrashRounds(t *testing.T) {
 	if !testing.Short() {
 		rounds = max(rounds, 20)
 	}
-	r, err := bench.Crash(t.Context(), bench.CrashConfig{Rounds: rounds, Seed: seed, Node: harness.NodeConfig{Program: daemonBinary(t)}, TempDir: t.TempDir()})
+
+	r, err := bench.Crash(
+		t.Context(),
+		bench.CrashConfig{
+			Rounds:  rounds,
+			Seed:    seed,
+			Node:    harness.NodeConfig{Program: daemonBinary(t)},
+			TempDir: t.TempDir(),
+		},
+	)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	if err := r.Err(); err != nil {
 		t.Errorf("%v\n%+v", err, r)
 	}
 	if r.DurableBlocks == 0 || r.RecoveredBlocks == 0 {
-		t.Errorf("nothing was stored or came back: %+v", r)
+		t.Errorf("no durable or recovered blocks: %+v", r)
 	}
 }
 
-func TestLocalCopiesNothing(t *testing.T) {
-	r, err := bench.Local(t.Context(), bench.LocalConfig{PageBytes: 8 << 10, Chains: 8, Calls: 100, Seed: 1, Node: harness.NodeConfig{Program: daemonBinary(t)}, TempDir: t.TempDir()})
+func TestLocalIsZeroCopy(t *testing.T) {
+	r, err := bench.Local(
+		t.Context(),
+		bench.LocalConfig{
+			PageBytes: 8 << 10,
+			Chains:    8,
+			Calls:     100,
+			Seed:      1,
+			Node:      harness.NodeConfig{Program: daemonBinary(t)},
+			TempDir:   t.TempDir(),
+		},
+	)
 	if err != nil {
 		t.Fatal(err)
 	}
-	if err := r.Err(); err != nil || r.Fetch64US.P50 == 0 || r.EmptyCallUS.P50 == 0 || r.Ratio == 0 || r.UnaryRatio == 0 {
+
+	if err := r.Err(); err != nil || r.Fetch64US.P50 == 0 || r.EmptyCallUS.P50 == 0 || r.Ratio == 0 ||
+		r.UnaryRatio == 0 {
 		t.Errorf("%v %+v", err, r)
 	}
 }
 
-func TestCommitIsMeasured(t *testing.T) {
-	r, err := bench.Commit(t.Context(), bench.CommitConfig{PageBytes: 64 << 10, BatchBytes: 4 << 20, Bytes: 16 << 20, Node: harness.NodeConfig{Program: daemonBinary(t)}, TempDir: t.TempDir()})
+func TestCommitBenchmark(t *testing.T) {
+	r, err := bench.Commit(
+		t.Context(),
+		bench.CommitConfig{
+			PageBytes:  64 << 10,
+			BatchBytes: 4 << 20,
+			Bytes:      16 << 20,
+			Node:       harness.NodeConfig{Program: daemonBinary(t)},
+			TempDir:    t.TempDir(),
+		},
+	)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	if r.Bytes != 16<<20 || r.Ratio <= 0 {
-		t.Errorf("%+v", r)
+		t.Errorf("unexpected result: %+v", r)
 	}
 }
 
-func TestNoRoomIsToldBefore(t *testing.T) {
+func TestReplayChecksFreeSpace(t *testing.T) {
 	cfg := smallReplay(t)
 	cfg.Node.NVMe = 1 << 60
-	if _, err := bench.Replay(t.Context(), cfg); !errors.Is(err, paging.ErrNoSpace) || !strings.Contains(err.Error(), "--temp-dir") {
-		t.Errorf("%v", err)
+	if _, err := bench.Replay(
+		t.Context(),
+		cfg,
+	); !errors.Is(err, paging.ErrNoSpace) ||
+		!strings.Contains(err.Error(), "--temp-dir") {
+		t.Errorf("got %v, want ErrNoSpace mentioning --temp-dir", err)
 	}
 }

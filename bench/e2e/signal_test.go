@@ -15,8 +15,7 @@ import (
 	"github.com/kvtier/kvtier/paging/testutil"
 )
 
-// startDemo runs "kvtier demo" and returns it once its node listens, with the
-// path of the node's socket.
+// startDemo starts "kvtier demo", waits for its node to listen, and returns the node's socket path.
 func startDemo(t *testing.T, dir string) (*exec.Cmd, string) {
 	t.Helper()
 	cmd := exec.Command(daemonBinary(t), "demo", "--temp-dir", dir)
@@ -25,6 +24,7 @@ func startDemo(t *testing.T, dir string) (*exec.Cmd, string) {
 	if err := cmd.Start(); err != nil {
 		t.Fatal(err)
 	}
+
 	socket := ""
 	testutil.EventuallyWithin(t, time.Minute, "the demo's node is listening", func() bool {
 		found, err := filepath.Glob(filepath.Join(dir, "*", "kvtier.sock"))
@@ -32,12 +32,12 @@ func startDemo(t *testing.T, dir string) (*exec.Cmd, string) {
 			return false
 		}
 		socket = found[0]
-		return listens(socket)
+		return isListening(socket)
 	})
 	return cmd, socket
 }
 
-func listens(socket string) bool {
+func isListening(socket string) bool {
 	conn, err := net.Dial("unix", socket)
 	if err != nil {
 		return false
@@ -54,17 +54,18 @@ func TestDemoInterrupted(t *testing.T) {
 		t.Fatal(err)
 	}
 	if err := cmd.Wait(); err == nil || cmd.ProcessState.ExitCode() != 1 {
-		t.Errorf("an interrupted demo ended with %v", err)
+		t.Errorf("interrupted demo returned %v, want exit code 1", err)
 	}
-	if listens(socket) {
-		t.Error("its node lives on")
+
+	if isListening(socket) {
+		t.Error("the node is still running")
 	}
 	if left, err := os.ReadDir(dir); err != nil || len(left) > 0 {
-		t.Errorf("left behind: %v, %v", left, err)
+		t.Errorf("leftover files: %v, error: %v", left, err)
 	}
 }
 
-// TestDemoKilled kills the demo itself: the kernel ends its node.
+// The node must not outlive a demo that is killed with SIGKILL.
 func TestDemoKilled(t *testing.T) {
 	t.Parallel()
 	cmd, socket := startDemo(t, t.TempDir())
@@ -72,7 +73,13 @@ func TestDemoKilled(t *testing.T) {
 		t.Fatal(err)
 	}
 	if err := cmd.Wait(); err == nil {
-		t.Error("a killed demo ended well")
+		t.Error("killed demo exited successfully")
 	}
-	testutil.EventuallyWithin(t, time.Minute, "the node exits with the demo", func() bool { return !listens(socket) })
+
+	testutil.EventuallyWithin(
+		t,
+		time.Minute,
+		"the node exits with the demo",
+		func() bool { return !isListening(socket) },
+	)
 }

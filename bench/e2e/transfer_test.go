@@ -10,23 +10,33 @@ import (
 	"github.com/kvtier/kvtier/bench/harness"
 )
 
-// Small runs: everything is measured and no page is wrong.
 func TestTransferWorkloads(t *testing.T) {
 	skipIfShort(t)
 	for name, run := range map[string]func(context.Context, bench.TransferConfig) (*bench.TransferReport, error){"remote": bench.Remote, "stream": bench.Stream} {
 		t.Run(name, func(t *testing.T) {
-			r, err := run(t.Context(), bench.TransferConfig{PageBytes: 64 << 10, Bytes: 16 << 20, Rounds: 2, Node: harness.NodeConfig{Program: daemonBinary(t)}, TempDir: t.TempDir()})
+			r, err := run(
+				t.Context(),
+				bench.TransferConfig{
+					PageBytes: 64 << 10,
+					Bytes:     16 << 20,
+					Rounds:    2,
+					Node:      harness.NodeConfig{Program: daemonBinary(t)},
+					TempDir:   t.TempDir(),
+				},
+			)
 			if err != nil {
 				t.Fatal(err)
 			}
+
 			if err := r.Err(); err != nil {
 				t.Error(err)
 			}
-			if r.Bytes != 32<<20 || r.BytesPerS <= 0 || r.TCPVerifiedBytesPerS <= 0 || r.RatioToTCP <= 0 || r.CPURatio < 0 {
-				t.Errorf("%+v", r)
+			if r.Bytes != 32<<20 || r.BytesPerS <= 0 || r.TCPVerifiedBytesPerS <= 0 || r.RatioToTCP <= 0 ||
+				r.CPURatio < 0 {
+				t.Errorf("unexpected result: %+v", r)
 			}
 			if l := r.LimitedTransfer; (l.LimitedRatioToIPerf3 > 0) == (l.LimitedNotMeasured != "") {
-				t.Errorf("%+v: neither measured nor said why not, or both", l)
+				t.Errorf("%+v: want either a result or a reason for skipping", l)
 			}
 		})
 	}

@@ -6,12 +6,12 @@ import (
 	"time"
 )
 
-// Processor time of a process is that of its work.
 func TestProcessCPU(t *testing.T) {
 	before, err := ProcessCPU(os.Getpid())
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	own := SelfCPU()
 	x := uint64(1)
 	for SelfCPU()-own < 100*time.Millisecond {
@@ -19,11 +19,13 @@ func TestProcessCPU(t *testing.T) {
 			x = x*31 + 1
 		}
 	}
+
 	if x == 0 {
-		t.Log("kept")
+		t.Log("using x keeps the loop from being optimized away")
 	}
+
 	after, err := ProcessCPU(os.Getpid())
-	if took := after - before; err != nil || took < 80*time.Millisecond || took > 5*time.Second {
-		t.Errorf("%v of work, %v (%v)", SelfCPU()-own, took, err)
+	if elapsed := after - before; err != nil || elapsed < 80*time.Millisecond || elapsed > 5*time.Second {
+		t.Errorf("used %v of CPU, ProcessCPU reported %v (error: %v)", SelfCPU()-own, elapsed, err)
 	}
 }

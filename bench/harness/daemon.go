@@ -16,67 +16,68 @@ import (
 	"syscall"
 	"time"
 
-	"golang.org/x/sys/unix"
-
 	"github.com/prometheus/procfs"
+	"golang.org/x/sys/unix"
 
 	"github.com/kvtier/kvtier/paging"
 	"github.com/kvtier/kvtier/paging/units"
 )
 
-// NodeConfig says how a daemon process is started.
+// NodeConfig configures a daemon process.
 type NodeConfig struct {
-	// Program is the path of the kvtier binary. Empty: the running one.
+	// Program is the path of the kvtier binary. It defaults to the current executable.
 	Program string
-	// Dir is a directory for its socket, data and log; it stays over restarts.
+	// Dir holds the socket, data and log. It is preserved across restarts.
 	Dir string
-	// RAM and NVMe are the budgets of the tiers in bytes. NVMe 0: no disk.
+	// RAM and NVMe are tier sizes in bytes. Zero NVMe disables the disk tier.
 	RAM, NVMe int64
-	// HBM is the budget of the tier on a host device. 0: none.
+	// HBM is the size of the emulated device tier in bytes. Zero disables it.
 	HBM int64
-	// Args are further arguments of serve.
+	// Args holds extra arguments for "kvtier serve".
 	Args []string
-	// Env is added to the environment, from which other KVTIER_ variables are
-	// taken out: the user's settings are not those of the workload.
+	// Env holds extra environment variables. The user's KVTIER_ settings are not inherited.
 	Env []string
 }
 
-// readyPrefix starts the line with which serve says that it can be used.
+// readyPrefix starts the line that the daemon prints once it accepts requests.
 const readyPrefix = "ready "
 
-// maxReady bounds the time from start to ready: memory that the machine has not
-// backed yet takes seconds per GiB to touch.
-const maxReady = 2 * time.Minute
+// startTimeout is generous because faulting in memory can take seconds per GiB.
+const startTimeout = 2 * time.Minute
 
-// Daemon is a node in a process of its own. Safe for concurrent use.
+// Daemon is a "kvtier serve" child process. It is safe for concurrent use.
 type Daemon struct {
 	cfg     NodeConfig
 	cmd     *exec.Cmd
 	out     *readyWriter
 	log     *os.File
-	exited  chan struct{} // closed when the process is gone; then exitErr is set
+	exited  chan struct{} // closed after exitErr is set
 	exitErr error
 }
 
-// StartDaemon starts a node and waits until it is ready. The process ends with
-// this one, however this one ends. The caller ends it by Stop or Kill.
+// StartDaemon starts a daemon and waits until it is ready. The caller must call Stop or Kill. The
+// kernel kills the daemon if the calling process dies.
 func StartDaemon(ctx context.Context, cfg NodeConfig) (*Daemon, error) {
 	if cfg.Program == "" {
 		self, err := os.Executable()
 		if err != nil {
-			return nil, fmt.Errorf("find the kvtier program: %w", err)
+			return nil, fmt.Errorf("locate the kvtier binary: %w", err)
 		}
 		cfg.Program = self
 	}
+
 	log, err := os.OpenFile(filepath.Join(cfg.Dir, "serve.log"), os.O_CREATE|os.O_APPEND|os.O_WRONLY, 0o600)
 	if err != nil {
-		return nil, fmt.Errorf("log of the node: %w", err)
+		return nil, fmt.Errorf("open node log: %w", err)
 	}
+
 	d := &Daemon{cfg: cfg, log: log, out: &readyWriter{ready: make(chan struct{})}, exited: make(chan struct{})}
 	d.cmd = exec.Command(cfg.Program, d.args()...)
 	d.cmd.Env = append(CleanEnv(os.Environ()), cfg.Env...)
-	d.cmd.Stdout, d.cmd.Stderr = d.out, log
-	// A process group of its own: Ctrl-C at the terminal is for us, and we end it.
+	d.cmd.Stdout = d.out
+	d.cmd.Stderr = log
+
+	// Use a separate process group so that Ctrl-C reaches only the parent, which then cleans up.
 	d.cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true, Pdeathsig: syscall.SIGKILL}
 	if err := d.launch(); err != nil {
 		log.Close()
@@ -100,10 +101,10 @@ func (d *Daemon) args() []string {
 	return append(args, d.cfg.Args...)
 }
 
-// SocketIn is the path of the socket of a node that was started in dir.
+// SocketIn returns the socket path of a daemon started in dir.
 func SocketIn(dir string) string { return filepath.Join(dir, "kvtier.sock") }
 
-// CleanEnv drops settings of the user; the failpoint switches stay.
+// CleanEnv returns env without KVTIER_ variables, except KVTIER_FAILPOINTS.
 func CleanEnv(env []string) []string {
 	return slices.DeleteFunc(slices.Clone(env), func(e string) bool {
 		return strings.HasPrefix(e, "KVTIER_") && !strings.HasPrefix(e, "KVTIER_FAILPOINTS=")
@@ -118,42 +119,41 @@ func (d *Daemon) launch() error {
 	})
 }
 
-// Launch starts a process from a thread that lives as long as the process: the
-// kernel sends the death signal when the thread that forked ends, and the runtime
-// ends threads as it likes (golang/go#27505). ended is told how it ended.
-func Launch(cmd *exec.Cmd, ended func(error)) error {
+// Launch starts cmd and calls onExit with the result of cmd.Wait.
+func Launch(cmd *exec.Cmd, onExit func(error)) error {
 	started := make(chan error)
-	go func() { // owner: the caller; ends when the process does, which the caller makes sure of
+	go func() {
+		// Pdeathsig fires when the forking thread exits, so keep that thread alive for the lifetime
+		// of the child (golang/go#27505).
 		runtime.LockOSThread()
 		defer runtime.UnlockOSThread()
 		err := cmd.Start()
 		started <- err
 		if err == nil {
-			ended(cmd.Wait())
+			onExit(cmd.Wait())
 		}
 	}()
 	return <-started
 }
 
 func (d *Daemon) awaitReady(ctx context.Context) error {
-	ctx, cancel := context.WithTimeout(ctx, maxReady)
+	ctx, cancel := context.WithTimeout(ctx, startTimeout)
 	defer cancel()
 	select {
 	case <-d.out.ready:
 		return nil
 	case <-d.exited:
-		return fmt.Errorf("the node ended before it was ready: %w\n%s", d.exitErr, d.LogTail())
+		return fmt.Errorf("node exited during startup: %w\n%s", d.exitErr, d.LogTail())
 	case <-ctx.Done():
-		return fmt.Errorf("the node was not ready in time: %w\n%s", ctx.Err(), d.LogTail())
+		return fmt.Errorf("wait for node startup: %w\n%s", ctx.Err(), d.LogTail())
 	}
 }
 
-// Socket is the path of its gRPC socket.
+// Socket returns the path of the daemon's gRPC socket.
 func (d *Daemon) Socket() string { return SocketIn(d.cfg.Dir) }
 
-// Ready is a value of the line with which the node said that it is ready, such
-// as "listen". Empty if it has none of that name.
-func (d *Daemon) Ready(name string) string {
+// ReadyField returns a field of the daemon's ready line, such as "listen", or "" if it is absent.
+func (d *Daemon) ReadyField(name string) string {
 	for _, field := range strings.Fields(d.out.line()) {
 		if value, ok := strings.CutPrefix(field, name+"="); ok {
 			return value
@@ -162,11 +162,10 @@ func (d *Daemon) Ready(name string) string {
 	return ""
 }
 
-// PID is its process id.
+// PID returns the process ID.
 func (d *Daemon) PID() int { return d.cmd.Process.Pid }
 
-// PrivateBytes is the memory of the process that it shares with nobody: all but
-// the arenas and the program itself.
+// PrivateBytes returns the daemon's resident anonymous memory, which excludes the shared arenas.
 func (d *Daemon) PrivateBytes() (int64, error) {
 	proc, err := procfs.NewProc(d.PID())
 	if err != nil {
@@ -176,11 +175,10 @@ func (d *Daemon) PrivateBytes() (int64, error) {
 	return int64(status.RssAnon), err
 }
 
-// Exited is closed when the process is gone.
+// Exited returns a channel that is closed when the process exits.
 func (d *Daemon) Exited() <-chan struct{} { return d.exited }
 
-// Kill ends the process with SIGKILL and waits until it is gone. A process that
-// is gone already is success.
+// Kill sends SIGKILL and waits for the process to exit. It returns nil if it has already exited.
 func (d *Daemon) Kill() error {
 	err := d.cmd.Process.Kill()
 	<-d.exited
@@ -190,27 +188,27 @@ func (d *Daemon) Kill() error {
 	return err
 }
 
-// Stop asks the process to end, and kills it when ctx ends first. The error
-// says how it ended if not with exit code 0.
+// Stop sends SIGTERM and waits, killing the process if ctx ends first. A nonzero exit is an error.
 func (d *Daemon) Stop(ctx context.Context) error {
 	if err := d.cmd.Process.Signal(syscall.SIGTERM); err != nil && !errors.Is(err, os.ErrProcessDone) {
 		return errors.Join(err, d.Kill())
 	}
+
 	select {
 	case <-d.exited:
 		if d.exitErr != nil {
-			return fmt.Errorf("the node stopped: %w\n%s", d.exitErr, d.LogTail())
+			return fmt.Errorf("node exited uncleanly: %w\n%s", d.exitErr, d.LogTail())
 		}
 		return nil
 	case <-ctx.Done():
-		return errors.Join(fmt.Errorf("the node did not stop in time: %w", ctx.Err()), d.Kill())
+		return errors.Join(fmt.Errorf("wait for node shutdown: %w", ctx.Err()), d.Kill())
 	}
 }
 
-// logTailBytes is what of the log goes into an error: a panic and its stack fit.
+// logTailBytes is large enough for a panic and its stack trace.
 const logTailBytes = 8 << 10
 
-// LogTail is the end of its log.
+// LogTail returns the end of the daemon's log.
 func (d *Daemon) LogTail() string {
 	data, err := os.ReadFile(filepath.Join(d.cfg.Dir, "serve.log"))
 	if err != nil {
@@ -219,25 +217,26 @@ func (d *Daemon) LogTail() string {
 	return strings.TrimSpace(string(data[max(0, len(data)-logTailBytes):]))
 }
 
-// readyWriter takes what the process prints and notices the ready line. What
-// comes after it is dropped.
+// readyWriter scans the daemon's output for the ready line and discards everything after it.
 type readyWriter struct {
-	ready chan struct{} // closed at the ready line
+	ready chan struct{} // closed when the ready line arrives
 
 	mu    sync.Mutex
 	text  []byte
 	found string
 }
 
-// maxReadyLine bounds what is kept while the line is looked for.
+// maxReadyLine limits the output buffered before the ready line.
 const maxReadyLine = 64 << 10
 
 func (w *readyWriter) Write(p []byte) (int, error) {
 	w.mu.Lock()
 	defer w.mu.Unlock()
+
 	if w.found != "" || len(w.text) > maxReadyLine {
 		return len(p), nil
 	}
+
 	w.text = append(w.text, p...)
 	for line := range bytes.Lines(w.text) {
 		if bytes.HasSuffix(line, []byte("\n")) && bytes.HasPrefix(line, []byte(readyPrefix)) {
@@ -255,27 +254,33 @@ func (w *readyWriter) line() string {
 	return w.found
 }
 
-// Workspace is a directory for one run that is removed at its end.
+// Workspace is the temporary directory of one run.
 type Workspace struct{ Dir string }
 
-// spareBytes is what a workload needs on disk beside its tiers: index and log.
+// spareBytes is disk headroom for the index and logs.
 const spareBytes = 64 << 20
 
-// NewWorkspace makes one in parent (empty: the system's place for such things)
-// for a workload that keeps so many bytes on disk. ErrNoSpace if they are not
-// free there.
+// NewWorkspace creates a workspace in parent, or in os.TempDir if parent is empty. It returns
+// paging.ErrNoSpace if the file system cannot hold the given number of bytes.
 func NewWorkspace(parent string, bytes int64) (*Workspace, error) {
 	if parent == "" {
 		parent = os.TempDir()
 	}
+
 	var st unix.Statfs_t
 	if err := unix.Statfs(parent, &st); err != nil {
 		return nil, fmt.Errorf("working directory in %s: %w", parent, err)
 	}
 	if free := int64(st.Bavail) * st.Bsize; free < bytes+spareBytes {
-		return nil, fmt.Errorf("%s has %s free, this workload needs %s: name another directory by --temp-dir: %w",
-			parent, units.FormatBytes(free), units.FormatBytes(bytes+spareBytes), paging.ErrNoSpace)
+		return nil, fmt.Errorf(
+			"%s has %s free but the benchmark needs %s; choose another directory with --temp-dir: %w",
+			parent,
+			units.FormatBytes(free),
+			units.FormatBytes(bytes+spareBytes),
+			paging.ErrNoSpace,
+		)
 	}
+
 	dir, err := os.MkdirTemp(parent, "kvtier-")
 	if err != nil {
 		return nil, fmt.Errorf("working directory: %w", err)
@@ -283,15 +288,15 @@ func NewWorkspace(parent string, bytes int64) (*Workspace, error) {
 	return &Workspace{Dir: dir}, nil
 }
 
-// Close removes it with all that is in it.
+// Close removes the workspace and its contents.
 func (w *Workspace) Close() error { return os.RemoveAll(w.Dir) }
 
-// StopDaemon ends a daemon whose workload is over.
+// StopDaemon stops d gracefully, or kills it if ctx has ended.
 func StopDaemon(ctx context.Context, d *Daemon) error {
 	if ctx.Err() != nil {
 		return errors.Join(ctx.Err(), d.Kill())
 	}
-	ctx, cancel := context.WithTimeout(ctx, StopWithin)
+	ctx, cancel := context.WithTimeout(ctx, StopTimeout)
 	defer cancel()
 	return d.Stop(ctx)
 }

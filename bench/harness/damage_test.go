@@ -10,34 +10,39 @@ import (
 
 func TestFlipBits(t *testing.T) {
 	dir := t.TempDir()
-	segment, manifest := filepath.Join(dir, "1.seg"), filepath.Join(dir, "manifest")
-	zeros := make([]byte, 2*damageLeast)
+	segment := filepath.Join(dir, "1.seg")
+	manifest := filepath.Join(dir, "manifest")
+	zeros := make([]byte, 2*minSegmentBytes)
 	for file, data := range map[string][]byte{segment: zeros, manifest: zeros[:4096]} {
 		if err := os.WriteFile(file, data, 0o600); err != nil {
 			t.Fatal(err)
 		}
 	}
+
 	n, err := FlipBits(dir, 100, rand.New(rand.NewPCG(1, 2)))
 	if err != nil || n != 100 {
 		t.Fatalf("flipped %d bits, %v", n, err)
 	}
+
 	got, err := os.ReadFile(segment)
 	if err != nil {
 		t.Fatal(err)
 	}
+
 	ones := 0
 	for _, b := range got {
 		for ; b != 0; b &= b - 1 {
 			ones++
 		}
 	}
+
 	if ones < 95 || ones > 100 { // two flips of one bit undo each other
 		t.Errorf("%d bits differ, want about 100", ones)
 	}
 	if got, _ := os.ReadFile(manifest); !bytes.Equal(got, zeros[:4096]) {
-		t.Error("a file that is no segment was damaged")
+		t.Error("the manifest was modified")
 	}
 	if n, err := FlipBits(t.TempDir(), 5, rand.New(rand.NewPCG(1, 2))); n != 0 || err != nil {
-		t.Errorf("nothing to damage: %d, %v", n, err)
+		t.Errorf("empty directory: flipped %d bits, error: %v", n, err)
 	}
 }

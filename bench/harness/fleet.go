@@ -10,69 +10,82 @@ import (
 	"sync"
 )
 
-// Fleet is daemons on this machine: the nodes of one cluster, or as many that know
-// nothing of each other. Not safe for concurrent use; its nodes are.
+// Fleet is a set of local nodes, either clustered or standalone. Only its individual nodes are safe
+// for concurrent use.
 type Fleet struct {
 	Nodes []*Node
 }
 
-// StartFleet starts nodes in directories of their own under dir; the first one of a
-// cluster is there before the others join it. cfg.Dir is set for each.
-func StartFleet(ctx context.Context, cfg NodeConfig, dir string, size int, alone bool) (_ *Fleet, err error) {
+// StartFleet starts size nodes in subdirectories of dir. Unless standalone is set, the first node
+// bootstraps a cluster and the others join it.
+func StartFleet(ctx context.Context, cfg NodeConfig, dir string, size int, standalone bool) (_ *Fleet, err error) {
 	f := &Fleet{}
 	defer func() {
 		if err != nil {
 			err = errors.Join(err, f.Close(ctx))
 		}
 	}()
-	first := ""
+
+	seedAddr := ""
 	for i := range size {
 		c := cfg
 		c.Dir = filepath.Join(dir, NodeName(i))
 		if err := os.Mkdir(c.Dir, 0o700); err != nil {
-			return nil, fmt.Errorf("directory of a node: %w", err)
+			return nil, fmt.Errorf("create node directory: %w", err)
 		}
+
 		c.Args = slices.Clone(cfg.Args)
-		if !alone {
-			c.Args = append(c.Args, MemberArgs(i, first)...)
+		if !standalone {
+			c.Args = append(c.Args, MemberArgs(i, seedAddr)...)
 		}
+
 		n, err := StartNode(ctx, c)
 		if err != nil {
 			return nil, fmt.Errorf("node %d: %w", i+1, err)
 		}
+
 		f.Nodes = append(f.Nodes, n)
-		if alone {
+		if standalone {
 			continue
 		}
-		at := n.Daemon.Ready("peers")
-		// Its ports stay over restarts, as those of a service do.
-		n.Config.Args = append(n.Config.Args, "--peer-listen", at, "--gossip-listen", n.Daemon.Ready("gossip"))
+
+		peerAddr := n.Daemon.ReadyField("peers")
+
+		// Pin the ports so that the node keeps its addresses across restarts.
+		n.Config.Args = append(
+			n.Config.Args,
+			"--peer-listen",
+			peerAddr,
+			"--gossip-listen",
+			n.Daemon.ReadyField("gossip"),
+		)
 		if i == 0 {
-			first = at
+			seedAddr = peerAddr
 		}
 	}
 	return f, nil
 }
 
-// NodeName is the name of node i for people.
+// NodeName returns the name of the node with index i.
 func NodeName(i int) string { return fmt.Sprintf("n%d", i+1) }
 
-// MemberArgs makes node i one of a cluster whose first node is at first.
-func MemberArgs(i int, first string) []string {
+// MemberArgs returns the serve arguments with which node i joins seedAddr. Node 0 bootstraps
+// instead.
+func MemberArgs(i int, seedAddr string) []string {
 	args := []string{"--name", NodeName(i), "--peer-listen", "127.0.0.1:0", "--gossip-listen", "127.0.0.1:0"}
 	if i == 0 {
 		return append(args, "--bootstrap")
 	}
-	return append(args, "--join", first)
+	return append(args, "--join", seedAddr)
 }
 
-// Close stops all nodes at once, by force if ctx has ended.
+// Close stops all nodes concurrently, or kills them if ctx has ended.
 func (f *Fleet) Close(ctx context.Context) error {
 	errs := make([]error, len(f.Nodes))
-	var all sync.WaitGroup
+	var wg sync.WaitGroup
 	for i, n := range f.Nodes {
-		all.Go(func() { errs[i] = n.Close(ctx) }) // owner: close; ends with the process
+		wg.Go(func() { errs[i] = n.Close(ctx) })
 	}
-	all.Wait()
+	wg.Wait()
 	return errors.Join(errs...)
 }

@@ -10,30 +10,30 @@ import (
 	"github.com/kvtier/kvtier/paging"
 )
 
-// settleWithin bounds the wait for the directory of a new cluster to have all its
-// voters: each takes the leader about a second.
-const settleWithin = 30 * time.Second
+// stableTimeout limits cluster formation. Promoting each voter takes about a second.
+const stableTimeout = 30 * time.Second
 
 const pollInterval = 5 * time.Millisecond
 
-// Status asks one node how the cluster is. A node that is alone is an error.
+// Status returns a node's status. It fails if the node is standalone.
 func (f *Fleet) Status(ctx context.Context, node int) (*admin.Status, error) {
 	adminClient, err := admin.Open(client.Config{Socket: SocketIn(f.Nodes[node].Config.Dir)})
 	if err != nil {
 		return nil, err
 	}
-	defer adminClient.Close() //nolint:errcheck // only asked
+	defer adminClient.Close() //nolint:errcheck // read-only use
+
 	s, err := adminClient.Status(ctx)
 	if err != nil {
 		return nil, err
 	}
 	if s.Cluster == nil {
-		return nil, fmt.Errorf("node %d is of no cluster: %w", node+1, paging.ErrInvalid)
+		return nil, fmt.Errorf("node %d is not in a cluster: %w", node+1, paging.ErrInvalid)
 	}
 	return s, nil
 }
 
-// Leader is the node that leads the directory, as it says itself.
+// Leader waits until a node reports itself as the Raft leader and returns its index.
 func (f *Fleet) Leader(ctx context.Context) (leader int, err error) {
 	err = Poll(ctx, func() (bool, error) {
 		for i := range f.Nodes {
@@ -54,19 +54,22 @@ func (f *Fleet) Leader(ctx context.Context) (leader int, err error) {
 	return leader, nil
 }
 
-// Settle waits until every node is seen by the leader and, of three and more, one
-// may be lost: three are voters.
-func (f *Fleet) Settle(ctx context.Context) error {
-	ctx, cancel := context.WithTimeout(ctx, settleWithin)
+// AwaitStable waits until the leader sees every node and, given three or more nodes, has three
+// voters.
+func (f *Fleet) AwaitStable(ctx context.Context) error {
+	ctx, cancel := context.WithTimeout(ctx, stableTimeout)
 	defer cancel()
+
 	leader, err := f.Leader(ctx)
 	if err != nil {
 		return err
 	}
+
 	voters := 1
 	if len(f.Nodes) >= 3 {
 		voters = 3
 	}
+
 	err = Poll(ctx, func() (bool, error) {
 		s, err := f.Status(ctx, leader)
 		if err != nil {
@@ -76,18 +79,19 @@ func (f *Fleet) Settle(ctx context.Context) error {
 		return int(c.NodesSeen) == len(f.Nodes) && int(c.Replicas) == len(f.Nodes) && int(c.Voters) >= voters, nil
 	})
 	if err != nil {
-		return fmt.Errorf("the cluster has not come together: %w", err)
+		return fmt.Errorf("wait for the cluster to stabilize: %w", err)
 	}
 	return nil
 }
 
-// Poll asks again and again until the answer is yes.
-func Poll(ctx context.Context, ask func() (bool, error)) error {
+// Poll calls cond until it returns true or an error, or until ctx ends.
+func Poll(ctx context.Context, cond func() (bool, error)) error {
 	tick := time.NewTicker(pollInterval)
 	defer tick.Stop()
+
 	for {
-		yes, err := ask()
-		if yes || err != nil {
+		done, err := cond()
+		if done || err != nil {
 			return err
 		}
 		select {

@@ -11,23 +11,24 @@ import (
 	"github.com/kvtier/kvtier/paging"
 )
 
-// StopWithin bounds the graceful stop at the end of a workload.
-const StopWithin = 40 * time.Second
+// StopTimeout limits a daemon's graceful shutdown.
+const StopTimeout = 40 * time.Second
 
-// Node is the daemon under test together with what the clients of a workload
-// must know to judge an error: whether it was down meanwhile. Safe for
-// concurrent use.
+// Node is a restartable daemon. It tracks planned outages so that clients can tell expected errors
+// from failures. Its methods are safe for concurrent use, but its fields must not be read during a
+// restart.
 type Node struct {
 	Config NodeConfig
 
-	mu     sync.Mutex
-	Daemon *Daemon
-	down   bool
-	outage int           // number of outages so far
-	up     chan struct{} // closed while the node is up
-	Worst  time.Duration // longest outage, kill to ready
+	mu            sync.Mutex
+	Daemon        *Daemon
+	down          bool
+	outage        int           // number of outages so far
+	up            chan struct{} // closed while the node is up
+	LongestOutage time.Duration // longest outage, kill to ready
 }
 
+// StartNode starts a daemon and waits until it is ready.
 func StartNode(ctx context.Context, cfg NodeConfig) (*Node, error) {
 	d, err := StartDaemon(ctx, cfg)
 	if err != nil {
@@ -38,12 +39,13 @@ func StartNode(ctx context.Context, cfg NodeConfig) (*Node, error) {
 	return n, nil
 }
 
-// State is a moment that wasDown compares with.
+// State is a snapshot of a node's availability.
 type State struct {
 	outage int
 	Down   bool
 }
 
+// State returns the node's current availability, for use with WasDown.
 func (n *Node) State() State {
 	n.mu.Lock()
 	defer n.mu.Unlock()
@@ -69,47 +71,50 @@ func (n *Node) AwaitUp(ctx context.Context) error {
 	}
 }
 
-// Fall begins an outage: from now on nobody is to ask the node. The caller goes
-// on with crash and recovered.
-func (n *Node) Fall() {
+// BeginOutage marks the node as down. Follow it with Crash or Restart, and then EndOutage.
+func (n *Node) BeginOutage() {
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	n.down, n.outage, n.up = true, n.outage+1, make(chan struct{})
+	n.down = true
+	n.outage = n.outage + 1
+	n.up = make(chan struct{})
 }
 
-// Crash kills the process, calls between while it is down, and starts it again.
-// When it returns without error the process is ready, but the node counts as
-// down until recovered is called: clients have to find it again.
-func (n *Node) Crash(ctx context.Context, between func() error) error {
-	return n.Again(ctx, (*Daemon).Kill, between)
+// Crash kills the daemon, calls whileDown if it is set, and restarts the daemon. The node counts as
+// down until EndOutage, which gives clients time to reconnect.
+func (n *Node) Crash(ctx context.Context, whileDown func() error) error {
+	return n.Restart(ctx, (*Daemon).Kill, whileDown)
 }
 
-// Again is crash for a process that ends in another way.
-func (n *Node) Again(ctx context.Context, end func(*Daemon) error, between func() error) error {
+// Restart is like Crash but terminates the daemon with stop.
+func (n *Node) Restart(ctx context.Context, stop func(*Daemon) error, whileDown func() error) error {
 	n.mu.Lock()
 	d := n.Daemon
 	n.mu.Unlock()
+
 	start := time.Now()
-	if err := end(d); err != nil {
-		return fmt.Errorf("end the node: %w", err)
+	if err := stop(d); err != nil {
+		return fmt.Errorf("stop node: %w", err)
 	}
-	if between != nil {
-		if err := between(); err != nil {
+	if whileDown != nil {
+		if err := whileDown(); err != nil {
 			return err
 		}
 	}
-	again, err := StartDaemon(ctx, n.Config)
+
+	restarted, err := StartDaemon(ctx, n.Config)
 	if err != nil {
-		return fmt.Errorf("start the node again: %w", err)
+		return fmt.Errorf("restart node: %w", err)
 	}
+
 	n.mu.Lock()
 	defer n.mu.Unlock()
-	n.Daemon, n.Worst = again, max(n.Worst, time.Since(start))
+	n.Daemon, n.LongestOutage = restarted, max(n.LongestOutage, time.Since(start))
 	return nil
 }
 
-// Recovered ends an outage.
-func (n *Node) Recovered() {
+// EndOutage marks the node as up.
+func (n *Node) EndOutage() {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	if n.down {
@@ -118,7 +123,7 @@ func (n *Node) Recovered() {
 	}
 }
 
-// Close stops the process, by force if ctx has ended.
+// Close stops the daemon, or kills it if ctx has ended.
 func (n *Node) Close(ctx context.Context) error {
 	n.mu.Lock()
 	d := n.Daemon
@@ -126,20 +131,22 @@ func (n *Node) Close(ctx context.Context) error {
 	return StopDaemon(ctx, d)
 }
 
-// LoadedCounter counts the bytes of pages that a node read from its disk.
+// LoadedCounter is the metric for page bytes read from disk.
 const LoadedCounter = `kvtier_tier_transfer_bytes_total{dst="ram",src="nvme"}`
 
-// SumOfCounters asks the node on socket for its counters and adds up those named.
-func SumOfCounters(ctx context.Context, socket string, names ...string) (int64, error) {
+// SumCounters returns the sum of the named counters of the node at socket.
+func SumCounters(ctx context.Context, socket string, names ...string) (int64, error) {
 	adminClient, err := admin.Open(client.Config{Socket: socket})
 	if err != nil {
 		return 0, err
 	}
-	defer adminClient.Close() //nolint:errcheck // only asked
+	defer adminClient.Close() //nolint:errcheck // read-only use
+
 	status, err := adminClient.Status(ctx)
 	if err != nil {
 		return 0, err
 	}
+
 	var sum int64
 	for _, name := range names {
 		n, ok := status.Counters[name]

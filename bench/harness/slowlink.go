@@ -15,100 +15,121 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// SlowLink is two networks of one machine, each a namespace with one interface, which
-// are the ends of one cable that carries so many bits a second each way. Nothing
-// else on the machine sees them.
+// SlowLink is a pair of isolated network namespaces joined by a rate-limited veth link.
 type SlowLink struct {
-	Spaces  [2]string
-	scripts string // directory
+	Namespaces [2]string
+	scripts    string // directory for wrapper scripts
 }
 
-// linkCommand bounds one command that makes or removes a part of a link.
-const linkCommand = 10 * time.Second
+// commandTimeout limits each ip or tc command.
+const commandTimeout = 10 * time.Second
 
-// linkBuffer is what the limiter lets pass at once, and linkWait how long a packet
-// waits in it before it is dropped: those of a switch's port.
-const linkBuffer, linkWait = "1mb", "20ms"
+// Token bucket burst size and queueing limit, chosen to resemble a switch port.
+const linkBurst, linkLatency = "1mb", "20ms"
 
-// NewSlowLink makes one. The error says why it cannot be had here: network namespaces
-// need rights and programs that not every machine has.
+// NewSlowLink creates a link with a tc rate such as "5gbit". It needs iproute2 and permission to
+// create network namespaces.
 func NewSlowLink(ctx context.Context, dir, rate string) (*SlowLink, error) {
 	l := &SlowLink{scripts: dir}
-	for i := range l.Spaces {
-		l.Spaces[i] = fmt.Sprintf("kvtier%d-%d", os.Getpid(), i)
+	for i := range l.Namespaces {
+		l.Namespaces[i] = fmt.Sprintf("kvtier%d-%d", os.Getpid(), i)
 	}
+
 	var err error
-	for _, space := range l.Spaces {
-		err = errors.Join(err, command(ctx, "ip netns add "+space))
+	for _, netns := range l.Namespaces {
+		err = errors.Join(err, runCommand(ctx, "ip netns add "+netns))
 	}
-	steps := []string{fmt.Sprintf("ip -n %s link add eth0 type veth peer name eth0 netns %s", l.Spaces[0], l.Spaces[1])}
-	for i, space := range l.Spaces {
-		steps = append(steps,
-			fmt.Sprintf("ip -n %s address add %s/24 dev eth0", space, l.Address(i)),
-			fmt.Sprintf("ip -n %s link set lo up", space),
-			fmt.Sprintf("ip -n %s link set eth0 up", space),
-			fmt.Sprintf("tc -n %s qdisc add dev eth0 root tbf rate %s burst %s latency %s", space, rate, linkBuffer, linkWait))
+
+	steps := []string{
+		fmt.Sprintf("ip -n %s link add eth0 type veth peer name eth0 netns %s", l.Namespaces[0], l.Namespaces[1]),
 	}
+
+	for i, netns := range l.Namespaces {
+		steps = append(
+			steps,
+			fmt.Sprintf("ip -n %s address add %s/24 dev eth0", netns, l.Address(i)),
+			fmt.Sprintf("ip -n %s link set lo up", netns),
+			fmt.Sprintf("ip -n %s link set eth0 up", netns),
+			fmt.Sprintf(
+				"tc -n %s qdisc add dev eth0 root tbf rate %s burst %s latency %s",
+				netns,
+				rate,
+				linkBurst,
+				linkLatency,
+			),
+		)
+	}
+
 	for _, step := range steps {
 		if err == nil {
-			err = command(ctx, step)
+			err = runCommand(ctx, step)
 		}
 	}
 	if err != nil {
-		_ = l.Close(ctx) // what was not made cannot be removed
+		_ = l.Close(ctx) // best effort, since setup was incomplete
 		return nil, err
 	}
 	return l, nil
 }
 
+// Address returns the IP address of endpoint i.
 func (l *SlowLink) Address(i int) string { return fmt.Sprintf("10.77.1.%d", i+1) }
 
-// Close removes the link. What runs there has ended.
+// Close removes the namespaces. Processes inside them must have exited.
 func (l *SlowLink) Close(ctx context.Context) error {
 	var err error
-	for _, space := range l.Spaces {
-		err = errors.Join(err, command(context.WithoutCancel(ctx), "ip netns del "+space))
+	for _, netns := range l.Namespaces {
+		err = errors.Join(err, runCommand(context.WithoutCancel(ctx), "ip netns del "+netns))
 	}
 	return err
 }
 
-// Program is a program that runs another at an end of the link, as the same process.
-func (l *SlowLink) Program(i int, program string) (string, error) {
+// WrapProgram returns a script that execs program in endpoint i's namespace.
+func (l *SlowLink) WrapProgram(i int, program string) (string, error) {
 	if program == "" {
 		var err error
 		if program, err = os.Executable(); err != nil {
-			return "", fmt.Errorf("find the kvtier program: %w", err)
+			return "", fmt.Errorf("locate the kvtier binary: %w", err)
 		}
 	}
-	path := filepath.Join(l.scripts, "at-"+l.Spaces[i])
-	text := fmt.Sprintf("#!/bin/sh\nexec ip netns exec %s '%s' \"$@\"\n", l.Spaces[i], strings.ReplaceAll(program, "'", `'\''`))
+
+	path := filepath.Join(l.scripts, "at-"+l.Namespaces[i])
+	text := fmt.Sprintf(
+		"#!/bin/sh\nexec ip netns exec %s '%s' \"$@\"\n",
+		l.Namespaces[i],
+		strings.ReplaceAll(program, "'", `'\''`),
+	)
 	return path, os.WriteFile(path, []byte(text), 0o700)
 }
 
-// Dial connects from an end of the link. A socket belongs to the namespace in which it
-// was made, so only the thread that makes it has to be there.
+// Dial connects from endpoint i. A socket stays in the namespace where it was created, so only the
+// dialing thread needs to enter it.
 func (l *SlowLink) Dial(ctx context.Context, i int, network, address string) (net.Conn, error) {
-	space, err := os.Open("/run/netns/" + l.Spaces[i])
+	netns, err := os.Open("/run/netns/" + l.Namespaces[i])
 	if err != nil {
 		return nil, err
 	}
-	defer space.Close()
+	defer netns.Close()
+
 	var conn net.Conn
-	made := make(chan struct{})
-	go func() { // owner: this call; exits with ctx or the connection
-		defer close(made)
-		runtime.LockOSThread() // and never unlocked: the thread ends with this goroutine, and with it its place
-		if err = unix.Setns(int(space.Fd()), unix.CLONE_NEWNET); err == nil {
+	done := make(chan struct{})
+	go func() {
+		defer close(done)
+
+		// Never unlock, so that the runtime discards this thread instead of reusing it in the wrong
+		// namespace.
+		runtime.LockOSThread()
+		if err = unix.Setns(int(netns.Fd()), unix.CLONE_NEWNET); err == nil {
 			conn, err = (&net.Dialer{}).DialContext(ctx, network, address)
 		}
 	}()
-	<-made
+	<-done
 	return conn, err
 }
 
-// command runs one, within linkCommand.
-func command(ctx context.Context, line string) error {
-	ctx, cancel := context.WithTimeout(ctx, linkCommand)
+// runCommand runs a space-separated command line.
+func runCommand(ctx context.Context, line string) error {
+	ctx, cancel := context.WithTimeout(ctx, commandTimeout)
 	defer cancel()
 	args := strings.Fields(line)
 	if text, err := exec.CommandContext(ctx, args[0], args[1:]...).CombinedOutput(); err != nil {

@@ -7,10 +7,11 @@ import (
 	"github.com/HdrHistogram/hdrhistogram-go"
 )
 
-// maxLatency is the longest time a Latency tells apart; longer ones count as it.
+// maxLatency is the histogram's upper limit. Longer durations are clamped.
 const maxLatency = 10 * time.Minute
 
-// Latency collects times. The zero value is ready. Safe for concurrent use.
+// Latency is a histogram of durations. The zero value is ready to use. It is safe for concurrent
+// use.
 type Latency struct {
 	mu   sync.Mutex
 	hist *hdrhistogram.Histogram // nanoseconds, three significant digits
@@ -23,11 +24,12 @@ func (l *Latency) Add(d time.Duration) {
 	if l.hist == nil {
 		l.hist = hdrhistogram.New(1, int64(maxLatency), 3)
 	}
-	// The bounds of the histogram make an error impossible.
+
+	// RecordValue cannot fail for a clamped value.
 	_ = l.hist.RecordValue(int64(min(max(d, 1), maxLatency)))
 }
 
-// Count is the number of recorded times.
+// Count returns the number of samples.
 func (l *Latency) Count() int64 {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -37,7 +39,7 @@ func (l *Latency) Count() int64 {
 	return l.hist.TotalCount()
 }
 
-// Quantiles are all zero if nothing was recorded.
+// Quantiles returns the quantiles in microseconds, or zeros if there are no samples.
 func (l *Latency) Quantiles() Quantiles {
 	l.mu.Lock()
 	defer l.mu.Unlock()
@@ -48,7 +50,7 @@ func (l *Latency) Quantiles() Quantiles {
 	return Quantiles{P50: at(50), P95: at(95), P99: at(99), Max: float64(l.hist.Max()) / 1e3}
 }
 
-// Reset forgets what was recorded.
+// Reset discards all samples.
 func (l *Latency) Reset() {
 	l.mu.Lock()
 	defer l.mu.Unlock()

@@ -10,11 +10,13 @@ import (
 func TestLatencyQuantiles(t *testing.T) {
 	var l Latency
 	if q := l.Quantiles(); q != (Quantiles{}) {
-		t.Errorf("nothing recorded: %v", q)
+		t.Errorf("empty histogram: got %v, want zeros", q)
 	}
+
 	for i := 1; i <= 1000; i++ {
 		l.Add(time.Duration(i) * time.Microsecond)
 	}
+
 	q := l.Quantiles()
 	for _, c := range []struct{ got, want float64 }{{q.P50, 500}, {q.P95, 950}, {q.P99, 990}, {q.Max, 1000}} {
 		if math.Abs(c.got-c.want)/c.want > .002 {
@@ -36,7 +38,7 @@ func TestLatencyBounds(t *testing.T) {
 	}
 }
 
-func TestLatencyIsSafe(t *testing.T) {
+func TestLatencyConcurrentUse(t *testing.T) {
 	var l Latency
 	var wg sync.WaitGroup
 	for range 4 {
@@ -47,6 +49,7 @@ func TestLatencyIsSafe(t *testing.T) {
 			}
 		})
 	}
+
 	wg.Wait()
 	if l.Count() != 4000 {
 		t.Errorf("count %d, want 4000", l.Count())

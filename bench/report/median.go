@@ -4,7 +4,7 @@ import (
 	"slices"
 )
 
-// Median of some values; 0 of none.
+// Median returns the upper median of values, or 0 if there are none.
 func Median(values []float64) float64 {
 	if len(values) == 0 {
 		return 0

@@ -7,17 +7,17 @@ import (
 	"text/tabwriter"
 )
 
-// Report is what a workload found. Its JSON form is one object whose keys are
-// stable: bytes are integers, rates bytes/s, ratios and hit rates fractions,
-// fields ending in _us quantiles in microseconds.
+// Report is a benchmark result. It marshals to a JSON object with stable keys. Sizes are in bytes,
+// rates in bytes per second, ratios and hit rates are fractions, and *_us fields are in
+// microseconds.
 type Report interface {
-	// Rows is the report as a table for people.
+	// Rows returns the human-readable table.
 	Rows() []Row
-	// Err is nil if everything that must be zero is, and every identity holds.
+	// Err returns an error if the run violated a correctness check.
 	Err() error
 }
 
-// Row is one line of a table: a name, a value, and what to hold it against.
+// Row is one line of a table. Note gives context, such as the baseline or target.
 type Row struct {
 	Name, Value, Note string
 }
@@ -25,7 +25,7 @@ type Row struct {
 // NewRow returns a table row. The note may be empty.
 func NewRow(name, value, note string) Row { return Row{name, value, note} }
 
-// WriteTable prints a report for people.
+// WriteTable writes r as an aligned table.
 func WriteTable(w io.Writer, r Report) error {
 	tw := tabwriter.NewWriter(w, 0, 8, 2, ' ', 0)
 	for _, row := range r.Rows() {
@@ -38,7 +38,7 @@ func WriteTable(w io.Writer, r Report) error {
 	return tw.Flush()
 }
 
-// Quantiles of a set of measured times, in microseconds.
+// Quantiles summarizes a latency distribution in microseconds.
 type Quantiles struct {
 	P50 float64 `json:"p50"`
 	P95 float64 `json:"p95"`
@@ -46,15 +46,23 @@ type Quantiles struct {
 	Max float64 `json:"max"`
 }
 
-// String is the quantiles for people.
+// String formats the quantiles with units.
 func (q Quantiles) String() string {
-	return fmt.Sprintf("p50 %s  p95 %s  p99 %s  max %s", FormatMicros(q.P50), FormatMicros(q.P95), FormatMicros(q.P99), FormatMicros(q.Max))
+	return fmt.Sprintf(
+		"p50 %s  p95 %s  p99 %s  max %s",
+		FormatMicros(q.P50),
+		FormatMicros(q.P95),
+		FormatMicros(q.P99),
+		FormatMicros(q.Max),
+	)
 }
 
+// FormatRate formats a throughput in GB/s.
 func FormatRate(bytesPerS float64) string {
 	return fmt.Sprintf("%.2f GB/s", bytesPerS/1e9)
 }
 
+// FormatMicros formats a duration given in microseconds with a suitable unit.
 func FormatMicros(us float64) string {
 	switch {
 	case us >= 1e6:
@@ -64,27 +72,32 @@ func FormatMicros(us float64) string {
 	case us >= 1e3:
 		return fmt.Sprintf("%.2f ms", us/1e3)
 	}
+
 	if us < 10 {
 		return fmt.Sprintf("%.1f us", us)
 	}
 	return fmt.Sprintf("%.0f us", us)
 }
 
+// FormatFraction formats f with four decimals and no leading zero.
 func FormatFraction(f float64) string { return strings.TrimPrefix(fmt.Sprintf("%.4f", f), "0") }
-func FormatRatio(f float64) string    { return fmt.Sprintf("%.2f", f) }
 
-// FormatTarget says what a figure is to reach, and where it does not. A missed one is no error: it
-// depends on what else the machine does.
-func FormatTarget(reached bool, what string) string {
+// FormatRatio formats f with two decimals.
+func FormatRatio(f float64) string { return fmt.Sprintf("%.2f", f) }
+
+// FormatTarget describes a performance target and marks it if it was missed. A miss is not an
+// error, because results depend on machine load.
+func FormatTarget(reached bool, target string) string {
 	if !reached {
-		what += ", missed"
+		target += ", missed"
 	}
-	return "goal " + what
+	return "target " + target
 }
 
-func FormatPercent(n, of int64) string {
-	if of == 0 {
+// FormatPercent formats n/total as a percentage, or returns "" if total is zero.
+func FormatPercent(n, total int64) string {
+	if total == 0 {
 		return ""
 	}
-	return fmt.Sprintf("%.0f %%", 100*float64(n)/float64(of))
+	return fmt.Sprintf("%.0f %%", 100*float64(n)/float64(total))
 }

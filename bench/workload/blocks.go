@@ -8,9 +8,8 @@ import (
 	"github.com/kvtier/kvtier/paging"
 )
 
-// TraceBlock is the name of the block that a trace calls id. Ids of a trace are
-// prefix-chained (equal ids mean an equal whole prefix), so the id alone names
-// the block.
+// TraceBlock returns the block hash for a trace block ID. Trace IDs are prefix-chained, so the ID
+// alone identifies the block.
 func TraceBlock(id uint64) paging.BlockHash {
 	var b [16]byte
 	copy(b[:], "trace id")
@@ -18,9 +17,8 @@ func TraceBlock(id uint64) paging.BlockHash {
 	return paging.BlockHash(sha256.Sum256(b[:]))
 }
 
-// NamespaceOf is the namespace of a workload: blocks of so many tokens with one
-// part per page length.
-func NamespaceOf(workload string, tokens int, pageBytes ...int64) paging.Namespace {
+// NewNamespace returns a namespace with the given tokens per block and one part per page size.
+func NewNamespace(workload string, tokens int, pageBytes ...int64) paging.Namespace {
 	ns := paging.Namespace{Layout: paging.Layout{
 		Model: "kvtier/" + workload, DType: "bfloat16", KVDType: "bfloat16", Attention: "gqa",
 		Layers: 32, KVHeads: 8, HeadDim: 128, EngineLayout: "kvtier/bench", TP: 1, PP: 1, CP: 1,

@@ -6,26 +6,24 @@ import (
 	"github.com/kvtier/kvtier/paging"
 )
 
-// Content makes the bytes of pages: a function of what a page is (namespace,
-// block name, part) and of the seed of the run. It does not use the storage
-// key, so a fault in how keys are derived is found like any other mix-up.
+// Content generates page data from a seed and the page's identity (namespace, block hash and part).
+// It does not use the storage key, so it also detects bugs in key derivation.
 //
-// The zero value is ready. Content is immutable and safe for concurrent use.
+// The zero value is ready to use. Content is safe for concurrent use.
 type Content struct {
 	Seed uint64
-	// KV makes every pair of bytes a bf16 number between 1/2 and 1 in size: keys and
-	// values that attention can be computed over.
+	// KV restricts the data to bf16 values with magnitude in [0.5, 1), which are valid attention
+	// input.
 	KV bool
 }
 
-// Bits of four bf16 numbers: what stays random (sign and mantissa), and the
-// exponent of numbers between 1/2 and 1.
+// Masks for four packed bf16 values: the random sign and mantissa, and the fixed exponent.
 const (
 	kvRandom   = 0x807f807f807f807f
 	kvExponent = 0x3f003f003f003f00
 )
 
-// Multipliers of the word mixer: odd, with well spread bits (splitmix64).
+// splitmix64 constants.
 const (
 	mixStep = 0x9e3779b97f4a7c15
 	mixA    = 0xbf58476d1ce4e5b9
@@ -36,23 +34,21 @@ const (
 	mixStep4 = 4 * mixStep & (1<<64 - 1)
 )
 
-// mix is the finaliser of splitmix64: every input bit reaches every output bit.
+// mix is the splitmix64 finalizer.
 func mix(x uint64) uint64 {
 	x = (x ^ x>>30) * mixA
 	x = (x ^ x>>27) * mixB
 	return x ^ x>>31
 }
 
-// word is the page's word number i when state is start + i*mixStep: one multiply
-// between two shifts, so that filling and checking run at the speed of memory,
-// and mask (a second value derived from the page) keeps one page from being a
-// shifted copy of another.
+// word returns word i of a page, given state = start + i*mixStep. A single multiply keeps Fill and
+// Check at memory speed. The per-page mask prevents one page from being a shifted copy of another.
 func word(state, mask uint64) uint64 {
 	state = (state ^ state>>32) * mixB
 	return state ^ state>>29 ^ mask
 }
 
-// start derives the two values that the words of a page come from.
+// start derives the generator's initial state and mask from the page ID.
 func (c Content) start(id paging.PageID) (state, mask uint64) {
 	h := mix(c.Seed + mixStep)
 	for i := 0; i < 32; i += 8 {
@@ -65,8 +61,8 @@ func (c Content) start(id paging.PageID) (state, mask uint64) {
 	return h, mix(h + mixA)
 }
 
-// Fill writes the whole page id into dst; len(dst) is the page's length. A page
-// of another length is another page.
+// Fill writes the page's content to dst. The content depends on len(dst), so truncation is
+// detected.
 func (c Content) Fill(dst []byte, id paging.PageID) {
 	state, mask := c.start(id)
 	mask ^= uint64(len(dst))
@@ -74,6 +70,7 @@ func (c Content) Fill(dst []byte, id paging.PageID) {
 		fillKV(dst, state, mask)
 		return
 	}
+
 	for len(dst) >= 32 {
 		b := dst[:32:32]
 		binary.LittleEndian.PutUint64(b[0:8], word(state, mask))
@@ -83,6 +80,7 @@ func (c Content) Fill(dst []byte, id paging.PageID) {
 		dst = dst[32:]
 		state += mixStep4
 	}
+
 	for ; len(dst) > 0; state += mixStep {
 		var last [8]byte
 		binary.LittleEndian.PutUint64(last[:], word(state, mask))
@@ -90,14 +88,15 @@ func (c Content) Fill(dst []byte, id paging.PageID) {
 	}
 }
 
-// Check reports whether src is exactly the page id: -1 if so, else the offset of
-// the first 32-byte piece that differs.
+// Check returns -1 if src is the page's content, or else the offset of the first chunk that
+// differs. Chunks are at most 32 bytes.
 func (c Content) Check(src []byte, id paging.PageID) int {
 	state, mask := c.start(id)
 	mask ^= uint64(len(src))
 	if c.KV {
 		return checkKV(src, state, mask)
 	}
+
 	rest := src
 	for len(rest) >= 32 {
 		b := rest[:32:32]
@@ -111,6 +110,7 @@ func (c Content) Check(src []byte, id paging.PageID) int {
 		rest = rest[32:]
 		state += mixStep4
 	}
+
 	for at := len(src) - len(rest); len(rest) > 0; state += mixStep {
 		var want [8]byte
 		binary.LittleEndian.PutUint64(want[:], word(state, mask))

@@ -21,12 +21,12 @@ func TestContentRoundTrip(t *testing.T) {
 		page := make([]byte, n)
 		c.Fill(page, testPage(1, 0))
 		if at := c.Check(page, testPage(1, 0)); at != -1 {
-			t.Errorf("page of %d bytes: right bytes refused at %d", n, at)
+			t.Errorf("%d-byte page: unexpected mismatch at offset %d", n, at)
 		}
 	}
 }
 
-func TestContentFindsEveryMixUp(t *testing.T) {
+func TestContentDetectsWrongPage(t *testing.T) {
 	c := Content{Seed: 3}
 	page := make([]byte, 4096)
 	id := testPage(1, 0)
@@ -37,9 +37,10 @@ func TestContentFindsEveryMixUp(t *testing.T) {
 		"neighbour block": testPage(2, 0), "other part": testPage(1, 1), "other namespace": other,
 	} {
 		if c.Check(page, wrong) == -1 {
-			t.Errorf("%s: taken for the right page", name)
+			t.Errorf("%s: mismatch not detected", name)
 		}
 	}
+
 	if (Content{Seed: 4}).Check(page, id) == -1 {
 		t.Error("bytes of another seed were accepted")
 	}
@@ -51,7 +52,7 @@ func TestContentFindsEveryMixUp(t *testing.T) {
 	}
 }
 
-func TestContentFindsEveryBitFlip(t *testing.T) {
+func TestContentDetectsBitFlips(t *testing.T) {
 	c := Content{Seed: 3}
 	rng := rand.New(rand.NewPCG(1, 2))
 	page := make([]byte, 4099)
@@ -73,7 +74,7 @@ func BenchmarkContentCheck(b *testing.B) {
 	b.SetBytes(int64(len(page)))
 	for b.Loop() {
 		if (Content{}).Check(page, testPage(1, 0)) != -1 {
-			b.Fatal("wrong")
+			b.Fatal("content mismatch")
 		}
 	}
 }
@@ -92,17 +93,20 @@ func TestContentOfKeysAndValues(t *testing.T) {
 	id := paging.PageID{Part: 1}
 	c.Fill(page, id)
 	if at := c.Check(page, id); at != -1 {
-		t.Errorf("its own page differs at %d", at)
+		t.Errorf("unexpected mismatch at offset %d", at)
 	}
+
 	id.Part = 2
 	if c.Check(page, id) < 0 {
-		t.Error("another page counts as this one")
+		t.Error("a different page was accepted")
 	}
+
 	for i := 0; i < len(page); i += 2 {
 		if exponent := uint16(page[i]) | uint16(page[i+1])<<8; exponent&0x7f80 != 0x3f00 {
 			t.Fatalf("element %d is %#x", i/2, exponent)
 		}
 	}
+
 	page[100] ^= 1
 	id.Part = 1
 	if at := c.Check(page, id); at != 96 {

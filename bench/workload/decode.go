@@ -12,44 +12,44 @@ import (
 	"github.com/kvtier/kvtier/paging"
 )
 
-// The attention that the demo decodes with: pages of 64 KiB hold the keys and
-// values of 16 tokens, 8 heads and 128 elements in bf16, read by 32 query heads.
+// Attention shape. A 64 KiB page holds the bf16 keys and values of 16 tokens.
 const (
 	decodeTokens  = 16
 	decodeKVHeads = 8
 	decodeQHeads  = 32
 	decodeDim     = 128
-	// DecodeBlocks is the most blocks of one decode: the reference in float64 takes a
-	// millisecond for each.
-	DecodeBlocks = 24
-	// DecodeTolerance is the error against float64 up to which a result is right.
+	// MaxDecodeBlocks limits one decode, because the float64 reference takes about 1 ms per block.
+	MaxDecodeBlocks = 24
+	// DecodeTolerance is the maximum relative error against the float64 reference.
 	DecodeTolerance = 3e-6
 )
 
+// DecodeLayout returns the page layout that Decoder expects.
 func DecodeLayout() gpu.Layout {
 	return gpu.NHD(gpu.BF16, decodeTokens, decodeKVHeads, decodeDim)
 }
 
-// Decoder is an engine's attention: a device of its process, with the node's pool
-// mapped. One goroutine uses it.
+// Decoder runs attention in place over a node's device pool. It is not safe for concurrent use.
 type Decoder struct {
-	device *host.Device
-	stream gpu.Stream
-	own    gpu.Mem // query, then result
-	pool   gpu.Mem // registered; nil: none yet
-	rng    *rand.Rand
+	device  *host.Device
+	stream  gpu.Stream
+	scratch gpu.Mem // query in the first half, output in the second
+	pool    gpu.Mem // nil until the pool is registered
+	rng     *rand.Rand
 }
 
 const decoderBytes = 1 << 20
 
+// NewDecoder returns a decoder whose random queries derive from seed.
 func NewDecoder(seed uint64) (*Decoder, error) {
 	device, err := host.Open(host.Config{MemoryBytes: decoderBytes})
 	if err != nil {
 		return nil, err
 	}
+
 	d := &Decoder{device: device, rng: rand.New(rand.NewPCG(seed, 17))}
 	if d.stream, err = device.NewStream(); err == nil {
-		d.own, err = device.Alloc(decoderBytes, gpu.Private)
+		d.scratch, err = device.Alloc(decoderBytes, gpu.Private)
 	}
 	if err != nil {
 		return nil, errors.Join(err, device.Close())
@@ -57,16 +57,16 @@ func NewDecoder(seed uint64) (*Decoder, error) {
 	return d, nil
 }
 
+// Close releases the decoder's device and memory.
 func (d *Decoder) Close() error {
 	var err error
 	if d.pool != nil {
 		err = d.pool.Free()
 	}
-	return errors.Join(err, d.own.Free(), d.stream.Close(), d.device.Close())
+	return errors.Join(err, d.scratch.Free(), d.stream.Close(), d.device.Close())
 }
 
-// mapPool makes the range that the client maps the pool into known to the device;
-// it is another one after each attach.
+// mapPool registers the pool's mapping with the device. The mapping changes on every reattach.
 func (d *Decoder) mapPool(p *client.Pool) error {
 	if d.pool != nil {
 		if at := d.pool.Bytes(); &at[0] == &p.Memory[0] {
@@ -77,75 +77,108 @@ func (d *Decoder) mapPool(p *client.Pool) error {
 		}
 		d.pool = nil
 	}
+
 	var err error
 	d.pool, err = d.device.Register(p.Memory)
 	return err
 }
 
-// attention is one token's attention over the first rows blocks of a lease, where
-// they lie.
-func (d *Decoder) attention(p *client.Pool, lease *client.Lease, rows int) (*gpu.Attention, error) {
+// buildAttention prepares single-token attention over the first rows blocks of the lease.
+func (d *Decoder) buildAttention(p *client.Pool, lease *client.Lease, rows int) (*gpu.Attention, error) {
 	if err := d.mapPool(p); err != nil {
 		return nil, err
 	}
-	a := &gpu.Attention{Layout: DecodeLayout(), QHeads: decodeQHeads, QType: gpu.FP32,
-		Pages: int(int64(len(p.Memory)) / p.UnitBytes), MaxPages: rows, SeqLens: []int32{int32(rows*decodeTokens - 3)}}
-	a.PageBytes, a.PageStride = a.PageStride, p.UnitBytes
+
+	a := &gpu.Attention{
+		Layout:   DecodeLayout(),
+		QHeads:   decodeQHeads,
+		QType:    gpu.FP32,
+		Pages:    int(int64(len(p.Memory)) / p.UnitBytes),
+		MaxPages: rows,
+		SeqLens:  []int32{int32(rows*decodeTokens - 3)},
+	}
+
+	a.PageBytes = a.PageStride
+	a.PageStride = p.UnitBytes
 	for row := range rows {
 		slot, ok := lease.Slot(row, 0)
 		if !ok {
-			return nil, fmt.Errorf("no slot of block %d: %w", row, lease.Err())
+			return nil, fmt.Errorf("block %d has no device slot: %w", row, lease.Err())
 		}
 		a.Table = append(a.Table, int32(p.Offset(slot)/p.UnitBytes))
 	}
-	a.Q, a.Out, a.Pool = d.own.Addr(), d.own.Addr()+decoderBytes/2, d.pool.Addr()
+
+	a.Q = d.scratch.Addr()
+	a.Out = d.scratch.Addr() + decoderBytes/2
+	a.Pool = d.pool.Addr()
 	for i := int64(0); i < a.QBytes(); i += 4 {
-		gpu.FP32.Store(d.own.Bytes()[i:], float32(d.rng.NormFloat64()))
+		gpu.FP32.Store(d.scratch.Bytes()[i:], float32(d.rng.NormFloat64()))
 	}
 	return a, nil
 }
 
-// Decode runs attention over fetched pages in place and compares it with float64
-// over what the pages must hold. It returns the relative error.
-func (d *Decoder) Decode(ctx context.Context, p *client.Pool, lease *client.Lease, rows int, fill func(row int, page []byte)) (float64, error) {
-	a, err := d.attention(p, lease, rows)
+// Decode runs attention in place over the leased pages. It returns the relative error against a
+// float64 reference computed from the expected pages, which fill supplies.
+func (d *Decoder) Decode(
+	ctx context.Context,
+	p *client.Pool,
+	lease *client.Lease,
+	rows int,
+	fill func(row int, page []byte),
+) (float64, error) {
+	a, err := d.buildAttention(p, lease, rows)
 	if err != nil {
 		return 0, err
 	}
 	if err := errors.Join(d.stream.Launch(a), gpu.Sync(ctx, d.stream)); err != nil {
 		return 0, fmt.Errorf("attention: %w", err)
 	}
+
+	// The reference uses its own pages and block table, so it also detects a wrong table.
 	want := *a
-	want.Layout, want.Pages, want.Table = DecodeLayout(), rows, make([]int32, rows)
+	want.Layout = DecodeLayout()
+	want.Pages = rows
+	want.Table = make([]int32, rows)
 	pages := make([]byte, int64(rows)*want.PageStride)
 	for row := range rows {
 		want.Table[row] = int32(row)
 		fill(row, pages[int64(row)*want.PageStride:][:want.PageStride])
 	}
-	out := d.own.Bytes()[decoderBytes/2:][:a.OutBytes()]
-	return gpu.RelativeError(out, want.Reference(d.own.Bytes()[:a.QBytes()], pages)), nil
+	out := d.scratch.Bytes()[decoderBytes/2:][:a.OutBytes()]
+	return gpu.RelativeError(out, want.Reference(d.scratch.Bytes()[:a.QBytes()], pages)), nil
 }
 
-// decodeLease decodes over what a lease granted and judges the result.
-func (e *Engine) decodeLease(ctx context.Context, lease *client.Lease, names []paging.BlockHash) error {
-	rows := min(len(names), DecodeBlocks)
+// decodeLease runs attention over the leased blocks and records the result.
+func (e *Engine) decodeLease(ctx context.Context, lease *client.Lease, hashes []paging.BlockHash) error {
+	rows := min(len(hashes), MaxDecodeBlocks)
 	if rows == 0 {
 		return nil
 	}
+
 	pool, err := e.Client.Pool()
 	if err != nil {
 		return err
 	}
-	rel, err := e.Decoder.Decode(ctx, pool, lease, rows, func(row int, page []byte) { e.Content.Fill(page, e.Page(names[row], 0)) })
+
+	relErr, err := e.Decoder.Decode(
+		ctx,
+		pool,
+		lease,
+		rows,
+		func(row int, page []byte) { e.Content.Fill(page, e.PageID(hashes[row], 0)) },
+	)
 	if err != nil {
 		return err
 	}
-	e.Tally.Decoded.Add(1)
-	e.Tally.worst(rel)
-	if !(rel <= DecodeTolerance) {
-		e.Tally.WrongDecodes.Add(1)
-		e.Tally.Wrong.Add(1)
-		e.Tally.Note("attention over %d blocks in place: relative error %.2g, at most %.0g", rows, rel, DecodeTolerance)
+
+	e.Stats.Decoded.Add(1)
+	e.Stats.recordRelErr(relErr)
+
+	// The negated comparison also rejects NaN.
+	if !(relErr <= DecodeTolerance) {
+		e.Stats.WrongDecodes.Add(1)
+		e.Stats.Wrong.Add(1)
+		e.Stats.RecordError("attention over %d blocks: relative error %.2g exceeds %.0g", rows, relErr, DecodeTolerance)
 	}
 	return nil
 }

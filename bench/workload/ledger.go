@@ -8,86 +8,85 @@ import (
 	"github.com/kvtier/kvtier/paging"
 )
 
-// Ledger is what the clients of a run know about the blocks of one namespace,
-// so that what the node serves can be judged. Safe for concurrent use.
+// Ledger records which blocks of a namespace the clients committed, to detect lost and phantom
+// blocks. It is safe for concurrent use.
 type Ledger struct {
 	mu        sync.Mutex
-	tried     map[paging.BlockHash]struct{} // a commit was asked for: may be stored
-	committed map[paging.BlockHash]struct{} // the node said that it is stored
-	durable   map[paging.BlockHash]struct{} // the node said that it is on disk
-	doubtful  map[paging.BlockHash]struct{} // a commit was asked for and not answered
-	order     []paging.BlockHash            // committed and alive, in order
+	attempted map[paging.BlockHash]struct{} // commit was sent
+	committed map[paging.BlockHash]struct{} // commit was acknowledged
+	durable   map[paging.BlockHash]struct{} // acknowledged as durable
+	inDoubt   map[paging.BlockHash]struct{} // commit was sent but not acknowledged
+	order     []paging.BlockHash            // live blocks in commit order
 	abandoned []paging.BlockHash            // filled and never committed
 }
 
+// NewLedger returns an empty ledger.
 func NewLedger() *Ledger {
 	return &Ledger{
-		tried: map[paging.BlockHash]struct{}{}, committed: map[paging.BlockHash]struct{}{},
-		durable: map[paging.BlockHash]struct{}{}, doubtful: map[paging.BlockHash]struct{}{},
+		attempted: map[paging.BlockHash]struct{}{}, committed: map[paging.BlockHash]struct{}{},
+		durable: map[paging.BlockHash]struct{}{}, inDoubt: map[paging.BlockHash]struct{}{},
 	}
 }
 
-// WillCommit is called before the commit of a block is asked for.
-func (l *Ledger) WillCommit(name paging.BlockHash) {
+// BeginCommit must be called before a block's commit is sent.
+func (l *Ledger) BeginCommit(hash paging.BlockHash) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	l.tried[name] = struct{}{}
-	l.doubtful[name] = struct{}{}
+	l.attempted[hash] = struct{}{}
+	l.inDoubt[hash] = struct{}{}
 }
 
-func (l *Ledger) didCommit(name paging.BlockHash, durable bool) {
+func (l *Ledger) finishCommit(hash paging.BlockHash, durable bool) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	delete(l.doubtful, name)
-	if _, again := l.committed[name]; !again {
-		l.committed[name] = struct{}{}
-		l.order = append(l.order, name)
+	delete(l.inDoubt, hash)
+	if _, seen := l.committed[hash]; !seen {
+		l.committed[hash] = struct{}{}
+		l.order = append(l.order, hash)
 	}
 	if durable {
-		l.durable[name] = struct{}{}
+		l.durable[hash] = struct{}{}
 	}
 }
 
-// phantom reports whether the node cannot have this block: nobody asked for its
-// commit.
-func (l *Ledger) phantom(name paging.BlockHash) bool {
+// isPhantom reports whether no client ever tried to commit the block.
+func (l *Ledger) isPhantom(hash paging.BlockHash) bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	_, tried := l.tried[name]
-	return !tried
+	_, attempted := l.attempted[hash]
+	return !attempted
 }
 
-func (l *Ledger) isDurable(name paging.BlockHash) bool {
+func (l *Ledger) isDurable(hash paging.BlockHash) bool {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	_, ok := l.durable[name]
+	_, ok := l.durable[hash]
 	return ok
 }
 
-// All returns the committed blocks in order of their first commit, and how many
-// of them are durable.
-func (l *Ledger) All() (names []paging.BlockHash, durable int) {
+// LiveBlocks returns the live blocks in commit order and the number of durable ones.
+func (l *Ledger) LiveBlocks() (hashes []paging.BlockHash, durable int) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	return append(names, l.order...), len(l.durable)
+	return append(hashes, l.order...), len(l.durable)
 }
 
-// abandon notes blocks that were filled and will never be committed.
-func (l *Ledger) abandon(names []paging.BlockHash) {
+// abandon records blocks that were filled but will never be committed.
+func (l *Ledger) abandon(hashes []paging.BlockHash) {
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	l.abandoned = append(l.abandoned, names...)
+	l.abandoned = append(l.abandoned, hashes...)
 }
 
-// ForgetAll takes everything off the books and returns all names that were ever to be
-// stored: of what was dropped, a crash right after that may have kept some.
+// ForgetAll clears the live set and returns every block ever attempted. That includes dropped
+// blocks, because a crash can undo a recent drop.
 func (l *Ledger) ForgetAll() []paging.BlockHash {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	l.order = nil
 	clear(l.durable)
-	clear(l.doubtful)
-	return slices.Collect(maps.Keys(l.tried))
+	clear(l.inDoubt)
+	return slices.Collect(maps.Keys(l.attempted))
 }
 
 // NeverCommitted returns the last n abandoned blocks.
@@ -97,19 +96,18 @@ func (l *Ledger) NeverCommitted(n int) []paging.BlockHash {
 	return append([]paging.BlockHash(nil), l.abandoned[max(0, len(l.abandoned)-n):]...)
 }
 
-// ForgetAbove takes all but the n newest blocks off the books, because they are
-// to be dropped, and returns them. With them go those of which nobody knows whether
-// they are stored, as the node was killed before it said so: they take room too.
-func (l *Ledger) ForgetAbove(n int) []paging.BlockHash {
+// TrimTo removes all but the n newest live blocks and returns them for the caller to drop. It also
+// returns blocks with unacknowledged commits, which may occupy space.
+func (l *Ledger) TrimTo(n int) []paging.BlockHash {
 	l.mu.Lock()
 	defer l.mu.Unlock()
 	cut := max(0, len(l.order)-n)
 	old := append([]paging.BlockHash(nil), l.order[:cut]...)
 	l.order = append([]paging.BlockHash(nil), l.order[cut:]...)
-	for _, name := range old {
-		delete(l.durable, name)
+	for _, hash := range old {
+		delete(l.durable, hash)
 	}
-	old = slices.AppendSeq(old, maps.Keys(l.doubtful))
-	clear(l.doubtful)
+	old = slices.AppendSeq(old, maps.Keys(l.inDoubt))
+	clear(l.inDoubt)
 	return old
 }

@@ -7,32 +7,33 @@ import (
 	"strings"
 )
 
-// SharedReadOnly tells whether bytes lie in a read-only mapping of shared memory
-// that this process was handed: the proof that a page is read in place. It reads
-// the table of mappings again when an address is not in what it knows. Not safe
-// for concurrent use.
-type SharedReadOnly struct {
+// SharedMappings tracks this process's read-only shared mappings, to prove that pages are read in
+// place. The zero value is ready to use. It is not safe for concurrent use.
+type SharedMappings struct {
 	ranges []addressRange
 }
 
 type addressRange struct{ from, to uint64 }
 
-// Holds reports whether all of b lies in one such mapping.
-func (s *SharedReadOnly) Holds(b []byte) (bool, error) {
+// Contains reports whether b lies entirely within one read-only shared mapping.
+func (s *SharedMappings) Contains(b []byte) (bool, error) {
 	if len(b) == 0 {
 		return false, nil
 	}
+
 	from := uint64(reflect.ValueOf(b).Pointer())
 	if s.covers(from, from+uint64(len(b))) {
 		return true, nil
 	}
-	if err := s.read(); err != nil {
+
+	// The mapping may be newer than the cached table.
+	if err := s.reload(); err != nil {
 		return false, err
 	}
 	return s.covers(from, from+uint64(len(b))), nil
 }
 
-func (s *SharedReadOnly) covers(from, to uint64) bool {
+func (s *SharedMappings) covers(from, to uint64) bool {
 	for _, r := range s.ranges {
 		if r.from <= from && to <= r.to {
 			return true
@@ -41,11 +42,12 @@ func (s *SharedReadOnly) covers(from, to uint64) bool {
 	return false
 }
 
-func (s *SharedReadOnly) read() error {
+func (s *SharedMappings) reload() error {
 	text, err := os.ReadFile("/proc/self/maps")
 	if err != nil {
 		return err
 	}
+
 	s.ranges = s.ranges[:0]
 	for line := range strings.Lines(string(text)) {
 		var r addressRange

@@ -12,12 +12,14 @@ func TestSharedReadOnly(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer m.Close()
+
 	ro, err := shm.MapReadOnly(m.FD(), m.Size())
 	if err != nil {
 		t.Fatal(err)
 	}
 	defer ro.Close()
-	var maps SharedReadOnly
+
+	var maps SharedMappings
 	for name, c := range map[string]struct {
 		b    []byte
 		want bool
@@ -27,7 +29,7 @@ func TestSharedReadOnly(t *testing.T) {
 		"private":          {make([]byte, 4096), false},
 		"empty":            {nil, false},
 	} {
-		if got, err := maps.Holds(c.b); err != nil || got != c.want {
+		if got, err := maps.Contains(c.b); err != nil || got != c.want {
 			t.Errorf("%s: %v %v, want %v", name, got, err, c.want)
 		}
 	}

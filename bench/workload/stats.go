@@ -8,11 +8,11 @@ import (
 	"github.com/kvtier/kvtier/bench/report"
 )
 
-// maxErrors bounds the error texts that a report carries.
+// maxErrors limits the error messages kept for a report.
 const maxErrors = 5
 
-// Tally counts what the clients of a run saw. Safe for concurrent use.
-type Tally struct {
+// Stats aggregates the results of all engines in a run. It is safe for concurrent use.
+type Stats struct {
 	Served, Unavailable, Failed    atomic.Int64
 	Blocks, Tokens                 atomic.Int64
 	HitBlocks, HitTokens           atomic.Int64
@@ -23,13 +23,13 @@ type Tally struct {
 	Fetch, Commit                  report.Latency
 	Decoded, WrongDecodes          atomic.Int64 // requests decoded with attention in place
 
-	mu     sync.Mutex
-	first  []string
-	RelErr float64 // the worst of the decodes
+	mu          sync.Mutex
+	firstErrors []string
+	RelErr      float64 // maximum decode error; read it only after the engines have stopped
 }
 
-// worst keeps the greatest error of a decode; NaN counts as more than any.
-func (t *Tally) worst(rel float64) {
+// recordRelErr tracks the maximum decode error.
+func (t *Stats) recordRelErr(rel float64) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
 	if !(rel <= t.RelErr) {
@@ -37,17 +37,18 @@ func (t *Tally) worst(rel float64) {
 	}
 }
 
-// Note keeps the text of an error, if there is room.
-func (t *Tally) Note(format string, args ...any) {
+// RecordError saves an error message. Only the first few are kept.
+func (t *Stats) RecordError(format string, args ...any) {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	if len(t.first) < maxErrors {
-		t.first = append(t.first, fmt.Sprintf(format, args...))
+	if len(t.firstErrors) < maxErrors {
+		t.firstErrors = append(t.firstErrors, fmt.Sprintf(format, args...))
 	}
 }
 
-func (t *Tally) Errors() []string {
+// Errors returns the saved error messages.
+func (t *Stats) Errors() []string {
 	t.mu.Lock()
 	defer t.mu.Unlock()
-	return append([]string(nil), t.first...)
+	return append([]string(nil), t.firstErrors...)
 }

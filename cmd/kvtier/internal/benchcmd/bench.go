@@ -18,8 +18,8 @@ import (
 	"github.com/kvtier/kvtier/tier/policy"
 )
 
-// workload is one bench subcommand.
-type workload struct {
+// benchmark is one bench subcommand.
+type benchmark struct {
 	use, short, long string
 	bind             func(cmd *cobra.Command)
 	// run executes the benchmark. full selects the size used for published results.
@@ -53,11 +53,11 @@ ratios and hit rates are fractions, and *_us fields are in microseconds.`,
 	}
 
 	node := func() harness.NodeConfig { return harness.NodeConfig{Program: *program} }
-	for _, w := range append([]workload{
-		policyWorkload(), replayWorkload(node, dir), localWorkload(node, dir), commitWorkload(node, dir),
-		attentionWorkload(), deviceWorkload(),
-		nvmeWorkload(dir), indexWorkload(dir), crashWorkload(node, dir), directoryWorkload(program, dir),
-	}, transferWorkloads(node, dir)...) {
+	for _, w := range append([]benchmark{
+		policyBenchmark(), replayBenchmark(node, dir), localBenchmark(node, dir), commitBenchmark(node, dir),
+		attentionBenchmark(), deviceBenchmark(),
+		nvmeBenchmark(dir), indexBenchmark(dir), crashBenchmark(node, dir), directoryBenchmark(program, dir),
+	}, transferBenchmarks(node, dir)...) {
 		sub := &cobra.Command{Use: w.use, Short: w.short, Long: w.long, Args: cli.NoArgs}
 		w.bind(sub)
 		sub.RunE = func(cmd *cobra.Command, _ []string) error {
@@ -75,9 +75,9 @@ ratios and hit rates are fractions, and *_us fields are in microseconds.`,
 	return cmd
 }
 
-func policyWorkload() workload {
+func policyBenchmark() benchmark {
 	var cfg bench.PolicyConfig
-	return workload{
+	return benchmark{
 		use: "policy", short: "Simulate an eviction policy's hit rate on a trace",
 		bind: func(cmd *cobra.Command) {
 			flags := cmd.Flags()
@@ -105,7 +105,7 @@ func policyWorkload() workload {
 
 const traceUsage = "JSON Lines trace `file` (optionally .gz), or the built-in " + bench.ShortTrace + " or " + bench.FullTrace
 
-func replayWorkload(node func() harness.NodeConfig, dir *string) workload {
+func replayBenchmark(node func() harness.NodeConfig, dir *string) benchmark {
 	var cfg bench.ReplayConfig
 	var trace string
 	blockBytes := units.Size(64 << 10)
@@ -114,7 +114,7 @@ func replayWorkload(node func() harness.NodeConfig, dir *string) workload {
 	nvme := units.Size(4 << 30)
 	var flagSet *pflag.FlagSet
 	var sim simulation
-	return workload{
+	return benchmark{
 		use: "replay", short: "Replay a trace with real data through a node",
 		long: `Replay each request of a trace as an engine would: look up and fetch the cached prefix,
 verify every byte in place, and store the rest. Only verified data counts as served.
@@ -202,9 +202,9 @@ func checkReplay(cfg *bench.ReplayConfig, blockBytes int64) error {
 	return nil
 }
 
-func localWorkload(node func() harness.NodeConfig, dir *string) workload {
+func localBenchmark(node func() harness.NodeConfig, dir *string) benchmark {
 	var seed uint64
-	return workload{
+	return benchmark{
 		use:   "local",
 		short: "Compare the latency of a 64-page cache hit with an empty call",
 		bind:  func(cmd *cobra.Command) { cmd.Flags().Uint64Var(&seed, "seed", 1, "random seed for the fetch order") },
@@ -228,9 +228,9 @@ func localWorkload(node func() harness.NodeConfig, dir *string) workload {
 	}
 }
 
-func commitWorkload(node func() harness.NodeConfig, dir *string) workload {
+func commitBenchmark(node func() harness.NodeConfig, dir *string) benchmark {
 	pageBytes := units.Size(256 << 10)
-	return workload{
+	return benchmark{
 		use: "commit", short: "Compare commit throughput with memcpy plus checksum",
 		bind: func(cmd *cobra.Command) { cmd.Flags().Var(&pageBytes, "page-bytes", "page size") },
 		run: func(ctx context.Context, full bool, update func(done, total int64)) (report.Report, error) {
@@ -254,10 +254,10 @@ func commitWorkload(node func() harness.NodeConfig, dir *string) workload {
 	}
 }
 
-func crashWorkload(node func() harness.NodeConfig, dir *string) workload {
+func crashBenchmark(node func() harness.NodeConfig, dir *string) benchmark {
 	var rounds int
 	var seed uint64
-	return workload{
+	return benchmark{
 		use: "crash", short: "Repeatedly kill a node under write load and verify recovery",
 		long: `Kill a node with SIGKILL at random points under write load and restart it. Verify that all
 durable blocks survive, no page is corrupt, no uncommitted block is served and no space
@@ -278,8 +278,8 @@ leaks. The seed determines the load but not the exact timing of the kills.`,
 		},
 	}
 }
-func nvmeWorkload(dir *string) workload {
-	return workload{
+func nvmeBenchmark(dir *string) benchmark {
+	return benchmark{
 		use: "nvme", short: "Compare NVMe tier throughput with raw O_DIRECT file I/O",
 		bind: func(*cobra.Command) {},
 		run: func(ctx context.Context, full bool, update func(done, total int64)) (report.Report, error) {
@@ -293,8 +293,8 @@ func nvmeWorkload(dir *string) workload {
 	}
 }
 
-func indexWorkload(dir *string) workload {
-	return workload{
+func indexBenchmark(dir *string) benchmark {
+	return benchmark{
 		use: "index", short: "Measure index memory per page and startup time",
 		bind: func(*cobra.Command) {},
 		run: func(ctx context.Context, full bool, update func(done, total int64)) (report.Report, error) {

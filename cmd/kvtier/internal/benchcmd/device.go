@@ -16,9 +16,9 @@ import (
 	"github.com/kvtier/kvtier/server/config"
 )
 
-func attentionWorkload() workload {
+func attentionBenchmark() benchmark {
 	cfg := bench.AttentionConfig{MemoryBytes: 256 << 20, Rounds: 20}
-	return workload{
+	return benchmark{
 		use: "attention", short: "Compare CPU paged attention with sequential memory reads",
 		bind: func(cmd *cobra.Command) {
 			cmd.Flags().IntVar(&cfg.Threads, "threads", runtime.GOMAXPROCS(0),
@@ -39,9 +39,9 @@ func attentionWorkload() workload {
 	}
 }
 
-func deviceWorkload() workload {
+func deviceBenchmark() benchmark {
 	var device string
-	return workload{
+	return benchmark{
 		use: "device", short: "Compare host-device page copies with memcpy",
 		bind: func(cmd *cobra.Command) {
 			cmd.Flags().StringVar(&device, "device", config.DeviceAuto,

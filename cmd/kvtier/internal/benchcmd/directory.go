@@ -11,8 +11,8 @@ import (
 	"github.com/kvtier/kvtier/cmd/kvtier/internal/cli"
 )
 
-func directoryWorkload(program, dir *string) workload {
-	return workload{
+func directoryBenchmark(program, dir *string) benchmark {
+	return benchmark{
 		use: "directory", short: "Measure the Raft directory with three processes and synced commits",
 		long: `Start three directory replicas and preload them with claims (block location records).
 Measure commit throughput, lookup latency, memory, propagation delay and leader failover
@@ -20,19 +20,19 @@ time. The exit code is 1 if a claim is missing or a released claim is still pres
 		bind: func(*cobra.Command) {},
 		run: func(ctx context.Context, full bool, update func(done, total int64)) (report.Report, error) {
 			cfg := bench.DirectoryConfig{
-				Claims:    1_000_000,
-				More:      900_000,
-				Sights:    200,
-				Failovers: 3,
-				Program:   *program,
-				TempDir:   *dir,
-				Progress:  update,
+				Claims:             1_000_000,
+				ExtraClaims:        900_000,
+				PropagationSamples: 200,
+				Failovers:          3,
+				Program:            *program,
+				TempDir:            *dir,
+				Progress:           update,
 			}
 
 			if full {
 				cfg.Claims = 5_000_000
-				cfg.More = 3_000_000
-				cfg.Sights = 1000
+				cfg.ExtraClaims = 3_000_000
+				cfg.PropagationSamples = 1000
 				cfg.Failovers = 5
 			}
 			return bench.Directory(ctx, cfg)

@@ -12,11 +12,11 @@ import (
 	"github.com/kvtier/kvtier/paging/units"
 )
 
-// transferWorkloads returns the benchmarks that send pages over the network.
-func transferWorkloads(node func() harness.NodeConfig, dir *string) []workload {
-	newTransfer := func(use, short string, measure func(context.Context, bench.TransferConfig) (*bench.TransferReport, error)) workload {
+// transferBenchmarks returns the benchmarks that send pages over the network.
+func transferBenchmarks(node func() harness.NodeConfig, dir *string) []benchmark {
+	newTransfer := func(use, short string, measure func(context.Context, bench.TransferConfig) (*bench.TransferReport, error)) benchmark {
 		pageBytes := units.Size(256 << 10)
-		return workload{
+		return benchmark{
 			use: use, short: short,
 			bind: func(cmd *cobra.Command) { cmd.Flags().Var(&pageBytes, "page-bytes", "page size") },
 			run: func(ctx context.Context, full bool, update func(done, total int64)) (report.Report, error) {
@@ -46,17 +46,17 @@ func transferWorkloads(node func() harness.NodeConfig, dir *string) []workload {
 		}
 	}
 
-	return []workload{
-		migrateWorkload(node, dir),
-		drainWorkload(node, dir),
+	return []benchmark{
+		migrateBenchmark(node, dir),
+		drainBenchmark(node, dir),
 		newTransfer("remote", "Compare fetching from a peer with a checksummed TCP copy", bench.Remote),
 		newTransfer("stream", "Compare gRPC page streaming with a checksummed TCP copy", bench.Stream),
 	}
 }
 
-func migrateWorkload(node func() harness.NodeConfig, dir *string) workload {
+func migrateBenchmark(node func() harness.NodeConfig, dir *string) benchmark {
 	pageBytes := units.Size(256 << 10)
-	return workload{
+	return benchmark{
 		use: "migrate", short: "Measure session migration throughput and pause time",
 		bind: func(cmd *cobra.Command) { cmd.Flags().Var(&pageBytes, "page-bytes", "page size") },
 		run: func(ctx context.Context, full bool, update func(done, total int64)) (report.Report, error) {
@@ -89,9 +89,9 @@ func migrateWorkload(node func() harness.NodeConfig, dir *string) workload {
 	}
 }
 
-func drainWorkload(node func() harness.NodeConfig, dir *string) workload {
+func drainBenchmark(node func() harness.NodeConfig, dir *string) benchmark {
 	var limit cli.Bandwidth
-	return workload{
+	return benchmark{
 		use: "drain", short: "Drain a node under load and verify that nothing is lost",
 		long: `Start three nodes and fill one with unique blocks, mostly on disk. Drain and stop it while a
 client of another node fetches those blocks, then verify every byte on the remaining nodes.

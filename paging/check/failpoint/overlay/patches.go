@@ -11,7 +11,7 @@ var patches = []patch{
 	{
 		// Attention reads one page in place of another.
 		file:        "bench/workload/decode.go",
-		anchor:      "a.Q, a.Out, a.Pool =",
+		anchor:      "a.Q =",
 		replacement: `if failpoint.On("wrong-block-table") && rows > 1 { a.Table[0] = a.Table[1] }; $0`,
 	},
 	{
