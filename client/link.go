@@ -103,7 +103,7 @@ func (c *Client) connect(ctx context.Context) (*link, error) {
 	// An attachment delivers session events and keeps namespaces alive. A remote client must do
 	// both itself.
 	if l.shm == nil {
-		l.Go(func() { c.watchSessions(l) })
+		l.Go(func() { c.watchSessions(l) }) //nolint:contextcheck // runs until the link closes
 		l.Go(func() { c.refreshNamespaces(l) })
 	}
 	return l, nil

@@ -237,7 +237,7 @@ func (a *Allocator) verify(t *testing.T) {
 					}
 				}
 
-				g = g + rec.grains
+				g += rec.grains
 				afterRun = true
 				runs++
 				continue
@@ -268,7 +268,7 @@ func (a *Allocator) verify(t *testing.T) {
 			}
 
 			used += n
-			g = g + sl.grains
+			g += sl.grains
 			afterRun = false
 			slabs++
 		}

@@ -155,7 +155,7 @@ func (r *reclaim) scanExtent(pos position) (position, bool) {
 		}
 
 		window = append(window, s)
-		cost = cost + s.cost
+		cost += s.cost
 
 		// Shrink the window from the left while it remains large enough.
 		for len(window) > 1 && e.span(window[1].first, g-window[1].first) >= units {

@@ -44,7 +44,7 @@ func (c *SessionChain) Append(hashes []BlockHash, tokens uint64) SessionEnd {
 	}
 
 	c.end.Blocks = uint64(len(c.hashes))
-	c.end.Tokens = c.end.Tokens + tokens
+	c.end.Tokens += tokens
 	return c.end
 }
 

@@ -139,8 +139,8 @@ func TestCountersAreConsistent(t *testing.T) {
 			checkLease(t, l, hashes, 1)
 		}
 
-		requested = requested + len(hashes)
-		hits = hits + 4*i
+		requested += len(hashes)
+		hits += 4 * i
 		write(t, c, ns, hashes)
 		m := scrape(t, "http://"+n.HTTPAddr().String()+"/metrics")
 		for name, want := range map[string]int{

@@ -61,7 +61,7 @@ func (m *membership) open(ctx context.Context, j *joiner, tiers *tierSet, rpcLis
 	)
 	m.plans = plans.New(plans.Config{Self: j.identity.Node, Sessions: m.sessions, Tiers: tiers.usage, Logger: j.log})
 
-	m.cluster, err = m.newClusterNode(j, tiers, rpcListener) //nolint:contextcheck // outlives ctx
+	m.cluster, err = m.newClusterNode(j, tiers, rpcListener) // outlives ctx
 	if _, ok := errors.AsType[*cluster.DuplicateNodeIDError](err); ok {
 		return j.explainDuplicateID(err)
 	}

@@ -149,7 +149,7 @@ func (s *Server) open(ctx context.Context, o Options) (err error) {
 		}
 		s.workers.Go(func() { j.persistPeersLoop(s.member.cluster.Members(), s.stopWorkers) })
 	}
-	s.buildServices(o.Version, started) //nolint:contextcheck // the services outlive ctx
+	s.buildServices(o.Version, started) // the services outlive ctx
 	return s.listeners.unix.publish()
 }
 

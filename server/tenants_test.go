@@ -71,7 +71,13 @@ func TestTenantIsolation(t *testing.T) {
 		if err := kvstatus.Err(err); !errors.Is(err, paging.ErrUnknownNamespace) {
 			t.Errorf("lookup: %v, want unknown namespace", err)
 		}
-		return strings.ReplaceAll(err.Error(), paging.NamespaceID(ns).Short(), "X")
+
+		_, locateErr := kvtierv1.NewClusterServiceClient(b.conn).Locate(b.ctx,
+			&kvtierv1.LocateRequest{NamespaceId: ns, BlockHashes: packHashes(hashes)})
+		if err := kvstatus.Err(locateErr); !errors.Is(err, paging.ErrUnknownNamespace) {
+			t.Errorf("locate: %v, want unknown namespace", err)
+		}
+		return strings.ReplaceAll(errors.Join(err, locateErr).Error(), paging.NamespaceID(ns).Short(), "X")
 	}
 
 	if own, other := errorText(nsA), errorText(random); own != other {

@@ -69,12 +69,7 @@ func OpenFile(f *os.File, bytes int64) (*File, error) {
 	flags, flagsErr := unix.FcntlInt(uintptr(fd), unix.F_GETFL, 0)
 	switch {
 	case err != nil || flagsErr != nil:
-		err = fmt.Errorf(
-			"descriptor of shared memory: %w: %v, %v",
-			paging.ErrInvalid,
-			err,
-			flagsErr,
-		) //nolint:errorlint // one of them is nil
+		err = fmt.Errorf("inspect shared memory descriptor: %w: %w", paging.ErrInvalid, errors.Join(err, flagsErr))
 	case st.Size != bytes || st.Mode&unix.S_IFMT != unix.S_IFREG:
 		err = fmt.Errorf(
 			"shared memory: %w: it has %d bytes (mode %#o), want %d",

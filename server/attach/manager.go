@@ -276,8 +276,8 @@ func (m *Manager) RunUntilShutdown(ctx context.Context, call func(context.Contex
 	ctx, cancel := context.WithCancelCause(ctx)
 	defer cancel(nil)
 
-	stop := context.AfterFunc(m.serving,
-		func() { cancel(errShuttingDown) }) //nolint:contextcheck // merges two contexts
+	//nolint:contextcheck // merges two contexts
+	stop := context.AfterFunc(m.serving, func() { cancel(errShuttingDown) })
 	defer stop()
 
 	err := call(ctx)

@@ -51,7 +51,7 @@ func (p *pull) run(ctx context.Context, size func(i int) int64) error {
 			continue
 		}
 		chunk = append(chunk, i)
-		bytes = bytes + size(i)
+		bytes += size(i)
 	}
 
 	if len(chunk) == 0 {

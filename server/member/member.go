@@ -397,7 +397,7 @@ func (m *Members) rejoinLoop() {
 				peers = append(peers, lost[(turn+i)%len(lost)])
 			}
 			lastRetry = time.Now()
-			turn = turn + maxLostPerRetry
+			turn += maxLostPerRetry
 		}
 
 		if time.Since(start) < startupJoinWindow || alone {

@@ -59,7 +59,7 @@ func (c MuxConfig) withDefaults() (MuxConfig, error) {
 		problems = append(problems, fmt.Errorf("cluster id of %d bytes, want 1 to %d", len(c.Cluster), maxClusterBytes))
 	}
 	if c.Resolve == nil {
-		problems = append(problems, errors.New("Resolve is nil"))
+		problems = append(problems, errors.New("config field Resolve is nil"))
 	}
 
 	if c.TLS != nil && (c.TLS.Certificate == nil || c.TLS.Roots == nil) {

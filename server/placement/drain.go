@@ -202,7 +202,7 @@ func (d *drain) spreadCopies(from int32, bytes int64, hot bool) {
 		}
 
 		e.held = e.held.plus(tiers)
-		e.bytes = e.bytes + part
+		e.bytes += part
 		bytes -= part
 		d.plan.Bytes += part
 		d.plan.Copies = append(d.plan.Copies, BlockCopy{

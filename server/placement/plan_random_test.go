@@ -140,7 +140,7 @@ func TestRandomRebalance(t *testing.T) {
 
 		if !p.Empty() {
 			plans++
-			moves = moves + len(p.Moves)
+			moves += len(p.Moves)
 			noPingPong(t, r, seed, after, p, o)
 		}
 		if t.Failed() {
@@ -218,8 +218,8 @@ func TestRandomDrain(t *testing.T) {
 			t.Fatalf("seed %d: after a plan another one: %s", seed, planText(p2))
 		}
 
-		placed = placed + len(p.Moves)
-		stayed = stayed + len(p.Unplaced)
+		placed += len(p.Moves)
+		stayed += len(p.Unplaced)
 		if t.Failed() {
 			t.Fatalf("seed %d", seed)
 		}

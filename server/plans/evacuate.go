@@ -72,10 +72,9 @@ func (r *Runner) evacuateLocal(ctx context.Context, req *kvtierv1.EvacuateReques
 
 // ensureEvacuation returns the current attempt if it satisfies req. Otherwise it stops that attempt
 // and starts a new one.
-func (r *Runner) ensureEvacuation(
-	ctx context.Context,
-	req *kvtierv1.EvacuateRequest,
-) (*evacuation, error) { //nolint:contextcheck // the attempt outlives the call
+//
+//nolint:contextcheck // the attempt outlives the call
+func (r *Runner) ensureEvacuation(ctx context.Context, req *kvtierv1.EvacuateRequest) (*evacuation, error) {
 	if p := r.plan(req.GetPlan()); p == nil || dirstate.PlanEnded(p) || idOf(p.GetNode()) != r.cfg.Self {
 		return nil, fmt.Errorf("no active drain for this node in the local directory replica: %w",
 			paging.ErrUnavailable)

@@ -120,7 +120,7 @@ func (h *hashStore) sendHashes(
 		if _, err := h.cluster.Peer(to).PutSessionHashes(ctx, req); err != nil {
 			return err
 		}
-		first = first + uint64(n)
+		first += uint64(n)
 		hashes = hashes[n:]
 	}
 	return nil
@@ -361,7 +361,7 @@ func (h *hashStore) fetchHashes(
 			return out, nil
 		}
 		out = append(out, chunk...)
-		first = first + uint64(len(chunk))
+		first += uint64(len(chunk))
 	}
 	return out, nil
 }

@@ -37,12 +37,13 @@ func (s *Service) Migrate(
 	}
 	if err != nil {
 		if !req.GetDryRun() {
+			//nolint:contextcheck // the record outlives the call
 			s.migrator.auditFailure(
 				req.GetRequester(),
 				auditRefused,
 				fullName,
 				fmt.Sprintf("to %s: %v", req.GetTo(), err),
-			) //nolint:contextcheck // the record outlives the call
+			)
 		}
 		return err
 	}

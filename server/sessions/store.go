@@ -240,7 +240,7 @@ func (p chunkDB) replace(session string, epoch, from uint64, hashes []paging.Blo
 		if err := b.Set(chunkKey(session, epoch, from), paging.PackHashes(hashes[:n]), nil); err != nil {
 			return err
 		}
-		from = from + n
+		from += n
 		hashes = hashes[n:]
 	}
 	return errors.Join(b.Commit(pebble.Sync), b.Close())

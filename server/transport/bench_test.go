@@ -140,8 +140,8 @@ func BenchmarkPages(b *testing.B) {
 					continue
 				}
 
-				theirs = theirs + t1.Sub(t0)
-				mine = mine + t2.Sub(t1)
+				theirs += t1.Sub(t0)
+				mine += t2.Sub(t1)
 				theirsCPU = theirsCPU + c1 - c0
 				mineCPU = mineCPU + c2 - c1
 			}

@@ -51,10 +51,10 @@ const (
 func (c Config) withDefaults() (Config, error) {
 	var problems []error
 	if c.Mux == nil {
-		problems = append(problems, errors.New("Mux is nil"))
+		problems = append(problems, errors.New("config field Mux is nil"))
 	}
 	if c.Source == nil {
-		problems = append(problems, errors.New("Source is nil"))
+		problems = append(problems, errors.New("config field Source is nil"))
 	}
 	if c.PeerBytes < 0 || c.TotalBytes < 0 || c.ServeBytes < 0 || c.LoadBytes < 0 || c.BulkConns < 0 ||
 		c.IOTimeout < 0 || c.StallTimeout < 0 || c.IdleTimeout < 0 {

@@ -80,7 +80,7 @@ func (w *spliceWriter) write(pieces [][]byte, zeroCopy []bool) error {
 			n, err := w.writeToPipe(b, zeroCopy[i])
 			switch {
 			case err == nil:
-				w.buffered = w.buffered + n
+				w.buffered += n
 				b = b[n:]
 			case errors.Is(err, unix.EAGAIN): // the pipe is full
 				if err := w.drain(unix.SPLICE_F_MORE); err != nil {

@@ -223,10 +223,9 @@ func (a *Arena) transfer(ctx context.Context, items []item, errs []error) {
 		}
 		if err := l.run(a.addrOf, items); err != nil { //nolint:contextcheck // bounded by the life of the tier
 			// A bad engine address or a temporary lack of device memory only fails this batch.
-			if err = l.drain(
-				err,
-			); (!errors.Is(err, paging.ErrInvalid) && !errors.Is(err, paging.ErrNoSpace)) ||
-				paging.PendingIO(err) != nil { //nolint:contextcheck // as run
+			err = l.drain(err) //nolint:contextcheck // bounded by the life of the tier
+			recoverable := errors.Is(err, paging.ErrInvalid) || errors.Is(err, paging.ErrNoSpace)
+			if !recoverable || paging.PendingIO(err) != nil {
 				a.markFailed(err)
 			}
 			failAll(err)

@@ -277,7 +277,7 @@ func (l *lane) copyInBounced(slot gpu.Addr, src []byte) error {
 			return err
 		}
 		src = src[n:]
-		slot = slot + gpu.Addr(n)
+		slot += gpu.Addr(n)
 	}
 	return nil
 }
@@ -304,8 +304,8 @@ func (l *lane) readInChunks(at gpu.Addr, n int64, use func(b []byte)) error {
 			return err
 		}
 		use(l.host[:part])
-		at = at + gpu.Addr(part)
-		n = n - part
+		at += gpu.Addr(part)
+		n -= part
 	}
 	return nil
 }

@@ -246,7 +246,7 @@ func (f *diskFile) readBounced(b []byte, offset int64) error {
 		}
 		copy(b, bounce[:n])
 		b = b[n:]
-		offset = offset + int64(n)
+		offset += int64(n)
 	}
 	return nil
 }
@@ -290,7 +290,7 @@ func (f *diskFile) writeBounced(bufs [][]byte, offset int64) error {
 				return err
 			}
 			b = b[n:]
-			offset = offset + int64(rounded)
+			offset += int64(rounded)
 		}
 	}
 	return nil

@@ -187,7 +187,7 @@ func (t *Tier) fitBudget(ctx context.Context, heartbeat *atomic.Int64) error {
 		for total > t.cfg.BudgetBytes {
 			s := segments[0]
 			segments = segments[1:]
-			total = total - s.bytes
+			total -= s.bytes
 			t.mu.Lock()
 			delete(t.segments, s.id)
 			t.dropBytes += s.bytes

@@ -132,8 +132,8 @@ def test_vllm_resolves_connector_by_name(configured: Any) -> None:
     from vllm.distributed.kv_transfer.kv_connector.v1.offloading_connector import OffloadingConnector
 
     config = configured()
-    connector_scheduler = KVConnectorFactory.get_connector_class(config.kv_transfer_config)
-    assert connector_scheduler.__module__ == OURS
+    connector_class = KVConnectorFactory.get_connector_class(config.kv_transfer_config)
+    assert connector_class.__module__ == "kvtier.vllm.offloading"
     assert KVConnectorFactory.get_connector_class_by_name(connector_scheduler.__name__) is OffloadingConnector
     assert KVConnectorFactory.supports_hma_config(config.kv_transfer_config)
     assert connector_scheduler.get_required_kvcache_layout(config) == OffloadingConnector.get_required_kvcache_layout(
