@@ -56,7 +56,7 @@ func TestWriteAndReadInPlace(t *testing.T) {
 	}
 
 	if _, ok := lease.Page(0, 0); ok {
-		t.Error("a released lease gave a view")
+		t.Error("a released lease returned a view")
 	}
 	if err := lease.Err(); !errors.Is(err, paging.ErrClosed) {
 		t.Errorf("a released lease: got error %v", err)
@@ -121,7 +121,7 @@ func TestFetchSetAndCompleteMiss(t *testing.T) {
 		t.Errorf("%d usable of %d rows", lease.Usable, lease.Rows)
 	}
 	if _, ok := lease.Page(1, 0); ok {
-		t.Error("a view of an absent block")
+		t.Error("got a view of an absent block")
 	}
 	if view, ok := lease.Page(2, 0); !ok {
 		t.Error("no view of the stored block")
@@ -288,7 +288,7 @@ func TestClosedClient(t *testing.T) {
 		t.Errorf("second close: %v", err)
 	}
 	if _, ok := lease.Page(0, 0); ok {
-		t.Error("a lease of a closed client gave a view")
+		t.Error("a lease returned a view after the client was closed")
 	}
 	if err := lease.Release(t.Context()); err != nil {
 		t.Errorf("release after close: %v", err)

@@ -353,7 +353,7 @@ func (e *cudaEngine) checkFences(ns paging.NamespaceID, hashes []paging.BlockHas
 		e.t.Fatal(err)
 	}
 	if fences.Load(read) != 1 {
-		e.t.Error("the device has read and not signalled")
+		e.t.Error("the device finished reading but did not signal the fence")
 	}
 
 	if err := errors.Join(slots.Free(), fences.Close()); err != nil {

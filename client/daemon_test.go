@@ -15,7 +15,7 @@ import (
 	"github.com/kvtier/kvtier/server/servertest"
 )
 
-// The tests of this file run the client against the real daemon.
+// The tests in this file run the client against the real daemon.
 
 func startDaemon(t testing.TB, change func(*config.Config)) *servertest.Node {
 	t.Helper()

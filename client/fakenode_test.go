@@ -34,8 +34,8 @@ type testNode struct {
 
 	dir          string
 	socket       string
-	address      string // of the TCP listener, once it has started
-	slotBytes    int64  // of each slot of an extent and of staging
+	address      string // TCP listener address; set once started
+	slotBytes    int64  // slot size in extents and staging
 	extentBytes  int64
 	stagingBytes int64
 	ttl          time.Duration

@@ -398,7 +398,7 @@ func (n *testNode) Commit(_ context.Context, r *kvtierv1.CommitRequest) (*kvtier
 	return resp, nil
 }
 
-// storeLocked copies a page into an extent, unless it is there.
+// storeLocked copies a page into an extent, unless it is already stored.
 func (n *testNode) storeLocked(key testKey, src []byte) (kvtierv1.WriteOutcome, error) {
 	if p := n.pages[key]; p != nil {
 		if p.slot.Sum == paging.Checksum(src) {

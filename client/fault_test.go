@@ -275,7 +275,7 @@ func TestReleasesReachNodeAfterRecovery(t *testing.T) {
 
 	n.frozen.close()
 	if err := reservations[0].Abort(t.Context()); err != nil { // it trips the breaker
-		t.Errorf("abort at a silent node: %v", err)
+		t.Errorf("abort on an unresponsive node: %v", err)
 	}
 
 	testutil.Eventually(

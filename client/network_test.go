@@ -144,7 +144,7 @@ func TestNodeHangsDuringPageStreams(t *testing.T) {
 				err,
 				paging.ErrUnavailable,
 			) {
-				t.Errorf("fetch from a silent node: %v", err)
+				t.Errorf("fetch from an unresponsive node: %v", err)
 			}
 		}
 
@@ -237,10 +237,10 @@ func TestOtherTransfersDoNotMaskHungNode(t *testing.T) {
 		start := time.Now()
 		durable = commit(reservations[1], true)
 		if err := <-commit(reservations[2], false); !errors.Is(err, paging.ErrExpired) {
-			t.Errorf("commit to a silent node: %v", err)
+			t.Errorf("commit to an unresponsive node: %v", err)
 		}
 		if err := <-durable; !errors.Is(err, paging.ErrUnavailable) {
-			t.Errorf("durable commit to a silent node: %v", err)
+			t.Errorf("durable commit to an unresponsive node: %v", err)
 		}
 
 		if took := time.Since(start); took > 5*time.Second+50*time.Millisecond {
@@ -261,7 +261,7 @@ func TestStalledStreamFailsAtIdleTimeout(t *testing.T) {
 		n.frozen.close()
 		start := time.Now()
 		if _, err := a.Commit(t.Context(), client.CommitOptions{}); !errors.Is(err, paging.ErrExpired) {
-			t.Errorf("commit to a silent node: %v", err)
+			t.Errorf("commit to an unresponsive node: %v", err)
 		}
 		if took := time.Since(start); took != 5*time.Second {
 			t.Errorf("a silent node delayed a commit for %v", took)

@@ -536,7 +536,7 @@ func TestSessionEnds(t *testing.T) {
 		short.Close()
 		again := openTestSession(t, c, "short")
 		if has, _ := again.Blocks(); has != 4 {
-			t.Errorf("opened again it has %d blocks, want 4", has)
+			t.Errorf("reopened session has %d blocks, want 4", has)
 		}
 		if err := c.Close(); err != nil {
 			t.Error(err)

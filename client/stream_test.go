@@ -95,7 +95,7 @@ func TestStreamedCorruptPage(t *testing.T) {
 		t.Errorf("misses %v", lease.Misses)
 	}
 	if _, ok := lease.Page(6, 1); ok {
-		t.Error("a view of a corrupt page")
+		t.Error("got a view of a corrupt page")
 	}
 
 	if err := readAll(lease, hashes, 2); err != nil {
@@ -397,7 +397,7 @@ func TestRemoteTokenRequiresTLS(t *testing.T) {
 
 	_, err := client.Open(t.Context(), client.Config{Address: "192.0.2.1:7440", Token: "secret"})
 	if !errors.Is(err, paging.ErrInvalid) {
-		t.Errorf("a token in the clear: %v", err)
+		t.Errorf("token without TLS: %v", err)
 	}
 }
 

@@ -50,7 +50,7 @@ func TestReservationRowByRow(t *testing.T) {
 				t.Errorf("page of %d bytes", got)
 			}
 			if a.Page(5, 0) != nil || a.Page(0, 2) != nil || a.Page(-1, 0) != nil {
-				t.Error("memory for a page that was not granted")
+				t.Error("got a buffer for a page that was not granted")
 			}
 
 			for row := range a.Rows() {
@@ -62,7 +62,7 @@ func TestReservationRowByRow(t *testing.T) {
 				t.Fatalf("commit: %v, %v", outcomes, err)
 			}
 			if a.Page(3, 0) != nil {
-				t.Error("memory of a committed row")
+				t.Error("got a buffer for a committed row")
 			}
 
 			for what, rows := range map[string][]int{"committed": {1, 3}, "twice": {1, 1}} {

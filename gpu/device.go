@@ -220,7 +220,7 @@ func Sync(ctx context.Context, s Stream) error {
 	return f.Wait(ctx)
 }
 
-// Kernel is the description of one launch. Its set is closed: *Attention and *PageSum.
+// Kernel describes one launch. The only implementations are *Attention and *PageSum.
 type Kernel interface {
 	// Name is the kernel's name, as in Info.Kernels.
 	Name() string

@@ -19,7 +19,7 @@ func TestBuf(t *testing.T) {
 
 	b.Ref().Release()
 	if freed != 0 || string(b.Bytes()) != "page" {
-		t.Fatalf("given back %d times, bytes %q", freed, b.Bytes())
+		t.Fatalf("released %d times, bytes %q", freed, b.Bytes())
 	}
 
 	b.Release()

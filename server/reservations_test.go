@@ -187,7 +187,7 @@ func TestLateFillOfAnExpiredReservation(t *testing.T) {
 		t.Errorf("late commit: %v", got)
 	}
 
-	// Now that the client ended it the staging is used again.
+	// Once the client ends the reservation, its staging memory is reused.
 	var again bool
 	for round := 100; round < 130 && !again; round++ {
 		r := e.reserve(ns, blockHashes(10*round, 16), time.Minute)

@@ -481,7 +481,7 @@ func (k *kit) scatter(_ *tier.PinnedPages, device *hbm.Arena, working tier.Share
 	if string(memory[:devicePage]) != string(k.content(hashes[0], 0)) ||
 		string(memory[devicePage:][:100]) != string(want[:100]) ||
 		string(memory[4*devicePage:][:devicePage-100]) != string(want[100:]) {
-		k.t.Error("other bytes in the engine's memory")
+		k.t.Error("wrong bytes in the engine's memory")
 	}
 }
 

@@ -24,7 +24,7 @@ type engineRows struct {
 	pieces atomic.Int64 // written
 }
 
-// rowOf is one row of it.
+// rowOf is one row of engine memory.
 type rowOf struct {
 	*engineRows
 	row int
@@ -55,7 +55,7 @@ func (r *engineRows) page(row int) []byte { return r.b[row*rowPage:][:rowPage] }
 
 func (r *engineRows) to(row, _ int) io.WriterAt { return rowOf{r, row} }
 
-// reserveRows grants rows that lie in an engine's memory.
+// reserveRows reserves rows backed by an engine's memory.
 func (k *kit) reserveRows(
 	hashes []paging.BlockHash,
 	r *engineRows,

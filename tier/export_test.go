@@ -63,7 +63,7 @@ func (h *Hierarchy) CheckInvariants() {
 		)
 		must(!b.flags.has(writing) || b.pins > 0, "block %d is written and not pinned", id)
 		f := h.mu.inflight[id]
-		loads := f != nil && len(f.loads) > 0 // then finishLoad queues it
+		loads := f != nil && len(f.loads) > 0 // then finishLoadLocked queues it
 		must(!h.isDirty(b) || loads || b.flags.has(queued|writing|queuedUrgent), "block %d is dirty but not queued", id)
 		must(b.flags.has(onDevice) == has(h.mu.device.copies, id), "block %d: on the device", id)
 		if d := h.mu.device.copies[id]; d != nil {

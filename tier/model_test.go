@@ -164,7 +164,7 @@ func randomDevice(t *testing.T, ns *paging.Namespace, budget, device int64, disk
 	})
 }
 
-// step does one random thing.
+// step performs one random operation.
 func (w *world) step() {
 	switch op := w.rng.IntN(100); {
 	case op < 25:

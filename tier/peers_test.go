@@ -275,7 +275,7 @@ func TestWaiterTakesOverRemoteLoad(t *testing.T) {
 			pinned := k.fetch(within(t, time.Second), tier.FetchRequest{Hashes: hashes})
 			defer pinned.Release()
 			if pinned.Usable != 0 || pinned.Misses[0].Reason != paging.ReasonTimeout {
-				t.Errorf("who gave up: usable %d, %v", pinned.Usable, pinned.Misses)
+				t.Errorf("abandoned fetch: usable %d, %v", pinned.Usable, pinned.Misses)
 			}
 		})
 
@@ -284,7 +284,7 @@ func TestWaiterTakesOverRemoteLoad(t *testing.T) {
 			pinned := k.fetch(within(t, time.Minute), tier.FetchRequest{Hashes: hashes})
 			defer pinned.Release()
 			if pinned.Usable != 2 {
-				t.Errorf("who waited: usable %d, %v", pinned.Usable, pinned.Misses)
+				t.Errorf("waiting fetch: usable %d, %v", pinned.Usable, pinned.Misses)
 			}
 		})
 		wg.Wait()
@@ -485,7 +485,7 @@ func TestPeerReader(t *testing.T) {
 		b, sum, disk, reason := s.Page(0, 0)
 		if disk || reason != paging.ReasonNone || paging.Checksum(b) != sum ||
 			string(b) != string(k.content(hashes[0], 0)) {
-			t.Error("the page in RAM is not served right")
+			t.Error("the page in RAM is not served correctly")
 		}
 
 		_, _, disk, reason = s.Page(1, 0)

@@ -193,11 +193,11 @@ func (h *Hierarchy) newReservationLocked(req ReserveRequest, now time.Time) (*Re
 }
 
 // skipReasonLocked returns why row i should not be written, regardless of space. If it should be
-// written, it returns otherwise.
+// written, it returns fallback.
 func (res *Reservation) skipReasonLocked(
 	i int,
 	hash *paging.BlockHash,
-	otherwise paging.Outcome,
+	fallback paging.Outcome,
 	now time.Time,
 	retryAfter *time.Duration,
 ) paging.Outcome {
@@ -208,7 +208,7 @@ func (res *Reservation) skipReasonLocked(
 
 	id := res.h.mu.index.find(res.ns.num, hash)
 	if id == 0 {
-		return otherwise
+		return fallback
 	}
 
 	b := res.h.mu.index.at(id)
@@ -219,7 +219,7 @@ func (res *Reservation) skipReasonLocked(
 
 	f := res.h.mu.inflight[id]
 	if f == nil {
-		return otherwise
+		return fallback
 	}
 	if f.loading()&missing != 0 { // a copy is already being loaded
 		*retryAfter = max(*retryAfter, loadRetryDelay)
@@ -227,7 +227,7 @@ func (res *Reservation) skipReasonLocked(
 	}
 
 	if f.reserved&missing == 0 {
-		return otherwise
+		return fallback
 	}
 	if f.reservation == res {
 		return paging.OutcomeRepeated
@@ -235,7 +235,7 @@ func (res *Reservation) skipReasonLocked(
 
 	// The other writer may have missed its deadline since the last Tick.
 	if !f.until.After(now) && res.h.expireReservationsLocked(now) {
-		return res.skipReasonLocked(i, hash, otherwise, now, retryAfter)
+		return res.skipReasonLocked(i, hash, fallback, now, retryAfter)
 	}
 	*retryAfter = max(*retryAfter, f.until.Sub(now))
 	return paging.OutcomeInFlight

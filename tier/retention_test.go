@@ -529,7 +529,7 @@ func TestIdleNamespacesExpire(t *testing.T) {
 			t.Errorf("the second is known: %v, on disk %d", ok, len(disk.Namespaces()))
 		}
 		if _, ok := k.Namespace(k.id); !ok {
-			t.Error("one that has a block was forgotten")
+			t.Error("a namespace that still has a block was removed")
 		}
 
 		if again, err := k.RegisterNamespace(second); err != nil || again != id {

@@ -28,7 +28,7 @@ type kit struct {
 	leaky  bool             // the test expects quarantined slots at the end
 }
 
-// plain is a namespace with one part of this length.
+// plain returns a namespace with one part of this length.
 func plain(pageBytes uint64) *paging.Namespace {
 	ns := tiertest.Namespace(1)
 	ns.Layout.Parts[0].PageBytes = pageBytes

@@ -38,7 +38,7 @@ func (o PlanOptions) encode() *kvtierv1.PlanOptions {
 // PlanStep is one step of a plan.
 type PlanStep struct {
 	Kind      string `json:"kind"`    // "move", "copy" or "drop"
-	Session   string `json:"session"` // "tenant/name", for a move
+	Session   string `json:"session"` // "tenant/name", for a migration
 	Epoch     uint64 `json:"epoch"`   // the session's epoch when planned
 	From      string `json:"from"`    // node id, hex
 	To        string `json:"to"`      // node id, hex; empty for a drop

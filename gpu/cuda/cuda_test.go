@@ -34,7 +34,7 @@ func pageSum(page []byte) uint64 {
 }
 
 func TestDeviceOnStub(t *testing.T) {
-	// AsDevice checks for leaks.
+	// asDevice checks for leaks.
 	target := gputest.Target{Open: asDevice, Sum: pageSum, Lazy: true, Tolerance: 1e-5, Operations: 100_000}
 	if testing.Short() {
 		target.Operations = 5000

@@ -138,12 +138,12 @@ func (d *Device) doUnlocking(f func() error) error {
 }
 
 // tryLocked is like do, but fails on a closed or lost device and records a new loss.
-func (d *Device) tryLocked(f func() error) error { return d.unlessLost(d.do, f) }
+func (d *Device) tryLocked(f func() error) error { return d.runUnlessLost(d.do, f) }
 
 // tryUnlocking combines tryLocked and doUnlocking.
-func (d *Device) tryUnlocking(f func() error) error { return d.unlessLost(d.doUnlocking, f) }
+func (d *Device) tryUnlocking(f func() error) error { return d.runUnlessLost(d.doUnlocking, f) }
 
-func (d *Device) unlessLost(do func(func() error) error, f func() error) error {
+func (d *Device) runUnlessLost(do func(func() error) error, f func() error) error {
 	if d.closed {
 		return gpu.ErrClosed
 	}

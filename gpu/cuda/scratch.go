@@ -95,7 +95,7 @@ func (s *stream) growLocked(n int) error {
 		return nil
 	}
 	if s.scratch != nil {
-		s.former = append(s.former, s.scratch)
+		s.retired = append(s.retired, s.scratch)
 	}
 	s.scratch = x
 	return nil

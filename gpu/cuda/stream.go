@@ -29,7 +29,7 @@ type stream struct {
 	done    int64 // operations known to be done
 	marks   []mark
 	scratch *scratch   // nil until first needed
-	former  []*scratch // outgrown buffers, possibly still in use
+	retired []*scratch // outgrown buffers, possibly still in use
 }
 
 // mark is an event that completes after the stream's first at operations.
@@ -301,17 +301,17 @@ func (s *stream) destroyLocked() error {
 	}
 
 	if s.scratch != nil {
-		s.former = append(s.former, s.scratch)
+		s.retired = append(s.retired, s.scratch)
 	}
 
-	for _, x := range s.former {
+	for _, x := range s.retired {
 		x.pieces = nil
 	}
 
-	s.dev.spare = append(s.dev.spare, s.former...)
+	s.dev.spare = append(s.dev.spare, s.retired...)
 	s.marks = nil
 	s.scratch = nil
-	s.former = nil
+	s.retired = nil
 	return errors.Join(append(errs, s.dev.lib.call(streamDestroy, s.handle))...)
 }
 

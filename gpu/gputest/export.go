@@ -30,7 +30,7 @@ func testExportPool(e *env) {
 	}
 
 	if got := e.get(s, view.Addr(), len(want)); !bytes.Equal(got, want) {
-		e.Error("the importer reads other bytes")
+		e.Error("the importer reads different bytes")
 	}
 
 	e.ok(s.Fill(pool.Addr(), 4096, 9)) // later writes must be visible to the importer

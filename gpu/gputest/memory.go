@@ -36,7 +36,7 @@ func testAllocAndFree(e *env) {
 			e.Errorf("use %d: %d bytes at %#x for %d", use, m.Size(), uint64(m.Addr()), size)
 		}
 		if use != gpu.Private && m.Size()%e.dev.Info().GranuleBytes != 0 {
-			e.Errorf("use %d: %d bytes are no multiple of the granule", use, m.Size())
+			e.Errorf("use %d: %d bytes is not a multiple of the granule", use, m.Size())
 		}
 
 		for _, o := range mems {
@@ -145,7 +145,7 @@ func testCopyEverySize(e *env) {
 			e.put(s, a.Addr()+gpu.Addr(off), want)
 			e.ok(s.Copy([]gpu.Copy{{Dst: b.Addr(), Src: a.Addr() + gpu.Addr(off), Bytes: int64(n)}}))
 			if got := e.get(s, b.Addr(), n); !bytes.Equal(got, want) {
-				e.Fatalf("%d bytes at offset %d arrived differently", n, off)
+				e.Fatalf("%d bytes at offset %d differ after the copy", n, off)
 			}
 		}
 	}
@@ -175,7 +175,7 @@ func testCopyBatches(e *env) {
 		e.ok(s.Copy(out))
 		e.sync(s)
 		if !bytes.Equal(h.b[:count*page], h.b[count*page:2*count*page]) {
-			e.Fatalf("pages of %d bytes came back differently", page)
+			e.Fatalf("pages of %d bytes differ after a round trip", page)
 		}
 
 		all := e.get(s, pool.Addr(), 2*count*page)

@@ -255,7 +255,7 @@ func testHostTimeline(e *env) {
 	e.ok(err)
 	e.release(owner, h.Addr(), 4)
 	if done, err := f.Done(); done || err != nil {
-		e.Fatalf("went on at 4 of 5: %v, %v", done, err)
+		e.Fatalf("wait for value 5 ended at 4: %v, %v", done, err)
 	}
 
 	e.release(owner, h.Addr(), 6)

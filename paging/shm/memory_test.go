@@ -312,7 +312,7 @@ func TestHugePages(t *testing.T) {
 	defer r.Close()
 
 	if string(r.Bytes()[:8]) != "precious" {
-		t.Error("the reader sees other bytes")
+		t.Error("the reader sees different bytes")
 	}
 }
 

@@ -31,7 +31,7 @@ type Identity struct {
 	Cluster string // 1 to 63 letters, digits or '-'
 	Kind    Kind
 	Name    string // 1 to 64 letters, digits, '-', '_' or '.'
-	Role    string // clients only; one of the RoleName constants
+	Role    string // clients only; one of the RoleName* constants
 	Tenant  string // clients only; required for the engine role
 }
 

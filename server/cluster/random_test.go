@@ -197,7 +197,7 @@ func (tc *testCluster) killLeader() {
 	}
 }
 
-// heal ends every fault and starts every node.
+// heal clears every fault and starts every node.
 func (tc *testCluster) heal() {
 	tc.Net.Heal()
 	for _, m := range tc.Nodes {

@@ -149,7 +149,7 @@ func TestRestoreRefused(t *testing.T) {
 	})
 }
 
-// upOther is a node that is up, other than id.
+// upOther returns a running node other than id.
 func (w *network) upOther(id placement.NodeID) *Directory {
 	for _, n := range w.upNodes() {
 		if n.id != id {

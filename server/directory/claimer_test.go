@@ -166,7 +166,7 @@ func TestManyClaimsAtOnce(t *testing.T) {
 			}
 
 			w.waitForClaims(t, id, s, 20*time.Second)
-			for start := time.Now(); c.Metrics().Changes < claims && time.Since(start) < 20*time.Second; { // the last answer may be lost
+			for start := time.Now(); c.Metrics().Changes < claims && time.Since(start) < 20*time.Second; { // the last response may be lost
 				time.Sleep(time.Millisecond)
 			}
 

@@ -238,7 +238,7 @@ func (w *network) start(t *testing.T, id placement.NodeID, bootstrap bool) {
 	w.mu.Unlock()
 }
 
-// kill stops a node at once; its disk stays.
+// kill stops a node abruptly and keeps its disk.
 func (w *network) kill(t *testing.T, id placement.NodeID) {
 	t.Helper()
 	w.mu.Lock()
@@ -660,7 +660,7 @@ func TestMinorityRefuses(t *testing.T) {
 }
 
 // Commands retried while leaders are killed take effect exactly once: each
-// batch flips a claim, so one applied twice, or never, shows.
+// batch flips a claim, so a duplicate or lost batch is detected.
 func TestRetriedCommandsApplyOnce(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {

@@ -54,7 +54,7 @@ func TestFollowerFarBehindCatchesUp(t *testing.T) {
 			t.Fatalf("it caught up without a snapshot: %+v, %v", snapshots, err)
 		}
 
-		// It votes: the leader and it are a quorum.
+		// The node is a voter and forms a quorum with the leader.
 		for _, n := range w.upNodes() {
 			if n.id != leader && n.id != away {
 				w.kill(t, n.id)

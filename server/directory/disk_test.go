@@ -13,7 +13,7 @@ import (
 	"github.com/hashicorp/raft-wal/types"
 )
 
-// testDisk is a log store in memory that can hang, refuse or break.
+// testDisk is an in-memory log store with injectable hangs and errors.
 type testDisk struct {
 	*raft.InmemStore
 	snapshots raft.SnapshotStore

@@ -34,7 +34,7 @@ type fsm struct {
 	// last.
 	reached, snapshotIndex atomic.Uint64
 
-	millis atomic.Int64 // the clock of the state
+	millis atomic.Int64 // the state machine's clock
 
 	disk       *diskMonitor
 	started    atomic.Bool // until then, Raft can fall back to an older snapshot

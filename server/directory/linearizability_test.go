@@ -112,7 +112,7 @@ func (r *recorder) add(client int, call int64, accesses []access, outputs []hold
 
 func linearKey(i int) placement.BlockKey { return statetest.SpreadKey(1000 + i) }
 
-// anyNode is a node that is up, chosen at random.
+// anyNode returns a random running node.
 func (r *recorder) anyNode(random *rand.Rand) *Directory {
 	up := r.w.upNodes()
 	if len(up) == 0 {
@@ -150,7 +150,7 @@ func (r *recorder) runOwner(t *testing.T, i int) {
 		return
 	}
 
-	var before *kvtierv1.DirectoryCommand // the last batch but one
+	var before *kvtierv1.DirectoryCommand // the second-to-last batch
 	var last *kvtierv1.DirectoryCommand
 	for !r.done() {
 		time.Sleep(time.Duration(random.IntN(12)) * time.Millisecond)
@@ -187,7 +187,7 @@ func (r *recorder) runOwner(t *testing.T, i int) {
 		}
 
 		if len(accesses) > 1 && accesses[0].key == accesses[len(accesses)-1].key {
-			continue // within a batch a block is named once
+			continue // a block appears at most once per batch
 		}
 		if len(accesses) > 2 && (accesses[1].key == accesses[0].key || accesses[1].key == accesses[2].key) {
 			continue

@@ -83,7 +83,7 @@ func (d *Directory) attempt(ctx context.Context, command []byte) (dirstate.Resul
 	return d.propose(ctx, command)
 }
 
-// sequenced reports whether the command is idempotent by its sequence or nature.
+// sequenced reports whether the command is idempotent inherently or by sequence number.
 func sequenced(c *kvtierv1.DirectoryCommand) bool {
 	switch c.GetCommand().(type) {
 	case *kvtierv1.DirectoryCommand_ClaimBatch, *kvtierv1.DirectoryCommand_ClaimRepair, *kvtierv1.DirectoryCommand_Tick:

@@ -67,7 +67,7 @@ func TestUnreachableReplicasGetNoVote(t *testing.T) {
 	})
 }
 
-// A follower that answers and cannot write its log gets no vote.
+// A follower that responds but cannot write its log is not made a voter.
 func TestReplicaWithoutTheLogGetsNoVote(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {

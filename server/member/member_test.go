@@ -23,7 +23,7 @@ import (
 
 func TestMain(m *testing.M) { goleak.VerifyTestMain(m) }
 
-// fabric is a network in memory: packets may be dropped, streams are pipes.
+// fabric is an in-memory network: packets may be dropped, streams are pipes.
 type fabric struct {
 	mu   sync.Mutex
 	at   map[string]*fakeTransport
@@ -476,13 +476,13 @@ func TestCloseWithUnreachableSeeds(t *testing.T) {
 			t.Error(err)
 		}
 		if took := time.Since(start); took > streamTimeout {
-			t.Errorf("it took %v", took)
+			t.Errorf("Close took %v", took)
 		}
 	})
 }
 
 func TestMetadataFitsOrIsRefused(t *testing.T) {
-	for n := range 600 { // of one text, then of two
+	for n := range 600 { // one long field, then two
 		m := meta{
 			id:          placement.NodeID{1},
 			incarnation: 9,

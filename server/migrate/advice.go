@@ -14,15 +14,15 @@ type Rates struct {
 type Advice struct {
 	Copy      time.Duration
 	Recompute time.Duration
-	// Cheaper reports that recomputing is faster. It ignores the cost of the GPU time.
-	Cheaper bool
+	// RecomputeIsCheaper reports that recomputing is faster. It ignores the cost of the GPU time.
+	RecomputeIsCheaper bool
 }
 
 // Advise estimates both options for the bytes and tokens that the target is missing.
 func Advise(bytes, tokens int64, r Rates) (a Advice) {
 	a.Copy = timeFor(bytes, r.BytesPerSecond)
 	a.Recompute = timeFor(tokens, r.PrefillTokensPerSecond)
-	a.Cheaper = bytes > 0 && r.BytesPerSecond > 0 && r.PrefillTokensPerSecond > 0 && a.Recompute < a.Copy
+	a.RecomputeIsCheaper = bytes > 0 && r.BytesPerSecond > 0 && r.PrefillTokensPerSecond > 0 && a.Recompute < a.Copy
 	return a
 }
 

@@ -66,7 +66,7 @@ func (c *cluster) lacking() (out []int) {
 	return out
 }
 
-// step hands an event to the machine, if its node runs.
+// step delivers an event to the machine if its node is running.
 func (c *cluster) step(e Event) {
 	if c.running {
 		e.Now = c.now
@@ -74,7 +74,7 @@ func (c *cluster) step(e Event) {
 	}
 }
 
-// apply is the directory: the rules of its state machine.
+// apply models the directory's state machine.
 func (c *cluster) apply(a Action) {
 	x := &c.record
 	legal := a.Epoch == x.Epoch && x.Owner == nodeA
@@ -198,7 +198,7 @@ func (c *cluster) fault() {
 			c.record = Record{Phase: Active, Owner: nodeB, Epoch: c.record.Epoch + 1}
 			c.owners[c.record.Epoch] = nodeB
 		}
-	case 6: // an answer that is late
+	case 6: // a delayed response
 		c.step(Event{Kind: []EventKind{Answered, Copied, Failed}[c.r.IntN(3)], Number: c.m.number - 1, Failure: NoRoom})
 	case 7:
 		c.lost = !c.lost
@@ -222,7 +222,7 @@ func newCluster(t *testing.T, seed uint64) *cluster {
 
 	c.record = Record{Phase: Active, Owner: nodeA, Epoch: 1}
 	for b := range c.chain {
-		c.has[b] = c.r.IntN(3) == 0 // shared with others, or from an earlier move
+		c.has[b] = c.r.IntN(3) == 0 // shared with others, or from an earlier migration
 	}
 
 	var actions []Action

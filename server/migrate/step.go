@@ -54,7 +54,7 @@ func (m *Machine) onRecord(e Event) []Action {
 	case r.Phase == Gone:
 		return m.finish(Superseded, "the session was closed")
 	case r.Epoch < m.epoch:
-		return nil // a replica that is behind
+		return nil // stale record from a lagging replica
 	case r.Epoch == m.epoch+1 && r.Owner == m.target && r.Phase != Gone && m.mayHaveCommitted():
 		m.recordPause(e.Now)
 		return m.finish(Done, "")

@@ -104,7 +104,7 @@ func TestClosedMux(t *testing.T) {
 	}
 }
 
-// TestRefusals dials node 1 in every wrong way.
+// TestRefusals dials node 1 with each kind of invalid handshake.
 func TestRefusals(t *testing.T) {
 	right := hello{
 		kind:     Raft,

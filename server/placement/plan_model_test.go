@@ -120,7 +120,7 @@ func applyPlan(u *Usage, p *Plan) *Usage {
 	return w.u
 }
 
-// checkPlan carries a plan out step by step and checks each.
+// checkPlan executes a plan and checks each step.
 func checkPlan(t *testing.T, u *Usage, p *Plan, o Options) {
 	t.Helper()
 	o = o.withDefaults()

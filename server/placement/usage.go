@@ -72,7 +72,7 @@ type SharedRun struct {
 	At    []RunAt // nodes that hold it
 }
 
-// RunAt is a run at one node.
+// RunAt identifies a run on one node.
 type RunAt struct {
 	Node  NodeID
 	Bytes TierBytes // sums to SharedRun.Bytes

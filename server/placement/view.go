@@ -5,7 +5,7 @@ import (
 	"time"
 )
 
-// NodeInfo is what gossip knows of one node.
+// NodeInfo is a node's gossiped state.
 type NodeInfo struct {
 	ID          NodeID
 	Incarnation Incarnation

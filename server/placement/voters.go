@@ -31,7 +31,7 @@ type ChangeKind uint8
 // Kinds of change.
 const (
 	AddReplica ChangeKind = iota + 1 // as a non-voter
-	Promote                          // a follower gets a vote
+	Promote                          // a follower becomes a voter
 	Demote                           // a voter becomes a follower
 	RemoveReplica
 	HandOver // transfer leadership
@@ -173,7 +173,7 @@ func (v *electorate) count(replicas []Replica) {
 
 func quorum(voters int) int { return voters/2 + 1 }
 
-// keepsQuorum reports whether the voters that follow now are a quorum after a change.
+// keepsQuorum reports whether the caught-up voters form a quorum after a change.
 func (v *electorate) keepsQuorum(c Change, replicas []Replica) bool {
 	switch c.Kind {
 	case Promote:

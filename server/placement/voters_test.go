@@ -171,7 +171,7 @@ func TestVotersKeepTheQuorum(t *testing.T) {
 	}
 }
 
-// decide makes change after change, as a leader does, until none is left.
+// decide applies changes, as a leader does, until none is needed.
 func decide(replicas []Replica, members []Member, self NodeID) string {
 	var out strings.Builder
 	for range 40 {

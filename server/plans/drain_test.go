@@ -431,7 +431,7 @@ func TestRebalance(t *testing.T) {
 			steps = append(steps, s.GetStep())
 		}
 
-		// A session that moves meanwhile, and one that is closed, are left alone.
+		// Sessions that migrate or close in the meantime are skipped.
 		if err := x.svc.StartMigration(
 			t.Context(),
 			steps[0].GetSession(),

@@ -458,7 +458,7 @@ func (e *evacuation) sendBatch(
 	ctx context.Context,
 	c batch,
 	h *holdings,
-) (got []unreplicatedBlock, sent int64, why string) {
+) (got []unreplicatedBlock, sent int64, lastFailure string) {
 	blocks := make([]cluster.Block, len(c.blocks))
 	for i, b := range c.blocks {
 		blocks[i] = cluster.Block{Hash: b.id.Hash, Parts: c.parts, Position: b.position}
@@ -477,7 +477,7 @@ func (e *evacuation) sendBatch(
 		if !ok { // all targets are full; wait for them to flush
 			clear(full)
 			if !sleep(ctx, batchRetryDelay) {
-				return got, sent, why
+				return got, sent, lastFailure
 			}
 			continue
 		}
@@ -486,7 +486,7 @@ func (e *evacuation) sendBatch(
 		n, reasons, err := e.r.cluster.ReplicateTo(callCtx, to, c.ns, blocks, c.parts, paging.TierNVMe)
 		cancel()
 		if err != nil {
-			full[to], why = true, err.Error()
+			full[to], lastFailure = true, err.Error()
 			continue
 		}
 
@@ -502,7 +502,7 @@ func (e *evacuation) sendBatch(
 				e.unreadable[c.blocks[i].id] = c.blocks[i].bytes
 				fallthrough
 			default:
-				why = fmt.Sprintf("node %s: %s", to.Short(), reason)
+				lastFailure = fmt.Sprintf("node %s: %s", to.Short(), reason)
 				hasRoom = hasRoom && reason != paging.ReasonNoSpace
 			}
 		}
@@ -519,11 +519,11 @@ func (e *evacuation) sendBatch(
 		e.mu.Unlock()
 
 		if len(got) > 0 || hasRoom {
-			return got, sent, why
+			return got, sent, lastFailure
 		}
 		full[to] = true
 	}
-	return got, sent, why
+	return got, sent, lastFailure
 }
 
 func sleep(ctx context.Context, d time.Duration) bool {

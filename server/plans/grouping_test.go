@@ -19,7 +19,7 @@ func TestGroupBlocks(t *testing.T) {
 		{"9888777", 40, 50, "9888 777"},            // but are not split to fill one
 		{"999999999999", 10, 50, "99999 99999 99"}, // over the group limit
 		{"999999877", 30, 50, "99999 98 77"},
-		{"98765", 5, 5, "9 8 7 6 5"}, // a block is never cut
+		{"98765", 5, 5, "9 8 7 6 5"}, // a block is never split
 	} {
 		var todo []unreplicatedBlock
 		for _, used := range x.seconds {

@@ -273,7 +273,7 @@ func (c *client) openAt(at int, v verb) {
 	}
 }
 
-// move asks any node to move the session, and sometimes cancels that.
+// move asks any node to migrate the session, and sometimes cancels that.
 func (c *client) move(p *process, to int) {
 	if !c.moving[c.session].TryLock() {
 		return

@@ -367,7 +367,7 @@ func TestHashesAreLost(t *testing.T) {
 
 		a.grow("s", 1, 1501, 1)
 
-		// The owner is gone for good, and the engine has a part.
+		// The owner is permanently down, and the engine has only part of the chain.
 		second.Crash()
 		second.wipeStore()
 		second.Start()

@@ -349,7 +349,7 @@ func (m *migrator) startLocal(
 
 	plan.TargetName = node.Name
 	if !req.GetDryRun() {
-		if err := m.launch(rec, to, opts); err != nil { //nolint:contextcheck // the move outlives the call
+		if err := m.launch(rec, to, opts); err != nil { //nolint:contextcheck // the migration outlives the call
 			return nil, err
 		}
 	}
@@ -409,7 +409,7 @@ func (m *migrator) estimate(
 		LostBlocks:         uint64(missing.unavailable),
 		CopyTime:           durationpb.New(a.Copy),
 		RecomputeTime:      durationpb.New(a.Recompute),
-		RecomputeIsCheaper: a.Cheaper,
+		RecomputeIsCheaper: a.RecomputeIsCheaper,
 	}, nil
 }
 

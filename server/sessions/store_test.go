@@ -347,7 +347,7 @@ func inChild(t *testing.T) {
 	}
 }
 
-// copyOf is a file system with the same files, and no locks.
+// copyOf copies a file system without its locks.
 func copyOf(t *testing.T, from vfs.FS) vfs.FS {
 	t.Helper()
 	to := vfs.NewMem()

@@ -121,7 +121,7 @@ func TestMigrationIsNotAUse(t *testing.T) {
 		c.grow("s", 1, 40, 1)
 		tc.Eventually(
 			time.Second,
-			"an append is a use",
+			"an append counts as an access",
 			func() bool { return c.get("s").GetIdle().AsDuration() < 2*time.Second },
 		)
 	})

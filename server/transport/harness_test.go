@@ -32,7 +32,7 @@ type faultyNetwork struct {
 	writeHook func(k *tap) (cut bool) // called before each write after the handshake
 }
 
-// tap is the dialer's end of a connection, with faults.
+// tap is the dialer's end of a connection, with fault injection.
 type tap struct {
 	net.Conn
 	address string

@@ -17,7 +17,7 @@ import (
 // The source writes page bytes without an allocation.
 func TestSendingPagesAllocatesNothing(t *testing.T) {
 	if raceEnabled {
-		t.Skip("counts only without the race detector")
+		t.Skip("meaningful only without the race detector")
 	}
 
 	page := make([]byte, 16<<10)
@@ -48,7 +48,7 @@ func TestSendingPagesAllocatesNothing(t *testing.T) {
 // Allocations do not depend on page size, and grow only slightly with the page count.
 func TestFetchAllocations(t *testing.T) {
 	if raceEnabled {
-		t.Skip("counts only without the race detector")
+		t.Skip("meaningful only without the race detector")
 	}
 
 	const most = 1024

@@ -50,7 +50,7 @@ func (r *PageRequest) fits(hash paging.BlockHash, part int, length uint32, maxBy
 	return true
 }
 
-// add appends a page that fits.
+// add appends a page, which must fit.
 func (r *PageRequest) add(hash paging.BlockHash, part int, length uint32) {
 	if n := len(r.Blocks); n == 0 || r.Blocks[n-1].Hash != hash {
 		r.Blocks = append(r.Blocks, paging.BlockParts{Hash: hash})

@@ -60,7 +60,7 @@ func TestStrayWriteDuringOffload(t *testing.T) {
 	defer memory.Close()
 	defer a.Register(memory.Bytes())()
 
-	for _, size := range []uint32{65536, 4097} { // summed by the device and by the host
+	for _, size := range []uint32{65536, 4097} { // checksummed by the device and by the host
 		page, content := tiertest.Page(tiertest.Namespace(1).ID(), 1, size)
 		r, err := a.Alloc("default", size, 1)
 		if err != nil {

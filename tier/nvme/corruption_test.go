@@ -26,7 +26,7 @@ import (
 	"github.com/kvtier/kvtier/tier/tiertest"
 )
 
-// diskConfig is a small tier in a new directory.
+// diskConfig configures a small tier in a new directory.
 func diskConfig(t testing.TB) Config {
 	return Config{
 		Dir:              filepath.Join(t.TempDir(), "tier"),
@@ -63,7 +63,7 @@ func editSegment(t *testing.T, cfg Config, r tier.Ref, edit func(f *os.File, off
 	edit(f, int64(p.Offset))
 }
 
-// reopen recovers and returns the pages that are there.
+// reopen recovers and returns the surviving pages.
 func reopen(t *testing.T, cfg Config) (*Tier, map[tier.Page]tier.Ref) {
 	t.Helper()
 	tr := mustOpenOnly(t, cfg)

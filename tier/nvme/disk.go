@@ -157,7 +157,7 @@ func (v *diskVolume) FreeBytes() (int64, error) {
 	return int64(st.Bavail) * st.Frsize, nil
 }
 
-func (v *diskVolume) Remark() string {
+func (v *diskVolume) Warning() string {
 	if v.buffered.Load() {
 		return "buffered I/O: the file system does not support O_DIRECT"
 	}

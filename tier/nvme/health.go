@@ -106,8 +106,8 @@ func (t *Tier) enterBypass(reason string) bool {
 	return true
 }
 
-// unbypass resumes accepting writes.
-func (t *Tier) unbypass() {
+// resumeWrites resumes accepting writes.
+func (t *Tier) resumeWrites() {
 	if t.leaveBypass() {
 		t.log.Info("nvme tier recovered")
 	}
@@ -208,7 +208,7 @@ func (t *Tier) checkHealth(now time.Time) {
 func (t *Tier) probe() {
 	err := t.tryWrite()
 	if err == nil {
-		t.unbypass()
+		t.resumeWrites()
 		t.queue.resume()
 		wake(t.growNow)
 		return
@@ -275,7 +275,7 @@ func (t *Tier) Usage() tier.Usage {
 		u.Reason = "cannot grow: " + t.growStop
 	}
 	if u.Reason == "" {
-		u.Reason = t.vol.Remark()
+		u.Reason = t.vol.Warning()
 	}
 	return u
 }

@@ -209,7 +209,7 @@ func (v *memVolume) FreeBytes() (int64, error) {
 	return math.MaxInt64, nil
 }
 
-func (v *memVolume) Remark() string { return "" }
+func (v *memVolume) Warning() string { return "" }
 
 type memFile struct {
 	f     vfs.File

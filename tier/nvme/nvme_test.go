@@ -32,7 +32,7 @@ const (
 	testSegment = 256 << 10
 )
 
-// memConfig is a tier in memory.
+// memConfig configures an in-memory tier.
 func memConfig(fs vfs.FS, f *faults) Config {
 	if f == nil {
 		f = &faults{}

@@ -395,7 +395,7 @@ func TestCloseEndsTheWaitForTheCap(t *testing.T) {
 	})
 }
 
-// unsynced renames, and then fails to make that durable.
+// unsynced completes a rename but fails to sync it.
 type unsynced struct{ *memVolume }
 
 func (v *unsynced) Rename(oldname, newname string) error {

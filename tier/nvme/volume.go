@@ -26,8 +26,8 @@ type volume interface {
 	Remove(name string) error
 	// FreeBytes returns the file system's available space.
 	FreeBytes() (int64, error)
-	// Remark returns a note for operators, such as missing O_DIRECT support, or "".
-	Remark() string
+	// Warning returns a note for operators, such as missing O_DIRECT support, or "".
+	Warning() string
 }
 
 // file is an open segment. Offsets must be multiples of paging.UnitBytes. Lengths are arbitrary;

@@ -25,7 +25,7 @@ func TestMain(m *testing.M) {
 	goleak.VerifyTestMain(m)
 }
 
-// disk is a disk in memory whose syncs, or the listing of a directory, can fail.
+// disk is an in-memory disk whose syncs and directory listings can fail.
 type disk struct {
 	*vfs.MemFS
 	syncs, lists atomic.Bool
@@ -89,7 +89,7 @@ func TestReopenAfterFailure(t *testing.T) {
 		t.Helper()
 		d.syncs.Store(true)
 		if err := put(db, "lost"); err == nil {
-			t.Error("a write whose sync failed counts as done")
+			t.Error("a write whose sync failed was reported as successful")
 		}
 		d.syncs.Store(false)
 	}

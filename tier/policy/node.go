@@ -1,6 +1,6 @@
 package policy
 
-// none is the end of a list.
+// none marks the end of a list.
 const none = ID(1<<32 - 1)
 
 // nodeState identifies the list that a block is in.

@@ -450,7 +450,7 @@ func TestHitDoesNotAllocate(t *testing.T) {
 			p.Hit(id, Access{Position: int32(id % 50), Length: 50})
 		}
 
-		for range 1 << 17 { // until the tables of the default policy have their size
+		for range 1 << 17 { // until the default policy's tables reach full size
 			hit()
 		}
 

@@ -437,7 +437,7 @@ def test_new_weights_in_a_running_engine(llm: Any, node: Node, model: Any) -> No
             clear_vllm_cache(llm)
             return generate(llm, [ids]) == [(new, 96)]
 
-        eventually("a hit of the new weights", again)
+        eventually("a hit with the new weights", again)
     finally:
         llm.apply_model(negate)
         connector_scheduler(llm)._salts = HashSalts()

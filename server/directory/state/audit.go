@@ -35,7 +35,7 @@ type auditLog struct {
 
 // auditRing holds up to maxAudit records.
 type auditRing struct {
-	ring []*AuditRecord // oldest at next once it is full
+	ring []*AuditRecord // once full, next indexes the oldest entry
 	next int
 }
 

@@ -174,7 +174,7 @@ func filled(n int) *State {
 	return s
 }
 
-// BenchmarkLocate512 looks 512 random present blocks of 1 M and of 5 M up.
+// BenchmarkLocate512 looks up 512 random existing blocks in tables of 1M and 5M.
 func BenchmarkLocate512(b *testing.B) {
 	b.Run("1M", func(b *testing.B) { benchmarkLocate(b, 1_000_000) })
 	b.Run("5M", func(b *testing.B) { benchmarkLocate(b, 5_000_000) })

@@ -11,7 +11,7 @@ func toRequestID(b []byte) (id RequestID, ok bool) {
 // once.
 type dedupTable struct {
 	results map[RequestID]Result
-	ring    []request // oldest at next once it is full
+	ring    []request // once full, next indexes the oldest entry
 	next    int
 }
 

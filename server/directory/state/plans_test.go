@@ -142,7 +142,7 @@ func (w *sessionFixture) plan(i byte) *Plan {
 	return p
 }
 
-// trail is the audit trail as text.
+// trail returns the audit trail as text.
 func (w *sessionFixture) trail() (out []string) {
 	w.s.Audit(func(r *AuditRecord) { out = append(out, r.GetRequester()+": "+r.GetAction()) })
 	return out

@@ -471,7 +471,7 @@ func TestRandomSessionCommands(t *testing.T) {
 	}
 }
 
-// throughSnapshot replaces the state by one that was written and read.
+// throughSnapshot round-trips the state through a snapshot.
 func (w *sessionFixture) throughSnapshot() {
 	w.t.Helper()
 	var b bytes.Buffer

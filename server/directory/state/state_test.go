@@ -133,7 +133,7 @@ func (w *modelTest) check(t *testing.T) {
 	}
 }
 
-// step does one random command and keeps the model.
+// step applies one random command and updates the model.
 func (w *modelTest) step(t *testing.T) {
 	i := w.r.IntN(len(w.owners))
 	o := w.owners[i]
@@ -181,7 +181,7 @@ func (w *modelTest) step(t *testing.T) {
 	}
 }
 
-// repair sends a node's inventory in some buckets, whole.
+// repair sends a node's full inventory for some buckets.
 func (w *modelTest) repair(t *testing.T, i int) {
 	o := w.owners[i]
 	from := w.r.IntN(BucketCount)

@@ -289,7 +289,7 @@ func FuzzApply(f *testing.F) {
 	})
 }
 
-// checkCounts compares what a state counts with what it holds.
+// checkCounts compares a state's counters with its contents.
 func checkCounts(t *testing.T, s *State) {
 	t.Helper()
 	claims := map[uint16]int64{}
