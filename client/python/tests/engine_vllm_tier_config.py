@@ -73,7 +73,7 @@ def connector(config: Any, blocks: Any = None) -> Any:
 def namespace(config: Any, blocks: Any = None) -> bytes:
     created = connector(config, blocks)
     try:
-        (tier,) = created.connector_scheduler.manager.secondary_tiers
+        (tier,) = created.connector_class.manager.secondary_tiers
         tier._client.wait_ready(5)
         return bytes(tier._namespace().id)
     finally:
@@ -134,9 +134,9 @@ def test_vllm_resolves_connector_by_name(configured: Any) -> None:
     config = configured()
     connector_class = KVConnectorFactory.get_connector_class(config.kv_transfer_config)
     assert connector_class.__module__ == "kvtier.vllm.offloading"
-    assert KVConnectorFactory.get_connector_class_by_name(connector_scheduler.__name__) is OffloadingConnector
+    assert KVConnectorFactory.get_connector_class_by_name(connector_class.__name__) is OffloadingConnector
     assert KVConnectorFactory.supports_hma_config(config.kv_transfer_config)
-    assert connector_scheduler.get_required_kvcache_layout(config) == OffloadingConnector.get_required_kvcache_layout(
+    assert connector_class.get_required_kvcache_layout(config) == OffloadingConnector.get_required_kvcache_layout(
         config
     )
 
@@ -153,8 +153,8 @@ def test_vllm_resolves_connector_by_name(configured: Any) -> None:
     multi: Any = KVConnectorFactory.create_connector(around, KVConnectorRole.SCHEDULER, caches())
 
     try:
-        assert [type(inner) for inner in multi.sub_connectors] == [connector_scheduler]
-        stats = MultiConnector.build_kv_connector_stats({connector_scheduler.__name__: {}})
+        assert [type(inner) for inner in multi.sub_connectors] == [connector_class]
+        stats = MultiConnector.build_kv_connector_stats({connector_class.__name__: {}})
         assert stats is not None
         assert set(stats.data) == {"OffloadingConnector"}
     finally:
