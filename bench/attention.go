@@ -51,10 +51,8 @@ func Attention(ctx context.Context, cfg AttentionConfig) (*AttentionReport, erro
 		t   gpu.DType
 		out *AttentionResult
 	}{{gpu.BF16, &rep.BF16}, {gpu.FP16, &rep.FP16}, {gpu.FP32, &rep.FP32}} {
-		m, err := attn.Measure(
-			ctx,
-			attn.Measurement{Type: x.t, Threads: cfg.Threads, MemoryBytes: cfg.MemoryBytes, Rounds: cfg.Rounds},
-		)
+		m, err := attn.Measure(ctx,
+			attn.Measurement{Type: x.t, Threads: cfg.Threads, MemoryBytes: cfg.MemoryBytes, Rounds: cfg.Rounds})
 		if err != nil {
 			return nil, err
 		}

@@ -120,10 +120,8 @@ func (b *commitBench) commit(ctx context.Context) error {
 		b.next++
 	}
 
-	reservation, err := b.client.Reserve(
-		ctx,
-		client.ReserveRequest{Namespace: b.ns, Hashes: hashes, Timeout: workload.ReserveTimeout},
-	)
+	reservation, err := b.client.Reserve(ctx,
+		client.ReserveRequest{Namespace: b.ns, Hashes: hashes, Timeout: workload.ReserveTimeout})
 	if err != nil {
 		return err
 	}
@@ -134,10 +132,8 @@ func (b *commitBench) commit(ctx context.Context) error {
 	}
 
 	for row := range reservation.Rows() {
-		b.content.Fill(
-			reservation.Page(row, 0),
-			paging.PageID{BlockID: paging.BlockID{Namespace: b.ns, Hash: hashes[row]}},
-		)
+		b.content.Fill(reservation.Page(row, 0),
+			paging.PageID{BlockID: paging.BlockID{Namespace: b.ns, Hash: hashes[row]}})
 	}
 
 	start := time.Now()
@@ -190,11 +186,8 @@ type CommitReport struct {
 // Rows implements Report.
 func (r *CommitReport) Rows() []report.Row {
 	return []report.Row{
-		report.NewRow(
-			"workload",
-			units.FormatBytes(r.Bytes),
-			fmt.Sprintf("%d pages of %s per commit", r.BatchPages, units.FormatBytes(r.PageBytes)),
-		),
+		report.NewRow("workload", units.FormatBytes(r.Bytes),
+			fmt.Sprintf("%d pages of %s per commit", r.BatchPages, units.FormatBytes(r.PageBytes))),
 		report.NewRow("commit", report.FormatRate(r.CommitBytesPerS), r.CommitUS.String()),
 		report.NewRow("memcpy, then XXH3", report.FormatRate(r.MemcpyChecksumBytesPerS), ""),
 		report.NewRow("ratio", report.FormatRatio(r.Ratio), report.FormatTarget(r.Ratio >= .9, "at least 0.90")),

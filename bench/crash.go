@@ -105,10 +105,8 @@ type crashBench struct {
 
 func (c *crashBench) open(ctx context.Context) error {
 	for i := range crashWriters {
-		cl, err := workload.OpenClient(
-			ctx,
-			client.Config{Socket: c.node.Daemon.Socket(), Engine: fmt.Sprintf("bench-%d", i), StagingBytes: 4 << 20},
-		)
+		cl, err := workload.OpenClient(ctx,
+			client.Config{Socket: c.node.Daemon.Socket(), Engine: fmt.Sprintf("bench-%d", i), StagingBytes: 4 << 20})
 		if err != nil {
 			return err
 		}
@@ -355,11 +353,8 @@ func (r *CrashReport) Rows() []report.Row {
 		report.NewRow("failed requests", fmt.Sprint(r.FailedRequests), "must be 0"),
 		report.NewRow("corrupt pages", fmt.Sprint(r.CorruptPages), "must be 0"),
 		report.NewRow("lost pages", fmt.Sprint(r.LostPages), "reused while leased; must be 0"),
-		report.NewRow(
-			"recovery",
-			fmt.Sprintf("%.0f ms", r.RecoveryMS),
-			"slowest restart; "+report.FormatTarget(r.RecoveryMS <= 5000, "at most 5000 ms"),
-		),
+		report.NewRow("recovery", fmt.Sprintf("%.0f ms", r.RecoveryMS),
+			"slowest restart; "+report.FormatTarget(r.RecoveryMS <= 5000, "at most 5000 ms")),
 		report.NewRow("time", fmt.Sprintf("%.1f s", r.Seconds), ""),
 	}
 

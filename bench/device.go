@@ -147,10 +147,8 @@ func (b *deviceBench) close() error {
 func (b *deviceBench) batch(to, from gpu.Addr, page int64) []gpu.Copy {
 	batch := make([]gpu.Copy, 0, b.cfg.Bytes/page)
 	for i, p := range b.rng.Perm(int(b.cfg.Bytes / page)) {
-		batch = append(
-			batch,
-			gpu.Copy{Dst: to + gpu.Addr(int64(i)*page), Src: from + gpu.Addr(int64(p)*page), Bytes: page},
-		)
+		batch = append(batch,
+			gpu.Copy{Dst: to + gpu.Addr(int64(i)*page), Src: from + gpu.Addr(int64(p)*page), Bytes: page})
 	}
 	return batch
 }
@@ -298,11 +296,8 @@ func (b *deviceBench) measureChecksums(
 // Rows implements Report.
 func (r *DeviceReport) Rows() []report.Row {
 	rows := []report.Row{
-		report.NewRow(
-			"device",
-			r.Device,
-			fmt.Sprintf("%s, batches of %s, pages in random order", r.Driver, units.FormatBytes(r.BatchBytes)),
-		),
+		report.NewRow("device", r.Device,
+			fmt.Sprintf("%s, batches of %s, pages in random order", r.Driver, units.FormatBytes(r.BatchBytes))),
 	}
 
 	for _, c := range r.Copies {
@@ -339,12 +334,8 @@ func (c *DeviceCopies) describeBaseline() string {
 	if c.BusUpPerS == 0 {
 		return "memcpy at " + report.FormatRate(c.MemcpyPerS)
 	}
-	return fmt.Sprintf(
-		"a contiguous copy at %s, %s and %s",
-		report.FormatRate(c.BusUpPerS),
-		report.FormatRate(c.BusDownPerS),
-		report.FormatRate(c.WholeOnPerS),
-	)
+	return fmt.Sprintf("a contiguous copy at %s, %s and %s",
+		report.FormatRate(c.BusUpPerS), report.FormatRate(c.BusDownPerS), report.FormatRate(c.WholeOnPerS))
 }
 
 // Err implements Report.

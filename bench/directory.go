@@ -135,10 +135,8 @@ func (b *directoryRun) launch(i int) error {
 
 	// Divide the cores between the replicas. With more threads than cores, pauses would mostly
 	// measure the other replicas' time slices.
-	p.cmd.Env = append(
-		harness.CleanEnv(os.Environ()),
-		fmt.Sprintf("GOMAXPROCS=%d", max(1, runtime.NumCPU()/DirectoryNodes)),
-	)
+	p.cmd.Env = append(harness.CleanEnv(os.Environ()),
+		fmt.Sprintf("GOMAXPROCS=%d", max(1, runtime.NumCPU()/DirectoryNodes)))
 	p.cmd.Stderr = p.log
 	p.cmd.SysProcAttr = &syscall.SysProcAttr{Setpgid: true, Pdeathsig: syscall.SIGKILL}
 	if p.in, err = p.cmd.StdinPipe(); err != nil {
@@ -171,11 +169,8 @@ func (b *directoryRun) launch(i int) error {
 func (p *replicaProcess) readResponse() (a replicaResponse, err error) {
 	if !p.out.Scan() {
 		tail, _ := os.ReadFile(p.log.Name())
-		return a, fmt.Errorf(
-			"directory replica exited: %w\n%s",
-			errors.Join(p.out.Err(), io.ErrUnexpectedEOF),
-			tail[max(0, len(tail)-2000):],
-		)
+		return a, fmt.Errorf("directory replica exited: %w\n%s",
+			errors.Join(p.out.Err(), io.ErrUnexpectedEOF), tail[max(0, len(tail)-2000):])
 	}
 
 	if err := json.Unmarshal(p.out.Bytes(), &a); err != nil {
@@ -340,10 +335,8 @@ func (b *directoryRun) claim(ctx context.Context, n int64) (time.Duration, error
 		first = min(first, a.From)
 	}
 
-	responses, err = b.callAll(
-		ctx,
-		broadcast(replicaRequest{Op: "await", Count: b.total(), Timeout: b.cfg.ApplyTimeout}),
-	)
+	responses, err = b.callAll(ctx,
+		broadcast(replicaRequest{Op: "await", Count: b.total(), Timeout: b.cfg.ApplyTimeout}))
 	var last int64
 	for _, a := range responses {
 		last = max(last, a.To)
@@ -547,10 +540,8 @@ func (b *directoryRun) restart(ctx context.Context, i int) error {
 		}
 	}
 
-	responses, err := b.callAll(
-		ctx,
-		broadcast(replicaRequest{Op: "await", Count: b.total(), Timeout: b.cfg.ApplyTimeout}),
-	)
+	responses, err := b.callAll(ctx,
+		broadcast(replicaRequest{Op: "await", Count: b.total(), Timeout: b.cfg.ApplyTimeout}))
 	if err != nil && ctx.Err() == nil {
 		for _, a := range responses {
 			b.rep.WrongClaims += max(a.Count-b.total(), b.total()-a.Count)
@@ -600,63 +591,37 @@ func (r *DirectoryReport) Rows() []report.Row {
 		report.NewRow(
 			"claims per second",
 			fmt.Sprintf("%.0f", r.ClaimsPerS),
-			fmt.Sprintf(
-				"%d claims applied on all nodes; %s",
-				r.Claimed,
-				report.FormatTarget(r.ClaimsPerS >= 300_000, "at least 300000"),
-			),
+			fmt.Sprintf("%d claims applied on all nodes; %s",
+				r.Claimed, report.FormatTarget(r.ClaimsPerS >= 300_000, "at least 300000")),
 		),
-		report.NewRow(
-			"512-block lookup",
-			r.Lookup512US.String(),
-			"random hits; "+report.FormatTarget(r.Lookup512US.P50 <= 100, "p50 at most 100 us"),
-		),
+		report.NewRow("512-block lookup", r.Lookup512US.String(),
+			"random hits; "+report.FormatTarget(r.Lookup512US.P50 <= 100, "p50 at most 100 us")),
 		report.NewRow(
 			"memory per claim",
 			fmt.Sprintf("%.1f B", r.BytesPerClaim),
-			fmt.Sprintf(
-				"%s heap after preloading; %s",
-				units.FormatBytes(r.HeapBytes),
-				report.FormatTarget(r.BytesPerClaim <= 64, "at most 64 B, and 400 MiB for 5 M"),
-			),
+			fmt.Sprintf("%s heap after preloading; %s", units.FormatBytes(r.HeapBytes),
+				report.FormatTarget(r.BytesPerClaim <= 64, "at most 64 B, and 400 MiB for 5 M")),
 		),
 		report.NewRow(
 			"max apply latency, snapshotting",
 			fmt.Sprintf("%.1f ms", r.ApplyStallMS),
-			fmt.Sprintf(
-				"%d snapshots at 1/10 load; %.1f ms without snapshots; %s",
-				r.Snapshots,
-				r.ApplyMS,
-				report.FormatTarget(r.ApplyStallMS < 10, "below 10 ms"),
-			),
+			fmt.Sprintf("%d snapshots at 1/10 load; %.1f ms without snapshots; %s",
+				r.Snapshots, r.ApplyMS, report.FormatTarget(r.ApplyStallMS < 10, "below 10 ms")),
 		),
-		report.NewRow(
-			"max apply latency, full load",
-			fmt.Sprintf("%.1f ms", r.ApplyBusyMS),
-			"no snapshots; three replicas share the CPUs",
-		),
-		report.NewRow(
-			"propagation delay",
-			ms(r.VisibleMS),
-			report.FormatTarget(r.VisibleMS.P99 <= 50, "p99 at most 50 ms"),
-		),
+		report.NewRow("max apply latency, full load", fmt.Sprintf("%.1f ms", r.ApplyBusyMS),
+			"no snapshots; three replicas share the CPUs"),
+		report.NewRow("propagation delay", ms(r.VisibleMS),
+			report.FormatTarget(r.VisibleMS.P99 <= 50, "p99 at most 50 ms")),
 		report.NewRow(
 			"leader failover",
 			fmt.Sprintf("%.0f ms", r.FailoverMS),
-			fmt.Sprintf(
-				"kill to next commit, worst of %d; %s",
-				r.Failovers,
-				report.FormatTarget(r.FailoverMS <= 2000, "at most 2 s"),
-			),
+			fmt.Sprintf("kill to next commit, worst of %d; %s",
+				r.Failovers, report.FormatTarget(r.FailoverMS <= 2000, "at most 2 s")),
 		),
 		report.NewRow(
 			"GC pauses",
-			fmt.Sprintf(
-				"p50 %s  p99 %s  max %s",
-				report.FormatMicros(r.GCPauseUS.P50),
-				report.FormatMicros(r.GCPauseUS.P99),
-				report.FormatMicros(r.GCPauseUS.Max),
-			),
+			fmt.Sprintf("p50 %s  p99 %s  max %s", report.FormatMicros(r.GCPauseUS.P50),
+				report.FormatMicros(r.GCPauseUS.P99), report.FormatMicros(r.GCPauseUS.Max)),
 			report.FormatTarget(r.GCPauseUS.P99 < 1000, "p99 below 1 ms"),
 		),
 		report.NewRow("  stopping threads", r.GCStoppingUS.String(), "includes waiting for descheduled threads"),

@@ -237,11 +237,8 @@ func (r *replica) handle(ctx context.Context, req *replicaRequest) (a replicaRes
 	case "open":
 		err = r.open()
 	case "ready":
-		err = r.waitFor(
-			ctx,
-			"initial directory reconciliation",
-			func() bool { return r.claimer.Metrics().Compares > 0 },
-		)
+		err = r.waitFor(ctx, "initial directory reconciliation",
+			func() bool { return r.claimer.Metrics().Compares > 0 })
 	case "claim":
 		a, err = r.changeClaims(ctx, req.Count)
 	case "release":
@@ -323,11 +320,8 @@ func (r *replica) changeClaims(ctx context.Context, n int64) (a replicaResponse,
 		}
 		r.claimer.Set(benchKey(r.cfg.Node, i), parts)
 		if i%4096 == 0 {
-			err = r.waitFor(
-				ctx,
-				"space in the claim queue",
-				func() bool { return r.claimer.Metrics().Pending < maxPendingClaims },
-			)
+			err = r.waitFor(ctx, "space in the claim queue",
+				func() bool { return r.claimer.Metrics().Pending < maxPendingClaims })
 		}
 	}
 	a.Count = r.held.Load()

@@ -64,28 +64,20 @@ func Drain(ctx context.Context, cfg DrainConfig) (_ *DrainReport, err error) {
 	node.HBM = 0
 	first := ""
 	for i := range 3 {
-		if err := b.start(
-			ctx,
-			node,
-			filepath.Join(work.Dir, harness.NodeName(i)),
-			append([]string{"--http-listen", "off"}, harness.MemberArgs(i, first)...),
-		); err != nil {
+		if err := b.start(ctx, node, filepath.Join(work.Dir, harness.NodeName(i)),
+			append([]string{"--http-listen", "off"}, harness.MemberArgs(i, first)...)); err != nil {
 			return nil, err
 		}
 		first = b.daemons[0].ReadyField("peers")
 	}
 
 	source := b.daemons[1]
-	if b.writer, err = workload.OpenClient(
-		ctx,
-		client.Config{Socket: source.Socket(), Engine: "bench", StagingBytes: 16 << 20},
-	); err != nil {
+	if b.writer, err = workload.OpenClient(ctx,
+		client.Config{Socket: source.Socket(), Engine: "bench", StagingBytes: 16 << 20}); err != nil {
 		return nil, err
 	}
-	if b.reader, err = workload.OpenClient(
-		ctx,
-		client.Config{Socket: b.daemons[0].Socket(), Engine: "bench"},
-	); err != nil {
+	if b.reader, err = workload.OpenClient(ctx,
+		client.Config{Socket: b.daemons[0].Socket(), Engine: "bench"}); err != nil {
 		return nil, err
 	}
 
@@ -308,11 +300,8 @@ type DrainReport struct {
 func (r *DrainReport) Rows() []report.Row {
 	ratio := r.Bandwidth / float64(r.BandwidthLimit)
 	return []report.Row{
-		report.NewRow(
-			"drained",
-			units.FormatBytes(r.Bytes),
-			fmt.Sprintf("%s copied in %.1f s", units.FormatBytes(r.Copied), r.Seconds),
-		),
+		report.NewRow("drained", units.FormatBytes(r.Bytes),
+			fmt.Sprintf("%s copied in %.1f s", units.FormatBytes(r.Copied), r.Seconds)),
 		report.NewRow(
 			"bandwidth",
 			report.FormatRate(r.Bandwidth),
@@ -326,18 +315,11 @@ func (r *DrainReport) Rows() []report.Row {
 		report.NewRow(
 			"failed fetches",
 			fmt.Sprint(r.FailedFetches),
-			fmt.Sprintf(
-				"of %d, must be 0; hit rate drop %s, %s",
-				r.Fetches,
-				report.FormatFraction(r.HitRateDrop),
-				report.FormatTarget(r.HitRateDrop <= .01, "at most .01"),
-			),
+			fmt.Sprintf("of %d, must be 0; hit rate drop %s, %s", r.Fetches, report.FormatFraction(r.HitRateDrop),
+				report.FormatTarget(r.HitRateDrop <= .01, "at most .01")),
 		),
-		report.NewRow(
-			"lost blocks",
-			fmt.Sprint(r.LostBlocks),
-			fmt.Sprintf("%d wrong pages after the node stopped", r.WrongPages),
-		),
+		report.NewRow("lost blocks", fmt.Sprint(r.LostBlocks),
+			fmt.Sprintf("%d wrong pages after the node stopped", r.WrongPages)),
 	}
 }
 
@@ -349,31 +331,23 @@ func (r *DrainReport) Err() error {
 		errs = append(errs, fmt.Errorf("%d of %d fetches failed during the drain", r.FailedFetches, r.Fetches))
 	}
 	if r.LostBlocks > 0 || r.WrongPages > 0 {
-		errs = append(
-			errs,
-			fmt.Errorf("%d lost blocks and %d wrong pages after the node stopped", r.LostBlocks, r.WrongPages),
-		)
+		errs = append(errs,
+			fmt.Errorf("%d lost blocks and %d wrong pages after the node stopped", r.LostBlocks, r.WrongPages))
 	}
 
 	if r.BandwidthLimit > 0 && r.Bandwidth > 1.05*float64(r.BandwidthLimit) {
 		errs = append(
 			errs,
-			fmt.Errorf(
-				"drain bandwidth %s is more than 1.05 times the limit of %s",
-				report.FormatRate(r.Bandwidth),
-				report.FormatRate(float64(r.BandwidthLimit)),
-			),
+			fmt.Errorf("drain bandwidth %s is more than 1.05 times the limit of %s",
+				report.FormatRate(r.Bandwidth), report.FormatRate(float64(r.BandwidthLimit))),
 		)
 	}
 
 	if r.Bandwidth > 0 && r.Bandwidth < minDrainRatio*float64(r.BandwidthLimit) {
 		errs = append(
 			errs,
-			fmt.Errorf(
-				"drain bandwidth %s is less than half of the limit of %s",
-				report.FormatRate(r.Bandwidth),
-				report.FormatRate(float64(r.BandwidthLimit)),
-			),
+			fmt.Errorf("drain bandwidth %s is less than half of the limit of %s",
+				report.FormatRate(r.Bandwidth), report.FormatRate(float64(r.BandwidthLimit))),
 		)
 	}
 	return errors.Join(errs...)

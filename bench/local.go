@@ -120,10 +120,8 @@ func (l *localBench) open(ctx context.Context, socket string) (err error) {
 	if l.stream, err = workload.OpenClient(ctx, client.Config{Socket: socket, Engine: "bench-stream"}); err != nil {
 		return err
 	}
-	if l.unary, err = workload.OpenClient(
-		ctx,
-		client.Config{Socket: socket, Engine: "bench-unary", UnaryCalls: true},
-	); err != nil {
+	if l.unary, err = workload.OpenClient(ctx,
+		client.Config{Socket: socket, Engine: "bench-unary", UnaryCalls: true}); err != nil {
 		return err
 	}
 
@@ -381,28 +379,19 @@ type LocalReport struct {
 // Rows implements Report.
 func (r *LocalReport) Rows() []report.Row {
 	rows := []report.Row{
-		report.NewRow(
-			"workload",
-			fmt.Sprintf("64 pages of %s", units.FormatBytes(r.PageBytes)),
-			fmt.Sprintf("%d resident blocks, %d calls of each kind, alternating", r.ResidentBlocks, r.Calls),
-		),
+		report.NewRow("workload", fmt.Sprintf("64 pages of %s", units.FormatBytes(r.PageBytes)),
+			fmt.Sprintf("%d resident blocks, %d calls of each kind, alternating", r.ResidentBlocks, r.Calls)),
 		report.NewRow("fetch, stream", r.Fetch64US.String(), ""),
 		report.NewRow("empty call, stream", r.EmptyCallUS.String(), ""),
 		report.NewRow("ratio", report.FormatRatio(r.Ratio), report.FormatTarget(r.Ratio <= 1.3, "at most 1.30")),
 		report.NewRow("fetch, unary", r.UnaryFetch64US.String(), ""),
 		report.NewRow("empty call, unary", r.UnaryEmptyCallUS.String(), ""),
-		report.NewRow(
-			"ratio",
-			report.FormatRatio(r.UnaryRatio),
-			report.FormatTarget(r.UnaryRatio <= 1.3, "at most 1.30"),
-		),
+		report.NewRow("ratio", report.FormatRatio(r.UnaryRatio),
+			report.FormatTarget(r.UnaryRatio <= 1.3, "at most 1.30")),
 		report.NewRow("release, async", r.ReleaseUS.String(), "not included in fetch latency"),
 		report.NewRow("bytes copied", fmt.Sprint(r.BytesCopied), "must be 0"),
-		report.NewRow(
-			"idle node",
-			units.FormatBytes(r.IdleBytes),
-			"memory excluding arenas, "+report.FormatTarget(r.IdleBytes <= 100<<20, "at most 100 MiB"),
-		),
+		report.NewRow("idle node", units.FormatBytes(r.IdleBytes),
+			"memory excluding arenas, "+report.FormatTarget(r.IdleBytes <= 100<<20, "at most 100 MiB")),
 		report.NewRow("wrong pages", fmt.Sprint(r.WrongPages), "must be 0"),
 	}
 
@@ -410,11 +399,8 @@ func (r *LocalReport) Rows() []report.Row {
 		rows = append(rows, report.NewRow(
 			"redis GET, same bytes",
 			r.RedisGet64US.String(),
-			fmt.Sprintf(
-				"%.0fx the fetch latency; pipeline depth %d",
-				r.RedisGet64US.P50/r.Fetch64US.P50,
-				r.RedisDepth,
-			),
+			fmt.Sprintf("%.0fx the fetch latency; pipeline depth %d",
+				r.RedisGet64US.P50/r.Fetch64US.P50, r.RedisDepth),
 		))
 	} else {
 		rows = append(rows, report.NewRow("redis GET, same bytes", "not measured", "redis-server is not installed"))

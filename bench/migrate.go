@@ -260,12 +260,8 @@ func (b *migration) measureThroughput(ctx context.Context, step func()) error {
 	if err := s.Wait(ctx); err != nil {
 		return err
 	}
-	if b.tcpCopy, err = baseline.NewTCPCopy(
-		ctx,
-		b.content,
-		b.cfg.PageBytes,
-		int64(len(b.hashes))*b.cfg.PageBytes,
-	); err != nil {
+	if b.tcpCopy, err = baseline.NewTCPCopy(ctx, b.content, b.cfg.PageBytes,
+		int64(len(b.hashes))*b.cfg.PageBytes); err != nil {
 		return err
 	}
 
@@ -334,10 +330,8 @@ func (b *migration) measureFirstFetch(ctx context.Context, at int) error {
 		sum := time.Duration(0)
 		for hashes := range slices.Chunk(b.hashes, int(max(1, maxFetchBytes/b.cfg.PageBytes))) {
 			start := time.Now()
-			lease, err := b.nodes[at].Fetch(
-				ctx,
-				client.FetchRequest{Namespace: b.ns, Hashes: hashes, Mode: client.ModeSet},
-			)
+			lease, err := b.nodes[at].Fetch(ctx,
+				client.FetchRequest{Namespace: b.ns, Hashes: hashes, Mode: client.ModeSet})
 			if err != nil {
 				return err
 			}
@@ -411,10 +405,8 @@ func (e *sessionWriter) begin(ctx context.Context, blocks int) (err error) {
 	if err := e.b.write(ctx, e.node, 0, e.hashes); err != nil {
 		return err
 	}
-	if e.session, err = e.b.nodes[e.node].OpenSession(
-		ctx,
-		client.SessionOptions{Name: e.name, Namespace: e.b.ns},
-	); err != nil {
+	if e.session, err = e.b.nodes[e.node].OpenSession(ctx,
+		client.SessionOptions{Name: e.name, Namespace: e.b.ns}); err != nil {
 		return err
 	}
 
@@ -482,10 +474,8 @@ func (e *sessionWriter) append(ctx context.Context) error {
 	}
 
 	e.session.Close()
-	if e.session, err = e.b.nodes[e.node].OpenSession(
-		ctx,
-		client.SessionOptions{Name: e.name, Namespace: e.b.ns},
-	); err != nil {
+	if e.session, err = e.b.nodes[e.node].OpenSession(ctx,
+		client.SessionOptions{Name: e.name, Namespace: e.b.ns}); err != nil {
 		return err
 	}
 
@@ -590,51 +580,31 @@ func (r *MigrateReport) Rows() []report.Row {
 		report.NewRow(
 			"workload",
 			units.FormatBytes(r.Bytes),
-			fmt.Sprintf(
-				"%d large migrations, %d small ones with appends every %v; %s pages, three nodes on loopback",
-				r.Rounds,
-				r.Moves,
-				appendInterval,
-				units.FormatBytes(r.PageBytes),
-			),
+			fmt.Sprintf("%d large migrations, %d small ones with appends every %v; %s pages, three nodes on loopback",
+				r.Rounds, r.Moves, appendInterval, units.FormatBytes(r.PageBytes)),
 		),
-		report.NewRow(
-			"migration time",
-			fmt.Sprintf("%.2f s", r.Seconds),
-			"includes verification and ownership transfer",
-		),
+		report.NewRow("migration time", fmt.Sprintf("%.2f s", r.Seconds),
+			"includes verification and ownership transfer"),
 		report.NewRow("plain TCP and XXH3", fmt.Sprintf("%.2f s", r.CopySeconds), "baseline, in one process"),
 		report.NewRow(
 			"ratio to baseline",
 			report.FormatRatio(r.RatioToCopy),
-			fmt.Sprintf(
-				"%s; CPU time %sx baseline",
-				report.FormatTarget(r.RatioToCopy <= 1.15, "at most 1.15"),
-				report.FormatRatio(r.CPURatio),
-			),
+			fmt.Sprintf("%s; CPU time %sx baseline",
+				report.FormatTarget(r.RatioToCopy <= 1.15, "at most 1.15"), report.FormatRatio(r.CPURatio)),
 		),
 		report.NewRow(
 			"sent",
 			units.FormatBytes(int64(r.BytesSent)),
-			fmt.Sprintf(
-				"targets were missing %s; must be at most 1.05x that",
-				units.FormatBytes(int64(r.BytesMissing)),
-			),
+			fmt.Sprintf("targets were missing %s; must be at most 1.05x that",
+				units.FormatBytes(int64(r.BytesMissing))),
 		),
-		report.NewRow(
-			"first fetch on target",
-			report.FormatRatio(r.FirstFetchRatio),
-			"relative to a repeated fetch; "+report.FormatTarget(r.FirstFetchRatio <= 1.2, "at most 1.2"),
-		),
+		report.NewRow("first fetch on target", report.FormatRatio(r.FirstFetchRatio),
+			"relative to a repeated fetch; "+report.FormatTarget(r.FirstFetchRatio <= 1.2, "at most 1.2")),
 		report.NewRow(
 			"pause p99",
 			fmt.Sprintf("%.1f ms", r.PauseMS),
-			fmt.Sprintf(
-				"gap between appends; p50 %.1f ms; %.1f ms without migration; %s",
-				r.PauseP50MS,
-				r.BaselinePauseMS,
-				report.FormatTarget(r.PauseMS <= 50, "at most 50 ms"),
-			),
+			fmt.Sprintf("gap between appends; p50 %.1f ms; %.1f ms without migration; %s",
+				r.PauseP50MS, r.BaselinePauseMS, report.FormatTarget(r.PauseMS <= 50, "at most 50 ms")),
 		),
 		report.NewRow("missing blocks", fmt.Sprint(r.AbsentBlocks), "on the target; must be 0"),
 		report.NewRow("wrong pages", fmt.Sprint(r.WrongPages), "must be 0"),

@@ -294,10 +294,8 @@ func (b *nvmeBench) writeRounds(
 
 			tierRates = append(tierRates, rate)
 			for i, depth := range [...]int{nvmeWriters, rawDepth} {
-				if rate, err = measureRate(
-					len(src),
-					func() error { return raw.Write(src, at, s.page, depth) },
-				); err != nil {
+				if rate, err = measureRate(len(src),
+					func() error { return raw.Write(src, at, s.page, depth) }); err != nil {
 					return 0, 0, err
 				}
 				rawRates[i] = append(rawRates[i], rate)
@@ -484,10 +482,8 @@ func (r *NVMeReport) Rows() []report.Row {
 		report.NewRow(
 			"workload",
 			units.FormatBytes(r.Bytes),
-			fmt.Sprintf(
-				"pages of %s, 2 writers, 1 reader, alternating with a raw file",
-				units.FormatBytes(r.PageBytes),
-			),
+			fmt.Sprintf("pages of %s, 2 writers, 1 reader, alternating with a raw file",
+				units.FormatBytes(r.PageBytes)),
 		),
 		report.NewRow(
 			"write",
@@ -511,32 +507,17 @@ func (r *NVMeReport) Rows() []report.Row {
 				"at least 0.85",
 			),
 		),
-		report.NewRow(
-			"write amplification",
-			report.FormatRatio(r.WriteAmplification),
-			report.FormatTarget(r.WriteAmplification <= 1.15, "at most 1.15"),
-		),
-		report.NewRow(
-			"space amplification",
-			report.FormatRatio(r.SpaceAmplification),
-			"after writing twice the budget, "+report.FormatTarget(r.SpaceAmplification <= 1.2, "at most 1.20"),
-		),
+		report.NewRow("write amplification", report.FormatRatio(r.WriteAmplification),
+			report.FormatTarget(r.WriteAmplification <= 1.15, "at most 1.15")),
+		report.NewRow("space amplification", report.FormatRatio(r.SpaceAmplification),
+			"after writing twice the budget, "+report.FormatTarget(r.SpaceAmplification <= 1.2, "at most 1.20")),
 		report.NewRow("read while writing", r.ReadUnderWriteUS.String(), ""),
-		report.NewRow(
-			"read, 4 readers",
-			report.FormatRate(r.Read4BytesPerS),
-			versusRaw(r.Read4BytesPerS, r.RawRead4BytesPerS),
-		),
-		report.NewRow(
-			"write, 2 MiB pages",
-			report.FormatRate(r.Write2MBytesPerS),
-			versusRaw(r.Write2MBytesPerS, r.RawWrite2MBytesPerS),
-		),
-		report.NewRow(
-			"read, 2 MiB pages",
-			report.FormatRate(r.Read2MBytesPerS),
-			versusRaw(r.Read2MBytesPerS, r.RawRead2MBytesPerS),
-		),
+		report.NewRow("read, 4 readers", report.FormatRate(r.Read4BytesPerS),
+			versusRaw(r.Read4BytesPerS, r.RawRead4BytesPerS)),
+		report.NewRow("write, 2 MiB pages", report.FormatRate(r.Write2MBytesPerS),
+			versusRaw(r.Write2MBytesPerS, r.RawWrite2MBytesPerS)),
+		report.NewRow("read, 2 MiB pages", report.FormatRate(r.Read2MBytesPerS),
+			versusRaw(r.Read2MBytesPerS, r.RawRead2MBytesPerS)),
 		report.NewRow("in the page cache", units.FormatBytes(r.CachedBytes), "when the cold read began"),
 		report.NewRow("wrong pages", fmt.Sprint(r.WrongPages), "must be 0"),
 	}

@@ -208,10 +208,8 @@ func (r *ClusterRun) AwaitFetch(ctx context.Context, node int, hashes []paging.B
 
 	e := r.Engines[node]
 	err := harness.Poll(ctx, func() (bool, error) {
-		lease, err := e.Client.Fetch(
-			ctx,
-			client.FetchRequest{Namespace: e.Namespace, Hashes: hashes, Timeout: workload.FetchTimeout},
-		)
+		lease, err := e.Client.Fetch(ctx,
+			client.FetchRequest{Namespace: e.Namespace, Hashes: hashes, Timeout: workload.FetchTimeout})
 		if err != nil {
 			return false, err
 		}

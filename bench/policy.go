@@ -61,11 +61,8 @@ func (r *PolicyReport) Rows() []report.Row {
 	return []report.Row{
 		report.NewRow("policy", r.Policy, fmt.Sprintf("%d blocks of %d tokens", r.Capacity, r.BlockTokens)),
 		report.NewRow("trace", r.Trace, fmt.Sprintf("%d requests, %d blocks", r.Requests, r.Blocks)),
-		report.NewRow(
-			"block hit rate",
-			report.FormatFraction(r.Hit),
-			"offline optimum "+report.FormatFraction(r.BestHit),
-		),
+		report.NewRow("block hit rate", report.FormatFraction(r.Hit),
+			"offline optimum "+report.FormatFraction(r.BestHit)),
 		report.NewRow("token hit rate", report.FormatFraction(r.TokenHit), ""),
 		report.NewRow("blocks evicted", fmt.Sprint(r.Evicted), ""),
 	}

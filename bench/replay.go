@@ -266,11 +266,8 @@ const auditBlocks = 64
 func (r *replay) runOutage(ctx context.Context) error {
 	r.kills++
 	err := r.node.Crash(ctx, func() error {
-		flipped, err := harness.FlipBits(
-			filepath.Join(r.node.Config.Dir, "data"),
-			r.cfg.DamageFlips,
-			rand.New(rand.NewPCG(r.cfg.Seed, uint64(r.kills))),
-		)
+		flipped, err := harness.FlipBits(filepath.Join(r.node.Config.Dir, "data"), r.cfg.DamageFlips,
+			rand.New(rand.NewPCG(r.cfg.Seed, uint64(r.kills))))
 		r.flipped += int64(flipped)
 		return err
 	})

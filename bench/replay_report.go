@@ -73,43 +73,21 @@ func (r *ReplayReport) Rows() []report.Row {
 		report.NewRow(
 			"requests",
 			fmt.Sprint(r.Requests),
-			fmt.Sprintf(
-				"%d served, %d while the node was down, %d failed",
-				r.ServedRequests,
-				r.UnavailableRequests,
-				r.FailedRequests,
-			),
+			fmt.Sprintf("%d served, %d while the node was down, %d failed",
+				r.ServedRequests, r.UnavailableRequests, r.FailedRequests),
 		),
-		report.NewRow(
-			"hit rate, blocks",
-			report.FormatFraction(r.Hit),
-			fmt.Sprintf("upper bound %s (%d of %d blocks)", report.FormatFraction(r.BestHit), r.HitBlocks, r.Blocks),
-		),
-		report.NewRow(
-			"hit rate, tokens",
-			report.FormatFraction(r.TokenHit),
-			fmt.Sprintf("upper bound %s", report.FormatFraction(r.BestTokenHit)),
-		),
-		report.NewRow(
-			"  hits from HBM",
-			fmt.Sprint(r.HitByTier.HBM),
-			report.FormatPercent(r.HitByTier.HBM, r.HitBlocks),
-		),
-		report.NewRow(
-			"  hits from RAM",
-			fmt.Sprint(r.HitByTier.RAM),
-			report.FormatPercent(r.HitByTier.RAM, r.HitBlocks),
-		),
-		report.NewRow(
-			"  hits from NVMe",
-			fmt.Sprint(r.HitByTier.NVMe),
-			report.FormatPercent(r.HitByTier.NVMe, r.HitBlocks),
-		),
-		report.NewRow(
-			"stored",
-			fmt.Sprint(r.CommittedBlocks),
-			fmt.Sprintf("%d blocks rejected for lack of space", r.RefusedBlocks),
-		),
+		report.NewRow("hit rate, blocks", report.FormatFraction(r.Hit),
+			fmt.Sprintf("upper bound %s (%d of %d blocks)", report.FormatFraction(r.BestHit), r.HitBlocks, r.Blocks)),
+		report.NewRow("hit rate, tokens", report.FormatFraction(r.TokenHit),
+			fmt.Sprintf("upper bound %s", report.FormatFraction(r.BestTokenHit))),
+		report.NewRow("  hits from HBM", fmt.Sprint(r.HitByTier.HBM),
+			report.FormatPercent(r.HitByTier.HBM, r.HitBlocks)),
+		report.NewRow("  hits from RAM", fmt.Sprint(r.HitByTier.RAM),
+			report.FormatPercent(r.HitByTier.RAM, r.HitBlocks)),
+		report.NewRow("  hits from NVMe", fmt.Sprint(r.HitByTier.NVMe),
+			report.FormatPercent(r.HitByTier.NVMe, r.HitBlocks)),
+		report.NewRow("stored", fmt.Sprint(r.CommittedBlocks),
+			fmt.Sprintf("%d blocks rejected for lack of space", r.RefusedBlocks)),
 		report.NewRow("read in place", units.FormatBytes(r.BytesByPath.InPlace), "zero-copy"),
 		report.NewRow("written", units.FormatBytes(r.BytesByPath.Staged), "copied once from staging"),
 	}
@@ -129,38 +107,24 @@ func (r *ReplayReport) Rows() []report.Row {
 	if r.DecodedRequests > 0 {
 		rows = append(
 			rows,
-			report.NewRow(
-				"attention in place",
-				fmt.Sprintf("%d requests", r.DecodedRequests),
-				fmt.Sprintf("%d wrong; max relative error %.1g against float64", r.WrongDecodes, r.DecodeRelErr),
-			),
+			report.NewRow("attention in place", fmt.Sprintf("%d requests", r.DecodedRequests),
+				fmt.Sprintf("%d wrong; max relative error %.1g against float64", r.WrongDecodes, r.DecodeRelErr)),
 		)
 	}
 
 	if r.FlippedBits > 0 {
-		rows = append(
-			rows,
-			report.NewRow("bits flipped on disk", fmt.Sprint(r.FlippedBits), "injected while the node was down"),
-		)
+		rows = append(rows,
+			report.NewRow("bits flipped on disk", fmt.Sprint(r.FlippedBits), "injected while the node was down"))
 	}
 	if r.Kills > 0 {
 		rows = append(
 			rows,
-			report.NewRow(
-				"kills (SIGKILL)",
-				fmt.Sprint(r.Kills),
-				fmt.Sprintf("slowest restart %.2f s", r.RestartSeconds),
-			),
-			report.NewRow(
-				"recovered pages",
-				fmt.Sprint(r.RecoveredPages),
-				fmt.Sprintf("verified, of %d stored before the kill", r.AuditedPages),
-			),
-			report.NewRow(
-				"lost durable blocks",
-				fmt.Sprint(r.LostDurableBlocks),
-				fmt.Sprintf("of %d, must be 0", r.DurableBlocks),
-			),
+			report.NewRow("kills (SIGKILL)", fmt.Sprint(r.Kills),
+				fmt.Sprintf("slowest restart %.2f s", r.RestartSeconds)),
+			report.NewRow("recovered pages", fmt.Sprint(r.RecoveredPages),
+				fmt.Sprintf("verified, of %d stored before the kill", r.AuditedPages)),
+			report.NewRow("lost durable blocks", fmt.Sprint(r.LostDurableBlocks),
+				fmt.Sprintf("of %d, must be 0", r.DurableBlocks)),
 		)
 	}
 
@@ -177,21 +141,14 @@ func (r *ReplayReport) Err() error {
 	if r.Requests != r.ServedRequests+r.UnavailableRequests+r.FailedRequests {
 		errs = append(
 			errs,
-			fmt.Errorf(
-				"request count mismatch: %d != %d served + %d unavailable + %d failed",
-				r.Requests,
-				r.ServedRequests,
-				r.UnavailableRequests,
-				r.FailedRequests,
-			),
+			fmt.Errorf("request count mismatch: %d != %d served + %d unavailable + %d failed",
+				r.Requests, r.ServedRequests, r.UnavailableRequests, r.FailedRequests),
 		)
 	}
 
 	if r.HitBlocks != r.HitByTier.Sum() {
-		errs = append(
-			errs,
-			fmt.Errorf("hit count mismatch: %d in total, %d summed over tiers", r.HitBlocks, r.HitByTier.Sum()),
-		)
+		errs = append(errs,
+			fmt.Errorf("hit count mismatch: %d in total, %d summed over tiers", r.HitBlocks, r.HitByTier.Sum()))
 	}
 
 	for _, c := range []struct {

@@ -157,13 +157,8 @@ func (s *sessionScenario) decode(ctx context.Context, e *sessionWriter) error {
 
 		if lease.Usable != len(hashes) {
 			return errors.Join(
-				fmt.Errorf(
-					"fetched %d of %d blocks for decoding: %+v: %w",
-					lease.Usable,
-					len(hashes),
-					lease.Misses,
-					paging.ErrUnavailable,
-				),
+				fmt.Errorf("fetched %d of %d blocks for decoding: %+v: %w",
+					lease.Usable, len(hashes), lease.Misses, paging.ErrUnavailable),
 				lease.Release(ctx),
 			)
 		}
@@ -173,13 +168,8 @@ func (s *sessionScenario) decode(ctx context.Context, e *sessionWriter) error {
 			return errors.Join(err, lease.Release(ctx))
 		}
 
-		relErr, err := s.decoders[e.node].Decode(
-			ctx,
-			pool,
-			lease,
-			len(hashes),
-			func(row int, page []byte) { s.content.Fill(page, s.page(hashes[row], 0)) },
-		)
+		relErr, err := s.decoders[e.node].Decode(ctx, pool, lease, len(hashes),
+			func(row int, page []byte) { s.content.Fill(page, s.page(hashes[row], 0)) })
 		if err = errors.Join(err, lease.Release(ctx)); err != nil {
 			return err
 		}
@@ -277,10 +267,8 @@ func (s *sessionScenario) resumeOnTarget(ctx context.Context, e *sessionWriter) 
 // never arrived are counted by the caller.
 func (s *sessionScenario) checkOnDevice(ctx context.Context, hashes []paging.BlockHash) error {
 	// Without a timeout, the fetch cannot promote blocks itself.
-	lease, err := s.nodes[1].Fetch(
-		ctx,
-		client.FetchRequest{Namespace: s.ns, Hashes: hashes, Mode: client.ModeSet, Wanted: client.TierHBM},
-	)
+	lease, err := s.nodes[1].Fetch(ctx,
+		client.FetchRequest{Namespace: s.ns, Hashes: hashes, Mode: client.ModeSet, Wanted: client.TierHBM})
 	if err != nil {
 		return err
 	}
@@ -288,12 +276,8 @@ func (s *sessionScenario) checkOnDevice(ctx context.Context, hashes []paging.Blo
 	located, err := s.nodes[1].Lookup(ctx, s.ns, hashes, 0)
 	if err == nil && lease.Usable < len(hashes) && !slices.Contains(located.Tiers, client.TierNone) &&
 		!slices.Contains(located.Tiers, client.TierRemote) {
-		err = fmt.Errorf(
-			"only %d of the first %d migrated blocks are in the target's HBM: %w",
-			lease.Usable,
-			len(hashes),
-			paging.ErrNotFound,
-		)
+		err = fmt.Errorf("only %d of the first %d migrated blocks are in the target's HBM: %w",
+			lease.Usable, len(hashes), paging.ErrNotFound)
 	}
 	return errors.Join(err, lease.Release(ctx))
 }
@@ -322,13 +306,8 @@ func (s *sessionScenario) drain(ctx context.Context) error {
 	loaded := make(chan error, 1)
 	go func() { loaded <- s.fetchLoop(ctx, loadCtx, unique[:len(unique)/4]) }()
 	start := time.Now()
-	last, err := s.admin.Drain(
-		ctx,
-		harness.NodeName(0),
-		admin.PlanOptions{Deadline: scenarioDrainTimeout},
-		false,
-		func(*admin.Proposal, *admin.PlanStatus) {},
-	)
+	last, err := s.admin.Drain(ctx, harness.NodeName(0), admin.PlanOptions{Deadline: scenarioDrainTimeout}, false,
+		func(*admin.Proposal, *admin.PlanStatus) {})
 	s.result.DrainSeconds = time.Since(start).Seconds()
 	stop()
 	if err = errors.Join(err, <-loaded); err != nil {
@@ -336,12 +315,8 @@ func (s *sessionScenario) drain(ctx context.Context) error {
 	}
 
 	if last == nil || last.State != "done" {
-		return fmt.Errorf(
-			"drain of node %s did not complete: %+v: %w",
-			harness.NodeName(0),
-			last,
-			paging.ErrUnavailable,
-		)
+		return fmt.Errorf("drain of node %s did not complete: %+v: %w",
+			harness.NodeName(0), last, paging.ErrUnavailable)
 	}
 
 	s.result.DrainedBytes = last.CopiedBytes
@@ -380,12 +355,8 @@ func (s *sessionScenario) awaitVisible(ctx context.Context, hashes []paging.Bloc
 		select {
 		case <-tick.C:
 		case <-ctx.Done():
-			return fmt.Errorf(
-				"wait for %d blocks of node %s to reach the directory: %w",
-				len(hashes),
-				harness.NodeName(0),
-				ctx.Err(),
-			)
+			return fmt.Errorf("wait for %d blocks of node %s to reach the directory: %w",
+				len(hashes), harness.NodeName(0), ctx.Err())
 		}
 	}
 }
@@ -394,10 +365,8 @@ func (s *sessionScenario) awaitVisible(ctx context.Context, hashes []paging.Bloc
 func (s *sessionScenario) fetchLoop(ctx, loadCtx context.Context, hashes []paging.BlockHash) error {
 	for first := 0; loadCtx.Err() == nil; first = (first + scenarioFetchBlocks) % len(hashes) {
 		batch := hashes[first:min(first+scenarioFetchBlocks, len(hashes))]
-		lease, err := s.nodes[1].Fetch(
-			ctx,
-			client.FetchRequest{Namespace: s.ns, Hashes: batch, Mode: client.ModeSet, Timeout: workload.FetchTimeout},
-		)
+		lease, err := s.nodes[1].Fetch(ctx,
+			client.FetchRequest{Namespace: s.ns, Hashes: batch, Mode: client.ModeSet, Timeout: workload.FetchTimeout})
 		if err != nil {
 			return err
 		}
@@ -440,29 +409,17 @@ func (s *SessionReport) Rows() []report.Row {
 		report.NewRow(
 			"session migrated",
 			units.FormatBytes(int64(s.BytesCopied)),
-			fmt.Sprintf(
-				"of %s copied to the target's HBM in %.2f s, during appends",
-				units.FormatBytes(int64(s.Bytes)),
-				s.Seconds,
-			),
+			fmt.Sprintf("of %s copied to the target's HBM in %.2f s, during appends",
+				units.FormatBytes(int64(s.Bytes)), s.Seconds),
 		),
 		report.NewRow("  pause", fmt.Sprintf("%.1f ms", s.PauseMS), "longest gap between appends"),
-		report.NewRow(
-			"  decoded in place",
-			fmt.Sprint(s.Decodes),
-			fmt.Sprintf("before and after migration; max relative error %.1g", s.RelErr),
-		),
+		report.NewRow("  decoded in place", fmt.Sprint(s.Decodes),
+			fmt.Sprintf("before and after migration; max relative error %.1g", s.RelErr)),
 		report.NewRow("  recomputed blocks", fmt.Sprint(s.Recomputed), "missing on the target; must be 0"),
-		report.NewRow(
-			"node drained",
-			units.FormatBytes(int64(s.DrainedBytes)),
-			fmt.Sprintf("of unique data copied in %.2f s", s.DrainSeconds),
-		),
-		report.NewRow(
-			"  failed fetches",
-			fmt.Sprint(s.FailedFetches),
-			fmt.Sprintf("of %d during the drain; must be 0", s.Fetches),
-		),
+		report.NewRow("node drained", units.FormatBytes(int64(s.DrainedBytes)),
+			fmt.Sprintf("of unique data copied in %.2f s", s.DrainSeconds)),
+		report.NewRow("  failed fetches", fmt.Sprint(s.FailedFetches),
+			fmt.Sprintf("of %d during the drain; must be 0", s.Fetches)),
 		report.NewRow("  missing blocks", fmt.Sprint(s.AbsentBlocks), "after the node stopped; must be 0"),
 		report.NewRow("  wrong pages", fmt.Sprint(s.WrongPages), "must be 0"),
 	}

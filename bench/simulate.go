@@ -110,24 +110,15 @@ func (r *SimulateReport) Rows() []report.Row {
 	}
 
 	return []report.Row{
-		report.NewRow(
-			"nodes",
-			fmt.Sprint(r.Nodes),
-			fmt.Sprintf("%s, %d blocks of %d tokens per node", r.Policy, r.Capacity, r.BlockTokens),
-		),
+		report.NewRow("nodes", fmt.Sprint(r.Nodes),
+			fmt.Sprintf("%s, %d blocks of %d tokens per node", r.Policy, r.Capacity, r.BlockTokens)),
 		report.NewRow("trace", r.Trace, fmt.Sprintf("%d requests, %d blocks", r.Requests, r.Blocks)),
 		report.NewRow("route", r.Route, "remote hits "+remoteHits),
-		report.NewRow(
-			"block hit rate",
-			report.FormatFraction(r.Hit),
-			"offline optimum "+report.FormatFraction(r.BestHit)+" for the combined capacity",
-		),
+		report.NewRow("block hit rate", report.FormatFraction(r.Hit),
+			"offline optimum "+report.FormatFraction(r.BestHit)+" for the combined capacity"),
 		report.NewRow("token hit rate", report.FormatFraction(r.TokenHit), ""),
-		report.NewRow(
-			"hits",
-			fmt.Sprint(r.LocalHitBlocks+r.RemoteHitBlocks),
-			fmt.Sprintf("blocks: %d local, %d remote", r.LocalHitBlocks, r.RemoteHitBlocks),
-		),
+		report.NewRow("hits", fmt.Sprint(r.LocalHitBlocks+r.RemoteHitBlocks),
+			fmt.Sprintf("blocks: %d local, %d remote", r.LocalHitBlocks, r.RemoteHitBlocks)),
 		report.NewRow("blocks evicted", fmt.Sprint(r.Evicted), ""),
 	}
 }
@@ -135,12 +126,8 @@ func (r *SimulateReport) Rows() []report.Row {
 // Err implements Report.
 func (r *SimulateReport) Err() error {
 	if r.LocalHitBlocks+r.RemoteHitBlocks != r.hitBlocks {
-		return fmt.Errorf(
-			"hit count mismatch: %d local + %d remote != %d",
-			r.LocalHitBlocks,
-			r.RemoteHitBlocks,
-			r.hitBlocks,
-		)
+		return fmt.Errorf("hit count mismatch: %d local + %d remote != %d",
+			r.LocalHitBlocks, r.RemoteHitBlocks, r.hitBlocks)
 	}
 	return nil
 }

@@ -18,12 +18,8 @@ func TestEmbeddedTrace(t *testing.T) {
 
 	best, err := embedded.Best(500, DefaultBlockTokens)
 	if err != nil || best.HitRate() != .1612 || best.TokenHitRate() != .1639 {
-		t.Errorf(
-			"best block and token hit rates = %v and %v, want .1612 and .1639; error: %v",
-			best.HitRate(),
-			best.TokenHitRate(),
-			err,
-		)
+		t.Errorf("best block and token hit rates = %v and %v, want .1612 and .1639; error: %v",
+			best.HitRate(), best.TokenHitRate(), err)
 	}
 }
 

@@ -169,12 +169,8 @@ func runLoopbackTransfer(ctx context.Context, cfg *TransferConfig, open transfer
 	if err := b.prepare(ctx); err != nil {
 		return nil, err
 	}
-	if b.tcpCopy, err = baseline.NewTCPCopy(
-		ctx,
-		b.content,
-		cfg.PageBytes,
-		int64(len(b.hashes))*cfg.PageBytes,
-	); err != nil {
+	if b.tcpCopy, err = baseline.NewTCPCopy(ctx, b.content, cfg.PageBytes,
+		int64(len(b.hashes))*cfg.PageBytes); err != nil {
 		return nil, err
 	}
 	return b.measure(ctx)
@@ -182,10 +178,8 @@ func runLoopbackTransfer(ctx context.Context, cfg *TransferConfig, open transfer
 
 // prepare waits for the nodes to allocate their RAM and then fills the source.
 func (b *transfer) prepare(ctx context.Context) (err error) {
-	if b.writer, err = workload.OpenClient(
-		ctx,
-		client.Config{Socket: b.daemons[0].Socket(), Engine: "bench", StagingBytes: maxFetchBytes / 2},
-	); err != nil {
+	if b.writer, err = workload.OpenClient(ctx,
+		client.Config{Socket: b.daemons[0].Socket(), Engine: "bench", StagingBytes: maxFetchBytes / 2}); err != nil {
 		return err
 	}
 
@@ -280,12 +274,8 @@ func (b *transfer) fill(ctx context.Context) error {
 		select {
 		case <-tick.C:
 		case <-ctx.Done():
-			return fmt.Errorf(
-				"the reader located only %d of %d blocks: %w",
-				known.Usable,
-				len(b.hashes),
-				errors.Join(err, ctx.Err()),
-			)
+			return fmt.Errorf("the reader located only %d of %d blocks: %w",
+				known.Usable, len(b.hashes), errors.Join(err, ctx.Err()))
 		}
 	}
 }
@@ -385,10 +375,8 @@ func (b *transfer) fetch(ctx context.Context) error {
 	// Streamed pages use the client's limited private memory, so fetch them in batches.
 	if !b.pair {
 		for hashes := range slices.Chunk(b.hashes, perCall) {
-			if err := b.fetchCalls(
-				ctx,
-				slices.Collect(slices.Chunk(hashes, max(1, perCall/callsInFlight))),
-			); err != nil {
+			if err := b.fetchCalls(ctx,
+				slices.Collect(slices.Chunk(hashes, max(1, perCall/callsInFlight)))); err != nil {
 				return err
 			}
 		}
@@ -458,13 +446,8 @@ func (b *transfer) fetchCalls(ctx context.Context, calls [][]paging.BlockHash) e
 func (b *transfer) verifyAndRelease(ctx context.Context, lease *client.Lease, hashes []paging.BlockHash) error {
 	if len(lease.Misses) > 0 || lease.Rows != len(hashes) {
 		return errors.Join(
-			fmt.Errorf(
-				"fetched %d of %d blocks, misses: %+v: %w",
-				lease.Rows,
-				len(hashes),
-				lease.Misses,
-				paging.ErrUnavailable,
-			),
+			fmt.Errorf("fetched %d of %d blocks, misses: %+v: %w",
+				lease.Rows, len(hashes), lease.Misses, paging.ErrUnavailable),
 			lease.Release(ctx),
 		)
 	}
@@ -509,16 +492,10 @@ func (r *TransferReport) Rows() []report.Row {
 	}
 
 	rows := []report.Row{
-		report.NewRow(
-			"workload",
-			units.FormatBytes(r.Bytes),
-			fmt.Sprintf("%d rounds, pages of %s, over loopback", r.Rounds, units.FormatBytes(r.PageBytes)),
-		),
-		report.NewRow(
-			"fetched",
-			report.FormatRate(r.BytesPerS),
-			fmt.Sprintf("%.2f CPU s/GB, sender plus receiver", r.CPUSecondsPerGB),
-		),
+		report.NewRow("workload", units.FormatBytes(r.Bytes),
+			fmt.Sprintf("%d rounds, pages of %s, over loopback", r.Rounds, units.FormatBytes(r.PageBytes))),
+		report.NewRow("fetched", report.FormatRate(r.BytesPerS),
+			fmt.Sprintf("%.2f CPU s/GB, sender plus receiver", r.CPUSecondsPerGB)),
 		report.NewRow("plain TCP and XXH3", report.FormatRate(r.TCPVerifiedBytesPerS), "baseline, in one process"),
 	}
 
@@ -527,11 +504,8 @@ func (r *TransferReport) Rows() []report.Row {
 	}
 
 	rows = append(rows, []report.Row{
-		report.NewRow(
-			"ratio to plain TCP",
-			report.FormatRatio(r.RatioToTCP),
-			report.FormatTarget(r.RatioToTCP >= r.minRatio, "at least "+report.FormatRatio(r.minRatio)),
-		),
+		report.NewRow("ratio to plain TCP", report.FormatRatio(r.RatioToTCP),
+			report.FormatTarget(r.RatioToTCP >= r.minRatio, "at least "+report.FormatRatio(r.minRatio))),
 		report.NewRow("CPU ratio", report.FormatRatio(r.CPURatio), cpu),
 		report.NewRow("wrong pages", fmt.Sprint(r.WrongPages), "must be 0"),
 	}...)

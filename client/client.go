@@ -279,10 +279,8 @@ func (c *Client) Close() error {
 	var errs []error
 	for _, l := range c.closedLinks {
 		if leases, n := l.shm.leases.openViews(); n > 0 {
-			errs = append(
-				errs,
-				fmt.Errorf("client closed with %d views open on leases %d: %w", n, leases, paging.ErrInvalid),
-			)
+			errs = append(errs,
+				fmt.Errorf("client closed with %d views open on leases %d: %w", n, leases, paging.ErrInvalid))
 		}
 		if n := l.reservations.count(); n > 0 {
 			errs = append(errs, fmt.Errorf("client closed with %d reservations open: %w", n, paging.ErrInvalid))

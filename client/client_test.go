@@ -27,13 +27,8 @@ func TestWriteAndReadInPlace(t *testing.T) {
 	}
 	if prefix.Usable != 100 || prefix.UsableTokens != 1600 || prefix.Tiers[99] != client.TierRAM ||
 		prefix.Tiers[100] != client.TierNone {
-		t.Errorf(
-			"lookup: %d blocks, %d tokens, tiers %v %v",
-			prefix.Usable,
-			prefix.UsableTokens,
-			prefix.Tiers[99],
-			prefix.Tiers[100],
-		)
+		t.Errorf("lookup: %d blocks, %d tokens, tiers %v %v",
+			prefix.Usable, prefix.UsableTokens, prefix.Tiers[99], prefix.Tiers[100])
 	}
 
 	lease := fetch(t, c, ns, chain(1, 120))
@@ -71,10 +66,8 @@ func TestPartsAreColumns(t *testing.T) {
 	ns := register(t, c)
 	hashes := chain(1, 8)
 	write(t, c, ns, hashes)
-	lease, err := c.Fetch(
-		t.Context(),
-		client.FetchRequest{Namespace: ns, Hashes: hashes, Parts: paging.PartSet(0).With(1)},
-	)
+	lease, err := c.Fetch(t.Context(),
+		client.FetchRequest{Namespace: ns, Hashes: hashes, Parts: paging.PartSet(0).With(1)})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -238,12 +231,8 @@ func TestArgumentsAreChecked(t *testing.T) {
 		}
 	}
 
-	if _, err := c.Lookup(
-		t.Context(),
-		ns,
-		make([]paging.BlockHash, 65537),
-		0,
-	); err == nil ||
+	if _, err := c.Lookup(t.Context(), ns, make([]paging.BlockHash, 65537),
+		0); err == nil ||
 		!strings.Contains(err.Error(), "65536") {
 		t.Errorf("the error does not name the limit: %v", err)
 	}
@@ -510,10 +499,8 @@ func TestLeasesAreRenewedWhileHeld(t *testing.T) {
 	c := open(t, cfg)
 	ns := register(t, c)
 	write(t, c, ns, chain(1, 4))
-	lease, err := c.Fetch(
-		t.Context(),
-		client.FetchRequest{Namespace: ns, Hashes: chain(1, 4), TTL: 100 * time.Millisecond},
-	)
+	lease, err := c.Fetch(t.Context(),
+		client.FetchRequest{Namespace: ns, Hashes: chain(1, 4), TTL: 100 * time.Millisecond})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -690,11 +677,8 @@ func TestRanksInAnyOrder(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if a := reserve(
-		t,
-		c,
-		client.ReserveRequest{Namespace: ns, Hashes: chain(1, 1)},
-	); !a.Parts.Has(0) ||
+	if a := reserve(t, c,
+		client.ReserveRequest{Namespace: ns, Hashes: chain(1, 1)}); !a.Parts.Has(0) ||
 		!a.Parts.Has(1) {
 		t.Errorf("ranks %v write parts %b", cfg.Ranks, a.Parts)
 	}

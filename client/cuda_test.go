@@ -44,20 +44,16 @@ func cudaDrivers(library string) server.Drivers {
 		if err != nil {
 			return nil, err
 		}
-		if pool, err = hbm.Open(
-			ctx,
-			hbm.Config{Device: device, BudgetBytes: int64(cfg.HBMBytes), Added: added, Logger: log},
-		); err != nil {
+		if pool, err = hbm.Open(ctx,
+			hbm.Config{Device: device, BudgetBytes: int64(cfg.HBMBytes), Added: added, Logger: log}); err != nil {
 			return nil, errors.Join(err, device.Close())
 		}
 		return &cudaTier{pool, device}, nil
 	}
 
 	d.RAM = func(ctx context.Context, cfg config.Config, log *slog.Logger, added func(string)) (attach.RAM, error) {
-		return ram.Open(
-			ctx,
-			ram.Config{BudgetBytes: int64(cfg.RAMBytes), Added: added, Logger: log, Mapped: pool.Register},
-		)
+		return ram.Open(ctx,
+			ram.Config{BudgetBytes: int64(cfg.RAMBytes), Added: added, Logger: log, Mapped: pool.Register})
 	}
 	return d
 }
@@ -121,11 +117,8 @@ func TestCUDAEndToEnd(t *testing.T) {
 	}
 
 	e.close()
-	testutil.Eventually(
-		t,
-		"no lease waits",
-		func() bool { return n.Metrics().FencedLeases == 0 && n.Metrics().Leases == 0 },
-	)
+	testutil.Eventually(t, "no lease waits",
+		func() bool { return n.Metrics().FencedLeases == 0 && n.Metrics().Leases == 0 })
 }
 
 // cudaStub returns the path of a private copy of the stub driver, which it builds unless
@@ -167,13 +160,8 @@ func newCUDAEngine(t *testing.T, library string, c *client.Client) *cudaEngine {
 		t.Fatal(err)
 	}
 
-	if e.bytes, err = syscall.Mmap(
-		-1,
-		0,
-		64<<10,
-		syscall.PROT_READ|syscall.PROT_WRITE,
-		syscall.MAP_PRIVATE|syscall.MAP_ANON,
-	); err != nil {
+	if e.bytes, err = syscall.Mmap(-1, 0, 64<<10, syscall.PROT_READ|syscall.PROT_WRITE,
+		syscall.MAP_PRIVATE|syscall.MAP_ANON); err != nil {
 		t.Fatal(err)
 	}
 
@@ -243,11 +231,8 @@ func (e *cudaEngine) check(lease *client.Lease, hashes []paging.BlockHash) {
 			err := e.stream.Copy(
 				[]gpu.Copy{{Dst: e.host.Addr(), Src: e.deviceAddr(slot, gpu.ReadOnly), Bytes: int64(slot.Bytes)}},
 			)
-			if err := errors.Join(
-				err,
-				gpu.Sync(e.t.Context(), e.stream),
-				checkPage(name, part, e.bytes[:slot.Bytes]),
-			); err != nil {
+			if err := errors.Join(err, gpu.Sync(e.t.Context(), e.stream),
+				checkPage(name, part, e.bytes[:slot.Bytes])); err != nil {
 				e.t.Fatal(err)
 			}
 
@@ -346,10 +331,8 @@ func (e *cudaEngine) checkFences(ns paging.NamespaceID, hashes []paging.BlockHas
 	}
 
 	fences.Raise(gate, 2)
-	if err := errors.Join(
-		gpu.Sync(e.t.Context(), e.stream),
-		checkPage(hashes[0], 0, e.bytes[:slot.Bytes]),
-	); err != nil {
+	if err := errors.Join(gpu.Sync(e.t.Context(), e.stream),
+		checkPage(hashes[0], 0, e.bytes[:slot.Bytes])); err != nil {
 		e.t.Fatal(err)
 	}
 	if fences.Load(read) != 1 {
@@ -463,29 +446,21 @@ func (e *cudaEngine) checkRegion(ns paging.NamespaceID, hashes []paging.BlockHas
 		pages(from[i], true)
 	}
 
-	a, err := e.c.Reserve(
-		e.t.Context(),
-		client.ReserveRequest{Namespace: ns, Hashes: hashes, Region: region, Blocks: from, Tier: client.TierHBM},
-	)
+	a, err := e.c.Reserve(e.t.Context(),
+		client.ReserveRequest{Namespace: ns, Hashes: hashes, Region: region, Blocks: from, Tier: client.TierHBM})
 	if err != nil {
 		e.t.Fatal(err)
 	}
-	if out, err := a.Commit(
-		e.t.Context(),
-		client.CommitOptions{},
-	); err != nil ||
+	if out, err := a.Commit(e.t.Context(),
+		client.CommitOptions{}); err != nil ||
 		out[len(out)-1] != client.OutcomeCommitted {
 		e.t.Fatalf("%v, %v", out, err)
 	}
 
 	for _, tier := range []client.Tier{client.TierHBM, client.TierRAM} {
 		if tier == client.TierRAM {
-			if out, err := e.c.Demote(
-				e.t.Context(),
-				ns,
-				hashes,
-				client.TierHBM,
-			); err != nil ||
+			if out, err := e.c.Demote(e.t.Context(), ns, hashes,
+				client.TierHBM); err != nil ||
 				out[0] != client.ItemAccepted {
 				e.t.Fatalf("demote: %v, %v", out, err)
 			}
@@ -511,10 +486,8 @@ func (e *cudaEngine) checkRegion(ns paging.NamespaceID, hashes []paging.BlockHas
 
 		for i, name := range hashes {
 			pages(to[i], false)
-			if err := errors.Join(
-				checkPage(name, 0, e.bytes[:page0]),
-				checkPage(name, 1, e.bytes[page0:][:page1]),
-			); err != nil {
+			if err := errors.Join(checkPage(name, 0, e.bytes[:page0]),
+				checkPage(name, 1, e.bytes[page0:][:page1])); err != nil {
 				e.t.Errorf("from %v: %v", tier, err)
 			}
 		}

@@ -117,11 +117,8 @@ func TestDaemonPrefixLease(t *testing.T) {
 		t.Fatalf("blocks after a lease: %+v, %v", tail, err)
 	}
 
-	if err := errors.Join(
-		readAll(tail, hashes[12:], 2),
-		tail.Release(t.Context()),
-		head.Release(t.Context()),
-	); err != nil {
+	if err := errors.Join(readAll(tail, hashes[12:], 2), tail.Release(t.Context()),
+		head.Release(t.Context())); err != nil {
 		t.Error(err)
 	}
 	if _, err := c.Fetch(
@@ -165,12 +162,8 @@ func TestDaemonRetentionAndPrefetch(t *testing.T) {
 		}
 	}
 
-	outcomes, err := c.Retain(
-		t.Context(),
-		ns,
-		hashes,
-		client.Retention{Priority: 80, TTL: time.Minute, RefreshOnHit: true},
-	)
+	outcomes, err := c.Retain(t.Context(), ns, hashes,
+		client.Retention{Priority: 80, TTL: time.Minute, RefreshOnHit: true})
 	check("retain", outcomes, err, client.ItemAccepted)
 	outcomes, err = c.Pin(t.Context(), ns, hashes[:2], time.Minute)
 	check("pin", outcomes, err, client.ItemAccepted)

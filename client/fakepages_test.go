@@ -111,12 +111,8 @@ func (n *testNode) Lookup(_ context.Context, r *kvtierv1.LookupRequest) (*kvtier
 	}
 
 	hashes := unpack(r.GetBlockHashes())
-	usable := layout.UsablePrefix(
-		0,
-		len(hashes),
-		parts,
-		func(i int) paging.PartSet { return n.haveLocked(ns, hashes[i]) },
-	)
+	usable := layout.UsablePrefix(0, len(hashes), parts,
+		func(i int) paging.PartSet { return n.haveLocked(ns, hashes[i]) })
 	tiers := make([]byte, len(hashes))
 	for i, name := range hashes {
 		if n.haveLocked(ns, name).Contains(layout.PagesAt(i, parts)) {
@@ -344,7 +340,9 @@ func (at *testReservation) grant(
 		}
 		refs = paging.AppendSlot(refs, slot)
 	}
-	at.keys, at.slots, at.open = append(at.keys, keys), append(at.slots, slots), append(at.open, true)
+	at.keys = append(at.keys, keys)
+	at.slots = append(at.slots, slots)
+	at.open = append(at.open, true)
 	return refs
 }
 
@@ -601,9 +599,7 @@ func (n *testNode) WritePages(
 		if paging.Checksum(page) == c.GetChecksum() {
 			n.mu.Lock()
 			outcome, err = n.storeLocked(
-				testKey{paging.NamespaceID(h.GetNamespaceId()), hashes[c.GetBlock()], int(c.GetPart())},
-				page,
-			)
+				testKey{paging.NamespaceID(h.GetNamespaceId()), hashes[c.GetBlock()], int(c.GetPart())}, page)
 			n.mu.Unlock()
 			if err != nil {
 				return kvstatus.Status(err)

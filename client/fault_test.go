@@ -246,11 +246,8 @@ func TestBreaker(t *testing.T) {
 		return c.Renew(t.Context(), 0) == nil
 	})
 
-	testutil.Eventually(
-		t,
-		"the lease and the abandoned fetch to be released",
-		func() bool { return n.leaseCount() == 0 },
-	)
+	testutil.Eventually(t, "the lease and the abandoned fetch to be released",
+		func() bool { return n.leaseCount() == 0 })
 }
 
 // Aborts and releases are delivered once the node recovers. Otherwise staging space and the pages
@@ -278,11 +275,8 @@ func TestReleasesReachNodeAfterRecovery(t *testing.T) {
 		t.Errorf("abort on an unresponsive node: %v", err)
 	}
 
-	testutil.Eventually(
-		t,
-		"the breaker",
-		func() bool { return errors.Is(c.Renew(t.Context(), 0), paging.ErrUnavailable) },
-	)
+	testutil.Eventually(t, "the breaker",
+		func() bool { return errors.Is(c.Renew(t.Context(), 0), paging.ErrUnavailable) })
 	if err := reservations[1].Abort(t.Context()); err != nil {
 		t.Errorf("abort while the breaker is open: %v", err)
 	}
@@ -425,10 +419,8 @@ func TestConcurrentReaders(t *testing.T) {
 		readers.Go(func() {
 			for round := range 30 {
 				from := (i*7 + round*13) % 190
-				lease, err := c.Fetch(
-					t.Context(),
-					client.FetchRequest{Namespace: ns, Hashes: hashes[from : from+10], Mode: client.ModeSet},
-				)
+				lease, err := c.Fetch(t.Context(),
+					client.FetchRequest{Namespace: ns, Hashes: hashes[from : from+10], Mode: client.ModeSet})
 				if err != nil {
 					t.Error(err)
 					return
@@ -567,11 +559,8 @@ func TestCloseLeaksNothing(t *testing.T) {
 			}
 		}
 
-		testutil.Eventually(
-			t,
-			fmt.Sprintf("streamed=%v: descriptors", streamed),
-			func() bool { return descriptors() <= before },
-		)
+		testutil.Eventually(t, fmt.Sprintf("streamed=%v: descriptors", streamed),
+			func() bool { return descriptors() <= before })
 		testutil.Eventually(t, fmt.Sprintf("streamed=%v: mappings", streamed), func() bool { return mapped(t) <= maps })
 	}
 }

@@ -146,11 +146,8 @@ func (f *Fence) encode(plane dataPlane) (*kvtierv1.Fence, error) {
 	case f.Fences == nil || f.Slot < 0 || f.Slot >= f.Fences.Slots():
 		return nil, fmt.Errorf("fence has no Fences, or slot %d is out of range: %w", f.Slot, paging.ErrInvalid)
 	case f.Value > shm.MaxFence:
-		return nil, fmt.Errorf(
-			"fence value %d must be below 2^63, because devices compare with wraparound: %w",
-			f.Value,
-			paging.ErrInvalid,
-		)
+		return nil, fmt.Errorf("fence value %d must be below 2^63, because devices compare with wraparound: %w",
+			f.Value, paging.ErrInvalid)
 	case f.Fences.plane != plane:
 		return nil, fmt.Errorf("fence belongs to another attachment: %w", paging.ErrUnavailable)
 	}
@@ -216,12 +213,8 @@ func (l *Lease) ReleaseAfter(ctx context.Context, f *Fence) error {
 		s := l.state.Load()
 		after, n := stateAfterRelease(s)
 		if n > 0 || (s&(stateEnded|stateFinished) != 0 && s&stateDeviceView == 0) {
-			return fmt.Errorf(
-				"release after a fence: lease %d has %d views open, or has ended: %w",
-				l.ID,
-				n,
-				paging.ErrInvalid,
-			)
+			return fmt.Errorf("release after a fence: lease %d has %d views open, or has ended: %w",
+				l.ID, n, paging.ErrInvalid)
 		}
 
 		// Count the device as an open view until the node knows about the fence.

@@ -115,15 +115,8 @@ func (e *fencedEngine) sync() {
 
 func (e *fencedEngine) close() {
 	e.t.Helper()
-	e.ok(
-		e.mem.Free(),
-		e.own.Free(),
-		e.slots.Free(),
-		e.stream.Close(),
-		e.device.Close(),
-		e.fences.Close(),
-		e.fences.Close(),
-	)
+	e.ok(e.mem.Free(), e.own.Free(), e.slots.Free(), e.stream.Close(), e.device.Close(), e.fences.Close(),
+		e.fences.Close())
 }
 
 func (e *fencedEngine) slot(i int) gpu.Addr { return e.slots.Addr() + gpu.Addr(8*i) }
@@ -182,18 +175,13 @@ func TestFetchIntoBetweenFences(t *testing.T) {
 	hashes := chain(1, fencedBlocks)
 	e.write(hashes)
 	late := func() { // the engine's last write, which must precede the node's
-		e.ok(
-			e.stream.Await(e.slot(slotGate), 1),
-			e.stream.Fill(e.mem.Addr(), e.mem.Size(), 0xee),
-			e.stream.Signal(e.slot(engineDone), 1),
-		)
+		e.ok(e.stream.Await(e.slot(slotGate), 1), e.stream.Fill(e.mem.Addr(), e.mem.Size(), 0xee),
+			e.stream.Signal(e.slot(engineDone), 1))
 	}
 
 	late()
-	e.ok(
-		e.stream.Await(e.slot(nodeDone), 1),
-		e.stream.Copy([]gpu.Copy{{Dst: e.own.Addr(), Src: e.mem.Addr(), Bytes: e.mem.Size()}}),
-	)
+	e.ok(e.stream.Await(e.slot(nodeDone), 1),
+		e.stream.Copy([]gpu.Copy{{Dst: e.own.Addr(), Src: e.mem.Addr(), Bytes: e.mem.Size()}}))
 	answer := make(chan error, 1)
 	go func() {
 		got, err := e.fetchInto(hashes, e.fences.At(engineDone, 1), e.fences.At(nodeDone, 1))
@@ -242,30 +230,24 @@ func TestCommitBetweenFences(t *testing.T) {
 		e.stream.Await(e.slot(nodeDone), 2),
 		e.stream.Fill(e.mem.Addr(), e.mem.Size(), 0xee),
 	)
-	a, err := e.Reserve(
-		t.Context(),
-		client.ReserveRequest{Namespace: e.ns, Hashes: hashes, Region: e.region, Blocks: []int{0, 1, 2, 3}},
-	)
+	a, err := e.Reserve(t.Context(),
+		client.ReserveRequest{Namespace: e.ns, Hashes: hashes, Region: e.region, Blocks: []int{0, 1, 2, 3}})
 	e.ok(err)
 	defer a.Abort(context.WithoutCancel(t.Context()))
 
 	// The first commit times out. The rows stay open and the signal is still raised.
 	early := e.fences.At(engineDone, 1)
 	early.Timeout = time.Millisecond
-	if _, err := a.Commit(
-		t.Context(),
-		client.CommitOptions{Wait: early, Signal: e.fences.At(nodeDone, 1)},
-	); !errors.Is(err, paging.ErrExpired) ||
+	if _, err := a.Commit(t.Context(),
+		client.CommitOptions{Wait: early, Signal: e.fences.At(nodeDone, 1)}); !errors.Is(err, paging.ErrExpired) ||
 		e.fences.Load(nodeDone) != 1 {
 		t.Errorf("commit before the engine has written: %v, slot at %d", err, e.fences.Load(nodeDone))
 	}
 
 	answer := make(chan error, 1)
 	go func() {
-		out, err := a.Commit(
-			t.Context(),
-			client.CommitOptions{Wait: e.fences.At(engineDone, 1), Signal: e.fences.At(nodeDone, 2)},
-		)
+		out, err := a.Commit(t.Context(),
+			client.CommitOptions{Wait: e.fences.At(engineDone, 1), Signal: e.fences.At(nodeDone, 2)})
 		if err == nil && out[fencedBlocks-1] != client.OutcomeCommitted {
 			err = errors.New("not committed")
 		}
@@ -298,11 +280,8 @@ func TestEngineThatNeverSignals(t *testing.T) {
 	clear(e.memory)
 	never := e.fences.At(neverRaised, 1)
 	never.Timeout = time.Millisecond
-	if _, err := e.fetchInto(
-		hashes,
-		never,
-		e.fences.At(nodeDone, 1),
-	); !errors.Is(err, paging.ErrExpired) ||
+	if _, err := e.fetchInto(hashes, never,
+		e.fences.At(nodeDone, 1)); !errors.Is(err, paging.ErrExpired) ||
 		e.fences.Load(nodeDone) != 1 {
 		t.Errorf("fence timeout: %v, slot at %d", err, e.fences.Load(nodeDone))
 	}
@@ -362,13 +341,8 @@ func TestEngineThatNeverSignals(t *testing.T) {
 
 	m := n.Metrics()
 	if m.FencedLeases != 1 || m.Leases != 1 || m.FencesExpired != 1 || m.LeasedBytes == 0 {
-		t.Errorf(
-			"%d leases wait, %d are held, %d bytes, %d fences expired",
-			m.FencedLeases,
-			m.Leases,
-			m.LeasedBytes,
-			m.FencesExpired,
-		)
+		t.Errorf("%d leases wait, %d are held, %d bytes, %d fences expired",
+			m.FencedLeases, m.Leases, m.LeasedBytes, m.FencesExpired)
 	}
 
 	if err := checkPage(hashes[0], 0, at); err != nil {
@@ -407,11 +381,8 @@ func TestEngineThatNeverSignals(t *testing.T) {
 	}
 
 	e.fences.Raise(neverRaised, 2)
-	testutil.Eventually(
-		t,
-		"the leases to be released",
-		func() bool { m := n.Metrics(); return m.Leases == 0 && m.LeasedBytes == 0 },
-	)
+	testutil.Eventually(t, "the leases to be released",
+		func() bool { m := n.Metrics(); return m.Leases == 0 && m.LeasedBytes == 0 })
 	e.close()
 	other.close()
 }
@@ -519,11 +490,8 @@ func TestFencedReleaseLostInTransit(t *testing.T) {
 
 	w.cut()
 	w.deaf.Store(false)
-	testutil.Eventually(
-		t,
-		"the reconnect",
-		func() bool { return c.Metrics().Attached == 1 && c.Renew(t.Context(), 0) == nil },
-	)
+	testutil.Eventually(t, "the reconnect",
+		func() bool { return c.Metrics().Attached == 1 && c.Renew(t.Context(), 0) == nil })
 	if m := n.Metrics(); m.Leases != 1 {
 		t.Errorf("%d leases while the device reads, want 1", m.Leases)
 	}
@@ -567,11 +535,8 @@ func TestSignalWaitsForNodeAfterDisconnect(t *testing.T) {
 		t.Fatalf("the call ended with %v", err)
 	}
 
-	testutil.Eventually(
-		t,
-		"the reconnect",
-		func() bool { return e.Metrics().Attached == 1 && e.Renew(t.Context(), 0) == nil },
-	)
+	testutil.Eventually(t, "the reconnect",
+		func() bool { return e.Metrics().Attached == 1 && e.Renew(t.Context(), 0) == nil })
 	if e.fences.Load(nodeDone) != 0 {
 		t.Error("signal raised before the node wrote the memory")
 	}
@@ -736,10 +701,8 @@ func TestPrefixLongerThanRAM(t *testing.T) {
 		}
 	}
 
-	lease, err := c.Fetch(
-		t.Context(),
-		client.FetchRequest{Namespace: ns, Hashes: hashes, Wanted: client.TierHBM, Timeout: 30 * time.Second},
-	)
+	lease, err := c.Fetch(t.Context(),
+		client.FetchRequest{Namespace: ns, Hashes: hashes, Wanted: client.TierHBM, Timeout: 30 * time.Second})
 	if err != nil || lease.Usable != blocks {
 		t.Fatalf("%d blocks, %v", lease.Usable, err)
 	}

@@ -66,13 +66,8 @@ func (c *Client) Lookup(
 
 	p, err := c.lookup(ctx, &kvtierv1.LookupRequest{NamespaceId: ns[:], BlockHashes: packed, Parts: uint64(parts)})
 	if err == nil && (len(p.Tiers) != len(hashes) || p.Usable > len(hashes)) {
-		return Prefix{}, fmt.Errorf(
-			"lookup: got %d tiers and %d usable blocks for %d blocks: %w",
-			len(p.Tiers),
-			p.Usable,
-			len(hashes),
-			paging.ErrInvalid,
-		)
+		return Prefix{}, fmt.Errorf("lookup: got %d tiers and %d usable blocks for %d blocks: %w",
+			len(p.Tiers), p.Usable, len(hashes), paging.ErrInvalid)
 	}
 	return p, err
 }
@@ -176,11 +171,8 @@ func (c *Client) Adopt(ctx context.Context, token []byte, parts paging.PartSet) 
 		})
 	} else {
 		var msg *kvtierv1.AttachResponse
-		msg, err = plane.Call(
-			ctx,
-			&kvtierv1.AttachRequest{Message: &kvtierv1.AttachRequest_Adopt{Adopt: req}},
-			c.cfg.CallTimeout,
-		)
+		msg, err = plane.Call(ctx, &kvtierv1.AttachRequest{Message: &kvtierv1.AttachRequest_Adopt{Adopt: req}},
+			c.cfg.CallTimeout)
 		resp = msg.GetAdopt()
 		if err == nil && resp == nil {
 			err = errUnexpectedResponse
@@ -247,11 +239,8 @@ func (c *Client) Renew(ctx context.Context, ttl time.Duration, leases ...*Lease)
 		})
 	} else {
 		var msg *kvtierv1.AttachResponse
-		msg, err = l.Call(
-			ctx,
-			&kvtierv1.AttachRequest{Message: &kvtierv1.AttachRequest_Renew{Renew: req}},
-			c.cfg.CallTimeout,
-		)
+		msg, err = l.Call(ctx, &kvtierv1.AttachRequest{Message: &kvtierv1.AttachRequest_Renew{Renew: req}},
+			c.cfg.CallTimeout)
 		resp = msg.GetRenew()
 	}
 	if err != nil {
@@ -295,10 +284,8 @@ func (c *Client) Locate(
 
 	var resp *kvtierv1.LocateResponse
 	err = l.Unary(ctx, "locate", c.cfg.CallTimeout, func(ctx context.Context) (err error) {
-		resp, err = l.Cluster.Locate(
-			ctx,
-			&kvtierv1.LocateRequest{NamespaceId: ns[:], BlockHashes: packed, ClaimsOnly: claimsOnly},
-		)
+		resp, err = l.Cluster.Locate(ctx,
+			&kvtierv1.LocateRequest{NamespaceId: ns[:], BlockHashes: packed, ClaimsOnly: claimsOnly})
 		return err
 	})
 	if err != nil {

@@ -111,10 +111,8 @@ func (h hostRows) store(
 	o client.CommitOptions,
 ) []client.Outcome {
 	h.t.Helper()
-	a, err := c.Reserve(
-		h.t.Context(),
-		client.ReserveRequest{Namespace: ns, Hashes: hashes, Region: region, Blocks: rows},
-	)
+	a, err := c.Reserve(h.t.Context(),
+		client.ReserveRequest{Namespace: ns, Hashes: hashes, Region: region, Blocks: rows})
 	if err != nil {
 		h.t.Fatal(err)
 	}
@@ -146,14 +144,8 @@ func TestHostRegion(t *testing.T) {
 		h.fill(rows[i], name)
 	}
 
-	if out := h.store(
-		c,
-		ns,
-		region,
-		hashes,
-		rows,
-		client.CommitOptions{},
-	); out[0] != client.OutcomeCommitted ||
+	if out := h.store(c, ns, region, hashes, rows,
+		client.CommitOptions{}); out[0] != client.OutcomeCommitted ||
 		out[5] != client.OutcomeCommitted {
 		t.Fatalf("%v", out)
 	}
@@ -194,7 +186,7 @@ func TestHostRegion(t *testing.T) {
 		t.Errorf("two pages for one row: %v", err)
 	}
 
-	// Rows cancelled through the Unless fence are not stored.
+	// Rows cancelled through the abort fence are not stored.
 	fences, err := c.Fences(t.Context())
 	if err != nil {
 		t.Fatal(err)
@@ -204,26 +196,14 @@ func TestHostRegion(t *testing.T) {
 	late := chain(2, 2)
 	h.fill(3, late[0])
 	h.fill(4, late[1])
-	if out := h.store(
-		c,
-		ns,
-		region,
-		late,
-		[]int{3, 4},
-		client.CommitOptions{Unless: fences.At(5, 1)},
-	); out[1] != client.OutcomeCommitted {
+	if out := h.store(c, ns, region, late, []int{3, 4},
+		client.CommitOptions{AbortFence: fences.At(5, 1)}); out[1] != client.OutcomeCommitted {
 		t.Errorf("rows with an unreached fence: %v", out)
 	}
 
 	fences.Raise(5, 1)
-	if out := h.store(
-		c,
-		ns,
-		region,
-		chain(3, 2),
-		[]int{3, 4},
-		client.CommitOptions{Unless: fences.At(5, 1)},
-	); out[0] != client.OutcomeNotReached ||
+	if out := h.store(c, ns, region, chain(3, 2), []int{3, 4},
+		client.CommitOptions{AbortFence: fences.At(5, 1)}); out[0] != client.OutcomeNotReached ||
 		out[1] != client.OutcomeNotReached {
 		t.Errorf("cancelled rows: %v", out)
 	}
@@ -238,10 +218,8 @@ func TestHostRegion(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	got, err = c.FetchInto(
-		t.Context(),
-		client.FetchIntoRequest{Namespace: ns, Hashes: hashes, Region: region, Blocks: back[:6]},
-	)
+	got, err = c.FetchInto(t.Context(),
+		client.FetchIntoRequest{Namespace: ns, Hashes: hashes, Region: region, Blocks: back[:6]})
 	if err != nil || got.Usable != 2 || len(got.Tiers) != 2 || len(got.Misses) != 1 ||
 		got.Misses[0] != (client.MissRange{Block: 2, Count: 4, Reason: client.ReasonIO}) {
 		t.Errorf("fetch into a truncated file: %+v, %v", got, err)
@@ -252,14 +230,8 @@ func TestHostRegion(t *testing.T) {
 	if st, err := h.Stat(); err != nil || st.Size() != left {
 		t.Errorf("the file has %d bytes now, and had %d: %v", st.Size(), left, err)
 	}
-	if out := h.store(
-		c,
-		ns,
-		region,
-		chain(4, 2),
-		[]int{1, 9},
-		client.CommitOptions{},
-	); out[0] != client.OutcomeCommitted ||
+	if out := h.store(c, ns, region, chain(4, 2), []int{1, 9},
+		client.CommitOptions{}); out[0] != client.OutcomeCommitted ||
 		out[1] != client.OutcomeNotReached {
 		t.Errorf("a row beyond the end: %v", out)
 	}
@@ -297,14 +269,8 @@ func TestHostRegionAfterARestart(t *testing.T) {
 		h.fill(rows[i], name)
 	}
 
-	if out := h.store(
-		c,
-		ns,
-		region,
-		hashes,
-		rows,
-		client.CommitOptions{Durable: true},
-	); out[0] != client.OutcomeCommitted ||
+	if out := h.store(c, ns, region, hashes, rows,
+		client.CommitOptions{Durable: true}); out[0] != client.OutcomeCommitted ||
 		out[2] != client.OutcomeCommitted {
 		t.Fatalf("%v", out)
 	}
@@ -359,11 +325,8 @@ func TestHostRegionTruncatedDuringCopy(t *testing.T) {
 	write(t, c, ns, hashes)
 	into := client.FetchIntoRequest{Namespace: ns, Hashes: hashes, Region: region, Blocks: rows}
 	repair := func() {
-		if err := errors.Join(
-			h.Truncate(0),
-			h.Truncate(hostBlocks*hostRow),
-			shm.Allocate(t.Context(), h.File, hostBlocks*hostRow),
-		); err != nil {
+		if err := errors.Join(h.Truncate(0), h.Truncate(hostBlocks*hostRow),
+			shm.Allocate(t.Context(), h.File, hostBlocks*hostRow)); err != nil {
 			t.Error(err)
 		}
 	}
@@ -457,10 +420,8 @@ func TestHostRegionRefused(t *testing.T) {
 			t.Log("the temporary directory is in memory here")
 			continue
 		}
-		if _, err := c.RegisterRegion(
-			t.Context(),
-			bad,
-		); !errors.Is(err, paging.ErrInvalid) &&
+		if _, err := c.RegisterRegion(t.Context(),
+			bad); !errors.Is(err, paging.ErrInvalid) &&
 			!errors.Is(err, paging.ErrIncompatible) {
 			t.Errorf("%s: %v", name, err)
 		}

@@ -115,12 +115,8 @@ func (v *View) Check() error {
 	if v.m != nil && v.m.Generations.Load(v.offset) != v.gen {
 		v.lease.counts.lost.Add(1)
 		v.lease.lost.Store(true)
-		return fmt.Errorf(
-			"page at %d of extent %d: its slot was reused while it was read: %w",
-			v.offset,
-			v.m.ID,
-			paging.ErrLost,
-		)
+		return fmt.Errorf("page at %d of extent %d: its slot was reused while it was read: %w",
+			v.offset, v.m.ID, paging.ErrLost)
 	}
 	return nil
 }

@@ -89,12 +89,8 @@ func (c *Client) registerNamespace(ctx context.Context, l *link, n *namespace) (
 		ns := n.Namespace
 		ns.Tenant = l.shm.tenant
 		if want := ns.ID(); want != id {
-			return id, fmt.Errorf(
-				"register namespace: the node computes id %s, this client %s: %w",
-				id.Short(),
-				want.Short(),
-				paging.ErrIncompatible,
-			)
+			return id, fmt.Errorf("register namespace: the node computes id %s, this client %s: %w",
+				id.Short(), want.Short(), paging.ErrIncompatible)
 		}
 	}
 	return id, nil
@@ -159,12 +155,8 @@ func (n *namespace) checkLengths(slots []byte, parts paging.PartSet) error {
 		return nil
 	}
 	if !n.Layout.AllParts().Contains(parts) {
-		return fmt.Errorf(
-			"invalid part set %#x for a layout of %d parts: %w",
-			uint64(parts),
-			len(n.pageBytes),
-			paging.ErrInvalid,
-		)
+		return fmt.Errorf("invalid part set %#x for a layout of %d parts: %w",
+			uint64(parts), len(n.pageBytes), paging.ErrInvalid)
 	}
 
 	cols := parts.Len()

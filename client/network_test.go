@@ -161,10 +161,8 @@ func TestNodeHangsDuringPageStreams(t *testing.T) {
 		reservations := make([]*client.Reservation, 3)
 		for i := range reservations {
 			var err error
-			if reservations[i], err = c.Reserve(
-				t.Context(),
-				client.ReserveRequest{Namespace: ns, Hashes: chain(2+i, 4)},
-			); err != nil {
+			if reservations[i], err = c.Reserve(t.Context(),
+				client.ReserveRequest{Namespace: ns, Hashes: chain(2+i, 4)}); err != nil {
 				t.Fatal(err)
 			}
 		}
@@ -206,10 +204,8 @@ func TestOtherTransfersDoNotMaskHungNode(t *testing.T) {
 		reservations := make([]*client.Reservation, 3)
 		for i := range reservations {
 			var err error
-			if reservations[i], err = c.Reserve(
-				t.Context(),
-				client.ReserveRequest{Namespace: ns, Hashes: chain(i, 1)},
-			); err != nil {
+			if reservations[i], err = c.Reserve(t.Context(),
+				client.ReserveRequest{Namespace: ns, Hashes: chain(i, 1)}); err != nil {
 				t.Fatal(err)
 			}
 		}

@@ -35,10 +35,8 @@ func openPool(t *testing.T) (*servertest.Node, *client.Client) {
 
 func fetchToHBM(t *testing.T, c *client.Client, ns paging.NamespaceID, hashes []paging.BlockHash) *client.Lease {
 	t.Helper()
-	lease, err := c.Fetch(
-		t.Context(),
-		client.FetchRequest{Namespace: ns, Hashes: hashes, Wanted: client.TierHBM, Timeout: 20 * time.Second},
-	)
+	lease, err := c.Fetch(t.Context(),
+		client.FetchRequest{Namespace: ns, Hashes: hashes, Wanted: client.TierHBM, Timeout: 20 * time.Second})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -80,12 +78,8 @@ func TestPagesOnTheDevice(t *testing.T) {
 	}
 
 	if m := n.Metrics(); m.Hierarchy.DeviceHitBlocks != 20 || m.Hierarchy.PromotedPages != 40 || m.HBM.Pages != 40 {
-		t.Errorf(
-			"device hits %d, filled %d, pages %d",
-			m.Hierarchy.DeviceHitBlocks,
-			m.Hierarchy.PromotedPages,
-			m.HBM.Pages,
-		)
+		t.Errorf("device hits %d, filled %d, pages %d",
+			m.Hierarchy.DeviceHitBlocks, m.Hierarchy.PromotedPages, m.HBM.Pages)
 	}
 
 	plain := open(t, daemonConfigs(n)[false])
@@ -164,10 +158,8 @@ func attend(
 	}
 
 	lease := fetchToHBM(t, c, ns, hashes)
-	open, err := c.Reserve(
-		t.Context(),
-		client.ReserveRequest{Namespace: ns, Hashes: chain(99, 1), Tier: client.TierHBM},
-	)
+	open, err := c.Reserve(t.Context(),
+		client.ReserveRequest{Namespace: ns, Hashes: chain(99, 1), Tier: client.TierHBM})
 	if err != nil || lease.Usable != len(hashes) {
 		t.Fatalf("%d blocks, %v", lease.Usable, err)
 	}
@@ -206,7 +198,8 @@ func attend(
 			slot, _ = lease.Slot(row, 0)
 			at(slot, gpu.ReadOnly)
 		}
-		a.Table, want.Table = append(a.Table, int32(pool.Offset(slot)/pool.UnitBytes)), append(want.Table, int32(row))
+		a.Table = append(a.Table, int32(pool.Offset(slot)/pool.UnitBytes))
+		want.Table = append(want.Table, int32(row))
 	}
 
 	r := rand.New(rand.NewPCG(3, 4))
@@ -272,15 +265,8 @@ func TestAttentionInPlace(t *testing.T) {
 			t.Fatal(err)
 		}
 
-		attend(
-			t,
-			c,
-			hashes,
-			pages,
-			s,
-			own,
-			func(s paging.Slot, _ gpu.Access) gpu.Addr { return mapped.Addr() + gpu.Addr(pool.Offset(s)) },
-		)
+		attend(t, c, hashes, pages, s, own,
+			func(s paging.Slot, _ gpu.Access) gpu.Addr { return mapped.Addr() + gpu.Addr(pool.Offset(s)) })
 		if err := mapped.Free(); err != nil {
 			t.Error(err)
 		}
@@ -316,12 +302,8 @@ func TestPoolOutlivesItsDaemon(t *testing.T) {
 	testutil.Eventually(t, "attached again", func() bool { return c.Ready(t.Context()) == nil })
 	write(t, c, ns, hashes)
 	next := fetchToHBM(t, c, ns, hashes)
-	if err := errors.Join(
-		readAll(next, hashes, 2),
-		checkPage(hashes[0], 0, view.Bytes()),
-		view.Close(),
-		next.Release(t.Context()),
-	); err != nil {
+	if err := errors.Join(readAll(next, hashes, 2), checkPage(hashes[0], 0, view.Bytes()), view.Close(),
+		next.Release(t.Context())); err != nil {
 		t.Error(err)
 	}
 	lease.ReleaseAsync()
@@ -397,24 +379,16 @@ func TestWriteOnTheDevice(t *testing.T) {
 	}
 
 	down := fetch(t, c, ns, hashes)
-	if err := errors.Join(
-		readAll(lease, hashes, 2),
-		lease.Release(t.Context()),
-		readAll(down, hashes, 2),
-		down.Release(t.Context()),
-	); err != nil {
+	if err := errors.Join(readAll(lease, hashes, 2), lease.Release(t.Context()), readAll(down, hashes, 2),
+		down.Release(t.Context())); err != nil {
 		t.Error(err)
 	}
 
 	if m := n.Metrics(); m.Hierarchy.PromotedPages != 0 || m.Hierarchy.GatherErrors != 0 {
 		t.Errorf("filled %d pages, %d rows failed", m.Hierarchy.PromotedPages, m.Hierarchy.GatherErrors)
 	}
-	if out, err := c.Demote(
-		t.Context(),
-		ns,
-		hashes,
-		client.TierHBM,
-	); err != nil || out[0] != client.ItemAccepted ||
+	if out, err := c.Demote(t.Context(), ns, hashes,
+		client.TierHBM); err != nil || out[0] != client.ItemAccepted ||
 		n.Metrics().Hierarchy.DeviceBlocks != 0 {
 		t.Errorf("demote from the device: %v, %v, %d blocks stay", out, err, n.Metrics().Hierarchy.DeviceBlocks)
 	}
@@ -529,10 +503,8 @@ func TestRegion(t *testing.T) {
 		}
 	}
 
-	a, err := c.Reserve(
-		t.Context(),
-		client.ReserveRequest{Namespace: ns, Hashes: hashes, Region: region, Blocks: where},
-	)
+	a, err := c.Reserve(t.Context(),
+		client.ReserveRequest{Namespace: ns, Hashes: hashes, Region: region, Blocks: where})
 	if err != nil {
 		t.Fatal(err)
 	}

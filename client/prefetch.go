@@ -113,12 +113,8 @@ func (r *PrefetchRequest) encodeBlocks() (packed []byte, maxBlocks int, err erro
 		return nil, 0, err
 	}
 	if len(r.Hashes) > 0 {
-		return nil, 0, fmt.Errorf(
-			"got both %d block hashes and session %q; set only one: %w",
-			len(r.Hashes),
-			r.Session,
-			paging.ErrInvalid,
-		)
+		return nil, 0, fmt.Errorf("got both %d block hashes and session %q; set only one: %w",
+			len(r.Hashes), r.Session, paging.ErrInvalid)
 	}
 	return nil, blockRange.maxBlocks(), nil
 }

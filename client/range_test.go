@@ -81,10 +81,8 @@ func TestStreamedRanges(t *testing.T) {
 		{0, 0, 8, 32, 8},   // over budget
 		{10, 40, 8, 22, 8}, // over budget
 	} {
-		lease, err := remote.Fetch(
-			t.Context(),
-			client.FetchRequest{Namespace: ns, Session: "s", From: x.from, To: x.to},
-		)
+		lease, err := remote.Fetch(t.Context(),
+			client.FetchRequest{Namespace: ns, Session: "s", From: x.from, To: x.to})
 		if err != nil {
 			t.Fatalf("blocks %d to %d: %v", x.from, x.to, err)
 		}

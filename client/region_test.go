@@ -52,10 +52,8 @@ func TestFetchIntoStopsBeforeCorruptMultiBlockPage(t *testing.T) {
 		fillPage(name, 1, mem.Bytes()[blocks*page0+i*page1:][:page1])
 	}
 
-	a, err := c.Reserve(
-		t.Context(),
-		client.ReserveRequest{Namespace: ns, Hashes: hashes, Region: region, Blocks: where},
-	)
+	a, err := c.Reserve(t.Context(),
+		client.ReserveRequest{Namespace: ns, Hashes: hashes, Region: region, Blocks: where})
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -22,10 +22,8 @@ func (c *Client) Retain(
 		return nil, fmt.Errorf("retain: %w", err)
 	}
 	return c.callPerBlock(ctx, "retain", hashes, func(ctx context.Context, l *link, packed []byte) ([]byte, error) {
-		resp, err := l.Pages.Retain(
-			ctx,
-			&kvtierv1.RetainRequest{NamespaceId: ns[:], BlockHashes: packed, Retention: retention},
-		)
+		resp, err := l.Pages.Retain(ctx,
+			&kvtierv1.RetainRequest{NamespaceId: ns[:], BlockHashes: packed, Retention: retention})
 		return resp.GetOutcomes(), err
 	})
 }
@@ -39,10 +37,8 @@ func (c *Client) Demote(
 	from Tier,
 ) ([]ItemOutcome, error) {
 	return c.callPerBlock(ctx, "demote", hashes, func(ctx context.Context, l *link, packed []byte) ([]byte, error) {
-		resp, err := l.Pages.Demote(
-			ctx,
-			&kvtierv1.DemoteRequest{NamespaceId: ns[:], BlockHashes: packed, From: kvtierv1.Tier(from)},
-		)
+		resp, err := l.Pages.Demote(ctx,
+			&kvtierv1.DemoteRequest{NamespaceId: ns[:], BlockHashes: packed, From: kvtierv1.Tier(from)})
 		return resp.GetOutcomes(), err
 	})
 }
@@ -65,10 +61,8 @@ func (c *Client) Pin(
 	ttl time.Duration,
 ) ([]ItemOutcome, error) {
 	return c.callPerBlock(ctx, "pin", hashes, func(ctx context.Context, l *link, packed []byte) ([]byte, error) {
-		resp, err := l.Pages.Pin(
-			ctx,
-			&kvtierv1.PinRequest{NamespaceId: ns[:], BlockHashes: packed, Ttl: conn.EncodeDuration(ttl)},
-		)
+		resp, err := l.Pages.Pin(ctx,
+			&kvtierv1.PinRequest{NamespaceId: ns[:], BlockHashes: packed, Ttl: conn.EncodeDuration(ttl)})
 		return resp.GetOutcomes(), err
 	})
 }
@@ -85,11 +79,8 @@ func (c *Client) callPerBlock(
 		return nil, fmt.Errorf("%s: %w", op, err)
 	}
 
-	outcomes, err := c.callForOutcomes(
-		ctx,
-		op,
-		func(ctx context.Context, l *link) ([]byte, error) { return do(ctx, l, packed) },
-	)
+	outcomes, err := c.callForOutcomes(ctx, op,
+		func(ctx context.Context, l *link) ([]byte, error) { return do(ctx, l, packed) })
 	if err == nil && len(outcomes) != len(hashes) {
 		return nil, fmt.Errorf("%s: %d outcomes for %d blocks: %w", op, len(outcomes), len(hashes), paging.ErrInvalid)
 	}
@@ -159,14 +150,8 @@ func (c *Client) LookupSession(ctx context.Context, r SessionRange, parts paging
 
 	p, err := c.lookup(ctx, &kvtierv1.LookupRequest{SessionRange: r.encode(), Parts: uint64(parts)})
 	if err == nil && (!r.fits(len(p.Tiers)) || p.Usable > len(p.Tiers)) {
-		return Prefix{}, fmt.Errorf(
-			"lookup: got %d tiers and %d usable blocks for range %d to %d: %w",
-			len(p.Tiers),
-			p.Usable,
-			r.From,
-			r.To,
-			paging.ErrInvalid,
-		)
+		return Prefix{}, fmt.Errorf("lookup: got %d tiers and %d usable blocks for range %d to %d: %w",
+			len(p.Tiers), p.Usable, r.From, r.To, paging.ErrInvalid)
 	}
 	return p, err
 }
@@ -230,20 +215,11 @@ func (c *Client) callPerRange(
 		return nil, fmt.Errorf("%s: %w", op, err)
 	}
 
-	outcomes, err := c.callForOutcomes(
-		ctx,
-		op,
-		func(ctx context.Context, l *link) ([]byte, error) { return do(ctx, l, r.encode()) },
-	)
+	outcomes, err := c.callForOutcomes(ctx, op,
+		func(ctx context.Context, l *link) ([]byte, error) { return do(ctx, l, r.encode()) })
 	if err == nil && !r.fits(len(outcomes)) {
-		return nil, fmt.Errorf(
-			"%s: %d outcomes for blocks %d to %d: %w",
-			op,
-			len(outcomes),
-			r.From,
-			r.To,
-			paging.ErrInvalid,
-		)
+		return nil, fmt.Errorf("%s: %d outcomes for blocks %d to %d: %w",
+			op, len(outcomes), r.From, r.To, paging.ErrInvalid)
 	}
 	return outcomes, err
 }

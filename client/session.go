@@ -221,25 +221,16 @@ func (s *Session) Append(first uint64, hashes []paging.BlockHash) error {
 	case s.err != nil:
 		return s.err
 	case first > chainEnd:
-		return fmt.Errorf(
-			"session %q: cannot append at position %d, the chain ends at %d: %w",
-			s.opts.Name,
-			first,
-			chainEnd,
-			paging.ErrInvalid,
-		)
+		return fmt.Errorf("session %q: cannot append at position %d, the chain ends at %d: %w",
+			s.opts.Name, first, chainEnd, paging.ErrInvalid)
 	case first+uint64(len(hashes)) <= chainEnd:
 		return nil
 	}
 
 	fresh := hashes[chainEnd-first:]
 	if len(s.queued)+len(fresh) > maxQueuedBlocks {
-		return fmt.Errorf(
-			"session %q: append queue is full (%d blocks): %w",
-			s.opts.Name,
-			len(s.queued),
-			paging.ErrNoSpace,
-		)
+		return fmt.Errorf("session %q: append queue is full (%d blocks): %w",
+			s.opts.Name, len(s.queued), paging.ErrNoSpace)
 	}
 
 	s.queued = append(s.queued, fresh...)
@@ -506,13 +497,8 @@ func (s *Session) handleEvent(event SessionEvent) {
 		}
 
 		s.stopLocked(
-			fmt.Errorf(
-				"session %q is owned by node %s since epoch %d: %w",
-				s.opts.Name,
-				owner,
-				event.Epoch,
-				paging.ErrMoved,
-			),
+			fmt.Errorf("session %q is owned by node %s since epoch %d: %w",
+				s.opts.Name, owner, event.Epoch, paging.ErrMoved),
 		)
 	case event.State != "frozen" && len(s.queued) > 0:
 		s.wakeLocked(true)

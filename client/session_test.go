@@ -443,11 +443,8 @@ func TestSessionMigration(t *testing.T) {
 			t.Fatal(err)
 		}
 
-		at.publish(
-			t,
-			"s",
-			&kvtierv1.SessionEvent{State: kvtierv1.SessionState_SESSION_STATE_ACTIVE, Owner: testOwner, Epoch: 3},
-		)
+		at.publish(t, "s",
+			&kvtierv1.SessionEvent{State: kvtierv1.SessionState_SESSION_STATE_ACTIVE, Owner: testOwner, Epoch: 3})
 		if err := errors.Join(s.Append(10, hashes[10:20]), flushed(t, s)); err != nil {
 			t.Errorf("after it came back: %v", err)
 		}

@@ -82,10 +82,8 @@ func decodeSession(s *kvtierv1.SessionInfo) SessionInfo {
 	}
 
 	for _, t := range s.GetAtOwner() {
-		out.AtOwner = append(
-			out.AtOwner,
-			TierAmount{Tier: Tier(t.GetTier()).String(), Blocks: t.GetBlocks(), Bytes: t.GetBytes()},
-		)
+		out.AtOwner = append(out.AtOwner,
+			TierAmount{Tier: Tier(t.GetTier()).String(), Blocks: t.GetBlocks(), Bytes: t.GetBytes()})
 	}
 
 	if s.GetMigration() != nil {
@@ -139,12 +137,8 @@ func (c *Client) sessionCalls() SessionCalls {
 			if err != nil {
 				return fmt.Errorf("%s: %w", op, err)
 			}
-			return l.Unary(
-				ctx,
-				op,
-				c.cfg.CallTimeout,
-				func(ctx context.Context) error { return do(ctx, l.Sessions) },
-			)
+			return l.Unary(ctx, op, c.cfg.CallTimeout,
+				func(ctx context.Context) error { return do(ctx, l.Sessions) })
 		},
 		stream: func(ctx context.Context) (context.Context, kvtierv1.SessionsServiceClient, context.CancelFunc, error) {
 			l, err := c.currentLink()
@@ -239,13 +233,8 @@ type SessionDetail struct {
 
 // Session returns a session's metadata and the locations of its blocks.
 func (c SessionCalls) Session(ctx context.Context, tenant, session string) (*SessionDetail, error) {
-	resp, err := callSessions(
-		ctx,
-		c,
-		"session",
-		kvtierv1.SessionsServiceClient.GetSession,
-		&kvtierv1.GetSessionRequest{Session: session, Tenant: tenant, Usage: true, Placement: true},
-	)
+	resp, err := callSessions(ctx, c, "session", kvtierv1.SessionsServiceClient.GetSession,
+		&kvtierv1.GetSessionRequest{Session: session, Tenant: tenant, Usage: true, Placement: true})
 	if err != nil {
 		return nil, err
 	}
@@ -266,13 +255,8 @@ func (c SessionCalls) Session(ctx context.Context, tenant, session string) (*Ses
 
 // CloseSession deletes a session if it exists. An operator's call is recorded in the audit trail.
 func (c SessionCalls) CloseSession(ctx context.Context, tenant, session string) error {
-	_, err := callSessions(
-		ctx,
-		c,
-		"close session",
-		kvtierv1.SessionsServiceClient.CloseSession,
-		&kvtierv1.CloseSessionRequest{Session: session, Tenant: tenant, Forced: c.operator},
-	)
+	_, err := callSessions(ctx, c, "close session", kvtierv1.SessionsServiceClient.CloseSession,
+		&kvtierv1.CloseSessionRequest{Session: session, Tenant: tenant, Forced: c.operator})
 	return err
 }
 
@@ -283,13 +267,8 @@ func (c SessionCalls) ShareSession(
 	tenant, session, fork string,
 	blocks uint64,
 ) (*SessionInfo, error) {
-	resp, err := callSessions(
-		ctx,
-		c,
-		"share session",
-		kvtierv1.SessionsServiceClient.ShareSession,
-		&kvtierv1.ShareSessionRequest{Session: session, Tenant: tenant, Fork: fork, Blocks: blocks},
-	)
+	resp, err := callSessions(ctx, c, "share session", kvtierv1.SessionsServiceClient.ShareSession,
+		&kvtierv1.ShareSessionRequest{Session: session, Tenant: tenant, Fork: fork, Blocks: blocks})
 	if err != nil {
 		return nil, err
 	}
@@ -304,13 +283,8 @@ func (c SessionCalls) RetainSession(ctx context.Context, tenant, session string,
 		return fmt.Errorf("retain session: %w", err)
 	}
 
-	_, err = callSessions(
-		ctx,
-		c,
-		"retain session",
-		kvtierv1.SessionsServiceClient.RetainSession,
-		&kvtierv1.RetainSessionRequest{Session: session, Tenant: tenant, Retention: retention},
-	)
+	_, err = callSessions(ctx, c, "retain session", kvtierv1.SessionsServiceClient.RetainSession,
+		&kvtierv1.RetainSessionRequest{Session: session, Tenant: tenant, Retention: retention})
 	return err
 }
 
@@ -348,13 +322,8 @@ func (c SessionCalls) WatchSessions(
 
 // CancelMigration aborts a session's migration, if one is running.
 func (c SessionCalls) CancelMigration(ctx context.Context, tenant, session string) error {
-	_, err := callSessions(
-		ctx,
-		c,
-		"cancel migration",
-		kvtierv1.SessionsServiceClient.CancelMigration,
-		&kvtierv1.CancelMigrationRequest{Session: session, Tenant: tenant},
-	)
+	_, err := callSessions(ctx, c, "cancel migration", kvtierv1.SessionsServiceClient.CancelMigration,
+		&kvtierv1.CancelMigrationRequest{Session: session, Tenant: tenant})
 	return err
 }
 
@@ -393,8 +362,8 @@ type MigrationProgress struct {
 	RemainingS     float64 `json:"left_s"`
 	PauseMS        float64 `json:"pause_ms"` // how long appends were rejected
 	LostBlocks     uint64  `json:"lost_blocks"`
-	Reason         string  `json:"why"`   // reason for a failure
-	Owner          string  `json:"owner"` // node id, hex
+	Reason         string  `json:"reason"` // reason for a failure
+	Owner          string  `json:"owner"`  // node id, hex
 	Epoch          uint64  `json:"epoch"`
 }
 

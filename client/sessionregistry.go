@@ -35,18 +35,11 @@ func (r *sessionRegistry) add(s *Session, streamed bool) error {
 	case r.closed:
 		return fmt.Errorf("session %q: client: %w", name, paging.ErrClosed)
 	case r.byName[name] != nil:
-		return fmt.Errorf(
-			"session %q is already open in this client: close that Session first: %w",
-			name,
-			paging.ErrInvalid,
-		)
+		return fmt.Errorf("session %q is already open in this client: close that Session first: %w",
+			name, paging.ErrInvalid)
 	case streamed && len(r.byName) >= maxStreamedSessions:
-		return fmt.Errorf(
-			"session %q: a remote client can have at most %d sessions open: %w",
-			name,
-			len(r.byName),
-			paging.ErrNoSpace,
-		)
+		return fmt.Errorf("session %q: a remote client can have at most %d sessions open: %w",
+			name, len(r.byName), paging.ErrNoSpace)
 	}
 
 	if r.byName == nil {

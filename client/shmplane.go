@@ -76,12 +76,8 @@ func (p *shmPlane) handshake(ctx context.Context) error {
 	case w == nil || len(w.GetAttachment()) != wire.AttachmentBytes || w.GetFdSocket() == "":
 		return fmt.Errorf("attach: the node's welcome is malformed: %w", paging.ErrIncompatible)
 	case w.GetProtocolVersion() != wire.ProtocolVersion:
-		return fmt.Errorf(
-			"attach: the node speaks protocol %d, this client %d: %w",
-			w.GetProtocolVersion(),
-			wire.ProtocolVersion,
-			paging.ErrIncompatible,
-		)
+		return fmt.Errorf("attach: the node speaks protocol %d, this client %d: %w",
+			w.GetProtocolVersion(), wire.ProtocolVersion, paging.ErrIncompatible)
 	}
 
 	if err := p.openFDSocket(ctx, w); err != nil {

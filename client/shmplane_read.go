@@ -135,11 +135,8 @@ func (p *shmPlane) release(
 		return resp, err
 	}
 
-	msg, err := p.Call(
-		ctx,
-		&kvtierv1.AttachRequest{Message: &kvtierv1.AttachRequest_Release{Release: req}},
-		p.client.cfg.CallTimeout,
-	)
+	msg, err := p.Call(ctx, &kvtierv1.AttachRequest{Message: &kvtierv1.AttachRequest_Release{Release: req}},
+		p.client.cfg.CallTimeout)
 	return msg.GetRelease(), err
 }
 
@@ -164,14 +161,8 @@ func (l *Lease) validateShape(ns *namespace, mode Mode, maxRows int) error {
 	usableOK := l.Usable == l.Rows || (mode != ModePrefix && l.Usable < l.Rows)
 	tiersOK := len(l.Tiers) == l.Rows || len(l.Tiers) == 0
 	if l.Rows > maxRows || !usableOK || !tiersOK {
-		return fmt.Errorf(
-			"malformed grant: %d usable blocks, %d rows and %d tiers for %d blocks: %w",
-			l.Usable,
-			l.Rows,
-			len(l.Tiers),
-			maxRows,
-			paging.ErrInvalid,
-		)
+		return fmt.Errorf("malformed grant: %d usable blocks, %d rows and %d tiers for %d blocks: %w",
+			l.Usable, l.Rows, len(l.Tiers), maxRows, paging.ErrInvalid)
 	}
 	return ns.checkLengths(l.slots, l.Parts)
 }

@@ -26,12 +26,8 @@ func (p *shmPlane) reserve(ctx context.Context, res *Reservation, r *ReserveRequ
 
 	if r.Region != nil {
 		if len(r.Blocks) != len(r.Hashes) || r.Region.plane != p {
-			return fmt.Errorf(
-				"reserve: %d region blocks for %d hashes, or the region's attachment has ended: %w",
-				len(r.Blocks),
-				len(r.Hashes),
-				paging.ErrInvalid,
-			)
+			return fmt.Errorf("reserve: %d region blocks for %d hashes, or the region's attachment has ended: %w",
+				len(r.Blocks), len(r.Hashes), paging.ErrInvalid)
 		}
 		req.RegionId = r.Region.ID
 		req.RegionBlocks = packIndexes(r.Blocks)
@@ -83,13 +79,8 @@ func (p *shmPlane) acceptReservation(ctx context.Context, res *Reservation, ns *
 	want := len(res.blocks) * res.cols * paging.SlotBytes
 	usable := want > 0 && len(res.token) == wire.AttachmentBytes
 	if len(res.slots) != want || (len(res.blocks) > 0 && !usable) {
-		return fmt.Errorf(
-			"malformed slot table: %d bytes for %d rows of %d parts: %w",
-			len(res.slots),
-			len(res.blocks),
-			res.cols,
-			paging.ErrInvalid,
-		)
+		return fmt.Errorf("malformed slot table: %d bytes for %d rows of %d parts: %w",
+			len(res.slots), len(res.blocks), res.cols, paging.ErrInvalid)
 	}
 
 	if err := ns.checkLengths(res.slots, res.Parts); err != nil {
@@ -163,11 +154,8 @@ func (p *shmPlane) abandonReservation(res *Reservation, token []byte) {
 
 	if full {
 		p.Fail(
-			fmt.Errorf(
-				"%d aborts are queued for an unresponsive node: %w",
-				conn.MaxPendingAborts,
-				paging.ErrUnavailable,
-			),
+			fmt.Errorf("%d aborts are queued for an unresponsive node: %w",
+				conn.MaxPendingAborts, paging.ErrUnavailable),
 		)
 	}
 	res.link.reservations.notifyFreed()

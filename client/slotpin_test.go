@@ -60,11 +60,8 @@ func TestSlotPinsPagesUntilRelease(t *testing.T) {
 	}
 
 	n.cut()
-	testutil.Eventually(
-		t,
-		"the reconnect",
-		func() bool { return c.Metrics().Attached == 1 && c.Renew(t.Context(), 0) == nil },
-	)
+	testutil.Eventually(t, "the reconnect",
+		func() bool { return c.Metrics().Attached == 1 && c.Renew(t.Context(), 0) == nil })
 	n.mu.Lock()
 	ended := n.fdConnsClosed
 	previous := n.previous[len(n.previous)-1]

@@ -55,37 +55,19 @@ func FuzzSlots(f *testing.F) {
 	ns.Layout.Parts = []paging.Part{{PageBytes: 4096, BlocksPerPage: 1}, {PageBytes: 8192, BlocksPerPage: 1}}
 
 	good := paging.AppendSlot(nil, paging.Slot{Extent: fuzzRAM, Bytes: 4096, Offset: 4096})
-	good = paging.AppendSlot(
-		good,
-		paging.Slot{Extent: fuzzRAM, Bytes: 8192, Offset: fuzzBytes - 8192, Generation: 3, Sum: 9},
-	)
+	good = paging.AppendSlot(good,
+		paging.Slot{Extent: fuzzRAM, Bytes: 8192, Offset: fuzzBytes - 8192, Generation: 3, Sum: 9})
 	f.Add(good, byte(3), byte(0), false)
-	f.Add(
-		paging.AppendSlot(make([]byte, 32), paging.Slot{Extent: fuzzStaging, Bytes: 100, Offset: 0}),
-		byte(2),
-		byte(1),
-		true,
-	)
+	f.Add(paging.AppendSlot(make([]byte, 32), paging.Slot{Extent: fuzzStaging, Bytes: 100, Offset: 0}), byte(2),
+		byte(1), true)
 	f.Add(paging.AppendSlot(nil, paging.Slot{Extent: fuzzRAM, Bytes: 1, Offset: fuzzBytes}), byte(1), byte(1), true)
-	f.Add(
-		paging.AppendSlot(nil, paging.Slot{Extent: fuzzRAM, Bytes: 1<<32 - 1, Offset: ^uint64(0) - 4095}),
-		byte(1),
-		byte(0),
-		false,
-	)
+	f.Add(paging.AppendSlot(nil, paging.Slot{Extent: fuzzRAM, Bytes: 1<<32 - 1, Offset: ^uint64(0) - 4095}), byte(1),
+		byte(0), false)
 	f.Add(paging.AppendSlot(nil, paging.Slot{Extent: 9, Bytes: 1, Offset: 4096}), byte(1), byte(0), false)
-	f.Add(
-		paging.AppendSlot(nil, paging.Slot{Extent: fuzzRAM, Bytes: 8192, Offset: fuzzBytes - 4096}),
-		byte(1),
-		byte(0),
-		false,
-	)
-	f.Add(
-		paging.AppendSlot(nil, paging.Slot{Extent: fuzzStaging, Bytes: 8192, Offset: fuzzBytes - 4096}),
-		byte(1),
-		byte(0),
-		false,
-	)
+	f.Add(paging.AppendSlot(nil, paging.Slot{Extent: fuzzRAM, Bytes: 8192, Offset: fuzzBytes - 4096}), byte(1),
+		byte(0), false)
+	f.Add(paging.AppendSlot(nil, paging.Slot{Extent: fuzzStaging, Bytes: 8192, Offset: fuzzBytes - 4096}), byte(1),
+		byte(0), false)
 	f.Add([]byte{1, 0, 0}, byte(1), byte(0), false)
 
 	cancelled, cancel := context.WithCancel(f.Context())
@@ -129,7 +111,8 @@ func FuzzSlots(f *testing.F) {
 		}
 
 		for range len(table) / (res.cols * paging.SlotBytes) {
-			res.blocks, res.open = append(res.blocks, 0), append(res.open, true)
+			res.blocks = append(res.blocks, 0)
+			res.open = append(res.open, true)
 		}
 
 		res.maps = maps

@@ -138,20 +138,12 @@ func TestStreamedMissHoldsNothing(t *testing.T) {
 	first := fetch(t, c, ns, hashes)
 	second := fetch(t, c, ns, hashes)
 	if first.Usable != 2 || second.Usable != 2 {
-		t.Errorf(
-			"concurrent leases have %d and %d blocks, want 2 and 2: %v",
-			first.Usable,
-			second.Usable,
-			second.Misses,
-		)
+		t.Errorf("concurrent leases have %d and %d blocks, want 2 and 2: %v",
+			first.Usable, second.Usable, second.Misses)
 	}
 
-	if err := errors.Join(
-		readAll(first, hashes, 2),
-		readAll(second, hashes, 2),
-		first.Release(t.Context()),
-		second.Release(t.Context()),
-	); err != nil {
+	if err := errors.Join(readAll(first, hashes, 2), readAll(second, hashes, 2), first.Release(t.Context()),
+		second.Release(t.Context())); err != nil {
 		t.Error(err)
 	}
 
@@ -218,11 +210,8 @@ func TestStreamedFetchIsLimitedByBudget(t *testing.T) {
 	if second.ID != 0 || second.Usable != 0 {
 		t.Errorf("over budget: %d blocks", second.Usable)
 	}
-	if err := errors.Join(
-		readAll(first, hashes, 2),
-		first.Release(t.Context()),
-		second.Release(t.Context()),
-	); err != nil {
+	if err := errors.Join(readAll(first, hashes, 2), first.Release(t.Context()),
+		second.Release(t.Context())); err != nil {
 		t.Error(err)
 	}
 
@@ -319,11 +308,8 @@ func TestRemoteClientSurvivesRestart(t *testing.T) {
 	}
 
 	n.start(t)
-	testutil.Eventually(
-		t,
-		"calls after the node is back",
-		func() bool { return tryWrite(t.Context(), c, ns, hashes) == nil },
-	)
+	testutil.Eventually(t, "calls after the node is back",
+		func() bool { return tryWrite(t.Context(), c, ns, hashes) == nil })
 }
 
 func TestStreamedFetchEndsWithItsContext(t *testing.T) {
@@ -435,10 +421,8 @@ func TestStreamsDoNotUseFreedFrames(t *testing.T) {
 				t.Error(err)
 				return
 			}
-			if err := errors.Join(
-				readAll(lease, hashes, 2),
-				lease.Release(t.Context()),
-			); err != nil ||
+			if err := errors.Join(readAll(lease, hashes, 2),
+				lease.Release(t.Context())); err != nil ||
 				lease.Usable != length {
 				t.Errorf("%d blocks: %v", lease.Usable, err)
 			}

@@ -93,11 +93,8 @@ func (p *streamPlane) fetch(ctx context.Context, r *FetchRequest, _ []byte, rows
 
 	ns := p.client.namespace(r.Namespace)
 	if ns == nil {
-		return nil, fmt.Errorf(
-			"namespace %s was not registered by this client: %w",
-			r.Namespace.Short(),
-			paging.ErrUnknownNamespace,
-		)
+		return nil, fmt.Errorf("namespace %s was not registered by this client: %w",
+			r.Namespace.Short(), paging.ErrUnknownNamespace)
 	}
 
 	parts := r.Parts
@@ -105,12 +102,8 @@ func (p *streamPlane) fetch(ctx context.Context, r *FetchRequest, _ []byte, rows
 		parts = ns.Layout.AllParts()
 	}
 	if !ns.Layout.AllParts().Contains(parts) {
-		return nil, fmt.Errorf(
-			"invalid part set %#x for a layout of %d parts: %w",
-			uint64(parts),
-			len(ns.pageBytes),
-			paging.ErrInvalid,
-		)
+		return nil, fmt.Errorf("invalid part set %#x for a layout of %d parts: %w",
+			uint64(parts), len(ns.pageBytes), paging.ErrInvalid)
 	}
 
 	// Request only the blocks that fit the memory budget, and report the rest as misses.

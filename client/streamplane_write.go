@@ -31,11 +31,8 @@ func (p *streamPlane) reserve(ctx context.Context, res *Reservation, r *ReserveR
 	c := p.client
 	ns := c.namespace(r.Namespace)
 	if ns == nil {
-		return fmt.Errorf(
-			"reserve: namespace %s was not registered by this client: %w",
-			r.Namespace.Short(),
-			paging.ErrUnknownNamespace,
-		)
+		return fmt.Errorf("reserve: namespace %s was not registered by this client: %w",
+			r.Namespace.Short(), paging.ErrUnknownNamespace)
 	}
 
 	parts := r.Parts
@@ -43,12 +40,8 @@ func (p *streamPlane) reserve(ctx context.Context, res *Reservation, r *ReserveR
 		parts = ns.Layout.PartsOfRanks(c.cfg.Ranks)
 	}
 	if !ns.Layout.AllParts().Contains(parts) || parts == 0 {
-		return fmt.Errorf(
-			"reserve: invalid part set %#x for a layout of %d parts: %w",
-			uint64(parts),
-			len(ns.pageBytes),
-			paging.ErrInvalid,
-		)
+		return fmt.Errorf("reserve: invalid part set %#x for a layout of %d parts: %w",
+			uint64(parts), len(ns.pageBytes), paging.ErrInvalid)
 	}
 
 	res.Outcomes = make([]Outcome, len(r.Hashes))

@@ -123,12 +123,8 @@ func decodeEnums[T ~uint8](in []byte) []T {
 // packHashes encodes block hashes for a request. It returns ErrInvalid if there are none or too many.
 func packHashes(hashes []paging.BlockHash) ([]byte, error) {
 	if len(hashes) == 0 || len(hashes) > paging.MaxCallBlocks {
-		return nil, fmt.Errorf(
-			"%d block hashes, want 1 to %d: %w",
-			len(hashes),
-			paging.MaxCallBlocks,
-			paging.ErrInvalid,
-		)
+		return nil, fmt.Errorf("%d block hashes, want 1 to %d: %w",
+			len(hashes), paging.MaxCallBlocks, paging.ErrInvalid)
 	}
 	return paging.PackHashes(hashes), nil
 }

@@ -44,10 +44,10 @@ type CommitOptions struct {
 	Wait *Fence
 	// Signal is raised when the node has stopped reading the pages, even on failure.
 	Signal *Fence
-	// Unless cancels the commit. Once it is reached the pages may be overwritten, and rows that the
+	// AbortFence cancels the commit. Once it is reached the pages may be overwritten, and rows that the
 	// node had not finished reading are OutcomeNotReached. Without it, the pages must not change
 	// until Commit returns.
-	Unless *Fence
+	AbortFence *Fence
 }
 
 // Reservation is writable memory for blocks, to be filled and committed all at once or row by row.
@@ -226,7 +226,7 @@ func (o *CommitOptions) encode(plane dataPlane) (req *kvtierv1.CommitRequest, er
 		return nil, err
 	}
 
-	if req.AbortFence, err = o.Unless.encode(plane); err != nil {
+	if req.AbortFence, err = o.AbortFence.encode(plane); err != nil {
 		return nil, err
 	}
 	return req, nil

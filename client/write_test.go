@@ -149,10 +149,8 @@ func TestCommitRetryAfterOverload(t *testing.T) {
 	}
 
 	n.overloaded.Store(false)
-	if outcomes, err := a.Commit(
-		t.Context(),
-		client.CommitOptions{},
-	); err != nil ||
+	if outcomes, err := a.Commit(t.Context(),
+		client.CommitOptions{}); err != nil ||
 		outcomes[1] != client.OutcomeCommitted {
 		t.Errorf("commit again: %v, %v", outcomes, err)
 	}
@@ -200,11 +198,8 @@ func TestReservationAcrossRestart(t *testing.T) {
 	hashes := chain(1, 2)
 	a := reserve(t, c, client.ReserveRequest{Namespace: ns, Hashes: hashes})
 	n.stop()
-	testutil.Eventually(
-		t,
-		"end of the attachment",
-		func() bool { return c.Renew(t.Context(), 0) != nil && c.Metrics().MappedBytes == 0 },
-	)
+	testutil.Eventually(t, "end of the attachment",
+		func() bool { return c.Renew(t.Context(), 0) != nil && c.Metrics().MappedBytes == 0 })
 	fillRow(a, 0, hashes) // the memory is still mapped
 	if _, err := a.Commit(t.Context(), client.CommitOptions{}); !errors.Is(err, paging.ErrUnavailable) {
 		t.Errorf("commit to a node that is gone: %v", err)

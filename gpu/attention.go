@@ -107,12 +107,8 @@ func (a *Attention) Validate() error {
 func (a *Attention) validateScalars() error {
 	switch {
 	case a.QHeads < a.KVHeads || a.QHeads > maxHeads || a.QHeads%a.KVHeads != 0:
-		return attnErr(
-			"QHeads",
-			int64(a.QHeads),
-			fmt.Sprintf("a multiple of KVHeads = %d, up to %d", a.KVHeads, maxHeads),
-			ErrShape,
-		)
+		return attnErr("QHeads", int64(a.QHeads),
+			fmt.Sprintf("a multiple of KVHeads = %d, up to %d", a.KVHeads, maxHeads), ErrShape)
 	case a.QType.Size() == 0:
 		return attnErr("QType", int64(a.QType), "bf16, fp16 or fp32", ErrShape)
 	case a.Window < 0 || a.Window > math.MaxInt32:
@@ -142,33 +138,21 @@ func (a *Attention) validateTable() error {
 	}
 	if a.MaxPages < 0 || a.MaxPages > MaxTableSize || int64(len(a.Table)) != int64(batch)*int64(a.MaxPages) ||
 		len(a.Table) > MaxTableSize {
-		return attnErr(
-			"len(Table)",
-			int64(len(a.Table)),
-			"len(SeqLens) rows of MaxPages, at most 2^26 entries",
-			ErrShape,
-		)
+		return attnErr("len(Table)", int64(len(a.Table)), "len(SeqLens) rows of MaxPages, at most 2^26 entries",
+			ErrShape)
 	}
 
 	for b, n := range a.SeqLens {
 		if n < 0 || int64(n) > int64(a.MaxPages)*int64(a.Tokens) {
-			return attnErr(
-				fmt.Sprintf("SeqLens[%d]", b),
-				int64(n),
-				fmt.Sprintf("0 to MaxPages*Tokens = %d", a.MaxPages*a.Tokens),
-				ErrSeqLen,
-			)
+			return attnErr(fmt.Sprintf("SeqLens[%d]", b), int64(n),
+				fmt.Sprintf("0 to MaxPages*Tokens = %d", a.MaxPages*a.Tokens), ErrSeqLen)
 		}
 
 		first, last := a.pagesInUse(b)
 		for i := first; i < last; i++ {
 			if p := a.Table[i]; p < 0 || int(p) >= a.Pages {
-				return attnErr(
-					fmt.Sprintf("Table[%d]", i),
-					int64(p),
-					fmt.Sprintf("0 to Pages-1 = %d", a.Pages-1),
-					ErrTable,
-				)
+				return attnErr(fmt.Sprintf("Table[%d]", i), int64(p), fmt.Sprintf("0 to Pages-1 = %d", a.Pages-1),
+					ErrTable)
 			}
 		}
 	}

@@ -106,12 +106,8 @@ func (l *Layout) validateShape() error {
 
 	if l.latent() {
 		if l.HeadDim != LatentRank+LatentRope || l.ValueDim != LatentRank || l.KVHeads != 1 || l.VOffset != l.KOffset {
-			return layoutErr(
-				"ValueDim",
-				int64(l.ValueDim),
-				"HeadDim, or 512 with HeadDim 576, one head and VOffset = KOffset (MLA)",
-				ErrShape,
-			)
+			return layoutErr("ValueDim", int64(l.ValueDim),
+				"HeadDim, or 512 with HeadDim 576, one head and VOffset = KOffset (MLA)", ErrShape)
 		}
 		return nil
 	}
@@ -150,12 +146,8 @@ func (l *Layout) validateStrides() error {
 	}
 
 	if d := l.VOffset - l.KOffset; !l.latent() && d > -row && d < row {
-		return layoutErr(
-			"VOffset",
-			l.VOffset,
-			fmt.Sprintf("at least a row of %d bytes away from KOffset %d", row, l.KOffset),
-			ErrStride,
-		)
+		return layoutErr("VOffset", l.VOffset,
+			fmt.Sprintf("at least a row of %d bytes away from KOffset %d", row, l.KOffset), ErrStride)
 	}
 	return nil
 }

@@ -122,14 +122,8 @@ func (a *Allocator) AddExtent(id ExtentID, start, bytes uint64) error {
 	case id == 0 || exists:
 		return fmt.Errorf("add extent %d: %w: id is 0 or already in use", id, ErrInvalid)
 	case start%UnitBytes != 0 || bytes%UnitBytes != 0 || bytes == 0 || units > math.MaxUint32-grainUnits || start > math.MaxInt64:
-		return fmt.Errorf(
-			"add extent %d: %w: %d bytes from %d, want multiples of %d",
-			id,
-			ErrInvalid,
-			bytes,
-			start,
-			UnitBytes,
-		)
+		return fmt.Errorf("add extent %d: %w: %d bytes from %d, want multiples of %d",
+			id, ErrInvalid, bytes, start, UnitBytes)
 	}
 
 	e := extent{id: id, start: start, units: uint32(units), grain: grainUnits}
@@ -180,11 +174,8 @@ func (a *Allocator) RemoveExtent(id ExtentID) error {
 	}
 
 	r, free := e.tags[0].run()
-	check.That(
-		free && a.runs.records[r].grains == uint32(len(e.tags)),
-		"extent %d without pages is not one free run",
-		id,
-	)
+	check.That(free && a.runs.records[r].grains == uint32(len(e.tags)), "extent %d without pages is not one free run",
+		id)
 	a.runs.remove(r)
 	a.usage.CapacityBytes -= uint64(e.units) * UnitBytes
 	a.usage.Extents--
@@ -235,10 +226,8 @@ func (a *Allocator) class(units uint32) int32 {
 	c, ok := a.classOf[units]
 	if !ok {
 		c = int32(len(a.classes))
-		a.classes = append(
-			a.classes,
-			class{units: units, partial: -1, spare: -1, usage: ClassUsage{SlotBytes: uint64(units) * UnitBytes}},
-		)
+		a.classes = append(a.classes,
+			class{units: units, partial: -1, spare: -1, usage: ClassUsage{SlotBytes: uint64(units) * UnitBytes}})
 		a.classOf[units] = c
 	}
 	return c

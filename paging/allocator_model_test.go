@@ -279,12 +279,7 @@ func (a *Allocator) verify(t *testing.T) {
 	}
 
 	if runs != len(a.runs.records)-len(a.runs.unused) || slabs != len(a.slabs)-len(a.unusedSlabs) {
-		t.Fatalf(
-			"%d runs and %d slabs found, %d and %d kept",
-			runs,
-			slabs,
-			len(a.runs.records)-len(a.runs.unused),
-			len(a.slabs)-len(a.unusedSlabs),
-		)
+		t.Fatalf("%d runs and %d slabs found, %d and %d kept",
+			runs, slabs, len(a.runs.records)-len(a.runs.unused), len(a.slabs)-len(a.unusedSlabs))
 	}
 }

@@ -31,13 +31,8 @@ type VLLMChain struct {
 // HashVLLMXXHash.
 func NewVLLMChain(algorithm, seed string) (*VLLMChain, error) {
 	if algorithm != HashVLLMSHA256 && algorithm != HashVLLMXXHash {
-		return nil, fmt.Errorf(
-			"%w: hash algorithm %q, want %s or %s",
-			ErrInvalid,
-			algorithm,
-			HashVLLMSHA256,
-			HashVLLMXXHash,
-		)
+		return nil, fmt.Errorf("%w: hash algorithm %q, want %s or %s",
+			ErrInvalid, algorithm, HashVLLMSHA256, HashVLLMXXHash)
 	}
 
 	c := &VLLMChain{useXXH3: algorithm == HashVLLMXXHash}

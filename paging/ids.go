@@ -108,12 +108,8 @@ func UnpackHashes(packed []byte) ([]BlockHash, error) {
 // AppendUnpackedHashes is like UnpackHashes, but appends to dst so that hot paths can reuse it.
 func AppendUnpackedHashes(dst []BlockHash, packed []byte) ([]BlockHash, error) {
 	if len(packed)%HashBytes != 0 {
-		return nil, fmt.Errorf(
-			"block_hashes has %d bytes, want a multiple of %d: %w",
-			len(packed),
-			HashBytes,
-			ErrInvalid,
-		)
+		return nil, fmt.Errorf("block_hashes has %d bytes, want a multiple of %d: %w",
+			len(packed), HashBytes, ErrInvalid)
 	}
 
 	dst = slices.Grow(dst, len(packed)/HashBytes)

@@ -68,11 +68,8 @@ func (l *Layout) Validate() error {
 	}
 
 	if step := l.step(l.AllParts()); step > MaxBlocksPerPage {
-		return badLayout(
-			"blocks_per_page: least common multiple over all parts is at least %d, want at most %d",
-			step,
-			MaxBlocksPerPage,
-		)
+		return badLayout("blocks_per_page: least common multiple over all parts is at least %d, want at most %d",
+			step, MaxBlocksPerPage)
 	}
 	return nil
 }
@@ -194,12 +191,8 @@ func DecodeNamespace(b []byte) (*Namespace, error) {
 	var version uint32
 	d.u32("version", &version)
 	if d.err == nil && version != namespaceVersion {
-		return nil, fmt.Errorf(
-			"%w: encoded namespace has version %d, want %d",
-			ErrIncompatible,
-			version,
-			namespaceVersion,
-		)
+		return nil, fmt.Errorf("%w: encoded namespace has version %d, want %d",
+			ErrIncompatible, version, namespaceVersion)
 	}
 
 	n := new(Namespace)

@@ -183,31 +183,16 @@ func TestUsablePrefixAgainstDefinition(t *testing.T) {
 
 		got := first + l.UsablePrefix(first, n-first, parts, func(b int) PartSet { return have[first+b] })
 		if want := max(first, naiveUsable(l, n, parts, have)); got != want {
-			t.Fatalf(
-				"seed %d: %d usable, want %d: parts %b of %+v, first %d, have %b",
-				seed,
-				got,
-				want,
-				parts,
-				l.Parts,
-				first,
-				have,
-			)
+			t.Fatalf("seed %d: %d usable, want %d: parts %b of %+v, first %d, have %b",
+				seed, got, want, parts, l.Parts, first, have)
 		}
 
 		for b := range n {
 			for i := range l.Parts {
 				want := parts.Has(i) && naiveNeeded(&l.Parts[i], got, b)
 				if l.Needed(got, b, parts).Has(i) != want {
-					t.Fatalf(
-						"seed %d: part %+v at block %d of %d: needed %v, want %v",
-						seed,
-						l.Parts[i],
-						b,
-						got,
-						!want,
-						want,
-					)
+					t.Fatalf("seed %d: part %+v at block %d of %d: needed %v, want %v",
+						seed, l.Parts[i], b, got, !want, want)
 				}
 			}
 		}

@@ -95,11 +95,8 @@ func (r *reclaim) scanEmptiest() {
 		s := span{slab: int32(i), grains: 1, cost: uint64(sl.used) * uint64(r.a.classes[sl.class].units)}
 		at, _ := slices.BinarySearchFunc(shortlist, s, func(x, y span) int { return cmp.Compare(x.cost, y.cost) })
 		if at < reclaimShortlist {
-			shortlist = slices.Insert(
-				shortlist[:min(len(shortlist), reclaimShortlist-1)],
-				min(at, reclaimShortlist-1),
-				s,
-			)
+			shortlist = slices.Insert(shortlist[:min(len(shortlist), reclaimShortlist-1)],
+				min(at, reclaimShortlist-1), s)
 		}
 	}
 

@@ -60,13 +60,8 @@ func (c *SessionChain) End() SessionEnd { return c.end }
 // ErrInvalid if the range is out of bounds.
 func (c *SessionChain) Hashes(from, to uint64) ([]BlockHash, error) {
 	if from > to || to > uint64(len(c.hashes)) {
-		return nil, fmt.Errorf(
-			"block range %d to %d is outside the session's %d blocks: %w",
-			from,
-			to,
-			len(c.hashes),
-			ErrInvalid,
-		)
+		return nil, fmt.Errorf("block range %d to %d is outside the session's %d blocks: %w",
+			from, to, len(c.hashes), ErrInvalid)
 	}
 	return c.hashes[from:to:to], nil
 }

@@ -84,20 +84,16 @@ func TestAdmin(t *testing.T) {
 		t.Errorf("%d blocks listed, the first %v", len(listed), listed[0])
 	}
 
-	block, err := admin.GetBlock(
-		t.Context(),
-		&kvtierv1.GetBlockRequest{BlockHash: hashes[4].String()[:20], Verify: true},
-	)
+	block, err := admin.GetBlock(t.Context(),
+		&kvtierv1.GetBlockRequest{BlockHash: hashes[4].String()[:20], Verify: true})
 	if err != nil || len(block.GetPages()) != 1 || block.GetPages()[0].GetVerdict() != "ok" ||
 		block.GetBlock().GetPosition() != 4 {
 		t.Errorf("block: %v, %v", block, err)
 	}
 
 	for name, want := range map[string]error{"abc": paging.ErrInvalid, "zzzzzz": paging.ErrInvalid, strings.Repeat("f", 64): paging.ErrNotFound} {
-		if _, err := admin.GetBlock(
-			t.Context(),
-			&kvtierv1.GetBlockRequest{BlockHash: name},
-		); !errors.Is(kvstatus.Err(err), want) {
+		if _, err := admin.GetBlock(t.Context(),
+			&kvtierv1.GetBlockRequest{BlockHash: name}); !errors.Is(kvstatus.Err(err), want) {
 			t.Errorf("block %s: %v, want %v", name, err, want)
 		}
 	}

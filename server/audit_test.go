@@ -127,7 +127,7 @@ func TestAuditRecordsTokenName(t *testing.T) {
 	open("moved", 10)
 	a.expectRecord(operator, "session moved", func() error { return migrate("moved", "second", 0) })
 	open("slow", 100)
-	a.expectRecord(operator, "session move cancelled", func() error {
+	a.expectRecord(operator, "session migration cancelled", func() error {
 		ended := make(chan error, 1)
 		go func() { ended <- migrate("slow", "third", 10_000) }()
 		testutil.Eventually(t, "the migration is running", func() bool {

@@ -227,11 +227,8 @@ func TestUnknownDiskFormatIsNotModified(t *testing.T) {
 
 	before := readTree(t, cfg.Dir)
 	for range 2 {
-		if _, err := server.Open(
-			t.Context(),
-			cfg,
-			server.Options{Drivers: servertest.Drivers()},
-		); !errors.Is(err, paging.ErrIncompatible) {
+		if _, err := server.Open(t.Context(), cfg,
+			server.Options{Drivers: servertest.Drivers()}); !errors.Is(err, paging.ErrIncompatible) {
 			t.Fatalf("got %v, want incompatible", err)
 		}
 	}
@@ -341,11 +338,8 @@ func TestDriverOpenFailure(t *testing.T) {
 	} {
 		drivers := servertest.Drivers()
 		spoil(&drivers)
-		if _, err := server.Open(
-			t.Context(),
-			twoTiers(t),
-			server.Options{Drivers: drivers},
-		); !errors.Is(err, paging.ErrIncompatible) {
+		if _, err := server.Open(t.Context(), twoTiers(t),
+			server.Options{Drivers: drivers}); !errors.Is(err, paging.ErrIncompatible) {
 			t.Errorf("%v, want %v", err, paging.ErrIncompatible)
 		}
 	}

@@ -349,11 +349,8 @@ func TestTwoNodesOnOneSocketOrDirectory(t *testing.T) {
 	t.Parallel()
 	cfg := servertest.Config(t)
 	startNode(t, cfg)
-	if _, err := server.Open(
-		t.Context(),
-		cfg,
-		server.Options{Drivers: servertest.Drivers()},
-	); !errors.Is(err, paging.ErrUnavailable) {
+	if _, err := server.Open(t.Context(), cfg,
+		server.Options{Drivers: servertest.Drivers()}); !errors.Is(err, paging.ErrUnavailable) {
 		t.Errorf("second node on the socket: %v, want unavailable", err)
 	}
 }

@@ -353,11 +353,8 @@ func TestTwoNodesOnOneDirectory(t *testing.T) {
 	second := servertest.Config(t)
 	second.Dir = cfg.Dir
 	second.NVMeBytes = cfg.NVMeBytes
-	if _, err := server.Open(
-		t.Context(),
-		second,
-		server.Options{Drivers: servertest.Drivers()},
-	); !errors.Is(err, paging.ErrUnavailable) {
+	if _, err := server.Open(t.Context(), second,
+		server.Options{Drivers: servertest.Drivers()}); !errors.Is(err, paging.ErrUnavailable) {
 		t.Errorf("second node on the directory: %v, want unavailable", err)
 	}
 }

@@ -64,13 +64,8 @@ func TestDrainByAnOperator(t *testing.T) {
 	if move.MissingTokens == 0 || move.RecomputeS != float64(move.MissingTokens)/1000 {
 		t.Errorf("plan with a prefill rate of 1000 tokens/s: %+v", move)
 	}
-	if _, err := adminClient.Drain(
-		t.Context(),
-		"missing",
-		admin.PlanOptions{},
-		false,
-		func(*admin.Proposal, *admin.PlanStatus) {},
-	); !errors.Is(err, paging.ErrNotFound) {
+	if _, err := adminClient.Drain(t.Context(), "missing", admin.PlanOptions{}, false,
+		func(*admin.Proposal, *admin.PlanStatus) {}); !errors.Is(err, paging.ErrNotFound) {
 		t.Errorf("drain of an unknown node: %v", err)
 	}
 

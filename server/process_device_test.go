@@ -111,7 +111,8 @@ func hold(ctx context.Context, c *client.Client, hashes []paging.BlockHash) (*he
 		if !ok || !there {
 			return nil, fmt.Errorf("row %d has no page: %w", row, lease.Err())
 		}
-		h.table, h.views = append(h.table, int32(h.pool.Offset(slot)/h.pool.UnitBytes)), append(h.views, view)
+		h.table = append(h.table, int32(h.pool.Offset(slot)/h.pool.UnitBytes))
+		h.views = append(h.views, view)
 	}
 	return h, nil
 }

@@ -171,12 +171,8 @@ func TestRouterAPI(t *testing.T) {
 	// An uncached prompt.
 	second.awaitResponse(t, want, map[string]any{"model": "m", "token_ids": tokens[1:], "block_size": 16})
 	for _, id := range []string{"vllm-2", "vllm-3", "vllm-4"} {
-		if _, reply := first.post(
-			t,
-			"/unregister",
-			map[string]any{"instance_id": id, "dp_rank": 0},
-			"",
-		); !strings.Contains(reply, id) {
+		if _, reply := first.post(t, "/unregister", map[string]any{"instance_id": id, "dp_rank": 0},
+			""); !strings.Contains(reply, id) {
 			t.Errorf("unregister %s: %s", id, reply)
 		}
 	}

@@ -171,10 +171,8 @@ func TestInvalidSessionRanges(t *testing.T) {
 		}
 	}
 
-	if _, err := e.pages.Lookup(
-		e.ctx,
-		&kvtierv1.LookupRequest{SessionRange: of("s", 1, 0)},
-	); !errors.Is(kvstatus.Err(err), paging.ErrInvalid) {
+	if _, err := e.pages.Lookup(e.ctx,
+		&kvtierv1.LookupRequest{SessionRange: of("s", 1, 0)}); !errors.Is(kvstatus.Err(err), paging.ErrInvalid) {
 		t.Errorf("lookup not starting at block 0: %v", err)
 	}
 }

@@ -79,10 +79,8 @@ func TestSessionLifecycle(t *testing.T) {
 		}
 	}
 
-	if _, err := engines["first"].Fetch(
-		t.Context(),
-		client.FetchRequest{Namespace: ns, Session: "missing"},
-	); !errors.Is(err, paging.ErrNotFound) {
+	if _, err := engines["first"].Fetch(t.Context(),
+		client.FetchRequest{Namespace: ns, Session: "missing"}); !errors.Is(err, paging.ErrNotFound) {
 		t.Errorf("unknown session: %v", err)
 	}
 
@@ -338,10 +336,8 @@ func TestNoSessionsWithoutACluster(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if _, err := c.OpenSession(
-		t.Context(),
-		client.SessionOptions{Name: "s", Namespace: ns},
-	); !errors.Is(err, paging.ErrIncompatible) {
+	if _, err := c.OpenSession(t.Context(),
+		client.SessionOptions{Name: "s", Namespace: ns}); !errors.Is(err, paging.ErrIncompatible) {
 		t.Errorf("%v", err)
 	}
 }

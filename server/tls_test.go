@@ -210,10 +210,8 @@ func TestCertificatesAreReloadedWhileConnected(t *testing.T) {
 		t.Errorf("by the new authority: %v", err)
 	}
 
-	if err := statusOf(
-		t,
-		dialTCP(t, n, next.creds(ca.issue(operator, 0)), ""),
-	); !errors.Is(err, paging.ErrUnavailable) {
+	if err := statusOf(t,
+		dialTCP(t, n, next.creds(ca.issue(operator, 0)), "")); !errors.Is(err, paging.ErrUnavailable) {
 		t.Errorf("by the old authority: %v", err)
 	}
 

@@ -199,11 +199,8 @@ func BenchmarkDisk(b *testing.B) {
 					rows[j] = tier.CommitRow{Row: j, Src: [][]byte{page}}
 				}
 
-				if out, err := a.Commit(
-					b.Context(),
-					rows,
-					tier.CommitOptions{},
-				); err != nil ||
+				if out, err := a.Commit(b.Context(), rows,
+					tier.CommitOptions{}); err != nil ||
 					!all(out, paging.OutcomeCommitted) {
 					b.Fatal(out, err)
 				}
@@ -217,10 +214,8 @@ func BenchmarkDisk(b *testing.B) {
 		b.SetBytes(bytes * 64)
 		i := 0
 		for b.Loop() {
-			pinned, err := k.Fetch(
-				b.Context(),
-				tier.FetchRequest{Namespace: k.id, Hashes: chain(c-1, i*64%blocks, 64), First: i * 64 % blocks},
-			)
+			pinned, err := k.Fetch(b.Context(),
+				tier.FetchRequest{Namespace: k.id, Hashes: chain(c-1, i*64%blocks, 64), First: i * 64 % blocks})
 			if err != nil || pinned.Usable != 64 {
 				b.Fatal(err, pinned.Usable)
 			}

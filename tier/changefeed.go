@@ -136,7 +136,7 @@ func (h *Hierarchy) describeHeldLocked(id blockID, b *block) HeldBlock {
 		ID:       paging.BlockID{Namespace: h.namespaceOf(b).id, Hash: b.hash},
 		Parts:    h.storedLocked(id, b),
 		Disk:     b.disk,
-		Used:     b.used,
+		Used:     b.lastUsed,
 		Position: b.position,
 	}
 }
@@ -254,10 +254,8 @@ func (h *Hierarchy) History(
 
 	for i := range hashes {
 		out[i] = wanted[h.mu.index.hash(n.num, &hashes[i])].record()
-		if id := h.mu.index.find(
-			n.num,
-			&hashes[i],
-		); id != 0 && h.storedLocked(id, h.mu.index.at(id)) == 0 &&
+		if id := h.mu.index.find(n.num,
+			&hashes[i]); id != 0 && h.storedLocked(id, h.mu.index.at(id)) == 0 &&
 			h.mu.index.at(id).flags.has(busy) {
 			out[i] = RemovalRecord{Reason: NotYet, At: time.Unix(int64(h.nowSeconds()), 0)}
 		} else if id != 0 {

@@ -71,11 +71,8 @@ func (res *Reservation) checkRowsLocked(rows []CommitRow) error {
 		}
 
 		if res.onDevice {
-			return fmt.Errorf(
-				"row %d was reserved on the device and must be committed from it: %w",
-				r.Row,
-				paging.ErrInvalid,
-			)
+			return fmt.Errorf("row %d was reserved on the device and must be committed from it: %w",
+				r.Row, paging.ErrInvalid)
 		}
 		if n := max(len(r.Src), len(r.From)); n != res.parts.Len() {
 			return fmt.Errorf("row %d with %d pages, want %d: %w", r.Row, n, res.parts.Len(), paging.ErrInvalid)
@@ -88,14 +85,8 @@ func (res *Reservation) checkRowsLocked(rows []CommitRow) error {
 		parts := res.rows[r.Row].parts
 		for col, part := range res.parts.All() {
 			if parts.Has(part) && len(r.Src[col]) != int(res.ns.bytes[part]) {
-				return fmt.Errorf(
-					"part %d of row %d has %d bytes, want %d: %w",
-					part,
-					r.Row,
-					len(r.Src[col]),
-					res.ns.bytes[part],
-					paging.ErrInvalid,
-				)
+				return fmt.Errorf("part %d of row %d has %d bytes, want %d: %w",
+					part, r.Row, len(r.Src[col]), res.ns.bytes[part], paging.ErrInvalid)
 			}
 		}
 	}
@@ -318,7 +309,7 @@ func (res *Reservation) publishRowLocked(row *reservationRow, opt CommitOptions,
 	row.state = committed
 	row.epoch = b.epoch
 	res.unreserveLocked(row, b)
-	b.used = now
+	b.lastUsed = now
 	if opt.Retention != nil && !b.flags.has(dropped) {
 		h.retainLocked(row.id, b, *opt.Retention, now)
 	}

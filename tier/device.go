@@ -328,19 +328,10 @@ func (b *deviceBatch) fillLocked(h *Hierarchy) {
 		p := Page{ID: paging.PageID{BlockID: paging.BlockID{Namespace: n.id, Hash: blk.hash}, Part: it.part},
 			Bytes: n.bytes[it.part], Sum: h.pagesOf(blk)[it.part].sum}
 
-		b.items, b.pages, b.refs, b.errs = append(
-			b.items,
-			it,
-		), append(
-			b.pages,
-			p,
-		), append(
-			b.refs,
-			it.device,
-		), append(
-			b.errs,
-			nil,
-		)
+		b.items = append(b.items, it)
+		b.pages = append(b.pages, p)
+		b.refs = append(b.refs, it.device)
+		b.errs = append(b.errs, nil)
 		b.host = append(b.host, h.cfg.Arena.Bytes(it.ram, p.Bytes))
 		bytes += int64(p.Bytes)
 	}
@@ -356,7 +347,8 @@ func (b *deviceBatch) detachPendingLocked(h *Hierarchy) (u pendingBuffers) {
 		u.errs = append(u.errs, err)
 		if it := &b.items[i]; it.l.toHBM {
 			h.pinLocked(h.mu.index.at(it.l.id))
-			u.blocks, u.device = append(u.blocks, it.l.id), append(u.device, it.device)
+			u.blocks = append(u.blocks, it.l.id)
+			u.device = append(u.device, it.device)
 			it.device = 0
 		} else {
 			u.slots = append(u.slots, it.ram)
@@ -528,7 +520,7 @@ func (h *Hierarchy) touchDeviceLocked(id blockID, b *block, d *deviceCopy, lengt
 	} else {
 		h.addToDevicePolicyLocked(id, b, d, length)
 	}
-	if b.used == now {
+	if b.lastUsed == now {
 		h.countUseLocked(id, b, now)
 	} else {
 		h.touchLocked(id, b, t, length, now)

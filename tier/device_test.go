@@ -170,10 +170,8 @@ func TestDevicePromotes(t *testing.T) {
 	withDevice(t, tier.Config{}, func(t *testing.T, k *kit, device *hbm.Arena) {
 		hashes := chain(1, 0, 8)
 		k.put(hashes, 0, 0, tier.CommitOptions{})
-		if near, err := k.Fetch(
-			k.t.Context(),
-			tier.FetchRequest{Namespace: k.id, Hashes: hashes, Target: paging.TierHBM, NoWait: true},
-		); near != nil ||
+		if near, err := k.Fetch(k.t.Context(),
+			tier.FetchRequest{Namespace: k.id, Hashes: hashes, Target: paging.TierHBM, NoWait: true}); near != nil ||
 			err != nil {
 			t.Fatalf("NoWait returned pages that still need promotion: %v", err)
 		}
@@ -188,10 +186,8 @@ func TestDevicePromotes(t *testing.T) {
 			t.Errorf("after the first: %+v", m)
 		}
 
-		near, err := k.Fetch(
-			k.t.Context(),
-			tier.FetchRequest{Namespace: k.id, Hashes: hashes, Target: paging.TierHBM, NoWait: true},
-		)
+		near, err := k.Fetch(k.t.Context(),
+			tier.FetchRequest{Namespace: k.id, Hashes: hashes, Target: paging.TierHBM, NoWait: true})
 		if err != nil || near == nil {
 			t.Fatalf("pages on the device were not granted at once: %v", err)
 		}
@@ -283,13 +279,8 @@ func TestDeviceCopyIsDamaged(t *testing.T) {
 			down.Release()
 			if m := k.Metrics(); m.CorruptPages != 1 || m.OffloadedPages != 3 || m.LoadedPages != 1 ||
 				m.DroppedCopies != 1 {
-				t.Errorf(
-					"corrupt %d, lowered %d, loaded %d, dropped %d",
-					m.CorruptPages,
-					m.OffloadedPages,
-					m.LoadedPages,
-					m.DroppedCopies,
-				)
+				t.Errorf("corrupt %d, lowered %d, loaded %d, dropped %d",
+					m.CorruptPages, m.OffloadedPages, m.LoadedPages, m.DroppedCopies)
 			}
 
 			if k.OnDevice(paging.BlockID{Namespace: k.id, Hash: hashes[2]}) != 0 {
@@ -379,10 +370,8 @@ func TestCommitFromTheDevice(t *testing.T) {
 
 		memory := k.mapStaging(working)
 		hashes := chain(1, 0, 5)
-		a, _, _, err := k.Reserve(
-			t.Context(),
-			tier.ReserveRequest{Namespace: k.id, Hashes: hashes, Deadline: time.Now().Add(time.Minute)},
-		)
+		a, _, _, err := k.Reserve(t.Context(),
+			tier.ReserveRequest{Namespace: k.id, Hashes: hashes, Deadline: time.Now().Add(time.Minute)})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -415,11 +404,8 @@ func TestCommitFromTheDevice(t *testing.T) {
 		}
 
 		rows[3].Device[0][0].Addr = working.Addr() + 3*devicePage + devicePage/2
-		if out, err = a.Commit(
-			t.Context(),
-			rows[3:4],
-			tier.CommitOptions{},
-		); err != nil ||
+		if out, err = a.Commit(t.Context(), rows[3:4],
+			tier.CommitOptions{}); err != nil ||
 			out[0] != paging.OutcomeCommitted {
 			t.Fatalf("again: %v, %v", out, err)
 		}
@@ -520,10 +506,8 @@ func (k *kit) deviceRows(
 
 func (k *kit) reserveOnDevice(hashes []paging.BlockHash, ttl time.Duration) (*tier.Reservation, []paging.Outcome) {
 	k.t.Helper()
-	a, out, _, err := k.Reserve(
-		k.t.Context(),
-		tier.ReserveRequest{Namespace: k.id, Hashes: hashes, Device: true, Deadline: time.Now().Add(ttl)},
-	)
+	a, out, _, err := k.Reserve(k.t.Context(),
+		tier.ReserveRequest{Namespace: k.id, Hashes: hashes, Device: true, Deadline: time.Now().Add(ttl)})
 	if err != nil {
 		k.t.Fatal(err)
 	}
@@ -573,21 +557,15 @@ func TestReserveOnTheDevice(t *testing.T) {
 
 		good := rows[1].Device[0][0].Addr
 		rows[1].Device[0][0].Addr = 0x1000
-		if out, err := a.Commit(
-			t.Context(),
-			rows[:3],
-			tier.CommitOptions{},
-		); err != nil || out[0] != paging.OutcomeCommitted ||
+		if out, err := a.Commit(t.Context(), rows[:3],
+			tier.CommitOptions{}); err != nil || out[0] != paging.OutcomeCommitted ||
 			out[1] != paging.OutcomeNotReached {
 			t.Fatalf("commit: %v, %v", out, err)
 		}
 
 		rows[1].Device[0][0].Addr = good
-		if out, err := a.Commit(
-			t.Context(),
-			rows[1:2],
-			tier.CommitOptions{},
-		); err != nil ||
+		if out, err := a.Commit(t.Context(), rows[1:2],
+			tier.CommitOptions{}); err != nil ||
 			out[0] != paging.OutcomeCommitted {
 			t.Fatalf("the row that failed, again: %v, %v", out, err)
 		}
@@ -603,11 +581,8 @@ func TestReserveOnTheDevice(t *testing.T) {
 
 		late, _ := k.reserveOnDevice(chain(4, 0, 2), time.Second)
 		time.Sleep(2 * time.Second)
-		if out, err := late.Commit(
-			t.Context(),
-			k.deviceRows(working, memory, chain(4, 0, 2), 0),
-			tier.CommitOptions{},
-		); err != nil ||
+		if out, err := late.Commit(t.Context(), k.deviceRows(working, memory, chain(4, 0, 2), 0),
+			tier.CommitOptions{}); err != nil ||
 			out[0] != paging.OutcomeExpired {
 			t.Errorf("after the deadline: %v, %v", out, err)
 		}

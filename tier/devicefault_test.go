@@ -109,11 +109,8 @@ func TestCommitWhileCorruptCopyIsLeased(t *testing.T) {
 		}
 		defer a.Abort()
 
-		if out, err := a.Commit(
-			t.Context(),
-			k.deviceRows(working, k.mapStaging(working), last, 0),
-			tier.CommitOptions{},
-		); err != nil ||
+		if out, err := a.Commit(t.Context(), k.deviceRows(working, k.mapStaging(working), last, 0),
+			tier.CommitOptions{}); err != nil ||
 			out[0] != paging.OutcomeCommitted {
 			t.Fatalf("commit: %v, %v", out, err)
 		}

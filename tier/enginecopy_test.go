@@ -62,10 +62,8 @@ func (k *kit) reserveRows(
 	ttl time.Duration,
 ) (*tier.Reservation, []tier.CommitRow) {
 	k.t.Helper()
-	a, out, _, err := k.Reserve(
-		k.t.Context(),
-		tier.ReserveRequest{Namespace: k.id, Hashes: hashes, Deadline: time.Now().Add(ttl)},
-	)
+	a, out, _, err := k.Reserve(k.t.Context(),
+		tier.ReserveRequest{Namespace: k.id, Hashes: hashes, Deadline: time.Now().Add(ttl)})
 	if err != nil || !all(out, paging.OutcomeGranted) {
 		k.t.Fatal(out, err)
 	}
@@ -96,21 +94,15 @@ func TestCommitFromAnEngine(t *testing.T) {
 	}
 
 	r.b = whole
-	if out, err = a.Commit(
-		t.Context(),
-		rows[4:],
-		tier.CommitOptions{},
-	); err != nil || !all(out, paging.OutcomeCommitted) ||
+	if out, err = a.Commit(t.Context(), rows[4:],
+		tier.CommitOptions{}); err != nil || !all(out, paging.OutcomeCommitted) ||
 		k.usable(hashes) != 6 {
 		t.Errorf("again: %v, %v", out, err)
 	}
 
 	r.b[0] ^= 1
-	if out, err = a.Commit(
-		t.Context(),
-		rows[:2],
-		tier.CommitOptions{},
-	); err != nil || out[0] != paging.OutcomeDuplicateDivergent ||
+	if out, err = a.Commit(t.Context(), rows[:2],
+		tier.CommitOptions{}); err != nil || out[0] != paging.OutcomeDuplicateDivergent ||
 		out[1] != paging.OutcomeDuplicate {
 		t.Errorf("a second commit: %v, %v", out, err)
 	}

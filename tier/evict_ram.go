@@ -108,7 +108,7 @@ const recentUseSeconds = 10
 func (h *Hierarchy) evictableByPrefetchLocked(id blockID, prefetch *PrefetchHandle) bool {
 	b := h.mu.index.at(id)
 	now := h.nowSeconds()
-	return h.priorityOfLocked(id, b, now) <= prefetch.priority && b.used+recentUseSeconds <= now
+	return h.priorityOfLocked(id, b, now) <= prefetch.priority && b.lastUsed+recentUseSeconds <= now
 }
 
 // evictLocked evicts a block from RAM to free space and counts the eviction.

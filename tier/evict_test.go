@@ -44,13 +44,8 @@ func TestFullDiskEvictsOnlyWhatIsNeeded(t *testing.T) {
 				next := chain(2+i, 0, per)
 				k.put(next, 0, 0, tier.CommitOptions{Durable: true})
 				if gone := was - k.onDisk(hashes); gone > per || k.onDisk(next) < per {
-					t.Errorf(
-						"evicted %d of %d blocks from disk for %d new ones, %d of them stored",
-						gone,
-						was,
-						per,
-						k.onDisk(next),
-					)
+					t.Errorf("evicted %d of %d blocks from disk for %d new ones, %d of them stored",
+						gone, was, per, k.onDisk(next))
 				}
 				hashes = append(hashes, next...)
 			}
@@ -85,13 +80,8 @@ func TestFullRAMEvictsOnlyWhatIsNeeded(t *testing.T) {
 		next := chain(2+i, 0, per)
 		k.put(next, 0, 0, tier.CommitOptions{})
 		if gone := was - present(hashes); gone > per+1 || present(next) < per {
-			t.Errorf(
-				"evicted %d of %d blocks from RAM for %d new ones, %d of them stored",
-				gone,
-				was,
-				per,
-				present(next),
-			)
+			t.Errorf("evicted %d of %d blocks from RAM for %d new ones, %d of them stored",
+				gone, was, per, present(next))
 		}
 		hashes = append(hashes, next...)
 	}

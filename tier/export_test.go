@@ -41,26 +41,15 @@ func (h *Hierarchy) CheckInvariants() {
 		must(b.flags.has(hasTTL) == has(h.mu.retained, id), "block %d: timed", id)
 		must(b.flags.has(incomplete) == has(h.mu.incomplete, id), "block %d: incomplete", id)
 		must(b.flags.has(userPinned) == has(h.mu.pinned.byBlock, id), "block %d: held", id)
-		must(
-			!b.flags.has(userPinned) || h.mu.pinned.byBlock[id].bytes >= h.namespaceOf(b).slotsOf(b.ram),
-			"block %d: parts in RAM that its pin does not count",
-			id,
-		)
+		must(!b.flags.has(userPinned) || h.mu.pinned.byBlock[id].bytes >= h.namespaceOf(b).slotsOf(b.ram),
+			"block %d: parts in RAM that its pin does not count", id)
 		must(b.flags.has(prefetchPinned) == has(h.mu.prefetchPins.byBlock, id), "block %d: foreseen", id)
-		must((b.frame != 0) == (b.ram != 0 && b.frame != 0), "block %d is in the RAM policy but has no page", id)
-		must(
-			b.ram == 0 || b.pins > 0 || b.flags.has(dropped) || b.frame != 0,
-			"block %d is resident and unpinned but not in the policy",
-			id,
-		)
-		must(b.frame == 0 || h.mu.frames.blocks[b.frame] == id, "block %d: frame %d", id, b.frame)
-		must(
-			b.flags.has(inDiskPolicy) == (b.disk != 0),
-			"block %d: in the disk policy %v, on disk %x",
-			id,
-			b.flags.has(inDiskPolicy),
-			b.disk,
-		)
+		must((b.policyID != 0) == (b.ram != 0 && b.policyID != 0), "block %d is in the RAM policy but has no page", id)
+		must(b.ram == 0 || b.pins > 0 || b.flags.has(dropped) || b.policyID != 0,
+			"block %d is resident and unpinned but not in the policy", id)
+		must(b.policyID == 0 || h.mu.frames.blocks[b.policyID] == id, "block %d: frame %d", id, b.policyID)
+		must(b.flags.has(inDiskPolicy) == (b.disk != 0), "block %d: in the disk policy %v, on disk %x",
+			id, b.flags.has(inDiskPolicy), b.disk)
 		must(!b.flags.has(writing) || b.pins > 0, "block %d is written and not pinned", id)
 		f := h.mu.inflight[id]
 		loads := f != nil && len(f.loads) > 0 // then finishLoadLocked queues it
@@ -69,12 +58,8 @@ func (h *Hierarchy) CheckInvariants() {
 		if d := h.mu.device.copies[id]; d != nil {
 			s.device += n.slotsOf(d.parts)
 			must(d.parts != 0 || d.pins > 0, "block %d: an empty device copy", id)
-			must(
-				d.frame == 0 || (h.mu.device.frames.blocks[d.frame] == id && d.parts != 0),
-				"block %d: device frame %d",
-				id,
-				d.frame,
-			)
+			must(d.frame == 0 || (h.mu.device.frames.blocks[d.frame] == id && d.parts != 0),
+				"block %d: device frame %d", id, d.frame)
 			must(d.frame != 0 || d.pins > 0, "block %d: unpinned HBM copy is not in the policy", id)
 			if d.frame != 0 {
 				s.deviceBlocks++
@@ -82,11 +67,8 @@ func (h *Hierarchy) CheckInvariants() {
 
 			var filling paging.PartSet
 			for _, l := range d.promotions {
-				must(
-					l.pending != 0 && l.pending&(d.parts|filling) == 0 && d.pins > 0 && b.pins > 0,
-					"block %d: finished or duplicate promotion",
-					id,
-				)
+				must(l.pending != 0 && l.pending&(d.parts|filling) == 0 && d.pins > 0 && b.pins > 0,
+					"block %d: finished or duplicate promotion", id)
 				filling |= l.pending
 			}
 
@@ -156,43 +138,18 @@ func (h *Hierarchy) CheckInvariants() {
 			s.device,
 			s.deviceAside,
 		)
-		must(
-			t.devicePolicy.Len() == s.deviceBlocks,
-			"tenant %s: %d blocks in the device order, counted %d",
-			t.name,
-			t.devicePolicy.Len(),
-			s.deviceBlocks,
-		)
+		must(t.devicePolicy.Len() == s.deviceBlocks, "tenant %s: %d blocks in the device order, counted %d",
+			t.name, t.devicePolicy.Len(), s.deviceBlocks)
 		must(t.reservedBytes == s.aside, "tenant %s: aside %d, counted %d", t.name, t.reservedBytes, s.aside)
 		must(t.writing == s.writingBlocks, "tenant %s: writes %d, counted %d", t.name, t.writing, s.writingBlocks)
-		must(
-			t.diskPolicy.Len() == s.diskBlocks,
-			"tenant %s: %d blocks in the disk order, counted %d",
-			t.name,
-			t.diskPolicy.Len(),
-			s.diskBlocks,
-		)
-		must(
-			t.ramPolicy.Len() <= s.ramBlocks,
-			"tenant %s: %d blocks in the RAM order, counted %d",
-			t.name,
-			t.ramPolicy.Len(),
-			s.ramBlocks,
-		)
-		must(
-			t.dirtyQueue.live == queuedBlocks[t],
-			"tenant %s: %d blocks queued, counted %d",
-			t.name,
-			t.dirtyQueue.live,
-			queuedBlocks[t],
-		)
-		must(
-			t.dirtyQueue.len() <= 2*t.dirtyQueue.live+sweepAt+1,
-			"tenant %s: queue of %d for %d",
-			t.name,
-			t.dirtyQueue.len(),
-			t.dirtyQueue.live,
-		)
+		must(t.diskPolicy.Len() == s.diskBlocks, "tenant %s: %d blocks in the disk order, counted %d",
+			t.name, t.diskPolicy.Len(), s.diskBlocks)
+		must(t.ramPolicy.Len() <= s.ramBlocks, "tenant %s: %d blocks in the RAM order, counted %d",
+			t.name, t.ramPolicy.Len(), s.ramBlocks)
+		must(t.dirtyQueue.live == queuedBlocks[t], "tenant %s: %d blocks queued, counted %d",
+			t.name, t.dirtyQueue.live, queuedBlocks[t])
+		must(t.dirtyQueue.len() <= 2*t.dirtyQueue.live+sweepAt+1, "tenant %s: queue of %d for %d",
+			t.name, t.dirtyQueue.len(), t.dirtyQueue.live)
 		must(t.quota.DiskBytes == 0 || t.disk <= t.quota.DiskBytes, "tenant %s: over its quota", t.name)
 	}
 
@@ -207,16 +164,10 @@ func (h *Hierarchy) CheckInvariants() {
 	}
 
 	m := &h.mu.metrics
-	must(
-		m.RequestedBlocks == m.DeviceHitBlocks+m.RAMHitBlocks+m.DiskHitBlocks+m.RemoteHitBlocks+m.MissedBlocks,
-		"blocks requested: %+v",
-		*m,
-	)
-	must(
-		m.RequestedTokens == m.DeviceHitTokens+m.RAMHitTokens+m.DiskHitTokens+m.RemoteHitTokens+m.MissedTokens,
-		"tokens requested: %+v",
-		*m,
-	)
+	must(m.RequestedBlocks == m.DeviceHitBlocks+m.RAMHitBlocks+m.DiskHitBlocks+m.RemoteHitBlocks+m.MissedBlocks,
+		"blocks requested: %+v", *m)
+	must(m.RequestedTokens == m.DeviceHitTokens+m.RAMHitTokens+m.DiskHitTokens+m.RemoteHitTokens+m.MissedTokens,
+		"tokens requested: %+v", *m)
 	ahead := int64(0)
 	for _, x := range h.mu.prefetchPins.byBlock {
 		if x.counted {
@@ -224,12 +175,8 @@ func (h *Hierarchy) CheckInvariants() {
 		}
 	}
 
-	must(
-		m.PrefetchBlocks == m.PrefetchUseful+m.PrefetchLate+m.PrefetchWasted+ahead,
-		"prefetched, and held %d: %+v",
-		ahead,
-		*m,
-	)
+	must(m.PrefetchBlocks == m.PrefetchUseful+m.PrefetchLate+m.PrefetchWasted+ahead, "prefetched, and held %d: %+v",
+		ahead, *m)
 }
 
 func has[V any](m map[blockID]V, id blockID) bool {

@@ -290,12 +290,8 @@ func (f *fetch) resolveLocked() (err error) {
 	case f.req.Mode > ModeSet:
 		return fmt.Errorf("mode %d: %w", f.req.Mode, paging.ErrInvalid)
 	case f.req.Positions != nil && (len(f.req.Positions) != n || f.req.Mode != ModeSet):
-		return fmt.Errorf(
-			"%d positions for %d blocks; positions need set mode and one entry per block: %w",
-			len(f.req.Positions),
-			n,
-			paging.ErrInvalid,
-		)
+		return fmt.Errorf("%d positions for %d blocks; positions need set mode and one entry per block: %w",
+			len(f.req.Positions), n, paging.ErrInvalid)
 	}
 
 	for _, at := range f.req.Positions {

@@ -86,10 +86,8 @@ func TestSetLongerThanRAMToTheDevice(t *testing.T) {
 // retention calls.
 func TestLargeSetIsOverQuota(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
-		arena, err := ram.Open(
-			t.Context(),
-			ram.Config{BudgetBytes: 4 << 20, StagingBytes: -1, Quotas: map[string]int64{"a": 20 * 4096}},
-		)
+		arena, err := ram.Open(t.Context(),
+			ram.Config{BudgetBytes: 4 << 20, StagingBytes: -1, Quotas: map[string]int64{"a": 20 * 4096}})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -148,10 +146,8 @@ func TestLargeSetIsOverQuota(t *testing.T) {
 }
 
 func rejected(out []paging.ItemOutcome, err error) error {
-	if i := slices.IndexFunc(
-		out,
-		func(o paging.ItemOutcome) bool { return o != paging.ItemRejected },
-	); err == nil &&
+	if i := slices.IndexFunc(out,
+		func(o paging.ItemOutcome) bool { return o != paging.ItemRejected }); err == nil &&
 		i >= 0 {
 		return fmt.Errorf("outcome %d is %d", i, out[i])
 	}

@@ -20,14 +20,8 @@ func (res *Reservation) checkDeviceLocked(r CommitRow) error {
 	parts := res.rows[r.Row].parts
 	for col, part := range res.parts.All() {
 		if got := spanBytes(r.Device[col]); parts.Has(part) && got != int64(res.ns.bytes[part]) {
-			return fmt.Errorf(
-				"part %d of row %d has %d bytes, want %d: %w",
-				part,
-				r.Row,
-				got,
-				res.ns.bytes[part],
-				paging.ErrInvalid,
-			)
+			return fmt.Errorf("part %d of row %d has %d bytes, want %d: %w",
+				part, r.Row, got, res.ns.bytes[part], paging.ErrInvalid)
 		}
 	}
 	return nil
@@ -136,16 +130,9 @@ func (res *Reservation) quarantineRowsLocked(g *gatherBatch, rows []CommitRow) (
 			res.ns.tenant.deviceReservedBytes -= res.ns.slot[res.partAt(rows[g.rows[i]].Row, at)]
 		}
 
-		u.errs, u.slots, u.device = append(
-			u.errs,
-			g.errs[i],
-		), append(
-			u.slots,
-			res.refs[at],
-		), append(
-			u.device,
-			g.refs[i],
-		)
+		u.errs = append(u.errs, g.errs[i])
+		u.slots = append(u.slots, res.refs[at])
+		u.device = append(u.device, g.refs[i])
 		g.refs[i], res.refs[at], res.device[at] = 0, 0, 0
 		lost[g.rows[i]] = true
 	}
@@ -166,15 +153,13 @@ func (res *Reservation) gatherRowLocked(g *gatherBatch, i int, r CommitRow) {
 				ref = got
 			}
 
-			g.rows, g.at, g.refs = append(g.rows, i), append(g.at, at), append(g.refs, ref)
-			g.pages, g.from = append(g.pages, Page{Bytes: res.ns.bytes[part]}), append(g.from, r.Device[col])
-			g.host, g.errs = append(
-				g.host,
-				res.h.cfg.Arena.Bytes(res.refs[at], res.ns.bytes[part]),
-			), append(
-				g.errs,
-				nil,
-			)
+			g.rows = append(g.rows, i)
+			g.at = append(g.at, at)
+			g.refs = append(g.refs, ref)
+			g.pages = append(g.pages, Page{Bytes: res.ns.bytes[part]})
+			g.from = append(g.from, r.Device[col])
+			g.host = append(g.host, res.h.cfg.Arena.Bytes(res.refs[at], res.ns.bytes[part]))
+			g.errs = append(g.errs, nil)
 			at++
 		}
 	}

@@ -167,12 +167,8 @@ func TestFullOfLeases(t *testing.T) {
 		}
 
 		pinned.Release()
-		if out := k.put(
-			chain(2, 0, 2),
-			0,
-			0,
-			tier.CommitOptions{},
-		); out[0] != paging.OutcomeNoSpace ||
+		if out := k.put(chain(2, 0, 2), 0, 0,
+			tier.CommitOptions{}); out[0] != paging.OutcomeNoSpace ||
 			out[1] != paging.OutcomeNotReached {
 			t.Errorf("reserve: %v", out)
 		}
@@ -307,10 +303,8 @@ func TestFailedLoads(t *testing.T) {
 func TestCommitTwice(t *testing.T) {
 	inRAM(t, func(t *testing.T, k *kit) {
 		hashes := chain(1, 0, 2)
-		a, _, _, err := k.Reserve(
-			t.Context(),
-			tier.ReserveRequest{Namespace: k.id, Hashes: hashes, Deadline: time.Now().Add(time.Minute)},
-		)
+		a, _, _, err := k.Reserve(t.Context(),
+			tier.ReserveRequest{Namespace: k.id, Hashes: hashes, Deadline: time.Now().Add(time.Minute)})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -389,10 +383,8 @@ func TestReservationExpires(t *testing.T) {
 	inRAM(t, func(t *testing.T, k *kit) {
 		hashes := chain(1, 0, ramPages)
 		reserve := func() (*tier.Reservation, []paging.Outcome) {
-			a, out, _, err := k.Reserve(
-				t.Context(),
-				tier.ReserveRequest{Namespace: k.id, Hashes: hashes, Deadline: time.Now().Add(time.Minute)},
-			)
+			a, out, _, err := k.Reserve(t.Context(),
+				tier.ReserveRequest{Namespace: k.id, Hashes: hashes, Deadline: time.Now().Add(time.Minute)})
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -417,11 +409,8 @@ func TestReservationExpires(t *testing.T) {
 		if out[0] != paging.OutcomeGranted {
 			t.Errorf("the same blocks after the deadline: %v", out[:2])
 		}
-		if out, err := first.Commit(
-			t.Context(),
-			[]tier.CommitRow{late},
-			tier.CommitOptions{},
-		); err != nil ||
+		if out, err := first.Commit(t.Context(), []tier.CommitRow{late},
+			tier.CommitOptions{}); err != nil ||
 			out[0] != paging.OutcomeExpired {
 			t.Errorf("a late commit: %v, %v", out, err)
 		}
@@ -493,10 +482,8 @@ func TestDrop(t *testing.T) {
 		hashes := chain(1, 0, 3)
 		k.put(hashes, 0, 0, tier.CommitOptions{Durable: true})
 		pinned := k.fetch(t.Context(), tier.FetchRequest{Hashes: hashes[:1]})
-		if out, err := k.Drop(
-			k.id,
-			chain(1, 0, 4),
-		); err != nil ||
+		if out, err := k.Drop(k.id,
+			chain(1, 0, 4)); err != nil ||
 			!slices.Equal(
 				out,
 				[]paging.ItemOutcome{paging.ItemDeferred, paging.ItemAccepted, paging.ItemAccepted, paging.ItemMissing},
@@ -543,11 +530,8 @@ func TestDemoteOfIncompleteBlocks(t *testing.T) {
 			t.Fatal(err)
 		}
 
-		if _, err := a.Commit(
-			t.Context(),
-			[]tier.CommitRow{k.row(a, 0, name[0], 1)},
-			tier.CommitOptions{},
-		); err != nil {
+		if _, err := a.Commit(t.Context(), []tier.CommitRow{k.row(a, 0, name[0], 1)},
+			tier.CommitOptions{}); err != nil {
 			t.Fatal(err)
 		}
 
@@ -597,11 +581,8 @@ func TestRanksThatWriteMoreThanRAMHolds(t *testing.T) {
 				rows = append(rows, k.row(a, i, hashes[i], parts))
 			}
 
-			if out, err := a.Commit(
-				t.Context(),
-				rows,
-				tier.CommitOptions{},
-			); err != nil ||
+			if out, err := a.Commit(t.Context(), rows,
+				tier.CommitOptions{}); err != nil ||
 				!all(out, paging.OutcomeCommitted) {
 				t.Fatalf("rank %d: %v, %v", rank, out, err)
 			}
@@ -620,10 +601,8 @@ func TestSetLongerThanRAM(t *testing.T) {
 		hashes := chain(1, 0, 100)
 		k.toDisk(hashes[:50])
 		k.toDisk(chain(1, 50, 50))
-		pinned := k.fetch(
-			within(t, time.Second),
-			tier.FetchRequest{Hashes: append([]paging.BlockHash{{1}}, hashes...), Mode: tier.ModeSet},
-		)
+		pinned := k.fetch(within(t, time.Second),
+			tier.FetchRequest{Hashes: append([]paging.BlockHash{{1}}, hashes...), Mode: tier.ModeSet})
 		if pinned.Usable < ramPages-3 || pinned.Usable > ramPages || len(pinned.Tiers) != 101 {
 			t.Errorf("%d of %d blocks that fit RAM, %d rows", pinned.Usable, ramPages, len(pinned.Tiers))
 		}
@@ -684,19 +663,14 @@ func (r endingReader) ReadAt([]byte, int64) (int, error) {
 
 func TestReservationEndsWhileARowFails(t *testing.T) {
 	k := open(t, plain(pageBytes), 1<<20, tier.Config{})
-	a, _, _, err := k.Reserve(
-		t.Context(),
-		tier.ReserveRequest{Namespace: k.id, Hashes: chain(1, 0, 2), Deadline: time.Now().Add(time.Minute)},
-	)
+	a, _, _, err := k.Reserve(t.Context(),
+		tier.ReserveRequest{Namespace: k.id, Hashes: chain(1, 0, 2), Deadline: time.Now().Add(time.Minute)})
 	if err != nil {
 		t.Fatal(err)
 	}
 
-	out, err := a.Commit(
-		t.Context(),
-		[]tier.CommitRow{{Row: 0, From: []io.ReaderAt{endingReader{&a}}}},
-		tier.CommitOptions{},
-	)
+	out, err := a.Commit(t.Context(), []tier.CommitRow{{Row: 0, From: []io.ReaderAt{endingReader{&a}}}},
+		tier.CommitOptions{})
 	if err != nil || out[0] != paging.OutcomeNotReached {
 		t.Errorf("%v, %v", out, err)
 	}
@@ -712,10 +686,8 @@ func TestReservationEndsWhileARowFails(t *testing.T) {
 // The cost of a Fetch must not depend on its position in the chain.
 func TestFetchAtLargePosition(t *testing.T) {
 	ns := plain(4096)
-	ns.Layout.Parts = append(
-		ns.Layout.Parts,
-		paging.Part{Name: "window", PageBytes: 4096, BlocksPerPage: 1, LastBlocks: 2},
-	)
+	ns.Layout.Parts = append(ns.Layout.Parts,
+		paging.Part{Name: "window", PageBytes: 4096, BlocksPerPage: 1, LastBlocks: 2})
 	k := open(t, ns, 1<<20, tier.Config{})
 	hashes := chain(1, 0, 4)
 	first := 1<<30 - 4

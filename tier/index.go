@@ -21,9 +21,9 @@ type block struct {
 	run      uint32         // index of its page records; in a free record, the next free id
 	position uint32         // position in its chain
 	pins     uint32         // leases, flushes and loads that need the RAM copy
-	used     uint32         // last use, Unix seconds
+	lastUsed uint32         // last use, Unix seconds
 	epoch    uint32         // incremented on removal, to detect stale references
-	frame    uint32         // id in the tenant's RAM policy, or 0
+	policyID uint32         // id in the tenant's RAM policy, or 0
 	flags    flags
 	hits     uint8 // saturates at 255
 	priority uint8
@@ -80,8 +80,8 @@ type index struct {
 // shard is an open-addressing table with linear probing. An entry packs the upper 32 bits of the
 // table hash with a blockID, so a miss rarely has to read a block record.
 type shard struct {
-	entries []uint64
-	used    int
+	entries  []uint64
+	lastUsed int
 }
 
 // runs allocates fixed-length runs of page records.
@@ -110,7 +110,7 @@ func (x *index) at(id blockID) *block {
 func (x *index) find(ns uint32, hash *paging.BlockHash) blockID {
 	h := x.hash(ns, hash)
 	s := &x.shards[h%shardCount]
-	if s.used == 0 {
+	if s.lastUsed == 0 {
 		return 0
 	}
 
@@ -155,11 +155,11 @@ func (x *index) link(id blockID) {
 	s := &x.shards[h%shardCount]
 
 	// Keep the load factor at or below 0.8.
-	if (s.used+1)*5 > len(s.entries)*4 {
+	if (s.lastUsed+1)*5 > len(s.entries)*4 {
 		s.grow()
 	}
 	s.put(h>>32<<32 | uint64(id))
-	s.used++
+	s.lastUsed++
 }
 
 func (s *shard) grow() {
@@ -206,7 +206,7 @@ func (x *index) unlink(id blockID) {
 		}
 	}
 	s.entries[i] = 0
-	s.used--
+	s.lastUsed--
 }
 
 // remove frees an unlinked block. parts must match the insert.

@@ -93,11 +93,11 @@ func TestDirtyQueueIsBounded(t *testing.T) {
 }
 
 func TestMetaRoundTrip(t *testing.T) {
-	for _, b := range []block{{}, {used: 1<<32 - 1, position: 7, hits: 3, priority: 100}, {used: 5, position: 1 << 30, hits: 255, priority: 1}} {
+	for _, b := range []block{{}, {lastUsed: 1<<32 - 1, position: 7, hits: 3, priority: 100}, {lastUsed: 5, position: 1 << 30, hits: 255, priority: 1}} {
 		var got block
 		got.unpackMeta(packMeta(&b))
 		want := block{
-			used:     b.used,
+			lastUsed: b.lastUsed,
 			position: min(b.position, metaPositionMax),
 			hits:     min(b.hits, metaHitsMax),
 			priority: b.priority,

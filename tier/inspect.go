@@ -137,7 +137,7 @@ func (h *Hierarchy) infoLocked(id blockID, b *block, now uint32) BlockInfo {
 		Hits:     int(b.hits),
 		Priority: int(h.priorityOfLocked(id, b, now)),
 		Leases:   int(b.pins),
-		Idle:     time.Duration(now-min(now, b.used)) * time.Second,
+		Idle:     time.Duration(now-min(now, b.lastUsed)) * time.Second,
 	}
 
 	if r, ok := h.mu.retained[id]; ok && r.until > now {

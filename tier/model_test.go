@@ -76,13 +76,8 @@ func TestRandomOperations(t *testing.T) {
 		t.Run("device/"+name, func(t *testing.T) { randomDevice(t, ns, small, small/2, nil) })
 		t.Run("device-large/"+name, func(t *testing.T) { randomDevice(t, ns, small, large, nil) })
 		t.Run("device-map/"+name, func(t *testing.T) {
-			randomDevice(
-				t,
-				ns,
-				small,
-				small/2,
-				func(t *testing.T) tier.Durable { return tiertest.NewMap(paging.TierNVMe, 3*small/2) },
-			)
+			randomDevice(t, ns, small, small/2,
+				func(t *testing.T) tier.Durable { return tiertest.NewMap(paging.TierNVMe, 3*small/2) })
 		})
 
 		t.Run("ample/"+name, func(t *testing.T) { random(t, ns, large, nil) })
@@ -92,10 +87,8 @@ func TestRandomOperations(t *testing.T) {
 
 		t.Run("nvme/"+name, func(t *testing.T) {
 			random(t, ns, small, func(t *testing.T) tier.Durable {
-				d, err := nvme.Open(
-					t.Context(),
-					nvme.Config{Dir: t.TempDir(), BudgetBytes: 2 * small, SegmentBytes: small / 4},
-				)
+				d, err := nvme.Open(t.Context(),
+					nvme.Config{Dir: t.TempDir(), BudgetBytes: 2 * small, SegmentBytes: small / 4})
 				if err != nil {
 					t.Fatal(err)
 				}
@@ -419,11 +412,8 @@ func (w *world) retention() {
 	case 2:
 		out, err = w.Pin(w.id, hashes, time.Duration(w.rng.IntN(4))*time.Second)
 	case 3:
-		out, err = w.Retain(
-			w.id,
-			hashes,
-			paging.Retention{Priority: uint8(w.rng.IntN(120)), TTL: time.Duration(w.rng.IntN(3)) * time.Second},
-		)
+		out, err = w.Retain(w.id, hashes,
+			paging.Retention{Priority: uint8(w.rng.IntN(120)), TTL: time.Duration(w.rng.IntN(3)) * time.Second})
 	case 4:
 		_, err = w.Lookup(w.id, hashes, 0)
 	case 5:

@@ -130,20 +130,11 @@ func (n *namespace) check(blocks, first int, parts paging.PartSet) error {
 	case blocks == 0 || blocks > paging.MaxCallBlocks:
 		return fmt.Errorf("%d block hashes, want 1 to %d: %w", blocks, paging.MaxCallBlocks, paging.ErrInvalid)
 	case !n.all.Contains(parts):
-		return fmt.Errorf(
-			"part set %#x is invalid for a layout with %d parts: %w",
-			uint64(parts),
-			n.parts,
-			paging.ErrInvalid,
-		)
+		return fmt.Errorf("part set %#x is invalid for a layout with %d parts: %w",
+			uint64(parts), n.parts, paging.ErrInvalid)
 	case blocks*parts.Len() > paging.MaxCallPages:
-		return fmt.Errorf(
-			"%d blocks of %d parts, want at most %d pages: %w",
-			blocks,
-			parts.Len(),
-			paging.MaxCallPages,
-			paging.ErrInvalid,
-		)
+		return fmt.Errorf("%d blocks of %d parts, want at most %d pages: %w",
+			blocks, parts.Len(), paging.MaxCallPages, paging.ErrInvalid)
 	case first < 0 || first > maxPosition-blocks:
 		return fmt.Errorf("first block %d, want 0 to %d: %w", first, maxPosition-blocks, paging.ErrInvalid)
 	}

@@ -132,11 +132,8 @@ func TestHBMOnlyBlocksAreServedToPeers(t *testing.T) {
 			t.Error("other nodes do not get it")
 		}
 		if m := k.Metrics(); m.OffloadedPages != before.OffloadedPages+1 || m.EvictedBlocks != before.EvictedBlocks {
-			t.Errorf(
-				"offloaded %d pages and evicted %d blocks",
-				m.OffloadedPages-before.OffloadedPages,
-				m.EvictedBlocks-before.EvictedBlocks,
-			)
+			t.Errorf("offloaded %d pages and evicted %d blocks",
+				m.OffloadedPages-before.OffloadedPages, m.EvictedBlocks-before.EvictedBlocks)
 		}
 
 		pinned.Damaged(int(number(last[0])&0xff), 0)

@@ -268,15 +268,8 @@ func (h *Hierarchy) VerifyPage(ctx context.Context, id paging.PageID) {
 
 	for _, c := range copies {
 		if c.Part == id.Part && c.Tier == paging.TierRAM && c.Verdict != "ok" {
-			h.log.Error(
-				"dropping a corrupt page from RAM",
-				"block",
-				id.Hash.Short(),
-				"part",
-				c.PartName,
-				"verdict",
-				c.Verdict,
-			)
+			h.log.Error("dropping a corrupt page from RAM", "block", id.Hash.Short(), "part", c.PartName, "verdict",
+				c.Verdict)
 			h.mu.Lock()
 			if n, err := h.namespaceLocked(id.Namespace); err == nil {
 				if at := h.mu.index.find(n.num, &id.Hash); at != 0 {

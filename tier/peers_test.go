@@ -319,10 +319,8 @@ func TestWriteAndRemoteLoadOfSameBlock(t *testing.T) {
 	inPair(t, func(t *testing.T, k *kit, far *neighbour) {
 		hashes := chain(1, 0, 2)
 		far.put(hashes, 0, 0, tier.CommitOptions{})
-		a, out, _, err := k.Reserve(
-			t.Context(),
-			tier.ReserveRequest{Namespace: k.id, Hashes: hashes[:1], Deadline: time.Now().Add(time.Minute)},
-		)
+		a, out, _, err := k.Reserve(t.Context(),
+			tier.ReserveRequest{Namespace: k.id, Hashes: hashes[:1], Deadline: time.Now().Add(time.Minute)})
 		if err != nil || out[0] != paging.OutcomeGranted {
 			t.Fatal(out, err)
 		}
@@ -340,10 +338,8 @@ func TestWriteAndRemoteLoadOfSameBlock(t *testing.T) {
 		var wg sync.WaitGroup
 		wg.Go(func() { k.usable(hashes) })
 		synctest.Wait()
-		_, out, retry, err := k.Reserve(
-			t.Context(),
-			tier.ReserveRequest{Namespace: k.id, Hashes: hashes, Deadline: time.Now().Add(time.Minute)},
-		)
+		_, out, retry, err := k.Reserve(t.Context(),
+			tier.ReserveRequest{Namespace: k.id, Hashes: hashes, Deadline: time.Now().Add(time.Minute)})
 		if err != nil || !all(out, paging.OutcomeInFlight) || retry <= 0 {
 			t.Errorf("being brought: %v, again in %v, %v", out, retry, err)
 		}
@@ -452,10 +448,8 @@ func TestChangeFeedConverges(t *testing.T) {
 			t.Errorf("%d blocks stored, %d reported: nothing was evicted", len(have), len(told))
 		}
 
-		gone, complete, err := k.History(
-			k.id,
-			[]paging.BlockHash{chain(0, 12, 1)[0], chain(0, 0, 1)[0], chain(9999, 0, 1)[0]},
-		)
+		gone, complete, err := k.History(k.id,
+			[]paging.BlockHash{chain(0, 12, 1)[0], chain(0, 0, 1)[0], chain(9999, 0, 1)[0]})
 		if err != nil || !complete || gone[0].Reason != tier.Dropped || gone[1].Reason != tier.Evicted ||
 			gone[2].Reason != tier.RemovalUnknown {
 			t.Errorf("history: %v, %v", gone, err)
@@ -494,12 +488,8 @@ func TestPeerReader(t *testing.T) {
 		}
 
 		dst := make([]byte, pageBytes)
-		if sum, err = s.Load(
-			t.Context(),
-			1,
-			0,
-			dst,
-		); err != nil || paging.Checksum(dst) != sum ||
+		if sum, err = s.Load(t.Context(), 1, 0,
+			dst); err != nil || paging.Checksum(dst) != sum ||
 			string(dst) != string(k.content(hashes[1], 0)) {
 			t.Errorf("load: %v", err)
 		}
@@ -639,11 +629,8 @@ func TestMissingPartFromAnotherNode(t *testing.T) {
 			t.Fatal(err)
 		}
 
-		if _, err := a.Commit(
-			t.Context(),
-			[]tier.CommitRow{k.row(a, 0, hashes[0], 1)},
-			tier.CommitOptions{},
-		); err != nil {
+		if _, err := a.Commit(t.Context(), []tier.CommitRow{k.row(a, 0, hashes[0], 1)},
+			tier.CommitOptions{}); err != nil {
 			t.Fatal(err)
 		}
 

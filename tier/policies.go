@@ -85,23 +85,23 @@ func (h *Hierarchy) accessLocked(id blockID, b *block, length int) policy.Access
 
 // addToRAMPolicyLocked inserts a resident block into the RAM policy, unless it is already there.
 func (h *Hierarchy) addToRAMPolicyLocked(id blockID, b *block, length int) {
-	if b.frame == 0 {
-		b.frame = h.mu.frames.alloc(id)
-		h.namespaceOf(b).tenant.ramPolicy.Insert(policy.ID(b.frame), h.accessLocked(id, b, length))
+	if b.policyID == 0 {
+		b.policyID = h.mu.frames.alloc(id)
+		h.namespaceOf(b).tenant.ramPolicy.Insert(policy.ID(b.policyID), h.accessLocked(id, b, length))
 	}
 }
 
 func (h *Hierarchy) removeFromRAMPolicyLocked(b *block, evicted bool) {
-	if b.frame == 0 {
+	if b.policyID == 0 {
 		return
 	}
 	if o := h.namespaceOf(b).tenant.ramPolicy; evicted {
-		o.Evict(policy.ID(b.frame))
+		o.Evict(policy.ID(b.policyID))
 	} else {
-		o.Remove(policy.ID(b.frame))
+		o.Remove(policy.ID(b.policyID))
 	}
-	h.mu.frames.release(b.frame)
-	b.frame = 0
+	h.mu.frames.release(b.policyID)
+	b.policyID = 0
 	b.flags &^= warm | skipped
 }
 
@@ -181,8 +181,8 @@ func (h *Hierarchy) diskVictimLocked(t *tenant) blockID {
 // unblockLocked makes a skipped block an eviction candidate again. The block unblocked last is
 // evicted first, so callers go from the head of a chain to its tail.
 func (h *Hierarchy) unblockLocked(b *block) {
-	if b.flags.has(skipped) && b.frame != 0 && !h.isDirty(b) {
+	if b.flags.has(skipped) && b.policyID != 0 && !h.isDirty(b) {
 		b.flags &^= skipped
-		h.namespaceOf(b).tenant.ramPolicy.Unblock(policy.ID(b.frame))
+		h.namespaceOf(b).tenant.ramPolicy.Unblock(policy.ID(b.policyID))
 	}
 }

@@ -23,12 +23,12 @@ func packMeta(b *block) uint64 {
 	if b.flags.has(hasTTL) {
 		priority = 0 // the TTL is not stored, so the priority would become permanent
 	}
-	return uint64(b.used)<<32 | uint64(min(b.position, metaPositionMax))<<12 |
+	return uint64(b.lastUsed)<<32 | uint64(min(b.position, metaPositionMax))<<12 |
 		uint64(min(b.hits, metaHitsMax))<<7 | uint64(priority)
 }
 
 func (b *block) unpackMeta(m uint64) {
-	b.used = max(b.used, uint32(m>>32))
+	b.lastUsed = max(b.lastUsed, uint32(m>>32))
 	b.position = uint32(m>>12) & metaPositionMax
 	b.hits = uint8(m>>7) & metaHitsMax
 	b.priority = min(uint8(m&0x7f), MaxPriority)
@@ -87,7 +87,7 @@ func (h *Hierarchy) restoreOrderLocked() {
 
 	uses := make([]use, 0, h.mu.index.live)
 	h.mu.index.each(func(id blockID, b *block) {
-		uses = append(uses, use{uint64(b.used)<<32 | uint64(math.MaxUint32-b.position), id})
+		uses = append(uses, use{uint64(b.lastUsed)<<32 | uint64(math.MaxUint32-b.position), id})
 	})
 
 	slices.SortFunc(uses, func(a, b use) int { return cmp.Compare(a.key, b.key) })

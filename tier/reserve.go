@@ -175,12 +175,8 @@ func (h *Hierarchy) newReservationLocked(req ReserveRequest, now time.Time) (*Re
 		return nil, err
 	}
 	if !n.all.Contains(req.Want) {
-		return nil, fmt.Errorf(
-			"wanted part set %#x is invalid for a layout with %d parts: %w",
-			uint64(req.Want),
-			n.parts,
-			paging.ErrInvalid,
-		)
+		return nil, fmt.Errorf("wanted part set %#x is invalid for a layout with %d parts: %w",
+			uint64(req.Want), n.parts, paging.ErrInvalid)
 	}
 
 	if !req.Deadline.After(now) {

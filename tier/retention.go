@@ -133,8 +133,8 @@ func (h *Hierarchy) retainLocked(id blockID, b *block, r paging.Retention, now u
 func (h *Hierarchy) updatePolicyRetentionLocked(id blockID, b *block) {
 	t := h.namespaceOf(b).tenant
 	expires := int64(h.mu.retained[id].until)
-	if b.frame != 0 {
-		t.ramPolicy.Retain(policy.ID(b.frame), b.priority, expires)
+	if b.policyID != 0 {
+		t.ramPolicy.Retain(policy.ID(b.policyID), b.priority, expires)
 	}
 	if b.flags.has(inDiskPolicy) {
 		t.diskPolicy.Retain(policy.ID(id), b.priority, expires)

@@ -153,12 +153,8 @@ func TestRetainOrdersEviction(t *testing.T) {
 func TestRefreshOnHit(t *testing.T) {
 	inRAM(t, func(t *testing.T, k *kit) {
 		hashes := chain(1, 0, 1)
-		k.put(
-			hashes,
-			0,
-			0,
-			tier.CommitOptions{Retention: &paging.Retention{Priority: 7, TTL: time.Minute, RefreshOnHit: true}},
-		)
+		k.put(hashes, 0, 0,
+			tier.CommitOptions{Retention: &paging.Retention{Priority: 7, TTL: time.Minute, RefreshOnHit: true}})
 		for range 5 {
 			time.Sleep(40 * time.Second)
 			k.usable(hashes)
@@ -368,21 +364,12 @@ func TestPrefetchYieldsToFetch(t *testing.T) {
 		pinned := k.fetch(within(t, 5*time.Second), tier.FetchRequest{Hashes: hashes})
 		if m := k.Metrics(); pinned.Usable != 12 || m.PrefetchBlocks != 12 || m.PrefetchLate != 12 ||
 			m.PrefetchUseful+m.PrefetchWasted != 0 {
-			t.Errorf(
-				"usable %d; prefetched %d, late %d, useful %d, wasted %d",
-				pinned.Usable,
-				m.PrefetchBlocks,
-				m.PrefetchLate,
-				m.PrefetchUseful,
-				m.PrefetchWasted,
-			)
+			t.Errorf("usable %d; prefetched %d, late %d, useful %d, wasted %d",
+				pinned.Usable, m.PrefetchBlocks, m.PrefetchLate, m.PrefetchUseful, m.PrefetchWasted)
 		} else if m.LoadWaits == 0 || m.LoadWaitTime < time.Second ||
 			m.LoadWaitTime > 3*time.Second {
-			t.Errorf(
-				"a fetch that waited for 12 loads of a second, 8 at a time: %d waits, %v",
-				m.LoadWaits,
-				m.LoadWaitTime,
-			)
+			t.Errorf("a fetch that waited for 12 loads of a second, 8 at a time: %d waits, %v",
+				m.LoadWaits, m.LoadWaitTime)
 		}
 
 		pinned.Release()
@@ -424,10 +411,8 @@ func TestPrefetchCancel(t *testing.T) {
 func TestTenants(t *testing.T) {
 	synctest.Test(t, func(t *testing.T) {
 		quotas := map[string]tier.Quota{"a": {RAMBytes: 20 * pageBytes, DiskBytes: 30 * pageBytes}}
-		arena, err := ram.Open(
-			t.Context(),
-			ram.Config{BudgetBytes: 4 << 20, StagingBytes: -1, Quotas: map[string]int64{"a": 20 * pageBytes}},
-		)
+		arena, err := ram.Open(t.Context(),
+			ram.Config{BudgetBytes: 4 << 20, StagingBytes: -1, Quotas: map[string]int64{"a": 20 * pageBytes}})
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -103,7 +103,7 @@ func (h *Hierarchy) findOrAddBlockLocked(n *namespace, hash *paging.BlockHash, p
 		id = h.mu.index.insert(n.num, hash, n.parts)
 		b := h.mu.index.at(id)
 		b.position = uint32(position)
-		b.used = now
+		b.lastUsed = now
 		n.blocks++
 	}
 	return id
@@ -267,7 +267,7 @@ func (h *Hierarchy) evictRAMLocked(id blockID, b *block, evicted bool) {
 	h.recordChangeLocked(h.namespaceOf(b), &b.hash)
 	h.recordIfRemovedLocked(b, evicted)
 	if b.flags.has(warm) {
-		h.hitDiskLocked(id, b, 0, b.used) // the disk policy has not seen the RAM hits
+		h.hitDiskLocked(id, b, 0, b.lastUsed) // the disk policy has not seen the RAM hits
 	}
 	h.removeFromRAMPolicyLocked(b, evicted)
 	b.flags &^= demotePending | discardable
@@ -329,9 +329,9 @@ func (h *Hierarchy) dropLocked(id blockID, b *block) (freedNow bool) {
 // touchLocked records a hit in the RAM policy, or in the disk policy if the block is not in RAM.
 func (h *Hierarchy) touchLocked(id blockID, b *block, t *tenant, length int, now uint32) {
 	switch {
-	case b.frame != 0:
+	case b.policyID != 0:
 		b.flags |= warm
-		t.ramPolicy.Hit(policy.ID(b.frame), b.hit(length, now))
+		t.ramPolicy.Hit(policy.ID(b.policyID), b.hit(length, now))
 	case b.ram != 0:
 		h.addToRAMPolicyLocked(id, b, length)
 	default:
@@ -342,7 +342,7 @@ func (h *Hierarchy) touchLocked(id blockID, b *block, t *tenant, length int, now
 
 // countUseLocked records a hit without updating a policy.
 func (h *Hierarchy) countUseLocked(id blockID, b *block, now uint32) {
-	b.used = now
+	b.lastUsed = now
 	if b.hits != 255 {
 		b.hits++
 	}

@@ -23,10 +23,8 @@ func TestConcurrentUse(t *testing.T) {
 	seed := testutil.Seed(t)
 	for name, ns := range layouts() {
 		t.Run(name, func(t *testing.T) {
-			d, err := nvme.Open(
-				t.Context(),
-				nvme.Config{Dir: t.TempDir(), BudgetBytes: 2 << 20, SegmentBytes: 256 << 10},
-			)
+			d, err := nvme.Open(t.Context(),
+				nvme.Config{Dir: t.TempDir(), BudgetBytes: 2 << 20, SegmentBytes: 256 << 10})
 			if err != nil {
 				t.Fatal(err)
 			}
@@ -103,10 +101,8 @@ func (u *user) step() {
 			u.t.Error(err)
 		}
 	default:
-		pinned, err := u.Fetch(
-			ctx,
-			tier.FetchRequest{Namespace: u.id, Hashes: hashes, First: first, Mode: tier.Mode(u.rng.IntN(2))},
-		)
+		pinned, err := u.Fetch(ctx,
+			tier.FetchRequest{Namespace: u.id, Hashes: hashes, First: first, Mode: tier.Mode(u.rng.IntN(2))})
 		if err != nil {
 			u.t.Error(err)
 			return
@@ -121,10 +117,8 @@ func (u *user) step() {
 }
 
 func (u *user) write(ctx context.Context, hashes []paging.BlockHash, first int) {
-	a, out, _, err := u.Reserve(
-		ctx,
-		tier.ReserveRequest{Namespace: u.id, Hashes: hashes, First: first, Deadline: time.Now().Add(time.Minute)},
-	)
+	a, out, _, err := u.Reserve(ctx,
+		tier.ReserveRequest{Namespace: u.id, Hashes: hashes, First: first, Deadline: time.Now().Add(time.Minute)})
 	if err != nil {
 		u.t.Error(err)
 		return

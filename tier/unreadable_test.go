@@ -23,32 +23,23 @@ func TestRewriteBlockOnUnresponsiveDisk(t *testing.T) {
 		}
 
 		start := time.Now()
-		if out := k.put(
-			hashes[1:],
-			1,
-			0,
-			tier.CommitOptions{Durable: true},
-		); !all(out, paging.OutcomeCommitted) ||
+		if out := k.put(hashes[1:], 1, 0,
+			tier.CommitOptions{Durable: true}); !all(out, paging.OutcomeCommitted) ||
 			time.Since(start) > time.Second {
 			t.Errorf("stored again: %v, after %v", out, time.Since(start))
 		}
 
 		other := k.content(hashes[0], 0)
 		other[100] ^= 1
-		a, _, _, err := k.Reserve(
-			t.Context(),
-			tier.ReserveRequest{Namespace: k.id, Hashes: hashes[:1], Deadline: time.Now().Add(time.Minute)},
-		)
+		a, _, _, err := k.Reserve(t.Context(),
+			tier.ReserveRequest{Namespace: k.id, Hashes: hashes[:1], Deadline: time.Now().Add(time.Minute)})
 		if err != nil || a == nil {
 			t.Fatal(a, err)
 		}
 		defer a.Abort()
 
-		if out, err := a.Commit(
-			t.Context(),
-			[]tier.CommitRow{{Src: [][]byte{other}}},
-			tier.CommitOptions{Durable: true},
-		); err != nil ||
+		if out, err := a.Commit(t.Context(), []tier.CommitRow{{Src: [][]byte{other}}},
+			tier.CommitOptions{Durable: true}); err != nil ||
 			!all(out, paging.OutcomeCommitted) {
 			t.Errorf("stored with other bytes: %v, %v", out, err)
 		}

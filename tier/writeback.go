@@ -506,10 +506,7 @@ func (h *Hierarchy) sortHottestFirstLocked(ids []blockID) {
 	slices.SortFunc(ids, func(i, j blockID) int {
 		a := h.mu.index.at(i)
 		b := h.mu.index.at(j)
-		return cmp.Or(
-			cmp.Compare(b.priority, a.priority),
-			cmp.Compare(b.used, a.used),
-			cmp.Compare(a.position, b.position),
-		)
+		return cmp.Or(cmp.Compare(b.priority, a.priority), cmp.Compare(b.lastUsed, a.lastUsed),
+			cmp.Compare(a.position, b.position))
 	})
 }

@@ -127,12 +127,8 @@ func TestWritePressure(t *testing.T) {
 			t.Errorf("%d of 200 blocks on disk", got)
 		}
 		if m := k.Metrics(); m.EvictedUncopied != 0 || m.StoredBlocks != 200 || m.EvictedBlocks == 0 {
-			t.Errorf(
-				"evicted %d, %d of them without a copy, stored %d",
-				m.EvictedBlocks,
-				m.EvictedUncopied,
-				m.StoredBlocks,
-			)
+			t.Errorf("evicted %d, %d of them without a copy, stored %d",
+				m.EvictedBlocks, m.EvictedUncopied, m.StoredBlocks)
 		}
 	})
 }
@@ -142,10 +138,8 @@ func TestReserveWritebackWaitHonoursDeadline(t *testing.T) {
 		disk.SetStore(func(context.Context, []tier.Page) error { time.Sleep(time.Minute); return nil })
 		k.put(chain(1, 0, ramPages), 0, 0, tier.CommitOptions{})
 		start := time.Now()
-		a, out, _, err := k.Reserve(
-			within(t, time.Second),
-			tier.ReserveRequest{Namespace: k.id, Hashes: chain(2, 0, 1), Deadline: time.Now().Add(time.Minute)},
-		)
+		a, out, _, err := k.Reserve(within(t, time.Second),
+			tier.ReserveRequest{Namespace: k.id, Hashes: chain(2, 0, 1), Deadline: time.Now().Add(time.Minute)})
 		if err != nil || a != nil || out[0] != paging.OutcomeNoSpace || time.Since(start) != time.Second {
 			t.Errorf("%v, %v after %v", out, err, time.Since(start))
 		}
@@ -175,24 +169,16 @@ func TestBypass(t *testing.T) {
 
 		m := k.Metrics()
 		if !m.Bypassed || m.EvictedUncopied < 200-ramPages || m.NotDurableBlocks != 20 {
-			t.Errorf(
-				"bypassed %v, %d evicted without a copy, %d not durable",
-				m.Bypassed,
-				m.EvictedUncopied,
-				m.NotDurableBlocks,
-			)
+			t.Errorf("bypassed %v, %d evicted without a copy, %d not durable",
+				m.Bypassed, m.EvictedUncopied, m.NotDurableBlocks)
 		}
 
 		disk.SetStore(nil)
 		disk.SetUsage(nil)
 		time.Sleep(30 * time.Second)
 		if m := k.Metrics(); m.Bypassed || m.DirtyBytes != 0 || m.StoredBlocks < ramPages-3 {
-			t.Errorf(
-				"after the disk came back: bypassed %v, %d bytes dirty, %d blocks stored",
-				m.Bypassed,
-				m.DirtyBytes,
-				m.StoredBlocks,
-			)
+			t.Errorf("after the disk came back: bypassed %v, %d bytes dirty, %d blocks stored",
+				m.Bypassed, m.DirtyBytes, m.StoredBlocks)
 		}
 	})
 }
@@ -499,19 +485,11 @@ func TestDurableCommitFailsFast(t *testing.T) {
 		defer disk.Close()
 
 		ns := plain(pageBytes)
-		k := open(
-			t,
-			ns,
-			1<<20,
-			tier.Config{Durable: disk, Quotas: map[string]tier.Quota{ns.Tenant: {DiskBytes: pageBytes / 2}}},
-		)
+		k := open(t, ns, 1<<20,
+			tier.Config{Durable: disk, Quotas: map[string]tier.Quota{ns.Tenant: {DiskBytes: pageBytes / 2}}})
 		start := time.Now()
-		if out := k.put(
-			chain(1, 0, 1),
-			0,
-			0,
-			tier.CommitOptions{Durable: true},
-		); out[0] != paging.OutcomeNotDurable ||
+		if out := k.put(chain(1, 0, 1), 0, 0,
+			tier.CommitOptions{Durable: true}); out[0] != paging.OutcomeNotDurable ||
 			time.Since(start) > 0 {
 			t.Errorf("over the quota: %v after %v", out, time.Since(start))
 		}
@@ -576,10 +554,8 @@ func TestHungWriteIsABypass(t *testing.T) {
 func TestDurableDuplicateWaits(t *testing.T) {
 	inBubble(t, func(t *testing.T, k *kit, _ *tiertest.Faulty) {
 		hashes := chain(1, 0, 1)
-		a, _, _, err := k.Reserve(
-			t.Context(),
-			tier.ReserveRequest{Namespace: k.id, Hashes: hashes, Deadline: time.Now().Add(time.Minute)},
-		)
+		a, _, _, err := k.Reserve(t.Context(),
+			tier.ReserveRequest{Namespace: k.id, Hashes: hashes, Deadline: time.Now().Add(time.Minute)})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -590,11 +566,8 @@ func TestDurableDuplicateWaits(t *testing.T) {
 			durable bool
 			want    paging.Outcome
 		}{{false, paging.OutcomeCommitted}, {true, paging.OutcomeDuplicate}} {
-			if out, err := a.Commit(
-				t.Context(),
-				rows,
-				tier.CommitOptions{Durable: c.durable},
-			); err != nil ||
+			if out, err := a.Commit(t.Context(), rows,
+				tier.CommitOptions{Durable: c.durable}); err != nil ||
 				out[0] != c.want {
 				t.Fatalf("durable %v: %v, %v", c.durable, out, err)
 			}

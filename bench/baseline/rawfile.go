@@ -33,11 +33,8 @@ type RawFile struct {
 func NewRawFile(path string, bytes int64, chunk []byte) (*RawFile, error) {
 	f, err := os.OpenFile(path, os.O_CREATE|os.O_EXCL|os.O_RDWR|unix.O_DIRECT, 0o600)
 	if errors.Is(err, unix.EINVAL) {
-		return nil, fmt.Errorf(
-			"%s: the file system does not support O_DIRECT; choose another with --temp-dir: %w",
-			path,
-			err,
-		)
+		return nil, fmt.Errorf("%s: the file system does not support O_DIRECT; choose another with --temp-dir: %w",
+			path, err)
 	}
 	if err != nil {
 		return nil, err

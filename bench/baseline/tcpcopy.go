@@ -37,13 +37,8 @@ type TCPCopy struct {
 
 // mapAnonymous returns prefaulted memory outside the Go heap.
 func mapAnonymous(bytes int64) ([]byte, error) {
-	return unix.Mmap(
-		-1,
-		0,
-		int(bytes),
-		unix.PROT_READ|unix.PROT_WRITE,
-		unix.MAP_PRIVATE|unix.MAP_ANON|unix.MAP_POPULATE,
-	)
+	return unix.Mmap(-1, 0, int(bytes), unix.PROT_READ|unix.PROT_WRITE,
+		unix.MAP_PRIVATE|unix.MAP_ANON|unix.MAP_POPULATE)
 }
 
 // NewTCPCopy prepares a copy of the given page size and total size. The caller must close it.

@@ -74,12 +74,8 @@ func RunCluster(ctx context.Context, cfg Config) (*ClusterReport, error) {
 		return nil, err
 	}
 
-	session, err := bench.RunSessionScenario(
-		ctx,
-		harness.NodeConfig{Program: cfg.Node.Program, Env: cfg.Node.Env},
-		cfg.TempDir,
-		step,
-	)
+	session, err := bench.RunSessionScenario(ctx, harness.NodeConfig{Program: cfg.Node.Program, Env: cfg.Node.Env},
+		cfg.TempDir, step)
 	if err != nil {
 		return nil, fmt.Errorf("session migration: %w", err)
 	}
@@ -128,38 +124,19 @@ func (r *ClusterReport) Rows() []report.Row {
 		report.NewRow(
 			"requests",
 			fmt.Sprint(r.Requests),
-			fmt.Sprintf(
-				"%d served, %d while their node was down, %d failed",
-				r.ServedRequests,
-				r.UnavailableRequests,
-				r.FailedRequests,
-			),
+			fmt.Sprintf("%d served, %d while their node was down, %d failed",
+				r.ServedRequests, r.UnavailableRequests, r.FailedRequests),
 		),
-		report.NewRow(
-			"hit rate, blocks",
-			report.FormatFraction(r.Hit),
-			fmt.Sprintf("upper bound %s (%d of %d blocks)", report.FormatFraction(r.BestHit), r.HitBlocks, r.Blocks),
-		),
-		report.NewRow(
-			"  without directory",
-			report.FormatFraction(r.HitWithoutDirectory),
-			"baseline: standalone nodes, no kills",
-		),
-		report.NewRow(
-			"  from local RAM",
-			fmt.Sprint(r.HitByTier.RAM),
-			report.FormatPercent(r.HitByTier.RAM, r.HitBlocks),
-		),
-		report.NewRow(
-			"  from local NVMe",
-			fmt.Sprint(r.HitByTier.NVMe),
-			report.FormatPercent(r.HitByTier.NVMe, r.HitBlocks),
-		),
-		report.NewRow(
-			"  from other nodes",
-			fmt.Sprint(r.RemoteHitBlocks),
-			report.FormatPercent(r.RemoteHitBlocks, r.HitBlocks),
-		),
+		report.NewRow("hit rate, blocks", report.FormatFraction(r.Hit),
+			fmt.Sprintf("upper bound %s (%d of %d blocks)", report.FormatFraction(r.BestHit), r.HitBlocks, r.Blocks)),
+		report.NewRow("  without directory", report.FormatFraction(r.HitWithoutDirectory),
+			"baseline: standalone nodes, no kills"),
+		report.NewRow("  from local RAM", fmt.Sprint(r.HitByTier.RAM),
+			report.FormatPercent(r.HitByTier.RAM, r.HitBlocks)),
+		report.NewRow("  from local NVMe", fmt.Sprint(r.HitByTier.NVMe),
+			report.FormatPercent(r.HitByTier.NVMe, r.HitBlocks)),
+		report.NewRow("  from other nodes", fmt.Sprint(r.RemoteHitBlocks),
+			report.FormatPercent(r.RemoteHitBlocks, r.HitBlocks)),
 	}
 
 	// Reuse the single-node rows, replacing the kill count with one row per outage.

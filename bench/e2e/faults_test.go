@@ -139,11 +139,8 @@ func (c *faultCluster) startLoad() {
 			defer tick.Stop()
 			for !c.stop.Load() {
 				<-tick.C
-				e.RunRequest(
-					context.Background(),
-					c.Fleet.Nodes[i],
-					c.Config.Trace.Chain(random.IntN(c.Config.Requests), c.Config.BlockTokens, 0),
-				)
+				e.RunRequest(context.Background(), c.Fleet.Nodes[i],
+					c.Config.Trace.Chain(random.IntN(c.Config.Requests), c.Config.BlockTokens, 0))
 			}
 		})
 	}
@@ -202,10 +199,8 @@ func faults() []fault {
 		{"SIGSTOP of the leader for 10 s", false, false, true, (*faultCluster).freeze},
 		{"link of the leader cut", true, true, false, func(c *faultCluster) (failover, recovery time.Duration) {
 			port := c.net.port(c.leader())
-			return c.partitionLeader(
-				func() { c.net.ip(c.net.hub(), "link set %s down", port) },
-				func() { c.net.ip(c.net.hub(), "link set %s up", port) },
-			)
+			return c.partitionLeader(func() { c.net.ip(c.net.hub(), "link set %s down", port) },
+				func() { c.net.ip(c.net.hub(), "link set %s up", port) })
 		}},
 		{
 			"inbound traffic to the leader dropped",
@@ -214,10 +209,8 @@ func faults() []fault {
 			false,
 			func(c *faultCluster) (failover, recovery time.Duration) {
 				port := c.net.port(c.leader())
-				return c.partitionLeader(
-					func() { c.net.tc("qdisc add dev %s root blackhole", port) },
-					func() { c.net.tc("qdisc del dev %s root", port) },
-				)
+				return c.partitionLeader(func() { c.net.tc("qdisc add dev %s root blackhole", port) },
+					func() { c.net.tc("qdisc del dev %s root", port) })
 			},
 		},
 		{
@@ -439,15 +432,8 @@ func (c *faultCluster) joinForeignNode() (failover, recovery time.Duration) {
 	cfg := c.Config.Node
 	cfg.Dir = clusterTempDir(c.t)
 	cfg.Program = c.net.wrapIn(c.net.hub(), daemonBinary(c.t), cfg.Dir)
-	cfg.Args = append(
-		slices.Clone(cfg.Args),
-		"--name",
-		"stranger",
-		"--peer-listen",
-		fmt.Sprintf("10.77.0.254:%d", peerPort),
-		"--gossip-listen",
-		fmt.Sprintf("10.77.0.254:%d", gossipPort),
-	)
+	cfg.Args = append(slices.Clone(cfg.Args), "--name", "stranger", "--peer-listen",
+		fmt.Sprintf("10.77.0.254:%d", peerPort), "--gossip-listen", fmt.Sprintf("10.77.0.254:%d", gossipPort))
 	for _, args := range [][]string{{"--bootstrap"}, {"--join", c.Fleet.Nodes[0].Daemon.ReadyField("peers")}} {
 		attempt := cfg
 		attempt.Args = append(slices.Clone(cfg.Args), args...)
@@ -502,26 +488,11 @@ func (c *faultCluster) run(all []fault) {
 		unavailable = c.Stats.Unavailable.Load() - unavailable
 		failed = c.Stats.Failed.Load() - failed
 		wrong = c.Stats.Wrong.Load() - wrong
-		fmt.Fprintf(
-			w,
-			"%s\t%d\t%d\t%d\t%d\t%.2f s\t%.2f s\n",
-			f.name,
-			c.Stats.Served.Load()-served,
-			unavailable,
-			failed,
-			wrong,
-			failover.Seconds(),
-			recovery.Seconds(),
-		)
+		fmt.Fprintf(w, "%s\t%d\t%d\t%d\t%d\t%.2f s\t%.2f s\n",
+			f.name, c.Stats.Served.Load()-served, unavailable, failed, wrong, failover.Seconds(), recovery.Seconds())
 		if failed != 0 || wrong != 0 || c.LostDurable != 0 {
-			t.Errorf(
-				"%s: %d requests failed, %d pages wrong, %d durable blocks lost: %v",
-				f.name,
-				failed,
-				wrong,
-				c.LostDurable,
-				c.Stats.Errors(),
-			)
+			t.Errorf("%s: %d requests failed, %d pages wrong, %d durable blocks lost: %v",
+				f.name, failed, wrong, c.LostDurable, c.Stats.Errors())
 		}
 
 		if !f.down && unavailable != 0 {

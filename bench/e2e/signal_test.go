@@ -76,10 +76,6 @@ func TestDemoKilled(t *testing.T) {
 		t.Error("killed demo exited successfully")
 	}
 
-	testutil.EventuallyWithin(
-		t,
-		time.Minute,
-		"the node exits with the demo",
-		func() bool { return !isListening(socket) },
-	)
+	testutil.EventuallyWithin(t, time.Minute, "the node exits with the demo",
+		func() bool { return !isListening(socket) })
 }

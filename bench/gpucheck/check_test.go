@@ -25,10 +25,8 @@ func TestLimits(t *testing.T) {
 
 	_, rest, _ := strings.Cut(string(script), "\ntimeout ")
 	var seconds int
-	if _, err := fmt.Sscan(
-		rest,
-		&seconds,
-	); err != nil ||
+	if _, err := fmt.Sscan(rest,
+		&seconds); err != nil ||
 		time.Duration(seconds)*time.Second < runTimeout+30*time.Second {
 		t.Errorf("run.sh ends the program after %d s, its own limit is %v: %v", seconds, runTimeout, err)
 	}
@@ -54,14 +52,8 @@ func TestFolder(t *testing.T) {
 	}
 
 	dir := t.TempDir()
-	if out, err := exec.CommandContext(
-		t.Context(),
-		"make",
-		"-C",
-		"../..",
-		"gpu-check",
-		"GPU_CHECK="+dir,
-	).CombinedOutput(); err != nil {
+	if out, err := exec.CommandContext(t.Context(), "make", "-C", "../..", "gpu-check",
+		"GPU_CHECK="+dir).CombinedOutput(); err != nil {
 		t.Fatalf("%v\n%s", err, out)
 	}
 
@@ -81,14 +73,8 @@ func TestFolder(t *testing.T) {
 
 	for library, want := range map[string]bool{filepath.Join(dir, "libcuda-stub.so"): true, filepath.Join(dir, "nothing.so"): false} {
 		var r result
-		out, err := exec.CommandContext(
-			t.Context(),
-			filepath.Join(dir, "run.sh"),
-			"-library",
-			library,
-			"-scale",
-			"64",
-		).Output()
+		out, err := exec.CommandContext(t.Context(), filepath.Join(dir, "run.sh"), "-library", library, "-scale",
+			"64").Output()
 		var exit *exec.ExitError
 		if err != nil && !errors.As(err, &exit) {
 			t.Fatal(err)

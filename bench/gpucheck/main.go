@@ -286,15 +286,8 @@ func checkCrossProcess(ctx context.Context, d gpu.Device, o options) error {
 	err = put(ctx, d, s, pool.Addr(), content)
 	if err == nil {
 		err = withExport(pool, func(f *os.File) error {
-			cmd := exec.CommandContext(
-				ctx,
-				os.Args[0],
-				"-reader",
-				"-library",
-				o.library,
-				"-device",
-				fmt.Sprint(o.ordinal),
-			)
+			cmd := exec.CommandContext(ctx, os.Args[0], "-reader", "-library", o.library, "-device",
+				fmt.Sprint(o.ordinal))
 			cmd.Env = append(os.Environ(), fmt.Sprintf("CHECK_BYTES=%d", pool.Size()))
 			cmd.ExtraFiles = []*os.File{f}
 			out, err := cmd.CombinedOutput()
@@ -357,12 +350,8 @@ func conformance(ctx context.Context, o options) error {
 	}
 
 	cmd := exec.CommandContext(ctx, suite, "-test.run", "^TestRealDevice$", "-test.timeout", "4m")
-	cmd.Env = append(
-		os.Environ(),
-		"KVTIER_TEST_STUB=none",
-		"KVTIER_GPU="+fmt.Sprint(o.ordinal),
-		"KVTIER_CUDA_LIBRARY="+o.library,
-	)
+	cmd.Env = append(os.Environ(), "KVTIER_TEST_STUB=none", "KVTIER_GPU="+fmt.Sprint(o.ordinal),
+		"KVTIER_CUDA_LIBRARY="+o.library)
 	if out, err := cmd.CombinedOutput(); err != nil {
 		return fmt.Errorf("%w: %.4000s", err, out)
 	}

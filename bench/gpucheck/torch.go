@@ -84,13 +84,8 @@ func get(ctx context.Context, d gpu.Device, s gpu.Stream, src gpu.Addr, b []byte
 }
 
 func pinned(d gpu.Device, n int, use func(h gpu.Mem, mem []byte) error) error {
-	mem, err := syscall.Mmap(
-		-1,
-		0,
-		(n+4095)/4096*4096,
-		syscall.PROT_READ|syscall.PROT_WRITE,
-		syscall.MAP_PRIVATE|syscall.MAP_ANON,
-	)
+	mem, err := syscall.Mmap(-1, 0, (n+4095)/4096*4096, syscall.PROT_READ|syscall.PROT_WRITE,
+		syscall.MAP_PRIVATE|syscall.MAP_ANON)
 	if err != nil {
 		return err
 	}

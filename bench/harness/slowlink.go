@@ -50,13 +50,8 @@ func NewSlowLink(ctx context.Context, dir, rate string) (*SlowLink, error) {
 			fmt.Sprintf("ip -n %s address add %s/24 dev eth0", netns, l.Address(i)),
 			fmt.Sprintf("ip -n %s link set lo up", netns),
 			fmt.Sprintf("ip -n %s link set eth0 up", netns),
-			fmt.Sprintf(
-				"tc -n %s qdisc add dev eth0 root tbf rate %s burst %s latency %s",
-				netns,
-				rate,
-				linkBurst,
-				linkLatency,
-			),
+			fmt.Sprintf("tc -n %s qdisc add dev eth0 root tbf rate %s burst %s latency %s",
+				netns, rate, linkBurst, linkLatency),
 		)
 	}
 

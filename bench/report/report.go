@@ -48,13 +48,8 @@ type Quantiles struct {
 
 // String formats the quantiles with units.
 func (q Quantiles) String() string {
-	return fmt.Sprintf(
-		"p50 %s  p95 %s  p99 %s  max %s",
-		FormatMicros(q.P50),
-		FormatMicros(q.P95),
-		FormatMicros(q.P99),
-		FormatMicros(q.Max),
-	)
+	return fmt.Sprintf("p50 %s  p95 %s  p99 %s  max %s",
+		FormatMicros(q.P50), FormatMicros(q.P95), FormatMicros(q.P99), FormatMicros(q.Max))
 }
 
 // FormatRate formats a throughput in GB/s.

@@ -160,13 +160,8 @@ func (e *Engine) decodeLease(ctx context.Context, lease *client.Lease, hashes []
 		return err
 	}
 
-	relErr, err := e.Decoder.Decode(
-		ctx,
-		pool,
-		lease,
-		rows,
-		func(row int, page []byte) { e.Content.Fill(page, e.PageID(hashes[row], 0)) },
-	)
+	relErr, err := e.Decoder.Decode(ctx, pool, lease, rows,
+		func(row int, page []byte) { e.Content.Fill(page, e.PageID(hashes[row], 0)) })
 	if err != nil {
 		return err
 	}

@@ -126,10 +126,8 @@ func (e *Engine) serve(ctx context.Context, c *Chain) error {
 
 func (e *Engine) fetch(ctx context.Context, hashes []paging.BlockHash) (*client.Lease, error) {
 	start := time.Now()
-	lease, err := e.Client.Fetch(
-		ctx,
-		client.FetchRequest{Namespace: e.Namespace, Hashes: hashes, Wanted: e.WantedTier, Timeout: FetchTimeout},
-	)
+	lease, err := e.Client.Fetch(ctx,
+		client.FetchRequest{Namespace: e.Namespace, Hashes: hashes, Wanted: e.WantedTier, Timeout: FetchTimeout})
 	if err != nil {
 		return nil, err
 	}
@@ -234,10 +232,8 @@ func (e *Engine) Store(ctx context.Context, c *Chain, from int) error {
 // node has no space.
 func (e *Engine) storeBatch(ctx context.Context, c *Chain, next int) (handled int, err error) {
 	hashes := c.Hashes[next:]
-	reservation, err := e.Client.Reserve(
-		ctx,
-		client.ReserveRequest{Namespace: e.Namespace, Hashes: hashes, First: next, Timeout: ReserveTimeout},
-	)
+	reservation, err := e.Client.Reserve(ctx,
+		client.ReserveRequest{Namespace: e.Namespace, Hashes: hashes, First: next, Timeout: ReserveTimeout})
 	if err != nil {
 		return 0, err
 	}
@@ -340,10 +336,8 @@ func (e *Engine) Audit(
 }
 
 func (e *Engine) auditBatch(ctx context.Context, hashes []paging.BlockHash) (recovered, lostDurable int64, err error) {
-	lease, err := e.Client.Fetch(
-		ctx,
-		client.FetchRequest{Namespace: e.Namespace, Hashes: hashes, Mode: client.ModeSet, Timeout: FetchTimeout},
-	)
+	lease, err := e.Client.Fetch(ctx,
+		client.FetchRequest{Namespace: e.Namespace, Hashes: hashes, Mode: client.ModeSet, Timeout: FetchTimeout})
 	if err != nil {
 		return 0, 0, err
 	}
@@ -374,10 +368,8 @@ func (e *Engine) auditBatch(ctx context.Context, hashes []paging.BlockHash) (rec
 // FillWithoutCommit reserves and fills blocks and returns the open reservation. The ledger reports
 // these blocks as phantoms if the node ever serves them.
 func (e *Engine) FillWithoutCommit(ctx context.Context, hashes []paging.BlockHash) (*client.Reservation, error) {
-	reservation, err := e.Client.Reserve(
-		ctx,
-		client.ReserveRequest{Namespace: e.Namespace, Hashes: hashes, Timeout: ReserveTimeout, TTL: time.Second},
-	)
+	reservation, err := e.Client.Reserve(ctx,
+		client.ReserveRequest{Namespace: e.Namespace, Hashes: hashes, Timeout: ReserveTimeout, TTL: time.Second})
 	if err != nil {
 		return nil, err
 	}

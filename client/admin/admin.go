@@ -169,10 +169,8 @@ func (c *Client) Status(ctx context.Context) (*Status, error) {
 	}
 
 	for _, setting := range resp.GetConfig() {
-		s.Config = append(
-			s.Config,
-			ConfigValue{Name: setting.GetName(), Value: setting.GetValue(), Origin: setting.GetOrigin()},
-		)
+		s.Config = append(s.Config,
+			ConfigValue{Name: setting.GetName(), Value: setting.GetValue(), Origin: setting.GetOrigin()})
 	}
 	return s, nil
 }
@@ -271,13 +269,8 @@ func decodeBlock(b *kvtierv1.BlockInfo) BlockInfo {
 // verify, the node reads every copy and checks its checksum. It returns ErrNotFound if nothing
 // matches and ErrInvalid if the prefix is ambiguous.
 func (c *Client) Block(ctx context.Context, name string, verify bool) (BlockInfo, []PageInfo, error) {
-	resp, err := callUnary(
-		ctx,
-		c,
-		"block "+name,
-		c.service.GetBlock,
-		&kvtierv1.GetBlockRequest{BlockHash: name, Verify: verify},
-	)
+	resp, err := callUnary(ctx, c, "block "+name, c.service.GetBlock,
+		&kvtierv1.GetBlockRequest{BlockHash: name, Verify: verify})
 	if err != nil {
 		return BlockInfo{}, nil, err
 	}

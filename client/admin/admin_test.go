@@ -110,10 +110,8 @@ func TestResponsesAreDecoded(t *testing.T) {
 		t.Errorf("status %+v", s)
 	}
 
-	blocks, next, err := a.Blocks(
-		t.Context(),
-		BlocksRequest{Namespace: paging.NamespaceID{9}, Tier: paging.TierRAM, Limit: 5, PageToken: "here"},
-	)
+	blocks, next, err := a.Blocks(t.Context(),
+		BlocksRequest{Namespace: paging.NamespaceID{9}, Tier: paging.TierRAM, Limit: 5, PageToken: "here"})
 	if err != nil || next != "next" || len(blocks) != 1 {
 		t.Fatalf("blocks %v, next %q, %v", blocks, next, err)
 	}

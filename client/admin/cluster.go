@@ -179,13 +179,8 @@ func (c *Client) Namespace(ctx context.Context, digits string) (id paging.Namesp
 		return paging.NamespaceID(prefix), nil
 	}
 
-	resp, err := callUnary(
-		ctx,
-		c,
-		"namespace "+digits,
-		c.service.Explain,
-		&kvtierv1.ExplainRequest{NamespaceId: prefix},
-	)
+	resp, err := callUnary(ctx, c, "namespace "+digits, c.service.Explain,
+		&kvtierv1.ExplainRequest{NamespaceId: prefix})
 	if err != nil {
 		return id, err
 	}

@@ -44,7 +44,7 @@ type PlanStep struct {
 	To        string `json:"to"`      // node id, hex; empty for a drop
 	Bytes     uint64 `json:"bytes"`   // estimated
 	Hot       bool   `json:"hot"`     // for a copy: the data was used recently
-	Rationale string `json:"why"`
+	Rationale string `json:"rationale"`
 	// State is "pending", "running", "done", "failed" or "skipped", and empty in a proposal.
 	State     string `json:"state"`
 	Reason    string `json:"reason"` // why it failed or was skipped
@@ -62,7 +62,7 @@ type PlanUnplaced struct {
 	Session string `json:"session"`
 	Node    string `json:"node"` // id, hex
 	Bytes   uint64 `json:"bytes"`
-	Reason  string `json:"why"`
+	Reason  string `json:"reason"`
 }
 
 // Proposal is a plan that has not been started.
@@ -80,8 +80,8 @@ type PlanStatus struct {
 	Kind              string     `json:"kind"`  // "drain" or "rebalance"
 	Node              string     `json:"node"`  // name of the drained node
 	State             string     `json:"state"` // "running", "paused", "done", "failed" or "cancelled"
-	Reason            string     `json:"why"`
-	Requester         string     `json:"who"` // the caller who started it
+	Reason            string     `json:"reason"`
+	Requester         string     `json:"requester"` // the caller who started it
 	Round             uint32     `json:"round"`
 	Started           time.Time  `json:"started"`
 	TookS             float64    `json:"took_s"`         // so far
@@ -339,8 +339,8 @@ func (c *Client) CancelPlan(ctx context.Context, id string) (*PlanStatus, error)
 type AuditRecord struct {
 	Number    uint64    `json:"number"`
 	Time      time.Time `json:"time"`
-	Requester string    `json:"who"` // the caller, or "cluster" for automatic actions
-	Action    string    `json:"what"`
+	Requester string    `json:"requester"` // the caller, or "cluster" for automatic actions
+	Action    string    `json:"action"`
 	Subject   string    `json:"subject"`
 	Outcome   string    `json:"outcome"`
 }

@@ -52,7 +52,7 @@ func cannedPlan(kind kvtierv1.PlanKind, state kvtierv1.PlanState) *kvtierv1.Plan
 				From:      node7,
 				To:        node8,
 				Bytes:     1 << 20,
-				Rationale: "gpu-7 is drained; gpu-8 is at its share",
+				Rationale: "gpu-7 is being drained; gpu-8 is at its share",
 				State:     kvtierv1.StepState_STEP_STATE_DONE,
 				DoneBytes: 1 << 20,
 			},

@@ -104,12 +104,8 @@ func Open(cfg Config) (gpu.Device, error) {
 func (d *Device) granularity() error {
 	var granule uint64
 	prop := d.property()
-	if err := d.lib.call(
-		memGetGranularity,
-		uintptr(unsafe.Pointer(&granule)),
-		uintptr(unsafe.Pointer(&prop)),
-		0,
-	); err != nil {
+	if err := d.lib.call(memGetGranularity, uintptr(unsafe.Pointer(&granule)), uintptr(unsafe.Pointer(&prop)),
+		0); err != nil {
 		return err
 	}
 	d.info.GranuleBytes = int64(granule)
@@ -140,8 +136,8 @@ func (d *Device) doUnlocking(f func() error) error {
 // tryLocked is like do, but fails on a closed or lost device and records a new loss.
 func (d *Device) tryLocked(f func() error) error { return d.runUnlessLost(d.do, f) }
 
-// tryUnlocking combines tryLocked and doUnlocking.
-func (d *Device) tryUnlocking(f func() error) error { return d.runUnlessLost(d.doUnlocking, f) }
+// callWithoutLock combines tryLocked and doUnlocking.
+func (d *Device) callWithoutLock(f func() error) error { return d.runUnlessLost(d.doUnlocking, f) }
 
 func (d *Device) runUnlessLost(do func(func() error) error, f func() error) error {
 	if d.closed {
@@ -179,31 +175,21 @@ func (d *Device) load(module string, names ...string) error {
 
 		m := d.modules[module]
 		var f uintptr
-		err := d.tryUnlocking(func() error {
+		err := d.callWithoutLock(func() error {
 			if m == 0 {
 				text, err := kernels.PTX(module)
 				if err != nil {
 					return err
 				}
-				if err := d.lib.call(
-					moduleLoad,
-					uintptr(unsafe.Pointer(&m)),
-					uintptr(unsafe.Pointer(&text[0])),
-					0,
-					0,
-					0,
-				); err != nil {
+				if err := d.lib.call(moduleLoad, uintptr(unsafe.Pointer(&m)), uintptr(unsafe.Pointer(&text[0])), 0, 0,
+					0); err != nil {
 					return fmt.Errorf("%w: module %s: %w", gpu.ErrDriver, module, err)
 				}
 			}
 
 			symbol := cString(name)
-			if err := d.lib.call(
-				moduleGetFunction,
-				uintptr(unsafe.Pointer(&f)),
-				m,
-				uintptr(unsafe.Pointer(&symbol[0])),
-			); err != nil {
+			if err := d.lib.call(moduleGetFunction, uintptr(unsafe.Pointer(&f)), m,
+				uintptr(unsafe.Pointer(&symbol[0]))); err != nil {
 				return fmt.Errorf("%w: kernel %s: %w", gpu.ErrDriver, name, err)
 			}
 			return nil
@@ -261,7 +247,7 @@ func (d *Device) NewStream() (gpu.Stream, error) {
 
 	// Create the first fence's event now, in case device memory runs out later.
 	var event uintptr
-	err := d.tryUnlocking(func() error {
+	err := d.callWithoutLock(func() error {
 		if err := d.lib.call(streamCreate, uintptr(unsafe.Pointer(&s.handle)), streamNonBlocking); err != nil {
 			return err
 		}
@@ -295,13 +281,8 @@ func (d *Device) Close() error {
 	if len(d.streams)+len(d.mems)+len(d.spaces) > 0 {
 		errs = append(
 			errs,
-			fmt.Errorf(
-				"%w: %d streams, %d allocations, %d spaces",
-				gpu.ErrLeak,
-				len(d.streams),
-				len(d.mems),
-				len(d.spaces),
-			),
+			fmt.Errorf("%w: %d streams, %d allocations, %d spaces",
+				gpu.ErrLeak, len(d.streams), len(d.mems), len(d.spaces)),
 		)
 	}
 

@@ -58,11 +58,8 @@ func TestDriverTooOld(t *testing.T) {
 	}
 
 	old := filepath.Join(t.TempDir(), "libcuda.so.1")
-	if err := os.WriteFile(
-		old,
-		bytes.ReplaceAll(library, []byte("cuGetProcAddress_v2"), []byte("cuGetProcAddress_v0")),
-		0o600,
-	); err != nil {
+	if err := os.WriteFile(old,
+		bytes.ReplaceAll(library, []byte("cuGetProcAddress_v2"), []byte("cuGetProcAddress_v0")), 0o600); err != nil {
 		t.Fatal(err)
 	}
 
@@ -141,13 +138,8 @@ func TestEachCallOfSetupMayFail(t *testing.T) {
 			t.Fatal(err)
 		}
 
-		host, err := syscall.Mmap(
-			-1,
-			0,
-			4096,
-			syscall.PROT_READ|syscall.PROT_WRITE,
-			syscall.MAP_PRIVATE|syscall.MAP_ANON,
-		)
+		host, err := syscall.Mmap(-1, 0, 4096, syscall.PROT_READ|syscall.PROT_WRITE,
+			syscall.MAP_PRIVATE|syscall.MAP_ANON)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -440,10 +432,8 @@ func TestFullStreamBlocksOnlyItself(t *testing.T) {
 	go func() {
 		var err error
 		for range 2 * maxUnfinished { // three operations each: more than the driver's queue holds
-			err = errors.Join(
-				err,
-				s.Launch(&gpu.PageSum{Pages: []gpu.Addr{slot.Addr()}, Bytes: 16, Out: slot.Addr() + 64}),
-			)
+			err = errors.Join(err,
+				s.Launch(&gpu.PageSum{Pages: []gpu.Addr{slot.Addr()}, Bytes: 16, Out: slot.Addr() + 64}))
 		}
 		queued <- err
 	}()
@@ -466,12 +456,8 @@ func TestFullStreamBlocksOnlyItself(t *testing.T) {
 	default:
 	}
 
-	if err := errors.Join(
-		other.Signal(slot.Addr(), 1),
-		gpu.Sync(t.Context(), other),
-		<-queued,
-		gpu.Sync(t.Context(), s),
-	); err != nil {
+	if err := errors.Join(other.Signal(slot.Addr(), 1), gpu.Sync(t.Context(), other), <-queued,
+		gpu.Sync(t.Context(), s)); err != nil {
 		t.Fatal(err)
 	}
 
@@ -586,16 +572,11 @@ func attentionOn(t *testing.T, lib string) (float64, error) {
 	}
 
 	want := a.Reference(host, host[131072:])
-	err = errors.Join(
-		s.Copy([]gpu.Copy{{Dst: m.Addr(), Src: h.Addr(), Bytes: 1 << 20}}),
-		s.Launch(a),
-		gpu.Sync(t.Context(), s),
-	)
+	err = errors.Join(s.Copy([]gpu.Copy{{Dst: m.Addr(), Src: h.Addr(), Bytes: 1 << 20}}), s.Launch(a),
+		gpu.Sync(t.Context(), s))
 	if err == nil {
-		err = errors.Join(
-			s.Copy([]gpu.Copy{{Dst: h.Addr(), Src: a.Out, Bytes: a.OutBytes()}}),
-			gpu.Sync(t.Context(), s),
-		)
+		err = errors.Join(s.Copy([]gpu.Copy{{Dst: h.Addr(), Src: a.Out, Bytes: a.OutBytes()}}),
+			gpu.Sync(t.Context(), s))
 	}
 
 	rel := gpu.RelativeError(host, want)

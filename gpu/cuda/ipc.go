@@ -107,7 +107,7 @@ func (d *Device) importIPC(b []byte, size int64, want gpu.Access) (gpu.Mem, erro
 	defer d.mu.Unlock()
 
 	m := &mem{dev: d, imported: true, readOnly: want == gpu.ReadOnly}
-	err := d.tryUnlocking(func() error {
+	err := d.callWithoutLock(func() error {
 		if err := m.openHandle(b[len(ipcMagic)+8:]); err != nil {
 			return err
 		}
@@ -115,12 +115,8 @@ func (d *Device) importIPC(b []byte, size int64, want gpu.Access) (gpu.Mem, erro
 		// The declared size is untrusted, and an out-of-bounds copy would kill the context for
 		// every user.
 		var base gpu.Addr
-		err := d.lib.call(
-			memGetAddressRange,
-			uintptr(unsafe.Pointer(&base)),
-			uintptr(unsafe.Pointer(&m.size)),
-			uintptr(m.at),
-		)
+		err := d.lib.call(memGetAddressRange, uintptr(unsafe.Pointer(&base)), uintptr(unsafe.Pointer(&m.size)),
+			uintptr(m.at))
 		m.size -= int64(m.at - base)
 		if err == nil && m.size < size {
 			err = fmt.Errorf("%w: the memory has %d bytes", gpu.ErrArgument, m.size)

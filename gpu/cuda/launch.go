@@ -233,27 +233,13 @@ func (s *stream) sumPart(k *gpu.PageSum, chunks int) error {
 		bytes := uint64(k.Bytes)
 		chunks := uint32(chunks)
 		n := uint32(len(k.Pages))
-		err := s.launchLocked(
-			"kv_sum_chunks",
-			[3]uint32{chunks, n, 1},
-			128,
-			unsafe.Pointer(&pages),
-			unsafe.Pointer(&bytes),
-			unsafe.Pointer(&sums),
-		)
+		err := s.launchLocked("kv_sum_chunks", [3]uint32{chunks, n, 1}, 128, unsafe.Pointer(&pages),
+			unsafe.Pointer(&bytes), unsafe.Pointer(&sums))
 		if err != nil {
 			return err
 		}
 
-		return s.launchLocked(
-			"kv_sum_pages",
-			[3]uint32{(n + 31) / 32, 1, 1},
-			32,
-			unsafe.Pointer(&sums),
-			unsafe.Pointer(&chunks),
-			unsafe.Pointer(&bytes),
-			unsafe.Pointer(&n),
-			unsafe.Pointer(&out),
-		)
+		return s.launchLocked("kv_sum_pages", [3]uint32{(n + 31) / 32, 1, 1}, 32, unsafe.Pointer(&sums),
+			unsafe.Pointer(&chunks), unsafe.Pointer(&bytes), unsafe.Pointer(&n), unsafe.Pointer(&out))
 	})
 }

@@ -177,14 +177,8 @@ func load(path string) (*library, error) {
 	for i, e := range entries {
 		var status int32
 		name := cString(e.name)
-		code := invoke(
-			bootstrap[2],
-			uintptr(unsafe.Pointer(&name[0])),
-			uintptr(unsafe.Pointer(&l.fn[i])),
-			uintptr(e.version),
-			0,
-			uintptr(unsafe.Pointer(&status)),
-		)
+		code := invoke(bootstrap[2], uintptr(unsafe.Pointer(&name[0])), uintptr(unsafe.Pointer(&l.fn[i])),
+			uintptr(e.version), 0, uintptr(unsafe.Pointer(&status)))
 		if code != 0 || status != 0 || l.fn[i] == 0 {
 			l.fn[i] = 0
 			if !e.optional {

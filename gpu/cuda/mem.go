@@ -66,12 +66,8 @@ func (d *Device) Alloc(size int64, use gpu.Use) (gpu.Mem, error) {
 		return nil, &gpu.ArgError{Op: "alloc", Arg: "size", Got: size, Want: "a positive size"}
 	}
 	if size > d.info.TotalBytes {
-		return nil, fmt.Errorf(
-			"%w: requested %d bytes, but the device has %d",
-			gpu.ErrNoMemory,
-			size,
-			d.info.TotalBytes,
-		)
+		return nil, fmt.Errorf("%w: requested %d bytes, but the device has %d",
+			gpu.ErrNoMemory, size, d.info.TotalBytes)
 	}
 
 	d.mu.Lock()
@@ -88,7 +84,7 @@ func (d *Device) Alloc(size int64, use gpu.Use) (gpu.Mem, error) {
 		}
 	}
 
-	err := d.tryUnlocking(func() error {
+	err := d.callWithoutLock(func() error {
 		if err := allocate(); err != nil || use == gpu.Private {
 			return err
 		}
@@ -137,13 +133,8 @@ func (m *mem) allocPlain() error {
 // allocExportable creates and maps a VMM allocation. It cleans up on error.
 func (m *mem) allocExportable() error {
 	prop := m.dev.property()
-	if err := m.dev.lib.call(
-		memCreate,
-		uintptr(unsafe.Pointer(&m.handle)),
-		uintptr(m.size),
-		uintptr(unsafe.Pointer(&prop)),
-		0,
-	); err != nil {
+	if err := m.dev.lib.call(memCreate, uintptr(unsafe.Pointer(&m.handle)), uintptr(m.size),
+		uintptr(unsafe.Pointer(&prop)), 0); err != nil {
 		return err
 	}
 
@@ -203,7 +194,7 @@ func (d *Device) Import(f *os.File, size int64, want gpu.Access) (gpu.Mem, error
 
 // importLocked imports and maps a VMM descriptor. It releases d.mu during the driver calls.
 func (d *Device) importLocked(f *os.File, m *mem) (gpu.Mem, error) {
-	err := d.tryUnlocking(func() error {
+	err := d.callWithoutLock(func() error {
 		if err := d.lib.call(memImport, uintptr(unsafe.Pointer(&m.handle)), f.Fd(), handlePosixFD); err != nil {
 			return err
 		}
@@ -230,22 +221,14 @@ func (d *Device) Register(b []byte) (gpu.Mem, error) {
 	defer d.mu.Unlock()
 
 	m := &mem{dev: d, size: int64(len(b)), host: b}
-	err := d.tryUnlocking(func() error {
-		if err := d.lib.call(
-			memHostRegister,
-			uintptr(unsafe.Pointer(&b[0])),
-			uintptr(whole),
-			registerPortable|registerDeviceMap,
-		); err != nil {
+	err := d.callWithoutLock(func() error {
+		if err := d.lib.call(memHostRegister, uintptr(unsafe.Pointer(&b[0])), uintptr(whole),
+			registerPortable|registerDeviceMap); err != nil {
 			return err
 		}
 
-		if err := d.lib.call(
-			memHostGetDevicePointer,
-			uintptr(unsafe.Pointer(&m.at)),
-			uintptr(unsafe.Pointer(&b[0])),
-			0,
-		); err != nil {
+		if err := d.lib.call(memHostGetDevicePointer, uintptr(unsafe.Pointer(&m.at)), uintptr(unsafe.Pointer(&b[0])),
+			0); err != nil {
 			return errors.Join(err, d.lib.call(memHostUnregister, uintptr(unsafe.Pointer(&b[0]))))
 		}
 		return nil
@@ -331,9 +314,6 @@ func (m *mem) release() error {
 		return lib.call(memFree, uintptr(m.at))
 	}
 
-	return errors.Join(
-		lib.call(memUnmap, uintptr(m.at), uintptr(m.size)),
-		m.freeAddresses(),
-		lib.call(memRelease, uintptr(m.handle)),
-	)
+	return errors.Join(lib.call(memUnmap, uintptr(m.at), uintptr(m.size)), m.freeAddresses(),
+		lib.call(memRelease, uintptr(m.handle)))
 }

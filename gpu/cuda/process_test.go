@@ -136,12 +136,8 @@ func deviceBytes(d gpu.Device, s gpu.Stream, ready gpu.Addr, pool gpu.Mem) ([]by
 		err = s.Await(ready, 1)
 	}
 
-	err = errors.Join(
-		err,
-		s.Copy([]gpu.Copy{{Dst: h.Addr(), Src: pool.Addr(), Bytes: poolBytes}}),
-		gpu.Sync(context.Background(), s),
-		h.Free(),
-	)
+	err = errors.Join(err, s.Copy([]gpu.Copy{{Dst: h.Addr(), Src: pool.Addr(), Bytes: poolBytes}}),
+		gpu.Sync(context.Background(), s), h.Free())
 	return b, err
 }
 
@@ -199,11 +195,8 @@ func newOwner(t *testing.T) *owner {
 		o.files = append(o.files, f)
 	}
 
-	if err := errors.Join(
-		o.s.Fill(o.slots.Addr(), poolBytes, 0),
-		o.s.Fill(o.pool.Addr(), poolBytes, 0x11),
-		gpu.Sync(t.Context(), o.s),
-	); err != nil {
+	if err := errors.Join(o.s.Fill(o.slots.Addr(), poolBytes, 0), o.s.Fill(o.pool.Addr(), poolBytes, 0x11),
+		gpu.Sync(t.Context(), o.s)); err != nil {
 		t.Fatal(err)
 	}
 	return o
@@ -211,14 +204,8 @@ func newOwner(t *testing.T) *owner {
 
 func (o *owner) end(t *testing.T) {
 	t.Helper()
-	if err := errors.Join(
-		o.files[0].Close(),
-		o.files[1].Close(),
-		o.pool.Free(),
-		o.slots.Free(),
-		o.s.Close(),
-		o.Close(),
-	); err != nil {
+	if err := errors.Join(o.files[0].Close(), o.files[1].Close(), o.pool.Free(), o.slots.Free(), o.s.Close(),
+		o.Close()); err != nil {
 		t.Error(err)
 	}
 }
@@ -228,12 +215,8 @@ func TestEnginesReadInPlace(t *testing.T) {
 	o := newOwner(t)
 	for i := range 2 {
 		v := byte(0x11 * (i + 1))
-		if err := errors.Join(
-			o.s.Fill(o.slots.Addr(), 16, 0),
-			o.s.Fill(o.pool.Addr(), poolBytes, v),
-			o.s.Signal(o.slots.Addr(), 1),
-			gpu.Sync(t.Context(), o.s),
-		); err != nil {
+		if err := errors.Join(o.s.Fill(o.slots.Addr(), 16, 0), o.s.Fill(o.pool.Addr(), poolBytes, v),
+			o.s.Signal(o.slots.Addr(), 1), gpu.Sync(t.Context(), o.s)); err != nil {
 			t.Fatal(err)
 		}
 
@@ -302,12 +285,8 @@ func TestEngineKilledWhileReading(t *testing.T) {
 	if err != nil {
 		t.Fatal(err)
 	}
-	if err := errors.Join(
-		release.Signal(o.slots.Addr()+8, 1),
-		f.Wait(t.Context()),
-		gpu.Sync(t.Context(), release),
-		release.Close(),
-	); err != nil {
+	if err := errors.Join(release.Signal(o.slots.Addr()+8, 1), f.Wait(t.Context()), gpu.Sync(t.Context(), release),
+		release.Close()); err != nil {
 		t.Fatal(err)
 	}
 	o.end(t)
@@ -369,15 +348,8 @@ func TestOwnerKilled(t *testing.T) {
 		}
 	}
 
-	if err := errors.Join(
-		f.Close(),
-		theirs.Close(),
-		syscall.Close(pair[0]),
-		pool.Free(),
-		again.Free(),
-		s.Close(),
-		d.Close(),
-	); err != nil {
+	if err := errors.Join(f.Close(), theirs.Close(), syscall.Close(pair[0]), pool.Free(), again.Free(), s.Close(),
+		d.Close()); err != nil {
 		t.Error(err)
 	}
 }

@@ -84,7 +84,7 @@ func (s *stream) growLocked(n int) error {
 		d.spare = slices.Delete(d.spare, i, i+1)
 	} else {
 		x = &scratch{size: max(scratchBytes, 1<<bits.Len(uint(n-1)))}
-		if err := d.tryUnlocking(func() error { return x.allocate(d.lib) }); err != nil {
+		if err := d.callWithoutLock(func() error { return x.allocate(d.lib) }); err != nil {
 			return fmt.Errorf("gpu/cuda: allocate scratch memory: %w", err)
 		}
 	}
@@ -106,12 +106,8 @@ func (x *scratch) allocate(lib *library) error {
 	if err != nil {
 		return err
 	}
-	if err := lib.call(
-		memHostRegister,
-		uintptr(unsafe.Pointer(&host[0])),
-		uintptr(len(host)),
-		registerPortable,
-	); err != nil {
+	if err := lib.call(memHostRegister, uintptr(unsafe.Pointer(&host[0])), uintptr(len(host)),
+		registerPortable); err != nil {
 		return errors.Join(err, syscall.Munmap(host))
 	}
 

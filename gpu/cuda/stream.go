@@ -257,12 +257,8 @@ func (s *stream) Wait(f gpu.Fence) error {
 
 	for _, m := range h.stream.marks {
 		if m.at >= h.at && h.stream.done < h.at {
-			return s.enqueueLocked(
-				"wait",
-				nil,
-				n,
-				func() error { return s.dev.lib.call(streamWaitEvent, s.handle, m.event, 0) },
-			)
+			return s.enqueueLocked("wait", nil, n,
+				func() error { return s.dev.lib.call(streamWaitEvent, s.handle, m.event, 0) })
 		}
 	}
 	return nil // the fence has already completed

@@ -186,16 +186,8 @@ func (e *env) injectNonFinite(s gpu.Stream, r *rand.Rand, d *decode) {
 		for i, w := range want {
 			g := float64(gpu.FP32.Load(got[4*i:]))
 			if finite(g) != finite(w) || (finite(w) && math.Abs(g-w) > 1e-4) {
-				e.Fatalf(
-					"%s window %d, cap %v, %d splits: element %d is %v, reference %v",
-					what,
-					d.Window,
-					d.SoftCap,
-					splits,
-					i,
-					g,
-					w,
-				)
+				e.Fatalf("%s window %d, cap %v, %d splits: element %d is %v, reference %v",
+					what, d.Window, d.SoftCap, splits, i, g, w)
 			}
 		}
 	}

@@ -224,11 +224,8 @@ func testTimeline(e *env) {
 	}
 
 	e.sync(s1)
-	if got := e.get(
-		s1,
-		slots.Addr(),
-		16,
-	); binary.LittleEndian.Uint64(got) != 50 ||
+	if got := e.get(s1, slots.Addr(),
+		16); binary.LittleEndian.Uint64(got) != 50 ||
 		binary.LittleEndian.Uint64(got[8:]) != 50 {
 		e.Errorf("slots: % x", got)
 	}
@@ -329,12 +326,8 @@ func (e *env) oneStream(id byte) error {
 		}
 
 		want := bytes.Repeat([]byte{id ^ byte(i<<3)}, 65536)
-		err = errors.Join(
-			s.Fill(m.Addr(), 65536, want[0]),
-			s.Copy([]gpu.Copy{{Dst: h.Addr(), Src: m.Addr(), Bytes: 65536}}),
-			gpu.Sync(e.Context(), s),
-			m.Free(),
-		)
+		err = errors.Join(s.Fill(m.Addr(), 65536, want[0]),
+			s.Copy([]gpu.Copy{{Dst: h.Addr(), Src: m.Addr(), Bytes: 65536}}), gpu.Sync(e.Context(), s), m.Free())
 		if err != nil {
 			return err
 		}

@@ -160,13 +160,8 @@ func (d *Device) reserve(size int64) error {
 		return gpu.ErrClosed
 	}
 	if size > d.cfg.MemoryBytes-d.used {
-		return fmt.Errorf(
-			"%w: %d bytes wanted, %d of %d free",
-			gpu.ErrNoMemory,
-			size,
-			d.cfg.MemoryBytes-d.used,
-			d.cfg.MemoryBytes,
-		)
+		return fmt.Errorf("%w: %d bytes wanted, %d of %d free",
+			gpu.ErrNoMemory, size, d.cfg.MemoryBytes-d.used, d.cfg.MemoryBytes)
 	}
 	d.used += size
 	return nil
@@ -259,13 +254,8 @@ func (d *Device) close() (streams []*stream, err error) {
 	if len(d.streams)+len(d.mems)+len(d.spaces) > 0 {
 		errs = append(
 			errs,
-			fmt.Errorf(
-				"%w: %d streams, %d allocations, %d spaces",
-				gpu.ErrLeak,
-				len(d.streams),
-				len(d.mems),
-				len(d.spaces),
-			),
+			fmt.Errorf("%w: %d streams, %d allocations, %d spaces",
+				gpu.ErrLeak, len(d.streams), len(d.mems), len(d.spaces)),
 		)
 	}
 

@@ -135,10 +135,8 @@ func BenchmarkCopy(b *testing.B) {
 
 	var batch []gpu.Copy
 	for i, p := range rand.Perm(count) {
-		batch = append(
-			batch,
-			gpu.Copy{Dst: pool.Addr() + gpu.Addr(page*(count+i)), Src: pool.Addr() + gpu.Addr(page*p), Bytes: page},
-		)
+		batch = append(batch,
+			gpu.Copy{Dst: pool.Addr() + gpu.Addr(page*(count+i)), Src: pool.Addr() + gpu.Addr(page*p), Bytes: page})
 	}
 
 	device := time.Duration(1 << 62)

@@ -115,12 +115,8 @@ func (c *FDConn) RecvHello(ctx context.Context, timeout time.Duration) (Attachme
 		return AttachmentID{}, err
 	}
 	if f.kind != frameHello || len(fds) > 0 {
-		return AttachmentID{}, fmt.Errorf(
-			"%w: frame of kind %d with %d descriptors, want hello",
-			paging.ErrInvalid,
-			f.kind,
-			len(fds),
-		)
+		return AttachmentID{}, fmt.Errorf("%w: frame of kind %d with %d descriptors, want hello",
+			paging.ErrInvalid, f.kind, len(fds))
 	}
 	return f.attachment, nil
 }
@@ -193,13 +189,8 @@ func (c *FDConn) RecvExtents(ctx context.Context) ([]Extent, error) {
 	}
 	if f.kind != frameExtents || len(fds) != len(f.extents) {
 		closeAll(ctx, fds)
-		return nil, fmt.Errorf(
-			"%w: frame of kind %d for %d extents came with %d descriptors",
-			paging.ErrInvalid,
-			f.kind,
-			len(f.extents),
-			len(fds),
-		)
+		return nil, fmt.Errorf("%w: frame of kind %d for %d extents came with %d descriptors",
+			paging.ErrInvalid, f.kind, len(f.extents), len(fds))
 	}
 
 	if err := c.send(ctx, &frame{kind: frameAck, seq: f.seq, count: uint32(len(fds))}, nil); err != nil {
@@ -276,22 +267,13 @@ func (c *FDConn) SendRegion(ctx context.Context, e Extent) error {
 // handleAck validates a frame that must be an acknowledgement.
 func (c *FDConn) handleAck(f *frame, fds int) error {
 	if f.kind != frameAck || fds > 0 {
-		return fmt.Errorf(
-			"%w: unexpected frame of kind %d with %d descriptors on the fd socket",
-			paging.ErrInvalid,
-			f.kind,
-			fds,
-		)
+		return fmt.Errorf("%w: unexpected frame of kind %d with %d descriptors on the fd socket",
+			paging.ErrInvalid, f.kind, fds)
 	}
 
 	if want := c.removeUnacked(f.seq); want == 0 || f.count != want {
-		return fmt.Errorf(
-			"%w: the client acknowledged %d descriptors for frame %d, want %d",
-			paging.ErrInvalid,
-			f.count,
-			f.seq,
-			want,
-		)
+		return fmt.Errorf("%w: the client acknowledged %d descriptors for frame %d, want %d",
+			paging.ErrInvalid, f.count, f.seq, want)
 	}
 	return nil
 }
@@ -370,12 +352,8 @@ func (c *FDConn) recv(ctx context.Context) (*frame, []int, error) {
 
 	err = rightsErr
 	if err == nil && flags&(unix.MSG_TRUNC|unix.MSG_CTRUNC) != 0 {
-		err = fmt.Errorf(
-			"%w: truncated packet on the fd socket (flags %#x, %d descriptors received)",
-			paging.ErrInvalid,
-			flags,
-			len(fds),
-		)
+		err = fmt.Errorf("%w: truncated packet on the fd socket (flags %#x, %d descriptors received)",
+			paging.ErrInvalid, flags, len(fds))
 	}
 
 	var f *frame

@@ -73,14 +73,8 @@ func (f Fences) Await(ctx context.Context, slot int, value uint64) error {
 		case <-timer.C:
 		case <-ctx.Done():
 			timer.Stop()
-			return fmt.Errorf(
-				"fence slot %d is at %d, want %d: %w: %w",
-				slot,
-				have,
-				value,
-				context.Cause(ctx),
-				paging.ErrExpired,
-			)
+			return fmt.Errorf("fence slot %d is at %d, want %d: %w: %w",
+				slot, have, value, context.Cause(ctx), paging.ErrExpired)
 		}
 	}
 }

@@ -54,11 +54,8 @@ func OpenFile(f *os.File, bytes int64) (*File, error) {
 
 	// Check this first, because unlike fstat it never calls into the file system.
 	if _, err := unix.FcntlInt(uintptr(fd), unix.F_GET_SEALS, 0); err != nil {
-		return nil, fmt.Errorf(
-			"shared memory: %w: the file is not in memory; use /dev/shm or a memfd: %w",
-			paging.ErrIncompatible,
-			err,
-		)
+		return nil, fmt.Errorf("shared memory: %w: the file is not in memory; use /dev/shm or a memfd: %w",
+			paging.ErrIncompatible, err)
 	}
 
 	err := unix.Fstat(fd, &st)
@@ -71,24 +68,14 @@ func OpenFile(f *os.File, bytes int64) (*File, error) {
 	case err != nil || flagsErr != nil:
 		err = fmt.Errorf("inspect shared memory descriptor: %w: %w", paging.ErrInvalid, errors.Join(err, flagsErr))
 	case st.Size != bytes || st.Mode&unix.S_IFMT != unix.S_IFREG:
-		err = fmt.Errorf(
-			"shared memory: %w: it has %d bytes (mode %#o), want %d",
-			paging.ErrIncompatible,
-			st.Size,
-			st.Mode,
-			bytes,
-		)
+		err = fmt.Errorf("shared memory: %w: it has %d bytes (mode %#o), want %d",
+			paging.ErrIncompatible, st.Size, st.Mode, bytes)
 	case int64(fs.Type) != unix.TMPFS_MAGIC: //nolint:unconvert // 32 bits wide on some machines
-		err = fmt.Errorf(
-			"shared memory: %w: the file is not in memory (file system %#x); use /dev/shm or a memfd",
-			paging.ErrIncompatible,
-			fs.Type,
-		)
+		err = fmt.Errorf("shared memory: %w: the file is not in memory (file system %#x); use /dev/shm or a memfd",
+			paging.ErrIncompatible, fs.Type)
 	case flags&unix.O_ACCMODE != unix.O_RDWR || flags&unix.O_APPEND != 0:
-		err = fmt.Errorf(
-			"shared memory: %w: the file must be opened with O_RDWR and without O_APPEND",
-			paging.ErrIncompatible,
-		)
+		err = fmt.Errorf("shared memory: %w: the file must be opened with O_RDWR and without O_APPEND",
+			paging.ErrIncompatible)
 	}
 	if err != nil {
 		return nil, err

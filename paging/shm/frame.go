@@ -119,12 +119,8 @@ func decodeFrame(b []byte) (*frame, error) {
 	case f.kind == frameExtents && len(p) >= 8:
 		return f, f.decodeExtents(p)
 	default:
-		return nil, fmt.Errorf(
-			"%w: malformed fd socket frame of kind %d with %d bytes",
-			paging.ErrInvalid,
-			f.kind,
-			len(p),
-		)
+		return nil, fmt.Errorf("%w: malformed fd socket frame of kind %d with %d bytes",
+			paging.ErrInvalid, f.kind, len(p))
 	}
 	return f, nil
 }

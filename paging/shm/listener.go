@@ -33,13 +33,8 @@ type Listener struct {
 // kind of file, and otherwise ErrIO.
 func ListenFD(path string, mode fs.FileMode, gid int) (*Listener, error) {
 	if path == "" || len(path) > maxSocketPath {
-		return nil, fmt.Errorf(
-			"listen on %q: %w: socket path of %d bytes, want 1 to %d",
-			path,
-			paging.ErrInvalid,
-			len(path),
-			maxSocketPath,
-		)
+		return nil, fmt.Errorf("listen on %q: %w: socket path of %d bytes, want 1 to %d",
+			path, paging.ErrInvalid, len(path), maxSocketPath)
 	}
 
 	if err := checkReplaceable(path); err != nil {

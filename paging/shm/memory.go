@@ -105,13 +105,8 @@ func CreateStaging(name string, bytes int64) (*Memory, error) {
 
 func create(name string, bytes int64, huge bool) (*Memory, error) {
 	if bytes <= 0 || bytes%paging.UnitBytes != 0 {
-		return nil, fmt.Errorf(
-			"create %s: %w: %d bytes, want a multiple of %d",
-			name,
-			paging.ErrInvalid,
-			bytes,
-			paging.UnitBytes,
-		)
+		return nil, fmt.Errorf("create %s: %w: %d bytes, want a multiple of %d",
+			name, paging.ErrInvalid, bytes, paging.UnitBytes)
 	}
 
 	// Try hugetlb first and fall back to ordinary pages.
@@ -311,13 +306,8 @@ func checkShared(fd int, bytes int64, wantSeals int) error {
 		return fmt.Errorf("map descriptor: %w: %w", paging.ErrInvalid, err)
 	}
 	if bytes <= 0 || st.Size != bytes || st.Mode&unix.S_IFMT != unix.S_IFREG {
-		return fmt.Errorf(
-			"map descriptor: %w: it has %d bytes (mode %#o), want %d",
-			paging.ErrIncompatible,
-			st.Size,
-			st.Mode,
-			bytes,
-		)
+		return fmt.Errorf("map descriptor: %w: it has %d bytes (mode %#o), want %d",
+			paging.ErrIncompatible, st.Size, st.Mode, bytes)
 	}
 
 	seals, err := unix.FcntlInt(uintptr(fd), unix.F_GET_SEALS, 0)

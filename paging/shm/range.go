@@ -21,12 +21,8 @@ type Range struct{ data []byte }
 // Reserve reserves address space without using memory. bytes must be a multiple of 4096.
 func Reserve(bytes int64) (*Range, error) {
 	if bytes <= 0 || bytes%paging.UnitBytes != 0 {
-		return nil, fmt.Errorf(
-			"reserve %d bytes of address space: %w: want a multiple of %d",
-			bytes,
-			paging.ErrInvalid,
-			paging.UnitBytes,
-		)
+		return nil, fmt.Errorf("reserve %d bytes of address space: %w: want a multiple of %d",
+			bytes, paging.ErrInvalid, paging.UnitBytes)
 	}
 
 	data, err := unix.Mmap(-1, 0, int(bytes), unix.PROT_NONE, unix.MAP_PRIVATE|unix.MAP_ANONYMOUS|unix.MAP_NORESERVE)
@@ -59,14 +55,8 @@ func (r *Range) mapShared(offset int64, fd int, bytes int64, wantSeals, prot int
 	}
 
 	data := r.data[offset : offset+bytes : offset+bytes]
-	if _, err := unix.MmapPtr(
-		fd,
-		0,
-		unsafe.Pointer(&data[0]),
-		uintptr(bytes),
-		prot,
-		unix.MAP_SHARED|unix.MAP_FIXED,
-	); err != nil {
+	if _, err := unix.MmapPtr(fd, 0, unsafe.Pointer(&data[0]), uintptr(bytes), prot,
+		unix.MAP_SHARED|unix.MAP_FIXED); err != nil {
 		return nil, fmt.Errorf("map %d bytes at %d of a range: %w: %w", bytes, offset, paging.ErrIO, err)
 	}
 	return &Memory{data: data, fd: -1, parent: r}, nil

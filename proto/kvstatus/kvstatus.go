@@ -145,10 +145,8 @@ func FromDetail(d *kvtierv1.ErrorDetail) error {
 		}
 	}
 
-	return WithRetry(
-		&remoteError{text: d.GetMessage(), sentinel: sentinel, fromNode: true},
-		d.GetRetryAfter().AsDuration(),
-	)
+	return WithRetry(&remoteError{text: d.GetMessage(), sentinel: sentinel, fromNode: true},
+		d.GetRetryAfter().AsDuration())
 }
 
 // FromNode reports whether err was returned by a node, as opposed to a transport failure.

@@ -42,10 +42,8 @@ func TestIdleChannelStaysUp(t *testing.T) {
 func idleChannel(t *testing.T, streaming bool) {
 	pipes := bufconn.Listen(64 << 10)
 	listener := &countingListener{Listener: pipes}
-	server := grpc.NewServer(
-		grpc.KeepaliveParams(ServerKeepalive()),
-		grpc.KeepaliveEnforcementPolicy(ServerEnforcement()),
-	)
+	server := grpc.NewServer(grpc.KeepaliveParams(ServerKeepalive()),
+		grpc.KeepaliveEnforcementPolicy(ServerEnforcement()))
 	healthv1.RegisterHealthServer(server, health.NewServer())
 	go server.Serve(listener)
 	defer server.Stop()

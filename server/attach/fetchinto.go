@@ -225,17 +225,11 @@ func (x *regionCopy) scatter(h *tier.PinnedPages, device bool) (firstBad int, er
 			page = h.Page(row, column)
 		}
 
-		b.pages, b.refs, b.host = append(
-			b.pages,
-			tier.Page{Bytes: s.Bytes, Sum: s.Sum},
-		), append(
-			b.refs,
-			ref,
-		), append(b.host, page)
-		b.dst, b.slotIndex = append(
-			b.dst,
-			x.region.spans(x.request.Blocks[x.done+row], partAtColumn(h.Parts, column)),
-		), append(b.slotIndex, i)
+		b.pages = append(b.pages, tier.Page{Bytes: s.Bytes, Sum: s.Sum})
+		b.refs = append(b.refs, ref)
+		b.host = append(b.host, page)
+		b.dst = append(b.dst, x.region.spans(x.request.Blocks[x.done+row], partAtColumn(h.Parts, column)))
+		b.slotIndex = append(b.slotIndex, i)
 	}
 
 	errs := make([]error, len(b.pages))

@@ -67,12 +67,8 @@ func (gs *groupTable) join(key groupKey, secret []byte, ranks []uint32) (*group,
 	g.mu.Lock()
 	defer g.mu.Unlock()
 
-	if added := slices.DeleteFunc(
-		slices.Clone(ranks),
-		func(r uint32) bool { return g.ranks[r] > 0 },
-	); len(
-		g.ranks,
-	)+len(added) > wire.MaxRanks {
+	added := slices.DeleteFunc(slices.Clone(ranks), func(r uint32) bool { return g.ranks[r] > 0 })
+	if len(g.ranks)+len(added) > wire.MaxRanks {
 		return nil, fmt.Errorf("group %q has %d ranks; adding %d would exceed the limit of %d: %w",
 			key.name, len(g.ranks), len(added), wire.MaxRanks, paging.ErrInvalid)
 	}

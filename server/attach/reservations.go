@@ -332,12 +332,12 @@ type CommitRequest struct {
 	Rows        []uint32 // empty means all open rows
 	Wait        *Fence   // must be reached before the pages are read
 	Signal      *Fence   // signaled when the call has finished
-	Unless      *Fence   // if reached, the pages may have been overwritten and are discarded
+	AbortFence  *Fence   // if reached, the pages may have been overwritten and are discarded
 }
 
 // Commit copies rows into the cache, publishes them and returns an outcome for each row.
 func (a *Attachment) Commit(ctx context.Context, r *CommitRequest) ([]byte, error) {
-	fence, err := a.beginFencedCall(r.Wait, r.Signal, r.Unless)
+	fence, err := a.beginFencedCall(r.Wait, r.Signal, r.AbortFence)
 	if err != nil {
 		return nil, err
 	}
@@ -365,7 +365,7 @@ func (a *Attachment) Commit(ctx context.Context, r *CommitRequest) ([]byte, erro
 
 	// The source is checked again after the copy, so that torn pages are never published.
 	opt := r.CommitOptions
-	opt.SourceUnchanged = fence.notReached(r.Unless)
+	opt.SourceUnchanged = fence.notReached(r.AbortFence)
 	if rsv.region != nil && rsv.region.file == nil {
 		opt.SourceUnchanged = a.withLivenessCheck(opt.SourceUnchanged)
 	}

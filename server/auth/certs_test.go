@@ -94,10 +94,8 @@ func TestInvalidCertRequests(t *testing.T) {
 		}
 	}
 
-	if _, err := ca.Issue(
-		CertRequest{Identity: node},
-		time.Now().Add(2*AuthorityValidity),
-	); !errors.Is(err, paging.ErrInvalid) {
+	if _, err := ca.Issue(CertRequest{Identity: node},
+		time.Now().Add(2*AuthorityValidity)); !errors.Is(err, paging.ErrInvalid) {
 		t.Errorf("issue after the CA expired: %v", err)
 	}
 

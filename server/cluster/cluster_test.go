@@ -63,10 +63,8 @@ func TestCloseIsolatedLeader(t *testing.T) {
 			waiting.Go(func() {
 				ctx, cancel := context.WithTimeout(context.Background(), 10*time.Second)
 				defer cancel()
-				if _, err := leader.Cluster.Directory().Propose(
-					ctx,
-					joinCommand(9),
-				); !errors.Is(err, paging.ErrUnavailable) &&
+				if _, err := leader.Cluster.Directory().Propose(ctx,
+					joinCommand(9)); !errors.Is(err, paging.ErrUnavailable) &&
 					!errors.Is(err, paging.ErrClosed) {
 					t.Errorf("proposed to a leader that is closed: %v", err)
 				}
@@ -120,31 +118,24 @@ func TestBrokenDataPort(t *testing.T) {
 					if time.Since(start) > 2*time.Second {
 						t.Fatal("the node is still used after 2 s")
 					}
-					local.fetch(
-						tier.FetchRequest{Namespace: tc.NamespaceID, Hashes: alone[i : i+1], First: i},
-						200*time.Millisecond,
-					)
+					local.fetch(tier.FetchRequest{Namespace: tc.NamespaceID, Hashes: alone[i : i+1], First: i},
+						200*time.Millisecond)
 				}
 
 				got, _ := local.fetch(tier.FetchRequest{Namespace: tc.NamespaceID, Hashes: alone}, time.Second)
 				if got.took > 50*time.Millisecond {
 					t.Errorf("an unhealthy node delayed a fetch by %v", got.took)
 				}
-				if got, _ := local.fetch(
-					tier.FetchRequest{Namespace: tc.NamespaceID, Hashes: both},
-					time.Second,
-				); got.usable != len(both) ||
+				if got, _ := local.fetch(tier.FetchRequest{Namespace: tc.NamespaceID, Hashes: both},
+					time.Second); got.usable != len(both) ||
 					got.took > 50*time.Millisecond {
 					t.Errorf("%d of %d blocks that another node has, in %v: %v",
 						got.usable, len(both), got.took, got.misses)
 				}
 
 				tc.Net.Heal()
-				tc.Eventually(
-					10*time.Second,
-					"the node is used again",
-					func() bool { return local.usable(tc.NamespaceID, alone) == len(alone) },
-				)
+				tc.Eventually(10*time.Second, "the node is used again",
+					func() bool { return local.usable(tc.NamespaceID, alone) == len(alone) })
 			})
 		})
 	}
@@ -162,10 +153,8 @@ func TestDivergentCopies(t *testing.T) {
 			tc.waitForClaims()
 			tc.Net.SetDelay(1, 0, time.Duration(c)*time.Millisecond)
 			time.AfterFunc(time.Duration(c)*time.Millisecond+100*time.Microsecond, func() { tc.Net.Reset(0, 1+c%2) })
-			if got, _ := tc.Nodes[0].fetch(
-				tier.FetchRequest{Namespace: tc.NamespaceID, Hashes: hashes},
-				5*time.Second,
-			); got.usable != 20 {
+			if got, _ := tc.Nodes[0].fetch(tier.FetchRequest{Namespace: tc.NamespaceID, Hashes: hashes},
+				5*time.Second); got.usable != 20 {
 				t.Errorf("chain %d: %d blocks, %v", c, got.usable, got.misses)
 			}
 			time.Sleep(500 * time.Millisecond) // let the prober reconnect
@@ -241,11 +230,8 @@ func TestMinority(t *testing.T) {
 
 		tc.Net.Heal()
 		tc.waitForClaims()
-		tc.Eventually(
-			10*time.Second,
-			"the minority's new blocks to become visible",
-			func() bool { return rest[2].usable(tc.NamespaceID, fresh) == 8 },
-		)
+		tc.Eventually(10*time.Second, "the minority's new blocks to become visible",
+			func() bool { return rest[2].usable(tc.NamespaceID, fresh) == 8 })
 	})
 }
 
@@ -284,10 +270,8 @@ func TestRollingRestart(t *testing.T) {
 			tc.Leader()
 			tc.Eventually(repairPeriod, "the blocks of all nodes are seen by all", func() bool {
 				for _, x := range tc.Nodes {
-					if got, ok := x.fetch(
-						tier.FetchRequest{Namespace: tc.NamespaceID, Hashes: kept},
-						time.Second,
-					); !ok ||
+					if got, ok := x.fetch(tier.FetchRequest{Namespace: tc.NamespaceID, Hashes: kept},
+						time.Second); !ok ||
 						got.usable != len(kept) {
 						return false
 					}
@@ -331,21 +315,16 @@ func TestGraceTime(t *testing.T) {
 		gone.Shutdown()
 		time.Sleep(10 * time.Second)
 		gone.Start()
-		never(
-			"claims were dropped despite a timely restart",
-			20*time.Second,
-			func() bool { n, _ := claims(); return n != 50 },
-		)
+		never("claims were dropped despite a timely restart", 20*time.Second,
+			func() bool { n, _ := claims(); return n != 50 })
 		if m := gone.Cluster.Claimer().Metrics(); m.Compares == 0 || m.RepairedBuckets > 0 {
 			t.Errorf("after a restart: %+v", m)
 		}
 
 		gone.Crash()
 		time.Sleep(clustertest.MaxFailureDelay + clustertest.GossipInterval)
-		if got, _ := local.fetch(
-			tier.FetchRequest{Namespace: tc.NamespaceID, Hashes: hashes},
-			time.Second,
-		); got.usable != 0 ||
+		if got, _ := local.fetch(tier.FetchRequest{Namespace: tc.NamespaceID, Hashes: hashes},
+			time.Second); got.usable != 0 ||
 			got.took > time.Millisecond {
 			t.Errorf("%d blocks of a node that is gone, in %v", got.usable, got.took)
 		}
@@ -355,11 +334,8 @@ func TestGraceTime(t *testing.T) {
 			return state == kvtierv1.NodeState_NODE_STATE_DOWN
 		})
 
-		never(
-			"claims were dropped before the grace time",
-			55*time.Second,
-			func() bool { n, _ := claims(); return n != 50 },
-		)
+		never("claims were dropped before the grace time", 55*time.Second,
+			func() bool { n, _ := claims(); return n != 50 })
 		tc.Eventually(15*time.Second, "its claims are dropped", func() bool { n, _ := claims(); return n == 0 })
 		gone.Start()
 		tc.waitForClaims()
@@ -392,11 +368,8 @@ func TestGossipFailureAloneDoesNotMarkDown(t *testing.T) {
 		}
 
 		x.Crash()
-		tc.Eventually(
-			8*time.Second,
-			"it is recorded as down",
-			func() bool { return state() == kvtierv1.NodeState_NODE_STATE_DOWN },
-		)
+		tc.Eventually(8*time.Second, "it is recorded as down",
+			func() bool { return state() == kvtierv1.NodeState_NODE_STATE_DOWN })
 	})
 }
 
@@ -437,11 +410,8 @@ func TestRemovedNodeRejoins(t *testing.T) {
 					tc.Net.Heal()
 					tc.Leader()
 					tc.waitForClaims()
-					tc.Eventually(
-						10*time.Second,
-						"its blocks are found",
-						func() bool { return tc.Nodes[0].usable(tc.NamespaceID, chain(1, 0, 50)) == 50 },
-					)
+					tc.Eventually(10*time.Second, "its blocks are found",
+						func() bool { return tc.Nodes[0].usable(tc.NamespaceID, chain(1, 0, 50)) == 50 })
 				},
 			)
 		})
@@ -482,11 +452,8 @@ func TestNamespaceExpiry(t *testing.T) {
 			return ok
 		}
 
-		tc.Eventually(
-			5*time.Second,
-			"namespaces are announced",
-			func() bool { return known(tc.Namespace) && known(tc.tp) },
-		)
+		tc.Eventually(5*time.Second, "namespaces are announced",
+			func() bool { return known(tc.Namespace) && known(tc.tp) })
 		unused := tiertest.Namespace(8)
 		late := tiertest.Namespace(9)
 		tc.Nodes[0].Cluster.Announce(unused)
@@ -513,20 +480,14 @@ func TestNamespaceExpiry(t *testing.T) {
 			time.Sleep(2 * time.Second)
 		}
 
-		tc.Eventually(
-			2*cluster.NamespaceScanInterval,
-			"the unused namespace to expire",
-			func() bool { return !known(unused) },
-		)
+		tc.Eventually(2*cluster.NamespaceScanInterval, "the unused namespace to expire",
+			func() bool { return !known(unused) })
 		if !known(tc.Namespace) {
 			t.Error("a namespace in use was removed")
 		}
 
-		tc.Eventually(
-			2*cluster.NamespaceScanInterval,
-			"a namespace in use to be announced again",
-			func() bool { return known(tc.tp) },
-		)
+		tc.Eventually(2*cluster.NamespaceScanInterval, "a namespace in use to be announced again",
+			func() bool { return known(tc.tp) })
 	})
 }
 
@@ -563,11 +524,8 @@ func TestDuplicateIDAfterStartup(t *testing.T) {
 		defer duplicate.Close()
 
 		see(at)
-		tc.Eventually(
-			5*time.Second,
-			"the replica to stop",
-			func() bool { return leader.Cluster.Directory().Err() != nil },
-		)
+		tc.Eventually(5*time.Second, "the replica to stop",
+			func() bool { return leader.Cluster.Directory().Err() != nil })
 		var reason *cluster.DuplicateNodeIDError
 		if err := leader.Cluster.Directory().Err(); !errors.As(err, &reason) || reason.Address != at {
 			t.Errorf("replica error: %v", err)
@@ -589,10 +547,8 @@ func TestDuplicateIDAfterStartup(t *testing.T) {
 		if _, err := rest[0].Cluster.Directory().Propose(ctx, joinCommand(9)); err != nil {
 			t.Errorf("a command of another node: %v", err)
 		}
-		if _, err := leader.Cluster.Directory().Propose(
-			ctx,
-			joinCommand(10),
-		); !errors.Is(err, paging.ErrUnavailable) ||
+		if _, err := leader.Cluster.Directory().Propose(ctx,
+			joinCommand(10)); !errors.Is(err, paging.ErrUnavailable) ||
 			!errors.As(err, &reason) {
 			t.Errorf("proposal on the duplicate: %v", err)
 		}

@@ -93,10 +93,8 @@ func TestRateLimiterCancelAndRateChange(t *testing.T) {
 		}
 
 		rate.Store(1000)
-		if took, err := wait(
-			time.Minute,
-			1000,
-		); err != nil || took < 500*time.Millisecond ||
+		if took, err := wait(time.Minute,
+			1000); err != nil || took < 500*time.Millisecond ||
 			took > 1100*time.Millisecond {
 			t.Errorf("a second's worth after that: %v, %v", took, err)
 		}

@@ -121,10 +121,8 @@ func (n *Node) FetchRemote(
 	req := transport.FetchRequest{Namespace: ns, Pages: make([]transport.WantedPage, len(pages)), Sink: s}
 	r := reachCache{n: n}
 	n.forEachHolders(ns, hashes, func(block int, k placement.BlockKey, holders []dirstate.Holder) {
-		holders = slices.DeleteFunc(
-			slices.Clone(holders),
-			func(h dirstate.Holder) bool { return !r.has(h.Node) || n.hints.hasPeerMiss(k, h.Node) },
-		)
+		holders = slices.DeleteFunc(slices.Clone(holders),
+			func(h dirstate.Holder) bool { return !r.has(h.Node) || n.hints.hasPeerMiss(k, h.Node) })
 		for i := firsts[block]; i < firsts[block+1]; i++ {
 			p := &pages[i]
 			s.keys[i] = k

@@ -52,10 +52,8 @@ func TestCorruptSourcePage(t *testing.T) {
 			func(h *tier.Hierarchy) error { _, err := h.Demote(tc.NamespaceID, onDisk, paging.TierRAM); return err },
 		)
 		tc.waitForClaims()
-		hold, err := owner.Tiers.Fetch(
-			context.Background(),
-			tier.FetchRequest{Namespace: tc.NamespaceID, Hashes: inRAM},
-		)
+		hold, err := owner.Tiers.Fetch(context.Background(),
+			tier.FetchRequest{Namespace: tc.NamespaceID, Hashes: inRAM})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -96,10 +94,8 @@ func TestCorruptRAMCopyFallsBackToDisk(t *testing.T) {
 			func(h *tier.Hierarchy) error { _, err := h.Demote(tc.NamespaceID, hashes, paging.TierRAM); return err },
 		)
 		tc.waitForClaims()
-		hold, err := owner.Tiers.Fetch(
-			context.Background(),
-			tier.FetchRequest{Namespace: tc.NamespaceID, Hashes: hashes},
-		)
+		hold, err := owner.Tiers.Fetch(context.Background(),
+			tier.FetchRequest{Namespace: tc.NamespaceID, Hashes: hashes})
 		if err != nil || hold.Usable != 3 {
 			t.Fatal(hold.Usable, err)
 		}
@@ -155,12 +151,8 @@ func TestCallsWhileClosing(t *testing.T) {
 				done := 0
 				dst := make([]byte, pageBytes)
 				for i := range 50 {
-					local.Cluster.FetchRemote(
-						context.Background(),
-						tc.NamespaceID,
-						[]tier.RemotePage{{Hash: hashes[i], Dst: dst}},
-						func(int, uint64, error) { done++ },
-					)
+					local.Cluster.FetchRemote(context.Background(), tc.NamespaceID,
+						[]tier.RemotePage{{Hash: hashes[i], Dst: dst}}, func(int, uint64, error) { done++ })
 				}
 
 				if done != 50 {
@@ -208,20 +200,15 @@ func TestDiskHangsUnderARemoteRead(t *testing.T) {
 		})
 
 		for range 3 {
-			if got, _ := local.fetch(
-				tier.FetchRequest{Namespace: tc.NamespaceID, Hashes: hung},
-				500*time.Millisecond,
-			); got.usable != 0 ||
+			if got, _ := local.fetch(tier.FetchRequest{Namespace: tc.NamespaceID, Hashes: hung},
+				500*time.Millisecond); got.usable != 0 ||
 				got.took > 600*time.Millisecond {
 				t.Errorf("%d blocks from a disk that hangs, in %v", got.usable, got.took)
 			}
 		}
 
-		tc.Eventually(
-			10*time.Second,
-			"other pages are read",
-			func() bool { return local.usable(tc.NamespaceID, fine) == 6 },
-		)
+		tc.Eventually(10*time.Second, "other pages are read",
+			func() bool { return local.usable(tc.NamespaceID, fine) == 6 })
 		start := time.Now()
 		if err := owner.Cluster.Close(); err != nil {
 			t.Error(err)

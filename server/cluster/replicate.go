@@ -174,10 +174,8 @@ func (e *pullSources) add(
 
 	for i := range hashes {
 		keys[i] = ClaimKey(ns, hashes[i])
-		first[i] = !slices.ContainsFunc(
-			e.holders[keys[i]],
-			func(o dirstate.Holder) bool { return o.Parts.Contains(h.Parts) },
-		)
+		first[i] = !slices.ContainsFunc(e.holders[keys[i]],
+			func(o dirstate.Holder) bool { return o.Parts.Contains(h.Parts) })
 		e.holders[keys[i]] = append(e.holders[keys[i]], h)
 	}
 
@@ -211,10 +209,8 @@ func (e *pullSources) prepend(k placement.BlockKey, holders []dirstate.Holder) [
 
 	out := slices.Clone(sources)
 	for _, h := range holders {
-		if !slices.ContainsFunc(
-			sources,
-			func(m dirstate.Holder) bool { return m.Node == h.Node && m.Parts.Contains(h.Parts) },
-		) {
+		if !slices.ContainsFunc(sources,
+			func(m dirstate.Holder) bool { return m.Node == h.Node && m.Parts.Contains(h.Parts) }) {
 			out = append(out, h)
 		}
 	}

@@ -165,7 +165,7 @@ func readPair(c *Config, all []Setting, key string, value *yaml.Node) error {
 		return unknownSetting(key, append(names(all), tenantsKey))
 	}
 	if value.Kind != yaml.ScalarNode {
-		return fmt.Errorf("%s: want one value", key)
+		return fmt.Errorf("%s: want one value; write a list as a comma-separated string", key)
 	}
 	return assign(c, all[i], value.Value, originFile)
 }

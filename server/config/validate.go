@@ -82,7 +82,7 @@ func (c *Config) validateSizes(p *problems) {
 		p.add("device", "%v", err)
 	}
 	if c.StagingBytes < paging.UnitBytes || c.StagingBytes > c.RAMBytes {
-		p.add("staging", "%v: want %v to the size of ram, %v", c.StagingBytes, units.Size(paging.UnitBytes), c.RAMBytes)
+		p.add("staging", "%v must be between %v and ram (%v)", c.StagingBytes, units.Size(paging.UnitBytes), c.RAMBytes)
 	}
 	if c.PrefetchBytes < 0 || c.PrefetchBytes > c.RAMBytes {
 		p.add("prefetch", "%v is more than ram, %v", c.PrefetchBytes, c.RAMBytes)
@@ -256,7 +256,7 @@ func ipLiteral(addr string) bool {
 func IsLoopback(addr string) (bool, error) {
 	host, port, err := net.SplitHostPort(addr)
 	if err != nil {
-		return false, errors.New("want host:port, such as 127.0.0.1:7440")
+		return false, errors.New("want host:port")
 	}
 	if n, err := strconv.ParseUint(port, 10, 16); err != nil {
 		return false, fmt.Errorf("port %q: want a number up to 65535", port)

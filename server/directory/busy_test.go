@@ -66,12 +66,8 @@ func TestLongRestore(t *testing.T) {
 					t.Fatal(err)
 				}
 
-				testutil.EventuallyWithin(
-					t,
-					5*time.Second,
-					"the next leader",
-					func() bool { return w.leader(t, 5*time.Second) == leader },
-				)
+				testutil.EventuallyWithin(t, 5*time.Second, "the next leader",
+					func() bool { return w.leader(t, 5*time.Second) == leader })
 				d := w.node(leader)
 				w.propose(t, leader, statetest.Join(statetest.NodeID(50), 1, "saved"), 5*time.Second)
 				var saved bytes.Buffer

@@ -280,12 +280,8 @@ func TestReconcileWaitsForBatchInFlight(t *testing.T) {
 		}
 
 		self := &kvtierv1.JoinNode{Node: other[:], Incarnation: 1}
-		w.propose(
-			t,
-			id,
-			&kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_JoinNode{JoinNode: self}},
-			5*time.Second,
-		)
+		w.propose(t, id, &kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_JoinNode{JoinNode: self}},
+			5*time.Second)
 		r := rand.New(rand.NewPCG(1, 1))
 		batch(1, statetest.RandomKey(r, 1000))
 		w.propose(

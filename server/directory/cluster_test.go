@@ -179,12 +179,8 @@ func newCluster(t *testing.T, n int) *network {
 		id := statetest.NodeID(i + 1)
 		w.add(t)
 		if i == 0 {
-			testutil.EventuallyWithin(
-				t,
-				5*time.Second,
-				"a first leader",
-				func() bool { _, ok := w.node(id).Leader(); return ok },
-			)
+			testutil.EventuallyWithin(t, 5*time.Second, "a first leader",
+				func() bool { _, ok := w.node(id).Leader(); return ok })
 		}
 	}
 
@@ -459,12 +455,8 @@ func TestLeaderDiskHangs(t *testing.T) {
 		}
 
 		w.nodes[old].disk.setHang(false)
-		testutil.EventuallyWithin(
-			t,
-			10*time.Second,
-			"return of the old leader",
-			func() bool { return w.node(old).Stalled() == "" },
-		)
+		testutil.EventuallyWithin(t, 10*time.Second, "return of the old leader",
+			func() bool { return w.node(old).Stalled() == "" })
 		w.agree(t, 10*time.Second)
 	})
 }
@@ -511,11 +503,8 @@ func TestInterruptedHandOver(t *testing.T) {
 			w.setDeaf(old, others[0], true)
 			d := w.node(old)
 			for range 1 + connPool { // use up the stale pooled connections
-				if err := d.applyChange(
-					d.current.Load(),
-					placement.Change{Kind: placement.HandOver, Node: others[0]},
-					0,
-				); err == nil {
+				if err := d.applyChange(d.current.Load(), placement.Change{Kind: placement.HandOver, Node: others[0]},
+					0); err == nil {
 					t.Error("leadership was transferred to an unresponsive node")
 				}
 			}
@@ -524,12 +513,8 @@ func TestInterruptedHandOver(t *testing.T) {
 			w.propose(t, others[1], statetest.Join(statetest.NodeID(50), uint64(round+1), "n"), 10*time.Second)
 			t.Logf("resumed after %v", time.Since(start))
 			w.setDeaf(old, others[0], false)
-			testutil.EventuallyWithin(
-				t,
-				20*time.Second,
-				"return of the old leader",
-				func() bool { return w.node(old).Stalled() == "" },
-			)
+			testutil.EventuallyWithin(t, 20*time.Second, "return of the old leader",
+				func() bool { return w.node(old).Stalled() == "" })
 			w.propose(t, old, statetest.Join(statetest.NodeID(51), uint64(round+1), "n"), 10*time.Second)
 			w.agree(t, 10*time.Second)
 		}
@@ -554,20 +539,13 @@ func TestLeadershipFlaps(t *testing.T) {
 			if to == last {
 				to = statetest.NodeID(1 + (changes+1)%3)
 			}
-			if err := d.applyChange(
-				d.current.Load(),
-				placement.Change{Kind: placement.HandOver, Node: to},
-				0,
-			); err != nil {
+			if err := d.applyChange(d.current.Load(), placement.Change{Kind: placement.HandOver, Node: to},
+				0); err != nil {
 				t.Fatal(err)
 			}
 
-			testutil.EventuallyWithin(
-				t,
-				time.Second,
-				"other leader",
-				func() bool { last = w.leader(t, time.Second); return last == to },
-			)
+			testutil.EventuallyWithin(t, time.Second, "other leader",
+				func() bool { last = w.leader(t, time.Second); return last == to })
 		}
 
 		t.Logf("%d leaders in %v", changes, time.Since(start))

@@ -225,7 +225,9 @@ func (d *Directory) NoQuorum() string {
 
 	slices.Sort(gone)
 	return fmt.Sprintf(
-		"no quorum: of %d voters, these are unreachable: %s; start them or, if they are permanently lost, see quorum recovery in docs/guides/cluster.md",
+		"no quorum: %d of %d voters are unreachable: %s; "+
+			"start them or, if they are permanently lost, see quorum recovery in docs/guides/cluster.md",
+		len(gone),
 		voters,
 		strings.Join(gone, ", "),
 	)

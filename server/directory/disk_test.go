@@ -236,7 +236,8 @@ func (f *cachedFile) WriteAt(b []byte, at int64) (int, error) {
 	defer f.of.mu.Unlock()
 	end := int(at) + len(b)
 	if more := end - len(f.cache); more > 0 {
-		f.cache, f.disk = append(f.cache, make([]byte, more)...), append(f.disk, make([]byte, more)...)
+		f.cache = append(f.cache, make([]byte, more)...)
+		f.disk = append(f.disk, make([]byte, more)...)
 	}
 	f.dirty = append(f.dirty, [2]int{int(at), end})
 	return copy(f.cache[at:], b), nil

@@ -23,12 +23,8 @@ import (
 func (w *network) rejoins(t *testing.T, id placement.NodeID, repair func()) {
 	t.Helper()
 	d := w.node(id)
-	testutil.EventuallyWithin(
-		t,
-		10*time.Second,
-		"the disk failure to be reported",
-		func() bool { return d.Stalled() != "" },
-	)
+	testutil.EventuallyWithin(t, 10*time.Second, "the disk failure to be reported",
+		func() bool { return d.Stalled() != "" })
 	if !strings.Contains(d.Stalled(), "disk") {
 		t.Errorf("Stalled() = %q", d.Stalled())
 	}
@@ -82,12 +78,8 @@ func TestLeaderDiskFails(t *testing.T) {
 			old := w.leader(t, 5*time.Second)
 			w.disk(old).setBroken(fault)
 			start := time.Now()
-			w.propose(
-				t,
-				statetest.NodeID(1+int(old[0])%3),
-				statetest.Join(statetest.NodeID(50), 1, "after"),
-				10*time.Second,
-			)
+			w.propose(t, statetest.NodeID(1+int(old[0])%3), statetest.Join(statetest.NodeID(50), 1, "after"),
+				10*time.Second)
 			if took := time.Since(start); took > 2*time.Second {
 				t.Errorf("%v: committed after %v, more than 2 s", fault, took)
 			}
@@ -110,12 +102,8 @@ func TestLeaderRefusesOneAppend(t *testing.T) {
 			leader := w.leader(t, 10*time.Second)
 			w.disk(leader).setRefuse(1)
 			w.propose(t, leader, statetest.Join(statetest.NodeID(50), uint64(round+1), "n"), 10*time.Second)
-			testutil.EventuallyWithin(
-				t,
-				10*time.Second,
-				"return of the replica",
-				func() bool { return w.node(leader).Stalled() == "" },
-			)
+			testutil.EventuallyWithin(t, 10*time.Second, "return of the replica",
+				func() bool { return w.node(leader).Stalled() == "" })
 			w.agree(t, 10*time.Second)
 		}
 	})
@@ -224,10 +212,8 @@ func TestRealLogAfterAFailedWrite(t *testing.T) {
 		for i := range 5 {
 			files.failSyncs(1)
 			for j := range 3 {
-				if r, err := d.Propose(
-					t.Context(),
-					statetest.Join(statetest.NodeID(10*i+j+2), 1, "n"),
-				); err != nil ||
+				if r, err := d.Propose(t.Context(),
+					statetest.Join(statetest.NodeID(10*i+j+2), 1, "n")); err != nil ||
 					r != dirstate.OK {
 					t.Fatalf("command %d after fault %d: %v, %v", j, i, r, err)
 				}
@@ -287,12 +273,8 @@ func TestReadsDoNotGoBack(t *testing.T) {
 
 		w.setMute(id, false)
 		w.propose(t, w.leader(t, 10*time.Second), statetest.Join(statetest.NodeID(51), 1, "after"), 10*time.Second)
-		testutil.EventuallyWithin(
-			t,
-			10*time.Second,
-			"the later state",
-			func() bool { return knows(statetest.NodeID(51)) },
-		)
+		testutil.EventuallyWithin(t, 10*time.Second, "the later state",
+			func() bool { return knows(statetest.NodeID(51)) })
 		if _, all, err := d.SessionFeed().Next(t.Context()); err != nil || !all {
 			t.Errorf("feed reported all = %v, %v", all, err)
 		}
@@ -364,30 +346,18 @@ func TestRestoredSnapshotCannotBeRead(t *testing.T) {
 		w.agree(t, 10*time.Second)
 		to := placement.Change{Kind: placement.HandOver, Node: leader}
 		if now := w.node(w.leader(t, 5*time.Second)); now != w.node(leader) {
-			testutil.EventuallyWithin(
-				t,
-				10*time.Second,
-				"lead of the node with the bad disk",
-				func() bool { return now.applyChange(now.current.Load(), to, 0) == nil },
-			)
+			testutil.EventuallyWithin(t, 10*time.Second, "lead of the node with the bad disk",
+				func() bool { return now.applyChange(now.current.Load(), to, 0) == nil })
 		}
 
-		testutil.EventuallyWithin(
-			t,
-			5*time.Second,
-			"its lead",
-			func() bool { return w.leader(t, 5*time.Second) == leader },
-		)
+		testutil.EventuallyWithin(t, 5*time.Second, "its lead",
+			func() bool { return w.leader(t, 5*time.Second) == leader })
 		if err := w.node(leader).RestoreSnapshot(t.Context(), &saved); !errors.Is(err, paging.ErrUnavailable) {
 			t.Errorf("restore: %v", err)
 		}
 
-		w.propose(
-			t,
-			statetest.NodeID(1+int(leader[0])%3),
-			statetest.Join(statetest.NodeID(50), 1, "after"),
-			5*time.Second,
-		)
+		w.propose(t, statetest.NodeID(1+int(leader[0])%3), statetest.Join(statetest.NodeID(50), 1, "after"),
+			5*time.Second)
 		w.rejoins(t, leader, func() {
 			disk.mu.Lock()
 			defer disk.mu.Unlock()

@@ -101,10 +101,8 @@ func (d *Directory) commitTick(r *replica) bool {
 	ctx, cancel := context.WithTimeout(d.ctx, d.cfg.StallTimeout)
 	defer cancel()
 
-	_, err := d.Propose(
-		ctx,
-		&kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_Tick{Tick: &kvtierv1.Tick{}}},
-	)
+	_, err := d.Propose(ctx,
+		&kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_Tick{Tick: &kvtierv1.Tick{}}})
 
 	// A leader that cannot commit isolates itself: its disk may be failing in a way that no single
 	// call shows. One that is restoring or replaying its log is merely busy.
@@ -159,7 +157,7 @@ func (d *Directory) reconfigure(r *replica, l *leaderState) bool {
 	}
 
 	d.log.Info("directory configuration changed",
-		"change", change.Kind.String(), "node", change.Node.Short(), "why", change.Reason)
+		"change", change.Kind.String(), "node", change.Node.Short(), "reason", change.Reason)
 	return change.Kind != placement.HandOver
 }
 

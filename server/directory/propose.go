@@ -266,10 +266,8 @@ func raftError(err error) error {
 	case errors.Is(err, raft.ErrNotLeader),
 		errors.Is(err, raft.ErrLeadershipLost),
 		errors.Is(err, raft.ErrAbortedByRestore),
-		errors.Is(
-			err,
-			raft.ErrRaftShutdown,
-		),
+		errors.Is(err,
+			raft.ErrRaftShutdown),
 		errors.Is(err, raft.ErrEnqueueTimeout),
 		errors.Is(err, raft.ErrLeadershipTransferInProgress):
 		return fmt.Errorf("directory: %w: %w", err, paging.ErrUnavailable)

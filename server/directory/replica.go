@@ -148,11 +148,8 @@ func (d *Directory) open(bootstrap bool) (*replica, error) {
 		if failure := r.disk.failure(); failure != nil {
 			err = failure // the root cause
 		}
-		return nil, errors.Join(
-			fmt.Errorf("directory in %s: %w", d.cfg.Dir, errors.Join(err, r.fsm.restoreErr)),
-			r.transport.Close(),
-			st.Close(),
-		)
+		return nil, errors.Join(fmt.Errorf("directory in %s: %w", d.cfg.Dir, errors.Join(err, r.fsm.restoreErr)),
+			r.transport.Close(), st.Close())
 	}
 	return r, nil
 }
@@ -169,14 +166,8 @@ func (d *Directory) start(r *replica, bootstrap bool) error {
 		}
 		if !known {
 			self := raft.Server{ID: conf.LocalID, Address: raft.ServerAddress(conf.LocalID)}
-			err := raft.BootstrapCluster(
-				conf,
-				log,
-				stable,
-				snapshots,
-				r.transport,
-				raft.Configuration{Servers: []raft.Server{self}},
-			)
+			err := raft.BootstrapCluster(conf, log, stable, snapshots, r.transport,
+				raft.Configuration{Servers: []raft.Server{self}})
 			if err != nil {
 				return err
 			}
@@ -298,7 +289,7 @@ func (r *replica) limitLogBytes(limit int64) error {
 func (d *Directory) isolate(reason string) {
 	if d.stalled.CompareAndSwap(nil, &reason) {
 		d.current.Load().transport.isolated.Store(true)
-		d.log.Error("directory replica isolated", "why", reason)
+		d.log.Error("directory replica isolated", "reason", reason)
 	}
 }
 

@@ -60,12 +60,8 @@ func TestFailDuringARestart(t *testing.T) {
 		}
 
 		w.disk(statetest.NodeID(1)).setHang(true)
-		testutil.EventuallyWithin(
-			t,
-			10*time.Second,
-			"a replica that is cut off",
-			func() bool { return d.Stalled() != "" },
-		)
+		testutil.EventuallyWithin(t, 10*time.Second, "a replica that is cut off",
+			func() bool { return d.Stalled() != "" })
 		w.disk(statetest.NodeID(1)).setHang(false)
 		testutil.EventuallyWithin(t, 10*time.Second, "another run", func() bool { return d.Stalled() == "" })
 		if !d.current.Load().transport.isolated.Load() {
@@ -98,7 +94,7 @@ func TestLostQuorumIsReported(t *testing.T) {
 		_, err := d.Propose(ctx, statetest.Join(statetest.NodeID(51), 1, "by one"))
 		if took := time.Since(
 			start,
-		); !errors.Is(err, paging.ErrUnavailable) || !strings.Contains(err.Error(), "of 3 voters, these are unreachable: gpu-2, gpu-3;") ||
+		); !errors.Is(err, paging.ErrUnavailable) || !strings.Contains(err.Error(), "2 of 3 voters are unreachable: gpu-2, gpu-3;") ||
 			took > 2*time.Second {
 			t.Errorf("after %v: %v", took, err)
 		}

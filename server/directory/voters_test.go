@@ -15,12 +15,8 @@ func TestVotersGrowWithTheCluster(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := newCluster(t, 2)
-		testutil.EventuallyWithin(
-			t,
-			10*time.Second,
-			"a second replica",
-			func() bool { return w.node(statetest.NodeID(1)).Status().Replicas == 2 },
-		)
+		testutil.EventuallyWithin(t, 10*time.Second, "a second replica",
+			func() bool { return w.node(statetest.NodeID(1)).Status().Replicas == 2 })
 		w.voters(t, 1)
 		id := w.add(t)
 		w.voters(t, 3)
@@ -72,12 +68,8 @@ func TestReplicaWithoutTheLogGetsNoVote(t *testing.T) {
 	t.Parallel()
 	synctest.Test(t, func(t *testing.T) {
 		w := newCluster(t, 2)
-		testutil.EventuallyWithin(
-			t,
-			10*time.Second,
-			"a second replica",
-			func() bool { return w.node(statetest.NodeID(1)).Status().Replicas == 2 },
-		)
+		testutil.EventuallyWithin(t, 10*time.Second, "a second replica",
+			func() bool { return w.node(statetest.NodeID(1)).Status().Replicas == 2 })
 		disk := w.nodes[statetest.NodeID(2)].disk
 		disk.setRefuse(1 << 30)
 		time.Sleep(3 * time.Second)
@@ -88,12 +80,8 @@ func TestReplicaWithoutTheLogGetsNoVote(t *testing.T) {
 		}
 
 		disk.setRefuse(0)
-		testutil.EventuallyWithin(
-			t,
-			2*maxReopenDelay,
-			"three voters",
-			func() bool { return w.node(statetest.NodeID(1)).Status().Voters == 3 },
-		)
+		testutil.EventuallyWithin(t, 2*maxReopenDelay, "three voters",
+			func() bool { return w.node(statetest.NodeID(1)).Status().Voters == 3 })
 	})
 }
 
@@ -108,18 +96,11 @@ func TestTwoVotersDoNotStay(t *testing.T) {
 		w.mu.Unlock()
 
 		w.propose(t, first, statetest.Join(w.add(t), 1, "third"), time.Second)
-		testutil.EventuallyWithin(
-			t,
-			10*time.Second,
-			"a third replica",
-			func() bool { return w.node(first).Status().Replicas == 3 },
-		)
+		testutil.EventuallyWithin(t, 10*time.Second, "a third replica",
+			func() bool { return w.node(first).Status().Replicas == 3 })
 		d := w.node(first)
-		if err := d.applyChange(
-			d.current.Load(),
-			placement.Change{Kind: placement.Promote, Node: statetest.NodeID(2)},
-			0,
-		); err != nil {
+		if err := d.applyChange(d.current.Load(),
+			placement.Change{Kind: placement.Promote, Node: statetest.NodeID(2)}, 0); err != nil {
 			t.Fatal(err)
 		}
 

@@ -130,10 +130,8 @@ func memberlistConfig(cfg *Config, lines *logWriter) (*memberlist.Config, error)
 	conf := memberlist.DefaultLANConfig()
 	var problems []error
 	if cfg.Cluster == "" || len(cfg.Cluster) > maxClusterBytes {
-		problems = append(
-			problems,
-			fmt.Errorf("cluster id of %d bytes, want 1 to %d", len(cfg.Cluster), maxClusterBytes),
-		)
+		problems = append(problems,
+			fmt.Errorf("cluster id of %d bytes, want 1 to %d", len(cfg.Cluster), maxClusterBytes))
 	}
 
 	if n := len(cfg.Key); n != 0 && n != 16 && n != 24 && n != 32 {

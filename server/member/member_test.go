@@ -192,19 +192,11 @@ func TestNodesFindEachOtherAndSeeADeath(t *testing.T) {
 			last = at
 		}
 
-		testutil.EventuallyWithin(
-			t,
-			10*time.Second,
-			"view of five nodes",
-			func() bool { return seen(first) == 5 && seen(all[4]) == 5 },
-		)
+		testutil.EventuallyWithin(t, 10*time.Second, "view of five nodes",
+			func() bool { return seen(first) == 5 && seen(all[4]) == 5 })
 		f.setCut(last, true)
-		took := testutil.EventuallyWithin(
-			t,
-			10*time.Second,
-			"view of four nodes",
-			func() bool { return seen(first) == 4 && seen(all[3]) == 4 },
-		)
+		took := testutil.EventuallyWithin(t, 10*time.Second, "view of four nodes",
+			func() bool { return seen(first) == 4 && seen(all[3]) == 4 })
 		if took > 5*time.Second {
 			t.Errorf("a dead node was seen after %v, more than 5 s", took)
 		}
@@ -215,12 +207,8 @@ func TestNodesFindEachOtherAndSeeADeath(t *testing.T) {
 		}
 
 		f.setCut(last, false)
-		testutil.EventuallyWithin(
-			t,
-			60*time.Second,
-			"healed view",
-			func() bool { return seen(first) == 5 && seen(all[4]) == 5 },
-		)
+		testutil.EventuallyWithin(t, 60*time.Second, "healed view",
+			func() bool { return seen(first) == 5 && seen(all[4]) == 5 })
 	})
 }
 
@@ -360,12 +348,8 @@ func TestDuplicateDoesNotDisplaceNode(t *testing.T) {
 		f := newFabric(t)
 		first, addr := open(t, f, 1, "c", 1)
 		third, other := open(t, f, 3, "c", 1, addr)
-		testutil.EventuallyWithin(
-			t,
-			10*time.Second,
-			"view of two",
-			func() bool { return seen(first) == 2 && seen(third) == 2 },
-		)
+		testutil.EventuallyWithin(t, 10*time.Second, "view of two",
+			func() bool { return seen(first) == 2 && seen(third) == 2 })
 		before, _ := third.View().Find(placement.NodeID{1})
 		for range 2 { // it is started again
 			twin, _ := open(t, f, 1, "c", 9, other)

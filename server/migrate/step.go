@@ -118,10 +118,8 @@ func (m *Machine) onQueryResult(e Event) []Action {
 		case e.Blocks == 0:
 			return m.propose(Committing, e.Now)
 		case m.speed > 0 && m.estimate(e.Bytes) > m.limits.MaxPause-e.Now.Sub(m.frozenAt):
-			return m.abort(
-				fmt.Sprintf("copying the remaining %d bytes would block appends for too long", e.Bytes),
-				e.Now,
-			)
+			return m.abort(fmt.Sprintf("copying the remaining %d bytes would block appends for too long", e.Bytes),
+				e.Now)
 		}
 		return m.startRound(FinalCopy, e)
 	}
@@ -136,9 +134,7 @@ func (m *Machine) onQueryResult(e Event) []Action {
 		// Appends keep up with the copy, so another round would not help.
 		if m.estimate(e.Bytes) > m.limits.MaxPause/2 {
 			return m.abort(
-				fmt.Sprintf("pre-copy does not converge: %d bytes remain after %d rounds", e.Bytes, p.Round),
-				e.Now,
-			)
+				fmt.Sprintf("pre-copy does not converge: %d bytes remain after %d rounds", e.Bytes, p.Round), e.Now)
 		}
 		return m.propose(Freezing, e.Now)
 	}

@@ -159,11 +159,8 @@ func TestRefusals(t *testing.T) {
 			t.Errorf("%s: the connection stays open", c.reason)
 		}
 
-		testutil.Eventually(
-			t,
-			"the refusal to be counted",
-			func() bool { return n.mux.Metrics().Refused[c.reason.String()] == 1 },
-		)
+		testutil.Eventually(t, "the refusal to be counted",
+			func() bool { return n.mux.Metrics().Refused[c.reason.String()] == 1 })
 		closeQuietly(conn)
 	}
 }
@@ -176,25 +173,19 @@ func TestDialerSeesRefusals(t *testing.T) {
 	c.setAddress(placement.NodeID{4}, a.mux.Addr().String()) // node 1 now has node 4's address
 	b := c.add(5, nil)
 	var refused *RefusedError
-	if _, err := stranger.mux.Dial(
-		t.Context(),
-		a.id,
-	); !errors.As(err, &refused) || refused.Reason != WrongCluster ||
+	if _, err := stranger.mux.Dial(t.Context(),
+		a.id); !errors.As(err, &refused) || refused.Reason != WrongCluster ||
 		!errors.Is(err, paging.ErrDenied) {
 		t.Errorf("another cluster: %v", err)
 	}
 
-	if _, err := newer.mux.Dial(
-		t.Context(),
-		a.id,
-	); !errors.As(err, &refused) || refused.Reason != WrongVersion ||
+	if _, err := newer.mux.Dial(t.Context(),
+		a.id); !errors.As(err, &refused) || refused.Reason != WrongVersion ||
 		!errors.Is(err, paging.ErrIncompatible) {
 		t.Errorf("another version: %v", err)
 	}
-	if _, err := b.mux.Dial(
-		t.Context(),
-		placement.NodeID{4},
-	); !errors.As(err, &refused) || refused.Reason != WrongNode ||
+	if _, err := b.mux.Dial(t.Context(),
+		placement.NodeID{4}); !errors.As(err, &refused) || refused.Reason != WrongNode ||
 		!errors.Is(err, paging.ErrDenied) {
 		t.Errorf("a stolen address: %v", err)
 	}

@@ -44,10 +44,8 @@ func (t *TLS) matchesNode(cert *x509.Certificate, id placement.NodeID) bool {
 		return t.IsNode == nil || t.IsNode(cert) == nil
 	}
 
-	boundToOther := slices.ContainsFunc(
-		cert.DNSNames,
-		func(name string) bool { return strings.HasSuffix(name, nodeDomain) },
-	)
+	boundToOther := slices.ContainsFunc(cert.DNSNames,
+		func(name string) bool { return strings.HasSuffix(name, nodeDomain) })
 	return !boundToOther && t.IsNode != nil && t.IsNode(cert) == nil
 }
 

@@ -50,11 +50,8 @@ func TestCertificates(t *testing.T) {
 			if err == nil {
 				closeQuietly(conn)
 			} else {
-				testutil.Eventually(
-					t,
-					"the refusal to be counted",
-					func() bool { return a.mux.Metrics().Refused[c.refusal.String()] == 1 },
-				)
+				testutil.Eventually(t, "the refusal to be counted",
+					func() bool { return a.mux.Metrics().Refused[c.refusal.String()] == 1 })
 			}
 
 			conn, err = a.mux.Dial(t.Context(), b.id)

@@ -121,12 +121,8 @@ func TestChainsAreBounded(t *testing.T) {
 
 	c := &Chains{}
 	add := func(session string) {
-		c.Add(
-			session,
-			paging.NamespaceID{},
-			names,
-			func(from, to int) TierBytes { return TierBytes{RAM: int64(to - from)} },
-		)
+		c.Add(session, paging.NamespaceID{}, names,
+			func(from, to int) TierBytes { return TierBytes{RAM: int64(to - from)} })
 	}
 
 	c.Add("none", paging.NamespaceID{}, nil, func(int, int) TierBytes { return TierBytes{} })
@@ -148,12 +144,8 @@ func TestChainsWithInvalidHashes(t *testing.T) {
 			for k := range names {
 				names[k][0] = byte(r.IntN(20))
 			}
-			c.Add(
-				fmt.Sprint(i),
-				paging.NamespaceID{},
-				names,
-				func(from, to int) TierBytes { return sumOf(names[from:to]) },
-			)
+			c.Add(fmt.Sprint(i), paging.NamespaceID{}, names,
+				func(from, to int) TierBytes { return sumOf(names[from:to]) })
 		}
 
 		c.Bytes()

@@ -139,7 +139,7 @@ func (d *drain) place(i int) bool {
 
 	from := l.owner[i]
 	s := &l.usage.Sessions[i]
-	reason := l.name(from) + " is drained; " + l.name(x.node) + " is " + loadText(l.nodes[x.node].load)
+	reason := l.name(from) + " is being drained; " + l.name(x.node) + " is " + loadText(l.nodes[x.node].load)
 	if shared := s.Bytes.Sum() + l.sharedBytes(s) - x.missing; shared > 0 {
 		reason += " and has " + units.FormatBytes(shared) + " of it"
 	}

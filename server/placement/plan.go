@@ -75,10 +75,8 @@ func (p *Plan) estimateDuration(l *ledger) {
 			speed = limit
 		}
 		if bytes > 0 && speed > 0 {
-			p.Expected = max(
-				p.Expected,
-				time.Duration(float64(bytes)/float64(speed)*float64(time.Second)).Round(time.Millisecond),
-			)
+			p.Expected = max(p.Expected,
+				time.Duration(float64(bytes)/float64(speed)*float64(time.Second)).Round(time.Millisecond))
 		}
 	}
 }

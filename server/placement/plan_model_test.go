@@ -70,7 +70,7 @@ func (n *NodeUsage) put(b TierBytes) {
 func (w *clusterModel) move(m *Move) {
 	s := w.session(m.Session)
 	a, b := w.node[m.From], w.node[m.To]
-	left, lands := s.Bytes, m.Tiers
+	left, targetTiers := s.Bytes, m.Tiers
 	b.put(m.Tiers)
 	s.Owner = m.To
 	s.Epoch++
@@ -80,10 +80,10 @@ func (w *clusterModel) move(m *Move) {
 			var at TierBytes
 			size := w.u.Shared[r].Bytes
 			for _, t := range []int{NVMe, RAM, HBM} {
-				at[t] = min(size, lands[t])
+				at[t] = min(size, targetTiers[t])
 				size -= at[t]
 			}
-			lands = lands.minus(at)
+			targetTiers = targetTiers.minus(at)
 			w.u.Shared[r].At = append(w.u.Shared[r].At, RunAt{m.To, at})
 		}
 
@@ -93,7 +93,7 @@ func (w *clusterModel) move(m *Move) {
 		}
 	}
 
-	s.Bytes = lands
+	s.Bytes = targetTiers
 	a.Evictable = a.Evictable.plus(left)
 	a.HitBytesPerSecond -= s.HitBytesPerSecond
 	b.HitBytesPerSecond += s.HitBytesPerSecond
@@ -132,14 +132,14 @@ func checkPlan(t *testing.T, u *Usage, p *Plan, o Options) {
 		}
 	}
 
-	fits := func(id NodeID, lands TierBytes) {
+	fits := func(id NodeID, targetTiers TierBytes) {
 		t.Helper()
 		n := w.node[id]
 		if n.Status != Up {
 			t.Errorf("target %d is not up", id[0])
 		}
-		held := n.Used.minus(n.Evictable).plus(lands)
-		for tier, b := range lands {
+		held := n.Used.minus(n.Evictable).plus(targetTiers)
+		for tier, b := range targetTiers {
 			if b < 0 || (b > 0 && held[tier] > int64(o.Fill*float64(n.Budget[tier]))) {
 				t.Errorf("tier %d of node %d holds %d of %d", tier, id[0], held[tier], n.Budget[tier])
 			}

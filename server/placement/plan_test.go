@@ -173,29 +173,13 @@ func parseUsage(t *testing.T, d *datadriven.TestData) *Usage {
 func planText(p *Plan) string {
 	var b strings.Builder
 	for _, m := range p.Moves {
-		fmt.Fprintf(
-			&b,
-			"move %s %d -> %d, %d bytes to %v: %s\n",
-			m.Session,
-			m.From[0],
-			m.To[0],
-			m.Bytes,
-			m.Tiers,
-			m.Reason,
-		)
+		fmt.Fprintf(&b, "move %s %d -> %d, %d bytes to %v: %s\n",
+			m.Session, m.From[0], m.To[0], m.Bytes, m.Tiers, m.Reason)
 	}
 
 	for _, c := range p.Copies {
-		fmt.Fprintf(
-			&b,
-			"copy %d -> %d, hot %v, %d bytes to %v: %s\n",
-			c.From[0],
-			c.To[0],
-			c.Hot,
-			c.Bytes,
-			c.Tiers,
-			c.Reason,
-		)
+		fmt.Fprintf(&b, "copy %d -> %d, hot %v, %d bytes to %v: %s\n",
+			c.From[0], c.To[0], c.Hot, c.Bytes, c.Tiers, c.Reason)
 	}
 
 	for _, x := range p.Drops {

@@ -25,11 +25,8 @@ type View struct {
 
 // Find returns the record of a node.
 func (v *View) Find(id NodeID) (NodeInfo, bool) {
-	i, ok := slices.BinarySearchFunc(
-		v.Nodes,
-		id,
-		func(n NodeInfo, id NodeID) int { return slices.Compare(n.ID[:], id[:]) },
-	)
+	i, ok := slices.BinarySearchFunc(v.Nodes, id,
+		func(n NodeInfo, id NodeID) int { return slices.Compare(n.ID[:], id[:]) })
 	if !ok {
 		return NodeInfo{}, false
 	}

@@ -80,10 +80,8 @@ func NextChange(replicas []Replica, members []Member, self NodeID, replaceAfter 
 		byID[m.ID] = m
 	}
 
-	replicas = slices.SortedFunc(
-		slices.Values(replicas),
-		func(a, b Replica) int { return bytes.Compare(a.ID[:], b.ID[:]) },
-	)
+	replicas = slices.SortedFunc(slices.Values(replicas),
+		func(a, b Replica) int { return bytes.Compare(a.ID[:], b.ID[:]) })
 	in := make(map[NodeID]bool, len(replicas))
 	for _, r := range replicas {
 		in[r.ID] = true
@@ -110,10 +108,8 @@ func NextChange(replicas []Replica, members []Member, self NodeID, replaceAfter 
 
 // addNewMember adds the first live member that is not a replica yet.
 func addNewMember(members []Member, in map[NodeID]bool) (Change, bool) {
-	members = slices.SortedFunc(
-		slices.Values(members),
-		func(a, b Member) int { return bytes.Compare(a.ID[:], b.ID[:]) },
-	)
+	members = slices.SortedFunc(slices.Values(members),
+		func(a, b Member) int { return bytes.Compare(a.ID[:], b.ID[:]) })
 	for _, m := range members {
 		if m.Seen && !m.Left && !in[m.ID] {
 			return Change{AddReplica, m.ID, "it joined"}, true

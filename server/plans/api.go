@@ -56,14 +56,14 @@ func toProposal(p *placement.Plan) *kvtierv1.PlanProposal {
 		out.Expected = durationpb.New(p.Expected)
 	}
 
-	add := func(x *kvtierv1.PlanStep, lands placement.TierBytes) {
+	add := func(x *kvtierv1.PlanStep, targetTiers placement.TierBytes) {
 		out.Steps = append(
 			out.Steps,
 			&kvtierv1.PlannedStep{
 				Step:      x,
-				HbmBytes:  uint64(lands[placement.HBM]),
-				RamBytes:  uint64(lands[placement.RAM]),
-				NvmeBytes: uint64(lands[placement.NVMe]),
+				HbmBytes:  uint64(targetTiers[placement.HBM]),
+				RamBytes:  uint64(targetTiers[placement.RAM]),
+				NvmeBytes: uint64(targetTiers[placement.NVMe]),
 			},
 		)
 	}
@@ -209,10 +209,8 @@ func (r *Runner) Drain(
 		return id, r.updateOptions(ctx, id, opts, requester)
 	}
 
-	id, err := r.startPlan(
-		ctx,
-		&kvtierv1.PlanRecord{Kind: drainKind, Node: node[:], Options: opts, Requester: requester, Steps: stepsOf(p)},
-	)
+	id, err := r.startPlan(ctx,
+		&kvtierv1.PlanRecord{Kind: drainKind, Node: node[:], Options: opts, Requester: requester, Steps: stepsOf(p)})
 	if errors.Is(err, paging.ErrNoSpace) {
 		if other := r.activePlan(drainKind, node); other != nil {
 			return other, r.updateOptions(ctx, other, opts, requester) // a concurrent request started it

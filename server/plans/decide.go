@@ -205,10 +205,8 @@ func evaluateStep(
 	case current.owner == to && step.GetState() == stepPending:
 		return stepSkipped, "the session is already on " + ownerName, ""
 	case current.owner == to && progress.GetLostBlocks() > 0:
-		return stepDone, units.Count(
-			int(progress.GetLostBlocks()),
-			"block",
-		) + " could not be read or had been evicted", ""
+		return stepDone, units.Count(int(progress.GetLostBlocks()),
+			"block") + " could not be read or had been evicted", ""
 	case current.owner == to:
 		return stepDone, "", ""
 	case current.owner != from:
@@ -360,10 +358,8 @@ func (d *decision) finishDrain(p *dirstate.Plan, obs *observation) {
 		}
 
 		if incomplete > 0 {
-			reason = append(
-				reason,
-				"blocks of "+units.Count(incomplete, "session")+" could not be read or had been evicted",
-			)
+			reason = append(reason,
+				"blocks of "+units.Count(incomplete, "session")+" could not be read or had been evicted")
 		}
 		if e.GetReason() != "" {
 			reason = append(reason, e.GetReason())
@@ -376,10 +372,8 @@ func (d *decision) finishDrain(p *dirstate.Plan, obs *observation) {
 		d.newState = failed
 		d.reason = fmt.Sprintf(
 			"%s (%s) could not be copied: %s",
-			units.Count(
-				int(e.GetRemainingBlocks()),
-				"block",
-			),
+			units.Count(int(e.GetRemainingBlocks()),
+				"block"),
 			units.FormatBytes(int64(e.GetRemainingBytes())),
 			e.GetReason(),
 		)

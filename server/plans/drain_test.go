@@ -358,9 +358,7 @@ func TestDeadlineDuringEvacuation(t *testing.T) {
 		rest := tc.Running(x)
 		x.put(3, 500)
 		p := rest[0].mustEnd(
-			rest[0].drain(x, &kvtierv1.PlanOptions{NodeBytesPerSecond: 50 * pageBytes, DeadlineMs: 6000}),
-			failed,
-		)
+			rest[0].drain(x, &kvtierv1.PlanOptions{NodeBytesPerSecond: 50 * pageBytes, DeadlineMs: 6000}), failed)
 		if copied := p.GetCopiedBytes(); copied < 100*pageBytes || copied+p.GetRemainingBytes() > 520*pageBytes ||
 			copied+p.GetRemainingBytes() < 480*pageBytes {
 			t.Errorf("%d bytes were copied and %d are left, of %d", copied, p.GetRemainingBytes(), 500*pageBytes)
@@ -432,29 +430,19 @@ func TestRebalance(t *testing.T) {
 		}
 
 		// Sessions that migrate or close in the meantime are skipped.
-		if err := x.svc.StartMigration(
-			t.Context(),
-			steps[0].GetSession(),
-			other(rest, steps[0]).ID,
-			0,
-			time.Minute,
-		); err != nil {
+		if err := x.svc.StartMigration(t.Context(), steps[0].GetSession(), other(rest, steps[0]).ID, 0,
+			time.Minute); err != nil {
 			t.Fatal(err)
 		}
 
 		_, closed, _ := strings.Cut(steps[1].GetSession(), "/")
-		if _, err := x.svc.CloseSession(
-			t.Context(),
-			&kvtierv1.CloseSessionRequest{Tenant: "t", Session: closed},
-		); err != nil {
+		if _, err := x.svc.CloseSession(t.Context(),
+			&kvtierv1.CloseSessionRequest{Tenant: "t", Session: closed}); err != nil {
 			t.Fatal(err)
 		}
 
-		tc.Eventually(
-			10*time.Second,
-			"the migration to finish",
-			func() bool { at, _ := rest[0].runner.session(steps[0].GetSession()); return at.epoch == 2 },
-		)
+		tc.Eventually(10*time.Second, "the migration to finish",
+			func() bool { at, _ := rest[0].runner.session(steps[0].GetSession()); return at.epoch == 2 })
 		id, err := rest[0].runner.Apply(t.Context(), steps, nil, "operator")
 		if err != nil {
 			t.Fatal(err)
@@ -606,11 +594,8 @@ func TestDrainedNodeDies(t *testing.T) {
 		rest := tc.Running(x)
 		populate(x, rest[0])
 		id := rest[0].drain(x, slow)
-		tc.Eventually(
-			time.Minute,
-			"a session has moved",
-			func() bool { return rest[0].owner("a") != x || rest[0].owner("b") != x },
-		)
+		tc.Eventually(time.Minute, "a session has moved",
+			func() bool { return rest[0].owner("a") != x || rest[0].owner("b") != x })
 		x.Crash()
 		tc.Eventually(time.Minute, "the plan waits", func() bool {
 			p := rest[0].runner.plan(id)

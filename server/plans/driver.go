@@ -107,16 +107,11 @@ func (d *driver) abortMigrations(p *dirstate.Plan) {
 
 		ctx, cancel := context.WithTimeout(d.r.ctx, callTimeout)
 		if at, known := d.r.session(step.GetSession()); known && at.owner == idOf(step.GetFrom()) {
-			if m, err := d.r.cfg.Sessions.MigrationProgress(
-				ctx,
-				at.owner,
-				step.GetSession(),
-			); err == nil &&
+			if m, err := d.r.cfg.Sessions.MigrationProgress(ctx, at.owner,
+				step.GetSession()); err == nil &&
 				!m.GetEnded() {
-				if err := d.r.cfg.Sessions.AbortMigration(
-					ctx,
-					step.GetSession(),
-				); err != nil &&
+				if err := d.r.cfg.Sessions.AbortMigration(ctx,
+					step.GetSession()); err != nil &&
 					!errors.Is(err, paging.ErrNotFound) {
 					d.r.log.Warn("could not cancel a migration of an ended plan",
 						"session", step.GetSession(), "err", err)
@@ -185,9 +180,7 @@ func (d *driver) changeState(ctx context.Context, p *dirstate.Plan, dec *decisio
 
 		if !retired {
 			c.Reason = strings.TrimSuffix(
-				"stopping the node now may lose the directory's quorum (see kvtier nodes); "+c.Reason,
-				"; ",
-			)
+				"stopping the node now may lose the directory's quorum (see kvtier nodes); "+c.Reason, "; ")
 		}
 	}
 
@@ -208,12 +201,10 @@ func (d *driver) changeState(ctx context.Context, p *dirstate.Plan, dec *decisio
 		}
 	}
 
-	if _, err := d.r.propose(
-		ctx,
-		&kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_SetPlanState{SetPlanState: c}},
-	); err == nil {
+	if _, err := d.r.propose(ctx,
+		&kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_SetPlanState{SetPlanState: c}}); err == nil {
 		d.r.log.Info("plan changed",
-			"plan", fmt.Sprintf("%x", d.plan[:4]), "state", dec.newState.String(), "why", c.GetReason())
+			"plan", fmt.Sprintf("%x", d.plan[:4]), "state", dec.newState.String(), "reason", c.GetReason())
 	}
 }
 
@@ -234,11 +225,8 @@ func (d *driver) confirmNoSessions(ctx context.Context, p *dirstate.Plan) bool {
 // if the node did not report its bytes.
 func (r *Runner) remainingWork(ctx context.Context, p *dirstate.Plan) (sessions, bytes uint64, known bool) {
 	node := idOf(p.GetNode())
-	if resp, err := r.usageAt(
-		ctx,
-		node,
-		&kvtierv1.GetNodeUsageRequest{HotWindowMs: p.GetOptions().GetHotWindowMs()},
-	); err == nil {
+	if resp, err := r.usageAt(ctx, node,
+		&kvtierv1.GetNodeUsageRequest{HotWindowMs: p.GetOptions().GetHotWindowMs()}); err == nil {
 		known = true
 		bytes = resp.GetUnreplicatedHotBytes()
 		if !p.GetOptions().GetDropCold() {
@@ -394,11 +382,8 @@ func (d *driver) startSteps(ctx context.Context, p *dirstate.Plan, dec *decision
 		callCtx, cancel := context.WithTimeout(ctx, callTimeout)
 		err := d.r.cfg.Sessions.StartMigration(callCtx, step.GetSession(), w.to, dec.rate, d.stepTimeout(p))
 		if err != nil {
-			if m, progressErr := d.r.cfg.Sessions.MigrationProgress(
-				callCtx,
-				w.from,
-				step.GetSession(),
-			); progressErr == nil &&
+			if m, progressErr := d.r.cfg.Sessions.MigrationProgress(callCtx, w.from,
+				step.GetSession()); progressErr == nil &&
 				!m.GetEnded() {
 				err = nil // already started, perhaps by a previous leader
 			}

@@ -164,10 +164,8 @@ func (e *evacuation) snapshot() *kvtierv1.EvacuateResponse {
 	for id, n := range e.sent {
 		p.Targets = append(p.Targets, &kvtierv1.EvacuateTarget{Node: bytes.Clone(id[:]), Bytes: uint64(n)})
 	}
-	slices.SortFunc(
-		p.Targets,
-		func(x, y *kvtierv1.EvacuateTarget) int { return bytes.Compare(x.GetNode(), y.GetNode()) },
-	)
+	slices.SortFunc(p.Targets,
+		func(x, y *kvtierv1.EvacuateTarget) int { return bytes.Compare(x.GetNode(), y.GetNode()) })
 	return p
 }
 
@@ -196,11 +194,8 @@ func (e *evacuation) run(ctx context.Context) {
 
 		// Copy the hottest blocks first, and each chain from its start.
 		slices.SortFunc(todo, func(p, b unreplicatedBlock) int {
-			return cmp.Or(
-				cmp.Compare(b.lastUsed, p.lastUsed),
-				cmp.Compare(p.position, b.position),
-				bytes.Compare(p.id.Hash[:], b.id.Hash[:]),
-			)
+			return cmp.Or(cmp.Compare(b.lastUsed, p.lastUsed), cmp.Compare(p.position, b.position),
+				bytes.Compare(p.id.Hash[:], b.id.Hash[:]))
 		})
 
 		if e.capacity == nil && len(todo) > 0 {
@@ -221,11 +216,8 @@ func (e *evacuation) run(ctx context.Context) {
 		e.reportRemaining(left)
 		switch {
 		case len(left) > 0:
-			reason = cmp.Or(
-				e.blocked,
-				problem,
-				"other nodes did not keep the copied blocks: they are full or went down",
-			)
+			reason = cmp.Or(e.blocked, problem,
+				"other nodes did not keep the copied blocks: they are full or went down")
 		case fresh > 0:
 			reason = "engines are still writing to the node; their latest blocks were not copied"
 		default:

@@ -112,18 +112,14 @@ func (m *testNode) session(name string, c, n int) {
 	defer cancel()
 
 	m.put(c, n)
-	if _, err := m.svc.Open(
-		ctx,
-		&kvtierv1.OpenSessionRequest{Session: name, Tenant: "t", NamespaceId: m.tc.NamespaceID[:]},
-	); err != nil {
+	if _, err := m.svc.Open(ctx,
+		&kvtierv1.OpenSessionRequest{Session: name, Tenant: "t", NamespaceId: m.tc.NamespaceID[:]}); err != nil {
 		m.tc.T.Fatal(err)
 	}
 
 	packed := paging.PackHashes(chain(c, n))
-	if _, err := m.svc.Append(
-		ctx,
-		&kvtierv1.AppendSessionRequest{Session: name, Tenant: "t", BlockHashes: packed},
-	); err != nil {
+	if _, err := m.svc.Append(ctx,
+		&kvtierv1.AppendSessionRequest{Session: name, Tenant: "t", BlockHashes: packed}); err != nil {
 		m.tc.T.Fatal(err)
 	}
 }

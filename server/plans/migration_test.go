@@ -26,11 +26,8 @@ func TestDrainOfManySmallSessions(t *testing.T) {
 
 			begun := time.Now()
 			id := tc.Running(x)[0].drain(x, o)
-			tc.Eventually(
-				time.Minute,
-				"all sessions have moved",
-				func() bool { return tc.Leader().runner.countSessions(x.ID, false).owned == 0 },
-			)
+			tc.Eventually(time.Minute, "all sessions have moved",
+				func() bool { return tc.Leader().runner.countSessions(x.ID, false).owned == 0 })
 			if took := time.Since(begun); took > 3*time.Second {
 				t.Errorf("options %v: 200 sessions moved in %v", o, took)
 			}
@@ -143,10 +140,8 @@ func TestDrainWhileATargetIsOutOfReach(t *testing.T) {
 		tc.Net.SetCut(x.Index, rest[0].Index, true)
 		tc.Net.SetCut(rest[0].Index, x.Index, true)
 		id := lead.drain(x, nil)
-		if !slices.ContainsFunc(
-			lead.runner.plan(id).GetSteps(),
-			func(s *kvtierv1.PlanStep) bool { return s.GetKind() == moveKind && idOf(s.GetTo()) == rest[0].ID },
-		) {
+		if !slices.ContainsFunc(lead.runner.plan(id).GetSteps(),
+			func(s *kvtierv1.PlanStep) bool { return s.GetKind() == moveKind && idOf(s.GetTo()) == rest[0].ID }) {
 			t.Fatal("no step uses the unreachable target")
 		}
 

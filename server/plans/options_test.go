@@ -22,10 +22,8 @@ func TestUpdateRunningDrain(t *testing.T) {
 		begun := time.Now()
 		id := rest[0].drain(x, &kvtierv1.PlanOptions{NodeBytesPerSecond: 20 << 10, DeadlineMs: 600_000}) // takes 200 s
 		time.Sleep(10 * time.Second)
-		if again := rest[1].drain(
-			x,
-			nil,
-		); string(again) != string(id) ||
+		if again := rest[1].drain(x,
+			nil); string(again) != string(id) ||
 			rest[0].runner.plan(id).GetOptions().GetNodeBytesPerSecond() != 20<<10 {
 			t.Errorf("a request without options changed the plan: %v", rest[0].runner.plan(id))
 		}
@@ -55,13 +53,8 @@ func TestEnableDropColdDuringDrain(t *testing.T) {
 		time.Sleep(2 * time.Minute)
 		id := rest[0].drain(x, &kvtierv1.PlanOptions{NodeBytesPerSecond: 20 << 10})
 		time.Sleep(10 * time.Second)
-		if _, err := rest[0].runner.Drain(
-			context.Background(),
-			x.ID,
-			nil,
-			&kvtierv1.PlanOptions{DropCold: true},
-			"operator",
-		); err != nil {
+		if _, err := rest[0].runner.Drain(context.Background(), x.ID, nil, &kvtierv1.PlanOptions{DropCold: true},
+			"operator"); err != nil {
 			t.Fatal(err)
 		}
 
@@ -109,11 +102,8 @@ func TestDrainOfANodeThatWentDown(t *testing.T) {
 		id := rest[0].drain(x, &kvtierv1.PlanOptions{NodeBytesPerSecond: 64 << 10})
 		time.Sleep(time.Second)
 		x.Crash()
-		tc.Eventually(
-			20*time.Second,
-			"the node is recorded as down",
-			func() bool { return rest[0].StateOf(x.ID) == nodeDown },
-		)
+		tc.Eventually(20*time.Second, "the node is recorded as down",
+			func() bool { return rest[0].StateOf(x.ID) == nodeDown })
 		if again := rest[0].drain(x, &kvtierv1.PlanOptions{}); !bytes.Equal(again, id) {
 			t.Errorf("plan %x, want %x", again, id)
 		}

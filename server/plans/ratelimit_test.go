@@ -30,7 +30,8 @@ func (f *trafficMeter) sample() {
 	for i, m := range f.nodes {
 		row[i] = m.Tiers.Metrics().RemoteBytes - f.base[i]
 	}
-	f.at, f.bytes = append(f.at, time.Now()), append(f.bytes, row)
+	f.at = append(f.at, time.Now())
+	f.bytes = append(f.bytes, row)
 }
 
 // sampleUntil takes samples until ok returns true.
@@ -148,11 +149,8 @@ func TestNodeBandwidthLimitIsShared(t *testing.T) {
 		x.Crash()
 		tc.MigrationBandwidth = limit
 		x.Start()
-		tc.Eventually(
-			20*time.Second,
-			"the node to rejoin",
-			func() bool { return tc.Leader().StateOf(x.ID) == nodeUp && x.Cluster.Reachable(tc.Leader().ID) },
-		)
+		tc.Eventually(20*time.Second, "the node to rejoin",
+			func() bool { return tc.Leader().StateOf(x.ID) == nodeUp && x.Cluster.Reachable(tc.Leader().ID) })
 		rest := tc.Running(x)
 		var names []string
 		for i := range 8 {

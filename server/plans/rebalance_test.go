@@ -20,10 +20,8 @@ func startSlowRebalance(tc *testCluster, x, via *testNode) (id []byte, steps []*
 		x.session(fmt.Sprint("s", i), 10+i, 20)
 	}
 
-	plan, err := via.runner.ProposeRebalance(
-		tc.T.Context(),
-		&kvtierv1.PlanRebalanceRequest{WeightBytes: 1, Options: slow},
-	)
+	plan, err := via.runner.ProposeRebalance(tc.T.Context(),
+		&kvtierv1.PlanRebalanceRequest{WeightBytes: 1, Options: slow})
 	if err != nil || len(plan.GetSteps()) < 6 {
 		tc.T.Fatalf("%d steps, %v", len(plan.GetSteps()), err)
 	}
@@ -55,11 +53,8 @@ func waitStable(tc *testCluster, via *testNode) {
 	})
 
 	for i := range 12 { // a restarted node needs time to see the claims
-		tc.Eventually(
-			20*time.Second,
-			fmt.Sprintf("the owner of session %d gets its blocks", i),
-			func() bool { return via.owner(fmt.Sprint("s", i)).fetch(10+i, 20) == 20 },
-		)
+		tc.Eventually(20*time.Second, fmt.Sprintf("the owner of session %d gets its blocks", i),
+			func() bool { return via.owner(fmt.Sprint("s", i)).fetch(10+i, 20) == 20 })
 	}
 }
 
@@ -132,11 +127,8 @@ func TestLeaderDiesDuringRebalance(t *testing.T) {
 		}
 
 		leader.Start()
-		tc.Eventually(
-			30*time.Second,
-			"the node to rejoin",
-			func() bool { return rest[0].StateOf(leader.ID) == nodeUp && rest[0].Cluster.Reachable(leader.ID) },
-		)
+		tc.Eventually(30*time.Second, "the node to rejoin",
+			func() bool { return rest[0].StateOf(leader.ID) == nodeUp && rest[0].Cluster.Reachable(leader.ID) })
 		waitStable(tc, rest[0])
 	})
 }
@@ -160,26 +152,18 @@ func TestPlanPauses(t *testing.T) {
 		}
 
 		victim.Crash()
-		tc.Eventually(
-			20*time.Second,
-			"it pauses",
-			func() bool { return tc.Leader().runner.plan(id).GetState() == paused },
-		)
+		tc.Eventually(20*time.Second, "it pauses",
+			func() bool { return tc.Leader().runner.plan(id).GetState() == paused })
 		name := fmt.Sprint("node", victim.Index)
-		if st, err := tc.Leader().runner.Status(
-			context.Background(),
-			id,
-		); err != nil ||
+		if st, err := tc.Leader().runner.Status(context.Background(),
+			id); err != nil ||
 			st.GetRecord().GetReason() != "target node "+name+" is down" {
 			t.Errorf("%v, %v", st.GetRecord().GetReason(), err)
 		}
 
 		victim.Start()
-		tc.Eventually(
-			30*time.Second,
-			"it to resume",
-			func() bool { s := tc.Leader().runner.plan(id).GetState(); return s == running || s == done },
-		)
+		tc.Eventually(30*time.Second, "it to resume",
+			func() bool { s := tc.Leader().runner.plan(id).GetState(); return s == running || s == done })
 		p := tc.Leader().waitForPlan(id, 10*time.Minute)
 		for i, s := range p.GetSteps() {
 			if s.GetState() != stepDone && idOf(s.GetTo()) != victim.ID {

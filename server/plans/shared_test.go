@@ -22,10 +22,8 @@ func (m *testNode) grow(name string, c, first, of, n int) {
 	defer cancel()
 
 	m.write(of, first, n)
-	a, err := m.svc.Open(
-		ctx,
-		&kvtierv1.OpenSessionRequest{Session: name, Tenant: "t", NamespaceId: m.tc.NamespaceID[:]},
-	)
+	a, err := m.svc.Open(ctx,
+		&kvtierv1.OpenSessionRequest{Session: name, Tenant: "t", NamespaceId: m.tc.NamespaceID[:]})
 	if err != nil {
 		m.tc.T.Fatal(err)
 	}
@@ -54,10 +52,8 @@ func (m *testNode) fork(name, fork string, blocks uint64) {
 		return has
 	})
 
-	if _, err := m.svc.Share(
-		m.tc.T.Context(),
-		&kvtierv1.ShareSessionRequest{Session: name, Tenant: "t", Fork: fork, Blocks: blocks},
-	); err != nil {
+	if _, err := m.svc.Share(m.tc.T.Context(),
+		&kvtierv1.ShareSessionRequest{Session: name, Tenant: "t", Fork: fork, Blocks: blocks}); err != nil {
 		m.tc.T.Fatal(err)
 	}
 }
@@ -154,10 +150,8 @@ func TestRebalanceOfForks(t *testing.T) {
 		if got := y.Tiers.Metrics().RemoteBytes - before; got != int64(plan.GetBytes()) {
 			t.Errorf("%d bytes were copied, the plan said %d", got, plan.GetBytes())
 		}
-		if again, err := y.runner.ProposeRebalance(
-			t.Context(),
-			&kvtierv1.PlanRebalanceRequest{WeightBytes: 1},
-		); err != nil ||
+		if again, err := y.runner.ProposeRebalance(t.Context(),
+			&kvtierv1.PlanRebalanceRequest{WeightBytes: 1}); err != nil ||
 			len(again.GetSteps()) != 0 {
 			t.Errorf("the next plan: %v, %v", again, err)
 		}
@@ -172,16 +166,10 @@ func shareAll(chains [][]paging.BlockHash) (*placement.Usage, []*kvtierv1.Shared
 	u := &placement.Usage{Nodes: []placement.NodeUsage{{ID: node}}}
 	for i, names := range chains {
 		id := placement.SessionID(fmt.Sprint("tenant/session", i))
-		c.Add(
-			string(id),
-			paging.NamespaceID{},
-			names,
-			func(from, to int) placement.TierBytes { return placement.TierBytes{placement.RAM: int64(to - from)} },
-		)
-		u.Sessions = append(
-			u.Sessions,
-			placement.SessionUsage{ID: id, Owner: node, Bytes: placement.TierBytes{placement.RAM: int64(len(names))}},
-		)
+		c.Add(string(id), paging.NamespaceID{}, names,
+			func(from, to int) placement.TierBytes { return placement.TierBytes{placement.RAM: int64(to - from)} })
+		u.Sessions = append(u.Sessions,
+			placement.SessionUsage{ID: id, Owner: node, Bytes: placement.TierBytes{placement.RAM: int64(len(names))}})
 	}
 
 	report := encodeShared(c)

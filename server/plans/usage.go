@@ -209,11 +209,8 @@ func (r *Runner) localUsage(
 	// Session blocks migrate with their sessions. Subtract them proportionally from hot and cold.
 	if all := resp.UnreplicatedHotBytes + resp.UnreplicatedColdBytes; all > 0 {
 		rest := 1 - min(1, float64(sessions.Sum())/float64(all))
-		resp.UnreplicatedHotBytes, resp.UnreplicatedColdBytes = uint64(
-			rest*float64(resp.UnreplicatedHotBytes),
-		), uint64(
-			rest*float64(resp.UnreplicatedColdBytes),
-		)
+		resp.UnreplicatedHotBytes = uint64(rest * float64(resp.UnreplicatedHotBytes))
+		resp.UnreplicatedColdBytes = uint64(rest * float64(resp.UnreplicatedColdBytes))
 	}
 
 	budget, used := r.cfg.Tiers()

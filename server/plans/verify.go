@@ -216,11 +216,8 @@ func (e *evacuation) queryCapacity(ctx context.Context, h *holdings) map[placeme
 	rooms := map[placement.NodeID]int64{}
 	for id := range h.up {
 		calls.Go(func() {
-			if usage, err := e.r.usageAt(
-				ctx,
-				id,
-				&kvtierv1.GetNodeUsageRequest{HotWindowMs: uint64(since.Milliseconds())},
-			); err == nil {
+			if usage, err := e.r.usageAt(ctx, id,
+				&kvtierv1.GetNodeUsageRequest{HotWindowMs: uint64(since.Milliseconds())}); err == nil {
 				mu.Lock()
 				defer mu.Unlock()
 				rooms[id] = capacityOf(usage)

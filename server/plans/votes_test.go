@@ -98,11 +98,8 @@ func TestDrainOfTwoVotersAtOnce(t *testing.T) {
 			}
 		}
 
-		tc.Eventually(
-			30*time.Second,
-			"all three vote",
-			func() bool { return last.Cluster.Directory().Status().Voters == 3 },
-		)
+		tc.Eventually(30*time.Second, "all three vote",
+			func() bool { return last.Cluster.Directory().Status().Voters == 3 })
 	})
 }
 
@@ -119,11 +116,8 @@ func TestDrainedVoterWithoutReplacement(t *testing.T) {
 		}
 
 		tc.stopDrained(x)
-		tc.Eventually(
-			60*time.Second,
-			"a single voter",
-			func() bool { return tc.Leader().Cluster.Directory().Status().Voters == 1 },
-		)
+		tc.Eventually(60*time.Second, "a single voter",
+			func() bool { return tc.Leader().Cluster.Directory().Status().Voters == 1 })
 	})
 }
 
@@ -145,11 +139,8 @@ func TestDrainWhileAnotherVoterIsDown(t *testing.T) {
 			t.Fatal(err)
 		}
 
-		tc.Eventually(
-			30*time.Second,
-			"all three vote",
-			func() bool { return last.Cluster.Directory().Status().Voters == 3 },
-		)
+		tc.Eventually(30*time.Second, "all three vote",
+			func() bool { return last.Cluster.Directory().Status().Voters == 3 })
 	})
 }
 

@@ -357,7 +357,7 @@ func (p *pagesService) Commit(ctx context.Context, m *kvtierv1.CommitRequest) (*
 	if r.Wait, r.Signal, err = decodeFences(m.GetWait(), m.GetSignal()); err != nil {
 		return nil, err
 	}
-	if r.Unless, _, err = decodeFences(m.GetAbortFence(), nil); err != nil {
+	if r.AbortFence, _, err = decodeFences(m.GetAbortFence(), nil); err != nil {
 		return nil, err
 	}
 

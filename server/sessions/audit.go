@@ -8,8 +8,8 @@ import (
 
 // Audit actions for failed migrations. The directory audits successful ones itself.
 const (
-	auditRefused = "session move refused"
-	auditAborted = "session move aborted"
+	auditRefused = "session migration refused"
+	auditAborted = "session migration aborted"
 )
 
 const (
@@ -50,23 +50,14 @@ func (m *migrator) auditFailure(requester, action, fullName, reason string) {
 	}
 	if last {
 		m.log.Warn("too many failed migrations; not auditing more from this requester for up to an hour",
-			"who", requester)
+			"requester", requester)
 	}
 
 	ctx, cancel := context.WithTimeout(m.ctx, auditTimeout)
 	defer cancel()
 
 	if err := m.directory().Audit(ctx, requester, action, fullName, reason); err != nil {
-		m.log.Warn(
-			"could not audit a failed migration",
-			"session",
-			fullName,
-			"who",
-			requester,
-			"why",
-			reason,
-			"err",
-			err,
-		)
+		m.log.Warn("could not audit a failed migration", "session", fullName, "requester", requester, "reason",
+			reason, "err", err)
 	}
 }

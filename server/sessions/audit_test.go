@@ -40,11 +40,8 @@ func TestRequesterIsAudited(t *testing.T) {
 
 		b.mustOpen("s", nil)
 		b.grow("s", 1, 0, 20)
-		if p, _, err := a.migrate(
-			"s",
-			c,
-			func(r *kvtierv1.MigrateSessionRequest) { r.Requester = "maria" },
-		); err != nil ||
+		if p, _, err := a.migrate("s", c,
+			func(r *kvtierv1.MigrateSessionRequest) { r.Requester = "maria" }); err != nil ||
 			p.GetOwner() == nil {
 			t.Fatal(p, err)
 		}
@@ -64,10 +61,8 @@ func TestRequesterIsAudited(t *testing.T) {
 		})
 
 		want("session taken over", "another engine of t")
-		if _, err := a.svc.CloseSession(
-			t.Context(),
-			&kvtierv1.CloseSessionRequest{Session: "s", Tenant: "t", Requester: "paul"},
-		); err != nil {
+		if _, err := a.svc.CloseSession(t.Context(),
+			&kvtierv1.CloseSessionRequest{Session: "s", Tenant: "t", Requester: "paul"}); err != nil {
 			t.Fatal(err)
 		}
 		want("session closed by force", "paul")

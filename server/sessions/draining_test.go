@@ -23,10 +23,8 @@ func TestDrainingNodeTakesNoSession(t *testing.T) {
 				Node: b.ID[:], Incarnation: uint64(b.Incarnation), State: kvtierv1.NodeState_NODE_STATE_DRAINING}},
 		}
 
-		if r, err := a.Cluster.Directory().Propose(
-			t.Context(),
-			draining,
-		); err != nil ||
+		if r, err := a.Cluster.Directory().Propose(t.Context(),
+			draining); err != nil ||
 			r != kvtierv1.DirectoryResult_DIRECTORY_RESULT_OK {
 			t.Fatalf("%v, %v", r, err)
 		}
@@ -40,19 +38,14 @@ func TestDrainingNodeTakesNoSession(t *testing.T) {
 			return true
 		})
 
-		if _, err := b.open(
-			"new",
-			nil,
-		); !errors.Is(err, paging.ErrUnavailable) ||
+		if _, err := b.open("new",
+			nil); !errors.Is(err, paging.ErrUnavailable) ||
 			!strings.Contains(err.Error(), "drained") {
 			t.Errorf("open on a draining node: %v", err)
 		}
-		if _, _, err := a.migrate(
-			"s",
-			b,
-			nil,
-		); !errors.Is(err, paging.ErrUnavailable) ||
-			!strings.Contains(err.Error(), "is draining and accepts no sessions; choose another or") {
+		if _, _, err := a.migrate("s", b,
+			nil); !errors.Is(err, paging.ErrUnavailable) ||
+			!strings.Contains(err.Error(), "(draining) accepts no sessions; choose another or") {
 			t.Errorf("migrate to a draining node: %v", err)
 		}
 

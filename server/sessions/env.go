@@ -220,7 +220,7 @@ func (e *env) forwardError(owner placement.NodeID, fullName string, err error) e
 			"the owner of session %q, node %s, is down; open the session on another node to take it over: %w",
 			fullName, node.Name, paging.ErrUnavailable)
 	}
-	return fmt.Errorf("the owner of session %q, node %s, does not answer: %w", fullName, node.Name, err)
+	return fmt.Errorf("the owner of session %q, node %s, is unreachable: %w", fullName, node.Name, err)
 }
 
 // eachLocalBlock calls f with the local parts and tier of each block, in order.

@@ -55,10 +55,8 @@ func wrongPagesAfterMove(t *testing.T) (wrong int) {
 		a.mustOpen("s", nil)
 		a.grow("s", 1, 0, 100)
 		fetch := func(m *testNode) *tier.PinnedPages {
-			hold, err := m.Tiers.Fetch(
-				t.Context(),
-				tier.FetchRequest{Namespace: tc.NamespaceID, Hashes: hashes, Mode: tier.ModeSet},
-			)
+			hold, err := m.Tiers.Fetch(t.Context(),
+				tier.FetchRequest{Namespace: tc.NamespaceID, Hashes: hashes, Mode: tier.ModeSet})
 			if err != nil {
 				t.Fatal(err)
 			}

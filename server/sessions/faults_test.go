@@ -90,11 +90,8 @@ func (tc *testCluster) checkConverged(session string, taker *testNode, want []pa
 		tc.Eventually(40*time.Second, "one owner of "+session, agreed)
 	}
 
-	tc.Eventually(
-		40*time.Second,
-		"the chain of "+session,
-		func() bool { n, err := owner.hashes(session); return err == nil && slices.Equal(n, want) },
-	)
+	tc.Eventually(40*time.Second, "the chain of "+session,
+		func() bool { n, err := owner.hashes(session); return err == nil && slices.Equal(n, want) })
 	owner.ReadLocal(want)
 	var err error
 	for range 20 {
@@ -174,10 +171,8 @@ func TestKilledAtEachState(t *testing.T) {
 				which = which[(2*v+1)%len(which):][:1]
 			}
 			if len(which) > 0 {
-				t.Run(
-					fmt.Sprintf("%s, comes back: %v", strings.ReplaceAll(victim, " ", "-"), comesBack),
-					func(t *testing.T) { killedAtStates(t, victim, comesBack, which) },
-				)
+				t.Run(fmt.Sprintf("%s, comes back: %v", strings.ReplaceAll(victim, " ", "-"), comesBack),
+					func(t *testing.T) { killedAtStates(t, victim, comesBack, which) })
 			}
 		}
 	}
@@ -237,19 +232,14 @@ func killedAtStates(t *testing.T, victim string, comesBack bool, which []string)
 			source.mustOpen(session, nil)
 			source.grow(session, 1+i, 0, 80) // "final copy" is the sixth
 			tc.Eventually(10*time.Second, "all replicas to show the session", func() bool {
-				return !slices.ContainsFunc(
-					tc.Nodes,
-					func(m *testNode) bool { return m.svc.records.get("t/"+session).GetChain().GetBlocks() != 80 },
-				)
+				return !slices.ContainsFunc(tc.Nodes,
+					func(m *testNode) bool { return m.svc.records.get("t/"+session).GetChain().GetBlocks() != 80 })
 			})
 
 			told := make(chan error, 1)
 			go func() {
-				_, _, err := requester.migrate(
-					session,
-					target,
-					func(r *kvtierv1.MigrateSessionRequest) { r.MaxBytesPerSecond = 400 * pageBytes },
-				)
+				_, _, err := requester.migrate(session, target,
+					func(r *kvtierv1.MigrateSessionRequest) { r.MaxBytesPerSecond = 400 * pageBytes })
 				told <- err
 			}()
 
@@ -447,18 +437,10 @@ func TestInvalidMigrationsAreRejected(t *testing.T) {
 		a.grow("s", 1, 0, 20)
 		down.mustOpen("lost", nil)
 		down.Crash()
-		tc.Eventually(
-			30*time.Second,
-			"one is down",
-			func() bool { return !a.svc.isServing(down.ID) && !b.svc.isServing(down.ID) },
-		)
-		if err := a.svc.StartMigration(
-			t.Context(),
-			"t/lost",
-			b.ID,
-			0,
-			time.Minute,
-		); !errors.Is(err, paging.ErrUnavailable) ||
+		tc.Eventually(30*time.Second, "one is down",
+			func() bool { return !a.svc.isServing(down.ID) && !b.svc.isServing(down.ID) })
+		if err := a.svc.StartMigration(t.Context(), "t/lost", b.ID, 0,
+			time.Minute); !errors.Is(err, paging.ErrUnavailable) ||
 			!strings.Contains(err.Error(), "is down; open the session on another node") {
 			t.Errorf("a session whose owner is down: %v", err)
 		}
@@ -525,10 +507,8 @@ func TestCloseDuringMigration(t *testing.T) {
 			tc.Nodes[2].closeSession(session)
 			tc.waitIdle()
 			tc.Eventually(5*time.Second, "it is gone everywhere", func() bool {
-				return !slices.ContainsFunc(
-					tc.Nodes,
-					func(m *testNode) bool { return m.svc.records.get("t/"+session) != nil },
-				)
+				return !slices.ContainsFunc(tc.Nodes,
+					func(m *testNode) bool { return m.svc.records.get("t/"+session) != nil })
 			})
 
 			if _, err := a.append(session, 100, chain(1+i, 100, 1)); !errors.Is(err, paging.ErrNotFound) {

@@ -341,14 +341,8 @@ func (h *hashStore) commitPendingLocked(ctx context.Context, fullName string, st
 			state.backedUpAt = time.Now()
 		}
 
-		result, err := h.records.proposeWithID(
-			ctx,
-			fullName,
-			h.cfg.Self,
-			state.epoch,
-			state.requestID,
-			&kvtierv1.SessionCommand{Change: &kvtierv1.SessionCommand_Append{Append: state.pending}},
-		)
+		result, err := h.records.proposeWithID(ctx, fullName, h.cfg.Self, state.epoch, state.requestID,
+			&kvtierv1.SessionCommand{Change: &kvtierv1.SessionCommand_Append{Append: state.pending}})
 		switch {
 		case err == nil:
 			state.sequence, state.pending, state.applied = state.pending.GetSequence(), nil, state.chain.End()

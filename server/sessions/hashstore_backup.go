@@ -242,11 +242,8 @@ func (h *hashStore) takeOver(
 	h.records.setProvisional(latest)
 	h.log.Info("took over session from a failed owner",
 		"session", fullName, "epoch", epoch, "blocks", at.Blocks, "lost", lost)
-	rec, err = h.records.await(
-		ctx,
-		fullName,
-		func(latest *dirstate.Session) bool { return latest == nil || latest.GetEpoch() >= epoch },
-	)
+	rec, err = h.records.await(ctx, fullName,
+		func(latest *dirstate.Session) bool { return latest == nil || latest.GetEpoch() >= epoch })
 	if err == nil && rec != nil {
 		h.retainBlocks(rec, found)
 	}

@@ -42,10 +42,8 @@ func TestBackups(t *testing.T) {
 			}
 		}
 
-		if _, err := a.svc.Share(
-			t.Context(),
-			&kvtierv1.ShareSessionRequest{Tenant: "t", Session: "chat-1", Fork: "fork"},
-		); err != nil {
+		if _, err := a.svc.Share(t.Context(),
+			&kvtierv1.ShareSessionRequest{Tenant: "t", Session: "chat-1", Fork: "fork"}); err != nil {
 			t.Fatal(err)
 		}
 		tc.Eventually(3*time.Second, "another node backs up a fork", func() bool { return a.backup("fork") != nil })
@@ -145,11 +143,8 @@ func TestHashesDuringAnAppend(t *testing.T) {
 		}
 
 		tc.Net.Heal()
-		tc.Eventually(
-			30*time.Second,
-			"the append",
-			func() bool { _, err := a.append("s", 50, chain(1, 50, 2)); return err == nil },
-		)
+		tc.Eventually(30*time.Second, "the append",
+			func() bool { _, err := a.append("s", 50, chain(1, 50, 2)); return err == nil })
 		if got, err := hashes(0, 0); err != nil || !slices.Equal(got, chain(1, 0, 52)) {
 			t.Errorf("%d hashes, %v", len(got), err)
 		}
@@ -167,11 +162,8 @@ func TestBackupAfterALongSplit(t *testing.T) {
 		}
 
 		a.mustOpen("s", nil)
-		tc.Eventually(
-			time.Second,
-			"b has applied its log",
-			func() bool { return b.svc.records.get("t/s") != nil && b.Cluster.Directory().Status().ApplyLag == 0 },
-		)
+		tc.Eventually(time.Second, "b has applied its log",
+			func() bool { return b.svc.records.get("t/s") != nil && b.Cluster.Directory().Status().ApplyLag == 0 })
 		for _, m := range tc.Nodes[:3] {
 			for _, cut := range []*testNode{a, b} {
 				tc.Net.SetCut(m.Index, cut.Index, true)
@@ -179,11 +171,8 @@ func TestBackupAfterALongSplit(t *testing.T) {
 			}
 		}
 
-		tc.Eventually(
-			30*time.Second,
-			"a sees b alone",
-			func() bool { return a.svc.hashes.chooseBackup("t/s", placement.NodeID{}) == b.ID },
-		)
+		tc.Eventually(30*time.Second, "a sees b alone",
+			func() bool { return a.svc.hashes.chooseBackup("t/s", placement.NodeID{}) == b.ID })
 		kept := func() int {
 			hashes, err := b.store.Hashes("t/s", 1)
 			if err != nil {
@@ -202,11 +191,8 @@ func TestBackupAfterALongSplit(t *testing.T) {
 		}
 
 		tc.Net.Heal()
-		tc.Eventually(
-			30*time.Second,
-			"an append",
-			func() bool { _, err := a.append("s", 0, chain(1, 0, 10)); return err == nil },
-		)
+		tc.Eventually(30*time.Second, "an append",
+			func() bool { _, err := a.append("s", 0, chain(1, 0, 10)); return err == nil })
 		if second := a.backup("s"); second == nil {
 			t.Error("no backup")
 		} else if hashes, err := second.store.Hashes("t/s", 1); err != nil || len(hashes) != 10 {

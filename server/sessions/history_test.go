@@ -176,10 +176,8 @@ func (c *client) flushUnknown() {
 	for _, x := range c.open {
 		c.mu.Lock()
 		c.counts[x.q.verb][1]++
-		c.ops = append(
-			c.ops,
-			porcupine.Operation{ClientId: c.id, Input: x.q, Output: opOutput{}, Call: x.call, Return: math.MaxInt64},
-		)
+		c.ops = append(c.ops,
+			porcupine.Operation{ClientId: c.id, Input: x.q, Output: opOutput{}, Call: x.call, Return: math.MaxInt64})
 		c.mu.Unlock()
 	}
 }

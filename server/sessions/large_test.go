@@ -78,11 +78,8 @@ func TestTwoMigrationsOfOneSession(t *testing.T) {
 			errs := make([]error, 2)
 			for k := range ends {
 				calls.Go(func() {
-					ends[k], _, errs[k] = tc.Nodes[2+k].migrate(
-						session,
-						tc.Nodes[1+k],
-						func(r *kvtierv1.MigrateSessionRequest) { r.MaxBytesPerSecond = rate },
-					)
+					ends[k], _, errs[k] = tc.Nodes[2+k].migrate(session, tc.Nodes[1+k],
+						func(r *kvtierv1.MigrateSessionRequest) { r.MaxBytesPerSecond = rate })
 				})
 			}
 
@@ -117,20 +114,15 @@ func TestMillionTokensMigration(t *testing.T) {
 		hashes := chain(1, 0, blocks)
 		a.mustOpen("s", nil)
 		a.put(hashes[:stored], 0)
-		if got, err := a.append(
-			"s",
-			0,
-			hashes,
-		); err != nil ||
+		if got, err := a.append("s", 0,
+			hashes); err != nil ||
 			got.GetTokens() != uint64(blocks*tc.Namespace.Layout.BlockTokens) {
 			t.Fatalf("%v, %v", got, err)
 		}
 
 		b.put(hashes[:100], 0)
-		if p := a.mustMove(
-			"s",
-			b,
-		); p.GetSentBytes() != (stored-100)*pageBytes || p.GetLostBlocks() != blocks-stored ||
+		if p := a.mustMove("s",
+			b); p.GetSentBytes() != (stored-100)*pageBytes || p.GetLostBlocks() != blocks-stored ||
 			p.GetPause().AsDuration() > 50*time.Millisecond {
 			t.Errorf("%v", p)
 		}

@@ -21,10 +21,8 @@ import (
 
 func (m *testNode) closeSession(session string) {
 	m.tc.T.Helper()
-	if _, err := m.svc.CloseSession(
-		context.Background(),
-		&kvtierv1.CloseSessionRequest{Session: session, Tenant: "t"},
-	); err != nil {
+	if _, err := m.svc.CloseSession(context.Background(),
+		&kvtierv1.CloseSessionRequest{Session: session, Tenant: "t"}); err != nil {
 		m.tc.T.Fatal(err)
 	}
 }
@@ -109,11 +107,8 @@ func TestClosedMigrationLeavesNothing(t *testing.T) {
 
 		time.Sleep(300 * time.Millisecond)
 		a.closeSession("s")
-		tc.Eventually(
-			time.Second,
-			"all replicas to show the close",
-			func() bool { return b.svc.records.get("t/s") == nil },
-		)
+		tc.Eventually(time.Second, "all replicas to show the close",
+			func() bool { return b.svc.records.get("t/s") == nil })
 		b.mustOpen("s", nil)
 		b.grow("s", 2, 0, 3)
 		if hashes, err := b.hashes("s"); err != nil || !slices.Equal(hashes, chain(2, 0, 3)) {
@@ -131,11 +126,8 @@ func TestLateClose(t *testing.T) {
 		a.mustOpen("s", nil)
 		late := a.svc.records.get("t/s").GetEpoch()
 		a.closeSession("s")
-		tc.Eventually(
-			time.Second,
-			"all replicas to show the close",
-			func() bool { return b.svc.records.get("t/s") == nil },
-		)
+		tc.Eventually(time.Second, "all replicas to show the close",
+			func() bool { return b.svc.records.get("t/s") == nil })
 		b.mustOpen("s", nil)
 		if r, _ := a.svc.records.propose(
 			t.Context(),
@@ -151,11 +143,8 @@ func TestLateClose(t *testing.T) {
 
 		b.grow("s", 1, 0, 1)
 		far := tc.Nodes[2]
-		tc.Eventually(
-			time.Second,
-			"all replicas to show the session",
-			func() bool { return far.svc.records.get("t/s") != nil },
-		)
+		tc.Eventually(time.Second, "all replicas to show the session",
+			func() bool { return far.svc.records.get("t/s") != nil })
 		for _, m := range tc.Nodes[:2] {
 			tc.Net.SetDelay(m.Index, far.Index, 300*time.Millisecond)
 		}
@@ -282,11 +271,8 @@ func TestLatePrepare(t *testing.T) {
 		})
 
 		tc.owner("s", a)
-		if p, err := a.svc.MigrationProgress(
-			t.Context(),
-			a.ID,
-			"t/s",
-		); err != nil || p.GetState() == migrate.Done.String() ||
+		if p, err := a.svc.MigrationProgress(t.Context(), a.ID,
+			"t/s"); err != nil || p.GetState() == migrate.Done.String() ||
 			p.GetReason() == "orphaned migration" {
 			t.Errorf("%v, %v", p, err)
 		}
@@ -374,10 +360,8 @@ func TestHashesAreLost(t *testing.T) {
 		second.waitCaughtUp("s")
 		a.Crash()
 		tc.Eventually(30*time.Second, "the owner is down", func() bool { return !other.svc.isServing(a.ID) })
-		got := other.mustOpen(
-			"s",
-			func(r *kvtierv1.OpenSessionRequest) { r.BlockHashes = paging.PackHashes(chain(1, 0, 1100)) },
-		)
+		got := other.mustOpen("s",
+			func(r *kvtierv1.OpenSessionRequest) { r.BlockHashes = paging.PackHashes(chain(1, 0, 1100)) })
 		if !got.GetTakenOver() || got.GetLostBlocks() != 1502-1024 || got.GetSession().GetBlocks() != 1024 {
 			t.Errorf("%v", got)
 		}
@@ -403,10 +387,8 @@ func TestFormerOwnerKeepsHashes(t *testing.T) {
 		a.mustMove("s", b)
 		b.Crash()
 		tc.Eventually(30*time.Second, "the owner is down", func() bool { return !c.svc.isServing(b.ID) })
-		if got := c.mustOpen(
-			"s",
-			nil,
-		); !got.GetTakenOver() || got.GetLostBlocks() != 0 ||
+		if got := c.mustOpen("s",
+			nil); !got.GetTakenOver() || got.GetLostBlocks() != 0 ||
 			got.GetSession().GetBlocks() != 700 {
 			t.Errorf("%v", got)
 		}
@@ -434,20 +416,15 @@ func TestTakeOverWaitsForHashes(t *testing.T) {
 		a.Crash()
 		tc.Eventually(30*time.Second, "the owner is down", func() bool { return !taker.svc.isServing(a.ID) })
 		tc.Net.SetCut(taker.Index, second.Index, true)
-		if _, err := taker.open(
-			"s",
-			nil,
-		); !errors.Is(err, paging.ErrUnavailable) &&
+		if _, err := taker.open("s",
+			nil); !errors.Is(err, paging.ErrUnavailable) &&
 			!errors.Is(err, paging.ErrExpired) {
 			t.Errorf("while the other backup is cut off: %v", err)
 		}
 
 		tc.Net.Heal()
-		tc.Eventually(
-			30*time.Second,
-			"joined",
-			func() bool { return taker.Cluster.Reachable(second.ID) && taker.svc.isServing(second.ID) },
-		)
+		tc.Eventually(30*time.Second, "joined",
+			func() bool { return taker.Cluster.Reachable(second.ID) && taker.svc.isServing(second.ID) })
 		if got := taker.mustOpen("s", nil); got.GetLostBlocks() != 0 || got.GetSession().GetBlocks() != 100 {
 			t.Errorf("%v", got)
 		}
@@ -467,16 +444,10 @@ func TestTakeOverFromAnOwnerThatIsBack(t *testing.T) {
 		before := b.svc.records.get("t/s")
 		tc.Gossip.Freeze(true) // keep it marked down
 		tc.Net.Heal()
-		tc.Eventually(
-			10*time.Second,
-			"it appends",
-			func() bool { _, err := a.append("s", 10, chain(1, 10, 3)); return err == nil },
-		)
-		tc.Eventually(
-			time.Second,
-			"the append to replicate",
-			func() bool { return b.svc.records.get("t/s").GetChain().GetBlocks() == 13 },
-		)
+		tc.Eventually(10*time.Second, "it appends",
+			func() bool { _, err := a.append("s", 10, chain(1, 10, 3)); return err == nil })
+		tc.Eventually(time.Second, "the append to replicate",
+			func() bool { return b.svc.records.get("t/s").GetChain().GetBlocks() == 13 })
 		if b.svc.isServing(a.ID) {
 			t.Fatal("test setup: the owner is recorded as up")
 		}
@@ -489,11 +460,8 @@ func TestTakeOverFromAnOwnerThatIsBack(t *testing.T) {
 		}
 
 		tc.Gossip.Freeze(false)
-		tc.Eventually(
-			10*time.Second,
-			"it is recorded as up",
-			func() bool { _, err := b.open("s", nil); return errors.Is(err, paging.ErrMoved) },
-		)
+		tc.Eventually(10*time.Second, "it is recorded as up",
+			func() bool { _, err := b.open("s", nil); return errors.Is(err, paging.ErrMoved) })
 		a.grow("s", 1, 13, 1)
 	})
 }
@@ -589,10 +557,8 @@ func TestConcurrentCalls(t *testing.T) {
 		if err := b.svc.hashes.storeBackup(t.Context(), req); err != nil {
 			t.Error(err)
 		}
-		if hashes, err := b.svc.cfg.Store.Hashes(
-			"t/s",
-			b.svc.records.get("t/s").GetEpoch(),
-		); err != nil ||
+		if hashes, err := b.svc.cfg.Store.Hashes("t/s",
+			b.svc.records.get("t/s").GetEpoch()); err != nil ||
 			!slices.Equal(hashes, chain(1, 0, 63)) {
 			t.Errorf("%d hashes are stored, %v", len(hashes), err)
 		}

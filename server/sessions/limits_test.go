@@ -37,11 +37,8 @@ func TestBlockQuotas(t *testing.T) {
 
 			refused := func(session string, first int, reason string) {
 				t.Helper()
-				if _, err := a.append(
-					session,
-					first,
-					chain(1, first, 1),
-				); !errors.Is(err, paging.ErrOverQuota) ||
+				if _, err := a.append(session, first,
+					chain(1, first, 1)); !errors.Is(err, paging.ErrOverQuota) ||
 					!strings.Contains(err.Error(), reason) {
 					t.Errorf("one more block of %s: %v", session, err)
 				}
@@ -59,19 +56,14 @@ func TestBlockQuotas(t *testing.T) {
 				t.Errorf("a fork: %v", err)
 			}
 
-			if got, err := a.append(
-				"long",
-				maxBlocks-1,
-				hashes[maxBlocks-1:],
-			); err != nil ||
+			if got, err := a.append("long", maxBlocks-1,
+				hashes[maxBlocks-1:]); err != nil ||
 				got.GetBlocks() != maxBlocks {
 				t.Errorf("repeated append: %v, %v", got, err)
 			}
 
-			if _, err := a.svc.CloseSession(
-				t.Context(),
-				&kvtierv1.CloseSessionRequest{Tenant: "t", Session: "long"},
-			); err != nil {
+			if _, err := a.svc.CloseSession(t.Context(),
+				&kvtierv1.CloseSessionRequest{Tenant: "t", Session: "long"}); err != nil {
 				t.Fatal(err)
 			}
 			a.grow("short", 1, 0, 1)
@@ -191,16 +183,10 @@ func TestDeadlineCountsTheWait(t *testing.T) {
 
 		begun := time.Now()
 		a.begin("first", b, &kvtierv1.MigrateSessionRequest{MaxBytesPerSecond: 15 * pageBytes})
-		a.begin(
-			"second",
-			b,
-			&kvtierv1.MigrateSessionRequest{MaxBytesPerSecond: pageBytes, Deadline: durationpb.New(30 * time.Second)},
-		)
-		tc.Eventually(
-			2*time.Minute,
-			"both end",
-			func() bool { return !a.svc.migrator.isRunning("t/first") && !a.svc.migrator.isRunning("t/second") },
-		)
+		a.begin("second", b,
+			&kvtierv1.MigrateSessionRequest{MaxBytesPerSecond: pageBytes, Deadline: durationpb.New(30 * time.Second)})
+		tc.Eventually(2*time.Minute, "both end",
+			func() bool { return !a.svc.migrator.isRunning("t/first") && !a.svc.migrator.isRunning("t/second") })
 		if took := time.Since(begun); took < 29*time.Second || took > 32*time.Second {
 			t.Errorf("the second was aborted after %v, not 30 s", took)
 		}
@@ -222,13 +208,8 @@ func TestFailedMigrationsAreAudited(t *testing.T) {
 					if strings.HasPrefix(r.GetAction(), "session") {
 						lines = append(
 							lines,
-							fmt.Sprintf(
-								"%s: %s %s %s",
-								r.GetRequester(),
-								r.GetAction(),
-								r.GetSubject(),
-								r.GetOutcome(),
-							),
+							fmt.Sprintf("%s: %s %s %s",
+								r.GetRequester(), r.GetAction(), r.GetSubject(), r.GetOutcome()),
 						)
 					}
 				})
@@ -260,17 +241,17 @@ func TestFailedMigrationsAreAudited(t *testing.T) {
 		b.grow("s", 1, 0, 300)
 		try("s", b, func(r *kvtierv1.MigrateSessionRequest) { r.DryRun = true })
 		try("s", b, none)
-		want(1, `maria: session move refused t/s to node1: session "s" is already on node node1`)
+		want(1, `maria: session migration refused t/s to node1: session "s" is already on node node1`)
 		try("s", a, func(r *kvtierv1.MigrateSessionRequest) { r.To = "node9" })
-		want(2, "maria: session move refused t/s to node9: ")
+		want(2, "maria: session migration refused t/s to node9: ")
 		try("missing", a, none)
-		want(3, "maria: session move refused t/missing to node0: ")
+		want(3, "maria: session migration refused t/missing to node0: ")
 		try("s", a, func(r *kvtierv1.MigrateSessionRequest) {
 			r.MaxBytesPerSecond = pageBytes
 			r.Deadline = durationpb.New(3 * time.Second)
 		})
 
-		want(4, "maria: session move aborted t/s to node0: the migration timed out")
+		want(4, "maria: session migration aborted t/s to node0: the migration timed out")
 		for range maxAuditedFailures {
 			try("s", b, none)
 		}

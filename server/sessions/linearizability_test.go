@@ -216,10 +216,8 @@ func hashOf(blocks string) [32]byte {
 
 func hashesOfTags(first int, blocks string) (hashes []paging.BlockHash) {
 	for i := 0; i < len(blocks); i += tagBytes {
-		hashes = append(
-			hashes,
-			chain(int(binary.BigEndian.Uint32([]byte(blocks[i:i+tagBytes]))), first+i/tagBytes, 1)[0],
-		)
+		hashes = append(hashes,
+			chain(int(binary.BigEndian.Uint32([]byte(blocks[i:i+tagBytes]))), first+i/tagBytes, 1)[0])
 	}
 	return hashes
 }
@@ -282,13 +280,8 @@ func stuckAt(history []porcupine.Operation, info porcupine.LinearizationInfo) st
 
 	in := map[int]bool{}
 	out := &strings.Builder{}
-	fmt.Fprintf(
-		out,
-		"session %d: %d of %d operations can be ordered; the last:\n",
-		history[0].Input.(opInput).session,
-		len(best),
-		len(history),
-	)
+	fmt.Fprintf(out, "session %d: %d of %d operations can be ordered; the last:\n",
+		history[0].Input.(opInput).session, len(best), len(history))
 	states := []modelState{{}}
 	for k, i := range best {
 		in[i] = true
@@ -362,12 +355,8 @@ func TestViolationsAreFound(t *testing.T) {
 	add := op(3, 4, opInput{verb: opAppend, blocks: tags("a")}, opOutput{blocks: 1, epoch: 1})
 	move := op(5, 6, opInput{verb: migrates, node: 1}, opOutput{})
 	read := func(call int64, owner int, epoch uint64, blocks string) porcupine.Operation {
-		return op(
-			call,
-			call+1,
-			opInput{verb: opRead},
-			opOutput{exists: true, owner: owner, epoch: epoch, blocks: len(blocks) / tagBytes, hash: hashOf(blocks)},
-		)
+		return op(call, call+1, opInput{verb: opRead},
+			opOutput{exists: true, owner: owner, epoch: epoch, blocks: len(blocks) / tagBytes, hash: hashOf(blocks)})
 	}
 
 	for name, c := range map[string]struct {

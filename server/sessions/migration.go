@@ -41,14 +41,14 @@ type migration struct {
 	ended   chan struct{} // closed once the final progress is published
 
 	// Owned by run.
-	fsm        migrate.Machine
-	cancelWork context.CancelFunc // cancels the running query or copy, if any
-	workers    sync.WaitGroup
-	seen       bool      // the replica has shown this migration
-	proposed   bool      // one of its proposals was applied
-	copyStart  time.Time // start of the latest copy
+	fsm             migrate.Machine
+	cancelWork      context.CancelFunc // cancels the running query or copy, if any
+	workers         sync.WaitGroup
+	seen            bool      // the replica has shown this migration
+	proposalApplied bool      // one of its proposals was applied
+	copyStart       time.Time // start of the latest copy
 
-	arrived *atomic.Int64 // bytes transferred by the latest copy
+	bytesCopied *atomic.Int64 // bytes transferred by the latest copy
 
 	// Shared between workers.
 	mu             sync.Mutex
@@ -62,18 +62,18 @@ type migration struct {
 
 func newMigration(m *migrator, fullName string, to placement.NodeID, o migrationOptions) *migration {
 	mg := &migration{
-		migrator: m,
-		fullName: fullName,
-		to:       to,
-		opts:     o,
-		limiter:  cluster.NewRateLimiter(o.rate),
-		changed:  make(chan struct{}, 1),
-		events:   make(chan migrate.Event, 16),
-		cancel:   make(chan string, 1),
-		stopped:  make(chan struct{}),
-		ended:    make(chan struct{}),
-		progress: &kvtierv1.MigrationProgress{State: "waiting"},
-		arrived:  new(atomic.Int64),
+		migrator:    m,
+		fullName:    fullName,
+		to:          to,
+		opts:        o,
+		limiter:     cluster.NewRateLimiter(o.rate),
+		changed:     make(chan struct{}, 1),
+		events:      make(chan migrate.Event, 16),
+		cancel:      make(chan string, 1),
+		stopped:     make(chan struct{}),
+		ended:       make(chan struct{}),
+		progress:    &kvtierv1.MigrationProgress{State: "waiting"},
+		bytesCopied: new(atomic.Int64),
 	}
 	_, _ = rand.Read(mg.id[:]) // never fails
 	return mg
@@ -140,11 +140,12 @@ func (mg *migration) run(fsm migrate.Machine, actions []migrate.Action) {
 	tick := time.NewTicker(tickInterval)
 	defer tick.Stop()
 
-	for mg.execute(actions); !mg.fsm.Progress().State.Ended(); {
+	mg.execute(actions)
+	for !mg.fsm.Progress().State.Ended() {
 		event := migrate.Event{Kind: migrate.Tick}
 		select {
 		case event = <-mg.events:
-			mg.proposed = mg.proposed || event.Kind == migrate.Recorded
+			mg.proposalApplied = mg.proposalApplied || event.Kind == migrate.Recorded
 		case <-mg.changed:
 			event = mg.recordEvent(event)
 		case reason := <-mg.cancel:
@@ -160,9 +161,9 @@ func (mg *migration) run(fsm migrate.Machine, actions []migrate.Action) {
 
 		switch event.Kind {
 		case migrate.Copied, migrate.Failed:
-			mg.arrived.Store(0) // the event carries the final count
+			mg.bytesCopied.Store(0) // the event carries the final count
 		case migrate.Tick:
-			event.Bytes = mg.arrived.Load()
+			event.Bytes = mg.bytesCopied.Load()
 		}
 
 		event.Now = time.Now()
@@ -186,7 +187,7 @@ func (mg *migration) recordEvent(tick migrate.Event) migrate.Event {
 	mg.migrator.directory().Read(func(dir *dirstate.State) { rec, _ = dir.Session(mg.fullName) })
 	r := toRecord(rec)
 	mg.seen = mg.seen || r.Move == mg.id
-	if mg.proposed && !mg.seen && r.Phase == migrate.Active && r.Owner == mg.migrator.cfg.Self {
+	if mg.proposalApplied && !mg.seen && r.Phase == migrate.Active && r.Owner == mg.migrator.cfg.Self {
 		return tick
 	}
 	return migrate.Event{Kind: migrate.Recorded, Record: r}
@@ -201,7 +202,7 @@ func (mg *migration) execute(actions []migrate.Action) {
 		case migrate.Query, migrate.Copy:
 			ctx := mg.newWorkContext()
 			arrived := new(atomic.Int64) // a fresh counter, because a cancelled worker may still add to the old one
-			mg.arrived = arrived
+			mg.bytesCopied = arrived
 			mg.copyStart = time.Now()
 			mg.workers.Go(func() {
 				if action.Kind == migrate.Query {
@@ -212,10 +213,10 @@ func (mg *migration) execute(actions []migrate.Action) {
 			})
 		case migrate.Stop, migrate.Release:
 			mg.stopWork()
-			mg.arrived = new(atomic.Int64) // ignore late progress from the cancelled worker
+			mg.bytesCopied = new(atomic.Int64) // ignore late progress from the cancelled worker
 		case migrate.Notify:
 			mg.migrator.log.Info("session migration",
-				"session", mg.fullName, "to", mg.to.Short(), "state", action.State.String(), "why", action.Text)
+				"session", mg.fullName, "to", mg.to.Short(), "state", action.State.String(), "reason", action.Text)
 			mg.publish()
 		}
 	}
@@ -435,7 +436,7 @@ func failureOf(err error) migrate.Failure {
 // currentProgress returns the progress to report, including the running copy.
 func (mg *migration) currentProgress() *kvtierv1.MigrationProgress {
 	p := mg.fsm.Progress()
-	if n := mg.arrived.Load(); n > 0 && (p.State == migrate.Copying || p.State == migrate.FinalCopy) {
+	if n := mg.bytesCopied.Load(); n > 0 && (p.State == migrate.Copying || p.State == migrate.FinalCopy) {
 		p.Sent, p.Left, p.Speed = p.Sent+n, max(0, p.Left-n), float64(n)/max(time.Since(mg.copyStart).Seconds(), 1e-3)
 	}
 

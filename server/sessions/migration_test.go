@@ -74,11 +74,8 @@ func TestExpiryAfterSourceAndTargetFail(t *testing.T) {
 		a.grow("s", 1, 0, 200)
 		a.begin("s", b, &kvtierv1.MigrateSessionRequest{MaxBytesPerSecond: pageBytes})
 		c := voters[1]
-		tc.Eventually(
-			10*time.Second,
-			"the migration to start",
-			func() bool { return targetOf(c.svc.records.get("t/s")) == b.ID },
-		)
+		tc.Eventually(10*time.Second, "the migration to start",
+			func() bool { return targetOf(c.svc.records.get("t/s")) == b.ID })
 		a.Crash()
 		b.Crash()
 		time.Sleep(20 * time.Second)
@@ -295,11 +292,8 @@ func TestSourceDiesWhileAnotherNodeWaits(t *testing.T) {
 		source.grow("s", 1, 0, 200)
 		go func() {
 			for {
-				if p, err := source.svc.MigrationProgress(
-					context.Background(),
-					source.ID,
-					"t/s",
-				); err == nil &&
+				if p, err := source.svc.MigrationProgress(context.Background(), source.ID,
+					"t/s"); err == nil &&
 					p.GetSentBytes() > 10*pageBytes {
 					source.Crash()
 					return
@@ -308,11 +302,8 @@ func TestSourceDiesWhileAnotherNodeWaits(t *testing.T) {
 			}
 		}()
 
-		p, _, err := requester.migrate(
-			"s",
-			target,
-			func(r *kvtierv1.MigrateSessionRequest) { r.MaxBytesPerSecond = 20 * pageBytes },
-		)
+		p, _, err := requester.migrate("s", target,
+			func(r *kvtierv1.MigrateSessionRequest) { r.MaxBytesPerSecond = 20 * pageBytes })
 		if have := target.ReadLocal(
 			chain(1, 0, 200),
 		); err != nil || p.GetState() != migrate.Done.String() || have == 200 ||

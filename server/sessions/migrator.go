@@ -261,11 +261,8 @@ func (m *migrator) migrateToSelf(ctx context.Context, rec *dirstate.Session, req
 
 	for {
 		wait, cancel := context.WithTimeout(ctx, pollInterval)
-		latest, err := m.records.await(
-			wait,
-			fullName,
-			func(latest *dirstate.Session) bool { return latest == nil || latest.GetEpoch() > rec.GetEpoch() },
-		)
+		latest, err := m.records.await(wait, fullName,
+			func(latest *dirstate.Session) bool { return latest == nil || latest.GetEpoch() > rec.GetEpoch() })
 		cancel()
 		if err == nil {
 			if latest == nil {
@@ -329,7 +326,7 @@ func (m *migrator) startLocal(
 	case node.State == kvtierv1.NodeState_NODE_STATE_DOWN:
 		return nil, fmt.Errorf("node %s is down; start it or choose another: %w", node.Name, paging.ErrUnavailable)
 	case node.State != kvtierv1.NodeState_NODE_STATE_UP:
-		return nil, fmt.Errorf("node %s is %s and accepts no sessions; choose another or run \"kvtier undrain %s\": %w",
+		return nil, fmt.Errorf("node %s (%s) accepts no sessions; choose another or run \"kvtier undrain %s\": %w",
 			node.Name, dirstate.NodeStateName(node.State), node.Name, paging.ErrUnavailable)
 	}
 
@@ -396,11 +393,8 @@ func (m *migrator) estimate(
 		}
 	}
 
-	a := migrate.Advise(
-		missing.bytes,
-		tokens,
-		migrate.Rates{PrefillTokensPerSecond: m.cfg.PrefillRate(namespaceOf(rec)), BytesPerSecond: speed},
-	)
+	a := migrate.Advise(missing.bytes, tokens,
+		migrate.Rates{PrefillTokensPerSecond: m.cfg.PrefillRate(namespaceOf(rec)), BytesPerSecond: speed})
 	return &kvtierv1.MigrationPlan{
 		Session:            m.sessionInfo(rec),
 		MissingBlocks:      uint64(len(missing.rows)),

@@ -55,11 +55,8 @@ func (s *Service) Open(ctx context.Context, req *kvtierv1.OpenSessionRequest) (*
 		case !s.isServing(ownerOf(rec)):
 			err := s.hashes.takeOver(ctx, rec, engineHashes, req.GetRequester(), false)
 			if errors.Is(err, paging.ErrMoved) || errors.Is(err, paging.ErrNotFound) {
-				if _, err := s.records.await(
-					ctx,
-					fullName,
-					func(latest *dirstate.Session) bool { return !sameChain(rec, latest) },
-				); err != nil {
+				if _, err := s.records.await(ctx, fullName,
+					func(latest *dirstate.Session) bool { return !sameChain(rec, latest) }); err != nil {
 					return nil, err
 				}
 				continue // another node took it over, or the owner came back and appended
@@ -84,11 +81,8 @@ func (s *Service) awaitNewerOwner(ctx context.Context, rec *dirstate.Session) bo
 	waitForEpoch := func(timeout time.Duration) bool {
 		ctx, cancel := context.WithTimeout(ctx, timeout)
 		defer cancel()
-		_, err := s.records.await(
-			ctx,
-			rec.GetSession(),
-			func(latest *dirstate.Session) bool { return latest == nil || latest.GetEpoch() > rec.GetEpoch() },
-		)
+		_, err := s.records.await(ctx, rec.GetSession(),
+			func(latest *dirstate.Session) bool { return latest == nil || latest.GetEpoch() > rec.GetEpoch() })
 		return err == nil
 	}
 
@@ -145,13 +139,8 @@ func (s *Service) create(
 
 	open := &kvtierv1.OpenSession{NamespaceId: ns[:], Retention: retention, MaxSessions: uint32(s.cfg.MaxPerTenant)}
 	for announced := false; ; announced = true {
-		result, err := s.records.propose(
-			ctx,
-			fullName,
-			s.cfg.Self,
-			0,
-			&kvtierv1.SessionCommand{Change: &kvtierv1.SessionCommand_Open{Open: open}},
-		)
+		result, err := s.records.propose(ctx, fullName, s.cfg.Self, 0,
+			&kvtierv1.SessionCommand{Change: &kvtierv1.SessionCommand_Open{Open: open}})
 		switch result {
 		case dirstate.OK, dirstate.NotOwner: // NotOwner: another node has just created it
 			_, err = s.records.await(ctx, fullName, func(rec *dirstate.Session) bool { return rec != nil })
@@ -211,11 +200,8 @@ func (s *Service) reopen(
 	}
 	defer release()
 
-	if err := s.hashes.commitPendingLocked(
-		ctx,
-		fullName,
-		state,
-	); err != nil && !errors.Is(err, paging.ErrFrozen) &&
+	if err := s.hashes.commitPendingLocked(ctx, fullName,
+		state); err != nil && !errors.Is(err, paging.ErrFrozen) &&
 		!errors.Is(err, paging.ErrUnavailable) {
 		return nil, err
 	}
@@ -412,11 +398,8 @@ func (s *Service) CloseSession(
 		switch result {
 		case dirstate.OK:
 			if epoch != 0 {
-				_, err = s.records.await(
-					ctx,
-					fullName,
-					func(rec *dirstate.Session) bool { return rec == nil || rec.GetEpoch() > epoch },
-				)
+				_, err = s.records.await(ctx, fullName,
+					func(rec *dirstate.Session) bool { return rec == nil || rec.GetEpoch() > epoch })
 			}
 			return a, err
 		case dirstate.Stale: // migrated or reopened in the meantime

@@ -281,8 +281,13 @@ func (s *Service) FindNode(name string) (placement.NodeID, error) {
 		return found[0].ID, nil
 	}
 
-	return placement.NodeID{}, fmt.Errorf("%d nodes match %q; use a longer ID prefix from \"kvtier nodes\": %w",
-		len(found), name, paging.ErrInvalid)
+	// A node whose identity was reset shares its name with its former record.
+	candidates := make([]string, len(found))
+	for i, n := range found {
+		candidates[i] = fmt.Sprintf("%x (%s)", n.ID[:], dirstate.NodeStateName(n.State))
+	}
+	return placement.NodeID{}, fmt.Errorf("%d nodes match %q; use one of the IDs %s: %w",
+		len(found), name, strings.Join(candidates, ", "), paging.ErrInvalid)
 }
 
 // SessionUsage asks the owners, in parallel, which tiers hold the sessions' blocks. If an owner

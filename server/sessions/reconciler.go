@@ -283,13 +283,8 @@ func (r *reconciler) expireSessions(shard int) (next int, more bool) {
 			r.directory().Read(func(dir *dirstate.State) {
 				if dir.SessionShard(shard, func(rec *dirstate.Session) bool {
 					if dir.Expired(rec) {
-						c.Sessions, c.UsedUnixMs = append(
-							c.Sessions,
-							rec.GetSession(),
-						), append(
-							c.UsedUnixMs,
-							rec.GetUsedUnixMs(),
-						)
+						c.Sessions = append(c.Sessions, rec.GetSession())
+						c.UsedUnixMs = append(c.UsedUnixMs, rec.GetUsedUnixMs())
 					}
 					return len(c.GetSessions()) < maxExpire
 				}) {
@@ -303,10 +298,8 @@ func (r *reconciler) expireSessions(shard int) (next int, more bool) {
 		}
 
 		ctx, cancel := context.WithTimeout(r.ctx, callTimeout)
-		_, err := r.directory().Propose(
-			ctx,
-			&kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_ExpireSessions{ExpireSessions: c}},
-		)
+		_, err := r.directory().Propose(ctx,
+			&kvtierv1.DirectoryCommand{Command: &kvtierv1.DirectoryCommand_ExpireSessions{ExpireSessions: c}})
 		cancel()
 		if err != nil {
 			if r.ctx.Err() == nil {

@@ -137,10 +137,8 @@ func (v *recordView) proposeWithID(
 	c.Session = fullName
 	c.Node = node[:]
 	c.Epoch = epoch
-	r, err := v.directory().Propose(
-		ctx,
-		&kvtierv1.DirectoryCommand{RequestId: request, Command: &kvtierv1.DirectoryCommand_Session{Session: c}},
-	)
+	r, err := v.directory().Propose(ctx,
+		&kvtierv1.DirectoryCommand{RequestId: request, Command: &kvtierv1.DirectoryCommand_Session{Session: c}})
 	if err != nil {
 		return r, err
 	}

@@ -126,11 +126,8 @@ func TestTakeOverFromLaggingBackup(t *testing.T) {
 		}
 
 		a.grow(session, 1, 0, 10)
-		tc.Eventually(
-			time.Second,
-			"the backup shows the first append",
-			func() bool { return backupNode.svc.records.get("t/"+session).GetSequence() == 1 },
-		)
+		tc.Eventually(time.Second, "the backup shows the first append",
+			func() bool { return backupNode.svc.records.get("t/"+session).GetSequence() == 1 })
 		tc.Net.SetCut(leader.Index, backupNode.Index, true)
 		tc.Net.SetCut(backupNode.Index, leader.Index, true)
 		a.grow(session, 1, 10, 10)
@@ -140,10 +137,8 @@ func TestTakeOverFromLaggingBackup(t *testing.T) {
 			t.Fatal("test setup: the backup is not behind")
 		}
 
-		if got, err := taker.open(
-			session,
-			nil,
-		); got.GetLostBlocks() != 0 ||
+		if got, err := taker.open(session,
+			nil); got.GetLostBlocks() != 0 ||
 			(err != nil && !errors.Is(err, paging.ErrUnavailable)) {
 			t.Errorf("%v, %v", got, err)
 		}

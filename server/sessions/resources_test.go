@@ -19,11 +19,8 @@ func TestMigrationToASmallTarget(t *testing.T) {
 		b.Crash()
 		tc.RAMMiB = 1 // 256 pages
 		b.Start()
-		tc.Eventually(
-			20*time.Second,
-			"the small node is back",
-			func() bool { return a.svc.isServing(b.ID) && a.Cluster.Reachable(b.ID) && b.Cluster.Reachable(a.ID) },
-		)
+		tc.Eventually(20*time.Second, "the small node is back",
+			func() bool { return a.svc.isServing(b.ID) && a.Cluster.Reachable(b.ID) && b.Cluster.Reachable(a.ID) })
 		const n = 900
 		a.mustOpen("s", nil)
 		a.grow("s", 1, 0, n)

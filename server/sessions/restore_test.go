@@ -77,11 +77,8 @@ func TestAppendAfterARestore(t *testing.T) {
 				t.Errorf("%d hashes, %v", len(hashes), err)
 			}
 
-			tc.Eventually(
-				time.Second,
-				"all blocks in the directory",
-				func() bool { return owner.get(session).GetBlocks() == 14 },
-			)
+			tc.Eventually(time.Second, "all blocks in the directory",
+				func() bool { return owner.get(session).GetBlocks() == 14 })
 		}
 	})
 }

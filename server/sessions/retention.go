@@ -140,13 +140,8 @@ func (s *Service) setRetention(ctx context.Context, rec *dirstate.Session, r *kv
 		return err
 	}
 
-	_, err = s.records.propose(
-		ctx,
-		rec.GetSession(),
-		s.cfg.Self,
-		rec.GetEpoch(),
-		&kvtierv1.SessionCommand{Change: &kvtierv1.SessionCommand_Retain{Retain: retention}},
-	)
+	_, err = s.records.propose(ctx, rec.GetSession(), s.cfg.Self, rec.GetEpoch(),
+		&kvtierv1.SessionCommand{Change: &kvtierv1.SessionCommand_Retain{Retain: retention}})
 	return err
 }
 

@@ -38,12 +38,8 @@ func (s *Service) Migrate(
 	if err != nil {
 		if !req.GetDryRun() {
 			//nolint:contextcheck // the record outlives the call
-			s.migrator.auditFailure(
-				req.GetRequester(),
-				auditRefused,
-				fullName,
-				fmt.Sprintf("to %s: %v", req.GetTo(), err),
-			)
+			s.migrator.auditFailure(req.GetRequester(), auditRefused, fullName,
+				fmt.Sprintf("to %s: %v", req.GetTo(), err))
 		}
 		return err
 	}
@@ -160,15 +156,19 @@ func (s *Service) CancelMigration(
 	if err != nil && !errors.Is(err, paging.ErrNotFound) {
 		return nil, err
 	}
-	if err := s.AbortMigration(
-		ctx,
-		fullName,
-	); err != nil || progress == nil || progress.GetEnded() ||
+	if err := s.AbortMigration(ctx,
+		fullName); err != nil || progress == nil || progress.GetEnded() ||
 		req.GetRequester() == "" {
 		return a, err
 	}
 
-	if err := s.cluster.Directory().Audit(ctx, req.GetRequester(), "session move cancelled", fullName, ""); err != nil {
+	if err := s.cluster.Directory().Audit(
+		ctx,
+		req.GetRequester(),
+		"session migration cancelled",
+		fullName,
+		"",
+	); err != nil {
 		return nil, fmt.Errorf("migration of session %q was cancelled, but writing the audit log failed: %w",
 			req.GetSession(), err)
 	}

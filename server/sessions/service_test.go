@@ -19,21 +19,16 @@ func TestSessionGrows(t *testing.T) {
 	t.Parallel()
 	withCluster(t, 3, func(tc *testCluster) { tc.RAMMiB = 8 }, func(t *testing.T, tc *testCluster) {
 		a, b := tc.Nodes[0], tc.Nodes[1]
-		if got := a.mustOpen(
-			"s",
-			nil,
-		).GetSession(); got.GetEpoch() != 1 || got.GetBlocks() != 0 ||
+		if got := a.mustOpen("s",
+			nil).GetSession(); got.GetEpoch() != 1 || got.GetBlocks() != 0 ||
 			got.GetOwnerName() != "node0" {
 			t.Errorf("%v", got)
 		}
 
 		a.grow("s", 1, 0, 100)
 		a.grow("s", 1, 100, 1000) // a segment becomes full
-		if r, err := a.append(
-			"s",
-			50,
-			chain(1, 50, 1100),
-		); err != nil || r.GetBlocks() != 1150 ||
+		if r, err := a.append("s", 50,
+			chain(1, 50, 1100)); err != nil || r.GetBlocks() != 1150 ||
 			r.GetTokens() != 1150*uint64(tc.Namespace.Layout.BlockTokens) {
 			t.Errorf("an append that overlaps: %v, %v", r, err)
 		}
@@ -55,18 +50,10 @@ func TestSessionGrows(t *testing.T) {
 			t.Errorf("opened at another node: %v", err)
 		}
 
-		tc.Eventually(
-			time.Second,
-			"a backup to be recorded",
-			func() bool { return b.get("s").GetBackupName() != "" && b.get("s").GetBlocks() == 1150 },
-		)
-		if ns, hashes, err := b.svc.Hashes(
-			t.Context(),
-			"t",
-			"s",
-			1000,
-			1100,
-		); err != nil || ns != tc.NamespaceID ||
+		tc.Eventually(time.Second, "a backup to be recorded",
+			func() bool { return b.get("s").GetBackupName() != "" && b.get("s").GetBlocks() == 1150 })
+		if ns, hashes, err := b.svc.Hashes(t.Context(), "t", "s", 1000,
+			1100); err != nil || ns != tc.NamespaceID ||
 			!slices.Equal(hashes, chain(1, 1000, 100)) {
 			t.Errorf("hashes at another node: %d, %v", len(hashes), err)
 		}
@@ -90,20 +77,15 @@ func TestSessionGrows(t *testing.T) {
 		// The session and its last append survive a restart.
 		a.Crash()
 		a.Start()
-		tc.Eventually(
-			20*time.Second,
-			"the owner is back",
-			func() bool { return a.svc.records.get("t/s") != nil && a.svc.isServing(a.ID) },
-		)
+		tc.Eventually(20*time.Second, "the owner is back",
+			func() bool { return a.svc.records.get("t/s") != nil && a.svc.isServing(a.ID) })
 		if got := a.mustOpen("s", nil).GetSession(); got.GetBlocks() != 1150 || got.GetEpoch() != 1 {
 			t.Errorf("after a restart: %v", got)
 		}
 
 		a.grow("s", 1, 1150, 1)
-		if _, err := a.svc.CloseSession(
-			t.Context(),
-			&kvtierv1.CloseSessionRequest{Session: "s", Tenant: "t"},
-		); err != nil {
+		if _, err := a.svc.CloseSession(t.Context(),
+			&kvtierv1.CloseSessionRequest{Session: "s", Tenant: "t"}); err != nil {
 			t.Fatal(err)
 		}
 		if _, err := a.append("s", 1151, chain(1, 1151, 1)); !errors.Is(err, paging.ErrNotFound) {
@@ -153,10 +135,8 @@ func TestSessionMigrates(t *testing.T) {
 		if _, _, err := a.migrate("s", a, nil); !errors.Is(err, paging.ErrInvalid) {
 			t.Errorf("to itself: %v", err)
 		}
-		if _, err := b.open(
-			"s",
-			func(r *kvtierv1.OpenSessionRequest) { r.Elsewhere = kvtierv1.Elsewhere_ELSEWHERE_MIGRATE },
-		); err != nil {
+		if _, err := b.open("s",
+			func(r *kvtierv1.OpenSessionRequest) { r.Elsewhere = kvtierv1.Elsewhere_ELSEWHERE_MIGRATE }); err != nil {
 			t.Errorf("migrate on open: %v", err)
 		}
 		tc.owner("s", b)
@@ -216,11 +196,8 @@ func TestTakeOver(t *testing.T) {
 		a.mustOpen("s", nil)
 		a.grow("s", 1, 0, 1500)
 		second := tc.Nodes[0].get("s").GetBackupName()
-		tc.Eventually(
-			time.Second,
-			"a backup to be recorded",
-			func() bool { second = tc.Nodes[0].get("s").GetBackupName(); return second != "" },
-		)
+		tc.Eventually(time.Second, "a backup to be recorded",
+			func() bool { second = tc.Nodes[0].get("s").GetBackupName(); return second != "" })
 		a.Crash()
 		if _, err := b.open("s", nil); !errors.Is(err, paging.ErrMoved) {
 			t.Errorf("while its owner is not known to be down: %v", err)
@@ -290,10 +267,8 @@ func TestTakenOverByTheTarget(t *testing.T) {
 					tc.owner("s", b)
 				}
 
-				if got := b.mustOpen(
-					"s",
-					nil,
-				); !got.GetTakenOver() || got.GetLostBlocks() != 300 ||
+				if got := b.mustOpen("s",
+					nil); !got.GetTakenOver() || got.GetLostBlocks() != 300 ||
 					got.GetSession().GetBlocks() != 0 {
 					t.Errorf("%v", got)
 				}
@@ -312,10 +287,8 @@ func TestShare(t *testing.T) {
 		a.mustOpen("s", nil)
 		a.grow("s", 1, 0, 30)
 		before := a.Tiers.Metrics()
-		r, err := b.svc.Share(
-			t.Context(),
-			&kvtierv1.ShareSessionRequest{Session: "s", Tenant: "t", Fork: "f", Blocks: 20},
-		)
+		r, err := b.svc.Share(t.Context(),
+			&kvtierv1.ShareSessionRequest{Session: "s", Tenant: "t", Fork: "f", Blocks: 20})
 		if err != nil || r.GetSession().GetBlocks() != 20 || r.GetSession().GetParent() != "s" ||
 			r.GetSession().GetOwnerName() != "node0" {
 			t.Fatalf("%v, %v", r, err)
@@ -384,10 +357,8 @@ func TestSessionLimitAndExpiry(t *testing.T) {
 				t.Fatalf("%v, %v", list, err)
 			}
 
-			list, err = tc.Nodes[1].svc.List(
-				t.Context(),
-				&kvtierv1.ListSessionsRequest{Node: "node0", PageToken: list.GetNextPageToken(), Usage: true},
-			)
+			list, err = tc.Nodes[1].svc.List(t.Context(),
+				&kvtierv1.ListSessionsRequest{Node: "node0", PageToken: list.GetNextPageToken(), Usage: true})
 			if err != nil || len(list.GetSessions()) != 1 || list.GetSessions()[0].GetSession() != "more" ||
 				list.GetNextPageToken() != "" {
 				t.Fatalf("%v, %v", list, err)
@@ -471,11 +442,8 @@ func TestMigrationEndIsReportedPromptly(t *testing.T) {
 				}
 			}()
 
-			p, _, err := asked.migrate(
-				"s",
-				tc.Nodes[1],
-				func(r *kvtierv1.MigrateSessionRequest) { r.MaxBytesPerSecond = 300 << 10 },
-			)
+			p, _, err := asked.migrate("s", tc.Nodes[1],
+				func(r *kvtierv1.MigrateSessionRequest) { r.MaxBytesPerSecond = 300 << 10 })
 			if err != nil || p.GetState() != migrate.Done.String() {
 				t.Fatalf("move asked of node %d: %v, %v", asked.Index, p, err)
 			}

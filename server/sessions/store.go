@@ -226,11 +226,8 @@ func (p chunkDB) replace(session string, epoch, from uint64, hashes []paging.Blo
 	if over, err := p.hasChunkFrom(session, epoch, from); err != nil {
 		return err
 	} else if over { // range tombstones slow down reads, so write one only if needed
-		if err := b.DeleteRange(
-			chunkKey(session, epoch, from),
-			chunkKey(session, epoch, math.MaxUint64),
-			nil,
-		); err != nil {
+		if err := b.DeleteRange(chunkKey(session, epoch, from), chunkKey(session, epoch, math.MaxUint64),
+			nil); err != nil {
 			return err
 		}
 	}

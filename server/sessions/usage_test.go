@@ -57,24 +57,16 @@ func TestChainsOfForks(t *testing.T) {
 		m := tc.Nodes[0]
 		m.mustOpen("a", nil)
 		m.grow("a", 1, 0, 100)
-		tc.Eventually(
-			10*time.Second,
-			"the session is known",
-			func() bool { return m.svc.records.get("t/a").GetChain().GetBlocks() == 100 },
-		)
-		if _, err := m.svc.Share(
-			t.Context(),
-			&kvtierv1.ShareSessionRequest{Session: "a", Tenant: "t", Fork: "b", Blocks: 60},
-		); err != nil {
+		tc.Eventually(10*time.Second, "the session is known",
+			func() bool { return m.svc.records.get("t/a").GetChain().GetBlocks() == 100 })
+		if _, err := m.svc.Share(t.Context(),
+			&kvtierv1.ShareSessionRequest{Session: "a", Tenant: "t", Fork: "b", Blocks: 60}); err != nil {
 			t.Fatal(err)
 		}
 
 		m.grow("b", 2, 60, 10)
-		tc.Eventually(
-			10*time.Second,
-			"the fork is known",
-			func() bool { return m.svc.records.get("t/b").GetChain().GetBlocks() == 70 },
-		)
+		tc.Eventually(10*time.Second, "the fork is known",
+			func() bool { return m.svc.records.get("t/b").GetChain().GetBlocks() == 70 })
 		late, cancel := context.WithCancel(t.Context())
 		cancel()
 		check := func(ctx context.Context, want int64) {
@@ -101,11 +93,8 @@ func TestMigrationIsNotAUse(t *testing.T) {
 		idle := func(at *testNode) {
 			t.Helper()
 			tc.owner("s", at)
-			tc.Eventually(
-				time.Minute,
-				"a backup to be recorded",
-				func() bool { return len(at.svc.records.get("t/s").GetBackup()) > 0 },
-			)
+			tc.Eventually(time.Minute, "a backup to be recorded",
+				func() bool { return len(at.svc.records.get("t/s").GetBackup()) > 0 })
 			if i, since := at.get("s").GetIdle().AsDuration(), time.Since(used); i > since || i < since-time.Second {
 				t.Errorf("idle for %v, want %v", i, since)
 			}
@@ -119,10 +108,7 @@ func TestMigrationIsNotAUse(t *testing.T) {
 		b.Crash()
 		idle(c)
 		c.grow("s", 1, 40, 1)
-		tc.Eventually(
-			time.Second,
-			"an append counts as an access",
-			func() bool { return c.get("s").GetIdle().AsDuration() < 2*time.Second },
-		)
+		tc.Eventually(time.Second, "an append counts as an access",
+			func() bool { return c.get("s").GetIdle().AsDuration() < 2*time.Second })
 	})
 }

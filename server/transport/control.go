@@ -184,10 +184,8 @@ func (p *remote) reportCorruption(id paging.PageID) {
 	c := p.mu.control
 	p.mu.Unlock()
 	if c != nil {
-		_ = c.out.send(
-			header{kind: frameCorruptionReport},
-			encodeCorruptionReport(&id),
-		)
+		_ = c.out.send(header{kind: frameCorruptionReport},
+			encodeCorruptionReport(&id))
 	}
 }
 

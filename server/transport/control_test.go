@@ -51,10 +51,8 @@ func TestSilentPeerFailsCallsUntilItRecovers(t *testing.T) {
 		m.hole(a.address()).Store(true)
 		for _, limit := range []time.Duration{2 * time.Second, 0} {
 			start := time.Now()
-			if err := local.callPeer(
-				t.Context(),
-				a,
-			); !errors.Is(err, paging.ErrUnavailable) ||
+			if err := local.callPeer(t.Context(),
+				a); !errors.Is(err, paging.ErrUnavailable) ||
 				time.Since(start) > limit {
 				t.Errorf("got %v after %v, want ErrUnavailable within %v", err, time.Since(start), limit)
 			}

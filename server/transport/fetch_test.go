@@ -35,11 +35,8 @@ func TestPagesArrive(t *testing.T) {
 
 		// Both sides update their metrics asynchronously.
 		testutil.Eventually(t, "the bytes to be accounted for", func() bool { return b.Metrics().InFlightBytes == 0 })
-		testutil.Eventually(
-			t,
-			"the source to unpin its pages",
-			func() bool { m := a.Metrics(); return m.PinnedBytes == 0 && m.BacklogBytes == 0 },
-		)
+		testutil.Eventually(t, "the source to unpin its pages",
+			func() bool { m := a.Metrics(); return m.PinnedBytes == 0 && m.BacklogBytes == 0 })
 		m, s := b.Metrics(), a.Metrics()
 		if m.PagesReceived != int64(len(pages)) || s.PagesLoaded != 7 || s.BytesSent != m.BytesReceived {
 			t.Errorf("received %+v, sent %+v", m, s)
@@ -99,11 +96,8 @@ func TestConcurrentFetches(t *testing.T) {
 
 		wg.Wait()
 		for _, n := range nodes {
-			testutil.Eventually(
-				t,
-				"the bytes to be accounted for",
-				func() bool { return n.Metrics().InFlightBytes == 0 },
-			)
+			testutil.Eventually(t, "the bytes to be accounted for",
+				func() bool { return n.Metrics().InFlightBytes == 0 })
 			if m := n.Metrics(); m.PeerFailures != 0 || m.PagesCorrupt != 0 {
 				t.Errorf("node %s: %+v", n.id.Short(), m)
 			}
@@ -127,12 +121,8 @@ func TestPageFailureReasons(t *testing.T) {
 	self := want(12, 0, 4096, local)
 	sink := newSink(
 		t,
-		want(
-			5,
-			0,
-			4096,
-			a,
-		),
+		want(5, 0, 4096,
+			a),
 		want(0, 0, 4097, a),
 		want(1, 0, 4096, a),
 		want(2, 0, 4096, a, b),

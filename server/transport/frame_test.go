@@ -246,11 +246,8 @@ func seeds(f *testing.F) {
 	f.Add(appendMissing(appendMissing(nil, missingPage{0, paging.ReasonNotFound}), missingPage{4095, paging.ReasonIO}))
 	f.Add(appendFrame(nil, header{kind: frameCancel, request: 1}, nil))
 	f.Add(
-		appendFrame(
-			appendFrame(nil, header{kind: frameRequest}, requestOf([3]int{0, 0, 64}).encode(time.Second)),
-			header{kind: frameCancel},
-			nil,
-		),
+		appendFrame(appendFrame(nil, header{kind: frameRequest}, requestOf([3]int{0, 0, 64}).encode(time.Second)),
+			header{kind: frameCancel}, nil),
 	)
 	f.Add(
 		append(

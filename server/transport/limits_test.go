@@ -167,11 +167,8 @@ func TestServingIsBounded(t *testing.T) {
 	sink := newSink(t, want(99, 0, 1<<20, a), want(1, 0, page-1, a))
 	fetch(t, c.add(20, nil), sink)
 	sink.checkAllPages()
-	testutil.Eventually(
-		t,
-		"the source to unpin its pages",
-		func() bool { m := a.Metrics(); return m.PinnedBytes == 0 && m.BacklogBytes == 0 },
-	)
+	testutil.Eventually(t, "the source to unpin its pages",
+		func() bool { m := a.Metrics(); return m.PinnedBytes == 0 && m.BacklogBytes == 0 })
 }
 
 // A large page is not starved by small requests that arrive after it.

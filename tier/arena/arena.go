@@ -344,24 +344,14 @@ func SlotSize(bytes uint32) int64 {
 func CheckStore(pages []tier.Page, src [][]byte, owners []uint32, refs []tier.Ref) error {
 	n := len(pages)
 	if len(src) != n || len(owners) != n || len(refs) != n {
-		return fmt.Errorf(
-			"store %d pages from %d sources, %d owners, %d refs: %w",
-			n,
-			len(src),
-			len(owners),
-			len(refs),
-			paging.ErrInvalid,
-		)
+		return fmt.Errorf("store %d pages from %d sources, %d owners, %d refs: %w",
+			n, len(src), len(owners), len(refs), paging.ErrInvalid)
 	}
 
 	for i, p := range pages {
 		if len(src[i]) != int(p.Bytes) || p.Bytes < paging.MinPageBytes {
-			return fmt.Errorf(
-				"store: page has %d bytes but its source has %d: %w",
-				p.Bytes,
-				len(src[i]),
-				paging.ErrInvalid,
-			)
+			return fmt.Errorf("store: page has %d bytes but its source has %d: %w",
+				p.Bytes, len(src[i]), paging.ErrInvalid)
 		}
 	}
 	return nil

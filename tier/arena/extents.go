@@ -295,12 +295,8 @@ func (a *Arena[M]) ReserveStaging(bytes int64) error {
 
 	room := a.stagingAvailableLocked()
 	if bytes > room {
-		return fmt.Errorf(
-			"requested %d bytes of staging, but only %d are left in the RAM budget: %w",
-			bytes,
-			room,
-			paging.ErrNoSpace,
-		)
+		return fmt.Errorf("requested %d bytes of staging, but only %d are left in the RAM budget: %w",
+			bytes, room, paging.ErrNoSpace)
 	}
 	a.mu.stagingBytes += bytes
 	return nil

@@ -46,11 +46,8 @@ func Open(ctx context.Context, cfg Config) (_ *Arena, err error) {
 		return nil, err
 	}
 	if !slices.Contains(cfg.Device.Info().Kernels, gpu.PageSumKernel) {
-		return nil, fmt.Errorf(
-			"hbm tier: %s has no page checksum kernel: %w",
-			cfg.Device.Info().Name,
-			paging.ErrInvalid,
-		)
+		return nil, fmt.Errorf("hbm tier: %s has no page checksum kernel: %w",
+			cfg.Device.Info().Name, paging.ErrInvalid)
 	}
 
 	a := &Arena{cfg: cfg, lanes: make(chan *lane, lanes)}
@@ -97,13 +94,8 @@ func (a *Arena) Pool() tier.Pool {
 func (a *Arena) Register(b []byte) (release func()) {
 	m, err := a.cfg.Device.Register(b)
 	if err != nil {
-		a.cfg.Logger.Warn(
-			"failed to register host memory with the device; using a bounce buffer",
-			"bytes",
-			len(b),
-			"error",
-			err,
-		)
+		a.cfg.Logger.Warn("failed to register host memory with the device; using a bounce buffer", "bytes", len(b),
+			"error", err)
 		return func() {}
 	}
 

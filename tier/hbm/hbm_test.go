@@ -145,7 +145,9 @@ func newBatch(t *testing.T, a *Arena, memory []byte, sizes ...uint32) *batch {
 		if err != nil {
 			t.Fatal(err)
 		}
-		b.pages, b.bytes, b.refs = append(b.pages, p), append(b.bytes, content), append(b.refs, r)
+		b.pages = append(b.pages, p)
+		b.bytes = append(b.bytes, content)
+		b.refs = append(b.refs, r)
 	}
 	return b
 }

@@ -69,13 +69,8 @@ func newLane(dev gpu.Device) (_ *lane, err error) {
 		return nil, err
 	}
 
-	l.host, err = syscall.Mmap(
-		-1,
-		0,
-		bounceBufferBytes+8*maxBatchPages,
-		syscall.PROT_READ|syscall.PROT_WRITE,
-		syscall.MAP_PRIVATE|syscall.MAP_ANON,
-	)
+	l.host, err = syscall.Mmap(-1, 0, bounceBufferBytes+8*maxBatchPages, syscall.PROT_READ|syscall.PROT_WRITE,
+		syscall.MAP_PRIVATE|syscall.MAP_ANON)
 	if err != nil {
 		return nil, fmt.Errorf("%w: allocate bounce buffer: %w", gpu.ErrNoMemory, err)
 	}
@@ -172,12 +167,8 @@ func (l *lane) verify(items []item) (err error) {
 		if it.acceptAnySum {
 			it.want = it.sum
 		} else if it.sum != it.want {
-			it.err = fmt.Errorf(
-				"page on the device has checksum %016x, want %016x: %w",
-				it.sum,
-				it.want,
-				paging.ErrCorrupt,
-			)
+			it.err = fmt.Errorf("page on the device has checksum %016x, want %016x: %w",
+				it.sum, it.want, paging.ErrCorrupt)
 		}
 	}
 	return nil
@@ -349,9 +340,7 @@ func (l *lane) sync() error {
 	})
 
 	return paging.WithPendingIO(
-		fmt.Errorf("the device did not respond within %v: %w", batchTimeout, paging.ErrUnavailable),
-		done,
-	)
+		fmt.Errorf("the device did not respond within %v: %w", batchTimeout, paging.ErrUnavailable), done)
 }
 
 // gatherToHost copies the pages that have no HBM slot directly to the host.

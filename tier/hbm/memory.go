@@ -79,22 +79,15 @@ type populator interface {
 func (c *Config) create(ctx context.Context, _ int) (_ *memory, err error) {
 	m := new(memory)
 	if m.mem, err = c.Device.Alloc(c.ExtentBytes, gpu.Pool); err != nil {
-		return nil, fmt.Errorf(
-			"hbm tier: extent of %d bytes on %s: %w",
-			c.ExtentBytes,
-			c.Device.Info().Name,
-			deviceError(err),
-		)
+		return nil, fmt.Errorf("hbm tier: extent of %d bytes on %s: %w",
+			c.ExtentBytes, c.Device.Info().Name, deviceError(err))
 	}
 
 	if m.file, err = m.mem.Export(); err != nil {
 		return nil, fmt.Errorf("hbm tier: export an extent: %w", errors.Join(deviceError(err), m.mem.Free()))
 	}
-	if m.table, err = shm.CreateExtent(
-		"kvtier-pool-table",
-		shm.GenTableBytes(c.ExtentBytes),
-		shm.Options{NUMANode: -1},
-	); err != nil {
+	if m.table, err = shm.CreateExtent("kvtier-pool-table", shm.GenTableBytes(c.ExtentBytes),
+		shm.Options{NUMANode: -1}); err != nil {
 		return nil, fmt.Errorf("hbm tier: %w", errors.Join(err, m.file.Close(), m.mem.Free()))
 	}
 

@@ -89,13 +89,8 @@ func TestStrayWriteDuringOffload(t *testing.T) {
 					d.at = a.Addr(r) + 100
 					d.after = n
 					if gather {
-						a.Gather(
-							pages,
-							[][]tier.Span{{{Addr: engine.Addr(), Bytes: int64(size)}}},
-							refs,
-							[][]byte{dst},
-							errs,
-						)
+						a.Gather(pages, [][]tier.Span{{{Addr: engine.Addr(), Bytes: int64(size)}}}, refs,
+							[][]byte{dst}, errs)
 					} else {
 						a.LoadAll(pages, refs, [][]byte{dst}, errs)
 					}

@@ -35,13 +35,8 @@ func benchDir(b *testing.B) string {
 // arena is aligned memory for n pages.
 func arena(b testing.TB, n int, bytes uint32) [][]byte {
 	slot := roundUp(int(bytes))
-	mem, err := unix.Mmap(
-		-1,
-		0,
-		n*slot,
-		unix.PROT_READ|unix.PROT_WRITE,
-		unix.MAP_PRIVATE|unix.MAP_ANONYMOUS|unix.MAP_POPULATE,
-	)
+	mem, err := unix.Mmap(-1, 0, n*slot, unix.PROT_READ|unix.PROT_WRITE,
+		unix.MAP_PRIVATE|unix.MAP_ANONYMOUS|unix.MAP_POPULATE)
 	if err != nil {
 		b.Fatal(err)
 	}
@@ -95,11 +90,8 @@ func newRawBench(b *testing.B, bytes uint32, writers int) *rawBench {
 			PreallocateBytes: benchSet + benchSet/4,
 		},
 	)
-	testutil.Eventually(
-		b,
-		"segments pre-written",
-		func() bool { return tr.Metrics().PrewrittenBytes >= benchSet+benchSet/8 },
-	)
+	testutil.Eventually(b, "segments pre-written",
+		func() bool { return tr.Metrics().PrewrittenBytes >= benchSet+benchSet/8 })
 	v := &diskVolume{dir: dir, direct: true, bounces: &bouncePool{}}
 	f, err := v.Create("raw", benchSet)
 	if err != nil {
@@ -192,13 +184,8 @@ func (s *rawBench) tierWrite(b *testing.B) {
 					src[k] = s.mem[(i+k)%len(s.mem)]
 				}
 
-				if err := s.tr.Store(
-					b.Context(),
-					s.pages[i:i+batch],
-					src,
-					make([]uint32, batch),
-					s.refs[i:i+batch],
-				); err != nil {
+				if err := s.tr.Store(b.Context(), s.pages[i:i+batch], src, make([]uint32, batch),
+					s.refs[i:i+batch]); err != nil {
 					b.Error(err)
 				}
 			}

@@ -76,11 +76,8 @@ func (c Config) withDefaults() (Config, error) {
 	}
 
 	if c.SegmentBytes == 0 {
-		c.SegmentBytes = max(
-			min(defaultSegmentBytes, c.BudgetBytes/segmentsPerBudget),
-			c.BudgetBytes/maxSegments,
-			paging.UnitBytes,
-		)
+		c.SegmentBytes = max(min(defaultSegmentBytes, c.BudgetBytes/segmentsPerBudget), c.BudgetBytes/maxSegments,
+			paging.UnitBytes)
 	}
 
 	c.SegmentBytes &^= paging.UnitBytes - 1

@@ -94,11 +94,8 @@ func (d *directory) check(vol volume, path string) (formatted bool, err error) {
 	// The segment directory is created after the index, so it implies one.
 	d.fresh = !contains(root, segmentDir)
 	if !d.fresh && !contains(root, indexName) {
-		return false, fmt.Errorf(
-			"%s is missing although segments exist: %w",
-			filepath.Join(path, indexName),
-			paging.ErrIncompatible,
-		)
+		return false, fmt.Errorf("%s is missing although segments exist: %w",
+			filepath.Join(path, indexName), paging.ErrIncompatible)
 	}
 	return formatted, nil
 }

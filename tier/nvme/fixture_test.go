@@ -26,12 +26,8 @@ func TestFixtures(t *testing.T) {
 	unzip(t, name, dir)
 	tr, found := reopen(t, Config{Dir: dir, BudgetBytes: 96 << 10, SegmentBytes: 16 << 10})
 	if len(found) != len(fixturePages) || tr.Metrics().RecordsDropped != 0 {
-		t.Errorf(
-			"%d pages, %d records dropped, want %d and 0",
-			len(found),
-			tr.Metrics().RecordsDropped,
-			len(fixturePages),
-		)
+		t.Errorf("%d pages, %d records dropped, want %d and 0",
+			len(found), tr.Metrics().RecordsDropped, len(fixturePages))
 	}
 
 	for p, r := range found {

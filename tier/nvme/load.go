@@ -134,11 +134,8 @@ func (t *Tier) probeOtherSegment(rd *read) error {
 
 	// A deleted segment or a read-only file system does not mean that reads fail.
 	if err != nil {
-		return rd.readFrom(
-			rd.seg.file,
-			b[:paging.UnitBytes],
-			rand.Int64N(rd.seg.bytes/paging.UnitBytes)*paging.UnitBytes,
-		)
+		return rd.readFrom(rd.seg.file, b[:paging.UnitBytes],
+			rand.Int64N(rd.seg.bytes/paging.UnitBytes)*paging.UnitBytes)
 	}
 	err = rd.readFrom(f, b[:paging.UnitBytes], rand.Int64N(other.bytes/paging.UnitBytes)*paging.UnitBytes)
 	return errors.Join(err, f.Close())
@@ -204,14 +201,8 @@ func (t *Tier) verify(ctx context.Context, p tier.Page, dst []byte) error {
 	t.counters.corrupt.Add(1)
 	if other, ok := t.identify(ctx, sum, p.Bytes); ok {
 		t.counters.identity.Add(1)
-		return fmt.Errorf(
-			"part %d of %s holds the bytes of part %d of %s: %w",
-			p.ID.Part,
-			p.ID.Hash.Short(),
-			other.part,
-			other.hash.Short(),
-			paging.ErrIdentity,
-		)
+		return fmt.Errorf("part %d of %s holds the bytes of part %d of %s: %w",
+			p.ID.Part, p.ID.Hash.Short(), other.part, other.hash.Short(), paging.ErrIdentity)
 	}
 	return fmt.Errorf("part %d of %s fails its checksum: %w", p.ID.Part, p.ID.Hash.Short(), paging.ErrCorrupt)
 }

@@ -25,10 +25,8 @@ func underRAM(t *testing.T, cfg Config) (h *tier.Hierarchy, stop func()) {
 		t.Fatal(err)
 	}
 
-	arena, err := ram.Open(
-		t.Context(),
-		ram.Config{BudgetBytes: 1 << 20, ExtentBytes: 1 << 20, StagingBytes: -1, MaxPageBytes: 4096},
-	)
+	arena, err := ram.Open(t.Context(),
+		ram.Config{BudgetBytes: 1 << 20, ExtentBytes: 1 << 20, StagingBytes: -1, MaxPageBytes: 4096})
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -62,10 +60,8 @@ func TestReadsFailForAWhile(t *testing.T) {
 		rows[i] = tier.CommitRow{Row: i, Src: [][]byte{make([]byte, 4096)}}
 	}
 
-	a, _, _, err := h.Reserve(
-		t.Context(),
-		tier.ReserveRequest{Namespace: ns, Hashes: names, Deadline: time.Now().Add(time.Minute)},
-	)
+	a, _, _, err := h.Reserve(t.Context(),
+		tier.ReserveRequest{Namespace: ns, Hashes: names, Deadline: time.Now().Add(time.Minute)})
 	if err != nil {
 		t.Fatal(err)
 	}

@@ -142,13 +142,8 @@ func (t *Tier) allocSlot(
 		t.raiseSegmentLocked(int64(bytes))
 		if int64(bytes) > t.segmentSize || (t.deadBytes == 0 && !t.mayGrowLocked()) {
 			t.mu.Unlock()
-			return paging.Location{}, nil, fmt.Errorf(
-				"no free slot of %d bytes (segments use %d of %d bytes): %w",
-				bytes,
-				t.heldBytes,
-				t.cfg.BudgetBytes,
-				paging.ErrNoSpace,
-			)
+			return paging.Location{}, nil, fmt.Errorf("no free slot of %d bytes (segments use %d of %d bytes): %w",
+				bytes, t.heldBytes, t.cfg.BudgetBytes, paging.ErrNoSpace)
 		}
 
 		if !waited {

@@ -46,11 +46,8 @@ func TestIdleSegmentsAreDeleted(t *testing.T) {
 	}
 
 	tr.Free(refs...)
-	testutil.Eventually(
-		t,
-		"segments given back",
-		func() bool { return tr.Usage().HeldBytes == cfg.PreallocateBytes && files() == cfg.PreallocateBytes },
-	)
+	testutil.Eventually(t, "segments given back",
+		func() bool { return tr.Usage().HeldBytes == cfg.PreallocateBytes && files() == cfg.PreallocateBytes })
 	if m := tr.Metrics(); m.SegmentsAdded-m.SegmentsRemoved != 1 {
 		t.Errorf("%d segments added, %d removed, want one more", m.SegmentsAdded, m.SegmentsRemoved)
 	}
@@ -239,11 +236,8 @@ func TestAlignment(t *testing.T) {
 
 	m := tr.Metrics()
 	if m.UnalignedReads == 0 || m.UnalignedWrites == 0 {
-		t.Errorf(
-			"%d reads and %d writes through a buffer, want some of the unaligned",
-			m.UnalignedReads,
-			m.UnalignedWrites,
-		)
+		t.Errorf("%d reads and %d writes through a buffer, want some of the unaligned",
+			m.UnalignedReads, m.UnalignedWrites)
 	}
 
 	before := m
@@ -280,13 +274,8 @@ func TestBatchesAreJoined(t *testing.T) {
 	}
 	if m := tr.Metrics(); m.Writes != 1 || m.Groups != 1 || m.GroupPages != 32 || m.WrittenBytes != 32*4096 ||
 		m.StoredBytes != 32*4000 {
-		t.Errorf(
-			"%d writes of %d bytes, %d groups of %d pages, want one of each",
-			m.Writes,
-			m.WrittenBytes,
-			m.Groups,
-			m.GroupPages,
-		)
+		t.Errorf("%d writes of %d bytes, %d groups of %d pages, want one of each",
+			m.Writes, m.WrittenBytes, m.Groups, m.GroupPages)
 	}
 
 	for i, p := range pages {

@@ -58,14 +58,8 @@ func (t *Tier) Store(ctx context.Context, pages []tier.Page, src [][]byte, owner
 func (t *Tier) newCall(pages []tier.Page, src [][]byte, owners []uint32, refs []tier.Ref) (*storeCall, error) {
 	n := len(pages)
 	if len(src) != n || len(owners) != n || len(refs) != n {
-		return nil, fmt.Errorf(
-			"store %d pages from %d sources, %d owners, %d refs: %w",
-			n,
-			len(src),
-			len(owners),
-			len(refs),
-			paging.ErrInvalid,
-		)
+		return nil, fmt.Errorf("store %d pages from %d sources, %d owners, %d refs: %w",
+			n, len(src), len(owners), len(refs), paging.ErrInvalid)
 	}
 
 	records := make([]record, n)
@@ -80,12 +74,8 @@ func (t *Tier) newCall(pages []tier.Page, src [][]byte, owners []uint32, refs []
 		refs[i] = 0
 		p := &pages[i]
 		if len(src[i]) != int(p.Bytes) || p.Bytes < paging.MinPageBytes || p.Bytes > paging.MaxPageBytes {
-			return nil, fmt.Errorf(
-				"store: page has %d bytes but its source has %d: %w",
-				p.Bytes,
-				len(src[i]),
-				paging.ErrInvalid,
-			)
+			return nil, fmt.Errorf("store: page has %d bytes but its source has %d: %w",
+				p.Bytes, len(src[i]), paging.ErrInvalid)
 		}
 
 		if p.ID.Part < 0 || p.ID.Part >= paging.MaxParts || owners[i] >= badSlotOwner {

@@ -181,11 +181,8 @@ func (d *DB) reopenLoop() {
 		}
 
 		if leaked == maxLeakedInstances {
-			err := fmt.Errorf(
-				"%w: failed %d times; fix the disk and restart the node",
-				d.current.Load().failure(),
-				maxLeakedInstances,
-			)
+			err := fmt.Errorf("%w: failed %d times; fix the disk and restart the node",
+				d.current.Load().failure(), maxLeakedInstances)
 			d.reopenErr.Store(&err)
 			d.cfg.Log.Error("giving up on reopening the database", "dir", d.cfg.Dir, "reason", err)
 			return
@@ -247,12 +244,8 @@ func (d *DB) probeDisk() error {
 		return ClassifyError(err)
 	}
 	if err == nil && int64(usage.AvailBytes) < d.cfg.HeadroomBytes {
-		return fmt.Errorf(
-			"disk full: %d bytes are free, %d are needed: %w",
-			usage.AvailBytes,
-			d.cfg.HeadroomBytes,
-			paging.ErrNoSpace,
-		)
+		return fmt.Errorf("disk full: %d bytes are free, %d are needed: %w",
+			usage.AvailBytes, d.cfg.HeadroomBytes, paging.ErrNoSpace)
 	}
 
 	f, err := fs.Create(name, vfs.WriteCategoryUnspecified)

@@ -167,11 +167,8 @@ func (fs *guardFS) OpenReadWrite(
 }
 
 func (fs *guardFS) ReuseForWrite(oldname, newname string, category vfs.DiskWriteCategory) (vfs.File, error) {
-	return fs.file(
-		newname,
-		isLog(newname),
-		func() (vfs.File, error) { return fs.FS.ReuseForWrite(oldname, newname, category) },
-	)
+	return fs.file(newname, isLog(newname),
+		func() (vfs.File, error) { return fs.FS.ReuseForWrite(oldname, newname, category) })
 }
 
 func (fs *guardFS) OpenDir(name string) (vfs.File, error) {

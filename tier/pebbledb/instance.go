@@ -88,10 +88,8 @@ func (d *DB) open(stop <-chan struct{}) (in *instance, leaked bool, err error) {
 
 	// The data is mostly hashes, which do not compress.
 	opts.ApplyCompressionSettings(func() pebble.DBCompressionSettings { return pebble.DBCompressionNone })
-	timeout := time.AfterFunc(
-		openTimeout,
-		func() { in.failOpening(fmt.Errorf("the disk has not responded for %v", openTimeout)) },
-	)
+	timeout := time.AfterFunc(openTimeout,
+		func() { in.failOpening(fmt.Errorf("the disk has not responded for %v", openTimeout)) })
 	defer timeout.Stop()
 
 	var db *pebble.DB // only read after guard succeeds

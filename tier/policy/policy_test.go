@@ -188,24 +188,14 @@ func audit(t *testing.T, p *Policy, ids int) {
 			t.Fatalf("s3fifo: queues weigh %v, their members %v", o.weight, sums)
 		}
 		if o.ghost.weight > o.ghost.limit || len(o.ghost.fifo) > 2*len(o.ghost.at)+65 {
-			t.Fatalf(
-				"s3fifo: ghost of %d weighs %d, limit %d, with %d entries",
-				len(o.ghost.at),
-				o.ghost.weight,
-				o.ghost.limit,
-				len(o.ghost.fifo),
-			)
+			t.Fatalf("s3fifo: ghost of %d weighs %d, limit %d, with %d entries",
+				len(o.ghost.at), o.ghost.weight, o.ghost.limit, len(o.ghost.fifo))
 		}
 	case *wtinylfu:
 		if o.windowWeight != sums[window] || o.mainWeight != sums[probation]+sums[protected] ||
 			o.main.protectedWeight != sums[protected] {
-			t.Fatalf(
-				"wtinylfu: window %d, main %d, protected %d; members %v",
-				o.windowWeight,
-				o.mainWeight,
-				o.main.protectedWeight,
-				sums,
-			)
+			t.Fatalf("wtinylfu: window %d, main %d, protected %d; members %v",
+				o.windowWeight, o.mainWeight, o.main.protectedWeight, sums)
 		}
 	}
 }
@@ -336,10 +326,8 @@ func TestVictimIsBounded(t *testing.T) {
 	each(t, func(t *testing.T, name string) {
 		p := newPolicy(t, name, n)
 		for id := range ID(n) {
-			p.Insert(
-				id,
-				Access{Key: uint64(id), Weight: 1, Priority: uint8(id % 3), Position: int32(id % 40), Length: 40},
-			)
+			p.Insert(id,
+				Access{Key: uint64(id), Weight: 1, Priority: uint8(id % 3), Position: int32(id % 40), Length: 40})
 		}
 
 		free := none

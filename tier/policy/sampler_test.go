@@ -48,16 +48,8 @@ func TestSamplerIndex(t *testing.T) {
 
 			found++
 			if e := s.ring[n&s.mask()]; e.key != key || e.tick != tick || !s.sampled(key) || n < s.first || n >= s.end {
-				t.Fatalf(
-					"access %d: entry %d of %d to %d is %+v, want key %d, tick %d",
-					i,
-					n,
-					s.first,
-					s.end,
-					e,
-					key,
-					tick,
-				)
+				t.Fatalf("access %d: entry %d of %d to %d is %+v, want key %d, tick %d",
+					i, n, s.first, s.end, e, key, tick)
 			}
 		}
 
@@ -136,15 +128,8 @@ func TestSamplerCountsOnce(t *testing.T) {
 				hits = 1
 			}
 			if l := &s.stats[2]; l.survived[a] != survived || l.hits[a] != hits {
-				t.Errorf(
-					"advanced at %d: age %d survived %v times, hit %v times; want %v, %v",
-					when,
-					a,
-					l.survived[a],
-					l.hits[a],
-					survived,
-					hits,
-				)
+				t.Errorf("advanced at %d: age %d survived %v times, hit %v times; want %v, %v",
+					when, a, l.survived[a], l.hits[a], survived, hits)
 			}
 		}
 	}

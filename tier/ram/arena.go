@@ -97,11 +97,8 @@ func (c *Config) checkMemory(bytes int64) error {
 
 // create allocates and populates an extent.
 func (c *Config) create(ctx context.Context, _ int) (*memory, error) {
-	mem, err := shm.CreateExtent(
-		"kvtier-ram",
-		c.ExtentBytes,
-		shm.Options{HugePages: c.HugePages, NUMANode: c.NUMANode - 1},
-	)
+	mem, err := shm.CreateExtent("kvtier-ram", c.ExtentBytes,
+		shm.Options{HugePages: c.HugePages, NUMANode: c.NUMANode - 1})
 	if err != nil {
 		return nil, fmt.Errorf("ram tier: %w", err)
 	}

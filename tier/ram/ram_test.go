@@ -34,10 +34,8 @@ func grown(t *testing.T, a *Arena) *Arena {
 
 func TestConformance(t *testing.T) {
 	tiertest.Run(t, tiertest.Subject{Open: func(t *testing.T, budget int64, namespaces ...*paging.Namespace) tier.Tier {
-		a, err := Open(
-			t.Context(),
-			Config{BudgetBytes: budget, StagingBytes: -1, MaxPageBytes: 4 << 20, Tenant: namespaces[0].Tenant},
-		)
+		a, err := Open(t.Context(),
+			Config{BudgetBytes: budget, StagingBytes: -1, MaxPageBytes: 4 << 20, Tenant: namespaces[0].Tenant})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -133,10 +131,8 @@ func fill(t *testing.T, a *Arena, tenant string, bytes uint32) (refs []tier.Ref,
 func TestQuotaAndGuarantee(t *testing.T) {
 	a := grown(
 		t,
-		open(
-			t,
-			Config{BudgetBytes: 64 << 20, StagingBytes: -1, Quotas: map[string]int64{"a": 16 << 20, "b": 32 << 20}},
-		),
+		open(t,
+			Config{BudgetBytes: 64 << 20, StagingBytes: -1, Quotas: map[string]int64{"a": 16 << 20, "b": 32 << 20}}),
 	)
 	refs, err := fill(t, a, "a", 1<<20)
 	if !errors.Is(err, paging.ErrOverQuota) || len(refs) != 16 {
@@ -159,10 +155,8 @@ func TestQuotaAndGuarantee(t *testing.T) {
 // Extents beyond a tenant's fair share are emptied and replaced by new memory for another tenant.
 func TestExtentsChangeTenant(t *testing.T) {
 	added := make(chan string, 100)
-	a := grown(
-		t,
-		open(t, Config{BudgetBytes: 64 << 20, StagingBytes: -1, Added: func(tenant string) { added <- tenant }}),
-	)
+	a := grown(t,
+		open(t, Config{BudgetBytes: 64 << 20, StagingBytes: -1, Added: func(tenant string) { added <- tenant }}))
 	refs, _ := fill(t, a, "rich", 1<<20)
 	for _, r := range refs {
 		copy(a.Bytes(r, 1<<20), "a secret of rich")

@@ -183,11 +183,8 @@ func (s Subject) namespaces(t *testing.T) {
 
 	d = s.restart(t, d)
 	pages := 0
-	if err := d.Recover(
-		t.Context(),
-		func(tier.Record) (uint32, bool) { pages++; return 1, true },
-		nil,
-	); err != nil ||
+	if err := d.Recover(t.Context(), func(tier.Record) (uint32, bool) { pages++; return 1, true },
+		nil); err != nil ||
 		pages != 1 {
 		t.Errorf("recovered %d pages of the re-registered namespace, want 1: %v", pages, err)
 	}

@@ -132,12 +132,8 @@ func (m *Map) Load(ctx context.Context, p tier.Page, r tier.Ref, dst []byte) err
 		return paging.ErrNotFound
 	}
 	if stored.page.Bytes != p.Bytes {
-		return fmt.Errorf(
-			"stored page has %d bytes, but %d were requested: %w",
-			stored.page.Bytes,
-			p.Bytes,
-			paging.ErrInvalid,
-		)
+		return fmt.Errorf("stored page has %d bytes, but %d were requested: %w",
+			stored.page.Bytes, p.Bytes, paging.ErrInvalid)
 	}
 
 	copy(dst, stored.bytes)

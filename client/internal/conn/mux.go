@@ -273,10 +273,8 @@ func (m *Mux) sendBatch(b *Outbox) error {
 	}
 
 	for _, r := range b.Renewals {
-		if err := m.sendRenew(
-			0,
-			&kvtierv1.RenewRequest{LeaseIds: r.LeaseIDs, LeaseTtl: EncodeDuration(r.TTL)},
-		); err != nil {
+		if err := m.sendRenew(0,
+			&kvtierv1.RenewRequest{LeaseIds: r.LeaseIDs, LeaseTtl: EncodeDuration(r.TTL)}); err != nil {
 			return err
 		}
 	}

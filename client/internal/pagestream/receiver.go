@@ -78,13 +78,8 @@ func (in *Receiver) handleHeader(h *kvtierv1.ReadPagesHeader) error {
 
 	tiersOK := len(h.GetTiers()) == rows || len(h.GetTiers()) == 0
 	if in.Pages != nil || usable > in.Blocks || !tiersOK || paging.PartSet(h.GetParts()) != in.Parts {
-		return fmt.Errorf(
-			"unexpected header with %d usable blocks, %d tiers, part set %#x: %w",
-			usable,
-			len(h.GetTiers()),
-			h.GetParts(),
-			paging.ErrInvalid,
-		)
+		return fmt.Errorf("unexpected header with %d usable blocks, %d tiers, part set %#x: %w",
+			usable, len(h.GetTiers()), h.GetParts(), paging.ErrInvalid)
 	}
 
 	in.Usable = usable
@@ -110,13 +105,8 @@ func (in *Receiver) handleChunk(c *wire.Chunk, r io.Reader) error {
 		index := block*in.Parts.Len() + (in.Parts & paging.AllParts(part)).Len()
 		if c.PageBytes != want || in.Pages[index].Data != nil ||
 			!in.Layout.PagesAt(in.First+block, in.Parts).Has(part) {
-			return fmt.Errorf(
-				"unexpected or duplicate page of %d bytes for block %d part %d: %w",
-				c.PageBytes,
-				block,
-				part,
-				paging.ErrInvalid,
-			)
+			return fmt.Errorf("unexpected or duplicate page of %d bytes for block %d part %d: %w",
+				c.PageBytes, block, part, paging.ErrInvalid)
 		}
 
 		in.block = block
@@ -129,14 +119,8 @@ func (in *Receiver) handleChunk(c *wire.Chunk, r io.Reader) error {
 
 	inOrder := in.page != nil && block == in.block && part == in.part && c.Offset == in.done
 	if !inOrder || c.Bytes == 0 || c.Bytes > wire.MaxChunkBytes || c.Bytes > uint64(len(in.page))-in.done {
-		return fmt.Errorf(
-			"chunk of %d bytes at offset %d of block %d part %d is out of order: %w",
-			c.Bytes,
-			c.Offset,
-			block,
-			part,
-			paging.ErrInvalid,
-		)
+		return fmt.Errorf("chunk of %d bytes at offset %d of block %d part %d is out of order: %w",
+			c.Bytes, c.Offset, block, part, paging.ErrInvalid)
 	}
 
 	into := in.page[in.done : in.done+c.Bytes]

@@ -64,23 +64,16 @@ func NewPool(w *kvtierv1.Welcome) (*PoolRange, error) {
 		if p.ExtentBytes <= 0 || p.ExtentBytes%paging.UnitBytes != 0 || p.MaxExtents < 1 ||
 			p.MaxExtents > maxPoolExtents ||
 			p.ExtentBytes > maxPoolBytes/int64(p.MaxExtents) {
-			return nil, fmt.Errorf(
-				"unsupported device pool: %d extents of %d bytes: %w",
-				p.MaxExtents,
-				p.ExtentBytes,
-				paging.ErrIncompatible,
-			)
+			return nil, fmt.Errorf("unsupported device pool: %d extents of %d bytes: %w",
+				p.MaxExtents, p.ExtentBytes, paging.ErrIncompatible)
 		}
 
 		p.stagingExtent = paging.ExtentID(w.GetDeviceStagingExtent())
 		p.DeviceStagingBytes = int64(w.GetDeviceStagingBytes())
 		if p.DeviceStagingBytes < 0 || p.DeviceStagingBytes > maxPoolBytes ||
 			p.DeviceStagingBytes%paging.UnitBytes != 0 {
-			return nil, fmt.Errorf(
-				"unsupported device staging size %d: %w",
-				p.DeviceStagingBytes,
-				paging.ErrIncompatible,
-			)
+			return nil, fmt.Errorf("unsupported device staging size %d: %w",
+				p.DeviceStagingBytes, paging.ErrIncompatible)
 		}
 
 		if p.Device == hostDevice {
@@ -99,14 +92,8 @@ func NewPool(w *kvtierv1.Welcome) (*PoolRange, error) {
 // descriptor.
 func (p *PoolRange) addStaging(m *Mapping, e *shm.Extent) (err error) {
 	if e.ID != p.stagingExtent || e.Bytes != p.DeviceStagingBytes {
-		return fmt.Errorf(
-			"device staging has %d bytes in extent %d, want %d in extent %d: %w",
-			e.Bytes,
-			e.ID,
-			p.DeviceStagingBytes,
-			p.stagingExtent,
-			paging.ErrInvalid,
-		)
+		return fmt.Errorf("device staging has %d bytes in extent %d, want %d in extent %d: %w",
+			e.Bytes, e.ID, p.DeviceStagingBytes, p.stagingExtent, paging.ErrInvalid)
 	}
 
 	if p.memory == nil {
@@ -133,14 +120,8 @@ func (p *PoolRange) addStaging(m *Mapping, e *shm.Extent) (err error) {
 func (p *PoolRange) add(m *Mapping, e *shm.Extent) (err error) {
 	index := int64(e.ID % maxPoolExtents)
 	if index >= int64(p.MaxExtents) || e.Bytes != p.ExtentBytes {
-		return fmt.Errorf(
-			"extent %d of %d bytes does not fit a pool of %d extents of %d bytes: %w",
-			e.ID,
-			e.Bytes,
-			p.MaxExtents,
-			p.ExtentBytes,
-			paging.ErrInvalid,
-		)
+		return fmt.Errorf("extent %d of %d bytes does not fit a pool of %d extents of %d bytes: %w",
+			e.ID, e.Bytes, p.MaxExtents, p.ExtentBytes, paging.ErrInvalid)
 	}
 
 	if p.memory == nil {

@@ -91,12 +91,8 @@ func (s *Set) Add(e *shm.Extent) error {
 	}
 	if _, dup := old[m.ID]; dup || len(old) >= maxExtents {
 		_ = m.close()
-		return fmt.Errorf(
-			"extent %d is a duplicate or exceeds the limit of %d: %w",
-			m.ID,
-			maxExtents,
-			paging.ErrInvalid,
-		)
+		return fmt.Errorf("extent %d is a duplicate or exceeds the limit of %d: %w",
+			m.ID, maxExtents, paging.ErrInvalid)
 	}
 
 	next := maps.Clone(old)
@@ -178,10 +174,8 @@ func (s *Set) openPool(m *Mapping, e *shm.Extent) error {
 	s.mu.Unlock()
 
 	if s.Pool == nil || m.table == nil || m.table.Size() < shm.GenTableBytes(e.Bytes) {
-		return errors.Join(
-			fmt.Errorf("pool extent is unexpected or has no generation table: %w", paging.ErrInvalid),
-			m.close(),
-		)
+		return errors.Join(fmt.Errorf("pool extent is unexpected or has no generation table: %w", paging.ErrInvalid),
+			m.close())
 	}
 
 	m.Generations = shm.TableOf(m.table.Bytes())
@@ -356,12 +350,8 @@ func (s *Set) Resolve(ctx context.Context, slots []byte, staging bool, into []*M
 				}
 			}
 			if m.staging != staging {
-				return into, fmt.Errorf(
-					"slot %d in extent %d, which is of the wrong kind: %w",
-					pos/paging.SlotBytes,
-					id,
-					paging.ErrInvalid,
-				)
+				return into, fmt.Errorf("slot %d in extent %d, which is of the wrong kind: %w",
+					pos/paging.SlotBytes, id, paging.ErrInvalid)
 			}
 
 			last = m
@@ -373,15 +363,8 @@ func (s *Set) Resolve(ctx context.Context, slots []byte, staging bool, into []*M
 		offset := binary.LittleEndian.Uint64(ref[8:])
 		size := last.Size
 		if offset%paging.UnitBytes != 0 || offset < last.first || offset > size || uint64(bytes) > size-offset {
-			return into, fmt.Errorf(
-				"slot %d: invalid range of %d bytes at offset %d in extent %d (%d bytes): %w",
-				pos/paging.SlotBytes,
-				bytes,
-				offset,
-				id,
-				size,
-				paging.ErrInvalid,
-			)
+			return into, fmt.Errorf("slot %d: invalid range of %d bytes at offset %d in extent %d (%d bytes): %w",
+				pos/paging.SlotBytes, bytes, offset, id, size, paging.ErrInvalid)
 		}
 	}
 	return into, nil

@@ -107,10 +107,10 @@ def test_salts_cover_media_and_lora_settings(config: Any) -> None:
             model_config__multimodal_config=MultiModalConfig(mm_processor_cache_gb=gigabytes),
             cache_config__enable_prefix_caching=prefixes,
         )
-        assert (HashSalts.from_config(there).from_config(image) is not None) is known
+        assert (HashSalts.from_config(there).for_request(image) is not None) is known
 
     assert (
-        HashSalts.from_config(changed(config, cache_config__enable_prefix_caching=False)).from_config(image) is not None
+        HashSalts.from_config(changed(config, cache_config__enable_prefix_caching=False)).for_request(image) is not None
     )
     applied = []
     for modules in (None, ["q_proj", "v_proj"], ["v_proj", "q_proj"], ["q_proj"], []):

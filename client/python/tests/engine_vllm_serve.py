@@ -111,9 +111,9 @@ def metric_total(node: Node, metric: str) -> int:
 
 def test_readme_serve_command(node: Node, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.syspath_prepend(str(ROOT / "examples"))
-    from model import make
+    from model import save_random_model
 
-    make(tmp_path / "model")
+    save_random_model(tmp_path / "model")
     ids = [token % 256 for token in prompt(TOKENS, seed=1)]
     server = Server(node, str(tmp_path / "model"), tmp_path / "log")
     try:

@@ -147,15 +147,8 @@ func TestPTXAssembles(t *testing.T) {
 					t.Fatal(err)
 				}
 
-				out, err := exec.CommandContext(
-					t.Context(),
-					ptxas,
-					"-arch="+arch,
-					"-v",
-					in,
-					"-o",
-					in+".cubin",
-				).CombinedOutput()
+				out, err := exec.CommandContext(t.Context(), ptxas, "-arch="+arch, "-v", in, "-o",
+					in+".cubin").CombinedOutput()
 				if err != nil {
 					t.Fatalf("%v\n%s", err, out)
 				}

@@ -230,11 +230,8 @@ func (w *worker) prepare(b int) {
 		for h := first; h < min(first+groupHeads, perKV); h++ {
 			a.QType.LoadAll(row, w.q[(b*a.QHeads+kvHead*perKV+h)*a.HeadDim*a.QType.Size():])
 			for c := 0; c < len(row); c += chunk {
-				w.order.split(
-					(*[chunk]float32)(query[c*groupHeads+(h-first)*chunk:]),
-					(*[chunk]float32)(row[c:]),
-					scale,
-				)
+				w.order.split((*[chunk]float32)(query[c*groupHeads+(h-first)*chunk:]), (*[chunk]float32)(row[c:]),
+					scale)
 			}
 		}
 

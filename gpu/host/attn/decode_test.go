@@ -221,15 +221,8 @@ func TestRisingScores(t *testing.T) {
 				for h := range p.QHeads {
 					got := gpu.RelativeError(p.out[4*h*p.ValueDim:][:4*p.ValueDim], want[h*p.ValueDim:][:p.ValueDim])
 					if !(got <= tolerance) {
-						t.Errorf(
-							"%s %s, %d splits, head %d: relative error %.2g, want <= %.2g",
-							typ,
-							isa,
-							p.Splits,
-							h,
-							got,
-							tolerance,
-						)
+						t.Errorf("%s %s, %d splits, head %d: relative error %.2g, want <= %.2g",
+							typ, isa, p.Splits, h, got, tolerance)
 					}
 				}
 			}

@@ -104,10 +104,8 @@ func (n *Node) open() (err error) {
 	n.FaultyDisk.SetLoad(n.LoadFault)
 
 	budget := n.env.RAMMiB << 20
-	n.RAM, err = ram.Open(
-		ctx,
-		ram.Config{BudgetBytes: budget, ExtentBytes: budget, StagingBytes: -1, MaxPageBytes: PageBytes},
-	)
+	n.RAM, err = ram.Open(ctx,
+		ram.Config{BudgetBytes: budget, ExtentBytes: budget, StagingBytes: -1, MaxPageBytes: PageBytes})
 	if err != nil {
 		return err
 	}
@@ -120,10 +118,8 @@ func (n *Node) open() (err error) {
 		return err
 	}
 
-	n.Tiers, err = tier.Open(
-		ctx,
-		tier.Config{Arena: n.RAM, Durable: n.FaultyDisk, Peers: n.Cluster, TrackChanges: true},
-	)
+	n.Tiers, err = tier.Open(ctx,
+		tier.Config{Arena: n.RAM, Durable: n.FaultyDisk, Peers: n.Cluster, TrackChanges: true})
 	if err != nil {
 		return err
 	}

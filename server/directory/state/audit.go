@@ -18,7 +18,7 @@ const (
 	maxAuditSubject  = 160
 	maxAuditOutcome  = 256
 	byCluster        = "cluster" // the actor of automatic changes
-	sessionMoved     = "session moved"
+	sessionMigrated  = "session moved"
 	sessionTakenOver = "session taken over"
 	sessionClosed    = "session closed by force"
 )
@@ -41,7 +41,7 @@ type auditRing struct {
 
 // ringFor returns the ring that a record belongs to.
 func (l *auditLog) ringFor(r *AuditRecord) *auditRing {
-	if r.GetAction() == sessionMoved || r.GetAction() == sessionTakenOver {
+	if r.GetAction() == sessionMigrated || r.GetAction() == sessionTakenOver {
 		return &l.owners
 	}
 	return &l.actions

@@ -185,12 +185,8 @@ func (s *State) startPlan(c *kvtierv1.StartPlan) Result {
 		StartedUnixMs: s.nowMillis,
 	}
 
-	s.audit(
-		p.GetRequester(),
-		planKindName(p.GetKind())+" started",
-		s.planSubject(p),
-		fmt.Sprintf("%d steps", len(p.GetSteps())),
-	)
+	s.audit(p.GetRequester(), planKindName(p.GetKind())+" started", s.planSubject(p),
+		fmt.Sprintf("%d steps", len(p.GetSteps())))
 	return OK
 }
 
@@ -418,6 +414,7 @@ func (s *State) undrainNode(c *kvtierv1.UndrainNode) Result {
 		if !PlanEnded(p) && p.GetKind() == drainPlan && bytes.Equal(p.GetNode(), id[:]) { // at most one
 			next := copyPlan(p)
 			next.State = planCancelled
+			// This text is replicated state; changing it needs a new snapshot version.
 			next.Reason = "the node is to take part again"
 			s.endPlan(next, c.GetRequester())
 			s.plans[key] = next

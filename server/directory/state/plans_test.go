@@ -69,7 +69,7 @@ func nextRound(plan byte, round uint32, steps ...*kvtierv1.PlanStep) *kvtierv1.D
 func planState(plan byte, state kvtierv1.PlanState) *kvtierv1.DirectoryCommand {
 	return &kvtierv1.DirectoryCommand{
 		Command: &kvtierv1.DirectoryCommand_SetPlanState{
-			SetPlanState: &kvtierv1.SetPlanState{Plan: planN(plan), State: state, Reason: "why"},
+			SetPlanState: &kvtierv1.SetPlanState{Plan: planN(plan), State: state, Reason: "reason"},
 		},
 	}
 }
@@ -276,10 +276,8 @@ func TestDrainOfANode(t *testing.T) {
 func TestOnlyOneRebalance(t *testing.T) {
 	w := newSessionFixture(t)
 	w.must(Invalid, startRebalance(1, moveStep("t/a", 1, 2), moveStep("t/a", 1, 3))) // twice
-	w.must(
-		Invalid,
-		startRebalance(1, &kvtierv1.PlanStep{Kind: kvtierv1.StepKind_STEP_KIND_COPY, From: nodeN(1), To: nodeN(2)}),
-	)
+	w.must(Invalid,
+		startRebalance(1, &kvtierv1.PlanStep{Kind: kvtierv1.StepKind_STEP_KIND_COPY, From: nodeN(1), To: nodeN(2)}))
 	w.must(Invalid, startRebalance(1, make([]*kvtierv1.PlanStep, MaxPlanSteps+1)...))
 	w.must(OK, startRebalance(1, moveStep("t/a", 1, 2)))
 	w.must(Full, startRebalance(2))
@@ -345,7 +343,7 @@ func TestMigrationsDoNotEvictAuditActions(t *testing.T) {
 	w := newSessionFixture(t)
 	w.must(OK, auditEntry("drain started"))
 	for range maxAudit + 10 {
-		w.must(OK, auditEntry(sessionMoved))
+		w.must(OK, auditEntry(sessionMigrated))
 	}
 
 	w.must(OK, auditEntry("node undrained"))
@@ -358,7 +356,7 @@ func TestMigrationsDoNotEvictAuditActions(t *testing.T) {
 			t.Errorf("record %d comes after %d", r.GetNumber(), last)
 		}
 		last = r.GetNumber()
-		if r.GetAction() == sessionMoved {
+		if r.GetAction() == sessionMigrated {
 			moves++
 		} else {
 			got = append(got, r.GetAction())
@@ -402,10 +400,8 @@ func TestRandomPlanCommands(t *testing.T) {
 		case 7:
 			c = undrain(node)
 		case 8:
-			c = nodeState(
-				node,
-				[]kvtierv1.NodeState{kvtierv1.NodeState_NODE_STATE_UP, kvtierv1.NodeState_NODE_STATE_DOWN}[r.IntN(2)],
-			)
+			c = nodeState(node,
+				[]kvtierv1.NodeState{kvtierv1.NodeState_NODE_STATE_UP, kvtierv1.NodeState_NODE_STATE_DOWN}[r.IntN(2)])
 		}
 
 		c.NowUnixMs = int64(i)

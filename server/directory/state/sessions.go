@@ -196,12 +196,8 @@ func (s *State) applySession(c *kvtierv1.SessionCommand) Result {
 				return r
 			}
 		case change.Close.GetRequester() != "":
-			s.audit(
-				change.Close.GetRequester(),
-				sessionClosed,
-				c.GetSession(),
-				fmt.Sprintf("owner %s, epoch %d", s.nameOf(rec.GetOwner()), rec.GetEpoch()),
-			)
+			s.audit(change.Close.GetRequester(), sessionClosed, c.GetSession(),
+				fmt.Sprintf("owner %s, epoch %d", s.nameOf(rec.GetOwner()), rec.GetEpoch()))
 		}
 		s.sessions.remove(c.GetSession())
 		return OK
@@ -460,7 +456,7 @@ func (s *State) commitMigration(
 	next := NextOwner(rec, target)
 	s.sessions.put(next)
 	requester, reason := s.migrationRequester(rec)
-	s.auditOwner(requester, sessionMoved, reason, rec, next)
+	s.auditOwner(requester, sessionMigrated, reason, rec, next)
 	return OK
 }
 

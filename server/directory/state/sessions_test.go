@@ -429,10 +429,8 @@ func TestRandomSessionCommands(t *testing.T) {
 		case 10:
 			c = takeOver(node, epoch, sequence-min(sequence, uint64(r.IntN(2))), blocks-min(blocks, uint64(r.IntN(2))))
 		case 11:
-			c = nodeState(
-				byte(1+r.IntN(4)),
-				[]kvtierv1.NodeState{kvtierv1.NodeState_NODE_STATE_UP, kvtierv1.NodeState_NODE_STATE_DOWN}[r.IntN(2)],
-			)
+			c = nodeState(byte(1+r.IntN(4)),
+				[]kvtierv1.NodeState{kvtierv1.NodeState_NODE_STATE_UP, kvtierv1.NodeState_NODE_STATE_DOWN}[r.IntN(2)])
 		}
 
 		if x := c.GetSession(); x != nil {

@@ -162,10 +162,8 @@ func (snap *Snapshot) records() func(yield func(*kvtierv1.DirectoryRecord) bool)
 			}
 		}
 
-		slices.SortFunc(
-			snap.namespaces,
-			func(a, b *kvtierv1.NamespaceRecord) int { return bytes.Compare(a.Namespace, b.Namespace) },
-		)
+		slices.SortFunc(snap.namespaces,
+			func(a, b *kvtierv1.NamespaceRecord) int { return bytes.Compare(a.Namespace, b.Namespace) })
 		for _, ns := range snap.namespaces {
 			if !yield(&kvtierv1.DirectoryRecord{Record: &kvtierv1.DirectoryRecord_Namespace{Namespace: ns}}) {
 				return

@@ -112,10 +112,8 @@ func (s *clusterReplay) serve(node int, q *Request) {
 		if !s.headFirst {
 			i = len(chain) - 1 - i
 		}
-		s.nodes[node].access(
-			chain[i],
-			policy.Access{Key: chain[i], Weight: 1, Position: int32(i), Length: int32(len(chain))},
-		)
+		s.nodes[node].access(chain[i],
+			policy.Access{Key: chain[i], Weight: 1, Position: int32(i), Length: int32(len(chain))})
 	}
 }
 

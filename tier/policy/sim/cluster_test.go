@@ -20,12 +20,8 @@ func TestClusterOfOneIsOneCache(t *testing.T) {
 		}
 
 		for _, source := range []func([]int, []int64) int{nil, first} {
-			got, err := ReplayCluster(
-				name,
-				500,
-				tr,
-				Cluster{Nodes: 1, Route: func(int) int { return 0 }, Source: source},
-			)
+			got, err := ReplayCluster(name, 500, tr,
+				Cluster{Nodes: 1, Route: func(int) int { return 0 }, Source: source})
 			if err != nil || got.Result != want || got.LocalHits != want.Hits || got.RemoteHits != 0 {
 				t.Errorf("%s: %+v, want %+v (%v)", name, got, want, err)
 			}
@@ -69,12 +65,8 @@ func TestClusterWithRoomForAll(t *testing.T) {
 	}
 
 	if alone.Hits != hits || alone.RemoteHits != 0 || hits >= want.Hits {
-		t.Errorf(
-			"without a directory: %d hits, the nodes by themselves %d, with a directory %d",
-			alone.Hits,
-			hits,
-			want.Hits,
-		)
+		t.Errorf("without a directory: %d hits, the nodes by themselves %d, with a directory %d",
+			alone.Hits, hits, want.Hits)
 	}
 }
 
@@ -88,12 +80,8 @@ func TestClusterByHand(t *testing.T) {
 	}}
 
 	at := []int{0, 1, 0, 0}
-	got, err := ReplayCluster(
-		"lru_rev",
-		2,
-		tr,
-		Cluster{Nodes: 2, Route: func(i int) int { return at[i] }, Source: first},
-	)
+	got, err := ReplayCluster("lru_rev", 2, tr,
+		Cluster{Nodes: 2, Route: func(i int) int { return at[i] }, Source: first})
 	if err != nil {
 		t.Fatal(err)
 	}

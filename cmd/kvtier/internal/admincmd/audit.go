@@ -42,10 +42,8 @@ takeovers, and node state changes. The cluster keeps 5,000 session records and 5
 
 				var rows [][]string
 				for _, r := range records {
-					rows = append(
-						rows,
-						[]string{r.Time.Format(time.RFC3339), r.Requester, r.Action, r.Subject, r.Outcome},
-					)
+					rows = append(rows,
+						[]string{r.Time.Format(time.RFC3339), r.Requester, r.Action, r.Subject, r.Outcome})
 				}
 				return out.Table([]string{"time", "actor", "action", "subject", "outcome"}, rows)
 			})

@@ -121,7 +121,7 @@ func newCertCA(out *cli.Output) *cobra.Command {
 				return certError(err)
 			}
 
-			created.Identity = "authority of " + cluster
+			created.Identity = "CA for cluster " + cluster
 			created.NotAfter = pair.Leaf.NotAfter
 			return printCertificate(out, created)
 		},

@@ -25,9 +25,9 @@ func TestDrainJSON(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	const want = `{"proposal":{"steps":[{"kind":"","session":"","epoch":0,"from":"","to":"","bytes":0,"hot":false,"why":"","state":"","reason":"","done_bytes":0,"hbm_bytes":0,"ram_bytes":0,"nvme_bytes":0}],` +
-		`"unplaced":[{"session":"","node":"","bytes":0,"why":""}],"more":false,"bytes":0,"expected_s":0},` +
-		`"plan":{"plan":"","kind":"","node":"","state":"","why":"","who":"","round":0,"started":"0001-01-01T00:00:00Z","took_s":0,"sessions":0,"moved_sessions":0,"bytes":0,"copied_bytes":0,` +
+	const want = `{"proposal":{"steps":[{"kind":"","session":"","epoch":0,"from":"","to":"","bytes":0,"hot":false,"rationale":"","state":"","reason":"","done_bytes":0,"hbm_bytes":0,"ram_bytes":0,"nvme_bytes":0}],` +
+		`"unplaced":[{"session":"","node":"","bytes":0,"reason":""}],"more":false,"bytes":0,"expected_s":0},` +
+		`"plan":{"plan":"","kind":"","node":"","state":"","reason":"","requester":"","round":0,"started":"0001-01-01T00:00:00Z","took_s":0,"sessions":0,"moved_sessions":0,"bytes":0,"copied_bytes":0,` +
 		`"bytes_per_second":0,"left_s":0,"left_sessions":0,"left_bytes":0,"doing":"","steps":null}}`
 	if string(b) != want {
 		t.Errorf("%s\nwant\n%s", b, want)
@@ -82,7 +82,7 @@ func TestProposalRoundTripsThroughFile(t *testing.T) {
 				Bytes:     30,
 				RAMBytes:  10,
 				NVMeBytes: 20,
-				Rationale: "why",
+				Rationale: "reason",
 			},
 		},
 	}
@@ -101,7 +101,7 @@ func TestProposalRoundTripsThroughFile(t *testing.T) {
 	}
 
 	got, err := parseSteps(file, text, nil)
-	want := []admin.PlanStep{{Kind: "move", Session: "t/s", Epoch: 3, From: a, To: b, Bytes: 30, Rationale: "why"}}
+	want := []admin.PlanStep{{Kind: "move", Session: "t/s", Epoch: 3, From: a, To: b, Bytes: 30, Rationale: "reason"}}
 	if err != nil || !slices.Equal(got, want) {
 		t.Errorf("%+v, %v", got, err)
 	}
@@ -137,10 +137,8 @@ func TestUnresponsiveNode(t *testing.T) {
 	}
 
 	for i, want := range []string{"a up 1m0s unhealthy", "b unresponsive - no", "c left 1m0s no"} {
-		if line := strings.Join(
-			strings.Fields(strings.Split(b.String(), "\n")[i+1]),
-			" ",
-		); !strings.HasPrefix(line, want) {
+		if line := strings.Join(strings.Fields(strings.Split(b.String(), "\n")[i+1]),
+			" "); !strings.HasPrefix(line, want) {
 			t.Errorf("%q, want %q", line, want)
 		}
 	}

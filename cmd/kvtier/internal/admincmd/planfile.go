@@ -38,33 +38,33 @@ type planTiers struct {
 }
 
 type planMove struct {
-	Session string    `yaml:"session"`
-	From    string    `yaml:"from"`
-	To      string    `yaml:"to"`
-	Epoch   uint64    `yaml:"epoch"`
-	Lands   planTiers `yaml:"lands,flow"`
-	Reason  string    `yaml:"why,omitempty"`
+	Session     string    `yaml:"session"`
+	From        string    `yaml:"from"`
+	To          string    `yaml:"to"`
+	Epoch       uint64    `yaml:"epoch"`
+	TargetTiers planTiers `yaml:"target_tiers,flow"`
+	Reason      string    `yaml:"reason,omitempty"`
 }
 
 type planCopy struct {
-	From   string    `yaml:"from"`
-	To     string    `yaml:"to"`
-	Hot    bool      `yaml:"hot"`
-	Lands  planTiers `yaml:"lands,flow"`
-	Reason string    `yaml:"why,omitempty"`
+	From        string    `yaml:"from"`
+	To          string    `yaml:"to"`
+	Hot         bool      `yaml:"hot"`
+	TargetTiers planTiers `yaml:"target_tiers,flow"`
+	Reason      string    `yaml:"reason,omitempty"`
 }
 
 type planDrop struct {
 	Node   string `yaml:"node"`
 	Bytes  int64  `yaml:"bytes"`
-	Reason string `yaml:"why,omitempty"`
+	Reason string `yaml:"reason,omitempty"`
 }
 
 type planUnplaced struct {
 	Session string `yaml:"session,omitempty"`
 	Node    string `yaml:"node"`
 	Bytes   int64  `yaml:"bytes"`
-	Reason  string `yaml:"why,omitempty"`
+	Reason  string `yaml:"reason,omitempty"`
 }
 
 func tiersOf(b placement.TierBytes) planTiers {
@@ -160,7 +160,7 @@ func decodePlan(data []byte, nodes nodeList) (*placement.Plan, error) {
 			From:    r.node(field, m.From),
 			To:      r.node(field, m.To),
 			Epoch:   placement.Epoch(m.Epoch),
-			Tiers:   r.lands(field, m.Lands),
+			Tiers:   r.targetTiers(field, m.TargetTiers),
 			Reason:  m.Reason,
 		}
 
@@ -179,7 +179,7 @@ func decodePlan(data []byte, nodes nodeList) (*placement.Plan, error) {
 			From:   r.node(field, c.From),
 			To:     r.node(field, c.To),
 			Hot:    c.Hot,
-			Tiers:  r.lands(field, c.Lands),
+			Tiers:  r.targetTiers(field, c.TargetTiers),
 			Reason: c.Reason,
 		}
 
@@ -229,7 +229,7 @@ func (r *planReader) node(field, text string) placement.NodeID {
 	return id
 }
 
-func (r *planReader) lands(field string, t planTiers) placement.TierBytes {
+func (r *planReader) targetTiers(field string, t planTiers) placement.TierBytes {
 	r.check(t.HBM >= 0 && t.RAM >= 0 && t.NVMe >= 0, "%s has negative sizes %v", field, t)
 	return t.bytes()
 }

@@ -24,7 +24,7 @@ func TestPlanFile(t *testing.T) {
 				Epoch:   3,
 				Bytes:   30,
 				Tiers:   placement.TierBytes{0, 10, 20},
-				Reason:  "n1 is drained; n2 is at its share",
+				Reason:  "n1 is being drained; n2 is at its share",
 			},
 			{Session: "true", From: a, To: b, Epoch: 1, Reason: "x"},
 		},
@@ -116,7 +116,7 @@ func TestPlanFileNamesNodes(t *testing.T) {
 		t.Errorf("%v\n%s", err, cmp.Diff(plan, got))
 	}
 
-	gone := text + "unplaced:\n    - node: gpu-9\n      bytes: 1\n      why: timed out\n"
+	gone := text + "unplaced:\n    - node: gpu-9\n      bytes: 1\n      reason: timed out\n"
 	if _, err := decodePlan([]byte(gone), nodes); err != nil {
 		t.Errorf("informational entry for a node that has left: %v", err)
 	}

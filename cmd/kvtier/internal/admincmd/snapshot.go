@@ -128,7 +128,11 @@ func printSnapshot(o *cli.Output, file string, s *dirstate.Summary, whole bool) 
 	err := o.Table(nil, [][]string{
 		{"snapshot", file, state},
 		{"size", units.FormatBytes(found.Bytes), fmt.Sprintf("format version %d", found.Version)},
-		{"taken", found.Time.Format(time.RFC3339), fmt.Sprintf("log index %d, term %d", found.LogIndex, found.LogTerm)},
+		{
+			"last change",
+			found.Time.Format(time.RFC3339),
+			fmt.Sprintf("log index %d, term %d", found.LogIndex, found.LogTerm),
+		},
 		{"claims", fmt.Sprint(found.Claims), fmt.Sprintf("%d commands", found.Commands)},
 		{"sessions", fmt.Sprint(found.Sessions), units.Count(int(found.Plans), "plan") + ", running or ended"},
 		{"namespaces", fmt.Sprint(len(found.Namespaces))},

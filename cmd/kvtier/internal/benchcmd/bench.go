@@ -187,7 +187,8 @@ func checkReplay(cfg *bench.ReplayConfig, blockBytes int64) error {
 	if cfg.Clients < 1 || cfg.BlockTokens < 1 || blockBytes < 1 || cfg.Requests < 0 || cfg.DurableEvery < 0 ||
 		cfg.DamageFlips < 0 {
 		return cli.Usagef(
-			"--clients, --block-tokens and --block-bytes must be at least 1; --requests, --durable-every and --damage must not be negative")
+			"--clients, --block-tokens and --block-bytes must be at least 1; --requests, --durable-every and --damage must not be negative",
+		)
 	}
 
 	for _, at := range cfg.KillAt {

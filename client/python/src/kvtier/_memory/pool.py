@@ -318,7 +318,8 @@ def map_pool(arenas: Any, fd_conn: FDConn) -> PoolMapping | None:
         if arena.tier != types_pb2.TIER_HBM:
             continue
         fits = (
-            0 < arena.max_extents <= _MAX_POOL_EXTENTS and 0 < _range_bytes(arena.max_extents, arena.extent_bytes) <= _MAX_BYTES
+            0 < arena.max_extents <= _MAX_POOL_EXTENTS
+            and 0 < _range_bytes(arena.max_extents, arena.extent_bytes) <= _MAX_BYTES
         )
         if not fits or arena.extent_bytes % UNIT_BYTES:
             raise VersionError(f"unsupported device pool: {arena.max_extents} extents of {arena.extent_bytes} bytes")
