@@ -255,8 +255,8 @@ func (r *ClusterRun) audit(ctx context.Context) error {
 			return fmt.Errorf("final audit of node %d: %w", i+1, err)
 		}
 		r.audited += int64(len(e.Stored))
-		r.recovered = r.recovered + recovered
-		r.LostDurable = r.LostDurable + lost
+		r.recovered += recovered
+		r.LostDurable += lost
 	}
 	return nil
 }

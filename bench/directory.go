@@ -34,6 +34,7 @@ type DirectoryConfig struct {
 	Progress     report.Progress
 }
 
+// DirectoryNodes is the number of Raft replicas in the directory benchmark.
 const DirectoryNodes = 3
 
 // logBytesPerClaim estimates a claim's size in one node's Raft log, including rewrites after a

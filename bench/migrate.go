@@ -296,8 +296,8 @@ func (b *migration) measureThroughput(ctx context.Context, step func()) error {
 		}
 
 		b.moveCPU += after - before
-		b.sent = b.sent + p.SentBytes
-		b.missing = b.missing + p.MissingBytes
+		b.sent += p.SentBytes
+		b.missing += p.MissingBytes
 		if err := b.measureFirstFetch(ctx, to); err != nil {
 			return err
 		}

@@ -291,7 +291,7 @@ func (r *replay) runOutage(ctx context.Context) error {
 
 	r.audited = int64(len(hashes))
 	r.recovered = recovered
-	r.lostDurable = r.lostDurable + lost
+	r.lostDurable += lost
 
 	// Exclude the audit's disk reads from the results.
 	if r.loadedBase, err = harness.SumCounters(ctx, r.node.Daemon.Socket(), harness.LoadedCounter); err != nil {

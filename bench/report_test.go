@@ -24,7 +24,7 @@ func reports() map[string]report.Report {
 		"policy":   &bench.PolicyReport{},
 		"simulate": &bench.SimulateReport{},
 		"replay":   &bench.ReplayReport{Kills: 1, FlippedBits: 1, FirstErrors: []string{"x"}},
-		"demo":     &demo.NodeReport{bench.ReplayReport{FirstErrors: []string{"x"}}},
+		"demo":     &demo.NodeReport{ReplayReport: bench.ReplayReport{FirstErrors: []string{"x"}}},
 		"demo-nodes": &demo.ClusterReport{
 			ReplayReport: bench.ReplayReport{FirstErrors: []string{"x"}},
 			Outages:      []bench.Outage{{}},

@@ -469,13 +469,13 @@ func (a *testAttachment) serve(m *kvtierv1.AttachRequest) error {
 // revoke revokes all leases.
 func (n *testNode) revoke() {
 	n.mu.Lock()
-	todo := map[*testAttachment][]uint64{}
+	backlog := map[*testAttachment][]uint64{}
 	for _, a := range n.attachments {
-		todo[a] = slices.Collect(maps.Keys(a.leases))
+		backlog[a] = slices.Collect(maps.Keys(a.leases))
 	}
 	n.mu.Unlock()
 
-	for a, ids := range todo {
+	for a, ids := range backlog {
 		a.send(&kvtierv1.AttachResponse{Message: &kvtierv1.AttachResponse_Revocation{
 			Revocation: &kvtierv1.Revocation{
 				LeaseIds: ids,

@@ -76,7 +76,7 @@ func (n *Node) BeginOutage() {
 	n.mu.Lock()
 	defer n.mu.Unlock()
 	n.down = true
-	n.outage = n.outage + 1
+	n.outage++
 	n.up = make(chan struct{})
 }
 

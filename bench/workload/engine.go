@@ -328,8 +328,8 @@ func (e *Engine) Audit(
 		n := min(batch, len(hashes))
 		var r, l int64
 		r, l, err = e.auditBatch(ctx, hashes[:n])
-		recovered = recovered + r
-		lostDurable = lostDurable + l
+		recovered += r
+		lostDurable += l
 		hashes = hashes[n:]
 	}
 	return recovered, lostDurable, err

@@ -9,7 +9,9 @@ import (
 
 func TestParseSize(t *testing.T) {
 	for text, want := range map[string]Size{
-		"0": 0, "4097": 4097, "16GiB": 16 << 30, "16Gi": 16 << 30, " 1.5 GiB ": 3 << 29, "500MB": 500e6,
+		" 1.5 GiB": 3 << 29, //nolint:gocritic // the whitespace is under test
+
+		"0": 0, "4097": 4097, "16GiB": 16 << 30, "16Gi": 16 << 30, "500MB": 500e6,
 	} {
 		if got, err := ParseSize(text); got != want || err != nil {
 			t.Errorf("ParseSize(%q) = %d, %v; want %d", text, got, err, want)

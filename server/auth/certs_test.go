@@ -409,16 +409,14 @@ func TestReloadWithHungFileSystem(t *testing.T) {
 		t.Fatal(err)
 	}
 
-	start := time.Now()
 	for range 20 {
 		f.advance(ReloadInterval)
 		if !inUse(s, mine) {
 			t.Fatal("another certificate is in use")
 		}
-	}
 
-	if took := time.Since(start); took > 10*reloadTimeout {
-		t.Errorf("20 looks took %v", took)
+		// Only the first caller waits for the reload. A later wait would hang the test.
+		s.timeout = time.Hour
 	}
 
 	w, err := os.OpenFile(f.files.CA, os.O_WRONLY, 0) // unblocks the reload

@@ -189,24 +189,24 @@ func (e *evacuation) run(ctx context.Context) {
 	left := []unreplicatedBlock(nil)
 	for range maxPasses {
 		start := time.Now()
-		todo, h := e.scan(ctx)
-		todo = merge(todo, left)
+		backlog, h := e.scan(ctx)
+		backlog = merge(backlog, left)
 
 		// Copy the hottest blocks first, and each chain from its start.
-		slices.SortFunc(todo, func(p, b unreplicatedBlock) int {
+		slices.SortFunc(backlog, func(p, b unreplicatedBlock) int {
 			return cmp.Or(cmp.Compare(b.lastUsed, p.lastUsed), cmp.Compare(p.position, b.position),
 				bytes.Compare(p.id.Hash[:], b.id.Hash[:]))
 		})
 
-		if e.capacity == nil && len(todo) > 0 {
+		if e.capacity == nil && len(backlog) > 0 {
 			e.capacity = e.queryCapacity(ctx, h)
 		}
-		if len(todo) > 0 && len(h.up) == 0 {
+		if len(backlog) > 0 && len(h.up) == 0 {
 			reason = "no other node is up"
 			break
 		}
 
-		copied, problem := e.copyPass(ctx, todo, h)
+		copied, problem := e.copyPass(ctx, backlog, h)
 		if ctx.Err() != nil || !e.planActive() {
 			return
 		}
@@ -225,7 +225,7 @@ func (e *evacuation) run(ctx context.Context) {
 		}
 
 		complete := len(left) == 0 && (fresh == 0 || time.Since(start) < quickPass)
-		stuck := len(left) > 0 && (e.blocked != "" || (len(todo) > 0 && copied == 0))
+		stuck := len(left) > 0 && (e.blocked != "" || (len(backlog) > 0 && copied == 0))
 		if complete || stuck {
 			break
 		}
@@ -269,23 +269,23 @@ func (e *evacuation) describeLost(left []unreplicatedBlock) string {
 		units.Count(blocks, "block"), units.FormatBytes(bytes))
 }
 
-// merge appends the blocks of more that are not in todo.
-func merge(todo, more []unreplicatedBlock) []unreplicatedBlock {
+// merge appends the blocks of more that are not in backlog.
+func merge(backlog, more []unreplicatedBlock) []unreplicatedBlock {
 	if len(more) == 0 {
-		return todo
+		return backlog
 	}
 
-	known := make(map[paging.BlockID]bool, len(todo))
-	for i := range todo {
-		known[todo[i].id] = true
+	known := make(map[paging.BlockID]bool, len(backlog))
+	for i := range backlog {
+		known[backlog[i].id] = true
 	}
 
 	for _, b := range more {
 		if !known[b.id] {
-			todo = append(todo, b)
+			backlog = append(backlog, b)
 		}
 	}
-	return todo
+	return backlog
 }
 
 // reportRemaining publishes the blocks that are still unreplicated.
@@ -305,7 +305,7 @@ func (e *evacuation) scan(ctx context.Context) ([]unreplicatedBlock, *holdings) 
 	h := e.r.holdings()
 	h.dropUnresponsive(ctx)
 	h.seen = &blockSet{}
-	var todo []unreplicatedBlock
+	var backlog []unreplicatedBlock
 	var left, leftBytes, dropped, droppedBytes uint64
 	cold := e.coldBefore()
 	h.eachUnreplicated(func(b unreplicatedBlock) {
@@ -316,7 +316,7 @@ func (e *evacuation) scan(ctx context.Context) ([]unreplicatedBlock, *holdings) 
 		}
 		left++
 		leftBytes += uint64(b.bytes)
-		todo = append(todo, b)
+		backlog = append(backlog, b)
 	})
 
 	e.updateProgress(func(p *kvtierv1.EvacuateResponse) {
@@ -325,7 +325,7 @@ func (e *evacuation) scan(ctx context.Context) ([]unreplicatedBlock, *holdings) 
 		p.DroppedBlocks = dropped
 		p.DroppedBytes = droppedBytes
 	})
-	return todo, h
+	return backlog, h
 }
 
 // coldBefore returns the Unix time before which a block's last use makes it droppable. The cutoff
@@ -362,22 +362,22 @@ type batch struct {
 // A prompt's blocks are most useful together, and they share a last-use second. Groups are
 // therefore cut between seconds, at about batchLimit bytes. A single second is split only above
 // groupLimit.
-func groupBlocks(todo []unreplicatedBlock, batchLimit, groupLimit int64) (out [][]unreplicatedBlock) {
+func groupBlocks(backlog []unreplicatedBlock, batchLimit, groupLimit int64) (out [][]unreplicatedBlock) {
 	first, second := 0, 0  // start of the open group, and of its last second
 	var bytes, later int64 // bytes from each of those
-	for i, b := range todo {
-		if i > first && b.lastUsed != todo[i-1].lastUsed {
+	for i, b := range backlog {
+		if i > first && b.lastUsed != backlog[i-1].lastUsed {
 			second = i
 			later = 0
 		}
 		if bytes+b.bytes > batchLimit && second > first {
-			out = append(out, todo[first:second])
+			out = append(out, backlog[first:second])
 			first = second
 			bytes = later
 		}
 
 		if bytes+b.bytes > groupLimit && i > first {
-			out = append(out, todo[first:i])
+			out = append(out, backlog[first:i])
 			first = i
 			second = i
 			bytes = 0
@@ -385,17 +385,17 @@ func groupBlocks(todo []unreplicatedBlock, batchLimit, groupLimit int64) (out []
 		}
 		bytes, later = bytes+b.bytes, later+b.bytes
 	}
-	return append(out, todo[first:])
+	return append(out, backlog[first:])
 }
 
 // makeBatches splits each group into batches with one namespace and part set.
-func makeBatches(h *holdings, todo []unreplicatedBlock, batchLimit, groupLimit int64) (out []batch) {
+func makeBatches(h *holdings, backlog []unreplicatedBlock, batchLimit, groupLimit int64) (out []batch) {
 	type kind struct {
 		ns    paging.NamespaceID
 		parts paging.PartSet
 	}
 
-	for _, blocks := range groupBlocks(todo, batchLimit, groupLimit) {
+	for _, blocks := range groupBlocks(backlog, batchLimit, groupLimit) {
 		open := map[kind]int{}
 		for _, b := range blocks {
 			k := kind{b.id.Namespace, b.parts}
@@ -413,7 +413,11 @@ func makeBatches(h *holdings, todo []unreplicatedBlock, batchLimit, groupLimit i
 }
 
 // copyPass copies the blocks and returns how many arrived and the last failure.
-func (e *evacuation) copyPass(ctx context.Context, todo []unreplicatedBlock, h *holdings) (copied int, reason string) {
+func (e *evacuation) copyPass(
+	ctx context.Context,
+	backlog []unreplicatedBlock,
+	h *holdings,
+) (copied int, reason string) {
 	var arrived []unreplicatedBlock
 	nodeLimiter := e.r.cluster.RateLimiter()
 	groupLimit := int64(maxBatchBytes)
@@ -422,7 +426,7 @@ func (e *evacuation) copyPass(ctx context.Context, todo []unreplicatedBlock, h *
 	}
 
 	batchLimit := min(groupLimit, e.limiter.ChunkBytes(maxBatchBytes), nodeLimiter.ChunkBytes(maxBatchBytes))
-	for _, c := range makeBatches(h, todo, batchLimit, groupLimit) {
+	for _, c := range makeBatches(h, backlog, batchLimit, groupLimit) {
 		if !e.planActive() || e.blocked != "" { // do not let colder blocks take the remaining space
 			break
 		}

@@ -21,13 +21,13 @@ func TestGroupBlocks(t *testing.T) {
 		{"999999877", 30, 50, "99999 98 77"},
 		{"98765", 5, 5, "9 8 7 6 5"}, // a block is never split
 	} {
-		var todo []unreplicatedBlock
+		var backlog []unreplicatedBlock
 		for _, used := range x.seconds {
-			todo = append(todo, unreplicatedBlock{lastUsed: uint32(used), bytes: 10})
+			backlog = append(backlog, unreplicatedBlock{lastUsed: uint32(used), bytes: 10})
 		}
 
 		var got []string
-		for _, blocks := range groupBlocks(todo, x.batchLimit, x.groupLimit) {
+		for _, blocks := range groupBlocks(backlog, x.batchLimit, x.groupLimit) {
 			s := ""
 			for _, b := range blocks {
 				s += string(rune(b.lastUsed))

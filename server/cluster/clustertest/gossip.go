@@ -56,11 +56,11 @@ func (g *Gossip) set(i int, up bool) {
 // reachableLocked returns the nodes that gossip from node i can reach.
 func (g *Gossip) reachableLocked(i int) map[int]bool {
 	seen := map[int]bool{i: true}
-	for todo := []int{i}; len(todo) > 0; todo = todo[1:] {
+	for backlog := []int{i}; len(backlog) > 0; backlog = backlog[1:] {
 		for j, up := range g.up {
-			if up && !seen[j] && !g.mute[todo[0]] && !g.mute[j] && g.f.Connected(todo[0], j) {
+			if up && !seen[j] && !g.mute[backlog[0]] && !g.mute[j] && g.f.Connected(backlog[0], j) {
 				seen[j] = true
-				todo = append(todo, j)
+				backlog = append(backlog, j)
 			}
 		}
 	}
