@@ -73,7 +73,7 @@ def connector(config: Any, blocks: Any = None) -> Any:
 def namespace(config: Any, blocks: Any = None) -> bytes:
     created = connector(config, blocks)
     try:
-        (tier,) = created.connector_class.manager.secondary_tiers
+        (tier,) = created.connector_scheduler.manager.secondary_tiers
         tier._client.wait_ready(5)
         return bytes(tier._namespace().id)
     finally:
