@@ -708,9 +708,10 @@ func TestCopiedDataDirectoryIsRefused(t *testing.T) {
 
 	// A busy node can briefly drop out of gossip.
 	testutil.Eventually(t, "the node list is unchanged", func() bool { return known() == before })
-	if got := fetchPrefix(t, reader, ns, hashes, 2); got != len(hashes) {
-		t.Errorf("%d blocks of the original, want %d", got, len(hashes))
-	}
+
+	// A restarted peer is skipped as a source until a probe reaches it, which the list does not show.
+	testutil.Eventually(t, "the original serves its blocks",
+		func() bool { return fetchPrefix(t, reader, ns, hashes, 2) == len(hashes) })
 
 	for _, name := range []string{"node.json", "cluster.json", "directory", "sessions"} {
 		if err := os.RemoveAll(filepath.Join(copied.Dir, name)); err != nil {
