@@ -5,6 +5,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"log/slog"
 	"net"
 	"os"
 	"path/filepath"
@@ -110,9 +111,12 @@ func TestThreeNodesAreOneCache(t *testing.T) {
 func TestJoinWithUnreachableSeed(t *testing.T) {
 	t.Parallel()
 	cfg := clusterConfig(t, "127.0.0.1:1")
-	ctx, cancel := context.WithTimeout(t.Context(), 300*time.Millisecond)
+
+	// Cancel after the first failed join. A timeout could interrupt opening the disk tier instead.
+	ctx, cancel := context.WithCancel(t.Context())
 	defer cancel()
-	if _, err := server.Open(ctx, cfg, server.Options{Drivers: servertest.Drivers()}); err == nil {
+	log := slog.New(slog.NewTextHandler(logTrigger{"cannot join the cluster yet", cancel}, nil))
+	if _, err := server.Open(ctx, cfg, server.Options{Drivers: servertest.Drivers(), Logger: log}); err == nil {
 		t.Fatal("Open succeeded without a reachable seed")
 	}
 	if _, err := os.Stat(filepath.Join(cfg.Dir, "cluster.json")); !os.IsNotExist(err) {
