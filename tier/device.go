@@ -162,7 +162,7 @@ func (h *Hierarchy) dropDeviceLocked(id blockID, b *block, part int) {
 // returns any offloads whose completion may free space.
 func (h *Hierarchy) allocDeviceLocked(n *namespace, part int, id blockID) (ref Ref, offloads []*load, r paging.Reason) {
 	for range evictTries {
-		ref, err := h.cfg.Device.Alloc(n.tenant.name, n.bytes[part], id)
+		ref, err := h.cfg.Device.Alloc(n.tenant.name, n.bytes[part], id, AnyNUMANode)
 		if err == nil {
 			n.tenant.deviceReservedBytes += n.slot[part]
 			return ref, nil, paging.ReasonNone

@@ -147,11 +147,11 @@ type failing struct {
 	failed bool
 }
 
-func (d *failing) Alloc(tenant string, bytes, owner uint32) (tier.Ref, error) {
+func (d *failing) Alloc(tenant string, bytes, owner uint32, numaNode int) (tier.Ref, error) {
 	if d.failed {
 		return 0, paging.ErrNoSpace
 	}
-	return d.Arena.Alloc(tenant, bytes, owner)
+	return d.Arena.Alloc(tenant, bytes, owner, numaNode)
 }
 
 func (d *failing) LoadAll(pages []tier.Page, refs []tier.Ref, dst [][]byte, errs []error) {

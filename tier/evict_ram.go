@@ -15,7 +15,7 @@ const evictTries = 64
 func (h *Hierarchy) allocRAMLocked(n *namespace, part int, id blockID, prefetch *PrefetchHandle) (Ref, paging.Reason) {
 	var r paging.Reason
 	for try := range evictTries {
-		ref, err := h.cfg.Arena.Alloc(n.tenant.name, n.bytes[part], id)
+		ref, err := h.cfg.Arena.Alloc(n.tenant.name, n.bytes[part], id, AnyNUMANode)
 		if err == nil {
 			n.tenant.reservedBytes += n.slot[part]
 			return ref, paging.ReasonNone

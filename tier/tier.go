@@ -68,13 +68,21 @@ type Tier interface {
 	Close() error
 }
 
+// AnyNUMANode means that a caller of Arena.Alloc has no preference.
+const AnyNUMANode = -1
+
+// ErrGrowing means that an arena has no free slot, but is creating an extent that the tenant could
+// use. It also matches paging.ErrNoSpace.
+var ErrGrowing = fmt.Errorf("memory is still being allocated: %w", paging.ErrNoSpace)
+
 // Arena is a tier whose pages are read and written in place.
 type Arena interface {
 	Tier
 
-	// Alloc allocates a slot in the tenant's extents without blocking. It returns paging.ErrNoSpace
-	// or paging.ErrOverQuota on failure.
-	Alloc(tenant string, bytes uint32, owner uint32) (Ref, error)
+	// Alloc allocates a slot in the tenant's extents without blocking. It prefers memory on
+	// numaNode, but uses any other before it fails with ErrGrowing, paging.ErrNoSpace or
+	// paging.ErrOverQuota.
+	Alloc(tenant string, bytes, owner uint32, numaNode int) (Ref, error)
 
 	// Bytes returns the first n bytes of a slot, aligned to paging.UnitBytes. The slice's capacity
 	// ends with the slot. It is valid until Free.
@@ -93,9 +101,22 @@ type Record struct {
 	Ref Ref
 }
 
-// Durable is a tier whose pages and namespaces survive a restart.
+// DurableRefBits is the width of a Durable's refs. The Hierarchy may use the remaining bits.
+const DurableRefBits = 56
+
+// Durable is a tier whose pages and namespaces survive a restart. Its refs use only the low
+// DurableRefBits bits.
 type Durable interface {
 	Tier
+
+	// LoadAll is a batched Load with one error per page. The pages may be in any order. Adjacent
+	// slots are read together, and the other reads run concurrently.
+	LoadAll(ctx context.Context, pages []Page, refs []Ref, dst [][]byte, errs []error)
+
+	// UpdateMeta replaces the Meta of the stored page at r without blocking. p.ID, p.Bytes and p.Sum
+	// must be those of the stored page; p.Key is ignored. The update is persisted by the next group
+	// commit or by Close, but is dropped if too many are pending.
+	UpdateMeta(p Page, r Ref)
 
 	// Recover calls keep, from one goroutine, for each page that an earlier run committed. keep
 	// returns the page's owner id, or false to drop it. Corrupt and foreign records are dropped and

@@ -77,6 +77,7 @@ type Arena[M Memory] struct {
 		next         uint32
 		poolIndexes  []bool       // pool indexes in use
 		extents      int          // includes retired extents and one being created
+		live         int          // extents that can hold pages
 		pool         []*extent[M] // not assigned to a tenant
 		retired      []*extent[M] // waiting to be unmapped
 		tenants      map[string]*tenant[M]
@@ -164,7 +165,7 @@ func locationOf(r tier.Ref) paging.Location {
 func (a *Arena[M]) extentOf(r tier.Ref) *extent[M] { return (*a.table.Load())[r>>32] }
 
 // Alloc implements tier.Arena.
-func (a *Arena[M]) Alloc(name string, bytes, owner uint32) (tier.Ref, error) {
+func (a *Arena[M]) Alloc(name string, bytes, owner uint32, _ int) (tier.Ref, error) {
 	a.mu.Lock()
 	if a.mu.closed {
 		a.mu.Unlock()
@@ -210,6 +211,9 @@ func (a *Arena[M]) allocLocked(t *tenant[M], bytes, owner uint32) (paging.Locati
 	p, ok := t.alloc.Alloc(uint64(bytes), owner)
 	if !ok && int64(bytes) <= a.MaxPageBytes() && a.assignExtentLocked(t) {
 		p, ok = t.alloc.Alloc(uint64(bytes), owner)
+	}
+	if !ok && int64(bytes) <= a.MaxPageBytes() && a.growingForLocked(t) {
+		return paging.Location{}, tier.ErrGrowing
 	}
 	if !ok {
 		return paging.Location{}, paging.ErrNoSpace
@@ -266,7 +270,7 @@ func (a *Arena[M]) Usage() tier.Usage {
 
 	tables := int64(a.mu.extents) * a.first
 	u.HeldBytes = int64(a.mu.extents)*a.cfg.ExtentBytes + a.mu.stagingBytes
-	u.Growing = a.liveLocked() < a.planned
+	u.Growing = a.mu.live < a.planned
 	u.UsedBytes = tables + a.mu.stagingBytes
 	for _, t := range a.mu.tenants {
 		s := t.alloc.Usage()
@@ -275,16 +279,6 @@ func (a *Arena[M]) Usage() tier.Usage {
 		u.Pages += int64(s.Slots)
 	}
 	return u
-}
-
-// liveLocked returns the number of extents that can hold pages.
-func (a *Arena[M]) liveLocked() (n int) {
-	for _, e := range *a.table.Load() {
-		if e != nil {
-			n++
-		}
-	}
-	return n
 }
 
 // Stop rejects further calls and joins the goroutines. Memory stays mapped until Close. It is

@@ -39,6 +39,7 @@ func (a *Arena[M]) create(ctx context.Context) error {
 	}
 
 	a.mu.next++
+	a.mu.live++
 	table := slices.Clone(*a.table.Load())
 	table = append(table, e)
 	a.table.Store(&table)
@@ -98,8 +99,7 @@ func (a *Arena[M]) growFailed(ctx context.Context, err error) {
 func (a *Arena[M]) assignExtentLocked(t *tenant[M]) bool {
 	t.needsExtent = true
 
-	// Hold back the extents that are guaranteed to other tenants.
-	if len(t.extents) > 0 && len(a.mu.pool)+a.planned-a.mu.extents <= a.owedLocked(t) {
+	if !a.mayTakeExtentLocked(t) {
 		return false
 	}
 
@@ -125,6 +125,18 @@ func (a *Arena[M]) assignExtentLocked(t *tenant[M]) bool {
 	a.mu.toNotify[t.name] = true
 	wake(a.notify)
 	return true
+}
+
+// mayTakeExtentLocked reports whether t can take another extent and still leave those that are
+// guaranteed to other tenants.
+func (a *Arena[M]) mayTakeExtentLocked(t *tenant[M]) bool {
+	unassigned := len(a.mu.pool) + a.planned - a.mu.live
+	return len(t.extents) == 0 || unassigned > a.owedLocked(t)
+}
+
+// growingForLocked reports whether an extent that t may take is being created.
+func (a *Arena[M]) growingForLocked(t *tenant[M]) bool {
+	return a.mu.live < a.planned && a.mu.growError == "" && a.mayTakeExtentLocked(t)
 }
 
 // owedLocked returns the number of other tenants that have a quota but no extent yet.
@@ -205,6 +217,7 @@ func (a *Arena[M]) retireLocked(e *extent[M]) {
 	table := slices.Clone(*a.table.Load())
 	table[e.number] = nil
 	a.table.Store(&table)
+	a.mu.live--
 	a.mu.retired = append(a.mu.retired, e)
 	wake(a.grow)
 }

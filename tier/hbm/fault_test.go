@@ -68,7 +68,7 @@ func TestDeviceLost(t *testing.T) {
 	if u := a.Usage(); u.State != tier.Bypass || u.Reason == "" {
 		t.Errorf("state %v, reason %q", u.State, u.Reason)
 	}
-	if _, err := a.Alloc("default", 4096, 1); !errors.Is(err, paging.ErrNoSpace) {
+	if _, err := a.Alloc("default", 4096, 1, tier.AnyNUMANode); !errors.Is(err, paging.ErrNoSpace) {
 		t.Errorf("Alloc on a lost device: %v", err)
 	}
 }

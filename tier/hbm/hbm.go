@@ -241,11 +241,11 @@ func (a *Arena) markFailed(err error) {
 }
 
 // Alloc implements tier.Arena. A failed device reports no space.
-func (a *Arena) Alloc(tenant string, bytes, owner uint32) (tier.Ref, error) {
+func (a *Arena) Alloc(tenant string, bytes, owner uint32, numaNode int) (tier.Ref, error) {
 	if a.failure.Load() != nil {
 		return 0, paging.ErrNoSpace
 	}
-	return a.Arena.Alloc(tenant, bytes, owner)
+	return a.Arena.Alloc(tenant, bytes, owner, numaNode)
 }
 
 // Usage implements tier.Tier.
@@ -277,7 +277,7 @@ func (a *Arena) Store(ctx context.Context, pages []tier.Page, src [][]byte, owne
 			break
 		}
 
-		r, err := a.Alloc(a.cfg.Tenant, p.Bytes, owners[i])
+		r, err := a.Alloc(a.cfg.Tenant, p.Bytes, owners[i], tier.AnyNUMANode)
 		if err != nil {
 			failed = err
 			continue

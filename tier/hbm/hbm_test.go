@@ -141,7 +141,7 @@ func newBatch(t *testing.T, a *Arena, memory []byte, sizes ...uint32) *batch {
 			content = at
 		}
 
-		r, err := a.Alloc("default", size, uint32(i+1))
+		r, err := a.Alloc("default", size, uint32(i+1), tier.AnyNUMANode)
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -217,7 +217,7 @@ func TestBatches(t *testing.T) {
 // Extent ids encode their pool index, and each table precedes its extent.
 func TestExtentDescriptors(t *testing.T) {
 	a := grown(t, open(t, Config{Device: hostDevice(t, false), BudgetBytes: 64 << 20}))
-	r, err := a.Alloc("x", 4096, 1)
+	r, err := a.Alloc("x", 4096, 1, tier.AnyNUMANode)
 	if err != nil {
 		t.Fatal(err)
 	}

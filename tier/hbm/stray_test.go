@@ -62,7 +62,7 @@ func TestStrayWriteDuringOffload(t *testing.T) {
 
 	for _, size := range []uint32{65536, 4097} { // checksummed by the device and by the host
 		page, content := tiertest.Page(tiertest.Namespace(1).ID(), 1, size)
-		r, err := a.Alloc("default", size, 1)
+		r, err := a.Alloc("default", size, 1, tier.AnyNUMANode)
 		if err != nil {
 			t.Fatal(err)
 		}

@@ -16,7 +16,24 @@ const (
 	// removeDelay, or a Store needs their slots.
 	removeGroup = 1024
 	removeDelay = 20 * time.Millisecond
+	// Meta updates alone start a commit once there are updateGroup of them. Beyond maxUpdates they
+	// are dropped.
+	updateGroup = 4096
+	maxUpdates  = 1 << 16
 )
+
+// group is the work of one commit.
+type group struct {
+	runs    []*run
+	removes []tier.Ref
+	updates map[tier.Ref]metaUpdate
+}
+
+// metaUpdate is a stored page with a new Meta.
+type metaUpdate struct {
+	page      tier.Page // without Key
+	namespace uint32
+}
 
 // commitQueue holds the committer's work: written runs and records to delete. Every entry owns a
 // slot, so the budget bounds its size.
@@ -26,6 +43,7 @@ type commitQueue struct {
 	mu      sync.Mutex
 	runs    []*run
 	removes []tier.Ref
+	updates map[tier.Ref]metaUpdate
 	since   time.Time // when the oldest delete was queued
 	urgent  bool
 	paused  bool // the index has failed; deletes wait until it reopens
@@ -50,9 +68,27 @@ func (q *commitQueue) remove(refs []tier.Ref, urgent bool) {
 		q.since = time.Now()
 	}
 	q.removes = append(q.removes, refs...)
+	for _, r := range refs {
+		delete(q.updates, r) // it would bring the record back
+	}
 	q.urgent = q.urgent || urgent
 	q.mu.Unlock()
 	wake(q.wake)
+}
+
+func (q *commitQueue) update(r tier.Ref, u metaUpdate) {
+	q.mu.Lock()
+	defer q.mu.Unlock()
+
+	if q.updates == nil {
+		q.updates = map[tier.Ref]metaUpdate{}
+	}
+	if len(q.updates) < maxUpdates {
+		q.updates[r] = u
+	}
+	if len(q.updates) >= updateGroup {
+		wake(q.wake)
+	}
 }
 
 // expedite commits the pending deletes now, because a Store is waiting for their slots.
@@ -89,29 +125,33 @@ func (q *commitQueue) close() {
 }
 
 // nextGroup waits for work. It returns false once the queue is closed and drained.
-func (q *commitQueue) nextGroup() ([]*run, []tier.Ref, bool) {
+func (q *commitQueue) nextGroup() (group, bool) {
 	for {
 		q.mu.Lock()
 		due := time.Until(q.since.Add(removeDelay))
 		removing := len(q.removes) > 0 && !q.paused
 		removeNow := removing && (q.urgent || q.closed || due <= 0 || len(q.removes) >= removeGroup)
+		updating := len(q.updates) > 0 && !q.paused
+		updateNow := updating && (q.closed || len(q.updates) >= updateGroup)
 
-		// Written runs are committed immediately, and pending deletes ride along.
-		if len(q.runs) > 0 || removeNow {
-			runs := q.runs[:min(len(q.runs), maxGroupRuns)]
-			q.runs = append([]*run(nil), q.runs[len(runs):]...)
-			var removes []tier.Ref
+		// Written runs are committed immediately, and pending deletes and updates ride along.
+		if len(q.runs) > 0 || removeNow || updateNow {
+			g := group{runs: q.runs[:min(len(q.runs), maxGroupRuns)]}
+			q.runs = append([]*run(nil), q.runs[len(g.runs):]...)
 			if removing {
-				removes, q.removes, q.urgent = q.removes, nil, false
+				g.removes, q.removes, q.urgent = q.removes, nil, false
+			}
+			if updating {
+				g.updates, q.updates = q.updates, nil
 			}
 			q.mu.Unlock()
-			return runs, removes, true
+			return g, true
 		}
 
 		closed := q.closed
 		q.mu.Unlock()
 		if closed {
-			return nil, nil, false
+			return group{}, false
 		}
 		if !removing {
 			<-q.wake
@@ -127,28 +167,41 @@ func (q *commitQueue) nextGroup() ([]*run, []tier.Ref, bool) {
 	}
 }
 
+// UpdateMeta implements tier.Durable.
+func (t *Tier) UpdateMeta(p tier.Page, r tier.Ref) {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+
+	// Queueing under t.mu orders the update before the page's deletion, which cancels it.
+	number, known := t.numbers[p.ID.Namespace]
+	owner, used := t.alloc.Owner(locationOf(r))
+	if t.state == tier.Ready && known && used && owner < badSlotOwner {
+		t.queue.update(r, metaUpdate{page: p, namespace: number})
+	}
+}
+
 // committer performs group commits until Close. It syncs the written segments, then writes the new
 // records and the deletes to the index in one synced batch. Work that arrives meanwhile forms the
 // next group.
 func (t *Tier) committer(clock *ioClock) {
 	for {
-		runs, removes, ok := t.queue.nextGroup()
+		g, ok := t.queue.nextGroup()
 		if !ok {
 			return
 		}
 		clock.begin()
-		t.commitGroup(runs, removes)
+		t.commitGroup(g)
 		clock.end()
 	}
 }
 
-func (t *Tier) commitGroup(runs []*run, removes []tier.Ref) {
+func (t *Tier) commitGroup(g group) {
 	start := time.Now()
-	runs = t.dropAbandoned(runs)
+	runs := t.dropAbandoned(g.runs)
 
 	// Page bytes must be durable before any record points to them.
 	runs = t.syncSegments(runs)
-	if len(runs) == 0 && len(removes) == 0 {
+	if len(runs) == 0 && len(g.removes) == 0 && len(g.updates) == 0 {
 		return
 	}
 
@@ -156,17 +209,21 @@ func (t *Tier) commitGroup(runs []*run, removes []tier.Ref) {
 	for _, r := range runs {
 		records = append(records, r.call.records[r.first:r.end]...)
 	}
+	for ref, u := range g.updates {
+		u.page.Key = paging.StorageKey(u.page.ID.Namespace, u.page.ID.Hash, u.page.ID.Part)
+		records = append(records, newRecord(&u.page, u.namespace, ref))
+	}
 
-	if err := t.manifest.commit(records, removes); err != nil {
-		t.commitFailed(runs, removes, err)
+	if err := t.manifest.commit(records, g.removes); err != nil {
+		t.commitFailed(runs, g.removes, err)
 		return
 	}
 
 	t.counters.groups.Add(1)
-	t.counters.groupPages.Add(int64(len(records)))
+	t.counters.groupPages.Add(int64(len(records) - len(g.updates)))
 	t.counters.commitTime.observe(time.Since(start))
 	t.publish(runs)
-	t.finishDeletes(removes)
+	t.finishDeletes(g.removes)
 }
 
 // dropAbandoned frees the runs whose Store has already returned.

@@ -80,7 +80,7 @@ func (c Config) withDefaults() (Config, error) {
 			paging.UnitBytes)
 	}
 
-	c.SegmentBytes &^= paging.UnitBytes - 1
+	c.SegmentBytes = min(c.SegmentBytes, maxSegmentBytes) &^ (paging.UnitBytes - 1)
 	if c.SegmentBytes < paging.UnitBytes || c.SegmentBytes > max(c.BudgetBytes, paging.UnitBytes) {
 		bad("SegmentBytes is %d, must be %d to BudgetBytes (%d)", c.SegmentBytes, paging.UnitBytes, c.BudgetBytes)
 	}

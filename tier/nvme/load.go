@@ -60,6 +60,13 @@ func (t *Tier) Load(ctx context.Context, p tier.Page, r tier.Ref, dst []byte) er
 	return t.verify(ctx, p, dst)
 }
 
+// LoadAll implements tier.Durable.
+func (t *Tier) LoadAll(ctx context.Context, pages []tier.Page, refs []tier.Ref, dst [][]byte, errs []error) {
+	for i, p := range pages {
+		errs[i] = t.Load(ctx, p, refs[i], dst[i])
+	}
+}
+
 // beginRead pins the slot and throttles writes.
 func (t *Tier) beginRead(rd *read, p tier.Page) error {
 	t.mu.Lock()

@@ -13,7 +13,7 @@ import (
 // records therefore cannot claim one slot, a record can be deleted given only its ref, and records
 // sort in disk order. Keys are big-endian so that they sort; values are little-endian.
 const (
-	pagePrefix      = 'p'  // + segment uint32, unit uint32 -> commit record
+	pagePrefix      = 'p'  // + ref uint64 -> commit record
 	namespacePrefix = 'n'  // + number uint32 -> paging.EncodeNamespace
 	counterKey      = "cn" // the next namespace number, uint32
 
@@ -36,14 +36,28 @@ type record struct {
 	meta      uint64
 }
 
-// refOf packs the segment number (high 32 bits) and the offset in units (low 32 bits). Segments are
+func newRecord(p *tier.Page, namespace uint32, ref tier.Ref) record {
+	return record{
+		ref: ref, namespace: namespace, hash: p.ID.Hash, part: uint16(p.ID.Part),
+		bytes: p.Bytes, sum: p.Sum, key: p.Key, meta: p.Meta,
+	}
+}
+
+// refUnitBits is the width of the offset in a ref, which limits the size of a segment.
+const (
+	refUnitBits     = tier.DurableRefBits - 32
+	maxSegmentBytes = paging.UnitBytes << refUnitBits
+)
+
+// refOf packs the segment number (32 bits) and the offset in units (low 24 bits). Segments are
 // numbered from 1, so a ref is never 0.
 func refOf(p paging.Location) tier.Ref {
-	return tier.Ref(uint64(p.Extent)<<32 | p.Offset/paging.UnitBytes)
+	return tier.Ref(uint64(p.Extent)<<refUnitBits | p.Offset/paging.UnitBytes)
 }
 
 func locationOf(r tier.Ref) paging.Location {
-	return paging.Location{Extent: paging.ExtentID(r >> 32), Offset: uint64(uint32(r)) * paging.UnitBytes}
+	unit := uint64(r) & (1<<refUnitBits - 1)
+	return paging.Location{Extent: paging.ExtentID(r >> refUnitBits), Offset: unit * paging.UnitBytes}
 }
 
 func appendPageKey(b []byte, r tier.Ref) []byte {

@@ -87,10 +87,7 @@ func (t *Tier) newCall(pages []tier.Page, src [][]byte, owners []uint32, refs []
 			return nil, fmt.Errorf("store into %s: %w", p.ID.Namespace.Short(), paging.ErrUnknownNamespace)
 		}
 
-		records[i] = record{
-			namespace: number, hash: p.ID.Hash, part: uint16(p.ID.Part),
-			bytes: p.Bytes, sum: p.Sum, key: p.Key, meta: p.Meta,
-		}
+		records[i] = newRecord(p, number, 0)
 	}
 	return &storeCall{src: src, records: records, out: make([]tier.Ref, n), pending: n, done: make(chan struct{})}, nil
 }

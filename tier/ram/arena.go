@@ -135,7 +135,7 @@ func (a *Arena) Store(ctx context.Context, pages []tier.Page, src [][]byte, owne
 		if ctx.Err() != nil {
 			return fmt.Errorf("store: %w: %w", context.Cause(ctx), paging.ErrExpired)
 		}
-		r, err := a.Alloc(a.tenant, p.Bytes, owners[i])
+		r, err := a.Alloc(a.tenant, p.Bytes, owners[i], tier.AnyNUMANode)
 		if err != nil {
 			failed = err
 			continue

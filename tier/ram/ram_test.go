@@ -45,7 +45,7 @@ func TestConformance(t *testing.T) {
 
 func TestGenerationsAreRaisedBeforeReuse(t *testing.T) {
 	a := open(t, Config{BudgetBytes: 8 << 20, StagingBytes: -1})
-	r, err := a.Alloc("x", 64<<10, 1)
+	r, err := a.Alloc("x", 64<<10, 1, tier.AnyNUMANode)
 	if err != nil {
 		t.Fatal(err)
 	}
@@ -59,7 +59,7 @@ func TestGenerationsAreRaisedBeforeReuse(t *testing.T) {
 	// Slots of another size that cover the old one make it stale too.
 	var refs []tier.Ref
 	for a.Slot(r, 64<<10, 0).Generation == old.Generation {
-		s, err := a.Alloc("x", 12<<10, 1)
+		s, err := a.Alloc("x", 12<<10, 1, tier.AnyNUMANode)
 		if err != nil {
 			t.Fatalf("the extent is full and the old slot still has its generation: %v", err)
 		}
@@ -111,7 +111,7 @@ func TestBudget(t *testing.T) {
 
 func TestLongestPageFits(t *testing.T) {
 	a := open(t, Config{BudgetBytes: 64 << 20, MaxPageBytes: 20 << 20, StagingBytes: -1})
-	if _, err := a.Alloc("x", 20<<20, 1); err != nil {
+	if _, err := a.Alloc("x", 20<<20, 1, tier.AnyNUMANode); err != nil {
 		t.Errorf("a page of MaxPageBytes: %v", err)
 	}
 }
@@ -120,7 +120,7 @@ func TestLongestPageFits(t *testing.T) {
 func fill(t *testing.T, a *Arena, tenant string, bytes uint32) (refs []tier.Ref, last error) {
 	t.Helper()
 	for {
-		r, err := a.Alloc(tenant, bytes, uint32(len(refs)+1))
+		r, err := a.Alloc(tenant, bytes, uint32(len(refs)+1), tier.AnyNUMANode)
 		if err != nil {
 			return refs, err
 		}
@@ -142,12 +142,12 @@ func TestQuotaAndGuarantee(t *testing.T) {
 	if _, err := fill(t, a, "greedy", 1<<20); !errors.Is(err, paging.ErrNoSpace) {
 		t.Errorf("a tenant without quota: %v", err)
 	}
-	if _, err := a.Alloc("b", 1<<20, 1); err != nil {
+	if _, err := a.Alloc("b", 1<<20, 1, tier.AnyNUMANode); err != nil {
 		t.Errorf("tenant b's guaranteed extent: %v", err)
 	}
 
 	a.Free(refs...)
-	if _, err := a.Alloc("a", 1<<20, 1); err != nil {
+	if _, err := a.Alloc("a", 1<<20, 1, tier.AnyNUMANode); err != nil {
 		t.Errorf("tenant a after it freed everything: %v", err)
 	}
 }
@@ -167,7 +167,7 @@ func TestExtentsChangeTenant(t *testing.T) {
 	}
 
 	a.AddMappers("rich", 1)
-	if _, err := a.Alloc("poor", 4096, 1); !errors.Is(err, paging.ErrNoSpace) {
+	if _, err := a.Alloc("poor", 4096, 1, tier.AnyNUMANode); !errors.Is(err, paging.ErrNoSpace) {
 		t.Fatalf("the pool is empty: %v", err)
 	}
 	if owners, ok := a.Reclaim("poor", 4096, func(uint32) bool { return true }); ok {
@@ -188,7 +188,7 @@ func TestExtentsChangeTenant(t *testing.T) {
 	var r tier.Ref
 	var err error
 	testutil.Eventually(t, "the extent is replaced", func() bool {
-		r, err = a.Alloc("poor", 4096, 1)
+		r, err = a.Alloc("poor", 4096, 1, tier.AnyNUMANode)
 		return err == nil
 	})
 
@@ -236,7 +236,7 @@ func TestGrowthWaitsForMemory(t *testing.T) {
 		t.Errorf("held %d of %d without memory", u.HeldBytes, u.BudgetBytes)
 	}
 
-	if _, err := a.Alloc("x", 4096, 1); err != nil {
+	if _, err := a.Alloc("x", 4096, 1, tier.AnyNUMANode); err != nil {
 		t.Errorf("the first extents are usable: %v", err)
 	}
 }

@@ -53,6 +53,13 @@ func (f *Faulty) Load(ctx context.Context, p tier.Page, r tier.Ref, dst []byte) 
 	return f.Durable.Load(ctx, p, r, dst)
 }
 
+// LoadAll implements tier.Durable. Each page counts as one Load and passes through the hook.
+func (f *Faulty) LoadAll(ctx context.Context, pages []tier.Page, refs []tier.Ref, dst [][]byte, errs []error) {
+	for i, p := range pages {
+		errs[i] = f.Load(ctx, p, refs[i], dst[i])
+	}
+}
+
 // Free implements tier.Tier.
 func (f *Faulty) Free(refs ...tier.Ref) {
 	f.Frees.Add(int64(len(refs)))

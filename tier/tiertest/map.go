@@ -146,6 +146,23 @@ func (m *Map) Load(ctx context.Context, p tier.Page, r tier.Ref, dst []byte) err
 	return nil
 }
 
+// LoadAll implements tier.Durable.
+func (m *Map) LoadAll(ctx context.Context, pages []tier.Page, refs []tier.Ref, dst [][]byte, errs []error) {
+	for i, p := range pages {
+		errs[i] = m.Load(ctx, p, refs[i], dst[i])
+	}
+}
+
+// UpdateMeta implements tier.Durable.
+func (m *Map) UpdateMeta(p tier.Page, r tier.Ref) {
+	m.mu.Lock()
+	defer m.mu.Unlock()
+	if stored, ok := m.pages[r]; ok && m.state != tier.Closed {
+		p.Key = stored.page.Key
+		stored.page = p
+	}
+}
+
 // Free implements tier.Tier.
 func (m *Map) Free(refs ...tier.Ref) {
 	m.mu.Lock()
